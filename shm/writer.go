@@ -84,7 +84,7 @@ func Create(o Options) (*Writer, error) {
 	}
 	w := &Writer{o: o, lock: lock, r: new(Reader)}
 	if err := w.start(); err != nil {
-		lock.Close()
+		_ = unlockFile(lock)
 		return nil, err
 	}
 	return w, nil
@@ -148,6 +148,12 @@ func lockFile(name string, mode os.FileMode) (*os.File, error) {
 			return nil, err
 		}
 	}
+}
+
+// unlockFile releases the lock and closes the file. Closing alone is not enough: a child process shares the lock
+// between fork and exec.
+func unlockFile(f *os.File) error {
+	return errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_UN), f.Close())
 }
 
 // start creates the first generation of this writer.
@@ -416,7 +422,7 @@ func (w *Writer) relock() error {
 		return err
 	}
 	w.lock, lock = lock, w.lock
-	return lock.Close()
+	return unlockFile(lock)
 }
 
 // compact rewrites the table if its file was removed, or to free the space of dead records. For the latter, it waits
@@ -573,7 +579,7 @@ func (w *Writer) Close() error {
 	w.closed = true
 	w.t.m.hdr.writerPID.Store(0)
 	w.t.mem.release()
-	return w.lock.Close()
+	return unlockFile(w.lock)
 }
 
 func powerOfTwo(n uint64) uint64 { return 1 << bits.Len64(n-1) }

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // smallOptions returns options with which a few sets fill a generation.
@@ -191,6 +193,22 @@ func onlyFiles(t *testing.T, path string) {
 	if len(names) != 2 || names[0] != path || names[1] != path+".lock" {
 		t.Errorf("files: %q", names)
 	}
+}
+
+// TestCloseWhileForking closes a writer while its lock file has a second descriptor, as it has in a child process
+// between fork and exec.
+func TestCloseWhileForking(t *testing.T) {
+	o := smallOptions(t)
+	w := create(t, o)
+	inherited, err := unix.FcntlInt(w.lock.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unix.Close(inherited)
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
+	}
+	create(t, o)
 }
 
 func TestLock(t *testing.T) {
