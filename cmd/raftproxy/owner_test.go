@@ -2,7 +2,6 @@ package main
 
 import (
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -30,14 +29,7 @@ func TestRecoverAsRoot(t *testing.T) {
 		os.Chmod(dir, 0o755), os.Chmod(filepath.Dir(dir), 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	var addresses []string
-	for range 3 {
-		port, err := pgtest.FreePort()
-		if err != nil {
-			t.Fatal(err)
-		}
-		addresses = append(addresses, fmt.Sprint("127.0.0.1:", port))
-	}
+	addresses := []string{pgtest.FreeAddress(t), pgtest.FreeAddress(t), pgtest.FreeAddress(t)}
 	settings := []string{"--node-id=1", "--peers=1=" + addresses[0], "--listen=" + addresses[1], "--admin=" + addresses[2], "--upstream=127.0.0.1:1", "--data-dir=" + data, "--shm-path=" + data + "-shm/table"}
 	client := admin.NewClient(addresses[2])
 	defer client.Close()

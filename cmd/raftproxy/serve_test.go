@@ -116,15 +116,7 @@ func TestStartErrors(t *testing.T) {
 		{"listen on a file", "--listen=" + file, "address already in use"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			free, err := net.Listen("tcp", "127.0.0.1:0")
-			if err != nil {
-				t.Fatal(err)
-			}
-			raft := free.Addr().String()
-			if err := free.Close(); err != nil {
-				t.Fatal(err)
-			}
-			dir := t.TempDir()
+			raft, dir := pgtest.FreeAddress(t), t.TempDir()
 			args := []string{
 				"serve", "--node-id=1", "--peers=1=" + raft, "--data-dir=" + dir, "--shm-path=" + filepath.Join(dir, "shm", "table"),
 				"--listen=127.0.0.1:0", "--admin=127.0.0.1:0", "--log-level=error", tc.flag,
@@ -333,9 +325,14 @@ func TestRunsAsOrdinaryUser(t *testing.T) {
 // TestListenIPv4AndIPv6 checks that a node can listen on all addresses of IPv4 and of IPv6 at the same time,
 // although [::] alone covers both.
 func TestListenIPv4AndIPv6(t *testing.T) {
-	free, err := net.Listen("tcp6", "[::1]:0")
+	loopback, err := net.Listen("tcp6", "[::1]:0")
 	if err != nil {
 		t.Skipf("there is no IPv6: %v", err)
+	}
+	_ = loopback.Close()
+	free, err := net.Listen("tcp", ":0") // the port must be free on all addresses
+	if err != nil {
+		t.Fatal(err)
 	}
 	_, port, _ := net.SplitHostPort(free.Addr().String())
 	_ = free.Close()

@@ -111,7 +111,7 @@ func startTables(t *testing.T, logger zerolog.Logger, size uint64) (nodes []*clu
 	for try := 1; len(nodes) == 0; try++ {
 		members := make(map[uint64]string)
 		for id := range size {
-			members[id+1] = freeAddress(t)
+			members[id+1] = pgtest.FreeAddress(t)
 		}
 		for id := range size {
 			own := filepath.Join(dir, fmt.Sprint(try, id))
@@ -142,16 +142,6 @@ func startTables(t *testing.T, logger zerolog.Logger, size uint64) (nodes []*clu
 		eventually(t, readyLimit, "the table is ready", func() bool { return node.Ready() == nil })
 	}
 	return nodes
-}
-
-func freeAddress(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
 }
 
 // eventually waits until a condition is true.

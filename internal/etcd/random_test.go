@@ -24,6 +24,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/child"
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
+	"github.com/raftproxy/raftproxy/internal/pgtest"
 )
 
 var (
@@ -77,7 +78,7 @@ func startEtcd(t *testing.T) string {
 	if err != nil {
 		t.Skip("etcd is not installed")
 	}
-	clients, peers := "http://"+freeAddress(t), "http://"+freeAddress(t)
+	clients, peers := "http://"+pgtest.FreeAddress(t), "http://"+pgtest.FreeAddress(t)
 	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--listen-client-urls", clients, "--advertise-client-urls", clients,
 		"--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", "default="+peers)
 	cmd.Env = append(os.Environ(), "ETCD_UNSUPPORTED_ARCH="+runtime.GOARCH)

@@ -23,6 +23,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
+	"github.com/raftproxy/raftproxy/internal/pgtest"
 )
 
 // limit is the time after which a test gives up waiting.
@@ -35,7 +36,7 @@ const clientURL = "http://example:2379"
 func startNode(t *testing.T) *cluster.Node {
 	t.Helper()
 	dir := t.TempDir()
-	address := freeAddress(t)
+	address := pgtest.FreeAddress(t)
 	node, err := cluster.Start(cluster.Config{
 		Number: 1, RaftAddress: address, Members: map[uint64]string{1: address}, DataDir: filepath.Join(dir, "data"), ShmPath: filepath.Join(dir, "table"),
 		Logger: zerolog.Nop(), KVURL: clientURL,
@@ -75,16 +76,6 @@ func startServer(t *testing.T) (url string) {
 	t.Helper()
 	_, address := serve(t, startNode(t), nil)
 	return "http://" + address
-}
-
-func freeAddress(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
 }
 
 func eventually(t *testing.T, what string, cond func() bool) {

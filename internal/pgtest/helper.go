@@ -38,6 +38,16 @@ func New(t TB, o Options) *Server {
 	return s
 }
 
+// FreeAddress returns the address of a port that FreePort has reserved.
+func FreeAddress(t TB) string {
+	t.Helper()
+	port, err := FreePort()
+	if err != nil {
+		t.Fatalf("%v", err)
+	}
+	return fmt.Sprint("127.0.0.1:", port)
+}
+
 // Psql returns a command that runs psql with the connection string url. It ignores the caller's psqlrc and PG…
 // variables, and prints unaligned rows without headers. psql exits at the first error, with code 3, or 1 for a
 // statement given with -c.
