@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -81,10 +82,16 @@ func TestChangeAllEqualsSingleChanges(t *testing.T) {
 		}
 		return fmt.Sprint(err)
 	}
-	rnd := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	seed := cmp.Or(*stormSeed, rand.Uint64())
+	t.Logf("-cluster.seed %d", seed)
+	rnd := rand.New(rand.NewPCG(seed, 1))
 	seen, applied := make(map[string]int), 0
 	tokens, last := make(map[string]uint64), uint64(0) // relative to base
-	for round := range 300 {
+	unseen := []string{CodeQuota, CodeKeyTooLong, CodeInvalidEncoding, CodeValueTooLarge, CodeInvalidValue, CodeNoLease}
+	for round := 0; round < 300 || len(unseen) > 0; round++ {
+		if round == 3000 {
+			t.Fatalf("no change failed with %s", unseen)
+		}
 		changes := make([]change.Change, 1+rnd.IntN(30))
 		for i := range changes {
 			changes[i] = randomChange(rnd, tokens)
@@ -139,6 +146,7 @@ func TestChangeAllEqualsSingleChanges(t *testing.T) {
 		}
 		if applied += len(got); err != nil {
 			seen[code(err)[:5]]++
+			unseen = slices.DeleteFunc(unseen, func(state string) bool { return seen[state] > 0 })
 			wantDetail := fmt.Sprintf("The first %d of %d changes are applied, the others are not.", len(got), len(changes))
 			if len(got) > 1 && kindOf(changes) == "change" && err.(*Error).Detail != wantDetail {
 				t.Errorf("detail %q, want %q", err.(*Error).Detail, wantDetail)
@@ -155,11 +163,6 @@ func TestChangeAllEqualsSingleChanges(t *testing.T) {
 		t.Errorf("%d leases, want %d", len(a.leases[spaceTable]), len(b.leases[spaceTable]))
 	}
 	t.Logf("%d changes by %d commands: %v", applied, commands.Load(), seen)
-	for _, state := range []string{CodeQuota, CodeKeyTooLong, CodeInvalidEncoding, CodeValueTooLarge, CodeInvalidValue, CodeNoLease} {
-		if seen[state] == 0 {
-			t.Errorf("no change failed with %s", state)
-		}
-	}
 }
 
 // TestBatchCommandCount checks how many commands a batch takes, even if the node's copy of the table lags behind.

@@ -112,8 +112,10 @@ func TestKVLeases(t *testing.T) {
 	t.Parallel()
 	g := startGroup(t, 3, nil)
 	one, two, ctx := g.nodes[1].KV(), g.nodes[2].KV(), within(t, time.Minute)
-	leased := Txn{Then: []Operation{Put([]byte("other"), nil, 0, false, false), Put([]byte("k"), []byte("v"), 7, false, false)}}
-	if _, err := one.Commit(ctx, leased); !errors.Is(err, ErrLeaseNotFound) {
+	leased := func(id uint64) Txn {
+		return Txn{Then: []Operation{Put([]byte("other"), nil, 0, false, false), Put([]byte("k"), []byte("v"), id, false, false)}}
+	}
+	if _, err := one.Commit(ctx, leased(7)); !errors.Is(err, ErrLeaseNotFound) {
 		t.Errorf("an unknown lease: %v", err)
 	}
 	if _, err := one.Commit(ctx, Txn{Then: []Operation{Put([]byte("k"), nil, 0, true, false)}}); !errors.Is(err, ErrKeyNotFound) {
@@ -123,29 +125,59 @@ func TestKVLeases(t *testing.T) {
 		t.Errorf("a refused transaction has set %s, %v", text(found), err)
 	}
 	for _, want := range []bool{true, false} {
-		if granted, _, err := one.Grant(ctx, 7, MinLease); granted != want || err != nil {
+		if granted, _, err := one.Grant(ctx, 7, time.Hour); granted != want || err != nil {
 			t.Fatalf("%v, %v", granted, err)
 		}
 	}
-	commit(t, one, leased)
-	for begin := time.Now(); time.Since(begin) < 2*MinLease; time.Sleep(MinLease / 20) {
-		if ttl, err := two.Renew(ctx, 7); ttl != MinLease || err != nil {
-			t.Fatalf("it is renewed for %v, %v", ttl, err)
+	// On a busy machine, a renewal can be late, and a new leader extends leases. Then another lease is tried.
+	id := uint64(7)
+	poll(t, "renewals keep a lease for twice its duration", func() error {
+		id++
+		renewed := time.Now() // when the last successful call began
+		expired := func() error {
+			if early := MinLease - time.Since(renewed); early > 0 {
+				t.Fatalf("the lease has expired %v too early", early)
+			}
+			return errors.New("it has expired")
 		}
-	}
-	if l, err := two.Lease(ctx, 7); err != nil || l == nil || len(l.Keys) != 1 || l.Left > MinLease {
-		t.Errorf("%+v, %v", l, err)
-	}
+		if granted, _, err := one.Grant(ctx, id, MinLease); !granted || err != nil {
+			t.Fatalf("%v, %v", granted, err)
+		}
+		if _, err := one.Commit(ctx, leased(id)); errors.Is(err, ErrLeaseNotFound) {
+			return expired()
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		for end := time.Now().Add(2 * MinLease); time.Now().Before(end); time.Sleep(MinLease / 20) {
+			began := time.Now()
+			switch ttl, err := two.Renew(ctx, id); {
+			case err == nil && ttl == 0:
+				return expired()
+			case err != nil || ttl != MinLease:
+				t.Fatalf("it is renewed for %v, %v", ttl, err)
+			}
+			renewed = began
+		}
+		switch l, err := two.Lease(ctx, id); {
+		case err == nil && l == nil:
+			return expired()
+		case err != nil || len(l.Keys) != 1:
+			t.Fatalf("%+v, %v", l, err)
+		case l.Left > MinLease:
+			return fmt.Errorf("%v are left", l.Left)
+		}
+		return nil
+	})
 	poll(t, "the lease expires", func() error {
 		if found, _, err := one.Range([]byte("k"), nil, 0); len(found) != 0 || err != nil {
 			return fmt.Errorf("%s, %v", text(found), err)
 		}
 		return nil
 	})
-	if ttl, err := two.Renew(ctx, 7); ttl != 0 || err != nil {
+	if ttl, err := two.Renew(ctx, id); ttl != 0 || err != nil {
 		t.Errorf("an expired lease is renewed for %v, %v", ttl, err)
 	}
-	if revoked, _, err := two.Revoke(ctx, 7); revoked || err != nil {
+	if revoked, _, err := two.Revoke(ctx, id); revoked || err != nil {
 		t.Errorf("an expired lease is revoked: %v, %v", revoked, err)
 	}
 }
@@ -165,7 +197,7 @@ func TestKVAtomic(t *testing.T) {
 	for range 3 { // so that readers of earlier revisions find the accounts
 		putKV(t, g.nodes[1].KV(), "a", "")
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	sum := func(all []*KeyValue) (s uint64) {
 		for _, r := range all {
@@ -174,7 +206,6 @@ func TestKVAtomic(t *testing.T) {
 		return s
 	}
 	var wg sync.WaitGroup
-	moved := 0
 	for _, n := range g.nodes {
 		kv := n.KV()
 		if err := kv.Barrier(within(t, time.Minute)); err != nil {
@@ -221,7 +252,11 @@ func TestKVAtomic(t *testing.T) {
 			}
 		})
 	}
-	for ctx.Err() == nil {
+	for began, moved := time.Now(), 0; moved == 0 || time.Since(began) < 3*time.Second; {
+		if time.Since(began) > time.Minute {
+			t.Error("nothing was moved")
+			break
+		}
 		kv := g.nodes[1+uint64(rand.IntN(3))].KV()
 		all, _, err := kv.Range([]byte("k"), []byte("l"), 0)
 		if err != nil {
@@ -243,10 +278,8 @@ func TestKVAtomic(t *testing.T) {
 			moved++
 		}
 	}
+	cancel()
 	wg.Wait()
-	if moved == 0 {
-		t.Error("nothing was moved")
-	}
 	g.agree()
 }
 
@@ -328,8 +361,8 @@ func TestKVElections(t *testing.T) {
 				switch {
 				case err != nil: // it may be renewed
 				case ttl == 0:
-					if began.Before(own) {
-						t.Errorf("lease %d ended %v too early", lease, own.Sub(began))
+					if early := time.Until(own); early > 0 {
+						t.Errorf("lease %d ended %v too early", lease, early)
 					}
 					return
 				default:
@@ -370,11 +403,17 @@ func TestKVElections(t *testing.T) {
 		bounceLeaderAfter(t, g, &c.mu, 150)
 		time.Sleep(2 * MinLease)
 	}
+	poll(t, "there are enough elections and renewals for a meaningful test", func() error {
+		mu.Lock()
+		defer mu.Unlock()
+		if elected < 2 || renewed < 20 {
+			return fmt.Errorf("%d elections, %d renewals", elected, renewed)
+		}
+		return nil
+	})
 	checkHistory(t, c.end())
 	g.agree()
-	if t.Logf("%d elections, %d renewals", elected, renewed); elected < 2 || renewed < 20 {
-		t.Error("too few for a meaningful test")
-	}
+	t.Logf("%d elections, %d renewals", elected, renewed)
 }
 
 // TestKVMemory: under a memory limit, puts are refused before the process needs more memory than it may use, and
