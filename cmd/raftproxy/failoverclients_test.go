@@ -74,7 +74,7 @@ func TestClientsOverFailovers(t *testing.T) {
 // writeBy starts a program that writes through a node, and returns the lines that it prints.
 func writeBy(t *testing.T, n *group.Node, name string, args ...string) <-chan string {
 	t.Helper()
-	ctx, kill := context.WithTimeout(context.Background(), limit) // t.Context would end before the cleanup
+	ctx, kill := context.WithTimeout(context.Background(), 4*limit) // t.Context would end before the cleanup
 	cmd := exec.CommandContext(ctx, name, args...)
 	host, port, _ := net.SplitHostPort(n.Listen)
 	cmd.Env = append(os.Environ(), "PGHOST="+host, "PGPORT="+port, "PGUSER="+pgtest.Superuser, "PGPASSWORD="+n.Postgres.Password(), "PGDATABASE="+pgtest.DefaultDatabase)

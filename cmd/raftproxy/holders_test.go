@@ -113,11 +113,12 @@ func blocked(atGate string) string {
 	return "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted AND (classid = 0 AND objid = " + gate + ") = " + atGate
 }
 
-// newLockGroup starts a group whose nodes share a PostgreSQL server, and connects to this server.
-func newLockGroup(t *testing.T) (*group.Group, session) {
+// newLockGroup starts a group whose nodes share a PostgreSQL server, and connects to this server. config has
+// further settings of the server.
+func newLockGroup(t *testing.T, config ...string) (*group.Group, session) {
 	t.Helper()
 	g := newGroup(t, group.Options{
-		Nodes: 3, OneServer: true, Postgres: pgtest.Options{Config: []string{"max_prepared_transactions = 10"}},
+		Nodes: 3, OneServer: true, Postgres: pgtest.Options{Config: append(config, "max_prepared_transactions = 10")},
 		Args: func(*group.Node) []string { return []string{"--drain-timeout", "1s"} },
 	})
 	server := connectTo(t, g.Nodes()[0].Postgres.URL())
@@ -303,12 +304,12 @@ func TestWaitForLock(t *testing.T) {
 	holder := connectTo(t, at.URL())
 	holder.run("BEGIN; SELECT raftable_lock('job', 0)")
 	const idle, gone = "SELECT query = 'SELECT pg_backend_pid()' FROM pg_stat_activity WHERE pid = ", "SELECT count(*) FROM pg_stat_activity WHERE pid = "
-	for _, tc := range []struct{ name, setting, limit, code string }{
+	for _, tc := range []struct{ name, setting, value, limit, code string }{
 		{name: "the server ends the session", limit: "600000", code: "57P01"},
-		{name: "the client disconnects", setting: "client_connection_check_interval", limit: "600000"},
-		{name: "statement_timeout", setting: "statement_timeout", limit: "600000", code: "57014"},
-		{name: "transaction_timeout", setting: "transaction_timeout", limit: "600000", code: "25P04"},
-		{name: "a transaction that waits is not idle", setting: "idle_in_transaction_session_timeout", limit: "2000", code: "55P03"},
+		{name: "the client disconnects", setting: "client_connection_check_interval", value: "700ms", limit: "600000"},
+		{name: "statement_timeout", setting: "statement_timeout", value: "700ms", limit: "600000", code: "57014"},
+		{name: "transaction_timeout", setting: "transaction_timeout", value: "3s", limit: "600000", code: "25P04"},
+		{name: "a transaction that waits is not idle", setting: "idle_in_transaction_session_timeout", value: "4s", limit: "9000", code: "55P03"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			a := connectTo(t, at.URL())
@@ -316,7 +317,7 @@ func TestWaitForLock(t *testing.T) {
 				if server.run("SELECT count(*) FROM pg_settings WHERE name = '"+tc.setting+"'") == "0" {
 					t.Skip("this version of PostgreSQL has no " + tc.setting)
 				}
-				a.run("SET " + tc.setting + " = '700ms'")
+				a.run("SET " + tc.setting + " = '" + tc.value + "'")
 			}
 			a.run("BEGIN")
 			pid := a.run("SELECT pg_backend_pid()")
@@ -347,12 +348,12 @@ func TestWaitForLock(t *testing.T) {
 // may be committed, which it is.
 func TestLostInCommit(t *testing.T) {
 	t.Parallel()
-	g, server := newLockGroup(t)
+	// After a reload, this setting would take effect only when the checkpointer has read it.
+	g, _ := newLockGroup(t, "synchronous_standby_names = 'nobody'", "synchronous_commit = off")
 	at := g.Nodes()[0]
 	a := connectTo(t, at.URL())
 	a.run("SET synchronous_commit = on; BEGIN; SELECT raftable_lock('job', 0)")
 	id := a.run("INSERT INTO jobs VALUES ('a'); SELECT pg_current_xact_id()")
-	server.alterSystem("synchronous_standby_names", "nobody")
 	committed := a.start("COMMIT")
 	waitForOutput(t, at.Postgres.URL(), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'", "1")
 	for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGCONT} {

@@ -224,8 +224,8 @@ func TestLockSudo(t *testing.T) {
 	if err != nil {
 		t.Skip(err)
 	}
-	program, err := os.ReadFile(setpriv)
-	if err := cmp.Or(err, os.WriteFile(sudo, program, 0o700), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid)); err != nil {
+	// If this process wrote the copy, the child of a parallel test could have it open, and it could not be run.
+	if err := cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid)); err != nil {
 		t.Fatal(err)
 	}
 	ordinary := &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}

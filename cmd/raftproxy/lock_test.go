@@ -291,7 +291,7 @@ func TestLockAtATerminal(t *testing.T) {
 	g := newGroup(t, group.Options{Nodes: 1})
 	node := g.Nodes()[0]
 	shell := exec.CommandContext(t.Context(), "bash", "--norc", "--noprofile", "-i")
-	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin, "RAFTPROXY="+binary)
+	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin, "RAFTPROXY="+binary, "SCRIPT="+readLines)
 	s := startAtTerminal(t, shell)
 	s.typeText(t, fmt.Sprintf("$RAFTPROXY lock a --ttl %v -- sh -c '%s'\n", lockTTL, readLines), "begun")
 	s.typeText(t, "one\n", "it reads <one>")
@@ -302,8 +302,8 @@ func TestLockAtATerminal(t *testing.T) {
 	s.typeText(t, "two\n", "it reads <two>")
 	s.typeText(t, "\x03", "ready:")
 	s.typeText(t, "echo code $?\n", "code 130")
-	s.typeText(t, "bash -c '$RAFTPROXY lock a -- cat; sleep 1000'\n", "lock a")
-	s.typeText(t, "three\n", "three\r\nthree")
+	s.typeText(t, `bash -c '$RAFTPROXY lock a -- sh -c "$SCRIPT"; sleep 1000'`+"\n", "begun")
+	s.typeText(t, "three\n", "it reads <three>")
 	s.typeText(t, "\x03", "ready:") // that ends the script, too
 	s.typeText(t, "echo code $?\n", "code 130")
 	s.typeText(t, "exit\n", "exit")

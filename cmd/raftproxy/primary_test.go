@@ -41,6 +41,18 @@ func wantServer(t *testing.T, url string, want int) {
 	}
 }
 
+// waitForServer is like wantServer, for nodes with a short startup-timeout.
+func waitForServer(t *testing.T, url string, want int) {
+	t.Helper()
+	waitFor(t, fmt.Sprint(url, " leads to port ", want), func() error {
+		port, err := serverPort(t.Context(), url)
+		if err == nil && port != want {
+			err = fmt.Errorf("it leads to port %d", port)
+		}
+		return err
+	})
+}
+
 // TestFailover kills the primary, promotes a standby, and lets the old primary return.
 func TestFailover(t *testing.T) {
 	t.Parallel()
@@ -184,17 +196,11 @@ func TestForget(t *testing.T) {
 	g := newGroup(t, group.Options{Nodes: 3, Replicas: true, Args: func(*group.Node) []string { return []string{"--startup-timeout=2s"} }})
 	nodes := g.Nodes()
 	old := nodes[0].Postgres
-	wantServer(t, nodes[1].URL(), old.Port())
+	waitForServer(t, nodes[1].URL(), old.Port())
 	if err := nodes[1].Postgres.Promote(); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the new primary", func() error {
-		port, err := serverPort(t.Context(), nodes[2].URL())
-		if err == nil && port == old.Port() {
-			err = errors.New("it is the old one")
-		}
-		return err
-	})
+	waitForServer(t, nodes[2].URL(), nodes[1].Postgres.Port())
 	if err := errors.Join(nodes[1].Postgres.Kill(), nodes[2].Postgres.Kill()); err != nil {
 		t.Fatal(err)
 	}
@@ -212,13 +218,7 @@ func TestForget(t *testing.T) {
 	if r := runProgram(t, nil, "primary", "forget", "--admin", nodes[0].Admin); r.code != 0 || !strings.Contains(r.out, nodes[1].Postgres.Addr()) {
 		t.Fatalf("%+v", r)
 	}
-	waitFor(t, "the server that is left", func() error {
-		port, err := serverPort(t.Context(), nodes[2].URL())
-		if err == nil && port != old.Port() {
-			err = fmt.Errorf("it is %d", port)
-		}
-		return err
-	})
+	waitForServer(t, nodes[2].URL(), old.Port())
 	if r := runProgram(t, nil, "primary", "--admin", nodes[0].Admin); r.code != 0 || !strings.Contains(r.out, "primary") {
 		t.Errorf("%+v", r)
 	}

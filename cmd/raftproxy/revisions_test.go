@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -21,7 +22,8 @@ func TestFenceAfterRestore(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 1})
 	n := g.Nodes()[0]
-	ctx, stop := context.WithTimeout(t.Context(), limit)
+	steps := []string{"", "restore", "restore", "new", "recover", "recover", "restore"}
+	ctx, stop := context.WithTimeout(t.Context(), time.Duration(len(steps))*limit)
 	defer stop()
 	run := func(args ...string) {
 		t.Helper()
@@ -53,7 +55,7 @@ func TestFenceAfterRestore(t *testing.T) {
 	}
 	var tokens []int64
 	since, lastLock := int64(1), int64(0)
-	for i, how := range []string{"", "restore", "restore", "new", "recover", "recover", "restore"} {
+	for i, how := range steps {
 		if how != "" {
 			if err := n.Stop(); err != nil {
 				t.Fatal(err)

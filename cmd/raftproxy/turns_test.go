@@ -178,7 +178,9 @@ func commitPrepared(ctx context.Context, t *testing.T, url string) {
 		all, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		for _, id := range all {
 			_, e := conn.Exec(ctx, "COMMIT PREPARED '"+id+"'")
-			err = errors.Join(err, e)
+			if e != nil && stateOf(e) != "55000" { // PostgreSQL lists a transaction while PREPARE is still busy with it
+				err = errors.Join(err, e)
+			}
 		}
 		if err != nil && ctx.Err() == nil {
 			t.Error(err)

@@ -230,8 +230,10 @@ func TestUpgradeToRecords(t *testing.T) {
 	}
 	upgrade(first)
 	waitFor(t, "it says why it decides by itself", func() error {
-		if log := first.Log(); !strings.Contains(log, "runs an earlier version") {
-			return errors.New(log)
+		r := runProgram(t, nil, "status", "--admin", first.Admin) // the log has only the first reason
+		if text := strings.Join(strings.Fields(r.out), " "); !strings.Contains(text, "runs an earlier version") ||
+			!strings.Contains(text, "decides by itself") || !strings.Contains(first.Log(), "decides by itself") {
+			return errors.New(r.out + r.errOut + first.Log())
 		}
 		return nil
 	})

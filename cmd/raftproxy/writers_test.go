@@ -45,9 +45,14 @@ func TestWriters(t *testing.T) {
 		}
 		return nil
 	})
-	change := func(args ...string) result {
+	change := func(args ...string) (r result) {
 		t.Helper()
-		r := writers(args...)
+		waitFor(t, "PostgreSQL answers in time whether the role exists", func() error {
+			if r = writers(args...); r.code == 0 && strings.Contains(r.errOut, "could not check") {
+				return errors.New(r.errOut)
+			}
+			return nil
+		})
 		if r.code != 0 || r.errOut != "" {
 			t.Errorf("%q: %+v", args, r)
 		}

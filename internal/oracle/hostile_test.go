@@ -2,6 +2,8 @@ package oracle
 
 import (
 	_ "embed"
+	"errors"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -92,6 +94,9 @@ func (w *world) runHostile(f *caseFile, c *testCase, mode string) (plain, behind
 	p := &play{w: w, c: c, mode: mode}
 	run := func(talk func(*conn) []string) {
 		a, b := w.onBoth(talk)
+		if slices.Contains(a, "end: timeout") || slices.Contains(b, "end: timeout") { // the lists would be incomplete
+			err = fmt.Errorf("a response did not arrive in time\ndirectly: %q\nthrough the proxy: %q", a, b)
+		}
 		plain, behind = append(plain, hostileNames(a)...), append(behind, hostileNames(b)...)
 	}
 	for _, text := range append(p.before(), hostilePath) {
@@ -104,7 +109,7 @@ func (w *world) runHostile(f *caseFile, c *testCase, mode string) (plain, behind
 		}
 		run(func(c *conn) []string { return c.playStep(e, mode, func() error { return nil }) })
 	}
-	return plain, behind, w.restore(f.setup, c)
+	return plain, behind, errors.Join(err, w.restore(f.setup, c))
 }
 
 var hostileName = regexp.MustCompile(`M="hostile: ([^"]*)"`)
