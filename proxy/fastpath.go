@@ -30,6 +30,9 @@ type fastPath struct {
 	plans *planner
 
 	waits int // number of times that try has waited for more of this request group
+	// interrupted is the error with which planning has ended early. try then declines the group, and the handler must
+	// fail its first message: planning the statement again would ignore a cancel request.
+	interrupted *sqlstate.Error
 
 	cursor cursor             // for the current statement
 	steps  []step             // used by requestGroup
@@ -218,6 +221,9 @@ func (fp *fastPath) parseUnnamed(body []byte) *prepared {
 		return nil
 	}
 	prog := fp.plans.declaredProgram(text, declared)
+	if prog.interrupted {
+		fp.interrupted = prog.statements[0].refusal
+	}
 	if !prog.fromTable || len(prog.statements) != 1 || prog.statements[0].query == nil {
 		return nil
 	}
