@@ -30,7 +30,7 @@ type fastPath struct {
 	plans *planner
 
 	waits int // number of times that try has waited for more of this request group
-	// interrupted is the error with which planning has ended early. try then declines the group, and the handler must
+	// interrupted is the error that ended planning early. try then declines the group, and the handler must
 	// fail its first message: planning the statement again would ignore a cancel request.
 	interrupted *sqlstate.Error
 
