@@ -113,8 +113,8 @@ func blocked(atGate string) string {
 	return "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted AND (classid = 0 AND objid = " + gate + ") = " + atGate
 }
 
-// newLockGroup starts a group whose nodes share a PostgreSQL server, and connects to this server. config has
-// further settings of the server.
+// newLockGroup starts a group whose nodes share a PostgreSQL server, and connects to this server. config lists
+// additional server settings.
 func newLockGroup(t *testing.T, config ...string) (*group.Group, session) {
 	t.Helper()
 	g := newGroup(t, group.Options{
@@ -348,7 +348,7 @@ func TestWaitForLock(t *testing.T) {
 // may be committed, which it is.
 func TestLostInCommit(t *testing.T) {
 	t.Parallel()
-	// After a reload, this setting would take effect only when the checkpointer has read it.
+	// After a reload, synchronous_standby_names would take effect only once the checkpointer has read it.
 	g, _ := newLockGroup(t, "synchronous_standby_names = 'nobody'", "synchronous_commit = off")
 	at := g.Nodes()[0]
 	a := connectTo(t, at.URL())

@@ -224,7 +224,8 @@ func TestLockSudo(t *testing.T) {
 	if err != nil {
 		t.Skip(err)
 	}
-	// If this process wrote the copy, the child of a parallel test could have it open, and it could not be run.
+	// If this process wrote the copy, the child of a parallel test could still have it open for writing, and exec would
+	// fail with ETXTBSY.
 	if err := cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid)); err != nil {
 		t.Fatal(err)
 	}

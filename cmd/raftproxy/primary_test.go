@@ -41,7 +41,7 @@ func wantServer(t *testing.T, url string, want int) {
 	}
 }
 
-// waitForServer is like wantServer, for nodes with a short startup-timeout.
+// waitForServer is like wantServer, but retries, because a short startup-timeout can make an attempt fail.
 func waitForServer(t *testing.T, url string, want int) {
 	t.Helper()
 	waitFor(t, fmt.Sprint(url, " leads to port ", want), func() error {
