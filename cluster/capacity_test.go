@@ -4,7 +4,6 @@ import (
 	"errors"
 	"strconv"
 	"testing"
-	"time"
 )
 
 // TestSmallestMemoryLimitsGroup checks that the member with the least memory limits the table of the group. When it
@@ -35,7 +34,7 @@ func TestSmallestMemoryLimitsGroup(t *testing.T) {
 	for _, n := range g.nodes {
 		var err error
 		for ; err == nil; count++ {
-			err = n.Set(within(t, 20*time.Second), []byte(strconv.Itoa(count)), value)
+			err = n.Set(patient(t), []byte(strconv.Itoa(count)), value)
 		}
 		if refused := (*Error)(nil); !errors.As(err, &refused) || refused.State != CodeNoMemory {
 			t.Fatalf("after %d values: %v", count, err)
@@ -45,14 +44,14 @@ func TestSmallestMemoryLimitsGroup(t *testing.T) {
 		t.Errorf("%d sets of 500 kB in 8 MiB, of which each member has refused one", count)
 	}
 	for i := range 2 {
-		if err := g.nodes[1].Delete(within(t, 20*time.Second), []byte(strconv.Itoa(i))); err != nil {
+		if err := g.nodes[1].Delete(patient(t), []byte(strconv.Itoa(i))); err != nil {
 			t.Errorf("a delete: %v", err)
 		}
 	}
-	if err := g.nodes[3].Set(within(t, 20*time.Second), []byte("0"), value[:100_000]); err != nil {
+	if err := g.nodes[3].Set(patient(t), []byte("0"), value[:100_000]); err != nil {
 		t.Errorf("a set after the deletes: %v", err)
 	}
-	if err := g.nodes[3].Set(within(t, 20*time.Second), []byte("large"), append(value, value...)[:1<<20]); err == nil {
+	if err := g.nodes[3].Set(patient(t), []byte("large"), append(value, value...)[:1<<20]); err == nil {
 		t.Error("a value that needs an eighth of the memory was accepted")
 	}
 }

@@ -64,7 +64,7 @@ func TestChangeAllEqualsSingleChanges(t *testing.T) {
 	settings := func(c *Config) { c.MaxValueSize, c.Quota, c.MaxKeyLength = 300, 1100, 8 }
 	together := startGroup(t, 1, func(c *Config) { settings(c); c.test.applied = func([]byte) { commands.Add(1) } }).nodes[1]
 	single := startGroup(t, 1, settings).nodes[1]
-	ctx := within(t, 5*time.Minute)
+	ctx := patient(t)
 	base := make(map[*Node]uint64)
 	for _, n := range []*Node{together, single} {
 		if err := n.proposer.begin(ctx, levelTransaction, 0); err != nil {
@@ -181,7 +181,7 @@ func TestBatchCommandCount(t *testing.T) {
 			changes[i].Kind, changes[i].Expected = change.CompareAndSet, changes[i-1].Value
 		}
 	}
-	results, err := n.ChangeAll(within(t, time.Minute), changes)
+	results, err := n.ChangeAll(patient(t), changes)
 	if err != nil {
 		t.Fatal(describe(err))
 	}
@@ -285,7 +285,7 @@ func TestLeasesExpireDuringRenewal(t *testing.T) {
 			all[i].TTL = time.Hour
 		}
 	}
-	acquired, err := n.ChangeAll(within(t, time.Minute), all)
+	acquired, err := n.ChangeAll(patient(t), all)
 	if err != nil {
 		t.Fatal(describe(err))
 	}
@@ -301,7 +301,7 @@ func TestLeasesExpireDuringRenewal(t *testing.T) {
 	for leases() == len(all) && t.Context().Err() == nil {
 		time.Sleep(time.Millisecond)
 	}
-	renewed, err := n.ChangeAll(within(t, time.Minute), all)
+	renewed, err := n.ChangeAll(patient(t), all)
 	if err != nil {
 		t.Fatal(describe(err))
 	}

@@ -15,7 +15,7 @@ import (
 
 func commit(t *testing.T, kv *KV, tx Txn) *TxnResult {
 	t.Helper()
-	r, err := kv.Commit(within(t, time.Minute), tx)
+	r, err := kv.Commit(patient(t), tx)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,7 +58,7 @@ func TestKV(t *testing.T) {
 			t.Errorf("operation %d has found %s, not %s", i, got, want)
 		}
 	}
-	if err := one.Barrier(within(t, time.Minute)); err != nil {
+	if err := one.Barrier(patient(t)); err != nil {
 		t.Fatal(err)
 	}
 	for at, want := range map[uint64]string{0: "a=2/2 ", first + 2: "a=2/2 ", first + 1: "a=1/1 b=1/1 ", first: "a=1/1 ", first - 1: ""} {
@@ -84,13 +84,13 @@ func TestKV(t *testing.T) {
 	putKV(t, two, "c", "1")
 	select {
 	case <-more:
-	case <-time.After(time.Minute):
+	case <-time.After(patience):
 		t.Fatal("nobody is notified of a change")
 	}
-	if err := one.Compact(within(t, time.Minute), first+2); err != nil {
+	if err := one.Compact(patient(t), first+2); err != nil {
 		t.Fatal(err)
 	}
-	if err := two.Barrier(within(t, time.Minute)); err != nil {
+	if err := two.Barrier(patient(t)); err != nil {
 		t.Fatal(err)
 	}
 	for at, want := range map[uint64]error{first + 1: ErrCompacted, first + 2: nil} {
@@ -111,7 +111,7 @@ func TestKV(t *testing.T) {
 func TestKVLeases(t *testing.T) {
 	t.Parallel()
 	g := startGroup(t, 3, nil)
-	one, two, ctx := g.nodes[1].KV(), g.nodes[2].KV(), within(t, time.Minute)
+	one, two, ctx := g.nodes[1].KV(), g.nodes[2].KV(), patient(t)
 	leased := func(id uint64) Txn {
 		return Txn{Then: []Operation{Put([]byte("other"), nil, 0, false, false), Put([]byte("k"), []byte("v"), id, false, false)}}
 	}
@@ -208,7 +208,7 @@ func TestKVAtomic(t *testing.T) {
 	var wg sync.WaitGroup
 	for _, n := range g.nodes {
 		kv := n.KV()
-		if err := kv.Barrier(within(t, time.Minute)); err != nil {
+		if err := kv.Barrier(patient(t)); err != nil {
 			t.Fatal(err)
 		}
 		wg.Go(func() { // reads, also at earlier revisions
@@ -287,7 +287,7 @@ func TestKVAtomic(t *testing.T) {
 func TestKVQuota(t *testing.T) {
 	t.Parallel()
 	g := startSingle(t, nil)
-	n, ctx := g.nodes[1], within(t, time.Minute)
+	n, ctx := g.nodes[1], patient(t)
 	if err := n.SetLimit(ctx, LimitKVQuota, 100_000, false); err != nil {
 		t.Fatal(err)
 	}
@@ -311,7 +311,7 @@ func TestRestoredKV(t *testing.T) {
 	g := startSingle(t, nil)
 	before := putKV(t, g.nodes[1].KV(), "k", "v")
 	var backup bytes.Buffer
-	if err := g.nodes[1].Backup(within(t, time.Minute), &backup); err != nil {
+	if err := g.nodes[1].Backup(patient(t), &backup); err != nil {
 		t.Fatal(err)
 	}
 	g.stopAll()
@@ -422,7 +422,7 @@ func TestKVMemory(t *testing.T) {
 	t.Parallel()
 	const limit = 128 << 20
 	g := startSingle(t, func(c *Config) { c.Memory = limit })
-	n, ctx := g.nodes[1], within(t, 2*time.Minute)
+	n, ctx := g.nodes[1], patient(t)
 	var err error
 	for i := 0; err == nil && i < 1000; i++ {
 		_, err = n.KV().Commit(ctx, Txn{Then: []Operation{Put(fmt.Append(nil, i), make([]byte, 100_000), 0, false, false)}})

@@ -18,7 +18,7 @@ func TestRecords(t *testing.T) {
 	changed := two.RecordsChanged()
 	change := func(want bool, all ...Record) {
 		t.Helper()
-		if got, err := one.ChangeRecords(within(t, time.Minute), all...); err != nil || got != want {
+		if got, err := one.ChangeRecords(patient(t), all...); err != nil || got != want {
 			t.Fatalf("%+v: %v, %v", all, got, err)
 		}
 	}
@@ -36,7 +36,7 @@ func TestRecords(t *testing.T) {
 	change(true, Record{Key: "primary", Value: []byte("a")})
 	select {
 	case <-changed:
-	case <-time.After(time.Minute):
+	case <-time.After(patience):
 		t.Fatal("the other node is not notified")
 	}
 	change(false, Record{Key: "primary", Value: []byte("b")})
@@ -63,7 +63,7 @@ func TestRecords(t *testing.T) {
 	if r := record("primary"); string(r.Value) != "b" {
 		t.Errorf("a client has changed it: %+v", r)
 	}
-	_, err := one.ChangeRecords(within(t, time.Minute), Record{Key: "primary", Value: make([]byte, maxRecordValue+1)})
+	_, err := one.ChangeRecords(patient(t), Record{Key: "primary", Value: make([]byte, maxRecordValue+1)})
 	wantCode(t, err, CodeValueTooLarge)
 	g.agree()
 }
@@ -75,7 +75,7 @@ func TestRecordsNeedAllMembers(t *testing.T) {
 	n := startGroup(t, 1, nil).nodes[1]
 	mustSet(t, n, "k", "v")
 	var backup bytes.Buffer
-	if err := n.Backup(within(t, time.Minute), &backup); err != nil {
+	if err := n.Backup(patient(t), &backup); err != nil {
 		t.Fatal(err)
 	}
 	if s := n.fsm.spaces.clone(); s.revision(spaceRecords) != 0 || s.revision(spaceBytes) == 0 {
@@ -92,12 +92,12 @@ func TestRecordsNeedAllMembers(t *testing.T) {
 	n.peers.receiveStatus(transport.Greeting{Number: 2, ID: 77, Text: statusMessage{Group: n.data.identity().Group, Level: levelTransaction}.text()}, true)
 	members := n.fsm.members.Load()
 	n.fsm.members.Store(members.with(1, other))
-	_, err = n.ChangeRecords(within(t, time.Minute), Record{Key: "primary", Value: []byte("a")})
+	_, err = n.ChangeRecords(patient(t), Record{Key: "primary", Value: []byte("a")})
 	if e := wantCode(t, err, CodeUnavailable); !strings.Contains(e.Message, "member 2 runs an earlier version") {
 		t.Error(e)
 	}
 	n.fsm.members.Store(members)
-	if _, err := n.ChangeRecords(within(t, time.Minute), Record{Key: "primary", Value: []byte("a")}); err != nil {
+	if _, err := n.ChangeRecords(patient(t), Record{Key: "primary", Value: []byte("a")}); err != nil {
 		t.Error(err)
 	}
 }

@@ -100,7 +100,7 @@ func (h *histories) startAndCheck(how string) {
 	h.t.Helper()
 	h.startAll()
 	n := h.nodes[1]
-	ctx := within(h.t, time.Minute)
+	ctx := patient(h.t)
 	for round := range 3 {
 		token, err := n.Lease(ctx, fmt.Append(nil, "lease after ", h.token), []byte("x"), MaxLease, 0)
 		if err != nil || token <= h.table || token <= h.token {
@@ -129,7 +129,7 @@ func (h *histories) startAndCheck(how string) {
 func (h *histories) backup() {
 	h.t.Helper()
 	var b bytes.Buffer
-	if err := h.nodes[1].Backup(within(h.t, time.Minute), &b); err != nil {
+	if err := h.nodes[1].Backup(patient(h.t), &b); err != nil {
 		h.t.Fatal(err)
 	}
 	h.backups = append(h.backups, b.Bytes())
@@ -160,14 +160,14 @@ func TestRevisionsAreUsedOnce(t *testing.T) {
 				}
 			case 2:
 				how = "a recovered group"
-				if _, err := Recover(within(t, time.Minute), h.configs[1]); err != nil {
+				if _, err := Recover(patient(t), h.configs[1]); err != nil {
 					t.Fatal(err)
 				}
 			}
 			h.startAndCheck(how)
 			n := h.nodes[1]
 			for _, since := range []uint64{1, before, h.table + 1, h.table + 1<<45} {
-				err := n.Reach(within(t, time.Minute), since)
+				err := n.Reach(patient(t), since)
 				if err == nil {
 					_, _, err = n.History(&since, nil)
 				}
@@ -192,12 +192,12 @@ func TestRecoveredTwice(t *testing.T) {
 	g.stopAll()
 	last, token := uint64(0), uint64(0)
 	for _, id := range []uint64{1, 3} {
-		if _, err := Recover(within(t, time.Minute), g.configs[id]); err != nil {
+		if _, err := Recover(patient(t), g.configs[id]); err != nil {
 			t.Fatal(err)
 		}
 		n := g.start(id)
 		g.awaitReady()
-		held, err := n.Lease(within(t, time.Minute), []byte("leader"), []byte("x"), MaxLease, 0)
+		held, err := n.Lease(patient(t), []byte("leader"), []byte("x"), MaxLease, 0)
 		if err != nil || held <= max(token, last) {
 			t.Errorf("member %d: token %d after %d, %v", id, held, token, err)
 		}
@@ -237,7 +237,7 @@ func TestReach(t *testing.T) {
 	t.Cleanup(release) // before the members are stopped
 	from, lags := g.nodes[1], g.nodes[3]
 	if g.leader() == 3 {
-		if err := from.Lead(within(t, time.Minute), 1); err != nil {
+		if err := from.Lead(patient(t), 1); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -253,14 +253,14 @@ func TestReach(t *testing.T) {
 		t.Error("it knows a change after a revision that it has not reached")
 	}
 	reached := make(chan error)
-	go func() { reached <- lags.Reach(within(t, time.Minute), since) }()
+	go func() { reached <- lags.Reach(patient(t), since) }()
 	release()
 	if err := <-reached; err != nil {
 		t.Error(describe(err))
 	}
-	wantCode(t, lags.Reach(within(t, time.Minute), since+1), CodeForgotten)
+	wantCode(t, lags.Reach(patient(t), since+1), CodeForgotten)
 	mustSet(t, from, "k", "latest")
-	if err := lags.Changed(within(t, time.Minute), since); err != nil {
+	if err := lags.Changed(patient(t), since); err != nil {
 		t.Fatal(err)
 	}
 	if _, whole := lags.Changes(since, func(c *history.Change) bool {

@@ -6,7 +6,6 @@ import (
 	"maps"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/change"
@@ -21,7 +20,7 @@ func TestWriters(t *testing.T) {
 		t.Errorf("a new group has rules: %v, %v", all, err)
 	}
 	for _, rule := range [][2]string{{"", "flags"}, {"billing/", "old"}, {"billing/", "billing"}, {"ключ", "größe \"x\""}, {"open/", ""}, {"billing/open", ""}, {"", "flags"}} {
-		if err := one.SetWriters(within(t, time.Minute), rule[0], rule[1]); err != nil {
+		if err := one.SetWriters(patient(t), rule[0], rule[1]); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -38,25 +37,25 @@ func TestWriters(t *testing.T) {
 		}
 	}
 	var backup bytes.Buffer
-	if err := one.Backup(within(t, time.Minute), &backup); err != nil || !bytes.Contains(backup.Bytes(), []byte("billing/")) {
+	if err := one.Backup(patient(t), &backup); err != nil || !bytes.Contains(backup.Bytes(), []byte("billing/")) {
 		t.Errorf("the backup lacks the rules: %v", err)
 	}
 	for prefix := range want {
-		if err := one.SetWriters(within(t, time.Minute), prefix, ""); err != nil {
+		if err := one.SetWriters(patient(t), prefix, ""); err != nil {
 			t.Error(err)
 		}
 	}
 	for prefix := range want { // a rule that lets everybody change keys is needed as long as another rule applies to them
-		if err := one.SetWriters(within(t, time.Minute), prefix, ""); err != nil {
+		if err := one.SetWriters(patient(t), prefix, ""); err != nil {
 			t.Error(err)
 		}
 	}
 	if all, err := one.Writers(); len(all) != 0 || err != nil {
 		t.Errorf("there are still rules: %v, %v", all, err)
 	}
-	wantCode(t, one.SetWriters(within(t, time.Minute), strings.Repeat("x", 65), "flags"), CodeKeyTooLong)
-	wantCode(t, one.SetWriters(within(t, time.Minute), "", strings.Repeat("x", 64)), CodeInvalidValue)
-	wantCode(t, one.SetWriters(within(t, time.Minute), "", "x\x00"), "22021")
+	wantCode(t, one.SetWriters(patient(t), strings.Repeat("x", 65), "flags"), CodeKeyTooLong)
+	wantCode(t, one.SetWriters(patient(t), "", strings.Repeat("x", 64)), CodeInvalidValue)
+	wantCode(t, one.SetWriters(patient(t), "", "x\x00"), "22021")
 }
 
 // TestWritersNeedAllMembers: a member that does not enforce access rules prevents their creation.
@@ -69,7 +68,7 @@ func TestWritersNeedAllMembers(t *testing.T) {
 	members := n.fsm.members.Load()
 	n.fsm.members.Store(members.with(1, member{Number: 2, ID: 77, Role: learner, Address: "127.0.0.1:1"}))
 	defer n.fsm.members.Store(members)
-	err := n.SetWriters(within(t, time.Minute), "", "flags")
+	err := n.SetWriters(patient(t), "", "flags")
 	if e := wantCode(t, err, CodeUnavailable); !strings.Contains(e.Message, "member 2 runs an earlier version") {
 		t.Error(e)
 	}
