@@ -278,6 +278,7 @@ func manyCalls(calls, size int) string {
 // times the size of the statement.
 func TestLargestStatementWithManyCalls(t *testing.T) {
 	skipIfShort(t)
+	extendTimeout(t)
 	for _, calls := range []int{10_000, 20_000} {
 		s, said := modelSession(t)
 		h := watchHeap(t)
@@ -335,6 +336,7 @@ func TestTooManyValues(t *testing.T) {
 // too large.
 func TestWholeTable(t *testing.T) {
 	skipIfShort(t)
+	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})

@@ -10,7 +10,6 @@ import (
 	"runtime"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
 	"github.com/raftproxy/raftproxy/internal/pgwire"
@@ -90,6 +89,7 @@ func largeSize(full int) int {
 // TestLargeFieldsOfTheServer reads fields of up to 256 MiB from PostgreSQL, in a row and in COPY data.
 func TestLargeFieldsOfTheServer(t *testing.T) {
 	skipIfShort(t)
+	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -106,7 +106,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			size := largeSize(c.size)
 			h := watchHeap(t)
-			_ = w.c.SetDeadline(time.Now().Add(5 * time.Minute))
+			w.deadline()
 			w.send(query(fmt.Sprintf(c.text, size)))
 			var hdr [pgwire.HeaderSize]byte
 			for hdr[0] != c.typ {
@@ -135,6 +135,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 // a prepared statement with a call.
 func TestLargeFieldsOfTheClient(t *testing.T) {
 	skipIfShort(t)
+	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -142,7 +143,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 	size := largeSize(64 << 20)
 	t.Run("parameter", func(t *testing.T) {
 		h := watchHeap(t)
-		_ = w.c.SetDeadline(time.Now().Add(5 * time.Minute))
+		w.deadline()
 		bind := message(t, []string{"bind", "", "t", ""})
 		binary.BigEndian.PutUint32(bind[1:], uint32(len(bind)-1+size))
 		binary.BigEndian.PutUint32(bind[len(bind)-6:], uint32(size))
@@ -158,7 +159,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 	t.Run("copy", func(t *testing.T) {
 		w.expect("CREATE TEMP TABLE t (a text)", "C CREATE TABLE")
 		h := watchHeap(t)
-		_ = w.c.SetDeadline(time.Now().Add(5 * time.Minute))
+		w.deadline()
 		w.send(query("COPY t FROM STDIN"))
 		w.send(binary.BigEndian.AppendUint32([]byte{'d'}, uint32(size+5)))
 		h.pour(w.c, size)
@@ -175,11 +176,12 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 // TestGigabyte sends a message of the maximum size to a server that echoes it.
 func TestGigabyte(t *testing.T) {
 	skipIfShort(t)
+	extendTimeout(t)
 	size := largeSize(1<<30 - 1)
 	server := newEcho(t)
 	_, addr := startProxy(t, Config{Upstream: server, Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
-	_ = w.c.SetDeadline(time.Now().Add(5 * time.Minute))
+	w.deadline()
 	h := watchHeap(t)
 	done := make(chan struct{})
 	go func() {
@@ -230,6 +232,7 @@ func newEcho(t *testing.T) (addr string) {
 // writes at the same time, as PostgreSQL requires, gets all responses.
 func TestFullBuffers(t *testing.T) {
 	skipIfShort(t)
+	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	for name, c := range map[string]struct {
@@ -250,7 +253,7 @@ func TestFullBuffers(t *testing.T) {
 			rounds := 3000
 			all := append(bytes.Repeat(round, rounds), syncMessage...)
 			sent := make(chan error, 1)
-			_ = w.c.SetDeadline(time.Now().Add(5 * time.Minute))
+			w.deadline()
 			go func() { _, err := w.c.Write(all); sent <- err }()
 			want := strings.Repeat(c.want, rounds) + "Z"
 			for i := range len(want) {

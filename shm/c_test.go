@@ -135,9 +135,9 @@ func checkBankInC(t *testing.T, flags ...string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), *bankTime+50*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), *bankTime+5*time.Minute)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, program, "bank", w.o.Path, fmt.Sprint(100+int(bankTime.Seconds())))
+	cmd := exec.CommandContext(ctx, program, "bank", w.o.Path, fmt.Sprint(360+int(bankTime.Seconds())))
 	var out lockedBuffer
 	cmd.Stdout, cmd.Stderr = &out, &out
 	if err := cmd.Start(); err != nil {

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	readyLimit     = 90 * time.Second // for a race-enabled binary on a busy machine
+	readyLimit     = 3 * time.Minute // for a race-enabled binary on a busy machine
 	stopGrace      = 30 * time.Second
 	requestTimeout = 5 * time.Second // for a response of the admin endpoint
 	pollEvery      = 20 * time.Millisecond

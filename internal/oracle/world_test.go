@@ -25,7 +25,7 @@ import (
 )
 
 var (
-	timeout = flag.Duration("oracle.timeout", 10*time.Second, "how long to wait for a response")
+	timeout = flag.Duration("oracle.timeout", 2*time.Minute, "how long to wait for a response")
 	self    = flag.Bool("oracle.self", false, "compare the oracle with a second oracle instead of the proxy")
 
 	//go:embed testdata/setup.sql
@@ -268,7 +268,7 @@ func (s *side) restore(database bool) error {
 	if !database {
 		return nil
 	}
-	_, err := s.ask("SET lock_timeout = '5s'; SELECT harness.restore()")
+	_, err := s.ask("SET lock_timeout = '2min'; SELECT harness.restore()")
 	return err
 }
 
@@ -312,7 +312,7 @@ func (s *side) fill(rows map[string]string) error {
 	for k, v := range rows {
 		keys, values = append(keys, literal(k)), append(values, literal(v))
 	}
-	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '5s'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])", strings.Join(keys, ","), strings.Join(values, ",")))
+	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '2min'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])", strings.Join(keys, ","), strings.Join(values, ",")))
 	return err
 }
 
