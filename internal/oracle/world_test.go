@@ -268,7 +268,7 @@ func (s *side) restore(database bool) error {
 	if !database {
 		return nil
 	}
-	_, err := s.ask("SET lock_timeout = '2min'; SELECT harness.restore()")
+	_, err := s.ask("SET lock_timeout = '1min'; SELECT harness.restore()")
 	return err
 }
 
@@ -312,7 +312,7 @@ func (s *side) fill(rows map[string]string) error {
 	for k, v := range rows {
 		keys, values = append(keys, literal(k)), append(values, literal(v))
 	}
-	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '2min'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])", strings.Join(keys, ","), strings.Join(values, ",")))
+	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '1min'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])", strings.Join(keys, ","), strings.Join(values, ",")))
 	return err
 }
 
