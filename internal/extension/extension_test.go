@@ -410,6 +410,7 @@ func holdLocks(t *testing.T, n *group.Node) (lost func()) {
 			t.Fatal(err)
 		}
 	}
+	do(t, rests, "SAVEPOINT locked")
 	ended := make(chan error)
 	go func() {
 		_, err := works.Exec(t.Context(), "SELECT pg_sleep(300)")
@@ -417,11 +418,14 @@ func holdLocks(t *testing.T, n *group.Node) (lost func()) {
 	}()
 	return func() {
 		wantState(t, <-ended, "57014")
-		// The node ends the other transaction's locks at about the same time. A call reports that before it does anything.
+		// The node ends the other transaction's locks at about the same time, which cancels any statement that runs
+		// just then, even the rollback. After that, a call reports the loss before it does anything.
 		for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); {
-			do(t, rests, "SAVEPOINT before")
 			_, err := lock(t, rests, "rests", 0)
-			do(t, rests, "ROLLBACK TO before")
+			if _, err := rests.Exec(t.Context(), "ROLLBACK TO locked"); err != nil {
+				wantState(t, err, "57014")
+				do(t, rests, "ROLLBACK TO locked")
+			}
 			if err != nil && strings.Contains(err.Error(), "was lost") {
 				break
 			}
