@@ -25,7 +25,7 @@ func TestFirstGroup(t *testing.T) {
 	copyPackages(t, all)
 	for _, block := range shellBlocks(t, "../../docs/first-group.md") {
 		runBlock(t, all, block, func(name, script, said string) {
-			if strings.Contains(script, "SELECT raftable('maintenance')\"") && !strings.Contains(said, "\n on\n") {
+			if strings.Contains(script, "SELECT raftable('maintenance', 5000)") && !strings.Contains(said, "\n on\n") {
 				t.Errorf("%s: %s", name, said)
 			}
 		})
