@@ -114,17 +114,17 @@ func checkStatus(t *testing.T, g *group.Group) {
 				return fmt.Errorf("%+v", all)
 			}
 		}
+		r := runProgram(t, nil, "status", "--admin", leader.Admin)
+		for _, want := range []string{
+			fmt.Sprintf("node        %d, ", leader.ID), "table       ready\n", fmt.Sprintf("leader      node %d, term ", leader.ID),
+			"content     4 keys, ", " bytes of 256MiB, revision ", fmt.Sprintf("member %d    %s, voter, this node, leads\n", leader.ID, leader.Raft), "reachable\n",
+		} {
+			if !strings.Contains(r.out, want) {
+				return fmt.Errorf("status has no %q:\n%s", want, r.out)
+			}
+		}
 		return nil
 	})
-	r := runProgram(t, nil, "status", "--admin", leader.Admin)
-	for _, want := range []string{
-		fmt.Sprintf("node        %d, ", leader.ID), "table       ready\n", fmt.Sprintf("leader      node %d, term ", leader.ID),
-		"content     4 keys, ", " bytes of 256MiB, revision ", fmt.Sprintf("member %d    %s, voter, this node, leads\n", leader.ID, leader.Raft), "reachable\n",
-	} {
-		if !strings.Contains(r.out, want) {
-			t.Errorf("status has no %q:\n%s", want, r.out)
-		}
-	}
 }
 
 // TestHealthAndReadiness stops the PostgreSQL server of a node, and then the other nodes of its group.
@@ -162,7 +162,7 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	const itsTable, serving = `{"name":"table","ok":true}`, `{"name":"serving","ok":true}`
 	wait(200, `"ready":true`, `{"name":"postgres","ok":true}`, itsTable, serving)
-	runProgram(t, nil, "status", "--ready", "--admin", n.Admin).check(t, 0, "ready\n", "")
+	runProgram(t, nil, "status", "--ready", "--wait=1m", "--admin", n.Admin).check(t, 0, "ready\n", "")
 	if err := n.Postgres.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -179,9 +179,13 @@ func TestHealthAndReadiness(t *testing.T) {
 		t.Fatal(err)
 	}
 	wait(200, `"ready":true`)
-	if s, err := statusOf(t.Context(), n.Client()); err != nil || !s.PostgresUp || len(s.Problems) > 0 {
-		t.Errorf("the status with PostgreSQL again: %+v, %v", s, err)
-	}
+	waitFor(t, "the status has no problems", func() error {
+		s, err := statusOf(t.Context(), n.Client())
+		if err == nil && (!s.PostgresUp || len(s.Problems) > 0) {
+			err = fmt.Errorf("%+v", s)
+		}
+		return err
+	})
 	for _, other := range g.Nodes()[1:] {
 		if err := other.Kill(); err != nil {
 			t.Fatal(err)

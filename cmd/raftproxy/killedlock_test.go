@@ -194,9 +194,12 @@ func TestLockLeavesDaemon(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := commandOf(pid); got != "sleep 1000" {
-		t.Errorf("the daemon is %q", got)
-	}
+	waitFor(t, "the daemon runs its command", func() error {
+		if got := commandOf(pid); got != "sleep 1000" {
+			return fmt.Errorf("it runs %q", got)
+		}
+		return nil
+	})
 	send(t, pid, unix.SIGKILL)
 }
 

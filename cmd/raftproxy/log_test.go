@@ -130,6 +130,7 @@ func TestBacklog(t *testing.T) {
 		}
 	}()
 	b.end()
+	<-b.done // end waits only for flushLimit
 	_ = w.Close()
 	all := <-read
 	if got := int64(strings.Count(all, "x\n")); got != 3*backlogLines-lost || !strings.Contains(all, "lines of this log were lost") {

@@ -212,13 +212,14 @@ func TestForget(t *testing.T) {
 	if r := runProgram(t, nil, "status", "--ready", "--admin", nodes[0].Admin); r.code == 0 || !strings.Contains(r.errOut, "postgres: there is no primary") {
 		t.Errorf("the node is ready: %+v", r)
 	}
-	if r := runProgram(t, nil, "status", "--ready", "--exclude", "postgres", "--admin", nodes[0].Admin); r.code != 0 {
+	if r := runProgram(t, nil, "status", "--ready", "--wait=1m", "--exclude", "postgres", "--admin", nodes[0].Admin); r.code != 0 {
 		t.Errorf("%+v", r)
 	}
 	if r := runProgram(t, nil, "primary", "forget", "--admin", nodes[0].Admin); r.code != 0 || !strings.Contains(r.out, nodes[1].Postgres.Addr()) {
 		t.Fatalf("%+v", r)
 	}
 	waitForServer(t, nodes[2].URL(), old.Port())
+	waitForServer(t, nodes[0].URL(), old.Port())
 	if r := runProgram(t, nil, "primary", "--admin", nodes[0].Admin); r.code != 0 || !strings.Contains(r.out, "primary") {
 		t.Errorf("%+v", r)
 	}

@@ -167,12 +167,12 @@ func TestRestartOneByOne(t *testing.T) {
 				continue
 			}
 			for _, call := range []string{"SELECT raftable('k', $1)", "SELECT raftable('k') = $1"} {
+				conn, err := pgx.Connect(ctx, other.URL())
+				if err != nil {
+					t.Error(err)
+					continue
+				}
 				clients.Go(func() {
-					conn, err := pgx.Connect(ctx, other.URL())
-					if err != nil {
-						t.Error(err)
-						return
-					}
 					defer func() { _ = conn.Close(t.Context()) }()
 					for i := 0; ctx.Err() == nil; i++ {
 						if _, err := conn.Exec(ctx, call, strconv.Itoa(i)); err != nil && ctx.Err() == nil {

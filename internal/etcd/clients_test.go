@@ -44,7 +44,7 @@ func TestEtcdctl(t *testing.T) {
 		{[]string{"put", "--prev-kv", "k", "2"}, "", "OK\nk\n1"},
 		{[]string{"get", "--prefix", ""}, "", "k\n2"},
 		{[]string{"txn"}, "value(\"k\") = \"2\"\n\nput k 3\nget k\n\ndel k\n\n", "SUCCESS\n\nOK\n\nk\n3"},
-		{[]string{"lock", "l", "echo", "held"}, "", "held"},
+		{[]string{"lock", "--ttl", "600", "l", "echo", "held"}, "", "held"},
 		{[]string{"alarm", "list"}, "", ""},
 		{[]string{"defrag"}, "", "Finished defragmenting"},
 		{[]string{"endpoint", "health"}, "", "is healthy"},

@@ -426,7 +426,7 @@ func holdLocks(t *testing.T, n *group.Node) (lost func()) {
 				wantState(t, err, "57014")
 				do(t, rests, "ROLLBACK TO locked")
 			}
-			if err != nil && strings.Contains(err.Error(), "was lost") {
+			if err != nil && strings.Contains(err.Error(), "of this transaction was lost") {
 				break
 			}
 		}
