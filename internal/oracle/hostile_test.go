@@ -32,6 +32,9 @@ func TestHostileSchema(t *testing.T) {
 		t.Skip("runs all cases again")
 	}
 	w := sharedWorld(t)
+	usual := *timeout
+	*timeout *= 10 // each use of the schema runs a function and raises a notice
+	t.Cleanup(func() { *timeout = usual })
 	w.makeHostile(t)
 	cases, used := 0, 0
 	for _, f := range readCaseFiles(t) {
