@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // firstFormatDirs unpacks two data directories that were written by the last version with the first format: one of a
@@ -55,7 +57,7 @@ func TestRestoreFirstFormat(t *testing.T) {
 // TestRestoreDamagedFirstFormat damages each file in turn: it flips a byte in the middle, truncates the file, or
 // removes it. A restore either has all keys, or fails and writes nothing.
 func TestRestoreDamagedFirstFormat(t *testing.T) {
-	slow(t)
+	need.Time(t)
 	count := 0
 	for how, old := range firstFormatDirs(t) {
 		err := filepath.WalkDir(old, func(name string, d fs.DirEntry, err error) error {

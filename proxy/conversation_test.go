@@ -10,6 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -82,7 +83,7 @@ func TestConversationsPostgres(t *testing.T) {
 	switch {
 	case *faultRuns > 0:
 		n = max(1, *faultRuns/20)
-	case testing.Short():
+	case need.Short(t):
 		n = 40
 	}
 	seed := faultSeedOf(t, n)

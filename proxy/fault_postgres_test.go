@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -112,7 +113,7 @@ func TestFaultsPostgres(t *testing.T) {
 	switch {
 	case *faultRuns > 0:
 		n = max(1, *faultRuns/20)
-	case testing.Short():
+	case need.Short(t):
 		n = 60
 	}
 	seed := faultSeedOf(t, n)

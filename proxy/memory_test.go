@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
 	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -79,8 +80,8 @@ func (h *heapWatch) pour(w io.Writer, n int) {
 	}
 }
 
-func largeSize(full int) int {
-	if testing.Short() {
+func largeSize(t *testing.T, full int) int {
+	if need.Short(t) {
 		return full / 16
 	}
 	return full
@@ -104,7 +105,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 		"copy": {"COPY (SELECT repeat('x', %d)) TO STDOUT", 64 << 20, 'd', 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			size := largeSize(c.size)
+			size := largeSize(t, c.size)
 			h := watchHeap(t)
 			w.deadline()
 			w.send(query(fmt.Sprintf(c.text, size)))
@@ -140,7 +141,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.run(&script{lines: []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT length($1::text)"`, "> sync", "> wait"}})
-	size := largeSize(64 << 20)
+	size := largeSize(t, 64 << 20)
 	t.Run("parameter", func(t *testing.T) {
 		h := watchHeap(t)
 		w.deadline()
@@ -177,7 +178,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 func TestGigabyte(t *testing.T) {
 	skipIfShort(t)
 	extendTimeout(t)
-	size := largeSize(1<<30 - 1)
+	size := largeSize(t, 1<<30 - 1)
 	server := newEcho(t)
 	_, addr := startProxy(t, Config{Upstream: server, Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)

@@ -17,6 +17,7 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -127,7 +128,7 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	ragged := both
 	ragged.cut = cuts["random borders"]
 	each, all, part := 1, 1, 4
-	if testing.Short() {
+	if need.Short(t) {
 		each, all, part = 4, 10, 20
 	}
 	return []wireVariant{

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // compileC builds testdata/creader.c together with the C library.
@@ -120,7 +122,7 @@ func TestCReadsWhileWritten(t *testing.T) {
 		"fast": nil, "thread": {"-g", "-fsanitize=thread"}, "address": {"-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if testing.Short() && flags != nil {
+			if flags != nil && need.Short(t) {
 				t.Skip("takes long")
 			}
 			checkBankInC(t, flags...)
@@ -174,9 +176,7 @@ func (b *lockedBuffer) String() string {
 
 // TestCDamagedSegments compares the C reader, built with sanitizers, with the Go reader on damaged segments.
 func TestCDamagedSegments(t *testing.T) {
-	if testing.Short() {
-		t.Skip("takes long")
-	}
+	need.Time(t)
 	program := compileC(t, "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 	segments := readCorpus(t)
 	if len(segments) < 10 {

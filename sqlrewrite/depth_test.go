@@ -12,6 +12,8 @@ import (
 
 	pg_query "github.com/pganalyze/pg_query_go/v6"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // towers returns texts whose parse trees get deeper with n.
@@ -186,9 +188,7 @@ func TestDepth(t *testing.T) {
 
 // TestLimits shows that flat texts of any length are accepted, and that deep ones are not.
 func TestLimits(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a long proof")
-	}
+	need.Time(t)
 	flat := map[string]string{
 		"IN list":      repeat("select raftable('a') where 1 in (1", ",1", ")")(200_000),
 		"VALUES":       repeat("insert into t values (1,'a',raftable('b'))", ",(1,'a','b')", "")(100_000),

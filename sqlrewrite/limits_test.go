@@ -5,13 +5,13 @@ import (
 	"errors"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestTooManyCalls checks which statements are refused, and the error position.
 func TestTooManyCalls(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a long proof")
-	}
+	need.Time(t)
 	height, wide := depthLimit/2, 2*maxAncestors/depthLimit
 	for name, text := range map[string]string{
 		"many":          "SELECT 1 IN (raftable('a')" + strings.Repeat(",raftable('a')", maxCalls) + ")",

@@ -6,6 +6,8 @@ import (
 	"math/rand"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var sentenceCount = flag.Int("sentences", 400, "number of random statements")
@@ -246,9 +248,7 @@ func (s *sentences) statement() string {
 
 // TestRewrittenAtRandom compares random statements.
 func TestRewrittenAtRandom(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a long proof")
-	}
+	need.Time(t)
 	p := newPair(t)
 	p.unordered, p.mistakes = true, true
 	seen := map[string]int{}

@@ -12,15 +12,15 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 const manifests = "../../deploy/kubernetes.yaml"
 
 // TestManifests decodes the manifests with the types of the Kubernetes API.
 func TestManifests(t *testing.T) {
-	if testing.Short() {
-		t.Skip("compiles the API")
-	}
+	need.Time(t)
 	if out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../internal/tools/manifests", ".", "../"+manifests).CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
 	}

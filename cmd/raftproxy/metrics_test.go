@@ -17,6 +17,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/child"
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // needPrometheus skips the test if Prometheus is not installed. "make test-all" installs it, so in CI this is an
@@ -25,7 +26,7 @@ func needPrometheus(t *testing.T) {
 	t.Helper()
 	for _, name := range []string{"prometheus", "promtool"} {
 		if _, err := exec.LookPath(name); err != nil {
-			if os.Getenv("CI") == "true" && !testing.Short() {
+			if os.Getenv("CI") == "true" && !need.Short(t) {
 				t.Fatal(err)
 			}
 			t.Skip(err)

@@ -12,6 +12,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // packages builds the packages of this version once, in a directory that is removed together with the program under
@@ -125,9 +127,7 @@ func (d *debian) run(t *testing.T, script string) string {
 
 // TestPackages installs an earlier version on a Debian, upgrades it, adds the extension, and removes everything.
 func TestPackages(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds packages")
-	}
+	need.Time(t)
 	t.Parallel()
 	now, err := packages()
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // needPatroni skips the test if Patroni is not installed. "make test-all" installs it, so in CI this is an error,
@@ -15,7 +16,7 @@ import (
 func needPatroni(t *testing.T) {
 	t.Helper()
 	if err := pgtest.HasPatroni(); err != nil {
-		if os.Getenv("CI") == "true" && !testing.Short() {
+		if os.Getenv("CI") == "true" && !need.Short(t) {
 			t.Fatal(err)
 		}
 		t.Skip(err)

@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // encodingOracle has functions that convert single characters in PostgreSQL. They return NULL if the conversion
@@ -68,7 +69,7 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 	for name, e := range encodings {
 		_, single := e.(singleByte)
 		multibyte := !single
-		if testing.Short() && multibyte {
+		if multibyte && need.Short(t) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

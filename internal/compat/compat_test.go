@@ -4,15 +4,15 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestClients runs all programs through one proxy, one after the other, because they share the table. Both
 // connections of the proxy use TLS, which each program implements in its own way. All other tests run without
 // TLS.
 func TestClients(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs many programs")
-	}
+	need.Time(t)
 	w := newWorld(t, true)
 	for _, p := range []struct {
 		name string // as in docs/compatibility.md

@@ -130,7 +130,7 @@ const (
 )
 
 func (w *world) testDriver(t *testing.T, d driver) {
-	need(t, d.packages, d.probe...)
+	needDriver(t, d.packages, d.probe...)
 	w.clear(t)
 	dir := t.TempDir()
 	in := func(args []string) (out []string) {
@@ -173,8 +173,8 @@ func (w *world) idle(t *testing.T) {
 	eventually(t, endLimit, "all sessions ended", func() bool { return w.proxy.Sessions() == 0 })
 }
 
-// need skips the test if a probe fails. In CI, the test fails instead.
-func need(t *testing.T, packages string, probe ...string) {
+// needDriver skips the test if a probe fails. In CI, the test fails instead.
+func needDriver(t *testing.T, packages string, probe ...string) {
 	t.Helper()
 	cmd := exec.Command(probe[0], probe[1:]...)
 	cmd.Dir = "testdata"

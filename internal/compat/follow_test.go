@@ -14,15 +14,14 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/rs/zerolog"
 
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
 // TestFollow runs clients that keep a copy of the table with raftable_changes(). They switch between three
 // nodes while the table changes. At the end, each copy must be equal to the table.
 func TestFollow(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs many programs")
-	}
+	need.Time(t)
 	w := newWorld(t, false)
 	logger := zerolog.New(zerolog.NewTestWriter(t))
 	var ports []string
@@ -39,7 +38,7 @@ func TestFollow(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			for _, d := range drivers {
 				if d.name == name {
-					need(t, d.packages, d.probe...)
+					needDriver(t, d.packages, d.probe...)
 				}
 			}
 			w.follow(t, func() (copied map[string]string) {

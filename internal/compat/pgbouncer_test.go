@@ -19,6 +19,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/child"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
@@ -26,14 +27,12 @@ import (
 // proxy and PostgreSQL. Many clients share a few connections. RAFTPROXY_PGBOUNCER is the path of PgBouncer if
 // it is not in PATH.
 func TestPgBouncer(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs a pooler")
-	}
+	need.Time(t)
 	path := os.Getenv("RAFTPROXY_PGBOUNCER")
 	if path == "" {
 		path = "pgbouncer"
 	}
-	need(t, "pgbouncer", path, "--version")
+	needDriver(t, "pgbouncer", path, "--version")
 	documented(t, "PgBouncer")
 	w := newWorld(t, false)
 	// With shared connections, clients can only use parameters in these ways, and have no session state of their

@@ -10,20 +10,19 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
 // TestWritersWithPgBouncer checks access rules with PgBouncer in front of the proxy, and behind it. In both places, the
 // user of the pool counts, and roles that a transaction sets.
 func TestWritersWithPgBouncer(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs a pooler")
-	}
+	need.Time(t)
 	path := os.Getenv("RAFTPROXY_PGBOUNCER")
 	if path == "" {
 		path = "pgbouncer"
 	}
-	need(t, "pgbouncer", path, "--version")
+	needDriver(t, "pgbouncer", path, "--version")
 	w := newWorld(t, false)
 	quoted := "'" + strings.ReplaceAll(password, "'", "''") + "'"
 	admin := w.pgxConnect(t, pgx.QueryExecModeSimpleProtocol)

@@ -25,6 +25,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/child"
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var (
@@ -45,7 +46,7 @@ func TestRandom(t *testing.T) {
 		seed = uint64(time.Now().UnixNano())
 	}
 	n := *randomCount
-	if testing.Short() {
+	if need.Short(t) {
 		n = min(n, 500)
 	}
 	t.Logf("-etcd.seed %d", seed)

@@ -20,6 +20,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var (
@@ -169,9 +170,7 @@ func ask(t *testing.T, url, sql string) string {
 }
 
 func TestExtension(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs servers")
-	}
+	need.Time(t)
 	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
 	first, second := g.Nodes()[0], g.Nodes()[1]
 	ask(t, first.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+first.ShmPath()+"'")
@@ -241,9 +240,7 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 // TestCompanion runs the script that raftproxy prints, with the limited rights that users have on managed
 // servers.
 func TestCompanion(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs servers")
-	}
+	need.Time(t)
 	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"})
 	n := g.Nodes()[0]
 	for _, sql := range []string{

@@ -20,6 +20,7 @@ import (
 	"github.com/raftproxy/raftproxy/client"
 	"github.com/raftproxy/raftproxy/internal/local"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/shm"
 )
@@ -278,7 +279,7 @@ func TestExamples(t *testing.T) {
 			if p.build != nil {
 				program = p.build[0]
 			}
-			if _, err := exec.LookPath(program); err != nil && (os.Getenv("CI") != "true" || testing.Short()) { // "make test-all" installs it
+			if _, err := exec.LookPath(program); err != nil && (os.Getenv("CI") != "true" || need.Short(t)) { // "make test-all" installs it
 				t.Skip(err)
 			}
 			if p.build != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestCatalogue replaces string constants by calls in existing statements: the definitions of all system
@@ -37,7 +38,7 @@ func TestCatalogue(t *testing.T) {
 	}
 	r.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	checked := min(len(all), max(100, *randomCount/15))
-	if testing.Short() {
+	if need.Short(t) {
 		checked = 30
 	}
 	var differences []error

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 //go:embed testdata/hostile.sql
@@ -28,9 +30,7 @@ var allowedUses = map[string]string{
 // client's own statements may use the schema, as they do in a plain PostgreSQL server. SQL that the proxy
 // adds must not, because it would run with the rights of the client.
 func TestHostileSchema(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs all cases again")
-	}
+	need.Time(t)
 	w := sharedWorld(t)
 	usual := *timeout
 	*timeout *= 10 // each use of the schema runs a function and raises a notice

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // language is a language other than English for PostgreSQL's messages. Most machines with a PostgreSQL of
@@ -46,7 +48,7 @@ func TestLanguage(t *testing.T) {
 	}
 	says := func(s *step) bool {
 		return !s.ours && slices.ContainsFunc(s.want, func(line string) bool {
-			return testing.Short() && reworded.MatchString(line) || !testing.Short() && (line[0] == 'E' || line[0] == 'N')
+			return need.Short(t) && reworded.MatchString(line) || !need.Short(t) && (line[0] == 'E' || line[0] == 'N')
 		})
 	}
 	for _, f := range readCaseFiles(t) {

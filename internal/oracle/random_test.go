@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var (
@@ -27,7 +29,7 @@ func TestRandom(t *testing.T) {
 		seed = uint64(time.Now().UnixNano())
 	}
 	n := *randomCount
-	if testing.Short() {
+	if need.Short(t) {
 		n = min(n, 300)
 	}
 	t.Logf("-oracle.seed %d", seed)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy"
 )
@@ -71,7 +72,7 @@ func TestRandomWriters(t *testing.T) {
 			}
 		})
 		n, denied := min(*randomCount, 1500), 0
-		if testing.Short() {
+		if need.Short(t) {
 			n = 100
 		}
 		for i := range n {
