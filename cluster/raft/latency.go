@@ -9,6 +9,7 @@ import (
 type latency struct {
 	since   atomic.Int64 // start of the current write in Unix nanoseconds, 0 if there is none
 	average atomic.Int64 // nanoseconds, a moving average of the synced writes
+	last    atomic.Int64 // nanoseconds, the duration of the last synced write
 }
 
 // begin marks the start of a write. The caller must call end after the write.
@@ -19,6 +20,7 @@ func (p *latency) begin() (end func()) {
 
 // record adds the duration of a synced write to the average.
 func (p *latency) record(took time.Duration) {
+	p.last.Store(int64(took))
 	old := p.average.Load()
 	p.average.Store(old + (int64(took)-old)/8)
 }

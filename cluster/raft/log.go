@@ -38,12 +38,15 @@ type logStore struct {
 	floor *floor
 	// recovering is set by Recover: all entries count as committed, and nothing is written.
 	recovering bool
+	// syncing is called before an update is written and synced.
+	syncing func(*pb.Update)
 
 	cache         entryCache
 	last          atomic.Pointer[LastEntry]
 	term          atomic.Uint64 // stored term
 	times         logTimes
 	latency       latency
+	stepped       atomic.Int64          // time of the library's last call of SaveRaftState, in Unix nanoseconds
 	failing       atomic.Pointer[error] // last error of the current write, nil if it has not failed
 	closed        sync.Once
 	sinceSnapshot atomic.Int64  // size of the entries after the newest snapshot, in bytes
@@ -59,6 +62,7 @@ type LogState struct {
 	Applied       uint64
 	SinceSnapshot int64         // size of the entries after the newest snapshot, in bytes
 	Latency       time.Duration // average duration of a write, including its sync
+	LastLatency   time.Duration // duration of the last write
 }
 
 // LogState returns the state of the log. It returns false before OpenLog.
@@ -67,7 +71,8 @@ func (r *Replica) LogState() (LogState, bool) {
 	if s == nil {
 		return LogState{}, false
 	}
-	return LogState{s.term.Load(), *s.last.Load(), s.committed.Load(), s.applied.Load(), s.sinceSnapshot.Load(), s.latency.mean()}, true
+	return LogState{s.term.Load(), *s.last.Load(), s.committed.Load(), s.applied.Load(), s.sinceSnapshot.Load(), s.latency.mean(),
+		time.Duration(s.latency.last.Load())}, true
 }
 
 // DiskFault returns an error while the log cannot be written, or while a write takes longer than
@@ -123,7 +128,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 	s := &logStore{
 		// The library derives the same path.
 		dir: filepath.Join(host.NodeHostDir, name, fmt.Sprintf("%020d", host.DeploymentID)),
-		cfg: cfg,
+		cfg: cfg, syncing: func(*pb.Update) {},
 	}
 	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) { cfg.Logger.Error().Err(err).Msg("snapshot not saved") })
 	s.last.Store(&LastEntry{})
@@ -300,6 +305,7 @@ func (s *logStore) readAll(first, last uint64) error {
 // SaveRaftState writes and syncs updates. It blocks while the disk is full or fails.
 func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 	defer s.latency.begin()()
+	s.stepped.Store(time.Now().UnixNano())
 	for i := range updates {
 		s.applied.Store(updates[i].LastApplied)
 	}
@@ -311,6 +317,9 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 		s.cfg.AwaitSpace()
 		if sendsEntries(updates) {
 			runtime.Gosched()
+		}
+		for i := range updates {
+			s.syncing(&updates[i])
 		}
 	}
 	began := time.Now()

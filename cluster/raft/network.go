@@ -214,6 +214,10 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 	switch {
 	case guard == nil, m.Type == pb.Replicate && len(m.Entries) > 0 && r.cfg.Overloaded(), !guard.receive(m):
 		return false
+	case isKeepalive(m):
+		r.receiveKeepalive(m)
+	case m.Type == pb.HeartbeatResp, m.Type == pb.ReplicateResp:
+		r.followers.received(m)
 	case m.Type == pb.Propose:
 		return r.mayPropose(m)
 	case m.Type == pb.ReadIndex && len(m.Entries) > 0:
@@ -266,6 +270,7 @@ func (r *Replica) maySend(m *pb.Message) bool {
 		return false
 	}
 	r.reads.sent(m)
+	r.followers.sent(m)
 	return true
 }
 
@@ -286,4 +291,12 @@ func (r *Replica) enqueue(m pb.Message) bool {
 		n.t.Send(m.To, payloadOf(&pb.MessageBatch{Requests: []pb.Message{m}}), 1)
 	}
 	return n != nil
+}
+
+// sendUrgent sends a message on the express link, without blocking. The message can get lost, or overtake others.
+func (r *Replica) sendUrgent(m pb.Message) {
+	if n := r.net.Load(); n != nil {
+		m.ShardID = shardID
+		n.t.SendUrgent(m.To, payloadOf(&pb.MessageBatch{Requests: []pb.Message{m}}))
+	}
 }

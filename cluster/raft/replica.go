@@ -29,6 +29,7 @@ type Config struct {
 	RTT                time.Duration // duration of a tick of the Raft clock
 	ElectionRTT        uint64        // election timeout in ticks
 	HeartbeatRTT       uint64        // interval between heartbeats in ticks
+	DiskTimeout        time.Duration // duration of a write to the log after which this member counts as failed
 	SnapshotEntries    uint64        // number of entries between two snapshots
 	CompactionOverhead uint64        // number of entries before a snapshot that are kept
 	QueueBytes         uint64        // limit for each message queue: one to each member, and one for all received messages
@@ -76,14 +77,15 @@ type Directory interface {
 
 // Replica is a member's Raft node with its log. All methods are safe for concurrent use.
 type Replica struct {
-	cfg    Config
-	group  uint64                    // number of the group, set by OpenLog
-	log    atomic.Pointer[logStore]  // nil before OpenLog
-	guard  atomic.Pointer[VoteGuard] // nil before Require
-	net    atomic.Pointer[network]   // nil while no Raft node runs
-	reads  leaderReads
-	asking asking
-	events events
+	cfg       Config
+	group     uint64                    // number of the group, set by OpenLog
+	log       atomic.Pointer[logStore]  // nil before OpenLog
+	guard     atomic.Pointer[VoteGuard] // nil before Require
+	net       atomic.Pointer[network]   // nil while no Raft node runs
+	reads     leaderReads
+	asking    asking
+	followers followers
+	events    events
 
 	// mu is read-locked during each call of host, since the library does not allow calls while it closes.
 	mu    sync.RWMutex
@@ -174,6 +176,7 @@ func (r *Replica) OpenLog(group uint64) error {
 	if err != nil {
 		return err
 	}
+	log.syncing = r.requestVotes
 	r.log.Store(log)
 	return nil
 }
@@ -244,6 +247,7 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	}
 	// The node must not start in an earlier term than the one in which it may have voted.
 	r.Inject(pb.Message{Type: pb.NoOP, To: uint64(r.cfg.ID), Term: start.Term})
+	r.tasks.Go(r.keepAlive)
 	return nil
 }
 

@@ -156,14 +156,13 @@ type served struct {
 
 // await waits for the first byte of the next frame.
 func (s *served) await(r *bufio.Reader) error {
-	if r.Buffered() > 0 {
-		return nil
-	}
-	if err := s.conn.SetReadDeadline(time.Now().Add(silenceLimit)); err != nil {
-		return err
-	}
-	if _, err := r.Peek(1); err != nil {
-		return err
+	if r.Buffered() == 0 {
+		if err := s.conn.SetReadDeadline(time.Now().Add(silenceLimit)); err != nil {
+			return err
+		}
+		if _, err := r.Peek(1); err != nil {
+			return err
+		}
 	}
 	return s.conn.SetReadDeadline(time.Now().Add(frameLimit))
 }

@@ -1,0 +1,82 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/raftproxy/raftproxy/cluster/raft"
+)
+
+// A command in the log delays all later commands until it has reached a majority, and cannot be withdrawn. So each node
+// limits the size of its large commands that are on their way. The others wait in the node, in order. Small commands
+// overtake them there, and a command whose call times out there has had no effect.
+const (
+	windowBytes  = 4 << 20 // size of the large commands on their way; a single command may be larger
+	smallCommand = 4 << 10 // size up to which a command does not count
+)
+
+// minRate is the minimum rate, in bytes per second, at which commands are expected to reach the other members and their
+// disks. If they are slower, they are proposed again, which adds to the load.
+const minRate = 1 << 20
+
+func newSendWindow() *semaphore.Weighted { return semaphore.NewWeighted(windowBytes) }
+
+// share returns the part of the window that the command needs.
+func (p *proposal) share() int64 {
+	if len(p.bytes) <= smallCommand {
+		return 0
+	}
+	return min(int64(len(p.bytes)), windowBytes)
+}
+
+// transferTime returns how long the command may need, together with those that precede it in the window.
+func (p *proposal) transferTime() time.Duration {
+	if p.share() == 0 {
+		return 0
+	}
+	_, outstanding := p.by.sess.load()
+	return time.Duration(max(int64(len(p.bytes)), min(outstanding, windowBytes))) * time.Second / minRate
+}
+
+// enterWindow waits until there is room for the command. It returns false if one of the events that end proposal.wait
+// occurs first.
+func (p *proposal) enterWindow(ctx context.Context, leader *raft.Leadership) bool {
+	if p.share() == 0 || p.by.window.TryAcquire(p.share()) {
+		return true
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		defer cancel()
+		select {
+		case <-p.done:
+		case <-leader.Changed():
+		case <-p.by.closing:
+		case <-ctx.Done():
+		}
+	}()
+	return p.by.window.Acquire(ctx, p.share()) == nil
+}
+
+// leaveWindow releases the room of the command. If the call has stopped waiting for a command that is still on its way,
+// pending is the channel of its result. The command then keeps its room until it has arrived, or for at most limit.
+func (p *proposal) leaveWindow(leader *raft.Leadership, pending <-chan raft.Result, limit time.Duration) {
+	share := p.share()
+	switch {
+	case share == 0:
+	case pending == nil:
+		p.by.window.Release(share)
+	default:
+		go func() {
+			defer p.by.window.Release(share)
+			select {
+			case <-pending:
+			case <-leader.Changed():
+			case <-p.by.closing:
+			case <-time.After(limit):
+			}
+		}()
+	}
+}
