@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Fails if the exported Go API outside internal is incompatible with the API of an earlier commit: api.sh [COMMIT].
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+readonly release=${1:-6ce6d9f}
+readonly version=v0.0.0-20261121134650-e1094eeca1b5
+git() { command git -c safe.directory="$PWD" "$@"; }
+
+if ! git cat-file -e "$release^{commit}" 2>/dev/null && [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
+	echo "api: NOT CHECKED, because this copy of the repository lacks the history up to $release" >&2
+	exit 0
+fi
+GOBIN=$PWD/bin GOFLAGS= go install "golang.org/x/exp/cmd/apidiff@$version"
+readonly apidiff=$PWD/bin/apidiff module=$(go list -m)
+
+old=$(mktemp -d)
+trap 'rm -rf "$old"' EXIT
+git archive "$release" | tar -x -C "$old"
+(cd "$old" && "$apidiff" -m -w api "$module")
+changes=$("$apidiff" -m -incompatible "$old/api" "$module" 2>"$old/errors") || { cat "$old/errors" >&2; exit 1; }
+if [ -n "$changes" ]; then
+	printf 'api: these changes break programs that were written for %s:\n%s\n' "$release" "$changes" >&2
+	exit 1
+fi
+echo "api: compatible with $release"

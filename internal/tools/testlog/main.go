@@ -1,0 +1,127 @@
+// Command testlog collects the results of several runs of "go test -json" in a file.
+//
+//	testlog read FILE          reads a run from standard input, and prints its failures
+//	testlog rest FILE FLAG...  runs the tests that have done less in short mode, with these flags of "go test"
+//	testlog summary FILE       prints the skipped tests and the slowest tests
+package main
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+)
+
+func main() {
+	if err := run(os.Args[1:]); err != nil {
+		fmt.Fprintln(os.Stderr, "testlog:", err)
+		os.Exit(1)
+	}
+}
+
+func run(args []string) error {
+	if len(args) < 2 {
+		return errors.New("usage: testlog read|rest|summary FILE")
+	}
+	file, err := os.OpenFile(args[1], os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o644)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	var earlier []result
+	for d := json.NewDecoder(file); d.More(); {
+		var r result
+		if err := d.Decode(&r); err != nil {
+			return err
+		}
+		earlier = append(earlier, r)
+	}
+	switch args[0] {
+	case "read":
+		return record(file, os.Stdin, os.Stdout)
+	case "rest":
+		return runRest(file, earlier, args[2:])
+	case "summary":
+		summarize(os.Stdout, earlier)
+		return nil
+	}
+	return fmt.Errorf("unknown command %q", args[0])
+}
+
+// record reads a run of "go test -json", prints its report to out, and appends its results to file.
+func record(file io.Writer, in io.Reader, out io.Writer) error {
+	results, failure := parse(in, out)
+	var lines bytes.Buffer
+	for _, r := range results {
+		if err := json.NewEncoder(&lines).Encode(r); err != nil {
+			return err
+		}
+	}
+	_, err := file.Write(lines.Bytes())
+	return errors.Join(failure, err)
+}
+
+// packagesAtOnce is the number of packages that runRest tests at the same time. Many tests mostly wait.
+const packagesAtOnce = 3
+
+// runRest runs the tests that have done less in short mode. Each package needs a command of its own, since tests of
+// different packages can have the same name.
+func runRest(file io.Writer, earlier []result, flags []string) error {
+	rest := shortened(earlier)
+	// The packages with the most tests take longest, so they start first.
+	packages := slices.SortedFunc(maps.Keys(rest), func(a, b string) int {
+		return cmp.Or(cmp.Compare(len(rest[b]), len(rest[a])), cmp.Compare(a, b))
+	})
+	var group errgroup.Group
+	group.SetLimit(packagesAtOnce)
+	var printing sync.Mutex
+	for _, pkg := range packages {
+		group.Go(func() error {
+			pattern := "^(" + strings.Join(rest[pkg], "|") + ")$"
+			out, err := exec.Command("go", slices.Concat([]string{"test", "-json", "-run", pattern}, flags, []string{pkg})...).CombinedOutput()
+			printing.Lock()
+			defer printing.Unlock()
+			return cmp.Or(record(file, bytes.NewReader(out), os.Stdout), err)
+		})
+	}
+	return group.Wait()
+}
+
+// shortened returns the names of the tests that have done less in short mode, by package.
+func shortened(results []result) map[string][]string {
+	names := make(map[string][]string)
+	for _, r := range results {
+		if r.Short {
+			names[r.Package] = append(names[r.Package], r.Test)
+		}
+	}
+	return names
+}
+
+const slowestCount = 20
+
+// summarize prints the tests that were skipped for another reason than short mode, and the slowest tests.
+func summarize(out io.Writer, results []result) {
+	for _, r := range results {
+		if !r.Short {
+			for _, why := range r.Skipped {
+				_, _ = fmt.Fprintf(out, "skipped: %s %s\n", r.shortPackage(), why)
+			}
+		}
+	}
+	slices.SortStableFunc(results, func(a, b result) int { return cmp.Compare(b.Seconds, a.Seconds) })
+	_, _ = fmt.Fprintf(out, "The %d slowest tests:\n", slowestCount)
+	for _, r := range results[:min(len(results), slowestCount)] {
+		_, _ = fmt.Fprintf(out, "%7.1f s  %s %s\n", r.Seconds, r.shortPackage(), r.Test)
+	}
+}

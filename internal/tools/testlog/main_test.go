@@ -1,0 +1,63 @@
+package main
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// goTest returns the output of "go test -json" for a package with the given tests.
+func goTest(t *testing.T, tests string) string {
+	t.Helper()
+	dir := t.TempDir()
+	for name, text := range map[string]string{"go.mod": "module sample\ngo 1.25\n", "a_test.go": "package a\nimport \"testing\"\n" + tests} {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	cmd := exec.Command("go", "test", "-json", "-vet=off")
+	cmd.Dir = dir
+	out, _ := cmd.CombinedOutput()
+	return string(out)
+}
+
+func TestResults(t *testing.T) {
+	t.Parallel()
+	run := goTest(t, `
+func TestWhole(t *testing.T)   { t.Log("quiet") }
+func TestSkipped(t *testing.T) { t.Skip("no root") }
+func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.ShortAttr+`", "true"); t.Skip("takes long") }) }`)
+	var out strings.Builder
+	results, err := parse(strings.NewReader(run), &out)
+	if rest := shortened(results)["sample"]; err != nil || !slices.Equal(rest, []string{"TestShort"}) {
+		t.Errorf("the rest is %q: %v", rest, err)
+	}
+	summarize(&out, results)
+	if s := out.String(); !strings.Contains(s, "no root") || !strings.Contains(s, "sample TestWhole") || strings.Contains(s, "quiet") || strings.Contains(s, "takes long") {
+		t.Errorf("the report is:\n%s", s)
+	}
+	for _, incomplete := range []string{"", run[:len(run)/2]} {
+		if _, err := parse(strings.NewReader(incomplete), &out); err == nil {
+			t.Errorf("no error for an incomplete run:\n%s", incomplete)
+		}
+	}
+}
+
+func TestFailures(t *testing.T) {
+	t.Parallel()
+	for name, tests := range map[string]string{
+		"error":    `func TestA(t *testing.T) { t.Run("b", func(t *testing.T) { t.Error("theReason") }) }`,
+		"panic":    `func TestA(t *testing.T) { go panic("theReason"); select {} }`,
+		"compiler": `func TestA(t *testing.T) { theReason() }`,
+	} {
+		var out strings.Builder
+		if _, err := parse(strings.NewReader(goTest(t, tests)), &out); err == nil || !strings.Contains(out.String(), "theReason") {
+			t.Errorf("%s: %v; the report is:\n%s", name, err, &out)
+		}
+	}
+}

@@ -1,0 +1,125 @@
+package main
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// shortAttr is need.ShortAttr. Only tests may import that package.
+const shortAttr = "short"
+
+// result describes a run of a top-level test, with its subtests.
+type result struct {
+	Package, Test string
+	Seconds       float64  // its own time, or the sum of its subtests if they have run in parallel
+	Short         bool     // it has done less because of -short
+	Skipped       []string // names of the skipped tests, with their last messages
+}
+
+func (r result) shortPackage() string {
+	return strings.TrimPrefix(r.Package, "github.com/raftproxy/raftproxy/")
+}
+
+// event is a line of "go test -json".
+type event struct {
+	Elapsed                            float64
+	Action, Package, Test, Output, Key string
+}
+
+// running is a package whose tests have not ended.
+type running struct {
+	output  map[string][]string // of the tests that have not ended; "" is the package itself
+	results map[string]*result  // of the top-level tests that have not ended
+}
+
+// parse reads a run of "go test -json". It prints the output of failed tests and a line for each package. It returns an
+// error if anything has failed, or if the run is incomplete.
+func parse(in io.Reader, out io.Writer) (results []result, err error) {
+	packages := make(map[string]*running)
+	ended := 0
+	show := func(lines ...string) { _, _ = io.WriteString(out, strings.Join(lines, "")) }
+	for lines := bufio.NewReader(in); ; {
+		line, readErr := lines.ReadString('\n')
+		if readErr != nil {
+			show(line)
+			break
+		}
+		var e event
+		if json.Unmarshal([]byte(line), &e) != nil {
+			show(line) // from make, or from a program that it runs
+			continue
+		}
+		if e.Package == "" {
+			show(e.Output) // from the compiler
+			continue
+		}
+		p := packages[e.Package]
+		if p == nil {
+			p = &running{make(map[string][]string), make(map[string]*result)}
+			packages[e.Package] = p
+		}
+		switch {
+		case e.Action == "output":
+			if !strings.HasPrefix(e.Output, "=== ") && e.Output != "PASS\n" {
+				p.output[e.Test] = append(p.output[e.Test], e.Output)
+			}
+		case e.Test != "":
+			if e.Action == "fail" {
+				show(p.output[e.Test]...)
+			}
+			if r := p.update(e); r != nil {
+				results = append(results, *r)
+			}
+		case e.Action == "pass", e.Action == "fail", e.Action == "skip":
+			// After a panic or a timeout, the reason is in the output of a test that has not ended.
+			for _, test := range slices.Backward(slices.Sorted(maps.Keys(p.output))) {
+				if e.Action != "skip" {
+					show(p.output[test]...)
+				}
+			}
+			if e.Action == "fail" {
+				err = errors.Join(err, fmt.Errorf("%s has failed", e.Package))
+			}
+			delete(packages, e.Package)
+			ended++
+		}
+	}
+	if len(packages) > 0 || ended == 0 {
+		err = errors.Join(err, errors.New("the tests have not run to their end"))
+	}
+	return results, err
+}
+
+// update handles an event of a test. If a top-level test has ended, update returns its result.
+func (p *running) update(e event) *result {
+	top, _, _ := strings.Cut(e.Test, "/")
+	r := p.results[top]
+	if r == nil {
+		r = &result{Package: e.Package, Test: top}
+		p.results[top] = r
+	}
+	switch e.Action {
+	case "attr":
+		r.Short = r.Short || e.Key == shortAttr
+	case "pass", "fail", "skip":
+		if output := p.output[e.Test]; e.Action == "skip" && len(output) > 1 { // the last line is "--- SKIP"
+			r.Skipped = append(r.Skipped, e.Test+": "+strings.TrimSpace(output[len(output)-2]))
+		}
+		delete(p.output, e.Test)
+		switch strings.Count(e.Test, "/") {
+		case 1:
+			r.Seconds += e.Elapsed
+		case 0:
+			r.Seconds = max(r.Seconds, e.Elapsed)
+			delete(p.results, top)
+			return r
+		}
+	}
+	return nil
+}
