@@ -190,17 +190,12 @@ func TestLargestValue(t *testing.T) {
 	})
 }
 
-// slowDisks holds the additional duration of a sync, by member number.
+// slowDisks holds the duration of a sync, by member number.
 type slowDisks [4]atomic.Int64
 
 func (d *slowDisks) attach(c *Config) {
-	observe, more := c.Observe, &d[c.Number]
-	c.Observe = func(what Observed, took time.Duration) {
-		observe(what, took)
-		if what == LogWrite {
-			time.Sleep(time.Duration(more.Load()))
-		}
-	}
+	duration := &d[c.Number]
+	c.test.raft.Sync = func() { time.Sleep(max(syncTime, time.Duration(duration.Load()))) }
 }
 
 func (d *slowDisks) setAll(sync time.Duration) {

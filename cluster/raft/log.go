@@ -332,6 +332,9 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 		return err
 	}
 	if changed {
+		if hook := s.cfg.Test.Sync; hook != nil {
+			hook()
+		}
 		took := time.Since(began)
 		s.latency.record(took)
 		s.cfg.Synced(took)
