@@ -15,7 +15,7 @@ import (
 // member that was stopped, and one of a member that was killed. Each has a snapshot and later entries.
 func firstFormatDirs(t *testing.T) map[string]string {
 	t.Helper()
-	dir := t.TempDir()
+	dir := tempDir(t)
 	if out, err := exec.Command("tar", "-xzf", "testdata/first-format.tar.gz", "-C", dir).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
@@ -24,6 +24,11 @@ func firstFormatDirs(t *testing.T) map[string]string {
 
 // TestRestoreFirstFormat begins a group with a directory in the first format, in place and in another directory.
 func TestRestoreFirstFormat(t *testing.T) {
+	t.Parallel()
+	simulate(t, testRestoreFirstFormat)
+}
+
+func testRestoreFirstFormat(t *testing.T) {
 	for _, inPlace := range []bool{true, false} {
 		for how, old := range firstFormatDirs(t) {
 			g := newGroup(t, 1, nil)
@@ -58,6 +63,11 @@ func TestRestoreFirstFormat(t *testing.T) {
 // removes it. A restore either has all keys, or fails and writes nothing.
 func TestRestoreDamagedFirstFormat(t *testing.T) {
 	need.Time(t)
+	t.Parallel()
+	simulate(t, testRestoreDamagedFirstFormat)
+}
+
+func testRestoreDamagedFirstFormat(t *testing.T) {
 	count := 0
 	for how, old := range firstFormatDirs(t) {
 		err := filepath.WalkDir(old, func(name string, d fs.DirEntry, err error) error {
@@ -110,6 +120,11 @@ func TestRestoreDamagedFirstFormat(t *testing.T) {
 
 // TestRestoreDirectoryInUse checks that restoring a directory in use fails without waiting for it.
 func TestRestoreDirectoryInUse(t *testing.T) {
+	t.Parallel()
+	simulate(t, testRestoreDirectoryInUse)
+}
+
+func testRestoreDirectoryInUse(t *testing.T) {
 	old := firstFormatDirs(t)["closed"]
 	lock, err := lockDir(filepath.Join(old, lockFile))
 	if err != nil {

@@ -102,7 +102,7 @@ func TestWindowAgainstModel(t *testing.T) {
 // TestSessionLowMark checks that the low-water mark of a session never passes a command that a caller still waits
 // for.
 func TestSessionLowMark(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	r := rand.New(rand.NewPCG(testSeed(), 1))
 	sess := newSession(1, 50)
 	var waiting []*proposal
 	for range 100_000 {
