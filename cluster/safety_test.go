@@ -92,7 +92,7 @@ func testDeposedLeaderAnswersNoRead(t *testing.T, s *simulation, size uint64) {
 	old := g.nodes[g.leader()]
 	mustSet(t, old, "k", "old")
 	g.agree()
-	time.Sleep(2 * DefaultRTT) // a member ignores TimeoutNow until the library knows that all entries are applied
+	time.Sleep(2 * time.Second) // the followers of a new group may accept each other only after the next status message
 	minority, id := make(map[string]*Node), old.cfg.Number
 	for ; uint64(len(minority)) < size/2; id = id%size + 1 {
 		minority[fmt.Sprint(id)] = g.nodes[id]
