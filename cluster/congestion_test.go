@@ -48,7 +48,7 @@ func (g *group) smallSets() (stop func() time.Duration) {
 		wg.Go(func() {
 			for ; ctx.Err() == nil; rest(g.t) {
 				began := time.Now()
-				if err := n.Set(patient(g.t), []byte("small"), []byte("v")); err != nil {
+				if err := n.Set(within(g.t, patience), []byte("small"), []byte("v")); err != nil {
 					g.t.Errorf("a small set through member %d: %s", id, describe(err))
 					return
 				}
