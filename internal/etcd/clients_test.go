@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
@@ -11,16 +12,14 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestEtcdctl runs the commands of etcdctl.
 func TestEtcdctl(t *testing.T) {
 	t.Parallel()
-	program, err := exec.LookPath("etcdctl")
-	if err != nil {
-		t.Skip("etcdctl is not installed")
-	}
-	url := startServer(t)
+	program := need.Program(t, "etcdctl")
+	url := startRealServer(t)
 	c := newGRPCClient(t, url)
 	run := func(input string, args ...string) string {
 		t.Helper()
@@ -94,9 +93,9 @@ func TestPython(t *testing.T) {
 		t.Run(module, func(t *testing.T) {
 			t.Parallel()
 			if err := exec.CommandContext(t.Context(), python, "-c", "import "+module).Run(); err != nil {
-				t.Skipf("install the Debian package python3-%s", module)
+				need.Installed(t, fmt.Errorf("the Debian package python3-%s: %w", module, err))
 			}
-			_, port, err := net.SplitHostPort(strings.TrimPrefix(startServer(t), "http://"))
+			_, port, err := net.SplitHostPort(strings.TrimPrefix(startRealServer(t), "http://"))
 			if err != nil {
 				t.Fatal(err)
 			}

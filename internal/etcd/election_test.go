@@ -2,46 +2,143 @@ package etcd
 
 import (
 	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
-// TestLock: a client gets a lock when its owner releases it, or when the owner's lease ends.
+// enqueue begins a call that must wait for its turn. The channel receives the result.
+func enqueue(t *testing.T, c client, name string, request, response proto.Message) <-chan error {
+	t.Helper()
+	done := make(chan error, 1)
+	go func() { done <- c.call(t.Context(), methodNamed(name), request, response) }()
+	wantWaiting(t, done)
+	return done
+}
+
+// wantWaiting checks that a call does not end in the next moment.
+func wantWaiting(t *testing.T, done <-chan error) {
+	t.Helper()
+	select {
+	case err := <-done:
+		t.Fatalf("the call does not wait for its turn: %v", err)
+	case <-time.After(moment):
+	}
+}
+
+// wantTurn checks that a call succeeds in the next moment.
+func wantTurn(t *testing.T, done <-chan error) {
+	t.Helper()
+	select {
+	case err := <-done:
+		if err != nil {
+			t.Fatal(err)
+		}
+	case <-time.After(moment):
+		t.Fatal("the call still waits")
+	}
+}
+
+// TestLock: clients of different members acquire a lock in order, when its owner releases it or the owner's lease is
+// revoked.
 func TestLock(t *testing.T) {
 	t.Parallel()
-	c := newGRPCClient(t, startServer(t))
-	lease := must[pb.LeaseGrantResponse](t, c, "etcdserverpb.Lease/LeaseGrant", &pb.LeaseGrantRequest{TTL: 60}).ID
-	first := must[pb.LockResponse](t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: []byte("l")})
-	again := make(chan string, 2)
-	lock := func(lease int64) {
-		r := &pb.LockResponse{}
-		if err := c.call(t.Context(), methodNamed("v3lockpb.Lock/Lock"), &pb.LockRequest{Name: []byte("l"), Lease: lease}, r); err != nil {
-			t.Error(err)
-		}
-		again <- string(r.Key)
+	simulate(t, testLock)
+}
+
+func testLock(t *testing.T, network *simnet.Network) {
+	group := startGroup(t, network, 3, nil)
+	c, name := group[0].grpc(t), []byte("l")
+	lease := grant(t, c)
+	first := must[pb.LockResponse](t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name})
+	second, third := &pb.LockResponse{}, &pb.LockResponse{}
+	secondDone := enqueue(t, group[1].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: lease}, second)
+	thirdDone := enqueue(t, group[2].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name}, third)
+	if n := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count; n != 3 {
+		t.Errorf("the queue has %d keys", n)
 	}
-	waiting := func(n int64) {
-		t.Helper()
-		eventually(t, "the client waits", func() bool {
-			return must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count == n
-		})
-	}
-	go lock(lease)
-	waiting(2)
-	go lock(0)
-	waiting(3)
 	must[pb.UnlockResponse](t, c, "v3lockpb.Lock/Unlock", &pb.UnlockRequest{Key: first.Key})
-	second := <-again
+	wantTurn(t, secondDone)
+	wantWaiting(t, thirdDone)
 	must[pb.LeaseRevokeResponse](t, c, "etcdserverpb.Lease/LeaseRevoke", &pb.LeaseRevokeRequest{ID: lease})
-	if third := <-again; second == string(first.Key) || third == second {
-		t.Errorf("owners: %s, %s, %s", first.Key, second, third)
+	wantTurn(t, thirdDone)
+	if string(second.Key) == string(first.Key) || string(third.Key) == string(second.Key) {
+		t.Errorf("owners: %s, %s, %s", first.Key, second.Key, third.Key)
+	}
+}
+
+// TestLockExpiry: a waiter fails when its lease expires. An owner without its own lease loses the lock after a minute.
+func TestLockExpiry(t *testing.T) {
+	t.Parallel()
+	simulate(t, testLockExpiry)
+}
+
+func testLockExpiry(t *testing.T, network *simnet.Network) {
+	c, name := startMember(t, network).grpc(t), []byte("l")
+	began := time.Now()
+	must[pb.LockResponse](t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name})
+	expiring := enqueue(t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: grant(t, c)}, &pb.LockResponse{})
+	if err := <-expiring; err == nil || err.Error() != errSessionExpired.text {
+		t.Errorf("the waiter gets %v", err)
+	}
+	wantElapsed(t, "the waiter has failed", began, leaseTTL, expirySlack)
+	if err := <-enqueue(t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name}, &pb.LockResponse{}); err != nil {
+		t.Error(err)
+	}
+	wantElapsed(t, "the lock has a new owner", began, time.Minute, expirySlack)
+}
+
+// TestElectionHandOver cuts off the host of the elected client, which also has the leader of the group. The next
+// candidate is elected when the lease of the first one has expired.
+func TestElectionHandOver(t *testing.T) {
+	t.Parallel()
+	simulate(t, testElectionHandOver)
+}
+
+func testElectionHandOver(t *testing.T, network *simnet.Network) {
+	group := startGroup(t, network, 3, nil)
+	one, two, name := group[0].grpc(t), group[1].grpc(t), []byte("e")
+	granted := time.Now()
+	first := must[pb.CampaignResponse](t, one, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("one"), Lease: grant(t, one)}).Leader
+	observer := group[2].grpc(t).open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
+	observer.wantLeader("one")
+	elected := enqueue(t, two, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("two")}, &pb.CampaignResponse{})
+	time.Sleep(leaseTTL / 3)
+	group[0].isolate()
+	if err := <-elected; err != nil {
+		t.Fatal(err)
+	}
+	wantElapsed(t, "the second candidate is elected", granted, leaseTTL+leaseExtension, expirySlack)
+	observer.wantLeader("two")
+	wantElapsed(t, "the observer is notified", granted, leaseTTL+leaseExtension, expirySlack)
+	network.Cut(nil)
+	time.Sleep(startTime)
+	err := one.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first}, &pb.ProclaimResponse{})
+	if err == nil || err.Error() != errNotLeader.text {
+		t.Errorf("a former leader proclaims a value: %v", err)
+	}
+}
+
+// wantLeader checks the next response to an observer of an election.
+func (s *openStream) wantLeader(value string) {
+	s.t.Helper()
+	r := &pb.LeaderResponse{}
+	if err := next(s.response, r); err != nil || string(r.Kv.Value) != value {
+		s.t.Fatalf("the leader is %v, %v, not %s", r, err, value)
 	}
 }
 
 // TestElection elects two leaders, while another client observes the election.
 func TestElection(t *testing.T) {
 	t.Parallel()
-	c := newGRPCClient(t, startServer(t))
+	simulate(t, testElection)
+}
+
+func testElection(t *testing.T, network *simnet.Network) {
+	c := startMember(t, network).grpc(t)
 	name := []byte("e")
 	err := c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: name}, &pb.LeaderResponse{})
 	if err == nil || err.Error() != errNoElected.text {
@@ -52,19 +149,12 @@ func TestElection(t *testing.T) {
 	}
 	first := campaign("one")
 	observer := c.open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
-	wantLeader := func(value string) {
-		t.Helper()
-		r := &pb.LeaderResponse{}
-		if err := next(observer.response, r); err != nil || string(r.Kv.Value) != value {
-			t.Fatalf("the leader is %v, %v, not %s", r, err, value)
-		}
-	}
-	wantLeader("one")
+	observer.wantLeader("one")
 	must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim", &pb.ProclaimRequest{Leader: first, Value: []byte("uno")})
-	wantLeader("uno")
+	observer.wantLeader("uno")
 	must[pb.ResignResponse](t, c, "v3electionpb.Election/Resign", &pb.ResignRequest{Leader: first})
 	campaign("two")
-	wantLeader("two")
+	observer.wantLeader("two")
 	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first}, &pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {
 		t.Errorf("a former leader proclaims a value: %v", err)

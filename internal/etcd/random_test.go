@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"os/exec"
 	"reflect"
@@ -51,7 +52,7 @@ func TestRandom(t *testing.T) {
 	}
 	t.Logf("-etcd.seed %d", seed)
 	theirs := startEtcd(t)
-	c := newComparison(t, rand.New(rand.NewPCG(seed, 0)), theirs, startServer(t))
+	c := newComparison(t, rand.New(rand.NewPCG(seed, 0)), theirs, startRealServer(t))
 	for i := range n {
 		var err error
 		if c.r.IntN(100) == 0 {
@@ -75,10 +76,7 @@ func TestRandom(t *testing.T) {
 
 // startEtcd starts an etcd server until the test ends, and returns its URL.
 func startEtcd(t *testing.T) string {
-	program, err := exec.LookPath(*etcdProgram)
-	if err != nil {
-		t.Skip("etcd is not installed")
-	}
+	program := need.Program(t, *etcdProgram)
 	clients, peers := "http://"+pgtest.FreeAddress(t), "http://"+pgtest.FreeAddress(t)
 	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--listen-client-urls", clients, "--advertise-client-urls", clients,
 		"--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", "default="+peers)
@@ -103,7 +101,7 @@ func startEtcd(t *testing.T) string {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		return jsonClient{clients}.call(ctx, methodNamed("etcdserverpb.KV/Range"), &pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{}) == nil
+		return jsonClient{clients, http.DefaultClient}.call(ctx, methodNamed("etcdserverpb.KV/Range"), &pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{}) == nil
 	})
 	return clients
 }
@@ -124,7 +122,7 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 	c := &comparison{t: t, r: r, results: make(map[string]int)}
 	revisions := [2]int64{}
 	for i, url := range []string{theirs, ours} {
-		c.grpc[i], c.json[i] = newGRPCClient(t, url), jsonClient{url}
+		c.grpc[i], c.json[i] = newGRPCClient(t, url), jsonClient{url, http.DefaultClient}
 		response := &pb.PutResponse{}
 		if err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("first")}, response); err != nil {
 			t.Fatal(err)

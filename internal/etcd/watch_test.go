@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
 // keysOf returns the types and keys of events.
@@ -20,7 +22,11 @@ func keysOf(events []*pb.Event) string {
 // TestWatches has several watches on one stream.
 func TestWatches(t *testing.T) {
 	t.Parallel()
-	c := newGRPCClient(t, startServer(t))
+	simulate(t, testWatches)
+}
+
+func testWatches(t *testing.T, network *simnet.Network) {
+	c := startMember(t, network).grpc(t)
 	before := put(t, c, "a", "1")
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), RangeEnd: []byte("c")})
 	for _, test := range []struct {
@@ -70,10 +76,37 @@ func TestWatches(t *testing.T) {
 	}
 }
 
+// TestProgressNotification: after ten minutes, a watch without changes gets the current revision if it has asked for it.
+func TestProgressNotification(t *testing.T) {
+	t.Parallel()
+	simulate(t, testProgressNotification)
+}
+
+func testProgressNotification(t *testing.T, network *simnet.Network) {
+	c := startMember(t, network).grpc(t)
+	began := time.Now()
+	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a")})
+	s.send(create(&pb.WatchCreateRequest{Key: []byte("a"), ProgressNotify: true}))
+	id := s.next().WatchId
+	last := put(t, c, "b", "1")
+	if r := s.next(); r.WatchId != id || len(r.Events) > 0 || r.Header.Revision != last {
+		t.Errorf("progress after %d: %v", last, r)
+	}
+	wantElapsed(t, "the notification has arrived", began, 10*time.Minute, moment)
+	put(t, c, "a", "1")
+	if r := s.next(); keysOf(r.Events) != "PUT a " {
+		t.Errorf("after the notification: %v", r)
+	}
+}
+
 // TestCompactedWatch: a watch ends if it begins before the history.
 func TestCompactedWatch(t *testing.T) {
 	t.Parallel()
-	c := newGRPCClient(t, startServer(t))
+	simulate(t, testCompactedWatch)
+}
+
+func testCompactedWatch(t *testing.T, network *simnet.Network) {
+	c := startMember(t, network).grpc(t)
 	first := put(t, c, "a", "1")
 	last := put(t, c, "a", "2")
 	must[pb.CompactionResponse](t, c, "etcdserverpb.KV/Compact", &pb.CompactionRequest{Revision: last})
@@ -87,11 +120,14 @@ func TestCompactedWatch(t *testing.T) {
 // have missed a change.
 func TestFeedGap(t *testing.T) {
 	t.Parallel()
-	node := startNode(t)
-	_, address := serve(t, node, nil)
-	c := newGRPCClient(t, "http://"+address)
+	simulate(t, testFeedGap)
+}
+
+func testFeedGap(t *testing.T, network *simnet.Network) {
+	m := startMember(t, network)
+	c := m.grpc(t)
 	put(t, c, "a", "1")
-	f, s := newFeed(node.KV()), newSubscriber() // not running
+	f, s := newFeed(m.node.KV()), newSubscriber() // not running
 	f.add(&watch{key: []byte("a"), subscriber: s, start: f.revision + 1})
 	f.add(&watch{key: []byte("b"), end: []byte("c"), subscriber: s, start: f.revision + 1})
 	from := f.revision + 1
@@ -114,8 +150,12 @@ func TestFeedGap(t *testing.T) {
 // them for the client, so the watch ends.
 func TestSlowWatch(t *testing.T) {
 	t.Parallel()
-	c := newGRPCClient(t, startServer(t))
-	other := newGRPCClient(t, c.url) // an own connection, which the slow client does not block
+	simulate(t, testSlowWatch)
+}
+
+func testSlowWatch(t *testing.T, network *simnet.Network) {
+	m := startMember(t, network)
+	c, other := m.grpc(t), m.grpc(t) // the slow client does not block the other connection
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a")})
 	last, value := int64(0), string(make([]byte, 1<<20))
 	for range 100 {

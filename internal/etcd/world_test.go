@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
 )
@@ -32,14 +33,13 @@ const limit = time.Minute
 // clientURL is the URL that the member advertises.
 const clientURL = "http://example:2379"
 
-// startNode starts a group with one member until the test ends.
-func startNode(t *testing.T) *cluster.Node {
+// startNode starts a member of a new group until the test ends. network is nil for real sockets.
+func startNode(t *testing.T, number uint64, members map[uint64]string, network transport.Network) *cluster.Node {
 	t.Helper()
 	dir := t.TempDir()
-	address := pgtest.FreeAddress(t)
 	node, err := cluster.Start(cluster.Config{
-		Number: 1, RaftAddress: address, Members: map[uint64]string{1: address}, DataDir: filepath.Join(dir, "data"), ShmPath: filepath.Join(dir, "table"),
-		Logger: zerolog.Nop(), KVURL: clientURL,
+		Number: number, RaftAddress: members[number], Members: members, DataDir: filepath.Join(dir, "data"), ShmPath: filepath.Join(dir, "table"),
+		Logger: zerolog.Nop(), KVURL: clientURL, Network: network,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -49,18 +49,12 @@ func startNode(t *testing.T) *cluster.Node {
 			t.Error(err)
 		}
 	})
-	eventually(t, "the node is ready", func() bool { return node.Ready() == nil })
 	return node
 }
 
-// serve serves etcd's API until the test ends. It returns the address.
-func serve(t *testing.T, node *cluster.Node, certificates *tls.Config) (s *Server, address string) {
-	t.Helper()
-	s = New(node.KV(), certificates, zerolog.Nop())
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+// serve serves etcd's API until the test ends.
+func serve(t *testing.T, node *cluster.Node, l net.Listener, certificates *tls.Config) *Server {
+	s := New(node.KV(), certificates, zerolog.Nop())
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	t.Cleanup(func() {
@@ -68,16 +62,24 @@ func serve(t *testing.T, node *cluster.Node, certificates *tls.Config) (s *Serve
 			t.Error(err)
 		}
 	})
-	return s, l.Addr().String()
+	return s
 }
 
-// startServer starts a node and serves etcd's API. It returns the URL.
-func startServer(t *testing.T) (url string) {
+// startRealServer serves etcd's API with real sockets and the real clock, for tests with other processes. It returns
+// the URL.
+func startRealServer(t *testing.T) (url string) {
 	t.Helper()
-	_, address := serve(t, startNode(t), nil)
-	return "http://" + address
+	node := startNode(t, 1, map[uint64]string{1: pgtest.FreeAddress(t)}, nil)
+	eventually(t, "the node is ready", func() bool { return node.Ready() == nil })
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	serve(t, node, l, nil)
+	return "http://" + l.Addr().String()
 }
 
+// eventually waits for a condition on the real clock. Simulated tests check conditions at a known time instead.
 func eventually(t *testing.T, what string, cond func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(limit); !cond(); time.Sleep(10 * time.Millisecond) {
@@ -106,6 +108,8 @@ func newGRPCClient(t *testing.T, url string) *grpcClient {
 	t.Cleanup(transport.CloseIdleConnections)
 	return &grpcClient{url: url, http: &http.Client{Transport: transport}}
 }
+
+func (c *grpcClient) transport() *http.Transport { return c.http.Transport.(*http.Transport) }
 
 func frame(m proto.Message) []byte {
 	text, err := proto.Marshal(m)
@@ -165,7 +169,10 @@ func (c *grpcClient) call(ctx context.Context, m *method, request, response prot
 }
 
 // jsonClient calls a server like the clients of etcd's gateway.
-type jsonClient struct{ url string }
+type jsonClient struct {
+	url  string
+	http *http.Client
+}
 
 func (c jsonClient) call(ctx context.Context, m *method, request, response proto.Message) error {
 	text, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(request)
@@ -176,7 +183,7 @@ func (c jsonClient) call(ctx context.Context, m *method, request, response proto
 	if err != nil {
 		return err
 	}
-	answer, err := http.DefaultClient.Do(r)
+	answer, err := c.http.Do(r)
 	if err != nil {
 		return err
 	}
@@ -203,6 +210,12 @@ func (c jsonClient) call(ctx context.Context, m *method, request, response proto
 		body = line.Result
 	}
 	return protojson.Unmarshal(body, response)
+}
+
+// hasCode reports whether the server has returned an error with this code.
+func hasCode(err error, want code) bool {
+	var status *statusError
+	return errors.As(err, &status) && status.code == want
 }
 
 func methodNamed(name string) *method {
