@@ -18,6 +18,7 @@ import (
 	"github.com/raftproxy/raftproxy/client"
 	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/local"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -49,6 +50,7 @@ func TestCompareAndSetAndLease(t *testing.T) {
 }
 
 func TestChanges(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, me()+1) // users who may only read can watch the table
 	c := open(t, n)
 	n.functions.Revision() // from now on, the table keeps changes
@@ -97,25 +99,29 @@ func TestChanges(t *testing.T) {
 // TestLock checks that a waiting program gets a lock when it is released, and that a lock is lost when the node stops
 // or dies.
 func TestLock(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, me())
 	c := open(t, n)
-	lock, err := c.Lock(t.Context(), "migrate")
+	lock, err := c.Lock(t.Context(), "slow")
 	if err != nil {
 		t.Fatal(err)
 	}
-	short, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
-	if _, err := c.Lock(short, "migrate"); state(err) != "55P03" {
-		t.Error(err)
+	<-n.waits
+	if _, err := c.Lock(timeLimit{t.Context(), time.Millisecond}, "slow"); state(err) != "55P03" {
+		t.Fatal(err)
 	}
-	canceled, cancelWait := context.WithCancel(t.Context())
-	time.AfterFunc(50*time.Millisecond, cancelWait)
-	if _, err := c.Lock(canceled, "migrate"); state(err) != "57014" {
+	<-n.waits
+	canceled, cancel := context.WithCancel(t.Context())
+	go func() {
+		<-n.waits
+		cancel()
+	}()
+	if _, err := c.Lock(canceled, "slow"); state(err) != "57014" {
 		t.Error(err)
 	}
 	next := make(chan *client.Lock)
 	go func() {
-		l, err := c.Lock(t.Context(), "migrate")
+		l, err := c.Lock(t.Context(), "slow")
 		if err != nil {
 			t.Error(err)
 		}
@@ -126,7 +132,7 @@ func TestLock(t *testing.T) {
 		t.Fatal("two have the lock")
 	case <-lock.Lost():
 		t.Fatal("the lock is lost")
-	case <-time.After(50 * time.Millisecond):
+	case <-n.waits:
 	}
 	lock.Unlock()
 	second := <-next
@@ -136,7 +142,7 @@ func TestLock(t *testing.T) {
 	n.stop()
 	isLost(t, second)
 	n.start(t)
-	third, err := c.Lock(t.Context(), "migrate")
+	third, err := c.Lock(t.Context(), "slow")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -231,13 +237,15 @@ func TestCalls(t *testing.T) {
 	}
 }
 
-// TestFunctionsInC runs testdata/functions.c. It also compiles the header as C++.
+// TestHeaderInCPlusPlus compiles the header of the C library as C++.
+func TestHeaderInCPlusPlus(t *testing.T) {
+	run(t, nil, need.Program(t, "g++"), "-Wall", "-Wextra", "-Werror", "-fsyntax-only", "-x", "c++", "../../capi/raftable.h")
+}
+
+// TestFunctionsInC runs testdata/functions.c.
 func TestFunctionsInC(t *testing.T) {
 	dir := library(t)
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../capi", "testdata/functions.c", dir+"/libraftable.a", "-o", dir+"/functions")
-	if _, err := exec.LookPath("g++"); err == nil {
-		run(t, nil, "g++", "-Wall", "-Wextra", "-Werror", "-fsyntax-only", "-x", "c++", "../../capi/raftable.h")
-	}
 	n := startNode(t, me())
 	cmd := exec.Command(dir+"/functions", n.segment)
 	out, err := cmd.StdoutPipe()

@@ -18,6 +18,7 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/client"
+	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/local"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -31,7 +32,7 @@ type table struct {
 	*wiretest.Table
 	mu    sync.Mutex
 	w     *shm.Writer
-	waits chan<- struct{} // notified when a call for the key "slow" has begun
+	waits chan<- struct{} // notified when a call for the key "slow" or the lock "slow" has begun
 }
 
 // refused returns an error like those of the group.
@@ -39,15 +40,26 @@ func refused(state, message string) error {
 	return &sqlstate.Error{State: state, Message: message, Detail: "Nothing was set.", Hint: "Try another key."}
 }
 
+func (t *table) notify() {
+	select {
+	case t.waits <- struct{}{}:
+	default:
+	}
+}
+
+func (t *table) Lock(ctx context.Context, r holder.Request) ([]uint64, error) {
+	if r.Names[0] == "slow" {
+		t.notify()
+	}
+	return t.Table.Lock(ctx, r)
+}
+
 func (t *table) change(ctx context.Context, key []byte, f func(index uint64) error) error {
 	switch string(key) {
 	case "full":
 		return refused("53400", "the table is full")
 	case "slow":
-		select {
-		case t.waits <- struct{}{}:
-		default:
-		}
+		t.notify()
 		<-ctx.Done()
 		return refused("40003", "outcome of raftable set is unknown")
 	}
@@ -151,6 +163,15 @@ func state(err error) string {
 	return fmt.Sprint(err)
 }
 
+// timeLimit is a context that gives each call the same time limit. Unlike a context with a timeout, it cannot expire
+// before the client has sent the request.
+type timeLimit struct {
+	context.Context
+	limit time.Duration
+}
+
+func (c timeLimit) Deadline() (time.Time, bool) { return time.Now().Add(c.limit), true }
+
 // TestClient sets and reads keys from many goroutines at the same time, and restarts the node.
 func TestClient(t *testing.T) {
 	n := startNode(t, me())
@@ -207,12 +228,10 @@ func TestErrors(t *testing.T) {
 	}{
 		{time.Minute, "full", nil, "53400", false},
 		{time.Minute, "large", make([]byte, 1<<20+1), "54000", false},
-		{time.Second, "slow", nil, "40003", true},
+		{time.Millisecond, "slow", nil, "40003", true},
 		{time.Minute, "key", []byte("works afterwards"), "<nil>", false},
 	} {
-		ctx, cancel := context.WithTimeout(t.Context(), tc.limit)
-		err := c.Set(ctx, []byte(tc.key), tc.value)
-		cancel()
+		err := c.Set(timeLimit{t.Context(), tc.limit}, []byte(tc.key), tc.value)
 		var e *client.Error
 		if state(err) != tc.state || errors.As(err, &e) && (e.Unknown() != tc.unknown || e.Message == "" || e.Detail == "") {
 			t.Errorf("%s: %#v", tc.key, err)
@@ -279,9 +298,7 @@ func TestExamples(t *testing.T) {
 			if p.build != nil {
 				program = p.build[0]
 			}
-			if _, err := exec.LookPath(program); err != nil && (os.Getenv("CI") != "true" || need.Short(t)) { // "make test-all" installs it
-				t.Skip(err)
-			}
+			need.Program(t, program)
 			if p.build != nil {
 				run(t, env, p.build...)
 			}
