@@ -10,11 +10,11 @@ import (
 	"maps"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
@@ -23,6 +23,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/history"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
 // fakeTable is a table in a map. Its writes return err, and its reads return readErr.
@@ -191,16 +192,22 @@ func stateError(state string) error {
 // serve runs a server on loopback for the test and returns its address.
 func serve(t *testing.T, o Options) (address string) {
 	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	serveOn(t, l, o)
+	return l.Addr().String()
+}
+
+// serveOn runs a server until the test ends.
+func serveOn(t *testing.T, l net.Listener, o Options) {
 	o.Logger = zerolog.Nop()
 	if o.Open == nil {
 		o.Open = open(newTable())
 	}
 	if o.Timeout == 0 {
 		o.Timeout = 20 * time.Second
-	}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
 	}
 	s := New(o)
 	done := make(chan error, 1)
@@ -212,7 +219,32 @@ func serve(t *testing.T, o Options) (address string) {
 			t.Error(err)
 		}
 	})
-	return l.Addr().String()
+}
+
+// simulate runs a test in simulated time, with a listener and its client in a simulated network.
+func simulate(t *testing.T, test func(*testing.T, net.Listener, *Client)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		t.Cleanup(func() { time.Sleep(time.Minute) }) // for goroutines that wait for the end of a connection
+		network := simnet.New()
+		host := network.Host("node")
+		l, err := host.Listen(network.NewAddress())
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := NewClient(l.Addr().String())
+		defer c.Close()
+		c.http.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, address string) (net.Conn, error) { return host.Dial(ctx, address) }
+		test(t, l, c)
+	})
+}
+
+// wantElapsed checks the simulated time since start. It allows for the delay of the network.
+func wantElapsed(t *testing.T, start time.Time, want time.Duration) {
+	t.Helper()
+	if got := time.Since(start); got < want || got > want+10*time.Millisecond {
+		t.Errorf("the call took %v, not %v", got, want)
+	}
 }
 
 // raw sends a request literally, and returns the response.
@@ -427,13 +459,16 @@ func TestTableErrors(t *testing.T) {
 }
 
 func TestTimeLimit(t *testing.T) {
-	table := newTable()
-	table.block = true
-	c := NewClient(serve(t, Options{Open: open(table), Timeout: 30 * time.Millisecond}))
-	defer c.Close()
-	if err := c.Set(t.Context(), "k", nil); err == nil || !strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
-		t.Fatalf("set: %v", err)
-	}
+	simulate(t, func(t *testing.T, l net.Listener, c *Client) {
+		table := newTable()
+		table.block = true
+		serveOn(t, l, Options{Open: open(table), Timeout: 5 * time.Minute}) // longer than the timeouts of the connection
+		began := time.Now()
+		if err := c.Set(t.Context(), "k", nil); err == nil || !strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+			t.Fatalf("set: %v", err)
+		}
+		wantElapsed(t, began, 5*time.Minute)
+	})
 }
 
 func TestRequests(t *testing.T) {
@@ -510,12 +545,15 @@ func TestReadiness(t *testing.T) {
 }
 
 func TestReadinessOfASlowCheck(t *testing.T) {
-	c := NewClient(serve(t, Options{Checks: []Check{{"slow", func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }}}}))
-	defer c.Close()
-	r, err := c.Readiness(t.Context())
-	if err != nil || r.Ready || r.Checks[0].Reason != context.DeadlineExceeded.Error() {
-		t.Fatalf("%+v, %v", r, err)
-	}
+	simulate(t, func(t *testing.T, l net.Listener, c *Client) {
+		serveOn(t, l, Options{Checks: []Check{{"slow", func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }}}})
+		began := time.Now()
+		r, err := c.Readiness(t.Context())
+		if err != nil || r.Ready || r.Checks[0].Reason != context.DeadlineExceeded.Error() {
+			t.Fatalf("%+v, %v", r, err)
+		}
+		wantElapsed(t, began, 2*time.Second)
+	})
 }
 
 func TestStatusThereAndBack(t *testing.T) {
@@ -529,15 +567,11 @@ func TestStatusThereAndBack(t *testing.T) {
 	}
 }
 
-func TestClientOfSomethingElse(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+func TestClientOfSomethingElse(t *testing.T) { simulate(t, testClientOfSomethingElse) }
+
+func testClientOfSomethingElse(t *testing.T, l net.Listener, c *Client) {
 	srv := &http.Server{Handler: http.NotFoundHandler()}
 	go func() { _ = srv.Serve(l) }()
-	c := NewClient(l.Addr().String())
-	defer c.Close()
 	if _, _, err := c.Get(t.Context(), "k", ""); err == nil || !strings.Contains(err.Error(), "404") {
 		t.Errorf("get: %v", err)
 	}
@@ -546,7 +580,7 @@ func TestClientOfSomethingElse(t *testing.T) {
 	}
 	_ = srv.Close()
 	c.Close()
-	err = c.Set(t.Context(), "k", nil)
+	err := c.Set(t.Context(), "k", nil)
 	if err == nil || strings.Contains(err.Error(), "http://") || !strings.Contains(err.Error(), "connection refused") {
 		t.Errorf("set without a server: %v", err)
 	}
@@ -590,38 +624,39 @@ func TestBeforeTheTable(t *testing.T) {
 
 // TestNoAnswer checks that the client reports an unknown outcome of changes, unless it could not connect.
 func TestNoAnswer(t *testing.T) {
-	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+	silent := func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body) // otherwise the server does not notice the end of the connection
 		<-r.Context().Done()
-	}))
-	defer silent.Close()
-	ending := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
-	defer ending.Close()
-	gone := httptest.NewServer(nil)
-	gone.Close()
+	}
 	for _, test := range []struct {
-		server  *httptest.Server
+		handler http.HandlerFunc // nil if there is no server
 		words   string
-		limit   time.Duration
 		unknown bool
 	}{
-		{silent, "there was no response in time", time.Second, true},
-		{ending, "the connection ended", time.Minute, true},
-		{gone, "connection refused", time.Minute, false},
+		{silent, "there was no response in time", true},
+		{func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "the connection ended", true},
+		{nil, "connection refused", false},
 	} {
-		c := NewClient(test.server.Listener.Addr().String())
-		defer c.Close()
-		for what, do := range map[string]func(context.Context) error{
-			"set":      func(ctx context.Context) error { return c.Set(ctx, "k", nil) },
-			"set many": func(ctx context.Context) error { _, err := c.SetAll(ctx, []Change{{Key: "k"}}); return err },
-			"get":      func(ctx context.Context) error { _, _, err := c.Get(ctx, "k", ""); return err },
-		} {
-			ctx, cancel := context.WithTimeout(t.Context(), test.limit)
-			err := do(ctx)
-			cancel()
-			if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) || strings.Contains(err.Error(), "is not known") != (test.unknown && what != "get") {
-				t.Errorf("%s: %v; want %q", what, err, test.words)
+		simulate(t, func(t *testing.T, l net.Listener, c *Client) {
+			if test.handler == nil {
+				_ = l.Close()
+			} else {
+				srv := &http.Server{Handler: test.handler}
+				go func() { _ = srv.Serve(l) }()
+				defer srv.Close()
 			}
-		}
+			for what, do := range map[string]func(context.Context) error{
+				"set":      func(ctx context.Context) error { return c.Set(ctx, "k", nil) },
+				"set many": func(ctx context.Context) error { _, err := c.SetAll(ctx, []Change{{Key: "k"}}); return err },
+				"get":      func(ctx context.Context) error { _, _, err := c.Get(ctx, "k", ""); return err },
+			} {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				err := do(ctx)
+				cancel()
+				if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) || strings.Contains(err.Error(), "is not known") != (test.unknown && what != "get") {
+					t.Errorf("%s: %v; want %q", what, err, test.words)
+				}
+			}
+		})
 	}
 }
