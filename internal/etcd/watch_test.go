@@ -76,7 +76,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	}
 }
 
-// TestProgressNotification: after ten minutes, a watch without changes gets the current revision if it has asked for it.
+// TestProgressNotification: after ten minutes, an idle watch gets the current revision if it has asked for it.
 func TestProgressNotification(t *testing.T) {
 	t.Parallel()
 	simulate(t, testProgressNotification)
