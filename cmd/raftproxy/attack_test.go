@@ -13,6 +13,7 @@ import (
 // TestOutOfFileDescriptors opens more connections to a node's Raft port than it may have files. The node and the
 // others must continue.
 func TestOutOfFileDescriptors(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3})
 	leader, err := g.Leader(t.Context())
 	if err != nil {

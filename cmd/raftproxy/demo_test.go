@@ -184,12 +184,14 @@ func (d *demoRun) nothingLeft(t *testing.T) {
 }
 
 func TestDemo(t *testing.T) {
+	t.Parallel()
 	users := map[string]int{"as this user": os.Geteuid()}
 	if os.Geteuid() == 0 {
 		users["as an ordinary user"] = 65534
 	}
 	for name, uid := range users {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			d := startDemo(t, 3, uid)
 			if out := d.out.String(); !strings.Contains(out, "Ready: 3 nodes. Node ") || !strings.Contains(out, "raftable('greeting', 'hello')") {
 				t.Errorf("it says:\n%s", out)
@@ -224,6 +226,7 @@ func (d *demoRun) victim(t *testing.T, program string) int {
 }
 
 func TestDemoEndsWithItsServers(t *testing.T) {
+	t.Parallel()
 	d := startDemo(t, 1, os.Geteuid())
 	if err := syscall.Kill(d.victim(t, "postgres"), syscall.SIGKILL); err != nil {
 		t.Fatal(err)
@@ -237,6 +240,7 @@ func TestDemoEndsWithItsServers(t *testing.T) {
 
 // TestDemoInstructions runs the commands that the demo prints, which kill the leader and add a node.
 func TestDemoInstructions(t *testing.T) {
+	t.Parallel()
 	d := startDemo(t, 3, os.Geteuid())
 	mustPsql(t, d.urls[0], "select raftable('greeting', 'hello')")
 	var node *exec.Cmd
@@ -286,6 +290,7 @@ func (d *demoRun) says(what string) error {
 
 // TestKilledDemoLeavesNoProcess kills the demo itself. The kernel must end the processes that it has started.
 func TestKilledDemoLeavesNoProcess(t *testing.T) {
+	t.Parallel()
 	d := startDemo(t, 1, os.Geteuid())
 	defer func() {
 		for _, dir := range d.shm {
@@ -301,6 +306,7 @@ func TestKilledDemoLeavesNoProcess(t *testing.T) {
 
 // TestDemoReplicas runs what the demo prints for a failover, with a session on every port.
 func TestDemoReplicas(t *testing.T) {
+	t.Parallel()
 	d := startDemo(t, 3, os.Geteuid(), "--replicas")
 	mustPsql(t, d.urls[0], "CREATE TABLE t (n int)")
 	waitForOutput(t, d.urls[0], "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()", "2")
@@ -334,6 +340,7 @@ func TestDemoReplicas(t *testing.T) {
 
 // TestDemoPatroni runs the commands that the demo prints for a switchover and a failover, with a session on every port.
 func TestDemoPatroni(t *testing.T) {
+	t.Parallel()
 	needPatroni(t)
 	d := startDemo(t, 3, os.Geteuid(), "--patroni")
 	mustPsql(t, d.urls[0], "CREATE TABLE t (n int)")

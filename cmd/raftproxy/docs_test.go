@@ -26,6 +26,7 @@ var aCommand = regexp.MustCompile(`(?m)^(raftproxy|docker|docker-compose|make|ps
 // run (TestFirstGroup, TestReadme, TestRunbooks, TestPrintedProgram), and those with a comment that says why they
 // are not run. Such a comment before a whole page applies to the page.
 func TestDocs(t *testing.T) {
+	t.Parallel()
 	pages, err := filepath.Glob("../../docs/*.md")
 	if err != nil {
 		t.Fatal(err)

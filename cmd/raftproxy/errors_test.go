@@ -14,6 +14,7 @@ var update = flag.Bool("update", false, "rewrite testdata/errors.txt")
 
 // TestErrors runs the commands in testdata/errors.txt, and compares the output with the text below each command.
 func TestErrors(t *testing.T) {
+	t.Parallel()
 	const file = "testdata/errors.txt"
 	want, err := os.ReadFile(file)
 	if err != nil {

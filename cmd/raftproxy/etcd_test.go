@@ -20,6 +20,7 @@ import (
 // TestEtcdCertificates replaces the certificates for clients of etcd's API while the node is running. Clients need a
 // certificate.
 func TestEtcdCertificates(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	writeCertificate(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")

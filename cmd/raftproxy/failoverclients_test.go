@@ -25,6 +25,7 @@ const javaPath = "/usr/share/java/postgresql.jar:/usr/share/java/HikariCP.jar:/u
 // TestClientsOverFailovers runs clients with different drivers during two failovers. First, the primary is killed. Then
 // a standby is promoted while the primary still runs. Each time, each client gets one error, reconnects, and continues.
 func TestClientsOverFailovers(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 2, Replicas: true})
 	if err := g.FollowNodes(t.Context()); err != nil {
 		t.Fatal(err)

@@ -21,6 +21,7 @@ import (
 
 // TestSetHereReadThere sets through every node and reads on all others.
 func TestSetHereReadThere(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return []string{"--set-timeout=1m"} }})
 	for _, from := range g.Nodes() {
 		key := fmt.Sprintf("from-%d", from.ID)
@@ -149,6 +150,7 @@ func startWriters(t *testing.T, g *group.Group, acks *acknowledged) (stop func()
 
 // TestAcknowledgedSetsSurvive kills the leader during a stream of sets, and then all nodes at once.
 func TestAcknowledgedSetsSurvive(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3})
 	acks := &acknowledged{kv: map[string]string{}}
 	stop := startWriters(t, g, acks)
@@ -239,6 +241,7 @@ func checkAcknowledged(t *testing.T, g *group.Group, acks *acknowledged) {
 // TestNodeCatchesUp repeats the test of the original extension. It sets values of several sizes on every node, while
 // one of them is stopped for a time. After that, every node must return every key, one by one and in the list.
 func TestNodeCatchesUp(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3})
 	want := map[string]string{}
 	set := func(n *group.Node, when string) {

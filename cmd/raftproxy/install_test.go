@@ -43,6 +43,7 @@ func main() {
 // TestGoInstall installs a release from a repository with Go, as users do from the real one. Then a program of
 // another module uses its packages.
 func TestGoInstall(t *testing.T) {
+	t.Parallel()
 	slow(t)
 	dir := t.TempDir()
 	repository, program := filepath.Join(dir, "repository"), filepath.Join(dir, "program")

@@ -20,6 +20,7 @@ const manifests = "../../deploy/kubernetes.yaml"
 
 // TestManifests decodes the manifests with the types of the Kubernetes API.
 func TestManifests(t *testing.T) {
+	t.Parallel()
 	need.Time(t)
 	if out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../internal/tools/manifests", ".", "../"+manifests).CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)

@@ -163,6 +163,7 @@ func randomValue(r *rand.Rand) string {
 // TestListeners runs clients on all nodes that rebuild the table from its changes, while other clients change it
 // through all nodes, and nodes are killed.
 func TestListeners(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string {
 		return []string{"--raft-snapshot-entries=2000", "--raft-log-overhead=500"} // so that a node that was down gets a snapshot
 	}})

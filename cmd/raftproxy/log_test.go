@@ -16,6 +16,7 @@ import (
 // TestLogNotRead closes the other end of the pipe to which a node logs, or stops reading it. The node must continue,
 // and end when it is told to.
 func TestLogNotRead(t *testing.T) {
+	t.Parallel()
 	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	for name, goes := range map[string]bool{"goes away": true, "stops reading": false} {
 		t.Run(name, func(t *testing.T) {
@@ -68,6 +69,7 @@ func TestLogNotRead(t *testing.T) {
 // TestErrorNotRead starts a node that cannot start, and reads no error from it. It must end all the same, so that it
 // can be started again.
 func TestErrorNotRead(t *testing.T) {
+	t.Parallel()
 	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	r, w, err := os.Pipe()
 	if err != nil {

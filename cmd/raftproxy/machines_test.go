@@ -63,6 +63,7 @@ func runBlock(t *testing.T, all []*machine, block string, check func(name, scrip
 
 // TestReadme runs the blocks of the README that start nodes, one after the other.
 func TestReadme(t *testing.T) {
+	t.Parallel()
 	m := newMachines(t, 1)[0]
 	m.run(t, "install -m 755 bin/raftproxy /usr/local/bin/")
 	done := false
@@ -179,6 +180,7 @@ func TestNotify(t *testing.T) {
 
 // TestUnit checks the systemd unit with systemd-analyze.
 func TestUnit(t *testing.T) {
+	t.Parallel()
 	if _, err := exec.LookPath("systemd-analyze"); err != nil {
 		t.Skip(err)
 	}

@@ -10,6 +10,7 @@ import (
 
 // TestManual checks that the manual page has all commands and settings, and that groff can format it.
 func TestManual(t *testing.T) {
+	t.Parallel()
 	page := runProgram(t, nil, "manual")
 	page.check(t, 0, page.out, "")
 	for _, s := range config.All() {

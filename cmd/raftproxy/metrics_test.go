@@ -35,6 +35,7 @@ func needPrometheus(t *testing.T) {
 }
 
 func TestAlerts(t *testing.T) {
+	t.Parallel()
 	needPrometheus(t)
 	for _, args := range [][]string{{"check", "rules", "../../deploy/prometheus/alerts.yaml"}, {"test", "rules", "../../deploy/prometheus/alerts_test.yaml"}} {
 		if out, err := exec.Command("promtool", args...).CombinedOutput(); err != nil {
@@ -63,6 +64,7 @@ func TestAlerts(t *testing.T) {
 
 // TestDashboard runs all queries of the dashboard on a Prometheus server that scrapes a group at work.
 func TestDashboard(t *testing.T) {
+	t.Parallel()
 	needPrometheus(t)
 	g := newGroup(t, group.Options{Nodes: 3, Etcd: true})
 	var targets []string
@@ -145,6 +147,7 @@ func prometheusHas(address, query string) error {
 // TestCallMetrics checks that sets and linearizable gets are counted, from SQL and from commands, and that all
 // series begin with 0.
 func TestCallMetrics(t *testing.T) {
+	t.Parallel()
 	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	states, err := os.ReadFile("../../internal/sqlstate/sqlstate.go")
 	if err != nil {

@@ -17,15 +17,15 @@ import (
 // TestRecoverAsRoot runs recover and restore as root. The node, which runs as another user, must be able to use the
 // result.
 func TestRecoverAsRoot(t *testing.T) {
+	t.Parallel()
 	slow(t)
 	if os.Geteuid() != 0 {
 		t.Skip("only root can run a node as another user")
 	}
 	const nobody = 65534
 	dir := t.TempDir()
-	program, data := filepath.Join(dir, "raftproxy"), filepath.Join(dir, "data")
-	bytes, err := os.ReadFile(binary)
-	if err := errors.Join(err, os.WriteFile(program, bytes, 0o755), os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody), os.Mkdir(data+"-shm", 0o755), os.Chown(data+"-shm", nobody, nobody),
+	data := filepath.Join(dir, "data")
+	if err := errors.Join(os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody), os.Mkdir(data+"-shm", 0o755), os.Chown(data+"-shm", nobody, nobody),
 		os.Chmod(dir, 0o755), os.Chmod(filepath.Dir(dir), 0o755)); err != nil {
 		t.Fatal(err)
 	}
@@ -35,7 +35,7 @@ func TestRecoverAsRoot(t *testing.T) {
 	defer client.Close()
 	run := func(then func()) {
 		t.Helper()
-		cmd := exec.Command(program, append([]string{"serve"}, settings...)...)
+		cmd := exec.Command(binary, append([]string{"serve"}, settings...)...)
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
 		var log strings.Builder
 		cmd.Stderr = &log

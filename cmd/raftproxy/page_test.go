@@ -17,6 +17,7 @@ import (
 
 // TestStatusPage uses the status page in a real browser, while a member is killed.
 func TestStatusPage(t *testing.T) {
+	t.Parallel()
 	slow(t)
 	program, err := browser.Program()
 	if err != nil {
@@ -153,6 +154,7 @@ const lowestContrast = `(() => {
 
 // TestStatusPageOnSlowLine reads the page of a table with large values through a slow line, such as an SSH tunnel.
 func TestStatusPageOnSlowLine(t *testing.T) {
+	t.Parallel()
 	slow(t)
 	program, err := browser.Program()
 	if err != nil {

@@ -228,10 +228,12 @@ func expire(id int) func(*testing.T, *site) {
 
 func TestRunbooks(t *testing.T) {
 	t.Parallel()
+	slow(t)
 	for _, b := range runbooks {
 		t.Run(b.heading, func(t *testing.T) {
+			t.Parallel()
 			r := &site{dir: t.TempDir()}
-			o := group.Options{Nodes: 3}
+			o := group.Options{Nodes: 3, OneServer: true}
 			if b.small > 0 {
 				r.disk = filepath.Join(disktest.Small(t, 1000), "data")
 				o.Args = func(n *group.Node) []string {

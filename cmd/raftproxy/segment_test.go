@@ -25,6 +25,7 @@ var kills = flag.Int("segment.kills", 5, "how often the node is killed while pro
 // keys. They must never see an earlier state than before, and everything acknowledged must be there whenever the
 // node is back.
 func TestProgramsOutliveNodes(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 1})
 	n := g.Nodes()[0]
 	table, err := client.Open(n.ShmPath())
@@ -99,6 +100,7 @@ func between(text []byte, least, most int) bool {
 // TestProgramsTakeTurns runs programs on several nodes that count under a lock. The holder must see everything that
 // the holders before it have set.
 func TestProgramsTakeTurns(t *testing.T) {
+	t.Parallel()
 	const workers, turns = 3, 20
 	g := newGroup(t, group.Options{Nodes: 2})
 	var running sync.WaitGroup

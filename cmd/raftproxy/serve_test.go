@@ -27,6 +27,7 @@ import (
 // TestAuthThroughTheProxy logs in with every usual method, over every kind of address. PostgreSQL itself asks the
 // client for the password, and refuses a wrong one.
 func TestAuthThroughTheProxy(t *testing.T) {
+	t.Parallel()
 	for _, auth := range []string{"trust", "md5", "scram-sha-256"} {
 		t.Run(auth, func(t *testing.T) {
 			g := newGroup(t, group.Options{
@@ -69,6 +70,7 @@ func socket(n *group.Node) string {
 // TestStaleSocket restarts a node that has left its socket when it was killed. A node must not use a socket on which
 // another process listens.
 func TestStaleSocket(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 1, Args: func(n *group.Node) []string { return []string{"--listen", socket(n)} }})
 	n := g.Nodes()[0]
 	if err := n.Kill(); err != nil {
@@ -95,6 +97,7 @@ func TestStaleSocket(t *testing.T) {
 
 // TestStartErrors checks that errors that only a start can find are reported in one line, with exit code 1.
 func TestStartErrors(t *testing.T) {
+	t.Parallel()
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -131,6 +134,7 @@ func TestStartErrors(t *testing.T) {
 
 // TestIdentity starts a node with the data directory of another one.
 func TestIdentity(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3})
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	mustPsql(t, one.URL(), "select raftable('k', 'v')")
@@ -151,6 +155,7 @@ func TestIdentity(t *testing.T) {
 
 // TestStopsInOrder stops a node while one session is executing a statement and another one is idle.
 func TestStopsInOrder(t *testing.T) {
+	t.Parallel()
 	for _, sig := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		t.Run(sig.String(), func(t *testing.T) {
 			g := newGroup(t, group.Options{Nodes: 1})
@@ -208,6 +213,7 @@ func TestStopsInOrder(t *testing.T) {
 // TestForcedStop checks that sessions that do not end by themselves are closed after the drain timeout, or by a
 // second signal.
 func TestForcedStop(t *testing.T) {
+	t.Parallel()
 	for _, tc := range []struct {
 		name, timeout string
 		signals       int
@@ -254,6 +260,7 @@ func TestForcedStop(t *testing.T) {
 
 // TestReload changes the configuration file of a running node.
 func TestReload(t *testing.T) {
+	t.Parallel()
 	var file string
 	write := func(text string) {
 		t.Helper()

@@ -14,6 +14,7 @@ import (
 
 // TestLimits sets low limits, and exceeds each of them.
 func TestLimits(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
 		return []string{"--max-value-size=100", "--quota=300", "--max-clients=2", "--inspect-limit=1000"}
 	}})
@@ -55,6 +56,7 @@ func TestLimits(t *testing.T) {
 
 // TestSetTimeout checks how long a set waits without a quorum.
 func TestSetTimeout(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 2, Args: func(*group.Node) []string { return []string{"--set-timeout=100ms"} }})
 	n := g.Nodes()[0]
 	if err := g.Nodes()[1].Kill(); err != nil {
@@ -72,6 +74,7 @@ func TestSetTimeout(t *testing.T) {
 
 // TestLinearizableReads sets a key through one node, and immediately after that reads it through all nodes.
 func TestLinearizableReads(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return []string{"--consistency=linearizable"} }})
 	var conns []*pgx.Conn
 	for _, n := range g.Nodes() {

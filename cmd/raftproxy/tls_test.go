@@ -59,6 +59,7 @@ func writeCertificate(t *testing.T, dir string, lifetime time.Duration) time.Tim
 
 // TestCertificateRenewal replaces the certificate of a running node by a new one, a broken one and an expired one.
 func TestCertificateRenewal(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	writeCertificate(t, dir, time.Hour)
 	g := newGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
@@ -131,6 +132,7 @@ func TestCertificateRenewal(t *testing.T) {
 
 // TestClientNetworks checks that client-cidrs keeps clients out, and that a reload changes it.
 func TestClientNetworks(t *testing.T) {
+	t.Parallel()
 	file := filepath.Join(t.TempDir(), "node.yaml")
 	write := func(text string) {
 		t.Helper()
@@ -153,6 +155,7 @@ func TestClientNetworks(t *testing.T) {
 
 // TestMissingClientCertificate checks that a missing certificate is reported in one line.
 func TestMissingClientCertificate(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	for command, code := range map[string]int{"check-config": 2, "serve": 1} {
 		r := runProgram(t, nil, command, "--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir="+filepath.Join(dir, "data"), "--admin=off",

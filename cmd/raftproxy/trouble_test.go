@@ -107,6 +107,7 @@ func TestSmallDisk(t *testing.T) {
 // TestDiskFull fills the disk of a node with another file. The node must report this, and continue when there is
 // room again. Meanwhile, the others must continue.
 func TestDiskFull(t *testing.T) {
+	t.Parallel()
 	disk := disktest.Small(t, 700)
 	g := newGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
 		if n.ID == 1 {

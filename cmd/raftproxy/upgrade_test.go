@@ -49,7 +49,10 @@ func build(t *testing.T, commit string) string {
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
 	for _, commit := range earlierVersions(t) {
-		t.Run(commit[:8], func(t *testing.T) { testUpgrade(t, build(t, commit)) })
+		t.Run(commit[:8], func(t *testing.T) {
+			t.Parallel()
+			testUpgrade(t, build(t, commit))
+		})
 	}
 }
 
@@ -156,6 +159,7 @@ func testUpgrade(t *testing.T, old string) {
 
 // TestRestartOneByOne checks that no call through the other nodes fails while a node is restarted, not even a set.
 func TestRestartOneByOne(t *testing.T) {
+	t.Parallel()
 	// On a busy machine, it can take long to transfer the leadership.
 	patient := func(*group.Node) []string { return []string{"--set-timeout=1m", "--raft-election-ticks=40"} }
 	g := newGroup(t, group.Options{Nodes: 3, Args: patient})

@@ -18,6 +18,7 @@ import (
 // TestWatch sets keys through one node and receives the changes from another one, by LISTEN and by "raftproxy
 // watch". The command must continue after its node was killed and started again.
 func TestWatch(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3})
 	from, at := g.Nodes()[0], g.Nodes()[1]
 	set := func(key string, value any) {

@@ -16,6 +16,7 @@ import (
 
 // TestWriters manages access rules through one node, and meets them on another one.
 func TestWriters(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3})
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	env := []string{"RAFTPROXY_ADMIN=" + one.Admin}
