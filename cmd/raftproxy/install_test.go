@@ -1,15 +1,14 @@
 package main
 
 import (
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // outside is a program of another module that reads the table of a node on the same machine.
@@ -45,6 +44,7 @@ func main() {
 func TestGoInstall(t *testing.T) {
 	t.Parallel()
 	slow(t)
+	need.Program(t, "git")
 	dir := t.TempDir()
 	repository, program := filepath.Join(dir, "repository"), filepath.Join(dir, "program")
 	run := func(in, script string, env ...string) string {
@@ -52,7 +52,7 @@ func TestGoInstall(t *testing.T) {
 		cmd := exec.Command("bash", "-ec", script)
 		cmd.Dir = in
 		// Only this module comes from the repository. With a separate cache, all other modules would be compiled again.
-		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw", "GOBIN="+dir, "GOPRIVATE=github.com/raftproxy", "GOVCS=*:all", "GIT_CONFIG_COUNT=2",
+		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw", "GODEBUG=goindex=0", "GOBIN="+dir, "GOPRIVATE=github.com/raftproxy", "GOVCS=*:all", "GIT_CONFIG_COUNT=2",
 			"GIT_CONFIG_KEY_0=url.file://"+repository+".insteadOf", "GIT_CONFIG_VALUE_0=https://github.com/raftproxy/raftproxy",
 			"GIT_CONFIG_KEY_1=safe.directory", "GIT_CONFIG_VALUE_1=*")
 		cmd.Env = append(cmd.Env, env...)
@@ -62,12 +62,18 @@ func TestGoInstall(t *testing.T) {
 		}
 		return string(out)
 	}
-	// The version must be a new one, or Go would use its cached copy.
-	version := fmt.Sprintf("v1.99.%d", time.Now().UnixNano())
-	t.Cleanup(func() {
+	// The version is part of the path of the sources, so Go would compile all packages again for a new one. Instead, the
+	// test removes the release from the module cache, and disables Go's index of that cache, which assumes that a version
+	// never changes.
+	const version = "v1.99.0"
+	_, unlock := lockCache(t, version)
+	t.Cleanup(unlock)
+	removeRelease := func() {
 		run(dir, `cd "$(go env GOMODCACHE)"; rm -rf github.com/raftproxy/raftproxy@$VERSION cache/download/github.com/raftproxy/raftproxy/@v/$VERSION.*
-			for info in $(grep -l https://github.com/raftproxy/raftproxy cache/vcs/*.info); do rm -rf $info ${info%.info}*; done`, "VERSION="+version)
-	})
+			for info in $(grep -ls https://github.com/raftproxy/raftproxy cache/vcs/*.info); do rm -rf $info ${info%.info}*; done`, "VERSION="+version)
+	}
+	removeRelease()
+	t.Cleanup(removeRelease)
 	run("../..", `mkdir "$TO"; git ls-files -co --exclude-standard | while read -r file; do [ ! -e "$file" ] || echo "$file"; done | tar -cT - | tar -xC "$TO"`, "TO="+repository)
 	run(repository, "git init -q; git add -A; git -c user.name=t -c user.email=t@localhost commit -qm release; git tag "+version)
 	if got := run(repository, "internal/tools/version.sh"); got != version[1:]+"\n" {

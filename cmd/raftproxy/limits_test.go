@@ -113,9 +113,12 @@ func (f *filling) restart(end func(*group.Node) error, nodes ...*group.Node) {
 func TestMemoryLimits(t *testing.T) {
 	t.Parallel()
 	slow(t)
-	program := filepath.Join(t.TempDir(), "raftproxy") // without the race detector, which needs several times the memory
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", program, ".").CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+	program := binary
+	if raceDetector() { // it needs several times the memory
+		program = filepath.Join(t.TempDir(), "raftproxy")
+		if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", program, ".").CombinedOutput(); err != nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
 	}
 	for _, mib := range []int{128, 256, 512} {
 		t.Run(strconv.Itoa(mib)+" MiB", func(t *testing.T) {

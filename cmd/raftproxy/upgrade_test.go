@@ -10,11 +10,13 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // earlierVersions returns the commits in testdata/earlier. Each has other formats than the next one.
@@ -28,19 +30,42 @@ func earlierVersions(t *testing.T) (commits []string) {
 	return strings.Fields(string(names))
 }
 
-// build builds the program from an earlier commit of the repository.
+// build builds the program from an earlier commit of the repository. The sources stay in the user's cache directory,
+// because Go compiles a package again if its path changes.
 func build(t *testing.T, commit string) string {
 	t.Helper()
+	need.Program(t, "git")
 	if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
 		t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
 	}
-	dir := t.TempDir()
-	program := filepath.Join(dir, "raftproxy-earlier")
-	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -o "$3" ./cmd/raftproxy`, "sh", commit, dir, program)
+	dir, unlock := lockCache(t, commit)
+	defer unlock()
+	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -buildvcs=false -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	return program
+	return filepath.Join(dir, "raftproxy-earlier")
+}
+
+// lockCache returns a directory that is kept from one run to the next, and locks it against concurrent runs.
+func lockCache(t *testing.T, name string) (dir string, unlock func()) {
+	t.Helper()
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		cache = t.TempDir()
+	}
+	dir = filepath.Join(cache, "raftproxy-tests", name)
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	f, err := os.Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
+		t.Fatal(err)
+	}
+	return dir, func() { _ = f.Close() }
 }
 
 // TestUpgrade upgrades a group from an earlier version to this one, node by node, while clients set keys. In
