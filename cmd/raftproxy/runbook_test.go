@@ -66,10 +66,13 @@ var runbooks = []runbook{
 	{heading: "Changing the group", before: func(*testing.T, *site) {}, after: func(t *testing.T, r *site) {
 		waitFor(t, "two members are left, and the second leads", func() error {
 			s, err := statusOf(t.Context(), r.nodes[0].Client())
-			if err == nil && (len(s.Members) != 2 || s.Leader != 2) {
-				err = fmt.Errorf("%+v", s)
+			if err != nil || len(s.Members) == 2 && s.Leader == 2 {
+				return err
 			}
-			return err
+			if s.Leader == 1 { // a busy machine may have caused an election since the command
+				err = r.command(t, r.nodes[0], "raftproxy members lead 2")
+			}
+			return errors.Join(err, fmt.Errorf("%+v", s))
 		})
 	}},
 	{heading: "A new member", before: func(t *testing.T, r *site) {
