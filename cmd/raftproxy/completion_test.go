@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/alecthomas/kong"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 func commandLine(t *testing.T) *kong.Node {
@@ -38,7 +40,7 @@ func TestCandidates(t *testing.T) {
 	}
 }
 
-// TestCompletion checks that bash completes a line, and that each installed shell accepts its script.
+// TestCompletion checks that bash completes a line, and that each shell accepts its script.
 func TestCompletion(t *testing.T) {
 	script := `eval "$(raftproxy completion bash)"; COMP_WORDS=(raftproxy certs i); COMP_CWORD=2; _raftproxy; echo "${COMPREPLY[@]}"`
 	cmd := exec.CommandContext(t.Context(), "bash", "-ec", script)
@@ -47,14 +49,13 @@ func TestCompletion(t *testing.T) {
 		t.Errorf("%s, %v", out, err)
 	}
 	for shell := range completions {
-		if _, err := exec.LookPath(shell); err != nil {
-			continue
-		}
-		check := exec.CommandContext(t.Context(), shell, "-n")
-		check.Stdin = strings.NewReader(completions[shell])
-		if out, err := check.CombinedOutput(); err != nil || len(out) > 0 {
-			t.Errorf("%s: %v: %s", shell, err, out)
-		}
+		t.Run(shell, func(t *testing.T) {
+			check := exec.CommandContext(t.Context(), need.Program(t, shell), "-n")
+			check.Stdin = strings.NewReader(completions[shell])
+			if out, err := check.CombinedOutput(); err != nil || len(out) > 0 {
+				t.Errorf("%s: %v: %s", shell, err, out)
+			}
+		})
 	}
 	if got := runProgram(t, nil, "completion", "csh"); got.code != exitUsage {
 		t.Errorf("for an unknown shell: %+v", got)

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // demoRun is a running demo of the real program.
@@ -341,7 +342,8 @@ func TestDemoReplicas(t *testing.T) {
 // TestDemoPatroni runs the commands that the demo prints for a switchover and a failover, with a session on every port.
 func TestDemoPatroni(t *testing.T) {
 	t.Parallel()
-	needPatroni(t)
+	slow(t)
+	need.Installed(t, pgtest.HasPatroni())
 	d := startDemo(t, 3, os.Geteuid(), "--patroni")
 	mustPsql(t, d.urls[0], "CREATE TABLE t (n int)")
 	rows := 0

@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // fence matches a code block. If there is a comment before it with the reason why it is not run, fence matches that,
@@ -77,7 +78,7 @@ func (d *reader) block(t *testing.T, language, text string) {
 		d.terminals(t, text)
 	case language == "yaml" && strings.Contains(text, "scrape_configs:"):
 		t.Run("prometheus", func(t *testing.T) {
-			needPrometheus(t)
+			need.Program(t, "promtool")
 			d.run(t, "cat >prometheus.yml <<'E'\n"+text+"E\npromtool check config prometheus.yml")
 		})
 	case language == "yaml":

@@ -17,6 +17,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // javaPath is the class path with the JDBC driver, and with HikariCP and its dependencies.
@@ -33,13 +34,16 @@ func TestClientsOverFailovers(t *testing.T) {
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	mustPsql(t, one.URL(), "CREATE TABLE writes (n int)")
 	clients := map[string]<-chan string{"pgx": writeByPgx(t, two.URL())}
-	if exec.Command("/usr/bin/python3", "-c", "import psycopg").Run() == nil {
+	noPsycopg := exec.Command("/usr/bin/python3", "-c", "import psycopg").Run()
+	if noPsycopg == nil {
 		clients["psycopg"] = writeBy(t, one, "/usr/bin/python3", "testdata/failover/writes.py")
 	}
-	if _, err := os.Stat("/usr/share/java/HikariCP.jar"); err == nil {
-		clients["HikariCP"] = writeBy(t, two, "java", "-cp", javaPath, "testdata/failover/Writes.java")
+	_, noHikari := os.Stat("/usr/share/java/HikariCP.jar")
+	if noHikari == nil {
+		clients["HikariCP"] = writeBy(t, two, "java", "-XX:TieredStopAtLevel=1", "-cp", javaPath, "testdata/failover/Writes.java")
 	}
-	t.Logf("%d drivers are installed", len(clients))
+	t.Run("psycopg is installed", func(t *testing.T) { need.Installed(t, noPsycopg) })
+	t.Run("HikariCP is installed", func(t *testing.T) { need.Installed(t, noHikari) })
 	wantLines := func(want ...string) {
 		t.Helper()
 		for name, lines := range clients {

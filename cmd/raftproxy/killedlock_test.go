@@ -19,6 +19,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/child"
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestKilledWithLock kills a node through which a client has sent a transaction in one piece. PostgreSQL must roll
@@ -211,9 +212,7 @@ func TestLockSudo(t *testing.T) {
 		t.Skip("only root can make a set-user-ID program")
 	}
 	account, err := user.Lookup("postgres")
-	if err != nil {
-		t.Skip(err)
-	}
+	need.Installed(t, err)
 	uid, _ := strconv.Atoi(account.Uid)
 	gid, _ := strconv.Atoi(account.Gid)
 	dir, err := os.MkdirTemp("", "raftproxy-sudo")
@@ -223,10 +222,7 @@ func TestLockSudo(t *testing.T) {
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	// Like sudo, setpriv changes the real user, too. Only the group postgres can run the copy.
 	sudo := filepath.Join(dir, "sudo")
-	setpriv, err := exec.LookPath("setpriv")
-	if err != nil {
-		t.Skip(err)
-	}
+	setpriv := need.Program(t, "setpriv")
 	// If this process wrote the copy, the child of a parallel test could still have it open for writing, and exec would
 	// fail with ETXTBSY.
 	if err := cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid)); err != nil {

@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var machineFiles = flag.String("machine.files", "/", "root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
@@ -181,9 +183,7 @@ func TestNotify(t *testing.T) {
 // TestUnit checks the systemd unit with systemd-analyze.
 func TestUnit(t *testing.T) {
 	t.Parallel()
-	if _, err := exec.LookPath("systemd-analyze"); err != nil {
-		t.Skip(err)
-	}
+	need.Program(t, "systemd-analyze")
 	text, err := os.ReadFile("../../deploy/raftproxy.service")
 	if err != nil {
 		t.Fatal(err)
@@ -233,8 +233,8 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 	if os.Getuid() != 0 {
 		t.Skip("only root can create machines")
 	}
-	if _, err := exec.LookPath("pg_createcluster"); err != nil {
-		t.Skip(err)
+	for _, name := range []string{"pg_createcluster", "unshare", "ip"} {
+		need.Program(t, name)
 	}
 	if out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "true").CombinedOutput(); err != nil {
 		t.Skipf("no machines can be created here: %v: %s", err, out)
@@ -306,7 +306,7 @@ func startMachine(t *testing.T, dir string, n int) *machine {
 // run runs a script on the machine, which must succeed, and returns its output.
 func (m *machine) run(t *testing.T, script string) string {
 	t.Helper()
-	late := time.AfterFunc(limit, func() { _ = exec.Command("kill", "-9", m.pid).Run() })
+	late := time.AfterFunc(limit, func() { _ = exec.Command("bash", "-c", "kill -9 "+m.pid).Run() })
 	defer late.Stop()
 	// The script is an argument, so that its commands do not read it as their input. The shell stays in its directory.
 	if err := m.in("cd /opt/raftproxy; script=$(cat <<'end of the script'\n" + script + "\nend of the script\n)\nbash -ec \"$script\" </dev/null 2>&1; code=$?; echo; echo \"ended with $code\"\n"); err != nil {

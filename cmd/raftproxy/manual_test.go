@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestManual checks that the manual page has all commands and settings, and that groff can format it.
@@ -23,9 +24,7 @@ func TestManual(t *testing.T) {
 			t.Errorf("it lacks the command %s", command)
 		}
 	}
-	if _, err := exec.LookPath("groff"); err != nil {
-		t.Skip(err)
-	}
+	need.Program(t, "groff")
 	groff := exec.CommandContext(t.Context(), "groff", "-man", "-ww", "-z", "-Kutf8")
 	groff.Stdin = strings.NewReader(page.out)
 	if out, err := groff.CombinedOutput(); err != nil || len(out) > 0 {

@@ -20,23 +20,9 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// needPrometheus skips the test if Prometheus is not installed. "make test-all" installs it, so in CI this is an
-// error, except in short mode.
-func needPrometheus(t *testing.T) {
-	t.Helper()
-	for _, name := range []string{"prometheus", "promtool"} {
-		if _, err := exec.LookPath(name); err != nil {
-			if os.Getenv("CI") == "true" && !need.Short(t) {
-				t.Fatal(err)
-			}
-			t.Skip(err)
-		}
-	}
-}
-
 func TestAlerts(t *testing.T) {
 	t.Parallel()
-	needPrometheus(t)
+	need.Program(t, "promtool")
 	for _, args := range [][]string{{"check", "rules", "../../deploy/prometheus/alerts.yaml"}, {"test", "rules", "../../deploy/prometheus/alerts_test.yaml"}} {
 		if out, err := exec.Command("promtool", args...).CombinedOutput(); err != nil {
 			t.Errorf("promtool %s: %v\n%s", strings.Join(args, " "), err, out)
@@ -65,7 +51,7 @@ func TestAlerts(t *testing.T) {
 // TestDashboard runs all queries of the dashboard on a Prometheus server that scrapes a group at work.
 func TestDashboard(t *testing.T) {
 	t.Parallel()
-	needPrometheus(t)
+	need.Program(t, "prometheus")
 	g := newGroup(t, group.Options{Nodes: 3, Etcd: true})
 	var targets []string
 	for _, n := range g.Nodes() {

@@ -30,24 +30,16 @@ func buildPackages(version string, what ...string) (dir string, err error) {
 	return dir, nil
 }
 
-// needMmdebstrap skips the test if it cannot install a Debian.
-func needMmdebstrap(t *testing.T) {
+// debianFiles returns the root directory of a system that internal/tools/debian.sh has installed. Tests must not change
+// it.
+func debianFiles(t *testing.T, name string) string {
 	t.Helper()
-	slow(t)
-	if _, err := exec.LookPath("mmdebstrap"); err != nil || os.Getuid() != 0 {
-		t.Skip("installing a Debian requires root and mmdebstrap")
+	if os.Getuid() != 0 {
+		t.Skip("only root can run another Debian")
 	}
-}
-
-// bootstrap installs the Debian version of this machine into a new directory.
-func bootstrap(t *testing.T, variant, packages string) (root string) {
-	t.Helper()
-	root = filepath.Join(t.TempDir(), "debian")
-	install := exec.CommandContext(t.Context(), "bash", "-c", `. /etc/os-release; mmdebstrap --quiet --variant="$1" --include="$2" \
-		--dpkgopt=force-unsafe-io "$VERSION_CODENAME" "$0"`, root, variant, packages)
-	if out, err := install.CombinedOutput(); err != nil {
-		t.Fatalf("no Debian could be installed: %v: %s", err, out)
-	}
+	root := filepath.Join("/var/cache/raftproxy-tests", name)
+	_, err := os.Stat(root)
+	need.Installed(t, err)
 	return root
 }
 
@@ -56,13 +48,10 @@ type debian struct{ pid string }
 
 func startDebian(t *testing.T, folders ...string) *debian {
 	t.Helper()
-	needMmdebstrap(t)
-	if _, err := exec.LookPath("systemd-nspawn"); err != nil {
-		t.Skip(err)
-	}
+	need.Program(t, "systemd-nspawn")
 	files := *machineFiles
 	if files == "/" {
-		files = bootstrap(t, "minbase", "systemd-sysv,postgresql")
+		files = debianFiles(t, "systemd")
 	}
 	args := []string{"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network"}
 	if out, err := exec.CommandContext(t.Context(), "systemd-nspawn", append(args, "/bin/true")...).CombinedOutput(); err != nil {
@@ -134,11 +123,7 @@ func TestPackages(t *testing.T) {
 		t.Fatal(err)
 	}
 	if extension, _ := filepath.Glob(filepath.Join(now, "postgresql-*-raftable_*.deb")); len(extension) == 0 {
-		const missing = "there is no package of the extension, because the headers of PostgreSQL are not installed; make setup installs them"
-		if os.Getenv("CI") == "true" {
-			t.Fatal(missing)
-		}
-		t.Skip(missing)
+		need.Installed(t, errors.New("there is no package of the extension, because the headers of PostgreSQL are not installed"))
 	}
 	before, err := buildPackages("1.0.99", "deb")
 	if err != nil {
@@ -200,9 +185,7 @@ func TestPackages(t *testing.T) {
 	if got := d.run(t, "tar -C /usr/local --strip-components 1 -xzf /root/bin/raftproxy_*.tar.gz; sha256sum </usr/local/bin/raftproxy"); got != sum {
 		t.Errorf("the archive has another program: %s, not %s", got, sum)
 	}
-	if _, err := exec.LookPath("rpm"); err != nil {
-		t.Skip(err)
-	}
+	need.Program(t, "rpm")
 	root := t.TempDir()
 	install := exec.CommandContext(t.Context(), "bash", "-ec", `rpm --install --root "$0" --nodeps --noscripts "$1"/raftproxy-*.rpm; sha256sum <"$0/usr/bin/raftproxy"; test -e "$0/etc/raftproxy/raftproxy.yaml"`, root, now)
 	if out, err := install.CombinedOutput(); err != nil || !strings.Contains(string(out), sum) {
@@ -212,21 +195,23 @@ func TestPackages(t *testing.T) {
 
 // TestPackageWithoutSystemd installs and removes the package in an image that has only systemd-sysusers.
 func TestPackageWithoutSystemd(t *testing.T) {
-	needMmdebstrap(t)
 	t.Parallel()
+	need.Time(t)
+	files := debianFiles(t, "minimal")
 	dir, err := packages()
 	if err != nil {
 		t.Fatal(err)
 	}
-	root := bootstrap(t, "essential", "systemd-standalone-sysusers")
+	root := filepath.Join(t.TempDir(), "debian")
 	for _, command := range []string{
+		`cp -a "$2" "$0"`,
 		`cp "$1"/raftproxy_*.deb "$0/root/"; ! chroot "$0" systemctl --version`,
 		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`,
 		`chroot "$0" raftproxy check-config --node-id 1 --peers 1=127.0.0.1:7001 --data-dir /var/lib/raftproxy; test "$(chroot "$0" stat -c %U /var/lib/raftproxy)" = raftproxy`,
 		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`, // as an upgrade does
 		`chroot "$0" dpkg --purge raftproxy; test ! -e "$0/usr/bin/raftproxy"`,
 	} {
-		if out, err := exec.CommandContext(t.Context(), "bash", "-ec", command, root, dir).CombinedOutput(); err != nil {
+		if out, err := exec.CommandContext(t.Context(), "bash", "-ec", command, root, dir, files).CombinedOutput(); err != nil {
 			t.Fatalf("%s\n%v: %s", command, err, out)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/testing/browser"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestStatusPage uses the status page in a real browser, while a member is killed.
@@ -20,9 +21,7 @@ func TestStatusPage(t *testing.T) {
 	t.Parallel()
 	slow(t)
 	program, err := browser.Program()
-	if err != nil {
-		t.Skip(err)
-	}
+	need.Installed(t, err)
 	g := newGroup(t, group.Options{Nodes: 3})
 	n, lost := g.Nodes()[0], g.Nodes()[2]
 	const script = `<img src=x onerror="document.title='run'">`
@@ -157,9 +156,7 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 	t.Parallel()
 	slow(t)
 	program, err := browser.Program()
-	if err != nil {
-		t.Skip(err)
-	}
+	need.Installed(t, err)
 	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	mustPsql(t, n.URL(), "select raftable('large/' || i, repeat('v', 200000)) from generate_series(1, 101) i")
 	p, err := browser.Open(t.Context(), program, "http://"+slowLine(t, n.Admin, 100_000)+"/")

@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"os"
-	"os/exec"
 	"strings"
 	"testing"
 
@@ -11,23 +10,12 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// needPatroni skips the test if Patroni is not installed. "make test-all" installs it, so in CI this is an error,
-// except in short mode.
-func needPatroni(t *testing.T) {
-	t.Helper()
-	if err := pgtest.HasPatroni(); err != nil {
-		if os.Getenv("CI") == "true" && !need.Short(t) {
-			t.Fatal(err)
-		}
-		t.Skip(err)
-	}
-}
-
-// TestPatroniMachines runs the commands in docs/high-availability.md, as they are written there, on three machines. If
-// etcd is installed, it then moves the state of Patroni to etcd and back, while a client writes.
+// TestPatroniMachines runs the commands in docs/high-availability.md, as they are written there, on three machines. It
+// then moves the state of Patroni to etcd and back, while a client writes.
 func TestPatroniMachines(t *testing.T) {
-	needPatroni(t)
 	t.Parallel()
+	slow(t)
+	need.Installed(t, pgtest.HasPatroni())
 	all := newMachines(t, 3)
 	copyPackages(t, all)
 	defer func() {
@@ -66,9 +54,7 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 			t.Errorf("the commands do not print %q: %s", want, said)
 		}
 	}
-	if _, err := exec.LookPath("etcd"); err != nil {
-		t.Skip("the rest of the test needs etcd: ", err)
-	}
+	need.Program(t, "etcd")
 	for _, m := range all {
 		m.run(t, `
 u=http://10.0.0.$n

@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Installs two small systems of this machine's Debian version in a cache directory. Tests install the packages of raftproxy
+# on copies of them. If that is not possible, those tests are skipped, so this script succeeds.
+set -euo pipefail
+
+note() { printf 'debian: %s\n' "$*" >&2; }
+
+readonly into=/var/cache/raftproxy-tests
+if [ "$(id -u)" != 0 ] || ! command -v mmdebstrap >/dev/null; then
+	note 'the tests of the packages need root and mmdebstrap, and are skipped'
+	exit 0
+fi
+codename=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
+
+# bootstrap NAME VARIANT PACKAGES installs a system. It gets its final name last, so it is complete if it has this name.
+bootstrap() {
+	local root=$into/$1
+	exec 9>"$root.lock"
+	flock 9
+	[ "$(cat "$root.codename" 2>/dev/null)" != "$codename" ] || [ ! -d "$root" ] || return 0
+	note "installing a system with $3"
+	rm -rf --one-file-system "$root" "$root.half"
+	if mmdebstrap --quiet --variant="$2" --include="$3" --dpkgopt=force-unsafe-io "$codename" "$root.half" </dev/null; then
+		mv "$root.half" "$root"
+		echo "$codename" >"$root.codename"
+	else
+		note "could not install a system with $3"
+	fi
+}
+
+install -d -m 700 "$into" # the systems have set-user-ID programs, and get no updates
+bootstrap systemd minbase systemd-sysv,postgresql &
+bootstrap minimal essential systemd-standalone-sysusers &
+wait
