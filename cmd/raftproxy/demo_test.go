@@ -243,6 +243,7 @@ func TestDemoEndsWithItsServers(t *testing.T) {
 func TestDemoInstructions(t *testing.T) {
 	t.Parallel()
 	d := startDemo(t, 3, os.Geteuid())
+	need.Program(t, "kill")
 	mustPsql(t, d.urls[0], "select raftable('greeting', 'hello')")
 	var node *exec.Cmd
 	for line := range strings.Lines(d.out.String()) {

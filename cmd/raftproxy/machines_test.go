@@ -233,7 +233,7 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 	if os.Getuid() != 0 {
 		t.Skip("only root can create machines")
 	}
-	for _, name := range []string{"pg_createcluster", "unshare", "ip"} {
+	for _, name := range []string{"pg_createcluster", "unshare", "ip", "kill"} {
 		need.Program(t, name)
 	}
 	if out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "true").CombinedOutput(); err != nil {
@@ -306,7 +306,7 @@ func startMachine(t *testing.T, dir string, n int) *machine {
 // run runs a script on the machine, which must succeed, and returns its output.
 func (m *machine) run(t *testing.T, script string) string {
 	t.Helper()
-	late := time.AfterFunc(limit, func() { _ = exec.Command("bash", "-c", "kill -9 "+m.pid).Run() })
+	late := time.AfterFunc(limit, func() { _ = exec.Command("kill", "-9", m.pid).Run() })
 	defer late.Stop()
 	// The script is an argument, so that its commands do not read it as their input. The shell stays in its directory.
 	if err := m.in("cd /opt/raftproxy; script=$(cat <<'end of the script'\n" + script + "\nend of the script\n)\nbash -ec \"$script\" </dev/null 2>&1; code=$?; echo; echo \"ended with $code\"\n"); err != nil {
