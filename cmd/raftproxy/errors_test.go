@@ -4,6 +4,7 @@ import (
 	"flag"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -29,11 +30,16 @@ PGPASSWORD=secret psql "host=127.0.0.1 port=6432 user=postgres" -AtX -v VERBOSIT
 SQL
 cat >/usr/local/bin/log <<'LOG'
 #!/bin/bash
-# Prints the log of a node until its table answers, and for two more seconds.
+# Prints the log of a node until its table answers and the lines in /tmp/want have appeared, and for two more seconds.
+lines() {
+	grep -v "the table is not available\|the table is available again" /tmp/said | sed -E 's/.*"level":"(\w+)","part":"(\w+)".*"message":"([^"]*)".*/\1 \2: \3/' | sort -u # sorted, since some parts begin at the same time
+}
 "$@" >/tmp/said 2>&1 &
-until raftproxy list --admin 127.0.0.1:8002 >/dev/null 2>&1 || ! kill -0 $!; do sleep 0.1; done
-sleep 2; kill $!; wait $!
-grep -v "the table is not available\|the table is available again" /tmp/said | sed -E 's/.*"level":"(\w+)","part":"(\w+)".*"message":"([^"]*)".*/\1 \2: \3/' | sort -u # sorted, since some parts begin at the same time
+node=$!
+until raftproxy list --admin 127.0.0.1:8002 >/dev/null 2>&1 || ! kill -0 $node; do sleep 0.1; done
+while [ $SECONDS -lt 60 ] && grep -v 'draining$\|stopped$' /tmp/want | grep -qvxF "$(lines)"; do sleep 0.1; done
+sleep 2; kill $node; wait $node
+lines
 LOG
 chmod +x /usr/local/bin/sql /usr/local/bin/log
 runuser -u postgres -- psql -qc "ALTER ROLE postgres PASSWORD 'secret'" -c "CREATE TABLE t (v text)"`)
@@ -41,11 +47,23 @@ runuser -u postgres -- psql -qc "ALTER ROLE postgres PASSWORD 'secret'" -c "CREA
 	m.run(t, "cat >/tmp/env <<'E'\ngood='"+flags+"7001 --data-dir /tmp/data --shm-path /tmp/table'\n"+
 		"other='"+strings.Replace(flags, "error", "warn", 1)+"7002 --max-clients 50 --data-dir /tmp/other --admin 127.0.0.1:8002 --listen 127.0.0.1:6433'\nE")
 	var got strings.Builder
-	for line := range strings.Lines(string(want)) {
+	lines := slices.Collect(strings.Lines(string(want)))
+	for i, line := range lines {
 		command, ok := strings.CutPrefix(line, "$ ")
 		switch {
 		case ok:
 			got.WriteString(line)
+			expected := ""
+			for _, next := range lines[i+1:] {
+				text, indented := strings.CutPrefix(next, "  ")
+				if !indented {
+					break
+				}
+				expected += text
+			}
+			if strings.Contains(command, "log raftproxy ") {
+				m.run(t, "cat >/tmp/want <<'E'\n"+expected+"E")
+			}
 			out := m.run(t, ". /tmp/env\n{ "+strings.TrimSpace(command)+"\n} || true")
 			out = regexp.MustCompile(`\b[0-9a-f]{16}\b`).ReplaceAllString(strings.TrimRight(out, "\n"), "…")
 			if out != "" {
