@@ -84,6 +84,9 @@ func (d *reader) block(t *testing.T, language, text string) {
 	case language == "yaml":
 		d.run(t, "raftproxy certs init --dir ca\nraftproxy certs issue --dir ca --node 1 --out .\ncat >node.yaml <<'E'\n"+strings.ReplaceAll(text, "/etc/raftproxy", d.dir)+"E\nraftproxy check-config --config node.yaml")
 	case language == "sh" && !strings.Contains(text, "# on ") && !strings.Contains(text, "raftproxy serve"):
+		if strings.Contains(text, "curl ") {
+			need.Program(t, "curl")
+		}
 		d.run(t, text)
 	}
 }

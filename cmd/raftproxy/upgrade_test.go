@@ -19,11 +19,11 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// earlierVersions returns the commits in testdata/earlier. Each has other formats than the next one.
-func earlierVersions(t *testing.T) (commits []string) {
+// earlierVersions returns the commits in a file in testdata. internal/tools/setup.sh downloads their modules.
+func earlierVersions(t *testing.T, file string) (commits []string) {
 	t.Helper()
 	slow(t)
-	names, err := os.ReadFile("testdata/earlier")
+	names, err := os.ReadFile(filepath.Join("testdata", file))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ func lockCache(t *testing.T, name string) (dir string, unlock func()) {
 // disk. New features must not be used until all nodes have them.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
-	for _, commit := range earlierVersions(t) {
+	for _, commit := range earlierVersions(t, "earlier") { // each has other formats than the next one
 		t.Run(commit[:8], func(t *testing.T) {
 			t.Parallel()
 			testUpgrade(t, build(t, commit))
@@ -220,15 +220,11 @@ func TestRestartOneByOne(t *testing.T) {
 	}
 }
 
-// beforeRecords is the last version without the group's own records.
-const beforeRecords = "a5993378ff960f9ea813327df609f697a177aff5"
-
 // TestUpgradeToRecords begins to look for the primary while other members run a version that cannot record it. The node
 // decides by itself until all members have this version.
 func TestUpgradeToRecords(t *testing.T) {
 	t.Parallel()
-	slow(t)
-	old := build(t, beforeRecords)
+	old := build(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
 	g := newGroup(t, group.Options{Nodes: 3, Binary: old, OneServer: true, Args: func(n *group.Node) []string {
 		args := []string{"--raft-snapshot-entries=50", "--raft-log-overhead=10"}
 		if n.Binary == binary { // the second server does not run

@@ -5,8 +5,9 @@
 #     c          build the C library: a C compiler
 #     build      build raftproxy: Go and a C compiler
 #     (none)     run servers and tests: these, and the server and client programs of PostgreSQL
-#     drivers    run all tests: these, the headers of PostgreSQL, drivers of other languages for internal/compat, and the
-#                regression tests of PostgreSQL. Tests skip whatever cannot be installed, so that is no failure here.
+#     drivers    run all tests: these, the headers of PostgreSQL, drivers of other languages, other programs and Go modules
+#                that tests run, two small Debian systems, and the regression tests of PostgreSQL. Whatever cannot be
+#                installed is no failure here: its tests are skipped, or fail in CI.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 readonly purpose=${1:-}
@@ -71,14 +72,15 @@ one_by_one() {
 drivers() {
 	local packages=() name version
 	have dpkg-query || { note 'this is not Debian: tests of missing drivers are skipped'; return; }
-	have javac || packages+=(default-jdk-headless)
-	have bzip2 || packages+=(bzip2)
-	have mmdebstrap || packages+=(mmdebstrap)
-	have rpm || packages+=(rpm)
-	have systemd-nspawn || packages+=(systemd-container)
+	# A program from another source is as good as Debian's. Each word is PROGRAM:PACKAGE.
+	for name in bzip2:bzip2 curl:curl fish:fish g++:g++ git:git groff:groff-base ip:iproute2 javac:default-jdk-headless \
+		make:make mkfs.ext4:e2fsprogs mmdebstrap:mmdebstrap mount:mount openssl:openssl ps:procps rpm:rpm \
+		systemd-analyze:systemd systemd-nspawn:systemd-container xz:xz-utils zsh:zsh; do
+		have "${name%:*}" || packages+=("${name#*:}")
+	done
 	for name in chromium etcd-client etcd-server libdbd-pg-perl libhikaricp-java libpostgresql-jdbc-java libpq-dev \
-		odbc-postgresql patroni pgbouncer php-cli php-pgsql pkg-config prometheus python3-etcd3 \
-		python3-etcd3gw python3-psycopg python3-psycopg2 python3-pyodbc ruby-pg rustc tcl8.6 \
+		libslf4j-java odbc-postgresql patroni pgbouncer php-cli php-pgsql pkg-config prometheus python3-etcd3 \
+		python3-etcd3gw python3-psycopg python3-psycopg2 python3-pyodbc ruby ruby-pg rustc tcl8.6 \
 		tcl8.6-tdbc-postgres unixodbc valgrind; do
 		installed "$name" || packages+=("$name")
 	done
@@ -100,9 +102,28 @@ drivers() {
 		note 'could not install node-postgres'
 }
 
+# modules downloads the Go modules of the programs that tests build: this version, earlier versions, the checker of the
+# Kubernetes manifests, and the packager.
+modules() {
+	local commit dir
+	go mod download || return
+	go mod download -C internal/tools/manifests || return
+	go install -n "$(sed -n 's/^readonly nfpm=//p' deploy/packages.sh)" >/dev/null 2>&1 || return
+	for commit in $(cat cmd/raftproxy/testdata/earlier cmd/raftproxy/testdata/before-records); do
+		git cat-file -e "$commit" 2>/dev/null || continue # a shallow clone
+		dir=$(mktemp -d)
+		git archive "$commit" go.mod go.sum | tar -x -C "$dir" && go mod download -C "$dir" ||
+			note "could not download the modules of commit $commit"
+		rm -rf "$dir"
+	done
+}
+
 [ "$purpose" = c ] || have go || die 'Go is missing: install the version that go.mod names, or a newer one'
 essentials
 if [ "$purpose" = drivers ]; then
 	drivers
+	internal/tools/debian.sh &
+	modules || note 'could not download all Go modules'
 	internal/tools/regress.sh
+	wait $!
 fi
