@@ -32,9 +32,6 @@ var allowedUses = map[string]string{
 func TestHostileSchema(t *testing.T) {
 	need.Time(t)
 	w := sharedWorld(t)
-	usual := *timeout
-	*timeout *= 10 // each use of the schema runs a function and raises a notice
-	t.Cleanup(func() { *timeout = usual })
 	w.makeHostile(t)
 	cases, used := 0, 0
 	for _, f := range readCaseFiles(t) {

@@ -25,7 +25,8 @@ import (
 )
 
 var (
-	timeout = flag.Duration("oracle.timeout", 10*time.Second, "how long to wait for a response")
+	// The slowest statements need about a second of processor time, and many times as long on a busy machine.
+	timeout = flag.Duration("oracle.timeout", 2*time.Minute, "how long to wait for a response")
 	self    = flag.Bool("oracle.self", false, "compare the oracle with a second oracle instead of the proxy")
 
 	//go:embed testdata/setup.sql
