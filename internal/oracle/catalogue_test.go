@@ -23,6 +23,7 @@ import (
 // views, the bodies of all SQL functions, and the queries of psql's \d commands. Each call returns the
 // constant that it replaces, so the result must not change.
 func TestCatalogue(t *testing.T) {
+	need.Time(t)
 	w := sharedWorld(t)
 	if err := w.build(grammarSetup); err != nil {
 		t.Fatal(err)
@@ -38,9 +39,6 @@ func TestCatalogue(t *testing.T) {
 	}
 	r.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	checked := min(len(all), max(100, *randomCount/15))
-	if need.Short(t) {
-		checked = 30
-	}
 	var differences []error
 	unfit := 0
 	for _, v := range all[:checked] {

@@ -2,6 +2,7 @@ package oracle
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -18,12 +19,12 @@ const language = "de_DE.UTF-8"
 
 // TestLanguage runs the cases with errors or notices on a server that translates its messages.
 func TestLanguage(t *testing.T) {
+	need.Time(t)
 	// For messages only the name of a locale matters, not its contents, so any other locale can be used under
 	// this name.
 	const source = "/usr/lib/locale/C.utf8"
-	if _, err := os.Stat(source); err != nil {
-		t.Skipf("no locale that can stand in for %s: %v", language, err)
-	}
+	_, err := os.Stat(source)
+	need.Installed(t, err)
 	places, err := os.MkdirTemp("", "locales")
 	if err != nil {
 		t.Fatal(err)
@@ -44,12 +45,10 @@ func TestLanguage(t *testing.T) {
 		}
 	}
 	if _, err := w.plain.ask("SET lc_messages = '" + language + "'; SELECT 1/0"); !strings.Contains(err.Error(), "Division durch Null") {
-		t.Skipf("PostgreSQL has no messages for %s here: %v", language, err)
+		need.Installed(t, fmt.Errorf("PostgreSQL has no messages for %s: %w", language, err))
 	}
 	says := func(s *step) bool {
-		return !s.ours && slices.ContainsFunc(s.want, func(line string) bool {
-			return need.Short(t) && reworded.MatchString(line) || !need.Short(t) && (line[0] == 'E' || line[0] == 'N')
-		})
+		return !s.ours && slices.ContainsFunc(s.want, func(line string) bool { return line[0] == 'E' || line[0] == 'N' })
 	}
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
@@ -87,8 +86,6 @@ func inLanguage(want, said []string) ([]string, []string) {
 }
 
 var (
-	// reworded matches errors that quote SQL, which the proxy has to translate back to the client's SQL.
-	reworded       = regexp.MustCompile(`^E .* C="(08P01|25001|42601|42809|42883)"`)
 	state          = regexp.MustCompile(`C="\w+"`)
 	oraclesContext = regexp.MustCompile(` W="[^"]*(raftable\(|harness\.)[^"]*"`)
 )
