@@ -78,13 +78,10 @@ func sayAll(t *testing.T, addr string, cut func([]byte) [][]byte, lines []string
 // TestConversationsPostgres expects identical responses to random conversations from PostgreSQL and through
 // the proxy.
 func TestConversationsPostgres(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	n := 200
-	switch {
-	case *faultRuns > 0:
+	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)
-	case need.Short(t):
-		n = 40
 	}
 	seed := faultSeedOf(t, n)
 	options := pgtest.Options{Config: []string{"log_min_messages = panic"}}

@@ -108,13 +108,10 @@ END $$;
 // TestFaultsPostgres is TestFaults with real servers. Through the proxy, the client must see the responses of
 // a server that has the functions in SQL, or a prefix of them.
 func TestFaultsPostgres(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	n := 400
-	switch {
-	case *faultRuns > 0:
+	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)
-	case need.Short(t):
-		n = 60
 	}
 	seed := faultSeedOf(t, n)
 	options := pgtest.Options{Config: []string{"max_connections = 60", "log_min_messages = fatal"}}

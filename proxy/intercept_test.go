@@ -11,6 +11,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/pgtest"
 	"github.com/raftproxy/raftproxy/internal/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -193,7 +194,7 @@ func TestInterceptDescribedBadly(t *testing.T) {
 // TestInterceptGiantArrays makes the server send an array with a very large value, and an invalid one with
 // very many elements.
 func TestInterceptGiantArrays(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	large := strings.Repeat("x", 32<<20)
 	p := newScripted(t, interceptAnswers(description(columnOfCall(0), "n"), row("{k,"+large+"}", "1")))
 	feedAll(t, p.s, query(textSetAndColumn))

@@ -80,16 +80,9 @@ func (h *heapWatch) pour(w io.Writer, n int) {
 	}
 }
 
-func largeSize(t *testing.T, full int) int {
-	if need.Short(t) {
-		return full / 16
-	}
-	return full
-}
-
 // TestLargeFieldsOfTheServer reads fields of up to 256 MiB from PostgreSQL, in a row and in COPY data.
 func TestLargeFieldsOfTheServer(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
@@ -105,7 +98,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 		"copy": {"COPY (SELECT repeat('x', %d)) TO STDOUT", 64 << 20, 'd', 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			size := largeSize(t, c.size)
+			size := c.size
 			h := watchHeap(t)
 			w.deadline()
 			w.send(query(fmt.Sprintf(c.text, size)))
@@ -135,13 +128,13 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 // TestLargeFieldsOfTheClient sends a parameter and COPY data of many MiB to PostgreSQL, in a session that has
 // a prepared statement with a call.
 func TestLargeFieldsOfTheClient(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.run(&script{lines: []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT length($1::text)"`, "> sync", "> wait"}})
-	size := largeSize(t, 64 << 20)
+	size := 64 << 20
 	t.Run("parameter", func(t *testing.T) {
 		h := watchHeap(t)
 		w.deadline()
@@ -176,9 +169,9 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 
 // TestGigabyte sends a message of the maximum size to a server that echoes it.
 func TestGigabyte(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	extendTimeout(t)
-	size := largeSize(t, 1<<30 - 1)
+	size := 1<<30 - 1
 	server := newEcho(t)
 	_, addr := startProxy(t, Config{Upstream: server, Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -232,7 +225,7 @@ func newEcho(t *testing.T) (addr string) {
 // TestFullBuffers fills the buffers of both directions before either side reads. A client that reads and
 // writes at the same time, as PostgreSQL requires, gets all responses.
 func TestFullBuffers(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
@@ -273,7 +266,7 @@ func TestFullBuffers(t *testing.T) {
 // TestWriteAllThenRead writes a complete pipeline before it reads. With PostgreSQL this works as long as the
 // responses fit into the socket buffers, so it must also work with the proxy.
 func TestWriteAllThenRead(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -292,7 +285,7 @@ func TestWriteAllThenRead(t *testing.T) {
 // TestClientThatNeverReads runs clients that do not read their rows. This must block only their own server
 // sessions.
 func TestClientThatNeverReads(t *testing.T) {
-	skipIfShort(t)
+	need.Time(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	srv, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	other := dialWire(t, addr)
