@@ -22,10 +22,7 @@ import (
 // compileC builds testdata/creader.c together with the C library.
 func compileC(t *testing.T, flags ...string) string {
 	t.Helper()
-	gcc, err := exec.LookPath("gcc")
-	if err != nil {
-		t.Skip("no gcc")
-	}
+	gcc := need.Program(t, "gcc")
 	sources := []string{"../capi/raftable.h", "../capi/segment.h", "../capi/segment.c", "../capi/calls.c", "testdata/creader.c"}
 	for _, name := range sources {
 		// This tells the go command that a cached result depends on the file.
@@ -89,6 +86,22 @@ func expectedDump(path string) string {
 // both to the same layout.
 func TestCReadsTheSame(t *testing.T) {
 	program := compileC(t)
+	for _, path := range []string{goldenPath(), randomSegment(t)} {
+		if got, want := strings.TrimSpace(runC(t, program, "dump", path)), expectedDump(path); got != want {
+			t.Errorf("%s: C reads\n%s\nGo reads\n%s", path, got, want)
+		}
+	}
+}
+
+// TestCUnderValgrind checks that the C reader makes no invalid access to memory, and frees all of it.
+func TestCUnderValgrind(t *testing.T) {
+	valgrind := need.Program(t, "valgrind")
+	runC(t, valgrind, "-q", "--error-exitcode=1", "--leak-check=full", compileC(t), "dump", randomSegment(t))
+}
+
+// randomSegment returns the path of a segment with random keys and values.
+func randomSegment(t *testing.T) string {
+	t.Helper()
 	w := create(t, smallOptions(t))
 	rng := rand.New(rand.NewPCG(7, 8))
 	for i := range uint64(3000) {
@@ -106,27 +119,19 @@ func TestCReadsTheSame(t *testing.T) {
 		}
 		w.Commit(i) // the last change stays uncommitted
 	}
-	for _, path := range []string{goldenPath(), w.o.Path} {
-		if got, want := strings.TrimSpace(runC(t, program, "dump", path)), expectedDump(path); got != want {
-			t.Errorf("%s: C reads\n%s\nGo reads\n%s", path, got, want)
-		}
-	}
-	if valgrind, err := exec.LookPath("valgrind"); err == nil {
-		runC(t, valgrind, "-q", "--error-exitcode=1", "--leak-check=full", program, "dump", w.o.Path)
-	}
+	return w.o.Path
 }
 
 // TestCReadsWhileWritten has threads in C check the bank during transfers. They share one handle.
-func TestCReadsWhileWritten(t *testing.T) {
+func TestCReadsWhileWritten(t *testing.T) { checkBankInC(t) }
+
+// TestCWithSanitizers is TestCReadsWhileWritten with the compiler's sanitizers.
+func TestCWithSanitizers(t *testing.T) {
+	need.Time(t)
 	for name, flags := range map[string][]string{
-		"fast": nil, "thread": {"-g", "-fsanitize=thread"}, "address": {"-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"},
+		"thread": {"-g", "-fsanitize=thread"}, "address": {"-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			if flags != nil && need.Short(t) {
-				t.Skip("takes long")
-			}
-			checkBankInC(t, flags...)
-		})
+		t.Run(name, func(t *testing.T) { checkBankInC(t, flags...) })
 	}
 }
 

@@ -168,10 +168,7 @@ func TestDepth(t *testing.T) {
 		towering(t)
 		return
 	}
-	sh, err := exec.LookPath("sh")
-	if err != nil {
-		t.Skip("no sh to set a stack size with")
-	}
+	sh := need.Program(t, "sh")
 	for _, kib := range []int{128, 512, 8192} {
 		t.Run(fmt.Sprint(kib, "KiB"), func(t *testing.T) {
 			t.Parallel()

@@ -19,6 +19,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // group creates an authority and certificates for the members 1 to n, all in one directory.
@@ -128,6 +130,7 @@ func TestMembersMeet(t *testing.T) {
 
 // TestOpensslAgrees verifies the certificates with OpenSSL.
 func TestOpensslAgrees(t *testing.T) {
+	need.Program(t, "openssl")
 	f := FilesIn(group(t, 1), 1)
 	for _, tc := range []struct {
 		purpose, host, want string

@@ -3,12 +3,13 @@ package compat
 import (
 	"fmt"
 	"maps"
-	"os"
 	"os/exec"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // driver is a client program in testdata that uses one driver. It prints "ok NAME" for each successful check,
@@ -173,20 +174,14 @@ func (w *world) idle(t *testing.T) {
 	eventually(t, endLimit, "all sessions ended", func() bool { return w.proxy.Sessions() == 0 })
 }
 
-// needDriver skips the test if a probe fails. In CI, the test fails instead.
+// needDriver ends the test as need.Installed does if a probe fails.
 func needDriver(t *testing.T, packages string, probe ...string) {
 	t.Helper()
 	cmd := exec.Command(probe[0], probe[1:]...)
 	cmd.Dir = "testdata"
-	out, err := cmd.CombinedOutput()
-	if err == nil {
-		return
+	if out, err := cmd.CombinedOutput(); err != nil {
+		need.Installed(t, fmt.Errorf("the Debian packages %s: %w\n%s", packages, err, out))
 	}
-	text := fmt.Sprintf("not installed: %s (Debian's packages; \"make setup\" as root installs them): %v\n%s", packages, err, out)
-	if os.Getenv("CI") == "true" {
-		t.Fatal(text)
-	}
-	t.Skip(text)
 }
 
 // program runs a program in testdata and returns its standard output.

@@ -46,17 +46,9 @@ func copyServer(t *testing.T) (programs string) {
 	if *server != "" {
 		return *server
 	}
-	config, err := exec.LookPath("pg_config")
-	if err == nil { // pg_config may be installed without the headers
-		_, err = os.Stat(filepath.Join(strings.TrimSpace(run(t, "", config, "--includedir-server")), "postgres.h"))
-	}
-	if err != nil {
-		const missing = "the headers of PostgreSQL are not installed; make setup installs them: %v"
-		if os.Getenv("CI") == "true" {
-			t.Fatalf(missing, err)
-		}
-		t.Skipf(missing, err)
-	}
+	config := need.Program(t, "pg_config")
+	_, err := os.Stat(filepath.Join(strings.TrimSpace(run(t, "", config, "--includedir-server")), "postgres.h"))
+	need.Installed(t, err) // pg_config may be installed without the headers
 	root, err := os.MkdirTemp("", "server")
 	if err != nil {
 		t.Fatal(err)

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // Ioctl requests for ext4, from linux/fs.h and fs/ext4/ext4.h.
@@ -38,8 +40,8 @@ func New(t *testing.T) *Disk {
 	if err := errors.Join(os.WriteFile(d.image, nil, 0o600), os.Truncate(d.image, 500<<20)); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := exec.Command("mkfs.ext4", "-q", "-J", "size=4", d.image).CombinedOutput(); err != nil {
-		t.Skipf("no ext4: %v %s", err, out)
+	if out, err := exec.Command(need.Program(t, "mkfs.ext4"), "-q", "-J", "size=4", d.image).CombinedOutput(); err != nil {
+		t.Fatalf("mkfs.ext4: %v: %s", err, out)
 	}
 	if err := d.mount(); err != nil {
 		t.Skipf("no loop device: %v", err)
@@ -188,6 +190,7 @@ func (d *Disk) TurnReadOnly() {
 // Small mounts a file system of the given size in memory, and returns its directory. It requires root.
 func Small(t *testing.T, mib int) string {
 	t.Helper()
+	need.Program(t, "mount")
 	dir := t.TempDir()
 	unmount, err := mount(dir, "-t", "tmpfs", "-o", fmt.Sprintf("size=%dm,mode=0755", mib), "tmpfs")
 	if err != nil {
