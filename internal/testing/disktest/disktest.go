@@ -7,6 +7,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -117,12 +119,11 @@ func (d *Disk) Hang() (resume func()) {
 // cannot reach the disk. The returned function frees space in the pool.
 func (d *Disk) FillPool() (empty func()) {
 	d.t.Helper()
-	// Write the whole journal once, so that its blocks are allocated in the pool. Otherwise the file system would fail as
-	// a whole.
-	for range 2500 {
-		if err := d.touch(); err != nil {
-			d.t.Fatal(err)
-		}
+	// The journal and the existing metadata must have their blocks in the pool. Otherwise the file system would fail as a
+	// whole. Freezing it writes the metadata.
+	d.Hang()()
+	if err := d.allocateJournal(); err != nil {
+		d.t.Fatal(err)
 	}
 	filler := filepath.Join(filepath.Dir(d.image), "filler")
 	f, err := os.Create(filler)
@@ -140,15 +141,31 @@ func (d *Disk) FillPool() (empty func()) {
 	}
 }
 
-// touch writes to the journal. The file stays empty, because a data block would remain allocated in the pool, and
-// could be used by another file later.
-func (d *Disk) touch() error {
-	name := filepath.Join(d.Dir, "touched")
-	f, err := os.Create(name)
+// allocateJournal allocates the blocks of the journal in the image, without changing them.
+func (d *Disk) allocateJournal() error {
+	var st unix.Statfs_t
+	if err := unix.Statfs(d.Dir, &st); err != nil {
+		return err
+	}
+	blocks, err := exec.Command(need.Program(d.t, "debugfs"), "-R", "blocks <8>", d.image).Output() // the journal is inode 8
+	if err != nil || len(blocks) == 0 {
+		return errors.Join(errors.New("debugfs finds no journal"), err)
+	}
+	image, err := os.OpenFile(d.image, os.O_WRONLY, 0)
 	if err != nil {
 		return err
 	}
-	return errors.Join(f.Sync(), f.Close(), os.Remove(name))
+	defer func() { _ = image.Close() }()
+	for word := range strings.FieldsSeq(string(blocks)) {
+		block, err := strconv.ParseInt(word, 10, 64)
+		if err == nil {
+			err = unix.Fallocate(int(image.Fd()), 0, block*st.Bsize, st.Bsize)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Slow calls a function, and delays all writes until it returns.
