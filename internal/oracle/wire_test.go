@@ -4,16 +4,22 @@ import (
 	"bufio"
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"regexp"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
+
+// timeouts counts the responses that did not arrive in time. A comparison misses them if they occur on both sides.
+var timeouts atomic.Int64
 
 // conn is an authenticated client connection.
 type conn struct {
@@ -98,6 +104,9 @@ func (w *conn) until(types ...byte) (said []string) {
 	for {
 		typ, body, err := wiretest.Read(w.r)
 		if err != nil {
+			if errors.Is(err, os.ErrDeadlineExceeded) {
+				timeouts.Add(1)
+			}
 			if w.err = err; err != io.EOF {
 				return append(said, "end: timeout")
 			}

@@ -63,6 +63,10 @@ func TestMain(m *testing.M) {
 	if shared != nil {
 		shared.end()
 	}
+	if n := timeouts.Load(); n > 0 {
+		fmt.Printf("FAIL: %d responses did not arrive in %v\n", n, *timeout)
+		code = 1
+	}
 	os.Exit(code)
 }
 
