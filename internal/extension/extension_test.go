@@ -218,14 +218,22 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 	if err := g.Nodes()[1].Kill(); err != nil {
 		t.Fatal(err)
 	}
-	cmd, err := pgtest.Psql(t.Context(), n.Postgres.URL(), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose", "-c", "SET statement_timeout = '300ms'", "-c", "SELECT raftable('k', 'v', 60000)",
-		"-c", "SELECT raftable('kept')")
-	if err != nil {
-		t.Fatal(err)
-	}
-	out, _ := cmd.CombinedOutput()
-	if s := string(out); !strings.Contains(s, "57014") || !strings.Contains(s, "may have been applied") || !strings.Contains(s, "by all") {
-		t.Errorf("psql prints\n%s", s)
+	// On a busy machine, the timeout may expire before the set is sent. Then the error has no context.
+	for ms := 300; ; ms *= 2 {
+		cmd, err := pgtest.Psql(t.Context(), n.Postgres.URL(), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose",
+			"-c", fmt.Sprintf("SET LOCAL statement_timeout = %d; SELECT raftable('k', 'v', 60000)", ms), "-c", "SELECT raftable('kept')")
+		if err != nil {
+			t.Fatal(err)
+		}
+		out, _ := cmd.CombinedOutput()
+		canceled := strings.Contains(string(out), "57014") && strings.Contains(string(out), "by all")
+		if canceled && strings.Contains(string(out), "may have been applied") {
+			return
+		}
+		if !canceled || ms > 10_000 {
+			t.Errorf("psql prints\n%s", out)
+			return
+		}
 	}
 }
 

@@ -342,8 +342,7 @@ public class Jdbc {
         Statement s = db.createStatement();
         Thread canceller = new Thread(() -> {
             try (Connection other = connect(); Statement look = other.createStatement()) {
-                long deadline = System.nanoTime() + 30_000_000_000L;
-                for (boolean runs = false; !runs && System.nanoTime() < deadline; ) {
+                for (boolean runs = false; !runs; ) {
                     try (ResultSet r = look.executeQuery("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND pid = " + pid)) {
                         runs = r.next();
                     }
@@ -353,11 +352,17 @@ public class Jdbc {
                 e.printStackTrace();
             }
         });
+        canceller.setDaemon(true);
         canceller.start();
         fails("57014", () -> s.executeQuery("SELECT pg_sleep(600)"));
         canceller.join();
-        s.setQueryTimeout(1); // the driver cancels on its own
-        fails("57014", () -> s.executeQuery("SELECT pg_sleep(600)"));
+        // The driver cancels on its own, once. PostgreSQL ignores that if it has not begun the statement, as on a busy machine.
+        fails("57014", () -> {
+            for (int seconds = 1; seconds <= 16; seconds *= 4) {
+                s.setQueryTimeout(seconds);
+                s.executeQuery("SELECT pg_sleep(" + (seconds + 10) + ")");
+            }
+        });
         s.close();
         same(one("SELECT raftable(?)", "kept"), "rollback or not");
         ok("cancel");
