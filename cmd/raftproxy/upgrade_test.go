@@ -40,7 +40,7 @@ func build(t *testing.T, commit string) string {
 	}
 	dir, unlock := lockCache(t, commit)
 	defer unlock()
-	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -buildvcs=false -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
+	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}

@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -27,6 +28,26 @@ var (
 	rewrite = flag.Bool("rewrite", false, "write the output of psql to testdata")
 	server  = flag.String("server", "", "directory with the programs of a PostgreSQL installation that has the extension and testdata/other.c")
 )
+
+// binary is the path of raftproxy, once build has returned.
+var binary string
+
+var build = sync.OnceValue(func() error {
+	if out, err := exec.Command("go", "build", "-ldflags=-w", "-o", binary, "../../cmd/raftproxy").CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	return nil
+})
+
+func TestMain(m *testing.M) {
+	dir, err := os.MkdirTemp("", "raftproxy-extension")
+	if err != nil {
+		panic(err)
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	binary = filepath.Join(dir, "raftproxy")
+	m.Run()
+}
 
 func run(t *testing.T, dir string, args ...string) string {
 	t.Helper()
@@ -95,8 +116,9 @@ func library(t *testing.T, root string) {
 // start starts a group whose PostgreSQL servers may read and change the local table.
 func start(t *testing.T, o pgtest.Options) *group.Group {
 	t.Helper()
-	binary := filepath.Join(t.TempDir(), "raftproxy")
-	run(t, "", "go", "build", "-o", binary, "../../cmd/raftproxy")
+	if err := build(); err != nil {
+		t.Fatal(err)
+	}
 	user, users := "postgres", "postgres" // the user and group of the server that pgtest starts
 	if os.Geteuid() != 0 {
 		user, users = fmt.Sprint(os.Geteuid()), fmt.Sprint(os.Getegid())
@@ -162,6 +184,7 @@ func ask(t *testing.T, url, sql string) string {
 }
 
 func TestExtension(t *testing.T) {
+	t.Parallel()
 	need.Time(t)
 	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
 	first, second := g.Nodes()[0], g.Nodes()[1]
@@ -240,6 +263,7 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 // TestCompanion runs the script that raftproxy prints, with the limited rights that users have on managed
 // servers.
 func TestCompanion(t *testing.T) {
+	t.Parallel()
 	need.Time(t)
 	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"})
 	n := g.Nodes()[0]
