@@ -63,7 +63,8 @@ etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --init
 	}
 	all[2].run(t, `
 export PGPASSWORD=secret
-while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; done >/var/log/writes 2>&1 &`)
+PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
+while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; sleep 0.05; done >/var/log/writes 2>&1 &`)
 	migration, _, _ = strings.Cut(migration, "\n## ")
 	for _, to := range []struct{ section, old string }{
 		{"etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379]}", "127.0.0.1:2379"},
