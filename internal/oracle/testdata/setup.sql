@@ -3,15 +3,16 @@ CREATE SCHEMA harness;
 CREATE TABLE harness.kept (kind text, id oid);
 CREATE TABLE harness.sequences (id oid, last bigint, called bool);
 
+-- objects lists the user's objects. The conditions on OIDs let PostgreSQL skip its own objects with an index.
 CREATE FUNCTION harness.objects() RETURNS TABLE (kind text, id oid, name text) LANGUAGE sql STABLE AS $$
 	WITH own AS (SELECT n.oid, n.nspname FROM pg_namespace n WHERE nspname NOT LIKE 'pg\_%'
 		AND nspname NOT IN ('harness', 'hostile', 'information_schema'))
 	SELECT CASE c.relkind WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END,
 		c.oid, format('%I.%I', o.nspname, c.relname)
-	FROM pg_class c JOIN own o ON o.oid = c.relnamespace WHERE c.relkind IN ('r', 'v', 'm', 'S', 'p')
-	UNION ALL SELECT 'ROUTINE', p.oid, p.oid::regprocedure::text FROM pg_proc p JOIN own o ON o.oid = p.pronamespace
+	FROM pg_class c JOIN own o ON o.oid = c.relnamespace WHERE c.oid >= 16384 AND c.relkind IN ('r', 'v', 'm', 'S', 'p')
+	UNION ALL SELECT 'ROUTINE', p.oid, p.oid::regprocedure::text FROM pg_proc p JOIN own o ON o.oid = p.pronamespace WHERE p.oid >= 16384
 	UNION ALL SELECT 'TYPE', t.oid, format('%I.%I', o.nspname, t.typname) FROM pg_type t JOIN own o ON o.oid = t.typnamespace
-	WHERE t.typtype IN ('d', 'e') OR t.typtype = 'c' AND EXISTS (SELECT FROM pg_class c WHERE c.oid = t.typrelid AND c.relkind = 'c')
+	WHERE t.oid >= 16384 AND (t.typtype IN ('d', 'e') OR t.typtype = 'c' AND EXISTS (SELECT FROM pg_class c WHERE c.oid = t.typrelid AND c.relkind = 'c'))
 	UNION ALL SELECT 'SCHEMA', oid, quote_ident(nspname) FROM own
 $$;
 
