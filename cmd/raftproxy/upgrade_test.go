@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -248,8 +250,8 @@ func TestUpgradeToRecords(t *testing.T) {
 		t.Helper()
 		for _, n := range g.Nodes() {
 			mustPsql(t, n.URL(), "SELECT raftable('k' || n, random()::text) FROM generate_series(1, 100) n")
-			for range 60 {
-				mustPsql(t, n.URL(), "SELECT raftable('one', 'more')")
+			if err := pgtest.Execute(t.Context(), n.URL(), slices.Repeat([]string{"SELECT raftable('one', 'more')"}, 60)...); err != nil {
+				t.Fatal(err)
 			}
 		}
 	}
