@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -47,7 +48,7 @@ func laterVersion(t *testing.T) (binary string) {
 		}
 	}
 	binary = filepath.Join(dir, "raftproxy")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-race", "-ldflags=-s -w", "-overlay", overlay, "-o", binary, ".").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(raceDetector()), "-ldflags=-s -w", "-overlay", overlay, "-o", binary, ".").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 	return binary
@@ -57,8 +58,10 @@ func laterVersion(t *testing.T) (binary string) {
 // tables may stop. After an upgrade, the others must continue from there.
 func TestLaterVersion(t *testing.T) {
 	t.Parallel()
+	slow(t)
+	later := laterVersion(t)
 	g := newGroup(t, group.Options{Nodes: 3})
-	later, nodes := laterVersion(t), g.Nodes()
+	nodes := g.Nodes()
 	n, others := nodes[0], nodes[1:]
 	mustPsql(t, n.URL(), "select raftable('k', 'first')")
 	restart := func(n *group.Node) {
