@@ -16,6 +16,7 @@ import (
 
 // TestCerts creates certificates as an operator does, and checks what check-config and serve report about them.
 func TestCerts(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	authority, one := filepath.Join(dir, "authority"), filepath.Join(dir, "one")
 	said := func(want string, args ...string) {
