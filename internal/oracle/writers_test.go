@@ -93,7 +93,7 @@ func TestRandomWriters(t *testing.T) {
 						said = append(said, s.session.playStep(step, mode, nil)...)
 					}
 				}
-				if err := s.restore(true); err != nil {
+				if err := s.restore(c.mayChange()); err != nil {
 					t.Fatal(err)
 				}
 				refused = slices.ContainsFunc(said, func(line string) bool {
