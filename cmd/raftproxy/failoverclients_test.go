@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -40,7 +41,9 @@ func TestClientsOverFailovers(t *testing.T) {
 	}
 	_, noHikari := os.Stat("/usr/share/java/HikariCP.jar")
 	if noHikari == nil {
-		clients["HikariCP"] = writeBy(t, two, "java", "-XX:TieredStopAtLevel=1", "-cp", javaPath, "testdata/failover/Writes.java")
+		// By default, the pool tests a connection that was idle for 500 ms, and replaces it without an error.
+		const untested = "-Dcom.zaxxer.hikari.aliveBypassWindowMs=3600000"
+		clients["HikariCP"] = writeBy(t, two, "java", "-XX:TieredStopAtLevel=1", untested, "-cp", javaPath, "testdata/failover/Writes.java")
 	}
 	t.Run("psycopg is installed", func(t *testing.T) { need.Installed(t, noPsycopg) })
 	t.Run("HikariCP is installed", func(t *testing.T) { need.Installed(t, noHikari) })
@@ -48,10 +51,15 @@ func TestClientsOverFailovers(t *testing.T) {
 		t.Helper()
 		for name, lines := range clients {
 			for _, text := range want {
-				if line, ok := <-lines; !ok || !strings.HasPrefix(line, text) {
-					t.Errorf("%s says %q, want %q", name, line, text)
-				} else if strings.HasPrefix(line, "error") {
-					t.Logf("%s: %s", name, line)
+				select {
+				case line := <-lines:
+					if !strings.HasPrefix(line, text) {
+						t.Errorf("%s says %q, want %q", name, line, text)
+					} else if text == "error" {
+						t.Logf("%s: %s", name, line)
+					}
+				case <-time.After(limit):
+					t.Fatalf("%s says nothing, want %q", name, text)
 				}
 			}
 		}
@@ -125,7 +133,7 @@ func writeByPgx(t *testing.T, url string) <-chan string {
 	lines := make(chan string, 1000)
 	go func() {
 		var conn *pgx.Conn
-		for wrote := false; t.Context().Err() == nil; {
+		for wrote := false; t.Context().Err() == nil; time.Sleep(10 * time.Millisecond) {
 			var err error
 			if conn == nil {
 				conn, err = pgx.Connect(t.Context(), url)
