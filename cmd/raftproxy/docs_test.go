@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // fence matches a code block. If there is a comment before it with the reason why it is not run, fence matches that,
@@ -26,6 +27,7 @@ var aCommand = regexp.MustCompile(`(?m)^(raftproxy|docker|docker-compose|make|ps
 // run (TestFirstGroup, TestReadme, TestRunbooks, TestPrintedProgram), and those with a comment that says why they
 // are not run. Such a comment before a whole page applies to the page.
 func TestDocs(t *testing.T) {
+	t.Parallel()
 	pages, err := filepath.Glob("../../docs/*.md")
 	if err != nil {
 		t.Fatal(err)
@@ -76,12 +78,15 @@ func (d *reader) block(t *testing.T, language, text string) {
 		d.terminals(t, text)
 	case language == "yaml" && strings.Contains(text, "scrape_configs:"):
 		t.Run("prometheus", func(t *testing.T) {
-			needPrometheus(t)
+			need.Program(t, "promtool")
 			d.run(t, "cat >prometheus.yml <<'E'\n"+text+"E\npromtool check config prometheus.yml")
 		})
 	case language == "yaml":
 		d.run(t, "raftproxy certs init --dir ca\nraftproxy certs issue --dir ca --node 1 --out .\ncat >node.yaml <<'E'\n"+strings.ReplaceAll(text, "/etc/raftproxy", d.dir)+"E\nraftproxy check-config --config node.yaml")
 	case language == "sh" && !strings.Contains(text, "# on ") && !strings.Contains(text, "raftproxy serve"):
+		if strings.Contains(text, "curl ") {
+			need.Program(t, "curl")
+		}
 		d.run(t, text)
 	}
 }

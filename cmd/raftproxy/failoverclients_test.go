@@ -11,12 +11,14 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // javaPath is the class path with the JDBC driver, and with HikariCP and its dependencies.
@@ -25,6 +27,7 @@ const javaPath = "/usr/share/java/postgresql.jar:/usr/share/java/HikariCP.jar:/u
 // TestClientsOverFailovers runs clients with different drivers during two failovers. First, the primary is killed. Then
 // a standby is promoted while the primary still runs. Each time, each client gets one error, reconnects, and continues.
 func TestClientsOverFailovers(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 2, Replicas: true})
 	if err := g.FollowNodes(t.Context()); err != nil {
 		t.Fatal(err)
@@ -32,21 +35,31 @@ func TestClientsOverFailovers(t *testing.T) {
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	mustPsql(t, one.URL(), "CREATE TABLE writes (n int)")
 	clients := map[string]<-chan string{"pgx": writeByPgx(t, two.URL())}
-	if exec.Command("/usr/bin/python3", "-c", "import psycopg").Run() == nil {
+	noPsycopg := exec.Command("/usr/bin/python3", "-c", "import psycopg").Run()
+	if noPsycopg == nil {
 		clients["psycopg"] = writeBy(t, one, "/usr/bin/python3", "testdata/failover/writes.py")
 	}
-	if _, err := os.Stat("/usr/share/java/HikariCP.jar"); err == nil {
-		clients["HikariCP"] = writeBy(t, two, "java", "-cp", javaPath, "testdata/failover/Writes.java")
+	_, noHikari := os.Stat("/usr/share/java/HikariCP.jar")
+	if noHikari == nil {
+		// By default, the pool tests a connection that was idle for 500 ms, and replaces it without an error.
+		const untested = "-Dcom.zaxxer.hikari.aliveBypassWindowMs=3600000"
+		clients["HikariCP"] = writeBy(t, two, "java", "-XX:TieredStopAtLevel=1", untested, "-cp", javaPath, "testdata/failover/Writes.java")
 	}
-	t.Logf("%d drivers are installed", len(clients))
+	t.Run("psycopg is installed", func(t *testing.T) { need.Installed(t, noPsycopg) })
+	t.Run("HikariCP is installed", func(t *testing.T) { need.Installed(t, noHikari) })
 	wantLines := func(want ...string) {
 		t.Helper()
 		for name, lines := range clients {
 			for _, text := range want {
-				if line, ok := <-lines; !ok || !strings.HasPrefix(line, text) {
-					t.Errorf("%s says %q, want %q", name, line, text)
-				} else if strings.HasPrefix(line, "error") {
-					t.Logf("%s: %s", name, line)
+				select {
+				case line := <-lines:
+					if !strings.HasPrefix(line, text) {
+						t.Errorf("%s says %q, want %q", name, line, text)
+					} else if text == "error" {
+						t.Logf("%s: %s", name, line)
+					}
+				case <-time.After(limit):
+					t.Fatalf("%s says nothing, want %q", name, text)
 				}
 			}
 		}
@@ -120,7 +133,7 @@ func writeByPgx(t *testing.T, url string) <-chan string {
 	lines := make(chan string, 1000)
 	go func() {
 		var conn *pgx.Conn
-		for wrote := false; t.Context().Err() == nil; {
+		for wrote := false; t.Context().Err() == nil; time.Sleep(10 * time.Millisecond) {
 			var err error
 			if conn == nil {
 				conn, err = pgx.Connect(t.Context(), url)

@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var machineFiles = flag.String("machine.files", "/", "root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
@@ -63,6 +65,7 @@ func runBlock(t *testing.T, all []*machine, block string, check func(name, scrip
 
 // TestReadme runs the blocks of the README that start nodes, one after the other.
 func TestReadme(t *testing.T) {
+	t.Parallel()
 	m := newMachines(t, 1)[0]
 	m.run(t, "install -m 755 bin/raftproxy /usr/local/bin/")
 	done := false
@@ -179,9 +182,8 @@ func TestNotify(t *testing.T) {
 
 // TestUnit checks the systemd unit with systemd-analyze.
 func TestUnit(t *testing.T) {
-	if _, err := exec.LookPath("systemd-analyze"); err != nil {
-		t.Skip(err)
-	}
+	t.Parallel()
+	need.Program(t, "systemd-analyze")
 	text, err := os.ReadFile("../../deploy/raftproxy.service")
 	if err != nil {
 		t.Fatal(err)
@@ -231,8 +233,8 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 	if os.Getuid() != 0 {
 		t.Skip("only root can create machines")
 	}
-	if _, err := exec.LookPath("pg_createcluster"); err != nil {
-		t.Skip(err)
+	for _, name := range []string{"pg_createcluster", "unshare", "ip", "kill"} {
+		need.Program(t, name)
 	}
 	if out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "true").CombinedOutput(); err != nil {
 		t.Skipf("no machines can be created here: %v: %s", err, out)

@@ -13,15 +13,15 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/group"
 	"github.com/raftproxy/raftproxy/internal/testing/browser"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestStatusPage uses the status page in a real browser, while a member is killed.
 func TestStatusPage(t *testing.T) {
+	t.Parallel()
 	slow(t)
 	program, err := browser.Program()
-	if err != nil {
-		t.Skip(err)
-	}
+	need.Installed(t, err)
 	g := newGroup(t, group.Options{Nodes: 3})
 	n, lost := g.Nodes()[0], g.Nodes()[2]
 	const script = `<img src=x onerror="document.title='run'">`
@@ -153,11 +153,10 @@ const lowestContrast = `(() => {
 
 // TestStatusPageOnSlowLine reads the page of a table with large values through a slow line, such as an SSH tunnel.
 func TestStatusPageOnSlowLine(t *testing.T) {
+	t.Parallel()
 	slow(t)
 	program, err := browser.Program()
-	if err != nil {
-		t.Skip(err)
-	}
+	need.Installed(t, err)
 	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	mustPsql(t, n.URL(), "select raftable('large/' || i, repeat('v', 200000)) from generate_series(1, 101) i")
 	p, err := browser.Open(t.Context(), program, "http://"+slowLine(t, n.Admin, 100_000)+"/")

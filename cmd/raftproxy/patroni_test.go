@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"os"
-	"os/exec"
 	"strings"
 	"testing"
 
@@ -11,23 +10,12 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// needPatroni skips the test if Patroni is not installed. "make test-all" installs it, so in CI this is an error,
-// except in short mode.
-func needPatroni(t *testing.T) {
-	t.Helper()
-	if err := pgtest.HasPatroni(); err != nil {
-		if os.Getenv("CI") == "true" && !need.Short(t) {
-			t.Fatal(err)
-		}
-		t.Skip(err)
-	}
-}
-
-// TestPatroniMachines runs the commands in docs/high-availability.md, as they are written there, on three machines. If
-// etcd is installed, it then moves the state of Patroni to etcd and back, while a client writes.
+// TestPatroniMachines runs the commands in docs/high-availability.md, as they are written there, on three machines. It
+// then moves the state of Patroni to etcd and back, while a client writes.
 func TestPatroniMachines(t *testing.T) {
-	needPatroni(t)
 	t.Parallel()
+	slow(t)
+	need.Installed(t, pgtest.HasPatroni())
 	all := newMachines(t, 3)
 	copyPackages(t, all)
 	defer func() {
@@ -66,9 +54,7 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 			t.Errorf("the commands do not print %q: %s", want, said)
 		}
 	}
-	if _, err := exec.LookPath("etcd"); err != nil {
-		t.Skip("the rest of the test needs etcd: ", err)
-	}
+	need.Program(t, "etcd")
 	for _, m := range all {
 		m.run(t, `
 u=http://10.0.0.$n
@@ -77,7 +63,8 @@ etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --init
 	}
 	all[2].run(t, `
 export PGPASSWORD=secret
-while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; done >/var/log/writes 2>&1 &`)
+PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
+while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; sleep 0.05; done >/var/log/writes 2>&1 &`)
 	migration, _, _ = strings.Cut(migration, "\n## ")
 	for _, to := range []struct{ section, old string }{
 		{"etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379]}", "127.0.0.1:2379"},

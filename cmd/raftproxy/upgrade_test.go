@@ -7,40 +7,67 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// earlierVersions returns the commits in testdata/earlier. Each has other formats than the next one.
-func earlierVersions(t *testing.T) (commits []string) {
+// earlierVersions returns the commits in a file in testdata. internal/tools/setup.sh downloads their modules.
+func earlierVersions(t *testing.T, file string) (commits []string) {
 	t.Helper()
 	slow(t)
-	names, err := os.ReadFile("testdata/earlier")
+	names, err := os.ReadFile(filepath.Join("testdata", file))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return strings.Fields(string(names))
 }
 
-// build builds the program from an earlier commit of the repository.
+// build builds the program from an earlier commit of the repository. The sources stay in the user's cache directory,
+// because Go compiles a package again if its path changes.
 func build(t *testing.T, commit string) string {
 	t.Helper()
+	need.Program(t, "git")
 	if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
 		t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
 	}
-	dir := t.TempDir()
-	program := filepath.Join(dir, "raftproxy-earlier")
-	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -o "$3" ./cmd/raftproxy`, "sh", commit, dir, program)
+	dir, unlock := lockCache(t, commit)
+	defer unlock()
+	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	return program
+	return filepath.Join(dir, "raftproxy-earlier")
+}
+
+// lockCache returns a directory that is kept from one run to the next, and locks it against concurrent runs.
+func lockCache(t *testing.T, name string) (dir string, unlock func()) {
+	t.Helper()
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		cache = t.TempDir()
+	}
+	dir = filepath.Join(cache, "raftproxy-tests", name)
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	f, err := os.Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
+		t.Fatal(err)
+	}
+	return dir, func() { _ = f.Close() }
 }
 
 // TestUpgrade upgrades a group from an earlier version to this one, node by node, while clients set keys. In
@@ -48,8 +75,11 @@ func build(t *testing.T, commit string) string {
 // disk. New features must not be used until all nodes have them.
 func TestUpgrade(t *testing.T) {
 	t.Parallel()
-	for _, commit := range earlierVersions(t) {
-		t.Run(commit[:8], func(t *testing.T) { testUpgrade(t, build(t, commit)) })
+	for _, commit := range earlierVersions(t, "earlier") { // each has other formats than the next one
+		t.Run(commit[:8], func(t *testing.T) {
+			t.Parallel()
+			testUpgrade(t, build(t, commit))
+		})
 	}
 }
 
@@ -156,6 +186,7 @@ func testUpgrade(t *testing.T, old string) {
 
 // TestRestartOneByOne checks that no call through the other nodes fails while a node is restarted, not even a set.
 func TestRestartOneByOne(t *testing.T) {
+	t.Parallel()
 	// On a busy machine, it can take long to transfer the leadership.
 	patient := func(*group.Node) []string { return []string{"--set-timeout=1m", "--raft-election-ticks=40"} }
 	g := newGroup(t, group.Options{Nodes: 3, Args: patient})
@@ -191,15 +222,11 @@ func TestRestartOneByOne(t *testing.T) {
 	}
 }
 
-// beforeRecords is the last version without the group's own records.
-const beforeRecords = "a5993378ff960f9ea813327df609f697a177aff5"
-
 // TestUpgradeToRecords begins to look for the primary while other members run a version that cannot record it. The node
 // decides by itself until all members have this version.
 func TestUpgradeToRecords(t *testing.T) {
 	t.Parallel()
-	slow(t)
-	old := build(t, beforeRecords)
+	old := build(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
 	g := newGroup(t, group.Options{Nodes: 3, Binary: old, OneServer: true, Args: func(n *group.Node) []string {
 		args := []string{"--raft-snapshot-entries=50", "--raft-log-overhead=10"}
 		if n.Binary == binary { // the second server does not run
@@ -223,8 +250,8 @@ func TestUpgradeToRecords(t *testing.T) {
 		t.Helper()
 		for _, n := range g.Nodes() {
 			mustPsql(t, n.URL(), "SELECT raftable('k' || n, random()::text) FROM generate_series(1, 100) n")
-			for range 60 {
-				mustPsql(t, n.URL(), "SELECT raftable('one', 'more')")
+			if err := pgtest.Execute(t.Context(), n.URL(), slices.Repeat([]string{"SELECT raftable('one', 'more')"}, 60)...); err != nil {
+				t.Fatal(err)
 			}
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -27,6 +28,26 @@ var (
 	rewrite = flag.Bool("rewrite", false, "write the output of psql to testdata")
 	server  = flag.String("server", "", "directory with the programs of a PostgreSQL installation that has the extension and testdata/other.c")
 )
+
+// binary is the path of raftproxy, once build has returned.
+var binary string
+
+var build = sync.OnceValue(func() error {
+	if out, err := exec.Command("go", "build", "-ldflags=-w", "-o", binary, "../../cmd/raftproxy").CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	return nil
+})
+
+func TestMain(m *testing.M) {
+	dir, err := os.MkdirTemp("", "raftproxy-extension")
+	if err != nil {
+		panic(err)
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	binary = filepath.Join(dir, "raftproxy")
+	m.Run()
+}
 
 func run(t *testing.T, dir string, args ...string) string {
 	t.Helper()
@@ -46,17 +67,9 @@ func copyServer(t *testing.T) (programs string) {
 	if *server != "" {
 		return *server
 	}
-	config, err := exec.LookPath("pg_config")
-	if err == nil { // pg_config may be installed without the headers
-		_, err = os.Stat(filepath.Join(strings.TrimSpace(run(t, "", config, "--includedir-server")), "postgres.h"))
-	}
-	if err != nil {
-		const missing = "the headers of PostgreSQL are not installed; make setup installs them: %v"
-		if os.Getenv("CI") == "true" {
-			t.Fatalf(missing, err)
-		}
-		t.Skipf(missing, err)
-	}
+	config := need.Program(t, "pg_config")
+	_, err := os.Stat(filepath.Join(strings.TrimSpace(run(t, "", config, "--includedir-server")), "postgres.h"))
+	need.Installed(t, err) // pg_config may be installed without the headers
 	root, err := os.MkdirTemp("", "server")
 	if err != nil {
 		t.Fatal(err)
@@ -103,8 +116,9 @@ func library(t *testing.T, root string) {
 // start starts a group whose PostgreSQL servers may read and change the local table.
 func start(t *testing.T, o pgtest.Options) *group.Group {
 	t.Helper()
-	binary := filepath.Join(t.TempDir(), "raftproxy")
-	run(t, "", "go", "build", "-o", binary, "../../cmd/raftproxy")
+	if err := build(); err != nil {
+		t.Fatal(err)
+	}
 	user, users := "postgres", "postgres" // the user and group of the server that pgtest starts
 	if os.Geteuid() != 0 {
 		user, users = fmt.Sprint(os.Geteuid()), fmt.Sprint(os.Getegid())
@@ -170,6 +184,7 @@ func ask(t *testing.T, url, sql string) string {
 }
 
 func TestExtension(t *testing.T) {
+	t.Parallel()
 	need.Time(t)
 	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
 	first, second := g.Nodes()[0], g.Nodes()[1]
@@ -226,20 +241,29 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 	if err := g.Nodes()[1].Kill(); err != nil {
 		t.Fatal(err)
 	}
-	cmd, err := pgtest.Psql(t.Context(), n.Postgres.URL(), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose", "-c", "SET statement_timeout = '300ms'", "-c", "SELECT raftable('k', 'v', 60000)",
-		"-c", "SELECT raftable('kept')")
-	if err != nil {
-		t.Fatal(err)
-	}
-	out, _ := cmd.CombinedOutput()
-	if s := string(out); !strings.Contains(s, "57014") || !strings.Contains(s, "may have been applied") || !strings.Contains(s, "by all") {
-		t.Errorf("psql prints\n%s", s)
+	// On a busy machine, the timeout may expire before the set is sent. Then the error has no context.
+	for ms := 300; ; ms *= 2 {
+		cmd, err := pgtest.Psql(t.Context(), n.Postgres.URL(), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose",
+			"-c", fmt.Sprintf("SET LOCAL statement_timeout = %d; SELECT raftable('k', 'v', 60000)", ms), "-c", "SELECT raftable('kept')")
+		if err != nil {
+			t.Fatal(err)
+		}
+		out, _ := cmd.CombinedOutput()
+		canceled := strings.Contains(string(out), "57014") && strings.Contains(string(out), "by all")
+		if canceled && strings.Contains(string(out), "may have been applied") {
+			return
+		}
+		if !canceled || ms > 10_000 {
+			t.Errorf("psql prints\n%s", out)
+			return
+		}
 	}
 }
 
 // TestCompanion runs the script that raftproxy prints, with the limited rights that users have on managed
 // servers.
 func TestCompanion(t *testing.T) {
+	t.Parallel()
 	need.Time(t)
 	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"})
 	n := g.Nodes()[0]

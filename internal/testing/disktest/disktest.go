@@ -7,11 +7,15 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // Ioctl requests for ext4, from linux/fs.h and fs/ext4/ext4.h.
@@ -38,8 +42,8 @@ func New(t *testing.T) *Disk {
 	if err := errors.Join(os.WriteFile(d.image, nil, 0o600), os.Truncate(d.image, 500<<20)); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := exec.Command("mkfs.ext4", "-q", "-J", "size=4", d.image).CombinedOutput(); err != nil {
-		t.Skipf("no ext4: %v %s", err, out)
+	if out, err := exec.Command(need.Program(t, "mkfs.ext4"), "-q", "-J", "size=4", d.image).CombinedOutput(); err != nil {
+		t.Fatalf("mkfs.ext4: %v: %s", err, out)
 	}
 	if err := d.mount(); err != nil {
 		t.Skipf("no loop device: %v", err)
@@ -115,12 +119,11 @@ func (d *Disk) Hang() (resume func()) {
 // cannot reach the disk. The returned function frees space in the pool.
 func (d *Disk) FillPool() (empty func()) {
 	d.t.Helper()
-	// Write the whole journal once, so that its blocks are allocated in the pool. Otherwise the file system would fail as
-	// a whole.
-	for range 2500 {
-		if err := d.touch(); err != nil {
-			d.t.Fatal(err)
-		}
+	// The journal and the existing metadata must have their blocks in the pool. Otherwise the file system would fail as a
+	// whole. Freezing it writes the metadata.
+	d.Hang()()
+	if err := d.allocateJournal(); err != nil {
+		d.t.Fatal(err)
 	}
 	filler := filepath.Join(filepath.Dir(d.image), "filler")
 	f, err := os.Create(filler)
@@ -138,15 +141,31 @@ func (d *Disk) FillPool() (empty func()) {
 	}
 }
 
-// touch writes to the journal. The file stays empty, because a data block would remain allocated in the pool, and
-// could be used by another file later.
-func (d *Disk) touch() error {
-	name := filepath.Join(d.Dir, "touched")
-	f, err := os.Create(name)
+// allocateJournal allocates the blocks of the journal in the image, without changing them.
+func (d *Disk) allocateJournal() error {
+	var st unix.Statfs_t
+	if err := unix.Statfs(d.Dir, &st); err != nil {
+		return err
+	}
+	blocks, err := exec.Command(need.Program(d.t, "debugfs"), "-R", "blocks <8>", d.image).Output() // the journal is inode 8
+	if err != nil || len(blocks) == 0 {
+		return errors.Join(errors.New("debugfs finds no journal"), err)
+	}
+	image, err := os.OpenFile(d.image, os.O_WRONLY, 0)
 	if err != nil {
 		return err
 	}
-	return errors.Join(f.Sync(), f.Close(), os.Remove(name))
+	defer func() { _ = image.Close() }()
+	for word := range strings.FieldsSeq(string(blocks)) {
+		block, err := strconv.ParseInt(word, 10, 64)
+		if err == nil {
+			err = unix.Fallocate(int(image.Fd()), 0, block*st.Bsize, st.Bsize)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Slow calls a function, and delays all writes until it returns.
@@ -188,6 +207,7 @@ func (d *Disk) TurnReadOnly() {
 // Small mounts a file system of the given size in memory, and returns its directory. It requires root.
 func Small(t *testing.T, mib int) string {
 	t.Helper()
+	need.Program(t, "mount")
 	dir := t.TempDir()
 	unmount, err := mount(dir, "-t", "tmpfs", "-o", fmt.Sprintf("size=%dm,mode=0755", mib), "tmpfs")
 	if err != nil {
