@@ -18,7 +18,7 @@ const (
 )
 
 // minRate is the minimum rate, in bytes per second, at which commands are expected to reach the other members and their
-// disks. If they are slower, they are proposed again, which adds to the load.
+// disks. If they are slower, proposal.wait checks whether they were lost.
 const minRate = 1 << 20
 
 func newSendWindow() *semaphore.Weighted { return semaphore.NewWeighted(windowBytes) }
