@@ -21,6 +21,9 @@ const (
 // disks. If they are slower, proposal.wait checks whether they were lost.
 const minRate = 1 << 20
 
+// queuedHint is the hint for a call that times out while it waits for room in the window.
+const queuedHint = "Earlier large sets of this node have not reached the other members yet. Set fewer large values at once, or allow more time."
+
 func newSendWindow() *semaphore.Weighted { return semaphore.NewWeighted(windowBytes) }
 
 // share returns the part of the window that the command needs.
@@ -43,6 +46,7 @@ func (p *proposal) transferTime() time.Duration {
 // enterWindow waits until there is room for the command. It returns false if one of the events that end proposal.wait
 // occurs first.
 func (p *proposal) enterWindow(ctx context.Context, leader *raft.Leadership) bool {
+	p.queued = false
 	if p.share() == 0 || p.by.window.TryAcquire(p.share()) {
 		return true
 	}
@@ -57,7 +61,8 @@ func (p *proposal) enterWindow(ctx context.Context, leader *raft.Leadership) boo
 		case <-ctx.Done():
 		}
 	}()
-	return p.by.window.Acquire(ctx, p.share()) == nil
+	p.queued = p.by.window.Acquire(ctx, p.share()) != nil
+	return !p.queued
 }
 
 // leaveWindow releases the room of the command. If the call has stopped waiting for a command that is still on its way,
