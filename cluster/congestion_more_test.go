@@ -137,3 +137,29 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 		}
 	})
 }
+
+// TestAbandonedLargeWrites lets a client of each member give up on large values for half a minute, at 10 Mbit/s. No more
+// than the windows may remain on their way.
+func TestAbandonedLargeWrites(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		s.Shape(200*time.Microsecond, 10_000_000/8)
+		leader, kept := g.leader(), g.keepsLeader()
+		value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
+		var wg sync.WaitGroup
+		for _, n := range g.nodes {
+			wg.Go(func() {
+				for range 30 {
+					_ = n.Set(within(t, time.Second), []byte("k"), value)
+				}
+			})
+		}
+		wg.Wait()
+		// The leader needs 20 s for the full windows of three members.
+		if err := g.nodes[leader].Set(within(t, 25*time.Second), []byte("small"), []byte("v")); err != nil {
+			t.Error(describe(err))
+		}
+		kept()
+	})
+}
