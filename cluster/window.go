@@ -66,8 +66,8 @@ func (p *proposal) enterWindow(ctx context.Context, leader *raft.Leadership) boo
 }
 
 // leaveWindow releases the room of the command. If the call has stopped waiting for a command that is still on its way,
-// pending is the channel of its result. The command then keeps its room until it has arrived, or for at most limit.
-func (p *proposal) leaveWindow(leader *raft.Leadership, pending <-chan raft.Result, limit time.Duration) {
+// pending is the channel of its result. The command then keeps its room until it has arrived or is lost.
+func (p *proposal) leaveWindow(leader *raft.Leadership, pending <-chan raft.Result, timeout time.Duration) {
 	share := p.share()
 	switch {
 	case share == 0:
@@ -76,12 +76,38 @@ func (p *proposal) leaveWindow(leader *raft.Leadership, pending <-chan raft.Resu
 	default:
 		go func() {
 			defer p.by.window.Release(share)
-			select {
-			case <-pending:
-			case <-leader.Changed():
-			case <-p.by.closing:
-			case <-time.After(limit):
-			}
+			p.by.awaitArrival(leader, pending, timeout)
 		}()
 	}
+}
+
+// awaitArrival waits until a command is no longer on its way. pending is the channel of its result. After timeout, the
+// results of probes replace it.
+func (p *proposer) awaitArrival(leader *raft.Leadership, pending <-chan raft.Result, timeout time.Duration) {
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+	for {
+		select {
+		case result := <-pending:
+			if result.Completed() || result.Dropped() {
+				return
+			}
+			pending = nil
+		case <-timer.C:
+			pending = p.probe(timeout)
+			timer.Reset(timeout)
+			timeout *= 2
+		case <-leader.Changed():
+			return
+		case <-p.closing:
+			return
+		}
+	}
+}
+
+// probe proposes a small command that changes nothing. It takes the same way as the earlier commands of this node, so
+// when it is applied, each of them is applied or lost. The result is nil if the library refuses the probe.
+func (p *proposer) probe(timeout time.Duration) <-chan raft.Result {
+	answer, _ := p.raft.Propose(appendCommand(nil, p.nothing()), timeout)
+	return answer
 }
