@@ -163,3 +163,27 @@ func TestAbandonedLargeWrites(t *testing.T) {
 		kept()
 	})
 }
+
+// TestSnapshotsInARow lets a follower catch up by snapshots that are out of date when they arrive. The library then
+// starts a second transfer while one is running, and the two must not abort each other forever.
+func TestSnapshotsInARow(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 10, 2 })
+		leader := g.nodes[g.leader()]
+		follower := g.leader()%3 + 1
+		g.stop(follower)
+		for i := range 24 {
+			mustSet(t, leader, fmt.Sprint(i), strings.Repeat("x", int(DefaultMaxValueSize)))
+		}
+		s.slowNetwork()
+		stop := g.smallSets()
+		n := g.start(follower)
+		time.Sleep(8 * time.Second)
+		stop()
+		time.Sleep(10 * time.Second)
+		if got, want := n.Status().AppliedIndex, leader.Status().AppliedIndex; got != want {
+			t.Errorf("the follower has applied %d of %d entries, after the leader has sent %d MiB", got, want, sent(leader)>>20)
+		}
+	})
+}
