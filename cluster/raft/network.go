@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 
 	"github.com/lni/dragonboat/v4/client"
 	"github.com/lni/dragonboat/v4/config"
@@ -20,6 +21,7 @@ type network struct {
 	deployment uint64 // deployment ID that the library expects in every batch
 	messages   raftio.MessageHandler
 	chunks     raftio.ChunkHandler
+	transfers  sync.Map // by ID, for each member that is being sent a snapshot: a channel that is closed afterwards
 }
 
 var (
@@ -35,7 +37,7 @@ type networkFactory struct {
 
 // Create implements config.TransportFactory.
 func (f networkFactory) Create(c config.NodeHostConfig, messages raftio.MessageHandler, chunks raftio.ChunkHandler) raftio.ITransport {
-	return &network{f.r, f.t, c.GetDeploymentID(), messages, chunks}
+	return &network{r: f.r, t: f.t, deployment: c.GetDeploymentID(), messages: messages, chunks: chunks}
 }
 
 // Validate implements config.TransportFactory.
@@ -112,19 +114,44 @@ func superseded(m *pb.Message, later []pb.Message) bool {
 }
 
 // GetSnapshotConnection implements raftio.ITransport.
+//
+// The library can mistake the late result of one transfer for the result of the next, and then start another while that
+// one is running. Each new transfer would abort the previous one, forever. So it waits for the running one, and then
+// fails. The library tries again if the member still needs a snapshot.
 func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raftio.ISnapshotConnection, error) {
 	var to ID
 	if err := to.UnmarshalText([]byte(target)); err != nil {
 		return nil, err
 	}
+	done := make(chan struct{})
+	if running, found := n.transfers.LoadOrStore(to, done); found {
+		select {
+		case <-running.(chan struct{}):
+		case <-ctx.Done():
+		}
+		return nil, errors.New("another snapshot was on its way")
+	}
+	end := sync.OnceFunc(func() {
+		n.transfers.Delete(to)
+		close(done)
+	})
 	stream, err := n.t.OpenStream(ctx, uint64(to))
 	if err != nil {
+		end()
 		return nil, err
 	}
-	return &snapshotConnection{stream}, nil
+	return &snapshotConnection{stream, end}, nil
 }
 
-type snapshotConnection struct{ *transport.Stream }
+type snapshotConnection struct {
+	*transport.Stream
+	end func() // allows the next transfer
+}
+
+func (s *snapshotConnection) Close() {
+	s.Stream.Close()
+	s.end()
+}
 
 func (s *snapshotConnection) SendChunk(chunk pb.Chunk) error {
 	return s.Send(transport.Payload{Size: chunk.Size(), MarshalTo: chunk.MarshalTo})
