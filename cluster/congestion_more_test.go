@@ -14,6 +14,7 @@ import (
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
 	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // narrowNetwork loses large packets while narrow is set, like a host with a wrong MTU.
@@ -75,6 +76,7 @@ func TestLeaderThatCannotSendEntries(t *testing.T) {
 // TestLargeWritesAreSentOnce fills the windows of all members, on networks that need longer for this than a call waits
 // before it suspects a loss.
 func TestLargeWritesAreSentOnce(t *testing.T) {
+	need.Time(t)
 	t.Parallel()
 	for name, tc := range map[string]struct{ members, mbits, count uint64 }{
 		"five members at 100 Mbit": {5, 100, 20},
@@ -141,6 +143,7 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 // TestAbandonedLargeWrites lets a client of each member give up on large values for half a minute, at 10 Mbit/s. No more
 // than the windows may remain on their way.
 func TestAbandonedLargeWrites(t *testing.T) {
+	need.Time(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
@@ -167,6 +170,7 @@ func TestAbandonedLargeWrites(t *testing.T) {
 // TestSnapshotsInARow lets a follower catch up by snapshots that are out of date when they arrive. The library then
 // starts a second transfer while one is running, and the two must not abort each other forever.
 func TestSnapshotsInARow(t *testing.T) {
+	need.Time(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 10, 2 })
