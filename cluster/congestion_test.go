@@ -4,16 +4,21 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	pb "github.com/lni/dragonboat/v4/raftpb"
+
+	"github.com/raftproxy/raftproxy/cluster/transport"
+
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// These tests check that slow networks and slow disks make writes slow, but cause no elections.
+// These tests check that slow networks make writes slow, but cause no elections.
 
 // slowNetwork limits each member to 100 Mbit/s.
 func (s *simulation) slowNetwork() { s.Shape(200*time.Microsecond, 100_000_000/8) }
@@ -190,114 +195,177 @@ func TestLargestValue(t *testing.T) {
 	})
 }
 
-// slowDisks holds the duration of a sync, by member number.
-type slowDisks [4]atomic.Int64
-
-func (d *slowDisks) attach(c *Config) {
-	duration := &d[c.Number]
-	c.test.raft.Sync = func() { time.Sleep(max(syncTime, time.Duration(duration.Load()))) }
+// narrowNetwork loses large packets while narrow is set, like a host with a wrong MTU.
+type narrowNetwork struct {
+	transport.Network
+	narrow *atomic.Bool
 }
 
-func (d *slowDisks) setAll(sync time.Duration) {
-	for i := range d {
-		d[i].Store(int64(sync))
+func (n narrowNetwork) Dial(ctx context.Context, address string) (net.Conn, error) {
+	c, err := n.Network.Dial(ctx, address)
+	if err != nil {
+		return nil, err
 	}
+	return &narrowConn{Conn: c, narrow: n.narrow}, nil
 }
 
-// TestSlowDisks writes for a minute while the disks of all members are slow.
-func TestSlowDisks(t *testing.T) {
+// narrowPacket is the size of the largest write that passes a narrowNetwork.
+const narrowPacket = 1400
+
+// narrowConn delivers nothing after a lost packet, like TCP.
+type narrowConn struct {
+	net.Conn
+	narrow *atomic.Bool
+	stuck  atomic.Bool
+}
+
+func (c *narrowConn) Write(b []byte) (int, error) {
+	if c.stuck.Load() || c.narrow.Load() && len(b) > narrowPacket {
+		c.stuck.Store(true)
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+// TestLeaderThatCannotSendEntries checks that keepalives do not keep a leader in office whose large packets get lost.
+func TestLeaderThatCannotSendEntries(t *testing.T) {
 	t.Parallel()
-	for _, sync := range []time.Duration{500 * time.Millisecond, DefaultDiskTimeout - time.Second} {
-		t.Run(sync.String(), func(t *testing.T) {
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var narrow [4]atomic.Bool
+		g := startGroup(t, 3, func(c *Config) { c.Network = narrowNetwork{c.Network, &narrow[c.Number]} })
+		leader := g.leader()
+		other := g.nodes[leader%3+1]
+		lost := other.raft.Leader().Changed()
+		narrow[leader].Store(true)
+		set := make(chan error, 1)
+		go func() { set <- other.Set(patient(t), []byte("k"), bytes.Repeat([]byte("x"), 2*narrowPacket)) }()
+		select {
+		case <-lost:
+		case <-time.After(30 * time.Second):
+			t.Error("the followers keep a leader that cannot commit")
+		}
+		narrow[leader].Store(false) // the same member may win again, since it has the longest log
+		if err := <-set; err != nil {
+			t.Error(describe(err))
+		}
+	})
+}
+
+// TestLargeWritesAreSentOnce fills the windows of all members, on networks that need longer for this than a call waits
+// before it suspects a loss.
+func TestLargeWritesAreSentOnce(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	for name, tc := range map[string]struct{ members, mbits, count uint64 }{
+		"five members at 100 Mbit": {5, 100, 20},
+		"three members at 10 Mbit": {3, 10, 12},
+	} {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			onlySimulated(t, func(t *testing.T, _ *simulation) {
-				var disks slowDisks
-				g := startGroup(t, 3, disks.attach)
-				kept := g.keepsLeader()
-				disks.setAll(sync)
-				stop := g.smallSets()
-				time.Sleep(time.Minute)
-				if slowest := stop(); slowest > 5*sync {
-					t.Errorf("a set has taken %v", slowest)
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, int(tc.members), nil)
+				s.Shape(200*time.Microsecond, int(tc.mbits)*1_000_000/8)
+				leader, kept := g.leader(), g.keepsLeader()
+				value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
+				var wg sync.WaitGroup
+				for i := range tc.count {
+					wg.Go(func() {
+						if err := g.nodes[i%tc.members+1].Set(patient(t), fmt.Append(nil, i), value); err != nil {
+							t.Error(describe(err))
+						}
+					})
 				}
+				wg.Wait()
+				mustSet(t, g.nodes[leader], "last", "v") // waits for all copies
 				kept()
+				if mib, needed := sent(g.nodes[leader])>>20, tc.count*(tc.members-1); mib > needed {
+					t.Errorf("the leader has sent %d MiB instead of %d", mib, needed)
+				}
 			})
 		})
 	}
 }
 
-// TestElectionWithSlowDisks stops the leader of a group whose syncs take a whole election timeout.
-func TestElectionWithSlowDisks(t *testing.T) {
+// TestLostLargeWrite checks that a large command is proposed again if the leader does not receive it.
+func TestLostLargeWrite(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
-		var disks slowDisks
-		g := startGroup(t, 3, disks.attach)
-		disks.setAll(electionTimeout)
-		g.stop(g.leader())
-		stopped := time.Now()
-		kept := g.keepsLeader()
-		t.Logf("elected after %v, in term %d", time.Since(stopped), g.nodes[g.leader()].Status().Term)
-		stop := g.smallSets()
-		time.Sleep(10 * time.Second)
-		stop()
+		var lose atomic.Int64
+		g := startGroup(t, 3, func(c *Config) {
+			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || lose.Add(-1) < 0 }
+		})
+		n, kept := g.nodes[g.leader()%3+1], g.keepsLeader()
+		lose.Store(2)
+		if err := n.Set(within(t, 5*time.Second), []byte("k"), bytes.Repeat([]byte("x"), 2*smallCommand)); err != nil {
+			t.Error(describe(err))
+		}
 		kept()
 	})
 }
 
-// TestDisksTooSlowForElection checks that the status names the cause, and that the setting which it names helps.
-func TestDisksTooSlowForElection(t *testing.T) {
+// TestTimeoutBehindLargeWrites checks that a set which times out behind others names them as the cause.
+func TestTimeoutBehindLargeWrites(t *testing.T) {
 	t.Parallel()
-	onlySimulated(t, func(t *testing.T, _ *simulation) {
-		var disks slowDisks
-		g := startGroup(t, 3, disks.attach)
-		disks.setAll(3 * electionTimeout)
-		g.stop(g.leader())
-		time.Sleep(10 * time.Second)
-		for id, n := range g.nodes {
-			if why := n.Status().ReadyReason; !strings.Contains(why, "slow disks") || !strings.Contains(why, "raft-election-ticks") {
-				t.Errorf("member %d reports %q", id, why)
-			}
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, func(c *Config) { c.MaxValueSize = windowBytes })
+		s.slowNetwork()
+		n, value := g.nodes[g.leader()], bytes.Repeat([]byte("x"), windowBytes)
+		wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("first"), value), CodeOutcomeUnknown)
+		err := wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("second"), value), CodeUnavailable)
+		if !strings.Contains(err.Hint, "large sets") {
+			t.Error(describe(err))
 		}
-		g.stopAll()
-		for id, cfg := range g.configs {
-			cfg.ElectionRTT *= 4
-			g.configs[id] = cfg
-		}
-		g.startAll()
-		mustSet(t, g.nodes[1], "k", "v")
 	})
 }
 
-// TestLeaderWithHangingDisk checks that keepalives do not keep a failed leader in office.
-func TestLeaderWithHangingDisk(t *testing.T) {
+// TestAbandonedLargeWrites lets a client of each member give up on large values for half a minute, at 10 Mbit/s. No more
+// than the windows may remain on their way.
+func TestAbandonedLargeWrites(t *testing.T) {
+	need.Time(t)
 	t.Parallel()
-	for name, tc := range map[string]struct{ others, limit time.Duration }{
-		"the others are fast": {0, 0},
-		"the others are slow": {2 * time.Second, DefaultDiskTimeout},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			onlySimulated(t, func(t *testing.T, _ *simulation) {
-				var disks slowDisks
-				g := startGroup(t, 3, disks.attach)
-				leader := g.leader()
-				other := g.nodes[leader%3+1]
-				lost := other.raft.Leader().Changed()
-				disks.setAll(tc.others)
-				disks[leader].Store(int64(20 * time.Second))
-				began := time.Now()
-				set := make(chan error)
-				go func() { set <- other.Set(patient(t), []byte("k"), []byte("v")) }()
-				time.Sleep(DefaultRTT) // each member has begun its write
-				disks.setAll(0)
-				<-lost
-				if took := time.Since(began); took < tc.limit || took > tc.limit+2*electionTimeout+3*DefaultRTT {
-					t.Errorf("a follower gives up on the leader after %v", took)
-				}
-				if err := <-set; err != nil || other.Status().Leader == leader {
-					t.Errorf("member %d leads: %s", other.Status().Leader, describe(err))
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		s.Shape(200*time.Microsecond, 10_000_000/8)
+		leader, kept := g.leader(), g.keepsLeader()
+		value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
+		var wg sync.WaitGroup
+		for _, n := range g.nodes {
+			wg.Go(func() {
+				for range 30 {
+					_ = n.Set(within(t, time.Second), []byte("k"), value)
 				}
 			})
-		})
-	}
+		}
+		wg.Wait()
+		// The leader needs 20 s for the full windows of three members.
+		if err := g.nodes[leader].Set(within(t, 25*time.Second), []byte("small"), []byte("v")); err != nil {
+			t.Error(describe(err))
+		}
+		kept()
+	})
+}
+
+// TestSnapshotsInARow lets a follower catch up by snapshots that are out of date when they arrive. The library then
+// starts a second transfer while one is running, and the two must not abort each other forever.
+func TestSnapshotsInARow(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 10, 2 })
+		leader := g.nodes[g.leader()]
+		follower := g.leader()%3 + 1
+		g.stop(follower)
+		for i := range 24 {
+			mustSet(t, leader, fmt.Sprint(i), strings.Repeat("x", int(DefaultMaxValueSize)))
+		}
+		s.slowNetwork()
+		stop := g.smallSets()
+		n := g.start(follower)
+		time.Sleep(8 * time.Second)
+		stop()
+		time.Sleep(10 * time.Second)
+		if got, want := n.Status().AppliedIndex, leader.Status().AppliedIndex; got != want {
+			t.Errorf("the follower has applied %d of %d entries, after the leader has sent %d MiB", got, want, sent(leader)>>20)
+		}
+	})
 }

@@ -1,0 +1,122 @@
+package cluster
+
+import (
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// These tests check that slow disks make writes slow, but cause no elections.
+
+// slowDisks holds the duration of a sync, by member number.
+type slowDisks [4]atomic.Int64
+
+func (d *slowDisks) attach(c *Config) {
+	duration := &d[c.Number]
+	c.test.raft.Sync = func() { time.Sleep(max(syncTime, time.Duration(duration.Load()))) }
+}
+
+func (d *slowDisks) setAll(sync time.Duration) {
+	for i := range d {
+		d[i].Store(int64(sync))
+	}
+}
+
+// TestSlowDisks writes for a minute while the disks of all members are slow.
+func TestSlowDisks(t *testing.T) {
+	t.Parallel()
+	for _, sync := range []time.Duration{500 * time.Millisecond, DefaultDiskTimeout - time.Second} {
+		t.Run(sync.String(), func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				var disks slowDisks
+				g := startGroup(t, 3, disks.attach)
+				kept := g.keepsLeader()
+				disks.setAll(sync)
+				stop := g.smallSets()
+				time.Sleep(time.Minute)
+				if slowest := stop(); slowest > 5*sync {
+					t.Errorf("a set has taken %v", slowest)
+				}
+				kept()
+			})
+		})
+	}
+}
+
+// TestElectionWithSlowDisks stops the leader of a group whose syncs take a whole election timeout.
+func TestElectionWithSlowDisks(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var disks slowDisks
+		g := startGroup(t, 3, disks.attach)
+		disks.setAll(electionTimeout)
+		g.stop(g.leader())
+		stopped := time.Now()
+		kept := g.keepsLeader()
+		t.Logf("elected after %v, in term %d", time.Since(stopped), g.nodes[g.leader()].Status().Term)
+		stop := g.smallSets()
+		time.Sleep(10 * time.Second)
+		stop()
+		kept()
+	})
+}
+
+// TestDisksTooSlowForElection checks that the status names the cause, and that the setting which it names helps.
+func TestDisksTooSlowForElection(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var disks slowDisks
+		g := startGroup(t, 3, disks.attach)
+		disks.setAll(3 * electionTimeout)
+		g.stop(g.leader())
+		time.Sleep(10 * time.Second)
+		for id, n := range g.nodes {
+			if why := n.Status().ReadyReason; !strings.Contains(why, "slow disks") || !strings.Contains(why, "raft-election-ticks") {
+				t.Errorf("member %d reports %q", id, why)
+			}
+		}
+		g.stopAll()
+		for id, cfg := range g.configs {
+			cfg.ElectionRTT *= 4
+			g.configs[id] = cfg
+		}
+		g.startAll()
+		mustSet(t, g.nodes[1], "k", "v")
+	})
+}
+
+// TestLeaderWithHangingDisk checks that keepalives do not keep a failed leader in office.
+func TestLeaderWithHangingDisk(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct{ others, limit time.Duration }{
+		"the others are fast": {0, 0},
+		"the others are slow": {2 * time.Second, DefaultDiskTimeout},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				var disks slowDisks
+				g := startGroup(t, 3, disks.attach)
+				leader := g.leader()
+				other := g.nodes[leader%3+1]
+				lost := other.raft.Leader().Changed()
+				disks.setAll(tc.others)
+				disks[leader].Store(int64(20 * time.Second))
+				began := time.Now()
+				set := make(chan error)
+				go func() { set <- other.Set(patient(t), []byte("k"), []byte("v")) }()
+				time.Sleep(DefaultRTT) // each member has begun its write
+				disks.setAll(0)
+				<-lost
+				if took := time.Since(began); took < tc.limit || took > tc.limit+2*electionTimeout+3*DefaultRTT {
+					t.Errorf("a follower gives up on the leader after %v", took)
+				}
+				if err := <-set; err != nil || other.Status().Leader == leader {
+					t.Errorf("member %d leads: %s", other.Status().Leader, describe(err))
+				}
+			})
+		})
+	}
+}
