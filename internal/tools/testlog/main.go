@@ -12,7 +12,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"os"
 	"os/exec"
 	"slices"
@@ -71,23 +70,14 @@ func record(file io.Writer, in io.Reader, out io.Writer) error {
 	return errors.Join(failure, err)
 }
 
-// packagesAtOnce is the number of packages that runRest tests at the same time. Many tests mostly wait.
-const packagesAtOnce = 3
-
 // runRest runs the tests that have done less in short mode. Each package needs a command of its own, since tests of
-// different packages can have the same name.
+// different packages can have the same name. The commands run at the same time, since many tests mostly wait.
 func runRest(file io.Writer, earlier []result, flags []string) error {
-	rest := shortened(earlier)
-	// The packages with the most tests take longest, so they start first.
-	packages := slices.SortedFunc(maps.Keys(rest), func(a, b string) int {
-		return cmp.Or(cmp.Compare(len(rest[b]), len(rest[a])), cmp.Compare(a, b))
-	})
 	var group errgroup.Group
-	group.SetLimit(packagesAtOnce)
 	var printing sync.Mutex
-	for _, pkg := range packages {
+	for pkg, tests := range shortened(earlier) {
 		group.Go(func() error {
-			pattern := "^(" + strings.Join(rest[pkg], "|") + ")$"
+			pattern := "^(" + strings.Join(tests, "|") + ")$"
 			out, err := exec.Command("go", slices.Concat([]string{"test", "-json", "-run", pattern}, flags, []string{pkg})...).CombinedOutput()
 			printing.Lock()
 			defer printing.Unlock()

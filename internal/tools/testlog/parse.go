@@ -9,6 +9,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 )
 
 // shortAttr is need.ShortAttr. Only tests may import that package.
@@ -17,9 +18,11 @@ const shortAttr = "short"
 // result describes a run of a top-level test, with its subtests.
 type result struct {
 	Package, Test string
-	Seconds       float64  // its own time, or the sum of its subtests if they have run in parallel
+	Seconds       float64  // until its last subtest has ended
 	Short         bool     // it has done less because of -short
 	Skipped       []string // names of the skipped tests, with their last messages
+
+	began time.Time
 }
 
 func (r result) shortPackage() string {
@@ -28,7 +31,7 @@ func (r result) shortPackage() string {
 
 // event is a line of "go test -json".
 type event struct {
-	Elapsed                            float64
+	Time                               time.Time
 	Action, Package, Test, Output, Key string
 }
 
@@ -98,13 +101,17 @@ func parse(in io.Reader, out io.Writer) (results []result, err error) {
 
 // update handles an event of a test. If a top-level test has ended, update returns its result.
 func (p *running) update(e event) *result {
-	top, _, _ := strings.Cut(e.Test, "/")
+	top, _, isSubtest := strings.Cut(e.Test, "/")
 	r := p.results[top]
 	if r == nil {
 		r = &result{Package: e.Package, Test: top}
 		p.results[top] = r
 	}
 	switch e.Action {
+	case "run", "cont": // a parallel test continues when it is its turn
+		if !isSubtest {
+			r.began = e.Time
+		}
 	case "attr":
 		r.Short = r.Short || e.Key == shortAttr
 	case "pass", "fail", "skip":
@@ -112,11 +119,8 @@ func (p *running) update(e event) *result {
 			r.Skipped = append(r.Skipped, e.Test+": "+strings.TrimSpace(output[len(output)-2]))
 		}
 		delete(p.output, e.Test)
-		switch strings.Count(e.Test, "/") {
-		case 1:
-			r.Seconds += e.Elapsed
-		case 0:
-			r.Seconds = max(r.Seconds, e.Elapsed)
+		if !isSubtest {
+			r.Seconds = e.Time.Sub(r.began).Seconds()
 			delete(p.results, top)
 			return r
 		}
