@@ -318,8 +318,8 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 	})
 }
 
-// TestAbandonedLargeWrites lets a client of each member give up on large values for half a minute, at 10 Mbit/s. No more
-// than the windows may remain on their way.
+// TestAbandonedLargeWrites lets a client of each member give up on large values for half a minute, at 10 Mbit/s.
+// No more than the windows may remain on their way.
 func TestAbandonedLargeWrites(t *testing.T) {
 	need.Time(t)
 	t.Parallel()
