@@ -27,6 +27,9 @@ type kvHistory struct {
 const maxHistory = 32 << 20
 
 func (h *kvHistory) add(e Event) {
+	if e.KV.revision < h.first { // the earlier events of this transaction are forgotten already
+		return
+	}
 	h.events = append(h.events, e)
 	h.size += e.size()
 	limit := cmp.Or(h.limit, maxHistory)

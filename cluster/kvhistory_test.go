@@ -1,0 +1,56 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+)
+
+// TestTransactionLargerThanHistory removes more keys at once than the history can hold. The history must forget the
+// whole transaction, and the member must start from the next snapshot.
+func TestTransactionLargerThanHistory(t *testing.T) {
+	t.Parallel()
+	const lease = 7
+	for name, remove := range map[string]func(*testing.T, *KV){
+		"a range is deleted": func(t *testing.T, kv *KV) {
+			commit(t, kv, Txn{Then: []Operation{Delete([]byte("job/"), []byte("job0"))}})
+		},
+		"a lease expires": func(*testing.T, *KV) { time.Sleep(10 * time.Second) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				g := startGroup(t, 1, nil)
+				n := g.nodes[1]
+				n.fsm.spaces.txn.Lock()
+				n.fsm.spaces.history.limit = 64 << 10
+				n.fsm.spaces.txn.Unlock()
+				if _, _, err := n.KV().Grant(patient(t), lease, 5*time.Second); err != nil {
+					t.Fatal(err)
+				}
+				for i := range 100 {
+					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Appendf(nil, "job/%0900d", i), []byte("v"), lease, false, false)}})
+				}
+				remove(t, n.KV())
+				removed := n.KV().Revision()
+				putKV(t, n.KV(), "leader", "db1")
+				if h := n.fsm.spaces.clone().history; h.first != removed+1 || len(h.events) != 1 {
+					t.Errorf("the history begins at %d and has %d events; the keys were removed at %d", h.first, len(h.events), removed)
+				}
+				n.raft.Snapshot()
+				poll(t, "a snapshot", func() error {
+					if path, _ := n.raft.SnapshotFile(); path == "" {
+						return errors.New("there is none")
+					}
+					return nil
+				})
+				g.stopAll()
+				g.startAll()
+				if found, _, err := g.nodes[1].KV().Range([]byte("a"), []byte("z"), 0); err != nil || text(found) != "leader=db1/1 " {
+					t.Errorf("the keys are %s: %v", text(found), err)
+				}
+			})
+		})
+	}
+}
