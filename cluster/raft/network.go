@@ -115,9 +115,9 @@ func superseded(m *pb.Message, later []pb.Message) bool {
 
 // GetSnapshotConnection implements raftio.ITransport.
 //
-// The library can mistake the late result of one transfer for the result of the next, and then start another while that
-// one is running. Each new transfer would abort the previous one, forever. So it waits for the running one, and then
-// fails. The library tries again if the member still needs a snapshot.
+// The library can mistake the late result of one transfer for the result of the next, and then start a third transfer
+// while the second is running. The transfers would abort each other forever. So a new transfer waits for the running
+// transfer, and then fails. The library tries again if the member still needs a snapshot.
 func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raftio.ISnapshotConnection, error) {
 	var to ID
 	if err := to.UnmarshalText([]byte(target)); err != nil {

@@ -37,8 +37,8 @@ type event struct {
 
 // running is a package whose tests have not ended.
 type running struct {
-	output  map[string][]string // of the tests that have not ended; "" is the package itself
-	results map[string]*result  // of the top-level tests that have not ended
+	output  map[string][]string // by running test; "" is the package itself
+	results map[string]*result  // by running top-level test
 }
 
 // parse reads a run of "go test -json". It prints the output of failed tests and a line for each package. It returns an
