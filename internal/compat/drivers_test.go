@@ -105,7 +105,7 @@ var drivers = []driver{
 	{
 		name: "JDBC", packages: "default-jdk-headless libpostgresql-jdbc-java",
 		probe:  []string{"sh", "-c", "command -v javac && test -e " + jdbc},
-		build:  []string{"javac", "-cp", jdbc, "-d", "{}", "java/Jdbc.java"},
+		build:  []string{"javac", "-encoding", "UTF-8", "-cp", jdbc, "-d", "{}", "java/Jdbc.java"},
 		run:    []string{"java", "-Xshare:auto", "-XX:TieredStopAtLevel=1", "-cp", "{}:" + jdbc, "Jdbc"},
 		checks: []string{"binary", "fetch size", "batch", "copy", "cancel", "notify", "listen", "coordination", "simple mode"},
 		rows:   [][]string{{"batch", "2"}},
