@@ -21,22 +21,19 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			onlySimulated(t, func(t *testing.T, _ *simulation) {
-				g := startGroup(t, 1, nil)
+				g := startGroup(t, 1, func(c *Config) { c.Memory = 40 << 20 }) // the history has 256 KiB
 				n := g.nodes[1]
-				n.fsm.spaces.txn.Lock()
-				n.fsm.spaces.history.limit = 64 << 10
-				n.fsm.spaces.txn.Unlock()
 				if _, _, err := n.KV().Grant(patient(t), lease, 5*time.Second); err != nil {
 					t.Fatal(err)
 				}
-				for i := range 100 {
-					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Appendf(nil, "job/%0900d", i), []byte("v"), lease, false, false)}})
+				for i := range 40 {
+					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Appendf(nil, "job/%09000d", i), []byte("v"), lease, false, false)}})
 				}
 				remove(t, n.KV())
 				removed := n.KV().Revision()
 				putKV(t, n.KV(), "leader", "db1")
-				if h := n.fsm.spaces.clone().history; h.first != removed+1 || len(h.events) != 1 {
-					t.Errorf("the history begins at %d and has %d events; the keys were removed at %d", h.first, len(h.events), removed)
+				if _, first, _, err := n.KV().Changes(removed); !errors.Is(err, ErrCompacted) || first != removed+1 {
+					t.Errorf("the history begins at %d, and the keys were removed at %d: %v", first, removed, err)
 				}
 				n.raft.Snapshot()
 				poll(t, "a snapshot", func() error {

@@ -6,6 +6,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 )
 
@@ -108,6 +109,6 @@ func (p *proposer) awaitArrival(leader *raft.Leadership, pending <-chan raft.Res
 // probe proposes a small command that changes nothing. It takes the same way as the earlier commands of this node, so
 // when it is applied, each of them is applied or lost. The result is nil if the library refuses the probe.
 func (p *proposer) probe(timeout time.Duration) <-chan raft.Result {
-	answer, _ := p.raft.Propose(appendCommand(nil, p.nothing()), timeout)
+	answer, _ := p.raft.Propose(command.Append(nil, p.nothing()), timeout)
 	return answer
 }

@@ -17,7 +17,7 @@ import (
 // laterVersion builds a raftproxy that writes sets in a format that this version does not know.
 func laterVersion(t *testing.T) (binary string) {
 	t.Helper()
-	source, err := filepath.Abs("../../cluster/command.go")
+	source, err := filepath.Abs("../../cluster/internal/command.go")
 	if err != nil {
 		t.Fatal(err)
 	}

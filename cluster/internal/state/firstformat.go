@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bufio"
@@ -7,14 +7,20 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-// firstState is the state machine of format 1: see firstFormat.
-type firstState struct {
+// FirstFormat is the state machine of format 1, in which earlier versions wrote their data directories.
+type FirstFormat struct {
 	w       *shm.Writer
 	origins map[uint64]*firstOrigin
+}
+
+// NewFirstFormat returns an empty state that writes its table to w.
+func NewFirstFormat(w *shm.Writer) *FirstFormat {
+	return &FirstFormat{w: w, origins: map[uint64]*firstOrigin{}}
 }
 
 // firstOrigin records which commands of a member's process were applied, since the log may contain a command twice.
@@ -24,45 +30,45 @@ type firstOrigin struct {
 	*sessionState
 }
 
-// apply applies an entry of the log. A command of format 1 consists of
+// Apply applies an entry of the log. A command of format 1 consists of
 //
 //	version                  1 byte: 1
-//	op                       1 byte: opSet or opDelete
+//	op                       1 byte: OpSet or OpDelete
 //	origin, epoch, seq, low  uvarints
 //	key                      uvarint length, bytes
-//	value                    uvarint length, bytes; opSet only
+//	value                    uvarint length, bytes; OpSet only
 //
 // A command with several operations has version 2, and 3 in place of op. After low, it has the uvarint number of
 // operations, and for each operation op, key and value.
-func (s *firstState) apply(e raft.Entry) error {
+func (s *FirstFormat) Apply(e raft.Entry) error {
 	cmd := e.Cmd
 	const many = 3
 	if len(cmd) < 2 || cmd[0] != 1 && cmd[0] != 2 || (cmd[0] == 2) != (cmd[1] == many) {
-		return errCommandDamaged
+		return command.ErrDamaged
 	}
-	d := decoder{rest: cmd[2:]}
-	origin, epoch, seq, low := d.number(), d.number(), d.number(), d.number()
-	ops := []Operation{{op: opcode(cmd[1])}}
+	d := command.Decoder{Rest: cmd[2:]}
+	origin, epoch, seq, low := d.Number(), d.Number(), d.Number(), d.Number()
+	ops := []command.Operation{{Op: command.Opcode(cmd[1])}}
 	if cmd[1] == many {
-		count := d.number()
-		if count == 0 || count > uint64(len(d.rest)) {
-			return errCommandDamaged
+		count := d.Number()
+		if count == 0 || count > uint64(len(d.Rest)) {
+			return command.ErrDamaged
 		}
-		ops = make([]Operation, count)
+		ops = make([]command.Operation, count)
 	}
 	for i := range ops {
 		o := &ops[i]
-		if cmd[1] == many && len(d.rest) > 0 {
-			o.op, d.rest = opcode(d.rest[0]), d.rest[1:]
+		if cmd[1] == many && len(d.Rest) > 0 {
+			o.Op, d.Rest = command.Opcode(d.Rest[0]), d.Rest[1:]
 		}
-		o.key = d.bytes(maxCommandKey)
-		if o.op == opSet {
-			o.value = d.bytes(maxCommandValue)
+		o.Key = d.Bytes(command.MaxKey)
+		if o.Op == command.OpSet {
+			o.Value = d.Bytes(command.MaxValue)
 		}
-		d.failed = d.failed || o.op != opSet && o.op != opDelete
+		d.Failed = d.Failed || o.Op != command.OpSet && o.Op != command.OpDelete
 	}
-	if d.failed || len(d.rest) > 0 || origin == 0 || epoch == 0 || low == 0 || low > seq || seq-low >= windowSize || seq > maxSequence {
-		return errCommandDamaged
+	if d.Failed || len(d.Rest) > 0 || origin == 0 || epoch == 0 || low == 0 || low > seq || seq-low >= command.WindowSize || seq > command.MaxSequence {
+		return command.ErrDamaged
 	}
 	if s.admit(origin, epoch, seq, low) {
 		for _, o := range ops {
@@ -75,16 +81,16 @@ func (s *firstState) apply(e raft.Entry) error {
 	return nil
 }
 
-func (s *firstState) execute(index uint64, o Operation) error {
-	if o.op == opDelete {
-		_, err := s.w.Delete(index, o.key)
+func (s *FirstFormat) execute(index uint64, o command.Operation) error {
+	if o.Op == command.OpDelete {
+		_, err := s.w.Delete(index, o.Key)
 		return err
 	}
-	return s.w.Set(index, o.key, o.value)
+	return s.w.Set(index, o.Key, o.Value)
 }
 
 // admit reports whether to apply a command.
-func (s *firstState) admit(origin, epoch, seq, low uint64) bool {
+func (s *FirstFormat) admit(origin, epoch, seq, low uint64) bool {
 	o := s.origins[origin]
 	if o == nil || epoch > o.epoch {
 		o = &firstOrigin{epoch, newSessionState(0)}
@@ -93,17 +99,14 @@ func (s *firstState) admit(origin, epoch, seq, low uint64) bool {
 	return epoch == o.epoch && o.admit(seq, low) == admitNew
 }
 
-// restore reads a snapshot, which consists of
+// Restore reads a snapshot, which consists of
 //
 //	version 1 byte, 1; applied, count, hash   u64
 //	key and value  count times: uvarint length, bytes
 //	origins        uvarint count; for each: uvarints origin, epoch, low and number of words, and the words of its window
 //	checksum       u64, xxhash64 of all preceding bytes
-func (s *firstState) restore(name string) error {
-	return raft.ReadSnapshot(name, func(r io.Reader) error { return s.read(&snapshotReader{in: bufio.NewReader(r), sum: xxhash.New()}) })
-}
-
-func (s *firstState) read(in *snapshotReader) error {
+func (s *FirstFormat) Restore(r io.Reader) error {
+	in := &snapshotReader{in: bufio.NewReader(r), sum: xxhash.New()}
 	in.fixed(in.one[:])
 	in.check(in.one[0] == 1, "version %d", in.one[0])
 	applied, count := in.u64(), in.u64()
@@ -118,13 +121,13 @@ func (s *firstState) read(in *snapshotReader) error {
 			return e, cmp.Or(in.err, io.EOF)
 		}
 		read++
-		e = shm.Entry{Revision: read, Key: in.bytes(nil, maxCommandKey), Value: in.bytes(nil, maxCommandValue)}
+		e = shm.Entry{Revision: read, Key: in.bytes(nil, command.MaxKey), Value: in.bytes(nil, command.MaxValue)}
 		return e, in.err
 	})
 }
 
 // readOrigins reads the part of a snapshot after the keys.
-func (s *firstState) readOrigins(in *snapshotReader) {
+func (s *FirstFormat) readOrigins(in *snapshotReader) {
 	for count := in.uvarint(); count > 0 && in.err == nil; count-- {
 		id := in.uvarint()
 		o := &firstOrigin{in.uvarint(), newSessionState(0)}
@@ -132,4 +135,9 @@ func (s *firstState) readOrigins(in *snapshotReader) {
 		s.origins[id] = o
 	}
 	in.end()
+}
+
+// WriteTable writes a backup of a table that has no leases, as in format 1.
+func WriteTable(w io.Writer, p *shm.Picture, limits command.Limits) error {
+	return writeBackup(w, p, limits, nil, func() error { return nil })
 }

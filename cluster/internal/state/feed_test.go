@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bytes"
@@ -8,13 +8,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/history"
 )
 
 // TestChanges reads the changes since many revisions of a table that forgets the oldest changes.
 func TestChanges(t *testing.T) {
-	table := &table{fsm: &stateMachine{}}
-	c := &table.fsm.changes
+	c := &Feed{}
 	c.size = 2 << 20
 	c.begin(100)
 	r := rand.New(rand.NewPCG(1, 2))
@@ -31,26 +31,26 @@ func TestChanges(t *testing.T) {
 			switch r.IntN(5) {
 			case 0:
 				all = append(all, one)
-				c.add(revision(), &Operation{op: opDelete, key: one.key})
+				c.add(revision(), &command.Operation{Op: command.OpDelete, Key: one.key})
 			case 1:
 				one.large = true
 				all = append(all, one)
-				c.add(revision(), &Operation{op: opSet, key: one.key, value: make([]byte, LargeValue)})
+				c.add(revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: make([]byte, LargeValue)})
 			default:
 				one.value = bytes.Repeat([]byte{'v'}, r.IntN(LargeValue))
 				all = append(all, one)
-				c.add(revision(), &Operation{op: opSet, key: one.key, value: one.value, changed: revision(), lease: 7})
+				c.add(revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: one.value, Changed: revision(), Lease: 7})
 			}
 		}
 		seen := uint64(0)
-		table.Changes(table.Revision(), func(c *history.Change) bool { seen = c.Revision; return true })
+		c.Changes(c.Revision(), func(c *history.Change) bool { seen = c.Revision; return true })
 		if seen != 0 {
 			t.Fatalf("change %d is seen before it is published", seen)
 		}
 		c.publish(revision())
 		since := 100 + r.Uint64N(uint64(len(all))+1)
 		next := since
-		until, whole := table.Changes(since, func(c *history.Change) bool {
+		until, whole := c.Changes(since, func(c *history.Change) bool {
 			next++
 			want := all[next-101]
 			if c.Revision != next || !bytes.Equal(c.Key, want.key) || !bytes.Equal(c.Value, want.value) || (c.Value == nil) != (want.value == nil) || c.Large != want.large ||
@@ -73,12 +73,12 @@ func TestChanges(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
-	if err := table.Changed(ctx, revision()); err == nil {
+	if err := c.Changed(ctx, revision()); err == nil {
 		t.Error("Changed returns without a change")
 	}
 	c.begin(5000000) // as after a snapshot
-	_, before := table.Changes(revision(), nil)
-	if _, now := table.Changes(5000000, nil); before || !now || table.Changed(t.Context(), revision()) != nil {
+	_, before := c.Changes(revision(), nil)
+	if _, now := c.Changes(5000000, nil); before || !now || c.Changed(t.Context(), revision()) != nil {
 		t.Error("the changes before the snapshot must be unknown, and those after it known")
 	}
 }

@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"errors"
@@ -18,7 +18,7 @@ type savedState struct {
 
 // PrepareSnapshot captures the state at the applied index. The time that this takes does not depend on the size
 // of the table.
-func (f *stateMachine) PrepareSnapshot() any {
+func (f *Machine) PrepareSnapshot() any {
 	group := groupState{members: f.members.Load(), limits: *f.limits.Load(), sessions: cloneSessions(f.sessions), level: f.level.Load()}
 	if group.level > 0 {
 		group.spaces = f.spaces.clone()
@@ -31,7 +31,7 @@ func (f *stateMachine) PrepareSnapshot() any {
 const snapshotReserve = 16 << 20
 
 // SaveSnapshot writes a state that PrepareSnapshot has captured. Other commands are applied at the same time.
-func (f *stateMachine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) error {
+func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) error {
 	s := state.(*savedState)
 	interrupted := func() error {
 		select {
@@ -64,7 +64,7 @@ func (f *stateMachine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}
 		f.log.Error().Err(err).Msg("snapshot not saved")
 		return raft.ErrSnapshotAborted
 	}
-	f.observe(SnapshotSave, time.Since(begin))
+	report(f.saved, begin)
 	f.log.Info().Uint64("applied", head.applied).Uint64("keys", head.count).
 		Dur("took", time.Since(begin)).Msg("snapshot saved")
 	return nil
@@ -72,14 +72,14 @@ func (f *stateMachine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}
 
 // RestoreSnapshot replaces the state by the content of a snapshot. If the snapshot cannot be used, the state machine
 // halts, and RestoreSnapshot waits until the node is closed, since the library would end the process after an error.
-func (f *stateMachine) RestoreSnapshot(r io.Reader, stop <-chan struct{}) error {
+func (f *Machine) RestoreSnapshot(r io.Reader, stop <-chan struct{}) error {
 	if f.halted.Load() != nil {
 		<-stop
 		return raft.ErrSnapshotStopped
 	}
 	if err := f.restore(r, stop); err != nil {
 		if !errors.Is(err, raft.ErrSnapshotStopped) {
-			f.halt(fmt.Errorf("restoring a snapshot: %w", err))
+			f.Halt(fmt.Errorf("restoring a snapshot: %w", err))
 			<-stop
 		}
 		return raft.ErrSnapshotStopped
@@ -87,7 +87,7 @@ func (f *stateMachine) RestoreSnapshot(r io.Reader, stop <-chan struct{}) error 
 	return nil
 }
 
-func (f *stateMachine) restore(r io.Reader, stop <-chan struct{}) error {
+func (f *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 	in, head, err := newSnapshotReader(r)
 	if err != nil {
 		return err
@@ -135,8 +135,8 @@ func (f *stateMachine) restore(r io.Reader, stop <-chan struct{}) error {
 	f.setMembers(in.group.members)
 	f.noteSegment()
 	f.changes.begin(stats.Revision)
-	f.states.begin(tableState{head.applied, f.hash()})
-	f.observe(SnapshotRestore, time.Since(begin))
+	f.states.begin(TableState{head.applied, f.hash()})
+	report(f.restored, begin)
 	f.log.Info().Uint64("applied", head.applied).Uint64("keys", head.count).
 		Dur("took", time.Since(begin)).Msg("snapshot restored")
 	f.answerRestored()
@@ -145,21 +145,28 @@ func (f *stateMachine) restore(r io.Reader, stop <-chan struct{}) error {
 
 // answerRestored answers the calls whose commands are contained in the snapshot, since Apply does not receive
 // these commands on this node.
-func (f *stateMachine) answerRestored() {
-	s := f.sessions[f.sess.origin]
+func (f *Machine) answerRestored() {
+	s := f.sessions[f.origin]
 	if s == nil {
-		if f.sess.wasRegistered() { // it is unknown which commands were applied before the session ended
-			f.sess.finish(errOutcomeUnknown(f.errEnded()), f.errEnded())
+		if f.registered { // it is unknown which commands were applied before the session ended
+			f.calls.Terminated(f.removed(), true)
 		}
 		return
 	}
 	f.own = s
-	f.sess.register()
+	f.noteRegistered()
 	var applied []uint64
-	for _, seq := range f.sess.outstanding() {
+	for _, seq := range f.calls.Outstanding() {
 		if s.has(seq) {
 			applied = append(applied, seq)
 		}
 	}
 	f.wake(applied)
+}
+
+// report passes the time since begin to a function, unless that is nil.
+func report(to func(time.Duration), begin time.Time) {
+	if to != nil {
+		to(time.Since(begin))
+	}
 }

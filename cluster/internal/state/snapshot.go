@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bufio"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/shm"
 )
@@ -49,7 +50,7 @@ const (
 	snapshotVersion = 1
 	snapshotRoles   = 2
 	snapshotLimits  = 3
-	snapshotLevel   = 4
+	SnapshotLevel   = 4
 )
 
 var errSnapshotDamaged = errors.New("snapshot is damaged")
@@ -68,8 +69,8 @@ func headOf(p *shm.Picture) snapshotHead {
 
 // groupState is the content of a snapshot other than the keys of the table.
 type groupState struct {
-	members  *membership
-	limits   Limits
+	members  *command.Membership
+	limits   command.Limits
 	sessions map[uint64]*sessionState // by origin
 	level    uint64
 	spaces   *spaces // nil if level is 0
@@ -106,7 +107,7 @@ func writeSnapshot(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
 		out.bytes(e.Key)
 		out.bytes(e.Value)
 		out.uvarint(e.Revision)
-		if version >= snapshotLevel {
+		if version >= SnapshotLevel {
 			out.uvarint(e.Changed)
 			out.uvarint(e.Token)
 		}
@@ -156,10 +157,10 @@ func (s *snapshotWriter) bytes(b []byte) {
 func (g groupState) version() byte {
 	switch {
 	case g.level > 0:
-		return snapshotLevel
+		return SnapshotLevel
 	case g.limits.MaxValueSize > 0:
 		return snapshotLimits
-	case len(g.members.nonVoters()) > 0:
+	case len(g.members.NonVoters()) > 0:
 		return snapshotRoles
 	}
 	return snapshotVersion
@@ -173,7 +174,7 @@ func (s *snapshotWriter) group(g groupState, version byte) {
 		s.uvarints(m.Since, uint64(m.Added))
 		s.bytes([]byte(m.Address))
 	}
-	if learning := g.members.nonVoters(); version >= snapshotRoles {
+	if learning := g.members.NonVoters(); version >= snapshotRoles {
 		s.uvarint(uint64(len(learning)))
 		for _, m := range learning {
 			s.uvarints(m.Number, uint64(m.Role))
@@ -193,13 +194,13 @@ func (s *snapshotWriter) group(g groupState, version byte) {
 		for _, w := range words {
 			s.u64(w)
 		}
-		refused := one.sorted(func(o outcome) bool { return o.refused != notRefused })
+		refused := one.sorted(func(o command.Outcome) bool { return o.Refused != command.NotRefused })
 		s.uvarint(uint64(len(refused)))
 		for _, seq := range refused {
 			s.uvarint(seq - one.low)
 		}
 	}
-	if version >= snapshotLevel {
+	if version >= SnapshotLevel {
 		s.sections(g)
 	}
 }
@@ -230,8 +231,8 @@ type snapshotReader struct {
 func newSnapshotReader(r io.Reader) (*snapshotReader, snapshotHead, error) {
 	s := &snapshotReader{in: bufio.NewReaderSize(r, 64<<10), sum: xxhash.New()}
 	s.fixed(s.one[:])
-	if s.version = s.one[0]; s.version < snapshotVersion || s.version > snapshotLevel {
-		s.fail(&versionError{what: "snapshot format", got: uint64(s.version), want: snapshotLevel})
+	if s.version = s.one[0]; s.version < snapshotVersion || s.version > SnapshotLevel {
+		s.fail(&command.VersionError{What: "snapshot format", Got: uint64(s.version), Want: SnapshotLevel})
 	}
 	head := snapshotHead{applied: s.u64(), revision: s.u64(), count: s.u64(), hash: s.u64()}
 	s.left = head.count
@@ -247,10 +248,10 @@ func (s *snapshotReader) next() (shm.Entry, error) {
 		return *e, cmp.Or(s.err, io.EOF)
 	}
 	s.left--
-	e.Key = s.bytes(e.Key[:0], maxCommandKey)
-	e.Value = s.bytes(e.Value[:0], maxCommandValue)
+	e.Key = s.bytes(e.Key[:0], command.MaxKey)
+	e.Value = s.bytes(e.Value[:0], command.MaxValue)
 	e.Revision = s.uvarint()
-	if s.version >= snapshotLevel {
+	if s.version >= SnapshotLevel {
 		e.Changed, e.Token = s.uvarint(), s.uvarint()
 	}
 	return *e, s.err
@@ -263,11 +264,11 @@ func (s *snapshotReader) tail() {
 	g.limits.Quota = int64(s.uvarint())
 	if s.version >= snapshotLimits {
 		size := s.uvarint()
-		s.check(size <= uint64(HardMaxValueSize), "values of %d bytes", size)
+		s.check(size <= command.MaxValue, "values of %d bytes", size)
 		g.limits.MaxValueSize = int64(size)
 	}
 	g.sessions = s.sessions(g.members)
-	if s.version >= snapshotLevel {
+	if s.version >= SnapshotLevel {
 		s.sections(g)
 	}
 	s.end()
@@ -282,14 +283,14 @@ func (s *snapshotReader) end() {
 	s.check(err == io.EOF, "there is data after its end (%v)", err)
 }
 
-func (s *snapshotReader) members() *membership {
-	r := &membership{At: s.uvarint()}
+func (s *snapshotReader) members() *command.Membership {
+	r := &command.Membership{At: s.uvarint()}
 	count := s.uvarint()
-	s.check(count <= MaxMembers, "%d members", count)
+	s.check(count <= command.MaxMembers, "%d members", count)
 	for ; count > 0 && s.err == nil; count-- {
-		m := member{Number: s.uvarint(), ID: raft.ID(s.u64()), Since: s.uvarint(), Added: int64(s.uvarint())}
-		m.Address = string(s.bytes(nil, maxCommandAddress))
-		s.check(m.ID != 0 && r.byID(m.ID) == nil && r.byNumber(m.Number) == nil, "member %d has id %v", m.Number, m.ID)
+		m := command.Member{Number: s.uvarint(), ID: raft.ID(s.u64()), Since: s.uvarint(), Added: int64(s.uvarint())}
+		m.Address = string(s.bytes(nil, command.MaxAddress))
+		s.check(m.ID != 0 && r.ByID(m.ID) == nil && r.ByNumber(m.Number) == nil, "member %d has id %v", m.Number, m.ID)
 		r.Members = append(r.Members, m)
 	}
 	if s.version >= snapshotRoles {
@@ -298,17 +299,17 @@ func (s *snapshotReader) members() *membership {
 	return r
 }
 
-func (s *snapshotReader) roles(r *membership) {
-	for n := min(s.uvarint(), MaxMembers); n > 0 && s.err == nil; n-- {
+func (s *snapshotReader) roles(r *command.Membership) {
+	for n := min(s.uvarint(), command.MaxMembers); n > 0 && s.err == nil; n-- {
 		number, as := s.uvarint(), s.uvarint()
-		m := r.byNumber(number)
-		if s.check(m != nil && m.Role == voter && as != 0 && as <= uint64(learner), "member %d has role %d", number, as) {
-			m.Role = role(as)
+		m := r.ByNumber(number)
+		if s.check(m != nil && m.Role == command.Voter && as != 0 && as <= uint64(command.Learner), "member %d has role %d", number, as) {
+			m.Role = command.Role(as)
 		}
 	}
 }
 
-func (s *snapshotReader) sessions(members *membership) map[uint64]*sessionState {
+func (s *snapshotReader) sessions(members *command.Membership) map[uint64]*sessionState {
 	count := s.uvarint()
 	s.check(count <= uint64(len(members.Members)), "%d sessions of %d members", count, len(members.Members))
 	all := make(map[uint64]*sessionState)
@@ -317,7 +318,7 @@ func (s *snapshotReader) sessions(members *membership) map[uint64]*sessionState 
 		one := newSessionState(id)
 		s.window(one)
 		s.refused(one)
-		s.check(members.byID(id) != nil && origin != 0 && all[origin] == nil, "session %016x of member %v", origin, id)
+		s.check(members.ByID(id) != nil && origin != 0 && all[origin] == nil, "session %016x of member %v", origin, id)
 		all[origin] = one
 	}
 	return all
@@ -327,21 +328,21 @@ func (s *snapshotReader) sessions(members *membership) map[uint64]*sessionState 
 func (s *snapshotReader) window(of *sessionState) {
 	of.low = s.uvarint()
 	words := s.uvarint()
-	s.check(of.low != 0 && of.low <= maxSequence && words <= windowSize/64, "low %d, %d words", of.low, words)
+	s.check(of.low != 0 && of.low <= command.MaxSequence && words <= command.WindowSize/64, "low %d, %d words", of.low, words)
 	for first := of.low; words > 0 && s.err == nil; words-- {
 		for word := s.u64(); word != 0; word &= word - 1 {
-			of.outcomes[first+uint64(bits.TrailingZeros64(word))] = outcome{}
+			of.outcomes[first+uint64(bits.TrailingZeros64(word))] = command.Outcome{}
 		}
 		first += 64
 	}
 }
 
 func (s *snapshotReader) refused(of *sessionState) {
-	for n := min(s.uvarint(), windowSize+1); n > 0 && s.err == nil; n-- {
+	for n := min(s.uvarint(), command.WindowSize+1); n > 0 && s.err == nil; n-- {
 		seq := of.low + s.uvarint()
 		before, ok := of.outcomes[seq]
-		s.check(ok && before == outcome{}, "refused sequence %d is not in the window", seq)
-		of.outcomes[seq] = outcome{refused: exceedsQuota}
+		s.check(ok && before == command.Outcome{}, "refused sequence %d is not in the window", seq)
+		of.outcomes[seq] = command.Outcome{Refused: command.ExceedsQuota}
 	}
 }
 

@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"context"
@@ -6,6 +6,7 @@ import (
 	"sort"
 	"sync"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/history"
 )
 
@@ -16,10 +17,10 @@ const LargeValue = 8000
 // chapters.
 const maxChapter = 8 << 20
 
-// recentChanges buffers the latest changes of the table for callers of Changes. The state machine adds changes while it
+// Feed buffers the latest changes of the table for callers of Changes. The state machine adds changes while it
 // applies commands, and publishes them when readers of the table can see them. When the second chapter is full, it
 // replaces the first.
-type recentChanges struct {
+type Feed struct {
 	size     int // bytes at which a chapter is full
 	mu       sync.RWMutex
 	added    uint64 // revision of the last added change
@@ -47,13 +48,13 @@ const (
 )
 
 // begin discards all changes, and publishes the revision of a new or restored table.
-func (c *recentChanges) begin(revision uint64) {
+func (c *Feed) begin(revision uint64) {
 	c.forget(revision)
 	c.publish(revision)
 }
 
 // forget discards all changes up to a revision, but does not publish that revision.
-func (c *recentChanges) forget(revision uint64) {
+func (c *Feed) forget(revision uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.added = revision
@@ -79,7 +80,7 @@ func (b *broadcast) raise() {
 }
 
 // add adds a change. Callers of Changes do not see it before publish.
-func (c *recentChanges) add(revision uint64, o *Operation) {
+func (c *Feed) add(revision uint64, o *command.Operation) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := &c.chapters[1]
@@ -87,24 +88,24 @@ func (c *recentChanges) add(revision uint64, o *Operation) {
 		c.chapters[0], *now = *now, chapter{since: c.added, starts: c.chapters[0].starts[:0], data: c.chapters[0].data[:0]}
 	}
 	c.added = revision
-	did, value := changeSet, o.value
+	did, value := changeSet, o.Value
 	switch {
-	case o.op == opDelete:
+	case o.Op == command.OpDelete:
 		did, value = changeDelete, nil
 	case len(value) >= LargeValue:
 		did, value = changeSetLarge, nil
 	}
 	now.starts = append(now.starts, uint32(len(now.data)))
 	now.data = append(now.data, did)
-	for _, n := range [...]uint64{revision, o.changed, o.lease} {
+	for _, n := range [...]uint64{revision, o.Changed, o.Lease} {
 		now.data = binary.LittleEndian.AppendUint64(now.data, n)
 	}
-	now.data = binary.LittleEndian.AppendUint16(now.data, uint16(len(o.key)))
-	now.data = append(append(now.data, o.key...), value...)
+	now.data = binary.LittleEndian.AppendUint16(now.data, uint16(len(o.Key)))
+	now.data = append(append(now.data, o.Key...), value...)
 }
 
 // publish makes all changes up to a revision visible.
-func (c *recentChanges) publish(revision uint64) {
+func (c *Feed) publish(revision uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if revision != c.last {
@@ -114,8 +115,7 @@ func (c *recentChanges) publish(revision uint64) {
 }
 
 // Revision returns the revision of the table. A caller that then asks for the changes after this revision misses none.
-func (t *table) Revision() uint64 {
-	c := &t.fsm.changes
+func (c *Feed) Revision() uint64 {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	return c.last
@@ -125,8 +125,7 @@ func (t *table) Revision() uint64 {
 // of LargeValue bytes or more. The change, its key and its value are valid until yield returns. The next call can
 // continue from the returned revision. If some of the changes were discarded, Changes does not call yield, and whole is
 // false.
-func (t *table) Changes(since uint64, yield func(*history.Change) bool) (until uint64, whole bool) {
-	c := &t.fsm.changes
+func (c *Feed) Changes(since uint64, yield func(*history.Change) bool) (until uint64, whole bool) {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	if since < c.chapters[0].since {
@@ -170,8 +169,7 @@ func (c *chapter) each(since, last uint64, yield func(*history.Change) bool) uin
 
 // Changed returns when this replica has a change with a revision > since, or when ctx ends. since may come from
 // another replica that is ahead of this one.
-func (t *table) Changed(ctx context.Context, since uint64) error {
-	c := &t.fsm.changes
+func (c *Feed) Changed(ctx context.Context, since uint64) error {
 	for {
 		c.mu.Lock()
 		if c.last > since {

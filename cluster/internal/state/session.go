@@ -1,6 +1,9 @@
-package cluster
+package state
 
-import "github.com/raftproxy/raftproxy/cluster/raft"
+import (
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/raft"
+)
 
 // sessionState is the state that every replica keeps for the session of a member's process. It records which of its
 // commands were applied, so that a command that is in the log twice takes effect only once.
@@ -13,16 +16,12 @@ type sessionState struct {
 	// outcomes has the outcomes of the applied commands, by sequence. The outcome of a write is zero, unless it was
 	// refused. Snapshots contain the outcomes, since the node that waits for a command may receive a snapshot instead of
 	// the command.
-	outcomes map[uint64]outcome
+	outcomes map[uint64]command.Outcome
 }
 
 func newSessionState(m raft.ID) *sessionState {
-	return &sessionState{member: m, low: 1, outcomes: make(map[uint64]outcome)}
+	return &sessionState{member: m, low: 1, outcomes: make(map[uint64]command.Outcome)}
 }
-
-// windowSize limits the distance of a command's sequence from the lowest outstanding one of its session. It is
-// part of the command format.
-const windowSize = 1 << 16
 
 // admission is the decision whether to apply a command.
 type admission uint8
@@ -34,9 +33,9 @@ const (
 )
 
 // admit decides whether to apply a command, and if so marks it as applied. It also removes the outcomes below the
-// command's low-water mark. The command must have passed command.check.
+// command's low-water mark. The command must come from Command.Decode.
 func (s *sessionState) admit(seq, low uint64) admission {
-	if low >= s.low+windowSize {
+	if low >= s.low+command.WindowSize {
 		clear(s.outcomes) // all of them are lower
 		s.low = low
 	}
@@ -49,7 +48,7 @@ func (s *sessionState) admit(seq, low uint64) admission {
 	case s.has(seq):
 		return admitDuplicate
 	}
-	s.outcomes[seq] = outcome{}
+	s.outcomes[seq] = command.Outcome{}
 	return admitNew
 }
 

@@ -1,4 +1,4 @@
-package cluster
+package command
 
 import (
 	"bytes"
@@ -10,39 +10,39 @@ import (
 )
 
 // sampleWrite returns a write with all fields set.
-func sampleWrite(ops ...Operation) command {
-	return command{kind: kindWrite, origin: 0x0102030405060708, seq: 3, low: 2, time: 300, transaction: Txn{Then: ops}}
+func sampleWrite(ops ...Operation) Command {
+	return Command{Kind: KindWrite, Origin: 0x0102030405060708, Seq: 3, Low: 2, Time: 300, Txn: Txn{Then: ops}}
 }
 
 const writeHead = "01 01 0102030405060708 03 02 ac02 00 "
 
 var commands = []struct {
-	c   command
+	c   Command
 	hex string
 }{
 	{sampleWrite(put("k", "v")), writeHead + "01 01 00 01 6b 01 76"},
 	{sampleWrite(put("", "")), writeHead + "01 01 00 00 00"},
 	{sampleWrite(del("ab")), writeHead + "01 02 00 02 6162"},
 	{sampleWrite(put("k", "v"), del("ab"), put("", "")), writeHead + "03 01 00 01 6b 01 76 02 00 02 6162 01 00 00 00"},
-	{command{kind: kindRegister, origin: 2, replaces: 3, member: member{ID: 1, Address: "a:1"}},
+	{Command{Kind: KindRegister, Origin: 2, Replaces: 3, Member: Member{ID: 1, Address: "a:1"}},
 		"01 02 0000000000000001 0000000000000002 0000000000000003 03 613a31"},
-	{command{kind: kindSetMember, member: member{Number: 5, ID: 1, Added: 300, Address: "a:1"}}, "01 03 05 0000000000000001 ac02 03 613a31"},
-	{command{kind: kindAddMember, member: member{Number: 5, ID: 1, Added: 300, Address: "a:1", Role: learner}}, "01 06 05 0000000000000001 ac02 03 613a31 02"},
-	{command{kind: kindSetRole, member: member{ID: 1, Role: joining}}, "01 07 0000000000000001 01"},
-	{command{kind: kindRemoveMember, member: member{ID: 1}}, "01 04 0000000000000001"},
-	{command{kind: kindLimit, transaction: Txn{Then: []Operation{{op: opLimit, key: []byte("quota"), number: 300}}}}, "01 05 05 71756f7461 ac02"},
-	{command{kind: kindLevel, level: 4, revision: 300}, "01 08 04 ac02"},
-	{command{kind: kindTransaction, origin: 0x0102030405060708, seq: 3, low: 2, time: 300, space: spaceLocks, transaction: Txn{
-		If:   []Condition{{target: LeaseID, relation: Less, space: spaceBytes, key: []byte("k"), end: []byte("l"), value: []byte("v"), number: 300}},
-		Then: []Operation{{op: opSet, options: withGranted, space: spaceTable, key: []byte("k"), end: []byte{}, value: []byte("v"), lease: 1, renewal: 2, number: 3}},
-		Else: []Operation{{op: opTransaction, space: spaceTable, key: []byte{}, end: []byte{}, value: []byte{}, inner: &Txn{}}},
+	{Command{Kind: KindSetMember, Member: Member{Number: 5, ID: 1, Added: 300, Address: "a:1"}}, "01 03 05 0000000000000001 ac02 03 613a31"},
+	{Command{Kind: KindAddMember, Member: Member{Number: 5, ID: 1, Added: 300, Address: "a:1", Role: Learner}}, "01 06 05 0000000000000001 ac02 03 613a31 02"},
+	{Command{Kind: KindSetRole, Member: Member{ID: 1, Role: Joining}}, "01 07 0000000000000001 01"},
+	{Command{Kind: KindRemoveMember, Member: Member{ID: 1}}, "01 04 0000000000000001"},
+	{Command{Kind: KindLimit, Txn: Txn{Then: []Operation{{Op: OpLimit, Key: []byte("quota"), Number: 300}}}}, "01 05 05 71756f7461 ac02"},
+	{Command{Kind: KindLevel, Level: 4, Revision: 300}, "01 08 04 ac02"},
+	{Command{Kind: KindTransaction, Origin: 0x0102030405060708, Seq: 3, Low: 2, Time: 300, Space: SpaceLocks, Txn: Txn{
+		If:   []Condition{{Target: LeaseID, Relation: Less, Space: SpaceBytes, Key: []byte("k"), End: []byte("l"), Value: []byte("v"), Number: 300}},
+		Then: []Operation{{Op: OpSet, Options: WithGranted, Space: SpaceTable, Key: []byte("k"), End: []byte{}, Value: []byte("v"), Lease: 1, Renewal: 2, Number: 3}},
+		Else: []Operation{{Op: OpTransaction, Space: SpaceTable, Key: []byte{}, End: []byte{}, Value: []byte{}, Inner: &Txn{}}},
 	}}, "01 09 0102030405060708 03 02 ac02 01 01 05 03 02 01 6b 01 6c 01 76 ac02 01 01 04 00 01 6b 00 01 76 01 02 03 01 04 00 00 00 00 00 00 00 00 00 00 00"},
 }
 
-func decodeCommand(b []byte) (c command, err error) {
-	err = c.decode(b)
-	if len(c.transaction.Then) == 0 {
-		c.transaction.Then = nil
+func decodeCommand(b []byte) (c Command, err error) {
+	err = c.Decode(b)
+	if len(c.Txn.Then) == 0 {
+		c.Txn.Then = nil
 	}
 	return c, err
 }
@@ -60,7 +60,7 @@ func unhex(t *testing.T, text string) []byte {
 func TestCommandBytes(t *testing.T) {
 	for _, tc := range commands {
 		want := unhex(t, tc.hex)
-		if got := appendCommand(nil, &tc.c); !bytes.Equal(got, want) {
+		if got := Append(nil, &tc.c); !bytes.Equal(got, want) {
 			t.Errorf("%+v: % x, want % x", tc.c, got, want)
 		}
 		if got, err := decodeCommand(want); err != nil || !reflect.DeepEqual(got, tc.c) {
@@ -71,7 +71,7 @@ func TestCommandBytes(t *testing.T) {
 				t.Errorf("% x: no error", want[:n])
 			}
 		}
-		if _, err := decodeCommand(append(bytes.Clone(want), 0)); !errors.Is(err, errCommandDamaged) {
+		if _, err := decodeCommand(append(bytes.Clone(want), 0)); !errors.Is(err, ErrDamaged) {
 			t.Errorf("with an extra byte: %v", err)
 		}
 	}
@@ -96,7 +96,7 @@ func TestCommandRefused(t *testing.T) {
 		"registration without member":   "01 02 0000000000000000 0000000000000002 0000000000000003 00",
 		"member without number":         "01 03 00 0000000000000001 00 00",
 	} {
-		if c, err := decodeCommand(unhex(t, h)); !errors.Is(err, errCommandDamaged) {
+		if c, err := decodeCommand(unhex(t, h)); !errors.Is(err, ErrDamaged) {
 			t.Errorf("%s: %+v, %v", name, c, err)
 		}
 	}
@@ -108,7 +108,7 @@ func TestCommandRefused(t *testing.T) {
 		"operation":  origin + "01 01 00 00 01 03 00 00",
 		"key space":  origin + "01 01 00 00 01 02 01 00",
 	} {
-		var version *versionError
+		var version *VersionError
 		if c, err := decodeCommand(unhex(t, h)); !errors.As(err, &version) || !strings.Contains(err.Error(), name) {
 			t.Errorf("%s: %+v, %v", name, c, err)
 		}
@@ -119,21 +119,21 @@ func TestCommandRefused(t *testing.T) {
 // which the decoder allocates memory.
 func TestCountIsBounded(t *testing.T) {
 	c := sampleWrite(make([]Operation, maxOperations)...)
-	for i := range c.transaction.Then {
-		c.transaction.Then[i].op = opDelete
+	for i := range c.Txn.Then {
+		c.Txn.Then[i].Op = OpDelete
 	}
-	if _, err := decodeCommand(appendCommand(nil, &c)); err != nil {
+	if _, err := decodeCommand(Append(nil, &c)); err != nil {
 		t.Error(err)
 	}
-	c.transaction.Then = append(c.transaction.Then, del(""))
-	if _, err := decodeCommand(appendCommand(nil, &c)); !errors.Is(err, errCommandDamaged) {
+	c.Txn.Then = append(c.Txn.Then, del(""))
+	if _, err := decodeCommand(Append(nil, &c)); !errors.Is(err, ErrDamaged) {
 		t.Errorf("one too many: %v", err)
 	}
 }
 
 func FuzzCommand(f *testing.F) {
 	for _, tc := range commands {
-		f.Add(appendCommand(nil, &tc.c))
+		f.Add(Append(nil, &tc.c))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		c, err := decodeCommand(b)
@@ -141,12 +141,18 @@ func FuzzCommand(f *testing.F) {
 			return
 		}
 		// Encoding and decoding the command again must not change it.
-		again, err := decodeCommand(appendCommand(nil, &c))
+		again, err := decodeCommand(Append(nil, &c))
 		if err != nil || !reflect.DeepEqual(c, again) {
 			t.Fatalf("%+v became %+v (%v)", c, again, err)
 		}
-		if c.kind == kindWrite { // the state machine must be able to check it for duplicates
-			newSessionState(1).admit(c.seq, c.low)
+		if c.Kind == KindWrite && (c.Low == 0 || c.Low > c.Seq || c.Seq-c.Low >= WindowSize) {
+			t.Fatalf("the state machine cannot check sequence %d with low %d for duplicates", c.Seq, c.Low)
 		}
 	})
 }
+
+func put(key, value string) Operation {
+	return Operation{Op: OpSet, Key: []byte(key), Value: []byte(value), Options: KeepLease}
+}
+
+func del(key string) Operation { return Operation{Op: OpDelete, Key: []byte(key)} }

@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bytes"
@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 	"sort"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
 // Event is a change of a key in a KV.
@@ -44,7 +46,7 @@ func (h *kvHistory) add(e Event) {
 }
 
 // size returns the memory of the event. The previous value belongs to an earlier event, or to the initial state.
-func (e *Event) size() int64 { return usage(2, uint64(len(e.KV.key)+len(e.KV.value))) }
+func (e *Event) size() int64 { return command.Usage(2, uint64(len(e.KV.key)+len(e.KV.value))) }
 
 // forget removes the events before a revision.
 func (h *kvHistory) forget(before uint64) {
@@ -76,7 +78,7 @@ func (h *kvHistory) rewind(found []*KeyValue, key, end []byte, at, revision uint
 	later := h.since(at + 1)
 	for i := len(later) - 1; i >= 0; i-- {
 		e := &later[i]
-		if !InRange(e.KV.key, key, end) {
+		if !command.InRange(e.KV.key, key, end) {
 			continue
 		}
 		delete(then, string(e.KV.key))
@@ -85,12 +87,4 @@ func (h *kvHistory) rewind(found []*KeyValue, key, end []byte, at, revision uint
 		}
 	}
 	return slices.SortedFunc(maps.Values(then), func(a, b *KeyValue) int { return bytes.Compare(a.key, b.key) }), nil
-}
-
-// InRange reports whether key is in the range from first up to, but not including, end: see Compare.
-func InRange(key, first, end []byte) bool {
-	if len(end) == 0 {
-		return string(key) == string(first)
-	}
-	return string(key) >= string(first) && (string(end) == noEnd || string(key) < string(end))
 }

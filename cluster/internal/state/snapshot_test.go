@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bytes"
@@ -9,12 +9,14 @@ import (
 	"iter"
 	"maps"
 	"math/rand/v2"
+	"path/filepath"
 	"reflect"
 	"slices"
 	"testing"
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/shm"
 )
@@ -57,14 +59,14 @@ func decode(b []byte) (head snapshotHead, content map[string]string, group group
 }
 
 func noGroup() groupState {
-	return groupState{members: newMembership(nil), limits: highLimits, sessions: map[uint64]*sessionState{}}
+	return groupState{members: command.NewMembership(nil), limits: highLimits, sessions: map[uint64]*sessionState{}}
 }
 
 func sampleGroup() groupState {
 	g := groupState{members: nineMembers(), limits: highLimits, sessions: map[uint64]*sessionState{}}
-	g.members = g.members.without(11, 2).with(12, member{Number: 2, ID: 77, Address: "host:7001", Since: 12, Added: 1e9})
+	g.members = g.members.Without(11, 2).With(12, command.Member{Number: 2, ID: 77, Address: "host:7001", Since: 12, Added: 1e9})
 	for _, c := range []struct{ member, seq, low uint64 }{
-		{1, 1, 1}, {1, 3, 1}, {77, 70_000, 70_000}, {77, 70_000 + windowSize - 1, 70_000}, {3, 5, 5}, {3, 9, 9},
+		{1, 1, 1}, {1, 3, 1}, {77, 70_000, 70_000}, {77, 70_000 + command.WindowSize - 1, 70_000}, {3, 5, 5}, {3, 9, 9},
 	} {
 		s := g.sessions[originOf(c.member, 1)]
 		if s == nil {
@@ -73,31 +75,31 @@ func sampleGroup() groupState {
 		}
 		s.admit(c.seq, c.low)
 	}
-	g.sessions[originOf(1, 1)].outcomes[3] = outcome{refused: exceedsQuota}
+	g.sessions[originOf(1, 1)].outcomes[3] = command.Outcome{Refused: command.ExceedsQuota}
 	return g
 }
 
 // spacesGroup returns a state that has everything that level 4 and later levels have added.
 func spacesGroup() groupState {
 	g := sampleGroup()
-	g.level, g.spaces = knownLevel, newSpaces()
-	g.sessions[originOf(1, 1)].outcomes[1] = outcome{held: 5, revision: 9}
+	g.level, g.spaces = command.KnownLevel, newSpaces()
+	g.sessions[originOf(1, 1)].outcomes[1] = command.Outcome{Held: 5, Revision: 9}
 	for id := range uint64(3) {
-		g.spaces.put(spaceLocks, id+1, &lease{ttl: 10, renewal: 20, remaining: id, stays: id == 1, keys: map[string]struct{}{}})
-		g.spaces.put(spaceTable, id+1, &lease{ttl: 11, renewal: 21, remaining: id, keys: map[string]struct{}{}})
+		g.spaces.put(command.SpaceLocks, id+1, &lease{ttl: 10, renewal: 20, remaining: id, stays: id == 1, keys: map[string]struct{}{}})
+		g.spaces.put(command.SpaceTable, id+1, &lease{ttl: 11, renewal: 21, remaining: id, keys: map[string]struct{}{}})
 	}
 	for i, key := range []string{"a", "b", "c\x00"} {
-		g.spaces.change(uint64(i+1), &Operation{op: opSet, space: spaceLocks, key: []byte(key), value: []byte("v"), lease: uint64(i), changed: 7})
+		g.spaces.change(uint64(i+1), &command.Operation{Op: command.OpSet, Space: command.SpaceLocks, Key: []byte(key), Value: []byte("v"), Lease: uint64(i), Changed: 7})
 	}
-	g.spaces.keys[spaceLocks].index = 0
-	for i, o := range []Operation{{key: []byte("a")}, {key: []byte("a")}, {key: []byte("b"), lease: 3}, {key: []byte("a")}, {op: opDelete, key: []byte("a")}, {key: []byte("a")}} {
-		o.op, o.space, o.value = max(o.op, opSet), spaceBytes, []byte{byte(i)}
+	g.spaces.keys[command.SpaceLocks].index = 0
+	for i, o := range []command.Operation{{Key: []byte("a")}, {Key: []byte("a")}, {Key: []byte("b"), Lease: 3}, {Key: []byte("a")}, {Op: command.OpDelete, Key: []byte("a")}, {Key: []byte("a")}} {
+		o.Op, o.Space, o.Value = max(o.Op, command.OpSet), command.SpaceBytes, []byte{byte(i)}
 		g.spaces.change(uint64(i+1), &o)
 	}
-	g.spaces.keys[spaceBytes].index = 0
+	g.spaces.keys[command.SpaceBytes].index = 0
 	g.spaces.history.forget(3) // so that two keys have a version before their first event
 	g.limits.KVQuota = 5
-	g.sessions[originOf(77, 1)].outcomes[70_000] = outcome{refused: leaseNotFound, space: spaceBytes}
+	g.sessions[originOf(77, 1)].outcomes[70_000] = command.Outcome{Refused: command.LeaseNotFound, Space: command.SpaceBytes}
 	return g
 }
 
@@ -105,10 +107,10 @@ func spacesGroup() groupState {
 func versionGroups() (groups []groupState, versions []byte) {
 	roles, limits, both := sampleGroup(), sampleGroup(), sampleGroup()
 	for _, g := range []groupState{roles, both} {
-		g.members.Members[0].Role = learner
+		g.members.Members[0].Role = command.Learner
 	}
-	limits.limits.MaxValueSize, both.limits.MaxValueSize = 1, HardMaxValueSize
-	return []groupState{sampleGroup(), roles, limits, both, spacesGroup()}, []byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, snapshotLevel}
+	limits.limits.MaxValueSize, both.limits.MaxValueSize = 1, command.MaxValue
+	return []groupState{sampleGroup(), roles, limits, both, spacesGroup()}, []byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, SnapshotLevel}
 }
 
 func sampleContent() map[string]string {
@@ -148,7 +150,7 @@ func TestSnapshotVersions(t *testing.T) {
 }
 
 func TestSnapshotDamage(t *testing.T) {
-	group := groupState{members: newMembership([]member{{Number: 1, ID: 5, Address: "a:1"}}), limits: highLimits, sessions: map[uint64]*sessionState{9: newSessionState(5)}}
+	group := groupState{members: command.NewMembership([]command.Member{{Number: 1, ID: 5, Address: "a:1"}}), limits: highLimits, sessions: map[uint64]*sessionState{9: newSessionState(5)}}
 	group.sessions[9].admit(70, 3)
 	raw := encode(t, map[string]string{"a": "1", "b": "22", "c": "333"}, group)
 	for n := range raw {
@@ -160,7 +162,7 @@ func TestSnapshotDamage(t *testing.T) {
 		for bit := range 8 {
 			bad := bytes.Clone(raw)
 			bad[i] ^= 1 << bit
-			var version *versionError
+			var version *command.VersionError
 			if _, _, _, err := decode(bad); !errors.Is(err, errSnapshotDamaged) && !(i == 0 && errors.As(err, &version)) {
 				t.Fatalf("bit %d of byte %d: %v", bit, i, err)
 			}
@@ -210,4 +212,49 @@ func FuzzSnapshot(f *testing.F) {
 
 func appendChecksum(b []byte) []byte {
 	return binary.LittleEndian.AppendUint64(b, xxhash.Sum64(b))
+}
+
+// BenchmarkSnapshot writes and restores a snapshot of 200,000 keys of 100 bytes.
+func BenchmarkSnapshot(b *testing.B) {
+	const keys = 200_000
+	fill := func(path string) *Machine {
+		w, err := shm.Create(shm.Options{Path: path})
+		if err != nil {
+			b.Fatal(err)
+		}
+		b.Cleanup(func() { w.Close() })
+		m, _ := bareMachine(w, 9, 1)
+		return m
+	}
+	dir := b.TempDir()
+	m := fill(filepath.Join(dir, "a"))
+	value := bytes.Repeat([]byte("v"), 100)
+	for i := range keys {
+		if err := m.w.Set(uint64(i+1), fmt.Appendf(nil, "key%d", i), value); err != nil {
+			b.Fatal(err)
+		}
+	}
+	m.w.Commit(keys)
+	var raw bytes.Buffer
+	b.Run("save", func(b *testing.B) {
+		b.ReportAllocs()
+		for b.Loop() {
+			raw.Reset()
+			state := m.PrepareSnapshot()
+			if err := m.SaveSnapshot(state, &raw, nil); err != nil {
+				b.Fatal(err)
+			}
+		}
+		b.SetBytes(int64(raw.Len()))
+	})
+	b.Run("restore", func(b *testing.B) {
+		into := fill(filepath.Join(dir, "b"))
+		b.ReportAllocs()
+		for b.Loop() {
+			if err := into.RestoreSnapshot(bytes.NewReader(raw.Bytes()), nil); err != nil {
+				b.Fatal(err)
+			}
+		}
+		b.SetBytes(int64(raw.Len()))
+	})
 }

@@ -1,13 +1,17 @@
-package cluster
+package state
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"io/fs"
 	"maps"
+	"math/rand/v2"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -16,14 +20,25 @@ import (
 
 	"github.com/rs/zerolog"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
+var seedFlag = flag.Uint64("state.seed", 1, "seed of the random choices; 0 for a new one, which is logged")
+
+// testSeed returns the seed of a test's random choices.
+func testSeed(t testing.TB) uint64 {
+	seed := cmp.Or(*seedFlag, 1+rand.Uint64N(1<<48))
+	t.Logf("-state.seed %d", seed)
+	return seed
+}
+
 // machine is a state machine without Raft, which tests feed with log entries. Its group has members 1 to 9, whose
 // IDs are equal to their numbers.
 type machine struct {
-	*stateMachine
+	*Machine
+	sess  *waiters
 	t     *testing.T
 	index uint64
 	runs  map[uint64]uint64 // by member: the number of the registered process
@@ -33,14 +48,73 @@ type machine struct {
 func originOf(member, run uint64) uint64 { return member<<32 | run }
 
 // highLimits are limits that no test reaches.
-var highLimits = Limits{Quota: 1 << 40}
+var highLimits = command.Limits{Quota: 1 << 40}
 
-func nineMembers() *membership {
-	var all []member
+func nineMembers() *command.Membership {
+	var all []command.Member
 	for i := range uint64(9) {
-		all = append(all, member{Number: i + 1, ID: raft.ID(i + 1)})
+		all = append(all, command.Member{Number: i + 1, ID: raft.ID(i + 1)})
 	}
-	return newMembership(all)
+	return command.NewMembership(all)
+}
+
+// bareMachine returns a state machine whose process has not registered yet.
+func bareMachine(w *shm.Writer, self, run uint64) (*Machine, *waiters) {
+	calls := &waiters{all: make(map[uint64]*waiter)}
+	cfg := Config{Segment: w, Self: raft.ID(self), Origin: originOf(self, run), Calls: calls, Logger: zerolog.Nop()}
+	return New(cfg, nineMembers(), highLimits), calls
+}
+
+// waiters implements Calls.
+type waiters struct {
+	last uint64
+	all  map[uint64]*waiter
+}
+
+// waiter is a call that waits for a command.
+type waiter struct {
+	seq  uint64
+	done chan struct{}
+	out  command.Outcome
+	err  error
+}
+
+var errOtherProcess = errors.New("another process has registered")
+
+func (ws *waiters) begin() *waiter {
+	ws.last++
+	ws.all[ws.last] = &waiter{seq: ws.last, done: make(chan struct{})}
+	return ws.all[ws.last]
+}
+
+func (ws *waiters) end(seq uint64, out command.Outcome, err error) {
+	if w := ws.all[seq]; w != nil {
+		w.out, w.err = out, err
+		delete(ws.all, seq)
+		close(w.done)
+	}
+}
+
+func (ws *waiters) Registered()                 {}
+func (ws *waiters) Found(uint64, [][]*KeyValue) {}
+func (ws *waiters) Outstanding() []uint64       { return slices.Collect(maps.Keys(ws.all)) }
+
+func (ws *waiters) Applied(seq uint64, out command.Outcome, _ command.Limits) {
+	var err error
+	if out.Refused != command.NotRefused {
+		err = fmt.Errorf("refusal %d", out.Refused)
+	}
+	ws.end(seq, out, err)
+}
+
+func (ws *waiters) Terminated(removed, inDoubt bool) {
+	err := errOtherProcess
+	if removed || inDoubt {
+		err = fmt.Errorf("removed: %v, in doubt: %v", removed, inDoubt)
+	}
+	for seq := range ws.all {
+		ws.end(seq, command.Outcome{}, err)
+	}
 }
 
 func newMachine(t *testing.T, self, run uint64) *machine {
@@ -50,13 +124,13 @@ func newMachine(t *testing.T, self, run uint64) *machine {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { w.Close() })
-	sess := newSession(originOf(self, run), 100)
-	m := &machine{stateMachine: newStateMachine(w, nineMembers(), highLimits, raft.ID(self), sess, zerolog.Nop()), t: t, runs: make(map[uint64]uint64)}
+	f, sess := bareMachine(w, self, run)
+	m := &machine{Machine: f, sess: sess, t: t, runs: make(map[uint64]uint64)}
 	m.startProcess(self, run)
 	return m
 }
 
-func set(member, run, seq uint64, key, value string) command {
+func set(member, run, seq uint64, key, value string) command.Command {
 	return writeCommand(member, run, seq, put(key, value))
 }
 
@@ -64,34 +138,34 @@ func set(member, run, seq uint64, key, value string) command {
 func (m *machine) startProcess(member, run uint64) {
 	if before := m.runs[member]; run > before {
 		m.runs[member] = run
-		c := command{kind: kindRegister, origin: originOf(member, run), member: memberWithID(member)}
+		c := command.Command{Kind: command.KindRegister, Origin: originOf(member, run), Member: memberWithID(member)}
 		if before > 0 {
-			c.replaces = originOf(member, before)
+			c.Replaces = originOf(member, before)
 		}
 		m.feed(c)
 	}
 }
 
 // withLowMark makes c the low-water mark: all earlier commands are done.
-func withLowMark(c command) command {
-	c.low = c.seq
+func withLowMark(c command.Command) command.Command {
+	c.Low = c.Seq
 	return c
 }
 
-func memberWithID(id uint64) member { return member{ID: raft.ID(id)} }
+func memberWithID(id uint64) command.Member { return command.Member{ID: raft.ID(id)} }
 
 // feed applies commands as one batch. It first registers the processes that propose them.
-func (m *machine) feed(commands ...command) {
+func (m *machine) feed(commands ...command.Command) {
 	m.t.Helper()
 	for i := range commands {
-		if c := &commands[i]; c.kind == kindWrite {
-			m.startProcess(c.origin>>32, c.origin&0xffffffff)
+		if c := &commands[i]; c.Kind == command.KindWrite {
+			m.startProcess(c.Origin>>32, c.Origin&0xffffffff)
 		}
 	}
 	var entries []raft.Entry
 	for i := range commands {
 		m.index++
-		entries = append(entries, raft.Entry{Index: m.index, Cmd: appendCommand(nil, &commands[i])})
+		entries = append(entries, raft.Entry{Index: m.index, Cmd: command.Append(nil, &commands[i])})
 	}
 	m.Apply(entries)
 }
@@ -147,8 +221,8 @@ func TestDuplicateTakesEffectOnce(t *testing.T) {
 	// Commands of a process that has ended, or of an unknown process, have no effect either.
 	m.feed(set(1, 2, 1, "x", "3"), set(1, 1, 7, "x", "of the dead"))
 	stranger := set(1, 2, 2, "x", "of a stranger")
-	stranger.origin = 4711
-	m.Apply([]raft.Entry{{Index: m.index + 1, Cmd: appendCommand(nil, &stranger)}})
+	stranger.Origin = 4711
+	m.Apply([]raft.Entry{{Index: m.index + 1, Cmd: command.Append(nil, &stranger)}})
 	m.index++
 	m.wantContent(map[string]string{"x": "3"})
 }
@@ -175,7 +249,7 @@ func TestDedupSurvivesSnapshot(t *testing.T) {
 
 func TestWaiters(t *testing.T) {
 	m := newMachine(t, 1, 5)
-	w, _ := m.sess.begin(1)
+	w := m.sess.begin()
 	mine := set(1, 5, w.seq, "k", "v")
 	select {
 	case <-w.done:
@@ -196,8 +270,8 @@ func TestWaiters(t *testing.T) {
 	m.feed(mine) // nothing waits for the duplicate
 
 	// A snapshot ends the waits for the commands that it contains, and no others.
-	covered, _ := m.sess.begin(1)
-	open, _ := m.sess.begin(1)
+	covered := m.sess.begin()
+	open := m.sess.begin()
 	other := newMachine(t, 2, 1)
 	other.index = 100
 	other.feed(mine, set(1, 5, covered.seq, "k", "covered"))
@@ -216,7 +290,7 @@ func TestWaiters(t *testing.T) {
 	// Another process registers for the member.
 	m.index = 200
 	m.feed(set(1, 6, 1, "k", "of the next one"), set(1, 5, open.seq, "k", "of this one"))
-	if <-open.done; open.err == nil || open.err.State != CodeUnavailable {
+	if <-open.done; open.err != errOtherProcess {
 		t.Fatalf("superseded: %v", open.err)
 	}
 	m.wantContent(map[string]string{"k": "of the next one"})
@@ -236,13 +310,13 @@ func TestVisibleBeforeWoken(t *testing.T) {
 		return m
 	}
 	m := fresh()
-	w, _ := m.sess.begin(1)
+	w := m.sess.begin()
 	mine := set(1, 1, w.seq, "k", "v")
 	m.feed(mine)
 	other := newMachine(t, 2, 1)
 	other.feed(mine)
 	m = fresh()
-	m.sess.begin(1)
+	m.sess.begin()
 	if err := m.RestoreSnapshot(bytes.NewReader(other.snapshot()), nil); err != nil {
 		t.Fatal(err)
 	}
@@ -253,17 +327,17 @@ func TestVisibleBeforeWoken(t *testing.T) {
 
 func TestHaltOnUnknownCommand(t *testing.T) {
 	for name, raw := range map[string][]byte{
-		"version": {commandVersion + 1, 1, 2, 3}, "damage": {commandVersion, 9}, "empty": {},
+		"version": {command.FormatVersion + 1, 1, 2, 3}, "damage": {command.FormatVersion, 9}, "empty": {},
 	} {
 		m := newMachine(t, 1, 1)
-		w, _ := m.sess.begin(1)
+		w := m.sess.begin()
 		good, next := set(1, 1, w.seq, "k", "v"), set(1, 1, 2, "k", "after")
 		m.Apply([]raft.Entry{
-			{Index: 2, Cmd: appendCommand(nil, &good)}, {Index: 3, Cmd: raw}, {Index: 4, Cmd: appendCommand(nil, &next)},
+			{Index: 2, Cmd: command.Append(nil, &good)}, {Index: 3, Cmd: raw}, {Index: 4, Cmd: command.Append(nil, &next)},
 		})
 		<-w.done
 		m.wantContent(map[string]string{"k": "v"})
-		if err := m.fault(); err == nil || !strings.Contains(err.Error(), "log entry 3") {
+		if err := m.Fault(); err == nil || !strings.Contains(err.Error(), "log entry 3") {
 			t.Errorf("%s: fault %v", name, err)
 		}
 		m.index = 4
@@ -305,7 +379,7 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 		if name != "hash" { // detected only after the snapshot is loaded
 			m.wantContent(map[string]string{"old": "content"})
 		}
-		if m.fault() == nil {
+		if m.Fault() == nil {
 			t.Errorf("%s: no fault", name)
 		}
 	}
@@ -314,7 +388,7 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 // TestSetsDuringSnapshot checks that a snapshot does not have the sets that are applied while it is written.
 func TestSetsDuringSnapshot(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	var batch []command
+	var batch []command.Command
 	want := make(map[string]string)
 	for i := range uint64(3000) {
 		key := fmt.Sprint("k", i)
@@ -386,7 +460,7 @@ func TestSnapshotThatCannotBeWritten(t *testing.T) {
 	if err := m.SaveSnapshot(state, io.Discard, stop); err != raft.ErrSnapshotStopped {
 		t.Errorf("stopped: got %v", err)
 	}
-	if m.fault() != nil {
+	if m.Fault() != nil {
 		t.Error("the state machine has halted")
 	}
 }
@@ -404,27 +478,26 @@ func testWaitsForSharedMemory(t *testing.T, reason error) {
 	var full atomic.Bool
 	full.Store(true)
 	inner := m.put
-	m.put = func(index uint64, o *Operation) error {
+	m.put = func(index uint64, o *command.Operation) error {
 		if full.Load() {
 			return reason
 		}
 		return inner(index, o)
 	}
-	w, _ := m.sess.begin(1)
+	w := m.sess.begin()
 	ended := make(chan struct{})
-	feed := func(c command) { m.feed(c); ended <- struct{}{} }
+	feed := func(c command.Command) { m.feed(c); ended <- struct{}{} }
 	go feed(set(1, 1, w.seq, "k", "v"))
-	poll(t, "the stall", func() error {
-		if m.fault() == nil {
-			return errors.New("no fault")
+	for deadline := time.Now().Add(time.Minute); m.Fault() == nil; time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("no fault")
 		}
-		return nil
-	})
+	}
 	full.Store(false)
 	<-ended
 	<-w.done
 	m.wantContent(map[string]string{"k": "v"})
-	if err := m.fault(); err != nil {
+	if err := m.Fault(); err != nil {
 		t.Errorf("the fault remains: %v", err)
 	}
 	full.Store(true)
@@ -447,7 +520,7 @@ func BenchmarkUpdate(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer w.Close()
-	m := newStateMachine(w, nineMembers(), highLimits, 9, newSession(originOf(9, 1), 100), zerolog.Nop())
+	m, _ := bareMachine(w, 9, 1)
 	m.sessions[originOf(1, 1)] = newSessionState(1)
 	const batch = 64
 	entries := make([]raft.Entry, batch)
@@ -458,11 +531,51 @@ func BenchmarkUpdate(b *testing.B) {
 	for b.Loop() {
 		for i := range entries {
 			index++
-			c := command{kind: kindWrite, origin: originOf(1, 1), seq: index, low: index,
-				transaction: Txn{Then: []Operation{{op: opSet, key: fmt.Appendf(nil, "key%d", index%10_000), value: value}}}}
-			entries[i] = raft.Entry{Index: index, Cmd: appendCommand(entries[i].Cmd[:0], &c)}
+			c := command.Command{Kind: command.KindWrite, Origin: originOf(1, 1), Seq: index, Low: index,
+				Txn: command.Txn{Then: []command.Operation{{Op: command.OpSet, Key: fmt.Appendf(nil, "key%d", index%10_000), Value: value}}}}
+			entries[i] = raft.Entry{Index: index, Cmd: command.Append(entries[i].Cmd[:0], &c)}
 		}
 		m.Apply(entries)
 	}
 	b.ReportMetric(float64(time.Since(begin).Nanoseconds())/float64(index), "ns/command")
+}
+
+// TestMemberNumbers checks that a number belongs to one directory at a time.
+func TestMemberNumbers(t *testing.T) {
+	t.Parallel()
+	f := newMachine(t, 1, 1)
+	f.Begin(command.NewMembership([]command.Member{{Number: 1, ID: 1}}), highLimits)
+	index := uint64(100)
+	apply := func(c command.Command) {
+		t.Helper()
+		index++
+		if err := f.apply(&raft.Entry{Index: index, Cmd: command.Append(nil, &c)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	assign := func(number uint64, id raft.ID) {
+		apply(command.Command{Kind: command.KindSetMember, Member: command.Member{Number: number, ID: id, Address: "x:1"}})
+	}
+	want := func(number uint64, id raft.ID) {
+		t.Helper()
+		if m := f.members.Load().ByNumber(number); m == nil && id != 0 || m != nil && m.ID != id {
+			t.Errorf("%d is %v, want %v", number, m, id)
+		}
+	}
+	assign(2, 10)
+	assign(2, 11) // the number is taken
+	want(2, 10)
+	assign(3, 10) // a directory cannot change its number
+	want(3, 0)
+	apply(command.Command{Kind: command.KindRemoveMember, Member: command.Member{ID: 10}})
+	want(2, 0)
+	assign(2, 11)
+	assign(2, 10) // too late
+	want(2, 11)
+	for i := range uint64(100) {
+		assign(100+i, raft.ID(100+i))
+	}
+	if got := len(f.members.Load().Members); got != command.MaxMembers {
+		t.Errorf("%d members", got)
+	}
 }

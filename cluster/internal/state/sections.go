@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bufio"
@@ -7,6 +7,8 @@ import (
 	"maps"
 	"math"
 	"slices"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
 // The sections of a snapshot contain the data that level 4 and later levels have introduced. All numbers are uvarints.
@@ -20,14 +22,14 @@ import (
 //	4  keys      of one space: its number, its revision and the number of keys; for each key the length and
 //	             bytes of key and value, the revision, the revision of its creation, the number of changes,
 //	             the lease, and the time of the last change
-//	5  history   of spaceBytes, since level 6: the first revision and the number of events; for each event the
+//	5  history   of SpaceBytes, since level 6: the first revision and the number of events; for each event the
 //	             length and bytes of the key, a version of the key, and if this is its first event also the
 //	             version before that. A version consists of the revision and the number of changes; if that is
 //	             not 0, also the length and bytes of the value, the revision of its creation and the lease
 //	6  refusals  of one session, since level 6: its origin and the number of refusals; for each refusal the
 //	             distance of its sequence from the session's low-water mark, the reason, and the space whose
 //	             quota was exceeded. Without this section, all refusals are for the quota of the table
-//	7  limits    since level 6: the quota of spaceBytes
+//	7  limits    since level 6: the quota of SpaceBytes
 //
 // Empty sections are omitted. A backup contains no outcomes and no history, and neither leases nor keys of locks.
 const (
@@ -41,7 +43,7 @@ const (
 )
 
 // sorted returns the sequences of the selected outcomes in ascending order.
-func (s *sessionState) sorted(which func(outcome) bool) (seqs []uint64) {
+func (s *sessionState) sorted(which func(command.Outcome) bool) (seqs []uint64) {
 	for seq, o := range s.outcomes {
 		if which(o) {
 			seqs = append(seqs, seq)
@@ -69,17 +71,17 @@ func (s *snapshotWriter) sections(g groupState) {
 	add(sectionLevel, func(out *snapshotWriter) { out.uvarint(g.level) })
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
-		if seqs := one.sorted(func(o outcome) bool { return o.refused == notRefused && o != outcome{} }); len(seqs) > 0 {
+		if seqs := one.sorted(func(o command.Outcome) bool { return o.Refused == command.NotRefused && o != command.Outcome{} }); len(seqs) > 0 {
 			add(sectionOutcomes, func(out *snapshotWriter) {
 				out.uvarint(origin)
 				out.uvarint(uint64(len(seqs)))
 				for _, seq := range seqs {
-					out.uvarints(seq-one.low, one.outcomes[seq].held, one.outcomes[seq].revision)
+					out.uvarints(seq-one.low, one.outcomes[seq].Held, one.outcomes[seq].Revision)
 				}
 			})
 		}
 	}
-	for space := range spaceCount {
+	for space := range command.SpaceCount {
 		if leases := g.spaces.leases[space]; len(leases) > 0 {
 			add(sectionLeases, func(out *snapshotWriter) {
 				out.uvarints(uint64(space), uint64(len(leases)))
@@ -103,7 +105,7 @@ func (s *snapshotWriter) sections(g groupState) {
 			})
 		}
 	}
-	if g.level >= levelHistory {
+	if g.level >= command.LevelHistory {
 		g.laterSections(add)
 	}
 	s.uvarint(uint64(len(all)))
@@ -139,11 +141,11 @@ func (g groupState) laterSections(add func(number uint64, write func(*snapshotWr
 	}
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
-		if seqs := one.sorted(func(o outcome) bool { return o.refused > exceedsQuota || o.space != spaceTable }); len(seqs) > 0 {
+		if seqs := one.sorted(func(o command.Outcome) bool { return o.Refused > command.ExceedsQuota || o.Space != command.SpaceTable }); len(seqs) > 0 {
 			add(sectionRefusals, func(out *snapshotWriter) {
 				out.uvarints(origin, uint64(len(seqs)))
 				for _, seq := range seqs {
-					out.uvarints(seq-one.low, uint64(one.outcomes[seq].refused), uint64(one.outcomes[seq].space))
+					out.uvarints(seq-one.low, uint64(one.outcomes[seq].Refused), uint64(one.outcomes[seq].Space))
 				}
 			})
 		}
@@ -167,11 +169,11 @@ func (s *snapshotReader) sections(g *groupState) {
 		if s.err != nil {
 			return
 		}
-		d := decoder{rest: text}
+		d := sectionDecoder{command.Decoder{Rest: text}}
 		switch number {
 		case sectionLevel:
-			if g.level = d.number(); g.level > knownLevel {
-				s.fail(&versionError{what: "level", got: g.level, want: knownLevel})
+			if g.level = d.Number(); g.level > command.KnownLevel {
+				s.fail(&command.VersionError{What: "level", Got: g.level, Want: command.KnownLevel})
 			}
 		case sectionOutcomes:
 			d.outcomes(g.sessions)
@@ -184,63 +186,66 @@ func (s *snapshotReader) sections(g *groupState) {
 		case sectionRefusals:
 			d.refusals(g.sessions)
 		case sectionLimits:
-			g.limits.KVQuota = int64(d.number())
-			d.failed = d.failed || g.limits.KVQuota <= 0
+			g.limits.KVQuota = int64(d.Number())
+			d.Failed = d.Failed || g.limits.KVQuota <= 0
 		default:
-			s.fail(&versionError{what: "section of a snapshot", got: number, want: sectionLimits})
+			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionLimits})
 		}
-		s.check(!d.failed && d.unknown == nil && len(d.rest) == 0, "section %d of %d bytes", number, len(text))
+		s.check(!d.Failed && d.Unknown == nil && len(d.Rest) == 0, "section %d of %d bytes", number, len(text))
 	}
 	s.check(g.level > 0, "it has no level")
 }
 
-func (d *decoder) outcomes(of map[uint64]*sessionState) {
-	s := of[d.number()]
-	d.failed = d.failed || s == nil
-	for n := d.number(); n > 0 && !d.failed; n-- {
-		distance, held, revision := d.number(), d.number(), d.number()
-		if before, ok := s.outcomes[s.low+distance]; !ok || before != (outcome{}) {
-			d.failed = true
+// sectionDecoder reads the fields of one section.
+type sectionDecoder struct{ command.Decoder }
+
+func (d *sectionDecoder) outcomes(of map[uint64]*sessionState) {
+	s := of[d.Number()]
+	d.Failed = d.Failed || s == nil
+	for n := d.Number(); n > 0 && !d.Failed; n-- {
+		distance, held, revision := d.Number(), d.Number(), d.Number()
+		if before, ok := s.outcomes[s.low+distance]; !ok || before != (command.Outcome{}) {
+			d.Failed = true
 			return
 		}
-		s.outcomes[s.low+distance] = outcome{held: held, revision: revision}
+		s.outcomes[s.low+distance] = command.Outcome{Held: held, Revision: revision}
 	}
 }
 
-func (d *decoder) leases(into *spaces) {
-	space := d.space()
-	d.failed = d.failed || into.leased(space) // a second section
-	for n := d.number(); n > 0 && !d.failed; n-- {
-		id := d.number()
-		l := &lease{ttl: d.number(), renewal: d.number(), remaining: d.number(), stays: d.number() == 1, keys: make(map[string]struct{})}
-		d.failed = d.failed || into.granted(space, id)
+func (d *sectionDecoder) leases(into *spaces) {
+	space := d.Space()
+	d.Failed = d.Failed || into.leased(space) // a second section
+	for n := d.Number(); n > 0 && !d.Failed; n-- {
+		id := d.Number()
+		l := &lease{ttl: d.Number(), renewal: d.Number(), remaining: d.Number(), stays: d.Number() == 1, keys: make(map[string]struct{})}
+		d.Failed = d.Failed || into.granted(space, id)
 		into.put(space, id, l)
 	}
 }
 
-func (d *decoder) keys(into *spaces) {
-	space := d.space()
+func (d *sectionDecoder) keys(into *spaces) {
+	space := d.Space()
 	k := &into.keys[space]
-	d.failed = d.failed || k.revision > 0 // a second section
-	k.revision = d.number()
-	for n := d.number(); n > 0 && !d.failed; n-- {
-		r := &KeyValue{key: bytes.Clone(d.bytes(maxCommandKey)), value: bytes.Clone(d.bytes(maxCommandValue))}
-		r.revision, r.made, r.changes, r.lease, r.changed = d.number(), d.number(), d.number(), d.number(), d.number()
+	d.Failed = d.Failed || k.revision > 0 // a second section
+	k.revision = d.Number()
+	for n := d.Number(); n > 0 && !d.Failed; n-- {
+		r := &KeyValue{key: bytes.Clone(d.Bytes(command.MaxKey)), value: bytes.Clone(d.Bytes(command.MaxValue))}
+		r.revision, r.made, r.changes, r.lease, r.changed = d.Number(), d.Number(), d.Number(), d.Number(), d.Number()
 		if last := len(k.records) - 1; last >= 0 && bytes.Compare(k.records[last].key, r.key) >= 0 {
-			d.failed = true
+			d.Failed = true
 		}
 		into.insert(space, r)
 	}
-	d.failed = d.failed || k.revision == 0
+	d.Failed = d.Failed || k.revision == 0
 }
 
-func (d *decoder) history(h *kvHistory) {
-	d.failed = d.failed || h.first > 0 || len(h.events) > 0 // a second section
-	h.first = d.number()
+func (d *sectionDecoder) history(h *kvHistory) {
+	d.Failed = d.Failed || h.first > 0 || len(h.events) > 0 // a second section
+	h.first = d.Number()
 	latest := make(map[string]*KeyValue) // keys after the events so far
 	var last uint64
-	for n := d.number(); n > 0 && !d.failed; n-- {
-		key := bytes.Clone(d.bytes(maxCommandKey))
+	for n := d.Number(); n > 0 && !d.Failed; n-- {
+		key := bytes.Clone(d.Bytes(command.MaxKey))
 		e := Event{KV: d.keyVersion(key)}
 		prev := latest[string(key)]
 		if prev == nil {
@@ -249,7 +254,7 @@ func (d *decoder) history(h *kvHistory) {
 		if prev.changes > 0 {
 			e.Prev = prev
 		}
-		d.failed = d.failed || e.KV.revision < last
+		d.Failed = d.Failed || e.KV.revision < last
 		latest[string(key)], last = e.KV, e.KV.revision
 		// Snapshots of level 6 can begin with the rest of a transaction that was forgotten while it was applied.
 		if e.KV.revision >= h.first {
@@ -259,23 +264,23 @@ func (d *decoder) history(h *kvHistory) {
 	}
 }
 
-func (d *decoder) keyVersion(key []byte) *KeyValue {
-	r := &KeyValue{key: key, revision: d.number(), changes: d.number()}
+func (d *sectionDecoder) keyVersion(key []byte) *KeyValue {
+	r := &KeyValue{key: key, revision: d.Number(), changes: d.Number()}
 	if r.changes > 0 {
-		r.value, r.made, r.lease = bytes.Clone(d.bytes(maxCommandValue)), d.number(), d.number()
+		r.value, r.made, r.lease = bytes.Clone(d.Bytes(command.MaxValue)), d.Number(), d.Number()
 	}
 	return r
 }
 
-func (d *decoder) refusals(of map[uint64]*sessionState) {
-	s := of[d.number()]
-	d.failed = d.failed || s == nil
-	for n := d.number(); n > 0 && !d.failed; n-- {
-		seq, reason, space := s.low+d.number(), refusal(d.number()), spaceID(d.number())
-		if s.outcomes[seq].refused != exceedsQuota || reason == notRefused || reason >= unknownRefusal || space >= spaceCount {
-			d.failed = true
+func (d *sectionDecoder) refusals(of map[uint64]*sessionState) {
+	s := of[d.Number()]
+	d.Failed = d.Failed || s == nil
+	for n := d.Number(); n > 0 && !d.Failed; n-- {
+		seq, reason, space := s.low+d.Number(), command.Refusal(d.Number()), command.Space(d.Number())
+		if s.outcomes[seq].Refused != command.ExceedsQuota || reason == command.NotRefused || reason >= command.UnknownRefusal || space >= command.SpaceCount {
+			d.Failed = true
 			return
 		}
-		s.outcomes[seq] = outcome{refused: reason, space: space}
+		s.outcomes[seq] = command.Outcome{Refused: reason, Space: space}
 	}
 }

@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"bytes"
@@ -8,25 +8,28 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
 // writeCommand returns a write of a member's process.
-func writeCommand(member, run, seq uint64, operations ...Operation) command {
-	return command{kind: kindWrite, origin: originOf(member, run), seq: seq, low: 1, transaction: Txn{Then: operations}}
+func writeCommand(member, run, seq uint64, operations ...command.Operation) command.Command {
+	return command.Command{Kind: command.KindWrite, Origin: originOf(member, run), Seq: seq, Low: 1, Txn: command.Txn{Then: operations}}
 }
 
-func put(key, value string) Operation {
-	return Operation{op: opSet, key: []byte(key), value: []byte(value), options: keepLease}
+func put(key, value string) command.Operation {
+	return command.Operation{Op: command.OpSet, Key: []byte(key), Value: []byte(value), Options: command.KeepLease}
 }
 
-func del(key string) Operation { return Operation{op: opDelete, key: []byte(key)} }
+func del(key string) command.Operation {
+	return command.Operation{Op: command.OpDelete, Key: []byte(key)}
+}
 
 // TestBatchEqualsSingleOperations checks that several operations in one log entry have the same effect as in one
 // entry each.
 func TestBatchEqualsSingleOperations(t *testing.T) {
 	large := strings.Repeat("x", 3000) // makes the segment grow in the middle of the batch
-	operations := []Operation{
+	operations := []command.Operation{
 		put("twice", "first"), put("stays", "1"), put("twice", "second"), put("gone", "soon"), del("gone"),
 		del("never there"), del("old"), put("old", large), del("older"), put("back", "1"), del("back"), put("back", large), put("", ""),
 	}
@@ -64,7 +67,7 @@ func TestBatchEqualsSingleOperations(t *testing.T) {
 // and on a replica that has restored a snapshot.
 func TestBatchTakesEffectOnce(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	w, _ := m.sess.begin(1)
+	w := m.sess.begin()
 	batch := writeCommand(1, 1, w.seq, put("a", "1"), del("b"), put("c", "1"))
 	m.feed(batch, batch, set(2, 1, 1, "a", "2"), batch, set(2, 1, 2, "b", "2"))
 	if <-w.done; w.err != nil {
@@ -81,11 +84,11 @@ func TestBatchTakesEffectOnce(t *testing.T) {
 	}
 	// No part of a damaged command is applied.
 	index := m.index
-	broken := appendCommand(nil, &command{kind: kindWrite, origin: originOf(1, 1), seq: 2, low: 2, transaction: Txn{Then: []Operation{put("a", "3"), put("c", "3")}}})
+	broken := command.Append(nil, &command.Command{Kind: command.KindWrite, Origin: originOf(1, 1), Seq: 2, Low: 2, Txn: command.Txn{Then: []command.Operation{put("a", "3"), put("c", "3")}}})
 	m.feedRaw(broken[:len(broken)-1])
 	m.wantContent(map[string]string{"a": "2", "b": "2", "c": "1"})
-	if m.fault() == nil || m.w.Applied() != index {
-		t.Errorf("fault %v at index %d, want one at %d", m.fault(), m.w.Applied(), index)
+	if m.Fault() == nil || m.w.Applied() != index {
+		t.Errorf("fault %v at index %d, want one at %d", m.Fault(), m.w.Applied(), index)
 	}
 }
 
@@ -94,7 +97,7 @@ func TestBatchIsAtomic(t *testing.T) {
 	m := newMachine(t, 9, 1)
 	m.feed(set(1, 1, 1, "k", "before"))
 	inner, calls := m.put, 0
-	m.put = func(index uint64, o *Operation) error {
+	m.put = func(index uint64, o *command.Operation) error {
 		calls++
 		m.wantContent(map[string]string{"k": "before"})
 		err := inner(index, o)
@@ -114,12 +117,12 @@ func TestBatchWaitsForSharedMemory(t *testing.T) {
 	m := newMachine(t, 9, 1)
 	inner, full := m.put, 1
 	var written []string
-	m.put = func(index uint64, o *Operation) error {
-		if string(o.key) == "b" && full > 0 {
+	m.put = func(index uint64, o *command.Operation) error {
+		if string(o.Key) == "b" && full > 0 {
 			full--
 			return fmt.Errorf("%w: no more", shm.ErrNoSpace)
 		}
-		written = append(written, string(o.key))
+		written = append(written, string(o.Key))
 		return inner(index, o)
 	}
 	m.feed(writeCommand(1, 1, 1, put("a", "1"), put("b", "1"), put("c", "1")))

@@ -1,4 +1,4 @@
-package cluster
+package state
 
 import (
 	"encoding/binary"
@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
 // lease limits the life of keys. When it expires without being renewed, its keys are deleted.
@@ -19,11 +21,11 @@ type lease struct {
 	// ends is the time at which the lease has certainly expired, by the clock of this process. It only determines when
 	// a leader proposes to end the lease.
 	ends time.Time
-	// logged is the value of ends after the last renewal in the log. See KV.Renew for other renewals.
+	// logged is the value of ends after the last renewal in the log. See LeaseTime for other renewals.
 	logged time.Time
 }
 
-func (l *lease) hash(space spaceID, id uint64) uint64 {
+func (l *lease) hash(space command.Space, id uint64) uint64 {
 	b := binary.AppendUvarint(nil, uint64(space))
 	stays := uint64(0)
 	if l.stays {
@@ -36,19 +38,19 @@ func (l *lease) hash(space spaceID, id uint64) uint64 {
 }
 
 // leased reports whether a space has leases.
-func (s *spaces) leased(space spaceID) bool { return len(s.leases[space]) > 0 }
+func (s *spaces) leased(space command.Space) bool { return len(s.leases[space]) > 0 }
 
-func (s *spaces) granted(space spaceID, id uint64) bool { return s.leases[space][id] != nil }
+func (s *spaces) granted(space command.Space, id uint64) bool { return s.leases[space][id] != nil }
 
 // attach adds a key to a lease. The caller holds mu.
-func (s *spaces) attach(space spaceID, id uint64, key []byte) {
+func (s *spaces) attach(space command.Space, id uint64, key []byte) {
 	if l := s.leases[space][id]; l != nil {
 		l.keys[string(key)] = struct{}{}
 	}
 }
 
 // detach removes a key from a lease. A lease ends with its last key, unless stays is set. The caller holds mu.
-func (s *spaces) detach(space spaceID, id uint64, key []byte) {
+func (s *spaces) detach(space command.Space, id uint64, key []byte) {
 	l := s.leases[space][id]
 	if l == nil {
 		return
@@ -65,12 +67,12 @@ func (s *spaces) move(key []byte, from, to uint64) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.attach(spaceTable, to, key)
-	s.detach(spaceTable, from, key)
+	s.attach(command.SpaceTable, to, key)
+	s.detach(command.SpaceTable, from, key)
 }
 
 // put replaces a lease, or ends it if l is nil. The caller holds mu.
-func (s *spaces) put(space spaceID, id uint64, l *lease) {
+func (s *spaces) put(space command.Space, id uint64, l *lease) {
 	if old := s.leases[space][id]; old != nil {
 		s.sum -= old.hash(space, id)
 	}
@@ -86,13 +88,13 @@ func (s *spaces) put(space spaceID, id uint64, l *lease) {
 }
 
 // grant grants or renews a lease.
-func (s *spaces) grant(index uint64, o *Operation, id uint64) {
+func (s *spaces) grant(index uint64, o *command.Operation, id uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l := &lease{ttl: o.number, renewal: index, stays: o.options&staysEmpty != 0}
-	if old := s.leases[o.space][id]; old != nil {
+	l := &lease{ttl: o.Number, renewal: index, stays: o.Options&command.StaysEmpty != 0}
+	if old := s.leases[o.Space][id]; old != nil {
 		l.keys = old.keys
-		if o.number == 0 {
+		if o.Number == 0 {
 			l.ttl, l.stays = old.ttl, old.stays
 		}
 	} else {
@@ -100,36 +102,36 @@ func (s *spaces) grant(index uint64, o *Operation, id uint64) {
 	}
 	l.remaining, l.ends = l.ttl, endOf(l.ttl)
 	l.logged = l.ends
-	s.put(o.space, id, l)
+	s.put(o.Space, id, l)
 }
 
 // endOf returns the time that is the given number of milliseconds from now.
 func endOf(left uint64) time.Time { return time.Now().Add(time.Duration(left) * time.Millisecond) }
 
 // checkpoint records the remaining time of a lease. After a restart, a member uses it instead of the full duration.
-func (s *spaces) checkpoint(o *Operation) {
+func (s *spaces) checkpoint(o *command.Operation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if old := s.leases[o.space][o.lease]; old != nil && old.renewal == o.renewal {
+	if old := s.leases[o.Space][o.Lease]; old != nil && old.renewal == o.Renewal {
 		l := *old
-		l.remaining = min(l.remaining, o.number)
+		l.remaining = min(l.remaining, o.Number)
 		if ends := endOf(l.remaining); ends.Before(l.ends) {
 			l.ends = ends
 		}
-		s.put(o.space, o.lease, &l)
+		s.put(o.Space, o.Lease, &l)
 	}
 }
 
 // revoke ends a lease, and returns its keys, which the caller must delete. If o.renewal is set, the lease ends only if
 // it was not renewed after that entry.
-func (s *spaces) revoke(o *Operation) (keys [][]byte) {
+func (s *spaces) revoke(o *command.Operation) (keys [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l := s.leases[o.space][o.lease]
-	if l == nil || o.renewal != 0 && l.renewal != o.renewal {
+	l := s.leases[o.Space][o.Lease]
+	if l == nil || o.Renewal != 0 && l.renewal != o.Renewal {
 		return nil
 	}
-	s.put(o.space, o.lease, nil)
+	s.put(o.Space, o.Lease, nil)
 	for _, key := range slices.Sorted(maps.Keys(l.keys)) {
 		keys = append(keys, []byte(key))
 	}

@@ -1,0 +1,125 @@
+package state
+
+import (
+	"errors"
+	"io"
+	"maps"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// A backup is a snapshot without the members and their sessions, and without the keys and leases of locks.
+
+// WriteBackup writes a backup to w. It takes the table from picture. It regularly calls interrupted, and stops if that
+// returns an error.
+func (f *Machine) WriteBackup(w io.Writer, picture func() (*shm.Picture, error), limits command.Limits, interrupted func() error) error {
+	// The leases are copied before the table. If a lease is granted in between, the backup may contain its key, but not
+	// the lease: see Backup.HasLease.
+	leases := f.backupSpaces()
+	p, err := picture()
+	if err != nil {
+		return err
+	}
+	return writeBackup(w, p, limits, leases, interrupted)
+}
+
+// backupSpaces returns a copy of all leases and of the keys outside the table, except for those of locks. It returns
+// nil while the level is 0, since there are no leases then.
+func (f *Machine) backupSpaces() *spaces {
+	if f.level.Load() == 0 {
+		return nil
+	}
+	all := f.spaces.clone()
+	all.leases[command.SpaceLocks], all.keys[command.SpaceLocks], all.history = nil, keyspace{}, kvHistory{}
+	return all
+}
+
+func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spaces, interrupted func() error) error {
+	group := groupState{members: command.NewMembership(nil), limits: limits, spaces: leases}
+	if leases != nil {
+		group.level = command.LevelTransaction
+		if leases.revision(command.SpaceRecords) > 0 {
+			group.level = command.LevelRecords // or else earlier versions can read it
+		}
+		if limits.KVQuota > 0 {
+			group.level = command.LevelHistory
+		}
+	}
+	return writeSnapshot(w, headOf(p), p.Entries(), group, interrupted)
+}
+
+// Backup describes a backup that was read to its end.
+type Backup struct {
+	Keys, Revision uint64
+	Limits         command.Limits // with a quota that is large enough for the keys
+	spaces         *spaces
+}
+
+// ReadBackup calls each for every entry of the table in a backup, until each returns an error. An entry is valid until
+// each returns. The backup may be damaged unless ReadBackup returns nil.
+func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
+	in, head, err := newSnapshotReader(r)
+	used, leased := int64(0), make(map[uint64]bool)
+	for err == nil {
+		var e shm.Entry
+		if e, err = in.next(); err == nil {
+			used += command.Usage(1, uint64(len(e.Key)+len(e.Value)))
+			leased[e.Token] = true
+			if err := each(e); err != nil {
+				return nil, err
+			}
+		}
+	}
+	if later := (*command.VersionError)(nil); errors.As(err, &later) && later.Got >= ' ' {
+		// Text files begin with a byte of at least ' ', which is higher than any format version.
+		return nil, errors.New("it is not a backup")
+	}
+	if !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	b := &Backup{Keys: head.count, Revision: head.revision, Limits: in.group.limits.Holding(used), spaces: in.group.spaces}
+	if b.spaces == nil {
+		b.spaces = newSpaces() // the backup has no level
+	}
+	maps.DeleteFunc(b.spaces.leases[command.SpaceTable], func(id uint64, _ *lease) bool { return !leased[id] }) // see WriteBackup
+	return b, nil
+}
+
+// Level returns the level that a group needs for the content.
+func (b *Backup) Level() uint64 {
+	switch {
+	case len(b.spaces.keys[command.SpaceBytes].records) > 0:
+		return command.LevelHistory
+	case len(b.spaces.keys[command.SpaceRecords].records) > 0:
+		return command.LevelRecords
+	}
+	return command.LevelTransaction
+}
+
+// HasLease reports whether the backup has a lease of the table. A key whose lease it lacks must not be restored.
+func (b *Backup) HasLease(id uint64) bool { return b.spaces.granted(command.SpaceTable, id) }
+
+// Grants returns the operations that grant all leases, or renew them.
+func (b *Backup) Grants() (all []command.Operation) {
+	for space := range b.spaces.leases {
+		for id, l := range b.spaces.leases[space] {
+			o := command.Operation{Op: command.OpGrant, Space: command.Space(space), Lease: id, Number: l.ttl}
+			if l.stays {
+				o.Options = command.StaysEmpty
+			}
+			all = append(all, o)
+		}
+	}
+	return all
+}
+
+// OtherKeys returns the operations that set the keys outside the table.
+func (b *Backup) OtherKeys() (all []command.Operation) {
+	for _, space := range []command.Space{command.SpaceBytes, command.SpaceRecords} {
+		for _, r := range b.spaces.keys[space].records {
+			all = append(all, command.Operation{Op: command.OpSet, Space: space, Key: r.key, Value: r.value, Lease: r.lease, Number: r.changed})
+		}
+	}
+	return all
+}

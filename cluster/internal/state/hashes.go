@@ -1,0 +1,90 @@
+package state
+
+import (
+	"slices"
+	"sync"
+)
+
+// Members compare their tables continuously. Each status message has hashes of the sender's table at some indexes, and
+// the receiver compares them with the hashes of its own table at the same indexes.
+//
+// Members apply the log in batches of different sizes, so they can compare tables only at indexes where all of them
+// record a hash. These are the multiples of StateStride. A group with few sets rarely reaches such an index, so members
+// also compare their newest states.
+const (
+	StateStride = 1024
+	statesKept  = 128 // covers some seconds of a busy group
+)
+
+// TableState is the hash of the table after the entry at an index.
+type TableState struct {
+	Index uint64 `json:"index"`
+	Hash  uint64 `json:"hash,string"`
+}
+
+// states holds the recorded states of this member's table, oldest first.
+type states struct {
+	mu  sync.Mutex
+	all []TableState
+}
+
+// stateBefore returns the last multiple of StateStride before index.
+func stateBefore(index uint64) uint64 { return (index - 1) / StateStride * StateStride }
+
+// record stores the hash for the last multiple of StateStride before index, unless it is stored already. It is called
+// before the entry at index is applied.
+func (s *states) record(index, hash uint64) {
+	at := stateBefore(index)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n := len(s.all); at == 0 || n > 0 && s.all[n-1].Index >= at {
+		return
+	}
+	if len(s.all) == statesKept {
+		s.all = slices.Delete(s.all, 0, 1)
+	}
+	s.all = append(s.all, TableState{at, hash})
+}
+
+// begin is called after the table was restored from a snapshot. This member does not know earlier states.
+func (s *states) begin(with TableState) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.all = []TableState{with}
+}
+
+// some returns the newest states, for a status message.
+func (s *states) some() []TableState {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	const few = 8
+	return slices.Clone(s.all[max(0, len(s.all)-few):])
+}
+
+// at returns the hash at an index, if it is recorded.
+func (s *states) at(index uint64) (hash uint64, ok bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	i, ok := slices.BinarySearchFunc(s.all, index, func(t TableState, index uint64) int { return int(int64(t.Index) - int64(index)) })
+	if !ok {
+		return 0, false
+	}
+	return s.all[i].Hash, true
+}
+
+// TableStates returns the states for a status message. The last one is the newest.
+func (f *Machine) TableStates() []TableState {
+	all := f.states.some()
+	if s := f.segment.Load(); s != nil {
+		all = append(all, TableState{s.Applied, s.StateHash})
+	}
+	return all
+}
+
+// StateAt returns the hash of the table at an index, if it is known.
+func (f *Machine) StateAt(index uint64) (hash uint64, ok bool) {
+	if s := f.segment.Load(); s != nil && s.Applied == index {
+		return s.StateHash, true
+	}
+	return f.states.at(index)
+}

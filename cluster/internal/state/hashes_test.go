@@ -1,0 +1,54 @@
+package state
+
+import (
+	"bytes"
+	"fmt"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// TestStatesOfBusyMembers checks that members can compare their tables at the multiples of StateStride, even if
+// their applied indexes are never equal.
+func TestStatesOfBusyMembers(t *testing.T) {
+	// apply applies the commands after number i until index end, and returns the number of the last one.
+	apply := func(m *machine, i, end uint64, portions ...int) uint64 {
+		for m.index < end {
+			var batch []command.Command
+			for range min(portions[int(i)%len(portions)], int(end-m.index)) {
+				i++
+				batch = append(batch, withLowMark(set(2, 1, i, fmt.Sprint("k", i%50), fmt.Sprint(i))))
+			}
+			m.feed(batch...)
+		}
+		return i
+	}
+	first := newMachine(t, 1, 1)
+	last := apply(first, 0, 1500, 10)
+	restored := newMachine(t, 1, 1)
+	if err := restored.RestoreSnapshot(bytes.NewReader(first.snapshot()), nil); err != nil {
+		t.Fatal(err)
+	}
+	restored.index, restored.runs = first.index, first.runs
+	apply(restored, last, 5*StateStride+70, 100)
+	all := []*machine{restored, newMachine(t, 1, 1), newMachine(t, 1, 1), newMachine(t, 1, 1)}
+	apply(all[1], 0, 5*StateStride+200, 100)
+	apply(all[2], 0, 5*StateStride+9, 7, 301, 64)
+	apply(all[3], 0, 5*StateStride, 64) // this one stops at a multiple of StateStride
+	for i, one := range all {
+		for j, other := range all[:i] {
+			met := 0
+			for _, s := range one.TableStates() {
+				if hash, ok := other.StateAt(s.Index); ok {
+					met++
+					if hash != s.Hash {
+						t.Errorf("%d and %d, index %d: %x and %x", i, j, s.Index, s.Hash, hash)
+					}
+				}
+			}
+			if met < 4 {
+				t.Errorf("%d and %d met %d times", i, j, met)
+			}
+		}
+	}
+}

@@ -1,0 +1,36 @@
+package state
+
+import (
+	"io"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// ForceMembers replaces the members without an entry of the log. It is only for tests.
+func (f *Machine) ForceMembers(members *command.Membership) { f.members.Store(members) }
+
+// ForceLevel replaces the level without an entry of the log, and returns the old one. It is only for tests.
+func (f *Machine) ForceLevel(level uint64) uint64 { return f.level.Swap(level) }
+
+// Sessions returns the number of sessions. It is only for tests.
+func (f *Machine) Sessions() int { return len(*f.owners.Load()) }
+
+// DescribeSnapshot returns the level of a snapshot or a backup, and the key spaces in it. It is only for tests.
+func DescribeSnapshot(r io.Reader) (level uint64, mentioned []command.Space, err error) {
+	in, _, err := newSnapshotReader(r)
+	for err == nil {
+		_, err = in.next()
+	}
+	if err != io.EOF {
+		return 0, nil, err
+	}
+	for space := range command.SpaceCount {
+		if s := in.group.spaces; s != nil && s.revision(space) > 0 {
+			mentioned = append(mentioned, space)
+		}
+	}
+	return in.group.level, mentioned, nil
+}
+
+// ChangeTime returns the time of the last change of a key. It is only for tests.
+func ChangeTime(r *KeyValue) uint64 { return r.changed }

@@ -1,0 +1,83 @@
+package state
+
+import (
+	"sync/atomic"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// heldKey describes the key of a held lock, which was created at revision made. When that key is deleted, lost
+// is set and the heldKey is removed.
+type heldKey struct {
+	made uint64
+	lost *atomic.Bool
+}
+
+// Hold reports whether all of the given lock keys exist and were created at revision made. If so, lost is set
+// when one of them is deleted.
+func (f *Machine) Hold(keys []string, made uint64, lost *atomic.Bool) bool {
+	s := f.spaces
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, key := range keys {
+		if r := s.between(command.SpaceLocks, []byte(key), nil); len(r) == 0 || r[0].made != made {
+			return false
+		}
+	}
+	for _, key := range keys {
+		s.held[key] = heldKey{made, lost}
+	}
+	return true
+}
+
+// Release reverts hold for a key that the holder is about to delete.
+func (f *Machine) Release(key string) {
+	s := f.spaces
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.held, key)
+}
+
+// notifyIfGone notifies the holder of a lock key if that key was deleted. The caller must hold mu.
+func (s *spaces) notifyIfGone(key string) {
+	h, held := s.held[key]
+	if r := s.between(command.SpaceLocks, []byte(key), nil); held && (len(r) == 0 || r[0].made != h.made) {
+		h.lost.Store(true)
+		delete(s.held, key)
+	}
+}
+
+// awaitGone returns a channel that is closed when an existing lock key is deleted. The caller must hold mu.
+func (s *spaces) awaitGone(key []byte) <-chan struct{} {
+	gone := s.gone[string(key)]
+	if gone == nil {
+		gone = make(chan struct{})
+		s.gone[string(key)] = gone
+	}
+	return gone
+}
+
+// Place orders the lock keys of a range by their creation. It returns the first one, and the revision at which key was
+// made, or 0 if it does not exist. The channel ahead is closed when the key before it is deleted, and the channel own
+// when key is deleted.
+func (f *Machine) Place(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
+	s := f.spaces
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, r := range s.between(command.SpaceLocks, key, nil) {
+		made, own = r.made, s.awaitGone(r.key)
+	}
+	var before KeyValue
+	for _, r := range s.between(command.SpaceLocks, from, end) {
+		if first.made == 0 || r.made < first.made {
+			first = *r
+		}
+		if r.made < made && r.made > before.made {
+			before = *r
+		}
+	}
+	if before.made > 0 {
+		ahead = s.awaitGone(before.key)
+	}
+	return first, made, ahead, own
+}

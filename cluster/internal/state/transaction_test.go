@@ -1,0 +1,202 @@
+package state
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"reflect"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/raft"
+)
+
+// TestTransactions applies transactions of all kinds, and checks their outcomes.
+func TestTransactions(t *testing.T) {
+	m := newMachine(t, 1, 1)
+	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+	seq := uint64(0)
+	transact := func(space command.Space, tx command.Txn) command.Outcome {
+		t.Helper()
+		seq++
+		m.feed(command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: 1, Time: 5, Space: space, Txn: tx})
+		if f := m.Fault(); f != nil {
+			t.Fatal(f)
+		}
+		return m.sessions[originOf(1, 1)].outcomes[seq]
+	}
+	key := func(s string) []byte { return []byte(s) }
+	for _, space := range []command.Space{command.SpaceLocks, command.SpaceBytes} {
+		out := transact(space, command.Txn{Then: []command.Operation{
+			{Op: command.OpGrant, Space: space, Lease: 7, Number: 5000},
+			{Op: command.OpSet, Space: space, Key: key("a"), Value: key("1"), Lease: 7}, {Op: command.OpSet, Space: space, Key: key("b"), Value: key("2")}, {Op: command.OpSet, Space: space, Key: key("c"), Value: key("3"), Options: command.WithGranted},
+		}})
+		if out.Revision != 1001 || !out.Holds(0) {
+			t.Fatalf("%+v", out)
+		}
+		for i, c := range []struct {
+			command.Condition
+			holds bool
+		}{
+			{command.Condition{Target: command.Value, Relation: command.Equal, Key: key("a"), Value: key("1")}, true},
+			{command.Condition{Target: command.Value, Relation: command.Equal, Key: key("x"), Value: key("")}, false},
+			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key("c"), Value: key("3")}, true},
+			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key("d"), Value: key("3")}, false},
+			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key(command.NoEnd), Value: key("3")}, false},
+			{command.Condition{Target: command.Value, Relation: command.Greater, Key: key("b"), End: key(command.NoEnd), Value: key("1")}, true},
+			{command.Condition{Target: command.ModRevision, Relation: command.Equal, Key: key("b"), Number: 1001}, true},
+			{command.Condition{Target: command.CreateRevision, Relation: command.Greater, Key: key("b"), Number: 1000}, true},
+			{command.Condition{Target: command.CreateRevision, Relation: command.Equal, Key: key("d"), End: key("x")}, true},
+			{command.Condition{Target: command.Version, Relation: command.NotEqual, Key: key("b"), Number: 1}, false},
+			{command.Condition{Target: command.LeaseID, Relation: command.Equal, Key: key("c"), Number: 7}, true},
+			{command.Condition{Target: command.TargetGranted, Relation: command.Equal, Number: 7}, true},
+			{command.Condition{Target: command.TargetGranted, Relation: command.NotEqual, Number: 7}, false},
+			{command.Condition{Target: command.TargetGranted, Relation: command.NotEqual, Number: 8}, true},
+		} {
+			c.Condition.Space = space
+			if out := transact(space, command.Txn{If: []command.Condition{c.Condition}}); out.Holds(0) != c.holds {
+				t.Errorf("condition %d: %v", i, !c.holds)
+			}
+		}
+		// The conditions of an inner transaction are checked first, and its operations run in its place.
+		inner := command.Txn{If: []command.Condition{{Target: command.Value, Relation: command.Equal, Space: space, Key: key("a"), Value: key("1")}},
+			Then: []command.Operation{{Op: command.OpSet, Space: space, Key: key("a"), Value: key("3"), Options: command.KeepLease}}}
+		out = transact(space, command.Txn{If: []command.Condition{{Target: command.TargetGranted, Relation: command.Equal, Space: space, Number: 1}}, Else: []command.Operation{
+			{Op: command.OpSet, Space: space, Key: key("a"), Value: key("2"), Options: command.KeepLease}, {Op: command.OpTransaction, Inner: &inner}, {Op: command.OpSet, Space: space, Key: key("b"), Options: command.KeepValue},
+		}})
+		if out.Held != 2 || out.Revision != 1002 {
+			t.Errorf("%+v", out)
+		}
+		if a := m.spaces.between(space, key("a"), nil)[0]; string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
+			t.Errorf("%+v", a)
+		}
+		if b := m.spaces.between(space, key("b"), nil)[0]; string(b.value) != "2" || b.changes != 2 {
+			t.Errorf("%+v", b)
+		}
+		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7, Renewal: 1}}})
+		if all := m.spaces.between(space, key("a"), key("z")); len(all) != 3 {
+			t.Errorf("revoking another renewal leaves %d keys", len(all))
+		}
+		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7}}})
+		if all := m.spaces.between(space, key("a"), key("z")); len(all) != 1 || string(all[0].key) != "b" {
+			t.Errorf("revoking the lease leaves %d keys", len(all))
+		}
+		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("a"), End: key(command.NoEnd)}}})
+		large := command.Operation{Op: command.OpSet, Space: space, Key: key("large"), Value: make([]byte, command.SpaceQuota/2)}
+		more := large
+		more.Key = key("more")
+		if out := transact(space, command.Txn{Then: []command.Operation{large}}); out.Refused != command.NotRefused || transact(space, command.Txn{Then: []command.Operation{more}}).Refused != command.ExceedsQuota {
+			t.Error("the quota is not enforced")
+		}
+		if out := transact(space, command.Txn{Then: []command.Operation{large}}); out.Refused != command.NotRefused {
+			t.Error("an existing key cannot be changed in a full space")
+		}
+		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("large")}}})
+	}
+	if m.spaces.hash() != 0 {
+		t.Errorf("hash %x of empty spaces", m.spaces.hash())
+	}
+}
+
+// TestTransactionBeforeSessionEnd checks that a caller gets the outcome of its transaction even if the next command
+// ends its session.
+func TestTransactionBeforeSessionEnd(t *testing.T) {
+	m := newMachine(t, 1, 1)
+	w := m.sess.begin()
+	set := command.Txn{If: []command.Condition{{Target: command.ModRevision, Relation: command.Equal, Key: []byte("k")}}, Then: []command.Operation{{Op: command.OpSet, Key: []byte("k"), Value: []byte("v")}}}
+	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000}, command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: w.seq, Low: 1, Txn: set},
+		command.Command{Kind: command.KindRemoveMember, Member: memberWithID(1)})
+	if <-w.done; w.err != nil || !w.out.Holds(0) {
+		t.Errorf("%+v, %v", w.out, w.err)
+	}
+}
+
+// TestLevelBeginsOnce checks that a feature version begins only once. Members may propose it at the same time, and
+// later proposals change nothing.
+func TestLevelBeginsOnce(t *testing.T) {
+	m := newMachine(t, 1, 1)
+	level := command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000}
+	m.index++
+	if err := m.apply(&raft.Entry{Index: m.index, Cmd: command.Append(nil, &level)}); err != nil || m.changes.last != 0 {
+		t.Errorf("listeners are told of revision %d before they can read it: %v", m.changes.last, err)
+	}
+	m.feed(set(1, 1, 1, "k", "v"))
+	level.Revision = 2000
+	m.feed(level)
+	if at := m.w.Stats().Revision; at != 1001 || m.changes.chapters[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
+		t.Errorf("the revision is %d, changes are known from %d on", at, m.changes.chapters[0].since)
+	}
+}
+
+// TestSnapshotsPreserveState applies random transactions on three members. One applies all of them, and the others
+// sometimes restore its snapshot instead. All must have the same state.
+func TestSnapshotsPreserveState(t *testing.T) {
+	rnd := rand.New(rand.NewPCG(3, testSeed(t)))
+	name := func() []byte { return fmt.Append(nil, "k", rnd.IntN(8)) }
+	number := func() uint64 { return uint64(rnd.IntN(4)) }
+	var random func(depth int) *command.Txn
+	operations := func(depth int) (ops []command.Operation) {
+		for range rnd.IntN(4) {
+			o := command.Operation{Op: command.Opcode(1 + rnd.IntN(int(command.OpCheckpoint))), Space: command.Space(rnd.IntN(int(command.SpaceCount))), Key: name(), End: []byte{}, Value: name(), Lease: number(), Number: number(), Options: command.Options(rnd.IntN(2)) * command.WithGranted}
+			if o.Options = o.Options | command.Options(rnd.IntN(2))*command.KeepLease; o.Op == command.OpTransaction {
+				if depth > 3 {
+					continue
+				}
+				o.Inner = random(depth + 1)
+			}
+			ops = append(ops, o)
+		}
+		return ops
+	}
+	random = func(depth int) *command.Txn {
+		tx := &command.Txn{}
+		for range rnd.IntN(3) {
+			tx.If = append(tx.If, command.Condition{Target: []command.Target{command.Value, command.ModRevision, command.LeaseID, command.TargetGranted}[rnd.IntN(4)], Relation: command.Relation(1 + rnd.IntN(4)),
+				Space: command.Space(rnd.IntN(int(command.SpaceCount))), Key: name(), Value: name(), Number: number()})
+		}
+		tx.Then, tx.Else = operations(depth), operations(depth)
+		return tx
+	}
+	all := []*machine{newMachine(t, 1, 1), newMachine(t, 2, 1), newMachine(t, 3, 1)}
+	for _, m := range all {
+		m.index = 100
+		m.feed(command.Command{Kind: command.KindRegister, Origin: originOf(4, 1), Member: memberWithID(4)}, command.Command{Kind: command.KindLevel, Level: command.LevelRecords, Revision: 1000})
+	}
+	for seq := uint64(1); seq < 3000; seq++ {
+		c := command.Command{Kind: command.KindTransaction, Origin: originOf(4, 1), Seq: seq, Low: max(5, seq) - 4, Time: seq, Space: command.Space(rnd.IntN(int(command.SpaceCount))), Txn: *random(1)}
+		if rnd.IntN(4) == 0 {
+			c = command.Command{Kind: command.KindWrite, Origin: originOf(4, 1), Seq: seq, Low: c.Low, Time: seq, Txn: command.Txn{Then: []command.Operation{{Op: command.Opcode(1 + rnd.IntN(2)), Key: name(), Value: name()}}}}
+		}
+		raw := command.Append(nil, &c)
+		if m := all[1+rnd.IntN(2)]; rnd.IntN(50) == 0 {
+			if err := m.RestoreSnapshot(bytes.NewReader(all[0].snapshot()), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for _, m := range all {
+			m.index++
+			m.Apply([]raft.Entry{{Index: m.index, Cmd: raw}})
+			if f := m.Fault(); f != nil {
+				t.Fatal(f)
+			}
+		}
+		for i, m := range all[1:] {
+			if m.hash() != all[0].hash() || m.w.Stats().Revision != all[0].w.Stats().Revision || !maps.Equal(m.sessions[originOf(4, 1)].outcomes, all[0].sessions[originOf(4, 1)].outcomes) {
+				t.Fatalf("after %d: member %d differs", seq, i+2)
+			}
+		}
+	}
+	for _, m := range all[1:] {
+		for space := range command.SpaceCount {
+			if !reflect.DeepEqual(m.spaces.keys[space].records, all[0].spaces.keys[space].records) {
+				t.Errorf("the keys of space %d differ", space)
+			}
+			for id, l := range all[0].spaces.leases[space] {
+				if got := m.spaces.leases[space][id]; got == nil || !maps.Equal(got.keys, l.keys) {
+					t.Errorf("lease %d of space %d is %+v, not %+v", id, space, got, l)
+				}
+			}
+		}
+	}
+}
