@@ -91,7 +91,7 @@ func errNoMemory(of *leastRoom) *Error {
 	return &Error{State: CodeNoMemory,
 		Message: fmt.Sprintf("member %d has no memory for more raftable keys: it has room for %d MiB", of.number, of.room>>20),
 		Detail:  notApplied,
-		Hint:    "Delete keys, which is always possible, or give that member four times the planned size of the table as memory, and twice that size in /dev/shm.",
+		Hint:    "Delete keys of the table or of the etcd API, which is always possible, or give that member four times the planned size of the table as memory, and twice that size in /dev/shm.",
 	}
 }
 

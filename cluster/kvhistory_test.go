@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"testing"
@@ -50,4 +51,29 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestFollowPastCompaction checks that a compaction ends reads at once, but not the following of the changes.
+func TestFollowPastCompaction(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		kv := startSingle(t, nil).nodes[1].KV()
+		putKV(t, kv, "k", "1")
+		from := kv.Revision()
+		putKV(t, kv, "k", "2")
+		putKV(t, kv, "k", "3")
+		must(t, "compacting", func(ctx context.Context) error { return kv.Compact(ctx, from+2) })
+		_, _, rangeErr := kv.Range([]byte("k"), nil, from)
+		if _, first, _, err := kv.Changes(from); !errors.Is(err, ErrCompacted) || !errors.Is(rangeErr, ErrCompacted) || first != from+2 {
+			t.Errorf("the first revision is %d: %v, %v", first, err, rangeErr)
+		}
+		time.Sleep(compactedGrace - time.Millisecond)
+		if events, _, _, err := kv.Follow(from); len(events) != 3 || err != nil {
+			t.Errorf("%d events: %v", len(events), err)
+		}
+		time.Sleep(2 * compactedGrace)
+		if _, _, _, err := kv.Follow(from); !errors.Is(err, ErrCompacted) {
+			t.Errorf("the events are not freed: %v", err)
+		}
+	})
 }

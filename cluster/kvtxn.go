@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/internal/state"
 )
 
 // Txn is a transaction of a KV. It executes the operations in Then if all conditions in If hold, and the operations in
@@ -37,32 +36,32 @@ func operations(branch []Operation) []command.Operation {
 }
 
 // Target is the attribute that a Condition compares.
-type Target = command.Target
+type Target byte
 
 // The targets.
 const (
-	Value          = command.Value
-	ModRevision    = command.ModRevision    // revision of the last change
-	CreateRevision = command.CreateRevision // revision of the change that created the key
-	Version        = command.Version        // number of changes since the key was created, including that one
-	LeaseID        = command.LeaseID
+	Value          = Target(command.Value)
+	ModRevision    = Target(command.ModRevision)    // revision of the last change
+	CreateRevision = Target(command.CreateRevision) // revision of the change that created the key
+	Version        = Target(command.Version)        // number of changes since the key was created, including that one
+	LeaseID        = Target(command.LeaseID)
 )
 
 // Relation is the operator of a Condition.
-type Relation = command.Relation
+type Relation byte
 
 // The relations.
 const (
-	Equal    = command.Equal
-	NotEqual = command.NotEqual
-	Less     = command.Less
-	Greater  = command.Greater
+	Equal    = Relation(command.Equal)
+	NotEqual = Relation(command.NotEqual)
+	Less     = Relation(command.Less)
+	Greater  = Relation(command.Greater)
 )
 
 // Compare returns a condition on a key, or on each key from key up to, but not including, end. An empty end stands for
 // a single key, and a zero byte for no upper bound. value is used for the target Value, and number for all others.
 func Compare(t Target, r Relation, key, end, value []byte, number uint64) Condition {
-	return Condition{command.Condition{Target: t, Relation: r, Space: command.SpaceBytes, Key: key, End: end, Value: value, Number: number}}
+	return Condition{command.Condition{Target: command.Target(t), Relation: command.Relation(r), Space: command.SpaceBytes, Key: key, End: end, Value: value, Number: number}}
 }
 
 // InRange reports whether key is in the range from first up to, but not including, end: see Compare.
@@ -70,7 +69,7 @@ func InRange(key, first, end []byte) bool { return command.InRange(key, first, e
 
 // LeaseExists returns a condition that holds if a lease exists.
 func LeaseExists(id uint64) Condition {
-	return Compare(command.TargetGranted, Equal, nil, nil, nil, id)
+	return Compare(Target(command.TargetGranted), Equal, nil, nil, nil, id)
 }
 
 // Put returns an operation that sets a key. With keepsValue or keepsLease, the key keeps its value or its lease. Then
@@ -102,12 +101,6 @@ func Get(key, end []byte) Operation {
 func Nested(t Txn) Operation {
 	return Operation{command.Operation{Op: command.OpTransaction, Inner: t.command()}}
 }
-
-// KeyValue is a key with its value and attributes.
-type KeyValue = state.KeyValue
-
-// Event is a change of a key in a KV.
-type Event = state.Event
 
 // TxnResult is the result of a transaction.
 type TxnResult struct {

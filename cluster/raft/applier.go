@@ -22,6 +22,13 @@ type StateMachine interface {
 	RestoreSnapshot(r io.Reader, stop <-chan struct{}) error
 }
 
+// Verifier is a StateMachine that verifies new snapshots, whether this member has saved or received them.
+type Verifier interface {
+	// VerifySnapshot reads the content of a snapshot. If it returns an error, the snapshot is removed, and the previous
+	// snapshot and the log are kept. It runs concurrently with the methods of StateMachine.
+	VerifySnapshot(r io.Reader) error
+}
+
 // Entry is a committed command with its index in the log.
 type Entry = sm.Entry
 

@@ -131,6 +131,9 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		cfg: cfg, syncing: func(*pb.Update) {},
 	}
 	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) { cfg.Logger.Error().Err(err).Msg("snapshot not saved") })
+	if v, ok := cfg.StateMachine.(Verifier); ok {
+		s.files.verify = v.VerifySnapshot
+	}
 	s.last.Store(&LastEntry{})
 	if s.floor, err = openFloor(filepath.Join(cfg.Dir, floorFile)); err != nil {
 		return nil, err

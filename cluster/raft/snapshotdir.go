@@ -2,6 +2,7 @@ package raft
 
 import (
 	"errors"
+	"io"
 	"maps"
 	"os"
 	"path/filepath"
@@ -16,13 +17,14 @@ import (
 // library ends the process or stops permanently. With a snapshotDir, an error only aborts the snapshot,
 // which is created or sent again later.
 //
-// A snapshot becomes valid when Rename gives it its final name. Before that, Rename syncs the files of the snapshot. It
-// uses file descriptors that were open during all writes, since only those report every error. When the library itself
+// A snapshot becomes valid when Rename gives it its final name. Before that, Rename syncs and verifies the snapshot. It
+// syncs file descriptors that were open during all writes, since only those report every error. When the library itself
 // syncs a directory, nothing happens.
 type snapshotDir struct {
 	config.IFS
 	root   string // the entry of this directory in its parent is synced already
 	report func(error)
+	verify func(content io.Reader) error // nil if the content is not verified
 
 	mu      sync.Mutex
 	written map[string][]vfs.File // files of unfinished snapshots, by directory
@@ -65,9 +67,12 @@ func (d *snapshotDir) Create(name string) (vfs.File, error) {
 	return snapshotFile{f, d}, nil
 }
 
-// Rename syncs all files of a snapshot and then gives it its final name.
+// Rename syncs and verifies a snapshot, and then gives it its final name.
 func (d *snapshotDir) Rename(from, to string) error {
 	err := errors.Join(d.syncFiles(from), d.syncDir(from))
+	if err == nil && d.verify != nil {
+		err = d.verifyFiles(from)
+	}
 	if err == nil {
 		err = d.IFS.Rename(from, to)
 	}
@@ -79,6 +84,38 @@ func (d *snapshotDir) Rename(from, to string) error {
 	}
 	return d.abortOn(err)
 }
+
+// verifyFiles reads the snapshot in a directory, and passes its content to verify.
+func (d *snapshotDir) verifyFiles(dir string) error {
+	names, err := d.IFS.List(dir)
+	for _, name := range names {
+		if filepath.Ext(name) == snapshotExt {
+			err = errors.Join(err, d.verifyFile(filepath.Join(dir, name)))
+		}
+	}
+	return err
+}
+
+func (d *snapshotDir) verifyFile(name string) error {
+	f, err := d.IFS.Open(name)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	verified := false
+	err = readSnapshot(f, func(content io.Reader) error {
+		verified = true
+		return d.verify(content)
+	})
+	if !verified { // the beginning of the file is damaged, and verify must learn of that too
+		return d.verify(failingReader{err})
+	}
+	return err
+}
+
+type failingReader struct{ err error }
+
+func (r failingReader) Read([]byte) (int, error) { return 0, r.err }
 
 func (d *snapshotDir) syncDir(name string) error {
 	dir, err := d.IFS.OpenDir(name)

@@ -48,6 +48,10 @@ func ReadSnapshot(name string, read func(io.Reader) error) error {
 		return err
 	}
 	defer f.Close()
+	return readSnapshot(f, read)
+}
+
+func readSnapshot(f fs.File, read func(io.Reader) error) error {
 	content, err := readSnapshotFile(f)
 	if err != nil {
 		return err

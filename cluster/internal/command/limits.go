@@ -32,10 +32,12 @@ func (l Limits) EffectiveKVQuota() int64 { return cmp.Or(l.KVQuota, SpaceQuota) 
 // It is part of the command format, so it stays the same even if keys need more or less memory.
 const keyCost = 64
 
-// Holding returns the limits with a quota of at least used bytes, so that a restored table fits. An operator may have
-// set a quota that is lower than the usage.
-func (l Limits) Holding(used int64) Limits {
-	l.Quota = max(l.Quota, used)
+// Holding returns the limits with quotas that have room for the given usage of the table and of a KV, so that restored
+// keys fit. An operator may have set a quota that is lower than the usage.
+func (l Limits) Holding(table, kv int64) Limits {
+	if l.Quota = max(l.Quota, table); kv > l.EffectiveKVQuota() {
+		l.KVQuota = kv
+	}
 	return l
 }
 

@@ -274,6 +274,23 @@ func (t *Txn) Size() int64 {
 	return sizeOf(t.Then) + sizeOf(t.Else)
 }
 
+// Length is like Size, but also counts the conditions, the ends of ranges, and the other fields.
+func (t *Txn) Length() (n int64) {
+	if t == nil {
+		return 0
+	}
+	for i := range t.If {
+		n += int64(leastPart + len(t.If[i].Key) + len(t.If[i].End) + len(t.If[i].Value))
+	}
+	for _, branch := range [...][]Operation{t.Then, t.Else} {
+		for i := range branch {
+			o := &branch[i]
+			n += int64(leastPart+len(o.Key)+len(o.End)+len(o.Value)) + o.Inner.Length()
+		}
+	}
+	return n
+}
+
 // Sets reports whether any branch of the transaction sets a key.
 func (t *Txn) Sets() bool {
 	sets := func(o Operation) bool { return o.Op == OpSet || o.Op == OpTransaction && o.Inner.Sets() }

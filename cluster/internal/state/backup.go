@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"maps"
@@ -12,7 +13,7 @@ import (
 // A backup is a snapshot without the members and their sessions, and without the keys and leases of locks.
 
 // WriteBackup writes a backup to w. It takes the table from picture. It regularly calls interrupted, and stops if that
-// returns an error.
+// returns an error. It verifies the backup while it writes it.
 func (f *Machine) WriteBackup(w io.Writer, picture func() (*shm.Picture, error), limits command.Limits, interrupted func() error) error {
 	// The leases are copied before the table. If a lease is granted in between, the backup may contain its key, but not
 	// the lease: see Backup.HasLease.
@@ -31,7 +32,13 @@ func (f *Machine) backupSpaces() *spaces {
 		return nil
 	}
 	all := f.spaces.clone()
-	all.leases[command.SpaceLocks], all.keys[command.SpaceLocks], all.history = nil, keyspace{}, kvHistory{}
+	for r := range all.keys[command.SpaceLocks].records.Scan {
+		all.subtract(command.SpaceLocks, r)
+	}
+	for id := range all.leases[command.SpaceLocks] {
+		all.put(command.SpaceLocks, id, nil)
+	}
+	all.keys[command.SpaceLocks], all.history = newKeyspace(), kvHistory{}
 	return all
 }
 
@@ -46,13 +53,33 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 			group.level = command.LevelHistory
 		}
 	}
-	return writeSnapshot(w, headOf(p), p.Entries(), group, interrupted)
+	r, copied := io.Pipe()
+	verified := make(chan error)
+	go func() {
+		got, err := verify(r)
+		if err == nil {
+			err = got.mustHave(p.StateHash() + group.hash())
+		}
+		_ = r.CloseWithError(err)
+		verified <- err
+	}()
+	// The checksum at the end is only written after the verification, so that a damaged backup is also incomplete.
+	checksum, err := writeContent(io.MultiWriter(w, copied), headOf(p), p.Entries(), group, interrupted)
+	if err == nil {
+		_, err = copied.Write(checksum)
+	}
+	_ = copied.CloseWithError(err)
+	if err := cmp.Or(err, <-verified); err != nil {
+		return err
+	}
+	_, err = w.Write(checksum)
+	return err
 }
 
 // Backup describes a backup that was read to its end.
 type Backup struct {
 	Keys, Revision uint64
-	Limits         command.Limits // with a quota that is large enough for the keys
+	Limits         command.Limits // with quotas that are large enough for the keys
 	spaces         *spaces
 }
 
@@ -61,27 +88,25 @@ type Backup struct {
 func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 	in, head, err := newSnapshotReader(r)
 	used, leased := int64(0), make(map[uint64]bool)
-	for err == nil {
-		var e shm.Entry
-		if e, err = in.next(); err == nil {
+	if err == nil {
+		err = in.each(head, func(e shm.Entry) error {
 			used += command.Usage(1, uint64(len(e.Key)+len(e.Value)))
 			leased[e.Token] = true
-			if err := each(e); err != nil {
-				return nil, err
-			}
-		}
+			return each(e)
+		})
 	}
 	if later := (*command.VersionError)(nil); errors.As(err, &later) && later.Got >= ' ' {
 		// Text files begin with a byte of at least ' ', which is higher than any format version.
 		return nil, errors.New("it is not a backup")
 	}
-	if !errors.Is(err, io.EOF) {
+	if err != nil {
 		return nil, err
 	}
-	b := &Backup{Keys: head.count, Revision: head.revision, Limits: in.group.limits.Holding(used), spaces: in.group.spaces}
+	b := &Backup{Keys: head.count, Revision: head.revision, spaces: in.group.spaces}
 	if b.spaces == nil {
 		b.spaces = newSpaces() // the backup has no level
 	}
+	b.Limits = in.group.limits.Holding(used, b.spaces.keys[command.SpaceBytes].usage)
 	maps.DeleteFunc(b.spaces.leases[command.SpaceTable], func(id uint64, _ *lease) bool { return !leased[id] }) // see WriteBackup
 	return b, nil
 }
@@ -89,9 +114,9 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 // Level returns the level that a group needs for the content.
 func (b *Backup) Level() uint64 {
 	switch {
-	case len(b.spaces.keys[command.SpaceBytes].records) > 0:
+	case b.spaces.keys[command.SpaceBytes].records.Len() > 0, b.spaces.leased(command.SpaceBytes), b.Limits.KVQuota > 0:
 		return command.LevelHistory
-	case len(b.spaces.keys[command.SpaceRecords].records) > 0:
+	case b.spaces.keys[command.SpaceRecords].records.Len() > 0:
 		return command.LevelRecords
 	}
 	return command.LevelTransaction
@@ -117,7 +142,7 @@ func (b *Backup) Grants() (all []command.Operation) {
 // OtherKeys returns the operations that set the keys outside the table.
 func (b *Backup) OtherKeys() (all []command.Operation) {
 	for _, space := range []command.Space{command.SpaceBytes, command.SpaceRecords} {
-		for _, r := range b.spaces.keys[space].records {
+		for r := range b.spaces.keys[space].records.Scan {
 			all = append(all, command.Operation{Op: command.OpSet, Space: space, Key: r.key, Value: r.value, Lease: r.lease, Number: r.changed})
 		}
 	}

@@ -4,6 +4,6 @@
 // table to a segment in shared memory, and tells Calls what has become of this process's commands. Its locks and fields
 // are private: other packages read it through its methods, and change it only through the log.
 //
-// The package starts no goroutine, and opens no file or connection. It must not know the leader, other processes, the
+// The package opens no file or connection. It must not know the leader, other processes, the
 // settings of a node, or SQLSTATEs.
 package state

@@ -58,15 +58,32 @@ func (f *Machine) LeaseTime(id uint64, now time.Time, mayRenew func(logged uint6
 	return l.ttl, uint64(max(0, l.ends.Sub(now).Milliseconds()))
 }
 
-// ExtendRenewed extends the leases that may have been renewed in the memory of an earlier leader.
+// ExtendRenewed extends the leases of a KV when this member has become the leader. An earlier leader may have renewed
+// them in its memory for up to the given time, and their holders get as much time to find this leader.
 func (f *Machine) ExtendRenewed(by time.Duration) {
 	s := f.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, l := range s.leases[command.SpaceBytes] {
-		if latest := l.logged.Add(by); latest.After(l.ends) {
-			l.ends = latest
-		}
+		l.extend(l.logged.Add(by))
+		l.extend(endOf(min(l.ttl, uint64(by.Milliseconds()))))
+	}
+}
+
+// RestartLeases makes all leases of a KV start again with their full duration, in the memory of this process.
+func (f *Machine) RestartLeases() {
+	s := f.spaces
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, l := range s.leases[command.SpaceBytes] {
+		l.extend(endOf(l.ttl))
+	}
+}
+
+// extend makes the lease last until at least the given time.
+func (l *lease) extend(until time.Time) {
+	if until.After(l.ends) {
+		l.ends = until
 	}
 }
 

@@ -1,6 +1,12 @@
 package state
 
-import "github.com/raftproxy/raftproxy/cluster/internal/command"
+import (
+	"encoding/binary"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
 
 // KeyValue is a key with its value and attributes. It is never modified.
 type KeyValue struct {
@@ -33,3 +39,21 @@ func (r *KeyValue) Version() uint64 { return r.changes }
 
 // Lease returns the ID of the key's lease, or 0.
 func (r *KeyValue) Lease() uint64 { return r.lease }
+
+// usage returns the bytes that the key takes of its quota.
+func (r *KeyValue) usage() int64 { return command.Usage(1, uint64(len(r.key)+len(r.value))) }
+
+// hash returns the key's part of spaces.sum.
+func (r *KeyValue) hash(space command.Space) uint64 {
+	var numbers [7 * binary.MaxVarintLen64]byte
+	b := numbers[:0]
+	for _, n := range [...]uint64{uint64(space), r.revision, r.made, r.changes, r.lease, r.changed, uint64(len(r.key))} {
+		b = binary.AppendUvarint(b, n)
+	}
+	var sum xxhash.Digest
+	sum.Reset()
+	sum.Write(b)
+	sum.Write(r.key)
+	sum.Write(r.value)
+	return sum.Sum64()
+}

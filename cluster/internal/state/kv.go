@@ -2,7 +2,6 @@ package state
 
 import (
 	"errors"
-	"slices"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
@@ -22,7 +21,7 @@ func (f *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyVal
 	defer s.txn.RUnlock()
 	looked := 0
 	for _, o := range t.Choose(f.holds, nil, &out, &looked) {
-		found = append(found, slices.Clone(s.between(o.Space, o.Key, o.End)))
+		found = append(found, s.keys[o.Space].list(o.Key, o.End))
 	}
 	out.Revision = s.revision(command.SpaceBytes)
 	return out, found
@@ -30,44 +29,123 @@ func (f *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyVal
 
 // KVRange returns the keys of a range at a revision or, if at is 0, now. It also returns the current revision.
 func (f *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revision uint64, err error) {
+	var later []Event
 	s := f.spaces
 	s.txn.RLock()
-	defer s.txn.RUnlock()
-	revision = s.revision(command.SpaceBytes)
-	found = slices.Clone(s.between(command.SpaceBytes, key, end))
-	if at != 0 && at != revision {
-		found, err = s.history.rewind(found, key, end, at, revision)
+	switch revision = s.revision(command.SpaceBytes); {
+	case at == 0 || at == revision:
+	case at > revision:
+		err = ErrFutureRevision
+	case at < s.history.floor():
+		err = ErrCompacted
+	default:
+		later = s.history.since(at + 1)
+	}
+	if err == nil {
+		found = s.keys[command.SpaceBytes].list(key, end)
+	}
+	s.txn.RUnlock()
+	if len(later) > 0 {
+		found = rewind(found, key, end, later)
 	}
 	return found, revision, err
 }
 
-// KVRevisions returns the first revision whose changes are known, and the current one.
+// KVRevisions returns the first revision that is not compacted, and the current revision.
 func (f *Machine) KVRevisions() (first, now uint64) {
 	s := f.spaces
 	s.txn.RLock()
 	defer s.txn.RUnlock()
-	return s.history.first, s.revision(command.SpaceBytes)
+	return s.history.floor(), s.revision(command.SpaceBytes)
 }
 
 // KVChanges returns the changes from a revision on, and the current revision. more is closed when there are later
-// changes. With ErrCompacted, revision is the first one whose changes are known.
-func (f *Machine) KVChanges(from uint64) (events []Event, revision uint64, more <-chan struct{}, err error) {
+// changes. If withCompacted is set, from may be before the last compaction, until KVForget is called. With
+// ErrCompacted, revision is the lowest valid value of from.
+func (f *Machine) KVChanges(from uint64, withCompacted bool) (events []Event, revision uint64, more <-chan struct{}, err error) {
 	s := f.spaces
 	s.txn.Lock()
 	defer s.txn.Unlock()
-	if from < s.history.first {
-		return nil, s.history.first, nil, ErrCompacted
+	first := s.history.floor()
+	if withCompacted {
+		first = s.history.first
+	}
+	if from < first {
+		return nil, first, nil, ErrCompacted
 	}
 	return s.history.since(from), s.revision(command.SpaceBytes), s.history.more.wait(), nil
 }
 
-// KVUsage returns the bytes that the keys take of their quota.
-func (f *Machine) KVUsage() int64 { return f.spaces.kvUsage() }
-
-// KVMemory returns the memory that the keys and their history take.
-func (f *Machine) KVMemory() uint64 {
+// KVForget frees the changes before a revision that KVRevisions has returned as the first.
+func (f *Machine) KVForget(before uint64) {
 	s := f.spaces
-	s.txn.RLock()
-	defer s.txn.RUnlock()
-	return uint64(s.kvUsage() + s.history.size)
+	s.txn.Lock()
+	defer s.txn.Unlock()
+	if before > s.history.first {
+		s.history.forget(before)
+		s.noteKVSize()
+	}
+}
+
+// leaseCost is the number of bytes that a lease of a KV counts as.
+const leaseCost = 256
+
+// KVSize is the size of the parts of a KV, in bytes.
+type KVSize struct{ Keys, Leases, History int64 }
+
+// Total returns the size of all parts.
+func (s KVSize) Total() int64 { return s.Keys + s.Leases + s.History }
+
+// KVSize returns the size after the last transaction. It never blocks.
+func (f *Machine) KVSize() KVSize {
+	s := f.spaces
+	return KVSize{Keys: s.kvKeys.Load(), Leases: s.kvLeases.Load(), History: s.kvHistory.Load()}
+}
+
+// KVCost is an upper bound for the cost of a transaction, whichever branches it executes.
+type KVCost struct {
+	Keys, Leases int64 // growth of these parts of KVSize
+	Ranges       int   // number of conditions and operations with a range
+	Covered      int   // number of keys in these ranges
+}
+
+// KVCost returns the cost of executing a transaction now.
+func (f *Machine) KVCost(t *command.Txn) KVCost {
+	f.spaces.txn.RLock()
+	defer f.spaces.txn.RUnlock()
+	var c KVCost
+	c.addTxn(&f.spaces.keys[command.SpaceBytes], t)
+	return c
+}
+
+func (c *KVCost) addTxn(k *keyspace, t *command.Txn) {
+	for i := range t.If {
+		c.addRange(k, t.If[i].Key, t.If[i].End)
+	}
+	a, b := *c, *c
+	a.addBranch(k, t.Then)
+	b.addBranch(k, t.Else)
+	*c = KVCost{max(a.Keys, b.Keys), max(a.Leases, b.Leases), max(a.Ranges, b.Ranges), max(a.Covered, b.Covered)}
+}
+
+func (c *KVCost) addBranch(k *keyspace, branch []command.Operation) {
+	for i := range branch {
+		switch o := &branch[i]; {
+		case o.Op == command.OpTransaction:
+			c.addTxn(k, o.Inner)
+		case o.Op == command.OpSet:
+			c.Keys += k.growth(o)
+		case o.Op == command.OpGrant && o.Number != 0: // otherwise it renews a lease
+			c.Leases += leaseCost
+		default:
+			c.addRange(k, o.Key, o.End)
+		}
+	}
+}
+
+func (c *KVCost) addRange(k *keyspace, key, end []byte) {
+	if len(end) > 0 {
+		c.Ranges++
+		c.Covered += k.count(key, end)
+	}
 }

@@ -3,7 +3,6 @@ package state
 import (
 	"bytes"
 	"cmp"
-	"maps"
 	"slices"
 	"sort"
 
@@ -18,11 +17,14 @@ type Event struct {
 
 // kvHistory has the latest changes of a KV. Its length differs between members, since each of them limits its memory.
 type kvHistory struct {
-	first  uint64 // the history has all changes from this revision on
-	events []Event
-	size   int64
-	limit  int64     // 0 means maxHistory
-	more   broadcast // raised at the next change
+	first uint64 // the history has all changes from this revision on
+	// compacted is the revision of the last compaction. Earlier events are only kept for a moment, for clients that are
+	// about to read them: see KVForget.
+	compacted uint64
+	events    []Event
+	size      int64
+	limit     int64     // 0 means maxHistory
+	more      broadcast // raised at the next change
 }
 
 // maxHistory is the size at which a history forgets its older half.
@@ -45,6 +47,9 @@ func (h *kvHistory) add(e Event) {
 	h.forget(h.events[i-1].KV.revision + 1) // a transaction is forgotten completely or not at all
 }
 
+// floor returns the first revision that new reads may ask for.
+func (h *kvHistory) floor() uint64 { return max(h.first, h.compacted) }
+
 // size returns the memory of the event. The previous value belongs to an earlier event, or to the initial state.
 func (e *Event) size() int64 { return command.Usage(2, uint64(len(e.KV.key)+len(e.KV.value))) }
 
@@ -63,28 +68,23 @@ func (h *kvHistory) since(revision uint64) []Event {
 	return h.events[i:len(h.events):len(h.events)]
 }
 
-// rewind returns the keys of a range as they were at an earlier revision. found has the current ones.
-func (h *kvHistory) rewind(found []*KeyValue, key, end []byte, at, revision uint64) ([]*KeyValue, error) {
-	switch {
-	case at > revision:
-		return nil, ErrFutureRevision
-	case at < h.first:
-		return nil, ErrCompacted
-	}
-	then := make(map[string]*KeyValue)
-	for _, r := range found {
-		then[string(r.key)] = r
-	}
-	later := h.since(at + 1)
-	for i := len(later) - 1; i >= 0; i-- {
-		e := &later[i]
-		if !command.InRange(e.KV.key, key, end) {
-			continue
-		}
-		delete(then, string(e.KV.key))
-		if e.Prev != nil {
-			then[string(e.KV.key)] = e.Prev
+// rewind returns the keys of a range as they were before some events. found has the keys after them.
+func rewind(found []*KeyValue, key, end []byte, events []Event) []*KeyValue {
+	before := make(map[string]*KeyValue) // of the keys that have changed
+	for _, e := range slices.Backward(events) {
+		if command.InRange(e.KV.key, key, end) {
+			before[string(e.KV.key)] = e.Prev
 		}
 	}
-	return slices.SortedFunc(maps.Values(then), func(a, b *KeyValue) int { return bytes.Compare(a.key, b.key) }), nil
+	found = slices.DeleteFunc(found, func(r *KeyValue) bool {
+		_, changed := before[string(r.key)]
+		return changed
+	})
+	for _, r := range before {
+		if r != nil {
+			found = append(found, r)
+		}
+	}
+	slices.SortFunc(found, func(a, b *KeyValue) int { return bytes.Compare(a.key, b.key) })
+	return found
 }

@@ -20,7 +20,7 @@ func (f *Machine) Hold(keys []string, made uint64, lost *atomic.Bool) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, key := range keys {
-		if r := s.between(command.SpaceLocks, []byte(key), nil); len(r) == 0 || r[0].made != made {
+		if r := s.keys[command.SpaceLocks].get([]byte(key)); r == nil || r.made != made {
 			return false
 		}
 	}
@@ -41,7 +41,7 @@ func (f *Machine) Release(key string) {
 // notifyIfGone notifies the holder of a lock key if that key was deleted. The caller must hold mu.
 func (s *spaces) notifyIfGone(key string) {
 	h, held := s.held[key]
-	if r := s.between(command.SpaceLocks, []byte(key), nil); held && (len(r) == 0 || r[0].made != h.made) {
+	if r := s.keys[command.SpaceLocks].get([]byte(key)); held && (r == nil || r.made != h.made) {
 		h.lost.Store(true)
 		delete(s.held, key)
 	}
@@ -64,11 +64,11 @@ func (f *Machine) Place(key, from, end []byte) (first KeyValue, made uint64, ahe
 	s := f.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, r := range s.between(command.SpaceLocks, key, nil) {
+	if r := s.keys[command.SpaceLocks].get(key); r != nil {
 		made, own = r.made, s.awaitGone(r.key)
 	}
 	var before KeyValue
-	for _, r := range s.between(command.SpaceLocks, from, end) {
+	for r := range s.keys[command.SpaceLocks].between(from, end) {
 		if first.made == 0 || r.made < first.made {
 			first = *r
 		}

@@ -87,6 +87,9 @@ type Machine struct {
 	segment atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
 	changes Feed
 	states  states
+	// unverified is the state in the snapshot that was saved last, until VerifySnapshot has read it.
+	unverified atomic.Pointer[TableState]
+	damaged    atomic.Pointer[error] // result of VerifySnapshot
 	// saved and restored get the time that a snapshot has taken.
 	saved, restored func(time.Duration)
 	halted          atomic.Pointer[haltError]
@@ -144,7 +147,10 @@ func (f *Machine) Begin(first *command.Membership, limits command.Limits) {
 	f.limits.Store(&limits)
 }
 
-var _ raft.StateMachine = (*Machine)(nil)
+var (
+	_ raft.StateMachine = (*Machine)(nil)
+	_ raft.Verifier     = (*Machine)(nil)
+)
 
 // Apply applies committed commands, and then wakes the calls that wait for them.
 func (f *Machine) Apply(entries []raft.Entry) {

@@ -39,7 +39,7 @@ func testSeed(t testing.TB) uint64 {
 type machine struct {
 	*Machine
 	sess  *waiters
-	t     *testing.T
+	t     testing.TB
 	index uint64
 	runs  map[uint64]uint64 // by member: the number of the registered process
 }
@@ -117,7 +117,7 @@ func (ws *waiters) Terminated(removed, inDoubt bool) {
 	}
 }
 
-func newMachine(t *testing.T, self, run uint64) *machine {
+func newMachine(t testing.TB, self, run uint64) *machine {
 	t.Helper()
 	w, err := shm.Create(shm.Options{Path: filepath.Join(t.TempDir(), "table"), ArenaBytes: 4096, Slots: 16})
 	if err != nil {

@@ -1,8 +1,6 @@
 package state
 
 import (
-	"slices"
-
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/shm"
 )
@@ -48,14 +46,17 @@ func (f *Machine) Stalled() bool { return f.stalled.Load() != nil }
 func (f *Machine) Range(space command.Space, key, end []byte) []*KeyValue {
 	f.spaces.mu.RLock()
 	defer f.spaces.mu.RUnlock()
-	return slices.Clone(f.spaces.between(space, key, end))
+	return f.spaces.keys[space].list(key, end)
 }
 
 // Any reports whether Range would return a key.
 func (f *Machine) Any(space command.Space, key, end []byte) bool {
 	f.spaces.mu.RLock()
 	defer f.spaces.mu.RUnlock()
-	return len(f.spaces.between(space, key, end)) > 0
+	for range f.spaces.keys[space].between(key, end) {
+		return true
+	}
+	return false
 }
 
 // RecordsChanged returns a channel that is closed at the next change of the group's own records.

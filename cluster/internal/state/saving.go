@@ -64,6 +64,7 @@ func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 		f.log.Error().Err(err).Msg("snapshot not saved")
 		return raft.ErrSnapshotAborted
 	}
+	f.unverified.Store(&TableState{head.applied, head.hash + s.group.hash()})
 	report(f.saved, begin)
 	f.log.Info().Uint64("applied", head.applied).Uint64("keys", head.count).
 		Dur("took", time.Since(begin)).Msg("snapshot saved")

@@ -2,10 +2,9 @@ package state
 
 import (
 	"bufio"
-	"bytes"
 	"cmp"
+	"io"
 	"maps"
-	"math"
 	"slices"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
@@ -53,21 +52,22 @@ func (s *sessionState) sorted(which func(command.Outcome) bool) (seqs []uint64) 
 	return seqs
 }
 
-// section is a section that is being written.
-type section struct {
-	number uint64
-	bytes  bytes.Buffer
+// sections writes the sections. It encodes each of them twice, first to measure its length, since a section may be too
+// large to keep in memory.
+func (s *snapshotWriter) sections(g groupState) {
+	count := uint64(0)
+	g.eachSection(func(uint64, func(*snapshotWriter)) { count++ })
+	s.uvarint(count)
+	g.eachSection(func(number uint64, write func(*snapshotWriter)) {
+		measured := &snapshotWriter{w: bufio.NewWriter(io.Discard)}
+		write(measured)
+		s.uvarints(number, measured.size)
+		write(s)
+	})
 }
 
-func (s *snapshotWriter) sections(g groupState) {
-	var all []*section
-	add := func(number uint64, write func(out *snapshotWriter)) {
-		one := &section{number: number}
-		out := &snapshotWriter{w: bufio.NewWriter(&one.bytes)}
-		write(out)
-		_ = out.flush() // cannot fail: it writes to memory
-		all = append(all, one)
-	}
+// eachSection calls add for each section, with a function that writes its content.
+func (g groupState) eachSection(add func(number uint64, write func(*snapshotWriter))) {
 	add(sectionLevel, func(out *snapshotWriter) { out.uvarint(g.level) })
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
@@ -96,8 +96,8 @@ func (s *snapshotWriter) sections(g groupState) {
 		}
 		if k := &g.spaces.keys[space]; k.revision > 0 {
 			add(sectionKeys, func(out *snapshotWriter) {
-				out.uvarints(uint64(space), k.revision, uint64(len(k.records)))
-				for _, r := range k.records {
+				out.uvarints(uint64(space), k.revision, uint64(k.records.Len()))
+				for r := range k.records.Scan {
 					out.bytes(r.key)
 					out.bytes(r.value)
 					out.uvarints(r.revision, r.made, r.changes, r.lease, r.changed)
@@ -108,10 +108,8 @@ func (s *snapshotWriter) sections(g groupState) {
 	if g.level >= command.LevelHistory {
 		g.laterSections(add)
 	}
-	s.uvarint(uint64(len(all)))
-	for _, one := range all {
-		s.uvarint(one.number)
-		s.bytes(one.bytes.Bytes())
+	if g.limits.KVQuota > 0 { // a restored group can have this limit before level 6
+		add(sectionLimits, func(out *snapshotWriter) { out.uvarint(uint64(g.limits.KVQuota)) })
 	}
 }
 
@@ -150,137 +148,10 @@ func (g groupState) laterSections(add func(number uint64, write func(*snapshotWr
 			})
 		}
 	}
-	if g.limits.KVQuota > 0 {
-		add(sectionLimits, func(out *snapshotWriter) { out.uvarint(uint64(g.limits.KVQuota)) })
-	}
 }
 
 func (s *snapshotWriter) uvarints(numbers ...uint64) {
 	for _, n := range numbers {
 		s.uvarint(n)
-	}
-}
-
-// sections reads the sections into g, which already contains all preceding fields.
-func (s *snapshotReader) sections(g *groupState) {
-	g.spaces = newSpaces()
-	for count := s.uvarint(); count > 0 && s.err == nil; count-- {
-		number, text := s.uvarint(), s.bytes(nil, math.MaxInt32)
-		if s.err != nil {
-			return
-		}
-		d := sectionDecoder{command.Decoder{Rest: text}}
-		switch number {
-		case sectionLevel:
-			if g.level = d.Number(); g.level > command.KnownLevel {
-				s.fail(&command.VersionError{What: "level", Got: g.level, Want: command.KnownLevel})
-			}
-		case sectionOutcomes:
-			d.outcomes(g.sessions)
-		case sectionLeases:
-			d.leases(g.spaces)
-		case sectionKeys:
-			d.keys(g.spaces)
-		case sectionHistory:
-			d.history(&g.spaces.history)
-		case sectionRefusals:
-			d.refusals(g.sessions)
-		case sectionLimits:
-			g.limits.KVQuota = int64(d.Number())
-			d.Failed = d.Failed || g.limits.KVQuota <= 0
-		default:
-			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionLimits})
-		}
-		s.check(!d.Failed && d.Unknown == nil && len(d.Rest) == 0, "section %d of %d bytes", number, len(text))
-	}
-	s.check(g.level > 0, "it has no level")
-}
-
-// sectionDecoder reads the fields of one section.
-type sectionDecoder struct{ command.Decoder }
-
-func (d *sectionDecoder) outcomes(of map[uint64]*sessionState) {
-	s := of[d.Number()]
-	d.Failed = d.Failed || s == nil
-	for n := d.Number(); n > 0 && !d.Failed; n-- {
-		distance, held, revision := d.Number(), d.Number(), d.Number()
-		if before, ok := s.outcomes[s.low+distance]; !ok || before != (command.Outcome{}) {
-			d.Failed = true
-			return
-		}
-		s.outcomes[s.low+distance] = command.Outcome{Held: held, Revision: revision}
-	}
-}
-
-func (d *sectionDecoder) leases(into *spaces) {
-	space := d.Space()
-	d.Failed = d.Failed || into.leased(space) // a second section
-	for n := d.Number(); n > 0 && !d.Failed; n-- {
-		id := d.Number()
-		l := &lease{ttl: d.Number(), renewal: d.Number(), remaining: d.Number(), stays: d.Number() == 1, keys: make(map[string]struct{})}
-		d.Failed = d.Failed || into.granted(space, id)
-		into.put(space, id, l)
-	}
-}
-
-func (d *sectionDecoder) keys(into *spaces) {
-	space := d.Space()
-	k := &into.keys[space]
-	d.Failed = d.Failed || k.revision > 0 // a second section
-	k.revision = d.Number()
-	for n := d.Number(); n > 0 && !d.Failed; n-- {
-		r := &KeyValue{key: bytes.Clone(d.Bytes(command.MaxKey)), value: bytes.Clone(d.Bytes(command.MaxValue))}
-		r.revision, r.made, r.changes, r.lease, r.changed = d.Number(), d.Number(), d.Number(), d.Number(), d.Number()
-		if last := len(k.records) - 1; last >= 0 && bytes.Compare(k.records[last].key, r.key) >= 0 {
-			d.Failed = true
-		}
-		into.insert(space, r)
-	}
-	d.Failed = d.Failed || k.revision == 0
-}
-
-func (d *sectionDecoder) history(h *kvHistory) {
-	d.Failed = d.Failed || h.first > 0 || len(h.events) > 0 // a second section
-	h.first = d.Number()
-	latest := make(map[string]*KeyValue) // keys after the events so far
-	var last uint64
-	for n := d.Number(); n > 0 && !d.Failed; n-- {
-		key := bytes.Clone(d.Bytes(command.MaxKey))
-		e := Event{KV: d.keyVersion(key)}
-		prev := latest[string(key)]
-		if prev == nil {
-			prev = d.keyVersion(key)
-		}
-		if prev.changes > 0 {
-			e.Prev = prev
-		}
-		d.Failed = d.Failed || e.KV.revision < last
-		latest[string(key)], last = e.KV, e.KV.revision
-		// Snapshots of level 6 can begin with the rest of a transaction that was forgotten while it was applied.
-		if e.KV.revision >= h.first {
-			h.events = append(h.events, e)
-			h.size += e.size()
-		}
-	}
-}
-
-func (d *sectionDecoder) keyVersion(key []byte) *KeyValue {
-	r := &KeyValue{key: key, revision: d.Number(), changes: d.Number()}
-	if r.changes > 0 {
-		r.value, r.made, r.lease = bytes.Clone(d.Bytes(command.MaxValue)), d.Number(), d.Number()
-	}
-	return r
-}
-
-func (d *sectionDecoder) refusals(of map[uint64]*sessionState) {
-	s := of[d.Number()]
-	d.Failed = d.Failed || s == nil
-	for n := d.Number(); n > 0 && !d.Failed; n-- {
-		seq, reason, space := s.low+d.Number(), command.Refusal(d.Number()), command.Space(d.Number())
-		if s.outcomes[seq].Refused != command.ExceedsQuota || reason == command.NotRefused || reason >= command.UnknownRefusal || space >= command.SpaceCount {
-			d.Failed = true
-			return
-		}
-		s.outcomes[seq] = command.Outcome{Refused: reason, Space: space}
 	}
 }

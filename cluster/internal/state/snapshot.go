@@ -87,6 +87,16 @@ func cloneSessions(all map[uint64]*sessionState) map[uint64]*sessionState {
 // writeSnapshot writes a snapshot to w. It regularly calls interrupted, and stops if that returns an error.
 func writeSnapshot(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
 	group groupState, interrupted func() error) error {
+	checksum, err := writeContent(w, head, records, group, interrupted)
+	if err == nil {
+		_, err = w.Write(checksum)
+	}
+	return err
+}
+
+// writeContent is like writeSnapshot, but returns the last field instead of writing it.
+func writeContent(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
+	group groupState, interrupted func() error) (checksum []byte, err error) {
 	sum := xxhash.New()
 	out := &snapshotWriter{w: bufio.NewWriterSize(io.MultiWriter(w, sum), 64<<10)}
 	version := group.version()
@@ -100,7 +110,7 @@ func writeSnapshot(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
 	for e := range records {
 		if written%stride == 0 {
 			if err := interrupted(); err != nil {
-				return err
+				return nil, err
 			}
 		}
 		written++
@@ -112,30 +122,31 @@ func writeSnapshot(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
 			out.uvarint(e.Token)
 		}
 		if out.err != nil {
-			return out.err
+			return nil, out.err
 		}
 	}
 	if written != head.count {
-		return fmt.Errorf("snapshot has %d keys, expected %d", written, head.count)
+		return nil, fmt.Errorf("snapshot has %d keys, expected %d", written, head.count)
 	}
 	out.group(group, version)
 	if err := out.flush(); err != nil {
-		return err
+		return nil, err
 	}
-	_, err := w.Write(binary.LittleEndian.AppendUint64(nil, sum.Sum64()))
-	return err
+	return binary.LittleEndian.AppendUint64(nil, sum.Sum64()), nil
 }
 
 // snapshotWriter keeps the first error in err and writes nothing after it.
 type snapshotWriter struct {
-	w   *bufio.Writer
-	buf [binary.MaxVarintLen64]byte
-	err error
+	w    *bufio.Writer
+	buf  [binary.MaxVarintLen64]byte
+	size uint64 // bytes written so far
+	err  error
 }
 
 func (s *snapshotWriter) fixed(b []byte) {
 	if s.err == nil {
 		_, s.err = s.w.Write(b)
+		s.size += uint64(len(b))
 	}
 }
 
@@ -219,11 +230,15 @@ type snapshotReader struct {
 	in      *bufio.Reader
 	sum     *xxhash.Digest
 	one     [1]byte
-	version byte
-	left    uint64 // number of records that have not been read
-	entry   shm.Entry
-	group   groupState // valid after next has returned io.EOF
-	err     error
+	scratch []byte
+	size    uint64 // bytes read so far
+	// onlyHash omits the keys, the leases and the history from group.spaces, so that they need no memory.
+	onlyHash bool
+	version  byte
+	left     uint64 // number of records that have not been read
+	entry    shm.Entry
+	group    groupState // valid after next has returned io.EOF
+	err      error
 }
 
 // newSnapshotReader reads the head. The checksum is verified only when next returns io.EOF. Before that, all data may
@@ -378,6 +393,7 @@ func (s *snapshotReader) fixed(b []byte) {
 		return
 	}
 	s.sum.Write(b)
+	s.size += uint64(len(b))
 }
 
 func (s *snapshotReader) uvarint() uint64 {
@@ -416,6 +432,7 @@ func (c checksumReader) ReadByte() (byte, error) {
 	if err == nil {
 		c.s.one[0] = b
 		c.s.sum.Write(c.s.one[:])
+		c.s.size++
 	}
 	return b, err
 }

@@ -89,12 +89,16 @@ func spacesGroup() groupState {
 		g.spaces.put(command.SpaceTable, id+1, &lease{ttl: 11, renewal: 21, remaining: id, keys: map[string]struct{}{}})
 	}
 	for i, key := range []string{"a", "b", "c\x00"} {
-		g.spaces.change(uint64(i+1), &command.Operation{Op: command.OpSet, Space: command.SpaceLocks, Key: []byte(key), Value: []byte("v"), Lease: uint64(i), Changed: 7})
+		g.spaces.set(uint64(i+1), &command.Operation{Op: command.OpSet, Space: command.SpaceLocks, Key: []byte(key), Value: []byte("v"), Lease: uint64(i), Changed: 7})
 	}
 	g.spaces.keys[command.SpaceLocks].index = 0
 	for i, o := range []command.Operation{{Key: []byte("a")}, {Key: []byte("a")}, {Key: []byte("b"), Lease: 3}, {Key: []byte("a")}, {Op: command.OpDelete, Key: []byte("a")}, {Key: []byte("a")}} {
 		o.Op, o.Space, o.Value = max(o.Op, command.OpSet), command.SpaceBytes, []byte{byte(i)}
-		g.spaces.change(uint64(i+1), &o)
+		if o.Op == command.OpSet {
+			g.spaces.set(uint64(i+1), &o)
+		} else {
+			g.spaces.delete(uint64(i+1), &o)
+		}
 	}
 	g.spaces.keys[command.SpaceBytes].index = 0
 	g.spaces.history.forget(3) // so that two keys have a version before their first event
@@ -143,7 +147,7 @@ func TestSnapshotVersions(t *testing.T) {
 	for i, group := range groups {
 		raw := encode(t, nil, group)
 		_, _, got, err := decode(raw)
-		if err != nil || raw[0] != versions[i] || !reflect.DeepEqual(got, group) {
+		if err != nil || raw[0] != versions[i] || diffGroups(got, group) != "" {
 			t.Errorf("version %d was written as %d: %v", versions[i], raw[0], err)
 		}
 	}
@@ -204,7 +208,7 @@ func FuzzSnapshot(f *testing.F) {
 			return
 		}
 		_, again, group2, err := decode(encode(t, content, group))
-		if err != nil || !maps.Equal(content, again) || !reflect.DeepEqual(group, group2) {
+		if err != nil || !maps.Equal(content, again) || diffGroups(group, group2) != "" {
 			t.Fatalf("encoding it again has changed it (%v)", err)
 		}
 	})

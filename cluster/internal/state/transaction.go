@@ -20,16 +20,13 @@ func (f *Machine) holds(c *command.Condition) bool {
 		e, ok := f.w.Get(c.Key)
 		return (ok || c.Target != command.Value) && c.Compare(command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token})
 	}
-	all := f.spaces.between(c.Space, c.Key, c.End)
-	if len(all) == 0 {
-		return c.Target != command.Value && c.Compare(command.Attributes{})
-	}
-	for _, r := range all {
-		if !c.Compare(r.attributes()) {
+	empty := true
+	for r := range f.spaces.keys[c.Space].between(c.Key, c.End) {
+		if empty = false; !c.Compare(r.attributes()) {
 			return false
 		}
 	}
-	return true
+	return !empty || c.Target != command.Value && c.Compare(command.Attributes{})
 }
 
 // transact executes a transaction. If it returns an error, the state machine halts.
@@ -55,7 +52,7 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 			defer f.spaces.endTxn(index)
 		}
 		if own && (o.Op == command.OpSet || o.Op == command.OpDelete || o.Op == command.OpRead) {
-			found = append(found, slices.Clone(f.spaces.between(o.Space, o.Key, o.End)))
+			found = append(found, f.spaces.keys[o.Space].list(o.Key, o.End))
 		}
 		if o.Changed = c.Time; o.Op == command.OpSet && o.Number != 0 {
 			o.Changed = o.Number
@@ -81,7 +78,7 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 		case command.OpCheckpoint:
 			f.spaces.checkpoint(o)
 		case command.OpCompact:
-			f.spaces.history.forget(o.Number)
+			f.spaces.history.compacted = max(f.spaces.history.compacted, o.Number)
 		case command.OpLimit:
 			next, _ := f.limits.Load().With(string(o.Key), o.Number)
 			f.limits.Store(&next)
@@ -103,7 +100,7 @@ func (f *Machine) missing(chosen []*command.Operation) command.Refusal {
 	for _, o := range chosen {
 		switch {
 		case o.Options&command.MustExist == 0:
-		case o.Options&(command.KeepLease|command.KeepValue) != 0 && len(f.spaces.between(o.Space, o.Key, nil)) == 0:
+		case o.Options&(command.KeepLease|command.KeepValue) != 0 && f.spaces.keys[o.Space].get(o.Key) == nil:
 			return command.KeyNotFound
 		case o.Lease != 0 && !f.spaces.granted(o.Space, o.Lease):
 			return command.LeaseNotFound
@@ -114,10 +111,14 @@ func (f *Machine) missing(chosen []*command.Operation) command.Refusal {
 
 // change changes keys in any key space.
 func (f *Machine) change(index uint64, o *command.Operation) error {
-	if o.Space == command.SpaceTable {
+	switch {
+	case o.Space == command.SpaceTable:
 		return f.write(index, o)
+	case o.Op == command.OpSet:
+		f.spaces.set(index, o)
+	default:
+		f.spaces.delete(index, o)
 	}
-	f.spaces.change(index, o)
 	return nil
 }
 
@@ -125,14 +126,9 @@ func (f *Machine) change(index uint64, o *command.Operation) error {
 func (f *Machine) allows(chosen []*command.Operation) bool {
 	more := [command.SpaceCount]int64{}
 	for _, o := range chosen {
-		if o.Op != command.OpSet || o.Space == command.SpaceTable {
-			continue
+		if o.Op == command.OpSet && o.Space != command.SpaceTable {
+			more[o.Space] += f.spaces.keys[o.Space].growth(o) // existing keys can change in a full space unless they grow
 		}
-		size := command.Usage(1, uint64(len(o.Key)+len(o.Value)))
-		for _, old := range f.spaces.between(o.Space, o.Key, nil) {
-			size -= command.Usage(1, uint64(len(old.key)+len(old.value)))
-		}
-		more[o.Space] += max(0, size) // existing keys can change in a full space unless they grow
 	}
 	return f.fits(chosen) && f.spaces.fit(more, f.limits.Load().EffectiveKVQuota())
 }

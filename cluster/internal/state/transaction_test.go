@@ -1,11 +1,6 @@
 package state
 
 import (
-	"bytes"
-	"fmt"
-	"maps"
-	"math/rand/v2"
-	"reflect"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
@@ -68,18 +63,18 @@ func TestTransactions(t *testing.T) {
 		if out.Held != 2 || out.Revision != 1002 {
 			t.Errorf("%+v", out)
 		}
-		if a := m.spaces.between(space, key("a"), nil)[0]; string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
+		if a := m.spaces.keys[space].list(key("a"), nil)[0]; string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
 			t.Errorf("%+v", a)
 		}
-		if b := m.spaces.between(space, key("b"), nil)[0]; string(b.value) != "2" || b.changes != 2 {
+		if b := m.spaces.keys[space].list(key("b"), nil)[0]; string(b.value) != "2" || b.changes != 2 {
 			t.Errorf("%+v", b)
 		}
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7, Renewal: 1}}})
-		if all := m.spaces.between(space, key("a"), key("z")); len(all) != 3 {
+		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 3 {
 			t.Errorf("revoking another renewal leaves %d keys", len(all))
 		}
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7}}})
-		if all := m.spaces.between(space, key("a"), key("z")); len(all) != 1 || string(all[0].key) != "b" {
+		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 1 || string(all[0].key) != "b" {
 			t.Errorf("revoking the lease leaves %d keys", len(all))
 		}
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("a"), End: key(command.NoEnd)}}})
@@ -126,77 +121,5 @@ func TestLevelBeginsOnce(t *testing.T) {
 	m.feed(level)
 	if at := m.w.Stats().Revision; at != 1001 || m.changes.chapters[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
 		t.Errorf("the revision is %d, changes are known from %d on", at, m.changes.chapters[0].since)
-	}
-}
-
-// TestSnapshotsPreserveState applies random transactions on three members. One applies all of them, and the others
-// sometimes restore its snapshot instead. All must have the same state.
-func TestSnapshotsPreserveState(t *testing.T) {
-	rnd := rand.New(rand.NewPCG(3, testSeed(t)))
-	name := func() []byte { return fmt.Append(nil, "k", rnd.IntN(8)) }
-	number := func() uint64 { return uint64(rnd.IntN(4)) }
-	var random func(depth int) *command.Txn
-	operations := func(depth int) (ops []command.Operation) {
-		for range rnd.IntN(4) {
-			o := command.Operation{Op: command.Opcode(1 + rnd.IntN(int(command.OpCheckpoint))), Space: command.Space(rnd.IntN(int(command.SpaceCount))), Key: name(), End: []byte{}, Value: name(), Lease: number(), Number: number(), Options: command.Options(rnd.IntN(2)) * command.WithGranted}
-			if o.Options = o.Options | command.Options(rnd.IntN(2))*command.KeepLease; o.Op == command.OpTransaction {
-				if depth > 3 {
-					continue
-				}
-				o.Inner = random(depth + 1)
-			}
-			ops = append(ops, o)
-		}
-		return ops
-	}
-	random = func(depth int) *command.Txn {
-		tx := &command.Txn{}
-		for range rnd.IntN(3) {
-			tx.If = append(tx.If, command.Condition{Target: []command.Target{command.Value, command.ModRevision, command.LeaseID, command.TargetGranted}[rnd.IntN(4)], Relation: command.Relation(1 + rnd.IntN(4)),
-				Space: command.Space(rnd.IntN(int(command.SpaceCount))), Key: name(), Value: name(), Number: number()})
-		}
-		tx.Then, tx.Else = operations(depth), operations(depth)
-		return tx
-	}
-	all := []*machine{newMachine(t, 1, 1), newMachine(t, 2, 1), newMachine(t, 3, 1)}
-	for _, m := range all {
-		m.index = 100
-		m.feed(command.Command{Kind: command.KindRegister, Origin: originOf(4, 1), Member: memberWithID(4)}, command.Command{Kind: command.KindLevel, Level: command.LevelRecords, Revision: 1000})
-	}
-	for seq := uint64(1); seq < 3000; seq++ {
-		c := command.Command{Kind: command.KindTransaction, Origin: originOf(4, 1), Seq: seq, Low: max(5, seq) - 4, Time: seq, Space: command.Space(rnd.IntN(int(command.SpaceCount))), Txn: *random(1)}
-		if rnd.IntN(4) == 0 {
-			c = command.Command{Kind: command.KindWrite, Origin: originOf(4, 1), Seq: seq, Low: c.Low, Time: seq, Txn: command.Txn{Then: []command.Operation{{Op: command.Opcode(1 + rnd.IntN(2)), Key: name(), Value: name()}}}}
-		}
-		raw := command.Append(nil, &c)
-		if m := all[1+rnd.IntN(2)]; rnd.IntN(50) == 0 {
-			if err := m.RestoreSnapshot(bytes.NewReader(all[0].snapshot()), nil); err != nil {
-				t.Fatal(err)
-			}
-		}
-		for _, m := range all {
-			m.index++
-			m.Apply([]raft.Entry{{Index: m.index, Cmd: raw}})
-			if f := m.Fault(); f != nil {
-				t.Fatal(f)
-			}
-		}
-		for i, m := range all[1:] {
-			if m.hash() != all[0].hash() || m.w.Stats().Revision != all[0].w.Stats().Revision || !maps.Equal(m.sessions[originOf(4, 1)].outcomes, all[0].sessions[originOf(4, 1)].outcomes) {
-				t.Fatalf("after %d: member %d differs", seq, i+2)
-			}
-		}
-	}
-	for _, m := range all[1:] {
-		for space := range command.SpaceCount {
-			if !reflect.DeepEqual(m.spaces.keys[space].records, all[0].spaces.keys[space].records) {
-				t.Errorf("the keys of space %d differ", space)
-			}
-			for id, l := range all[0].spaces.leases[space] {
-				if got := m.spaces.leases[space][id]; got == nil || !maps.Equal(got.keys, l.keys) {
-					t.Errorf("lease %d of space %d is %+v, not %+v", id, space, got, l)
-				}
-			}
-		}
 	}
 }

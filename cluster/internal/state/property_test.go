@@ -1,0 +1,302 @@
+package state
+
+import (
+	"bytes"
+	"cmp"
+	"flag"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+var runsFlag = flag.Int("state.runs", 8, "number of logs that TestEveryStateIsSaved applies")
+
+// TestEveryStateIsSaved applies a random log with commands of all kinds, under small limits. After each entry, the
+// state must pass the verification, and be the same after it is saved and loaded. A member that has loaded an earlier
+// snapshot and applied the rest of the log must have that state, too.
+func TestEveryStateIsSaved(t *testing.T) {
+	seed, reached := testSeed(t), make(map[string]bool)
+	for run := range *runsFlag {
+		log := &randomLog{Rand: rand.New(rand.NewPCG(seed, uint64(run))), of: newMachine(t, 1, 1)}
+		m, loaded, follower := log.of, newMachine(t, 1, 1), newMachine(t, 1, 1)
+		for _, one := range []*machine{m, loaded, follower} {
+			one.spaces.history.limit = 3000
+		}
+		for range 400 {
+			m.index++
+			entry := []raft.Entry{{Index: m.index, Cmd: log.next()}}
+			before := m.spaces.history.first
+			m.Apply(entry)
+			follower.Apply(entry)
+			snapshot := m.snapshot()
+			if err := m.VerifySnapshot(bytes.NewReader(snapshot)); err != nil {
+				t.Fatalf("run %d, entry %d: %v", run, m.index, err)
+			}
+			if err := loaded.restore(bytes.NewReader(snapshot), nil); err != nil {
+				t.Fatalf("run %d, entry %d: %v", run, m.index, err)
+			}
+			if diff := diffMachines(m, loaded, true); diff != "" {
+				t.Fatalf("run %d, entry %d: after loading, %s", run, m.index, diff)
+			}
+			if diff := diffMachines(m, follower, false); diff != "" {
+				t.Fatalf("run %d, entry %d: on the follower, %s", run, m.index, diff)
+			}
+			if log.IntN(20) == 0 {
+				checkBackup(t, m)
+				if err := follower.restore(bytes.NewReader(snapshot), nil); err != nil {
+					t.Fatal(err)
+				}
+			}
+			noteReached(reached, m, before)
+			if log.IntN(10) == 0 {
+				m.KVForget(m.spaces.history.floor())
+			}
+		}
+	}
+	for _, want := range []string{"refusal 1 in space 0", "refusal 1 in space 2", "refusal 2 in space 0", "refusal 3 in space 0",
+		"trimmed", "forgot the running transaction", "compacted", "learner", "version 1", "version 4"} {
+		if !reached[want] {
+			t.Errorf("no state has %q, only %q", want, slices.Sorted(maps.Keys(reached)))
+		}
+	}
+}
+
+// noteReached notes the rare features of a state. first was the first revision of the history before the last entry.
+func noteReached(reached map[string]bool, m *machine, first uint64) {
+	for _, s := range m.sessions {
+		for _, o := range s.outcomes {
+			reached[fmt.Sprintf("refusal %d in space %d", o.Refused, o.Space)] = true
+		}
+	}
+	h := &m.spaces.history
+	for name, is := range map[string]bool{
+		"trimmed":                        h.first > first && len(h.events) > 0,
+		"forgot the running transaction": h.first > m.spaces.revision(command.SpaceBytes),
+		"compacted":                      h.compacted > h.first,
+		"learner":                        len(m.Members().NonVoters()) > 0,
+		fmt.Sprint("version ", m.PrepareSnapshot().(*savedState).group.version()): true,
+	} {
+		if is {
+			reached[name] = true
+		}
+	}
+}
+
+// checkBackup checks that a backup has the keys of a machine, and quotas with room for them.
+func checkBackup(t *testing.T, m *machine) {
+	t.Helper()
+	var raw bytes.Buffer
+	if err := m.WriteBackup(&raw, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error { return nil }); err != nil {
+		t.Fatal(err)
+	}
+	content := make(map[string]string)
+	b, err := ReadBackup(&raw, func(e shm.Entry) error {
+		content[string(e.Key)] = string(e.Value)
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	m.wantContent(content)
+	for _, space := range []command.Space{command.SpaceBytes, command.SpaceRecords} {
+		if got, want := b.spaces.keys[space].records.Items(), m.spaces.keys[space].records.Items(); !sameKeys(got, want) {
+			t.Fatalf("the backup has %d keys of space %d, the state has %d", len(got), space, len(want))
+		}
+	}
+	if used := m.KVSize().Keys; used > b.Limits.EffectiveKVQuota() {
+		t.Fatalf("the keys of the backup take %d bytes, but its limits are %+v", used, b.Limits)
+	}
+}
+
+// randomLog returns random commands that members could propose, given the state of a machine.
+type randomLog struct {
+	*rand.Rand
+	of   *machine
+	seq  uint64
+	past [][]byte
+}
+
+func (l *randomLog) next() []byte {
+	if len(l.past) > 0 && l.IntN(20) == 0 {
+		return l.past[max(0, len(l.past)-1-l.IntN(10))] // a duplicate
+	}
+	c := l.command()
+	l.past = append(l.past, command.Append(nil, &c))
+	return l.past[len(l.past)-1]
+}
+
+func (l *randomLog) command() command.Command {
+	level := l.of.Level()
+	member := command.Member{Number: 2 + l.Uint64N(10), Address: fmt.Sprint("host:", l.IntN(3)), Role: command.Role(l.IntN(int(command.Learner) + 1))}
+	member.ID = raft.ID(member.Number)
+	switch n := l.IntN(100); {
+	case n < 8 && level < command.KnownLevel:
+		return command.Command{Kind: command.KindLevel, Level: max(level+1, command.LevelTransaction), Revision: l.Uint64N(1000)}
+	case n < 14:
+		return command.Command{Kind: command.KindRegister, Member: member, Origin: 1 + l.Uint64N(1<<40), Replaces: l.of.OriginOf(member.ID)}
+	case n < 18:
+		return command.Command{Kind: pick(l, command.KindSetMember, command.KindAddMember, command.KindSetRole, command.KindRemoveMember), Member: member}
+	case n < 22:
+		return command.Command{Kind: command.KindLimit, Txn: command.Txn{Then: []command.Operation{l.limit()}}}
+	}
+	l.seq++
+	c := command.Command{Kind: command.KindWrite, Origin: pick(l, slices.Sorted(maps.Keys(l.of.sessions))...), Seq: l.seq, Low: max(9, l.seq) - 8, Time: l.seq}
+	if level == 0 || l.IntN(5) == 0 {
+		for range 1 + l.IntN(3) {
+			c.Txn.Then = append(c.Txn.Then, command.Operation{Op: pick(l, command.OpSet, command.OpSet, command.OpDelete), Key: l.key(), Value: l.value()})
+		}
+		return c
+	}
+	c.Kind, c.Txn = command.KindTransaction, *l.txn(1)
+	if level >= command.LevelHistory { // snapshots of lower levels do not store the space of a refusal
+		c.Space = l.space()
+	}
+	return c
+}
+
+func pick[T any](l *randomLog, of ...T) T { return of[l.IntN(len(of))] }
+
+func (l *randomLog) key() []byte { return fmt.Append(nil, "k", l.IntN(40)) }
+func (l *randomLog) value() []byte {
+	return bytes.Repeat([]byte{byte('a' + l.IntN(2))}, pick(l, 0, 1, 1, 20, 300))
+}
+
+func (l *randomLog) space() command.Space {
+	all := []command.Space{command.SpaceTable, command.SpaceLocks, command.SpaceRecords, command.SpaceBytes, command.SpaceBytes, command.SpaceBytes}
+	switch l.of.Level() {
+	case command.LevelTransaction:
+		all = all[:2]
+	case command.LevelRecords:
+		all = all[:3]
+	}
+	return pick(l, all...)
+}
+
+// end returns the end of a range in a key space, which is usually empty.
+func (l *randomLog) end(space command.Space) []byte {
+	if space == command.SpaceTable || l.IntN(8) > 0 {
+		return nil
+	}
+	return pick(l, l.key(), []byte(command.NoEnd))
+}
+
+func (l *randomLog) limit() command.Operation {
+	name := pick(l, command.LimitQuota, command.LimitQuota, command.LimitMaxValueSize)
+	if l.of.Level() >= command.LevelHistory && l.IntN(2) == 0 {
+		name = command.LimitKVQuota
+	}
+	return command.Operation{Op: command.OpLimit, Key: []byte(name), Number: pick[uint64](l, 500, 2000, 9000, 9000)}
+}
+
+func (l *randomLog) txn(depth int) *command.Txn {
+	t := &command.Txn{Then: l.operations(depth), Else: l.operations(depth)}
+	for range l.IntN(3) {
+		c := command.Condition{Space: l.space(), Relation: command.Relation(1 + l.IntN(4)), Key: l.key(), Value: l.value(), Number: l.Uint64N(4)}
+		c.End, c.Target = l.end(c.Space), pick(l, command.Value, command.ModRevision, command.LeaseID, command.TargetGranted)
+		if c.Space != command.SpaceTable && l.IntN(3) == 0 {
+			c.Target = pick(l, command.CreateRevision, command.Version)
+		}
+		t.If = append(t.If, c)
+	}
+	return t
+}
+
+func (l *randomLog) operations(depth int) (all []command.Operation) {
+	for range pick(l, 0, 1, 2, 3, 12) {
+		o := command.Operation{Op: command.OpSet, Space: l.space(), Key: l.key(), Lease: l.Uint64N(4)}
+		switch n := l.IntN(40); {
+		case n < 24:
+			o.Value, o.Options = l.value(), pick(l, 0, 0, command.KeepLease, command.WithGranted)
+			if o.Space == command.SpaceBytes && l.IntN(8) == 0 {
+				o.Options = command.MustExist | pick(l, 0, command.KeepLease, command.KeepValue)
+			}
+		case n < 30:
+			o.Op, o.End = pick(l, command.OpDelete, command.OpDelete, command.OpRead), l.end(o.Space)
+		case n < 37:
+			o.Op, o.Number = pick(l, command.OpGrant, command.OpGrant, command.OpRevoke, command.OpCheckpoint), 1000*l.Uint64N(4)
+			o.Options, o.Renewal = pick(l, 0, command.StaysEmpty), pick(l, 0, l.of.index-1)
+		case n < 38 && o.Space == command.SpaceBytes:
+			now := l.of.spaces.revision(o.Space)
+			o.Op, o.Number = command.OpCompact, now-min(now, l.Uint64N(5))
+		case depth < 3:
+			o.Op, o.Inner = command.OpTransaction, l.txn(depth+1)
+		}
+		all = append(all, o)
+	}
+	return all
+}
+
+// diffMachines describes a difference between two states, or returns "". Members may keep histories of different
+// lengths, so they are only compared if withHistory is set.
+func diffMachines(a, b *machine, withHistory bool) string {
+	if err := cmp.Or(a.Fault(), b.Fault()); err != nil {
+		return err.Error()
+	}
+	entries := func(m *machine) map[string]string {
+		all := make(map[string]string)
+		for e := range m.w.Picture().Entries() {
+			all[string(e.Key)] = fmt.Sprint(e.Revision, e.Note, string(e.Value))
+		}
+		return all
+	}
+	if a.hash() != b.hash() || a.w.Stats().Revision != b.w.Stats().Revision || !maps.Equal(entries(a), entries(b)) {
+		return "the tables differ"
+	}
+	for space := range command.SpaceCount {
+		if !maps.EqualFunc(a.spaces.leases[space], b.spaces.leases[space], func(x, y *lease) bool { return maps.Equal(x.keys, y.keys) }) {
+			return fmt.Sprintf("the keys of the leases of space %d differ", space)
+		}
+	}
+	if x, y := a.KVSize(), b.KVSize(); x.Keys != y.Keys || x.Leases != y.Leases {
+		return fmt.Sprintf("the sizes are %+v and %+v", x, y)
+	}
+	x, y := a.PrepareSnapshot().(*savedState).group, b.PrepareSnapshot().(*savedState).group
+	if !withHistory && x.spaces != nil && y.spaces != nil {
+		x.spaces.history, y.spaces.history = kvHistory{}, kvHistory{}
+	}
+	return diffGroups(x, y)
+}
+
+// diffGroups describes a difference in the parts of two states that snapshots contain, or returns "".
+func diffGroups(a, b groupState) string {
+	x, y := a.spaces, b.spaces
+	if a.spaces, b.spaces = nil, nil; !reflect.DeepEqual(a, b) || (x == nil) != (y == nil) {
+		return fmt.Sprintf("the groups are %+v and %+v", a, b)
+	}
+	if x == nil {
+		return ""
+	}
+	for space := range command.SpaceCount {
+		k, l := &x.keys[space], &y.keys[space]
+		if k.revision != l.revision || k.usage != l.usage || !sameKeys(k.records.Items(), l.records.Items()) {
+			return fmt.Sprintf("the keys of space %d differ", space)
+		}
+		if !maps.EqualFunc(x.leases[space], y.leases[space], func(p, q *lease) bool { return p.hash(0, 0) == q.hash(0, 0) }) {
+			return fmt.Sprintf("the leases of space %d differ", space)
+		}
+	}
+	sameEvent := func(p, q Event) bool { return sameVersion(p.KV, q.KV) && sameVersion(p.Prev, q.Prev) }
+	if x.sum != y.sum || x.history.first != y.history.first || !slices.EqualFunc(x.history.events, y.history.events, sameEvent) {
+		return "the hashes or the histories differ"
+	}
+	return ""
+}
+
+func sameKeys(a, b []*KeyValue) bool {
+	return slices.EqualFunc(a, b, func(x, y *KeyValue) bool { return sameVersion(x, y) && x.changed == y.changed })
+}
+
+// sameVersion ignores the time of the change, which the history does not store.
+func sameVersion(a, b *KeyValue) bool {
+	if a == nil || b == nil {
+		return a == b
+	}
+	return bytes.Equal(a.key, b.key) && bytes.Equal(a.value, b.value) && a.revision == b.revision && a.made == b.made && a.changes == b.changes && a.lease == b.lease
+}

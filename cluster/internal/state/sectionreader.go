@@ -1,0 +1,151 @@
+package state
+
+import (
+	"bytes"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// sections reads the sections into g, which already contains all preceding fields. See sections.go for the format.
+func (s *snapshotReader) sections(g *groupState) {
+	g.spaces = newSpaces()
+	for count := s.uvarint(); count > 0 && s.err == nil; count-- {
+		number, length := s.uvarint(), s.uvarint()
+		start := s.size
+		switch number {
+		case sectionLevel:
+			if g.level = s.uvarint(); g.level > command.KnownLevel {
+				s.fail(&command.VersionError{What: "level", Got: g.level, Want: command.KnownLevel})
+			}
+		case sectionOutcomes:
+			s.outcomes(g.sessions)
+		case sectionLeases:
+			s.leases(g.spaces)
+		case sectionKeys:
+			s.keys(g.spaces)
+		case sectionHistory:
+			s.history(&g.spaces.history)
+		case sectionRefusals:
+			s.refusals(g.sessions)
+		case sectionLimits:
+			g.limits.KVQuota = int64(s.uvarint())
+			s.require(g.limits.KVQuota > 0, "the quota of the etcd API is not positive")
+		default:
+			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionLimits})
+		}
+		s.check(s.size-start == length, "section %d has %d bytes instead of %d", number, s.size-start, length)
+	}
+	s.require(g.level > 0, "it has no level")
+}
+
+// require is like check, but allocates no memory.
+func (s *snapshotReader) require(ok bool, damage string) bool {
+	if !ok {
+		s.check(false, "%s", damage)
+	}
+	return s.err == nil
+}
+
+func (s *snapshotReader) space() command.Space {
+	space := command.Space(s.uvarint())
+	if !s.require(space < command.SpaceCount, "a key space is unknown") {
+		return command.SpaceTable
+	}
+	return space
+}
+
+// field returns a field in memory of its own.
+func (s *snapshotReader) field(limit int) []byte {
+	s.scratch = s.bytes(s.scratch[:0], limit)
+	return append([]byte{}, s.scratch...)
+}
+
+func (s *snapshotReader) outcomes(of map[uint64]*sessionState) {
+	one := of[s.uvarint()]
+	s.require(one != nil, "outcomes have no session")
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		seq, held, revision := one.low+s.uvarint(), s.uvarint(), s.uvarint()
+		before, ok := one.outcomes[seq]
+		s.require(ok && before == command.Outcome{}, "an outcome is not in the window")
+		one.outcomes[seq] = command.Outcome{Held: held, Revision: revision}
+	}
+}
+
+func (s *snapshotReader) leases(into *spaces) {
+	space := s.space()
+	s.require(!into.leased(space), "a key space has two sections of leases")
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		id := s.uvarint()
+		l := &lease{ttl: s.uvarint(), renewal: s.uvarint(), remaining: s.uvarint(), stays: s.uvarint() == 1}
+		s.require(!into.granted(space, id), "a lease occurs twice")
+		if s.onlyHash {
+			into.sum += l.hash(space, id)
+		} else {
+			into.put(space, id, l)
+		}
+	}
+}
+
+func (s *snapshotReader) keys(into *spaces) {
+	space := s.space()
+	k := &into.keys[space]
+	s.require(k.revision == 0, "a key space has two sections of keys")
+	k.revision = s.uvarint()
+	s.require(k.revision > 0, "a key space has no revision")
+	var last *KeyValue
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		r := &KeyValue{key: s.field(command.MaxKey), value: s.field(command.MaxValue)}
+		r.revision, r.made, r.changes, r.lease, r.changed = s.uvarint(), s.uvarint(), s.uvarint(), s.uvarint(), s.uvarint()
+		s.require(last == nil || bytes.Compare(last.key, r.key) < 0, "keys are not in order")
+		if last = r; !s.onlyHash {
+			k.records.Load(r)
+		}
+		into.add(space, r)
+	}
+}
+
+func (s *snapshotReader) history(h *kvHistory) {
+	s.require(h.first == 0 && len(h.events) == 0, "it has two histories")
+	h.first = s.uvarint()
+	latest := make(map[string]*KeyValue) // keys after the events so far
+	var last uint64
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		key := s.field(command.MaxKey)
+		e := Event{KV: s.keyVersion(key)}
+		prev, seen := latest[string(key)]
+		if !seen {
+			prev = s.keyVersion(key)
+		}
+		s.require(e.KV.revision >= last, "the history is not in order")
+		if last = e.KV.revision; s.onlyHash {
+			latest[string(key)] = nil
+			continue
+		}
+		if latest[string(key)] = e.KV; prev.changes > 0 {
+			e.Prev = prev
+		}
+		// Snapshots of level 6 can begin with the rest of a transaction that was forgotten while it was applied.
+		if e.KV.revision >= h.first {
+			h.events = append(h.events, e)
+			h.size += e.size()
+		}
+	}
+}
+
+func (s *snapshotReader) keyVersion(key []byte) *KeyValue {
+	r := &KeyValue{key: key, revision: s.uvarint(), changes: s.uvarint()}
+	if r.changes > 0 {
+		r.value, r.made, r.lease = s.field(command.MaxValue), s.uvarint(), s.uvarint()
+	}
+	return r
+}
+
+func (s *snapshotReader) refusals(of map[uint64]*sessionState) {
+	one := of[s.uvarint()]
+	s.require(one != nil, "refusals have no session")
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		seq, reason, space := one.low+s.uvarint(), command.Refusal(s.uvarint()), s.space()
+		s.require(one.outcomes[seq].Refused == command.ExceedsQuota && reason != command.NotRefused && reason < command.UnknownRefusal, "a refusal is not valid")
+		one.outcomes[seq] = command.Outcome{Refused: reason, Space: space}
+	}
+}

@@ -1,0 +1,70 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+)
+
+// TestRestartWhileMemberIsDead restarts one of the two remaining members. Patroni waits 10 s for the store, and then
+// demotes the primary.
+func TestRestartWhileMemberIsDead(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		putKV(t, g.nodes[1].KV(), "leader", "db1")
+		s.isolate(3)
+		g.stop(3)
+		for i := range uint64(6) {
+			time.Sleep(8 * time.Second)
+			id := 1 + i%2
+			g.stop(id)
+			begin := time.Now()
+			n := g.start(id)
+			poll(t, "the member is ready", n.Ready)
+			putKV(t, n.KV(), "leader", fmt.Sprint(i))
+			if took := time.Since(begin); took > 2500*time.Millisecond {
+				t.Errorf("member %d has served after %v", id, took)
+			}
+		}
+	})
+}
+
+// TestLeaseSurvivesOutage checks that a lease does not end because its holder could not renew it, and that the lease
+// of a dead holder ends afterwards.
+func TestLeaseSurvivesOutage(t *testing.T) {
+	t.Parallel()
+	const ttl, alive, dead = 10 * time.Second, 1, 2
+	for _, c := range []struct{ before, outage, pause time.Duration }{
+		{3 * time.Second, 15 * time.Second, 8 * time.Second},
+		{ttl - 200*time.Millisecond, 15 * time.Second, 8 * time.Second},    // the leader has not noticed the outage yet
+		{ttl - 200*time.Millisecond, 2200 * time.Millisecond, time.Second}, // little more than an election
+	} {
+		t.Run(fmt.Sprint(c), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, 3, nil)
+				kv := g.nodes[g.leader()].KV()
+				for _, id := range []uint64{alive, dead} {
+					must(t, "granting a lease", func(ctx context.Context) error {
+						_, _, err := kv.Grant(ctx, id, ttl)
+						return err
+					})
+				}
+				time.Sleep(c.before)
+				s.Cut(func(from, to string) bool { return from != to })
+				time.Sleep(c.outage)
+				s.Cut(nil)
+				poll(t, "the group works", func() error { return kv.Barrier(within(t, 100*time.Millisecond)) })
+				time.Sleep(c.pause) // until the next attempt of the holder
+				if got, err := kv.Renew(patient(t), alive); got != ttl || err != nil {
+					t.Fatalf("the lease is renewed for %v: %v", got, err)
+				}
+				time.Sleep(ttl + time.Second - c.pause)
+				if l, err := kv.Lease(patient(t), dead); l != nil || err != nil {
+					t.Errorf("the lease of the dead holder is %+v: %v", l, err)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,46 @@
+package cluster
+
+import (
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// A failover needs only a few small commands: the leader ends the lease of the old primary, the other clients of the KV
+// renew their leases and write some small keys, and the nodes record the new primary. These commands are urgent. Each
+// limit that SQL or bulk writes can reach has a reserve that only urgent commands may use:
+//
+//	limit                 reserve                          checked in
+//	commands in flight    reserveCommands, reserveBytes    raftSession.begin
+//	memory                reserveBytes                     capacity.checkKV
+//	leases of the KV      reserveBytes                     capacity.checkKV
+//	free disk space       freeForSets - freeForLog         proposer.proposeOnce
+const (
+	reserveBytes    = 1 << 20
+	reserveCommands = 1024
+)
+
+// Limits for the urgent transactions of a KV.
+const (
+	urgentBytes = 16 << 10
+	urgentLease = 10 * time.Minute // duration of a new lease
+)
+
+// urgent reports whether a command may use the reserves.
+func urgent(c *command.Command) bool {
+	switch {
+	case c.Kind != command.KindTransaction:
+		return false
+	case c.Space == command.SpaceRecords:
+		return true
+	case c.Space == command.SpaceBytes:
+		for _, o := range c.Txn.Else { // see KV.Grant
+			if o.Op == command.OpGrant && o.Number > uint64(urgentLease.Milliseconds()) {
+				return false
+			}
+		}
+		return c.Txn.Length() <= urgentBytes
+	}
+	// Only the leader names a renewal when it ends a lease.
+	return len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpRevoke && c.Txn.Then[0].Renewal != 0
+}

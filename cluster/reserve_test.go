@@ -1,0 +1,171 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// failOver makes the calls of a failover through a member: the lease of the old primary expires, and a standby renews
+// its own lease, acquires the leader key and updates its other keys. The nodes then record the new primary.
+func failOver(t *testing.T, n *Node) {
+	t.Helper()
+	kv, key := n.KV(), []byte("/service/main/leader")
+	if err := kv.Writable(); err != nil {
+		t.Fatalf("writes are blocked: %s", describe(err))
+	}
+	for _, lease := range []uint64{1, 2} {
+		must(t, "granting a lease", func(ctx context.Context) error {
+			_, _, err := kv.Grant(ctx, lease, 5*time.Second)
+			return err
+		})
+		time.Sleep(3 * time.Second) // so that the renewal needs the log
+		if ttl, err := kv.Renew(patient(t), lease); ttl == 0 || err != nil {
+			t.Fatalf("renewing a lease: %v, %s", ttl, describe(err))
+		}
+		acquire := Txn{If: []Condition{Compare(CreateRevision, Equal, key, nil, nil, 0)}, Then: []Operation{Put(key, []byte("db"), lease, false, false)}}
+		if !commit(t, kv, acquire).Succeeded(0) {
+			t.Fatal("the leader key exists")
+		}
+		for i := range 5 {
+			commit(t, kv, Txn{Then: []Operation{Put(fmt.Append(nil, "/service/main/members/", lease), make([]byte, 500+i), lease, false, false)}})
+		}
+		time.Sleep(6 * time.Second)
+		if found, _, err := kv.Range(key, nil, 0); len(found) > 0 || err != nil {
+			t.Fatalf("the lease has not expired: %v", err)
+		}
+	}
+	if changed, err := n.ChangeRecords(patient(t), Record{Key: "primary", Value: []byte("db")}); !changed || err != nil {
+		t.Fatalf("recording the primary: %v, %s", changed, describe(err))
+	}
+}
+
+func bulkPut(t *testing.T, kv *KV, key string) error {
+	_, err := kv.Commit(patient(t), Txn{Then: []Operation{Put([]byte(key), make([]byte, urgentBytes), 0, false, false)}})
+	return err
+}
+
+// TestReserveOfMemory fills the memory, through SQL or with bulk writes of the KV.
+func TestReserveOfMemory(t *testing.T) {
+	t.Parallel()
+	for _, withKV := range []bool{false, true} {
+		t.Run(fmt.Sprint("KV ", withKV), func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				n := startSingle(t, func(c *Config) { c.Memory = 48 << 20 }).nodes[1]
+				for i := 0; withKV && bulkPut(t, n.KV(), fmt.Sprint(i)) == nil; i++ {
+				}
+				for i, size := 0, 100_000; size > 0; i++ {
+					if err := n.Set(patient(t), fmt.Append(nil, i), bytes.Repeat([]byte("v"), size)); err != nil {
+						wantWords(t, errors.New(wantCode(t, err, CodeNoMemory).Hint), "etcd API")
+						size /= 10
+					}
+				}
+				failOver(t, n)
+				wantCode(t, bulkPut(t, n.KV(), "bulk"), CodeNoMemory)
+
+				// The reserve has a limit too, and Writable reports it.
+				var err error
+				for i := 0; err == nil && i < 1000; i++ {
+					_, err = n.KV().Commit(patient(t), Txn{Then: []Operation{Put(fmt.Append(nil, "small", i), make([]byte, 8000), 0, false, false)}})
+				}
+				for i := 0; n.KV().Writable() == nil && i < 10; i++ {
+					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Append(nil, "tiny", i), make([]byte, 900), 0, false, false)}})
+				}
+				wantCode(t, err, CodeNoMemory)
+				wantCode(t, n.KV().Writable(), CodeNoMemory)
+				putKV(t, n.KV(), "small0", "a key may always shrink")
+			})
+		})
+	}
+}
+
+func TestReserveOfDisk(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var free atomic.Uint64
+		free.Store(150 << 20)
+		g := newGroup(t, 3, func(c *Config) { c.test.freeSpace = free.Load })
+		for id := range g.configs {
+			g.start(id)
+		}
+		n := g.nodes[2]
+		poll(t, "the KV is writable", n.KV().Writable)
+		wantCode(t, n.Set(patient(t), []byte("k"), []byte("v")), CodeDiskFull)
+		wantCode(t, bulkPut(t, n.KV(), "bulk"), CodeDiskFull)
+		failOver(t, n)
+		free.Store(freeForLog - 1)
+		time.Sleep(2 * watchInterval)
+		if wantCode(t, n.KV().Writable(), CodeDiskFull); n.KV().HasLeader() {
+			t.Error("a member whose log has stopped claims to have a leader")
+		}
+		free.Store(150 << 20)
+		poll(t, "the KV is writable again", n.KV().Writable)
+	})
+}
+
+// TestReserveInFlight keeps more calls in flight than the limit allows, of SQL or of bulk writes of the KV.
+func TestReserveInFlight(t *testing.T) {
+	t.Parallel()
+	for _, withKV := range []bool{false, true} {
+		t.Run(fmt.Sprint("KV ", withKV), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				n := startSingle(t, func(c *Config) {
+					c.MaxInFlight = 2
+					c.test.raft.Sync = func() { time.Sleep(50 * time.Millisecond) }
+				}).nodes[1]
+				var refused atomic.Int64
+				var clients sync.WaitGroup
+				ctx, stop := context.WithCancel(t.Context())
+				defer clients.Wait()
+				defer stop()
+				for range 4 {
+					clients.Go(func() {
+						for ctx.Err() == nil {
+							var err error
+							if withKV {
+								_, err = n.KV().Commit(ctx, Txn{Then: []Operation{Put([]byte("bulk"), make([]byte, urgentBytes), 0, false, false)}})
+							} else {
+								err = n.Set(ctx, []byte("k"), []byte("v"))
+							}
+							if err != nil {
+								refused.Add(1)
+								time.Sleep(20 * time.Millisecond)
+							}
+						}
+					})
+				}
+				failOver(t, n)
+				for i := 0; withKV && i < 10; i++ {
+					mustSet(t, n, "k", "the KV does not lock SQL out")
+				}
+				if refused.Load() == 0 {
+					t.Error("the limit was not reached")
+				}
+			})
+		})
+	}
+}
+
+// TestReserveOfLeases fills the quota with long leases.
+func TestReserveOfLeases(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		const quota = 50_000
+		n := startSingle(t, nil).nodes[1]
+		must(t, "setting the quota", func(ctx context.Context) error { return n.SetLimit(ctx, LimitKVQuota, quota, false) })
+		var err error
+		for id := uint64(100); err == nil && id < 1000; id++ {
+			_, _, err = n.KV().Grant(patient(t), id, 24*time.Hour)
+		}
+		wantCode(t, err, CodeQuota)
+		if used, _ := n.KV().Usage(); used > quota || used < quota*9/10 {
+			t.Errorf("the leases take %d bytes", used)
+		}
+		failOver(t, n)
+	})
+}
