@@ -22,6 +22,9 @@ func problemsOf(s *status, down error) []string {
 	if !s.Ready {
 		add("The table is not ready: %s", s.ReadyReason)
 	}
+	if e := s.Etcd; e != nil && e.Blocked != "" {
+		add("Failover is blocked: Patroni cannot write through this node, because %s. Solve that first.", e.Blocked)
+	}
 	if down != nil {
 		all = append(all, upstreamProblem(s, down))
 	}
@@ -47,8 +50,14 @@ func problemsOf(s *status, down error) []string {
 	if e := s.Etcd; e != nil && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
 		add("The keys of etcd's API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
 	}
+	if s.MemoryFault != "" {
+		add("New keys are refused, because %s: delete keys, or give that member more memory.", s.MemoryFault)
+	}
 	if s.DiskFree < littleDisk {
-		add("The disk of the log has only %d MiB free: free some space, or sets through this node will soon fail.", s.DiskFree>>20)
+		add("The disk of the log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail, and below 96 MiB all writes.", s.DiskFree>>20)
+	}
+	if s.SnapshotFault != "" {
+		add("A new snapshot has failed its verification, so the log grows: %s. No data is lost. Check the disk, make a backup through another node, and restart this one.", s.SnapshotFault)
 	}
 	return all
 }

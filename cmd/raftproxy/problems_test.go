@@ -32,6 +32,8 @@ func TestProblems(t *testing.T) {
 		}, []string{"has not answered", "Member 2 at b:7001"}},
 		{"full", func(s *status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
 		{"keys of etcd's API", func(s *status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd's API use 81 % of their quota"}},
+		{"failover", func(s *status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"Failover is blocked: Patroni cannot write through this node, because the disk is full"}},
+		{"memory and a snapshot", func(s *status) { s.MemoryFault, s.SnapshotFault = "member 2 has no memory", "it is damaged" }, []string{"member 2 has no memory", "it is damaged"}},
 		{"others", func(s *status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} }, []string{"member 2 differs", "does not have member 4"}},
 	} {
 		s := well()

@@ -1,9 +1,12 @@
 package main
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,6 +16,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -83,10 +87,16 @@ func TestUpgrade(t *testing.T) {
 	}
 }
 
-func testUpgrade(t *testing.T, old string) {
-	g := newGroup(t, group.Options{Nodes: 3, Binary: old, Args: func(*group.Node) []string {
+// newOldGroup starts a group of an earlier version that takes many snapshots.
+func newOldGroup(t *testing.T, old string, withEtcd bool) *group.Group {
+	return newGroup(t, group.Options{Nodes: 3, Binary: old, Etcd: withEtcd, Args: func(*group.Node) []string {
 		return []string{"--raft-snapshot-entries", "100", "--raft-log-overhead", "10"}
 	}})
+}
+
+// upgradeAll upgrades a group while clients set keys. It calls mixed before the last node is upgraded, and upgraded
+// afterwards.
+func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	acks := &acknowledged{kv: map[string]string{}}
 	stop := startWriters(t, g, acks)
 	defer stop()
@@ -146,16 +156,79 @@ func testUpgrade(t *testing.T, old string) {
 	lose(two, one)
 	lose(one, three)
 	upgrade(two)
-	const lease = "SELECT raftable_lease('leader', 'me', '1 hour') IS NOT NULL"
-	if _, err := psql(t.Context(), one.URL(), lease); err == nil || !strings.Contains(err.Error(), "member 3 runs an earlier version") {
-		t.Errorf("with a member that does not know leases: %v", err)
-	}
+	mixed()
 	upgrade(three)
-	waitForOutput(t, one.URL(), lease, "t")
-	mustPsql(t, one.URL(), "SELECT raftable('leader', NULL)")
+	upgraded()
 	more()
 	stop()
 	checkAcknowledged(t, g, acks)
+}
+
+// TestUpgradeFromRelease is like TestUpgrade, for a version with the same formats and with clients of etcd's API.
+func TestUpgradeFromRelease(t *testing.T) {
+	t.Parallel()
+	g := newOldGroup(t, build(t, earlierVersions(t, "release")[0]), true)
+	call := func(n *group.Node, method string, request, response any) error {
+		body, _ := json.Marshal(request)
+		r, err := http.Post("http://"+n.Etcd+"/v3/kv/"+method, "application/json", bytes.NewReader(body))
+		if err != nil {
+			return err
+		}
+		defer r.Body.Close()
+		if r.StatusCode != http.StatusOK {
+			return errors.New(r.Status)
+		}
+		return json.NewDecoder(r.Body).Decode(response)
+	}
+	var stored []string
+	var client sync.WaitGroup
+	ctx, stop := context.WithCancel(t.Context())
+	defer client.Wait()
+	defer stop()
+	client.Go(func() {
+		for i := 0; ctx.Err() == nil; i++ {
+			key := fmt.Append(nil, "key", i)
+			if call(g.Nodes()[i%3], "put", map[string][]byte{"key": key, "value": key}, new(any)) == nil {
+				stored = append(stored, string(key))
+			}
+			time.Sleep(20 * time.Millisecond)
+		}
+	})
+	upgradeAll(t, g, func() {}, func() {})
+	stop()
+	client.Wait()
+	for _, n := range g.Nodes() {
+		var found struct{ Kvs []struct{ Key, Value []byte } }
+		waitFor(t, "the keys", func() error { return call(n, "range", map[string][]byte{"key": {0}, "range_end": {0}}, &found) })
+		values := make(map[string]string)
+		for _, kv := range found.Kvs {
+			values[string(kv.Key)] = string(kv.Value)
+		}
+		if lost := slices.IndexFunc(stored, func(key string) bool { return values[key] != key }); lost >= 0 || len(stored) == 0 {
+			t.Errorf("node %d lacks number %d of %d acknowledged keys", n.ID, lost, len(stored))
+		}
+		var s struct {
+			Differs       []uint64
+			SnapshotFault string `json:"snapshot_fault"`
+		}
+		if err := n.Client().Status(t.Context(), &s); err != nil || len(s.Differs) > 0 || s.SnapshotFault != "" {
+			t.Errorf("node %d: %+v, %v", n.ID, s, err)
+		}
+	}
+}
+
+func testUpgrade(t *testing.T, old string) {
+	g := newOldGroup(t, old, false)
+	one := g.Nodes()[0]
+	const lease = "SELECT raftable_lease('leader', 'me', '1 hour') IS NOT NULL"
+	upgradeAll(t, g, func() {
+		if _, err := psql(t.Context(), one.URL(), lease); err == nil || !strings.Contains(err.Error(), "member 3 runs an earlier version") {
+			t.Errorf("with a member that does not know leases: %v", err)
+		}
+	}, func() {
+		waitForOutput(t, one.URL(), lease, "t")
+		mustPsql(t, one.URL(), "SELECT raftable('leader', NULL)")
+	})
 
 	// A downgrade by mistake must fail: the earlier version does not know the formats that are in the log now.
 	if err := one.Stop(); err != nil {
@@ -181,7 +254,9 @@ func testUpgrade(t *testing.T, old string) {
 	})
 	_ = back.Process.Kill()
 	_ = back.Wait()
-	start(one)
+	if err := errors.Join(one.Start(t.Context()), one.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
 }
 
 // TestRestartOneByOne checks that no call through the other nodes fails while a node is restarted, not even a set.

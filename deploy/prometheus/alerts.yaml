@@ -47,6 +47,19 @@ groups:
         annotations:
           summary: "the table of {{ $labels.instance }} differs from those of {{ $value }} other members"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-table-differs
+      - alert: RaftproxySnapshotDamaged
+        expr: raftproxy_snapshot_damaged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "a new snapshot of {{ $labels.instance }} has failed its verification"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-snapshot-is-damaged
+      - alert: RaftproxyFailoverBlocked
+        expr: raftproxy_etcd_writable == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "failover is blocked, because Patroni cannot write through {{ $labels.instance }}"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-reserve-for-failovers
       - alert: RaftproxyQuotaNearlyUsed
         expr: raftproxy_quota_used_bytes / raftproxy_quota_bytes > 0.8
         for: 5m

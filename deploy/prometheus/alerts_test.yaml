@@ -18,6 +18,10 @@ tests:
         values: 0x4 1x10
       - series: raftproxy_table_differs{instance="a"}
         values: 0x4 2x10
+      - series: raftproxy_snapshot_damaged{instance="a"}
+        values: 0x4 1x10
+      - series: raftproxy_etcd_writable{instance="a"}
+        values: 1x4 0x10
       - series: raftproxy_quota_used_bytes{instance="a"}
         values: 50x4 90x20
       - series: raftproxy_quota_bytes{instance="a"}
@@ -65,6 +69,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, server: "10.0.0.1:5432"}
             exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
+      - {eval_time: 2m, alertname: RaftproxySnapshotDamaged, exp_alerts: []}
+      - eval_time: 3m
+        alertname: RaftproxySnapshotDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations: {summary: a new snapshot of a has failed its verification, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-snapshot-is-damaged}
+      - {eval_time: 3m, alertname: RaftproxyFailoverBlocked, exp_alerts: []}
+      - eval_time: 4m
+        alertname: RaftproxyFailoverBlocked
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations: {summary: "failover is blocked, because Patroni cannot write through a", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-reserve-for-failovers}
       - {eval_time: 2m, alertname: RaftproxyTableDiffers, exp_alerts: []}
       - eval_time: 3m
         alertname: RaftproxyTableDiffers

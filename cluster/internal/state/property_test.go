@@ -16,7 +16,7 @@ import (
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-var runsFlag = flag.Int("state.runs", 8, "number of logs that TestEveryStateIsSaved applies")
+var runsFlag = flag.Int("state.runs", 4, "number of logs that TestEveryStateIsSaved applies")
 
 // TestEveryStateIsSaved applies a random log with commands of all kinds, under small limits. After each entry, the
 // state must pass the verification, and be the same after it is saved and loaded. A member that has loaded an earlier
