@@ -200,10 +200,11 @@ func AppendBytes[T []byte | string](dst []byte, b T) []byte {
 	return append(dst, b...)
 }
 
-// Reset clears the command, but keeps the memory for its operations.
+// Reset clears the command, but keeps the memory for its conditions and operations.
 func (c *Command) Reset() {
+	clear(c.Txn.If)
 	clear(c.Txn.Then)
-	*c = Command{Txn: Txn{Then: c.Txn.Then[:0]}}
+	*c = Command{Txn: Txn{If: c.Txn.If[:0], Then: c.Txn.Then[:0]}}
 }
 
 // Decode reads the bytes of a command into c. Keys and values point into b.

@@ -132,7 +132,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		return
 	}
 	if n := d.count(leastPart); n > 0 {
-		t.If = make([]Condition, n)
+		t.If = slices.Grow(t.If, int(n))[:n]
 	}
 	for i := range t.If {
 		c := &t.If[i]
@@ -144,7 +144,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 	}
 	for _, branch := range []*[]Operation{&t.Then, &t.Else} {
 		if n := d.count(leastPart); n > 0 {
-			*branch = make([]Operation, n)
+			*branch = slices.Grow(*branch, int(n))[:n]
 		}
 		for i := range *branch {
 			o := &(*branch)[i]
