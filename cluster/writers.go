@@ -5,39 +5,49 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
+
+// The group stores the access rules, but does not know on whose behalf it is called. So callers check a change against
+// the rules of their node, which may lag, and pass these rules in the context. The command then has the condition
+// that no rule was set since. A condition cannot detect a deleted record. This does no harm, since rules are only
+// deleted all at once, which permits every change.
 
 // writersPath is the path of the records with the access rules. The rest of a record's key is the key prefix of the
 // rule, and its value is the role.
 const writersPath = "writers/"
 
+// The range of keys that begin with writersPath.
+var writersBegin, writersEnd = []byte(writersPath), []byte("writers0")
+
 // maxRoleName is the maximum length of a PostgreSQL role name in bytes. PostgreSQL truncates longer ones.
 const maxRoleName = 63
 
-// Writers returns the access rules as this node's replica has them. The group does not enforce them: it does not know
-// on whose behalf it is called. It fails as Set does while the node is not ready, so that no rule is missed.
+// Writers returns the access rules as this node's replica has them. The caller enforces them. It fails as Set does
+// while the node is not ready, so that no rule is missed.
 func (r *records) Writers() (change.Writers, error) {
 	if err := r.ready.available(); err != nil {
 		return nil, err
 	}
-	all, err := r.Records(writersPath)
-	if err != nil || len(all) == 0 {
-		return nil, err
+	all := r.fsm.Range(command.SpaceRecords, writersBegin, writersEnd)
+	if len(all) == 0 {
+		return nil, nil
 	}
 	writers := make(change.Writers, len(all))
 	for _, one := range all {
-		writers[strings.TrimPrefix(one.Key, writersPath)] = string(one.Value)
+		writers[strings.TrimPrefix(string(one.Key()), writersPath)] = string(one.Value())
 	}
 	return writers, nil
 }
 
 // SetWriters makes role the only one whose members may change keys with a prefix, or lets everybody change them if
-// role is "". If both are "", it removes all rules. When it returns, the rule applies on this node. The other nodes
-// follow within milliseconds.
+// role is "". If both are "", it removes all rules. When it returns, no node applies a change that the rule forbids,
+// even if the node lags.
 //
-// It fails with an *Error. While a member runs a version that does not enforce the rules, it names that member.
+// It fails with an *Error. While a member runs a version that does not enforce the rules, it names that member. In a
+// group that was restored or has begun with an earlier version, the first rule also needs all members to be up to date.
 func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 	if err := n.cfg.checkKey([]byte(prefix)); err != nil {
 		return err
@@ -49,46 +59,116 @@ func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 		return &Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("the role name has %d bytes", len(role)),
 			Detail: notApplied, Hint: fmt.Sprintf("Names of PostgreSQL roles have at most %d.", maxRoleName)}
 	}
+	if err := n.ready.available(); err != nil {
+		return err
+	}
+	if err := n.proposer.barrier(ctx); err != nil { // this node may lag, too
+		return errNoRuleChanged(err)
+	}
+	first := !n.fsm.Any(command.SpaceRecords, writersBegin, writersEnd)
+	op := command.Operation{Op: command.OpSet, Space: command.SpaceRecords, Key: []byte(writersPath + prefix), Value: []byte(role)}
+	switch removeAll := prefix == "" && role == ""; {
+	case removeAll && first:
+		return nil
+	case removeAll:
+		op = command.Operation{Op: command.OpDelete, Space: command.SpaceRecords, Key: writersBegin, End: writersEnd}
+	case first && !n.guardsFromStart():
+		if err := n.awaitGuards(ctx); err != nil {
+			return errNoRuleChanged(err)
+		}
+	}
+	if _, err := n.proposer.transact(ctx, command.SpaceRecords, &command.Txn{Then: []command.Operation{op}}); err != nil {
+		return err
+	}
+	n.log.Info().Str("prefix", prefix).Str("role", role).Msg("access rules changed")
+	return nil
+}
+
+func errNoRuleChanged(cause *Error) *Error {
+	e := *cause
+	e.Detail = "No access rule was changed."
+	return &e
+}
+
+// guardsWrites reports whether this node's commands can have a condition on the access rules.
+func (t *table) guardsWrites() bool {
+	return t.fsm.Level() >= command.LevelRecords || t.guardsFromStart()
+}
+
+// guardsFromStart reports whether all members of the group have always guarded their writes. A new group begins with
+// the level of transactions, and its members know the key space of records if its first members did. A condition on
+// that key space changes neither the state nor the snapshots, so the level of records need not begin for it.
+func (t *table) guardsFromStart() bool {
+	return t.fsm.Level() >= command.LevelTransaction && t.peers.data.identity().FirstLevel >= command.LevelRecords
+}
+
+// awaitGuards begins the level of records, and waits until all members have applied it. Before that, a member would
+// accept writes without a condition, and so would miss a rule while it lags.
+func (t *table) awaitGuards(ctx context.Context) *Error {
+	if err := t.proposer.begin(ctx, command.LevelRecords, 0); err != nil {
+		return err
+	}
+	if err := t.proposer.barrier(ctx); err != nil { // the level is visible before the index of its entry
+		return err
+	}
+	index := t.fsm.Segment().Applied
 	for {
-		changes, err := n.changeWriters(prefix, role)
-		if err != nil || len(changes) == 0 {
-			return err
+		var behind []string
+		for _, m := range t.fsm.Members().Members {
+			peer, _ := t.peers.inGroup(m.ID)
+			if last := len(peer.States) - 1; m.ID != t.peers.id && (last < 0 || peer.States[last].Index < index) {
+				behind = append(behind, fmt.Sprint("member ", m.Number))
+			}
 		}
-		changed, err := n.ChangeRecords(ctx, changes...)
-		if changed {
-			n.log.Info().Str("prefix", prefix).Str("role", role).Int("rules", len(changes)).Msg("access rules changed")
+		if len(behind) == 0 {
+			return nil
 		}
-		if changed || err != nil {
-			return err
+		if sleep(ctx, joinPoll); ctx.Err() != nil {
+			return &Error{State: CodeUnavailable, Err: whyEnded(ctx),
+				Message: "the first access rule needs all members, but these have not caught up: " + strings.Join(behind, ", "),
+				Hint:    "Start them, repair the network to them, or remove them from the group. Then try again."}
 		}
 	}
 }
 
-// changeWriters returns the changes of records for a call of SetWriters.
-func (r *records) changeWriters(prefix, role string) ([]Record, error) {
-	if prefix == "" && role == "" {
-		all, err := r.Records(writersPath)
-		for i := range all {
-			all[i].Value = nil
+// transactUnderRules proposes a transaction on the table. If ctx has the access rules against which the transaction was
+// checked, and the group has other rules, it fails with change.ErrRulesChanged.
+func (t *table) transactUnderRules(ctx context.Context, txn *command.Txn) (command.Outcome, *Error) {
+	rules, checked := change.CheckedAgainst(ctx)
+	if !checked || !t.guardsWrites() {
+		return t.proposer.transact(ctx, command.SpaceTable, txn)
+	}
+	guarded, nested := command.Txn{Then: txn.Then}, len(txn.If) > 0
+	if nested {
+		guarded.Then = []command.Operation{{Op: command.OpTransaction, Inner: txn}}
+	}
+	for { // a rule may have been set again with the same role
+		revision, same := t.revisionOfRules(rules)
+		if !same {
+			return command.Outcome{}, change.ErrRulesChanged
 		}
-		return all, err
+		guarded.If = []command.Condition{{Target: command.ModRevision, Relation: command.Less, Number: revision + 1,
+			Space: command.SpaceRecords, Key: writersBegin, End: writersEnd}}
+		out, err := t.proposer.transact(ctx, command.SpaceTable, &guarded)
+		if err == nil && !out.Holds(0) {
+			continue
+		}
+		if nested {
+			out.Held >>= 1
+		}
+		return out, err
 	}
-	rules, err := r.Writers()
-	if err != nil {
-		return nil, err
+}
+
+// revisionOfRules returns the revision of the newest access rule in this node's replica, and reports whether the
+// replica has exactly the given rules.
+func (t *table) revisionOfRules(rules change.Writers) (revision uint64, same bool) {
+	all := t.fsm.Range(command.SpaceRecords, writersBegin, writersEnd)
+	for _, one := range all {
+		if role, ok := rules[string(one.Key()[len(writersPath):])]; !ok || role != string(one.Value()) {
+			return 0, false
+		}
+		revision = max(revision, one.ModRevision())
 	}
-	rule, err := r.Record(writersPath + prefix)
-	if err != nil {
-		return nil, err
-	}
-	delete(rules, prefix)
-	value := []byte(role)
-	if _, restricted := rules.Role([]byte(prefix)); role == "" && !restricted {
-		value = nil // no rule is needed
-	}
-	if (value == nil) == (rule.Value == nil) && string(value) == string(rule.Value) {
-		return nil, nil
-	}
-	rule.Value = value
-	return []Record{rule}, nil
+	return revision, len(all) == len(rules)
 }

@@ -1,8 +1,11 @@
 package change
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
@@ -32,6 +35,72 @@ func (w Writers) Roles() (roles []string) {
 		}
 	}
 	return roles
+}
+
+type checkedKey struct{}
+
+// Checked returns a context for changes that the rules w permit. The table applies such changes only if the group has
+// exactly these rules. Otherwise they fail with ErrRulesChanged, and the local replica then has other rules.
+func Checked(ctx context.Context, w Writers) context.Context {
+	return context.WithValue(ctx, checkedKey{}, w)
+}
+
+// CheckedAgainst returns the rules that were passed to Checked. ok is false if access rules do not apply to ctx.
+func CheckedAgainst(ctx context.Context) (w Writers, ok bool) {
+	w, ok = ctx.Value(checkedKey{}).(Writers)
+	return w, ok
+}
+
+// ErrRulesChanged is the error of a change that must be checked again, with the new access rules.
+var ErrRulesChanged = &sqlstate.Error{
+	State: sqlstate.SerializationFailure, Message: "the access rules of raftable have changed during this statement",
+	Detail: "This call changed nothing.", Hint: "Run the statement again.",
+}
+
+// RulesChanged reports whether err is ErrRulesChanged, or a copy of it with another detail.
+func RulesChanged(err error) bool {
+	if err == nil {
+		return false // before the allocation for errors.As
+	}
+	var e *sqlstate.Error
+	return errors.As(err, &e) && e.State == ErrRulesChanged.State && e.Message == ErrRulesChanged.Message
+}
+
+// Guard calls permit with the rules that current returns. If permit returns nil, Guard calls apply with a context from
+// Checked. It repeats both steps if apply finds that the rules were outdated.
+func Guard(ctx context.Context, current func() (Writers, error), permit func(Writers) error, apply func(context.Context) error) error {
+	for {
+		w, err := current()
+		if err != nil {
+			return err
+		}
+		if err := permit(w); err != nil {
+			return err
+		}
+		if err := apply(Checked(ctx, w)); !RulesChanged(err) || ctx.Err() != nil {
+			return err
+		}
+	}
+}
+
+// Membership is a standby's claim that a user has the privileges of a role. The standby may not have replayed a REVOKE
+// yet, so the primary should confirm the claim. A primary and its standbys have the same OIDs.
+type Membership struct {
+	SessionUser uint32 // OID of session_user, who must be allowed to SET ROLE to CurrentUser
+	CurrentUser uint32 // OID of current_user
+	Role        string
+}
+
+// ParseMembership returns a Membership with OIDs in text format. An invalid OID becomes 0, which no role has.
+func ParseMembership(sessionUser, currentUser []byte, role string) Membership {
+	oid := func(text []byte) uint32 {
+		n, err := strconv.ParseUint(string(text), 10, 32)
+		if err != nil {
+			return 0
+		}
+		return uint32(n)
+	}
+	return Membership{SessionUser: oid(sessionUser), CurrentUser: oid(currentUser), Role: role}
 }
 
 // ErrDenied returns the error for a client that may not change a key, or acquire a lock. kind is "key" or "lock".
