@@ -188,7 +188,8 @@ static struct rtable_call *begin(rtable_t *t, struct rtable_call *lock, uint32_t
 	c->pid = getpid();
 	c->fd = -1;
 	c->function = operation == CALL;
-	c->changes = operation != SYNC && !(c->function && (strcmp(key, "raftable_lock") == 0 || strcmp(key, "raftable_changes") == 0 ||
+	c->changes = operation != SYNC && !(c->function && (strcmp(key, "raftable_lock") == 0 || strcmp(key, "raftable_lock_checked") == 0 ||
+	                                                    strcmp(key, "raftable_changes") == 0 ||
 	                                                    strcmp(key, "raftable_writer") == 0 || strcmp(key, "raftable_deny") == 0));
 	c->result = RTABLE_INVALID;
 

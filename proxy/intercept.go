@@ -401,7 +401,6 @@ func (r *interceptRun) decodeArguments(b []byte, format int16) (args [][]byte, o
 // of calls that were applied in the failed row. The table's own detail is replaced: it counts the changes in
 // one call of ChangeAll, which means nothing to the client.
 func (r *interceptRun) failed(e *sqlstate.Error, row, sets int) *sqlstate.Error {
-	c := *e
 	calls := "set"
 	if slices.ContainsFunc(r.columns.rw.Intercepted, func(h sqlrewrite.InterceptedColumn) bool { return h.Op != sqlrewrite.OpSet }) {
 		calls = "call"
@@ -421,6 +420,13 @@ func (r *interceptRun) failed(e *sqlstate.Error, row, sets int) *sqlstate.Error 
 	case row == 1 && len(r.args) == 1:
 		applied = "The " + calls + " in the first row has"
 	}
+	return errAfterCalls(e, applied)
+}
+
+// errAfterCalls returns e with a detail about the calls that have taken effect. applied is the subject of the sentence,
+// with its auxiliary verb.
+func errAfterCalls(e *sqlstate.Error, applied string) *sqlstate.Error {
+	c := *e
 	if c.State == sqlstate.StatementCompletionUnknown {
 		c.Detail = applied + " taken effect. The others may have been applied, or may be applied later."
 	} else {

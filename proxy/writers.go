@@ -9,18 +9,18 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
-// permissions contains the access rules for the running statement, and whether the client's current role is a member of
-// each role in them. The proxy queries this once, before the statement runs. So GRANT, REVOKE and SET ROLE take effect
-// with the next statement, and a statement cannot change its own permissions.
-type permissions struct {
-	writers change.Writers
-	err     error // the rules are not known, because the table is not available
-	// members has the roles in the rules that the server has. The value is true if the client's role is a member.
-	members map[string]bool
-}
+// permissions has the client's membership in each role that the access rules named when the running statement began.
+// The proxy queries this once, before the statement runs. So GRANT, REVOKE and SET ROLE take effect with the next
+// statement, and a statement cannot change its own permissions.
+type permissions map[string]membership
 
-// unrestricted are the permissions if there are no rules.
-var unrestricted = &permissions{}
+// membership is PostgreSQL's answer about one role.
+type membership struct {
+	member bool // the client's current role has the privileges of the role
+	exists bool
+	// unconfirmed is set if a standby has reported that the client is a member, and the primary has not been asked yet.
+	unconfirmed *change.Membership
+}
 
 // prepareIntercept queries the settings and permissions for the calls in intercepted rows. No response may be pending.
 func (c *calls) prepareIntercept() error {
@@ -36,9 +36,9 @@ func (c *calls) prepareIntercept() error {
 // checkPermissions determines the permissions for the next statement. It must be called before each statement that can
 // change the table or acquire locks. No response may be pending. If there are no rules, it sends no query.
 func (c *calls) checkPermissions() error {
-	c.permissions = c.s.shared.rules()
-	p := c.permissions
-	roles := p.writers.Roles()
+	c.permissions = nil
+	rules, _ := c.s.shared.rules() // guardedTable reports the error if a call runs
+	roles := rules.Roles()
 	switch {
 	case len(roles) == 0:
 		return nil
@@ -47,51 +47,62 @@ func (c *calls) checkPermissions() error {
 	}
 	answers, err := c.up.memberships(roles)
 	if err != nil {
-		return err
+		return explainMembershipError(err)
 	}
-	if len(answers) != len(roles) {
-		return errFailedTransaction // the server has not run the query
-	}
-	p.members = make(map[string]bool, len(roles))
-	for i, role := range roles {
-		if answers[i] != nil {
-			p.members[role] = string(answers[i]) == "t"
-		}
+	c.permissions = answers
+	for role, m := range answers {
+		c.s.shared.noteRole(role, m.exists)
 	}
 	return nil
 }
 
-// rules returns the current access rules, without any memberships.
-func (sh *shared) rules() *permissions {
+// explainMembershipError adds an explanation if the client lacks a privilege for the query of memberships.
+func explainMembershipError(err error) error {
+	e, _ := asPgError(err)
+	if e == nil || e.State != sqlstate.InsufficientPrivilege {
+		return err
+	}
+	return &sqlstate.Error{State: e.State, Message: e.Message,
+		Detail: "raftproxy needs this privilege to check the access rules of raftable. This statement changed nothing.",
+		Hint:   "Grant the privilege to all users who change keys or acquire locks."}
+}
+
+// rules returns the access rules as the local replica has them.
+func (sh *shared) rules() (change.Writers, error) {
 	if sh.cfg.Writers == nil {
-		return unrestricted
+		return nil, nil
 	}
-	writers, err := sh.cfg.Writers()
-	if len(writers) == 0 && err == nil {
-		return unrestricted
-	}
-	return &permissions{writers: writers, err: err}
+	return sh.cfg.Writers()
 }
 
 // forgetPermissions is called at the end of a statement.
 func (c *calls) forgetPermissions() { c.permissions = nil }
 
-// permit returns an error if the running statement may not change a key, or acquire a lock. kind is "key" or "lock".
-func (c *calls) permit(kind string, name []byte) *sqlstate.Error {
-	p := c.permissions
-	if p == nil { // a bug: checkPermissions was not called, so treat the client as a member of no role
-		p = c.s.shared.rules()
+// permit returns an error if the rules do not allow the running statement to change a key, or to acquire a lock. kind
+// is "key" or "lock". The error is change.ErrRulesChanged if checkPermissions has not queried the role in the rule. It
+// is called with the session released.
+func (c *calls) permit(ctx context.Context, rules change.Writers, kind string, name []byte) error {
+	role, restricted := rules.Role(name)
+	if !restricted {
+		return nil
 	}
-	if p.err != nil {
-		return tableError(p.err)
+	m, queried := c.permissions[role]
+	if !queried {
+		return change.ErrRulesChanged
 	}
-	role, ok := p.writers.Role(name)
-	member, exists := p.members[role]
-	if !ok || member {
+	if confirm := c.s.shared.cfg.ConfirmMember; m.unconfirmed != nil && confirm != nil {
+		member, err := confirm(ctx, *m.unconfirmed)
+		if err != nil {
+			return err
+		}
+		m.member, m.unconfirmed = member, nil
+		c.permissions[role] = m
+	}
+	if m.member {
 		return nil
 	}
 	c.s.shared.ReportDenied(c.s.address, c.s.user, kind, string(name), role)
-	if !exists {
+	if !m.exists {
 		return change.ErrNoRole(kind, string(name), role)
 	}
 	return change.ErrDenied(kind, string(name), role)
@@ -109,32 +120,70 @@ func (sh *shared) ReportDenied(client, user, kind, name, role string) {
 type guardedTable struct{ c *calls }
 
 func (g guardedTable) set(ctx context.Context, key, value []byte) error {
-	if e := g.c.permit("key", key); e != nil {
-		return e
-	}
-	if value == nil {
-		return g.c.s.shared.cfg.Table.Delete(ctx, key)
-	}
-	return g.c.s.shared.cfg.Table.Set(ctx, key, value)
-}
-
-// changeAll applies no change if one of them is not permitted.
-func (g guardedTable) changeAll(ctx context.Context, changes []change.Change) ([]change.Result, error) {
-	for i := range changes {
-		if e := g.c.permit("key", changes[i].Key); e != nil {
-			return nil, e
+	sh := g.c.s.shared
+	permit := func(rules change.Writers) error { return g.c.permit(ctx, rules, "key", key) }
+	return change.Guard(ctx, sh.rules, permit, func(ctx context.Context) error {
+		if value == nil {
+			return sh.cfg.Table.Delete(ctx, key)
 		}
-	}
-	return g.c.s.shared.cfg.Table.ChangeAll(ctx, changes)
+		return sh.cfg.Table.Set(ctx, key, value)
+	})
 }
 
+// changeAll applies no change if one of them is not permitted. If the rules change meanwhile, this holds for the
+// remaining changes.
+func (g guardedTable) changeAll(ctx context.Context, changes []change.Change) (results []change.Result, err error) {
+	sh := g.c.s.shared
+	permit := func(rules change.Writers) error {
+		for i := len(results); i < len(changes); i++ {
+			if err := g.c.permit(ctx, rules, "key", changes[i].Key); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	err = change.Guard(ctx, sh.rules, permit, func(ctx context.Context) error {
+		applied, err := sh.cfg.Table.ChangeAll(ctx, changes[len(results):])
+		results = append(results, applied...)
+		return err
+	})
+	return results, err
+}
+
+// lock checks the rules again when the locks are acquired, since the local replica then has all rules that precede the
+// acquisition. After an error, the caller must release the locks.
 func (g guardedTable) lock(ctx context.Context, r holder.Request) (tokens []uint64, err error) {
-	for _, name := range r.Names {
-		if e := g.c.permit("lock", []byte(name)); e != nil {
-			return nil, e
-		}
+	if err := g.permitLocks(ctx, r.Names); err != nil {
+		return nil, err
 	}
-	return g.c.s.shared.cfg.Table.Lock(ctx, r)
+	if tokens, err = g.c.s.shared.cfg.Table.Lock(ctx, r); err != nil {
+		return tokens, err
+	}
+	return tokens, g.permitLocks(ctx, r.Names)
+}
+
+func (g guardedTable) permitLocks(ctx context.Context, names []string) error {
+	rules, err := g.c.s.shared.rules()
+	for i := 0; i < len(names) && err == nil; i++ {
+		err = g.c.permit(ctx, rules, "lock", []byte(names[i]))
+	}
+	return err
+}
+
+// noteRole records whether PostgreSQL has a role.
+func (sh *shared) noteRole(role string, exists bool) {
+	if _, lacked := sh.lackedRoles.Load(role); lacked && exists {
+		sh.lackedRoles.Delete(role)
+	} else if !lacked && !exists {
+		sh.lackedRoles.Store(role, nil)
+	}
+}
+
+// LackedRole reports whether PostgreSQL did not have a role when the proxy last asked for it. The proxy asks in
+// HasRole, and for all roles in the access rules before each statement that changes keys or acquires locks.
+func (s *Server) LackedRole(role string) bool {
+	_, lacked := s.lackedRoles.Load(role)
+	return lacked
 }
 
 // HasRole reports whether the PostgreSQL server has a role. The proxy cannot log in on its own, so it sends a query in
@@ -150,7 +199,9 @@ func (s *Server) HasRole(ctx context.Context, role string) (exists, known bool) 
 		select {
 		case q := <-answer:
 			if q.failed == nil {
-				return string(q.values[0]) == "t", true
+				exists = string(q.values[0]) == "t"
+				s.noteRole(role, exists)
+				return exists, true
 			}
 		case <-ctx.Done():
 			return false, false

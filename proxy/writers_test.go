@@ -18,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
@@ -34,6 +35,16 @@ type guarded struct {
 	admin *pgx.Conn // connected to PostgreSQL as a superuser
 }
 
+// replicated is a table that also calls Block for locks, since a node catches up when it acquires one.
+type replicated struct{ *wiretest.Table }
+
+func (r replicated) Lock(ctx context.Context, request holder.Request) ([]uint64, error) {
+	if err := r.Barrier(ctx); err != nil {
+		return nil, err
+	}
+	return r.Table.Lock(ctx, request)
+}
+
 func startGuarded(t *testing.T, cfg Config, rules change.Writers) *guarded {
 	t.Helper()
 	g := &guarded{pg: pgtest.New(t, pgtest.Options{}), table: wiretest.NewTable()}
@@ -44,7 +55,7 @@ func startGuarded(t *testing.T, cfg Config, rules change.Writers) *guarded {
 	if cfg.Upstream == "" {
 		cfg.Upstream = g.pg.Addr()
 	}
-	cfg.Table, cfg.Logger = g.table, testLogger(t)
+	cfg.Table, cfg.Logger = replicated{g.table}, testLogger(t)
 	cfg.Writers = func() (change.Writers, error) { return *g.rules.Load(), nil }
 	g.srv, g.addr = startProxy(t, cfg)
 	return g
@@ -224,6 +235,20 @@ func TestMissingRole(t *testing.T) {
 	if state := stateOf(t, g.connect(t, "postgres", pgx.QueryExecModeSimpleProtocol), "SELECT raftable('k', 'v')"); state != "" {
 		t.Error(state)
 	}
+
+	// The same holds after a role was renamed, even for a transaction whose snapshot still has the old name.
+	g.rules.Store(&change.Writers{"": "flags"})
+	alice := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol)
+	const set = "SELECT raftable('k', 'v')"
+	stateOf(t, alice, "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT 1", set, "SAVEPOINT s")
+	g.must(t, "ALTER ROLE flags RENAME TO renamed")
+	if state := stateOf(t, alice, set); state != sqlstate.InsufficientPrivilege || !g.srv.LackedRole("flags") {
+		t.Errorf("after the role was renamed: %q, %v", state, g.srv.LackedRole("flags"))
+	}
+	g.must(t, "ALTER ROLE renamed RENAME TO flags")
+	if state := stateOf(t, alice, "ROLLBACK TO s", set); state != "" || g.srv.LackedRole("flags") {
+		t.Errorf("after the role has got its name back: %q, %v", state, g.srv.LackedRole("flags"))
+	}
 }
 
 // TestChangesAreGuarded: no code in this package changes the table without guardedTable.
@@ -401,14 +426,71 @@ func TestDeniedRows(t *testing.T) {
 		}
 		return e.Detail
 	}
-	for _, sql := range []string{"SELECT raftable('free/a', 'v'), raftable('k', 'v')", "SELECT raftable(k, 'v') FROM (VALUES ('free/b'), ('k')) v (k)"} {
-		if detail := denied(sql); detail != "This call changed nothing." {
-			t.Errorf("%s: %s", sql, detail)
+	for sql, want := range map[string]string{
+		"SELECT raftable('k', 'v'), raftable('free/a', 'v')":                   "This call changed nothing.",
+		"SELECT raftable(k, 'v') FROM (VALUES ('free/b'), ('k')) v (k)":        "This call changed nothing.",
+		"SELECT raftable('free/c', 'v'), raftable('k', 'v')":                   "Earlier sets in the first row have taken effect. The others have not.",
+		"SELECT raftable_cas('free/d', NULL, 'v'), raftable_cas('k', '', 'v')": "Earlier calls in the first row have taken effect. The others have not.",
+	} {
+		before := len(g.table.Rows())
+		if detail := denied(sql); detail != want || strings.HasPrefix(want, "Earlier") != (len(g.table.Rows()) > before) {
+			t.Errorf("%s: %s The table has %v", sql, detail, g.table.Rows())
 		}
 	}
 	before := len(g.table.Rows())
 	detail := denied("SELECT raftable(CASE i WHEN 1400 THEN 'k' ELSE 'free/' || i END, 'v') FROM generate_series(1, 1500) i")
 	if set := len(g.table.Rows()) - before; set == 0 || detail != fmt.Sprintf("The sets in the first %d rows have taken effect. The others have not.", set) {
 		t.Errorf("%d rows are set: %s", set, detail)
+	}
+}
+
+// TestHiddenCatalogs: the check of memberships reads no table. If it lacks another privilege, the error explains why
+// the privilege is needed.
+func TestHiddenCatalogs(t *testing.T) {
+	g := startGuarded(t, Config{}, change.Writers{"flags/": "flags"})
+	g.must(t, "REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC")
+	alice, bob := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol), g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
+	if state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')"); state != "" {
+		t.Error(state)
+	}
+	eventually(t, "PostgreSQL has the role", func() bool { exists, _ := g.srv.HasRole(t.Context(), "flags"); return exists })
+	g.must(t, "REVOKE EXECUTE ON FUNCTION to_regrole FROM PUBLIC")
+	_, err := alice.Exec(t.Context(), "SELECT raftable('flags/k', 'v')")
+	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || !strings.Contains(e.Detail, "access rules") {
+		t.Errorf("%+v", err)
+	}
+}
+
+// TestOutdatedRules runs the statements in changing on a node that learns of a rule only when it uses the table.
+func TestOutdatedRules(t *testing.T) {
+	t.Parallel()
+	g := startGuarded(t, Config{}, nil)
+	rules := change.Writers{"": "flags"}
+	g.table.Block = func(ctx context.Context) error {
+		g.rules.Store(&rules)
+		if checked, ok := change.CheckedAgainst(ctx); ok && !maps.Equal(checked, rules) {
+			return change.ErrRulesChanged
+		}
+		return nil
+	}
+	for _, mode := range []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeDescribeExec} {
+		for _, client := range []struct{ user, want string }{{"bob", sqlstate.InsufficientPrivilege}, {"alice", ""}} {
+			c, rows := g.connect(t, client.user, mode), g.table.Rows()
+			// The proxy cannot query the members of a new role while PostgreSQL runs the statement.
+			for outdated, knowsRole := range map[*change.Writers]bool{{}: false, {"other/": "flags"}: true} {
+				for i, statements := range changing {
+					g.rules.Store(outdated)
+					state := stateOf(t, c, statements...)
+					if fastPath := i == 0 || statements[len(statements)-1] == "SELECT raftable_lock('k')"; state != client.want &&
+						(knowsRole || fastPath || state != sqlstate.SerializationFailure) {
+						t.Errorf("%q gives %q to %s after the rules %v", statements, state, client.user, *outdated)
+					}
+					stateOf(t, c, "ROLLBACK", "DEALLOCATE ALL")
+				}
+			}
+			if client.user == "bob" && !maps.Equal(rows, g.table.Rows()) {
+				t.Errorf("bob has changed %v to %v", rows, g.table.Rows())
+			}
+		}
 	}
 }

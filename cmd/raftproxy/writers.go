@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/primary"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
@@ -128,4 +130,34 @@ func (n *node) setWriters(ctx context.Context, prefix, role string) (checked boo
 		checked = known
 	}
 	return checked, n.table.Load().SetWriters(ctx, prefix, role)
+}
+
+// roleProblems returns a problem for each role in the rules that PostgreSQL lacks, as far as the proxy has noticed. It
+// only asks PostgreSQL again for these roles, because each query restarts the idle timeout of a client's session.
+func (n *node) roleProblems(rules change.Writers) (problems []string) {
+	ctx, cancel := context.WithTimeout(context.Background(), roleLimit)
+	defer cancel()
+	for _, role := range slices.Sorted(slices.Values(rules.Roles())) {
+		if !n.proxy.LackedRole(role) {
+			continue
+		}
+		if exists, _ := n.proxy.HasRole(ctx, role); !exists {
+			problems = append(problems, fmt.Sprintf("At the last check, PostgreSQL had no role %q, so only superusers can change the keys of its access rule: "+
+				"create the role, or choose another one with raftproxy writers.", role))
+		}
+	}
+	return problems
+}
+
+// confirmMember asks the primary whether a membership that a standby has reported still exists. If this node knows no
+// primary, the standby decides, so that its clients can still change keys during a failover.
+func (n *node) confirmMember(ctx context.Context, claim change.Membership) (bool, error) {
+	if f := n.finder.Load(); f != nil {
+		for _, server := range f.Status() {
+			if server.Role == primary.Primary {
+				return f.members.Confirm(ctx, server.Address, claim)
+			}
+		}
+	}
+	return true, nil
 }

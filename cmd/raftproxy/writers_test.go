@@ -2,6 +2,7 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/group"
 )
@@ -92,6 +94,17 @@ func TestWriters(t *testing.T) {
 	if r := runProgram(t, env, "status", "--json"); !strings.Contains(r.out, `"app/": "a b"`) {
 		t.Errorf("the status has no rules: %+v", r)
 	}
+	mustPsql(t, one.URL(), "ALTER ROLE flags RENAME TO renamed; SELECT raftable('open/k', 'v')")
+	if r := runProgram(t, env, "status"); !strings.Contains(r.out, `PostgreSQL had no role "flags"`) {
+		t.Errorf("the status does not report the renamed role: %+v", r)
+	}
+	mustPsql(t, one.URL(), "ALTER ROLE renamed RENAME TO flags")
+	waitFor(t, "the status reports no missing role", func() error {
+		if r := runProgram(t, env, "status"); strings.Contains(r.out, "had no role") {
+			return errors.New(r.out)
+		}
+		return nil
+	})
 	file := filepath.Join(t.TempDir(), "export")
 	runProgram(t, env, "export", file).check(t, 0, "", "")
 	if exported, err := os.ReadFile(file); err != nil || strings.Contains(string(exported), "flags") {
@@ -102,4 +115,54 @@ func TestWriters(t *testing.T) {
 	}
 	writers().check(t, 0, everybody, "")
 	writers("").check(t, 2, "", "the role is empty")
+}
+
+// TestRevokeOnStandby writes through a standby that has not replayed a REVOKE.
+func TestRevokeOnStandby(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, group.Options{Nodes: 2, Replicas: true})
+	n, primary, standby := g.Nodes()[0], g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
+	mustPsql(t, primary.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE carol IN ROLE flags")
+	waitForOutput(t, standby.URL(), "SELECT count(*) FROM pg_roles WHERE rolname = 'carol'", "1")
+	waitFor(t, "the rule is set", func() error { _, err := n.Client().SetWriters(t.Context(), "flags/", "flags"); return err })
+	mustPsql(t, standby.URL(), "SELECT pg_wal_replay_pause()")
+	mustPsql(t, primary.URL(), "REVOKE flags FROM alice")
+
+	conn, err := pgx.Connect(t.Context(), n.URL()+"&options=-c%20raftable.target%3Dstandby")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = conn.Close(t.Context()) }()
+	want := func(state, user, sql string) {
+		t.Helper()
+		waitFor(t, fmt.Sprintf("%s gets %q for %s", user, state, sql), func() error {
+			if _, err := conn.Exec(t.Context(), "ROLLBACK; RESET ROLE; SET SESSION AUTHORIZATION "+user); err != nil {
+				t.Fatal(err)
+			}
+			_, err := conn.Exec(t.Context(), sql)
+			if e := (*pgconn.PgError)(nil); errors.As(err, &e) && e.Code == state {
+				return nil
+			}
+			if err == nil && state != "" {
+				t.Fatalf("%s may run %s", user, sql)
+			}
+			return err
+		})
+	}
+	const set = "SELECT raftable('flags/k', 'v')"
+	for _, sql := range []string{set, "SET ROLE flags; " + set, "SELECT raftable('flags/' || i, 'v') FROM generate_series(1, 2) i", "BEGIN; SELECT raftable_lock('flags/l')"} {
+		want("42501", "alice", sql)
+		want("", "carol", sql)
+	}
+	want("", "alice", "SELECT raftable('k', 'v')")
+
+	const endConnections = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'raftproxy' AND query LIKE '%pg_has_role%'"
+	mustPsql(t, primary.URL(), endConnections)
+	want("", "carol", set)
+	mustPsql(t, primary.URL(), "REVOKE EXECUTE ON FUNCTION to_regrole FROM PUBLIC")
+	want("55000", "alice", set) // the primary is there, but does not confirm anything
+	if err := primary.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	want("", "carol", set)
 }

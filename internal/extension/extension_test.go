@@ -201,6 +201,7 @@ func TestExtension(t *testing.T) {
 	testFencing(t, second)
 	testOrphan(t, second)
 	testAccessRules(t, first)
+	testRuleDuringCall(t, first)
 	testStandby(t, first)
 	testDeadlock(t, first)
 	lost := holdLocks(t, first)

@@ -85,6 +85,31 @@ func testAccessRules(t *testing.T, n *group.Node) {
 	}
 }
 
+// testRuleDuringCall creates a rule while a call waits for a lock, so that the extension must check the call again.
+// testAccessRules has created the roles.
+func testRuleDuringCall(t *testing.T, n *group.Node) {
+	holder, waiter := connect(t, n), connect(t, n)
+	for _, user := range []string{"alice", "bob"} {
+		do(t, holder, "BEGIN; SELECT raftable_lock('late/"+user+"')")
+		do(t, waiter, "SET ROLE "+user+"; BEGIN; SELECT raftable_lock('other'); SAVEPOINT s")
+		done := make(chan error, 1)
+		go func() { _, err := lock(t, waiter, "late/"+user, 600_000); done <- err }()
+		do(t, holder, `DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Extension' AND query LIKE '%raftable_lock($1%')
+			LOOP PERFORM pg_sleep(0.01), pg_stat_clear_snapshot(); END LOOP; END $$`)
+		setWriters(t, n, "late/"+user, "flags")
+		do(t, holder, "COMMIT")
+		if err := <-done; user == "bob" {
+			wantState(t, err, "42501")
+			do(t, waiter, "ROLLBACK TO s")
+			do(t, holder, "BEGIN; SELECT raftable_lock('late/bob', 60000); COMMIT") // bob has not kept the lock
+		} else if err != nil {
+			t.Error(err)
+		}
+		do(t, waiter, "COMMIT")
+	}
+	setWriters(t, n, "standby", "flags") // for testStandby
+}
+
 // testCompanionRules runs the SQL for the companion functions that "raftproxy writers" prints.
 func testCompanionRules(t *testing.T, n *group.Node) {
 	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob")

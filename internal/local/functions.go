@@ -38,8 +38,8 @@ var functions = map[string]function{
 	"raftable":         {least: 2, most: 2, value: (*Server).set},
 	"raftable_cas":     {least: 3, most: 3, value: (*Server).compareAndSet},
 	"raftable_lease":   {least: 2, most: 4, value: (*Server).lease},
-	"raftable_writer":  {least: 1, most: 1, value: (*Server).writer},
 	"raftable_deny":    {least: 5, most: 5, value: (*Server).deny},
+	"raftable_writer":  {least: 1, most: 1, rows: (*Server).writer},
 	"raftable_lock":    {least: 1, most: 2, rows: (*Server).lock},
 	"raftable_changes": {least: 0, most: 3, rows: (*Server).changes},
 }
@@ -59,6 +59,7 @@ func (s *Server) call(ctx context.Context, c *peer, r request) ([]byte, error) {
 			return nil, e
 		}
 	}
+	name, args, r.user = cutUser(name, args)
 	f, found := functions[name]
 	if !found || len(args) < f.least || len(args) > f.most {
 		return nil, refuse(sqlstate.UndefinedFunction, fmt.Sprintf("there is no function %.64q with %d arguments", name, len(args)))
@@ -72,7 +73,11 @@ func (s *Server) call(ctx context.Context, c *peer, r request) ([]byte, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.limit)
 	defer cancel()
-	value, err := f.value(s, ctx, args)
+	var value []byte
+	err = s.guard(ctx, r.user, args[0], func(ctx context.Context) (err error) {
+		value, err = f.value(s, ctx, args)
+		return err
+	})
 	return row(name, value), err
 }
 
@@ -116,16 +121,28 @@ func (s *Server) lock(ctx context.Context, c *peer, r request, args [][]byte) ([
 	}
 	ctx, stop := s.whileConnected(ctx, c)
 	defer stop()
-	id := c.holder
+	if err := s.permitLock(ctx, r.user, args[0]); err != nil {
+		return nil, err
+	}
+	id, name := c.holder, string(args[0])
 	if id == 0 {
 		id = max(1, rand.Uint64())
 	}
-	tokens, err := s.o.Table.Lock(ctx, holder.Request{ID: id, Names: []string{string(args[0])}, Who: fmt.Sprintf("process %d", c.pid), Limit: wait,
+	tokens, err := s.o.Table.Lock(ctx, holder.Request{ID: id, Names: []string{name}, Who: fmt.Sprintf("process %d", c.pid), Limit: wait,
 		Reach: max(s.o.Timeout, r.limit), Lost: func() { _ = c.Close() }})
 	if err != nil {
 		return nil, err
 	}
-	c.holder = id
+	// The local replica now has all rules that precede the acquisition.
+	if err := s.permitLock(ctx, r.user, args[0]); err != nil {
+		if c.holder == 0 {
+			s.o.Table.Unlock(id)
+		} else if !c.locks[name] {
+			s.o.Table.Unlock(id, name)
+		}
+		return nil, err
+	}
+	c.holder, c.locks[name] = id, true
 	out := row("raftable_lock", number(tokens[0]))
 	out[0] = 1
 	return out, nil
@@ -251,29 +268,6 @@ func (s *Server) reserve(c *peer, size int) bool {
 
 var errTooMuch = &sqlstate.Error{State: sqlstate.InsufficientResources, Message: "there are too many changes to send all of them now",
 	Hint: "Read the table from shared memory, and continue from its revision."}
-
-// writer returns the role whose members may change a key or acquire a lock, or NULL if everybody may.
-func (s *Server) writer(_ context.Context, args [][]byte) ([]byte, error) {
-	all, err := s.o.Writers()
-	if role, ok := all.Role(args[0]); ok {
-		return []byte(role), err
-	}
-	return nil, err
-}
-
-// deny returns the error for a user outside of the role. The arguments are the key or the name of the lock,
-// "key" or "lock", the role, whether PostgreSQL has the role, and the user.
-func (s *Server) deny(_ context.Context, args [][]byte) ([]byte, error) {
-	name, kind, role, user := string(args[0]), string(args[1]), string(args[2]), string(args[4])
-	if kind != "lock" {
-		kind = "key"
-	}
-	s.o.Denied(user, kind, name, role)
-	if string(args[3]) == "f" {
-		return nil, change.ErrNoRole(kind, name, role)
-	}
-	return nil, change.ErrDenied(kind, name, role)
-}
 
 // number formats a number. It returns nil, which is NULL, for 0.
 func number(n uint64) []byte {

@@ -79,11 +79,12 @@ type Options struct {
 	Timeout      time.Duration      // time limit of calls that specify none
 	Failed       func(state string) // called with the SQLSTATE of each call that fails, may be nil
 	Logger       zerolog.Logger
-	// Writers returns the access rules of the table. Calls on the socket are exempt from them. But the functions in
-	// PostgreSQL make calls for its users, so they ask for the role in a rule, and check by themselves whether a user is a
-	// member. If a function refuses a call, Denied is called. kind is "key" or "lock".
-	Writers func() (change.Writers, error)
-	Denied  func(user, kind, name, role string)
+	// Writers returns the access rules of the table. They only apply to the calls that the functions in PostgreSQL make
+	// for its users: see writers.go. Denied is called if a rule denies such a call. kind is "key" or "lock".
+	// ConfirmMember asks the primary whether a membership that a standby has reported still exists.
+	Writers       func() (change.Writers, error)
+	Denied        func(user, kind, name, role string)
+	ConfirmMember func(context.Context, change.Membership) (bool, error)
 }
 
 // Server serves local programs.
@@ -106,10 +107,11 @@ type peer struct {
 	net.Conn
 	in       *bufio.Reader
 	pid      int32
-	maySet   bool      // the user may set keys
-	idle     time.Time // start of the idle time; zero during a request, and while the client has a lock
-	holder   uint64    // ID of the lock holder; 0 if the client has no locks
-	response int64     // size of the current response
+	maySet   bool            // the user may set keys
+	idle     time.Time       // start of the idle time; zero during a request, and while the client has a lock
+	holder   uint64          // ID of the lock holder; 0 if the client has no locks
+	locks    map[string]bool // names of the locks that the client holds
+	response int64           // size of the current response
 }
 
 // New returns a server. Serve runs it.
@@ -155,7 +157,7 @@ func (s *Server) accept(conn net.Conn) {
 		_ = conn.Close()
 		return
 	}
-	c := &peer{Conn: conn, in: bufio.NewReader(conn), pid: pid, maySet: may, idle: time.Now()}
+	c := &peer{Conn: conn, in: bufio.NewReader(conn), pid: pid, maySet: may, idle: time.Now(), locks: map[string]bool{}}
 	s.clients[c] = struct{}{}
 	s.running.Go(func() {
 		defer func() {
@@ -269,6 +271,7 @@ type request struct {
 	limited    bool // the client has set the limit
 	key, value []byte
 	refused    error // the request is not executed, for this reason
+	user       *user // the PostgreSQL user for whom a function is called; nil if access rules do not apply
 }
 
 // AppendRequest appends a request to dst. If limit, in milliseconds, is 0, the limit of the node applies.

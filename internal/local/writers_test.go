@@ -1,0 +1,84 @@
+package local
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"maps"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// replicated is a table that also calls Block for locks, since a node catches up when it acquires one.
+type replicated struct{ *wiretest.Table }
+
+func (r replicated) Lock(ctx context.Context, request holder.Request) ([]uint64, error) {
+	if err := r.Barrier(ctx); err != nil {
+		return nil, err
+	}
+	return r.Table.Lock(ctx, request)
+}
+
+// TestCheckedCalls calls the functions as the extension does, on a node that learns of a rule only when it uses the
+// table.
+func TestCheckedCalls(t *testing.T) {
+	const member, revoked = "10", "11"
+	var known change.Writers
+	rules := change.Writers{"k": "flags"}
+	for function, args := range map[string][]string{
+		"raftable": {"k", "v"}, "raftable_cas": {"k", "old", "v"}, "raftable_lease": {"k2", "v"}, "raftable_lock": {"k"},
+	} {
+		for _, tc := range []struct{ role, standbyUser, want string }{
+			{"", "", sqlstate.SerializationFailure},
+			{"other", "", sqlstate.SerializationFailure},
+			{"flags", "", ""},
+			{"flags", member, ""},
+			{"flags", revoked, sqlstate.InsufficientPrivilege},
+		} {
+			table := wiretest.NewTable()
+			table.Put("k", "old")
+			known = nil
+			table.Block = func(ctx context.Context) error {
+				known = rules
+				if checked, ok := change.CheckedAgainst(ctx); ok && !maps.Equal(checked, rules) {
+					return change.ErrRulesChanged
+				}
+				return nil
+			}
+			s := New(Options{
+				Table: replicated{table}, Writers: func() (change.Writers, error) { return known, nil }, Denied: func(_, _, _, _ string) {},
+				ConfirmMember: func(_ context.Context, m change.Membership) (bool, error) {
+					return m == change.Membership{SessionUser: 10, CurrentUser: 10, Role: "flags"}, nil
+				},
+			})
+			var value []byte
+			for _, a := range append([]string{"alice", tc.role, tc.standbyUser, tc.standbyUser}, args...) {
+				if a == "" {
+					value = AppendText(value, nil)
+				} else {
+					value = AppendText(value, []byte(a))
+				}
+			}
+			conn, other := net.Pipe()
+			c := &peer{Conn: conn, in: bufio.NewReader(conn), maySet: true, locks: map[string]bool{}}
+			_, err := s.execute(c, request{operation: Call, limit: time.Minute, key: []byte(function + checkedSuffix), value: value})
+			_ = errors.Join(conn.Close(), other.Close())
+			s.Close()
+
+			e := &sqlstate.Error{}
+			if errors.As(err, &e); e.State != tc.want || (err == nil) != (tc.want == "") {
+				t.Errorf("%s, %+v: %v", function, tc, err)
+			}
+			_, locked := table.Lock(t.Context(), holder.Request{ID: 1, Names: []string{"k"}})
+			if changed := locked != nil || !maps.Equal(table.Rows(), map[string]string{"k": "old"}); changed != (tc.want == "") {
+				t.Errorf("%s, %+v: the table has %v, and the lock returns %v", function, tc, table.Rows(), locked)
+			}
+		}
+	}
+}

@@ -1,0 +1,99 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// memberQuery reports whether the user $1 is a member of the role $2, and $2 has the privileges of the role with the
+// name $3. Superusers have the privileges of all roles, even of missing ones.
+const memberQuery = `SELECT pg_catalog.pg_has_role($1::pg_catalog.oid, $2::pg_catalog.oid, 'MEMBER') AND
+	pg_catalog.pg_has_role($2::pg_catalog.oid, COALESCE(pg_catalog.to_regrole(pg_catalog.quote_ident($3))::pg_catalog.oid, '0'), 'USAGE')`
+
+// Members asks the primary for the members of roles. It opens one connection when it is first needed, and runs one
+// query at a time. Its methods are safe for concurrent use.
+type Members struct {
+	dial     Dial
+	password string
+
+	turn    chan struct{} // has an element while a goroutine uses the fields below
+	conn    *pgconn.PgConn
+	address string // server of conn
+}
+
+// NewMembers returns a Members that logs in as User.
+func NewMembers(dial Dial, password string) *Members {
+	return &Members{dial: dial, password: password, turn: make(chan struct{}, 1)}
+}
+
+// Confirm reports whether a membership exists on the primary at address. It fails with a *sqlstate.Error.
+func (m *Members) Confirm(ctx context.Context, address string, claim change.Membership) (bool, error) {
+	limited, cancel := context.WithTimeout(ctx, serverTimeout)
+	defer cancel()
+	member, err := m.confirm(limited, address, claim)
+	if err == nil {
+		return member, nil
+	}
+	const unchanged = "This call changed nothing."
+	if cause := context.Cause(limited); errors.Is(cause, context.DeadlineExceeded) {
+		err = cause
+	} else if cause != nil {
+		return false, &sqlstate.Error{State: sqlstate.QueryCanceled, Message: "canceling statement due to user request", Detail: unchanged}
+	}
+	return false, &sqlstate.Error{
+		State:   sqlstate.ObjectNotInPrerequisiteState,
+		Message: fmt.Sprintf("could not ask the primary %s for the members of the role %q: %s", address, claim.Role, reasonFor(err)),
+		Detail:  unchanged + " The session is on a standby, whose roles may be outdated.",
+		Hint:    "Try again, or connect to the primary.",
+	}
+}
+
+func (m *Members) confirm(ctx context.Context, address string, claim change.Membership) (member bool, err error) {
+	select {
+	case m.turn <- struct{}{}:
+		defer func() { <-m.turn }()
+	case <-ctx.Done():
+		return false, ctx.Err()
+	}
+	if m.conn != nil && m.address == address {
+		// The server may have ended the connection while it was idle.
+		if member, err = m.query(ctx, claim); err == nil || ctx.Err() != nil {
+			return member, err
+		}
+	}
+	m.disconnect()
+	if m.conn, err = connect(ctx, m.dial, address, m.password); err != nil {
+		return false, err
+	}
+	m.address = address
+	return m.query(ctx, claim)
+}
+
+func (m *Members) query(ctx context.Context, claim change.Membership) (member bool, err error) {
+	oid := func(n uint32) []byte { return strconv.AppendUint(nil, uint64(n), 10) }
+	r := m.conn.ExecParams(ctx, memberQuery, [][]byte{oid(claim.SessionUser), oid(claim.CurrentUser), []byte(claim.Role)}, nil, nil, nil).Read()
+	return r.Err == nil && len(r.Rows) == 1 && string(r.Rows[0][0]) == "t", r.Err
+}
+
+func (m *Members) disconnect() {
+	if m.conn != nil {
+		ctx, cancel := context.WithTimeout(context.Background(), fastInterval)
+		defer cancel()
+		_ = m.conn.Close(ctx)
+		m.conn = nil
+	}
+}
+
+// Close closes the connection, after the running query.
+func (m *Members) Close() {
+	m.turn <- struct{}{}
+	defer func() { <-m.turn }()
+	m.disconnect()
+}
