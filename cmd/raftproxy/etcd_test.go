@@ -11,9 +11,11 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/group"
 )
 
@@ -88,4 +90,20 @@ func TestEtcdSettings(t *testing.T) {
 	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key}, args...)
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or set another one")
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).check(t, 0, "the settings are good\n", "etcd-tls-cert: the certificate is not for db1, so clients of etcd's API refuse it")
+}
+
+// TestEtcdLimits: clients of etcd's API leave the files that SQL sessions need, but Patroni always gets a connection.
+func TestEtcdLimits(t *testing.T) {
+	t.Parallel()
+	var files syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
+		t.Fatal(err)
+	}
+	for spare, want := range map[int]int{600: 128, 200: 100, 0: minEtcdConnections, -200: minEtcdConnections} {
+		s := &config.Settings{MemoryLimit: 256 << 20}
+		s.MaxClients = (int(files.Cur-neededFiles(s)) - spare) / 2
+		if limits := etcdLimits(s); limits.Connections() != want || limits.Memory != 32<<20 {
+			t.Errorf("with %d spare files: %d connections and %d bytes", spare, limits.Connections(), limits.Memory)
+		}
+	}
 }

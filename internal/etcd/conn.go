@@ -2,36 +2,25 @@ package etcd
 
 import (
 	"bufio"
+	"container/list"
 	"errors"
 	"net"
 	"runtime"
 	"sync"
-	"sync/atomic"
 	"time"
 )
-
-// listener accepts connections that need fewer system calls.
-type listener struct {
-	net.Listener
-	abort *atomic.Bool // for all connections
-}
-
-func (l listener) Accept() (net.Conn, error) {
-	accepted, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
-	}
-	c := &conn{Conn: accepted, in: bufio.NewReader(accepted), abort: l.abort}
-	c.written.L = &c.mu
-	return c, nil
-}
 
 // conn combines reads and writes. Go's HTTP/2 server reads and writes each frame separately, and a response to a gRPC
 // client has at least three. Without this type, a get takes twice as much processor time.
 type conn struct {
 	net.Conn
-	in    *bufio.Reader
-	abort *atomic.Bool // if set, Close does not write the remaining data
+	in      *bufio.Reader
+	all     *connections
+	account account
+
+	// all.mu protects these fields.
+	element *list.Element // nil if the connection is closed
+	calls   int
 
 	mu      sync.Mutex
 	written sync.Cond // signals that out, writing or err has changed
@@ -43,7 +32,7 @@ type conn struct {
 
 const (
 	// maxUnwritten is the maximum size of out.
-	maxUnwritten = 64 << 10
+	maxUnwritten = 32 << 10
 	// lingerTimeout limits the time that Close takes if the client does not read.
 	lingerTimeout = time.Second
 )
@@ -90,9 +79,10 @@ func (c *conn) write() {
 
 // Close writes the remaining data, but not for longer than lingerTimeout.
 func (c *conn) Close() error {
+	defer c.all.remove(c)
 	deadlineErr := c.SetWriteDeadline(time.Now().Add(lingerTimeout))
 	c.mu.Lock()
-	for c.writing && deadlineErr == nil && !c.abort.Load() {
+	for c.writing && deadlineErr == nil && !c.all.abort.Load() {
 		c.written.Wait()
 	}
 	c.mu.Unlock()

@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -119,6 +120,29 @@ func testElectionHandOver(t *testing.T, network *simnet.Network) {
 	err := one.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first}, &pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {
 		t.Errorf("a former leader proclaims a value: %v", err)
+	}
+}
+
+// TestObserveAllValues: an observer gets each value, even if its member applies them all at once.
+func TestObserveAllValues(t *testing.T) {
+	t.Parallel()
+	simulate(t, testObserveAllValues)
+}
+
+func testObserveAllValues(t *testing.T, network *simnet.Network) {
+	group := startGroup(t, network, 3, nil)
+	c, name := group[0].grpc(t), []byte("e")
+	key := must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("first")}).Leader
+	observer := group[1].grpc(t).open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
+	observer.wantLeader("first")
+	group[1].isolate()
+	for i := range 10 {
+		must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim", &pb.ProclaimRequest{Leader: key, Value: fmt.Append(nil, i)})
+	}
+	must[pb.ResignResponse](t, c, "v3electionpb.Election/Resign", &pb.ResignRequest{Leader: key})
+	network.Cut(nil)
+	for i := range 10 {
+		observer.wantLeader(fmt.Sprint(i))
 	}
 }
 

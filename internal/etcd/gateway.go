@@ -1,10 +1,12 @@
 package etcd
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -15,16 +17,16 @@ import (
 var oldPaths = strings.NewReplacer("/v3beta/kv/lease/", "/v3/lease/", "/v3/kv/lease/", "/v3/lease/", "/v3beta/", "/v3/")
 
 // serveGateway serves a request without gRPC: a call in JSON, or one of the other HTTP endpoints.
-func (s *Server) serveGateway(w http.ResponseWriter, r *http.Request) {
+func (c *call) serveGateway(w http.ResponseWriter, r *http.Request) {
 	path := oldPaths.Replace(r.URL.Path)
 	if !strings.HasPrefix(path, "/v3/") {
-		s.serveInfo(w, r)
+		c.serveInfo(w, r)
 		return
 	}
 	w.Header().Set("Content-Type", "application/json")
 	m := find(func(m *method) bool { return m.path == path })
-	body := &io.LimitedReader{R: r.Body}
-	client := &jsonStream{w: w, body: body, decoder: json.NewDecoder(body), streams: m != nil && m.streams}
+	client := &jsonStream{w: w, body: &c.body, limited: io.LimitedReader{R: &c.body}, streams: m != nil && m.streams}
+	c.client, client.decoder = client, json.NewDecoder(&client.limited)
 	switch {
 	case m == nil:
 		client.end(&statusError{notFound, "Not Found"})
@@ -32,10 +34,26 @@ func (s *Server) serveGateway(w http.ResponseWriter, r *http.Request) {
 	case r.Method != http.MethodPost:
 		client.end(&statusError{unimplemented, "Method Not Allowed"})
 		return
-	case m.streams:
-		_ = http.NewResponseController(w).EnableFullDuplex() // only HTTP/1 needs and supports it
+	case m.streams && r.ProtoMajor == 1:
+		if err := c.prepareStream(w, r); err != nil {
+			client.end(&statusError{invalidArgument, err.Error()})
+			return
+		}
 	}
-	s.serve(r.Context(), m, client)
+	c.serve(r.Context(), m, r.Header.Get("Grpc-Metadata-Hasleader"))
+}
+
+// prepareStream lets a call over HTTP/1 respond before it has received all requests. If such a call leaves a part of
+// the body unread, net/http cannot use the connection again. So a short body is read in advance, and after any other
+// the connection is closed.
+func (c *call) prepareStream(w http.ResponseWriter, r *http.Request) error {
+	if r.ContentLength < 0 || r.ContentLength > smallMessage {
+		w.Header().Set("Connection", "close")
+		return http.NewResponseController(w).EnableFullDuplex()
+	}
+	requests, err := io.ReadAll(r.Body)
+	c.body.reader = bytes.NewReader(requests)
+	return err
 }
 
 // maxJSON is the size of the largest request in JSON, which has keys and values in Base64.
@@ -45,43 +63,53 @@ const maxJSON = 2 * maxMessage
 // streaming method is an object with the field result or error, and a line of its own.
 type jsonStream struct {
 	w       http.ResponseWriter
-	body    *io.LimitedReader
-	decoder *json.Decoder // reads from body
+	body    *body
+	limited io.LimitedReader // reads from body
+	decoder *json.Decoder    // reads from limited
 	streams bool
 	sent    bool
 }
 
 func (j *jsonStream) receive(request proto.Message) error {
-	j.body.N = maxJSON
+	j.limited.N, j.body.size = maxJSON, 0
 	var text json.RawMessage
-	if err := j.decoder.Decode(&text); errors.Is(err, io.EOF) {
-		return io.EOF
-	} else if j.body.N <= 0 {
+	var refusal *statusError
+	switch err := j.decoder.Decode(&text); {
+	case errors.Is(err, io.EOF), errors.As(err, &refusal):
+		return err
+	case j.limited.N <= 0:
 		return errTooLarge
-	} else if err != nil {
+	case err != nil:
 		return &statusError{invalidArgument, err.Error()}
 	}
-	if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(text, request); err != nil {
+	if err := j.body.reserve(bytes.Count(text, []byte("{"))); err != nil {
+		return err
+	}
+	if err := (protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxNesting}).Unmarshal(text, request); err != nil {
 		return &statusError{invalidArgument, err.Error()}
 	}
 	return nil
 }
 
-func (j *jsonStream) send(response proto.Message) error {
-	text, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(response)
-	if err != nil {
-		return err
-	}
+func (j *jsonStream) encode(response proto.Message) ([]byte, error) {
+	return protojson.MarshalOptions{UseProtoNames: true}.Marshal(response)
+}
+
+// expansion accounts for Base64, and for the copy that the encoder makes when its buffer grows.
+func (j *jsonStream) expansion() int64 { return 3 }
+
+func (j *jsonStream) write(response []byte) error {
 	j.sent = true
-	if !j.streams {
-		return writeOnly(j.w, text)
+	if j.streams {
+		return j.sendLine("result", response)
 	}
-	return j.sendLine("result", text)
+	_, err := j.w.Write(response)
+	return err
 }
 
 func (j *jsonStream) sendLine(field string, value json.RawMessage) error {
-	line := append([]byte(`{"`+field+`":`), value...)
-	if _, err := j.w.Write(append(line, "}\n"...)); err != nil {
+	// Over HTTP/1, the line must be a single chunk, since some clients decode each chunk separately.
+	if _, err := j.w.Write(slices.Concat([]byte(`{"`+field+`":`), value, []byte("}\n"))); err != nil {
 		return err
 	}
 	return http.NewResponseController(j.w).Flush()

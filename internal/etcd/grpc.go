@@ -13,7 +13,9 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
 func isGRPC(r *http.Request) bool {
@@ -21,17 +23,17 @@ func isGRPC(r *http.Request) bool {
 }
 
 // serveGRPC serves a call of a gRPC client.
-func (s *Server) serveGRPC(w http.ResponseWriter, r *http.Request) {
+func (c *call) serveGRPC(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/grpc")
 	name := strings.TrimPrefix(r.URL.EscapedPath(), "/")
 	m := find(func(m *method) bool { return m.name == name })
-	client := &grpcStream{w: w, body: r.Body, streams: m != nil && m.streams}
+	c.client = &grpcStream{w: w, body: &c.body, streams: m != nil && m.streams}
 	if m == nil {
-		client.end(errUnknownMethod(name))
+		c.client.end(errUnknownMethod(name))
 		return
 	}
 	if encoding := r.Header.Get("Grpc-Encoding"); encoding != "" && encoding != "identity" {
-		client.end(&statusError{unimplemented, fmt.Sprintf("grpc: Decompressor is not installed for grpc-encoding %q", encoding)})
+		c.client.end(&statusError{unimplemented, fmt.Sprintf("grpc: Decompressor is not installed for grpc-encoding %q", encoding)})
 		return
 	}
 	ctx := r.Context()
@@ -40,7 +42,7 @@ func (s *Server) serveGRPC(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel = context.WithTimeout(ctx, limit)
 		defer cancel()
 	}
-	s.serve(ctx, m, client)
+	c.serve(ctx, m, r.Header.Get("Hasleader"))
 }
 
 func errUnknownMethod(name string) *statusError {
@@ -72,13 +74,14 @@ func parseTimeout(text string) (limit time.Duration, ok bool) {
 // length. The status follows in trailers.
 type grpcStream struct {
 	w       http.ResponseWriter
-	body    io.Reader
+	body    *body
 	streams bool // there can be any number of responses
 }
 
 var errIncomplete = &statusError{internal, "grpc: incomplete request"}
 
 func (g *grpcStream) receive(request proto.Message) error {
+	g.body.size = 0
 	var head [5]byte
 	if _, err := io.ReadFull(g.body, head[:]); errors.Is(err, io.ErrUnexpectedEOF) {
 		return errIncomplete
@@ -98,22 +101,45 @@ func (g *grpcStream) receive(request proto.Message) error {
 	} else if err != nil {
 		return err
 	}
-	if err := proto.Unmarshal(text.Bytes(), request); err != nil {
+	if err := g.body.reserve(countMessages(request.ProtoReflect().Descriptor(), text.Bytes(), maxNesting)); err != nil {
+		return err
+	}
+	if err := (proto.UnmarshalOptions{RecursionLimit: maxNesting}).Unmarshal(text.Bytes(), request); err != nil {
 		return &statusError{internal, "grpc: error unmarshalling request"}
 	}
 	return nil
 }
 
-func (g *grpcStream) send(response proto.Message) error {
+// countMessages returns the number of messages that are nested in an encoded one, up to a depth or an error.
+func countMessages(of protoreflect.MessageDescriptor, text []byte, depth int) (count int) {
+	for len(text) > 0 && depth > 0 {
+		number, kind, size := protowire.ConsumeField(text)
+		if size < 0 {
+			break
+		}
+		if field := of.Fields().ByNumber(number); kind == protowire.BytesType && field != nil && field.Message() != nil {
+			_, _, tag := protowire.ConsumeTag(text)
+			nested, _ := protowire.ConsumeBytes(text[tag:])
+			count += 1 + countMessages(field.Message(), nested, depth-1)
+		}
+		text = text[size:]
+	}
+	return count
+}
+
+func (g *grpcStream) encode(response proto.Message) ([]byte, error) {
 	text, err := proto.MarshalOptions{}.MarshalAppend(make([]byte, 5, 256), response)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	binary.BigEndian.PutUint32(text[1:], uint32(len(text)-5))
-	if !g.streams {
-		return writeOnly(g.w, text)
-	}
-	if _, err := g.w.Write(text); err != nil {
+	return text, nil
+}
+
+func (g *grpcStream) expansion() int64 { return 1 }
+
+func (g *grpcStream) write(response []byte) error {
+	if _, err := g.w.Write(response); err != nil || !g.streams {
 		return err
 	}
 	return http.NewResponseController(g.w).Flush()

@@ -34,17 +34,24 @@ func (s *Server) serveVersion(w http.ResponseWriter, _ *http.Request) {
 	_ = json.NewEncoder(w).Encode(map[string]string{"etcdserver": version, "etcdcluster": clusterVersion})
 }
 
-// serveHealth reports whether the group is available, or with the parameter serializable=true, this member.
+// serveHealth reports whether this member accepts writes. With the parameter serializable=true, it needs no leader, and
+// with exclude=NOSPACE no free space.
 func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 	health := struct {
 		Health string `json:"health"`
 		Reason string `json:"reason"`
 	}{Health: "true"}
 	query := r.URL.Query()
-	if len(s.alarms()) > 0 && !slices.Contains(query["exclude"], pb.AlarmType_NOSPACE.String()) {
-		health.Health, health.Reason = "false", "ALARM NOSPACE"
-	} else if err := s.check(r.Context(), query.Get("serializable") == "true"); err != nil {
-		health.Health, health.Reason = "false", "RANGE ERROR:"+err.Error()
+	serializable := query.Get("serializable") == "true"
+	switch blocked := s.kv.Writable(); {
+	case lacksSpace(blocked) && !slices.Contains(query["exclude"], pb.AlarmType_NOSPACE.String()):
+		health.Health, health.Reason = "false", "ALARM NOSPACE: "+describeBlocked(blocked)
+	case blocked != nil && !lacksSpace(blocked) && !serializable:
+		health.Health, health.Reason = "false", describeBlocked(blocked)
+	default:
+		if err := s.check(r.Context(), serializable); err != nil {
+			health.Health, health.Reason = "false", "RANGE ERROR:"+err.Error()
+		}
 	}
 	w.Header().Set("Content-Type", "application/json")
 	if health.Health != "true" {
@@ -67,7 +74,12 @@ func (s *Server) serveCheck(serializable bool) http.HandlerFunc {
 func (s *Server) check(ctx context.Context, serializable bool) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	if _, err := s.rangeKeys(ctx, &pb.RangeRequest{Key: []byte{0}, Serializable: serializable}); err != nil {
+	if !serializable {
+		if err := s.kv.Barrier(ctx); err != nil {
+			return asStatus(err)
+		}
+	}
+	if _, _, err := s.kv.Range([]byte{0}, nil, 0); err != nil {
 		return asStatus(err)
 	}
 	return nil

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"net/http"
 	"os"
@@ -55,9 +54,14 @@ func TestRandom(t *testing.T) {
 	c := newComparison(t, rand.New(rand.NewPCG(seed, 0)), theirs, startRealServer(t))
 	for i := range n {
 		var err error
-		if c.r.IntN(100) == 0 {
+		switch kind := c.r.IntN(500); {
+		case i == n/2:
+			err = c.compareFragments()
+		case kind < 7:
 			err = c.compareWatch()
-		} else {
+		case kind < 9:
+			err = c.compareObserve()
+		default:
 			err = c.compareCall()
 		}
 		if err != nil {
@@ -111,6 +115,7 @@ type comparison struct {
 	t           *testing.T
 	r           *rand.Rand
 	grpc, json  [2]client
+	recent      bool  // etcd has the progress notifications of version 3.6
 	distance    int64 // between the revisions of the servers
 	first, now  int64 // revisions of etcd
 	compacted   int64 // likewise
@@ -135,6 +140,7 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 			}
 		}
 	}
+	c.recent = must[pb.StatusResponse](t, c.grpc[0], "etcdserverpb.Maintenance/Status", &pb.StatusRequest{}).Version >= "3.6"
 	c.first, c.now, c.distance = revisions[0], revisions[0], revisions[1]-revisions[0]
 	return c
 }
@@ -191,6 +197,15 @@ func (c *comparison) compareCall() error {
 	clients := c.grpc
 	if c.r.IntN(5) == 0 {
 		clients = c.json
+	}
+	if c.chance(20) { // a single etcd server always has a leader
+		for i, one := range clients {
+			if gateway, ok := one.(jsonClient); ok {
+				clients[i] = gateway.requiringLeader()
+			} else {
+				clients[i] = one.(*grpcClient).requiringLeader()
+			}
+		}
 	}
 	ctx, cancel := context.WithTimeout(c.t.Context(), limit)
 	defer cancel()
@@ -273,6 +288,9 @@ func (c *comparison) request() (*method, proto.Message) {
 	case n < 900:
 		q := c.txnRequest(0)
 		avoidCrash(q)
+		if c.chance(15) {
+			q = c.pastTxnRequest()
+		}
 		return methodNamed("etcdserverpb.KV/Txn"), q
 	case n < 920:
 		return methodNamed("etcdserverpb.Lease/LeaseRevoke"), &pb.LeaseRevokeRequest{ID: c.r.Int64N(6)}
@@ -386,6 +404,14 @@ func (c *comparison) txnRequest(depth int) *pb.TxnRequest {
 	return q
 }
 
+// pastTxnRequest returns a transaction that reads another revision in one branch. It has no other cause to fail, since
+// the versions of etcd report different errors first.
+func (c *comparison) pastTxnRequest() *pb.TxnRequest {
+	past := &pb.RangeRequest{Key: c.key(), RangeEnd: []byte{0}, Revision: c.revision() + pick(c.r, int64(0), 0, 5), Serializable: c.chance(50)}
+	other := pick(c.r, putOp(string(c.key()), "p"), rangeOp(&pb.RangeRequest{Key: c.key(), Serializable: true}))
+	return &pb.TxnRequest{Compare: []*pb.Compare{c.compare()}, Success: []*pb.RequestOp{other, rangeOp(past)}, Failure: []*pb.RequestOp{other}}
+}
+
 // avoidCrash modifies a transaction that might crash etcd. It does so if a put should keep the value or the lease of a
 // key that a delete without an upper bound has removed in the same transaction.
 func avoidCrash(q *pb.TxnRequest) {
@@ -424,79 +450,4 @@ func (c *comparison) branch(depth int) (ops []*pb.RequestOp) {
 		ops = append(ops, op)
 	}
 	return ops
-}
-
-// compareWatch watches a random range from a random revision on. It ends each watch with a put and a delete of a key in
-// the range.
-func (c *comparison) compareWatch() error {
-	q := &pb.WatchCreateRequest{PrevKv: c.chance(50), StartRevision: max(c.revision(), c.compacted+1)}
-	q.Key, q.RangeEnd = c.key(), []byte(pick(c.r, "", "\x00", "\xff"))
-	last := []byte("~")
-	if len(q.RangeEnd) == 0 || string(q.Key) > "~" {
-		q.RangeEnd, last = nil, q.Key
-	}
-	if c.chance(30) {
-		q.Filters = []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_FilterType(c.r.IntN(2))}
-	}
-	var texts [2]string
-	for i, client := range c.grpc {
-		request := q
-		if i == 1 {
-			request = c.shifted(q).(*pb.WatchCreateRequest)
-		}
-		for _, end := range []struct {
-			method            string
-			request, response proto.Message
-		}{
-			{"etcdserverpb.KV/Put", &pb.PutRequest{Key: last}, &pb.PutResponse{}},
-			{"etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: last}, &pb.DeleteRangeResponse{}},
-		} {
-			if err := client.call(c.t.Context(), methodNamed(end.method), end.request, end.response); err != nil {
-				return err
-			}
-			if i == 0 {
-				c.now = end.response.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().Revision
-			}
-		}
-		until := c.now // of the delete, or of the put if there are no deletes
-		if slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE) {
-			until--
-		}
-		events, err := watchUntil(c.t, client.(*grpcClient), request, until+int64(i)*c.distance)
-		if err != nil {
-			return fmt.Errorf("watch: server %d: %w", i, err)
-		}
-		all := &pb.WatchResponse{Events: events}
-		if i == 1 {
-			shift(all.ProtoReflect(), -c.distance)
-		}
-		texts[i] = protojson.Format(all)
-	}
-	c.results["watches"]++
-	return difference("watch", q, texts[0], texts[1])
-}
-
-// watchUntil returns the events of a new watch up to a revision that has one.
-func watchUntil(t *testing.T, c *grpcClient, q *pb.WatchCreateRequest, revision int64) (events []*pb.Event, err error) {
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
-	defer cancel()
-	body, requests := io.Pipe() // remains open, since etcd ends the watch otherwise
-	defer requests.Close()
-	go func() { _, _ = requests.Write(frame(create(q))) }() // fails if the call does
-	stream, err := c.begin(ctx, "etcdserverpb.Watch/Watch", body)
-	if err != nil {
-		return nil, err
-	}
-	defer stream.Body.Close()
-	for len(events) == 0 || events[len(events)-1].Kv.ModRevision < revision {
-		r := &pb.WatchResponse{}
-		if err := next(stream, r); err != nil {
-			return nil, err
-		}
-		if r.Canceled {
-			return nil, fmt.Errorf("the watch was canceled: %v", r)
-		}
-		events = append(events, r.Events...)
-	}
-	return events, nil
 }

@@ -3,8 +3,13 @@ package etcd
 import (
 	"bytes"
 	"fmt"
+	"io"
+	"slices"
+	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/raftproxy/raftproxy/internal/etcd/pb"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
@@ -70,7 +75,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	}
 	put(t, c, "b", "2")
 	last = put(t, c, "c", "1")
-	s.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
+	s.send(progressRequest)
 	if r := s.next(); r.WatchId != noWatch || len(r.Events) > 0 || r.Header.Revision != last {
 		t.Errorf("progress after %d: %v", last, r)
 	}
@@ -97,22 +102,119 @@ func testProgressNotification(t *testing.T, network *simnet.Network) {
 	if r := s.next(); keysOf(r.Events) != "PUT a " {
 		t.Errorf("after the notification: %v", r)
 	}
+	s.next() // the same change, for the other watch
+	s.next()
+	wantElapsed(t, "the notification after an interval with changes has arrived", began, 30*time.Minute, moment)
 }
 
-// TestCompactedWatch: a watch ends if it begins before the history.
+// TestProgressBeforeStart: a watch gets no progress notification before its start revision, since its client would
+// continue from there after a reconnect.
+func TestProgressBeforeStart(t *testing.T) {
+	t.Parallel()
+	simulate(t, testProgressBeforeStart)
+}
+
+func testProgressBeforeStart(t *testing.T, network *simnet.Network) {
+	c := startMember(t, network).grpc(t)
+	start := put(t, c, "b", "1") + 2
+	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: start, ProgressNotify: true})
+	s.send(progressRequest)
+	time.Sleep(progressInterval + moment)
+	put(t, c, "a", "before the start")
+	put(t, c, "b", "2")
+	s.send(progressRequest)
+	if r := s.next(); r.WatchId != noWatch || r.Header.Revision != start {
+		t.Errorf("the first response to a watch from %d on: %v", start, r)
+	}
+}
+
+// TestCompactionKeepsWatches: watches survive if their member applies changes and their compaction at once.
+func TestCompactionKeepsWatches(t *testing.T) {
+	t.Parallel()
+	simulate(t, testCompactionKeepsWatches)
+}
+
+func testCompactionKeepsWatches(t *testing.T, network *simnet.Network) {
+	group := startGroup(t, network, 3, nil)
+	c, late := group[0].grpc(t), group[1]
+	quiet, busy := late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("quiet")}), late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("busy")})
+	for range 5 {
+		late.isolate()
+		put(t, c, "busy", "1")
+		must[pb.CompactionResponse](t, c, "etcdserverpb.KV/Compact", &pb.CompactionRequest{Revision: put(t, c, "other", "1")})
+		network.Cut(nil)
+		put(t, c, "quiet", "1")
+		if got := keysOf(busy.next().Events) + keysOf(quiet.next().Events); got != "PUT busy PUT quiet " {
+			t.Fatalf("events: %s", got)
+		}
+	}
+}
+
+// TestBatches: the changes of a large transaction arrive in one response, or in fragments if the client accepts them.
+// Their previous values are those before the transaction.
+func TestBatches(t *testing.T) {
+	t.Parallel()
+	simulate(t, testBatches)
+}
+
+func testBatches(t *testing.T, network *simnet.Network) {
+	c := startMember(t, network).grpc(t)
+	for _, keys := range []int{maxPositions - 3, maxPositions, 3 * maxPositions} {
+		all := fill(t, c, "k", keys, 2000)
+		streams := make(map[bool]*openStream)
+		for _, fragment := range []bool{false, true} {
+			streams[fragment] = c.watch(t, &pb.WatchCreateRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true, Fragment: fragment})
+		}
+		last := fmt.Sprintf("k/%06d", keys-1)
+		must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{putOp("a", ""), putOp(last, "new"), deleteOp("k", "\x00")}})
+		want := "PUT " + last + " "
+		for i := range keys {
+			want += fmt.Sprintf("DELETE k/%06d ", i)
+		}
+		for fragment, s := range streams {
+			var events []*pb.Event
+			for more := true; more; {
+				r := s.next()
+				if fragment && proto.Size(r) > batchSize || !fragment && r.Fragment {
+					t.Errorf("a response has %d bytes, and fragment is %v", proto.Size(r), r.Fragment)
+				}
+				events, more = append(events, r.Events...), r.Fragment
+			}
+			if keysOf(events) != want || slices.ContainsFunc(events, func(e *pb.Event) bool { return len(e.PrevKv.GetValue()) != 2000 }) {
+				t.Errorf("%d keys, fragment %v: %.500v", keys, fragment, events)
+			}
+			s.response.Body.Close()
+		}
+	}
+}
+
+// TestCompactedWatch: a watch ends if it begins before the history. A JSON stream ends with its last watch.
 func TestCompactedWatch(t *testing.T) {
 	t.Parallel()
 	simulate(t, testCompactedWatch)
 }
 
 func testCompactedWatch(t *testing.T, network *simnet.Network) {
-	c := startMember(t, network).grpc(t)
+	m := startMember(t, network)
+	c := m.grpc(t)
 	first := put(t, c, "a", "1")
 	last := put(t, c, "a", "2")
 	must[pb.CompactionResponse](t, c, "etcdserverpb.KV/Compact", &pb.CompactionRequest{Revision: last})
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: first})
 	if r := s.next(); !r.Canceled || r.CompactRevision != last || r.CancelReason != "" {
 		t.Errorf("%v", r)
+	}
+	compacted := fmt.Sprintf(`{"create_request":{"key":"YQ==","start_revision":%d}}`, first)
+	if text, err := io.ReadAll(m.json(t).post(t, "/v3/watch", compacted)); err != nil || !bytes.Contains(text, []byte("compact_revision")) {
+		t.Errorf("JSON: %s, %v", text, err)
+	}
+	lines := m.json(t).post(t, "/v3/watch", compacted+`{"create_request":{"key":"YQ=="}}`)
+	time.Sleep(moment)
+	put(t, c, "a", "3")
+	for _, want := range []string{"created", "compact_revision", "created", "events"} {
+		if line, err := lines.ReadString('\n'); !strings.Contains(line, want) {
+			t.Fatalf("JSON with a second watch: %q, %v, not %s", line, err, want)
+		}
 	}
 }
 
@@ -128,20 +230,20 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 	c := m.grpc(t)
 	put(t, c, "a", "1")
 	f, s := newFeed(m.node.KV()), newSubscriber() // not running
-	f.add(&watch{key: []byte("a"), subscriber: s, start: f.revision + 1})
-	f.add(&watch{key: []byte("b"), end: []byte("c"), subscriber: s, start: f.revision + 1})
-	from := f.revision + 1
-	put(t, c, "x", "1")
-	last := put(t, c, "x", "2")
-	must[pb.CompactionResponse](t, c, "etcdserverpb.KV/Compact", &pb.CompactionRequest{Revision: last})
+	from, last := f.revision+1, int64(0)
+	f.add(&watch{key: []byte("a"), subscriber: s, start: from})
+	f.add(&watch{key: []byte("b"), end: []byte("c"), subscriber: s, start: from})
+	for value := string(make([]byte, 1<<20)); m.server.firstRevision() <= from; {
+		last = put(t, c, "x", value)
+	}
 	f.advance()
 	ready, revision := f.take(s)
-	if len(ready) != 2 || ready[0].from != from || ready[1].from != from || revision != uint64(last) {
+	if len(ready) != 2 || ready[0].positions[0].revision != from || ready[1].positions[0].revision != from || revision != uint64(last) {
 		t.Errorf("%+v up to %d, not 2 watches from %d to %d", ready, revision, from, last)
 	}
 	put(t, c, "b", "1")
 	f.advance()
-	if ready, _ := f.take(s); len(ready) != 1 || string(ready[0].key) != "b" {
+	if ready, _ := f.take(s); len(ready) != 1 || string(ready[0].watch.key) != "b" {
 		t.Errorf("%+v after a change", ready)
 	}
 }

@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"crypto/tls"
@@ -14,12 +15,14 @@ import (
 	"net/url"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/rs/zerolog"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/cluster/transport"
@@ -34,7 +37,7 @@ const limit = time.Minute
 const clientURL = "http://example:2379"
 
 // startNode starts a member of a new group until the test ends. network is nil for real sockets.
-func startNode(t *testing.T, number uint64, members map[uint64]string, network transport.Network) *cluster.Node {
+func startNode(t testing.TB, number uint64, members map[uint64]string, network transport.Network) *cluster.Node {
 	t.Helper()
 	dir := t.TempDir()
 	node, err := cluster.Start(cluster.Config{
@@ -52,9 +55,12 @@ func startNode(t *testing.T, number uint64, members map[uint64]string, network t
 	return node
 }
 
+// testLimits are the limits of a node with 128 MiB of memory.
+var testLimits = Limits{Memory: 16 << 20, Connections: func() int { return 64 }, Scans: 1}
+
 // serve serves etcd's API until the test ends.
-func serve(t *testing.T, node *cluster.Node, l net.Listener, certificates *tls.Config) *Server {
-	s := New(node.KV(), certificates, zerolog.Nop())
+func serve(t testing.TB, node *cluster.Node, l net.Listener, certificates *tls.Config) *Server {
+	s := New(node.KV(), certificates, testLimits, zerolog.Nop())
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	t.Cleanup(func() {
@@ -67,7 +73,7 @@ func serve(t *testing.T, node *cluster.Node, l net.Listener, certificates *tls.C
 
 // startRealServer serves etcd's API with real sockets and the real clock, for tests with other processes. It returns
 // the URL.
-func startRealServer(t *testing.T) (url string) {
+func startRealServer(t testing.TB) (url string) {
 	t.Helper()
 	node := startNode(t, 1, map[uint64]string{1: pgtest.FreeAddress(t)}, nil)
 	eventually(t, "the node is ready", func() bool { return node.Ready() == nil })
@@ -80,7 +86,7 @@ func startRealServer(t *testing.T) (url string) {
 }
 
 // eventually waits for a condition on the real clock. Simulated tests check conditions at a known time instead.
-func eventually(t *testing.T, what string, cond func() bool) {
+func eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(limit); !cond(); time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(deadline) {
@@ -101,7 +107,7 @@ type grpcClient struct {
 	http *http.Client
 }
 
-func newGRPCClient(t *testing.T, url string) *grpcClient {
+func newGRPCClient(t testing.TB, url string) *grpcClient {
 	transport := &http.Transport{Protocols: &http.Protocols{}}
 	transport.Protocols.SetHTTP2(true)
 	transport.Protocols.SetUnencryptedHTTP2(true)
@@ -212,6 +218,31 @@ func (c jsonClient) call(ctx context.Context, m *method, request, response proto
 	return protojson.Unmarshal(body, response)
 }
 
+// post sends JSON, and returns the body of the response, which is closed when the test ends.
+func (c jsonClient) post(t *testing.T, path, body string) *bufio.Reader {
+	t.Helper()
+	r, err := c.http.Post(c.url+path, "application/json", strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { r.Body.Close() })
+	return bufio.NewReader(r.Body)
+}
+
+// isError reports whether the server has returned this error.
+func isError(err error, want *statusError) bool {
+	var status *statusError
+	return errors.As(err, &status) && *status == *want
+}
+
+// wantError checks that a call fails.
+func wantError(t *testing.T, c client, name string, request proto.Message, want *statusError) {
+	t.Helper()
+	if err := c.call(t.Context(), methodNamed(name), request, &emptypb.Empty{}); !isError(err, want) {
+		t.Errorf("%s %.100v with %T: %v, not %v", name, request, c, err, want)
+	}
+}
+
 // hasCode reports whether the server has returned an error with this code.
 func hasCode(err error, want code) bool {
 	var status *statusError
@@ -227,7 +258,7 @@ func methodNamed(name string) *method {
 }
 
 // must calls a method and returns the response.
-func must[R any, PR message[R]](t *testing.T, c client, name string, request proto.Message) PR {
+func must[R any, PR message[R]](t testing.TB, c client, name string, request proto.Message) PR {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
@@ -243,6 +274,22 @@ func put(t *testing.T, c client, key, value string) (revision int64) {
 	return must[pb.PutResponse](t, c, "etcdserverpb.KV/Put", &pb.PutRequest{Key: []byte(key), Value: []byte(value)}).Header.Revision
 }
 
+func putOp(key, value string) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}}
+}
+
+func deleteOp(key, end string) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}}}
+}
+
+func rangeOp(q *pb.RangeRequest) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: q}}
+}
+
+func txnOp(q *pb.TxnRequest) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: q}}
+}
+
 // openStream is a call with several requests and responses.
 type openStream struct {
 	t        *testing.T
@@ -256,7 +303,7 @@ func (c *grpcClient) open(t *testing.T, name string, first proto.Message) *openS
 	ctx, cancel := context.WithCancel(context.Background())
 	body, requests := io.Pipe()
 	s := &openStream{t: t, requests: requests}
-	go s.send(first) // the server answers after the first request
+	go func() { _, _ = requests.Write(frame(first)) }() // the server answers after the first request, or refuses the call
 	var err error
 	if s.response, err = c.begin(ctx, name, body); err != nil {
 		t.Fatal(err)
@@ -287,6 +334,8 @@ func (c *grpcClient) watch(t *testing.T, q *pb.WatchCreateRequest) *openStream {
 func create(q *pb.WatchCreateRequest) *pb.WatchRequest {
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: q}}
 }
+
+var progressRequest = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
 
 // next returns the next response to a watch.
 func (s *openStream) next() *pb.WatchResponse {

@@ -1,0 +1,76 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster"
+)
+
+// leaderPatience is the number of election timeouts without a leader after which streams that require one end. An
+// ordinary election is shorter, so it does not make all clients reconnect.
+const leaderPatience = 3
+
+// leaderMonitor notices when this node has had no leader for some time.
+type leaderMonitor struct {
+	mu     sync.Mutex
+	lost   context.Context // canceled and replaced each time
+	cancel context.CancelFunc
+}
+
+func newLeaderMonitor() *leaderMonitor {
+	m := &leaderMonitor{}
+	m.lost, m.cancel = context.WithCancel(context.Background())
+	return m
+}
+
+// run checks for a leader until ctx ends.
+func (m *leaderMonitor) run(ctx context.Context, kv *cluster.KV) {
+	ticker := time.NewTicker(kv.ElectionTimeout())
+	defer ticker.Stop()
+	for missed := 0; ; {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+		if missed++; kv.HasLeader() {
+			missed = 0
+		}
+		if missed >= leaderPatience {
+			m.mu.Lock()
+			m.cancel()
+			m.lost, m.cancel = context.WithCancel(context.Background())
+			m.mu.Unlock()
+		}
+	}
+}
+
+// afterLoss calls f when the leader is lost the next time, like context.AfterFunc.
+func (m *leaderMonitor) afterLoss(f func()) (stop func() bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return context.AfterFunc(m.lost, f)
+}
+
+// serveWithLeader executes a method for a client that requires a leader. Such a client wants to find out if its node is
+// cut off, since a watch on that node would silently miss changes.
+func (c *call) serveWithLeader(ctx context.Context, m *method) error {
+	if !c.kv.HasLeader() {
+		return errNoLeader
+	}
+	if !m.streams {
+		return m.serve(c, ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stop := c.monitor.afterLoss(func() { cancel(errNoLeader) })
+	defer stop()
+	err := m.serve(c, ctx)
+	if err != nil && errors.Is(context.Cause(ctx), errNoLeader) {
+		return errNoLeader
+	}
+	return err
+}
