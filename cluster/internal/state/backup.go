@@ -47,7 +47,7 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 	if leases != nil {
 		group.level = command.LevelTransaction
 		if leases.revision(command.SpaceRecords) > 0 {
-			group.level = command.LevelRecords // or else earlier versions can read it
+			group.level = command.LevelRecords // without records, earlier versions can read the backup
 		}
 		if limits.KVQuota > 0 {
 			group.level = command.LevelHistory

@@ -70,7 +70,7 @@ func (h *kvHistory) since(revision uint64) []Event {
 
 // rewind returns the keys of a range as they were before some events. found has the keys after them.
 func rewind(found []*KeyValue, key, end []byte, events []Event) []*KeyValue {
-	before := make(map[string]*KeyValue) // of the keys that have changed
+	before := make(map[string]*KeyValue) // earlier versions of the changed keys
 	for _, e := range slices.Backward(events) {
 		if command.InRange(e.KV.key, key, end) {
 			before[string(e.KV.key)] = e.Prev

@@ -24,7 +24,7 @@ type Calls interface {
 	Outstanding() []uint64
 	// Found passes the keys that a transaction of a KV has found. Applied follows.
 	Found(seq uint64, found [][]*KeyValue)
-	// Applied passes the outcome of a command, once readers can see its effect. limits are those of the group.
+	// Applied passes the outcome of a command, once readers can see its effect. limits are the group's limits.
 	Applied(seq uint64, out command.Outcome, limits command.Limits)
 	// Terminated reports that no member applies further commands of this process: its member was removed, or another
 	// process has registered for it. If inDoubt is set, outstanding commands may have been applied before that.
@@ -38,7 +38,7 @@ type Config struct {
 	Origin  uint64 // session of this process
 	Calls   Calls
 	Logger  zerolog.Logger
-	// HistoryBytes limits the memory for the latest changes of the table, and for those of a KV. 0 means the default.
+	// HistoryBytes limits the memory for the latest changes, separately for the table and a KV. 0 means the default.
 	HistoryBytes int64
 	// FreeDisk returns the free space for snapshots, and SnapshotSize the size of the newest one, in bytes.
 	FreeDisk, SnapshotSize func() uint64
