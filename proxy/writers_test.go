@@ -223,6 +223,26 @@ func TestGrantTakesEffect(t *testing.T) {
 	}
 }
 
+// TestPreparedMembershipQuery: the query notices a REVOKE in an open transaction even if it is parsed only once, as
+// behind a pooler that keeps prepared statements.
+func TestPreparedMembershipQuery(t *testing.T) {
+	g := startGuarded(t, Config{}, nil)
+	c := connectPgx(t, g.pg.URL())
+	stateOf(t, c, "SET ROLE alice", "BEGIN")
+	if _, err := c.PgConn().Prepare(t.Context(), "kept", membershipQuery([]string{"flags"}), nil); err != nil {
+		t.Fatal(err)
+	}
+	for _, step := range []struct{ sql, member, exists string }{
+		{"SELECT", "t", "t"}, {"REVOKE flags FROM alice", "f", "t"}, {"GRANT flags TO alice", "t", "t"}, {"DROP ROLE flags", "f", "f"},
+	} {
+		g.must(t, step.sql)
+		r := c.PgConn().ExecPrepared(t.Context(), "kept", nil, nil, nil).Read()
+		if r.Err != nil || string(r.Rows[0][0]) != step.member || string(r.Rows[0][1]) != step.exists {
+			t.Errorf("after %s: %q, %v", step.sql, r.Rows, r.Err)
+		}
+	}
+}
+
 // TestMissingRole: if PostgreSQL does not have the role in a rule, only superusers may change the keys. The error for
 // other users names the missing role.
 func TestMissingRole(t *testing.T) {
