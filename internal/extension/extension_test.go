@@ -202,6 +202,7 @@ func TestExtension(t *testing.T) {
 	testOrphan(t, second)
 	testAccessRules(t, first)
 	testRuleDuringCall(t, first)
+	createLatin1(t, first)
 	testStandby(t, first)
 	testDeadlock(t, first)
 	lost := holdLocks(t, first)
@@ -244,14 +245,14 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 	}
 	// On a busy machine, the timeout may expire before the set is sent. Then the error has no context.
 	for ms := 300; ; ms *= 2 {
-		cmd, err := pgtest.Psql(t.Context(), n.Postgres.URL(), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose",
-			"-c", fmt.Sprintf("SET LOCAL statement_timeout = %d; SELECT raftable('k', 'v', 60000)", ms), "-c", "SELECT raftable('kept')")
+		cmd, err := pgtest.Psql(t.Context(), latin1URL(n), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose",
+			"-c", fmt.Sprintf("SET LOCAL statement_timeout = %d; SELECT raftable('größe', 'v', 60000)", ms), "-c", "SELECT raftable('kept')")
 		if err != nil {
 			t.Fatal(err)
 		}
 		out, _ := cmd.CombinedOutput()
 		canceled := strings.Contains(string(out), "57014") && strings.Contains(string(out), "by all")
-		if canceled && strings.Contains(string(out), "may have been applied") {
+		if canceled && strings.Contains(string(out), `"größe", which may have been applied`) {
 			return
 		}
 		if !canceled || ms > 10_000 {
@@ -334,6 +335,14 @@ func testDump(t *testing.T, n *group.Node) {
 	}
 }
 
+// createLatin1 creates the database latin1 with the extension, and a member of flags whose name is in that encoding.
+func createLatin1(t *testing.T, n *group.Node) {
+	ask(t, n.Postgres.URL(), "CREATE DATABASE latin1 ENCODING 'LATIN1' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'")
+	ask(t, latin1URL(n), "CREATE EXTENSION raftable; ALTER DATABASE latin1 SET raftable.segment = '"+n.ShmPath()+"'; CREATE ROLE jörg LOGIN IN ROLE flags")
+}
+
+func latin1URL(n *group.Node) string { return n.Postgres.URL() + "&dbname=latin1&client_encoding=UTF8" }
+
 // testStandby restarts the server as a standby, which accepts no writes, and sets a key there.
 func testStandby(t *testing.T, n *group.Node) {
 	if err := os.WriteFile(filepath.Join(n.Postgres.DataDir(), "standby.signal"), nil, 0o644); err != nil {
@@ -342,7 +351,7 @@ func testStandby(t *testing.T, n *group.Node) {
 	if err := n.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	ask(t, n.Postgres.URL(), "SELECT raftable('standby', 'set here')")
+	ask(t, n.Postgres.URL()+"&user=j%F6rg", "SELECT raftable('standby', 'set here')")
 	if got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby')"); got != "t|set here" {
 		t.Errorf("the standby returns %q", got)
 	}
