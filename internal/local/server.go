@@ -299,14 +299,13 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	if r.operation == Sync && size > 0 {
 		return r, errors.New("a sync has no key and no value")
 	}
-	limit := s.o.MaxValueSize()
-	if r.operation == Call { // a call can have two values; the table checks the size of each
-		limit = 2*limit + maxKey
-	}
-	if !maySet && r.operation != Sync && (r.operation != Call || size > maxKey) {
+	switch limit := s.o.MaxValueSize(); {
+	case !maySet && r.operation != Sync && (r.operation != Call || size > maxKey):
 		r.refused = errMayNotSet
-	} else if size-key > limit {
+	case r.operation != Call && size-key > limit:
 		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the value has %d bytes, but the limit is %d", size-key, limit))
+	case size-key > 2*limit+maxKey: // a call can have two values; the table checks the size of each
+		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the arguments have %d bytes, but the limit for a value is %d", size-key, limit))
 	}
 	if r.refused != nil {
 		_, err := io.CopyN(io.Discard, in, size)
