@@ -36,6 +36,9 @@ func NewMembers(dial Dial, password string) *Members {
 
 // Confirm reports whether a membership exists on the primary at address. It fails with a *sqlstate.Error.
 func (m *Members) Confirm(ctx context.Context, address string, claim change.Membership) (bool, error) {
+	if claim.Role == "pg_database_owner" {
+		return true, nil // its member depends on the database of the session, and this connection has another one
+	}
 	limited, cancel := context.WithTimeout(ctx, serverTimeout)
 	defer cancel()
 	member, err := m.confirm(limited, address, claim)

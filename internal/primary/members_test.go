@@ -43,3 +43,11 @@ func TestConfirmSetRole(t *testing.T) {
 		}
 	}
 }
+
+// TestDatabaseOwnerIsNotConfirmed checks that the primary is not asked, since it would answer for the wrong database.
+func TestDatabaseOwnerIsNotConfirmed(t *testing.T) {
+	claim := change.Membership{SessionUser: 1, CurrentUser: 1, Role: "pg_database_owner"}
+	if member, err := NewMembers(nil, "").Confirm(t.Context(), "", claim); !member || err != nil {
+		t.Errorf("%v, %v", member, err)
+	}
+}
