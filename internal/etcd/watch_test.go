@@ -288,3 +288,31 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 		}
 	}
 }
+
+// TestRewatch: Patroni watches from the revision that it has read, and starts again as soon as its watch is canceled.
+// If the changes of the current revision cannot be sent, the cancellation waits a moment, or for the next change.
+func TestRewatch(t *testing.T) {
+	t.Parallel()
+	simulate(t, testRewatch)
+}
+
+func testRewatch(t *testing.T, network *simnet.Network) {
+	m := startSmallMember(t, network)
+	c := m.grpc(t)
+	all := fill(t, c, "k", 1500, 0)
+	current := must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd}).Header.Revision
+	request := fmt.Sprintf(`{"create_request":{"key":"aw==","range_end":"bA==","start_revision":%d}}`, current)
+	for _, want := range []time.Duration{rewatchPause, 0} {
+		began := time.Now()
+		lines := m.json(t).post(t, "/v3/watch", request)
+		if want == 0 {
+			time.Sleep(moment)
+			must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: all.Key, Revision: current - 2}) // a scan
+			put(t, c, "other", "")
+		}
+		if text, err := io.ReadAll(lines); err != nil || !bytes.Contains(text, []byte("compact_revision")) {
+			t.Fatalf("%.200s, %v", text, err)
+		}
+		wantElapsed(t, "the watch is canceled", began, want, 3*moment)
+	}
+}
