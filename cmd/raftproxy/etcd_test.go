@@ -11,7 +11,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -92,18 +91,18 @@ func TestEtcdSettings(t *testing.T) {
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).check(t, 0, "the settings are good\n", "etcd-tls-cert: the certificate is not for db1, so clients of etcd's API refuse it")
 }
 
-// TestEtcdLimits: clients of etcd's API leave the files that SQL sessions need, but Patroni always gets a connection.
+// TestEtcdLimits: clients of etcd's API leave most files that SQL sessions need, but they always get some connections.
 func TestEtcdLimits(t *testing.T) {
 	t.Parallel()
-	var files syscall.Rlimit
-	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
-		t.Fatal(err)
+	for limit, want := range map[uint64]uint64{1024: 64, 20_000: 1250, 65_536: 22_668} {
+		if got := etcdOpenFiles(limit, neededFiles(&config.Settings{MaxClients: 10_000})); got != want {
+			t.Errorf("%d of %d files, not %d", got, limit, want)
+		}
 	}
-	for spare, want := range map[int]int{600: 128, 200: 100, 0: minEtcdConnections, -200: minEtcdConnections} {
-		s := &config.Settings{MemoryLimit: 256 << 20}
-		s.MaxClients = (int(files.Cur-neededFiles(s)) - spare) / 2
-		if limits := etcdLimits(s); limits.Connections() != want || limits.Memory != 32<<20 {
-			t.Errorf("with %d spare files: %d connections and %d bytes", spare, limits.Connections(), limits.Memory)
+	for memory, want := range map[config.Size]int{32 << 20: minEtcdConnections, 256 << 20: 128} {
+		limits := etcdLimits(&config.Settings{MemoryLimit: memory})
+		if limits.Connections() != want || limits.Memory != max(int64(memory)/8, minEtcdMemory) {
+			t.Errorf("with %v: %d connections and %d bytes", memory, limits.Connections(), limits.Memory)
 		}
 	}
 }
