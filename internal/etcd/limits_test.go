@@ -11,6 +11,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
@@ -188,6 +189,26 @@ func testStuckClients(t *testing.T, network *simnet.Network) {
 	if used := m.usedBudget(); used != 0 {
 		t.Errorf("%d bytes remain in use", used)
 	}
+}
+
+// TestFreedAllowance: a call that waits for memory continues when its own connection has room again, even if the shared
+// memory remains in use.
+func TestFreedAllowance(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		own := &account{budget: newBudget(1 << 20)}
+		own.budget.used = own.budget.size
+		first, second := &charge{account: own}, &charge{account: own}
+		if err := first.set(allowance); err != nil {
+			t.Fatal(err)
+		}
+		time.AfterFunc(moment, first.close)
+		ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
+		defer cancel()
+		if err := second.await(ctx, allowance); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // TestManyWatches: watches and streams beyond the limit are refused, but not those of Patroni.

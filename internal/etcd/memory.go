@@ -40,7 +40,7 @@ func weight(kv *cluster.KeyValue, withValue bool) int64 {
 type budget struct {
 	size  int64
 	turn  chan struct{} // has a value while a charge waits for freed; other charges queue to send theirs
-	freed chan struct{} // receives a value when used decreases
+	freed chan struct{} // receives a value when an account uses less
 
 	mu   sync.Mutex // also for all accounts and charges
 	used int64
@@ -124,10 +124,9 @@ func (a *account) shared(change int64) int64 {
 
 // add changes the used memory. The caller must hold budget.mu.
 func (a *account) add(change int64) {
-	shared := a.shared(change)
+	a.budget.used += a.shared(change)
 	a.used += change
-	a.budget.used += shared
-	if shared < 0 {
+	if change < 0 {
 		select {
 		case a.budget.freed <- struct{}{}:
 		default:
