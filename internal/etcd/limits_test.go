@@ -65,7 +65,7 @@ func (m *member) actAsPatroni(t *testing.T) {
 	t.Helper()
 	c := m.json(t)
 	renew(t, c, grant(t, c))
-	put(t, c, "/service/config", strings.Repeat("x", 20_000))
+	put(t, c, "/service/config", strings.Repeat("x", 30<<10))
 	all := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("/service/"), RangeEnd: []byte("/service0")})
 	lines := c.post(t, "/v3/watch", fmt.Sprintf(`{"create_request":{"key":"Lw==","range_end":"MA==","start_revision":%d}}`, all.Header.Revision+1))
 	put(t, c, "/service/leader", "db1")
@@ -303,14 +303,18 @@ func testScans(t *testing.T, network *simnet.Network) {
 	c := m.grpc(t)
 	before := put(t, c, "k", "v")
 	large := fill(t, c, "large", largeScan+1, 1)
+	lease := grant(t, c)
 	m.server.scans <- struct{}{}
 	m.actAsPatroni(t)
+	must[pb.LeaseTimeToLiveResponse](t, c, "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: lease})
 	wantError(t, c, "etcdserverpb.KV/Range", large, errTooMany)
 	waiting := []<-chan error{
 		enqueue(t, c, "etcdserverpb.KV/Range", large, &pb.RangeResponse{}),
 		enqueue(t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("k"), Revision: before}, &pb.RangeResponse{}),
 		enqueue(t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(large)}}, &pb.TxnResponse{}),
 		enqueue(t, c, "etcdserverpb.Maintenance/HashKV", &pb.HashKVRequest{}, &pb.HashKVResponse{}),
+		enqueue(t, c, "etcdserverpb.Lease/LeaseLeases", &pb.LeaseLeasesRequest{}, &pb.LeaseLeasesResponse{}),
+		enqueue(t, c, "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: lease, Keys: true}, &pb.LeaseTimeToLiveResponse{}),
 	}
 	<-m.server.scans
 	for _, done := range waiting {

@@ -16,7 +16,14 @@ type LeaseInfo struct {
 }
 
 // Lease returns a lease, or nil if it does not exist.
-func (f *Machine) Lease(space command.Space, id uint64) *LeaseInfo {
+func (f *Machine) Lease(space command.Space, id uint64) *LeaseInfo { return f.lease(space, id, true) }
+
+// LeaseWithoutKeys is like Lease, but does not copy the keys.
+func (f *Machine) LeaseWithoutKeys(space command.Space, id uint64) *LeaseInfo {
+	return f.lease(space, id, false)
+}
+
+func (f *Machine) lease(space command.Space, id uint64, withKeys bool) *LeaseInfo {
 	s := f.spaces
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -25,8 +32,10 @@ func (f *Machine) Lease(space command.Space, id uint64) *LeaseInfo {
 		return nil
 	}
 	one := &LeaseInfo{ID: id, TTL: time.Duration(l.ttl) * time.Millisecond, Left: time.Until(l.ends)}
-	for key := range l.keys {
-		one.Keys = append(one.Keys, []byte(key))
+	if withKeys {
+		for key := range l.keys {
+			one.Keys = append(one.Keys, []byte(key))
+		}
 	}
 	return one
 }
