@@ -15,9 +15,9 @@ set -euo pipefail
 skipped() {
 	cat <<-'END'
 		Auth|TestUser|TestRole|TestRootRole: there are no users and roles, since clients have certificates
-		TestMemberAdd|TestMemberRemove: members are added and removed with "raftproxy members"
+		TestMemberAdd|TestMemberRemove|TestMemberListSerializable: members are added and removed with "raftproxy members"
 		TestAlarm$: the quota does not count earlier values, so the test cannot fill it with puts of the same key
-		.*/ClientAutoTLS: the server does not create its own certificates, and its clients need one
+		.*/ClientAutoTLS|.*/.*/ClientAutoTLS|.*/.*/.*/ClientAutoTLS: the server does not create its own certificates, and its clients need one
 	END
 }
 
