@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -63,6 +64,52 @@ func TestLeaseSurvivesOutage(t *testing.T) {
 				time.Sleep(ttl + time.Second - c.pause)
 				if l, err := kv.Lease(patient(t), dead); l != nil || err != nil {
 					t.Errorf("the lease of the dead holder is %+v: %v", l, err)
+				}
+			})
+		})
+	}
+}
+
+// TestLeaseSurvivesUnnoticedOutage causes outages during which the members still believe in their leader.
+func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
+	t.Parallel()
+	const ttl, outage = 10 * time.Second, 15 * time.Second
+	for _, cause := range []string{"hanging disks", "full disks", "long election timeout"} {
+		t.Run(cause, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var disks slowDisks
+				var used atomic.Uint64
+				g := startGroup(t, 3, func(c *Config) {
+					disks.attach(c)
+					c.test.freeSpace = func() uint64 { return 1<<40 - used.Load() }
+					if cause == "long election timeout" {
+						c.RTT = ttl / DefaultElectionRTT
+					}
+				})
+				leader := g.leader()
+				kv := g.nodes[1+leader%3].KV()
+				must(t, "granting a lease", func(ctx context.Context) error {
+					_, _, err := kv.Grant(ctx, 1, ttl)
+					return err
+				})
+				switch cause {
+				case "hanging disks":
+					disks.setAll(outage)
+					_ = g.nodes[leader].Set(within(t, time.Second), []byte("k"), nil)
+					disks.setAll(0)
+				case "full disks":
+					used.Store(1 << 40)
+					time.Sleep(2 * watchInterval)
+					_ = g.nodes[leader].Set(within(t, time.Second), []byte("k"), nil)
+					time.Sleep(outage)
+					used.Store(0)
+				default:
+					s.isolate(leader)
+				}
+				poll(t, "the group works", func() error { return kv.Barrier(within(t, 100*time.Millisecond)) })
+				time.Sleep(ttl / 2) // until the next attempt of the holder
+				if got, err := kv.Renew(patient(t), 1); got != ttl || err != nil {
+					t.Fatalf("the lease is renewed for %v: %v", got, err)
 				}
 			})
 		})
