@@ -3,6 +3,7 @@ package state
 import (
 	"bytes"
 	"iter"
+	"slices"
 	"sort"
 
 	"github.com/tidwall/btree"
@@ -47,9 +48,23 @@ func (k *keyspace) list(key, end []byte) (all []*KeyValue) {
 		return all
 	}
 	for r := range k.between(key, end) {
+		if len(all) == FewKeys { // otherwise append would allocate five times the final size
+			all = slices.Grow(all, k.count(key, end)-len(all))
+		}
 		all = append(all, r)
 	}
 	return all
+}
+
+// holds reports whether a condition on a key or a range holds.
+func (k *keyspace) holds(c *command.Condition) bool {
+	empty := true
+	for r := range k.between(c.Key, c.End) {
+		if empty = false; !c.Compare(r.attributes()) {
+			return false
+		}
+	}
+	return !empty || c.Target != command.Value && c.Compare(command.Attributes{})
 }
 
 // count returns the number of keys from key up to end, which must not be empty. It does not visit these keys.

@@ -14,41 +14,96 @@ var (
 	ErrFutureRevision = errors.New("the revision is in the future")
 )
 
+// FewKeys is the number of keys that can be visited without a noticeable delay for other work.
+const FewKeys = 1000
+
+// copyKV returns a copy of the keys of a KV, in constant time. Reads use it so that transactions need not wait for
+// them. The caller must hold txn, at least for reading.
+func (s *spaces) copyKV() *keyspace {
+	s.copying.Lock()
+	defer s.copying.Unlock()
+	k := s.keys[command.SpaceBytes]
+	k.records = k.records.Copy()
+	return &k
+}
+
+// visit runs a read that visits the given number of keys. Large reads run one at a time, so that they leave processors
+// for other work.
+func (s *spaces) visit(keys int, read func()) {
+	if keys > FewKeys {
+		s.scanning.Lock()
+		defer s.scanning.Unlock()
+	}
+	read()
+}
+
 // KVRead executes a transaction that changes nothing. found has the keys in the range of each operation.
 func (f *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyValue) {
-	s := f.spaces
+	s, leases := f.spaces, make(map[*command.Condition]bool)
 	s.txn.RLock()
-	defer s.txn.RUnlock()
-	looked := 0
-	for _, o := range t.Choose(f.holds, nil, &out, &looked) {
-		found = append(found, s.keys[o.Space].list(o.Key, o.End))
+	k := s.copyKV()
+	f.checkLeases(t, leases)
+	s.txn.RUnlock()
+	holds := func(c *command.Condition) bool {
+		if c.Target == command.TargetGranted {
+			return leases[c]
+		}
+		return k.holds(c)
 	}
-	out.Revision = s.revision(command.SpaceBytes)
+	var cost KVCost
+	cost.addTxn(k, t)
+	s.visit(cost.Covered, func() {
+		looked := 0
+		for _, o := range t.Choose(holds, nil, &out, &looked) {
+			found = append(found, k.list(o.Key, o.End))
+		}
+	})
+	out.Revision = k.revision
 	return out, found
+}
+
+// checkLeases evaluates all conditions of a transaction on the existence of leases.
+func (f *Machine) checkLeases(t *command.Txn, results map[*command.Condition]bool) {
+	for i := range t.If {
+		if c := &t.If[i]; c.Target == command.TargetGranted {
+			results[c] = f.holds(c)
+		}
+	}
+	for _, branch := range [...][]command.Operation{t.Then, t.Else} {
+		for i := range branch {
+			if inner := branch[i].Inner; inner != nil {
+				f.checkLeases(inner, results)
+			}
+		}
+	}
 }
 
 // KVRange returns the keys of a range at a revision or, if at is 0, now. It also returns the current revision.
 func (f *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revision uint64, err error) {
-	var later []Event
 	s := f.spaces
 	s.txn.RLock()
-	switch revision = s.revision(command.SpaceBytes); {
-	case at == 0 || at == revision:
-	case at > revision:
-		err = ErrFutureRevision
-	case at < s.history.floor():
-		err = ErrCompacted
-	default:
-		later = s.history.since(at + 1)
+	if at == 0 && len(end) == 0 {
+		defer s.txn.RUnlock()
+		return s.keys[command.SpaceBytes].list(key, nil), s.revision(command.SpaceBytes), nil
 	}
-	if err == nil {
-		found = s.keys[command.SpaceBytes].list(key, end)
-	}
+	k, floor, later := s.copyKV(), s.history.floor(), s.history.since(at+1)
 	s.txn.RUnlock()
-	if len(later) > 0 {
-		found = rewind(found, key, end, later)
+	switch {
+	case at == 0 || at == k.revision:
+		later = nil
+	case at > k.revision:
+		return nil, k.revision, ErrFutureRevision
+	case at < floor:
+		return nil, k.revision, ErrCompacted
 	}
-	return found, revision, err
+	var cost KVCost
+	cost.addRange(k, key, end)
+	s.visit(cost.Covered+len(later), func() {
+		if found = k.list(key, end); len(later) > 0 {
+			found = rewind(found, key, end, later)
+		}
+	})
+	return found, k.revision, nil
 }
 
 // KVRevisions returns the first revision that is not compacted, and the current revision.

@@ -20,6 +20,9 @@ type spaces struct {
 	// kvKeys, kvLeases and kvHistory are the parts of KVSize. Reading them does not wait for a transaction.
 	kvKeys, kvLeases, kvHistory atomic.Int64
 
+	copying  sync.Mutex // held in copyKV, since copying a tree modifies it
+	scanning sync.Mutex // held in visit
+
 	mu     sync.RWMutex
 	leases [command.SpaceCount]map[uint64]*lease
 	keys   [command.SpaceCount]keyspace

@@ -20,13 +20,7 @@ func (f *Machine) holds(c *command.Condition) bool {
 		e, ok := f.w.Get(c.Key)
 		return (ok || c.Target != command.Value) && c.Compare(command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token})
 	}
-	empty := true
-	for r := range f.spaces.keys[c.Space].between(c.Key, c.End) {
-		if empty = false; !c.Compare(r.attributes()) {
-			return false
-		}
-	}
-	return !empty || c.Target != command.Value && c.Compare(command.Attributes{})
+	return f.spaces.keys[c.Space].holds(c)
 }
 
 // transact executes a transaction. If it returns an error, the state machine halts.
