@@ -170,3 +170,27 @@ func TestReserveOfLeases(t *testing.T) {
 		failOver(t, n)
 	})
 }
+
+// TestMemoryOfSmallKeys fills the memory with keys of a KV that take much more of it than the quota counts.
+func TestMemoryOfSmallKeys(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		const memory, perKey = 40 << 20, 180 // a key with a lease takes about that much of the heap
+		kv := startSingle(t, func(c *Config) { c.Memory = memory }).nodes[1].KV()
+		keys := 0
+		for {
+			var txn Txn
+			for i := range 128 {
+				txn.Then = append(txn.Then, Put(fmt.Append(nil, keys+i), nil, 0, false, false))
+			}
+			if _, err := kv.Commit(patient(t), txn); err != nil {
+				wantCode(t, err, CodeNoMemory)
+				break
+			}
+			keys += len(txn.Then)
+		}
+		if most := int(tableMemory(memory)+reserveBytes) / perKey; keys > most || keys < most/2 {
+			t.Errorf("%d keys were accepted, and there is room for %d", keys, most)
+		}
+	})
+}

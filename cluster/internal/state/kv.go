@@ -145,16 +145,21 @@ func (f *Machine) KVForget(before uint64) {
 // leaseCost is the number of bytes that a lease of a KV counts as.
 const leaseCost = 256
 
-// KVSize is the size of the parts of a KV, in bytes.
-type KVSize struct{ Keys, Leases, History int64 }
+// keyOverhead is the memory that a key of a KV takes in addition to what the quota counts, including its entry in a
+// lease.
+const keyOverhead = 128
+
+// KVSize is the size of the parts of a KV, in bytes. Keys is counted as for the quota, and Overhead is the rest of
+// their memory.
+type KVSize struct{ Keys, Overhead, Leases, History int64 }
 
 // Total returns the size of all parts.
-func (s KVSize) Total() int64 { return s.Keys + s.Leases + s.History }
+func (s KVSize) Total() int64 { return s.Keys + s.Overhead + s.Leases + s.History }
 
 // KVSize returns the size after the last transaction. It never blocks.
 func (f *Machine) KVSize() KVSize {
 	s := f.spaces
-	return KVSize{Keys: s.kvKeys.Load(), Leases: s.kvLeases.Load(), History: s.kvHistory.Load()}
+	return KVSize{Keys: s.kvKeys.Load(), Overhead: s.kvOverhead.Load(), Leases: s.kvLeases.Load(), History: s.kvHistory.Load()}
 }
 
 // KVCost is an upper bound for the cost of a transaction, whichever branches it executes.

@@ -17,8 +17,8 @@ type spaces struct {
 	txn     sync.RWMutex
 	history kvHistory     // history of SpaceBytes; txn protects it
 	applied atomic.Uint64 // readers see all transactions up to this index
-	// kvKeys, kvLeases and kvHistory are the parts of KVSize. Reading them does not wait for a transaction.
-	kvKeys, kvLeases, kvHistory atomic.Int64
+	// These are the parts of KVSize. Reading them does not wait for a transaction.
+	kvKeys, kvOverhead, kvLeases, kvHistory atomic.Int64
 
 	copying  sync.Mutex // held in copyKV, since copying a tree modifies it
 	scanning sync.Mutex // held in visit
@@ -66,6 +66,7 @@ func (s *spaces) endTxn(index uint64) {
 // noteKVSize publishes the size of SpaceBytes. The caller must hold txn.
 func (s *spaces) noteKVSize() {
 	s.kvKeys.Store(s.keys[command.SpaceBytes].usage)
+	s.kvOverhead.Store(int64(s.keys[command.SpaceBytes].records.Len()) * keyOverhead)
 	s.kvLeases.Store(int64(len(s.leases[command.SpaceBytes])) * leaseCost)
 	s.kvHistory.Store(s.history.size)
 }
