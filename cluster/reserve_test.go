@@ -40,7 +40,7 @@ func failOver(t *testing.T, n *Node) {
 			t.Fatalf("the lease has not expired: %v", err)
 		}
 	}
-	if changed, err := n.ChangeRecords(patient(t), Record{Key: "primary", Value: []byte("db")}); !changed || err != nil {
+	if changed, err := n.ChangeRecords(patient(t), Record{Key: fmt.Sprint("primary", kv.Revision()), Value: []byte("db")}); !changed || err != nil {
 		t.Fatalf("recording the primary: %v, %s", changed, describe(err))
 	}
 }
@@ -171,26 +171,35 @@ func TestReserveOfLeases(t *testing.T) {
 	})
 }
 
-// TestMemoryOfSmallKeys fills the memory with keys of a KV that take much more of it than the quota counts.
-func TestMemoryOfSmallKeys(t *testing.T) {
+// TestReserveAfterSmallKeys fills the memory with transactions of many small keys, which take much more of it than the
+// quota counts. Then it restarts the node with less memory than these keys need.
+func TestReserveAfterSmallKeys(t *testing.T) {
 	t.Parallel()
 	simulate(t, func(t *testing.T) {
-		const memory, perKey = 40 << 20, 180 // a key with a lease takes about that much of the heap
-		kv := startSingle(t, func(c *Config) { c.Memory = memory }).nodes[1].KV()
+		const memory, perKey = 48 << 20, 180 // a key with a lease takes about that much of the heap
+		g := startSingle(t, func(c *Config) { c.Memory = memory })
 		keys := 0
 		for {
 			var txn Txn
 			for i := range 128 {
 				txn.Then = append(txn.Then, Put(fmt.Append(nil, keys+i), nil, 0, false, false))
 			}
-			if _, err := kv.Commit(patient(t), txn); err != nil {
+			if _, err := g.nodes[1].KV().Commit(patient(t), txn); err != nil {
 				wantCode(t, err, CodeNoMemory)
 				break
 			}
 			keys += len(txn.Then)
 		}
-		if most := int(tableMemory(memory)+reserveBytes) / perKey; keys > most || keys < most/2 {
+		if most := int(tableMemory(memory)) / perKey; keys > most || keys < most/2 {
 			t.Errorf("%d keys were accepted, and there is room for %d", keys, most)
 		}
+		failOver(t, g.nodes[1])
+
+		g.stopAll()
+		c := g.configs[1]
+		c.Memory = 36 << 20
+		g.configs[1] = c
+		g.startAll()
+		failOver(t, g.nodes[1])
 	})
 }

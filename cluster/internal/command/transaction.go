@@ -274,18 +274,22 @@ func (t *Txn) Size() int64 {
 	return sizeOf(t.Then) + sizeOf(t.Else)
 }
 
-// Length is like Size, but also counts the conditions, the ends of ranges, and the other fields.
+// partMemory is roughly the memory of a decoded condition or operation, and of the key that an operation creates.
+const partMemory = 200
+
+// Length is like Size, but also counts the conditions, the ends of ranges, and partMemory for each condition and
+// operation.
 func (t *Txn) Length() (n int64) {
 	if t == nil {
 		return 0
 	}
 	for i := range t.If {
-		n += int64(leastPart + len(t.If[i].Key) + len(t.If[i].End) + len(t.If[i].Value))
+		n += int64(partMemory + len(t.If[i].Key) + len(t.If[i].End) + len(t.If[i].Value))
 	}
 	for _, branch := range [...][]Operation{t.Then, t.Else} {
 		for i := range branch {
 			o := &branch[i]
-			n += int64(leastPart+len(o.Key)+len(o.End)+len(o.Value)) + o.Inner.Length()
+			n += int64(partMemory+len(o.Key)+len(o.End)+len(o.Value)) + o.Inner.Length()
 		}
 	}
 	return n

@@ -153,8 +153,11 @@ const keyOverhead = 128
 // their memory.
 type KVSize struct{ Keys, Overhead, Leases, History int64 }
 
+// Live returns the size without the history.
+func (s KVSize) Live() int64 { return s.Keys + s.Overhead + s.Leases }
+
 // Total returns the size of all parts.
-func (s KVSize) Total() int64 { return s.Keys + s.Overhead + s.Leases + s.History }
+func (s KVSize) Total() int64 { return s.Live() + s.History }
 
 // KVSize returns the size after the last transaction. It never blocks.
 func (f *Machine) KVSize() KVSize {
