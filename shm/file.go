@@ -66,27 +66,30 @@ func (m *file) bytes() []byte { return m.data }
 func (m *file) allocate(end uint64) error {
 	for at := m.allocated.Load(); at < end; at = m.allocated.Load() {
 		n := min(allocStep, uint64(len(m.data))-at)
-		if err := m.limit.reserve(int64(n)); err != nil {
+		if err := m.limit.reserve(int64(n), func() error { return m.allocateBlocks(at, n) }); err != nil {
 			return err
-		}
-		err := unix.Fallocate(int(m.f.Fd()), 0, int64(at), int64(n))
-		if err == unix.EOPNOTSUPP {
-			_, err = m.f.WriteAt(make([]byte, n), int64(at))
-		}
-		if err != nil {
-			m.limit.used.Add(-int64(n))
-		}
-		if err == unix.EINTR {
-			continue
-		}
-		if err != nil {
-			return noSpace(&os.PathError{Op: "fallocate", Path: m.target, Err: err})
 		}
 		// This avoids a page fault for every 4 KiB. It may fail on an old kernel.
 		_ = unix.Madvise(m.data[at:at+n], unix.MADV_POPULATE_WRITE)
 		m.allocated.Add(n)
 	}
 	return nil
+}
+
+// allocateBlocks allocates the blocks of n bytes at an offset.
+func (m *file) allocateBlocks(at, n uint64) error {
+	for {
+		err := unix.Fallocate(int(m.f.Fd()), 0, int64(at), int64(n))
+		if err == unix.EOPNOTSUPP {
+			_, err = m.f.WriteAt(make([]byte, n), int64(at))
+		}
+		if err == nil {
+			return nil
+		}
+		if err != unix.EINTR {
+			return noSpace(&os.PathError{Op: "fallocate", Path: m.target, Err: err})
+		}
+	}
 }
 
 func (m *file) publish() error {

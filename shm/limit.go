@@ -1,6 +1,7 @@
 package shm
 
 import (
+	"errors"
 	"fmt"
 	"runtime"
 	"sync/atomic"
@@ -18,25 +19,36 @@ type memoryLimit struct {
 	collectAfter time.Time // no garbage collection before this time, because the last ones were in vain
 }
 
-// reserve reserves n bytes. It returns ErrNoSpace if there is no room for them, even after everything that is no
-// longer read has been freed. Only the writer calls it.
-func (l *memoryLimit) reserve(n int64) error {
+// reserve reserves n bytes, and calls allocate to get them from the file system. It returns ErrNoSpace if the limit or
+// the file system has no room for them, even after everything that is no longer read has been freed. Only the writer
+// calls it.
+func (l *memoryLimit) reserve(n int64, allocate func() error) error {
 	const tries = 3 // memory found by one collection may be freed a moment later
 	began := time.Now()
 	for try := 0; ; try++ {
-		taken := l.used.Add(n)
-		if l.bytes == 0 || taken <= l.bytes {
-			return nil
+		err := l.take(n, allocate)
+		if !errors.Is(err, ErrNoSpace) || time.Now().Before(l.collectAfter) {
+			return err
 		}
-		l.used.Add(-n)
 		if try == tries {
 			l.collectAfter = time.Now().Add(4 * time.Since(began)) // callers that wait for space try again and again
-		}
-		if time.Now().Before(l.collectAfter) {
-			return fmt.Errorf("%w: of the %d MiB allowed for this process, %d MiB are in use", ErrNoSpace, l.bytes>>20, (taken-n)>>20)
+			return err
 		}
 		collect()
 	}
+}
+
+// take is one attempt of reserve.
+func (l *memoryLimit) take(n int64, allocate func() error) (err error) {
+	if taken := l.used.Add(n); l.bytes == 0 || taken <= l.bytes {
+		err = allocate()
+	} else {
+		err = fmt.Errorf("%w: of the %d MiB allowed for this process, %d MiB are in use", ErrNoSpace, l.bytes>>20, (taken-n)>>20)
+	}
+	if err != nil {
+		l.used.Add(-n)
+	}
+	return err
 }
 
 // collect runs the garbage collector to find unused generations. It returns when they have been unmapped, or

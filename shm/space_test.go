@@ -6,9 +6,11 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -194,11 +196,34 @@ func childTmpfs(path string) error {
 	if err := w.Set(4, []byte("more"), []byte("space")); err != nil {
 		return err
 	}
+	if err := overwrite(w); err != nil {
+		return err
+	}
 	entries, err := os.ReadDir(dir)
 	if len(entries) != 2 {
 		return fmt.Errorf("files left: %v, %v", entries, err)
 	}
 	fmt.Println("done")
+	return nil
+}
+
+// overwrite replaces a value until the generations together would have filled the file system several times. The writer
+// must free them itself, since an idle process may not collect garbage for minutes.
+func overwrite(w *Writer) error {
+	debug.SetGCPercent(-1)
+	value := make([]byte, 500_000)
+	for range 60 {
+		index := w.Applied() + 5
+		err := w.Set(index, []byte("key"), value)
+		for try := 0; err != nil && try < 100; try++ {
+			time.Sleep(50 * time.Millisecond)
+			err = w.Set(index, []byte("key"), value)
+		}
+		if err != nil {
+			return fmt.Errorf("replacing a value: %w", err)
+		}
+		w.Commit(index)
+	}
 	return nil
 }
 
