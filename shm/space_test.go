@@ -207,22 +207,27 @@ func childTmpfs(path string) error {
 	return nil
 }
 
-// overwrite replaces a value until the generations together would have filled the file system several times. The writer
-// must free them itself, since an idle process may not collect garbage for minutes.
+// overwrite replaces values until the generations together would have filled the file system several times. The writer
+// must free them itself, since an idle process may not collect garbage for minutes. It must also count on their space,
+// or each new generation would have room for only one more value.
 func overwrite(w *Writer) error {
+	const sets = 100
 	debug.SetGCPercent(-1)
-	value := make([]byte, 500_000)
-	for range 60 {
-		index := w.Applied() + 5
-		err := w.Set(index, []byte("key"), value)
+	first, value := w.Stats().Generation, make([]byte, 100_000)
+	for i := range sets {
+		index, key := w.Applied()+5, fmt.Append(nil, i%28)
+		err := w.Set(index, key, value)
 		for try := 0; err != nil && try < 100; try++ {
 			time.Sleep(50 * time.Millisecond)
-			err = w.Set(index, []byte("key"), value)
+			err = w.Set(index, key, value)
 		}
 		if err != nil {
 			return fmt.Errorf("replacing a value: %w", err)
 		}
 		w.Commit(index)
+	}
+	if n := w.Stats().Generation - first; n > sets/4 {
+		return fmt.Errorf("%d sets have made %d generations", sets, n)
 	}
 	return nil
 }

@@ -218,7 +218,7 @@ func (w *Writer) build(slots, carried uint64) (*table, error) {
 	arena := max(uint64(w.o.ArenaBytes), 2*carried)
 	space := Free(filepath.Dir(w.o.Path))
 	if w.t != nil {
-		space += w.t.used // will be freed
+		space += max(w.t.used, uint64(w.o.limit.used.Load())) // this generation and older ones will be freed
 	}
 	if w.o.Memory > 0 {
 		space = min(space, uint64(w.o.Memory))
