@@ -17,7 +17,7 @@ import (
 // laterVersion builds a raftproxy that writes sets in a format that this version does not know.
 func laterVersion(t *testing.T) (binary string) {
 	t.Helper()
-	source, err := filepath.Abs("../../cluster/internal/command.go")
+	source, err := filepath.Abs("../../cluster/internal/command/command.go")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -27,9 +27,9 @@ func laterVersion(t *testing.T) (binary string) {
 	}
 	text := string(b)
 	for old, later := range map[string]string{
-		"const commandVersion = 1\n":                        "const commandVersion = 2\n",
-		"if b[0] != commandVersion {":                       "if b[0] > commandVersion {",
-		"dst = append(dst, commandVersion, byte(c.kind))\n": "dst = append(dst, 1, byte(c.kind))\nif c.kind == kindWrite { dst[len(dst)-2] = commandVersion }\n",
+		"const FormatVersion = 1\n":                        "const FormatVersion = 2\n",
+		"if b[0] != FormatVersion {":                       "if b[0] > FormatVersion {",
+		"dst = append(dst, FormatVersion, byte(c.Kind))\n": "dst = append(dst, 1, byte(c.Kind))\nif c.Kind == KindWrite || c.Kind == KindTransaction { dst[len(dst)-2] = FormatVersion }\n",
 	} {
 		if strings.Count(text, old) != 1 {
 			t.Fatalf("%s has no single %q", source, old)
