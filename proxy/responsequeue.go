@@ -61,6 +61,7 @@ type responseQueue struct {
 
 	skipping   bool // the server discards everything until Sync
 	copyIn     bool // the server expects CopyData
+	copyBoth   bool // it also sends CopyData, as in a stream of WAL; only valid while copyIn is set
 	delivering bool // responses were removed from the queue, but are not yet written to the client
 	closed     bool // the session is ending: do not wait for the server
 	extended   int  // number of pending entries that belong to extended queries
@@ -238,6 +239,7 @@ func (o *responseQueue) received(typ, status byte) {
 	case pgwire.ErrorResponse:
 		o.failed()
 	case pgwire.CopyInResponse, pgwire.CopyBothResponse:
+		o.copyBoth = typ == pgwire.CopyBothResponse
 		o.copyStarted()
 	case pgwire.ReadyForQuery:
 		o.ready(status)
