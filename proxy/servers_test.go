@@ -1,9 +1,11 @@
 package proxy
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/proxy/startup"
 )
 
 // TestClientsWaitForThePrimary connects clients while there is no primary. A client that disconnects frees its slot for
@@ -45,4 +47,31 @@ func TestClientsWaitForThePrimary(t *testing.T) {
 	}
 	srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RoleUnknown, nobody: RolePrimary}})
 	readRefusal(t, patient, "C57P01\x00")
+}
+
+// TestTargetInStartup compares the target that the proxy finds in a startup packet with PostgreSQL's value.
+func TestTargetInStartup(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	for _, parameters := range [][]string{
+		{"options", "-c raftable.target=standby"},
+		{"options", "-c RAFTABLE.Target=standby"},
+		{"options", "-craftable.target=any\t--raftable.target=standby"},
+		{"options", `-c application_name=a\ raftable.target=standby`},
+		{"options", "-c my.raftable.target=standby"},
+		{"options", `-c raftable.target=prefer\-standby -c work_mem=5MB`},
+		{"options", "-c raftable.target=standby", "raftable.target", "primary"},
+		{"Raftable.Target", "any", "options", "-c raftable.target=standby"},
+		{"raftable.target", "any", "RAFTABLE.TARGET", "standby"},
+	} {
+		var raw []byte
+		for _, text := range parameters {
+			raw = append(append(raw, text...), 0)
+		}
+		st := &startup.Packet{Raw: append(append(make([]byte, 8), raw...), 0)}
+		want := dialWire(t, pg.Addr(), parameters...).ask("SELECT coalesce(current_setting('raftable.target', true), '')")
+		if got := st.Setting(targetSetting); !strings.Contains(want, `D "`+got+`"`) {
+			t.Errorf("%q: got %q, but PostgreSQL has %s", parameters, got, want)
+		}
+	}
 }
