@@ -183,7 +183,7 @@ type Outcome struct {
 	Refused Refusal
 	Space   Space // space whose quota was exceeded
 	// Held has one bit for each transaction in the command, which is set if all of its conditions held. The lowest
-	// bit stands for the transaction that was evaluated first.
+	// bit belongs to the transaction that was evaluated first.
 	Held     uint64
 	Revision uint64 // revision of the command's space after the command
 }

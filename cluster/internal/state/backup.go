@@ -25,7 +25,7 @@ func (f *Machine) WriteBackup(w io.Writer, picture func() (*shm.Picture, error),
 	return writeBackup(w, p, limits, leases, interrupted)
 }
 
-// backupSpaces returns a copy of all leases and of the keys outside the table, except for those of locks. It returns
+// backupSpaces returns a copy of all leases and of the keys outside the table, without the locks. It returns
 // nil while the level is 0, since there are no leases then.
 func (f *Machine) backupSpaces() *spaces {
 	if f.level.Load() == 0 {

@@ -145,7 +145,7 @@ func (f *Machine) KVForget(before uint64) {
 // leaseCost is the number of bytes that a lease of a KV counts as.
 const leaseCost = 256
 
-// keyOverhead is the memory that a key of a KV takes in addition to what the quota counts, including its entry in a
+// keyOverhead is the memory that a key of a KV takes beyond its usage of the quota, including its entry in a
 // lease.
 const keyOverhead = 128
 

@@ -10,7 +10,7 @@ import (
 // Members returns the members as of the last applied entry.
 func (f *Machine) Members() *command.Membership { return f.members.Load() }
 
-// MembersChanged returns a channel that has an element after a change of the members. It is for one receiver.
+// MembersChanged returns a channel that has an element after a change of the members. It allows one receiver.
 func (f *Machine) MembersChanged() <-chan struct{} { return f.changed }
 
 // Limits returns the limits of the group as of the last applied entry.

@@ -198,8 +198,8 @@ func (s *spaces) subtract(space command.Space, r *KeyValue) {
 	s.sum -= r.hash(space)
 }
 
-// raise raises the revisions of the key spaces that a new level adds to those of the level before to at least the given
-// one. The table has a revision of its own.
+// raise raises the revisions of the key spaces that the new level introduces to at least revision. before is the
+// previous level. The table has a revision of its own.
 func (s *spaces) raise(before, level, revision uint64) {
 	s.txn.Lock()
 	defer s.txn.Unlock()
