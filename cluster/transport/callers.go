@@ -124,7 +124,7 @@ func (t *Transport) serve(caller *caller) error {
 		return errors.New("the caller is not a raftproxy member, or its version is incompatible")
 	}
 	s := &served{t: t, caller: caller, conn: c, certified: certified}
-	for kinds := []frameKind{frameGreeting}; ; kinds = []frameKind{frameGreeting, frameMessages, frameChunk} {
+	for kinds := []frameKind{frameGreeting}; ; kinds = []frameKind{frameGreeting, frameMessages, frameChunk, frameNote} {
 		kind, payload, buf, err := readFrame(r, s.buf, kinds...)
 		s.buf = buf
 		if err == nil {
@@ -173,6 +173,12 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 	}
 	if kind == frameGreeting {
 		return s.handleGreeting(payload)
+	}
+	if kind == frameNote {
+		if notes := s.t.cfg.Notes; notes != nil && s.member {
+			notes.Receive(s.from.ID, payload)
+		}
+		return nil // a new member may send a note before its first greeting as a member
 	}
 	if !s.member {
 		return errors.New("only members may send Raft messages and snapshots")

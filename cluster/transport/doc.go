@@ -3,6 +3,7 @@
 // Each process opens a connection to every other process, and sends only on the connections that it
 // has opened. Such a connection is called a link. A link that ends is reestablished. Each link has a
 // second one next to it, the express link, for small messages that must not wait behind large ones.
+// The express link also carries notes: small messages that do not belong to Raft.
 //
 // The caller sends a greeting at the beginning of a connection and then every second, and the other
 // side answers it. Greetings and answers identify both processes and carry the status messages of

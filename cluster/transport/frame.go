@@ -24,6 +24,7 @@ const (
 	frameAnswer   frameKind = 'A' // answer to a greeting
 	frameMessages frameKind = 'M' // a batch of Raft messages, from the caller
 	frameChunk    frameKind = 'S' // a part of a snapshot, from the caller
+	frameNote     frameKind = 'N' // a note, from the caller; only to a process that accepts notes
 )
 
 const frameHeader = 1 + 4 + 4
@@ -44,6 +45,8 @@ func (k frameKind) limit() int {
 		return maxMessages
 	case frameChunk:
 		return maxChunk
+	case frameNote:
+		return MaxNote
 	}
 	return -1
 }

@@ -1,0 +1,190 @@
+package cluster
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/transport"
+)
+
+// oneClient is a Canceler with one client.
+type oneClient struct {
+	key      string
+	takes    time.Duration // duration of Cancel
+	asked    func()        // called by HasCancelKey for the right key, unless it is nil
+	canceled atomic.Int64
+}
+
+func (c *oneClient) HasCancelKey(key []byte) bool {
+	if string(key) == c.key && c.asked != nil {
+		c.asked()
+	}
+	return string(key) == c.key
+}
+
+func (c *oneClient) Cancel(_ context.Context, key []byte) {
+	time.Sleep(c.takes)
+	if string(key) == c.key {
+		c.canceled.Add(1)
+	}
+}
+
+// startWithClient starts three members. Member 2 has the client.
+func startWithClient(t *testing.T, client *oneClient) *group {
+	g := startGroup(t, 3, func(c *Config) {
+		if c.Number == 2 {
+			c.Canceler = client
+		}
+	})
+	time.Sleep(2 * time.Second) // until all links are up
+	return g
+}
+
+// wantRelay passes on a cancel request from member 1, and checks the result and the duration.
+func wantRelay(t *testing.T, g *group, key string, want bool, atLeast, atMost time.Duration) {
+	t.Helper()
+	began := time.Now()
+	got := g.nodes[1].RelayCancel(t.Context(), []byte(key))
+	if took := time.Since(began); got != want || took < atLeast || took > atMost {
+		t.Errorf("%q: %v after %v, want %v after %v to %v", key, got, took, want, atLeast, atMost)
+	}
+}
+
+func (c *oneClient) wantCanceled(t *testing.T, want int64) {
+	t.Helper()
+	if got := c.canceled.Load(); got != want {
+		t.Errorf("the statement was canceled %d times, want %d", got, want)
+	}
+}
+
+// soon is more than a few round trips in a simulation.
+const soon = 50 * time.Millisecond
+
+func TestRelayCancel(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		client := &oneClient{key: "key", takes: 2 * findLimit}
+		g := startWithClient(t, client)
+		applied := g.nodes[1].Status().AppliedIndex
+		wantRelay(t, g, "key", true, client.takes, client.takes+soon)
+		client.wantCanceled(t, 1)
+		wantRelay(t, g, "unknown", false, 0, soon)
+		if now := g.nodes[1].Status().AppliedIndex; now != applied {
+			t.Errorf("the log has grown from %d to %d entries", applied, now)
+		}
+
+		// A dead member delays only requests that no member claims, and only until its link is down.
+		s.isolate(3)
+		wantRelay(t, g, "key", true, client.takes, client.takes+soon)
+		wantRelay(t, g, "unknown", false, findLimit, findLimit)
+		time.Sleep(5 * time.Second)
+		wantRelay(t, g, "unknown", false, 0, soon)
+		client.wantCanceled(t, 2)
+	})
+}
+
+// TestLateCancel delays each of the two steps of a request. The member with the client must not execute it afterwards.
+func TestLateCancel(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var cutAfterClaim atomic.Bool
+		client := &oneClient{key: "key", asked: func() {
+			if cutAfterClaim.Load() {
+				s.Cut(func(from, to string) bool { return from == "1" && to == "2" })
+				time.AfterFunc(claimLimit+soon, func() { s.Cut(nil) })
+			}
+		}}
+		g := startWithClient(t, client)
+		s.isolate(2)
+		wantRelay(t, g, "key", false, findLimit, findLimit)
+		s.Cut(nil)
+		time.Sleep(2 * time.Second)
+		client.wantCanceled(t, 0)
+
+		cutAfterClaim.Store(true)
+		g.nodes[1].RelayCancel(t.Context(), []byte("key"))
+		time.Sleep(2 * time.Second)
+		client.wantCanceled(t, 0)
+	})
+}
+
+// TestCancelFlood sends more cancel requests than a node passes on, and more than a node executes at the same time.
+func TestCancelFlood(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		client := &oneClient{key: "key"}
+		g := startWithClient(t, client)
+		flood := func(through ...uint64) {
+			t.Helper()
+			var all sync.WaitGroup
+			var relayed atomic.Int64
+			for _, id := range through {
+				for range 2 * cancelBurst {
+					all.Go(func() {
+						if g.nodes[id].RelayCancel(t.Context(), []byte("key")) {
+							relayed.Add(1)
+						}
+					})
+				}
+			}
+			all.Wait()
+			if relayed.Load() != cancelBurst {
+				t.Errorf("%d requests were passed on, want %d", relayed.Load(), cancelBurst)
+			}
+			client.wantCanceled(t, cancelBurst)
+			client.canceled.Store(0)
+			time.Sleep(cancelBurst * cancelInterval)
+		}
+		flood(1)
+		client.takes = time.Second
+		flood(1, 3)
+	})
+}
+
+// TestCancelFromStranger sends a request with the right key from a process that is not a member.
+func TestCancelFromStranger(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		client := &oneClient{key: "key"}
+		g := startWithClient(t, client)
+		c := dialRaw(t, g.configs[2].RaftAddress, nil)
+		c.handshake(9, 9, statusMessage{})
+		c.Write(frame('N', cancelNote{kind: noteExecute, claimed: g.nodes[2].cfg.uptime(), key: []byte("key")}.encode()))
+		time.Sleep(time.Second)
+		client.wantCanceled(t, 0)
+	})
+}
+
+// earlierHost answers greetings like a member whose version does not know notes.
+type earlierHost struct{ status statusMessage }
+
+func (h earlierHost) Greeting() []byte                         { return h.status.text() }
+func (h earlierHost) Answer(transport.Greeting) ([]byte, bool) { return h.status.text(), true }
+func (earlierHost) Answered(transport.Greeting)                {}
+func (earlierHost) Lost(_, _ uint64, _ bool)                   {}
+
+// TestCancelWithEarlierVersion downgrades a member. It must get no notes, since it would close the connection.
+func TestCancelWithEarlierVersion(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		client := &oneClient{key: "key"}
+		g := startWithClient(t, client)
+		cfg, id, status := g.configs[3], uint64(g.nodes[3].id), g.nodes[3].statusMessage()
+		status.Cancels = false
+		g.stop(3)
+		old, err := transport.Listen(transport.Config{Number: 3, ID: id, Listen: cfg.RaftAddress, Host: earlierHost{status}, Network: cfg.Network})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = old.Close() }()
+		time.Sleep(2 * time.Second)
+		if net := g.nodes[1].peers.net; !net.Connected(3) || net.SendNote(id, nil) {
+			t.Error("the member is not connected, or gets notes")
+		}
+		wantRelay(t, g, "key", true, 0, soon)
+		wantRelay(t, g, "unknown", false, 0, soon)
+	})
+}
