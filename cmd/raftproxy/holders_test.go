@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io"
 	"net"
 	"strconv"
 	"strings"
@@ -342,6 +343,14 @@ func TestWaitForLock(t *testing.T) {
 			wantCode(t, <-waits, tc.code)
 		})
 	}
+	t.Run("a cancel request reaches another node", func(t *testing.T) {
+		a := connectTo(t, at.URL())
+		a.run("BEGIN")
+		pid := a.run("SELECT pg_backend_pid()")
+		waits := a.start("SELECT raftable_lock('job', 600000)")
+		waitForOutput(t, at.Postgres.URL(), idle+pid, "f")
+		a.cancelThrough(g.Nodes()[1], waits)
+	})
 }
 
 // TestLostInCommit loses a lock while PostgreSQL waits for a standby in COMMIT. The client learns that the transaction
@@ -367,4 +376,41 @@ func TestLostInCommit(t *testing.T) {
 		}
 	}
 	waitForOutput(t, at.Postgres.URL(), "SELECT pg_xact_status('"+id+"')", "committed")
+}
+
+// cancelThrough sends cancel requests to a node until the running statement fails. One request is not enough: it may
+// arrive before the statement, and a busy node may claim the key too late.
+func (c session) cancelThrough(n *group.Node, done <-chan error) {
+	c.Helper()
+	waitFor(c.T, "the statement ends", func() error {
+		c.sendCancel(n)
+		select {
+		case err := <-done:
+			wantCode(c.T, err, "57014")
+			return nil
+		default:
+			return errors.New("it is not canceled")
+		}
+	})
+}
+
+// sendCancel sends a cancel request for the session to a node, and waits until the node closes the connection.
+func (c session) sendCancel(n *group.Node) {
+	c.Helper()
+	request, err := (&pgproto3.CancelRequest{ProcessID: c.PgConn().PID(), SecretKey: c.PgConn().SecretKey()}).Encode(nil)
+	if err != nil {
+		c.Fatal(err)
+	}
+	conn, err := net.Dial("tcp", n.Listen)
+	if err != nil {
+		c.Fatal(err)
+	}
+	defer func() { _ = conn.Close() }()
+	_ = conn.SetDeadline(time.Now().Add(limit))
+	if _, err := conn.Write(request); err != nil {
+		c.Fatal(err)
+	}
+	if _, err := conn.Read(make([]byte, 1)); err != io.EOF {
+		c.Fatalf("the connection of a cancel request ended with %v", err)
+	}
 }

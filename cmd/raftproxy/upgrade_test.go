@@ -194,7 +194,11 @@ func TestUpgradeFromRelease(t *testing.T) {
 			time.Sleep(20 * time.Millisecond)
 		}
 	})
-	upgradeAll(t, g, func() {}, func() {})
+	upgradeAll(t, g, func() {
+		// Each node has its own server, so only the node with the session can cancel the statement. Node 3 is old.
+		c := connectTo(t, g.Nodes()[0].URL())
+		c.cancelThrough(g.Nodes()[1], c.start("SELECT pg_sleep(1000)"))
+	}, func() {})
 	stop()
 	client.Wait()
 	for _, n := range g.Nodes() {
