@@ -34,3 +34,17 @@ func TestInternalQueryFails(t *testing.T) {
 	w.expect("SELECT raftable('k')", `D "v"`)
 	w.expect("SELECT raftable('k'), 1", `D "v" "1"`)
 }
+
+// TestLockOnWindows acquires a lock on a server that claims to run on Windows. The proxy must leave
+// client_connection_check_interval at 0, since such a server rejects other values.
+func TestLockOnWindows(t *testing.T) {
+	pg := pgtest.New(t, pgtest.Options{})
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
+	w := dialWire(t, addr)
+	w.expect("SET client_connection_check_interval = 0; SET allow_system_table_mods = on", "C SET")
+	w.expect("ALTER FUNCTION pg_catalog.current_setting(text) RENAME TO real_setting", "C ALTER")
+	w.expect("CREATE FUNCTION pg_catalog.current_setting(text) RETURNS text LANGUAGE sql "+
+		"AS $$SELECT CASE $1 WHEN 'shared_memory_type' THEN 'windows' ELSE real_setting($1) END$$", "C CREATE")
+	w.expect("BEGIN; SELECT raftable_lock('a')", "Z T")
+	w.expect("SHOW client_connection_check_interval", `D "0"`)
+}
