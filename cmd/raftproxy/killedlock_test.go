@@ -34,7 +34,8 @@ func TestKilledWithLock(t *testing.T) {
 	go func() {
 		_, _ = psql(t.Context(), at.URL(), "BEGIN; SELECT raftable_lock('turn'); SELECT pg_sleep(20); INSERT INTO turns VALUES (1); COMMIT")
 	}()
-	const running = "SELECT count(*) FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND query LIKE '%pg_sleep(20)%'"
+	// The query must not count an earlier run of itself, whose server process may not have ended yet.
+	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(20)%' AND query NOT LIKE '%pg_stat_activity%'"
 	waitForOutput(t, server, running, "1")
 	if _, err := psql(t.Context(), other.URL(), "BEGIN; SELECT raftable_lock('turn', 0)"); err == nil || !strings.Contains(err.Error(), "It is held by a client at 127.0.0.1") {
 		t.Fatalf("the lock is not held: %v", err)

@@ -114,7 +114,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 	// In another database, only the lease keeps transactions apart.
 	lock := func(name string, ms int) string {
 		return all[0].run(t, functions+fmt.Sprintf(`psql -h 127.0.0.1 -p 6001 -d template1 -qAtX -c BEGIN -c "SELECT 'token', raftable_lock('%s', %d)" \
-	-c "SELECT count(*), 'statements' FROM pg_stat_activity WHERE query LIKE '%%pg_sleep(1000)%%' AND pid <> pg_backend_pid()" 2>&1 || true`, name, ms))
+	-c "SELECT count(*), 'statements' FROM pg_stat_activity WHERE query LIKE '%%pg_sleep(1000)%%' AND query NOT LIKE '%%pg_stat_activity%%'" 2>&1 || true`, name, ms))
 	}
 	waitFor(t, "both hold a lock", func() error {
 		for _, name := range []string{"node", "client"} {

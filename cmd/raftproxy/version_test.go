@@ -96,9 +96,7 @@ func TestLaterVersion(t *testing.T) {
 			}
 			return nil
 		})
-		if !strings.Contains(other.Log(), "the table is halted: nothing is applied on this node any more") {
-			t.Errorf("node %d does not say so in its log", other.ID)
-		}
+		waitForLog(t, other, "the table is halted: nothing is applied on this node any more")
 	}
 	for _, other := range others {
 		other.Binary = later

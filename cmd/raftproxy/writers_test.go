@@ -79,9 +79,8 @@ func TestWriters(t *testing.T) {
 	})
 	mustPsql(t, two.URL(), "SET ROLE bob; SELECT raftable('open/k', 'v')")
 	runProgram(t, env, "set", "app/k", "by the endpoint").check(t, 0, "", "")
-	if log := two.Log(); !strings.Contains(log, `"user":"postgres"`) || !strings.Contains(log, `"key":"app/k","role":"a b"`) {
-		t.Error("the log has no line about the refusal")
-	}
+	waitForLog(t, two, `"user":"postgres"`)
+	waitForLog(t, two, `"key":"app/k","role":"a b"`)
 	resp, err := http.Get("http://" + two.Admin + "/metrics")
 	if err != nil {
 		t.Fatal(err)
