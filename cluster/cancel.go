@@ -22,8 +22,8 @@ type Canceler interface {
 	Cancel(ctx context.Context, key []byte)
 }
 
-// RelayCancel passes a cancel request to the other member whose Canceler has the key, and waits until the request has
-// taken effect there. It needs no leader, and does not use the log.
+// RelayCancel passes a cancel request to the other member that has the key, and waits until the request has taken
+// effect there. It needs no leader, and does not use the log.
 //
 // If the result is false, no member executes the request, now or later: none has claimed the key in time, or there are
 // too many requests. If it is true, the caller must not cancel the statement in another way.
@@ -40,9 +40,9 @@ const (
 	cancelInterval = 10 * time.Millisecond
 )
 
-// cancelRelay passes cancel requests between members, in two steps. It asks all members who has the key, and then tells
-// the first one that claims it to execute the request. The question has no effect, so there is no need to wait for a
-// member that is slow or dead: it cannot cancel a later statement.
+// cancelRelay passes cancel requests between members, in two steps. It first sends the key to all members. If a member
+// claims the key, that member is then told to execute the request. The first step has no effect, so there is no need to
+// wait for a member that is slow or dead: it cannot cancel a later statement.
 type cancelRelay struct {
 	cfg       *Config
 	peers     *peers
