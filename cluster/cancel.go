@@ -34,8 +34,8 @@ const (
 	claimLimit   = 3 * time.Second        // how long after its claim a member still executes the request
 	executeLimit = 5 * time.Second        // time limit for Canceler.Cancel
 
-	// Anyone can send cancel requests. A node passes on cancelBurst of them at once, and then one per cancelInterval.
-	// It executes at most cancelBurst at the same time.
+	// cancelBurst and cancelInterval limit cancel requests, which anyone can send. A node passes on cancelBurst of them
+	// at once, and then one per cancelInterval. It executes at most cancelBurst at the same time.
 	cancelBurst    = 256
 	cancelInterval = 10 * time.Millisecond
 )
