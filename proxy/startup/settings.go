@@ -1,12 +1,50 @@
 package startup
 
-import "strings"
+import (
+	"encoding/binary"
+	"slices"
+	"strings"
+)
 
 // Setting returns the value that the packet assigns to a setting, or "". As in PostgreSQL, the name may have any case,
 // the last value counts, and a parameter with that name overrides the parameter options.
 func (st *Packet) Setting(name string) (last string) {
-	words := splitOptions(st.Parameter("options"))
+	last, _ = cutSetting(splitOptions(st.Parameter("options")), name)
+	for key, value := range st.parameters {
+		if strings.EqualFold(key, name) {
+			last = value
+		}
+	}
+	return last
+}
+
+// RemoveSetting removes a setting from the packet, and the parameter options if nothing else is left in it. It reports
+// whether the packet had a value for the setting.
+func (st *Packet) RemoveSetting(name string) bool {
+	if st.Setting(name) == "" {
+		return false
+	}
+	raw := slices.Clone(st.Raw[:8])
+	for key, value := range st.parameters {
+		if key == "options" {
+			_, others := cutSetting(splitOptions(value), name)
+			if value = joinOptions(others); value == "" {
+				continue
+			}
+		}
+		if !strings.EqualFold(key, name) {
+			raw = append(raw, key+"\x00"+value+"\x00"...)
+		}
+	}
+	st.Raw = append(raw, 0)
+	binary.BigEndian.PutUint32(st.Raw, uint32(len(st.Raw)))
+	return true
+}
+
+// cutSetting returns the last value of a setting in the words of the parameter options, and all other words.
+func cutSetting(words []string, name string) (last string, others []string) {
 	for i := 0; i < len(words); i++ {
+		first := i
 		word, ok := strings.CutPrefix(words[i], "--")
 		if !ok {
 			word, ok = strings.CutPrefix(words[i], "-c")
@@ -17,14 +55,31 @@ func (st *Packet) Setting(name string) (last string) {
 		}
 		if key, value, _ := strings.Cut(word, "="); ok && strings.EqualFold(strings.ReplaceAll(key, "-", "_"), name) {
 			last = value
+		} else {
+			others = append(others, words[first:i+1]...)
 		}
 	}
-	for key, value := range st.parameters {
-		if strings.EqualFold(key, name) {
-			last = value
+	return last, others
+}
+
+// optionSpace contains the characters that separate the words in the parameter options.
+const optionSpace = " \t\n\v\f\r"
+
+// joinOptions is the reverse of splitOptions.
+func joinOptions(words []string) string {
+	var options []byte
+	for i, word := range words {
+		if i > 0 {
+			options = append(options, ' ')
+		}
+		for _, c := range []byte(word) {
+			if c == '\\' || strings.IndexByte(optionSpace, c) >= 0 {
+				options = append(options, '\\')
+			}
+			options = append(options, c)
 		}
 	}
-	return last
+	return string(options)
 }
 
 // splitOptions splits the parameter options at white space. A backslash makes the next character an ordinary one.
@@ -32,7 +87,7 @@ func splitOptions(options string) (words []string) {
 	var word []byte
 	for i := 0; i <= len(options); i++ {
 		switch {
-		case i == len(options) || strings.IndexByte(" \t\n\v\f\r", options[i]) >= 0:
+		case i == len(options) || strings.IndexByte(optionSpace, options[i]) >= 0:
 			if len(word) > 0 {
 				words, word = append(words, string(word)), nil
 			}

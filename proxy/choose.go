@@ -1,0 +1,126 @@
+package proxy
+
+import (
+	"slices"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/startup"
+)
+
+// avoidTime is the time for which a standby is the last choice after it has not accepted a client.
+const avoidTime = 5 * time.Second
+
+// search is one client's search for a server.
+type search struct {
+	target Target
+	named  string // the address of the only server that suits the client, if it has named one
+	// steady is set for programs that need several connections to the same server. They all get the first standby.
+	steady   bool
+	failures map[string]int // number of failed attempts, by the address of the server
+}
+
+// searchFor returns the search for the client of a startup packet. Its target is otherwise if the packet contains none,
+// or if there is only one server.
+func (v *serverPool) searchFor(st *startup.Packet, otherwise Target) (*search, error) {
+	replicates, _ := st.Replication()
+	q := &search{target: otherwise, steady: replicates || st.Parameter("application_name") == "pg_dump"}
+	text := st.Setting(targetSetting)
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	switch {
+	case text == "", len(v.all) == 1:
+	case slices.Contains(targets, Target(text)):
+		q.target = Target(text)
+	case slices.ContainsFunc(v.all, func(u *startup.Upstream) bool { return u.Address == text }):
+		q.target, q.named = TargetAny, text
+	default:
+		e := errSetting(targetSetting, text, "Use primary, standby, prefer-standby, any, or an address as it is written in raftproxy's upstream setting.")
+		e.Detail = ""
+		return nil, e
+	}
+	return q, nil
+}
+
+// suits reports whether the client may get a new session on a server.
+func (q *search) suits(address string, r Roles) bool {
+	if q.named != "" && q.named != address {
+		return false
+	}
+	role := r.Servers[address]
+	return role == RolePrimary && q.target != TargetStandby || role == RoleStandby && q.target != TargetPrimary
+}
+
+// hasUntried reports whether a server other than u suits the client, and has not failed it yet.
+func (q *search) hasUntried(u *startup.Upstream, r Roles) bool {
+	for address := range r.Servers {
+		if address != u.Address && q.failures[address] == 0 && q.suits(address, r) {
+			return true
+		}
+	}
+	return false
+}
+
+// fail counts a failed attempt.
+func (q *search) fail(u *startup.Upstream) {
+	if q.failures == nil {
+		q.failures = map[string]int{}
+	}
+	q.failures[u.Address]++
+}
+
+// choose returns the next server to try, or nil. Of the suitable servers that have failed this client least often, it
+// prefers a standby, then the primary, and then an avoided standby.
+func (v *serverPool) choose(q *search) *startup.Upstream {
+	const standby, primary, avoided, ranks = 0, 1, 2, 3
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	start, now := v.next, time.Now()
+	if q.steady {
+		start = 0
+	}
+	best, bestRank := -1, 0
+	for n := range v.all {
+		i := (start + n) % len(v.all)
+		address := v.all[i].Address
+		if !q.suits(address, v.roles) {
+			continue
+		}
+		rank := standby
+		if v.roles.Servers[address] == RolePrimary {
+			rank = primary
+		} else if now.Before(v.avoided[address]) {
+			rank = avoided
+		}
+		if rank += ranks * q.failures[address]; best < 0 || rank < bestRank {
+			best, bestRank = i, rank
+		}
+	}
+	if best < 0 {
+		return nil
+	}
+	if bestRank%ranks != primary && !q.steady && q.named == "" {
+		v.next = best + 1
+	}
+	return v.all[best]
+}
+
+// avoid makes a server the last choice for a while, if it is a standby.
+func (v *serverPool) avoid(u *startup.Upstream) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.roles.Servers[u.Address] == RoleStandby {
+		v.avoided[u.Address] = time.Now().Add(v.avoidFor)
+	}
+}
+
+// refusedAfterLogin processes the body of an ErrorResponse that precedes a session's first ReadyForQuery. If only its
+// reserved connections are left, PostgreSQL refuses a client after the login. This client cannot get another server,
+// because raftproxy does not know its password, but the next ones can. The limit of one role or database says nothing
+// about other clients. The name of the routine tells these errors apart in any language.
+func (v *serverPool) refusedAfterLogin(u *startup.Upstream, body []byte) {
+	if pgwire.ReadError(body).State == sqlstate.TooManyConnections && slices.Contains(pgwire.Fields(body), "RInitPostgres") {
+		v.avoid(u)
+	}
+}

@@ -1,0 +1,208 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/netloop"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/startup"
+)
+
+const (
+	// redialInterval is the pause before a client tries a server again that it could not connect to.
+	redialInterval = 50 * time.Millisecond
+	// refusedInterval is the pause if the server has answered with an error, for which it starts a process and logs a line.
+	refusedInterval = 250 * time.Millisecond
+	// answerPatience is the time that a server has for its first answer, if the client can try another server.
+	answerPatience = 2 * time.Second
+	// waitingCheckInterval is the interval of the checks whether a waiting client has disconnected, to free its slot.
+	waitingCheckInterval = time.Second
+)
+
+var (
+	errSilent   = errors.New("it does not answer")
+	errUnsuited = errors.New("its role has changed")
+)
+
+// connect returns a connection to a server that suits the search, to which it has sent the startup packet st. Of
+// several servers, it returns one whose first answer is not a refusal. If there is none, it waits until the deadline,
+// or until the client disconnects. With a single server, it does not wait. st is nil for raftproxy's own connections.
+func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net.Conn, *startup.Upstream, error) {
+	if u := s.servers.single(); u != nil {
+		return s.connectSingle(st, u, deadline)
+	}
+	var failed error
+	for {
+		roles, changed := s.servers.current()
+		wait := waitingCheckInterval
+		u := s.servers.choose(q)
+		if u == nil {
+			failed = nil // the states of the servers explain the error better
+		} else {
+			c, refusal, err := s.attempt(st, q, u, deadline)
+			if refusal != nil && rejectsTarget(refusal) && st.RemoveSetting(targetSetting) {
+				c.Close()
+				c, refusal, err = s.attempt(st, q, u, deadline)
+			}
+			roles, _ = s.servers.current()
+			switch {
+			case errors.Is(err, startup.ErrLeft):
+				return nil, nil, err
+			case err != nil:
+				failed, wait = fmt.Errorf("%s: %w", u.Address, err), redialInterval
+			case refusal == nil:
+				return c, pinned(u, c), nil
+			case refusal.State == sqlstate.CannotConnectNow, refusal.State == sqlstate.TooManyConnections && q.hasUntried(u, roles):
+				c.Close()
+				failed, wait = fmt.Errorf("%s: %s", u.Address, refusal.Message), refusedInterval
+			default:
+				return c, pinned(u, c), nil // the login forwards the error
+			}
+			if q.fail(u); !errors.Is(err, errUnsuited) && time.Now().Before(deadline) {
+				s.servers.avoid(u)
+			}
+			if q.hasUntried(u, roles) {
+				wait = 0
+			}
+		}
+		left := time.Until(deadline)
+		if left <= 0 || roles.CutOff && wait > 0 {
+			return nil, nil, errNoServer(q, roles, failed)
+		}
+		if hungUp(st) {
+			return nil, nil, startup.ErrLeft
+		}
+		select {
+		case <-changed:
+		case <-s.ctx.Done():
+			return nil, nil, s.ctx.Err()
+		case <-time.After(min(wait, left)):
+		}
+	}
+}
+
+// connectSingle connects to the only server, and sends it the startup packet st, if that is not nil.
+func (s *Server) connectSingle(st *startup.Packet, u *startup.Upstream, deadline time.Time) (net.Conn, *startup.Upstream, error) {
+	c, err := u.Dial(s.access.Load(), deadline)
+	if err != nil {
+		return nil, nil, err
+	}
+	if st != nil {
+		if err := st.Send(c, deadline); err != nil {
+			c.Close()
+			return nil, nil, err
+		}
+	}
+	return c, pinned(u, c), nil
+}
+
+// attempt connects to one of several servers. If st is not nil, it sends this packet, and waits for the first answer.
+// If that is an error, attempt returns it as refusal, together with the connection.
+func (s *Server) attempt(st *startup.Packet, q *search, u *startup.Upstream, deadline time.Time) (c net.Conn, refusal *sqlstate.Error, err error) {
+	ctx, cancel := context.WithCancelCause(s.ctx)
+	watched := make(chan struct{})
+	go func() {
+		defer close(watched)
+		cancel(s.watchAttempt(ctx, st, q, u))
+	}()
+	defer func() {
+		if err != nil && ctx.Err() != nil {
+			err = context.Cause(ctx)
+		}
+		cancel(nil)
+		<-watched
+	}()
+	to := *u
+	to.Context = ctx
+	server, err := to.Dial(s.access.Load(), deadline)
+	if err != nil || st == nil {
+		return server, nil, err
+	}
+	stop := context.AfterFunc(ctx, func() { server.Close() })
+	if err = st.Send(server, deadline); err == nil {
+		refusal, err = st.AwaitAnswer(server)
+	}
+	if !stop() {
+		err = ctx.Err()
+	}
+	if err != nil {
+		server.Close()
+		return nil, nil, err
+	}
+	return server, refusal, nil
+}
+
+// watchAttempt returns the reason to give up an attempt as soon as there is one, or nil when ctx ends. A slow server
+// keeps a client that has no other choice.
+func (s *Server) watchAttempt(ctx context.Context, st *startup.Packet, q *search, u *startup.Upstream) error {
+	began := time.Now()
+	check := time.NewTicker(min(waitingCheckInterval, s.servers.patience))
+	defer check.Stop()
+	for {
+		roles, changed := s.servers.current()
+		if at := roles.Checked[u.Address]; !q.suits(u.Address, roles) || u.At != "" && at != "" && at != u.At {
+			return errUnsuited
+		}
+		if time.Since(began) >= s.servers.patience && q.hasUntried(u, roles) {
+			return errSilent
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-changed:
+		case <-check.C:
+			if hungUp(st) {
+				return startup.ErrLeft
+			}
+		}
+	}
+}
+
+// hungUp reports whether the client of st has disconnected. st may be nil.
+func hungUp(st *startup.Packet) bool { return st != nil && netloop.HungUp(st.Conn) }
+
+// pinned returns u with the IP address that c is connected to, so that it stays the same machine if its name changes.
+func pinned(u *startup.Upstream, c net.Conn) *startup.Upstream {
+	peer, ok := c.RemoteAddr().(*net.TCPAddr)
+	if !ok || u.At != "" {
+		return u
+	}
+	at := *u
+	at.At = peer.String()
+	return &at
+}
+
+// rejectsTarget reports whether an error is PgBouncer's answer to a setting in the startup packet that it does not
+// know. PostgreSQL accepts targetSetting as a custom setting, and shows it, so it is only removed after this error.
+func rejectsTarget(e *sqlstate.Error) bool {
+	return e.State == sqlstate.ProtocolViolation && strings.HasPrefix(e.Message, "unsupported startup parameter")
+}
+
+// errNoServer returns the error for a client that waits no longer. failed is the error of the last connection attempt,
+// or nil if there was none.
+func errNoServer(q *search, r Roles, failed error) *sqlstate.Error {
+	e := &sqlstate.Error{State: sqlstate.CannotConnectNow, Message: "raftproxy has found no PostgreSQL server that is the primary", Detail: r.Reason, Hint: r.Hint}
+	switch {
+	case r.CutOff:
+		e.Message, e.Hint = "this raftproxy node reaches neither its group nor a primary", "Connect to another node, and check the network of this one."
+	case failed != nil:
+		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(), "Check that this server accepts connections from raftproxy's machine."
+	case q.named != "":
+		e.Message = "the server " + q.named + " is neither the primary nor a standby that gets new sessions"
+		e.Hint = `Run "raftproxy primary" to see its state, or name another server in ` + targetSetting + "."
+	case q.target == TargetStandby:
+		e.Message, e.Hint = "raftproxy has found no PostgreSQL server that is a standby", "Start a standby, or connect with "+targetSetting+"=prefer-standby."
+		for _, role := range r.Servers {
+			if role == RoleBehind {
+				e.Message = "raftproxy has found no standby that keeps up with the primary"
+				e.Hint = `Run "raftproxy primary" to see the standbys, or connect with ` + targetSetting + "=prefer-standby."
+			}
+		}
+	}
+	return e
+}

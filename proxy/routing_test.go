@@ -1,0 +1,471 @@
+package proxy
+
+import (
+	"bytes"
+	"crypto/tls"
+	"encoding/binary"
+	"io"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+	"github.com/raftproxy/raftproxy/proxy/startup"
+)
+
+// machine is a fake server. It reports its name in a ParameterStatus, and uses it as the key for cancel requests.
+type machine struct {
+	name     string // one letter
+	listener net.Listener
+	// answer replaces the answer to a startup packet, unless it returns nil. The connection is then closed, but after an
+	// empty answer it stays open.
+	answer           atomic.Pointer[func(packet []byte) []byte]
+	clients, cancels atomic.Int32
+}
+
+func (m *machine) addr() string { return m.listener.Addr().String() }
+
+func (m *machine) says(answer []byte) {
+	m.answer.Store(new(func([]byte) []byte { return answer }))
+}
+
+func (m *machine) freeze() { m.says([]byte{}) }
+
+func (m *machine) serve(c net.Conn) {
+	defer c.Close()
+	size := make([]byte, 4)
+	if _, err := io.ReadFull(c, size); err != nil {
+		return
+	}
+	packet := make([]byte, binary.BigEndian.Uint32(size)-4)
+	if _, err := io.ReadFull(c, packet); err != nil {
+		return
+	}
+	if binary.BigEndian.Uint32(packet) == pgwire.CodeCancelRequest {
+		m.cancels.Add(1)
+		return
+	}
+	m.clients.Add(1)
+	answer := (*m.answer.Load())(packet)
+	switch {
+	case len(answer) > 0:
+		_, _ = c.Write(answer)
+		return
+	case answer != nil:
+	case binary.BigEndian.Uint32(packet) == pgwire.CodeSSLRequest:
+		_, _ = c.Write([]byte("N"))
+		m.serve(c)
+	default:
+		_, _ = c.Write(join(loggedIn, frame(pgwire.ParameterStatus, "machine\x00"+m.name+"\x00"),
+			frame(pgwire.BackendKeyData, strings.Repeat(m.name, 8)), pgwire.AppendReady(nil, pgwire.Idle)))
+	}
+	_, _ = io.Copy(io.Discard, c)
+}
+
+var loggedIn = frame(pgwire.Authentication, "\x00\x00\x00\x00")
+
+func fatalError(state, message, routine string) []byte {
+	return frame(pgwire.ErrorResponse, "SFATAL\x00C"+state+"\x00M"+message+"\x00R"+routine+"\x00\x00")
+}
+
+var (
+	shuttingDown = fatalError(sqlstate.CannotConnectNow, "the database system is shutting down", "ProcessStartupPacket")
+	tooMany      = fatalError(sqlstate.TooManyConnections, "sorry, too many clients already", "InitProcess")
+)
+
+// fleet is a proxy for three machines a, b and c. Their names in upstream do not resolve, so the proxy can only reach
+// them at the checked addresses.
+type fleet struct {
+	t       *testing.T
+	srv     *Server
+	addr    string
+	a, b, c *machine
+	checked map[string]string
+}
+
+const nameA, nameB, nameC = "a.invalid:1", "b.invalid:1", "c.invalid:1"
+
+// newFleet returns a fleet in which a is the primary. No time limit of the proxy ends during a test.
+func newFleet(t *testing.T, change ...func(*Server)) *fleet {
+	t.Helper()
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	start := func(name string) *machine {
+		m := &machine{name: name, listener: listenLoopback(t)}
+		m.says(nil)
+		t.Cleanup(func() { m.listener.Close() })
+		running.Go(func() {
+			for {
+				c, err := m.listener.Accept()
+				if err != nil {
+					return
+				}
+				running.Go(func() { m.serve(c) })
+			}
+		})
+		return m
+	}
+	f := &fleet{t: t, a: start("a"), b: start("b"), c: start("c")}
+	f.checked = map[string]string{nameA: f.a.addr(), nameB: f.b.addr(), nameC: f.c.addr()}
+	var err error
+	f.srv, err = New(Config{Upstream: nameA + "," + nameB + "," + nameC, Table: wiretest.NewTable(), Logger: testLogger(t), StartupTimeout: time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
+	f.srv.servers.patience, f.srv.servers.avoidFor = time.Hour, time.Hour
+	for _, do := range change {
+		do(f.srv)
+	}
+	f.addr = serve(t, f.srv)
+	f.set(RolePrimary, RoleStandby, RoleStandby)
+	return f
+}
+
+func (f *fleet) roles(a, b, c Role) Roles {
+	return Roles{Servers: map[string]Role{nameA: a, nameB: b, nameC: c}, Checked: maps.Clone(f.checked)}
+}
+
+func (f *fleet) set(a, b, c Role) { f.srv.SetRoles(f.roles(a, b, c)) }
+
+// start sends the startup packet of a new client.
+func (f *fleet) start(target string, params ...string) *wireConn {
+	w := connectWire(f.t, f.addr)
+	w.send(startWire(3<<16, append(params, targetSetting, target)...))
+	return w
+}
+
+// outcome returns the name of the machine on which a client gets its session, or else its error.
+func outcome(w *wireConn) string {
+	said := strings.Join(w.begin(), "\n")
+	if w.key == nil {
+		return said
+	}
+	return string(w.key[:1])
+}
+
+func wantOutcome(t *testing.T, w *wireConn, want string) {
+	t.Helper()
+	if got := outcome(w); got != want && (len(want) == 1 || !strings.Contains(got, want)) {
+		t.Fatalf("got %q, want %q", got, want)
+	}
+}
+
+// want connects a client for each letter in machines, which must get that machine. It returns the last client.
+func (f *fleet) want(machines, target string, params ...string) (w *wireConn) {
+	f.t.Helper()
+	for _, name := range machines {
+		w = f.start(target, params...)
+		wantOutcome(f.t, w, string(name))
+	}
+	return w
+}
+
+// wantEnd checks why the only session has ended, or that it continues if because is empty.
+func (f *fleet) wantEnd(w *wireConn, because string) {
+	f.t.Helper()
+	if because != "" {
+		readRefusal(f.t, w.c, "C57P01\x00", because)
+	} else if all := f.srv.allSessions(); len(all) != 1 || f.srv.servers.mustEnd(all[0]) != nil {
+		f.t.Error("the session ends")
+	}
+}
+
+func TestStandbysTakeTurns(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	f.want("bcbcb", "standby")
+	f.want("a", "primary")
+	f.want("cb", "any")
+	f.set(RolePrimary, RoleBehind, RoleStandby)
+	f.want("cc", "prefer-standby")
+	f.set(RolePrimary, RoleBehind, RoleDown)
+	f.want("aa", "prefer-standby")
+}
+
+func TestSessionsAfterRoleChange(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name, target, on string
+		a, b             Role
+		because          string
+	}{
+		{"a standby falls behind", "standby", "b", RolePrimary, RoleBehind, ""},
+		{"a standby misses a check", "standby", "b", RolePrimary, RoleUnknown, ""},
+		{"a standby is down", "any", "b", RolePrimary, RoleDown, "its server does not answer"},
+		{"a standby is outdated", "any", "b", RolePrimary, RoleOutdated, "its server is outdated"},
+		{"a required standby is promoted", "standby", "b", RoleDown, RolePrimary, "its standby has become the primary"},
+		{"a preferred standby is promoted", "prefer-standby", "b", RoleDown, RolePrimary, ""},
+		{"the primary is down", "primary", "a", RoleDown, RoleStandby, ""},
+		{"the primary is replaced", "primary", "a", RoleDown, RolePrimary, "another server has become the primary"},
+		{"the primary is demoted", "primary", "a", RoleBehind, RoleStandby, "its server has become a standby"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := newFleet(t)
+			w := f.want(c.on, c.target)
+			f.set(c.a, c.b, RoleStandby)
+			f.wantEnd(w, c.because)
+		})
+	}
+}
+
+func TestCancelWithUnknownKey(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	f.set(RolePrimary, RoleBehind, RoleDown)
+	cancelRequest(t, f.addr, []byte("12345678"))
+	if got := []int32{f.a.cancels.Load(), f.b.cancels.Load(), f.c.cancels.Load()}; !slices.Equal(got, []int32{1, 1, 0}) {
+		t.Errorf("cancel requests of the machines: %v", got)
+	}
+}
+
+// refusingAddress returns the address of a socket that does not listen. No other test can get its port meanwhile.
+func refusingAddress(t *testing.T) string {
+	t.Helper()
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = unix.Close(fd) })
+	if err := unix.Bind(fd, &unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}); err != nil {
+		t.Fatal(err)
+	}
+	bound, err := unix.Getsockname(fd)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return "127.0.0.1:" + itoa(bound.(*unix.SockaddrInet4).Port)
+}
+
+func TestReadersGetStandbysThatAccept(t *testing.T) {
+	t.Parallel()
+	for name, fail := range map[string]func(*fleet, *machine){
+		"stopped":       func(f *fleet, m *machine) { f.checked[m.name+".invalid:1"] = refusingAddress(f.t) },
+		"shutting down": func(_ *fleet, m *machine) { m.says(shuttingDown) },
+		"full":          func(_ *fleet, m *machine) { m.says(tooMany) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFleet(t)
+			fail(f, f.b)
+			f.set(RolePrimary, RoleStandby, RoleStandby)
+			f.want("ccc", "standby")
+			if n := f.b.clients.Load(); n > 1 {
+				t.Errorf("the standby was tried %d times", n)
+			}
+			f = newFleet(t)
+			fail(f, f.b)
+			fail(f, f.c)
+			f.set(RolePrimary, RoleStandby, RoleStandby)
+			f.want("aa", "prefer-standby")
+		})
+	}
+}
+
+// TestFrozenStandby: a client leaves a silent standby for another one, but waits for the last one that it can try.
+func TestFrozenStandby(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []UpstreamTLSMode{UpstreamTLSDisable, UpstreamTLSPrefer} {
+		f := newFleet(t, func(s *Server) { s.servers.patience = time.Millisecond })
+		if err := f.srv.SetAccess(Access{UpstreamTLS: UpstreamTLS{Mode: mode}}); err != nil {
+			t.Fatal(err)
+		}
+		f.b.freeze()
+		f.c.answer.Store(new(func([]byte) []byte {
+			time.Sleep(10 * time.Millisecond) // slower than the patience
+			return nil
+		}))
+		f.want("c", "standby")
+	}
+}
+
+// TestFullServers: a client gets the error 53300 if it cannot get another server.
+func TestFullServers(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	for _, m := range []*machine{f.a, f.b, f.c} {
+		m.says(tooMany)
+	}
+	for _, target := range targets {
+		wantOutcome(t, f.start(string(target)), "too many clients")
+	}
+
+	f = newFleet(t)
+	f.b.says(join(loggedIn, fatalError(sqlstate.TooManyConnections, "too many connections for role", "InitializeSessionUserId")))
+	wantOutcome(t, f.start("standby"), "for role")
+	f.want("c", "standby")
+	f.b.says(join(loggedIn, fatalError(sqlstate.TooManyConnections, "remaining connection slots are reserved", "InitPostgres")))
+	wantOutcome(t, f.start("standby"), "reserved")
+	f.b.says(nil)
+	f.want("ccc", "standby")
+	f.set(RolePrimary, RoleStandby, RoleDown)
+	f.want("b", "standby") // it is still the last choice
+}
+
+func TestClientsWaitForAPrimaryThatAccepts(t *testing.T) {
+	t.Parallel()
+	for name, answer := range map[string][]byte{"frozen": {}, "shutting down": shuttingDown} {
+		t.Run(name, func(t *testing.T) {
+			f := newFleet(t)
+			f.a.says(answer)
+			w := f.start("primary")
+			eventually(t, "the primary is tried", func() bool { return f.a.clients.Load() > 0 })
+			f.set(RoleUnknown, RoleStandby, RoleStandby)
+			f.set(RoleUnknown, RolePrimary, RoleStandby)
+			wantOutcome(t, w, "b")
+		})
+	}
+}
+
+func TestClientLeavesFrozenPrimary(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, func(s *Server) { s.servers.patience = time.Millisecond })
+	f.a.freeze()
+	w := f.start("primary")
+	eventually(t, "the primary is tried", func() bool { return f.a.clients.Load() > 0 })
+	w.c.Close()
+	eventually(t, "the slot is free", func() bool { return connections(f.srv) == 0 })
+}
+
+func connections(s *Server) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.conns) + len(s.sessions)
+}
+
+// TestNamesChange: sessions and their cancel requests belong to a machine, not to its name.
+func TestNamesChange(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	w := f.want("a", "primary")
+	f.checked = map[string]string{nameA: f.b.addr(), nameB: f.a.addr()}
+	f.set(RoleStandby, RolePrimary, RoleDown)
+	f.wantEnd(w, "")
+	if cancelRequest(t, f.addr, w.key); f.a.cancels.Load() != 1 || f.b.cancels.Load() != 0 {
+		t.Error("the cancel request has not reached the machine of the session")
+	}
+	f.checked = map[string]string{nameA: f.c.addr()}
+	f.set(RoleStandby, RoleDown, RoleDown)
+	f.wantEnd(w, "")
+	f.set(RolePrimary, RoleDown, RoleDown)
+	f.wantEnd(w, "another server has become the primary")
+
+	f = newFleet(t)
+	w = f.want("b", "standby")
+	f.checked = map[string]string{nameB: f.c.addr()}
+	f.set(RoleDown, RoleStandby, RoleDown)
+	f.wantEnd(w, "the name of its server now belongs to another machine")
+}
+
+func TestSessionKeepsItsMachine(t *testing.T) {
+	t.Parallel()
+	m := newFleet(t).a
+	srv, addr := startProxy(t, Config{Upstream: m.addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
+	dialWire(t, addr)
+	if got := srv.allSessions()[0].server.At; got != m.addr() {
+		t.Errorf("cancel requests go to %q, want %s", got, m.addr())
+	}
+}
+
+func TestDialServerAtVerifiesTheName(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t)
+	config := &tls.Config{Certificates: []tls.Certificate{ca.issue("postgres", "a.invalid").Certificate}}
+	at := fakeUpstream(t, func(c net.Conn) {
+		_, _ = io.ReadFull(c, make([]byte, len(requestTLS)))
+		_, _ = c.Write([]byte("S"))
+		_ = tls.Server(c, config).Handshake()
+	})
+	srv, _ := secureProxy(t, nameA+","+nameB, Access{UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file}})
+	c, err := srv.DialServerAt(nameA, at, time.Now().Add(wireTimeout))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.Close()
+	if _, err := srv.DialServerAt(nameB, at, time.Now().Add(wireTimeout)); err == nil || !strings.Contains(err.Error(), "not b.invalid") {
+		t.Errorf("another name: %v", err)
+	}
+}
+
+func TestCutOff(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	f.a.freeze()
+	connected := f.start("primary")
+	eventually(t, "the primary is tried", func() bool { return f.a.clients.Load() > 0 })
+	f.set(RolePrimary, RoleDown, RoleDown)
+	waiting := f.start("standby")
+	eventually(t, "both clients wait", func() bool { return connections(f.srv) == 2 })
+	r := f.roles(RoleDown, RoleDown, RoleDown)
+	r.CutOff = true
+	f.srv.SetRoles(r)
+	for _, w := range []*wireConn{connected, waiting, f.start("any")} {
+		readRefusal(t, w.c, "C57P03\x00", "reaches neither its group nor a primary")
+	}
+	r = f.roles(RoleDown, RoleStandby, RoleDown)
+	r.CutOff = true
+	f.srv.SetRoles(r)
+	f.want("b", "any")
+}
+
+func TestSeveralConnectionsToOneServer(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	f.want("b", "any")
+	f.want("bb", "any", "application_name", "pg_dump")
+	f.want("bb", "any", "replication", "true")
+	f.want("aa", nameA)
+	f.want("cc", nameC)
+	f.want("cb", "any") // these clients have taken no turns
+	wantOutcome(t, f.start(f.c.addr()), "22023")
+
+	f = newFleet(t)
+	for _, role := range []Role{RoleUnknown, RoleOutdated, RoleBehind, RoleDown} {
+		f.set(RolePrimary, role, RoleStandby)
+		_, _, err := f.srv.connect(nil, &search{target: TargetAny, named: nameB}, time.Now())
+		if err == nil || !strings.Contains(err.Error(), nameB+" is neither the primary nor a standby") {
+			t.Errorf("role %d: %v", role, err)
+		}
+	}
+}
+
+// TestTargetBehindPooler: PostgreSQL gets raftable.target, but a pooler that refuses it does not.
+func TestTargetBehindPooler(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	pooler := func(packet []byte) []byte {
+		if bytes.Contains(packet, []byte("options")) || bytes.Contains(packet, []byte(targetSetting)) {
+			return fatalError(sqlstate.ProtocolViolation, "unsupported startup parameter: options", "")
+		}
+		return nil
+	}
+	f.b.answer.Store(&pooler)
+	f.c.answer.Store(&pooler)
+	f.want("bcb", "standby", "options", "-c raftable.target=standby")
+	wantOutcome(t, f.start("standby", "options", "-c work_mem=5MB"), "unsupported startup parameter")
+
+	pg := pgtest.New(t, pgtest.Options{})
+	f.srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RolePrimary, nameB: RoleDown}})
+	if got := dialWire(t, f.addr, "options", "-c raftable.target=any").ask("SHOW raftable.target"); !strings.Contains(got, `D "any"`) {
+		t.Errorf("SHOW: %s", got)
+	}
+}
+
+func TestRemoveSetting(t *testing.T) {
+	t.Parallel()
+	st := &startup.Packet{Raw: startWire(3<<16, "Raftable.Target", "any", "options", `-c a=b\ c\\ -c RAFTABLE.target=any --raftable.target=any --d=e`)}
+	if want := startWire(3<<16, "options", `-c a=b\ c\\ --d=e`); !st.RemoveSetting(targetSetting) || !bytes.Equal(st.Raw, want) {
+		t.Errorf("got %q, want %q", st.Raw, want)
+	}
+	if st.RemoveSetting(targetSetting) {
+		t.Error("the setting was removed twice")
+	}
+}
