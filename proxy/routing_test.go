@@ -469,3 +469,21 @@ func TestRemoveSetting(t *testing.T) {
 		t.Error("the setting was removed twice")
 	}
 }
+
+// TestClientsKeepToTheirFiles: clients that wait, that are silent, or that will be refused all count.
+func TestClientsKeepToTheirFiles(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, func(s *Server) { s.cfg.OpenFiles = func() int { return 8 } })
+	f.set(RoleDown, RoleDown, RoleDown)
+	waiting := f.start("primary")
+	dialRaw(t, f.addr)
+	eventually(t, "two clients are counted", func() bool { return connections(f.srv) == 2 })
+	refused := dialRaw(t, f.addr)
+	dialRaw(t, f.addr)
+	eventually(t, "four clients are counted", func() bool { return connections(f.srv) == 4 })
+	converse(t, dialRaw(t, f.addr), nil, "")
+	converse(t, refused, startupPacket(3<<16), "E")
+	readRefusal(t, refused, "C57P03\x00", "open files allows only 2 sessions")
+	f.set(RolePrimary, RoleDown, RoleDown)
+	wantOutcome(t, waiting, "a")
+}

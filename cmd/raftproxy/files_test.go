@@ -1,0 +1,34 @@
+package main
+
+import (
+	"testing"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+)
+
+// TestClientFiles: the node keeps files for itself, and a limit without a warning is enough for max-clients.
+func TestClientFiles(t *testing.T) {
+	t.Parallel()
+	s := &config.Settings{MaxClients: 10_000, MemoryLimit: 32 << 20}
+	for limit, want := range map[uint64]int{60: 15, 256: 88, wantedFiles(s): 2*s.MaxClients + refusalFiles} {
+		if got := clientFiles(s, func() uint64 { return limit })(); got != want {
+			t.Errorf("%d of %d files, not %d", got, limit, want)
+		}
+	}
+	withEtcd := *s
+	withEtcd.EtcdListen = "127.0.0.1:2379"
+	if got, want := clientFiles(&withEtcd, func() uint64 { return 1024 })(), 1024-ownFiles-minEtcdConnections; got != want {
+		t.Errorf("%d files next to etcd's API, not %d", got, want)
+	}
+	for _, withEtcd.MaxClients = range []int{1, 150, 1000, 10_000} {
+		limit, need := wantedFiles(&withEtcd), neededFiles(&withEtcd)
+		if limit-max(etcdOpenFiles(limit, need), minEtcdConnections) < need {
+			t.Errorf("%d files are too few for %d clients and etcd's API", limit, withEtcd.MaxClients)
+		}
+	}
+	if files := proxyConfig(s, nil, zerolog.Nop()).OpenFiles; files == nil || uint64(files()) >= fileLimit() {
+		t.Error("the proxy may use all files")
+	}
+}
