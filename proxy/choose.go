@@ -12,7 +12,7 @@ import (
 // avoidTime is the time for which a standby is the last choice after it has not accepted a client.
 const avoidTime = 5 * time.Second
 
-// search is one client's search for a server.
+// search is the state of a client's search for a server.
 type search struct {
 	target Target
 	named  string // the address of the only server that suits the client, if it has named one
@@ -117,8 +117,8 @@ func (v *serverPool) avoid(u *startup.Upstream) {
 
 // refusedAfterLogin processes the body of an ErrorResponse that precedes a session's first ReadyForQuery. If only its
 // reserved connections are left, PostgreSQL refuses a client after the login. This client cannot get another server,
-// because raftproxy does not know its password, but the next ones can. The limit of one role or database says nothing
-// about other clients. The name of the routine tells these errors apart in any language.
+// because raftproxy does not know its password, but later clients can. The limit of a role or database does not
+// affect other clients. The name of the routine tells these errors apart in any language.
 func (v *serverPool) refusedAfterLogin(u *startup.Upstream, body []byte) {
 	if pgwire.ReadError(body).State == sqlstate.TooManyConnections && slices.Contains(pgwire.Fields(body), "RInitPostgres") {
 		v.avoid(u)

@@ -16,7 +16,7 @@ import (
 const (
 	// redialInterval is the pause before a client tries a server again that it could not connect to.
 	redialInterval = 50 * time.Millisecond
-	// refusedInterval is the pause if the server has answered with an error, for which it starts a process and logs a line.
+	// refusedInterval is the pause after an error from the server, which costs it a process and a line in its log.
 	refusedInterval = 250 * time.Millisecond
 	// answerPatience is the time that a server has for its first answer, if the client can try another server.
 	answerPatience = 2 * time.Second
@@ -30,7 +30,7 @@ var (
 )
 
 // connect returns a connection to a server that suits the search, to which it has sent the startup packet st. Of
-// several servers, it returns one whose first answer is not a refusal. If there is none, it waits until the deadline,
+// several servers, it returns the first that does not refuse the client. If there is none, it waits until the deadline,
 // or until the client disconnects. With a single server, it does not wait. st is nil for raftproxy's own connections.
 func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net.Conn, *startup.Upstream, error) {
 	if u := s.servers.single(); u != nil {
@@ -137,8 +137,8 @@ func (s *Server) attempt(st *startup.Packet, q *search, u *startup.Upstream, dea
 	return server, refusal, nil
 }
 
-// watchAttempt returns the reason to give up an attempt as soon as there is one, or nil when ctx ends. A slow server
-// keeps a client that has no other choice.
+// watchAttempt blocks until an attempt must be abandoned, and returns the reason. It returns nil when ctx ends. If the
+// client cannot try another server, a slow answer is not such a reason.
 func (s *Server) watchAttempt(ctx context.Context, st *startup.Packet, q *search, u *startup.Upstream) error {
 	began := time.Now()
 	check := time.NewTicker(min(waitingCheckInterval, s.servers.patience))
