@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/config"
@@ -29,8 +30,10 @@ func problemsOf(s *status, down error) []string {
 		all = append(all, upstreamProblem(s, down))
 	}
 	for _, one := range s.Servers {
-		if one.Problem != "" {
-			all = append(all, one.Problem)
+		for _, problem := range one.Problems {
+			if !slices.Contains(all, problem) { // all servers may have the same
+				all = append(all, problem)
+			}
 		}
 	}
 	for _, m := range s.Members {

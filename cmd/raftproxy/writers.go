@@ -11,7 +11,6 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/admin"
 	"github.com/raftproxy/raftproxy/internal/change"
-	"github.com/raftproxy/raftproxy/internal/primary"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
@@ -153,10 +152,8 @@ func (n *node) roleProblems(rules change.Writers) (problems []string) {
 // primary, the standby decides, so that its clients can still change keys during a failover.
 func (n *node) confirmMember(ctx context.Context, claim change.Membership) (bool, error) {
 	if f := n.finder.Load(); f != nil {
-		for _, server := range f.Status() {
-			if server.Role == primary.Primary {
-				return f.members.Confirm(ctx, server.Address, claim)
-			}
+		if address, ip := f.Primary(); address != "" {
+			return f.members.Confirm(ctx, address, ip, claim)
 		}
 	}
 	return true, nil

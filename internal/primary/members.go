@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strconv"
+	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 
@@ -18,8 +20,9 @@ const memberQuery = `SELECT pg_catalog.pg_has_role($1::pg_catalog.oid, $2::pg_ca
 		CASE WHEN pg_catalog.int4ge(pg_catalog.current_setting('server_version_num')::pg_catalog.int4, 160000) THEN 'SET' ELSE 'MEMBER' END) AND
 	pg_catalog.pg_has_role($2::pg_catalog.oid, COALESCE(pg_catalog.to_regrole(pg_catalog.quote_ident($3))::pg_catalog.oid, '0'), 'USAGE')`
 
-// Members asks the primary for the members of roles. It opens one connection when it is first needed, and runs one
-// query at a time. Its methods are safe for concurrent use.
+// Members asks the primary for the members of roles. It opens one connection when it is needed, and runs one query at a
+// time. It closes the connection after loginInterval, because a smart shutdown and DROP DATABASE wait for it. Its
+// methods are safe for concurrent use.
 type Members struct {
 	dial     Dial
 	password string
@@ -27,6 +30,7 @@ type Members struct {
 	turn    chan struct{} // has an element while a goroutine uses the fields below
 	conn    *pgconn.PgConn
 	address string // server of conn
+	ip      string
 }
 
 // NewMembers returns a Members that logs in as User.
@@ -34,14 +38,14 @@ func NewMembers(dial Dial, password string) *Members {
 	return &Members{dial: dial, password: password, turn: make(chan struct{}, 1)}
 }
 
-// Confirm reports whether a membership exists on the primary at address. It fails with a *sqlstate.Error.
-func (m *Members) Confirm(ctx context.Context, address string, claim change.Membership) (bool, error) {
+// Confirm reports whether a membership exists on the primary, whose address and ip are as for Dial. It fails with a *sqlstate.Error.
+func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.Membership) (bool, error) {
 	if claim.Role == "pg_database_owner" {
 		return true, nil // its member depends on the database of the session, and this connection has another one
 	}
 	limited, cancel := context.WithTimeout(ctx, serverTimeout)
 	defer cancel()
-	member, err := m.confirm(limited, address, claim)
+	member, err := m.confirm(limited, address, ip, claim)
 	if err == nil {
 		return member, nil
 	}
@@ -59,24 +63,35 @@ func (m *Members) Confirm(ctx context.Context, address string, claim change.Memb
 	}
 }
 
-func (m *Members) confirm(ctx context.Context, address string, claim change.Membership) (member bool, err error) {
+func (m *Members) confirm(ctx context.Context, address, ip string, claim change.Membership) (member bool, err error) {
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}
-	if m.conn != nil && m.address == address {
+	if m.conn != nil && m.address == address && m.ip == ip {
 		// The server may have ended the connection while it was idle.
 		if member, err = m.query(ctx, claim); err == nil || ctx.Err() != nil {
 			return member, err
 		}
 	}
 	m.disconnect()
-	if m.conn, err = connect(ctx, m.dial, address, m.password); err != nil {
+	conn, err := connect(ctx, m.password, func(ctx context.Context) (net.Conn, error) {
+		deadline, _ := ctx.Deadline()
+		return m.dial(address, ip, deadline)
+	})
+	if err != nil {
 		return false, err
 	}
-	m.address = address
+	m.conn, m.address, m.ip = conn, address, ip
+	time.AfterFunc(loginInterval, func() {
+		m.turn <- struct{}{}
+		defer func() { <-m.turn }()
+		if m.conn == conn {
+			m.disconnect()
+		}
+	})
 	return m.query(ctx, claim)
 }
 
@@ -88,9 +103,7 @@ func (m *Members) query(ctx context.Context, claim change.Membership) (member bo
 
 func (m *Members) disconnect() {
 	if m.conn != nil {
-		ctx, cancel := context.WithTimeout(context.Background(), fastInterval)
-		defer cancel()
-		_ = m.conn.Close(ctx)
+		hangUp(m.conn)
 		m.conn = nil
 	}
 }

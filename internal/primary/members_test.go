@@ -29,7 +29,7 @@ func TestConfirmSetRole(t *testing.T) {
 	).Scan(&claim.SessionUser, &claim.CurrentUser, &revoke); err != nil {
 		t.Fatal(err)
 	}
-	members := NewMembers(func(address string, _ time.Time) (net.Conn, error) { return net.Dial("tcp", address) }, "")
+	members := NewMembers(func(address, _ string, _ time.Time) (net.Conn, error) { return net.Dial("tcp", address) }, "")
 	defer members.Close()
 	for _, step := range []struct {
 		sql  string
@@ -38,7 +38,7 @@ func TestConfirmSetRole(t *testing.T) {
 		if _, err := admin.Exec(t.Context(), step.sql); err != nil {
 			t.Fatal(err)
 		}
-		if member, err := members.confirm(t.Context(), pg.Addr(), claim); err != nil || member != step.want {
+		if member, err := members.confirm(t.Context(), pg.Addr(), "", claim); err != nil || member != step.want {
 			t.Errorf("after %s: %v, %v", step.sql, member, err)
 		}
 	}
@@ -47,7 +47,7 @@ func TestConfirmSetRole(t *testing.T) {
 // TestDatabaseOwnerIsNotConfirmed checks that the primary is not asked, since it would answer for the wrong database.
 func TestDatabaseOwnerIsNotConfirmed(t *testing.T) {
 	claim := change.Membership{SessionUser: 1, CurrentUser: 1, Role: "pg_database_owner"}
-	if member, err := NewMembers(nil, "").Confirm(t.Context(), "", claim); !member || err != nil {
+	if member, err := NewMembers(nil, "").Confirm(t.Context(), "", "", claim); !member || err != nil {
 		t.Errorf("%v, %v", member, err)
 	}
 }

@@ -1,11 +1,15 @@
 package primary
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -26,7 +30,10 @@ type simulation struct {
 	t       *testing.T
 	network *simnet.Network
 	group   *fakeGroup
-	a, b    *fakeServer
+	a, b, c *fakeServer
+	servers []string // addresses for the nodes that are started next
+	patroni []string // likewise, the URLs of Patroni
+	names   sync.Map // the IP address of each host name; "" if the lookup hangs
 	nodes   []*node
 }
 
@@ -35,9 +42,8 @@ func simulate(t *testing.T, test func(*testing.T, *simulation)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(time.Hour) }) // pgconn closes connections in the background
-		s := &simulation{t: t, network: simnet.New(), group: &fakeGroup{changed: make(chan struct{})}}
-		s.a, s.b = s.startServer("a", Writable), s.startServer("b", Standby)
-		s.startServer("c", Standby)
+		s := &simulation{t: t, network: simnet.New(), servers: []string{"a", "b", "c"}, group: &fakeGroup{changed: make(chan struct{})}}
+		s.a, s.b, s.c = s.startServer("a", Writable), s.startServer("b", Standby), s.startServer("c", Standby)
 		test(t, s)
 	})
 }
@@ -53,26 +59,60 @@ type node struct {
 // queried the servers, so the next queries are almost a second away.
 func (s *simulation) startNodes(count int) {
 	s.t.Helper()
+	s.group.grow(len(s.nodes) + count)
 	for range count {
 		n, host := &node{}, s.network.Host(fmt.Sprint("node", len(s.nodes)))
 		n.Finder = Start(Config{
-			Servers: []string{"a", "b", "c"}, Group: s.group, Logger: zerolog.Nop(),
+			Servers: s.servers, Group: fakeMember{s.group, uint64(len(s.nodes) + 1)}, Logger: zerolog.Nop(), Lookup: s.lookup,
+			Patroni: PatroniConfig{APIs: s.patroni, Dial: host.Dial},
 			Tell: func(r Roles) {
 				n.mu.Lock()
 				defer n.mu.Unlock()
 				n.roles = r
 			},
-			Dial: func(address string, deadline time.Time) (net.Conn, error) {
+			Dial: func(address, ip string, deadline time.Time) (net.Conn, error) {
 				ctx, cancel := context.WithDeadline(context.Background(), deadline)
 				defer cancel()
-				return host.Dial(ctx, address)
+				return host.Dial(ctx, cmp.Or(strings.TrimSuffix(ip, ":5432"), address))
 			},
 		})
 		s.t.Cleanup(n.Stop)
 		s.nodes = append(s.nodes, n)
 	}
 	time.Sleep(3*time.Second + 5*moment)
-	s.wantPrimary("a")
+	s.wantPrimary(s.servers[0])
+}
+
+// lookup resolves the names in s.names. Other names are their own addresses.
+func (s *simulation) lookup(ctx context.Context, host string) ([]string, error) {
+	ip, ok := s.names.Load(host)
+	switch {
+	case !ok:
+		return []string{host}, nil
+	case ip == "":
+		<-ctx.Done()
+		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
+	}
+	return []string{fmt.Sprint(ip)}, nil
+}
+
+// told returns the roles that the node has last reported.
+func (n *node) told() Roles {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.roles
+}
+
+// wantProblem checks that the first node reports a problem with the given text.
+func (s *simulation) wantProblem(text string) {
+	s.t.Helper()
+	var all []string
+	for _, one := range s.nodes[0].Status() {
+		all = append(all, one.Problems...)
+	}
+	if got := strings.Join(all, "\n"); !strings.Contains(got, text) || text == "" && got != "" {
+		s.t.Fatalf("the problems are %q, want %q", got, text)
+	}
 }
 
 // primary returns the address of the server to which the node connects clients, or "".
@@ -151,14 +191,18 @@ func (l *timeLog) wantInterval(t *testing.T, d, want, slack time.Duration) {
 	}
 }
 
-// fakeServer answers every query as PostgreSQL answers stateQuery.
+// fakeServer answers the queries of a probe as PostgreSQL does.
 type fakeServer struct {
 	listener        net.Listener
 	logins, queries timeLog
 
 	mu       sync.Mutex
-	state    State // Silent refuses logins
+	state    State
 	timeline int
+	started  int64
+	refusal  string // SQLSTATE for logins; "hang" if they get no answer
+	locked   bool   // a command waits for the connections to end
+	open     int    // number of sessions
 	conns    []net.Conn
 }
 
@@ -169,7 +213,7 @@ func (s *simulation) startServer(address string, state State) *fakeServer {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	server := &fakeServer{listener: l, state: state, timeline: 1}
+	server := &fakeServer{listener: l, state: state, timeline: 1, started: time.Now().UnixMicro() + int64(address[0])}
 	s.t.Cleanup(server.crash)
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
@@ -190,11 +234,19 @@ func (s *fakeServer) serve(c net.Conn) {
 		return
 	}
 	s.logins.add()
-	if state, _ := s.get(); state == Silent {
-		client.Send(&pgproto3.ErrorResponse{Severity: "FATAL", Code: "28P01", Message: "wrong password"})
+	var refusal string
+	s.with(func() { refusal = s.refusal })
+	if refusal == "hang" {
+		_, _ = client.Receive()
+		return
+	}
+	if refusal != "" {
+		client.Send(&pgproto3.ErrorResponse{Severity: "FATAL", Code: refusal, Message: "error " + refusal})
 		_ = client.Flush()
 		return
 	}
+	s.with(func() { s.open++ })
+	defer s.with(func() { s.open-- })
 	client.Send(&pgproto3.AuthenticationOk{})
 	for {
 		client.Send(&pgproto3.ReadyForQuery{TxStatus: 'I'})
@@ -202,25 +254,46 @@ func (s *fakeServer) serve(c net.Conn) {
 			return
 		}
 		request, _ := client.Receive()
-		if _, ok := request.(*pgproto3.Query); !ok {
+		query, ok := request.(*pgproto3.Query)
+		if !ok {
 			return
 		}
-		s.queries.add()
-		state, timeline := s.get()
-		recovering := "f"
-		if state == Standby {
-			recovering = "t"
-		}
-		client.Send(&pgproto3.RowDescription{Fields: make([]pgproto3.FieldDescription, 4)})
-		client.Send(&pgproto3.DataRow{Values: [][]byte{[]byte(recovering), fmt.Append(nil, timeline), []byte("1"), []byte("system")}})
+		row := s.answer(query.String)
+		client.Send(&pgproto3.RowDescription{Fields: make([]pgproto3.FieldDescription, len(row))})
+		client.Send(&pgproto3.DataRow{Values: row})
 		client.Send(&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")})
 	}
 }
 
-func (s *fakeServer) get() (state State, timeline int) {
+// answer returns the row for a query.
+func (s *fakeServer) answer(query string) [][]byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.state, s.timeline
+	row := fmt.Sprintf("%.1s", strconv.FormatBool(s.locked))
+	switch query {
+	case stateQuery:
+		s.queries.add()
+		row = fmt.Sprintf("%.1s,%d,1,system,%d,f,f,f", strconv.FormatBool(s.state == Standby), s.timeline, s.started)
+	case identityQuery:
+		row = ",,,f"
+	}
+	return bytes.Split([]byte(row), []byte(","))
+}
+
+// with calls f, which may use the fields of the server.
+func (s *fakeServer) with(f func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f()
+}
+
+// refuse sets the SQLSTATE with which logins fail.
+func (s *fakeServer) refuse(code string) { s.with(func() { s.refusal = code }) }
+
+// sessions returns the number of open sessions.
+func (s *fakeServer) sessions() (n int) {
+	s.with(func() { n = s.open })
+	return n
 }
 
 func (s *fakeServer) set(state State, timeline int) {
@@ -243,15 +316,38 @@ func (s *fakeServer) crash() {
 	s.disconnect()
 }
 
-// fakeGroup implements Group.
+// fakeMember implements Group for a member.
+type fakeMember struct {
+	*fakeGroup
+	number uint64
+}
+
+func (m fakeMember) Members() (all []Member) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for number := uint64(1); number <= m.size; number++ {
+		all = append(all, Member{Number: number, Self: number == m.number, Votes: true, Reachable: !m.down})
+	}
+	return all
+}
+
+// fakeGroup stores the record.
 type fakeGroup struct {
 	proposals timeLog
 
 	mu       sync.Mutex
-	down     bool // proposals get no answer
+	size     uint64
+	down     bool // the members do not reach each other, and proposals get no answer
 	value    []byte
 	revision uint64
 	changed  chan struct{}
+}
+
+// grow makes sure that the group has the given number of members.
+func (g *fakeGroup) grow(size int) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.size = max(g.size, uint64(size))
 }
 
 func (g *fakeGroup) setDown(down bool) {

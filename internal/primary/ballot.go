@@ -1,0 +1,65 @@
+package primary
+
+import "slices"
+
+// ballot contains the opinions of the nodes on whether the recorded primary is down. A node that loses the primary
+// adds itself to Down. The other nodes then query it immediately, and add themselves to either list. Normally, both
+// lists are empty.
+//
+// The ballot is a part of the group's entry, so a new primary is only stored if no opinion has changed meanwhile.
+type ballot struct {
+	Down []uint64 `json:"down,omitempty"` // numbers of the members
+	Up   []uint64 `json:"up,omitempty"`
+}
+
+func (b ballot) equal(other ballot) bool {
+	return slices.Equal(b.Down, other.Down) && slices.Equal(b.Up, other.Up)
+}
+
+// with returns the ballot with the opinion of this node, and without those of former members.
+func (b ballot) with(members []Member, down bool) (next ballot) {
+	for _, m := range members {
+		switch {
+		case m.Self && down, !m.Self && slices.Contains(b.Down, m.Number):
+			next.Down = append(next.Down, m.Number)
+		case m.Self, slices.Contains(b.Up, m.Number):
+			next.Up = append(next.Up, m.Number)
+		}
+	}
+	if len(next.Down) == 0 {
+		return ballot{}
+	}
+	return next
+}
+
+// tally is the result of a ballot, for a node that has lost the primary.
+type tally struct {
+	quorum    bool     // this node reaches a majority of the voters
+	cast      bool     // the ballot contains this node's opinion
+	majority  bool     // a majority of the voters has lost the primary
+	objectors []uint64 // members that still reach the primary
+}
+
+// count counts the opinions of the members that this node reaches. The opinions of the others may be outdated.
+func (b ballot) count(members []Member) (t tally) {
+	var voters, reachable, down int
+	for _, m := range members {
+		present, lost := m.Self || m.Reachable, slices.Contains(b.Down, m.Number)
+		if m.Self {
+			t.cast, lost = lost, true
+		} else if present && slices.Contains(b.Up, m.Number) {
+			t.objectors = append(t.objectors, m.Number)
+		}
+		if !m.Votes {
+			continue
+		}
+		if voters++; present {
+			reachable++
+		}
+		if present && lost {
+			down++
+		}
+	}
+	t.quorum, t.majority = reachable > voters/2, down > voters/2
+	return t
+}

@@ -1,0 +1,56 @@
+package primary
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// Finding is a result of Check.
+type Finding struct {
+	Setting, Text, Remedy string
+	Fatal                 bool // the node would not find the primary. Otherwise it is a warning
+}
+
+// Check queries each server and its Patroni once. It uses only the fields of c that describe how to reach them.
+// ownStore says whether this node serves etcd's API, from which it learns the addresses of Patroni.
+func Check(ctx context.Context, c Config, ownStore bool) (all []Finding) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	probes, servers := make([]*probe, len(c.Servers)), make([]Server, len(c.Servers))
+	var wg sync.WaitGroup
+	for i := range probes {
+		wg.Go(func() {
+			p := newProbe(ctx, &c, i)
+			defer p.disconnect()
+			probes[i], servers[i] = p, p.measure()
+			if s := &servers[i]; s.State == Standby && p.patroni.pending != nil { // measure has not waited for the answer
+				p.patroni.ask(true)
+				p.patroni.consult(s)
+			}
+		})
+	}
+	wg.Wait()
+	for i, s := range servers {
+		switch code := codeOf(probes[i].err); {
+		case probes[i].err == nil:
+		case s.Failure == QueryFails:
+			all = append(all, Finding{"upstream", s.Address + " " + s.Reason, howToQuery, true})
+		case s.Failure == Refuses:
+			all = append(all, Finding{"upstream-password", s.Address + " " + s.Reason, HowToLogIn, true})
+		case code != "" && code != sqlstate.TooManyConnections && !strings.HasPrefix(code, "57"): // such as PgBouncer's 08P01
+			all = append(all, Finding{"upstream-password", s.Address + " refuses raftproxy's login: " + s.Reason, HowToLogIn, true})
+		default:
+			all = append(all, Finding{"upstream", s.Address + " cannot be reached: " + s.Reason, "start the server, or correct its address", false})
+		}
+		if about := s.PatroniProblem; about != nil && (about.text != unknownPatroni || !ownStore) {
+			if f := (Finding{"patroni-api", about.text, about.remedy, false}); !slices.Contains(all, f) {
+				all = append(all, f)
+			}
+		}
+	}
+	return all
+}

@@ -1,0 +1,212 @@
+package primary
+
+import (
+	"encoding/json"
+	"encoding/pem"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+)
+
+// fakePatroni answers as the REST API of the Patroni of a server.
+type fakePatroni struct {
+	server *fakeServer
+
+	mu      sync.Mutex
+	leads   bool
+	pause   bool
+	delay   time.Duration
+	version string
+	tags    map[string]any
+}
+
+// startPatroni starts a Patroni for each server. The one of a leads.
+func (s *simulation) startPatroni() (a, b, c *fakePatroni) {
+	var all []*fakePatroni
+	for i, server := range []*fakeServer{s.a, s.b, s.c} {
+		p, address := &fakePatroni{server: server, leads: i == 0, version: "4.1.4"}, s.servers[i]+":8008"
+		l, err := s.network.Host(s.servers[i]).Listen(address)
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		api := &http.Server{Handler: p, ReadHeaderTimeout: time.Minute}
+		go func() { _ = api.Serve(l) }()
+		s.t.Cleanup(func() { _ = api.Close() })
+		all, s.patroni = append(all, p), append(s.patroni, "http://"+address)
+	}
+	return all[0], all[1], all[2]
+}
+
+func (p *fakePatroni) with(f func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	f()
+}
+
+func (p *fakePatroni) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	var delay time.Duration
+	p.with(func() { delay = p.delay })
+	select {
+	case <-time.After(delay):
+	case <-r.Context().Done():
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.server.mu.Lock()
+	defer p.server.mu.Unlock()
+	if !p.leads {
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}
+	_ = json.NewEncoder(w).Encode(map[string]any{
+		"state": "running", "role": map[State]string{Standby: "replica", Writable: "primary"}[p.server.state], "timeline": p.server.timeline,
+		"postmaster_start_time":      time.UnixMicro(p.server.started).In(time.FixedZone("", 3600)).Format("2006-01-02 15:04:05.000000-07:00"),
+		"database_system_identifier": "system", "pause": p.pause, "tags": p.tags, "patroni": map[string]string{"version": p.version},
+	})
+}
+
+// TestPatroniDecides: clients follow Patroni's leader, on any timeline and without the group.
+func TestPatroniDecides(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		a, b, _ := s.startPatroni()
+		s.startNodes(3)
+		s.wantProblem("")
+		s.b.set(Writable, 2)
+		s.wantPrimaryFor(30*time.Second, "a")
+		if _, err := s.nodes[0].Use(t.Context(), "b"); err == nil {
+			t.Error("an operator can overrule Patroni")
+		}
+		for _, down := range []bool{false, true} {
+			s.group.setDown(down)
+			for _, leader := range []string{"b", "a"} {
+				a.with(func() { a.leads = leader == "a" })
+				b.with(func() { b.leads = leader == "b" })
+				time.Sleep(time.Second + 2*moment)
+				s.wantPrimaryFor(20*time.Second, leader)
+			}
+		}
+	})
+}
+
+// TestPatroniFailoverTime: clients get a promoted server within 0.2 s, but not before it has left recovery.
+func TestPatroniFailoverTime(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		_, b, _ := s.startPatroni()
+		s.startNodes(3)
+		s.a.crash()
+		b.with(func() { b.leads = true })
+		time.Sleep(moment)
+		s.wantPrimaryFor(10*time.Second, "")
+		s.b.set(Writable, 2)
+		time.Sleep(100*time.Millisecond + moment)
+		s.wantPrimary("b")
+	})
+}
+
+// TestSilentPatroni: if the primary's Patroni hangs, the primary loses its clients before the leader key expires. It
+// gets them back if no failover follows. A slow or paused Patroni causes no outage.
+func TestSilentPatroni(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		a, _, _ := s.startPatroni()
+		s.startNodes(1)
+		a.with(func() { a.delay = 4 * time.Second })
+		s.wantPrimaryFor(time.Minute, "a")
+		s.wantProblem("")
+		a.with(func() { a.delay = 0 })
+		s.wantPrimaryFor(10*time.Second, "a")
+
+		a.with(func() { a.delay = time.Hour })
+		s.wantPrimaryFor(12*time.Second, "a")
+		time.Sleep(3 * time.Second)
+		s.wantPrimaryFor(45*time.Second, "")
+		if role := s.nodes[0].told().Roles[0]; role != Outdated {
+			t.Errorf("sessions continue: the role is %s", role)
+		}
+		time.Sleep(3 * time.Second)
+		s.wantPrimaryFor(time.Minute, "a")
+		s.wantProblem("decides without it")
+
+		a.with(func() { a.delay, a.pause = 0, true })
+		s.wantPrimaryFor(10*time.Second, "a")
+		a.with(func() { a.delay = time.Hour })
+		s.wantPrimaryFor(2*time.Minute, "a")
+	})
+}
+
+// TestLeaderRefusesLogin: Patroni's answer replaces the query.
+func TestLeaderRefusesLogin(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		_, b, _ := s.startPatroni()
+		s.b.refuse("28P01")
+		s.startNodes(3)
+		s.a.crash()
+		b.with(func() { b.leads = true })
+		s.b.set(Writable, 2)
+		time.Sleep(200*time.Millisecond + moment)
+		s.wantPrimaryFor(time.Minute, "b")
+		s.wantProblem("CREATE ROLE")
+	})
+}
+
+// TestPatroniProblems checks the tag noloadbalance, an old version, and URLs in the wrong order.
+func TestPatroniProblems(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		a, b, _ := s.startPatroni()
+		a.version, b.tags = "3.0.2", map[string]any{"noloadbalance": true}
+		s.startNodes(1)
+		s.wantProblem("Patroni 3.0.2 can lose")
+		if roles, b := s.nodes[0].told().Roles, s.nodes[0].Status()[1]; roles[1] != Behind || roles[2] != StandbyRole || b.Role != StandbyRole || len(b.Problems) > 0 {
+			t.Errorf("the roles are %v, and b is %+v", roles, b)
+		}
+	})
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startPatroni()
+		slices.Reverse(s.patroni)
+		s.startNodes(1)
+		s.wantPrimaryFor(2*time.Minute, "a")
+		s.wantProblem("order of the URLs")
+	})
+	for version, want := range map[string]bool{"2.1.7": true, "3.1.0": true, "3.1.1": false, "3.10.0": false, "4.0.6": false, "": false} {
+		if outdatedPatroni(version) != want {
+			t.Errorf("version %q is outdated: %v", version, !want)
+		}
+	}
+}
+
+// TestAskPatroni finds the URL in Patroni's keys, and asks over HTTPS with a private authority.
+func TestAskPatroni(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		status int
+		body   string
+		want   Opinion
+	}{{200, `{"patroni":{"scope":"main"}}`, Leads}, {503, `{"patroni":{}}`, DoesNotLead}, {200, `{}`, NoOpinion}, {503, `busy`, NoOpinion}, {302, `{"patroni":{}}`, NoOpinion}} {
+		s := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(c.status)
+			_, _ = w.Write([]byte(c.body))
+		}))
+		ca := filepath.Join(t.TempDir(), "ca.crt")
+		if err := os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		members := [][]byte{[]byte("?"), []byte(`{"conn_url":"postgres://db1:5432/postgres","api_url":"` + s.URL + `/patroni"}`)}
+		api := apiOf(members, "", "10.0.0.1:5432", "db1:5432")
+		if got := askPatroni(t.Context(), PatroniConfig{CA: ca}, &resolver{}, api); got.opinion != c.want || (got.err != nil) != (c.want == NoOpinion) {
+			t.Errorf("%+v: %+v", c, got)
+		}
+		if c.want == Leads && askPatroni(t.Context(), PatroniConfig{}, &resolver{}, api).err == nil {
+			t.Error("an unknown authority is accepted")
+		}
+		s.Close()
+	}
+}

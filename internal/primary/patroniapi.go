@@ -1,0 +1,160 @@
+package primary
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"time"
+)
+
+// PatroniConfig says how to reach the REST API of each server's Patroni.
+type PatroniConfig struct {
+	APIs []string // a URL for each server, or empty
+	CA   string   // PEM file with the authorities for HTTPS; "": those of the system
+	// Members returns the values of the keys that the members of a Patroni cluster have in the group's store. If scope
+	// is empty, it returns those of all clusters. It is used if APIs is empty, and may be nil.
+	Members func(scope string) [][]byte
+	// Dial connects to a REST API. If it is nil, TCP is used.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
+}
+
+// patroniTimeout limits a request to Patroni, like "timeout check" in Patroni's template for HAProxy.
+const patroniTimeout = 5 * time.Second
+
+// patroniAnswer is the result of a request for /primary.
+type patroniAnswer struct {
+	began   time.Time
+	err     error
+	opinion Opinion
+
+	Role     string `json:"role"`
+	State    string `json:"state"`
+	Started  string `json:"postmaster_start_time"`
+	System   string `json:"database_system_identifier"`
+	Timeline uint32 `json:"timeline"`
+	Pause    bool   `json:"pause"`
+	XLog     struct {
+		Location uint64 `json:"location"`
+	} `json:"xlog"`
+	Tags struct {
+		NoLoadBalance any `json:"noloadbalance"`
+	} `json:"tags"`
+	Patroni *struct {
+		Version string `json:"version"`
+	} `json:"patroni"`
+}
+
+// started returns the start time of Patroni's server in microseconds, or 0 if Patroni could not query it.
+func (a *patroniAnswer) started() int64 {
+	t, err := time.Parse("2006-01-02 15:04:05.999999Z07:00", a.Started)
+	if err != nil {
+		return 0
+	}
+	return t.UnixMicro()
+}
+
+// askPatroni asks a Patroni whether its server is the primary, as HAProxy does. Patroni knows best what its leader key,
+// a pause or failsafe_mode mean. api is any URL of its REST API.
+func askPatroni(ctx context.Context, c PatroniConfig, r *resolver, api string) (a patroniAnswer) {
+	ctx, cancel := context.WithTimeout(ctx, patroniTimeout)
+	defer cancel()
+	began := time.Now()
+	response, err := requestPrimary(ctx, c, r, api)
+	if err != nil {
+		return patroniAnswer{began: began, err: err}
+	}
+	defer func() { _ = response.Body.Close() }()
+	a.opinion = map[int]Opinion{http.StatusOK: Leads, http.StatusServiceUnavailable: DoesNotLead}[response.StatusCode]
+	if err := json.NewDecoder(io.LimitReader(response.Body, 1<<20)).Decode(&a); err != nil || a.Patroni == nil || a.opinion == NoOpinion {
+		return patroniAnswer{began: began, err: fmt.Errorf("the response with the status %d is not from Patroni", response.StatusCode)}
+	}
+	a.began = began
+	return a
+}
+
+// requestPrimary sends the request. It uses no proxy, follows no redirection, and reads the authorities anew.
+func requestPrimary(ctx context.Context, c PatroniConfig, r *resolver, api string) (*http.Response, error) {
+	u, err := url.Parse(api)
+	if err != nil {
+		return nil, err
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, u.Scheme+"://"+u.Host+"/primary", nil)
+	if err != nil {
+		return nil, err
+	}
+	secure := &tls.Config{MinVersion: tls.VersionTLS12}
+	if u.Scheme == "https" && c.CA != "" {
+		if secure.RootCAs, err = ReadAuthorities(c.CA); err != nil {
+			return nil, err
+		}
+	}
+	address := u.Host
+	if u.Port() == "" {
+		address = net.JoinHostPort(u.Hostname(), map[string]string{"http": "80", "https": "443"}[u.Scheme])
+	}
+	conn, _, err := r.dial(ctx, address, func(ip string, deadline time.Time) (net.Conn, error) {
+		ctx, cancel := context.WithDeadline(ctx, deadline)
+		defer cancel()
+		if c.Dial != nil {
+			return c.Dial(ctx, cmp.Or(ip, address))
+		}
+		return new(net.Dialer).DialContext(ctx, "tcp", cmp.Or(ip, address))
+	})
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
+	transport := &http.Transport{DisableKeepAlives: true, TLSClientConfig: secure,
+		DialContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil }}
+	return transport.RoundTrip(request)
+}
+
+// ReadAuthorities reads a PEM file with the certificates of authorities.
+func ReadAuthorities(file string) (*x509.CertPool, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM(text) {
+		return nil, errors.New(file + " contains no certificate in PEM format")
+	}
+	return pool, nil
+}
+
+// apiOf returns the URL of the Patroni that has announced one of the addresses, or "". members are the values of
+// Patroni's keys for its members. They may be old, because only the URL is used.
+func apiOf(members [][]byte, addresses ...string) string {
+	for _, address := range addresses {
+		for _, value := range members {
+			var m struct {
+				Server string `json:"conn_url"`
+				Pooler string `json:"proxy_url"`
+				API    string `json:"api_url"`
+			}
+			_ = json.Unmarshal(value, &m) // after an error, it has no address
+			if address != "" && slices.Contains([]string{hostOf(m.Server), hostOf(m.Pooler)}, address) {
+				return m.API
+			}
+		}
+	}
+	return ""
+}
+
+// hostOf returns the host and the port in a URL, or "".
+func hostOf(text string) string {
+	if u, err := url.Parse(text); err == nil {
+		return u.Host
+	}
+	return ""
+}

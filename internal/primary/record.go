@@ -1,0 +1,106 @@
+package primary
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Group keeps the record of the primary for all nodes.
+type Group interface {
+	// Load returns the latest record that has reached this node, and its revision. It fails while none can be read.
+	Load() (value []byte, revision uint64, err error)
+	// Store replaces the record if it still has the given revision, and reports whether it did.
+	Store(ctx context.Context, value []byte, revision uint64) (stored bool, err error)
+	// Changed returns a channel that is closed at the next change.
+	Changed() <-chan struct{}
+	// Members returns the members of the group, as this node sees them.
+	Members() []Member
+}
+
+// Member is a member of the group.
+type Member struct {
+	Number                 uint64
+	Self, Votes, Reachable bool
+}
+
+// Record is the primary that the nodes of a group have agreed on, as it was measured.
+//
+// Nodes of older versions only know the fields up to Server, and drop the others when they write the record.
+type Record struct {
+	// Epoch counts the changes that have not led to a higher timeline. A record replaces all records of earlier epochs.
+	Epoch    uint64 `json:"epoch,omitempty"`
+	System   string `json:"system,omitempty"`
+	Timeline uint32 `json:"timeline,omitempty"` // 0: there is no primary yet
+	Server   string `json:"server,omitempty"`
+	Started  int64  `json:"started,omitempty"` // 0 if an older version has written the record
+	// Barred lists, with commas, the servers that may lack writes of the primary although their timeline is higher.
+	Barred string `json:"barred,omitempty"`
+	// Pinned is set if a barred server must not become the primary merely because it has the standbys: an operator has
+	// decided against it, or it had them before its promotion.
+	Pinned bool `json:"pinned,omitempty"`
+}
+
+// entry is the value that the group stores.
+type entry struct {
+	Record
+	ballot
+}
+
+// load returns the group's entry and its revision.
+func load(g Group) (e entry, revision uint64, err error) {
+	value, revision, err := g.Load()
+	if err == nil && len(value) > 0 {
+		if err = json.Unmarshal(value, &e); err != nil {
+			err = fmt.Errorf("the record of the primary cannot be read: %w", err)
+		}
+	}
+	return e, revision, err
+}
+
+// store replaces the group's entry if it still has the given revision, and reports whether it did.
+func store(ctx context.Context, g Group, e entry, revision uint64) (stored bool, err error) {
+	value, err := json.Marshal(e)
+	if err != nil {
+		return false, err
+	}
+	return g.Store(ctx, value, revision)
+}
+
+// older reports whether r is older than other, by epoch and then by timeline.
+func (r Record) older(other Record) bool {
+	return r.Epoch < other.Epoch || r.Epoch == other.Epoch && r.Timeline < other.Timeline
+}
+
+// sameRun reports whether both records describe the same run of the same server.
+func (r Record) sameRun(other Record) bool {
+	return r.Epoch == other.Epoch && r.Timeline == other.Timeline && r.Started == other.Started
+}
+
+// foreign reports whether a server belongs to another cluster than the primary.
+func (r Record) foreign(s Server) bool {
+	return r.System != "" && s.System != "" && r.System != s.System
+}
+
+// bars reports whether the server at an address is barred.
+func (r Record) bars(address string) bool {
+	return r.Barred != "" && slices.Contains(strings.Split(r.Barred, ","), address)
+}
+
+// barring returns r after barring the servers for which bar returns true, and admitting the other ones. Addresses that
+// this node does not list remain barred, since other nodes may list them.
+func (r Record) barring(servers []Server, bar func(Server) bool) Record {
+	all := slices.DeleteFunc(strings.Split(r.Barred, ","), func(address string) bool {
+		return address == "" || slices.ContainsFunc(servers, func(s Server) bool { return s.Address == address })
+	})
+	for _, s := range servers {
+		if bar(s) {
+			all = append(all, s.Address)
+		}
+	}
+	slices.Sort(all)
+	r.Barred, r.Pinned = strings.Join(all, ","), r.Pinned && len(all) > 0
+	return r
+}

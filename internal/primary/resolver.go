@@ -1,0 +1,133 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+const (
+	lookupTimeout = 30 * time.Second      // for a lookup, which may wait for several name servers in turn
+	lookupWait    = 50 * time.Millisecond // for a lookup if there are addresses from an earlier one
+)
+
+// Lookup returns the IP addresses of a host name.
+type Lookup func(ctx context.Context, host string) ([]string, error)
+
+// resolver resolves one host name in the background, so that a slow name server delays no connection. It keeps the
+// last addresses while lookups fail. It is not safe for concurrent use.
+type resolver struct {
+	ctx    context.Context // ends the lookups
+	lookup Lookup
+
+	host    string
+	ips     []string // the one that has last accepted a connection is first
+	err     error    // of the last lookup
+	began   time.Time
+	pending chan lookupResult // nil if no lookup is running
+}
+
+type lookupResult struct {
+	ips []string
+	err error
+}
+
+// dial calls dial for the IP addresses of address until it succeeds, and returns the IP address with its port. If
+// address has no host, like a unix socket, it calls dial once with "". ctx must have a deadline.
+func (r *resolver) dial(ctx context.Context, address string, dial func(ip string, deadline time.Time) (net.Conn, error)) (c net.Conn, ip string, err error) {
+	deadline, _ := ctx.Deadline()
+	host, port, err := net.SplitHostPort(address)
+	if err != nil || host == "" || address[0] == '/' {
+		c, err = dial("", deadline)
+		return c, "", err
+	}
+	if literal, err := netip.ParseAddrPort(address); err == nil {
+		c, err = dial(literal.String(), deadline)
+		return c, literal.String(), err
+	}
+	if r.refresh(ctx, host); len(r.ips) == 0 {
+		return nil, "", r.err
+	}
+	for i, one := range r.ips {
+		ip = net.JoinHostPort(one, port)
+		share := time.Until(deadline) / time.Duration(min(2, len(r.ips)-i))
+		if c, err = dial(ip, time.Now().Add(share)); err == nil {
+			r.prefer(one)
+			return c, ip, nil
+		}
+	}
+	r.ips = append(r.ips[1:], r.ips[0]) // so that each address gets enough time at some attempt
+	return nil, "", err
+}
+
+// prefer moves an IP address to the front, if the name has it.
+func (r *resolver) prefer(ip string) {
+	if i := slices.Index(r.ips, ip); i > 0 {
+		r.ips[0], r.ips[i] = r.ips[i], r.ips[0]
+	}
+}
+
+// refresh starts a lookup if the last one is old enough, and collects its result.
+func (r *resolver) refresh(ctx context.Context, host string) {
+	if host != r.host {
+		*r = resolver{ctx: r.ctx, lookup: r.lookup, host: host}
+	}
+	r.collect(nil)
+	if r.pending == nil && time.Since(r.began) >= pollInterval {
+		pending, parent, lookup := make(chan lookupResult, 1), r.ctx, r.lookup
+		r.pending, r.began = pending, time.Now()
+		go func() {
+			ctx, cancel := context.WithTimeout(parent, lookupTimeout)
+			defer cancel()
+			ips, err := lookup(ctx, host)
+			pending <- lookupResult{ips, err}
+		}()
+	}
+	if r.pending == nil {
+		return
+	}
+	if len(r.ips) > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, r.began.Add(lookupWait))
+		defer cancel()
+	}
+	r.err = &net.DNSError{Err: "the name server does not answer in time", Name: host}
+	r.collect(ctx.Done())
+}
+
+// collect stores the result of the running lookup. It waits for it until done is closed, or not at all if done is nil.
+func (r *resolver) collect(done <-chan struct{}) {
+	result, ok := receive(r.pending, done)
+	if !ok {
+		return
+	}
+	old := r.ips
+	r.pending, r.err = nil, result.err
+	if e := (*net.DNSError)(nil); result.err == nil || errors.As(result.err, &e) && e.IsNotFound {
+		r.ips = result.ips
+	}
+	if len(old) > 0 {
+		r.prefer(old[0])
+	}
+}
+
+// receive returns the value in c. It waits for one until done is closed, or not at all if c or done is nil.
+func receive[T any](c <-chan T, done <-chan struct{}) (value T, ok bool) {
+	select {
+	case value = <-c:
+		return value, true
+	default:
+	}
+	if c == nil || done == nil {
+		return value, false
+	}
+	select {
+	case value = <-c:
+		return value, true
+	case <-done:
+		return value, false
+	}
+}

@@ -1,0 +1,239 @@
+package primary
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Role is the role of a server, as reported to the proxy and to operators.
+type Role string
+
+// The roles.
+const (
+	Unknown     Role = "unknown" // existing sessions may continue
+	Primary     Role = "primary"
+	StandbyRole Role = "standby"
+	Behind      Role = "behind"   // a standby that gets no new clients
+	Outdated    Role = "outdated" // it accepts writes, but is not the primary
+	Foreign     Role = "foreign"  // it belongs to another cluster
+	Down        Role = "down"     // only for the proxy: it has been unreachable for so long that its readers must leave
+)
+
+// AllRoles contains all roles that operators see.
+var AllRoles = []Role{Unknown, Primary, StandbyRole, Behind, Outdated, Foreign}
+
+// Roles contains the role of each server, for the proxy.
+type Roles struct {
+	Addresses []string
+	Roles     []Role   // in the order of Addresses
+	Checked   []string // for each address, the IP address and port that have this role, or ""
+	Started   []int64  // for each address, the start time of the server, or 0
+	// If there is no primary, Reason describes each server, and Hint suggests a remedy.
+	Reason, Hint string
+	CutOff       bool // the node reaches neither a majority of its group nor a primary
+}
+
+// Status describes one server for operators, as this node sees it.
+type Status struct {
+	Address  string   `json:"address"`
+	Role     Role     `json:"role"`
+	Timeline uint32   `json:"timeline,omitempty"`
+	Lag      *uint64  `json:"lag_bytes,omitempty"` // WAL that a standby has not replayed yet
+	Reason   string   `json:"reason,omitempty"`    // why it gets no clients
+	Problems []string `json:"-"`                   // problems with their remedies
+}
+
+// roles returns the roles for the proxy.
+func (v *view) roles(now time.Time) Roles {
+	r := Roles{Reason: v.reason(), CutOff: v.cutOff}
+	for i, s := range v.servers {
+		role, _, _ := v.describe(i)
+		switch since := v.past[i].unreachable; {
+		case v.replaced(i), s.Fenced && i == find(v.servers, v.known):
+			role = Outdated
+		case !since.IsZero() && now.Sub(since) >= downTime:
+			role = Down
+		case role == StandbyRole && s.NoReaders:
+			role = Behind
+		}
+		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, role)
+		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, s.Started)
+	}
+	if v.primary < 0 {
+		r.Hint = v.hint()
+	}
+	return r
+}
+
+// status describes a server for operators.
+func (v *view) status(i int) Status {
+	s := v.servers[i]
+	role, reason, remedy := v.describe(i)
+	one := Status{Address: s.Address, Role: role, Timeline: s.Timeline}
+	if lag := v.past[i].lag; s.State == Standby && role != Foreign && v.measuredPrimary() != nil {
+		one.Lag = &lag
+	}
+	switch {
+	case remedy != "":
+		one.Reason, one.Problems = reason, []string{s.Address + " " + reason + ". " + remedy}
+	case s.Failure != NoFailure:
+		one.Problems = []string{fmt.Sprintf("%s accepts no new connection from raftproxy: %s. %s", s.Address, s.Reason, remedyFor(s.Failure))}
+	case role == StandbyRole && s.NoReaders:
+		one.Reason = "has Patroni's tag noloadbalance"
+	}
+	if s.PatroniProblem != nil {
+		one.Problems = append(one.Problems, s.PatroniProblem.String())
+	}
+	return one
+}
+
+// replaced reports whether a server that cannot be queried accepted writes before, and is not the recorded primary.
+func (v *view) replaced(i int) bool {
+	return v.servers[i].State == Silent && v.past[i].writable && v.known.Timeline > 0 && i != find(v.servers, v.known)
+}
+
+// reason describes all servers.
+func (v *view) reason() string {
+	var all []string
+	for i, s := range v.servers {
+		_, reason, _ := v.describe(i)
+		all = append(all, s.Address+" "+reason)
+	}
+	return strings.Join(all, "; ") + "."
+}
+
+const passes = "This usually passes within seconds."
+
+// describe returns the role of a server, the reason for it, and a remedy if something is wrong.
+func (v *view) describe(i int) (role Role, reason, remedy string) {
+	s := v.servers[i]
+	switch {
+	case i == v.primary && s.State == Silent:
+		return Primary, "was the primary when raftproxy could last query it, and is presumed to be: " + s.Reason, remedyFor(s.Failure)
+	case i == v.primary:
+		return Primary, "is the primary", ""
+	case s.State == Unasked:
+		return Unknown, "has not answered yet", passes
+	case v.replaced(i) && s.Failure == Unreachable && !v.hasPatroni():
+		return Unknown, s.Reason, "It accepted writes before. If " + v.known.Server + " is the right primary, make this server its standby before you start it."
+	case s.State == Silent:
+		return Unknown, s.Reason, remedyFor(s.Failure)
+	case v.known.foreign(s):
+		return Foreign, "belongs to another cluster than the recorded primary " + v.known.Server,
+			"raftproxy connects no clients to it. Correct the setting upstream. If the cluster was rebuilt, run: " + Forget
+	case s.State == Writable:
+		return v.describeWritable(i)
+	}
+	if reason, remedy = v.unfit(i); reason != "" {
+		return Behind, reason, remedy
+	}
+	return StandbyRole, "is a standby", ""
+}
+
+// describeWritable is like describe, for a server that accepts writes but is not the primary.
+func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
+	const noClients, askPatroni = "raftproxy connects no clients to it. ", "Run patronictl list."
+	s, r := v.servers[i], v.known
+	recorded, use := i == find(v.servers, r), fmt.Sprintf("If this server is the right primary, run: %s %s", Use, s.Address)
+	switch {
+	case s.Patroni == DoesNotLead && recorded && !s.Fenced:
+		return Unknown, "was the primary, but its Patroni does not confirm that", askPatroni
+	case s.Patroni == DoesNotLead:
+		return Outdated, "accepts writes, but its Patroni does not confirm that it is the primary", noClients + askPatroni
+	case i == v.expected && v.torn:
+		role, reason = Unknown, "was the primary, but another server was promoted, and the group does not answer"
+		if v.alone {
+			role = Outdated
+		}
+		return role, reason, "Start the other nodes, or repair the network to them."
+	case r.Timeline == 0 && i != v.expected && !v.unasked():
+		return Unknown, "accepts writes, but so does another server, and none of them is recorded as the primary", use
+	case s.ReadOnly && r.promoted(s):
+		return Unknown, "was promoted, but has default_transaction_read_only on", "A failover tool may be about to turn it off. " + use
+	case v.primary < 0 && r.promoted(s) && len(v.objectors()) > 0:
+		return Unknown, "was promoted, but other nodes still reach the primary " + r.Server, noClients + use
+	case v.primary < 0 && contested(v.servers, r) && v.consent.down && i != v.expected && s.Timeline >= r.Timeline && !r.bars(s.Address):
+		return Unknown, fmt.Sprintf("accepts writes on timeline %d, but so does another server", s.Timeline), use
+	case v.primary < 0 && (r.Timeline == 0 || r.promoted(s) || i == v.expected || recorded && s.Timeline >= r.Timeline):
+		return Unknown, fmt.Sprintf("accepts writes on timeline %d, but the group has not agreed on it yet", s.Timeline), passes
+	}
+	if v.primary >= 0 {
+		r.Server, r.Timeline = v.servers[v.primary].Address, max(r.Timeline, v.servers[v.primary].Timeline)
+	}
+	reason = fmt.Sprintf("accepts writes on timeline %d, but may lack writes of the primary %s", s.Timeline, r.Server)
+	if s.Timeline < r.Timeline {
+		reason = fmt.Sprintf("accepts writes on timeline %d, but timeline %d has begun on %s", s.Timeline, r.Timeline, r.Server)
+	}
+	switch {
+	case v.primary >= 0 && v.servers[v.primary].Patroni == Leads:
+		remedy = "Patroni has chosen " + r.Server + ". " + askPatroni
+	case v.primary < 0:
+		remedy = use
+	case s.Sends:
+		remedy = "It has standbys, so check which server has the right data. " + use
+	default:
+		remedy = "If " + r.Server + " is the right primary, make this server its standby. " + use
+	}
+	return Outdated, reason, noClients + remedy
+}
+
+// remedyFor returns the remedy for a server that cannot be queried.
+func remedyFor(f Failure) string {
+	switch f {
+	case Closed:
+		return "Wait until it has started or stopped. If it is a standby, it needs hot_standby = on."
+	case Busy:
+		return "Close connections or raise max_connections, and check that the database postgres exists."
+	case Refuses:
+		return "To let raftproxy log in, " + HowToLogIn + "."
+	case QueryFails:
+		return "To let raftproxy query it, " + howToQuery + "."
+	}
+	return "Check the server and the network to it. If it no longer exists, remove it from the setting upstream."
+}
+
+// objectors returns the other members that still reach the recorded primary.
+func (v *view) objectors() []uint64 {
+	if v.private() {
+		return nil
+	}
+	return v.group.count(v.members).objectors
+}
+
+// hasPatroni reports whether the Patroni of any server answers.
+func (v *view) hasPatroni() bool {
+	return slices.ContainsFunc(v.servers, func(s Server) bool { return s.Patroni != NoOpinion })
+}
+
+// hint suggests a remedy if there is no primary. It only suggests a promotion if the primary is down for all nodes.
+func (v *view) hint() string {
+	some := func(match func(Server) bool) bool { return slices.ContainsFunc(v.servers, match) }
+	at, objectors := find(v.servers, v.known), v.objectors()
+	switch {
+	case len(objectors) > 0:
+		return fmt.Sprintf("Node %d still reaches the primary %s. Use that node, and repair this node's connection to the primary.", objectors[0], v.known.Server)
+	case some(func(s Server) bool { return s.State == Writable && v.known.foreign(s) }):
+		return "If the cluster was rebuilt, run: " + Forget
+	case some(func(s Server) bool { return s.State == Silent && s.Failure == Refuses }):
+		return remedyFor(Refuses)
+	case some(func(s Server) bool { return s.State == Silent && s.Failure == QueryFails }):
+		return remedyFor(QueryFails)
+	case v.hasPatroni():
+		return "Patroni chooses the primary. If this lasts, run patronictl list."
+	case v.torn, v.cutOff && !some(func(s Server) bool { return s.State == Writable }):
+		return "This node does not reach the others, which may still reach the primary. Use another node, or start the other nodes."
+	case some(func(s Server) bool { return s.State == Writable }):
+		hint := fmt.Sprintf("If a server that accepts writes is the right primary, run: %s ADDRESS. If the cluster was rebuilt, run: %s", Use, Forget)
+		if at >= 0 && v.servers[at].State == Silent {
+			hint = "Start " + v.known.Server + ". " + hint
+		}
+		return hint
+	case some(func(s Server) bool { return s.Receives }):
+		return "A standby is still connected to a server, so the primary may be running. Check the primary and the network to it."
+	case !v.consent.down:
+		return "Check the primary and the network to it."
+	}
+	return "Start the primary. If it is lost, make sure that it stays down, and promote a standby."
+}

@@ -1,0 +1,87 @@
+package primary
+
+import (
+	"slices"
+	"strings"
+	"time"
+)
+
+// State is the last known state of a server.
+type State uint8
+
+// The states.
+const (
+	Unasked  State = iota // it has not been queried yet
+	Silent                // it cannot be queried
+	Standby               // it is in recovery
+	Writable              // it is not in recovery
+)
+
+// Failure is the reason why a login or a query has failed.
+type Failure uint8
+
+// The failures. From Busy on, the server is running.
+const (
+	NoFailure   Failure = iota
+	Unreachable         // it does not answer, or refuses connections
+	Closed              // it is starting or shutting down, or is a standby without hot_standby
+	Busy                // it has no free connection, or the database postgres is being replaced
+	Refuses             // it refuses raftproxy's login
+	QueryFails          // it accepts the login, but returns an error for the query
+)
+
+// Opinion is Patroni's answer to the question whether a server is the primary.
+type Opinion uint8
+
+// The opinions.
+const (
+	NoOpinion Opinion = iota // there is no Patroni, or it does not answer
+	Leads
+	DoesNotLead
+)
+
+// Server contains the last measurement of a PostgreSQL server.
+type Server struct {
+	Address string
+	IP      string    // IP address and port of the measurement; "" for a unix socket
+	At      time.Time // when the measurement began
+	State   State
+
+	System   string // identifier of the PostgreSQL cluster: a primary and its standbys have the same
+	Timeline uint32
+	Position uint64 // WAL position of the last write, or of the last record that a standby has replayed
+	Started  int64  // when PostgreSQL was started, in microseconds. It identifies a running server
+	Receives bool   // it is a standby that streams WAL from another server
+	Sends    bool   // it streams WAL to a standby
+	ReadOnly bool   // default_transaction_read_only is on for the whole server
+
+	// Failure and Reason explain why it is Silent. In other states, they explain why it accepts no new login.
+	Failure Failure
+	Reason  string
+
+	Patroni        Opinion
+	Fenced         bool     // Patroni has not confirmed it as the primary for fenceDelay, so its sessions must end
+	NoReaders      bool     // it has Patroni's tag noloadbalance
+	PatroniProblem *problem // or nil
+
+	// The view derives the following fields from earlier measurements.
+	WasDown  bool // it is Silent, and has been unreachable or closed at some time since it could last be queried
+	Stray    bool // it was promoted, and the primary has continued for steadyTime
+	Cascaded bool // it sent WAL to other standbys when it was last seen as a standby
+}
+
+// problem is a problem for operators. Its fields have no full stop, and the remedy begins in lower case.
+type problem struct{ text, remedy string }
+
+func (p *problem) String() string {
+	return p.text + ". " + strings.ToUpper(p.remedy[:1]) + p.remedy[1:] + "."
+}
+
+// only returns the index of the server that matches, or -1 if none or several do.
+func only(servers []Server, match func(Server) bool) int {
+	i := slices.IndexFunc(servers, match)
+	if i < 0 || slices.ContainsFunc(servers[i+1:], match) {
+		return -1
+	}
+	return i
+}

@@ -1,0 +1,97 @@
+package primary
+
+import (
+	"slices"
+	"time"
+)
+
+// progress describes how a standby follows the primary. It remains unchanged while there is no primary, so that readers
+// keep the standbys that they had before.
+type progress struct {
+	of      int64         // start time of the primary that the other fields refer to; 0 if there was none yet
+	since   time.Time     // when the standby was first compared with that primary
+	follows bool          // it was seen to follow
+	ahead   bool          // it has WAL that the primary does not have
+	stuck   time.Duration // how long it has not moved although the primary is elsewhere
+	lag     uint64        // WAL that it had not replayed, although the primary was measured before it
+}
+
+// measuredPrimary returns the primary, or nil if there is none or it cannot be queried.
+func (v *view) measuredPrimary() *Server {
+	if v.primary < 0 || v.servers[v.primary].State != Writable {
+		return nil
+	}
+	return &v.servers[v.primary]
+}
+
+// trackStandby compares the new measurement of a server with the old one. A standby that replays WAL follows the
+// primary, unless the WAL may come from another server.
+func (v *view) trackStandby(i int, old Server) {
+	s, p, primary := v.servers[i], &v.past[i].progress, v.measuredPrimary()
+	switch {
+	case s.State != Standby:
+	case old.State != Standby || old.Started != s.Started:
+		*p = progress{}
+	case primary == nil || p.of != primary.Started:
+	case s.Position > old.Position:
+		p.stuck = 0
+		p.follows = p.follows || old.At.After(p.since) && (s.Receives && !v.rivalSends() || s.Timeline == primary.Timeline)
+	case s.Position != primary.Position:
+		p.stuck += s.At.Sub(old.At)
+	}
+}
+
+// compareStandbys compares each standby with the primary.
+func (v *view) compareStandbys(now time.Time) {
+	primary := v.measuredPrimary()
+	if primary == nil {
+		return
+	}
+	for i, s := range v.servers {
+		p := &v.past[i].progress
+		if s.State != Standby {
+			continue
+		}
+		if p.of != primary.Started {
+			*p = progress{of: primary.Started, since: now}
+		}
+		if !s.At.Before(primary.At) {
+			p.lag = primary.Position - min(primary.Position, s.Position)
+		}
+		switch {
+		case s.Position == primary.Position:
+			p.follows, p.ahead, p.stuck, p.lag = true, false, 0, 0
+		case s.Position < primary.Position:
+			p.ahead = false
+			p.follows = p.follows || s.Receives && s.Timeline == primary.Timeline
+		case primary.At.After(s.At.Add(serverTimeout / 10)): // the standby may answer later than its query was sent
+			p.ahead = true
+		}
+		if p.ahead || s.Timeline > primary.Timeline || s.Receives && !primary.Sends && v.rivalSends() {
+			p.follows = false
+		}
+	}
+}
+
+// rivalSends reports whether a server besides the primary accepts writes and has standbys.
+func (v *view) rivalSends() bool {
+	primary := v.servers[v.primary].Address
+	return slices.ContainsFunc(v.servers, func(s Server) bool { return s.State == Writable && s.Sends && s.Address != primary })
+}
+
+// unfit returns the reason why a standby gets no new readers, and a remedy. Both are empty if it gets them.
+func (v *view) unfit(i int) (reason, remedy string) {
+	const noReaders = "raftproxy connects no new clients to it. "
+	s, p := v.servers[i], v.past[i].progress
+	switch {
+	case p.stuck >= steadyTime, p.ahead:
+		return "is a standby that does not follow the primary", noReaders + "See its log: it may be cut off, paused, or on another timeline."
+	case p.of != 0 && !p.follows:
+		return "is a standby that has not been seen to follow the primary", noReaders + "If this lasts longer than some seconds, see its log."
+	case v.maxLag > 0 && p.lag > v.maxLag:
+		return "is a standby whose lag exceeds standby-max-lag", "raftproxy connects no new clients to it until it has caught up."
+	case s.Failure == Unreachable || s.Failure == Busy:
+		return "is a standby that accepts no new connection: " + s.Reason, noReaders + remedyFor(s.Failure)
+	}
+	return "", ""
+}

@@ -1,0 +1,124 @@
+package primary
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// viewOf returns the view of member 1 of 3, which has received an entry.
+func viewOf(e entry) *view {
+	v := newView([]string{"a", "b", "c"}, Record{}, 0)
+	v.members = []Member{{1, true, true, true}, {2, false, true, true}, {3, false, true, true}}
+	v.receive(e, start.Add(-time.Second))
+	return v
+}
+
+// measure lets the node measure all servers some time after start, and returns its proposal.
+func (v *view) measure(servers string, after time.Duration) *entry {
+	for i, s := range serversOf(servers, start.Add(after)) {
+		v.observe(i, s)
+	}
+	return v.step(start.Add(after))
+}
+
+// TestAdviceIsSafe checks the remedies in situations in which an obvious one would destroy data.
+func TestAdviceIsSafe(t *testing.T) {
+	down, disputed := ballot{Down: []uint64{1, 2}}, ballot{Down: []uint64{1}, Up: []uint64{2}}
+	for _, c := range []struct {
+		name           string
+		entry          entry
+		servers        string
+		want, unwanted string
+	}{
+		{"the primary is down for all", entry{on("a", 1), down}, "- s s", "promote a standby", "forget"},
+		{"another node reaches it", entry{on("a", 1), disputed}, "- s s", "Node 2 still reaches the primary a", "promote"},
+		{"likewise, after a promotion", entry{on("a", 1), disputed}, "- 2 s", Use + " b", "promote a"},
+		{"the others have not answered", entry{Record: on("a", 1)}, "- s s", "Check the primary", "promote"},
+		{"a standby reaches it", entry{on("a", 1), down}, "- s> s", "may be running", "promote"},
+		{"Patroni is in charge", entry{on("a", 1), down}, "- s! s!", "patronictl", "promote"},
+		{"a promotion by mistake", entry{Record: on("a", 1)}, "1> 2 s>", Use + " b", "rewind"},
+		{"the other server has standbys", entry{Record: on("b", 2)}, "1> 2 s>", "It has standbys", "its standby."},
+		{"the recorded primary is down", entry{on("b", 2), down}, "1 - s", Use + " a", "its standby."},
+		{"Patroni has another leader", entry{Record: on("a", 1)}, "1+ 2 s", "Patroni has chosen a", Use},
+		{"a tie", entry{on("a", 1), down}, "- 2 2", Use + " c", "passes"},
+		{"a new cluster", entry{on("a", 1), down}, "1x* - -", Forget, "promote"},
+	} {
+		v := viewOf(c.entry)
+		v.measure(c.servers, 0)
+		advice := []string{v.roles(start).Hint}
+		for i := range v.servers {
+			advice = append(advice, v.status(i).Problems...)
+		}
+		if text := strings.Join(advice, "\n"); !strings.Contains(text, c.want) || strings.Contains(text, c.unwanted) {
+			t.Errorf("%s: want %q and not %q in\n%s", c.name, c.want, c.unwanted, text)
+		}
+	}
+}
+
+// TestOldMeasurements: a measurement from before a record neither undoes it nor counts as a vote against it.
+func TestOldMeasurements(t *testing.T) {
+	for _, servers := range []string{"1+ s s", "1+ - s"} {
+		v := viewOf(entry{Record: on("a", 1)})
+		v.measure(servers, 0)
+		v.receive(entry{Record: on("b", 2)}, start.Add(time.Second))
+		if proposed := v.step(start.Add(time.Second)); proposed != nil || v.primary >= 0 {
+			t.Errorf("%s: the primary is %d, and %+v is proposed", servers, v.primary, proposed)
+		}
+	}
+}
+
+// TestWhichStandbysGetReaders measures the primary a and the standbys b and c once a second.
+func TestWhichStandbysGetReaders(t *testing.T) {
+	var v *view
+	var now time.Time
+	run := func(name, servers string, seconds int, positions func(second uint64) [3]uint64, b, c Role) {
+		t.Helper()
+		for second := range uint64(seconds) {
+			now = now.Add(time.Second)
+			for i, s := range serversOf(servers, now) {
+				s.Position = positions(second)[i]
+				v.observe(i, s)
+				v.step(now)
+			}
+		}
+		if roles := v.roles(now).Roles; roles[1] != b || roles[2] != c {
+			t.Errorf("%s: the roles are %v", name, roles)
+		}
+	}
+	fixed := func(a, b, c uint64) func(uint64) [3]uint64 {
+		return func(uint64) [3]uint64 { return [3]uint64{a, b, c} }
+	}
+	v, now = viewOf(entry{Record: on("a", 2)}), start
+	run("there is no primary to compare with", "- s s", 1, fixed(0, 100, 500), StandbyRole, StandbyRole)
+	run("c has diverged", "2> s> s", 1, fixed(100, 100, 500), StandbyRole, Behind)
+	run("the primary has passed it", "2> s> s>", 2, fixed(900, 100, 500), StandbyRole, Behind)
+	run("b has stalled", "2> s> s", 10, fixed(900, 100, 500), Behind, Behind)
+	run("both replay", "2> s> s>", 3, func(n uint64) [3]uint64 { return [3]uint64{900 + n, 200 + n, 890 + n} }, StandbyRole, StandbyRole)
+	v.maxLag = 100
+	run("b lags", "2> s> s>", 1, fixed(1000, 300, 999), Behind, StandbyRole)
+	run("the primary is lost", "- s s", 30, fixed(0, 300, 999), Behind, StandbyRole)
+	run("c is full", "2> s> s>f", 1, fixed(1000, 1000, 1000), StandbyRole, Behind)
+	run("c is silent", "2> s> -", 20, fixed(1000, 1000, 0), StandbyRole, Unknown)
+	run("c is down", "2> s> -", 1, fixed(1000, 1000, 0), StandbyRole, Down)
+
+	v, now = viewOf(entry{Record: on("a", 2, "b").pinned()}), start
+	run("c follows another server", "2 3> s>", 5, func(n uint64) [3]uint64 { return [3]uint64{900 + n, 200 + n, 200 + n} }, Outdated, Behind)
+}
+
+// TestOlderVersions lets the rules meet the records that a node of an older version writes.
+func TestOlderVersions(t *testing.T) {
+	v := viewOf(entry{Record: on("a", 1).ofOlderVersion()})
+	if e := v.measure("1 s s", 0); v.primary != 0 || e == nil || e.Record != on("a", 1) {
+		t.Errorf("an old record: the primary is %d, and %+v is proposed", v.primary, e)
+	}
+
+	// An older node has followed a stray promotion, and would do so again.
+	v = viewOf(entry{Record: on("b", 2).ofOlderVersion()})
+	if e := v.measure("1+ 2! s", 0); v.primary != 0 || e != nil && e.Server != "b" {
+		t.Errorf("beside a stray: the primary is %d, and %+v is proposed", v.primary, e)
+	}
+	if e := v.measure("1+ s s", time.Second); v.primary != 0 || e == nil || e.Record != on("a", 1).inNextEpoch() {
+		t.Errorf("after the stray was demoted: the primary is %d, and %+v is proposed", v.primary, e)
+	}
+}
