@@ -38,10 +38,13 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 	}
 	said := ""
 	for _, block := range blocksIn(tutorial) {
-		if strings.Contains(block, "switchover") { // a standby that does not replicate yet would lack the latest writes
+		if strings.Contains(block, "members replace") {
+			all[2].run(t, "systemctl stop raftproxy; rm -r /var/lib/raftproxy/*")
+		}
+		if strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
 			waitFor(t, "the standbys replicate", func() error {
 				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), 'standbys' FROM pg_stat_replication WHERE state = 'streaming'"`)
-				if !strings.Contains(out, "2|standbys") {
+				if out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list"); !strings.Contains(out, "2|standbys") || !strings.Contains(out, "Sync Standby") {
 					return errors.New(out)
 				}
 				return nil
@@ -54,11 +57,12 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 			t.Errorf("the commands do not print %q: %s", want, said)
 		}
 	}
+	strayPromotion(t, all)
 	need.Program(t, "etcd")
 	for _, m := range all {
 		m.run(t, `
 u=http://10.0.0.$n
-etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --initial-advertise-peer-urls $u:2380 --listen-client-urls $u:2379 --advertise-client-urls $u:2379 \
+etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --initial-advertise-peer-urls $u:2380 --listen-client-urls $u:2389 --advertise-client-urls $u:2389 \
 	--initial-cluster db1=http://10.0.0.1:2380,db2=http://10.0.0.2:2380,db3=http://10.0.0.3:2380 >/var/log/etcd.log 2>&1 &`)
 	}
 	all[2].run(t, `
@@ -66,9 +70,10 @@ export PGPASSWORD=secret
 PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
 while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; sleep 0.05; done >/var/log/writes 2>&1 &`)
 	migration, _, _ = strings.Cut(migration, "\n## ")
+	const cert, key = "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
 	for _, to := range []struct{ section, old string }{
-		{"etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379]}", "127.0.0.1:2379"},
-		{"etcd3: {host: 127.0.0.1:2379}", "10.0.0.1:2379"},
+		{"etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}", "https://10.0.0.1:2379 --cacert " + cert + " --cert " + cert + " --key " + key},
+		{"etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379], protocol: https, cacert: " + cert + ", cert: " + cert + ", key: " + key + "}", "10.0.0.1:2389"},
 	} {
 		for _, m := range all { // with a text editor that replaces the section
 			m.run(t, `
@@ -92,4 +97,34 @@ chmod 755 /usr/local/bin/editor`)
 	if out := all[2].run(t, "touch /tmp/enough; cat /var/log/writes"); strings.Contains(out, "failed") || !strings.Contains(out, "INSERT 0 1") {
 		t.Errorf("a client could not write: %s", out)
 	}
+}
+
+// strayPromotion promotes the asynchronous standby behind Patroni's back. Clients must stay on Patroni's leader until
+// the server is a standby again.
+func strayPromotion(t *testing.T, all []*machine) {
+	t.Helper()
+	sql := func(host, port, query string) string {
+		return strings.TrimSpace(all[0].run(t, "PGPASSWORD=password-2 psql -h "+host+" -p "+port+` -U postgres -Atc "`+query+`"`))
+	}
+	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'async'"
+	var stray string
+	waitFor(t, "there is one asynchronous standby", func() error {
+		if stray = sql("10.0.0.1", "6432", async); len(strings.Fields(stray)) != 1 {
+			return errors.New(stray)
+		}
+		return nil
+	})
+	leader := sql("10.0.0.1", "6432", where)
+	sql(stray, "5432", "SELECT pg_promote(false)")
+	promoted := false
+	waitFor(t, "Patroni undoes the promotion", func() error {
+		if got := sql(stray, "6432", where); got != leader {
+			t.Fatalf("clients are connected to %s instead of %s", got, leader)
+		}
+		promoted = promoted || sql(leader, "5432", async) == ""
+		if out := all[0].run(t, "raftproxy primary"); !promoted || strings.Count(out, " standby ") != 2 {
+			return errors.New(out)
+		}
+		return nil
+	})
 }

@@ -40,7 +40,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.server }} accepts writes, and is not the primary"
+          description: "Without Patroni, stop this server. If it is the right primary, run: raftproxy primary use {{ $labels.server }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary
+      - alert: RaftproxyStandbyUnavailable
+        expr: max by (server) (raftproxy_server_role{role=~"behind|unknown|foreign"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} is down, or does not follow the primary"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#which-standbys-get-readers
       - alert: RaftproxyTableDiffers
         expr: raftproxy_table_differs > 0
         labels: {severity: critical}

@@ -14,6 +14,8 @@ tests:
         values: 0x14
       - series: raftproxy_postgres_up{instance="starting"}
         values: 0x14
+      - series: raftproxy_server_role{instance="a", server="10.0.0.2:5432", role="behind"}
+        values: 1x10
       - series: raftproxy_server_role{instance="a", server="10.0.0.1:5432", role="outdated"}
         values: 0x4 1x10
       - series: raftproxy_table_differs{instance="a"}
@@ -68,7 +70,13 @@ tests:
         alertname: RaftproxyOutdatedPrimary
         exp_alerts:
           - exp_labels: {severity: critical, server: "10.0.0.1:5432"}
-            exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
+            exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", description: "Without Patroni, stop this server. If it is the right primary, run: raftproxy primary use 10.0.0.1:5432", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
+      - {eval_time: 4m, alertname: RaftproxyStandbyUnavailable, exp_alerts: []}
+      - eval_time: 6m
+        alertname: RaftproxyStandbyUnavailable
+        exp_alerts:
+          - exp_labels: {severity: warning, server: "10.0.0.2:5432"}
+            exp_annotations: {summary: "10.0.0.2:5432 is down, or does not follow the primary", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#which-standbys-get-readers}
       - {eval_time: 2m, alertname: RaftproxySnapshotDamaged, exp_alerts: []}
       - eval_time: 3m
         alertname: RaftproxySnapshotDamaged
