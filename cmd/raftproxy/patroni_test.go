@@ -39,7 +39,7 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 	said := ""
 	for _, block := range blocksIn(tutorial) {
 		if strings.Contains(block, "members replace") {
-			all[2].run(t, "systemctl stop raftproxy; rm -r /var/lib/raftproxy/*")
+			all[2].run(t, "systemctl stop patroni; systemctl stop raftproxy; rm -r /var/lib/raftproxy/* /var/lib/postgresql/patroni")
 		}
 		if strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
 			waitFor(t, "the standbys replicate", func() error {
