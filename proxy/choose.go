@@ -49,7 +49,7 @@ func (q *search) suits(address string, r Roles) bool {
 		return false
 	}
 	role := r.Servers[address]
-	return role == RolePrimary && q.target != TargetStandby || role == RoleStandby && q.target != TargetPrimary
+	return q.named != "" && role == RoleBehind || role == RolePrimary && q.target != TargetStandby || role == RoleStandby && q.target != TargetPrimary
 }
 
 // hasUntried reports whether a server other than u suits the client, and has not failed it yet.

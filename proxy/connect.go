@@ -193,7 +193,7 @@ func errNoServer(q *search, r Roles, failed error) *sqlstate.Error {
 	case failed != nil:
 		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(), "Check that this server accepts connections from raftproxy's machine."
 	case q.named != "":
-		e.Message = "the server " + q.named + " is neither the primary nor a standby that gets new sessions"
+		e.Message = "the server " + q.named + " is neither the primary nor a standby"
 		e.Hint = `Run "raftproxy primary" to see its state, or name another server in ` + targetSetting + "."
 	case q.target == TargetStandby:
 		e.Message, e.Hint = "raftproxy has found no PostgreSQL server that is a standby", "Start a standby, or connect with "+targetSetting+"=prefer-standby."

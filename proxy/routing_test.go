@@ -428,7 +428,9 @@ func TestSeveralConnectionsToOneServer(t *testing.T) {
 	wantOutcome(t, f.start(f.c.addr()), "22023")
 
 	f = newFleet(t)
-	for _, role := range []Role{RoleUnknown, RoleOutdated, RoleBehind, RoleDown} {
+	f.set(RolePrimary, RoleBehind, RoleStandby)
+	f.want("b", nameB)
+	for _, role := range []Role{RoleUnknown, RoleOutdated, RoleDown} {
 		f.set(RolePrimary, role, RoleStandby)
 		_, _, err := f.srv.connect(nil, &search{target: TargetAny, named: nameB}, time.Now())
 		if err == nil || !strings.Contains(err.Error(), nameB+" is neither the primary nor a standby") {

@@ -38,10 +38,8 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 	}
 	said := ""
 	for _, block := range blocksIn(tutorial) {
-		if strings.Contains(block, "members replace") {
-			all[2].run(t, "systemctl stop patroni; systemctl stop raftproxy; rm -r /var/lib/raftproxy/* /var/lib/postgresql/patroni")
-		}
-		if strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
+		rebuilds := strings.Contains(block, "members replace")
+		if rebuilds || strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
 			waitFor(t, "the standbys replicate", func() error {
 				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), 'standbys' FROM pg_stat_replication WHERE state = 'streaming'"`)
 				if out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list"); !strings.Contains(out, "2|standbys") || !strings.Contains(out, "Sync Standby") {
@@ -49,6 +47,9 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 				}
 				return nil
 			})
+		}
+		if rebuilds {
+			all[2].run(t, "systemctl stop patroni; systemctl stop raftproxy; rm -r /var/lib/raftproxy/* /var/lib/postgresql/patroni")
 		}
 		runBlock(t, all, block, func(_, _, out string) { said += out })
 	}

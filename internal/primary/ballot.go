@@ -16,7 +16,7 @@ func (b ballot) equal(other ballot) bool {
 	return slices.Equal(b.Down, other.Down) && slices.Equal(b.Up, other.Up)
 }
 
-// with returns the ballot with the opinion of this node, and without those of former members.
+// with returns the ballot with the opinion of this node, and without the opinions of former members.
 func (b ballot) with(members []Member, down bool) (next ballot) {
 	for _, m := range members {
 		switch {

@@ -25,11 +25,11 @@ func Check(ctx context.Context, c Config, ownStore bool) (all []Finding) {
 	for i := range probes {
 		wg.Go(func() {
 			p := newProbe(ctx, &c, i)
-			defer p.disconnect()
+			defer p.close()
 			probes[i], servers[i] = p, p.measure()
-			if s := &servers[i]; s.State == Standby && p.patroni.pending != nil { // measure has not waited for the answer
-				p.patroni.ask(true)
-				p.patroni.consult(s)
+			if a, ok := receive(p.patroni.pending, ctx.Done()); ok { // measure has not waited for this answer
+				p.patroni.accept(a)
+				p.patroni.apply(&servers[i])
 			}
 		})
 	}

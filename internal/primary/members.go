@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -38,7 +39,8 @@ func NewMembers(dial Dial, password string) *Members {
 	return &Members{dial: dial, password: password, turn: make(chan struct{}, 1)}
 }
 
-// Confirm reports whether a membership exists on the primary, whose address and ip are as for Dial. It fails with a *sqlstate.Error.
+// Confirm reports whether a membership exists on the primary. The address and the ip are passed to Dial. It fails with
+// a *sqlstate.Error.
 func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.Membership) (bool, error) {
 	if claim.Role == "pg_database_owner" {
 		return true, nil // its member depends on the database of the session, and this connection has another one
@@ -77,7 +79,7 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 		}
 	}
 	m.disconnect()
-	conn, err := connect(ctx, m.password, func(ctx context.Context) (net.Conn, error) {
+	conn, err := connect(ctx, m.password, new(atomic.Bool), func(ctx context.Context) (net.Conn, error) {
 		deadline, _ := ctx.Deadline()
 		return m.dial(address, ip, deadline)
 	})

@@ -1,13 +1,17 @@
 package primary
 
 import (
+	"context"
 	"encoding/json"
 	"encoding/pem"
+	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -20,6 +24,7 @@ type fakePatroni struct {
 	mu      sync.Mutex
 	leads   bool
 	pause   bool
+	stopped bool // it has no connection to its server
 	delay   time.Duration
 	version string
 	tags    map[string]any
@@ -62,6 +67,10 @@ func (p *fakePatroni) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	defer p.server.mu.Unlock()
 	if !p.leads {
 		w.WriteHeader(http.StatusServiceUnavailable)
+	}
+	if p.stopped {
+		_, _ = io.WriteString(w, `{"state": "stopped", "role": "replica", "patroni": {}}`)
+		return
 	}
 	_ = json.NewEncoder(w).Encode(map[string]any{
 		"state": "running", "role": map[State]string{Standby: "replica", Writable: "primary"}[p.server.state], "timeline": p.server.timeline,
@@ -126,7 +135,12 @@ func TestSilentPatroni(t *testing.T) {
 		a.with(func() { a.delay = time.Hour })
 		s.wantPrimaryFor(12*time.Second, "a")
 		time.Sleep(3 * time.Second)
-		s.wantPrimaryFor(45*time.Second, "")
+		s.wantPrimaryFor(15*time.Second, "")
+		s.a.refuse("53300") // another state of the server does not end the fence
+		s.a.disconnect()
+		s.wantPrimaryFor(15*time.Second, "")
+		s.a.refuse("")
+		s.wantPrimaryFor(15*time.Second, "")
 		if role := s.nodes[0].told().Roles[0]; role != Outdated {
 			t.Errorf("sessions continue: the role is %s", role)
 		}
@@ -138,6 +152,46 @@ func TestSilentPatroni(t *testing.T) {
 		s.wantPrimaryFor(10*time.Second, "a")
 		a.with(func() { a.delay = time.Hour })
 		s.wantPrimaryFor(2*time.Minute, "a")
+
+		// After its start, Patroni answers 503 until its first cycle has ended.
+		a.with(func() { a.delay, a.leads = 0, false })
+		time.Sleep(8 * time.Second)
+		if role := s.nodes[0].told().Roles[0]; role != Unknown {
+			t.Errorf("after Patroni's start, the role is %s", role)
+		}
+	})
+}
+
+// TestSlowRefusal: a stray promotion gets no clients while the nodes wait for the answer of its Patroni.
+func TestSlowRefusal(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		_, b, _ := s.startPatroni()
+		b.delay = 1500 * time.Millisecond
+		s.startNodes(3)
+		s.a.crash()
+		time.Sleep(5 * time.Second)
+		s.b.set(Writable, 2)
+		s.wantPrimaryFor(15*time.Second, "")
+	})
+}
+
+// TestCheckSilentPatroni: Check reports a firewall that drops the packets to Patroni.
+func TestCheckSilentPatroni(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		s.startPatroni()
+		all := Check(t.Context(), Config{Servers: s.servers, Lookup: s.lookup,
+			Dial: func(address, _ string, _ time.Time) (net.Conn, error) {
+				return s.network.Host("node0").Dial(t.Context(), address)
+			},
+			Patroni: PatroniConfig{APIs: s.patroni, Dial: func(ctx context.Context, _ string) (net.Conn, error) {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}}}, false)
+		if len(all) != 3 || !strings.Contains(all[2].Text, "does not answer in time") {
+			t.Errorf("%+v", all)
+		}
 	})
 }
 
@@ -165,16 +219,25 @@ func TestPatroniProblems(t *testing.T) {
 		a.version, b.tags = "3.0.2", map[string]any{"noloadbalance": true}
 		s.startNodes(1)
 		s.wantProblem("Patroni 3.0.2 can lose")
+		defer func() {
+			b.with(func() { b.delay = time.Hour })
+			time.Sleep(time.Minute)
+			if role := s.nodes[0].told().Roles[1]; role != Behind {
+				t.Errorf("while Patroni does not answer, the role is %s", role)
+			}
+		}()
 		if roles, b := s.nodes[0].told().Roles, s.nodes[0].Status()[1]; roles[1] != Behind || roles[2] != StandbyRole || b.Role != StandbyRole || len(b.Problems) > 0 {
 			t.Errorf("the roles are %v, and b is %+v", roles, b)
 		}
 	})
 	simulate(t, func(_ *testing.T, s *simulation) {
-		s.startPatroni()
+		_, _, c := s.startPatroni()
 		slices.Reverse(s.patroni)
 		s.startNodes(1)
 		s.wantPrimaryFor(2*time.Minute, "a")
 		s.wantProblem("order of the URLs")
+		c.with(func() { c.stopped = true })
+		s.wantPrimaryFor(time.Minute, "a")
 	})
 	for version, want := range map[string]bool{"2.1.7": true, "3.1.0": true, "3.1.1": false, "3.10.0": false, "4.0.6": false, "": false} {
 		if outdatedPatroni(version) != want {

@@ -20,9 +20,9 @@ import (
 // PatroniConfig says how to reach the REST API of each server's Patroni.
 type PatroniConfig struct {
 	APIs []string // a URL for each server, or empty
-	CA   string   // PEM file with the authorities for HTTPS; "": those of the system
+	CA   string   // PEM file with the authorities for HTTPS; "": the system's authorities
 	// Members returns the values of the keys that the members of a Patroni cluster have in the group's store. If scope
-	// is empty, it returns those of all clusters. It is used if APIs is empty, and may be nil.
+	// is empty, it returns the values for all clusters. It is used if APIs is empty, and may be nil.
 	Members func(scope string) [][]byte
 	// Dial connects to a REST API. If it is nil, TCP is used.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
@@ -37,13 +37,14 @@ type patroniAnswer struct {
 	err     error
 	opinion Opinion
 
-	Role     string `json:"role"`
-	State    string `json:"state"`
-	Started  string `json:"postmaster_start_time"`
-	System   string `json:"database_system_identifier"`
-	Timeline uint32 `json:"timeline"`
-	Pause    bool   `json:"pause"`
-	XLog     struct {
+	Role        string     `json:"role"`
+	State       string     `json:"state"`
+	Started     string     `json:"postmaster_start_time"`
+	System      string     `json:"database_system_identifier"`
+	Timeline    uint32     `json:"timeline"`
+	Pause       bool       `json:"pause"`
+	Replication []struct{} `json:"replication"`
+	XLog        struct {
 		Location uint64 `json:"location"`
 	} `json:"xlog"`
 	Tags struct {
@@ -63,8 +64,8 @@ func (a *patroniAnswer) started() int64 {
 	return t.UnixMicro()
 }
 
-// askPatroni asks a Patroni whether its server is the primary, as HAProxy does. Patroni knows best what its leader key,
-// a pause or failsafe_mode mean. api is any URL of its REST API.
+// askPatroni asks a Patroni whether its server is the primary, as HAProxy does. Only Patroni can interpret its leader key,
+// a pause or failsafe_mode. api is any URL of its REST API.
 func askPatroni(ctx context.Context, c PatroniConfig, r *resolver, api string) (a patroniAnswer) {
 	ctx, cancel := context.WithTimeout(ctx, patroniTimeout)
 	defer cancel()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -16,8 +17,9 @@ const (
 	loginWait = 100 * time.Millisecond
 	// refusedInterval is the longest pause between two logins that are likely to fail, since the server logs each one.
 	refusedInterval = 10 * time.Second
-	// yieldTime is how long a command such as DROP DATABASE may block logins before the server counts as unreachable.
-	yieldTime = time.Minute
+	// blockedTime limits a login that has reached the server, and probably waits for a lock on the database. Such a
+	// login occupies a connection of the server even after it was abandoned, so it must not be repeated quickly.
+	blockedTime = 10 * time.Minute
 )
 
 // probe measures one server. It keeps a connection open, so that it notices a crash immediately. It replaces this
@@ -32,17 +34,23 @@ type probe struct {
 	patroni  patroni
 
 	conn *pgconn.PgConn // or nil
-	ip   string         // of the last connection that the server has answered
+	ip   string         // IP address and port of the last connection that the server has answered
 
-	pending   chan login    // nil if no login is running
+	login     *login        // nil if no login is running
 	nextLogin time.Time     // earliest time of the next login
 	backoff   time.Duration // current pause between two logins that are likely to fail
-	err       error         // of the last login, or of the query that has ended the connection
-	yielded   time.Time     // when the connection was closed for a command such as DROP DATABASE, or zero
+	err       error         // error of the last login, or of the query that has ended the connection
+	yielded   bool          // the connection was closed for a command such as DROP DATABASE, which blocks the login
 }
 
-// login is the result of a login.
+// login is a login that runs in the background.
 type login struct {
+	began    time.Time
+	cancel   context.CancelFunc
+	answered atomic.Bool // the server has sent something
+	done     chan struct{}
+
+	// The results.
 	conn *pgconn.PgConn
 	ip   string
 	err  error
@@ -69,11 +77,11 @@ func (p *probe) measure() Server {
 	if err != nil {
 		s = Server{State: Silent}
 	}
-	s.Address, s.IP, s.At = p.address, p.ip, began
+	s.Address, s.IP, s.At, s.Took = p.address, p.ip, began, time.Since(began)
 	if p.err != nil && (err != nil || !ownLimit(p.err)) {
 		s.Failure, s.Reason = failureOf(p.err), reasonFor(p.err)
 	}
-	if timedOut(p.err) && time.Since(p.yielded) < yieldTime {
+	if timedOut(p.err) && p.yielded {
 		s.Failure, s.Reason = Busy, "waits for a command that has locked the database postgres"
 	}
 	p.patroni.consult(&s)
@@ -97,7 +105,7 @@ func (p *probe) query() (s Server, err error) {
 			return s, nil
 		}
 		p.disconnect()
-		if fresh || timedOut(err) || failureOf(err) == QueryFails {
+		if fresh || timedOut(err) {
 			p.fail(err)
 			return s, err
 		}
@@ -106,28 +114,21 @@ func (p *probe) query() (s Server, err error) {
 
 // logIn opens the connection, or replaces it if that is due. It reports whether the connection is new.
 func (p *probe) logIn() (fresh bool) {
-	wait := time.Duration(0)
-	if p.pending == nil {
+	if p.login == nil {
 		if time.Now().Before(p.nextLogin) {
 			return false
 		}
 		p.startLogin()
-		wait = loginWait
 	}
-	if p.conn == nil {
-		wait = 2 * serverTimeout // the login has its own timeout
-	}
-	waiting, cancel := context.WithTimeout(p.ctx, wait)
-	defer cancel()
-	l, done := receive(p.pending, waiting.Done())
+	l, done := p.login, p.awaitLogin()
 	switch {
 	case done && l.err == nil:
 		p.disconnect()
-		p.pending, p.conn, p.ip, p.err, p.yielded = nil, l.conn, l.ip, nil, time.Time{}
+		p.login, p.conn, p.ip, p.err, p.yielded = nil, l.conn, l.ip, nil, false
 		p.nextLogin = time.Now().Add(loginInterval)
 		return true
 	case done:
-		p.pending = nil
+		p.login, p.yielded = nil, false
 		if p.conn != nil && failureOf(l.err) == Closed {
 			p.disconnect()
 		}
@@ -135,36 +136,72 @@ func (p *probe) logIn() (fresh bool) {
 			p.ip = l.ip
 		}
 		p.fail(l.err)
-	case p.conn == nil:
+	case p.conn == nil || time.Since(l.began) >= serverTimeout:
 		p.err = context.DeadlineExceeded
 	}
 	if p.conn != nil && (!done || failureOf(l.err) == Busy) && p.wanted() {
 		p.disconnect()
-		p.yielded, p.err = time.Now(), context.DeadlineExceeded
+		p.yielded, p.err = true, context.DeadlineExceeded
 	}
 	return false
 }
 
+// awaitLogin waits for the running login, and reports whether it has ended. With an open connection, it waits only
+// briefly. It abandons a login that the server has not answered within serverTimeout.
+func (p *probe) awaitLogin() (done bool) {
+	l, wait := p.login, serverTimeout
+	if p.conn != nil {
+		wait = loginWait
+	}
+	waiting, cancel := context.WithDeadline(p.ctx, l.began.Add(wait))
+	defer cancel()
+	if _, done = receive(l.done, waiting.Done()); done || time.Since(l.began) < serverTimeout || l.answered.Load() || p.yielded {
+		return done
+	}
+	l.cancel()
+	if <-l.done; errors.Is(l.err, context.Canceled) {
+		l.err = context.DeadlineExceeded
+	}
+	return true
+}
+
 // startLogin starts a login in the background.
 func (p *probe) startLogin() {
-	pending := make(chan login)
-	p.pending = pending
+	ctx, cancel := context.WithTimeout(p.ctx, blockedTime)
+	l := &login{began: time.Now(), cancel: cancel, done: make(chan struct{})}
+	p.login = l
 	go func() {
-		var l login
-		l.conn, l.err = connect(p.ctx, p.password, func(ctx context.Context) (c net.Conn, err error) {
-			c, l.ip, err = p.resolver.dial(ctx, p.address, func(ip string, deadline time.Time) (net.Conn, error) {
+		defer close(l.done)
+		defer cancel()
+		l.conn, l.err = connect(ctx, p.password, &l.answered, func(context.Context) (c net.Conn, err error) {
+			dialing, cancel := context.WithTimeout(p.ctx, serverTimeout)
+			defer cancel()
+			c, l.ip, err = p.resolver.dial(dialing, p.address, func(ip string, deadline time.Time) (net.Conn, error) {
 				return p.dial(p.address, ip, deadline)
 			})
 			return c, err
 		})
-		select {
-		case pending <- l:
-		case <-p.ctx.Done():
-			if l.err == nil {
+	}()
+}
+
+// retry ends the pause after a refused login.
+func (p *probe) retry() {
+	if p.conn == nil {
+		p.nextLogin = time.Time{}
+	}
+}
+
+// close closes the connection, and abandons the running login.
+func (p *probe) close() {
+	p.disconnect()
+	if l := p.login; l != nil {
+		l.cancel()
+		go func() {
+			if <-l.done; l.err == nil {
 				hangUp(l.conn)
 			}
-		}
-	}()
+		}()
+	}
 }
 
 // fail stores an error, and schedules the next login.
@@ -177,9 +214,6 @@ func (p *probe) fail(err error) {
 	case p.conn != nil:
 		p.nextLogin = time.Now().Add(loginInterval)
 	}
-	if op := (*net.OpError)(nil); !timedOut(err) || errors.As(err, &op) && op.Op == "dial" {
-		p.yielded = time.Time{}
-	}
 }
 
 // wanted reports whether a command waits for the connection to end.
@@ -188,7 +222,7 @@ func (p *probe) wanted() bool {
 	return err == nil && row[0] == "t"
 }
 
-// disconnect closes the connection, if there is one. The next measurement then logs in.
+// disconnect closes the connection if it is open. The next measurement then logs in.
 func (p *probe) disconnect() {
 	if p.conn != nil {
 		hangUp(p.conn)

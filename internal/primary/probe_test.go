@@ -67,12 +67,16 @@ func TestLockedDatabase(t *testing.T) {
 	t.Parallel()
 	simulate(t, func(t *testing.T, s *simulation) {
 		s.startNodes(3)
-		s.a.with(func() { s.a.refusal, s.a.locked = "hang", true })
+		s.a.with(func() { s.a.refusal, s.a.locked = "blocked", true })
 		s.wantPrimaryFor(4*time.Second+2*loginWait, "a")
 		if n := s.a.sessions(); n > 0 {
 			t.Errorf("%d sessions are open", n)
 		}
-		s.wantPrimaryFor(30*time.Second, "a")
+		last := s.a.logins.last()
+		s.wantPrimaryFor(2*time.Minute, "a")
+		if s.a.logins.last() != last {
+			t.Error("further logins occupy connections")
+		}
 		s.a.refuse("3D000")
 		s.wantPrimaryFor(10*time.Second, "a")
 		s.a.with(func() { s.a.refusal, s.a.locked = "", false })
@@ -113,5 +117,28 @@ func TestNames(t *testing.T) {
 		s.b.set(Writable, 2)
 		time.Sleep(100*time.Millisecond + moment)
 		wantMachine(time.Minute, "b", false)
+	})
+}
+
+// TestPasswordChange: when the servers accept the password again, the primary is asked as soon as a standby has.
+func TestPasswordChange(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startNodes(1)
+		for _, server := range []*fakeServer{s.b, s.c, s.a} {
+			server.refuse("28P01")
+			server.disconnect()
+			s.wantPrimaryFor(3*time.Second, "a")
+		}
+		s.wantPrimaryFor(time.Minute, "a")
+		for _, server := range []*fakeServer{s.a, s.b, s.c} {
+			server.refuse("")
+		}
+		for range 1500 {
+			if time.Sleep(moment); s.nodes[0].primary() == "" {
+				time.Sleep(moment)
+				s.wantPrimary("a")
+			}
+		}
 	})
 }

@@ -5,13 +5,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
@@ -27,8 +30,8 @@ const (
 )
 
 // stateQuery returns the fields of a Server. For some minutes after a promotion, a standby's control file contains the
-// old timeline. The current timeline is in pg_stat_wal_receiver, which is only visible to members of pg_monitor. Logical
-// replication does not count as sending WAL. A server is not read-only merely because the role or the database is.
+// old timeline. The current timeline is in pg_stat_wal_receiver, which is only visible to members of pg_monitor.
+// Logical replication does not count as sending WAL. A read-only role or database does not make the server read-only.
 const stateQuery = `SELECT recovering,
 	CASE WHEN recovering THEN coalesce((SELECT received_tli FROM pg_catalog.pg_stat_wal_receiver),
 		(SELECT greatest(timeline_id, min_recovery_end_timeline) FROM pg_catalog.pg_control_checkpoint(), pg_catalog.pg_control_recovery()))::text
@@ -58,17 +61,18 @@ const wantedQuery = `SELECT EXISTS (SELECT FROM pg_catalog.pg_locks
 // connects to this IP address and port instead of resolving the address.
 type Dial func(address, ip string, deadline time.Time) (net.Conn, error)
 
-// connect logs in over the connection that dial returns. The environment must not contain libpq's variables, because
-// pgconn would apply them.
-func connect(ctx context.Context, password string, dial func(context.Context) (net.Conn, error)) (*pgconn.PgConn, error) {
-	ctx, cancel := context.WithTimeout(ctx, serverTimeout)
-	defer cancel()
+// connect logs in over the connection that dial returns. It sets answered as soon as the server has sent anything. The
+// environment must not contain libpq's variables, because pgconn would apply them.
+func connect(ctx context.Context, password string, answered *atomic.Bool, dial func(context.Context) (net.Conn, error)) (*pgconn.PgConn, error) {
 	cfg, err := pgconn.ParseConfig("host=localhost port=5432 sslmode=disable user=" + User + " dbname=postgres application_name=raftproxy")
 	if err != nil {
 		return nil, err
 	}
 	cfg.Password = password
 	cfg.LookupFunc = func(context.Context, string) ([]string, error) { return []string{"localhost"}, nil }
+	cfg.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
+		return pgproto3.NewFrontend(watchedReader{r, answered}, w)
+	}
 	dialed := false
 	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {
 		if dialed { // pgconn tries to cancel a query that has timed out
@@ -78,6 +82,20 @@ func connect(ctx context.Context, password string, dial func(context.Context) (n
 		return dial(ctx)
 	}
 	return pgconn.ConnectConfig(ctx, cfg)
+}
+
+// watchedReader sets a flag when it has read anything.
+type watchedReader struct {
+	io.Reader
+	read *atomic.Bool
+}
+
+func (r watchedReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if n > 0 {
+		r.read.Store(true)
+	}
+	return n, err
 }
 
 // hangUp closes a connection without waiting for the server.

@@ -38,9 +38,9 @@ type Record struct {
 	Started  int64  `json:"started,omitempty"` // 0 if an older version has written the record
 	// Barred lists, with commas, the servers that may lack writes of the primary although their timeline is higher.
 	Barred string `json:"barred,omitempty"`
-	// Pinned is set if a barred server must not become the primary merely because it has the standbys: an operator has
-	// decided against it, or it had them before its promotion.
-	Pinned bool `json:"pinned,omitempty"`
+	// Absences counts how often the group has kept its primary after a member had become unreachable. If such a member
+	// has chosen another server on its own, it learns from this number that a majority has not.
+	Absences uint64 `json:"absences,omitempty"`
 }
 
 // entry is the value that the group stores.
@@ -101,6 +101,6 @@ func (r Record) barring(servers []Server, bar func(Server) bool) Record {
 		}
 	}
 	slices.Sort(all)
-	r.Barred, r.Pinned = strings.Join(all, ","), r.Pinned && len(all) > 0
+	r.Barred = strings.Join(all, ",")
 	return r
 }

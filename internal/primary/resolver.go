@@ -24,8 +24,8 @@ type resolver struct {
 	lookup Lookup
 
 	host    string
-	ips     []string // the one that has last accepted a connection is first
-	err     error    // of the last lookup
+	ips     []string // the first has accepted the last connection
+	err     error    // error of the last lookup
 	began   time.Time
 	pending chan lookupResult // nil if no lookup is running
 }
@@ -59,7 +59,7 @@ func (r *resolver) dial(ctx context.Context, address string, dial func(ip string
 			return c, ip, nil
 		}
 	}
-	r.ips = append(r.ips[1:], r.ips[0]) // so that each address gets enough time at some attempt
+	r.ips = append(r.ips[1:], r.ips[0]) // the first address gets the most time
 	return nil, "", err
 }
 
@@ -114,7 +114,7 @@ func (r *resolver) collect(done <-chan struct{}) {
 	}
 }
 
-// receive returns the value in c. It waits for one until done is closed, or not at all if c or done is nil.
+// receive returns the value in c. It waits until done is closed, or not at all if c or done is nil.
 func receive[T any](c <-chan T, done <-chan struct{}) (value T, ok bool) {
 	select {
 	case value = <-c:

@@ -29,7 +29,7 @@ type Roles struct {
 	Addresses []string
 	Roles     []Role   // in the order of Addresses
 	Checked   []string // for each address, the IP address and port that have this role, or ""
-	Started   []int64  // for each address, the start time of the server, or 0
+	Started   []int64  // for each address, the last known start time of the server, or 0
 	// If there is no primary, Reason describes each server, and Hint suggests a remedy.
 	Reason, Hint string
 	CutOff       bool // the node reaches neither a majority of its group nor a primary
@@ -59,7 +59,7 @@ func (v *view) roles(now time.Time) Roles {
 			role = Behind
 		}
 		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, role)
-		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, s.Started)
+		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, v.past[i].started)
 	}
 	if v.primary < 0 {
 		r.Hint = v.hint()
@@ -123,6 +123,8 @@ func (v *view) describe(i int) (role Role, reason, remedy string) {
 	case v.known.foreign(s):
 		return Foreign, "belongs to another cluster than the recorded primary " + v.known.Server,
 			"raftproxy connects no clients to it. Correct the setting upstream. If the cluster was rebuilt, run: " + Forget
+	case v.primary >= 0 && same(s, v.servers[v.primary]):
+		return Unknown, "is the same server as " + v.servers[v.primary].Address, "Check its name, or remove it from the setting upstream."
 	case s.State == Writable:
 		return v.describeWritable(i)
 	}
@@ -142,12 +144,14 @@ func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
 		return Unknown, "was the primary, but its Patroni does not confirm that", askPatroni
 	case s.Patroni == DoesNotLead:
 		return Outdated, "accepts writes, but its Patroni does not confirm that it is the primary", noClients + askPatroni
+	case s.Patroni == Leads && v.primary < 0:
+		return Unknown, "is the primary according to its Patroni, but the group has not agreed on it yet", passes
 	case i == v.expected && v.torn:
 		role, reason = Unknown, "was the primary, but another server was promoted, and the group does not answer"
 		if v.alone {
 			role = Outdated
 		}
-		return role, reason, "Start the other nodes, or repair the network to them."
+		return role, reason, "Start the other nodes, or stop the server that is not the right primary."
 	case r.Timeline == 0 && i != v.expected && !v.unasked():
 		return Unknown, "accepts writes, but so does another server, and none of them is recorded as the primary", use
 	case s.ReadOnly && r.promoted(s):

@@ -43,8 +43,9 @@ const (
 // Server contains the last measurement of a PostgreSQL server.
 type Server struct {
 	Address string
-	IP      string    // IP address and port of the measurement; "" for a unix socket
-	At      time.Time // when the measurement began
+	IP      string        // IP address and port of the measurement; "" for a unix socket
+	At      time.Time     // when the measurement began
+	Took    time.Duration // how long PostgreSQL has needed for it
 	State   State
 
 	System   string // identifier of the PostgreSQL cluster: a primary and its standbys have the same
@@ -65,9 +66,11 @@ type Server struct {
 	PatroniProblem *problem // or nil
 
 	// The view derives the following fields from earlier measurements.
-	WasDown  bool // it is Silent, and has been unreachable or closed at some time since it could last be queried
-	Stray    bool // it was promoted, and the primary has continued for steadyTime
-	Cascaded bool // it sent WAL to other standbys when it was last seen as a standby
+	WasDown bool // it is Silent, and has been unreachable or closed at some time since it could last be queried
+	Stray   bool // it was promoted, and the primary has continued for some time
+	// Leaf is set if it was last seen as a standby under the current record, and all other standbys were streaming from
+	// elsewhere. So it has not inherited any standby that it has now.
+	Leaf bool
 }
 
 // problem is a problem for operators. Its fields have no full stop, and the remedy begins in lower case.
@@ -77,10 +80,15 @@ func (p *problem) String() string {
 	return p.text + ". " + strings.ToUpper(p.remedy[:1]) + p.remedy[1:] + "."
 }
 
+// same reports whether two measurements describe the same running server, possibly under different names.
+func same(one, other Server) bool {
+	return one.Started != 0 && one.Started == other.Started && one.System == other.System
+}
+
 // only returns the index of the server that matches, or -1 if none or several do.
 func only(servers []Server, match func(Server) bool) int {
 	i := slices.IndexFunc(servers, match)
-	if i < 0 || slices.ContainsFunc(servers[i+1:], match) {
+	if i < 0 || slices.ContainsFunc(servers[i+1:], func(s Server) bool { return match(s) && !same(s, servers[i]) }) {
 		return -1
 	}
 	return i

@@ -16,6 +16,9 @@ type progress struct {
 	lag     uint64        // WAL that it had not replayed, although the primary was measured before it
 }
 
+// walPage is the size of a page of WAL.
+const walPage = 8192
+
 // measuredPrimary returns the primary, or nil if there is none or it cannot be queried.
 func (v *view) measuredPrimary() *Server {
 	if v.primary < 0 || v.servers[v.primary].State != Writable {
@@ -25,7 +28,7 @@ func (v *view) measuredPrimary() *Server {
 }
 
 // trackStandby compares the new measurement of a server with the old one. A standby that replays WAL follows the
-// primary, unless the WAL may come from another server.
+// primary, unless compareStandbys finds that the WAL may come from another server.
 func (v *view) trackStandby(i int, old Server) {
 	s, p, primary := v.servers[i], &v.past[i].progress, v.measuredPrimary()
 	switch {
@@ -35,7 +38,10 @@ func (v *view) trackStandby(i int, old Server) {
 	case primary == nil || p.of != primary.Started:
 	case s.Position > old.Position:
 		p.stuck = 0
-		p.follows = p.follows || old.At.After(p.since) && (s.Receives && !v.rivalSends() || s.Timeline == primary.Timeline)
+		p.follows = p.follows || old.At.After(p.since) && (s.Receives || s.Timeline == primary.Timeline)
+	case s.Position < primary.Position && primary.Position%walPage == 0:
+		// The primary may have written only a part of a record. It writes the rest within 15 s.
+		p.stuck += s.At.Sub(old.At) / 3
 	case s.Position != primary.Position:
 		p.stuck += s.At.Sub(old.At)
 	}
@@ -64,10 +70,11 @@ func (v *view) compareStandbys(now time.Time) {
 		case s.Position < primary.Position:
 			p.ahead = false
 			p.follows = p.follows || s.Receives && s.Timeline == primary.Timeline
-		case primary.At.After(s.At.Add(serverTimeout / 10)): // the standby may answer later than its query was sent
+		case primary.At.After(s.At.Add(s.Took)):
 			p.ahead = true
 		}
-		if p.ahead || s.Timeline > primary.Timeline || s.Receives && !primary.Sends && v.rivalSends() {
+		elsewhere := s.Position != primary.Position && (s.Receives && !primary.Sends || v.rivalSends())
+		if p.ahead || elsewhere || s.Timeline > primary.Timeline {
 			p.follows = false
 		}
 	}
@@ -75,8 +82,8 @@ func (v *view) compareStandbys(now time.Time) {
 
 // rivalSends reports whether a server besides the primary accepts writes and has standbys.
 func (v *view) rivalSends() bool {
-	primary := v.servers[v.primary].Address
-	return slices.ContainsFunc(v.servers, func(s Server) bool { return s.State == Writable && s.Sends && s.Address != primary })
+	primary := v.servers[v.primary]
+	return slices.ContainsFunc(v.servers, func(s Server) bool { return s.State == Writable && s.Sends && !same(s, primary) })
 }
 
 // unfit returns the reason why a standby gets no new readers, and a remedy. Both are empty if it gets them.

@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -97,13 +98,17 @@ func TestWhichStandbysGetReaders(t *testing.T) {
 	run("both replay", "2> s> s>", 3, func(n uint64) [3]uint64 { return [3]uint64{900 + n, 200 + n, 890 + n} }, StandbyRole, StandbyRole)
 	v.maxLag = 100
 	run("b lags", "2> s> s>", 1, fixed(1000, 300, 999), Behind, StandbyRole)
-	run("the primary is lost", "- s s", 30, fixed(0, 300, 999), Behind, StandbyRole)
-	run("c is full", "2> s> s>f", 1, fixed(1000, 1000, 1000), StandbyRole, Behind)
-	run("c is silent", "2> s> -", 20, fixed(1000, 1000, 0), StandbyRole, Unknown)
-	run("c is down", "2> s> -", 1, fixed(1000, 1000, 0), StandbyRole, Down)
+	run("the primary has written a part of a record", "2> s> s>", 20, fixed(walPage, 300, walPage-50), Behind, StandbyRole)
+	run("the primary is lost", "- s s", 30, fixed(0, 300, walPage-50), Behind, StandbyRole)
+	run("c is full", "2> s> s>f", 1, fixed(9000, 9000, 9000), StandbyRole, Behind)
+	run("c is silent", "2> s> -", 20, fixed(9000, 9000, 0), StandbyRole, Unknown)
+	run("c is down", "2> s> -", 1, fixed(9000, 9000, 0), StandbyRole, Down)
 
-	v, now = viewOf(entry{Record: on("a", 2, "b").pinned()}), start
-	run("c follows another server", "2 3> s>", 5, func(n uint64) [3]uint64 { return [3]uint64{900 + n, 200 + n, 200 + n} }, Outdated, Behind)
+	v, now = viewOf(entry{Record: on("a", 2, "b")}), start
+	moving := func(n uint64) [3]uint64 { return [3]uint64{900 + n, 200 + n, 200 + n} }
+	run("c follows a", "2> - s>", 5, moving, Unknown, StandbyRole)
+	run("c may follow b", "2> 3> s>", 5, moving, Outdated, Behind)
+	run("c follows a server that is not listed", "2 - s>", 5, moving, Outdated, Behind)
 }
 
 // TestOlderVersions lets the rules meet the records that a node of an older version writes.
@@ -120,5 +125,39 @@ func TestOlderVersions(t *testing.T) {
 	}
 	if e := v.measure("1+ s s", time.Second); v.primary != 0 || e == nil || e.Record != on("a", 1).inNextEpoch() {
 		t.Errorf("after the stray was demoted: the primary is %d, and %+v is proposed", v.primary, e)
+	}
+	if e := v.measure("1+ 2! s", futileTime); v.primary != 0 || e == nil || e.Server != "a" {
+		t.Errorf("when the node may have been upgraded: the primary is %d, and %+v is proposed", v.primary, e)
+	}
+}
+
+// TestCopyUnderPrimarysName: for one node, the name of the primary leads to a copy. That is no restart.
+func TestCopyUnderPrimarysName(t *testing.T) {
+	v := viewOf(entry{on("a", 1), ballot{Down: []uint64{1}, Up: []uint64{2, 3}}})
+	for second := range time.Duration(30) {
+		if e := v.measure("1* s> s>", second*time.Second); e != nil || v.primary >= 0 {
+			t.Fatalf("the primary is %d, and %+v is proposed", v.primary, e)
+		}
+	}
+}
+
+// TestReadOnlyStray: a promoted server that remains read-only is barred after a minute.
+func TestReadOnlyStray(t *testing.T) {
+	v := viewOf(entry{Record: on("a", 1)})
+	v.measure("1> 2r s>", 0)
+	if early, late := v.measure("1> 2r s>", 59*time.Second), v.measure("1> 2r s>", time.Minute); early.Barred != "" || late.Barred != "b" {
+		t.Errorf("first %+v is proposed, then %+v", early, late)
+	}
+}
+
+// TestTwoNames promotes a server that is listed under two names.
+func TestTwoNames(t *testing.T) {
+	v := viewOf(entry{on("a", 1), ballot{Down: []uint64{1, 2, 3}}})
+	for i, s := range serversOf("- 2+ 2+", start) {
+		s.Started = min(s.Started, 2)
+		v.observe(i, s)
+	}
+	if v.step(start); !slices.Equal(v.roles(start).Roles, []Role{Unknown, Primary, Unknown}) {
+		t.Errorf("%+v", v.roles(start))
 	}
 }

@@ -200,7 +200,7 @@ type fakeServer struct {
 	state    State
 	timeline int
 	started  int64
-	refusal  string // SQLSTATE for logins; "hang" if they get no answer
+	refusal  string // SQLSTATE for logins; "hang" if they get no answer; "blocked" while they wait for a lock
 	locked   bool   // a command waits for the connections to end
 	open     int    // number of sessions
 	conns    []net.Conn
@@ -236,6 +236,14 @@ func (s *fakeServer) serve(c net.Conn) {
 	s.logins.add()
 	var refusal string
 	s.with(func() { refusal = s.refusal })
+	if refusal == "blocked" { // the server has begun the login
+		client.Send(&pgproto3.AuthenticationOk{})
+		_ = client.Flush()
+	}
+	for refusal == "blocked" {
+		time.Sleep(moment)
+		s.with(func() { refusal = s.refusal })
+	}
 	if refusal == "hang" {
 		_, _ = client.Receive()
 		return

@@ -1,0 +1,74 @@
+package primary
+
+import (
+	"testing"
+	"time"
+)
+
+// scenario runs a history that the random histories of TestHistories do not contain. Then the nodes must serve the
+// chosen server.
+func scenario(t *testing.T, history func(w *world, wait func(time.Duration))) {
+	t.Helper()
+	w := newWorld(1)
+	wait := func(d time.Duration) { w.pass(d, d) }
+	wait(steadyTime)
+	history(w, wait)
+	w.moved = w.now.Add(steadyTime) // nodes that were down only learn of a failover when they reach the others
+	w.repair()
+	if w.wantServed(); w.err != nil {
+		t.Error(w.err)
+	}
+}
+
+// TestStandbysMove: an operator promotes b beside the running primary, and later points c to it.
+func TestStandbysMove(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.promote(1)
+		wait(time.Minute)
+		w.follow(2, 1)
+		w.chosen = 1
+	})
+}
+
+// TestStrayInCascade: b is promoted by mistake, while its own standby is down. This standby does not show that anybody
+// has chosen b.
+func TestStrayInCascade(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.follow(2, 1)
+		w.servers[2].up = false
+		wait(steadyTime)
+		w.promote(1)
+		wait(time.Minute)
+		w.resume(2)
+	})
+}
+
+// TestFailoverWithoutMajority: one node is down, and the machine of the primary is cut off. The failover on the last
+// machine remains valid, although the old primary has been running all the time.
+func TestFailoverWithoutMajority(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.nodes[2].down, w.servers[2].up = true, false
+		wait(time.Minute)
+		w.nodes[0].cut, w.nodes[0].blind, w.nodes[1].blind = true, [3]bool{false, true, true}, [3]bool{true}
+		wait(20 * time.Second)
+		w.promote(1)
+		w.chosen, w.moved = 1, w.now
+		wait(time.Minute)
+	})
+}
+
+// TestFailoverToFormerStray: the group has barred b. While there is no majority, b is rebuilt and replaces the primary.
+func TestFailoverToFormerStray(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.promote(1)
+		wait(20 * time.Second)
+		w.nodes[0].down, w.nodes[2].down = true, true
+		w.follow(1, 0)
+		wait(30 * time.Second)
+		w.servers[0].up, w.servers[2].up = false, false
+		w.promote(1)
+		w.chosen, w.moved = 1, w.now
+		wait(time.Minute)
+		w.resume(0)
+	})
+}
