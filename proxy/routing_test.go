@@ -375,6 +375,23 @@ func TestSessionKeepsItsMachine(t *testing.T) {
 	}
 }
 
+// TestServerWithSeveralAddresses: a session continues if its server is checked at another IP address.
+func TestServerWithSeveralAddresses(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	set := func(at string, started int64) {
+		r := f.roles(RolePrimary, RoleStandby, RoleStandby)
+		r.Checked[nameA], r.Started = at, map[string]int64{nameA: started}
+		f.srv.SetRoles(r)
+	}
+	set(f.a.addr(), 1)
+	w, other := f.want("a", "primary"), refusingAddress(t)
+	set(other, 1)
+	f.wantEnd(w, "")
+	set(other, 2)
+	f.wantEnd(w, "another server has become the primary")
+}
+
 func TestDialServerAtVerifiesTheName(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t)
