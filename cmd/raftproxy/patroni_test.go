@@ -107,7 +107,7 @@ func strayPromotion(t *testing.T, all []*machine) {
 	sql := func(host, port, query string) string {
 		return strings.TrimSpace(all[0].run(t, "PGPASSWORD=password-2 psql -h "+host+" -p "+port+` -U postgres -Atc "`+query+`"`))
 	}
-	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'async'"
+	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
 	var stray string
 	waitFor(t, "there is one asynchronous standby", func() error {
 		if stray = sql("10.0.0.1", "6432", async); len(strings.Fields(stray)) != 1 {

@@ -64,8 +64,8 @@ func (a *patroniAnswer) started() int64 {
 	return t.UnixMicro()
 }
 
-// askPatroni asks a Patroni whether its server is the primary, as HAProxy does. Only Patroni can interpret its leader key,
-// a pause or failsafe_mode. api is any URL of its REST API.
+// askPatroni asks a Patroni whether its server is the primary, as HAProxy does. Only Patroni can interpret its leader
+// key, a pause or failsafe_mode. api is any URL of its REST API.
 func askPatroni(ctx context.Context, c PatroniConfig, r *resolver, api string) (a patroniAnswer) {
 	ctx, cancel := context.WithTimeout(ctx, patroniTimeout)
 	defer cancel()
