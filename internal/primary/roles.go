@@ -116,7 +116,7 @@ func (v *view) describe(i int) (role Role, reason, remedy string) {
 		return Primary, "is the primary", ""
 	case s.State == Unasked:
 		return Unknown, "has not answered yet", passes
-	case v.replaced(i) && s.Failure == Unreachable && !v.hasPatroni():
+	case v.replaced(i) && s.Failure == Unreachable && !hasPatroni(v.servers):
 		return Unknown, s.Reason, "It accepted writes before. If " + v.known.Server + " is the right primary, make this server its standby before you start it."
 	case s.State == Silent:
 		return Unknown, s.Reason, remedyFor(s.Failure)
@@ -156,6 +156,8 @@ func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
 		return Unknown, "accepts writes, but so does another server, and none of them is recorded as the primary", use
 	case s.ReadOnly && r.promoted(s):
 		return Unknown, "was promoted, but has default_transaction_read_only on", "A failover tool may be about to turn it off. " + use
+	case v.primary < 0 && r.promoted(s) && i != v.expected && hasPatroni(v.servers):
+		return Unknown, "was promoted, but no Patroni confirms that", noClients + askPatroni + " " + use
 	case v.primary < 0 && r.promoted(s) && len(v.objectors()) > 0:
 		return Unknown, "was promoted, but other nodes still reach the primary " + r.Server, noClients + use
 	case v.primary < 0 && contested(v.servers, r) && v.consent.down && i != v.expected && s.Timeline >= r.Timeline && !r.bars(s.Address):
@@ -206,11 +208,6 @@ func (v *view) objectors() []uint64 {
 	return v.group.count(v.members).objectors
 }
 
-// hasPatroni reports whether the Patroni of any server answers.
-func (v *view) hasPatroni() bool {
-	return slices.ContainsFunc(v.servers, func(s Server) bool { return s.Patroni != NoOpinion })
-}
-
 // hint suggests a remedy if there is no primary. It only suggests a promotion if the primary is down for all nodes.
 func (v *view) hint() string {
 	some := func(match func(Server) bool) bool { return slices.ContainsFunc(v.servers, match) }
@@ -224,7 +221,7 @@ func (v *view) hint() string {
 		return remedyFor(Refuses)
 	case some(func(s Server) bool { return s.State == Silent && s.Failure == QueryFails }):
 		return remedyFor(QueryFails)
-	case v.hasPatroni():
+	case hasPatroni(v.servers):
 		return "Patroni chooses the primary. If this lasts, run patronictl list."
 	case v.torn, v.cutOff && !some(func(s Server) bool { return s.State == Writable }):
 		return "This node does not reach the others, which may still reach the primary. Use another node, or start the other nodes."
