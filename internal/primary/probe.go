@@ -38,6 +38,7 @@ type probe struct {
 
 	login     *login        // nil if no login is running
 	nextLogin time.Time     // earliest time of the next login
+	patience  time.Duration // limit for a login that the server has answered; it doubles until a login succeeds
 	backoff   time.Duration // current pause between two logins that are likely to fail
 	err       error         // error of the last login, or of the query that has ended the connection
 	yielded   bool          // the connection was closed for a command such as DROP DATABASE, which blocks the login
@@ -62,7 +63,7 @@ func newProbe(ctx context.Context, c *Config, i int) *probe {
 	if lookup == nil {
 		lookup = net.DefaultResolver.LookupHost
 	}
-	p := &probe{ctx: ctx, address: c.Servers[i], password: c.Password, dial: c.Dial, resolver: resolver{ctx: ctx, lookup: lookup}}
+	p := &probe{ctx: ctx, address: c.Servers[i], password: c.Password, dial: c.Dial, patience: refusedInterval, resolver: resolver{ctx: ctx, lookup: lookup}}
 	p.patroni = patroni{ctx: ctx, config: c.Patroni, resolver: &resolver{ctx: ctx, lookup: lookup}}
 	if len(c.Patroni.APIs) > 0 {
 		p.patroni.api = c.Patroni.APIs[i]
@@ -125,7 +126,7 @@ func (p *probe) logIn() (fresh bool) {
 	case done && l.err == nil:
 		p.disconnect()
 		p.login, p.conn, p.ip, p.err, p.yielded = nil, l.conn, l.ip, nil, false
-		p.nextLogin = time.Now().Add(loginInterval)
+		p.nextLogin, p.patience = time.Now().Add(loginInterval), refusedInterval
 		return true
 	case done:
 		p.login, p.yielded = nil, false
@@ -147,7 +148,8 @@ func (p *probe) logIn() (fresh bool) {
 }
 
 // awaitLogin waits for the running login, and reports whether it has ended. With an open connection, it waits only
-// briefly. It abandons a login that the server has not answered within serverTimeout.
+// briefly. It abandons a login that the server has not answered within serverTimeout, or not completed within
+// p.patience, unless a lock explains the delay.
 func (p *probe) awaitLogin() (done bool) {
 	l, wait := p.login, serverTimeout
 	if p.conn != nil {
@@ -155,8 +157,14 @@ func (p *probe) awaitLogin() (done bool) {
 	}
 	waiting, cancel := context.WithDeadline(p.ctx, l.began.Add(wait))
 	defer cancel()
-	if _, done = receive(l.done, waiting.Done()); done || time.Since(l.began) < serverTimeout || l.answered.Load() || p.yielded {
+	if _, done = receive(l.done, waiting.Done()); done || time.Since(l.began) < serverTimeout || p.yielded {
 		return done
+	}
+	if l.answered.Load() {
+		if time.Since(l.began) < p.patience {
+			return false
+		}
+		p.patience = min(2*p.patience, blockedTime)
 	}
 	l.cancel()
 	if <-l.done; errors.Is(l.err, context.Canceled) {

@@ -142,3 +142,25 @@ func TestPasswordChange(t *testing.T) {
 		}
 	})
 }
+
+// TestHangingLogin: a login that hangs after the first answer of the server does not hide the server for long.
+func TestHangingLogin(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startNodes(1)
+		defer s.a.refuse("")
+		s.a.refuse("blocked")
+		time.Sleep(4 * time.Second)
+		s.a.with(func() {
+			_ = s.a.listener.Close()
+			for _, c := range s.a.conns[:len(s.a.conns)-1] {
+				_ = c.Close()
+			}
+		})
+		time.Sleep(4 * time.Second)
+		s.wantPrimary("")
+		s.startServer("a", Writable)
+		time.Sleep(10 * time.Second)
+		s.wantPrimary("a")
+	})
+}

@@ -74,6 +74,12 @@ func (r Record) older(other Record) bool {
 	return r.Epoch < other.Epoch || r.Epoch == other.Epoch && r.Timeline < other.Timeline
 }
 
+// equivalent reports whether two records differ at most in Absences, which no rule depends on.
+func (r Record) equivalent(other Record) bool {
+	r.Absences = other.Absences
+	return r == other
+}
+
 // sameRun reports whether both records describe the same run of the same server.
 func (r Record) sameRun(other Record) bool {
 	return r.Epoch == other.Epoch && r.Timeline == other.Timeline && r.Started == other.Started

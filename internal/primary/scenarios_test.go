@@ -72,3 +72,29 @@ func TestFailoverToFormerStray(t *testing.T) {
 		w.resume(0)
 	})
 }
+
+// TestStrayAfterPowerCut: all machines restart, and the machine of b comes back without its network. The majority keeps
+// its primary, although b is promoted there.
+func TestStrayAfterPowerCut(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		for i, n := range w.nodes {
+			w.nodes[i] = &worldNode{view: newView([]string{"a", "b", "c"}, n.known, 0), blind: [3]bool{i == 1, i != 1, i == 1}, cut: i == 1}
+			w.servers[i].started = w.start()
+		}
+		wait(time.Minute)
+		w.promote(1)
+		wait(time.Minute)
+	})
+}
+
+// TestStandbysLosePrimary: only the standbys lose the primary. A failover tool promotes b, and points c to it.
+func TestStandbysLosePrimary(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.detach(0)
+		wait(20 * time.Second)
+		w.promote(1)
+		wait(2 * time.Second)
+		w.follow(2, 1)
+		w.chosen = 1
+	})
+}

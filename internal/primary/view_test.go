@@ -161,3 +161,14 @@ func TestTwoNames(t *testing.T) {
 		t.Errorf("%+v", v.roles(start))
 	}
 }
+
+// TestAbsenceKeepsMeasurements: if a machine dies with a node and the primary, the other nodes count its absence while
+// their queries time out. These queries must still count.
+func TestAbsenceKeepsMeasurements(t *testing.T) {
+	v, counted := viewOf(entry{Record: on("a", 1)}), on("a", 1)
+	counted.Absences++
+	v.receive(entry{counted, ballot{Down: []uint64{2}}}, start.Add(time.Second))
+	if e := v.measure("- 2 s", 0); e == nil || e.Server != "b" {
+		t.Errorf("%+v is proposed", e)
+	}
+}
