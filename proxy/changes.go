@@ -95,7 +95,7 @@ func (c *calls) changeRows(since *uint64, prefix []byte) (out []byte, some bool,
 	for one, ok := next(); ok; one, ok = next() {
 		out = append(appendChange(out, &one, ascii), ',')
 		if some = true; len(out) > maxWholeTable {
-			return nil, false, 0, errWholeTable()
+			return nil, false, 0, errWholeTable("")
 		}
 		if !c.memory.reserve(valueCopies * len(out)) {
 			return nil, false, 0, errNoMemory

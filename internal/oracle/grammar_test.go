@@ -35,6 +35,7 @@ INSERT INTO w VALUES (1, 'a'), (2, NULL);
 
 var grammarTable = map[string]string{
 	"a": "b", "b": "", "f": "on", "on": "a", "it's": `q"\'` + "\n", "ключ": "значение 😀", "n": "3", "": "empty", "big": strings.Repeat("ж", 300),
+	"p/": "p/", "p/a": "on", "p/b": "a", "p/1": "b", "p/2": "f", "p/on": "n", "p/a/a": "deep", "p/aa": "a", "p/postgres": "a", "p/POSTGRES": "b", "postgres": "on",
 }
 
 func (g *grammar) pick(list ...string) string { return list[g.r.IntN(len(list))] }
@@ -68,6 +69,8 @@ func (g *grammar) key(depth int) string {
 	switch {
 	case g.oneIn(12):
 		return g.param(g.pick("a", "b", "f", "it's", "ключ", "nobody"))
+	case g.oneIn(4):
+		return g.computed()
 	case len(g.texts) > 0 && g.oneIn(3):
 		return g.pick(g.texts...)
 	case depth > 0 && g.oneIn(3):
@@ -78,6 +81,36 @@ func (g *grammar) key(depth int) string {
 		return g.pick("NULL", "NULL::text", "current_setting('application_name')", "'' || 'a'")
 	}
 	return g.constant()
+}
+
+// computed returns a key whose beginning the proxy may be able to determine.
+func (g *grammar) computed() string {
+	term := func() string {
+		switch {
+		case len(g.texts) > 0 && g.oneIn(3):
+			return g.pick(g.texts...)
+		case g.oneIn(5):
+			return g.param(g.pick("a", "p/", "")) + g.pick("", "::text")
+		case g.oneIn(4):
+			return g.pick("current_user", "upper(session_user)", "lower('A')", "current_setting('app.none', true)", "raftable('a')")
+		}
+		return g.pick("'p/'", "'a'", "'b'", "''", "'/'")
+	}
+	first, second := g.pick("'p/'", "'p/'", "'p/'::text", "''", ""), term()
+	if first == "" {
+		first = term()
+	}
+	switch g.r.IntN(6) {
+	case 0:
+		return "concat(" + first + ", " + second + ")"
+	case 1:
+		return "format('%s%s" + g.pick("", "/a", "%%") + "', " + first + ", " + second + ")"
+	case 2:
+		return first + " || " + second + " || " + term()
+	case 3:
+		return first + " || " + g.int(0)
+	}
+	return first + " || " + second
 }
 
 func (g *grammar) name() string {
@@ -130,6 +163,9 @@ func (g *grammar) text(depth int) string {
 	case 4:
 		return "(SELECT " + g.pick("max", "min") + "(" + g.inner(func() string { return g.text(d) }) + ")"
 	case 5:
+		if g.oneIn(2) {
+			return "(SELECT max(value) FROM raftable() WHERE key " + g.pick("= ", "LIKE ", "LIKE 'p/' || ") + g.computed() + g.pick("", "", " || '%'") + ")"
+		}
 		return "(SELECT value FROM raftable() WHERE key = " + g.text(d) + ")"
 	case 6:
 		return "(ARRAY[" + g.text(d) + ", " + g.text(d) + "])[" + g.pick("1", "2", "3") + "]"

@@ -34,7 +34,7 @@ func TestSentRows(t *testing.T) {
 		{"byte order", "ENCODING 'UTF8' LC_COLLATE 'C'", "", some},
 		{"another collation", "ENCODING 'UTF8' LC_COLLATE 'C.UTF-8'", "", unordered},
 		{"another encoding", "ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C'", "SET client_encoding = UTF8", all},
-		{"a snapshot from before the operators are created", "LC_COLLATE 'C'", "BEGIN ISOLATION LEVEL REPEATABLE READ", all},
+		{"repeatable read", "LC_COLLATE 'C'", "BEGIN ISOLATION LEVEL REPEATABLE READ", some},
 		{"an operator of another type", "LC_COLLATE 'C'", ownType + "; CREATE CAST (text AS own) WITHOUT FUNCTION AS IMPLICIT", some},
 		{"an operator of a type to which keys are cast", "LC_COLLATE 'C'", ownType + "; CREATE CAST (varchar AS own) WITHOUT FUNCTION AS IMPLICIT", all},
 	} {
