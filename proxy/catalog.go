@@ -12,11 +12,15 @@ import (
 // other objects at any time. They have OIDs of 16384 and above.
 
 // usage lists the names that the keys of a statement depend on.
-type usage struct{ operators, functions, types []string }
+type usage struct {
+	operators, functions, types []string
+	collations                  bool // keys are compared with texts that may have the collation of a column
+}
 
 // catalog describes the user-defined operators, casts and collations of the database.
 type catalog struct {
-	fingerprint uint64 // hash of their OIDs; 0 if the other fields are not set
+	known        bool                       // the other fields are set
+	fingerprints [len(catalogTables)]uint64 // see fingerprint
 
 	utf8          bool // the encoding of the database is UTF-8
 	ordered       bool // text is sorted by bytes
@@ -26,25 +30,52 @@ type catalog struct {
 	loose         bool // this also holds for a sqlrewrite.Template that is Loose
 }
 
+// catalogTables are the tables that a catalog depends on.
+var catalogTables = [...]string{"pg_operator", "pg_cast", "pg_collation"}
+
+// listObjects returns an expression for the OIDs of the user-defined objects in a table.
+func listObjects(table string) string {
+	return "ARRAY(SELECT oid FROM pg_catalog." + table + " WHERE oid OPERATOR(pg_catalog.>=) '16384')"
+}
+
 var fingerprintSeed = maphash.MakeSeed()
 
-// askCatalog updates c, and evaluates expressions. builtIn reports whether the functions and types are the built-in
-// ones. The first query is cheap, and the second one only runs if the catalog has changed. If the server skips the
-// queries after an earlier error, the results are empty.
+// fingerprint returns a hash of the result of listObjects, or 0 if the list is empty.
+func fingerprint(oids []byte) uint64 {
+	if string(oids) == "{}" {
+		return 0
+	}
+	return maphash.Bytes(fingerprintSeed, oids) | 1
+}
+
+// askCatalog updates c as far as the names depend on it, and evaluates expressions. builtIn reports whether the
+// functions and types are the built-in ones. The first query is cheap, and the second one only runs if the catalog has
+// changed. If the server skips the queries after an earlier error, the results are empty.
 func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (results [][]byte, builtIn bool, err error) {
-	row, err := u.query("SELECT " + strings.Join(append([]string{fingerprintQuery, names.check()}, expressions...), ", "))
-	if err != nil || len(row) != 2+len(expressions) {
+	columns, operators := append([]string{names.check()}, expressions...), len(names.operators) > 0
+	var tables []int
+	for i, matters := range []bool{operators, operators && c.fingerprints[0] != 0, names.collations} { // casts matter to operators
+		if matters {
+			columns, tables = append(columns, listObjects(catalogTables[i])), append(tables, i)
+		}
+	}
+	row, err := u.query("SELECT " + strings.Join(columns, ", "))
+	if err != nil || len(row) != len(columns) {
 		return nil, false, err
 	}
-	if fingerprint := maphash.Bytes(fingerprintSeed, row[0]) | 1; fingerprint != c.fingerprint {
-		flags, err := u.query(catalogQuery)
-		if err != nil || len(flags) != 6 {
+	results, lists := row[1:1+len(expressions)], row[1+len(expressions):]
+	for at, i := range tables {
+		c.known = c.known && c.fingerprints[i] == fingerprint(lists[at])
+	}
+	if !c.known {
+		all, err := u.query(catalogQuery)
+		if err != nil || len(all) != 9 {
 			return nil, false, err
 		}
-		is := func(i int) bool { return string(flags[i]) == "t" }
-		*c = catalog{fingerprint, is(0), is(1), is(2), is(3), is(4), is(5)}
+		is := func(i int) bool { return string(all[3+i]) == "t" }
+		*c = catalog{true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1), is(2), is(3), is(4), is(5)}
 	}
-	return row[2:], string(row[1]) == "t", nil
+	return results, string(row[0]) == "t", nil
 }
 
 // signatures has the argument types with which a new function or operator would most likely replace a built-in one.
@@ -58,7 +89,7 @@ var signatures = map[string]string{
 // Under REPEATABLE READ, queries on the catalog miss objects that are newer than the snapshot, although the statement
 // would use them. Look-ups by name find them, but need the types of the arguments.
 func (n usage) check() string {
-	found, recent := []string{"'0'"}, []string{"'0'"}
+	found, recent := []string{"'0'"}, []string{"'0'::pg_catalog.oid"}
 	for _, name := range unique(n.types) {
 		found = append(found, `pg_catalog.to_regtype('"`+name+`"')::pg_catalog.oid`)
 	}
@@ -70,27 +101,24 @@ func (n usage) check() string {
 		}
 	}
 	if len(n.functions) > 0 {
-		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+strings.Join(n.functions, ",")+"}') "+
+		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+strings.Join(unique(n.functions), ",")+"}') "+
 			"AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
 	}
 	return "pg_catalog.oidlt(GREATEST(" + strings.Join(found, ", ") + ", CASE WHEN pg_catalog.textne(pg_catalog.current_setting('transaction_isolation'), 'read committed') " +
-		"THEN GREATEST(" + strings.Join(recent, "::pg_catalog.oid, ") + "::pg_catalog.oid) END), '16384')"
+		"THEN GREATEST(" + strings.Join(recent, ", ") + ") END), '16384')"
 }
 
 func unique(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
-const fingerprintQuery = `ARRAY(SELECT oid FROM pg_catalog.pg_operator WHERE oid OPERATOR(pg_catalog.>=) '16384'
-UNION ALL SELECT oid FROM pg_catalog.pg_cast WHERE oid OPERATOR(pg_catalog.>=) '16384'
-UNION ALL SELECT oid FROM pg_catalog.pg_collation WHERE oid OPERATOR(pg_catalog.>=) '16384')`
-
-// catalogQuery returns the flags of a catalog.
+// catalogQuery returns the fields of a catalog.
 //
 // A comparison is harmless unless it accepts a varchar on the left, or a type to which varchar is cast implicitly.
 //
 // An operator || is harmless if its result never becomes a key. This holds if it joins two values of a type of its own
 // into a third one, which is not cast to or from text implicitly. Such a value can still become text in a later ||, and
 // then it has another beginning. For hstore, that beginning is known, and an ltree remains an ltree.
-var catalogQuery = qualifyOperators(`SELECT pg_catalog.getdatabaseencoding() {=} 'UTF8',
+var catalogQuery = qualifyOperators("SELECT " + listObjects(catalogTables[0]) + ", " + listObjects(catalogTables[1]) + ", " + listObjects(catalogTables[2]) + `,
+pg_catalog.getdatabaseencoding() {=} 'UTF8',
 (SELECT pg_catalog.concat(provider, ':', datcollate) {~} '^(b:|c?:(C|POSIX)$)'
 	FROM pg_catalog.pg_database d, pg_catalog.jsonb_extract_path_text(pg_catalog.to_jsonb(d), 'datlocprovider') provider
 	WHERE datname {=} pg_catalog.current_database()),

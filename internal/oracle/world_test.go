@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -28,6 +29,7 @@ var (
 	// The slowest statements need about a second of processor time, and many times as long on a busy machine.
 	timeout = flag.Duration("oracle.timeout", 2*time.Minute, "how long to wait for a response")
 	self    = flag.Bool("oracle.self", false, "compare the oracle with a second oracle instead of the proxy")
+	pooler  = flag.Bool("oracle.pgbouncer", false, "put PgBouncer, in session mode, between the proxy and the server")
 
 	//go:embed testdata/setup.sql
 	setupSQL string
@@ -93,15 +95,19 @@ func newWorld() (*world, error) {
 	w := &world{server: server, table: wiretest.NewTable()}
 	w.table.Revision() // makes the table record its changes
 	w.end = func() { _ = server.Close() }
-	addr, stop, err := serve(proxy.Config{Upstream: server.Socket(), Table: w.table})
+	upstream := server.Socket()
+	if *pooler {
+		if upstream, err = w.startPgBouncer(); err != nil {
+			w.end()
+			return nil, err
+		}
+	}
+	addr, stop, err := serve(proxy.Config{Upstream: upstream, Table: w.table})
 	if err != nil {
 		w.end()
 		return nil, err
 	}
-	w.end = func() {
-		stop()
-		_ = server.Close()
-	}
+	w.atEnd(stop)
 	w.plain = &side{database: "plain", network: "unix", addr: server.Socket(), functions: functionsSQL}
 	w.behind = &side{database: "behind", network: "unix", addr: addr}
 	if *self {
@@ -121,6 +127,43 @@ func newWorld() (*world, error) {
 	n, err := strconv.Atoi(rows[0][0])
 	w.version = n / 10000
 	return w, err
+}
+
+// atEnd makes w.end call stop first.
+func (w *world) atEnd(stop func()) {
+	end := w.end
+	w.end = func() {
+		stop()
+		end()
+	}
+}
+
+// startPgBouncer starts PgBouncer in front of the server, and returns its address.
+func (w *world) startPgBouncer() (address string, err error) {
+	port, err := pgtest.FreePort()
+	if err != nil {
+		return "", err
+	}
+	file, args := filepath.Join(w.server.SocketDir(), "pgbouncer.ini"), []string{"--quiet"}
+	text := fmt.Sprintf("[databases]\n* = host=%s port=%d user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nunix_socket_dir =\nauth_type = any\n",
+		w.server.SocketDir(), w.server.Port(), port)
+	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
+		return "", err
+	}
+	if os.Geteuid() == 0 {
+		args = append(args, "--user", "postgres")
+	}
+	cmd := exec.Command("pgbouncer", append(args, file)...)
+	if err := cmd.Start(); err != nil {
+		return "", err
+	}
+	w.atEnd(func() { _, _ = cmd.Process.Kill(), cmd.Wait() })
+	address = fmt.Sprint("127.0.0.1:", port)
+	for end := time.Now().Add(*timeout); ; time.Sleep(10 * time.Millisecond) {
+		if err = pgtest.Execute(context.Background(), pgtest.URL(address, ""), "SELECT"); err == nil || time.Now().After(end) {
+			return address, err
+		}
+	}
 }
 
 // serve runs a proxy on a unix socket.

@@ -1,0 +1,173 @@
+package proxy
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/computed"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// computedSession is a session on a database with the data of package computed.
+type computedSession struct {
+	*pgconn.PgConn
+	t       *testing.T
+	srv     *Server
+	direct  string // URL of the server
+	notices []*pgconn.Notice
+}
+
+func newComputedSession(t *testing.T) *computedSession {
+	t.Helper()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table.Fill(computed.Keys(1000), nil)
+	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	s := &computedSession{t: t, srv: srv, direct: pg.URL()}
+	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) { s.notices = append(s.notices, n) }
+	if s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = s.Close(context.Background()) })
+	s.run(computed.Setup + "; " + computed.Session)
+	return s
+}
+
+// run runs a simple query, and returns the first value of its last statement.
+func (s *computedSession) run(sql string) string {
+	s.t.Helper()
+	results, err := s.Exec(s.t.Context(), sql).ReadAll()
+	if err != nil {
+		s.t.Fatalf("%s: %v", sql, err)
+	}
+	if rows := results[len(results)-1].Rows; len(rows) > 0 && len(rows[0]) > 0 {
+		return string(rows[0][0])
+	}
+	return ""
+}
+
+// TestKeysThatAreSent checks that typical statements need only a few keys, also in databases with other operators, and
+// under every isolation level. The oracle checks their results.
+func TestKeysThatAreSent(t *testing.T) {
+	t.Parallel()
+	s := newComputedSession(t)
+	for _, before := range []string{
+		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree",
+		// Like PostGIS, a type that is cast to and from text implicitly. Like pgvector, a type with its own ||.
+		`CREATE TYPE shape AS ENUM (); CREATE CAST (shape AS text) WITH INOUT AS IMPLICIT; CREATE CAST (text AS shape) WITH INOUT AS IMPLICIT;
+		CREATE TYPE pair AS (a int); CREATE FUNCTION first(pair, pair) RETURNS pair LANGUAGE sql AS 'SELECT $1';
+		CREATE OPERATOR || (LEFTARG = pair, RIGHTARG = pair, FUNCTION = first)`,
+		"BEGIN ISOLATION LEVEL REPEATABLE READ", "COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE",
+	} {
+		s.run(before)
+		for _, one := range computed.Statements {
+			sent := s.srv.Counts().TableBytes
+			if one.Param == "" {
+				s.run(one.SQL)
+			}
+			r := s.ExecParams(t.Context(), one.SQL, one.Params(), nil, nil, nil).Read()
+			if sent = s.srv.Counts().TableBytes - sent; r.Err != nil || r.CommandTag.RowsAffected() == 0 || (sent > 4000) != one.Grows {
+				t.Errorf("after %.30s: %s: %d bytes were sent: %v, %v", before, one.Name, sent, r.CommandTag, r.Err)
+			}
+		}
+	}
+}
+
+// TestObjectsAfterSnapshot: under REPEATABLE READ, a statement uses operators and functions that are newer than its
+// snapshot.
+func TestObjectsAfterSnapshot(t *testing.T) {
+	t.Parallel()
+	s := newComputedSession(t)
+	for _, c := range []struct{ create, query string }{
+		{"CREATE FUNCTION other(text, int) RETURNS text LANGUAGE sql AS $$SELECT 'maintenance'$$; CREATE OPERATOR || (LEFTARG = text, RIGHTARG = int, FUNCTION = other)",
+			"SELECT raftable('price/' || id) || '' FROM orders WHERE id = 1"},
+		{"CREATE FUNCTION concat(text, text) RETURNS text LANGUAGE sql AS $$SELECT 'maintenance'$$",
+			"SELECT raftable(concat('price/', item)) || '' FROM orders WHERE id = 1"},
+		{"CREATE FUNCTION same(varchar, varchar) RETURNS bool LANGUAGE sql AS $$SELECT $1::text = 'maintenance'::text$$; CREATE OPERATOR = (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = same)",
+			"SELECT value FROM raftable() WHERE key = 'price/1'"},
+	} {
+		s.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
+		if err := pgtest.Execute(t.Context(), s.direct, c.create); err != nil {
+			t.Fatal(err)
+		}
+		s.run("LOCK users") // makes the session update its caches
+		if got := s.run(c.query); got != "off" {
+			t.Errorf("%s: %q", c.query, got)
+		}
+		s.run("COMMIT")
+	}
+}
+
+// TestNoteOnKeys: a client that asks for debug messages learns how many keys are sent, and why.
+func TestNoteOnKeys(t *testing.T) {
+	t.Parallel()
+	s := newComputedSession(t)
+	if s.run("SELECT count(*) FROM raftable()"); len(s.notices) > 0 {
+		t.Errorf("by default: %+v", s.notices[0])
+	}
+	s.run("SET client_min_messages = debug1")
+	for _, c := range []struct{ sql, keys, why string }{
+		{"SELECT count(*) FROM raftable()", "1090", "condition on the keys"},
+		{"SELECT raftable(k) IS NULL FROM orders", "1090", "how the key of a get begins"},
+		{"SELECT raftable('user/' || id) IS NULL FROM orders", "1000", "begin like the key"},
+		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090", "its own function"},
+	} {
+		s.notices = nil
+		if s.run(c.sql); !slices.ContainsFunc(s.notices, func(n *pgconn.Notice) bool {
+			return n.Severity == "DEBUG" && strings.Contains(n.Message, "sends "+c.keys+" keys") && strings.Contains(n.Detail, c.why)
+		}) {
+			t.Errorf("%s: %+v", c.sql, s.notices)
+		}
+	}
+}
+
+// TestLargeRowsWithLateGets returns rows that exceed the memory budget, from the server and from the table.
+func TestLargeRowsWithLateGets(t *testing.T) {
+	t.Parallel()
+	pg, table, big := pgtest.New(t, pgtest.Options{}), wiretest.NewTable(), strings.Repeat("v", 1<<20)
+	table.Put("1", big)
+	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 1 << 20})
+	conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close(t.Context())
+	r := conn.ExecParams(t.Context(), "SELECT repeat('x', 3000000), raftable(g::text), raftable(g || '') FROM generate_series(1, 2) g", nil, nil, nil, nil).Read()
+	if r.Err != nil || len(r.Rows) != 2 || len(r.Rows[1][0]) != 3000000 || string(r.Rows[0][1]) != big || string(r.Rows[0][2]) != big || r.Rows[1][2] != nil {
+		t.Errorf("%d rows, %v", len(r.Rows), r.Err)
+	}
+	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
+}
+
+// TestSuspendedLateGets: a suspended portal keeps its version of the table, which counts towards the memory budget.
+func TestSuspendedLateGets(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), &movingTable{Table: wiretest.NewTable()}
+	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 15 << 20})
+	var all []*wireConn
+	for i := range 3 {
+		table.move(10)
+		table.Put("k", itoa(i))
+		w := dialWire(t, addr)
+		w.expect("BEGIN", "C BEGIN")
+		w.send(encodeLines(t, `parse "" "SELECT raftable(k) FROM (VALUES ('k'), ('k'), ('k')) v (k)"`, `bind "" ""`, `execute "" 1`, "sync"))
+		w.begin()
+		all = append(all, w)
+	}
+	all[0].send(encodeLines(t, `execute "" 1`, "sync"))
+	readRefusal(t, all[0].c, "C53200\x00", "read this slowly")
+	all[1].send(encodeLines(t, `execute "" 1`, "sync"))
+	if said := all[1].begin(); said[0] != `D "1"` {
+		t.Errorf("the second portal returns %q", said)
+	}
+	all[1].expect("COMMIT", "C COMMIT")
+	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
+}
