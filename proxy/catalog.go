@@ -19,6 +19,7 @@ type usage struct {
 
 // catalog describes the user-defined operators, casts and collations of the database.
 type catalog struct {
+	public       bool                       // all roles may read the catalog
 	known        bool                       // the other fields are set
 	fingerprints [len(catalogTables)]uint64 // see fingerprint
 
@@ -52,6 +53,14 @@ func fingerprint(oids []byte) uint64 {
 // functions and types are the built-in ones. The first query is cheap, and the second one only runs if the catalog has
 // changed. If the server skips the queries after an earlier error, the results are empty.
 func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (results [][]byte, builtIn bool, err error) {
+	if !c.public {
+		may, err := u.query(privilegeQuery)
+		if err != nil || len(may) != 2 || string(may[1]) != "t" {
+			*c = catalog{}
+			return nil, false, err
+		}
+		c.public = string(may[0]) == "t"
+	}
 	columns, operators := append([]string{names.check()}, expressions...), len(names.operators) > 0
 	var tables []int
 	for i, matters := range []bool{operators, operators && c.fingerprints[0] != 0, names.collations} { // casts matter to operators
@@ -61,6 +70,7 @@ func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (re
 	}
 	row, err := u.query("SELECT " + strings.Join(columns, ", "))
 	if err != nil || len(row) != len(columns) {
+		c.public = false
 		return nil, false, err
 	}
 	results, lists := row[1:1+len(expressions)], row[1+len(expressions):]
@@ -73,7 +83,7 @@ func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (re
 			return nil, false, err
 		}
 		is := func(i int) bool { return string(all[3+i]) == "t" }
-		*c = catalog{true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1), is(2), is(3), is(4), is(5)}
+		*c = catalog{c.public, true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1), is(2), is(3), is(4), is(5)}
 	}
 	return results, string(row[0]) == "t", nil
 }
@@ -110,13 +120,18 @@ func (n usage) check() string {
 
 func unique(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
+// privilegeQuery returns whether all roles may read the tables that askCatalog needs, and whether the current user may.
+const privilegeQuery = `SELECT pg_catalog.bool_and(pg_catalog.has_table_privilege('public', t, 'SELECT')), pg_catalog.bool_and(pg_catalog.has_table_privilege(t, 'SELECT'))
+FROM pg_catalog.unnest('{pg_catalog.pg_operator,pg_catalog.pg_cast,pg_catalog.pg_collation,pg_catalog.pg_proc,pg_catalog.pg_type,pg_catalog.pg_database}'::pg_catalog.text[]) t`
+
 // catalogQuery returns the fields of a catalog.
 //
-// A comparison is harmless unless it accepts a varchar on the left, or a type to which varchar is cast implicitly.
+// A comparison is harmless unless it accepts a varchar, or on the left a type to which varchar is cast implicitly.
 //
 // An operator || is harmless if its result never becomes a key. This holds if it joins two values of a type of its own
 // into a third one, which is not cast to or from text implicitly. Such a value can still become text in a later ||, and
-// then it has another beginning. For hstore, that beginning is known, and an ltree remains an ltree.
+// then it has another beginning. For hstore and pgvector, that beginning is known,
+// and an ltree remains an ltree.
 var catalogQuery = qualifyOperators("SELECT " + listObjects(catalogTables[0]) + ", " + listObjects(catalogTables[1]) + ", " + listObjects(catalogTables[2]) + `,
 pg_catalog.getdatabaseencoding() {=} 'UTF8',
 (SELECT pg_catalog.concat(provider, ':', datcollate) {~} '^(b:|c?:(C|POSIX)$)'
@@ -124,13 +139,13 @@ pg_catalog.getdatabaseencoding() {=} 'UTF8',
 	WHERE datname {=} pg_catalog.current_database()),
 NOT EXISTS (SELECT FROM pg_catalog.pg_operator o JOIN pg_catalog.pg_type t ON t.oid {=} oprleft
 	WHERE oprname {=} ANY ('{=,~~,^@,<,<=,>,>=}') AND o.oid {>=} 16384
-	AND (t.oid {=} 1043 OR typtype {<>} 'b' OR typispreferred OR EXISTS (SELECT FROM pg_catalog.pg_cast
+	AND (t.oid {=} 1043 OR oprright {=} 1043 OR typtype {<>} 'b' OR typispreferred OR EXISTS (SELECT FROM pg_catalog.pg_cast
 	WHERE castsource {=} 1043 AND casttarget {=} t.oid AND castcontext {=} 'i'))),
 NOT EXISTS (SELECT FROM pg_catalog.pg_collation WHERE oid {>=} 16384 AND NOT collisdeterministic),
 pg_catalog.bool_and(apart AND (known OR closed)) IS NOT FALSE, pg_catalog.bool_and(apart AND known) IS NOT FALSE
 FROM (SELECT NOT EXISTS (SELECT FROM pg_catalog.pg_cast WHERE oid {>=} 16384 AND castcontext {=} 'i'
 		AND (castsource {=} oprresult AND casttarget {=} ANY ('{25,1043}') OR casttarget {=} oprresult AND castsource {=} ANY ('{25,1043}'))) AS apart,
-	EXISTS (SELECT FROM pg_catalog.pg_proc WHERE oid {=} oprcode::pg_catalog.oid AND probin {~} '(^|/)(hstore|ltree)$') AS known,
+	EXISTS (SELECT FROM pg_catalog.pg_proc WHERE oid {=} oprcode::pg_catalog.oid AND probin {~} '(^|/)(hstore|ltree|vector)$') AS known,
 	EXISTS (SELECT FROM pg_catalog.pg_type WHERE oid {=} oprresult AND oid {=} oprleft AND oid {=} oprright
 		AND oid {>=} 16384 AND typtype {<>} 'd' AND typcategory {<>} 'S') AS closed
 	FROM pg_catalog.pg_operator WHERE oprname {=} '||' AND oid {>=} 16384) AS operators`)

@@ -54,28 +54,39 @@ func (s *computedSession) run(sql string) string {
 	return ""
 }
 
+// otherShapes are variants of the typical statements.
+var otherShapes = []computed.Statement{
+	{SQL: "SELECT raftable(('price/' || item)::varchar)::int FROM orders"},
+	{SQL: "SELECT raftable('user/' || 5000000000 || '/theme')::int, raftable('user/' || '5'::int4 || '/theme') IS NULL"},
+	{SQL: "SELECT raftable('цена/' || item || qty)::int FROM orders"},
+	{SQL: "SELECT raftable(initcap(k)) FROM orders ORDER BY substr(item, 1, 3)"},
+	{SQL: "SELECT key FROM raftable() WHERE 'maintenance' = key OR key LIKE 'tenant/' || current_setting('app.tenant') || '/%'"},
+}
+
 // TestKeysThatAreSent checks that typical statements need only a few keys, also in databases with other operators, and
 // under every isolation level. The oracle checks their results.
 func TestKeysThatAreSent(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
+	statements := slices.Concat(computed.Statements, otherShapes)
 	for _, before := range []string{
-		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree",
-		// Like PostGIS, a type that is cast to and from text implicitly. Like pgvector, a type with its own ||.
+		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree", "BEGIN ISOLATION LEVEL REPEATABLE READ", "COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE",
+		// Like PostGIS, a type that is cast to and from text implicitly. Also a type with its own ||.
 		`CREATE TYPE shape AS ENUM (); CREATE CAST (shape AS text) WITH INOUT AS IMPLICIT; CREATE CAST (text AS shape) WITH INOUT AS IMPLICIT;
 		CREATE TYPE pair AS (a int); CREATE FUNCTION first(pair, pair) RETURNS pair LANGUAGE sql AS 'SELECT $1';
 		CREATE OPERATOR || (LEFTARG = pair, RIGHTARG = pair, FUNCTION = first)`,
-		"BEGIN ISOLATION LEVEL REPEATABLE READ", "COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE",
 	} {
-		s.run(before)
-		for _, one := range computed.Statements {
+		if s.run(before); strings.Contains(before, "pair") {
+			statements = computed.Statements // in some of the other shapes, a pair could become the key
+		}
+		for _, one := range statements {
 			sent := s.srv.Counts().TableBytes
 			if one.Param == "" {
 				s.run(one.SQL)
 			}
 			r := s.ExecParams(t.Context(), one.SQL, one.Params(), nil, nil, nil).Read()
 			if sent = s.srv.Counts().TableBytes - sent; r.Err != nil || r.CommandTag.RowsAffected() == 0 || (sent > 4000) != one.Grows {
-				t.Errorf("after %.30s: %s: %d bytes were sent: %v, %v", before, one.Name, sent, r.CommandTag, r.Err)
+				t.Errorf("after %.30s: %s: %d bytes were sent: %v, %v", before, one.SQL, sent, r.CommandTag, r.Err)
 			}
 		}
 	}
@@ -103,6 +114,20 @@ func TestObjectsAfterSnapshot(t *testing.T) {
 			t.Errorf("%s: %q", c.query, got)
 		}
 		s.run("COMMIT")
+	}
+}
+
+// TestHiddenCatalog: a user who may not read the catalog gets the whole table instead of an error.
+func TestHiddenCatalog(t *testing.T) {
+	t.Parallel()
+	s := newComputedSession(t)
+	s.run("REVOKE SELECT ON pg_proc FROM PUBLIC; CREATE ROLE app")
+	for _, role := range []string{"postgres", "app", "postgres"} {
+		sent := s.srv.Counts().TableBytes
+		got := s.run("SET ROLE " + role + "; SELECT raftable('price/' || 7)::int")
+		if sent = s.srv.Counts().TableBytes - sent; got != "7" || (sent > 4000) != (role == "app") {
+			t.Errorf("%s gets %q, and %d bytes were sent", role, got, sent)
+		}
 	}
 }
 
@@ -163,7 +188,7 @@ func TestSuspendedLateGets(t *testing.T) {
 		all = append(all, w)
 	}
 	all[0].send(encodeLines(t, `execute "" 1`, "sync"))
-	readRefusal(t, all[0].c, "C53200\x00", "read this slowly")
+	readRefusal(t, all[0].c, "C53200\x00", "has run this long")
 	all[1].send(encodeLines(t, `execute "" 1`, "sync"))
 	if said := all[1].begin(); said[0] != `D "1"` {
 		t.Errorf("the second portal returns %q", said)
