@@ -78,7 +78,7 @@ func (g *grammar) key(depth int) string {
 	case g.oneIn(60):
 		return g.int(0)
 	case g.oneIn(25):
-		return g.pick("NULL", "NULL::text", "current_setting('application_name')", "'' || 'a'")
+		return g.pick("NULL", "NULL::text", "current_setting('cluster_name')", "'' || 'a'")
 	}
 	return g.constant()
 }
