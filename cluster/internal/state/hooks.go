@@ -31,6 +31,3 @@ func DescribeSnapshot(r io.Reader) (level uint64, mentioned []command.Space, err
 	}
 	return in.group.level, mentioned, nil
 }
-
-// ChangeTime returns the time of the last change of a key. It is only for tests.
-func ChangeTime(r *KeyValue) uint64 { return r.changed }

@@ -40,6 +40,9 @@ func (r *KeyValue) Version() uint64 { return r.changes }
 // Lease returns the ID of the key's lease, or 0.
 func (r *KeyValue) Lease() uint64 { return r.lease }
 
+// ChangeTime returns the time of the last change of a key, in microseconds since 1970.
+func ChangeTime(r *KeyValue) uint64 { return r.changed }
+
 // usage returns the bytes that the key takes of its quota.
 func (r *KeyValue) usage() int64 { return command.Usage(1, uint64(len(r.key)+len(r.value))) }
 

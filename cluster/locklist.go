@@ -1,0 +1,101 @@
+package cluster
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/state"
+)
+
+// LockList has the locks and the leases of the group. Its slices are never nil.
+type LockList struct {
+	Locks  []LockStatus  `json:"locks"`  // ordered by name
+	Leases []LeaseStatus `json:"leases"` // ordered by key
+}
+
+// LockStatus describes a lock and its holder.
+type LockStatus struct {
+	Name string `json:"name"`
+	LockRequest
+	Waiters []LockRequest `json:"waiters"` // in the order in which they will acquire the lock
+}
+
+// LockRequest describes a client that holds a lock or waits for it.
+type LockRequest struct {
+	Holder string `json:"holder"`
+	// Node is the number of the member that the client is connected to, or 0 for a caller of LeaseLock.
+	Node uint64 `json:"node"`
+	// AgeSeconds is the time since the client requested the lock. It compares the clocks of two members.
+	AgeSeconds float64 `json:"age_seconds"`
+}
+
+// LeaseStatus describes the lease of a key of the table.
+type LeaseStatus struct {
+	Key              string  `json:"key"`
+	RemainingSeconds float64 `json:"remaining_seconds"` // by this node's clock; the leader decides when a lease expires
+	TTLSeconds       float64 `json:"ttl_seconds"`
+}
+
+// throughMember separates the description of a holder from the number of its member, in the value of a key in a queue.
+const throughMember = ", through member "
+
+// Locks lists the locks and leases in this node's replica. The queues are replicated, so the list includes the clients
+// of all members, and Locks needs no other member. It fails under the same conditions as Get.
+func (n *Node) Locks() (LockList, error) {
+	if err := n.ready.readable(); err != nil {
+		return LockList{}, err
+	}
+	return LockList{Locks: listLocks(n.fsm), Leases: listLeases(n.fsm)}, nil
+}
+
+func listLocks(fsm *state.Machine) []LockStatus {
+	keys, now := fsm.Range(command.SpaceLocks, nil, []byte(command.NoEnd)), time.Now()
+	slices.SortFunc(keys, func(a, b *state.KeyValue) int { return cmp.Compare(a.CreateRevision(), b.CreateRevision()) })
+	queues := make(map[string][]LockRequest)
+	for _, key := range keys {
+		name, _ := ownerOf(key.Key())
+		queues[name] = append(queues[name], requestOf(name, key, now))
+	}
+	locks := make([]LockStatus, 0, len(queues))
+	for name, queue := range queues {
+		locks = append(locks, LockStatus{Name: name, LockRequest: queue[0], Waiters: queue[1:]})
+	}
+	slices.SortFunc(locks, func(a, b LockStatus) int { return strings.Compare(a.Name, b.Name) })
+	return locks
+}
+
+// requestOf describes a key in the queue of a name.
+func requestOf(name string, key *state.KeyValue, now time.Time) LockRequest {
+	requested := time.UnixMicro(int64(state.ChangeTime(key)))
+	r := LockRequest{Holder: string(key.Value()), AgeSeconds: secondsOf(now.Sub(requested))}
+	if _, _, lease := leasedPlace(name, r.Holder); lease == key.Lease() {
+		return r // the client has chosen the whole description
+	}
+	if i := strings.LastIndex(r.Holder, throughMember); i >= 0 {
+		r.Node, _ = strconv.ParseUint(r.Holder[i+len(throughMember):], 10, 64)
+		r.Holder = r.Holder[:i]
+	}
+	return r
+}
+
+func listLeases(fsm *state.Machine) []LeaseStatus {
+	leases := []LeaseStatus{}
+	for _, id := range fsm.Leases(command.SpaceTable) {
+		l := fsm.Lease(command.SpaceTable, id)
+		if l == nil { // it has just ended
+			continue
+		}
+		for _, key := range l.Keys {
+			leases = append(leases, LeaseStatus{Key: string(key), RemainingSeconds: secondsOf(l.Left), TTLSeconds: secondsOf(l.TTL)})
+		}
+	}
+	slices.SortFunc(leases, func(a, b LeaseStatus) int { return strings.Compare(a.Key, b.Key) })
+	return leases
+}
+
+// secondsOf returns a duration in seconds with three decimals, or 0 if it is negative.
+func secondsOf(d time.Duration) float64 { return float64(max(0, d.Milliseconds())) / 1000 }
