@@ -41,6 +41,21 @@ func (st *Packet) RemoveSetting(name string) bool {
 	return true
 }
 
+// AddSetting appends a parameter to the packet, which overrides earlier values of the setting. It does nothing if the
+// packet is malformed or would become too long for PostgreSQL.
+func (st *Packet) AddSetting(name, value string) {
+	end := 8
+	for k, v := range st.parameters {
+		end += len(k) + len(v) + 2
+	}
+	added := name + "\x00" + value + "\x00\x00"
+	if end != len(st.Raw)-1 || st.Raw[end] != 0 || end+len(added) > maxStartupPacket {
+		return
+	}
+	st.Raw = append(st.Raw[:end:end], added...)
+	binary.BigEndian.PutUint32(st.Raw, uint32(len(st.Raw)))
+}
+
 // cutSetting returns the last value of a setting in the words of the parameter options, and all other words.
 func cutSetting(words []string, name string) (last string, others []string) {
 	for i := 0; i < len(words); i++ {

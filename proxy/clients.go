@@ -1,0 +1,108 @@
+package proxy
+
+import (
+	"cmp"
+	"encoding/binary"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/startup"
+)
+
+// SessionStatus describes a session. The client has chosen User, Database and Application, so they may contain any bytes.
+type SessionStatus struct {
+	Client      string  `json:"client"` // address of the client, or "[local]" on a unix socket
+	User        string  `json:"user"`
+	Database    string  `json:"database"`
+	Application string  `json:"application"` // application_name, as the server has last reported it
+	Server      string  `json:"server"`      // address of the server, as in Config.Upstream
+	BackendPID  uint32  `json:"backend_pid"` // 0 until the client has logged in
+	AgeSeconds  float64 `json:"age_seconds"`
+}
+
+// ListSessions describes all sessions, the oldest first. The result is never nil.
+func (s *Server) ListSessions() []SessionStatus {
+	all := s.allSessions()
+	slices.SortFunc(all, func(a, b *session) int { return cmp.Compare(a.began, b.began) })
+	list := make([]SessionStatus, len(all))
+	for i, sess := range all {
+		sess.Do(func() { list[i] = sess.status() })
+	}
+	return list
+}
+
+// processStart is the origin of session.began.
+var processStart = time.Now()
+
+func (s *session) status() SessionStatus {
+	st := SessionStatus{
+		Client: s.address, User: s.user, Database: s.database, Application: s.application, Server: s.server.Address,
+		AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
+	}
+	if _, _, err := net.SplitHostPort(s.address); err != nil {
+		st.Client = "[local]"
+	}
+	if len(s.cancel.key) >= 4 {
+		st.BackendPID = binary.BigEndian.Uint32([]byte(s.cancel.key))
+	}
+	return st
+}
+
+// maxName is the length in bytes to which PostgreSQL truncates names, including application_name.
+const maxName = 63
+
+// truncated returns a copy of the first n bytes of text, which does not keep the rest in memory.
+func truncated(text string, n int) string { return strings.Clone(text[:min(len(text), n)]) }
+
+// databaseOf returns the database that a startup packet requests. As in PostgreSQL, the default is the user's name.
+func databaseOf(st *startup.Packet) string {
+	return truncated(cmp.Or(st.Parameter("database"), st.User()), maxName)
+}
+
+// addHost appends the address of a TCP client to application_name in its startup packet. Replication connections keep
+// their names, because synchronous_standby_names refers to them.
+func addHost(st *startup.Packet, client net.Addr) {
+	if replicates, _ := st.Replication(); !replicates && client.Network() == "tcp" {
+		st.AddSetting("application_name", withAddress(st.Setting("application_name"), client.String()))
+	}
+}
+
+// withAddress appends an address to an application name. It shortens the name, so that PostgreSQL does not truncate
+// the address.
+func withAddress(name, address string) string {
+	if name == "" {
+		return address
+	}
+	suffix := " - " + address
+	room := maxName - len(suffix)
+	for i := range len(name) {
+		if room--; name[i] < ' ' || name[i] > '~' {
+			room -= 3 // PostgreSQL replaces the byte by an escape such as \xc3
+		}
+		if room < 0 {
+			return strings.ToValidUTF8(name[:i], "") + suffix
+		}
+	}
+	return name + suffix
+}
+
+// withLogin adds the user and the database of a client to a log line.
+func withLogin(line *zerolog.Event, user, database string) *zerolog.Event {
+	return line.Str("user", sqlstate.Printable(user)).Str("database", sqlstate.Printable(database))
+}
+
+// maxLoggedError limits the length of an error message in the log, since the message may quote the client.
+const maxLoggedError = 300
+
+// logFailedLogin logs the error that has ended a login. Each SQLSTATE has its own rate limit, so that a server that is
+// starting or full does not hide wrong passwords.
+func (s *session) logFailedLogin(e *sqlstate.Error) {
+	state := sqlstate.Printable(truncated(e.State, 5))
+	withLogin(s.shared.logLimiter.Pass("login "+state, s.log().Warn()), s.user, s.database).Str("upstream", s.server.Address).
+		Str("sqlstate", state).Str("error", sqlstate.Printable(truncated(e.Message, maxLoggedError))).Msg("login failed")
+}
