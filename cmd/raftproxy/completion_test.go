@@ -25,7 +25,7 @@ func commandLine(t *testing.T) *kong.Node {
 func TestCandidates(t *testing.T) {
 	app := commandLine(t)
 	for line, want := range map[string]string{
-		"se":                           "serve set",
+		"se":                           "serve set sessions",
 		"members re":                   "replace remove",
 		"serve --client-tls-k":         "--client-tls-key",
 		"status --admin h:1 --re":      "--ready",

@@ -135,6 +135,28 @@ func TestLock(t *testing.T) {
 	if _, err := psql(t.Context(), two.URL(), "BEGIN; SELECT raftable_lock('busy', 0); COMMIT"); err == nil || !strings.Contains(err.Error(), "could not obtain") {
 		t.Errorf("a transaction has the lock, too: %v", err)
 	}
+	c, err := pgx.Connect(t.Context(), two.URL())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close(context.Background()) }()
+	if _, err := c.Exec(t.Context(), "BEGIN; SELECT raftable_lock('listed', 90000)"); err != nil {
+		t.Fatal(err)
+	}
+	address, pid := regexp.QuoteMeta(c.PgConn().Conn().LocalAddr().String()), c.PgConn().PID()
+	for command, want := range map[string]string{
+		"locks":           `busy +holds +raftproxy lock on .*\n(.*\n)*listed +holds +a client at ` + address + ` +2 `,
+		"locks --json":    `"holder": "a client at ` + address + `",\s+"node": 2,`,
+		"sessions":        fmt.Sprintf(`%s +postgres +postgres .* %d `, address, pid),
+		"sessions --json": fmt.Sprintf(`"backend_pid": %d,`, pid),
+	} {
+		if r := runProgram(t, nil, append(strings.Fields(command), "--admin", two.Admin)...); !regexp.MustCompile(want).MatchString(r.out) {
+			t.Errorf("%s: %+v, want %s", command, r, want)
+		}
+	}
+	if err := c.Close(t.Context()); err != nil {
+		t.Error(err)
+	}
 	waiter := startLocked(t, "busy", "--admin", "127.0.0.1:1", "--admin", two.Admin, "--", "true")
 	waiter.wantOutput(t, "no raftproxy answers at 127.0.0.1:1")
 	if err := waiter.Process.Signal(syscall.SIGTERM); err != nil {

@@ -1,0 +1,116 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy"
+)
+
+// sessionList is the response to GET /v1/sessions.
+type sessionList struct {
+	Sessions []proxy.SessionStatus `json:"sessions"`
+}
+
+type sessionsCmd struct {
+	endpoint `embed:""`
+	JSON     bool `name:"json" help:"Print JSON."`
+}
+
+// Run prints the sessions of a node.
+func (c *sessionsCmd) Run(s streams) error {
+	return c.withClient(func(ctx context.Context, a *admin.Client) error {
+		var list sessionList
+		if err := a.Sessions(ctx, &list); err != nil {
+			return err
+		}
+		if c.JSON {
+			return writePrintableJSON(s.out, list)
+		}
+		rows := [][]string{{"CLIENT", "USER", "DATABASE", "APPLICATION", "SERVER", "PID", "AGE"}}
+		for _, one := range list.Sessions {
+			rows = append(rows, []string{one.Client, one.User, one.Database, one.Application, one.Server, numberCell(uint64(one.BackendPID)), secondsCell(one.AgeSeconds)})
+		}
+		return writeRows(s.out, rows)
+	})
+}
+
+type locksCmd struct {
+	endpoint `embed:""`
+	JSON     bool `name:"json" help:"Print JSON."`
+}
+
+// Run prints the locks and leases of the group.
+func (c *locksCmd) Run(s streams) error {
+	return c.withClient(func(ctx context.Context, a *admin.Client) error {
+		var list cluster.LockList
+		if err := a.Locks(ctx, &list); err != nil {
+			return err
+		}
+		if c.JSON {
+			return writePrintableJSON(s.out, list)
+		}
+		return writeLocks(s.out, list)
+	})
+}
+
+// writeLocks writes a table with a row for each holder and waiter, and a table of the leases.
+func writeLocks(w io.Writer, list cluster.LockList) error {
+	rows := [][]string{{"LOCK", "STATE", "CLIENT", "NODE", "AGE"}}
+	for _, l := range list.Locks {
+		rows = append(rows, []string{l.Name, "holds", l.Holder, numberCell(l.Node), secondsCell(l.AgeSeconds)})
+		for _, r := range l.Waiters {
+			rows = append(rows, []string{l.Name, "waits", r.Holder, numberCell(r.Node), secondsCell(r.AgeSeconds)})
+		}
+	}
+	rows = append(rows, nil, []string{"LEASE", "REMAINING", "TTL"})
+	for _, l := range list.Leases {
+		rows = append(rows, []string{l.Key, secondsCell(l.RemainingSeconds), secondsCell(l.TTLSeconds)})
+	}
+	return writeRows(w, rows)
+}
+
+// writeRows writes aligned columns. It escapes the cells, and writes "-" for empty ones. An empty row begins a new table.
+func writeRows(w io.Writer, rows [][]string) error {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	for _, row := range rows {
+		cells := make([]string, len(row))
+		for i, cell := range row {
+			cells[i] = cmp.Or(sqlstate.Printable(cell), "-")
+		}
+		if _, err := fmt.Fprintln(t, strings.Join(cells, "\t")); err != nil {
+			return err
+		}
+	}
+	return t.Flush()
+}
+
+// numberCell formats a number, and returns "" for 0.
+func numberCell(n uint64) string {
+	if n == 0 {
+		return ""
+	}
+	return strconv.FormatUint(n, 10)
+}
+
+func secondsCell(seconds float64) string {
+	return time.Duration(seconds * float64(time.Second)).Round(time.Second).String()
+}
+
+// writePrintableJSON is like writeJSON, for a result with text from clients.
+func writePrintableJSON(w io.Writer, answer any) error {
+	text, err := admin.PrintableJSON(answer)
+	if err != nil {
+		return err
+	}
+	return writeJSON(w, text)
+}

@@ -1,0 +1,27 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/cluster"
+)
+
+func TestWriteLocks(t *testing.T) {
+	var got strings.Builder
+	err := writeLocks(&got, cluster.LockList{
+		Locks: []cluster.LockStatus{{Name: "a\tb", LockRequest: cluster.LockRequest{Holder: "first", Node: 1, AgeSeconds: 62.4},
+			Waiters: []cluster.LockRequest{{Holder: "\x1b[2J\u202e"}}}},
+		Leases: []cluster.LeaseStatus{{Key: "leader\n", RemainingSeconds: 8.2, TTLSeconds: 10}},
+	})
+	const want = `LOCK  STATE  CLIENT         NODE  AGE
+a\tb  holds  first          1     1m2s
+a\tb  waits  \x1b[2J\u202e  -     0s
+
+LEASE     REMAINING  TTL
+leader\n  8s         10s
+`
+	if err != nil || got.String() != want {
+		t.Errorf("got %v and\n%swant\n%s", err, &got, want)
+	}
+}

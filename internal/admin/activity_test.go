@@ -1,0 +1,48 @@
+package admin
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+)
+
+func TestLocksAndSessions(t *testing.T) {
+	t.Parallel()
+	list, table := []string{"é\x1b\x7f\u009b\u202e\U000e0041\xff"}, newTable()
+	address := serve(t, Options{Open: open(table), Linearizable: true, Locks: func() (any, error) { return list, nil }, Sessions: func() any { return list }})
+	for _, path := range []string{"/v1/locks", "/v1/sessions"} {
+		const want = `["é\u001b\u007f\u009b\u202e\udb40\udc41\ufffd"]` + "\n"
+		if status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); status != http.StatusOK || body != want {
+			t.Errorf("%s: %d %s, want %s", path, status, body, want)
+		}
+		for request, want := range map[string]int{
+			"GET " + path + " HTTP/1.0\r\nHost: example.com":   http.StatusForbidden,
+			"GET " + path + "?x=1 HTTP/1.0\r\nHost: localhost": http.StatusBadRequest,
+			"DELETE " + path + " HTTP/1.0\r\nHost: localhost":  http.StatusMethodNotAllowed,
+		} {
+			if status, _, body := raw(t, address, request+"\r\n\r\n"); status != want {
+				t.Errorf("%q: %d %s, want %d", request, status, body, want)
+			}
+		}
+	}
+	raw(t, address, "GET /v1/locks?consistency=linearizable HTTP/1.0\r\nHost: localhost\r\n\r\n")
+	table.mu.Lock()
+	defer table.mu.Unlock()
+	if table.barriers != 1 {
+		t.Errorf("%d requests have asked the leader, want only the last one", table.barriers)
+	}
+}
+
+func TestLocksOfAnEarlierVersion(t *testing.T) {
+	t.Parallel()
+	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		respond(w, http.StatusNotFound, Failure{Message: "no such path: /v1/locks"})
+	}))
+	defer node.Close()
+	c := NewClient(node.Listener.Addr().String())
+	defer c.Close()
+	if err := c.Locks(t.Context(), new(any)); err == nil || !strings.Contains(err.Error(), "earlier version") {
+		t.Errorf("got %v", err)
+	}
+}
