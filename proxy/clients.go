@@ -14,7 +14,7 @@ import (
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
 
-// SessionStatus describes a session. The client has chosen User, Database and Application, so they may contain any bytes.
+// SessionStatus describes a session. The client chooses User, Database and Application, which may contain any bytes.
 type SessionStatus struct {
 	Client      string  `json:"client"` // address of the client, or "[local]" on a unix socket
 	User        string  `json:"user"`

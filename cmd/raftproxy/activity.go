@@ -79,7 +79,7 @@ func writeLocks(w io.Writer, list cluster.LockList) error {
 	return writeRows(w, rows)
 }
 
-// writeRows writes aligned columns. It escapes the cells, and writes "-" for empty ones. An empty row begins a new table.
+// writeRows writes aligned columns. It escapes the cells, and writes "-" for empty cells. An empty row ends a table.
 func writeRows(w io.Writer, rows [][]string) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	for _, row := range rows {
