@@ -107,6 +107,7 @@ func TestAmbiguousImport(t *testing.T) {
 		{"name,setting\na,1\n", "line 1: this may be a header or an entry: use --header yes or --header no", "--header=no", "2 keys were set\n"},
 		{"key,value\na,1\nb,2\na,3\n", `line 4: the key "a" already occurs with another value`, "--all-rows", "3 keys were set\n"},
 		{"key,value\na,1\nb,2\nTotal: 2 rows,\n", `line 4: "Total: 2 rows" may be a title, a total or a key without a value`, "--all-rows", "3 keys were set\n"},
+		{"key,value\na,1\n# b,2\n", "line 3: it begins with #", "--comments=yes", "1 keys were set\n"},
 		{"a|1\n", "use --separator '|'", "--separator=|", "1 keys were set\n"},
 		{"", "the file is empty", "--format=csv", "0 keys were set\n"},
 	} {

@@ -2,6 +2,7 @@ package tablefile
 
 import (
 	"bufio"
+	"cmp"
 	"encoding/csv"
 	"errors"
 	"fmt"
@@ -40,7 +41,14 @@ func (o Options) separators() ([]separator, error) {
 
 // String returns the command-line flag for the separator.
 func (s separator) String() string {
-	return "--separator " + strings.Replace("'"+string(s.sign)+"'", "'\t'", "tab", 1)
+	text := string(s.sign)
+	if s.before {
+		text = " " + text
+	}
+	if s.after {
+		text += " "
+	}
+	return "--separator " + strings.Replace("'"+text+"'", "'\t'", "tab", 1)
 }
 
 // rows calls do for each CSV row that is not empty, with the number of its first line.
@@ -75,9 +83,10 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 const held = 0xfe
 
 // lines returns a reader that converts all line ends to newlines, so that csv.Reader does not change the values. It
-// also removes the blanks that belong to separators, and counts the unquoted fields.
+// also removes comments and the blanks that belong to separators, and counts the unquoted fields.
 func (c *columns) lines(src Source) io.Reader {
-	in, line, opened, quoted, last := bufio.NewReader(src()), 1, 0, false, byte(0)
+	in, line, opened, quoted, last := bufio.NewReader(src()), 1, 0, false, byte('\n')
+	skipping := false // the current line is a comment
 	next := func(sign byte) bool {
 		b, _ := in.Peek(1)
 		return string(b) == string([]byte{sign})
@@ -92,6 +101,12 @@ func (c *columns) lines(src Source) io.Reader {
 				return n, err
 			} else if err != nil {
 				return n, fmt.Errorf("line %d: %w", line, err)
+			}
+			if b == '#' && !quoted && (last == '\n' || last == '\r') && c.sign != '#' {
+				c.comment, skipping = cmp.Or(c.comment, line), c.skipComments
+			}
+			if skipping = skipping && b != '\n' && b != '\r'; skipping {
+				continue
 			}
 			before := last
 			if last = b; before == c.sign && b != '"' && !quoted {

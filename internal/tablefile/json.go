@@ -40,7 +40,7 @@ var jsonBeginnings = []struct {
 	{"", regexp.MustCompile(`^(?:\t\n|\s*[^\s{[]|\s*\[[^]{},"]+\])`)}, // not JSON, such as an INI file, or the output of list with an empty key and value
 	{empty, regexp.MustCompile(`^\s*$`)},
 	{list, regexp.MustCompile(`^\s*\{\s*"keys"\s*:\s*\[`)},
-	{Etcd, regexp.MustCompile(`^\s*\{\s*"(?:header"\s*:\s*\{|kvs"\s*:\s*\[)`)},
+	{Etcd, regexp.MustCompile(`^\s*\{\s*(?:"count"\s*:\s*"?\d+"?\s*,\s*)?"(?:header"\s*:\s*\{|kvs"\s*:\s*\[)`)},
 	{Consul, regexp.MustCompile(`(?i)^\s*\[\s*` + members + `"flags"\s*:`)},
 	{Lines, regexp.MustCompile(`^\s*` + members + `(?:"(?:key|value)"\s*:|\}\s*\{)`)}, // otherwise {"key":"a","valu":"1"} would set the keys "key" and "valu"
 	{JSON, regexp.MustCompile(``)},

@@ -22,8 +22,11 @@ type columns struct {
 	header        int            // line of the header, or 0
 	key, value    int            // indexes of the columns with the keys and the values
 	width         int            // number of columns
+	skipComments  bool           // lines that begin with # are comments
+	comment       int            // first line that begins with #, or 0
 	returns       bool           // lines end with a carriage return
 	plain, blanks int            // number of unquoted fields after a separator, and how many of them begin with a blank
+	tooWide       bool           // a row has too many columns
 	own           bool           // raftproxy may have written the file
 	one, last     Entry          // the first and the last entry
 	repeated      bool           // the key or the value of the first entry occurs again in the same column
@@ -45,7 +48,7 @@ var errEnough = errors.New("no more is needed")
 func (c *columns) find(src Source, o Options) {
 	c.value, c.width = 1, 2
 	i := 0
-	probe := columns{separator: c.separator}
+	probe := columns{separator: c.separator, skipComments: c.skipComments}
 	_ = probe.rows(src, func(fields []string, line int) error {
 		if i++; i == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" { // Excel reads the separator from this row
 			c.first = 1
@@ -102,6 +105,7 @@ func (c *columns) entries(src Source) reading {
 			case n <= max(c.key, c.value):
 				return do(e, fmt.Errorf("it has only %d columns, without the key or the value", n))
 			case n > c.width && texts(fields[c.width:]) > 0:
+				c.tooWide = true
 				return do(e, fmt.Errorf("it has %d columns where %d should be: put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
 			}
 			e.Key, e.Value = fields[c.key], &fields[c.value]
@@ -112,7 +116,7 @@ func (c *columns) entries(src Source) reading {
 
 // read reads CSV with one separator.
 func read(src Source, sep separator, o Options) (*columns, error) {
-	c := &columns{separator: sep, styles: map[style]bool{}}
+	c := &columns{separator: sep, skipComments: o.Comments == "yes", styles: map[style]bool{}}
 	c.find(src, o)
 	what := "CSV with " + cmp.Or(map[byte]string{',': "commas", ';': "semicolons", '\t': "tabs"}[c.sign], fmt.Sprintf("%q", c.sign))
 	switch c.header {
@@ -150,6 +154,14 @@ var (
 
 // open returns an error if the file is ambiguous. The error names the flag that resolves the ambiguity.
 func (c *columns) open(o Options) error {
+	// In a sorted file, a line with # that follows another entry is an entry itself.
+	if c.comment > 0 && o.Comments != "yes" && o.Comments != "no" && (!c.own || c.comment <= c.one.Line) {
+		if !o.explicit() {
+			return errComment(c.comment)
+		}
+		c.What += fmt.Sprintf("; line %d begins with # and is read as an entry (--comments yes skips such lines)", c.comment)
+		c.Usual = false
+	}
 	if c.first > 0 && c.own && o.Header != "yes" {
 		return fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", max(1, c.header))
 	}
@@ -178,6 +190,28 @@ func (c *columns) open(o Options) error {
 // otherSeparator matches the start of a line with a separator that is not detected automatically: | or =.
 var otherSeparator = regexp.MustCompile(`(?m)^[\pL_][^|=,;\t"\r\n]*?( ?[|=] ?)`)
 
+// explain returns the error for a file that could not be read as columns. err is the error from reading it with c.
+func (c *columns) explain(src Source, o Options, err error) error {
+	start := src.start(4096)
+	other := otherSeparator.FindStringSubmatch(start)
+	switch {
+	case o.Format == "" && o.Separator == "" && c.one.Value == nil && yamlStart.MatchString(start):
+		return errYAML
+	case other != nil && o.Separator == "":
+		o.Separator = other[1]
+		if seps, _ := o.separators(); seps[0].sign == '=' && o.Format == "" && envStart.MatchString(start) {
+			o.Comments = "yes" // comments are reported when the separator is known
+			if err := checkEnv(src, seps[0], o); err != nil {
+				return err
+			}
+		}
+		return fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, other[0], other[1])
+	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
+		return fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", err)
+	}
+	return err
+}
+
 // inOrder reports whether the entries of a file are ordered by key, as in the output of export and list.
 func inOrder(read reading) bool {
 	last := Entry{}
@@ -201,23 +235,29 @@ func table(src Source, converted bool, o Options) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	best, furthest := (*columns)(nil), -1
+	if seps[0].sign == '=' && o.Format == "" {
+		if err := checkEnv(src, seps[0], o); err != nil {
+			return nil, err
+		}
+	}
+	var best, furthest *columns // furthest has the error that is most likely the cause
+	var notTabs error
 	for _, sep := range seps {
 		c, failed := read(src, sep, o)
 		if failed == nil && (best == nil || len(c.one.Key) < len(best.one.Key)) { // prefer the separator that comes first in the row
 			best = c
-		} else if failed != nil && c.last.Line > furthest {
-			furthest, err = c.last.Line, failed
+		} else if failed != nil && (furthest == nil || c.last.Line > furthest.last.Line || c.last.Line == furthest.last.Line && c.tooWide && (!furthest.tooWide || c.sign == '\t')) {
+			furthest, err = c, failed
+		}
+		if sep.sign == '\t' && c.tooWide {
+			notTabs = failed
 		}
 	}
 	if best == nil {
-		if o.Format == "" && escaped.Each(func(Entry) error { return nil }) == nil {
+		if o.Format == "" && (furthest.comment == 0 || o.Comments != "yes") && escaped.Each(func(Entry) error { return nil }) == nil {
 			return escaped, notEscaped // notEscaped is nil, or reports a repeated key
 		}
-		if line := otherSeparator.FindStringSubmatch(src.start(4096)); line != nil && o.Separator == "" {
-			err = fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, line[0], line[1])
-		}
-		return nil, err
+		return nil, furthest.explain(src, o, err)
 	}
 	// If the file may also be the output of export or list, with a different separator, the user has to choose one.
 	for _, sep := range []separator{{sign: ','}, {sign: '\t'}} {
@@ -230,6 +270,16 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		}
 		if best.own = best.own || best.sign == sep.sign; best.sign != sep.sign && o.Separator == "" {
 			return nil, fmt.Errorf("the keys may end at %q or at %q: use %v or %v", sep.sign, best.sign, sep, best.separator)
+		}
+	}
+	if o.Format == "" && o.Separator == "" {
+		switch {
+		case notTabs != nil && strings.Contains(best.one.Key, "\t"):
+			return nil, fmt.Errorf("%w. If the tabs are part of the keys, use %v", notTabs, best.separator)
+		case best.header == 0 && envKey.MatchString(best.one.Key) && envKey.MatchString(best.last.Key):
+			return nil, fmt.Errorf("the keys may end at '=' or at %q: use --separator '=' or %v", best.sign, best.separator)
+		case best.header == 0 && yamlStart.MatchString(best.one.Key) && yamlStart.MatchString(best.last.Key) && !o.explicit():
+			return nil, fmt.Errorf("%w, or use %v if it is CSV", errYAML, best.separator)
 		}
 	}
 	if err := best.open(o); err != nil {
@@ -266,7 +316,9 @@ func escapedEntries(src Source) reading {
 			key, value, _ := strings.Cut(text, "\t")
 			switch {
 			case err != nil && err != io.EOF:
-			case strings.Count(text, "\t") != 1 || strings.Contains(value, "\r"):
+			case strings.Count(text, "\t") > 1:
+				err = fmt.Errorf(`it has %d columns where 2 should be: remove the other columns, or write \t for a tab in the text`, strings.Count(text, "\t")+1)
+			case !strings.Contains(text, "\t") || strings.Contains(value, "\r"):
 				err = errors.New("it is not a key, a tab and a value")
 			case !escapes.MatchString(text):
 				err = errors.New(`a \ is followed by an invalid character: write \\ for a backslash in the text`)

@@ -19,13 +19,19 @@ type Entry struct {
 	Line int // first line of the entry; 0 in a backup
 }
 
-// Options says how to interpret a file. Header, Separator and KeyColumn only apply to CSV.
+// Options says how to interpret a file. Header, Comments, Separator and KeyColumn only apply to CSV.
 type Options struct {
 	Format    string // one of the formats; detected if it is "" or "auto"
 	Header    string // "yes" or "no"; detected if it is "" or "auto"
+	Comments  string // "yes" skips lines that begin with #, and "no" reads them as entries; otherwise they are ambiguous
 	Separator string // a character, with the blanks that surround it in the file, or "tab"; detected if it is ""
 	KeyColumn int    // column with the keys, 1 or 2; the other one has the values. 0 means the column that the header names, or else 1
 	AllRows   bool   // accept rows that look like titles or totals, and use the last value of a key that occurs more than once
+}
+
+// explicit reports whether the options describe the layout of the file.
+func (o Options) explicit() bool {
+	return o.Format != "" || o.Header == "yes" || o.Header == "no" || o.Separator != "" || o.KeyColumn > 0 || o.AllRows
 }
 
 // Formats of files.

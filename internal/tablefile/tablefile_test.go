@@ -173,6 +173,68 @@ func TestSamples(t *testing.T) {
 	}
 }
 
+// TestCommentsAndSettings checks that comments and the syntax of settings files never become entries unnoticed, and
+// that refusals name the cause.
+func TestCommentsAndSettings(t *testing.T) {
+	const commented = "key,value\nb,1\n# old,2\na,3\n"
+	equals := Options{Separator: "="}
+	for _, tc := range []struct {
+		file string
+		o    Options
+		want string // the entries, or "error: " and a part of the error
+	}{
+		{commented, Options{}, "error: line 3: it begins with #"},
+		{commented, Options{Comments: "yes"}, "b=1 | a=3"},
+		{commented, Options{Comments: "no"}, "b=1 | # old=2 | a=3"},
+		{commented, Options{Header: "yes"}, "b=1 | # old=2 | a=3"},
+		{"# old,2\na,3\n", Options{}, "error: line 1: it begins with #"},
+		{"!,1\n#,2\na,3\n", Options{}, "!=1 | #=2 | a=3"},
+		{"b,#1\n\"#a\",\"x\n#y\"\n", Options{}, `b=#1 | #a=x\n#y`},
+		{"# 5\" disks\r\nkey,value\r\na,1\r\n#", Options{}, "error: use --comments yes"},
+		{"# 5\" disks\r\nkey,value\r\na,1\r\n#", Options{Comments: "yes"}, "a=1"},
+		{"# note\na,1\nb\n", Options{Comments: "yes"}, `error: line 3: "b" is not a key`},
+
+		{"A=1\nexport B=2\n", Options{}, "error: line 2: it has export before the key"},
+		{"A=1\nexport B=2\n", equals, "error: line 2: it has export before the key"},
+		{"A=1\nexport B=2\n", Options{Separator: "=", AllRows: true}, "error: line 2: it has export"},
+		{"A=1\nexport B=2\n", Options{Separator: "=", Format: CSV}, "A=1 | export B=2"},
+		{"A=1\n#OLD=1\n", equals, "error: line 2: it begins with #"},
+		{"A=1\n#OLD='1'\n", Options{Separator: "=", Comments: "yes"}, "A=1"},
+		{"A='x'\n", equals, "error: single quotes"},
+		{"A=1 # one\n", equals, "error: a comment"},
+		{"A=\"1\" # one\n", equals, "error: a comment"},
+		{"A=1\n  #B=2\n", Options{Separator: "=", Comments: "yes"}, "error: line 2: it has a comment"},
+		{"A=${B}/x\n", equals, "error: a variable"},
+		{"A=$HOME/x\n", equals, "error: a variable"},
+		{`A="x\ny"`, equals, "error: an escape"},
+		{"A=1\nB = 2\n", equals, "error: line 2: it has a blank"},
+		{"A=1,2\nB=3,4\n", Options{}, "error: the keys may end at '=' or at ','"},
+		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
+
+		{"a\t1\tnote\nb\t2\tnote\n", Options{}, "error: line 1: it has 3 columns"},
+		{"key\tvalue\na\t1\tnote\n", Options{}, "error: line 2: it has 3 columns"},
+		{"a\t1\tx, y\n", Options{}, "error: line 1: it has 3 columns"},
+		{"a\t1\tnote\n", Options{Format: Text}, "error: line 1: it has 3 columns"},
+		{"# shop\nlimit: 25\n", Options{}, "error: it looks like YAML"},
+		{"limit:\u00a025\n", Options{}, "error: it looks like YAML"},
+		{"hosts: a,b\n", Options{}, "error: it looks like YAML"},
+		{`{"count": 1, "header": {"revision": 2}, "kvs": [{"key": "YQ==", "value": "MQ=="}]}`, Options{}, "a=1"},
+		{`{"count": 1, "header": "x"}`, Options{}, "count=1 | header=x"},
+	} {
+		f, err := recognise([]byte(tc.file), tc.o)
+		part, refused := strings.CutPrefix(tc.want, "error: ")
+		switch {
+		case err != nil && (!refused || !strings.Contains(err.Error(), part)):
+			t.Errorf("%q with %+v: %v, want %s", tc.file, tc.o, err, tc.want)
+		case err == nil && contentOf(t, f) != tc.want:
+			t.Errorf("%q with %+v: %s, want %s", tc.file, tc.o, contentOf(t, f), tc.want)
+		}
+	}
+	if f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"}); err != nil || f.Usual || !strings.Contains(f.What, "line 1 begins with #") {
+		t.Errorf("a line with # is not reported: %+v, %v", f, err)
+	}
+}
+
 // contentOf formats the entries of a file in one line.
 func contentOf(t *testing.T, f *File) string {
 	t.Helper()
