@@ -3,6 +3,7 @@ package config
 import (
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -16,6 +17,28 @@ var (
 		'>': "the beginning of a multi-line string", '%': "a directive", '@': "a reserved character", '`': "a reserved character",
 	}
 )
+
+// explainNoBreakSpaces returns the errors of a file. If no-break spaces cause some of them, it returns an error for
+// each line with such a space instead. Text from web pages often has these spaces, and editors do not show them.
+func explainNoBreakSpaces(text string, errs []lineError) []lineError {
+	const noBreak = "\u00a0"
+	if len(errs) == 0 || !strings.Contains(text, noBreak) {
+		return errs
+	}
+	remaining, _ := checkKeys([]byte(strings.ReplaceAll(text, noBreak, " ")))
+	if slices.Equal(remaining, errs) {
+		return errs
+	}
+	for i, line := range strings.Split(text, "\n") {
+		if code, _, _ := strings.Cut(line, "#"); strings.Contains(code, noBreak) {
+			remaining = append(remaining, lineError{i + 1, "there is a no-break space (U+00A0), which YAML reads as text: replace it with an ordinary space"})
+		}
+	}
+	if len(remaining) == 0 {
+		return errs
+	}
+	return remaining
+}
 
 // findSyntaxError finds the line of a syntax error, if the cause is a tab, or a value without the necessary quotes,
 // such as an IPv6 address. The errors of the YAML library name neither the setting nor the cause, and often the wrong

@@ -36,6 +36,7 @@ func (f *File) Load(r io.Reader) (kong.Resolver, error) {
 	}
 	var settings map[string]setting
 	f.errors, settings = checkKeys(text)
+	f.errors = explainNoBreakSpaces(string(text), f.errors)
 	return kong.ResolverFunc(func(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
 		value, ok := settings[flag.Name]
 		if !ok || inEnvironment(flag) {
