@@ -1,22 +1,29 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"strconv"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/primary"
 	"github.com/raftproxy/raftproxy/internal/testing/browser"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// TestStatusPage uses the status page in a real browser, while a member is killed.
+// TestStatusPage uses the status page in a real browser, while a member is killed. It then shows fake states.
 func TestStatusPage(t *testing.T) {
 	t.Parallel()
 	slow(t)
@@ -86,19 +93,144 @@ func TestStatusPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	shows("that PostgreSQL is back", func(page string) bool {
-		return has("Ready.", n.Postgres.Addr()+" takes clients")(page) && !strings.Contains(page, "takes no clients")
+		return has("Ready.", n.Postgres.Addr()+" accepts clients")(page) && !strings.Contains(page, "takes no clients")
 	})
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	shows("that the node is gone", has("This node does not answer."))
+	shows("that the node is gone", has("This node does not answer"))
 	if err := n.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	shows("that the node is back", func(page string) bool { return has("leads")(page) && !strings.Contains(page, "does not answer") })
+
+	checkPageStates(t, p, n.Admin)
 }
 
-// checkLayout checks that all columns fit into a phone's window, and that all text has enough contrast.
+// pageState is a state of a group, with the texts that the page must and must not show for it.
+type pageState struct {
+	name        string
+	status      status
+	locks       string // response to GET /v1/locks; the request fails if it is empty
+	want, never []string
+}
+
+func pageStates() []pageState {
+	const a, b, c = "pg-1.example.net:5432", "pg-2.example.net:5432", "pg-3.example.net:5432"
+	const markup = "<img src=x onerror=alert(1)>"
+	state := func(down error, servers ...primary.Status) status {
+		s := status{Version: "1.0.0", Sessions: 12, Upstream: a + ", " + b + ", " + c, Servers: servers, PostgresUp: down == nil}
+		s.Status = cluster.Status{Number: 1, Leader: 2, Ready: true, Keys: 2, Usage: 2048, Quota: 256 << 20, DiskFree: 1 << 40, Revision: 1796000000000123, StateHash: "1"}
+		for i := range uint64(3) {
+			s.Members = append(s.Members, cluster.MemberStatus{Number: i + 1, Address: fmt.Sprintf("node-%d.example.net:7001", i+1), Votes: true, Reachable: true, Self: i == 0, Leads: i == 1, Lag: new(i / 2 * 3)})
+		}
+		s.Problems = problemsOf(&s, down)
+		return s
+	}
+	first := primary.Status{Address: a, Role: primary.Primary, Timeline: 2}
+	healthy := state(nil, first,
+		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(0))},
+		primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(48 << 10))})
+	noPrimary := state(errors.New("there is no primary: "+a+" refuses connections; "+b+" is a standby; "+c+" is a standby. "+
+		"Start the primary. If it is lost, make sure that it stays down, and promote a standby."),
+		primary.Status{Address: a, Role: primary.Unknown, Reason: "refuses connections",
+			Problems: []string{a + " refuses connections. Check the server and the network to it. If it no longer exists, remove it from the setting upstream."}},
+		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2}, primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2})
+	noLeader := state(nil, first,
+		primary.Status{Address: b, Role: primary.Behind, Timeline: 2, Lag: new(uint64(900 << 20))},
+		primary.Status{Address: c, Role: primary.Outdated, Timeline: 1, Reason: "accepts writes on timeline 1, but timeline 2 has begun on " + a},
+		primary.Status{Address: "[2001:db8::4]:5432", Role: primary.Foreign, Reason: "belongs to another cluster"})
+	noLeader.Ready, noLeader.Leader, noLeader.ReadyReason = false, 0, "no leader is known"
+	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
+	noLeader.Problems = problemsOf(&noLeader, nil)
+	full := healthy
+	full.MemoryFault = "member 2 has no memory"
+	first.Reason = "is presumed to be the primary"
+
+	const waiter = `{"holder":"a client at 10.0.0.8:40112","node":2}`
+	const lock = `{"name":"job","holder":"a client at 10.0.0.7:51234","node":1,"age_seconds":12.4,"waiters":[` + waiter + `]}`
+	const lease = `{"key":"leader","remaining_seconds":8.2,"ttl_seconds":10}`
+	many := `{"locks":[` + strings.Repeat(lock+",", 2000) + `{"name":"` + markup + `","holder":"<b>x</b>","waiters":[` + strings.Repeat(waiter+",", 499) + waiter + `]}],` +
+		`"leases":[{"key":"<i>y</i>","remaining_seconds":1,"ttl_seconds":1}` + strings.Repeat(","+lease, 2000) + `]}`
+	return []pageState{
+		{"healthy", healthy, `{"locks":[` + lock + `],"leases":[` + lease + `]}`,
+			[]string{"Clients can write to the primary " + a, "Yes", "Nothing", "2 usable standbys", "48\u00a0KiB\u00a0behind", "3\u00a0entries\u00a0behind", "revision 1796000000000123",
+				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s"}, []string{a + ", "}},
+		{"no-primary", noPrimary, `{"locks":null,"leases":[]}`,
+			[]string{"There is no primary. Start the primary.", "Not ready.", "None is known", "promote a standby", "There are no locks.", "There are no leases."}, []string{"Yes", "Nothing"}},
+		{"no-leader", noLeader, "",
+			[]string{"Only to PostgreSQL", "no leader is known", "not reachable", "900\u00a0MiB\u00a0behind", "outdated", "foreign", "The locks could not be loaded: no leader"}, []string{"Yes"}},
+		{"full", full, "{}", []string{"the table is full", "no room for new keys"}, []string{"Yes"}},
+		{"many-locks", state(nil, first), many,
+			[]string{"Not certain", markup, "<b>x</b>", "<i>y</i>", "and 497 more", "20 of 2,001 locks", "20 of 2,001 leases"}, []string{"Yes"}},
+	}
+}
+
+// servePage serves a page with the data of a state, and returns its URL.
+func servePage(t *testing.T, page http.Handler, state pageState) string {
+	t.Helper()
+	mux := http.NewServeMux()
+	mux.Handle("/{$}", page)
+	mux.HandleFunc("/v1/status", func(w http.ResponseWriter, _ *http.Request) { _ = writeJSON(w, state.status) })
+	mux.HandleFunc("/v1/keys", func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"keys":[{"key":"app/maintenance","value":"off"},{"key":"leader","value":"host-a"}]}`)
+	})
+	mux.HandleFunc("/v1/locks", func(w http.ResponseWriter, _ *http.Request) {
+		if state.locks == "" {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+		_, _ = io.WriteString(w, cmp.Or(state.locks, `{"sqlstate":"55000","message":"no leader is known"}`))
+	})
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+// checkPageStates shows the page of the node at address with the data of each of pageStates.
+func checkPageStates(t *testing.T, p *browser.Page, address string) {
+	t.Helper()
+	page := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
+	for _, state := range pageStates() {
+		if _, err := p.Text(fmt.Sprintf("setTimeout(() => location = %q)", servePage(t, page, state))); err != nil {
+			t.Fatal(err)
+		}
+		waitFor(t, "the page for "+state.name, func() error {
+			text, err := p.Text("document.body?.innerText")
+			if err != nil {
+				return err // the browser is between two pages
+			}
+			for _, part := range append(state.want, "app/maintenance") {
+				if !strings.Contains(text, part) {
+					return fmt.Errorf("%q is missing in %s", part, text)
+				}
+			}
+			for _, part := range append(state.never, "undefined", "NaN") {
+				if strings.Contains(text, part) {
+					return fmt.Errorf("%q occurs in %s", part, text)
+				}
+			}
+			return nil
+		})
+		checkLayout(t, p)
+	}
+}
+
+// brokenWords is a script that lists the words and addresses that take two lines, although they would fit on one.
+const brokenWords = `(() => {
+	const found = [], texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), range = new Range()
+	while (texts.nextNode()) {
+		if (!texts.currentNode.parentElement.checkVisibility()) continue
+		for (const word of texts.currentNode.data.matchAll(/\S+:\d+|\w+/g)) {
+			range.setStart(texts.currentNode, word.index)
+			range.setEnd(texts.currentNode, word.index + word[0].length)
+			if (word[0].length < 30 && new Set(Array.from(range.getClientRects(), r => r.top)).size > 1) found.push(word[0])
+		}
+	}
+	return found
+})()`
+
+// checkLayout checks that all columns fit into a phone's window without broken words, and that all text has enough
+// contrast.
 func checkLayout(t *testing.T, p *browser.Page) {
 	t.Helper()
 	for _, width := range []int{375, 1280} {
@@ -112,6 +244,9 @@ func checkLayout(t *testing.T, p *browser.Page) {
 			}
 			if pixels, err := strconv.ParseFloat(right, 64); err != nil || pixels > float64(width) {
 				t.Errorf("the page takes %s of %d pixels", right, width)
+			}
+			if broken, err := p.Text(brokenWords); err != nil || broken != "" {
+				t.Errorf("width %d: broken words %q, %v", width, broken, err)
 			}
 			lowest, err := p.Text(lowestContrast)
 			if err != nil {

@@ -6,6 +6,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/raftproxy/raftproxy/internal/config"
 )
@@ -15,8 +16,8 @@ const (
 	littleDisk = 384 << 20 // free bytes; sets fail if there is less than half of that
 )
 
-// problemsOf returns the problems that an operator has to solve, each with its remedy. The node may be ready
-// nevertheless. down is the reason why PostgreSQL does not accept clients, or nil.
+// problemsOf returns the problems that an operator has to solve, each with its cause first and then its remedy.
+// The node may be ready nevertheless. down is the reason why PostgreSQL does not accept clients, or nil.
 func problemsOf(s *status, down error) []string {
 	all := []string{}
 	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }
@@ -24,7 +25,7 @@ func problemsOf(s *status, down error) []string {
 		add("The table is not ready: %s", s.ReadyReason)
 	}
 	if e := s.Etcd; e != nil && e.Blocked != "" {
-		add("Failover is blocked: Patroni cannot write through this node, because %s. Solve that first.", e.Blocked)
+		add("%s. Failover is blocked: Patroni cannot write through this node. Solve this first.", capitalized(e.Blocked))
 	}
 	if down != nil {
 		all = append(all, upstreamProblem(s, down))
@@ -54,7 +55,7 @@ func problemsOf(s *status, down error) []string {
 		add("The keys of etcd's API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
 	}
 	if s.MemoryFault != "" {
-		add("New keys are refused, because %s: delete keys, or give that member more memory.", s.MemoryFault)
+		add("%s. New keys are refused: delete keys, or give that member more memory.", capitalized(s.MemoryFault))
 	}
 	if s.DiskFree < littleDisk {
 		add("The disk of the log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail, and below 96 MiB all writes.", s.DiskFree>>20)
@@ -65,11 +66,19 @@ func problemsOf(s *status, down error) []string {
 	return all
 }
 
+// capitalized returns text with its first letter in upper case.
+func capitalized(text string) string {
+	first, size := utf8.DecodeRuneInString(text)
+	return strings.ToUpper(string(first)) + text[size:]
+}
+
 // upstreamProblem returns the problem for a PostgreSQL server that does not accept clients, with its remedy. err is the
 // reason.
 func upstreamProblem(s *status, err error) string {
 	if len(s.Servers) > 0 {
-		return fmt.Sprintf("New clients of this node wait, and get the error 57P03 after startup-timeout: %v", err)
+		// The details come last, because they may end with a command.
+		summary, details, _ := strings.Cut(err.Error(), ": ")
+		return strings.TrimSpace(capitalized(summary) + ". New clients of this node wait, and get the error 57P03 after startup-timeout. " + details)
 	}
 	remedy := "If this continues, check its log, and the settings upstream and upstream-tls."
 	var dial *net.OpError

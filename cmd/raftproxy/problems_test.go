@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/primary"
 )
 
 // TestProblems checks that each problem is reported once.
@@ -32,8 +33,8 @@ func TestProblems(t *testing.T) {
 		}, []string{"has not answered", "Member 2 at b:7001"}},
 		{"full", func(s *status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
 		{"keys of etcd's API", func(s *status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd's API use 81 % of their quota"}},
-		{"failover", func(s *status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"Failover is blocked: Patroni cannot write through this node, because the disk is full"}},
-		{"memory and a snapshot", func(s *status) { s.MemoryFault, s.SnapshotFault = "member 2 has no memory", "it is damaged" }, []string{"member 2 has no memory", "it is damaged"}},
+		{"failover", func(s *status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
+		{"memory and a snapshot", func(s *status) { s.MemoryFault, s.SnapshotFault = "member 2 has no memory", "it is damaged" }, []string{"Member 2 has no memory. New keys are refused", "it is damaged"}},
 		{"others", func(s *status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} }, []string{"member 2 differs", "does not have member 4"}},
 	} {
 		s := well()
@@ -48,6 +49,16 @@ func TestProblems(t *testing.T) {
 				t.Errorf("%s: %q, want %q", c.what, got[i], want)
 			}
 		}
+	}
+}
+
+// TestNoPrimaryProblem checks that the problem begins with its cause, and ends with its remedy.
+func TestNoPrimaryProblem(t *testing.T) {
+	s := &status{Servers: []primary.Status{{Address: "a:5432"}}}
+	got := upstreamProblem(s, errors.New("there is no primary: a:5432 is a standby. Start the primary."))
+	const want = "There is no primary. New clients of this node wait, and get the error 57P03 after startup-timeout. a:5432 is a standby. Start the primary."
+	if got != want {
+		t.Errorf("%q, want %q", got, want)
 	}
 }
 
