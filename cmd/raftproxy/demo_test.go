@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -202,6 +203,11 @@ func TestDemo(t *testing.T) {
 				waitForOutput(t, url, "select raftable('greeting')", "hello")
 				waitForOutput(t, url, "select * from raftable()", "greeting|hello")
 			}
+			d.tryLock(t)
+			d.openStatusPage(t)
+			if err := d.says(`(?s)demo --replicas .*demo --patroni `); err != nil {
+				t.Errorf("the demo does not name the failover demos:\n%v", err)
+			}
 			if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
 				t.Fatal(err)
 			}
@@ -210,6 +216,37 @@ func TestDemo(t *testing.T) {
 			}
 			d.nothingLeft(t)
 		})
+	}
+}
+
+// tryLock runs the lock example that the demo prints. Each session releases the lock when it ends.
+func (d *demoRun) tryLock(t *testing.T) {
+	t.Helper()
+	statements := regexp.MustCompile(`begin; select raftable_lock\(.*\);`).FindAllString(d.out.String(), -1)
+	if len(statements) != 2 {
+		t.Fatalf("the demo prints no lock example for two sessions:\n%s", d.out)
+	}
+	for i, sql := range statements {
+		mustPsql(t, d.urls[i], sql)
+	}
+}
+
+// openStatusPage requests the status page at the address that the demo prints.
+func (d *demoRun) openStatusPage(t *testing.T) {
+	t.Helper()
+	url := regexp.MustCompile(`http://\S+`).FindString(d.out.String())
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header.Set("Accept", "text/html")
+	resp, err := http.DefaultClient.Do(req)
+	if err != nil {
+		t.Fatalf("%v\n%s", err, d.out)
+	}
+	defer resp.Body.Close()
+	if kind := resp.Header.Get("Content-Type"); resp.StatusCode != http.StatusOK || !strings.HasPrefix(kind, "text/html") {
+		t.Errorf("%s: %s, %s", url, resp.Status, kind)
 	}
 }
 
@@ -310,6 +347,7 @@ func TestKilledDemoLeavesNoProcess(t *testing.T) {
 func TestDemoReplicas(t *testing.T) {
 	t.Parallel()
 	d := startDemo(t, 3, os.Geteuid(), "--replicas")
+	d.openStatusPage(t)
 	mustPsql(t, d.urls[0], "CREATE TABLE t (n int)")
 	waitForOutput(t, d.urls[0], "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()", "2")
 	for line := range strings.Lines(d.out.String()) {

@@ -41,7 +41,7 @@ func Run(ctx context.Context, o Options) error {
 		}
 		servers = "with Patroni and a throw-away PostgreSQL each"
 	case o.Replicas:
-		servers = "before a throw-away PostgreSQL and its standbys"
+		servers = "in front of a throw-away PostgreSQL and its standbys"
 	}
 	s := &supervisor{Options: o, endedAt: map[*group.Node]time.Time{}}
 	if err := s.printf("Starting %s %s …", count(o.Nodes), servers); err != nil {
@@ -167,6 +167,7 @@ func (s *supervisor) explainGroup(ctx context.Context) (string, error) {
 		fmt.Fprintf(&b, "  node %d:  %s\n", n.ID, psql(n.Listen))
 		fmt.Fprintf(&b, "           %s status --admin %s\n", s.Binary, n.Admin)
 	}
+	b.WriteString(statusPage(follower))
 	fmt.Fprintf(&b, `
 Try on one node:
   select raftable('greeting', 'hello');     -- set
@@ -175,6 +176,11 @@ and on another:
   select * from raftable();                 -- list
   select raftable('greeting', null);        -- delete
 
+Acquire a lock in one session:
+  begin; select raftable_lock('migrate');   -- held until you commit
+and wait for it in another, on any node:
+  begin; select raftable_lock('migrate', 60000);
+
 Kill the leader, and see here which node takes over:
   kill -9 %d
 
@@ -182,6 +188,10 @@ Start another node, which needs its own terminal, and add it to the group from a
   %s serve --config %s
   %[2]s members add %[4]d --admin %[5]s
   %[2]s members --admin %[5]s
+
+To try a failover of PostgreSQL, start another demo:
+  %[2]s demo --replicas    # you promote a standby
+  %[2]s demo --patroni     # Patroni promotes it, and must be installed
 
 Ctrl-C ends these nodes and removes everything. Before that, stop the node that you have added.`, leader.Pid(), s.Binary, config, next.ID, follower.Admin)
 	return b.String(), nil
@@ -207,6 +217,11 @@ func (s *supervisor) prepareNewcomer() (n *group.Node, config string, err error)
 // other returns the node after n.
 func (s *supervisor) other(n *group.Node) *group.Node {
 	return s.g.Nodes()[n.ID%uint64(s.Nodes)]
+}
+
+// statusPage returns the paragraph with the address of a node's status page.
+func statusPage(n *group.Node) string {
+	return fmt.Sprintf("\nOpen the status page in a browser:\n  http://%s/\n", n.Admin)
 }
 
 // psql returns the command that connects to a node or a server.
