@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Starts the containers of docker-compose.yml and tests them. It prints a line for each check, and the exit code is 0 only if
-# all checks succeed. At the end it removes everything that it has started, even after a failure or Ctrl-C. See
-# docs/docker.md.
+# Tests the containers of docker-compose.yml, and then those of deploy/failover/docker-compose.yml. It prints a line for each
+# check, and the exit code is 0 only if all checks succeed. At the end it removes everything that it has started, even after a
+# failure or Ctrl-C. See docs/docker.md.
 #
 #     deploy/compose-check.sh [--images auto|local] [--state DIR]
 #
@@ -13,7 +13,7 @@ set -euo pipefail
 
 cd "$(dirname "$0")/.."
 readonly project=raftproxy-check-$$ nodes='1 2 3'
-readonly client_timeout=30 healthy_timeout=180 daemon_timeout=60
+readonly client_timeout=30 healthy_timeout=180 session_timeout=600 daemon_timeout=60
 images=auto
 state=
 keep_state=
@@ -22,6 +22,8 @@ forwarding=
 forward_policy=
 bridges_before=
 started=
+holder=
+lock_token=
 compose=()
 passed=0
 failed=0
@@ -188,12 +190,13 @@ ensure_images() {
 	deploy/stand-ins.sh "${missing[@]}"
 }
 
-# export_settings sets the variables for docker-compose.yml. The kernel chooses the ports, and Go modules are downloaded with
+# export_settings sets the variables for the compose files. The kernel chooses the ports, and Go modules are downloaded with
 # the settings of this machine.
 export_settings() {
 	local name value
 	POSTGRES_PASSWORD=$(od -An -N12 -tx1 /dev/urandom | tr -d ' \n')
-	export POSTGRES_PASSWORD RAFTPROXY_PORT_1=0 RAFTPROXY_PORT_2=0 RAFTPROXY_PORT_3=0
+	MONITOR_PASSWORD=$(od -An -N12 -tx1 /dev/urandom | tr -d ' \n')
+	export POSTGRES_PASSWORD MONITOR_PASSWORD RAFTPROXY_PORT_1=0 RAFTPROXY_PORT_2=0 RAFTPROXY_PORT_3=0
 	export RAFTPROXY_BUILD_NETWORK=${RAFTPROXY_BUILD_NETWORK:-host}
 	command -v go >/dev/null || return 0
 	for name in GOPROXY GONOPROXY GOSUMDB GONOSUMDB GOPRIVATE GOFLAGS; do
@@ -203,6 +206,18 @@ export_settings() {
 		fi
 	done
 }
+
+# start_group FILE FLAGS... starts the containers of a compose file. Later commands of docker-compose use this file.
+start_group() {
+	local log
+	export COMPOSE_FILE=$1
+	started=yes
+	log=$("${compose[@]}" up -d "${@:2}" 2>&1) || { tail -n 20 <<<"$log" >&2; die "docker-compose up failed"; }
+	check "the three servers are healthy" healthy wait_healthy postgres1 postgres2 postgres3
+	check "the three nodes are ready" ready wait_nodes 1 2 3
+}
+
+remove_group() { "${compose[@]}" down --volumes --remove-orphans --timeout 10 >/dev/null 2>&1; }
 
 container() {
 	docker ps --all --quiet --filter "label=com.docker.compose.project=$project" --filter "label=com.docker.compose.service=$1"
@@ -250,18 +265,26 @@ node_status() { docker exec "$(container "raftproxy$1")" raftproxy status --json
 
 # --- checks -----------------------------------------------------------------------------------------------------------
 
-# sql NODE STATEMENT runs a statement through the published port of a node, or in a container if this machine has no psql.
-sql() {
-	local node=$1 address
-	local psql=(psql --no-psqlrc --no-align --tuples-only --quiet -v ON_ERROR_STOP=1 --username=postgres -c "$2")
+# client SECONDS NODE FLAGS... runs psql through the published port of a node, or in a container if this machine has no psql.
+client() {
+	local seconds=$1 node=$2 address
+	local psql=(psql --no-psqlrc --no-align --tuples-only --quiet -v ON_ERROR_STOP=1 --username=postgres "${@:3}")
 	if command -v psql >/dev/null; then
 		address=$(docker port "$(container "raftproxy$node")" 6432)
-		PGPASSWORD=$POSTGRES_PASSWORD PGCONNECT_TIMEOUT=10 timeout "$client_timeout" \
+		PGPASSWORD=$POSTGRES_PASSWORD PGCONNECT_TIMEOUT=10 timeout "$seconds" \
 			"${psql[@]}" --host="${address%:*}" --port="${address##*:}"
 	else
-		timeout "$client_timeout" docker exec -e "PGPASSWORD=$POSTGRES_PASSWORD" "$(container "postgres$node")" \
+		timeout "$seconds" docker exec -i -e "PGPASSWORD=$POSTGRES_PASSWORD" "$(container postgres3)" \
 			"${psql[@]}" --host="raftproxy$node" --port=6432
 	fi
+}
+
+# sql NODE STATEMENT runs a statement through a node.
+sql() { client "$client_timeout" "$1" -c "$2" </dev/null; }
+
+# server_sql SERVICE STATEMENT runs a statement directly on a server.
+server_sql() {
+	timeout "$client_timeout" docker exec "$(container "$1")" psql --no-psqlrc --no-align --tuples-only --username=postgres -c "$2"
 }
 
 refused_password() {
@@ -346,6 +369,96 @@ check_replace() {
 	check "all nodes have the same state hash" 1 eventually 1 state_hashes
 }
 
+# hold_lock NODE acquires the lock check/lock in a new session, and sets lock_token. The session reads its statements from the
+# file descriptor holder, and ends when that is closed.
+hold_lock() {
+	local output
+	coproc session { client "$session_timeout" "$1" 2>&1; }
+	holder=${session[1]} output=${session[0]}
+	say "BEGIN; SELECT raftable_lock('check/lock', 20000);" >&"$holder"
+	read -r -t "$client_timeout" -u "$output" lock_token || lock_token='no answer'
+}
+
+# try_lock NODE MILLISECONDS prints "acquired" if it gets check/lock with a higher token than lock_token, or "held".
+try_lock() {
+	local output
+	output=$(sql "$1" "SELECT raftable_lock('check/lock', $2)" 2>&1) || true
+	if [[ $output == *'could not obtain raftable lock'* ]]; then
+		say held
+	elif is_token "$output" && is_token "$lock_token" && [ "$output" -gt "$lock_token" ]; then
+		say acquired
+	else
+		say "$output"
+	fi
+}
+
+is_token() { [[ $1 =~ ^[0-9]+$ ]]; }
+
+check_lock() {
+	hold_lock 1
+	check "a lock is acquired through node 1" '' is_token "$lock_token"
+	check "the lock is refused through node 2" held try_lock 2 0
+	say 'COMMIT;' >&"$holder"
+	check "after COMMIT, the lock is acquired through node 2" acquired try_lock 2 20000
+	exec {holder}>&-
+	wait "${session_PID-}" 2>/dev/null || true
+}
+
+check_lease() {
+	local token
+	token=$(sql 1 "SELECT raftable_lease('check/lease', 'a', '10min')" 2>&1) || true
+	check "a lease is acquired through node 1" '' is_token "$token"
+	check "the lease is refused through node 2" '' sql 2 "SELECT raftable_lease('check/lease', 'b')"
+	check "the lease is renewed for two seconds through node 3" "$token" sql 3 "SELECT raftable_lease('check/lease', 'a', '2s', $token)"
+	check "the lease expires" t eventually t sql 2 "SELECT raftable('check/lease', 5000) IS NULL"
+}
+
+readonly standbys="SELECT string_agg(application_name, ' ' ORDER BY application_name) FROM pg_stat_replication WHERE sync_state = 'quorum'"
+
+# latest_standby prints the standby that has received the most WAL.
+latest_standby() {
+	local server
+	for server in postgres2 postgres3; do
+		say "$(server_sql "$server" "SELECT pg_last_wal_receive_lsn() - '0/0'") $server"
+	done | sort -n | awk 'END { print $2 }'
+}
+
+make_standby() { timeout "$healthy_timeout" "${compose[@]}" run -T --rm --no-deps "$1" make-standby </dev/null; }
+
+refused_copy() { { make_standby "$1" 2>&1 || true; } | grep -o 'stop it first'; }
+
+check_failover() {
+	local node token promoted other=postgres2
+	check "both standbys are synchronous" 'postgres2 postgres3' eventually 'postgres2 postgres3' sql 1 "$standbys"
+	check "a table is created" '' sql 1 'CREATE TABLE t (n int PRIMARY KEY)'
+	for node in $nodes; do
+		check "insert through node $node" '' sql "$node" "INSERT INTO t VALUES ($node)"
+	done
+	check "make-standby refuses a running server" 'stop it first' refused_copy postgres1
+	token=$(sql 1 "SELECT raftable_lease('check/leader', 'a', '10min')" 2>&1) || true
+	hold_lock 1
+	check "a client holds the lock before the failover" held try_lock 2 0
+
+	"${compose[@]}" kill postgres1 >/dev/null 2>&1
+	promoted=$(latest_standby)
+	[ "$promoted" != postgres2 ] || other=postgres3
+	check "$promoted is promoted after the primary was killed" t server_sql "$promoted" 'SELECT pg_promote()'
+	for node in $nodes; do
+		check "insert through node $node after the failover" '' eventually '' sql "$node" "INSERT INTO t VALUES (1$node) ON CONFLICT DO NOTHING"
+	done
+	check "no row is lost" '{1,2,3,11,12,13}' sql 1 'SELECT array_agg(n ORDER BY n) FROM t'
+	check "$other follows the new primary" "$other" eventually "$other" sql 1 "$standbys"
+	check "the lock of the interrupted session is released" acquired try_lock 2 20000
+	exec {holder}>&-
+	check "the lease is still held" '' sql 2 "SELECT raftable_lease('check/leader', 'b')"
+	check "the lease is renewed with its old token" "$token" sql 3 "SELECT raftable_lease('check/leader', 'a', '10min', $token)"
+
+	make_standby postgres1 >/dev/null 2>&1 || true
+	"${compose[@]}" start postgres1 >/dev/null 2>&1
+	check "the old primary returns as a standby" "postgres1 $other" eventually "postgres1 $other" sql 1 "$standbys"
+	check "the old primary has the new rows" 6 eventually 6 server_sql postgres1 'SELECT count(*) FROM t'
+}
+
 # --- the run ----------------------------------------------------------------------------------------------------------
 
 cleanup() {
@@ -354,7 +467,7 @@ cleanup() {
 	trap '' INT TERM
 	set +e
 	if [ -n "$started" ]; then
-		"${compose[@]}" down --volumes --remove-orphans --timeout 10 >/dev/null 2>&1 || code=1
+		remove_group || code=1
 	fi
 	if [ -n "$daemon_pid" ]; then
 		stop_daemon
@@ -389,15 +502,19 @@ ensure_images
 export_settings
 
 say "building the image and starting three nodes with their servers"
-started=yes
-log=$("${compose[@]}" up -d --build 2>&1) || { tail -n 20 <<<"$log" >&2; die "docker-compose up failed"; }
-check "the three servers are healthy" healthy wait_healthy postgres1 postgres2 postgres3
-check "the three nodes are ready" ready wait_nodes 1 2 3
+start_group docker-compose.yml --build
 check_certificates
 check_clients
 check_stop
 check_kill
 check_replace
+remove_group || die "docker-compose down failed"
+
+say "starting three nodes with a primary and two standbys"
+start_group deploy/failover/docker-compose.yml
+check_lock
+check_lease
+check_failover
 
 say "$passed passed, $failed failed"
 [ "$failed" -eq 0 ]

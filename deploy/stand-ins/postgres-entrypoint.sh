@@ -1,6 +1,6 @@
 #!/bin/sh
 # First process of the stand-in for postgres:15. It supports only those features of the official image that
-# docker-compose.yml and docs/docker.md use: POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS,
+# the compose files and docs/docker.md use: POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS,
 # POSTGRES_HOST_AUTH_METHOD, PGDATA, and scripts in /docker-entrypoint-initdb.d.
 set -eu
 

@@ -1,0 +1,145 @@
+# A primary and two standbys, with three raftproxy nodes that connect clients to the primary. For docker-compose 1.29 and
+# docker compose v2. Run the commands in this folder:
+#
+#     export POSTGRES_PASSWORD=...      # password of the user postgres
+#     export MONITOR_PASSWORD=...       # password of the role raftproxy, with which the nodes find the primary
+#     docker-compose up -d --build
+#     psql -h 127.0.0.1 -p 6432 -U postgres -c "CREATE TABLE t (n int)"
+#
+# docs/docker.md describes a failover.
+
+x-postgres: &postgres
+  image: postgres:15
+  user: postgres
+  restart: unless-stopped
+  environment: &postgres-environment
+    POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?choose a password for the user postgres}
+    POSTGRES_HOST_AUTH_METHOD: scram-sha-256
+    POSTGRES_INITDB_ARGS: --auth-host=scram-sha-256
+    MONITOR_PASSWORD: ${MONITOR_PASSWORD:?choose a password for the role raftproxy}
+  shm_size: 128mb
+  # The server needs time to write its last checkpoint.
+  stop_grace_period: 1m
+  healthcheck:
+    # Uses TCP, because a temporary server answers on the unix socket while the data directory is initialized.
+    test: ["CMD", "pg_isready", "--quiet", "--host=127.0.0.1", "--username=postgres"]
+    interval: 3s
+    timeout: 3s
+    retries: 5
+    start_period: 60s
+
+x-standby: &standby
+  <<: *postgres
+  # pg_basebackup writes pg_control last, so an interrupted copy is repeated.
+  command: [sh, -ec, '[ -s "$$PGDATA/global/pg_control" ] || make-standby; exec postgres']
+  depends_on: [raftproxy1, raftproxy2, raftproxy3]
+
+x-raftproxy: &raftproxy
+  image: raftproxy:latest
+  build:
+    context: ../..
+    dockerfile: deploy/Dockerfile
+    network: ${RAFTPROXY_BUILD_NETWORK:-default}
+    # The first six are passed from the environment of the build, if they are set there.
+    args:
+      - GOPROXY
+      - GONOPROXY
+      - GOSUMDB
+      - GONOSUMDB
+      - GOPRIVATE
+      - GOFLAGS
+      - VERSION=${RAFTPROXY_VERSION:-dev}
+      - REVISION=${RAFTPROXY_REVISION:-unknown}
+  restart: unless-stopped
+  environment: &raftproxy-environment
+    RAFTPROXY_PEERS: 1=raftproxy1:7001,2=raftproxy2:7001,3=raftproxy3:7001
+    RAFTPROXY_RAFT_LISTEN: 0.0.0.0:7001
+    RAFTPROXY_LISTEN: 0.0.0.0:6432
+    RAFTPROXY_UPSTREAM: postgres1:5432,postgres2:5432,postgres3:5432
+    RAFTPROXY_UPSTREAM_PASSWORD: ${MONITOR_PASSWORD:?choose a password for the role raftproxy}
+    RAFTPROXY_DRAIN_TIMEOUT: 30s
+    RAFTPROXY_QUOTA: 256MiB
+  # The table is in /dev/shm. It needs as much as the quota, and more than twice as much while a larger segment replaces the
+  # old one. ipc is shareable, so that another container can use the same /dev/shm and read the table.
+  shm_size: 1gb
+  ipc: shareable
+  # Longer than the drain timeout, so that Docker does not send SIGKILL before it has elapsed.
+  stop_grace_period: 45s
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: [no-new-privileges]
+
+services:
+  # Creates missing certificates, with which the members authenticate each other, and exits. Only this service can access the
+  # authority's key.
+  certs:
+    <<: *raftproxy
+    command: [certs, ensure, --nodes=3, --dir=/certs]
+    environment: {}
+    restart: "no"
+    network_mode: none
+    volumes: ["authority:/certs", "certs1:/certs/member-1", "certs2:/certs/member-2", "certs3:/certs/member-3"]
+
+  # The first primary. After a failover, any of the three servers may be the primary.
+  postgres1:
+    <<: *postgres
+    environment: {<<: *postgres-environment, SERVER: postgres1}
+    volumes:
+      - postgres1:/var/lib/postgresql/data
+      - ./make-standby.sh:/usr/local/bin/make-standby:ro
+      - ./init-primary.sh:/docker-entrypoint-initdb.d/init-primary.sh:ro
+  postgres2:
+    <<: *standby
+    environment: {<<: *postgres-environment, SERVER: postgres2}
+    volumes: ["postgres2:/var/lib/postgresql/data", "./make-standby.sh:/usr/local/bin/make-standby:ro"]
+  postgres3:
+    <<: *standby
+    environment: {<<: *postgres-environment, SERVER: postgres3}
+    volumes: ["postgres3:/var/lib/postgresql/data", "./make-standby.sh:/usr/local/bin/make-standby:ro"]
+
+  raftproxy1:
+    <<: *raftproxy
+    environment:
+      <<: *raftproxy-environment
+      RAFTPROXY_NODE_ID: 1
+      RAFTPROXY_RAFT_TLS_CERT: /certs/member-1/member-1.crt
+      RAFTPROXY_RAFT_TLS_KEY: /certs/member-1/member-1.key
+      RAFTPROXY_RAFT_TLS_CA: /certs/member-1/ca.crt
+    depends_on: {certs: {condition: service_completed_successfully}}
+    ports: ["127.0.0.1:${RAFTPROXY_PORT_1:-6432}:6432"]
+    volumes: ["raft1:/var/lib/raftproxy", "certs1:/certs/member-1:ro"]
+  raftproxy2:
+    <<: *raftproxy
+    environment:
+      <<: *raftproxy-environment
+      RAFTPROXY_NODE_ID: 2
+      RAFTPROXY_RAFT_TLS_CERT: /certs/member-2/member-2.crt
+      RAFTPROXY_RAFT_TLS_KEY: /certs/member-2/member-2.key
+      RAFTPROXY_RAFT_TLS_CA: /certs/member-2/ca.crt
+    depends_on: {certs: {condition: service_completed_successfully}}
+    ports: ["127.0.0.1:${RAFTPROXY_PORT_2:-6433}:6432"]
+    volumes: ["raft2:/var/lib/raftproxy", "certs2:/certs/member-2:ro"]
+  raftproxy3:
+    <<: *raftproxy
+    environment:
+      <<: *raftproxy-environment
+      RAFTPROXY_NODE_ID: 3
+      RAFTPROXY_RAFT_TLS_CERT: /certs/member-3/member-3.crt
+      RAFTPROXY_RAFT_TLS_KEY: /certs/member-3/member-3.key
+      RAFTPROXY_RAFT_TLS_CA: /certs/member-3/ca.crt
+    depends_on: {certs: {condition: service_completed_successfully}}
+    ports: ["127.0.0.1:${RAFTPROXY_PORT_3:-6434}:6432"]
+    volumes: ["raft3:/var/lib/raftproxy", "certs3:/certs/member-3:ro"]
+
+# A member's number belongs to its raft volume. If you remove such a volume, the member must be replaced: see docs/docker.md.
+volumes:
+  postgres1:
+  postgres2:
+  postgres3:
+  raft1:
+  raft2:
+  raft3:
+  authority:
+  certs1:
+  certs2:
+  certs3:
