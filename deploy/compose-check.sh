@@ -382,7 +382,7 @@ hold_lock() {
 # try_lock NODE MILLISECONDS prints "acquired" if it gets check/lock with a higher token than lock_token, or "held".
 try_lock() {
 	local output
-	output=$(sql "$1" "SELECT raftable_lock('check/lock', $2)" 2>&1) || true
+	output=$(sql "$1" "BEGIN; SELECT raftable_lock('check/lock', $2); COMMIT" 2>&1) || true
 	if [[ $output == *'could not obtain raftable lock'* ]]; then
 		say held
 	elif is_token "$output" && is_token "$lock_token" && [ "$output" -gt "$lock_token" ]; then
