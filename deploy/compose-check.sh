@@ -159,6 +159,8 @@ remember_network() {
 
 forget_network() {
 	local bridge
+	# Nothing was recorded if the daemon was already running. Its bridges must stay.
+	[ -n "$forwarding" ] || return 0
 	if [ -n "$forward_policy" ]; then
 		iptables-save 2>/dev/null | grep -v -e DOCKER -e docker0 -e ' br-[0-9a-f]\{12\}' | iptables-restore
 		iptables -P FORWARD "$forward_policy"
@@ -166,9 +168,7 @@ forget_network() {
 	for bridge in $(bridges); do
 		grep -q -x -e "$bridge" <<<"$bridges_before" || ip link delete "$bridge"
 	done
-	if [ -n "$forwarding" ]; then
-		printf '%s' "$forwarding" >/proc/sys/net/ipv4/ip_forward
-	fi
+	printf '%s' "$forwarding" >/proc/sys/net/ipv4/ip_forward
 }
 
 # --- images and containers --------------------------------------------------------------------------------------------
