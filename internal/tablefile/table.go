@@ -104,7 +104,7 @@ func (c *columns) entries(src Source) reading {
 				return do(e, fmt.Errorf("%.40q is not a key and a value: correct or remove the line", fields[0]))
 			case n <= max(c.key, c.value):
 				return do(e, fmt.Errorf("it has only %d columns, without the key or the value", n))
-			case n > c.width && texts(fields[c.width:]) > 0:
+			case n > c.width && (texts(fields[c.width:]) > 0 || c.sign == '='): // a final = may be the padding of base64
 				c.tooWide = true
 				return do(e, fmt.Errorf("it has %d columns where %d should be: put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
 			}

@@ -208,6 +208,9 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"A=$HOME/x\n", equals, "error: a variable"},
 		{`A="x\ny"`, equals, "error: an escape"},
 		{"A=1\nB = 2\n", equals, "error: line 2: it has a blank"},
+		{"A=1\nB=YQ==\n", equals, "error: line 2: it has 4 columns where 2 should be: put quotes around"},
+		{"A=1\nB=YWI=\n", Options{Separator: "=", Format: CSV}, "error: line 2: it has 3 columns"},
+		{"A=\nB=\"YQ==\"\n", Options{Separator: "=", AllRows: true}, "A= | B=YQ=="},
 		{"A=1,2\nB=3,4\n", Options{}, "error: the keys may end at '=' or at ','"},
 		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
 
