@@ -30,7 +30,7 @@ var envSyntax = []struct {
 	{regexp.MustCompile("^[^=]*=\\s*(?:'.*'|`.*`)\\s*(?:#.*)?$|^[^=]*=\\s*'[^']*$"), "a value in single quotes or backticks", "use double quotes"},
 	{regexp.MustCompile(`^[^=]*=(?:\s*"[^"]*"\s*|[^"]*\s)#|^\s+#`), "a comment that does not begin in the first column", "remove the comment"},
 	{regexp.MustCompile(`^[^=]*=(?:.*\$[{(]|(?:.*[^\w$])?\$[A-Za-z_])`), "a variable in the value", "replace it with its value"},
-	{regexp.MustCompile(`^[^=]*=\s*".*\\[n"\\$]`), `an escape with \ in the value`, `write the character itself, and "" for a quote`},
+	{regexp.MustCompile(`^[^=]*=\s*".*\\[nrt"\\$]`), `an escape with \ in the value`, `write the character itself, and "" for a quote`},
 	{regexp.MustCompile(`^\s+[^\s=].*=|^[^=]*(?:\s=|=\s)|=.*\s$`), "a blank around the key or the value", "remove the blank"},
 }
 
@@ -39,11 +39,10 @@ var envSyntax = []struct {
 func checkEnv(src Source, sep separator, o Options) error {
 	in, quoted := bufio.NewReader(src()), false
 	for line := 1; ; line++ {
-		text, err := in.ReadString('\n')
+		text, err := readLine(in)
 		if err != nil && (err != io.EOF || text == "") {
 			return nil // an error occurs again when the entries are read
 		}
-		text = strings.TrimRight(text, "\r\n")
 		if key, value, found := strings.Cut(text, "="); found {
 			if sep.before {
 				key = strings.TrimSuffix(key, " ")
@@ -68,6 +67,24 @@ func checkEnv(src Source, sep separator, o Options) error {
 			return errComment(line)
 		}
 		quoted = quoted != (strings.Count(text, `"`)%2 == 1)
+	}
+}
+
+// readLine returns the next line without its end, which is a newline, a carriage return or both.
+func readLine(in *bufio.Reader) (string, error) {
+	var line []byte
+	for {
+		b, err := in.ReadByte()
+		switch {
+		case err != nil || b == '\n':
+			return string(line), err
+		case b != '\r':
+			line = append(line, b)
+		default:
+			if next, _ := in.Peek(1); string(next) != "\n" {
+				return string(line), nil
+			}
+		}
 	}
 }
 
