@@ -44,13 +44,18 @@ func (s *session) status() SessionStatus {
 		Client: s.address, User: s.user, Database: s.database, Application: s.application, Server: s.server.Address,
 		AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
 	}
-	if _, _, err := net.SplitHostPort(s.address); err != nil {
-		st.Client = "[local]"
-	}
 	if len(s.cancel.key) >= 4 {
 		st.BackendPID = binary.BigEndian.Uint32([]byte(s.cancel.key))
 	}
 	return st
+}
+
+// addressOf returns the address of a client, or "[local]" on a unix socket, where the client can choose any name.
+func addressOf(client net.Addr) string {
+	if client.Network() == "unix" {
+		return "[local]"
+	}
+	return client.String()
 }
 
 // maxName is the length in bytes to which PostgreSQL truncates names, including application_name.

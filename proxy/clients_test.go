@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"io"
 	"net"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -111,6 +112,54 @@ func TestClients(t *testing.T) {
 		if want.Application, want.AgeSeconds = step.application, got[0].AgeSeconds; got[0] != want {
 			t.Errorf("got %+v, want %+v", got[0], want)
 		}
+	}
+}
+
+// TestLocalClient checks that the name of a client's unix socket, which the client chooses, is not shown as an address.
+func TestLocalClient(t *testing.T) {
+	t.Parallel()
+	upstream, dir := listenLoopback(t), t.TempDir()
+	defer upstream.Close()
+	address := &net.UnixAddr{Net: "unix", Name: filepath.Join(dir, "s")}
+	l, err := net.ListenUnix("unix", address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	srv, err := New(Config{Upstream: upstream.Addr().String(), Table: wiretest.NewTable()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	go func() { _ = srv.Serve(l) }()
+	defer func() { _ = srv.Shutdown(context.Background()) }()
+	client, err := net.DialUnix("unix", &net.UnixAddr{Net: "unix", Name: filepath.Join(dir, "10.0.0.7:51234")}, address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	if _, err := client.Write(packetWith("user", "a")); err != nil {
+		t.Fatal(err)
+	}
+	server, err := upstream.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Close()
+	eventually(t, "the session begins", func() bool { return srv.Sessions() == 1 })
+	if got := srv.ListSessions()[0].Client; got != "[local]" {
+		t.Errorf("the client is %q, want [local]", got)
+	}
+}
+
+func TestDeniedChangeIsLoggedAsText(t *testing.T) {
+	lines := make(logLines, 1)
+	srv, err := New(Config{Upstream: "127.0.0.1:1", Table: wiretest.NewTable(), Logger: zerolog.New(lines).Level(zerolog.WarnLevel)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = srv.Shutdown(context.Background()) }()
+	srv.ReportDenied("[local]", "a\u202e", "key", "b\u009b", "admins")
+	if line := string(<-lines); !strings.Contains(line, `"user":"a\\u202e","key":"b\\u009b"`) {
+		t.Errorf("the line is %q", line)
 	}
 }
 

@@ -111,8 +111,8 @@ func (c *calls) permit(ctx context.Context, rules change.Writers, kind string, n
 // ReportDenied logs and counts a change that an access rule has denied. kind is "key" or "lock".
 func (sh *shared) ReportDenied(client, user, kind, name, role string) {
 	sh.counters.denied.Add(1)
-	sh.logLimiter.Pass("denied", sh.logFor(client).Warn()).Str("user", user).Str(kind, name).Str("role", role).
-		Msg("change denied: the user is not a member of the role")
+	sh.logLimiter.Pass("denied", sh.logFor(client).Warn()).Str("user", sqlstate.Printable(user)).
+		Str(kind, sqlstate.Printable(name)).Str("role", role).Msg("change denied: the user is not a member of the role")
 }
 
 // guardedTable is the table for changes. Sessions change the table and acquire locks only through its methods, which
