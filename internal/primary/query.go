@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
@@ -70,9 +69,7 @@ func connect(ctx context.Context, password string, answered *atomic.Bool, dial f
 	}
 	cfg.Password = password
 	cfg.LookupFunc = func(context.Context, string) ([]string, error) { return []string{"localhost"}, nil }
-	cfg.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
-		return pgproto3.NewFrontend(watchedReader{r, answered}, w)
-	}
+	cfg.BuildFrontend = watching(cfg.BuildFrontend, answered) // a wrapper around the connection would disable channel binding
 	dialed := false
 	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {
 		if dialed { // pgconn tries to cancel a query that has timed out
@@ -82,6 +79,11 @@ func connect(ctx context.Context, password string, answered *atomic.Bool, dial f
 		return dial(ctx)
 	}
 	return pgconn.ConnectConfig(ctx, cfg)
+}
+
+// watching returns a function that calls build with a watchedReader.
+func watching[T any](build func(io.Reader, io.Writer) T, read *atomic.Bool) func(io.Reader, io.Writer) T {
+	return func(r io.Reader, w io.Writer) T { return build(watchedReader{r, read}, w) }
 }
 
 // watchedReader sets a flag when it has read anything.
