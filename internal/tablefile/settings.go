@@ -16,9 +16,10 @@ import (
 const preamble = `^(?:[ \t]*(?:#[^\r\n]*)?[\r\n]+)*`
 
 var (
-	envStart  = regexp.MustCompile(preamble + `[ \t]*(?:export[ \t]+)?[A-Za-z_][\w.]*[ \t]*=`)
-	yamlStart = regexp.MustCompile(preamble + `(?:---\s|[\pL_][\pL\d_./-]*:[\s\p{Zs}])`)
-	envKey    = regexp.MustCompile(`^(?:export[ \t]+)?[A-Za-z_]\w*=`)
+	envStart    = regexp.MustCompile(preamble + `[ \t]*(?:export[ \t]+)?[A-Za-z_][\w.]*[ \t]*=`)
+	yamlStart   = regexp.MustCompile(preamble + `(?:---\s|[\pL_][\pL\d_./-]*:[\s\p{Zs}])`)
+	envKey      = regexp.MustCompile(`^(?:export[ \t]+)?[A-Za-z_][\w.]*=[^=]`) // a final = may be the padding of base64
+	upperEnvKey = regexp.MustCompile(`^(?:export[ \t]+\w+|[A-Z_][A-Z\d_]*)=[^=]`)
 )
 
 // envSyntax lists the syntax of .env files that would become part of a key or a value, each with its remedy.
@@ -27,11 +28,13 @@ var envSyntax = []struct {
 	cause, remedy string
 }{
 	{regexp.MustCompile(`^\s*export\s+[^\s=]`), "export before the key", "remove the word"},
+	{regexp.MustCompile(`^\s*(?:declare|typeset|readonly|local|set|SET)\s+[^\s=]`), "a shell command before the key", "remove the command"},
+	{regexp.MustCompile(`^\s*;`), "a comment that begins with ;", "remove the comment"},
 	{regexp.MustCompile("^[^=]*=\\s*(?:'.*'|`.*`)\\s*(?:#.*)?$|^[^=]*=\\s*'[^']*$"), "a value in single quotes or backticks", "use double quotes"},
 	{regexp.MustCompile(`^[^=]*=(?:\s*"[^"]*"\s*|[^"]*\s)#|^\s+#`), "a comment that does not begin in the first column", "remove the comment"},
 	{regexp.MustCompile(`^[^=]*=(?:.*\$[{(]|(?:.*[^\w$])?\$[A-Za-z_])`), "a variable in the value", "replace it with its value"},
 	{regexp.MustCompile(`^[^=]*=\s*".*\\[nrt"\\$]`), `an escape with \ in the value`, `write the character itself, and "" for a quote`},
-	{regexp.MustCompile(`^\s+[^\s=].*=|^[^=]*(?:\s=|=\s)|=.*\s$`), "a blank around the key or the value", "remove the blank"},
+	{regexp.MustCompile(`^[\s\p{Zs}]+[^\s=].*=|^[^=]*(?:[\s\p{Zs}]=|=[\s\p{Zs}])|=.*[\s\p{Zs}]$`), "a blank around the key or the value", "remove the blank"},
 }
 
 // checkEnv returns an error for the first line that has another meaning in a .env file than in columns with the

@@ -273,10 +273,15 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		}
 	}
 	if o.Format == "" && o.Separator == "" {
+		env := envKey
+		if best.own { // the output of export and list is only refused if it looks exactly like a .env file
+			env = upperEnvKey
+		}
 		switch {
+		case best.own && best.sign == '\t':
 		case notTabs != nil && strings.Contains(best.one.Key, "\t"):
 			return nil, fmt.Errorf("%w. If the tabs are part of the keys, use %v", notTabs, best.separator)
-		case best.header == 0 && envKey.MatchString(best.one.Key) && envKey.MatchString(best.last.Key):
+		case best.header == 0 && env.MatchString(best.one.Key) && env.MatchString(best.last.Key):
 			return nil, fmt.Errorf("the keys may end at '=' or at %q: use --separator '=' or %v", best.sign, best.separator)
 		case best.header == 0 && yamlStart.MatchString(best.one.Key) && yamlStart.MatchString(best.last.Key) && !o.explicit():
 			return nil, fmt.Errorf("%w, or use %v if it is CSV", errYAML, best.separator)
