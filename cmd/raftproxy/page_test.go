@@ -150,7 +150,7 @@ func pageStates() []pageState {
 	const waiter = `{"holder":"a client at 10.0.0.8:40112","node":2}`
 	const lock = `{"name":"job","holder":"a client at 10.0.0.7:51234","node":1,"age_seconds":12.4,"waiters":[` + waiter + `]}`
 	const lease = `{"key":"leader","remaining_seconds":8.2,"ttl_seconds":10}`
-	many := `{"locks":[` + strings.Repeat(lock+",", 2000) + `{"name":"` + markup + `","holder":"<b>x</b>","age_seconds":1,"waiters":[` + strings.Repeat(waiter+",", 499) + waiter + `]}],` +
+	many := `{"locks":[` + strings.Repeat(lock+",", 2000) + `{"name":"` + markup + `","holder":"<b>x</b>\n\u202e","age_seconds":1,"waiters":[` + strings.Repeat(waiter+",", 499) + waiter + `]}],` +
 		`"leases":[{"key":"<i>y</i>","remaining_seconds":1,"ttl_seconds":1}` + strings.Repeat(","+lease, 2000) + `]}`
 	return []pageState{
 		{"healthy", healthy, `{"locks":[` + lock + `],"leases":[` + lease + `]}`,
@@ -162,7 +162,7 @@ func pageStates() []pageState {
 			[]string{"Only to PostgreSQL", "no leader is known", "not reachable", "900\u00a0MiB\u00a0behind", "outdated", "foreign", "The locks could not be loaded: no leader"}, []string{"Yes"}},
 		{"full", full, "{}", []string{"the table is full", "no room for new keys"}, []string{"Yes"}},
 		{"many-locks", state(nil, first), many,
-			[]string{"Not certain", markup, "<b>x</b>", "<i>y</i>", "and 497 more", "20 of 2,001 locks", "20 of 2,001 leases"}, []string{"Yes"}},
+			[]string{"Not certain", markup, `<b>x</b>\u000a\u202e`, "<i>y</i>", "and 497 more", "20 of 2,001 locks", "20 of 2,001 leases"}, []string{"Yes"}},
 	}
 }
 
