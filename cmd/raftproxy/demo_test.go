@@ -401,9 +401,18 @@ func TestDemoPatroni(t *testing.T) {
 		t.Helper()
 		waitFor(t, pattern, func() error { return d.says(pattern) })
 		line := regexp.MustCompile(pattern).FindStringSubmatch(d.out.String())[1]
-		if out, err := exec.Command("bash", "-c", line).CombinedOutput(); err != nil {
-			t.Fatalf("%s: %v\n%s", line, err, out)
-		}
+		waitFor(t, line, func() error {
+			out, err := exec.Command("bash", "-c", line).CombinedOutput()
+			if err != nil {
+				t.Fatalf("%s: %v\n%s", line, err, out)
+			}
+			t.Logf("%s:\n%s", line, out)
+			// Patroni refuses if the candidate needs more than two seconds to answer. patronictl then exits with 0.
+			if bytes.Contains(out, []byte("Switchover failed, details: 412")) {
+				return errors.New(string(out))
+			}
+			return nil
+		})
 	}
 	command(`Switch over to another server:\n  (patronictl .*)\n`)
 	command(`Kill it, too:\n  (kill .*)\n`)

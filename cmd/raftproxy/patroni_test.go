@@ -41,7 +41,7 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 		rebuilds := strings.Contains(block, "members replace")
 		if rebuilds || strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
 			waitFor(t, "the standbys replicate", func() error {
-				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), 'standbys' FROM pg_stat_replication WHERE state = 'streaming'"`)
+				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), 'standbys' FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL"`)
 				if out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list"); !strings.Contains(out, "2|standbys") || !strings.Contains(out, "Sync Standby") {
 					return errors.New(out)
 				}

@@ -7,14 +7,17 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/pgtest"
 )
 
 // The tests do not run raftproxy but this test binary, which then only has an admin endpoint. The file
@@ -136,6 +139,47 @@ func TestStart(t *testing.T) {
 	leader, err := g.Leader(t.Context())
 	if err != nil || leader.ID != 2 {
 		t.Errorf("leader: %v, %v", leader, err)
+	}
+}
+
+// TestReplicated checks that a backup, which also streams WAL, does not count as a standby.
+func TestReplicated(t *testing.T) {
+	_, root := dirs(t)
+	g, err := Start(t.Context(), Options{Binary: os.Args[0], Nodes: 2, Dir: root, Replicas: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer closeGroup(t, g, root)
+	primary, standby := g.Nodes()[0], g.Nodes()[1]
+	primary.Listen = primary.Postgres.Addr() // these nodes have no proxy
+	await := func(what string, done func() bool) {
+		t.Helper()
+		for deadline := time.Now().Add(readyLimit); !done(); time.Sleep(20 * time.Millisecond) {
+			if time.Now().After(deadline) {
+				t.Fatalf("timed out waiting until %s", what)
+			}
+		}
+	}
+	await("the standby replicates", func() bool { return g.Replicated(t.Context(), primary) })
+	if err := pgtest.Execute(t.Context(), standby.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()"); err != nil {
+		t.Fatal(err)
+	}
+	await("the standby has disconnected", func() bool { return !g.Replicated(t.Context(), primary) })
+
+	program, err := pgtest.Program("pg_receivewal")
+	if err != nil {
+		t.Fatal(err)
+	}
+	backup := exec.Command(program, "--synchronous", "--directory", t.TempDir(), "--dbname", primary.URL())
+	if err := backup.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = errors.Join(backup.Process.Kill(), backup.Wait()) }()
+	await("the backup streams", func() bool { // without such a row, the statement divides by zero
+		return pgtest.Execute(t.Context(), primary.URL(), "SELECT 1 / count(*) FROM pg_stat_replication WHERE state = 'streaming'") == nil
+	})
+	if g.Replicated(t.Context(), primary) {
+		t.Error("the backup counts as a standby")
 	}
 }
 

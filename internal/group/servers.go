@@ -148,9 +148,13 @@ func (g *Group) Replicated(ctx context.Context, primary *Node) bool {
 		case <-n.Postgres.Done():
 		default:
 			standbys++
+			if g.o.Patroni && n != primary && !n.Postgres.PatroniReplica(ctx) {
+				return false
+			}
 		}
 	}
-	psql, err := pgtest.Psql(ctx, primary.URL(), "-c", "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'")
+	// pg_basebackup also streams, while it creates a standby, but it replays nothing.
+	psql, err := pgtest.Psql(ctx, primary.URL(), "-c", "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL")
 	if err != nil {
 		return false
 	}

@@ -1,8 +1,10 @@
 package pgtest
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -36,10 +38,9 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 		return nil, err
 	}
 	s.patroni = filepath.Join(s.dir, "patroni.yml")
-	api, err := FreePort()
-	if err == nil {
+	if s.api, err = FreePort(); err == nil {
 		programs := filepath.Dir(programIn(s.bin, "pg_rewind")) // has all programs that Patroni needs
-		text := fmt.Sprintf(patroniConfig, o.Name, api, o.Etcd, s.port, s.dir, programs, Superuser, s.password, programIn(s.bin, "psql"), o.SQL)
+		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password, programIn(s.bin, "psql"), o.SQL)
 		err = os.WriteFile(s.patroni, []byte(text), 0o644)
 	}
 	if err != nil {
@@ -51,6 +52,21 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 // PatroniConfig returns the path of the configuration file, which patronictl needs, or "" if Patroni does not manage
 // the server.
 func (s *Server) PatroniConfig() string { return s.patroni }
+
+// PatroniReplica reports whether the server's Patroni regards it as a running standby. Until then, Patroni refuses a
+// switchover to it.
+func (s *Server) PatroniReplica(ctx context.Context) bool {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://127.0.0.1:%d/replica", s.api), nil)
+	if err != nil {
+		return false
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return false
+	}
+	defer response.Body.Close()
+	return response.StatusCode == http.StatusOK
+}
 
 // patroniConfig is a configuration with short times, in which a standby replaces a failed primary after 20 seconds.
 const patroniConfig = `scope: demo

@@ -57,6 +57,7 @@ type Server struct {
 	port     int
 	password string
 	patroni  string // configuration file of Patroni, if it manages the server; see NewPatroni
+	api      int    // port of Patroni's REST API
 
 	mu     sync.Mutex     // held while the server is started or stopped
 	proc   *child.Process // the postmaster, or Patroni
