@@ -17,7 +17,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/local"
+	"github.com/raftproxy/raftproxy/internal/api/local"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/shm"
 )

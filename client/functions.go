@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/local"
+	"github.com/raftproxy/raftproxy/internal/api/local"
 )
 
 // changes reports whether a function changes the table.

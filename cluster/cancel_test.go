@@ -2,11 +2,13 @@ package cluster
 
 import (
 	"context"
+	"encoding/binary"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/cancels"
 	"github.com/raftproxy/raftproxy/cluster/transport"
 )
 
@@ -66,7 +68,7 @@ const soon = 50 * time.Millisecond
 func TestRelayCancel(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
-		client := &oneClient{key: "key", takes: 2 * findLimit}
+		client := &oneClient{key: "key", takes: 2 * cancels.FindLimit}
 		g := startWithClient(t, client)
 		applied := g.nodes[1].Status().AppliedIndex
 		wantRelay(t, g, "key", true, client.takes, client.takes+soon)
@@ -79,7 +81,7 @@ func TestRelayCancel(t *testing.T) {
 		// A dead member delays only requests that no member claims, and only until its link is down.
 		s.isolate(3)
 		wantRelay(t, g, "key", true, client.takes, client.takes+soon)
-		wantRelay(t, g, "unknown", false, findLimit, findLimit)
+		wantRelay(t, g, "unknown", false, cancels.FindLimit, cancels.FindLimit)
 		time.Sleep(5 * time.Second)
 		wantRelay(t, g, "unknown", false, 0, soon)
 		client.wantCanceled(t, 2)
@@ -94,12 +96,12 @@ func TestLateCancel(t *testing.T) {
 		client := &oneClient{key: "key", asked: func() {
 			if cutAfterClaim.Load() {
 				s.Cut(func(from, to string) bool { return from == "1" && to == "2" })
-				time.AfterFunc(claimLimit+soon, func() { s.Cut(nil) })
+				time.AfterFunc(cancels.ClaimLimit+soon, func() { s.Cut(nil) })
 			}
 		}}
 		g := startWithClient(t, client)
 		s.isolate(2)
-		wantRelay(t, g, "key", false, findLimit, findLimit)
+		wantRelay(t, g, "key", false, cancels.FindLimit, cancels.FindLimit)
 		s.Cut(nil)
 		time.Sleep(2 * time.Second)
 		client.wantCanceled(t, 0)
@@ -122,7 +124,7 @@ func TestCancelFlood(t *testing.T) {
 			var all sync.WaitGroup
 			var relayed atomic.Int64
 			for _, id := range through {
-				for range 2 * cancelBurst {
+				for range 2 * cancels.Burst {
 					all.Go(func() {
 						if g.nodes[id].RelayCancel(t.Context(), []byte("key")) {
 							relayed.Add(1)
@@ -131,12 +133,12 @@ func TestCancelFlood(t *testing.T) {
 				}
 			}
 			all.Wait()
-			if relayed.Load() != cancelBurst {
-				t.Errorf("%d requests were passed on, want %d", relayed.Load(), cancelBurst)
+			if relayed.Load() != cancels.Burst {
+				t.Errorf("%d requests were passed on, want %d", relayed.Load(), cancels.Burst)
 			}
-			client.wantCanceled(t, cancelBurst)
+			client.wantCanceled(t, cancels.Burst)
 			client.canceled.Store(0)
-			time.Sleep(cancelBurst * cancelInterval)
+			time.Sleep(cancels.Burst * cancels.Interval)
 		}
 		flood(1)
 		client.takes = time.Second
@@ -152,7 +154,8 @@ func TestCancelFromStranger(t *testing.T) {
 		g := startWithClient(t, client)
 		c := dialRaw(t, g.configs[2].RaftAddress, nil)
 		c.handshake(9, 9, statusMessage{})
-		c.Write(frame('N', cancelNote{kind: noteExecute, claimed: g.nodes[2].cfg.uptime(), key: []byte("key")}.encode()))
+		execute := binary.BigEndian.AppendUint64([]byte("X-request"), uint64(g.nodes[2].cfg.uptime())) // kind, 8 bytes, time of the claim
+		c.Write(frame('N', append(execute, "key"...)))
 		time.Sleep(time.Second)
 		client.wantCanceled(t, 0)
 	})

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -52,7 +53,7 @@ func testRestoreFirstFormat(t *testing.T) {
 				t.Errorf("%s, in place: %v: the content is %v", how, inPlace, content)
 			}
 			g.stopAll()
-			if left, err := os.ReadDir(filepath.Join(cfg.DataDir, raftDir)); err != nil || len(left) != 1 {
+			if left, err := os.ReadDir(filepath.Join(cfg.DataDir, datadir.LogsDir)); err != nil || len(left) != 1 {
 				t.Errorf("%s, in place: %v: the Raft directories are %v, %v", how, inPlace, left, err)
 			}
 		}
@@ -99,7 +100,7 @@ func testRestoreDamagedFirstFormat(t *testing.T) {
 					if strings.Contains(err.Error(), "\n") || err.Error() == "" {
 						t.Errorf("%s, %s %s: the error is not a single line: %q", how, filepath.Base(name), what, err)
 					}
-					if _, err := os.Stat(filepath.Join(cfg.DataDir, seedFile)); err == nil {
+					if _, err := os.Stat(filepath.Join(cfg.DataDir, datadir.SeedFile)); err == nil {
 						t.Errorf("%s, %s %s: it wrote something in spite of the error", how, filepath.Base(name), what)
 					}
 				}
@@ -126,12 +127,12 @@ func TestRestoreDirectoryInUse(t *testing.T) {
 
 func testRestoreDirectoryInUse(t *testing.T) {
 	old := firstFormatDirs(t)["closed"]
-	lock, err := lockDir(filepath.Join(old, lockFile))
+	lock, err := datadir.Lock(old)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer lock.Close()
-	if _, err := RestoreDirectory(newGroup(t, 1, nil).configs[1], old); err == nil || !strings.Contains(err.Error(), errInUse.Error()) {
+	if _, err := RestoreDirectory(newGroup(t, 1, nil).configs[1], old); err == nil || !strings.Contains(err.Error(), datadir.ErrInUse.Error()) {
 		t.Errorf("a directory in use: %v", err)
 	}
 	g := startGroup(t, 1, nil)

@@ -99,7 +99,7 @@ func (t *table) guardsWrites() bool {
 // the level of transactions, and its members know the key space of records if its first members did. A condition on
 // that key space changes neither the state nor the snapshots, so the level of records need not begin for it.
 func (t *table) guardsFromStart() bool {
-	return t.fsm.Level() >= command.LevelTransaction && t.peers.data.identity().FirstLevel >= command.LevelRecords
+	return t.fsm.Level() >= command.LevelTransaction && t.peers.data.Identity().FirstLevel >= command.LevelRecords
 }
 
 // awaitGuards begins the level of records, and waits until all members have applied it. Before that, a member would

@@ -7,7 +7,7 @@ import (
 	"net"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 

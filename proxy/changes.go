@@ -8,10 +8,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/arguments"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+	"github.com/raftproxy/raftproxy/internal/change/jsonline"
 	"github.com/raftproxy/raftproxy/internal/history"
-	"github.com/raftproxy/raftproxy/internal/jsonline"
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )

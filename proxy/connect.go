@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/netloop"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
 

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )

@@ -5,7 +5,7 @@ import (
 	"encoding/hex"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )

@@ -6,10 +6,10 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/raftproxy/raftproxy/internal/arguments"
-	"github.com/raftproxy/raftproxy/internal/netloop"
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 

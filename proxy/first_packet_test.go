@@ -11,8 +11,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // firstPackets are invalid first packets, and valid packets without a session.

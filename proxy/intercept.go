@@ -8,11 +8,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/arguments"
 	"github.com/raftproxy/raftproxy/internal/change"
-	"github.com/raftproxy/raftproxy/internal/netloop"
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 

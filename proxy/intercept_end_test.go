@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"

@@ -3,7 +3,7 @@ package proxy
 import (
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 

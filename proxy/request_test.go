@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // encryptionRequests are ways to request encryption. Each step is one write, after the response to the

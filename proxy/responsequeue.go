@@ -1,7 +1,7 @@
 package proxy
 
 import (
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 )
 
 // entry is a message that was sent to the server and still awaits its response. The low byte is the message

@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/netloop"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
-	"github.com/raftproxy/raftproxy/internal/pgwire"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 

@@ -16,7 +16,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -25,7 +25,7 @@ var rewrite = flag.Bool("rewrite", false, "write the responses of the oracle to 
 
 // oracle is the reference implementation: the functions in SQL, with an ordinary table.
 var oracle = func() string {
-	functions, err := os.ReadFile("../internal/oracle/testdata/functions.sql")
+	functions, err := os.ReadFile("../internal/suites/oracle/testdata/functions.sql")
 	if err != nil {
 		panic(err)
 	}

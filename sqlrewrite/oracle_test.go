@@ -16,14 +16,14 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
 // oracleSQL returns SQL that defines the functions over an ordinary table. They are the reference for all local
 // results.
 func oracleSQL(t *testing.T) string {
-	functions, err := os.ReadFile("../internal/oracle/testdata/functions.sql")
+	functions, err := os.ReadFile("../internal/suites/oracle/testdata/functions.sql")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/child"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
 // usage is the CPU time that the machine has used up to a certain time, and the part that this process and its

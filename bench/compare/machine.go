@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // machine returns a description of the machine, the program versions and the runs.

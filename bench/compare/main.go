@@ -18,7 +18,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 var (

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/certs"
-	"github.com/raftproxy/raftproxy/internal/child"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
 // Names of the candidates in the tables.

@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // turn is the time for which a candidate works before the next one takes its turn. The other load of the

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/bench/outage"
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // roll restarts all nodes one after the other, as described in the docs, while clients of each node set and

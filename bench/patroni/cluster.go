@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/bench/outage"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 const (

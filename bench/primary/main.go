@@ -25,9 +25,9 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/bench/outage"
-	"github.com/raftproxy/raftproxy/internal/child"
-	"github.com/raftproxy/raftproxy/internal/group"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
 var (

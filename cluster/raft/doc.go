@@ -7,5 +7,5 @@
 // the VoteGuard, leaderReads, which answers linearizable reads sooner than the library does, and the
 // checks in network.
 //
-// Package cluster defines the commands, and package internal/raftlog the files of the log.
+// Package cluster defines the commands, and package cluster/internal/raftlog the files of the log.
 package raft

@@ -19,8 +19,8 @@ import (
 	"github.com/lni/vfs"
 	"golang.org/x/sys/unix"
 
-	"github.com/raftproxy/raftproxy/internal/durable"
-	"github.com/raftproxy/raftproxy/internal/raftlog"
+	"github.com/raftproxy/raftproxy/cluster/internal/raftlog"
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
 )
 
 // logStore is the Raft log of this member. It extends the log of package raftlog:

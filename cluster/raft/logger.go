@@ -10,7 +10,7 @@ import (
 	"github.com/lni/dragonboat/v4/logger"
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/internal/repeats"
+	"github.com/raftproxy/raftproxy/internal/sys/repeats"
 )
 
 // raftLog configures the loggers of the library, which are shared by the whole process. They write to the

@@ -6,7 +6,7 @@ import (
 
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/internal/repeats"
+	"github.com/raftproxy/raftproxy/internal/sys/repeats"
 )
 
 func TestRaftLogger(t *testing.T) {

@@ -15,8 +15,8 @@ import (
 	"github.com/rs/zerolog"
 	"golang.org/x/sys/unix"
 
-	"github.com/raftproxy/raftproxy/internal/durable"
-	"github.com/raftproxy/raftproxy/internal/raftlog"
+	"github.com/raftproxy/raftproxy/cluster/internal/raftlog"
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
 )
 
 // Data directories of formats 1 and 2 have a log in the library's own format, which is called Tan. Only

@@ -11,15 +11,10 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
-	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/node"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
-	"github.com/raftproxy/raftproxy/proxy"
 )
-
-// sessionList is the response to GET /v1/sessions.
-type sessionList struct {
-	Sessions []proxy.SessionStatus `json:"sessions"`
-}
 
 type sessionsCmd struct {
 	endpoint `embed:""`
@@ -29,7 +24,7 @@ type sessionsCmd struct {
 // Run prints the sessions of a node.
 func (c *sessionsCmd) Run(s streams) error {
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
-		var list sessionList
+		var list node.SessionList
 		if err := a.Sessions(ctx, &list); err != nil {
 			return err
 		}

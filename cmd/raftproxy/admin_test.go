@@ -15,7 +15,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/node"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // TestCommandsAndSQLAgree uses the table through commands, SQL and shared memory.
@@ -94,10 +95,10 @@ func checkStatus(t *testing.T, g *group.Group) {
 		if leader, err = g.Leader(t.Context()); err != nil {
 			return err
 		}
-		var all []status
+		var all []node.Status
 		for _, n := range g.Nodes() {
 			r := runProgram(t, nil, "status", "--json", "--admin", n.Admin)
-			var s status
+			var s node.Status
 			d := json.NewDecoder(strings.NewReader(r.out))
 			d.DisallowUnknownFields()
 			if err := d.Decode(&s); err != nil || r.code != 0 {

@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster"
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // TestBackup moves a table from one group to another, by a backup and by files of both formats.

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
 )
 

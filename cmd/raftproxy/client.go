@@ -17,8 +17,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/node"
+	"github.com/raftproxy/raftproxy/internal/sys/terminal"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -215,7 +217,7 @@ func (c *listCmd) Run(s streams) error {
 		if err == nil {
 			err = failed
 		}
-		if err == nil && !found && isTerminal(s.err) { // not for scripts
+		if err == nil && !found && terminal.Is(s.err) { // not for scripts
 			report(s.err, fmt.Sprintf("there is no key that begins with %q", c.Prefix))
 		}
 		return err
@@ -315,7 +317,7 @@ func (c *statusCmd) await(s streams) error {
 			return fmt.Errorf("%w: %w", err, last)
 		}
 		last = err
-		var invalid *usageError
+		var invalid *node.SettingsError
 		if err == nil || errors.As(err, &invalid) || time.Now().After(end) {
 			_, _ = out.WriteTo(s.out)
 			return err
@@ -348,7 +350,7 @@ func (c *statusCmd) checkReady(ctx context.Context, a *admin.Client, out io.Writ
 }
 
 // writeStatus writes a status as text.
-func writeStatus(w io.Writer, s status, r admin.Readiness) error {
+func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	state, leader, lag := "ready", "none known", ""
 	if !s.Ready {
 		state = "not ready" // the first problem has the reason
@@ -398,4 +400,10 @@ func writeStatus(w io.Writer, s status, r admin.Readiness) error {
 		_, _ = fmt.Fprintf(t, "PROBLEM\t%s\n", p)
 	}
 	return t.Flush()
+}
+
+// statusOf gets the status of a node.
+func statusOf(ctx context.Context, a *admin.Client) (s node.Status, err error) {
+	err = a.Status(ctx, &s)
+	return s, err
 }

@@ -6,7 +6,7 @@ import (
 	"os/signal"
 	"syscall"
 
-	"github.com/raftproxy/raftproxy/internal/demo"
+	"github.com/raftproxy/raftproxy/internal/sandbox/demo"
 )
 
 type demoCmd struct {

@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 

@@ -14,8 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/config"
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // TestEtcdCertificates replaces the certificates for clients of etcd's API while the node is running. Clients need a
@@ -89,20 +88,4 @@ func TestEtcdSettings(t *testing.T) {
 	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key}, args...)
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or set another one")
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).check(t, 0, "the settings are good\n", "etcd-tls-cert: the certificate is not for db1, so clients of etcd's API refuse it")
-}
-
-// TestEtcdLimits: clients of etcd's API leave most files that SQL sessions need, but they always get some connections.
-func TestEtcdLimits(t *testing.T) {
-	t.Parallel()
-	for limit, want := range map[uint64]uint64{1024: 64, 20_000: 1250, 65_536: 22_668} {
-		if got := etcdOpenFiles(limit, neededFiles(&config.Settings{MaxClients: 10_000})); got != want {
-			t.Errorf("%d of %d files, not %d", got, limit, want)
-		}
-	}
-	for memory, want := range map[config.Size]int{32 << 20: minEtcdConnections, 256 << 20: 128} {
-		limits := etcdLimits(&config.Settings{MemoryLimit: memory})
-		if limits.Connections() != want || limits.Memory != max(int64(memory)/8, minEtcdMemory) {
-			t.Errorf("with %v: %d connections and %d bytes", memory, limits.Connections(), limits.Memory)
-		}
-	}
 }

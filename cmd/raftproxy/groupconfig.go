@@ -7,7 +7,7 @@ import (
 	"slices"
 	"text/tabwriter"
 
-	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/config"
 )
 

@@ -16,9 +16,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/raftproxy/raftproxy/internal/child"
-	"github.com/raftproxy/raftproxy/internal/group"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/cli/runlock"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -89,7 +90,7 @@ func (tu *turns) check(t *testing.T) {
 func supervisorOf(t *testing.T, pid int) int {
 	t.Helper()
 	for _, child := range child.Tree(pid) {
-		if name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", child)); string(name) == supervisorName+"\n" {
+		if name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", child)); string(name) == runlock.SupervisorName+"\n" {
 			return child
 		}
 	}
@@ -122,7 +123,7 @@ func TestLockCommandEnds(t *testing.T) {
 			{"raftproxy lock gets SIGTERM", func(t *testing.T, tu *turns) { send(t, tu.first.Process.Pid, unix.SIGTERM) }, 128 + int(unix.SIGTERM), ""},
 			{"the command is killed", func(t *testing.T, tu *turns) {
 				for _, pid := range child.Tree(tu.supervisor) {
-					if strings.HasPrefix(commandOf(pid), "sh -c setsid") {
+					if strings.HasPrefix(child.Command(pid), "sh -c setsid") {
 						send(t, pid, unix.SIGKILL)
 					}
 				}
@@ -142,7 +143,7 @@ func TestLockCommandEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	tu.check(t)
-	tu.first.wantExit(t, exitLost, "is lost")
+	tu.first.wantExit(t, runlock.ExitLost, "is lost")
 }
 
 // TestLockStopped stops 'raftproxy lock' or its supervisor for longer than the lock lives without them.
@@ -176,7 +177,7 @@ func TestLockStopped(t *testing.T) {
 func staysLocked(t *testing.T, name string, at *group.Node) {
 	t.Helper()
 	for began := time.Now(); time.Since(began) < lockTTL+lockTTL/4; {
-		runProgram(t, nil, "lock", name, "--admin", at.Admin, "--timeout=1s", "--", "true").check(t, exitLocked, "", "It is held by")
+		runProgram(t, nil, "lock", name, "--admin", at.Admin, "--timeout=1s", "--", "true").check(t, runlock.ExitLocked, "", "It is held by")
 	}
 }
 
@@ -197,7 +198,7 @@ func TestLockLeavesDaemon(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitFor(t, "the daemon runs its command", func() error {
-		if got := commandOf(pid); got != "sleep 1000" {
+		if got := child.Command(pid); got != "sleep 1000" {
 			return fmt.Errorf("it runs %q", got)
 		}
 		return nil
@@ -246,7 +247,7 @@ func TestLockSudo(t *testing.T) {
 			sudo, "--ruid=0", "sh", "-c", `while echo first >>"$0"; do sleep 0.01; done`, file)
 		waitForFile(t, file)
 		for _, pid := range child.Tree(supervisorOf(t, l.Process.Pid)) {
-			if strings.HasPrefix(commandOf(pid), "sh -c while") {
+			if strings.HasPrefix(child.Command(pid), "sh -c while") {
 				t.Cleanup(func() { _ = unix.Kill(pid, unix.SIGKILL) })
 				return l, pid
 			}
@@ -268,6 +269,6 @@ func TestLockSudo(t *testing.T) {
 	if err := one.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	l.wantExit(t, exitLost, `may still run while another client has lock "a"`)
+	l.wantExit(t, runlock.ExitLost, `may still run while another client has lock "a"`)
 	send(t, pid, 0)
 }

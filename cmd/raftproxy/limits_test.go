@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/admin"
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // confined returns a script that runs a program in a cgroup, with a memory limit of mib MiB for all of its processes

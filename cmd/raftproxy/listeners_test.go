@@ -20,7 +20,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 var listenersLoad = flag.Int("listeners.load", 1, "factor for the number of changes in TestListeners")

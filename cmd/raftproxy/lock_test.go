@@ -17,7 +17,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"golang.org/x/sys/unix"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/cli/runlock"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // lockRun is a running "raftproxy lock".
@@ -130,8 +131,8 @@ func TestLock(t *testing.T) {
 	begun := filepath.Join(t.TempDir(), "begun")
 	holder := startLocked(t, "busy", "--admin", one.Admin, "--", "sh", "-c", `trap 'exit 3' USR1; echo $RAFTPROXY_LOCK_TOKEN >"$0"; while :; do sleep 0.1; done`, begun)
 	waitForFile(t, begun)
-	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "true").check(t, exitLocked, "", fmt.Sprintf("process %d", holder.Process.Pid))
-	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=300ms", "--", "true").check(t, exitLocked, "", "SQLSTATE 55P03")
+	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "true").check(t, runlock.ExitLocked, "", fmt.Sprintf("process %d", holder.Process.Pid))
+	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=300ms", "--", "true").check(t, runlock.ExitLocked, "", "SQLSTATE 55P03")
 	if _, err := psql(t.Context(), two.URL(), "BEGIN; SELECT raftable_lock('busy', 0); COMMIT"); err == nil || !strings.Contains(err.Error(), "could not obtain") {
 		t.Errorf("a transaction has the lock, too: %v", err)
 	}
@@ -193,7 +194,7 @@ func TestLockSurvivesRestarts(t *testing.T) {
 		}
 	}
 	for time.Since(began) < ttl+ttl/4 { // it is renewed
-		runProgram(t, nil, "lock", "a", "--admin", three.Admin, "--timeout=1s", "--", "true").check(t, exitLocked, "", "It is held by")
+		runProgram(t, nil, "lock", "a", "--admin", three.Admin, "--timeout=1s", "--", "true").check(t, runlock.ExitLocked, "", "It is held by")
 	}
 	if err := os.Remove(begun); err != nil {
 		t.Fatal(err)
@@ -225,7 +226,7 @@ func TestLockLost(t *testing.T) {
 		}
 	}
 	second.wantExit(t, 0, "")
-	first.wantExit(t, exitLost, `lock "a" is lost`)
+	first.wantExit(t, runlock.ExitLost, `lock "a" is lost`)
 	b, err := os.ReadFile(file)
 	if err != nil || !regexp.MustCompile(`^(first\n)+second\n$`).Match(b) {
 		t.Errorf("%v, and the end is %q", err, b[max(0, len(b)-50):])

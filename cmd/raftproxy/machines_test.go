@@ -5,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -161,23 +160,6 @@ until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
 		}
 		t.Logf("the lock is free after %v", time.Since(began))
 	})
-}
-
-// TestNotify acts as the service manager.
-func TestNotify(t *testing.T) {
-	notify("READY=1") // NOTIFY_SOCKET is not set
-	t.Setenv("NOTIFY_SOCKET", filepath.Join(t.TempDir(), "notify"))
-	notify("READY=1") // nothing listens on the socket
-	manager, err := net.ListenPacket("unixgram", os.Getenv("NOTIFY_SOCKET"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = manager.Close() }()
-	notify("READY=1")
-	b := make([]byte, 100)
-	if n, _, err := manager.ReadFrom(b); err != nil || string(b[:n]) != "READY=1" {
-		t.Errorf("%q %v", b[:n], err)
-	}
 }
 
 // TestUnit checks the systemd unit with systemd-analyze.

@@ -12,7 +12,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
-	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/node"
 )
 
 type membersCmd struct {
@@ -65,7 +66,7 @@ func roleOf(m cluster.MemberStatus) string {
 	return "voter"
 }
 
-func describeMember(m cluster.MemberStatus, st status) string {
+func describeMember(m cluster.MemberStatus, st node.Status) string {
 	words := []string{"not reachable"}
 	switch {
 	case m.Self:

@@ -9,19 +9,20 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/config"
-	"github.com/raftproxy/raftproxy/internal/tablefile"
+	"github.com/raftproxy/raftproxy/internal/node"
 )
 
 // offline prepares a command that changes the directory of a member that is not running.
 func offline(s streams, settings *config.Settings) (cluster.Config, error) {
-	if err := check(settings); err != nil {
+	if err := node.Check(settings); err != nil {
 		return cluster.Config{}, err
 	}
 	if err := becomeOwner(settings.DataDir); err != nil {
 		return cluster.Config{}, err
 	}
-	return clusterConfig(settings, newLogger(s.err, settings)), nil
+	return node.ClusterConfig(settings, versionText(), node.NewLogger(s.err, settings)), nil
 }
 
 // printNewGroup prints the result of a command that has made a member the first one of a new group.

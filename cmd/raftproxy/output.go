@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"io"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/sys/terminal"
 )
 
 // writeJSON writes a result as indented JSON.
@@ -24,7 +26,7 @@ type progress struct {
 }
 
 func newProgress(to io.Writer, unit string) *progress {
-	if !interactive(to) {
+	if !terminal.Interactive(to) {
 		to = nil
 	}
 	return &progress{to: to, unit: unit, told: time.Now()}

@@ -9,9 +9,9 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/admin"
-	"github.com/raftproxy/raftproxy/internal/child"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
 // TestRecoverAsRoot runs recover and restore as root. The node, which runs as another user, must be able to use the

@@ -17,8 +17,9 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
-	"github.com/raftproxy/raftproxy/internal/group"
-	"github.com/raftproxy/raftproxy/internal/primary"
+	"github.com/raftproxy/raftproxy/internal/node"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/browser"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
@@ -110,7 +111,7 @@ func TestStatusPage(t *testing.T) {
 // pageState is a state of a group, with the texts that the page must and must not show for it.
 type pageState struct {
 	name        string
-	status      status
+	status      node.Status
 	locks       string // response to GET /v1/locks; the request fails if it is empty
 	want, never []string
 }
@@ -118,13 +119,13 @@ type pageState struct {
 func pageStates() []pageState {
 	const a, b, c = "pg-1.example.net:5432", "pg-2.example.net:5432", "pg-3.example.net:5432"
 	const markup = "<img src=x onerror=alert(1)>"
-	state := func(down error, servers ...primary.Status) status {
-		s := status{Version: "1.0.0", Sessions: 12, Upstream: a + ", " + b + ", " + c, Servers: servers, PostgresUp: down == nil}
+	state := func(down error, servers ...primary.Status) node.Status {
+		s := node.Status{Version: "1.0.0", Sessions: 12, Upstream: a + ", " + b + ", " + c, Servers: servers, PostgresUp: down == nil}
 		s.Status = cluster.Status{Number: 1, Leader: 2, Ready: true, Keys: 2, Usage: 2048, Quota: 256 << 20, DiskFree: 1 << 40, Revision: 1796000000000123, StateHash: "1"}
 		for i := range uint64(3) {
 			s.Members = append(s.Members, cluster.MemberStatus{Number: i + 1, Address: fmt.Sprintf("node-%d.example.net:7001", i+1), Votes: true, Reachable: true, Self: i == 0, Leads: i == 1, Lag: new(i / 2 * 3)})
 		}
-		s.Problems = problemsOf(&s, down)
+		s.Problems = node.Problems(&s, down)
 		return s
 	}
 	first := primary.Status{Address: a, Role: primary.Primary, Timeline: 2}
@@ -142,7 +143,7 @@ func pageStates() []pageState {
 		primary.Status{Address: "[2001:db8::4]:5432", Role: primary.Foreign, Reason: "belongs to another cluster"})
 	noLeader.Ready, noLeader.Leader, noLeader.ReadyReason = false, 0, "no leader is known"
 	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
-	noLeader.Problems = problemsOf(&noLeader, nil)
+	noLeader.Problems = node.Problems(&noLeader, nil)
 	full := healthy
 	full.MemoryFault = "member 2 has no memory"
 	first.Reason = "is presumed to be the primary"

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // network forwards the connections between the nodes of a group, and can cut off one node. Its data is then held

@@ -13,7 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // TestFenceAfterRestore replaces a group several times. Each time the fence table of the recipes accepts the new leader

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/client"
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 var kills = flag.Int("segment.kills", 5, "how often the node is killed while programs read its shared memory")

@@ -16,12 +16,10 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/internal/config"
-	"github.com/raftproxy/raftproxy/internal/group"
-	"github.com/raftproxy/raftproxy/internal/pgprobe"
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // TestAuthThroughTheProxy logs in with every usual method, over every kind of address. PostgreSQL itself asks the
@@ -326,38 +324,5 @@ func TestRunsAsOrdinaryUser(t *testing.T) {
 	cmd.Dir = "/"
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.HasPrefix(string(out), "raftproxy ") {
 		t.Errorf("%v: %s", err, out)
-	}
-}
-
-// TestListenIPv4AndIPv6 checks that a node can listen on all addresses of IPv4 and of IPv6 at the same time,
-// although [::] alone covers both.
-func TestListenIPv4AndIPv6(t *testing.T) {
-	loopback, err := net.Listen("tcp6", "[::1]:0")
-	if err != nil {
-		t.Skipf("there is no IPv6: %v", err)
-	}
-	_ = loopback.Close()
-	free, err := net.Listen("tcp", ":0") // the port must be free on all addresses
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, port, _ := net.SplitHostPort(free.Addr().String())
-	_ = free.Close()
-	for _, listen := range [][]string{{"0.0.0.0:" + port, "[::]:" + port}, {"[::]:" + port, "127.0.0.1:" + port}, {"0.0.0.0:" + port, "[::1]:" + port}, {"[::]:" + port}} {
-		n := newNode(&config.Settings{Listen: listen, Admin: config.Off}, zerolog.Nop())
-		if err := n.bind(); err != nil {
-			t.Errorf("%v: %v", listen, err)
-		}
-		for _, host := range []string{"127.0.0.1", "::1"} {
-			conn, err := net.Dial("tcp", net.JoinHostPort(host, port))
-			if err != nil {
-				t.Errorf("%v: %v", listen, err)
-				continue
-			}
-			_ = conn.Close()
-		}
-		if err := n.closeAll(); err != nil {
-			t.Error(err)
-		}
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
-	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
 const (

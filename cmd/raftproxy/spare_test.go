@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // TestSpareWithoutNode asks a node that does not answer whether it may stop. The command must fail without waiting:

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
 // laterVersion builds a raftproxy that writes sets in a format that this version does not know.

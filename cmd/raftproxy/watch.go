@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/admin"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
 type watchCmd struct {

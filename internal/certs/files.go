@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/durable"
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
 )
 
 // Permissions of files.

@@ -57,7 +57,7 @@ essentials() {
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 
 node_postgres() {
-	have node && (cd internal/compat/testdata &&
+	have node && (cd internal/suites/compat/testdata &&
 		NODE_PATH=/usr/share/nodejs:node/node_modules node -e 'require("pg"), require("pg-cursor")' 2>/dev/null)
 }
 
@@ -98,7 +98,7 @@ drivers() {
 	[ ${#packages[@]} -eq 0 ] || install "${packages[@]}" || one_by_one "${packages[@]}"
 	# Debian's node-pg needs Debian's node. For another node, npm installs the modules.
 	node_postgres || install nodejs node-pg 2>/dev/null && node_postgres ||
-		{ have npm && npm ci --silent --no-audit --no-fund --prefix internal/compat/testdata/node; } ||
+		{ have npm && npm ci --silent --no-audit --no-fund --prefix internal/suites/compat/testdata/node; } ||
 		note 'could not install node-postgres'
 }
 

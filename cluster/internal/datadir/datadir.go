@@ -1,0 +1,120 @@
+// Package datadir manages the data directory of a member: its lock, the identity of the member, and the names of its
+// files. It must not know the running node or other members.
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
+)
+
+// Names in the data directory. The Raft log of a member is in a subdirectory of LogsDir that is named after the
+// member's id.
+const (
+	IdentityFile = "identity.json"
+	LockFile     = "lock"
+	LogsDir      = "raft"
+)
+
+// Dir is a data directory that this process has locked.
+type Dir struct {
+	path string
+	lock *os.File
+
+	mu sync.Mutex // held during a change
+	// id is the content of the identity file, nil before there is a file. It can be read while the disk hangs.
+	id atomic.Pointer[Identity]
+}
+
+// PathError means that the path is not a directory that this member can use.
+type PathError struct {
+	Err    error
+	Remedy string
+}
+
+// Error returns the problem and its remedy.
+func (e *PathError) Error() string { return e.Err.Error() + ": " + e.Remedy }
+
+// ContentError means that the content of the directory cannot be used until an operator has corrected it.
+type ContentError struct{ error }
+
+func permanent(format string, args ...any) error { return ContentError{fmt.Errorf(format, args...)} }
+
+// ErrInUse means that another process has locked the directory.
+var ErrInUse = errors.New("is in use by another process")
+
+// Open locks the directory of the member with the given number, and reads its identity or creates one.
+func Open(path string, number uint64) (d *Dir, err error) {
+	if err = makeDataDir(path); err == nil {
+		d, err = Lock(path)
+	}
+	switch {
+	case errors.Is(err, ErrInUse):
+		return nil, &PathError{fmt.Errorf("%s %w", path, err), "stop that one, or give this member a directory of its own"}
+	case err != nil:
+		var errno syscall.Errno
+		if errors.As(err, &errno) {
+			err = errno
+		}
+		return nil, &PathError{fmt.Errorf("%s cannot be used: %w", path, err), "make it, and give it to the user that raftproxy runs as"}
+	}
+	if err := d.identify(number); err != nil {
+		_ = d.Close()
+		return nil, err
+	}
+	return d, nil
+}
+
+// makeDataDir creates the directory if it does not exist. It syncs the parent directory, so that the new directory
+// survives a power failure.
+func makeDataDir(path string) error {
+	if _, err := os.Stat(path); err == nil {
+		return nil
+	}
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return err
+	}
+	// The user may lack permission to open the parent directory.
+	if err := durable.SyncDir(filepath.Dir(path)); !errors.Is(err, fs.ErrPermission) {
+		return err
+	}
+	return nil
+}
+
+// Lock locks a directory without reading its identity. The lock is released by Close, or when the process ends.
+func Lock(path string) (*Dir, error) {
+	f, err := os.OpenFile(filepath.Join(path, LockFile), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+	if err == nil {
+		return &Dir{path: path, lock: f}, nil
+	}
+	f.Close()
+	if err == unix.EWOULDBLOCK {
+		return nil, ErrInUse
+	}
+	return nil, fmt.Errorf("locking %s: %w", f.Name(), err)
+}
+
+// Close releases the lock and closes its file. Closing alone is not enough: a child process shares the lock between
+// fork and exec.
+func (d *Dir) Close() error {
+	return errors.Join(unix.Flock(int(d.lock.Fd()), unix.LOCK_UN), d.lock.Close())
+}
+
+// Path returns the path of the directory.
+func (d *Dir) Path() string { return d.path }
+
+// Raft returns the directory of the Raft log and the snapshots.
+func (d *Dir) Raft() string { return filepath.Join(d.path, LogsDir, d.Identity().ID.String()) }

@@ -1,0 +1,74 @@
+package datadir
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// TestPendingOnDisk checks that the identity file has separate fields for expected members and for a replacement.
+func TestPendingOnDisk(t *testing.T) {
+	t.Parallel()
+	d, err := Open(t.TempDir(), 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer d.Close()
+	for _, p := range []PendingMember{
+		{Number: 4, Old: 40, New: 41}, {Number: 3, Address: "a:1"}, {Number: 5, Address: "b:1"},
+		{Number: 3, Address: "c:1", Learner: true}, {Number: 2, Old: 20, New: 21, Done: true}, // these replace the first one for 3, and the replacement of 4
+	} {
+		if err := d.NotePending(p); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := d.ForgetPending(5); err != nil {
+		t.Fatal(err)
+	}
+	raw, err := os.ReadFile(filepath.Join(d.path, IdentityFile))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var file struct {
+		Number      uint64            `json:"number"`
+		Expected    []json.RawMessage `json:"expected"`
+		Replacement json.RawMessage   `json:"replacement"`
+	}
+	compact := func(text []byte) string { return strings.Join(strings.Fields(string(text)), "") }
+	if err := json.Unmarshal(raw, &file); err != nil || file.Number != 1 || len(file.Expected) != 1 ||
+		compact(file.Expected[0]) != `{"number":3,"address":"c:1","learner":true}` ||
+		compact(file.Replacement) != `{"number":2,"old":"0000000000000014","new":"0000000000000015","done":true}` {
+		t.Errorf("%v: %s", err, raw)
+	}
+	var again Identity
+	if err := json.Unmarshal(raw, &again); err != nil || !reflect.DeepEqual(again, d.Identity()) {
+		t.Errorf("%v: read back as %+v, was %+v", err, again, d.Identity())
+	}
+}
+
+// TestCloseWhileForking checks that Close releases the lock, although a child process still shares its file.
+func TestCloseWhileForking(t *testing.T) {
+	t.Parallel()
+	path := t.TempDir()
+	d, err := Open(path, 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	inherited, err := unix.FcntlInt(d.lock.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unix.Close(inherited)
+	if err := d.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if d, err = Open(path, 1); err != nil {
+		t.Fatal(err)
+	}
+	d.Close()
+}

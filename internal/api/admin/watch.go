@@ -1,0 +1,93 @@
+package admin
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"net/http"
+	"net/url"
+	"strconv"
+
+	"github.com/raftproxy/raftproxy/internal/change/jsonline"
+	"github.com/raftproxy/raftproxy/internal/history"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// watch streams the changes of keys that begin with a prefix. It begins with the next change, or after a given
+// revision.
+func (s *Server) watch(limited context.Context, r *request) (any, error) {
+	prefix, _ := r.text("prefix")
+	table, lost := r.table, false
+	at := r.number("since", "a revision", 64, table.Revision())
+	if err := r.check(); err != nil {
+		return nil, err
+	}
+	if err := table.Reach(limited, at); err != nil {
+		if lost = asFailure(err).State == sqlstate.SnapshotTooOld; !lost { // the revision is from another group
+			return nil, err
+		}
+	}
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	defer context.AfterFunc(s.ending, cancel)()
+	r.w.Header().Set("Content-Type", "application/jsonl")
+	out := []byte(`{"revision":` + strconv.FormatUint(at, 10) + "}\n") // revision at which the watch begins
+	if lost {
+		at = table.Revision()
+		out = appendLost(out, at)
+	}
+	stream := &streamWriter{ResponseWriter: r.w}
+	for {
+		// Changes are collected first and written afterwards, so that a slow client does not block the table.
+		if len(out) > 0 {
+			if _, err := stream.Write(out); err != nil || http.NewResponseController(r.w).Flush() != nil {
+				return responded{}, nil
+			}
+			out = out[:0]
+		} else if table.Changed(ctx, at) != nil {
+			return responded{}, nil
+		}
+		until, whole := table.Changes(at, func(c *history.Change) bool {
+			if bytes.HasPrefix(c.Key, []byte(prefix)) {
+				out = append(jsonline.AppendChange(out, c), '\n')
+			}
+			return len(out) < watchBytes
+		})
+		at = until
+		if !whole {
+			out = appendLost(out, at)
+		}
+	}
+}
+
+// appendLost appends the line after which the client must read everything again.
+func appendLost(dst []byte, at uint64) []byte {
+	return append(strconv.AppendUint(append(dst, `{"revision":`...), at, 10), `,"lost":true}`+"\n"...)
+}
+
+// watchBytes is the approximate number of bytes that are collected from the table before they are written.
+const watchBytes = 64 << 10
+
+// Watch calls yield for each line of GET /v1/watch, until yield returns an error or the connection ends. If since is
+// nil, the watch begins with the next change.
+func (c *Client) Watch(ctx context.Context, prefix string, since *uint64, yield func(line []byte) error) error {
+	query := url.Values{"prefix": {prefix}}
+	if since != nil {
+		query.Set("since", strconv.FormatUint(*since, 10))
+	}
+	body, err := c.do(ctx, http.MethodGet, "/v1/watch?"+query.Encode(), nil)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = body.Close() }()
+	lines := bufio.NewReader(body)
+	for {
+		line, err := lines.ReadBytes('\n')
+		if err != nil {
+			return c.nodeError(unexpectedEnd(err))
+		}
+		if err := yield(line); err != nil {
+			return err
+		}
+	}
+}

@@ -1,0 +1,170 @@
+package etcd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"iter"
+	"slices"
+	"sort"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
+)
+
+// batchSize is the weight at which a response with changes ends. Only a single change can be larger, or a single
+// transaction if the client accepts no fragments. It is so small that a watch rarely needs more than the allowance of
+// its connection.
+const batchSize = 32 << 10
+
+// position identifies a change in the history.
+type position struct {
+	revision uint64
+	index    int // among the changes with this revision
+}
+
+func (p position) before(other position) bool {
+	return cmp.Or(cmp.Compare(p.revision, other.revision), cmp.Compare(p.index, other.index)) < 0
+}
+
+// startOf returns the index of the first change that has at least the given revision.
+func startOf(changes []cluster.Event, revision uint64) int {
+	return sort.Search(len(changes), func(i int) bool { return changes[i].KV.ModRevision() >= revision })
+}
+
+// backlog describes the changes that the subscriber of a watch has yet to read. It does not refer to the history, so a
+// client that reads slowly keeps no old values in memory.
+type backlog struct {
+	watch     *watch
+	positions []position // empty when all changes have been read
+	searches  bool       // all changes from the last position on have to be searched
+	until     uint64     // last revision
+
+	// originals has the keys that one transaction has changed several times, as they were before it.
+	originals   map[string]*cluster.KeyValue
+	originalsAt uint64
+}
+
+// history returns the part of the history that contains a backlog. If the search in it is long, it begins a scan.
+func (c *call) history(ctx context.Context, b *backlog) ([]cluster.Event, error) {
+	changes, _, _, err := c.kv.Follow(b.positions[0].revision)
+	if err != nil {
+		return nil, err
+	}
+	changes = changes[:startOf(changes, b.until+1)]
+	if b.searches && len(changes) > largeScan {
+		return changes, c.beginScan(ctx)
+	}
+	return changes, nil
+}
+
+// matches returns the indexes of the changes that are in the range of the watch.
+func (b *backlog) matches(changes []cluster.Event) iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for n, p := range b.positions {
+			first := startOf(changes, p.revision) + p.index
+			end := min(first+1, len(changes))
+			if b.searches && n == len(b.positions)-1 {
+				end = len(changes)
+			}
+			for i := first; i < end; i++ {
+				if cluster.InRange(changes[i].KV.Key(), b.watch.key, b.watch.end) && !yield(i) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// firstChanged returns the key of the first change as it is after the transaction, or nil if there are no changes.
+func (b *backlog) firstChanged(changes []cluster.Event) (changed *cluster.KeyValue) {
+	for i := range b.matches(changes) {
+		switch kv := changes[i].KV; {
+		case changed != nil && kv.ModRevision() != changed.ModRevision():
+			return changed
+		case changed == nil || bytes.Equal(kv.Key(), changed.Key()):
+			changed = kv
+		}
+	}
+	return changed
+}
+
+// batch selects the changes for one response.
+type batch struct {
+	indexes []int
+	weight  int64
+	next    int // index of the first change of the next batch, or 0 if this is the last one
+}
+
+// nextBatch selects the next changes of a client's watch.
+func (b *backlog) nextBatch(changes []cluster.Event) (selected batch) {
+	q, last := b.watch.request, uint64(0)
+	noPuts, noDeletes := slices.Contains(q.Filters, pb.WatchCreateRequest_NOPUT), slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE)
+	for i := range b.matches(changes) {
+		kv := changes[i].KV
+		if deleted := kv.Version() == 0; deleted && noDeletes || !deleted && noPuts {
+			continue
+		}
+		more := weight(kv, true)
+		if prev := b.previous(changes, i); prev != nil {
+			more += weight(prev, true)
+		}
+		if selected.weight > 0 && selected.weight+more > batchSize && (q.Fragment || kv.ModRevision() != last) {
+			selected.next = i
+			break
+		}
+		selected.indexes, selected.weight, last = append(selected.indexes, i), selected.weight+more, kv.ModRevision()
+	}
+	return selected
+}
+
+// take removes a batch from the backlog. It returns the response without a header, and the revision for the header.
+func (b *backlog) take(changes []cluster.Event, selected batch) (r *pb.WatchResponse, revision uint64) {
+	r = &pb.WatchResponse{WatchId: b.watch.id, Events: make([]*pb.Event, len(selected.indexes))}
+	for n, i := range selected.indexes {
+		e := &pb.Event{Kv: keyValue(changes[i].KV)}
+		if e.Kv.Version == 0 {
+			e.Type = pb.Event_DELETE
+		}
+		if prev := b.previous(changes, i); prev != nil {
+			e.PrevKv = keyValue(prev)
+		}
+		r.Events[n], revision = e, changes[i].KV.ModRevision()
+	}
+	if selected.next == 0 {
+		b.positions = nil
+		return r, b.until
+	}
+	next := position{revision: changes[selected.next].KV.ModRevision()}
+	next.index = selected.next - startOf(changes, next.revision)
+	for len(b.positions) > 1 && b.positions[0].before(next) {
+		b.positions = b.positions[1:]
+	}
+	b.positions[0], r.Fragment = next, next.revision == revision
+	return r, revision
+}
+
+// previous returns the key of a change as it was before the transaction. It returns nil if the key did not exist, or if
+// the client has not asked for previous values.
+func (b *backlog) previous(changes []cluster.Event, i int) *cluster.KeyValue {
+	if !b.watch.request.PrevKv {
+		return nil
+	}
+	if !repeated(changes[i]) {
+		return changes[i].Prev
+	}
+	if revision := changes[i].KV.ModRevision(); revision != b.originalsAt {
+		b.originals, b.originalsAt = make(map[string]*cluster.KeyValue), revision
+		for _, change := range slices.Backward(changes[startOf(changes, revision):startOf(changes, revision+1)]) {
+			if _, changedLater := b.originals[string(change.KV.Key())]; changedLater || repeated(change) {
+				b.originals[string(change.KV.Key())] = change.Prev
+			}
+		}
+	}
+	return b.originals[string(changes[i].KV.Key())]
+}
+
+// repeated reports whether a change replaces a value that the same transaction has put.
+func repeated(change cluster.Event) bool {
+	return change.Prev != nil && change.Prev.ModRevision() == change.KV.ModRevision()
+}

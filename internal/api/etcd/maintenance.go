@@ -1,0 +1,135 @@
+package etcd
+
+import (
+	"context"
+	"encoding/binary"
+	"hash/crc32"
+	"net"
+	"net/url"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
+)
+
+// Clients get these versions. The first one is the release of etcd with the same behavior. Clients choose their calls
+// by it, and some refuse servers that are older than their previous minor release.
+const (
+	version        = "3.6.12"
+	clusterVersion = "3.6.0"
+)
+
+// memberList returns the members with the URLs that clients can use. Patroni connects to these URLs.
+func (s *Server) memberList(context.Context, *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	r := &pb.MemberListResponse{Header: s.header(s.kv.Revision())}
+	_, self, _ := s.kv.Self()
+	_, all := s.kv.Members()
+	for _, m := range all {
+		member := &pb.Member{ID: m.ID, Name: m.Name, PeerURLs: []string{"http://" + m.Address}, IsLearner: m.Learner}
+		if m.URL != "" && (m.ID == self || !onlyLocal(m)) {
+			member.ClientURLs = []string{m.URL}
+		}
+		r.Members = append(r.Members, member)
+	}
+	return r, nil
+}
+
+// onlyLocal reports whether only clients on the member's own machine can use its URL. Elsewhere, the URL would lead to
+// another member.
+func onlyLocal(m cluster.KVMember) bool {
+	u, err := url.Parse(m.URL)
+	host, _, _ := net.SplitHostPort(m.Address)
+	return err == nil && isLoopback(u.Hostname()) && !isLoopback(host)
+}
+
+func isLoopback(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
+
+func (s *Server) status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	header := s.header(s.kv.Revision())
+	leader, members := s.kv.Members()
+	used, quota := s.kv.Usage()
+	r := &pb.StatusResponse{
+		Header: header, Version: version, DbSize: used, DbSizeInUse: used, DbSizeQuota: quota,
+		Leader: leader, RaftTerm: header.RaftTerm, RaftIndex: s.kv.Applied(), RaftAppliedIndex: s.kv.Applied(),
+	}
+	for _, m := range members {
+		r.IsLearner = r.IsLearner || m.ID == header.MemberId && m.Learner
+	}
+	if leader == 0 {
+		r.Errors = append(r.Errors, errNoLeader.text)
+	}
+	if blocked := s.kv.Writable(); blocked != nil {
+		for _, a := range s.alarms(blocked) {
+			r.Errors = append(r.Errors, a.String())
+		}
+		r.Errors = append(r.Errors, describeBlocked(blocked))
+	}
+	return r, nil
+}
+
+// describeBlocked explains an error of cluster.KV.Writable.
+func describeBlocked(blocked error) string {
+	return "writes are blocked, and so is Patroni's failover: " + blocked.Error()
+}
+
+// lacksSpace reports whether a result of cluster.KV.Writable means that the quota, the memory or the disk is full.
+func lacksSpace(blocked error) bool { return blocked != nil && asStatus(blocked) == errNoSpace }
+
+// alarms returns the alarms of this member for a result of cluster.KV.Writable.
+func (s *Server) alarms(blocked error) []*pb.AlarmMember {
+	if !lacksSpace(blocked) {
+		return nil
+	}
+	_, member, _ := s.kv.Self()
+	return []*pb.AlarmMember{{MemberID: member, Alarm: pb.AlarmType_NOSPACE}}
+}
+
+// alarm lists the alarms of this member. Clients can neither activate nor disarm them: an alarm ends with its cause.
+func (s *Server) alarm(_ context.Context, q *pb.AlarmRequest) (*pb.AlarmResponse, error) {
+	r := &pb.AlarmResponse{Header: s.header(s.kv.Revision())}
+	if q.Action == pb.AlarmRequest_GET && q.Alarm != pb.AlarmType_CORRUPT {
+		r.Alarms = s.alarms(s.kv.Writable())
+	}
+	return r, nil
+}
+
+// hashKV returns a hash of all keys at a revision. It is equal on all members.
+func (c *call) hashKV(ctx context.Context, q *pb.HashKVRequest) (*pb.HashKVResponse, error) {
+	if err := c.beginScan(ctx); err != nil { // a few keys can have large values
+		return nil, err
+	}
+	all, revision, err := c.kv.Range([]byte{0}, []byte{0}, uint64(max(0, q.Revision)))
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.HashKVResponse{Header: c.header(revision), HashRevision: q.Revision, CompactRevision: int64(c.firstRevision())}
+	if q.Revision <= 0 {
+		r.HashRevision = int64(revision)
+	}
+	hash := crc32.New(crc32.MakeTable(crc32.Castagnoli))
+	var numbers []byte
+	for _, kv := range all {
+		numbers = numbers[:0]
+		for _, n := range []uint64{uint64(len(kv.Key())), uint64(len(kv.Value())), kv.CreateRevision(), kv.ModRevision(), kv.Version(), kv.Lease()} {
+			numbers = binary.AppendUvarint(numbers, n)
+		}
+		for _, part := range [][]byte{numbers, kv.Key(), kv.Value()} {
+			_, _ = hash.Write(part) // never fails
+		}
+	}
+	r.Hash = hash.Sum32()
+	return r, nil
+}
+
+// defragment has nothing to do: the keys are in memory. Scripts that maintain an etcd server call it regularly.
+func (s *Server) defragment(context.Context, *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
+	return &pb.DefragmentResponse{}, nil
+}
+
+func (s *Server) authStatus(context.Context, *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
+	return &pb.AuthStatusResponse{Header: s.header(s.kv.Revision()), AuthRevision: 1}, nil
+}
+
+// authenticate returns the error of an etcd server without users. Patroni then continues without a password.
+func (s *Server) authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	return nil, errAuthNotEnabled
+}

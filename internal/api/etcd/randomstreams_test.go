@@ -1,0 +1,283 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
+)
+
+// side is one of the servers of a comparison. Its methods take and return the revisions of etcd.
+type side struct {
+	ctx      context.Context
+	client   *grpcClient
+	distance int64
+	now      int64 // latest revision in a response
+	text     strings.Builder
+}
+
+// compareSides runs the same steps on both servers, and compares the messages that the steps have recorded.
+func (c *comparison) compareSides(name string, request proto.Message, steps func(*side) error) error {
+	ctx, cancel := context.WithTimeout(c.t.Context(), limit)
+	defer cancel()
+	var sides [2]side
+	requireLeader := c.chance(50)
+	for i := range sides {
+		s := &sides[i]
+		s.ctx, s.client, s.distance = ctx, c.grpc[i].(*grpcClient), int64(i)*c.distance
+		if requireLeader {
+			s.client = s.client.requiringLeader()
+		}
+		if err := steps(s); err != nil {
+			return fmt.Errorf("%s %v: server %d: %w", name, request, i, err)
+		}
+	}
+	c.now = max(c.now, sides[0].now)
+	c.results[name]++
+	return difference(name, request, sides[0].text.String(), sides[1].text.String())
+}
+
+func (s *side) record(m proto.Message) {
+	normalize(m)
+	s.text.WriteString(protojson.Format(m))
+}
+
+func (s *side) translate(request proto.Message) proto.Message {
+	request = proto.Clone(request)
+	shift(request.ProtoReflect(), s.distance)
+	return request
+}
+
+// call sends requests for keys, one after the other.
+func (s *side) call(requests ...proto.Message) error {
+	for _, q := range requests {
+		name := strings.NewReplacer("Request", "", "Compaction", "Compact").Replace(string(proto.MessageName(q).Name()))
+		r := responseOf(q)
+		if err := s.client.call(s.ctx, methodNamed("etcdserverpb.KV/"+name), s.translate(q), r); err != nil {
+			return err
+		}
+		s.now = r.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().Revision - s.distance
+	}
+	return nil
+}
+
+// sideStream is a streaming call, which ends with the comparison.
+type sideStream struct {
+	*side
+	requests io.Writer
+	response *http.Response
+}
+
+func (s *side) open(name string, first proto.Message) (*sideStream, error) {
+	body, requests := io.Pipe()
+	context.AfterFunc(s.ctx, func() { requests.Close() })
+	go func() {
+		_, _ = requests.Write(frame(s.translate(first))) // fails if the call does
+		if _, more := first.(*pb.WatchRequest); !more {
+			requests.Close()
+		}
+	}()
+	response, err := s.client.begin(s.ctx, name, body)
+	if err == nil {
+		context.AfterFunc(s.ctx, func() { response.Body.Close() })
+	}
+	return &sideStream{s, requests, response}, err
+}
+
+func (s *sideStream) receive(response proto.Message) error {
+	err := next(s.response, response)
+	shift(response.ProtoReflect(), -s.distance)
+	return err
+}
+
+// watch opens a stream with a watch, and waits until the watch exists.
+func (s *side) watch(q *pb.WatchCreateRequest) (*sideStream, error) {
+	stream, err := s.open("etcdserverpb.Watch/Watch", create(q))
+	if err != nil {
+		return nil, err
+	}
+	return stream, stream.recordNext()
+}
+
+func (s *sideStream) recordNext() error {
+	r := &pb.WatchResponse{}
+	err := s.receive(r)
+	s.record(r)
+	return err
+}
+
+// recordEvents records the events up to a revision that has one, or the cancellation of the watch. The servers may
+// divide the events differently, but they must mark the responses that end within a transaction as fragments.
+func (s *sideStream) recordEvents(until int64) (canceled bool, err error) {
+	for last, fragment := int64(0), false; last < until || fragment; {
+		r := &pb.WatchResponse{}
+		switch err := s.receive(r); {
+		case err != nil:
+			return false, err
+		case r.Canceled:
+			r.Header = nil // etcd's has no revision
+			s.record(r)
+			return true, nil
+		case len(r.Events) == 0 || (r.Events[0].Kv.ModRevision == last) != fragment || proto.Size(r) > maxMessage:
+			return false, fmt.Errorf("after revision %d with fragment %v: %d bytes: %.300v", last, fragment, proto.Size(r), r)
+		}
+		for _, e := range r.Events {
+			if e.PrevKv != nil && len(e.PrevKv.Value) > 100 {
+				e.PrevKv.Value = fmt.Append(nil, len(e.PrevKv.Value))
+			}
+			s.record(e)
+		}
+		last, fragment = r.Events[len(r.Events)-1].Kv.ModRevision, r.Fragment
+	}
+	return false, nil
+}
+
+// compareWatch watches a random range from a random revision on, which may be compacted. A put and a delete of a key in
+// the range mark the end of the past changes. The watch must then answer a progress request, and survive a compaction.
+func (c *comparison) compareWatch() error {
+	q := &pb.WatchCreateRequest{PrevKv: c.chance(50), Fragment: c.chance(30), StartRevision: c.revision()}
+	if q.StartRevision == c.compacted { // etcd has lost some details of these changes
+		q.StartRevision++
+	}
+	q.Key, q.RangeEnd = c.key(), []byte(pick(c.r, "", "\x00", "\xff"))
+	last := []byte("~")
+	if len(q.RangeEnd) == 0 || string(q.Key) > "~" {
+		q.RangeEnd, last = nil, q.Key
+	}
+	if c.chance(30) {
+		q.Filters = []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_FilterType(c.r.IntN(2))}
+	}
+	mark := []proto.Message{&pb.PutRequest{Key: last}, &pb.DeleteRangeRequest{Key: last}}
+	lag := int64(0) // from the last event of the mark to its end
+	if slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE) {
+		lag = 1
+	}
+	compacts, future := c.chance(30), c.recent && c.chance(50)
+	return c.compareSides("watch", q, func(s *side) error {
+		if err := s.call(mark...); err != nil {
+			return err
+		}
+		stream, err := s.watch(q)
+		if err != nil {
+			return err
+		}
+		if canceled, err := stream.recordEvents(s.now - lag); canceled || err != nil {
+			return err
+		}
+		if err := stream.recordProgress(future); err != nil || !compacts {
+			return err
+		}
+		if err := s.call(&pb.PutRequest{Key: []byte("A")}, &pb.DeleteRangeRequest{Key: []byte("A")}); err != nil {
+			return err
+		}
+		c.compacted = s.now
+		if err := errors.Join(s.call(&pb.CompactionRequest{Revision: s.now}), s.call(mark...)); err != nil {
+			return err
+		}
+		_, err = stream.recordEvents(s.now - lag)
+		return err
+	})
+}
+
+// recordProgress records the response to a progress request. If future is set, it repeats the request while the stream
+// also has a watch that has not started.
+func (s *sideStream) recordProgress(future bool) error {
+	if _, err := s.requests.Write(frame(progressRequest)); err != nil {
+		return err
+	}
+	if err := s.recordNext(); err != nil || !future {
+		return err
+	}
+	cancel := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 1}}}
+	later := s.translate(create(&pb.WatchCreateRequest{Key: []byte("A"), StartRevision: s.now + 50}))
+	if _, err := s.requests.Write(slices.Concat(frame(later), frame(progressRequest), frame(cancel))); err != nil {
+		return err
+	}
+	return errors.Join(s.recordNext(), s.recordNext())
+}
+
+// compareFragments watches a delete whose previous values are too large for one message.
+func (c *comparison) compareFragments() error {
+	q := &pb.WatchCreateRequest{Key: []byte("F/"), RangeEnd: []byte("F0"), PrevKv: true, Fragment: true}
+	var puts []proto.Message
+	for i := range 4 + c.r.IntN(3) {
+		puts = append(puts, &pb.PutRequest{Key: fmt.Append(nil, "F/", i), Value: make([]byte, 550_000+c.r.IntN(100_000))})
+	}
+	return c.compareSides("fragments", q, func(s *side) error {
+		if err := s.call(puts...); err != nil {
+			return err
+		}
+		stream, err := s.watch(q)
+		if err != nil {
+			return err
+		}
+		if err := s.call(&pb.DeleteRangeRequest{Key: q.Key, RangeEnd: q.RangeEnd}); err != nil {
+			return err
+		}
+		if _, err := stream.recordEvents(s.now); err != nil {
+			return err
+		}
+		c.compacted = s.now + 1 // so that later calls do not read the large values
+		return s.call(&pb.PutRequest{Key: []byte("A")}, &pb.CompactionRequest{Revision: c.compacted})
+	})
+}
+
+// compareObserve observes an election whose candidates proclaim random values, and resign in order. Before each
+// resignation, it waits for the observer, since an observer may skip leaders.
+func (c *comparison) compareObserve() error {
+	q := &pb.LeaderRequest{Name: []byte("E")}
+	terms := make([][]*pb.PutRequest, 2+c.r.IntN(2)) // the puts while each candidate is the leader
+	key := func(candidate int) []byte { return fmt.Append(nil, "E/", 9-candidate) }
+	for leader := range terms {
+		for range c.r.IntN(8) {
+			terms[leader] = append(terms[leader], &pb.PutRequest{Key: key(leader + c.r.IntN(len(terms)-leader)), Value: c.value()})
+		}
+	}
+	return c.compareSides("observe", q, func(s *side) error {
+		for candidate := range terms {
+			if err := s.call(&pb.PutRequest{Key: key(candidate)}); err != nil {
+				return err
+			}
+		}
+		stream, err := s.open("v3electionpb.Election/Observe", q)
+		if err != nil {
+			return err
+		}
+		for leader, puts := range terms {
+			if err := stream.recordLeaders(1); err != nil {
+				return err
+			}
+			proclaimed := 0
+			for _, put := range puts {
+				if string(put.Key) == string(key(leader)) {
+					proclaimed++
+				}
+				err = errors.Join(err, s.call(put))
+			}
+			if err := errors.Join(err, stream.recordLeaders(proclaimed), s.call(&pb.DeleteRangeRequest{Key: key(leader)})); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// recordLeaders records the keys in the next responses to an observer.
+func (s *sideStream) recordLeaders(count int) error {
+	for range count {
+		r := &pb.LeaderResponse{}
+		if err := s.receive(r); err != nil {
+			return err
+		}
+		s.record(r.Kv)
+	}
+	return nil
+}

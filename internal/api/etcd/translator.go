@@ -1,0 +1,174 @@
+package etcd
+
+import (
+	"cmp"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
+)
+
+// Limits for transactions. The first one is etcd's default. The cluster sets the others.
+const (
+	maxOperations   = 128
+	maxTransactions = 64 // nested ones and the outer one
+	maxDepth        = 16
+)
+
+// translator translates a transaction for the cluster, and checks it. If a transaction has several errors, the client
+// must get the same one as from etcd.
+type translator struct {
+	count  int   // transactions so far
+	late   error // first error that etcd would only find when it executes the transaction
+	writes bool  // a branch has a put or a delete
+	// ranges has the ranges of all conditions and operations, except for single keys and earlier revisions.
+	ranges []keyRange
+	past   []pastRange
+}
+
+type keyRange struct{ key, end []byte }
+
+// pastRange is a range at an earlier revision. It is read before the transaction, because that can fail.
+type pastRange struct {
+	request   *pb.RangeRequest
+	operation *cluster.Operation // its placeholder in the translated transaction
+}
+
+// txn translates a transaction that may have up to limit operations. Nested transactions may only have as many as are
+// left by the largest list of the outer one.
+func (t *translator) txn(q *pb.TxnRequest, limit, depth int) (out cluster.Txn, err error) {
+	most := max(len(q.Compare), len(q.Success), len(q.Failure))
+	if most > limit {
+		return out, errTooManyOps
+	}
+	if t.count++; t.count > maxTransactions || depth > maxDepth {
+		return out, errTooManyOps
+	}
+	for _, c := range q.Compare {
+		if len(c.Key) == 0 {
+			return out, errEmptyKey
+		}
+		condition, always, err := condition(c)
+		if err != nil {
+			t.failLate(err)
+		}
+		if !always {
+			t.cover(c.Key, c.RangeEnd)
+			out.If = append(out.If, condition)
+		}
+	}
+	if out.Then, err = t.branch(q.Success, limit-most, depth); err == nil {
+		out.Else, err = t.branch(q.Failure, limit-most, depth)
+	}
+	return out, err
+}
+
+func (t *translator) failLate(err error) { t.late = cmp.Or(t.late, err) }
+
+func (t *translator) cover(key, end []byte) {
+	if len(end) > 0 {
+		t.ranges = append(t.ranges, keyRange{key, end})
+	}
+}
+
+func (t *translator) branch(branch []*pb.RequestOp, limit, depth int) ([]cluster.Operation, error) {
+	all := make([]cluster.Operation, len(branch))
+	for i, op := range branch {
+		err := error(errKeyNotFound)
+		switch o := op.Request.(type) {
+		case *pb.RequestOp_RequestRange:
+			err = t.rangeOperation(o.RequestRange, &all[i])
+		case *pb.RequestOp_RequestPut:
+			all[i], err = putOperation(o.RequestPut)
+			t.writes = true
+		case *pb.RequestOp_RequestDeleteRange:
+			all[i], err = deleteOperation(o.RequestDeleteRange)
+			t.writes = true
+			t.cover(o.RequestDeleteRange.GetKey(), o.RequestDeleteRange.GetRangeEnd())
+		case *pb.RequestOp_RequestTxn:
+			var nested cluster.Txn
+			nested, err = t.txn(o.RequestTxn, limit, depth+1)
+			all[i] = cluster.Nested(nested)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}
+
+func (t *translator) rangeOperation(q *pb.RangeRequest, out *cluster.Operation) error {
+	if q.Revision > 0 {
+		*out = cluster.Get(q.Key, nil)
+		t.past = append(t.past, pastRange{q, out})
+	} else {
+		*out = cluster.Get(q.Key, q.RangeEnd)
+		t.cover(q.Key, q.RangeEnd)
+	}
+	t.failLate(checkSize(q.Key, q.RangeEnd))
+	return checkRange(q)
+}
+
+func putOperation(q *pb.PutRequest) (cluster.Operation, error) {
+	switch {
+	case len(q.Key) == 0:
+		return cluster.Operation{}, errEmptyKey
+	case q.IgnoreValue && len(q.Value) > 0:
+		return cluster.Operation{}, errValueProvided
+	case q.IgnoreLease && q.Lease != 0:
+		return cluster.Operation{}, errLeaseProvided
+	}
+	return cluster.Put(q.Key, q.Value, uint64(q.Lease), q.IgnoreValue, q.IgnoreLease), checkSize(q.Key, nil)
+}
+
+func deleteOperation(q *pb.DeleteRangeRequest) (cluster.Operation, error) {
+	if len(q.Key) == 0 {
+		return cluster.Operation{}, errEmptyKey
+	}
+	return cluster.Delete(q.Key, q.RangeEnd), checkSize(q.Key, q.RangeEnd)
+}
+
+func checkSize(key, end []byte) error {
+	if len(key) > maxKey || len(end) > maxKey {
+		return errTooLarge
+	}
+	return nil
+}
+
+var relations = map[pb.Compare_CompareResult]cluster.Relation{
+	pb.Compare_EQUAL: cluster.Equal, pb.Compare_NOT_EQUAL: cluster.NotEqual, pb.Compare_LESS: cluster.Less, pb.Compare_GREATER: cluster.Greater,
+}
+
+// condition translates a comparison. always is true if the comparison holds for all keys.
+func condition(c *pb.Compare) (translated cluster.Condition, always bool, err error) {
+	relation, known := relations[c.Result]
+	if !known { // etcd ignores them, too
+		return translated, true, nil
+	}
+	if err := checkSize(c.Key, c.RangeEnd); err != nil {
+		return translated, false, err
+	}
+	var target cluster.Target
+	var number int64
+	switch c.Target {
+	case pb.Compare_VALUE:
+		return cluster.Compare(cluster.Value, relation, c.Key, c.RangeEnd, c.GetValue(), 0), false, nil
+	case pb.Compare_VERSION:
+		target, number = cluster.Version, c.GetVersion()
+	case pb.Compare_CREATE:
+		target, number = cluster.CreateRevision, c.GetCreateRevision()
+	case pb.Compare_MOD:
+		target, number = cluster.ModRevision, c.GetModRevision()
+	case pb.Compare_LEASE:
+		return cluster.Compare(cluster.LeaseID, relation, c.Key, c.RangeEnd, nil, uint64(c.GetLease())), false, nil
+	default:
+		return translated, false, &statusError{invalidArgument, "etcdserver: unknown comparison " + c.Target.String()}
+	}
+	if number >= 0 {
+		return cluster.Compare(target, relation, c.Key, c.RangeEnd, nil, uint64(number)), false, nil
+	}
+	// The cluster has no negative numbers. All attributes are greater than them.
+	if relation == cluster.Greater || relation == cluster.NotEqual {
+		return translated, true, nil
+	}
+	return cluster.Compare(target, cluster.Less, c.Key, nil, nil, 0), false, nil // never holds
+}

@@ -1,0 +1,321 @@
+package local
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+	"github.com/raftproxy/raftproxy/internal/history"
+	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+const (
+	null = math.MaxUint32
+	// maxResponses limits the total size in bytes of all responses at a time.
+	maxResponses = 256 << 20
+)
+
+// function is a function that programs can call. Omitted arguments are NULL, which is the default of each optional
+// argument.
+type function struct {
+	least, most int // number of arguments
+	// value is set if the first argument is a key. It returns the only value of the response, within the time limit.
+	value func(s *Server, ctx context.Context, args [][]byte) ([]byte, error)
+	// rows is set otherwise. It returns the whole response, and applies the time limit itself.
+	rows func(s *Server, ctx context.Context, c *peer, r request, args [][]byte) ([]byte, error)
+}
+
+var functions = map[string]function{
+	"raftable":         {least: 2, most: 2, value: (*Server).set},
+	"raftable_cas":     {least: 3, most: 3, value: (*Server).compareAndSet},
+	"raftable_lease":   {least: 2, most: 4, value: (*Server).lease},
+	"raftable_deny":    {least: 5, most: 5, value: (*Server).deny},
+	"raftable_writer":  {least: 1, most: 1, rows: (*Server).writer},
+	"raftable_lock":    {least: 1, most: 2, rows: (*Server).lock},
+	"raftable_changes": {least: 0, most: 3, rows: (*Server).changes},
+}
+
+// call runs a function. It checks that the arguments are UTF-8.
+func (s *Server) call(ctx context.Context, c *peer, r request) ([]byte, error) {
+	name := string(r.key)
+	if !c.maySet && name != "raftable_changes" {
+		return nil, errMayNotSet
+	}
+	args, err := Texts(r.value)
+	if err != nil {
+		return nil, refuse(sqlstate.ProtocolViolation, err.Error())
+	}
+	for _, a := range args {
+		if e := sqlstate.CheckText(a); e != nil {
+			return nil, e
+		}
+	}
+	name, args, r.user = cutUser(name, args)
+	f, found := functions[name]
+	if !found || len(args) < f.least || len(args) > f.most {
+		return nil, refuse(sqlstate.UndefinedFunction, fmt.Sprintf("there is no function %.64q with %d arguments", name, len(args)))
+	}
+	args = append(args, make([][]byte, f.most-len(args))...)
+	if f.rows != nil {
+		return f.rows(s, ctx, c, r, args)
+	}
+	if args[0] == nil {
+		return nil, arguments.NullKey
+	}
+	ctx, cancel := context.WithTimeout(ctx, r.limit)
+	defer cancel()
+	var value []byte
+	err = s.guard(ctx, r.user, args[0], func(ctx context.Context) (err error) {
+		value, err = f.value(s, ctx, args)
+		return err
+	})
+	return row(name, value), err
+}
+
+func (s *Server) set(ctx context.Context, args [][]byte) ([]byte, error) {
+	if args[1] == nil {
+		return []byte{}, s.o.Table.Delete(ctx, args[0])
+	}
+	return []byte{}, s.o.Table.Set(ctx, args[0], args[1])
+}
+
+func (s *Server) compareAndSet(ctx context.Context, args [][]byte) ([]byte, error) {
+	result, err := s.change(ctx, change.Change{Kind: change.CompareAndSet, Key: args[0], Expected: args[1], Value: args[2]})
+	if result.Set {
+		return []byte("t"), err
+	}
+	return []byte("f"), err
+}
+
+func (s *Server) lease(ctx context.Context, args [][]byte) ([]byte, error) {
+	ttl, token := arguments.Lease(args[2], args[3])
+	result, err := s.change(ctx, change.Change{Kind: change.Lease, Key: args[0], Value: args[1], TTL: ttl, Token: token})
+	return number(result.Token), err
+}
+
+func (s *Server) change(ctx context.Context, c change.Change) (result change.Result, err error) {
+	results, err := s.o.Table.ChangeAll(ctx, []change.Change{c})
+	if err != nil {
+		return result, err
+	}
+	return results[0], nil
+}
+
+// lock acquires a lock for the connection.
+func (s *Server) lock(ctx context.Context, c *peer, r request, args [][]byte) ([]byte, error) {
+	wait, e := arguments.Lock(args[0], args[1], r.limit)
+	if e != nil {
+		return nil, e
+	}
+	if r.limited {
+		wait = min(wait, r.limit)
+	}
+	ctx, stop := s.whileConnected(ctx, c)
+	defer stop()
+	if err := s.permitLock(ctx, r.user, args[0]); err != nil {
+		return nil, err
+	}
+	id, name := c.holder, string(args[0])
+	if id == 0 {
+		id = max(1, rand.Uint64())
+	}
+	tokens, err := s.o.Table.Lock(ctx, holder.Request{ID: id, Names: []string{name}, Who: fmt.Sprintf("process %d", c.pid), Limit: wait,
+		Reach: max(s.o.Timeout, r.limit), Lost: func() { _ = c.Close() }})
+	if err != nil {
+		return nil, err
+	}
+	// The local replica now has all rules that precede the acquisition.
+	if err := s.permitLock(ctx, r.user, args[0]); err != nil {
+		if c.holder == 0 {
+			s.o.Table.Unlock(id)
+		} else if !c.locks[name] {
+			s.o.Table.Unlock(id, name)
+		}
+		return nil, err
+	}
+	c.holder, c.locks[name] = id, true
+	out := row("raftable_lock", number(tokens[0]))
+	out[0] = 1
+	return out, nil
+}
+
+// whileConnected returns a context that ends when the client closes the connection. The caller must call stop before it
+// reads from the connection again.
+func (s *Server) whileConnected(ctx context.Context, c *peer) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	looked := make(chan struct{})
+	go func() {
+		defer close(looked)
+		if _, err := c.in.Peek(1); err != nil && !errors.Is(err, os.ErrDeadlineExceeded) && s.connected(c) {
+			cancel()
+		}
+	}()
+	return ctx, func() {
+		cancel()
+		_ = c.SetReadDeadline(time.Unix(1, 0))
+		<-looked
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if s.ctx.Err() == nil { // otherwise keep the deadline that Close has set
+			_ = c.SetReadDeadline(time.Time{})
+		}
+	}
+}
+
+// connected reports whether a client still belongs to s.clients. Clients that are being disconnected do not.
+func (s *Server) connected(c *peer) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, there := s.clients[c]
+	return there
+}
+
+// changes returns changes to the table, followed by a row that only has the revision from which to continue.
+func (s *Server) changes(ctx context.Context, c *peer, r request, args [][]byte) ([]byte, error) {
+	since, e := arguments.Integer(args[0])
+	if e != nil {
+		return nil, e
+	}
+	timeout, e := arguments.Integer(args[2])
+	if e != nil {
+		return nil, e
+	}
+	from, wait, e := arguments.Changes(since, timeout)
+	if e != nil {
+		return nil, e
+	}
+	if r.limited {
+		wait = min(wait, r.limit)
+	}
+	if from != nil && *from > s.o.Table.Revision() {
+		if err := s.reach(ctx, c, r, *from); err != nil {
+			return nil, err
+		}
+	}
+	out, some, until, err := s.availableChanges(c, from, args[1])
+	if err != nil || some || wait == 0 {
+		return out, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	ctx, stop := s.whileConnected(ctx, c)
+	defer stop()
+	for err == nil && !some && ctx.Err() == nil && s.o.Table.Changed(ctx, until) == nil {
+		out, some, until, err = s.availableChanges(c, &until, args[1])
+	}
+	return out, err
+}
+
+// reach asks the group whether it has reached a revision that the local replica has not reached: the client may come
+// from a node that was ahead of this one. If the group does not answer, the call returns no changes, and the next call
+// asks again.
+func (s *Server) reach(ctx context.Context, c *peer, r request, revision uint64) error {
+	ctx, cancel := context.WithTimeout(ctx, r.limit)
+	defer cancel()
+	ctx, stop := s.whileConnected(ctx, c)
+	defer stop()
+	err := s.o.Table.Reach(ctx, revision)
+	if e := (*sqlstate.Error)(nil); errors.As(err, &e) && e.State == sqlstate.ObjectNotInPrerequisiteState {
+		return nil
+	}
+	return err
+}
+
+// availableChanges returns the existing changes after a revision without waiting. some reports whether there are any,
+// and until is the revision from which to continue.
+func (s *Server) availableChanges(c *peer, since *uint64, prefix []byte) (out []byte, some bool, until uint64, err error) {
+	s.listing.Lock()
+	defer s.listing.Unlock()
+	next, until, err := s.o.Table.History(since, prefix)
+	if err != nil {
+		return nil, false, 0, err
+	}
+	out = columns("revision", "key", "value", "changed_at", "token")
+	for one, ok := next(); ok; one, ok = next() {
+		out, some = appendChange(out, &one), true
+		if !s.reserve(c, cap(out)) {
+			return nil, false, 0, errTooMuch
+		}
+	}
+	return appendChange(out, &history.Change{Revision: until}), some, until, nil
+}
+
+func appendChange(out []byte, c *history.Change) []byte {
+	out = AppendText(AppendText(AppendText(out, strconv.AppendUint(nil, c.Revision, 10)), c.Key), c.Value)
+	if c.Changed == 0 {
+		out = AppendText(out, nil)
+	} else {
+		out = AppendText(out, time.UnixMicro(int64(c.Changed)).UTC().AppendFormat(nil, time.RFC3339Nano))
+	}
+	return AppendText(out, number(c.Token))
+}
+
+// reserve records the size of the response to a client, and reports whether all responses are within the limit.
+func (s *Server) reserve(c *peer, size int) bool {
+	all := s.responses.Add(int64(size) - c.response)
+	c.response = int64(size)
+	return all <= maxResponses
+}
+
+var errTooMuch = &sqlstate.Error{State: sqlstate.InsufficientResources, Message: "there are too many changes to send all of them now",
+	Hint: "Read the table from shared memory, and continue from its revision."}
+
+// number formats a number. It returns nil, which is NULL, for 0.
+func number(n uint64) []byte {
+	if n == 0 {
+		return nil
+	}
+	return strconv.AppendUint(nil, n, 10)
+}
+
+// columns returns the beginning of a response with rows: the field held, which is 0, and the names of the columns.
+func columns(names ...string) []byte {
+	out := binary.LittleEndian.AppendUint32([]byte{0}, uint32(len(names)))
+	for _, name := range names {
+		out = AppendText(out, []byte(name))
+	}
+	return out
+}
+
+// row returns a response with one column and one row.
+func row(column string, value []byte) []byte { return AppendText(columns(column), value) }
+
+// AppendText appends an argument or a value to dst. A nil text is NULL.
+func AppendText(dst, text []byte) []byte {
+	if text == nil {
+		return binary.LittleEndian.AppendUint32(dst, null)
+	}
+	return append(append(binary.LittleEndian.AppendUint32(dst, uint32(len(text))), text...), 0)
+}
+
+// Texts decodes texts that AppendText has appended. They share the memory of b.
+func Texts(b []byte) (all [][]byte, err error) {
+	for len(b) > 0 {
+		if len(b) < 4 {
+			return nil, errBadTexts
+		}
+		size := binary.LittleEndian.Uint32(b)
+		b = b[4:]
+		if size == null {
+			all = append(all, nil)
+			continue
+		}
+		if int64(size) >= int64(len(b)) || b[size] != 0 {
+			return nil, errBadTexts
+		}
+		all = append(all, b[:size:size])
+		b = b[size+1:]
+	}
+	return all, nil
+}
+
+var errBadTexts = errors.New("the texts of a call end too early")

@@ -1,0 +1,286 @@
+package local_test
+
+import (
+	"bufio"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os/exec"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/client"
+	"github.com/raftproxy/raftproxy/internal/api/local"
+	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+func TestCompareAndSetAndLease(t *testing.T) {
+	c := open(t, startNode(t, me()))
+	for i, step := range []struct {
+		expected, value []byte
+		set             bool
+	}{{nil, []byte("a"), true}, {nil, []byte("b"), false}, {[]byte("a"), []byte(""), true}, {[]byte(""), nil, true}, {[]byte(""), nil, false}} {
+		if set, err := c.CompareAndSet(t.Context(), []byte("k"), step.expected, step.value); err != nil || set != step.set {
+			t.Errorf("step %d: %v, %v", i, set, err)
+		}
+	}
+	lease := func(value []byte, token uint64) uint64 {
+		t.Helper()
+		held, err := c.Lease(t.Context(), []byte("leader"), value, 10*time.Second, token)
+		if err != nil {
+			t.Error(err)
+		}
+		return held
+	}
+	token := lease([]byte("me"), 0)
+	if token == 0 || lease([]byte("you"), 0) != 0 || lease([]byte("you"), token+1) != 0 || lease([]byte("me"), token) != token {
+		t.Errorf("token %d", token)
+	}
+	if lease(nil, token) != token || lease([]byte("you"), 0) <= token {
+		t.Error("the lease was not released, or a token was used twice")
+	}
+}
+
+func TestChanges(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, me()+1) // users who may only read can watch the table
+	c := open(t, n)
+	n.functions.Revision() // from now on, the table keeps changes
+	n.functions.Put("app/a", "1")
+	n.functions.Put("other", "2")
+	all, until, err := c.Changes(t.Context(), 0, []byte("app/"), 0)
+	if err != nil || len(all) != 1 || string(all[0].Key) != "app/a" || string(all[0].Value) != "1" || until != 2 {
+		t.Fatalf("%+v, %d, %v", all, until, err)
+	}
+	if all, again, err := c.Changes(t.Context(), until, nil, time.Millisecond); err != nil || len(all) != 0 || again != until {
+		t.Errorf("%+v, %d, %v", all, again, err)
+	}
+	type answer struct {
+		all   []client.Change
+		until uint64
+		err   error
+	}
+	got := make(chan answer)
+	go func() {
+		all, until, err := c.Changes(t.Context(), until, []byte("app/"), time.Minute)
+		got <- answer{all, until, err}
+	}()
+	n.functions.Put("other", "3")
+	if err := n.functions.Delete(t.Context(), []byte("app/a")); err != nil {
+		t.Fatal(err)
+	}
+	if a := <-got; a.err != nil || len(a.all) != 1 || a.all[0].Value != nil || a.all[0].Revision != 4 || a.until != 4 {
+		t.Errorf("%+v", a)
+	}
+	n.functions.Forget()
+	if _, _, err := c.Changes(t.Context(), 1, nil, 0); state(err) != "72000" {
+		t.Error(err)
+	}
+	if _, _, err := c.Changes(t.Context(), 5, nil, time.Hour); state(err) != "72000" {
+		t.Error(err)
+	}
+	for range 300 { // more calls than may wait at the same time
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(time.Millisecond, cancel)
+		if _, _, err := c.Changes(ctx, 4, nil, time.Hour); state(err) != "57014" || !errors.Is(err, context.Canceled) {
+			t.Fatal(err)
+		}
+	}
+}
+
+// TestLock checks that a waiting program gets a lock when it is released, and that a lock is lost when the node stops
+// or dies.
+func TestLock(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, me())
+	c := open(t, n)
+	lock, err := c.Lock(t.Context(), "slow")
+	if err != nil {
+		t.Fatal(err)
+	}
+	<-n.waits
+	if _, err := c.Lock(timeLimit{t.Context(), time.Millisecond}, "slow"); state(err) != "55P03" {
+		t.Fatal(err)
+	}
+	<-n.waits
+	canceled, cancel := context.WithCancel(t.Context())
+	go func() {
+		<-n.waits
+		cancel()
+	}()
+	if _, err := c.Lock(canceled, "slow"); state(err) != "57014" {
+		t.Error(err)
+	}
+	next := make(chan *client.Lock)
+	go func() {
+		l, err := c.Lock(t.Context(), "slow")
+		if err != nil {
+			t.Error(err)
+		}
+		next <- l
+	}()
+	select {
+	case <-next:
+		t.Fatal("two have the lock")
+	case <-lock.Lost():
+		t.Fatal("the lock is lost")
+	case <-n.waits:
+	}
+	lock.Unlock()
+	second := <-next
+	if second == nil || second.Token <= lock.Token {
+		t.Fatalf("%+v after %+v", second, lock)
+	}
+	n.stop()
+	isLost(t, second)
+	n.start(t)
+	third, err := c.Lock(t.Context(), "slow")
+	if err != nil {
+		t.Fatal(err)
+	}
+	n.die()
+	isLost(t, third)
+}
+
+// lockRequests is a table whose locks are always free. It sends the requests to a channel.
+type lockRequests struct {
+	*wiretest.Table
+	asked chan holder.Request
+}
+
+func (l *lockRequests) Lock(_ context.Context, r holder.Request) ([]uint64, error) {
+	l.asked <- r
+	return []uint64{1}, nil
+}
+
+// TestLockTimes: the time limit of a call ends the wait for another holder. The group has at least its usual time to
+// answer.
+func TestLockTimes(t *testing.T) {
+	l, err := net.Listen("unix", filepath.Join(t.TempDir(), "s"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	table := &lockRequests{wiretest.NewTable(), make(chan holder.Request, 1)}
+	s := local.New(local.Options{Table: table, Users: []uint32{me()}, MaxValueSize: func() int64 { return 1 << 20 }, Timeout: 5 * time.Second, Logger: zerolog.Nop()})
+	go func() { _ = s.Serve(l) }()
+	t.Cleanup(s.Close)
+	c, err := net.Dial("unix", l.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close() }()
+	for _, tc := range []struct {
+		timeout      string // argument of the function
+		call         int32  // time limit of the call in ms; 0 has none
+		limit, reach time.Duration
+	}{
+		{"0", 0, 0, 5 * time.Second},
+		{"1", 0, time.Millisecond, 5 * time.Second},
+		{"600000", 0, 10 * time.Minute, 5 * time.Second},
+		{"600000", 1, time.Millisecond, 5 * time.Second},
+		{"600000", 60000, time.Minute, time.Minute},
+		{"0", 60000, 0, time.Minute},
+	} {
+		args := local.AppendText(local.AppendText(nil, []byte("name")), []byte(tc.timeout))
+		if _, err := c.Write(local.AppendRequest(nil, local.Call, tc.call, []byte("raftable_lock"), args)); err != nil {
+			t.Fatal(err)
+		}
+		r := <-table.asked
+		if r.Limit != tc.limit || r.Reach != tc.reach {
+			t.Errorf("%s ms in a call of %d ms: limit %v, reach %v", tc.timeout, tc.call, r.Limit, r.Reach)
+		}
+		size := make([]byte, 4)
+		if _, err := io.ReadFull(c, size); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := io.CopyN(io.Discard, c, int64(binary.LittleEndian.Uint32(size))); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func isLost(t *testing.T, l *client.Lock) {
+	t.Helper()
+	select {
+	case <-l.Lost():
+	case <-time.After(time.Minute):
+		t.Error("the loss of the lock was not reported")
+	}
+}
+
+// TestCalls makes invalid calls, and calls without permission.
+func TestCalls(t *testing.T) {
+	c, stranger := open(t, startNode(t, me())), open(t, startNode(t, me()+1))
+	long := fmt.Sprintf("%065d", 0)
+	if _, err := c.Lock(t.Context(), long); state(err) != "22001" {
+		t.Error(err)
+	}
+	if _, err := c.Lock(t.Context(), "zero\x00"); state(err) != "22021" {
+		t.Error(err)
+	}
+	if _, err := stranger.Lock(t.Context(), "k"); state(err) != "42501" {
+		t.Error(err)
+	}
+	if _, err := stranger.CompareAndSet(t.Context(), []byte("k"), nil, make([]byte, 1<<20)); state(err) != "42501" {
+		t.Error(err)
+	}
+	if _, err := stranger.Lease(t.Context(), []byte("k"), nil, time.Minute, 0); state(err) != "42501" {
+		t.Error(err)
+	}
+}
+
+// TestHeaderInCPlusPlus compiles the header of the C library as C++.
+func TestHeaderInCPlusPlus(t *testing.T) {
+	run(t, nil, need.Program(t, "g++"), "-Wall", "-Wextra", "-Werror", "-fsyntax-only", "-x", "c++", "../../../capi/raftable.h")
+}
+
+// TestFunctionsInC runs testdata/functions.c.
+func TestFunctionsInC(t *testing.T) {
+	dir := library(t)
+	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/functions.c", dir+"/libraftable.a", "-o", dir+"/functions")
+	n := startNode(t, me())
+	cmd := exec.Command(dir+"/functions", n.segment)
+	out, err := cmd.StdoutPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	lines := bufio.NewScanner(out)
+	for _, want := range []string{"stop the node", "done"} {
+		lines.Scan()
+		if lines.Text() != want {
+			t.Errorf("%q", lines.Text())
+		}
+		n.stop()
+	}
+	if err := cmd.Wait(); err != nil {
+		t.Error(err)
+	}
+}
+
+func FuzzTexts(f *testing.F) {
+	f.Add(local.AppendText(local.AppendText(local.AppendText(nil, []byte("text")), nil), []byte{}))
+	f.Fuzz(func(t *testing.T, data []byte) {
+		texts, err := local.Texts(data)
+		if err != nil {
+			return
+		}
+		var again []byte
+		for _, text := range texts {
+			again = local.AppendText(again, text)
+		}
+		if string(again) != string(data) {
+			t.Errorf("%x became %x", data, again)
+		}
+	})
+}

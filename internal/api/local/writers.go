@@ -1,0 +1,102 @@
+package local
+
+import (
+	"context"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+)
+
+// The extension enforces the access rules together with the node, because the node has the rules, and PostgreSQL has
+// the members of each role. The extension first asks raftable_writer for the role of a key. If its user is no member,
+// it calls raftable_deny. Otherwise it calls the checked form of a function, which fails with change.ErrRulesChanged if
+// the key has got another role meanwhile. The extension then begins again.
+
+// checkedSuffix ends the name of the checked form of a function. Its first arguments are the fields of user.
+const checkedSuffix = "_checked"
+
+// user is the PostgreSQL user for whom the extension calls a function.
+type user struct {
+	name string
+	role string // the user has the privileges of this role; "" if the key had no rule
+	// sessionID and currentID are the OIDs of session_user and current_user on a standby, and nil on a primary.
+	sessionID, currentID []byte
+}
+
+// cutUser splits a call of the checked form of a function into the plain call and its user. It returns other calls
+// unchanged, with a nil user.
+func cutUser(name string, args [][]byte) (string, [][]byte, *user) {
+	plain, checked := strings.CutSuffix(name, checkedSuffix)
+	if !checked || len(args) < 4 {
+		return name, args, nil
+	}
+	return plain, args[4:], &user{name: string(args[0]), role: string(args[1]), sessionID: args[2], currentID: args[3]}
+}
+
+// guard calls apply, which changes a key, if the access rules allow this to u. If u is nil, they do not apply.
+func (s *Server) guard(ctx context.Context, u *user, key []byte, apply func(context.Context) error) error {
+	if u == nil {
+		return apply(ctx)
+	}
+	return change.Guard(ctx, s.o.Writers, func(rules change.Writers) error { return s.permit(ctx, rules, u, "key", key) }, apply)
+}
+
+// permitLock returns an error if the access rules do not allow u to acquire a lock. If u is nil, they do not apply.
+func (s *Server) permitLock(ctx context.Context, u *user, name []byte) error {
+	if u == nil {
+		return nil
+	}
+	rules, err := s.o.Writers()
+	if err != nil {
+		return err
+	}
+	return s.permit(ctx, rules, u, "lock", name)
+}
+
+// permit returns an error unless the rules allow u to change a key or to acquire a lock. kind is "key" or "lock".
+func (s *Server) permit(ctx context.Context, rules change.Writers, u *user, kind string, name []byte) error {
+	role, restricted := rules.Role(name)
+	switch {
+	case !restricted:
+		return nil
+	case role != u.role:
+		return change.ErrRulesChanged
+	case u.currentID == nil:
+		return nil
+	}
+	member, err := s.o.ConfirmMember(ctx, change.ParseMembership(u.sessionID, u.currentID, role))
+	if member || err != nil {
+		return err
+	}
+	s.o.Denied(u.name, kind, string(name), role)
+	return change.ErrDenied(kind, string(name), role)
+}
+
+// writer returns the role whose members may change a key or acquire a lock, or NULL if everybody may. The second column
+// shows that this version has the checked forms of the functions.
+func (s *Server) writer(_ context.Context, _ *peer, _ request, args [][]byte) ([]byte, error) {
+	if args[0] == nil {
+		return nil, arguments.NullKey
+	}
+	rules, err := s.o.Writers()
+	var value []byte
+	if role, restricted := rules.Role(args[0]); restricted {
+		value = []byte(role)
+	}
+	return AppendText(AppendText(columns("raftable_writer", "checks"), value), []byte("t")), err
+}
+
+// deny returns the error for a user outside of the role. The arguments are the key or the name of the lock,
+// "key" or "lock", the role, whether PostgreSQL has the role, and the user.
+func (s *Server) deny(_ context.Context, args [][]byte) ([]byte, error) {
+	name, kind, role, user := string(args[0]), string(args[1]), string(args[2]), string(args[4])
+	if kind != "lock" {
+		kind = "key"
+	}
+	s.o.Denied(user, kind, name, role)
+	if string(args[3]) == "f" {
+		return nil, change.ErrNoRole(kind, name, role)
+	}
+	return nil, change.ErrDenied(kind, name, role)
+}

@@ -1,0 +1,145 @@
+package runlock
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"os/signal"
+	"runtime"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/sys/child"
+)
+
+// job is a command in its own process group. If the user runs 'raftproxy lock' in the foreground of a terminal, the
+// command's process group becomes the foreground one: it can read from the terminal, and receives Ctrl-C and Ctrl-Z.
+type job struct {
+	pid          int // also the ID of the process group
+	parent, home int // process and process group of 'raftproxy lock'
+	terminal     *os.File
+	status       unix.WaitStatus // valid if ended is true
+	ended        bool
+	terminated   bool // SIGTERM was forwarded
+}
+
+// startJob starts a command for 'raftproxy lock', the parent of this process.
+func startJob(parent int, command []string, c Console, variable string) (*job, error) {
+	home, err := unix.Getpgid(parent)
+	if err != nil || os.Getppid() != parent {
+		return nil, errKilled
+	}
+	cmd := exec.Command(command[0], command[1:]...)
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = c.In, c.Out, c.Err
+	cmd.Env = append(os.Environ(), variable)
+	runtime.LockOSThread() // the kernel sends the death signal when this thread ends
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: unix.SIGKILL}
+	err = cmd.Start()
+	signal.Ignore(unix.SIGTTOU) // this process is in the background of the terminal
+	if err != nil {
+		return nil, fmt.Errorf("start %s: %w", cmd.Path, err)
+	}
+	j := &job{pid: cmd.Process.Pid, parent: parent, home: home}
+	if j.terminal, err = os.OpenFile("/dev/tty", os.O_RDWR, 0); err != nil {
+		j.terminal = nil
+	}
+	j.lend()
+	return j, nil
+}
+
+// pass forwards a signal for 'raftproxy lock' to the command and its process group.
+func (j *job) pass(sig syscall.Signal) {
+	switch {
+	case j.ended: // another process may have the same pid now
+	case sig == unix.SIGCHLD:
+	case sig == unix.SIGCONT:
+		j.lend()
+	default:
+		j.terminated = j.terminated || sig == unix.SIGTERM
+		_ = unix.Kill(-j.pid, sig)
+	}
+}
+
+// moveTerminal moves the terminal from one process group to another.
+func (j *job) moveTerminal(from, to int) {
+	if j.terminal == nil {
+		return
+	}
+	if now, err := unix.IoctlGetInt(int(j.terminal.Fd()), unix.TIOCGPGRP); err == nil && now == from {
+		_ = unix.IoctlSetPointerInt(int(j.terminal.Fd()), unix.TIOCSPGRP, to)
+	}
+}
+
+// lend makes the command the foreground job of the terminal.
+func (j *job) lend() {
+	j.moveTerminal(j.home, j.pid)
+	_ = unix.Kill(-j.pid, unix.SIGCONT) // if the command has already tried to read from the terminal, it was stopped
+}
+
+// takeBack returns the terminal to 'raftproxy lock'.
+func (j *job) takeBack() { j.moveTerminal(j.pid, j.home) }
+
+// reap collects the exit status of ended children, and reports whether any are left. Orphans become children of this
+// process, so if none are left, all processes that the command has started have ended.
+func (j *job) reap() (left bool) {
+	for {
+		var status unix.WaitStatus
+		pid, err := unix.Wait4(-1, &status, unix.WNOHANG|unix.WUNTRACED, nil)
+		switch {
+		case errors.Is(err, unix.EINTR):
+		case err != nil:
+			return false
+		case pid == 0:
+			return true
+		case pid == j.pid && status.Stopped():
+			j.suspend()
+		case pid == j.pid:
+			j.status, j.ended = status, true
+		}
+	}
+}
+
+// endedByItself reports whether the command has ended, but not because of a signal.
+func (j *job) endedByItself() bool { return j.ended && !j.terminated && !j.status.Signaled() }
+
+// suspend is called when Ctrl-Z has stopped the command. It also stops the process group of 'raftproxy lock', because
+// the shell only knows this group.
+func (j *job) suspend() {
+	if j.terminal == nil || os.Getppid() != j.parent {
+		return
+	}
+	j.takeBack()
+	if j.orphaned() {
+		j.lend()
+		return
+	}
+	_ = unix.Kill(-j.home, unix.SIGTSTP)
+}
+
+// orphaned reports whether the process group of 'raftproxy lock' is orphaned: no shell can continue it, so SIGTSTP has
+// no effect on it.
+func (j *job) orphaned() bool {
+	for pid := j.parent; pid > 0; _, pid, _ = child.State(pid) {
+		if group, err := unix.Getpgid(pid); err != nil || group != j.home {
+			theirs, _ := unix.Getsid(pid)
+			ours, _ := unix.Getsid(0)
+			return theirs != ours
+		}
+	}
+	return true
+}
+
+// adoptOrphans makes this process the new parent of its descendants, including daemons, when their parents end.
+func adoptOrphans() { _ = unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) }
+
+// end sends a signal to all processes that the command has started.
+func (j *job) end(sig syscall.Signal) {
+	if sig == unix.SIGKILL && j.pid != 0 && !j.ended {
+		_ = unix.Kill(-j.pid, sig) // this also works without /proc
+	}
+	for _, pid := range child.Tree(os.Getpid()) {
+		_ = unix.Kill(pid, sig)
+	}
+}

@@ -1,0 +1,124 @@
+package runlock
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/sys/uptime"
+)
+
+// leaseParts is the number of parts into which the TTL of a lock is divided. The lock is renewed after the first
+// part. If this has not succeeded by the end of the fourth part, the command gets SIGTERM, and at the end of the
+// fifth part SIGKILL. At the end of the last part, the lock expires.
+const leaseParts = 6
+
+// retryDelay is the pause after a request has failed.
+const retryDelay = 200 * time.Millisecond
+
+// nodePatience is the timeout for a node's answer, unless a part of the TTL is shorter.
+const nodePatience = 5 * time.Second
+
+// heldLock is a lock that this process waits for or holds. The exported fields are passed to the supervisor.
+type heldLock struct {
+	Name, Holder string
+	TTL          time.Duration
+	Nodes        []lockNode // in the order in which they are used
+	Token        uint64
+	Renewed      time.Duration // uptime.Now() when the last successful request was sent
+	console      Console
+	reported     bool // the current failure of the nodes was reported
+}
+
+type lockNode struct {
+	Admin         string
+	*admin.Client `json:"-"`
+}
+
+// part returns the length of a part of the TTL: see leaseParts.
+func (l *heldLock) part() time.Duration { return l.TTL / leaseParts }
+
+// request acquires or renews the lock. If the node fails, the next request goes to the next node.
+func (l *heldLock) request(ctx context.Context, wait time.Duration) error {
+	node := l.Nodes[0]
+	ctx, cancel := context.WithTimeout(ctx, wait+min(l.part(), nodePatience))
+	defer cancel()
+	sent := uptime.Now()
+	token, err := node.Lock(ctx, l.Name, l.Holder, l.TTL, wait, l.Token)
+	switch {
+	case err == nil:
+		l.Token, l.Renewed, l.reported = token, sent, false
+	case !isLocked(err):
+		l.Nodes = append(l.Nodes[1:], node)
+	}
+	return l.console.Explain(node.Admin, err)
+}
+
+// isLocked reports whether the error means that another client has the lock.
+func isLocked(err error) bool {
+	var f *admin.Failure
+	return errors.As(err, &f) && f.State == sqlstate.LockNotAvailable
+}
+
+// isTransient reports whether an error may be temporary, for example because a node is down or cannot reach the others.
+func isTransient(err error) bool {
+	var f *admin.Failure
+	return !errors.As(err, &f) || f.State == sqlstate.StatementCompletionUnknown || strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
+}
+
+// retryLater reports the error, unless the previous request has also failed, and waits before the next request.
+func (l *heldLock) retryLater(err error) {
+	if !l.reported {
+		l.reported = true
+		l.console.Report(err.Error() + "; trying again")
+	}
+	time.Sleep(retryDelay)
+}
+
+// acquire waits for the lock. It sends many short requests instead of a long one, to distinguish a node that does not
+// answer from a lock that is not free.
+func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
+	there := false // there reports whether a node has answered
+	for began, tries := time.Now(), 1; ; tries++ {
+		wait, over := min(time.Duration(tries)*time.Second, 2*l.part(), 2*nodePatience), false
+		if timeout != nil {
+			left := max(0, *timeout-time.Since(began)).Truncate(time.Millisecond)
+			wait, over = min(wait, left), left == 0
+		}
+		err := l.request(ctx, wait)
+		there = there || isLocked(err) || errors.Is(err, admin.ErrUnknown)
+		switch all := tries >= len(l.Nodes); {
+		case err == nil || ctx.Err() != nil:
+			return err
+		case isLocked(err) && over:
+			return &ExitError{ExitLocked, err.Error()}
+		case isLocked(err):
+			var f *admin.Failure
+			errors.As(err, &f)
+			l.console.Waiting(f.Detail)
+		case !isTransient(err), all && (over || !there):
+			return err
+		default:
+			l.retryLater(err)
+		}
+	}
+}
+
+// release releases the lock, or leaves the queue. If the lock was not renewed for a long time, it
+// expires without a request.
+func (l *heldLock) release() {
+	if l.Token != 0 && uptime.Now()-l.Renewed > 4*l.part() {
+		return
+	}
+	for _, node := range l.Nodes {
+		ctx, cancel := context.WithTimeout(context.Background(), min(l.part(), nodePatience))
+		err := node.Unlock(ctx, l.Name, l.Holder)
+		cancel()
+		if err == nil {
+			return
+		}
+	}
+}

@@ -1,0 +1,252 @@
+package runlock
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"os/signal"
+	"runtime"
+	"strconv"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
+	"github.com/raftproxy/raftproxy/internal/sys/uptime"
+)
+
+const (
+	// SupervisorCommand is the first argument of the supervisor. The program must call Supervise with the other arguments.
+	SupervisorCommand = "supervise"
+	// SupervisorName is the process name of the supervisor. "killall -9 raftproxy" does not kill processes with this name.
+	SupervisorName = "lock-supervisor"
+)
+
+var errKilled = &ExitError{128 + int(unix.SIGKILL), "the command was ended, because 'raftproxy lock' or its supervisor was killed"}
+
+// commandSignals returns a channel for the signals that are passed on to the command.
+func commandSignals() chan os.Signal {
+	signals := make(chan os.Signal, 16)
+	for _, sig := range []os.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGUSR1, unix.SIGUSR2} {
+		if !signal.Ignored(sig) { // nohup ignores SIGHUP
+			signal.Notify(signals, sig)
+		}
+	}
+	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE) // a message to a closed pipe must not end this process
+	return signals
+}
+
+// supervised runs the command under a supervisor, and returns an error with its exit code.
+func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
+	state, err := json.Marshal(l)
+	if err != nil {
+		return err
+	}
+	program := "/proc/self/exe" // the same version, even during an upgrade
+	if _, err := os.Stat(program); err != nil {
+		program = os.Args[0]
+	}
+	args := []string{SupervisorCommand, "--", strconv.Itoa(os.Getpid()), string(state)}
+	cmd := exec.Command(program, append(args, command...)...)
+	cmd.Args[0] = os.Args[0]
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = l.console.In, l.console.Out, l.console.Err
+	// The kernel sends SIGCONT to the supervisor when this thread ends. The supervisor then checks whether its parent
+	// still exists.
+	runtime.LockOSThread()
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: unix.SIGCONT}
+	// If a shell has replaced itself with this program (exec), this process still has the shell's children, which do not
+	// belong to the command.
+	alone := !new(job).reap()
+	if alone {
+		adoptOrphans()
+	}
+	signal.Notify(signals, unix.SIGCONT)
+	ready := make(chan os.Signal, 1)
+	signal.Notify(ready, unix.SIGCONT) // the supervisor sends SIGCONT when it is ready for signals
+	if err := cmd.Start(); err != nil {
+		l.release()
+		return err
+	}
+	go func() {
+		<-ready
+		for sig := range signals {
+			_ = cmd.Process.Signal(sig)
+		}
+	}()
+	switch status, err := await(cmd.Process.Pid); {
+	case err != nil:
+		return err
+	case status.Exited() && status.ExitStatus() == 0:
+		return nil
+	case status.Exited():
+		return &ExitError{Code: status.ExitStatus()}
+	case status.Signal() == unix.SIGINT: // after Ctrl-C, main ends the supervisor with this signal
+		return signalled(unix.SIGINT)
+	case !alone:
+		return errKilled
+	}
+	_ = l.acquire(context.Background(), new(time.Duration)) // renews the lock, because the supervisor's last renewal may be long ago
+	err = l.hold(&job{parent: -1}, nil)
+	l.release()
+	return cmp.Or(err, error(errKilled))
+}
+
+// await waits for the supervisor and returns its exit status. If the supervisor is stopped, await continues it, because
+// a stopped supervisor cannot renew the lock.
+func await(supervisor int) (status unix.WaitStatus, err error) {
+	for {
+		_, err = unix.Wait4(supervisor, &status, unix.WUNTRACED, nil)
+		switch {
+		case err == nil && status.Stopped():
+			_ = unix.Kill(supervisor, unix.SIGCONT)
+		case !errors.Is(err, unix.EINTR):
+			return status, err
+		}
+	}
+}
+
+// Supervise runs the command and holds the lock, in the supervisor: the process between 'raftproxy lock' and its
+// command. It renews the lock, and keeps it when 'raftproxy lock' is stopped or killed. If the supervisor is killed,
+// 'raftproxy lock' takes its place. The arguments come from the supervisor's command line.
+func Supervise(parent int, state string, command []string, c Console) error {
+	signals := commandSignals()
+	signal.Notify(signals, unix.SIGCHLD, unix.SIGCONT)
+	_ = os.WriteFile("/proc/self/comm", []byte(SupervisorName), 0)
+	adoptOrphans()
+	_ = unix.Kill(parent, unix.SIGCONT) // from now on, the parent can forward signals
+	l := &heldLock{console: c}
+	if err := json.Unmarshal([]byte(state), l); err != nil {
+		return err
+	}
+	for i, node := range l.Nodes {
+		l.Nodes[i].Client = admin.NewClient(node.Admin)
+	}
+	if uptime.Now()-l.Renewed > l.part() { // 'raftproxy lock' was stopped after it had acquired the lock
+		if err := l.acquire(context.Background(), new(time.Duration)); err != nil {
+			return err
+		}
+	}
+	j, err := startJob(parent, command, c, config.LockToken+"="+strconv.FormatUint(l.Token, 10))
+	if err != nil {
+		l.release()
+		return err
+	}
+	err = l.hold(j, signals)
+	j.takeBack()
+	l.release()
+	switch {
+	case err != nil:
+		return err
+	case j.status.Signaled():
+		if j.status.Signal() == unix.SIGINT && j.terminal != nil {
+			_ = unix.Kill(-j.home, unix.SIGINT) // Ctrl-C also ends a surrounding script
+		}
+		return signalled(j.status.Signal())
+	case j.status.ExitStatus() != 0:
+		return &ExitError{Code: j.status.ExitStatus()}
+	}
+	return nil
+}
+
+// hold keeps the lock until the command has ended. If a signal has ended the command, 'raftproxy lock' was killed, or
+// the lock cannot be renewed, hold ends all processes that the command has started, and returns when none is left.
+func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	renewals := make(chan time.Duration)
+	renewed := l.Renewed
+	go l.renew(ctx, renewals)
+	defer func() {
+		cancel()
+		for range renewals { // until renew has returned
+		}
+	}()
+	look := time.NewTicker(l.part() / 4)
+	defer look.Stop()
+	var ending time.Duration // uptime.Now() when the processes got SIGTERM
+	for due, reported := true, false; ; {
+		left, now := j.reap(), uptime.Now()
+		age := now - renewed
+		if !left || ending == 0 && j.endedByItself() { // its background processes may continue
+			return why
+		}
+		if ending == 0 {
+			switch {
+			case age > 4*l.part():
+				why = &ExitError{ExitLost, fmt.Sprintf("lock %q is lost, and the command was ended: no node has renewed the lock in time", l.Name)}
+			case os.Getppid() != j.parent:
+				why = errKilled
+			}
+			if why != nil || j.ended {
+				ending, due = now, true
+				j.end(unix.SIGTERM)
+				j.end(unix.SIGCONT) // a stopped process only ends when it continues
+			}
+		}
+		if due && ending != 0 && (now-ending > l.part() || age > 5*l.part()) {
+			j.end(unix.SIGKILL)
+		}
+		if stuck := ending != 0 && now-ending > 2*l.part(); stuck && age > l.TTL {
+			l.reportLeft("may still run while another client has lock %q: end it")
+			return &ExitError{ExitLost, fmt.Sprintf("lock %q is lost: no node has renewed the lock in time", l.Name)}
+		} else if stuck && !reported {
+			reported = true
+			l.reportLeft("cannot be ended. Lock %q is kept until it ends")
+		}
+		due = false
+		select {
+		case sig := <-signals:
+			j.pass(sig.(syscall.Signal))
+		case renewed = <-renewals:
+		case <-look.C:
+			due = true
+		}
+	}
+}
+
+// renew renews the lock until ctx ends, and sends the time of each renewal. If another client may have the lock, it
+// sends a time so long ago that the lock counts as expired.
+func (l *heldLock) renew(ctx context.Context, renewals chan<- time.Duration) {
+	defer close(renewals)
+	for lost := false; !lost; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(l.Renewed + l.part() - uptime.Now()):
+		}
+		err := l.request(ctx, 0)
+		lost = isLocked(err)
+		switch {
+		case ctx.Err() != nil:
+			return
+		case lost:
+			renewals <- l.Renewed - l.TTL
+		case err != nil:
+			l.retryLater(err)
+		default:
+			renewals <- l.Renewed
+		}
+	}
+	<-ctx.Done()
+}
+
+// reportLeft reports each process of the command that is still running.
+func (l *heldLock) reportLeft(what string) {
+	what = fmt.Sprintf(what, l.Name)
+	var lines []string
+	for _, pid := range child.Tree(os.Getpid()) {
+		if command := child.Command(pid); command != "" { // not a zombie
+			lines = append(lines, fmt.Sprintf("process %d (%s) %s", pid, command, what))
+		}
+	}
+	if lines == nil { // proc(5) can hide processes of other users
+		lines = []string{"a process of another user " + what}
+	}
+	l.console.Report(lines...)
+}

@@ -1,0 +1,175 @@
+package tablefile
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+)
+
+// Additional formats that jsonFormat detects.
+const (
+	list  = "list" // an object that contains the list, as in raftproxy list --json and GET /v1/keys
+	empty = "empty"
+)
+
+var (
+	jsonNames = map[string]string{
+		Lines: "lines of JSON", JSON: "JSON", list: "a list of raftproxy in JSON", Consul: "an export of Consul", Etcd: "an export of etcd",
+	}
+	jsonLists = map[string]string{list: "keys", Etcd: "kvs"} // name of the list in the object
+)
+
+// members matches the beginning of an object up to any of its members, unless a nested object comes first.
+const members = `\{(?:"(?:\\.|[^"\\])*"|[^{}"])*?`
+
+// jsonBeginnings lists the formats with patterns for their beginnings, in the order in which jsonFormat tries them.
+var jsonBeginnings = []struct {
+	format string
+	*regexp.Regexp
+}{
+	{"", regexp.MustCompile(`^(?:\t\n|\s*[^\s{[]|\s*\[[^]{},"]+\])`)}, // not JSON, such as an INI file, or the output of list with an empty key and value
+	{empty, regexp.MustCompile(`^\s*$`)},
+	{list, regexp.MustCompile(`^\s*\{\s*"keys"\s*:\s*\[`)},
+	{Etcd, regexp.MustCompile(`^\s*\{\s*(?:"count"\s*:\s*"?\d+"?\s*,\s*)?"(?:header"\s*:\s*\{|kvs"\s*:\s*\[)`)},
+	{Consul, regexp.MustCompile(`(?i)^\s*\[\s*` + members + `"flags"\s*:`)},
+	{Lines, regexp.MustCompile(`^\s*` + members + `(?:"(?:key|value)"\s*:|\}\s*\{)`)}, // otherwise {"key":"a","valu":"1"} would set the keys "key" and "valu"
+	{JSON, regexp.MustCompile(``)},
+}
+
+// jsonFormat detects a JSON format by the beginning of the file. It returns "" if the file is not JSON.
+func jsonFormat(beginning string) string {
+	for _, b := range jsonBeginnings {
+		if b.MatchString(beginning) {
+			return b.format
+		}
+	}
+	return ""
+}
+
+// jsonEntries returns a function that reads the entries of a JSON format one by one. It reads the file a second time in
+// parallel, to count the lines.
+func jsonEntries(src Source, format string) reading {
+	return func(do func(Entry, error) error) error {
+		d, again := json.NewDecoder(src()), bufio.NewReader(src())
+		line, at := 1, int64(0)
+		lineAt := func(offset int64) int {
+			for ; at < offset; at++ {
+				if c, _ := again.ReadByte(); c == '\n' {
+					line++
+				}
+			}
+			return line
+		}
+		var ended error // returned by do
+		value := func(name any) error {
+			var raw json.RawMessage
+			if err := d.Decode(&raw); err != nil {
+				return err
+			}
+			e := Entry{Line: lineAt(d.InputOffset() - int64(len(raw)))}
+			err := decode(name, raw, format, &e.Change)
+			ended = do(e, err)
+			return ended
+		}
+		var each func(list string) error
+		each = func(list string) error {
+			open, err := d.Token()
+			if err == nil && open != json.Delim('{') && (open != json.Delim('[') || list != "") {
+				return errors.New("it must be an object with keys and values, or a list")
+			}
+			for err == nil && d.More() {
+				var name any
+				if open == json.Delim('{') {
+					name, err = d.Token()
+				}
+				switch {
+				case err != nil:
+				case list == "":
+					err = value(name)
+				case name == list:
+					err = each("")
+				default:
+					err = d.Decode(new(json.RawMessage))
+				}
+			}
+			if err == nil {
+				_, err = d.Token()
+			}
+			return err
+		}
+		var err error
+		if format == Lines {
+			for err == nil {
+				err = value(nil)
+			}
+			if err == io.EOF {
+				return nil
+			}
+		} else if err = each(jsonLists[format]); err == nil {
+			if _, err = d.Token(); err == io.EOF {
+				return nil
+			}
+			err = cmp.Or(err, errors.New("there is text after the end of the JSON: remove it"))
+		}
+		if err == ended {
+			return err
+		}
+		rest, _ := io.ReadAll(d.Buffered())
+		e := Entry{Line: lineAt(d.InputOffset() + int64(len(rest)-len(bytes.TrimLeft(rest, " \t\r\n,"))))}
+		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+			err = errors.New("the JSON ends too early: check that the file is complete")
+		} else if errors.As(err, new(*json.SyntaxError)) {
+			err = fmt.Errorf("it is not valid JSON from here on: correct it (%w)", err)
+		}
+		return do(e, err)
+	}
+}
+
+// decode decodes an entry. In a plain object, name is its key; in a list, name is nil.
+func decode(name any, raw json.RawMessage, format string, c *admin.Change) error {
+	key, named := name.(string)
+	text := string(raw)
+	switch {
+	case !admin.Exact(raw) || strings.ContainsRune(key, utf8.RuneError): // the decoder replaces invalid characters with RuneError
+		return errNotUTF8
+	case format == Consul || format == Etcd:
+		var pair struct {
+			Key   *string
+			Value []byte
+		}
+		err := json.Unmarshal(raw, &pair)
+		if err == nil && pair.Key != nil && format == Etcd {
+			var decoded []byte
+			decoded, err = base64.StdEncoding.DecodeString(*pair.Key)
+			*pair.Key = string(decoded)
+		}
+		if err != nil || pair.Key == nil {
+			return errors.New("it is not as " + map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + " writes it, in base64")
+		}
+		key, text = *pair.Key, string(pair.Value)
+		if !utf8.ValidString(key) || !utf8.ValidString(text) {
+			return fmt.Errorf("key %q has a value that is not UTF-8, and the table only stores text", key)
+		}
+	case !named:
+		return c.UnmarshalJSON(raw)
+	case raw[0] == 'n': // null deletes the key
+		c.Key = key
+		return nil
+	case raw[0] == '{' || raw[0] == '[':
+		return errors.New("an object or a list cannot be a value: write it as a string, in quotes")
+	case raw[0] == '"':
+		_ = json.Unmarshal(raw, &text) // it is valid
+	}
+	c.Key, c.Value = key, &text
+	return nil
+}

@@ -1,0 +1,339 @@
+package tablefile
+
+import (
+	"bufio"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"slices"
+	"strings"
+	"unicode"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+)
+
+// columns has the properties of a CSV file, when it is read with a certain separator.
+type columns struct {
+	*File
+	separator
+	first         int            // number of rows before the first entry
+	header        int            // line of the header, or 0
+	key, value    int            // indexes of the columns with the keys and the values
+	width         int            // number of columns
+	skipComments  bool           // lines that begin with # are comments
+	comment       int            // first line that begins with #, or 0
+	returns       bool           // lines end with a carriage return
+	plain, blanks int            // number of unquoted fields after a separator, and how many of them begin with a blank
+	tooWide       bool           // a row has too many columns
+	own           bool           // raftproxy may have written the file
+	one, last     Entry          // the first and the last entry
+	repeated      bool           // the key or the value of the first entry occurs again in the same column
+	apart         bool           // an empty row follows the first entry
+	styles        map[style]bool // styles of the keys that have a value
+}
+
+// style describes the appearance of a key. Titles and totals usually look different from keys.
+type style struct{ blank, capital bool }
+
+func styleOf(key string) style {
+	return style{strings.Contains(key, " "), strings.IndexFunc(key, unicode.IsUpper) == 0}
+}
+
+// errEnough stops reading early.
+var errEnough = errors.New("no more is needed")
+
+// find looks for a header in the first rows. It ignores errors, because they occur again when the entries are read.
+func (c *columns) find(src Source, o Options) {
+	c.value, c.width = 1, 2
+	i := 0
+	probe := columns{separator: c.separator, skipComments: c.skipComments}
+	_ = probe.rows(src, func(fields []string, line int) error {
+		if i++; i == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" { // Excel reads the separator from this row
+			c.first = 1
+			return nil
+		}
+		at := map[string][]int{}
+		for column, name := range fields {
+			name = strings.ToLower(strings.TrimSpace(name))
+			at[name] = append(at[name], column)
+		}
+		keys := at["key"]
+		if keys == nil {
+			keys = at["name"]
+		}
+		found := len(keys) == 1 && len(at["value"]) == 1
+		if o.Header != "no" && (found || o.Header == "yes" && texts(fields) > 1) {
+			c.first, c.header = i, line
+			if found {
+				c.key, c.value, c.width = keys[0], at["value"][0], len(fields)
+			}
+		}
+		if c.header > 0 || texts(fields) > 1 || i == 20 {
+			return errEnough
+		}
+		return nil
+	})
+	if o.KeyColumn > 0 {
+		c.key, c.value = o.KeyColumn-1, 2-o.KeyColumn
+	}
+}
+
+// texts returns the number of fields with text. A line of blanks has none.
+func texts(fields []string) (n int) {
+	for _, field := range fields {
+		if field != "" && (len(fields) > 1 || strings.TrimSpace(field) != "") {
+			n++
+		}
+	}
+	return n
+}
+
+// entries returns a function that reads the rows after the header.
+func (c *columns) entries(src Source) reading {
+	listed := src.start(2) == string(c.sign)+"\n" // the file begins with an empty key and an empty value, as export and list write them
+	return func(do func(Entry, error) error) error {
+		i := 0
+		return c.rows(src, func(fields []string, line int) error {
+			e, n := Entry{Line: line}, len(fields)
+			switch i++; {
+			case i <= c.first || texts(fields) == 0 && (i > 1 || !listed):
+				return nil
+			case n == 1:
+				return do(e, fmt.Errorf("%.40q is not a key and a value: correct or remove the line", fields[0]))
+			case n <= max(c.key, c.value):
+				return do(e, fmt.Errorf("it has only %d columns, without the key or the value", n))
+			case n > c.width && (texts(fields[c.width:]) > 0 || c.sign == '='): // a final = may be the padding of base64
+				c.tooWide = true
+				return do(e, fmt.Errorf("it has %d columns where %d should be: put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
+			}
+			e.Key, e.Value = fields[c.key], &fields[c.value]
+			return do(e, nil)
+		})
+	}
+}
+
+// read reads CSV with one separator.
+func read(src Source, sep separator, o Options) (*columns, error) {
+	c := &columns{separator: sep, skipComments: o.Comments == "yes", styles: map[style]bool{}}
+	c.find(src, o)
+	what := "CSV with " + cmp.Or(map[byte]string{',': "commas", ';': "semicolons", '\t': "tabs"}[c.sign], fmt.Sprintf("%q", c.sign))
+	switch c.header {
+	case 0:
+		what += " and no header"
+	case 1:
+		what += " and a header"
+	default:
+		what += fmt.Sprintf(" and a header in line %d", c.header)
+	}
+	if c.key != 0 || c.value != 1 {
+		what += fmt.Sprintf(", keys in column %d, and values in column %d", c.key+1, c.value+1)
+	}
+	c.File = &File{Format: CSV, What: what, Usual: c.sign == ',' && c.first == 0 && c.key == 0, read: c.entries(src)}
+	err := c.Each(func(e Entry) error {
+		if c.one.Value == nil {
+			c.one = e
+		} else {
+			c.repeated = c.repeated || e.Key == c.one.Key || *e.Value == *c.one.Value
+			c.apart = c.apart || c.last.Line == c.one.Line && e.Line > c.one.Line+1
+		}
+		if c.last = e; *e.Value != "" {
+			c.styles[styleOf(e.Key)] = true
+		}
+		return nil
+	})
+	return c, err
+}
+
+var (
+	columnName = regexp.MustCompile(`^\pL[\pL\pM _-]*$`)
+	plainWord  = regexp.MustCompile(`(?i)^(on|off|true|false|yes|no|null|none|enabled|disabled)$`)
+	keyName    = regexp.MustCompile(`(?i)^(name|id|setting|option|parameter|property|variable|schlüssel|einstellung|clé|clave|chiave|nom|nome|nombre)s?$`)
+)
+
+// open returns an error if the file is ambiguous. The error names the flag that resolves the ambiguity.
+func (c *columns) open(o Options) error {
+	// In a sorted file, a line with # that follows another entry is an entry itself.
+	if c.comment > 0 && o.Comments != "yes" && o.Comments != "no" && (!c.own || c.comment <= c.one.Line) {
+		if !o.explicit() {
+			return errComment(c.comment)
+		}
+		c.What += fmt.Sprintf("; line %d begins with # and is read as an entry (--comments yes skips such lines)", c.comment)
+		c.Usual = false
+	}
+	if c.first > 0 && c.own && o.Header != "yes" {
+		return fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", max(1, c.header))
+	}
+	if c.one.Value == nil {
+		return nil
+	}
+	names := columnName.MatchString(c.one.Key) && columnName.MatchString(*c.one.Value) && !plainWord.MatchString(*c.one.Value) && !c.repeated
+	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
+		return *e.Value == "" && !c.own && !o.AllRows && (apart || len(c.styles) > 0 && !c.styles[styleOf(e.Key)])
+	}
+	odd, unlike := c.last, note(c.last, false)
+	if o.Header != "no" && note(c.one, c.apart) {
+		odd, unlike = c.one, true
+	}
+	switch {
+	case c.header == 0 && o.Header != "no" && names && (!c.own || keyName.MatchString(c.one.Key)):
+		return fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", c.one.Line)
+	case unlike:
+		return fmt.Errorf("line %d: %q may be a title, a total or a key without a value: remove the line, or use --all-rows to set the key", odd.Line, odd.Key)
+	case c.blanks > 0 && 2*c.blanks > c.plain-min(c.header, 1) && c.sign != '\t' && o.Separator == "":
+		return fmt.Errorf("the blank after each separator may be part of the value: use %v if it is, or --separator '%c ' if not", c.separator, c.sign)
+	}
+	return nil
+}
+
+// otherSeparator matches the start of a line with a separator that is not detected automatically: | or =.
+var otherSeparator = regexp.MustCompile(`(?m)^[\pL_][^|=,;\t"\r\n]*?( ?[|=] ?)`)
+
+// explain returns the error for a file that could not be read as columns. err is the error from reading it with c.
+func (c *columns) explain(src Source, o Options, err error) error {
+	start := src.start(4096)
+	other := otherSeparator.FindStringSubmatch(start)
+	switch {
+	case o.Format == "" && o.Separator == "" && c.one.Value == nil && yamlStart.MatchString(start):
+		return errYAML
+	case other != nil && o.Separator == "":
+		o.Separator = other[1]
+		if seps, _ := o.separators(); seps[0].sign == '=' && o.Format == "" && envStart.MatchString(start) {
+			o.Comments = "yes" // comments are reported when the separator is known
+			if err := checkEnv(src, seps[0], o); err != nil {
+				return err
+			}
+		}
+		return fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, other[0], other[1])
+	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
+		return fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", err)
+	}
+	return err
+}
+
+// inOrder reports whether the entries of a file are ordered by key, as in the output of export and list.
+func inOrder(read reading) bool {
+	last := Entry{}
+	err := read(func(e Entry, err error) error {
+		if err == nil && last.Value != nil && e.Key <= last.Key {
+			err = errEnough
+		}
+		last = e
+		return err
+	})
+	return err == nil && last.Value != nil
+}
+
+// table reads a file in the format CSV or Text.
+func table(src Source, converted bool, o Options) (*File, error) {
+	escaped, notEscaped := checked(&File{Format: Text, What: "lines with a tab, and escapes as in PostgreSQL's COPY", read: escapedEntries(src)}, o)
+	if o.Format == Text {
+		return escaped, notEscaped
+	}
+	seps, err := o.separators()
+	if err != nil {
+		return nil, err
+	}
+	if seps[0].sign == '=' && o.Format == "" {
+		if err := checkEnv(src, seps[0], o); err != nil {
+			return nil, err
+		}
+	}
+	var best, furthest *columns // furthest has the error that is most likely the cause
+	var notTabs error
+	for _, sep := range seps {
+		c, failed := read(src, sep, o)
+		if failed == nil && (best == nil || len(c.one.Key) < len(best.one.Key)) { // prefer the separator that comes first in the row
+			best = c
+		} else if failed != nil && (furthest == nil || c.last.Line > furthest.last.Line || c.last.Line == furthest.last.Line && c.tooWide && (!furthest.tooWide || c.sign == '\t')) {
+			furthest, err = c, failed
+		}
+		if sep.sign == '\t' && c.tooWide {
+			notTabs = failed
+		}
+	}
+	if best == nil {
+		if o.Format == "" && (furthest.comment == 0 || o.Comments != "yes") && escaped.Each(func(Entry) error { return nil }) == nil {
+			return escaped, notEscaped // notEscaped is nil, or reports a repeated key
+		}
+		return nil, furthest.explain(src, o, err)
+	}
+	// If the file may also be the output of export or list, with a different separator, the user has to choose one.
+	for _, sep := range []separator{{sign: ','}, {sign: '\t'}} {
+		written := escapedEntries(src)
+		if sep.sign == ',' {
+			written = (&columns{separator: sep, value: 1, width: 2}).entries(src)
+		}
+		if converted || best.returns || !inOrder(written) {
+			continue
+		}
+		if best.own = best.own || best.sign == sep.sign; best.sign != sep.sign && o.Separator == "" {
+			return nil, fmt.Errorf("the keys may end at %q or at %q: use %v or %v", sep.sign, best.sign, sep, best.separator)
+		}
+	}
+	if o.Format == "" && o.Separator == "" {
+		env := envKey
+		if best.own { // the output of export and list is only refused if it looks exactly like a .env file
+			env = upperEnvKey
+		}
+		switch {
+		case best.own && best.sign == '\t':
+		case notTabs != nil && strings.Contains(best.one.Key, "\t"):
+			return nil, fmt.Errorf("%w. If the tabs are part of the keys, use %v", notTabs, best.separator)
+		case best.header == 0 && env.MatchString(best.one.Key) && env.MatchString(best.last.Key):
+			return nil, fmt.Errorf("the keys may end at '=' or at %q: use --separator '=' or %v", best.sign, best.separator)
+		case best.header == 0 && yamlStart.MatchString(best.one.Key) && yamlStart.MatchString(best.last.Key) && !o.explicit():
+			return nil, fmt.Errorf("%w, or use %v if it is CSV", errYAML, best.separator)
+		}
+	}
+	if err := best.open(o); err != nil {
+		return nil, err
+	}
+	if notEscaped == nil && best.sign == '\t' && best.header == 0 && o.Format == "" {
+		if err := escaped.Each(func(e Entry) error {
+			if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
+				return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file of a spreadsheet, or --format text for a file of raftproxy list or COPY", e.Line)
+			}
+			return nil
+		}); err != nil {
+			return nil, err
+		}
+	}
+	return checked(best.File, o)
+}
+
+var (
+	escapes  = regexp.MustCompile(`^(?:[^\\]|\\[\\tnrbfv])*$`)
+	unescape = strings.NewReplacer(`\\`, `\`, `\t`, "\t", `\n`, "\n", `\r`, "\r", `\b`, "\b", `\f`, "\f", `\v`, "\v")
+)
+
+// escapedEntries returns a function that reads the format Text.
+func escapedEntries(src Source) reading {
+	return func(do func(Entry, error) error) error {
+		in := bufio.NewReader(src())
+		for line := 1; ; line++ {
+			text, err := in.ReadString('\n')
+			if err == io.EOF && text == "" {
+				return nil
+			}
+			text = strings.TrimSuffix(strings.TrimSuffix(text, "\n"), "\r")
+			key, value, _ := strings.Cut(text, "\t")
+			switch {
+			case err != nil && err != io.EOF:
+			case strings.Count(text, "\t") > 1:
+				err = fmt.Errorf(`it has %d columns where 2 should be: remove the other columns, or write \t for a tab in the text`, strings.Count(text, "\t")+1)
+			case !strings.Contains(text, "\t") || strings.Contains(value, "\r"):
+				err = errors.New("it is not a key, a tab and a value")
+			case !escapes.MatchString(text):
+				err = errors.New(`a \ is followed by an invalid character: write \\ for a backslash in the text`)
+			default:
+				err = nil
+			}
+			value = unescape.Replace(value)
+			if err := do(Entry{admin.Change{Key: unescape.Replace(key), Value: &value}, line}, err); err != nil {
+				return err
+			}
+		}
+	}
+}

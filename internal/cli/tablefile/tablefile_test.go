@@ -1,0 +1,386 @@
+package tablefile
+
+import (
+	"bytes"
+	"encoding/csv"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+)
+
+// three is the content of most samples: a number, a text with quotes and a comma, and a text with a Windows line end.
+const three = `app/limit=25 | app/motto=Grüße, "alle" | app/pem=a\r\nb`
+
+// TestSamples reads files in the forms that people, databases and spreadsheets save.
+func TestSamples(t *testing.T) {
+	tests := []struct {
+		file    string
+		o       Options
+		what    string // detected format, or a part of the error if content is empty
+		content string
+	}{
+		{"export.csv", Options{}, "CSV with commas and no header", three},
+		{"export-blanks.csv", Options{}, "CSV with commas and no header", "a= 1 | b=  2"},
+		{"psql.csv", Options{}, "CSV with commas and a header", three},
+		{"psql.csv", Options{Header: "no"}, "CSV with commas and no header", "key=value | " + three},
+		{"psql-later-keys.csv", Options{}, "line 1: this may be a header or an entry", ""},
+		{"psql-later-keys.csv", Options{Header: "yes"}, "CSV with commas and a header", "maintenance=on"},
+		{"psql-later-keys.csv", Options{Header: "no"}, "CSV with commas and no header", "key=value | maintenance=on"},
+		{"header-only.csv", Options{}, "line 1: this may be a header or an entry", ""},
+		{"header-only.csv", Options{Header: "yes"}, "CSV with commas and a header", ""},
+		{"capitals.csv", Options{}, "line 1: this may be a header or an entry", ""}, // "Key" comes before "app/limit"
+		{"capitals.csv", Options{Header: "yes"}, "CSV with commas and a header", three},
+		{"all-quoted.csv", Options{}, "CSV with commas and a header", three},
+		{"excel-semicolons.csv", Options{}, "CSV with semicolons and a header", three},
+		{"excel-unicode.txt", Options{}, "CSV with tabs and a header", three},
+		{"excel-sep.csv", Options{}, "CSV with commas and a header in line 2", three},
+		{"excel-sep-only.csv", Options{}, "CSV with semicolons and no header", three},
+		{"titles.csv", Options{}, "CSV with semicolons and a header in line 3", three},
+		{"title-no-header.csv", Options{}, `line 1: "Settings of the shop" may be a title`, ""},
+		{"title-no-header.csv", Options{Header: "no"}, "CSV with semicolons and no header", "Settings of the shop= | " + three},
+		{"blank-rows.csv", Options{}, "CSV with semicolons and a header", three},
+		{"more-columns.csv", Options{}, "CSV with commas and a header, keys in column 4, and values in column 2", three},
+		{"other-names.csv", Options{}, "line 1: this may be a header or an entry", ""},
+		{"other-names.csv", Options{Header: "no"}, "CSV with semicolons and no header", "Name der Einstellung=Wert | " + three},
+		{"other-names.csv", Options{Header: "yes"}, "CSV with semicolons and a header", three},
+		{"old-mac.csv", Options{}, "CSV with commas and a header", three},
+		{"no-last-newline.csv", Options{}, "CSV with commas and no header", three},
+		{"semicolons.csv.gz", Options{}, "CSV with semicolons and a header", three},
+		{"cut-off.csv.gz", Options{}, "the compressed file is damaged or incomplete", ""},
+		{"utf16be.csv", Options{}, "CSV with commas and a header", three},
+		{"utf16-no-mark.csv", Options{}, "CSV with commas and a header", three},
+		{"utf16-cut-off.csv", Options{}, "line 4: it begins as UTF-16, but the rest is not UTF-16", ""},
+		{"utf32.csv", Options{}, "it is UTF-32: save it as UTF-8", ""},
+		{"latin1.csv", Options{}, "line 3: it is not UTF-8", ""},
+		{"workbook.xlsx", Options{}, "it is a workbook of a spreadsheet", ""},
+		{"empty.csv", Options{}, "the file is empty: check how it was written, or use --format jsonl", ""},
+		{"empty.csv", Options{Format: Lines}, "lines of JSON", ""},
+		{"blank.csv", Options{}, "the file is empty", ""},
+		{"blank.csv", Options{Format: CSV}, "CSV with commas and no header", ""},
+
+		{"decimals-excel.csv", Options{}, "CSV with semicolons and no header", "a=1,5 | b=2,5"},
+		{"decimals.csv", Options{}, "the keys may end at ',' or at ';'", ""},
+		{"decimals.csv", Options{Separator: ";"}, "CSV with semicolons and no header", "a=1,5 | b=2,5"},
+		{"decimals.csv", Options{Separator: ","}, "CSV with commas and no header", "a;1=5 | b;2=5"},
+		{"connection.csv", Options{}, "CSV with commas and no header", "dsn=host=a;port=5"},
+		{"either-column.csv", Options{}, `line 2: the key "on" already occurs with another value`, ""},
+		{"either-column.csv", Options{KeyColumn: 1}, "CSV with commas and no header", "on=beta | on=search | off=dark"},
+		{"either-column.csv", Options{KeyColumn: 2}, "CSV with commas and no header, keys in column 2, and values in column 1", "beta=on | search=on | dark=off"},
+		{"same-key.csv", Options{}, `line 4: the key "beta" already occurs with another value: remove one of the lines, or use --all-rows`, ""},
+		{"same-key.csv", Options{AllRows: true}, "CSV with commas and a header", "beta=on | limit=5 | beta=off"},
+		{"same-key.txt", Options{}, `line 2: the key "motto" already occurs with another value`, ""},
+		{"same-key.json", Options{}, `line 3: the key "beta" already occurs`, ""},
+		{"total.csv", Options{}, `line 4: "Total: 2 rows" may be a title, a total or a key without a value`, ""},
+		{"total.csv", Options{AllRows: true}, "CSV with commas and a header", "beta=on | limit=5 | Total: 2 rows="},
+		{"german.csv", Options{}, "line 1: this may be a header or an entry: use --header yes or --header no", ""},
+		{"german.csv", Options{Header: "yes"}, "CSV with semicolons and a header", "a=1 | b=2"},
+		{"sorted-header.csv", Options{}, "line 1: this may be a header or an entry: use --header yes or --header no", ""},
+		{"sorted-words.csv", Options{}, "CSV with commas and no header", "greeting=hello | language=en"},
+		{"blank-behind-comma.csv", Options{}, "the blank after each separator may be part of the value", ""},
+		{"blank-behind-comma.csv", Options{Separator: ","}, "CSV with commas and no header", "a= 1 | b= 2"},
+		{"blank-behind-comma.csv", Options{Separator: ", "}, "CSV with commas and no header", "a=1 | b=2"},
+		{"blank-behind-comma-header.csv", Options{}, "or use --separator ', ' if a blank follows each separator", ""},
+		{"blank-behind-comma-header.csv", Options{Separator: ", "}, "CSV with commas and a header", "a=1 | b=2, 3"},
+
+		{"quote-in-the-middle.csv", Options{}, "line 2: there is a quote in the middle of a field", ""},
+		{"quote-left-open.csv", Options{}, "line 2: a quote opens a field here, and none closes it", ""},
+		{"quote-closed-early.csv", Options{}, "line 2: there is text after the quote that closes a field", ""},
+		{"three-columns.csv", Options{}, "line 2: it has 3 columns where 2 should be", ""},
+		{"one-column.csv", Options{}, `line 3: "b" is not a key and a value`, ""},
+		{"pipes.txt", Options{}, `line 1: "a|1" is not a key and a value: correct or remove the line. If lines like "a|" are entries, use --separator '|'`, ""},
+		{"pipes.txt", Options{Separator: "|"}, "CSV with '|' and no header", "a=1 | b=2"},
+		{"settings.env", Options{}, "If lines like \"LIMIT=\" are entries, use --separator '='", ""},
+		{"settings.env", Options{Separator: "="}, "CSV with '=' and no header", "LIMIT=25 | MOTTO=x, y"},
+		{"settings.ini", Options{}, `line 1: "[main]" is not a key and a value: correct or remove the line. If lines like "port = " are entries, use --separator ' = '`, ""},
+		{"flat.ini", Options{Separator: " = "}, "CSV with '=' and no header", "port=5432 | host=db"},
+		{"no-table.txt", Options{}, `line 1: "# settings" is not a key and a value`, ""},
+		{"long-key.csv", Options{}, `line 2: the key "kkkkkkkkkkkkkkkkkkkk"… has 65 characters, but the limit is 64`, ""},
+
+		{"list.txt", Options{}, "lines with a tab, and escapes as in PostgreSQL's COPY", three},
+		{"tabs.txt", Options{}, "CSV with tabs and no header", "a=1 | b=x, y"},
+		{"path.txt", Options{}, `line 1: quotes and \ may be part of the text`, ""},
+		{"path.txt", Options{Format: CSV}, "CSV with tabs and no header", `home=C:\\temp`},
+		{"path.txt", Options{Format: Text}, "lines with a tab, and escapes as in PostgreSQL's COPY", `home=C:\temp`},
+		{"copy-escape.txt", Options{Format: Text}, `line 1: a \ is followed by an invalid character`, ""},
+
+		{"export.jsonl", Options{}, "lines of JSON", three},
+		{"marked.jsonl", Options{}, "lines of JSON", three},
+		{"utf16.jsonl", Options{}, "lines of JSON", three},
+		{"deletes.jsonl", Options{}, "lines of JSON", "a deleted"},
+		{"latin1.jsonl", Options{}, "line 2: it is not UTF-8", ""},
+		{"half-a-pair.jsonl", Options{}, "line 1: it is not UTF-8", ""},
+		{"misspelt.jsonl", Options{}, "line 2: it must be like", ""},
+		{"misspelt-first.jsonl", Options{}, "line 1: it must be like", ""},
+		{"misspelt-first.jsonl", Options{Format: JSON}, "JSON", "key=a | valeu=1"},
+		{"cut-off.jsonl", Options{}, "line 3: the JSON ends too early", ""},
+		{"two-objects.json", Options{}, "line 1: it must be like", ""},
+		{"array.json", Options{}, "JSON", three},
+		{"object.json", Options{}, "JSON", three},
+		{"object-plain-values.json", Options{}, "JSON", "limit=2.50 | beta=true | old deleted"},
+		{"object-nested.json", Options{}, "line 3: an object or a list cannot be a value", ""},
+		{"list.json", Options{}, "a list of raftproxy in JSON", three},
+		{"list.json", Options{Format: JSON}, "a list of raftproxy in JSON", three},
+
+		{"consul.json", Options{}, "an export of Consul", three},
+		{"consul-damaged.json", Options{}, "line 7: it is not as consul kv export writes it", ""},
+		{"consul-binary.json", Options{}, `line 1: key "a" has a value that is not UTF-8`, ""},
+		{"etcd.json", Options{}, "an export of etcd", three},
+		{"etcd-empty.json", Options{}, "an export of etcd", ""},
+		{"etcd-keys-only.json", Options{}, "no key in it has a value, as in an export with etcdctl --keys-only", ""},
+		{"etcd-keys-only.json", Options{Format: Etcd}, "an export of etcd", "app/limit= | app/motto= | app/pem="},
+	}
+	used := map[string]bool{}
+	for _, tc := range tests {
+		used[tc.file] = true
+		t.Run(fmt.Sprintf("%s %+v", tc.file, tc.o), func(t *testing.T) {
+			f, err := os.Open(filepath.Join("testdata/samples", tc.file))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer func() { _ = f.Close() }()
+			src, err := Open(f)
+			if err != nil {
+				t.Fatal(err)
+			}
+			got, err := Recognise(src, tc.o)
+			if err != nil {
+				if tc.content != "" || !strings.Contains(err.Error(), tc.what) {
+					t.Errorf("%v, want %q with %q", err, tc.what, tc.content)
+				}
+				return
+			}
+			if content := contentOf(t, got); got.What != tc.what || content != tc.content {
+				t.Errorf("%s: %s\nwant %s: %s", got.What, content, tc.what, tc.content)
+			}
+		})
+	}
+	all, err := os.ReadDir("testdata/samples")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, f := range all {
+		if !used[f.Name()] {
+			t.Errorf("%s has no test", f.Name())
+		}
+	}
+}
+
+// TestCommentsAndSettings checks that comments and the syntax of settings files never become entries unnoticed, and
+// that refusals name the cause.
+func TestCommentsAndSettings(t *testing.T) {
+	const commented = "key,value\nb,1\n# old,2\na,3\n"
+	equals := Options{Separator: "="}
+	for _, tc := range []struct {
+		file string
+		o    Options
+		want string // the entries, or "error: " and a part of the error
+	}{
+		{commented, Options{}, "error: line 3: it begins with #"},
+		{commented, Options{Comments: "yes"}, "b=1 | a=3"},
+		{commented, Options{Comments: "no"}, "b=1 | # old=2 | a=3"},
+		{commented, Options{Header: "yes"}, "b=1 | # old=2 | a=3"},
+		{"# old,2\na,3\n", Options{}, "error: line 1: it begins with #"},
+		{"!,1\n#,2\na,3\n", Options{}, "!=1 | #=2 | a=3"},
+		{"b,#1\n\"#a\",\"x\n#y\"\n", Options{}, `b=#1 | #a=x\n#y`},
+		{"# 5\" disks\r\nkey,value\r\na,1\r\n#", Options{}, "error: use --comments yes"},
+		{"# 5\" disks\r\nkey,value\r\na,1\r\n#", Options{Comments: "yes"}, "a=1"},
+		{"# note\na,1\nb\n", Options{Comments: "yes"}, `error: line 3: "b" is not a key`},
+
+		{"A=1\nexport B=2\n", Options{}, "error: line 2: it has export before the key"},
+		{"A=1\nexport B=2\n", equals, "error: line 2: it has export before the key"},
+		{"A=1\nexport B=2\n", Options{Separator: "=", AllRows: true}, "error: line 2: it has export"},
+		{"A=1\nexport B=2\n", Options{Separator: "=", Format: CSV}, "A=1 | export B=2"},
+		{"A=1\n#OLD=1\n", equals, "error: line 2: it begins with #"},
+		{"A=1\n#OLD='1'\n", Options{Separator: "=", Comments: "yes"}, "A=1"},
+		{"A='x'\n", equals, "error: single quotes"},
+		{"A=1 # one\n", equals, "error: a comment"},
+		{"A=\"1\" # one\n", equals, "error: a comment"},
+		{"A=1\n  #B=2\n", Options{Separator: "=", Comments: "yes"}, "error: line 2: it has a comment"},
+		{"A=${B}/x\n", equals, "error: a variable"},
+		{"A=$HOME/x\n", equals, "error: a variable"},
+		{`A="x\ny"`, equals, "error: an escape"},
+		{`A="x\ty"`, equals, "error: an escape"},
+		{"A=1\r\rexport B=2\r", equals, "error: line 3: it has export"},
+		{"A=1\r\n\r\nB='x'", equals, "error: line 3: it has a value in single quotes"},
+		{"A=1\nB = 2\n", equals, "error: line 2: it has a blank"},
+		{"A=1\nB=YQ==\n", equals, "error: line 2: it has 4 columns where 2 should be: put quotes around"},
+		{"A=1\nB=YWI=\n", Options{Separator: "=", Format: CSV}, "error: line 2: it has 3 columns"},
+		{"A=\nB=\"YQ==\"\n", Options{Separator: "=", AllRows: true}, "A= | B=YQ=="},
+		{"A=1,2\nB=3,4\n", Options{}, "error: the keys may end at '=' or at ','"},
+		{"b.hosts=a,b\na.hosts=c,d\n", Options{}, "error: the keys may end at '=' or at ','"},
+		{"YQ==,1\nYg==,2\n", Options{}, "YQ===1 | Yg===2"},
+		{"cn=a,1\ncn=b,2\n", Options{}, "cn=a=1 | cn=b=2"},
+		{"A=a\t1\nB=b\t2\n", Options{}, "A=a=1 | B=b=2"},
+		{"error: disk\t1\n", Options{}, "error: disk=1"},
+		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: it has a shell command"},
+		{"A=1\nset B=2\n", equals, "error: line 2: it has a shell command"},
+		{"A=1\n;OLD=1\n", equals, "error: line 2: it has a comment"},
+		{"A=1\nB\u00a0=2\n", equals, "error: line 2: it has a blank"},
+		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
+
+		{"a\t1\tnote\nb\t2\tnote\n", Options{}, "error: line 1: it has 3 columns"},
+		{"key\tvalue\na\t1\tnote\n", Options{}, "error: line 2: it has 3 columns"},
+		{"a\t1\tx, y\n", Options{}, "error: line 1: it has 3 columns"},
+		{"a\t1\tnote\n", Options{Format: Text}, "error: line 1: it has 3 columns"},
+		{"# shop\nlimit: 25\n", Options{}, "error: it looks like YAML"},
+		{"limit:\u00a025\n", Options{}, "error: it looks like YAML"},
+		{"hosts: a,b\n", Options{}, "error: it looks like YAML"},
+		{`{"count": 1, "header": {"revision": 2}, "kvs": [{"key": "YQ==", "value": "MQ=="}]}`, Options{}, "a=1"},
+		{`{"count": 1, "header": "x"}`, Options{}, "count=1 | header=x"},
+	} {
+		f, err := recognise([]byte(tc.file), tc.o)
+		part, refused := strings.CutPrefix(tc.want, "error: ")
+		switch {
+		case err != nil && (!refused || !strings.Contains(err.Error(), part)):
+			t.Errorf("%q with %+v: %v, want %s", tc.file, tc.o, err, tc.want)
+		case err == nil && contentOf(t, f) != tc.want:
+			t.Errorf("%q with %+v: %s, want %s", tc.file, tc.o, contentOf(t, f), tc.want)
+		}
+	}
+	if f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"}); err != nil || f.Usual || !strings.Contains(f.What, "line 1 begins with #") {
+		t.Errorf("a line with # is not reported: %+v, %v", f, err)
+	}
+}
+
+// contentOf formats the entries of a file in one line.
+func contentOf(t *testing.T, f *File) string {
+	t.Helper()
+	var all []string
+	err := f.Each(func(e Entry) error {
+		if e.Value == nil {
+			all = append(all, e.Key+" deleted")
+		} else {
+			all = append(all, e.Key+"="+strings.NewReplacer(`\`, `\\`, "\r", `\r`, "\n", `\n`, "\t", `\t`).Replace(*e.Value))
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.Join(all, " | ")
+}
+
+// TestLines checks the line numbers of entries, which errors mention.
+func TestLines(t *testing.T) {
+	for file, want := range map[string][]int{"titles.csv": {4, 5, 6}, "array.json": {2, 6, 10}, "export.jsonl": {1, 2, 3}, "list.json": {2, 3, 4}, "list.txt": {1, 2, 3}} {
+		b, err := os.ReadFile(filepath.Join("testdata/samples", file))
+		if err != nil {
+			t.Fatal(err)
+		}
+		f, err := recognise(b, Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var got []int
+		if err := f.Each(func(e Entry) error { got = append(got, e.Line); return nil }); err != nil {
+			t.Fatal(err)
+		}
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Errorf("%s: %s", file, diff)
+		}
+	}
+}
+
+func recognise(b []byte, o Options) (*File, error) {
+	src, err := Open(bytes.NewReader(b))
+	if err != nil {
+		return nil, err
+	}
+	return Recognise(src, o)
+}
+
+// FuzzRecognise checks that no file causes a panic, and that a recognised file can be read again, with entries that the
+// table accepts.
+func FuzzRecognise(f *testing.F) {
+	samples, err := filepath.Glob("testdata/samples/*")
+	if err != nil || len(samples) == 0 {
+		f.Fatal("there are no samples")
+	}
+	for _, name := range samples {
+		b, err := os.ReadFile(name)
+		if err != nil {
+			f.Fatal(err)
+		}
+		f.Add(b)
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		for _, format := range []string{"", Lines, JSON, CSV, Text, Consul, Etcd, Backup} {
+			file, err := recognise(b, Options{Format: format})
+			if err != nil {
+				continue
+			}
+			err = file.Each(func(e Entry) error {
+				if file.Format == Backup { // the entries of a backup come from a table
+					return nil
+				}
+				return e.check()
+			})
+			if err != nil {
+				t.Fatalf("%s: second reading: %v", file.What, err)
+			}
+		}
+	})
+}
+
+// FuzzExported checks that files of export and list are read with the same entries. They may be refused because they
+// are ambiguous, but must not be misread.
+func FuzzExported(f *testing.F) {
+	f.Add("a", "1", "b", "2")
+	f.Add("", "", "key", "value")
+	f.Add("key", "value", "maintenance", "on")
+	f.Add("sep=", "", "title", "")
+	f.Add("a;b", "1,5", "c;d", " 2")
+	f.Add("a\tb", "\"x\"", "c", "a\\tb\r\n")
+	f.Fuzz(func(t *testing.T, key1, value1, key2, value2 string) {
+		const mark = "\ufeff" // a byte order mark at the beginning of a file is not part of the text
+		table := []Entry{{Change: admin.Change{Key: key1, Value: &value1}}, {Change: admin.Change{Key: key2, Value: &value2}}}
+		if key1 >= key2 || table[0].check() != nil || table[1].check() != nil || strings.HasPrefix(key1, mark) {
+			return
+		}
+		var commas, lines, tabs bytes.Buffer
+		w, e := csv.NewWriter(&commas), json.NewEncoder(&lines)
+		for _, entry := range table {
+			if err := errors.Join(w.Write([]string{entry.Key, *entry.Value}), e.Encode(entry.Change)); err != nil {
+				t.Fatal(err)
+			}
+			escape := strings.NewReplacer(`\`, `\\`, "\t", `\t`, "\n", `\n`, "\r", `\r`)
+			fmt.Fprintf(&tabs, "%s\t%s\n", escape.Replace(entry.Key), escape.Replace(*entry.Value))
+		}
+		w.Flush()
+		for _, file := range []struct {
+			text   *bytes.Buffer
+			format string
+			o      Options
+		}{
+			{&commas, "", Options{}}, {&commas, CSV, Options{Format: CSV, Header: "no", Separator: ",", KeyColumn: 1}},
+			{&lines, Lines, Options{}}, {&tabs, "", Options{}}, {&tabs, Text, Options{Format: Text}},
+		} {
+			got, err := recognise(file.text.Bytes(), file.o)
+			if err != nil {
+				if file.format != "" {
+					t.Fatalf("%q: %v", file.text, err)
+				}
+				continue
+			}
+			i := 0
+			err = got.Each(func(e Entry) error {
+				if i == 2 || e.Key != table[i].Key || *e.Value != *table[i].Value {
+					return fmt.Errorf("%q has %q", e.Key, *e.Value)
+				}
+				i++
+				return nil
+			})
+			if err != nil || i != 2 {
+				t.Fatalf("%q was read as %s: %d entries, %v", file.text, got.What, i, err)
+			}
+		}
+	})
+}

@@ -1,0 +1,137 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
+	"github.com/raftproxy/raftproxy/proxy"
+)
+
+// Status is the response to GET /v1/status. It describes the node, and the group as the node sees it.
+type Status struct {
+	Version  string `json:"version"`
+	Sessions int    `json:"sessions"` // number of client sessions
+	cluster.Status
+	Upstream       string           `json:"upstream"`          // address of this node's PostgreSQL server
+	Servers        []primary.Status `json:"servers,omitempty"` // if upstream names several
+	Etcd           *etcdStatus      `json:"etcd,omitempty"`    // nil if etcd's API is off
+	PostgresUp     bool             `json:"postgres_up"`       // PostgreSQL accepts clients
+	PostgresReason string           `json:"postgres_reason"`   // reason why PostgreSQL does not accept clients, or ""
+	Problems       []string         `json:"problems"`          // problems with their remedies
+
+	Writers change.Writers `json:"writers"` // access rules; null if there are none, or if the table is not available
+}
+
+// status returns the status of the node.
+func (n *node) status() Status {
+	down := n.upstream.known()
+	s := Status{Version: n.version, Sessions: n.proxy.Sessions(), Status: n.table.Load().Status(), Upstream: n.settings.Upstream, PostgresUp: down == nil}
+	if down != nil {
+		s.PostgresReason = down.Error()
+	}
+	if f := n.finder.Load(); f != nil {
+		s.Servers, s.Upstream = f.Status(), strings.Join(f.settings.Servers, ", ")
+	}
+	s.Etcd = n.etcdStatus()
+	s.Writers, _ = n.table.Load().Writers()
+	s.Problems = append(Problems(&s, down), n.roleProblems(s.Writers)...)
+	return s
+}
+
+// errStarting is the error for readiness checks, and for requests that need the table, while the node is starting.
+var errStarting = errors.New("the node is starting: the table is not loaded yet")
+
+// adminOptions connects the endpoint to the components of the node.
+func (n *node) adminOptions() admin.Options {
+	o := admin.Options{
+		Open: func() (admin.Table, error) {
+			if table := n.table.Load(); table != nil {
+				return table, nil
+			}
+			return nil, errStarting
+		},
+		Status:     func() any { return n.status() },
+		Locks:      func() (any, error) { return n.table.Load().Locks() },
+		Sessions:   func() any { return SessionList{n.proxy.ListSessions()} },
+		SetWriters: n.setWriters,
+		Metrics:    n.metrics.Handler(),
+		Checks: []admin.Check{
+			{Name: "postgres", Probe: func(context.Context) error {
+				if n.table.Load() == nil {
+					return errStarting
+				}
+				return n.upstream.now()
+			}},
+			{Name: "table", Probe: func(ctx context.Context) error { return ready(ctx, n.table.Load()) }},
+			{Name: "serving", Probe: func(context.Context) error {
+				if n.draining.Load() {
+					return errors.New("the node is shutting down")
+				}
+				return nil
+			}},
+		},
+		Timeout:      n.settings.SetTimeout,
+		Failed:       n.metrics.Failed,
+		Linearizable: n.settings.Consistency == "linearizable",
+		Logger:       n.parts.With().Str("part", "admin").Logger(),
+	}
+	if n.settings.SeveralServers() {
+		o.ForgetPrimary = func(ctx context.Context) (string, error) {
+			return primary.ForgetPrimary(ctx, groupRecord{n.table.Load()})
+		}
+		o.UsePrimary = func(ctx context.Context, address string) (string, error) {
+			if f := n.finder.Load(); f != nil {
+				return f.Use(ctx, address)
+			}
+			return "", errStarting
+		}
+	}
+	return o
+}
+
+// checkPostgres returns an error if clients could not log in to PostgreSQL through this node. The node must have a
+// table.
+func (n *node) checkPostgres(ctx context.Context) error {
+	if f := n.finder.Load(); f != nil {
+		return f.Err()
+	}
+	deadline, _ := ctx.Deadline()
+	c, err := n.proxy.Dial(deadline)
+	if err != nil {
+		n.prober.Forget()
+		return err
+	}
+	defer func() { _ = c.Close() }()
+	if err := c.SetDeadline(deadline); err != nil {
+		return err
+	}
+	return n.prober.Ask(c)
+}
+
+// tableLimit is the timeout for the readiness check of the table.
+const tableLimit = time.Second
+
+// ready returns nil if the node can set keys, which requires a leader that reaches a majority of the members. table is
+// nil while the node is starting.
+func ready(ctx context.Context, table *cluster.Node) error {
+	if table == nil {
+		return errStarting
+	}
+	if err := table.Ready(); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, tableLimit)
+	defer cancel()
+	return table.Barrier(ctx)
+}
+
+// SessionList is the response to GET /v1/sessions.
+type SessionList struct {
+	Sessions []proxy.SessionStatus `json:"sessions"`
+}

@@ -1,0 +1,168 @@
+package node
+
+import (
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/certs"
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
+	"github.com/raftproxy/raftproxy/proxy"
+)
+
+// SettingsError has the errors in a command line or in settings, one per line.
+type SettingsError struct {
+	Lines []string
+	// Transient reports whether all errors may disappear without a change of the settings, for example because a file is
+	// not mounted yet or the clock is slow.
+	Transient bool
+}
+
+// Error returns all lines.
+func (e *SettingsError) Error() string { return strings.Join(e.Lines, "\n") }
+
+// Check returns an error with all problems of the settings, and of the files that they name.
+func Check(s *config.Settings) error {
+	owner, address := cluster.OwnerOf(s.DataDir)
+	if len(s.Peers)+len(s.Join) == 0 && s.RaftAddr == "" {
+		s.RaftAddr = address // a member of an existing group needs neither peers nor join
+	}
+	e, wrong := &SettingsError{Transient: true}, map[string]bool{}
+	addTransient := func(setting, text string) { // for problems that depend on the state of the machine
+		e.Lines = append(e.Lines, s.File.Position(setting)+setting+": "+text)
+		wrong[setting] = true
+	}
+	add := func(setting, text string) {
+		e.Transient = false
+		addTransient(setting, text)
+	}
+	problems := s.Check()
+	if lines := s.File.Errors(problems); len(lines) > 0 {
+		return &SettingsError{Lines: lines}
+	}
+	for _, p := range problems {
+		if p.Setting == "data-dir" && owner != 0 { // an earlier version may have created a directory with this literal name
+			place, _ := filepath.Abs(s.DataDir)
+			p.Remedy += fmt.Sprintf(". Member %d has its table in %q: move this directory to the new path", owner, place)
+		}
+		add(p.Setting, p.Text+": "+p.Remedy)
+	}
+	good := func(part string) bool { // reports whether there is no problem with a setting whose name contains part
+		for setting := range wrong {
+			if strings.Contains(setting, part) {
+				return false
+			}
+		}
+		return true
+	}
+	checkFiles := func(prefix string, files certs.Files, err error) {
+		if err != nil && good(prefix) {
+			addTransient(fileSetting(err, prefix, files), err.Error()+": correct the file, or set another one")
+		}
+	}
+	rules := accessRules(s)
+	checkFiles("client-tls", certs.Files{Cert: s.ClientTLSCert, Key: s.ClientTLSKey, CA: s.ClientTLSCA}, proxy.Access{ClientTLS: rules.ClientTLS}.Check())
+	checkFiles("upstream-tls", certs.Files{Cert: s.UpstreamTLSCert, Key: s.UpstreamTLSKey, CA: s.UpstreamTLSCA}, proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check())
+	if s.PatroniTLSCA != "" {
+		if _, err := primary.ReadAuthorities(s.PatroniTLSCA); err != nil {
+			addTransient("patroni-tls-ca", err.Error()+": correct the file, or set another one")
+		}
+	}
+	_, err := etcdTLS(s)
+	checkFiles("etcd-tls", etcdFiles(s), err)
+	if files := memberTLS(s); files.Cert != "" && good("raft-tls") && good("node-id") {
+		if err := files.Check(s.NodeID); err != nil {
+			addTransient(fileSetting(err, "raft-tls", files), err.Error())
+		}
+	}
+	for _, upstream := range s.Upstreams() {
+		if info, err := os.Stat(upstream); err == nil && info.IsDir() {
+			add("upstream", upstream+" is a directory: use the socket in it, such as "+filepath.Join(upstream, ".s.PGSQL.5432"))
+		} else if own := ownSetting(s, upstream); own != "" && good("upstream") {
+			add("upstream", upstream+" is this node's own address in "+own+": set the address of PostgreSQL, or choose another port for "+own)
+		}
+	}
+	if info, err := os.Stat(s.DataDir); err == nil && !info.IsDir() {
+		add("data-dir", s.DataDir+" is a file: set a directory")
+	} else if owner != 0 && owner != s.NodeID && good("node-id") {
+		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: start this member with its own directory, or with an empty one if it is new", s.DataDir, owner, s.NodeID))
+	}
+	if _, err := os.ReadDir(s.DataDir); len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
+		addTransient("peers", "is not set, and data-dir belongs to no group yet: list all members, including this one, or set join to a member of an existing group")
+	}
+	if _, err := shmGroup(s); err != nil {
+		addTransient("shm-group", err.Error()+": use a group of this machine")
+	}
+	if _, err := localUsers(s); err != nil {
+		addTransient("local-users", err.Error()+": use users of this machine")
+	}
+	if len(e.Lines) > 0 {
+		return e
+	}
+	return nil
+}
+
+// Warnings returns problems that are probably mistakes, but do not prevent the node from starting.
+func Warnings(s *config.Settings) []config.Problem {
+	all := s.Warnings()
+	for _, c := range []struct{ setting, cert, key string }{
+		{"client-tls-cert", s.ClientTLSCert, s.ClientTLSKey}, {"upstream-tls-cert", s.UpstreamTLSCert, s.UpstreamTLSKey}, {"etcd-tls-cert", s.EtcdCert, s.EtcdKey},
+	} {
+		if pair, err := tls.LoadX509KeyPair(c.cert, c.key); err == nil && time.Now().After(pair.Leaf.NotAfter) {
+			all = append(all, config.Problem{
+				Setting: c.setting, Text: fmt.Sprintf("the certificate expired on %s, so programs that verify it end the connection", pair.Leaf.NotAfter.Format(time.DateOnly)),
+				Remedy: "replace it",
+			})
+		}
+	}
+	return append(all, warnOfEtcdName(s)...)
+}
+
+// ownSetting returns the setting that has the same address as upstream, or "". With such an upstream, the node would
+// connect to itself.
+func ownSetting(s *config.Settings, upstream string) string {
+	host, _, err := net.SplitHostPort(upstream)
+	if err != nil {
+		return ""
+	}
+	here := map[string]bool{"localhost": true}
+	addresses, _ := net.InterfaceAddrs()
+	for _, a := range addresses {
+		if network, ok := a.(*net.IPNet); ok {
+			here[network.IP.String()] = true
+		}
+	}
+	if ip := net.ParseIP(host); !here[host] && (ip == nil || !ip.IsLoopback()) {
+		return ""
+	}
+	all := s.Addresses()
+	for _, address := range s.ListenStandby {
+		all = append(all, config.Address{Setting: "listen-standby", Address: address})
+	}
+	for _, own := range all {
+		if config.SameSocket(own.Address, upstream) {
+			return own.Setting
+		}
+	}
+	return ""
+}
+
+// fileSetting returns the setting that has caused an error: PREFIX-cert, PREFIX-key or PREFIX-ca.
+func fileSetting(err error, prefix string, files certs.Files) string {
+	var missing *fs.PathError
+	switch {
+	case errors.As(err, &missing) && missing.Path == files.Key && files.Key != files.Cert:
+		return prefix + "-key"
+	case files.Cert == "" || files.CA != "" && strings.Contains(err.Error(), files.CA):
+		return prefix + "-ca"
+	}
+	return prefix + "-cert"
+}

@@ -1,0 +1,76 @@
+package node
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
+	"github.com/raftproxy/raftproxy/proxy/startup"
+)
+
+// CheckServers logs in to each server if upstream names several. A server that refuses the login is a problem, because
+// the node could not detect that it is the primary. An unreachable server is only a warning, since it may be down.
+func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
+	if !s.SeveralServers() {
+		return nil, nil
+	}
+	ignoreLibpqVariables()
+	rules, err := accessRules(s).Rules(s.Upstreams()[0])
+	if err != nil {
+		return nil, nil // Check has reported it
+	}
+	var certificates sync.Map
+	c := finderSettings(s)
+	c.Dial = func(address, ip string, deadline time.Time) (net.Conn, error) {
+		server := startup.Upstream{Network: pgprobe.Network(address), Address: address, At: ip, Context: context.Background(), UserTimeout: s.UserTimeout}
+		conn, err := server.Dial(rules, deadline)
+		if secure, ok := conn.(*tls.Conn); ok && err == nil {
+			certificates.Store(address, string(secure.ConnectionState().PeerCertificates[0].Raw))
+		}
+		return conn, err
+	}
+	for _, f := range primary.Check(context.Background(), c, s.EtcdListen != "") {
+		if p := (config.Problem{Setting: f.Setting, Text: f.Text, Remedy: f.Remedy}); f.Fatal {
+			problems = append(problems, p)
+		} else {
+			warnings = append(warnings, p)
+		}
+	}
+	if f := certificateWarning(s, &certificates); f != nil {
+		warnings = append(warnings, *f)
+	}
+	return problems, warnings
+}
+
+// certificateWarning returns a warning if the certificate of a server differs from raftproxy's. Clients with channel
+// binding cannot log in to such a server, because their login is bound to the certificate that raftproxy presents.
+func certificateWarning(s *config.Settings, certificates *sync.Map) *config.Problem {
+	own, err := tls.LoadX509KeyPair(s.ClientTLSCert, s.ClientTLSKey)
+	if err != nil {
+		return nil // clients have no TLS
+	}
+	var others []string
+	for _, address := range s.Upstreams() {
+		if presented, ok := certificates.Load(address); ok && presented != string(own.Certificate[0]) {
+			others = append(others, address)
+		}
+	}
+	if len(others) == 0 {
+		return nil
+	}
+	return &config.Problem{Setting: "client-tls-cert", Text: fmt.Sprintf("the certificate of %s differs from raftproxy's, so clients with SCRAM and channel binding, which is libpq's default, cannot log in there", strings.Join(others, " and ")),
+		Remedy: "use one certificate for raftproxy and all servers, or connect with channel_binding=disable"}
+}
+
+// warnOfServers logs the warnings of CheckServers. The Finder itself logs the problems.
+func (n *node) warnOfServers(s config.Settings) {
+	_, warnings := CheckServers(&s)
+	n.logWarnings(warnings)
+}

@@ -1,0 +1,74 @@
+package node
+
+import (
+	"errors"
+	"net"
+	"os"
+	"syscall"
+)
+
+// listen listens for clients on host:port or the path of a unix socket.
+func listen(network, address string) (net.Listener, error) {
+	if network == "unix" { // the same permissions as PostgreSQL's own socket: all users may connect and log in
+		return listenUnix(address, 0, 0o777)
+	}
+	return net.Listen(network, address)
+}
+
+// listenUnix listens on a unix socket with the given group and permissions. Group 0 means the default group. It
+// replaces the stale socket of a killed process.
+func listenUnix(address string, group int, mode os.FileMode) (net.Listener, error) {
+	l, err := net.Listen("unix", address)
+	if errors.Is(err, syscall.EADDRINUSE) && abandoned(address) {
+		if err := os.Remove(address); err != nil {
+			return nil, err
+		}
+		l, err = net.Listen("unix", address)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if group != 0 {
+		err = os.Chown(address, -1, group)
+	}
+	if err := errors.Join(err, os.Chmod(address, mode)); err != nil {
+		return nil, errors.Join(err, l.Close())
+	}
+	return l, nil
+}
+
+// abandoned reports whether path is a socket on which no process listens.
+func abandoned(path string) bool {
+	info, err := os.Lstat(path)
+	if err != nil || info.Mode().Type() != os.ModeSocket {
+		return false
+	}
+	conn, err := net.Dial("unix", path)
+	if err == nil {
+		_ = conn.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED)
+}
+
+// remedyFor returns the remedy for an error of listen.
+func remedyFor(err error) string {
+	switch {
+	case errors.Is(err, syscall.ENOENT):
+		return "create the directory of the socket, and make the user that runs raftproxy its owner"
+	case errors.Is(err, syscall.EACCES):
+		return "allow the user that runs raftproxy to do this, or choose another address"
+	case errors.Is(err, syscall.EADDRNOTAVAIL):
+		return "choose an address of this machine"
+	}
+	return "stop the program that uses it, or choose another address"
+}
+
+// cause returns the error of the system call, without the operation and the address. The caller adds its own
+// description.
+func cause(err error) error {
+	var errno syscall.Errno
+	if errors.As(err, &errno) {
+		return errno
+	}
+	return err
+}

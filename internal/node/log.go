@@ -1,0 +1,86 @@
+package node
+
+import (
+	"bytes"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/sys/terminal"
+)
+
+// NewLogger returns the logger of the program. The level is global, so that SIGHUP can change it.
+func NewLogger(w io.Writer, s *config.Settings) zerolog.Logger {
+	setLevel(s.LogLevel)
+	zerolog.TimeFieldFormat = time.RFC3339Nano
+	to := w
+	if b, ok := w.(*backlog); ok {
+		to = b.to
+	}
+	if s.LogFormat == "console" || s.LogFormat == "auto" && terminal.Is(to) {
+		w = zerolog.ConsoleWriter{Out: w, TimeFormat: "2006-01-02 15:04:05.000", NoColor: !terminal.Interactive(to)}
+	}
+	return zerolog.New(zerolog.SyncWriter(w)).With().Timestamp().Logger()
+}
+
+// setLevel sets the global log level. Check has validated its name.
+func setLevel(name string) {
+	level, err := zerolog.ParseLevel(name)
+	if err != nil {
+		level = zerolog.InfoLevel
+	}
+	zerolog.SetGlobalLevel(level)
+}
+
+const backlogLines = 1000
+
+// backlog writes the lines of a log in the background, so that a blocked reader of the log blocks neither Raft nor a
+// session. When the backlog is full, it discards and counts lines.
+type backlog struct {
+	to    io.Writer
+	lines chan []byte // nil marks the end
+	lost  atomic.Int64
+	done  chan struct{}
+}
+
+func newBacklog(w io.Writer, s *config.Settings) *backlog {
+	b := &backlog{to: w, lines: make(chan []byte, backlogLines), done: make(chan struct{})}
+	own := NewLogger(w, s)
+	go func() {
+		defer close(b.done)
+		for line := range b.lines {
+			_, _ = w.Write(line) // an error could not be logged either
+			if line != nil && len(b.lines) > 0 {
+				continue
+			}
+			if lost := b.lost.Swap(0); lost > 0 {
+				own.Warn().Int64("lines", lost).Msg("lines of this log were lost, because its reader was too slow")
+			}
+			if line == nil {
+				return
+			}
+		}
+	}()
+	return b
+}
+
+// Write never blocks and never fails.
+func (b *backlog) Write(line []byte) (int, error) {
+	select {
+	case b.lines <- bytes.Clone(line):
+	default:
+		b.lost.Add(1)
+	}
+	return len(line), nil
+}
+
+// end returns when all lines are written, or after a second. Later lines are lost.
+func (b *backlog) end() {
+	terminal.UnlessBlocked(func() {
+		b.lines <- nil
+		<-b.done
+	})
+}

@@ -1,0 +1,50 @@
+package node
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+)
+
+// TestBacklog checks that the log counts the lines that were lost because it was read too late.
+func TestBacklog(t *testing.T) {
+	s := &config.Settings{LogLevel: "info"}
+	r, w, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = r.Close() }()
+	b := newBacklog(w, s)
+	line := []byte(strings.Repeat("x", 1000) + "\n")
+	for range 3 * backlogLines {
+		if _, err := b.Write(line); err != nil {
+			t.Fatal(err)
+		}
+	}
+	lost := b.lost.Load()
+	if lost < backlogLines {
+		t.Errorf("%d lines were lost", lost)
+	}
+	read := make(chan string)
+	go func() {
+		var all strings.Builder
+		buf := make([]byte, 64<<10)
+		for {
+			k, err := r.Read(buf)
+			all.Write(buf[:k])
+			if err != nil {
+				read <- all.String()
+				return
+			}
+		}
+	}()
+	b.end()
+	<-b.done // end waits only for flushLimit
+	_ = w.Close()
+	all := <-read
+	if got := int64(strings.Count(all, "x\n")); got != 3*backlogLines-lost || !strings.Contains(all, "lines of this log were lost") {
+		t.Errorf("%d lines came, %d were lost: %.300s", got, lost, all[len(all)-300:])
+	}
+}

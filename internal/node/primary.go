@@ -1,0 +1,128 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
+	"github.com/raftproxy/raftproxy/proxy"
+)
+
+// finder detects the primary if upstream names several servers.
+type finder struct {
+	*primary.Finder
+	settings primary.Config // the result of finderSettings
+	members  *primary.Members
+}
+
+// Stop stops the Finder, and closes all connections to the servers.
+func (f *finder) Stop() {
+	f.Finder.Stop()
+	f.members.Close()
+}
+
+// primaryFile is the file in data-dir that stores the newest record of the primary that this node knows.
+const primaryFile = "primary.json"
+
+// finderSettings returns the part of a Finder's configuration that SIGHUP reloads.
+func finderSettings(s *config.Settings) primary.Config {
+	return primary.Config{Servers: s.Upstreams(), Password: s.UpstreamPassword, MaxLag: uint64(s.StandbyMaxLag),
+		Patroni: primary.PatroniConfig{APIs: s.PatroniAPI, CA: s.PatroniTLSCA}}
+}
+
+// findPrimary starts the Finder if upstream names several servers, and restarts it if one of its settings has changed.
+// It reports whether a Finder with these settings is running.
+func (n *node) findPrimary(s *config.Settings) bool {
+	table := n.table.Load()
+	if !n.settings.SeveralServers() || !s.SeveralServers() || table == nil {
+		return false
+	}
+	c := finderSettings(s)
+	if old := n.finder.Load(); old != nil {
+		if reflect.DeepEqual(c, old.settings) {
+			return true
+		}
+		old.Stop()
+	}
+	next := &finder{settings: c, members: primary.NewMembers(n.proxy.DialServerAt, c.Password)}
+	c.File, c.Group, c.Dial, c.Tell = filepath.Join(s.DataDir, primaryFile), groupRecord{table}, n.proxy.DialServerAt, n.setRoles
+	c.Patroni.Members = func(scope string) [][]byte { return patroniMembers(table.KV(), scope) }
+	c.Logger = n.parts.With().Str("part", "primary").Logger()
+	next.Finder = primary.Start(c)
+	n.finder.Store(next)
+	return true
+}
+
+// patroniMembers returns the values that the members of a Patroni cluster have stored through etcd's API, in Patroni's
+// default namespace. If scope is empty, it returns the values for all clusters.
+func patroniMembers(kv *cluster.KV, scope string) (values [][]byte) {
+	prefix := strings.TrimSuffix("/service/"+scope, "/")
+	found, _, _ := kv.Range([]byte(prefix+"/"), []byte(prefix+"0"), 0) // "0" follows "/". After an error, there is no Patroni to ask
+	for _, one := range found {
+		if bytes.Contains(one.Key()[len(prefix):], []byte("/members/")) {
+			values = append(values, one.Value())
+		}
+	}
+	return values
+}
+
+// ignoreLibpqVariables removes variables such as PGSERVICE from the environment, which pgx would apply to raftproxy's
+// own login.
+func ignoreLibpqVariables() {
+	for _, variable := range os.Environ() {
+		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "PG") {
+			_ = os.Unsetenv(name) // it cannot fail on Linux
+		}
+	}
+}
+
+// proxyRoles maps the roles of the Finder to the roles of the proxy.
+var proxyRoles = map[primary.Role]proxy.Role{
+	primary.Unknown: proxy.RoleUnknown, primary.Primary: proxy.RolePrimary, primary.StandbyRole: proxy.RoleStandby, primary.Behind: proxy.RoleBehind,
+	primary.Outdated: proxy.RoleOutdated, primary.Foreign: proxy.RoleUnknown, primary.Down: proxy.RoleDown,
+}
+
+// setRoles passes the roles of the servers to the proxy.
+func (n *node) setRoles(r primary.Roles) {
+	roles := proxy.Roles{Servers: map[string]proxy.Role{}, Checked: map[string]string{}, Started: map[string]int64{}, Reason: r.Reason, Hint: r.Hint, CutOff: r.CutOff}
+	for i, address := range r.Addresses {
+		roles.Servers[address], roles.Checked[address], roles.Started[address] = proxyRoles[r.Roles[i]], r.Checked[i], r.Started[i]
+	}
+	n.proxy.SetRoles(roles)
+}
+
+// primaryRecord is the key of the group's record of the primary.
+const primaryRecord = "primary"
+
+// groupRecord is the group's record of the primary.
+type groupRecord struct{ table *cluster.Node }
+
+// Load implements primary.Group.
+func (g groupRecord) Load() (value []byte, revision uint64, err error) {
+	r, err := g.table.Record(primaryRecord)
+	return r.Value, r.Revision, err
+}
+
+// Store implements primary.Group.
+func (g groupRecord) Store(ctx context.Context, value []byte, revision uint64) (stored bool, err error) {
+	return g.table.ChangeRecords(ctx, cluster.Record{Key: primaryRecord, Value: value, Revision: revision})
+}
+
+// Changed implements primary.Group.
+func (g groupRecord) Changed() <-chan struct{} { return g.table.RecordsChanged() }
+
+// Members implements primary.Group.
+func (g groupRecord) Members() (all []primary.Member) {
+	for _, m := range g.table.Status().Members {
+		if !m.Expected {
+			all = append(all, primary.Member{Number: m.Number, Self: m.Self, Votes: m.Votes, Reachable: m.Reachable})
+		}
+	}
+	return all
+}

@@ -1,0 +1,88 @@
+package node
+
+import (
+	"errors"
+	"net"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
+)
+
+// TestProblems checks that each problem is reported once.
+func TestProblems(t *testing.T) {
+	well := func() *Status {
+		return &Status{Upstream: "db:5432", Status: cluster.Status{Ready: true, Leader: 1, Quota: 100, DiskFree: 1 << 40, Members: []cluster.MemberStatus{
+			{Number: 1, Address: "a:7001", Self: true, Reachable: true}, {Number: 2, Address: "b:7001", Reachable: true}, {Number: 3, Address: "c:7001", Expected: true}}}}
+	}
+	for _, c := range []struct {
+		what  string
+		wrong func(s *Status)
+		said  []string
+	}{
+		{"nothing", func(*Status) {}, nil},
+		{"a member is away", func(s *Status) { s.Members[1].Reachable = false }, []string{"Member 2 at b:7001 is not reachable"}},
+		{"a majority is away", func(s *Status) {
+			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "no leader is known. Members that cannot be reached: 2 (b:7001). Start them"
+		}, []string{"no leader is known"}},
+		{"the disk is slow and a member away", func(s *Status) {
+			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "the disk of the raftable log has not answered for 9s"
+		}, []string{"has not answered", "Member 2 at b:7001"}},
+		{"full", func(s *Status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
+		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd's API use 81 % of their quota"}},
+		{"failover", func(s *Status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
+		{"memory and a snapshot", func(s *Status) { s.MemoryFault, s.SnapshotFault = "member 2 has no memory", "it is damaged" }, []string{"Member 2 has no memory. New keys are refused", "it is damaged"}},
+		{"others", func(s *Status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} }, []string{"member 2 differs", "does not have member 4"}},
+	} {
+		s := well()
+		c.wrong(s)
+		got := Problems(s, nil)
+		if len(got) != len(c.said) {
+			t.Errorf("%s: %q", c.what, got)
+			continue
+		}
+		for i, want := range c.said {
+			if !strings.Contains(got[i], want) {
+				t.Errorf("%s: %q, want %q", c.what, got[i], want)
+			}
+		}
+	}
+}
+
+// TestNoPrimaryProblem checks that the problem begins with its cause, and ends with its remedy.
+func TestNoPrimaryProblem(t *testing.T) {
+	s := &Status{Servers: []primary.Status{{Address: "a:5432"}}}
+	got := upstreamProblem(s, errors.New("there is no primary: a:5432 is a standby. Start the primary."))
+	const want = "There is no primary. New clients of this node wait, and get the error 57P03 after startup-timeout. a:5432 is a standby. Start the primary."
+	if got != want {
+		t.Errorf("%q, want %q", got, want)
+	}
+}
+
+// TestUpstreamProblems checks that the problem names the address, the reason, what to do, and what still works.
+func TestUpstreamProblems(t *testing.T) {
+	refused := &net.OpError{Op: "dial", Net: "tcp", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}
+	late := &net.OpError{Op: "dial", Net: "tcp", Err: os.ErrDeadlineExceeded}
+	const clients = " Until then, new clients of this node get the error 57P03."
+	for _, c := range []struct {
+		down error
+		s    cluster.Status
+		want string
+	}{
+		{refused, cluster.Status{Ready: true, LocalSocket: "/run/local"}, "connection refused. Start it, repair the network to it, or correct the setting upstream." +
+			clients + " The table still works over HTTP and the local socket."},
+		{late, cluster.Status{Ready: true}, "there is no response from this address. Start it, repair the network to it, or correct the setting upstream." +
+			clients + " The table still works over HTTP."},
+		{errors.New("the database system is starting up"), cluster.Status{ReadyReason: "no leader is known"},
+			"the database system is starting up. If this continues, check its log, and the settings upstream and upstream-tls." + clients},
+	} {
+		c.s.Quota, c.s.DiskFree = 100, 1<<40
+		got := Problems(&Status{Upstream: "db:5432", Status: c.s}, c.down)
+		if want := "PostgreSQL at db:5432 takes no clients from this node: " + c.want; len(got) == 0 || got[len(got)-1] != want {
+			t.Errorf("%q, want %q", got, want)
+		}
+	}
+}

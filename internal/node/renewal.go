@@ -1,0 +1,38 @@
+package node
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/certs"
+	"github.com/raftproxy/raftproxy/internal/config"
+)
+
+// lookInterval is the interval at which a node checks the certificate files for clients and PostgreSQL for changes, and
+// whether it can start etcd's API.
+const lookInterval = 2 * time.Second
+
+// accessStamp returns a string that changes when one of the certificate files for clients and PostgreSQL changes, and
+// the time of the last change.
+func accessStamp(s *config.Settings) (stamp string, changed time.Time) {
+	return certs.Stamp(s.ClientTLSCert, s.ClientTLSKey, s.ClientTLSCA, s.UpstreamTLSCert, s.UpstreamTLSKey, s.UpstreamTLSCA, s.EtcdCert, s.EtcdKey, s.EtcdCA)
+}
+
+// reloadCertificates reloads the files if they have changed. If the new ones are invalid, the old certificates stay
+// in use.
+func (n *node) reloadCertificates() {
+	stamp, changed := accessStamp(n.settings)
+	if stamp == n.accessFiles {
+		return
+	}
+	err := cmp.Or(n.proxy.SetAccess(accessRules(n.settings)), n.loadEtcdTLS())
+	switch {
+	case err == nil:
+		n.accessFiles = stamp
+		n.log.Info().Msg("new certificates for clients or for PostgreSQL are in use")
+		n.logWarnings(Warnings(n.settings))
+	case time.Since(changed) > certs.Renewal:
+		n.accessFiles = stamp
+		n.log.Error().Err(err).Msg("new certificates for clients or for PostgreSQL are no good: the old ones stay in use")
+	}
+}

@@ -1,0 +1,81 @@
+package node
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+const (
+	probeLimit   = 2 * time.Second        // timeout of a probe
+	probeFresh   = time.Second            // maximum age of a result that known reuses
+	probeRecent  = 30 * time.Second       // maximum age of a failure that known reuses if the next probe is late
+	probeInstant = 100 * time.Millisecond // a probe that takes longer is late
+)
+
+// upstreamCheck reports whether PostgreSQL accepts clients. It only probes PostgreSQL on request, and
+// simultaneous requests share a probe: with log_connections on, PostgreSQL logs each probe.
+type upstreamCheck struct {
+	probe func(ctx context.Context) error // respects the deadline of ctx
+
+	mu      sync.Mutex
+	running *upstreamProbe // nil if there is none
+	last    *upstreamProbe // the last probe that has ended; nil if there is none
+}
+
+type upstreamProbe struct {
+	done  chan struct{} // closed when the fields below are set
+	err   error
+	ended time.Time
+}
+
+// now probes PostgreSQL. It returns the reason why PostgreSQL does not accept clients, or nil, within probeLimit.
+func (c *upstreamCheck) now() error {
+	p, _ := c.start()
+	<-p.done
+	return p.err
+}
+
+// known returns the result for the status and the metrics, which may be a recent one. Programs also request them for
+// their other values, so while PostgreSQL does not respond, only the first call waits for it.
+func (c *upstreamCheck) known() error {
+	c.mu.Lock()
+	last := c.last
+	c.mu.Unlock()
+	if last != nil && time.Since(last.ended) < probeFresh {
+		return last.err
+	}
+	p, last := c.start()
+	if last == nil || last.err == nil || time.Since(last.ended) > probeRecent {
+		<-p.done
+		return p.err
+	}
+	select {
+	case <-p.done:
+		return p.err
+	case <-time.After(probeInstant):
+		return last.err
+	}
+}
+
+// start returns the running probe, and the last one that has ended. If no probe is running, it starts one.
+func (c *upstreamCheck) start() (running, last *upstreamProbe) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.running == nil {
+		c.running = &upstreamProbe{done: make(chan struct{})}
+		go c.run(c.running)
+	}
+	return c.running, c.last
+}
+
+func (c *upstreamCheck) run(p *upstreamProbe) {
+	ctx, cancel := context.WithTimeout(context.Background(), probeLimit)
+	defer cancel()
+	p.err = c.probe(ctx)
+	p.ended = time.Now()
+	c.mu.Lock()
+	c.running, c.last = nil, p
+	c.mu.Unlock()
+	close(p.done)
+}

@@ -1,0 +1,82 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// TestUpstreamCheckShares checks that concurrent requests share a probe, and that the status also uses the last
+// result if it is recent.
+func TestUpstreamCheckShares(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var probes atomic.Int32
+		down := errors.New("connection refused")
+		c := &upstreamCheck{probe: func(context.Context) error {
+			probes.Add(1)
+			time.Sleep(time.Millisecond)
+			return down
+		}}
+		var wg sync.WaitGroup
+		for _, ask := range []func() error{c.now, c.known, c.now, c.known} {
+			wg.Go(func() {
+				if err := ask(); !errors.Is(err, down) {
+					t.Error(err)
+				}
+			})
+		}
+		wg.Wait()
+		if err := c.known(); !errors.Is(err, down) || probes.Load() != 1 {
+			t.Errorf("%v after %d probes", err, probes.Load())
+		}
+		down = nil
+		if err := c.now(); err != nil {
+			t.Errorf("a readiness check returns an old result: %v", err)
+		}
+		down = errors.New("connection refused")
+		time.Sleep(probeFresh)
+		if err := c.known(); !errors.Is(err, down) || probes.Load() != 3 {
+			t.Errorf("%v after %d probes", err, probes.Load())
+		}
+	})
+}
+
+// TestUpstreamCheckTimeout checks that every status reports that PostgreSQL does not answer, and that only the first
+// one waits for it.
+func TestUpstreamCheckTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var answers atomic.Bool
+		answers.Store(true)
+		c := &upstreamCheck{probe: func(ctx context.Context) error {
+			if answers.Load() {
+				return nil
+			}
+			<-ctx.Done()
+			return ctx.Err()
+		}}
+		if err := c.known(); err != nil {
+			t.Fatal(err)
+		}
+		answers.Store(false)
+		time.Sleep(probeFresh)
+		for i := range 10 {
+			began := time.Now()
+			if err := c.known(); err == nil {
+				t.Errorf("status %d: PostgreSQL is up", i)
+			}
+			if took := time.Since(began); i > 0 && took > probeInstant || took > probeLimit {
+				t.Errorf("status %d took %v", i, took)
+			}
+			time.Sleep(2 * time.Second)
+		}
+		answers.Store(true)
+		time.Sleep(2 * probeLimit)
+		if err := c.known(); err != nil {
+			t.Errorf("PostgreSQL answers again: %v", err)
+		}
+	})
+}

@@ -1,0 +1,57 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// roleLimit is the timeout for the query whether PostgreSQL has a role.
+const roleLimit = time.Second
+
+// setWriters changes an access rule, unless this node's PostgreSQL does not have the role.
+func (n *node) setWriters(ctx context.Context, prefix, role string) (checked bool, err error) {
+	if role != "" {
+		asking, cancel := context.WithTimeout(ctx, roleLimit)
+		defer cancel()
+		exists, known := n.proxy.HasRole(asking, role)
+		if known && !exists {
+			return true, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("PostgreSQL has no role %q", role),
+				Detail: "No access rule was changed.", Hint: "Create the role on each PostgreSQL server of the group, or correct its name."}
+		}
+		checked = known
+	}
+	return checked, n.table.Load().SetWriters(ctx, prefix, role)
+}
+
+// roleProblems returns a problem for each role in the rules that PostgreSQL lacks, as far as the proxy has noticed. It
+// only asks PostgreSQL again for these roles, because each query restarts the idle timeout of a client's session.
+func (n *node) roleProblems(rules change.Writers) (problems []string) {
+	ctx, cancel := context.WithTimeout(context.Background(), roleLimit)
+	defer cancel()
+	for _, role := range slices.Sorted(slices.Values(rules.Roles())) {
+		if !n.proxy.LackedRole(role) {
+			continue
+		}
+		if exists, _ := n.proxy.HasRole(ctx, role); !exists {
+			problems = append(problems, fmt.Sprintf("At the last check, PostgreSQL had no role %q, so only superusers can change the keys of its access rule: "+
+				"create the role, or choose another one with raftproxy writers.", role))
+		}
+	}
+	return problems
+}
+
+// confirmMember asks the primary whether a membership that a standby has reported still exists. If this node knows no
+// primary, the standby decides, so that its clients can still change keys during a failover.
+func (n *node) confirmMember(ctx context.Context, claim change.Membership) (bool, error) {
+	if f := n.finder.Load(); f != nil {
+		if address, ip := f.Primary(); address != "" {
+			return f.members.Confirm(ctx, address, ip, claim)
+		}
+	}
+	return true, nil
+}

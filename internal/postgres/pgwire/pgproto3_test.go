@@ -1,0 +1,68 @@
+package pgwire
+
+import (
+	"go/ast"
+	"go/parser"
+	gotoken "go/token"
+	"io/fs"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+// TestUseOfPgproto3 checks a promise of docs/dependencies.md. Some decoders of the library panic on negative lengths,
+// so the program uses the library only to encode messages, from literals. Benchmarks are not part of the program.
+func TestUseOfPgproto3(t *testing.T) {
+	makes := map[string]bool{"ErrorResponse": true, "NoticeResponse": true, "Describe": true, "Close": true, "Execute": true}
+	used := 0
+	err := filepath.WalkDir("../../..", func(path string, _ fs.DirEntry, err error) error {
+		if path == "../../../bench" {
+			return filepath.SkipDir
+		}
+		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+			return err
+		}
+		file, err := parser.ParseFile(gotoken.NewFileSet(), path, nil, parser.SkipObjectResolution)
+		if err != nil {
+			return err
+		}
+		name := ""
+		for _, i := range file.Imports {
+			if p, _ := strconv.Unquote(i.Path.Value); strings.HasSuffix(p, "/pgproto3") || strings.Contains(p, "/pgproto3/") {
+				if name = "pgproto3"; i.Name != nil {
+					name = i.Name.Name
+				}
+			}
+		}
+		literals := map[ast.Node]bool{}
+		ast.Inspect(file, func(n ast.Node) bool {
+			if l, ok := n.(*ast.CompositeLit); ok && len(l.Elts) > 0 {
+				literals[l.Type] = true
+			}
+			if s, ok := n.(*ast.SelectorExpr); ok && name != "" {
+				if p, ok := s.X.(*ast.Ident); ok && p.Name == name {
+					if used++; s.Sel.Name != "FrontendMessage" && !(makes[s.Sel.Name] && literals[s]) {
+						t.Errorf("%s uses pgproto3.%s", path, s.Sel.Name)
+					}
+				}
+			}
+			return true
+		})
+		return nil
+	})
+	if err != nil || used == 0 {
+		t.Errorf("%d uses found, %v", used, err)
+	}
+}
+
+// FuzzReadError decodes arbitrary bytes as the body of an ErrorResponse.
+func FuzzReadError(f *testing.F) {
+	f.Add([]byte("SERROR\x00C42601\x00Mno\x00P7\x00\x00"))
+	f.Add([]byte("P99999999999\x00M"))
+	f.Fuzz(func(t *testing.T, body []byte) {
+		if e := ReadError(body); len(e.State)+len(e.Message)+len(e.Detail)+len(e.Hint) > len(body) {
+			t.Errorf("%q gives more than there is: %+v", body, e)
+		}
+	})
+}

@@ -1,0 +1,314 @@
+// Package primary detects which of several PostgreSQL servers is the primary. Each node queries all servers, and the
+// nodes of a group agree on the primary. The package must not depend on clients or on the replicated table.
+//
+// The group records its primary, and leaves it only for a reason: Patroni or an operator names another server, the
+// primary is down for a majority of the nodes and another server was promoted, or the standbys follow another server.
+// While clients stay on one server, all acknowledged writes are there, and an operator can still decide.
+//
+// A probe measures each server. The rules in rules.go are a pure function of these measurements and the record. A view
+// adds time and the group to them, and the Finder connects the view to the probes, the group and the proxy.
+package primary
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"reflect"
+	"sync"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
+)
+
+const (
+	pollInterval   = time.Second            // between two queries to a server while there is a primary
+	fastInterval   = 20 * time.Millisecond  // between two queries during the first second without a primary
+	searchInterval = 100 * time.Millisecond // between two queries after this second
+	serverTimeout  = 3 * time.Second        // for a login or a query
+	groupTimeout   = 2 * time.Second        // for the group to agree on a record
+	retryInterval  = 500 * time.Millisecond // between two proposals while the group does not answer
+)
+
+// Config configures a Finder.
+type Config struct {
+	Servers  []string // addresses, which must be the same on all nodes
+	Password string   // password of User
+	Dial     Dial
+	Lookup   Lookup // if it is nil, the system's resolver is used
+	Patroni  PatroniConfig
+
+	File   string // stores the newest record for a start without the group; "" if it is not stored
+	MaxLag uint64 // standbys with a larger lag in bytes get no new clients; 0: no limit
+	Group  Group
+	// Tell is called when the roles are first known, and after each change. It must not call the Finder.
+	Tell   func(Roles)
+	Logger zerolog.Logger
+}
+
+// Finder monitors the servers for a node, and detects the primary.
+type Finder struct {
+	config  Config
+	stop    context.CancelFunc
+	tasks   sync.WaitGroup
+	saved   Record     // the record in config.File
+	reading sync.Mutex // keeps an older entry of the group from replacing a newer one
+
+	mu           sync.Mutex
+	view         *view
+	revision     uint64             // revision of the group's entry
+	lostAt       time.Time          // when the last primary was lost
+	lastRoles    Roles              // argument of the last call of config.Tell
+	pauses       context.Context    // ends when all servers must be queried immediately
+	endPauses    context.CancelFunc // ends pauses
+	proposing    bool               // whether a proposal is pending
+	disagreement string             // error of the last failed proposal
+}
+
+// Start starts a Finder, which queries the servers until Stop is called.
+func Start(c Config) *Finder {
+	f := &Finder{config: c, lostAt: time.Now()}
+	f.pauses, f.endPauses = context.WithCancel(context.Background())
+	f.readFile()
+	f.view = newView(c.Servers, f.saved, c.MaxLag)
+	var ctx context.Context
+	ctx, f.stop = context.WithCancel(context.Background())
+	f.readGroup()
+	for i := range c.Servers {
+		f.tasks.Go(func() { f.watch(ctx, i) })
+	}
+	f.tasks.Go(func() { f.follow(ctx) })
+	return f
+}
+
+// Stop stops the Finder. Config.Tell is not called afterwards.
+func (f *Finder) Stop() {
+	f.stop()
+	f.tasks.Wait()
+}
+
+// follow applies the rules after each change of the group's entry. It also does so regularly, because some rules depend
+// on the time and on the members that this node reaches.
+func (f *Finder) follow(ctx context.Context) {
+	for {
+		changed := f.config.Group.Changed()
+		f.readGroup()
+		f.mu.Lock()
+		f.decide(ctx)
+		f.mu.Unlock()
+		f.writeFile()
+		select {
+		case <-changed:
+		case <-time.After(pollInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// readGroup updates the view with the group's entry and members.
+func (f *Finder) readGroup() {
+	f.reading.Lock()
+	defer f.reading.Unlock()
+	members := f.config.Group.Members()
+	e, revision, err := load(f.config.Group)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.view.members = members
+	if f.view.loaded && revision == f.revision || err != nil && revision == 0 {
+		return
+	}
+	if err != nil {
+		f.config.Logger.Error().Err(err).Msg("ignoring the group's record")
+		e = entry{}
+	}
+	news := e.Record != f.view.group.Record || len(e.Down) > len(f.view.group.Down)
+	f.revision = revision
+	if f.view.receive(e, time.Now()); news {
+		f.pollNow() // another node may have noticed a failure or a promotion first
+	}
+}
+
+// readFile reads the record in config.File.
+func (f *Finder) readFile() {
+	text, err := os.ReadFile(f.config.File)
+	if err == nil {
+		err = json.Unmarshal(text, &f.saved)
+	}
+	if err != nil && f.config.File != "" && !errors.Is(err, fs.ErrNotExist) {
+		f.config.Logger.Warn().Err(err).Msg("the file with the last known primary cannot be read")
+	}
+}
+
+// writeFile writes the newest record to config.File if it has changed.
+func (f *Finder) writeFile() {
+	f.mu.Lock()
+	known := f.view.known
+	f.mu.Unlock()
+	if known == f.saved || f.config.File == "" {
+		return
+	}
+	text, err := json.Marshal(known)
+	if err == nil {
+		err = durable.WriteFile(f.config.File, text, 0o600)
+	}
+	if err != nil {
+		f.config.Logger.Warn().Err(err).Msg("the file with the last known primary cannot be written")
+		return
+	}
+	f.saved = known
+}
+
+// watch measures a server regularly.
+func (f *Finder) watch(ctx context.Context, i int) {
+	p := newProbe(ctx, &f.config, i)
+	defer p.close()
+	for {
+		f.mu.Lock()
+		early := f.pauses // before the measurement, so that no call of pollNow is missed
+		f.mu.Unlock()
+		s := p.measure()
+		if ctx.Err() != nil {
+			return
+		}
+		waiting, cancel := context.WithTimeout(ctx, f.observe(ctx, i, s))
+		stop := context.AfterFunc(early, cancel)
+		p.wait(waiting)
+		if cancel(); !stop() {
+			p.retry()
+		}
+	}
+}
+
+// pollNow ends the pauses, so that all servers are queried immediately. The caller holds mu.
+func (f *Finder) pollNow() {
+	f.endPauses()
+	f.pauses, f.endPauses = context.WithCancel(context.Background())
+}
+
+// observe processes a measurement of a server, and returns the pause before the next one.
+func (f *Finder) observe(ctx context.Context, i int, s Server) time.Duration {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if old := f.view.servers[i]; s.State == Silent && s.Reason != old.Reason {
+		f.config.Logger.Warn().Str("server", s.Address).Str("reason", s.Reason).Msg("cannot query whether a PostgreSQL server is the primary")
+	}
+	f.view.observe(i, s)
+	f.decide(ctx)
+	switch {
+	case f.view.primary >= 0:
+		return pollInterval
+	case s.State != Standby && s.Patroni != NoOpinion: // each measurement is also a request to Patroni
+		return 2 * searchInterval
+	case time.Since(f.lostAt) < time.Second:
+		return fastInterval
+	}
+	return searchInterval
+}
+
+// decide applies the rules, and calls config.Tell if the roles have changed. The caller holds mu.
+func (f *Finder) decide(ctx context.Context) {
+	v, now := f.view, time.Now()
+	before, changed, alone := v.primary, v.changed, v.alone
+	if e := v.step(now); e != nil && !f.proposing {
+		f.proposing = true
+		revision := f.revision
+		f.tasks.Go(func() { f.propose(ctx, *e, revision) })
+	}
+	if v.alone && !alone {
+		f.config.Logger.Warn().Str("error", f.disagreement).Msg("the group did not agree on the primary: this node decides by itself")
+	}
+	switch {
+	case v.primary == before:
+	case v.primary >= 0:
+		f.config.Logger.Info().Str("primary", v.servers[v.primary].Address).Uint32("timeline", v.servers[v.primary].Timeline).Msg("found the primary")
+	case v.expected < 0: // otherwise, the group is about to agree on a primary
+		f.config.Logger.Warn().Str("servers", v.reason()).Msg("there is no primary: new clients wait")
+	}
+	if v.primary < 0 && before >= 0 {
+		f.lostAt = now
+	}
+	if v.primary != before || v.changed != changed {
+		f.pollNow()
+	}
+	if v.primary < 0 && v.unasked() {
+		return // the previous roles remain valid until all servers have been queried
+	}
+	if roles := v.roles(now); !reflect.DeepEqual(roles, f.lastRoles) {
+		f.lastRoles = roles
+		f.config.Tell(roles)
+	}
+}
+
+// propose proposes an entry to the group. After an error, it delays the next proposal.
+func (f *Finder) propose(ctx context.Context, e entry, revision uint64) {
+	began := time.Now()
+	limited, cancel := context.WithTimeout(ctx, groupTimeout)
+	defer cancel()
+	_, err := store(limited, f.config.Group, e, revision)
+	f.readGroup()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if err == nil && f.revision == revision {
+		err = errors.New("this node cannot read the group's record")
+	}
+	if ctx.Err() != nil {
+		return
+	}
+	if err == nil && f.view.contact.IsZero() && f.view.private() {
+		f.pollNow() // the group's primary must be measured anew
+	}
+	f.view.answered(err == nil, began, time.Now())
+	if err != nil {
+		f.disagreement = err.Error()
+		f.decide(ctx)
+		f.mu.Unlock()
+		select {
+		case <-time.After(time.Until(began.Add(retryInterval))):
+		case <-ctx.Done():
+		}
+		f.mu.Lock()
+	}
+	if f.proposing = false; ctx.Err() == nil {
+		f.decide(ctx)
+	}
+}
+
+// Err returns nil if there is a primary, or describes all servers.
+func (f *Finder) Err() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.view.primary >= 0 {
+		return nil
+	}
+	return fmt.Errorf("there is no primary: %s %s", f.view.reason(), f.view.hint())
+}
+
+// Primary returns the address of the primary and the IP address at which it was checked. Both are empty if there is no
+// primary.
+func (f *Finder) Primary() (address, ip string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if i := f.view.primary; i >= 0 {
+		return f.view.servers[i].Address, f.view.servers[i].IP
+	}
+	return "", ""
+}
+
+// Status describes each server.
+func (f *Finder) Status() (all []Status) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for i := range f.view.servers {
+		one := f.view.status(i)
+		if one.Role == Primary && f.view.private() && !f.view.isolated.IsZero() {
+			one.Problems = append(one.Problems, fmt.Sprintf("The group has not agreed that %s is the primary: %s. This node decides by itself until it does.", one.Address, f.disagreement))
+		}
+		all = append(all, one)
+	}
+	return all
+}

@@ -1,0 +1,146 @@
+package primary
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+)
+
+func dialTCP(address, _ string, deadline time.Time) (net.Conn, error) {
+	return net.DialTimeout("tcp", address, time.Until(deadline))
+}
+
+// eventually calls try until it succeeds.
+func eventually(t *testing.T, what string, try func() error) {
+	t.Helper()
+	err := try()
+	for end := time.Now().Add(2 * time.Minute); err != nil && time.Now().Before(end); err = try() {
+		time.Sleep(50 * time.Millisecond)
+	}
+	if err != nil {
+		t.Fatalf("%s: %v", what, err)
+	}
+}
+
+// execute runs statements as the superuser, in the database template1.
+func execute(ctx context.Context, s *pgtest.Server, statements ...string) error {
+	conn, err := pgx.Connect(ctx, s.URL()+"&dbname=template1")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close(ctx) }()
+	for _, sql := range statements {
+		if _, err := conn.Exec(ctx, sql); err != nil {
+			return fmt.Errorf("%s: %w", sql, err)
+		}
+	}
+	return nil
+}
+
+// TestRealServers checks the assumptions about PostgreSQL on which the simulated tests rest, with a role that has no
+// privileges.
+func TestRealServers(t *testing.T) {
+	t.Parallel()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	a := pgtest.New(t, pgtest.Options{Config: []string{"cluster_name = main"}})
+	must(execute(t.Context(), a, "CREATE ROLE "+User+" LOGIN"))
+	servers := []*pgtest.Server{a}
+	for range 2 {
+		s, err := a.Standby(t.Context(), "", "")
+		must(err)
+		t.Cleanup(func() { _ = s.Close() })
+		servers = append(servers, s)
+	}
+	b, c := servers[1], servers[2]
+	config := Config{Servers: []string{a.Addr(), b.Addr(), c.Addr()}, Dial: dialTCP, Tell: func(Roles) {}, Logger: zerolog.Nop(),
+		Group: fakeMember{&fakeGroup{size: 1, changed: make(chan struct{})}, 1}}
+	f := Start(config)
+	defer f.Stop()
+	want := func(what, roles string) {
+		t.Helper()
+		eventually(t, what, func() error {
+			var got []string
+			for _, s := range f.Status() {
+				got = append(got, string(s.Role))
+			}
+			if strings.Join(got, " ") != roles {
+				return fmt.Errorf("%+v", f.Status())
+			}
+			return nil
+		})
+	}
+	want("the start", "primary standby standby")
+	eventually(t, "replication is visible", func() error {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		if all := f.view.servers; !all[0].Sends || all[0].Receives || all[1].Sends || !all[1].Receives || all[0].ReadOnly {
+			return fmt.Errorf("%+v", all)
+		}
+		return nil
+	})
+
+	// On a busy machine, DROP DATABASE may give up before the next login. It would always fail if the probe blocked it.
+	eventually(t, "DROP DATABASE", func() error { return execute(t.Context(), a, "DROP DATABASE postgres") })
+	must(execute(t.Context(), a, "CREATE DATABASE postgres TEMPLATE template0"))
+
+	finding := func(text string, fatal bool) {
+		t.Helper()
+		eventually(t, text, func() error {
+			one := config
+			one.Servers = one.Servers[:1]
+			if all := Check(t.Context(), one, false); len(all) != 1 || !strings.Contains(all[0].Text, text) || all[0].Fatal != fatal {
+				return fmt.Errorf("%+v", all)
+			}
+			return nil
+		})
+	}
+	patroni, err := pgx.Connect(t.Context(), a.URL()+"&application_name=Patroni")
+	must(err)
+	finding("Patroni manages the servers", false)
+	_, err = patroni.Exec(t.Context(), "REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC")
+	must(err)
+	finding("cannot be queried: permission denied for function pg_control_system", true)
+	_, err = patroni.Exec(t.Context(), "GRANT EXECUTE ON FUNCTION pg_control_system() TO PUBLIC")
+	must(errors.Join(err, patroni.Close(t.Context())))
+	want("the database is back", "primary standby standby")
+
+	// c receives WAL that b does not have. Then b is promoted while it is read-only, as pg_auto_failover does.
+	must(b.Stop())
+	must(execute(t.Context(), a, "CREATE TABLE lost ()"))
+	eventually(t, "c has the table", func() error { return execute(t.Context(), c, "TABLE lost") })
+	must(syscall.Kill(a.Pid(), syscall.SIGTERM))
+	select {
+	case <-a.Done():
+	case <-time.After(2 * time.Minute):
+		t.Fatal("the smart shutdown does not end")
+	}
+	must(b.Restart(t.Context()))
+	must(execute(t.Context(), b, "ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()"))
+	eventually(t, "b is read-only", func() error {
+		return execute(t.Context(), b, "SELECT 1 / current_setting('default_transaction_read_only')::bool::int")
+	})
+	must(execute(t.Context(), b, "SELECT pg_promote()"))
+	eventually(t, "the promotion", func() error {
+		if err := f.Err(); err == nil || !strings.Contains(err.Error(), "has default_transaction_read_only on") {
+			return fmt.Errorf("the error is %w", err)
+		}
+		return nil
+	})
+	must(execute(t.Context(), b, "ALTER SYSTEM RESET default_transaction_read_only", "SELECT pg_reload_conf()"))
+	want("a diverged standby", "unknown primary behind")
+}

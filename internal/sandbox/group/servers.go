@@ -1,0 +1,171 @@
+package group
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+)
+
+// startPostgres starts the servers, the first one before the others. With Patroni, it only prepares them.
+func (g *Group) startPostgres(ctx context.Context) error {
+	if err := g.nodes[0].startPostgres(ctx); err != nil {
+		return err
+	}
+	return g.forEach(func(n *Node) error {
+		if n.Postgres != nil {
+			return nil
+		}
+		return n.startPostgres(ctx)
+	})
+}
+
+func (n *Node) startPostgres(ctx context.Context) (err error) {
+	first, o := n.group.nodes[0].Postgres, n.group.o
+	switch {
+	case o.Patroni:
+		n.Postgres, err = pgtest.NewPatroni(pgtest.PatroniOptions{Name: fmt.Sprint("node", n.ID), Etcd: n.Etcd, Dir: n.dir, SQL: createMonitor})
+		return err
+	case o.OneServer && first != nil:
+		n.Postgres = first
+		return nil
+	case o.Replicas && first != nil:
+		n.Postgres, err = first.Standby(ctx, n.dir, "")
+		return err
+	}
+	o.Postgres.Dir = n.dir
+	if o.Templates {
+		o.Postgres.Templates = filepath.Join(n.group.dir, "templates")
+	}
+	if o.Replicas {
+		o.Postgres.Config = append(slices.Clone(o.Postgres.Config),
+			"synchronous_commit = on", // otherwise, a standby that is promoted immediately may lack the newest commits
+			"wal_keep_size = '64MB'",  // for standbys that are created at the same time
+			"max_wal_senders = 20")    // creating a standby takes two
+	}
+	if n.Postgres, err = pgtest.Start(ctx, o.Postgres); err != nil || !o.Replicas {
+		return err
+	}
+	return pgtest.Execute(ctx, n.Postgres.URL(), createMonitor)
+}
+
+// startPatroni starts the node's Patroni, if it has one, as soon as the node serves etcd's API. If Patroni started
+// earlier, it would wait for some seconds before it tries again.
+func (n *Node) startPatroni(ctx context.Context) error {
+	if !n.group.o.Patroni {
+		return nil
+	}
+	if err := n.await(ctx, func(ctx context.Context) error {
+		var d net.Dialer
+		c, err := d.DialContext(ctx, "tcp", n.Etcd)
+		if err != nil {
+			return err
+		}
+		return c.Close()
+	}); err != nil {
+		return err
+	}
+	return n.Postgres.Restart(ctx)
+}
+
+// awaitStandbys waits until all standbys replicate. A node is ready as soon as there is a primary.
+func (g *Group) awaitStandbys(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	defer cancel()
+	return poll(ctx, nil, func() error {
+		if primary := g.Primary(ctx); primary != nil && g.Replicated(ctx, primary) {
+			return nil
+		}
+		logs := "not all standbys replicate"
+		for _, n := range g.nodes {
+			logs += fmt.Sprintf("\nend of the log of node %d's server:\n%s", n.ID, n.Postgres.LogTail())
+		}
+		return errors.New(logs)
+	})
+}
+
+// MonitorPassword is the password of the role raftproxy, which exists if Options.Replicas or Options.Patroni is set.
+const MonitorPassword = "asks for the primary"
+
+const createMonitor = "CREATE ROLE raftproxy LOGIN PASSWORD '" + MonitorPassword + "'"
+
+// upstream returns the value of the node's setting upstream.
+func (n *Node) upstream() string {
+	if !n.group.o.Replicas && !n.group.o.Patroni {
+		return n.Postgres.Addr()
+	}
+	var all []string
+	for _, other := range n.group.nodes {
+		all = append(all, other.Postgres.Addr())
+	}
+	return strings.Join(all, ",")
+}
+
+// FollowNodes configures each server to replicate through its node, which connects it to the current primary. So the
+// standbys need no new configuration after a failover.
+func (g *Group) FollowNodes(ctx context.Context) error {
+	return g.forEach(func(n *Node) error {
+		return pgtest.Execute(ctx, n.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = '"+n.source()+"'", "SELECT pg_reload_conf()")
+	})
+}
+
+// source returns the host, port and user with which a standby connects to the primary through the node.
+func (n *Node) source() string {
+	host, port, _ := net.SplitHostPort(n.Listen)
+	return fmt.Sprintf("host=%s port=%s user=%s", host, port, pgtest.Superuser)
+}
+
+// Primary returns the node of the primary, as reported by any node, or nil.
+func (g *Group) Primary(ctx context.Context) *Node {
+	for _, n := range g.nodes {
+		var s struct {
+			Servers []struct{ Address, Role string }
+		}
+		if !n.Running() || n.Client().Status(ctx, &s) != nil {
+			continue
+		}
+		for i, server := range s.Servers {
+			if server.Role == "primary" {
+				return g.nodes[i]
+			}
+		}
+	}
+	return nil
+}
+
+// Replicated reports whether all running standbys replicate from the primary. Otherwise, a standby may lack the latest
+// writes and the latest promotion. If it is then promoted, too, two servers have the same timeline.
+func (g *Group) Replicated(ctx context.Context, primary *Node) bool {
+	standbys := -1 // without the primary
+	for _, n := range g.nodes {
+		select {
+		case <-n.Postgres.Done():
+		default:
+			standbys++
+			if g.o.Patroni && n != primary && !n.Postgres.PatroniReplica(ctx) {
+				return false
+			}
+		}
+	}
+	// pg_basebackup also streams, while it creates a standby, but it replays nothing.
+	psql, err := pgtest.Psql(ctx, primary.URL(), "-c", "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL")
+	if err != nil {
+		return false
+	}
+	out, err := psql.Output()
+	return err == nil && strings.TrimSpace(string(out)) == strconv.Itoa(standbys)
+}
+
+// Rejoin restarts the node's PostgreSQL server as a standby of another node's server.
+func (n *Node) Rejoin(ctx context.Context, primary *Node) error {
+	if n.group.o.Patroni {
+		return n.Postgres.Restart(ctx)
+	}
+	return n.Postgres.Follow(ctx, primary.Postgres, n.source())
+}

@@ -1,0 +1,55 @@
+package pgtest
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/sys/child"
+)
+
+// killAndWait kills a server process and polls until it has ended. It cannot wait for the process, which is not a
+// child of this one.
+func killAndWait(pid int) error {
+	if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
+		if errors.Is(err, syscall.ESRCH) {
+			return nil
+		}
+		return err
+	}
+	for deadline := time.Now().Add(stopGrace); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+		if state, _, ok := child.State(pid); !ok || state == 'Z' {
+			return nil
+		}
+	}
+	return fmt.Errorf("server process %d survived SIGKILL", pid)
+}
+
+// removeInterlock removes the small System V segment by which PostgreSQL detects a second server in the same data
+// directory. A killed server leaves the segment behind, and its id in postmaster.pid. A server that was shut down
+// properly leaves neither.
+func removeInterlock(dataDir string) {
+	b, err := os.ReadFile(filepath.Join(dataDir, "postmaster.pid"))
+	if err != nil {
+		return
+	}
+	const shmemLine = 6 // "key id", counted from 0
+	lines := strings.Split(string(b), "\n")
+	if len(lines) <= shmemLine {
+		return
+	}
+	fields := strings.Fields(lines[shmemLine])
+	if len(fields) != 2 {
+		return
+	}
+	if id, err := strconv.Atoi(fields[1]); err == nil {
+		_, _ = unix.SysvShmCtl(id, unix.IPC_RMID, nil)
+	}
+}

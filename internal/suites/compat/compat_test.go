@@ -1,0 +1,55 @@
+package compat
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// TestClients runs all programs through one proxy, one after the other, because they share the table. Both
+// connections of the proxy use TLS, which each program implements in its own way. All other tests run without
+// TLS.
+func TestClients(t *testing.T) {
+	need.Time(t)
+	w := newWorld(t, true)
+	for _, p := range []struct {
+		name string // as in docs/compatibility.md
+		f    func(*testing.T)
+	}{
+		{"psql", w.testPsql},
+		{"pgbench", w.testPgbench},
+		{"pg_dump", w.testDump},
+		{"pg_basebackup", w.testBasebackup},
+		{"pg_receivewal", w.testReceivewal},
+		{"pg_recvlogical", w.testRecvlogical},
+		{"createdb", w.testSmall},
+		{"pgx", w.testPgx},
+		{"lib/pq", w.testPq},
+	} {
+		t.Run(p.name, func(t *testing.T) {
+			documented(t, p.name)
+			p.f(t)
+			w.idle(t)
+		})
+	}
+	for _, d := range drivers {
+		t.Run(d.name, func(t *testing.T) {
+			documented(t, d.name)
+			w.testDriver(t, d)
+		})
+	}
+}
+
+// documented checks that docs/compatibility.md lists the program.
+func documented(t *testing.T, name string) {
+	t.Helper()
+	page, err := os.ReadFile("../../../docs/compatibility.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !strings.Contains(string(page), "\n| `"+name+"`") {
+		t.Errorf("docs/compatibility.md has no row for %s", name)
+	}
+}

@@ -1,0 +1,301 @@
+package compat
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/proxy"
+)
+
+// TestPgBouncer runs PgBouncer in transaction mode, first between the clients and the proxy, then between the
+// proxy and PostgreSQL. Many clients share a few connections. RAFTPROXY_PGBOUNCER is the path of PgBouncer if
+// it is not in PATH.
+func TestPgBouncer(t *testing.T) {
+	need.Time(t)
+	path := os.Getenv("RAFTPROXY_PGBOUNCER")
+	if path == "" {
+		path = "pgbouncer"
+	}
+	needDriver(t, "pgbouncer", path, "--version")
+	documented(t, "PgBouncer")
+	w := newWorld(t, false)
+	// With shared connections, clients can only use parameters in these ways, and have no session state of their
+	// own.
+	modes := []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeExec}
+	if renamesStatements(t, path) {
+		modes = append(modes, pgx.QueryExecModeCacheStatement)
+	}
+	t.Run("before the proxy", func(t *testing.T) {
+		port := startPgBouncer(t, path, w.host, w.port, pgtest.Superuser)
+		listens, err := pgx.Connect(t.Context(), fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable", port, pgtest.Superuser))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = listens.Close(context.Background()) }()
+		run(t, listens, "LISTEN raftable") // the connection is shared: notifications must not disturb other clients
+		w.pooled(t, port, modes)
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		if n, err := listens.WaitForNotification(ctx); err == nil {
+			t.Errorf("docs/sql.md says that nothing arrives: %+v", n)
+		}
+	})
+	t.Run("after the proxy", func(t *testing.T) {
+		bouncer := startPgBouncer(t, path, "127.0.0.1", strconv.Itoa(w.pg.Port()), pgtest.Superuser)
+		logger := zerolog.New(zerolog.NewTestWriter(t))
+		_, _, port := w.serve(t, proxy.Config{Upstream: net.JoinHostPort("127.0.0.1", bouncer), Logger: logger})
+		w.pooled(t, port, modes)
+		node := *w
+		node.port = port
+		node.pooledLeases(t)
+		pgxListen(t, node.pgxConnect(t, pgx.QueryExecModeExec), node.pgxConnect(t, pgx.QueryExecModeExec))
+	})
+}
+
+// renamesStatements reports whether this version of PgBouncer supports prepared statements in transaction
+// mode. It gives them names of its own.
+func renamesStatements(t *testing.T, path string) bool {
+	t.Helper()
+	said, err := exec.Command(path, "--version").Output()
+	var minor int
+	if _, scanned := fmt.Sscanf(string(said), "PgBouncer 1.%d", &minor); err != nil || scanned != nil {
+		t.Fatalf("%q, %v, %v", said, err, scanned)
+	}
+	return minor >= 21
+}
+
+const pooledConnections = 3
+
+// startPgBouncer runs PgBouncer for a server or a proxy until the test ends, and returns its port. Its connections
+// log in as user.
+func startPgBouncer(t *testing.T, path, host, port, user string) (own string) {
+	t.Helper()
+	dir, err := os.MkdirTemp("", "pgbouncer") // accessible to the user that runs PgBouncer
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	free, err := pgtest.FreePort()
+	if err != nil {
+		t.Fatal(err)
+	}
+	own = strconv.Itoa(free)
+	conf := fmt.Sprintf("[databases]\n* = host=%s port=%s user=%s password='%s'\n"+
+		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %s\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"+
+		"default_pool_size = %d\n", host, port, user, strings.ReplaceAll(password, "'", "''"), own, pooledConnections)
+	if renamesStatements(t, path) {
+		conf += "max_prepared_statements = 100\n"
+	}
+	file := filepath.Join(dir, "ini")
+	if err := os.WriteFile(file, []byte(conf), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	args := []string{"-q", file}
+	if os.Geteuid() == 0 { // PgBouncer refuses to run as root
+		args = append([]string{"-u", "postgres"}, args...)
+		if err := os.Chmod(dir, 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var log strings.Builder
+	cmd := exec.Command(path, args...)
+	cmd.Stdout, cmd.Stderr = &log, &log
+	proc, err := child.Start(cmd, syscall.SIGKILL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := proc.Kill(); err != nil {
+			t.Error(err)
+		}
+		if t.Failed() {
+			t.Log(log.String())
+		}
+	})
+	eventually(t, readyLimit, "PgBouncer listens", func() bool {
+		c, err := net.DialTimeout("tcp", "127.0.0.1:"+own, time.Second)
+		return err == nil && c.Close() == nil
+	})
+	return own
+}
+
+// pooled runs more clients than there are connections. Each uses its own keys.
+func (w *world) pooled(t *testing.T, port string, modes []pgx.QueryExecMode) {
+	w.clear(t)
+	const each = 30
+	var running sync.WaitGroup
+	for i, mode := range modes {
+		for n := range 2 * pooledConnections {
+			name := fmt.Sprintf("%d.%d", i, n)
+			running.Go(func() {
+				if err := w.pooledClient(t, port, mode, name, each); err != nil {
+					t.Errorf("%v: %v", mode, err)
+				}
+			})
+		}
+	}
+	running.Wait()
+	if got, want := len(w.rows(t)), len(modes)*2*pooledConnections*2; got != want {
+		t.Errorf("%d rows, want %d", got, want)
+	}
+	for _, mode := range modes {
+		w.clear(t)
+		w.pooledCounters(t, port, mode)
+	}
+}
+
+// pooledClient repeatedly sets two keys, and reads them.
+func (w *world) pooledClient(t *testing.T, port string, mode pgx.QueryExecMode, name string, times int) error {
+	cfg, err := pgx.ParseConfig(fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable", port, pgtest.Superuser))
+	if err != nil {
+		return err
+	}
+	cfg.DefaultQueryExecMode = mode
+	db, err := pgx.ConnectConfig(t.Context(), cfg)
+	if err != nil {
+		return err
+	}
+	defer db.Close(t.Context())
+	for i := range times {
+		want := fmt.Sprint(name, " ", i)
+		if _, err := db.Exec(t.Context(), "SELECT raftable($1, $2)", name, want); err != nil {
+			return err
+		}
+		err := pgx.BeginFunc(t.Context(), db, func(tx pgx.Tx) error {
+			var got, sum string
+			if err := tx.QueryRow(t.Context(), "SELECT raftable($1)", name).Scan(&got); err != nil {
+				return err
+			}
+			if _, err := tx.Exec(t.Context(), "SELECT raftable($1, $2), 1", name+"'", want); err != nil {
+				return err
+			}
+			err := tx.QueryRow(t.Context(), "SELECT $1::text || count(*) FROM generate_series(1, 3) AS i WHERE raftable($2) = $3", "n",
+				name+"'", want).Scan(&sum)
+			if err == nil && (got != want || sum != "n3") {
+				err = fmt.Errorf("got %q and %q, want %q", got, sum, want)
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// pooledCounters runs more clients than there are connections. They increment numbers in the table, each of
+// which is protected in another way: by comparing, by a lease, or by a lock. Another client follows the
+// table.
+func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode) {
+	const clients, each = 2 * pooledConnections, 10
+	node := *w
+	node.port = port
+	var running sync.WaitGroup
+	defer running.Wait()
+	for range clients {
+		db := node.pgxConnect(t, mode)
+		running.Go(func() {
+			for range each {
+				for _, add := range []func(context.Context, *pgx.Conn) error{addByComparing, addUnderLease, addUnderLock} {
+					if err := add(t.Context(), db); err != nil {
+						t.Errorf("%v: %v", mode, err)
+						return
+					}
+				}
+			}
+		})
+	}
+	db, seen := node.pgxConnect(t, mode), tableCopy{rows: map[string]string{}}
+	all := strconv.Itoa(clients * each)
+	eventually(t, runLimit, "all increments are seen", func() bool {
+		seen.follow(t, db)
+		return t.Failed() || seen.rows["compared"] == all && seen.rows["leased"] == all && seen.rows["locked"] == all
+	})
+}
+
+// pooledLeases acquires leases with parameters, often enough that PgBouncer reuses each connection many times.
+func (w *world) pooledLeases(t *testing.T) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	for i := range 8 {
+		db := w.pgxConnect(t, pgx.QueryExecModeExec)
+		running.Go(func() {
+			ctx, cancel := context.WithTimeout(t.Context(), runLimit)
+			defer cancel()
+			for n := range 200 {
+				if _, err := db.Exec(ctx, "SELECT raftable_lease($1, $2)", fmt.Sprint("lease/", i), "somebody"); err != nil {
+					t.Errorf("lease %d of client %d: %v", n, i, err)
+					return
+				}
+			}
+		})
+	}
+}
+
+// next returns the number in a key, and the next one.
+func next(ctx context.Context, db *pgx.Conn, key string) (old *string, more string, err error) {
+	if err = db.QueryRow(ctx, "SELECT raftable($1)", key).Scan(&old); err != nil || old == nil {
+		return nil, "1", err
+	}
+	n, err := strconv.Atoi(*old)
+	return old, strconv.Itoa(n + 1), err
+}
+
+func addByComparing(ctx context.Context, db *pgx.Conn) error {
+	for set := false; !set; {
+		old, more, err := next(ctx, db, "compared")
+		if err == nil {
+			err = db.QueryRow(ctx, "SELECT raftable_cas($1, $2, $3)", "compared", old, more).Scan(&set)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func addUnderLease(ctx context.Context, db *pgx.Conn) error {
+	var token *int64
+	for token == nil {
+		if err := db.QueryRow(ctx, "SELECT raftable_lease($1, $2, '1 hour')", "leader", "somebody").Scan(&token); err != nil {
+			return err
+		}
+	}
+	_, more, err := next(ctx, db, "leased")
+	if err == nil {
+		_, err = db.Exec(ctx, "SELECT raftable($1, $2)", "leased", more)
+	}
+	if err == nil {
+		_, err = db.Exec(ctx, "SELECT raftable_lease($1, $2, token => $3)", "leader", nil, *token)
+	}
+	return err
+}
+
+func addUnderLock(ctx context.Context, db *pgx.Conn) error {
+	return pgx.BeginFunc(ctx, db, func(pgx.Tx) error {
+		if _, err := db.Exec(ctx, "SELECT raftable_lock($1, $2)", "number", 60_000); err != nil {
+			return err
+		}
+		_, more, err := next(ctx, db, "locked")
+		if err == nil {
+			_, err = db.Exec(ctx, "SELECT raftable($1, $2)", "locked", more)
+		}
+		return err
+	})
+}

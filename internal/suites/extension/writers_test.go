@@ -1,0 +1,132 @@
+package extension
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+)
+
+// setWriters changes an access rule.
+func setWriters(t *testing.T, n *group.Node, prefix, role string) {
+	t.Helper()
+	if _, err := n.Client().SetWriters(t.Context(), prefix, role); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// testAccessRules calls the extension's functions as a member of a role and as another user. It connects directly to
+// PostgreSQL, and through the proxy, with statements for which the proxy uses the extension.
+func testAccessRules(t *testing.T, n *group.Node) {
+	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob; GRANT ALL ON SCHEMA public TO PUBLIC")
+	setWriters(t, n, "guarded/", "flags")
+	defer func() {
+		if err := n.Client().OpenWriters(t.Context(), "guarded/"); err != nil {
+			t.Error(err)
+		}
+	}()
+	through, err := pgx.Connect(t.Context(), n.URL())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = through.Close(t.Context()) }()
+	for _, c := range []*pgx.Conn{connect(t, n), through} {
+		as := func(role, state string, statements ...string) {
+			t.Helper()
+			do(t, c, "SET ROLE "+role)
+			for i, sql := range statements {
+				if state == "" || i < len(statements)-1 {
+					do(t, c, sql)
+					continue
+				}
+				_, err := c.Exec(t.Context(), sql)
+				wantState(t, err, state)
+			}
+			do(t, c, "ROLLBACK")
+		}
+		for _, statements := range [][]string{
+			{"DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"},
+			{"DO $$ BEGIN PERFORM raftable('guarded/k', NULL); END $$"},
+			{"DO $$ BEGIN PERFORM raftable('guarded/k', 'v', 60000); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_cas('guarded/k', 'a', 'b'); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_lease('guarded/l', 'v', token => 5); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_lock('guarded/l'); END $$"},
+			{"SELECT 1 WHERE raftable('guarded/' || 'k', 'v') IS NOT NULL"},
+			{"BEGIN", "DO $$ BEGIN PERFORM raftable_lock('free'); END $$", "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"},
+		} {
+			as("bob", "42501", statements...)
+			as("alice", "", statements...)
+		}
+		as("bob", "", "DO $$ BEGIN PERFORM raftable('free', raftable('guarded/k')); END $$")
+		as("alice", "", "CREATE OR REPLACE FUNCTION on_behalf() RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
+		as("bob", "", "SELECT on_behalf()")
+
+		const set = "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"
+		do(t, c, "SET ROLE bob; BEGIN; SAVEPOINT s")
+		for range 2 {
+			_, err := c.Exec(t.Context(), set)
+			wantState(t, err, "42501")
+			do(t, c, "ROLLBACK TO s")
+			ask(t, n.Postgres.URL(), "GRANT flags TO bob")
+			do(t, c, set)
+			ask(t, n.Postgres.URL(), "REVOKE flags FROM bob")
+		}
+		do(t, c, "ROLLBACK; RESET ROLE")
+	}
+	do(t, through, "SET ROLE bob")
+	_, err = through.Exec(t.Context(), "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
+	if err == nil || !strings.Contains(err.Error(), `permission denied for raftable key "guarded/k"`) {
+		t.Error(err)
+	}
+	if log := n.Log(); !strings.Contains(log, `"user":"postgres","key":"guarded/k","role":"flags"`) || !strings.Contains(log, `"lock":"guarded/l"`) {
+		t.Error("the log of the node has no line about a refusal")
+	}
+}
+
+// testRuleDuringCall creates a rule while a call waits for a lock, so that the extension must check the call again.
+// testAccessRules has created the roles.
+func testRuleDuringCall(t *testing.T, n *group.Node) {
+	holder, waiter := connect(t, n), connect(t, n)
+	for _, user := range []string{"alice", "bob"} {
+		do(t, holder, "BEGIN; SELECT raftable_lock('late/"+user+"')")
+		do(t, waiter, "SET ROLE "+user+"; BEGIN; SELECT raftable_lock('other'); SAVEPOINT s")
+		done := make(chan error, 1)
+		go func() { _, err := lock(t, waiter, "late/"+user, 600_000); done <- err }()
+		do(t, holder, `DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Extension' AND query LIKE '%raftable_lock($1%')
+			LOOP PERFORM pg_sleep(0.01), pg_stat_clear_snapshot(); END LOOP; END $$`)
+		setWriters(t, n, "late/"+user, "flags")
+		do(t, holder, "COMMIT")
+		if err := <-done; user == "bob" {
+			wantState(t, err, "42501")
+			do(t, waiter, "ROLLBACK TO s")
+			do(t, holder, "BEGIN; SELECT raftable_lock('late/bob', 60000); COMMIT") // bob has not kept the lock
+		} else if err != nil {
+			t.Error(err)
+		}
+		do(t, waiter, "COMMIT")
+	}
+	setWriters(t, n, "standby", "flags") // for testStandby
+}
+
+// testCompanionRules runs the SQL for the companion functions that "raftproxy writers" prints.
+func testCompanionRules(t *testing.T, n *group.Node) {
+	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob")
+	setWriters(t, n, "", "flags")
+	_, sql, found := strings.Cut(run(t, "", n.Binary, "writers", "--admin", n.Admin), "run this SQL there:\n")
+	if !found {
+		t.Fatal("the command prints no SQL")
+	}
+	const set = "DO $$ BEGIN PERFORM raftable('restricted', 'v'); END $$"
+	c := connect(t, n)
+	_, err := c.Exec(t.Context(), set)
+	wantState(t, err, "42501") // raftable_companion is no member yet
+	ask(t, n.Postgres.URL(), sql)
+	do(t, c, "SET ROLE alice")
+	do(t, c, set)
+	do(t, c, "SET ROLE bob")
+	_, err = c.Exec(t.Context(), set)
+	wantState(t, err, "42501")
+	do(t, c, "SELECT raftable('restricted')")
+}

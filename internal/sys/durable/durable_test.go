@@ -1,0 +1,110 @@
+package durable_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
+	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+)
+
+func TestWrite(t *testing.T) {
+	dir := t.TempDir()
+	name := filepath.Join(dir, "f")
+	wantFile := func(name, want string) {
+		t.Helper()
+		if got, err := os.ReadFile(name); err != nil || string(got) != want {
+			t.Errorf("%.100q, %v", got, err)
+		}
+	}
+	for _, content := range []string{"longer content", "short"} {
+		if err := durable.WriteFile(name, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		wantFile(name, content)
+	}
+	err := durable.Write(name, 0o600, func(f *os.File) error {
+		_, err := f.WriteString("half")
+		return errors.Join(err, errors.New("no more"))
+	})
+	if err == nil || err.Error() != "no more" {
+		t.Errorf("got %v", err)
+	}
+	wantFile(name, "short")
+	if err := durable.Write(name, 0o600, func(*os.File) error { return durable.WriteFile(name, nil, 0o600) }); err == nil || !strings.Contains(err.Error(), "by another process") {
+		t.Errorf("two at once: %v", err)
+	}
+	link := filepath.Join(t.TempDir(), "link")
+	if err := errors.Join(os.Chmod(name, 0o644), os.Symlink(name, link), durable.WriteFile(link, []byte("short"), 0o600)); err != nil {
+		t.Error(err)
+	}
+	if info, err := os.Stat(name); err != nil || info.Mode().Perm() != 0o644 {
+		t.Errorf("%v, %v", info.Mode(), err)
+	}
+	wantFile(name, "short")
+	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
+		t.Errorf("%v, %v", left, err)
+	}
+	if err := durable.WriteFile(os.DevNull, nil, 0o600); err == nil || !strings.Contains(err.Error(), "is no file") {
+		t.Errorf("got %v", err)
+	}
+}
+
+// TestOwner checks that a file keeps its owner when root writes it.
+func TestOwner(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can give files away")
+	}
+	const nobody = 65534
+	name := filepath.Join(t.TempDir(), "f")
+	if err := errors.Join(os.WriteFile(name, nil, 0o600), os.Chown(name, nobody, nobody), durable.WriteFile(name, []byte("new"), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	info, err := os.Stat(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if owner := info.Sys().(*syscall.Stat_t); owner.Uid != nobody || owner.Gid != nobody {
+		t.Errorf("it is %d's", owner.Uid)
+	}
+}
+
+// TestPowerLost cuts the power right after a file was written, and during a write.
+func TestPowerLost(t *testing.T) {
+	disk := disktest.New(t)
+	name := filepath.Join(disk.Dir, "f")
+	content := strings.Repeat("content", 10000)
+	if err := durable.WriteFile(name, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for i := range 2 {
+		if i == 1 { // a process with a copy of the mount, as other tests may start
+			other := exec.Command("unshare", "--mount", "sleep", "60")
+			if err := other.Start(); err != nil {
+				t.Fatal(err)
+			}
+			defer func() { _, _ = other.Process.Kill(), other.Wait() }()
+			for own, _ := os.Readlink("/proc/self/ns/mnt"); ; {
+				if its, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/mnt", other.Process.Pid)); err != nil || its != own {
+					break
+				}
+			}
+		}
+		disk.CutPower()
+		disk.Mount()
+		if got, err := os.ReadFile(name); err != nil || string(got) != content {
+			t.Errorf("%.100q, %v", got, err)
+		}
+		_ = durable.Write(name, 0o600, func(f *os.File) error {
+			_, err := f.WriteString("half")
+			disk.CutPower()
+			return err
+		})
+	}
+}

@@ -1,0 +1,77 @@
+package proxy
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/proxy/startup"
+)
+
+// TestClientsWaitForThePrimary connects clients while there is no primary. A client that disconnects frees its slot for
+// another client.
+func TestClientsWaitForThePrimary(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	const nobody = "127.0.0.1:1"
+	l := listenLoopback(t)
+	srv := serveProxy(t, Config{Upstream: pg.Addr() + ", " + nobody, MaxClients: 1}, l)
+	addr := l.Addr().String()
+	waiting := func() int {
+		srv.mu.Lock()
+		defer srv.mu.Unlock()
+		return len(srv.conns)
+	}
+	impatient := dialRaw(t, addr)
+	if _, err := impatient.Write(startupPacket(3 << 16)); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the client waits", func() bool { return waiting() == 1 })
+	impatient.Close()
+	eventually(t, "its slot is free", func() bool { return waiting() == 0 })
+
+	patient := dialRaw(t, addr)
+	if _, err := patient.Write(startupPacket(3 << 16)); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "the client waits", func() bool { return waiting() == 1 })
+	srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RoleStandby, nobody: RoleUnknown}})
+	srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RolePrimary, nobody: RoleUnknown}})
+	converse(t, patient, nil, "R")
+	eventually(t, "it has a session", func() bool { return srv.Sessions() == 1 })
+
+	// The session continues while its server does not answer, and ends when another server becomes the primary.
+	srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RoleUnknown, nobody: RoleUnknown}})
+	if srv.Sessions() != 1 {
+		t.Error("the session has ended although no other server is the primary")
+	}
+	srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RoleUnknown, nobody: RolePrimary}})
+	readRefusal(t, patient, "C57P01\x00")
+}
+
+// TestTargetInStartup compares the target that the proxy finds in a startup packet with PostgreSQL's value.
+func TestTargetInStartup(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	for _, parameters := range [][]string{
+		{"options", "-c raftable.target=standby"},
+		{"options", "-c RAFTABLE.Target=standby"},
+		{"options", "-craftable.target=any\t--raftable.target=standby"},
+		{"options", `-c application_name=a\ raftable.target=standby`},
+		{"options", "-c my.raftable.target=standby"},
+		{"options", `-c raftable.target=prefer\-standby -c work_mem=5MB`},
+		{"options", "-c raftable.target=standby", "raftable.target", "primary"},
+		{"Raftable.Target", "any", "options", "-c raftable.target=standby"},
+		{"raftable.target", "any", "RAFTABLE.TARGET", "standby"},
+	} {
+		var raw []byte
+		for _, text := range parameters {
+			raw = append(append(raw, text...), 0)
+		}
+		st := &startup.Packet{Raw: append(append(make([]byte, 8), raw...), 0)}
+		want := dialWire(t, pg.Addr(), parameters...).ask("SELECT coalesce(current_setting('raftable.target', true), '')")
+		if got := st.Setting(targetSetting); !strings.Contains(want, `D "`+got+`"`) {
+			t.Errorf("%q: got %q, but PostgreSQL has %s", parameters, got, want)
+		}
+	}
+}

@@ -1,0 +1,110 @@
+package proxy
+
+import (
+	"context"
+	"encoding/binary"
+	"strconv"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// result is the return value of a call that changes the table or acquires a lock. A set returns void.
+type result struct {
+	op     sqlrewrite.Op
+	null   bool
+	truth  bool   // from OpCompareAndSet
+	number uint64 // from other functions: a token
+}
+
+// notRun returns the result of a call that does not run.
+func notRun(op sqlrewrite.Op) result { return result{op: op, null: op != sqlrewrite.OpSet} }
+
+// value applies a conversion to the result, such as IS NULL, and returns the value in the given format. It returns nil
+// for NULL.
+func (r result) value(of sqlrewrite.Result, format int16) []byte {
+	text := []byte{}
+	switch own, _ := sqlrewrite.ResultItself.Type(r.op); {
+	case of == sqlrewrite.ResultIsNull:
+		text = boolean(r.null)
+	case of == sqlrewrite.ResultIsNotNull:
+		text = boolean(!r.null)
+	case r.null:
+		return nil
+	case own == oidVoid:
+	case own == oidBool && of == sqlrewrite.ResultText:
+		text = strconv.AppendBool(text, r.truth)
+	case own == oidBool:
+		text = boolean(r.truth)
+	default:
+		text = strconv.AppendUint(text, r.number, 10)
+	}
+	oid, _ := of.Type(r.op)
+	return inFormat(text, oid, format)
+}
+
+// boolean returns a bool in text format.
+func boolean(b bool) []byte {
+	if b {
+		return []byte("t")
+	}
+	return []byte("f")
+}
+
+// inFormat converts the result of a function from text format to the given format. Text and void are the same in both
+// formats.
+func inFormat(text []byte, oid uint32, format int16) []byte {
+	switch {
+	case format != 1:
+	case oid == oidBool && text[0] == 't':
+		return []byte{1}
+	case oid == oidBool:
+		return []byte{0}
+	case oid == oidInt8:
+		number, _ := strconv.ParseUint(string(text), 10, 64)
+		return binary.BigEndian.AppendUint64(nil, number)
+	}
+	return text
+}
+
+// appendResult appends the value of a result as a field of a DataRow.
+func appendResult(dst []byte, r result, of sqlrewrite.Result, format int16) []byte {
+	if v := r.value(of, format); v != nil {
+		return pgwire.AppendValue(dst, v)
+	}
+	return pgwire.AppendNull(dst)
+}
+
+// changeOf returns the change that a call makes. args has the arguments of the call in text format. The call must not
+// be raftable_lock().
+func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, e *sqlstate.Error) {
+	c.Key = args[0]
+	switch op {
+	case sqlrewrite.OpCompareAndSet:
+		c.Kind, c.Expected, c.Value = change.CompareAndSet, args[1], args[2]
+	case sqlrewrite.OpLease:
+		c.Kind, c.Value = change.Lease, args[1]
+		c.TTL, c.Token = arguments.Lease(args[2], args[3])
+	default:
+		c.Value = args[1]
+	}
+	if c.Key == nil {
+		return c, arguments.NullKey
+	}
+	return c, nil
+}
+
+// resultOf returns the result of a call, given the result of the change that it has made.
+func resultOf(op sqlrewrite.Op, r change.Result) result {
+	return result{op: op, truth: r.Set, number: r.Token, null: op == sqlrewrite.OpLease && r.Token == 0}
+}
+
+// changeAll applies changes in order, and returns the results of the applied changes. It is called with the session
+// released.
+func (c *calls) changeAll(ctx context.Context, changes []change.Change) ([]change.Result, *sqlstate.Error) {
+	results, err := guardedTable{c}.changeAll(c.s.locks.withHolder(ctx), changes)
+	return results, tableError(err)
+}
