@@ -127,7 +127,7 @@ func (t *Table) roundTrip(ctx context.Context, operation uint32, key, value []by
 		return nil, nil, &Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "the node did not respond: " + err.Error()}
 	}
 	return nil, nil, &Error{State: sqlstate.StatementCompletionUnknown, Message: "the node did not respond: " + err.Error(),
-		Detail: "The set may have been applied, or may be applied later.", Hint: "Read the key to see, or set it again."}
+		Detail: "The set may have been applied, or may be applied later.", Hint: "Read the key to check, or set it again."}
 }
 
 func contextError(err error) *Error {

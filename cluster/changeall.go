@@ -140,10 +140,10 @@ func errAfter(err *Error, applied int, changes []change.Change) *Error {
 	case 0:
 		return err
 	case 1:
-		e.Detail = fmt.Sprintf("The first of %d %ss is applied, the others are not.", len(changes), kind)
+		e.Detail = fmt.Sprintf("The first of %d %ss was applied. The others were not.", len(changes), kind)
 		return &e
 	default:
-		e.Detail = fmt.Sprintf("The first %d of %d %ss are applied, the others are not.", applied, len(changes), kind)
+		e.Detail = fmt.Sprintf("The first %d of %d %ss were applied. The others were not.", applied, len(changes), kind)
 		return &e
 	}
 }
@@ -157,13 +157,13 @@ func errUnknownAmong(err *Error, applied, together int, changes []change.Change)
 	}
 	e := *err
 	title := strings.ToUpper(kind[:1]) + kind[1:]
-	which := fmt.Sprintf("%s %d of %d was proposed to the group, and %s: it may have been applied, or may be applied later.",
+	which := fmt.Sprintf("%s %d of %d was proposed to the group, but %s. It may have been applied, or may be applied later.",
 		title, applied+1, total, whyNoAnswer(err.Err))
 	if together > 1 {
 		e.Message = fmt.Sprintf("outcome of raftable %ss is unknown", kind)
-		e.Hint = "Read the keys to see, or set them again."
-		which = fmt.Sprintf("%ss %d to %d of %d were proposed to the group together, and %s: "+
-			"either all or none of them are applied, possibly later.",
+		e.Hint = "Read the keys to check, or set them again."
+		which = fmt.Sprintf("%ss %d to %d of %d were proposed to the group together, but %s. "+
+			"Either all or none of them take effect, possibly later.",
 			title, applied+1, applied+together, total, whyNoAnswer(err.Err))
 	}
 	e.Detail = fmt.Sprintf("%s Applied before that: %d. Not applied: %d.", which, applied, total-applied-together)

@@ -58,20 +58,20 @@ func errValueTooLarge(size int, limit int64) *Error {
 	return &Error{State: CodeValueTooLarge,
 		Message: fmt.Sprintf("raftable value of %d bytes exceeds the limit of %d bytes", size, limit),
 		Detail:  notApplied,
-		Hint:    "Set a smaller one, or raise the limit: raftproxy config set max-value-size 16MiB."}
+		Hint:    "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB."}
 }
 
 func errQuota(quota int64) *Error {
 	return &Error{State: CodeQuota,
-		Message: fmt.Sprintf("raftable quota of %d bytes is used up", quota),
+		Message: fmt.Sprintf("raftable quota of %d bytes exceeded", quota),
 		Detail:  notApplied,
-		Hint:    "Delete keys, which is always possible, or raise the quota."}
+		Hint:    "Delete keys, or raise the quota. Deletes still work."}
 }
 
 // errKVQuota is like errQuota, for keys of a KV.
 func errKVQuota(quota int64) *Error {
 	e := errQuota(quota)
-	e.Message, e.Hint = fmt.Sprintf("etcd-quota of %d bytes is used up", quota), "Delete keys, which is always possible, or raise the quota: raftproxy config set etcd-quota 128MiB."
+	e.Message, e.Hint = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota), "Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
 	return e
 }
 
@@ -82,39 +82,39 @@ func errNotFound(missing error) *Error {
 
 func errNoSharedMemory() *Error {
 	return &Error{State: CodeDiskFull,
-		Message: "this node has no room in shared memory for more raftable keys",
+		Message: "this node is out of shared memory for raftable keys",
 		Detail:  notApplied,
-		Hint:    "Give the node more shared memory, or delete keys, which is always possible."}
+		Hint:    "Delete keys, or increase the shared memory of the node. Deletes still work."}
 }
 
 func errNoMemory(of *leastRoom) *Error {
 	return &Error{State: CodeNoMemory,
-		Message: fmt.Sprintf("member %d has no memory for more raftable keys: it has room for %d MiB", of.number, of.room>>20),
+		Message: fmt.Sprintf("member %d is out of memory for raftable keys: it has room for %d MiB", of.number, of.room>>20),
 		Detail:  notApplied,
-		Hint:    "Delete keys of the table or of the etcd API, which is always possible, or give that member four times the planned size of the table as memory, and twice that size in /dev/shm.",
+		Hint:    "Delete keys of the table or of the etcd API, or add memory to that member. It needs four times the planned size of the table, and twice that size in /dev/shm.",
 	}
 }
 
 func errValueNeedsMemory(size int64, of *leastRoom) *Error {
 	return &Error{State: CodeNoMemory,
-		Message: fmt.Sprintf("raftable value of %d bytes needs more memory than member %d has: it takes up to %d bytes", size, of.number, of.room/largestShare),
+		Message: fmt.Sprintf("raftable value of %d bytes is too large for the memory of member %d, which accepts up to %d bytes", size, of.number, of.room/largestShare),
 		Detail:  notApplied,
-		Hint:    "Set a smaller one, or give that member more memory.",
+		Hint:    "Use a smaller value, or add memory to that member.",
 	}
 }
 
 func errTooMuchInFlight() *Error {
 	return &Error{State: CodeTooMuchInFlight,
-		Message: "too many raftable sets wait for an answer on this node",
+		Message: "too many raftable sets are in progress on this node",
 		Detail:  notApplied,
-		Hint:    "Try again when some of them have ended."}
+		Hint:    "Try again later, or raise max-in-flight."}
 }
 
 func errDiskFull(free uint64) *Error {
 	return &Error{State: CodeDiskFull,
 		Message: fmt.Sprintf("the disk of the raftable log is full: %d MiB are free", free>>20),
 		Detail:  notApplied,
-		Hint:    "Free disk space on this node, or set through another one."}
+		Hint:    "Free disk space on this node, or use another node."}
 }
 
 func errUnavailable(message, hint string, cause error) *Error {
@@ -123,13 +123,13 @@ func errUnavailable(message, hint string, cause error) *Error {
 
 // errSuperseded returns the error for a process whose directory, or a copy of it, is used by another process.
 func errSuperseded() *Error {
-	return errUnavailable("this raftable member was started again elsewhere",
-		"Two processes use one data directory or a copy of it. Stop this one.", nil)
+	return errUnavailable("another process has started as this raftable member",
+		"Two processes use the same data directory, or a copy of it. Stop this process.", nil)
 }
 
 // errRemoved returns the error for a process whose directory was removed from the group.
 func errRemoved() *Error {
-	return errUnavailable("this raftable member was removed from the group", "Use another node, and stop this one.", nil)
+	return errUnavailable("this raftable member was removed from the group", "Use another node, and stop this node.", nil)
 }
 
 // errNotReady returns the error for calls that the member does not answer yet. If why is nil, the reason is errNotYet.
@@ -148,19 +148,19 @@ func errCancelled(cause error) *Error {
 func errOutcomeUnknown(cause error) *Error {
 	return &Error{State: CodeOutcomeUnknown,
 		Message: "outcome of the raftable set is unknown",
-		Detail:  "It was proposed to the group, and " + whyNoAnswer(cause) + ": it may have been applied, or may be applied later.",
-		Hint:    "Read the key to see, or set it again.",
+		Detail:  "It was proposed to the group, but " + whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
+		Hint:    "Read the key to check, or set it again.",
 		Err:     cause}
 }
 
 func whyNoAnswer(cause error) string {
 	switch {
 	case errors.Is(cause, context.Canceled):
-		return "the wait for an answer was cancelled"
+		return "the wait for the result was canceled"
 	case errors.Is(cause, raft.ErrClosed):
-		return "this node was closed before an answer came"
+		return "this node was stopped before the result arrived"
 	}
-	return "no answer came in time"
+	return "the result did not arrive in time"
 }
 
 // whyEnded returns the reason why ctx has ended, or nil. If the caller has cancelled ctx because of a time limit, the

@@ -138,7 +138,7 @@ func testRestoreDirectoryInUse(t *testing.T) {
 	g := startGroup(t, 1, nil)
 	mustSet(t, g.nodes[1], "k", "v")
 	g.stopAll()
-	if _, err := RestoreDirectory(newGroup(t, 1, nil).configs[1], g.configs[1].DataDir); err == nil || !strings.Contains(err.Error(), "is not a backup") {
+	if _, err := RestoreDirectory(newGroup(t, 1, nil).configs[1], g.configs[1].DataDir); err == nil || !strings.Contains(err.Error(), "not a backup") {
 		t.Errorf("a directory in the current format: %v", err)
 	}
 }

@@ -87,16 +87,16 @@ func (t *table) Reach(ctx context.Context, revision uint64) error {
 // CodeForgotten is the SQLSTATE of errors for revisions from which a caller cannot continue.
 const CodeForgotten = sqlstate.SnapshotTooOld
 
-const hintForgotten = "Discard your copy of the table, and start again with NULL in place of the revision."
+const hintForgotten = "Discard your copy of the table, and start again with NULL as the revision."
 
 func errForgotten(since uint64) *Error {
 	return &Error{State: CodeForgotten,
-		Message: fmt.Sprintf("raftable: this node does not know all changes since revision %d", since),
+		Message: fmt.Sprintf("raftable: this node no longer has all changes since revision %d", since),
 		Detail:  "There were too many changes since then, or the revision is from an earlier group, for example before a restore.", Hint: hintForgotten}
 }
 
 func errUnreached(revision, now uint64) *Error {
 	return &Error{State: CodeForgotten,
-		Message: fmt.Sprintf("raftable: this group has not reached revision %d, it is at %d", revision, now),
+		Message: fmt.Sprintf("raftable: revision %d is in the future: the current revision is %d", revision, now),
 		Detail:  "The revision is from another group, for example the group that this one has replaced.", Hint: hintForgotten}
 }

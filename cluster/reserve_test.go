@@ -65,7 +65,7 @@ func TestReserveOfMemory(t *testing.T) {
 						size /= 10
 					}
 				}
-				wantWords(t, errors.New(n.Status().MemoryFault), "member 1 has no memory")
+				wantWords(t, errors.New(n.Status().MemoryFault), "member 1 is out of memory")
 				failOver(t, n)
 				wantCode(t, bulkPut(t, n.KV(), "bulk"), CodeNoMemory)
 

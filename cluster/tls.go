@@ -15,7 +15,7 @@ import (
 // restart.
 func (n *Node) SetTLS(files certs.Files) error {
 	if (n.credentials == nil) != (files == certs.Files{}) {
-		return errors.New("only a restart turns TLS on or off")
+		return errors.New("turning TLS on or off requires a restart")
 	}
 	if n.credentials == nil {
 		return nil
@@ -38,10 +38,10 @@ func (c *Config) loadCredentials(log zerolog.Logger) (*transport.Credentials, er
 		return nil, nil
 	}
 	credentials, err := transport.LoadCredentials(c.TLS, c.Number, func(err error) {
-		log.Error().Err(err).Msg("the new certificate for other members is no good; the old one stays in use")
+		log.Error().Err(err).Msg("the new member certificate is invalid: keeping the old certificate")
 	})
 	if err != nil {
-		return nil, fmt.Errorf("the certificate for other members: %w", err)
+		return nil, fmt.Errorf("member certificate: %w", err)
 	}
 	return credentials, nil
 }

@@ -125,7 +125,7 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 		}
 		if sleep(ctx, joinPoll); ctx.Err() != nil {
 			return &Error{State: CodeUnavailable, Err: whyEnded(ctx),
-				Message: "the first access rule needs all members, but these have not caught up: " + strings.Join(behind, ", "),
+				Message: "the first access rule requires all members, but these have not caught up: " + strings.Join(behind, ", "),
 				Hint:    "Start them, repair the network to them, or remove them from the group. Then try again."}
 		}
 	}

@@ -56,7 +56,7 @@ func TestNumberAsTimeout(t *testing.T) {
 	table.Put("there", "1")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
-	const notice = `N S="NOTICE" C="00000" M="raftable: this call has read a key that does not exist, with a time limit of 5 ms" H="To set a number, write it as text, like '5'."`
+	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, with a time limit of 5 ms" H="To set a number, write it as text, like '5'."`
 	w.expect("SELECT raftable('n', 5)", notice)
 	for _, text := range []string{"SELECT raftable('there', 5)", "SELECT raftable('n', 500)", "SELECT raftable('n')", "SELECT raftable('n', NULL::int)"} {
 		if said := w.ask(text); strings.Contains(said, "NOTICE") {

@@ -141,8 +141,8 @@ func TestNoteOnKeys(t *testing.T) {
 	s.run("SET client_min_messages = debug1")
 	for _, c := range []struct{ sql, keys, why string }{
 		{"SELECT count(*) FROM raftable()", "1090", "condition on the keys"},
-		{"SELECT raftable(k) IS NULL FROM orders", "1090", "how the key of a get begins"},
-		{"SELECT raftable('user/' || id) IS NULL FROM orders", "1000", "begin like the key"},
+		{"SELECT raftable(k) IS NULL FROM orders", "1090", "the beginning of a get's key"},
+		{"SELECT raftable('user/' || id) IS NULL FROM orders", "1000", "match the known prefix"},
 		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090", "its own function"},
 	} {
 		s.notices = nil
@@ -188,7 +188,7 @@ func TestSuspendedLateGets(t *testing.T) {
 		all = append(all, w)
 	}
 	all[0].send(encodeLines(t, `execute "" 1`, "sync"))
-	readRefusal(t, all[0].c, "C53200\x00", "has run this long")
+	readRefusal(t, all[0].c, "C53200\x00", "long-running statement")
 	all[1].send(encodeLines(t, `execute "" 1`, "sync"))
 	if said := all[1].begin(); said[0] != `D "1"` {
 		t.Errorf("the second portal returns %q", said)

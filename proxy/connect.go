@@ -25,7 +25,7 @@ const (
 )
 
 var (
-	errSilent   = errors.New("it does not answer")
+	errSilent   = errors.New("it does not respond")
 	errUnsuited = errors.New("its role has changed")
 )
 
@@ -186,20 +186,20 @@ func rejectsTarget(e *sqlstate.Error) bool {
 // errNoServer returns the error for a client that waits no longer. failed is the error of the last connection attempt,
 // or nil if there was none.
 func errNoServer(q *search, r Roles, failed error) *sqlstate.Error {
-	e := &sqlstate.Error{State: sqlstate.CannotConnectNow, Message: "raftproxy has found no PostgreSQL server that is the primary", Detail: r.Reason, Hint: r.Hint}
+	e := &sqlstate.Error{State: sqlstate.CannotConnectNow, Message: "raftproxy has not found a primary PostgreSQL server", Detail: r.Reason, Hint: r.Hint}
 	switch {
 	case r.CutOff:
-		e.Message, e.Hint = "this raftproxy node reaches neither its group nor a primary", "Connect to another node, and check the network of this one."
+		e.Message, e.Hint = "this raftproxy node can reach neither its group nor a primary", "Connect to another node, and check the network of this node."
 	case failed != nil:
 		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(), "Check that this server accepts connections from raftproxy's machine."
 	case q.named != "":
 		e.Message = "the server " + q.named + " is neither the primary nor a standby"
 		e.Hint = `Run "raftproxy primary" to see its state, or name another server in ` + targetSetting + "."
 	case q.target == TargetStandby:
-		e.Message, e.Hint = "raftproxy has found no PostgreSQL server that is a standby", "Start a standby, or connect with "+targetSetting+"=prefer-standby."
+		e.Message, e.Hint = "raftproxy has not found a PostgreSQL standby", "Start a standby, or connect with "+targetSetting+"=prefer-standby."
 		for _, role := range r.Servers {
 			if role == RoleBehind {
-				e.Message = "raftproxy has found no standby that keeps up with the primary"
+				e.Message = "raftproxy has not found a standby that keeps up with the primary"
 				e.Hint = `Run "raftproxy primary" to see the standbys, or connect with ` + targetSetting + "=prefer-standby."
 			}
 		}

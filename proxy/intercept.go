@@ -312,7 +312,7 @@ func (r *interceptRun) encodeFields(body []byte, number int) *sqlstate.Error {
 	for i, which := range r.columns.calls {
 		field, more, ok := cutField(rest)
 		if !ok {
-			return errIntercept("the server sent a row that is cut short")
+			return errIntercept("the server sent a truncated row")
 		}
 		rest = more
 		if which < 0 {

@@ -140,9 +140,9 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 		{"no array", description(set, n), [][]byte{row("l", "1")}, "no array"},
 		{"an array of one", description(set, n), [][]byte{row("{l}", "1")}, "no array"},
 		{"an array of five", description(set, n), [][]byte{row("{l,v,1,2,3}", "1")}, "no array"},
-		{"cut short in a length", description(n, set), [][]byte{row("1", "{l,v}")[:9]}, "cut short"},
-		{"cut short in a value", description(n, set), [][]byte{row("1", "{l,v}")[:14]}, "cut short"},
-		{"a length beyond the message", description(n, set), [][]byte{append(row("1", "")[:7], 0x7f, 0xff, 0xff, 0xff)}, "cut short"},
+		{"cut short in a length", description(n, set), [][]byte{row("1", "{l,v}")[:9]}, "truncated row"},
+		{"cut short in a value", description(n, set), [][]byte{row("1", "{l,v}")[:14]}, "truncated row"},
+		{"a length beyond the message", description(n, set), [][]byte{append(row("1", "")[:7], 0x7f, 0xff, 0xff, 0xff)}, "truncated row"},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			desc := c.desc

@@ -30,9 +30,9 @@ func TestNextHost(t *testing.T) {
 
 	_, worksPort, _ := net.SplitHostPort(works)
 	for _, c := range []struct{ name, addr, want string }{
-		{"the server is down", down, "could not connect to postgres"},
-		{"the server does not respond", hangs, "it did not let the client in"},
-		{"there are too many clients", full, "no room for another session"},
+		{"the server is down", down, "could not connect to PostgreSQL"},
+		{"the server does not respond", hangs, "the login did not finish"},
+		{"there are too many clients", full, "cannot accept another session"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, port, _ := net.SplitHostPort(c.addr)

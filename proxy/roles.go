@@ -93,7 +93,7 @@ func (v *serverPool) newServer(address, at string) (*startup.Upstream, error) {
 func newServerPool(upstream string, template startup.Upstream) (*serverPool, error) {
 	v := &serverPool{
 		template: template, patience: answerPatience, avoidFor: avoidTime,
-		roles: Roles{Reason: "No server has answered yet."}, avoided: map[string]time.Time{}, changed: make(chan struct{}),
+		roles: Roles{Reason: "No server has responded yet."}, avoided: map[string]time.Time{}, changed: make(chan struct{}),
 	}
 	for address := range strings.SplitSeq(upstream, ",") {
 		u, err := v.newServer(strings.TrimSpace(address), "")
@@ -186,9 +186,9 @@ func (v *serverPool) mustEnd(sess *session) *ending {
 	case wantsPrimary:
 		return nil
 	case moved:
-		because = "the name of its server now belongs to another machine"
+		because = "the host name of its server now resolves to another machine"
 	case role == RoleDown:
-		because = "its server does not answer"
+		because = "its server does not respond"
 	case role == RoleOutdated:
 		because = "its server is outdated"
 	case role == RolePrimary && sess.target == TargetStandby:
@@ -226,7 +226,7 @@ func (s *Server) SetRoles(r Roles) {
 // leaveServer ends a session for a reason that mustEnd has returned.
 func (s *session) leaveServer(why *ending) {
 	e := &sqlstate.Error{State: sqlstate.AdminShutdown, Message: "terminating connection because " + why.because,
-		Detail: "If a transaction was open, it is lost.", Hint: "Connect again to get another server."}
+		Detail: "Any open transaction is lost.", Hint: "Connect again to get another server."}
 	if s.target == TargetPrimary {
 		e.Hint = "Connect again to get the new primary."
 	}

@@ -201,7 +201,7 @@ func TestSessionsAfterRoleChange(t *testing.T) {
 	}{
 		{"a standby falls behind", "standby", "b", RolePrimary, RoleBehind, ""},
 		{"a standby misses a check", "standby", "b", RolePrimary, RoleUnknown, ""},
-		{"a standby is down", "any", "b", RolePrimary, RoleDown, "its server does not answer"},
+		{"a standby is down", "any", "b", RolePrimary, RoleDown, "its server does not respond"},
 		{"a standby is outdated", "any", "b", RolePrimary, RoleOutdated, "its server is outdated"},
 		{"a required standby is promoted", "standby", "b", RoleDown, RolePrimary, "its standby has become the primary"},
 		{"a preferred standby is promoted", "prefer-standby", "b", RoleDown, RolePrimary, ""},
@@ -362,7 +362,7 @@ func TestNamesChange(t *testing.T) {
 	w = f.want("b", "standby")
 	f.checked = map[string]string{nameB: f.c.addr()}
 	f.set(RoleDown, RoleStandby, RoleDown)
-	f.wantEnd(w, "the name of its server now belongs to another machine")
+	f.wantEnd(w, "the host name of its server now resolves to another machine")
 }
 
 func TestSessionKeepsItsMachine(t *testing.T) {
@@ -425,7 +425,7 @@ func TestCutOff(t *testing.T) {
 	r.CutOff = true
 	f.srv.SetRoles(r)
 	for _, w := range []*wireConn{connected, waiting, f.start("any")} {
-		readRefusal(t, w.c, "C57P03\x00", "reaches neither its group nor a primary")
+		readRefusal(t, w.c, "C57P03\x00", "can reach neither its group nor a primary")
 	}
 	r = f.roles(RoleDown, RoleStandby, RoleDown)
 	r.CutOff = true

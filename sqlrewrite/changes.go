@@ -32,7 +32,7 @@ func (w *rewriter) classifyChanges(t *target) *sqlstate.Error {
 				Hint: "Get the value first, and pass it as a parameter.", Position: pos}
 		case a.Param > 0 && w.prepares != "":
 			return &sqlstate.Error{State: sqlstate.FeatureNotSupported, Message: "an argument of raftable_changes() in PREPARE must be a constant",
-				Hint: "Send the statement without PREPARE. It may have parameters then, and drivers prepare it automatically.", Position: pos}
+				Hint: "Send the statement without PREPARE. It can then have parameters, and drivers prepare it automatically.", Position: pos}
 		}
 		t.changes[slices.Index(t.function.params, t.args[i].slot)] = a
 	}

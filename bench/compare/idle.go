@@ -69,7 +69,7 @@ func (b *bench) idleSessions(kind string, tls bool, statement string, most float
 	size := float64(resident(p.Pid())-before) / idleCount
 	text := fmt.Sprintf("%.1f KiB", size)
 	if size > most {
-		text += ", **missed**"
+		text += missedMark
 	}
 	b.say("%d idle sessions %s: %s of raftproxy's memory for each.\n", idleCount, kind, text)
 	return nil

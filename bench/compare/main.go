@@ -129,7 +129,7 @@ func run(ctx context.Context) error {
 	if *into == "" {
 		return nil
 	}
-	return replaceFigures(*into, b.page.String())
+	return replaceFigures(*into, strings.ReplaceAll(b.page.String(), missedMark, ""))
 }
 
 // start starts the server and the proxies.

@@ -69,9 +69,12 @@ func (b bar) figures() string {
 	return fmt.Sprintf("%.2f (%.2f–%.2f)", median(b.ratios), low, high) + b.missed()
 }
 
+// missedMark follows a figure that misses its target. It is for developers, so it is not written into the page.
+const missedMark = ", **missed**"
+
 func (b bar) missed() string {
 	if low, high := spread(b.ratios); b.margin(low) < 0 && b.margin(high) < 0 {
-		return ", **missed**"
+		return missedMark
 	}
 	return ""
 }

@@ -51,7 +51,7 @@ func openFloor(name string) (*floor, error) {
 	fl := &floor{f: f}
 	if err := fl.read(); err != nil {
 		f.Close()
-		return nil, fmt.Errorf("%s: %w; if you are sure that the log beside it is complete, remove the file", name, err)
+		return nil, fmt.Errorf("%s: %w; if you are sure that the Raft log is complete, remove this file", name, err)
 	}
 	return fl, nil
 }

@@ -83,10 +83,10 @@ func (r *Replica) DiskFault(timeout time.Duration) error {
 		return nil
 	}
 	if err := s.failing.Load(); err != nil {
-		return fmt.Errorf("the disk of the raftable log has failed, and is tried again every second: %w", *err)
+		return fmt.Errorf("cannot write the raftable log to disk, retrying every second: %w", *err)
 	}
 	if s.latency.pending() > timeout {
-		return fmt.Errorf("the disk of the raftable log has not answered for %v", timeout)
+		return fmt.Errorf("the disk of the raftable log has not responded for %v", timeout)
 	}
 	return nil
 }
@@ -130,7 +130,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		dir: filepath.Join(host.NodeHostDir, name, fmt.Sprintf("%020d", host.DeploymentID)),
 		cfg: cfg, syncing: func(*pb.Update) {},
 	}
-	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) { cfg.Logger.Error().Err(err).Msg("snapshot not saved") })
+	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) { cfg.Logger.Error().Err(err).Msg("cannot save a snapshot") })
 	if v, ok := cfg.StateMachine.(Verifier); ok {
 		s.files.verify = v.VerifySnapshot
 	}
@@ -194,7 +194,7 @@ func renameHostDir(root string) error {
 	case len(hosts) == 0 || len(hosts) == 1 && hosts[0] == host:
 		return nil
 	case len(hosts) > 1:
-		return fmt.Errorf("%s has directories for several host names %q; keep the one in use and move the others elsewhere", root, hosts)
+		return fmt.Errorf("%s has directories for several host names %q; keep the directory in use, and move the others elsewhere", root, hosts)
 	}
 	if err := os.Rename(filepath.Join(root, hosts[0]), filepath.Join(root, host)); err != nil {
 		return err
@@ -211,7 +211,7 @@ func (f logFactory) Name() string { return raftlog.Name }
 // Create implements config.LogDBFactory.
 func (f logFactory) Create(_ config.NodeHostConfig, _ config.LogDBCallback, dirs, _ []string) (raftio.ILogDB, error) {
 	if len(dirs) != 1 || dirs[0] != f.log.dir {
-		return nil, fmt.Errorf("the library expects the Raft log in %q, but it is in %s", dirs, f.log.dir)
+		return nil, fmt.Errorf("the Raft library expects the log in %q, but it is in %s", dirs, f.log.dir)
 	}
 	return f.log, nil
 }
@@ -223,11 +223,11 @@ type LogError struct {
 }
 
 func (e *LogError) Error() string {
-	remedy := "If the files are elsewhere, put them back."
+	remedy := "If the files were moved, move them back."
 	if e.copied {
 		remedy = "This directory is a copy: if it was made while the member was running, stop the member and make another copy."
 	}
-	return e.problem + "; the log no longer has everything that this member has acknowledged and voted for, so the member must not start with it. " +
+	return e.problem + "; the log lacks writes or votes that this member has acknowledged, so the member cannot start. " +
 		remedy + " If the missing data is lost, empty the data directory, start the member, and run raftproxy members replace on another member"
 }
 
@@ -236,7 +236,7 @@ func (s *logStore) logError(format string, args ...any) error {
 }
 
 func (s *logStore) missing() error {
-	return s.logError("this member was started before, but its Raft log in %s is missing or empty", s.dir)
+	return s.logError("this member has run before, but its Raft log in %s is missing or empty", s.dir)
 }
 
 // check returns an error if the log lacks something that the member had stored. The log must exist, it must
@@ -259,7 +259,7 @@ func (s *logStore) check() error {
 	}
 	last := max(ss.Index, ss.Index+rs.EntryCount)
 	if want := max(s.floor.index, rs.State.Commit); last < want || rs.State.Term < s.floor.term {
-		return s.logError("the Raft log in %s ends at index %d and term %d, but it reached index %d and term %d",
+		return s.logError("the Raft log in %s ends at index %d and term %d, but had reached index %d and term %d",
 			s.dir, last, rs.State.Term, want, max(s.floor.term, rs.State.Term))
 	}
 	if !pb.IsEmptySnapshot(ss) {
@@ -393,7 +393,7 @@ func (s *logStore) saved(entries []pb.Entry) {
 // closes, since entries must not be acknowledged before they are written.
 func (s *logStore) retry(err error) bool {
 	if s.failing.Swap(&err) == nil {
-		s.cfg.Logger.Error().Err(err).Msg("the disk has failed: this node acknowledges nothing until it can be written, which is tried every second")
+		s.cfg.Logger.Error().Err(err).Msg("cannot write to the disk: this node acknowledges no writes, and retries every second")
 	}
 	select {
 	case <-time.After(retryPause):
@@ -418,7 +418,7 @@ func (s *logStore) retryUntilDone(do func() error) error {
 // writeSucceeded is called after a successful write.
 func (s *logStore) writeSucceeded() {
 	if s.failing.Swap(nil) != nil {
-		s.cfg.Logger.Info().Msg("the disk can be written again")
+		s.cfg.Logger.Info().Msg("the disk is writable again")
 	}
 }
 

@@ -103,7 +103,7 @@ type Replica struct {
 var ErrClosed = errors.New("the node is closed")
 
 // ErrNotSent is returned by AskLeader if there is no leader, or if it has changed.
-var ErrNotSent = errors.New("no leader has answered")
+var ErrNotSent = errors.New("no leader has responded")
 
 // shardID is the library's number for the only Raft group.
 const shardID = 1
@@ -116,7 +116,7 @@ func New(cfg Config) *Replica {
 	r.events.leader.Store(&Leadership{Since: time.Now(), changed: make(chan struct{})})
 	useLogger(cfg.Logger, r.markBroken)
 	if errMemoryLimits != nil {
-		cfg.Logger.Warn().Err(errMemoryLimits).Msg("the memory limits of the Raft library could not be changed: this node may need hundreds of MiB more")
+		cfg.Logger.Warn().Err(errMemoryLimits).Msg("cannot lower the memory limits of the Raft library: this node may need hundreds of MiB more")
 	}
 	return r
 }
@@ -126,11 +126,11 @@ func (r *Replica) markBroken(why string) {
 	if r.Broken() != nil {
 		return
 	}
-	r.fail(errors.New("Raft stands still until this node is restarted: " + why))
+	r.fail(errors.New("Raft has stopped until this node is restarted: " + why))
 	select {
 	case <-r.cfg.Closing:
 	default:
-		r.cfg.Logger.Error().Str("reason", r.Broken().Error()).Msg("the table is at fault: mend what the reason says, and restart this node")
+		r.cfg.Logger.Error().Str("reason", r.Broken().Error()).Msg("the table has failed: fix the cause, and restart this node")
 	}
 }
 
@@ -226,7 +226,7 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	var host *dragonboat.NodeHost
 	err = NoPanic(func() (err error) {
 		if host, err = dragonboat.NewNodeHost(hostConfig); err == nil && host == nil {
-			err = fmt.Errorf("the Raft library has logged the reason")
+			err = fmt.Errorf("see the log for the error of the Raft library")
 		}
 		return err
 	})

@@ -196,7 +196,7 @@ func (l *TanLog) entries(use func([]pb.Entry) error) error {
 // Reaches returns an error if the log does not reach an index and a term that it had reached before.
 func (l *TanLog) Reaches(index, term uint64) error {
 	if want := max(index, l.state.Commit); l.last < want || l.state.Term < term {
-		return fmt.Errorf("the Raft log ends at term %d, index %d, and it reached term %d, index %d", l.state.Term, l.last, max(term, l.state.Term), want)
+		return fmt.Errorf("the Raft log ends at term %d, index %d, but had reached term %d, index %d", l.state.Term, l.last, max(term, l.state.Term), want)
 	}
 	return nil
 }

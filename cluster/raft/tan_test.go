@@ -55,7 +55,7 @@ func TestRefusedTakeover(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 3 {
-		if err := start(); err == nil || !strings.Contains(err.Error(), "it reached index 50") {
+		if err := start(); err == nil || !strings.Contains(err.Error(), "had reached index 50") {
 			t.Fatal(err)
 		}
 	}

@@ -101,7 +101,7 @@ func (c *Credentials) clientConfig(number uint64) *tls.Config {
 func checkNumber(conn *tls.Conn, number uint64) error {
 	shown := conn.ConnectionState().PeerCertificates
 	if len(shown) == 0 {
-		return errors.New("it has sent no certificate")
+		return errors.New("it sent no certificate")
 	}
 	return certs.IsFor(shown[0], number)
 }

@@ -169,7 +169,7 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	wait(503, `"ready":false`, `{"name":"postgres","ok":false,"reason":"`, itsTable, serving)
 	runProgram(t, nil, "status", "--ready", "--admin", n.Admin).check(t, 1, "", "not ready: postgres: ")
-	for _, part := range []string{"ready       no\n", "PROBLEM     PostgreSQL at " + n.Postgres.Addr() + " takes no clients from this node: "} {
+	for _, part := range []string{"ready       no\n", "PROBLEM     PostgreSQL at " + n.Postgres.Addr() + " is not accepting connections from this node: "} {
 		if r := runProgram(t, nil, "status", "--admin", n.Admin); r.code != 0 || !strings.Contains(r.out, part) {
 			t.Errorf("status without %q: %+v", part, r)
 		}

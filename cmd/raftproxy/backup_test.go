@@ -130,7 +130,7 @@ func TestCtrlC(t *testing.T) {
 	}))
 	defer node.Close()
 	for command, want := range map[string]string{
-		"set k v": "raftproxy: interrupted: it is not known whether it was done, and it can be done again\n",
+		"set k v": "raftproxy: interrupted: the outcome is unknown, and it is safe to try again\n",
 		"get k":   "raftproxy: interrupted\n",
 	} {
 		cmd := exec.Command(binary, append(strings.Fields(command), "--admin", node.Listener.Addr().String())...)

@@ -27,7 +27,7 @@ func TestBadDisk(t *testing.T) {
 
 	n, other := leaderAndOther(t, g)
 	disks[n.ID].Slow(func() {
-		for deadline := time.Now().Add(limit); !strings.Contains(n.Log(), "is much slower than another one's: it gives way"); {
+		for deadline := time.Now().Add(limit); !strings.Contains(n.Log(), "transferring the leadership"); {
 			_, _ = psql(t.Context(), other.URL(), "select raftable('k', 'slow')")
 			if time.Now().After(deadline) {
 				t.Error("it does not give way")
@@ -40,7 +40,7 @@ func TestBadDisk(t *testing.T) {
 	n, other = leaderAndOther(t, g)
 	answer := disks[n.ID].Hang()
 	setSoon(t, other, "while it hangs")
-	wantAtFault(t, n, "the disk of the raftable log has not answered")
+	wantAtFault(t, n, "the disk of the raftable log has not responded")
 	answer()
 	wantSameTable(t, g)
 	mustPsql(t, n.URL(), "select raftable('k', 'after')")

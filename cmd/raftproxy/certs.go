@@ -33,7 +33,7 @@ func (c *certsInitCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
-	_, err = fmt.Fprintf(s.out, "made an authority in %s, valid until %s; anyone who has its ca.key can add members\n", c.Dir, end.Format(time.DateOnly))
+	_, err = fmt.Fprintf(s.out, "created a certificate authority in %s, valid until %s; anyone who has its ca.key can add members\n", c.Dir, end.Format(time.DateOnly))
 	return err
 }
 
@@ -41,7 +41,7 @@ type certsIssueCmd struct {
 	authorityDir `embed:""`
 	Node         uint64 `name:"node" required:"" placeholder:"N" help:"Number of the member."`
 	Out          string `name:"out" placeholder:"DIR" help:"Directory for the files, with a copy of ca.crt. Default: the directory of the authority."`
-	Days         int    `name:"days" default:"${member_days}" help:"Number of days for which the certificate is valid. It never outlasts the authority."`
+	Days         int    `name:"days" default:"${member_days}" help:"Number of days for which the certificate is valid. It expires no later than the authority."`
 	Force        bool   `name:"force" help:"Replace existing files, to renew a certificate."`
 }
 
@@ -60,7 +60,7 @@ func (c *certsIssueCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
-	_, err = fmt.Fprintf(s.out, "made %s, valid until %s\n", certs.FilesIn(c.Out, c.Node).Cert, end.Format(time.DateOnly))
+	_, err = fmt.Fprintf(s.out, "created %s, valid until %s\n", certs.FilesIn(c.Out, c.Node).Cert, end.Format(time.DateOnly))
 	return err
 }
 
@@ -76,13 +76,13 @@ func (c *certsEnsureCmd) Run(s streams) error {
 	}
 	made, err := certs.Ensure(c.Dir, c.Nodes)
 	for _, node := range made {
-		_, _ = fmt.Fprintf(s.out, "made the certificate of member %d in %s\n", node, certs.Folder(c.Dir, node))
+		_, _ = fmt.Fprintf(s.out, "created the certificate of member %d in %s\n", node, certs.Folder(c.Dir, node))
 	}
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
 	if len(made) == 0 {
-		_, err = fmt.Fprintln(s.out, "nothing is missing")
+		_, err = fmt.Fprintln(s.out, "all certificates already exist")
 	}
 	return err
 }

@@ -27,13 +27,13 @@ func TestCerts(t *testing.T) {
 		}
 	}
 	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority).check(t, 1, "", "create one with raftproxy certs init")
-	said("made an authority in "+authority, "init", "--dir", authority)
+	said("created a certificate authority in "+authority, "init", "--dir", authority)
 	runProgram(t, nil, "certs", "init", "--dir", authority).check(t, 1, "", "ca.key exists: ")
-	said("made "+one+"/member-1.crt, valid until ", "issue", "--node=1", "--dir", authority, "--out", one)
-	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority, "--out", one).check(t, 1, "", "member-1.key exists: --force ")
-	said("made "+one+"/member-1.crt", "issue", "--node=1", "--dir", authority, "--out", one, "--force", "--days=30")
-	said("made the certificate of member 2 in "+authority+"/member-2\n", "ensure", "--nodes=2", "--dir", authority)
-	said("nothing is missing\n", "ensure", "--nodes=2", "--dir", authority)
+	said("created "+one+"/member-1.crt, valid until ", "issue", "--node=1", "--dir", authority, "--out", one)
+	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority, "--out", one).check(t, 1, "", "member-1.key exists: use --force ")
+	said("created "+one+"/member-1.crt", "issue", "--node=1", "--dir", authority, "--out", one, "--force", "--days=30")
+	said("created the certificate of member 2 in "+authority+"/member-2\n", "ensure", "--nodes=2", "--dir", authority)
+	said("all certificates already exist\n", "ensure", "--nodes=2", "--dir", authority)
 
 	for _, tc := range []struct{ name, args, complaint string }{
 		{"no days", "issue --node=1 --days=0", "days: 0 is not positive"},
@@ -55,7 +55,7 @@ func TestCerts(t *testing.T) {
 		}
 	}
 	files := certs.FilesIn(one, 1)
-	runProgram(t, nil, settings("check-config", "1", files)...).check(t, 0, "the settings are good\n", "")
+	runProgram(t, nil, settings("check-config", "1", files)...).check(t, 0, "the settings are valid\n", "")
 	for command, code := range map[string]int{"check-config": 2, "serve": 1} { // service managers repeat serve, since files may change
 		runProgram(t, nil, settings(command, "2", files)...).check(t, code, "", "raft-tls-cert: certificate "+files.Cert+": it is for [\"member-1.")
 		runProgram(t, nil, settings(command, "1", certs.FilesIn(dir, 1))...).check(t, code, "", "member-1.crt: no such file or directory: ")

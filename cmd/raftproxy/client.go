@@ -86,7 +86,7 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 
 func (e endpoint) check() error {
 	if _, _, err := net.SplitHostPort(e.Admin); err != nil {
-		return usage("admin: %q is not host:port: name the admin endpoint of a node, such as 127.0.0.1:8001", e.Admin)
+		return usage("admin: %q is not host:port: specify the admin endpoint of a node, such as 127.0.0.1:8001", e.Admin)
 	}
 	return nil
 }
@@ -95,9 +95,9 @@ func (e endpoint) check() error {
 func (e endpoint) explain(err error) error {
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("no raftproxy answers at %s: start it, or specify its admin endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
+		return fmt.Errorf("raftproxy is not running at %s: start it, or specify its admin endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
 	case errors.Is(err, admin.ErrNoEndpoint):
-		return fmt.Errorf("the server at %s is not an admin endpoint: specify one with --admin or RAFTPROXY_ADMIN", e.Admin)
+		return fmt.Errorf("the server at %s is not an admin endpoint: specify the endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
 	}
 	return err
 }
@@ -198,7 +198,7 @@ type listCmd struct {
 func (c *listCmd) Run(s streams) error {
 	if c.Shm != "" {
 		if c.Linearizable {
-			return usage("list: --linearizable requires the node itself: leave out --shm")
+			return usage("list: --linearizable cannot be used with --shm")
 		}
 		return c.fromShm(s.out)
 	}
@@ -267,7 +267,7 @@ type statusCmd struct {
 	endpoint `embed:""`
 	JSON     bool          `name:"json" help:"Print JSON."`
 	Ready    bool          `name:"ready" help:"Print whether the node is ready, and fail if it is not. Use it for health checks."`
-	Exclude  []string      `name:"exclude" placeholder:"CHECK" help:"Leave this check out of --ready: postgres, table or serving. Load balancers should leave out table. May be repeated."`
+	Exclude  []string      `name:"exclude" placeholder:"CHECK" help:"Exclude this check from --ready: postgres, table or serving. Load balancers should exclude table. May be repeated."`
 	Spare    bool          `name:"spare" help:"Wait until the group can continue without this node, and fail after the time in --wait. Run this before you stop the node."`
 	Wait     time.Duration `name:"wait" placeholder:"TIME" help:"Wait until the node is ready. If it is not ready within this time, fail with the reason."`
 }
@@ -368,7 +368,7 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 		switch {
 		case c.OK:
 		case c.Name == "postgres":
-			ready, postgres = "no", "takes no clients: "+c.Reason
+			ready, postgres = "no", "not accepting connections: "+c.Reason
 		default:
 			ready = "no"
 			if c.Name != "table" || s.Ready { // the problems already include a table that is not ready

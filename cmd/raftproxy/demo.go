@@ -11,17 +11,17 @@ import (
 
 type demoCmd struct {
 	Nodes    int  `name:"nodes" default:"3" help:"Number of nodes, 1 to 9."`
-	Replicas bool `name:"replicas" xor:"servers" help:"Begin with a primary and its standbys, to try a failover."`
-	Patroni  bool `name:"patroni" xor:"servers" help:"Likewise, with Patroni, which promotes a standby by itself. Patroni must be installed, but not etcd."`
+	Replicas bool `name:"replicas" xor:"servers" help:"Start a primary and its standbys, to try a failover."`
+	Patroni  bool `name:"patroni" xor:"servers" help:"Like --replicas, but Patroni promotes a standby automatically. This requires Patroni, but not etcd."`
 }
 
 // Run runs the demo. Its nodes run the same program.
 func (c *demoCmd) Run(s streams) error {
 	if c.Nodes < 1 || c.Nodes > demo.MaxNodes {
-		return usage("nodes: the demo runs 1 to 9 nodes: choose a number from 1 to 9")
+		return usage("nodes: out of range: choose a number from 1 to 9")
 	}
 	if (c.Replicas || c.Patroni) && c.Nodes < 2 {
-		return usage("nodes: there is no standby with one node: use --nodes 2 to 9")
+		return usage("nodes: a standby needs a second node: use --nodes 2 to 9")
 	}
 	self, err := os.Executable()
 	if err != nil {

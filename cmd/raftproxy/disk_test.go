@@ -149,7 +149,7 @@ var diskFaults = []struct {
 		d.kill(one)
 		d.empty(one)
 		d.start(one)
-		d.wantWaiting(one, "this directory is new, but member "+strconv.FormatUint(one.ID, 10)+" of group")
+		d.wantWaiting(one, "this data directory is new, but member "+strconv.FormatUint(one.ID, 10)+" of group")
 		d.set(two, 50)
 		d.replace(two, one)
 		if err := one.WaitReady(d.Context()); err != nil {
@@ -166,7 +166,7 @@ var diskFaults = []struct {
 		d.kill(one)
 		d.empty(one) // the files that it has created since
 		d.start(one)
-		d.wantWaiting(one, "this directory is new")
+		d.wantWaiting(one, "this data directory is new")
 		d.replace(two, one)
 	}},
 	{"an older copy comes back", func(d *disks, one, _, _ *group.Node) {
@@ -195,7 +195,7 @@ var diskFaults = []struct {
 		d.empty(two)
 		d.kill(one)
 		d.start(two, three)
-		d.wantWaiting(two, "this directory is new")
+		d.wantWaiting(two, "this data directory is new")
 		d.wantWaiting(three, fmt.Sprintf("%d (%s)", one.ID, one.Raft))
 		d.start(one)
 		d.replace(one, two)

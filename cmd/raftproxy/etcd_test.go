@@ -86,6 +86,6 @@ func TestEtcdSettings(t *testing.T) {
 		t.Errorf("the node has created its data directory in spite of the error: %v", err)
 	}
 	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key}, args...)
-	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or set another one")
-	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).check(t, 0, "the settings are good\n", "etcd-tls-cert: the certificate is not for db1, so clients of etcd's API refuse it")
+	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or choose another file")
+	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).check(t, 0, "the settings are valid\n", "etcd-tls-cert: the certificate is not valid for db1, so clients of the etcd API reject it")
 }

@@ -21,8 +21,8 @@ func firstFormat(s *config.Settings, args arguments) error {
 			command = append(command, quoted(arg))
 		}
 	}
-	return usage("data-dir: %s was written by an earlier version, and its log goes up to %s: "+
-		"begin a new group with the member whose log goes furthest, and add the others with empty directories: %s", s.DataDir, end, strings.Join(command, " "))
+	return usage("data-dir: %s was written by an earlier version, and its log ends at %s: "+
+		"create a new group from the member with the longest log, and add the others with empty directories: %s", s.DataDir, end, strings.Join(command, " "))
 }
 
 var plainWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)

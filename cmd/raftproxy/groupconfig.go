@@ -49,8 +49,8 @@ func (c *groupConfigGetCmd) Run(s streams) error {
 
 type groupConfigSetCmd struct {
 	endpoint `embed:""`
-	Yes      bool        `name:"yes" help:"Set the quota even if the keys already take more."`
-	Name     string      `arg:"" enum:"${limits}" help:"quota: the maximum size of the table, which is the total size of all keys and values, plus 64 bytes for each key. max-value-size: the maximum size of a value, at most 64MiB. etcd-quota: the maximum size of the keys of etcd's API, counted like quota."`
+	Yes      bool        `name:"yes" help:"Set the quota even if the keys already exceed it."`
+	Name     string      `arg:"" enum:"${limits}" help:"quota: the maximum size of the table, which is the total size of all keys and values, plus 64 bytes for each key. max-value-size: the maximum size of a value, at most 64MiB. etcd-quota: the maximum size of the keys of the etcd API, counted like quota."`
 	Value    config.Size `arg:"" help:"The new limit, such as 512MiB."`
 }
 

@@ -143,7 +143,7 @@ func TestLockCommandEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	tu.check(t)
-	tu.first.wantExit(t, runlock.ExitLost, "is lost")
+	tu.first.wantExit(t, runlock.ExitLost, "was lost")
 }
 
 // TestLockStopped stops 'raftproxy lock' or its supervisor for longer than the lock lives without them.
@@ -263,12 +263,12 @@ func TestLockSudo(t *testing.T) {
 	staysLocked(t, "a", two)
 	send(t, pid, unix.SIGKILL)
 	(&turns{file: file, second: second}).check(t)
-	l.wantExit(t, -1, `Lock "a" is kept until it ends`)
+	l.wantExit(t, -1, `Lock "a" is kept until it exits`)
 
 	l, pid = start()
 	if err := one.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	l.wantExit(t, runlock.ExitLost, `may still run while another client has lock "a"`)
+	l.wantExit(t, runlock.ExitLost, `may keep running while another client holds lock "a"`)
 	send(t, pid, 0)
 }

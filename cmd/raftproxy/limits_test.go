@@ -132,7 +132,7 @@ func TestMemoryLimits(t *testing.T) {
 			}
 			f.restart((*group.Node).Stop, f.Nodes()...)
 			waitFor(t, "a warning", func() error {
-				if log := f.Nodes()[0].Log(); !strings.Contains(log, "this process may use too little memory") {
+				if log := f.Nodes()[0].Log(); !strings.Contains(log, "the memory limit is too low for the quota") {
 					return errors.New("there is none")
 				}
 				return nil

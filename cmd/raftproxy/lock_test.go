@@ -159,7 +159,7 @@ func TestLock(t *testing.T) {
 		t.Error(err)
 	}
 	waiter := startLocked(t, "busy", "--admin", "127.0.0.1:1", "--admin", two.Admin, "--", "true")
-	waiter.wantOutput(t, "no raftproxy answers at 127.0.0.1:1")
+	waiter.wantOutput(t, "raftproxy is not running at 127.0.0.1:1")
 	if err := waiter.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
@@ -226,7 +226,7 @@ func TestLockLost(t *testing.T) {
 		}
 	}
 	second.wantExit(t, 0, "")
-	first.wantExit(t, runlock.ExitLost, `lock "a" is lost`)
+	first.wantExit(t, runlock.ExitLost, `lock "a" was lost`)
 	b, err := os.ReadFile(file)
 	if err != nil || !regexp.MustCompile(`^(first\n)+second\n$`).Match(b) {
 		t.Errorf("%v, and the end is %q", err, b[max(0, len(b)-50):])

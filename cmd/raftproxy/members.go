@@ -17,12 +17,12 @@ import (
 )
 
 type membersCmd struct {
-	List    membersListCmd    `cmd:"" default:"withargs" help:"List the members of the group, as the node knows them."`
+	List    membersListCmd    `cmd:"" default:"withargs" help:"List the members of the group, as this node sees them."`
 	Add     membersAddCmd     `cmd:"" help:"Add a new member. Its process must be running, unless --address is set."`
-	Replace membersReplaceCmd `cmd:"" help:"Replace the lost directory of a member with a new one. The member must be running with the new directory."`
+	Replace membersReplaceCmd `cmd:"" help:"Replace the lost data directory of a member. The member must already be running with the new directory."`
 	Remove  membersRemoveCmd  `cmd:"" help:"Remove a member from the group. The other members keep the data."`
 	Lead    membersLeadCmd    `cmd:"" help:"Make a member the leader."`
-	Move    membersMoveCmd    `cmd:"" help:"Tell the group the new address of a member. This is only necessary if the member cannot reach the others: otherwise it reports its address when it starts."`
+	Move    membersMoveCmd    `cmd:"" help:"Change the address of a member. This is only necessary if the member cannot reach the others: otherwise it reports its address when it starts."`
 }
 
 type membersListCmd struct {
@@ -134,7 +134,7 @@ func (c memberFlags) blockedReason() string {
 type membersAddCmd struct {
 	memberFlags `embed:""`
 	Address     string `name:"address" placeholder:"HOST:PORT" help:"The raft-address of the member, if its process is not running yet. The node adds the member when its process contacts the group."`
-	Learner     bool   `name:"learner" help:"Add the member without a vote. It has all data, but sets do not wait for it, and it does not count towards a majority. Without this flag, the command gives an existing learner a vote."`
+	Learner     bool   `name:"learner" help:"Add the member without a vote. It has all data, but sets do not wait for it, and it does not count towards a majority. Without this flag, the command promotes an existing learner to a voter."`
 }
 
 // Run adds a member.
@@ -149,12 +149,12 @@ func (c *membersAddCmd) Run(s streams) error {
 
 type membersReplaceCmd struct {
 	memberFlags `embed:""`
-	Yes         bool `name:"yes" help:"Replace the directory even if the process with the old one still answers."`
+	Yes         bool `name:"yes" help:"Replace the data directory even if the process with the old directory is still running."`
 }
 
 // Run replaces the directory of a member.
 func (c *membersReplaceCmd) Run(s streams) error {
-	return c.change(s, "replace", url.Values{"force": {strconv.FormatBool(c.Yes)}}, "has its new directory")
+	return c.change(s, "replace", url.Values{"force": {strconv.FormatBool(c.Yes)}}, "was replaced")
 }
 
 type membersRemoveCmd struct {

@@ -30,7 +30,7 @@ func printNewGroup(s streams, asJSON bool, result any, member, keys uint64) erro
 	if asJSON {
 		return writeJSON(s.out, result)
 	}
-	_, err := fmt.Fprintf(s.out, "member %d begins a new group with %d keys when it is started.\n"+
+	_, err := fmt.Fprintf(s.out, "member %d will create a new group with %d keys when you start it.\n"+
 		"Then start the other members with empty directories, and add each of them: raftproxy members add N\n", member, keys)
 	return err
 }
@@ -71,7 +71,7 @@ func (c *restoreCmd) Run(s streams) error {
 }
 
 type recoverCmd struct {
-	Force           bool `name:"force-new-cluster" help:"Begin a new group with only this member. Without this flag, the command only prints the last entry of the log."`
+	Force           bool `name:"force-new-cluster" help:"Create a new group with only this member. Without this flag, the command only prints the last entry of the log."`
 	JSON            bool `name:"json" help:"Print the last entry of the log as JSON."`
 	Yes             bool `name:"yes" help:"Confirm the new group. The directories of all other members must be emptied."`
 	config.Settings `embed:""`
@@ -96,13 +96,13 @@ func (c *recoverCmd) Run(s streams) error {
 	case !c.Force && c.JSON:
 		return writeJSON(s.out, r)
 	case !c.Force:
-		_, err = fmt.Fprintln(s.out, "Run this for all remaining directories. Then recover the one with the highest term, or the highest entry if the terms are equal, with --force-new-cluster")
+		_, err = fmt.Fprintln(s.out, "Run this command for all remaining directories. Choose the directory with the highest term, or with the highest entry if the terms are equal, and run the command there with --force-new-cluster")
 		return err
 	case len(r.Running) > 0:
-		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. If more than half of all members can run, start this one again, and the group continues. "+
-			"Otherwise stop the others first: they would continue beside the new group", strings.Join(r.Running, ", "))
+		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. If more than half of all members can run, start this member again, and the group continues. "+
+			"Otherwise stop the other members first, or they would keep running beside the new group", strings.Join(r.Running, ", "))
 	case !c.Yes && len(r.Others) > 0:
-		return usage("yes: is not set: the new group begins with only this member, and data that only other members have is lost: "+
+		return usage("recover: confirmation required: the new group has only this member, and data that exists only on other members is lost: "+
 			"stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
 	}
 	if r, err = cluster.Recover(ctx, cfg); err != nil {

@@ -88,22 +88,22 @@ func TestStatusPage(t *testing.T) {
 	if err := n.Postgres.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	shows("that PostgreSQL is down", has("Not ready.", "PostgreSQL at "+n.Postgres.Addr()+" takes no clients from this node: ", "The table still works"))
+	shows("that PostgreSQL is down", has("Not ready.", "PostgreSQL at "+n.Postgres.Addr()+" is not accepting connections from this node: ", "The table still works"))
 	checkLayout(t, p)
 	if err := n.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	shows("that PostgreSQL is back", func(page string) bool {
-		return has("Ready.", n.Postgres.Addr()+" accepts clients")(page) && !strings.Contains(page, "takes no clients")
+		return has("Ready.", n.Postgres.Addr()+" accepts clients")(page) && !strings.Contains(page, "not accepting connections")
 	})
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	shows("that the node is gone", has("This node does not answer"))
+	shows("that the node is gone", has("This node does not respond"))
 	if err := n.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	shows("that the node is back", func(page string) bool { return has("leads")(page) && !strings.Contains(page, "does not answer") })
+	shows("that the node is back", func(page string) bool { return has("leads")(page) && !strings.Contains(page, "does not respond") })
 
 	checkPageStates(t, p, n.Admin)
 }
@@ -139,13 +139,13 @@ func pageStates() []pageState {
 		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2}, primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2})
 	noLeader := state(nil, first,
 		primary.Status{Address: b, Role: primary.Behind, Timeline: 2, Lag: new(uint64(900 << 20))},
-		primary.Status{Address: c, Role: primary.Outdated, Timeline: 1, Reason: "accepts writes on timeline 1, but timeline 2 has begun on " + a},
+		primary.Status{Address: c, Role: primary.Outdated, Timeline: 1, Reason: "accepts writes on timeline 1, but timeline 2 has started on " + a},
 		primary.Status{Address: "[2001:db8::4]:5432", Role: primary.Foreign, Reason: "belongs to another cluster"})
 	noLeader.Ready, noLeader.Leader, noLeader.ReadyReason = false, 0, "no leader is known"
 	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
 	noLeader.Problems = node.Problems(&noLeader, nil)
 	full := healthy
-	full.MemoryFault = "member 2 has no memory"
+	full.MemoryFault = "member 2 is out of memory"
 	first.Reason = "is presumed to be the primary"
 
 	const waiter = `{"holder":"a client at 10.0.0.8:40112","node":2}`
@@ -305,7 +305,7 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !strings.Contains(page, "vvv … all 196 KiB") || !strings.Contains(page, "These are the first 100.") || strings.Contains(page, "does not answer") {
+		if !strings.Contains(page, "vvv … all 196 KiB") || !strings.Contains(page, "These are the first 100.") || strings.Contains(page, "does not respond") {
 			return fmt.Errorf("%.1000s", page)
 		}
 		return nil

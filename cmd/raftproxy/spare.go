@@ -65,7 +65,7 @@ func spare(st *cluster.Status) error {
 		}
 	}
 	if need := voters/2 + 1; voters > 2 && others < need {
-		return fmt.Errorf("%w: %d other members are up and have the table, and it needs %d", errNeeded, others, need)
+		return fmt.Errorf("%w: %d other members are up and have caught up, but %d are required", errNeeded, others, need)
 	}
 	return nil
 }

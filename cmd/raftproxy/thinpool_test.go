@@ -59,7 +59,7 @@ func TestThePoolIsFull(t *testing.T) {
 				_, err := psql(t.Context(), one.URL(), "select raftable('precious', repeat('42', 500000))")
 				set <- err
 			}()
-			wantAtFault(t, three, "the disk of the raftable log has failed")
+			wantAtFault(t, three, "cannot write the raftable log to disk")
 			goesOn()
 			select {
 			case err := <-set:

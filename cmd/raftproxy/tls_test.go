@@ -86,7 +86,7 @@ func TestCertificateRenewal(t *testing.T) {
 			return nil
 		})
 	}
-	if _, err := psql(t.Context(), n.URL(), "select 1"); err == nil || !strings.Contains(err.Error(), "with TLS only") {
+	if _, err := psql(t.Context(), n.URL(), "select 1"); err == nil || !strings.Contains(err.Error(), "only TLS connections") {
 		t.Errorf("without TLS: %v", err)
 	}
 	old := trusting()
@@ -97,7 +97,7 @@ func TestCertificateRenewal(t *testing.T) {
 	defer func() { _ = open.Close(t.Context()) }()
 
 	ends := writeCertificate(t, dir, 2*time.Hour)
-	logged("new certificates for clients or for PostgreSQL are in use")
+	logged("reloaded the certificates for clients and PostgreSQL")
 	renewed := trusting()
 	mustPsql(t, renewed, "select raftable('k', 'v')")
 	if _, err := psql(t.Context(), old, "select 1"); err == nil || !strings.Contains(err.Error(), "certificate verify failed") {
@@ -110,7 +110,7 @@ func TestCertificateRenewal(t *testing.T) {
 		t.Fatal(err)
 	}
 	logged("settings were not reloaded")
-	logged("are no good: the old ones stay in use")
+	logged("are invalid: keeping the old certificates")
 	mustPsql(t, renewed, "select raftable('k')")
 	var v string
 	if err := open.QueryRow(t.Context(), "select raftable('k')").Scan(&v); err != nil || v != "v" {

@@ -302,7 +302,7 @@ func TestRestartOneByOne(t *testing.T) {
 }
 
 // TestUpgradeToRecords begins to look for the primary while other members run a version that cannot record it. The node
-// decides by itself until all members have this version.
+// decides on its own until all members have this version.
 func TestUpgradeToRecords(t *testing.T) {
 	t.Parallel()
 	old := build(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
@@ -335,10 +335,10 @@ func TestUpgradeToRecords(t *testing.T) {
 		}
 	}
 	upgrade(first)
-	waitFor(t, "it says why it decides by itself", func() error {
+	waitFor(t, "it says why it decides on its own", func() error {
 		r := runProgram(t, nil, "status", "--admin", first.Admin) // the log has only the first reason
 		if text := strings.Join(strings.Fields(r.out), " "); !strings.Contains(text, "runs an earlier version") ||
-			!strings.Contains(text, "decides by itself") || !strings.Contains(first.Log(), "decides by itself") {
+			!strings.Contains(text, "decides on its own") || !strings.Contains(first.Log(), "decides on its own") {
 			return errors.New(r.out + r.errOut + first.Log())
 		}
 		return nil

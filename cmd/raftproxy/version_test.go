@@ -84,7 +84,7 @@ func TestLaterVersion(t *testing.T) {
 		_, err := psql(t.Context(), n.URL(), "select raftable('k', 'later')")
 		return err
 	})
-	const words = "command format 2 is not known to this program"
+	const words = "unknown command format 2"
 	if err := errors.Join(others[0].Kill(), others[0].Start(t.Context())); err != nil { // a restart does not help
 		t.Fatal(err)
 	}
@@ -96,7 +96,7 @@ func TestLaterVersion(t *testing.T) {
 			}
 			return nil
 		})
-		waitForLog(t, other, "the table is halted: nothing is applied on this node any more")
+		waitForLog(t, other, "the table has stopped: this node no longer applies changes")
 	}
 	for _, other := range others {
 		other.Binary = later

@@ -17,7 +17,7 @@ import (
 
 type watchCmd struct {
 	Admin  string `name:"admin" env:"RAFTPROXY_ADMIN" default:"127.0.0.1:8001" placeholder:"HOST:PORT" help:"Admin endpoint of the node."`
-	Exec   string `name:"exec" placeholder:"COMMAND" help:"Shell command to run for each change, one at a time. It reads the line from its standard input, and watch does not print the line."`
+	Exec   string `name:"exec" placeholder:"COMMAND" help:"Shell command to run for each change, one at a time. It receives the line on its standard input, instead of watch printing it."`
 	Prefix string `arg:"" optional:"" help:"Only watch keys that begin with this prefix."`
 }
 

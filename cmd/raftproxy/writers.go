@@ -23,11 +23,11 @@ type writersCmd struct {
 func (c *writersCmd) Run(s streams) error {
 	switch {
 	case c.Role != nil && *c.Role == "":
-		return usage("the role is empty")
+		return usage("the role must not be empty")
 	case c.Everybody && c.Role != nil:
-		return usage("--everybody and a role exclude each other")
+		return usage("--everybody cannot be used with a role")
 	case c.Prefix != "" && c.Role == nil && !c.Everybody:
-		return usage("--prefix needs a role or --everybody")
+		return usage("--prefix requires a role or --everybody")
 	}
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
 		switch {
@@ -41,7 +41,7 @@ func (c *writersCmd) Run(s streams) error {
 				return err
 			}
 			if !checked {
-				report(s.err, fmt.Sprintf("no idle client is connected to this node, so it could not check that PostgreSQL has the role %q", *c.Role))
+				report(s.err, fmt.Sprintf("could not check that PostgreSQL has the role %q, because this node has no idle client session", *c.Role))
 			}
 		}
 		all, err := a.Writers(ctx)

@@ -28,8 +28,8 @@ func TestWriters(t *testing.T) {
 	}
 	const everybody = "PREFIX  ROLE\n\"\"      (everybody)\n"
 	writers().check(t, 0, everybody, "")
-	writers("flags", "--everybody").check(t, 2, "", "exclude each other")
-	writers("--prefix", "x").check(t, 2, "", "--prefix needs a role or --everybody")
+	writers("flags", "--everybody").check(t, 2, "", "cannot be used with a role")
+	writers("--prefix", "x").check(t, 2, "", "--prefix requires a role or --everybody")
 	writers("--prefix", strings.Repeat("x", 65), "flags").check(t, 1, "", "22001")
 	if r := writers("flgas"); r.code != 0 || !strings.Contains(r.errOut, "could not check that PostgreSQL has the role") {
 		t.Errorf("without a client: %+v", r)
@@ -113,7 +113,7 @@ func TestWriters(t *testing.T) {
 		t.Errorf("it prints %s", r.out)
 	}
 	writers().check(t, 0, everybody, "")
-	writers("").check(t, 2, "", "the role is empty")
+	writers("").check(t, 2, "", "the role must not be empty")
 }
 
 // TestRevokeOnStandby writes through a standby that has not replayed a REVOKE.

@@ -9,9 +9,9 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-member-is-down
-      # A node that does not answer has no raftproxy_ready, so up replaces it.
+      # A node that does not respond has no raftproxy_ready, so up replaces it.
       - alert: RaftproxyNoSets
         expr: max by (job) (raftproxy_ready or 0 * up{job=~"raftproxy(-.+)?"}) == 0
         for: 1m
@@ -32,15 +32,15 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "PostgreSQL behind {{ $labels.instance }} takes no clients"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#postgresql-takes-no-clients
+          summary: "PostgreSQL behind {{ $labels.instance }} is not accepting connections"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#postgresql-is-not-accepting-connections
       - alert: RaftproxyOutdatedPrimary
         expr: max by (server) (raftproxy_server_role{role="outdated"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.server }} accepts writes, and is not the primary"
-          description: "Without Patroni, stop this server. If it is the right primary, run: raftproxy primary use {{ $labels.server }}"
+          description: "Without Patroni, stop this server. If it is the correct primary, run: raftproxy primary use {{ $labels.server }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary
       - alert: RaftproxyStandbyUnavailable
         expr: max by (server) (raftproxy_server_role{role=~"behind|unknown|foreign"}) == 1
@@ -53,7 +53,7 @@ groups:
         expr: raftproxy_table_differs > 0
         labels: {severity: critical}
         annotations:
-          summary: "the table of {{ $labels.instance }} differs from those of {{ $value }} other members"
+          summary: "the table of {{ $labels.instance }} differs from the tables of {{ $value }} other members"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-table-differs
       - alert: RaftproxySnapshotDamaged
         expr: raftproxy_snapshot_damaged == 1
@@ -80,7 +80,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the keys of etcd's API use {{ $value | humanizePercentage }} of their quota"
+          summary: "the keys of the etcd API use {{ $value | humanizePercentage }} of their quota"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-etcd-quota
       - alert: RaftproxyDiskNearlyFull
         expr: raftproxy_disk_free_bytes < 512 * 1024 * 1024

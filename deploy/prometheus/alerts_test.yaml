@@ -54,7 +54,7 @@ tests:
         alertname: RaftproxyDown
         exp_alerts:
           - exp_labels: {severity: warning, job: raftproxy, instance: a}
-            exp_annotations: {summary: a does not answer, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-member-is-down}
+            exp_annotations: {summary: a does not respond, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-member-is-down}
       - eval_time: 6m
         alertname: RaftproxyNotReady
         exp_alerts:
@@ -64,13 +64,13 @@ tests:
         alertname: RaftproxyPostgresDown
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: PostgreSQL behind a takes no clients, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#postgresql-takes-no-clients}
+            exp_annotations: {summary: PostgreSQL behind a is not accepting connections, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#postgresql-is-not-accepting-connections}
       - {eval_time: 3m, alertname: RaftproxyOutdatedPrimary, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyOutdatedPrimary
         exp_alerts:
           - exp_labels: {severity: critical, server: "10.0.0.1:5432"}
-            exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", description: "Without Patroni, stop this server. If it is the right primary, run: raftproxy primary use 10.0.0.1:5432", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
+            exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", description: "Without Patroni, stop this server. If it is the correct primary, run: raftproxy primary use 10.0.0.1:5432", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
       - {eval_time: 4m, alertname: RaftproxyStandbyUnavailable, exp_alerts: []}
       - eval_time: 6m
         alertname: RaftproxyStandbyUnavailable
@@ -94,7 +94,7 @@ tests:
         alertname: RaftproxyTableDiffers
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: the table of a differs from those of 2 other members, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-table-differs}
+            exp_annotations: {summary: the table of a differs from the tables of 2 other members, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-table-differs}
       - eval_time: 8m
         alertname: RaftproxyQuotaNearlyUsed
         exp_alerts:
@@ -104,7 +104,7 @@ tests:
         alertname: RaftproxyEtcdQuotaNearlyUsed
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "the keys of etcd's API use 90% of their quota", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-etcd-quota}
+            exp_annotations: {summary: "the keys of the etcd API use 90% of their quota", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-etcd-quota}
       - eval_time: 4m
         alertname: RaftproxyDiskNearlyFull
         exp_alerts:

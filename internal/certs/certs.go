@@ -71,7 +71,7 @@ func Init(dir string, days int, force bool) (time.Time, error) {
 	certFile, keyFile := authorityFiles(dir)
 	files := []file{{keyFile, secret, key}, {certFile, public, cert}}
 	if err := checkAbsent(files, force); err != nil {
-		return time.Time{}, fmt.Errorf("%w: choose another --dir, or replace the authority by --force, after which every member needs a new certificate", err)
+		return time.Time{}, fmt.Errorf("%w: choose another --dir, or use --force to replace the authority. Every member then needs a new certificate", err)
 	}
 	return template.NotAfter, write(dir, files)
 }
@@ -101,7 +101,7 @@ func Issue(dir, out string, node uint64, days int, force bool) (time.Time, error
 	member := FilesIn(out, node)
 	files := []file{{member.Key, secret, key}, {member.Cert, public, cert}}
 	if err := checkAbsent(files, force); err != nil {
-		return time.Time{}, fmt.Errorf("%w: --force gives member %d a new key and a new certificate", err, node)
+		return time.Time{}, fmt.Errorf("%w: use --force to replace the key and the certificate of member %d", err, node)
 	}
 	ca, err := missingAuthority(certFile, member.CA, force)
 	if err != nil {

@@ -156,10 +156,10 @@ func TestNothingIsReplacedWithoutForce(t *testing.T) {
 	_, err := Init(dir, 10, false)
 	wantError(t, err, "ca.key exists: choose another --dir")
 	_, err = Issue(dir, dir, 1, 10, false)
-	wantError(t, err, "member-1.key exists: --force gives member 1")
+	wantError(t, err, "member-1.key exists: use --force to replace the key and the certificate of member 1")
 	other := group(t, 0)
 	_, err = Issue(other, dir, 2, 10, false)
-	wantError(t, err, "ca.crt exists and is of another authority: choose another --out")
+	wantError(t, err, "ca.crt exists and belongs to another authority: choose another --out")
 	if !maps.Equal(before, tree(t, dir)) {
 		t.Error("files have changed")
 	}

@@ -54,7 +54,7 @@ func missingAuthority(from, to string, force bool) ([]file, error) {
 	}
 	ca := []file{{to, public, ours}}
 	if err := checkAbsent(ca, force); err != nil {
-		return nil, fmt.Errorf("%w and is of another authority: choose another --out, or replace it with --force", err)
+		return nil, fmt.Errorf("%w and belongs to another authority: choose another --out, or replace it with --force", err)
 	}
 	return ca, nil
 }

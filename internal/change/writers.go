@@ -53,7 +53,7 @@ func CheckedAgainst(ctx context.Context) (w Writers, ok bool) {
 
 // ErrRulesChanged is the error of a change that must be checked again, with the new access rules.
 var ErrRulesChanged = &sqlstate.Error{
-	State: sqlstate.SerializationFailure, Message: "the access rules of raftable have changed during this statement",
+	State: sqlstate.SerializationFailure, Message: "the raftable access rules changed during this statement",
 	Detail: "This call changed nothing.", Hint: "Run the statement again.",
 }
 

@@ -22,7 +22,7 @@ func (s *Settings) checkEtcd(p *problems) {
 	problem := checkListenAddress(s.EtcdListen)
 	switch {
 	case problem != "":
-		p.add("etcd-listen", "write it like 127.0.0.1:2379", "%s", problem)
+		p.add("etcd-listen", "use the form 127.0.0.1:2379", "%s", problem)
 	case port == 0:
 		p.add("etcd-listen", "choose a port, such as 2379", "%q has port 0", s.EtcdListen)
 	case !secure && !loopback(s.EtcdListen):
@@ -36,9 +36,9 @@ func (s *Settings) checkEtcd(p *problems) {
 	scheme := s.etcdScheme()
 	switch {
 	case err != nil || u.Hostname() == "" || *u != (url.URL{Scheme: u.Scheme, Host: u.Host}):
-		p.add("etcd-url", "write it like "+scheme+"://10.0.0.1:2379", "%q is not a URL with only a scheme, a host and a port", s.EtcdURL)
+		p.add("etcd-url", "use the form "+scheme+"://10.0.0.1:2379", "%q is not a URL with only a scheme, a host and a port", s.EtcdURL)
 	case u.Scheme != scheme:
-		p.add("etcd-url", "begin it with "+scheme+"://, or change the etcd-tls-… settings", "%q does not fit the etcd-tls-… settings", s.EtcdURL)
+		p.add("etcd-url", "begin it with "+scheme+"://, or change the etcd-tls-… settings", "%q does not match the etcd-tls-… settings", s.EtcdURL)
 	}
 }
 

@@ -13,7 +13,7 @@ var (
 	bareIPv6    = regexp.MustCompile(`(?:^|[\s,{\[])(\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(?:%\w+)?\](?::\d+)?)`)
 	blankColon  = regexp.MustCompile(`^[^'"\[{]*:\s`)
 	yamlOpeners = map[byte]string{
-		'*': "a reference to another value", '&': "the name of a value", '!': "the type of a value", '|': "the beginning of a multi-line string",
+		'*': "an alias", '&': "an anchor", '!': "a tag", '|': "the beginning of a multi-line string",
 		'>': "the beginning of a multi-line string", '%': "a directive", '@': "a reserved character", '`': "a reserved character",
 	}
 )
@@ -60,15 +60,15 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
 			f.text = "YAML does not allow tabs at the beginning of a line: use spaces"
 		case ipv6 != nil && strings.HasPrefix(value, ipv6[1]):
-			f.text = fmt.Sprintf("%s: YAML takes the [ for the beginning of a list: write it in quotes, as %q", name, value)
+			f.text = fmt.Sprintf("%s: YAML reads the [ as the beginning of a list: write it in quotes, as %q", name, value)
 		case ipv6 != nil:
-			f.text = fmt.Sprintf("%s: YAML takes the [ of %s for the beginning of a list: write it in quotes, as %q", name, ipv6[1], ipv6[1])
+			f.text = fmt.Sprintf("%s: YAML reads the [ of %s as the beginning of a list: write it in quotes, as %q", name, ipv6[1], ipv6[1])
 		case strings.HasPrefix(value, "*:"):
-			f.text = fmt.Sprintf("%s: YAML takes the * for a reference to another value: write %s for all addresses", name, value[1:])
+			f.text = fmt.Sprintf("%s: YAML reads the * as an alias: write %s for all addresses", name, value[1:])
 		case value != "" && yamlOpeners[value[0]] != "":
-			f.text = fmt.Sprintf("%s: YAML takes the %c for %s: write it in quotes, as %q", name, value[0], yamlOpeners[value[0]], value)
+			f.text = fmt.Sprintf("%s: YAML reads the %c as %s: write it in quotes, as %q", name, value[0], yamlOpeners[value[0]], value)
 		case blankColon.MatchString(value):
-			f.text = fmt.Sprintf("%s: YAML takes %q for a name with a value (mapping values are not allowed here): remove the space after the colon, or write it in quotes", name, value)
+			f.text = fmt.Sprintf("%s: YAML reads %q as a key with a value (mapping values are not allowed here): remove the space after the colon, or write it in quotes", name, value)
 		default:
 			continue
 		}

@@ -154,7 +154,7 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		case seen[key.Value] > 0:
 			fault(key.Line, "%s is already set in line %d", key.Value, seen[key.Value])
 		case value.Tag == "!!null":
-			fault(key.Line, "%s has no value: give it one or remove the line", key.Value)
+			fault(key.Line, "%s has no value: add a value, or remove the line", key.Value)
 		default:
 			var decoded any // Decode finds values that are invalid as a whole, such as a list that contains itself
 			err := value.Decode(&decoded)
@@ -190,12 +190,12 @@ func Plain(err error) string {
 	}
 	if got := badValue.FindStringSubmatch(text); got != nil {
 		if got[1] == "EOL" {
-			return badValue.ReplaceAllString(text, "has no value: give it one")
+			return badValue.ReplaceAllString(text, "has no value: add a value")
 		}
-		return badValue.ReplaceAllString(text, "$1 cannot be its value, or write it with =")
+		return badValue.ReplaceAllString(text, "$1 looks like a flag. If it is the value, write it with =")
 	}
 	text = unmarshal.ReplaceAllString(text, "")
-	return badTime.ReplaceAllString(text, "$1 is not a time: write it like 500ms, 5s or 1m30s")
+	return badTime.ReplaceAllString(text, "$1 is not a duration: use the form 500ms, 5s or 1m30s")
 }
 
 // asText converts a value to the format of the flag. It separates the items of a list by commas. If pairs is set, it
@@ -209,7 +209,7 @@ func asText(n *yaml.Node, pairs bool) (string, error) {
 	case n.Kind == yaml.ScalarNode:
 		return "", errors.New("expected text or a number")
 	case n.Kind == yaml.MappingNode && !pairs:
-		return "", errors.New("expected text or a number, but YAML reads a name with a value here: remove the space after the colon, or write it in quotes")
+		return "", errors.New("expected text or a number, but YAML reads a key with a value here: remove the space after the colon, or write it in quotes")
 	}
 	var items []string
 	for _, item := range n.Content {

@@ -65,7 +65,7 @@ func Check(s *config.Settings) error {
 	}
 	checkFiles := func(prefix string, files certs.Files, err error) {
 		if err != nil && good(prefix) {
-			addTransient(fileSetting(err, prefix, files), err.Error()+": correct the file, or set another one")
+			addTransient(fileSetting(err, prefix, files), err.Error()+": correct the file, or choose another file")
 		}
 	}
 	rules := accessRules(s)
@@ -73,7 +73,7 @@ func Check(s *config.Settings) error {
 	checkFiles("upstream-tls", certs.Files{Cert: s.UpstreamTLSCert, Key: s.UpstreamTLSKey, CA: s.UpstreamTLSCA}, proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check())
 	if s.PatroniTLSCA != "" {
 		if _, err := primary.ReadAuthorities(s.PatroniTLSCA); err != nil {
-			addTransient("patroni-tls-ca", err.Error()+": correct the file, or set another one")
+			addTransient("patroni-tls-ca", err.Error()+": correct the file, or choose another file")
 		}
 	}
 	_, err := etcdTLS(s)
@@ -93,16 +93,16 @@ func Check(s *config.Settings) error {
 	if info, err := os.Stat(s.DataDir); err == nil && !info.IsDir() {
 		add("data-dir", s.DataDir+" is a file: set a directory")
 	} else if owner != 0 && owner != s.NodeID && good("node-id") {
-		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: start this member with its own directory, or with an empty one if it is new", s.DataDir, owner, s.NodeID))
+		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
 	}
 	if _, err := os.ReadDir(s.DataDir); len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
-		addTransient("peers", "is not set, and data-dir belongs to no group yet: list all members, including this one, or set join to a member of an existing group")
+		addTransient("peers", "is not set, and data-dir does not belong to a group yet: list all members, including this one, or set join to a member of an existing group")
 	}
 	if _, err := shmGroup(s); err != nil {
-		addTransient("shm-group", err.Error()+": use a group of this machine")
+		addTransient("shm-group", err.Error()+": use a group that exists on this machine")
 	}
 	if _, err := localUsers(s); err != nil {
-		addTransient("local-users", err.Error()+": use users of this machine")
+		addTransient("local-users", err.Error()+": use users that exist on this machine")
 	}
 	if len(e.Lines) > 0 {
 		return e
@@ -118,7 +118,7 @@ func Warnings(s *config.Settings) []config.Problem {
 	} {
 		if pair, err := tls.LoadX509KeyPair(c.cert, c.key); err == nil && time.Now().After(pair.Leaf.NotAfter) {
 			all = append(all, config.Problem{
-				Setting: c.setting, Text: fmt.Sprintf("the certificate expired on %s, so programs that verify it end the connection", pair.Leaf.NotAfter.Format(time.DateOnly)),
+				Setting: c.setting, Text: fmt.Sprintf("the certificate expired on %s, so programs that verify it refuse to connect", pair.Leaf.NotAfter.Format(time.DateOnly)),
 				Remedy: "replace it",
 			})
 		}

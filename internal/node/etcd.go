@@ -48,7 +48,7 @@ func warnOfEtcdName(s *config.Settings) []config.Problem {
 		return nil
 	}
 	return []config.Problem{{
-		Setting: "etcd-tls-cert", Text: fmt.Sprintf("the certificate is not for %s, so clients of etcd's API refuse it", u.Hostname()),
+		Setting: "etcd-tls-cert", Text: fmt.Sprintf("the certificate is not valid for %s, so clients of the etcd API reject it", u.Hostname()),
 		Remedy: "use a certificate with this name, or set etcd-url to a URL with a name in the certificate",
 	}}
 }
@@ -149,7 +149,7 @@ func (n *node) serveEtcd() error {
 		secure = &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return n.etcdTLS.Load(), nil }}
 	}
 	n.etcd = etcd.New(table.KV(), secure, etcdLimits(n.settings), n.parts.With().Str("part", "etcd").Logger())
-	n.log.Info().Str("address", l.Addr().String()).Str("url", n.settings.EtcdClientURL()).Msg("listening for clients of etcd's API")
+	n.log.Info().Str("address", l.Addr().String()).Str("url", n.settings.EtcdClientURL()).Msg("listening for clients of the etcd API")
 	n.serve("etcd-listen", func() error { return n.etcd.Serve(l) })
 	return nil
 }

@@ -56,7 +56,7 @@ func remedyFor(err error) string {
 	case errors.Is(err, syscall.ENOENT):
 		return "create the directory of the socket, and make the user that runs raftproxy its owner"
 	case errors.Is(err, syscall.EACCES):
-		return "allow the user that runs raftproxy to do this, or choose another address"
+		return "allow the user that runs raftproxy to use this address, or choose another address"
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
 		return "choose an address of this machine"
 	}

@@ -325,7 +325,7 @@ func (n *node) warnAtStart() {
 		n.log.Warn().Uint64("open_files", limit).Uint64("wanted", need).Msg("the limit of open files is too low for max-clients: raise the limit, or lower max-clients")
 	}
 	if err := n.upstream.now(); err != nil && !n.draining.Load() && n.finder.Load() == nil {
-		n.log.Warn().Err(err).Str("upstream", n.settings.Upstream).Msg("PostgreSQL takes no clients")
+		n.log.Warn().Err(err).Str("upstream", n.settings.Upstream).Msg("PostgreSQL is not accepting connections")
 	}
 }
 
@@ -351,12 +351,12 @@ func (n *node) drain(signals <-chan os.Signal) {
 		select {
 		case sig := <-signals:
 			if sig != syscall.SIGHUP {
-				n.log.Warn().Stringer("signal", sig).Msg("closing sessions at once")
+				n.log.Warn().Stringer("signal", sig).Msg("closing sessions immediately")
 				cancel()
 			}
 		case err := <-done:
 			if err != nil {
-				n.log.Warn().Err(err).Msg("sessions were closed before they ended")
+				n.log.Warn().Err(err).Msg("closed the sessions that were still open")
 			}
 			return
 		}
@@ -408,7 +408,7 @@ func (n *node) hangup() {
 			return
 		}
 		if err := table.SetTLS(memberTLS(s)); err != nil {
-			n.log.Warn().Err(err).Msg("the certificate for other members was not reloaded: the old one stays in use")
+			n.log.Warn().Err(err).Msg("cannot reload the member certificate: keeping the old certificate")
 		}
 	}
 	several := n.findPrimary(s)

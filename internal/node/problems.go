@@ -43,7 +43,7 @@ func Problems(s *Status, down error) []string {
 		}
 	}
 	for _, number := range s.Differs {
-		add("The table of member %d differs from the table of this node: empty the directory of the one that is not ready, and run raftproxy members replace on another member.", number)
+		add("The table of member %d differs from the table of this node: empty the data directory of the member that is not ready, and run raftproxy members replace on another member.", number)
 	}
 	for _, number := range s.NoMembers {
 		add("The group does not have member %d, which is in the setting peers. This setting only applies to a new group: to add the member, run raftproxy members add %d.", number, number)
@@ -52,16 +52,16 @@ func Problems(s *Status, down error) []string {
 		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.", 100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
 	}
 	if e := s.Etcd; e != nil && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
-		add("The keys of etcd's API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
+		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
 	}
 	if s.MemoryFault != "" {
-		add("%s. New keys are refused: delete keys, or give that member more memory.", capitalized(s.MemoryFault))
+		add("%s. New keys are refused: delete keys, or add memory to that member.", capitalized(s.MemoryFault))
 	}
 	if s.DiskFree < littleDisk {
-		add("The disk of the log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail, and below 96 MiB all writes.", s.DiskFree>>20)
+		add("The disk of the log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail. Below 96 MiB, all its writes fail.", s.DiskFree>>20)
 	}
 	if s.SnapshotFault != "" {
-		add("A new snapshot has failed its verification, so the log grows: %s. No data is lost. Check the disk, make a backup through another node, and restart this one.", s.SnapshotFault)
+		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)
 	}
 	return all
 }
@@ -88,7 +88,7 @@ func upstreamProblem(s *Status, err error) string {
 			err = errors.New("there is no response from this address")
 		}
 	}
-	text := fmt.Sprintf("PostgreSQL at %s takes no clients from this node: %v. %s Until then, new clients of this node get the error 57P03.", s.Upstream, err, remedy)
+	text := fmt.Sprintf("PostgreSQL at %s is not accepting connections from this node: %v. %s Until then, new clients of this node get the error 57P03.", s.Upstream, err, remedy)
 	switch {
 	case !s.Ready:
 		return text

@@ -26,15 +26,15 @@ func TestProblems(t *testing.T) {
 		{"nothing", func(*Status) {}, nil},
 		{"a member is away", func(s *Status) { s.Members[1].Reachable = false }, []string{"Member 2 at b:7001 is not reachable"}},
 		{"a majority is away", func(s *Status) {
-			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "no leader is known. Members that cannot be reached: 2 (b:7001). Start them"
+			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "no leader is known. Unreachable members: 2 (b:7001). Start them"
 		}, []string{"no leader is known"}},
 		{"the disk is slow and a member away", func(s *Status) {
-			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "the disk of the raftable log has not answered for 9s"
-		}, []string{"has not answered", "Member 2 at b:7001"}},
+			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "the disk of the raftable log has not responded for 9s"
+		}, []string{"has not responded", "Member 2 at b:7001"}},
 		{"full", func(s *Status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
-		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd's API use 81 % of their quota"}},
+		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd API use 81 % of their quota"}},
 		{"failover", func(s *Status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
-		{"memory and a snapshot", func(s *Status) { s.MemoryFault, s.SnapshotFault = "member 2 has no memory", "it is damaged" }, []string{"Member 2 has no memory. New keys are refused", "it is damaged"}},
+		{"memory and a snapshot", func(s *Status) { s.MemoryFault, s.SnapshotFault = "member 2 is out of memory", "it is damaged" }, []string{"Member 2 is out of memory. New keys are refused", "it is damaged"}},
 		{"others", func(s *Status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} }, []string{"member 2 differs", "does not have member 4"}},
 	} {
 		s := well()
@@ -81,7 +81,7 @@ func TestUpstreamProblems(t *testing.T) {
 	} {
 		c.s.Quota, c.s.DiskFree = 100, 1<<40
 		got := Problems(&Status{Upstream: "db:5432", Status: c.s}, c.down)
-		if want := "PostgreSQL at db:5432 takes no clients from this node: " + c.want; len(got) == 0 || got[len(got)-1] != want {
+		if want := "PostgreSQL at db:5432 is not accepting connections from this node: " + c.want; len(got) == 0 || got[len(got)-1] != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

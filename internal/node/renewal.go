@@ -29,10 +29,10 @@ func (n *node) reloadCertificates() {
 	switch {
 	case err == nil:
 		n.accessFiles = stamp
-		n.log.Info().Msg("new certificates for clients or for PostgreSQL are in use")
+		n.log.Info().Msg("reloaded the certificates for clients and PostgreSQL")
 		n.logWarnings(Warnings(n.settings))
 	case time.Since(changed) > certs.Renewal:
 		n.accessFiles = stamp
-		n.log.Error().Err(err).Msg("new certificates for clients or for PostgreSQL are no good: the old ones stay in use")
+		n.log.Error().Err(err).Msg("the new certificates for clients or PostgreSQL are invalid: keeping the old certificates")
 	}
 }

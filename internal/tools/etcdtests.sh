@@ -61,7 +61,7 @@ report_ready() {
 	local line port=$1
 	while IFS= read -r line; do
 		printf '%s\n' "$line"
-		[[ $line == *"listening for clients of etcd's API"* ]] || continue
+		[[ $line == *"listening for clients of the etcd API"* ]] || continue
 		[ -e "$bin/first-$port" ] ||
 			"$bin/real/etcdctl" --endpoints "localhost:$port" "${@:2}" get --write-out fields / | sed -n 's/^"Revision" : //p' >"$bin/first-$port"
 		echo 'ready to serve client requests'

@@ -17,7 +17,7 @@ type VersionError struct {
 }
 
 func (e *VersionError) Error() string {
-	return fmt.Sprintf("%s %d is not known to this program, which knows up to %d: start the version of raftproxy that wrote it, or a later one",
+	return fmt.Sprintf("unknown %s %d (this version supports up to %d): start the version of raftproxy that wrote it, or a later version",
 		e.What, e.Got, e.Want)
 }
 

@@ -59,13 +59,13 @@ func Open(path string, number uint64) (d *Dir, err error) {
 	}
 	switch {
 	case errors.Is(err, ErrInUse):
-		return nil, &PathError{fmt.Errorf("%s %w", path, err), "stop that one, or give this member a directory of its own"}
+		return nil, &PathError{fmt.Errorf("%s %w", path, err), "stop that process, or use a separate directory for this member"}
 	case err != nil:
 		var errno syscall.Errno
 		if errors.As(err, &errno) {
 			err = errno
 		}
-		return nil, &PathError{fmt.Errorf("%s cannot be used: %w", path, err), "make it, and give it to the user that raftproxy runs as"}
+		return nil, &PathError{fmt.Errorf("%s cannot be used: %w", path, err), "create it, and make the user that runs raftproxy its owner"}
 	}
 	if err := d.identify(number); err != nil {
 		_ = d.Close()

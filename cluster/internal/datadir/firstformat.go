@@ -46,7 +46,7 @@ func OpenFirstFormat(dir string) (*FirstFormat, error) {
 	case err != nil:
 		return nil, fmt.Errorf("%s is damaged: %w", name, err)
 	case f.id.Format != 1:
-		return nil, fmt.Errorf("data directory %s has format version %d, and is not a backup: start its member to continue, or run raftproxy recover to begin a new group with it", dir, f.id.Format)
+		return nil, fmt.Errorf("%s is a data directory of format %d, not a backup: start its member, or run raftproxy recover to create a new group from it", dir, f.id.Format)
 	case f.id.Number == 0:
 		return nil, fmt.Errorf("%s is damaged: it has no member number", name)
 	}
@@ -77,7 +77,7 @@ func (f *FirstFormat) Read(work string, w *shm.Writer, logger zerolog.Logger) er
 		return nil
 	}
 	if len(logs) != 1 {
-		return fmt.Errorf("there are %d Raft logs in %s, not 1", len(logs), filepath.Join(f.dir, LogsDir))
+		return fmt.Errorf("found %d Raft logs in %s, expected 1", len(logs), filepath.Join(f.dir, LogsDir))
 	}
 	if err := os.CopyFS(filepath.Join(work, "tandb"), os.DirFS(logs[0])); err != nil {
 		return err

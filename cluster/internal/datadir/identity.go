@@ -96,21 +96,21 @@ func (d *Dir) identify(number uint64) error {
 		Version int `json:"format_version"`
 	}
 	if end, ok := IsFirstFormat(d.path); ok {
-		return permanent("data directory %s was written by an earlier version, in format 1, and its log goes up to %s: raftproxy restore %s, with the settings of this member, begins a new group with it",
+		return permanent("data directory %s has format 1 of an earlier version, and its log ends at %s: to create a new group from it, run raftproxy restore %s with the settings of this member",
 			d.path, end, d.path)
 	}
 	if err := json.Unmarshal(raw, &format); err == nil && format.Version != 0 && format.Version != identityFormat && format.Version != formatTan {
-		return permanent("data directory %s has format version %d, this program knows version %d: start the version of raftproxy that wrote it",
+		return permanent("data directory %s has format version %d, but this program supports version %d: start the version of raftproxy that wrote it",
 			d.path, format.Version, identityFormat)
 	}
 	var id Identity
 	if err := json.Unmarshal(raw, &id); err != nil || id.ID == 0 || id.ID != IDOf(id.Secret) || id.Number == 0 {
-		return permanent("%s is damaged (%v): restore it, or empty the directory and add it in place of the old one with raftproxy members replace %d",
+		return permanent("%s is damaged (%v): restore it, or empty the directory, start the member, and run raftproxy members replace %d on another member",
 			name, err, number)
 	}
 	if id.Number != number {
 		return &PathError{fmt.Errorf("%s belongs to member %d, not to member %d", d.path, id.Number, number),
-			"start this member with its own directory, or a new member with an empty one"}
+			"start this member with its own directory, or use an empty directory for a new member"}
 	}
 	d.id.Store(&id)
 	return d.Change(func(*Identity) {}) // write it again, since the previous process may not have synced it
@@ -123,7 +123,7 @@ func (d *Dir) create(number uint64) error {
 		return err
 	}
 	if len(left) > 0 {
-		return permanent("data directory %s has a Raft log, but no %s that identifies its member: restore that file, or empty the directory and add it in place of the old one with raftproxy members replace %d",
+		return permanent("data directory %s has a Raft log, but no %s to identify its member: restore that file, or empty the directory, start the member, and run raftproxy members replace %d on another member",
 			d.path, IdentityFile, number)
 	}
 	inode, err := d.inode()

@@ -26,7 +26,7 @@ func (l *Log) load() (last record, err error) {
 	case !ok:
 		return last, damaged("%s has no valid first record", nameOf(newest.number))
 	case int64(len(data)) < head.size:
-		return last, damaged("%s has %d bytes of %d", nameOf(newest.number), len(data), head.size)
+		return last, damaged("%s has %d bytes, expected %d", nameOf(newest.number), len(data), head.size)
 	}
 	for _, u := range head.refs {
 		spans, err := l.readSpans(u)

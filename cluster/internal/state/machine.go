@@ -103,7 +103,7 @@ type Machine struct {
 // haltError is the reason why a state machine has halted.
 type haltError struct{ err error }
 
-func (h *haltError) Error() string { return "the table is halted: " + h.err.Error() }
+func (h *haltError) Error() string { return "the table has stopped: " + h.err.Error() }
 func (h *haltError) Unwrap() error { return h.err }
 
 // stallRetry is the time between two attempts of Apply to write to shared memory.
@@ -389,7 +389,7 @@ func (f *Machine) write(index uint64, o *command.Operation) error {
 func (f *Machine) stall(err error, stop <-chan struct{}) bool {
 	reason := err.Error()
 	if f.stalled.Swap(&reason) == nil {
-		f.log.Error().Err(err).Msg("shared memory cannot be written: nothing is applied on this node until it can")
+		f.log.Error().Err(err).Msg("cannot write to shared memory: this node stops applying changes until it can")
 	}
 	select {
 	case <-time.After(stallRetry):
@@ -402,7 +402,7 @@ func (f *Machine) stall(err error, stop <-chan struct{}) bool {
 // resumed is called after a successful write.
 func (f *Machine) resumed() {
 	if f.stalled.Swap(nil) != nil {
-		f.log.Info().Msg("shared memory can be written again: this node continues to apply the log")
+		f.log.Info().Msg("shared memory is writable again: this node continues to apply changes")
 	}
 }
 
@@ -424,7 +424,7 @@ func (f *Machine) Halt(err error) {
 	f.once.Do(func() {
 		f.halted.Store(&haltError{err})
 		close(f.failed)
-		f.log.Error().Err(err).Msg("the table is halted: nothing is applied on this node any more")
+		f.log.Error().Err(err).Msg("the table has stopped: this node no longer applies changes")
 	})
 }
 
@@ -434,7 +434,7 @@ func (f *Machine) Fault() error {
 		return h
 	}
 	if reason := f.stalled.Load(); reason != nil {
-		return errors.New("the table waits for shared memory: " + *reason)
+		return errors.New("the table is waiting for shared memory: " + *reason)
 	}
 	return nil
 }

@@ -52,7 +52,7 @@ func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 		}
 	}
 	if free < need {
-		f.log.Error().Uint64("free_mib", free>>20).Uint64("needed_mib", need>>20).Msg("snapshot not saved: the disk has no room for it")
+		f.log.Error().Uint64("free_mib", free>>20).Uint64("needed_mib", need>>20).Msg("cannot save a snapshot: not enough disk space")
 		return raft.ErrSnapshotAborted
 	}
 	begin := time.Now()
@@ -61,7 +61,7 @@ func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 	case errors.Is(err, raft.ErrSnapshotStopped), errors.Is(err, raft.ErrSnapshotAborted): // the cause was logged already
 		return err
 	case err != nil:
-		f.log.Error().Err(err).Msg("snapshot not saved")
+		f.log.Error().Err(err).Msg("cannot save a snapshot")
 		return raft.ErrSnapshotAborted
 	}
 	f.unverified.Store(&TableState{head.applied, head.hash + s.group.hash()})

@@ -364,7 +364,7 @@ func (s *snapshotReader) refused(of *sessionState) {
 // fail keeps an error, unless there was one before.
 func (s *snapshotReader) fail(err error) {
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
-		err = fmt.Errorf("%w: it ends too early", errSnapshotDamaged)
+		err = fmt.Errorf("%w: it is truncated", errSnapshotDamaged)
 	}
 	s.err = cmp.Or(s.err, err)
 }

@@ -22,7 +22,7 @@ func (f *Machine) VerifySnapshot(r io.Reader) error {
 	}
 	if err != nil {
 		f.damaged.Store(&err)
-		return fmt.Errorf("verification has failed, so this node keeps its previous snapshot and its log: %w", err)
+		return fmt.Errorf("verification failed, so this node keeps its previous snapshot and its log: %w", err)
 	}
 	f.damaged.Store(nil)
 	return nil

@@ -633,7 +633,7 @@ func TestNoAnswer(t *testing.T) {
 		words   string
 		unknown bool
 	}{
-		{silent, "there was no response in time", true},
+		{silent, "timed out waiting for a response", true},
 		{func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "the connection ended", true},
 		{nil, "connection refused", false},
 	} {
@@ -653,7 +653,7 @@ func TestNoAnswer(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				err := do(ctx)
 				cancel()
-				if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) || strings.Contains(err.Error(), "is not known") != (test.unknown && what != "get") {
+				if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) || strings.Contains(err.Error(), "outcome is unknown") != (test.unknown && what != "get") {
 					t.Errorf("%s: %v; want %q", what, err, test.words)
 				}
 			}

@@ -34,7 +34,7 @@ func (c *Change) UnmarshalJSON(b []byte) error {
 	err := json.Unmarshal(b, &fields)
 	key, value := fields["key"], fields["value"]
 	if _, given := fields["value"]; err != nil || key == nil || !given || len(fields) != 2 {
-		return errors.New(`it must be like {"key":"a","value":"1"}, with null to delete the key`)
+		return errors.New(`expected an object such as {"key":"a","value":"1"}, or null as the value to delete the key`)
 	}
 	if !Exact(b) {
 		return errors.New("it is not UTF-8")

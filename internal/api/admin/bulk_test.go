@@ -55,8 +55,8 @@ func TestBulk(t *testing.T) {
 		{"POST /v1/keys", `{"key":"d","value":"1"}{"key":"refused","value":""}`, 507, `{"applied":1,"error":{"sqlstate":"53400"`},
 		{"POST /v1/keys", `{"key":"d"}`, 400, `{"sqlstate":"22023","message":"line 1: `},
 		{"PUT /v1/keys/%ff", "", 400, "22021"},
-		{"PUT /v1/keys/a?b", "", 400, `there is no parameter \"b\"`},
-		{"DELETE /v1/keys/a?b", "", 400, `there is no parameter \"b\"`},
+		{"PUT /v1/keys/a?b", "", 400, `unknown parameter \"b\"`},
+		{"DELETE /v1/keys/a?b", "", 400, `unknown parameter \"b\"`},
 	} {
 		failed = nil
 		request := fmt.Sprintf("%s HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", test.request, len(test.lines), test.lines)

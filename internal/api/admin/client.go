@@ -20,7 +20,7 @@ import (
 var ErrNoEndpoint = errors.New("the server is not an admin endpoint")
 
 // ErrUnknown is returned if there was no response to a change.
-var ErrUnknown = errors.New("it is not known whether it was done, and it can be done again")
+var ErrUnknown = errors.New("the outcome is unknown, and it is safe to try again")
 
 const maxFailure = 64 << 10 // maximum number of bytes to read of an error response
 
@@ -188,7 +188,7 @@ func (c *Client) send(ctx context.Context, method, path string, body []byte) (*h
 	case errors.Is(err, io.EOF):
 		err = errors.New("the connection ended without a response, so the server may not be an admin endpoint")
 	case errors.Is(err, context.DeadlineExceeded):
-		err = errors.New("there was no response in time")
+		err = errors.New("timed out waiting for a response")
 	}
 	if connected && writes {
 		err = fmt.Errorf("%w: %w", err, ErrUnknown)

@@ -94,7 +94,7 @@ func (r *request) changeLease(ctx context.Context, c change.Change) (held, error
 	c.Kind = change.Lease
 	result, err := r.change(ctx, c)
 	if err == nil && result.Token == 0 {
-		err = &httpError{http.StatusConflict, &Failure{State: sqlstate.LockNotAvailable, Message: fmt.Sprintf("another client has the lease on the key %q, or your lease has expired", r.name), Detail: "Nothing was set."}}
+		err = &httpError{http.StatusConflict, &Failure{State: sqlstate.LockNotAvailable, Message: fmt.Sprintf("another client holds the lease on the key %q, or your lease has expired", r.name), Detail: "Nothing was set."}}
 	}
 	return held{result.Token}, err
 }

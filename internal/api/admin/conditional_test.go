@@ -114,7 +114,7 @@ func TestLocks(t *testing.T) {
 	}
 	for request, want := range map[string]string{
 		"PUT /v1/locks/a": "the holder is missing", "DELETE /v1/locks/a?holder=": "the holder is missing", "PUT /v1/locks/a?holder=%ff": "is not text",
-		"PUT /v1/locks/a?holder=me&timeout_ms=5001": "more than half of ttl_ms",
+		"PUT /v1/locks/a?holder=me&timeout_ms=5001": "must not exceed half of ttl_ms",
 	} {
 		if status, _, body := ask(t, address, request, "", ""); status != 400 || !strings.Contains(body, want) {
 			t.Errorf("%s: %d %s", request, status, body)

@@ -85,7 +85,7 @@ func (r *request) value() ([]byte, error) {
 	var tooLarge *http.MaxBytesError
 	if errors.As(err, &tooLarge) {
 		return nil, &Failure{State: sqlstate.ProgramLimitExceeded, Message: fmt.Sprintf("the value is larger than %d bytes", tooLarge.Limit),
-			Detail: "Nothing was set.", Hint: "Set a smaller one, or raise the limit: raftproxy config set max-value-size 16MiB."}
+			Detail: "Nothing was set.", Hint: "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB."}
 	}
 	if err != nil {
 		return nil, &Failure{Message: "the value could not be read: " + err.Error(), Detail: "Nothing was set.", State: sqlstate.CharacterNotInRepertoire}
@@ -189,7 +189,7 @@ func (r *request) catchUp(ctx context.Context, linearizable bool) error {
 // catchUpAll is like catchUp, for reads of the whole table. Operators often need the whole table because the other
 // members are lost, so the errors explain how to get the data without them.
 func (r *request) catchUpAll(ctx context.Context, linearizable bool) error {
-	hint := "If the other members are lost for good, use raftproxy recover to begin a new group with the data of this member."
+	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of this member."
 	_, err := r.table.List(nil)
 	if err == nil {
 		hint = "To get the data of this member without the others, use raftproxy backup --local or raftproxy export --local."

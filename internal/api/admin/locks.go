@@ -15,7 +15,7 @@ func (s *Server) lock(_ context.Context, r *request) (any, error) {
 	holder, ttl, token := r.holder(), r.milliseconds("ttl_ms", arguments.DefaultLease), r.token()
 	wait := r.milliseconds("timeout_ms", 0)
 	if wait > ttl/2 {
-		r.refuse("timeout_ms is more than half of ttl_ms", "Send the request again after the timeout: the holder keeps its place in the queue.")
+		r.refuse("timeout_ms must not exceed half of ttl_ms", "Send the request again after the timeout: the holder keeps its place in the queue.")
 	}
 	if err := r.check(); err != nil {
 		return nil, err

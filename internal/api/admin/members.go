@@ -80,7 +80,7 @@ func (s *Server) changeMember(_ context.Context, r *request) (any, error) {
 	number, action, _ := strings.Cut(string(r.name), "/")
 	n, err := strconv.ParseUint(number, 10, 64)
 	if err != nil || n == 0 {
-		return nil, &httpError{http.StatusNotFound, &Failure{Message: fmt.Sprintf("%q is not the number of a member", number)}}
+		return nil, &httpError{http.StatusNotFound, &Failure{Message: fmt.Sprintf("%q is not a member number", number)}}
 	}
 	patience := r.milliseconds("timeout_ms", responseTimeout)
 	var do func(context.Context) error

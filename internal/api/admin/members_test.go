@@ -91,17 +91,17 @@ func TestMembers(t *testing.T) {
 	for request, words := range map[string]string{
 		"POST /v1/members/4/add?learner=1":                `learner \"1\" is neither true nor false`,
 		"POST /v1/members/4/add?address=a:1&learner":      `learner \"\" is neither true nor false`,
-		"POST /v1/members/4/add?lerner=true":              `there is no parameter \"lerner\"`,
+		"POST /v1/members/4/add?lerner=true":              `unknown parameter \"lerner\"`,
 		"POST /v1/members/4/add?learner=true;timeout_ms=": "cannot be parsed",
 		"POST /v1/members/2/replace?force=yes":            `force \"yes\"`,
 		"POST /v1/members/2/lead?timeout_ms=abc":          `timeout_ms \"abc\"`,
 		"POST /v1/members/2/lead?timeout_ms=-1":           `timeout_ms \"-1\"`,
 		"PUT /v1/limits/quota?value=much":                 `value \"much\"`,
 		"PUT /v1/limits/quota?value=1&force=yes":          `force \"yes\"`,
-		"GET /v1/limits?name=quota":                       `there is no parameter \"name\"`,
+		"GET /v1/limits?name=quota":                       `unknown parameter \"name\"`,
 	} {
 		status, _, body := raw(t, address, request+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
-		if status != 400 || !strings.Contains(body, words) || !strings.Contains(body, "Nothing was done.") || len(members.asked) > 0 {
+		if status != 400 || !strings.Contains(body, words) || !strings.Contains(body, "Nothing was changed.") || len(members.asked) > 0 {
 			t.Errorf("%s: %d %s, asked for %q", request, status, body, members.asked)
 		}
 	}
@@ -112,9 +112,9 @@ func TestMembers(t *testing.T) {
 			t.Errorf("%s: %d %s", path, status, body)
 		}
 	}
-	members.err = errors.New("no new directory waits")
+	members.err = errors.New("no new process is waiting")
 	var f *Failure
-	if err := c.ChangeMember(t.Context(), 4, "add", nil); !errors.As(err, &f) || f.Message != "no new directory waits" {
+	if err := c.ChangeMember(t.Context(), 4, "add", nil); !errors.As(err, &f) || f.Message != "no new process is waiting" {
 		t.Errorf("refused: %v", err)
 	}
 	for request, status := range map[string]int{

@@ -13,7 +13,7 @@ type forgotten struct {
 	Server string `json:"server"` // address of the forgotten primary, or ""
 }
 
-var errOneServer = &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "this node detects no primary, because its setting upstream names one server",
+var errOneServer = &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "this node does not detect a primary, because upstream names only one server",
 	Detail: "Nothing was changed.", Hint: "Use a node whose upstream names several servers."}
 
 // usePrimary serves POST /v1/primary/use.

@@ -42,7 +42,7 @@ func queryOf(r *http.Request) *query {
 
 func (q *query) refuse(message, hint string) {
 	if q.failure == nil {
-		q.failure = &Failure{State: sqlstate.InvalidParameterValue, Message: message, Detail: "Nothing was done.", Hint: hint}
+		q.failure = &Failure{State: sqlstate.InvalidParameterValue, Message: message, Detail: "Nothing was changed.", Hint: hint}
 	}
 }
 
@@ -115,7 +115,7 @@ func (q *query) linearizable(otherwise bool) bool {
 		return false
 	case Linearizable:
 	default:
-		q.refuse(fmt.Sprintf("consistency %q is not known", value), "Use local or linearizable.")
+		q.refuse(fmt.Sprintf("unknown consistency %q", value), "Use local or linearizable.")
 	}
 	return true
 }
@@ -127,7 +127,7 @@ func (q *query) check() error {
 		hint = "The parameters are: " + strings.Join(q.known, ", ") + "."
 	}
 	for _, name := range slices.Sorted(maps.Keys(q.unused)) {
-		q.refuse(fmt.Sprintf("there is no parameter %q for this request", name), hint)
+		q.refuse(fmt.Sprintf("unknown parameter %q for this request", name), hint)
 	}
 	if q.failure == nil {
 		return nil

@@ -225,7 +225,7 @@ func checkOrigin(r *http.Request, loopback bool) error {
 		return &httpError{http.StatusForbidden, &Failure{Message: "host " + r.Host + " is not served here", Hint: "Use an address or localhost."}}
 	}
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
-		return &httpError{http.StatusForbidden, &Failure{Message: "web pages of another origin may not change anything here"}}
+		return &httpError{http.StatusForbidden, &Failure{Message: "changes from web pages of another origin are not allowed"}}
 	}
 	return nil
 }
@@ -304,7 +304,7 @@ func (s *Server) ready(_ context.Context, r *request) (any, error) {
 	excluded = slices.Compact(excluded)
 	checks := slices.DeleteFunc(slices.Clone(s.o.Checks), func(c Check) bool { return slices.Contains(excluded, c.Name) })
 	if len(checks)+len(excluded) != len(s.o.Checks) {
-		return nil, &httpError{http.StatusBadRequest, &Failure{Message: fmt.Sprintf("exclude names a check that does not exist: %q", excluded)}}
+		return nil, &httpError{http.StatusBadRequest, &Failure{Message: fmt.Sprintf("unknown check in exclude: %q", excluded)}}
 	}
 	all := Readiness{Ready: true, Checks: make([]CheckResult, len(checks))}
 	var wg sync.WaitGroup

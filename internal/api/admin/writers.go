@@ -30,7 +30,7 @@ func (s *Server) setWriters(ctx context.Context, r *request) (any, error) {
 	prefix, _ := r.text("prefix")
 	role, _ := r.text("role")
 	if role == "" {
-		r.refuse("no role is given", "Add role=NAME. To let everybody change these keys, use DELETE.")
+		r.refuse("the role is missing", "Add role=NAME. To let everybody change these keys, use DELETE.")
 	}
 	if err := r.check(); err != nil {
 		return nil, err

@@ -335,7 +335,7 @@ func testScans(t *testing.T, network *simnet.Network) {
 // TestOverloadIsRetried: Patroni retries after the code unavailable. After resourceExhausted, it stops PostgreSQL.
 func TestOverloadIsRetried(t *testing.T) {
 	t.Parallel()
-	stalled := &cluster.Error{State: cluster.CodeDiskFull, Err: errors.New("the table waits for shared memory")}
+	stalled := &cluster.Error{State: cluster.CodeDiskFull, Err: errors.New("the table is waiting for shared memory")}
 	for _, err := range []error{&cluster.Error{State: cluster.CodeTooMuchInFlight}, stalled, errTooMany, errBusy} {
 		if got := asStatus(err); got.code != unavailable {
 			t.Errorf("%v has the code %d", got, got.code)

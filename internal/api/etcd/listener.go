@@ -44,7 +44,7 @@ func (l listener) Accept() (net.Conn, error) {
 	limit := all.limit()
 	for _, old := range all.add(c, limit) {
 		all.lines.Pass("", all.log.Warn()).Int("limit", limit).Stringer("client", old.RemoteAddr()).
-			Msg("too many connections to etcd's API: closing the least recently used one")
+			Msg("too many connections to the etcd API: closing the least recently used connection")
 		_ = old.Conn.Close() // the client may have closed it already
 	}
 	return c, nil

@@ -68,7 +68,7 @@ func (s *Server) status(context.Context, *pb.StatusRequest) (*pb.StatusResponse,
 
 // describeBlocked explains an error of cluster.KV.Writable.
 func describeBlocked(blocked error) string {
-	return "writes are blocked, and so is Patroni's failover: " + blocked.Error()
+	return "writes are blocked, so Patroni cannot fail over: " + blocked.Error()
 }
 
 // lacksSpace reports whether a result of cluster.KV.Writable means that the quota, the memory or the disk is full.

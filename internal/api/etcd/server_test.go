@@ -239,7 +239,7 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 		alarms := must[pb.AlarmResponse](t, c, "etcdserverpb.Maintenance/Alarm", &pb.AlarmRequest{}).Alarms
 		status := must[pb.StatusResponse](t, c, "etcdserverpb.Maintenance/Status", &pb.StatusRequest{}).Errors
 		healthy, reason := gateway.health(t, "")
-		if (len(alarms) > 0) != full || strings.Contains(fmt.Sprint(status), "failover") != full || healthy == full || strings.Contains(reason, "failover") != full {
+		if (len(alarms) > 0) != full || strings.Contains(fmt.Sprint(status), "cannot fail over") != full || healthy == full || strings.Contains(reason, "cannot fail over") != full {
 			t.Errorf("%s: alarms %v, status %q, health %v, %q", when, alarms, status, healthy, reason)
 		}
 	}
@@ -410,7 +410,7 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	if err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Txn"), mixed, &pb.TxnResponse{}); !hasCode(err, unavailable) {
 		t.Errorf("transaction with a linearizable read: %v", err)
 	}
-	if healthy, reason := group[0].json(t).health(t, ""); healthy || !strings.Contains(reason, "failover") {
+	if healthy, reason := group[0].json(t).health(t, ""); healthy || !strings.Contains(reason, "cannot fail over") {
 		t.Errorf("health: %v, %q", healthy, reason)
 	}
 	if healthy, reason := group[0].json(t).health(t, "?serializable=true"); !healthy {

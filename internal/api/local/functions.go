@@ -318,4 +318,4 @@ func Texts(b []byte) (all [][]byte, err error) {
 	return all, nil
 }
 
-var errBadTexts = errors.New("the texts of a call end too early")
+var errBadTexts = errors.New("the arguments of the call are truncated")

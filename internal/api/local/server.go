@@ -170,7 +170,7 @@ func (s *Server) accept(conn net.Conn) {
 			delete(s.clients, c)
 		}()
 		if err := s.serve(c); s.ctx.Err() == nil {
-			s.o.Logger.Debug().Err(err).Msg("a local client has ended")
+			s.o.Logger.Debug().Err(err).Msg("a local client has disconnected")
 		}
 	})
 }
@@ -290,14 +290,14 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	}
 	size, key := int64(binary.LittleEndian.Uint32(head[:]))-(headSize-4), int64(binary.LittleEndian.Uint32(head[12:]))
 	if size < key || key > maxKey {
-		return request{}, fmt.Errorf("a request of %d bytes has a key of %d", size, key)
+		return request{}, fmt.Errorf("invalid request of %d bytes with a key of %d bytes", size, key)
 	}
 	r := request{operation: binary.LittleEndian.Uint32(head[4:]), limit: s.o.Timeout}
 	if ms := int32(binary.LittleEndian.Uint32(head[8:])); ms > 0 {
 		r.limit, r.limited = time.Duration(ms)*time.Millisecond, true
 	}
 	if r.operation == Sync && size > 0 {
-		return r, errors.New("a sync has no key and no value")
+		return r, errors.New("a sync request must not have a key or a value")
 	}
 	switch limit := s.o.MaxValueSize(); {
 	case !maySet && r.operation != Sync && (r.operation != Call || size > maxKey):
@@ -317,7 +317,7 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	return r, err
 }
 
-var errMayNotSet = refuse(sqlstate.InsufficientPrivilege, "this user may not set keys: raftproxy's setting local-users lists the users who may")
+var errMayNotSet = refuse(sqlstate.InsufficientPrivilege, "this user may not set keys: add the user to raftproxy's setting local-users")
 
 // refuse returns an error for a request that was not executed.
 func refuse(state, message string) error {
@@ -345,7 +345,7 @@ func (s *Server) execute(c *peer, r request) (rows []byte, err error) {
 	case r.operation == Delete:
 		return nil, s.o.Table.Delete(ctx, r.key)
 	}
-	return nil, refuse(sqlstate.FeatureNotSupported, fmt.Sprintf("this version does not know operation %d", r.operation))
+	return nil, refuse(sqlstate.FeatureNotSupported, fmt.Sprintf("this version does not support operation %d", r.operation))
 }
 
 // failure returns the response for an error, and reports its SQLSTATE to Failed.

@@ -157,17 +157,17 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("quota_used_bytes", "Used part of the quota.", float64(s.Usage))
 	put("quota_bytes", "The quota of the group.", float64(s.Quota))
 	if now.EtcdQuota != 0 {
-		put("etcd_quota_used_bytes", "Used part of the quota for the keys of etcd's API, if the API is on.", float64(now.EtcdUsage))
-		put("etcd_quota_bytes", "The quota of the group for the keys of etcd's API.", float64(now.EtcdQuota))
+		put("etcd_quota_used_bytes", "Used part of the quota for the keys of the etcd API, if the API is on.", float64(now.EtcdUsage))
+		put("etcd_quota_bytes", "The quota of the group for the keys of the etcd API.", float64(now.EtcdQuota))
 		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.", boolValue(!now.EtcdBlocked))
 	}
 	put("sets_in_flight", "Sets and deletes of this node that are waiting for the group.", float64(s.InFlight))
 	put("disk_free_bytes", "Free space on the disk of the log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))
-	put("table_differs", "Members whose table differed from this one at the same index. Any value but 0 is an error.", float64(len(s.Differs)))
+	put("table_differs", "Members whose table differed from the table of this member at the same index. Any value but 0 is an error.", float64(len(s.Differs)))
 	put("snapshot_damaged", "1 if the last new snapshot has failed its verification.", boolValue(s.SnapshotFault != ""))
-	put("leader_changes_total", "Leader changes since this member first knew a leader.", float64(s.LeaderChanges))
+	put("leader_changes_total", "Leader changes that this member has seen since its first leader.", float64(s.LeaderChanges))
 	for _, m := range s.Members {
 		if m.Self || m.Expected {
 			continue

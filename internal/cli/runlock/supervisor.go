@@ -29,7 +29,7 @@ const (
 	SupervisorName = "lock-supervisor"
 )
 
-var errKilled = &ExitError{128 + int(unix.SIGKILL), "the command was ended, because 'raftproxy lock' or its supervisor was killed"}
+var errKilled = &ExitError{128 + int(unix.SIGKILL), "the command was terminated, because 'raftproxy lock' or its supervisor was killed"}
 
 // commandSignals returns a channel for the signals that are passed on to the command.
 func commandSignals() chan os.Signal {
@@ -179,7 +179,7 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 		if ending == 0 {
 			switch {
 			case age > 4*l.part():
-				why = &ExitError{ExitLost, fmt.Sprintf("lock %q is lost, and the command was ended: no node has renewed the lock in time", l.Name)}
+				why = &ExitError{ExitLost, fmt.Sprintf("lock %q was lost, and the command was terminated: no node renewed the lock in time", l.Name)}
 			case os.Getppid() != j.parent:
 				why = errKilled
 			}
@@ -193,11 +193,11 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 			j.end(unix.SIGKILL)
 		}
 		if stuck := ending != 0 && now-ending > 2*l.part(); stuck && age > l.TTL {
-			l.reportLeft("may still run while another client has lock %q: end it")
-			return &ExitError{ExitLost, fmt.Sprintf("lock %q is lost: no node has renewed the lock in time", l.Name)}
+			l.reportLeft("may keep running while another client holds lock %q: kill it")
+			return &ExitError{ExitLost, fmt.Sprintf("lock %q was lost: no node renewed the lock in time", l.Name)}
 		} else if stuck && !reported {
 			reported = true
-			l.reportLeft("cannot be ended. Lock %q is kept until it ends")
+			l.reportLeft("cannot be terminated. Lock %q is kept until it exits")
 		}
 		due = false
 		select {

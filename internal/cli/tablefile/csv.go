@@ -95,7 +95,7 @@ func (c *columns) lines(src Source) io.Reader {
 		for n < len(out) {
 			b, err := in.ReadByte()
 			if err == io.EOF && quoted {
-				line, err = opened, errors.New("a quote opens a field here, and none closes it")
+				line, err = opened, errors.New("a quoted field begins here, but has no closing quote")
 			}
 			if err == io.EOF {
 				return n, err

@@ -24,7 +24,7 @@ const (
 
 var (
 	jsonNames = map[string]string{
-		Lines: "lines of JSON", JSON: "JSON", list: "a list of raftproxy in JSON", Consul: "an export of Consul", Etcd: "an export of etcd",
+		Lines: "JSON Lines", JSON: "JSON", list: "the JSON output of raftproxy list", Consul: "a Consul export", Etcd: "an etcd export",
 	}
 	jsonLists = map[string]string{list: "keys", Etcd: "kvs"} // name of the list in the object
 )
@@ -127,9 +127,9 @@ func jsonEntries(src Source, format string) reading {
 		rest, _ := io.ReadAll(d.Buffered())
 		e := Entry{Line: lineAt(d.InputOffset() + int64(len(rest)-len(bytes.TrimLeft(rest, " \t\r\n,"))))}
 		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-			err = errors.New("the JSON ends too early: check that the file is complete")
+			err = errors.New("the JSON is truncated: check that the file is complete")
 		} else if errors.As(err, new(*json.SyntaxError)) {
-			err = fmt.Errorf("it is not valid JSON from here on: correct it (%w)", err)
+			err = fmt.Errorf("invalid JSON: correct it (%w)", err)
 		}
 		return do(e, err)
 	}
@@ -154,7 +154,7 @@ func decode(name any, raw json.RawMessage, format string, c *admin.Change) error
 			*pair.Key = string(decoded)
 		}
 		if err != nil || pair.Key == nil {
-			return errors.New("it is not as " + map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + " writes it, in base64")
+			return errors.New("it is not in the format of " + map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + ", with base64 encoding")
 		}
 		key, text = *pair.Key, string(pair.Value)
 		if !utf8.ValidString(key) || !utf8.ValidString(text) {

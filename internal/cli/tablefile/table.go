@@ -103,10 +103,10 @@ func (c *columns) entries(src Source) reading {
 			case n == 1:
 				return do(e, fmt.Errorf("%.40q is not a key and a value: correct or remove the line", fields[0]))
 			case n <= max(c.key, c.value):
-				return do(e, fmt.Errorf("it has only %d columns, without the key or the value", n))
+				return do(e, fmt.Errorf("it has only %d columns, so the key or the value is missing", n))
 			case n > c.width && (texts(fields[c.width:]) > 0 || c.sign == '='): // a final = may be the padding of base64
 				c.tooWide = true
-				return do(e, fmt.Errorf("it has %d columns where %d should be: put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
+				return do(e, fmt.Errorf("it has %d columns, expected %d: put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
 			}
 			e.Key, e.Value = fields[c.key], &fields[c.value]
 			return do(e, nil)
@@ -293,7 +293,7 @@ func table(src Source, converted bool, o Options) (*File, error) {
 	if notEscaped == nil && best.sign == '\t' && best.header == 0 && o.Format == "" {
 		if err := escaped.Each(func(e Entry) error {
 			if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
-				return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file of a spreadsheet, or --format text for a file of raftproxy list or COPY", e.Line)
+				return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file from a spreadsheet, or --format text for the output of raftproxy list or COPY", e.Line)
 			}
 			return nil
 		}); err != nil {
@@ -322,9 +322,9 @@ func escapedEntries(src Source) reading {
 			switch {
 			case err != nil && err != io.EOF:
 			case strings.Count(text, "\t") > 1:
-				err = fmt.Errorf(`it has %d columns where 2 should be: remove the other columns, or write \t for a tab in the text`, strings.Count(text, "\t")+1)
+				err = fmt.Errorf(`it has %d columns, expected 2: remove the other columns, or write \t for a tab in the text`, strings.Count(text, "\t")+1)
 			case !strings.Contains(text, "\t") || strings.Contains(value, "\r"):
-				err = errors.New("it is not a key, a tab and a value")
+				err = errors.New("expected a key, a tab and a value")
 			case !escapes.MatchString(text):
 				err = errors.New(`a \ is followed by an invalid character: write \\ for a backslash in the text`)
 			default:

@@ -92,12 +92,12 @@ var errNotUTF8 = errors.New("it is not UTF-8: save the file as UTF-8, or convert
 
 // foreign lists the first bytes of files that cannot be imported, with an error for each.
 var foreign = [][2]string{
-	{"PK\x03\x04", "it is a workbook of a spreadsheet, or another zip archive: save it as CSV"},
-	{"\xd0\xcf\x11\xe0", "it is a workbook of a spreadsheet: save it as CSV"},
+	{"PK\x03\x04", "it is a spreadsheet workbook or another zip archive: save it as CSV"},
+	{"\xd0\xcf\x11\xe0", "it is a spreadsheet workbook: save it as CSV"},
 	{"\x28\xb5\x2f\xfd", "it is compressed with zstd: decompress it first"},
 	{"\xfd7zXZ", "it is compressed with xz: decompress it first"},
 	{"BZh91AY&SY", "it is compressed with bzip2: decompress it first"},
-	{"PGDMP\x01", "it is a dump of pg_dump: export the table with \\copy (SELECT * FROM raftable()) TO 'FILE' CSV HEADER"},
+	{"PGDMP\x01", "it is a pg_dump archive: export the table with \\copy (SELECT * FROM raftable()) TO 'FILE' CSV HEADER"},
 	{"\xff\xfe\x00\x00", "it is UTF-32: save it as UTF-8"},
 	{"\x00\x00\xfe\xff", "it is UTF-32: save it as UTF-8"},
 }

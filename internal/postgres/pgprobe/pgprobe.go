@@ -49,7 +49,7 @@ func Ready(ctx context.Context, addr string) error {
 	defer stop()
 	if err := ask(ctx, conn); err != nil {
 		if ctx.Err() != nil {
-			return fmt.Errorf("no answer from %s: %w", addr, ctx.Err())
+			return fmt.Errorf("no response from %s: %w", addr, ctx.Err())
 		}
 		return err
 	}
@@ -73,7 +73,7 @@ func ask(ctx context.Context, conn net.Conn) error {
 		conn = secure
 	case 'N':
 	case 'E': // the server cannot start a process, or is too old for the request
-		return errors.New("the server answered the connection with an error before startup")
+		return errors.New("the server rejected the connection before startup")
 	default:
 		return notPostgres(offer[:])
 	}
@@ -154,7 +154,7 @@ func checkAlive(conn net.Conn) error {
 // notPostgres returns the error for a response that PostgreSQL cannot have sent. Clients of the proxy get the same
 // text.
 func notPostgres(answer []byte) error {
-	return fmt.Errorf("the server there is not PostgreSQL: its answer began with %q", answer)
+	return fmt.Errorf("the server is not PostgreSQL: its response began with %q", answer)
 }
 
 // explain replaces timeouts and unexpected ends of the connection with errors that describe them.
@@ -163,7 +163,7 @@ func explain(err error) error {
 		return errors.New("a server accepts connections at the address, but does not respond as PostgreSQL does")
 	}
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return errors.New("the server closed the connection without an answer")
+		return errors.New("the server closed the connection without a response")
 	}
 	return err
 }

@@ -57,14 +57,14 @@ func TestReady(t *testing.T) {
 		{"is full", "N", message('E', "SFATAL\x00C53300\x00Msorry, too many clients already\x00\x00"), ""},
 		{"negotiates the version first", "N", message('v', "\x00\x00\x00\x00\x00\x00\x00\x00"), ""},
 		{"is starting up", "N", message('E', "SFATAL\x00VFATAL\x00C57P03\x00Mthe database system is starting up\x00\x00"), "starting up"},
-		{"closes at once", "", "", "without an answer"},
-		{"closes after the offer", "N", "", "without an answer"},
+		{"closes at once", "", "", "without a response"},
+		{"closes after the offer", "N", "", "without a response"},
 		{"has no process left", "E", "", "before startup"},
 		{"speaks HTTP", "H", "", "is not PostgreSQL"},
 		{"answers nonsense", "N", message('Z', "I"), "is not PostgreSQL"},
 		{"answers a huge message", "N", "R\x7f\xff\xff\xff", "is not PostgreSQL"},
 		{"answers a truncated error", "N", message('E', "C57P03"), ""},
-		{"says nothing", "silence", "", "no answer"},
+		{"says nothing", "silence", "", "no response"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			l, err := net.Listen("tcp", "127.0.0.1:0")

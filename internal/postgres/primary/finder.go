@@ -140,7 +140,7 @@ func (f *Finder) readFile() {
 		err = json.Unmarshal(text, &f.saved)
 	}
 	if err != nil && f.config.File != "" && !errors.Is(err, fs.ErrNotExist) {
-		f.config.Logger.Warn().Err(err).Msg("the file with the last known primary cannot be read")
+		f.config.Logger.Warn().Err(err).Msg("cannot read the file with the last known primary")
 	}
 }
 
@@ -157,7 +157,7 @@ func (f *Finder) writeFile() {
 		err = durable.WriteFile(f.config.File, text, 0o600)
 	}
 	if err != nil {
-		f.config.Logger.Warn().Err(err).Msg("the file with the last known primary cannot be written")
+		f.config.Logger.Warn().Err(err).Msg("cannot write the file with the last known primary")
 		return
 	}
 	f.saved = known
@@ -195,7 +195,7 @@ func (f *Finder) observe(ctx context.Context, i int, s Server) time.Duration {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if old := f.view.servers[i]; s.State == Silent && s.Reason != old.Reason {
-		f.config.Logger.Warn().Str("server", s.Address).Str("reason", s.Reason).Msg("cannot query whether a PostgreSQL server is the primary")
+		f.config.Logger.Warn().Str("server", s.Address).Str("reason", s.Reason).Msg("cannot query the role of a PostgreSQL server")
 	}
 	f.view.observe(i, s)
 	f.decide(ctx)
@@ -220,14 +220,14 @@ func (f *Finder) decide(ctx context.Context) {
 		f.tasks.Go(func() { f.propose(ctx, *e, revision) })
 	}
 	if v.alone && !alone {
-		f.config.Logger.Warn().Str("error", f.disagreement).Msg("the group did not agree on the primary: this node decides by itself")
+		f.config.Logger.Warn().Str("error", f.disagreement).Msg("the group has not agreed on the primary: this node decides on its own")
 	}
 	switch {
 	case v.primary == before:
 	case v.primary >= 0:
 		f.config.Logger.Info().Str("primary", v.servers[v.primary].Address).Uint32("timeline", v.servers[v.primary].Timeline).Msg("found the primary")
 	case v.expected < 0: // otherwise, the group is about to agree on a primary
-		f.config.Logger.Warn().Str("servers", v.reason()).Msg("there is no primary: new clients wait")
+		f.config.Logger.Warn().Str("servers", v.reason()).Msg("there is no primary: new clients are waiting")
 	}
 	if v.primary < 0 && before >= 0 {
 		f.lostAt = now
@@ -306,7 +306,7 @@ func (f *Finder) Status() (all []Status) {
 	for i := range f.view.servers {
 		one := f.view.status(i)
 		if one.Role == Primary && f.view.private() && !f.view.isolated.IsZero() {
-			one.Problems = append(one.Problems, fmt.Sprintf("The group has not agreed that %s is the primary: %s. This node decides by itself until it does.", one.Address, f.disagreement))
+			one.Problems = append(one.Problems, fmt.Sprintf("The group has not agreed that %s is the primary: %s. Until it does, this node decides on its own.", one.Address, f.disagreement))
 		}
 		all = append(all, one)
 	}

@@ -50,7 +50,7 @@ func operatorChoice(servers []Server, known Record, address string) (Record, err
 	r := moveTo(servers, known, i)
 	switch leader := leaderOf(servers, r); {
 	case leader >= 0 && !same(servers[leader], servers[i]):
-		return refuse("Patroni says that "+servers[leader].Address+" is the primary", withPatroni)
+		return refuse("Patroni reports that "+servers[leader].Address+" is the primary", withPatroni)
 	case servers[i].Patroni == DoesNotLead:
 		return refuse("Patroni does not confirm that "+address+" is the primary", withPatroni)
 	}

@@ -150,15 +150,15 @@ func (p *patroni) apply(s *Server) {
 	switch s.NoReaders = p.noReaders && !p.other; {
 	case a.err != nil && overdue && p.led && time.Since(p.unconfirmed) < fenceEnd:
 		s.Patroni, s.Fenced = DoesNotLead, true
-		report("start Patroni", "The Patroni of %s has stopped answering at %s (%s), so the server gets no clients until a standby replaces it, for up to a minute",
+		report("start Patroni", "Patroni of %s has stopped responding at %s (%s), so the server gets no clients until a standby replaces it, or for up to a minute",
 			s.Address, hostOf(p.api), reasonFor(a.err))
 		return
 	case a.err != nil:
-		report("start Patroni, or check patroni-api and patroni-tls-ca", "The Patroni of %s does not answer at %s (%s), so raftproxy decides without it",
+		report("start Patroni, or check patroni-api and patroni-tls-ca", "Patroni of %s does not respond at %s (%s), so raftproxy decides without it",
 			s.Address, hostOf(p.api), reasonFor(a.err))
 		return
 	case p.other:
-		report("check the order of the URLs in patroni-api", "The Patroni at %s does not manage %s, so raftproxy decides without it", hostOf(p.api), s.Address)
+		report("check the order of the URLs in patroni-api", "Patroni at %s does not manage %s, so raftproxy decides without it", hostOf(p.api), s.Address)
 		return
 	case a.began.Before(p.changed): // until there is a new answer, only a refusal remains valid
 		if a.opinion == DoesNotLead {

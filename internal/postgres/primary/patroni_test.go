@@ -189,7 +189,7 @@ func TestCheckSilentPatroni(t *testing.T) {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}}}, false)
-		if len(all) != 3 || !strings.Contains(all[2].Text, "does not answer in time") {
+		if len(all) != 3 || !strings.Contains(all[2].Text, "does not respond in time") {
 			t.Errorf("%+v", all)
 		}
 	})

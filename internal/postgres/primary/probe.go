@@ -83,7 +83,7 @@ func (p *probe) measure() Server {
 		s.Failure, s.Reason = failureOf(p.err), reasonFor(p.err)
 	}
 	if timedOut(p.err) && p.yielded {
-		s.Failure, s.Reason = Busy, "waits for a command that has locked the database postgres"
+		s.Failure, s.Reason = Busy, "is blocked by a command that has locked the database postgres"
 	}
 	p.patroni.consult(&s)
 	return s

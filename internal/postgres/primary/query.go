@@ -230,7 +230,7 @@ func reasonFor(err error) string {
 	case errors.As(err, &errno):
 		return errno.Error()
 	case timedOut(err):
-		return "does not answer in time"
+		return "does not respond in time"
 	case errors.As(err, &login): // its text names a user and a host, which would only confuse
 		_, text, _ := strings.Cut(login.Unwrap().Error(), "(localhost): ")
 		return cmp.Or(text, login.Unwrap().Error())

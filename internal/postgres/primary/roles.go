@@ -79,7 +79,7 @@ func (v *view) status(i int) Status {
 	case remedy != "":
 		one.Reason, one.Problems = reason, []string{s.Address + " " + reason + ". " + remedy}
 	case s.Failure != NoFailure:
-		one.Problems = []string{fmt.Sprintf("%s accepts no new connection from raftproxy: %s. %s", s.Address, s.Reason, remedyFor(s.Failure))}
+		one.Problems = []string{fmt.Sprintf("%s is not accepting new connections from raftproxy: %s. %s", s.Address, s.Reason, remedyFor(s.Failure))}
 	case role == StandbyRole && s.NoReaders:
 		one.Reason = "has Patroni's tag noloadbalance"
 	}
@@ -104,20 +104,20 @@ func (v *view) reason() string {
 	return strings.Join(all, "; ") + "."
 }
 
-const passes = "This usually passes within seconds."
+const passes = "This usually resolves within seconds."
 
 // describe returns the role of a server, the reason for it, and a remedy if something is wrong.
 func (v *view) describe(i int) (role Role, reason, remedy string) {
 	s := v.servers[i]
 	switch {
 	case i == v.primary && s.State == Silent:
-		return Primary, "was the primary when raftproxy could last query it, and is presumed to be: " + s.Reason, remedyFor(s.Failure)
+		return Primary, "is presumed to be the primary, as it was at the last successful check: " + s.Reason, remedyFor(s.Failure)
 	case i == v.primary:
 		return Primary, "is the primary", ""
 	case s.State == Unasked:
-		return Unknown, "has not answered yet", passes
+		return Unknown, "has not responded yet", passes
 	case v.replaced(i) && s.Failure == Unreachable && !hasPatroni(v.servers):
-		return Unknown, s.Reason, "It accepted writes before. If " + v.known.Server + " is the right primary, make this server its standby before you start it."
+		return Unknown, s.Reason, "It accepted writes before. If " + v.known.Server + " is the correct primary, make this server its standby before you start it."
 	case s.State == Silent:
 		return Unknown, s.Reason, remedyFor(s.Failure)
 	case v.known.foreign(s):
@@ -138,26 +138,26 @@ func (v *view) describe(i int) (role Role, reason, remedy string) {
 func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
 	const noClients, askPatroni = "raftproxy connects no clients to it. ", "Run patronictl list."
 	s, r := v.servers[i], v.known
-	recorded, use := i == find(v.servers, r), fmt.Sprintf("If this server is the right primary, run: %s %s", Use, s.Address)
+	recorded, use := i == find(v.servers, r), fmt.Sprintf("If this server is the correct primary, run: %s %s", Use, s.Address)
 	switch {
 	case s.Patroni == DoesNotLead && recorded && !s.Fenced:
-		return Unknown, "was the primary, but its Patroni does not confirm that", askPatroni
+		return Unknown, "was the primary, but its Patroni no longer confirms this", askPatroni
 	case s.Patroni == DoesNotLead:
 		return Outdated, "accepts writes, but its Patroni does not confirm that it is the primary", noClients + askPatroni
 	case s.Patroni == Leads && v.primary < 0:
 		return Unknown, "is the primary according to its Patroni, but the group has not agreed on it yet", passes
 	case i == v.expected && v.torn:
-		role, reason = Unknown, "was the primary, but another server was promoted, and the group does not answer"
+		role, reason = Unknown, "was the primary, but another server was promoted, and the group does not respond"
 		if v.alone {
 			role = Outdated
 		}
-		return role, reason, "Start the other nodes, or stop the server that is not the right primary."
+		return role, reason, "Start the other nodes, or stop the server that is not the correct primary."
 	case r.Timeline == 0 && i != v.expected && !v.unasked():
-		return Unknown, "accepts writes, but so does another server, and none of them is recorded as the primary", use
+		return Unknown, "accepts writes, but so does another server, and neither is recorded as the primary", use
 	case s.ReadOnly && r.promoted(s):
 		return Unknown, "was promoted, but has default_transaction_read_only on", "A failover tool may be about to turn it off. " + use
 	case v.primary < 0 && r.promoted(s) && i != v.expected && hasPatroni(v.servers):
-		return Unknown, "was promoted, but no Patroni confirms that", noClients + askPatroni + " " + use
+		return Unknown, "was promoted, but Patroni does not confirm this", noClients + askPatroni + " " + use
 	case v.primary < 0 && r.promoted(s) && len(v.objectors()) > 0:
 		return Unknown, "was promoted, but other nodes still reach the primary " + r.Server, noClients + use
 	case v.primary < 0 && contested(v.servers, r) && v.consent.down && i != v.expected && s.Timeline >= r.Timeline && !r.bars(s.Address):
@@ -170,7 +170,7 @@ func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
 	}
 	reason = fmt.Sprintf("accepts writes on timeline %d, but may lack writes of the primary %s", s.Timeline, r.Server)
 	if s.Timeline < r.Timeline {
-		reason = fmt.Sprintf("accepts writes on timeline %d, but timeline %d has begun on %s", s.Timeline, r.Timeline, r.Server)
+		reason = fmt.Sprintf("accepts writes on timeline %d, but timeline %d has started on %s", s.Timeline, r.Timeline, r.Server)
 	}
 	switch {
 	case v.primary >= 0 && v.servers[v.primary].Patroni == Leads:
@@ -178,9 +178,9 @@ func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
 	case v.primary < 0:
 		remedy = use
 	case s.Sends:
-		remedy = "It has standbys, so check which server has the right data. " + use
+		remedy = "It has standbys, so check which server has the correct data. " + use
 	default:
-		remedy = "If " + r.Server + " is the right primary, make this server its standby. " + use
+		remedy = "If " + r.Server + " is the correct primary, make this server its standby. " + use
 	}
 	return Outdated, reason, noClients + remedy
 }
@@ -222,11 +222,11 @@ func (v *view) hint() string {
 	case some(func(s Server) bool { return s.State == Silent && s.Failure == QueryFails }):
 		return remedyFor(QueryFails)
 	case hasPatroni(v.servers):
-		return "Patroni chooses the primary. If this lasts, run patronictl list."
+		return "Patroni chooses the primary. If this continues, run patronictl list."
 	case v.torn, v.cutOff && !some(func(s Server) bool { return s.State == Writable }):
-		return "This node does not reach the others, which may still reach the primary. Use another node, or start the other nodes."
+		return "This node cannot reach the other nodes, which may still reach the primary. Use another node, or start the other nodes."
 	case some(func(s Server) bool { return s.State == Writable }):
-		hint := fmt.Sprintf("If a server that accepts writes is the right primary, run: %s ADDRESS. If the cluster was rebuilt, run: %s", Use, Forget)
+		hint := fmt.Sprintf("If a server that accepts writes is the correct primary, run: %s ADDRESS. If the cluster was rebuilt, run: %s", Use, Forget)
 		if at >= 0 && v.servers[at].State == Silent {
 			hint = "Start " + v.known.Server + ". " + hint
 		}

@@ -92,13 +92,13 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	s, p := v.servers[i], v.past[i].progress
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
-		return "is a standby that does not follow the primary", noReaders + "See its log: it may be cut off, paused, or on another timeline."
+		return "is a standby that does not follow the primary", noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
 	case p.of != 0 && !p.follows:
-		return "is a standby that has not been seen to follow the primary", noReaders + "If this lasts longer than some seconds, see its log."
+		return "is a standby whose replication is not confirmed yet", noReaders + "If this continues for more than a few seconds, check its log."
 	case v.maxLag > 0 && p.lag > v.maxLag:
 		return "is a standby whose lag exceeds standby-max-lag", "raftproxy connects no new clients to it until it has caught up."
 	case s.Failure == Unreachable || s.Failure == Busy:
-		return "is a standby that accepts no new connection: " + s.Reason, noReaders + remedyFor(s.Failure)
+		return "is a standby that is not accepting new connections: " + s.Reason, noReaders + remedyFor(s.Failure)
 	}
 	return "", ""
 }

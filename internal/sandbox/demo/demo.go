@@ -33,15 +33,15 @@ type Options struct {
 // Run runs a demo until ctx ends, and then returns nil. If one of the processes fails permanently, Run returns an
 // error.
 func Run(ctx context.Context, o Options) error {
-	servers := "with a throw-away PostgreSQL each"
+	servers := "with a temporary PostgreSQL each"
 	switch {
 	case o.Patroni:
 		if err := pgtest.HasPatroni(); err != nil {
 			return err
 		}
-		servers = "with Patroni and a throw-away PostgreSQL each"
+		servers = "with Patroni and a temporary PostgreSQL each"
 	case o.Replicas:
-		servers = "in front of a throw-away PostgreSQL and its standbys"
+		servers = "in front of a temporary PostgreSQL and its standbys"
 	}
 	s := &supervisor{Options: o, endedAt: map[*group.Node]time.Time{}}
 	if err := s.printf("Starting %s %s …", count(o.Nodes), servers); err != nil {

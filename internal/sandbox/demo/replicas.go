@@ -74,7 +74,7 @@ func (s *supervisor) explainReplicas(ctx context.Context) (string, error) {
 		}
 	}
 	if s.primary = s.g.Primary(ctx); s.primary == nil {
-		return "", errors.New("the nodes know no primary")
+		return "", errors.New("the nodes have not found a primary")
 	}
 	other := s.other(s.primary)
 	var b strings.Builder

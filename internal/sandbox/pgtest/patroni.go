@@ -21,7 +21,7 @@ type PatroniOptions struct {
 // HasPatroni returns an error with a remedy if Patroni is not installed.
 func HasPatroni() error {
 	if _, err := exec.LookPath("patroni"); err != nil {
-		return errors.New("no program patroni found in PATH: install Patroni, on Debian with: apt-get install patroni")
+		return errors.New("patroni was not found in PATH: install Patroni, on Debian with: apt-get install patroni")
 	}
 	return nil
 }

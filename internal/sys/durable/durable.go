@@ -21,7 +21,7 @@ func Write(name string, mode fs.FileMode, write func(*os.File) error) (err error
 	}
 	old, missing := os.Stat(name)
 	if missing == nil && !old.Mode().IsRegular() {
-		return fmt.Errorf("%s is no file", name) // otherwise even /dev/null would be replaced
+		return fmt.Errorf("%s is not a regular file", name) // otherwise even /dev/null would be replaced
 	}
 	f, err := openPart(name+".part", mode)
 	if err != nil {

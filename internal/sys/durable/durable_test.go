@@ -51,7 +51,7 @@ func TestWrite(t *testing.T) {
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
 		t.Errorf("%v, %v", left, err)
 	}
-	if err := durable.WriteFile(os.DevNull, nil, 0o600); err == nil || !strings.Contains(err.Error(), "is no file") {
+	if err := durable.WriteFile(os.DevNull, nil, 0o600); err == nil || !strings.Contains(err.Error(), "is not a regular file") {
 		t.Errorf("got %v", err)
 	}
 }
