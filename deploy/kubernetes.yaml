@@ -1,4 +1,4 @@
-# A group of three nodes for the PostgreSQL server of the Service postgres. docs/kubernetes.md describes the installation.
+# A group of three nodes for the PostgreSQL server of the Service postgres. docs/docker.md describes the installation.
 apiVersion: v1
 kind: Service
 metadata:

@@ -252,7 +252,7 @@ func TestGoVersion(t *testing.T) {
 		t.Fatal(err)
 	}
 	version := regexp.MustCompile(`(?m)^go (\d+\.\d+)`).FindSubmatch(module)
-	for _, page := range []string{"../../README.md", "../../docs/first-group.md"} {
+	for _, page := range []string{"../../README.md", "../../docs/install.md"} {
 		if text, err := os.ReadFile(page); err != nil || !strings.Contains(string(text), "Go "+string(version[1])+" ") {
 			t.Errorf("%s does not name Go %s (%v)", page, version[1], err)
 		}

@@ -158,7 +158,7 @@ func TestKubernetes(t *testing.T) {
 // certificates returns the commands in the docs that create the certificates.
 func certificates(t *testing.T) string {
 	t.Helper()
-	for _, block := range shellBlocks(t, "../../docs/kubernetes.md") {
+	for _, block := range shellBlocks(t, "../../docs/docker.md") {
 		if strings.Contains(block, "raftproxy certs") {
 			return regexp.MustCompile(`(?m)^kubectl .*\n`).ReplaceAllString(block, "")
 		}

@@ -19,12 +19,12 @@ import (
 
 var machineFiles = flag.String("machine.files", "/", "root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
 
-// TestFirstGroup runs the commands in docs/first-group.md, as they are written there, on three machines.
+// TestFirstGroup runs the commands in docs/install.md for existing servers, as they are written, on three machines.
 func TestFirstGroup(t *testing.T) {
 	t.Parallel()
 	all := newMachines(t, 3)
 	copyPackages(t, all)
-	for _, block := range shellBlocks(t, "../../docs/first-group.md") {
+	for _, block := range blocksIn(sections(t, "install.md", "Install raftproxy", "With your own PostgreSQL", "Upgrade")) {
 		runBlock(t, all, block, func(name, script, said string) {
 			if strings.Contains(script, "SELECT raftable('maintenance', 5000)") && !strings.Contains(said, "\n on\n") {
 				t.Errorf("%s: %s", name, said)
@@ -191,6 +191,24 @@ func shellBlocks(t *testing.T, page string) []string {
 		t.Fatal(err)
 	}
 	return blocksIn(string(text))
+}
+
+// sections returns the text below some headings of a page in docs, each up to the next heading.
+func sections(t *testing.T, page string, headings ...string) (all string) {
+	t.Helper()
+	text, err := os.ReadFile("../../docs/" + page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, heading := range headings {
+		_, section, found := strings.Cut(string(text), "## "+heading+"\n")
+		if !found {
+			t.Fatalf("%s has no heading %q", page, heading)
+		}
+		section, _, _ = strings.Cut(section, "\n##")
+		all += section
+	}
+	return all
 }
 
 // blocksIn returns the shell scripts in a part of a page.

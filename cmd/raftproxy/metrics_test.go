@@ -34,17 +34,7 @@ func TestAlerts(t *testing.T) {
 	}
 	links := regexp.MustCompile(`runbook_url: https://github.com/raftproxy/raftproxy/blob/main/(\S+)#([^\s}]+)`).FindAllSubmatch(rules, -1)
 	if len(links) < strings.Count(string(rules), "alert:") {
-		t.Errorf("%d links", len(links))
-	}
-	for _, found := range links {
-		page, err := os.ReadFile("../../" + string(found[1]))
-		if err != nil {
-			t.Fatal(err)
-		}
-		heading := strings.ReplaceAll(string(found[2]), "-", "[ -]")
-		if !regexp.MustCompile(`(?im)^#+ ` + heading + `$`).Match(page) {
-			t.Errorf("%s has no heading for #%s", found[1], found[2])
-		}
+		t.Errorf("only %d alerts have a link", len(links)) // TestLinks checks their targets
 	}
 }
 

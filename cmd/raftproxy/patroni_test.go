@@ -2,7 +2,6 @@ package main
 
 import (
 	"errors"
-	"os"
 	"strings"
 	"testing"
 
@@ -10,7 +9,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// TestPatroniMachines runs the commands in docs/high-availability.md, as they are written there, on three machines. It
+// TestPatroniMachines runs the commands in docs/install.md for Patroni, as they are written, on three machines. It
 // then moves the state of Patroni to etcd and back, while a client writes.
 func TestPatroniMachines(t *testing.T) {
 	t.Parallel()
@@ -28,14 +27,7 @@ func TestPatroniMachines(t *testing.T) {
 pg_dropcluster --stop "$(ls /usr/lib/postgresql | sort -n | tail -n 1)" raftproxy
 echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these machines cannot reach Debian's servers
 	}
-	text, err := os.ReadFile("../../docs/high-availability.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	tutorial, migration, found := strings.Cut(string(text), "\n## Replace etcd\n")
-	if !found {
-		t.Fatal("the page does not describe how to replace etcd")
-	}
+	tutorial := sections(t, "install.md", "Install raftproxy", "With Patroni") + sections(t, "high-availability.md", "Rebuild a machine")
 	said := ""
 	for _, block := range blocksIn(tutorial) {
 		rebuilds := strings.Contains(block, "members replace")
@@ -70,7 +62,7 @@ etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --init
 export PGPASSWORD=secret
 PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
 while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; sleep 0.05; done >/var/log/writes 2>&1 &`)
-	migration, _, _ = strings.Cut(migration, "\n## ")
+	migration := sections(t, "etcd.md", "Replace etcd")
 	const cert, key = "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
 	for _, to := range []struct{ section, old string }{
 		{"etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}", "https://10.0.0.1:2379 --cacert " + cert + " --cert " + cert + " --key " + key},

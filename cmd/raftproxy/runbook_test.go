@@ -36,9 +36,9 @@ type runbook struct {
 
 var runbooks = []runbook{
 	{heading: "A member is down", before: kill(2)},
-	{heading: "Two members of three are down", before: kill(2, 3)},
+	{heading: "No node accepts sets", before: kill(2, 3)},
 	{heading: "A member's disk is lost", before: lose(2)},
-	{heading: "Two members of three are lost for good", before: lose(2, 3)},
+	{heading: "Two members of three are permanently lost", before: lose(2, 3)},
 	{heading: "All members are lost", before: func(t *testing.T, r *site) {
 		r.commands(t, "Backup")
 		lose(1, 2, 3)(t, r)
@@ -289,13 +289,7 @@ type site struct {
 // commands runs the commands below a heading.
 func (r *site) commands(t *testing.T, heading string) {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/operations.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, section, _ := strings.Cut(string(text), "# "+heading+"\n")
-	section, _, _ = strings.Cut(section, "\n##")
-	_, block, _ := strings.Cut(section, "```sh\n")
+	_, block, _ := strings.Cut(sections(t, "operations.md", heading), "```sh\n")
 	block, _, ok := strings.Cut(block, "```")
 	if !ok {
 		t.Fatalf("there are no commands below %q", heading)

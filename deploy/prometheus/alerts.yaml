@@ -67,21 +67,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "failover is blocked, because Patroni cannot write through {{ $labels.instance }}"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-reserve-for-failovers
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/etcd.md#the-reserve-for-failovers
       - alert: RaftproxyQuotaNearlyUsed
         expr: raftproxy_quota_used_bytes / raftproxy_quota_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the table uses {{ $value | humanizePercentage }} of its quota"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/cluster.md#the-quota
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota
       - alert: RaftproxyEtcdQuotaNearlyUsed
         expr: raftproxy_etcd_quota_used_bytes / raftproxy_etcd_quota_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the keys of the etcd API use {{ $value | humanizePercentage }} of their quota"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-etcd-quota
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/etcd.md#the-etcd-quota
       - alert: RaftproxyDiskNearlyFull
         expr: raftproxy_disk_free_bytes < 512 * 1024 * 1024
         for: 1m

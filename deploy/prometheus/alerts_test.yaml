@@ -88,7 +88,7 @@ tests:
         alertname: RaftproxyFailoverBlocked
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: "failover is blocked, because Patroni cannot write through a", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-reserve-for-failovers}
+            exp_annotations: {summary: "failover is blocked, because Patroni cannot write through a", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/etcd.md#the-reserve-for-failovers}
       - {eval_time: 2m, alertname: RaftproxyTableDiffers, exp_alerts: []}
       - eval_time: 3m
         alertname: RaftproxyTableDiffers
@@ -99,12 +99,12 @@ tests:
         alertname: RaftproxyQuotaNearlyUsed
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: the table uses 90% of its quota, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/cluster.md#the-quota}
+            exp_annotations: {summary: the table uses 90% of its quota, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota}
       - eval_time: 8m
         alertname: RaftproxyEtcdQuotaNearlyUsed
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "the keys of the etcd API use 90% of their quota", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#the-etcd-quota}
+            exp_annotations: {summary: "the keys of the etcd API use 90% of their quota", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/etcd.md#the-etcd-quota}
       - eval_time: 4m
         alertname: RaftproxyDiskNearlyFull
         exp_alerts:

@@ -15,7 +15,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
-// advisoryKey is the key of the advisory lock for the name $1, as in docs/extension.md.
+// advisoryKey is the key of the advisory lock for the name $1, as in docs/operations.md.
 const advisoryKey = "('x' || left(encode(sha256(convert_to($1, 'UTF8')), 'hex'), 16))::bit(64)::bigint"
 
 // holders returns the processes that have the advisory lock for a name in the database of c.

@@ -1,4 +1,4 @@
--- The oracle: the functions over an ordinary table. The errors are those that docs/sql.md has for the table, and those of the tests' table.
+-- The oracle: the functions over an ordinary table. The errors are those that docs/errors.md has for the table, and those of the tests' table.
 -- Operators have their schema, since cases put others of their names in front.
 CREATE TABLE harness.rows (key varchar(64) COLLATE "C" PRIMARY KEY, value text NOT NULL, revision bigint NOT NULL DEFAULT 0, token bigint NOT NULL DEFAULT 0);
 CREATE TABLE harness.changes (revision bigint PRIMARY KEY, key varchar(64), value text, token bigint);

@@ -1,0 +1,94 @@
+package main
+
+import (
+	"cmp"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// sources returns the contents of the repository's files with the given extensions, by path. It omits tests.
+func sources(t *testing.T, extensions ...string) map[string]string {
+	t.Helper()
+	all := map[string]string{}
+	err := filepath.WalkDir("../..", func(path string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if entry.IsDir() && slices.Contains([]string{".git", "bin", "testdata"}, entry.Name()) {
+			return fs.SkipDir
+		}
+		if !slices.Contains(extensions, filepath.Ext(path)) || strings.HasSuffix(path, "_test.go") {
+			return nil
+		}
+		text, err := os.ReadFile(path)
+		all[path] = string(text)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+// hasAnchor reports whether a page has a heading with this anchor, as GitHub derives it.
+func hasAnchor(page, anchor string) bool {
+	punctuation := regexp.MustCompile(`[^\w -]`)
+	for _, heading := range regexp.MustCompile(`(?m)^#+ (.*)$`).FindAllStringSubmatch(fence.ReplaceAllString(page, ""), -1) {
+		if strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(heading[1]), ""), " ", "-") == anchor {
+			return true
+		}
+	}
+	return false
+}
+
+// TestLinks checks the links between the pages, and the pages that other files name, such as the runbooks of alerts.
+func TestLinks(t *testing.T) {
+	t.Parallel()
+	link, mention := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`), regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+	checked := 0
+	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".yaml", ".yml") {
+		check := func(target, anchor string) {
+			checked++
+			if page, err := os.ReadFile(target); err != nil {
+				t.Errorf("%s: %v", path, err)
+			} else if anchor != "" && !hasAnchor(string(page), anchor) {
+				t.Errorf("%s: %s has no heading for #%s", path, target, anchor)
+			}
+		}
+		for _, m := range mention.FindAllStringSubmatch(text, -1) {
+			check("../../"+m[1], m[2])
+		}
+		if filepath.Ext(path) != ".md" {
+			continue
+		}
+		for _, m := range link.FindAllStringSubmatch(fence.ReplaceAllString(text, ""), -1) {
+			check(filepath.Join(filepath.Dir(path), cmp.Or(m[1], filepath.Base(path))), m[2])
+		}
+	}
+	if checked < 100 {
+		t.Errorf("only %d links were found", checked)
+	}
+}
+
+// TestDocumentedMessages checks that the program has the messages that docs/errors.md explains.
+func TestDocumentedMessages(t *testing.T) {
+	t.Parallel()
+	code := strings.Join(slices.Collect(maps.Values(sources(t, ".go"))), "")
+	rows := regexp.MustCompile("(?m)^\\| `(.*?)` \\|").FindAllStringSubmatch(sections(t, "errors.md", "Why a node is not ready", "The log"), -1)
+	if len(rows) < 20 {
+		t.Errorf("only %d rows were found", len(rows))
+	}
+	for _, row := range rows {
+		for message := range strings.SplitSeq(row[1], "`, `") {
+			if !regexp.MustCompile(`"[^"\n]*` + regexp.QuoteMeta(message)).MatchString(code) {
+				t.Errorf("the program has no message %q", message)
+			}
+		}
+	}
+}
