@@ -157,16 +157,16 @@ func errUnknownAmong(err *Error, applied, together int, changes []change.Change)
 	}
 	e := *err
 	title := strings.ToUpper(kind[:1]) + kind[1:]
-	which := fmt.Sprintf("%s %d of %d was proposed to the group, but %s. It may have been applied, or may be applied later.",
+	which := fmt.Sprintf("%s %d of %d was sent to the group, but %s. It may have been applied, or may be applied later.",
 		title, applied+1, total, whyNoAnswer(err.Err))
 	if together > 1 {
 		e.Message = fmt.Sprintf("outcome of raftable %ss is unknown", kind)
 		e.Hint = "Read the keys to check, or set them again."
-		which = fmt.Sprintf("%ss %d to %d of %d were proposed to the group together, but %s. "+
-			"Either all or none of them take effect, possibly later.",
+		which = fmt.Sprintf("%ss %d to %d of %d were sent to the group as one batch, but %s. "+
+			"The whole batch may have been applied, or may be applied later.",
 			title, applied+1, applied+together, total, whyNoAnswer(err.Err))
 	}
-	e.Detail = fmt.Sprintf("%s Applied before that: %d. Not applied: %d.", which, applied, total-applied-together)
+	e.Detail = fmt.Sprintf("%s Earlier changes that were applied: %d. Later changes that were not sent: %d.", which, applied, total-applied-together)
 	return &e
 }
 

@@ -65,7 +65,7 @@ func errQuota(quota int64) *Error {
 	return &Error{State: CodeQuota,
 		Message: fmt.Sprintf("raftable quota of %d bytes exceeded", quota),
 		Detail:  notApplied,
-		Hint:    "Delete keys, or raise the quota. Deletes still work."}
+		Hint:    "Delete keys, or raise the quota: raftproxy config set quota 512MiB."}
 }
 
 // errKVQuota is like errQuota, for keys of a KV.
@@ -107,7 +107,7 @@ func errTooMuchInFlight() *Error {
 	return &Error{State: CodeTooMuchInFlight,
 		Message: "too many raftable sets are in progress on this node",
 		Detail:  notApplied,
-		Hint:    "Try again later, or raise max-in-flight."}
+		Hint:    "Try again when some of them have finished."}
 }
 
 func errDiskFull(free uint64) *Error {
@@ -148,7 +148,7 @@ func errCancelled(cause error) *Error {
 func errOutcomeUnknown(cause error) *Error {
 	return &Error{State: CodeOutcomeUnknown,
 		Message: "outcome of the raftable set is unknown",
-		Detail:  "It was proposed to the group, but " + whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
+		Detail:  "It was sent to the group, but " + whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
 		Hint:    "Read the key to check, or set it again.",
 		Err:     cause}
 }

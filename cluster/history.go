@@ -98,5 +98,5 @@ func errForgotten(since uint64) *Error {
 func errUnreached(revision, now uint64) *Error {
 	return &Error{State: CodeForgotten,
 		Message: fmt.Sprintf("raftable: revision %d is in the future: the current revision is %d", revision, now),
-		Detail:  "The revision is from another group, for example the group that this one has replaced.", Hint: hintForgotten}
+		Detail:  "The revision is from another group, for example from before a restore.", Hint: hintForgotten}
 }

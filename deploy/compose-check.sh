@@ -328,7 +328,7 @@ raft_name() {
 	{ timeout "$client_timeout" openssl s_client -connect "$address:7001" </dev/null 2>/dev/null || true; } | grep -o -m 1 'member-[0-9]*\.raftproxy\.internal'
 }
 
-missing_certificates() { "${compose[@]}" run --rm certs 2>&1 | grep -o -e 'nothing is missing' -e 'made .*'; }
+missing_certificates() { "${compose[@]}" run --rm certs 2>&1 | grep -o -e 'all certificates already exist' -e 'created .*'; }
 
 check_certificates() {
 	local node
@@ -337,7 +337,7 @@ check_certificates() {
 		check "node $node has its own key only" "member-$node.key" keys "$node"
 		check "node $node uses TLS for members" "member-$node.raftproxy.internal" raft_name "$node"
 	done
-	check "no certificate is created twice" 'nothing is missing' missing_certificates
+	check "no certificate is created twice" 'all certificates already exist' missing_certificates
 }
 
 check_stop() {

@@ -295,7 +295,7 @@ func TestBlockReadsIntercepted(t *testing.T) {
 	for _, way := range []string{"> query " + quote(text), `> parse "" ` + quote(text)} {
 		got := strings.Join(w.run(&script{lines: []string{`> query "BEGIN"`, `> parse "" "SELECT raftable(k, 'v') FROM (VALUES ('a')) t(k)"`,
 			`> bind "p" ""`, way, "> sync", `> query "ROLLBACK"`, "> wait"}}), "\n")
-		if !strings.Contains(got, `E S="ERROR" C="0A000" M="a DO block cannot read a cursor whose rows set keys"`) {
+		if !strings.Contains(got, `E S="ERROR" C="0A000" M="a DO block cannot fetch from a cursor that sets keys"`) {
 			t.Errorf("%s: %s", way, got)
 		}
 	}

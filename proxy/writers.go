@@ -63,7 +63,7 @@ func explainMembershipError(err error) error {
 		return err
 	}
 	return &sqlstate.Error{State: e.State, Message: e.Message,
-		Detail: "raftproxy needs this privilege to check the access rules of raftable. This statement changed nothing.",
+		Detail: "raftproxy needs this privilege to check the raftable access rules. This statement changed nothing.",
 		Hint:   "Grant the privilege to all users who change keys or acquire locks."}
 }
 

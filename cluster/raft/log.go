@@ -265,7 +265,7 @@ func (s *logStore) check() error {
 	if !pb.IsEmptySnapshot(ss) {
 		size, err := s.files.check(ss.Filepath)
 		if err == nil && size != ss.FileSize {
-			err = fmt.Errorf("%s has %d bytes, not %d", ss.Filepath, size, ss.FileSize)
+			err = fmt.Errorf("%s has %d bytes, expected %d", ss.Filepath, size, ss.FileSize)
 		}
 		if errno := unix.Errno(0); errors.As(err, &errno) && errno != unix.ENOENT {
 			return fmt.Errorf("the newest snapshot cannot be read: %w", err)

@@ -129,7 +129,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		case <-running.(chan struct{}):
 		case <-ctx.Done():
 		}
-		return nil, errors.New("another snapshot is being received")
+		return nil, errors.New("another snapshot was being sent to this member")
 	}
 	end := sync.OnceFunc(func() {
 		n.transfers.Delete(to)
@@ -168,7 +168,7 @@ func (n *network) Messages(from uint64, payload []byte) (count int, err error) {
 	for i := range batch.Requests {
 		m := &batch.Requests[i]
 		if m.From != from || !wellFormed(m) {
-			return count, fmt.Errorf("member %v sent a %s of term %d on behalf of %v", ID(from), m.Type, m.Term, ID(m.From))
+			return count, fmt.Errorf("invalid Raft message from member %v (type %s, term %d, claimed sender %v)", ID(from), m.Type, m.Term, ID(m.From))
 		}
 		// A message may be for the data directory that had this number before. It is dropped, but is not an error.
 		if m.To == uint64(n.r.cfg.ID) && n.r.mayReceive(m) {
@@ -194,7 +194,7 @@ func (n *network) Chunk(from uint64, payload []byte) error {
 			return err
 		}
 		if c.From != from || c.ReplicaID != uint64(n.r.cfg.ID) {
-			return fmt.Errorf("member %v sent a snapshot on behalf of %v to %v", ID(from), ID(c.From), ID(c.ReplicaID))
+			return fmt.Errorf("invalid snapshot from member %v (claimed sender %v, recipient %v)", ID(from), ID(c.From), ID(c.ReplicaID))
 		}
 		if !n.chunks(c) {
 			return errors.New("the Raft library rejected the snapshot")

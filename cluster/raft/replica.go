@@ -100,7 +100,7 @@ type Replica struct {
 }
 
 // ErrClosed is returned by calls while the Replica is not running.
-var ErrClosed = errors.New("the node is closed")
+var ErrClosed = errors.New("the node has stopped")
 
 // ErrNotSent is returned by AskLeader if there is no leader, or if it has changed.
 var ErrNotSent = errors.New("no leader has responded")

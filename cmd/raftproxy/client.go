@@ -95,7 +95,7 @@ func (e endpoint) check() error {
 func (e endpoint) explain(err error) error {
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("raftproxy is not running at %s: start it, or specify its admin endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
+		return fmt.Errorf("cannot connect to raftproxy at %s: start it, or specify its admin endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
 	case errors.Is(err, admin.ErrNoEndpoint):
 		return fmt.Errorf("the server at %s is not an admin endpoint: specify the endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
 	}
@@ -117,7 +117,7 @@ func (r readFlags) consistency() admin.Consistency {
 type getCmd struct {
 	endpoint  `embed:""`
 	readFlags `embed:""`
-	Raw       bool   `name:"raw" help:"Print no newline after the value. This is the default if the output is a new file."`
+	Raw       bool   `name:"raw" help:"Do not print a newline after the value. This is the default if the output is redirected to an empty file."`
 	JSON      bool   `name:"json" help:"Print key and value as JSON."`
 	Key       string `arg:"" help:"The key."`
 }

@@ -384,13 +384,13 @@ func TestDemoPatroni(t *testing.T) {
 	slow(t)
 	need.Installed(t, pgtest.HasPatroni())
 	d := startDemo(t, 3, os.Geteuid(), "--patroni")
-	mustPsql(t, d.urls[0], "CREATE TABLE t (n int)")
+	mustPsql(t, d.urls[0], "CREATE TABLE t (n int PRIMARY KEY)")
 	rows := 0
 	insert := func() { // each node must know the new primary
 		t.Helper()
 		for _, url := range d.urls {
-			waitFor(t, "a write", func() error {
-				_, err := psql(t.Context(), url, "INSERT INTO t VALUES (1)")
+			waitFor(t, "a write", func() error { // a failed attempt may have been committed
+				_, err := psql(t.Context(), url, fmt.Sprintf("INSERT INTO t VALUES (%d) ON CONFLICT DO NOTHING", rows))
 				return err
 			})
 			rows++
@@ -400,7 +400,8 @@ func TestDemoPatroni(t *testing.T) {
 	command := func(pattern string) {
 		t.Helper()
 		waitFor(t, pattern, func() error { return d.says(pattern) })
-		line := regexp.MustCompile(pattern).FindStringSubmatch(d.out.String())[1]
+		lines := regexp.MustCompile(pattern).FindAllStringSubmatch(d.out.String(), -1)
+		line := lines[len(lines)-1][1]
 		waitFor(t, line, func() error {
 			out, err := exec.Command("bash", "-c", line).CombinedOutput()
 			if err != nil {
@@ -408,7 +409,7 @@ func TestDemoPatroni(t *testing.T) {
 			}
 			t.Logf("%s:\n%s", line, out)
 			// Patroni refuses if the candidate needs more than two seconds to answer. patronictl then exits with 0.
-			if bytes.Contains(out, []byte("Switchover failed, details: 412")) {
+			if regexp.MustCompile(`Switchover failed, details: (412|503, Switchover failed)`).Match(out) {
 				return errors.New(string(out))
 			}
 			return nil

@@ -159,7 +159,7 @@ func TestLock(t *testing.T) {
 		t.Error(err)
 	}
 	waiter := startLocked(t, "busy", "--admin", "127.0.0.1:1", "--admin", two.Admin, "--", "true")
-	waiter.wantOutput(t, "raftproxy is not running at 127.0.0.1:1")
+	waiter.wantOutput(t, "cannot connect to raftproxy at 127.0.0.1:1")
 	if err := waiter.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}

@@ -153,7 +153,7 @@ func TestPackages(t *testing.T) {
 	}
 
 	const other = "runuser -u raftproxy -- raftproxy serve --node-id 1 --peers 1=127.0.0.1:7009 --data-dir /tmp/other --listen 127.0.0.1:6439 --admin off --shm-group postgres"
-	if said, err := d.try(other); err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not a member of this group") {
+	if said, err := d.try(other); err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not in this Unix group") {
 		t.Errorf("a node that cannot let the server read says %s, %v", said, err)
 	}
 	page := shellBlocks(t, "../../docs/extension.md")[0]

@@ -272,7 +272,7 @@ func TestEveryRunbook(t *testing.T) {
 	for _, part := range regexp.MustCompile(`(?m)^##+ `).Split(string(text), -1) {
 		heading, body, _ := strings.Cut(part, "\n")
 		known := heading == "Backup" || slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
-		if strings.Contains(body, "```sh\n# on node") && !known {
+		if strings.Contains(body, "```sh\n# on db") && !known {
 			t.Errorf("the commands below %q are run by no test", heading)
 		}
 	}
@@ -297,7 +297,7 @@ func (r *site) commands(t *testing.T, heading string) {
 	var n *group.Node
 	for line := range strings.Lines(block) {
 		line = strings.TrimSpace(line)
-		if on, ok := strings.CutPrefix(line, "# on node"); ok {
+		if on, ok := strings.CutPrefix(line, "# on db"); ok {
 			n = r.nodes[on[0]-'1']
 			continue
 		}
@@ -339,7 +339,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	replace := []string{"--dir certs", "--dir " + filepath.Dir(certDir(n)), "/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir()}
 	for i, other := range r.nodes {
 		replace = append(replace, fmt.Sprintf("--out certs/member-%d", i+1), "--out "+certDir(other))
-		replace = append(replace, fmt.Sprintf("node%d:8001", i+1), other.Admin, fmt.Sprintf("node%d:7001", i+1), other.Raft)
+		replace = append(replace, fmt.Sprintf("db%d:7001", i+1), other.Raft)
 	}
 	words := strings.Fields(strings.NewReplacer(replace...).Replace(args))
 	if i := slices.Index(words, "--config"); i >= 0 {

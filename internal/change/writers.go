@@ -119,6 +119,6 @@ func ErrDenied(kind, name, role string) *sqlstate.Error {
 func ErrNoRole(kind, name, role string) *sqlstate.Error {
 	e := ErrDenied(kind, name, role)
 	e.Detail += fmt.Sprintf(" This PostgreSQL server has no role %q.", role)
-	e.Hint = "Create the role, or choose another one with \"raftproxy writers\"."
+	e.Hint = "Create the role, or choose another role with \"raftproxy writers\"."
 	return e
 }

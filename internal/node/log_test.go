@@ -41,7 +41,7 @@ func TestBacklog(t *testing.T) {
 		}
 	}()
 	b.end()
-	<-b.done // end waits only for flushLimit
+	<-b.done // end waits only for a second
 	_ = w.Close()
 	all := <-read
 	if got := int64(strings.Count(all, "x\n")); got != 3*backlogLines-lost || !strings.Contains(all, "log lines were dropped") {

@@ -25,7 +25,7 @@ func Problems(s *Status, down error) []string {
 		add("The table is not ready: %s", s.ReadyReason)
 	}
 	if e := s.Etcd; e != nil && e.Blocked != "" {
-		add("%s. Failover is blocked: Patroni cannot write through this node. Solve this first.", capitalized(e.Blocked))
+		add("%s. Failover is blocked: Patroni cannot write through this node. Fix this first.", capitalized(e.Blocked))
 	}
 	if down != nil {
 		all = append(all, upstreamProblem(s, down))
@@ -39,7 +39,7 @@ func Problems(s *Status, down error) []string {
 	}
 	for _, m := range s.Members {
 		if !m.Reachable && !m.Expected && !strings.Contains(s.ReadyReason, m.Address) { // otherwise the first problem already names the member and the remedy
-			add("Member %d at %s is not reachable from this node: start it, or repair the network. Sets need more than half of the members.", m.Number, m.Address)
+			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check its own status. Sets need more than half of the members.", m.Number, m.Address)
 		}
 	}
 	for _, number := range s.Differs {

@@ -39,7 +39,7 @@ func (n *node) roleProblems(rules change.Writers) (problems []string) {
 		}
 		if exists, _ := n.proxy.HasRole(ctx, role); !exists {
 			problems = append(problems, fmt.Sprintf("At the last check, PostgreSQL had no role %q, so only superusers can change the keys of its access rule: "+
-				"create the role, or choose another one with raftproxy writers.", role))
+				"create the role, or choose another role with raftproxy writers.", role))
 		}
 	}
 	return problems

@@ -150,7 +150,7 @@ func TestOpenErrors(t *testing.T) {
 	smallFiles(t)
 	for want, spoil := range map[string]func(d *disk, newest *inode){
 		"has no valid first record": func(_ *disk, n *inode) { n.cache[20]++ },
-		"bytes, expected":                  func(_ *disk, n *inode) { n.cache = n.cache[:len(n.cache)-page] },
+		"bytes, expected":           func(_ *disk, n *inode) { n.cache = n.cache[:len(n.cache)-page] },
 		"record 2":                  func(_ *disk, n *inode) { n.cache[page+20]++ },
 		"from 1 to 40 are missing":  func(d *disk, _ *inode) { delete(d.names, sorted(d.names)[1]) },
 	} {

@@ -429,7 +429,7 @@ func TestTableErrors(t *testing.T) {
 		want := Failure{State: state, Message: "message of " + state, Detail: "not applied", Hint: "wait"}
 		if state == "" {
 			table.err = errors.New("broken")
-			want = Failure{State: "XX000", Message: "broken", Detail: "It is not known whether anything was set."}
+			want = Failure{State: "XX000", Message: "broken", Detail: "Keys may or may not have been set."}
 		}
 		unread := newTable("k", "v")
 		unread.readErr = table.err

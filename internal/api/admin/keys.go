@@ -266,5 +266,5 @@ func asFailure(err error) *Failure {
 	case errors.As(err, &e):
 		return (*Failure)(e)
 	}
-	return &Failure{State: sqlstate.InternalError, Message: err.Error(), Detail: "It is not known whether anything was set."}
+	return &Failure{State: sqlstate.InternalError, Message: err.Error(), Detail: "Keys may or may not have been set."}
 }

@@ -100,7 +100,7 @@ func (q *query) token() uint64 {
 func (q *query) holder() string {
 	holder, _ := q.text("holder")
 	if holder == "" || badText("holder", []byte(holder)) != nil {
-		q.refuse("the holder is missing, or is not text", "Choose a unique name, such as a random one.")
+		q.refuse("the holder is missing, or is not text", "Choose a unique name, such as a random string.")
 	}
 	return holder
 }

@@ -222,7 +222,7 @@ func (s *Server) handler(loopback bool) http.Handler {
 func checkOrigin(r *http.Request, loopback bool) error {
 	if loopback && !localHost(r.Host) {
 		// Otherwise a web page could reach the endpoint with a host name that resolves to 127.0.0.1 (DNS rebinding).
-		return &httpError{http.StatusForbidden, &Failure{Message: "host " + r.Host + " is not served here", Hint: "Use an address or localhost."}}
+		return &httpError{http.StatusForbidden, &Failure{Message: "host " + r.Host + " is not allowed", Hint: "Use an IP address or localhost."}}
 	}
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
 		return &httpError{http.StatusForbidden, &Failure{Message: "changes from web pages of another origin are not allowed"}}

@@ -62,7 +62,7 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 		case err == io.EOF:
 			return nil
 		case errors.As(err, &wrong) && wrong.Err == csv.ErrBareQuote:
-			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, and write "" for each quote in it, or use --separator '%c ' if a blank follows each separator`, wrong.Line, c.sign)
+			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, and write "" for each quote in it, or use --separator '%c ' if a space follows each separator`, wrong.Line, c.sign)
 		case wrong != nil:
 			return fmt.Errorf(`line %d: there is text after the quote that closes a field: write "" for a quote in a value`, wrong.Line)
 		case err != nil:

@@ -34,7 +34,7 @@ var envSyntax = []struct {
 	{regexp.MustCompile(`^[^=]*=(?:\s*"[^"]*"\s*|[^"]*\s)#|^\s+#`), "a comment that does not begin in the first column", "remove the comment"},
 	{regexp.MustCompile(`^[^=]*=(?:.*\$[{(]|(?:.*[^\w$])?\$[A-Za-z_])`), "a variable in the value", "replace it with its value"},
 	{regexp.MustCompile(`^[^=]*=\s*".*\\[nrt"\\$]`), `an escape with \ in the value`, `write the character itself, and "" for a quote`},
-	{regexp.MustCompile(`^[\s\p{Zs}]+[^\s=].*=|^[^=]*(?:[\s\p{Zs}]=|=[\s\p{Zs}])|=.*[\s\p{Zs}]$`), "a blank around the key or the value", "remove the blank"},
+	{regexp.MustCompile(`^[\s\p{Zs}]+[^\s=].*=|^[^=]*(?:[\s\p{Zs}]=|=[\s\p{Zs}])|=.*[\s\p{Zs}]$`), "a space around the key or the value", "remove the space"},
 }
 
 // checkEnv returns an error for the first line that has another meaning in a .env file than in columns with the

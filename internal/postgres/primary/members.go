@@ -59,7 +59,7 @@ func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.
 	}
 	return false, &sqlstate.Error{
 		State:   sqlstate.ObjectNotInPrerequisiteState,
-		Message: fmt.Sprintf("could not ask the primary %s for the members of the role %q: %s", address, claim.Role, reasonFor(err)),
+		Message: fmt.Sprintf("could not query the primary %s for the members of the role %q: %s", address, claim.Role, reasonFor(err)),
 		Detail:  unchanged + " The session is on a standby, whose roles may be outdated.",
 		Hint:    "Try again, or connect to the primary.",
 	}

@@ -121,8 +121,8 @@ func (v *view) describe(i int) (role Role, reason, remedy string) {
 	case s.State == Silent:
 		return Unknown, s.Reason, remedyFor(s.Failure)
 	case v.known.foreign(s):
-		return Foreign, "belongs to another cluster than the recorded primary " + v.known.Server,
-			"raftproxy connects no clients to it. Correct the setting upstream. If the cluster was rebuilt, run: " + Forget
+		return Foreign, "belongs to a different cluster than the recorded primary " + v.known.Server,
+			"raftproxy does not route clients to it. Correct the setting upstream. If the cluster was rebuilt, run: " + Forget
 	case v.primary >= 0 && same(s, v.servers[v.primary]):
 		return Unknown, "is the same server as " + v.servers[v.primary].Address, "Check its name, or remove it from the setting upstream."
 	case s.State == Writable:
@@ -136,7 +136,7 @@ func (v *view) describe(i int) (role Role, reason, remedy string) {
 
 // describeWritable is like describe, for a server that accepts writes but is not the primary.
 func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
-	const noClients, askPatroni = "raftproxy connects no clients to it. ", "Run patronictl list."
+	const noClients, askPatroni = "raftproxy does not route clients to it. ", "Run patronictl list."
 	s, r := v.servers[i], v.known
 	recorded, use := i == find(v.servers, r), fmt.Sprintf("If this server is the correct primary, run: %s %s", Use, s.Address)
 	switch {
@@ -147,15 +147,15 @@ func (v *view) describeWritable(i int) (role Role, reason, remedy string) {
 	case s.Patroni == Leads && v.primary < 0:
 		return Unknown, "is the primary according to its Patroni, but the group has not agreed on it yet", passes
 	case i == v.expected && v.torn:
-		role, reason = Unknown, "was the primary, but another server was promoted, and the group does not respond"
+		role, reason = Unknown, "was the primary, but another server was promoted, and this node cannot reach the group to decide between them"
 		if v.alone {
 			role = Outdated
 		}
 		return role, reason, "Start the other nodes, or stop the server that is not the correct primary."
 	case r.Timeline == 0 && i != v.expected && !v.unasked():
-		return Unknown, "accepts writes, but so does another server, and neither is recorded as the primary", use
+		return Unknown, "accepts writes, but so does another server, and no server is recorded as the primary", use
 	case s.ReadOnly && r.promoted(s):
-		return Unknown, "was promoted, but has default_transaction_read_only on", "A failover tool may be about to turn it off. " + use
+		return Unknown, "was promoted, but has default_transaction_read_only on", "A failover tool may be about to turn this setting off. " + use
 	case v.primary < 0 && r.promoted(s) && i != v.expected && hasPatroni(v.servers):
 		return Unknown, "was promoted, but Patroni does not confirm this", noClients + askPatroni + " " + use
 	case v.primary < 0 && r.promoted(s) && len(v.objectors()) > 0:
@@ -214,7 +214,7 @@ func (v *view) hint() string {
 	at, objectors := find(v.servers, v.known), v.objectors()
 	switch {
 	case len(objectors) > 0:
-		return fmt.Sprintf("Node %d still reaches the primary %s. Use that node, and repair this node's connection to the primary.", objectors[0], v.known.Server)
+		return fmt.Sprintf("Node %d can still reach the primary %s. Connect clients through that node, and repair the network between this node and the primary.", objectors[0], v.known.Server)
 	case some(func(s Server) bool { return s.State == Writable && v.known.foreign(s) }):
 		return "If the cluster was rebuilt, run: " + Forget
 	case some(func(s Server) bool { return s.State == Silent && s.Failure == Refuses }):

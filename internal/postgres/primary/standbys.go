@@ -88,7 +88,7 @@ func (v *view) rivalSends() bool {
 
 // unfit returns the reason why a standby gets no new readers, and a remedy. Both are empty if it gets them.
 func (v *view) unfit(i int) (reason, remedy string) {
-	const noReaders = "raftproxy connects no new clients to it. "
+	const noReaders = "raftproxy does not route new clients to it. "
 	s, p := v.servers[i], v.past[i].progress
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
@@ -96,7 +96,7 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	case p.of != 0 && !p.follows:
 		return "is a standby whose replication is not confirmed yet", noReaders + "If this continues for more than a few seconds, check its log."
 	case v.maxLag > 0 && p.lag > v.maxLag:
-		return "is a standby whose lag exceeds standby-max-lag", "raftproxy connects no new clients to it until it has caught up."
+		return "is a standby whose lag exceeds standby-max-lag", "raftproxy does not route new clients to it until it has caught up."
 	case s.Failure == Unreachable || s.Failure == Busy:
 		return "is a standby that is not accepting new connections: " + s.Reason, noReaders + remedyFor(s.Failure)
 	}

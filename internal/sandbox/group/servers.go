@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
@@ -142,6 +143,8 @@ func (g *Group) Primary(ctx context.Context) *Node {
 // Replicated reports whether all running standbys replicate from the primary. Otherwise, a standby may lack the latest
 // writes and the latest promotion. If it is then promoted, too, two servers have the same timeline.
 func (g *Group) Replicated(ctx context.Context, primary *Node) bool {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // a server may hang, and the callers try again
+	defer cancel()
 	standbys := -1 // without the primary
 	for _, n := range g.nodes {
 		select {
