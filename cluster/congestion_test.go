@@ -312,7 +312,7 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 		n, value := g.nodes[g.leader()], bytes.Repeat([]byte("x"), windowBytes)
 		wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("first"), value), CodeOutcomeUnknown)
 		err := wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("second"), value), CodeUnavailable)
-		if !strings.Contains(err.Hint, "large sets") {
+		if !strings.Contains(err.Hint, "Large values") {
 			t.Error(describe(err))
 		}
 	})

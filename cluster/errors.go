@@ -91,7 +91,7 @@ func errNoMemory(of *leastRoom) *Error {
 	return &Error{State: CodeNoMemory,
 		Message: fmt.Sprintf("member %d is out of memory for raftable keys: it has room for %d MiB", of.number, of.room>>20),
 		Detail:  notApplied,
-		Hint:    "Delete keys of the table or of the etcd API, or add memory to that member. It needs four times the planned size of the table, and twice that size in /dev/shm.",
+		Hint:    "Delete keys from the table or through the etcd API, or add memory to that member. It needs four times the planned table size in memory, and twice the table size in /dev/shm.",
 	}
 }
 
@@ -112,7 +112,7 @@ func errTooMuchInFlight() *Error {
 
 func errDiskFull(free uint64) *Error {
 	return &Error{State: CodeDiskFull,
-		Message: fmt.Sprintf("the disk of the raftable log is full: %d MiB are free", free>>20),
+		Message: fmt.Sprintf("the disk that holds the raftable log is full: %d MiB are free", free>>20),
 		Detail:  notApplied,
 		Hint:    "Free disk space on this node, or use another node."}
 }

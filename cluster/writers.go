@@ -57,7 +57,7 @@ func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 	}
 	if len(role) > maxRoleName {
 		return &Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("the role name has %d bytes", len(role)),
-			Detail: notApplied, Hint: fmt.Sprintf("Names of PostgreSQL roles have at most %d.", maxRoleName)}
+			Detail: notApplied, Hint: fmt.Sprintf("PostgreSQL role names can be at most %d bytes long.", maxRoleName)}
 	}
 	if err := n.ready.available(); err != nil {
 		return err
@@ -125,7 +125,7 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 		}
 		if sleep(ctx, joinPoll); ctx.Err() != nil {
 			return &Error{State: CodeUnavailable, Err: whyEnded(ctx),
-				Message: "the first access rule requires all members, but these have not caught up: " + strings.Join(behind, ", "),
+				Message: "cannot create the first access rule until these members have caught up: " + strings.Join(behind, ", "),
 				Hint:    "Start them, repair the network to them, or remove them from the group. Then try again."}
 		}
 	}

@@ -226,9 +226,9 @@ func (s *Server) SetRoles(r Roles) {
 // leaveServer ends a session for a reason that mustEnd has returned.
 func (s *session) leaveServer(why *ending) {
 	e := &sqlstate.Error{State: sqlstate.AdminShutdown, Message: "terminating connection because " + why.because,
-		Detail: "Any open transaction is lost.", Hint: "Connect again to get another server."}
+		Detail: "Any open transaction is lost.", Hint: "Reconnect to reach another server."}
 	if s.target == TargetPrimary {
-		e.Hint = "Connect again to get the new primary."
+		e.Hint = "Reconnect to reach the new primary."
 	}
 	if !s.pending.drained() {
 		e.Detail = "A statement was running. It may or may not have taken effect."

@@ -502,7 +502,7 @@ func TestClientsKeepToTheirFiles(t *testing.T) {
 	eventually(t, "four clients are counted", func() bool { return connections(f.srv) == 4 })
 	converse(t, dialRaw(t, f.addr), nil, "")
 	converse(t, refused, startupPacket(3<<16), "E")
-	readRefusal(t, refused, "C57P03\x00", "open files allows only 2 sessions")
+	readRefusal(t, refused, "C57P03\x00", "open file limit allows only 2 sessions")
 	f.set(RolePrimary, RoleDown, RoleDown)
 	wantOutcome(t, waiting, "a")
 }

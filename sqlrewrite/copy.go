@@ -103,7 +103,7 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 			changes = csv && len(value) == 1 && strings.Contains("abcdefghijklmnopqrstuvwxyz0123456789", value)
 		}
 		if changes {
-			r := t.refuseSetIn("in COPY with these options", "Use FORMAT text, csv or binary, and neither a lower-case letter nor a digit for DELIMITER, QUOTE and ESCAPE.")
+			r := t.refuseSetIn("in COPY with these options", "Use FORMAT text, csv or binary, and do not use a lower-case letter or a digit as DELIMITER, QUOTE or ESCAPE.")
 			r.Detail = "This statement set nothing."
 			return r
 		}

@@ -86,7 +86,7 @@ func (r *Replica) DiskFault(timeout time.Duration) error {
 		return fmt.Errorf("cannot write the raftable log to disk, retrying every second: %w", *err)
 	}
 	if s.latency.pending() > timeout {
-		return fmt.Errorf("the disk of the raftable log has not responded for %v", timeout)
+		return fmt.Errorf("the disk that holds the raftable log has not responded for %v", timeout)
 	}
 	return nil
 }

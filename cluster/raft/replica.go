@@ -116,7 +116,7 @@ func New(cfg Config) *Replica {
 	r.events.leader.Store(&Leadership{Since: time.Now(), changed: make(chan struct{})})
 	useLogger(cfg.Logger, r.markBroken)
 	if errMemoryLimits != nil {
-		cfg.Logger.Warn().Err(errMemoryLimits).Msg("cannot lower the memory limits of the Raft library: this node may need hundreds of MiB more")
+		cfg.Logger.Warn().Err(errMemoryLimits).Msg("cannot lower the memory limits of the Raft library: this node may need several hundred MiB of additional memory")
 	}
 	return r
 }

@@ -40,7 +40,7 @@ func TestBadDisk(t *testing.T) {
 	n, other = leaderAndOther(t, g)
 	answer := disks[n.ID].Hang()
 	setSoon(t, other, "while it hangs")
-	wantAtFault(t, n, "the disk of the raftable log has not responded")
+	wantAtFault(t, n, "the disk that holds the raftable log has not responded")
 	answer()
 	wantSameTable(t, g)
 	mustPsql(t, n.URL(), "select raftable('k', 'after')")

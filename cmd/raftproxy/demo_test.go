@@ -269,7 +269,7 @@ func TestDemoEndsWithItsServers(t *testing.T) {
 	if err := syscall.Kill(d.victim(t, "postgres"), syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	if code := d.end(t); code != 1 || !strings.Contains(d.out.String(), "PostgreSQL of node 1 has ended") {
+	if code := d.end(t); code != 1 || !strings.Contains(d.out.String(), "server of node 1 has exited") {
 		t.Errorf("exit code %d\n%s", code, d.out)
 	}
 	d.noProcessLeft(t)
@@ -290,7 +290,7 @@ func TestDemoInstructions(t *testing.T) {
 			if out, err := exec.Command(words[0], words[1:]...).CombinedOutput(); err != nil {
 				t.Fatalf("%v\n%s", err, out)
 			}
-			waitFor(t, "another node leads", func() error { return d.says(`Node \d .* has ended. .* node \d leads`) })
+			waitFor(t, "another node leads", func() error { return d.says(`Node \d .* has exited. .* node \d leads`) })
 			waitFor(t, "the node is back", func() error { return d.says(`Node \d is back, .* leads`) })
 		case strings.Contains(line, " serve --config "):
 			node = exec.Command(words[0], words[1:]...)

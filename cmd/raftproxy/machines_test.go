@@ -137,7 +137,7 @@ until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
 	t.Run("PostgreSQL", func(t *testing.T) {
 		all[0].run(t, "touch /tmp/lost")
 		for _, statement := range []string{"running", "next"} {
-			for said := ""; !strings.Contains(said, "its host does not respond"); said = all[0].run(t, "cat /tmp/"+statement) {
+			for said := ""; !strings.Contains(said, "its host is not responding"); said = all[0].run(t, "cat /tmp/"+statement) {
 				if time.Since(began) > 40*time.Second { // the default settings need a minute
 					t.Fatalf("%s statement: %s", statement, said)
 				}

@@ -96,11 +96,11 @@ func (c *recoverCmd) Run(s streams) error {
 	case !c.Force && c.JSON:
 		return writeJSON(s.out, r)
 	case !c.Force:
-		_, err = fmt.Fprintln(s.out, "Run this command for all remaining directories. Choose the directory with the highest term, or with the highest entry if the terms are equal, and run the command there with --force-new-cluster")
+		_, err = fmt.Fprintln(s.out, "Run this command on each surviving data directory. Choose the directory with the highest term, or with the highest entry number if the terms are equal, and run the command there with --force-new-cluster")
 		return err
 	case len(r.Running) > 0:
 		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. If more than half of all members can run, start this member again, and the group continues. "+
-			"Otherwise stop the other members first, or they would keep running beside the new group", strings.Join(r.Running, ", "))
+			"Otherwise stop the other members first, or they will keep running alongside the new group", strings.Join(r.Running, ", "))
 	case !c.Yes && len(r.Others) > 0:
 		return usage("recover: confirmation required: the new group has only this member, and data that exists only on other members is lost: "+
 			"stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))

@@ -129,7 +129,7 @@ func TestDiskFull(t *testing.T) {
 	if err := unix.Fallocate(int(f.Fd()), 0, 0, int64(st.Bavail)*st.Bsize-1<<20); err != nil {
 		t.Fatal(err)
 	}
-	wantAtFault(t, n, "disk of the raftable log is full")
+	wantAtFault(t, n, "holds the raftable log is full")
 	mustPsql(t, other.URL(), "select raftable('k', 'v')")
 	if err := os.Remove(full); err != nil {
 		t.Fatal(err)

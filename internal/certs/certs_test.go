@@ -275,7 +275,7 @@ func TestEnsureWithoutTheAuthority(t *testing.T) {
 			t.Errorf("with nothing missing but %v: made %v, %v", gone, made, err)
 		}
 		_, err := Ensure(dir, 3)
-		wantError(t, err, "member 3 has no certificate: no authority in "+dir)
+		wantError(t, err, "member 3 has no certificate: no certificate authority in "+dir)
 		if !maps.Equal(before, tree(t, dir)) {
 			t.Errorf("without %v: files have changed", gone)
 		}
@@ -297,7 +297,7 @@ func TestCheck(t *testing.T) {
 		want  string
 	}{
 		{"its own", one, ""},
-		{"another member's", two, `it is for ["member-2.raftproxy.internal"], not for member-1.raftproxy.internal: set the files of member 1, or create them with raftproxy certs issue --node 1`},
+		{"another member's", two, `it is for ["member-2.raftproxy.internal"], not for member-1.raftproxy.internal: specify the certificate files of member 1, or create them with raftproxy certs issue --node 1`},
 		{"another member's key", Files{one.Cert, two.Key, one.CA}, "private key does not match"},
 		{"of another authority", Files{one.Cert, one.Key, FilesIn(other, 1).CA}, "unknown authority"},
 		{"expired", FilesIn(past, 1), "expired"},

@@ -91,7 +91,7 @@ func Check(s *config.Settings) error {
 		}
 	}
 	if info, err := os.Stat(s.DataDir); err == nil && !info.IsDir() {
-		add("data-dir", s.DataDir+" is a file: set a directory")
+		add("data-dir", s.DataDir+" is a file: specify a directory")
 	} else if owner != 0 && owner != s.NodeID && good("node-id") {
 		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
 	}

@@ -57,7 +57,7 @@ func newBacklog(w io.Writer, s *config.Settings) *backlog {
 				continue
 			}
 			if lost := b.lost.Swap(0); lost > 0 {
-				own.Warn().Int64("lines", lost).Msg("log lines were dropped, because the reader of the log was too slow")
+				own.Warn().Int64("lines", lost).Msg("log lines were dropped, because the process reading the log was too slow")
 			}
 			if line == nil {
 				return

@@ -322,7 +322,7 @@ func (n *node) run(signals <-chan os.Signal) error {
 // warnAtStart logs problems that would otherwise only show when clients connect.
 func (n *node) warnAtStart() {
 	if limit, need := fileLimit(), wantedFiles(n.settings); limit < need {
-		n.log.Warn().Uint64("open_files", limit).Uint64("wanted", need).Msg("the limit of open files is too low for max-clients: raise the limit, or lower max-clients")
+		n.log.Warn().Uint64("open_files", limit).Uint64("wanted", need).Msg("the open file limit is too low for max-clients: raise the limit, or lower max-clients")
 	}
 	if err := n.upstream.now(); err != nil && !n.draining.Load() && n.finder.Load() == nil {
 		n.log.Warn().Err(err).Str("upstream", n.settings.Upstream).Msg("PostgreSQL is not accepting connections")

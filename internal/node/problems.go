@@ -58,7 +58,7 @@ func Problems(s *Status, down error) []string {
 		add("%s. New keys are refused: delete keys, or add memory to that member.", capitalized(s.MemoryFault))
 	}
 	if s.DiskFree < littleDisk {
-		add("The disk of the log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail. Below 96 MiB, all its writes fail.", s.DiskFree>>20)
+		add("The disk that holds the Raft log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail. Below 96 MiB, all its writes fail.", s.DiskFree>>20)
 	}
 	if s.SnapshotFault != "" {
 		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)

@@ -96,7 +96,7 @@ func (d *Dir) identify(number uint64) error {
 		Version int `json:"format_version"`
 	}
 	if end, ok := IsFirstFormat(d.path); ok {
-		return permanent("data directory %s has format 1 of an earlier version, and its log ends at %s: to create a new group from it, run raftproxy restore %s with the settings of this member",
+		return permanent("data directory %s was written by an earlier version (format 1), and its log ends at %s: to create a new group from it, run raftproxy restore %s with the settings of this member",
 			d.path, end, d.path)
 	}
 	if err := json.Unmarshal(raw, &format); err == nil && format.Version != 0 && format.Version != identityFormat && format.Version != formatTan {

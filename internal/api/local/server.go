@@ -317,7 +317,7 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	return r, err
 }
 
-var errMayNotSet = refuse(sqlstate.InsufficientPrivilege, "this user may not set keys: add the user to raftproxy's setting local-users")
+var errMayNotSet = refuse(sqlstate.InsufficientPrivilege, "this user may not set keys: add the user to raftproxy's local-users setting")
 
 // refuse returns an error for a request that was not executed.
 func refuse(state, message string) error {

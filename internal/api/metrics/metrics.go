@@ -119,7 +119,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("postgres_up", "1 if PostgreSQL is up, even if it has reached its connection limit.", boolValue(now.PostgresUp))
 	for _, s := range now.Servers {
 		for _, role := range primary.AllRoles {
-			put("server_role", "1 for the role of a PostgreSQL server, if upstream names several.", boolValue(s.Role == role), "server", s.Address, "role", string(role))
+			put("server_role", "1 if the PostgreSQL server has this role. Only reported if upstream names several servers.", boolValue(s.Role == role), "server", s.Address, "role", string(role))
 		}
 		put("server_timeline", "Timeline of the server.", float64(s.Timeline), "server", s.Address)
 		if s.Lag != nil {
@@ -157,12 +157,12 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("quota_used_bytes", "Used part of the quota.", float64(s.Usage))
 	put("quota_bytes", "The quota of the group.", float64(s.Quota))
 	if now.EtcdQuota != 0 {
-		put("etcd_quota_used_bytes", "Used part of the quota for the keys of the etcd API, if the API is on.", float64(now.EtcdUsage))
+		put("etcd_quota_used_bytes", "Amount of the etcd API's quota that is in use, if the API is enabled.", float64(now.EtcdUsage))
 		put("etcd_quota_bytes", "The quota of the group for the keys of the etcd API.", float64(now.EtcdQuota))
 		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.", boolValue(!now.EtcdBlocked))
 	}
-	put("sets_in_flight", "Sets and deletes of this node that are waiting for the group.", float64(s.InFlight))
-	put("disk_free_bytes", "Free space on the disk of the log.", float64(s.DiskFree))
+	put("sets_in_flight", "Sets and deletes on this node that are waiting for the group.", float64(s.InFlight))
+	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))
 	put("table_differs", "Members whose table differed from the table of this member at the same index. Any value but 0 is an error.", float64(len(s.Differs)))

@@ -101,7 +101,7 @@ func (c *columns) entries(src Source) reading {
 			case i <= c.first || texts(fields) == 0 && (i > 1 || !listed):
 				return nil
 			case n == 1:
-				return do(e, fmt.Errorf("%.40q is not a key and a value: correct or remove the line", fields[0]))
+				return do(e, fmt.Errorf("%.40q is not a key-value pair: correct or remove the line", fields[0]))
 			case n <= max(c.key, c.value):
 				return do(e, fmt.Errorf("it has only %d columns, so the key or the value is missing", n))
 			case n > c.width && (texts(fields[c.width:]) > 0 || c.sign == '='): // a final = may be the padding of base64
@@ -269,7 +269,7 @@ func table(src Source, converted bool, o Options) (*File, error) {
 			continue
 		}
 		if best.own = best.own || best.sign == sep.sign; best.sign != sep.sign && o.Separator == "" {
-			return nil, fmt.Errorf("the keys may end at %q or at %q: use %v or %v", sep.sign, best.sign, sep, best.separator)
+			return nil, fmt.Errorf("the separator could be %q or %q: use %v or %v", sep.sign, best.sign, sep, best.separator)
 		}
 	}
 	if o.Format == "" && o.Separator == "" {
@@ -282,7 +282,7 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		case notTabs != nil && strings.Contains(best.one.Key, "\t"):
 			return nil, fmt.Errorf("%w. If the tabs are part of the keys, use %v", notTabs, best.separator)
 		case best.header == 0 && env.MatchString(best.one.Key) && env.MatchString(best.last.Key):
-			return nil, fmt.Errorf("the keys may end at '=' or at %q: use --separator '=' or %v", best.sign, best.separator)
+			return nil, fmt.Errorf("the separator could be '=' or %q: use --separator '=' or %v", best.sign, best.separator)
 		case best.header == 0 && yamlStart.MatchString(best.one.Key) && yamlStart.MatchString(best.last.Key) && !o.explicit():
 			return nil, fmt.Errorf("%w, or use %v if it is CSV", errYAML, best.separator)
 		}

@@ -133,7 +133,7 @@ func TestBlindNode(t *testing.T) {
 					t.Fatalf("the nodes have the primaries %q and %q", far, near)
 				}
 			}
-			if told := s.nodes[0].told(); told.CutOff || !strings.Contains(told.Hint, "Node 2 still reaches the primary a") {
+			if told := s.nodes[0].told(); told.CutOff || !strings.Contains(told.Hint, "Node 2 can still reach the primary a") {
 				t.Errorf("%+v", told)
 			}
 		})

@@ -150,11 +150,11 @@ func (p *patroni) apply(s *Server) {
 	switch s.NoReaders = p.noReaders && !p.other; {
 	case a.err != nil && overdue && p.led && time.Since(p.unconfirmed) < fenceEnd:
 		s.Patroni, s.Fenced = DoesNotLead, true
-		report("start Patroni", "Patroni on %s has stopped responding at %s (%s), so the server gets no clients until a standby replaces it, for at most a minute",
+		report("start Patroni", "Patroni on %s has stopped responding at %s (%s), so no clients are routed to the server for up to a minute, or until a standby replaces it",
 			s.Address, hostOf(p.api), reasonFor(a.err))
 		return
 	case a.err != nil:
-		report("start Patroni, or check patroni-api and patroni-tls-ca", "Patroni on %s does not respond at %s (%s), so raftproxy decides without it",
+		report("start Patroni, or check patroni-api and patroni-tls-ca", "Patroni on %s is not responding at %s (%s), so raftproxy decides without it",
 			s.Address, hostOf(p.api), reasonFor(a.err))
 		return
 	case p.other:

@@ -94,7 +94,7 @@ func (r *resolver) refresh(ctx context.Context, host string) {
 		ctx, cancel = context.WithDeadline(ctx, r.began.Add(lookupWait))
 		defer cancel()
 	}
-	r.err = &net.DNSError{Err: "the name server does not respond in time", Name: host}
+	r.err = &net.DNSError{Err: "the name server did not respond in time", Name: host}
 	r.collect(ctx.Done())
 }
 

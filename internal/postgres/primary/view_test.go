@@ -33,7 +33,7 @@ func TestAdviceIsSafe(t *testing.T) {
 		want, unwanted string
 	}{
 		{"the primary is down for all", entry{on("a", 1), down}, "- s s", "promote a standby", "forget"},
-		{"another node reaches it", entry{on("a", 1), disputed}, "- s s", "Node 2 still reaches the primary a", "promote"},
+		{"another node reaches it", entry{on("a", 1), disputed}, "- s s", "Node 2 can still reach the primary a", "promote"},
 		{"likewise, after a promotion", entry{on("a", 1), disputed}, "- 2 s", Use + " b", "promote a"},
 		{"the others have not answered", entry{Record: on("a", 1)}, "- s s", "Check the primary", "promote"},
 		{"a standby reaches it", entry{on("a", 1), down}, "- s> s", "may be running", "promote"},

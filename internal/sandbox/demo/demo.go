@@ -117,9 +117,9 @@ func (s *supervisor) check(ctx context.Context, n *group.Node) error {
 		return nil
 	case !ended:
 		s.endedAt[n] = time.Now()
-		return s.printf("Node %d (process %d) has ended. It will be restarted in %v; %s", n.ID, n.Pid(), restartDelay, s.describeLeader(ctx))
+		return s.printf("Node %d (process %d) has exited. It will be restarted in %v; %s", n.ID, n.Pid(), restartDelay, s.describeLeader(ctx))
 	case since.IsZero() && !n.Running():
-		return fmt.Errorf("node %d (process %d) has ended. This is the end of its log:\n%s", n.ID, n.Pid(), n.LogTail())
+		return fmt.Errorf("node %d (process %d) has exited. This is the end of its log:\n%s", n.ID, n.Pid(), n.LogTail())
 	case since.IsZero():
 		if r, err := n.Client().Readiness(ctx); err != nil || !r.Ready {
 			return nil // not yet

@@ -32,11 +32,11 @@ func (s *supervisor) checkServer(ctx context.Context, n *group.Node) error {
 		return nil
 	}
 	if s.primary == nil {
-		return fmt.Errorf("PostgreSQL of node %d has ended. This is the end of its log:\n%s", n.ID, n.Postgres.LogTail())
+		return fmt.Errorf("the PostgreSQL server of node %d has exited. This is the end of its log:\n%s", n.ID, n.Postgres.LogTail())
 	}
 	if !slices.Contains(s.away, n) {
 		s.away = append(s.away, n)
-		return s.printf("The server of node %d has ended. Clients wait until there is a primary.", n.ID)
+		return s.printf("The server of node %d has exited. Clients wait until there is a primary.", n.ID)
 	}
 	primary := s.g.Primary(ctx)
 	if primary == nil || primary == n {
