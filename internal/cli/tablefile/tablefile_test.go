@@ -210,7 +210,7 @@ func TestCommentsAndSettings(t *testing.T) {
 		{`A="x\ty"`, equals, "error: an escape"},
 		{"A=1\r\rexport B=2\r", equals, "error: line 3: it has export"},
 		{"A=1\r\n\r\nB='x'", equals, "error: line 3: it has a value in single quotes"},
-		{"A=1\nB = 2\n", equals, "error: line 2: it has a blank"},
+		{"A=1\nB = 2\n", equals, "error: line 2: it has a space"},
 		{"A=1\nB=YQ==\n", equals, "error: line 2: it has 4 columns, expected 2: put quotes around"},
 		{"A=1\nB=YWI=\n", Options{Separator: "=", Format: CSV}, "error: line 2: it has 3 columns"},
 		{"A=\nB=\"YQ==\"\n", Options{Separator: "=", AllRows: true}, "A= | B=YQ=="},
@@ -223,7 +223,7 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: it has a shell command"},
 		{"A=1\nset B=2\n", equals, "error: line 2: it has a shell command"},
 		{"A=1\n;OLD=1\n", equals, "error: line 2: it has a comment"},
-		{"A=1\nB\u00a0=2\n", equals, "error: line 2: it has a blank"},
+		{"A=1\nB\u00a0=2\n", equals, "error: line 2: it has a space"},
 		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
 
 		{"a\t1\tnote\nb\t2\tnote\n", Options{}, "error: line 1: it has 3 columns"},
