@@ -182,7 +182,7 @@ func (c *columns) open(o Options) error {
 	case unlike:
 		return fmt.Errorf("line %d: %q may be a title, a total or a key without a value: remove the line, or use --all-rows to set the key", odd.Line, odd.Key)
 	case c.blanks > 0 && 2*c.blanks > c.plain-min(c.header, 1) && c.sign != '\t' && o.Separator == "":
-		return fmt.Errorf("the space after each separator may be part of the value: use %v if it is, or --separator '%c ' if not", c.separator, c.sign)
+		return fmt.Errorf("each separator is followed by a space: use %v to keep the space in the value, or --separator '%c ' to drop it", c.separator, c.sign)
 	}
 	return nil
 }

@@ -84,7 +84,7 @@ func TestSamples(t *testing.T) {
 		{"german.csv", Options{Header: "yes"}, "CSV with semicolons and a header", "a=1 | b=2"},
 		{"sorted-header.csv", Options{}, "line 1: this may be a header or an entry: use --header yes or --header no", ""},
 		{"sorted-words.csv", Options{}, "CSV with commas and no header", "greeting=hello | language=en"},
-		{"blank-behind-comma.csv", Options{}, "the space after each separator may be part of the value", ""},
+		{"blank-behind-comma.csv", Options{}, "each separator is followed by a space", ""},
 		{"blank-behind-comma.csv", Options{Separator: ","}, "CSV with commas and no header", "a= 1 | b= 2"},
 		{"blank-behind-comma.csv", Options{Separator: ", "}, "CSV with commas and no header", "a=1 | b=2"},
 		{"blank-behind-comma-header.csv", Options{}, "or use --separator ', ' if a space follows each separator", ""},

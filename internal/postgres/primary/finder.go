@@ -123,7 +123,7 @@ func (f *Finder) readGroup() {
 		return
 	}
 	if err != nil {
-		f.config.Logger.Error().Err(err).Msg("ignoring the group's record")
+		f.config.Logger.Error().Err(err).Msg("ignoring the group's record of the primary")
 		e = entry{}
 	}
 	news := e.Record != f.view.group.Record || len(e.Down) > len(f.view.group.Down)
@@ -254,7 +254,7 @@ func (f *Finder) propose(ctx context.Context, e entry, revision uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err == nil && f.revision == revision {
-		err = errors.New("this node cannot read the group's record")
+		err = errors.New("this node cannot read which server the group has recorded as the primary")
 	}
 	if ctx.Err() != nil {
 		return
