@@ -13,7 +13,7 @@ import (
 type lockCmd struct {
 	Admin   []string       `name:"admin" env:"RAFTPROXY_ADMIN" default:"127.0.0.1:8001" placeholder:"HOST:PORT" help:"Admin endpoint of a node. May be repeated: if a node does not respond, the next node is used."`
 	Timeout *time.Duration `name:"timeout" placeholder:"TIME" help:"Maximum time to wait for the lock. With 0, lock fails immediately if the lock is not free. Default: no limit."`
-	TTL     time.Duration  `name:"ttl" default:"30s" help:"Time after which the lock expires if no node responds. The command is terminated before that."`
+	TTL     time.Duration  `name:"ttl" default:"30s" help:"Time after which the lock expires if it cannot be renewed. If no node responds, the command is terminated before the lock expires."`
 	Name    string         `arg:"" help:"Name of the lock, as in raftable_lock()."`
 	Command words          `arg:"" help:"The command with its arguments, after --."`
 }

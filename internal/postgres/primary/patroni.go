@@ -154,11 +154,11 @@ func (p *patroni) apply(s *Server) {
 			s.Address, hostOf(p.api), reasonFor(a.err))
 		return
 	case a.err != nil:
-		report("start Patroni, or check patroni-api and patroni-tls-ca", "Patroni on %s is not responding at %s (%s), so raftproxy decides without it",
+		report("start Patroni, or check patroni-api and patroni-tls-ca", "Patroni on %s is not responding at %s (%s), so raftproxy determines the role of this server without Patroni",
 			s.Address, hostOf(p.api), reasonFor(a.err))
 		return
 	case p.other:
-		report("check the order of the URLs in patroni-api", "Patroni at %s does not manage %s, so raftproxy decides without it", hostOf(p.api), s.Address)
+		report("check the order of the URLs in patroni-api", "Patroni at %s does not manage %s, so raftproxy determines the role of this server without Patroni", hostOf(p.api), s.Address)
 		return
 	case a.began.Before(p.changed): // until there is a new answer, only a refusal remains valid
 		if a.opinion == DoesNotLead {

@@ -146,7 +146,7 @@ func TestSilentPatroni(t *testing.T) {
 		}
 		time.Sleep(3 * time.Second)
 		s.wantPrimaryFor(time.Minute, "a")
-		s.wantProblem("decides without it")
+		s.wantProblem("without Patroni")
 
 		a.with(func() { a.delay, a.pause = 0, true })
 		s.wantPrimaryFor(10*time.Second, "a")
