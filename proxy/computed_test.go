@@ -140,7 +140,7 @@ func TestNoteOnKeys(t *testing.T) {
 	}
 	s.run("SET client_min_messages = debug1")
 	for _, c := range []struct{ sql, keys, why string }{
-		{"SELECT count(*) FROM raftable()", "1090", "no condition on the key"},
+		{"SELECT count(*) FROM raftable()", "1090", "cannot filter raftable()"},
 		{"SELECT raftable(k) IS NULL FROM orders", "1090", "the beginning of the key"},
 		{"SELECT raftable('user/' || id) IS NULL FROM orders", "1000", "match the known prefix"},
 		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090", "user-defined function"},
