@@ -1,5 +1,5 @@
 // Package datadir manages the data directory of a member: its lock, the identity of the member, and the names of its
-// files. It must not know the running node or other members.
+// files. It must not know the running node or the network.
 package datadir
 
 import (
