@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 
@@ -20,6 +21,7 @@ var conversationTexts = []string{
 	"SELECT 1", "SELECT $1::text", "SELECT n FROM generate_series(1, 3) n", "SELECT 1; SELECT 2", "",
 	"SELECT raftable('k')", "SELECT raftable($1)", "SELECT raftable('k'); SELECT raftable('l')",
 	"SELECT * FROM raftable()", "SELECT raftable()", "SELECT raftable('k') AS r, raftable()",
+	"SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k", "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k", "-- ping", "CLOSE a", "CLOSE ALL",
 	"BEGIN", "BEGIN; SELECT 1", "COMMIT", "ROLLBACK", "SAVEPOINT x", "ROLLBACK TO x", "RELEASE x", "START TRANSACTION READ ONLY",
 	"SELECT 1/0", "SELECT nothing", "SELEKT", "SELECT raftable(", "SELECT raftable(7)", "SELECT raftable(NULL, 'v')",
 	"DEALLOCATE ALL", "DEALLOCATE a", "DISCARD ALL",
@@ -31,10 +33,17 @@ var conversationTexts = []string{
 func newConversation(r *rand.Rand) (lines []string) {
 	pick := func(list ...string) string { return list[r.IntN(len(list))] }
 	name := func() string { return pick("", "", "a", "b") }
+	queries := conversationTexts
+	if r.IntN(3) == 0 { // a suspended portal that outlives errors
+		// A query string with calls closes the portal even if it fails early.
+		queries = slices.DeleteFunc(slices.Clone(queries), func(text string) bool { return strings.Contains(text, "raftable") })
+		lines = []string{`query "BEGIN"`, `parse "" "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k"`, `bind "" ""`, `execute "" 1`,
+			`parse "a" "SAVEPOINT x"`, `bind "a" "a"`, `execute "a"`, `close P "a"`, `parse "b" "ROLLBACK TO x"`, "sync"}
+	}
 	for range 3 + r.IntN(14) {
-		switch r.IntN(12) {
+		switch r.IntN(13) {
 		case 0, 1:
-			lines = append(lines, fmt.Sprintf("query %q", pick(conversationTexts...)))
+			lines = append(lines, fmt.Sprintf("query %q", pick(queries...)))
 		case 2, 3:
 			lines = append(lines, fmt.Sprintf("parse %q %q", name(), pick(conversationTexts...)))
 		case 4, 5:
@@ -47,6 +56,8 @@ func newConversation(r *rand.Rand) (lines []string) {
 			lines = append(lines, fmt.Sprintf("close %s %q", pick("S", "P"), name()))
 		case 11:
 			lines = append(lines, pick("sync", "sync", "flush"))
+		case 12:
+			lines = append(lines, "sync", `bind "undo" "b"`, `execute "undo"`, `close P "undo"`, `execute "" 1`)
 		}
 	}
 	return append(lines, "sync", "terminate")
@@ -93,6 +104,22 @@ func TestConversationsPostgres(t *testing.T) {
 		want := sayAll(t, plain.Addr(), nil, lines)
 		if diff := cmp.Diff(want, sayAll(t, addr, cuts["random borders"], lines)); diff != "" {
 			t.Fatalf("run %d: the proxy responds differently (-postgres +proxy):\n%s\nto\n%s", i, diff, strings.Join(lines, "\n"))
+		}
+	}
+}
+
+// TestForgottenPortal lets a query string with calls fail early, so that the server keeps a suspended portal. The client
+// must not get the portal's keys in place of its values.
+func TestForgottenPortal(t *testing.T) {
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Socket(), Table: wiretest.NewTable()})
+	for _, text := range []string{"SELECT raftable($1)", "SELECT raftable(NULL, 'v')", "SELECT raftable('k'), nothing"} {
+		said := sayAll(t, addr, nil, []string{
+			`query "BEGIN"`, `parse "" "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k"`, `bind "" ""`, `execute "" 1`,
+			`parse "a" "SAVEPOINT x"`, `bind "a" "a"`, `execute "a"`, `parse "b" "ROLLBACK TO x"`, "sync",
+			"query " + quote(text), `bind "" "missing"`, "sync", `bind "b" "b"`, `execute "b"`, `execute ""`, "sync", "terminate",
+		})
+		if last := said[len(said)-2]; !strings.Contains(last, `C="34000"`) {
+			t.Errorf("after %s, the client gets\n%s\nwant 34000 at the end", text, strings.Join(said, "\n"))
 		}
 	}
 }

@@ -1,0 +1,143 @@
+package proxy
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// retainedBytes returns the memory that the sessions of a proxy keep for statements and portals.
+func retainedBytes(srv *Server) (n int) {
+	for _, s := range srv.allSessions() {
+		s.Do(func() {
+			if s.handler != nil {
+				n += s.handler.names.memory.sum
+			}
+		})
+	}
+	return n
+}
+
+// TestForgottenNames creates statements and portals under new names, and destroys them in SQL. The session's memory
+// must stay flat, the names that still exist must keep working, and few statements may need an additional query.
+func TestForgottenNames(t *testing.T) {
+	pg := pgtest.New(t, pgtest.Options{})
+	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`, "CREATE")
+	const get, write = `SELECT raftable('k')`, `SELECT raftable('w', g::text) FROM generate_series(1, 2) g`
+	asPDO := []string{`parse "s#" "` + get + `"`, "sync", `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`}
+	many := 100_000
+	if need.Short(t) {
+		many = 2000
+	}
+	for _, c := range []struct {
+		name, begin string
+		n           int
+		round       []string // # stands for the number of the round
+	}{
+		{"as PHP's PDO", "", many, asPDO},
+		{"in a transaction", "BEGIN", 600, asPDO},
+		{"never executed", "BEGIN", 600, []string{`parse "s#" "SELECT 1, raftable('k')"`, "sync", `query "DEALLOCATE s#"`}},
+		{"names outside ASCII", "", 600, []string{`parse "é'\\#" "` + get + `"`, "sync", `query "DEALLOCATE \"é'\\#\""`}},
+		{"COPY in a transaction", "BEGIN", 600, []string{`parse "s#" "COPY (` + get + `) TO STDOUT"`, `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`}},
+		{"in one pipeline", "", 600, []string{`parse "s#" "` + get + `"`, `bind "" "s#"`, `execute ""`, `parse "" "DEALLOCATE s#"`, `bind "" ""`, `execute ""`, "sync"}},
+		{"PREPARE", "BEGIN", 600, []string{`query "PREPARE s# AS ` + get + `; EXECUTE s#; DEALLOCATE s#"`}},
+		{"in a function", "", 600, []string{`parse "s#" "` + get + `"`, "sync", `query "SELECT run('DEALLOCATE s#')"`}},
+		{"cursors", "BEGIN", 600, []string{`query "DECLARE c# CURSOR FOR ` + write + `"`, `query "FETCH c#"`, `query "CLOSE c#"`}},
+		{"portals", "BEGIN", 600, []string{`bind "p#" "kept"`, "sync", `query "CLOSE p#"`}},
+		{"ROLLBACK TO", "BEGIN; SAVEPOINT a", 600, []string{`bind "p#" "kept"`, "sync", `query "ROLLBACK TO a"`}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			table := wiretest.NewTable()
+			table.Fill(map[string]string{"k": "the value"}, nil)
+			srv, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
+			w := dialWire(t, addr)
+			say := func(lines ...string) string {
+				s := &script{}
+				for _, l := range lines {
+					s.lines = append(s.lines, "> "+l)
+				}
+				s.lines = append(s.lines, "> wait")
+				said := strings.Join(w.run(s), "\n")
+				if strings.Contains("\n"+said, "\nE ") {
+					t.Fatalf("%q returns\n%s", lines, said)
+				}
+				return said
+			}
+			say(`parse "kept" "SELECT 1, raftable('k')"`, "sync")
+			if c.begin != "" {
+				say(`query "BEGIN; DECLARE kept CURSOR FOR SELECT raftable('fetched', 'yes')"`, "query "+strconv.Quote(strings.TrimPrefix(c.begin, "BEGIN")))
+			}
+			sweeps, last := 0, 0
+			for i := range c.n {
+				say(strings.Split(strings.ReplaceAll(strings.Join(c.round, "\n"), "#", strconv.Itoa(i)), "\n")...)
+				bytes := retainedBytes(srv)
+				if bytes > 2*sweepFloor {
+					t.Fatalf("after %d rounds, the session keeps %d bytes, want at most %d", i+1, bytes, 2*sweepFloor)
+				}
+				if bytes < last {
+					sweeps++
+				}
+				last = bytes
+			}
+			if sweeps == 0 || sweeps > c.n/50 {
+				t.Errorf("%d sweeps in %d rounds, want 1 to %d", sweeps, c.n, c.n/50)
+			}
+			if got := say(`bind "" "kept"`, `execute ""`, "sync"); !strings.Contains(got, "the value") {
+				t.Errorf("the statement that still exists returns\n%s", got)
+			}
+			if c.begin != "" {
+				if say(`query "FETCH kept"`); table.Rows()["fetched"] != "yes" {
+					t.Error("the cursor that still exists sets no key")
+				}
+			}
+		})
+	}
+}
+
+// TestAllNamesDropped checks that the memory is free as soon as the server has dropped all statements, or most of them.
+func TestAllNamesDropped(t *testing.T) {
+	pg := pgtest.New(t, pgtest.Options{})
+	for _, upstream := range []string{pg.Addr(), startPooler(t, pg.Addr())} {
+		srv, addr := startProxy(t, Config{Upstream: upstream, Table: wiretest.NewTable(), Logger: testLogger(t)})
+		w := dialWire(t, addr)
+		const n = 400
+		prepare := func() {
+			for i := range n {
+				w.roundTrip(encodeLines(t, fmt.Sprintf(`parse "s%d" "SELECT 1, raftable('k')"`, i), "sync"))
+			}
+			if bytes := retainedBytes(srv); bytes < n*statementSize {
+				t.Fatalf("the session keeps %d bytes for %d statements: it has forgotten some", bytes, n)
+			}
+		}
+		for _, all := range []string{"DEALLOCATE ALL", "DISCARD ALL"} {
+			prepare()
+			if w.expect(all, all); retainedBytes(srv) > 0 {
+				t.Errorf("after %s, the session keeps %d bytes, want 0", all, retainedBytes(srv))
+			}
+		}
+		if upstream != pg.Addr() {
+			continue // a pooler does not know DEALLOCATE with a name
+		}
+		prepare()
+		for i := range n {
+			w.expect(fmt.Sprint("DEALLOCATE s", i), "C DEALLOCATE")
+		}
+		if bytes := retainedBytes(srv); bytes > sweepFloor {
+			t.Errorf("after DEALLOCATE of each statement, the session keeps %d bytes, want at most %d", bytes, sweepFloor)
+		}
+	}
+}
+
+// TestSweepTakesNoEarlySnapshot makes a sweep due at the beginning of a transaction that has yet to set its isolation
+// level.
+func TestSweepTakesNoEarlySnapshot(t *testing.T) {
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
+	w := dialWire(t, addr)
+	w.expect("BEGIN; PREPARE large AS SELECT raftable('k'), '"+strings.Repeat("x", sweepFloor)+"'; COMMIT; BEGIN", "Z T")
+	w.expect("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "C SET")
+}
