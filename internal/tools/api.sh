@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-readonly release=${1:-6ce6d9f}
+readonly release=${1:-41f208bc}
 readonly version=v0.0.0-20261121134650-e1094eeca1b5
 git() { command git -c safe.directory="$PWD" "$@"; }
 
