@@ -145,6 +145,9 @@ type Change struct {
 //
 // It fails with SQLSTATE 72000 if the node no longer knows all changes after the revision, or if the revision is from
 // another group. In that case, discard the known state, and start again with 0.
+//
+// It fails with SQLSTATE 55000 if the node is not available, or if the whole wait has found no change and the node has
+// had no leader for five seconds. The known state may then be out of date. Call Changes again with the same revision.
 func (t *Table) Changes(ctx context.Context, since uint64, prefix []byte, wait time.Duration) (all []Change, until uint64, err error) {
 	var from []byte
 	if since != 0 {

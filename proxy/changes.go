@@ -17,7 +17,8 @@ import (
 )
 
 // changesSince returns the result of raftable_changes() as JSON. m is the Bind message, or nil if there is none. If
-// there are no changes yet and the call has a time limit, changesSince waits for one.
+// there are no changes yet and the call has a time limit, changesSince waits for one. If the whole wait finds none and
+// the node is stale, it fails, so that the client can try another node.
 func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, types []uint32) ([]byte, error) {
 	since, limit := integerArgument(&args[0], m), integerArgument(&args[2], m)
 	prefix, _ := argument(&args[1], m)
@@ -63,11 +64,14 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 			return nil, err
 		}
 	}
+	if !some && contactOf(c.s.shared.cfg.Table).Stale {
+		return nil, history.StaleError()
+	}
 	return out, nil
 }
 
 // reach waits until the local replica has reached a revision. The client may have received this revision from a node
-// that was ahead of this one. If the group does not answer in time, reach returns nil: raftable_changes() then returns
+// that was ahead of this one. If the group does not answer in time, reach returns nil: raftable_changes() then finds
 // no changes, and the client's next call tries again.
 func (c *calls) reach(revision uint64) *sqlstate.Error {
 	c.wait.begin()

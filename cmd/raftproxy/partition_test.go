@@ -89,15 +89,21 @@ func (w *network) forward(caller net.Conn, to string, number uint64) {
 	relay(node, caller, begin, from, number)
 }
 
+// newGroupOnNetwork starts a group of three nodes that can be cut off.
+func newGroupOnNetwork(t *testing.T) (*group.Group, *network) {
+	t.Helper()
+	w := &network{T: t, relays: make(map[string]net.Listener)}
+	return newGroup(t, group.Options{Nodes: 3, Plain: true, Args: func(n *group.Node) []string {
+		return []string{"--raft-listen", w.listenAddress(n)}
+	}}), w
+}
+
 // TestPartition cuts off the leader. The others must continue. The former leader must report that its table accepts
 // no sets, while its clients can use PostgreSQL and read the old table. After the partition, everything must work as
 // before.
 func TestPartition(t *testing.T) {
 	t.Parallel()
-	w := &network{T: t, relays: make(map[string]net.Listener)}
-	g := newGroup(t, group.Options{Nodes: 3, Plain: true, Args: func(n *group.Node) []string {
-		return []string{"--raft-listen", w.listenAddress(n)}
-	}})
+	g, w := newGroupOnNetwork(t)
 	former, other := leaderAndOther(t, g)
 	mustPsql(t, former.URL(), "select raftable('k', 'before')")
 	w.isolated.Store(former.ID)

@@ -25,7 +25,7 @@ type watchCmd struct {
 const watchPause = time.Second
 
 // Run prints changes when they happen. After a restart of the node, it continues at the last revision. If a new group
-// has replaced the old one, the node reports that changes are lost.
+// has replaced the old one, the node reports that changes are lost. If the node is stale, Run warns and continues.
 func (c *watchCmd) Run(s streams) error {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
@@ -44,11 +44,17 @@ func (c *watchCmd) Run(s streams) error {
 				Revision uint64
 				Key      *string
 				Lost     bool
+				Stale    bool
 			}
 			if err := json.Unmarshal(line, &e); err != nil {
 				return err
 			}
 			at, told = &e.Revision, false
+			if e.Stale { // no change is lost: the node sends the missing changes when it has a leader again
+				report(s.err, fmt.Sprintf("warning: the node at %s has lost contact with the leader, so changes after revision %d may be missing; "+
+					"still watching, but another node may be up to date", c.Admin, e.Revision))
+				return nil
+			}
 			if e.Key == nil && !e.Lost { // the first line only has the revision at which the watch begins
 				return nil
 			}

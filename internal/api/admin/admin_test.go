@@ -177,6 +177,8 @@ func (f *fakeTable) Changed(ctx context.Context, _ uint64) error {
 	return ctx.Err()
 }
 
+func (f *fakeTable) Contact() *history.Contact { return &history.Contact{} }
+
 func (f *fakeTable) Barrier(context.Context) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -45,11 +45,12 @@ type Table interface {
 	ChangeAll(ctx context.Context, changes []change.Change) (results []change.Result, err error)
 	// Backup writes the whole local replica with a checksum.
 	Backup(ctx context.Context, w io.Writer) error
-	// Reach, Revision, Changes and Changed are the same as in the table interface of the proxy.
+	// Reach, Revision, Changes, Changed and Contact are the same as in the table interfaces of the proxy.
 	Reach(ctx context.Context, revision uint64) error
 	Revision() uint64
 	Changes(since uint64, yield func(*history.Change) bool) (until uint64, whole bool)
 	Changed(ctx context.Context, since uint64) error
+	Contact() *history.Contact
 	// LeaseLock acquires a lock for ttl, or renews it if token is not 0, and returns its token. The name of the holder
 	// must be unique. If the lock is not free within wait, the holder keeps its place in the queue for ttl.
 	LeaseLock(ctx context.Context, name, holder string, ttl, wait time.Duration, token uint64) (held uint64, err error)

@@ -14,7 +14,7 @@ import (
 )
 
 // watch streams the changes of keys that begin with a prefix. It begins with the next change, or after a given
-// revision.
+// revision. Each time the node becomes stale, the client gets one line that reports it.
 func (s *Server) watch(limited context.Context, r *request) (any, error) {
 	prefix, _ := r.text("prefix")
 	table, lost := r.table, false
@@ -37,14 +37,19 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 		out = appendLost(out, at)
 	}
 	stream := &streamWriter{ResponseWriter: r.w}
+	var warned *history.Contact // last stale period that was reported
 	for {
+		contact := table.Contact()
+		if contact.Stale && contact != warned && at >= table.Revision() {
+			out, warned = append(history.AppendStale(out, at), '\n'), contact
+		}
 		// Changes are collected first and written afterwards, so that a slow client does not block the table.
 		if len(out) > 0 {
 			if _, err := stream.Write(out); err != nil || http.NewResponseController(r.w).Flush() != nil {
 				return responded{}, nil
 			}
 			out = out[:0]
-		} else if table.Changed(ctx, at) != nil {
+		} else if contact.Await(ctx, func(ctx context.Context) { _ = table.Changed(ctx, at) }) != nil {
 			return responded{}, nil
 		}
 		until, whole := table.Changes(at, func(c *history.Change) bool {

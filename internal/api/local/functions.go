@@ -179,7 +179,8 @@ func (s *Server) connected(c *peer) bool {
 	return there
 }
 
-// changes returns changes to the table, followed by a row that only has the revision from which to continue.
+// changes returns changes to the table, followed by a row that only has the revision from which to continue. If
+// its whole wait finds no change and the node is stale, it fails.
 func (s *Server) changes(ctx context.Context, c *peer, r request, args [][]byte) ([]byte, error) {
 	since, e := arguments.Integer(args[0])
 	if e != nil {
@@ -212,11 +213,14 @@ func (s *Server) changes(ctx context.Context, c *peer, r request, args [][]byte)
 	for err == nil && !some && ctx.Err() == nil && s.o.Table.Changed(ctx, until) == nil {
 		out, some, until, err = s.availableChanges(c, &until, args[1])
 	}
+	if err == nil && !some && s.o.Table.Contact().Stale {
+		return nil, history.StaleError()
+	}
 	return out, err
 }
 
 // reach asks the group whether it has reached a revision that the local replica has not reached: the client may come
-// from a node that was ahead of this one. If the group does not answer, the call returns no changes, and the next call
+// from a node that was ahead of this one. If the group does not answer, the call finds no changes, and the next call
 // asks again.
 func (s *Server) reach(ctx context.Context, c *peer, r request, revision uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, r.limit)

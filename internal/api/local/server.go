@@ -69,6 +69,7 @@ type Table interface {
 	Reach(ctx context.Context, revision uint64) error
 	Revision() uint64
 	Changed(ctx context.Context, since uint64) error
+	Contact() *history.Contact
 }
 
 // Options are the options of a Server.

@@ -1,0 +1,51 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/history"
+)
+
+// minStaleAfter is the time without contact with a leader after which a node is stale. It is longer if the election
+// timeout is long.
+const minStaleAfter = 5 * time.Second
+
+// Contact returns whether this node is stale, so that clients that wait for changes may miss some. It does not block.
+func (t *table) Contact() *history.Contact { return t.contacts.Current() }
+
+// monitorContact keeps the result of Contact current, until ctx ends.
+//
+// A known leader is no proof of contact: a learner never forgets its leader, and a follower may receive keepalives but
+// no entries. So the node must apply an entry, or complete a linearizable read. An idle group needs the read, and a
+// congested group the entries, since its reads may time out.
+func (n *Node) monitorContact(ctx context.Context) {
+	staleAfter := max(minStaleAfter, n.proposer.leaderlessAfter())
+	applied := n.visibleIndex()
+	inContact := func(ctx context.Context) bool {
+		if !n.ready.answers() {
+			return false
+		}
+		ctx, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
+		defer cancel()
+		confirmed := n.visibleIndex() > applied || n.proposer.barrier(ctx) == nil || n.visibleIndex() > applied
+		applied = n.visibleIndex()
+		return confirmed
+	}
+	for ctx.Err() == nil {
+		limited, cancel := context.WithTimeout(ctx, staleAfter)
+		confirmed := inContact(limited)
+		for !confirmed && limited.Err() == nil {
+			sleep(limited, watchInterval)
+			confirmed = inContact(limited)
+		}
+		cancel()
+		if ctx.Err() == nil { // a node that stops ends its watches instead
+			n.contacts.SetStale(!confirmed)
+		}
+		sleep(ctx, watchInterval)
+	}
+}
+
+// visibleIndex returns the index of the last log entry whose effect readers on this node can see.
+func (n *Node) visibleIndex() uint64 { return max(n.reader.Header().Applied, n.fsm.SpacesApplied()) }

@@ -1,0 +1,46 @@
+package extension
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// TestStaleNode calls raftable_changes() of the extension and of the companion on a node without a majority.
+func TestStaleNode(t *testing.T) {
+	t.Parallel()
+	need.Time(t)
+	g := start(t, pgtest.Options{Programs: copyServer(t)})
+	n := g.Nodes()[0]
+	script := filepath.Join(t.TempDir(), "companion.sql")
+	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	ask(t, n.Postgres.URL(), "CREATE DATABASE managed")
+	managed := n.Postgres.URL() + "&dbname=managed"
+	ask(t, managed, `\i `+script)
+	companion, err := pgx.Connect(t.Context(), managed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = companion.Close(t.Context()) }()
+	ask(t, n.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+n.ShmPath()+"'")
+	ask(t, n.Postgres.URL(), "CREATE EXTENSION raftable")
+	if err := g.Nodes()[1].Kill(); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range []*pgx.Conn{connect(t, n), companion} {
+		var err error
+		for deadline := time.Now().Add(2 * time.Minute); err == nil && time.Now().Before(deadline); {
+			_, err = c.Exec(t.Context(), "SELECT * FROM raftable_changes(NULL, 'app/', 200)")
+		}
+		wantState(t, err, "55000")
+		do(t, c, "SELECT * FROM raftable_changes(NULL, 'app/')")
+	}
+}

@@ -1,0 +1,77 @@
+package proxy
+
+import (
+	"fmt"
+	"strconv"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// TestChangesOnStaleNode checks that only a call that has waited in vain fails on a stale node.
+func TestChangesOnStaleNode(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	table := wiretest.NewTable()
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+	w := dialWire(t, addr)
+	table.Revision() // from now on, the table keeps changes
+	table.Put("app/a", "1")
+	table.Put("other", "2")
+	table.SetStale(true)
+	const waits = "SELECT count(key) FROM raftable_changes(1, 'app/', 20)"
+	w.expect(waits, `C="55000"`)
+	w.expect("SELECT count(key) FROM raftable_changes(NULL, 'none/', 20)", `C="55000"`)
+	w.expect("SELECT count(key) FROM raftable_changes(1, 'app/')", `D "0"`)
+	w.expect("SELECT count(key) FROM raftable_changes(0, 'app/', 20)", `D "1"`)
+	w.expect("SELECT raftable('app/a')", `D "1"`)
+	table.SetStale(false)
+	w.expect(waits, `D "0"`)
+}
+
+// TestListenOnStaleNode checks that each channel reports each stale period once, after the changes that the node has.
+func TestListenOnStaleNode(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	table := wiretest.NewTable()
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+	w := dialWire(t, addr)
+	const app, late, stale, changed = "raftable:app/", "raftable:late/", `"lost":true,"stale":true`, `"key":"app/a","value":"1"`
+	hears := func(channel string, revision int, rest string) {
+		t.Helper()
+		want := "A " + strconv.Quote(fmt.Sprintf("%s\x00{\"revision\":%d,%s}\x00", channel, revision, rest))
+		if got := w.run(&script{lines: []string{"> wait 1"}}); len(got) != 1 || got[0] != want {
+			t.Fatalf("the client got %q, want %q", got, want)
+		}
+	}
+	w.expect(`LISTEN "raftable:app/"`, "C LISTEN\nZ I")
+	table.Put("other", "1")
+	table.SetStale(true)
+	hears(app, 1, stale)
+	w.expect(`LISTEN "raftable:late/"`, "C LISTEN\nZ I") // the node is already stale
+	hears(late, 1, stale)
+	w.expect(`UNLISTEN "raftable:late/"`, "C UNLISTEN\nZ I")
+	table.SetStale(false)
+	table.Put("app/a", "1")
+	hears(app, 2, changed)
+
+	// A period that is over at the end of a transaction is not reported.
+	w.expect("BEGIN", "Z T")
+	table.SetStale(true)
+	table.SetStale(false)
+	w.expect("COMMIT", "C COMMIT\nZ I")
+	table.Put("app/a", "1")
+	hears(app, 3, changed)
+
+	// A new period is reported, even if the client has not been idle since the last one.
+	table.SetStale(true)
+	hears(app, 3, stale)
+	w.expect("BEGIN", "Z T")
+	table.SetStale(false)
+	table.Put("app/a", "1")
+	table.SetStale(true)
+	w.expect("COMMIT", "C COMMIT\nZ I")
+	hears(app, 4, changed)
+	hears(app, 4, stale)
+}
