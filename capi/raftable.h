@@ -86,7 +86,8 @@ RTABLE_API uint64_t rtable_revision(rtable_t *);
 
 /*
  * rtable_wait waits until the table has a higher revision than the given one, or until the time limit has expired. A
- * negative timeout_ms means no limit.
+ * negative timeout_ms means no limit. It does not notice that the node has stopped or has no leader: call rtable_sync
+ * after RTABLE_TIMEOUT, or wait with raftable_changes instead.
  */
 RTABLE_API int rtable_wait(rtable_t *, uint64_t revision, int timeout_ms);
 
@@ -134,6 +135,9 @@ RTABLE_API void rtable_end(rtable_call_t *);
  *
  * Check rtable_result first. The call contains the rows of the result and the names of their columns, until you free it
  * with rtable_end. rtable_value returns NULL for an SQL NULL.
+ *
+ * If raftable_changes has found no change in its whole wait, and the node has had no leader for five seconds,
+ * rtable_result returns RTABLE_UNAVAILABLE. Other nodes may have changes. Call it again with the same revision.
  *
  * A call of raftable_lock holds the lock until rtable_end, or until the process exits. If the lock is lost earlier,
  * rtable_result returns RTABLE_UNAVAILABLE. Call it twice a second, and whenever the descriptor from rtable_fd is
