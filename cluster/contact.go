@@ -47,5 +47,5 @@ func (n *Node) monitorContact(ctx context.Context) {
 	}
 }
 
-// visibleIndex returns the index of the last log entry whose effect readers on this node can see.
+// visibleIndex returns the index of the last log entry that is visible to readers on this node.
 func (n *Node) visibleIndex() uint64 { return max(n.reader.Header().Applied, n.fsm.SpacesApplied()) }
