@@ -8,18 +8,18 @@ import (
 )
 
 // The proxy can only omit keys if a statement computes and compares them with PostgreSQL's built-in operators,
-// functions and types, whatever search_path is. It asks the server before each statement, because any user may create
-// other objects at any time. They have OIDs of 16384 and above.
+// functions, types and casts, whatever search_path is. It asks the server before each statement, because any user may
+// create other objects at any time. They have OIDs of 16384 and above.
 
 // usage lists the names that the keys of a statement depend on.
 type usage struct {
 	operators, functions, types []string
 	collations                  bool // keys are compared with texts that may have the collation of a column
+	casts                       bool // the computation of a key may convert a value to or from text
 }
 
 // catalog describes the user-defined operators, casts and collations of the database.
 type catalog struct {
-	public       bool                       // all roles may read the catalog
 	known        bool                       // the other fields are set
 	fingerprints [len(catalogTables)]uint64 // see fingerprint
 
@@ -50,16 +50,16 @@ func fingerprint(oids []byte) uint64 {
 }
 
 // askCatalog updates c as far as the names depend on it, and evaluates expressions. builtIn reports whether the
-// functions and types are the built-in ones. The first query is cheap, and the second one only runs if the catalog has
-// changed. If the server skips the queries after an earlier error, the results are empty.
+// functions, types and casts are the built-in ones. The first two queries are cheap, and the third one only runs if the
+// catalog has changed. If the server skips the queries after an earlier error, the results are empty.
 func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (results [][]byte, builtIn bool, err error) {
-	if !c.public {
-		may, err := u.query(privilegeQuery)
-		if err != nil || len(may) != 2 || string(may[1]) != "t" {
-			*c = catalog{}
-			return nil, false, err
-		}
-		c.public = string(may[0]) == "t"
+	may, err := u.query(privilegeQuery)
+	if err != nil || len(may) != 1 || string(may[0]) != "t" {
+		*c = catalog{}
+		return nil, false, err
+	}
+	if !u.settings.sendsAnyText() {
+		expressions = nil // their results might cause an error, and such a database gets all keys anyway
 	}
 	columns, operators := append([]string{names.check()}, expressions...), len(names.operators) > 0
 	var tables []int
@@ -70,7 +70,6 @@ func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (re
 	}
 	row, err := u.query("SELECT " + strings.Join(columns, ", "))
 	if err != nil || len(row) != len(columns) {
-		c.public = false
 		return nil, false, err
 	}
 	results, lists := row[1:1+len(expressions)], row[1+len(expressions):]
@@ -83,7 +82,7 @@ func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (re
 			return nil, false, err
 		}
 		is := func(i int) bool { return string(all[3+i]) == "t" }
-		*c = catalog{c.public, true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1), is(2), is(3), is(4), is(5)}
+		*c = catalog{true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1), is(2), is(3), is(4), is(5)}
 	}
 	return results, string(row[0]) == "t", nil
 }
@@ -94,7 +93,7 @@ var signatures = map[string]string{
 	"starts_with": "text,text varchar,text", "||": "text,text text,varchar text,int4 text,int8 text,uuid", "": "text,text varchar,text varchar,varchar",
 }
 
-// check returns an expression that is true if the functions and the types are the built-in ones.
+// check returns an expression that is true if the functions, the types and the casts are the built-in ones.
 //
 // Under REPEATABLE READ, queries on the catalog miss objects that are newer than the snapshot, although the statement
 // would use them. Look-ups by name find them, but need the types of the arguments.
@@ -114,15 +113,29 @@ func (n usage) check() string {
 		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+strings.Join(unique(n.functions), ",")+"}') "+
 			"AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
 	}
+	if n.casts {
+		found = append(found, userCast)
+	}
 	return "pg_catalog.oidlt(GREATEST(" + strings.Join(found, ", ") + ", CASE WHEN pg_catalog.textne(pg_catalog.current_setting('transaction_isolation'), 'read committed') " +
 		"THEN GREATEST(" + strings.Join(recent, ", ") + ") END), '16384')"
 }
 
+// userCast returns a user-defined cast with a function, from a built-in type to text or to another type of a
+// sqlrewrite.Term.
+var userCast = qualifyOperators("(SELECT oid FROM pg_catalog.pg_cast WHERE oid {>=} '16384' AND pg_catalog.oidlt(castsource, '16384') " +
+	"AND casttarget {=} ANY ('{20,21,23,25,1043,2950}') AND castmethod {=} 'f' LIMIT 1)")
+
 func unique(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
-// privilegeQuery returns whether all roles may read the tables that askCatalog needs, and whether the current user may.
-const privilegeQuery = `SELECT pg_catalog.bool_and(pg_catalog.has_table_privilege('public', t, 'SELECT')), pg_catalog.bool_and(pg_catalog.has_table_privilege(t, 'SELECT'))
-FROM pg_catalog.unnest('{pg_catalog.pg_operator,pg_catalog.pg_cast,pg_catalog.pg_collation,pg_catalog.pg_proc,pg_catalog.pg_type,pg_catalog.pg_database}'::pg_catalog.text[]) t`
+// privilegeQuery returns whether the current user may read the tables that askCatalog needs. It runs before each
+// statement, because a privilege may be revoked at any time, and a denied query would abort the client's transaction.
+var privilegeQuery = func() string {
+	var checks []string
+	for _, table := range append(catalogTables[:], "pg_proc", "pg_type", "pg_database") {
+		checks = append(checks, "pg_catalog.has_table_privilege('pg_catalog."+table+"', 'SELECT')")
+	}
+	return "SELECT " + strings.Join(checks, " AND ")
+}()
 
 // catalogQuery returns the fields of a catalog.
 //

@@ -196,3 +196,58 @@ func TestSuspendedLateGets(t *testing.T) {
 	all[1].expect("COMMIT", "C COMMIT")
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
 }
+
+// TestKeysAfterAnotherStatement: a statement needs no more keys if it is not the first of its request group.
+func TestKeysAfterAnotherStatement(t *testing.T) {
+	t.Parallel()
+	s := newComputedSession(t)
+	const limit = "SELECT raftable('tenant/' || current_setting('app.tenant') || '/limit')::int"
+	sent := s.srv.Counts().TableBytes
+	if got := s.run("SET LOCAL app.tenant = '3'; " + limit); got != "3" || s.srv.Counts().TableBytes-sent > 30 {
+		t.Errorf("after SET LOCAL: %q, and %d bytes were sent", got, s.srv.Counts().TableBytes-sent)
+	}
+	for _, one := range []computed.Statement{
+		{SQL: limit}, {SQL: "SELECT raftable('owner/' || current_user)::int"}, {SQL: "SELECT raftable(lower($1))::int", Param: "PRICE/1"},
+		{SQL: "SELECT raftable('price/' || $1)::int", Param: "é"}, {SQL: "SELECT count(*) FROM raftable() WHERE key = $1", Param: "é"},
+	} {
+		var batch pgconn.Batch
+		batch.ExecParams("SELECT 1", nil, nil, nil, nil)
+		batch.ExecParams(one.SQL, one.Params(), nil, nil, nil)
+		sent = s.srv.Counts().TableBytes
+		if _, err := s.ExecBatch(t.Context(), &batch).ReadAll(); err != nil || s.srv.Counts().TableBytes-sent > 30 {
+			t.Errorf("%s: %d bytes were sent: %v", one.SQL, s.srv.Counts().TableBytes-sent, err)
+		}
+	}
+}
+
+// TestCatalogBecomesHidden: a session that has read the catalog keeps working after it has lost that privilege.
+func TestCatalogBecomesHidden(t *testing.T) {
+	t.Parallel()
+	s := newComputedSession(t)
+	const get = "SELECT raftable(lower('PRICE/7'))::int"
+	s.run("CREATE ROLE app; SET ROLE app; " + get)
+	if err := pgtest.Execute(t.Context(), s.direct, "REVOKE SELECT ON pg_proc FROM PUBLIC"); err != nil {
+		t.Fatal(err)
+	}
+	if got := s.run(get); got != "7" {
+		t.Errorf("the value is %q", got)
+	}
+}
+
+// TestPreparedCopyTakesNoSnapshot: a client can set the isolation level after it has prepared a COPY with computed
+// keys.
+func TestPreparedCopyTakesNoSnapshot(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table.Put("p/a", "value")
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	w := dialWire(t, addr)
+	w.expect("BEGIN", "C BEGIN")
+	w.send(encodeLines(t, `parse "copy" "COPY (SELECT raftable('p/' || lower('A'))) TO STDOUT"`, "sync"))
+	w.begin()
+	w.expect("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "C SET")
+	w.send(encodeLines(t, `bind "" "copy"`, `execute "" 0`, "sync"))
+	if said := w.begin(); !strings.Contains(strings.Join(said, "\n"), `"value\n"`) {
+		t.Errorf("the COPY returns %q", said)
+	}
+}

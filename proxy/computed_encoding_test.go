@@ -1,0 +1,86 @@
+package proxy
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// mediumTable is too large to be sent with every statement, but small enough to be sent at all.
+type mediumTable struct{ *wiretest.Table }
+
+func (mediumTable) Bytes() int { return 2 * smallTable }
+
+// TestKeysOutsideClientEncoding: a key that the server cannot send to the client does not fail the statement. Nor does
+// a value that the database cannot store, unless the statement needs it.
+func TestKeysOutsideClientEncoding(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), mediumTable{wiretest.NewTable()}
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	for _, encoding := range []string{"SQL_ASCII", "WIN1252"} {
+		table.Fill(map[string]string{"a": "1", "b": "é"}, nil)
+		if err := pgtest.Execute(t.Context(), pg.URL(), `CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding); err != nil {
+			t.Fatal(err)
+		}
+		cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
+		if err != nil {
+			t.Fatal(err)
+		}
+		cfg.Database, cfg.RuntimeParams["client_encoding"] = encoding, "UTF8"
+		s := &computedSession{t: t}
+		if s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = s.Close(context.Background()) })
+		expect := func(sql, want string) {
+			t.Helper()
+			r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read()
+			var got []string
+			for _, row := range r.Rows {
+				got = append(got, string(row[0]))
+			}
+			if r.Err != nil || strings.Join(got, ",") != want {
+				t.Errorf("%s: %s: %q, %v", encoding, sql, got, r.Err)
+			}
+		}
+		s.run(`CREATE TABLE t (k text); INSERT INTO t VALUES ('a'), (E'caf\x81'), ('b'); SET app.part = E'caf\x81'`)
+		expect("SELECT raftable(k) FROM t", "1,,é")
+		expect("SELECT raftable(current_setting('app.part')) IS NULL", "t")
+		table.Put("other", "значение")
+		expect("SELECT raftable(k) FROM t WHERE length(k) = 1", "1,é")
+	}
+}
+
+// TestEncodingChangesAfterBind: the keys and values of late gets are in the encoding that the client has at Execute.
+func TestEncodingChangesAfterBind(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table.Fill(map[string]string{"é": "è", "a": "ж"}, nil)
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	change := []string{`parse "s" "SET client_encoding = LATIN1"`, `bind "p" "s"`, `execute "p" 0`}
+	start := func(key string, between ...string) *wireConn {
+		w := dialWire(t, addr)
+		w.expect("BEGIN", "C BEGIN")
+		bind := []string{`parse "" "SELECT raftable(chr(n)) FROM (VALUES (` + key + `)) v (n)"`, `bind "" ""`}
+		w.send(encodeLines(t, slices.Concat(bind, change, between, []string{`execute "" 0`, "sync"})...))
+		return w
+	}
+	for _, between := range [][]string{nil, {"sync"}} {
+		w := start("233", between...)
+		if between != nil {
+			w.begin()
+		}
+		if said := w.begin(); !slices.Contains(said, `D "\xe8"`) {
+			t.Errorf("with %q before Execute: %q", between, said)
+		}
+	}
+	w := start("97", "sync")
+	w.begin()
+	readRefusal(t, w.c, "C22P05\x00", "client_encoding has changed")
+}
