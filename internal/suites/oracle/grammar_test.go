@@ -31,11 +31,15 @@ CREATE TABLE u (id int, key text, raftable text);
 INSERT INTO u VALUES (1, 'a', 'b'), (2, 'f', 'ключ'), (2, '', NULL), (7, 'on', 'x');
 CREATE TABLE w (id int, v text);
 INSERT INTO w VALUES (1, 'a'), (2, NULL);
+CREATE FUNCTION keys(t) RETURNS SETOF text LANGUAGE sql AS 'VALUES ($1.k), ($1.flag)';
+CREATE FUNCTION either(text, text) RETURNS SETOF text LANGUAGE sql AS 'VALUES ($1), ($2)';
+CREATE OPERATOR ### (LEFTARG = text, RIGHTARG = text, FUNCTION = either);
 `
 
 var grammarTable = map[string]string{
 	"a": "b", "b": "", "f": "on", "on": "a", "it's": `q"\'` + "\n", "ключ": "значение 😀", "n": "3", "": "empty", "big": strings.Repeat("ж", 300),
 	"p/": "p/", "p/a": "on", "p/b": "a", "p/1": "b", "p/2": "f", "p/on": "n", "p/a/a": "deep", "p/aa": "a", "p/postgres": "a", "p/POSTGRES": "b", "postgres": "on",
+	"p/0.00001": "a", "p/10": "b", "p/1.5": "f", "[1, 2]": "on", strings.Repeat("x", 63): "n",
 }
 
 func (g *grammar) pick(list ...string) string { return list[g.r.IntN(len(list))] }
@@ -93,6 +97,8 @@ func (g *grammar) computed() string {
 			return g.param(g.pick("a", "p/", "")) + g.pick("", "::text")
 		case g.oneIn(4):
 			return g.pick("current_user", "upper(session_user)", "lower('A')", "current_setting('app.none', true)", "raftable('a')")
+		case g.oneIn(4):
+			return g.pick("1e-05", "1E+1", "01.5", "1.", "02", "'02'::int", "1.5::int") + g.pick("::text", "::varchar")
 		}
 		return g.pick("'p/'", "'a'", "'b'", "''", "'/'")
 	}
@@ -279,6 +285,31 @@ func (g *grammar) restriction() string {
 		return g.pick(" < ", " <= ", " > ", " >= ") + key()
 	}
 	return " = " + key()
+}
+
+// rareKeys returns the steps of a case with an unusual key. The key returns several rows, depends on an earlier
+// statement of the request, has an effect, or has another type than text.
+func (g *grammar) rareKeys() []string {
+	g.texts, g.ints = []string{"t.k", "t.flag"}, []string{"t.id"}
+	switch g.r.IntN(4) {
+	case 0:
+		rows := g.pick("t.keys", "(t).keys", "(ARRAY[t.k, 'a']).unnest", "(t.k ### 'on')", "keys(t)")
+		return []string{"SELECT id, raftable(" + g.pick("", "'p/' || ") + rows + ")" + g.pick("", "", "::varchar") + " FROM t"}
+	case 1:
+		g.noParams = true
+		set := "SET LOCAL app.part = " + g.pick("'a'", "'on'", "'ключ'")
+		get := "SELECT raftable(" + g.pick("", "'p/' || ") + g.pick("current_setting('app.part')", "lower(current_setting('app.part'))", "current_user") + ") || ''"
+		if g.oneIn(2) {
+			return []string{set + "; " + get}
+		}
+		return []string{"BEGIN", set, get, "COMMIT"}
+	case 2:
+		return []string{"CREATE TEMP SEQUENCE s", "SET plan_cache_mode = " + g.pick("auto", "force_generic_plan"),
+			"SELECT raftable('p/' || max(nextval('s')))" + g.pick("", " FROM t"), "SELECT currval('s')"}
+	}
+	return []string{"SELECT id, r.key FROM t JOIN raftable() r ON r.key " + g.pick(
+		"= ANY (ARRAY['a'::text || ARRAY[t.flag]])", "= ANY (ARRAY['[1]' || to_jsonb(t.id)]::text[])", "= ANY (ARRAY["+g.computed()+", 'b'])",
+		"IN ('"+strings.Repeat("x", 64)+"', current_user)", "IN ("+g.computed()+", session_user)")}
 }
 
 // source returns an item of a FROM clause, and makes its columns visible.
@@ -591,6 +622,8 @@ func (g *grammar) conversation() (steps []string, ordered bool) {
 		first := g.selectWithSets()
 		query, ordered := g.query(2)
 		return []string{first + "; " + query}, ordered
+	case 13:
+		return g.rareKeys(), false
 	}
 	g.noParams, g.prepared = kind == 6, kind == 7 || kind == 8
 	query, ordered := g.query(g.r.IntN(4))
