@@ -107,7 +107,7 @@ func (m *file) removed() bool {
 }
 
 func (m *file) keepFor(mapped *mapping) {
-	m.kept = true
+	m.kept, mapped.holders = true, &m.limit.holders
 	runtime.AddCleanup(mapped, (*file).free, m)
 }
 

@@ -17,11 +17,12 @@ type memoryLimit struct {
 	bytes        int64 // 0: unlimited
 	used         atomic.Int64
 	collectAfter time.Time // no garbage collection before this time, because the last ones were in vain
+	holders      holders
 }
 
-// reserve reserves n bytes, and calls allocate to get them from the file system. It returns ErrNoSpace if the limit or
-// the file system has no room for them, even after everything that is no longer read has been freed. Only the writer
-// calls it.
+// reserve reserves n bytes, and calls allocate to get them from the file system. If the limit or the file system has no
+// room for them, it frees everything that is no longer read, and then evicts the readers of old generations. It returns
+// ErrNoSpace if that is not enough. Only the writer calls it.
 func (l *memoryLimit) reserve(n int64, allocate func() error) error {
 	const tries = 3 // memory found by one collection may be freed a moment later
 	began := time.Now()
@@ -30,7 +31,7 @@ func (l *memoryLimit) reserve(n int64, allocate func() error) error {
 		if !errors.Is(err, ErrNoSpace) || time.Now().Before(l.collectAfter) {
 			return err
 		}
-		if try == tries {
+		if try > 0 && try%tries == 0 && !l.holders.evictOldest() {
 			l.collectAfter = time.Now().Add(4 * time.Since(began)) // callers that wait for space try again and again
 			return err
 		}

@@ -24,8 +24,10 @@ func Free(dir string) uint64 {
 }
 
 // HasRoom reports whether the live keys may grow to a size of need bytes. There must always be room for the next
-// generation as well; see build. used is the number of bytes that the current generation takes.
+// generation as well; see build. used is the number of bytes that the current generation takes. Older generations
+// count as free, because the writer evicts their readers when it needs the space.
 func (w *Writer) HasRoom(need, used uint64) bool {
+	used = max(used, uint64(max(0, w.o.limit.used.Load())))
 	if l := w.free.Load(); l != nil && need+cachedFreeMin <= (l.bytes+used)/2 && time.Since(l.at) < cachedFreeAge {
 		return true
 	}

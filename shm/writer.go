@@ -287,7 +287,7 @@ func (w *Writer) switchTo(next *table) error {
 		}
 	}
 	w.r.m.Store(next.m)
-	w.t = next
+	w.t, w.o.limit.holders.current = next, next.m.hdr.generation
 	old.m.hdr.notify()
 	old.mem.release()
 	retire(old.m)
