@@ -3,7 +3,10 @@ package proxy
 import (
 	"context"
 	"net"
+	"strings"
 	"testing"
+
+	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
@@ -47,19 +50,26 @@ func readMessages(t testing.TB, w *wireConn, types string) {
 // panicTable panics in Get.
 type panicTable struct{ *wiretest.Table }
 
-func (panicTable) Get([]byte, []byte) ([]byte, bool, error) { panic("a defect") }
+func (panicTable) Get(_, key []byte) ([]byte, bool, error) { return nil, []bool{}[len(key)], nil }
 
-// TestPanicOnLoop makes a session panic in the goroutine of the event loop, which must continue.
+// TestPanicOnLoop makes a session panic in the goroutine of the event loop, which must continue. The client must get an
+// error, and the log must have the message.
 func TestPanicOnLoop(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
-	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: panicTable{wiretest.NewTable()}})
+	log := make(logLines, 100)
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: panicTable{wiretest.NewTable()}, Logger: zerolog.New(log).Level(zerolog.ErrorLevel)})
 	other := dialWire(t, addr)
 	for range 2 { // with a query string that must be parsed first, and with a cached one
 		w := dialWire(t, addr)
 		w.send(query("SELECT raftable('k')"))
 		w.deadline()
-		if typ, _, err := w.read(); errorKind(err) != "connection closed" {
-			t.Errorf("got %q, %v", typ, err)
+		readRefusal(t, w.c, "CXX000\x00")
+		if len(log) != 1 {
+			t.Fatalf("the log has %d lines", len(log))
+		}
+		line := string(<-log)
+		if !strings.Contains(line, `"panic":"runtime error: index out of range`) {
+			t.Errorf("the log has %s", line)
 		}
 	}
 	other.expect("SELECT 1", `D "1"`)

@@ -1,0 +1,167 @@
+package proxy
+
+import (
+	"encoding/binary"
+	"runtime"
+	"sync"
+	"sync/atomic"
+
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// source is a session's reference to one version of the table. Other goroutines may cut it off at any time, to free
+// the memory of that version. So a session that may block must reach the version only through its source: it must not
+// keep the picture, or a value from it, in a variable while it waits for the client, the server or the group.
+type source struct {
+	picture atomic.Pointer[Picture]                             // nil after the source was cut off
+	next    atomic.Pointer[func() (key, value []byte, ok bool)] // the rows of a list; nil after it was cut off
+
+	from generation
+	stop func() // ends the registration with the table's writer; may be nil
+
+	// These fields identify the session in the log. Other goroutines may only read its address, user and database.
+	session     *session
+	application string
+	backendPID  uint32
+}
+
+// generation identifies the memory that contains the current table, or an old version of it.
+type generation struct {
+	number uint64
+	bytes  int
+}
+
+// evictable is an optional interface of a Picture; see shm.Picture.
+type evictable interface {
+	OnShortage(drop func()) (stop func())
+}
+
+// holdTable makes src refer to the current table. If asList is set, src returns all its rows. Otherwise the table must
+// implement Pictures. Unless holdTable fails, the caller must pass src to oldTables.leave.
+func (s *session) holdTable(src *source, asList bool) (err error) {
+	table := s.shared.cfg.Table
+	src.from.number, src.from.bytes, _ = table.Memory()
+	var p Picture
+	if pictures, ok := table.(Pictures); ok {
+		if p, err = pictures.Picture(); err != nil {
+			return tableError(err)
+		}
+		src.picture.Store(&p)
+	}
+	if asList {
+		var next func() (key, value []byte, ok bool)
+		if p != nil {
+			next = p.Range("", "")
+		} else if next, err = table.List(nil); err != nil {
+			return tableError(err)
+		}
+		src.next.Store(&next)
+	}
+	src.session, src.application = s, s.application
+	if len(s.cancel.key) >= 4 {
+		src.backendPID = binary.BigEndian.Uint32([]byte(s.cancel.key))
+	}
+	if p, ok := p.(evictable); ok {
+		src.stop = p.OnShortage(src.evict)
+	}
+	s.shared.memory.old.enter(src)
+	return nil
+}
+
+func (s *source) read() (key, value []byte, ok bool) {
+	if next := s.next.Load(); next != nil {
+		return (*next)()
+	}
+	return nil, nil, false
+}
+
+func (s *source) cutOff() bool { return s.next.Load() == nil }
+
+// drop removes the references to the table, and reports whether there were any.
+func (s *source) drop() (held bool) {
+	picture, next := s.picture.Swap(nil), s.next.Swap(nil)
+	return picture != nil || next != nil
+}
+
+// evict cuts the source off for the table's writer. It does not wait for the session.
+func (s *source) evict() {
+	s.dropAndLog()
+	s.session.shared.memory.old.forget(s)
+}
+
+// dropAndLog cuts the source off. Its session fails when it needs the next row.
+func (s *source) dropAndLog() {
+	if !s.drop() {
+		return
+	}
+	line := s.session.shared.logLimiter.Pass("old table", s.session.log().Warn())
+	withLogin(line, s.session.user, s.session.database).Str("application", sqlstate.Printable(s.application)).Uint32("backend_pid", s.backendPID).
+		Msg("memory is short, so a statement has lost its old version of the table: it fails with 53200 at its next row")
+}
+
+// oldTables tracks which generation of the table's memory each source reads. The newest generation exists in any case.
+// Older generations exist only for slow statements, so their memory counts towards the budget. If the budget is
+// exhausted, the sources of the oldest generation are cut off.
+type oldTables struct {
+	mu      sync.Mutex
+	sources map[generation]map[*source]struct{} // only the set of the newest generation may be empty
+	newest  generation
+	memory  reserved
+}
+
+func (o *oldTables) enter(s *source) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if s.from.number >= o.newest.number && s.from != o.newest {
+		if len(o.sources[o.newest]) == 0 {
+			delete(o.sources, o.newest)
+		}
+		o.newest = s.from
+	}
+	if o.sources[s.from] == nil {
+		o.sources[s.from] = map[*source]struct{}{}
+	}
+	o.sources[s.from][s] = struct{}{}
+	for !o.memory.reserve(o.size()) {
+		oldest := o.newest
+		for g := range o.sources {
+			if g != o.newest && g.number <= oldest.number {
+				oldest = g
+			}
+		}
+		for s := range o.sources[oldest] {
+			s.dropAndLog()
+		}
+		delete(o.sources, oldest)
+		go runtime.GC() // unmaps the generation; the next regular collection might be far off
+	}
+}
+
+// leave releases a source. It may be called repeatedly, and for a source that has never held the table.
+func (o *oldTables) leave(s *source) {
+	s.drop()
+	if s.stop != nil {
+		s.stop()
+	}
+	o.forget(s)
+}
+
+// forget removes a source from the budget.
+func (o *oldTables) forget(s *source) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	delete(o.sources[s.from], s)
+	if s.from != o.newest && len(o.sources[s.from]) == 0 {
+		delete(o.sources, s.from)
+		o.memory.shrink(o.size())
+	}
+}
+
+func (o *oldTables) size() (n int) {
+	for g := range o.sources {
+		if g != o.newest {
+			n += g.bytes
+		}
+	}
+	return n
+}
