@@ -1,0 +1,108 @@
+package sqlrewrite
+
+import (
+	"slices"
+	"strings"
+
+	pg_query "github.com/pganalyze/pg_query_go/v6"
+)
+
+// Page describes a SELECT that returns only the first rows of a list that match its conditions, all of which are in
+// Keys. PostgreSQL needs no further rows if Keys.Exact is true, and if it sorts the keys in byte order or not at all.
+type Page struct {
+	// First has the LIMIT and the OFFSET, as in Value.First.
+	First [2]*Term
+	// Sorted is set for ORDER BY key. CollateC is set if that has COLLATE "C"; see Keys.CollateC.
+	Sorted, CollateC bool
+}
+
+// Exact reports whether all keys in the result of Ranges match the condition. It takes the same arguments.
+func (k *Keys) Exact(ordered bool, values func(*Keys) (texts []string, ok bool)) bool {
+	if k.Op == "AND" {
+		return !slices.ContainsFunc(k.Of, func(of *Keys) bool { return !of.Exact(ordered, values) })
+	}
+	if k.Op == "OR" || k.Array || k.Template != nil || !k.bytewise(ordered) {
+		return false
+	}
+	texts, ok := values(k)
+	if ok && k.Op == "~~" && len(texts) > 0 {
+		_, ok = patternPrefix(strings.TrimSuffix(texts[0], "%"))
+	}
+	return ok
+}
+
+// first returns Value.First for a list in FROM. It is empty unless a SELECT returns only the list's first rows.
+func (w *rewriter) first(t *target, f *pg_query.RangeFunction) [2]*Term {
+	sel, ok := in[*pg_query.SelectStmt](t.site, 2, "from_clause")
+	list := newRelation(f.Alias, t.function.name, false)
+	if !ok || list == nil || sel.WhereClause != nil || sel.SortClause != nil {
+		return [2]*Term{}
+	}
+	return w.rowCounts(sel, list)
+}
+
+// paged adds a Page to the condition for the WHERE clause of a SELECT, if the SELECT has one. where may be nil.
+func (w *rewriter) paged(sel *pg_query.SelectStmt, list *relation, where *Keys) *Keys {
+	page := Page{First: w.rowCounts(sel, list), Sorted: sel.SortClause != nil}
+	if page.First[0] == nil || sel.WhereClause == nil && !page.Sorted || !w.isComplete(sel.WhereClause, list) {
+		return where
+	}
+	if page.Sorted {
+		var byKey bool
+		if byKey, page.CollateC = list.sortsByKey(sel); !byKey {
+			return where
+		}
+	}
+	k := &Keys{Op: "AND", Page: &page}
+	if where != nil {
+		k.Of = []*Keys{where}
+	}
+	return k
+}
+
+// rowCounts returns the LIMIT and the OFFSET of a SELECT that only filters and sorts the rows of a list. The result is
+// empty for any other SELECT.
+func (w *rewriter) rowCounts(sel *pg_query.SelectStmt, list *relation) (terms [2]*Term) {
+	if sel.LimitCount == nil || len(sel.FromClause) != 1 || list.outputs(sel.TargetList) == nil ||
+		!hasOnly(sel, "target_list", "from_clause", "where_clause", "sort_clause", "limit_count", "limit_offset", "limit_option", "op") {
+		return [2]*Term{}
+	}
+	r := templateReader{rewriter: w}
+	for i, n := range []*pg_query.Node{sel.LimitCount, sel.LimitOffset} {
+		switch p := n.GetParamRef(); {
+		case p != nil && w.prepares == "" && p.Number > 0 && w.usesOf(int(p.Number)) == 1:
+			terms[i] = &Term{Arg: Arg{Param: int(p.Number)}, Cast: oidInt8, Inferred: oidInt8}
+		case n.GetAConst().GetIval() != nil:
+			count, _ := r.term(n)
+			terms[i] = &count
+		case n != nil:
+			return [2]*Term{}
+		}
+	}
+	return terms
+}
+
+// isComplete reports whether each part of a WHERE clause, which may be nil, is a condition on the key.
+func (w *rewriter) isComplete(where *pg_query.Node, list *relation) bool {
+	if e := where.GetBoolExpr(); e.GetBoolop() == pg_query.BoolExprType_AND_EXPR {
+		return !slices.ContainsFunc(e.Args, func(n *pg_query.Node) bool { return !w.isComplete(n, list) })
+	}
+	return where == nil || where.GetBoolExpr() == nil && w.condition(where, list) != nil
+}
+
+// sortsByKey reports whether a SELECT sorts its rows only by the key, in ascending order, and whether it does so with
+// COLLATE "C".
+func (r *relation) sortsByKey(sel *pg_query.SelectStmt) (ok, collateC bool) {
+	by := sel.SortClause[0].GetSortBy()
+	if len(sel.SortClause) > 1 || by.SortbyDir != pg_query.SortByDir_SORTBY_DEFAULT && by.SortbyDir != pg_query.SortByDir_SORTBY_ASC {
+		return false, false
+	}
+	// A number refers to an output column. So does a plain name, if an output column has it.
+	position, fields := int(by.Node.GetAConst().GetIval().GetIval()), by.Node.GetColumnRef().GetFields()
+	for i, column := range r.outputs(sel.TargetList) {
+		if position == i+1 || len(fields) == 1 && fields[0].GetString_().GetSval() == column.Name {
+			return column.Op == OpKey, false
+		}
+	}
+	return r.isKey(by.Node)
+}
