@@ -20,30 +20,66 @@ type sweepMark struct {
 	drops uint64 // responseQueue.drops
 }
 
-// sweepDue reports whether half of the named statements and portals may no longer exist on the server.
-func (x *names) sweepDue(drops uint64) bool {
-	return x.namedBytes > sweepFloor && (x.namedBytes > 2*x.swept.bytes || drops-x.swept.drops > uint64(max(len(x.stmts)/2, minDrops)))
+// A sweep is due when the memory of the names has grown by one of these factors. In a transaction, a sweep that exceeds
+// statement_timeout aborts the transaction. So sweeps between transactions are due earlier.
+const (
+	growthIfIdle = 2
+	growthIfBusy = 4
+)
+
+// sweepDue reports whether many of the named statements and portals may no longer exist on the server.
+func (x *names) sweepDue(drops uint64, growth int) bool {
+	return x.namedBytes > sweepFloor && (x.namedBytes > growth*x.swept.bytes || drops-x.swept.drops > uint64(max(len(x.stmts)/2, minDrops)))
 }
 
 // minDrops keeps a session with a few large statements from being swept after each DEALLOCATE of other statements.
 const minDrops = 32
 
 // sweepIfIdle runs a sweep that is due, unless the client would notice it: in a transaction, its query would take the
-// snapshot, and the client could no longer set the isolation level.
+// snapshot, and the client could no longer set the isolation level. If the query fails, the client's next statement
+// still runs, unless the client has sent a cancel request.
 func (pl *planner) sweepIfIdle() error {
-	if !pl.names.sweepDue(pl.s.pending.drops) || pl.up.pending() || !pl.s.pending.idle() {
+	if !pl.names.sweepDue(pl.s.pending.drops, growthIfIdle) || pl.up.pending() || !pl.s.pending.idle() {
+		return nil
+	}
+	cancels := pl.s.cancel.requests
+	err := pl.sweep()
+	if err == nil || pl.s.cancel.requests != cancels {
+		return err
+	}
+	_, fatal := asPgError(err)
+	return fatal
+}
+
+// sweepIfDue runs a sweep that is due. In a transaction, it may only precede a message that takes a snapshot anyway.
+func (pl *planner) sweepIfDue() error {
+	if !pl.names.sweepDue(pl.s.pending.drops, growthIfBusy) {
 		return nil
 	}
 	return pl.sweep()
 }
 
-// sweep forgets the statements and portals that the server no longer has, if a sweep is due. In a transaction, it may
-// only precede a message that takes a snapshot anyway.
-func (pl *planner) sweep() error {
+// reserveName reserves n bytes for a statement or portal. It sweeps before it fails with errNoMemory, because the client
+// may have made room with DEALLOCATE or CLOSE.
+func (pl *planner) reserveName(n int) error {
 	x := pl.names
-	if !x.sweepDue(pl.s.pending.drops) {
+	if x.memory.room(n) {
 		return nil
 	}
+	if x.namedBytes > 0 {
+		if err := pl.sweep(); err != nil {
+			return err
+		}
+	}
+	if !x.memory.room(n) {
+		return errNoMemory
+	}
+	return nil
+}
+
+// sweep forgets the statements and portals that the server no longer has.
+func (pl *planner) sweep() error {
+	x := pl.names
 	if state, err := pl.up.awaitResponses(); err != nil || state != serverIdle || pl.up.tx.status == pgwire.Failed {
 		return err
 	}

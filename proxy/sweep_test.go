@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -140,4 +141,48 @@ func TestSweepTakesNoEarlySnapshot(t *testing.T) {
 	w := dialWire(t, addr)
 	w.expect("BEGIN; PREPARE large AS SELECT raftable('k'), '"+strings.Repeat("x", sweepFloor)+"'; COMMIT; BEGIN", "Z T")
 	w.expect("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "C SET")
+}
+
+// TestDeallocateMakesRoom uses up the memory with statements, and deallocates too few of them to make a sweep due.
+func TestDeallocateMakesRoom(t *testing.T) {
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable(), Memory: 2 << 20})
+	w := dialWire(t, addr)
+	prepare := func(i int) string {
+		return fmt.Sprintf("PREPARE s%d AS SELECT raftable('k'), '%s'", i, strings.Repeat("x", 20_000))
+	}
+	n := 0
+	for !strings.Contains(w.ask(prepare(n)), "53200") {
+		n++
+		if n == 1000 {
+			t.Fatal("the memory has no limit")
+		}
+	}
+	for i := range 8 {
+		w.expect(fmt.Sprint("DEALLOCATE s", i), "C DEALLOCATE")
+	}
+	if got := w.ask(prepare(n)); !strings.Contains(got, "C PREPARE") {
+		t.Errorf("after DEALLOCATE, PREPARE returns\n%s", got)
+	}
+}
+
+// TestFailedSweep checks that the client does not get the error of a sweep between transactions. In practice, the cause
+// is a short statement_timeout.
+func TestFailedSweep(t *testing.T) {
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
+	w := dialWire(t, addr)
+	w.expect("CREATE ROLE no_sweeps; REVOKE EXECUTE ON FUNCTION pg_cursor() FROM PUBLIC; SET ROLE no_sweeps", "C SET")
+	w.expect("PREPARE large AS SELECT raftable('k'), '"+strings.Repeat("x", sweepFloor)+"'", "C PREPARE")
+	w.expect("SELECT 1", "C SELECT 1")
+}
+
+// TestSweepBeforeVacuum makes a sweep due in a request group whose first statement must run outside a transaction.
+func TestSweepBeforeVacuum(t *testing.T) {
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
+	said := dialWire(t, addr).run(&script{lines: []string{
+		`> parse "large" "SELECT raftable('k'), '` + strings.Repeat("x", sweepFloor) + `'"`, `> parse "small" "SELECT 1, raftable('k')"`,
+		`> parse "" "VACUUM pg_am"`, `> bind "" ""`, `> execute ""`, "> sync", "> wait",
+	}})
+	if !slices.ContainsFunc(said, func(line string) bool { return strings.Contains(line, "C VACUUM") }) {
+		t.Errorf("VACUUM has not run:\n%.200q", said)
+	}
 }
