@@ -7,8 +7,8 @@ import (
 
 // OnShortage lets the writer ask for the memory of p. If p belongs to a generation that has been replaced, and the
 // writer has no space, it calls drop once, beginning with the oldest generation. drop must remove the caller's
-// references to p, to its iterators and to its keys and values. It runs on the writer's goroutine, so it must not block.
-// p stays valid for as long as it is referenced.
+// references to p, to its iterators and to its keys and values. It runs on the writer's goroutine, so it must not
+// block. p stays valid for as long as it is referenced.
 //
 // Call stop when p is no longer needed. It may be called repeatedly, and does not wait for a call of drop that the
 // writer is about to make. OnShortage has no effect outside of the writer's process.

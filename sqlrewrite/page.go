@@ -7,8 +7,8 @@ import (
 	pg_query "github.com/pganalyze/pg_query_go/v6"
 )
 
-// Page describes a SELECT that returns only the first rows of a list that match its conditions, all of which are in
-// Keys. PostgreSQL needs no further rows if Keys.Exact is true, and if it sorts the keys in byte order or not at all.
+// Page describes a SELECT that returns only the first matching rows of a list. Keys has its whole WHERE clause.
+// PostgreSQL needs no further rows if Keys.Exact is true, and if it sorts the keys in byte order or not at all.
 type Page struct {
 	// First has the LIMIT and the OFFSET, as in Value.First.
 	First [2]*Term
