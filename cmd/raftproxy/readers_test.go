@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -124,6 +126,36 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 		}
 		if !strings.Contains(err.Error(), "SQLSTATE 53200") {
 			t.Errorf("%s: %v", r.name, err)
+		}
+	}
+}
+
+// TestDownloadsDoNotStopWrites does not read a list and a backup while the table is replaced. All writes must succeed,
+// and both responses must be incomplete.
+func TestDownloadsDoNotStopWrites(t *testing.T) {
+	t.Parallel()
+	n := newCrowdedNode(t)
+	bodies := map[string]io.Reader{}
+	for _, path := range []string{"/v1/keys", "/v1/backup"} {
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.Admin+path, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer response.Body.Close()
+		bodies[path] = response.Body
+		if response.StatusCode != http.StatusOK {
+			t.Fatalf("%s: %s", path, response.Status)
+		}
+	}
+	n.fill(t, 3)
+	for path, body := range bodies {
+		waitForLog(t, n.Node, fmt.Sprintf(`"path":%q`, path))
+		if size, err := io.Copy(io.Discard, body); err == nil {
+			t.Errorf("%s seems complete after %d bytes", path, size)
 		}
 	}
 }

@@ -10,7 +10,6 @@ import (
 	"io/fs"
 	"net/http"
 	"strconv"
-	"time"
 	"unicode/utf16"
 	"unicode/utf8"
 
@@ -150,7 +149,8 @@ func (s *Server) backup(ctx context.Context, r *request) (any, error) {
 		return nil, err
 	}
 	r.w.Header().Set("Content-Type", "application/octet-stream")
-	stream := &streamWriter{ResponseWriter: r.w}
+	stream, done := s.streamTable(r)
+	defer done()
 	err := r.table.Backup(r.Context(), stream)
 	if err != nil {
 		s.o.Logger.Warn().Err(err).Msg("a backup was aborted")
@@ -159,19 +159,6 @@ func (s *Server) backup(ctx context.Context, r *request) (any, error) {
 		return responded{}, nil
 	}
 	return nil, err
-}
-
-// streamWriter extends the write deadline before each part of a long response. There is no limit for the whole
-// response.
-type streamWriter struct {
-	http.ResponseWriter
-	begun bool // the response can no longer be an error
-}
-
-func (s *streamWriter) Write(b []byte) (int, error) {
-	s.begun = true
-	_ = http.NewResponseController(s.ResponseWriter).SetWriteDeadline(time.Now().Add(responseTimeout))
-	return s.ResponseWriter.Write(b)
 }
 
 // Backup writes a backup of the whole table to w. Unless how is Local, the backup has all changes that were

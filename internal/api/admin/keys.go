@@ -108,13 +108,15 @@ func (s *Server) list(ctx context.Context, r *request) (any, error) {
 	if err := r.catchUpAll(ctx, s.o.Linearizable); err != nil {
 		return nil, err
 	}
+	stream, done := s.streamTable(r)
+	defer done()
 	next, err := r.table.List(nil)
 	if err != nil {
 		return nil, err
 	}
 	r.w.Header().Set("Content-Type", "application/json")
 	// The client detects an incomplete response by the missing end of the JSON.
-	_ = writeList(&streamWriter{ResponseWriter: r.w}, truncate, func(yield func(key, value []byte) bool) {
+	_ = writeList(stream, truncate, func(yield func(key, value []byte) bool) {
 		for key, value, ok := next(); ok && limit > 0; key, value, ok = next() {
 			if !bytes.HasPrefix(key, []byte(prefix)) {
 				continue

@@ -1,0 +1,80 @@
+package admin
+
+import (
+	"errors"
+	"net/http"
+	"sync"
+	"time"
+)
+
+// pictures is an optional interface of a Table; see cluster.Node.
+type pictures interface {
+	Picture() (interface {
+		Get(key []byte) (value []byte, found bool)
+		Range(from, to string) (next func() (key, value []byte, ok bool))
+	}, error)
+}
+
+// evictable is an optional interface of a picture; see shm.Picture.
+type evictable interface {
+	OnShortage(drop func()) (stop func())
+}
+
+var errEvicted = errors.New("the node needs the memory of this version of the table")
+
+// streamWriter extends the write deadline before each part of a long response. There is no limit for the whole
+// response.
+type streamWriter struct {
+	http.ResponseWriter
+	begun bool // the response can no longer be an error
+
+	mu  sync.Mutex
+	err error // if not nil, writes fail and the deadline no longer changes
+}
+
+// streamTable returns the writer for a response with the whole table. If the node needs the memory of the current
+// version of the table, all writes fail, including a blocked one. Call it before reading the table, and call done
+// before the handler returns.
+func (s *Server) streamTable(r *request) (stream *streamWriter, done func()) {
+	stream = &streamWriter{ResponseWriter: r.w}
+	stop := func() {}
+	if table, ok := r.table.(pictures); ok {
+		picture, _ := table.Picture() // after an error, the handler cannot read the table either
+		if picture, ok := picture.(evictable); ok {
+			client, path := r.RemoteAddr, r.URL.Path
+			stop = picture.OnShortage(func() {
+				s.o.Logger.Warn().Str("client", client).Str("path", path).Msg("memory is short, so an HTTP response with an old version of the table was aborted")
+				go stream.evict()
+			})
+		}
+	}
+	return stream, func() {
+		stop()
+		stream.mu.Lock()
+		defer stream.mu.Unlock()
+		stream.err = errors.New("the handler has returned")
+	}
+}
+
+func (s *streamWriter) evict() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.err == nil {
+		s.err = errEvicted
+		_ = http.NewResponseController(s.ResponseWriter).SetWriteDeadline(time.Now())
+	}
+}
+
+func (s *streamWriter) Write(b []byte) (int, error) {
+	s.mu.Lock()
+	err := s.err
+	if err == nil {
+		_ = http.NewResponseController(s.ResponseWriter).SetWriteDeadline(time.Now().Add(responseTimeout))
+	}
+	s.mu.Unlock()
+	if err != nil {
+		return 0, err
+	}
+	s.begun = true
+	return s.ResponseWriter.Write(b)
+}
