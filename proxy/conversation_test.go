@@ -108,8 +108,8 @@ func TestConversationsPostgres(t *testing.T) {
 	}
 }
 
-// TestForgottenPortal lets a query string with calls fail early, so that the server keeps a suspended portal. The client
-// must not get the portal's keys in place of its values.
+// TestForgottenPortal lets a query string with calls fail early, so that the server keeps a suspended portal. The
+// client must not get the portal's keys in place of its values.
 func TestForgottenPortal(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Socket(), Table: wiretest.NewTable()})
 	for _, text := range []string{"SELECT raftable($1)", "SELECT raftable(NULL, 'v')", "SELECT raftable('k'), nothing"} {

@@ -59,8 +59,8 @@ func (pl *planner) sweepIfDue() error {
 	return pl.sweep()
 }
 
-// reserveName reserves n bytes for a statement or portal. It sweeps before it fails with errNoMemory, because the client
-// may have made room with DEALLOCATE or CLOSE.
+// reserveName reserves n bytes for a statement or portal. It sweeps before it fails with errNoMemory, because the
+// client may have made room with DEALLOCATE or CLOSE.
 func (pl *planner) reserveName(n int) error {
 	x := pl.names
 	if x.memory.room(n) {
