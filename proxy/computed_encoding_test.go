@@ -17,6 +17,25 @@ type mediumTable struct{ *wiretest.Table }
 
 func (mediumTable) Bytes() int { return 2 * smallTable }
 
+// sessionInEncoding creates a database with an encoding, and connects a client that uses UTF-8 to it.
+func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *computedSession {
+	t.Helper()
+	if err := pgtest.Execute(t.Context(), pg.URL(), `CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding); err != nil {
+		t.Fatal(err)
+	}
+	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg.Database, cfg.RuntimeParams["client_encoding"] = encoding, "UTF8"
+	s := &computedSession{t: t}
+	if s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = s.Close(context.Background()) })
+	return s
+}
+
 // TestKeysOutsideClientEncoding: a key that the server cannot send to the client does not fail the statement. Nor does
 // a value that the database cannot store, unless the statement needs it.
 func TestKeysOutsideClientEncoding(t *testing.T) {
@@ -25,19 +44,7 @@ func TestKeysOutsideClientEncoding(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 	for _, encoding := range []string{"SQL_ASCII", "WIN1252"} {
 		table.Fill(map[string]string{"a": "1", "b": "é"}, nil)
-		if err := pgtest.Execute(t.Context(), pg.URL(), `CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding); err != nil {
-			t.Fatal(err)
-		}
-		cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
-		if err != nil {
-			t.Fatal(err)
-		}
-		cfg.Database, cfg.RuntimeParams["client_encoding"] = encoding, "UTF8"
-		s := &computedSession{t: t}
-		if s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg); err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = s.Close(context.Background()) })
+		s := sessionInEncoding(t, pg, addr, encoding)
 		expect := func(sql, want string) {
 			t.Helper()
 			r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read()
@@ -55,6 +62,35 @@ func TestKeysOutsideClientEncoding(t *testing.T) {
 		table.Put("other", "значение")
 		expect("SELECT raftable(k) FROM t WHERE length(k) = 1", "1,é")
 	}
+}
+
+// shortTable evicts each reader as soon as it has taken its picture.
+type shortTable struct{ mediumTable }
+
+func (t shortTable) Picture() (Picture, error) {
+	p, err := t.mediumTable.Picture()
+	return shortPicture{p}, err
+}
+
+type shortPicture struct{ Picture }
+
+func (shortPicture) OnShortage(drop func()) (stop func()) {
+	drop()
+	return func() {}
+}
+
+// TestWholeTableNeedsNoPicture: a statement whose server has received the whole table does not fail if memory is short.
+func TestWholeTableNeedsNoPicture(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), shortTable{mediumTable{wiretest.NewTable()}}
+	table.Put("a", "1")
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	s := sessionInEncoding(t, pg, addr, "SQL_ASCII")
+	const sql = "SELECT raftable(chr(n)) FROM generate_series(97, 97) n"
+	if r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read(); r.Err != nil || len(r.Rows) != 1 || string(r.Rows[0][0]) != "1" {
+		t.Fatalf("%q, %v", r.Rows, r.Err)
+	}
+	s.run(sql)
 }
 
 // TestEncodingChangesAfterBind: the keys and values of late gets are in the encoding that the client has at Execute.
