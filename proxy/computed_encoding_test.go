@@ -118,5 +118,9 @@ func TestEncodingChangesAfterBind(t *testing.T) {
 	}
 	w := start("97", "sync")
 	w.begin()
-	readRefusal(t, w.c, "C22P05\x00", "client_encoding has changed")
+	said := w.begin() // through the same buffer, which may already have the error
+	if len(said) != 2 || !strings.HasPrefix(said[0], `E S="FATAL" C="22P05"`) || !strings.Contains(said[0], "client_encoding has changed") ||
+		said[1] != "end: connection closed" {
+		t.Errorf("got %q, want FATAL 22P05 and the end of the session", said)
+	}
 }
