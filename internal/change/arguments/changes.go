@@ -1,0 +1,79 @@
+package arguments
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"unicode/utf8"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+const nothingSet = "This call set nothing."
+
+// Add returns the change that raftable_add() makes. ttl is in seconds; NULL means no lease. The table checks the limits
+// of a positive ttl. The change retains key.
+func Add(key, n, ttl []byte) (change.Change, *sqlstate.Error) {
+	amount, e := Integer(n)
+	switch {
+	case e != nil:
+		return change.Change{}, e
+	case key == nil:
+		return change.Change{}, NullKey
+	case amount == nil:
+		return change.Change{}, &sqlstate.Error{State: sqlstate.NullValueNotAllowed, Message: "raftable: the amount must not be NULL", Detail: nothingSet,
+			Hint: "Use coalesce(n, 0) to add nothing for NULL."}
+	}
+	c := change.Change{Kind: change.Add, Key: key, Amount: *amount}
+	if ttl == nil {
+		return c, nil
+	}
+	c.TTL, _ = Lease(ttl, nil)
+	if c.TTL <= 0 {
+		return change.Change{}, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: "raftable: the ttl is out of range", Detail: nothingSet,
+			Hint: "Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire."}
+	}
+	return c, nil
+}
+
+// CompareAndSetAll returns the change that raftable_cas_all() makes. Both arguments are JSON objects whose values are
+// strings or null. As in jsonb, the last of several equal keys counts. The pairs of the change are sorted by key.
+func CompareAndSetAll(expected, changes []byte) (change.Change, *sqlstate.Error) {
+	conditions, e := pairs("expected", expected)
+	if e != nil {
+		return change.Change{}, e
+	}
+	writes, e := pairs("changes", changes)
+	if e != nil {
+		return change.Change{}, e
+	}
+	return change.Change{Kind: change.CompareAndSetAll, Conditions: conditions, Writes: writes}, nil
+}
+
+// pairs parses a JSON object. name is the name of the parameter, for errors.
+func pairs(name string, text []byte) ([]change.Pair, *sqlstate.Error) {
+	const hint = `Pass an object such as '{"a": "1", "b": null}', or '{}' for no keys.`
+	if text == nil {
+		return nil, &sqlstate.Error{State: sqlstate.NullValueNotAllowed, Message: fmt.Sprintf("raftable: argument %q must not be NULL", name), Detail: nothingSet, Hint: hint}
+	}
+	var object map[string]json.RawMessage
+	// Unmarshal would replace invalid UTF-8 without an error.
+	if !utf8.Valid(text) || json.Unmarshal(text, &object) != nil || object == nil {
+		return nil, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("raftable: argument %q must be a JSON object", name), Detail: nothingSet, Hint: hint}
+	}
+	all := make([]change.Pair, len(object))
+	for i, key := range slices.Sorted(maps.Keys(object)) {
+		var value *string
+		if err := json.Unmarshal(object[key], &value); err != nil {
+			return nil, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("raftable: the value of key %.64q in argument %q must be a string or null", key, name),
+				Detail: nothingSet, Hint: "Cast the value to text, as in jsonb_build_object('port', 5432::text)."}
+		}
+		all[i].Key = []byte(key)
+		if value != nil {
+			all[i].Value = []byte(*value)
+		}
+	}
+	return all, nil
+}
