@@ -101,6 +101,9 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 			changes = value != "text" && value != "csv" && value != "binary"
 		case "delimiter", "quote", "escape":
 			changes = csv && len(value) == 1 && strings.Contains("abcdefghijklmnopqrstuvwxyz0123456789", value)
+			if value == "-" && t.function.op == OpAdd { // the sign of a negative sum would need an escape
+				return t.refuseSetIn("in COPY with these options", "Do not use a hyphen as DELIMITER, QUOTE or ESCAPE.")
+			}
 		}
 		if changes {
 			r := t.refuseSetIn("in COPY with these options", "Use FORMAT text, csv or binary, and do not use a lower-case letter or a digit as DELIMITER, QUOTE or ESCAPE.")

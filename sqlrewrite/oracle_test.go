@@ -194,8 +194,10 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 // compareRows runs a statement in PostgreSQL and on a map, and compares the results.
 func compareRows(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	table := map[string]string{"a": "1", "b": "", "A": "x y", "k": "v", "ключ": "(,\"\\"}
-	if slices.ContainsFunc(l.Columns, func(col Column) bool { return col.Op == OpSet && col.Args[0].Null || col.Op == OpLease }) {
-		return // the reference functions do not support a NULL key, and the map has no tokens
+	if slices.ContainsFunc(l.Columns, func(col Column) bool {
+		return col.Op == OpSet && col.Args[0].Null || col.Op == OpLease || col.Op == OpAdd
+	}) {
+		return // the reference functions do not support a NULL key, and the map has no tokens or sums
 	}
 	results, err := conn.Exec(context.Background(), fillSQL(table)).ReadAll()
 	if err == nil {

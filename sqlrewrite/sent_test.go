@@ -108,6 +108,7 @@ func TestTakes(t *testing.T) {
 		"raftable_lease(text, text, interval, bigint)": true, "raftable_lease(text, text, token => integer)": true, "raftable_lease(text, text, integer)": false,
 		"raftable_lock(unknown)": true, "raftable_lock(unknown, bigint)": false, "raftable_changes()": true, "raftable_changes(integer, text)": true,
 		"raftable_changes(prefix => unknown)": true, "raftable_changes(text)": false, "raftable_castle(text)": false,
+		"raftable_cas_all(jsonb, unknown)": true, "raftable_cas_all(text, text)": false, "raftable_add(text, integer, interval)": true, "raftable_add(text, text)": false,
 	} {
 		if got := AcceptsCall(signature); got != want {
 			t.Errorf("%s: %v", signature, got)

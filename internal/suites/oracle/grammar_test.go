@@ -501,8 +501,19 @@ func (g *grammar) conditional(columns bool) string {
 			return g.pick(g.constant(), g.pick(g.texts...), "upper("+g.pick(g.texts...)+")", "NULL")
 		}
 	}
+	object := func() string {
+		return g.pick("'{}'", `'{"c/1": null}'`, `'{"c/1": "x", "c/2": ""}'::jsonb`, "jsonb_build_object('c/"+end+", ("+text()+")::text)")
+	}
 	var call string
-	switch g.r.IntN(5) {
+	switch g.r.IntN(9) {
+	case 5:
+		call = g.function("_cas_all") + "(" + object() + ", " + object() + g.pick("", ", 1000") + ")"
+	case 6:
+		call = g.function("_cas_all") + "(changes => " + object() + ", expected => " + object() + ")"
+	case 7:
+		call = g.function("_add") + "('n/" + end + ", " + g.pick("1", "-7", "'3'", "-5000000000", "2::smallint") + g.pick("", "", ", '10s'", ", NULL, 1000") + ")"
+	case 8:
+		call = g.function("_add") + "(n => -coalesce(length(" + text() + "), 1), key => 'n/" + end + g.pick("", ", ttl => interval '1 min'") + ")"
 	case 0:
 		call = g.function("_cas") + "(value => " + text() + ", key => 'c/" + end + ", expected => " + text() + ")"
 	case 1, 2:

@@ -77,6 +77,69 @@ BEGIN
 	PERFORM harness.change($1, $3);
 	RETURN true;
 END $$;
+CREATE FUNCTION harness.check_limit(timeout_ms int) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+	IF $1 <= 0 THEN
+		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
+			DETAIL = 'This call set nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+	END IF;
+END $$;
+CREATE FUNCTION harness.check_object(name text, object jsonb) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+DECLARE
+	advice text := $h$Pass an object such as '{"a": "1", "b": null}', or '{}' for no keys.$h$;
+	wrong text;
+BEGIN
+	IF $2 IS NULL THEN
+		RAISE EXCEPTION 'raftable: argument "%" must not be NULL', $1 USING ERRCODE = '22004', DETAIL = 'This call set nothing.', HINT = advice;
+	ELSIF jsonb_typeof($2) <> 'object' THEN
+		RAISE EXCEPTION 'raftable: argument "%" must be a JSON object', $1 USING ERRCODE = '22023', DETAIL = 'This call set nothing.', HINT = advice;
+	END IF;
+	wrong := (SELECT min(e.key COLLATE "C") FROM jsonb_each($2) e WHERE jsonb_typeof(e.value) NOT IN ('string', 'null'));
+	IF wrong IS NOT NULL THEN
+		RAISE EXCEPTION 'raftable: the value of key "%" in argument "%" must be a string or null', wrong, $1 USING ERRCODE = '22023',
+			DETAIL = 'This call set nothing.', HINT = $h$Cast the value to text, as in jsonb_build_object('port', 5432::text).$h$;
+	END IF;
+END $$;
+CREATE FUNCTION public.raftable_cas_all(expected jsonb, changes jsonb, timeout_ms int DEFAULT NULL) RETURNS boolean
+	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+DECLARE
+	name varchar(64);
+	pair record;
+BEGIN
+	PERFORM harness.check_object('expected', $1), harness.check_object('changes', $2), harness.check_limit($3);
+	FOR name IN SELECT jsonb_object_keys($1 || $2) LOOP -- fails for a key that is too long
+	END LOOP;
+	IF EXISTS (SELECT FROM jsonb_each_text($1) e WHERE e.value IS DISTINCT FROM (SELECT r.value FROM harness.rows r WHERE r.key = e.key)) THEN
+		RETURN false;
+	END IF;
+	FOR pair IN SELECT * FROM jsonb_each_text($2) e ORDER BY e.key COLLATE "C" LOOP
+		PERFORM harness.change(pair.key, pair.value);
+	END LOOP;
+	RETURN true;
+END $$;
+CREATE FUNCTION public.raftable_add(key varchar(64), n bigint, ttl interval DEFAULT NULL, timeout_ms int DEFAULT NULL) RETURNS bigint
+	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+DECLARE
+	old text := (SELECT r.value FROM harness.rows r WHERE r.key = $1);
+	total bigint;
+BEGIN
+	IF $1 IS NULL THEN
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+	ELSIF $2 IS NULL THEN
+		RAISE EXCEPTION 'raftable: the amount must not be NULL' USING ERRCODE = '22004',
+			DETAIL = 'This call set nothing.', HINT = 'Use coalesce(n, 0) to add nothing for NULL.';
+	ELSIF extract(epoch FROM $3) <= 0 THEN
+		RAISE EXCEPTION 'raftable: the ttl is out of range' USING ERRCODE = '22023',
+			DETAIL = 'This call set nothing.', HINT = 'Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire.';
+	END IF;
+	PERFORM harness.check_limit($4);
+	IF extract(epoch FROM $3) < 2 THEN
+		RAISE EXCEPTION 'raftable: the lease is too short' USING ERRCODE = '22023';
+	END IF;
+	total := coalesce(old::bigint, 0) + $2;
+	PERFORM harness.change($1, total::text, old IS NULL AND $3 IS NOT NULL);
+	RETURN total;
+END $$;
 -- The time of a lease is never over here, nor in the tests' table.
 CREATE FUNCTION public.raftable_lease(key varchar(64), value text, ttl interval DEFAULT '10s', token bigint DEFAULT NULL) RETURNS bigint
 	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
