@@ -77,12 +77,13 @@ const FormatVersion = 1
 // snapshots. The first release has level 1. Level 2 adds roles, and level 3 a limit for the size of values. Level 4
 // adds transactions, spaces and leases. Unlike the lower levels, it begins with an entry of the log.
 // Level 5, which begins in the same way, adds the group's own records. Level 6 adds the history of the key-value store
-// for other interfaces than SQL, its quota, and the operations that etcd's API needs.
+// for other interfaces than SQL, its quota, and the operations that etcd's API needs. Level 7 adds OpAdd.
 const (
-	KnownLevel       = 6
+	KnownLevel       = 7
 	LevelTransaction = 4
 	LevelRecords     = 5
 	LevelHistory     = 6
+	LevelAdd         = 7
 )
 
 // Kind is the kind of a command.
@@ -116,6 +117,9 @@ const (
 	OpCheckpoint  Opcode = 7 // records the remaining time of a lease
 	OpLimit       Opcode = 8 // sets a limit, whose name is in the field key
 	OpCompact     Opcode = 9 // forgets the changes before a revision; since level 6
+	// OpAdd adds to the integer in a key of the table, which keeps its lease; since level 7. Like a condition, it reads
+	// the key before any operation is executed.
+	OpAdd Opcode = 10
 )
 
 // Limits for commands. They are part of the format, since all members must accept the same commands.

@@ -148,7 +148,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		}
 		for i := range *branch {
 			o := &(*branch)[i]
-			o.Op, o.Options = Opcode(d.known("operation", uint64(OpCompact))), Options(d.known("option", uint64(allOptions)))
+			o.Op, o.Options = Opcode(d.known("operation", uint64(OpAdd))), Options(d.known("option", uint64(allOptions)))
 			o.Space, o.Key, o.End = d.between()
 			o.Value, o.Lease, o.Renewal, o.Number = d.Bytes(MaxValue), d.Number(), d.Number(), d.Number()
 			switch o.Op {
@@ -157,6 +157,8 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 				d.transaction(o.Inner, depth+1, left)
 			case OpLimit:
 				d.limit(string(o.Key), o.Number)
+			case OpAdd:
+				d.Failed = d.Failed || o.Space != SpaceTable
 			}
 			d.Failed = d.Failed || o.Op == 0 || len(o.End) > 0 && (o.Op == OpSet || o.Space == SpaceTable) || o.Space == SpaceTable && o.Options&KeepValue != 0
 			if d.Failed || d.Unknown != nil {
@@ -175,7 +177,8 @@ const (
 	ExceedsQuota   Refusal = 1
 	LeaseNotFound  Refusal = 2 // since level 6, as the next one
 	KeyNotFound    Refusal = 3
-	UnknownRefusal Refusal = 4
+	NoSum          Refusal = 4 // Sum has failed for OpAdd; since level 7
+	UnknownRefusal Refusal = 5
 )
 
 // Outcome is the result of a command.
@@ -186,6 +189,7 @@ type Outcome struct {
 	// bit belongs to the transaction that was evaluated first.
 	Held     uint64
 	Revision uint64 // revision of the command's space after the command
+	Sum      int64  // result of the last OpAdd
 }
 
 // Holds reports whether the conditions of transaction i held.
@@ -260,6 +264,7 @@ type Operation struct {
 	Renewal uint64
 	// Number is the duration or the remaining time of the lease in milliseconds, the value of a limit, a revision, or the
 	// time at which a key was set. An existing lease keeps its duration if number is 0, which requires level 6.
+	// For OpAdd, it is the amount in two's complement.
 	Number uint64
 	Inner  *Txn
 

@@ -61,7 +61,7 @@ func TestEveryStateIsSaved(t *testing.T) {
 		}
 	}
 	for _, want := range []string{"refusal 1 in space 0", "refusal 1 in space 2", "refusal 2 in space 0", "refusal 3 in space 0",
-		"trimmed", "forgot the running transaction", "compacted", "learner", "version 1", "version 4"} {
+		"refusal 4 in space 0", "negative sum", "trimmed", "forgot the running transaction", "compacted", "learner", "version 1", "version 4"} {
 		if !reached[want] {
 			t.Errorf("no state has %q, only %q", want, slices.Sorted(maps.Keys(reached)))
 		}
@@ -73,6 +73,9 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 	for _, s := range m.sessions {
 		for _, o := range s.outcomes {
 			reached[fmt.Sprintf("refusal %d in space %d", o.Refused, o.Space)] = true
+			if o.Sum < 0 {
+				reached["negative sum"] = true
+			}
 		}
 	}
 	h := &m.spaces.history
@@ -142,7 +145,7 @@ func (l *randomLog) command() command.Command {
 	case n < 14:
 		return command.Command{Kind: command.KindRegister, Member: member, Origin: 1 + l.Uint64N(1<<40), Replaces: l.of.OriginOf(member.ID)}
 	case n < 18:
-		return command.Command{Kind: pick(l, command.KindSetMember, command.KindAddMember, command.KindSetRole, command.KindRemoveMember), Member: member}
+		return command.Command{Kind: pick(l, command.KindSetMember, command.KindAddMember, command.KindAddMember, command.KindSetRole, command.KindRemoveMember), Member: member}
 	case n < 22:
 		return command.Command{Kind: command.KindLimit, Txn: command.Txn{Then: []command.Operation{l.limit()}}}
 	}
@@ -212,6 +215,8 @@ func (l *randomLog) operations(depth int) (all []command.Operation) {
 	for range pick(l, 0, 1, 2, 3, 12) {
 		o := command.Operation{Op: command.OpSet, Space: l.space(), Key: l.key(), Lease: l.Uint64N(4)}
 		switch n := l.IntN(40); {
+		case n < 2 && l.of.Level() >= command.LevelAdd:
+			o = command.Operation{Op: command.OpAdd, Key: pick(l, l.key(), []byte("counter")), Number: pick(l, 1, l.Uint64())}
 		case n < 24:
 			o.Value, o.Options = l.value(), pick(l, 0, 0, command.KeepLease, command.WithGranted)
 			if o.Space == command.SpaceBytes && l.IntN(8) == 0 {

@@ -30,8 +30,10 @@ func (s *snapshotReader) sections(g *groupState) {
 		case sectionLimits:
 			g.limits.KVQuota = int64(s.uvarint())
 			s.require(g.limits.KVQuota > 0, "the quota of the etcd API is not positive")
+		case sectionSums:
+			s.sums(g.sessions)
 		default:
-			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionLimits})
+			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionSums})
 		}
 		s.check(s.size-start == length, "section %d has %d bytes instead of %d", number, s.size-start, length)
 	}
@@ -68,6 +70,18 @@ func (s *snapshotReader) outcomes(of map[uint64]*sessionState) {
 		before, ok := one.outcomes[seq]
 		s.require(ok && before == command.Outcome{}, "an outcome is not in the window")
 		one.outcomes[seq] = command.Outcome{Held: held, Revision: revision}
+	}
+}
+
+func (s *snapshotReader) sums(of map[uint64]*sessionState) {
+	one := of[s.uvarint()]
+	s.require(one != nil, "sums have no session")
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		seq, sum := one.low+s.uvarint(), int64(s.uvarint())
+		out, ok := one.outcomes[seq]
+		s.require(ok && out.Refused == command.NotRefused && out.Sum == 0 && sum != 0, "a sum is not valid")
+		out.Sum = sum
+		one.outcomes[seq] = out
 	}
 }
 

@@ -29,6 +29,8 @@ import (
 //	             distance of its sequence from the session's low-water mark, the reason, and the space whose
 //	             quota was exceeded. Without this section, all refusals are for the quota of the table
 //	7  limits    since level 6: the quota of SpaceBytes
+//	8  sums      of one session, since level 7: its origin and the number of outcomes with a sum other than 0; for
+//	             each the distance of its sequence from the session's low-water mark, and the sum in two's complement
 //
 // Empty sections are omitted. A backup contains no outcomes and no history, and neither leases nor keys of locks.
 const (
@@ -39,6 +41,7 @@ const (
 	sectionHistory  = 5
 	sectionRefusals = 6
 	sectionLimits   = 7
+	sectionSums     = 8
 )
 
 // sorted returns the sequences of the selected outcomes in ascending order.
@@ -110,6 +113,22 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 	}
 	if g.limits.KVQuota > 0 { // a restored group can have this limit before level 6
 		add(sectionLimits, func(out *snapshotWriter) { out.uvarint(uint64(g.limits.KVQuota)) })
+	}
+	g.sumSections(add)
+}
+
+// sumSections adds the sections that level 7 has introduced.
+func (g groupState) sumSections(add func(number uint64, write func(*snapshotWriter))) {
+	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
+		one := g.sessions[origin]
+		if seqs := one.sorted(func(o command.Outcome) bool { return o.Sum != 0 }); len(seqs) > 0 {
+			add(sectionSums, func(out *snapshotWriter) {
+				out.uvarints(origin, uint64(len(seqs)))
+				for _, seq := range seqs {
+					out.uvarints(seq-one.low, uint64(one.outcomes[seq].Sum))
+				}
+			})
+		}
 	}
 }
 

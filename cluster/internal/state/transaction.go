@@ -32,6 +32,9 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 	if missing := f.missing(chosen); missing != command.NotRefused {
 		return command.Outcome{Refused: missing}, nil
 	}
+	if !f.computeSums(chosen, &out) {
+		return command.Outcome{Refused: command.NoSum}, nil
+	}
 	if !f.allows(chosen) {
 		return command.Outcome{Refused: command.ExceedsQuota, Space: c.Space}, nil
 	}
@@ -87,6 +90,22 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 		f.calls.Found(c.Seq, found)
 	}
 	return out, nil
+}
+
+// computeSums replaces each OpAdd by the set of its result. It returns false if an addition is not possible.
+func (f *Machine) computeSums(chosen []*command.Operation, out *command.Outcome) bool {
+	for _, o := range chosen {
+		if o.Op != command.OpAdd {
+			continue
+		}
+		old, exists := f.w.Get(o.Key)
+		sum, err := command.Sum(old.Value, exists, int64(o.Number))
+		if err != nil {
+			return false
+		}
+		*o, out.Sum = command.SetSum(o.Key, sum), sum
+	}
+	return true
 }
 
 // missing returns a refusal if an operation with the option MustExist needs a key or a lease that does not exist.

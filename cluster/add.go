@@ -1,0 +1,75 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// The state machine computes sums. With a loop of compare-and-swap, the leader's clients would win every round, and
+// those of a distant member would starve.
+
+// errNoSum reports that the group has refused an addition because of the key's value.
+var errNoSum = errUnavailable("the value of the raftable key does not allow the addition", "", nil)
+
+// addTransaction returns the transaction for a change of the kind Add. Its condition holds if it creates a lease.
+func addTransaction(c *change.Change) command.Txn {
+	add := command.Operation{Op: command.OpAdd, Key: c.Key, Number: uint64(c.Amount)}
+	if c.TTL == 0 {
+		return command.Txn{Then: []command.Operation{add}}
+	}
+	grant := command.Operation{Op: command.OpGrant, Number: uint64(c.TTL.Milliseconds())}
+	create := command.SetSum(c.Key, c.Amount)
+	create.Options = command.WithGranted
+	return command.Txn{If: missing(c.Key), Then: []command.Operation{grant, create}, Else: []command.Operation{add}}
+}
+
+// add applies a change of the kind Add.
+func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Error) {
+	if err := t.proposer.begin(ctx, command.LevelAdd, 0); err != nil {
+		return change.Result{}, err
+	}
+	txn := addTransaction(c)
+	for {
+		out, err := t.transact(ctx, &txn)
+		if err == nil {
+			return changeResult(c, out)
+		}
+		if err != errNoSum {
+			return change.Result{}, err
+		}
+		// The message needs the value, which the outcome lacks. This replica has applied the refused command, so it has
+		// that value or a later one. If a later one allows the addition, it is safe to try again.
+		value, exists := t.reader.Get(nil, c.Key)
+		if _, cause := command.Sum(value, exists, c.Amount); cause != nil {
+			return change.Result{}, errSum(value, cause)
+		}
+	}
+}
+
+// maxQuoted is the number of bytes of a value that an error message contains.
+const maxQuoted = 1000
+
+// errSum returns PostgreSQL's error for an error of command.Sum.
+func errSum(value []byte, cause error) *Error {
+	quoted := `"` + string(value[:min(len(value), maxQuoted)])
+	if len(value) > maxQuoted {
+		quoted = strings.ToValidUTF8(quoted, "") + "..."
+	}
+	quoted += `"`
+	e := &Error{State: sqlstate.NumericValueOutOfRange, Detail: notApplied, Hint: "Set the key to an integer in the range of bigint, or delete it."}
+	switch {
+	case errors.Is(cause, command.ErrOverflow):
+		e.Message, e.Hint = "bigint out of range", "Add a smaller amount, or reset the key."
+	case errors.Is(cause, strconv.ErrRange):
+		e.Message = "value " + quoted + " is out of range for type bigint"
+	default:
+		e.State, e.Message = sqlstate.InvalidTextRepresentation, "invalid input syntax for type bigint: "+quoted
+	}
+	return e
+}

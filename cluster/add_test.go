@@ -1,0 +1,187 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
+)
+
+func addition(key string, amount int64) change.Change {
+	return change.Change{Kind: change.Add, Key: []byte(key), Amount: amount}
+}
+
+func mustChange(t testing.TB, n *Node, c change.Change) (r change.Result) {
+	t.Helper()
+	must(t, "a change", func(ctx context.Context) (err error) {
+		r, err = n.changeOne(ctx, c)
+		return err
+	})
+	return r
+}
+
+func mustAdd(t testing.TB, n *Node, key string, amount int64) int64 {
+	t.Helper()
+	return mustChange(t, n, addition(key, amount)).Sum
+}
+
+func TestAdd(t *testing.T) {
+	t.Parallel()
+	simulate(t, testAdd)
+}
+
+func testAdd(t *testing.T) {
+	g := startGroup(t, 3, func(c *Config) { c.test.proposeMore = 1 })
+	n, other := g.nodes[g.leader()%3+1], g.nodes[g.leader()]
+	if sum := mustAdd(t, n, "k", -7); sum != -7 {
+		t.Errorf("a missing key plus -7 is %d", sum)
+	}
+	long := strings.Repeat("x", maxQuoted-1)
+	for _, tc := range []struct {
+		value  string
+		amount int64
+		want   string // the sum, or the SQLSTATE and the message
+	}{
+		{"1", -1, "0"},
+		{" +007\n", 1, "8"},
+		{"-1", math.MinInt64 + 1, "-9223372036854775808"},
+		{"9223372036854775807", 0, "9223372036854775807"},
+		{"9223372036854775807", 1, "22003 bigint out of range"},
+		{"-1", math.MinInt64, "22003 bigint out of range"},
+		{"9223372036854775808", -1, `22003 value "9223372036854775808" is out of range for type bigint`},
+		{"", 1, `22P02 invalid input syntax for type bigint: ""`},
+		{"1.0", 1, `22P02 invalid input syntax for type bigint: "1.0"`},
+		{long + "ä", 1, `22P02 invalid input syntax for type bigint: "` + long + `..."`},
+	} {
+		mustSet(t, other, "k", tc.value) // n does not have this value yet
+		r, err := n.changeOne(patient(t), addition("k", tc.amount))
+		got, after := fmt.Sprint(r.Sum), fmt.Sprint(r.Sum)
+		if err != nil {
+			got, after = err.(*Error).State+" "+err.Error(), tc.value
+		}
+		if got != tc.want {
+			t.Errorf("%q plus %d: %s, want %s", tc.value, tc.amount, got, tc.want)
+		}
+		wantValue(t, n, "k", after)
+	}
+	_, err := n.changeOne(holder.With(patient(t), 9), addition("locked", 1))
+	wantWords(t, err, "lock was lost")
+	_, err = n.changeOne(patient(t), change.Change{Kind: 99, Key: []byte("unknown"), Value: []byte("v")})
+	wantWords(t, err, "unknown kind")
+	if got := g.agree(); len(got) != 1 {
+		t.Errorf("refused changes have set keys: %d exist", len(got))
+	}
+}
+
+// TestAddWithTTL checks that only the addition that creates a key determines when it expires.
+func TestAddWithTTL(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		n := startGroup(t, 1, nil).nodes[1]
+		add := func(key string, ttl time.Duration) int64 {
+			return mustChange(t, n, change.Change{Kind: change.Add, Key: []byte(key), Amount: 2, TTL: ttl}).Sum
+		}
+		sums := []int64{add("window", 4*time.Second), add("lasting", 0), add("lasting", MinLease)}
+		time.Sleep(3 * time.Second)
+		sums = append(sums, add("window", time.Hour), add("window", 0))
+		time.Sleep(3 * time.Second)
+		sums = append(sums, add("window", time.Hour), add("lasting", 0))
+		if got := fmt.Sprint(sums); got != "[2 2 4 4 6 2 6]" {
+			t.Errorf("the sums are %s", got)
+		}
+		for _, ttl := range []time.Duration{-time.Hour, MinLease - 1, MaxLease + 1} {
+			_, err := n.changeOne(patient(t), change.Change{Kind: change.Add, Key: []byte("k"), TTL: ttl})
+			wantCode(t, err, CodeInvalidValue)
+		}
+	})
+}
+
+// TestAddIsFair adds to one key through all members, one of which has a slow disk. Each client must be about as fast
+// as with plain sets, and each sum must occur once.
+func TestAddIsFair(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var slow atomic.Uint64
+		g := startGroup(t, 3, func(c *Config) {
+			number := c.Number
+			c.test.raft.Sync = func() {
+				time.Sleep(5 * time.Millisecond)
+				if slow.Load() == number {
+					time.Sleep(20 * time.Millisecond)
+				}
+			}
+		})
+		slow.Store(g.leader()%3 + 1)
+		mustAdd(t, g.nodes[1], "counter", 0)
+		var sums sync.Map
+		run := func(c change.Change) (calls [16]int) {
+			var wg sync.WaitGroup
+			ctx, end := patient(t), time.Now().Add(time.Second)
+			for i := range calls {
+				wg.Go(func() {
+					for ; time.Now().Before(end); calls[i]++ {
+						r, err := g.nodes[uint64(i%3+1)].changeOne(ctx, c)
+						if _, twice := sums.LoadOrStore(r.Sum, true); err != nil || twice && c.Kind == change.Add {
+							t.Errorf("sum %d: %s", r.Sum, describe(err))
+							return
+						}
+					}
+				})
+			}
+			wg.Wait()
+			return calls
+		}
+		sets, adds := run(change.Change{Key: []byte("k"), Value: []byte("v")}), run(addition("counter", 1))
+		total := 0
+		for i := range adds {
+			total += adds[i]
+			if 2*adds[i] < sets[i] {
+				t.Errorf("client %d has made %d additions, but %d sets", i, adds[i], sets[i])
+			}
+		}
+		if got := g.agree()["counter"]; got != fmt.Sprint(total) {
+			t.Errorf("the counter is %s after %d additions", got, total)
+		}
+	})
+}
+
+// TestAddNeedsAllMembers checks that a group with a member of an earlier version refuses additions, but not the other
+// changes of several keys.
+func TestAddNeedsAllMembers(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		g := startGroup(t, 3, nil)
+		old := g.leader()%3 + 1
+		n, id := g.nodes[g.leader()], g.nodes[old].id
+		g.stop(old)
+		time.Sleep(time.Second) // its last status message arrives
+		n.peers.receiveStatus(transport.Greeting{Number: old, ID: uint64(id), Text: statusMessage{Group: n.data.Identity().Group, Level: command.LevelHistory}.text()}, true)
+		results, err := n.ChangeAll(patient(t), []change.Change{{Kind: change.CompareAndSetAll, Writes: writesOf("a", "1")}, {Key: []byte("b")}, addition("a", 1), addition("a", 1)})
+		wantWords(t, err, "requires a newer version", fmt.Sprint("member ", old))
+		if len(results) != 2 || n.fsm.Level() != command.LevelTransaction {
+			t.Errorf("%d changes were applied, and the level is %d", len(results), n.fsm.Level())
+		}
+		wantValue(t, n, "a", "1")
+	})
+}
+
+// writesOf returns pairs for keys and values. The value "-" means nil.
+func writesOf(keysAndValues ...string) (all []change.Pair) {
+	for i := 0; i < len(keysAndValues); i += 2 {
+		p := change.Pair{Key: []byte(keysAndValues[i])}
+		if value := keysAndValues[i+1]; value != "-" {
+			p.Value = []byte(value)
+		}
+		all = append(all, p)
+	}
+	return all
+}
