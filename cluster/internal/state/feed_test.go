@@ -25,21 +25,21 @@ func TestChanges(t *testing.T) {
 	var all []change // from revision 101 on
 	revision := func() uint64 { return 100 + uint64(len(all)) }
 	forgotten := uint64(100)
-	for range 3000 {
+	for index := range uint64(3000) {
 		for range 1 + r.IntN(4) { // a batch, which is invisible until it is published
 			one := change{key: fmt.Appendf(nil, "key %d", r.IntN(100))}
 			switch r.IntN(5) {
 			case 0:
 				all = append(all, one)
-				c.add(revision(), &command.Operation{Op: command.OpDelete, Key: one.key})
+				c.add(index+1, revision(), &command.Operation{Op: command.OpDelete, Key: one.key})
 			case 1:
 				one.large = true
 				all = append(all, one)
-				c.add(revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: make([]byte, LargeValue)})
+				c.add(index+1, revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: make([]byte, LargeValue)})
 			default:
 				one.value = bytes.Repeat([]byte{'v'}, r.IntN(LargeValue))
 				all = append(all, one)
-				c.add(revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: one.value, Changed: revision(), Lease: 7})
+				c.add(index+1, revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: one.value, Changed: revision(), Lease: 7})
 			}
 		}
 		seen := uint64(0)
@@ -80,5 +80,37 @@ func TestChanges(t *testing.T) {
 	_, before := c.Changes(revision(), nil)
 	if _, now := c.Changes(5000000, nil); before || !now || c.Changed(t.Context(), revision()) != nil {
 		t.Error("the changes before the snapshot must be unknown, and those after it known")
+	}
+}
+
+// TestFeedKeepsCommandsWhole adds commands that are larger than a chapter. The latest two must be complete, and each
+// change must know whether its command has further changes with a prefix.
+func TestFeedKeepsCommandsWhole(t *testing.T) {
+	const size = 10_000
+	c := &Feed{size: 4 << 10}
+	c.begin(0)
+	for index := range uint64(5) {
+		for i := range uint64(size) {
+			c.add(index+1, index*size+i+1, &command.Operation{Op: command.OpSet, Key: fmt.Appendf(nil, "%d/%d", i%3, i), Value: []byte("v")})
+		}
+		c.publish((index + 1) * size)
+		since := (max(index, 1) - 1) * size
+		count := uint64(0)
+		until, whole := c.Changes(since, func(c *history.Change) bool {
+			i := count % size
+			count++
+			if c.More(nil) != (i < size-1) || c.More(c.Key[:2]) != (i < size-3) || string(c.Value) != "v" {
+				t.Fatalf("change %d is %q=%q, with more: %v, and with its prefix: %v", i, c.Key, c.Value, c.More(nil), c.More(c.Key[:2]))
+			}
+			return true
+		})
+		if !whole || until != c.Revision() || count != until-since {
+			t.Fatalf("%d changes from %d to %d, complete: %v", count, since, until, whole)
+		}
+		if since > 0 {
+			if _, whole := c.Changes(since-1, func(*history.Change) bool { return true }); whole {
+				t.Errorf("a part of the command before revision %d is left", since)
+			}
+		}
 	}
 }

@@ -414,7 +414,7 @@ func (f *Machine) putOnce(index uint64, o *command.Operation) error {
 		err = f.w.Put(index, o.Key, o.Value, shm.Note{Changed: o.Changed, Token: o.Lease})
 	}
 	if existed && err == nil {
-		f.changes.add(f.w.Stats().Revision, o)
+		f.changes.add(index, f.w.Stats().Revision, o)
 	}
 	return err
 }

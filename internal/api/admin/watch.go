@@ -16,7 +16,8 @@ import (
 // watch streams the changes of keys that begin with a prefix. It begins with the next change, or after a given
 // revision. Each time the node becomes stale, the client gets one line that reports it.
 func (s *Server) watch(limited context.Context, r *request) (any, error) {
-	prefix, _ := r.text("prefix")
+	text, _ := r.text("prefix")
+	prefix := []byte(text)
 	table, lost := r.table, false
 	at := r.number("since", "a revision", 64, table.Revision())
 	if err := r.check(); err != nil {
@@ -53,8 +54,8 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 			return responded{}, nil
 		}
 		until, whole := table.Changes(at, func(c *history.Change) bool {
-			if bytes.HasPrefix(c.Key, []byte(prefix)) {
-				out = append(jsonline.AppendChange(out, c), '\n')
+			if bytes.HasPrefix(c.Key, prefix) {
+				out = append(jsonline.AppendChange(out, c, prefix), '\n')
 			}
 			return len(out) < watchBytes
 		})

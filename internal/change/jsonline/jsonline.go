@@ -12,22 +12,26 @@ import (
 // notification.
 const maxChange = 7999
 
-// AppendChange appends a change to the table in ASCII. It omits a value that would make the line too long.
-func AppendChange(dst []byte, c *history.Change) []byte {
-	begin := len(dst)
+// AppendChange appends a change to the table in ASCII, for a watcher of the keys with a prefix. It omits a value that
+// would make the line too long.
+func AppendChange(dst []byte, c *history.Change, prefix []byte) []byte {
+	begin, end := len(dst), "}"
+	if c.More(prefix) {
+		end = `,"more":true}`
+	}
 	dst = strconv.AppendUint(append(dst, `{"revision":`...), c.Revision, 10)
 	dst = AppendText(append(dst, `,"key":`...), c.Key, true)
 	short := len(dst)
 	switch {
 	case c.Value != nil:
-		dst = append(AppendText(append(dst, `,"value":`...), c.Value, true), '}')
+		dst = AppendText(append(dst, `,"value":`...), c.Value, true)
 	case !c.Large:
-		return append(dst, `,"value":null}`...)
+		return append(append(dst, `,"value":null`...), end...)
 	}
-	if c.Large || len(dst)-begin > maxChange {
-		dst = append(dst[:short], `,"large":true}`...)
+	if c.Large || len(dst)-begin+len(end) > maxChange {
+		dst = append(dst[:short], `,"large":true`...)
 	}
-	return dst
+	return append(dst, end...)
 }
 
 // AppendText appends UTF-8 text as a JSON string. If ascii is set, it escapes all other characters.
