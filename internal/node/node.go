@@ -340,13 +340,17 @@ func (n *node) handOver() {
 	n.table.Load().HandOver(ctx)
 }
 
-// drain waits until the sessions have ended, or until drain-timeout has elapsed. A second SIGTERM or SIGINT closes them
-// immediately.
+// drain waits until the sessions have ended and the writes of their commits are applied, or until drain-timeout has
+// elapsed. A second SIGTERM or SIGINT ends the wait immediately.
 func (n *node) drain(signals <-chan os.Signal) {
 	ctx, cancel := context.WithTimeout(context.Background(), n.settings.DrainTimeout)
 	defer cancel()
 	done := make(chan error, 1)
-	go func() { done <- n.proxy.Shutdown(ctx) }()
+	go func() {
+		err := n.proxy.Shutdown(ctx)
+		n.drainCommits(ctx)
+		done <- err
+	}()
 	for {
 		select {
 		case sig := <-signals:
@@ -360,6 +364,17 @@ func (n *node) drain(signals <-chan os.Signal) {
 			}
 			return
 		}
+	}
+}
+
+// drainCommits waits for the writes of committed transactions. The local socket stays open during the first wait, since
+// PostgreSQL may still commit transactions that use the extension.
+func (n *node) drainCommits(ctx context.Context) {
+	table := n.table.Load()
+	table.AwaitCommits(ctx)
+	if n.local != nil {
+		n.local.Close()
+		table.AwaitCommits(ctx)
 	}
 }
 

@@ -162,6 +162,9 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.", boolValue(!now.EtcdBlocked))
 	}
 	put("sets_in_flight", "Sets and deletes on this node that are waiting for the group.", float64(s.InFlight))
+	put("commits_pending", "Committed transactions whose raftable_on_commit() writes this node is trying to apply.", float64(s.PendingCommits))
+	put("commits_overdue", "Pending commits whose clients have stopped waiting.", float64(s.OverdueCommits))
+	put("commits_lost_total", "Committed transactions whose raftable_on_commit() writes have failed permanently.", float64(s.LostCommits))
 	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))

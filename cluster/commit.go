@@ -1,0 +1,221 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
+)
+
+var _ change.Committer = (*Node)(nil)
+
+// commits applies the writes of transactions that have committed in PostgreSQL. Their clients cannot repeat the writes,
+// so the node keeps trying when the caller has stopped waiting.
+type commits struct {
+	log   zerolog.Logger
+	table *table
+
+	mu      sync.Mutex
+	pending map[*pendingCommit]struct{}
+	lost    uint64
+}
+
+// pendingCommit is a call of Commit whose writes are neither applied nor lost yet.
+type pendingCommit struct {
+	writes  []change.Pair
+	overdue bool          // the caller has stopped waiting; commits.mu protects it
+	done    chan struct{} // closed when err is set
+	err     *Error
+}
+
+// CheckCommit returns an *Error if Commit would not apply writes promptly now. It first waits for the overdue writes of
+// earlier calls of Commit, so that a client's transactions write in order. If it returns nil, this node's replica is up
+// to date, as after Barrier. It changes nothing.
+func (cs *commits) CheckCommit(ctx context.Context, writes []change.Pair) error {
+	t := cs.table
+	if err := cs.checkValid(writes); err != nil {
+		return err
+	}
+	if free := t.proposer.space.now(); free < freeForSets {
+		return errDiskFull(free)
+	}
+	if err := t.ready.fault(); err != nil {
+		return t.ready.errAtFault(err)
+	}
+	if err := t.Barrier(ctx); err != nil {
+		return err
+	}
+	if !awaitCommits(ctx, cs.list(true)) {
+		return errBehindOverdue(whyEnded(ctx))
+	}
+	return asError(t.capacity.checkAll(writes))
+}
+
+func (cs *commits) checkValid(writes []change.Pair) *Error {
+	if !change.Fit(writes) {
+		return change.ErrTooManyWrites
+	}
+	if err := cs.table.ready.available(); err != nil {
+		return err
+	}
+	return cs.table.checkWrites(writes)
+}
+
+// Commit applies the writes of a committed transaction as one change, at most once. It returns when this node has
+// applied them, or with the *Error for which they have failed permanently. If ctx ends first, it returns a warning with
+// SQLSTATE 01000, and keeps trying until the node is closed. It retains writes, and does not check access rules.
+//
+// Unless holderID is 0, the writes fail if that holder has lost its locks. Commit releases the locks when the writes
+// are applied or have failed.
+func (cs *commits) Commit(ctx context.Context, writes []change.Pair, holderID uint64) error {
+	c := &pendingCommit{writes: writes, done: make(chan struct{})}
+	cs.mu.Lock()
+	cs.pending[c] = struct{}{}
+	cs.mu.Unlock()
+	go func() {
+		err := cs.apply(writes, holderID)
+		if holderID != 0 {
+			cs.table.locks.Unlock(holderID)
+		}
+		cs.finish(c, err)
+	}()
+	select {
+	case <-c.done:
+	case <-ctx.Done():
+		if cs.markOverdue(c) {
+			return change.ErrOverdue
+		}
+	}
+	return asError(c.err)
+}
+
+// apply proposes writes until they are applied or have failed permanently.
+//
+// An attempt has no deadline. So it ends with an unknown outcome only if the node stops or its session ends, and apply
+// repeats only attempts that certainly had no effect.
+func (cs *commits) apply(writes []change.Pair, holderID uint64) *Error {
+	if len(writes) == 0 {
+		return nil
+	}
+	t := cs.table
+	if err := cs.checkValid(writes); err != nil {
+		return err
+	}
+	if err := t.capacity.checkAll(writes); err != nil {
+		return err
+	}
+	ctx, ops := holder.With(context.Background(), holderID), plainWrites(writes)
+	for {
+		err := t.write(ctx, ops)
+		if err == nil || !cs.transient(err) {
+			return err
+		}
+		select {
+		case <-time.After(t.proposer.retryPause()):
+		case <-t.proposer.closing:
+			return t.proposer.errNotProposed(raft.ErrClosed)
+		}
+	}
+}
+
+// transient reports whether a write that has failed with err had no effect, and may succeed later.
+func (cs *commits) transient(err *Error) bool {
+	if errors.Is(err, errLocksLost) || cs.table.proposer.sess.ended() != nil || cs.table.fsm.Halted() != nil {
+		return false
+	}
+	return err.State == CodeUnavailable || err.State == CodeTooMuchInFlight || err.State == CodeDiskFull
+}
+
+// markOverdue records that the caller has stopped waiting. It returns false if the commit has finished.
+func (cs *commits) markOverdue(c *pendingCommit) bool {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if _, pending := cs.pending[c]; !pending {
+		return false
+	}
+	c.overdue = true
+	c.describe(cs.log.Warn()).Msg("the writes of a committed transaction are overdue: this node keeps trying")
+	return true
+}
+
+// finish records the result of a commit.
+func (cs *commits) finish(c *pendingCommit, err *Error) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	switch {
+	case err != nil:
+		cs.lost++
+		c.describe(cs.log.Error()).Str("sqlstate", err.State).Str("reason", err.Message).Bool("outcome_unknown", err.Unknown()).
+			Msg("the writes of a committed transaction are lost: check the keys, and set them again")
+	case c.overdue:
+		c.describe(cs.log.Info()).Msg("the overdue writes of a committed transaction were applied")
+	}
+	delete(cs.pending, c)
+	c.err = err
+	close(c.done)
+}
+
+// loggedKeys is the number of keys that a log line names.
+const loggedKeys = 10
+
+// describe adds the number of writes and the first keys to a log line.
+func (c *pendingCommit) describe(line *zerolog.Event) *zerolog.Event {
+	var keys []string
+	for _, w := range c.writes[:min(len(c.writes), loggedKeys)] {
+		keys = append(keys, string(w.Key))
+	}
+	return line.Int("writes", len(c.writes)).Strs("keys", keys)
+}
+
+// AwaitCommits returns when the writes of all earlier calls of Commit are applied or lost, or when ctx ends.
+func (cs *commits) AwaitCommits(ctx context.Context) { awaitCommits(ctx, cs.list(false)) }
+
+// list returns the pending commits, or only those that are overdue.
+func (cs *commits) list(onlyOverdue bool) (found []*pendingCommit) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	for c := range cs.pending {
+		if c.overdue || !onlyOverdue {
+			found = append(found, c)
+		}
+	}
+	return found
+}
+
+// awaitCommits reports whether all commits have finished before ctx has ended.
+func awaitCommits(ctx context.Context, all []*pendingCommit) bool {
+	for _, c := range all {
+		select {
+		case <-c.done:
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
+}
+
+// counts returns the number of commits that are pending, that are overdue among these, and that were lost.
+func (cs *commits) counts() (pending, overdue int, lost uint64) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	for c := range cs.pending {
+		if c.overdue {
+			overdue++
+		}
+	}
+	return len(cs.pending), overdue, cs.lost
+}
+
+func errBehindOverdue(cause error) *Error {
+	if errors.Is(cause, context.Canceled) {
+		return errCancelled(cause)
+	}
+	return errUnavailable("the raftable writes of an earlier transaction are overdue on this node",
+		"Roll back, and retry the transaction later. Check raftproxy status.", cause)
+}
