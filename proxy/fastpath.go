@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"bytes"
 	"encoding/binary"
 	"slices"
 	"strconv"
@@ -9,15 +8,13 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change/arguments"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
-	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
-	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
 // fastPath answers request groups that need nothing but the table: a Query, or the messages of an extended query
 // up to their Sync. All messages must have arrived, and no response may be pending. The fast path checks all of
 // them before it runs anything. If in doubt, it forwards them: the server can run every such statement, too, because
 // the proxy inserts the values from the table. With Config.NoShortcut, the server runs all of them, and a client sees
-// no difference.
+// no difference. Consecutive statements that only set keys are also answered in the middle of a group; see sets.go.
 //
 // After an extended query, only the fast path has the client's unnamed statement and, in a transaction, its unnamed
 // portal. The server gets them when a message needs them: see extended.sendUnnamed.
@@ -35,16 +32,13 @@ type fastPath struct {
 	interrupted *sqlstate.Error
 
 	cursor cursor             // for the current statement
-	steps  []step             // used by requestGroup
-	bound  pgwire.BindMessage // used by bindHere and extended.bindRewritten
+	steps  []step             // used by scan
+	bound  pgwire.BindMessage // used by message and extended.bindRewritten
 }
 
-const (
-	maxSteps = 500 // limits the number of messages in a request group
-	// maxWaits limits how often the fast path waits for the rest of a request group. After each wait, it parses the
-	// group from the beginning.
-	maxWaits = 20
-)
+// maxWaits limits how often the fast path waits for the rest of a request group. After each wait, it scans the group
+// from the beginning.
+const maxWaits = 20
 
 // forgetBind drops the reference to the last Bind.
 func (fp *fastPath) forgetBind() { fp.bound = pgwire.BindMessage{} }
@@ -66,184 +60,111 @@ func (fp *fastPath) begins(typ byte, msg []byte, call bool) bool {
 	return false
 }
 
-// try answers the request group at the beginning of b. If that is not possible, the group is
-// forwarded. If the group is incomplete, the decision says how much data is needed.
+// try answers the messages at the beginning of b: a request group, or several statements that only set keys. If that is
+// not possible, the first message is forwarded. If the group is incomplete, the decision says how much data is needed.
+// An error for the client concerns a request group whose Sync has not been processed yet.
 func (fp *fastPath) try(b []byte) (decision, error) {
 	waits := fp.waits
 	fp.waits = 0
-	if fp.s.shared.cfg.NoShortcut || fp.up.unsynced || fp.up.pending() || !fp.up.atRest() {
+	if fp.s.shared.cfg.NoShortcut {
 		return forwarded, nil
 	}
-	size, whole := fp.requestGroup(b)
+	sc := scan{fp: fp, midGroup: fp.up.unsynced || fp.up.pending() || !fp.up.atRest()}
+	if sc.midGroup {
+		if ok, err := fp.awaitForSets(b); !ok {
+			return forwarded, err
+		}
+		sc.midGroup = fp.up.unsynced || fp.s.pending.open
+	}
+	sc.read(b)
 	defer func() { clear(fp.steps) }() // the steps refer to the received data
 	fp.s.Work(messageWork * len(fp.steps))
-	if size > 0 && !whole && waits < maxWaits {
+	switch {
+	case sc.whole > 0:
+		return fp.answerGroups(fp.steps[:sc.whole])
+	case sc.needed > 0 && waits < maxWaits:
 		fp.waits = waits + 1
-		return decision{needed: size}, nil
+		return decision{needed: sc.needed}, nil
+	case sc.run > 0 && fp.interrupted == nil && !fp.up.replicates:
+		return decision{consumed: fp.steps[sc.run-1].end}, fp.answerRun(fp.steps[:sc.run])
 	}
-	if size == 0 || !whole {
-		return forwarded, nil
-	}
-	answered := decision{consumed: size}
-	local, err := localPortal{}, error(nil)
-	for i := range fp.steps {
-		if err = fp.message(&fp.steps[i], &local); err != nil {
-			break
+	return forwarded, nil
+}
+
+// awaitForSets waits for the pending responses if b may begin with statements that only set keys, and reports whether
+// they can then run. The server's path would wait for these responses, too.
+func (fp *fastPath) awaitForSets(b []byte) (ok bool, err error) {
+	if typ, size := pgwire.Header(b); typ == pgwire.Bind {
+		if _, p, _ := fp.names.lookUp(typ, b[pgwire.HeaderSize:size]); !p.query.onlySets {
+			return false, nil
 		}
+	}
+	state, err := fp.up.awaitResponses()
+	return err == nil && state == serverIdle && fp.up.tx.status != pgwire.Failed, err
+}
+
+// answerGroups answers whole request groups. It stops after a group that has made the transaction fail.
+func (fp *fastPath) answerGroups(steps []step) (decision, error) {
+	for {
+		local, err := fp.answerSteps(steps)
+		last := slices.IndexFunc(steps, func(s step) bool { return s.typ == pgwire.Sync })
+		answered := decision{consumed: steps[last].end}
+		if err != nil {
+			e, fatal := asPgError(err)
+			if fatal != nil {
+				return answered, fatal
+			}
+			if err := fp.up.failTransaction(); err != nil {
+				return answered, err
+			}
+			fp.down.addError(e)
+		}
+		status := fp.up.tx.status
+		if status == pgwire.Idle {
+			fp.names.removeLocalPortal()
+		} else if local.stmt != nil {
+			fp.names.keepPortal(local, *fp.up.tx)
+		}
+		steps = steps[last+1:]
+		if len(steps) == 0 || status == pgwire.Failed {
+			return answered, fp.down.finishQuery()
+		}
+		fp.down.putBuffer(pgwire.AppendReady(fp.down.takeBuffer(), status))
+		if err := fp.down.flushLong(); err != nil {
+			return answered, err
+		}
+	}
+}
+
+// answerRun answers statements that only set keys, in a request group of which the server gets the other messages.
+func (fp *fastPath) answerRun(steps []step) error {
+	if err := fp.up.askSettings(); err != nil {
+		return err
+	}
+	local, err := fp.answerSteps(steps)
+	if err != nil {
+		return err
+	}
+	fp.names.keepPortal(local, *fp.up.tx)
+	if !fp.up.unsynced { // the session must not count as idle before the client's Sync
+		fp.up.queue(closeNothing, pgwire.Close|quiet, nil)
+	}
+	return nil
+}
+
+// answerSteps answers the steps before the first Sync, until one of them fails. It returns the unnamed portal that they
+// leave.
+func (fp *fastPath) answerSteps(steps []step) (local localPortal, err error) {
+	for i := 0; i < len(steps) && steps[i].typ != pgwire.Sync && err == nil; i++ {
+		if steps[i].typ == pgwire.Execute {
+			fp.stepsAhead(steps[i:])
+		}
+		err = fp.message(&steps[i], &local)
 	}
 	fp.cursor.close(&fp.names.memory)
 	fp.cursor.shrink()
-	if err != nil {
-		e, fatal := asPgError(err)
-		if fatal != nil {
-			return answered, fatal
-		}
-		if err := fp.up.failTransaction(); err != nil {
-			return answered, err
-		}
-		fp.down.addError(e)
-	}
 	fp.s.tally.answered++
-	if x := fp.names; fp.s.pending.tx.status == pgwire.Idle {
-		x.removeLocalPortal()
-	} else if local.stmt != nil {
-		x.keepPortal(local, *fp.up.tx)
-	}
-	return answered, fp.down.finishQuery()
-}
-
-// step is a message in a request group.
-type step struct {
-	typ  byte
-	body []byte
-	stmt *prepared // the statement that the message prepares, binds or describes
-}
-
-// requestGroup parses the request group at the beginning of b into steps, and returns its size. It
-// returns 0 if the table cannot answer the group. If the group is incomplete, whole is false, and
-// size is the amount of data needed to continue.
-func (fp *fastPath) requestGroup(b []byte) (size int, whole bool) {
-	fp.steps = fp.steps[:0]
-	unnamed := fp.names.stmts[""]
-	bound, run, flushed := false, false, false
-	for {
-		if size > netloop.BufferSize && fp.up.tx.status != pgwire.Idle || len(fp.steps) == maxSteps {
-			// In a transaction, the fast path would have to keep a large portal. A group with many messages takes too
-			// long to parse again after each wait.
-			return 0, false
-		}
-		if len(b)-size < pgwire.HeaderSize {
-			return fp.incomplete(size+pgwire.HeaderSize, flushed)
-		}
-		typ, n := pgwire.Header(b[size:])
-		if n < pgwire.HeaderSize || typ == pgwire.Parse && n > fp.s.shared.cfg.InspectLimit {
-			return 0, false
-		}
-		if n > len(b)-size {
-			return fp.incomplete(size+n, flushed)
-		}
-		s := step{typ: typ, body: b[size+pgwire.HeaderSize : size+n]}
-		size += n
-		switch typ {
-		case pgwire.Sync:
-			if n != pgwire.HeaderSize || bound && !run && fp.up.tx.status != pgwire.Idle {
-				// The client may execute the portal later. Until then, the fast path would have to keep the current
-				// values, and to close the portal after a ROLLBACK TO an earlier savepoint.
-				return 0, false
-			}
-			return size, true
-		case pgwire.Flush:
-			flushed = true
-			continue
-		case pgwire.Parse:
-			if size > n && !sqlrewrite.Mentions(s.body) { // the first message was searched before
-				return 0, false
-			}
-			unnamed = fp.parseUnnamed(s.body)
-			s.stmt = unnamed
-		case pgwire.Bind:
-			portal, rest, _ := bytes.Cut(s.body, []byte{0})
-			name, _, ok := bytes.Cut(rest, []byte{0})
-			if !ok || len(portal) > 0 {
-				return 0, false
-			}
-			s.stmt, bound, run = fp.findStatement(name, unnamed), true, false
-		case pgwire.Describe, pgwire.Close:
-			kind, name, ok := pgwire.Target(s.body)
-			switch {
-			case !ok, typ == pgwire.Close && len(name) > 0, kind == pgwire.Portal && (len(name) > 0 || !bound):
-				return 0, false
-			case typ == pgwire.Close && kind == pgwire.Portal:
-				bound = false
-			case typ == pgwire.Close:
-				unnamed = nil
-			case kind == pgwire.Statement:
-				s.stmt = fp.findStatement(name, unnamed)
-			}
-			if typ == pgwire.Close || kind == pgwire.Portal {
-				fp.steps = append(fp.steps, s)
-				continue
-			}
-		case pgwire.Execute:
-			if !bound || len(s.body) != 5 || s.body[0] != 0 || fp.up.tx.status != pgwire.Idle && [4]byte(s.body[1:]) != [4]byte{} {
-				return 0, false // in a transaction, the client may fetch more rows later
-			}
-			run = true
-			fp.steps = append(fp.steps, s)
-			continue
-		default:
-			return 0, false
-		}
-		if s.stmt == nil || s.stmt.query == nil {
-			return 0, false
-		}
-		fp.steps = append(fp.steps, s)
-	}
-}
-
-// incomplete returns the result of requestGroup for an incomplete group. After a Flush, the client
-// waits for responses before it sends the rest, so the group must go to the server.
-func (fp *fastPath) incomplete(size int, flushed bool) (int, bool) {
-	if flushed || size > maxBind {
-		return 0, false
-	}
-	return size, false
-}
-
-// parseUnnamed returns the unnamed statement for the body of a Parse, or nil if the table cannot answer it.
-func (fp *fastPath) parseUnnamed(body []byte) *prepared {
-	text, rest, ok := bytes.Cut(body[min(1, len(body)):], []byte{0})
-	if !ok || body[0] != 0 {
-		return nil
-	}
-	declared, ok := pgwire.ParameterTypes(rest)
-	if !ok {
-		return nil
-	}
-	prog := fp.plans.declaredProgram(text, declared)
-	if prog.interrupted {
-		fp.interrupted = prog.statements[0].refusal
-	}
-	if !prog.fromTable || len(prog.statements) != 1 || prog.statements[0].query == nil {
-		return nil
-	}
-	if p := fp.names.stmts[""]; p != nil && p.query == prog.statements[0].query && p.rewritten == nil && slices.Equal(p.declared, declared) {
-		return p // the client has prepared the same statement again
-	}
-	return newPrepared(prog, declared, fp.up.settings.standardConformingStrings)
-}
-
-// findStatement returns the statement that a message refers to, or nil if the server may have
-// deallocated it. unnamed is the unnamed statement at this point of the group.
-func (fp *fastPath) findStatement(name []byte, unnamed *prepared) *prepared {
-	if len(name) == 0 {
-		return unnamed
-	}
-	p := fp.names.stmt(name)
-	if p == nil || p.drops != fp.s.pending.drops {
-		return nil
-	}
-	return p
+	return local, err
 }
 
 // message answers one message. local is the current unnamed portal.
@@ -256,7 +177,8 @@ func (fp *fastPath) message(s *step, local *localPortal) error {
 	case pgwire.Bind:
 		*local = localPortal{stmt: s.stmt, bind: s.body}
 		x.dropUnnamedPortal(fp.up.serverUnnamed)
-		if err := fp.bindHere(s); err != nil {
+		fp.cursor.close(&fp.names.memory)
+		if err := fp.bind(&fp.cursor, &fp.bound, s); err != nil {
 			*local = localPortal{}
 			return err
 		}
@@ -269,6 +191,7 @@ func (fp *fastPath) message(s *step, local *localPortal) error {
 		fp.down.putBuffer(s.stmt.appendDescription(fp.down.takeBuffer(), fp.up.settings))
 		return fp.down.flushLong()
 	case pgwire.Execute:
+		fp.cursor.outcome = s.outcome
 		return fp.executeHere(int(binary.BigEndian.Uint32(s.body[1:])))
 	case pgwire.Close:
 		if s.body[0] == pgwire.Portal {
@@ -281,9 +204,8 @@ func (fp *fastPath) message(s *step, local *localPortal) error {
 	return nil
 }
 
-// bindHere prepares the cursor for a statement with the parameters of a Bind.
-func (fp *fastPath) bindHere(s *step) error {
-	m := &fp.bound
+// bind prepares a cursor for a statement with the parameters of a Bind, which it decodes into m.
+func (fp *fastPath) bind(c *cursor, m *pgwire.BindMessage, s *step) error {
 	if !m.Decode(s.body) {
 		return errMalformed()
 	}
@@ -295,10 +217,9 @@ func (fp *fastPath) bindHere(s *step) error {
 		return &sqlstate.Error{State: sqlstate.ProtocolViolation, Message: "bind message has " + itoa(n) +
 			" result formats but query has " + itoa(len(p.query.Columns)) + " columns"}
 	}
-	fp.cursor.close(&fp.names.memory)
-	fp.cursor.reset(p.query)
-	fp.cursor.formats = m.ResultFormats
-	if e := fp.cursor.bind(m, p); e != nil {
+	c.reset(p.query)
+	c.formats = m.ResultFormats
+	if e := c.bind(m, p); e != nil {
 		return e
 	}
 	return nil

@@ -36,26 +36,31 @@ type evictable interface {
 	OnShortage(drop func()) (stop func())
 }
 
-// holdTable makes src refer to the current table. If asList is set, src returns all its rows. Otherwise the table must
-// implement Pictures. Unless holdTable fails, the caller must pass src to oldTables.leave.
-func (s *session) holdTable(src *source, asList bool) (err error) {
-	table := s.shared.cfg.Table
-	src.from.number, src.from.bytes, _ = table.Memory()
-	var p Picture
-	if pictures, ok := table.(Pictures); ok {
-		if p, err = pictures.Picture(); err != nil {
-			return tableError(err)
-		}
-		src.picture.Store(&p)
+// holdTable makes src refer to the table as the running statement reads it. If asList is set, src returns all its rows.
+// Otherwise the table must implement Pictures. Unless holdTable fails, the caller must pass src to oldTables.leave.
+func (s *session) holdTable(src *source, asList bool) error {
+	p, from, err := s.handler.calls.picture()
+	if err != nil {
+		return err
 	}
 	if asList {
 		var next func() (key, value []byte, ok bool)
 		if p != nil {
 			next = p.Range("", "")
-		} else if next, err = table.List(nil); err != nil {
+		} else if next, err = s.shared.cfg.Table.List(nil); err != nil {
 			return tableError(err)
 		}
 		src.next.Store(&next)
+	}
+	src.from = from
+	s.holdPicture(src, p)
+	return nil
+}
+
+// holdPicture makes src refer to p, which may be nil, and registers src with the budget and the table's writer.
+func (s *session) holdPicture(src *source, p Picture) {
+	if p != nil {
+		src.picture.Store(&p)
 	}
 	src.session, src.application = s, s.application
 	if len(s.cancel.key) >= 4 {
@@ -65,7 +70,6 @@ func (s *session) holdTable(src *source, asList bool) (err error) {
 		src.stop = p.OnShortage(src.evict)
 	}
 	s.shared.memory.old.enter(src)
-	return nil
 }
 
 func (s *source) read() (key, value []byte, ok bool) {

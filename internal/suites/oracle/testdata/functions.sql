@@ -66,6 +66,28 @@ END $$;
 CREATE FUNCTION public.raftable(key varchar(64), value text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN PERFORM public.raftable($1, $2, NULL::int); END $$;
 
+-- A deferred trigger applies the writes of raftable_on_commit().
+CREATE TABLE harness.on_commit (key text, value text);
+GRANT ALL ON harness.on_commit TO PUBLIC;
+CREATE FUNCTION harness.apply_on_commit() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM harness.change(NEW.key, NEW.value);
+	RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER apply AFTER INSERT ON harness.on_commit INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION harness.apply_on_commit();
+CREATE FUNCTION public.raftable_on_commit(key varchar(64), value text, timeout_ms int DEFAULT NULL) RETURNS void
+	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+	IF $1 IS NULL THEN
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+	END IF;
+	IF $3 <= 0 THEN
+		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
+			DETAIL = 'This call set nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+	END IF;
+	INSERT INTO harness.on_commit VALUES ($1, $2);
+END $$;
+
 CREATE FUNCTION public.raftable_cas(key varchar(64), expected text, value text) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 BEGIN
 	IF $1 IS NULL THEN

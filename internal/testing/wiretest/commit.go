@@ -1,0 +1,38 @@
+package wiretest
+
+import (
+	"context"
+	"unicode/utf8"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+)
+
+// CheckCommit checks the limits and the lengths of the keys, and calls Barrier.
+func (t *Table) CheckCommit(ctx context.Context, writes []change.Pair) error {
+	if !change.Fit(writes) {
+		return change.ErrTooManyWrites
+	}
+	for _, w := range writes {
+		if utf8.RuneCount(w.Key) > 64 {
+			return errKeyTooLong
+		}
+	}
+	return t.Barrier(ctx)
+}
+
+// Commit applies all writes at one moment, and releases the locks of the holder.
+func (t *Table) Commit(_ context.Context, writes []change.Pair, holder uint64) error {
+	if holder != 0 {
+		defer t.Unlock(holder)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, w := range writes {
+		if key := string(w.Key); w.Value == nil {
+			t.remove(key)
+		} else {
+			t.put(key, string(w.Value), t.latest[key].Token)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,263 @@
+package proxy
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// commandTable records the keys of each call that changes the table.
+type commandTable struct {
+	*wiretest.Table
+	mu    sync.Mutex
+	calls [][]string
+}
+
+func (c *commandTable) record(changes []change.Change) {
+	var keys []string
+	for i := range changes {
+		keys = append(keys, string(changes[i].Key))
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.calls = append(c.calls, keys)
+}
+
+// take returns the recorded calls, and forgets them.
+func (c *commandTable) take() (calls [][]string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	calls, c.calls = c.calls, nil
+	return calls
+}
+
+func (c *commandTable) Set(ctx context.Context, key, value []byte) error {
+	c.record([]change.Change{{Key: key}})
+	return c.Table.Set(ctx, key, value)
+}
+
+func (c *commandTable) ChangeAll(ctx context.Context, changes []change.Change) ([]change.Result, error) {
+	c.record(changes)
+	return c.Table.ChangeAll(ctx, changes)
+}
+
+// TestStatementIsOneCommand checks that the table gets all sets of a statement at once, in both protocols, and that the
+// sets before an error remain.
+func TestStatementIsOneCommand(t *testing.T) {
+	table := &commandTable{Table: wiretest.NewTable()}
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	w := dialWire(t, addr)
+	w.expect(`CREATE TABLE t (n int); CREATE FUNCTION noisy(n int) RETURNS text LANGUAGE plpgsql AS
+	'BEGIN RAISE NOTICE ''row''; PERFORM set_config(''application_name'', n::text, false); RETURN n; END'`, "CREATE")
+	const rows = "SELECT raftable('k' || g, "
+	for _, c := range []struct {
+		text, want  string
+		calls, keys int
+	}{
+		{"SELECT raftable('a', '1'), raftable('b', '2', 5000), raftable('c', '3')", "SELECT 1", 1, 3},
+		{"SELECT raftable('a', '1'), raftable('x'), raftable('b', '2'), raftable()", "SELECT 0", 1, 2},
+		{"SELECT 1, raftable('a', '1'), raftable('b', '2', 5000)", "SELECT 1", 1, 2},
+		{rows + "repeat('\"', 340000)) FROM generate_series(1, 3) g", "SELECT 3", 1, 3},
+		{"COPY (" + rows + "repeat('x', 340000)) FROM generate_series(1, 3) g) TO STDOUT", "COPY 3", 1, 3},
+		{"COPY (" + rows + "repeat('x', 99)) FROM generate_series(1, 10000) g) TO STDOUT", "COPY 10000", 1, 10000},
+		{rows + "noisy(g)) FROM generate_series(1, 3) g", "SELECT 3", 1, 3},
+		{rows + "repeat('\"', 99)) FROM generate_series(1, 10000) g", "SELECT 10000", 1, 10000},
+		{"SELECT CASE WHEN g % 5000 = 0 THEN raftable('k' || g, 'v') END FROM generate_series(1, 20000) g", "SELECT 20000", 1, 4},
+		{"INSERT INTO t SELECT generate_series(1, 2000) RETURNING raftable('k' || n, repeat('x', 400))", "INSERT 0 2000", 1, 2000},
+		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 3, 100},
+		{"SELECT raftable('a', '1'), raftable(NULL, '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
+		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 65) + "', '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
+		{rows + "repeat('x', 9000 / (3 - g))) FROM generate_series(1, 3) g", "22012", 1, 2},
+	} {
+		for _, messages := range [][]string{{"query " + quote(c.text)}, {`parse "" ` + quote(c.text), `bind "" ""`, `execute ""`, "sync"}} {
+			table.Fill(nil, nil)
+			w.deadline()
+			w.send(encodeLines(t, messages...))
+			said := strings.Join(w.begin(), "\n")
+			if calls, keys := len(table.take()), len(table.Rows()); calls != c.calls || keys != c.keys || !strings.Contains(said, c.want) {
+				t.Errorf("%.120s: %d calls and %d keys, want %d and %d, and %q in\n%s", messages[0], calls, keys, c.calls, c.keys, c.want, said[max(0, len(said)-400):])
+			}
+		}
+	}
+	w.expect("BEGIN; DECLARE c CURSOR FOR "+rows+"'v') FROM generate_series(1, 9) g; FETCH 2 FROM c; FETCH 3 FROM c; COMMIT", "Z I")
+	if diff := cmp.Diff([][]string{{"k1", "k2"}, {"k3", "k4", "k5"}}, table.take()); diff != "" {
+		t.Errorf("each fetch must be a change (-want +got):\n%s", diff)
+	}
+	table.Fill(nil, nil)
+	w.expect("SET statement_timeout = '1s'", "C SET")
+	w.expect(rows+"repeat('x', 9000)), pg_sleep(CASE g WHEN 3 THEN 600 ELSE 0 END) FROM generate_series(1, 3) g", "57014")
+	if keys := len(table.Rows()); keys != 2 {
+		t.Errorf("%d keys remain after a statement timeout, want 2", keys)
+	}
+}
+
+// changingTable changes all its keys after each read.
+type changingTable struct {
+	*wiretest.Table
+	version atomic.Int64
+}
+
+func (c *changingTable) change() {
+	v := "v" + itoa(int(c.version.Add(1)))
+	c.Fill(map[string]string{"a": v, "b": v}, nil)
+}
+
+func (c *changingTable) Get(dst, key []byte) ([]byte, bool, error) {
+	defer c.change()
+	return c.Table.Get(dst, key)
+}
+
+func (c *changingTable) Picture() (Picture, error) {
+	defer c.change()
+	return c.Table.Picture()
+}
+
+func TestStatementSeesOneMoment(t *testing.T) {
+	table := &changingTable{Table: wiretest.NewTable()}
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	w := dialWire(t, addr)
+	for _, text := range []string{
+		"SELECT raftable('a'), raftable('b')",
+		"SELECT raftable('a', 5000), raftable()",
+		"SELECT raftable('a') || raftable('b')",
+		"SELECT raftable('a'), value FROM raftable()",
+		"SELECT raftable('a'), raftable(k) FROM unnest('{a,b}'::text[]) k",
+	} {
+		table.change()
+		next := "v" + itoa(int(table.version.Load())+1)
+		if got := w.ask(text); strings.Contains(got, next) || !strings.Contains(got, "SELECT") {
+			t.Errorf("%s returns\n%s", text, got)
+		}
+	}
+}
+
+// TestPipelineIsOneCommand sends 100 sets at once, in the ways of several drivers.
+func TestPipelineIsOneCommand(t *testing.T) {
+	table := &commandTable{Table: wiretest.NewTable()}
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	const set = `"SELECT raftable($1, $2)"`
+	run := func(sql string) []string { return []string{`parse "" "` + sql + `"`, `bind "" ""`, `execute ""`} }
+	sets := func(each ...string) (lines []string) {
+		for i := range 100 {
+			for _, l := range each {
+				lines = append(lines, strings.ReplaceAll(l, "#", itoa(i)))
+			}
+		}
+		return lines
+	}
+	unnamed, named := sets(`parse "" `+set, `bind "" "" k# v`, `describe P ""`, `execute ""`), sets(`bind "" "s" k# v`, `execute "" 1`)
+	for name, lines := range map[string][]string{
+		"unnamed":           append(slices.Clone(unnamed), "sync"),
+		"prepared":          slices.Concat([]string{`parse "s" ` + set}, named, []string{"sync"}),
+		"in a transaction":  slices.Concat(run("BEGIN"), unnamed, run("COMMIT"), []string{"sync"}),
+		"with Flush":        append(sets(`parse "" `+set, `bind "" "" k# v`, `execute ""`, "flush"), "sync"),
+		"a Sync after each": sets(`parse "" `+set, `bind "" "" k# v`, `execute ""`, "sync"),
+		"one query string":  {"query " + quote(strings.Join(sets("SELECT raftable('k#', 'v')"), "; "))},
+	} {
+		table.Fill(nil, nil)
+		said := strings.Join(sayAll(t, addr, nil, append(lines, "terminate")), "\n")
+		// The messages may arrive in two parts.
+		if calls, rows := len(table.take()), strings.Count(said, `D ""`); calls > 2 || rows != 100 || len(table.Rows()) != 100 || strings.Contains(said, "\nE ") {
+			t.Errorf("%s: %d calls, %d rows and %d keys, want 1 call and 100 of each in\n%.500s", name, calls, rows, len(table.Rows()), said)
+		}
+	}
+}
+
+// TestPipelineWithUnknownOutcome: no set of a batch that may still be applied is sent again.
+func TestPipelineWithUnknownOutcome(t *testing.T) {
+	table := &commandTable{Table: wiretest.NewTable()}
+	table.Block = func(context.Context) error {
+		return &sqlstate.Error{State: sqlstate.StatementCompletionUnknown, Message: "unknown"}
+	}
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	var lines []string
+	for _, key := range []string{"a", "b", "c"} {
+		lines = append(lines, `parse "" "SELECT raftable($1, 'v')"`, `bind "" "" `+key, `execute ""`, "sync")
+	}
+	said := strings.Join(sayAll(t, addr, nil, append(lines, "terminate")), "\n")
+	if sent := slices.Concat(table.take()...); strings.Count(said, `C="40003"`) != 3 || !slices.Equal(sent, []string{"a", "b", "c"}) {
+		t.Errorf("the table got %q, want each key once, and three errors in\n%s", sent, said)
+	}
+}
+
+// newPipeline returns the script lines of a client that sends many sets, some of which fail, among other statements.
+func newPipeline(r *rand.Rand) []string {
+	pick := func(list ...string) string { return list[r.IntN(len(list))] }
+	lines := []string{`parse "set" "SELECT raftable($1, $2)"`, `parse "two" "SELECT raftable('t', $2), raftable($1, $2, 900000)"`, "sync"}
+	for i := range 2 + r.IntN(25) {
+		key, value := pick("a", "b", "c", "d", "e", "é"), pick(itoa(i), itoa(i), itoa(i), "-null")
+		if r.IntN(12) == 0 {
+			key = pick("-null", strings.Repeat("k", 65), "a b", `"\xff"`)
+		}
+		switch n := r.IntN(20); {
+		case n < 5:
+			lines = append(lines, `parse "" "SELECT raftable($1, $2)"`, fmt.Sprintf(`bind "" "" %s %s`, key, value))
+		case n < 14:
+			lines = append(lines, fmt.Sprintf(`bind "" %q %s %s`, pick("set", "set", "set", "two", ""), key, value))
+		case n < 16:
+			lines = append(lines, `parse "" "SELECT raftable('a'), raftable('b')"`, `bind "" ""`)
+		case n < 19:
+			lines = append(lines, `parse "" `+quote(pick("BEGIN", "BEGIN", "COMMIT", "ROLLBACK", "SELECT 1", "SELECT 1/0", "SET client_encoding = LATIN1")), `bind "" ""`)
+		default:
+			lines = append(lines, "sync", "query "+quote("SELECT raftable('a', 'q'); SELECT raftable("+pick("'b'", "NULL")+", 'q'); SELECT raftable('c', 'q')"))
+			continue
+		}
+		lines = append(lines, strings.Split(pick(`execute ""`, `execute ""`, `execute "" 1`, "describe P \"\"\nexecute \"\""), "\n")...)
+		if r.IntN(4) == 0 {
+			lines = append(lines, pick("sync", "sync", "sync", "flush", `execute ""`, `close P ""`, `describe S ""`))
+		}
+	}
+	return append(lines, "sync", "terminate")
+}
+
+// TestPipelines expects the same responses and the same keys from random pipelines as if the server ran each statement
+// by itself.
+func TestPipelines(t *testing.T) {
+	n := 600
+	if need.Short(t) {
+		n = 100
+	}
+	if *faultRuns > 0 {
+		n = *faultRuns
+	}
+	seed := faultSeedOf(t, n)
+	pg := pgtest.New(t, pgtest.Options{Config: []string{"log_min_messages = panic"}})
+	slow, fast := wiretest.NewTable(), wiretest.NewTable()
+	_, slowAddr := startProxy(t, Config{Upstream: pg.Socket(), Table: slow, NoShortcut: true})
+	_, fastAddr := startProxy(t, Config{Upstream: pg.Socket(), Table: fast})
+	// PostgreSQL finds an invalid argument earlier than the table does, and adds its own context.
+	outline := func(said []string) (lines []string) {
+		for _, line := range said {
+			if _, code, ok := strings.Cut(line, ` C="`); ok && line[0] == 'E' {
+				line = "E " + code[:5]
+			}
+			if line[0] == 'E' || line[0] == 'C' || line[0] == 'D' || line[0] == 'Z' || line[0] == 's' {
+				lines = append(lines, line)
+			}
+		}
+		return lines
+	}
+	for i := range n {
+		r := rand.New(rand.NewPCG(seed, uint64(i)))
+		lines, cut := newPipeline(r), []string{"whole", "whole", "random borders"}[r.IntN(3)]
+		slow.Fill(nil, nil)
+		fast.Fill(nil, nil)
+		want, got := sayAll(t, slowAddr, nil, lines), sayAll(t, fastAddr, cuts[cut], lines)
+		if diff := cmp.Diff(outline(want), outline(got)) + cmp.Diff(slow.Rows(), fast.Rows()); diff != "" {
+			t.Fatalf("run %d (-one by one +together):\n%s\nfor\n%s", i, diff, strings.Join(lines, "\n"))
+		}
+	}
+}

@@ -1,0 +1,197 @@
+package proxy
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// step is a message that the fast path answers.
+type step struct {
+	typ     byte
+	body    []byte
+	end     int        // offset of the end of the message in the received data
+	stmt    *prepared  // the statement that the message prepares, binds or describes
+	outcome setOutcome // for an Execute
+}
+
+// maxSteps limits the number of messages that the fast path answers at once.
+const maxSteps = 500
+
+// scan finds the messages of the extended protocol that the fast path can answer, and stores them in fastPath.steps.
+// These are a whole request group, or statements that only set keys. The latter may be several groups, or a part of
+// one.
+type scan struct {
+	fp *fastPath
+	// midGroup is set if the server has received the beginning of the request group, and so must get its Sync.
+	midGroup bool
+
+	whole  int // number of steps up to the last Sync; 0 if there is none
+	run    int // number of steps up to the last Execute, if there are several and all only set keys; otherwise 0
+	needed int // size of the data with which the first request group may become whole; 0 if it cannot
+
+	unnamed  *prepared // the unnamed statement after the steps so far
+	portal   *step     // the Bind of the unnamed portal in this request group; nil if there is none
+	executed bool      // that portal was executed
+	executes int
+	replaced bool // a step has replaced or closed the unnamed statement
+	flushed  bool // the client has sent a Flush, so it may wait for responses before it sends more
+	mixed    bool // a statement does something else than set keys
+}
+
+// read scans the messages at the beginning of b.
+func (sc *scan) read(b []byte) {
+	fp := sc.fp
+	fp.steps, sc.unnamed = fp.steps[:0], fp.names.stmts[""]
+	// In a transaction, the fast path would have to keep a large portal. A group with many messages takes too long to
+	// scan again after each wait.
+	for at := 0; len(fp.steps) < maxSteps && (at <= netloop.BufferSize || !sc.inTransaction()); {
+		if len(b)-at < pgwire.HeaderSize {
+			sc.need(at + pgwire.HeaderSize)
+			return
+		}
+		typ, n := pgwire.Header(b[at:])
+		if n < pgwire.HeaderSize || typ == pgwire.Parse && n > fp.s.shared.cfg.InspectLimit {
+			return
+		}
+		if n > len(b)-at {
+			sc.need(at + n)
+			return
+		}
+		s := step{typ: typ, body: b[at+pgwire.HeaderSize : at+n], end: at + n}
+		at += n
+		if typ == pgwire.Flush {
+			sc.flushed = true
+			continue
+		}
+		if !sc.accepts(&s) {
+			return
+		}
+		fp.steps = append(fp.steps, s)
+		if !sc.continues(&fp.steps[len(fp.steps)-1]) {
+			return
+		}
+	}
+}
+
+func (sc *scan) inTransaction() bool { return sc.midGroup || sc.fp.up.tx.status != pgwire.Idle }
+
+// need records that the data ends before size.
+func (sc *scan) need(size int) {
+	if !sc.midGroup && !sc.flushed && size <= maxBind {
+		sc.needed = size
+	}
+}
+
+// accepts reports whether the fast path can answer a message, and sets its statement.
+func (sc *scan) accepts(s *step) bool {
+	fp := sc.fp
+	switch s.typ {
+	case pgwire.Sync:
+		// In a transaction, the client may execute the portal later. Until then, the fast path would have to keep the
+		// current values, and to close the portal after a ROLLBACK TO an earlier savepoint.
+		return len(s.body) == 0 && !sc.midGroup && (sc.portal == nil || sc.executed || !sc.inTransaction())
+	case pgwire.Execute:
+		if sc.portal == nil || len(s.body) != 5 || s.body[0] != 0 {
+			return false
+		}
+		// In a transaction, the client may fetch more rows later.
+		return !sc.inTransaction() || [4]byte(s.body[1:]) == [4]byte{} || sc.portal.stmt.query.onlySets
+	case pgwire.Parse:
+		// The first message was searched before. Planning a long statement may fail, which must not concern earlier groups.
+		if len(fp.steps) > 0 && !sqlrewrite.Mentions(s.body) || sc.whole > 0 && len(s.body) > shortText {
+			return false
+		}
+		s.stmt = fp.parseUnnamed(s.body)
+	case pgwire.Bind:
+		portal, rest, _ := bytes.Cut(s.body, []byte{0})
+		name, _, ok := bytes.Cut(rest, []byte{0})
+		if !ok || len(portal) > 0 {
+			return false
+		}
+		s.stmt = sc.statement(name)
+	case pgwire.Describe, pgwire.Close:
+		kind, name, ok := pgwire.Target(s.body)
+		switch {
+		case !ok:
+			return false
+		case kind == pgwire.Portal:
+			return len(name) == 0 && sc.portal != nil
+		case s.typ == pgwire.Close:
+			return len(name) == 0
+		}
+		s.stmt = sc.statement(name)
+	}
+	if s.stmt == nil || s.stmt.query == nil {
+		return false
+	}
+	sc.mixed = sc.mixed || !s.stmt.query.onlySets
+	return !sc.mixed || !sc.midGroup && sc.whole == 0
+}
+
+// continues records the effect of a step, and reports whether the scan continues.
+func (sc *scan) continues(s *step) bool {
+	switch s.typ {
+	case pgwire.Sync:
+		sc.whole, sc.portal = len(sc.fp.steps), nil
+		if sc.replaced {
+			sc.unnamed = nil // an error in the group would leave another one
+		}
+		return !sc.mixed
+	case pgwire.Parse:
+		sc.unnamed, sc.replaced = s.stmt, true
+	case pgwire.Bind:
+		sc.portal, sc.executed = s, false
+	case pgwire.Execute:
+		sc.executed = true
+		sc.executes++
+		if !sc.mixed && sc.executes > 1 && len(sc.portal.body) <= netloop.BufferSize {
+			sc.run = len(sc.fp.steps)
+		}
+	case pgwire.Close:
+		if s.body[0] == pgwire.Portal {
+			sc.portal = nil
+		} else {
+			sc.unnamed, sc.replaced = nil, true
+		}
+	}
+	return true
+}
+
+// statement returns the statement that a message refers to, or nil if the server may have deallocated it.
+func (sc *scan) statement(name []byte) *prepared {
+	if len(name) == 0 {
+		return sc.unnamed
+	}
+	p := sc.fp.names.stmt(name)
+	if p == nil || p.drops != sc.fp.s.pending.drops {
+		return nil
+	}
+	return p
+}
+
+// parseUnnamed returns the unnamed statement for the body of a Parse, or nil if the table cannot answer it.
+func (fp *fastPath) parseUnnamed(body []byte) *prepared {
+	text, rest, ok := bytes.Cut(body[min(1, len(body)):], []byte{0})
+	if !ok || body[0] != 0 || fp.up.settingsStale && !isPlain(text) {
+		return nil
+	}
+	declared, ok := pgwire.ParameterTypes(rest)
+	if !ok {
+		return nil
+	}
+	prog := fp.plans.declaredProgram(text, declared)
+	if prog.interrupted {
+		fp.interrupted = prog.statements[0].refusal
+	}
+	if !prog.fromTable || len(prog.statements) != 1 || prog.statements[0].query == nil {
+		return nil
+	}
+	if p := fp.names.stmts[""]; p != nil && p.query == prog.statements[0].query && p.rewritten == nil && slices.Equal(p.declared, declared) {
+		return p // the client has prepared the same statement again
+	}
+	return newPrepared(prog, declared, fp.up.settings.standardConformingStrings)
+}

@@ -1,0 +1,218 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// This file applies the plain sets of the fast path. All sets of a statement are one command. If the client has sent
+// several such statements at once, the fast path looks ahead, and applies them all with one command, too. It then
+// answers the statements one by one, each with its own outcome.
+
+// setOutcome is the outcome of a statement whose sets were applied ahead of it. The zero value means that they were
+// not.
+type setOutcome struct {
+	known bool
+	err   error
+}
+
+// runSets applies the sets of a statement, unless they are mixed with calls that return results.
+func (fp *fastPath) runSets(c *cursor) error {
+	if !c.query.sets || c.query.answers {
+		return nil
+	}
+	if c.outcome.known {
+		return c.outcome.err
+	}
+	fp.calls.endMoment()
+	sets, limit, invalid := c.appendSets(nil, fp.calls.settings.timeout)
+	applied, err := fp.applySets(sets, limit)
+	if err == nil && invalid == nil {
+		return nil
+	}
+	if err == nil {
+		err = invalid
+	}
+	c.applied = applied > 0
+	return c.failed(sqlrewrite.OpSet, err)
+}
+
+// appendSets appends the sets of the statement, up to the first one with an invalid argument, and returns the longest
+// of their time limits. usual is the limit of a call that has none.
+func (c *cursor) appendSets(sets []change.Change, usual time.Duration) (_ []change.Change, limit time.Duration, invalid *sqlstate.Error) {
+	for i := range c.query.Columns {
+		if c.query.Columns[i].Op != sqlrewrite.OpSet {
+			continue
+		}
+		one, own, e := changeOf(sqlrewrite.OpSet, c.operands(c.query.consts[i]))
+		if e != nil {
+			return sets, limit, e
+		}
+		sets, limit = append(sets, one), max(limit, cmp.Or(own, usual))
+	}
+	return sets, limit, nil
+}
+
+// applySets applies sets up to the first one that fails, and returns the number of applied sets. If the access rules
+// have got a new role meanwhile, it queries the permissions again.
+func (fp *fastPath) applySets(sets []change.Change, limit time.Duration) (applied int, err error) {
+	for applied < len(sets) {
+		rest := sets[applied:]
+		e := fp.calls.wait.limited(limit, func(ctx context.Context) *sqlstate.Error {
+			if len(rest) > 1 {
+				results, e := fp.calls.changeAll(ctx, rest, 1)
+				applied += len(results)
+				return e
+			}
+			e := fp.calls.set(ctx, rest[0].Key, rest[0].Value)
+			if e == nil {
+				applied++
+			}
+			return e
+		})
+		if e == nil {
+			break
+		}
+		if !change.RulesChanged(e) {
+			return applied, e
+		}
+		if err := fp.calls.checkPermissions(); err != nil {
+			return applied, err
+		}
+	}
+	return applied, nil
+}
+
+// setBatch has the sets of consecutive statements that do nothing else.
+type setBatch struct {
+	sets  []change.Change
+	ends  []int // for each statement, the number of sets up to its end
+	bytes int
+	limit time.Duration
+}
+
+// add adds the statement of a cursor, if it is valid, has the time limit of the batch, and fits into the same command.
+// The batch then refers to the cursor's parameters.
+func (b *setBatch) add(c *cursor, usual time.Duration) bool {
+	if !c.query.onlySets || checkFormats(c.formats) != nil {
+		return false
+	}
+	sets, limit, invalid := c.appendSets(b.sets, usual)
+	bytes := b.bytes
+	for _, one := range sets[len(b.sets):] {
+		bytes += len(one.Key) + len(one.Value)
+	}
+	if invalid != nil || b.ends != nil && limit != b.limit || len(sets) > change.MaxWrites || bytes > change.MaxBytes {
+		return false
+	}
+	*b = setBatch{sets: sets, ends: append(b.ends, len(sets)), bytes: bytes, limit: limit}
+	return true
+}
+
+// applyAhead applies the sets of the statements that the function statements yields, as far as they form a batch. It
+// returns the outcomes of the first statements, or of none. The others have changed nothing, and must run by
+// themselves.
+func (fp *fastPath) applyAhead(statements func(yield func(*cursor) bool)) []setOutcome {
+	fp.s.LeaveLoop()
+	if err := fp.calls.refreshSettings(); err != nil {
+		return []setOutcome{{known: true, err: err}}
+	}
+	var b setBatch
+	statements(func(c *cursor) bool { return b.add(c, fp.calls.settings.timeout) })
+	if len(b.ends) < 2 {
+		return nil
+	}
+	if err := fp.calls.checkPermissions(); err != nil {
+		return []setOutcome{{known: true, err: err}}
+	}
+	defer fp.calls.forgetPermissions()
+	fp.calls.wait.begin()
+	defer fp.calls.wait.ended()
+	return b.outcomes(fp.applySets(b.sets, b.limit))
+}
+
+// outcomes returns the outcomes of the first statements, given the result of applySets.
+func (b *setBatch) outcomes(applied int, err error) []setOutcome {
+	all, begin := make([]setOutcome, 0, len(b.ends)), 0
+	for _, end := range b.ends {
+		if end > applied {
+			break
+		}
+		all, begin = append(all, setOutcome{known: true}), end
+	}
+	e, _ := asPgError(err)
+	switch {
+	case err == nil:
+	case e != nil && e.State == sqlstate.StatementCompletionUnknown:
+		for len(all) < len(b.ends) { // none of them may be sent again
+			all = append(all, setOutcome{known: true, err: e})
+		}
+	case e != nil && applied > begin:
+		all = append(all, setOutcome{known: true, err: errAfterCalls(e, earlierSets)})
+	case e == nil || applied == 0 || e.State == sqlstate.InsufficientPrivilege || !isRefusal(e):
+		all = append(all, setOutcome{known: true, err: err})
+	default:
+		// The table's detail counts the sets of other statements. By itself, the statement gets its own error.
+	}
+	return all
+}
+
+// isRefusal reports whether an error is about a key, a value or the room for them.
+func isRefusal(e *sqlstate.Error) bool {
+	class := e.State[:2]
+	return class == "22" || class == "53" || class == "54"
+}
+
+// statementsAhead applies the sets of the first statements of a query string, and returns their outcomes.
+func (fp *fastPath) statementsAhead(statements []statement) []setOutcome {
+	onlySets := func(i int) bool { return statements[i].query != nil && statements[i].query.onlySets }
+	if len(statements) < 2 || !onlySets(0) || !onlySets(1) {
+		return nil
+	}
+	return fp.applyAhead(func(yield func(*cursor) bool) {
+		for i := range statements {
+			if !onlySets(i) || !yield(&cursor{query: statements[i].query}) {
+				return
+			}
+		}
+	})
+}
+
+// stepsAhead applies the sets of the first step, which is an Execute of the fast path's cursor, and of the statements
+// after it. It stores the outcome of each in the step of its Execute.
+func (fp *fastPath) stepsAhead(steps []step) {
+	if steps[0].outcome.known || fp.cursor.started || !fp.cursor.query.onlySets || len(steps) < 3 {
+		return
+	}
+	executes := []*step{&steps[0]}
+	outcomes := fp.applyAhead(func(yield func(*cursor) bool) {
+		if !yield(&fp.cursor) {
+			return
+		}
+		var c *cursor
+		for i := 1; i < len(steps); i++ {
+			switch s := &steps[i]; {
+			case s.typ == pgwire.Bind:
+				c = new(cursor)
+				if !s.stmt.query.onlySets || fp.bind(c, new(pgwire.BindMessage), s) != nil {
+					return
+				}
+			case s.typ == pgwire.Execute && c != nil:
+				executes = append(executes, s)
+				if !yield(c) {
+					return
+				}
+				c = nil // another Execute finds the portal at its end
+			}
+		}
+	})
+	for i, outcome := range outcomes {
+		executes[i].outcome = outcome
+	}
+}
