@@ -104,22 +104,28 @@ func (cs *commits) apply(writes []change.Pair, holderID uint64) *Error {
 		return nil
 	}
 	t := cs.table
-	if err := cs.checkValid(writes); err != nil {
+	if err := cs.retry(func() *Error { return cs.checkValid(writes) }); err != nil { // the node may still be starting
 		return err
 	}
 	if err := t.capacity.checkAll(writes); err != nil {
 		return err
 	}
 	ctx, ops := holder.With(context.Background(), holderID), plainWrites(writes)
+	return cs.retry(func() *Error { return t.write(ctx, ops) })
+}
+
+// retry repeats a step while it fails with a transient error, until the node stops.
+func (cs *commits) retry(step func() *Error) *Error {
+	p := cs.table.proposer
 	for {
-		err := t.write(ctx, ops)
+		err := step()
 		if err == nil || !cs.transient(err) {
 			return err
 		}
 		select {
-		case <-time.After(t.proposer.retryPause()):
-		case <-t.proposer.closing:
-			return t.proposer.errNotProposed(raft.ErrClosed)
+		case <-time.After(p.retryPause()):
+		case <-p.closing:
+			return p.errNotProposed(raft.ErrClosed)
 		}
 	}
 }
