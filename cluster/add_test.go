@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -154,6 +155,35 @@ func TestAddIsFair(t *testing.T) {
 	})
 }
 
+// TestAddInBatches adds to one key through all members, with several additions in each call.
+func TestAddInBatches(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		g := startGroup(t, 3, nil)
+		mustAdd(t, g.nodes[1], "k", 0)
+		ctx, batch := patient(t), slices.Repeat([]change.Change{addition("k", 1)}, 50)
+		var wg sync.WaitGroup
+		var sums sync.Map
+		for i := range uint64(6) {
+			wg.Go(func() {
+				results, err := g.nodes[i%3+1].ChangeAll(ctx, batch)
+				if err != nil {
+					t.Error(describe(err))
+				}
+				for _, r := range results {
+					if _, twice := sums.LoadOrStore(r.Sum, true); twice {
+						t.Errorf("two additions have returned %d", r.Sum)
+					}
+				}
+			})
+		}
+		wg.Wait()
+		if got := g.agree()["k"]; got != "300" {
+			t.Errorf("the sum is %s", got)
+		}
+	})
+}
+
 // TestAddNeedsAllMembers checks that a group with a member of an earlier version refuses additions, but not the other
 // changes of several keys.
 func TestAddNeedsAllMembers(t *testing.T) {
@@ -172,16 +202,4 @@ func TestAddNeedsAllMembers(t *testing.T) {
 		}
 		wantValue(t, n, "a", "1")
 	})
-}
-
-// writesOf returns pairs for keys and values. The value "-" means nil.
-func writesOf(keysAndValues ...string) (all []change.Pair) {
-	for i := 0; i < len(keysAndValues); i += 2 {
-		p := change.Pair{Key: []byte(keysAndValues[i])}
-		if value := keysAndValues[i+1]; value != "-" {
-			p.Value = []byte(value)
-		}
-		all = append(all, p)
-	}
-	return all
 }

@@ -1,0 +1,238 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+)
+
+// The model register checks each key alone. The model in this file checks keys that change together, and counters.
+
+// triple has the values of three keys. "" means that the key is missing.
+type triple [3]string
+
+// tripleInput and tripleOutput describe an operation on the three keys with a prefix. A counter is the first key of a
+// prefix that no other changes use.
+type (
+	tripleInput struct {
+		op               byte // 'g' get all, 's' sets, 'm' Commit, 'c' CompareAndSetAll, 'a' Add
+		prefix           string
+		expected, writes map[int]string
+		amount           int64
+	}
+	tripleOutput struct {
+		values  triple
+		set     bool
+		sum     int64
+		unknown bool
+	}
+)
+
+// triples is the model of these operations. An operation with an unknown outcome never returns, so it may also take
+// effect after all others, which is the same as never.
+var triples = porcupine.Model{
+	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
+		byPrefix := make(map[string][]porcupine.Operation)
+		for _, op := range history {
+			prefix := op.Input.(tripleInput).prefix
+			byPrefix[prefix] = append(byPrefix[prefix], op)
+		}
+		return slices.Collect(maps.Values(byPrefix))
+	},
+	Init: func() any { return triple{} },
+	Step: func(state, input, output any) (bool, any) {
+		values, in, out := state.(triple), input.(tripleInput), output.(tripleOutput)
+		switch in.op {
+		case 'g':
+			return out.values == values, values
+		case 'a':
+			sum, _ := strconv.ParseInt(values[0], 10, 64)
+			sum += in.amount
+			return out.unknown || out.sum == sum, triple{strconv.FormatInt(sum, 10)}
+		}
+		for i, value := range in.expected {
+			if values[i] != value {
+				return out.unknown || !out.set, values
+			}
+		}
+		for i, value := range in.writes {
+			values[i] = value
+		}
+		return out.unknown || out.set || in.op != 'c', values
+	},
+}
+
+// tripleHistory records the operations of several clients.
+type tripleHistory struct {
+	mu      sync.Mutex
+	clock   int64
+	unknown int
+	ops     []porcupine.Operation
+}
+
+// startTriples adds clients that change several keys together, and add to counters.
+func (c *clients) startTriples(seed uint64) *tripleHistory {
+	h := new(tripleHistory)
+	for id := range 4 {
+		rnd := rand.New(rand.NewPCG(seed, uint64(200+id)))
+		c.wg.Go(func() {
+			var seen triple
+			for seq := 0; c.ctx.Err() == nil; seq++ {
+				n := c.pick(rnd)
+				call, generation := h.begin()
+				in := chooseTriple(rnd, generation, fmt.Sprint(id, "/", seq), seen)
+				out, err := in.run(n)
+				h.end(c.t, call, in, out, err)
+				if in.op == 'g' && in.prefix[0] == 't' {
+					seen = out.values
+				}
+				if rnd.IntN(4) == 0 {
+					rest(c.t)
+				}
+			}
+		})
+	}
+	return h
+}
+
+// begin returns the time of a call, and the generation of the keys that it uses. Each unknown outcome doubles the work
+// of the check, so a new generation begins after a few of them.
+func (h *tripleHistory) begin() (call int64, generation int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.clock++
+	return h.clock, h.unknown / 4
+}
+
+// end records an operation, unless it certainly had no effect.
+func (h *tripleHistory) end(t *testing.T, call int64, in tripleInput, out tripleOutput, err error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.clock++
+	op := porcupine.Operation{Input: in, Call: call, Output: out, Return: h.clock}
+	e, isOurs := err.(*Error)
+	switch {
+	case err == nil:
+	case isOurs && (e.Unknown() || e == change.ErrOverdue):
+		h.unknown++
+		op.Output, op.Return = tripleOutput{unknown: true}, math.MaxInt64
+	case isOurs && (e.State == CodeUnavailable || e.State == CodeDiskFull):
+		return
+	default:
+		t.Errorf("%+v: %s", in, describe(err))
+	}
+	h.ops = append(h.ops, op)
+}
+
+func chooseTriple(rnd *rand.Rand, generation int, value string, seen triple) tripleInput {
+	in := tripleInput{op: "gggsmccaaa"[rnd.IntN(10)], expected: make(map[int]string), writes: make(map[int]string)}
+	if in.op == 'g' && rnd.IntN(4) == 0 { // changes with an unknown outcome may take effect late
+		generation = max(0, generation-1)
+	}
+	in.prefix = fmt.Sprint("triple", generation, "/")
+	if in.op == 'a' || in.op == 'g' && rnd.IntN(3) == 0 {
+		in.prefix, in.amount = fmt.Sprint("counter", generation, "/"), rnd.Int64N(2000)-1000
+		return in
+	}
+	for _, i := range rnd.Perm(3)[:2+rnd.IntN(2)] {
+		in.writes[i] = []string{value, value, value, ""}[rnd.IntN(4)]
+	}
+	if in.op == 'c' {
+		for _, i := range rnd.Perm(3)[:rnd.IntN(4)] {
+			in.expected[i] = seen[i]
+		}
+	}
+	return in
+}
+
+func (in tripleInput) key(i int) []byte { return fmt.Append(nil, in.prefix, i) }
+
+func (in tripleInput) pairs(values map[int]string) (all []change.Pair) {
+	for _, i := range slices.Sorted(maps.Keys(values)) {
+		p := change.Pair{Key: in.key(i)}
+		if values[i] != "" {
+			p.Value = []byte(values[i])
+		}
+		all = append(all, p)
+	}
+	return all
+}
+
+func (in tripleInput) run(n *Node) (out tripleOutput, _ error) {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+	defer cancel()
+	switch in.op {
+	case 's':
+		_, err := n.ChangeAll(ctx, setsOf(in.pairs(in.writes)))
+		return out, err
+	case 'm':
+		return out, n.Commit(ctx, in.pairs(in.writes), 0)
+	case 'c':
+		r, err := n.changeOne(ctx, change.Change{Kind: change.CompareAndSetAll, Conditions: in.pairs(in.expected), Writes: in.pairs(in.writes)})
+		return tripleOutput{set: r.Set}, err
+	case 'a':
+		r, err := n.changeOne(ctx, change.Change{Kind: change.Add, Key: in.key(0), Amount: in.amount})
+		return tripleOutput{sum: r.Sum}, err
+	}
+	if err := n.Barrier(ctx); err != nil {
+		return out, err
+	}
+	picture, err := n.Picture()
+	if err != nil {
+		return out, err
+	}
+	for i := range out.values {
+		value, _ := picture.Get(in.key(i))
+		out.values[i] = string(value)
+	}
+	return out, nil
+}
+
+// check must be called after the clients have ended.
+func (h *tripleHistory) check(t *testing.T) {
+	t.Logf("%d operations on several keys and on counters, %d with an unknown outcome", len(h.ops), h.unknown)
+	switch porcupine.CheckOperationsTimeout(triples, h.ops, 10*time.Minute) {
+	case porcupine.Illegal:
+		t.Error("the history of several keys and of counters is not linearizable")
+	case porcupine.Unknown:
+		t.Error("the history of several keys and of counters could not be checked in time")
+	}
+}
+
+// TestTripleModelDetectsErrors checks that the model rejects partial changes and wrong sums.
+func TestTripleModelDetectsErrors(t *testing.T) {
+	op := func(call, end int64, in tripleInput, out tripleOutput) porcupine.Operation {
+		return porcupine.Operation{Input: in, Call: call, Output: out, Return: end}
+	}
+	both := map[int]string{0: "x", 1: "x"}
+	get, set, add := tripleInput{op: 'g'}, tripleInput{op: 's', writes: both}, tripleInput{op: 'a', amount: 1}
+	swap := tripleInput{op: 'c', expected: map[int]string{1: "", 2: ""}, writes: both}
+	for name, tc := range map[string]struct {
+		legal   bool
+		history []porcupine.Operation
+	}{
+		"whole change":        {true, []porcupine.Operation{op(0, 9, set, tripleOutput{}), op(1, 2, get, tripleOutput{values: triple{"x", "x"}})}},
+		"half a change":       {false, []porcupine.Operation{op(0, 9, set, tripleOutput{}), op(1, 2, get, tripleOutput{values: triple{"x"}})}},
+		"one wins":            {true, []porcupine.Operation{op(0, 9, swap, tripleOutput{set: true}), op(0, 9, swap, tripleOutput{})}},
+		"both win":            {false, []porcupine.Operation{op(0, 9, swap, tripleOutput{set: true}), op(0, 9, swap, tripleOutput{set: true})}},
+		"none wins":           {false, []porcupine.Operation{op(0, 9, swap, tripleOutput{})}},
+		"lost addition":       {false, []porcupine.Operation{op(0, 9, add, tripleOutput{sum: 1}), op(0, 9, add, tripleOutput{sum: 1})}},
+		"unknown, not seen":   {true, []porcupine.Operation{op(0, 99, add, tripleOutput{unknown: true}), op(1, 2, add, tripleOutput{sum: 1})}},
+		"unknown, seen twice": {false, []porcupine.Operation{op(0, 99, add, tripleOutput{unknown: true}), op(1, 2, add, tripleOutput{sum: 3})}},
+	} {
+		if got := porcupine.CheckOperations(triples, tc.history); got != tc.legal {
+			t.Errorf("%s: %v", name, got)
+		}
+	}
+}

@@ -1,0 +1,259 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+)
+
+// commitTest is a group of three members, and the follower through which a test commits.
+type commitTest struct {
+	*group
+	*testing.T
+	world  *simulation
+	n      *Node
+	before uint64 // revision at the start
+	free   atomic.Uint64
+
+	mu  sync.Mutex
+	log bytes.Buffer
+}
+
+func (c *commitTest) Write(line []byte) (int, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.log.Write(line)
+}
+
+func simulateCommit(t *testing.T, test func(*commitTest)) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, world *simulation) {
+		c := &commitTest{T: t, world: world}
+		c.free.Store(1 << 40)
+		c.group = startGroup(t, 3, func(cfg *Config) {
+			cfg.Logger, cfg.Quota, cfg.MaxInFlight = zerolog.New(c), 1000, 2
+			cfg.test.freeSpace = c.free.Load
+		})
+		c.n = c.nodes[c.leader()%3+1]
+		c.before = c.n.Revision()
+		test(c)
+	})
+}
+
+// twoWrites are the writes of most commits in these tests.
+var twoWrites = writesOf("a", "1", "b", "2")
+
+// commitOverdue commits twoWrites, which must not finish within a second.
+func (c *commitTest) commitOverdue(holder uint64) {
+	c.Helper()
+	if err := c.n.Commit(within(c.T, time.Second), twoWrites, holder); err != change.ErrOverdue {
+		c.Fatalf("Commit returns %s", describe(err))
+	}
+	if s := c.n.Status(); s.PendingCommits != 1 || s.OverdueCommits != 1 {
+		c.Errorf("%d commits are pending, and %d overdue", s.PendingCommits, s.OverdueCommits)
+	}
+	c.wantLog("are overdue")
+}
+
+func (c *commitTest) wantLog(words string) {
+	c.Helper()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !strings.Contains(c.log.String(), words) {
+		c.Errorf("the log lacks %q", words)
+	}
+}
+
+// wantEnd waits for the commits, and checks how many were lost, and how often keys have changed.
+func (c *commitTest) wantEnd(lost, changes uint64) {
+	c.Helper()
+	c.n.AwaitCommits(patient(c.T))
+	time.Sleep(2 * maxTimeout) // for copies of the command
+	content := c.agree()
+	if s := c.n.Status(); s.PendingCommits != 0 || s.LostCommits != lost || s.Revision-c.before != changes {
+		c.Errorf("%d commits are pending and %d lost, after %d changes: %v", s.PendingCommits, s.LostCommits, s.Revision-c.before, content)
+	}
+}
+
+func (c *commitTest) lock(holder uint64) {
+	c.Helper()
+	if _, err := lockOne(patient(c.T), c.n, holder, "lock", "a client", true, func() {}); err != nil {
+		c.Fatal(err)
+	}
+}
+
+func (c *commitTest) setFree(bytes uint64) {
+	c.free.Store(bytes)
+	c.n.space.check()
+}
+
+// TestCommitBeforeUnlock checks that the next holder of a lock sees the writes, even if they were overdue.
+func TestCommitBeforeUnlock(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		c.lock(7)
+		c.setFree(freeForSets - 1) // locks still work
+		wantCode(c.T, c.n.CheckCommit(patient(c.T), twoWrites), CodeDiskFull)
+		c.commitOverdue(7)
+		time.AfterFunc(2*time.Second, func() { c.setFree(1 << 40) })
+		c.lock(8)
+		wantValue(c.T, c.n, "b", "2")
+		if err := c.n.Commit(patient(c.T), nil, 8); err != nil || c.n.Holds(8) {
+			c.Errorf("a commit without writes keeps its lock: %v", err)
+		}
+		c.wantEnd(0, 2)
+		c.wantLog("were applied")
+	})
+}
+
+// TestCommitWhileGroupFails cuts all members off from each other, with and without a command on its way.
+func TestCommitWhileGroupFails(t *testing.T) {
+	for name, delay := range map[string]time.Duration{"in doubt": 0, "without a leader": 30 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			simulateCommit(t, func(c *commitTest) {
+				c.world.Cut(func(from, to string) bool { return from != to })
+				time.Sleep(delay)
+				c.commitOverdue(0)
+				time.Sleep(40 * time.Second)
+				wantCode(c.T, c.n.CheckCommit(within(c.T, time.Second), twoWrites), CodeUnavailable)
+				c.world.Cut(nil)
+				c.wantEnd(0, 2)
+			})
+		})
+	}
+}
+
+// TestCommitAppliesOnce lets the group apply the writes, while the node gets no response for a long time.
+func TestCommitAppliesOnce(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		name := fmt.Sprint(c.n.cfg.Number)
+		leader := c.nodes[c.leader()]
+		c.world.Cut(func(_, to string) bool { return to == name })
+		c.commitOverdue(0)
+		wantValue(c.T, leader, "a", "1")
+		mustSet(c.T, leader, "a", "later")
+		time.Sleep(40 * time.Second)
+		c.world.Cut(nil)
+		c.wantEnd(0, 3)
+		wantValue(c.T, c.n, "a", "later")
+	})
+}
+
+func TestCommitDuringFailover(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		c.lock(7)
+		c.world.isolate(c.leader())
+		if err := c.n.Commit(patient(c.T), twoWrites, 7); err != nil {
+			c.Fatal(describe(err))
+		}
+		wantValue(c.T, c.n, "b", "2")
+		c.world.Cut(nil)
+		c.wantEnd(0, 2)
+	})
+}
+
+// TestCheckCommitWaitsForOverdueWrites keeps writes overdue in a healthy group, by the limit for commands in flight.
+func TestCheckCommitWaitsForOverdueWrites(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		c.n.sess.begin(commandOfSize(1))
+		blocking, _ := c.n.sess.begin(commandOfSize(1))
+		c.commitOverdue(0)
+		wantWords(c.T, c.n.CheckCommit(within(c.T, time.Second), twoWrites), "earlier transaction are overdue")
+		time.AfterFunc(time.Second, func() { c.n.sess.end(blocking) })
+		if err := c.n.CheckCommit(patient(c.T), twoWrites); err != nil {
+			c.Fatal(describe(err))
+		}
+		wantValue(c.T, c.n, "b", "2")
+		c.wantEnd(0, 2)
+	})
+}
+
+// TestCommitAfterLockHasExpired cuts the node off until another client has the lock. The writes must not replace those
+// of that client.
+func TestCommitAfterLockHasExpired(t *testing.T) {
+	for name, delay := range map[string]time.Duration{"in doubt": 0, "never proposed": 6 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			simulateCommit(t, func(c *commitTest) {
+				c.lock(7)
+				leader := c.nodes[c.leader()]
+				c.world.isolate(c.n.cfg.Number)
+				time.Sleep(delay)
+				result := make(chan error, 1)
+				go func() { result <- c.n.Commit(context.Background(), twoWrites, 7) }()
+				if _, err := lockOne(patient(c.T), leader, 8, "lock", "the next client", true, func() {}); err != nil {
+					c.Fatal(err)
+				}
+				mustSet(c.T, leader, "a", "next")
+				c.world.Cut(nil)
+				wantWords(c.T, <-result, "lock was lost")
+				c.wantEnd(1, 1)
+				c.wantLog(`"keys":["a","b"],"sqlstate":"55000"`)
+			})
+		})
+	}
+}
+
+func TestCommitIntoFullTable(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		value := strings.Repeat("v", 300)
+		two := writesOf("a", value, "b", value)
+		wantCode(c.T, c.n.CheckCommit(patient(c.T), writesOf("a", value, "b", value, "c", value)), CodeQuota)
+		wantCode(c.T, c.n.CheckCommit(patient(c.T), writesOf("a", "\x00")), CodeInvalidEncoding)
+		wantCode(c.T, c.n.CheckCommit(patient(c.T), manyWrites(change.MaxWrites+1, 12, "v")), CodeValueTooLarge)
+		if err := c.n.CheckCommit(patient(c.T), writesOf("a", value, "b", value, "a", value)); err != nil {
+			c.Fatal(describe(err))
+		}
+		c.lock(7)
+		mustSet(c.T, c.nodes[c.leader()], "other", value)
+		for range 2 { // this node has the other key at the second attempt, if not before
+			wantCode(c.T, c.n.Commit(patient(c.T), two, 0), CodeQuota)
+		}
+		wantCode(c.T, c.n.Commit(patient(c.T), two, 7), CodeQuota)
+		c.lock(8)
+		if err := c.n.Commit(patient(c.T), append(writesOf("other", "-"), two...), 8); err != nil {
+			c.Fatal(describe(err))
+		}
+		c.wantEnd(3, 4)
+		c.wantLog("are lost")
+	})
+}
+
+// TestCommitWhileStarting commits through a node that has restarted since the transaction has begun.
+func TestCommitWhileStarting(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		id := c.n.cfg.Number
+		c.stop(id)
+		c.world.isolate(id)
+		c.n = c.start(id)
+		c.commitOverdue(0)
+		c.world.Cut(nil)
+		c.wantEnd(0, 2)
+	})
+}
+
+// TestCommitAtShutdown checks that a stopping node can wait for overdue writes, and logs those that it loses.
+func TestCommitAtShutdown(t *testing.T) {
+	simulateCommit(t, func(c *commitTest) {
+		id := c.n.cfg.Number
+		c.world.isolate(id)
+		c.commitOverdue(0)
+		time.AfterFunc(10*time.Second, func() { c.world.Cut(nil) })
+		c.n.AwaitCommits(patient(c.T))
+		wantValue(c.T, c.n, "b", "2")
+
+		c.world.isolate(id)
+		c.commitOverdue(0)
+		c.n.AwaitCommits(within(c.T, 10*time.Second))
+		c.stop(id)
+		c.wantLog(`"outcome_unknown":true,"message":"the writes of a committed transaction are lost`)
+		wantCode(c.T, c.n.Commit(patient(c.T), twoWrites, 0), CodeUnavailable)
+	})
+}
