@@ -68,6 +68,12 @@ groups:
         annotations:
           summary: "failover is blocked, because Patroni cannot write through {{ $labels.instance }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/etcd.md#the-reserve-for-failovers
+      - alert: RaftproxyCommitWritesLost
+        expr: increase(raftproxy_commits_lost_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has lost the raftable writes of committed transactions"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#writes-at-commit-are-overdue-or-lost
       - alert: RaftproxyQuotaNearlyUsed
         expr: raftproxy_quota_used_bytes / raftproxy_quota_bytes > 0.8
         for: 5m

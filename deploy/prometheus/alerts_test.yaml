@@ -24,6 +24,8 @@ tests:
         values: 0x4 1x10
       - series: raftproxy_etcd_writable{instance="a"}
         values: 1x4 0x10
+      - series: raftproxy_commits_lost_total{instance="a"}
+        values: 0x4 1x10
       - series: raftproxy_quota_used_bytes{instance="a"}
         values: 50x4 90x20
       - series: raftproxy_quota_bytes{instance="a"}
@@ -49,6 +51,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations: {summary: writes to the log of a take 995ms, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-slow}
+      - {eval_time: 2m, alertname: RaftproxyCommitWritesLost, exp_alerts: []}
+      - eval_time: 4m
+        alertname: RaftproxyCommitWritesLost
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations: {summary: a has lost the raftable writes of committed transactions, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#writes-at-commit-are-overdue-or-lost}
       - {eval_time: 2m, alertname: RaftproxyDown, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyDown
