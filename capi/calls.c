@@ -179,6 +179,19 @@ static void disconnect(struct rtable_call *c)
 	c->fd = -1;
 }
 
+/* Reports whether a function of the node never sets or deletes a key. */
+static bool changes_nothing(const char *function)
+{
+	static const char *const names[] = {
+	    "raftable_lock",    "raftable_lock_checked", "raftable_changes",      "raftable_writer",
+	    "raftable_writers", "raftable_deny",         "raftable_check_commit", "raftable_check_write_checked",
+	};
+	for (size_t i = 0; i < sizeof names / sizeof names[0]; i++)
+		if (strcmp(names[i], function) == 0)
+			return true;
+	return false;
+}
+
 static struct rtable_call *begin(rtable_t *t, struct rtable_call *lock, uint32_t operation, const char *key, const char *value, size_t value_len, int timeout_ms)
 {
 	struct rtable_call *c = calloc(1, sizeof *c);
@@ -188,9 +201,7 @@ static struct rtable_call *begin(rtable_t *t, struct rtable_call *lock, uint32_t
 	c->pid = getpid();
 	c->fd = -1;
 	c->function = operation == CALL;
-	c->changes = operation != SYNC && !(c->function && (strcmp(key, "raftable_lock") == 0 || strcmp(key, "raftable_lock_checked") == 0 ||
-	                                                    strcmp(key, "raftable_changes") == 0 ||
-	                                                    strcmp(key, "raftable_writer") == 0 || strcmp(key, "raftable_deny") == 0));
+	c->changes = operation != SYNC && !(c->function && changes_nothing(key));
 	c->result = RTABLE_INVALID;
 
 	size_t key_len = key == NULL ? 0 : strlen(key);

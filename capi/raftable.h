@@ -127,11 +127,11 @@ RTABLE_API const char *rtable_field(const rtable_call_t *, char field);
 RTABLE_API void rtable_end(rtable_call_t *);
 
 /*
- * rtable_call calls a function that also exists in SQL: raftable_cas, raftable_lease, raftable_lock or
- * raftable_changes. args has the arguments as strings, and count is their number. A NULL argument is an SQL NULL, and
- * so are missing arguments at the end. The argument ttl is in seconds. rtable_call returns when the function has
- * returned, or when the time limit has expired; with timeout_ms 0, the limit of the function or of the node applies. It
- * returns NULL if there is not enough memory.
+ * rtable_call calls a function that also exists in SQL: raftable_cas, raftable_cas_all, raftable_add, raftable_lease,
+ * raftable_lock or raftable_changes. args has the arguments as strings, and count is their number. A NULL argument is
+ * an SQL NULL, and so are missing arguments at the end. The argument ttl is in seconds, and writes have no argument for
+ * the time limit. rtable_call returns when the function has returned, or when the time limit has expired; with
+ * timeout_ms 0, the limit of the function or of the node applies. It returns NULL if there is not enough memory.
  *
  * Check rtable_result first. The call contains the rows of the result and the names of their columns, until you free it
  * with rtable_end. rtable_value returns NULL for an SQL NULL.

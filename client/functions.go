@@ -2,8 +2,10 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
+	"encoding/json"
 	"errors"
 	"math"
 	"net"
@@ -12,6 +14,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/api/local"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
 // changes reports whether a function changes the table.
@@ -26,6 +29,9 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 		request = local.AppendText(request, a)
 	}
 	answer, lock, err := t.roundTrip(ctx, local.Call, []byte(name), request)
+	if e := (*Error)(nil); errors.As(err, &e) && e.State == sqlstate.UndefinedFunction {
+		return nil, nil, &Error{State: e.State, Message: "the raftproxy node is too old for " + name + "()", Detail: "Nothing was set.", Hint: "Upgrade the node."}
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -44,6 +50,8 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 
 func number(n int64) []byte { return strconv.AppendInt(nil, n, 10) }
 
+func seconds(d time.Duration) []byte { return strconv.AppendFloat(nil, d.Seconds(), 'f', -1, 64) }
+
 // parseNumber returns 0 for NULL.
 func parseNumber(text []byte) uint64 {
 	n, _ := strconv.ParseUint(string(text), 10, 64)
@@ -55,6 +63,56 @@ func parseNumber(text []byte) uint64 {
 func (t *Table) CompareAndSet(ctx context.Context, key, expected, value []byte) (set bool, err error) {
 	values, _, err := t.function(ctx, "raftable_cas", notNull(key), expected, value)
 	return err == nil && string(values[0]) == "t", err
+}
+
+// CompareAndSetAll applies all of changes at once if every key in expected has its value, and otherwise nothing. It
+// reports whether it applied them. A nil value in expected means that the key must not exist, and a nil value in
+// changes deletes the key. Each map may have 10,000 keys, with 1 MiB of keys and values.
+func (t *Table) CompareAndSetAll(ctx context.Context, expected, changes map[string][]byte) (set bool, err error) {
+	conditions, err := object(expected)
+	if err != nil {
+		return false, err
+	}
+	writes, err := object(changes)
+	if err != nil {
+		return false, err
+	}
+	values, _, err := t.function(ctx, "raftable_cas_all", conditions, writes)
+	return err == nil && string(values[0]) == "t", err
+}
+
+// object encodes keys and values as a JSON object. It refuses invalid UTF-8, which the encoder would replace.
+func object(pairs map[string][]byte) ([]byte, error) {
+	texts := make(map[string]any, len(pairs))
+	for key, value := range pairs {
+		if e := cmp.Or(sqlstate.CheckText([]byte(key)), sqlstate.CheckText(value)); e != nil {
+			return nil, e
+		}
+		texts[key] = nil
+		if value != nil {
+			texts[key] = string(value)
+		}
+	}
+	var out bytes.Buffer
+	encoder := json.NewEncoder(&out)
+	encoder.SetEscapeHTML(false)
+	err := encoder.Encode(texts)
+	return out.Bytes(), err
+}
+
+// Add atomically adds n to the integer in key, and returns the sum. A missing key counts as 0. If the call creates the
+// key and ttl is not 0, the node deletes the key after ttl, which must be at least 2 seconds. Add fails with SQLSTATE
+// 22P02 if the value is not an integer, and with 22003 if the sum overflows.
+func (t *Table) Add(ctx context.Context, key []byte, n int64, ttl time.Duration) (sum int64, err error) {
+	var expiry []byte
+	if ttl != 0 {
+		expiry = seconds(ttl)
+	}
+	values, _, err := t.function(ctx, "raftable_add", notNull(key), number(n), expiry)
+	if err != nil {
+		return 0, err
+	}
+	return strconv.ParseInt(string(values[0]), 10, 64)
 }
 
 // notNull returns a copy of text that is never nil, since nil means NULL.
@@ -71,7 +129,7 @@ func (t *Table) Lease(ctx context.Context, key, value []byte, ttl time.Duration,
 	if token != 0 {
 		mine = strconv.AppendUint(nil, token, 10)
 	}
-	values, _, err := t.function(ctx, "raftable_lease", notNull(key), value, strconv.AppendFloat(nil, ttl.Seconds(), 'f', -1, 64), mine)
+	values, _, err := t.function(ctx, "raftable_lease", notNull(key), value, seconds(ttl), mine)
 	if err != nil {
 		return 0, err
 	}

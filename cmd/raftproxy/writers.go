@@ -61,7 +61,7 @@ func (c *writersCmd) Run(s streams) error {
 }
 
 // companionFunctions are the functions of companion-sql that change the table.
-const companionFunctions = "raftable(varchar, text), raftable(varchar, text, int), raftable_cas, raftable_lease"
+const companionFunctions = "raftable(varchar, text), raftable(varchar, text, int), raftable_cas, raftable_cas_all, raftable_add, raftable_lease"
 
 // restrictCompanion and unrestrictCompanion have the SQL that applies the rules to the functions of companion-sql.
 // These functions log in as one role for all users, so only the privilege EXECUTE can distinguish users.

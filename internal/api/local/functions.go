@@ -8,6 +8,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"os"
+	"slices"
 	"strconv"
 	"time"
 
@@ -27,7 +28,7 @@ const (
 // function is a function that programs can call. Omitted arguments are NULL, which is the default of each optional
 // argument.
 type function struct {
-	least, most int // number of arguments
+	least, most int // number of arguments; most is math.MaxInt for a list
 	// value is set if the first argument is a key. It returns the only value of the response, within the time limit.
 	value func(s *Server, ctx context.Context, args [][]byte) ([]byte, error)
 	// rows is set otherwise. It returns the whole response, and applies the time limit itself.
@@ -42,6 +43,13 @@ var functions = map[string]function{
 	"raftable_writer":  {least: 1, most: 1, rows: (*Server).writer},
 	"raftable_lock":    {least: 1, most: 2, rows: (*Server).lock},
 	"raftable_changes": {least: 0, most: 3, rows: (*Server).changes},
+	"raftable_add":     {least: 2, most: 3, value: (*Server).add},
+	"raftable_cas_all": {least: 2, most: 2, rows: (*Server).compareAndSetAll},
+	"raftable_writers": {least: 1, most: 1, rows: (*Server).writers},
+
+	"raftable_check_write":  {least: 2, most: 2, rows: (*Server).checkWrite},
+	"raftable_check_commit": {least: 2, most: math.MaxInt, rows: (*Server).checkCommit},
+	"raftable_commit":       {least: 2, most: math.MaxInt, rows: (*Server).commit},
 }
 
 // call runs a function. It checks that the arguments are UTF-8.
@@ -64,7 +72,9 @@ func (s *Server) call(ctx context.Context, c *peer, r request) ([]byte, error) {
 	if !found || len(args) < f.least || len(args) > f.most {
 		return nil, refuse(sqlstate.UndefinedFunction, fmt.Sprintf("there is no function %.64q with %d arguments", name, len(args)))
 	}
-	args = append(args, make([][]byte, f.most-len(args))...)
+	if f.most != math.MaxInt {
+		args = append(args, make([][]byte, f.most-len(args))...)
+	}
 	if f.rows != nil {
 		return f.rows(s, ctx, c, r, args)
 	}
@@ -74,7 +84,7 @@ func (s *Server) call(ctx context.Context, c *peer, r request) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.limit)
 	defer cancel()
 	var value []byte
-	err = s.guard(ctx, r.user, args[0], func(ctx context.Context) (err error) {
+	err = s.guard(ctx, r.user, slices.Values(args[:1]), func(ctx context.Context) (err error) {
 		value, err = f.value(s, ctx, args)
 		return err
 	})
@@ -90,10 +100,31 @@ func (s *Server) set(ctx context.Context, args [][]byte) ([]byte, error) {
 
 func (s *Server) compareAndSet(ctx context.Context, args [][]byte) ([]byte, error) {
 	result, err := s.change(ctx, change.Change{Kind: change.CompareAndSet, Key: args[0], Expected: args[1], Value: args[2]})
-	if result.Set {
-		return []byte("t"), err
+	return boolean(result.Set), err
+}
+
+func (s *Server) compareAndSetAll(ctx context.Context, _ *peer, r request, args [][]byte) ([]byte, error) {
+	all, e := arguments.CompareAndSetAll(args[0], args[1])
+	if e != nil {
+		return nil, e
 	}
-	return []byte("f"), err
+	ctx, cancel := context.WithTimeout(ctx, r.limit)
+	defer cancel()
+	var result change.Result
+	err := s.guard(ctx, r.user, all.Keys(), func(ctx context.Context) (err error) {
+		result, err = s.change(ctx, all)
+		return err
+	})
+	return row("raftable_cas_all", boolean(result.Set)), err
+}
+
+func (s *Server) add(ctx context.Context, args [][]byte) ([]byte, error) {
+	addition, e := arguments.Add(args[0], args[1], args[2])
+	if e != nil {
+		return nil, e
+	}
+	result, err := s.change(ctx, addition)
+	return strconv.AppendInt(nil, result.Sum, 10), err
 }
 
 func (s *Server) lease(ctx context.Context, args [][]byte) ([]byte, error) {
@@ -272,6 +303,13 @@ func (s *Server) reserve(c *peer, size int) bool {
 
 var errTooMuch = &sqlstate.Error{State: sqlstate.InsufficientResources, Message: "there are too many changes to send all of them now",
 	Hint: "Read the table from shared memory, and continue from its revision."}
+
+func boolean(b bool) []byte {
+	if b {
+		return []byte("t")
+	}
+	return []byte("f")
+}
 
 // number formats a number. It returns nil, which is NULL, for 0.
 func number(n uint64) []byte {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"os/exec"
 	"path/filepath"
@@ -46,6 +47,42 @@ func TestCompareAndSetAndLease(t *testing.T) {
 	}
 	if lease(nil, token) != token || lease([]byte("you"), 0) <= token {
 		t.Error("the lease was not released, or a token was used twice")
+	}
+}
+
+func TestCompareAndSetAllAndAdd(t *testing.T) {
+	n := startNode(t, me())
+	c := open(t, n)
+	type pairs = map[string][]byte
+	for i, step := range []struct {
+		expected, changes pairs
+		set               bool
+		state             string
+	}{
+		{nil, pairs{"a": []byte("\"<é\n"), "b": {}, "c": []byte("x")}, true, ""},
+		{pairs{"b": nil}, pairs{"a": nil}, false, ""},
+		{pairs{"b": {}, "d": nil}, pairs{"c": nil}, true, ""},
+		{nil, pairs{"a": []byte("\xff")}, false, "22021"},
+		{pairs{"\xff": nil}, pairs{"a": nil}, false, "22021"},
+	} {
+		set, err := c.CompareAndSetAll(t.Context(), step.expected, step.changes)
+		if set != step.set || (err == nil) != (step.state == "") || err != nil && state(err) != step.state {
+			t.Errorf("step %d: %v, %v", i, set, err)
+		}
+	}
+	for _, want := range []int64{-3, -6} {
+		if sum, err := c.Add(t.Context(), []byte("n"), -3, 0); sum != want || err != nil {
+			t.Errorf("%d, %v, want %d", sum, err, want)
+		}
+	}
+	if _, err := c.Add(t.Context(), []byte("a"), 1, 0); state(err) != "22P02" {
+		t.Error(err)
+	}
+	if _, err := c.Add(t.Context(), []byte("n"), 1, -time.Second); state(err) != "22023" {
+		t.Error(err)
+	}
+	if got := n.functions.Rows(); !maps.Equal(got, map[string]string{"a": "\"<é\n", "b": "", "n": "-6"}) {
+		t.Errorf("the table has %q", got)
 	}
 }
 

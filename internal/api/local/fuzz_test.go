@@ -23,7 +23,11 @@ func FuzzRead(f *testing.F) {
 			if r.refused != nil {
 				return
 			}
-			if len(r.key) > maxKey || len(r.value) > 1000 && r.operation != Call || len(r.value) > 2000+maxKey || r.limit <= 0 {
+			most := 2000 + maxKey
+			if hasManyKeys(bufio.NewReader(bytes.NewReader(r.key)), int64(len(r.key))) {
+				most = 2000 + maxBatch
+			}
+			if len(r.key) > maxKey || len(r.value) > 1000 && r.operation != Call || len(r.value) > most || r.limit <= 0 {
 				t.Fatalf("%+v", r)
 			}
 			limit := int32(0)

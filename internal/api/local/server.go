@@ -48,8 +48,11 @@ const (
 )
 
 const (
-	headSize   = 4 * 4
-	maxKey     = 1<<16 - 1
+	headSize = 4 * 4
+	maxKey   = 1<<16 - 1
+	// maxBatch is the additional room in bytes for the arguments of a function with many keys. It suffices for two JSON
+	// objects of change.MaxBytes each, in which a byte can take six.
+	maxBatch   = 16 * change.MaxBytes
 	maxClients = 1000
 	maxReaders = 200 // limit for clients that may not set keys, part of maxClients
 	// writeTimeout is the time after which the connection of a client that does not read its response is closed.
@@ -75,6 +78,7 @@ type Table interface {
 // Options are the options of a Server.
 type Options struct {
 	Table        Table
+	Committer    change.Committer
 	Users        []uint32           // IDs of the users who may set keys
 	MaxValueSize func() int64       // in bytes
 	Timeout      time.Duration      // time limit of calls that specify none
@@ -305,7 +309,7 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 		r.refused = errMayNotSet
 	case r.operation != Call && size-key > limit:
 		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the value has %d bytes, but the limit is %d", size-key, limit))
-	case size-key > 2*limit+maxKey: // a call can have two values; the table checks the size of each
+	case size-key > 2*limit+maxKey && (size-key > 2*limit+maxBatch || !hasManyKeys(in, key)): // a call can have two values; the table checks the size of each
 		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the arguments have %d bytes, but the limit for a value is %d", size-key, limit))
 	}
 	if r.refused != nil {
@@ -316,6 +320,16 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	_, err := io.ReadFull(in, body)
 	r.key, r.value = body[:key], body[key:]
 	return r, err
+}
+
+// hasManyKeys reports whether the next bytes of in are the name of a function with many keys. It does not consume them.
+func hasManyKeys(in *bufio.Reader, length int64) bool {
+	name, _ := in.Peek(int(length)) // the caller's next read gets an error of the connection, too
+	switch string(name) {
+	case "raftable_cas_all", "raftable_cas_all" + checkedSuffix, "raftable_writers", "raftable_check_commit", "raftable_commit":
+		return true
+	}
+	return false
 }
 
 var errMayNotSet = refuse(sqlstate.InsufficientPrivilege, "this user may not set keys: add the user to raftproxy's local-users setting")

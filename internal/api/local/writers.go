@@ -2,6 +2,8 @@ package local
 
 import (
 	"context"
+	"iter"
+	"slices"
 	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/change"
@@ -11,15 +13,17 @@ import (
 // The extension enforces the access rules together with the node, because the node has the rules, and PostgreSQL has
 // the members of each role. The extension first asks raftable_writer for the role of a key. If its user is no member,
 // it calls raftable_deny. Otherwise it calls the checked form of a function, which fails with change.ErrRulesChanged if
-// the key has got another role meanwhile. The extension then begins again.
+// the key has got another role meanwhile. The extension then begins again. For raftable_cas_all, it asks
+// raftable_writers for the roles of all keys.
 
-// checkedSuffix ends the name of the checked form of a function. Its first arguments are the fields of user.
+// checkedSuffix ends the name of the checked form of a function. Its first arguments are the fields of user,
+// with one role. raftable_cas_all has further roles after its own arguments.
 const checkedSuffix = "_checked"
 
 // user is the PostgreSQL user for whom the extension calls a function.
 type user struct {
-	name string
-	role string // the user has the privileges of this role; "" if the key had no rule
+	name  string
+	roles []string // the user has the privileges of these roles; "" if the key had no rule
 	// sessionID and currentID are the OIDs of session_user and current_user on a standby, and nil on a primary.
 	sessionID, currentID []byte
 }
@@ -31,15 +35,47 @@ func cutUser(name string, args [][]byte) (string, [][]byte, *user) {
 	if !checked || len(args) < 4 {
 		return name, args, nil
 	}
-	return plain, args[4:], &user{name: string(args[0]), role: string(args[1]), sessionID: args[2], currentID: args[3]}
+	u := &user{name: string(args[0]), roles: []string{string(args[1])}, sessionID: args[2], currentID: args[3]}
+	args = args[4:]
+	if plain == "raftable_cas_all" && len(args) > 2 {
+		for _, role := range args[2:] {
+			u.roles = append(u.roles, string(role))
+		}
+		args = args[:2]
+	}
+	return plain, args, u
 }
 
-// guard calls apply, which changes a key, if the access rules allow this to u. If u is nil, they do not apply.
-func (s *Server) guard(ctx context.Context, u *user, key []byte, apply func(context.Context) error) error {
+// guard calls apply, which changes keys, if the access rules allow this to u. If u is nil, they do not apply.
+func (s *Server) guard(ctx context.Context, u *user, keys iter.Seq[[]byte], apply func(context.Context) error) error {
 	if u == nil {
 		return apply(ctx)
 	}
-	return change.Guard(ctx, s.o.Writers, func(rules change.Writers) error { return s.permit(ctx, rules, u, "key", key) }, apply)
+	return change.Guard(ctx, s.o.Writers, func(rules change.Writers) error {
+		for key := range requiredRoles(rules, keys) {
+			if err := s.permit(ctx, rules, u, "key", key); err != nil {
+				return err
+			}
+		}
+		return nil
+	}, apply)
+}
+
+// requiredRoles returns each role that the rules require for keys once, with the first key that requires it.
+func requiredRoles(rules change.Writers, keys iter.Seq[[]byte]) iter.Seq2[[]byte, string] {
+	return func(yield func(key []byte, role string) bool) {
+		var seen []string
+		for key := range keys {
+			role, restricted := rules.Role(key)
+			if !restricted || slices.Contains(seen, role) {
+				continue
+			}
+			seen = append(seen, role)
+			if !yield(key, role) {
+				return
+			}
+		}
+	}
 }
 
 // permitLock returns an error if the access rules do not allow u to acquire a lock. If u is nil, they do not apply.
@@ -60,7 +96,7 @@ func (s *Server) permit(ctx context.Context, rules change.Writers, u *user, kind
 	switch {
 	case !restricted:
 		return nil
-	case role != u.role:
+	case !slices.Contains(u.roles, role):
 		return change.ErrRulesChanged
 	case u.currentID == nil:
 		return nil
@@ -85,6 +121,20 @@ func (s *Server) writer(_ context.Context, _ *peer, _ request, args [][]byte) ([
 		value = []byte(role)
 	}
 	return AppendText(AppendText(columns("raftable_writer", "checks"), value), []byte("t")), err
+}
+
+// writers returns a row for each role that is required for the argument "changes" of raftable_cas_all.
+func (s *Server) writers(_ context.Context, _ *peer, _ request, args [][]byte) ([]byte, error) {
+	all, e := arguments.CompareAndSetAll([]byte("{}"), args[0])
+	if e != nil {
+		return nil, e
+	}
+	rules, err := s.o.Writers()
+	out := columns("key", "role")
+	for key, role := range requiredRoles(rules, all.Keys()) {
+		out = AppendText(AppendText(out, key), []byte(role))
+	}
+	return out, err
 }
 
 // deny returns the error for a user outside of the role. The arguments are the key or the name of the lock,

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"maps"
 	"net"
+	"strings"
 	"testing"
 	"time"
 
@@ -33,6 +34,7 @@ func TestCheckedCalls(t *testing.T) {
 	rules := change.Writers{"k": "flags"}
 	for function, args := range map[string][]string{
 		"raftable": {"k", "v"}, "raftable_cas": {"k", "old", "v"}, "raftable_lease": {"k2", "v"}, "raftable_lock": {"k"},
+		"raftable_add": {"k2", "1"}, "raftable_cas_all": {`{"k": "old"}`, `{"k2": "v"}`},
 	} {
 		for _, tc := range []struct{ role, standbyUser, want string }{
 			{"", "", sqlstate.SerializationFailure},
@@ -79,6 +81,29 @@ func TestCheckedCalls(t *testing.T) {
 			if changed := locked != nil || !maps.Equal(table.Rows(), map[string]string{"k": "old"}); changed != (tc.want == "") {
 				t.Errorf("%s, %+v: the table has %v, and the lock returns %v", function, tc, table.Rows(), locked)
 			}
+		}
+	}
+}
+
+// TestRolesOfManyKeys checks that raftable_cas_all requires the role of each key that it changes, and no others.
+func TestRolesOfManyKeys(t *testing.T) {
+	rules := change.Writers{"a": "first", "b": "second", "c": "third"}
+	for roles, want := range map[string]string{
+		"first second": "", "second first": "", "first": sqlstate.SerializationFailure, "second third": sqlstate.SerializationFailure,
+	} {
+		table := wiretest.NewTable()
+		s := New(Options{Table: table, Writers: func() (change.Writers, error) { return rules, nil }})
+		names := strings.Fields(roles)
+		args := AppendText(AppendText(AppendText(AppendText(nil, nil), []byte(names[0])), nil), nil)
+		for _, a := range append([]string{`{"c": null}`, `{"a": "1", "b": "2", "free": "3"}`}, names[1:]...) {
+			args = AppendText(args, []byte(a))
+		}
+		_, err := s.execute(&peer{maySet: true}, request{operation: Call, limit: time.Minute, key: []byte("raftable_cas_all_checked"), value: args})
+		s.Close()
+		e := &sqlstate.Error{}
+		_ = errors.As(err, &e)
+		if e.State != want || (len(table.Rows()) == 3) != (want == "") {
+			t.Errorf("%s: %v, and the table has %v", roles, err, table.Rows())
 		}
 	}
 }

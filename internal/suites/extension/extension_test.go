@@ -306,7 +306,7 @@ func TestCompanion(t *testing.T) {
 	if got := ask(t, through, "SELECT count(*) FROM generate_series(1, 3) AS i WHERE raftable('where ' || i, 'set') IS NULL"); got != "0" {
 		t.Errorf("a set in a condition, which the proxy itself does not support: %s", got)
 	}
-	testCompanionRules(t, n)
+	testCompanionRules(t, n, install)
 }
 
 // testDump dumps a database with the extension and objects that use it, and restores it into another one.
@@ -351,8 +351,8 @@ func testStandby(t *testing.T, n *group.Node) {
 	if err := n.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	ask(t, n.Postgres.URL()+"&user=j%F6rg", "SELECT raftable('standby', 'set here')")
-	if got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby')"); got != "t|set here" {
+	ask(t, n.Postgres.URL()+"&user=j%F6rg", "SELECT raftable('standby', 'set here'), raftable_on_commit('standby/commit', 'too')")
+	if got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby'), raftable('standby/commit')"); got != "t|set here|too" {
 		t.Errorf("the standby returns %q", got)
 	}
 }

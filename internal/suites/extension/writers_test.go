@@ -21,6 +21,8 @@ func setWriters(t *testing.T, n *group.Node, prefix, role string) {
 // PostgreSQL, and through the proxy, with statements for which the proxy uses the extension.
 func testAccessRules(t *testing.T, n *group.Node) {
 	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob; GRANT ALL ON SCHEMA public TO PUBLIC")
+	ask(t, n.Postgres.URL(), "CREATE ROLE staff ROLE alice, bob")
+	setWriters(t, n, "apart/", "staff")
 	setWriters(t, n, "guarded/", "flags")
 	defer func() {
 		if err := n.Client().OpenWriters(t.Context(), "guarded/"); err != nil {
@@ -51,6 +53,10 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			{"DO $$ BEGIN PERFORM raftable('guarded/k', NULL); END $$"},
 			{"DO $$ BEGIN PERFORM raftable('guarded/k', 'v', 60000); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_cas('guarded/k', 'a', 'b'); END $$"},
+			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"free": "v", "guarded/k": "v"}'); END $$`},
+			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"apart/k": "v", "guarded/k": "v"}'); END $$`},
+			{"DO $$ BEGIN PERFORM raftable_add('guarded/n', 1); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_on_commit('free', 'v') FROM generate_series(1, 100); PERFORM raftable_on_commit('guarded/k', 'v'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_lease('guarded/l', 'v', token => 5); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_lock('guarded/l'); END $$"},
 			{"SELECT 1 WHERE raftable('guarded/' || 'k', 'v') IS NOT NULL"},
@@ -111,7 +117,7 @@ func testRuleDuringCall(t *testing.T, n *group.Node) {
 }
 
 // testCompanionRules runs the SQL for the companion functions that "raftproxy writers" prints.
-func testCompanionRules(t *testing.T, n *group.Node) {
+func testCompanionRules(t *testing.T, n *group.Node, install func() (string, error)) {
 	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob")
 	setWriters(t, n, "", "flags")
 	_, sql, found := strings.Cut(run(t, "", n.Binary, "writers", "--admin", n.Admin), "run this SQL there:\n")
@@ -129,4 +135,19 @@ func testCompanionRules(t *testing.T, n *group.Node) {
 	_, err = c.Exec(t.Context(), set)
 	wantState(t, err, "42501")
 	do(t, c, "SELECT raftable('restricted')")
+
+	const add = "DO $$ BEGIN PERFORM raftable_add('counter', 1); END $$"
+	const setAll = "DO $$ BEGIN PERFORM raftable_cas_all('{}', '{}'); END $$"
+	for range 2 { // the second time after an upgrade from a script without these functions
+		for _, sql := range []string{add, setAll} {
+			do(t, c, "SET ROLE bob")
+			wantFailure(t, c, sql, "42501")
+			do(t, c, "SET ROLE alice")
+			do(t, c, sql)
+		}
+		ask(t, n.Postgres.URL(), "DROP FUNCTION raftable_add, raftable_cas_all")
+		if out, err := install(); err != nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
+	}
 }

@@ -37,3 +37,17 @@ DO $$ BEGIN FOR i IN 1..1000 LOOP
 END LOOP; END $$;
 SELECT pg_sleep(0.5);
 SELECT raftable('b');
+
+-- Several keys at once, and counters.
+SELECT raftable_cas_all('{"all/a": null}', '{"all/a": "it''s \\o/", "all/b": ""}') AS made, raftable_cas_all('{"all/a": null}', '{"all/b": null}', 60000) AS again;
+SELECT raftable_add('all/n', -5), raftable_add('all/n', 2, timeout_ms => 60000), raftable_add('all/ttl', 1, '1 day 2.5s');
+SELECT key, value, token IS NOT NULL AS expires FROM raftable_changes(prefix => 'all/') ORDER BY key;
+SELECT raftable_cas_all('{}', '{"all/a": 1}');
+SELECT raftable_cas_all('{}', NULL);
+SELECT raftable_add('all/a', 1);
+SELECT raftable_add('all/n', -9223372036854775807);
+SELECT raftable_add('all/n', NULL);
+SELECT raftable_cas_all('{"all/n": "-3"}', '{"all/a": null, "all/b": null, "all/n": null, "all/ttl": null}') AS deleted;
+
+-- A node that lacks a function forwards it to PostgreSQL, like this call in a block. It must not call the node again.
+SELECT raftable_companion.dblink_exec('raftproxy', 'DO $$ BEGIN PERFORM raftable_add(''all/n'', 1); END $$');

@@ -110,3 +110,14 @@ SET raftable.segment = '/nowhere';
 SELECT raftable('a');
 RESET raftable.segment;
 SELECT raftable('a');
+
+-- Several keys at once, and counters.
+SELECT raftable_cas_all('{"all/a": null}', '{"all/a": "it''s \\o/", "all/b": ""}') AS made, raftable_cas_all('{"all/a": null}', '{"all/b": null}', 60000) AS again;
+SELECT raftable_add('all/n', -5), raftable_add('all/n', 2, timeout_ms => 60000), raftable_add('all/ttl', 1, '1 day 2.5s');
+SELECT key, value, token IS NOT NULL AS expires FROM raftable_changes(prefix => 'all/') ORDER BY key;
+SELECT raftable_cas_all('{}', '{"all/a": 1}');
+SELECT raftable_cas_all('{}', NULL);
+SELECT raftable_add('all/a', 1);
+SELECT raftable_add('all/n', -9223372036854775807);
+SELECT raftable_add('all/n', NULL);
+SELECT raftable_cas_all('{"all/n": "-3"}', '{"all/a": null, "all/b": null, "all/n": null, "all/ttl": null}') AS deleted;

@@ -1,0 +1,233 @@
+/* raftable_on_commit(): collects the writes of a transaction, and sends them to the node after the commit. */
+#include "postgres.h"
+
+#include <poll.h>
+
+#include "access/parallel.h"
+#include "executor/spi.h"
+#include "miscadmin.h"
+#include "pgstat.h"
+#include "portability/instr_time.h"
+#include "storage/pmsignal.h"
+#include "utils/builtins.h"
+#include "utils/memutils.h"
+
+#include "extension.h"
+
+PG_FUNCTION_INFO_V1(raftable_sql_on_commit);
+
+/* The node's limits for the writes of a transaction. */
+#define MAX_WRITES 10000
+#define MAX_BYTES (1024 * 1024)
+
+/* The additional time for the node's response after the time limit, in ms. */
+#define GRACE 1000
+
+/* The longest time until the wait after a commit notices a signal that came just before poll, in ms. */
+#define POLL_INTERVAL 100
+
+/* A write, with totals that include the earlier writes. A rollback then only has to shorten the list. */
+typedef struct Write
+{
+	SubTransactionId subtransaction;
+	size_t bytes;	/* total size of the keys and values */
+	size_t checked; /* weight of the writes at the last call of raftable_check_commit */
+	int timeout_ms; /* longest time limit */
+} Write;
+
+/* The writes of this transaction, in TopTransactionContext. */
+static Write *writes;
+static const char **texts; /* key, value, key, … in UTF-8 */
+static int count;
+static int room;
+
+bool
+has_commit_writes(void)
+{
+	return count > 0;
+}
+
+/* Forgets the writes at the end of a transaction. PostgreSQL frees their memory. */
+void
+drop_commit_writes(void)
+{
+	writes = NULL;
+	texts = NULL;
+	count = room = 0;
+}
+
+/* Drops the writes of an aborted subtransaction, and those of its children, which have higher IDs. */
+void
+end_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId parent, void *arg)
+{
+	while (event == SUBXACT_EVENT_ABORT_SUB && count > 0 && writes[count - 1].subtransaction >= id)
+	{
+		count--;
+		pfree((char *) texts[2 * count]);
+		if (texts[2 * count + 1] != NULL)
+			pfree((char *) texts[2 * count + 1]);
+	}
+}
+
+/* Makes room for another write. */
+static void
+make_room(void)
+{
+	int more = Max(16, 2 * room);
+
+	if (count < room)
+		return;
+	if (room == 0)
+	{
+		writes = MemoryContextAlloc(TopTransactionContext, more * sizeof *writes);
+		texts = MemoryContextAlloc(TopTransactionContext, more * 2 * sizeof *texts);
+	}
+	else
+	{
+		writes = repalloc(writes, more * sizeof *writes);
+		texts = repalloc(texts, more * 2 * sizeof *texts);
+	}
+	room = more;
+}
+
+/*
+ * Lets the node check the limits, the room in the table and the leader for all writes, including the new write w at
+ * texts[2 * count]. That takes a round trip to the group. So the check only runs for the first write, when the writes
+ * have grown by an eighth, and when they exceed the limits, which keeps the total work linear.
+ */
+static void
+check_commit(rtable_t *t, Write *w, int timeout_ms)
+{
+	int total = count + 1;
+	size_t weight = w->bytes + total * (MAX_BYTES / MAX_WRITES);
+
+	if (weight < w->checked + w->checked / 8 && total <= MAX_WRITES && w->bytes <= MAX_BYTES)
+		return;
+	rtable_end(ask_node(t, "raftable_check_commit", texts, 2 * total, timeout_ms));
+	w->checked = weight;
+}
+
+Datum
+raftable_sql_on_commit(PG_FUNCTION_ARGS)
+{
+	int timeout_ms = time_limit(fcinfo);
+	Write w = count > 0 ? writes[count - 1] : (Write){0};
+	const char **pair;
+	rtable_t *t;
+
+	if (IsParallelWorker())
+		ereport(ERROR,
+				(errcode(ERRCODE_INVALID_TRANSACTION_STATE), errmsg("cannot call raftable_on_commit() in a parallel worker"),
+				 errdetail("Nothing was set."), errhint("Mark the function that calls it as PARALLEL UNSAFE.")));
+	if (PG_ARGISNULL(0))
+		ereport(ERROR, (errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("the key of a raftable set must not be NULL"), errdetail("Nothing was set.")));
+	t = current_table();
+	make_room();
+	pair = &texts[2 * count];
+	for (int i = 0; i < 2; i++)
+	{
+		pair[i] = PG_ARGISNULL(i) ? NULL : to_table(text_to_cstring(PG_GETARG_TEXT_PP(i)));
+		w.bytes += pair[i] == NULL ? 0 : strlen(pair[i]);
+	}
+	check_commit(t, &w, timeout_ms); /* first, because it brings the node's access rules up to date */
+	timeout_ms = check_write(t, pair, timeout_ms);
+	for (int i = 0; i < 2; i++)
+		if (pair[i] != NULL)
+			pair[i] = MemoryContextStrdup(TopTransactionContext, pair[i]);
+	w.subtransaction = GetCurrentSubTransactionId();
+	w.timeout_ms = Max(w.timeout_ms, timeout_ms);
+	writes[count++] = w;
+	PG_RETURN_VOID();
+}
+
+/*
+ * Waits for the node's response after the commit. Returns RTABLE_PENDING after a cancel, at the end of the session, or
+ * if the node does not respond in time. It does not use the latch functions, because they can raise errors.
+ */
+static int
+await_commit(rtable_t *t, rtable_call_t *call, int timeout_ms)
+{
+	instr_time began;
+	int code;
+
+	INSTR_TIME_SET_CURRENT(began);
+	while ((code = rtable_result(call)) == RTABLE_PENDING)
+	{
+		struct pollfd response = {.fd = rtable_fd(call), .events = POLLIN};
+		instr_time waited;
+
+		INSTR_TIME_SET_CURRENT(waited);
+		INSTR_TIME_SUBTRACT(waited, began);
+		if (QueryCancelPending || ProcDiePending || !PostmasterIsAlive() || rtable_age(t) > MAX_SILENCE ||
+			INSTR_TIME_GET_MILLISEC(waited) - GRACE > timeout_ms)
+			break;
+		pgstat_report_wait_start(PG_WAIT_EXTENSION);
+		(void) poll(&response, 1, POLL_INTERVAL);
+		pgstat_report_wait_end();
+	}
+	/* A cancel must not make COMMIT fail. But it must still end a procedure, which continues after its commit. */
+	if (!SPI_inside_nonatomic_context())
+		QueryCancelPending = false;
+	return code;
+}
+
+/*
+ * Copies a field of the node's warning to buffer, and returns buffer. Bytes outside of ASCII become question marks,
+ * since a failed conversion to the client's encoding would raise an error.
+ */
+static const char *
+ascii_field(rtable_call_t *call, char name, char *buffer, size_t size)
+{
+	strlcpy(buffer, rtable_field(call, name), size);
+	for (char *c = buffer; *c != 0; c++)
+		if (IS_HIGHBIT_SET(*c))
+			*c = '?';
+	return buffer;
+}
+
+/* Warns that the writes have failed, or have not been applied yet. call may be NULL. */
+static void
+warn(rtable_call_t *call, int code, bool locked)
+{
+	char text[1024];
+
+	if (code == RTABLE_PENDING) /* the same text as in the node's warning after the time limit */
+		ereport(WARNING,
+				(errmsg("canceling the wait for the writes of raftable_on_commit()"),
+				 errdetail("The transaction has committed in PostgreSQL, but the group may not have applied its writes yet. This node keeps trying."),
+				 errhint("Do not repeat the transaction. Check raftproxy status.")));
+	else if (call != NULL && strcmp(rtable_field(call, 'C'), "01000") == 0)
+		ereport(WARNING,
+				(errmsg("%s", ascii_field(call, 'M', text, sizeof text)), errdetail("%s", ascii_field(call, 'D', text, sizeof text)),
+				 errhint("%s", ascii_field(call, 'H', text, sizeof text))));
+	else
+	{
+		const char *reason = locked ? "the node is not running, or a raftable lock was lost" : "the node is not running";
+
+		if (call == NULL)
+			reason = "out of memory";
+		else if (*rtable_field(call, 'M') != 0)
+			reason = ascii_field(call, 'M', text, sizeof text);
+		ereport(WARNING,
+				(errmsg("the writes of raftable_on_commit() %s failed: %s", code == RTABLE_UNKNOWN ? "may have" : "have", reason),
+				 errdetail("The transaction has committed in PostgreSQL."),
+				 errhint("Do not repeat the transaction. Read the keys to check, and set them again.")));
+	}
+}
+
+/*
+ * Sends the writes of a transaction that has committed, and waits until the node has applied them. locks is the call
+ * that holds the transaction's locks, or NULL. Once the node has the request, it applies the writes and then releases
+ * the locks, even if the connection ends. This function must not raise an error, which would restart the server.
+ */
+void
+send_commit_writes(rtable_t *t, rtable_call_t *locks)
+{
+	int timeout_ms = writes[count - 1].timeout_ms;
+	rtable_call_t *call = rtable_begin_call(t, locks, "raftable_commit", texts, 2 * count, timeout_ms);
+	int code = call == NULL ? RTABLE_NO_MEMORY : await_commit(t, call, timeout_ms);
+
+	if (code != RTABLE_OK)
+		warn(call, code, locks != NULL);
+	rtable_end(call);
+}

@@ -1,0 +1,302 @@
+package extension
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// session is a connection that records its warnings and notifications.
+type session struct {
+	*pgx.Conn
+	warnings, notified []string
+}
+
+func newSession(t *testing.T, n *group.Node) *session {
+	t.Helper()
+	config, err := pgx.ParseConfig(n.Postgres.URL())
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := &session{}
+	config.OnNotice = func(_ *pgconn.PgConn, w *pgconn.Notice) { s.warnings = append(s.warnings, w.Code+" "+w.Message) }
+	config.OnNotification = func(_ *pgconn.PgConn, n *pgconn.Notification) { s.notified = append(s.notified, n.Payload) }
+	s.Conn, err = pgx.ConnectConfig(t.Context(), config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = s.Close(context.Background()) })
+	return s
+}
+
+// wantWarning checks that the session has got one warning since the last check, and that it contains text.
+func (s *session) wantWarning(t *testing.T, text string) {
+	t.Helper()
+	if len(s.warnings) != 1 || !strings.HasPrefix(s.warnings[0], "01000 ") || !strings.Contains(s.warnings[0], text) {
+		t.Errorf("warnings %q, want one with %q", s.warnings, text)
+	}
+	s.warnings = nil
+}
+
+// value returns the only value of a query as text, or "" for NULL.
+func value(t *testing.T, c *pgx.Conn, sql string) (text string) {
+	t.Helper()
+	if err := c.QueryRow(t.Context(), "SELECT coalesce(("+sql+")::text, '')").Scan(&text); err != nil {
+		t.Fatalf("%s: %v", sql, err)
+	}
+	return text
+}
+
+func wantValue(t *testing.T, c *pgx.Conn, sql, want string) {
+	t.Helper()
+	if got := value(t, c, sql); got != want {
+		t.Errorf("%s: %q, want %q", sql, got, want)
+	}
+}
+
+func awaitValue(t *testing.T, c *pgx.Conn, sql, want string) {
+	t.Helper()
+	for deadline := time.Now().Add(2 * time.Minute); value(t, c, sql) != want; time.Sleep(5 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("%s does not return %q", sql, want)
+		}
+	}
+}
+
+func wantFailure(t *testing.T, c *pgx.Conn, sql, state string) {
+	t.Helper()
+	_, err := c.Exec(t.Context(), sql)
+	wantState(t, err, state)
+}
+
+func TestOnCommit(t *testing.T) {
+	t.Parallel()
+	need.Time(t)
+	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
+	n := g.Nodes()[0]
+	ask(t, n.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+n.ShmPath()+"'")
+	ask(t, n.Postgres.URL(), "CREATE EXTENSION raftable VERSION '1.1'; ALTER EXTENSION raftable UPDATE")
+	t.Run("like pg_notify", func(t *testing.T) { testLikeNotify(t, n) })
+	t.Run("limits", func(t *testing.T) { testCommitLimits(t, n) })
+	t.Run("documented trigger", func(t *testing.T) { testDocumentedTrigger(t, n) })
+	t.Run("canceled procedure", func(t *testing.T) { testCanceledProcedure(t, n) })
+	t.Run("no majority", func(t *testing.T) { testCommitWithoutMajority(t, n, g.Nodes()[1]) })
+	t.Run("no node", func(t *testing.T) { testCommitWithoutNode(t, n) })
+}
+
+// notifySchema has note(i), which writes a key and sends a notification with the same key and value, and other ways to
+// reach it. Each value is unique, since PostgreSQL drops duplicate notifications.
+const notifySchema = `
+CREATE FUNCTION note(i int) RETURNS void LANGUAGE sql AS $$
+	SELECT raftable_on_commit('note/' || k, i::text), pg_notify('notes', 'note/' || k || '=' || i)
+	FROM (SELECT CASE WHEN i % 3 = 0 THEN 'shared' ELSE i::text END) AS keys(k); SELECT $$;
+CREATE FUNCTION note_row() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM note(NEW.i), 1 / NEW.divisor; RETURN NULL; END $$;
+CREATE TABLE at_once (i int, divisor int DEFAULT 1);
+CREATE TABLE at_end (i int, divisor int DEFAULT 1);
+CREATE TRIGGER note AFTER INSERT ON at_once FOR EACH ROW EXECUTE FUNCTION note_row();
+CREATE CONSTRAINT TRIGGER note AFTER INSERT ON at_end INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note_row();
+CREATE PROCEDURE steps(i int, divisor int) LANGUAGE plpgsql AS $$ BEGIN
+	PERFORM note(i); COMMIT; PERFORM note(i + 1); ROLLBACK; PERFORM note(i + 2), 1 / divisor;
+END $$;
+LISTEN notes`
+
+// notifyStatements are the parts of random conversations. # stands for a new number.
+var notifyStatements = []string{
+	"BEGIN", "BEGIN", "BEGIN; SAVEPOINT a", "COMMIT", "COMMIT", "COMMIT AND CHAIN", "ROLLBACK", "SELECT 1 / 0",
+	"SAVEPOINT a", "SAVEPOINT b", "ROLLBACK TO a", "ROLLBACK TO a", "ROLLBACK TO b", "RELEASE a", "RELEASE b",
+	"SELECT note(#)", "SELECT note(#)", "SELECT note(#), note(#)", "SELECT raftable_lock('notes', 60000)", "SET CONSTRAINTS ALL IMMEDIATE",
+	"INSERT INTO at_once VALUES (#), (#)", "INSERT INTO at_once VALUES (#, 1), (#, 0)", "INSERT INTO at_end VALUES (#), (#)", "INSERT INTO at_end VALUES (#, 0)",
+	"CALL steps(#, 1)", "CALL steps(#, 0)", "DECLARE c CURSOR WITH HOLD FOR SELECT note(#)", "CLOSE ALL", "SELECT note(#); PREPARE TRANSACTION 'never'",
+	"DO $$ BEGIN PERFORM note(#); BEGIN PERFORM note(#); PERFORM 1 / 0; EXCEPTION WHEN OTHERS THEN PERFORM note(#); END; END $$",
+	"DO $$ BEGIN BEGIN PERFORM note(#); EXCEPTION WHEN OTHERS THEN END; PERFORM 1 / 0; EXCEPTION WHEN OTHERS THEN END $$",
+}
+
+// testLikeNotify runs random statements. After each one, the table must have exactly the notified values.
+func testLikeNotify(t *testing.T, n *group.Node) {
+	s, reader := newSession(t, n), connect(t, n)
+	do(t, s.Conn, notifySchema)
+	do(t, s.Conn, "SET raftable.timeout = '1min'")
+	random, number, want := rand.New(rand.NewPCG(1, 2)), 0, map[string]string{}
+	var history []string
+	for range 1500 {
+		var parts []string
+		for range 1 + random.IntN(5)/3 {
+			parts = append(parts, notifyStatements[random.IntN(len(notifyStatements))])
+		}
+		sql := strings.Join(parts, "; ")
+		for ; strings.Contains(sql, "#"); number += 4 {
+			sql = strings.Replace(sql, "#", fmt.Sprint(number), 1)
+		}
+		_, err := s.Exec(t.Context(), sql)
+		history = append(history, fmt.Sprintf("%s -- %v", sql, err))
+		if s.IsClosed() {
+			t.Fatal(err)
+		}
+		if s.PgConn().TxStatus() != 'I' && strings.Contains(sql, "COMMIT") {
+			do(t, s.Conn, "ROLLBACK") // PostgreSQL only delivers notifications outside of transactions
+		}
+		for _, payload := range s.notified {
+			key, text, _ := strings.Cut(payload, "=")
+			want[key] = text
+		}
+		s.notified = nil
+		var got map[string]string
+		if err := reader.QueryRow(t.Context(), "SELECT coalesce(json_object_agg(key, value), '{}') FROM raftable()").Scan(&got); err != nil {
+			t.Fatal(err)
+		}
+		if !maps.Equal(got, want) {
+			t.Fatalf("the table has %v, want %v, after\n%s", got, want, strings.Join(history[max(0, len(history)-20):], "\n"))
+		}
+	}
+	if len(want) < 100 || slices.ContainsFunc(s.warnings, func(w string) bool { return strings.Contains(w, "raftable") }) {
+		t.Errorf("%d keys, with the warnings %q", len(want), s.warnings)
+	}
+}
+
+// testCommitLimits checks that a call refuses what the commit could not write, and that the other writes remain.
+func testCommitLimits(t *testing.T, n *group.Node) {
+	c := connect(t, n)
+	do(t, c, "SET raftable.timeout = '1min'; BEGIN")
+	do(t, c, "SELECT raftable_on_commit('row/' || i, 'v') FROM generate_series(1, 9999) AS i; SAVEPOINT s")
+	for call, state := range map[string]string{
+		"raftable_on_commit(NULL, 'v')":                              "22004",
+		"raftable_on_commit(repeat('k', 65), 'v')":                   "22001",
+		"raftable_on_commit('k', 'v', 0)":                            "22023",
+		"raftable_on_commit('k', repeat('v', 1000000))":              "54000",
+		"raftable_on_commit('k', 'v'), raftable_on_commit('k', 'v')": "54000",
+	} {
+		wantFailure(t, c, "SELECT "+call, state)
+		do(t, c, "ROLLBACK TO s")
+	}
+	const rows = "SELECT count(*) || ' in ' || count(DISTINCT changed_at) FROM raftable_changes(NULL, 'row/') WHERE key IS NOT NULL"
+	do(t, c, "SELECT raftable_on_commit('row/1', NULL)")
+	wantValue(t, c, rows, "0 in 0")
+	do(t, c, "COMMIT")
+	wantValue(t, c, rows, "9998 in 1")
+
+	wantFailure(t, c, "BEGIN; SELECT raftable_on_commit('k', 'v'); PREPARE TRANSACTION 'p'", "0A000")
+	do(t, c, "BEGIN; SAVEPOINT s; SELECT raftable_on_commit('k', 'v'); ROLLBACK TO s; PREPARE TRANSACTION 'p'")
+	do(t, c, "COMMIT PREPARED 'p'")
+	do(t, c, `CREATE FUNCTION mislabeled() RETURNS void PARALLEL SAFE LANGUAGE plpgsql AS $$ BEGIN PERFORM raftable_on_commit('k', 'v'); END $$;
+		SELECT set_config(name, 'on', false) FROM pg_settings WHERE name IN ('force_parallel_mode', 'debug_parallel_query')`)
+	wantFailure(t, c, "SELECT mislabeled()", "25000")
+	wantValue(t, c, "raftable('k')", "")
+}
+
+// testDocumentedTrigger runs the example in the documentation.
+func testDocumentedTrigger(t *testing.T, n *group.Node) {
+	text, err := os.ReadFile("../../../docs/extension.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, block, _ := strings.Cut(string(text), "### Writes at commit")
+	_, block, _ = strings.Cut(block, "```sql\n")
+	block, _, _ = strings.Cut(block, "```")
+	c := connect(t, n)
+	do(t, c, "SET raftable.timeout = '1min'; CREATE TABLE prices (cents int);"+block)
+	do(t, c, "BEGIN; INSERT INTO prices VALUES (1)")
+	wantValue(t, c, "raftable('cache/prices') IS NULL", "true")
+	do(t, c, "COMMIT")
+	wantValue(t, c, "raftable('cache/prices') IS NULL", "false")
+}
+
+// testCanceledProcedure cancels a loop that spends most of its time in commits. One cancel must end it.
+func testCanceledProcedure(t *testing.T, n *group.Node) {
+	c, loop := connect(t, n), connect(t, n)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	for round := range 5 {
+		done := make(chan error, 1)
+		go func() {
+			_, err := loop.Exec(ctx, fmt.Sprintf("DO $$ BEGIN LOOP PERFORM raftable_on_commit('loop', '%d', 60000); COMMIT; END LOOP; END $$", round))
+			done <- err
+		}()
+		awaitValue(t, c, "raftable('loop')", fmt.Sprint(round))
+		do(t, c, fmt.Sprintf("SELECT pg_cancel_backend(%d)", loop.PgConn().PID()))
+		wantState(t, <-done, "57014")
+	}
+}
+
+// testCommitWithoutMajority suspends the other node between the calls and the commits. The sessions get a warning or
+// end, and the writes arrive when the other node continues.
+func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
+	c, late, canceled, terminated := connect(t, n), newSession(t, n), newSession(t, n), newSession(t, n)
+	do(t, c, "CREATE TABLE committed (name text)")
+	do(t, canceled.Conn, "BEGIN; INSERT INTO committed VALUES ('canceled'); SELECT raftable_on_commit('wait/canceled', 'v', 600000)")
+	do(t, terminated.Conn, "BEGIN; INSERT INTO committed VALUES ('terminated'); SELECT raftable_on_commit('wait/terminated', 'v', 600000)")
+	for ms := 200; ; ms *= 2 { // the limit also applies to the call, which may need longer on a busy machine
+		_, err := late.Exec(t.Context(), fmt.Sprintf("BEGIN; SET LOCAL raftable.timeout = %d; SELECT raftable_on_commit('wait/late', 'v')", ms))
+		if err == nil {
+			break
+		}
+		if ms > 10_000 {
+			t.Fatal(err)
+		}
+		do(t, late.Conn, "ROLLBACK")
+	}
+	if err := other.Signal(syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = other.Signal(syscall.SIGCONT) }()
+	awaitStop(t, other)
+	interrupt := func(s *session, name, function string) error {
+		done := make(chan error, 1)
+		go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
+		awaitValue(t, c, "SELECT count(*) FROM committed WHERE name = '"+name+"'", "1")
+		stillWaits(t, done)
+		do(t, c, fmt.Sprintf("SELECT %s(%d)", function, s.PgConn().PID()))
+		return <-done
+	}
+	if err := interrupt(canceled, "canceled", "pg_cancel_backend"); err != nil {
+		t.Error(err)
+	}
+	canceled.wantWarning(t, "canceling the wait")
+	do(t, canceled.Conn, "SELECT 1")
+	_ = interrupt(terminated, "terminated", "pg_terminate_backend") // COMMIT may return before the session ends
+	do(t, late.Conn, "COMMIT")
+	late.wantWarning(t, "canceling the wait")
+	wantFailure(t, c, "SELECT raftable_on_commit('wait/refused', 'v', 100)", "55000")
+	const keys = "SELECT string_agg(key, ' ') FROM raftable() WHERE key LIKE 'wait/%'"
+	wantValue(t, c, keys, "")
+	if err := other.Signal(syscall.SIGCONT); err != nil {
+		t.Fatal(err)
+	}
+	awaitValue(t, c, keys, "wait/canceled wait/late wait/terminated")
+}
+
+// awaitStop waits until the kernel has suspended a node.
+func awaitStop(t *testing.T, n *group.Node) {
+	t.Helper()
+	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+		if stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.Pid())); strings.Contains(string(stat), ") T ") {
+			return
+		}
+	}
+	t.Fatal("the node is still running")
+}
+
+// testCommitWithoutNode kills the node between the call and the commit.
+func testCommitWithoutNode(t *testing.T, n *group.Node) {
+	s := newSession(t, n)
+	do(t, s.Conn, "BEGIN; CREATE TABLE survivor (); SELECT raftable_on_commit('lost', 'v', 60000)")
+	if err := n.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	do(t, s.Conn, "COMMIT")
+	s.wantWarning(t, "have failed: the node is not running")
+	wantValue(t, s.Conn, "SELECT count(*) FROM survivor", "0")
+}
