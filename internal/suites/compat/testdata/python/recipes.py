@@ -1,0 +1,258 @@
+"""Runs the SQL of docs/recipes.md with psycopg in its default mode, without autocommit, and checks the outcomes.
+
+The arguments are the page, and the port of a proxy for a standby.
+"""
+import concurrent.futures
+import re
+import sys
+import time
+
+import psycopg
+
+PAGE, STANDBY = sys.argv[1:]
+
+
+def read_blocks():
+    """Returns the statements of each SQL block, by the heading of the block and its number under that heading."""
+    blocks = {}
+    with open(PAGE, encoding="utf-8") as page:
+        sections = re.split(r"(?m)^##+ ", page.read())
+    for section in sections:
+        for n, block in enumerate(re.findall(r"(?s)```sql\n(.*?)```", section)):
+            lines = (line.split("--")[0].strip() for line in block.replace("\n  ", " ").splitlines())
+            blocks[section.split("\n")[0], n] = [line for line in lines if line]
+    return blocks
+
+
+BLOCKS = read_blocks()
+unused = set(BLOCKS)
+
+
+class Client:
+    """A connection that commits only where the page has COMMIT."""
+
+    def __init__(self, name="host-a", **options):
+        self.db, self.name, self.variables = psycopg.connect(**options), name, {}
+
+    def steps(self, heading, n=0):
+        """Runs a block statement by statement, and yields the rows of each statement."""
+        unused.discard((heading, n))
+        for line in BLOCKS[heading, n]:
+            if line == "BEGIN;":
+                continue
+            if line == "COMMIT;":
+                self.db.commit()
+                yield None
+                continue
+            sql = line.removesuffix("\\gset").replace("host-a", self.name).replace("%", "%%")
+            cursor = self.db.execute(re.sub(r"(?<!:):(?:'(\w+)'|(\w+))", lambda m: f"%({m[1] or m[2]})s", sql), self.variables)
+            rows = cursor.fetchall() if cursor.description else None
+            if line.endswith("\\gset"):
+                self.variables.update(zip((c.name for c in cursor.description), rows[0]))
+            yield rows
+
+    def run(self, heading, n=0):
+        return list(self.steps(heading, n))
+
+
+other = psycopg.connect(autocommit=True)
+
+
+def ask(sql, db=other):
+    return db.execute(sql).fetchone()[0]
+
+
+def get(key):
+    return ask(f"SELECT raftable('{key}')")
+
+
+def expire(key):
+    """Deleting a key ends its lease, as an expiry does."""
+    other.execute(f"SELECT raftable('{key}', NULL)")
+
+
+def same(got, want):
+    assert got == want, f"got {got!r}, want {want!r}"
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, "not in time"
+        time.sleep(0.005)
+
+
+def fails(state, action):
+    try:
+        action()
+    except psycopg.Error as e:
+        same(e.sqlstate, state)
+    else:
+        raise AssertionError(f"no error {state}")
+
+
+def exclusive(heading):
+    """Checks a recipe that acquires a lease first, and releases it last."""
+    first = Client().steps(heading)
+    [(token,)] = next(first)
+    same(next(Client("host-b").steps(heading)), [(None,)])
+    assert all(rows == [(token,)] for rows in first)
+    assert next(Client("host-b").steps(heading))[0][0] > token
+
+
+def fencing():
+    heading = "Fencing tokens"
+    old, new = Client(), Client("host-b")
+    old.run(heading)
+    same(old.run(heading, 1), [[(True,)]])
+    expire("billing")
+    same(old.run(heading, 1), [[(False,)]])
+    del BLOCKS[heading, 0][0]  # the table exists now
+    new.run(heading)
+    same(old.run(heading, 1), [[(False,)]])
+    same(new.run(heading, 1), [[(True,)]])
+    del BLOCKS[heading, 0][0]  # the old leader continues with its token
+    fails("23502", lambda: old.run(heading))
+    old.db.rollback()
+    same(ask("SELECT balance FROM accounts"), 90)
+
+
+def daily_job():
+    heading = "A daily job on one host"
+    assert "now()" not in BLOCKS[heading, 0][0]  # a test cannot keep a transaction open over midnight
+    other.execute("SELECT raftable('job/report', '2000-01-01 host-c')")
+    same(Client().run(heading), [[(True,)]])
+    day = get("job/report")[:10]
+    assert Client("host-b").run(heading) == [[]] or get("job/report")[:10] > day
+
+
+def migration():
+    heading = "Distributed lock for schema migrations"
+    hosts = [Client(), Client()]
+    for host in hosts:
+        host.db.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+    first, second = (host.steps(heading) for host in hosts)
+
+    def version(steps):
+        """Runs the statements up to the one after the lock."""
+        next(rows for rows in steps if rows)
+        return next(steps)
+
+    same(version(first), [(41,)])
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        # The second host has run a query, so it has a snapshot if its isolation level keeps one.
+        next(second)
+        hosts[1].db.execute("SELECT 1")
+        waiting = pool.submit(version, second)
+        list(first)
+        same(waiting.result(), [(42,)])
+    hosts[1].db.rollback()
+
+
+def flags():
+    other.execute("SELECT raftable('app/mode', 'light')")
+    [(_, settings)], _, changes = Client().run("Feature flags and configuration")
+    same(settings, {"app/mode": "light"})
+    same([row[1:] for row in changes], [("app/mode", "dark"), (None, None)])
+
+
+def related_keys():
+    heading = "Related keys"
+    client = Client()
+    same(client.run(heading)[1], [("pg2", "5433", "app")])
+    same(client.run(heading, 1), [[(True,)]])
+    same(Client().run(heading, 1), [[(False,)]])
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        writer = pool.submit(lambda: [client.run(heading) + client.run(heading, 1) for _ in range(20)])
+        reader = Client()
+        while not writer.done():
+            assert reader.db.execute(BLOCKS[heading, 0][1]).fetchone() in [("pg2", "5433", "app"), ("pg3", "5434", "app")]
+        writer.result()
+
+
+def cache():
+    heading = "Cache invalidation"
+    writer = Client()
+    steps = writer.steps(heading)
+    next(steps), next(steps)
+    writer.db.rollback()
+    since = ask("SELECT max(revision) FROM raftable_changes()")
+    for _ in range(2):  # the same value notifies again
+        other.execute("UPDATE users SET name = 'Bob'")
+        for _ in writer.steps(heading):
+            changes = other.execute("SELECT revision, value FROM raftable_changes(%s, 'changed/')", [since]).fetchall()
+            name = ask("SELECT name FROM users")
+            same([value for _, value in changes[:-1]], ["7"] if name == "Ann" else [])
+            since = changes[-1][0]
+        same(name, "Ann")
+
+
+def cache_on_standby():
+    heading = "Caches that read from standbys"
+    standby = psycopg.connect(port=STANDBY, autocommit=True)
+    reader = Client(port=STANDBY)
+    reader.db.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+    for overtaken in False, True:
+        other.execute("UPDATE users SET name = 'Bob'")
+        steps = Client().steps(heading)
+        if overtaken:  # the standby will know the transaction as running, and a later one as committed
+            next(steps)
+        marker = f"replayed_{overtaken}"
+        other.execute(f"CREATE TABLE {marker} ()")
+        until(lambda: ask(f"SELECT count(*) FROM pg_class WHERE relname = lower('{marker}')", standby))
+        standby.execute("SELECT pg_wal_replay_pause()")
+        list(steps)
+        row, reader.variables["xid"] = get("changed/users").split()
+        same(row, "7")
+        same(reader.run(heading, 1)[0], [(False,)])
+        standby.execute("SELECT pg_wal_replay_resume()")
+        until(lambda: reader.run(heading, 1)[0] == [(True,)])
+        same(ask("SELECT name FROM users", reader.db), "Eve")
+        reader.db.commit()
+
+
+def counters():
+    heading = "Counters and rate limits"
+    for n in 0, 1:
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            sums = pool.map(lambda client: [client.run(heading, n)[0][0][0] for _ in range(5)], [Client() for _ in range(4)])
+            same(sorted(sum(sums, [])), list(range(1, 21)))
+    same(ask("SELECT array_agg(key::text) FROM raftable_changes() WHERE key IN ('visits', 'rate/ann') AND token IS NOT NULL"), ["rate/ann"])
+
+
+def workers():
+    heading = "List of live workers"
+    worker = Client()
+    same(worker.run(heading)[-1], [("worker/7", "busy")])
+    same(Client().run(heading, 1), [[(True,)]])
+    same(ask("SELECT token FROM raftable_changes(prefix => 'worker/') WHERE value = 'draining'"), worker.variables["token"])
+    expire("worker/7")
+    same(Client().run(heading, 1), [[(False,)]])
+    same(get("worker/7"), None)
+    other.execute("SELECT raftable('worker/7', 'busy')")  # the mistake that the page warns of
+    fails("42809", lambda: worker.run(heading))
+
+
+def compare_and_swap():
+    heading = "Compare-and-swap"
+    late = Client().steps(heading)
+    next(late), next(late)
+    same(Client().run(heading)[-1], [(True,)])
+    same(next(late), [(False,)])
+    holder = Client().steps(heading, 1)
+    next(holder)
+    rival = Client()
+    fails("55P03", lambda: rival.db.execute("SELECT raftable_lock('shards', 0)"))
+    rival.db.rollback()
+    same(list(holder)[0], [("a=1 b=2",)])
+    same(rival.run(heading, 1)[1], [("a=1 b=2 c=3",)])
+
+
+other.execute("""CREATE TABLE accounts (id int, balance int); INSERT INTO accounts VALUES (7, 100);
+    CREATE TABLE users (id int, name text); INSERT INTO users VALUES (7, 'Bob');
+    CREATE TABLE schema_version (version int); INSERT INTO schema_version VALUES (41)""")
+exclusive("Leader election")
+exclusive("Semaphore")
+for check in fencing, daily_job, migration, flags, related_keys, cache, cache_on_standby, counters, workers, compare_and_swap:
+    check()
+assert not unused, f"blocks without a check: {unused}"
