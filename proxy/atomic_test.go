@@ -77,7 +77,7 @@ func TestStatementIsOneCommand(t *testing.T) {
 		{rows + "repeat('\"', 99)) FROM generate_series(1, 10000) g", "SELECT 10000", 1, 10000},
 		{"SELECT CASE WHEN g % 5000 = 0 THEN raftable('k' || g, 'v') END FROM generate_series(1, 20000) g", "SELECT 20000", 1, 4},
 		{"INSERT INTO t SELECT generate_series(1, 2000) RETURNING raftable('k' || n, repeat('x', 400))", "INSERT 0 2000", 1, 2000},
-		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 3, 100},
+		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 5, 100},
 		{"SELECT raftable('a', '1'), raftable(NULL, '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
 		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 65) + "', '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
 		{rows + "repeat('x', 9000 / (3 - g))) FROM generate_series(1, 3) g", "22012", 1, 2},

@@ -54,8 +54,8 @@ func blankLength(text []byte) int {
 	return 0 // the comment does not end
 }
 
-// CommitsAfterRollback reports whether a query string has a statement that begins with ROLLBACK, and a later one that
-// begins with COMMIT or END. It takes linear time, even for a query string that Parse refuses.
+// CommitsAfterRollback reports whether a query string has a statement that begins with ROLLBACK or ABORT, and a later
+// one that begins with COMMIT or END. It takes linear time, even for a query string that Parse refuses.
 func CommitsAfterRollback(text string, standardConformingStrings bool) bool {
 	l := lexer{text: text, backslashes: !standardConformingStrings}
 	rolledBack, first := false, true
@@ -64,7 +64,7 @@ func CommitsAfterRollback(text string, standardConformingStrings bool) bool {
 			if rolledBack && (foldsTo(word, "commit") || foldsTo(word, "end")) {
 				return true
 			}
-			rolledBack = rolledBack || foldsTo(word, "rollback")
+			rolledBack = rolledBack || foldsTo(word, "rollback") || foldsTo(word, "abort")
 		}
 		first = t.kind == kSemi
 	}
