@@ -12,7 +12,7 @@ import (
 )
 
 // The state machine computes sums. With a loop of compare-and-swap, the leader's clients would win every round, and
-// those of a distant member would starve.
+// the clients of a distant member would starve.
 
 // errNoSum reports that the group has refused an addition because of the key's value.
 var errNoSum = errUnavailable("the value of the raftable key does not allow the addition", "", nil)

@@ -65,6 +65,7 @@ func testCompareAndSetAll(t *testing.T) {
 			{nil, writesOf("a", "-", "b", "-", "c", "-", "d", "-"), "true", "map[]"},
 			{writesOf("a", "-", "b", "-"), writesOf("a", "1", "b", ""), "true", "map[a:1 b:]"},
 			{writesOf("a", "1", "b", "-"), writesOf("a", "2"), "false", "map[a:1 b:]"},
+			{writesOf("a", "0", "b", ""), writesOf("a", "2"), "false", "map[a:1 b:]"},
 			{writesOf("a", "1", "c", ""), writesOf("a", "2"), "false", "map[a:1 b:]"},
 			{writesOf("a", "1", "b", large+"v"), writesOf("a", "2"), "false", "map[a:1 b:]"},
 			{writesOf("a", "1", "b", ""), nil, "true", "map[a:1 b:]"},

@@ -164,7 +164,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	checkAcknowledged(t, g, acks)
 }
 
-// TestUpgradeFromRelease is like TestUpgrade, for a version with the same formats and with clients of etcd's API.
+// TestUpgradeFromRelease is like TestUpgrade, for the last release and with clients of etcd's API.
 func TestUpgradeFromRelease(t *testing.T) {
 	t.Parallel()
 	g := newOldGroup(t, build(t, earlierVersions(t, "release")[0]), true)
@@ -198,7 +198,16 @@ func TestUpgradeFromRelease(t *testing.T) {
 		// Each node has its own server, so only the node with the session can cancel the statement. Node 3 is old.
 		c := connectTo(t, g.Nodes()[0].URL())
 		c.cancelThrough(g.Nodes()[1], c.start("SELECT pg_sleep(1000)"))
-	}, func() {})
+		// Only additions need all members to be new.
+		mustPsql(t, g.Nodes()[0].URL(), `SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
+		waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
+		if out, err := psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)"); !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
+			t.Errorf("an addition in the mixed group: %s, %v", out, err)
+		}
+	}, func() {
+		waitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)", "2")
+		mustPsql(t, g.Nodes()[0].URL(), "SELECT raftable('n', NULL), raftable('m', NULL)")
+	})
 	stop()
 	client.Wait()
 	for _, n := range g.Nodes() {

@@ -371,6 +371,9 @@ func (n *node) drain(signals <-chan os.Signal) {
 // PostgreSQL may still commit transactions that use the extension.
 func (n *node) drainCommits(ctx context.Context) {
 	table := n.table.Load()
+	if pending := table.Status().PendingCommits; pending > 0 {
+		n.log.Info().Int("commits", pending).Msg("waiting for the writes of committed transactions")
+	}
 	table.AwaitCommits(ctx)
 	if n.local != nil {
 		n.local.Close()
