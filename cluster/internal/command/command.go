@@ -3,7 +3,6 @@ package command
 import (
 	"encoding/binary"
 	"fmt"
-	"slices"
 
 	"github.com/raftproxy/raftproxy/cluster/raft"
 )
@@ -301,7 +300,6 @@ func (c *Command) decodeWrite(d *Decoder) {
 	}
 	count := d.count(leastOperation)
 	d.Failed = d.Failed || count == 0
-	c.Txn.Then = slices.Grow(c.Txn.Then, int(count))
 	for range count {
 		o := Operation{Op: Opcode(d.known("operation", uint64(OpDelete)))}
 		if d.Failed = d.Failed || o.Op == 0; d.Failed || d.Unknown != nil {
