@@ -244,6 +244,10 @@ func TestPipelines(t *testing.T) {
 			if _, code, ok := strings.Cut(line, ` C="`); ok && line[0] == 'E' {
 				line = "E " + code[:5]
 			}
+			// In a failed transaction, a Bind with a wrong number of parameters has two reasons to fail.
+			if line == "E 08P01" && len(lines) > 0 && lines[len(lines)-1] == "Z E" {
+				line = "E 25P02"
+			}
 			if line[0] == 'E' || line[0] == 'C' || line[0] == 'D' || line[0] == 'Z' || line[0] == 's' {
 				lines = append(lines, line)
 			}
