@@ -36,8 +36,10 @@ func TestSlowDisks(t *testing.T) {
 				disks.setAll(sync)
 				stop := g.smallSets()
 				time.Sleep(time.Minute)
-				if slowest := stop(); slowest > 5*sync {
-					t.Errorf("a set has taken %v", slowest)
+				// A set through a follower needs one sync of its own. Five times, it may find a member in the middle of another
+				// sync: as a proposal on the follower and the leader, as an entry, as an acknowledgment, and as a commit.
+				if slowest := stop(); slowest > 6*sync {
+					t.Errorf("a set has taken %v, want at most %v", slowest, 6*sync)
 				}
 				kept()
 			})
