@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
 	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/holder"
@@ -201,5 +202,29 @@ func TestAddNeedsAllMembers(t *testing.T) {
 			t.Errorf("%d changes were applied, and the level is %d", len(results), n.fsm.Level())
 		}
 		wantValue(t, n, "a", "1")
+	})
+}
+
+// TestFirstAddWhileMemberIsDown restarts two members of a new group, so that they have no status message of the third.
+// Only a group that began with an earlier version must wait for that member.
+func TestFirstAddWhileMemberIsDown(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		g := startGroup(t, 3, nil)
+		if err := g.nodes[1].data.Change(func(id *datadir.Identity) { id.FirstLevel = command.LevelHistory }); err != nil {
+			t.Fatal(err)
+		}
+		g.stopAll()
+		g.start(1)
+		g.start(2)
+		g.awaitReady()
+		_, err := g.nodes[1].changeOne(patient(t), addition("k", 1))
+		wantWords(t, err, "requires a newer version", "member 3")
+		mustAdd(t, g.nodes[2], "k", 1)
+		g.start(3)
+		g.awaitReady()
+		if got := g.agree()["k"]; got != "1" {
+			t.Errorf("the sum is %s", got)
+		}
 	})
 }
