@@ -138,12 +138,15 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 
 	const add = "DO $$ BEGIN PERFORM raftable_add('counter', 1); END $$"
 	const setAll = "DO $$ BEGIN PERFORM raftable_cas_all('{}', '{}'); END $$"
-	for range 2 { // the second time after an upgrade from a script without these functions
+	for round := range 3 { // the later rounds follow an upgrade from a script without these functions
 		for _, sql := range []string{add, setAll} {
 			do(t, c, "SET ROLE bob")
 			wantFailure(t, c, sql, "42501")
 			do(t, c, "SET ROLE alice")
 			do(t, c, sql)
+		}
+		if round == 1 { // as some managed services do
+			ask(t, n.Postgres.URL(), "ALTER DEFAULT PRIVILEGES FOR ROLE admin IN SCHEMA public GRANT EXECUTE ON FUNCTIONS TO bob")
 		}
 		ask(t, n.Postgres.URL(), "DROP FUNCTION raftable_add, raftable_cas_all")
 		if out, err := install(); err != nil {
