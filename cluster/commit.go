@@ -107,26 +107,49 @@ func (cs *commits) apply(writes []change.Pair, holderID uint64) *Error {
 	if err := cs.retry(func() *Error { return cs.checkValid(writes) }); err != nil { // the node may still be starting
 		return err
 	}
-	if err := t.capacity.checkAll(writes); err != nil {
+	if err := cs.awaitRoom(writes); err != nil {
 		return err
 	}
 	ctx, ops := holder.With(context.Background(), holderID), plainWrites(writes)
 	return cs.retry(func() *Error { return t.write(ctx, ops) })
 }
 
+// awaitRoom returns an error if the table has no room for writes. If only the sets in flight take this room, it waits
+// for them, since they may replace values, or fail.
+func (cs *commits) awaitRoom(writes []change.Pair) *Error {
+	c := cs.table.capacity
+	for c.checkAll(writes) != nil {
+		if err := c.checkAllBeside(writes, 0); err != nil {
+			return err
+		}
+		if err := cs.pause(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // retry repeats a step while it fails with a transient error, until the node stops.
 func (cs *commits) retry(step func() *Error) *Error {
-	p := cs.table.proposer
 	for {
 		err := step()
 		if err == nil || !cs.transient(err) {
 			return err
 		}
-		select {
-		case <-time.After(p.retryPause()):
-		case <-p.closing:
-			return p.errNotProposed(raft.ErrClosed)
+		if err := cs.pause(); err != nil {
+			return err
 		}
+	}
+}
+
+// pause waits before the next attempt. It returns an error if the node stops.
+func (cs *commits) pause() *Error {
+	p := cs.table.proposer
+	select {
+	case <-time.After(p.retryPause()):
+		return nil
+	case <-p.closing:
+		return p.errNotProposed(raft.ErrClosed)
 	}
 }
 

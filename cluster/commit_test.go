@@ -257,3 +257,29 @@ func TestCommitAtShutdown(t *testing.T) {
 		wantCode(c.T, c.n.Commit(patient(c.T), twoWrites, 0), CodeUnavailable)
 	})
 }
+
+// TestCommitWaitsForMemory commits while a command in flight needs the rest of the memory. That command replaces a
+// value, so the table has room again afterwards.
+func TestCommitWaitsForMemory(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, world *simulation) {
+		g := startGroup(t, 3, func(c *Config) { c.Memory = processOverhead + 32<<20 }) // 8 MiB for the table
+		n, value := g.nodes[g.leader()%3+1], strings.Repeat("x", 900_000)
+		for i := range 7 {
+			mustSet(t, n, fmt.Sprint(i), value)
+		}
+		if err := n.CheckCommit(patient(t), twoWrites); err != nil {
+			t.Fatal(describe(err))
+		}
+		world.Cut(func(from, to string) bool { return from != to })
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() { _ = n.Set(patient(t), []byte("0"), []byte(value)) })
+		time.Sleep(10 * time.Millisecond)
+		time.AfterFunc(100*time.Millisecond, func() { world.Cut(nil) })
+		if err := n.Commit(patient(t), twoWrites, 0); err != nil {
+			t.Fatal(describe(err))
+		}
+		wantValue(t, n, "b", "2")
+	})
+}

@@ -85,6 +85,7 @@ type Machine struct {
 	changed chan struct{}
 
 	segment atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
+	leases  atomic.Int64              // number of leases of the table at that time
 	changes Feed
 	states  states
 	// unverified is the state in the snapshot that was saved last, until VerifySnapshot has read it.
@@ -273,10 +274,11 @@ func (f *Machine) noteRegistered() {
 // removed reports whether this member was removed from the group.
 func (f *Machine) removed() bool { return f.members.Load().ByID(f.self) == nil }
 
-// noteSegment publishes the statistics of the segment.
+// noteSegment publishes the statistics of the segment, and the number of its leases.
 func (f *Machine) noteSegment() {
 	stats := f.w.Stats()
 	stats.StateHash = f.hash()
+	f.leases.Store(int64(len(f.spaces.leases[command.SpaceTable])))
 	f.segment.Store(&stats)
 }
 
