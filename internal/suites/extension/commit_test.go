@@ -94,6 +94,9 @@ func TestOnCommit(t *testing.T) {
 	t.Run("limits", func(t *testing.T) { testCommitLimits(t, n) })
 	t.Run("documented trigger", func(t *testing.T) { testDocumentedTrigger(t, n) })
 	t.Run("canceled procedure", func(t *testing.T) { testCanceledProcedure(t, n) })
+	t.Run("full table", func(t *testing.T) { testCommitToFullTable(t, n) })
+	t.Run("writes before unlock", func(t *testing.T) { testWritesBeforeUnlock(t, n) })
+	t.Run("lock of a canceled commit", func(t *testing.T) { testLockOfCanceledCommit(t, n, g.Nodes()[1]) })
 	t.Run("no majority", func(t *testing.T) { testCommitWithoutMajority(t, n, g.Nodes()[1]) })
 	t.Run("no node", func(t *testing.T) { testCommitWithoutNode(t, n) })
 }
@@ -299,4 +302,79 @@ func testCommitWithoutNode(t *testing.T, n *group.Node) {
 	do(t, s.Conn, "COMMIT")
 	s.wantWarning(t, "have failed: the node is not running")
 	wantValue(t, s.Conn, "SELECT count(*) FROM survivor", "0")
+}
+
+// testCommitToFullTable fills the table between the call and the commit. None of the writes may be applied, not even
+// the one that fits, and the lock must be released.
+func testCommitToFullTable(t *testing.T, n *group.Node) {
+	s, c := newSession(t, n), connect(t, n)
+	setQuota := func(bytes int64) {
+		if err := n.Client().SetLimit(t.Context(), "quota", bytes, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	do(t, c, "SELECT raftable('full/old', 'v', 60000)")
+	do(t, s.Conn, `BEGIN; SELECT raftable_lock('full', 60000); CREATE TABLE despite_quota ();
+		SELECT raftable_on_commit('full/old', NULL, 60000), raftable_on_commit('full/new', repeat('v', 1000), 60000)`)
+	setQuota(1)
+	defer setQuota(256 << 20)
+	do(t, s.Conn, "COMMIT")
+	s.wantWarning(t, "have failed")
+	wantValue(t, c, "SELECT count(*) FROM despite_quota", "0")
+	wantValue(t, c, "SELECT string_agg(key, ' ') FROM raftable() WHERE key LIKE 'full/%'", "full/old")
+	wantFailure(t, c, "SELECT raftable_on_commit('full/new', 'v', 60000)", "53400")
+	do(t, c, "BEGIN; SELECT raftable_lock('full', 60000); COMMIT")
+}
+
+// testWritesBeforeUnlock increments a key under a lock in several sessions. Each holder must see the write of the
+// previous one. The large value makes the write slower than a release of the lock.
+func testWritesBeforeUnlock(t *testing.T, n *group.Node) {
+	const sessions, rounds = 3, 30
+	const increment = `BEGIN; SET LOCAL raftable.timeout = '1min'; SELECT raftable_lock('turns', 60000);
+		SELECT raftable_on_commit('turns', (coalesce(raftable('turns'), '0')::int + 1)::text), raftable_on_commit('ballast', repeat('v', 500000));
+		COMMIT`
+	done := make(chan error, sessions)
+	for range sessions {
+		c := connect(t, n)
+		go func() {
+			var err error
+			for round := 0; round < rounds && err == nil; round++ {
+				_, err = c.Exec(t.Context(), increment)
+			}
+			done <- err
+		}()
+	}
+	for range sessions {
+		if err := <-done; err != nil {
+			t.Error(err)
+		}
+	}
+	wantValue(t, connect(t, n), "raftable('turns')", fmt.Sprint(sessions*rounds))
+}
+
+// testLockOfCanceledCommit cancels a COMMIT that waits for the group, so the backend disconnects from the node. The
+// next holder of the lock must still see the write.
+func testLockOfCanceledCommit(t *testing.T, n, other *group.Node) {
+	s, next, c := newSession(t, n), connect(t, n), connect(t, n)
+	do(t, c, "CREATE TABLE handed_over ()")
+	do(t, s.Conn, "BEGIN; SELECT raftable_lock('over', 60000); INSERT INTO handed_over DEFAULT VALUES; SELECT raftable_on_commit('over', 'v', 600000)")
+	if err := other.Signal(syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = other.Signal(syscall.SIGCONT) }()
+	awaitStop(t, other)
+	done := make(chan error, 1)
+	go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
+	awaitValue(t, c, "SELECT count(*) FROM handed_over", "1")
+	do(t, c, fmt.Sprintf("SELECT pg_cancel_backend(%d)", s.PgConn().PID()))
+	if err := <-done; err != nil {
+		t.Error(err)
+	}
+	s.wantWarning(t, "canceling the wait")
+	if err := other.Signal(syscall.SIGCONT); err != nil {
+		t.Fatal(err)
+	}
+	do(t, next, "BEGIN; SET LOCAL raftable.timeout = '1min'; SELECT raftable_lock('over', 60000)")
+	wantValue(t, next, "raftable('over')", "v")
+	do(t, next, "COMMIT")
 }
