@@ -53,7 +53,8 @@ func (b ballot) count(members []Member) (t tally) {
 		if !m.Votes {
 			continue
 		}
-		if voters++; present {
+		voters++
+		if present {
 			reachable++
 		}
 		if present && lost {

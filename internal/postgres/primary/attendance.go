@@ -1,0 +1,51 @@
+package primary
+
+import (
+	"slices"
+	"time"
+)
+
+// standing says whether a node belongs to a working majority.
+type standing uint8
+
+// The standings, in the order in which a node passes them. It can return to outside at any time.
+const (
+	outside standing = iota // it reaches no quorum, is isolated, or has a private record
+	joining                 // it has belonged to a majority for less than steadyTime
+	settled                 // it has belonged to a majority for longer
+)
+
+// attendance detects the members that are missing from a working majority. Such a member may choose another server on
+// its own, so the majority counts the absence in Record.Absences, as proof that it has kept its primary.
+type attendance struct {
+	standing  standing
+	joined    time.Time // when the standing last became joining
+	present   []uint64  // the members that were reachable at the last update
+	uncounted bool      // a member is absent, and the group's record does not count this yet
+}
+
+// update notes the members that have become unreachable. A member that is missing when the majority forms has
+// steadyTime to join it, and to report a failover in the meantime.
+func (a *attendance) update(members []Member, inMajority bool, now time.Time) {
+	overdue := false
+	switch {
+	case !inMajority:
+		a.standing = outside
+	case a.standing == outside:
+		a.standing, a.joined = joining, now
+	case a.standing == joining && now.Sub(a.joined) >= steadyTime:
+		a.standing, overdue = settled, true
+	}
+	before := a.present
+	a.present = nil
+	for _, m := range members {
+		if m.Reachable {
+			a.present = append(a.present, m.Number)
+		} else if overdue || slices.Contains(before, m.Number) {
+			a.uncounted = true
+		}
+	}
+	if a.standing == outside {
+		a.uncounted = false // a minority proves nothing
+	}
+}

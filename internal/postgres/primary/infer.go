@@ -1,0 +1,266 @@
+package primary
+
+import (
+	"slices"
+	"time"
+)
+
+// This file adds time and the group to the rules for a cluster that is not managed. docs/dev/design.md has the states
+// and the invariants.
+
+const (
+	// ballotTime is how long a node waits for the opinions of the other members. A member that remains silent does not
+	// query these servers, or runs an older version.
+	ballotTime = 5 * time.Second
+	// restartTime is like ballotTime, for a primary that was restarted.
+	restartTime = time.Second
+	// readOnlyTime replaces steadyTime for a promoted server that is read-only, as during a failover of pg_auto_failover.
+	readOnlyTime = time.Minute
+)
+
+// inference is the part of a view that only matters while the cluster is not managed.
+type inference struct {
+	group  entry  // the group's entry, as last received
+	loaded bool   // group has been received
+	known  Record // the group's record, or a private record that this node has made while its link was failing
+
+	link       link
+	attendance attendance
+	voted      stopwatch // runs while the ballot says that this node has lost the primary, and others can answer
+
+	pending      Record    // the last result of decide
+	pendingSince time.Time // since when decide returns it
+
+	// The results of infer that explain why there is no primary.
+	consent    consent
+	splitBrain bool // the recorded primary and a promoted server accept writes, and the group cannot be asked
+}
+
+// verdict is the result of comparing a private record with the group's.
+type verdict uint8
+
+const (
+	undecided   verdict = iota // the node keeps its record, and does not propose it
+	groupWins                  // the node adopts the group's record
+	privateWins                // the node proposes its record
+)
+
+// private reports whether this node has another record than the group.
+func (v *view) private() bool { return v.known != v.group.Record }
+
+// adopt makes r the record by which this node routes clients.
+func (v *view) adopt(r Record, now time.Time) {
+	if r.Epoch != v.known.Epoch || r.Timeline != v.known.Timeline {
+		// Both observations refer to the previous primary.
+		for i := range v.past {
+			v.past[i].promoted, v.servers[i].Leaf = stopwatch{}, false
+		}
+	}
+	if !r.equivalent(v.known) {
+		v.changed = now
+	}
+	v.known = r
+}
+
+// receive stores the group's entry. It adopts its record, unless this node has a private record that may still win.
+func (v *view) receive(e entry, now time.Time) {
+	if !e.sameRun(v.group.Record) {
+		v.voted = stopwatch{} // the others need time to query the new primary
+	}
+	if e.Absences != v.group.Absences {
+		v.attendance.uncounted = false
+	}
+	if !v.private() || overrules(e.Record, v.known) {
+		v.adopt(e.Record, now)
+	}
+	v.group, v.loaded = e, true
+}
+
+// overrules reports whether the group's record beats a private one, whatever the servers do now. It does if it is at
+// least as new, or if a majority has barred the privately chosen server while the node was absent.
+func overrules(group, private Record) bool {
+	return !group.older(private) || group.Absences != private.Absences && group.bars(private.Server)
+}
+
+// infer is like step, for a cluster that is not managed. Each stage uses only the results of the stages before it.
+func (v *view) infer(now time.Time) *entry {
+	// Where does this node stand in its group?
+	t := v.group.count(v.members)
+	v.link.advance(t.quorum, now)
+	v.attendance.update(v.members, t.quorum && !v.private() && v.link.state != isolated, now)
+	v.voted.runIf(t.cast && t.quorum && !v.link.failing(), now)
+	v.consent = v.consentOf(t, now)
+
+	// Which record counts?
+	result := v.reconcile(t, now)
+	if result == groupWins {
+		v.adopt(v.group.Record, now)
+	}
+
+	// Which record should follow? Only a node that cannot ask the group adopts it directly.
+	next := v.next(now)
+	if v.link.failing() {
+		v.adopt(next, now)
+	}
+
+	// Which servers get clients?
+	v.choose(next)
+	v.compareStandbys(now)
+	v.cutOff, v.fenced = v.primary < 0 && v.link.state == isolated && !t.quorum, false
+
+	want := v.proposal(next, result)
+	if want.Record == v.group.Record && want.equal(v.group.ballot) && !v.needsAnswer() {
+		return nil
+	}
+	return &want
+}
+
+// consentOf returns the changes that the ballot allows. A majority suffices. Without one, nobody may object, and the
+// others must have had time to answer, or be out of reach.
+func (v *view) consentOf(t tally, now time.Time) consent {
+	switch {
+	case t.majority:
+		return consent{down: true, restart: true}
+	case len(t.objectors) > 0:
+		return consent{}
+	}
+	return consent{
+		down:    v.voted.reached(ballotTime, now) || v.link.state == isolated,
+		restart: v.voted.reached(restartTime, now) || v.link.failing(),
+	}
+}
+
+// reconcile decides between a private record and the group's, after the group has answered again. The private record
+// wins only if no majority is serving another primary.
+func (v *view) reconcile(t tally, now time.Time) verdict {
+	g := v.group.Record
+	at := find(v.servers, g)
+	switch {
+	case v.link.state != connected: // the group's record may be outdated
+		return undecided
+	case overrules(g, v.known): // this includes a node without a private record
+		return groupWins
+	case g.Timeline == 0: // the group has no primary
+		return privateWins
+	case g.Absences == v.known.Absences: // no majority has kept its primary without this node
+		return privateWins
+	case at >= 0 && !v.servers[at].At.After(v.link.since): // the partition may have spoiled the measurement
+		return undecided
+	case !lost(v.servers, g): // the majority's primary is running, so this node was only cut off
+		return groupWins
+	case v.consent.down: // the majority has lost its primary, too
+		return privateWins
+	case len(t.objectors) == 0 && now.Sub(v.link.since) < steadyTime: // the ballot is open
+		return undecided
+	}
+	return groupWins
+}
+
+// next returns the record that this node wants, which may be the current one.
+func (v *view) next(now time.Time) Record {
+	// An answer from before the record must not undo it.
+	stale := func(s Server) bool { return s.At.Before(v.changed) }
+	if v.unasked() || slices.ContainsFunc(v.servers, func(s Server) bool { return s.State != Silent && stale(s) }) {
+		return v.known
+	}
+	v.markStrays()
+	at, c := find(v.servers, v.known), v.consent
+	switch {
+	case at >= 0 && stale(v.servers[at]): // the primary was silent before it was recorded, which proves nothing
+		c = consent{}
+	case v.private(): // the ballot concerns another record
+		c = consent{down: v.link.state == isolated, restart: true}
+	}
+	next, pace := decide(v.servers, v.known, c)
+	if hasPatroni(v.servers) && v.known.Timeline > 0 && find(v.servers, next) != at {
+		next = v.known // a Patroni that answers is about to take over, and would undo a promotion by anyone else
+	}
+	if !next.equivalent(v.pending) {
+		v.pending, v.pendingSince = next, now
+	}
+	if pace == steady && now.Sub(v.pendingSince) < steadyTime {
+		return v.known
+	}
+	return next
+}
+
+// hasPatroni reports whether the Patroni of any server has an opinion.
+func hasPatroni(servers []Server) bool {
+	return slices.ContainsFunc(servers, func(s Server) bool { return s.Patroni != NoOpinion })
+}
+
+// markStrays marks the servers that were promoted while the primary has continued. A server remains marked if it is
+// stopped meanwhile. A node with a failing link marks none, because the group may have moved to that server.
+func (v *view) markStrays() {
+	at := route(v.servers, v.known)
+	for i := range v.servers {
+		s, promoted := &v.servers[i], &v.past[i].promoted
+		switch {
+		case i == at, v.known.bars(s.Address):
+			*promoted = stopwatch{}
+		case v.known.promoted(*s):
+			promoted.runIf(true, s.At)
+		}
+		limit := steadyTime
+		if s.ReadOnly {
+			limit = readOnlyTime
+		}
+		s.Stray = at >= 0 && !v.link.failing() && promoted.reached(limit, v.servers[at].At)
+	}
+}
+
+// choose sets v.primary, v.expected and v.splitBrain.
+func (v *view) choose(next Record) {
+	v.expected = route(v.servers, next)
+	if v.expected >= 0 && v.servers[v.expected].Patroni == DoesNotLead {
+		v.expected = -1
+	}
+	// A node that does not hear from the group may have missed a failover, so it trusts its record only without a rival.
+	uninformed := v.link.state == isolated || !v.loaded
+	v.splitBrain = v.expected >= 0 && uninformed && contested(v.servers, next)
+	v.primary = -1
+	switch {
+	case v.splitBrain:
+	case v.expected != route(v.servers, v.known): // the nodes move together, when the group has recorded the move
+	case v.unasked() && uninformed: // the remaining server may be a rival
+	case v.unasked() && next.Started == 0: // likewise, and a record of an older version would not reveal a restart
+	default:
+		v.primary = v.expected
+	}
+}
+
+// proposal returns the entry that the group should store.
+func (v *view) proposal(next Record, result verdict) entry {
+	switch {
+	case result == privateWins:
+		e := entry{Record: v.known}
+		e.Absences = v.group.Absences // other absent members compare their records with this number
+		return e
+	case v.private(): // next follows from the private record, which must win first
+		return entry{v.group.Record, v.opinion()}
+	case !next.sameRun(v.known): // the opinions concern the previous primary
+		return entry{Record: next}
+	}
+	if v.attendance.uncounted && v.primary >= 0 && !v.link.failing() {
+		next.Absences++
+	}
+	return entry{next, v.opinion()}
+}
+
+// opinion returns the group's ballot with the current opinion of this node. The node abstains until it has measured
+// the recorded primary under this record.
+func (v *view) opinion() ballot {
+	at := find(v.servers, v.group.Record)
+	switch {
+	case len(v.members) == 0, at < 0 && v.unasked(), at >= 0 && !v.servers[at].At.After(v.changed):
+		return v.group.ballot
+	}
+	return v.group.with(v.members, lost(v.servers, v.group.Record))
+}
+
+// needsAnswer reports whether the node must find out if the group answers. It then proposes the unchanged entry. After
+// a promotion, the answer shows that the node has not missed a failover.
+func (v *view) needsAnswer() bool {
+	promotion := slices.ContainsFunc(v.past, func(p past) bool { return p.promoted.running && p.promoted.since.After(v.link.asked) })
+	return v.link.failing() || v.private() && v.link.state == untested || promotion
+}
