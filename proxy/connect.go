@@ -190,6 +190,9 @@ func errNoServer(q *search, r Roles, failed error) *sqlstate.Error {
 	switch {
 	case r.CutOff:
 		e.Message, e.Hint = "this raftproxy node can reach neither its group nor a primary", "Connect to another node, and check the network of this node."
+		if r.Unconfirmed {
+			e.Hint += " " + r.Hint
+		}
 	case failed != nil:
 		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(), "Check that this server accepts connections from raftproxy's machine."
 	case q.named != "":

@@ -62,6 +62,9 @@ type Roles struct {
 	// CutOff is set if the node reaches neither its group nor a primary. Clients are then refused immediately, instead
 	// of waiting for a server, so that they try another node.
 	CutOff bool
+	// Unconfirmed is set if there is no primary because Patroni does not confirm a server that accepts writes. Clients
+	// then also get Hint if the node is cut off, or if their sessions end.
+	Unconfirmed bool
 }
 
 // serverPool has the PostgreSQL servers, and their roles if there are several.
@@ -163,6 +166,7 @@ func (v *serverPool) roleOf(server *startup.Upstream) (role Role, moved bool) {
 type ending struct {
 	because  string // completes the sentence "terminating connection because"
 	mayReach bool   // a cancel request may reach the server
+	hint     string // replaces the usual hint, unless it is empty
 }
 
 // mustEnd returns why a session must end, or nil if its server still suits it. A server that does not answer may still
@@ -175,10 +179,12 @@ func (v *serverPool) mustEnd(sess *session) *ending {
 	}
 	role, moved := v.roleOf(sess.server)
 	hasPrimary := slices.ContainsFunc(v.all, func(u *startup.Upstream) bool { return v.roles.Servers[u.Address] == RolePrimary })
-	var because string
+	var because, hint string
 	switch wantsPrimary := sess.target == TargetPrimary; {
 	case wantsPrimary && role != RolePrimary && hasPrimary:
 		because = "another server has become the primary"
+	case wantsPrimary && role == RoleOutdated && v.roles.Unconfirmed:
+		because, hint = "Patroni no longer confirms that its server is the primary", v.roles.Hint
 	case wantsPrimary && role == RoleOutdated:
 		because = "its server is no longer the primary"
 	case wantsPrimary && (role == RoleStandby || role == RoleBehind):
@@ -196,7 +202,7 @@ func (v *serverPool) mustEnd(sess *session) *ending {
 	default:
 		return nil
 	}
-	return &ending{because: because, mayReach: moved || role.answers()}
+	return &ending{because: because, hint: hint, mayReach: moved || role.answers()}
 }
 
 // SetRoles sets the roles of several servers. Their addresses replace Config.Upstream. Waiting clients are connected if
@@ -229,6 +235,9 @@ func (s *session) leaveServer(why *ending) {
 		Detail: "Any open transaction is lost.", Hint: "Reconnect to reach another server."}
 	if s.target == TargetPrimary {
 		e.Hint = "Reconnect to reach the new primary."
+	}
+	if why.hint != "" {
+		e.Hint = "Reconnect. " + why.hint
 	}
 	if !s.pending.drained() {
 		e.Detail = "A statement was running. It may or may not have taken effect."

@@ -36,7 +36,7 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		}
 		return conn, err
 	}
-	for _, f := range primary.Check(context.Background(), c, s.EtcdListen != "") {
+	for _, f := range primary.Check(context.Background(), c) {
 		if p := (config.Problem{Setting: f.Setting, Text: f.Text, Remedy: f.Remedy}); f.Fatal {
 			problems = append(problems, p)
 		} else {

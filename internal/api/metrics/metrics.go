@@ -122,6 +122,9 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 			put("server_role", "1 if the PostgreSQL server has this role. Only reported if upstream names several servers.", boolValue(s.Role == role), "server", s.Address, "role", string(role))
 		}
 		put("server_timeline", "Timeline of the server.", float64(s.Timeline), "server", s.Address)
+		if !s.PatroniExpires.IsZero() {
+			put("patroni_certificate_expires_seconds", "Expiry time of the certificate of the server's Patroni, as Unix time.", float64(s.PatroniExpires.Unix()), "server", s.Address)
+		}
 		if s.Lag != nil {
 			put("server_lag_bytes", "WAL that the standby has not replayed yet.", float64(*s.Lag), "server", s.Address)
 		}

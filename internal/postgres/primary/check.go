@@ -16,8 +16,7 @@ type Finding struct {
 }
 
 // Check queries each server and its Patroni once. It uses only the fields of c that describe how to reach them.
-// ownStore says whether this node serves etcd's API, from which it learns the addresses of Patroni.
-func Check(ctx context.Context, c Config, ownStore bool) (all []Finding) {
+func Check(ctx context.Context, c Config) (all []Finding) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	probes, servers := make([]*probe, len(c.Servers)), make([]Server, len(c.Servers))
@@ -46,7 +45,7 @@ func Check(ctx context.Context, c Config, ownStore bool) (all []Finding) {
 		default:
 			all = append(all, Finding{"upstream", s.Address + " cannot be reached: " + s.Reason, "start the server, or correct its address", false})
 		}
-		if about := s.PatroniProblem; about != nil && (about.text != unknownPatroni || !ownStore) {
+		if about := s.PatroniProblem; about != nil && (about.text != unknownPatroni || !c.Patroni.OwnStore) {
 			if f := (Finding{"patroni-api", about.text, about.remedy, false}); !slices.Contains(all, f) {
 				all = append(all, f)
 			}

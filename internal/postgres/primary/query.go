@@ -46,9 +46,12 @@ const stateQuery = `SELECT recovering,
 FROM (SELECT pg_catalog.pg_is_in_recovery() AS recovering OFFSET 0) AS state`
 
 // identityQuery returns the fields of an identity. Patroni sets cluster_name to its scope, and keeps a connection open.
+// It also writes certain settings even if they have their default values, which shows on a server started by hand.
 const identityQuery = `SELECT scope, pg_catalog.host(pg_catalog.inet_server_addr()), pg_catalog.inet_server_port(),
 	CASE WHEN scope <> '' THEN EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL)
-		WHERE application_name IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) END
+		WHERE application_name IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) END,
+	CASE WHEN scope <> '' THEN NOT EXISTS (SELECT FROM pg_catalog.pg_settings WHERE source = 'default' AND name IN ('hot_standby',
+		'max_locks_per_transaction', 'max_prepared_transactions', 'max_replication_slots', 'max_worker_processes', 'track_commit_timestamp', 'wal_log_hints')) END
 FROM pg_catalog.current_setting('cluster_name') AS scope`
 
 // wantedQuery reports whether a command such as DROP DATABASE waits for the connections to this database to end.
@@ -149,18 +152,19 @@ func queryState(ctx context.Context, conn *pgconn.PgConn) (s Server, err error) 
 
 // identity identifies a server among the members of a Patroni cluster.
 type identity struct {
-	scope   string
-	address string // IP address and port, according to the server
-	managed bool   // Patroni is connected to it
+	scope      string
+	address    string // IP address and port, according to the server
+	managed    bool   // Patroni is connected to it
+	configured bool   // Patroni has written its settings
 }
 
 // queryIdentity returns the identity of a server.
 func queryIdentity(ctx context.Context, conn *pgconn.PgConn) (identity, error) {
-	row, err := queryRow(ctx, conn, identityQuery, 4)
+	row, err := queryRow(ctx, conn, identityQuery, 5)
 	if err != nil {
 		return identity{}, err
 	}
-	return identity{scope: row[0], address: net.JoinHostPort(row[1], row[2]), managed: row[3] == "t"}, nil
+	return identity{scope: row[0], address: net.JoinHostPort(row[1], row[2]), managed: row[3] == "t", configured: row[4] == "t"}, nil
 }
 
 // queryError is an error after the login.
