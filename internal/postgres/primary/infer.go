@@ -196,7 +196,7 @@ func (v *view) markStrays() {
 	for i := range v.servers {
 		s, promoted := &v.servers[i], &v.past[i].promoted
 		switch {
-		case i == at, v.known.bars(s.Address):
+		case v.known.bars(s.Address): // the ban replaces the mark, so that another node can lift it
 			*promoted = stopwatch{}
 		case v.known.promoted(*s):
 			promoted.runIf(true, s.At)
@@ -261,6 +261,6 @@ func (v *view) opinion() ballot {
 // needsAnswer reports whether the node must find out if the group answers. It then proposes the unchanged entry. After
 // a promotion, the answer shows that the node has not missed a failover.
 func (v *view) needsAnswer() bool {
-	promotion := slices.ContainsFunc(v.past, func(p past) bool { return p.promoted.running && p.promoted.since.After(v.link.asked) })
+	promotion := slices.ContainsFunc(v.past, func(p past) bool { return p.promoted.startedAfter(v.link.asked) })
 	return v.link.failing() || v.private() && v.link.state == untested || promotion
 }
