@@ -433,6 +433,18 @@ func TestCutOff(t *testing.T) {
 	f.want("b", "any")
 }
 
+// TestUnconfirmedPrimary: clients learn the cause and the remedy if Patroni does not confirm the primary.
+func TestUnconfirmedPrimary(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t)
+	w := f.want("a", "primary")
+	r := f.roles(RoleOutdated, RoleDown, RoleDown)
+	r.Unconfirmed, r.CutOff, r.Hint = true, true, "Start Patroni."
+	f.srv.SetRoles(r)
+	readRefusal(t, w.c, "C57P01\x00", "Patroni no longer confirms", r.Hint)
+	readRefusal(t, f.start("primary").c, "C57P03\x00", r.Hint)
+}
+
 func TestSeveralConnectionsToOneServer(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t)

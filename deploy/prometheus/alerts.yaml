@@ -108,3 +108,9 @@ groups:
         annotations:
           summary: "the certificate {{ $labels.file }} of {{ $labels.instance }} is valid until {{ $value | humanizeTimestamp }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#certificates-expire
+      - alert: RaftproxyPatroniCertificateExpires
+        expr: min by (server) (raftproxy_patroni_certificate_expires_seconds) < time() + 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "the certificate of Patroni on {{ $labels.server }} is valid until {{ $value | humanizeTimestamp }}"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#patronis-certificate-expires

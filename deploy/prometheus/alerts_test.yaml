@@ -38,6 +38,10 @@ tests:
         values: 1e9x4 268435456x10
       - series: raftproxy_certificate_expires_seconds{instance="a", file="member.crt"}
         values: 864000x20
+      - series: raftproxy_patroni_certificate_expires_seconds{instance="a", server="10.0.0.1:5432"}
+        values: 864000x20
+      - series: raftproxy_patroni_certificate_expires_seconds{instance="a", server="10.0.0.2:5432"}
+        values: 1296000x20
       - series: raftproxy_disk_seconds_bucket{what="log write", instance="a", le="0.5"}
         values: 0x60
       - series: raftproxy_disk_seconds_bucket{what="log write", instance="a", le="1"}
@@ -123,6 +127,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, file: member.crt}
             exp_annotations: {summary: "the certificate member.crt of a is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#certificates-expire}
+      - eval_time: 4m
+        alertname: RaftproxyPatroniCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, server: "10.0.0.1:5432"}
+            exp_annotations: {summary: "the certificate of Patroni on 10.0.0.1:5432 is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#patronis-certificate-expires}
 
   # There are three groups. The first one works, also while its nodes are started and restarted one after the other. In the
   # second one, the leader's disk is full and the other nodes are dead. In the third one, all nodes are dead.

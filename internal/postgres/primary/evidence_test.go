@@ -1,0 +1,348 @@
+package primary
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+// This file tests the evidence that replaces the answer of the primary's Patroni in a managed cluster.
+
+// lead writes the keys of a Patroni that leads, and whose server is a running primary.
+func (s *simulation) lead(name, api string, timeline int) {
+	s.keys.set("initialize", "system")
+	s.keys.set("members/"+name, fmt.Sprintf(`{"conn_url":"postgres://%s/postgres","api_url":%q,"state":"running","role":"primary","timeline":%d,"xlog_location":1}`, name, api, timeline))
+	s.keys.set("leader", name)
+}
+
+// wantHint checks the hint that the clients of the first node get.
+func (s *simulation) wantHint(texts ...string) {
+	s.t.Helper()
+	for _, text := range texts {
+		if got := s.nodes[0].told().Hint; !strings.Contains(got, text) {
+			s.t.Fatalf("the hint is %q, want %q", got, text)
+		}
+	}
+}
+
+// use runs "raftproxy primary use", and waits until all nodes have the result.
+func (s *simulation) use(address string) {
+	s.t.Helper()
+	if _, err := s.nodes[0].Use(s.t.Context(), address); err != nil {
+		s.t.Fatal(err)
+	}
+	time.Sleep(fastInterval + moment)
+	s.wantPrimary(address)
+}
+
+// setPause makes each Patroni answer, and report the given state of the cluster.
+func setPause(pause bool, all ...*fakePatroni) {
+	for _, p := range all {
+		p.with(func() { p.pause, p.delay = pause, 0 })
+	}
+}
+
+// TestKeysConfirm tests each condition under which Patroni's keys confirm b, which was promoted a second ago.
+func TestKeysConfirm(t *testing.T) {
+	const member = `{"conn_url":"postgres://b","api_url":"url","state":"running","role":"primary","timeline":2,"xlog_location":100}`
+	for _, c := range []struct {
+		name, servers, old, new string
+		renewed                 time.Duration // how long ago
+		want                    int
+	}{
+		{"a failover", "- 2 s", "", "", 0, 1},
+		{"Patroni 3", "- 2 s", "primary", "master", 0, 1},
+		{"Patroni has died before the server started", "- 2 s", "", "", 2 * time.Second, -1},
+		{"a backup on a new timeline", "- 3 s", "", "", 0, -1},
+		{"a backup with less WAL", "- 2 s", "100", "101", 0, -1},
+		{"Patroni has stopped its server", "- 2 s", "running", "stopped", 0, -1},
+		{"Patroni has not promoted its server", "- 2 s", "primary", "replica", 0, -1},
+		{"the key names another server", "- 2 s", "//b", "//c", 0, -1},
+		{"another cluster", "- 2x -", "", "", 0, -1},
+		{"its Patroni denies it", "- 2! s", "", "", 0, -1},
+		{"another Patroni leads", "- 2 s+", "", "", 0, -1},
+	} {
+		v, now := managedView(), start.Add(time.Minute)
+		values := map[string][]byte{"leader": []byte("b"), "initialize": []byte("s"), "members/b": []byte(strings.Replace(member, c.old, c.new, 1))}
+		v.keys = parseKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30*time.Second - c.renewed}, "main", now)
+		for i, s := range serversOf(c.servers, now) {
+			s.Since, s.Position = now.Add(-time.Second), 100
+			v.observe(i, s)
+		}
+		v.step(now)
+		if v.primary != c.want || (v.confirmed.Server == "b") != (c.want == 1) {
+			t.Errorf("%s: the primary is %d, and %+v is confirmed; want %d", c.name, v.primary, v.confirmed, c.want)
+		}
+	}
+}
+
+// TestRestoreUnderStaleKey: a server that is started by hand gets no clients from the keys of a Patroni that was
+// killed.
+func TestRestoreUnderStaleKey(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		a, b, c := s.startPatroni()
+		s.useOwnStore()
+		s.lead("a", "http://a:8008", 1)
+		s.startNodes(2)
+		silence(a, b, c)
+		s.keys.with(func() { s.keys.renewed = time.Now() })
+		time.Sleep(time.Second)
+		s.a.restart()
+		time.Sleep(2 * time.Second)
+		s.wantPrimaryFor(20*time.Second, "")
+		s.wantHint("Patroni on a is not responding", "Start Patroni", Use+" a", Forget)
+		if !s.nodes[0].told().Unconfirmed {
+			s.t.Error("the proxy does not learn that Patroni's answer is missing")
+		}
+
+		s.keys.with(func() { s.keys.renewed = time.Time{} })
+		time.Sleep(2 * time.Second)
+		s.wantPrimary("a")
+	})
+}
+
+// startExpiringPatroni is like startPatroni, with a certificate that expires at the given time.
+func (s *simulation) startExpiringPatroni(end time.Time) {
+	public, private, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{NotAfter: end, DNSNames: s.servers}
+	certificate, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.authority = filepath.Join(s.t.TempDir(), "ca.crt")
+	if err := os.WriteFile(s.authority, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}), 0o600); err != nil {
+		s.t.Fatal(err)
+	}
+	s.startPatroniWith(&tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: private}}})
+}
+
+// TestExpiredCertificate: operators are warned two weeks before. Afterwards, only the group's own store keeps the
+// primary open, and confirms the next one.
+func TestExpiredCertificate(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startExpiringPatroni(time.Now().Add(14*24*time.Hour + 5*time.Second))
+		s.startNodes(1)
+		s.wantProblem("")
+		time.Sleep(5 * time.Second)
+		s.wantProblem("expires on 2000-01-15 00:00 UTC")
+	})
+	for _, ownStore := range []bool{false, true} {
+		simulate(t, func(t *testing.T, s *simulation) {
+			end := time.Now().Add(5 * time.Second)
+			s.startExpiringPatroni(end)
+			if ownStore {
+				s.useOwnStore()
+			}
+			s.startNodes(1)
+			time.Sleep(10 * time.Second)
+			s.wantProblem("expired on 2000-01-01 00:00 UTC")
+			if got := s.nodes[0].Status()[0]; !got.PatroniExpires.Equal(end) || strings.Contains(fmt.Sprint(got), "respond") {
+				t.Errorf("the status is %+v", got)
+			}
+			if !ownStore {
+				s.wantRole(0, Outdated)
+				s.wantHint("expired on", "Renew the certificate")
+				return
+			}
+			s.wantPrimaryFor(10*time.Second, "a")
+			s.a.crash()
+			s.b.set(Writable, 2)
+			s.lead("b", "https://b:8008", 2)
+			time.Sleep(2 * time.Second)
+			s.wantPrimaryFor(10*time.Second, "b")
+		})
+	}
+}
+
+// TestPauseWithOtherStore: the primary keeps its clients while another member reports the pause, and nothing disputes
+// it.
+func TestPauseWithOtherStore(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name   string
+		change func(s *simulation, b, c *fakePatroni)
+		after  time.Duration
+	}{
+		{"one member has resumed", func(_ *simulation, _, c *fakePatroni) { setPause(false, c) }, time.Second},
+		{"another member leads", func(_ *simulation, b, _ *fakePatroni) { b.with(func() { b.leads = true }) }, time.Second},
+		{"a promotion by hand", func(s *simulation, _, _ *fakePatroni) { s.b.set(Writable, 2) }, time.Second},
+		{"a restart", func(s *simulation, _, _ *fakePatroni) { s.a.restart() }, 2 * time.Second},
+		{"no member responds", func(_ *simulation, b, c *fakePatroni) { silence(b, c) }, graceTime + time.Second},
+		{"only another cluster responds", func(_ *simulation, b, c *fakePatroni) {
+			silence(b)
+			c.with(func() { c.scope = "other" })
+		}, graceTime + time.Second},
+		{"the members have lost their store", func(_ *simulation, b, c *fakePatroni) {
+			b.with(func() { b.cutOff = time.Now() })
+			c.with(func() { c.cutOff = time.Now() })
+		}, storeSilence + 2*time.Second},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			simulate(t, func(_ *testing.T, s *simulation) {
+				pa, pb, pc := s.startPatroni()
+				setPause(true, pa, pb, pc)
+				s.startNodes(1)
+				silence(pa)
+				s.wantPrimaryFor(20*time.Second, "a")
+				c.change(s, pb, pc)
+				time.Sleep(c.after + 2*moment)
+				s.wantPrimaryFor(3*time.Second, "")
+			})
+		})
+	}
+}
+
+// choose stops each Patroni during a pause with another store, and lets an operator choose a without any outage.
+func (s *simulation) choose() (a, b *fakePatroni) {
+	a, b, c := s.startPatroni()
+	setPause(true, a, b, c)
+	s.startNodes(2)
+	silence(a)
+	s.wantPrimaryFor(10*time.Second, "a")
+	s.use("a")
+	s.wantPrimaryFor(3*time.Second, "a")
+	silence(b, c)
+	s.wantPrimaryFor(20*time.Second, "a")
+	return a, b
+}
+
+// TestChoiceEnds: an operator's choice does not return when Patroni is silent again.
+func TestChoiceEnds(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(s *simulation, a, b *fakePatroni){
+		"its Patroni responds": func(_ *simulation, a, _ *fakePatroni) { setPause(true, a) },
+		"the pause ends":       func(_ *simulation, _, b *fakePatroni) { setPause(false, b) },
+		"a restart":            func(s *simulation, _, _ *fakePatroni) { s.a.restart() },
+		"a promotion":          func(s *simulation, _, _ *fakePatroni) { s.b.set(Writable, 2) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(_ *testing.T, s *simulation) {
+				a, b := s.choose()
+				change(s, a, b)
+				time.Sleep(patroniTimeout + patroniInterval)
+				silence(a, b)
+				time.Sleep(graceTime + 2*time.Second)
+				s.wantPrimaryFor(3*time.Second, "")
+				s.use("a")
+				s.wantPrimaryFor(10*time.Second, "a")
+			})
+		})
+	}
+}
+
+// TestChoiceNeedsMajority: a node that is cut off would miss the end of an operator's choice.
+func TestChoiceNeedsMajority(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.choose()
+		s.setMajority(false)
+		time.Sleep(graceTime + time.Second)
+		s.wantPrimaryFor(3*time.Second, "")
+		s.setMajority(true)
+		time.Sleep(2 * time.Second)
+		s.wantPrimary("a")
+	})
+}
+
+// TestChoiceBeforeFailover: an operator cannot choose a server that the other members are about to replace.
+func TestChoiceBeforeFailover(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		a, _, _ := s.startPatroni()
+		s.startNodes(1)
+		silence(a)
+		time.Sleep(10 * time.Second)
+		if _, err := s.nodes[0].Use(t.Context(), "a"); err == nil {
+			t.Error("the choice is accepted")
+		}
+	})
+}
+
+// TestLostDataDirectory: without any record, the nodes infer no primary for servers that Patroni has configured. They
+// do if Patroni is not expected, if an older version has recorded a primary, or after an operator's command.
+func TestLostDataDirectory(t *testing.T) {
+	t.Parallel()
+	launch := func(s *simulation, expected bool) {
+		s.a.with(func() { s.a.scope = "main" })
+		if expected {
+			silence(s.startPatroni())
+		}
+		s.launch(1)
+		time.Sleep(5 * time.Second)
+	}
+	simulate(t, func(t *testing.T, s *simulation) {
+		s.setMajority(false)
+		launch(s, true)
+		s.wantPrimaryFor(15*time.Second, "")
+		s.setMajority(true)
+		s.wantPrimaryFor(15*time.Second, "")
+		s.wantHint("Only Patroni", Use+" a", Forget)
+		if _, err := ForgetPrimary(t.Context(), fakeMember{s.group, 1}, fakeMember{s.confirmed, 1}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(5 * time.Second)
+		s.wantPrimary("a")
+	})
+	simulate(t, func(_ *testing.T, s *simulation) {
+		launch(s, true)
+		s.use("a")
+		s.a.restart()
+		time.Sleep(2 * time.Second)
+		s.wantPrimaryFor(15*time.Second, "")
+	})
+	simulate(t, func(_ *testing.T, s *simulation) {
+		launch(s, false)
+		s.wantPrimary("a")
+	})
+	simulate(t, func(t *testing.T, s *simulation) {
+		s.folder = t.TempDir()
+		if err := os.WriteFile(filepath.Join(s.folder, "0"), []byte(`{"system":"system","timeline":1,"server":"a"}`), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		launch(s, true)
+		s.wantPrimary("a")
+	})
+}
+
+// TestIsolatedCopy: a node that only reaches a standby which was promoted by hand sends no clients there.
+func TestIsolatedCopy(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		_, _, c := s.startPatroni()
+		s.useOwnStore()
+		s.startNodes(1)
+		silence(c)
+		s.setMajority(false)
+		s.network.Cut(func(from, to string) bool { return from != "c" && to != "c" })
+		s.c.set(Writable, 2)
+		time.Sleep(10 * time.Second)
+		s.wantPrimaryFor(90*time.Second, "")
+		s.wantProblem("c accepts writes, but its Patroni does not confirm")
+	})
+}
+
+// TestStandbyCluster: the status names the standby leader, and does not suggest that something is broken.
+func TestStandbyCluster(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		a, _, _ := s.startPatroni()
+		s.a.set(Standby, 1)
+		a.with(func() { a.leads, a.role = false, "standby_leader" })
+		s.launch(1)
+		s.wantHint("standby cluster", "listen-standby")
+		s.wantProblem("")
+		if got := s.nodes[0].Status()[0]; got.Role != StandbyRole || !strings.Contains(got.Reason, "leader of a standby cluster") {
+			t.Errorf("%+v", got)
+		}
+	})
+}
