@@ -15,7 +15,8 @@ func scenario(t *testing.T, history func(w *world, wait func(time.Duration))) {
 	history(w, wait)
 	w.moved = w.now.Add(steadyTime) // nodes that were down only learn of a failover when they reach the others
 	w.repair()
-	if w.wantServed(); w.err != nil {
+	w.wantServed()
+	if w.err != nil {
 		t.Error(w.err)
 	}
 }
@@ -78,7 +79,8 @@ func TestFailoverToFormerStray(t *testing.T) {
 func TestStrayAfterPowerCut(t *testing.T) {
 	scenario(t, func(w *world, wait func(time.Duration)) {
 		for i, n := range w.nodes {
-			w.nodes[i] = &worldNode{view: newView([]string{"a", "b", "c"}, n.known, 0), blind: [3]bool{i == 1, i != 1, i == 1}, cut: i == 1}
+			w.nodes[i] = newWorldNode(savedRecords{Record: n.known})
+			w.nodes[i].blind, w.nodes[i].cut = [3]bool{i == 1, i != 1, i == 1}, i == 1
 			w.servers[i].started = w.start()
 		}
 		wait(time.Minute)

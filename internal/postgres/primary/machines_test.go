@@ -1,0 +1,345 @@
+package primary
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"time"
+)
+
+// world simulates three machines, each with a server and a node, for random histories. Unlike a simulation, it calls the
+// views directly, so an hour takes milliseconds.
+type world struct {
+	rnd     *rand.Rand
+	now     time.Time
+	system  string
+	servers [3]worldServer
+	starts  int64
+	patroni *worldPatroni // nil if the cluster is not managed
+
+	// For a cluster that is not managed.
+	chosen    int       // the server that the operator has made the primary. Rows on other servers are lost
+	moved     time.Time // when chosen last changed
+	ambiguous bool      // the nodes cannot tell which server is chosen
+
+	group     entry
+	version   int       // of group
+	changed   time.Time // when group last changed
+	confirmed confirmation
+	revision  uint64 // of confirmed
+	nodes     [3]*worldNode
+	log       []string
+	err       error // the first violation
+}
+
+type worldServer struct {
+	up, frozen, writable bool
+	readOnly             bool
+	failure              Failure // Busy or Refuses if raftproxy cannot log in
+	timeline             uint32
+	position             uint64
+	started              int64
+	source               int // the server that a standby streams from, or -1 if it cannot follow any
+}
+
+type worldNode struct {
+	*view
+	version   int     // of the entry that it has received
+	down, cut bool    // cut: it does not reach the other nodes
+	blind     [3]bool // for each server, whether it does not reach it
+	due       [3]time.Time
+	began     [3]time.Time // of a measurement that gets no answer, or zero
+	apart     time.Time    // when it last belonged to no majority
+	failing   time.Time    // when a proposal was made that gets no answer, or zero
+	probes    [3]worldProbe
+	keysDue   time.Time // of the next read of Patroni's keys
+}
+
+// newWorldNode returns a node that starts with the given file.
+func newWorldNode(file savedRecords) *worldNode {
+	n := &worldNode{view: newView([]string{"a", "b", "c"}, file.Record, 0)}
+	n.confirmed, n.storedRevision = file.Confirmed, file.Revision
+	return n
+}
+
+func newWorld(seed uint64) *world {
+	w := &world{rnd: rand.New(rand.NewPCG(seed, 0)), now: start, system: "s"}
+	for i := range w.servers {
+		w.servers[i] = worldServer{up: true, writable: i == 0, timeline: 1, started: w.start()}
+		w.nodes[i] = newWorldNode(savedRecords{})
+	}
+	return w
+}
+
+func (w *world) start() int64 { w.starts++; return w.starts }
+
+func (w *world) note(format string, args ...any) {
+	w.log = append(w.log, fmt.Sprintf("%v ", w.now.Sub(start))+fmt.Sprintf(format, args...))
+}
+
+func (w *world) fail(format string, args ...any) {
+	if w.err == nil {
+		w.note(format, args...)
+		w.err = errors.New(strings.Join(w.log, "\n"))
+	}
+}
+
+func (w *world) runs(i int) bool { return w.servers[i].up && !w.servers[i].frozen }
+
+// receives reports whether a server is a standby that streams.
+func (w *world) receives(i int) bool {
+	s := w.servers[i]
+	return w.runs(i) && !s.writable && s.source >= 0 && w.runs(s.source)
+}
+
+// measure returns what a node sees of a running server.
+func (w *world) measure(i int) Server {
+	s := w.servers[i]
+	if s.failure != NoFailure {
+		return Server{State: Silent, Failure: s.failure}
+	}
+	return w.describe(i)
+}
+
+// describe returns the true state of a running server.
+func (w *world) describe(i int) Server {
+	s := w.servers[i]
+	seen := Server{
+		State: Standby, System: w.system, Timeline: s.timeline, Position: s.position, Started: s.started,
+		Receives: w.receives(i), ReadOnly: s.readOnly,
+	}
+	for other := range w.servers {
+		seen.Sends = seen.Sends || w.receives(other) && w.servers[other].source == i
+	}
+	if s.writable {
+		seen.State = Writable
+	}
+	return seen
+}
+
+// query lets a node measure a server if that is due.
+func (w *world) query(n *worldNode, i int) {
+	s := Server{State: Silent, Failure: Unreachable}
+	switch at := &n.began[i]; {
+	case w.now.Before(n.due[i]):
+		return
+	case n.blind[i] || w.servers[i].frozen:
+		if at.IsZero() {
+			*at = w.now
+		}
+		if w.now.Sub(*at) < serverTimeout {
+			return
+		}
+		s.At = *at
+	case w.servers[i].up:
+		s = w.measure(i)
+		fallthrough
+	default:
+		s.At = w.now
+	}
+	s.Address, n.began[i], n.due[i] = string(rune('a'+i)), time.Time{}, w.now.Add(pollInterval)
+	if w.patroni != nil {
+		w.consult(n, i, &s)
+	}
+	n.observe(i, s)
+	if n.primary < 0 {
+		n.due[i] = w.now
+	}
+}
+
+// linked reports whether two nodes reach each other.
+func (w *world) linked(one, other *worldNode) bool {
+	return !one.down && !other.down && (one == other || !one.cut && !other.cut)
+}
+
+// quorum reports whether a node belongs to a majority.
+func (w *world) quorum(n *worldNode) bool {
+	count := 0
+	for _, other := range w.nodes {
+		if w.linked(n, other) {
+			count++
+		}
+	}
+	return count >= 2
+}
+
+// stepNode lets a node read the group, query the servers, decide and propose.
+func (w *world) stepNode(index int, n *worldNode) {
+	n.members = n.members[:0]
+	for i, other := range w.nodes {
+		n.members = append(n.members, Member{Number: uint64(i + 1), Self: other == n, Votes: true, Reachable: w.linked(n, other)})
+	}
+	read := func() {
+		n.receiveConfirmed(w.confirmed, w.revision, w.now)
+		if n.version != w.version || !n.loaded {
+			n.receive(w.group, w.now)
+			n.version, n.due = w.version, [3]time.Time{}
+		}
+	}
+	if w.quorum(n) && w.rnd.IntN(3) > 0 { // its replica may lag
+		read()
+	}
+	for i := range w.servers {
+		w.query(n, i)
+	}
+	if w.patroni != nil {
+		w.followPatroni(index, n)
+	}
+	e := n.step(w.now)
+	switch {
+	case !n.failing.IsZero():
+		if w.now.Sub(n.failing) >= groupTimeout {
+			n.link.answered(false, n.failing, w.now)
+			n.failing = time.Time{}
+		}
+	case e == nil:
+	case !w.quorum(n) || w.rnd.IntN(30) == 0: // an election may also delay the answer
+		n.failing = w.now
+	default:
+		if n.version == w.version {
+			if e.Record != w.group.Record || !e.equal(w.group.ballot) {
+				w.note("node %d stores %+v", index, *e)
+			}
+			w.group, w.version, w.changed = *e, w.version+1, w.now
+		}
+		read()
+		n.link.answered(true, w.now, w.now)
+	}
+}
+
+// pass lets some time pass.
+func (w *world) pass(least, most time.Duration) {
+	for end := w.now.Add(least + time.Duration(w.rnd.Int64N(int64(most-least)+1))); w.now.Before(end) && w.err == nil; {
+		w.now = w.now.Add(time.Duration(50+w.rnd.IntN(400)) * time.Millisecond)
+		if w.patroni != nil {
+			w.stepPatroni()
+		}
+		for i, n := range w.nodes {
+			if !n.down {
+				w.stepNode(i, n)
+			}
+		}
+		if w.patroni != nil {
+			w.checkPermissions()
+		} else {
+			w.checkWrites()
+		}
+	}
+}
+
+// impair impairs a node in a random way.
+func (w *world) impair(i int) {
+	n := w.nodes[i]
+	switch w.rnd.IntN(5) {
+	case 0:
+		n.cut = true
+	case 1:
+		n.blind[w.chosen] = true
+	case 2:
+		n.cut, n.blind = true, [3]bool{i != 0, i != 1, i != 2} // its machine is cut off
+	case 3:
+		n.down = true
+	default:
+		n.blind[w.rnd.IntN(3)] = true
+	}
+	w.note("node %d: cut %v, blind %v, down %v", i, n.cut, n.blind, n.down)
+}
+
+// heal reconnects a node, and restarts it if it is down.
+func (w *world) heal(i int) {
+	n := w.nodes[i]
+	n.cut, n.blind = false, [3]bool{}
+	if n.down {
+		w.nodes[i] = newWorldNode(savedRecords{n.known, n.confirmed, n.storedRevision})
+		w.nodes[i].apart = w.now
+	}
+	w.note("node %d works", i)
+}
+
+// repair heals all nodes, and lets them notice that.
+func (w *world) repair() {
+	for i := range w.nodes {
+		w.heal(i)
+	}
+	w.pass(noticeTime, steadyTime+noticeTime)
+}
+
+// use runs "raftproxy primary use" for a server on a node, and reports whether the command has succeeded.
+func (w *world) use(n *worldNode, i int) bool {
+	r, c, err := n.operatorChoice(n.servers[i].Address, w.now)
+	if err != nil || !w.quorum(n) {
+		return false
+	}
+	w.note("an operator chooses %c", 'a'+i)
+	if c.Scope != "" {
+		w.confirmed, w.revision = c, w.revision+1
+	} else {
+		w.replace(r)
+	}
+	return true
+}
+
+// forget runs "raftproxy primary forget".
+func (w *world) forget() {
+	w.note("an operator runs forget")
+	w.replace(Record{})
+	w.confirmed, w.revision = confirmation{}, w.revision+1
+}
+
+// replace stores a record in a new epoch.
+func (w *world) replace(r Record) {
+	r.Epoch = max(r.Epoch, w.group.Epoch+1)
+	w.group, w.version, w.changed = entry{Record: r}, w.version+1, w.now
+}
+
+// stop stops or freezes a server.
+func (w *world) stop(i int) {
+	s := &w.servers[i]
+	s.frozen = s.up && w.rnd.IntN(2) == 0
+	s.up = s.frozen
+	w.note("%c is down; frozen: %v", 'a'+i, s.frozen)
+}
+
+// resume starts or thaws a server, in its old role.
+func (w *world) resume(i int) {
+	s := &w.servers[i]
+	if !s.up {
+		s.started = w.start()
+	}
+	s.up, s.frozen = true, false
+	w.note("%c runs", 'a'+i)
+}
+
+// promote promotes a standby. It does not know the timelines of other promotions.
+func (w *world) promote(i int) {
+	s := &w.servers[i]
+	s.writable, s.timeline = true, s.timeline+1
+	w.note("%c is promoted to timeline %d", 'a'+i, s.timeline)
+}
+
+// follow makes a server a standby of another one.
+func (w *world) follow(i, source int) {
+	w.servers[i] = worldServer{up: true, timeline: w.servers[source].timeline, position: w.servers[source].position, started: w.start(), source: source}
+	w.detach(i)
+	w.note("%c follows %c", 'a'+i, 'a'+source)
+}
+
+// detach makes the standbys of a server unable to follow it.
+func (w *world) detach(i int) {
+	for other := range w.servers {
+		if s := &w.servers[other]; s.source == i {
+			s.source = -1
+		}
+	}
+}
+
+// wantServed checks that the nodes come to rest, and that all connect clients to the chosen server.
+func (w *world) wantServed() {
+	w.pass(40*time.Second, 40*time.Second)
+	for i, n := range w.nodes {
+		if n.primary != w.chosen || n.private() || w.now.Sub(w.changed) < steadyTime {
+			w.fail("node %d follows %d with %+v, and the group has %+v: %s", i, n.primary, n.known, w.group, n.reason())
+		}
+	}
+}

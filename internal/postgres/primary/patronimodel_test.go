@@ -1,0 +1,200 @@
+package primary
+
+import (
+	"fmt"
+	"time"
+)
+
+// Patroni's default timing.
+const (
+	modelLoop  = 10 * time.Second
+	modelRetry = 10 * time.Second
+	modelTTL   = 30 * time.Second
+)
+
+// worldPatroni simulates Patroni on the machines of a world, and its store.
+type worldPatroni struct {
+	ownStore bool // the store is the group's
+	agents   [3]agent
+
+	holder    int       // of the leader key, or -1
+	renewed   time.Time // when its lease last began anew
+	paused    bool
+	candidate int  // of a requested failover, or -1
+	available bool // the store had a majority at the last step
+
+	vouched   map[run]bool         // the runs that Patroni or an operator has confirmed
+	chosen    map[run]bool         // the runs that an operator has chosen
+	permitted [3]map[run]time.Time // for each node, when it last had a reason to use a run
+	reasons   map[string]int       // how often each reason was the first to justify a node's primary
+}
+
+// agent is the Patroni of one machine.
+type agent struct {
+	stopped bool
+	expired bool // nobody accepts the certificate of its REST API
+	leads   bool
+	paused  bool        // according to its last read
+	read    time.Time   // when it last read the store
+	due     time.Time   // of its next cycle
+	member  worldServer // its server, as its member key describes it
+}
+
+// run identifies a server from its start or promotion on.
+type run struct {
+	started  int64
+	timeline uint32
+}
+
+func (s worldServer) run() run { return run{s.started, s.timeline} }
+
+// stepPatroni expires the leader key, and runs the cycles that are due.
+func (w *world) stepPatroni() {
+	p := w.patroni
+	available := !p.ownStore || w.quorum(w.nodes[0]) || w.quorum(w.nodes[1])
+	if available && !p.available {
+		p.renewed = w.now // an election extends all leases
+	}
+	p.available = available
+	if available && w.now.Sub(p.renewed) >= modelTTL {
+		p.holder = -1
+	}
+	for i := range p.agents {
+		a, s := &p.agents[i], &w.servers[i]
+		if !a.stopped && !w.now.Before(a.due) {
+			a.due = w.now.Add(modelLoop)
+			w.cycle(i)
+		}
+		if w.answers200(i) {
+			p.vouched[s.run()] = true
+			s.position++
+		}
+	}
+}
+
+// cycle runs one cycle of the Patroni on a machine.
+func (w *world) cycle(i int) {
+	p := w.patroni
+	a, s := &p.agents[i], &w.servers[i]
+	if !p.available || w.nodes[i].cut {
+		if a.leads && w.now.Sub(a.read) >= modelLoop+modelRetry {
+			a.leads = false
+			if !a.paused {
+				w.demote(i)
+			}
+		}
+		return
+	}
+	a.read, a.paused = w.now, p.paused
+	if !s.up && !p.paused {
+		s.writable = s.writable && p.holder == i
+		w.resume(i)
+	}
+	switch {
+	case p.holder == i && (!w.runs(i) || p.paused && !s.writable):
+		p.holder = -1
+	case p.holder == i && p.candidate >= 0 && p.candidate != i:
+		p.holder = -1
+		w.demote(i)
+	case p.holder < 0 && w.runs(i) && (p.candidate == i || p.candidate < 0 && (s.writable || !p.paused)):
+		p.holder, p.candidate, w.chosen = i, -1, i
+		w.note("%c takes the leader key", 'a'+i)
+	}
+	a.leads = p.holder == i
+	switch {
+	case a.leads:
+		p.renewed = w.now
+		if !s.writable {
+			w.promote(i)
+		}
+	case p.holder >= 0 && !p.paused && (s.writable || s.source != p.holder):
+		w.follow(i, p.holder)
+	}
+	a.member = *s
+}
+
+// demote restarts a server as a standby without a source.
+func (w *world) demote(i int) {
+	s := &w.servers[i]
+	s.writable, s.source, s.started = false, -1, w.start()
+	w.note("%c is demoted", 'a'+i)
+}
+
+// answers200 reports whether the Patroni of a server answers /primary with 200.
+func (w *world) answers200(i int) bool {
+	a := w.patroni.agents[i]
+	return !a.stopped && a.leads && w.runs(i) && w.servers[i].writable
+}
+
+// reachesAPI reports whether a node gets answers from the Patroni of a server.
+func (w *world) reachesAPI(n *worldNode, i int) bool {
+	a := w.patroni.agents[i]
+	return !a.stopped && !a.expired && !n.blind[i] && !w.servers[i].frozen
+}
+
+// worldProbe is a node's memory of a server and its Patroni.
+type worldProbe struct {
+	last       Server
+	since      time.Time
+	confirmed  time.Time
+	report     report
+	configured string
+}
+
+// consult adds Patroni's answer to a measurement, as a probe does.
+func (w *world) consult(n *worldNode, i int, s *Server) {
+	p, a := &n.probes[i], w.patroni.agents[i]
+	if s.State != p.last.State || s.Started != p.last.Started || s.Timeline != p.last.Timeline {
+		p.last, p.since = *s, w.now
+	}
+	if s.State != Silent {
+		p.configured = "main"
+	}
+	if w.reachesAPI(n, i) {
+		leads := w.answers200(i)
+		p.report = report{At: w.now, Scope: "main", Leads: leads, Paused: a.paused, Current: w.now.Sub(a.read) <= 15*time.Second}
+		switch {
+		case leads:
+			seen := w.describe(i) // Patroni has a connection, even if raftproxy has none
+			seen.Address, seen.At, seen.Failure, seen.Patroni, seen.Scope = s.Address, s.At, s.Failure, Leads, "main"
+			*s, p.confirmed = seen, w.now
+		case w.runs(i):
+			s.Patroni, s.Scope = DoesNotLead, "main"
+		}
+	}
+	s.Since, s.Confirmed, s.Report, s.Configured = p.since, p.confirmed, p.report, p.configured
+}
+
+// followPatroni lets a node read the keys and store its confirmation, as a Finder does.
+func (w *world) followPatroni(index int, n *worldNode) {
+	if !w.quorum(n) || w.now.Before(n.keysDue) {
+		return
+	}
+	n.keysDue = w.now.Add(pollInterval)
+	if n.managed() {
+		n.keys = parseKeys(w.keys(), n.scope(), w.now)
+	}
+	if n.confirmed.Scope != "" && n.confirmed != n.stored && n.storedRevision == w.revision {
+		w.confirmed, w.revision, w.changed = n.confirmed, w.revision+1, w.now
+		w.note("node %d stores %+v", index, n.confirmed)
+	}
+}
+
+// keys returns Patroni's keys in the group's store.
+func (w *world) keys() Keys {
+	p := w.patroni
+	if !p.ownStore {
+		return Keys{}
+	}
+	all := Keys{Values: map[string][]byte{"initialize": []byte(w.system), "config": fmt.Appendf(nil, `{"pause":%v}`, p.paused)}}
+	if p.candidate >= 0 {
+		all.Values["failover"] = fmt.Appendf(nil, `{"member":"%c"}`, 'a'+p.candidate)
+	}
+	if p.holder >= 0 {
+		name, m := string(rune('a'+p.holder)), p.agents[p.holder].member
+		all.TTL, all.Left, all.Values["leader"] = modelTTL, modelTTL-w.now.Sub(p.renewed), []byte(name)
+		all.Values["members/"+name] = fmt.Appendf(nil,
+			`{"conn_url":"postgres://%s","api_url":"url","role":"primary","state":"running","timeline":%d,"xlog_location":%d}`, name, m.timeline, m.position)
+	}
+	return all
+}
