@@ -122,24 +122,23 @@ func (w *world) happenUnderPatroni() {
 	}
 }
 
-// checkPermissions checks that each node has had a reason to use its primary within graceTime.
+// checkPermissions checks that each node has a reason to use its primary, with evidence no older than graceTime.
 func (w *world) checkPermissions() {
 	p := w.patroni
 	for index, n := range w.nodes {
 		for i, s := range w.servers {
-			reason := w.reasonToUse(n, i)
-			if reason == "" {
-				continue
+			reason, at := w.reasonToUse(index, i)
+			if at.After(p.permitted[index][s.run()]) {
+				p.permitted[index][s.run()] = at
 			}
-			p.permitted[index][s.run()] = w.now
-			if i == n.primary && !n.down {
+			if at.Equal(w.now) && i == n.primary && !n.down {
 				p.reasons[reason]++
 			}
 		}
 		if n.down || n.primary < 0 {
 			continue
 		}
-		// A node notices within a measurement that its run has ended.
+		// The measured run counts, since the node only notices a restart at its next query.
 		s := n.servers[n.primary]
 		if last := p.permitted[index][run{s.Started, s.Timeline}]; w.now.Sub(last) > graceTime {
 			w.fail("node %d uses %s without a reason: %+v", index, s.Address, n.confirmed)
@@ -147,33 +146,38 @@ func (w *world) checkPermissions() {
 	}
 }
 
-// reasonToUse returns the reason why a node may connect clients to a server, or "". It uses only the true state of the
-// world, and the parts of it that the node can reach.
-func (w *world) reasonToUse(n *worldNode, i int) string {
-	p, s := w.patroni, w.servers[i]
-	if !s.up || !s.writable {
-		return ""
-	}
-	rival, pauseReported := false, false
+// reasonToUse returns the reason why a node may connect clients to a server, and the time of the evidence, which is
+// zero if there is none. It judges by the true state of the world, as far as the node can reach it.
+func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
+	p, n, s := w.patroni, w.nodes[index], w.servers[i]
+	readsStore, pause := p.ownStore && w.quorum(n), &p.pauses[index][i]
+	// A node that has not heard from the group since it lost its data directory cannot know which store is used.
+	otherStore := !p.ownStore || n.storedRevision == 0
+	rival := false
 	for other, a := range p.agents {
-		if o := w.servers[other]; other != i {
-			rival = rival || w.runs(other) && o.writable && o.failure == NoFailure && !n.blind[other]
-			pauseReported = pauseReported || w.reachesAPI(n, other) && a.paused && w.now.Sub(a.read) <= modelLoop+renewalSlack
+		if other == i {
+			continue
+		}
+		o := w.servers[other]
+		rival = rival || w.runs(other) && o.writable && o.failure == NoFailure && !n.blind[other]
+		if otherStore && w.reachesAPI(n, other) && a.paused && w.now.Sub(a.read) <= modelLoop+renewalSlack {
+			*pause = evidence{byReportedPause, w.now}
 		}
 	}
-	readsStore := p.ownStore && w.quorum(n)
+	if readsStore && p.paused && p.candidate < 0 && (p.holder < 0 || p.holder == i) {
+		*pause = evidence{byPause, w.now}
+	}
 	switch {
+	case !s.up || !s.writable:
 	case w.answers200(i) && w.reachesAPI(n, i):
-		return byHAProxy
+		return byHAProxy, w.now
 	case !p.vouched[s.run()]:
 	case readsStore && p.holder == i && w.now.Sub(p.renewed) < modelLoop+renewalSlack:
-		return byRenewal
-	case readsStore && p.paused && p.candidate < 0 && (p.holder < 0 || p.holder == i) && !rival:
-		return byPause
-	case !p.ownStore && pauseReported && !rival:
-		return byReportedPause
+		return byRenewal, w.now
 	case !p.ownStore && p.chosen[s.run()] && w.quorum(n):
-		return byOperator
+		return byOperator, w.now
+	case !rival:
+		return pause.reason, pause.at
 	}
-	return ""
+	return "", time.Time{}
 }

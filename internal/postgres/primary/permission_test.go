@@ -1,0 +1,221 @@
+package primary
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// keysNaming returns keys that were read at the given time. The leader key names a running primary on a timeline, and
+// has just been renewed.
+func keysNaming(address, timeline string, at time.Time) keys {
+	member := `{"conn_url":"postgres://` + address + `","api_url":"url","state":"running","role":"primary","timeline":` + timeline + `}`
+	values := map[string][]byte{"leader": []byte(address), "initialize": []byte("s"), "members/" + address: []byte(member)}
+	return parseKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second}, "main", at)
+}
+
+// TestPermission checks the evidence for a, which Patroni has confirmed a minute ago, and whose Patroni is silent now.
+// The node has just read the group's store, which Patroni does not use.
+func TestPermission(t *testing.T) {
+	now := start.Add(time.Minute)
+	pause, resumed := report{At: now, Scope: "main", Paused: true, Current: true}, report{At: now, Scope: "main", Current: true}
+	paused := func(v *view) { v.servers[1].Report = pause }
+	chosen := func(v *view) { v.confirmed.Chosen = true }
+	for _, c := range []struct {
+		name, servers string
+		evidence      func(*view)
+		change        func(v *view, a, b, c *Server)
+		want          string
+	}{
+		{"its last answer is recent", "1 s s", nil, func(_ *view, a, _, _ *Server) { a.Confirmed = now.Add(-time.Second) }, "a"},
+		{"the confirmed server is not listed", "1 s s", chosen, func(v *view, _, _, _ *Server) { v.confirmed.Record = on("d", 1) }, ""},
+
+		{"a reported pause", "1 s s", paused, nil, "a"},
+		{"the report is old", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.At = now.Add(-graceTime) }, ""},
+		{"the member has lost its store", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.Current = false }, ""},
+		{"it belongs to another scope", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.Scope = "other" }, ""},
+		{"another member has resumed", "1 s s", paused, func(_ *view, _, _, c *Server) { c.Report = resumed }, ""},
+		{"the member leads", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.Leads = true }, ""},
+		{"the leader key names another server", "1 s s", paused, func(v *view, _, _, _ *Server) { v.keys = keysNaming("b", "2", now) }, ""},
+		{"the report is from a's other name", "1 1 s", paused, func(_ *view, a, b, _ *Server) { b.Started = a.Started }, ""},
+
+		{"an operator's choice", "1 s s", chosen, nil, "a"},
+		{"the node has no majority", "1 s s", chosen, func(v *view, _, _, _ *Server) { v.keys.at = start }, ""},
+		{"a's Patroni has answered since", "1 s s", chosen, func(_ *view, a, _, _ *Server) { a.Report = pause }, ""},
+		{"a member has resumed since", "1 s s", chosen, func(_ *view, _, b, _ *Server) { b.Report = resumed }, ""},
+		{"a server was promoted since", "1 2 s", chosen, func(_ *view, _, b, _ *Server) { b.Since = now }, ""},
+		{"it was promoted before", "1 2 s", chosen, nil, "a"},
+		{"a standby was restarted since", "1 s s", chosen, func(_ *view, _, b, _ *Server) { b.Since = now }, "a"},
+		{"a was unreachable for a moment", "1 s s", chosen, func(_ *view, a, _, _ *Server) { a.Since = now }, "a"},
+	} {
+		v := managedView()
+		v.servers, v.keys = serversOf(c.servers, now), keys{scope: "main", at: now}
+		if c.evidence != nil {
+			c.evidence(v)
+		}
+		if c.change != nil {
+			c.change(v, &v.servers[0], &v.servers[1], &v.servers[2])
+		}
+		v.step(now)
+		if v.served() != c.want || c.want != "" && v.fenced {
+			t.Errorf("%s: the primary is %q, and fenced is %v; want %q", c.name, v.served(), v.fenced, c.want)
+		}
+	}
+}
+
+// TestOwnReportIsNoPause: the last report of a server's own Patroni does not protect its sessions, even if it is silent.
+func TestOwnReportIsNoPause(t *testing.T) {
+	v, now := managedView(), start.Add(time.Minute)
+	v.servers = serversOf("- s s", now)
+	v.servers[0].Report = report{At: now, Scope: "main", Paused: true, Current: true}
+	v.step(now)
+	if !v.fenced {
+		t.Error("the sessions continue")
+	}
+}
+
+// TestLeaderIsNeverFenced: an answer that leads counts until the next measurement, however long that takes.
+func TestLeaderIsNeverFenced(t *testing.T) {
+	v := managedView()
+	v.step(start.Add(graceTime))
+	if v.served() != "a" || v.fenced {
+		t.Errorf("the primary is %q, and fenced is %v; want a and false", v.served(), v.fenced)
+	}
+}
+
+// TestKeysDoNotConfirm checks the cases in which valid keys of b must not replace the confirmation of a.
+func TestKeysDoNotConfirm(t *testing.T) {
+	now := start.Add(time.Minute)
+	for name, change := range map[string]func(*view){
+		"":                                      func(*view) {},
+		"the renewal is overdue":                func(v *view) { v.keys.renewalDue = now },
+		"b is a standby":                        func(v *view) { v.servers[1].State = Standby },
+		"b was measured before a was confirmed": func(v *view) { v.changed = now.Add(time.Millisecond) },
+		"the keys are those of another cluster": func(v *view) { v.keys.system = "x" },
+	} {
+		v := managedView()
+		v.servers, v.keys = serversOf("- 2 s", now), keysNaming("b", "2", now)
+		change(v)
+		v.step(now)
+		if (v.confirmed.Server == "b") != (name == "") {
+			t.Errorf("%q: %+v is confirmed", name, v.confirmed)
+		}
+	}
+}
+
+// TestWhoLeads checks the claims that must not replace the confirmation of a.
+func TestWhoLeads(t *testing.T) {
+	for name, change := range map[string]func(*Server){
+		"its Patroni denies it":          func(b *Server) { b.Patroni = DoesNotLead },
+		"another cluster, another scope": func(b *Server) { b.System, b.Scope = "x", "other" },
+	} {
+		v := managedView()
+		v.servers = serversOf("- 2+ -", start)
+		change(&v.servers[1])
+		if i := v.leader(); i >= 0 {
+			t.Errorf("%s: server %d leads", name, i)
+		}
+	}
+}
+
+// TestWhichStore checks what a node concludes about Patroni's store when b answers, a second after its promotion.
+func TestWhichStore(t *testing.T) {
+	now := start.Add(time.Minute)
+	for _, c := range []struct {
+		name                 string
+		keys                 keys
+		before, paused, want bool
+	}{
+		{"the leader key names b", keysNaming("b", "2", now), false, false, true},
+		{"there is no leader key", keys{scope: "main", at: now}, true, false, false},
+		{"it may have expired during a pause", keys{scope: "main", at: now}, true, true, true},
+		{"the read is older than the promotion", keysNaming("a", "1", now.Add(-2*time.Second)), true, false, true},
+	} {
+		v := managedView()
+		v.servers, v.keys, v.confirmed.OwnStore = serversOf("- 2+ s", now), c.keys, c.before
+		v.servers[1].Since, v.servers[1].Report.Paused = now.Add(-time.Second), c.paused
+		v.step(now)
+		if v.confirmed.OwnStore != c.want {
+			t.Errorf("%s: OwnStore is not %v", c.name, c.want)
+		}
+	}
+}
+
+// TestManagedWithoutRecord: a server's signs of Patroni only make a cluster managed for a node without any record.
+func TestManagedWithoutRecord(t *testing.T) {
+	for known, want := range map[Record]bool{{}: true, {Epoch: 1}: false, on("a", 1): false} {
+		v := viewOf(entry{Record: known})
+		v.servers[0].Configured = "main"
+		if v.managed() != want {
+			t.Errorf("with %+v, managed is not %v", known, want)
+		}
+	}
+}
+
+// TestReceiveConfirmed checks which of the group's confirmations a node adopts, and which make earlier measurements
+// obsolete.
+func TestReceiveConfirmed(t *testing.T) {
+	a, b := confirmation{Record: on("a", 1), Scope: "main"}, confirmation{Record: on("b", 2), Scope: "main"}
+	chosen, now := a, start.Add(time.Minute)
+	chosen.Chosen = true
+	for _, c := range []struct {
+		name                   string
+		before, received, want confirmation
+		revision               uint64
+		changed                bool
+	}{
+		{"another server", a, b, b, 2, true},
+		{"the same server", a, a, a, 2, false},
+		{"an operator's choice", a, chosen, chosen, 2, true},
+		{"the same choice", chosen, chosen, chosen, 2, false},
+		{"the group has lost its record", a, confirmation{}, a, 0, false},
+	} {
+		v := viewOf(entry{})
+		v.confirmed, v.storedRevision = c.before, 1
+		v.receiveConfirmed(c.received, c.revision, now)
+		if v.confirmed != c.want || v.changed.Equal(now) != c.changed {
+			t.Errorf("%s: %+v since %v; want %+v, and a change: %v", c.name, v.confirmed, v.changed, c.want, c.changed)
+		}
+	}
+}
+
+// TestSwitchoverRequest: a request may name only the current leader.
+func TestSwitchoverRequest(t *testing.T) {
+	if !parseKeys(Keys{Values: map[string][]byte{"failover": []byte(`{"leader":"a"}`)}}, "main", start).failover {
+		t.Error("the request is ignored")
+	}
+}
+
+// TestFollowPatroni checks when a node reads Patroni's keys, and when it proposes its confirmation.
+func TestFollowPatroni(t *testing.T) {
+	a := confirmation{Record: on("a", 1), Scope: "main"}
+	for _, c := range []struct {
+		name                     string
+		confirmed, stored        confirmation
+		hasStore, reads, propose bool
+	}{
+		{"a new confirmation", a, confirmation{}, true, true, true},
+		{"a stored confirmation", a, a, true, true, false},
+		{"no store", a, a, false, false, false},
+		{"only an operator erases a confirmation", confirmation{}, a, true, false, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			g, reads := &fakeGroup{changed: make(chan struct{})}, false
+			f := &Finder{view: viewOf(entry{}), pauses: t.Context(), config: Config{Confirmed: fakeMember{g, 1}}}
+			f.view.confirmed, f.view.stored = c.confirmed, c.stored
+			if c.hasStore {
+				f.config.Patroni.Keys = func(context.Context, string) (Keys, error) {
+					reads = true
+					return Keys{}, context.DeadlineExceeded
+				}
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), pollInterval/2)
+			defer cancel()
+			f.followPatroni(ctx)
+			if proposes := g.revision > 0; reads != c.reads || proposes != c.propose {
+				t.Errorf("%s: it reads: %v, and proposes: %v; want %v and %v", c.name, reads, proposes, c.reads, c.propose)
+			}
+		})
+	}
+}
