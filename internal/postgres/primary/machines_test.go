@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// world simulates three machines, each with a server and a node, for random histories. Unlike a simulation, it calls the
-// views directly, so an hour takes milliseconds.
+// world simulates three machines, each with a server and a node, for random histories. Unlike a simulation, it calls
+// the views directly, so an hour takes milliseconds.
 type world struct {
 	rnd     *rand.Rand
 	now     time.Time
@@ -36,6 +36,7 @@ type world struct {
 type worldServer struct {
 	up, frozen, writable bool
 	readOnly             bool
+	restored             bool    // it was started from a backup, which Patroni has not taken over
 	failure              Failure // Busy or Refuses if raftproxy cannot log in
 	timeline             uint32
 	position             uint64

@@ -14,8 +14,8 @@ const (
 	byOperator      = "an operator has chosen it"
 )
 
-// TestHistoriesWithPatroni simulates Patroni with the group's store or another one, and any mix of failures and of a DBA's
-// work. It checks three properties:
+// TestHistoriesWithPatroni simulates Patroni with the group's store or another one, and any mix of failures and of a
+// DBA's work. It checks three properties:
 //
 //   - At each step, a server gets clients only for one of the reasons above.
 //   - When Patroni and the nodes work again, all nodes serve its leader. With the group's store, they even do so while
@@ -105,7 +105,7 @@ func (w *world) happenUnderPatroni() {
 		w.resume(i)
 	case 11: // a backup is restored, with or without a recovery
 		a.stopped, a.leads = true, false
-		*s = worldServer{up: true, writable: true, timeline: s.timeline + w.rnd.Uint32N(2), started: w.start()}
+		*s = worldServer{up: true, writable: true, restored: true, timeline: s.timeline + w.rnd.Uint32N(2), started: w.start()}
 		w.detach(i)
 		w.note("Patroni on %c is stopped, and a backup is started on timeline %d", 'a'+i, s.timeline)
 	case 12:
@@ -116,7 +116,9 @@ func (w *world) happenUnderPatroni() {
 		w.refuse([]Failure{Busy, Refuses}[w.rnd.IntN(2)], i)
 	default:
 		n := w.nodes[w.rnd.IntN(3)]
-		if r := (run{n.servers[i].Started, n.servers[i].Timeline}); w.use(n, i) {
+		accepted := w.use(n, i)
+		if accepted {
+			r := run{n.servers[i].Started, n.servers[i].Timeline}
 			p.vouched[r], p.chosen[r] = true, true
 		}
 	}

@@ -60,7 +60,12 @@ func (w *world) stepPatroni() {
 	p := w.patroni
 	available := !p.ownStore || w.quorum(w.nodes[0]) || w.quorum(w.nodes[1])
 	if available && !p.available {
-		p.renewed = w.now // an election extends all leases
+		// An election extends all leases. The keys then vouch for their holder even after a restart by hand, but not
+		// after a restore.
+		p.renewed = w.now
+		if i := p.holder; i >= 0 && w.servers[i].timeline == p.agents[i].member.timeline && !w.servers[i].restored {
+			p.vouched[w.servers[i].run()] = true
+		}
 	}
 	p.available = available
 	if available && w.now.Sub(p.renewed) >= modelTTL {
@@ -74,7 +79,7 @@ func (w *world) stepPatroni() {
 		}
 		if w.answers200(i) {
 			p.vouched[s.run()] = true
-			s.position++
+			s.position, s.restored = s.position+1, false
 		}
 	}
 }

@@ -64,7 +64,8 @@ func TestPermission(t *testing.T) {
 	}
 }
 
-// TestOwnReportIsNoPause: the last report of a server's own Patroni does not protect its sessions, even if it is silent.
+// TestOwnReportIsNoPause: the last report of a server's own Patroni does not protect its sessions, even if it is
+// silent.
 func TestOwnReportIsNoPause(t *testing.T) {
 	v, now := managedView(), start.Add(time.Minute)
 	v.servers = serversOf("- s s", now)
