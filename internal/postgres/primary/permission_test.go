@@ -131,6 +131,7 @@ func TestWhichStore(t *testing.T) {
 		{"the leader key names b", keysNaming("b", "2", now), false, false, true},
 		{"there is no leader key", keys{scope: "main", at: now}, true, false, false},
 		{"it may have expired during a pause", keys{scope: "main", at: now}, true, true, true},
+		{"b may have released the key since its answer", keys{scope: "main", at: now.Add(time.Millisecond)}, true, false, true},
 		{"the read is older than the promotion", keysNaming("a", "1", now.Add(-2*time.Second)), true, false, true},
 	} {
 		v := managedView()
