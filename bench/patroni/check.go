@@ -105,16 +105,28 @@ func newClient(id int, through *machine) *client {
 
 // row is an acknowledged row.
 type row struct {
+	client int
 	n      int
 	server string // the server that has committed it
 	synced bool   // whether the commit waited for a standby
 	at     time.Time
 }
 
+func (r row) String() string {
+	return fmt.Sprintf("row %d of client %d, committed by %s at %s, had to wait for a standby: %v", r.n, r.client, r.server, r.at.Format("15:04:05.000"), r.synced)
+}
+
+// rowsFrom returns the rows that a server has acknowledged after a given time.
+func (c *client) rowsFrom(server *machine, since time.Time) []row {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(c.acked), func(r row) bool { return r.server != server.address() || !r.at.After(since) })
+}
+
 func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	r := row{n: c.next}
+	r := row{client: c.id, n: c.next}
 	c.next++
 	if err := conn.QueryRow(ctx, `INSERT INTO numbers VALUES ($1, $2)
 		RETURNING host(inet_server_addr()), current_setting('synchronous_standby_names') <> ''`, c.id, r.n).Scan(&r.server, &r.synced); err != nil {
@@ -127,9 +139,9 @@ func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	return nil
 }
 
-// missing describes the acknowledged rows that are not in the table. Unless all is set, it only checks the rows that
+// missing returns the acknowledged rows that are not in the table. Unless all is set, it only checks the rows that
 // were added since the last call.
-func (c *client) missing(ctx context.Context, conn *pgx.Conn, all bool) (lost []string, err error) {
+func (c *client) missing(ctx context.Context, conn *pgx.Conn, all bool) (lost []row, err error) {
 	c.mu.Lock()
 	acked := slices.Clone(c.acked)
 	from := c.verified
@@ -154,8 +166,7 @@ func (c *client) missing(ctx context.Context, conn *pgx.Conn, all bool) (lost []
 	}
 	for _, r := range acked[from:] {
 		if !exists[r.n] {
-			lost = append(lost, fmt.Sprintf("lost: row %d of client %d, committed by %s at %s, had to wait for a standby: %v",
-				r.n, c.id, r.server, r.at.Format("15:04:05.000"), r.synced))
+			lost = append(lost, r)
 		}
 	}
 	c.mu.Lock()

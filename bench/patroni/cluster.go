@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -22,6 +23,7 @@ import (
 
 const (
 	machines     = 3
+	scope        = "test"          // name of Patroni's cluster
 	password     = "secret"        // password of all roles
 	startLimit   = 3 * time.Minute // until the first primary accepts writes
 	recoverLimit = 5 * time.Minute // until a cluster is complete again
@@ -38,7 +40,9 @@ type timing struct {
 type options struct {
 	name        string
 	subnet      int
-	etcd        bool // use etcd and HAProxy instead of raftproxy
+	etcd        bool // Patroni's store is etcd instead of raftproxy
+	haproxy     bool // clients use HAProxy instead of raftproxy; it needs etcd
+	https       bool // Patroni's REST API uses TLS
 	synchronous bool // commits wait for a standby
 	watchdog    bool
 	timing
@@ -55,8 +59,13 @@ type cluster struct {
 }
 
 // startCluster starts the machines, and waits until the first primary accepts writes.
-func startCluster(ctx context.Context, binary string, o options) (*cluster, error) {
+func startCluster(ctx context.Context, binary string, o options) (_ *cluster, err error) {
 	c := &cluster{options: o, dir: filepath.Join(*dir, strings.ReplaceAll(o.name, " ", "-")), lost: make(map[[2]*machine]int)}
+	defer func() {
+		if err != nil {
+			c.close()
+		}
+	}()
 	for _, command := range [][]string{
 		{"ip", "link", "add", bridge(o.subnet), "type", "bridge"},
 		{"ip", "address", "add", fmt.Sprintf("10.77.%d.254/24", o.subnet), "dev", bridge(o.subnet)},
@@ -74,6 +83,7 @@ func startCluster(ctx context.Context, binary string, o options) (*cluster, erro
 		if m.watchdog, err = newWatchdog(ctx, m); err != nil {
 			return nil, err
 		}
+		m.https = o.https
 		c.machines = append(c.machines, m)
 	}
 	if err := c.createCertificate(); err != nil {
@@ -85,15 +95,24 @@ func startCluster(ctx context.Context, binary string, o options) (*cluster, erro
 				return nil, err
 			}
 		}
-		start := c.startRaftproxy
-		if o.etcd {
-			start = c.startEtcd
-		}
-		if err := errors.Join(start(ctx, m, binary), c.startPatroni(ctx, m)); err != nil {
+		if err := c.startServices(ctx, m, binary); err != nil {
 			return nil, err
 		}
 	}
 	return c, c.prepare(ctx)
+}
+
+// startServices starts the store, the proxy and Patroni on a machine.
+func (c *cluster) startServices(ctx context.Context, m *machine, binary string) error {
+	if c.etcd {
+		if err := c.startEtcd(ctx, m); err != nil {
+			return err
+		}
+	}
+	if c.haproxy {
+		return errors.Join(c.startHAProxy(ctx, m), c.startPatroni(ctx, m))
+	}
+	return errors.Join(c.startRaftproxy(ctx, m, binary), c.startPatroni(ctx, m))
 }
 
 // close kills everything on the machines, so that their files can be removed.
@@ -121,51 +140,43 @@ func (c *cluster) others(m *machine) []*machine {
 	return slices.DeleteFunc(slices.Clone(c.machines), func(other *machine) bool { return other == m })
 }
 
-// certificate and key return the names of the files with which raftproxy and Patroni authenticate to each other.
-func (c *cluster) certificate() string { return filepath.Join(c.dir, "tls.crt") }
-func (c *cluster) key() string         { return filepath.Join(c.dir, "tls.key") }
-
-// createCertificate creates one certificate for all machines, which is its own authority.
-func (c *cluster) createCertificate() error {
-	var names []string
-	for _, m := range c.machines {
-		names = append(names, "IP:"+m.address())
-	}
-	if err := execute("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-addext", "subjectAltName="+strings.Join(names, ","),
-		"-out", c.certificate(), "-keyout", c.key()); err != nil {
-		return err
-	}
-	return os.Chmod(c.key(), 0o644) // it only protects this test
-}
-
 func (c *cluster) startRaftproxy(ctx context.Context, m *machine, binary string) error {
 	var peers []string
 	for i, address := range c.addresses(7000) {
 		peers = append(peers, fmt.Sprintf("%d=%s", i+1, address))
 	}
 	args := []string{binary, "serve", "--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
-		"--data-dir", filepath.Join(m.dir, "raft"), "--listen", fmt.Sprintf("%s:%d", m.address(), proxyPort),
+		"--data-dir", m.raftDir(), "--listen", fmt.Sprintf("%s:%d", m.address(), proxyPort),
 		"--upstream", strings.Join(c.addresses(5432), ","), "--upstream-password", password,
 		"--raft-snapshot-entries", "200", "--raft-log-overhead", "20"} // restarted members then often need a snapshot
-	if *local {
+	if c.https {
+		args = append(args, "--patroni-tls-ca", c.certificate())
+	}
+	switch {
+	case c.etcd:
+		for _, one := range c.machines {
+			args = append(args, "--patroni-api", one.api())
+		}
+	case *local:
 		args = append(args, "--etcd-listen", "127.0.0.1:2379")
-	} else {
+	default:
 		args = append(args, "--etcd-listen", m.address()+":2379", "--etcd-tls-cert", c.certificate(), "--etcd-tls-key", c.key(), "--etcd-tls-ca", c.certificate())
 	}
 	return m.serve(ctx, "raftproxy", args...)
 }
 
-// startEtcd starts etcd, and HAProxy with Patroni's template.
-func (c *cluster) startEtcd(ctx context.Context, m *machine, _ string) error {
+func (c *cluster) startEtcd(ctx context.Context, m *machine) error {
 	var peers []string
 	for i, address := range c.addresses(2380) {
 		peers = append(peers, fmt.Sprintf("m%d=http://%s", i+1, address))
 	}
 	client, peer := "http://"+m.address()+":2379", "http://"+m.address()+":2380"
-	if err := m.serve(ctx, "etcd", "etcd", "--name", m.String(), "--data-dir", filepath.Join(m.dir, "etcd"), "--listen-client-urls", client,
-		"--advertise-client-urls", client, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", strings.Join(peers, ",")); err != nil {
-		return err
-	}
+	return m.serve(ctx, "etcd", "etcd", "--name", m.String(), "--data-dir", filepath.Join(m.dir, "etcd"), "--listen-client-urls", client,
+		"--advertise-client-urls", client, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", strings.Join(peers, ","))
+}
+
+// startHAProxy starts HAProxy with Patroni's template.
+func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
 	var servers []outage.Server
 	for _, address := range c.addresses(5432) {
 		servers = append(servers, outage.Server{Address: address, Check: 8008})
@@ -196,11 +207,15 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 	if c.watchdog {
 		watchdog = object{"driver": "testing", "device": m.watchdog.device, "mode": "required"}
 	}
+	api := object{"listen": m.address() + ":8008", "connect_address": m.address() + ":8008"}
+	if c.https {
+		api["certfile"], api["keyfile"], api["cafile"] = c.apiCertificate(), c.key(), c.certificate()
+	}
 	login := func(user string) object { return object{"username": user, "password": password} }
 	text, err := json.MarshalIndent(object{
-		"scope":    "test",
+		"scope":    scope,
 		"name":     m.String(),
-		"restapi":  object{"listen": m.address() + ":8008", "connect_address": m.address() + ":8008"},
+		"restapi":  api,
 		"etcd3":    store,
 		"watchdog": watchdog,
 		"bootstrap": object{
@@ -210,6 +225,7 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 				"failsafe_mode":    *local, // the primary continues while its raftproxy node is down
 				"postgresql": object{
 					"use_pg_rewind": true,
+					"pg_hba":        accessRules,
 					"parameters":    object{"wal_keep_size": "128MB", "max_wal_size": "256MB", "shared_buffers": "32MB", "log_min_messages": "log"},
 				},
 			},
@@ -218,28 +234,34 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 		"postgresql": object{
 			"listen":          m.address() + ":5432",
 			"connect_address": m.address() + ":5432",
-			"data_dir":        filepath.Join(m.dir, "data"),
+			"data_dir":        m.dataDir(),
+			"basebackup":      []any{object{"checkpoint": "fast"}},
 			"bin_dir":         filepath.Dir(program),
 			"pgpass":          filepath.Join(m.dir, "pgpass"),
 			"authentication":  object{"superuser": login("postgres"), "replication": login("replicator"), "rewind": login("rewind")},
 			"parameters":      object{"unix_socket_directories": m.dir},
 			// A primary that fails while pg_rewind copies from it leaves a directory from which PostgreSQL cannot start.
 			"remove_data_directory_on_rewind_failure": true,
-			"pg_hba": []string{"local all all trust", "host all all all scram-sha-256", "host replication replicator all scram-sha-256"},
 		},
 	}, "", "  ") // YAML does not allow tabs
 	if err != nil {
 		return err
 	}
-	config := filepath.Join(m.dir, "patroni.yaml")
-	if err := os.WriteFile(config, text, 0o644); err != nil {
+	if err := os.WriteFile(m.patroniConfig(), text, 0o644); err != nil {
 		return err
 	}
-	command := []string{"patroni", config}
-	if *patroni != "" {
-		command = []string{"python3", filepath.Join(*patroni, "patroni.py"), config}
+	return m.serve(ctx, "patroni", patroniCommand("patroni", m.patroniConfig())...)
+}
+
+// accessRules are the lines of pg_hba.conf.
+var accessRules = []string{"local all all trust", "host all all all scram-sha-256", "host replication replicator all scram-sha-256"}
+
+// patroniCommand returns the command that runs patroni or patronictl.
+func patroniCommand(name string, args ...string) []string {
+	if *patroni == "" {
+		return append([]string{name}, args...)
 	}
-	return m.serve(ctx, "patroni", command...)
+	return append([]string{"python3", filepath.Join(*patroni, name+".py")}, args...)
 }
 
 // proxyPort is the port of raftproxy or HAProxy.
@@ -287,19 +309,28 @@ func (c *cluster) members(ctx context.Context) ([]member, error) {
 	return nil, failed
 }
 
+// api returns the URL of the REST API of the machine's Patroni.
+func (m *machine) api() string {
+	if m.https {
+		return "https://" + m.address() + ":8008"
+	}
+	return "http://" + m.address() + ":8008"
+}
+
+// apiClient does not verify certificates, because some scenarios let them expire.
+var apiClient = &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}, Timeout: 30 * time.Second}
+
 // call sends a request to the REST API of the machine's Patroni.
 func (m *machine) call(ctx context.Context, method, path string, body, result any) error {
-	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
-	defer cancel()
 	text, err := json.Marshal(body)
 	if err != nil {
 		return err
 	}
-	req, err := http.NewRequestWithContext(ctx, method, "http://"+m.address()+":8008"+path, bytes.NewReader(text))
+	req, err := http.NewRequestWithContext(ctx, method, m.api()+path, bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
-	resp, err := http.DefaultClient.Do(req)
+	resp, err := apiClient.Do(req)
 	if err != nil {
 		return err
 	}

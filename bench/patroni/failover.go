@@ -31,7 +31,7 @@ func measureFailovers(ctx context.Context, binary string) error {
 	defer stop()
 	var clusters []*cluster
 	for i, name := range []string{"raftproxy", "etcd and HAProxy"} {
-		c, err := startCluster(running, binary, options{name: name, subnet: i, etcd: i == 1, timing: timings[0]})
+		c, err := startCluster(running, binary, options{name: name, subnet: i, etcd: i == 1, haproxy: i == 1, timing: timings[0]})
 		if err != nil {
 			return err
 		}
@@ -145,20 +145,14 @@ func (c *cluster) end(ctx context.Context, m *machine) (restore func(), err erro
 	if !*power {
 		return m.killDatabase(), nil
 	}
-	connect := func(change int) (err error) {
-		for _, other := range c.others(m) {
-			err = errors.Join(err, c.lose(m, other, change), c.lose(other, m, change))
-		}
-		return err
-	}
 	// The connections of a machine without power stay open at the other end, so its packets are lost first.
-	if err := connect(1); err != nil {
+	if err := c.loseAll(m, 1); err != nil {
 		return nil, err
 	}
 	off, restore := context.WithCancel(ctx)
 	go func() {
 		m.reset(off, recoverLimit)
-		if err := connect(-1); err != nil {
+		if err := c.loseAll(m, -1); err != nil {
 			log.Print(err)
 		}
 	}()

@@ -117,6 +117,14 @@ func (c *cluster) lose(from, to *machine, change int) error {
 	return from.reach(to, c.lost[link] == 0)
 }
 
+// loseAll adds a fault that loses all packets between a machine and the others, or removes it.
+func (c *cluster) loseAll(m *machine, change int) (err error) {
+	for _, other := range c.others(m) {
+		err = errors.Join(err, c.lose(m, other, change), c.lose(other, m, change))
+	}
+	return err
+}
+
 // switchOver makes the synchronous standby the primary.
 func (c *cluster) switchOver(ctx context.Context) error {
 	leader, err := c.withRole(ctx, "leader")
@@ -141,8 +149,7 @@ type test struct {
 	found   []string // violations
 }
 
-// testFaults injects faults until the time is up or ctx is done. In both cases, it waits until the cluster has
-// recovered, and checks the table.
+// testFaults runs the scenarios, and then injects random faults.
 func testFaults(ctx context.Context, binary string) error {
 	log.Printf("seed %d, files in %s", *seed, *dir)
 	pattern, err := regexp.Compile(*only)
@@ -153,6 +160,15 @@ func testFaults(ctx context.Context, binary string) error {
 	if len(selected) == 0 {
 		return errors.New("-only matches no fault")
 	}
+	if err := runScenarios(ctx, binary); err != nil || *duration == 0 {
+		return err
+	}
+	return injectFaults(ctx, binary, selected)
+}
+
+// injectFaults injects random faults until the time is up or ctx is done. In both cases, it waits until the cluster has
+// recovered, and checks the table.
+func injectFaults(ctx context.Context, binary string, selected []fault) error {
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
 	c, err := startCluster(running, binary, options{name: "faults", synchronous: true, watchdog: *watched, timing: shortTTL})
 	if err != nil {
@@ -249,7 +265,9 @@ func (t *test) check(ctx context.Context, all bool) error {
 		if err != nil {
 			return err
 		}
-		found = append(found, lost...)
+		for _, r := range lost {
+			found = append(found, "lost: "+r.String())
+		}
 	}
 	for _, violation := range found {
 		if !slices.Contains(t.found, violation) { // the last check repeats all

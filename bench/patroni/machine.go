@@ -21,6 +21,7 @@ type machine struct {
 	number   int
 	subnet   int
 	dir      string
+	https    bool // Patroni's REST API uses TLS
 	services map[string]*service
 	watchdog *watchdog
 	entering sync.Mutex // locked while a program of the test runs on the machine, so that reset does not kill it
@@ -29,6 +30,10 @@ type machine struct {
 func (m *machine) String() string  { return "m" + strconv.Itoa(m.number) }
 func (m *machine) address() string { return fmt.Sprintf("10.77.%d.%d", m.subnet, m.number) }
 func (m *machine) mac() string     { return "02:00:00:00:00:0" + strconv.Itoa(m.number) }
+
+func (m *machine) dataDir() string       { return filepath.Join(m.dir, "data") }
+func (m *machine) raftDir() string       { return filepath.Join(m.dir, "raft") }
+func (m *machine) patroniConfig() string { return filepath.Join(m.dir, "patroni.yaml") }
 
 // network returns the name of the machine's network namespace.
 func (m *machine) network() string { return fmt.Sprintf("m%d-%d", m.subnet, m.number) }
@@ -80,6 +85,15 @@ func (m *machine) reach(other *machine, yes bool) error {
 	return execute("ip", "-n", m.network(), "neighbor", "replace", other.address(), "lladdr", mac, "dev", "eth0", "nud", "permanent")
 }
 
+// command returns a command that runs on the machine, as the user postgres.
+func (m *machine) command(ctx context.Context, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, "ip", append([]string{"netns", "exec", m.network(),
+		"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups",
+		"env", "-i", "LC_ALL=C.UTF-8", "HOME=" + m.dir, "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH=" + *patroni}, args...)...)
+	cmd.Dir = m.dir
+	return cmd
+}
+
 // service is a program that a service manager starts again after it has ended.
 type service struct {
 	mu   sync.Mutex
@@ -98,13 +112,10 @@ func (m *machine) serve(ctx context.Context, name string, args ...string) error 
 	if err != nil {
 		return err
 	}
-	args = append([]string{"netns", "exec", m.network(),
-		"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups",
-		"env", "-i", "LC_ALL=C.UTF-8", "HOME=" + m.dir, "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH=" + *patroni}, args...)
 	go func() {
 		for ctx.Err() == nil {
-			cmd := exec.Command("ip", args...)
-			cmd.Dir, cmd.Stdout, cmd.Stderr = m.dir, output, output
+			cmd := m.command(context.WithoutCancel(ctx), args...)
+			cmd.Stdout, cmd.Stderr = output, output
 			cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C only ends the program
 			if !s.start(cmd) {
 				time.Sleep(10 * time.Millisecond)
@@ -130,6 +141,13 @@ func (s *service) start(cmd *exec.Cmd) bool {
 	}
 	s.run = cmd.Process
 	return true
+}
+
+// running reports whether the service has a process.
+func (s *service) running() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.run != nil
 }
 
 // signal sends a signal to the service.

@@ -1,13 +1,15 @@
 // Command patroni tests and measures three machines that each run PostgreSQL, Patroni and raftproxy, which is also
 // Patroni's configuration store.
 //
-//   - "patroni faults" injects random faults while clients write, and checks that there are never two writable
-//     primaries and that no acknowledged write is lost.
+//   - "patroni faults" first runs scenarios from a DBA's work, and checks which server gets the clients. Then it injects
+//     random faults, and checks that there are never two writable primaries. No acknowledged write may be lost.
 //   - "patroni failovers" measures the time from the end of the primary until clients can write again, next to the same
 //     machines with etcd and HAProxy.
 //
 // The machines are network namespaces. They need root, PostgreSQL, and Patroni: Debian's package, or a checkout of its
 // sources with the flag -patroni.
+//
+// Some scenarios use etcd as Patroni's store, so it must be installed, too.
 //
 // Patroni relies on a watchdog to reset a machine on which it is suspended or was killed. Without one, PostgreSQL would
 // accept writes there after another server has been promoted. So the program imitates the watchdog device: if Patroni
@@ -33,8 +35,10 @@ var (
 	patroni  = flag.String("patroni", "", "checkout of Patroni's sources, which the user postgres can read; default: the installed package")
 	dir      = flag.String("dir", "", "directory for the machines' files; default: a temporary one, which is removed if the test succeeds")
 	local    = flag.Bool("local", false, "Patroni uses only the raftproxy node on its own machine, without TLS")
-	duration = flag.Duration("duration", time.Hour, "how long to inject faults")
-	only     = flag.String("only", "", "regular expression that selects the faults to inject; default: all")
+	duration = flag.Duration("duration", time.Hour, "how long to inject random faults; 0 runs only the scenarios")
+	chosen   = flag.String("scenarios", ".", "regular expression that selects the scenarios to run before the random faults; empty: none")
+	parallel = flag.Int("parallel", 3, "how many scenarios to run at the same time")
+	only     = flag.String("only", "", "regular expression that selects the random faults to inject; default: all")
 	watched  = flag.Bool("watchdog", true, "reset machines on which Patroni is suspended; without it, there will be two primaries")
 	rounds   = flag.Int("rounds", 10, "how many failovers to measure with each TTL")
 	power    = flag.Bool("power", false, "measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")

@@ -1,0 +1,273 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"regexp"
+	"slices"
+	"sync"
+	"text/tabwriter"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/raftproxy/raftproxy/bench/outage"
+)
+
+const (
+	stepLimit  = 3 * time.Minute        // for a step of Patroni or PostgreSQL
+	serveLimit = 30 * time.Second       // until the clients can use a primary that Patroni has started
+	writePause = 200 * time.Millisecond // between two writes of a client
+)
+
+// trial is a run of a scenario, on its own cluster. After a step has failed, the remaining steps do nothing. After a
+// violation, they continue, so that the lost rows are counted.
+type trial struct {
+	*cluster
+	ctx     context.Context
+	binary  string // raftproxy
+	clients []*client
+	writing sync.WaitGroup
+
+	// These are the roles at the start. If replication is synchronous, commits wait for standby, and not for spare.
+	primary, standby, spare *machine
+
+	discarded time.Time // the scenario deliberately discards the rows that were acknowledged before
+	failed    error     // the step that has failed
+	found     []error   // violations
+}
+
+// result is the outcome of a trial.
+type result struct {
+	measured bool          // whether gap and lost are known
+	gap      time.Duration // longest time in which no client could write
+	lost     int           // number of acknowledged rows that are missing
+	err      error
+}
+
+// runScenarios runs the selected scenarios, and prints their results.
+func runScenarios(ctx context.Context, binary string) error {
+	if *chosen == "" {
+		return nil
+	}
+	pattern, err := regexp.Compile(*chosen)
+	if err != nil {
+		return err
+	}
+	selected := slices.DeleteFunc(slices.Clone(scenarios), func(s scenario) bool { return !pattern.MatchString(s.name) })
+	if len(selected) == 0 {
+		return errors.New("-scenarios matches no scenario")
+	}
+	results := make([]result, len(selected))
+	var running errgroup.Group
+	running.SetLimit(max(*parallel, 1))
+	for i, s := range selected {
+		s.subnet = i + 1 // the random faults use subnet 0
+		running.Go(func() error {
+			results[i] = s.try(ctx, binary)
+			return ctx.Err()
+		})
+	}
+	err = running.Wait()
+	table := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
+	_, _ = fmt.Fprintln(table, "SCENARIO\tWITHOUT WRITES\tROWS LOST\tRESULT")
+	for i, r := range results {
+		figures, verdict := "-\t-", "passed"
+		if r.measured {
+			figures = fmt.Sprintf("%.1f s\t%d", r.gap.Seconds(), r.lost)
+		}
+		if r.err != nil {
+			verdict, err = "FAILED", errors.Join(err, fmt.Errorf("%s: %w", selected[i].name, r.err))
+		}
+		_, _ = fmt.Fprintf(table, "%s\t%s\t%s\n", selected[i].name, figures, verdict)
+	}
+	return errors.Join(err, table.Flush())
+}
+
+// try starts a cluster, and runs the scenario while a client writes through each machine. Then it waits until the
+// cluster has recovered, and looks for lost rows.
+func (s scenario) try(ctx context.Context, binary string) (r result) {
+	if ctx.Err() != nil {
+		return result{err: ctx.Err()}
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	c, err := startCluster(ctx, binary, s.options)
+	if err != nil {
+		return result{err: err}
+	}
+	defer c.close()
+	t := &trial{cluster: c, ctx: ctx, binary: binary}
+	defer t.writing.Wait()
+	defer stop()
+	for _, m := range c.machines {
+		t.addClient(m, "")
+	}
+	t.do("wait for the cluster", func() error { return c.awaitRecovery(ctx, t.clients) })
+	t.do("find the primary", t.findRoles)
+	if t.failed != nil {
+		return result{err: t.failed}
+	}
+	began := time.Now()
+	s.run(t)
+	t.do("wait for the recovery", func() error { return c.awaitRecovery(ctx, t.clients) })
+	t.do("look for lost rows", func() error {
+		lost, err := t.lostRows()
+		if len(lost) > 0 {
+			t.violate("%d acknowledged rows are lost, such as %v", len(lost), lost[0])
+		}
+		var writers []*outage.Client
+		for _, one := range t.clients {
+			writers = append(writers, one.Client)
+		}
+		r = result{measured: err == nil, gap: outage.Longest(writers, began), lost: len(lost)}
+		return err
+	})
+	r.err = errors.Join(append(t.found, t.failed)...)
+	return r
+}
+
+// addClient starts a client that writes through a machine. parameters is appended to its URL.
+func (t *trial) addClient(through *machine, parameters string) {
+	one := newClient(len(t.clients), through)
+	one.URL, one.Pause, one.Retry = one.URL+parameters, writePause, writePause
+	t.clients = append(t.clients, one)
+	t.writing.Go(func() { one.Run(t.ctx, one.write) })
+}
+
+func (t *trial) findRoles() (err error) {
+	t.primary, err = t.withRole(t.ctx, "leader")
+	if err != nil {
+		return err
+	}
+	t.spare, err = t.withRole(t.ctx, "replica")
+	if err != nil {
+		return err
+	}
+	t.standby = slices.DeleteFunc(t.others(t.primary), func(m *machine) bool { return m == t.spare })[0]
+	return nil
+}
+
+// lostRows returns the acknowledged rows that Patroni's leader does not have.
+func (t *trial) lostRows() (lost []row, err error) {
+	leader, err := t.withRole(t.ctx, "leader")
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(t.ctx, stepLimit)
+	defer cancel()
+	conn, err := pgx.Connect(ctx, leader.direct())
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = conn.Close(ctx) }()
+	for _, one := range t.clients {
+		rows, err := one.missing(ctx, conn, true)
+		if err != nil {
+			return nil, err
+		}
+		lost = append(lost, rows...)
+	}
+	return slices.DeleteFunc(lost, func(r row) bool { return r.at.Before(t.discarded) }), nil
+}
+
+// do runs a step, unless an earlier one has failed.
+func (t *trial) do(name string, step func() error) {
+	if t.failed != nil {
+		return
+	}
+	log.Printf("%s: %s", t.name, name)
+	if err := errors.Join(step(), t.ctx.Err()); err != nil {
+		t.failed = fmt.Errorf("%s: %w", name, err)
+		log.Printf("%s: FAILED: %v", t.name, t.failed)
+	}
+}
+
+// await is a step that waits until a condition returns no error.
+func (t *trial) await(name string, limit time.Duration, condition func() error) {
+	t.do("wait until "+name, func() error {
+		for end := time.Now().Add(limit); ; outage.Sleep(t.ctx, 500*time.Millisecond) {
+			if err := condition(); err == nil || t.ctx.Err() != nil || time.Now().After(end) {
+				return err
+			}
+		}
+	})
+}
+
+func (t *trial) violate(format string, args ...any) {
+	err := fmt.Errorf(format, args...)
+	t.found = append(t.found, err)
+	log.Printf("%s: VIOLATION: %v", t.name, err)
+}
+
+// observe lets the clients work for some time, so that a wrong decision has time to show.
+func (t *trial) observe(d time.Duration) {
+	t.do(fmt.Sprintf("observe the clients for %v", d.Round(time.Second)), func() error {
+		outage.Sleep(t.ctx, d)
+		return nil
+	})
+}
+
+// awaitResponse waits until the node of a client accepts or refuses it, which shows that the node is running.
+func (t *trial) awaitResponse(one *client) {
+	since := time.Now()
+	t.await("the node responds", stepLimit, func() error {
+		const sqlstateLength = 5
+		if slices.ContainsFunc(one.Since(since), func(c outage.Call) bool { return c.Error == "" || len(c.Error) == sqlstateLength }) {
+			return nil
+		}
+		return errors.New("its client gets no response")
+	})
+}
+
+// expectServed waits until a server has acknowledged a new row of each client.
+func (t *trial) expectServed(server *machine, clients []*client) {
+	since := time.Now()
+	t.await(fmt.Sprintf("%v has the clients", server), serveLimit, func() error {
+		for _, one := range clients {
+			if len(one.rowsFrom(server, since)) == 0 {
+				return fmt.Errorf("the client of %v cannot write to it", one.through)
+			}
+		}
+		return nil
+	})
+}
+
+// expectKept checks that the clients still write to the first primary, and have had no error since the given time.
+func (t *trial) expectKept(since time.Time, clients []*client) {
+	t.expectServed(t.primary, clients)
+	t.do("check that no client had an error", func() error {
+		for _, one := range clients {
+			calls := one.Since(since)
+			if i := slices.IndexFunc(calls, func(c outage.Call) bool { return c.Error != "" }); i >= 0 {
+				t.violate("the client of %v lost the primary at %s: %s", one.through, calls[i].Ended.Format(time.TimeOnly), calls[i].Error)
+			}
+		}
+		return nil
+	})
+}
+
+// expectClosed checks that a server has acknowledged no row of a client since the given time, although it accepts
+// writes.
+func (t *trial) expectClosed(server *machine, since time.Time) {
+	t.awaitWritable(server)
+	t.do(fmt.Sprintf("check that %v had no clients", server), func() error {
+		var rows []row
+		for _, one := range t.clients {
+			rows = append(rows, one.rowsFrom(server, since)...)
+		}
+		if len(rows) > 0 {
+			t.violate("%v had to be closed from %s, but acknowledged %d rows, such as %v", server, since.Format(time.TimeOnly), len(rows), rows[0])
+		}
+		return nil
+	})
+}
+
+// clientsExcept returns the clients of the other machines.
+func (t *trial) clientsExcept(m *machine) []*client {
+	return slices.DeleteFunc(slices.Clone(t.clients), func(one *client) bool { return one.through == m })
+}
