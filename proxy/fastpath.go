@@ -136,7 +136,7 @@ func (fp *fastPath) answerGroups(steps []step) (decision, error) {
 	}
 }
 
-// answerRun answers statements that only set keys, in a request group of which the server gets the other messages.
+// answerRun answers statements that only set keys, in a request group whose other messages go to the server.
 func (fp *fastPath) answerRun(steps []step) error {
 	if err := fp.up.askSettings(); err != nil {
 		return err

@@ -1,8 +1,8 @@
 // Command patroni tests and measures three machines that each run PostgreSQL, Patroni and raftproxy, which is also
 // Patroni's configuration store.
 //
-//   - "patroni faults" first runs scenarios from a DBA's work, and checks which server gets the clients. Then it injects
-//     random faults, and checks that there are never two writable primaries. No acknowledged write may be lost.
+//   - "patroni faults" first runs scenarios from a DBA's work, and checks which server gets the clients. Then it
+//     injects random faults, and checks that there are never two writable primaries. No acknowledged write may be lost.
 //   - "patroni failovers" measures the time from the end of the primary until clients can write again, next to the same
 //     machines with etcd and HAProxy.
 //
