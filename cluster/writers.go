@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"strings"
@@ -12,8 +13,8 @@ import (
 
 // The group stores the access rules, but does not know on whose behalf it is called. So callers check a change against
 // the rules of their node, which may lag, and pass these rules in the context. The command then has the condition
-// that no rule was set since. A condition cannot detect a deleted record. This does no harm, since rules are only
-// deleted all at once, which permits every change.
+// that no rule was set since. A condition cannot detect a deleted record. So a command that deletes a rule sets another
+// one again, unless no rule remains, which permits every change.
 
 // writersPath is the path of the records with the access rules. The rest of a record's key is the key prefix of the
 // rule, and its value is the role.
@@ -82,6 +83,54 @@ func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 	}
 	n.log.Info().Str("prefix", prefix).Str("role", role).Msg("access rules changed")
 	return nil
+}
+
+// RemoveRule removes the access rule for a prefix, so that the rule with the next shorter prefix applies. It is
+// otherwise like SetWriters, and fails if there is no such rule.
+func (n *Node) RemoveRule(ctx context.Context, prefix string) error {
+	if err := n.ready.available(); err != nil {
+		return err
+	}
+	key := []byte(writersPath + prefix)
+	for {
+		if err := n.proposer.barrier(ctx); err != nil { // this node may lag, too
+			return errNoRuleChanged(err)
+		}
+		txn, found := n.ruleRemoval(key)
+		if !found {
+			return &Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("there is no access rule for the prefix %q", prefix),
+				Detail: "No access rule was changed.", Hint: "Run raftproxy writers to list the rules."}
+		}
+		out, err := n.proposer.transact(ctx, command.SpaceRecords, &txn)
+		if err != nil {
+			return err
+		}
+		if out.Holds(0) {
+			n.log.Info().Str("prefix", prefix).Msg("access rule removed")
+			return nil
+		}
+	}
+}
+
+// ruleRemoval returns the transaction that deletes the rule with a key, unless the rules have changed meanwhile. The
+// removal may restrict keys, so it also sets another rule again: see the top of this file.
+func (n *Node) ruleRemoval(key []byte) (txn command.Txn, found bool) {
+	txn.Then = []command.Operation{{Op: command.OpDelete, Space: command.SpaceRecords, Key: key}}
+	var newest uint64
+	for _, one := range n.fsm.Range(command.SpaceRecords, writersBegin, writersEnd) {
+		newest = max(newest, one.ModRevision())
+		switch {
+		case bytes.Equal(one.Key(), key):
+			found = true
+		case len(txn.Then) == 1:
+			txn.Then = append(txn.Then, command.Operation{Op: command.OpSet, Space: command.SpaceRecords, Key: one.Key(), Value: one.Value()})
+			txn.If = append(txn.If, command.Condition{Target: command.ModRevision, Relation: command.Equal, Number: one.ModRevision(),
+				Space: command.SpaceRecords, Key: one.Key()})
+		}
+	}
+	txn.If = append(txn.If, command.Condition{Target: command.ModRevision, Relation: command.Less, Number: newest + 1,
+		Space: command.SpaceRecords, Key: writersBegin, End: writersEnd})
+	return txn, found
 }
 
 func errNoRuleChanged(cause *Error) *Error {

@@ -139,7 +139,7 @@ func (c *getCmd) Run(s streams) error {
 		if !c.Raw && !isNewFile(s.out) {
 			value = append(value, '\n')
 		}
-		_, err = s.out.Write(value)
+		_, err = terminal.Escaped(s.out).Write(value)
 		return err
 	})
 }
@@ -248,6 +248,7 @@ var lineEscapes = strings.NewReplacer(`\`, `\\`, "\t", `\t`, "\n", `\n`, "\r", `
 
 // write writes the entries that all yields.
 func (c *listCmd) write(w io.Writer, all func(yield func(key, value []byte) bool)) error {
+	w = terminal.Escaped(w)
 	if c.JSON {
 		return admin.WriteList(w, all)
 	}
@@ -298,7 +299,7 @@ func (c *statusCmd) Run(s streams) error {
 		if c.JSON {
 			return writeJSON(s.out, st)
 		}
-		return writeStatus(s.out, st, r)
+		return writeStatus(terminal.Escaped(s.out), st, r)
 	})
 }
 

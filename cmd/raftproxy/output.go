@@ -11,7 +11,7 @@ import (
 
 // writeJSON writes a result as indented JSON.
 func writeJSON(w io.Writer, answer any) error {
-	e := json.NewEncoder(w)
+	e := json.NewEncoder(terminal.Escaped(w))
 	e.SetIndent("", "  ")
 	return e.Encode(answer)
 }

@@ -9,6 +9,8 @@ import (
 	"text/tabwriter"
 
 	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sys/terminal"
 )
 
 type writersCmd struct {
@@ -16,6 +18,7 @@ type writersCmd struct {
 	JSON      bool    `name:"json" help:"Print JSON."`
 	Prefix    string  `name:"prefix" help:"Only for keys and locks that begin with this prefix. The longest matching prefix applies."`
 	Everybody bool    `name:"everybody" help:"Let everybody change the keys with this prefix. Without --prefix, remove all rules."`
+	Remove    bool    `name:"remove" help:"Remove only the rule for --prefix, or without it the rule for all keys. The rule with the next shorter prefix then applies."`
 	Role      *string `arg:"" optional:"" help:"PostgreSQL role. Only its members may change the keys and acquire the locks. Without it, the command prints the rules."`
 }
 
@@ -26,13 +29,19 @@ func (c *writersCmd) Run(s streams) error {
 		return usage("the role must not be empty")
 	case c.Everybody && c.Role != nil:
 		return usage("--everybody cannot be used with a role")
-	case c.Prefix != "" && c.Role == nil && !c.Everybody:
-		return usage("--prefix requires a role or --everybody")
+	case c.Remove && (c.Everybody || c.Role != nil):
+		return usage("--remove cannot be used with a role or --everybody")
+	case c.Prefix != "" && c.Role == nil && !c.Everybody && !c.Remove:
+		return usage("--prefix requires a role or --everybody, or --remove")
 	}
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
 		switch {
 		case c.Everybody:
 			if err := a.OpenWriters(ctx, c.Prefix); err != nil {
+				return err
+			}
+		case c.Remove:
+			if err := a.RemoveRule(ctx, c.Prefix); err != nil {
 				return err
 			}
 		case c.Role != nil:
@@ -48,14 +57,18 @@ func (c *writersCmd) Run(s streams) error {
 		if err != nil {
 			return err
 		}
+		if open := change.Writers(all).OpenBelow(c.Prefix); c.Role != nil && len(open) > 0 {
+			report(s.err, fmt.Sprintf("everybody may still change the keys that begin with %q, because they have rules of their own: "+
+				"to remove such a rule, run raftproxy writers --remove --prefix PREFIX", open))
+		}
 		if c.JSON {
 			return writeJSON(s.out, all)
 		}
 		text := describeWriters(all)
-		if c.Everybody && !slices.ContainsFunc(slices.Collect(maps.Values(all)), func(role string) bool { return role != "" }) {
+		if (c.Everybody || c.Remove) && !slices.ContainsFunc(slices.Collect(maps.Values(all)), func(role string) bool { return role != "" }) {
 			text += fmt.Sprintf(unrestrictCompanion, companionFunctions)
 		}
-		_, err = fmt.Fprint(s.out, text)
+		_, err = fmt.Fprint(terminal.Escaped(s.out), text)
 		return err
 	})
 }

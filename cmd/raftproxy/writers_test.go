@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -56,13 +57,18 @@ func TestWriters(t *testing.T) {
 			}
 			return nil
 		})
-		if r.code != 0 || r.errOut != "" {
+		reportsOpen := strings.Contains(r.errOut, `everybody may still change the keys that begin with ["open/"]`)
+		if want := slices.Equal(args, []string{"flags"}); r.code != 0 || reportsOpen != want || !want && r.errOut != "" {
 			t.Errorf("%q: %+v", args, r)
 		}
 		return r
 	}
 	change("a b", "--prefix", "app/")
 	change("--everybody", "--prefix", "open/")
+	change("--everybody", "--prefix", "gone/")
+	change("--remove", "--prefix", "gone/")
+	writers("--remove", "--prefix", "gone/").check(t, 1, "", `there is no access rule for the prefix "gone/"`)
+	writers("--remove", "flags").check(t, 2, "", "--remove cannot be used with a role")
 	r := change("flags")
 	if want := "PREFIX   ROLE\n\"\"       flags\n\"app/\"   a b\n\"open/\"  (everybody)\n"; !strings.HasPrefix(r.out, want) ||
 		!strings.Contains(r.out, `GRANT "a b", "flags" TO raftable_companion;`) || !strings.Contains(r.out, "FROM PUBLIC;") {

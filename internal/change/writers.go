@@ -37,6 +37,18 @@ func (w Writers) Roles() (roles []string) {
 	return roles
 }
 
+// OpenBelow returns the longer prefixes that begin with prefix, and whose rules let everybody change their keys. They
+// are sorted.
+func (w Writers) OpenBelow(prefix string) (open []string) {
+	for other, role := range w {
+		if role == "" && other != prefix && strings.HasPrefix(other, prefix) {
+			open = append(open, other)
+		}
+	}
+	slices.Sort(open)
+	return open
+}
+
 type checkedKey struct{}
 
 // Checked returns a context for changes that the rules w permit. The table applies such changes only if the group has

@@ -72,6 +72,7 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		default:
 			continue
 		}
+		f.text = strings.TrimPrefix(f.text, ": ") // the line precedes the first setting
 		return f, true
 	}
 	return f, false

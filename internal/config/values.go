@@ -55,12 +55,13 @@ func (s Size) String() string {
 	return strconv.FormatInt(int64(s), 10)
 }
 
-// Values is an option for kong.New. It makes kong parse numbers with leading zeros as decimal, and allows spaces in
-// lists.
+// Values is an option for kong.New. It makes kong parse numbers with leading zeros as decimal, accepts on and off for
+// switches, and allows spaces in lists.
 var Values = kong.OptionFunc(func(k *kong.Kong) error {
 	for _, option := range []kong.Option{
 		kong.KindMapper(reflect.Int, kong.MapperFunc(decodeNumber)),
 		kong.KindMapper(reflect.Uint64, kong.MapperFunc(decodeNumber)),
+		kong.KindMapper(reflect.Bool, switchMapper{}),
 		kong.TypeMapper(reflect.TypeFor[[]string](), kong.MapperFunc(decodeList)),
 	} {
 		if err := option.Apply(k); err != nil {
@@ -90,6 +91,29 @@ func decodeNumber(ctx *kong.DecodeContext, target reflect.Value) (err error) {
 	}
 	if err != nil {
 		return fmt.Errorf("use a whole number, not %q", text)
+	}
+	return nil
+}
+
+// switchMapper parses a flag that needs no value.
+type switchMapper struct{}
+
+// IsBool implements kong.BoolMapper.
+func (switchMapper) IsBool() bool { return true }
+
+// Decode implements kong.Mapper.
+func (switchMapper) Decode(ctx *kong.DecodeContext, target reflect.Value) error {
+	text := "on"
+	if ctx.Scan.Peek().Type == kong.FlagValueToken {
+		text = fmt.Sprint(ctx.Scan.Pop().Value)
+	}
+	switch strings.ToLower(text) {
+	case "on", "true", "yes", "1":
+		target.SetBool(true)
+	case "off", "false", "no", "0":
+		target.SetBool(false)
+	default:
+		return fmt.Errorf("use on or off, not %q", text)
 	}
 	return nil
 }

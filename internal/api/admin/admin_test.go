@@ -42,6 +42,8 @@ type fakeTable struct {
 
 func (f *fakeTable) MaxValueSize() int64 { return f.maxValue }
 
+func (f *fakeTable) RemoveRule(context.Context, string) error { return f.readErr }
+
 func (f *fakeTable) Writers() (change.Writers, error) { return nil, f.readErr }
 
 func (f *fakeTable) Get(dst, key []byte) ([]byte, bool, error) {

@@ -62,6 +62,8 @@ type Table interface {
 	MaxValueSize() int64
 	// Writers returns the access rules.
 	Writers() (change.Writers, error)
+	// RemoveRule removes the access rule for a prefix. It fails if there is none.
+	RemoveRule(ctx context.Context, prefix string) error
 	Members
 }
 

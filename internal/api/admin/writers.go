@@ -10,7 +10,8 @@ import (
 
 // writersAnswer is the response to PUT /v1/writers.
 type writersAnswer struct {
-	Checked bool `json:"checked"`
+	Checked bool     `json:"checked"`
+	Open    []string `json:"open,omitempty"` // the longer prefixes whose keys everybody may still change
 }
 
 // writers serves GET /v1/writers.
@@ -36,14 +37,22 @@ func (s *Server) setWriters(ctx context.Context, r *request) (any, error) {
 		return nil, err
 	}
 	checked, err := s.o.SetWriters(ctx, prefix, role)
-	return writersAnswer{checked}, err
+	if err != nil {
+		return nil, err
+	}
+	all, _ := r.table.Writers() // the rule is set, even if the node has just stopped answering
+	return writersAnswer{checked, all.OpenBelow(prefix)}, nil
 }
 
-// openWriters serves DELETE /v1/writers?prefix=P.
+// openWriters serves DELETE /v1/writers?prefix=P, which opens the prefix, or with remove=true removes its rule.
 func (s *Server) openWriters(ctx context.Context, r *request) (any, error) {
 	prefix, _ := r.text("prefix")
+	remove := r.flag("remove")
 	if err := r.check(); err != nil {
 		return nil, err
+	}
+	if remove {
+		return nil, r.table.RemoveRule(ctx, prefix)
 	}
 	_, err := s.o.SetWriters(ctx, prefix, "")
 	return nil, err
@@ -66,4 +75,9 @@ func (c *Client) SetWriters(ctx context.Context, prefix, role string) (checked b
 // OpenWriters allows everybody to change keys with a prefix.
 func (c *Client) OpenWriters(ctx context.Context, prefix string) error {
 	return c.discard(c.do(ctx, http.MethodDelete, "/v1/writers?"+url.Values{"prefix": {prefix}}.Encode(), nil))
+}
+
+// RemoveRule removes the access rule for a prefix.
+func (c *Client) RemoveRule(ctx context.Context, prefix string) error {
+	return c.discard(c.do(ctx, http.MethodDelete, "/v1/writers?"+url.Values{"prefix": {prefix}, "remove": {"true"}}.Encode(), nil))
 }

@@ -1,4 +1,5 @@
-// Package terminal detects terminals, and limits the time for writes to a terminal or pipe that is blocked.
+// Package terminal detects terminals, escapes text for them, and limits the time for writes to a terminal or pipe that
+// is blocked.
 package terminal
 
 import (
