@@ -149,7 +149,7 @@ func (c *membersAddCmd) Run(s streams) error {
 
 type membersReplaceCmd struct {
 	memberFlags `embed:""`
-	Yes         bool `name:"yes" help:"Replace the data directory even if the process with the old directory is still running."`
+	Yes         bool `name:"yes" help:"Replace the data directory even if the process with the old directory is still running. The group loses that directory's copy of the table."`
 }
 
 // Run replaces the directory of a member.

@@ -36,6 +36,7 @@ func printNewGroup(s streams, asJSON bool, result any, member, keys uint64) erro
 }
 
 type restoreCmd struct {
+	Force           bool   `name:"force" help:"Restore even if other members are running. Their group and the new one then both accept writes, and can grant the same lock."`
 	JSON            bool   `name:"json" help:"Print a summary of the backup as JSON."`
 	File            string `arg:"" help:"The backup, or a data directory in an old format that serve cannot use. It may be data-dir itself."`
 	config.Settings `embed:""`
@@ -55,6 +56,11 @@ func (c *restoreCmd) Run(s streams) error {
 	if err != nil {
 		return err
 	}
+	if !c.Force {
+		if err := checkMembersStopped(s, cfg); err != nil {
+			return err
+		}
+	}
 	var info cluster.BackupInfo
 	if what.IsDir() {
 		info, err = cluster.RestoreDirectory(cfg, c.File)
@@ -70,8 +76,25 @@ func (c *restoreCmd) Run(s streams) error {
 	return printNewGroup(s, c.JSON, info, c.NodeID, info.Keys)
 }
 
+// checkMembersStopped returns an error if a restore would create a second group beside a running one.
+func checkMembersStopped(s streams, cfg cluster.Config) error {
+	running, err := cluster.FindOutsiders(context.Background(), cfg)
+	if err != nil { // the certificates may be restored after the table
+		report(s.err, fmt.Sprintf("warning: cannot check whether other members are running: %v. Stop them before you start this member", err))
+	}
+	if len(running) == 0 {
+		return nil
+	}
+	var names []string
+	for _, o := range running {
+		names = append(names, fmt.Sprintf("%d (%s)", o.Number, o.Address))
+	}
+	return fmt.Errorf("restore: nothing was changed, because members of a group are running: %s. To bring back deleted keys in that group, use raftproxy import with the backup. "+
+		"To replace the group and lose all writes since the backup, stop all members first. With --force, two groups accept writes, and can grant the same lock", strings.Join(names, ", "))
+}
+
 type recoverCmd struct {
-	Force           bool `name:"force-new-cluster" help:"Create a new group with only this member. Without this flag, the command only prints the last entry of the log."`
+	Force           bool `name:"force-new-cluster" help:"Create a new group with only this member. Writes that only other members have are lost. Without this flag, the command only prints the last entry of the log."`
 	JSON            bool `name:"json" help:"Print the last entry of the log as JSON."`
 	Yes             bool `name:"yes" help:"Confirm the new group. The directories of all other members must be emptied."`
 	config.Settings `embed:""`
@@ -96,7 +119,7 @@ func (c *recoverCmd) Run(s streams) error {
 	case !c.Force && c.JSON:
 		return writeJSON(s.out, r)
 	case !c.Force:
-		_, err = fmt.Fprintln(s.out, "Run this command on each surviving data directory. Choose the directory with the highest term, or with the highest entry number if the terms are equal, and run the command there with --force-new-cluster")
+		_, err = fmt.Fprintln(s.out, "Run this command on each surviving data directory. Choose the directory with the highest term, or with the highest entry number if the terms are equal, and run the command there with --force-new-cluster. Writes that only other directories have are then lost")
 		return err
 	case len(r.Running) > 0:
 		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. If more than half of all members can run, start this member again, and the group continues. "+

@@ -39,6 +39,10 @@ var runbooks = []runbook{
 	{heading: "No node accepts sets", before: kill(2, 3)},
 	{heading: "A member's disk is lost", before: lose(2)},
 	{heading: "Two members of three are permanently lost", before: lose(2, 3)},
+	{heading: "Keys were deleted by mistake", before: func(t *testing.T, r *site) {
+		r.commands(t, "Backup")
+		mustPsql(t, r.nodes[0].URL(), "select raftable('k', null)")
+	}},
 	{heading: "All members are lost", before: func(t *testing.T, r *site) {
 		r.commands(t, "Backup")
 		lose(1, 2, 3)(t, r)

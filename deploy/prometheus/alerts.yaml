@@ -40,7 +40,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.server }} accepts writes, and is not the primary"
-          description: "Without Patroni, stop this server. If it is the correct primary, run: raftproxy primary use {{ $labels.server }}"
+          description: "Without Patroni, stop this server, and make it a standby. To make it the primary and lose all writes that it lacks, run: raftproxy primary use {{ $labels.server }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary
       - alert: RaftproxyStandbyUnavailable
         expr: max by (server) (raftproxy_server_role{role=~"behind|unknown|foreign"}) == 1

@@ -82,7 +82,7 @@ tests:
         alertname: RaftproxyOutdatedPrimary
         exp_alerts:
           - exp_labels: {severity: critical, server: "10.0.0.1:5432"}
-            exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", description: "Without Patroni, stop this server. If it is the correct primary, run: raftproxy primary use 10.0.0.1:5432", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
+            exp_annotations: {summary: "10.0.0.1:5432 accepts writes, and is not the primary", description: "Without Patroni, stop this server, and make it a standby. To make it the primary and lose all writes that it lacks, run: raftproxy primary use 10.0.0.1:5432", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/high-availability.md#an-outdated-primary}
       - {eval_time: 4m, alertname: RaftproxyStandbyUnavailable, exp_alerts: []}
       - eval_time: 6m
         alertname: RaftproxyStandbyUnavailable

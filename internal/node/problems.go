@@ -37,8 +37,18 @@ func Problems(s *Status, down error) []string {
 			}
 		}
 	}
+	outside := make(map[uint64]bool)
+	var outsiders []string
+	for _, o := range s.Outsiders {
+		outside[o.Number] = true
+		outsiders = append(outsiders, fmt.Sprintf("node %d at %s is in group %s", o.Number, o.Address, o.Group))
+	}
+	if len(outsiders) > 0 && !strings.Contains(s.ReadyReason, "another group") {
+		add("Another group is running beside this one: %s. Both groups can accept writes and grant the same lock. Decide which group to keep, save the keys of the other one with raftproxy export, and stop its nodes. "+
+			"Then empty their data directories, which discards that group's writes, start them, and follow their status.", strings.Join(outsiders, ", "))
+	}
 	for _, m := range s.Members {
-		if !m.Reachable && !m.Expected && !strings.Contains(s.ReadyReason, m.Address) { // otherwise the first problem already names the member and the remedy
+		if !outside[m.Number] && !m.Reachable && !m.Expected && !strings.Contains(s.ReadyReason, m.Address) { // otherwise the first problem already names the member and the remedy
 			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check its own status. Sets need more than half of the members.", m.Number, m.Address)
 		}
 	}
@@ -46,6 +56,9 @@ func Problems(s *Status, down error) []string {
 		add("The table of member %d differs from the table of this node: empty the data directory of the member that is not ready, and run raftproxy members replace on another member.", number)
 	}
 	for _, number := range s.NoMembers {
+		if outside[number] {
+			continue
+		}
 		add("The group does not have member %d, which is in the setting peers. This setting only applies to a new group: to add the member, run raftproxy members add %d.", number, number)
 	}
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {

@@ -191,7 +191,7 @@ func (r *request) catchUp(ctx context.Context, linearizable bool) error {
 // catchUpAll is like catchUp, for reads of the whole table. Operators often need the whole table because the other
 // members are lost, so the errors explain how to get the data without them.
 func (r *request) catchUpAll(ctx context.Context, linearizable bool) error {
-	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of this member."
+	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of this member. Writes that only the other members have are then lost."
 	_, err := r.table.List(nil)
 	if err == nil {
 		hint = "To get the data of this member without the others, use raftproxy backup --local or raftproxy export --local."
