@@ -122,3 +122,58 @@ func TestAmbiguousImport(t *testing.T) {
 		}
 	}
 }
+
+// TestExportAndImport checks leased keys, formulas, terminals, and formats that the name of a file indicates.
+func TestExportAndImport(t *testing.T) {
+	t.Parallel()
+	node := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+	env, dir := []string{"RAFTPROXY_ADMIN=" + node.Admin}, t.TempDir()
+	expect := func(out, warning string, args ...string) {
+		t.Helper()
+		if r := runProgram(t, env, args...); r.code != 0 || !strings.Contains(r.out, out) || !strings.Contains(r.errOut, warning) {
+			t.Errorf("%q: %+v, want %q and %q", args, r, out, warning)
+		}
+	}
+	write := func(name, content string) string {
+		t.Helper()
+		name = filepath.Join(dir, name)
+		if err := os.WriteFile(name, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return name
+	}
+	const lease = "select raftable_lease('leader', 'host-a', '1h') > 0"
+	waitForOutput(t, node.URL(), lease, "t")
+	expect("", "", "set", "#note", "=1+1")
+	expect("", "", "set", "number", "-5")
+	expect(`{"key":"leader","\u0076alue":"host-a"}`, "", "export")
+	expect("leader,host-a\n", "cannot mark leased keys (1 in", "export", "--format=csv")
+	expect("\"#note\",=1+1\n", "as formulas (1 in", "export", "--format=csv")
+	expect("\"#note\",'=1+1\nleader,host-a\nnumber,-5\n", "", "export", "--format=csv", "--escape-formulas")
+
+	export, backup := filepath.Join(dir, "export"), filepath.Join(dir, "backup")
+	expect("", "", "export", export)
+	expect("", "", "backup", backup)
+	for _, file := range []string{export, backup, write("etcd", `{"header":{},"kvs":[{"key":"bGVhZGVy","value":"YQ==","lease":5061661922243270917}]}`)} {
+		expect("", "", "delete", "leader")
+		expect("1 leased keys were skipped", "", "import", file)
+		waitForOutput(t, node.URL(), lease, "t")
+	}
+	expect("", "", "delete", "leader")
+	expect("3 keys were set\n", "", "import", "--keep-leased", export)
+
+	expect("1 keys were set\n", "a .env file", "import", write("a.env", "export URL=postgres://db/shop?sslmode=require\n"))
+	expect("1 keys were set\n", "Java properties", "import", "--separator", "=", write("a.properties", `url=jdbc\:postgresql`))
+	expect("URL\tpostgres://db/shop?sslmode=require\nleader\thost-a\nnumber\t-5\nurl\tjdbc:postgresql\n", "", "list")
+
+	expect("", "", "set", "text", "a\u009b\u202eb")
+	for _, format := range []string{"jsonl", "csv"} {
+		expect("a\u009b\u202eb", "", "export", "--format", format)
+		cmd := exec.CommandContext(t.Context(), "bash", "-c", `read -r; "$0" export --format "$1" --admin "$2"; read -r`, binary, format, node.Admin)
+		startAtTerminal(t, cmd).typeText(t, "\n", `a\u009b\u202eb`)
+		if err := cmd.Process.Kill(); err != nil {
+			t.Fatal(err)
+		}
+		_ = cmd.Wait() // it was killed
+	}
+}

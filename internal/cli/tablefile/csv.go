@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 )
@@ -49,6 +50,21 @@ func (s separator) String() string {
 		text += " "
 	}
 	return "--separator " + strings.Replace("'"+text+"'", "'\t'", "tab", 1)
+}
+
+// plainKey matches the keys that cannot make the first row of an export look like a comment or another format.
+var plainKey = regexp.MustCompile(`^(?:[a-z\d][\w/.-]*)?$`)
+
+// FirstRow returns the first row of a CSV export. If the row could be mistaken for a header, a comment or another
+// format, its key is in quotes.
+func FirstRow(key, value string) string {
+	var row strings.Builder
+	_ = csv.NewWriter(&row).WriteAll([][]string{{key, value}}) // a Builder does not fail
+	plain := plainKey.MatchString(key) && !keyName.MatchString(key) && !strings.EqualFold(key, "key") && !strings.EqualFold(key, "value") && !strings.Contains(value, "\t")
+	if plain || row.String()[0] == '"' {
+		return row.String()
+	}
+	return `"` + key + `"` + row.String()[len(key):]
 }
 
 // rows calls do for each CSV row that is not empty, with the number of its first line.
@@ -102,7 +118,7 @@ func (c *columns) lines(src Source) io.Reader {
 			} else if err != nil {
 				return n, fmt.Errorf("line %d: %w", line, err)
 			}
-			if b == '#' && !quoted && (last == '\n' || last == '\r') && c.sign != '#' {
+			if b == '#' && !quoted && (last == '\n' || last == '\r') && c.sign != '#' && (line > c.header || c.skipComments) {
 				c.comment, skipping = cmp.Or(c.comment, line), c.skipComments
 			}
 			if skipping = skipping && b != '\n' && b != '\r'; skipping {

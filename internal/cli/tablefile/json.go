@@ -22,6 +22,10 @@ const (
 	empty = "empty"
 )
 
+// LeasedValue replaces `,"value":` in the JSON line of a leased key. Both spellings have the same meaning in JSON, so
+// readers that refuse additional members accept the line.
+const LeasedValue = `,"\u0076alue":`
+
 var (
 	jsonNames = map[string]string{
 		Lines: "JSON Lines", JSON: "JSON", list: "the JSON output of raftproxy list", Consul: "a Consul export", Etcd: "an etcd export",
@@ -77,7 +81,7 @@ func jsonEntries(src Source, format string) reading {
 				return err
 			}
 			e := Entry{Line: lineAt(d.InputOffset() - int64(len(raw)))}
-			err := decode(name, raw, format, &e.Change)
+			err := decode(name, raw, format, &e)
 			ended = do(e, err)
 			return ended
 		}
@@ -99,7 +103,11 @@ func jsonEntries(src Source, format string) reading {
 				case name == list:
 					err = each("")
 				default:
-					err = d.Decode(new(json.RawMessage))
+					var raw json.RawMessage
+					err = d.Decode(&raw)
+					if name == "more" && string(raw) == "true" {
+						err = errors.New(`the export is incomplete ("more":true): export it again without --limit`)
+					}
 				}
 			}
 			if err == nil {
@@ -136,7 +144,7 @@ func jsonEntries(src Source, format string) reading {
 }
 
 // decode decodes an entry. In a plain object, name is its key; in a list, name is nil.
-func decode(name any, raw json.RawMessage, format string, c *admin.Change) error {
+func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 	key, named := name.(string)
 	text := string(raw)
 	switch {
@@ -146,6 +154,7 @@ func decode(name any, raw json.RawMessage, format string, c *admin.Change) error
 		var pair struct {
 			Key   *string
 			Value []byte
+			Lease json.Number
 		}
 		err := json.Unmarshal(raw, &pair)
 		if err == nil && pair.Key != nil && format == Etcd {
@@ -156,11 +165,12 @@ func decode(name any, raw json.RawMessage, format string, c *admin.Change) error
 		if err != nil || pair.Key == nil {
 			return errors.New("it is not in the format of " + map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + ", with base64 encoding")
 		}
-		key, text = *pair.Key, string(pair.Value)
+		key, text, c.Leased = *pair.Key, string(pair.Value), pair.Lease != "" && pair.Lease != "0"
 		if !utf8.ValidString(key) || !utf8.ValidString(text) {
 			return fmt.Errorf("key %q has a value that is not UTF-8, and the table only stores text", key)
 		}
 	case !named:
+		c.Leased = bytes.Contains(raw, []byte(LeasedValue))
 		return c.UnmarshalJSON(raw)
 	case raw[0] == 'n': // null deletes the key
 		c.Key = key

@@ -1,98 +1,86 @@
 package tablefile
 
 import (
-	"bufio"
+	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"regexp"
 	"strings"
+	"unicode/utf8"
+
+	"github.com/magiconair/properties"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
-
-// This file detects .env and YAML files. Programs disagree about the syntax of .env files, so such a file is only
-// accepted if it has plain keys and values.
-
-// preamble matches the empty lines and comments at the beginning of a file.
-const preamble = `^(?:[ \t]*(?:#[^\r\n]*)?[\r\n]+)*`
 
 var (
-	envStart    = regexp.MustCompile(preamble + `[ \t]*(?:export[ \t]+)?[A-Za-z_][\w.]*[ \t]*=`)
-	yamlStart   = regexp.MustCompile(preamble + `(?:---\s|[\pL_][\pL\d_./-]*:[\s\p{Zs}])`)
-	envKey      = regexp.MustCompile(`^(?:export[ \t]+)?[A-Za-z_][\w.]*=[^=]`) // a final = may be the padding of base64
-	upperEnvKey = regexp.MustCompile(`^(?:export[ \t]+\w+|[A-Z_][A-Z\d_]*)=[^=]`)
+	// envEntry matches a key, and a value in double quotes, in single quotes or without quotes.
+	envEntry = regexp.MustCompile(`^(?:export[ \t]+)?("[^"\n]*"|[^="\n]+)[ \t]*=` +
+		`(?:[ \t]*"((?:[^"\\]|\\(?s:.)|"")*)"|[ \t]*'([^']*)'|(|[ \t]*[^"'\s][^\n]*?))(?:[ \t]+#[^\n]*|[ \t]*)(?:\r?\n|\r?$)`)
+	notEnvKey  = regexp.MustCompile(`^(?:[;!]|//|(?:declare|typeset|readonly|local|set|SET)\s)`)
+	envEscapes = strings.NewReplacer(`\n`, "\n", `\r`, "\r", `\t`, "\t", `\"`, `"`, `""`, `"`, `\\`, `\`, `\$`, `$`)
+	javaEscape = regexp.MustCompile(`\\(?:[:=#!]|u[[:xdigit:]]{4})`)
+	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
+	lineEnds   = regexp.MustCompile(`\r\n?`)
 )
 
-// envSyntax lists the syntax of .env files that would become part of a key or a value, each with its remedy.
-var envSyntax = []struct {
-	*regexp.Regexp
-	cause, remedy string
-}{
-	{regexp.MustCompile(`^\s*export\s+[^\s=]`), "export before the key", "remove the word"},
-	{regexp.MustCompile(`^\s*(?:declare|typeset|readonly|local|set|SET)\s+[^\s=]`), "a shell command before the key", "remove the command"},
-	{regexp.MustCompile(`^\s*;`), "a comment that begins with ;", "remove the comment"},
-	{regexp.MustCompile("^[^=]*=\\s*(?:'.*'|`.*`)\\s*(?:#.*)?$|^[^=]*=\\s*'[^']*$"), "a value in single quotes or backticks", "use double quotes"},
-	{regexp.MustCompile(`^[^=]*=(?:\s*"[^"]*"\s*|[^"]*\s)#|^\s+#`), "a comment that does not begin in the first column", "remove the comment"},
-	{regexp.MustCompile(`^[^=]*=(?:.*\$[{(]|(?:.*[^\w$])?\$[A-Za-z_])`), "a variable in the value", "replace it with its value"},
-	{regexp.MustCompile(`^[^=]*=\s*".*\\[nrt"\\$]`), `an escape with \ in the value`, `write the character itself, and "" for a quote`},
-	{regexp.MustCompile(`^[\s\p{Zs}]+[^\s=].*=|^[^=]*(?:[\s\p{Zs}]=|=[\s\p{Zs}])|=.*[\s\p{Zs}]$`), "a space around the key or the value", "remove the space"},
+// settings reads a file in the format Env or Properties. It does not expand variables.
+func settings(src Source, format string, o Options) (*File, error) {
+	text, err := io.ReadAll(src())
+	if err != nil {
+		return nil, err
+	}
+	if format == Env {
+		return checked(&File{Format: Env, What: "a .env file", read: envEntries(string(text), o)}, o)
+	}
+	// The library neither joins surrogate pairs nor continues a line that ends with CRLF.
+	text = surrogates.ReplaceAllFunc(lineEnds.ReplaceAll(text, []byte("\n")), func(escapes []byte) []byte {
+		quoted, decoded := fmt.Appendf(nil, `"%s"`, escapes), ""
+		if !admin.Exact(quoted) || json.Unmarshal(quoted, &decoded) != nil {
+			return []byte{0xff} // not UTF-8
+		}
+		return []byte(strings.ReplaceAll(decoded, `\`, `\\`))
+	})
+	if !utf8.Valid(text) {
+		return nil, errNotUTF8
+	}
+	all, err := (&properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}).LoadBytes(text)
+	if err != nil {
+		return nil, fmt.Errorf("%w: correct the line", err)
+	}
+	return checked(&File{Format: Properties, What: "Java properties", read: func(do func(Entry, error) error) (err error) {
+		for keys := all.Keys(); len(keys) > 0 && err == nil; keys = keys[1:] {
+			value, _ := all.Get(keys[0])
+			err = do(Entry{Change: admin.Change{Key: keys[0], Value: &value}}, nil)
+		}
+		return err
+	}}, o)
 }
 
-// checkEnv returns an error for the first line that has another meaning in a .env file than in columns with the
-// separator sep.
-func checkEnv(src Source, sep separator, o Options) error {
-	in, quoted := bufio.NewReader(src()), false
-	for line := 1; ; line++ {
-		text, err := readLine(in)
-		if err != nil && (err != io.EOF || text == "") {
-			return nil // an error occurs again when the entries are read
-		}
-		if key, value, found := strings.Cut(text, "="); found {
-			if sep.before {
-				key = strings.TrimSuffix(key, " ")
+// envEntries returns a function that reads the format Env.
+func envEntries(text string, o Options) reading {
+	if !strings.Contains(text, "\n") {
+		text = strings.ReplaceAll(text, "\r", "\n")
+	}
+	return func(do func(Entry, error) error) (err error) {
+		for rest, line := text, 1; rest != "" && err == nil; {
+			rest = strings.TrimLeft(rest, " \t")
+			first, _, _ := strings.Cut(rest, "\n")
+			e, m, length := Entry{Line: line}, envEntry.FindStringSubmatch(rest), min(len(first)+1, len(rest))
+			switch {
+			case strings.Trim(first, "=\r") == "" || first[0] == '#' && o.Comments != "no":
+			case m == nil || notEnvKey.MatchString(m[1]) || strings.Contains(m[1]+m[4], "\r"):
+				err = do(e, errors.New("expected KEY=VALUE: correct the line and its quotes, or begin it with # if it is a comment"))
+			case o.Format == "" && o.Separator != "" && javaEscape.MatchString(m[1]+"="+m[4]):
+				err = do(e, errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`))
+			default:
+				e.Key, e.Value = strings.Trim(strings.TrimSpace(m[1]), `"`), new(cmp.Or(envEscapes.Replace(m[2]), m[3], strings.TrimSpace(m[4])))
+				err, length = do(e, nil), len(m[0])
 			}
-			if sep.after {
-				value = strings.TrimPrefix(value, " ")
-			}
-			text = key + "=" + value
+			rest, line = rest[length:], line+strings.Count(rest[:length], "\n")
 		}
-		switch {
-		case quoted: // the line continues a value
-		case !strings.HasPrefix(text, "#"):
-			for _, s := range envSyntax {
-				if s.MatchString(text) {
-					return fmt.Errorf("line %d: it has %s, and import does not interpret the syntax of .env files: %s, or use --format csv %v if it is part of the text",
-						line, s.cause, s.remedy, sep)
-				}
-			}
-		case o.Comments == "yes":
-			continue
-		case o.Comments != "no":
-			return errComment(line)
-		}
-		quoted = quoted != (strings.Count(text, `"`)%2 == 1)
+		return err
 	}
 }
-
-// readLine returns the next line without its end, which is a newline, a carriage return or both.
-func readLine(in *bufio.Reader) (string, error) {
-	var line []byte
-	for {
-		b, err := in.ReadByte()
-		switch {
-		case err != nil || b == '\n':
-			return string(line), err
-		case b != '\r':
-			line = append(line, b)
-		default:
-			if next, _ := in.Peek(1); string(next) != "\n" {
-				return string(line), nil
-			}
-		}
-	}
-}
-
-func errComment(line int) error {
-	return fmt.Errorf("line %d: it begins with #, so it may be a comment or an entry: use --comments yes to skip such lines, or --comments no to import them", line)
-}
-
-var errYAML = errors.New("it looks like YAML, which import does not read: convert it to a JSON object with keys and values")

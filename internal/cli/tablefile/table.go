@@ -3,6 +3,7 @@ package tablefile
 import (
 	"bufio"
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -152,21 +153,21 @@ var (
 	keyName    = regexp.MustCompile(`(?i)^(name|id|setting|option|parameter|property|variable|schlüssel|einstellung|clé|clave|chiave|nom|nome|nombre)s?$`)
 )
 
-// open returns an error if the file is ambiguous. The error names the flag that resolves the ambiguity.
-func (c *columns) open(o Options) error {
+// open returns an error for each ambiguity of the file, with the flag that resolves it.
+func (c *columns) open(o Options) (all []error) {
 	// In a sorted file, a line with # that follows another entry is an entry itself.
 	if c.comment > 0 && o.Comments != "yes" && o.Comments != "no" && (!c.own || c.comment <= c.one.Line) {
 		if !o.explicit() {
-			return errComment(c.comment)
+			all = append(all, fmt.Errorf("line %d: it begins with #, so it may be a comment or an entry: use --comments yes to skip such lines, or --comments no to import them", c.comment))
 		}
 		c.What += fmt.Sprintf("; line %d begins with # and is read as an entry (--comments yes skips such lines)", c.comment)
 		c.Usual = false
 	}
 	if c.first > 0 && c.own && o.Header != "yes" {
-		return fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", max(1, c.header))
+		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", max(1, c.header)))
 	}
 	if c.one.Value == nil {
-		return nil
+		return all
 	}
 	names := columnName.MatchString(c.one.Key) && columnName.MatchString(*c.one.Value) && !plainWord.MatchString(*c.one.Value) && !c.repeated
 	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
@@ -176,40 +177,67 @@ func (c *columns) open(o Options) error {
 	if o.Header != "no" && note(c.one, c.apart) {
 		odd, unlike = c.one, true
 	}
-	switch {
-	case c.header == 0 && o.Header != "no" && names && (!c.own || keyName.MatchString(c.one.Key)):
-		return fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", c.one.Line)
-	case unlike:
-		return fmt.Errorf("line %d: %q may be a title, a total or a key without a value: remove the line, or use --all-rows to set the key", odd.Line, odd.Key)
-	case c.blanks > 0 && 2*c.blanks > c.plain-min(c.header, 1) && c.sign != '\t' && o.Separator == "":
-		return fmt.Errorf("each separator is followed by a space: use %v to keep the space in the value, or --separator '%c ' to drop it", c.separator, c.sign)
+	if c.header == 0 && o.Header != "no" && names && (!c.own || keyName.MatchString(c.one.Key)) {
+		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", c.one.Line))
 	}
-	return nil
+	if unlike {
+		all = append(all, fmt.Errorf("line %d: %q may be a title, a total or a key without a value: remove the line, or use --all-rows to set the key", odd.Line, odd.Key))
+	}
+	if c.blanks > 0 && 2*c.blanks > c.plain-min(c.header, 1) && c.sign != '\t' && o.Separator == "" {
+		all = append(all, fmt.Errorf("each separator is followed by a space: use %v to keep the space in the value, or --separator '%c ' to drop it", c.separator, c.sign))
+	}
+	return all
 }
 
-// otherSeparator matches the start of a line with a separator that is not detected automatically: | or =.
-var otherSeparator = regexp.MustCompile(`(?m)^[\pL_][^|=,;\t"\r\n]*?( ?[|=] ?)`)
+var (
+	// otherSeparator matches the start of a line with a separator that is not detected automatically: | or =.
+	otherSeparator = regexp.MustCompile(`(?m)^[\pL_][^|=,;\t"\r\n]*?( ?[|=] ?)`)
+	yamlStart      = regexp.MustCompile(`^(?:[ \t]*(?:#[^\r\n]*)?[\r\n]+)*(?:---\s|[\pL_][\pL\d_./-]*:[\s\p{Zs}])`)
+	envKey         = regexp.MustCompile(`^(?:export[ \t]+)?[A-Za-z_][\w.]*=[^=]`) // a final = may be the padding of base64
+	upperEnvKey    = regexp.MustCompile(`^(?:export[ \t]+\w+|[A-Z_][A-Z\d_]*)=[^=]`)
+	errYAML        = errors.New("it looks like YAML, which import does not read: convert it to a JSON object with keys and values")
+)
 
-// explain returns the error for a file that could not be read as columns. err is the error from reading it with c.
-func (c *columns) explain(src Source, o Options, err error) error {
+// explain adds the missing flags to err, the error from reading a file with c, and the errors that would follow them.
+func (c *columns) explain(src Source, converted bool, o Options, err error) error {
 	start := src.start(4096)
 	other := otherSeparator.FindStringSubmatch(start)
 	switch {
 	case o.Format == "" && o.Separator == "" && c.one.Value == nil && yamlStart.MatchString(start):
 		return errYAML
 	case other != nil && o.Separator == "":
-		o.Separator = other[1]
-		if seps, _ := o.separators(); seps[0].sign == '=' && o.Format == "" && envStart.MatchString(start) {
-			o.Comments = "yes" // comments are reported when the separator is known
-			if err := checkEnv(src, seps[0], o); err != nil {
-				return err
-			}
-		}
-		return fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, other[0], other[1])
+		o.Separator, err = other[1], fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, other[0], other[1])
 	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
-		return fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", err)
+		o.Comments, err = "yes", fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", err)
+	default:
+		return err
+	}
+	if _, next := table(src, converted, o); next != nil && !strings.Contains(err.Error(), next.Error()) {
+		return errors.Join(err, next)
 	}
 	return err
+}
+
+// exported returns the file if it has exactly the form in which export writes CSV or list writes text, or else nil.
+func exported(src Source, o Options) *File {
+	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" {
+		return nil
+	}
+	if o.Format == "" || o.Format == CSV {
+		c, err := read(src, separator{sign: ','}, Options{Header: "no"})
+		if err == nil && !c.returns && c.blanks == 0 && inOrder(c.read) {
+			if row := FirstRow(c.one.Key, *c.one.Value); src.start(int64(len(row))) == row {
+				return c.File
+			}
+		}
+	}
+	first, rest, _ := strings.Cut(src.start(4096), "\n")
+	list := &File{Format: Text, What: "the output of raftproxy list, with escapes and without a header or comments (otherwise use --format csv)", read: escapedEntries(src)}
+	if o.Format != "" || strings.Contains(first, "\r") || strings.HasPrefix(first, "\ufeff") && rest == "" || strings.Contains(first, `":`) && json.Valid([]byte(first)) ||
+		!inOrder(list.read) || list.Each(func(Entry) error { return nil }) != nil {
+		return nil
+	}
+	return list
 }
 
 // inOrder reports whether the entries of a file are ordered by key, as in the output of export and list.
@@ -236,8 +264,10 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		return nil, err
 	}
 	if seps[0].sign == '=' && o.Format == "" {
-		if err := checkEnv(src, seps[0], o); err != nil {
-			return nil, err
+		c := columns{separator: seps[0], skipComments: true}
+		c.find(src, o)
+		if c.key == 0 && (c.header == 0 || o.Header != "yes" && strings.Contains(src.start(4096), "NAME=")) {
+			return settings(src, Env, o)
 		}
 	}
 	var best, furthest *columns // furthest has the error that is most likely the cause
@@ -257,7 +287,7 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		if o.Format == "" && (furthest.comment == 0 || o.Comments != "yes") && escaped.Each(func(Entry) error { return nil }) == nil {
 			return escaped, notEscaped // notEscaped is nil, or reports a repeated key
 		}
-		return nil, furthest.explain(src, o, err)
+		return nil, furthest.explain(src, converted, o, err)
 	}
 	// If the file may also be the output of export or list, with a different separator, the user has to choose one.
 	for _, sep := range []separator{{sign: ','}, {sign: '\t'}} {
@@ -287,20 +317,17 @@ func table(src Source, converted bool, o Options) (*File, error) {
 			return nil, fmt.Errorf("%w, or use %v if it is CSV", errYAML, best.separator)
 		}
 	}
-	if err := best.open(o); err != nil {
-		return nil, err
-	}
+	missing := best.open(o)
 	if notEscaped == nil && best.sign == '\t' && best.header == 0 && o.Format == "" {
-		if err := escaped.Each(func(e Entry) error {
+		missing = append(missing, escaped.Each(func(e Entry) error {
 			if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
 				return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file from a spreadsheet, or --format text for the output of raftproxy list or COPY", e.Line)
 			}
 			return nil
-		}); err != nil {
-			return nil, err
-		}
+		}))
 	}
-	return checked(best.File, o)
+	file, err := checked(best.File, o)
+	return file, errors.Join(append(missing, err)...)
 }
 
 var (
@@ -331,7 +358,7 @@ func escapedEntries(src Source) reading {
 				err = nil
 			}
 			value = unescape.Replace(value)
-			if err := do(Entry{admin.Change{Key: unescape.Replace(key), Value: &value}, line}, err); err != nil {
+			if err := do(Entry{Change: admin.Change{Key: unescape.Replace(key), Value: &value}, Line: line}, err); err != nil {
 				return err
 			}
 		}

@@ -1,26 +1,31 @@
 // Package tablefile reads files with keys and values, and detects their format. It supports raftproxy's own formats,
-// CSV files of spreadsheets and databases, JSON, and exports of Consul and etcd.
+// CSV files of spreadsheets and databases, JSON, .env and .properties files, and exports of Consul and etcd.
 package tablefile
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"hash/maphash"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/shm"
 )
 
 // Entry is an entry of a file. It sets or deletes a key.
 type Entry struct {
 	admin.Change
-	Line int // first line of the entry; 0 in a backup
+	Line   int  // first line of the entry; 0 in a backup and in Java properties
+	Leased bool // the key had a lease when the file was written
 }
 
 // Options says how to interpret a file. Header, Comments, Separator and KeyColumn only apply to CSV.
 type Options struct {
+	Name      string // name of the file, which may indicate its format
 	Format    string // one of the formats; detected if it is "" or "auto"
 	Header    string // "yes" or "no"; detected if it is "" or "auto"
 	Comments  string // "yes" skips lines that begin with #, and "no" reads them as entries; otherwise they are ambiguous
@@ -36,13 +41,15 @@ func (o Options) explicit() bool {
 
 // Formats of files.
 const (
-	Lines  = "jsonl"  // lines like {"key":"a","value":"1"}, as export writes them
-	JSON   = "json"   // an object with keys and values, or a list of objects as in Lines
-	CSV    = "csv"    // columns with any separator
-	Text   = "text"   // lines of key, tab and value with escapes, as list and PostgreSQL's COPY write them
-	Consul = "consul" // consul kv export
-	Etcd   = "etcd"   // etcdctl get --prefix -w json
-	Backup = "backup" // raftproxy backup
+	Lines      = "jsonl"      // lines like {"key":"a","value":"1"}, as export writes them
+	JSON       = "json"       // an object with keys and values, or a list of objects as in Lines
+	CSV        = "csv"        // columns with any separator
+	Text       = "text"       // lines of key, tab and value with escapes, as list and PostgreSQL's COPY write them
+	Consul     = "consul"     // consul kv export
+	Etcd       = "etcd"       // etcdctl get --prefix -w json
+	Backup     = "backup"     // raftproxy backup
+	Env        = "env"        // lines like KEY=value
+	Properties = "properties" // Java's properties
 )
 
 // reading is a function that calls do for each entry of a file until do returns an error. If an entry is invalid, do
@@ -65,25 +72,31 @@ func (f *File) Each(do func(Entry) error) error {
 			err = e.check()
 		}
 		if err != nil {
-			return fmt.Errorf("line %d: %w", e.Line, err)
+			return e.located(err)
 		}
 		return do(e)
 	})
 }
 
-// check returns an error if the table would refuse the entry.
+// located adds the line of the entry to an error, or its key if the line is unknown.
+func (e Entry) located(err error) error {
+	if e.Line == 0 {
+		return fmt.Errorf("key %q: %w", e.Key, err)
+	}
+	return fmt.Errorf("line %d: %w", e.Line, err)
+}
+
+// check returns an error if the table would refuse the text of the entry.
 func (e Entry) check() error {
 	text := e.Key
 	if e.Value != nil {
 		text += *e.Value
 	}
-	switch length := utf8.RuneCountInString(e.Key); {
+	switch {
 	case !utf8.ValidString(e.Key) || !utf8.ValidString(text):
 		return errNotUTF8
 	case strings.Contains(text, "\x00"):
 		return errors.New("it has a zero byte, which PostgreSQL does not allow in text")
-	case length > cluster.DefaultMaxKeyLength:
-		return fmt.Errorf("the key %.20q… has %d characters, but the limit is %d", e.Key, length, cluster.DefaultMaxKeyLength)
 	}
 	return nil
 }
@@ -108,6 +121,10 @@ func Recognise(src Source, o Options) (*File, error) {
 	if o.Format == "auto" {
 		o.Format = ""
 	}
+	named := namedFormat(src, o)
+	if file := exported(src, o); file != nil && named == "" {
+		return checked(file, o)
+	}
 	first := src.start(10)
 	for _, f := range foreign {
 		if strings.HasPrefix(first, f[0]) {
@@ -122,7 +139,10 @@ func Recognise(src Source, o Options) (*File, error) {
 	if found := jsonFormat(text.start(4096)); format == "" || format == JSON && found == list {
 		format = found
 	}
+	format = cmp.Or(format, named)
 	switch format {
+	case Env, Properties:
+		return settings(text, format, o)
 	case empty:
 		return nil, errors.New("the file is empty: check how it was written, or use --format jsonl if the table had no keys")
 	case "", CSV, Text:
@@ -132,15 +152,40 @@ func Recognise(src Source, o Options) (*File, error) {
 	if err == nil && o.Format == "" && format == Etcd && file.Largest.Value != nil && *file.Largest.Value == "" {
 		return nil, errors.New("no key in it has a value, as in an export with etcdctl --keys-only: export it without this flag, or use --format etcd if all values are empty")
 	}
+	if err == nil && o.Format == "" && format == JSON && file.Largest.Value != nil && *file.Largest.Value != "" {
+		if _, err := checked(&File{read: jsonEntries(text, Consul)}, o); err == nil {
+			return nil, errors.New("all values may be base64, as in a Consul export: use --format consul to decode them, or --format json to keep them")
+		}
+	}
 	return file, err
+}
+
+var (
+	settingsName = regexp.MustCompile(`(?i)\.(env|properties)(?:\.gz)?$|(?:^|/)\.(env)\.[^/]*$`)
+	columnsStart = regexp.MustCompile(`^(?:[^#!=:\s][^=:\s]*)?(?:[,;"]|\t+[^=:\s][^=\n]*\n)`)
+)
+
+// namedFormat returns the format that the name of a file indicates, or "" if there is none or the file has columns.
+func namedFormat(src Source, o Options) string {
+	m := settingsName.FindStringSubmatch(o.Name)
+	if m == nil || o.Format != "" || o.Header == "yes" || o.KeyColumn == 2 || strings.Trim(o.Separator, " =") != "" || columnsStart.MatchString(src.start(4096)) {
+		return ""
+	}
+	return strings.ToLower(m[1] + m[2])
 }
 
 var seed = maphash.MakeSeed()
 
-// checked reads a file to its end, and returns it with the first error.
+// checked reads a file to its end, and returns it with all reasons why it cannot be imported.
 func checked(f *File, o Options) (*File, error) {
 	values := map[uint64]uint64{} // hashes of values by hashes of keys
-	return f, f.Each(func(e Entry) error {
+	var repeated, tooLong error
+	var long Entry // the first key that is too long
+	count := 0
+	err := f.Each(func(e Entry) error {
+		if f.Format != Backup && utf8.RuneCountInString(e.Key) > cluster.DefaultMaxKeyLength {
+			long, count = cmp.Or(long, e), count+1
+		}
 		value := uint64(0)
 		if e.Value != nil {
 			value = maphash.String(seed, *e.Value)
@@ -152,24 +197,28 @@ func checked(f *File, o Options) (*File, error) {
 			return nil // keys may occur more than once: lines of JSON, for example, are changes that are applied in order
 		}
 		key := maphash.String(seed, e.Key)
-		if before, found := values[key]; found && before != value {
+		if before, found := values[key]; found && before != value && repeated == nil {
 			columns := ""
 			if f.Format == CSV {
 				columns = ", or --key-column 2 if the second column has the keys"
 			}
-			return fmt.Errorf("line %d: the key %q already occurs with another value: remove one of the lines, or use --all-rows to set the last value%s", e.Line, e.Key, columns)
+			repeated = fmt.Errorf("line %d: the key %q already occurs with another value: remove one of the lines, or use --all-rows to set the last value%s", e.Line, e.Key, columns)
 		}
 		values[key] = value
 		return nil
 	})
+	if count > 0 {
+		tooLong = long.located(fmt.Errorf("the key %.20q… has %d characters, but the limit is %d: shorten all keys that are too long (%d in this file)",
+			long.Key, utf8.RuneCountInString(long.Key), cluster.DefaultMaxKeyLength, count))
+	}
+	return f, errors.Join(err, repeated, tooLong)
 }
 
 // backup returns a function that reads the entries of a backup.
 func backup(src Source) reading {
 	return func(do func(Entry, error) error) error {
-		_, err := cluster.ReadBackup(src(), func(key, value []byte) error {
-			text := string(value)
-			return do(Entry{Change: admin.Change{Key: string(key), Value: &text}}, nil)
+		_, err := cluster.ReadBackupEntries(src(), func(e shm.Entry) error {
+			return do(Entry{Change: admin.Change{Key: string(e.Key), Value: new(string(e.Value))}, Leased: e.Token != 0}, nil)
 		})
 		return err
 	}

@@ -6,18 +6,25 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
 // three is the content of most samples: a number, a text with quotes and a comma, and a text with a Windows line end.
 const three = `app/limit=25 | app/motto=Grüße, "alle" | app/pem=a\r\nb`
+
+const listed = "the output of raftproxy list, with escapes and without a header or comments (otherwise use --format csv)"
 
 // TestSamples reads files in the forms that people, databases and spreadsheets save.
 func TestSamples(t *testing.T) {
@@ -98,15 +105,15 @@ func TestSamples(t *testing.T) {
 		{"pipes.txt", Options{}, `line 1: "a|1" is not a key-value pair: correct or remove the line. If lines like "a|" are entries, use --separator '|'`, ""},
 		{"pipes.txt", Options{Separator: "|"}, "CSV with '|' and no header", "a=1 | b=2"},
 		{"settings.env", Options{}, "If lines like \"LIMIT=\" are entries, use --separator '='", ""},
-		{"settings.env", Options{Separator: "="}, "CSV with '=' and no header", "LIMIT=25 | MOTTO=x, y"},
+		{"settings.env", Options{Separator: "="}, "a .env file", "LIMIT=25 | MOTTO=x, y"},
 		{"settings.ini", Options{}, `line 1: "[main]" is not a key-value pair: correct or remove the line. If lines like "port = " are entries, use --separator ' = '`, ""},
-		{"flat.ini", Options{Separator: " = "}, "CSV with '=' and no header", "port=5432 | host=db"},
+		{"flat.ini", Options{Separator: " = "}, "a .env file", "port=5432 | host=db"},
 		{"no-table.txt", Options{}, `line 1: "# settings" is not a key-value pair`, ""},
 		{"long-key.csv", Options{}, `line 2: the key "kkkkkkkkkkkkkkkkkkkk"… has 65 characters, but the limit is 64`, ""},
 
-		{"list.txt", Options{}, "lines with a tab, and escapes as in PostgreSQL's COPY", three},
-		{"tabs.txt", Options{}, "CSV with tabs and no header", "a=1 | b=x, y"},
-		{"path.txt", Options{}, `line 1: quotes and \ may be part of the text`, ""},
+		{"list.txt", Options{}, listed, three},
+		{"tabs.txt", Options{}, listed, "a=1 | b=x, y"},
+		{"path.txt", Options{}, listed, `home=C:\temp`},
 		{"path.txt", Options{Format: CSV}, "CSV with tabs and no header", `home=C:\\temp`},
 		{"path.txt", Options{Format: Text}, "lines with a tab, and escapes as in PostgreSQL's COPY", `home=C:\temp`},
 		{"copy-escape.txt", Options{Format: Text}, `line 1: a \ is followed by an invalid character`, ""},
@@ -129,6 +136,8 @@ func TestSamples(t *testing.T) {
 		{"list.json", Options{}, "the JSON output of raftproxy list", three},
 		{"list.json", Options{Format: JSON}, "the JSON output of raftproxy list", three},
 
+		{"shop.env", Options{Name: "shop.env"}, "a .env file", three},
+		{"shop.properties", Options{Name: "shop.properties"}, "Java properties", three},
 		{"consul.json", Options{}, "a Consul export", three},
 		{"consul-damaged.json", Options{}, "line 7: it is not in the format of consul kv export", ""},
 		{"consul-binary.json", Options{}, `line 1: key "a" has a value that is not UTF-8`, ""},
@@ -177,7 +186,8 @@ func TestSamples(t *testing.T) {
 // that refusals name the cause.
 func TestCommentsAndSettings(t *testing.T) {
 	const commented = "key,value\nb,1\n# old,2\na,3\n"
-	equals := Options{Separator: "="}
+	equals, env, java := Options{Separator: "="}, Options{Name: "dir/.env.local"}, Options{Name: "a.properties"}
+	long := strings.Repeat("k", 65)
 	for _, tc := range []struct {
 		file string
 		o    Options
@@ -194,24 +204,35 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"# 5\" disks\r\nkey,value\r\na,1\r\n#", Options{Comments: "yes"}, "a=1"},
 		{"# note\na,1\nb\n", Options{Comments: "yes"}, `error: line 3: "b" is not a key`},
 
-		{"A=1\nexport B=2\n", Options{}, "error: line 2: it has export before the key"},
-		{"A=1\nexport B=2\n", equals, "error: line 2: it has export before the key"},
-		{"A=1\nexport B=2\n", Options{Separator: "=", AllRows: true}, "error: line 2: it has export"},
+		{"# note\nkey,value\na,1\n", Options{}, "a=1"},
+		{"b\tC:\\temp\na\t1\n", Options{}, `error: line 1: quotes and \ may be part of the text`},
+		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --separator '|'"},
+		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --comments yes"},
+		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --all-rows"},
+		{"Name;Wert\n#a;1\n" + long + ";2\n" + long + "2;3\n", Options{}, "error: --comments no to import them\nline 1: this may be a header"},
+		{"Name;Wert\n#a;1\n" + long + ";2\n" + long + "2;3\n", Options{}, "error: too long (2 in this file)"},
+
+		{"A=1\nexport B=2\n", Options{}, "error: use --separator '='"},
+		{"A=1\nexport B=2\n", equals, "A=1 | B=2"},
 		{"A=1\nexport B=2\n", Options{Separator: "=", Format: CSV}, "A=1 | export B=2"},
-		{"A=1\n#OLD=1\n", equals, "error: line 2: it begins with #"},
-		{"A=1\n#OLD='1'\n", Options{Separator: "=", Comments: "yes"}, "A=1"},
-		{"A='x'\n", equals, "error: single quotes"},
-		{"A=1 # one\n", equals, "error: a comment"},
-		{"A=\"1\" # one\n", equals, "error: a comment"},
-		{"A=1\n  #B=2\n", Options{Separator: "=", Comments: "yes"}, "error: line 2: it has a comment"},
-		{"A=${B}/x\n", equals, "error: a variable"},
-		{"A=$HOME/x\n", equals, "error: a variable"},
-		{`A="x\ny"`, equals, "error: an escape"},
-		{`A="x\ty"`, equals, "error: an escape"},
-		{"A=1\r\rexport B=2\r", equals, "error: line 3: it has export"},
-		{"A=1\r\n\r\nB='x'", equals, "error: line 3: it has a value in single quotes"},
-		{"A=1\nB = 2\n", equals, "error: line 2: it has a space"},
-		{"A=1\nB=YQ==\n", equals, "error: line 2: it has 4 columns, expected 2: put quotes around"},
+		{"A=1\n#OLD=1\n  #B='2\n", equals, "A=1"},
+		{"A=1\n#B=2\n", Options{Separator: "=", Comments: "no"}, "A=1 | #B=2"},
+		{"key=value\napp/a-b=\"x\"\"y\"\n", equals, `app/a-b=x"y`},
+		{"NAME=value\nB=2\n", equals, "NAME=value | B=2"},
+		{"URL=postgres://db/shop?sslmode=require\nB=YQ==\nC={\"a\":1}\n", equals, `URL=postgres://db/shop?sslmode=require | B=YQ== | C={"a":1}`},
+		{"A='x\\n' # one\nB=\"1\" # one\nC=ü # one # two\nD= # none\n", env, `A=x\\n | B=1 | C=ü | D=`},
+		{"B=1\nA=${B}/x\nC=\"$B \\$\"\n", env, "B=1 | A=${B}/x | C=$B $"},
+		{`A="x\ny\t\\"`, env, `A=x\ny\t\\`},
+		{"A=1\r\rexport B=2\r", env, "A=1 | B=2"},
+		{"A=1\r\n\r\nB\u00a0 = 'x'", env, "A=1 | B=x"},
+		{"A=1\nB=\"x\nC=2\n", env, "error: line 2: expected KEY=VALUE"},
+		{"b,1\na,2\n", env, "b=1 | a=2"},
+		{`{"a":"1"}`, env, "a=1"},
+		{"url=http\\://db\n", equals, "error: use --format properties"},
+		{"url=http\\://db\n!old=1\ncity K\\u00f6ln \\uD83C\\uDF89\nb: ${b}\\\r\n  2\nc=\\\\uD83C", java, `url=http://db | city=Köln 🎉 | b=${b}2 | c=\\uD83C`},
+		{"url=http\\://db\n", Options{Name: "a.properties", Separator: "="}, "url=http://db"},
+		{"a=\\uD83C\n", java, "error: not UTF-8"},
+		{"a=K\xf6ln\n", java, "error: not UTF-8"},
 		{"A=1\nB=YWI=\n", Options{Separator: "=", Format: CSV}, "error: line 2: it has 3 columns"},
 		{"A=\nB=\"YQ==\"\n", Options{Separator: "=", AllRows: true}, "A= | B=YQ=="},
 		{"A=1,2\nB=3,4\n", Options{}, "error: the separator could be '=' or ','"},
@@ -220,10 +241,9 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"cn=a,1\ncn=b,2\n", Options{}, "cn=a=1 | cn=b=2"},
 		{"A=a\t1\nB=b\t2\n", Options{}, "A=a=1 | B=b=2"},
 		{"error: disk\t1\n", Options{}, "error: disk=1"},
-		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: it has a shell command"},
-		{"A=1\nset B=2\n", equals, "error: line 2: it has a shell command"},
-		{"A=1\n;OLD=1\n", equals, "error: line 2: it has a comment"},
-		{"A=1\nB\u00a0=2\n", equals, "error: line 2: it has a space"},
+		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: expected KEY=VALUE"},
+		{"A=1\nset B=2\n", equals, "error: line 2: expected KEY=VALUE"},
+		{"A=1\n;OLD=1\n", equals, "error: line 2: expected KEY=VALUE"},
 		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
 
 		{"a\t1\tnote\nb\t2\tnote\n", Options{}, "error: line 1: it has 3 columns"},
@@ -234,6 +254,11 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"limit:\u00a025\n", Options{}, "error: it looks like YAML"},
 		{"hosts: a,b\n", Options{}, "error: it looks like YAML"},
 		{`{"count": 1, "header": {"revision": 2}, "kvs": [{"key": "YQ==", "value": "MQ=="}]}`, Options{}, "a=1"},
+		{`{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}`, Options{}, "error: the export is incomplete"},
+		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "error: use --format consul"},
+		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{Format: Consul}, "a=dark"},
+		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{Format: JSON}, "a=ZGFyaw=="},
+		{`[{"key":"a","value":"dark"}]`, Options{}, "a=dark"},
 		{`{"count": 1, "header": "x"}`, Options{}, "count=1 | header=x"},
 	} {
 		f, err := recognise([]byte(tc.file), tc.o)
@@ -312,7 +337,7 @@ func FuzzRecognise(f *testing.F) {
 		f.Add(b)
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		for _, format := range []string{"", Lines, JSON, CSV, Text, Consul, Etcd, Backup} {
+		for _, format := range []string{"", Lines, JSON, CSV, Text, Env, Properties, Consul, Etcd, Backup} {
 			file, err := recognise(b, Options{Format: format})
 			if err != nil {
 				continue
@@ -330,6 +355,53 @@ func FuzzRecognise(f *testing.F) {
 	})
 }
 
+// TestRandomTables checks that the output of export and list is read without options.
+func TestRandomTables(t *testing.T) {
+	parts := []string{"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`, "{", "[", "]", "\x01", "ü", "PK\x03\x04"}
+	random := rand.New(rand.NewPCG(1, 2))
+	text := func() (s string) {
+		for range random.IntN(4) {
+			s += parts[random.IntN(len(parts))]
+		}
+		return s
+	}
+	escape := strings.NewReplacer(`\`, `\\`, "\t", `\t`, "\n", `\n`, "\r", `\r`)
+	for range 3000 {
+		table := map[string]string{}
+		for range 1 + random.IntN(3) {
+			table[text()] = text()
+		}
+		keys := slices.Sorted(maps.Keys(table))
+		var commas, lines, tabs, object bytes.Buffer
+		err := admin.WriteList(&object, func(yield func(key, value []byte) bool) {
+			for _, key := range keys {
+				yield([]byte(key), []byte(table[key]))
+			}
+		})
+		commas.WriteString(FirstRow(keys[0], table[keys[0]]))
+		for i, key := range keys {
+			if i > 0 {
+				err = errors.Join(err, csv.NewWriter(&commas).WriteAll([][]string{{key, table[key]}}))
+			}
+			err = errors.Join(err, json.NewEncoder(&lines).Encode(admin.Entry{Key: key, Value: table[key]}))
+			fmt.Fprintf(&tabs, "%s\t%s\n", escape.Replace(key), escape.Replace(table[key]))
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, written := range []*bytes.Buffer{&commas, &lines, &tabs, &object} {
+			got := map[string]string{}
+			file, err := recognise(written.Bytes(), Options{})
+			if err == nil {
+				err = file.Each(func(e Entry) error { got[e.Key] = *e.Value; return nil })
+			}
+			if err != nil || !maps.Equal(got, table) {
+				t.Errorf("%q was read as %q: %v", written, got, err)
+			}
+		}
+	}
+}
+
 // FuzzExported checks that files of export and list are read with the same entries. They may be refused because they
 // are ambiguous, but must not be misread.
 func FuzzExported(f *testing.F) {
@@ -342,13 +414,18 @@ func FuzzExported(f *testing.F) {
 	f.Fuzz(func(t *testing.T, key1, value1, key2, value2 string) {
 		const mark = "\ufeff" // a byte order mark at the beginning of a file is not part of the text
 		table := []Entry{{Change: admin.Change{Key: key1, Value: &value1}}, {Change: admin.Change{Key: key2, Value: &value2}}}
-		if key1 >= key2 || table[0].check() != nil || table[1].check() != nil || strings.HasPrefix(key1, mark) {
+		if key1 >= key2 || table[0].check() != nil || table[1].check() != nil || strings.HasPrefix(key1, mark) ||
+			max(utf8.RuneCountInString(key1), utf8.RuneCountInString(key2)) > cluster.DefaultMaxKeyLength {
 			return
 		}
 		var commas, lines, tabs bytes.Buffer
 		w, e := csv.NewWriter(&commas), json.NewEncoder(&lines)
+		commas.WriteString(FirstRow(key1, value1))
+		if err := w.Write([]string{key2, value2}); err != nil {
+			t.Fatal(err)
+		}
 		for _, entry := range table {
-			if err := errors.Join(w.Write([]string{entry.Key, *entry.Value}), e.Encode(entry.Change)); err != nil {
+			if err := e.Encode(entry.Change); err != nil {
 				t.Fatal(err)
 			}
 			escape := strings.NewReplacer(`\`, `\\`, "\t", `\t`, "\n", `\n`, "\r", `\r`)
