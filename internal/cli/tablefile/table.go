@@ -232,7 +232,7 @@ func exported(src Source, o Options) *File {
 		}
 	}
 	first, rest, _ := strings.Cut(src.start(4096), "\n")
-	list := &File{Format: Text, What: "the output of raftproxy list, with escapes and without a header or comments (otherwise use --format csv)", read: escapedEntries(src)}
+	list := &File{Format: Text, What: "the output of raftproxy list, with escapes and without a header, comments or quoted fields (otherwise use --format csv)", read: escapedEntries(src)}
 	if o.Format != "" || strings.Contains(first, "\r") || strings.HasPrefix(first, "\ufeff") && rest == "" || strings.Contains(first, `":`) && json.Valid([]byte(first)) ||
 		!inOrder(list.read) || list.Each(func(Entry) error { return nil }) != nil {
 		return nil

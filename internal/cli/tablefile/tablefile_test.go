@@ -24,7 +24,7 @@ import (
 // three is the content of most samples: a number, a text with quotes and a comma, and a text with a Windows line end.
 const three = `app/limit=25 | app/motto=Grüße, "alle" | app/pem=a\r\nb`
 
-const listed = "the output of raftproxy list, with escapes and without a header or comments (otherwise use --format csv)"
+const listed = "the output of raftproxy list, with escapes and without a header, comments or quoted fields (otherwise use --format csv)"
 
 // TestSamples reads files in the forms that people, databases and spreadsheets save.
 func TestSamples(t *testing.T) {
