@@ -142,8 +142,13 @@ func TestExportAndImport(t *testing.T) {
 		}
 		return name
 	}
-	const lease = "select raftable_lease('leader', 'host-a', '1h') > 0"
-	waitForOutput(t, node.URL(), lease, "t")
+	lease := func() {
+		t.Helper()
+		if token := mustPsql(t, node.URL(), "select raftable_lease('leader', 'host-a', '1h')"); token == "" {
+			t.Fatal("the key leader is not free")
+		}
+	}
+	lease()
 	expect("", "", "set", "#note", "=1+1")
 	expect("", "", "set", "number", "-5")
 	expect(`{"key":"leader","\u0076alue":"host-a"}`, "", "export")
@@ -157,7 +162,7 @@ func TestExportAndImport(t *testing.T) {
 	for _, file := range []string{export, backup, write("etcd", `{"header":{},"kvs":[{"key":"bGVhZGVy","value":"YQ==","lease":5061661922243270917}]}`)} {
 		expect("", "", "delete", "leader")
 		expect("1 leased keys were skipped", "", "import", file)
-		waitForOutput(t, node.URL(), lease, "t")
+		lease()
 	}
 	expect("", "", "delete", "leader")
 	expect("3 keys were set\n", "", "import", "--keep-leased", export)
