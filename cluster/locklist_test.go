@@ -80,6 +80,13 @@ func testLockList(t *testing.T) {
 		t.Error("the waiters are nil")
 	}
 
+	if list.Leases[0].Holder != "a" || list.MayBeOutdated {
+		t.Errorf("the list is %+v", list)
+	}
+	if top, err := three.BusiestLocks(1); err != nil || len(top.Locks) != 1 || top.Locks[0].Name != "job" || top.OmittedLocks != 1 || top.OmittedLeases != 0 {
+		t.Errorf("the busiest lock: %+v, %v", top, err)
+	}
+
 	one.Unlock(9)
 	if err := <-acquired; err != nil {
 		t.Fatal(err)
@@ -88,4 +95,10 @@ func testLockList(t *testing.T) {
 	g.stop(1)
 	g.stop(2)
 	await(own, "job: second on 2", lease) // without a majority
+	poll(t, "the list is marked", func() error {
+		if list := await(own, "job: second on 2", lease); !list.MayBeOutdated {
+			return fmt.Errorf("the list is %+v", list)
+		}
+		return nil
+	})
 }

@@ -40,14 +40,18 @@ func (s *Server) ListSessions() []SessionStatus {
 var processStart = time.Now()
 
 func (s *session) status() SessionStatus {
-	st := SessionStatus{
+	return SessionStatus{
 		Client: s.address, User: s.user, Database: s.database, Application: s.application, Server: s.server.Address,
-		AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
+		BackendPID: s.backendPID(), AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
 	}
-	if len(s.cancel.key) >= 4 {
-		st.BackendPID = binary.BigEndian.Uint32([]byte(s.cancel.key))
+}
+
+// backendPID returns the process ID of the session's backend, or 0 if the server has not reported it.
+func (s *session) backendPID() uint32 {
+	if len(s.cancel.key) < 4 {
+		return 0
 	}
-	return st
+	return binary.BigEndian.Uint32([]byte(s.cancel.key))
 }
 
 // addressOf returns the address of a client, or "[local]" on a unix socket, where the client can choose any name.

@@ -125,7 +125,7 @@ func TestLocalClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	srv, err := New(Config{Upstream: upstream.Addr().String(), Table: wiretest.NewTable()})
+	srv, err := New(Config{Upstream: upstream.Addr().String(), Table: wiretest.NewTable(), MaxClients: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -147,6 +147,9 @@ func TestLocalClient(t *testing.T) {
 	eventually(t, "the session begins", func() bool { return srv.Sessions() == 1 })
 	if got := srv.ListSessions()[0].Client; got != "[local]" {
 		t.Errorf("the client is %q, want [local]", got)
+	}
+	if limit, full := srv.Full(); limit != 1 || !full {
+		t.Errorf("the limit is %d, and full is %v", limit, full)
 	}
 }
 

@@ -40,16 +40,20 @@ func (c *sessionsCmd) Run(s streams) error {
 }
 
 type locksCmd struct {
-	endpoint `embed:""`
-	JSON     bool `name:"json" help:"Print JSON."`
+	endpoint     `embed:""`
+	JSON         bool `name:"json" help:"Print JSON."`
+	Linearizable bool `help:"Fail unless the leader confirms that the list is current."`
 }
 
 // Run prints the locks and leases of the group.
 func (c *locksCmd) Run(s streams) error {
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
 		var list cluster.LockList
-		if err := a.Locks(ctx, &list); err != nil {
+		if err := a.Locks(ctx, c.Linearizable, &list); err != nil {
 			return err
+		}
+		if list.MayBeOutdated {
+			_, _ = fmt.Fprintln(s.err, "raftproxy: warning: this list may be outdated, because the node knows no leader. Run raftproxy status.")
 		}
 		if c.JSON {
 			return writePrintableJSON(s.out, list)
@@ -60,16 +64,16 @@ func (c *locksCmd) Run(s streams) error {
 
 // writeLocks writes a table with a row for each holder and waiter, and a table of the leases.
 func writeLocks(w io.Writer, list cluster.LockList) error {
-	rows := [][]string{{"LOCK", "STATE", "CLIENT", "NODE", "AGE"}}
+	rows := [][]string{{"LOCK", "STATE", "CLIENT", "NODE", "PID", "AGE"}}
 	for _, l := range list.Locks {
-		rows = append(rows, []string{l.Name, "holds", l.Holder, numberCell(l.Node), secondsCell(l.AgeSeconds)})
+		rows = append(rows, []string{l.Name, "holds", l.Holder, numberCell(l.Node), numberCell(uint64(l.BackendPID)), secondsCell(l.AgeSeconds)})
 		for _, r := range l.Waiters {
-			rows = append(rows, []string{l.Name, "waits", r.Holder, numberCell(r.Node), secondsCell(r.AgeSeconds)})
+			rows = append(rows, []string{l.Name, "waits", r.Holder, numberCell(r.Node), numberCell(uint64(r.BackendPID)), secondsCell(r.AgeSeconds)})
 		}
 	}
-	rows = append(rows, nil, []string{"LEASE", "REMAINING", "TTL"})
+	rows = append(rows, nil, []string{"LEASE", "REMAINING", "TTL", "HOLDER"})
 	for _, l := range list.Leases {
-		rows = append(rows, []string{l.Key, secondsCell(l.RemainingSeconds), secondsCell(l.TTLSeconds)})
+		rows = append(rows, []string{l.Key, secondsCell(l.RemainingSeconds), secondsCell(l.TTLSeconds), l.Holder})
 	}
 	return writeRows(w, rows)
 }

@@ -146,10 +146,11 @@ func TestLock(t *testing.T) {
 	}
 	address, pid := regexp.QuoteMeta(c.PgConn().Conn().LocalAddr().String()), c.PgConn().PID()
 	for command, want := range map[string]string{
-		"locks":           `busy +holds +raftproxy lock on .*\n(.*\n)*listed +holds +a client at ` + address + ` +2 `,
-		"locks --json":    `"holder": "a client at ` + address + `",\s+"node": 2,`,
-		"sessions":        fmt.Sprintf(`%s +postgres +postgres .* %d `, address, pid),
-		"sessions --json": fmt.Sprintf(`"backend_pid": %d,`, pid),
+		"locks":                       `busy +holds +raftproxy lock on .*\n(.*\n)*listed +holds +a client at ` + address + fmt.Sprintf(` +2 +%d `, pid),
+		"locks --json":                `"holder": "a client at ` + address + `",\s+"node": 2,`,
+		"locks --json --linearizable": fmt.Sprintf(`"backend_pid": %d,`, pid),
+		"sessions":                    fmt.Sprintf(`%s +postgres +postgres .* %d `, address, pid),
+		"sessions --json":             fmt.Sprintf(`"backend_pid": %d,`, pid),
 	} {
 		if r := runProgram(t, nil, append(strings.Fields(command), "--admin", two.Admin)...); !regexp.MustCompile(want).MatchString(r.out) {
 			t.Errorf("%s: %+v, want %s", command, r, want)

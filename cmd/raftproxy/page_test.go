@@ -94,7 +94,7 @@ func TestStatusPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	shows("that PostgreSQL is back", func(page string) bool {
-		return has("Ready.", n.Postgres.Addr()+" accepts clients")(page) && !strings.Contains(page, "not accepting connections")
+		return has("Ready.", "Can clients reach PostgreSQL?", n.Postgres.Addr()+" accepts clients")(page) && !strings.Contains(page, "not accepting connections")
 	})
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
@@ -146,17 +146,28 @@ func pageStates() []pageState {
 	noLeader.Problems = node.Problems(&noLeader, nil)
 	full := healthy
 	full.MemoryFault = "member 2 is out of memory"
+	blocked := func(obstacle node.Obstacle) node.Status {
+		s := healthy
+		s.Obstacles = []node.Obstacle{obstacle}
+		s.Problems = node.Problems(&s, nil)
+		return s
+	}
 	first.Reason = "is presumed to be the primary"
 
 	const waiter = `{"holder":"a client at 10.0.0.8:40112","node":2}`
-	const lock = `{"name":"job","holder":"a client at 10.0.0.7:51234","node":1,"age_seconds":12.4,"waiters":[` + waiter + `]}`
-	const lease = `{"key":"leader","remaining_seconds":8.2,"ttl_seconds":10}`
-	many := `{"locks":[` + strings.Repeat(lock+",", 2000) + `{"name":"` + markup + `","holder":"<b>x</b>\n\u202e","age_seconds":1,"waiters":[` + strings.Repeat(waiter+",", 499) + waiter + `]}],` +
-		`"leases":[{"key":"<i>y</i>","remaining_seconds":1,"ttl_seconds":1}` + strings.Repeat(","+lease, 2000) + `]}`
+	const lock = `{"name":"job","holder":"a client at 10.0.0.7:51234","node":1,"backend_pid":4711,"age_seconds":12.4,"waiters":[` + waiter + `]}`
+	const lease = `{"key":"leader","remaining_seconds":8.2,"ttl_seconds":10,"holder":"host-b"}`
+	many := `{"locks":[` + strings.Repeat(lock+",", 19) + `{"name":"` + markup + `","holder":"<b>x</b>\n\u202e","age_seconds":1,"omitted_waiters":480,"waiters":[` + strings.Repeat(waiter+",", 19) + waiter + `]}],` +
+		`"leases":[{"key":"<i>y</i>","remaining_seconds":1,"ttl_seconds":1,"holder":""}` + strings.Repeat(","+lease, 19) + `],"omitted_locks":1981,"omitted_leases":1981}`
 	return []pageState{
 		{"healthy", healthy, `{"locks":[` + lock + `],"leases":[` + lease + `]}`,
 			[]string{"Clients can write to the primary " + a, "Yes", "Nothing", "2 usable standbys", "48\u00a0KiB\u00a0behind", "3\u00a0entries\u00a0behind", "revision 1796000000000123",
-				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s"}, []string{a + ", "}},
+				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s", "backend\u00a04711", "host-b", `\u202eevil`, `a\u000db`}, []string{a + ", ", "may be outdated"}},
+		{"max-clients", blocked(node.MaxClients), "{}", []string{"Not new clients", "raise max-clients"}, []string{"Yes", "Nothing"}},
+		{"max-connections", blocked(node.MaxConnections), "{}", []string{"Not new clients", "no free connection"}, []string{"Yes"}},
+		{"read-only", blocked(node.ReadOnly), "{}", []string{"The primary is read-only", "25006"}, []string{"Yes", "Nothing"}},
+		{"synchronous", blocked(node.SynchronousStandby), "{}", []string{"Commits do not complete", "synchronous_standby_names"}, []string{"Yes", "Nothing"}},
+		{"outdated-locks", noLeader, `{"may_be_outdated":true}`, []string{"may be outdated", "Do not restart this node"}, []string{"Yes"}},
 		{"no-primary", noPrimary, `{"locks":null,"leases":[]}`,
 			[]string{"There is no primary. Start the primary.", "Not ready.", "None is known", "promote a standby", "There are no locks.", "There are no leases."}, []string{"Yes", "Nothing"}},
 		{"no-leader", noLeader, "",
@@ -174,9 +185,12 @@ func servePage(t *testing.T, page http.Handler, state pageState) string {
 	mux.Handle("/{$}", page)
 	mux.HandleFunc("/v1/status", func(w http.ResponseWriter, _ *http.Request) { _ = writeJSON(w, state.status) })
 	mux.HandleFunc("/v1/keys", func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, `{"keys":[{"key":"app/maintenance","value":"off"},{"key":"leader","value":"host-a"}]}`)
+		_, _ = io.WriteString(w, `{"keys":[{"key":"app/maintenance","value":"off"},{"key":"leader","value":"host-a"},{"key":"\u202eevil","value":"a\rb"}]}`)
 	})
-	mux.HandleFunc("/v1/locks", func(w http.ResponseWriter, _ *http.Request) {
+	mux.HandleFunc("/v1/locks", func(w http.ResponseWriter, r *http.Request) {
+		if r.FormValue("limit") != "20" {
+			t.Errorf("the page requests %s", r.URL)
+		}
 		if state.locks == "" {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}

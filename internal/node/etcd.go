@@ -2,12 +2,14 @@ package node
 
 import (
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
 	"runtime"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/api/etcd"
 	"github.com/raftproxy/raftproxy/internal/certs"
 	"github.com/raftproxy/raftproxy/internal/config"
@@ -90,6 +92,7 @@ type etcdStatus struct {
 	Quota int64  `json:"quota"` // for the whole group
 	// Blocked is the reason why even small writes fail, so that Patroni cannot fail over through this node, or empty.
 	Blocked string `json:"blocked,omitempty"`
+	remedy  string // for Blocked; may be empty
 }
 
 // etcdStatus returns nil if etcd's API is off, or if the table is not loaded yet.
@@ -102,6 +105,9 @@ func (n *node) etcdStatus() *etcdStatus {
 	s := &etcdStatus{URL: n.settings.EtcdClientURL(), Usage: used, Quota: quota}
 	if err := table.KV().Writable(); err != nil {
 		s.Blocked = err.Error()
+		if e := (*cluster.Error)(nil); errors.As(err, &e) {
+			s.remedy = e.Hint
+		}
 	}
 	return s
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -9,11 +10,24 @@ import (
 	"unicode/utf8"
 
 	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/postgres/primary"
 )
 
 const (
 	nearlyUsed = 0.8       // fraction of the quota
 	littleDisk = 384 << 20 // free bytes; sets fail if there is less than half of that
+)
+
+// Obstacle is a reason why clients cannot write although PostgreSQL is up.
+type Obstacle string
+
+// The obstacles.
+const (
+	MaxClients         Obstacle = "max_clients"         // the node has reached max-clients
+	OpenFiles          Obstacle = "open_files"          // the node has no files for more clients
+	MaxConnections     Obstacle = "max_connections"     // the primary has no free connection
+	ReadOnly           Obstacle = "read_only"           // default_transaction_read_only is on for the primary
+	SynchronousStandby Obstacle = "synchronous_standby" // commits wait for a standby that is not connected
 )
 
 // Problems returns the problems that an operator has to solve, each with its cause first and then its remedy.
@@ -22,21 +36,21 @@ func Problems(s *Status, down error) []string {
 	all := []string{}
 	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }
 	if !s.Ready {
-		add("The table is not ready: %s", s.ReadyReason)
+		all = append(all, tableProblem(s))
 	}
-	if e := s.Etcd; e != nil && e.Blocked != "" {
-		add("%s. Failover is blocked: Patroni cannot write through this node. Fix this first.", capitalized(e.Blocked))
+	if problem := etcdProblem(s); problem != "" {
+		all = append(all, problem)
 	}
 	if down != nil {
 		all = append(all, upstreamProblem(s, down))
 	}
-	for _, one := range s.Servers {
-		for _, problem := range one.Problems {
-			if !slices.Contains(all, problem) { // all servers may have the same
-				all = append(all, problem)
-			}
-		}
+	if slices.Contains(s.Obstacles, MaxClients) {
+		add("This node has reached max-clients: new clients get the error 57P03. Close unused sessions, or raise max-clients. raftproxy sessions lists them.")
 	}
+	if slices.Contains(s.Obstacles, OpenFiles) {
+		add("This node has reached its open file limit: new clients get the error 57P03. Close unused sessions, or raise the limit. raftproxy sessions lists them.")
+	}
+	all = append(all, serverProblems(s)...)
 	outside := make(map[uint64]bool)
 	var outsiders []string
 	for _, o := range s.Outsiders {
@@ -49,7 +63,7 @@ func Problems(s *Status, down error) []string {
 	}
 	for _, m := range s.Members {
 		if !outside[m.Number] && !m.Reachable && !m.Expected && !strings.Contains(s.ReadyReason, m.Address) { // otherwise the first problem already names the member and the remedy
-			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check its own status. Sets need more than half of the members.", m.Number, m.Address)
+			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check its own status. The table accepts writes only while more than half of the members are up.", m.Number, m.Address)
 		}
 	}
 	for _, number := range s.Differs {
@@ -64,13 +78,13 @@ func Problems(s *Status, down error) []string {
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {
 		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.", 100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
 	}
-	if e := s.Etcd; e != nil && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
+	if e := s.Etcd; e != nil && !blockedByQuota(e) && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
 		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
 	}
 	if s.MemoryFault != "" {
-		add("%s. New keys are refused: delete keys, or add memory to that member.", capitalized(s.MemoryFault))
+		add("%s. New keys are refused: delete keys, or add memory to that member.%s", capitalized(s.MemoryFault), blockedIf(s.Ready && blockedByMemory(s)))
 	}
-	if s.DiskFree < littleDisk {
+	if s.DiskFree < littleDisk && !diskIsFull(s) {
 		add("The disk that holds the Raft log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail. Below 96 MiB, all its writes fail.", s.DiskFree>>20)
 	}
 	if s.SnapshotFault != "" {
@@ -78,6 +92,100 @@ func Problems(s *Status, down error) []string {
 	}
 	return all
 }
+
+// blockedIf returns the sentence that follows a problem if it blocks a failover, or "".
+func blockedIf(blocked bool) string {
+	if !blocked {
+		return ""
+	}
+	return " Failover is blocked: Patroni cannot write through this node."
+}
+
+// blockedByQuota reports whether the quota of the etcd API blocks a failover.
+func blockedByQuota(e *etcdStatus) bool { return strings.Contains(e.Blocked, "quota") }
+
+// blockedByMemory reports whether the lack of memory that refuses new keys also blocks a failover.
+func blockedByMemory(s *Status) bool {
+	return s.MemoryFault != "" && s.Etcd != nil && strings.Contains(s.Etcd.Blocked, "memory")
+}
+
+// diskIsFull reports whether the table is not ready because the disk of the log is full.
+func diskIsFull(s *Status) bool { return strings.Contains(s.ReadyReason, "log is full") }
+
+// lacksMajority reports whether at most half of the voters are reachable.
+func lacksMajority(s *Status) bool {
+	voters, reachable := 0, 0
+	for _, m := range s.Members {
+		if m.Votes {
+			voters++
+			if m.Reachable {
+				reachable++
+			}
+		}
+	}
+	return voters > 0 && 2*reachable <= voters
+}
+
+// tableProblem returns the problem for a table that is not ready, with its consequences.
+func tableProblem(s *Status) string {
+	text := "The table is not ready: " + s.ReadyReason
+	var more string
+	if diskIsFull(s) {
+		more += fmt.Sprintf(" It has only %d MiB free: free some space.", s.DiskFree>>20)
+	}
+	// With any other reason, the node may not serve reads anyway, or may need a restart.
+	if lacksMajority(s) && strings.HasPrefix(s.ReadyReason, "no leader is known") && !strings.Contains(s.ReadyReason, "another group") {
+		more += " Do not restart this node: it still serves reads, but after a restart it would need a majority to do so."
+	}
+	more += blockedIf(s.Etcd != nil && s.Etcd.Blocked != "")
+	if more == "" {
+		return text // it may end with a command, which a full stop would spoil
+	}
+	return sentence(text) + more
+}
+
+// etcdProblem returns the problem for a blocked failover, or "" if there is none or another problem has the same cause.
+func etcdProblem(s *Status) string {
+	e := s.Etcd
+	if e == nil || e.Blocked == "" || !s.Ready || blockedByMemory(s) {
+		return ""
+	}
+	return strings.TrimSpace(capitalized(sentence(e.Blocked)) + blockedIf(true) + " " + e.remedy)
+}
+
+// serverProblems returns the problems of the PostgreSQL servers. The primary's own problems include MaxConnections.
+func serverProblems(s *Status) (all []string) {
+	var address string   // of the primary
+	var missing []string // problems of the servers that commits may wait for
+	stalled, leaderless := slices.Contains(s.Obstacles, SynchronousStandby), !s.Ready && s.Leader == 0
+	for _, one := range s.Servers {
+		if one.Role == primary.Primary {
+			address = one.Address
+		}
+		for _, problem := range one.Problems {
+			switch {
+			case slices.Contains(all, problem), slices.Contains(missing, problem): // all servers may have the same
+			case leaderless && strings.HasPrefix(problem, primary.NotAgreed): // the table's problem has the cause
+			case stalled && one.Role == primary.Unknown && strings.HasPrefix(problem, one.Address+" "):
+				missing = append(missing, problem)
+			default:
+				all = append(all, problem)
+			}
+		}
+	}
+	if stalled {
+		remedy := cmp.Or(strings.Join(missing, " "), "Start the standbys that synchronous_standby_names lists, or correct this setting.")
+		all = slices.Insert(all, 0, "Commits on the primary "+address+" wait, because too few synchronous standbys are connected. "+remedy)
+	}
+	if slices.Contains(s.Obstacles, ReadOnly) {
+		all = slices.Insert(all, 0, "The primary "+address+" is read-only: writes fail with the error 25006. "+
+			"Find out why default_transaction_read_only was turned on. If writes are safe, turn it off, and reload PostgreSQL.")
+	}
+	return all
+}
+
+// sentence returns text with one full stop at its end.
+func sentence(text string) string { return strings.TrimSuffix(text, ".") + "." }
 
 // capitalized returns text with its first letter in upper case.
 func capitalized(text string) string {

@@ -35,6 +35,31 @@ func TestProblems(t *testing.T) {
 		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd API use 81 % of their quota"}},
 		{"failover", func(s *Status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
 		{"memory and a snapshot", func(s *Status) { s.MemoryFault, s.SnapshotFault = "member 2 is out of memory", "it is damaged" }, []string{"Member 2 is out of memory. New keys are refused", "it is damaged"}},
+		{"a majority is away, with Patroni", func(s *Status) {
+			s.Members[0].Votes, s.Members[1].Votes, s.Members[1].Reachable = true, true, false
+			s.Ready, s.Leader, s.ReadyReason = false, 0, "no leader is known. Unreachable members: 2 (b:7001). Start them."
+			s.Etcd = &etcdStatus{Quota: 100, Blocked: "raftable has no leader"}
+			s.Servers = []primary.Status{{Role: primary.Primary, Problems: []string{primary.NotAgreed + " a:5432 is the primary."}}}
+		}, []string{"Start them. Do not restart this node: it still serves reads, but after a restart it would need a majority to do so. Failover is blocked"}},
+		{"the disk is full", func(s *Status) {
+			s.Ready, s.ReadyReason, s.DiskFree = false, "the disk that holds the raftable log is full", 90<<20
+		}, []string{"is full. It has only 90 MiB free"}},
+		{"the quota blocks a failover", func(s *Status) {
+			s.Etcd = &etcdStatus{Usage: 100, Quota: 100, Blocked: "the quota is used up", remedy: "Delete keys."}
+		}, []string{"through this node. Delete keys."}},
+		{"memory blocks a failover", func(s *Status) {
+			s.MemoryFault, s.Etcd = "out of memory", &etcdStatus{Quota: 100, Blocked: "out of memory"}
+		}, []string{"to that member. Failover is blocked"}},
+		{"max-clients", func(s *Status) { s.Obstacles = []Obstacle{MaxClients} }, []string{"raise max-clients"}},
+		{"open files", func(s *Status) { s.Obstacles = []Obstacle{OpenFiles} }, []string{"open file limit"}},
+		{"read-only", func(s *Status) {
+			s.Obstacles, s.Servers = []Obstacle{ReadOnly}, []primary.Status{{Address: "a:5432", Role: primary.Primary}}
+		}, []string{"The primary a:5432 is read-only"}},
+		{"an unknown synchronous standby", func(s *Status) { s.Obstacles = []Obstacle{SynchronousStandby} }, []string{"synchronous_standby_names"}},
+		{"the synchronous standby is down", func(s *Status) {
+			s.Obstacles = []Obstacle{SynchronousStandby}
+			s.Servers = []primary.Status{{Address: "a:5432", Role: primary.Primary}, {Address: "b:5432", Role: primary.Unknown, Problems: []string{"b:5432 is down. Start it."}}}
+		}, []string{"a:5432 wait, because too few synchronous standbys are connected. b:5432 is down. Start it."}},
 		{"others", func(s *Status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} }, []string{"member 2 differs", "does not have member 4"}},
 	} {
 		s := well()

@@ -7,15 +7,17 @@ import (
 	"fmt"
 	"net/http"
 	"strconv"
+	"strings"
 	"unicode/utf16"
 )
 
 // locks serves GET /v1/locks. By default, it needs no leader, whatever the node's default consistency is.
 func (s *Server) locks(ctx context.Context, r *request) (any, error) {
+	limit := r.count("limit")
 	if err := r.catchUp(ctx, false); err != nil {
 		return nil, err
 	}
-	list, err := s.o.Locks()
+	list, err := s.o.Locks(limit)
 	if err != nil {
 		return nil, err
 	}
@@ -47,7 +49,10 @@ func PrintableJSON(v any) (json.RawMessage, error) {
 }
 
 // Locks gets the locks and leases of the group, and decodes them into a struct.
-func (c *Client) Locks(ctx context.Context, into any) error {
+func (c *Client) Locks(ctx context.Context, linearizable bool, into any) error {
+	if linearizable {
+		return c.decodeList(ctx, "/v1/locks?consistency="+string(Linearizable), into)
+	}
 	return c.decodeList(ctx, "/v1/locks", into)
 }
 
@@ -59,6 +64,7 @@ func (c *Client) Sessions(ctx context.Context, into any) error {
 // decodeList is like decode, for a list that nodes of earlier versions do not serve.
 func (c *Client) decodeList(ctx context.Context, path string, into any) error {
 	err := c.decode(ctx, http.MethodGet, path, into)
+	path, _, _ = strings.Cut(path, "?")
 	if f := (*Failure)(nil); errors.As(err, &f) && f.Message == errNoPath(path).Error() {
 		return c.nodeError(&Failure{Message: f.Message, Hint: "The node runs an earlier version of raftproxy. Upgrade it, or ask another node."})
 	}

@@ -1,8 +1,10 @@
 package admin
 
 import (
+	"math"
 	"net/http"
 	"net/http/httptest"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -10,7 +12,7 @@ import (
 func TestLocksAndSessions(t *testing.T) {
 	t.Parallel()
 	list, table := []string{"é\x1b\x7f\u009b\u202e\U000e0041\xff"}, newTable()
-	address := serve(t, Options{Open: open(table), Linearizable: true, Locks: func() (any, error) { return list, nil }, Sessions: func() any { return list }})
+	address := serve(t, Options{Open: open(table), Linearizable: true, Locks: func(int) (any, error) { return list, nil }, Sessions: func() any { return list }})
 	for _, path := range []string{"/v1/locks", "/v1/sessions"} {
 		const want = `["é\u001b\u007f\u009b\u202e\udb40\udc41\ufffd"]` + "\n"
 		if status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); status != http.StatusOK || body != want {
@@ -34,6 +36,16 @@ func TestLocksAndSessions(t *testing.T) {
 	}
 }
 
+func TestLimitOfLocks(t *testing.T) {
+	t.Parallel()
+	address := serve(t, Options{Open: open(newTable()), Locks: func(limit int) (any, error) { return limit, nil }})
+	for query, want := range map[string]string{"": strconv.Itoa(math.MaxInt), "?limit=20": "20", "?limit=-1": "is not a number"} {
+		if _, _, body := raw(t, address, "GET /v1/locks"+query+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); !strings.Contains(body, want) {
+			t.Errorf("%q: %s, want %s", query, body, want)
+		}
+	}
+}
+
 func TestLocksOfAnEarlierVersion(t *testing.T) {
 	t.Parallel()
 	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -42,7 +54,7 @@ func TestLocksOfAnEarlierVersion(t *testing.T) {
 	defer node.Close()
 	c := NewClient(node.Listener.Addr().String())
 	defer c.Close()
-	if err := c.Locks(t.Context(), new(any)); err == nil || !strings.Contains(err.Error(), "earlier version") {
+	if err := c.Locks(t.Context(), true, new(any)); err == nil || !strings.Contains(err.Error(), "earlier version") {
 		t.Errorf("got %v", err)
 	}
 }

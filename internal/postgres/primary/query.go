@@ -54,6 +54,15 @@ const identityQuery = `SELECT scope, pg_catalog.host(pg_catalog.inet_server_addr
 		'max_locks_per_transaction', 'max_prepared_transactions', 'max_replication_slots', 'max_worker_processes', 'track_commit_timestamp', 'wal_log_hints')) END
 FROM pg_catalog.current_setting('cluster_name') AS scope`
 
+// stalledQuery reports whether commits wait, because fewer of the standbys in synchronous_standby_names are connected
+// than the setting requires. It compares their names, because only members of pg_monitor can see their sync_state.
+const stalledQuery = `SELECT names <> '' AND pg_catalog.current_setting('synchronous_commit') NOT IN ('off', 'local')
+	AND coalesce(substring(names FROM '(?i)^[[:space:]]*(?:first|any)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1) > (
+		SELECT count(*) FROM pg_catalog.pg_stat_get_wal_senders() AS sender, pg_catalog.pg_stat_get_activity(sender.pid) AS standby
+		WHERE EXISTS (SELECT FROM pg_catalog.regexp_matches(names, '"((?:[^"]|"")*)"|([^[:space:],()"]+)', 'g') AS word
+			WHERE lower(coalesce(replace(word[1], '""', '"'), word[2])) IN ('*', lower(standby.application_name))))
+FROM pg_catalog.current_setting('synchronous_standby_names') AS names`
+
 // wantedQuery reports whether a command such as DROP DATABASE waits for the connections to this database to end.
 const wantedQuery = `SELECT EXISTS (SELECT FROM pg_catalog.pg_locks
 	WHERE classid = 'pg_catalog.pg_database'::pg_catalog.regclass AND locktype = 'object' AND mode IN ('ShareLock', 'AccessExclusiveLock')
@@ -165,6 +174,13 @@ func queryIdentity(ctx context.Context, conn *pgconn.PgConn) (identity, error) {
 		return identity{}, err
 	}
 	return identity{scope: row[0], address: net.JoinHostPort(row[1], row[2]), managed: row[3] == "t", configured: row[4] == "t"}, nil
+}
+
+// queryStalled reports whether commits wait for a synchronous standby. It returns false if the query fails, because
+// routing does not depend on the result.
+func queryStalled(ctx context.Context, conn *pgconn.PgConn) bool {
+	row, err := queryRow(ctx, conn, stalledQuery, 1)
+	return err == nil && row[0] == "t"
 }
 
 // queryError is an error after the login.
