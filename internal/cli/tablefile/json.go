@@ -143,6 +143,20 @@ func jsonEntries(src Source, format string) reading {
 	}
 }
 
+// deliberate matches text whose base64 is unlikely to be an ordinary value. Words of four letters, such as "Type", may
+// decode to three arbitrary characters.
+var deliberate = regexp.MustCompile(`^(?:\d+|[a-z]+|[\PC\s]{4,})$`)
+
+// encoded reports whether the file may be a Consul export without flags: all its values are the base64 of text, and at
+// least one of them is not so by chance.
+func encoded(src Source) (found bool) {
+	err := jsonEntries(src, Consul)(func(e Entry, err error) error {
+		found = found || err == nil && (len(*e.Value)%3 != 0 || deliberate.MatchString(*e.Value)) // the first case has padding
+		return err
+	})
+	return found && err == nil
+}
+
 // decode decodes an entry. In a plain object, name is its key; in a list, name is nil.
 func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 	key, named := name.(string)

@@ -50,6 +50,17 @@ func settings(src Source, format string, o Options) (*File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: correct the line", err)
 	}
+	if o.Format == "" && o.Separator != "" { // the separator asks for columns, and the name for Java's syntax
+		err := envEntries(string(text), o)(func(e Entry, err error) error {
+			if value, found := all.Get(e.Key); err == nil && (!found || value != *e.Value) {
+				return e.located(errors.New("it has another meaning in Java: use --format properties, or --format csv to keep backslashes and read quotes as CSV does"))
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
 	return checked(&File{Format: Properties, What: "Java properties", read: func(do func(Entry, error) error) (err error) {
 		for keys := all.Keys(); len(keys) > 0 && err == nil; keys = keys[1:] {
 			value, _ := all.Get(keys[0])
@@ -72,7 +83,7 @@ func envEntries(text string, o Options) reading {
 			switch {
 			case strings.Trim(first, "=\r") == "" || first[0] == '#' && o.Comments != "no":
 			case m == nil || notEnvKey.MatchString(m[1]) || strings.Contains(m[1]+m[4], "\r"):
-				err = do(e, errors.New("expected KEY=VALUE: correct the line and its quotes, or begin it with # if it is a comment"))
+				err = do(e, errors.New("expected KEY=VALUE: correct the line and its quotes, begin it with # if it is a comment, or use --format csv for plain columns"))
 			case o.Format == "" && o.Separator != "" && javaEscape.MatchString(m[1]+"="+m[4]):
 				err = do(e, errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`))
 			default:

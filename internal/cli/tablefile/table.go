@@ -218,26 +218,39 @@ func (c *columns) explain(src Source, converted bool, o Options, err error) erro
 	return err
 }
 
-// exported returns the file if it has exactly the form in which export writes CSV or list writes text, or else nil.
+// exported returns the file if it has exactly the form in which export writes CSV, or if it can only be the output of
+// list. Otherwise it returns nil.
 func exported(src Source, o Options) *File {
-	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" {
+	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" || o.Format != "" && o.Format != CSV {
 		return nil
 	}
-	if o.Format == "" || o.Format == CSV {
-		c, err := read(src, separator{sign: ','}, Options{Header: "no"})
-		if err == nil && !c.returns && c.blanks == 0 && inOrder(c.read) {
-			if row := FirstRow(c.one.Key, *c.one.Value); src.start(int64(len(row))) == row {
-				return c.File
-			}
+	c, err := read(src, separator{sign: ','}, Options{Header: "no"})
+	commas := err == nil && inOrder(c.read)
+	if commas && !c.returns && c.blanks == 0 {
+		if row := FirstRow(c.one.Key, *c.one.Value); src.start(int64(len(row))) == row {
+			return c.File
 		}
 	}
-	first, rest, _ := strings.Cut(src.start(4096), "\n")
-	list := &File{Format: Text, What: "the output of raftproxy list, with escapes and without a header, comments or quoted fields (otherwise use --format csv)", read: escapedEntries(src)}
-	if o.Format != "" || strings.Contains(first, "\r") || strings.HasPrefix(first, "\ufeff") && rest == "" || strings.Contains(first, `":`) && json.Valid([]byte(first)) ||
-		!inOrder(list.read) || list.Each(func(Entry) error { return nil }) != nil {
+	first, _, _ := strings.Cut(src.start(4096), "\n")
+	list := &File{Format: Text, What: "the output of raftproxy list", read: escapedEntries(src)}
+	if o.Format != "" || commas && !strings.Contains(c.one.Key, "\t") || strings.Contains(first, "\r") || strings.HasPrefix(first, "\ufeff") ||
+		strings.Contains(first, `":`) && json.Valid([]byte(first)) || !inOrder(list.read) || list.Each(func(Entry) error { return nil }) != nil {
+		return nil
+	}
+	c, err = read(src, separator{sign: '\t'}, o)
+	c.own = true
+	if len(c.open(o)) > 0 || err == nil && list.Each(unescaped) != nil {
 		return nil
 	}
 	return list
+}
+
+// unescaped returns an error if an entry in the format Text would be another entry in CSV with tabs.
+func unescaped(e Entry) error {
+	if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
+		return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file from a spreadsheet, or --format text for the output of raftproxy list or COPY", e.Line)
+	}
+	return nil
 }
 
 // inOrder reports whether the entries of a file are ordered by key, as in the output of export and list.
@@ -267,11 +280,11 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		c := columns{separator: seps[0], skipComments: true}
 		c.find(src, o)
 		if c.key == 0 && (c.header == 0 || o.Header != "yes" && strings.Contains(src.start(4096), "NAME=")) {
-			return settings(src, Env, o)
+			return settings(src, cmp.Or(namedFormat(src, o), Env), o)
 		}
 	}
 	var best, furthest *columns // furthest has the error that is most likely the cause
-	var notTabs error
+	var notTabs, header error
 	for _, sep := range seps {
 		c, failed := read(src, sep, o)
 		if failed == nil && (best == nil || len(c.one.Key) < len(best.one.Key)) { // prefer the separator that comes first in the row
@@ -281,11 +294,13 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		}
 		if sep.sign == '\t' && c.tooWide {
 			notTabs = failed
+		} else if sep.sign == '\t' && c.header > 0 {
+			header = fmt.Errorf("line %d: this may be a header, but the rest is not valid CSV: remove the line, or use --format text if it is an entry", c.header)
 		}
 	}
 	if best == nil {
 		if o.Format == "" && (furthest.comment == 0 || o.Comments != "yes") && escaped.Each(func(Entry) error { return nil }) == nil {
-			return escaped, notEscaped // notEscaped is nil, or reports a repeated key
+			return escaped, errors.Join(header, notEscaped) // notEscaped is nil, or reports a repeated key
 		}
 		return nil, furthest.explain(src, converted, o, err)
 	}
@@ -319,12 +334,7 @@ func table(src Source, converted bool, o Options) (*File, error) {
 	}
 	missing := best.open(o)
 	if notEscaped == nil && best.sign == '\t' && best.header == 0 && o.Format == "" {
-		missing = append(missing, escaped.Each(func(e Entry) error {
-			if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
-				return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file from a spreadsheet, or --format text for the output of raftproxy list or COPY", e.Line)
-			}
-			return nil
-		}))
+		missing = append(missing, escaped.Each(unescaped))
 	}
 	file, err := checked(best.File, o)
 	return file, errors.Join(append(missing, err)...)

@@ -121,25 +121,27 @@ func Recognise(src Source, o Options) (*File, error) {
 	if o.Format == "auto" {
 		o.Format = ""
 	}
-	named := namedFormat(src, o)
+	text, converted := src.text()
+	named := namedFormat(text, o)
 	if file := exported(src, o); file != nil && named == "" {
 		return checked(file, o)
 	}
 	first := src.start(10)
 	for _, f := range foreign {
-		if strings.HasPrefix(first, f[0]) {
+		if strings.HasPrefix(first, f[0]) && o.Format != Text {
 			return nil, errors.New(f[1])
 		}
 	}
 	if o.Format == Backup || o.Format == "" && first != "" && first[0] > 0 && first[0] < '\t' { // a backup begins with its version, and text does not begin with such a byte
 		return checked(&File{Format: Backup, What: "a backup", read: backup(src)}, o)
 	}
-	text, converted := src.text()
 	format := o.Format
 	if found := jsonFormat(text.start(4096)); format == "" || format == JSON && found == list {
 		format = found
 	}
-	format = cmp.Or(format, named)
+	if o.Separator == "" { // otherwise table looks for a header first
+		format = cmp.Or(format, named)
+	}
 	switch format {
 	case Env, Properties:
 		return settings(text, format, o)
@@ -152,17 +154,15 @@ func Recognise(src Source, o Options) (*File, error) {
 	if err == nil && o.Format == "" && format == Etcd && file.Largest.Value != nil && *file.Largest.Value == "" {
 		return nil, errors.New("no key in it has a value, as in an export with etcdctl --keys-only: export it without this flag, or use --format etcd if all values are empty")
 	}
-	if err == nil && o.Format == "" && format == JSON && file.Largest.Value != nil && *file.Largest.Value != "" {
-		if _, err := checked(&File{read: jsonEntries(text, Consul)}, o); err == nil {
-			return nil, errors.New("all values may be base64, as in a Consul export: use --format consul to decode them, or --format json to keep them")
-		}
+	if err == nil && o.Format == "" && format == JSON && encoded(text) {
+		return nil, errors.New("all values may be base64, as in a Consul export: use --format consul to decode them, or --format json to keep them")
 	}
 	return file, err
 }
 
 var (
 	settingsName = regexp.MustCompile(`(?i)\.(env|properties)(?:\.gz)?$|(?:^|/)\.(env)\.[^/]*$`)
-	columnsStart = regexp.MustCompile(`^(?:[^#!=:\s][^=:\s]*)?(?:[,;"]|\t+[^=:\s][^=\n]*\n)`)
+	columnsStart = regexp.MustCompile(`^(?:#.*\n|\r?\n)*(?:[^#!=:\s][^=:\s]*)?(?:[,;"]|\t+[^=:\s][^=\n]*\n)`)
 )
 
 // namedFormat returns the format that the name of a file indicates, or "" if there is none or the file has columns.

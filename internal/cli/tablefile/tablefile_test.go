@@ -24,7 +24,7 @@ import (
 // three is the content of most samples: a number, a text with quotes and a comma, and a text with a Windows line end.
 const three = `app/limit=25 | app/motto=Grüße, "alle" | app/pem=a\r\nb`
 
-const listed = "the output of raftproxy list, with escapes and without a header, comments or quoted fields (otherwise use --format csv)"
+const listed = "the output of raftproxy list"
 
 // TestSamples reads files in the forms that people, databases and spreadsheets save.
 func TestSamples(t *testing.T) {
@@ -111,9 +111,9 @@ func TestSamples(t *testing.T) {
 		{"no-table.txt", Options{}, `line 1: "# settings" is not a key-value pair`, ""},
 		{"long-key.csv", Options{}, `line 2: the key "kkkkkkkkkkkkkkkkkkkk"… has 65 characters, but the limit is 64`, ""},
 
-		{"list.txt", Options{}, listed, three},
+		{"list.txt", Options{}, listed, three}, // its quotes are not valid in CSV
 		{"tabs.txt", Options{}, listed, "a=1 | b=x, y"},
-		{"path.txt", Options{}, listed, `home=C:\temp`},
+		{"path.txt", Options{}, `line 1: quotes and \ may be part of the text`, ""},
 		{"path.txt", Options{Format: CSV}, "CSV with tabs and no header", `home=C:\\temp`},
 		{"path.txt", Options{Format: Text}, "lines with a tab, and escapes as in PostgreSQL's COPY", `home=C:\temp`},
 		{"copy-escape.txt", Options{Format: Text}, `line 1: a \ is followed by an invalid character`, ""},
@@ -258,6 +258,27 @@ func TestCommentsAndSettings(t *testing.T) {
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "error: use --format consul"},
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{Format: Consul}, "a=dark"},
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{Format: JSON}, "a=ZGFyaw=="},
+		{`[{"key":"a","value":"MTAw"}]`, Options{}, "error: use --format consul"},
+		{`[{"key":"a","value":"SGVsbG8h"}]`, Options{}, "error: use --format consul"},
+		{`[{"key":"a","value":"TRUE"},{"key":"b","value":"Type"},{"key":"c","value":""}]`, Options{}, "a=TRUE | b=Type | c="},
+		{`[{"key":"a","value":"ZGFyaw=="},{"key":"b","value":"prod"}]`, Options{}, "a=ZGFyaw== | b=prod"},
+		{`{"keys":[{"key":"a","value":"ZGFyaw=="}]}`, Options{}, "a=ZGFyaw=="},
+		{"key\tvalue\nmode\tdark\n", Options{}, "error: line 1: this may be a header"},
+		{"key\tvalue\nmode\tdark\n", Options{Header: "yes"}, "mode=dark"},
+		{"key\tvalue\napp\tdark\n", Options{}, "app=dark"},
+		{"Setting\tContent\napp\tdark\n", Options{}, "error: line 1: this may be a header"},
+		{"key\tvalue\nsize\t5\" disk\n", Options{}, "error: line 1: this may be a header"},
+		{"# key\tvalue\na\t1\n", Options{}, "error: line 1: it begins with #"},
+		{"a\t\"x\"\n", Options{}, "error: use --format csv"},
+		{"a\tC:\\Users\n", Options{}, `a=C:\\Users`},
+		{"a,x\ty\n", Options{}, "error: the separator could be"},
+		{"\ufeffa\t1\n🎉\t2\n", Options{}, "a=1 | 🎉=2"},
+		{"home=C:\\temp\n", Options{Name: "a.properties", Separator: "="}, "error: use --format properties"},
+		{"key=value\na=1\n", Options{Name: "a.properties", Separator: "="}, "a=1"},
+		{"key=value\na=1\n", Options{Name: "a.env", Separator: "="}, "a=1"},
+		{"# note\r\nb,1\r\na,2\r\n", Options{Name: "a.properties", Comments: "yes"}, "b=1 | a=2"},
+		{"\ufeff# a, b\n\nb=1,2\n", java, "b=1,2"},
+		{"my key=1\n", Options{Name: "a.properties", Separator: "="}, "error: use --format properties"},
 		{`[{"key":"a","value":"dark"}]`, Options{}, "a=dark"},
 		{`{"count": 1, "header": "x"}`, Options{}, "count=1 | header=x"},
 	} {
@@ -355,7 +376,8 @@ func FuzzRecognise(f *testing.F) {
 	})
 }
 
-// TestRandomTables checks that the output of export and list is read without options.
+// TestRandomTables checks that the output of export and list is read without options, except that the output of
+// list may be refused if it has another meaning as CSV.
 func TestRandomTables(t *testing.T) {
 	parts := []string{"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`, "{", "[", "]", "\x01", "ü", "PK\x03\x04"}
 	random := rand.New(rand.NewPCG(1, 2))
@@ -392,6 +414,9 @@ func TestRandomTables(t *testing.T) {
 		for _, written := range []*bytes.Buffer{&commas, &lines, &tabs, &object} {
 			got := map[string]string{}
 			file, err := recognise(written.Bytes(), Options{})
+			if err != nil && written == &tabs {
+				file, err = recognise(written.Bytes(), Options{Format: Text})
+			}
 			if err == nil {
 				err = file.Each(func(e Entry) error { got[e.Key] = *e.Value; return nil })
 			}
