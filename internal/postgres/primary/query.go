@@ -57,6 +57,7 @@ FROM pg_catalog.current_setting('cluster_name') AS scope`
 // stalledQuery reports whether commits wait, because fewer of the standbys in synchronous_standby_names are connected
 // than the setting requires. It compares their names, because only members of pg_monitor can see their sync_state.
 const stalledQuery = `SELECT names <> '' AND pg_catalog.current_setting('synchronous_commit') NOT IN ('off', 'local')
+	AND pg_catalog.current_setting('max_wal_senders') <> '0'
 	AND coalesce(substring(names FROM '(?i)^[[:space:]]*(?:first|any)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1) > (
 		SELECT count(*) FROM pg_catalog.pg_stat_get_wal_senders() AS sender, pg_catalog.pg_stat_get_activity(sender.pid) AS standby
 		WHERE EXISTS (SELECT FROM pg_catalog.regexp_matches(names, '"((?:[^"]|"")*)"|([^[:space:],()"]+)', 'g') AS word
