@@ -82,12 +82,15 @@ func FindOutsiders(ctx context.Context, cfg Config) ([]Outsider, error) {
 	return slices.DeleteFunc(found, func(o Outsider) bool { return o.Address == "" }), nil
 }
 
+// visitorGroup is the group that a visitor names.
+const visitorGroup = "visitor"
+
 // visitor implements transport.Host for a process that only asks others for their group.
 type visitor struct{}
 
 // Greeting implements transport.Host. It names a group, so that no member takes the process for a new directory that
 // waits to be added.
-func (visitor) Greeting() []byte { return statusMessage{Group: "visitor"}.text() }
+func (visitor) Greeting() []byte { return statusMessage{Group: visitorGroup}.text() }
 
 // Answer implements transport.Host. A visitor accepts no connections.
 func (visitor) Answer(transport.Greeting) (text []byte, member bool) { return nil, false }
