@@ -15,16 +15,49 @@ import (
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
+// An entry has a key, and a value in double quotes, in single quotes or without quotes.
+const (
+	envKeyPattern   = `^(?:export[ \t]+)?("[^"\n]*"|[^="\n]+)[ \t]*=`
+	envValuePattern = `(?:[ \t]*"((?:[^"\\]|\\(?s:.)|"")*)"|[ \t]*'([^']*)'|(|[ \t]*[^"'\s][^\n]*?))(?:[ \t]+#[^\n]*|[ \t]*)(?:\r?\n|\r?$)`
+)
+
 var (
-	// envEntry matches a key, and a value in double quotes, in single quotes or without quotes.
-	envEntry = regexp.MustCompile(`^(?:export[ \t]+)?("[^"\n]*"|[^="\n]+)[ \t]*=` +
-		`(?:[ \t]*"((?:[^"\\]|\\(?s:.)|"")*)"|[ \t]*'([^']*)'|(|[ \t]*[^"'\s][^\n]*?))(?:[ \t]+#[^\n]*|[ \t]*)(?:\r?\n|\r?$)`)
+	envEntry = regexp.MustCompile(envKeyPattern + envValuePattern)
+	// spacedEnvEntry is for a separator that ends with a space. That space does not begin a comment, as in "color = #fff".
+	spacedEnvEntry = regexp.MustCompile(envKeyPattern + ` ?` + envValuePattern)
+
 	notEnvKey  = regexp.MustCompile(`^(?:[;!]|//|(?:declare|typeset|readonly|local|set|SET)\s)`)
 	envEscapes = strings.NewReplacer(`\n`, "\n", `\r`, "\r", `\t`, "\t", `\"`, `"`, `""`, `"`, `\\`, `\`, `\$`, `$`)
 	javaEscape = regexp.MustCompile(`\\(?:[:=#!]|u[[:xdigit:]]{4})`)
 	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
 	lineEnds   = regexp.MustCompile(`\r\n?`)
 )
+
+// settingsSyntax matches a line that has another meaning in a .env file than in plain columns.
+var settingsSyntax = regexp.MustCompile(strings.Join([]string{
+	`^(?:export|declare|typeset|readonly|local|set|SET)\s+[^\s=]`, // a shell command
+	`^[#;]|\s#`,              // a comment
+	`^[^=]*='(?:.*'|[^']*)$`, // single quotes
+	`^[^=]*=".*\\[nrt"\\$]`,  // an escape
+	`^[\s\p{Zs}]|[\s\p{Zs}]=|=[\s\p{Zs}]|[\s\p{Zs}]$`, // a space around the key or the value
+}, "|"))
+
+// hasSettingsSyntax reports whether a file with the separator = would be misread as plain columns.
+func hasSettingsSyntax(src Source, o Options) bool {
+	text, _ := io.ReadAll(src()) // an error occurs again when the entries are read
+	for line := range strings.SplitSeq(lineEnds.ReplaceAllString(string(text), "\n"), "\n") {
+		if o.Comments == "yes" && strings.HasPrefix(line, "#") {
+			continue
+		}
+		if o.Comments == "no" {
+			line = strings.TrimLeft(line, "#")
+		}
+		if settingsSyntax.MatchString(strings.Replace(line, o.Separator, "=", 1)) || javaEscape.MatchString(line) {
+			return true
+		}
+	}
+	return false
+}
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
 func settings(src Source, format string, o Options) (*File, error) {
@@ -75,11 +108,15 @@ func envEntries(text string, o Options) reading {
 	if !strings.Contains(text, "\n") {
 		text = strings.ReplaceAll(text, "\r", "\n")
 	}
+	entry := envEntry
+	if strings.HasSuffix(o.Separator, " ") {
+		entry = spacedEnvEntry
+	}
 	return func(do func(Entry, error) error) (err error) {
 		for rest, line := text, 1; rest != "" && err == nil; {
 			rest = strings.TrimLeft(rest, " \t")
 			first, _, _ := strings.Cut(rest, "\n")
-			e, m, length := Entry{Line: line}, envEntry.FindStringSubmatch(rest), min(len(first)+1, len(rest))
+			e, m, length := Entry{Line: line}, entry.FindStringSubmatch(rest), min(len(first)+1, len(rest))
 			switch {
 			case strings.Trim(first, "=\r") == "" || first[0] == '#' && o.Comments != "no":
 			case m == nil || notEnvKey.MatchString(m[1]) || strings.Contains(m[1]+m[4], "\r"):

@@ -280,7 +280,15 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		c := columns{separator: seps[0], skipComments: true}
 		c.find(src, o)
 		if c.key == 0 && (c.header == 0 || o.Header != "yes" && strings.Contains(src.start(4096), "NAME=")) {
-			return settings(src, cmp.Or(namedFormat(src, o), Env), o)
+			format := cmp.Or(namedFormat(src, o), Env)
+			if format == Env && c.header == 0 && !hasSettingsSyntax(src, o) {
+				plain := o
+				plain.Format = CSV
+				if file, err := table(src, converted, plain); err == nil {
+					return file, nil
+				}
+			}
+			return settings(src, format, o)
 		}
 	}
 	var best, furthest *columns // furthest has the error that is most likely the cause
