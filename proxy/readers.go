@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"encoding/binary"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -62,10 +61,7 @@ func (s *session) holdPicture(src *source, p Picture) {
 	if p != nil {
 		src.picture.Store(&p)
 	}
-	src.session, src.application = s, s.application
-	if len(s.cancel.key) >= 4 {
-		src.backendPID = binary.BigEndian.Uint32([]byte(s.cancel.key))
-	}
+	src.session, src.application, src.backendPID = s, s.application, s.backendPID()
 	if p, ok := p.(evictable); ok {
 		src.stop = p.OnShortage(src.evict)
 	}

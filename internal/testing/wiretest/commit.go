@@ -27,12 +27,6 @@ func (t *Table) Commit(_ context.Context, writes []change.Pair, holder uint64) e
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, w := range writes {
-		if key := string(w.Key); w.Value == nil {
-			t.remove(key)
-		} else {
-			t.put(key, string(w.Value), t.latest[key].Token)
-		}
-	}
+	t.compareAndSetAll(&change.Change{Writes: writes})
 	return nil
 }
