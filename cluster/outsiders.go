@@ -53,7 +53,7 @@ func (p *peers) outsiders() (all []Outsider) {
 }
 
 // FindOutsiders returns the members of any group that respond at the addresses in cfg.Members and cfg.Join, except at
-// cfg.RaftAddress. Call it before Restore, whose new group would run beside theirs. It does not use the data directory,
+// cfg.RaftAddress. Call it before Restore, to avoid creating a second group. It does not use the data directory,
 // and fails only if the certificates cannot be loaded.
 func FindOutsiders(ctx context.Context, cfg Config) ([]Outsider, error) {
 	addresses := slices.Concat(slices.Collect(maps.Values(cfg.Members)), cfg.Join)

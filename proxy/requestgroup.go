@@ -35,11 +35,11 @@ type scan struct {
 
 	unnamed  *prepared // the unnamed statement after the steps so far
 	portal   *step     // the Bind of the unnamed portal in this request group; nil if there is none
-	executed bool      // that portal was executed
+	executed bool      // the unnamed portal was executed
 	executes int
 	replaced bool // a step has replaced or closed the unnamed statement
 	flushed  bool // the client has sent a Flush, so it may wait for responses before it sends more
-	mixed    bool // a statement does something else than set keys
+	mixed    bool // a statement does something other than set keys
 }
 
 // read scans the messages at the beginning of b.

@@ -59,8 +59,8 @@ func (c *cursor) appendSets(sets []change.Change, usual time.Duration) (_ []chan
 	return sets, limit, nil
 }
 
-// applySets applies sets up to the first one that fails, and returns the number of applied sets. If the access rules
-// have got a new role meanwhile, it queries the permissions again.
+// applySets applies sets up to the first failure, and returns the number of applied sets. If the access rules
+// have gained a role meanwhile, it queries the permissions again.
 func (fp *fastPath) applySets(sets []change.Change, limit time.Duration) (applied int, err error) {
 	for applied < len(sets) {
 		rest := sets[applied:]

@@ -9,7 +9,7 @@ import (
 
 // DEALLOCATE, CLOSE and ROLLBACK TO destroy statements and portals, but their command tags do not name them, and
 // functions can run the first two without any tag. So from time to time a sweep asks the server which names it still
-// has. Sweeps become rarer as the names become more, so their cost for each name is constant.
+// has. Sweeps become rarer as the number of names grows, so their cost for each name is constant.
 
 // sweepFloor is the memory in bytes that named statements and portals may use without a sweep.
 const sweepFloor = 64 << 10

@@ -55,7 +55,7 @@ func blankLength(text []byte) int {
 }
 
 // CommitsAfterRollback reports whether a query string has a statement that begins with ROLLBACK or ABORT, and a later
-// one that begins with COMMIT or END. It takes linear time, even for a query string that Parse refuses.
+// statement that begins with COMMIT or END. It takes linear time, even for a query string that Parse refuses.
 func CommitsAfterRollback(text string, standardConformingStrings bool) bool {
 	l := lexer{text: text, backslashes: !standardConformingStrings}
 	rolledBack, first := false, true

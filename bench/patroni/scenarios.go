@@ -10,7 +10,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
-// scenario is a situation in which Patroni cannot confirm a server, or confirms one that raftproxy does not know. It
+// scenario is a situation in which Patroni cannot confirm a server, or confirms a server unknown to raftproxy. It
 // ends with all services running. Its machines have no watchdog, so only raftproxy keeps clients from a wrong server.
 type scenario struct {
 	options
@@ -113,7 +113,7 @@ func isolatePrimary(t *trial) {
 	killed := time.Now()
 	t.awaitLeader(t.standby)
 	t.expectServed(t.standby, t.clientsExcept(t.primary))
-	// The old primary would acknowledge this client's commits, like those whose wait for the standby is cancelled.
+	// The old primary would acknowledge this client's commits, as it does after a cancelled wait for the standby.
 	t.addClient(t.primary, "&synchronous_commit=local")
 	t.observe(time.Until(killed.Add(longExposure)))
 	t.expectClosed(t.primary, killed.Add(closeLimit))

@@ -66,7 +66,7 @@ func (t *trial) runWithInput(m *machine, input string, command ...string) {
 	})
 }
 
-// program returns the path of one of PostgreSQL's programs.
+// program returns the path of a PostgreSQL program.
 func (t *trial) program(name string) string {
 	path, err := pgtest.Program(name)
 	if t.failed == nil {
@@ -121,7 +121,7 @@ func (t *trial) recreateCluster() {
 	t.start("patroni", t.standby, t.spare)
 }
 
-// awaitLeader waits until the Patroni of one of the machines says that it leads, and returns that machine.
+// awaitLeader waits until Patroni reports a candidate as the leader, and returns that machine.
 func (t *trial) awaitLeader(candidates ...*machine) (leader *machine) {
 	t.await(fmt.Sprintf("one of %v leads", candidates), stepLimit, func() (err error) {
 		for _, m := range candidates {

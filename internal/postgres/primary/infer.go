@@ -115,7 +115,7 @@ func (v *view) infer(now time.Time) *entry {
 	return &want
 }
 
-// consentOf returns the changes that the ballot allows. A majority suffices. Without one, nobody may object, and the
+// consentOf returns the changes that the ballot allows. A majority suffices. Otherwise no member may object, and the
 // others must have had time to answer, or be out of reach.
 func (v *view) consentOf(t tally, now time.Time) consent {
 	switch {
