@@ -187,7 +187,11 @@ func (w *world) stepNode(index int, n *worldNode) {
 	if w.patroni != nil {
 		w.followPatroni(index, n)
 	}
+	before := n.primary
 	e := n.step(w.now)
+	if n.primary != before { // Finder.decide then calls pollNow
+		n.due = [3]time.Time{}
+	}
 	switch {
 	case !n.failing.IsZero():
 		if w.now.Sub(n.failing) >= groupTimeout {
