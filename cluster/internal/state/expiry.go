@@ -13,6 +13,7 @@ type LeaseInfo struct {
 	ID        uint64
 	TTL, Left time.Duration
 	Keys      [][]byte
+	Renewal   uint64 // index of the log entry that granted the lease, or renewed it last
 }
 
 // Lease returns a lease, or nil if it does not exist.
@@ -31,7 +32,7 @@ func (f *Machine) lease(space command.Space, id uint64, withKeys bool) *LeaseInf
 	if l == nil {
 		return nil
 	}
-	one := &LeaseInfo{ID: id, TTL: time.Duration(l.ttl) * time.Millisecond, Left: time.Until(l.ends)}
+	one := &LeaseInfo{ID: id, TTL: time.Duration(l.ttl) * time.Millisecond, Left: time.Until(l.ends), Renewal: l.renewal}
 	if withKeys {
 		for key := range l.keys {
 			one.Keys = append(one.Keys, []byte(key))

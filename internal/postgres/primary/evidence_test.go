@@ -72,7 +72,8 @@ func TestKeysConfirm(t *testing.T) {
 	} {
 		v, now := managedView(), start.Add(time.Minute)
 		values := map[string][]byte{"leader": []byte("b"), "initialize": []byte("s"), "members/b": []byte(strings.Replace(member, c.old, c.new, 1))}
-		v.keys = parseKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30*time.Second - c.renewed}, "main", now)
+		v.receiveKeys(Keys{}, "main", now.Add(-c.renewed))
+		v.receiveKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30*time.Second - c.renewed, Renewal: 1}, "main", now)
 		for i, s := range serversOf(c.servers, now) {
 			s.Since, s.Position = now.Add(-time.Second), 100
 			v.observe(i, s)
@@ -80,6 +81,36 @@ func TestKeysConfirm(t *testing.T) {
 		v.step(now)
 		if v.primary != c.want || (v.confirmed.Server == "b") != (c.want == 1) {
 			t.Errorf("%s: the primary is %d, and %+v is confirmed; want %d", c.name, v.primary, v.confirmed, c.want)
+		}
+	}
+}
+
+// TestExtendedLease starts a backup of a that matches the member key of its dead Patroni. An election then extends the
+// lease, which must not confirm the backup. Only a renewal by Patroni does.
+func TestExtendedLease(t *testing.T) {
+	const member = `{"conn_url":"postgres://a","api_url":"url","state":"running","role":"primary","timeline":1}`
+	values := map[string][]byte{"leader": []byte("a"), "initialize": []byte("s"), "members/a": []byte(member)}
+	v, restored := managedView(), start.Add(time.Minute)
+	for _, read := range []struct {
+		name, scope string
+		after       time.Duration // since the restore
+		renewal     uint64
+		want        string
+	}{
+		{"the last read before the outage", "main", -30 * time.Second, 1, ""},
+		{"a renewal that may precede the restore", "main", time.Second, 2, ""},
+		{"the extended lease", "main", 2 * time.Second, 2, ""},
+		{"the lease of another scope", "other", 3 * time.Second, 9, ""},
+		{"the first read after that", "main", 4 * time.Second, 2, ""},
+		{"Patroni runs again", "main", 5 * time.Second, 3, "a"},
+	} {
+		now := restored.Add(read.after)
+		v.receiveKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second, Renewal: read.renewal}, read.scope, now)
+		v.servers = serversOf("1* s s", now)
+		v.servers[0].Since = restored
+		v.step(now)
+		if v.served() != read.want {
+			t.Errorf("%s: the primary is %q, want %q", read.name, v.served(), read.want)
 		}
 	}
 }

@@ -36,7 +36,6 @@ type world struct {
 type worldServer struct {
 	up, frozen, writable bool
 	readOnly             bool
-	restored             bool    // it was started from a backup, which Patroni has not taken over
 	failure              Failure // Busy or Refuses if raftproxy cannot log in
 	timeline             uint32
 	position             uint64

@@ -105,7 +105,7 @@ func (w *world) happenUnderPatroni() {
 		w.resume(i)
 	case 11: // a backup is restored, with or without a recovery
 		a.stopped, a.leads = true, false
-		*s = worldServer{up: true, writable: true, restored: true, timeline: s.timeline + w.rnd.Uint32N(2), started: w.start()}
+		*s = worldServer{up: true, writable: true, timeline: s.timeline + w.rnd.Uint32N(2), started: w.start()}
 		w.detach(i)
 		w.note("Patroni on %c is stopped, and a backup is started on timeline %d", 'a'+i, s.timeline)
 	case 12:

@@ -19,6 +19,7 @@ type worldPatroni struct {
 
 	holder    int       // of the leader key, or -1
 	renewed   time.Time // when its lease last began anew
+	renewal   uint64    // number of renewals by Patroni
 	paused    bool
 	candidate int  // of a requested failover, or -1
 	available bool // the store had a majority at the last step
@@ -60,12 +61,7 @@ func (w *world) stepPatroni() {
 	p := w.patroni
 	available := !p.ownStore || w.quorum(w.nodes[0]) || w.quorum(w.nodes[1])
 	if available && !p.available {
-		// An election extends all leases. The keys then vouch for their holder even after a restart by hand, but not
-		// after a restore.
-		p.renewed = w.now
-		if i := p.holder; i >= 0 && w.servers[i].timeline == p.agents[i].member.timeline && !w.servers[i].restored {
-			p.vouched[w.servers[i].run()] = true
-		}
+		p.renewed = w.now // an election extends all leases, but vouches for no server
 	}
 	p.available = available
 	if available && w.now.Sub(p.renewed) >= modelTTL {
@@ -79,7 +75,7 @@ func (w *world) stepPatroni() {
 		}
 		if w.answers200(i) {
 			p.vouched[s.run()] = true
-			s.position, s.restored = s.position+1, false
+			s.position++
 		}
 	}
 }
@@ -115,7 +111,7 @@ func (w *world) cycle(i int) {
 	a.leads = p.holder == i
 	switch {
 	case a.leads:
-		p.renewed = w.now
+		p.renewed, p.renewal = w.now, p.renewal+1
 		if !s.writable {
 			w.promote(i)
 		}
@@ -184,7 +180,7 @@ func (w *world) followPatroni(index int, n *worldNode) {
 	}
 	n.keysDue = w.now.Add(pollInterval)
 	if n.managed() {
-		n.keys = parseKeys(w.keys(), n.scope(), w.now)
+		n.receiveKeys(w.keys(), n.scope(), w.now)
 	}
 	if n.confirmed.Scope != "" && n.confirmed != n.stored && n.storedRevision == w.revision {
 		w.confirmed, w.revision, w.changed = n.confirmed, w.revision+1, w.now
@@ -205,6 +201,7 @@ func (w *world) keys() Keys {
 	if p.holder >= 0 {
 		name, m := string(rune('a'+p.holder)), p.agents[p.holder].member
 		all.TTL, all.Left, all.Values["leader"] = modelTTL, modelTTL-w.now.Sub(p.renewed), []byte(name)
+		all.Renewal = p.renewal
 		all.Values["members/"+name] = fmt.Appendf(nil,
 			`{"conn_url":"postgres://%s","api_url":"url","role":"primary","state":"running","timeline":%d,"xlog_location":%d}`, name, m.timeline, m.position)
 	}

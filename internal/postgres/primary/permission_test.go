@@ -12,7 +12,9 @@ import (
 func keysNaming(address, timeline string, at time.Time) keys {
 	member := `{"conn_url":"postgres://` + address + `","api_url":"url","state":"running","role":"primary","timeline":` + timeline + `}`
 	values := map[string][]byte{"leader": []byte(address), "initialize": []byte("s"), "members/" + address: []byte(member)}
-	return parseKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second}, "main", at)
+	k := parseKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second}, "main", at)
+	k.alive = at
+	return k
 }
 
 // TestPermission checks the evidence for a, which Patroni has confirmed a minute ago, and whose Patroni is silent now.
