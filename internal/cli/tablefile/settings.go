@@ -38,9 +38,11 @@ var settingsSyntax = regexp.MustCompile(strings.Join([]string{
 	`^(?:export|declare|typeset|readonly|local|set|SET)\s+[^\s=]`, // a shell command
 	`^[#;]|\s#`,              // a comment
 	`^[^=]*='(?:.*'|[^']*)$`, // single quotes
-	`^[^=]*=".*\\[nrt"\\$]`,  // an escape
 	`^[\s\p{Zs}]|[\s\p{Zs}]=|=[\s\p{Zs}]|[\s\p{Zs}]$`, // a space around the key or the value
 }, "|"))
+
+// quotedEscape matches an escape in a value in double quotes, which may have several lines.
+var quotedEscape = regexp.MustCompile(`(?m)^[^=\n]*= ?"(?:[^"]|"")*\\[nrt"\\$]`)
 
 // hasSettingsSyntax reports whether a file with the separator = would be misread as plain columns.
 func hasSettingsSyntax(src Source, o Options) bool {
@@ -52,11 +54,11 @@ func hasSettingsSyntax(src Source, o Options) bool {
 		if o.Comments == "no" {
 			line = strings.TrimLeft(line, "#")
 		}
-		if settingsSyntax.MatchString(strings.Replace(line, o.Separator, "=", 1)) || javaEscape.MatchString(line) {
+		if settingsSyntax.MatchString(strings.Replace(line, o.Separator, "=", 1)) {
 			return true
 		}
 	}
-	return false
+	return quotedEscape.Match(text) || javaEscape.Match(text)
 }
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
@@ -119,7 +121,7 @@ func envEntries(text string, o Options) reading {
 			e, m, length := Entry{Line: line}, entry.FindStringSubmatch(rest), min(len(first)+1, len(rest))
 			switch {
 			case strings.Trim(first, "=\r") == "" || first[0] == '#' && o.Comments != "no":
-			case m == nil || notEnvKey.MatchString(m[1]) || strings.Contains(m[1]+m[4], "\r"):
+			case m == nil || notEnvKey.MatchString(strings.TrimSpace(m[1])) || strings.Contains(m[1]+m[4], "\r"):
 				err = do(e, errors.New("expected KEY=VALUE: correct the line and its quotes, begin it with # if it is a comment, or use --format csv for plain columns"))
 			case o.Format == "" && o.Separator != "" && javaEscape.MatchString(m[1]+"="+m[4]):
 				err = do(e, errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`))

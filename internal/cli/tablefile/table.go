@@ -280,15 +280,15 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		c := columns{separator: seps[0], skipComments: true}
 		c.find(src, o)
 		if c.key == 0 && (c.header == 0 || o.Header != "yes" && strings.Contains(src.start(4096), "NAME=")) {
-			format := cmp.Or(namedFormat(src, o), Env)
-			if format == Env && c.header == 0 && !hasSettingsSyntax(src, o) {
+			named := namedFormat(src, o)
+			if named == "" && c.header == 0 && !hasSettingsSyntax(src, o) {
 				plain := o
 				plain.Format = CSV
 				if file, err := table(src, converted, plain); err == nil {
 					return file, nil
 				}
 			}
-			return settings(src, format, o)
+			return settings(src, cmp.Or(named, Env), o)
 		}
 	}
 	var best, furthest *columns // furthest has the error that is most likely the cause
