@@ -1,8 +1,12 @@
 package cluster
 
 import (
+	"errors"
+	"fmt"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
 // TestOutageIsNoRenewal checks that an outage extends a lease, but that only a client changes its Renewal.
@@ -38,4 +42,42 @@ func TestOutageIsNoRenewal(t *testing.T) {
 			t.Errorf("after a renewal, the lease is still %+v", l)
 		}
 	})
+}
+
+// TestRenewalsOutliveLeader stops the leader right after a renewal, which may be only in its memory. The lease must
+// last for its full duration from that renewal, and at most unloggedRenewals longer.
+func TestRenewalsOutliveLeader(t *testing.T) {
+	t.Parallel()
+	const id, ttl, interval = 7, 10 * time.Second, unloggedRenewals / 8
+	for _, renewals := range []int{7, 15, 23} { // the last one precedes a renewal that is due for the log
+		t.Run(fmt.Sprint(renewals), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				g := startGroup(t, 3, nil)
+				time.Sleep(2 * time.Second) // all links are up
+				leader := g.leader()
+				kv := g.nodes[leader%3+1].KV()
+				if _, _, err := kv.Grant(patient(t), id, ttl); err != nil {
+					t.Fatal(err)
+				}
+				var last time.Time
+				for range renewals {
+					time.Sleep(interval)
+					last = time.Now()
+					if got, err := kv.Renew(patient(t), id); got != ttl || err != nil {
+						t.Fatalf("renewed for %v: %v", got, err)
+					}
+				}
+				g.stop(leader)
+				poll(t, "the lease ends", func() error {
+					if kv.fsm.LeaseWithoutKeys(command.SpaceBytes, id) != nil {
+						return errors.New("it exists")
+					}
+					return nil
+				})
+				if lasted := time.Since(last); lasted < ttl || lasted > ttl+unloggedRenewals+2*expiryInterval {
+					t.Errorf("a lease of %v has ended %v after its last renewal", ttl, lasted)
+				}
+			})
+		})
+	}
 }

@@ -331,13 +331,13 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 			s.times.add(entries[len(entries)-1], began)
 		}
 	}
+	if hook := s.cfg.Test.Sync; changed && hook != nil {
+		hook()
+	}
 	if err := s.Log.SaveRaftState(updates, worker); err != nil {
 		return err
 	}
 	if changed {
-		if hook := s.cfg.Test.Sync; hook != nil {
-			hook()
-		}
 		took := time.Since(began)
 		s.latency.record(took)
 		s.cfg.Synced(took)

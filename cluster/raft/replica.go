@@ -60,7 +60,7 @@ type TestHooks struct {
 	Files   func(vfs.FS) vfs.FS        // replaces the file system of the snapshots
 	Receive func(*pb.Message) bool     // reports whether a message from another member is delivered
 	Host    func(*dragonboat.NodeHost) // called with the library's host after Start
-	Sync    func()                     // called after each sync of the log, as a part of it
+	Sync    func()                     // called as a part of each synced write to the log, before the file changes
 }
 
 // Directory stores facts about the log in the member's data directory.

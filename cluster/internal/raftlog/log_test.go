@@ -62,6 +62,7 @@ func TestSyncs(t *testing.T) {
 	save("a commit index", 0, pb.State{Term: 1, Vote: 1, Commit: 1})
 	save("entries alone", 1, pb.State{}, pb.Entry{Index: 2, Term: 1}, pb.Entry{Index: 3, Term: 1})
 	save("a term", 1, pb.State{Term: 2, Commit: 1})
+	save("a vote in a known term", 1, pb.State{Term: 2, Vote: 3, Commit: 1})
 	save("entries and a state", 1, pb.State{Term: 2, Vote: 3, Commit: 1}, pb.Entry{Index: 4, Term: 2})
 	save("a commit index", 0, pb.State{Term: 2, Vote: 3, Commit: 4})
 	d.cutPower()

@@ -118,6 +118,32 @@ func checkBackup(t *testing.T, m *machine) {
 	}
 }
 
+// TestSnapshotIgnoresLaterCommands applies random commands between the preparation of a snapshot and its saving.
+func TestSnapshotIgnoresLaterCommands(t *testing.T) {
+	m, before, loaded := newMachine(t, 1, 1), newMachine(t, 1, 1), newMachine(t, 1, 1)
+	log := &randomLog{Rand: rand.New(rand.NewPCG(testSeed(t), 0)), of: m}
+	for range 40 {
+		prepared := m.PrepareSnapshot()
+		var later []raft.Entry
+		for range 20 {
+			m.index++
+			later = append(later, raft.Entry{Index: m.index, Cmd: log.next()})
+			m.Apply(later[len(later)-1:])
+		}
+		var saved bytes.Buffer
+		if err := m.SaveSnapshot(prepared, &saved, nil); err != nil {
+			t.Fatal(err)
+		}
+		if err := loaded.restore(&saved, nil); err != nil {
+			t.Fatalf("entry %d: %v", m.index, err)
+		}
+		if diff := diffMachines(before, loaded, true); diff != "" {
+			t.Fatalf("entry %d: %s", m.index, diff)
+		}
+		before.Apply(later)
+	}
+}
+
 // randomLog returns random commands that members could propose, given the state of a machine.
 type randomLog struct {
 	*rand.Rand
