@@ -46,6 +46,7 @@ type End struct {
 	unread          bool // the socket may have data to read
 	woken           bool // Feed must be called without data
 	peerClosed      bool // the peer has closed its direction: read until the end
+	urgent          bool // the peer has sent urgent data, at which the next read may stop
 	isShutdown      bool // both directions were shut down
 	blocked         bool // a writer is waiting for buffer space
 	watchesWritable bool // epoll also reports when there is buffer space
@@ -97,6 +98,9 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 		e.unread = true
 		e.peerClosed = e.peerClosed || what&eventClosed != 0
 	}
+	if what&unix.EPOLLPRI != 0 {
+		e.urgent = true
+	}
 	if e.feeding {
 		return p.release()
 	}
@@ -112,6 +116,12 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 			var errno syscall.Errno
 			if n, errno = e.receive(buf); n <= 0 {
 				n, err = 0, e.noData(errno)
+			}
+			if e.urgent {
+				// Linux skips the urgent byte, but first ends a read before it. If a signal is pending, that read even
+				// returns EAGAIN. So let epoll report the remaining data.
+				e.urgent = false
+				_ = e.updateEvents()
 			}
 			switch {
 			case e.filter != nil && (err == nil || err == io.EOF):

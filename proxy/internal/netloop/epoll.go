@@ -13,7 +13,7 @@ import (
 
 // readable has the events that a loop always waits for. It waits for buffer space only when a writer needs some,
 // because a unix socket would report it after every read by the peer.
-const readable = unix.EPOLLIN | unix.EPOLLRDHUP | unix.EPOLLET
+const readable = unix.EPOLLIN | unix.EPOLLPRI | unix.EPOLLRDHUP | unix.EPOLLET
 
 // longWaitMs is longWait in milliseconds, the unit of epoll_wait.
 const longWaitMs = int(longWait / time.Millisecond)
