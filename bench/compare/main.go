@@ -50,6 +50,7 @@ var suites = []suite{
 	{"result", "Bulk: rows out", (*bench).results},
 	{"local", "A get from the table beside a look-up by primary key", (*bench).local},
 	{"rewrite", "A call in a condition beside the constant", (*bench).rewrite},
+	{"lock", "One lock beside an advisory lock", (*bench).lock},
 	{"idle", "Idle sessions", (*bench).idle},
 }
 

@@ -109,6 +109,39 @@ func (b *bench) rewrite() error {
 	})
 }
 
+// lock measures transactions that only acquire one lock, for which all clients compete. It compares each raftproxy with
+// an advisory lock in PostgreSQL.
+func (b *bench) lock() error {
+	var all []candidate
+	var headings []string
+	for i, c := range b.all {
+		call := fmt.Sprintf("raftable_lock('%d', 60000)", i) // a suspended candidate may hold its own lock
+		switch {
+		case c.name == postgresName:
+			call = "pg_advisory_xact_lock(1)"
+		case c.name == raftproxyName:
+			headings = append(headings, "throughput, advisory lock = 1")
+		case c.other:
+			headings = append(headings, c.name+": throughput")
+		default:
+			continue
+		}
+		file := filepath.Join(b.dir, fmt.Sprintf("lock-%d.sql", i))
+		if err := os.WriteFile(file, []byte("BEGIN;\nSELECT "+call+";\nCOMMIT;\n"), 0o644); err != nil {
+			return err
+		}
+		c.scripts = func(string) []string { return []string{file} }
+		all = append(all, c)
+	}
+	b.say("`BEGIN`, `SELECT raftable_lock(…)` and `COMMIT` through raftproxy, and the same with `pg_advisory_xact_lock` without a proxy:\n\n")
+	return b.table(all, "simple", "1,8", headings, func(_ string, r []result) (bars []bar) {
+		for _, ours := range r[1:] {
+			bars = append(bars, atLeast(0, ours.tps, r[0].tps))
+		}
+		return bars
+	})
+}
+
 // texts is the number of different query strings, each with another key. They represent the query strings of
 // an application.
 const texts = 10
