@@ -30,3 +30,29 @@ func TestPlace(t *testing.T) {
 		t.Errorf("%d channels are left", left)
 	}
 }
+
+// spy calls a function in the middle of a batch, when a transaction of this process on SpaceBytes is applied.
+type spy struct {
+	Calls
+	look func()
+}
+
+func (s spy) Found(uint64, [][]*KeyValue) { s.look() }
+
+// TestWritesVisibleBeforeRelease applies a holder's write and its release in one batch. The next holder does not wait
+// for the end of the batch, and must find the write.
+func TestWritesVisibleBeforeRelease(t *testing.T) {
+	m := newMachine(t, 1, 1)
+	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+	change := func(seq uint64, op command.Opcode, space command.Space) command.Command {
+		return command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Space: space,
+			Txn: command.Txn{Then: []command.Operation{{Op: op, Space: space, Key: []byte("a")}}}}
+	}
+	m.feed(change(1, command.OpSet, command.SpaceLocks))
+	written, visible := m.index+1, uint64(0)
+	m.calls = spy{m.calls, func() { visible = m.w.Applied() }}
+	m.feed(change(2, command.OpSet, command.SpaceTable), change(3, command.OpDelete, command.SpaceLocks), change(4, command.OpSet, command.SpaceBytes))
+	if visible < written {
+		t.Errorf("after the release, readers see entry %d, but the write is entry %d", visible, written)
+	}
+}

@@ -237,6 +237,9 @@ func (f *Machine) apply(e *raft.Entry) error {
 		if f.level.Load() < command.LevelTransaction {
 			c.Time = 0 // the snapshots of earlier versions have no field for the time of a change
 		}
+		if c.Space == command.SpaceLocks {
+			f.w.Commit(e.Index - 1) // the next holder wakes before the batch ends, and must see the previous holder's writes
+		}
 		out, err := f.transact(e.Index, c)
 		if err != nil {
 			return err
