@@ -9,8 +9,9 @@ import (
 // heldKey describes the key of a held lock, which was created at revision made. When that key is deleted, lost
 // is set and the heldKey is removed.
 type heldKey struct {
-	made uint64
-	lost *atomic.Bool
+	made   uint64
+	lost   *atomic.Bool
+	passed bool // see Pass
 }
 
 // Hold reports whether all of the given lock keys exist and were created at revision made. If so, lost is set
@@ -25,7 +26,7 @@ func (f *Machine) Hold(keys []string, made uint64, lost *atomic.Bool) bool {
 		}
 	}
 	for _, key := range keys {
-		s.held[key] = heldKey{made, lost}
+		s.held[key] = heldKey{made: made, lost: lost}
 	}
 	return true
 }
@@ -36,6 +37,27 @@ func (f *Machine) Release(key string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.held, key)
+}
+
+// Pass makes LocalPlace ignore a held key that is about to be deleted, and wakes the waiter behind it. It does not
+// change the replicated state.
+func (f *Machine) Pass(key string) {
+	s := f.spaces
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if h, held := s.held[key]; held {
+		h.passed = true
+		s.held[key] = h
+		s.wakeWaiters(key)
+	}
+}
+
+// wakeWaiters closes the channel that awaitGone has returned for a lock key. The caller must hold mu.
+func (s *spaces) wakeWaiters(key string) {
+	if gone := s.gone[key]; gone != nil {
+		close(gone)
+		delete(s.gone, key)
+	}
 }
 
 // notifyIfGone notifies the holder of a lock key if that key was deleted. The caller must hold mu.
@@ -61,7 +83,15 @@ func (s *spaces) awaitGone(key []byte) <-chan struct{} {
 // made, or 0 if it does not exist. The channel ahead is closed when the key before it is deleted, and the channel own
 // when key is deleted.
 func (f *Machine) Place(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
-	s := f.spaces
+	return f.spaces.place(key, from, end, false)
+}
+
+// LocalPlace is like Place, but treats the other keys for which Pass was called as deleted.
+func (f *Machine) LocalPlace(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
+	return f.spaces.place(key, from, end, true)
+}
+
+func (s *spaces) place(key, from, end []byte, local bool) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r := s.keys[command.SpaceLocks].get(key); r != nil {
@@ -69,6 +99,9 @@ func (f *Machine) Place(key, from, end []byte) (first KeyValue, made uint64, ahe
 	}
 	var before KeyValue
 	for r := range s.keys[command.SpaceLocks].between(from, end) {
+		if local && r.made < made && s.held[string(r.key)].passed {
+			continue
+		}
 		if first.made == 0 || r.made < first.made {
 			first = *r
 		}

@@ -164,10 +164,7 @@ func (s *spaces) delete(index uint64, o *command.Operation) {
 		case command.SpaceBytes:
 			s.history.add(Event{KV: &KeyValue{key: r.key, revision: k.revision}, Prev: r})
 		case command.SpaceLocks:
-			if gone := s.gone[string(r.key)]; gone != nil {
-				close(gone)
-				delete(s.gone, string(r.key))
-			}
+			s.wakeWaiters(string(r.key))
 			s.notifyIfGone(string(r.key))
 		}
 	}

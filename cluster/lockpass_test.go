@@ -1,0 +1,215 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/holder"
+)
+
+// passTest is a group in which holder 1 has the lock "a" through n, a follower.
+type passTest struct {
+	*testing.T
+	world     *simulation
+	n, leader *Node
+	token     uint64
+}
+
+// passDelay is the time that a message takes in a passTest.
+const passDelay = 10 * time.Millisecond
+
+func simulatePass(t *testing.T, test func(*passTest)) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		p := &passTest{T: t, world: s, leader: g.nodes[g.leader()], n: g.nodes[g.leader()%3+1]}
+		s.Shape(passDelay, 1<<30)
+		p.token = <-p.wait(p.n, 1)
+		test(p)
+	})
+}
+
+// wait puts a holder in the queue through a node. The channel receives its token.
+func (p *passTest) wait(n *Node, id uint64) <-chan uint64 {
+	turn := make(chan uint64, 1)
+	go func() {
+		token, _ := lockOne(p.Context(), n, id, "a", fmt.Sprint("client ", id), true, func() {})
+		turn <- token
+	}()
+	p.awaitQueued(id)
+	return turn
+}
+
+func (p *passTest) awaitQueued(id uint64) {
+	poll(p.T, "the holder is in the queue", func() error {
+		if _, made, _, _ := p.n.nodeLocks.first("a", id); made == 0 {
+			return errors.New("it is not")
+		}
+		return nil
+	})
+	time.Sleep(10 * passDelay)
+}
+
+// deafen keeps all messages from n, so that it applies nothing.
+func (p *passTest) deafen() {
+	p.world.Cut(func(_, to string) bool { return to == fmt.Sprint(p.n.cfg.Number) })
+}
+
+// wantWaiting checks that no holder acquires the lock for a while.
+func (p *passTest) wantWaiting(turns ...<-chan uint64) {
+	p.Helper()
+	time.Sleep(20 * passDelay)
+	for i, turn := range turns {
+		if len(turn) > 0 {
+			p.Fatalf("waiter %d has stopped waiting, with token %d", i, <-turn)
+		}
+	}
+}
+
+// wantTurn waits until a holder has the lock, with a higher token than the last.
+func (p *passTest) wantTurn(turn <-chan uint64) {
+	p.Helper()
+	token := <-turn
+	if token <= p.token {
+		p.Fatalf("token %d after %d", token, p.token)
+	}
+	p.token = token
+}
+
+// TestPassLock checks that waiters on the holder's node acquire the lock without delay, but only in their turn.
+func TestPassLock(t *testing.T) {
+	simulatePass(t, func(p *passTest) {
+		second, third, remote, last := p.wait(p.n, 2), p.wait(p.n, 3), p.wait(p.leader, 4), p.wait(p.n, 5)
+		if err := p.n.Set(holder.With(patient(p.T), 1), []byte("k"), []byte("1")); err != nil {
+			p.Fatal(err)
+		}
+		began := time.Now()
+		p.n.Unlock(1)
+		p.wantTurn(second)
+		p.n.Unlock(2)
+		p.wantTurn(third)
+		if took := time.Since(began); took > 0 {
+			p.Errorf("passing the lock twice took %v", took)
+		}
+		wantCode(p.T, p.n.Set(holder.With(patient(p.T), 1), []byte("k"), []byte("late")), CodeUnavailable)
+		p.wantWaiting(remote, last)
+		p.n.Unlock(3)
+		p.wantTurn(remote)
+		p.wantWaiting(last)
+		p.leader.Unlock(4)
+		p.wantTurn(last)
+	})
+}
+
+// TestPassAfterWrites releases a lock while its holder's write is applied by the group, but not by the holder's node.
+// The next holder must see that write.
+func TestPassAfterWrites(t *testing.T) {
+	set := func(p *passTest, ctx context.Context) error {
+		return p.n.Set(holder.With(ctx, 1), []byte("b"), []byte("2"))
+	}
+	for name, write := range map[string]func(*passTest){
+		"in progress": func(p *passTest) {
+			go func() { _ = set(p, p.Context()) }()
+			time.Sleep(passDelay)
+			p.n.Unlock(1)
+		},
+		"unknown outcome": func(p *passTest) {
+			wantCode(p.T, set(p, within(p.T, passDelay)), CodeOutcomeUnknown)
+			p.n.Unlock(1)
+		},
+		"overdue at commit": func(p *passTest) {
+			wantCode(p.T, p.n.Commit(within(p.T, passDelay), twoWrites, 1), "01000")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulatePass(t, func(p *passTest) {
+				second := p.wait(p.n, 2)
+				p.deafen()
+				write(p)
+				p.wantWaiting(second)
+				wantValue(p.T, p.leader, "b", "2")
+				p.world.Cut(nil)
+				p.wantTurn(second)
+				wantValue(p.T, p.n, "b", "2")
+			})
+		})
+	}
+}
+
+// TestNoPassToLeasedLock checks that a caller of LeaseLock waits for the group, since it may ask another node next.
+func TestNoPassToLeasedLock(t *testing.T) {
+	simulatePass(t, func(p *passTest) {
+		turn := make(chan uint64, 1)
+		go func() {
+			token, _ := p.n.LeaseLock(p.Context(), "a", "web", time.Minute, time.Minute, 0)
+			turn <- token
+		}()
+		id, _, _ := leasedPlace("a", "web")
+		p.awaitQueued(id)
+		p.deafen()
+		p.n.Unlock(1)
+		p.wantWaiting(turn)
+		p.world.Cut(nil)
+		p.wantTurn(turn)
+	})
+}
+
+// TestLockDuringRelease requests a lock without waiting, while its release is on the way. The request must succeed, and
+// take no longer than a request for a free lock.
+func TestLockDuringRelease(t *testing.T) {
+	simulatePass(t, func(p *passTest) {
+		lock := func(id uint64, name string) time.Duration {
+			began := time.Now()
+			if _, err := lockOne(patient(p.T), p.n, id, name, "a client", false, func() {}); err != nil {
+				p.Fatalf("holder %d: %s", id, describe(err))
+			}
+			return time.Since(began)
+		}
+		free := lock(100, "free")
+		for id := uint64(1); id < 10; id++ {
+			p.n.Unlock(id)
+			if took := lock(id+1, "a"); took > free*3/2 {
+				p.Errorf("the request took %v, and %v for a free lock", took, free)
+			}
+		}
+
+		// The lock is not passed after a write with an unknown outcome, and its release is delayed.
+		wantCode(p.T, p.n.Set(holder.With(within(p.T, passDelay), 10), []byte("k"), []byte("1")), CodeOutcomeUnknown)
+		p.world.isolate(p.n.cfg.Number)
+		time.Sleep(2 * p.n.proposer.leaderlessAfter() / 3)
+		p.n.Unlock(10)
+		p.world.Cut(nil)
+		lock(11, "a")
+	})
+}
+
+// TestContendedLockRate checks that eight clients of one node acquire a lock several times per commit.
+func TestContendedLockRate(t *testing.T) {
+	simulatePass(t, func(p *passTest) {
+		const clients, turns = 8, 10
+		p.n.Unlock(1)
+		began := time.Now()
+		mustSet(p.T, p.n, "k", "1")
+		commit := time.Since(began)
+		var wg sync.WaitGroup
+		for client := range uint64(clients) {
+			wg.Go(func() {
+				for turn := range uint64(turns) {
+					id := 100 + turn*clients + client
+					if _, err := lockOne(p.Context(), p.n, id, "a", "a client", true, func() {}); err != nil {
+						p.Error(describe(err))
+					}
+					p.n.Unlock(id)
+				}
+			})
+		}
+		wg.Wait()
+		if took := time.Since(began); took > clients*turns*commit/4 {
+			p.Errorf("%d turns took %v, and a commit %v", clients*turns, took, commit)
+		}
+	})
+}
