@@ -199,6 +199,7 @@ func (n *network) Chunk(from uint64, payload []byte) error {
 		if !n.chunks(c) {
 			return errors.New("the Raft library rejected the snapshot")
 		}
+		n.r.noteChunk(&c)
 		return nil
 	})
 }

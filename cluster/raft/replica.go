@@ -87,6 +87,7 @@ type Replica struct {
 	asking    asking
 	followers followers
 	events    events
+	incoming  atomic.Pointer[IncomingSnapshot]
 
 	// mu is read-locked during each call of host, since the library does not allow calls while it closes.
 	mu    sync.RWMutex

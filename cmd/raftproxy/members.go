@@ -77,6 +77,12 @@ func describeMember(m cluster.MemberStatus, st node.Status) string {
 	if m.Leads {
 		words = append(words, "leads")
 	}
+	if c := m.CatchingUp; c != nil {
+		words = append(words, fmt.Sprintf("catching up: %d entries behind", c.Entries))
+		if c.SnapshotBytes > 0 {
+			words = append(words, fmt.Sprintf("%d of %d KiB of a snapshot received", c.ReceivedBytes>>10, c.SnapshotBytes>>10))
+		}
+	}
 	if slices.Contains(st.Differs, m.Number) {
 		words = append(words, "ITS TABLE DIFFERS")
 	}

@@ -38,6 +38,10 @@ func Problems(s *Status, down error) []string {
 	if !s.Ready {
 		all = append(all, tableProblem(s))
 	}
+	if s.CommitsStalled {
+		add("The group commits nothing, although member %d is the leader: writes time out. Check the disks of the voters, and the network between them and the leader, also with large packets. "+
+			"If the fault is at the leader, stop that node, so that the others elect a new leader.", s.Leader)
+	}
 	if problem := etcdProblem(s); problem != "" {
 		all = append(all, problem)
 	}
@@ -62,7 +66,11 @@ func Problems(s *Status, down error) []string {
 			"Then empty their data directories, which discards that group's writes, start them, and follow their status.", strings.Join(outsiders, ", "))
 	}
 	for _, m := range s.Members {
-		if !outside[m.Number] && !m.Reachable && !m.Expected && !strings.Contains(s.ReadyReason, m.Address) { // otherwise the first problem already names the member and the remedy
+		switch {
+		case outside[m.Number] || m.Reachable || m.Expected:
+		case m.Learner:
+			add("Learner %d at %s is not reachable from this node. Writes do not depend on it. Start it, or repair the network. If it is permanently lost, run raftproxy members remove %[1]d.", m.Number, m.Address)
+		case !strings.Contains(s.ReadyReason, m.Address): // otherwise the first problem already names the member and the remedy
 			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check its own status. The table accepts writes only while more than half of the members are up.", m.Number, m.Address)
 		}
 	}
@@ -211,7 +219,7 @@ func upstreamProblem(s *Status, err error) string {
 	}
 	text := fmt.Sprintf("PostgreSQL at %s is not accepting connections from this node: %v. %s Until then, new clients of this node get the error 57P03.", s.Upstream, err, remedy)
 	switch {
-	case !s.Ready:
+	case !s.Ready || s.CommitsStalled:
 		return text
 	case s.LocalSocket == "":
 		return text + " The table still works over HTTP."

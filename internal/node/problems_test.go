@@ -25,6 +25,9 @@ func TestProblems(t *testing.T) {
 	}{
 		{"nothing", func(*Status) {}, nil},
 		{"a member is away", func(s *Status) { s.Members[1].Reachable = false }, []string{"Member 2 at b:7001 is not reachable"}},
+		{"a learner is away", func(s *Status) { s.Members[1].Reachable, s.Members[1].Learner = false, true },
+			[]string{"Writes do not depend on it. Start it, or repair the network. If it is permanently lost, run raftproxy members remove 2."}},
+		{"no commits", func(s *Status) { s.CommitsStalled = true }, []string{"commits nothing, although member 1 is the leader"}},
 		{"a majority is away", func(s *Status) {
 			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "no leader is known. Unreachable members: 2 (b:7001). Start them"
 		}, []string{"no leader is known"}},

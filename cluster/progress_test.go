@@ -1,0 +1,139 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "github.com/lni/dragonboat/v4/raftpb"
+)
+
+// wantProgress checks for a while that no member reports stalled commits, or a member that is catching up.
+func wantProgress(t *testing.T, g *group, d time.Duration, meanwhile func()) {
+	t.Helper()
+	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
+		meanwhile()
+		for _, n := range g.nodes {
+			s := n.Status()
+			if s.CommitsStalled {
+				t.Fatalf("member %d reports that nothing is committed", s.Number)
+			}
+			for _, m := range s.Members {
+				if m.CatchingUp != nil {
+					t.Fatalf("member %d reports that member %d is catching up: %+v", s.Number, m.Number, m.CatchingUp)
+				}
+			}
+		}
+	}
+}
+
+// TestCommitsStalled checks that all members report a leader that commits nothing. An idle group and a busy one are fine.
+func TestCommitsStalled(t *testing.T) {
+	t.Parallel()
+	for name, lost := range map[string]func(*pb.Message) bool{
+		"entries are lost":  func(m *pb.Message) bool { return m.Type == pb.Replicate && len(m.Entries) > 0 },
+		"requests are lost": func(m *pb.Message) bool { return m.Type == pb.Propose || m.Type == pb.ReadIndex },
+	} {
+		t.Run(name, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				var broken atomic.Bool
+				g := startGroup(t, 3, func(c *Config) {
+					// Leadership transfers are lost too, so the leader stays.
+					c.test.raft.Receive = func(m *pb.Message) bool { return !broken.Load() || !lost(m) && m.Type != pb.TimeoutNow }
+				})
+				n := g.nodes[g.leader()%3+1]
+				wantProgress(t, g, 2*stalledAfter, func() {})
+				wantProgress(t, g, 2*stalledAfter, func() { mustSet(t, n, "k", "1") })
+				broken.Store(true)
+				began := time.Now()
+				wantCode(t, n.Set(within(t, time.Second), []byte("k"), []byte("2")), CodeOutcomeUnknown)
+				poll(t, "a follower reports it", func() error {
+					if !n.Status().CommitsStalled {
+						return errors.New("it does not")
+					}
+					return nil
+				})
+				if took := time.Since(began); took > 2*stalledAfter {
+					t.Errorf("reported after %v", took)
+				}
+				broken.Store(false)
+				mustSet(t, n, "k", "3")
+				time.Sleep(3 * time.Second)
+				wantProgress(t, g, time.Second, func() {})
+			})
+		})
+	}
+}
+
+// TestCatchingUp keeps entries from one follower. All members report how many it lacks, and none blames the group.
+func TestCatchingUp(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var slow atomic.Uint64
+		g := startGroup(t, 3, func(c *Config) {
+			number := c.Number
+			c.test.raft.Receive = func(m *pb.Message) bool { return slow.Load() != number || m.Type != pb.Replicate }
+		})
+		leader := g.nodes[g.leader()]
+		time.Sleep(time.Second)
+		slow.Store(g.leader()%3 + 1)
+		const missed = 20
+		for range missed {
+			mustSet(t, leader, "k", "1")
+		}
+		time.Sleep(2 * stalledAfter)
+		for _, n := range g.nodes {
+			s := n.Status()
+			for _, m := range s.Members {
+				c := m.CatchingUp
+				if s.CommitsStalled || (c != nil) != (m.Number == slow.Load()) || c != nil && *c != (CatchingUp{Entries: missed}) {
+					t.Errorf("member %d reports member %d as %+v, and stalled commits: %v", s.Number, m.Number, c, s.CommitsStalled)
+				}
+			}
+		}
+		slow.Store(0)
+		g.agree()
+		time.Sleep(3 * time.Second)
+		wantProgress(t, g, time.Second, func() {})
+	})
+}
+
+// TestCatchingUpBySnapshot checks that all members report the part of a snapshot that a member has received.
+func TestCatchingUpBySnapshot(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 20, 2 })
+		leader, late := g.nodes[g.leader()], g.leader()%3+1
+		g.stop(late)
+		var value strings.Builder
+		for value.Len() < 500_000 {
+			fmt.Fprintf(&value, "%x", rand.Uint64())
+		}
+		for i := range 12 {
+			mustSet(t, leader, fmt.Sprint(i), value.String())
+		}
+		for range 40 {
+			mustSet(t, leader, "small", "1")
+		}
+		time.Sleep(2 * time.Second)
+		s.Shape(time.Millisecond, 500_000)
+		g.start(late)
+		for _, n := range g.nodes {
+			poll(t, "a part of the snapshot is reported", func() error {
+				c := n.Status().Members[late-1].CatchingUp
+				if c == nil || c.Entries < 52 || c.ReceivedBytes == 0 || c.ReceivedBytes >= c.SnapshotBytes {
+					return fmt.Errorf("member %d reports %+v", n.cfg.Number, c)
+				}
+				return nil
+			})
+		}
+		s.Shape(time.Millisecond, 1<<30)
+		g.awaitReady()
+		time.Sleep(3 * time.Second)
+		wantProgress(t, g, time.Second, func() {})
+	})
+}
