@@ -1,0 +1,39 @@
+package simnet
+
+import (
+	"sync"
+	"time"
+)
+
+// signal wakes the readers or the writers of a pipe. They may wake too early, and must check their conditions again.
+// The mutex of the network guards it.
+type signal struct {
+	sync.Cond
+	timer *time.Timer // nil before the first call of wakeBy
+	due   time.Time   // when the timer fires; zero if it has fired
+}
+
+// wakeBy wakes the waiting goroutines no later than t. It ignores a time that is zero.
+func (s *signal) wakeBy(t time.Time) {
+	if t.IsZero() || !s.due.IsZero() && !t.Before(s.due) {
+		return
+	}
+	s.due = t
+	if s.timer != nil {
+		s.timer.Reset(time.Until(t))
+		return
+	}
+	s.timer = time.AfterFunc(time.Until(t), func() {
+		s.L.Lock()
+		defer s.L.Unlock()
+		s.due = time.Time{}
+		s.Broadcast()
+	})
+}
+
+// wait releases the mutex until the next broadcast, or until the earlier one of two times.
+func (s *signal) wait(a, b time.Time) {
+	s.wakeBy(a)
+	s.wakeBy(b)
+	s.Wait()
+}
