@@ -42,8 +42,12 @@ func (cs *commits) CheckCommit(ctx context.Context, writes []change.Pair) error 
 	if err := cs.checkValid(writes); err != nil {
 		return err
 	}
-	if free := t.proposer.space.now(); free < freeForSets {
-		return errDiskFull(free)
+	size := 0
+	for _, w := range writes {
+		size += len(w.Key) + len(w.Value)
+	}
+	if err := t.proposer.space.checkSets(int64(size)); err != nil {
+		return err
 	}
 	if err := t.ready.fault(); err != nil {
 		return t.ready.errAtFault(err)

@@ -1,29 +1,71 @@
 package cluster
 
 import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
+	"github.com/raftproxy/raftproxy/cluster/internal/state"
+	"github.com/raftproxy/raftproxy/shm"
 )
 
-// Limits for the free disk space at the data directory, in bytes. Below freeForSets, this node refuses sets.
-// Below freeForLog, it stops writing the log and keeps the rest for a snapshot, which makes it possible to free
-// space.
+// Only a snapshot can shorten the log, so a node keeps the disk space for one: see state.Machine.SnapshotSpace. These
+// limits are the free bytes in addition to that space.
 const (
-	freeForSets = 192 << 20
-	freeForLog  = 96 << 20
+	freeForSets    = 12 << 20 // below it, this node refuses sets
+	freeForEntries = 4 << 20  // below it, entries from other members wait until a snapshot has freed the log
 )
 
-// spaceGuard monitors the free disk space.
+// headroomForTail is the headroom in bytes above which a snapshot keeps the newest entries for members that lag behind.
+// It is more than those entries can take on the disk.
+const headroomForTail = 128 << 20
+
+// freeForLog is the free disk space in bytes below which the log pauses. It is enough for the smallest log file and the
+// identity. A paused log blocks the Raft library's only step worker, which also starts snapshots and removes the log
+// behind them. So the limit must be lower than the space for any snapshot.
+const freeForLog = state.SnapshotReserve / 2
+
+var errLogPaused = errors.New("the disk that holds the raftable log is full: writes are paused until space is freed")
+
+// spaceGuard monitors the free disk space, and decides who may use it.
 type spaceGuard struct {
-	free    func() uint64 // returns the bytes that this user can write
+	free     func() uint64 // returns the bytes that this user can write
+	snapshot func() uint64 // returns the bytes that a snapshot still needs
+	oldLog   func() uint64 // returns the bytes of the log that a snapshot could free
+	closing  <-chan struct{}
+
 	last    atomic.Uint64 // result of the last check
-	closing <-chan struct{}
+	failed  atomic.Bool   // the last attempt to free the log has failed
+	removal atomic.Bool   // a snapshot is complete, and the library removes the log after its next write
+
+	mu       sync.Mutex
+	admitted uint64 // bytes of the entries from other members that may not be in the log yet
+	writing  uint64 // the part of admitted that was there when the current write began
 }
 
-func newSpaceGuard(free func() uint64, closing <-chan struct{}) *spaceGuard {
-	g := &spaceGuard{free: free, closing: closing}
+// newSpaceGuard returns the guard for the data directory.
+func (n *Node) newSpaceGuard() *spaceGuard {
+	g := &spaceGuard{
+		free:     n.cfg.test.freeSpace,
+		snapshot: n.snapshotSpace,
+		oldLog:   func() uint64 { return n.raft.OldLogBytes() },
+		closing:  n.closing,
+	}
+	if g.free == nil {
+		g.free = func() uint64 { return shm.Free(n.data.Path()) }
+	}
 	g.check()
 	return g
+}
+
+// snapshotSpace returns the bytes that are needed for a new snapshot, or for the rest of the one in progress.
+func (n *Node) snapshotSpace() uint64 {
+	all := n.fsm.SnapshotSpace()
+	return all - min(all-state.SnapshotReserve, n.raft.UnfinishedSnapshotBytes())
 }
 
 // check updates the free disk space and reports whether the log may be written.
@@ -32,16 +74,126 @@ func (g *spaceGuard) check() bool {
 	return g.now() >= freeForLog
 }
 
+// poll is like check, and must be called periodically. It forgets admitted entries, since the library may have
+// discarded them.
+func (g *spaceGuard) poll() bool {
+	g.mu.Lock()
+	g.admitted = g.writing
+	g.mu.Unlock()
+	return g.check()
+}
+
 // now returns the free disk space in bytes as of the last check.
 func (g *spaceGuard) now() uint64 { return g.last.Load() }
 
-// wait blocks until the log may be written, or until the node closes. There is enough space for a last write.
-func (g *spaceGuard) wait() {
-	for g.now() < freeForLog {
+// await returns nil when the log may be written.
+func (g *spaceGuard) await(ctx context.Context) error {
+	for !g.check() && ctx.Err() == nil {
+		sleep(ctx, watchInterval)
+	}
+	return ctx.Err()
+}
+
+// withSpace runs a step of the start when the log may be written, and again if it fails for lack of space.
+func (n *Node) withSpace(ctx context.Context, step func() error) error {
+	for {
+		if err := n.space.await(ctx); err != nil {
+			return err
+		}
+		err := step()
+		if !datadir.NoSpace(err) {
+			return err
+		}
+		n.ready.setReason(fmt.Sprintf("%v (%v)", errLogPaused, plainError(err)))
+		sleep(ctx, askGrace)
+	}
+}
+
+// fitsSnapshot reports whether there is space for a snapshot.
+func (g *spaceGuard) fitsSnapshot() bool { return g.now() >= g.snapshot() }
+
+// headroom returns the bytes that sets may still use.
+func (g *spaceGuard) headroom() uint64 {
+	free := g.now()
+	return free - min(free, g.snapshot()+freeForSets)
+}
+
+// checkSets returns an error if sets of this size in bytes would use the reserve.
+func (g *spaceGuard) checkSets(size int64) *Error {
+	if g.headroom() <= uint64(size) {
+		return errDiskFull(g.now())
+	}
+	return nil
+}
+
+// admit reports whether entries of this size from another member may enter the log now. It keeps them from using the
+// space for a snapshot while that snapshot can still help. The sender repeats refused entries.
+func (g *spaceGuard) admit(size uint64) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	short := g.now() < g.snapshot()+freeForEntries+g.admitted+size
+	if short && g.fitsSnapshot() && (g.admitted > 0 || g.oldLog() > 0 && !g.failed.Load()) {
+		return false
+	}
+	g.admitted += size
+	return true
+}
+
+// beforeWrite blocks until the log may be written, or until the node closes.
+func (g *spaceGuard) beforeWrite() {
+	g.mu.Lock()
+	g.writing = g.admitted
+	g.mu.Unlock()
+	for !g.removal.Swap(false) && g.now() < freeForLog {
 		select {
 		case <-time.After(10 * time.Millisecond):
 		case <-g.closing:
 			return
 		}
+	}
+}
+
+// plentyOfSpace is more than the log can grow between two periodic checks, in bytes.
+const plentyOfSpace = 1 << 30
+
+// afterWrite is called after each write to the log.
+func (g *spaceGuard) afterWrite() {
+	if g.headroom() < plentyOfSpace {
+		g.check()
+	}
+	g.mu.Lock()
+	g.admitted, g.writing = g.admitted-g.writing, 0
+	g.mu.Unlock()
+}
+
+// logFileLimit returns the size limit for the next file of the log, which takes its space in advance.
+func (g *spaceGuard) logFileLimit() int64 { return int64(g.headroom() / 4) }
+
+// freeLog frees the space that the log takes, if that is more than the remaining headroom. It reports whether it has
+// requested a snapshot.
+func (n *Node) freeLog(ctx context.Context) bool {
+	g := n.space
+	if g.headroom() == 0 {
+		n.raft.RemoveSpareFile()
+		if g.check(); g.fitsSnapshot() && n.raft.EndLargeFile() {
+			n.advanceLog(ctx)
+		}
+	}
+	if g.oldLog() <= g.headroom() || !g.fitsSnapshot() {
+		return false
+	}
+	saved := n.raft.SnapshotAndWait(ctx, g.headroom() > headroomForTail)
+	g.failed.Store(!saved)
+	g.removal.Store(saved)
+	if !saved {
+		n.advanceLog(ctx) // the library ignores a second request at the same index
+	}
+	return true
+}
+
+// advanceLog adds an entry to the log, since the group may be idle.
+func (n *Node) advanceLog(ctx context.Context) {
+	if n.ready.answers() {
+		n.proposer.proposeNothing(ctx)
 	}
 }

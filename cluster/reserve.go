@@ -14,7 +14,7 @@ import (
 //	commands in flight    reserveCommands, reserveBytes    raftSession.begin
 //	memory                reserveBytes                     capacity.checkKV
 //	leases of the KV      reserveBytes                     capacity.checkKV
-//	free disk space       freeForSets - freeForLog         proposer.proposeOnce
+//	free disk space       freeForSets                      proposer.proposeOnce
 const (
 	reserveBytes    = 1 << 20
 	reserveCommands = 1024

@@ -89,7 +89,7 @@ func TestReserveOfDisk(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var free atomic.Uint64
-		free.Store(150 << 20)
+		free.Store(freeForSets)
 		g := newGroup(t, 3, func(c *Config) { c.test.freeSpace = free.Load })
 		for id := range g.configs {
 			g.start(id)
@@ -104,7 +104,7 @@ func TestReserveOfDisk(t *testing.T) {
 		if wantCode(t, n.KV().Writable(), CodeDiskFull); n.KV().HasLeader() {
 			t.Error("a member whose log has stopped claims to have a leader")
 		}
-		free.Store(150 << 20)
+		free.Store(freeForSets)
 		poll(t, "the KV is writable again", n.KV().Writable)
 	})
 }

@@ -155,6 +155,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 	}
 	_, err = raftlog.Open(raftlog.Dir(own), s.retry, func(log *raftlog.Log) error {
 		s.Log = log
+		log.FileLimit = cfg.FileLimit
 		return s.check()
 	})
 	if err != nil {
@@ -379,11 +380,7 @@ func (s *logStore) saved(entries []pb.Entry) {
 	if len(entries) == 0 {
 		return
 	}
-	size := 0
-	for i := range entries {
-		size += entries[i].SizeUpperLimit()
-	}
-	s.sinceSnapshot.Add(raftlog.Room(size))
+	s.sinceSnapshot.Add(diskSpace(entries))
 	last := &entries[len(entries)-1]
 	s.last.Store(&LastEntry{Term: last.Term, Index: last.Index})
 	s.cache.add(entries)

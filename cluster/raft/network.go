@@ -240,7 +240,7 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 	}
 	guard := r.guard.Load()
 	switch {
-	case guard == nil, m.Type == pb.Replicate && len(m.Entries) > 0 && r.cfg.Overloaded(), !guard.receive(m):
+	case guard == nil, m.Type == pb.Replicate && len(m.Entries) > 0 && r.cfg.Overloaded(), !r.hasSpace(m), !guard.receive(m):
 		return false
 	case isKeepalive(m):
 		r.receiveKeepalive(m)

@@ -45,6 +45,11 @@ type Config struct {
 	Visible func() uint64
 	// AwaitSpace blocks until there is disk space for the log.
 	AwaitSpace func()
+	// HasSpace reports whether the log may take entries from another member, given the disk space that they need in
+	// bytes. If it is nil, the log takes all entries.
+	HasSpace func(bytes uint64) bool
+	// FileLimit returns the size limit for the next file of the log in bytes. It may be nil.
+	FileLimit func() int64
 	// LeaderChanged is called after each change of the Leadership. It must not block.
 	LeaderChanged func(*Leadership)
 	// Synced is called after each synced write to the log, with its duration.
@@ -331,18 +336,41 @@ func (r *Replica) ReadIndex(timeout time.Duration) (answer <-chan Result, err er
 // Snapshot requests a snapshot. The log before the snapshot is then deleted, except for the entries that
 // are cached in memory. Errors are ignored, since the caller tries again: another snapshot may be in
 // progress, or there are no new entries.
-func (r *Replica) Snapshot() {
-	_ = r.call(func(host *dragonboat.NodeHost) error {
-		option := dragonboat.SnapshotOption{OverrideCompactionOverhead: true, CompactionOverhead: r.log.Load().cache.count()}
+func (r *Replica) Snapshot() { r.requestSnapshot(true) }
+
+// SnapshotAndWait is like Snapshot, but waits and reports whether the snapshot was saved. Unless keepCached is set, the
+// cached entries are deleted too. The library deletes the entries after its next call of the log.
+func (r *Replica) SnapshotAndWait(ctx context.Context, keepCached bool) bool {
+	select {
+	case saved := <-r.requestSnapshot(keepCached):
+		return saved
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// requestSnapshot returns a channel that reports whether the snapshot was saved.
+func (r *Replica) requestSnapshot(keepCached bool) <-chan bool {
+	saved := make(chan bool, 1)
+	err := r.call(func(host *dragonboat.NodeHost) error {
+		option := dragonboat.SnapshotOption{OverrideCompactionOverhead: true}
+		if keepCached {
+			option.CompactionOverhead = r.log.Load().cache.count()
+		}
 		rs, err := host.RequestSnapshot(shardID, option, time.Minute)
 		if err == nil {
 			go func() { // the library allows no other request before this one is released
-				<-rs.ResultC()
+				result := <-rs.ResultC()
 				rs.Release()
+				saved <- result.Completed()
 			}()
 		}
 		return err
 	})
+	if err != nil {
+		saved <- false
+	}
+	return saved
 }
 
 // Voters returns the voters according to the entries that this node has applied. It returns nil before the

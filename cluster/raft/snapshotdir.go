@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 
 	"github.com/lni/dragonboat/v4/config"
 	sm "github.com/lni/dragonboat/v4/statemachine"
@@ -25,6 +26,8 @@ type snapshotDir struct {
 	root   string // the entry of this directory in its parent is synced already
 	report func(error)
 	verify func(content io.Reader) error // nil if the content is not verified
+
+	unfinished atomic.Uint64 // bytes written since a snapshot was last finished or abandoned
 
 	mu      sync.Mutex
 	written map[string][]vfs.File // files of unfinished snapshots, by directory
@@ -69,6 +72,7 @@ func (d *snapshotDir) Create(name string) (vfs.File, error) {
 
 // Rename syncs and verifies a snapshot, and then gives it its final name.
 func (d *snapshotDir) Rename(from, to string) error {
+	defer d.unfinished.Store(0)
 	err := errors.Join(d.syncFiles(from), d.syncDir(from))
 	if err == nil && d.verify != nil {
 		err = d.verifyFiles(from)
@@ -155,6 +159,7 @@ func (d *snapshotDir) RemoveAll(name string) error {
 	defer d.mu.Unlock()
 	for _, f := range d.written[name] {
 		_ = f.Close()
+		d.unfinished.Store(0)
 	}
 	delete(d.written, name)
 	maps.DeleteFunc(d.checked, func(file string, _ uint64) bool { return filepath.Dir(file) == name })
@@ -220,6 +225,7 @@ type snapshotFile struct {
 
 func (f snapshotFile) Write(b []byte) (int, error) {
 	n, err := f.File.Write(b)
+	f.d.unfinished.Add(uint64(n))
 	return n, f.d.abortOn(err)
 }
 

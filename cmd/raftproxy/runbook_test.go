@@ -111,7 +111,7 @@ var runbooks = []runbook{
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, int64(shm.Free(r.disk))-100<<20), f.Close()); err != nil {
+		if err := errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, int64(shm.Free(r.disk))-10<<20), f.Close()); err != nil {
 			t.Fatal(err)
 		}
 		waitFor(t, "it is full", func() error {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/shm"
 )
 
 // wantSameTable waits until all nodes are ready, and have applied the same commands with the same result.
@@ -116,27 +117,62 @@ func TestDiskFull(t *testing.T) {
 		return nil
 	}})
 	n, other := g.Nodes()[0], g.Nodes()[1]
-	full := filepath.Join(disk, "full")
-	var st unix.Statfs_t
-	if err := unix.Statfs(disk, &st); err != nil {
-		t.Fatal(err)
-	}
-	f, err := os.Create(full)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = f.Close() }()
-	if err := unix.Fallocate(int(f.Fd()), 0, 0, int64(st.Bavail)*st.Bsize-1<<20); err != nil {
-		t.Fatal(err)
-	}
+	full := fillDisk(t, disk, 1<<20)
 	wantAtFault(t, n, "holds the raftable log is full")
 	mustPsql(t, other.URL(), "select raftable('k', 'v')")
 	if err := os.Remove(full); err != nil {
 		t.Fatal(err)
 	}
-	if err := f.Close(); err != nil {
+	wantSameTable(t, g)
+	mustPsql(t, n.URL(), "select raftable('k', 'w')")
+}
+
+// fillDisk creates a file that leaves the given number of bytes free, and returns its name.
+func fillDisk(t *testing.T, disk string, free int64) string {
+	t.Helper()
+	f, err := os.CreateTemp(disk, "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, int64(shm.Free(disk))-free), f.Close()); err != nil {
+		t.Fatal(err)
+	}
+	return f.Name()
+}
+
+// TestStartOnFullDisk starts a node without a single free byte. It must lead clients to the primary, also after a
+// failover, and serve the table as soon as there is a little space.
+func TestStartOnFullDisk(t *testing.T) {
+	t.Parallel()
+	disk := disktest.Small(t, 32)
+	g := newGroup(t, group.Options{Nodes: 3, Replicas: true, Args: func(n *group.Node) []string {
+		if n.ID == 3 {
+			return []string{"--data-dir", filepath.Join(disk, "data")}
+		}
+		return nil
+	}})
+	old, next, n := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
+	wantServer(t, n.URL(), old.Postgres.Port())
+	if err := n.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	full := fillDisk(t, disk, 0)
+	if err := n.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	waitForServer(t, n.URL(), old.Postgres.Port())
+	wantAtFault(t, n, "holds the raftable log is full")
+	mustPsql(t, next.URL(), "select raftable('k', 'v')")
+	if err := errors.Join(old.Postgres.Kill(), next.Postgres.Promote()); err != nil {
+		t.Fatal(err)
+	}
+	waitForServer(t, n.URL(), next.Postgres.Port())
+	if err := os.Remove(full); err != nil {
 		t.Fatal(err)
 	}
 	wantSameTable(t, g)
 	mustPsql(t, n.URL(), "select raftable('k', 'w')")
+	if count := strings.Count(n.Log(), "cannot write the file with the last known primary"); count > 1 {
+		t.Errorf("the same warning was logged %d times", count)
+	}
 }

@@ -93,7 +93,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free for its log; below 192 MiB it refuses sets"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free for its log; it refuses sets when a snapshot needs the rest"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full
       - alert: RaftproxyDiskSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(raftproxy_disk_seconds_bucket{what="log write"}[5m]))) > 0.5

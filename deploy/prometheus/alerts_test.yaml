@@ -121,7 +121,7 @@ tests:
         alertname: RaftproxyDiskNearlyFull
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "a has 256MiB free for its log; below 192 MiB it refuses sets", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full}
+            exp_annotations: {summary: "a has 256MiB free for its log; it refuses sets when a snapshot needs the rest", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full}
       - eval_time: 4m
         alertname: RaftproxyCertificateExpires
         exp_alerts:

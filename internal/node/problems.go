@@ -15,7 +15,7 @@ import (
 
 const (
 	nearlyUsed = 0.8       // fraction of the quota
-	littleDisk = 384 << 20 // free bytes; sets fail if there is less than half of that
+	littleDisk = 384 << 20 // free bytes in addition to the size of the table, which a snapshot needs
 )
 
 // Obstacle is a reason why clients cannot write although PostgreSQL is up.
@@ -92,8 +92,8 @@ func Problems(s *Status, down error) []string {
 	if s.MemoryFault != "" {
 		add("%s. New keys are refused: delete keys, or add memory to that member.%s", capitalized(s.MemoryFault), blockedIf(s.Ready && blockedByMemory(s)))
 	}
-	if s.DiskFree < littleDisk && !diskIsFull(s) {
-		add("The disk that holds the Raft log has only %d MiB free: free some space. Below 192 MiB, sets through this node fail. Below 96 MiB, all its writes fail.", s.DiskFree>>20)
+	if s.DiskFree < littleDisk+uint64(s.Usage) && !diskIsFull(s) {
+		add("The disk that holds the Raft log has only %d MiB free: free some space. Sets through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
 	}
 	if s.SnapshotFault != "" {
 		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)

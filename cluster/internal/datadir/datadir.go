@@ -60,6 +60,8 @@ func Open(path string, number uint64) (d *Dir, err error) {
 	switch {
 	case errors.Is(err, ErrInUse):
 		return nil, &PathError{fmt.Errorf("%s %w", path, err), "stop that process, or use a separate directory for this member"}
+	case NoSpace(err):
+		return nil, errFull(path)
 	case err != nil:
 		var errno syscall.Errno
 		if errors.As(err, &errno) {
@@ -69,9 +71,20 @@ func Open(path string, number uint64) (d *Dir, err error) {
 	}
 	if err := d.identify(number); err != nil {
 		_ = d.Close()
+		if NoSpace(err) {
+			return nil, errFull(path)
+		}
 		return nil, err
 	}
 	return d, nil
+}
+
+// NoSpace reports whether an error means that the file system is full, or that the user's disk quota is used up.
+func NoSpace(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
+
+// errFull is not a PathError, because a later start may succeed with the same settings.
+func errFull(path string) error {
+	return fmt.Errorf("data directory %s cannot be initialized, because its disk is full: free some space", path)
 }
 
 // makeDataDir creates the directory if it does not exist. It syncs the parent directory, so that the new directory

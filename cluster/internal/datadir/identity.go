@@ -113,7 +113,15 @@ func (d *Dir) identify(number uint64) error {
 			"start this member with its own directory, or use an empty directory for a new member"}
 	}
 	d.id.Store(&id)
-	return d.Change(func(*Identity) {}) // write it again, since the previous process may not have synced it
+	// Write it again, since the previous process may not have synced it. On a full disk, a sync has to suffice.
+	if err := d.Change(func(*Identity) {}); !NoSpace(err) {
+		return err
+	}
+	f, err := os.Open(name)
+	if err != nil {
+		return err
+	}
+	return errors.Join(f.Sync(), f.Close(), durable.SyncDir(d.path))
 }
 
 // create creates an identity for a new directory.

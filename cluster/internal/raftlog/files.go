@@ -28,6 +28,15 @@ type spare struct {
 	err  error
 }
 
+// nextSize returns the size for the successor of the newest file.
+func (l *Log) nextSize() int64 {
+	size := min(2*l.size, maxFileSize)
+	if l.FileLimit != nil {
+		size = min(size, max(1, l.FileLimit()/firstFileSize)*firstFileSize)
+	}
+	return size
+}
+
 // prepare starts to create a spare.
 func (l *Log) prepare(size int64) *spare {
 	s := &spare{size: size, done: make(chan struct{})}
@@ -64,11 +73,45 @@ func makeZeros(disk Disk, size int64) (File, error) {
 		}
 	}
 	if err != nil {
-		_ = f.Close()
+		discard(disk, f)
 		return nil, err
 	}
 	return f, nil
 }
+
+// discard closes and removes a file from makeZeros, which may have taken the last space on the disk.
+func discard(disk Disk, f File) {
+	_ = f.Close()
+	_ = disk.Remove(nextName)
+}
+
+// RemoveSpare removes the prepared successor of the newest file, unless it is small. It does nothing during a write.
+func (l *Log) RemoveSpare() {
+	if !l.writing.TryLock() {
+		return
+	}
+	defer l.writing.Unlock()
+	if s := l.next; s != nil && s.size > firstFileSize {
+		l.next = nil
+		if <-s.done; s.err == nil {
+			discard(l.disk, s.f)
+		}
+	}
+}
+
+// EndLargeFile makes the next save begin a new file, unless the newest file is small. It reports whether it has done
+// so. It does nothing during a write.
+func (l *Log) EndLargeFile() bool {
+	if !l.writing.TryLock() {
+		return false
+	}
+	defer l.writing.Unlock()
+	l.ended = l.size > firstFileSize
+	return l.ended
+}
+
+// OldBytes returns the size of all files but the newest. RemoveEntriesTo can free them. It never blocks.
+func (l *Log) OldBytes() int64 { return l.old.Load() }
 
 // removeUnused removes the older files without current entries. If a file cannot be removed, the next start tries
 // again.
@@ -108,6 +151,11 @@ func (l *Log) remove(which func(number uint64) bool) {
 		})
 		return true
 	})
+	old := -newest.size
+	for _, f := range l.files {
+		old += f.size
+	}
+	l.old.Store(old)
 }
 
 // closeFiles closes all files. No other operation may be in progress.

@@ -85,6 +85,9 @@ func (l *Log) openFiles() error {
 			return err
 		}
 		l.files = append(l.files, f)
+		if f.size, err = f.Size(); err != nil {
+			return err
+		}
 	}
 	slices.SortFunc(l.files, func(a, b *file) int { return cmp.Compare(a.number, b.number) })
 	return nil

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
 )
@@ -15,13 +16,18 @@ var errClosed = errors.New("the log is closed")
 
 // Log is the log of a replica. It implements raftio.ILogDB, whose methods may be called concurrently.
 type Log struct {
+	// FileLimit returns the size limit for the next file in bytes, unless it is nil. Set it before the first save.
+	FileLimit func() int64
+
 	disk  Disk
 	retry func(error) bool
+	old   atomic.Int64 // size of all files but the newest
 
 	writing  sync.Mutex // held during a write and its sync
 	failed   error      // the reason why nothing can be written any more
 	end      place      // place of the next record
 	size     int64      // size of the newest file
+	ended    bool       // the newest file takes no more records
 	next     *spare     // successor of the newest file; nil if not needed soon
 	raw, out []byte     // buffers
 	tasks    sync.WaitGroup
@@ -36,6 +42,7 @@ type Log struct {
 type file struct {
 	File
 	number uint64
+	size   int64
 }
 
 // Open opens the log in a directory, which may be empty. It writes the last record again, because that may not have
@@ -76,7 +83,7 @@ func (l *Log) save(r record) error {
 	l.raw = r.appendTo(l.raw[:0])
 	defer l.trim()
 	err := errFull
-	if l.end.at+sizeOnDisk(len(l.raw)) <= l.size {
+	if !l.ended && l.end.at+sizeOnDisk(len(l.raw)) <= l.size {
 		if err = l.append(&r); err == nil {
 			return nil
 		}
@@ -141,14 +148,14 @@ func (l *Log) startFile(r record) error {
 		err = l.disk.Rename(nextName, nameOf(l.end.file))
 	}
 	if err != nil {
-		_ = f.Close()
+		discard(l.disk, f)
 		return err
 	}
 	l.mu.Lock()
-	l.files = append(l.files, &file{f, l.end.file})
+	l.files = append(l.files, &file{f, l.end.file, r.size})
 	l.apply(&r)
 	l.mu.Unlock()
-	l.size = r.size
+	l.size, l.ended = r.size, false
 	l.advance()
 	l.removeUnused()
 	return nil
@@ -166,7 +173,7 @@ func (l *Log) advance() {
 	l.end.record++
 	l.end.at += took
 	if l.next == nil && (l.end.at > l.size/2 || took > firstFileSize/4) { // a few large records fill a file
-		l.next = l.prepare(min(2*l.size, maxFileSize))
+		l.next = l.prepare(l.nextSize())
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/shm"
 )
@@ -26,9 +27,19 @@ func (f *Machine) PrepareSnapshot() any {
 	return &savedState{picture: f.w.Picture(), group: group}
 }
 
-// snapshotReserve is the disk space that must be free in addition to the size of a snapshot. The library adds
-// checksums, and the log grows in the meantime.
-const snapshotReserve = 16 << 20
+// SnapshotReserve is the disk space that must be free in addition to the size of the keys in a snapshot. A snapshot
+// also has sessions and checksums, and the log grows in the meantime.
+const SnapshotReserve = 4 << 20
+
+// SnapshotSpace returns the free disk space in bytes that a snapshot of the current state needs. It never blocks.
+func (f *Machine) SnapshotSpace() uint64 {
+	kv := f.KVSize()
+	size := SnapshotReserve + kv.Keys + kv.Leases + kv.History + f.leases.Load()*leaseCost
+	if table := f.segment.Load(); table != nil {
+		size += command.Usage(uint64(table.Keys), table.Bytes)
+	}
+	return uint64(size)
+}
 
 // SaveSnapshot writes a state that PrepareSnapshot has captured. Other commands are applied at the same time.
 func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) error {
@@ -45,12 +56,7 @@ func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 		// The snapshot would lack entries that the library counts as applied.
 		return raft.ErrSnapshotAborted
 	}
-	need, free := s.picture.Bytes()+snapshotReserve, f.free()
-	if s.group.spaces != nil {
-		for i := range s.group.spaces.keys {
-			need += uint64(s.group.spaces.keys[i].usage)
-		}
-	}
+	need, free := f.SnapshotSpace(), f.free()
 	if free < need {
 		f.log.Error().Uint64("free_mib", free>>20).Uint64("needed_mib", need>>20).Msg("cannot save a snapshot: not enough disk space")
 		return raft.ErrSnapshotAborted

@@ -1,0 +1,43 @@
+package raft
+
+import (
+	pb "github.com/lni/dragonboat/v4/raftpb"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/raftlog"
+)
+
+// hasSpace reports whether the log may take the entries of a message from another member. Dropping the message leaves
+// the library free to take a snapshot, which it could not do while a write waits for space.
+func (r *Replica) hasSpace(m *pb.Message) bool {
+	if m.Type != pb.Replicate && m.Type != pb.Propose || len(m.Entries) == 0 || r.cfg.HasSpace == nil {
+		return true
+	}
+	return r.cfg.HasSpace(uint64(diskSpace(m.Entries)))
+}
+
+// diskSpace returns the bytes that entries take in the log if they are written together.
+func diskSpace(entries []pb.Entry) int64 {
+	size := 0
+	for i := range entries {
+		size += entries[i].SizeUpperLimit()
+	}
+	return raftlog.Room(size)
+}
+
+// OldLogBytes returns the size of the log's files that a snapshot can make unnecessary. The log must be open.
+func (r *Replica) OldLogBytes() uint64 { return uint64(r.log.Load().OldBytes()) }
+
+// UnfinishedSnapshotBytes returns the disk space that a snapshot in progress has already taken.
+func (r *Replica) UnfinishedSnapshotBytes() uint64 {
+	if s := r.log.Load(); s != nil {
+		return s.files.unfinished.Load()
+	}
+	return 0
+}
+
+// RemoveSpareFile removes the file that the log has prepared for future entries, if it is large. The log must be open.
+func (r *Replica) RemoveSpareFile() { r.log.Load().RemoveSpare() }
+
+// EndLargeFile makes the next write begin a new file if the current one is large, and reports whether it is. A snapshot
+// can then free that file. The log must be open.
+func (r *Replica) EndLargeFile() bool { return r.log.Load().EndLargeFile() }
