@@ -89,7 +89,7 @@ func TestTableFull(t *testing.T) {
 func TestSmallDisk(t *testing.T) {
 	t.Parallel()
 	const quota = 16
-	disk := disktest.Small(t, 4*quota+512+192)
+	disk := disktest.Small(t, 4*quota+512+16)
 	g := newGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
 		return []string{"--data-dir", filepath.Join(disk, "data"), "--quota", fmt.Sprintf("%dMiB", quota)}
 	}})
