@@ -5,8 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	pb "github.com/lni/dragonboat/v4/raftpb"
 
 	"github.com/raftproxy/raftproxy/internal/holder"
 )
@@ -16,7 +19,9 @@ type passTest struct {
 	*testing.T
 	world     *simulation
 	n, leader *Node
-	token     uint64
+	token     uint64 // of the last holder
+
+	losesProposals atomic.Bool
 }
 
 // passDelay is the time that a message takes in a passTest.
@@ -25,8 +30,11 @@ const passDelay = 10 * time.Millisecond
 func simulatePass(t *testing.T, test func(*passTest)) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
-		g := startGroup(t, 3, nil)
-		p := &passTest{T: t, world: s, leader: g.nodes[g.leader()], n: g.nodes[g.leader()%3+1]}
+		p := &passTest{T: t, world: s}
+		g := startGroup(t, 3, func(c *Config) {
+			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !p.losesProposals.Load() }
+		})
+		p.leader, p.n = g.nodes[g.leader()], g.nodes[g.leader()%3+1]
 		s.Shape(passDelay, 1<<30)
 		p.token = <-p.wait(p.n, 1)
 		test(p)
@@ -177,12 +185,13 @@ func TestLockDuringRelease(t *testing.T) {
 			}
 		}
 
-		// The lock is not passed after a write with an unknown outcome, and its release is delayed.
+		// The lock is not passed after a write with an unknown outcome, and the request overtakes its release.
 		wantCode(p.T, p.n.Set(holder.With(within(p.T, passDelay), 10), []byte("k"), []byte("1")), CodeOutcomeUnknown)
-		p.world.isolate(p.n.cfg.Number)
-		time.Sleep(2 * p.n.proposer.leaderlessAfter() / 3)
+		time.Sleep(10 * passDelay)
+		p.losesProposals.Store(true)
 		p.n.Unlock(10)
-		p.world.Cut(nil)
+		time.Sleep(10 * passDelay)
+		p.losesProposals.Store(false)
 		lock(11, "a")
 	})
 }
