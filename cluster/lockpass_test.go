@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/holder"
 )
 
@@ -22,6 +23,7 @@ type passTest struct {
 	token     uint64 // of the last holder
 
 	losesProposals atomic.Bool
+	commands       atomic.Int64 // commands that were applied
 }
 
 // passDelay is the time that a message takes in a passTest.
@@ -32,6 +34,7 @@ func simulatePass(t *testing.T, test func(*passTest)) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		p := &passTest{T: t, world: s}
 		g := startGroup(t, 3, func(c *Config) {
+			c.test.applied = func([]byte) { p.commands.Add(1) }
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !p.losesProposals.Load() }
 		})
 		p.leader, p.n = g.nodes[g.leader()], g.nodes[g.leader()%3+1]
@@ -220,5 +223,36 @@ func TestContendedLockRate(t *testing.T) {
 		if took := time.Since(began); took > clients*turns*commit/4 {
 			p.Errorf("%d turns took %v, and a commit %v", clients*turns, took, commit)
 		}
+	})
+}
+
+// TestReleasesShareCommand checks that the releases of passed locks share a command, which is sent after releaseDelay,
+// or as soon as a waiter on another node is next.
+func TestReleasesShareCommand(t *testing.T) {
+	simulatePass(t, func(p *passTest) {
+		var turns []<-chan uint64
+		for id := uint64(2); id <= 5; id++ {
+			turns = append(turns, p.wait(p.n, id))
+		}
+		remote := p.wait(p.leader, 6)
+		before := p.commands.Load()
+		for i, turn := range turns[:3] {
+			p.n.Unlock(uint64(i + 1))
+			p.wantTurn(turn)
+		}
+		p.wantWaiting(remote)
+		if commands, keys := p.commands.Load()-before, len(allKeys(p.leader, command.SpaceLocks)); commands != 1 || keys != 3 {
+			p.Errorf("three releases took %d commands, and left %d keys", commands, keys)
+		}
+		p.n.Unlock(4)
+		p.wantTurn(turns[3])
+		p.n.Unlock(5)
+		p.n.nodeLocks.mu.Lock()
+		delayed := p.n.nodeLocks.release != nil
+		p.n.nodeLocks.mu.Unlock()
+		if delayed {
+			p.Error("a release is delayed, although a client of another node waits for it")
+		}
+		p.wantTurn(remote)
 	})
 }

@@ -40,16 +40,28 @@ func (f *Machine) Release(key string) {
 }
 
 // Pass makes LocalPlace ignore a held key that is about to be deleted, and wakes the waiter behind it. It does not
-// change the replicated state.
-func (f *Machine) Pass(key string) {
+// change the replicated state. It reports whether the next key of the range, by creation, belongs to the same lease.
+func (f *Machine) Pass(key string, from, end []byte) (sameLease bool) {
 	s := f.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if h, held := s.held[key]; held {
-		h.passed = true
-		s.held[key] = h
-		s.wakeWaiters(key)
+	h, held := s.held[key]
+	if !held {
+		return false
 	}
+	h.passed = true
+	s.held[key] = h
+	s.wakeWaiters(key)
+	var own, next *KeyValue
+	for r := range s.keys[command.SpaceLocks].between(from, end) {
+		switch {
+		case string(r.key) == key:
+			own = r
+		case r.made > h.made && (next == nil || r.made < next.made):
+			next = r
+		}
+	}
+	return own != nil && next != nil && next.lease == own.lease
 }
 
 // wakeWaiters closes the channel that awaitGone has returned for a lock key. The caller must hold mu.

@@ -1,0 +1,130 @@
+package cluster
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// This file removes the keys of this node's holders from their queues, in the background.
+
+// releaseDelay is how long the key of a holder may stay in its queue after the lock has passed to a waiter on this node.
+// No client waits for that key, so a busy lock needs only one command for many releases.
+const releaseDelay = 20 * time.Millisecond
+
+// release is a batch of keys to delete.
+type release struct {
+	deletes []command.Operation
+	timer   *time.Timer   // sends the batch after releaseDelay
+	done    chan struct{} // closed when the keys are deleted
+}
+
+// pass lets waiters on this node acquire the locks of a holder before its keys are deleted, and reports whether each
+// lock has such a waiter. Only the next waiter in a queue can do so, and its own key keeps all later waiters out.
+//
+// If a change of the holder may still be applied, the waiters must wait: only the deletion of the keys prevents it.
+func (l *nodeLocks) pass(id uint64, h *lockHolder) (all bool) {
+	if h.unsettled.Load() > 0 {
+		return false
+	}
+	all = true
+	for name := range h.tokens {
+		from, end := queueOf(name)
+		all = l.fsm.Pass(keyIn(name, id), from, end) && all
+	}
+	return all
+}
+
+// leave removes a holder from the queues of names. It continues in the background, however long that takes. If it
+// cannot succeed, the lease expires.
+func (l *nodeLocks) leave(id uint64, names []string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.addToRelease(id, names)
+	l.sendRelease()
+}
+
+// addToRelease adds the keys of a holder to the next batch, unless they are already leaving. The caller holds mu.
+func (l *nodeLocks) addToRelease(id uint64, names []string) {
+	for _, name := range names {
+		if l.leaving[name][id] != nil {
+			continue
+		}
+		if l.release == nil {
+			l.release = &release{done: make(chan struct{}), timer: time.AfterFunc(releaseDelay, func() {
+				l.mu.Lock()
+				defer l.mu.Unlock()
+				l.sendRelease()
+			})}
+		}
+		if l.leaving[name] == nil {
+			l.leaving[name] = make(map[uint64]chan struct{})
+		}
+		l.leaving[name][id] = l.release.done
+		l.release.deletes = append(l.release.deletes, command.Operation{Op: command.OpDelete, Space: command.SpaceLocks, Key: []byte(keyIn(name, id))})
+	}
+}
+
+// sendRelease begins to delete the keys of the next batch, if there is one. The caller holds mu.
+func (l *nodeLocks) sendRelease() {
+	r := l.release
+	if r == nil {
+		return
+	}
+	l.release = nil
+	r.timer.Stop()
+	go func() {
+		for some := range slices.Chunk(r.deletes, manyOperations) {
+			l.insist(context.Background(), &command.Txn{Then: some})
+		}
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		for i := range r.deletes {
+			name, id := ownerOf(r.deletes[i].Key)
+			if delete(l.leaving[name], id); len(l.leaving[name]) == 0 {
+				delete(l.leaving, name)
+			}
+		}
+		close(r.done)
+	}()
+}
+
+// drain waits until the keys of released locks are deleted, so that the next holders need not wait until the lease of a
+// stopped node expires.
+func (l *nodeLocks) drain(ctx context.Context) {
+	l.mu.Lock()
+	names := slices.Collect(maps.Keys(l.leaving))
+	l.mu.Unlock()
+	_ = l.awaitLeaving(ctx, names...)
+}
+
+// departure returns a channel that is closed when a holder has left the queue of a name, or nil if it is not leaving.
+func (l *nodeLocks) departure(name string, id uint64) <-chan struct{} {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.leaving[name][id]
+}
+
+// awaitLeaving waits until the keys of holders that are leaving the queues of names are deleted. The client that now
+// requests these locks may have been one of the holders.
+func (l *nodeLocks) awaitLeaving(ctx context.Context, names ...string) *Error {
+	for _, name := range names {
+		l.mu.Lock()
+		left := slices.Collect(maps.Values(l.leaving[name]))
+		if len(left) > 0 {
+			l.sendRelease()
+		}
+		l.mu.Unlock()
+		for _, done := range left {
+			select {
+			case <-done:
+			case <-ctx.Done():
+				return l.errNotAcquired(name, l.proposer.errNotProposed(whyEnded(ctx)))
+			}
+		}
+	}
+	return nil
+}
