@@ -68,7 +68,7 @@ func (l *nodeLocks) addToRelease(id uint64, names []string) {
 	}
 }
 
-// sendRelease begins to delete the keys of the next batch, if there is one. The caller holds mu.
+// sendRelease begins to delete the keys of the next batch, if a batch exists. The caller holds mu.
 func (l *nodeLocks) sendRelease() {
 	r := l.release
 	if r == nil {

@@ -73,7 +73,7 @@ func (p *progress) stalled() bool {
 
 // logReport is the last known state of a member's log.
 type logReport struct {
-	index    uint64 // of the last entry
+	index    uint64 // index of the last entry
 	snapshot *raft.IncomingSnapshot
 	at       time.Time // zero if nothing is known
 }
