@@ -11,8 +11,8 @@ import (
 
 // This file removes the keys of this node's holders from their queues, in the background.
 
-// releaseDelay is how long the key of a holder may stay in its queue after the lock has passed to a waiter on this node.
-// No client waits for that key, so a busy lock needs only one command for many releases.
+// releaseDelay is how long the key of a holder may stay in its queue after the lock has passed to a waiter on this
+// node. No client waits for that key, so a busy lock needs only one command for many releases.
 const releaseDelay = 20 * time.Millisecond
 
 // release is a batch of keys to delete.

@@ -125,8 +125,8 @@ func (n *Node) commitsStalled() bool {
 	return n.progress.stalled() || healthy && n.Contact().Stale
 }
 
-// catchingUp returns how far a member is behind, or nil if it keeps up. In a busy group, each status message is outdated
-// when it arrives, so catchingUp compares it with an earlier commit index.
+// catchingUp returns how far a member is behind, or nil if it keeps up. In a busy group, each status message is
+// outdated when it arrives, so catchingUp compares it with an earlier commit index.
 func (n *Node) catchingUp(id raft.ID) *CatchingUp {
 	log := n.logOf(id)
 	committed := n.progress.committedAt(time.Now())

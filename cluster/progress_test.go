@@ -31,7 +31,8 @@ func wantProgress(t *testing.T, g *group, d time.Duration, meanwhile func()) {
 	}
 }
 
-// TestCommitsStalled checks that all members report a leader that commits nothing. An idle group and a busy one are fine.
+// TestCommitsStalled checks that all members report a leader that commits nothing. An idle group and a busy one are
+// fine.
 func TestCommitsStalled(t *testing.T) {
 	t.Parallel()
 	for name, lost := range map[string]func(*pb.Message) bool{
