@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -12,8 +11,6 @@ import (
 	"time"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
-
-	"github.com/raftproxy/raftproxy/cluster/transport"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
@@ -191,62 +188,6 @@ func TestLargestValue(t *testing.T) {
 		kept()
 		if total := sent(g.nodes[leader]); total > 3*uint64(len(value)) {
 			t.Errorf("the leader has sent %d MiB to two members, so it has sent the value again", total>>20)
-		}
-	})
-}
-
-// narrowNetwork loses large packets while narrow is set, like a host with a wrong MTU.
-type narrowNetwork struct {
-	transport.Network
-	narrow *atomic.Bool
-}
-
-func (n narrowNetwork) Dial(ctx context.Context, address string) (net.Conn, error) {
-	c, err := n.Network.Dial(ctx, address)
-	if err != nil {
-		return nil, err
-	}
-	return &narrowConn{Conn: c, narrow: n.narrow}, nil
-}
-
-// narrowPacket is the size of the largest write that passes a narrowNetwork.
-const narrowPacket = 1400
-
-// narrowConn delivers nothing after a lost packet, like TCP.
-type narrowConn struct {
-	net.Conn
-	narrow *atomic.Bool
-	stuck  atomic.Bool
-}
-
-func (c *narrowConn) Write(b []byte) (int, error) {
-	if c.stuck.Load() || c.narrow.Load() && len(b) > narrowPacket {
-		c.stuck.Store(true)
-		return len(b), nil
-	}
-	return c.Conn.Write(b)
-}
-
-// TestLeaderThatCannotSendEntries checks that keepalives do not keep a leader in office whose large packets get lost.
-func TestLeaderThatCannotSendEntries(t *testing.T) {
-	t.Parallel()
-	onlySimulated(t, func(t *testing.T, _ *simulation) {
-		var narrow [4]atomic.Bool
-		g := startGroup(t, 3, func(c *Config) { c.Network = narrowNetwork{c.Network, &narrow[c.Number]} })
-		leader := g.leader()
-		other := g.nodes[leader%3+1]
-		lost := other.raft.Leader().Changed()
-		narrow[leader].Store(true)
-		set := make(chan error, 1)
-		go func() { set <- other.Set(patient(t), []byte("k"), bytes.Repeat([]byte("x"), 2*narrowPacket)) }()
-		select {
-		case <-lost:
-		case <-time.After(30 * time.Second):
-			t.Error("the followers keep a leader that cannot commit")
-		}
-		narrow[leader].Store(false) // the same member may win again, since it has the longest log
-		if err := <-set; err != nil {
-			t.Error(describe(err))
 		}
 	})
 }

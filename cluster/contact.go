@@ -43,8 +43,14 @@ func (n *Node) monitorContact(ctx context.Context) {
 		if ctx.Err() == nil { // a node that stops ends its watches instead
 			n.contacts.SetStale(!confirmed)
 		}
-		sleep(ctx, watchInterval)
+		sleep(ctx, contactInterval(len(n.raft.Voters())))
 	}
+}
+
+// contactInterval returns the time between two checks of monitorContact. The leader asks all voters to confirm each
+// read, so the members of a group with many voters check less often.
+func contactInterval(voters int) time.Duration {
+	return watchInterval * time.Duration(min(1+voters/6, 5))
 }
 
 // visibleIndex returns the index of the last log entry that is visible to readers on this node.

@@ -1,10 +1,13 @@
 package cluster
 
 import (
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	pb "github.com/lni/dragonboat/v4/raftpb"
 )
 
 // These tests check that slow disks make writes slow, but cause no elections.
@@ -65,27 +68,59 @@ func TestElectionWithSlowDisks(t *testing.T) {
 	})
 }
 
-// TestDisksTooSlowForElection checks that the status names the cause, and that the setting which it names helps.
-func TestDisksTooSlowForElection(t *testing.T) {
+// TestElectionWaitsForSlowDisks stops the leader of a group in which other voters need longer for a sync than the
+// election timeout. Only one of them has the last entry, and so can win.
+func TestElectionWaitsForSlowDisks(t *testing.T) {
+	t.Parallel()
+	for _, sync := range []time.Duration{time.Second, DefaultDiskTimeout - time.Second} {
+		for _, slow := range []string{"candidate", "voter", "candidate and voter"} {
+			t.Run(fmt.Sprint(slow, " with ", sync), func(t *testing.T) {
+				t.Parallel()
+				onlySimulated(t, func(t *testing.T, _ *simulation) { testElectionWaitsForSlowDisks(t, slow, sync) })
+			})
+		}
+	}
+}
+
+func testElectionWaitsForSlowDisks(t *testing.T, slow string, sync time.Duration) {
+	var disks slowDisks
+	var deaf atomic.Uint64 // number of a member that receives no entries
+	g := startGroup(t, 3, func(c *Config) {
+		disks.attach(c)
+		c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Replicate || deaf.Load() != c.Number }
+	})
+	leader := g.leader()
+	candidate, voter := leader%3+1, (leader+1)%3+1
+	deaf.Store(voter)
+	mustSet(t, g.nodes[candidate], "k", "v")
+	for role, number := range map[string]uint64{"candidate": candidate, "voter": voter} {
+		if strings.Contains(slow, role) {
+			disks[number].Store(int64(sync))
+		}
+	}
+	g.stop(leader)
+	stopped := time.Now()
+	time.Sleep(time.Millisecond) // for the last messages of the leader
+	deaf.Store(0)
+	g.leader()
+	if took := time.Since(stopped); took > 10*sync {
+		t.Errorf("the election took %v, want at most %v", took, 10*sync)
+	}
+	t.Logf("elected after %v", time.Since(stopped))
+	mustSet(t, g.nodes[candidate], "k", "w")
+}
+
+// TestSlowVoterIsNamed checks that the status names a slow disk as the cause of a long election.
+func TestSlowVoterIsNamed(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disks slowDisks
 		g := startGroup(t, 3, disks.attach)
-		disks.setAll(3 * electionTimeout)
-		g.stop(g.leader())
-		time.Sleep(10 * time.Second)
-		for id, n := range g.nodes {
-			if why := n.Status().ReadyReason; !strings.Contains(why, "slow disks") || !strings.Contains(why, "raft-election-ticks") {
-				t.Errorf("member %d reports %q", id, why)
-			}
-		}
-		g.stopAll()
-		for id, cfg := range g.configs {
-			cfg.ElectionRTT *= 4
-			g.configs[id] = cfg
-		}
-		g.startAll()
-		mustSet(t, g.nodes[1], "k", "v")
+		leader := g.leader()
+		slow, other := leader%3+1, g.nodes[(leader+1)%3+1]
+		disks[slow].Store(int64(3 * DefaultDiskTimeout))
+		g.stop(leader)
+		awaitReason(t, other, fmt.Sprint("slow disks: ", slow), "raft-disk-timeout")
 	})
 }
 

@@ -1,7 +1,6 @@
 package raft
 
 import (
-	"sync"
 	"time"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
@@ -13,7 +12,8 @@ import (
 // campaign, and the leader keeps its quorum.
 //
 // A member that has failed must still be replaced. So it neither sends nor answers keepalives if its library has made
-// no progress for DiskTimeout. A leader stops sooner if its disk is much slower than the disks of a majority.
+// no progress for DiskTimeout. A leader stops sooner if its disk is much slower than the disks of a majority, or if it
+// resigns: see lead.
 //
 // A keepalive is a heartbeat with keepaliveMark, and without a commit index or a read request. A member that does not
 // know keepalives treats it as an ordinary heartbeat.
@@ -23,24 +23,6 @@ const keepaliveMark = 1
 
 func isKeepalive(m *pb.Message) bool {
 	return (m.Type == pb.Heartbeat || m.Type == pb.HeartbeatResp) && m.Hint == 0 && m.HintHigh == keepaliveMark
-}
-
-// keepAlive sends keepalives whenever this member leads, until the node closes.
-func (r *Replica) keepAlive() {
-	for {
-		leader := r.Leader()
-		var tick <-chan time.Time
-		if leader.ID == r.cfg.ID {
-			r.sendKeepalives(leader.Term)
-			tick = time.After(r.cfg.RTT)
-		}
-		select {
-		case <-tick:
-		case <-leader.Changed():
-		case <-r.cfg.Closing:
-			return
-		}
-	}
 }
 
 // stalled returns the time since the library has begun its last step, and whether this member counts as failed. The
@@ -55,13 +37,13 @@ func (r *Replica) stalled() (d time.Duration, failed bool) {
 const slowerThanOthers = 4
 
 // sendKeepalives sends a keepalive to each voter whose heartbeats may be delayed.
-func (r *Replica) sendKeepalives(term uint64) {
+func (r *Replica) sendKeepalives(term uint64, voters map[ID]bool) {
 	stalled, failed := r.stalled()
 	if failed {
 		return
 	}
 	late := time.Duration(r.cfg.HeartbeatRTT+1) * r.cfg.RTT
-	voters, faster := r.Voters(), 0
+	faster := 0
 	var delayed []ID
 	for id := range voters {
 		if id == r.cfg.ID {
@@ -79,78 +61,25 @@ func (r *Replica) sendKeepalives(term uint64) {
 		return
 	}
 	for _, id := range delayed {
-		r.sendUrgent(pb.Message{Type: pb.Heartbeat, From: uint64(r.cfg.ID), To: uint64(id), Term: term, HintHigh: keepaliveMark})
+		r.sendKeepalive(pb.Heartbeat, id, term)
 	}
+}
+
+// sendKeepalive sends a keepalive or its response.
+func (r *Replica) sendKeepalive(kind pb.MessageType, to ID, term uint64) {
+	r.sendUrgent(pb.Message{Type: kind, From: uint64(r.cfg.ID), To: uint64(to), Term: term, HintHigh: keepaliveMark})
 }
 
 // receiveKeepalive handles a keepalive or its response, before the library receives the message.
 func (r *Replica) receiveKeepalive(m *pb.Message) {
 	if m.Type == pb.HeartbeatResp {
+		r.followers.keptAlive(m)
 		// After a HeartbeatResp, the library may send entries again that are still on their way. This message only marks
 		// the follower as active.
 		*m = pb.Message{Type: pb.ReplicateResp, ShardID: m.ShardID, From: m.From, To: m.To, Term: m.Term}
 		return
 	}
 	if _, failed := r.stalled(); !failed && m.Term >= r.log.Load().term.Load() {
-		r.sendUrgent(pb.Message{Type: pb.HeartbeatResp, From: m.To, To: m.From, Term: m.Term, HintHigh: keepaliveMark})
+		r.sendKeepalive(pb.HeartbeatResp, ID(m.From), m.Term)
 	}
-}
-
-// followers tracks how quickly the other members respond to this one, in the last term in which it was the leader.
-type followers struct {
-	mu   sync.Mutex
-	term uint64
-	all  map[ID]follower
-}
-
-// follower describes the messages that the libraries of the leader and of another member have exchanged.
-type follower struct {
-	sent, acked uint64        // highest index that was sent, and that was acknowledged
-	sentAt      time.Time     // when entries were last sent
-	took        time.Duration // from sentAt until the last acknowledgment of new entries
-	heardAt     time.Time     // when the last response arrived
-}
-
-// upToDate reports whether the member has acknowledged all entries that were sent to it.
-func (f follower) upToDate() bool { return f.sent > 0 && f.acked >= f.sent }
-
-func (s *followers) get(id ID, term uint64) follower {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if term != s.term {
-		return follower{}
-	}
-	return s.all[id]
-}
-
-// sent records a message of the library before it is sent.
-func (s *followers) sent(m *pb.Message) {
-	if m.Type != pb.Replicate || len(m.Entries) == 0 {
-		return
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if m.Term > s.term {
-		s.term, s.all = m.Term, make(map[ID]follower)
-	}
-	if m.Term == s.term {
-		f := s.all[ID(m.To)]
-		f.sent, f.sentAt = max(f.sent, m.Entries[len(m.Entries)-1].Index), time.Now()
-		s.all[ID(m.To)] = f
-	}
-}
-
-// received records a response to a heartbeat or to entries.
-func (s *followers) received(m *pb.Message) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	f, known := s.all[ID(m.From)]
-	if !known || m.Term != s.term {
-		return
-	}
-	f.heardAt = time.Now()
-	if m.Type == pb.ReplicateResp && !m.Reject && m.LogIndex > f.acked {
-		f.acked, f.took = m.LogIndex, f.heardAt.Sub(f.sentAt)
-	}
-	s.all[ID(m.From)] = f
 }

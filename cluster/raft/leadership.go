@@ -1,13 +1,15 @@
 package raft
 
 import (
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/lni/dragonboat/v4/raftio"
 )
 
-// Leadership identifies the leader of the group. It is replaced at each change.
+// Leadership identifies the leader of the group. It is replaced at each change. It is also replaced when the link to
+// the leader has been reestablished, so that callers send their requests again.
 type Leadership struct {
 	ID      ID // 0 if this member knows no leader
 	Term    uint64
@@ -32,12 +34,34 @@ func (r *Replica) LeaderChanges() uint64 { return r.events.changes.Load() }
 type events struct {
 	leader   atomic.Pointer[Leadership]
 	changes  atomic.Uint64 // result of LeaderChanges
-	elected  uint64        // term of the last known leader, 0 before the first
 	onChange func(*Leadership)
+
+	mu      sync.Mutex // held while leader is replaced
+	elected uint64     // term of the last known leader, 0 before the first
+}
+
+// lastElected returns the term of the last known leader.
+func (e *events) lastElected() uint64 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.elected
+}
+
+// Reconnected is called when the link to a member is up again.
+func (r *Replica) Reconnected(id ID) {
+	e := &r.events
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if old := e.leader.Load(); old.ID == id {
+		e.leader.Store(&Leadership{ID: id, Term: old.Term, Since: old.Since, changed: make(chan struct{})})
+		close(old.changed)
+	}
 }
 
 // LeaderUpdated implements raftio.IRaftEventListener.
 func (e *events) LeaderUpdated(info raftio.LeaderInfo) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
 	old := e.leader.Load()
 	if old.ID == ID(info.LeaderID) && old.Term == info.Term {
 		return

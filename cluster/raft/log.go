@@ -40,6 +40,8 @@ type logStore struct {
 	recovering bool
 	// syncing is called before an update is written and synced.
 	syncing func(*pb.Update)
+	// synced is called afterwards.
+	synced func()
 
 	cache         entryCache
 	last          atomic.Pointer[LastEntry]
@@ -128,7 +130,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 	s := &logStore{
 		// The library derives the same path.
 		dir: filepath.Join(host.NodeHostDir, name, fmt.Sprintf("%020d", host.DeploymentID)),
-		cfg: cfg, syncing: func(*pb.Update) {},
+		cfg: cfg, syncing: func(*pb.Update) {}, synced: func() {},
 	}
 	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) { cfg.Logger.Error().Err(err).Msg("cannot save a snapshot") })
 	if v, ok := cfg.StateMachine.(Verifier); ok {
@@ -342,6 +344,7 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 		took := time.Since(began)
 		s.latency.record(took)
 		s.cfg.Synced(took)
+		s.synced()
 		if err := s.retryUntilDone(s.cfg.Directory.MarkStarted); err != nil {
 			return err
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/lni/dragonboat/v4/client"
 	"github.com/lni/dragonboat/v4/config"
@@ -68,31 +69,66 @@ func (n *network) GetConnection(_ context.Context, target string) (raftio.IConne
 	if err := to.UnmarshalText([]byte(target)); err != nil {
 		return nil, err
 	}
-	return &messageConnection{n, to}, nil
+	return &messageConnection{network: n, to: to}, nil
 }
 
 type messageConnection struct {
 	*network
-	to ID
+	to    ID
+	frame []pb.Message // the messages of the next frame
+	size  int          // size of their entries
 }
+
+// frameBytes is the size of the entries at which a frame ends. A member only applies and acknowledges complete frames,
+// and a broken connection loses the frame that it was delivering.
+const frameBytes = 256 << 10
 
 func (c *messageConnection) Close() {}
 
 // SendMessageBatch is called by one goroutine for each target.
 func (c *messageConnection) SendMessageBatch(batch pb.MessageBatch) error {
-	send := batch.Requests[:0]
 	for i := range batch.Requests {
-		if m := &batch.Requests[i]; c.r.maySend(m) && !superseded(m, batch.Requests[i+1:]) {
-			send = append(send, *m)
+		m := &batch.Requests[i]
+		if !c.r.maySend(m) || superseded(m, batch.Requests[i+1:]) {
+			continue
+		}
+		if m.Type != pb.Replicate || len(m.Entries) == 0 {
+			c.add(&batch, *m)
+			continue
+		}
+		for len(m.Entries) > 0 {
+			connection, _ := c.t.UpSince(m.To)
+			part, marker := c.r.followers.take(m, connection)
+			if marker != 0 {
+				c.add(&batch, pb.Message{Type: pb.Heartbeat, ShardID: m.ShardID, From: m.From, To: m.To, Term: m.Term, HintHigh: marker})
+			}
+			c.add(&batch, part)
 		}
 	}
-	if len(send) == 0 {
-		return nil
-	}
-	batch.Requests = send
-	batch.SourceAddress = ""
-	c.t.Send(uint64(c.to), payloadOf(&batch), len(send))
+	c.flush(&batch)
 	return nil
+}
+
+// add adds a message of a batch to the frame, and sends the frame if it is full.
+func (c *messageConnection) add(batch *pb.MessageBatch, m pb.Message) {
+	c.frame = append(c.frame, m)
+	for i := range m.Entries {
+		c.size += m.Entries[i].SizeUpperLimit()
+	}
+	if c.size >= frameBytes {
+		c.flush(batch)
+	}
+}
+
+// flush sends the frame, unless it is empty.
+func (c *messageConnection) flush(batch *pb.MessageBatch) {
+	if len(c.frame) == 0 {
+		return
+	}
+	frame := pb.MessageBatch{Requests: c.frame, DeploymentId: batch.DeploymentId, BinVer: batch.BinVer}
+	c.t.Send(uint64(c.to), payloadOf(&frame), len(c.frame))
+	clear(c.frame)
+	c.frame, c.size = c.frame[:0], 0
 }
 
 func payloadOf(batch *pb.MessageBatch) transport.Payload {
@@ -154,7 +190,11 @@ func (s *snapshotConnection) Close() {
 }
 
 func (s *snapshotConnection) SendChunk(chunk pb.Chunk) error {
-	return s.Send(transport.Payload{Size: chunk.Size(), MarshalTo: chunk.MarshalTo})
+	err := s.Send(transport.Payload{Size: chunk.Size(), MarshalTo: chunk.MarshalTo})
+	if err == nil && chunk.IsLastChunk() {
+		return s.Flush()
+	}
+	return err
 }
 
 // Messages implements transport.Receiver. It rejects messages that a member sends in the name of another.
@@ -246,6 +286,9 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 		r.receiveKeepalive(m)
 	case m.Type == pb.HeartbeatResp, m.Type == pb.ReplicateResp:
 		r.followers.received(m)
+		return !isMarker(m)
+	case m.Type == pb.RequestPreVote, m.Type == pb.RequestVote, m.Type == pb.RequestVoteResp:
+		return r.receivedInElection(m)
 	case m.Type == pb.Propose:
 		return r.mayPropose(m)
 	case m.Type == pb.ReadIndex && len(m.Entries) > 0:
@@ -294,11 +337,20 @@ func (r *Replica) maySend(m *pb.Message) bool {
 	if m.Type == pb.RateLimit {
 		return false // a slow member must not prevent the others from setting keys
 	}
-	if guard := r.guard.Load(); guard == nil || !guard.send(m) {
+	if guard := r.guard.Load(); guard == nil || !guard.send(m) || r.withheld(m) {
 		return false
 	}
+	if m.Type == pb.RequestVoteResp && m.To == m.From {
+		return false // the response to a repeated request for votes
+	}
+	if m.Type == pb.Heartbeat && !r.followers.needsHeartbeat(m, r.electionTimeout()/2) {
+		return false
+	}
+	if m.Type == pb.TimeoutNow {
+		r.transferredAt.Store(time.Now().UnixNano())
+	}
 	r.reads.sent(m)
-	r.followers.sent(m)
+	r.sentInElection(m)
 	return true
 }
 
@@ -327,4 +379,26 @@ func (r *Replica) sendUrgent(m pb.Message) {
 		m.ShardID = shardID
 		n.t.SendUrgent(m.To, payloadOf(&pb.MessageBatch{Requests: []pb.Message{m}}))
 	}
+}
+
+// upSince returns the time since which the connection to a member is up, or false if there is none.
+func (r *Replica) upSince(id ID) (time.Time, bool) {
+	if n := r.net.Load(); n != nil {
+		return n.t.UpSince(uint64(id))
+	}
+	return time.Time{}, false
+}
+
+// reaches reports whether there is a connection to another member.
+func (r *Replica) reaches(id ID) bool {
+	_, up := r.upSince(id)
+	return up
+}
+
+// distance returns the round-trip time to another member, or 0 if the link is down.
+func (r *Replica) distance(id ID) (roundTrip time.Duration) {
+	if n := r.net.Load(); n != nil {
+		roundTrip, _ = n.t.Distance(uint64(id))
+	}
+	return roundTrip
 }

@@ -52,6 +52,11 @@ type Config struct {
 	FileLimit func() int64
 	// LeaderChanged is called after each change of the Leadership. It must not block.
 	LeaderChanged func(*Leadership)
+	// Candidates sorts voters by their preference as leaders, unless it is nil. All members should arrive at the same
+	// order. The voters are sorted by ID before.
+	Candidates func(voters []ID)
+	// Deposed is called, unless it is nil, when this member has lost the leadership without transferring it.
+	Deposed func()
 	// Synced is called after each synced write to the log, with its duration.
 	Synced func(took time.Duration)
 	// Closing is closed when the node closes. That ends all waits.
@@ -91,8 +96,12 @@ type Replica struct {
 	reads     leaderReads
 	asking    asking
 	followers followers
+	elections elections
 	events    events
 	incoming  atomic.Pointer[IncomingSnapshot]
+
+	resigned      atomic.Pointer[resignation] // nil if this member has never resigned
+	transferredAt atomic.Int64                // when it last asked another member to lead, in Unix nanoseconds
 
 	// mu is read-locked during each call of host, since the library does not allow calls while it closes.
 	mu    sync.RWMutex
@@ -116,7 +125,7 @@ const shardID = 1
 
 // New returns a Replica without a log. OpenLog opens the log.
 func New(cfg Config) *Replica {
-	r := &Replica{cfg: cfg}
+	r := &Replica{cfg: cfg, elections: elections{begun: make(chan struct{}, 1), written: make(chan struct{}, 1)}}
 	r.working, r.fail = context.WithCancelCause(context.Background())
 	r.events.onChange = cfg.LeaderChanged
 	r.events.leader.Store(&Leadership{Since: time.Now(), changed: make(chan struct{})})
@@ -183,7 +192,7 @@ func (r *Replica) OpenLog(group uint64) error {
 	if err != nil {
 		return err
 	}
-	log.syncing = r.requestVotes
+	log.syncing, log.synced = r.requestVotes, func() { r.elections.setWriting(false) }
 	r.log.Store(log)
 	return nil
 }
@@ -254,7 +263,8 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	}
 	// The node must not start in an earlier term than the one in which it may have voted.
 	r.Inject(pb.Message{Type: pb.NoOP, To: uint64(r.cfg.ID), Term: start.Term})
-	r.tasks.Go(r.keepAlive)
+	r.tasks.Go(r.watchLeadership)
+	r.tasks.Go(r.extendCampaigns)
 	return nil
 }
 

@@ -23,8 +23,9 @@ const (
 
 const (
 	handshakeLimit = 5 * time.Second  // timeout for the handshake and the first greeting
-	silenceLimit   = 10 * time.Second // timeout between two frames; greetings arrive every second
-	frameLimit     = time.Minute      // timeout for the rest of a frame that has begun
+	silenceLimit   = 10 * time.Second // timeout for any later data
+	// receiptInterval is the minimum time between a receipt and the previous receipt or answer.
+	receiptInterval = 500 * time.Millisecond
 )
 
 // caller is an incoming connection.
@@ -103,7 +104,8 @@ func (s *callers) remove(which func(*caller) bool) {
 func (t *Transport) serve(caller *caller) error {
 	stop := context.AfterFunc(t.ctx, func() { _ = caller.Close() })
 	defer stop()
-	c := net.Conn(caller)
+	counted := &meter{Conn: caller, traffic: new(traffic)}
+	c := net.Conn(counted)
 	if err := c.SetDeadline(time.Now().Add(handshakeLimit)); err != nil {
 		return err
 	}
@@ -115,7 +117,8 @@ func (t *Transport) serve(caller *caller) error {
 		}
 		c = certified
 	}
-	r := bufio.NewReaderSize(c, 64<<10)
+	s := &served{t: t, caller: caller, conn: c, certified: certified, meter: counted}
+	r := bufio.NewReaderSize(s, 64<<10)
 	var begin [len(preamble)]byte
 	if _, err := io.ReadFull(r, begin[:]); err != nil {
 		return err
@@ -123,8 +126,8 @@ func (t *Transport) serve(caller *caller) error {
 	if string(begin[:]) != preamble {
 		return errors.New("the caller is not a raftproxy member, or its version is incompatible")
 	}
-	s := &served{t: t, caller: caller, conn: c, certified: certified}
-	for kinds := []frameKind{frameGreeting}; ; kinds = []frameKind{frameGreeting, frameMessages, frameChunk, frameNote} {
+	later := []frameKind{frameGreeting, frameDelta, frameMessages, frameChunk, frameNote}
+	for kinds := []frameKind{frameGreeting}; ; kinds = later {
 		kind, payload, buf, err := readFrame(r, s.buf, kinds...)
 		s.buf = buf
 		if err == nil {
@@ -136,9 +139,6 @@ func (t *Transport) serve(caller *caller) error {
 		if cap(s.buf) > trustedLength {
 			s.buf = nil // large frames are rare
 		}
-		if err := s.await(r); err != nil {
-			return err
-		}
 	}
 }
 
@@ -148,30 +148,49 @@ type served struct {
 	caller    *caller
 	conn      net.Conn
 	certified *tls.Conn // nil without TLS
+	meter     *meter
 	buf       []byte
 	from      Greeting // last greeting of the caller
 	member    bool     // the caller may send Raft messages and snapshots
 	traffic   *traffic // nil for a stranger
+
+	greetings, answers greetings
+	deltas             bool      // the caller has sent a delta, so it expects receipts
+	repliedAt          time.Time // time of the last answer or receipt; zero during the handshake
 }
 
-// await waits for the first byte of the next frame.
-func (s *served) await(r *bufio.Reader) error {
-	if r.Buffered() == 0 {
-		if err := s.conn.SetReadDeadline(time.Now().Add(silenceLimit)); err != nil {
-			return err
-		}
-		if _, err := r.Peek(1); err != nil {
-			return err
+// Read reads from the connection. First it sends a receipt for the data that has arrived, if one is due.
+func (s *served) Read(b []byte) (int, error) {
+	if s.repliedAt.IsZero() {
+		return s.conn.Read(b)
+	}
+	now := time.Now()
+	if s.deltas && now.Sub(s.repliedAt) > receiptInterval {
+		if err := s.reply(frameReceipt, nil); err != nil {
+			return 0, err
 		}
 	}
-	return s.conn.SetReadDeadline(time.Now().Add(frameLimit))
+	if err := s.conn.SetReadDeadline(now.Add(silenceLimit)); err != nil {
+		return 0, err
+	}
+	return s.conn.Read(b)
+}
+
+// reply sends a frame to the caller.
+func (s *served) reply(kind frameKind, payload []byte) error {
+	b := append(make([]byte, frameHeader, frameHeader+len(payload)), payload...)
+	putHeader(b, kind)
+	s.repliedAt = time.Now()
+	if err := s.conn.SetWriteDeadline(s.repliedAt.Add(handshakeLimit)); err != nil {
+		return err
+	}
+	_, err := s.conn.Write(b)
+	return err
 }
 
 func (s *served) handleFrame(kind frameKind, payload []byte) error {
-	if s.traffic != nil {
-		s.traffic.received.Add(frameHeader + uint64(len(payload)))
-	}
-	if kind == frameGreeting {
+	if kind == frameGreeting || kind == frameDelta {
+		s.deltas = kind == frameDelta
 		return s.handleGreeting(payload)
 	}
 	if kind == frameNote {
@@ -198,7 +217,7 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 }
 
 func (s *served) handleGreeting(payload []byte) (err error) {
-	if s.from, err = decodeGreeting(payload); err != nil {
+	if s.from, err = s.greetings.decode(payload, s.deltas); err != nil {
 		return err
 	}
 	if s.certified != nil {
@@ -211,15 +230,16 @@ func (s *served) handleGreeting(payload []byte) (err error) {
 	if s.member {
 		s.t.callers.identify(s.caller, s.from.ID, s.from.ID)
 		s.t.reachable(s.from.Number)
-		s.traffic = s.t.trafficWith(s.from.Number)
+		if s.traffic == nil {
+			s.traffic = s.t.trafficWith(s.from.Number)
+			s.meter.assign(s.traffic)
+		}
 	} else {
 		s.t.callers.identify(s.caller, 0, s.from.ID)
 	}
-	b := appendGreeting(make([]byte, frameHeader, 1<<10), s.t.greeting(text))
-	putHeader(b, frameAnswer)
-	if err := s.conn.SetWriteDeadline(time.Now().Add(handshakeLimit)); err != nil {
-		return err
+	kind := frameAnswer
+	if s.deltas {
+		kind = frameDelta
 	}
-	_, err = s.conn.Write(b)
-	return err
+	return s.reply(kind, s.answers.encode(s.t.greeting(text), s.deltas))
 }

@@ -3,13 +3,15 @@
 // Each process opens a connection to every other process, and sends only on the connections that it
 // has opened. Such a connection is called a link. A link that ends is reestablished. Each link has a
 // second one next to it, the express link, for small messages that must not wait behind large ones.
-// The express link also carries notes: small messages that do not belong to Raft.
+// The express link also carries notes, which are small messages that do not belong to Raft, and all
+// messages while the main link is down.
 //
 // The caller sends a greeting at the beginning of a connection and then every second, and the other
 // side answers it. Greetings and answers identify both processes and carry the status messages of
-// package cluster. They are also heartbeats: if an answer is missing, the other side is gone. With TLS,
-// both sides prove their identity by certificates. A process that is not a member can send only
-// greetings, and the length of each frame is checked before memory is allocated for it.
+// package cluster. While other data arrives, the receiver sends receipts. A connection without answers
+// and receipts is dead, but a slow connection has no time limit. With TLS, both sides prove their identity
+// by certificates. A process that is not a member can send only greetings, and the length of each frame is
+// checked before memory is allocated for it.
 //
 // This package does not know the members of the group, the content of the log or the meaning of
 // greetings. The Host does.

@@ -25,6 +25,11 @@ const (
 	frameMessages frameKind = 'M' // a batch of Raft messages, from the caller
 	frameChunk    frameKind = 'S' // a part of a snapshot, from the caller
 	frameNote     frameKind = 'N' // a note, from the caller; only to a process that accepts notes
+	// frameDelta is a greeting or an answer, as a difference from the previous one. A caller sends it only to a process
+	// that knows it: see Config.KnowsDeltas. From then on, that process answers with deltas and sends receipts.
+	frameDelta frameKind = 'D'
+	// frameReceipt tells the caller that its data is arriving. It has no payload.
+	frameReceipt frameKind = 'R'
 )
 
 const frameHeader = 1 + 4 + 4
@@ -41,6 +46,10 @@ func (k frameKind) limit() int {
 	switch k {
 	case frameGreeting, frameAnswer:
 		return maxGreeting
+	case frameDelta:
+		return maxGreeting + 2*binary.MaxVarintLen32
+	case frameReceipt:
+		return 0
 	case frameMessages:
 		return maxMessages
 	case frameChunk:
@@ -111,30 +120,4 @@ func readPayload(r io.Reader, buf []byte, length int) ([]byte, error) {
 		}
 	}
 	return buf, nil
-}
-
-// Greeting identifies a process.
-type Greeting struct {
-	Number uint64 // member number; certificates are issued for numbers
-	ID     uint64 // ID of the data directory, also the member's ID in Raft
-	Text   []byte // data of the Host
-}
-
-// appendGreeting appends the payload of a greeting or its answer.
-func appendGreeting(dst []byte, g Greeting) []byte {
-	dst = binary.BigEndian.AppendUint64(dst, g.Number)
-	dst = binary.BigEndian.AppendUint64(dst, g.ID)
-	return append(dst, g.Text...)
-}
-
-// decodeGreeting decodes the payload of a greeting or its answer. The result does not refer to b.
-func decodeGreeting(b []byte) (Greeting, error) {
-	if len(b) < 16 {
-		return Greeting{}, fmt.Errorf("a greeting has %d bytes", len(b))
-	}
-	return Greeting{
-		Number: binary.BigEndian.Uint64(b),
-		ID:     binary.BigEndian.Uint64(b[8:]),
-		Text:   append([]byte(nil), b[16:]...),
-	}, nil
 }

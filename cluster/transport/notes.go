@@ -38,6 +38,4 @@ func (t *Transport) SendNote(id uint64, note []byte) bool {
 	return false
 }
 
-func (c *conn) sendNote(note []byte) error {
-	return c.send(frameNote, Payload{len(note), func(b []byte) (int, error) { return copy(b, note), nil }})
-}
+func (c *conn) sendNote(note []byte) error { return c.send(frameNote, bytesPayload(note)) }

@@ -1,0 +1,275 @@
+package cluster
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+)
+
+// These tests check groups whose members are far apart, and large groups.
+
+// distances sets the round-trip times between the members.
+func (s *simulation) distances(roundTrip func(a, b uint64) time.Duration) {
+	s.SetLinks(func(from, to string) simnet.Link {
+		a, _ := strconv.ParseUint(from, 10, 64)
+		b, _ := strconv.ParseUint(to, 10, 64)
+		return simnet.Link{Delay: roundTrip(a, b) / 2}
+	})
+}
+
+// farAway puts one member 80 ms away from the others, which are 2 ms apart.
+func (s *simulation) farAway(far uint64) {
+	s.distances(func(a, b uint64) time.Duration {
+		if a == far || b == far {
+			return 80 * time.Millisecond
+		}
+		return 2 * time.Millisecond
+	})
+}
+
+// chooseLeader runs Lead through one member.
+func (g *group) chooseLeader(by, leader uint64) {
+	g.t.Helper()
+	must(g.t, "choosing the leader", func(ctx context.Context) error { return g.nodes[by].Lead(ctx, leader) })
+}
+
+// moveLeader moves the leadership like an election, so that it does not hold.
+func (g *group) moveLeader(to uint64) {
+	g.t.Helper()
+	g.nodes[g.leader()].raft.HandOver(within(g.t, time.Second), g.nodes[to].id)
+	g.awaitLeader(to)
+}
+
+// awaitLeader waits until one of the given members leads.
+func (g *group) awaitLeader(numbers ...uint64) {
+	g.t.Helper()
+	poll(g.t, fmt.Sprint("a leader among ", numbers), func() error {
+		if leader := g.leader(); !slices.Contains(numbers, leader) {
+			return fmt.Errorf("member %d leads", leader)
+		}
+		return nil
+	})
+}
+
+// pass lets a long time pass in a simulation.
+func (s *simulation) pass(d time.Duration) {
+	s.stuck.Reset(d + stuckAfter)
+	time.Sleep(d)
+}
+
+// TestCrashAtDistance ends the leader's process several times. Each time, one election must be enough.
+func TestCrashAtDistance(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		size      int
+		roundTrip time.Duration
+	}{{3, 10 * time.Millisecond}, {3, 200 * time.Millisecond}, {5, 30 * time.Millisecond}} {
+		t.Run(fmt.Sprint(tc.size, " members at ", tc.roundTrip), func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				s.distances(func(_, _ uint64) time.Duration { return tc.roundTrip })
+				g := startGroup(t, tc.size, nil)
+				var pauses []time.Duration
+				for range 7 {
+					time.Sleep(distanceDelay + 2*time.Second)
+					leader := g.leader()
+					n := g.nodes[leader%uint64(tc.size)+1]
+					term, began := n.Status().Term, time.Now()
+					g.stop(leader)
+					mustSet(t, n, "k", "v")
+					pauses = append(pauses, time.Since(began))
+					if terms := n.Status().Term - term; terms != 1 {
+						t.Errorf("the group needed %d elections, want 1", terms)
+					}
+					g.start(leader)
+					g.awaitReady()
+				}
+				slices.Sort(pauses)
+				if median := pauses[len(pauses)/2]; median > 6*tc.roundTrip {
+					t.Errorf("writes paused for %v, want a median of at most %v", pauses, 6*tc.roundTrip)
+				}
+				t.Logf("writes paused for %v", pauses)
+			})
+		})
+	}
+}
+
+// TestLeaderStaysNear checks that neither a stop nor a crash moves the leadership to a distant member.
+func TestLeaderStaysNear(t *testing.T) {
+	t.Parallel()
+	for far := uint64(1); far <= 3; far++ {
+		t.Run(fmt.Sprint("member ", far), func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				s.farAway(far)
+				g := startGroup(t, 3, nil)
+				g.moveLeader(far)
+				g.awaitLeader(far%3+1, (far+1)%3+1)
+				for _, handOver := range []bool{true, false} {
+					leader := g.leader()
+					if handOver {
+						g.nodes[leader].HandOver(within(t, time.Second))
+					}
+					g.stop(leader)
+					if g.leader() == far {
+						t.Errorf("the distant member leads; handover: %v", handOver)
+					}
+					g.start(leader)
+					kept := g.keepsLeader()
+					time.Sleep(2 * settleTime)
+					kept()
+				}
+			})
+		})
+	}
+}
+
+// TestChosenLeaderHolds checks that a distant member that an operator has chosen leads until it restarts.
+func TestChosenLeaderHolds(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		s.farAway(1)
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(2, 1)
+		g.stop(2) // the member that ran the command need not remember it
+		g.start(2)
+		kept := g.keepsLeader()
+		time.Sleep(4 * settleTime)
+		kept()
+
+		g.stop(1)
+		g.start(1)
+		g.awaitReady()
+		g.moveLeader(1)
+		g.awaitLeader(2, 3)
+	})
+}
+
+// TestLeadershipDoesNotFlap lets the only member that is close to a majority lose the leadership through a fault. It
+// must get the leadership back only after it has been healthy for ten minutes.
+func TestLeadershipDoesNotFlap(t *testing.T) {
+	t.Parallel()
+	// Member 1 reaches 2 and 3 within 2 ms. All other pairs are 40 ms apart.
+	star := func(a, b uint64) time.Duration {
+		if min(a, b) == 1 && max(a, b) <= 3 {
+			return 2 * time.Millisecond
+		}
+		return 40 * time.Millisecond
+	}
+	type world struct {
+		*simulation
+		g     *group
+		disks *slowDisks
+	}
+	slowDisk := func(w world) {
+		w.disks[1].Store(int64(300 * time.Millisecond))
+		stop := w.g.smallSets()
+		time.Sleep(10 * time.Second)
+		w.disks[1].Store(0)
+		time.Sleep(5 * time.Second) // until the average is low again
+		stop()
+	}
+	for name, fault := range map[string]func(world){
+		"slow disk": slowDisk,
+		"slow disk and restart": func(w world) {
+			slowDisk(w)
+			w.g.stop(1)
+			w.g.start(1)
+		},
+		"lost link": func(w world) {
+			w.isolate(1)
+			time.Sleep(5 * time.Second)
+			w.Cut(nil)
+		},
+		"slow link, twice": func(w world) {
+			for range 2 {
+				w.farAway(1)
+				time.Sleep(30 * time.Second)
+				w.distances(star)
+				time.Sleep(20 * time.Second)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			probation := 90 * time.Second
+			if name == "lost link" { // only one case waits for the real time, which is expensive
+				need.Time(t)
+				probation = 10 * time.Minute
+			}
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var disks slowDisks
+				s.distances(star)
+				g := startGroup(t, 4, func(c *Config) {
+					c.RTT, c.ElectionRTT = 4*DefaultRTT, DefaultElectionRTT/2 // fewer heartbeats make the wait cheaper
+					if probation < 10*time.Minute {
+						c.test.probation = probation
+					}
+					if c.Number == 1 {
+						disks.attach(c)
+					}
+				})
+				g.awaitLeader(1)
+				fault(world{s, g, &disks})
+				g.awaitLeader(2, 3, 4)
+				kept := g.keepsLeader()
+				s.pass(probation - 30*time.Second)
+				kept()
+				g.awaitLeader(1)
+			})
+		})
+	}
+}
+
+var idleSize = flag.Uint64("cluster.idle", 8, "number of members in TestIdleTraffic")
+
+// TestIdleTraffic checks the traffic of an idle group with three voters. It may grow with the number of pairs, but not
+// faster.
+func TestIdleTraffic(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		const seconds = 8
+		size := *idleSize
+		limit := 10_000 + 2_500*size + 100*size*size
+		g := newGroup(t, int(size), func(c *Config) {
+			maps.DeleteFunc(c.Members, func(number uint64, _ string) bool { return number > 3 })
+			if c.Number > 3 {
+				c.Members, c.Join = nil, []string{c.Members[1]}
+			}
+		})
+		for id := uint64(1); id <= size; id++ {
+			g.start(id)
+			if id == 3 {
+				g.awaitReady()
+			} else if id > 3 {
+				g.add(1, id, true)
+			}
+		}
+		g.awaitReady()
+		total := func() (sent, received uint64) {
+			for _, n := range g.nodes {
+				for _, m := range n.Status().Members {
+					sent, received = sent+m.Traffic.Sent, received+m.Traffic.Received
+				}
+			}
+			return sent, received
+		}
+		time.Sleep(2 * distanceDelay)
+		sentBefore, receivedBefore := total()
+		time.Sleep(seconds * time.Second)
+		sent, received := total()
+		sent, received = (sent-sentBefore)/seconds, (received-receivedBefore)/seconds
+		if sent > limit || max(sent, received) > min(sent, received)*21/20 {
+			t.Errorf("the group sends %d and receives %d bytes per second, want the same, and at most %d", sent, received, limit)
+		}
+		t.Logf("%d bytes per second", sent)
+	})
+}

@@ -1,0 +1,181 @@
+package raft
+
+import (
+	"sync"
+	"time"
+
+	pb "github.com/lni/dragonboat/v4/raftpb"
+)
+
+// followers tracks the replication to the other members, in the last term in which this member was the leader.
+type followers struct {
+	mu     sync.Mutex
+	term   uint64
+	all    map[ID]*follower
+	voters map[ID]bool
+}
+
+// follower describes the messages that the libraries of the leader and of another member have exchanged.
+type follower struct {
+	sent, acked uint64        // highest index that the library has sent, and that was acknowledged
+	sentAt      time.Time     // when entries were last sent
+	took        time.Duration // from sentAt until the last acknowledgment of new entries
+	heardAt     time.Time     // when the last response arrived
+	keptAliveAt time.Time     // when the last response to a keepalive arrived
+	progressAt  time.Time     // when the member last acknowledged new entries, or responded without lacking any
+	heartbeatAt time.Time     // when the last heartbeat was sent
+	run         run
+}
+
+// upToDate reports whether the member has acknowledged all entries that were sent to it.
+func (f *follower) upToDate() bool { return f.sent > 0 && f.acked >= f.sent }
+
+// run is a range of entries that were passed to one connection without a gap: those after the index begin, up to the
+// index end.
+//
+// The library has no flow control. It repeats entries for each heartbeat response until they are acknowledged, and it
+// continues to send entries after its queue has dropped some. On a slow link, both would multiply the time that a
+// member needs to catch up. So only entries that extend the run are transmitted. A message without its other entries
+// is still valid. If they were lost, the member rejects it, and the next run begins.
+//
+// A rejection may also refer to a message from before the run. So a marker precedes the run: a heartbeat whose HintHigh
+// is the number of the run. The member responds to messages in order, and its response contains that number.
+type run struct {
+	number     uint64
+	begin, end uint64
+	connection time.Time // when the connection that carries the run was established
+	reached    bool      // the member has responded to a marker of this run
+	broken     bool      // entries may have been lost, so the next message that can follow end begins a new run
+}
+
+// isMarker reports whether a message is the marker of a run, or the response to it.
+func isMarker(m *pb.Message) bool { return m.Hint == 0 && m.HintHigh > keepaliveMark }
+
+// get returns a copy of the state of a member.
+func (s *followers) get(id ID, term uint64) follower {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.find(id, term); f != nil {
+		return *f
+	}
+	return follower{}
+}
+
+// find returns nil if no entries were sent to the member in the term. The caller must hold mu.
+func (s *followers) find(id ID, term uint64) *follower {
+	if term != s.term {
+		return nil
+	}
+	return s.all[id]
+}
+
+// take removes the next part from a message of the library that has entries, and returns that part. Its entries have
+// about frameBytes at most. The message keeps the entries after the part. Unless marker is 0, a marker with this number
+// must precede the part. connection identifies the current connection to the member.
+func (s *followers) take(m *pb.Message, connection time.Time) (part pb.Message, marker uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now, to := time.Now(), ID(m.To)
+	if m.Term > s.term {
+		s.term, s.all = m.Term, make(map[ID]*follower)
+	}
+	if m.Term < s.term {
+		return split(m, len(m.Entries)), 0
+	}
+	f := s.all[to]
+	if f == nil {
+		f = &follower{progressAt: now, run: run{number: keepaliveMark, end: m.LogIndex, connection: connection, broken: true}}
+		s.all[to] = f
+	}
+	f.sent, f.sentAt = max(f.sent, m.LogIndex+uint64(len(m.Entries))), now
+	if !connection.Equal(f.run.connection) {
+		f.run.end, f.run.connection, f.run.broken = f.acked, connection, true
+	}
+	switch {
+	case m.LogIndex > f.run.end: // the member would reject the entries
+		m.Entries = nil
+	case m.LogIndex < f.run.begin || f.run.broken:
+		f.run = run{number: f.run.number + 1, begin: m.LogIndex, end: m.LogIndex, connection: connection}
+	default:
+		split(m, int(min(f.run.end-m.LogIndex, uint64(len(m.Entries)))))
+	}
+	count := 0
+	for size := 0; count < len(m.Entries) && size < frameBytes; count++ {
+		size += m.Entries[count].SizeUpperLimit()
+	}
+	f.run.end += uint64(count)
+	if !f.run.reached { // earlier markers may have been lost
+		marker = f.run.number
+	}
+	return split(m, count), marker
+}
+
+// split removes the first entries from a message, and returns a message with those entries.
+func split(m *pb.Message, count int) pb.Message {
+	first := *m
+	first.Entries, m.Entries = m.Entries[:count], m.Entries[count:]
+	if count > 0 {
+		last := &first.Entries[count-1]
+		m.LogIndex, m.LogTerm = last.Index, last.Term
+	}
+	return first
+}
+
+func (s *followers) setVoters(voters map[ID]bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.voters = voters
+}
+
+// needsHeartbeat reports whether a heartbeat of the library is sent. A learner has no election timer, so while it is up
+// to date, it gets only one in each interval.
+func (s *followers) needsHeartbeat(m *pb.Message, interval time.Duration) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f := s.find(ID(m.To), m.Term)
+	if f == nil || s.voters == nil || s.voters[ID(m.To)] {
+		return true
+	}
+	if f.upToDate() && time.Since(f.heartbeatAt) < interval {
+		return false
+	}
+	f.heartbeatAt = time.Now()
+	return true
+}
+
+// received records a response to a heartbeat or to entries.
+func (s *followers) received(m *pb.Message) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f := s.find(ID(m.From), m.Term)
+	if f == nil {
+		return
+	}
+	now := time.Now()
+	f.heardAt = now
+	switch {
+	case m.Type == pb.HeartbeatResp:
+		f.run.reached = f.run.reached || isMarker(m) && m.HintHigh == f.run.number
+	case m.LogIndex <= f.acked:
+	case !m.Reject:
+		f.acked, f.took, f.progressAt = m.LogIndex, now.Sub(f.sentAt), now
+		f.run.end = max(f.run.end, f.acked)
+	case f.run.reached || f.run.broken:
+		f.run.end, f.run.broken = max(f.acked, min(m.LogIndex, m.Hint)), true // Hint is the member's last index
+	}
+	if f.upToDate() {
+		f.progressAt = now
+	}
+}
+
+// keptAlive records the response to a keepalive.
+func (s *followers) keptAlive(m *pb.Message) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.find(ID(m.From), m.Term); f != nil {
+		f.keptAliveAt = time.Now()
+	}
+}
+
+// Acknowledged returns the last index that another member has acknowledged to this member as the current leader.
+func (r *Replica) Acknowledged(id ID) uint64 { return r.followers.get(id, r.Leader().Term).acked }

@@ -1,0 +1,228 @@
+package transport
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	dialLimit   = 500 * time.Millisecond // shorter than the second after which the kernel retries a connect
+	answerLimit = 3 * time.Second        // timeout for the handshake and the first answer
+	// stallLimit is the time without an answer or a receipt after which a connection counts as dead. A write has no
+	// deadline of its own, so a frame may take any time while its bytes keep arriving.
+	stallLimit = 2500 * time.Millisecond
+)
+
+// conn is an outgoing connection. Any goroutine may send on it.
+type conn struct {
+	t       *Transport
+	tcp     net.Conn
+	conn    net.Conn // tcp, or TLS over it
+	reader  *bufio.Reader
+	buf     []byte    // buffer for received frames
+	answers greetings // decodes the answers
+	peer    Greeting  // process on the other side
+	since   time.Time // end of the handshake
+	closed  atomic.Bool
+	traffic *traffic
+	legacy  *allowance // nil if the other side knows deltas and receipts
+
+	// notes has the notes that wait to be sent. It is nil unless this is an express link to a process that accepts
+	// notes. It belongs to the connection, since the next one may reach another version of the program.
+	notes chan []byte
+
+	greetings  greetings // encodes the greetings; only one goroutine sends them
+	mu         sync.Mutex
+	unanswered []time.Time // times of the greetings without an answer, oldest first
+
+	// writing has an element while a goroutine writes to conn. It is not a mutex, because the clock of a simulation
+	// stands still while a goroutine waits for a mutex.
+	writing chan struct{}
+	out     []byte
+}
+
+// dial connects to address. The process there must have the given member number and data directory ID.
+// Zero accepts any.
+func (t *Transport) dial(ctx context.Context, number, id uint64, address string) (*conn, error) {
+	limited, cancel := context.WithTimeout(ctx, dialLimit)
+	tcp, err := t.cfg.network().Dial(limited, address)
+	cancel()
+	if err != nil {
+		return nil, err
+	}
+	traffic := t.trafficWith(number)
+	c := &conn{t: t, tcp: tcp, conn: &meter{Conn: tcp, traffic: traffic}, traffic: traffic, writing: make(chan struct{}, 1)}
+	stop := context.AfterFunc(ctx, c.close)
+	defer stop()
+	if err := c.handshake(number, id); err != nil {
+		c.close()
+		if errors.Is(err, io.EOF) {
+			err = errors.New("it closed the connection: either both sides must use TLS, or neither")
+		}
+		return nil, fmt.Errorf("%s responds, but %w", address, err)
+	}
+	return c, nil
+}
+
+func (c *conn) handshake(number, id uint64) error {
+	if err := c.tcp.SetDeadline(time.Now().Add(answerLimit)); err != nil {
+		return err
+	}
+	if c.t.cfg.TLS != nil {
+		secure := tls.Client(c.conn, c.t.cfg.TLS.clientConfig(number))
+		if err := secure.Handshake(); err != nil {
+			return err
+		}
+		if number != 0 { // verify the member before sending anything
+			if err := checkNumber(secure, number); err != nil {
+				return err
+			}
+		}
+		c.conn = secure
+	}
+	c.reader = bufio.NewReaderSize(c.conn, 4<<10)
+	if _, err := c.conn.Write([]byte(preamble)); err != nil {
+		return err
+	}
+	if err := c.sendGreeting(); err != nil {
+		return err
+	}
+	peer, _, err := c.read(frameAnswer)
+	if err != nil {
+		return err
+	}
+	if number != 0 && peer.Number != number {
+		return fmt.Errorf("it is member %d, not member %d", peer.Number, number)
+	}
+	if secure, ok := c.conn.(*tls.Conn); ok && number == 0 {
+		if err := checkNumber(secure, peer.Number); err != nil {
+			return fmt.Errorf("it claims to be member %d: %w", peer.Number, err)
+		}
+	}
+	c.t.cfg.Host.Answered(peer)
+	if !(Peer{ID: id}).matches(peer.ID) {
+		return errors.New("it has a different data directory")
+	}
+	c.peer, c.since = peer, time.Now()
+	if knows := c.t.cfg.KnowsDeltas; knows == nil || !knows(peer) {
+		c.legacy = new(allowance)
+		return nil
+	}
+	if err := c.sendGreeting(); err != nil { // the first delta asks for receipts
+		return err
+	}
+	return c.tcp.SetDeadline(time.Time{})
+}
+
+func (c *conn) close() {
+	c.closed.Store(true)
+	_ = c.tcp.Close()
+}
+
+// read reads a frame of one of the given kinds. isAnswer is false for a receipt.
+func (c *conn) read(kinds ...frameKind) (peer Greeting, isAnswer bool, err error) {
+	kind, payload, buf, err := readFrame(c.reader, c.buf, kinds...)
+	c.buf = buf
+	if err != nil || kind == frameReceipt {
+		return Greeting{}, false, err
+	}
+	c.mu.Lock()
+	if len(c.unanswered) > 0 {
+		c.traffic.addRoundTrip(time.Since(c.unanswered[0]))
+		c.unanswered = c.unanswered[1:]
+	}
+	c.mu.Unlock()
+	peer, err = c.answers.decode(payload, kind == frameDelta)
+	return peer, true, err
+}
+
+// readAnswers passes answers to answered until the connection fails, or until the other side has been silent for limit.
+// It then closes the connection, which also ends a blocked write.
+func (c *conn) readAnswers(limit time.Duration, answered func(Greeting)) error {
+	defer c.close()
+	for {
+		deadline := time.Now().Add(limit)
+		if c.legacy != nil {
+			deadline = c.legacy.deadline(limit)
+		}
+		if err := c.conn.SetReadDeadline(deadline); err != nil {
+			return err
+		}
+		peer, isAnswer, err := c.read(frameAnswer, frameDelta, frameReceipt)
+		switch {
+		case err != nil:
+			return err
+		case !isAnswer:
+		case peer.ID != c.peer.ID:
+			return errors.New("another process responded") // reconnect, so that the handshake verifies that process
+		default:
+			answered(peer)
+		}
+	}
+}
+
+// backlogged reports whether a greeting has waited for its answer for so long that the next one is nearly due.
+func (c *conn) backlogged() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.unanswered) > 0 && time.Since(c.unanswered[0]) > greetInterval/2
+}
+
+func (c *conn) sendGreeting() error {
+	kind := frameGreeting
+	if !c.since.IsZero() && c.legacy == nil {
+		kind = frameDelta
+	}
+	payload := c.greetings.encode(c.t.greeting(c.t.cfg.Host.Greeting()), kind == frameDelta)
+	c.mu.Lock()
+	c.unanswered = append(c.unanswered, time.Now())
+	c.mu.Unlock()
+	return c.send(kind, bytesPayload(payload))
+}
+
+// sendMessages sends a batch with the given number of messages.
+func (c *conn) sendMessages(batch Payload, messages int) error {
+	err := c.send(frameMessages, batch)
+	if err == nil {
+		c.traffic.sentMessages.Add(uint64(messages))
+	}
+	return err
+}
+
+// send sends one frame.
+func (c *conn) send(kind frameKind, payload Payload) error {
+	c.writing <- struct{}{}
+	defer func() { <-c.writing }()
+	size := payload.Size
+	if size > kind.limit() {
+		return fmt.Errorf("a frame of kind %q would have %d bytes, %d are allowed", byte(kind), size, kind.limit())
+	}
+	if cap(c.out) < frameHeader+size {
+		c.out = make([]byte, frameHeader+size)
+	}
+	b := c.out[:frameHeader+size]
+	n, err := payload.MarshalTo(b[frameHeader:])
+	if err != nil {
+		return err
+	}
+	b = b[:frameHeader+n]
+	putHeader(b, kind)
+	if cap(c.out) > trustedLength {
+		c.out = nil
+	}
+	if c.legacy != nil {
+		if err := c.legacy.extend(c.conn, len(b)); err != nil {
+			return err
+		}
+	}
+	_, err = c.conn.Write(b)
+	return err
+}

@@ -1,0 +1,86 @@
+package transport
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// Greeting identifies a process.
+type Greeting struct {
+	Number uint64 // member number; certificates are issued for numbers
+	ID     uint64 // ID of the data directory, also the member's ID in Raft
+	Text   []byte // data of the Host
+}
+
+// appendGreeting appends the payload of a greeting or its answer.
+func appendGreeting(dst []byte, g Greeting) []byte {
+	dst = binary.BigEndian.AppendUint64(dst, g.Number)
+	dst = binary.BigEndian.AppendUint64(dst, g.ID)
+	return append(dst, g.Text...)
+}
+
+// decodeGreeting decodes the payload of a greeting or its answer. The result does not refer to b.
+func decodeGreeting(b []byte) (Greeting, error) {
+	if len(b) < 16 {
+		return Greeting{}, fmt.Errorf("a greeting has %d bytes", len(b))
+	}
+	return Greeting{
+		Number: binary.BigEndian.Uint64(b),
+		ID:     binary.BigEndian.Uint64(b[8:]),
+		Text:   append([]byte(nil), b[16:]...),
+	}, nil
+}
+
+// greetings encodes or decodes the greetings in one direction of a connection. Most of a greeting rarely changes, and
+// its size grows with the group. So a delta omits the beginning and the end that it shares with the previous greeting:
+//
+//	prefix  uvarint, the number of shared bytes at the beginning
+//	suffix  uvarint, the number of shared bytes at the end
+//	the bytes in between
+type greetings struct {
+	previous []byte // payload of the previous greeting, in full
+}
+
+// encode returns the payload of the next frame: a delta, or the whole greeting.
+func (s *greetings) encode(g Greeting, delta bool) []byte {
+	old, next := s.previous, appendGreeting(nil, g)
+	s.previous = next
+	if !delta {
+		return next
+	}
+	prefix, suffix, shorter := 0, 0, min(len(old), len(next))
+	for prefix < shorter && old[prefix] == next[prefix] {
+		prefix++
+	}
+	for prefix+suffix < shorter && old[len(old)-1-suffix] == next[len(next)-1-suffix] {
+		suffix++
+	}
+	b := binary.AppendUvarint(binary.AppendUvarint(nil, uint64(prefix)), uint64(suffix))
+	return append(b, next[prefix:len(next)-suffix]...)
+}
+
+var errBadDelta = errors.New("a greeting does not match the previous greeting")
+
+// decode is the inverse of encode.
+func (s *greetings) decode(payload []byte, delta bool) (Greeting, error) {
+	if !delta {
+		s.previous = slices.Clone(payload)
+		return decodeGreeting(payload)
+	}
+	old := s.previous
+	var shared [2]int // prefix and suffix
+	for i := range shared {
+		length, size := binary.Uvarint(payload)
+		if size <= 0 || length > uint64(len(old)-shared[0]) {
+			return Greeting{}, errBadDelta
+		}
+		shared[i], payload = int(length), payload[size:]
+	}
+	if shared[0]+len(payload)+shared[1] > maxGreeting {
+		return Greeting{}, errBadDelta
+	}
+	s.previous = slices.Concat(old[:shared[0]], payload, old[len(old)-shared[1]:])
+	return decodeGreeting(s.previous)
+}

@@ -1,0 +1,70 @@
+package transport
+
+import (
+	"context"
+	"errors"
+)
+
+// Stream sends a snapshot. It has its own connection, so that Raft messages do not wait for the snapshot.
+type Stream struct {
+	c       *conn
+	answers chan struct{} // closed when the connection ends; nil if the other side sends no receipts
+	stop    func() bool
+}
+
+// OpenStream connects to the process of a data directory. The link to it must be up.
+func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) {
+	l := t.linkTo(id)
+	if l == nil {
+		return nil, errors.New("the member is not connected")
+	}
+	c, err := t.dial(ctx, l.peer.Number, id, l.tcp.RemoteAddr().String())
+	if err != nil {
+		return nil, err
+	}
+	s := &Stream{c: c, stop: context.AfterFunc(t.ctx, c.close)}
+	if c.legacy == nil {
+		s.answers = make(chan struct{}, streamAnswers)
+		go func() {
+			defer close(s.answers)
+			// A broken transfer starts again from the beginning, so a stream has more patience than a link.
+			_ = c.readAnswers(silenceLimit, func(Greeting) {
+				select {
+				case s.answers <- struct{}{}:
+				default:
+				}
+			})
+		}()
+	}
+	return s, nil
+}
+
+// streamAnswers is the number of answers on a stream: to the greeting that asks for receipts, and to Flush.
+const streamAnswers = 2
+
+// Send sends a part of the snapshot.
+func (s *Stream) Send(chunk Payload) error { return s.c.send(frameChunk, chunk) }
+
+// Flush waits until the other side has processed all parts. It must be called once, after the last part. Close would
+// discard the parts that are still in the send buffer, since the kernel resets a closed connection when a receipt
+// arrives.
+func (s *Stream) Flush() error {
+	if s.answers == nil {
+		return nil
+	}
+	if err := s.c.sendGreeting(); err != nil {
+		return err
+	}
+	for range streamAnswers {
+		if _, open := <-s.answers; !open {
+			return errors.New("the connection ended before the member had received the snapshot")
+		}
+	}
+	return nil
+}
+
+// Close closes the connection.
+func (s *Stream) Close() {
+	s.stop()
+	s.c.close()
+}
