@@ -38,7 +38,7 @@ func simulatePass(t *testing.T, test func(*passTest)) {
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !p.losesProposals.Load() }
 		})
 		p.leader, p.n = g.nodes[g.leader()], g.nodes[g.leader()%3+1]
-		s.Shape(passDelay, 1<<30)
+		s.distances(func(_, _ uint64) time.Duration { return 2 * passDelay })
 		p.token = <-p.wait(p.n, 1)
 		test(p)
 	})
