@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -82,28 +83,31 @@ type tripleHistory struct {
 }
 
 // startTriples adds clients that change several keys together, and add to counters.
-func (c *clients) startTriples(seed uint64) *tripleHistory {
+func (c *clients) startTriples(seed uint64, count int) *tripleHistory {
 	h := new(tripleHistory)
-	for id := range 4 {
+	for id := range count {
 		rnd := rand.New(rand.NewPCG(seed, uint64(200+id)))
-		c.wg.Go(func() {
-			var seen triple
-			for seq := 0; c.ctx.Err() == nil; seq++ {
-				n := c.pick(rnd)
-				call, generation := h.begin()
-				in := chooseTriple(rnd, generation, fmt.Sprint(id, "/", seq), seen)
-				out, err := in.run(n)
-				h.end(c.t, call, in, out, err)
-				if in.op == 'g' && in.prefix[0] == 't' {
-					seen = out.values
-				}
-				if rnd.IntN(4) == 0 {
-					rest(c.t)
-				}
-			}
-		})
+		c.wg.Go(func() { h.client(c, id, rnd, "gggsmccaaa", tripleInput.run) })
 	}
 	return h
+}
+
+// client runs and records random operations of the given kinds, until the clients end.
+func (h *tripleHistory) client(c *clients, id int, rnd *rand.Rand, kinds string, run func(tripleInput, *Node) (tripleOutput, error)) {
+	var seen triple
+	for seq := 0; c.ctx.Err() == nil; seq++ {
+		n := c.pick(rnd)
+		call, generation := h.begin()
+		in := chooseTriple(rnd, kinds, generation, fmt.Sprint(id, "/", seq), seen)
+		out, err := run(in, n)
+		h.end(c.t, call, in, out, err)
+		if in.op == 'g' && in.prefix[0] == 't' {
+			seen = out.values
+		}
+		if rnd.IntN(4) == 0 {
+			rest(c.t)
+		}
+	}
 }
 
 // begin returns the time of a call, and the generation of the keys that it uses. Each unknown outcome doubles the work
@@ -135,13 +139,13 @@ func (h *tripleHistory) end(t *testing.T, call int64, in tripleInput, out triple
 	h.ops = append(h.ops, op)
 }
 
-func chooseTriple(rnd *rand.Rand, generation int, value string, seen triple) tripleInput {
-	in := tripleInput{op: "gggsmccaaa"[rnd.IntN(10)], expected: make(map[int]string), writes: make(map[int]string)}
+func chooseTriple(rnd *rand.Rand, kinds string, generation int, value string, seen triple) tripleInput {
+	in := tripleInput{op: kinds[rnd.IntN(len(kinds))], expected: make(map[int]string), writes: make(map[int]string)}
 	if in.op == 'g' && rnd.IntN(4) == 0 { // changes with an unknown outcome may take effect late
 		generation = max(0, generation-1)
 	}
 	in.prefix = fmt.Sprint("triple", generation, "/")
-	if in.op == 'a' || in.op == 'g' && rnd.IntN(3) == 0 {
+	if in.op == 'a' || in.op == 'g' && strings.Contains(kinds, "a") && rnd.IntN(3) == 0 {
 		in.prefix, in.amount = fmt.Sprint("counter", generation, "/"), rnd.Int64N(2000)-1000
 		return in
 	}

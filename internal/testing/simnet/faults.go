@@ -47,9 +47,9 @@ func (c Connection) Stall() {
 	}
 }
 
-// LoseAbove simulates a path that loses large packets. From the host's first write of more than size bytes, a connection
-// delivers no more data of the host, and writes block when 80 kB are unread. The other direction still works.
-// LoseAbove(0) ends the fault, but stalled connections do not recover.
+// LoseAbove simulates a path that loses large packets. From the host's first write of more than size bytes, a
+// connection delivers no more data of the host, and writes block when 80 kB are unread. The other direction still
+// works. LoseAbove(0) ends the fault, but stalled connections do not recover.
 func (h Host) LoseAbove(size int) {
 	h.net.mu.Lock()
 	defer h.net.mu.Unlock()
