@@ -229,6 +229,73 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 	}
 }
 
+// TestRoundTrips checks the number of round trips that the manual states for each call. Member 3 is far from the leader.
+func TestRoundTrips(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		const toLeader, toMajority = 100 * time.Millisecond, 40 * time.Millisecond
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		s.distances(func(a, b uint64) time.Duration {
+			if a == 3 || b == 3 {
+				return toLeader
+			}
+			return toMajority
+		})
+		leader, follower, ctx := g.nodes[1], g.nodes[3], patient(t)
+		for _, tc := range []struct {
+			name string
+			want time.Duration
+			call func() error
+		}{
+			{"a set", toLeader + toMajority, func() error { return follower.Set(ctx, []byte("k"), []byte("v")) }},
+			{"a set on the leader", toMajority, func() error { return leader.Set(ctx, []byte("k"), []byte("w")) }},
+			{"a linearizable get", toLeader, func() error { return follower.Barrier(ctx) }},
+			{"a linearizable get on the leader", toMajority, func() error { return leader.Barrier(ctx) }},
+			{"a lease", toLeader + toMajority, func() error {
+				_, err := follower.Lease(ctx, []byte("leased"), []byte("v"), time.Minute, 0)
+				return err
+			}},
+			{"a lock", toLeader + toMajority, func() error {
+				defer follower.Unlock(1)
+				_, err := lockOne(ctx, follower, 1, "lock", "a client", true, func() {})
+				return err
+			}},
+		} {
+			time.Sleep(time.Second)
+			began := time.Now()
+			if err := tc.call(); err != nil {
+				t.Fatalf("%s: %s", tc.name, describe(err))
+			}
+			if took := time.Since(began); took < tc.want || took > tc.want+toMajority/2 {
+				t.Errorf("%s took %v, want %v", tc.name, took, tc.want)
+			}
+		}
+	})
+}
+
+// TestLostLeaderAtDistance cuts off the leader several times. Members that time out together must not split the vote.
+func TestLostLeaderAtDistance(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		s.distances(func(_, _ uint64) time.Duration { return 150 * time.Millisecond })
+		g := startGroup(t, 3, nil)
+		const rounds = 20
+		first := g.nodes[g.leader()].Status().Term
+		for range rounds {
+			time.Sleep(time.Second)
+			leader := g.leader()
+			s.isolate(leader)
+			mustSet(t, g.nodes[leader%3+1], "k", "v")
+			s.Cut(nil)
+			g.agree()
+		}
+		if terms := g.nodes[g.leader()].Status().Term - first; terms > rounds+1 {
+			t.Errorf("the group needed %d elections for %d faults", terms, rounds)
+		}
+	})
+}
+
 var idleSize = flag.Uint64("cluster.idle", 8, "number of members in TestIdleTraffic")
 
 // TestIdleTraffic checks the traffic of an idle group with three voters. It may grow with the number of pairs, but not
