@@ -75,6 +75,7 @@ func overwrite(t *testing.T, n *Node, mib int) {
 
 // TestFreesOwnLog lets another program fill the disk of a member with a long log and a small table.
 func TestFreesOwnLog(t *testing.T) {
+	need.Time(t)
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		log    int // MiB
