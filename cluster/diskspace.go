@@ -13,7 +13,7 @@ import (
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-// Only a snapshot can shorten the log, so a node keeps the disk space for one: see state.Machine.SnapshotSpace. These
+// Only a snapshot can shorten the log, so a node reserves the space for it: see state.Machine.SnapshotSpace. These
 // limits are the free bytes in addition to that space.
 const (
 	freeForSets    = 12 << 20 // below it, this node refuses sets
@@ -25,13 +25,13 @@ const (
 const headroomForTail = 128 << 20
 
 // freeForLog is the free disk space in bytes below which the log pauses. It is enough for the smallest log file and the
-// identity. A paused log blocks the Raft library's only step worker, which also starts snapshots and removes the log
-// behind them. So the limit must be lower than the space for any snapshot.
+// identity. A paused log blocks the Raft library's only step worker, which also starts snapshots and then shortens
+// the log. So the limit must be lower than the space for any snapshot.
 const freeForLog = state.SnapshotReserve / 2
 
 var errLogPaused = errors.New("the disk that holds the raftable log is full: writes are paused until space is freed")
 
-// spaceGuard monitors the free disk space, and decides who may use it.
+// spaceGuard monitors the free disk space, and decides which writes may use it.
 type spaceGuard struct {
 	free     func() uint64 // returns the bytes that this user can write
 	snapshot func() uint64 // returns the bytes that a snapshot still needs
