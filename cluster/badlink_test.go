@@ -42,7 +42,7 @@ func (g *group) followersOf(leader uint64) []*Node {
 	return []*Node{g.nodes[leader%3+1], g.nodes[(leader+1)%3+1]}
 }
 
-// dialed returns the two connections that one member has opened to another: the main and the express link, in any order.
+// dialed returns the main and the express link from one member to another, in any order.
 func (s *simulation) dialed(from, to uint64) []simnet.Connection {
 	return slices.DeleteFunc(s.Host(fmt.Sprint(from)).Connections(), func(c simnet.Connection) bool {
 		return c.From != fmt.Sprint(from) || c.To != fmt.Sprint(to)

@@ -229,7 +229,7 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 	}
 }
 
-// TestRoundTrips checks the number of round trips that the manual states for each call. Member 3 is far from the leader.
+// TestRoundTrips checks the round trips that the manual states for each call. Member 3 is far from the leader.
 func TestRoundTrips(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
