@@ -48,9 +48,9 @@ var suites = []suite{
 	{"tls", "With TLS between clients and proxies", (*bench).encrypted},
 	{"copy", "Bulk: rows in", (*bench).copyIn},
 	{"result", "Bulk: rows out", (*bench).results},
-	{"local", "A get from the table beside a look-up by primary key", (*bench).local},
-	{"rewrite", "A call in a condition beside the constant", (*bench).rewrite},
-	{"lock", "One lock beside an advisory lock", (*bench).lock},
+	{"local", "A get from the table compared with a look-up by primary key", (*bench).local},
+	{"rewrite", "A call in a condition compared with a constant", (*bench).rewrite},
+	{"lock", "One lock compared with an advisory lock", (*bench).lock},
 	{"idle", "Idle sessions", (*bench).idle},
 }
 

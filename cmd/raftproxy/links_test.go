@@ -86,7 +86,8 @@ func TestDocumentedMessages(t *testing.T) {
 	}
 	for _, row := range rows {
 		for message := range strings.SplitSeq(row[1], "`, `") {
-			if !regexp.MustCompile(`"[^"\n]*` + regexp.QuoteMeta(message)).MatchString(code) {
+			pattern := strings.ReplaceAll(regexp.QuoteMeta(message), "…", `%[dsv]`)
+			if !regexp.MustCompile(`"[^"\n]*` + pattern).MatchString(code) {
 				t.Errorf("the program has no message %q", message)
 			}
 		}
