@@ -23,7 +23,7 @@ type traffic struct {
 	lostMessages                   atomic.Uint64
 
 	mu         sync.Mutex
-	roundTrips []time.Duration // of the last greetings, oldest first
+	roundTrips []time.Duration // round-trip times of the last greetings, oldest first
 }
 
 // roundTripsKept is the number of round-trip times from which Distance is derived.
