@@ -7,9 +7,11 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	gotypes "go/types"
 	"io"
 	"maps"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -271,41 +273,38 @@ func TestMissingRole(t *testing.T) {
 	}
 }
 
-// TestChangesAreGuarded: no code in this package changes the table without guardedTable.
+// TestChangesAreGuarded checks that no code in this package changes the table without guardedTable.
 func TestChangesAreGuarded(t *testing.T) {
-	files, err := filepath.Glob("*.go")
+	names, err := filepath.Glob("*.go")
 	if err != nil {
 		t.Fatal(err)
 	}
-	guards := 0
-	for _, file := range files {
-		if strings.HasSuffix(file, "_test.go") {
+	positions := token.NewFileSet()
+	var files []*ast.File
+	for _, name := range names {
+		if strings.HasSuffix(name, "_test.go") {
 			continue
 		}
-		parsed, err := parser.ParseFile(token.NewFileSet(), file, nil, 0)
+		file, err := parser.ParseFile(positions, name, nil, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
-		ast.Inspect(parsed, func(n ast.Node) bool {
-			method, ok := n.(*ast.SelectorExpr)
-			if !ok {
-				return true
-			}
-			of, ok := method.X.(*ast.SelectorExpr)
-			if !ok || of.Sel.Name != "Table" {
-				return true
-			}
-			switch method.Sel.Name {
-			case "Set", "Delete", "ChangeAll", "Lock":
-				if guards++; file != "writers.go" {
-					t.Errorf("%s calls Table.%s: use guardedTable", file, method.Sel.Name)
-				}
-			}
-			return true
-		})
+		files = append(files, file)
 	}
-	if guards != 4 {
-		t.Errorf("found %d calls", guards)
+	// Table is declared in this package, so its methods are found although the imports fail.
+	info := gotypes.Info{Uses: make(map[*ast.Ident]gotypes.Object)}
+	pkg, _ := (&gotypes.Config{Error: func(error) {}}).Check("proxy", positions, files, &info)
+	for _, name := range []string{"Set", "Delete", "ChangeAll", "Lock"} {
+		method, _, _ := gotypes.LookupFieldOrMethod(pkg.Scope().Lookup("Table").Type(), false, pkg, name)
+		var users []string
+		for use, object := range info.Uses {
+			if object == method {
+				users = append(users, positions.Position(use.Pos()).Filename)
+			}
+		}
+		if !slices.Equal(users, []string{"writers.go"}) {
+			t.Errorf("Table.%s is used in %q, want only the use by guardedTable in writers.go", name, users)
+		}
 	}
 }
 

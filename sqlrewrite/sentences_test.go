@@ -277,5 +277,9 @@ func TestRewrittenAtRandom(t *testing.T) {
 			t.Fatalf("seed %d", seed)
 		}
 	}
-	t.Log(seen)
+	for _, kind := range []string{"rewritten", "rewritten, error", "intercepted", "intercepted, error", "refused"} {
+		if least := *sentenceCount / 50; seen[kind] < least {
+			t.Errorf("%d statements are %s, want at least %d; all counts: %v", seen[kind], kind, least, seen)
+		}
+	}
 }

@@ -30,6 +30,7 @@ import (
 type runbook struct {
 	heading string
 	small   uint64                      // the node that has a small disk
+	args    func(*group.Node) []string  // additional flags of the nodes
 	before  func(t *testing.T, r *site) // causes the problem
 	after   func(t *testing.T, r *site) // checks the result; nil: all nodes have the key, and can set it
 }
@@ -67,16 +68,13 @@ var runbooks = []runbook{
 	{heading: "A member has another address", before: moveAll},
 	{heading: "Certificates expire", before: func(*testing.T, *site) {}},
 	{heading: "Certificates expire", before: expire(2)},
-	{heading: "Changing the group", before: func(*testing.T, *site) {}, after: func(t *testing.T, r *site) {
+	{heading: "Changing the group", args: steadyLeader, before: func(*testing.T, *site) {}, after: func(t *testing.T, r *site) {
 		waitFor(t, "two members are left, and the second leads", func() error {
 			s, err := statusOf(t.Context(), r.nodes[0].Client())
 			if err != nil || len(s.Members) == 2 && s.Leader == 2 {
 				return err
 			}
-			if s.Leader == 1 { // a busy machine may have caused an election since the command
-				err = r.command(t, r.nodes[0], "raftproxy members lead 2")
-			}
-			return errors.Join(err, fmt.Errorf("%+v", s))
+			return fmt.Errorf("the group has %d members, and member %d leads", len(s.Members), s.Leader)
 		})
 	}},
 	{heading: "A new member", before: func(t *testing.T, r *site) {
@@ -240,7 +238,7 @@ func TestRunbooks(t *testing.T) {
 		t.Run(b.heading, func(t *testing.T) {
 			t.Parallel()
 			r := &site{dir: t.TempDir()}
-			o := group.Options{Nodes: 3, OneServer: true}
+			o := group.Options{Nodes: 3, OneServer: true, Args: b.args}
 			if b.small > 0 {
 				r.disk = filepath.Join(disktest.Small(t, 1000), "data")
 				o.Args = func(n *group.Node) []string {

@@ -272,12 +272,14 @@ func testUpgrade(t *testing.T, old string) {
 	}
 }
 
+// steadyLeader returns settings with which the delays of a busy machine cause no elections.
+func steadyLeader(*group.Node) []string { return []string{"--raft-election-ticks=40"} }
+
 // TestRestartOneByOne checks that no call through the other nodes fails while a node is restarted, not even a set.
+// Calls have their default time limit. TestRollingRestart in package cluster checks how long they take.
 func TestRestartOneByOne(t *testing.T) {
 	t.Parallel()
-	// On a busy machine, it can take long to transfer the leadership.
-	patient := func(*group.Node) []string { return []string{"--set-timeout=1m", "--raft-election-ticks=40"} }
-	g := newGroup(t, group.Options{Nodes: 3, Args: patient})
+	g := newGroup(t, group.Options{Nodes: 3, Args: steadyLeader})
 	for _, n := range g.Nodes() {
 		ctx, cancel := context.WithCancel(t.Context())
 		var clients sync.WaitGroup

@@ -1,7 +1,9 @@
 package raftlog
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"strings"
 	"sync"
@@ -102,33 +104,53 @@ func TestConcurrentReaders(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var readers sync.WaitGroup
-	done := make(chan struct{})
-	for range 3 {
-		readers.Go(func() {
-			for {
-				select {
-				case <-done:
-					return
-				default:
-				}
-				rs, _ := l.ReadRaftState(1, 7, 0)
-				low := rs.EntryCount/2 + 1
-				entries, _, err := l.IterateEntries(nil, 0, 1, 7, low, rs.EntryCount+1, 20000)
-				if err != nil || len(entries) > 0 && entries[0].Index != low {
-					t.Errorf("%v", err)
-					return
-				}
-			}
-		})
-	}
-	for i := range uint64(300) {
-		size := 100 + 30_000*int(i%2)
-		if i%100 == 50 {
+	command := func(index uint64) []byte {
+		size := 100 + 30_000*int(index%2)
+		if index%100 == 51 {
 			size = 5 << 20 // too large for a small file
 		}
-		if err := l.SaveRaftState(saves(1, i+1, size), 1); err != nil {
+		return bytes.Repeat([]byte{byte(index)}, size)
+	}
+	var saved atomic.Uint64
+	// read reads the last third of the log. Only the first third is removed.
+	read := func() error {
+		last := saved.Load()
+		low := last*2/3 + 1
+		entries, _, err := l.IterateEntries(nil, 0, 1, 7, low, last+1, 20000)
+		if err != nil || len(entries) == 0 && saved.Load()/3 < low {
+			return fmt.Errorf("reading entries %d to %d returned %d entries and the error %v, want at least one entry", low, last, len(entries), err)
+		}
+		for i, e := range entries {
+			if want := low + uint64(i); e.Index != want || !bytes.Equal(e.Cmd, command(want)) {
+				return fmt.Errorf("got entry %d with %d bytes, want entry %d with its own command", e.Index, len(e.Cmd), want)
+			}
+		}
+		return nil
+	}
+	var readers sync.WaitGroup
+	done := make(chan struct{})
+	reader := func() {
+		for last := false; !last; {
+			select {
+			case <-done:
+				last = true
+			default:
+			}
+			if err := read(); err != nil {
+				t.Error(err)
+				return
+			}
+		}
+	}
+	for i := range uint64(300) {
+		update := saves(1, i+1, 0)
+		update[0].EntriesToSave[0].Cmd = command(i + 1)
+		if err := l.SaveRaftState(update, 1); err != nil {
 			t.Fatal(err)
+		}
+		saved.Store(i + 1)
+		if i < 3 {
+			readers.Go(reader)
 		}
 		if i%100 == 99 { // the library also does this in separate goroutines
 			readers.Go(func() {
