@@ -2,6 +2,7 @@
 //
 //	testlog read FILE          reads a run from standard input, and prints its failures
 //	testlog rest FILE FLAG...  runs the tests that have done less in short mode, with these flags of "go test"
+//	testlog skips FILE         fails if a skip matches none of the regular expressions on standard input
 //	testlog summary FILE       prints the skipped tests and the slowest tests
 package main
 
@@ -14,6 +15,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -30,7 +32,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) < 2 {
-		return errors.New("usage: testlog read|rest|summary FILE")
+		return errors.New("usage: testlog read|rest|skips|summary FILE")
 	}
 	file, err := os.OpenFile(args[1], os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o644)
 	if err != nil {
@@ -50,6 +52,8 @@ func run(args []string) error {
 		return record(file, os.Stdin, os.Stdout)
 	case "rest":
 		return runRest(file, earlier, args[2:])
+	case "skips":
+		return checkSkips(earlier, os.Stdin)
 	case "summary":
 		summarize(os.Stdout, earlier)
 		return nil
@@ -100,14 +104,46 @@ func shortened(results []result) map[string][]string {
 
 const slowestCount = 20
 
-// summarize prints the tests that were skipped for another reason than short mode, and the slowest tests.
-func summarize(out io.Writer, results []result) {
+// skips returns a line for each test that was skipped for another reason than short mode.
+func skips(results []result) (lines []string) {
 	for _, r := range results {
 		if !r.Short {
 			for _, why := range r.Skipped {
-				_, _ = fmt.Fprintf(out, "skipped: %s %s\n", r.shortPackage(), why)
+				lines = append(lines, r.shortPackage()+" "+why)
 			}
 		}
+	}
+	return lines
+}
+
+// checkSkips returns an error for each skip that is not allowed. list has a regular expression in each line, except
+// for empty lines and comments.
+func checkSkips(results []result, list io.Reader) error {
+	text, err := io.ReadAll(list)
+	if err != nil {
+		return err
+	}
+	lines := skips(results)
+	for pattern := range strings.SplitSeq(string(text), "\n") {
+		if pattern == "" || strings.HasPrefix(pattern, "#") {
+			continue
+		}
+		allowed, err := regexp.Compile(pattern)
+		if err != nil {
+			return err
+		}
+		lines = slices.DeleteFunc(lines, allowed.MatchString)
+	}
+	if len(lines) > 0 {
+		return errors.New("these tests must not be skipped:\n" + strings.Join(lines, "\n"))
+	}
+	return nil
+}
+
+// summarize prints the skipped tests and the slowest tests.
+func summarize(out io.Writer, results []result) {
+	for _, line := range skips(results) {
+		_, _ = fmt.Fprintln(out, "skipped:", line)
 	}
 	slices.SortStableFunc(results, func(a, b result) int { return cmp.Compare(b.Seconds, a.Seconds) })
 	_, _ = fmt.Fprintf(out, "The %d slowest tests:\n", slowestCount)

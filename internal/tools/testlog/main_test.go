@@ -41,6 +41,12 @@ func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+ne
 	if s := out.String(); !strings.Contains(s, "no root") || !strings.Contains(s, "sample TestWhole") || strings.Contains(s, "quiet") || strings.Contains(s, "takes long") {
 		t.Errorf("the report is:\n%s", s)
 	}
+	if err := checkSkips(results, strings.NewReader("# no root\n\nanother reason\n")); err == nil || !strings.Contains(err.Error(), "TestSkipped") {
+		t.Errorf("a skip that is not allowed causes the error %v, want its name", err)
+	}
+	if err := checkSkips(results, strings.NewReader("^sample TestSkipped: .*no root$\n")); err != nil {
+		t.Errorf("an allowed skip causes an error: %v", err)
+	}
 	for _, incomplete := range []string{"", run[:len(run)/2]} {
 		if _, err := parse(strings.NewReader(incomplete), &out); err == nil {
 			t.Errorf("no error for an incomplete run:\n%s", incomplete)

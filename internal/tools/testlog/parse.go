@@ -115,8 +115,12 @@ func (p *running) update(e event) *result {
 	case "attr":
 		r.Short = r.Short || e.Key == shortAttr
 	case "pass", "fail", "skip":
-		if output := p.output[e.Test]; e.Action == "skip" && len(output) > 1 { // the last line is "--- SKIP"
-			r.Skipped = append(r.Skipped, e.Test+": "+strings.TrimSpace(output[len(output)-2]))
+		if e.Action == "skip" {
+			why := ""
+			if output := p.output[e.Test]; len(output) > 1 { // the last line is "--- SKIP"
+				why = strings.TrimSpace(output[len(output)-2])
+			}
+			r.Skipped = append(r.Skipped, e.Test+": "+why)
 		}
 		delete(p.output, e.Test)
 		if !isSubtest {

@@ -1,0 +1,41 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: 17 2 * * *
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    strategy:
+      fail-fast: false
+      matrix:
+        # .ci/run tests PostgreSQL 15, which is Debian's version.
+        check:
+          - postgres 13
+          - postgres 14
+          - postgres 16
+          - postgres 17
+          - postgres 18
+          - seeds
+          - planted
+          - patroni /tmp/patroni
+          - vulnerabilities
+    runs-on: ubuntu-24.04
+    # The tests create namespaces, cgroups and loop devices.
+    container:
+      image: golang:1.26-bookworm
+      options: --privileged --init --volume /dev:/dev
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests and the version need the history
+      - if: startsWith(matrix.check, 'postgres')
+        uses: mamba-org/setup-micromamba@v2
+      - if: startsWith(matrix.check, 'patroni')
+        run: git clone --quiet --depth 1 --branch v4.1.4 https://github.com/patroni/patroni /tmp/patroni
+      - run: .ci/nightly ${{ matrix.check }}
