@@ -41,7 +41,7 @@ func earlierVersions(t *testing.T, file string) (commits []string) {
 func build(t *testing.T, commit string) string {
 	t.Helper()
 	need.Program(t, "git")
-	if out, err := exec.Command("git", "-c", "safe.directory=*", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
+	if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
 		t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
 	}
 	dir, unlock := lockCache(t, commit)
