@@ -340,3 +340,20 @@ func TestIdleTraffic(t *testing.T) {
 		t.Logf("%d bytes per second", sent)
 	})
 }
+
+// TestRollingRestartStaysNear stops the leader right after the distant member has restarted.
+func TestRollingRestartStaysNear(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		s.farAway(1)
+		g := startGroup(t, 3, nil)
+		g.moveLeader(2)
+		g.restart(1)
+		g.awaitReady()
+		time.Sleep(distanceDelay * 2 / 3)
+		g.nodes[2].HandOver(within(t, time.Second))
+		if leader := g.leader(); leader != 3 {
+			t.Errorf("member %d leads, want 3", leader)
+		}
+	})
+}

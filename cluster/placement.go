@@ -25,6 +25,7 @@ type placement struct {
 
 	mu           sync.Mutex
 	own          standing
+	measured     bool                  // own.Distance has been set
 	movedSince   time.Time             // since when the measured distance differs from own.Distance; zero if it does not
 	probationEnd time.Time             // moves on while the member is unhealthy
 	leavingUntil time.Time             // until when the member expects to stop
@@ -101,7 +102,7 @@ func (p *placement) assess() {
 }
 
 // measureDistance returns the round-trip time within which this member reaches a majority of the voters. It returns
-// false if it reaches none.
+// false if it reaches none, or does not know the voters yet.
 func (p *placement) measureDistance(voters map[raft.ID]bool) (time.Duration, bool) {
 	distances := []time.Duration{0} // to itself
 	for id := range voters {
@@ -110,7 +111,7 @@ func (p *placement) measureDistance(voters map[raft.ID]bool) (time.Duration, boo
 		}
 	}
 	slices.Sort(distances)
-	if len(distances) <= len(voters)/2 {
+	if len(voters) == 0 || len(distances) <= len(voters)/2 {
 		return 0, false
 	}
 	if distance := distances[len(voters)/2]; distance >= negligibleDistance {
@@ -119,9 +120,12 @@ func (p *placement) measureDistance(voters map[raft.ID]bool) (time.Duration, boo
 	return 0, true
 }
 
-// updateDistance publishes a measured distance if it has differed by a quarter for a while. The caller must hold mu.
+// updateDistance publishes a measured distance if it is the first, or has differed by a quarter for a while. The caller
+// must hold mu.
 func (p *placement) updateDistance(measured time.Duration) {
 	switch {
+	case !p.measured:
+		p.own.Distance, p.measured = measured, true
 	case (measured - p.own.Distance).Abs() <= p.own.Distance/4:
 		p.movedSince = time.Time{}
 	case p.movedSince.IsZero():
