@@ -40,6 +40,7 @@ type spaceGuard struct {
 
 	last    atomic.Uint64 // result of the last check
 	failed  atomic.Bool   // the last attempt to free the log has failed
+	wanted  atomic.Bool   // an entry waits until the log is freed
 	removal atomic.Bool   // a snapshot is complete, and the library removes the log after its next write
 
 	mu       sync.Mutex
@@ -133,6 +134,9 @@ func (g *spaceGuard) admit(size uint64) bool {
 	defer g.mu.Unlock()
 	short := g.now() < g.snapshot()+freeForEntries+g.admitted+size
 	if short && g.fitsSnapshot() && (g.admitted > 0 || g.oldLog() > 0 && !g.failed.Load()) {
+		if g.admitted == 0 {
+			g.wanted.Store(true)
+		}
 		return false
 	}
 	g.admitted += size
@@ -169,8 +173,8 @@ func (g *spaceGuard) afterWrite() {
 // logFileLimit returns the size limit for the next file of the log, which takes its space in advance.
 func (g *spaceGuard) logFileLimit() int64 { return int64(g.headroom() / 4) }
 
-// freeLog frees the space that the log takes, if that is more than the remaining headroom. It reports whether it has
-// requested a snapshot.
+// freeLog frees the space that the log takes, if that is more than the remaining headroom, or if an entry waits for it.
+// It reports whether it has requested a snapshot.
 func (n *Node) freeLog(ctx context.Context) bool {
 	g := n.space
 	if g.headroom() == 0 {
@@ -179,7 +183,8 @@ func (n *Node) freeLog(ctx context.Context) bool {
 			n.advanceLog(ctx)
 		}
 	}
-	if g.oldLog() <= g.headroom() || !g.fitsSnapshot() {
+	wanted := g.wanted.Swap(false) && g.oldLog() > 0
+	if !wanted && g.oldLog() <= g.headroom() || !g.fitsSnapshot() {
 		return false
 	}
 	saved := n.raft.SnapshotAndWait(ctx, g.headroom() > headroomForTail)

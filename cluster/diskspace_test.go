@@ -209,3 +209,29 @@ func TestUnopenedLogHasNoPosition(t *testing.T) {
 		}
 	})
 }
+
+// TestFreesLogForLargeEntry sends a member an entry that needs more than its headroom, while its log is short.
+func TestFreesLogForLargeEntry(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var disk smallDisk
+		g := startGroup(t, 3, func(c *Config) {
+			c.MaxValueSize = 16 << 20
+			if c.Number == 1 {
+				disk.attach(c)
+			}
+		})
+		g.chooseLeader(2, 2)
+		overwrite(t, g.nodes[2], 2)
+		time.Sleep(time.Second)
+		disk.leave(18 << 20)
+		time.Sleep(time.Second)
+		if space := g.nodes[1].space; space.oldLog() == 0 {
+			t.Fatalf("the member has already freed its log; its headroom is %d bytes", space.headroom())
+		}
+		mustSet(t, g.nodes[2], "large", strings.Repeat("x", 10<<20))
+		if err := g.nodes[1].Barrier(within(t, 5*time.Second)); err != nil {
+			t.Errorf("the member does not catch up: %s", describe(err))
+		}
+	})
+}
