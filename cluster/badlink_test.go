@@ -221,3 +221,25 @@ func TestMajorityOnSlowLinks(t *testing.T) {
 		kept()
 	})
 }
+
+// TestBothLinksStall stalls all connections of a follower, as when a firewall forgets them. Its large proposal then
+// moves from the main link to the express link, which takes longer to notice the fault.
+func TestBothLinksStall(t *testing.T) {
+	t.Parallel()
+	for age := range 4 { // of the express link's last answer
+		t.Run(fmt.Sprint(age), func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, 3, nil)
+				n := g.followersOf(g.leader())[0]
+				time.Sleep(time.Duration(age) * time.Second)
+				for _, c := range s.Host(fmt.Sprint(n.cfg.Number)).Connections() {
+					c.Stall()
+				}
+				if err := n.Set(within(t, resumeLimit), []byte("k"), bytes.Repeat([]byte("x"), 200_000)); err != nil {
+					t.Error(describe(err))
+				}
+			})
+		})
+	}
+}

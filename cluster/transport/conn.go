@@ -32,6 +32,7 @@ type conn struct {
 	peer    Greeting  // process on the other side
 	since   time.Time // end of the handshake
 	closed  atomic.Bool
+	sending atomic.Int32 // number of calls of Send that use the connection
 	traffic *traffic
 	legacy  *allowance // nil if the other side knows deltas and receipts
 
