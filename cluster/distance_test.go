@@ -188,6 +188,7 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 			w.isolate(1)
 			time.Sleep(5 * time.Second)
 			w.Cut(nil)
+			time.Sleep(2 * time.Second) // keepsLeader would also report the new link to the leader
 		},
 		"slow link, twice": func(w world) {
 			for range 2 {
