@@ -71,6 +71,7 @@ type Roles struct {
 type serverPool struct {
 	template           startup.Upstream // for new servers; it has no address
 	patience, avoidFor time.Duration    // see answerPatience and avoidTime
+	diskFull           sync.Map         // time of the last error 53100 from a server, by its address
 
 	mu      sync.Mutex
 	all     []*startup.Upstream

@@ -165,6 +165,7 @@ func pageStates() []pageState {
 				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s", "backend\u00a04711", "host-b", `\u202eevil`, `a\u000db`}, []string{a + ", ", "may be outdated"}},
 		{"max-clients", blocked(node.MaxClients), "{}", []string{"Not new clients", "raise max-clients"}, []string{"Yes", "Nothing"}},
 		{"max-connections", blocked(node.MaxConnections), "{}", []string{"Not new clients", "no free connection"}, []string{"Yes"}},
+		{"disk-full", blocked(node.DiskFull), "{}", []string{"Not reliably", "53100", "Free some space"}, []string{"Yes", "Nothing"}},
 		{"read-only", blocked(node.ReadOnly), "{}", []string{"The primary is read-only", "25006"}, []string{"Yes", "Nothing"}},
 		{"synchronous", blocked(node.SynchronousStandby), "{}", []string{"Commits do not complete", "synchronous_standby_names"}, []string{"Yes", "Nothing"}},
 		{"outdated-locks", noLeader, `{"may_be_outdated":true}`, []string{"may be outdated", "Do not restart this node"}, []string{"Yes"}},

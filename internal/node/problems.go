@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"time"
 	"unicode/utf8"
 
 	"github.com/raftproxy/raftproxy/internal/config"
@@ -16,6 +17,10 @@ import (
 const (
 	nearlyUsed = 0.8       // fraction of the quota
 	littleDisk = 384 << 20 // free bytes in addition to the size of the table, which a snapshot needs
+
+	// diskFullTime is how long the status reports an error 53100. A successful write does not end it, because on a full
+	// disk, writes still succeed if they fit into existing pages.
+	diskFullTime = time.Minute
 )
 
 // Obstacle is a reason why clients cannot write although PostgreSQL is up.
@@ -26,6 +31,7 @@ const (
 	MaxClients         Obstacle = "max_clients"         // the node has reached max-clients
 	OpenFiles          Obstacle = "open_files"          // the node has no files for more clients
 	MaxConnections     Obstacle = "max_connections"     // the primary has no free connection
+	DiskFull           Obstacle = "disk_full"           // the primary has recently reported a full disk to a client of this node
 	ReadOnly           Obstacle = "read_only"           // default_transaction_read_only is on for the primary
 	SynchronousStandby Obstacle = "synchronous_standby" // commits wait for a standby that is not connected
 )
@@ -184,6 +190,10 @@ func serverProblems(s *Status) (all []string) {
 	if stalled {
 		remedy := cmp.Or(strings.Join(missing, " "), "Start the standbys that synchronous_standby_names lists, or correct this setting.")
 		all = slices.Insert(all, 0, "Commits on the primary "+address+" wait, because too few synchronous standbys are connected. "+remedy)
+	}
+	if slices.Contains(s.Obstacles, DiskFull) {
+		all = slices.Insert(all, 0, "PostgreSQL at "+cmp.Or(address, s.Upstream)+" has reported a full disk (error 53100) within the last minute: writes that need more space fail. "+
+			"Free some space on that server, or enlarge the disk. Its log names the file that it could not write. Never delete files in pg_wal.")
 	}
 	if slices.Contains(s.Obstacles, ReadOnly) {
 		all = slices.Insert(all, 0, "The primary "+address+" is read-only: writes fail with the error 25006. "+
