@@ -109,7 +109,6 @@ func TestAmbiguousImport(t *testing.T) {
 		{"key,value\na,1\nb,2\nTotal: 2 rows,\n", `line 4: "Total: 2 rows" may be a title, a total or a key without a value`, "--all-rows", "3 keys were set\n"},
 		{"key,value\na,1\n# b,2\n", "line 3: it begins with #", "--comments=yes", "1 keys were set\n"},
 		{"a|1\n", "use --separator '|'", "--separator=|", "1 keys were set\n"},
-		{"", "the file is empty", "--format=csv", "0 keys were set\n"},
 	} {
 		if err := os.WriteFile(file, []byte(tc.content), 0o600); err != nil {
 			t.Fatal(err)
@@ -120,6 +119,9 @@ func TestAmbiguousImport(t *testing.T) {
 		if r := runProgram(t, nil, "import", file, tc.flag, "--admin", node.Admin); r.code != 0 || r.out != tc.set {
 			t.Errorf("%q with %s: %+v, want %q", tc.content, tc.flag, r, tc.set)
 		}
+	}
+	if r := runProgram(t, nil, "import", os.DevNull, "--admin", node.Admin); r.code != 0 || r.out != "0 keys were set\n" || !strings.Contains(r.errOut, "the file is empty") {
+		t.Errorf("an empty file: %+v", r)
 	}
 }
 

@@ -40,18 +40,6 @@ func (o Options) separators() ([]separator, error) {
 	return []separator{{sign[0], before, after}}, nil
 }
 
-// String returns the command-line flag for the separator.
-func (s separator) String() string {
-	text := string(s.sign)
-	if s.before {
-		text = " " + text
-	}
-	if s.after {
-		text += " "
-	}
-	return "--separator " + strings.Replace("'"+text+"'", "'\t'", "tab", 1)
-}
-
 // plainKey matches the keys that cannot make the first row of an export look like a comment or another format.
 var plainKey = regexp.MustCompile(`^(?:[a-z\d][\w/.-]*)?$`)
 

@@ -6,70 +6,91 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"regexp"
+	"slices"
 	"strings"
 	"unicode/utf8"
 
+	"github.com/compose-spec/compose-go/v2/dotenv"
 	"github.com/magiconair/properties"
 
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
-// An entry has a key, and a value in double quotes, in single quotes or without quotes.
-const (
-	envKeyPattern   = `^(?:export[ \t]+)?("[^"\n]*"|[^="\n]+)[ \t]*=`
-	envValuePattern = `(?:[ \t]*"((?:[^"\\]|\\(?s:.)|"")*)"|[ \t]*'([^']*)'|(|[ \t]*[^"'\s][^\n]*?))(?:[ \t]+#[^\n]*|[ \t]*)(?:\r?\n|\r?$)`
-)
-
 var (
-	envEntry = regexp.MustCompile(envKeyPattern + envValuePattern)
-	// spacedEnvEntry is for a separator that ends with a space. That space does not begin a comment, as in "color = #fff".
-	spacedEnvEntry = regexp.MustCompile(envKeyPattern + ` ?` + envValuePattern)
-
-	notEnvKey  = regexp.MustCompile(`^(?:[;!]|//|(?:declare|typeset|readonly|local|set|SET)\s)`)
-	envEscapes = strings.NewReplacer(`\n`, "\n", `\r`, "\r", `\t`, "\t", `\"`, `"`, `""`, `"`, `\\`, `\`, `\$`, `$`)
-	javaEscape = regexp.MustCompile(`\\(?:[:=#!]|u[[:xdigit:]]{4})`)
+	javaEscape = regexp.MustCompile(`(?m)^[^#=\n]*(?:=[ \t]*(?:[^"'\s].*)?)?\\(?:[:=#!]|u[[:xdigit:]]{4})`) // not in quotes or comments
 	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
 	lineEnds   = regexp.MustCompile(`\r\n?`)
+	hashLines  = regexp.MustCompile(`(?m)^#.*`)
+	otherNotes = regexp.MustCompile(`(?m)^(?://|!)`)
 )
 
-// settingsSyntax matches a line that has another meaning in a .env file than in plain columns.
-var settingsSyntax = regexp.MustCompile(strings.Join([]string{
-	`^(?:export|declare|typeset|readonly|local|set|SET)\s+[^\s=]`, // a shell command
-	`^[#;]|\s#`,              // a comment
-	`^[^=]*='(?:.*'|[^']*)$`, // single quotes
-	`^[\s\p{Zs}]|[\s\p{Zs}]=|=[\s\p{Zs}]|[\s\p{Zs}]$`, // a space around the key or the value
+// settingsSyntax matches text that has another meaning in a .env file than in plain columns.
+var settingsSyntax = regexp.MustCompile(`(?m)` + strings.Join([]string{
+	`^(?:export|declare|typeset|readonly|local|set|SET)[ \t]+[^\s=]`, // a shell command
+	`^[#;]|[ \t]#`,                                    // a comment
+	`^[^=\n]*='(?:.*'|[^'\n]*)$`,                      // single quotes
+	`^[\t\p{Zs}]|[\t\p{Zs}]=|=[\t\p{Zs}]|[\t\p{Zs}]$`, // a space around the key or the value
+	`^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`,               // an escape in double quotes
 }, "|"))
 
-// quotedEscape matches an escape in a value in double quotes, which may have several lines.
-var quotedEscape = regexp.MustCompile(`(?m)^[^=\n]*= ?"(?:[^"]|"")*\\[nrt"\\$]`)
-
-// hasSettingsSyntax reports whether a file with the separator = would be misread as plain columns.
-func hasSettingsSyntax(src Source, o Options) bool {
-	text, _ := io.ReadAll(src()) // an error occurs again when the entries are read
-	for line := range strings.SplitSeq(lineEnds.ReplaceAllString(string(text), "\n"), "\n") {
-		if o.Comments == "yes" && strings.HasPrefix(line, "#") {
-			continue
-		}
-		if o.Comments == "no" {
-			line = strings.TrimLeft(line, "#")
-		}
-		if settingsSyntax.MatchString(strings.Replace(line, o.Separator, "=", 1)) {
-			return true
-		}
+// assignments reads a file without a header, for which the user has given the separator = and no format. It reads
+// plain columns as CSV, because their keys and quotes need not be valid in a .env file.
+func assignments(src Source, named string, o Options) (*File, error) {
+	all, _ := io.ReadAll(src()) // an error occurs again when the entries are read
+	text := strings.ReplaceAll(lineEnds.ReplaceAllString(string(all), "\n"), o.Separator, "=")
+	if o.Comments == "yes" || o.Comments == "no" {
+		text = hashLines.ReplaceAllString(text, "")
 	}
-	return quotedEscape.Match(text) || javaEscape.Match(text)
+	escaped := javaEscape.MatchString(text)
+	if escaped && named == "" {
+		return nil, errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`)
+	}
+	o.Format = CSV
+	plain, err := table(src, false, o)
+	if err != nil || escaped || settingsSyntax.MatchString(text) || named != "" && otherNotes.MatchString(text) {
+		return settings(src, cmp.Or(named, Env), o)
+	}
+	if named != Properties {
+		return plain, nil
+	}
+	java, err := readProperties(all)
+	return plain, cmp.Or(err, plain.Each(func(e Entry) error {
+		if value, found := java[e.Key]; !found || value != *e.Value {
+			return e.located(errors.New("it has another meaning in Java: use --format properties, or --format csv to keep backslashes and read quotes as CSV does"))
+		}
+		return nil
+	}))
 }
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
 func settings(src Source, format string, o Options) (*File, error) {
+	what, parse := "a .env file", readEnv
+	if format == Properties {
+		what, parse = "Java properties", readProperties
+	}
 	text, err := io.ReadAll(src())
 	if err != nil {
 		return nil, err
 	}
-	if format == Env {
-		return checked(&File{Format: Env, What: "a .env file", read: envEntries(string(text), o)}, o)
+	if !utf8.Valid(text) {
+		return nil, errNotUTF8
 	}
+	values, err := parse(text)
+	if err != nil {
+		return nil, fmt.Errorf("%w: correct the line, begin it with # if it is a comment, or use --format csv for plain columns", err)
+	}
+	return checked(&File{Format: format, What: what, read: func(do func(Entry, error) error) (err error) {
+		for keys := slices.Sorted(maps.Keys(values)); len(keys) > 0 && err == nil; keys = keys[1:] {
+			err = do(Entry{Change: admin.Change{Key: keys[0], Value: new(values[keys[0]])}}, nil)
+		}
+		return err
+	}}, o)
+}
+
+// readProperties returns the values in Java properties.
+func readProperties(text []byte) (map[string]string, error) {
 	// The library neither joins surrogate pairs nor continues a line that ends with CRLF.
 	text = surrogates.ReplaceAllFunc(lineEnds.ReplaceAll(text, []byte("\n")), func(escapes []byte) []byte {
 		quoted, decoded := fmt.Appendf(nil, `"%s"`, escapes), ""
@@ -79,58 +100,48 @@ func settings(src Source, format string, o Options) (*File, error) {
 		return []byte(strings.ReplaceAll(decoded, `\`, `\\`))
 	})
 	if !utf8.Valid(text) {
-		return nil, errNotUTF8
+		return nil, errors.New(`a \u escape is half of a surrogate pair`)
 	}
 	all, err := (&properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}).LoadBytes(text)
 	if err != nil {
-		return nil, fmt.Errorf("%w: correct the line", err)
+		return nil, err
 	}
-	if o.Format == "" && o.Separator != "" { // the separator asks for columns, and the name for Java's syntax
-		err := envEntries(string(text), o)(func(e Entry, err error) error {
-			if value, found := all.Get(e.Key); err == nil && (!found || value != *e.Value) {
-				return e.located(errors.New("it has another meaning in Java: use --format properties, or --format csv to keep backslashes and read quotes as CSV does"))
-			}
-			return nil
-		})
-		if err != nil {
-			return nil, err
-		}
-	}
-	return checked(&File{Format: Properties, What: "Java properties", read: func(do func(Entry, error) error) (err error) {
-		for keys := all.Keys(); len(keys) > 0 && err == nil; keys = keys[1:] {
-			value, _ := all.Get(keys[0])
-			err = do(Entry{Change: admin.Change{Key: keys[0], Value: &value}}, nil)
-		}
-		return err
-	}}, o)
+	return all.Map(), nil
 }
 
-// envEntries returns a function that reads the format Env.
-func envEntries(text string, o Options) reading {
+// hide encodes the characters that dotenv must not interpret as the letter ǂ and a digit, and reveal restores them.
+// dotenv would expand $, refuse / and : in keys, and unescape paths such as "C:\backup". It would also miss a comment
+// after a tab, or after an empty value. ǂ0 stands for no character. \$ is an escape only where dotenv unescapes \v.
+var (
+	hide = strings.NewReplacer("ǂ", "ǂ1", "$", "ǂ2", "/", "ǂ3", ":", "ǂ4", `\$`, `\vǂ5`, "\t#", "\t #ǂ6",
+		`\\`, `\\`, `\"`, `\"`, `\n`, `\n`, `\r`, `\r`, `\t`, `\t`, `\`, `\ǂ0`)
+	reveal       = strings.NewReplacer("ǂ0", "", "ǂ1", "ǂ", "ǂ2", "$", "ǂ3", "/", "ǂ4", ":", `\vǂ5`, `\$`, "\vǂ5", "$", " #ǂ6", "#")
+	emptyComment = regexp.MustCompile(`(\S=)([ \t]+#)|(=)([ \t]+#\s)`) // not "color = #fff"
+	lastLine     = regexp.MustCompile(`^line \d+: (unterminated)`)     // dotenv names the end of the file, not the quote
+)
+
+// readEnv returns the values in a .env file.
+func readEnv(file []byte) (map[string]string, error) {
+	text, values := string(file), map[string]string{}
 	if !strings.Contains(text, "\n") {
 		text = strings.ReplaceAll(text, "\r", "\n")
 	}
-	entry := envEntry
-	if strings.HasSuffix(o.Separator, " ") {
-		entry = spacedEnvEntry
+	var stray error
+	hidden, err := dotenv.UnmarshalWithLookup(emptyComment.ReplaceAllString(hide.Replace(text+"\n"), "${1}${3}ǂ0${2}${4}"), func(word string) (string, bool) {
+		stray = cmp.Or(stray, fmt.Errorf("%.40q has no =", reveal.Replace(strings.TrimSpace(word))))
+		return "", false
+	})
+	if err = cmp.Or(stray, err); err != nil {
+		return nil, fmt.Errorf("%.120s", reveal.Replace(lastLine.ReplaceAllString(err.Error(), "$1")))
 	}
-	return func(do func(Entry, error) error) (err error) {
-		for rest, line := text, 1; rest != "" && err == nil; {
-			rest = strings.TrimLeft(rest, " \t")
-			first, _, _ := strings.Cut(rest, "\n")
-			e, m, length := Entry{Line: line}, entry.FindStringSubmatch(rest), min(len(first)+1, len(rest))
-			switch {
-			case strings.Trim(first, "=\r") == "" || first[0] == '#' && o.Comments != "no":
-			case m == nil || notEnvKey.MatchString(strings.TrimSpace(m[1])) || strings.Contains(m[1]+m[4], "\r"):
-				err = do(e, errors.New("expected KEY=VALUE: correct the line and its quotes, begin it with # if it is a comment, or use --format csv for plain columns"))
-			case o.Format == "" && o.Separator != "" && javaEscape.MatchString(m[1]+"="+m[4]):
-				err = do(e, errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`))
-			default:
-				e.Key, e.Value = strings.Trim(strings.TrimSpace(m[1]), `"`), new(cmp.Or(envEscapes.Replace(m[2]), m[3], strings.TrimSpace(m[4])))
-				err, length = do(e, nil), len(m[0])
-			}
-			rest, line = rest[length:], line+strings.Count(rest[:length], "\n")
+	for key, value := range hidden {
+		if key = reveal.Replace(key); strings.HasPrefix(key, "//") || strings.Contains(key, "\t") {
+			return nil, fmt.Errorf("%.40q is not a key", key)
 		}
-		return err
+		values[key] = reveal.Replace(value)
 	}
+	if values[""] == "" { // a row without text, as spreadsheets write it
+		delete(values, "")
+	}
+	return values, nil
 }

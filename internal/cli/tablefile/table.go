@@ -28,7 +28,7 @@ type columns struct {
 	returns       bool           // lines end with a carriage return
 	plain, blanks int            // number of unquoted fields after a separator, and how many of them begin with a blank
 	tooWide       bool           // a row has too many columns
-	own           bool           // raftproxy may have written the file
+	own           bool           // the file is sorted like an export, so that its first and last rows are probably entries
 	one, last     Entry          // the first and the last entry
 	repeated      bool           // the key or the value of the first entry occurs again in the same column
 	apart         bool           // an empty row follows the first entry
@@ -153,6 +153,11 @@ var (
 	keyName    = regexp.MustCompile(`(?i)^(name|id|setting|option|parameter|property|variable|schlüssel|einstellung|clé|clave|chiave|nom|nome|nombre)s?$`)
 )
 
+// mayBeHeader reports whether the first entry looks like the names of columns.
+func (c *columns) mayBeHeader() bool {
+	return columnName.MatchString(c.one.Key) && columnName.MatchString(*c.one.Value) && !plainWord.MatchString(*c.one.Value) && !c.repeated
+}
+
 // open returns an error for each ambiguity of the file, with the flag that resolves it.
 func (c *columns) open(o Options) (all []error) {
 	// In a sorted file, a line with # that follows another entry is an entry itself.
@@ -160,16 +165,11 @@ func (c *columns) open(o Options) (all []error) {
 		if !o.explicit() {
 			all = append(all, fmt.Errorf("line %d: it begins with #, so it may be a comment or an entry: use --comments yes to skip such lines, or --comments no to import them", c.comment))
 		}
-		c.What += fmt.Sprintf("; line %d begins with # and is read as an entry (--comments yes skips such lines)", c.comment)
-		c.Usual = false
-	}
-	if c.first > 0 && c.own && o.Header != "yes" {
-		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", max(1, c.header)))
+		c.offer(true, fmt.Sprintf("line %d begins with # and is read as an entry (--comments yes skips such lines)", c.comment))
 	}
 	if c.one.Value == nil {
 		return all
 	}
-	names := columnName.MatchString(c.one.Key) && columnName.MatchString(*c.one.Value) && !plainWord.MatchString(*c.one.Value) && !c.repeated
 	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
 		return *e.Value == "" && !c.own && !o.AllRows && (apart || len(c.styles) > 0 && !c.styles[styleOf(e.Key)])
 	}
@@ -177,14 +177,14 @@ func (c *columns) open(o Options) (all []error) {
 	if o.Header != "no" && note(c.one, c.apart) {
 		odd, unlike = c.one, true
 	}
-	if c.header == 0 && o.Header != "no" && names && (!c.own || keyName.MatchString(c.one.Key)) {
+	if c.header == 0 && o.Header != "no" && c.mayBeHeader() && (!c.own || keyName.MatchString(c.one.Key)) {
 		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", c.one.Line))
 	}
 	if unlike {
 		all = append(all, fmt.Errorf("line %d: %q may be a title, a total or a key without a value: remove the line, or use --all-rows to set the key", odd.Line, odd.Key))
 	}
 	if c.blanks > 0 && 2*c.blanks > c.plain-min(c.header, 1) && c.sign != '\t' && o.Separator == "" {
-		all = append(all, fmt.Errorf("each separator is followed by a space: use %v to keep the space in the value, or --separator '%c ' to drop it", c.separator, c.sign))
+		all = append(all, fmt.Errorf("each separator is followed by a space: use --separator '%c' to keep the space in the value, or --separator '%[1]c ' to drop it", c.sign))
 	}
 	return all
 }
@@ -193,9 +193,6 @@ var (
 	// otherSeparator matches the start of a line with a separator that is not detected automatically: | or =.
 	otherSeparator = regexp.MustCompile(`(?m)^[\pL_][^|=,;\t"\r\n]*?( ?[|=] ?)`)
 	yamlStart      = regexp.MustCompile(`^(?:[ \t]*(?:#[^\r\n]*)?[\r\n]+)*(?:---\s|[\pL_][\pL\d_./-]*:[\s\p{Zs}])`)
-	envKey         = regexp.MustCompile(`^(?:export[ \t]+)?[A-Za-z_][\w.]*=[^=]`) // a final = may be the padding of base64
-	upperEnvKey    = regexp.MustCompile(`^(?:export[ \t]+\w+|[A-Z_][A-Z\d_]*)=[^=]`)
-	errYAML        = errors.New("it looks like YAML, which import does not read: convert it to a JSON object with keys and values")
 )
 
 // explain adds the missing flags to err, the error from reading a file with c, and the errors that would follow them.
@@ -204,7 +201,7 @@ func (c *columns) explain(src Source, converted bool, o Options, err error) erro
 	other := otherSeparator.FindStringSubmatch(start)
 	switch {
 	case o.Format == "" && o.Separator == "" && c.one.Value == nil && yamlStart.MatchString(start):
-		return errYAML
+		return errors.New("it looks like YAML, which import does not read: convert it to a JSON object with keys and values")
 	case other != nil && o.Separator == "":
 		o.Separator, err = other[1], fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, other[0], other[1])
 	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
@@ -218,31 +215,39 @@ func (c *columns) explain(src Source, converted bool, o Options, err error) erro
 	return err
 }
 
-// exported returns the file if it has exactly the form in which export writes CSV, or if it can only be the output of
-// list. Otherwise it returns nil.
+// exported returns the file if it has exactly the form in which export writes CSV, or in which list writes. Otherwise
+// it returns nil. If the file has another reading, its description names the flag for that reading.
 func exported(src Source, o Options) *File {
 	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" || o.Format != "" && o.Format != CSV {
 		return nil
 	}
+	list := &File{Format: Text, What: "the output of raftproxy list", read: escapedEntries(src)}
+	first, _, _ := strings.Cut(src.start(4096), "\n")
+	listed := o.Format == "" && inOrder(list) && !strings.Contains(first, "\r") && !strings.HasPrefix(first, "\ufeff") &&
+		(!strings.Contains(first, `":`) || !json.Valid([]byte(first)))
 	c, err := read(src, separator{sign: ','}, Options{Header: "no"})
-	commas := err == nil && inOrder(c.read)
-	if commas && !c.returns && c.blanks == 0 {
+	if err == nil && inOrder(c.File) && !c.returns && c.blanks == 0 {
 		if row := FirstRow(c.one.Key, *c.one.Value); src.start(int64(len(row))) == row {
+			c.offer(listed, "--format text reads it as the output of raftproxy list")
 			return c.File
 		}
 	}
-	first, _, _ := strings.Cut(src.start(4096), "\n")
-	list := &File{Format: Text, What: "the output of raftproxy list", read: escapedEntries(src)}
-	if o.Format != "" || commas && !strings.Contains(c.one.Key, "\t") || strings.Contains(first, "\r") || strings.HasPrefix(first, "\ufeff") ||
-		strings.Contains(first, `":`) && json.Valid([]byte(first)) || !inOrder(list.read) || list.Each(func(Entry) error { return nil }) != nil {
+	if !listed {
 		return nil
 	}
+	list.offer(err == nil && !strings.Contains(c.one.Key, "\t"), "--separator ',' reads it as CSV with commas")
 	c, err = read(src, separator{sign: '\t'}, o)
-	c.own = true
-	if len(c.open(o)) > 0 || err == nil && list.Each(unescaped) != nil {
-		return nil
-	}
+	list.offer(c.header > 0 || o.Header != "no" && c.mayBeHeader(), "--header yes skips line 1")
+	list.offer(c.comment > 0 && o.Comments != "no", "--comments yes skips the lines that begin with #")
+	list.offer(err == nil && list.Each(unescaped) != nil, "--format csv keeps backslashes, and reads quotes as CSV does")
 	return list
+}
+
+// offer adds another reading of the file to its description, if that reading is possible.
+func (f *File) offer(possible bool, reading string) {
+	if possible {
+		f.What, f.Usual = f.What+"; "+reading, false
+	}
 }
 
 // unescaped returns an error if an entry in the format Text would be another entry in CSV with tabs.
@@ -254,14 +259,14 @@ func unescaped(e Entry) error {
 }
 
 // inOrder reports whether the entries of a file are ordered by key, as in the output of export and list.
-func inOrder(read reading) bool {
+func inOrder(f *File) bool {
 	last := Entry{}
-	err := read(func(e Entry, err error) error {
-		if err == nil && last.Value != nil && e.Key <= last.Key {
-			err = errEnough
+	err := f.Each(func(e Entry) error {
+		if last.Value != nil && e.Key <= last.Key {
+			return errEnough
 		}
 		last = e
-		return err
+		return nil
 	})
 	return err == nil && last.Value != nil
 }
@@ -280,15 +285,8 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		c := columns{separator: seps[0], skipComments: true}
 		c.find(src, o)
 		if c.key == 0 && (c.header == 0 || o.Header != "yes" && strings.Contains(src.start(4096), "NAME=")) {
-			named := namedFormat(src, o)
-			if named == "" && c.header == 0 && !hasSettingsSyntax(src, o) {
-				plain := o
-				plain.Format = CSV
-				if file, err := table(src, converted, plain); err == nil {
-					return file, nil
-				}
-			}
-			return settings(src, cmp.Or(named, Env), o)
+			o.Header = "no"
+			return assignments(src, namedFormat(src, o), o)
 		}
 	}
 	var best, furthest *columns // furthest has the error that is most likely the cause
@@ -312,34 +310,11 @@ func table(src Source, converted bool, o Options) (*File, error) {
 		}
 		return nil, furthest.explain(src, converted, o, err)
 	}
-	// If the file may also be the output of export or list, with a different separator, the user has to choose one.
-	for _, sep := range []separator{{sign: ','}, {sign: '\t'}} {
-		written := escapedEntries(src)
-		if sep.sign == ',' {
-			written = (&columns{separator: sep, value: 1, width: 2}).entries(src)
-		}
-		if converted || best.returns || !inOrder(written) {
-			continue
-		}
-		if best.own = best.own || best.sign == sep.sign; best.sign != sep.sign && o.Separator == "" {
-			return nil, fmt.Errorf("the separator could be %q or %q: use %v or %v", sep.sign, best.sign, sep, best.separator)
-		}
+	if o.Format == "" && notTabs != nil && best.sign != '\t' && strings.Contains(best.one.Key, "\t") {
+		return nil, fmt.Errorf("%w. If the tabs are part of the keys, use --separator '%c'", notTabs, best.sign)
 	}
-	if o.Format == "" && o.Separator == "" {
-		env := envKey
-		if best.own { // the output of export and list is only refused if it looks exactly like a .env file
-			env = upperEnvKey
-		}
-		switch {
-		case best.own && best.sign == '\t':
-		case notTabs != nil && strings.Contains(best.one.Key, "\t"):
-			return nil, fmt.Errorf("%w. If the tabs are part of the keys, use %v", notTabs, best.separator)
-		case best.header == 0 && env.MatchString(best.one.Key) && env.MatchString(best.last.Key):
-			return nil, fmt.Errorf("the separator could be '=' or %q: use --separator '=' or %v", best.sign, best.separator)
-		case best.header == 0 && yamlStart.MatchString(best.one.Key) && yamlStart.MatchString(best.last.Key) && !o.explicit():
-			return nil, fmt.Errorf("%w, or use %v if it is CSV", errYAML, best.separator)
-		}
-	}
+	best.offer(!o.explicit() && best.header == 0 && strings.Contains(best.one.Key, "="), "--format env reads lines like KEY=value")
+	best.own = !converted && !best.returns && (best.sign == ',' || best.sign == '\t') && inOrder(best.File)
 	missing := best.open(o)
 	if notEscaped == nil && best.sign == '\t' && best.header == 0 && o.Format == "" {
 		missing = append(missing, escaped.Each(unescaped))

@@ -19,7 +19,7 @@ import (
 // Entry is an entry of a file. It sets or deletes a key.
 type Entry struct {
 	admin.Change
-	Line   int  // first line of the entry; 0 in a backup and in Java properties
+	Line   int  // first line of the entry; 0 in a backup, a .env file and Java properties
 	Leased bool // the key had a lease when the file was written
 }
 
@@ -146,7 +146,7 @@ func Recognise(src Source, o Options) (*File, error) {
 	case Env, Properties:
 		return settings(text, format, o)
 	case empty:
-		return nil, errors.New("the file is empty: check how it was written, or use --format jsonl if the table had no keys")
+		return &File{Format: Lines, What: "the file is empty", read: jsonEntries(text, Lines)}, nil
 	case "", CSV, Text:
 		return table(text, converted, o)
 	}

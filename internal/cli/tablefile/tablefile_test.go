@@ -38,12 +38,12 @@ func TestSamples(t *testing.T) {
 		{"export-blanks.csv", Options{}, "CSV with commas and no header", "a= 1 | b=  2"},
 		{"psql.csv", Options{}, "CSV with commas and a header", three},
 		{"psql.csv", Options{Header: "no"}, "CSV with commas and no header", "key=value | " + three},
-		{"psql-later-keys.csv", Options{}, "line 1: this may be a header or an entry", ""},
+		{"psql-later-keys.csv", Options{}, "CSV with commas and a header", "maintenance=on"},
 		{"psql-later-keys.csv", Options{Header: "yes"}, "CSV with commas and a header", "maintenance=on"},
 		{"psql-later-keys.csv", Options{Header: "no"}, "CSV with commas and no header", "key=value | maintenance=on"},
-		{"header-only.csv", Options{}, "line 1: this may be a header or an entry", ""},
+		{"header-only.csv", Options{}, "CSV with commas and a header", ""},
 		{"header-only.csv", Options{Header: "yes"}, "CSV with commas and a header", ""},
-		{"capitals.csv", Options{}, "line 1: this may be a header or an entry", ""}, // "Key" comes before "app/limit"
+		{"capitals.csv", Options{}, "CSV with commas and a header", three},
 		{"capitals.csv", Options{Header: "yes"}, "CSV with commas and a header", three},
 		{"all-quoted.csv", Options{}, "CSV with commas and a header", three},
 		{"excel-semicolons.csv", Options{}, "CSV with semicolons and a header", three},
@@ -68,13 +68,13 @@ func TestSamples(t *testing.T) {
 		{"utf32.csv", Options{}, "it is UTF-32: save it as UTF-8", ""},
 		{"latin1.csv", Options{}, "line 3: it is not UTF-8", ""},
 		{"workbook.xlsx", Options{}, "it is a spreadsheet workbook", ""},
-		{"empty.csv", Options{}, "the file is empty: check how it was written, or use --format jsonl", ""},
+		{"empty.csv", Options{}, "the file is empty", ""},
 		{"empty.csv", Options{Format: Lines}, "JSON Lines", ""},
 		{"blank.csv", Options{}, "the file is empty", ""},
 		{"blank.csv", Options{Format: CSV}, "CSV with commas and no header", ""},
 
 		{"decimals-excel.csv", Options{}, "CSV with semicolons and no header", "a=1,5 | b=2,5"},
-		{"decimals.csv", Options{}, "the separator could be ',' or ';'", ""},
+		{"decimals.csv", Options{}, "CSV with semicolons and no header", "a=1,5 | b=2,5"},
 		{"decimals.csv", Options{Separator: ";"}, "CSV with semicolons and no header", "a=1,5 | b=2,5"},
 		{"decimals.csv", Options{Separator: ","}, "CSV with commas and no header", "a;1=5 | b;2=5"},
 		{"connection.csv", Options{}, "CSV with commas and no header", "dsn=host=a;port=5"},
@@ -113,7 +113,7 @@ func TestSamples(t *testing.T) {
 
 		{"list.txt", Options{}, listed, three}, // its quotes are not valid in CSV
 		{"tabs.txt", Options{}, listed, "a=1 | b=x, y"},
-		{"path.txt", Options{}, `line 1: quotes and \ may be part of the text`, ""},
+		{"path.txt", Options{}, listed + "; --format csv keeps backslashes, and reads quotes as CSV does", `home=C:\temp`},
 		{"path.txt", Options{Format: CSV}, "CSV with tabs and no header", `home=C:\\temp`},
 		{"path.txt", Options{Format: Text}, "lines with a tab, and escapes as in PostgreSQL's COPY", `home=C:\temp`},
 		{"copy-escape.txt", Options{Format: Text}, `line 1: a \ is followed by an invalid character`, ""},
@@ -223,35 +223,39 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"# theme\r\n//a=1\r\n", Options{Separator: "=", Comments: "yes"}, "//a=1"},
 		{"a='x'y\n//b=1\n!c=2\n=3\n", equals, "a='x'y | //b=1 | !c=2 | =3"},
 		{"A=\"one\ntwo \\$5\"\n", equals, `A=one\ntwo $5`},
-		{"//A=1\n", Options{Name: "a.env", Separator: "="}, "error: line 1: expected KEY=VALUE"},
+		{"//A=1\n", Options{Name: "a.env", Separator: "="}, `error: "//A" is not a key`},
 		{"color = #fff\nset = 1\n", Options{Name: "a.env", Separator: " = "}, "color=#fff | set=1"},
-		{"export A=1\n//B=2\n", equals, "error: line 2: expected KEY=VALUE"},
+		{"export A=1\n//B=2\n", equals, `error: "//B" is not a key`},
 		{"NAME=value\nB=2\n", equals, "NAME=value | B=2"},
-		{"URL=postgres://db/shop?sslmode=require\nB=YQ==\nC={\"a\":1}\n", equals, `URL=postgres://db/shop?sslmode=require | B=YQ== | C={"a":1}`},
+		{"URL=postgres://db/shop?sslmode=require\nB=YQ==\nC={\"a\":1}\n", equals, `B=YQ== | C={"a":1} | URL=postgres://db/shop?sslmode=require`},
 		{"A='x\\n' # one\nB=\"1\" # one\nC=ü # one # two\nD= # none\n", env, `A=x\\n | B=1 | C=ü | D=`},
-		{"B=1\nA=${B}/x\nC=\"$B \\$\"\n", env, "B=1 | A=${B}/x | C=$B $"},
+		{"B=1\nA=${B}/x\nC=\"$B \\$\"\n", env, "A=${B}/x | B=1 | C=$B $"},
+		{"A=${B:?}$$\\$C$(id)\nB='\\$'\nC=\"\\\\$D\"\n", env, `A=${B:?}$$\\$C$(id) | B=\\$ | C=\\$D`},
+		{"A=\"C:\\backup\\01\"\nB='C:\\'\na/b:c=ǂ2\n", env, `A=C:\\backup\\01 | B=C:\\ | a/b:c=ǂ2`},
+		{"A=1\t# one\n\t# two\nB=\"x\t#y= # z\"\nC=\t# none\nD=a#b\n", env, `A=1 | B=x\t#y= # z | C= | D=a#b`},
+		{"# \\u00f6\nA='\\u00f6'\n", equals, `A=\\u00f6`},
+		{"A=1\nA=2\n", env, "A=2"},
+		{"A=1\nHOME", env, `error: "HOME" has no =`},
 		{`A="x\ny\t\\"`, env, `A=x\ny\t\\`},
 		{"A=1\r\rexport B=2\r", env, "A=1 | B=2"},
 		{"A=1\r\n\r\nB\u00a0 = 'x'", env, "A=1 | B=x"},
-		{"A=1\nB=\"x\nC=2\n", env, "error: line 2: expected KEY=VALUE"},
+		{"A=1\nB=\"x\nC=2\n", env, `error: unterminated quoted value "x`},
 		{"b,1\na,2\n", env, "b=1 | a=2"},
 		{`{"a":"1"}`, env, "a=1"},
 		{"url=http\\://db\n", equals, "error: use --format properties"},
-		{"url=http\\://db\n!old=1\ncity K\\u00f6ln \\uD83C\\uDF89\nb: ${b}\\\r\n  2\nc=\\\\uD83C", java, `url=http://db | city=Köln 🎉 | b=${b}2 | c=\\uD83C`},
+		{"url=http\\://db\n!old=1\ncity K\\u00f6ln \\uD83C\\uDF89\nb: ${b}\\\r\n  2\nc=\\\\uD83C", java, `b=${b}2 | c=\\uD83C | city=Köln 🎉 | url=http://db`},
 		{"url=http\\://db\n", Options{Name: "a.properties", Separator: "="}, "url=http://db"},
-		{"a=\\uD83C\n", java, "error: not UTF-8"},
+		{"a=\\uD83C\n", java, "error: half of a surrogate pair"},
 		{"a=K\xf6ln\n", java, "error: not UTF-8"},
 		{"A=1\nB=YWI=\n", Options{Separator: "=", Format: CSV}, "error: line 2: it has 3 columns"},
 		{"A=\nB=\"YQ==\"\n", Options{Separator: "=", AllRows: true}, "A= | B=YQ=="},
-		{"A=1,2\nB=3,4\n", Options{}, "error: the separator could be '=' or ','"},
-		{"b.hosts=a,b\na.hosts=c,d\n", Options{}, "error: the separator could be '=' or ','"},
 		{"YQ==,1\nYg==,2\n", Options{}, "YQ===1 | Yg===2"},
 		{"cn=a,1\ncn=b,2\n", Options{}, "cn=a=1 | cn=b=2"},
 		{"A=a\t1\nB=b\t2\n", Options{}, "A=a=1 | B=b=2"},
 		{"error: disk\t1\n", Options{}, "error: disk=1"},
-		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: expected KEY=VALUE"},
-		{"A=1\nset B=2\n", equals, "error: line 2: expected KEY=VALUE"},
-		{"A=1\n;OLD=1\n", equals, "error: line 2: expected KEY=VALUE"},
+		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: key cannot contain a space"},
+		{"A=1\nset B=2\n", equals, "error: line 2: key cannot contain a space"},
+		{"A=1\n;OLD=1\n", equals, "error: line 2: unexpected character"},
 		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
 
 		{"a\t1\tnote\nb\t2\tnote\n", Options{}, "error: line 1: it has 3 columns"},
@@ -260,7 +264,6 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"a\t1\tnote\n", Options{Format: Text}, "error: line 1: it has 3 columns"},
 		{"# shop\nlimit: 25\n", Options{}, "error: it looks like YAML"},
 		{"limit:\u00a025\n", Options{}, "error: it looks like YAML"},
-		{"hosts: a,b\n", Options{}, "error: it looks like YAML"},
 		{`{"count": 1, "header": {"revision": 2}, "kvs": [{"key": "YQ==", "value": "MQ=="}]}`, Options{}, "a=1"},
 		{`{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}`, Options{}, "error: the export is incomplete"},
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "error: use --format consul"},
@@ -271,15 +274,10 @@ func TestCommentsAndSettings(t *testing.T) {
 		{`[{"key":"a","value":"TRUE"},{"key":"b","value":"Type"},{"key":"c","value":""}]`, Options{}, "a=TRUE | b=Type | c="},
 		{`[{"key":"a","value":"ZGFyaw=="},{"key":"b","value":"prod"}]`, Options{}, "a=ZGFyaw== | b=prod"},
 		{`{"keys":[{"key":"a","value":"ZGFyaw=="}]}`, Options{}, "a=ZGFyaw=="},
-		{"key\tvalue\nmode\tdark\n", Options{}, "error: line 1: this may be a header"},
 		{"key\tvalue\nmode\tdark\n", Options{Header: "yes"}, "mode=dark"},
 		{"key\tvalue\napp\tdark\n", Options{}, "app=dark"},
-		{"Setting\tContent\napp\tdark\n", Options{}, "error: line 1: this may be a header"},
-		{"key\tvalue\nsize\t5\" disk\n", Options{}, "error: line 1: this may be a header"},
-		{"# key\tvalue\na\t1\n", Options{}, "error: line 1: it begins with #"},
-		{"a\t\"x\"\n", Options{}, "error: use --format csv"},
+		{"key\tvalue\ndisk\t5\" disk\n", Options{}, "error: line 1: this may be a header"},
 		{"a\tC:\\Users\n", Options{}, `a=C:\\Users`},
-		{"a,x\ty\n", Options{}, "error: the separator could be"},
 		{"\ufeffa\t1\n🎉\t2\n", Options{}, "a=1 | 🎉=2"},
 		{"home=C:\\temp\n", Options{Name: "a.properties", Separator: "="}, "error: use --format properties"},
 		{"key=value\na=1\n", Options{Name: "a.properties", Separator: "="}, "a=1"},
@@ -301,6 +299,31 @@ func TestCommentsAndSettings(t *testing.T) {
 	}
 	if f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"}); err != nil || f.Usual || !strings.Contains(f.What, "line 1 begins with #") {
 		t.Errorf("a line with # is not reported: %+v, %v", f, err)
+	}
+}
+
+// TestOtherReadings checks that the description of a file names the flag for its other reading, and that the flag works.
+func TestOtherReadings(t *testing.T) {
+	for _, tc := range []struct {
+		file, content, flag string
+		o                   Options
+		other               string
+	}{
+		{"key\tvalue\nmode\tdark\n", "key=value | mode=dark", "--header yes", Options{Header: "yes"}, "mode=dark"},
+		{"Setting\tContent\napp\tdark\n", "Setting=Content | app=dark", "--header yes", Options{Header: "yes"}, "app=dark"},
+		{"# old\t2\na\t1\n", "# old=2 | a=1", "--comments yes", Options{Comments: "yes"}, "a=1"},
+		{"a\t\"x\"\n", `a="x"`, "--format csv", Options{Format: CSV}, "a=x"},
+		{"a,x\ty\n", "a,x=y", "--separator ','", Options{Separator: ","}, `a=x\ty`},
+		{"\"a\",x\ty\n", `a=x\ty`, "--format text", Options{Format: Text}, `"a",x=y`},
+		{"A=1,2\nB=3,4\n", "A=1=2 | B=3=4", "--format env", Options{Format: Env}, "A=1,2 | B=3,4"},
+	} {
+		f, err := recognise([]byte(tc.file), Options{})
+		if err != nil || f.Usual || !strings.Contains(f.What, tc.flag) || contentOf(t, f) != tc.content {
+			t.Errorf("%q: %+v, %v, want %s and the flag %s", tc.file, f, err, tc.content, tc.flag)
+		}
+		if f, err = recognise([]byte(tc.file), tc.o); err != nil || contentOf(t, f) != tc.other {
+			t.Errorf("%q with %s: %+v, %v, want %s", tc.file, tc.flag, f, err, tc.other)
+		}
 	}
 }
 
@@ -384,8 +407,7 @@ func FuzzRecognise(f *testing.F) {
 	})
 }
 
-// TestRandomTables checks that the output of export and list is read without options, except that the output of
-// list may be refused if it has another meaning as CSV.
+// TestRandomTables checks that the output of export and list is read without options.
 func TestRandomTables(t *testing.T) {
 	parts := []string{"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`, "{", "[", "]", "\x01", "ü", "PK\x03\x04"}
 	random := rand.New(rand.NewPCG(1, 2))
@@ -422,9 +444,6 @@ func TestRandomTables(t *testing.T) {
 		for _, written := range []*bytes.Buffer{&commas, &lines, &tabs, &object} {
 			got := map[string]string{}
 			file, err := recognise(written.Bytes(), Options{})
-			if err != nil && written == &tabs {
-				file, err = recognise(written.Bytes(), Options{Format: Text})
-			}
 			if err == nil {
 				err = file.Each(func(e Entry) error { got[e.Key] = *e.Value; return nil })
 			}
