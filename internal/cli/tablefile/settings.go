@@ -111,7 +111,7 @@ func readProperties(text []byte) (map[string]string, error) {
 
 // hide encodes the characters that dotenv must not interpret as the letter ǂ and a digit, and reveal restores them.
 // dotenv would expand $, refuse / and : in keys, and unescape paths such as "C:\backup". It would also miss a comment
-// after a tab, or after an empty value. ǂ0 stands for no character. \$ is an escape only where dotenv unescapes \v.
+// after a tab, or after an empty value. ǂ0 is removed. \$ is an escape only where dotenv unescapes \v.
 var (
 	hide = strings.NewReplacer("ǂ", "ǂ1", "$", "ǂ2", "/", "ǂ3", ":", "ǂ4", `\$`, `\vǂ5`, "\t#", "\t #ǂ6",
 		`\\`, `\\`, `\"`, `\"`, `\n`, `\n`, `\r`, `\r`, `\t`, `\t`, `\`, `\ǂ0`)

@@ -171,7 +171,7 @@ func (c *columns) open(o Options) (all []error) {
 		return all
 	}
 	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
-		return *e.Value == "" && !c.own && !o.AllRows && (apart || len(c.styles) > 0 && !c.styles[styleOf(e.Key)])
+		return *e.Value == "" && !o.AllRows && (apart || !c.own && len(c.styles) > 0 && !c.styles[styleOf(e.Key)])
 	}
 	odd, unlike := c.last, note(c.last, false)
 	if o.Header != "no" && note(c.one, c.apart) {

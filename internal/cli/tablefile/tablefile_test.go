@@ -204,6 +204,8 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"# 5\" disks\r\nkey,value\r\na,1\r\n#", Options{Comments: "yes"}, "a=1"},
 		{"# note\na,1\nb\n", Options{Comments: "yes"}, `error: line 3: "b" is not a key`},
 
+		{"Report\t\n\t\na\t1\n", Options{}, `error: line 1: "Report" may be a title`},
+		{"Report,\n,\na,1\n", Options{}, `error: line 1: "Report" may be a title`},
 		{"# note\nkey,value\na,1\n", Options{}, "a=1"},
 		{"b\tC:\\temp\na\t1\n", Options{}, `error: line 1: quotes and \ may be part of the text`},
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --separator '|'"},
@@ -302,7 +304,7 @@ func TestCommentsAndSettings(t *testing.T) {
 	}
 }
 
-// TestOtherReadings checks that the description of a file names the flag for its other reading, and that the flag works.
+// TestOtherReadings checks that the description of a file names a flag that selects its other reading.
 func TestOtherReadings(t *testing.T) {
 	for _, tc := range []struct {
 		file, content, flag string
