@@ -45,7 +45,7 @@ func FuzzCopied(f *testing.F) {
 	f.Fuzz(func(t *testing.T, row []byte, csv, binary bool) {
 		rw := &sqlrewrite.Rewrite{Intercepted: []sqlrewrite.InterceptedColumn{{Op: sqlrewrite.OpSet, Args: 2, Name: "raftable"}, {Op: sqlrewrite.OpSet, Args: 2}}, Copy: &sqlrewrite.Copy{Mark: "mark", CSV: csv, Binary: binary, Quote: `"`}}
 		for _, unseen := range []int{0, 1} {
-			r := interceptRun{a: &s.responses.answers, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
+			r := interceptRun{a: &s.responses.editor, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
 			e := r.encodeCopyRow(bytes.Clone(row), 0)
 			got := r.out[pgwire.HeaderSize:]
 			// Bytes after the last value of a binary row are dropped.

@@ -100,7 +100,7 @@ func (fp *fastPath) awaitForSets(b []byte) (ok bool, err error) {
 		}
 	}
 	state, err := fp.up.awaitResponses()
-	return err == nil && state == serverIdle && fp.up.tx.status != pgwire.Failed, err
+	return err == nil && state == serverIdle && !fp.s.txFailed(), err
 }
 
 // answerGroups answers whole request groups. It stops after a group that has made the transaction fail.
@@ -119,7 +119,7 @@ func (fp *fastPath) answerGroups(steps []step) (decision, error) {
 			}
 			fp.down.addError(e)
 		}
-		status := fp.up.tx.status
+		status := fp.s.txStatus()
 		if status == pgwire.Idle {
 			fp.names.removeLocalPortal()
 		} else if local.stmt != nil {

@@ -77,7 +77,7 @@ func (sc *scan) read(b []byte) {
 	}
 }
 
-func (sc *scan) inTransaction() bool { return sc.midGroup || sc.fp.up.tx.status != pgwire.Idle }
+func (sc *scan) inTransaction() bool { return sc.midGroup || sc.fp.s.inTxBlock() }
 
 // need records that the data ends before size.
 func (sc *scan) need(size int) {

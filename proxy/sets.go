@@ -24,7 +24,7 @@ type setOutcome struct {
 
 // runSets applies the sets of a statement, unless they are mixed with calls that return results.
 func (fp *fastPath) runSets(c *cursor) error {
-	if !c.query.sets || c.query.answers {
+	if !c.query.sets || c.query.hasResults {
 		return nil
 	}
 	if c.outcome.known {

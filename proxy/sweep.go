@@ -3,7 +3,6 @@ package proxy
 import (
 	"unicode/utf8"
 
-	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/proxy/internal/charset"
 )
 
@@ -80,7 +79,7 @@ func (pl *planner) reserveName(n int) error {
 // sweep forgets the statements and portals that the server no longer has.
 func (pl *planner) sweep() error {
 	x := pl.names
-	if state, err := pl.up.awaitResponses(); err != nil || state != serverIdle || pl.up.tx.status == pgwire.Failed {
+	if state, err := pl.up.awaitResponses(); err != nil || state != serverIdle || pl.s.txFailed() {
 		return err
 	}
 	// If the query fails, later statements must not fail in the same way.

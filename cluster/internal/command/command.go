@@ -177,6 +177,7 @@ func Append(dst []byte, c *Command) []byte {
 		return binary.AppendUvarint(AppendBytes(dst, limit.Key), limit.Number)
 	case KindLevel:
 		return binary.AppendUvarint(binary.AppendUvarint(dst, c.Level), c.Revision)
+	case KindWrite, KindTransaction:
 	}
 	dst = binary.BigEndian.AppendUint64(dst, c.Origin)
 	dst = binary.AppendUvarint(dst, c.Seq)
@@ -286,6 +287,7 @@ func (c *Command) check() error {
 		if c.Member.Number == 0 || c.Member.ID == 0 || c.Member.Added < 0 {
 			return fmt.Errorf("%w: number %d for member %v", ErrDamaged, c.Member.Number, c.Member.ID)
 		}
+	case KindRemoveMember, KindLimit, KindSetRole:
 	}
 	return nil
 }

@@ -141,6 +141,7 @@ func (ms *Membership) After(index uint64, c *Command) *Membership {
 		return ms.With(index, m)
 	case KindRemoveMember:
 		return ms.Without(index, c.Member.ID)
+	case KindWrite, KindRegister, KindLimit, KindLevel, KindTransaction:
 	}
 	return ms
 }

@@ -159,6 +159,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 				d.limit(string(o.Key), o.Number)
 			case OpAdd:
 				d.Failed = d.Failed || o.Space != SpaceTable
+			case OpSet, OpDelete, OpRead, OpGrant, OpRevoke, OpCheckpoint, OpCompact:
 			}
 			d.Failed = d.Failed || o.Op == 0 || len(o.End) > 0 && (o.Op == OpSet || o.Space == SpaceTable) || o.Space == SpaceTable && o.Options&KeepValue != 0
 			if d.Failed || d.Unknown != nil {
@@ -209,6 +210,7 @@ func (c *Condition) Compare(r Attributes) bool {
 		order = cmp.Compare(r.Version, c.Number)
 	case LeaseID:
 		order = cmp.Compare(r.Lease, c.Number)
+	case TargetGranted: // not an attribute of a key
 	}
 	return c.Relation.Fits(order)
 }
@@ -222,6 +224,7 @@ func (r Relation) Fits(order int) bool {
 		return order != 0
 	case Less:
 		return order < 0
+	case Greater:
 	}
 	return order > 0
 }

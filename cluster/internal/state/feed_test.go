@@ -83,7 +83,7 @@ func TestChanges(t *testing.T) {
 	}
 }
 
-// TestFeedKeepsCommandsWhole adds commands that are larger than a chapter. The latest two must be complete, and each
+// TestFeedKeepsCommandsWhole adds commands that are larger than a buffer. The latest two must be complete, and each
 // change must know whether its command has further changes with a prefix.
 func TestFeedKeepsCommandsWhole(t *testing.T) {
 	const size = 10_000

@@ -125,9 +125,9 @@ func New(cfg Config, first *command.Membership, limits command.Limits) *Machine 
 		f.size = func() uint64 { return 0 }
 	}
 	f.Begin(first, limits)
-	f.changes.size = maxChapter
+	f.changes.size = maxFeedBuffer
 	if cfg.HistoryBytes > 0 {
-		f.changes.size, f.spaces.history.limit = int(min(maxChapter, cfg.HistoryBytes)), min(maxHistory, cfg.HistoryBytes)
+		f.changes.size, f.spaces.history.limit = int(min(maxFeedBuffer, cfg.HistoryBytes)), min(maxHistory, cfg.HistoryBytes)
 	}
 	f.changes.begin(f.w.Stats().Revision)
 	f.noteOwners()
@@ -226,6 +226,7 @@ func (f *Machine) apply(e *raft.Entry) error {
 		// from an earlier revision.
 		f.changes.forget(f.w.Stats().Revision)
 		return nil
+	case command.KindWrite, command.KindTransaction:
 	}
 	s := f.sessions[c.Origin]
 	if s == nil {
@@ -252,6 +253,7 @@ func (f *Machine) apply(e *raft.Entry) error {
 		}
 	case admitAbandoned:
 		return nil
+	case admitDuplicate:
 	}
 	if c.Origin == f.origin {
 		f.woken = append(f.woken, c.Seq)

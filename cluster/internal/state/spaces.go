@@ -166,6 +166,7 @@ func (s *spaces) delete(index uint64, o *command.Operation) {
 		case command.SpaceLocks:
 			s.wakeWaiters(string(r.key))
 			s.notifyIfGone(string(r.key))
+		case command.SpaceTable, command.SpaceRecords, command.SpaceCount:
 		}
 	}
 }

@@ -83,6 +83,7 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 			if err := f.change(index, o); err != nil {
 				return out, err
 			}
+		case command.OpRead, command.OpTransaction, command.OpAdd: // they change nothing, or were replaced by other operations
 		}
 	}
 	out.Revision = f.revisionOf(c.Space)

@@ -119,7 +119,7 @@ func TestLevelBeginsOnce(t *testing.T) {
 	m.feed(set(1, 1, 1, "k", "v"))
 	level.Revision = 2000
 	m.feed(level)
-	if at := m.w.Stats().Revision; at != 1001 || m.changes.chapters[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
-		t.Errorf("the revision is %d, changes are known from %d on", at, m.changes.chapters[0].since)
+	if at := m.w.Stats().Revision; at != 1001 || m.changes.buffers[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
+		t.Errorf("the revision is %d, changes are known from %d on", at, m.changes.buffers[0].since)
 	}
 }

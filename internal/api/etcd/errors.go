@@ -42,6 +42,7 @@ func (c code) httpStatus() int {
 		return http.StatusServiceUnavailable
 	case deadlineExceeded:
 		return http.StatusGatewayTimeout
+	case internal, unknown:
 	}
 	return http.StatusInternalServerError
 }

@@ -299,8 +299,8 @@ func (e *End) awaitWritable(errno syscall.Errno) error {
 	return nil
 }
 
-// Say writes the part of b that fits in the socket's buffer. It is for messages that may be lost.
-func (e *End) Say(b []byte) {
+// TryWrite writes the part of b that fits in the socket's buffer. It is for messages that may be lost.
+func (e *End) TryWrite(b []byte) {
 	switch {
 	case e.conn != nil:
 		_, _ = e.conn.Write(b)

@@ -9,24 +9,24 @@ import (
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-// forecast joins the transactions of several changes into one transaction.
+// prediction joins the transactions of several changes into one transaction.
 //
 // The transactions cannot simply be nested: a command evaluates all conditions before it changes anything, and reports
-// at most 64 outcomes. So a forecast executes the transactions on this node's copy of the table, one after the other,
+// at most 64 outcomes. So a prediction executes the transactions on this node's copy of the table, one after the other,
 // and collects their operations. The joined transaction applies these operations if the keys have not changed since the
 // copy. Otherwise it changes nothing.
-type forecast struct {
+type prediction struct {
 	command.Txn
 	outcomes  []command.Outcome // one for each change; a revision is the number of changes since the copy
 	copy      *shm.Picture
-	keys      map[string]*foreseen
+	keys      map[string]*predictedKey
 	room      int64  // unused bytes of the quota
 	revisions uint64 // number of changes of the table so far
 }
 
-// forecast returns the changes that the next command applies, which are as many as possible, beginning with the first.
-// It also returns a forecast for them, or nil if all of them are sets or if there is only one.
-func (t *table) forecast(changes []change.Change) (some []change.Change, _ *forecast, err error) {
+// predict returns the changes that the next command applies, which are as many as possible, beginning with the first.
+// It also returns a prediction for them, or nil if all of them are sets or if there is only one.
+func (t *table) predict(changes []change.Change) (some []change.Change, _ *prediction, err error) {
 	if len(changes) == 1 || kindOf(changes) == "set" {
 		return changes, nil, nil
 	}
@@ -34,7 +34,7 @@ func (t *table) forecast(changes []change.Change) (some []change.Change, _ *fore
 	if err != nil {
 		return nil, nil, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
 	}
-	f := &forecast{copy: now, keys: make(map[string]*foreseen), room: t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes())}
+	f := &prediction{copy: now, keys: make(map[string]*predictedKey), room: t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes())}
 	for len(f.outcomes) < len(changes) && f.add(&changes[len(f.outcomes)]) {
 	}
 	f.copy, f.keys = nil, nil // the caller waits until the command is applied, which may need the memory of the picture
@@ -44,8 +44,8 @@ func (t *table) forecast(changes []change.Change) (some []change.Change, _ *fore
 	return changes[:len(f.outcomes)], f, nil
 }
 
-// foreseen is the predicted state of a key after the operations so far. Its revision is 0 if the key does not exist.
-type foreseen struct {
+// predictedKey is the predicted state of a key after the operations so far. Its revision is 0 if the key does not exist.
+type predictedKey struct {
 	command.Attributes
 	key     []byte
 	before  uint64 // revision in the copy
@@ -54,7 +54,7 @@ type foreseen struct {
 }
 
 // size returns the bytes of the quota that the key takes.
-func (k *foreseen) size() int64 {
+func (k *predictedKey) size() int64 {
 	if k.ModRevision == 0 {
 		return 0
 	}
@@ -63,12 +63,12 @@ func (k *foreseen) size() int64 {
 
 // add adds a change of one key. It returns false, and adds nothing, if the change is refused or its outcome cannot be
 // predicted.
-func (f *forecast) add(c *change.Change) bool {
+func (f *prediction) add(c *change.Change) bool {
 	var out command.Outcome
 	k := f.keys[string(c.Key)]
 	if k == nil {
 		e, _ := f.copy.Entry(c.Key)
-		k = &foreseen{key: c.Key, Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token}, before: e.Revision}
+		k = &predictedKey{key: c.Key, Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token}, before: e.Revision}
 		f.keys[string(c.Key)] = k
 	}
 	before := k.size()
@@ -116,7 +116,9 @@ func (f *forecast) add(c *change.Change) bool {
 			if one.Options&command.WithGranted != 0 && granted == 0 {
 				k.Lease, k.leased = math.MaxUint64, true
 			}
-		default:
+		case command.OpRead, command.OpTransaction, command.OpCheckpoint, command.OpLimit, command.OpCompact, command.OpAdd:
+			panic("the transaction of a change has an operation whose effect cannot be predicted")
+		case command.OpDelete, command.OpRevoke:
 			// A revoke becomes a delete, since the quota check ignores the room that a revoke makes. The delete also
 			// ends the lease, which has no other key.
 			one = command.Operation{Op: command.OpDelete, Key: k.key}
@@ -135,7 +137,7 @@ func (f *forecast) add(c *change.Change) bool {
 }
 
 // check adds the condition that a key has not changed since the copy.
-func (f *forecast) check(k *foreseen) {
+func (f *prediction) check(k *predictedKey) {
 	if !k.checked {
 		k.checked = true
 		f.If = append(f.If, command.Condition{Target: command.ModRevision, Relation: command.Equal, Key: k.key, Number: k.before})
