@@ -44,7 +44,7 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 	return changes[:len(f.outcomes)], f, nil
 }
 
-// predictedKey is the predicted state of a key after the operations so far. Its revision is 0 if the key does not exist.
+// predictedKey is the state of a key after the operations so far. Its revision is 0 if the key does not exist.
 type predictedKey struct {
 	command.Attributes
 	key     []byte
