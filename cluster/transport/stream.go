@@ -6,7 +6,10 @@ import (
 )
 
 // Stream sends a snapshot. It has its own connection, so that Raft messages do not wait for the snapshot.
-type Stream struct {
+type Stream struct{ *stream }
+
+// stream is separate, because its fields would make Stream incomparable.
+type stream struct {
 	c       *conn
 	answers chan struct{} // closed when the connection ends; nil if the other side sends no receipts
 	stop    func() bool
@@ -22,7 +25,7 @@ func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) 
 	if err != nil {
 		return nil, err
 	}
-	s := &Stream{c: c, stop: context.AfterFunc(t.ctx, c.close)}
+	s := &Stream{&stream{c: c, stop: context.AfterFunc(t.ctx, c.close)}}
 	if c.legacy == nil {
 		s.answers = make(chan struct{}, streamAnswers)
 		go func() {
