@@ -66,7 +66,7 @@ func assignments(src Source, named string, o Options) (*File, error) {
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
 func settings(src Source, format string, o Options) (*File, error) {
-	what, parse := "a .env file", readEnv
+	what, parse := "a .env file", func(text []byte) (map[string]string, error) { return readEnv(text, o) }
 	if format == Properties {
 		what, parse = "Java properties", readProperties
 	}
@@ -115,19 +115,24 @@ func readProperties(text []byte) (map[string]string, error) {
 var (
 	hide = strings.NewReplacer("ǂ", "ǂ1", "$", "ǂ2", "/", "ǂ3", ":", "ǂ4", `\$`, `\vǂ5`, "\t#", "\t #ǂ6",
 		`\\`, `\\`, `\"`, `\"`, `\n`, `\n`, `\r`, `\r`, `\t`, `\t`, `\`, `\ǂ0`)
-	reveal       = strings.NewReplacer("ǂ0", "", "ǂ1", "ǂ", "ǂ2", "$", "ǂ3", "/", "ǂ4", ":", `\vǂ5`, `\$`, "\vǂ5", "$", " #ǂ6", "#")
+	reveal       = strings.NewReplacer("ǂ0", "", "ǂ1", "ǂ", "ǂ2", "$", "ǂ3", "/", "ǂ4", ":", `\vǂ5`, `\$`, "\vǂ5", "$", " #ǂ6", "#", "ǂ7", "#")
 	emptyComment = regexp.MustCompile(`(\S=)([ \t]+#)|(=)([ \t]+#\s)`) // not "color = #fff"
-	lastLine     = regexp.MustCompile(`^line \d+: (unterminated)`)     // dotenv names the end of the file, not the quote
+	leadingHash  = regexp.MustCompile(`(?m)^( *)#`)
+	lastLine     = regexp.MustCompile(`^line \d+: (unterminated)`) // dotenv names the end of the file, not the quote
 )
 
 // readEnv returns the values in a .env file.
-func readEnv(file []byte) (map[string]string, error) {
+func readEnv(file []byte, o Options) (map[string]string, error) {
 	text, values := string(file), map[string]string{}
 	if !strings.Contains(text, "\n") {
 		text = strings.ReplaceAll(text, "\r", "\n")
 	}
+	text = hide.Replace(text + "\n")
+	if o.Comments == "no" {
+		text = leadingHash.ReplaceAllString(text, "${1}ǂ7")
+	}
 	var stray error
-	hidden, err := dotenv.UnmarshalWithLookup(emptyComment.ReplaceAllString(hide.Replace(text+"\n"), "${1}${3}ǂ0${2}${4}"), func(word string) (string, bool) {
+	hidden, err := dotenv.UnmarshalWithLookup(emptyComment.ReplaceAllString(text, "${1}${3}ǂ0${2}${4}"), func(word string) (string, bool) {
 		stray = cmp.Or(stray, fmt.Errorf("%.40q has no =", reveal.Replace(strings.TrimSpace(word))))
 		return "", false
 	})
