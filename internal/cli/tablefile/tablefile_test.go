@@ -220,7 +220,7 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"A=1\n#OLD=1\n  #B='2\n", equals, "A=1"},
 		{"A=1\n#B=2\n", Options{Separator: "=", Comments: "no"}, "A=1 | #B=2"},
 		{"#B=2\nA='x'\n", Options{Separator: "=", Comments: "no"}, "#B=2 | A=x"},
-		{" #B=2\nA='x\n#y' # z\n", Options{Format: Env, Comments: "no"}, "#B=2 | A=x\n#y"},
+		{" #B=2\nA='x\n#y' # z\n", Options{Format: Env, Comments: "no"}, `#B=2 | A=x\n#y`},
 		{"key=value\napp/a-b=\"x\"\"y\"\n", equals, `app/a-b=x"y`},
 		{"color = #fff\nset = 1\n", Options{Separator: " = "}, "color=#fff | set=1"},
 		{"# theme\ncolor = #fff\nsize = 2 # small\n", Options{Separator: " = "}, "color=#fff | size=2"},
