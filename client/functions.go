@@ -38,7 +38,8 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 	const head = 1 + 4
 	if len(answer) >= head {
 		columns := int(binary.LittleEndian.Uint32(answer[1:]))
-		if values, err = local.Texts(answer[head:]); err == nil && len(values) > columns {
+		values, err = local.Texts(answer[head:])
+		if err == nil && len(values) > columns {
 			return values[columns:], lock, nil
 		}
 	}
@@ -221,7 +222,8 @@ func (t *Table) Changes(ctx context.Context, since uint64, prefix []byte, wait t
 			return all, one.Revision, nil
 		}
 		if values[3] != nil {
-			if one.Changed, err = time.Parse(time.RFC3339Nano, string(values[3])); err != nil {
+			one.Changed, err = time.Parse(time.RFC3339Nano, string(values[3]))
+			if err != nil {
 				return nil, 0, err
 			}
 		}

@@ -179,7 +179,8 @@ func (n *Node) freeLog(ctx context.Context) bool {
 	g := n.space
 	if g.headroom() == 0 {
 		n.raft.RemoveSpareFile()
-		if g.check(); g.fitsSnapshot() && n.raft.EndLargeFile() {
+		g.check()
+		if g.fitsSnapshot() && n.raft.EndLargeFile() {
 			n.advanceLog(ctx)
 		}
 	}

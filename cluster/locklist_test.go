@@ -27,7 +27,8 @@ func testLockList(t *testing.T) {
 	await := func(want ...string) (list LockList) {
 		t.Helper()
 		poll(t, "member 3 lists the locks", func() (err error) {
-			if list, err = three.Locks(); err != nil {
+			list, err = three.Locks()
+			if err != nil {
 				return err
 			}
 			var got []string

@@ -84,7 +84,8 @@ func (l *nodeLocks) sendRelease() {
 		defer l.mu.Unlock()
 		for i := range r.deletes {
 			name, id := ownerOf(r.deletes[i].Key)
-			if delete(l.leaving[name], id); len(l.leaving[name]) == 0 {
+			delete(l.leaving[name], id)
+			if len(l.leaving[name]) == 0 {
 				delete(l.leaving, name)
 			}
 		}

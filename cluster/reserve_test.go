@@ -101,7 +101,8 @@ func TestReserveOfDisk(t *testing.T) {
 		failOver(t, n)
 		free.Store(freeForLog - 1)
 		time.Sleep(2 * watchInterval)
-		if wantCode(t, n.KV().Writable(), CodeDiskFull); n.KV().HasLeader() {
+		wantCode(t, n.KV().Writable(), CodeDiskFull)
+		if n.KV().HasLeader() {
 			t.Error("a member whose log has stopped claims to have a leader")
 		}
 		free.Store(freeForSets)

@@ -172,7 +172,8 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 		if len(behind) == 0 {
 			return nil
 		}
-		if sleep(ctx, joinPoll); ctx.Err() != nil {
+		sleep(ctx, joinPoll)
+		if ctx.Err() != nil {
 			return &Error{State: CodeUnavailable, Err: whyEnded(ctx),
 				Message: "cannot create the first access rule until these members have caught up: " + strings.Join(behind, ", "),
 				Hint:    "Start them, repair the network to them, or remove them from the group. Then try again."}

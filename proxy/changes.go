@@ -52,7 +52,8 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 			if c.s.shared.cfg.Table.Changed(ctx, until) == nil {
 				return nil
 			}
-			if over = errors.Is(context.Cause(ctx), context.DeadlineExceeded); over {
+			over = errors.Is(context.Cause(ctx), context.DeadlineExceeded)
+			if over {
 				return nil
 			}
 			return errWaitEnded
@@ -60,7 +61,8 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 		if e != nil {
 			return nil, e
 		}
-		if out, some, until, err = c.changeRows(&until, prefix); err != nil {
+		out, some, until, err = c.changeRows(&until, prefix)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -98,7 +100,8 @@ func (c *calls) changeRows(since *uint64, prefix []byte) (out []byte, some bool,
 	out = []byte{'['}
 	for one, ok := next(); ok; one, ok = next() {
 		out = append(appendChange(out, &one, ascii), ',')
-		if some = true; len(out) > maxWholeTable {
+		some = true
+		if len(out) > maxWholeTable {
 			return nil, false, 0, errWholeTable("")
 		}
 		if !c.memory.reserve(valueCopies * len(out)) {
@@ -155,7 +158,8 @@ func integerArgument(a *sqlrewrite.Arg, m *pgwire.BindMessage) *int64 {
 			return n
 		}
 		var err error
-		if n, err = strconv.ParseInt(strings.TrimSpace(text), 0, 64); err != nil {
+		n, err = strconv.ParseInt(strings.TrimSpace(text), 0, 64)
+		if err != nil {
 			return nil
 		}
 	}

@@ -93,7 +93,8 @@ func (v *serverPool) choose(q *search) *startup.Upstream {
 		} else if now.Before(v.avoided[address]) {
 			rank = avoided
 		}
-		if rank += ranks * q.failures[address]; best < 0 || rank < bestRank {
+		rank += ranks * q.failures[address]
+		if best < 0 || rank < bestRank {
 			best, bestRank = i, rank
 		}
 	}

@@ -90,7 +90,8 @@ func withAddress(name, address string) string {
 	suffix := " - " + address
 	room := maxName - len(suffix)
 	for i := range len(name) {
-		if room--; name[i] < ' ' || name[i] > '~' {
+		room--
+		if name[i] < ' ' || name[i] > '~' {
 			room -= 3 // PostgreSQL replaces the byte by an escape such as \xc3
 		}
 		if room < 0 {

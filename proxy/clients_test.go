@@ -109,7 +109,8 @@ func TestClients(t *testing.T) {
 		if len(got) != 1 {
 			t.Fatalf("the sessions are %+v", got)
 		}
-		if want.Application, want.AgeSeconds = step.application, got[0].AgeSeconds; got[0] != want {
+		want.Application, want.AgeSeconds = step.application, got[0].AgeSeconds
+		if got[0] != want {
 			t.Errorf("got %+v, want %+v", got[0], want)
 		}
 	}

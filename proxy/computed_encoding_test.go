@@ -29,7 +29,8 @@ func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *
 	}
 	cfg.Database, cfg.RuntimeParams["client_encoding"] = encoding, "UTF8"
 	s := &computedSession{t: t}
-	if s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg); err != nil {
+	s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg)
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = s.Close(context.Background()) })

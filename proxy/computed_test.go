@@ -33,7 +33,8 @@ func newComputedSession(t *testing.T) *computedSession {
 		t.Fatal(err)
 	}
 	cfg.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) { s.notices = append(s.notices, n) }
-	if s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg); err != nil {
+	s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg)
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = s.Close(context.Background()) })
@@ -76,7 +77,8 @@ func TestKeysThatAreSent(t *testing.T) {
 		CREATE TYPE pair AS (a int); CREATE FUNCTION first(pair, pair) RETURNS pair LANGUAGE sql AS 'SELECT $1';
 		CREATE OPERATOR || (LEFTARG = pair, RIGHTARG = pair, FUNCTION = first)`,
 	} {
-		if s.run(before); strings.Contains(before, "pair") {
+		s.run(before)
+		if strings.Contains(before, "pair") {
 			statements = computed.Statements // in some of the other shapes, a pair could become the key
 		}
 		for _, one := range statements {
@@ -85,7 +87,8 @@ func TestKeysThatAreSent(t *testing.T) {
 				s.run(one.SQL)
 			}
 			r := s.ExecParams(t.Context(), one.SQL, one.Params(), nil, nil, nil).Read()
-			if sent = s.srv.Counts().TableBytes - sent; r.Err != nil || r.CommandTag.RowsAffected() == 0 || (sent > 4000) != one.Grows {
+			sent = s.srv.Counts().TableBytes - sent
+			if r.Err != nil || r.CommandTag.RowsAffected() == 0 || (sent > 4000) != one.Grows {
 				t.Errorf("after %.30s: %s: %d bytes were sent: %v, %v", before, one.SQL, sent, r.CommandTag, r.Err)
 			}
 		}
@@ -125,7 +128,8 @@ func TestHiddenCatalog(t *testing.T) {
 	for _, role := range []string{"postgres", "app", "postgres"} {
 		sent := s.srv.Counts().TableBytes
 		got := s.run("SET ROLE " + role + "; SELECT raftable('price/' || 7)::int")
-		if sent = s.srv.Counts().TableBytes - sent; got != "7" || (sent > 4000) != (role == "app") {
+		sent = s.srv.Counts().TableBytes - sent
+		if got != "7" || (sent > 4000) != (role == "app") {
 			t.Errorf("%s gets %q, and %d bytes were sent", role, got, sent)
 		}
 	}
@@ -135,7 +139,8 @@ func TestHiddenCatalog(t *testing.T) {
 func TestNoteOnKeys(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
-	if s.run("SELECT count(*) FROM raftable()"); len(s.notices) > 0 {
+	s.run("SELECT count(*) FROM raftable()")
+	if len(s.notices) > 0 {
 		t.Errorf("by default: %+v", s.notices[0])
 	}
 	s.run("SET client_min_messages = debug1")
@@ -146,7 +151,8 @@ func TestNoteOnKeys(t *testing.T) {
 		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090", "user-defined function"},
 	} {
 		s.notices = nil
-		if s.run(c.sql); !slices.ContainsFunc(s.notices, func(n *pgconn.Notice) bool {
+		s.run(c.sql)
+		if !slices.ContainsFunc(s.notices, func(n *pgconn.Notice) bool {
 			return n.Severity == "DEBUG" && strings.Contains(n.Message, "sends "+c.keys+" keys") && strings.Contains(n.Detail, c.why)
 		}) {
 			t.Errorf("%s: %+v", c.sql, s.notices)

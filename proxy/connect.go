@@ -63,7 +63,8 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 			default:
 				return c, pinned(u, c), nil // the login forwards the error
 			}
-			if q.fail(u); !errors.Is(err, errUnsuited) && time.Now().Before(deadline) {
+			q.fail(u)
+			if !errors.Is(err, errUnsuited) && time.Now().Before(deadline) {
 				s.servers.avoid(u)
 			}
 			if q.hasUntried(u, roles) {
@@ -124,7 +125,8 @@ func (s *Server) attempt(st *startup.Packet, q *search, u *startup.Upstream, dea
 		return server, nil, err
 	}
 	stop := context.AfterFunc(ctx, func() { server.Close() })
-	if err = st.Send(server, deadline); err == nil {
+	err = st.Send(server, deadline)
+	if err == nil {
 		refusal, err = st.AwaitAnswer(server)
 	}
 	if !stop() {

@@ -67,7 +67,8 @@ func (r *interceptRun) encodeCopyText(row []byte, number int) *sqlstate.Error {
 			return nil
 		}
 		cell := digits(behind)
-		if row = behind[len(cell):]; len(cell) <= sqlrewrite.CellNumber { // no cell: a value contains the statement's text
+		row = behind[len(cell):]
+		if len(cell) <= sqlrewrite.CellNumber { // no cell: a value contains the statement's text
 			r.out = append(append(r.out, mark...), cell...)
 			continue
 		}

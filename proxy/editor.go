@@ -195,7 +195,8 @@ func (ed *responseEditor) completed(r *reply, typ byte, body []byte, hidden bool
 		return nil
 	}
 	if r.of.locks() {
-		if ed.intercepted.begin(r); ed.intercepted.failed == nil {
+		ed.intercepted.begin(r)
+		if ed.intercepted.failed == nil {
 			ed.intercepted.end = pgwire.Append(ed.intercepted.end, typ, body)
 		}
 		return nil
@@ -206,7 +207,8 @@ func (ed *responseEditor) completed(r *reply, typ byte, body []byte, hidden bool
 	held := ed.held
 	ed.held = nil
 	if in := r.standIn(); in != nil && typ == pgwire.CommandComplete {
-		if body = []byte(in.tag + "\x00"); !hidden {
+		body = []byte(in.tag + "\x00")
+		if !hidden {
 			held = append(held, in.notice...)
 		}
 		if in.channels != nil {

@@ -238,7 +238,8 @@ func (fp *fastPath) convertParameters(p *prepared, m *pgwire.BindMessage) error 
 			return err
 		}
 		var e *sqlstate.Error
-		if m.Values[i], e = fp.up.settings.toUTF8(v); e != nil {
+		m.Values[i], e = fp.up.settings.toUTF8(v)
+		if e != nil {
 			return e
 		}
 	}
@@ -271,7 +272,8 @@ func newPrepared(prog *program, declared []uint32, conforming bool) *prepared {
 	}
 	st := prog.statements[0].query
 	var ok bool
-	if p.types, ok = st.ResolveParams(declared); ok && !slices.Contains(p.types, 0) {
+	p.types, ok = st.ResolveParams(declared)
+	if ok && !slices.Contains(p.types, 0) {
 		p.query = st
 	}
 	return p

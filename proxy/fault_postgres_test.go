@@ -135,7 +135,8 @@ func TestFaultsPostgres(t *testing.T) {
 		}
 		least, alternative := want, want
 		if run.client == faultShut {
-			if least, err = run.direct(plain.Addr(), run.clientAt); err != nil {
+			least, err = run.direct(plain.Addr(), run.clientAt)
+			if err != nil {
 				return err
 			}
 			alternative = least

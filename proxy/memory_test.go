@@ -115,7 +115,8 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 			}
 			for typ := byte(0); typ != 'Z'; {
 				var err error
-				if typ, _, err = w.read(); err != nil {
+				typ, _, err = w.read()
+				if err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -107,7 +107,8 @@ func keepParseComplete(client io.Writer, server *bufio.Reader) {
 		if _, err := io.ReadFull(server, msg); err != nil {
 			return
 		}
-		if kept = append(kept, msg...); msg[0] == '1' {
+		kept = append(kept, msg...)
+		if msg[0] == '1' {
 			continue
 		}
 		if _, err := client.Write(kept); err != nil {

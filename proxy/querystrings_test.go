@@ -105,7 +105,8 @@ CREATE FUNCTION raftable(key varchar, text) RETURNS void LANGUAGE plpgsql AS
 	for _, texts := range cases {
 		if diff := cmp.Diff(outcomeOf(judge, texts), outcomeOf(proxied, texts)); diff != "" {
 			t.Errorf("-postgres +proxy:\n%s\nfor\n%s", diff, strings.Join(texts, "\n"))
-			if differences++; differences == 5 {
+			differences++
+			if differences == 5 {
 				return
 			}
 		}

@@ -46,8 +46,11 @@ func (s *session) holdTable(src *source, asList bool) error {
 		var next func() (key, value []byte, ok bool)
 		if p != nil {
 			next = p.Range("", "")
-		} else if next, err = s.shared.cfg.Table.List(nil); err != nil {
-			return tableError(err)
+		} else {
+			next, err = s.shared.cfg.Table.List(nil)
+			if err != nil {
+				return tableError(err)
+			}
 		}
 		src.next.Store(&next)
 	}

@@ -349,7 +349,8 @@ func TestNamesChange(t *testing.T) {
 	f.checked = map[string]string{nameA: f.b.addr(), nameB: f.a.addr()}
 	f.set(RoleStandby, RolePrimary, RoleDown)
 	f.wantEnd(w, "")
-	if cancelRequest(t, f.addr, w.key); f.a.cancels.Load() != 1 || f.b.cancels.Load() != 0 {
+	cancelRequest(t, f.addr, w.key)
+	if f.a.cancels.Load() != 1 || f.b.cancels.Load() != 0 {
 		t.Error("the cancel request has not reached the machine of the session")
 	}
 	f.checked = map[string]string{nameA: f.c.addr()}

@@ -92,7 +92,8 @@ func TestForgottenNames(t *testing.T) {
 				t.Errorf("the statement that still exists returns\n%s", got)
 			}
 			if c.begin != "" {
-				if say(`query "FETCH kept"`); table.Rows()["fetched"] != "yes" {
+				say(`query "FETCH kept"`)
+				if table.Rows()["fetched"] != "yes" {
 					t.Error("the cursor that still exists sets no key")
 				}
 			}
@@ -117,7 +118,8 @@ func TestAllNamesDropped(t *testing.T) {
 		}
 		for _, all := range []string{"DEALLOCATE ALL", "DISCARD ALL"} {
 			prepare()
-			if w.expect(all, all); retainedBytes(srv) > 0 {
+			w.expect(all, all)
+			if retainedBytes(srv) > 0 {
 				t.Errorf("after %s, the session keeps %d bytes, want 0", all, retainedBytes(srv))
 			}
 		}

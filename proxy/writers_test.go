@@ -349,7 +349,8 @@ func rawState(t *testing.T, c *pgx.Conn, extended bool, statements ...string) (s
 			_, err = c.PgConn().Exec(t.Context(), sql).ReadAll()
 		}
 		var e *pgconn.PgError
-		if state = ""; errors.As(err, &e) {
+		state = ""
+		if errors.As(err, &e) {
 			state = e.Code
 		} else if err != nil {
 			t.Fatalf("%s: %v", sql, err)

@@ -42,7 +42,8 @@ func BenchmarkGetHit(b *testing.B) {
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		var ok bool
-		if dst, ok = r.Get(dst[:0], keys[i*7919%len(keys)]); !ok {
+		dst, ok = r.Get(dst[:0], keys[i*7919%len(keys)])
+		if !ok {
 			b.Fatal("not found")
 		}
 	}
@@ -67,7 +68,8 @@ func BenchmarkGetHot(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		var ok bool
-		if dst, ok = r.Get(dst[:0], keys[42]); !ok {
+		dst, ok = r.Get(dst[:0], keys[42])
+		if !ok {
 			b.Fatal("not found")
 		}
 	}
@@ -113,7 +115,8 @@ func BenchmarkGetParallelWithWriter(b *testing.B) {
 		var dst []byte
 		for i := 0; pb.Next(); i++ {
 			var ok bool
-			if dst, ok = r.Get(dst[:0], keys[i*7919%benchKeys]); !ok {
+			dst, ok = r.Get(dst[:0], keys[i*7919%benchKeys])
+			if !ok {
 				b.Error("not found")
 				return
 			}

@@ -208,7 +208,8 @@ func TestReadersSeeOneIndex(t *testing.T) {
 				old := []*Picture{w.Picture()}
 				for last, n := uint64(0), 0; ; n++ {
 					var err error
-					if last, err = checkBank(r, last); err != nil {
+					last, err = checkBank(r, last)
+					if err != nil {
 						t.Error(err)
 						return
 					}

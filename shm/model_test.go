@@ -182,7 +182,8 @@ func randomReplace(t *testing.T, w *Writer, index uint64, rng *rand.Rand) map[st
 	table := map[string]string{}
 	left := rng.IntN(100)
 	err := w.Replace(index, w.Stats().Revision+1, 0, 0, nil, func() (Entry, error) {
-		if left--; left < 0 {
+		left--
+		if left < 0 {
 			return Entry{}, io.EOF
 		}
 		k, v := randomKey(rng), randomValue(rng)

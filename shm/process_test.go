@@ -153,7 +153,8 @@ func TestKilledWriters(t *testing.T) {
 		last, target := uint64(0), rng.Uint64N(1000)
 		for last <= target {
 			var err error
-			if last, err = checkBank(r, last); err != nil {
+			last, err = checkBank(r, last)
+			if err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -181,7 +182,8 @@ func childReader(path string) error {
 	}
 	fmt.Println("open")
 	for last := uint64(0); ; {
-		if last, err = checkBank(r, last); err != nil {
+		last, err = checkBank(r, last)
+		if err != nil {
 			return err
 		}
 		if _, ok := r.Get(nil, []byte("end")); ok {

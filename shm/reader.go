@@ -42,7 +42,8 @@ func Open(path string) (*Reader, error) {
 func (r *Reader) Get(dst, key []byte) (out []byte, ok bool) {
 	m := r.m.Load()
 	if m == nil || m.hdr.superseded.Load() != 0 {
-		if m = r.current(); m == nil {
+		m = r.current()
+		if m == nil {
 			return dst, false
 		}
 	}

@@ -36,7 +36,8 @@ func TestShortage(t *testing.T) {
 			held[i].Store(nil)
 			evicted = append(evicted, i)
 		})
-		if nextGeneration(); i == 0 && len(evicted) > 0 {
+		nextGeneration()
+		if i == 0 && len(evicted) > 0 {
 			t.Fatal("a reader was evicted although there was enough memory")
 		}
 	}

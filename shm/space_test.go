@@ -103,7 +103,8 @@ func TestReplaceRetries(t *testing.T) {
 	o := smallOptions(t)
 	path, left := o.Path, 0 // number of errors before each new generation
 	o.newMemory = func(generation, size uint64) (memory, error) {
-		if left--; left >= 0 {
+		left--
+		if left >= 0 {
 			return nil, unix.EMFILE
 		}
 		left = 2
@@ -112,7 +113,8 @@ func TestReplaceRetries(t *testing.T) {
 	w := create(t, o)
 	i, asked := 0, 0
 	err := w.Replace(5, 5, 0, 0, func(err error) bool { asked++; return err == unix.EMFILE }, func() (Entry, error) {
-		if i++; i > 100 {
+		i++
+		if i > 100 {
 			return Entry{}, io.EOF
 		}
 		return Entry{Key: fmt.Append(nil, i), Value: make([]byte, 1000)}, nil

@@ -166,7 +166,8 @@ func (w *Writer) start() error {
 	defer unmap(stale.data)
 	w.gen = stale.hdr.generation
 	w.staleBytes = w.o.limit.addFile(w.o.Path)
-	if w.t, err = w.build(uint64(w.o.Slots), 0); err != nil {
+	w.t, err = w.build(uint64(w.o.Slots), 0)
+	if err != nil {
 		return err
 	}
 	w.r.m.Store(w.t.m)

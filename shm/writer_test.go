@@ -154,7 +154,8 @@ func TestReplace(t *testing.T) {
 	next := func(end error) func() (Entry, error) {
 		i = 0
 		return func() (Entry, error) {
-			if i++; i > 500 {
+			i++
+			if i > 500 {
 				return Entry{}, end
 			}
 			return Entry{Key: []byte(fmt.Sprint("key", i)), Value: []byte("value"), Revision: uint64(i)}, nil

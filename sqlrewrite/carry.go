@@ -116,7 +116,8 @@ func (w *rewriter) caseEnd(at int) int {
 		case w.is(k, "case"):
 			depth++
 		case w.is(k, "end"):
-			if depth--; depth == 0 {
+			depth--
+			if depth == 0 {
 				return int(w.tokens[k].end)
 			}
 		}

@@ -175,7 +175,8 @@ func parseTimeout(value string) (ms int, refusal *sqlstate.Error) {
 		r.Hint = `Valid units for this parameter are "us", "ms", "s", "min", "h", and "d".`
 		return 0, r
 	}
-	if n *= unit.ms; unit.step > 0 {
+	n *= unit.ms
+	if unit.step > 0 {
 		n = math.RoundToEven(n/unit.step) * unit.step
 	}
 	n = math.RoundToEven(n)

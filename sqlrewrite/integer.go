@@ -16,7 +16,8 @@ func (an *analyzer) integer(n *pg_query.Node) (oid uint32, value *int64) {
 			return a.oid, a.number()
 		}
 	case *pg_query.Node_TypeCast:
-		if oid = castTo(e.TypeCast); !isInteger(oid) {
+		oid = castTo(e.TypeCast)
+		if !isInteger(oid) {
 			return 0, nil
 		}
 		if e.TypeCast.Arg.GetAConst() == nil {
@@ -38,7 +39,8 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 	}
 	left, x := uint32(0), new(int64)
 	if e.Lexpr != nil {
-		if left, x = an.integer(e.Lexpr); left == 0 {
+		left, x = an.integer(e.Lexpr)
+		if left == 0 {
 			return 0, nil
 		}
 	}
@@ -47,7 +49,8 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 		return 0, nil
 	}
 	op := e.Name[0].GetString_().GetSval()
-	switch oid = max(left, right); {
+	oid = max(left, right)
+	switch {
 	case op != "+" && op != "-" && (e.Lexpr == nil || op != "*" && op != "/" && op != "%"):
 		return 0, nil
 	case x == nil || y == nil || *y == 0 && (op == "/" || op == "%"):

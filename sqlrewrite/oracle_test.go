@@ -85,7 +85,8 @@ func TestOracleAtRandom(t *testing.T) {
 	for seed := range int64(4000) {
 		c := sqlCase{text: randomStatement(rand.New(rand.NewSource(seed))), options: standard}
 		plan := parse(c.text, c.options)
-		if seen[plan.Class]++; plan.Class == ClassLocal {
+		seen[plan.Class]++
+		if plan.Class == ClassLocal {
 			compareLocal(t, conn, c, plan.Statements[0].Local)
 			c.options.OnServer = true
 			plan = parse(c.text, c.options)
@@ -283,14 +284,17 @@ func evaluate(l *Local, table map[string]string) (rows []string) {
 				}
 			case OpSet:
 				key, v = col.Args[0].Value, []byte{}
-				if table[key] = col.Args[1].Value; col.Args[1].Null {
+				table[key] = col.Args[1].Value
+				if col.Args[1].Null {
 					delete(table, key)
 				}
 			case OpCompareAndSet:
 				now, there := table[col.Args[0].Value]
-				if v = []byte("f"); there != col.Args[1].Null && now == col.Args[1].Value {
+				v = []byte("f")
+				if there != col.Args[1].Null && now == col.Args[1].Value {
 					v = []byte("t")
-					if table[col.Args[0].Value] = col.Args[2].Value; col.Args[2].Null {
+					table[col.Args[0].Value] = col.Args[2].Value
+					if col.Args[2].Null {
 						delete(table, col.Args[0].Value)
 					}
 				}
@@ -301,7 +305,8 @@ func evaluate(l *Local, table map[string]string) (rows []string) {
 		if hasLists && !more {
 			return rows
 		}
-		if rows = append(rows, showRow(row)); !hasLists {
+		rows = append(rows, showRow(row))
+		if !hasLists {
 			return rows
 		}
 	}

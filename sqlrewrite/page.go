@@ -49,7 +49,8 @@ func (w *rewriter) paged(sel *pg_query.SelectStmt, list *relation, where *Keys) 
 	}
 	if page.Sorted {
 		var byKey bool
-		if byKey, page.CollateC = list.sortsByKey(sel); !byKey {
+		byKey, page.CollateC = list.sortsByKey(sel)
+		if !byKey {
 			return where
 		}
 	}

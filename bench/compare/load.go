@@ -48,7 +48,8 @@ func awaitQuiet(ctx context.Context) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		if share = before.others(); share <= mostOthers {
+		share = before.others()
+		if share <= mostOthers {
 			return nil
 		}
 	}

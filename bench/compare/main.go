@@ -140,7 +140,8 @@ func (b *bench) start() error {
 		return err
 	}
 	b.ends = append(b.ends, func() { _ = pg.Close() })
-	if b.dir, err = os.MkdirTemp("", "compare"); err != nil {
+	b.dir, err = os.MkdirTemp("", "compare")
+	if err != nil {
 		return err
 	}
 	b.ends = append(b.ends, func() { _ = os.RemoveAll(b.dir) })

@@ -16,7 +16,8 @@ func (b *bench) forward() error { return b.forwarding(b.all, "simple,extended,pr
 func (b *bench) encrypted() error {
 	var all []candidate
 	for _, c := range b.all {
-		if c.tls = c.pid != 0; c.name != haproxyName && c.name != relayName {
+		c.tls = c.pid != 0
+		if c.name != haproxyName && c.name != relayName {
 			all = append(all, c)
 		}
 	}
@@ -78,10 +79,12 @@ func against(all []candidate, ours result, r []result) []bar {
 func (b *bench) local() error {
 	postgres, raftproxy := b.all[0], b.all[1]
 	var err error
-	if postgres.scripts, err = b.scripts("postgres", "SELECT value FROM kv WHERE key = '%d'", "SELECT value FROM kv WHERE key = :key"); err != nil {
+	postgres.scripts, err = b.scripts("postgres", "SELECT value FROM kv WHERE key = '%d'", "SELECT value FROM kv WHERE key = :key")
+	if err != nil {
 		return err
 	}
-	if raftproxy.scripts, err = b.scripts("raftproxy", "SELECT raftable('%d')", "SELECT raftable(:key)"); err != nil {
+	raftproxy.scripts, err = b.scripts("raftproxy", "SELECT raftable('%d')", "SELECT raftable(:key)")
+	if err != nil {
 		return err
 	}
 	b.say("`SELECT raftable(…)` through raftproxy, and `SELECT value FROM kv WHERE key = …` in PostgreSQL without a proxy:\n\n")
@@ -99,7 +102,8 @@ func (b *bench) rewrite() error {
 	all[0].name, all[1].name = "constant", "call"
 	for i, text := range []string{constant, call} {
 		var err error
-		if all[i].scripts, err = b.scripts("rewrite-"+strconv.Itoa(i), text, ""); err != nil {
+		all[i].scripts, err = b.scripts("rewrite-"+strconv.Itoa(i), text, "")
+		if err != nil {
 			return err
 		}
 	}

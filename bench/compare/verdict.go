@@ -50,7 +50,8 @@ func spread(runs []float64) (low, high float64) {
 	i, ways, below := 0, 1.0, 1.0
 	for all := math.Exp2(float64(len(runs))); i < len(runs)/2; i++ {
 		ways *= float64(len(runs)-i) / float64(i+1)
-		if below += ways; below/all > 0.0355 {
+		below += ways
+		if below/all > 0.0355 {
 			break
 		}
 	}

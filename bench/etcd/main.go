@@ -144,11 +144,13 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 	clients, calls := make([]client, count), make([]func(n int) error, count)
 	for i := range clients {
 		var err error
-		if clients[i], err = c.connect(ctx, (first+i)%nodes); err != nil {
+		clients[i], err = c.connect(ctx, (first+i)%nodes)
+		if err != nil {
 			return 0, err
 		}
 		defer clients[i].close()
-		if calls[i], err = prepare(ctx, clients[i], what, i); err != nil {
+		calls[i], err = prepare(ctx, clients[i], what, i)
+		if err != nil {
 			return 0, err
 		}
 	}

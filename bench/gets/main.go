@@ -127,7 +127,8 @@ func newContest(dir, program string, keys int) (*contest, error) {
 		return nil, fmt.Errorf("%w: %s", err, out)
 	}
 	var err error
-	if c.w, err = shm.Create(shm.Options{Path: c.segment}); err != nil {
+	c.w, err = shm.Create(shm.Options{Path: c.segment})
+	if err != nil {
 		return nil, err
 	}
 	for i := range keys {

@@ -80,7 +80,8 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 		if err != nil {
 			return nil, err
 		}
-		if m.watchdog, err = newWatchdog(ctx, m); err != nil {
+		m.watchdog, err = newWatchdog(ctx, m)
+		if err != nil {
 			return nil, err
 		}
 		m.https = o.https
@@ -280,10 +281,11 @@ func (c *cluster) prepare(ctx context.Context) error {
 	var failed error
 	for ctx.Err() == nil {
 		for _, m := range c.machines {
-			if failed = pgtest.Execute(ctx, m.direct(), `
+			failed = pgtest.Execute(ctx, m.direct(), `
 				CREATE ROLE raftproxy LOGIN PASSWORD '`+password+`';
 				CREATE TABLE probes (server text);
-				CREATE TABLE numbers (client int, n int, PRIMARY KEY (client, n))`); failed == nil {
+				CREATE TABLE numbers (client int, n int, PRIMARY KEY (client, n))`)
+			if failed == nil {
 				return nil
 			}
 		}
@@ -378,7 +380,8 @@ func (c *cluster) incomplete(ctx context.Context) error {
 	if c.synchronous {
 		want[2] = "sync_standby"
 	}
-	if slices.Sort(roles); slices.Equal(roles, want) {
+	slices.Sort(roles)
+	if slices.Equal(roles, want) {
 		return nil
 	}
 	return fmt.Errorf("the members are %+v", all)

@@ -48,7 +48,8 @@ func measureFailovers(ctx context.Context, binary string) error {
 			for i, c := range clusters {
 				measuring.Go(func() {
 					var d delays
-					if d, failed[i] = c.failOver(ctx, setting); failed[i] == nil {
+					d, failed[i] = c.failOver(ctx, setting)
+					if failed[i] == nil {
 						results[i] = append(results[i], d)
 						log.Printf("TTL %ds, round %d, %s: %.2fs until there was a primary, %.2fs until the first client could write, %.2fs until all could",
 							setting.TTL, round+1, c.name, d.direct.Seconds(), d.first.Seconds(), d.all.Seconds())

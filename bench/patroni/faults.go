@@ -193,11 +193,13 @@ func injectFaults(ctx context.Context, binary string, selected []fault) error {
 	err = t.awaitRecovery(running, t.clients)
 	for end := time.Now().Add(*duration); err == nil && time.Now().Before(end) && ctx.Err() == nil; {
 		began := time.Now()
-		if err = t.round(ctx, count); err != nil {
+		err = t.round(ctx, count)
+		if err != nil {
 			break
 		}
 		ended := time.Now()
-		if err = t.awaitRecovery(running, t.clients); err != nil {
+		err = t.awaitRecovery(running, t.clients)
+		if err != nil {
 			break
 		}
 		gaps = append(gaps, outage.Longest(t.writers, began))

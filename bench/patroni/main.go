@@ -92,12 +92,14 @@ func run(ctx context.Context) error {
 		return err
 	}
 	if *patroni != "" {
-		if *patroni, err = filepath.Abs(*patroni); err != nil {
+		*patroni, err = filepath.Abs(*patroni)
+		if err != nil {
 			return err
 		}
 	}
 	if *dir == "" {
-		if *dir, err = os.MkdirTemp("", "raftproxy-patroni"); err != nil {
+		*dir, err = os.MkdirTemp("", "raftproxy-patroni")
+		if err != nil {
 			return err
 		}
 		if err := os.Chmod(*dir, 0o755); err != nil {

@@ -137,7 +137,8 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		s.files.verify = v.VerifySnapshot
 	}
 	s.last.Store(&LastEntry{})
-	if s.floor, err = openFloor(filepath.Join(cfg.Dir, floorFile)); err != nil {
+	s.floor, err = openFloor(filepath.Join(cfg.Dir, floorFile))
+	if err != nil {
 		return nil, err
 	}
 	defer func() {

@@ -242,7 +242,8 @@ func TestFloor(t *testing.T) {
 		t.Fatal(err)
 	}
 	f.close()
-	if f = reopen(); f.index != 80 || f.term != 8 {
+	f = reopen()
+	if f.index != 80 || f.term != 8 {
 		t.Errorf("with the newest record torn: index %d, term %d", f.index, f.term)
 	}
 	f.f.WriteAt([]byte("torn"), older+20)

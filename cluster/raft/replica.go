@@ -240,7 +240,8 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	}
 	var host *dragonboat.NodeHost
 	err = NoPanic(func() (err error) {
-		if host, err = dragonboat.NewNodeHost(hostConfig); err == nil && host == nil {
+		host, err = dragonboat.NewNodeHost(hostConfig)
+		if err == nil && host == nil {
 			err = fmt.Errorf("see the log for the error of the Raft library")
 		}
 		return err

@@ -205,7 +205,8 @@ func (d *snapshotDir) check(name string) (size uint64, err error) {
 	if known {
 		return size, nil
 	}
-	if size, err = checkSnapshotFile(d.IFS, name); err != nil {
+	size, err = checkSnapshotFile(d.IFS, name)
+	if err != nil {
 		return 0, err
 	}
 	d.mu.Lock()

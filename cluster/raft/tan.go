@@ -140,7 +140,8 @@ func openTan(host config.NodeHostConfig, dir string, replica uint64, use func(*T
 
 // load reads everything except the entries. It returns ErrNoLog if there is nothing.
 func (l *TanLog) load() (err error) {
-	if l.ss, err = l.log.GetSnapshot(shardID, l.replica); err != nil {
+	l.ss, err = l.log.GetSnapshot(shardID, l.replica)
+	if err != nil {
 		return err
 	}
 	rs, err := l.log.ReadRaftState(shardID, l.replica, l.ss.Index)

@@ -60,7 +60,8 @@ func (s *callers) enforceLimit(id uint64) {
 		if c.id != id {
 			continue
 		}
-		if limit--; limit < 0 {
+		limit--
+		if limit < 0 {
 			_ = c.Close()
 			s.all = slices.Delete(s.all, i, i+1)
 			return
@@ -217,7 +218,8 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 }
 
 func (s *served) handleGreeting(payload []byte) (err error) {
-	if s.from, err = s.greetings.decode(payload, s.deltas); err != nil {
+	s.from, err = s.greetings.decode(payload, s.deltas)
+	if err != nil {
 		return err
 	}
 	if s.certified != nil {

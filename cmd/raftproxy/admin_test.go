@@ -92,7 +92,8 @@ func checkStatus(t *testing.T, g *group.Group) {
 	t.Helper()
 	var leader *group.Node
 	waitFor(t, "the same state on all nodes", func() (err error) {
-		if leader, err = g.Leader(t.Context()); err != nil {
+		leader, err = g.Leader(t.Context())
+		if err != nil {
 			return err
 		}
 		var all []node.Status

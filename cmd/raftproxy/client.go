@@ -169,7 +169,8 @@ func (c *setCmd) Run(s streams) error {
 	value := []byte(c.Value)
 	if c.Value == "-" {
 		var err error
-		if value, err = io.ReadAll(s.in); err != nil {
+		value, err = io.ReadAll(s.in)
+		if err != nil {
 			return err
 		}
 	}
@@ -288,7 +289,8 @@ func (c *statusCmd) Run(s streams) error {
 		var r admin.Readiness
 		if !c.JSON {
 			var err error
-			if r, err = a.Readiness(ctx); err != nil { // called first, since the status reuses its check of PostgreSQL
+			r, err = a.Readiness(ctx) // called first, since the status reuses its check of PostgreSQL
+			if err != nil {
 				return err
 			}
 		}

@@ -27,7 +27,8 @@ func reorderArguments(root *kong.Node, args []string) []string {
 		case !strings.HasPrefix(arg, "-") || arg == "-":
 			rest = append(rest, arg)
 		default:
-			if flags = append(flags, arg); takesValue(node, arg) && len(args) > 1 {
+			flags = append(flags, arg)
+			if takesValue(node, arg) && len(args) > 1 {
 				args = args[1:]
 				flags = append(flags, args[0])
 			}

@@ -59,7 +59,8 @@ func candidates(at *kong.Node, words []string) (all []string) {
 			if !takesValue(at, before[i]) {
 				continue
 			}
-			if i++; i == len(before) {
+			i++
+			if i == len(before) {
 				return nil // the last word is its value
 			}
 		} else if child := slices.IndexFunc(at.Children, func(n *kong.Node) bool { return n.Name == before[i] }); child >= 0 {

@@ -137,7 +137,8 @@ func (p *console) query(t *testing.T, line string) (printed, state string) {
 			t.Fatalf("%s: %s%s: %v", line, printed, one, err)
 		}
 		before, state, ended := strings.Cut(one, end)
-		if printed += before; ended {
+		printed += before
+		if ended {
 			return strings.TrimSpace(printed), strings.TrimSpace(state)
 		}
 	}
@@ -151,7 +152,8 @@ func (p *console) statement(t *testing.T, line string) {
 	if commented && strings.Contains(sql, `\gset`) {
 		t.Errorf("%s: psql takes the comment for arguments of \\gset", line)
 	}
-	if sql = strings.TrimSpace(sql); sql == "" {
+	sql = strings.TrimSpace(sql)
+	if sql == "" {
 		return
 	}
 	if strings.HasPrefix(sql, "DECLARE") {

@@ -50,7 +50,8 @@ func httpGet(t *testing.T, n *group.Node, path string) (status int, body string)
 		t.Fatal(err)
 	}
 	b, err := io.ReadAll(resp.Body)
-	if err = errors.Join(err, resp.Body.Close()); err != nil {
+	err = errors.Join(err, resp.Body.Close())
+	if err != nil {
 		t.Fatal(err)
 	}
 	return resp.StatusCode, string(b)

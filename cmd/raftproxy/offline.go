@@ -49,7 +49,8 @@ func (c *restoreCmd) Run(s streams) error {
 		defer func() { _ = f.Close() }()
 	}
 	cfg, err := offline(s, &c.Settings)
-	if err = cmp.Or(err, opened); err != nil {
+	err = cmp.Or(err, opened)
+	if err != nil {
 		return err
 	}
 	what, err := f.Stat()
@@ -66,7 +67,8 @@ func (c *restoreCmd) Run(s streams) error {
 		info, err = cluster.RestoreDirectory(cfg, c.File)
 	} else {
 		var backup tablefile.Source
-		if backup, err = tablefile.Open(f); err == nil {
+		backup, err = tablefile.Open(f)
+		if err == nil {
 			info, err = cluster.Restore(cfg, c.File, backup)
 		}
 	}
@@ -128,7 +130,8 @@ func (c *recoverCmd) Run(s streams) error {
 		return usage("recover: confirmation required: the new group has only this member, and data that exists only on other members is lost: "+
 			"stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
 	}
-	if r, err = cluster.Recover(ctx, cfg); err != nil {
+	r, err = cluster.Recover(ctx, cfg)
+	if err != nil {
 		return fmt.Errorf("recover: %w", err)
 	}
 	return printNewGroup(s, c.JSON, r, c.NodeID, r.Keys)

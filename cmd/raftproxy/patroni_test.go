@@ -34,7 +34,8 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 		if rebuilds || strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
 			waitFor(t, "the standbys replicate", func() error {
 				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), 'standbys' FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL"`)
-				if out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list"); !strings.Contains(out, "2|standbys") || !strings.Contains(out, "Sync Standby") {
+				out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list")
+				if !strings.Contains(out, "2|standbys") || !strings.Contains(out, "Sync Standby") {
 					return errors.New(out)
 				}
 				return nil
@@ -102,7 +103,8 @@ func strayPromotion(t *testing.T, all []*machine) {
 	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
 	var stray string
 	waitFor(t, "there is one asynchronous standby", func() error {
-		if stray = sql("10.0.0.1", "6432", async); len(strings.Fields(stray)) != 1 {
+		stray = sql("10.0.0.1", "6432", async)
+		if len(strings.Fields(stray)) != 1 {
 			return errors.New(stray)
 		}
 		return nil

@@ -60,7 +60,8 @@ func spare(st *cluster.Status) error {
 		if !m.Votes {
 			continue
 		}
-		if voters++; !m.Self && m.Reachable && m.Lag != nil && *m.Lag < spareLag {
+		voters++
+		if !m.Self && m.Reachable && m.Lag != nil && *m.Lag < spareLag {
 			others++
 		}
 	}

@@ -52,7 +52,8 @@ func TestWriters(t *testing.T) {
 	change := func(args ...string) (r result) {
 		t.Helper()
 		waitFor(t, "PostgreSQL answers in time whether the role exists", func() error {
-			if r = writers(args...); r.code == 0 && strings.Contains(r.errOut, "could not check") {
+			r = writers(args...)
+			if r.code == 0 && strings.Contains(r.errOut, "could not check") {
 				return errors.New(r.errOut)
 			}
 			return nil

@@ -373,7 +373,8 @@ func TestVerifyChain(t *testing.T) {
 	var keys [3]*ecdsa.PrivateKey
 	for i, name := range []string{"authority", "between", "leaf"} {
 		var err error
-		if keys[i], err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
+		keys[i], err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+		if err != nil {
 			t.Fatal(err)
 		}
 		c := &x509.Certificate{SerialNumber: big.NewInt(int64(i + 1)), Subject: pkix.Name{CommonName: name},
@@ -386,7 +387,8 @@ func TestVerifyChain(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if chain[i], err = x509.ParseCertificate(der); err != nil {
+		chain[i], err = x509.ParseCertificate(der)
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

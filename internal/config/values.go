@@ -125,7 +125,8 @@ func decodeList(ctx *kong.DecodeContext, target reflect.Value) error {
 		return err
 	}
 	for item := range strings.SplitSeq(text, ",") {
-		if item = strings.TrimSpace(item); item != "" {
+		item = strings.TrimSpace(item)
+		if item != "" {
 			target.Set(reflect.Append(target, reflect.ValueOf(item)))
 		}
 	}

@@ -164,7 +164,7 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 			}
 			if err != nil {
 				fault(value.Line, "%s: %s", key.Value, Plain(err))
-			} else if err = checkValue(key.Value, text); err != nil {
+			} else if err := checkValue(key.Value, text); err != nil {
 				fault(key.Line, "%s", Plain(err))
 			} else {
 				good[key.Value] = setting{key.Line, text}

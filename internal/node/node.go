@@ -63,7 +63,8 @@ func Run(s *config.Settings, o Options) error {
 	if errors.Is(err, errStopped) {
 		err = nil
 	}
-	if err = errors.Join(err, n.closeAll()); err == nil {
+	err = errors.Join(err, n.closeAll())
+	if err == nil {
 		n.log.Info().Msg("stopped")
 		return nil
 	}
@@ -210,7 +211,8 @@ func (n *node) start(signals <-chan os.Signal) error {
 	cfg.Observer, cfg.Writers, cfg.ConfirmMember = n.metrics, r.table.Writers, n.confirmMember
 	cfg.RelayCancel = r.table.RelayCancel
 	n.accessFiles, _ = accessStamp(n.settings)
-	if n.proxy, err = proxy.New(cfg); err != nil {
+	n.proxy, err = proxy.New(cfg)
+	if err != nil {
 		return errors.Join(err, r.table.Close())
 	}
 	n.table.Store(r.table) // from now on, the admin endpoint uses the proxy and the table
@@ -266,7 +268,8 @@ func (n *node) bind() (err error) {
 	if err := n.bindEtcd(); err != nil || n.settings.Admin == config.Off {
 		return err
 	}
-	if n.adminL, err = listen("tcp", n.settings.Admin); err != nil {
+	n.adminL, err = listen("tcp", n.settings.Admin)
+	if err != nil {
 		return fmt.Errorf("admin: cannot listen on %s: %w: %s", n.settings.Admin, cause(err), remedyFor(err))
 	}
 	n.admin = admin.New(n.adminOptions())

@@ -223,7 +223,8 @@ func upstreamProblem(s *Status, err error) string {
 	var dial *net.OpError
 	if errors.As(err, &dial) && dial.Op == "dial" {
 		remedy = "Start it, repair the network to it, or correct the setting upstream."
-		if err = cause(dial.Err); dial.Timeout() {
+		err = cause(dial.Err)
+		if dial.Timeout() {
 			err = errors.New("there is no response from this address")
 		}
 	}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs golangci-lint in the version for which the rules were written. If this machine does not have this version, the script
-# builds it in bin/, which takes a few minutes.
+# builds it in bin/, which takes a few minutes. Then it checks the rules that golangci-lint lacks.
 set -euo pipefail
 
 readonly version=2.15.0
@@ -20,4 +20,5 @@ if [ -z "$lint" ]; then
 	GOBIN=$PWD/bin GOFLAGS= go install "github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v$version"
 	lint=bin/golangci-lint
 fi
-exec "$lint" run "$@" ./...
+"$lint" run "$@" ./...
+go test ./internal/tools/style

@@ -28,7 +28,8 @@ func (st *Packet) RemoveSetting(name string) bool {
 	for key, value := range st.parameters {
 		if key == "options" {
 			_, others := cutSetting(splitOptions(value), name)
-			if value = joinOptions(others); value == "" {
+			value = joinOptions(others)
+			if value == "" {
 				continue
 			}
 		}

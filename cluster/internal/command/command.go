@@ -249,11 +249,13 @@ func (c *Command) Decode(b []byte) error {
 		c.Member.ID = raft.ID(d.fixed())
 	case KindLimit:
 		limit := Operation{Op: OpLimit, Key: d.Bytes(MaxAddress), Number: d.Number()}
-		if c.Txn.Then = append(c.Txn.Then, limit); !d.Failed {
+		c.Txn.Then = append(c.Txn.Then, limit)
+		if !d.Failed {
 			d.limit(string(limit.Key), limit.Number)
 		}
 	case KindLevel:
-		if c.Level, c.Revision = d.Number(), d.Number(); c.Level > KnownLevel {
+		c.Level, c.Revision = d.Number(), d.Number()
+		if c.Level > KnownLevel {
 			d.Unknown = &VersionError{What: "level", Got: c.Level, Want: KnownLevel}
 		}
 	default:
@@ -304,7 +306,8 @@ func (c *Command) decodeWrite(d *Decoder) {
 	d.Failed = d.Failed || count == 0
 	for range count {
 		o := Operation{Op: Opcode(d.known("operation", uint64(OpDelete)))}
-		if d.Failed = d.Failed || o.Op == 0; d.Failed || d.Unknown != nil {
+		d.Failed = d.Failed || o.Op == 0
+		if d.Failed || d.Unknown != nil {
 			return
 		}
 		if space := d.Number(); space != 0 {

@@ -35,7 +35,8 @@ const keyCost = 64
 // Holding returns the limits with quotas that have room for the given usage of the table and of a KV, so that restored
 // keys fit. An operator may have set a quota that is lower than the usage.
 func (l Limits) Holding(table, kv int64) Limits {
-	if l.Quota = max(l.Quota, table); kv > l.EffectiveKVQuota() {
+	l.Quota = max(l.Quota, table)
+	if kv > l.EffectiveKVQuota() {
 		l.KVQuota = kv
 	}
 	return l

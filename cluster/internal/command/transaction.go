@@ -127,7 +127,8 @@ func appendRange(dst []byte, space Space, key, end []byte) []byte {
 
 // transaction decodes a transaction into t. left is the number of further transactions that the command may contain.
 func (d *Decoder) transaction(t *Txn, depth int, left *int) {
-	if *left--; *left < 0 || depth > maxDepth {
+	*left--
+	if *left < 0 || depth > maxDepth {
 		d.Failed = true
 		return
 	}

@@ -54,7 +54,8 @@ var ErrInUse = errors.New("is in use by another process")
 
 // Open locks the directory of the member with the given number, and reads its identity or creates one.
 func Open(path string, number uint64) (d *Dir, err error) {
-	if err = makeDataDir(path); err == nil {
+	err = makeDataDir(path)
+	if err == nil {
 		d, err = Lock(path)
 	}
 	switch {

@@ -67,7 +67,8 @@ func TestCloseWhileForking(t *testing.T) {
 	if err := d.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if d, err = Open(path, 1); err != nil {
+	d, err = Open(path, 1)
+	if err != nil {
 		t.Fatal(err)
 	}
 	d.Close()

@@ -39,11 +39,13 @@ func (d *disk) fail() bool {
 	if d.failIn == 0 {
 		return false
 	}
-	if d.failIn--; d.failIn > 0 {
+	d.failIn--
+	if d.failIn > 0 {
 		return false
 	}
 	d.failed++
-	if d.fails--; d.fails > 0 {
+	d.fails--
+	if d.fails > 0 {
 		d.failIn = 1
 	}
 	return true

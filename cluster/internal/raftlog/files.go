@@ -53,7 +53,8 @@ func (l *Log) prepare(size int64) *spare {
 func (l *Log) nextFile() (File, int64, error) {
 	if s := l.next; s != nil {
 		l.next = nil
-		if <-s.done; s.err == nil {
+		<-s.done
+		if s.err == nil {
 			return s.f, s.size, nil
 		}
 	}
@@ -68,7 +69,8 @@ func makeZeros(disk Disk, size int64) (File, error) {
 		return nil, err
 	}
 	for at := int64(0); at < size && err == nil; at += int64(len(zeros)) {
-		if _, err = f.WriteAt(zeros[:min(int64(len(zeros)), size-at)], at); err == nil {
+		_, err = f.WriteAt(zeros[:min(int64(len(zeros)), size-at)], at)
+		if err == nil {
 			err = f.Sync()
 		}
 	}
@@ -93,7 +95,8 @@ func (l *Log) RemoveSpare() {
 	defer l.writing.Unlock()
 	if s := l.next; s != nil && s.size > firstFileSize {
 		l.next = nil
-		if <-s.done; s.err == nil {
+		<-s.done
+		if s.err == nil {
 			discard(l.disk, s.f)
 		}
 	}

@@ -58,7 +58,8 @@ func read(l *Log) (c content, err error) {
 	c = content{State: rs.State, Snapshot: ss.Index, Join: b.Join}
 	for low, end := ss.Index+1, ss.Index+1+rs.EntryCount; low < end && err == nil; {
 		var more []pb.Entry
-		if more, _, err = l.IterateEntries(nil, 0, 1, 7, low, end, 5000); len(more) == 0 {
+		more, _, err = l.IterateEntries(nil, 0, 1, 7, low, end, 5000)
+		if len(more) == 0 {
 			return c, errors.Join(err, fmt.Errorf("no entry %d of %d", low, end-1))
 		}
 		c.Entries = append(c.Entries, more...)
@@ -238,16 +239,19 @@ func TestDamage(t *testing.T) {
 		l, have := newLog(t, d, never)
 		var err error
 		for range 1 + r.IntN(40) {
-			if have, err = step(r, l, have); err != nil {
+			have, err = step(r, l, have)
+			if err != nil {
 				t.Fatal(err)
 			}
 			if r.IntN(10) == 0 {
-				if l, err = Open(d, never, nil); err != nil {
+				l, err = Open(d, never, nil)
+				if err != nil {
 					t.Fatal(err)
 				}
 			}
 		}
-		if have, err = read(l); err != nil {
+		have, err = read(l)
+		if err != nil {
 			t.Fatal(err)
 		}
 		_ = l.Close()

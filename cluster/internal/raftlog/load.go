@@ -57,7 +57,8 @@ func (l *Log) tail(must bool) (entries []pb.Entry, err error) {
 	size := 0
 	for i := len(l.contents.spans) - 1; i >= 0; i-- {
 		s := &l.contents.spans[i]
-		if size += s.length; int64(size) > firstFileSize/4 && !must {
+		size += s.length
+		if int64(size) > firstFileSize/4 && !must {
 			break
 		}
 		must = false
@@ -81,11 +82,13 @@ func (l *Log) openFiles() error {
 		if _, err := fmt.Sscanf(name, "%016x.log", &f.number); err != nil || name != nameOf(f.number) {
 			continue
 		}
-		if f.File, err = l.disk.Open(name); err != nil {
+		f.File, err = l.disk.Open(name)
+		if err != nil {
 			return err
 		}
 		l.files = append(l.files, f)
-		if f.size, err = f.Size(); err != nil {
+		f.size, err = f.Size()
+		if err != nil {
 			return err
 		}
 	}

@@ -84,12 +84,14 @@ func (l *Log) save(r record) error {
 	defer l.trim()
 	err := errFull
 	if !l.ended && l.end.at+sizeOnDisk(len(l.raw)) <= l.size {
-		if err = l.append(&r); err == nil {
+		err = l.append(&r)
+		if err == nil {
 			return nil
 		}
 	}
 	for err == errFull || l.retry(err) {
-		if err = l.startFile(r); err == nil {
+		err = l.startFile(r)
+		if err == nil {
 			return nil
 		}
 	}
@@ -144,7 +146,8 @@ func (l *Log) startFile(r record) error {
 	l.raw = r.appendTo(l.raw[:0])
 	r.size = max(size, sizeOnDisk(len(l.raw)))
 	l.raw = r.appendTo(l.raw[:0])
-	if err = l.write(f, l.end); err == nil {
+	err = l.write(f, l.end)
+	if err == nil {
 		err = l.disk.Rename(nextName, nameOf(l.end.file))
 	}
 	if err != nil {

@@ -68,7 +68,8 @@ func TestSyncs(t *testing.T) {
 	save("entries and a state", 1, pb.State{Term: 2, Vote: 3, Commit: 1}, pb.Entry{Index: 4, Term: 2})
 	save("a commit index", 0, pb.State{Term: 2, Vote: 3, Commit: 4})
 	d.cutPower()
-	if l, err = Open(d, never, nil); err != nil {
+	l, err = Open(d, never, nil)
+	if err != nil {
 		t.Fatal(err)
 	}
 	if rs, err := l.ReadRaftState(1, 7, 0); err != nil || rs.State != (pb.State{Term: 2, Vote: 3, Commit: 1}) || rs.EntryCount != 4 {

@@ -126,7 +126,8 @@ func (l *Log) IterateEntries(to []pb.Entry, size, _, _, low, high, maxSize uint6
 		}
 		for j := low - entries[0].Index; low <= s.last && low < high; j, low = j+1, low+1 {
 			to = append(to, entries[j])
-			if size += uint64(entries[j].SizeUpperLimit()); maxSize > 0 && size > maxSize {
+			size += uint64(entries[j].SizeUpperLimit())
+			if maxSize > 0 && size > maxSize {
 				return to, size, nil
 			}
 		}

@@ -70,7 +70,8 @@ func TestBatchTakesEffectOnce(t *testing.T) {
 	w := m.sess.begin()
 	batch := writeCommand(1, 1, w.seq, put("a", "1"), del("b"), put("c", "1"))
 	m.feed(batch, batch, set(2, 1, 1, "a", "2"), batch, set(2, 1, 2, "b", "2"))
-	if <-w.done; w.err != nil {
+	<-w.done
+	if w.err != nil {
 		t.Fatal(w.err)
 	}
 	restored := newMachine(t, 8, 1)

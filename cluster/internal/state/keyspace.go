@@ -60,7 +60,8 @@ func (k *keyspace) list(key, end []byte) (all []*KeyValue) {
 func (k *keyspace) holds(c *command.Condition) bool {
 	empty := true
 	for r := range k.between(c.Key, c.End) {
-		if empty = false; !c.Compare(r.attributes()) {
+		empty = false
+		if !c.Compare(r.attributes()) {
 			return false
 		}
 	}

@@ -99,7 +99,8 @@ func (f *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revisi
 	var cost KVCost
 	cost.addRange(k, key, end)
 	s.visit(cost.Covered+len(later), func() {
-		if found = k.list(key, end); len(later) > 0 {
+		found = k.list(key, end)
+		if len(later) > 0 {
 			found = rewind(found, key, end, later)
 		}
 	})

@@ -55,7 +55,8 @@ func (s *spaces) detach(space command.Space, id uint64, key []byte) {
 	if l == nil {
 		return
 	}
-	if delete(l.keys, string(key)); len(l.keys) == 0 && !l.stays {
+	delete(l.keys, string(key))
+	if len(l.keys) == 0 && !l.stays {
 		s.put(space, id, nil)
 	}
 }

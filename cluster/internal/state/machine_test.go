@@ -278,7 +278,8 @@ func TestWaiters(t *testing.T) {
 	if err := m.RestoreSnapshot(bytes.NewReader(other.snapshot()), nil); err != nil {
 		t.Fatal(err)
 	}
-	if <-covered.done; covered.err != nil {
+	<-covered.done
+	if covered.err != nil {
 		t.Fatal(covered.err)
 	}
 	select {
@@ -290,7 +291,8 @@ func TestWaiters(t *testing.T) {
 	// Another process registers for the member.
 	m.index = 200
 	m.feed(set(1, 6, 1, "k", "of the next one"), set(1, 5, open.seq, "k", "of this one"))
-	if <-open.done; open.err != errOtherProcess {
+	<-open.done
+	if open.err != errOtherProcess {
 		t.Fatalf("superseded: %v", open.err)
 	}
 	m.wantContent(map[string]string{"k": "of the next one"})

@@ -298,7 +298,8 @@ func diffMachines(a, b *machine, withHistory bool) string {
 // diffGroups describes a difference in the parts of two states that snapshots contain, or returns "".
 func diffGroups(a, b groupState) string {
 	x, y := a.spaces, b.spaces
-	if a.spaces, b.spaces = nil, nil; !reflect.DeepEqual(a, b) || (x == nil) != (y == nil) {
+	a.spaces, b.spaces = nil, nil
+	if !reflect.DeepEqual(a, b) || (x == nil) != (y == nil) {
 		return fmt.Sprintf("the groups are %+v and %+v", a, b)
 	}
 	if x == nil {

@@ -14,7 +14,8 @@ func (s *snapshotReader) sections(g *groupState) {
 		start := s.size
 		switch number {
 		case sectionLevel:
-			if g.level = s.uvarint(); g.level > command.KnownLevel {
+			g.level = s.uvarint()
+			if g.level > command.KnownLevel {
 				s.fail(&command.VersionError{What: "level", Got: g.level, Want: command.KnownLevel})
 			}
 		case sectionOutcomes:
@@ -111,7 +112,8 @@ func (s *snapshotReader) keys(into *spaces) {
 		r := &KeyValue{key: s.field(command.MaxKey), value: s.field(command.MaxValue)}
 		r.revision, r.made, r.changes, r.lease, r.changed = s.uvarint(), s.uvarint(), s.uvarint(), s.uvarint(), s.uvarint()
 		s.require(last == nil || bytes.Compare(last.key, r.key) < 0, "keys are not in order")
-		if last = r; !s.onlyHash {
+		last = r
+		if !s.onlyHash {
 			k.records.Load(r)
 		}
 		into.add(space, r)
@@ -131,11 +133,13 @@ func (s *snapshotReader) history(h *kvHistory) {
 			prev = s.keyVersion(key)
 		}
 		s.require(e.KV.revision >= last, "the history is not in order")
-		if last = e.KV.revision; s.onlyHash {
+		last = e.KV.revision
+		if s.onlyHash {
 			latest[string(key)] = nil
 			continue
 		}
-		if latest[string(key)] = e.KV; prev.changes > 0 {
+		latest[string(key)] = e.KV
+		if prev.changes > 0 {
 			e.Prev = prev
 		}
 		// Snapshots of level 6 can begin with the rest of a transaction that was forgotten while it was applied.

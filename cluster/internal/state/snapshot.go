@@ -246,7 +246,8 @@ type snapshotReader struct {
 func newSnapshotReader(r io.Reader) (*snapshotReader, snapshotHead, error) {
 	s := &snapshotReader{in: bufio.NewReaderSize(r, 64<<10), sum: xxhash.New()}
 	s.fixed(s.one[:])
-	if s.version = s.one[0]; s.version < snapshotVersion || s.version > SnapshotLevel {
+	s.version = s.one[0]
+	if s.version < snapshotVersion || s.version > SnapshotLevel {
 		s.fail(&command.VersionError{What: "snapshot format", Got: uint64(s.version), Want: SnapshotLevel})
 	}
 	head := snapshotHead{applied: s.u64(), revision: s.u64(), count: s.u64(), hash: s.u64()}

@@ -51,7 +51,8 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 		if own && (o.Op == command.OpSet || o.Op == command.OpDelete || o.Op == command.OpRead) {
 			found = append(found, f.spaces.keys[o.Space].list(o.Key, o.End))
 		}
-		if o.Changed = c.Time; o.Op == command.OpSet && o.Number != 0 {
+		o.Changed = c.Time
+		if o.Op == command.OpSet && o.Number != 0 {
 			o.Changed = o.Number
 		}
 		if o.Options&command.WithGranted != 0 {
@@ -62,7 +63,8 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 		}
 		switch o.Op {
 		case command.OpGrant:
-			if granted = o.Lease; granted == 0 {
+			granted = o.Lease
+			if granted == 0 {
 				granted = f.revisionOf(o.Space) + 1 // revision of the next change
 			}
 			f.spaces.grant(index, o, granted)

@@ -102,7 +102,8 @@ func TestTransactionBeforeSessionEnd(t *testing.T) {
 	set := command.Txn{If: []command.Condition{{Target: command.ModRevision, Relation: command.Equal, Key: []byte("k")}}, Then: []command.Operation{{Op: command.OpSet, Key: []byte("k"), Value: []byte("v")}}}
 	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000}, command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: w.seq, Low: 1, Txn: set},
 		command.Command{Kind: command.KindRemoveMember, Member: memberWithID(1)})
-	if <-w.done; w.err != nil || !w.out.Holds(0) {
+	<-w.done
+	if w.err != nil || !w.out.Holds(0) {
 		t.Errorf("%+v, %v", w.out, w.err)
 	}
 }

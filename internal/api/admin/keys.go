@@ -121,7 +121,8 @@ func (s *Server) list(ctx context.Context, r *request) (any, error) {
 			if !bytes.HasPrefix(key, []byte(prefix)) {
 				continue
 			}
-			if limit--; !yield(key, value) {
+			limit--
+			if !yield(key, value) {
 				return
 			}
 		}
@@ -164,7 +165,8 @@ func writeList(w io.Writer, truncate int, all func(yield func(key, value []byte)
 		line.WriteString(sep)
 		sep = ","
 		// Encode writes a newline at the end.
-		if err = e.Encode(truncated(key, value, truncate)); err == nil {
+		err = e.Encode(truncated(key, value, truncate))
+		if err == nil {
 			_, err = out.Write(line.Bytes())
 		}
 		return err == nil

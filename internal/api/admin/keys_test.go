@@ -22,7 +22,8 @@ func TestTruncatedValues(t *testing.T) {
 		{"?truncate=-1", 400, `{"sqlstate":"22023","message":"truncate \"-1\" is not a number","detail":"Nothing was changed."}`},
 	} {
 		status, _, body := raw(t, address, "GET /v1/keys"+tc.query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
-		if body = strings.ReplaceAll(body, "\n", ""); status != tc.status || body != tc.body {
+		body = strings.ReplaceAll(body, "\n", "")
+		if status != tc.status || body != tc.body {
 			t.Errorf("%s: %d %.300s", tc.query, status, body)
 		}
 	}

@@ -238,7 +238,8 @@ func checkOrigin(r *http.Request, loopback bool) error {
 func (s *Server) serve(r *request) (answer any, err error) {
 	path := r.URL.EscapedPath()
 	if strings.HasPrefix(path, "/v1/") {
-		if r.table, err = s.o.Open(); err != nil {
+		r.table, err = s.o.Open()
+		if err != nil {
 			return nil, &httpError{http.StatusServiceUnavailable, &Failure{State: sqlstate.ObjectNotInPrerequisiteState, Message: err.Error(), Detail: "Nothing was set."}}
 		}
 	}
@@ -249,7 +250,8 @@ func (s *Server) serve(r *request) (answer any, err error) {
 	if methods == nil {
 		return nil, errNoPath(path)
 	}
-	if name, err = url.PathUnescape(name); err != nil {
+	name, err = url.PathUnescape(name)
+	if err != nil {
 		return nil, &httpError{http.StatusBadRequest, &Failure{Message: "the key is not percent-encoded: " + err.Error()}}
 	}
 	r.name = []byte(name)

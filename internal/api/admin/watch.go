@@ -24,7 +24,8 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 		return nil, err
 	}
 	if err := table.Reach(limited, at); err != nil {
-		if lost = asFailure(err).State == sqlstate.SnapshotTooOld; !lost { // the revision is from another group
+		lost = asFailure(err).State == sqlstate.SnapshotTooOld
+		if !lost { // the revision is from another group
 			return nil, err
 		}
 	}

@@ -22,7 +22,8 @@ func TestWatchFromElsewhere(t *testing.T) {
 	table.err = stateError(sqlstate.SnapshotTooOld)
 	var lines []string
 	err := c.Watch(t.Context(), "", &since, func(line []byte) error {
-		if lines = append(lines, string(line)); len(lines) == 2 {
+		lines = append(lines, string(line))
+		if len(lines) == 2 {
 			return enough
 		}
 		return nil

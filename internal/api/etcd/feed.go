@@ -86,7 +86,8 @@ func (f *feed) assign(changes []cluster.Event) {
 	var at position
 	var matching []*watch
 	for _, change := range changes {
-		if at.index++; change.KV.ModRevision() != at.revision {
+		at.index++
+		if change.KV.ModRevision() != at.revision {
 			at = position{revision: change.KV.ModRevision()}
 		}
 		matching = slices.AppendSeq(matching[:0], f.current.containing(change.KV.Key()))
@@ -94,7 +95,8 @@ func (f *feed) assign(changes []cluster.Event) {
 			if at.revision < w.start {
 				continue
 			}
-			if w.notify(at); len(w.positions) == maxPositions {
+			w.notify(at)
+			if len(w.positions) == maxPositions {
 				f.suspend(w)
 			}
 		}
@@ -103,7 +105,8 @@ func (f *feed) assign(changes []cluster.Event) {
 
 // notify notifies the subscriber of a change. The caller must hold feed.mu.
 func (w *watch) notify(at position) {
-	if w.positions = append(w.positions, at); len(w.positions) > 1 {
+	w.positions = append(w.positions, at)
+	if len(w.positions) > 1 {
 		return
 	}
 	w.subscriber.ready = append(w.subscriber.ready, w)
@@ -149,7 +152,8 @@ func (f *feed) take(s *subscriber) (backlogs []*backlog, revision uint64) {
 			continue
 		}
 		backlogs = append(backlogs, &backlog{watch: w, positions: w.positions, searches: w.interval == nil, until: f.revision})
-		if w.positions = nil; w.interval == nil {
+		w.positions = nil
+		if w.interval == nil {
 			w.interval = f.current.add(w.key, w.end, w)
 		}
 	}

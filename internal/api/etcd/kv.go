@@ -140,7 +140,8 @@ func (c *call) keyValues(ctx context.Context, found []*cluster.KeyValue, withVal
 	}
 	all := make([]*pb.KeyValue, len(found))
 	for i, kv := range found {
-		if all[i] = keyValue(kv); !withValues {
+		all[i] = keyValue(kv)
+		if !withValues {
 			all[i].Value = nil
 		}
 	}

@@ -36,7 +36,8 @@ func (m *leaderMonitor) run(ctx context.Context, kv *cluster.KV) {
 		case <-ctx.Done():
 			return
 		}
-		if missed++; kv.HasLeader() {
+		missed++
+		if kv.HasLeader() {
 			missed = 0
 		}
 		if missed >= leaderPatience {

@@ -98,7 +98,8 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	logged := renew(t, owner, lease)
 	time.Sleep(leaseExtension * 3 / 4)
 	applied := leader.node.KV().Applied()
-	if renew(t, owner, lease); leader.node.KV().Applied() != applied {
+	renew(t, owner, lease)
+	if leader.node.KV().Applied() != applied {
 		t.Error("the last renewal is in the log")
 	}
 	leader.isolate()
@@ -148,7 +149,8 @@ func testKeepAliveAcrossLeaderChange(t *testing.T, network *simnet.Network, depo
 	oldLeader := group[1].node.Status().Leader
 	var renewed time.Time
 	for i := range 5 {
-		if time.Sleep(leaseTTL / 3); i == 0 {
+		time.Sleep(leaseTTL / 3)
+		if i == 0 {
 			depose(t, group[0])
 		}
 		renewed = time.Now()

@@ -40,7 +40,8 @@ func (t *translator) txn(q *pb.TxnRequest, limit, depth int) (out cluster.Txn, e
 	if most > limit {
 		return out, errTooManyOps
 	}
-	if t.count++; t.count > maxTransactions || depth > maxDepth {
+	t.count++
+	if t.count > maxTransactions || depth > maxDepth {
 		return out, errTooManyOps
 	}
 	for _, c := range q.Compare {
@@ -56,7 +57,8 @@ func (t *translator) txn(q *pb.TxnRequest, limit, depth int) (out cluster.Txn, e
 			out.If = append(out.If, condition)
 		}
 	}
-	if out.Then, err = t.branch(q.Success, limit-most, depth); err == nil {
+	out.Then, err = t.branch(q.Success, limit-most, depth)
+	if err == nil {
 		out.Else, err = t.branch(q.Failure, limit-most, depth)
 	}
 	return out, err

@@ -38,7 +38,8 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 		return nil, err
 	}
 	a := assembler{call: c}
-	if a.past, err = c.readPast(ctx, t.past); err != nil {
+	a.past, err = c.readPast(ctx, t.past)
+	if err != nil {
 		return nil, err
 	}
 	if t.writes {
@@ -85,7 +86,8 @@ func (c *call) readPast(ctx context.Context, ranges []pastRange) (map[*pb.RangeR
 	for _, p := range ranges {
 		found, _, err := c.kv.Range(p.request.Key, p.request.RangeEnd, uint64(p.request.Revision))
 		results[p.request] = pastResult{found, err}
-		if keys += len(found); keys > maxPastKeys && len(ranges) > 1 {
+		keys += len(found)
+		if keys > maxPastKeys && len(ranges) > 1 {
 			return nil, errTooManyKeys
 		}
 		if ctx.Err() != nil {

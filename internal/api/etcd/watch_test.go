@@ -272,7 +272,8 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 			}
 			break
 		}
-		if events += len(r.Events); events == 100 {
+		events += len(r.Events)
+		if events == 100 {
 			t.Fatal("the server has stored all changes for the client")
 		}
 	}
@@ -283,7 +284,8 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 	}
 	for events = 0; events < 10; {
 		r := s.next()
-		if events += len(r.Events); len(r.Events) == 0 || len(r.Events) > 3 {
+		events += len(r.Events)
+		if len(r.Events) == 0 || len(r.Events) > 3 {
 			t.Fatalf("%d events of 1 MiB in a response", len(r.Events))
 		}
 	}

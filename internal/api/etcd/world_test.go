@@ -305,7 +305,8 @@ func (c *grpcClient) open(t *testing.T, name string, first proto.Message) *openS
 	s := &openStream{t: t, requests: requests}
 	go func() { _, _ = requests.Write(frame(first)) }() // the server answers after the first request, or refuses the call
 	var err error
-	if s.response, err = c.begin(ctx, name, body); err != nil {
+	s.response, err = c.begin(ctx, name, body)
+	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {

@@ -102,7 +102,8 @@ func startNode(t *testing.T, users ...uint32) *node {
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	n := &node{segment: filepath.Join(dir, "table"), socket: filepath.Join(dir, "socket"), users: users, waits: make(chan struct{}, 1), functions: wiretest.NewTable()}
-	if n.w, err = shm.Create(shm.Options{Path: n.segment, Socket: n.socket, ArenaBytes: 4096, Slots: 16}); err != nil {
+	n.w, err = shm.Create(shm.Options{Path: n.segment, Socket: n.socket, ArenaBytes: 4096, Slots: 16})
+	if err != nil {
 		t.Fatal(err)
 	}
 	n.w.Heartbeat(time.Now())

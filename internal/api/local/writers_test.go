@@ -74,7 +74,8 @@ func TestCheckedCalls(t *testing.T) {
 			s.Close()
 
 			e := &sqlstate.Error{}
-			if errors.As(err, &e); e.State != tc.want || (err == nil) != (tc.want == "") {
+			errors.As(err, &e)
+			if e.State != tc.want || (err == nil) != (tc.want == "") {
 				t.Errorf("%s, %+v: %v", function, tc, err)
 			}
 			_, locked := table.Lock(t.Context(), holder.Request{ID: 1, Names: []string{"k"}})

@@ -35,7 +35,8 @@ func Lease(ttl, token []byte) (time.Duration, uint64) {
 		last = time.Duration(seconds * float64(time.Second))
 	}
 	if token != nil {
-		if number, _ = strconv.ParseUint(string(token), 10, 64); number == 0 || number > math.MaxInt64 {
+		number, _ = strconv.ParseUint(string(token), 10, 64)
+		if number == 0 || number > math.MaxInt64 {
 			number = math.MaxUint64
 		}
 	}

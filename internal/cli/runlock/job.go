@@ -42,7 +42,8 @@ func startJob(parent int, command []string, c Console, variable string) (*job, e
 		return nil, fmt.Errorf("start %s: %w", cmd.Path, err)
 	}
 	j := &job{pid: cmd.Process.Pid, parent: parent, home: home}
-	if j.terminal, err = os.OpenFile("/dev/tty", os.O_RDWR, 0); err != nil {
+	j.terminal, err = os.OpenFile("/dev/tty", os.O_RDWR, 0)
+	if err != nil {
 		j.terminal = nil
 	}
 	j.lend()

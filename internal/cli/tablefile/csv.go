@@ -109,16 +109,19 @@ func (c *columns) lines(src Source) io.Reader {
 			if b == '#' && !quoted && (last == '\n' || last == '\r') && c.sign != '#' && (line > c.header || c.skipComments) {
 				c.comment, skipping = cmp.Or(c.comment, line), c.skipComments
 			}
-			if skipping = skipping && b != '\n' && b != '\r'; skipping {
+			skipping = skipping && b != '\n' && b != '\r'
+			if skipping {
 				continue
 			}
 			before := last
-			if last = b; before == c.sign && b != '"' && !quoted {
+			last = b
+			if before == c.sign && b != '"' && !quoted {
 				c.plain++
 			}
 			switch {
 			case b == '"':
-				if quoted = !quoted; quoted && before != '"' {
+				quoted = !quoted
+				if quoted && before != '"' {
 					opened = line
 				}
 			case b == held:
@@ -126,12 +129,14 @@ func (c *columns) lines(src Source) io.Reader {
 			case b == '\r' && quoted:
 				b = held
 			case b == '\r':
-				if c.returns = true; next('\n') {
+				c.returns = true
+				if next('\n') {
 					continue
 				}
 				b = '\n'
 			case b == ' ' && !quoted && before == c.sign:
-				if c.blanks++; c.after {
+				c.blanks++
+				if c.after {
 					continue
 				}
 			case b == ' ' && !quoted && c.before && next(c.sign):

@@ -123,11 +123,15 @@ func jsonEntries(src Source, format string) reading {
 			if err == io.EOF {
 				return nil
 			}
-		} else if err = each(jsonLists[format]); err == nil {
-			if _, err = d.Token(); err == io.EOF {
-				return nil
+		} else {
+			err = each(jsonLists[format])
+			if err == nil {
+				_, err = d.Token()
+				if err == io.EOF {
+					return nil
+				}
+				err = cmp.Or(err, errors.New("there is text after the end of the JSON: remove it"))
 			}
-			err = cmp.Or(err, errors.New("there is text after the end of the JSON: remove it"))
 		}
 		if err == ended {
 			return err

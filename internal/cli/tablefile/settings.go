@@ -136,11 +136,13 @@ func readEnv(file []byte, o Options) (map[string]string, error) {
 		stray = cmp.Or(stray, fmt.Errorf("%.40q has no =", reveal.Replace(strings.TrimSpace(word))))
 		return "", false
 	})
-	if err = cmp.Or(stray, err); err != nil {
+	err = cmp.Or(stray, err)
+	if err != nil {
 		return nil, fmt.Errorf("%.120s", reveal.Replace(lastLine.ReplaceAllString(err.Error(), "$1")))
 	}
 	for key, value := range hidden {
-		if key = reveal.Replace(key); strings.HasPrefix(key, "//") || strings.Contains(key, "\t") {
+		key = reveal.Replace(key)
+		if strings.HasPrefix(key, "//") || strings.Contains(key, "\t") {
 			return nil, fmt.Errorf("%.40q is not a key", key)
 		}
 		values[key] = reveal.Replace(value)

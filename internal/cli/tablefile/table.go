@@ -51,7 +51,8 @@ func (c *columns) find(src Source, o Options) {
 	i := 0
 	probe := columns{separator: c.separator, skipComments: c.skipComments}
 	_ = probe.rows(src, func(fields []string, line int) error {
-		if i++; i == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" { // Excel reads the separator from this row
+		i++
+		if i == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" { // Excel reads the separator from this row
 			c.first = 1
 			return nil
 		}
@@ -98,7 +99,8 @@ func (c *columns) entries(src Source) reading {
 		i := 0
 		return c.rows(src, func(fields []string, line int) error {
 			e, n := Entry{Line: line}, len(fields)
-			switch i++; {
+			i++
+			switch {
 			case i <= c.first || texts(fields) == 0 && (i > 1 || !listed):
 				return nil
 			case n == 1:
@@ -139,7 +141,8 @@ func read(src Source, sep separator, o Options) (*columns, error) {
 			c.repeated = c.repeated || e.Key == c.one.Key || *e.Value == *c.one.Value
 			c.apart = c.apart || c.last.Line == c.one.Line && e.Line > c.one.Line+1
 		}
-		if c.last = e; *e.Value != "" {
+		c.last = e
+		if *e.Value != "" {
 			c.styles[styleOf(e.Key)] = true
 		}
 		return nil

@@ -325,7 +325,8 @@ func TestOtherReadings(t *testing.T) {
 		if err != nil || f.Usual || !strings.Contains(f.What, tc.flag) || contentOf(t, f) != tc.content {
 			t.Errorf("%q: %+v, %v, want %s and the flag %s", tc.file, f, err, tc.content, tc.flag)
 		}
-		if f, err = recognise([]byte(tc.file), tc.o); err != nil || contentOf(t, f) != tc.other {
+		f, err = recognise([]byte(tc.file), tc.o)
+		if err != nil || contentOf(t, f) != tc.other {
 			t.Errorf("%q with %s: %+v, %v, want %s", tc.file, tc.flag, f, err, tc.other)
 		}
 	}

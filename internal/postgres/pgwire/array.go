@@ -63,7 +63,8 @@ func textElements(b []byte) (elements [][]byte, ok bool) {
 			for i < len(b) && b[i] != ',' && b[i] != '}' {
 				i++
 			}
-			if e = b[:i:i]; string(e) == "NULL" {
+			e = b[:i:i]
+			if string(e) == "NULL" {
 				e = nil
 			}
 			b = b[i:]

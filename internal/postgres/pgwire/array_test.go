@@ -122,7 +122,8 @@ func FuzzArrayElements(f *testing.F) {
 		if diff := cmp.Diff(elementsLine(elements), elementsLine(again)); !ok || diff != "" {
 			t.Fatalf("read again as binary: %v\n%s", ok, diff)
 		}
-		if again, ok = textElements(arrayText(elements)); !ok || elementsLine(again) != elementsLine(elements) {
+		again, ok = textElements(arrayText(elements))
+		if !ok || elementsLine(again) != elementsLine(elements) {
 			t.Fatalf("read again as text: %v, %s of %s", ok, elementsLine(again), elementsLine(elements))
 		}
 	})

@@ -15,13 +15,16 @@ type BindMessage struct {
 
 // Decode decodes the body of a Bind message and reports whether it is well formed.
 func (m *BindMessage) Decode(b []byte) (ok bool) {
-	if m.Portal, b, ok = bytes.Cut(b, []byte{0}); !ok {
+	m.Portal, b, ok = bytes.Cut(b, []byte{0})
+	if !ok {
 		return false
 	}
-	if m.Statement, b, ok = bytes.Cut(b, []byte{0}); !ok {
+	m.Statement, b, ok = bytes.Cut(b, []byte{0})
+	if !ok {
 		return false
 	}
-	if m.Formats, b, ok = cutFormats(b); !ok || len(b) < 2 {
+	m.Formats, b, ok = cutFormats(b)
+	if !ok || len(b) < 2 {
 		return false
 	}
 	n := int(binary.BigEndian.Uint16(b))

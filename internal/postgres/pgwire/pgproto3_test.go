@@ -30,7 +30,8 @@ func TestUseOfPgproto3(t *testing.T) {
 		name := ""
 		for _, i := range file.Imports {
 			if p, _ := strconv.Unquote(i.Path.Value); strings.HasSuffix(p, "/pgproto3") || strings.Contains(p, "/pgproto3/") {
-				if name = "pgproto3"; i.Name != nil {
+				name = "pgproto3"
+				if i.Name != nil {
 					name = i.Name.Name
 				}
 			}
@@ -42,7 +43,8 @@ func TestUseOfPgproto3(t *testing.T) {
 			}
 			if s, ok := n.(*ast.SelectorExpr); ok && name != "" {
 				if p, ok := s.X.(*ast.Ident); ok && p.Name == name {
-					if used++; s.Sel.Name != "FrontendMessage" && !(makes[s.Sel.Name] && literals[s]) {
+					used++
+					if s.Sel.Name != "FrontendMessage" && !(makes[s.Sel.Name] && literals[s]) {
 						t.Errorf("%s uses pgproto3.%s", path, s.Sel.Name)
 					}
 				}

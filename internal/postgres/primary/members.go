@@ -74,7 +74,8 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 	}
 	if m.conn != nil && m.address == address && m.ip == ip {
 		// The server may have ended the connection while it was idle.
-		if member, err = m.query(ctx, claim); err == nil || ctx.Err() != nil {
+		member, err = m.query(ctx, claim)
+		if err == nil || ctx.Err() != nil {
 			return member, err
 		}
 	}

@@ -21,7 +21,8 @@ func TestAdviceNamesLoss(t *testing.T) {
 	rest := remedy
 	for _, part := range []string{"stop a", "make it a standby", "lose all writes that it lacks", Use + " a"} {
 		var found bool
-		if _, rest, found = strings.Cut(rest, part); !found {
+		_, rest, found = strings.Cut(rest, part)
+		if !found {
 			t.Fatalf("%q is missing or out of order: %s", part, remedy)
 		}
 	}

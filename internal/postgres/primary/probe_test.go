@@ -135,7 +135,8 @@ func TestPasswordChange(t *testing.T) {
 			server.refuse("")
 		}
 		for range 1500 {
-			if time.Sleep(moment); s.nodes[0].primary() == "" {
+			time.Sleep(moment)
+			if s.nodes[0].primary() == "" {
 				time.Sleep(moment)
 				s.wantPrimary("a")
 			}

@@ -48,13 +48,15 @@ func (r *resolver) dial(ctx context.Context, address string, dial func(ip string
 		c, err = dial(literal.String(), deadline)
 		return c, literal.String(), err
 	}
-	if r.refresh(ctx, host); len(r.ips) == 0 {
+	r.refresh(ctx, host)
+	if len(r.ips) == 0 {
 		return nil, "", r.err
 	}
 	for i, one := range r.ips {
 		ip = net.JoinHostPort(one, port)
 		share := time.Until(deadline) / time.Duration(min(2, len(r.ips)-i))
-		if c, err = dial(ip, time.Now().Add(share)); err == nil {
+		c, err = dial(ip, time.Now().Add(share))
+		if err == nil {
 			r.prefer(one)
 			return c, ip, nil
 		}

@@ -199,7 +199,8 @@ Ctrl-C ends these nodes and removes everything. Before that, stop the node that 
 
 // prepareNewcomer prepares an additional node, which the user can start with a configuration file.
 func (s *supervisor) prepareNewcomer() (n *group.Node, config string, err error) {
-	if n, err = s.g.Newcomer(); err != nil {
+	n, err = s.g.Newcomer()
+	if err != nil {
 		return nil, "", err
 	}
 	var yaml strings.Builder

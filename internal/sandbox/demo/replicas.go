@@ -73,7 +73,8 @@ func (s *supervisor) explainReplicas(ctx context.Context) (string, error) {
 			return "", err
 		}
 	}
-	if s.primary = s.g.Primary(ctx); s.primary == nil {
+	s.primary = s.g.Primary(ctx)
+	if s.primary == nil {
 		return "", errors.New("the nodes have not found a primary")
 	}
 	other := s.other(s.primary)

@@ -97,7 +97,8 @@ func (g *Group) start(ctx context.Context) error {
 // makeDirs creates the group's directory, which the server's account must be able to pass through, and the directory
 // of the segments.
 func (g *Group) makeDirs() (err error) {
-	if g.dir, err = g.makeDir(cmp.Or(g.o.Dir, os.TempDir())); err != nil {
+	g.dir, err = g.makeDir(cmp.Or(g.o.Dir, os.TempDir()))
+	if err != nil {
 		return err
 	}
 	g.shm = filepath.Join(g.dir, "shm")

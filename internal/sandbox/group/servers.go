@@ -50,7 +50,8 @@ func (n *Node) startPostgres(ctx context.Context) (err error) {
 			"wal_keep_size = '64MB'",  // for standbys that are created at the same time
 			"max_wal_senders = 20")    // creating a standby takes two
 	}
-	if n.Postgres, err = pgtest.Start(ctx, o.Postgres); err != nil || !o.Replicas {
+	n.Postgres, err = pgtest.Start(ctx, o.Postgres)
+	if err != nil || !o.Replicas {
 		return err
 	}
 	return pgtest.Execute(ctx, n.Postgres.URL(), createMonitor)

@@ -38,7 +38,8 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 		return nil, err
 	}
 	s.patroni = filepath.Join(s.dir, "patroni.yml")
-	if s.api, err = FreePort(); err == nil {
+	s.api, err = FreePort()
+	if err == nil {
 		programs := filepath.Dir(programIn(s.bin, "pg_rewind")) // has all programs that Patroni needs
 		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password, programIn(s.bin, "psql"), o.SQL)
 		err = os.WriteFile(s.patroni, []byte(text), 0o644)

@@ -75,8 +75,10 @@ func start(ctx context.Context, o Options, create func(*Server) error) (*Server,
 	if err != nil {
 		return nil, err
 	}
-	if err = create(s); err == nil {
-		if err = s.Restart(ctx); err == nil {
+	err = create(s)
+	if err == nil {
+		err = s.Restart(ctx)
+		if err == nil {
 			return s, nil
 		}
 		err = fmt.Errorf("%w\n%s", err, s.LogTail())
@@ -88,14 +90,17 @@ func start(ctx context.Context, o Options, create func(*Server) error) (*Server,
 func newServer(o Options) (s *Server, err error) {
 	s = &Server{bin: o.Programs, password: cmp.Or(o.Password, DefaultPassword)}
 	if s.bin == "" {
-		if s.bin, err = BinDir(); err != nil {
+		s.bin, err = BinDir()
+		if err != nil {
 			return nil, err
 		}
 	}
-	if s.acc, err = serverAccount(); err != nil {
+	s.acc, err = serverAccount()
+	if err != nil {
 		return nil, err
 	}
-	if s.port, err = FreePort(); err != nil {
+	s.port, err = FreePort()
+	if err != nil {
 		return nil, err
 	}
 	s.dir, err = s.acc.tempDir(o.Dir)

@@ -325,7 +325,8 @@ func (k *talker) talk(c commitConversation, calls string) (said []string, err er
 				groups++
 			}
 		}
-		if said, err = k.read(said, groups); err != nil {
+		said, err = k.read(said, groups)
+		if err != nil {
 			return said, err
 		}
 	}
@@ -371,7 +372,8 @@ func (k *talker) finish(said []string) (delivered []string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), runLimit)
 	defer cancel()
 	k.wire.Send(&pgproto3.Query{String: "ROLLBACK"})
-	if _, err = k.read(nil, 1); err == nil && slices.Contains(said, "PREPARE TRANSACTION") {
+	_, err = k.read(nil, 1)
+	if err == nil && slices.Contains(said, "PREPARE TRANSACTION") {
 		_, err = k.listener.Exec(ctx, "ROLLBACK PREPARED '"+k.name+"'")
 	}
 	if err == nil {
@@ -379,7 +381,8 @@ func (k *talker) finish(said []string) (delivered []string, err error) {
 	}
 	for last := ""; err == nil; {
 		var n *pgconn.Notification
-		if n, err = k.listener.WaitForNotification(ctx); err != nil || n.Payload == "" {
+		n, err = k.listener.WaitForNotification(ctx)
+		if err != nil || n.Payload == "" {
 			break
 		}
 		xid, key, _ := strings.Cut(n.Payload, " ")

@@ -250,7 +250,8 @@ func (w *world) pooledLeases(t *testing.T) {
 
 // next returns the number in a key, and the next one.
 func next(ctx context.Context, db *pgx.Conn, key string) (old *string, more string, err error) {
-	if err = db.QueryRow(ctx, "SELECT raftable($1)", key).Scan(&old); err != nil || old == nil {
+	err = db.QueryRow(ctx, "SELECT raftable($1)", key).Scan(&old)
+	if err != nil || old == nil {
 		return nil, "1", err
 	}
 	n, err := strconv.Atoi(*old)

@@ -377,7 +377,8 @@ func (p *play) encode(s *step) (*step, error) {
 	}
 	e := *s
 	var err error
-	if e.text, err = p.convert(s.text); err != nil {
+	e.text, err = p.convert(s.text)
+	if err != nil {
 		return nil, err
 	}
 	e.params = nil

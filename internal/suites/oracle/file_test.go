@@ -84,7 +84,8 @@ func readCaseFile(path string) (*caseFile, error) {
 		switch {
 		case title == "since":
 			f.head += "\n== " + section
-			if f.since, err = strconv.Atoi(strings.TrimSpace(body)); err != nil {
+			f.since, err = strconv.Atoi(strings.TrimSpace(body))
+			if err != nil {
 				return nil, err
 			}
 		case title == "setup":
@@ -165,11 +166,13 @@ func (c *testCase) directive(s *step, name string, words []string, rest string) 
 	case "stall":
 		c.stall = true
 	case "then":
-		if c.then, err = values(rest); err != nil {
+		c.then, err = values(rest)
+		if err != nil {
 			return err
 		}
 	case "params":
-		if s.params, err = values(rest); err != nil {
+		s.params, err = values(rest)
+		if err != nil {
 			return err
 		}
 	case "declare":
@@ -212,7 +215,8 @@ func values(line string) (list []*string, err error) {
 func splitWords(line string) (words []string, err error) {
 	for line = strings.TrimSpace(line); line != ""; line = strings.TrimSpace(line) {
 		var word string
-		if word, line, err = firstWord(line); err != nil {
+		word, line, err = firstWord(line)
+		if err != nil {
 			return nil, err
 		}
 		words = append(words, word)

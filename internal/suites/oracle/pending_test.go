@@ -22,7 +22,8 @@ func readPending(t *testing.T) map[string]bool {
 	}
 	pending := map[string]bool{}
 	for line := range strings.Lines(string(b)) {
-		if line = strings.TrimSpace(line); line != "" && line[0] != '#' {
+		line = strings.TrimSpace(line)
+		if line != "" && line[0] != '#' {
 			pending[line] = true
 		}
 	}

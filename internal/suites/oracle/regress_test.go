@@ -68,7 +68,8 @@ func TestRegress(t *testing.T) {
 		for _, diff := range r.differences {
 			differences = append(differences, fmt.Errorf("%s: %w", name, diff))
 		}
-		if r.differences = nil; len(differences) > maxDifferences {
+		r.differences = nil
+		if len(differences) > maxDifferences {
 			break
 		}
 	}

@@ -96,7 +96,8 @@ func (w *conn) until(types ...byte) (said []string) {
 		return nil
 	}
 	_ = w.c.SetDeadline(time.Now().Add(*timeout))
-	if _, w.err = w.c.Write(w.out); w.err != nil {
+	_, w.err = w.c.Write(w.out)
+	if w.err != nil {
 		return []string{"end: " + w.err.Error()}
 	}
 	w.out = nil
@@ -107,7 +108,8 @@ func (w *conn) until(types ...byte) (said []string) {
 			if errors.Is(err, os.ErrDeadlineExceeded) {
 				timeouts.Add(1)
 			}
-			if w.err = err; err != io.EOF {
+			w.err = err
+			if err != io.EOF {
 				return append(said, "end: timeout")
 			}
 			return append(said, "end: connection closed")
@@ -123,7 +125,8 @@ func (w *conn) until(types ...byte) (said []string) {
 			if w.synced {
 				w.message('S') // the server has ignored the first one as a part of the COPY
 			}
-			if _, w.err = w.c.Write(w.out); w.err != nil {
+			_, w.err = w.c.Write(w.out)
+			if w.err != nil {
 				return said
 			}
 			w.out = nil

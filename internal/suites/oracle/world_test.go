@@ -97,7 +97,8 @@ func newWorld() (*world, error) {
 	w.end = func() { _ = server.Close() }
 	upstream := server.Socket()
 	if *pooler {
-		if upstream, err = w.startPgBouncer(); err != nil {
+		upstream, err = w.startPgBouncer()
+		if err != nil {
 			w.end()
 			return nil, err
 		}
@@ -160,7 +161,8 @@ func (w *world) startPgBouncer() (address string, err error) {
 	w.atEnd(func() { _, _ = cmd.Process.Kill(), cmd.Wait() })
 	address = fmt.Sprint("127.0.0.1:", port)
 	for end := time.Now().Add(*timeout); ; time.Sleep(10 * time.Millisecond) {
-		if err = pgtest.Execute(context.Background(), pgtest.URL(address, ""), "SELECT"); err == nil || time.Now().After(end) {
+		err = pgtest.Execute(context.Background(), pgtest.URL(address, ""), "SELECT")
+		if err == nil || time.Now().After(end) {
 			return address, err
 		}
 	}

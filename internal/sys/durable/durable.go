@@ -30,7 +30,8 @@ func Write(name string, mode fs.FileMode, write func(*os.File) error) (err error
 	if missing == nil {
 		err = errors.Join(KeepOwner(f, name), f.Chmod(old.Mode().Perm()))
 	}
-	if err = errors.Join(err, write(f)); err == nil {
+	err = errors.Join(err, write(f))
+	if err == nil {
 		err = f.Sync()
 	}
 	if err == nil {
@@ -39,7 +40,8 @@ func Write(name string, mode fs.FileMode, write func(*os.File) error) (err error
 	if err != nil {
 		_ = os.Remove(f.Name())
 	}
-	if err = errors.Join(err, f.Close()); err != nil {
+	err = errors.Join(err, f.Close())
+	if err != nil {
 		return err
 	}
 	return SyncDir(filepath.Dir(name))

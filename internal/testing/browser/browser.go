@@ -63,10 +63,12 @@ func Open(ctx context.Context, program, url string) (p *Page, err error) {
 	context.AfterFunc(ctx, func() { _ = from.Close() })
 	var target struct{ TargetID string }
 	var session struct{ SessionID string }
-	if err = p.call("Target.createTarget", map[string]any{"url": url}, &target); err == nil {
+	err = p.call("Target.createTarget", map[string]any{"url": url}, &target)
+	if err == nil {
 		err = p.call("Target.attachToTarget", map[string]any{"targetId": target.TargetID, "flatten": true}, &session)
 	}
-	if p.session = session.SessionID; err != nil {
+	p.session = session.SessionID
+	if err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
 	return p, nil

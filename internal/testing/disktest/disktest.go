@@ -130,7 +130,8 @@ func (d *Disk) FillPool() (empty func()) {
 	for block := make([]byte, 4096); err == nil; {
 		_, err = f.Write(block)
 	}
-	if _ = f.Close(); !errors.Is(err, unix.ENOSPC) {
+	_ = f.Close()
+	if !errors.Is(err, unix.ENOSPC) {
 		d.t.Fatal(err)
 	}
 	return func() {

@@ -72,7 +72,8 @@ func (n *Network) transmit(r route) {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		p.deliver(packet, time.Now())
-		if p.unsent[0] = p.unsent[0][len(packet):]; len(p.unsent[0]) == 0 {
+		p.unsent[0] = p.unsent[0][len(packet):]
+		if len(p.unsent[0]) == 0 {
 			p.unsent = p.unsent[1:]
 		}
 		if p.stalled || passed(p.resetAt) {

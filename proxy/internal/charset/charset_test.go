@@ -46,7 +46,8 @@ func pairs(t *testing.T, c *pgconn.PgConn, sql string) map[string]string {
 	}
 	out := map[string]string{}
 	for _, row := range rows.Rows {
-		if out[string(row[0])] = string(row[1]); row[1] == nil {
+		out[string(row[0])] = string(row[1])
+		if row[1] == nil {
 			out[string(row[0])] = "NULL"
 		}
 	}
@@ -84,7 +85,8 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 				if got == "NULL" && want != "NULL" && multibyte {
 					refused++
 				} else if got != want {
-					if differ++; differ < 50 {
+					differ++
+					if differ < 50 {
 						t.Errorf("%s is %s in UTF-8, want %s", in, got, want)
 					}
 				}
@@ -105,7 +107,8 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 				if got == "NULL" && want != "NULL" && multibyte {
 					refused++
 				} else if got != want {
-					if other++; other < 50 {
+					other++
+					if other < 50 {
 						t.Errorf("U+%04X is %s, want %s", n, got, want)
 					}
 				}

@@ -41,7 +41,8 @@ func (v variant) DecodeByte(b byte) rune {
 }
 
 func (v variant) EncodeRune(r rune) (b byte, ok bool) {
-	if b, ok = v.Charmap.EncodeRune(r); ok && v.DecodeByte(b) == r {
+	b, ok = v.Charmap.EncodeRune(r)
+	if ok && v.DecodeByte(b) == r {
 		return b, true
 	}
 	for b, special := range v.special {

@@ -114,7 +114,8 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 		} else {
 			e.unread = false
 			var errno syscall.Errno
-			if n, errno = e.receive(buf); n <= 0 {
+			n, errno = e.receive(buf)
+			if n <= 0 {
 				n, err = 0, e.noData(errno)
 			}
 			if e.urgent {
@@ -138,7 +139,8 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 		// After a short read the socket is empty. Later data causes a new event, and so does the end of the stream, unless
 		// the loop has already reported it: then the end must be read now.
 		if n == len(buf) || n > 0 && e.peerClosed {
-			if full++; full > maxFullReads {
+			full++
+			if full > maxFullReads {
 				p.LeaveLoop()
 			}
 			e.unread = true
@@ -164,7 +166,8 @@ func (e *End) start() {
 
 // Wake makes the end call Feed once more, even if there is nothing to read.
 func (e *End) Wake() {
-	if e.woken = true; !e.feeding {
+	e.woken = true
+	if !e.feeding {
 		go e.handlePending()
 	}
 }
@@ -196,7 +199,8 @@ func (e *End) feedTLS(b []byte, end error) error {
 func (e *End) end(err error) {
 	p := e.pair
 	e.feeder.Ended(err)
-	if p.ended++; p.ended < 2 {
+	p.ended++
+	if p.ended < 2 {
 		return // the other end may still use both sockets
 	}
 	for _, e := range []*End{&p.Client, &p.Server} {
@@ -251,7 +255,8 @@ func (e *End) Write(b []byte) error {
 	for len(b) > 0 {
 		n, errno := e.sendTo(b)
 		if errno == 0 {
-			if b = b[n:]; len(b) == 0 {
+			b = b[n:]
+			if len(b) == 0 {
 				break
 			}
 		}

@@ -30,7 +30,8 @@ var syscallWaitMs = func() int {
 
 // openEpoll creates the set of sockets and adds the eventfd.
 func (l *Loop) openEpoll() (err error) {
-	if l.epoll, err = unix.EpollCreate1(unix.EPOLL_CLOEXEC); err != nil {
+	l.epoll, err = unix.EpollCreate1(unix.EPOLL_CLOEXEC)
+	if err != nil {
 		l.epoll = -1
 		return os.NewSyscallError("epoll_create1", err)
 	}

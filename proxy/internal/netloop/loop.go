@@ -98,10 +98,12 @@ func Start(turn func(time.Duration)) (*Loop, error) {
 }
 
 func (l *Loop) open() (err error) {
-	if l.wake, err = unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK); err != nil {
+	l.wake, err = unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK)
+	if err != nil {
 		return os.NewSyscallError("eventfd", err)
 	}
-	if err = l.openEpoll(); err != nil {
+	err = l.openEpoll()
+	if err != nil {
 		return err
 	}
 	l.parker, err = newParker()
@@ -209,7 +211,8 @@ func (l *Loop) retire() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.retires = l.needed && !l.stopped
-	if l.needed = false; l.retires {
+	l.needed = false
+	if l.retires {
 		time.AfterFunc(idleWait, l.retire)
 		return
 	}

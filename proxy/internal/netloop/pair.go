@@ -124,7 +124,8 @@ func (p *Pair) OnLoop() bool { return p.loop != nil }
 // LeaveLoop before it.
 func (p *Pair) Work(ns int) {
 	if p.loop != nil {
-		if p.worked += ns; p.worked > TurnWork {
+		p.worked += ns
+		if p.worked > TurnWork {
 			p.LeaveLoop()
 		}
 	}

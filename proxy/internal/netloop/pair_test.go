@@ -56,10 +56,12 @@ func socketPair(t testing.TB, network string) (peer, c net.Conn) {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	if peer, err = net.Dial(network, l.Addr().String()); err != nil {
+	peer, err = net.Dial(network, l.Addr().String())
+	if err != nil {
 		t.Fatal(err)
 	}
-	if c, err = l.Accept(); err != nil {
+	c, err = l.Accept()
+	if err != nil {
 		t.Fatal(err)
 	}
 	_ = peer.SetDeadline(time.Now().Add(testTimeout))

@@ -33,7 +33,8 @@ func newParker() (*parker, error) {
 		return nil, os.NewSyscallError("fcntl", err)
 	}
 	r := &parker{file: os.NewFile(uintptr(fd), "epoll"), fd: fd}
-	if r.raw, err = r.file.SyscallConn(); err != nil {
+	r.raw, err = r.file.SyscallConn()
+	if err != nil {
 		r.file.Close()
 		return nil, err
 	}

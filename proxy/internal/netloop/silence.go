@@ -51,7 +51,8 @@ func (l *Loop) limitSilence(slot int, timeout time.Duration) bool {
 		e.unlimited = true
 		return true
 	}
-	if e.unlimited = !isSilent(info); e.unlimited {
+	e.unlimited = !isSilent(info)
+	if e.unlimited {
 		timeout = 0
 	}
 	_ = SetUserTimeout(e.fd, timeout)

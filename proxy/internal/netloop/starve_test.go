@@ -25,7 +25,8 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	if flag.Parse(); *childProcs == 0 {
+	flag.Parse()
+	if *childProcs == 0 {
 		m.Run()
 	} else if err := runChild(); err != nil {
 		log.Fatal(err)
@@ -53,7 +54,8 @@ func runChild() (err error) {
 	var conns [3]net.Conn
 	for i := range conns {
 		f := os.NewFile(uintptr(3+i), "socket")
-		if conns[i], err = net.FileConn(f); err != nil {
+		conns[i], err = net.FileConn(f)
+		if err != nil {
 			return err
 		}
 		f.Close()

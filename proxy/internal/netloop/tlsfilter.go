@@ -120,7 +120,8 @@ func (f *tlsFilter) attach(k *sock) { f.Conn, f.sock = nil, k }
 func (f *tlsFilter) receive(b []byte, end error, feed func([]byte) error) error {
 	buf := Borrow()
 	defer Return(buf)
-	if f.in, f.end = b, end; end == nil {
+	f.in, f.end = b, end
+	if end == nil {
 		f.end = errWouldBlock
 	}
 	for {
