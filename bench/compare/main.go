@@ -46,8 +46,8 @@ type suite struct {
 var suites = []suite{
 	{"forward", "Forwarding: `pgbench -S`", (*bench).forward},
 	{"tls", "With TLS between clients and proxies", (*bench).encrypted},
-	{"copy", "Bulk: rows in", (*bench).copyIn},
-	{"result", "Bulk: rows out", (*bench).results},
+	{"copy", "Loading rows", (*bench).copyIn},
+	{"result", "Reading many rows", (*bench).results},
 	{"local", "A get from the table compared with a look-up by primary key", (*bench).local},
 	{"rewrite", "A call in a condition compared with a constant", (*bench).rewrite},
 	{"lock", "One lock compared with an advisory lock", (*bench).lock},
@@ -206,21 +206,21 @@ func (b *bench) head(names, rates, ratios []string) {
 	b.page.WriteString(line(names, ratios) + rule(names, ratios))
 }
 
-// row adds a row. since is the usage before its measurement. It prints all figures. The page contains only reliable
-// ratios, and therefore none if other programs have used much CPU time.
+// row adds a row. since is the usage before its measurement. If other programs have used much CPU time, the ratios are
+// unreliable, and the page says so.
 func (b *bench) row(names, rates []string, ratios []bar, since usage) {
 	others := since.others()
-	var printed, published []string
+	var cells []string
 	for _, r := range ratios {
-		printed = append(printed, r.figures())
-		if others > mostOthers {
-			published = append(published, unclear)
-		} else {
-			published = append(published, r.String())
+		cells = append(cells, r.String())
+	}
+	fmt.Print(line(names, rates, []string{fmt.Sprintf("%.0f %%", 100*others)}, cells))
+	if others > mostOthers {
+		for i := range cells {
+			cells[i] += ", on a busy machine"
 		}
 	}
-	fmt.Print(line(names, rates, []string{fmt.Sprintf("%.0f %%", 100*others)}, printed))
-	b.page.WriteString(line(names, published))
+	b.page.WriteString(line(names, cells))
 }
 
 func names(all []candidate) (out []string) {

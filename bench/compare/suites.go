@@ -33,7 +33,7 @@ func (b *bench) encrypted() error {
 	if err := b.forwarding(logins, "simple", "1,8"); err != nil {
 		return err
 	}
-	b.say("\n")
+	b.say("\nBulk transfers with TLS:\n\n")
 	b.bulkHead(all)
 	if err := b.copyRows(all); err != nil {
 		return err

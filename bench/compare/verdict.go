@@ -58,11 +58,9 @@ func spread(runs []float64) (low, high float64) {
 	return runs[i], runs[len(runs)-1-i]
 }
 
-const unclear = "unclear"
-
-// figures returns the median and the spread, and whether the bar is missed. If there are no runs, one of the two
+// String returns the median and the spread, and whether the bar is missed. If there are no runs, one of the two
 // candidates is not installed.
-func (b bar) figures() string {
+func (b bar) String() string {
 	if b.ratios == nil {
 		return "not installed"
 	}
@@ -78,22 +76,4 @@ func (b bar) missed() string {
 		return missedMark
 	}
 	return ""
-}
-
-// aboutOne is the maximum difference from 1 at which a ratio counts as even.
-const aboutOne = 0.1
-
-// String returns the figures if the runs agree on whether the ratio is above or below 1. Otherwise it returns
-// "even", or "unclear" if the runs differ too much.
-func (b bar) String() string {
-	if b.ratios == nil {
-		return b.figures()
-	}
-	switch low, high := spread(b.ratios); {
-	case low > 1 || high < 1:
-		return b.figures()
-	case low >= 1-aboutOne && high <= 1+aboutOne:
-		return "even" + b.missed()
-	}
-	return unclear + b.missed()
 }
