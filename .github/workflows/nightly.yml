@@ -20,6 +20,7 @@ jobs:
           - postgres 16
           - postgres 17
           - postgres 18
+          - long
           - seeds
           - planted
           - patroni /tmp/patroni
