@@ -132,13 +132,15 @@ func testRestoreDirectoryInUse(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer lock.Close()
-	if _, err := RestoreDirectory(newGroup(t, 1, nil).configs[1], old); err == nil || !strings.Contains(err.Error(), datadir.ErrInUse.Error()) {
+	_, err = RestoreDirectory(newGroup(t, 1, nil).configs[1], old)
+	if err == nil || !strings.Contains(err.Error(), datadir.ErrInUse.Error()) {
 		t.Errorf("a directory in use: %v", err)
 	}
 	g := startGroup(t, 1, nil)
 	mustSet(t, g.nodes[1], "k", "v")
 	g.stopAll()
-	if _, err := RestoreDirectory(newGroup(t, 1, nil).configs[1], g.configs[1].DataDir); err == nil || !strings.Contains(err.Error(), "not a backup") {
+	_, err = RestoreDirectory(newGroup(t, 1, nil).configs[1], g.configs[1].DataDir)
+	if err == nil || !strings.Contains(err.Error(), "not a backup") {
 		t.Errorf("a directory in the current format: %v", err)
 	}
 }

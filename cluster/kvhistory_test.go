@@ -45,7 +45,8 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 				})
 				g.stopAll()
 				g.startAll()
-				if found, _, err := g.nodes[1].KV().Range([]byte("a"), []byte("z"), 0); err != nil || text(found) != "leader=db1/1 " {
+				found, _, err := g.nodes[1].KV().Range([]byte("a"), []byte("z"), 0)
+				if err != nil || text(found) != "leader=db1/1 " {
 					t.Errorf("the keys are %s: %v", text(found), err)
 				}
 			})
@@ -64,7 +65,8 @@ func TestFollowPastCompaction(t *testing.T) {
 		putKV(t, kv, "k", "3")
 		must(t, "compacting", func(ctx context.Context) error { return kv.Compact(ctx, from+2) })
 		_, _, rangeErr := kv.Range([]byte("k"), nil, from)
-		if _, first, _, err := kv.Changes(from); !errors.Is(err, ErrCompacted) || !errors.Is(rangeErr, ErrCompacted) || first != from+2 {
+		_, first, _, err := kv.Changes(from)
+		if !errors.Is(err, ErrCompacted) || !errors.Is(rangeErr, ErrCompacted) || first != from+2 {
 			t.Errorf("the first revision is %d: %v, %v", first, err, rangeErr)
 		}
 		time.Sleep(compactedGrace - time.Millisecond)

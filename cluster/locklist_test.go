@@ -84,7 +84,8 @@ func testLockList(t *testing.T) {
 	if list.Leases[0].Holder != "a" || list.MayBeOutdated {
 		t.Errorf("the list is %+v", list)
 	}
-	if top, err := three.BusiestLocks(1); err != nil || len(top.Locks) != 1 || top.Locks[0].Name != "job" || top.OmittedLocks != 1 || top.OmittedLeases != 0 {
+	top, err := three.BusiestLocks(1)
+	if err != nil || len(top.Locks) != 1 || top.Locks[0].Name != "job" || top.OmittedLocks != 1 || top.OmittedLeases != 0 {
 		t.Errorf("the busiest lock: %+v, %v", top, err)
 	}
 

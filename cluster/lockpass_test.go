@@ -241,7 +241,8 @@ func TestReleasesShareCommand(t *testing.T) {
 			p.wantTurn(turn)
 		}
 		p.wantWaiting(remote)
-		if commands, keys := p.commands.Load()-before, len(allKeys(p.leader, command.SpaceLocks)); commands != 1 || keys != 3 {
+		commands, keys := p.commands.Load()-before, len(allKeys(p.leader, command.SpaceLocks))
+		if commands != 1 || keys != 3 {
 			p.Errorf("three releases took %d commands, and left %d keys", commands, keys)
 		}
 		p.n.Unlock(4)

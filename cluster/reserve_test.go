@@ -40,7 +40,8 @@ func failOver(t *testing.T, n *Node) {
 			t.Fatalf("the lease has not expired: %v", err)
 		}
 	}
-	if changed, err := n.ChangeRecords(patient(t), Record{Key: fmt.Sprint("primary", kv.Revision()), Value: []byte("db")}); !changed || err != nil {
+	changed, err := n.ChangeRecords(patient(t), Record{Key: fmt.Sprint("primary", kv.Revision()), Value: []byte("db")})
+	if !changed || err != nil {
 		t.Fatalf("recording the primary: %v, %s", changed, describe(err))
 	}
 }

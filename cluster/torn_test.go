@@ -43,7 +43,8 @@ func tear(t *testing.T, dataDir string) {
 		t.Fatal(err)
 	}
 	entry := pb.Entry{Index: state.EntryCount + 1, Term: state.State.Term, Cmd: bytes.Repeat([]byte("torn"), 10_000)}
-	if err := errors.Join(log.SaveRaftState([]pb.Update{{ShardID: 1, EntriesToSave: []pb.Entry{entry}}}, 1), log.Close()); err != nil {
+	err = errors.Join(log.SaveRaftState([]pb.Update{{ShardID: 1, EntriesToSave: []pb.Entry{entry}}}, 1), log.Close())
+	if err != nil {
 		t.Fatal(err)
 	}
 	files, err := filepath.Glob(filepath.Join(dirs[0], "*.log"))

@@ -87,7 +87,8 @@ func TestStatementIsOneCommand(t *testing.T) {
 			w.deadline()
 			w.send(encodeLines(t, messages...))
 			said := strings.Join(w.begin(), "\n")
-			if calls, keys := len(table.take()), len(table.Rows()); calls != c.calls || keys != c.keys || !strings.Contains(said, c.want) {
+			calls, keys := len(table.take()), len(table.Rows())
+			if calls != c.calls || keys != c.keys || !strings.Contains(said, c.want) {
 				t.Errorf("%.120s: %d calls and %d keys, want %d and %d, and %q in\n%s", messages[0], calls, keys, c.calls, c.keys, c.want, said[max(0, len(said)-400):])
 			}
 		}
@@ -170,7 +171,8 @@ func TestPipelineIsOneCommand(t *testing.T) {
 		table.Fill(nil, nil)
 		said := strings.Join(sayAll(t, addr, nil, append(lines, "terminate")), "\n")
 		// The messages may arrive in two parts.
-		if calls, rows := len(table.take()), strings.Count(said, `D ""`); calls > 2 || rows != 100 || len(table.Rows()) != 100 || strings.Contains(said, "\nE ") {
+		calls, rows := len(table.take()), strings.Count(said, `D ""`)
+		if calls > 2 || rows != 100 || len(table.Rows()) != 100 || strings.Contains(said, "\nE ") {
 			t.Errorf("%s: %d calls, %d rows and %d keys, want 1 call and 100 of each in\n%.500s", name, calls, rows, len(table.Rows()), said)
 		}
 	}
@@ -188,7 +190,8 @@ func TestPipelineWithUnknownOutcome(t *testing.T) {
 		lines = append(lines, `parse "" "SELECT raftable($1, 'v')"`, `bind "" "" `+key, `execute ""`, "sync")
 	}
 	said := strings.Join(sayAll(t, addr, nil, append(lines, "terminate")), "\n")
-	if sent := slices.Concat(table.take()...); strings.Count(said, `C="40003"`) != 3 || !slices.Equal(sent, []string{"a", "b", "c"}) {
+	sent := slices.Concat(table.take()...)
+	if strings.Count(said, `C="40003"`) != 3 || !slices.Equal(sent, []string{"a", "b", "c"}) {
 		t.Errorf("the table got %q, want each key once, and three errors in\n%s", sent, said)
 	}
 }

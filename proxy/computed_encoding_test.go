@@ -20,7 +20,8 @@ func (mediumTable) Bytes() int { return 2 * smallTable }
 // sessionInEncoding creates a database with an encoding, and connects a client that uses UTF-8 to it.
 func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *computedSession {
 	t.Helper()
-	if err := pgtest.Execute(t.Context(), pg.URL(), `CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding); err != nil {
+	err := pgtest.Execute(t.Context(), pg.URL(), `CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding)
+	if err != nil {
 		t.Fatal(err)
 	}
 	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
@@ -88,7 +89,8 @@ func TestWholeTableNeedsNoPicture(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 	s := sessionInEncoding(t, pg, addr, "SQL_ASCII")
 	const sql = "SELECT raftable(chr(n)) FROM generate_series(97, 97) n"
-	if r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read(); r.Err != nil || len(r.Rows) != 1 || string(r.Rows[0][0]) != "1" {
+	r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read()
+	if r.Err != nil || len(r.Rows) != 1 || string(r.Rows[0][0]) != "1" {
 		t.Fatalf("%q, %v", r.Rows, r.Err)
 	}
 	s.run(sql)

@@ -41,7 +41,8 @@ func (ed *responseEditor) releaseHeld(next byte) []byte {
 			return nil
 		}
 	case pgwire.DataRow, pgwire.CommandComplete, pgwire.PortalSuspended:
-		if r := ed.s.pending.front().reply; r != nil && r.captures(next) && (next != pgwire.DataRow || r.of.intercepts() || r.rows != nil) {
+		r := ed.s.pending.front().reply
+		if r != nil && r.captures(next) && (next != pgwire.DataRow || r.of.intercepts() || r.rows != nil) {
 			return nil
 		}
 	case pgwire.ErrorResponse:

@@ -87,7 +87,8 @@ func TestInterceptCanceled(t *testing.T) {
 			<-waiting
 			cancelRequest(t, addr, w.key)
 			got := w.run(&script{lines: []string{"> wait 703"}})
-			if last := strings.Join(got[len(got)-2:], "\n"); !strings.Contains(last, `C="`+c.code+`"`) || !strings.Contains(last, c.detail) || !strings.HasSuffix(last, "Z I") {
+			last := strings.Join(got[len(got)-2:], "\n")
+			if !strings.Contains(last, `C="`+c.code+`"`) || !strings.Contains(last, c.detail) || !strings.HasSuffix(last, "Z I") {
 				t.Errorf("the last messages are\n%s", last)
 			}
 			if n := strings.Count(strings.Join(got, "\n"), "\nD "); n != 700 {
@@ -155,7 +156,8 @@ func TestInterceptDrained(t *testing.T) {
 	if n := strings.Count(strings.Join(got, "\n"), "\nD "); n != 2000 {
 		t.Errorf("the client got %d rows", n)
 	}
-	if last := strings.Join(got[max(0, len(got)-4):], "\n"); !strings.Contains(last, "C SELECT 2000\nZ I\n") || !strings.Contains(last, `C="57P01"`) {
+	last := strings.Join(got[max(0, len(got)-4):], "\n")
+	if !strings.Contains(last, "C SELECT 2000\nZ I\n") || !strings.Contains(last, `C="57P01"`) {
 		t.Errorf("the last messages are\n%s", last)
 	}
 	if err := <-done; err != nil {
@@ -360,7 +362,8 @@ func TestWholeTable(t *testing.T) {
 		w.expect("SELECT length(raftable('7'))", `D "1048576"`)
 	}
 	lines := []string{`> parse "" "SELECT count(*) FROM raftable()"`, `> bind "" ""`, `> execute ""`, `> parse "" "SELECT 7"`, "> sync", "> wait"}
-	if got := strings.Join(w.run(&script{lines: lines}), "\n"); !strings.Contains(got, `C="54000"`) || !strings.HasSuffix(got, "\nZ I") || strings.Count(got, "\n") != 2 {
+	got := strings.Join(w.run(&script{lines: lines}), "\n")
+	if !strings.Contains(got, `C="54000"`) || !strings.HasSuffix(got, "\nZ I") || strings.Count(got, "\n") != 2 {
 		t.Errorf("in the extended protocol:\n%s", got)
 	}
 	w.expect("BEGIN", "Z T")

@@ -33,7 +33,8 @@ func TestKeepalive(t *testing.T) {
 			w.expect(c.begin, c.ready)
 			first, changes := stateChange(control, c.name), 0
 			eventually(t, "the server begins to wait anew, twice", func() bool {
-				if got := strings.Join(w.run(&script{lines: append(strings.Split(c.lines, "\n"), "> wait")}), "\n"); !strings.HasSuffix(got, c.ready) {
+				got := strings.Join(w.run(&script{lines: append(strings.Split(c.lines, "\n"), "> wait")}), "\n")
+				if !strings.HasSuffix(got, c.ready) {
 					t.Fatalf("got %q", got)
 				}
 				if now := stateChange(control, c.name); now != first {

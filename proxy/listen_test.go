@@ -130,7 +130,8 @@ func TestListenLongName(t *testing.T) {
 	long := "raftable:" + strings.Repeat("k", 53)
 	w.expect(`LISTEN "`+long+`üx"`, "C LISTEN")
 	table.Put(long[9:]+"a", "1")
-	if got := w.run(&script{lines: []string{"> wait 1"}}); len(got) != 1 || !strings.HasPrefix(got[0], "A "+strconv.Quote(long + "\x00")[:60]) {
+	got := w.run(&script{lines: []string{"> wait 1"}})
+	if len(got) != 1 || !strings.HasPrefix(got[0], "A "+strconv.Quote(long + "\x00")[:60]) {
 		t.Errorf("notification: %q", got)
 	}
 	w.expect(`UNLISTEN "`+long+`üy"`, "C UNLISTEN")
@@ -226,7 +227,8 @@ func TestListenNames(t *testing.T) {
 		w.expect(`LISTEN "raftable:`+c.listen+`"`, "C LISTEN")
 		table.Put("x", "")
 		table.Put(c.key, "")
-		if got, want := w.run(&script{lines: []string{"> wait 1"}})[0], strconv.Quote("raftable:"+c.told+"\x00"); !strings.HasPrefix(got, "A "+want[:len(want)-1]) {
+		got, want := w.run(&script{lines: []string{"> wait 1"}})[0], strconv.Quote("raftable:"+c.told+"\x00")
+		if !strings.HasPrefix(got, "A "+want[:len(want)-1]) {
 			t.Errorf("%q: %s", c.listen, got)
 		}
 		w.expect(`UNLISTEN "raftable:`+c.listen+`"`, "C UNLISTEN")

@@ -190,7 +190,8 @@ func (fp *fastPath) parseUnnamed(body []byte) *prepared {
 	if !prog.fromTable || len(prog.statements) != 1 || prog.statements[0].query == nil {
 		return nil
 	}
-	if p := fp.names.stmts[""]; p != nil && p.query == prog.statements[0].query && p.rewritten == nil && slices.Equal(p.declared, declared) {
+	p := fp.names.stmts[""]
+	if p != nil && p.query == prog.statements[0].query && p.rewritten == nil && slices.Equal(p.declared, declared) {
 		return p // the client has prepared the same statement again
 	}
 	return newPrepared(prog, declared, fp.up.settings.standardConformingStrings)

@@ -408,7 +408,8 @@ func TestDialServerAtVerifiesTheName(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Close()
-	if _, err := srv.DialServerAt(nameB, at, time.Now().Add(wireTimeout)); err == nil || !strings.Contains(err.Error(), "not b.invalid") {
+	_, err = srv.DialServerAt(nameB, at, time.Now().Add(wireTimeout))
+	if err == nil || !strings.Contains(err.Error(), "not b.invalid") {
 		t.Errorf("another name: %v", err)
 	}
 }
@@ -486,7 +487,8 @@ func TestTargetBehindPooler(t *testing.T) {
 
 	pg := pgtest.New(t, pgtest.Options{})
 	f.srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RolePrimary, nameB: RoleDown}})
-	if got := dialWire(t, f.addr, "options", "-c raftable.target=any").ask("SHOW raftable.target"); !strings.Contains(got, `D "any"`) {
+	got := dialWire(t, f.addr, "options", "-c raftable.target=any").ask("SHOW raftable.target")
+	if !strings.Contains(got, `D "any"`) {
 		t.Errorf("SHOW: %s", got)
 	}
 }
@@ -494,7 +496,8 @@ func TestTargetBehindPooler(t *testing.T) {
 func TestRemoveSetting(t *testing.T) {
 	t.Parallel()
 	st := &startup.Packet{Raw: startWire(3<<16, "Raftable.Target", "any", "options", `-c a=b\ c\\ -c RAFTABLE.target=any --raftable.target=any --d=e`)}
-	if want := startWire(3<<16, "options", `-c a=b\ c\\ --d=e`); !st.RemoveSetting(targetSetting) || !bytes.Equal(st.Raw, want) {
+	want := startWire(3<<16, "options", `-c a=b\ c\\ --d=e`)
+	if !st.RemoveSetting(targetSetting) || !bytes.Equal(st.Raw, want) {
 		t.Errorf("got %q, want %q", st.Raw, want)
 	}
 	if st.RemoveSetting(targetSetting) {

@@ -254,7 +254,8 @@ func TestMissingRole(t *testing.T) {
 	if !errors.As(err, &e) || e.Code != sqlstate.InsufficientPrivilege || !strings.Contains(e.Detail, `no role "flgas"`) {
 		t.Errorf("%+v", err)
 	}
-	if state := stateOf(t, g.connect(t, "postgres", pgx.QueryExecModeSimpleProtocol), "SELECT raftable('k', 'v')"); state != "" {
+	state := stateOf(t, g.connect(t, "postgres", pgx.QueryExecModeSimpleProtocol), "SELECT raftable('k', 'v')")
+	if state != "" {
 		t.Error(state)
 	}
 
@@ -459,7 +460,8 @@ func TestDeniedRows(t *testing.T) {
 	}
 	before := len(g.table.Rows())
 	detail := denied("SELECT raftable(CASE i WHEN 1400 THEN 'k' ELSE 'free/' || i END, 'v') FROM generate_series(1, 1500) i")
-	if set := len(g.table.Rows()) - before; set == 0 || detail != fmt.Sprintf("The sets in the first %d rows have taken effect. The others have not.", set) {
+	set := len(g.table.Rows()) - before
+	if set == 0 || detail != fmt.Sprintf("The sets in the first %d rows have taken effect. The others have not.", set) {
 		t.Errorf("%d rows are set: %s", set, detail)
 	}
 }
@@ -470,7 +472,8 @@ func TestHiddenCatalogs(t *testing.T) {
 	g := startGuarded(t, Config{}, change.Writers{"flags/": "flags"})
 	g.must(t, "REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC")
 	alice, bob := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol), g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
-	if state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')"); state != "" {
+	state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')")
+	if state != "" {
 		t.Error(state)
 	}
 	eventually(t, "PostgreSQL has the role", func() bool { exists, _ := g.srv.HasRole(t.Context(), "flags"); return exists })

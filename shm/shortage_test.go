@@ -41,7 +41,8 @@ func TestShortage(t *testing.T) {
 			t.Fatal("a reader was evicted although there was enough memory")
 		}
 	}
-	if want := []int{0, 1, 2, 3, 4, 5, 6}; len(evicted) < 4 || len(evicted) > len(want) || !slices.Equal(evicted, want[:len(evicted)]) {
+	want := []int{0, 1, 2, 3, 4, 5, 6}
+	if len(evicted) < 4 || len(evicted) > len(want) || !slices.Equal(evicted, want[:len(evicted)]) {
 		t.Fatalf("the readers %v were evicted", evicted)
 	}
 	if v, _ := held[len(held)-1].Load().Get([]byte("0")); len(v) != len(value) {

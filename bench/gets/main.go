@@ -54,9 +54,10 @@ func inPostgres(url string, rounds int) error {
 		return "CREATE FUNCTION pg_temp." + name + "() RETURNS float8 LANGUAGE plpgsql AS $$ DECLARE got text; begun timestamptz := clock_timestamp(); BEGIN " +
 			"FOR i IN 1..100000 LOOP " + get + "; END LOOP; RETURN extract(epoch FROM clock_timestamp() - begun) * 10000; END $$;"
 	}
-	if _, err := conn.Exec(ctx, "CREATE TEMP TABLE other (key text PRIMARY KEY, value text); INSERT INTO other SELECT 'bench/' || i, i FROM generate_series(0, 999) AS i; ANALYZE other;"+
+	_, err = conn.Exec(ctx, "CREATE TEMP TABLE other (key text PRIMARY KEY, value text); INSERT INTO other SELECT 'bench/' || i, i FROM generate_series(0, 999) AS i; ANALYZE other;"+
 		"SELECT raftable(key, value) FROM other;"+
-		loop("ours", "got := raftable('bench/' || i % 1000)")+loop("theirs", "SELECT value INTO got FROM other WHERE key = 'bench/' || i % 1000")); err != nil {
+		loop("ours", "got := raftable('bench/' || i % 1000)")+loop("theirs", "SELECT value INTO got FROM other WHERE key = 'bench/' || i % 1000"))
+	if err != nil {
 		return err
 	}
 	for range rounds {

@@ -25,8 +25,9 @@ func (c *cluster) createCertificate() error {
 	for _, m := range c.machines {
 		names = append(names, "IP:"+m.address())
 	}
-	if err := execute("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-addext", "subjectAltName="+strings.Join(names, ","),
-		"-out", c.certificate(), "-keyout", c.key()); err != nil {
+	err := execute("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-addext", "subjectAltName="+strings.Join(names, ","),
+		"-out", c.certificate(), "-keyout", c.key())
+	if err != nil {
 		return err
 	}
 	if err := os.Chmod(c.key(), 0o644); err != nil { // it only protects this test

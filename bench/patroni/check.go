@@ -128,8 +128,9 @@ func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	defer cancel()
 	r := row{client: c.id, n: c.next}
 	c.next++
-	if err := conn.QueryRow(ctx, `INSERT INTO numbers VALUES ($1, $2)
-		RETURNING host(inet_server_addr()), current_setting('synchronous_standby_names') <> ''`, c.id, r.n).Scan(&r.server, &r.synced); err != nil {
+	err := conn.QueryRow(ctx, `INSERT INTO numbers VALUES ($1, $2)
+		RETURNING host(inet_server_addr()), current_setting('synchronous_standby_names') <> ''`, c.id, r.n).Scan(&r.server, &r.synced)
+	if err != nil {
 		return err
 	}
 	r.at = time.Now()

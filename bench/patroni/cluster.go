@@ -183,7 +183,8 @@ func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
 		servers = append(servers, outage.Server{Address: address, Check: 8008})
 	}
 	file := filepath.Join(m.dir, "haproxy.cfg")
-	if err := outage.ConfigureHAProxy(file, fmt.Sprintf("%s:%d", m.address(), proxyPort), "inter 3s fall 3 rise 2", 2, servers); err != nil {
+	err := outage.ConfigureHAProxy(file, fmt.Sprintf("%s:%d", m.address(), proxyPort), "inter 3s fall 3 rise 2", 2, servers)
+	if err != nil {
 		return err
 	}
 	return m.serve(ctx, "haproxy", "haproxy", "-db", "-f", file)

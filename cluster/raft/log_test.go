@@ -140,7 +140,8 @@ func TestAdoptsTan(t *testing.T) {
 				for _, u := range c.updates {
 					if ss := &u.Snapshot; ss.Index > 0 {
 						file := filepath.Join(dir, "part", "replica", "snapshot", "file")
-						if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, emptySnapshotFile(), 0o600)); err != nil {
+						err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, emptySnapshotFile(), 0o600))
+						if err != nil {
 							t.Fatal(err)
 						}
 						ss.Filepath, ss.FileSize = "/another/place/part/replica/snapshot/file", uint64(len(emptySnapshotFile()))
@@ -158,7 +159,8 @@ func TestAdoptsTan(t *testing.T) {
 				}
 				if killed { // an earlier conversion was interrupted, too
 					part := filepath.Join(dir, logDir+".part")
-					if err := errors.Join(os.Mkdir(part, 0o700), os.WriteFile(filepath.Join(part, "0000000000000001.log"), []byte("half"), 0o600), cfg.Directory.UseFormat()); err != nil {
+					err := errors.Join(os.Mkdir(part, 0o700), os.WriteFile(filepath.Join(part, "0000000000000001.log"), []byte("half"), 0o600), cfg.Directory.UseFormat())
+					if err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -172,13 +174,15 @@ func TestAdoptsTan(t *testing.T) {
 					if err != nil || rs.State.Commit != c.commit || rs.EntryCount != uint64(len(c.want)) {
 						t.Errorf("%+v, %v", rs, err)
 					}
-					if got, _, err := s.Log.IterateEntries(nil, 0, shardID, 1, rs.FirstIndex, rs.FirstIndex+rs.EntryCount, 0); err != nil || !reflect.DeepEqual(got, c.want) {
+					got, _, err := s.Log.IterateEntries(nil, 0, shardID, 1, rs.FirstIndex, rs.FirstIndex+rs.EntryCount, 0)
+					if err != nil || !reflect.DeepEqual(got, c.want) {
 						t.Errorf("%d entries, %v", len(got), err)
 					}
 					if b, err := s.GetBootstrapInfo(shardID, 1); err != nil || !b.Join {
 						t.Errorf("%+v, %v", b, err)
 					}
-					if err := errors.Join(s.Close(), os.MkdirAll(filepath.Join(dir, tanDir, "what was not removed yet"), 0o700)); err != nil {
+					err = errors.Join(s.Close(), os.MkdirAll(filepath.Join(dir, tanDir, "what was not removed yet"), 0o700))
+					if err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -256,7 +260,8 @@ func TestFloor(t *testing.T) {
 func FuzzFloor(f *testing.F) {
 	f.Add(encodeFloor(1, 2, 3))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if turn, index, term, ok := decodeFloor(b); ok && fmt.Sprintf("%x", encodeFloor(turn, index, term)) != fmt.Sprintf("%x", b) {
+		turn, index, term, ok := decodeFloor(b)
+		if ok && fmt.Sprintf("%x", encodeFloor(turn, index, term)) != fmt.Sprintf("%x", b) {
 			t.Fatalf("% x was decoded to a different record", b)
 		}
 	})

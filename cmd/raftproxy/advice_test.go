@@ -74,7 +74,8 @@ func TestRestoreBesideGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 	restore := append([]string{"restore", file}, first.Args()[1:]...)
-	if r := runProgram(t, nil, restore...); r.code != exitFailed || !strings.Contains(r.errOut, "nothing was changed, because members of a group are running") {
+	r := runProgram(t, nil, restore...)
+	if r.code != exitFailed || !strings.Contains(r.errOut, "nothing was changed, because members of a group are running") {
 		t.Fatalf("%+v", r)
 	}
 	if r := runProgram(t, nil, append(restore, "--force")...); r.code != 0 {

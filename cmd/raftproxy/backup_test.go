@@ -43,7 +43,8 @@ func TestBackup(t *testing.T) {
 			t.Fatalf("%s: %+v", step[0], r)
 		}
 	}
-	if r := runProgram(t, nil, "backup", "-", "--admin", old.Admin); r.code != 0 || !strings.HasPrefix(r.errOut, "the backup has 12000 keys") {
+	r := runProgram(t, nil, "backup", "-", "--admin", old.Admin)
+	if r.code != 0 || !strings.HasPrefix(r.errOut, "the backup has 12000 keys") {
 		t.Errorf("%d: %s", r.code, r.errOut)
 	} else if info, err := cluster.CheckBackup(strings.NewReader(r.out)); err != nil || info.Keys != 12000 {
 		t.Errorf("%+v, %v", info, err)
@@ -81,7 +82,8 @@ func TestBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitForOutput(t, old.URL(), "select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
-	if got := mustPsql(t, old.URL(), "select raftable('after') is null; select raftable('app/00001', null)"); got != "t\n" {
+	got := mustPsql(t, old.URL(), "select raftable('after') is null; select raftable('app/00001', null)")
+	if got != "t\n" {
 		t.Errorf("what was set after the backup: %q", got)
 	}
 	if r := runProgram(t, nil, "import", filepath.Join(dir, "csv"), "--format", "csv", "--json", "--admin", old.Admin); r.code != 0 || r.out != "{\n  \"set\": 11999,\n  \"deleted\": 0\n}\n" {

@@ -85,7 +85,8 @@ func postpone(t *testing.T, files certs.Files, authority string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(files.Cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: raw}), 0o600); err != nil {
+	err = os.WriteFile(files.Cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: raw}), 0o600)
+	if err != nil {
 		t.Fatal(err)
 	}
 }

@@ -195,7 +195,8 @@ func TestDemo(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			d := startDemo(t, 3, uid)
-			if out := d.out.String(); !strings.Contains(out, "Ready: 3 nodes. Node ") || !strings.Contains(out, "raftable('greeting', 'hello')") {
+			out := d.out.String()
+			if !strings.Contains(out, "Ready: 3 nodes. Node ") || !strings.Contains(out, "raftable('greeting', 'hello')") {
 				t.Errorf("it says:\n%s", out)
 			}
 			mustPsql(t, d.urls[0], "select raftable('greeting', 'hello')")
@@ -255,7 +256,8 @@ func (d *demoRun) victim(t *testing.T, program string) int {
 	t.Helper()
 	for _, pid := range d.pids {
 		comm, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/comm")
-		if f := stat(pid); len(f) > 1 && f[1] == strconv.Itoa(d.cmd.Process.Pid) && strings.TrimSpace(string(comm)) == program {
+		f := stat(pid)
+		if len(f) > 1 && f[1] == strconv.Itoa(d.cmd.Process.Pid) && strings.TrimSpace(string(comm)) == program {
 			return pid
 		}
 	}

@@ -88,7 +88,8 @@ func (d *disks) wantWaiting(n *group.Node, words string) {
 		d.Errorf("PostgreSQL says %q", out)
 	}
 	for _, call := range []string{"select raftable('k1')", "select * from raftable()", "select raftable('k1', 'lost')"} {
-		if _, err := psql(d.Context(), n.URL(), call); err == nil || !strings.Contains(err.Error(), "raftable is not available on this node yet") {
+		_, err := psql(d.Context(), n.URL(), call)
+		if err == nil || !strings.Contains(err.Error(), "raftable is not available on this node yet") {
 			d.Errorf("%s: %v", call, err)
 		}
 	}

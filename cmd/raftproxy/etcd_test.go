@@ -61,10 +61,12 @@ func TestEtcdCertificates(t *testing.T) {
 	if status(first) == nil {
 		t.Error("the old certificate is still in use")
 	}
-	if _, metrics := httpGet(t, n, "/metrics"); !strings.Contains(metrics, fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n", cert, float64(ends.Unix()))) {
+	_, metrics := httpGet(t, n, "/metrics")
+	if !strings.Contains(metrics, fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n", cert, float64(ends.Unix()))) {
 		t.Errorf("the metrics do not include the new certificate: %s", metrics)
 	}
-	if r := runProgram(t, nil, "status", "--admin", n.Admin); !strings.Contains(r.out, "https://"+n.Etcd+", 0 bytes of 64MiB\n") {
+	r := runProgram(t, nil, "status", "--admin", n.Admin)
+	if !strings.Contains(r.out, "https://"+n.Etcd+", 0 bytes of 64MiB\n") {
 		t.Errorf("the status does not describe etcd's API: %+v", r)
 	}
 }

@@ -45,7 +45,8 @@ func TestRoundTrips(t *testing.T) {
 	}
 	content := func() map[string]string {
 		got := map[string]string{}
-		if err := client.List(t.Context(), "", "", func(e admin.Entry) error { got[e.Key] = e.Value; return nil }); err != nil {
+		err := client.List(t.Context(), "", "", func(e admin.Entry) error { got[e.Key] = e.Value; return nil })
+		if err != nil {
 			t.Fatal(err)
 		}
 		return got
@@ -85,7 +86,8 @@ func TestRoundTrips(t *testing.T) {
 	if err := os.RemoveAll(node.DataDir()); err != nil {
 		t.Fatal(err)
 	}
-	if r := runProgram(t, nil, append([]string{"restore", filepath.Join(dir, "backup.gz")}, node.Args()[1:]...)...); r.code != 0 {
+	r := runProgram(t, nil, append([]string{"restore", filepath.Join(dir, "backup.gz")}, node.Args()[1:]...)...)
+	if r.code != 0 {
 		t.Fatalf("%+v", r)
 	}
 	if err := node.Start(t.Context()); err != nil {
@@ -113,14 +115,16 @@ func TestAmbiguousImport(t *testing.T) {
 		if err := os.WriteFile(file, []byte(tc.content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if r := runProgram(t, nil, "import", file, "--admin", node.Admin); r.code != 1 || r.out != "0 keys were set\n" || !strings.Contains(r.errOut, tc.asks) {
+		r := runProgram(t, nil, "import", file, "--admin", node.Admin)
+		if r.code != 1 || r.out != "0 keys were set\n" || !strings.Contains(r.errOut, tc.asks) {
 			t.Errorf("%q: %+v, want %q", tc.content, r, tc.asks)
 		}
 		if r := runProgram(t, nil, "import", file, tc.flag, "--admin", node.Admin); r.code != 0 || r.out != tc.set {
 			t.Errorf("%q with %s: %+v, want %q", tc.content, tc.flag, r, tc.set)
 		}
 	}
-	if r := runProgram(t, nil, "import", os.DevNull, "--admin", node.Admin); r.code != 0 || r.out != "0 keys were set\n" || !strings.Contains(r.errOut, "the file is empty") {
+	r := runProgram(t, nil, "import", os.DevNull, "--admin", node.Admin)
+	if r.code != 0 || r.out != "0 keys were set\n" || !strings.Contains(r.errOut, "the file is empty") {
 		t.Errorf("an empty file: %+v", r)
 	}
 }
@@ -132,7 +136,8 @@ func TestExportAndImport(t *testing.T) {
 	env, dir := []string{"RAFTPROXY_ADMIN=" + node.Admin}, t.TempDir()
 	expect := func(out, warning string, args ...string) {
 		t.Helper()
-		if r := runProgram(t, env, args...); r.code != 0 || !strings.Contains(r.out, out) || !strings.Contains(r.errOut, warning) {
+		r := runProgram(t, env, args...)
+		if r.code != 0 || !strings.Contains(r.out, out) || !strings.Contains(r.errOut, warning) {
 			t.Errorf("%q: %+v, want %q and %q", args, r, out, warning)
 		}
 	}

@@ -38,7 +38,8 @@ func TestKilledWithLock(t *testing.T) {
 	// The query must not count an earlier run of itself, whose server process may not have ended yet.
 	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(20)%' AND query NOT LIKE '%pg_stat_activity%'"
 	waitForOutput(t, server, running, "1")
-	if _, err := psql(t.Context(), other.URL(), "BEGIN; SELECT raftable_lock('turn', 0)"); err == nil || !strings.Contains(err.Error(), "It is held by a client at 127.0.0.1") {
+	_, err := psql(t.Context(), other.URL(), "BEGIN; SELECT raftable_lock('turn', 0)")
+	if err == nil || !strings.Contains(err.Error(), "It is held by a client at 127.0.0.1") {
 		t.Fatalf("the lock is not held: %v", err)
 	}
 	if err := at.Kill(); err != nil {
@@ -227,7 +228,8 @@ func TestLockSudo(t *testing.T) {
 	setpriv := need.Program(t, "setpriv")
 	// If this process wrote the copy, the child of a parallel test could still have it open for writing, and exec would
 	// fail with ETXTBSY.
-	if err := cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid)); err != nil {
+	err = cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid))
+	if err != nil {
 		t.Fatal(err)
 	}
 	ordinary := &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}

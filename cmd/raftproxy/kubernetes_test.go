@@ -22,7 +22,8 @@ const manifests = "../../deploy/kubernetes.yaml"
 func TestManifests(t *testing.T) {
 	t.Parallel()
 	need.Time(t)
-	if out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../internal/tools/manifests", ".", "../"+manifests).CombinedOutput(); err != nil {
+	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../internal/tools/manifests", ".", "../"+manifests).CombinedOutput()
+	if err != nil {
 		t.Errorf("%v: %s", err, out)
 	}
 }
@@ -127,7 +128,8 @@ func TestKubernetes(t *testing.T) {
 	}
 	for i, m := range machines {
 		for _, p := range []probe{c.StartupProbe, c.ReadinessProbe, c.LivenessProbe} {
-			if said := m.run(t, "for i in $(seq 90); do "+pod(i, p.String())+" 2>/tmp/said && break; sleep 1; done; cat /tmp/said"); strings.TrimSpace(said) != "ready" {
+			said := m.run(t, "for i in $(seq 90); do "+pod(i, p.String())+" 2>/tmp/said && break; sleep 1; done; cat /tmp/said")
+			if strings.TrimSpace(said) != "ready" {
 				t.Fatalf("%s: %s\n%s", p, said, m.run(t, "tail -n 20 /var/log/raftproxy.log"))
 			}
 		}

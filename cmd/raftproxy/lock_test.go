@@ -133,7 +133,8 @@ func TestLock(t *testing.T) {
 	waitForFile(t, begun)
 	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "true").check(t, runlock.ExitLocked, "", fmt.Sprintf("process %d", holder.Process.Pid))
 	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=300ms", "--", "true").check(t, runlock.ExitLocked, "", "SQLSTATE 55P03")
-	if _, err := psql(t.Context(), two.URL(), "BEGIN; SELECT raftable_lock('busy', 0); COMMIT"); err == nil || !strings.Contains(err.Error(), "could not obtain") {
+	_, err := psql(t.Context(), two.URL(), "BEGIN; SELECT raftable_lock('busy', 0); COMMIT")
+	if err == nil || !strings.Contains(err.Error(), "could not obtain") {
 		t.Errorf("a transaction has the lock, too: %v", err)
 	}
 	c, err := pgx.Connect(t.Context(), two.URL())
@@ -152,7 +153,8 @@ func TestLock(t *testing.T) {
 		"sessions":                    fmt.Sprintf(`%s +postgres +postgres .* %d `, address, pid),
 		"sessions --json":             fmt.Sprintf(`"backend_pid": %d,`, pid),
 	} {
-		if r := runProgram(t, nil, append(strings.Fields(command), "--admin", two.Admin)...); !regexp.MustCompile(want).MatchString(r.out) {
+		r := runProgram(t, nil, append(strings.Fields(command), "--admin", two.Admin)...)
+		if !regexp.MustCompile(want).MatchString(r.out) {
 			t.Errorf("%s: %+v, want %s", command, r, want)
 		}
 	}

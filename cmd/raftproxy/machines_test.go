@@ -44,7 +44,8 @@ func copyPackages(t *testing.T, all []*machine) {
 		t.Fatal(err)
 	}
 	for _, m := range all {
-		if out, err := exec.CommandContext(t.Context(), "cp", "-r", dir+"/.", "/proc/"+m.pid+"/root/opt/raftproxy/bin").CombinedOutput(); err != nil {
+		out, err := exec.CommandContext(t.Context(), "cp", "-r", dir+"/.", "/proc/"+m.pid+"/root/opt/raftproxy/bin").CombinedOutput()
+		if err != nil {
 			t.Fatalf("%v: %s", err, out)
 		}
 	}
@@ -175,7 +176,8 @@ func TestUnit(t *testing.T) {
 	if err := os.WriteFile(unit, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := exec.CommandContext(t.Context(), "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit).CombinedOutput(); err != nil || len(out) > 0 {
+	out, err := exec.CommandContext(t.Context(), "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit).CombinedOutput()
+	if err != nil || len(out) > 0 {
 		t.Errorf("%v: %s", err, out)
 	}
 	if out, err := exec.CommandContext(t.Context(), "systemd-analyze", "security", "--offline=yes", "--threshold=20", unit).CombinedOutput(); err != nil {
@@ -236,7 +238,8 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 	for _, name := range []string{"pg_createcluster", "unshare", "ip", "kill"} {
 		need.Program(t, name)
 	}
-	if out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "true").CombinedOutput(); err != nil {
+	out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "true").CombinedOutput()
+	if err != nil {
 		t.Skipf("no machines can be created here: %v: %s", err, out)
 	}
 	dir := t.TempDir()
@@ -258,7 +261,8 @@ pg_createcluster --port 5432 --start "$version" raftproxy`)
 			if ofFirst := link[2] == "net0" || link[2] == "10.0.0.1/24"; ofFirst != (i == 0) {
 				continue
 			}
-			if out, err := exec.CommandContext(t.Context(), first[0], append(append(first[1:], "ip"), link...)...).CombinedOutput(); err != nil {
+			out, err := exec.CommandContext(t.Context(), first[0], append(append(first[1:], "ip"), link...)...).CombinedOutput()
+			if err != nil {
 				t.Fatalf("%v: %v: %s", link, err, out)
 			}
 		}
@@ -309,7 +313,8 @@ func (m *machine) run(t *testing.T, script string) string {
 	late := time.AfterFunc(limit, func() { _ = exec.Command("kill", "-9", m.pid).Run() })
 	defer late.Stop()
 	// The script is an argument, so that its commands do not read it as their input. The shell stays in its directory.
-	if err := m.in("cd /opt/raftproxy; script=$(cat <<'end of the script'\n" + script + "\nend of the script\n)\nbash -ec \"$script\" </dev/null 2>&1; code=$?; echo; echo \"ended with $code\"\n"); err != nil {
+	err := m.in("cd /opt/raftproxy; script=$(cat <<'end of the script'\n" + script + "\nend of the script\n)\nbash -ec \"$script\" </dev/null 2>&1; code=$?; echo; echo \"ended with $code\"\n")
+	if err != nil {
 		t.Fatal(err)
 	}
 	said := ""

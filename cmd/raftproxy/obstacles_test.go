@@ -62,7 +62,8 @@ func TestFullServerDisk(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(os.Chmod(filepath.Dir(dir), 0o755), os.Chown(dir, int(data.Sys().(*syscall.Stat_t).Uid), -1)); err != nil {
+	err = errors.Join(os.Chmod(filepath.Dir(dir), 0o755), os.Chown(dir, int(data.Sys().(*syscall.Stat_t).Uid), -1))
+	if err != nil {
 		t.Fatal(err)
 	}
 	mustPsql(t, n.URL(), "CREATE TABLESPACE small LOCATION '"+dir+"'")
@@ -85,7 +86,8 @@ func TestObstaclesOfPrimary(t *testing.T) {
 		if conn, err := pgx.Connect(t.Context(), nodes[0].Postgres.URL()); err == nil {
 			open = append(open, conn)
 		}
-		if out, _ := exec.Command(binary, "status", "--json", "--admin", n.Admin).Output(); !strings.Contains(string(out), `"obstacles"`) {
+		out, _ := exec.Command(binary, "status", "--json", "--admin", n.Admin).Output()
+		if !strings.Contains(string(out), `"obstacles"`) {
 			return errors.New(string(out))
 		}
 		return nil

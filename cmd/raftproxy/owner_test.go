@@ -25,8 +25,9 @@ func TestRecoverAsRoot(t *testing.T) {
 	const nobody = 65534
 	dir := t.TempDir()
 	data := filepath.Join(dir, "data")
-	if err := errors.Join(os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody), os.Mkdir(data+"-shm", 0o755), os.Chown(data+"-shm", nobody, nobody),
-		os.Chmod(dir, 0o755), os.Chmod(filepath.Dir(dir), 0o755)); err != nil {
+	err := errors.Join(os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody), os.Mkdir(data+"-shm", 0o755), os.Chown(data+"-shm", nobody, nobody),
+		os.Chmod(dir, 0o755), os.Chmod(filepath.Dir(dir), 0o755))
+	if err != nil {
 		t.Fatal(err)
 	}
 	addresses := []string{pgtest.FreeAddress(t), pgtest.FreeAddress(t), pgtest.FreeAddress(t)}

@@ -54,7 +54,8 @@ func startDebian(t *testing.T, folders ...string) *debian {
 		files = debianFiles(t, "systemd")
 	}
 	args := []string{"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network"}
-	if out, err := exec.CommandContext(t.Context(), "systemd-nspawn", append(args, "/bin/true")...).CombinedOutput(); err != nil {
+	out, err := exec.CommandContext(t.Context(), "systemd-nspawn", append(args, "/bin/true")...).CombinedOutput()
+	if err != nil {
 		t.Skipf("no container can be started here: %v: %s", err, out)
 	}
 	args = append(args, "--boot")
@@ -148,12 +149,14 @@ func TestPackages(t *testing.T) {
 	if got := sql("SELECT raftable('k')"); got != "v" {
 		t.Errorf("after an upgrade the table has %q", got)
 	}
-	if status, version := d.run(t, "raftproxy status"), strings.Fields(d.run(t, "raftproxy --version"))[1]; version == "1.0.99" || !strings.Contains(status, version) {
+	status, version := d.run(t, "raftproxy status"), strings.Fields(d.run(t, "raftproxy --version"))[1]
+	if version == "1.0.99" || !strings.Contains(status, version) {
 		t.Errorf("after an upgrade to %s, the status is %s", version, status)
 	}
 
 	const other = "runuser -u raftproxy -- raftproxy serve --node-id 1 --peers 1=127.0.0.1:7009 --data-dir /tmp/other --listen 127.0.0.1:6439 --admin off --shm-group postgres"
-	if said, err := d.try(other); err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not in this Unix group") {
+	said, err := d.try(other)
+	if err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not in this Unix group") {
 		t.Errorf("a node that cannot let the server read says %s, %v", said, err)
 	}
 	page := shellBlocks(t, "../../docs/extension.md")[0]
@@ -166,7 +169,8 @@ func TestPackages(t *testing.T) {
 	_, statements, _ := strings.Cut(string(text), "```sql\n")
 	statements, _, _ = strings.Cut(statements, "```")
 	d.run(t, "runuser -u postgres -- psql --set=ON_ERROR_STOP=1 <<'END'\n"+statements+"END")
-	if got := d.run(t, `runuser -u postgres -- psql -Atc "SELECT raftable('k')" -c "SELECT raftable('k', 'of the server')"`); got != "v" {
+	got := d.run(t, `runuser -u postgres -- psql -Atc "SELECT raftable('k')" -c "SELECT raftable('k', 'of the server')"`)
+	if got != "v" {
 		t.Errorf("the server finds %q", got)
 	}
 	if got := sql("SELECT raftable('k')"); got != "of the server" {
@@ -211,7 +215,8 @@ func TestPackageWithoutSystemd(t *testing.T) {
 		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`, // as an upgrade does
 		`chroot "$0" dpkg --purge raftproxy; test ! -e "$0/usr/bin/raftproxy"`,
 	} {
-		if out, err := exec.CommandContext(t.Context(), "bash", "-ec", command, root, dir, files).CombinedOutput(); err != nil {
+		out, err := exec.CommandContext(t.Context(), "bash", "-ec", command, root, dir, files).CombinedOutput()
+		if err != nil {
 			t.Fatalf("%s\n%v: %s", command, err, out)
 		}
 	}

@@ -88,7 +88,8 @@ chmod 755 /usr/local/bin/editor`)
 			})
 		}
 	}
-	if out := all[2].run(t, "touch /tmp/enough; cat /var/log/writes"); strings.Contains(out, "failed") || !strings.Contains(out, "INSERT 0 1") {
+	out := all[2].run(t, "touch /tmp/enough; cat /var/log/writes")
+	if strings.Contains(out, "failed") || !strings.Contains(out, "INSERT 0 1") {
 		t.Errorf("a client could not write: %s", out)
 	}
 }

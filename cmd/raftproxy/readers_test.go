@@ -46,7 +46,8 @@ func (n crowdedNode) fill(t *testing.T, times int) {
 	t.Helper()
 	c := n.connect(t, "writer")
 	for i := range 28 * times {
-		if err := c.Exec(t.Context(), fmt.Sprintf("SELECT raftable('big/%d', repeat('x', 500000))", i%28)).Close(); err != nil {
+		err := c.Exec(t.Context(), fmt.Sprintf("SELECT raftable('big/%d', repeat('x', 500000))", i%28)).Close()
+		if err != nil {
 			t.Fatalf("write %d: %v", i, err)
 		}
 	}
@@ -58,7 +59,8 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 	t.Parallel()
 	n := newCrowdedNode(t)
 	holder := n.connect(t, "holder")
-	if err := holder.Exec(t.Context(), "CREATE TABLE t AS SELECT 'a'::text AS k, 0 AS n; COMMIT; BEGIN; SELECT FROM t FOR UPDATE").Close(); err != nil {
+	err := holder.Exec(t.Context(), "CREATE TABLE t AS SELECT 'a'::text AS k, 0 AS n; COMMIT; BEGIN; SELECT FROM t FOR UPDATE").Close()
+	if err != nil {
 		t.Fatal(err)
 	}
 	const lateGets = "SELECT raftable('big/' || g % 28) FROM generate_series(1, 200) g"

@@ -101,7 +101,8 @@ func TestFenceAfterRestore(t *testing.T) {
 		tokens = append(tokens, token)
 		for _, from := range []int64{since, token + 1<<40} { // from an earlier group, and from one that is ahead
 			var e *pgconn.PgError
-			if _, err := c.Exec(ctx, "SELECT * FROM raftable_changes($1, NULL, 60000)", from); !errors.As(err, &e) || e.Code != "72000" || e.Hint == "" {
+			_, err := c.Exec(ctx, "SELECT * FROM raftable_changes($1, NULL, 60000)", from)
+			if !errors.As(err, &e) || e.Code != "72000" || e.Hint == "" {
 				t.Errorf("step %d, %s: changes since %d: %v", i, how, from, err)
 			}
 		}

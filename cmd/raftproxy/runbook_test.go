@@ -50,7 +50,8 @@ var runbooks = []runbook{
 	}, after: func(t *testing.T, r *site) { waitForOutput(t, r.nodes[0].URL(), "select raftable('k')", "v") }},
 	{heading: "A directory of an earlier version", before: func(t *testing.T, r *site) {
 		lose(1, 2, 3)(t, r)
-		if out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../cluster/testdata/first-format.tar.gz", "-C", r.dir).CombinedOutput(); err != nil {
+		out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../cluster/testdata/first-format.tar.gz", "-C", r.dir).CombinedOutput()
+		if err != nil {
 			t.Fatalf("%v\n%s", err, out)
 		}
 		n := r.nodes[0]

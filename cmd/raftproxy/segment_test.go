@@ -77,7 +77,8 @@ func TestProgramsOutliveNodes(t *testing.T) {
 			t.Fatal(err)
 		}
 		got, _ := table.Get(nil, []byte("count"))
-		if listed := mustPsql(t, n.URL(), "select raftable('count')"); !between(got, count, count+unknown) || listed != string(got) {
+		listed := mustPsql(t, n.URL(), "select raftable('count')")
+		if !between(got, count, count+unknown) || listed != string(got) {
 			t.Fatalf("the node is back with %s, the segment with %s, %d sets were acknowledged", listed, got, count)
 		}
 		count, _ = strconv.Atoi(string(got))

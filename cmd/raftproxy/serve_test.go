@@ -53,7 +53,8 @@ func TestAuthThroughTheProxy(t *testing.T) {
 				}
 			}
 			_, err := psql(t.Context(), pgtest.URL(n.Listen, "wrong"), "select 1")
-			if wrong := auth != "trust"; (err != nil) != wrong || wrong && !strings.Contains(err.Error(), "password authentication failed") {
+			wrong := auth != "trust"
+			if (err != nil) != wrong || wrong && !strings.Contains(err.Error(), "password authentication failed") {
 				t.Errorf("with a wrong password: %v", err)
 			}
 		})
@@ -140,12 +141,14 @@ func TestIdentity(t *testing.T) {
 		t.Fatal(err)
 	}
 	args := append(one.Args(), "--data-dir", two.DataDir(), "--log-level=error")
-	if r := runProgram(t, nil, args...); r.code != exitSettings || strings.Count(r.errOut, "\n") != 1 || !strings.HasPrefix(r.errOut, "raftproxy: ") {
+	r := runProgram(t, nil, args...)
+	if r.code != exitSettings || strings.Count(r.errOut, "\n") != 1 || !strings.HasPrefix(r.errOut, "raftproxy: ") {
 		t.Errorf("on the disk of another member: %+v", r)
 	} else {
 		t.Log(r.errOut)
 	}
-	if err := errors.Join(one.Start(t.Context()), two.Start(t.Context()), one.WaitReady(t.Context()), two.WaitReady(t.Context())); err != nil {
+	err := errors.Join(one.Start(t.Context()), two.Start(t.Context()), one.WaitReady(t.Context()), two.WaitReady(t.Context()))
+	if err != nil {
 		t.Fatal(err)
 	}
 	waitForOutput(t, two.URL(), "select raftable('k')", "v")
@@ -307,7 +310,8 @@ func TestReload(t *testing.T) {
 	lines := bufio.NewScanner(strings.NewReader(n.Log()))
 	for lines.Scan() {
 		var line struct{ Level, Time, Message string }
-		if err := json.Unmarshal(lines.Bytes(), &line); err != nil || line.Level == "" || line.Time == "" || line.Message == "" {
+		err := json.Unmarshal(lines.Bytes(), &line)
+		if err != nil || line.Level == "" || line.Time == "" || line.Message == "" {
 			t.Errorf("log line %q: %v", lines.Text(), err)
 		}
 	}

@@ -98,7 +98,8 @@ func TestStaleNode(t *testing.T) {
 		t.Errorf("a call that waits: %v", err)
 	}
 	var localError *client.Error
-	if _, _, err := local.Changes(ctx, since, nil, 100*time.Millisecond); !errors.As(err, &localError) || localError.State != "55000" {
+	_, _, err = local.Changes(ctx, since, nil, 100*time.Millisecond)
+	if !errors.As(err, &localError) || localError.State != "55000" {
 		t.Errorf("a local call that waits: %v", err)
 	}
 	if count, err := changes(0); count != 0 || err != nil {

@@ -86,7 +86,8 @@ func TestCertificateRenewal(t *testing.T) {
 			return nil
 		})
 	}
-	if _, err := psql(t.Context(), n.URL(), "select 1"); err == nil || !strings.Contains(err.Error(), "only TLS connections") {
+	_, err := psql(t.Context(), n.URL(), "select 1")
+	if err == nil || !strings.Contains(err.Error(), "only TLS connections") {
 		t.Errorf("without TLS: %v", err)
 	}
 	old := trusting()
@@ -100,7 +101,8 @@ func TestCertificateRenewal(t *testing.T) {
 	logged("reloaded the certificates for clients and PostgreSQL")
 	renewed := trusting()
 	mustPsql(t, renewed, "select raftable('k', 'v')")
-	if _, err := psql(t.Context(), old, "select 1"); err == nil || !strings.Contains(err.Error(), "certificate verify failed") {
+	_, err = psql(t.Context(), old, "select 1")
+	if err == nil || !strings.Contains(err.Error(), "certificate verify failed") {
 		t.Errorf("the old certificate is still in use: %v", err)
 	}
 	if err := os.WriteFile(filepath.Join(dir, "key"), []byte("no key"), 0o600); err != nil {
@@ -123,7 +125,8 @@ func TestCertificateRenewal(t *testing.T) {
 	}
 	defer r.Body.Close()
 	metrics, err := io.ReadAll(r.Body)
-	if want := fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n", filepath.Join(dir, "crt"), float64(ends.Unix())); err != nil || !strings.Contains(string(metrics), want) {
+	want := fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n", filepath.Join(dir, "crt"), float64(ends.Unix()))
+	if err != nil || !strings.Contains(string(metrics), want) {
 		t.Errorf("the metrics have no %q: %v", want, err)
 	}
 	writeCertificate(t, dir, -time.Minute)

@@ -26,7 +26,8 @@ func TestNotificationsOfOneChange(t *testing.T) {
 	defer func() { _ = c.Close(context.Background()) }()
 	var since uint64
 	_, err = c.Exec(ctx, `LISTEN "raftable:a/"; LISTEN raftable`)
-	if err := errors.Join(err, c.QueryRow(ctx, "SELECT max(revision) FROM raftable_changes(NULL)").Scan(&since)); err != nil {
+	err = errors.Join(err, c.QueryRow(ctx, "SELECT max(revision) FROM raftable_changes(NULL)").Scan(&since))
+	if err != nil {
 		t.Fatal(err)
 	}
 	mustPsql(t, n.URL(), "SELECT raftable('a/1', 'v'), raftable('b', repeat('v', 9000)), raftable('a/1', NULL), raftable('c', 'v')")

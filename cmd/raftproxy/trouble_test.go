@@ -56,7 +56,8 @@ func TestTableFull(t *testing.T) {
 				return []string{"--shm-path", filepath.Join(shm[n.ID], "table"), "--quota", "16MiB", "--set-timeout", "1m"}
 			}})
 			n := g.Nodes()[0]
-			if _, err := psql(t.Context(), n.URL(), fill); err == nil || !strings.Contains(err.Error(), "raftable quota of 16777216 bytes exceeded") {
+			_, err := psql(t.Context(), n.URL(), fill)
+			if err == nil || !strings.Contains(err.Error(), "raftable quota of 16777216 bytes exceeded") {
 				t.Fatalf("filling the table: %.300v", err)
 			}
 			for range 2 {

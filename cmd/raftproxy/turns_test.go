@@ -194,7 +194,8 @@ func checkTurns(t *testing.T, url string) {
 	t.Helper()
 	const sql = "SELECT (SELECT n FROM number), count(*), count(*) FILTER (WHERE began < before) FROM (SELECT began, max(ended) OVER (ORDER BY began ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before FROM turns) AS t"
 	var number, turns, overlaps int
-	if _, err := fmt.Sscanf(mustPsql(t, url, sql), "%d|%d|%d", &number, &turns, &overlaps); err != nil || number != turns || overlaps > 0 {
+	_, err := fmt.Sscanf(mustPsql(t, url, sql), "%d|%d|%d", &number, &turns, &overlaps)
+	if err != nil || number != turns || overlaps > 0 {
 		t.Errorf("in PostgreSQL: %d after %d turns, %d of which overlap, %v", number, turns, overlaps, err)
 	}
 	t.Logf("in PostgreSQL: %d turns", turns)
@@ -318,7 +319,8 @@ func takeTurns(ctx context.Context, t *testing.T, r *rand.Rand, n *group.Node, f
 			continue
 		}
 		for ctx.Err() == nil && !conn.IsClosed() && r.IntN(100) > 0 {
-			if err := turn(ctx, t, r, f, conn); err != nil && ctx.Err() == nil && wrongError(err) != "" && !strings.Contains(err.Error(), "(SQLSTATE 55P03)") {
+			err := turn(ctx, t, r, f, conn)
+			if err != nil && ctx.Err() == nil && wrongError(err) != "" && !strings.Contains(err.Error(), "(SQLSTATE 55P03)") {
 				t.Errorf("through node %d: %v", n.ID, err)
 			}
 		}

@@ -201,7 +201,8 @@ func TestUpgradeFromRelease(t *testing.T) {
 		// Only additions need all members to be new.
 		mustPsql(t, g.Nodes()[0].URL(), `SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
 		waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
-		if out, err := psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)"); !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
+		out, err := psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)")
+		if !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
 			t.Errorf("an addition in the mixed group: %s, %v", out, err)
 		}
 	}, func() {
@@ -217,7 +218,8 @@ func TestUpgradeFromRelease(t *testing.T) {
 		for _, kv := range found.Kvs {
 			values[string(kv.Key)] = string(kv.Value)
 		}
-		if lost := slices.IndexFunc(stored, func(key string) bool { return values[key] != key }); lost >= 0 || len(stored) == 0 {
+		lost := slices.IndexFunc(stored, func(key string) bool { return values[key] != key })
+		if lost >= 0 || len(stored) == 0 {
 			t.Errorf("node %d lacks number %d of %d acknowledged keys", n.ID, lost, len(stored))
 		}
 		var s struct {
@@ -235,7 +237,8 @@ func testUpgrade(t *testing.T, old string) {
 	one := g.Nodes()[0]
 	const lease = "SELECT raftable_lease('leader', 'me', '1 hour') IS NOT NULL"
 	upgradeAll(t, g, func() {
-		if _, err := psql(t.Context(), one.URL(), lease); err == nil || !strings.Contains(err.Error(), "member 3 runs an earlier version") {
+		_, err := psql(t.Context(), one.URL(), lease)
+		if err == nil || !strings.Contains(err.Error(), "member 3 runs an earlier version") {
 			t.Errorf("with a member that does not know leases: %v", err)
 		}
 	}, func() {
@@ -340,7 +343,8 @@ func TestUpgradeToRecords(t *testing.T) {
 		t.Helper()
 		for _, n := range g.Nodes() {
 			mustPsql(t, n.URL(), "SELECT raftable('k' || n, random()::text) FROM generate_series(1, 100) n")
-			if err := pgtest.Execute(t.Context(), n.URL(), slices.Repeat([]string{"SELECT raftable('one', 'more')"}, 60)...); err != nil {
+			err := pgtest.Execute(t.Context(), n.URL(), slices.Repeat([]string{"SELECT raftable('one', 'more')"}, 60)...)
+			if err != nil {
 				t.Fatal(err)
 			}
 		}

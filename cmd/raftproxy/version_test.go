@@ -48,7 +48,8 @@ func laterVersion(t *testing.T) (binary string) {
 		}
 	}
 	binary = filepath.Join(dir, "raftproxy")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(raceDetector()), "-ldflags=-s -w", "-overlay", overlay, "-o", binary, ".").CombinedOutput(); err != nil {
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(raceDetector()), "-ldflags=-s -w", "-overlay", overlay, "-o", binary, ".").CombinedOutput()
+	if err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 	return binary
@@ -91,7 +92,8 @@ func TestLaterVersion(t *testing.T) {
 	for _, other := range others {
 		wantAtFault(t, other, words)
 		waitFor(t, "a get that fails", func() error {
-			if out, err := psql(t.Context(), other.URL(), "select raftable('k')"); err == nil || !strings.Contains(err.Error(), words) {
+			out, err := psql(t.Context(), other.URL(), "select raftable('k')")
+			if err == nil || !strings.Contains(err.Error(), words) {
 				return fmt.Errorf("it finds %q, %v", out, err)
 			}
 			return nil

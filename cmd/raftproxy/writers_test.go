@@ -71,7 +71,8 @@ func TestWriters(t *testing.T) {
 	writers("--remove", "--prefix", "gone/").check(t, 1, "", `there is no access rule for the prefix "gone/"`)
 	writers("--remove", "flags").check(t, 2, "", "--remove cannot be used with a role")
 	r := change("flags")
-	if want := "PREFIX   ROLE\n\"\"       flags\n\"app/\"   a b\n\"open/\"  (everybody)\n"; !strings.HasPrefix(r.out, want) ||
+	want := "PREFIX   ROLE\n\"\"       flags\n\"app/\"   a b\n\"open/\"  (everybody)\n"
+	if !strings.HasPrefix(r.out, want) ||
 		!strings.Contains(r.out, `GRANT "a b", "flags" TO raftable_companion;`) || !strings.Contains(r.out, "FROM PUBLIC;") {
 		t.Errorf("%+v", r)
 	}
@@ -93,7 +94,8 @@ func TestWriters(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = resp.Body.Close() }()
-	if metrics, err := io.ReadAll(resp.Body); err != nil || strings.Contains(string(metrics), "raftproxy_denied_changes_total 0") ||
+	metrics, err := io.ReadAll(resp.Body)
+	if err != nil || strings.Contains(string(metrics), "raftproxy_denied_changes_total 0") ||
 		!strings.Contains(string(metrics), "raftproxy_denied_changes_total ") {
 		t.Errorf("the metric is missing or 0: %v", err)
 	}

@@ -123,7 +123,8 @@ func TestMembersMeet(t *testing.T) {
 	if err := <-heard; err != nil {
 		t.Fatal(err)
 	}
-	if names := server.ConnectionState().PeerCertificates[0].DNSNames; !slices.Equal(names, []string{"member-1.raftproxy.internal"}) {
+	names := server.ConnectionState().PeerCertificates[0].DNSNames
+	if !slices.Equal(names, []string{"member-1.raftproxy.internal"}) {
 		t.Errorf("member 2 met %q", names)
 	}
 }

@@ -25,7 +25,8 @@ func Environment() (unknown []string) {
 		}
 		if name != LockToken && !isServiceVariable(name) && !slices.ContainsFunc(All(), func(s Setting) bool { return s.Env == name }) {
 			hint := ""
-			if near := nearest(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, "RAFTPROXY_")), "_", "-")); near != "" {
+			near := nearest(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, "RAFTPROXY_")), "_", "-"))
+			if near != "" {
 				hint = "; did you mean RAFTPROXY_" + strings.ToUpper(strings.ReplaceAll(near, "-", "_")) + "?"
 			}
 			unknown = append(unknown, fmt.Sprintf("%s is not a setting, and is ignored%s", name, hint))

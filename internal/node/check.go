@@ -95,7 +95,8 @@ func Check(s *config.Settings) error {
 	} else if owner != 0 && owner != s.NodeID && good("node-id") {
 		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
 	}
-	if _, err := os.ReadDir(s.DataDir); len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
+	_, err = os.ReadDir(s.DataDir)
+	if len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
 		addTransient("peers", "is not set, and data-dir does not belong to a group yet: list all members, including this one, or set join to a member of an existing group")
 	}
 	if _, err := shmGroup(s); err != nil {

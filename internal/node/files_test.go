@@ -19,7 +19,8 @@ func TestClientFiles(t *testing.T) {
 	}
 	withEtcd := *s
 	withEtcd.EtcdListen = "127.0.0.1:2379"
-	if got, want := clientFiles(&withEtcd, func() uint64 { return 1024 })(), 1024-ownFiles-minEtcdConnections; got != want {
+	got, want := clientFiles(&withEtcd, func() uint64 { return 1024 })(), 1024-ownFiles-minEtcdConnections
+	if got != want {
 		t.Errorf("%d files next to etcd's API, not %d", got, want)
 	}
 	for _, withEtcd.MaxClients = range []int{1, 150, 1000, 10_000} {

@@ -44,7 +44,8 @@ func TestBacklog(t *testing.T) {
 	<-b.done // end waits only for a second
 	_ = w.Close()
 	all := <-read
-	if got := int64(strings.Count(all, "x\n")); got != 3*backlogLines-lost || !strings.Contains(all, "log lines were dropped") {
+	got := int64(strings.Count(all, "x\n"))
+	if got != 3*backlogLines-lost || !strings.Contains(all, "log lines were dropped") {
 		t.Errorf("%d lines came, %d were lost: %.300s", got, lost, all[len(all)-300:])
 	}
 }

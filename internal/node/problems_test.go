@@ -109,7 +109,8 @@ func TestUpstreamProblems(t *testing.T) {
 	} {
 		c.s.Quota, c.s.DiskFree = 100, 1<<40
 		got := Problems(&Status{Upstream: "db:5432", Status: c.s}, c.down)
-		if want := "PostgreSQL at db:5432 is not accepting connections from this node: " + c.want; len(got) == 0 || got[len(got)-1] != want {
+		want := "PostgreSQL at db:5432 is not accepting connections from this node: " + c.want
+		if len(got) == 0 || got[len(got)-1] != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

@@ -99,7 +99,8 @@ func (d *Dir) identify(number uint64) error {
 		return permanent("data directory %s was written by an earlier version (format 1), and its log ends at %s: to create a new group from it, run raftproxy restore %s with the settings of this member",
 			d.path, end, d.path)
 	}
-	if err := json.Unmarshal(raw, &format); err == nil && format.Version != 0 && format.Version != identityFormat && format.Version != formatTan {
+	err = json.Unmarshal(raw, &format)
+	if err == nil && format.Version != 0 && format.Version != identityFormat && format.Version != formatTan {
 		return permanent("data directory %s has format version %d, but this program supports version %d: start the version of raftproxy that wrote it",
 			d.path, format.Version, identityFormat)
 	}

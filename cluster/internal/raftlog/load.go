@@ -42,7 +42,8 @@ func (l *Log) load() (last record, err error) {
 	if !l.end.isTorn(data[min(l.end.at, int64(len(data))):]) {
 		return last, damaged("%s, record %d", nameOf(newest.number), l.end.record)
 	}
-	if first := l.contents.snapshot.Index + 1; last.last >= first && (l.contents.last() != last.last || l.contents.spans[0].first > first) {
+	first := l.contents.snapshot.Index + 1
+	if last.last >= first && (l.contents.last() != last.last || l.contents.spans[0].first > first) {
 		return last, damaged("some entries from %d to %d are missing", first, last.last)
 	}
 	l.contents.compact(l.contents.snapshot.Index) // entries in the snapshot are not read after a start

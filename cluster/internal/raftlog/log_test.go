@@ -51,7 +51,8 @@ func TestSyncs(t *testing.T) {
 	save := func(what string, syncs int64, state pb.State, entries ...pb.Entry) {
 		t.Helper()
 		before := c.syncs.Load()
-		if err := l.SaveRaftState([]pb.Update{{ShardID: 1, ReplicaID: 7, State: state, EntriesToSave: entries}}, 1); err != nil {
+		err := l.SaveRaftState([]pb.Update{{ShardID: 1, ReplicaID: 7, State: state, EntriesToSave: entries}}, 1)
+		if err != nil {
 			t.Fatal(err)
 		}
 		if got := c.syncs.Load() - before; got != syncs {
@@ -72,7 +73,8 @@ func TestSyncs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if rs, err := l.ReadRaftState(1, 7, 0); err != nil || rs.State != (pb.State{Term: 2, Vote: 3, Commit: 1}) || rs.EntryCount != 4 {
+	rs, err := l.ReadRaftState(1, 7, 0)
+	if err != nil || rs.State != (pb.State{Term: 2, Vote: 3, Commit: 1}) || rs.EntryCount != 4 {
 		t.Errorf("after a power failure: %+v, %v", rs, err)
 	}
 }
@@ -156,7 +158,8 @@ func TestConcurrentReaders(t *testing.T) {
 		if i%100 == 99 { // the library also does this in separate goroutines
 			readers.Go(func() {
 				snapshot := pb.Snapshot{ShardID: 1, Index: i / 3, Term: 1, Filepath: "x"}
-				if err := errors.Join(l.SaveSnapshots([]pb.Update{{ShardID: 1, ReplicaID: 7, Snapshot: snapshot}}), l.RemoveEntriesTo(1, 7, i/3)); err != nil {
+				err := errors.Join(l.SaveSnapshots([]pb.Update{{ShardID: 1, ReplicaID: 7, Snapshot: snapshot}}), l.RemoveEntriesTo(1, 7, i/3))
+				if err != nil {
 					t.Error(err)
 				}
 			})

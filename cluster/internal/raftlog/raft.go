@@ -78,7 +78,8 @@ func (l *Log) updateState(state pb.State) {
 func (l *Log) SaveSnapshots(updates []pb.Update) error {
 	for i := range updates {
 		if u := &updates[i]; !pb.IsEmptySnapshot(u.Snapshot) {
-			if err := l.save(record{update: pb.Update{ShardID: u.ShardID, ReplicaID: u.ReplicaID, Snapshot: u.Snapshot}}); err != nil {
+			err := l.save(record{update: pb.Update{ShardID: u.ShardID, ReplicaID: u.ReplicaID, Snapshot: u.Snapshot}})
+			if err != nil {
 				return err
 			}
 		}

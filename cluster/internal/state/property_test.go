@@ -96,7 +96,8 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 func checkBackup(t *testing.T, m *machine) {
 	t.Helper()
 	var raw bytes.Buffer
-	if err := m.WriteBackup(&raw, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error { return nil }); err != nil {
+	err := m.WriteBackup(&raw, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error { return nil })
+	if err != nil {
 		t.Fatal(err)
 	}
 	content := make(map[string]string)

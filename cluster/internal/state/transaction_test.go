@@ -63,7 +63,8 @@ func TestTransactions(t *testing.T) {
 		if out.Held != 2 || out.Revision != 1002 {
 			t.Errorf("%+v", out)
 		}
-		if a := m.spaces.keys[space].list(key("a"), nil)[0]; string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
+		a := m.spaces.keys[space].list(key("a"), nil)[0]
+		if string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
 			t.Errorf("%+v", a)
 		}
 		if b := m.spaces.keys[space].list(key("b"), nil)[0]; string(b.value) != "2" || b.changes != 2 {
@@ -120,7 +121,8 @@ func TestLevelBeginsOnce(t *testing.T) {
 	m.feed(set(1, 1, 1, "k", "v"))
 	level.Revision = 2000
 	m.feed(level)
-	if at := m.w.Stats().Revision; at != 1001 || m.changes.buffers[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
+	at := m.w.Stats().Revision
+	if at != 1001 || m.changes.buffers[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
 		t.Errorf("the revision is %d, changes are known from %d on", at, m.changes.buffers[0].since)
 	}
 }

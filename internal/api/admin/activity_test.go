@@ -15,7 +15,8 @@ func TestLocksAndSessions(t *testing.T) {
 	address := serve(t, Options{Open: open(table), Linearizable: true, Locks: func(int) (any, error) { return list, nil }, Sessions: func() any { return list }})
 	for _, path := range []string{"/v1/locks", "/v1/sessions"} {
 		const want = `["é\u001b\u007f\u009b\u202e\udb40\udc41\ufffd"]` + "\n"
-		if status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); status != http.StatusOK || body != want {
+		status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
+		if status != http.StatusOK || body != want {
 			t.Errorf("%s: %d %s, want %s", path, status, body, want)
 		}
 		for request, want := range map[string]int{
@@ -40,7 +41,8 @@ func TestLimitOfLocks(t *testing.T) {
 	t.Parallel()
 	address := serve(t, Options{Open: open(newTable()), Locks: func(limit int) (any, error) { return limit, nil }})
 	for query, want := range map[string]string{"": strconv.Itoa(math.MaxInt), "?limit=20": "20", "?limit=-1": "is not a number"} {
-		if _, _, body := raw(t, address, "GET /v1/locks"+query+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); !strings.Contains(body, want) {
+		_, _, body := raw(t, address, "GET /v1/locks"+query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
+		if !strings.Contains(body, want) {
 			t.Errorf("%q: %s, want %s", query, body, want)
 		}
 	}

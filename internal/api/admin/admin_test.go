@@ -468,7 +468,8 @@ func TestTimeLimit(t *testing.T) {
 		table.block = true
 		serveOn(t, l, Options{Open: open(table), Timeout: 5 * time.Minute}) // longer than the timeouts of the connection
 		began := time.Now()
-		if err := c.Set(t.Context(), "k", nil); err == nil || !strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
+		err := c.Set(t.Context(), "k", nil)
+		if err == nil || !strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
 			t.Fatalf("set: %v", err)
 		}
 		wantElapsed(t, began, 5*time.Minute)
@@ -566,7 +567,8 @@ func TestStatusThereAndBack(t *testing.T) {
 	defer c.Close()
 	var all status
 	var some struct{ Ready bool }
-	if err := errors.Join(c.Status(t.Context(), &all), c.Status(t.Context(), &some)); err != nil || !all.Ready || !all.Other || !some.Ready {
+	err := errors.Join(c.Status(t.Context(), &all), c.Status(t.Context(), &some))
+	if err != nil || !all.Ready || !all.Other || !some.Ready {
 		t.Errorf("%+v and %+v, %v", all, some, err)
 	}
 }
@@ -620,7 +622,8 @@ func TestBeforeTheTable(t *testing.T) {
 	for request, want := range map[string]int{
 		"GET /healthz": 200, "GET /readyz": 200, "GET /v1/status": 503, "GET /v1/keys": 503, "GET /v1/keys/k": 503, "DELETE /v1/keys/k": 503,
 	} {
-		if status, _, body := raw(t, address, request+host); status != want || want == 503 && !strings.Contains(body, `"not yet"`) {
+		status, _, body := raw(t, address, request+host)
+		if status != want || want == 503 && !strings.Contains(body, `"not yet"`) {
 			t.Errorf("%s: %d %s", request, status, body)
 		}
 	}

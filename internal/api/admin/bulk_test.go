@@ -23,7 +23,8 @@ func TestChange(t *testing.T) {
 		}
 	}
 	var c Change
-	if err := json.Unmarshal([]byte(`{"key":"\\ud83d","value":"\ud83d\udc4d\ufffd�\n"}`), &c); err != nil || c.Key != `\ud83d` || *c.Value != "👍��\n" {
+	err := json.Unmarshal([]byte(`{"key":"\\ud83d","value":"\ud83d\udc4d\ufffd�\n"}`), &c)
+	if err != nil || c.Key != `\ud83d` || *c.Value != "👍��\n" {
 		t.Errorf("%+v, %v", c, err)
 	}
 	if err := json.Unmarshal([]byte(`{"value":null,"key":"a"}`), &c); err != nil || c.Key != "a" || c.Value != nil {
@@ -60,7 +61,8 @@ func TestBulk(t *testing.T) {
 	} {
 		failed = nil
 		request := fmt.Sprintf("%s HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", test.request, len(test.lines), test.lines)
-		if status, _, body := raw(t, address, request); status != test.status || !strings.Contains(body, test.body) || len(failed) != 1 || !strings.Contains(body, failed[0]) {
+		status, _, body := raw(t, address, request)
+		if status != test.status || !strings.Contains(body, test.body) || len(failed) != 1 || !strings.Contains(body, failed[0]) {
 			t.Errorf("%s %s: %d %s, counted %q", test.request, test.lines, status, body, failed)
 		}
 	}
@@ -69,7 +71,8 @@ func TestBulk(t *testing.T) {
 		t.Errorf("%q, %v, %d barriers", b.String(), err, table.barriers)
 	}
 	table.err = stateError("55000")
-	if status, _, body := raw(t, address, "POST /v1/keys HTTP/1.0\r\nHost: localhost\r\n\r\n"); status != 503 || !strings.Contains(body, "55000") {
+	status, _, body := raw(t, address, "POST /v1/keys HTTP/1.0\r\nHost: localhost\r\n\r\n")
+	if status != 503 || !strings.Contains(body, "55000") {
 		t.Errorf("no changes, without a leader: %d %s", status, body)
 	}
 	if err := c.Backup(t.Context(), Linearizable, &b); !errors.As(err, &f) || !strings.Contains(f.Hint, "backup --local") {
@@ -80,7 +83,8 @@ func TestBulk(t *testing.T) {
 		t.Errorf("without a leader, of this member: %q, %v", b.String(), err)
 	}
 	table.readErr = stateError("55000")
-	if err := c.Backup(t.Context(), "", &b); !errors.As(err, &f) || f.State != "55000" || !strings.Contains(f.Hint, "raftproxy recover") {
+	err = c.Backup(t.Context(), "", &b)
+	if !errors.As(err, &f) || f.State != "55000" || !strings.Contains(f.Hint, "raftproxy recover") {
 		t.Error(err)
 	}
 }

@@ -46,7 +46,8 @@ func TestConditions(t *testing.T) {
 		}
 	}
 	_, tag, _ := ask(t, address, "GET /v1/keys/k", "", "")
-	if status, _, body := ask(t, address, "DELETE /v1/keys/k", "If-Match: "+tag+"\r\n", ""); status != 204 || len(table.m) != 1 {
+	status, _, body := ask(t, address, "DELETE /v1/keys/k", "If-Match: "+tag+"\r\n", "")
+	if status != 204 || len(table.m) != 1 {
 		t.Errorf("delete: %d %s", status, body)
 	}
 	if status, _, _ := ask(t, address, "PUT /v1/keys/k", "If-Match: "+tag+"\r\n", "x"); status != 412 {
@@ -76,7 +77,8 @@ func TestLeases(t *testing.T) {
 		{"DELETE /v1/leases/leader?token=7", 204, "", 10 * time.Second},
 		{"GET /v1/leases/leader", 405, "PUT, DELETE", 10 * time.Second},
 	} {
-		if status, _, body := ask(t, address, c.request, "", "me"); status != c.status || !strings.Contains(body, c.answer) || table.ttl != c.ttl {
+		status, _, body := ask(t, address, c.request, "", "me")
+		if status != c.status || !strings.Contains(body, c.answer) || table.ttl != c.ttl {
 			t.Errorf("%s: %d %s for %v", c.request, status, body, table.ttl)
 		}
 	}

@@ -84,7 +84,8 @@ func TestMembers(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
-	if err := c.ChangeMember(ctx, 6, "lead", nil); err != nil || time.Until(members.until) < 50*time.Minute || time.Until(members.until) > time.Hour {
+	err := c.ChangeMember(ctx, 6, "lead", nil)
+	if err != nil || time.Until(members.until) < 50*time.Minute || time.Until(members.until) > time.Hour {
 		t.Errorf("%v, with a deadline in %v", err, time.Until(members.until))
 	}
 	members.asked = nil
@@ -108,7 +109,8 @@ func TestMembers(t *testing.T) {
 	for path, want := range map[string]string{
 		"/v1/limits": `{"max-value-size":1048576,"quota":1073741824}`, "/v1/limits/quota": `{"quota":1073741824}`,
 	} {
-		if status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); status != 200 || strings.TrimSpace(body) != want {
+		status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
+		if status != 200 || strings.TrimSpace(body) != want {
 			t.Errorf("%s: %d %s", path, status, body)
 		}
 	}

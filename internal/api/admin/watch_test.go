@@ -28,7 +28,8 @@ func TestWatchFromElsewhere(t *testing.T) {
 		}
 		return nil
 	})
-	if want := []string{"{\"revision\":7}\n", "{\"revision\":0,\"lost\":true}\n"}; !errors.Is(err, enough) || !slices.Equal(lines, want) {
+	want := []string{"{\"revision\":7}\n", "{\"revision\":0,\"lost\":true}\n"}
+	if !errors.Is(err, enough) || !slices.Equal(lines, want) {
 		t.Errorf("%q, %v", lines, err)
 	}
 	table.err = stateError(sqlstate.ObjectNotInPrerequisiteState)

@@ -73,14 +73,16 @@ func TestEtcdctl(t *testing.T) {
 			t.Fatalf("etcdctl is not elected: %v", cmd.Wait())
 		}
 	}
-	if r := must[pb.LeaderResponse](t, c, "v3electionpb.Election/Leader", &pb.LeaderRequest{Name: []byte("e")}); string(r.Kv.Value) != "me" {
+	r := must[pb.LeaderResponse](t, c, "v3electionpb.Election/Leader", &pb.LeaderRequest{Name: []byte("e")})
+	if string(r.Kv.Value) != "me" {
 		t.Errorf("the leader is %v", r)
 	}
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Error(err)
 	}
 	_ = cmd.Wait() // its exit code differs between versions
-	if err := c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: []byte("e")}, &pb.LeaderResponse{}); err == nil {
+	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: []byte("e")}, &pb.LeaderResponse{})
+	if err == nil {
 		t.Error("etcdctl has not resigned")
 	}
 }
@@ -101,7 +103,8 @@ func TestPython(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 2*limit)
 			defer cancel()
-			if output, err := exec.CommandContext(ctx, python, "-B", program, port).CombinedOutput(); err != nil || strings.TrimSpace(string(output)) != "ok" {
+			output, err := exec.CommandContext(ctx, python, "-B", program, port).CombinedOutput()
+			if err != nil || strings.TrimSpace(string(output)) != "ok" {
 				t.Errorf("%v: %s", err, output)
 			}
 		})

@@ -58,7 +58,8 @@ func testLock(t *testing.T, network *simnet.Network) {
 	second, third := &pb.LockResponse{}, &pb.LockResponse{}
 	secondDone := enqueue(t, group[1].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: lease}, second)
 	thirdDone := enqueue(t, group[2].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name}, third)
-	if n := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count; n != 3 {
+	n := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count
+	if n != 3 {
 		t.Errorf("the queue has %d keys", n)
 	}
 	must[pb.UnlockResponse](t, c, "v3lockpb.Lock/Unlock", &pb.UnlockRequest{Key: first.Key})

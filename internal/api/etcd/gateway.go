@@ -85,7 +85,8 @@ func (j *jsonStream) receive(request proto.Message) error {
 	if err := j.body.reserve(bytes.Count(text, []byte("{"))); err != nil {
 		return err
 	}
-	if err := (protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxNesting}).Unmarshal(text, request); err != nil {
+	err := (protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxNesting}).Unmarshal(text, request)
+	if err != nil {
 		return &statusError{invalidArgument, err.Error()}
 	}
 	return nil

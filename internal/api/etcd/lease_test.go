@@ -27,7 +27,8 @@ func grant(t *testing.T, c client) int64 {
 func renew(t *testing.T, c client, lease int64) time.Time {
 	t.Helper()
 	began := time.Now()
-	if r := must[pb.LeaseKeepAliveResponse](t, c, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: lease}); r.TTL != seconds(leaseTTL) {
+	r := must[pb.LeaseKeepAliveResponse](t, c, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: lease})
+	if r.TTL != seconds(leaseTTL) {
 		t.Fatalf("the lease is renewed for %d s", r.TTL)
 	}
 	return began
@@ -58,7 +59,8 @@ func testLeaseExpiry(t *testing.T, network *simnet.Network) {
 	wantLeft := func(want int64) {
 		t.Helper()
 		for _, m := range group {
-			if r := must[pb.LeaseTimeToLiveResponse](t, m.grpc(t), "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: 7}); r.TTL != want {
+			r := must[pb.LeaseTimeToLiveResponse](t, m.grpc(t), "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: 7})
+			if r.TTL != want {
 				t.Errorf("member %s reports %d s, not %d s", m.host, r.TTL, want)
 			}
 		}
@@ -71,7 +73,8 @@ func testLeaseExpiry(t *testing.T, network *simnet.Network) {
 	awaitDeletion()
 	wantElapsed(t, "the lease has ended", granted, leaseTTL, expirySlack)
 	wantLeft(-1)
-	if r := must[pb.LeaseKeepAliveResponse](t, owner, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: 7}); r.TTL != 0 {
+	r := must[pb.LeaseKeepAliveResponse](t, owner, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: 7})
+	if r.TTL != 0 {
 		t.Errorf("an expired lease is renewed for %d s", r.TTL)
 	}
 }
@@ -105,7 +108,8 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	leader.isolate()
 	time.Sleep(electionTimeout) // from now on, there may be another leader
 	r := &pb.LeaseKeepAliveResponse{}
-	if err := owner.call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseKeepAlive"), &pb.LeaseKeepAliveRequest{ID: lease}, r); !hasCode(err, unavailable) {
+	err := owner.call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseKeepAlive"), &pb.LeaseKeepAliveRequest{ID: lease}, r)
+	if !hasCode(err, unavailable) {
 		t.Errorf("a leader that is cut off answers %v, %v", r, err)
 	}
 	awaitDeletion()

@@ -46,7 +46,8 @@ func (m *member) rawRequest(t *testing.T, path, body string) net.Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.Close() })
-	if _, err := fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", path, len(body), body); err != nil {
+	_, err = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", path, len(body), body)
+	if err != nil {
 		t.Fatal(err)
 	}
 	time.Sleep(moment)
@@ -118,7 +119,8 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 	}
 	s := c.watch(t, &pb.WatchCreateRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true})
 	wantError(t, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true}, errResponseLost)
-	if r := s.next(); !r.Canceled || r.CompactRevision != r.Header.Revision+1 || r.CancelReason != errResponseTooLarge.text {
+	r := s.next()
+	if !r.Canceled || r.CompactRevision != r.Header.Revision+1 || r.CancelReason != errResponseTooLarge.text {
 		t.Errorf("the watch of the deleted keys gets %.200v", r)
 	}
 	if used := m.usedBudget(); used != 0 {

@@ -129,13 +129,15 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 	for i, url := range []string{theirs, ours} {
 		c.grpc[i], c.json[i] = newGRPCClient(t, url), jsonClient{url, http.DefaultClient}
 		response := &pb.PutResponse{}
-		if err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("first")}, response); err != nil {
+		err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("first")}, response)
+		if err != nil {
 			t.Fatal(err)
 		}
 		revisions[i] = response.Header.Revision
 		for id := range int64(3) {
 			grant := &pb.LeaseGrantRequest{ID: id + 1, TTL: 3000}
-			if err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseGrant"), grant, &pb.LeaseGrantResponse{}); err != nil {
+			err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseGrant"), grant, &pb.LeaseGrantResponse{})
+			if err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -262,7 +262,8 @@ func (c *comparison) compareObserve() error {
 				}
 				err = errors.Join(err, s.call(put))
 			}
-			if err := errors.Join(err, stream.recordLeaders(proclaimed), s.call(&pb.DeleteRangeRequest{Key: key(leader)})); err != nil {
+			err := errors.Join(err, stream.recordLeaders(proclaimed), s.call(&pb.DeleteRangeRequest{Key: key(leader)}))
+			if err != nil {
 				return err
 			}
 		}

@@ -114,7 +114,8 @@ func testGateway(t *testing.T, network *simnet.Network) {
 			t.Fatal(err)
 		}
 		text, err := io.ReadAll(response.Body)
-		if got := strings.Join(strings.Fields(string(text)), ""); err != nil || response.StatusCode != test.status || !strings.Contains(got, test.want) {
+		got := strings.Join(strings.Fields(string(text)), "")
+		if err != nil || response.StatusCode != test.status || !strings.Contains(got, test.want) {
 			t.Errorf("%s %s %.50s: %d %s, %v, not %d %s", test.method, test.path, test.body, response.StatusCode, got, err, test.status, test.want)
 		}
 		response.Body.Close()
@@ -200,7 +201,8 @@ func testUnreadableRevision(t *testing.T, network *simnet.Network) {
 		for _, other := range []*pb.RequestOp{rangeOp(get), putOp("k", "3")} {
 			before := must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{other}, Failure: []*pb.RequestOp{unreadable}})
 			wantError(t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{other, unreadable}}, want)
-			if after := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", get); after.Header.Revision != before.Header.Revision {
+			after := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", get)
+			if after.Header.Revision != before.Header.Revision {
 				t.Errorf("the failed transaction has changed the key: %v", after)
 			}
 		}
@@ -216,7 +218,8 @@ func (c jsonClient) health(t *testing.T, query string) (healthy bool, reason str
 	}
 	defer r.Body.Close()
 	var body struct{ Health, Reason string }
-	if err := json.NewDecoder(r.Body).Decode(&body); err != nil || body.Health != fmt.Sprint(r.StatusCode == http.StatusOK) {
+	err = json.NewDecoder(r.Body).Decode(&body)
+	if err != nil || body.Health != fmt.Sprint(r.StatusCode == http.StatusOK) {
 		t.Fatalf("%s: %v, %v", r.Status, body, err)
 	}
 	return r.StatusCode == http.StatusOK, body.Reason
@@ -280,7 +283,8 @@ func testUnreadBody(t *testing.T, network *simnet.Network) {
 	c := m.json(t)
 	c.url = "http://" + l.Addr().String()
 	for _, size := range []int{2000, 2000, 20_000, 20_000} {
-		if text, err := io.ReadAll(c.post(t, "/v3/watch", strings.Repeat("x", size))); err != nil || !bytes.Contains(text, []byte("invalid character")) {
+		text, err := io.ReadAll(c.post(t, "/v3/watch", strings.Repeat("x", size)))
+		if err != nil || !bytes.Contains(text, []byte("invalid character")) {
 			t.Errorf("%d bytes: %s, %v", size, text, err)
 		}
 		time.Sleep(moment)
@@ -395,19 +399,22 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	time.Sleep(electionTimeout) // from now on, there may be another leader
 	get := &pb.RangeRequest{Key: []byte("k")}
 	began := time.Now()
-	if err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Range"), get, &pb.RangeResponse{}); !hasCode(err, unavailable) {
+	err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Range"), get, &pb.RangeResponse{})
+	if !hasCode(err, unavailable) {
 		t.Errorf("get: %v", err)
 	}
 	wantElapsed(t, "the get has ended", began, 0, 7*time.Second+moment)
 	began = time.Now()
-	if err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("other")}, &pb.PutResponse{}); !hasCode(err, unavailable) {
+	err = c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("other")}, &pb.PutResponse{})
+	if !hasCode(err, unavailable) {
 		t.Errorf("put: %v", err)
 	}
 	wantElapsed(t, "the put has ended", began, 0, 7*time.Second+moment)
 	local := rangeOp(&pb.RangeRequest{Key: []byte("k"), Serializable: true})
 	must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{local}})
 	mixed := &pb.TxnRequest{Success: []*pb.RequestOp{local}, Failure: []*pb.RequestOp{rangeOp(get)}}
-	if err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Txn"), mixed, &pb.TxnResponse{}); !hasCode(err, unavailable) {
+	err = c.call(t.Context(), methodNamed("etcdserverpb.KV/Txn"), mixed, &pb.TxnResponse{})
+	if !hasCode(err, unavailable) {
 		t.Errorf("transaction with a linearizable read: %v", err)
 	}
 	if healthy, reason := group[0].json(t).health(t, ""); healthy || !strings.Contains(reason, "cannot fail over") {

@@ -46,7 +46,8 @@ func testWatches(t *testing.T, network *simnet.Network) {
 		{&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: before, PrevKv: true}, 1, ""},
 	} {
 		s.send(create(test.request))
-		if r := s.next(); !r.Created || r.WatchId != test.id || r.Canceled != (test.refusal != "") || r.CancelReason != test.refusal {
+		r := s.next()
+		if !r.Created || r.WatchId != test.id || r.Canceled != (test.refusal != "") || r.CancelReason != test.refusal {
 			t.Errorf("%v: %v", test.request, r)
 		}
 	}
@@ -205,7 +206,8 @@ func testCompactedWatch(t *testing.T, network *simnet.Network) {
 		t.Errorf("%v", r)
 	}
 	compacted := fmt.Sprintf(`{"create_request":{"key":"YQ==","start_revision":%d}}`, first)
-	if text, err := io.ReadAll(m.json(t).post(t, "/v3/watch", compacted)); err != nil || !bytes.Contains(text, []byte("compact_revision")) {
+	text, err := io.ReadAll(m.json(t).post(t, "/v3/watch", compacted))
+	if err != nil || !bytes.Contains(text, []byte("compact_revision")) {
 		t.Errorf("JSON: %s, %v", text, err)
 	}
 	lines := m.json(t).post(t, "/v3/watch", compacted+`{"create_request":{"key":"YQ=="}}`)

@@ -238,7 +238,8 @@ func TestErrors(t *testing.T) {
 			t.Errorf("%s: %#v", tc.key, err)
 		}
 	}
-	if _, err := c.CompareAndSet(t.Context(), []byte("large"), nil, make([]byte, 3<<20)); state(err) != "54000" || !strings.Contains(err.Error(), "1048576") {
+	_, err := c.CompareAndSet(t.Context(), []byte("large"), nil, make([]byte, 3<<20))
+	if state(err) != "54000" || !strings.Contains(err.Error(), "1048576") {
 		t.Errorf("the error of a function does not name the limit: %v", err)
 	}
 	stranger := startNode(t, me()+1)

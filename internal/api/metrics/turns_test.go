@@ -30,7 +30,8 @@ func TestTurnsCount(t *testing.T) {
 		t.Errorf("%d turns, not %d", got.Histogram.GetSampleCount(), want.Histogram.GetSampleCount())
 	}
 	for i, b := range want.Histogram.Bucket {
-		if g := got.Histogram.Bucket[i]; g.GetCumulativeCount() != b.GetCumulativeCount() || g.GetUpperBound()/b.GetUpperBound()-1 > 1e-9 {
+		g := got.Histogram.Bucket[i]
+		if g.GetCumulativeCount() != b.GetCumulativeCount() || g.GetUpperBound()/b.GetUpperBound()-1 > 1e-9 {
 			t.Errorf("%v, not %v", g, b)
 		}
 	}

@@ -301,7 +301,8 @@ func TestCommentsAndSettings(t *testing.T) {
 			t.Errorf("%q with %+v: %s, want %s", tc.file, tc.o, contentOf(t, f), tc.want)
 		}
 	}
-	if f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"}); err != nil || f.Usual || !strings.Contains(f.What, "line 1 begins with #") {
+	f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"})
+	if err != nil || f.Usual || !strings.Contains(f.What, "line 1 begins with #") {
 		t.Errorf("a line with # is not reported: %+v, %v", f, err)
 	}
 }

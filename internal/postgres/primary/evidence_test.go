@@ -150,7 +150,8 @@ func (s *simulation) startExpiringPatroni(end time.Time) {
 		s.t.Fatal(err)
 	}
 	s.authority = filepath.Join(s.t.TempDir(), "ca.crt")
-	if err := os.WriteFile(s.authority, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}), 0o600); err != nil {
+	err = os.WriteFile(s.authority, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}), 0o600)
+	if err != nil {
 		s.t.Fatal(err)
 	}
 	s.startPatroniWith(&tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: private}}})
@@ -337,7 +338,8 @@ func TestLostDataDirectory(t *testing.T) {
 	})
 	simulate(t, func(t *testing.T, s *simulation) {
 		s.folder = t.TempDir()
-		if err := os.WriteFile(filepath.Join(s.folder, "0"), []byte(`{"system":"system","timeline":1,"server":"a"}`), 0o600); err != nil {
+		err := os.WriteFile(filepath.Join(s.folder, "0"), []byte(`{"system":"system","timeline":1,"server":"a"}`), 0o600)
+		if err != nil {
 			t.Fatal(err)
 		}
 		launch(s, true)
@@ -372,7 +374,8 @@ func TestStandbyCluster(t *testing.T) {
 		s.launch(1)
 		s.wantHint("standby cluster", "listen-standby")
 		s.wantProblem("")
-		if got := s.nodes[0].Status()[0]; got.Role != StandbyRole || !strings.Contains(got.Reason, "leader of a standby cluster") {
+		got := s.nodes[0].Status()[0]
+		if got.Role != StandbyRole || !strings.Contains(got.Reason, "leader of a standby cluster") {
 			t.Errorf("%+v", got)
 		}
 	})

@@ -20,7 +20,8 @@ func TestConfirmSetRole(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = admin.Close(t.Context()) }()
-	if _, err := admin.Exec(t.Context(), "CREATE ROLE "+User+" LOGIN; CREATE ROLE flags; CREATE ROLE alice NOINHERIT"); err != nil {
+	_, err = admin.Exec(t.Context(), "CREATE ROLE "+User+" LOGIN; CREATE ROLE flags; CREATE ROLE alice NOINHERIT")
+	if err != nil {
 		t.Fatal(err)
 	}
 	claim, revoke := change.Membership{Role: "flags"}, ""

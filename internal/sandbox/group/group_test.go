@@ -161,7 +161,8 @@ func TestReplicated(t *testing.T) {
 		}
 	}
 	await("the standby replicates", func() bool { return g.Replicated(t.Context(), primary) })
-	if err := pgtest.Execute(t.Context(), standby.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()"); err != nil {
+	err = pgtest.Execute(t.Context(), standby.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
+	if err != nil {
 		t.Fatal(err)
 	}
 	await("the standby has disconnected", func() bool { return !g.Replicated(t.Context(), primary) })

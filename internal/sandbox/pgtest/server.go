@@ -151,7 +151,8 @@ func (s *Server) run(ctx context.Context) error {
 		return s.launch(syscall.SIGTERM, "patroni", s.patroni) // after SIGTERM, Patroni stops its server
 	}
 	// After SIGQUIT, the server ends its child processes and releases its shared memory immediately.
-	if err := s.launch(syscall.SIGQUIT, filepath.Join(s.bin, "postgres"), "-D", s.DataDir(), "-p", strconv.Itoa(s.port)); err != nil {
+	err := s.launch(syscall.SIGQUIT, filepath.Join(s.bin, "postgres"), "-D", s.DataDir(), "-p", strconv.Itoa(s.port))
+	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, startLimit)

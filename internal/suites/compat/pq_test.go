@@ -156,7 +156,8 @@ func pqElsewhere(t *testing.T, db *sql.DB) {
 	defer some.Close()
 	for i := range 10 {
 		var got string
-		if err := some.QueryRow(fmt.Sprintf("n%02d", i), "simple", `it's \o/`).Scan(&got); err != nil || got != fmt.Sprintf("value %02d1", i) {
+		err := some.QueryRow(fmt.Sprintf("n%02d", i), "simple", `it's \o/`).Scan(&got)
+		if err != nil || got != fmt.Sprintf("value %02d1", i) {
 			t.Fatalf("%q, %v", got, err)
 		}
 		pqExec(t, db, "SELECT k, raftable(k, upper($1)) FROM (VALUES ('row 1'), ('row 2')) AS t(k) ORDER BY k", "set")

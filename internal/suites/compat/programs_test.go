@@ -115,7 +115,8 @@ func (w *world) testDump(t *testing.T) {
 	w.postgres(t, w.through(), "psql", "-Xq", "-v", "ON_ERROR_STOP=1", "-d", "dumped", "-f", "psql/dumped.sql")
 	plain := filepath.Join(dir, "plain.sql")
 	w.postgres(t, w.through(), "pg_dump", "-f", plain, "dumped")
-	if direct, through := w.postgres(t, w.direct(), "pg_dump", "dumped"), read(t, plain); restricted(direct) != restricted(through) {
+	direct, through := w.postgres(t, w.direct(), "pg_dump", "dumped"), read(t, plain)
+	if restricted(direct) != restricted(through) {
 		t.Errorf("pg_dump prints\n%.2000s\nand through the proxy\n%.2000s", direct, through)
 	}
 	want := w.sql(t, "dumped", contents)
@@ -189,7 +190,8 @@ func (w *world) testSmall(t *testing.T) {
 			t.Errorf("%q prints\n%s", c[1:], out)
 		}
 	}
-	if got := w.sql(t, "postgres", "SELECT count(*) FROM pg_database WHERE datname = 'small'", "SELECT count(*) FROM pg_roles WHERE rolname = 'a user'"); got != "0\n0" {
+	got := w.sql(t, "postgres", "SELECT count(*) FROM pg_database WHERE datname = 'small'", "SELECT count(*) FROM pg_roles WHERE rolname = 'a user'")
+	if got != "0\n0" {
 		t.Errorf("remaining databases and roles: %q", got)
 	}
 }

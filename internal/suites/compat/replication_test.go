@@ -60,7 +60,8 @@ func (w *world) testRecvlogical(t *testing.T) {
 	w.sql(t, "postgres", "DROP TABLE compat_logical")
 	out := w.postgres(t, w.through(), "pg_recvlogical", "-d", "postgres", "--slot", slot, "--start", "--endpos", end, "--no-loop", "-f", "-")
 	const insert = "table public.compat_logical: INSERT: id[integer]:"
-	if n := strings.Count(out, insert); n != 100 || !strings.Contains(out, insert+"7 note[text]:'SELECT raftable(''k'')'") ||
+	n := strings.Count(out, insert)
+	if n != 100 || !strings.Contains(out, insert+"7 note[text]:'SELECT raftable(''k'')'") ||
 		!strings.Contains(out, "table public.compat_logical: DELETE: id[integer]:7\n") {
 		t.Errorf("%d inserts in\n%s", n, out)
 	}

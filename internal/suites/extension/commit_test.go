@@ -158,7 +158,8 @@ func testLikeNotify(t *testing.T, n *group.Node) {
 		}
 		s.notified = nil
 		var got map[string]string
-		if err := reader.QueryRow(t.Context(), "SELECT coalesce(json_object_agg(key, value), '{}') FROM raftable()").Scan(&got); err != nil {
+		err = reader.QueryRow(t.Context(), "SELECT coalesce(json_object_agg(key, value), '{}') FROM raftable()").Scan(&got)
+		if err != nil {
 			t.Fatal(err)
 		}
 		if !maps.Equal(got, want) {

@@ -33,7 +33,8 @@ var (
 var binary string
 
 var build = sync.OnceValue(func() error {
-	if out, err := exec.Command("go", "build", "-ldflags=-w", "-o", binary, "../../../cmd/raftproxy").CombinedOutput(); err != nil {
+	out, err := exec.Command("go", "build", "-ldflags=-w", "-o", binary, "../../../cmd/raftproxy").CombinedOutput()
+	if err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}
 	return nil
@@ -303,7 +304,8 @@ func TestCompanion(t *testing.T) {
 	}
 	psql(t, admin, "companion")
 	through := strings.Replace(n.URL(), "postgres:secret@", "admin:admin@", 1)
-	if got := ask(t, through, "SELECT count(*) FROM generate_series(1, 3) AS i WHERE raftable('where ' || i, 'set') IS NULL"); got != "0" {
+	got := ask(t, through, "SELECT count(*) FROM generate_series(1, 3) AS i WHERE raftable('where ' || i, 'set') IS NULL")
+	if got != "0" {
 		t.Errorf("a set in a condition, which the proxy itself does not support: %s", got)
 	}
 	testCompanionRules(t, n, install)
@@ -352,7 +354,8 @@ func testStandby(t *testing.T, n *group.Node) {
 		t.Fatal(err)
 	}
 	ask(t, n.Postgres.URL()+"&user=j%F6rg", "SELECT raftable('standby', 'set here'), raftable_on_commit('standby/commit', 'too')")
-	if got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby'), raftable('standby/commit')"); got != "t|set here|too" {
+	got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby'), raftable('standby/commit')")
+	if got != "t|set here|too" {
 		t.Errorf("the standby returns %q", got)
 	}
 }

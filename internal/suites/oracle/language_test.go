@@ -44,7 +44,8 @@ func TestLanguage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := w.plain.ask("SET lc_messages = '" + language + "'; SELECT 1/0"); !strings.Contains(err.Error(), "Division durch Null") {
+	_, err = w.plain.ask("SET lc_messages = '" + language + "'; SELECT 1/0")
+	if !strings.Contains(err.Error(), "Division durch Null") {
 		need.Installed(t, fmt.Errorf("PostgreSQL has no messages for %s: %w", language, err))
 	}
 	says := func(s *step) bool {

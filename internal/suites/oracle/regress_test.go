@@ -106,7 +106,8 @@ func readable(t *testing.T, dir string) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(to) })
-	if err := errors.Join(os.CopyFS(filepath.Join(to, "data"), os.DirFS(filepath.Join(dir, "data"))), os.Chmod(to, 0o755)); err != nil {
+	err = errors.Join(os.CopyFS(filepath.Join(to, "data"), os.DirFS(filepath.Join(dir, "data"))), os.Chmod(to, 0o755))
+	if err != nil {
 		t.Fatal(err)
 	}
 	return to

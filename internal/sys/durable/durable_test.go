@@ -37,11 +37,13 @@ func TestWrite(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 	wantFile(name, "short")
-	if err := durable.Write(name, 0o600, func(*os.File) error { return durable.WriteFile(name, nil, 0o600) }); err == nil || !strings.Contains(err.Error(), "by another process") {
+	err = durable.Write(name, 0o600, func(*os.File) error { return durable.WriteFile(name, nil, 0o600) })
+	if err == nil || !strings.Contains(err.Error(), "by another process") {
 		t.Errorf("two at once: %v", err)
 	}
 	link := filepath.Join(t.TempDir(), "link")
-	if err := errors.Join(os.Chmod(name, 0o644), os.Symlink(name, link), durable.WriteFile(link, []byte("short"), 0o600)); err != nil {
+	err = errors.Join(os.Chmod(name, 0o644), os.Symlink(name, link), durable.WriteFile(link, []byte("short"), 0o600))
+	if err != nil {
 		t.Error(err)
 	}
 	if info, err := os.Stat(name); err != nil || info.Mode().Perm() != 0o644 {
@@ -51,7 +53,8 @@ func TestWrite(t *testing.T) {
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
 		t.Errorf("%v, %v", left, err)
 	}
-	if err := durable.WriteFile(os.DevNull, nil, 0o600); err == nil || !strings.Contains(err.Error(), "is not a regular file") {
+	err = durable.WriteFile(os.DevNull, nil, 0o600)
+	if err == nil || !strings.Contains(err.Error(), "is not a regular file") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -63,7 +66,8 @@ func TestOwner(t *testing.T) {
 	}
 	const nobody = 65534
 	name := filepath.Join(t.TempDir(), "f")
-	if err := errors.Join(os.WriteFile(name, nil, 0o600), os.Chown(name, nobody, nobody), durable.WriteFile(name, []byte("new"), 0o600)); err != nil {
+	err := errors.Join(os.WriteFile(name, nil, 0o600), os.Chown(name, nobody, nobody), durable.WriteFile(name, []byte("new"), 0o600))
+	if err != nil {
 		t.Fatal(err)
 	}
 	info, err := os.Stat(name)

@@ -106,7 +106,8 @@ func (p *Page) Click(selector string) error {
 		return err
 	}
 	for _, what := range []string{"mousePressed", "mouseReleased"} {
-		if err := p.call("Input.dispatchMouseEvent", map[string]any{"type": what, "x": place[0], "y": place[1], "button": "left", "clickCount": 1}, nil); err != nil {
+		err := p.call("Input.dispatchMouseEvent", map[string]any{"type": what, "x": place[0], "y": place[1], "button": "left", "clickCount": 1}, nil)
+		if err != nil {
 			return err
 		}
 	}

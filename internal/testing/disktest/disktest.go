@@ -200,7 +200,8 @@ func (d *Disk) TurnReadOnly() {
 	if err != nil {
 		d.t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join("/sys/fs/ext4", filepath.Base(device), "trigger_fs_error"), []byte("a test"), 0); err != nil {
+	err = os.WriteFile(filepath.Join("/sys/fs/ext4", filepath.Base(device), "trigger_fs_error"), []byte("a test"), 0)
+	if err != nil {
 		d.t.Fatal(err)
 	}
 }

@@ -41,7 +41,8 @@ func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+ne
 	if s := out.String(); !strings.Contains(s, "no root") || !strings.Contains(s, "sample TestWhole") || strings.Contains(s, "quiet") || strings.Contains(s, "takes long") {
 		t.Errorf("the report is:\n%s", s)
 	}
-	if err := checkSkips(results, strings.NewReader("# no root\n\nanother reason\n")); err == nil || !strings.Contains(err.Error(), "TestSkipped") {
+	err = checkSkips(results, strings.NewReader("# no root\n\nanother reason\n"))
+	if err == nil || !strings.Contains(err.Error(), "TestSkipped") {
 		t.Errorf("a skip that is not allowed causes the error %v, want its name", err)
 	}
 	if err := checkSkips(results, strings.NewReader("^sample TestSkipped: .*no root$\n")); err != nil {
@@ -62,7 +63,8 @@ func TestFailures(t *testing.T) {
 		"compiler": `func TestA(t *testing.T) { theReason() }`,
 	} {
 		var out strings.Builder
-		if _, err := parse(strings.NewReader(goTest(t, tests)), &out); err == nil || !strings.Contains(out.String(), "theReason") {
+		_, err := parse(strings.NewReader(goTest(t, tests)), &out)
+		if err == nil || !strings.Contains(out.String(), "theReason") {
 			t.Errorf("%s: %v; the report is:\n%s", name, err, &out)
 		}
 	}

@@ -124,7 +124,8 @@ var ibmKanji = sync.OnceValue(func() map[string]string {
 		for trail := byte(0x40); trail <= 0xfc; trail++ {
 			b := []byte{lead, trail}
 			if c, err := japanese.ShiftJIS.NewDecoder().Bytes(b); err == nil && utf8.RuneCount(c) == 1 {
-				if nec, err := japanese.ShiftJIS.NewEncoder().Bytes(c); err == nil && (nec[0] == 0xed || nec[0] == 0xee || nec[0] == 0x87) {
+				nec, err := japanese.ShiftJIS.NewEncoder().Bytes(c)
+				if err == nil && (nec[0] == 0xed || nec[0] == 0xee || nec[0] == 0x87) {
 					m[string(nec)] = string(b)
 				}
 			}
