@@ -83,7 +83,9 @@ func (t *Table) call(ctx context.Context, operation uint32, key, value []byte) e
 
 // roundTrip sends a request and returns the response. If the connection holds a lock, roundTrip also returns the
 // connection, and the caller must close it.
-func (t *Table) roundTrip(ctx context.Context, operation uint32, key, value []byte) (rows []byte, lock net.Conn, _ error) {
+func (t *Table) roundTrip(
+	ctx context.Context, operation uint32, key, value []byte,
+) (rows []byte, lock net.Conn, _ error) {
 	if err := ctx.Err(); err != nil {
 		return nil, nil, contextError(err)
 	}
@@ -93,7 +95,11 @@ func (t *Table) roundTrip(ctx context.Context, operation uint32, key, value []by
 	}
 	c, err := t.send(local.AppendRequest(nil, operation, int32(min(limit, 1<<31-1)), key, value))
 	if err != nil {
-		return nil, nil, &Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "cannot reach the node: " + err.Error(), Detail: "Nothing was set."}
+		return nil, nil, &Error{
+			State:   sqlstate.ObjectNotInPrerequisiteState,
+			Message: "cannot reach the node: " + err.Error(),
+			Detail:  "Nothing was set.",
+		}
 	}
 	if limit > 0 {
 		_ = c.SetReadDeadline(time.Now().Add(time.Duration(limit)*time.Millisecond + grace))
@@ -124,10 +130,17 @@ func (t *Table) roundTrip(ctx context.Context, operation uint32, key, value []by
 	case operation == local.Call && !changes(key) && errors.Is(ctx.Err(), context.Canceled):
 		return nil, nil, contextError(ctx.Err())
 	case operation == local.Sync || operation == local.Call && !changes(key):
-		return nil, nil, &Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "the node did not respond: " + err.Error()}
+		return nil, nil, &Error{
+			State:   sqlstate.ObjectNotInPrerequisiteState,
+			Message: "the node did not respond: " + err.Error(),
+		}
 	}
-	return nil, nil, &Error{State: sqlstate.StatementCompletionUnknown, Message: "the node did not respond: " + err.Error(),
-		Detail: "The set may have been applied, or may be applied later.", Hint: "Read the key to check, or set it again."}
+	return nil, nil, &Error{
+		State:   sqlstate.StatementCompletionUnknown,
+		Message: "the node did not respond: " + err.Error(),
+		Detail:  "The set may have been applied, or may be applied later.",
+		Hint:    "Read the key to check, or set it again.",
+	}
 }
 
 func contextError(err error) *Error {

@@ -30,7 +30,12 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 	}
 	answer, lock, err := t.roundTrip(ctx, local.Call, []byte(name), request)
 	if e := (*Error)(nil); errors.As(err, &e) && e.State == sqlstate.UndefinedFunction {
-		return nil, nil, &Error{State: e.State, Message: "the raftproxy node is too old for " + name + "()", Detail: "Nothing was set.", Hint: "Upgrade the node."}
+		return nil, nil, &Error{
+			State:   e.State,
+			Message: "the raftproxy node is too old for " + name + "()",
+			Detail:  "Nothing was set.",
+			Hint:    "Upgrade the node.",
+		}
 	}
 	if err != nil {
 		return nil, nil, err
@@ -125,7 +130,9 @@ func notNull(text []byte) []byte { return append([]byte{}, text...) }
 //
 // The node deletes a key whose lease was not renewed for ttl, which must be at least 2 seconds. A program must stop
 // using the lease when ttl has passed since the beginning of its last successful call.
-func (t *Table) Lease(ctx context.Context, key, value []byte, ttl time.Duration, token uint64) (held uint64, err error) {
+func (t *Table) Lease(
+	ctx context.Context, key, value []byte, ttl time.Duration, token uint64,
+) (held uint64, err error) {
 	var mine []byte
 	if token != 0 {
 		mine = strconv.AppendUint(nil, token, 10)
@@ -207,7 +214,9 @@ type Change struct {
 //
 // It fails with SQLSTATE 55000 if the node is not available, or if the whole wait has found no change and the node has
 // had no leader for five seconds. The known state may then be out of date. Call Changes again with the same revision.
-func (t *Table) Changes(ctx context.Context, since uint64, prefix []byte, wait time.Duration) (all []Change, until uint64, err error) {
+func (t *Table) Changes(
+	ctx context.Context, since uint64, prefix []byte, wait time.Duration,
+) (all []Change, until uint64, err error) {
 	var from []byte
 	if since != 0 {
 		from = strconv.AppendUint(nil, since, 10)

@@ -26,7 +26,8 @@ func TestReleases(t *testing.T) {
 	w.Commit(3)
 	w.Heartbeat(time.Unix(1, 0))
 	programs := t.TempDir()
-	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", programs, "./testdata/release1.0", "./testdata/release1.1").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", programs, "./testdata/release1.0",
+		"./testdata/release1.1").CombinedOutput()
 	if err != nil {
 		t.Fatalf("a program of an earlier release no longer compiles: %v\n%s", err, out)
 	}

@@ -62,7 +62,11 @@ func errSum(value []byte, cause error) *Error {
 		quoted = strings.ToValidUTF8(quoted, "") + "..."
 	}
 	quoted += `"`
-	e := &Error{State: sqlstate.NumericValueOutOfRange, Detail: notApplied, Hint: "Set the key to an integer in the range of bigint, or delete it."}
+	e := &Error{
+		State:  sqlstate.NumericValueOutOfRange,
+		Detail: notApplied,
+		Hint:   "Set the key to an integer in the range of bigint, or delete it.",
+	}
 	switch {
 	case errors.Is(cause, command.ErrOverflow):
 		e.Message, e.Hint = "bigint out of range", "Add a smaller amount, or reset the key."

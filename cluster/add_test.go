@@ -195,8 +195,17 @@ func TestAddNeedsAllMembers(t *testing.T) {
 		n, id := g.nodes[g.leader()], g.nodes[old].id
 		g.stop(old)
 		time.Sleep(time.Second) // its last status message arrives
-		n.peers.receiveStatus(transport.Greeting{Number: old, ID: uint64(id), Text: statusMessage{Group: n.data.Identity().Group, Level: command.LevelHistory}.text()}, true)
-		results, err := n.ChangeAll(patient(t), []change.Change{{Kind: change.CompareAndSetAll, Writes: writesOf("a", "1")}, {Key: []byte("b")}, addition("a", 1), addition("a", 1)})
+		n.peers.receiveStatus(transport.Greeting{
+			Number: old,
+			ID:     uint64(id),
+			Text:   statusMessage{Group: n.data.Identity().Group, Level: command.LevelHistory}.text(),
+		}, true)
+		results, err := n.ChangeAll(patient(t), []change.Change{
+			{Kind: change.CompareAndSetAll, Writes: writesOf("a", "1")},
+			{Key: []byte("b")},
+			addition("a", 1),
+			addition("a", 1),
+		})
 		wantWords(t, err, "requires a newer version", fmt.Sprint("member ", old))
 		if len(results) != 2 || n.fsm.Level() != command.LevelTransaction {
 			t.Errorf("%d changes were applied, and the level is %d", len(results), n.fsm.Level())

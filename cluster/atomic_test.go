@@ -93,7 +93,9 @@ func (c *clients) startTriples(seed uint64, count int) *tripleHistory {
 }
 
 // client runs and records random operations of the given kinds, until the clients end.
-func (h *tripleHistory) client(c *clients, id int, rnd *rand.Rand, kinds string, run func(tripleInput, *Node) (tripleOutput, error)) {
+func (h *tripleHistory) client(
+	c *clients, id int, rnd *rand.Rand, kinds string, run func(tripleInput, *Node) (tripleOutput, error),
+) {
 	var seen triple
 	for seq := 0; c.ctx.Err() == nil; seq++ {
 		n := c.pick(rnd)
@@ -183,7 +185,11 @@ func (in tripleInput) run(n *Node) (out tripleOutput, _ error) {
 	case 'm':
 		return out, n.Commit(ctx, in.pairs(in.writes), 0)
 	case 'c':
-		r, err := n.changeOne(ctx, change.Change{Kind: change.CompareAndSetAll, Conditions: in.pairs(in.expected), Writes: in.pairs(in.writes)})
+		r, err := n.changeOne(ctx, change.Change{
+			Kind:       change.CompareAndSetAll,
+			Conditions: in.pairs(in.expected),
+			Writes:     in.pairs(in.writes),
+		})
 		return tripleOutput{set: r.Set}, err
 	case 'a':
 		r, err := n.changeOne(ctx, change.Change{Kind: change.Add, Key: in.key(0), Amount: in.amount})
@@ -226,14 +232,35 @@ func TestTripleModelDetectsErrors(t *testing.T) {
 		legal   bool
 		history []porcupine.Operation
 	}{
-		"whole change":        {true, []porcupine.Operation{op(0, 9, set, tripleOutput{}), op(1, 2, get, tripleOutput{values: triple{"x", "x"}})}},
-		"half a change":       {false, []porcupine.Operation{op(0, 9, set, tripleOutput{}), op(1, 2, get, tripleOutput{values: triple{"x"}})}},
-		"one wins":            {true, []porcupine.Operation{op(0, 9, swap, tripleOutput{set: true}), op(0, 9, swap, tripleOutput{})}},
-		"both win":            {false, []porcupine.Operation{op(0, 9, swap, tripleOutput{set: true}), op(0, 9, swap, tripleOutput{set: true})}},
-		"none wins":           {false, []porcupine.Operation{op(0, 9, swap, tripleOutput{})}},
-		"lost addition":       {false, []porcupine.Operation{op(0, 9, add, tripleOutput{sum: 1}), op(0, 9, add, tripleOutput{sum: 1})}},
-		"unknown, not seen":   {true, []porcupine.Operation{op(0, 99, add, tripleOutput{unknown: true}), op(1, 2, add, tripleOutput{sum: 1})}},
-		"unknown, seen twice": {false, []porcupine.Operation{op(0, 99, add, tripleOutput{unknown: true}), op(1, 2, add, tripleOutput{sum: 3})}},
+		"whole change": {true, []porcupine.Operation{
+			op(0, 9, set, tripleOutput{}),
+			op(1, 2, get, tripleOutput{values: triple{"x", "x"}}),
+		}},
+		"half a change": {false, []porcupine.Operation{
+			op(0, 9, set, tripleOutput{}),
+			op(1, 2, get, tripleOutput{values: triple{"x"}}),
+		}},
+		"one wins": {true, []porcupine.Operation{
+			op(0, 9, swap, tripleOutput{set: true}),
+			op(0, 9, swap, tripleOutput{}),
+		}},
+		"both win": {false, []porcupine.Operation{
+			op(0, 9, swap, tripleOutput{set: true}),
+			op(0, 9, swap, tripleOutput{set: true}),
+		}},
+		"none wins": {false, []porcupine.Operation{op(0, 9, swap, tripleOutput{})}},
+		"lost addition": {false, []porcupine.Operation{
+			op(0, 9, add, tripleOutput{sum: 1}),
+			op(0, 9, add, tripleOutput{sum: 1}),
+		}},
+		"unknown, not seen": {true, []porcupine.Operation{
+			op(0, 99, add, tripleOutput{unknown: true}),
+			op(1, 2, add, tripleOutput{sum: 1}),
+		}},
+		"unknown, seen twice": {false, []porcupine.Operation{
+			op(0, 99, add, tripleOutput{unknown: true}),
+			op(1, 2, add, tripleOutput{sum: 3}),
+		}},
 	} {
 		if got := porcupine.CheckOperations(triples, tc.history); got != tc.legal {
 			t.Errorf("%s: %v", name, got)

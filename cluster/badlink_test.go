@@ -116,7 +116,8 @@ func TestLeaderThatCannotSendEntries(t *testing.T) {
 				g := startGroup(t, 3, nil)
 				leader := g.leader()
 				s.Host(fmt.Sprint(leader)).LoseAbove(1400)
-				wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), bytes.Repeat([]byte("x"), size)), CodeOutcomeUnknown)
+				wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), bytes.Repeat([]byte("x"), size)),
+					CodeOutcomeUnknown)
 				wantWrites(t, g.followersOf(leader)...)
 			})
 		})
@@ -155,7 +156,8 @@ func TestLeaderWithoutProgress(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) { c.Network = resetNetwork{c.Network, &active[c.Number]} })
 		leader := g.leader()
 		active[leader].Store(true)
-		wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), bytes.Repeat([]byte("x"), 3000)), CodeOutcomeUnknown)
+		wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), bytes.Repeat([]byte("x"), 3000)),
+			CodeOutcomeUnknown)
 		wantWrites(t, g.followersOf(leader)...)
 	})
 }
@@ -169,11 +171,25 @@ func TestCatchUpOnSlowLink(t *testing.T) {
 		keys, size int
 		change     func(*Config)
 	}{
-		"entries":         {link: simnet.Link{Delay: 15 * time.Millisecond, Rate: 187_000}, keys: 30, size: 100_000},
-		"large entries":   {link: simnet.Link{Delay: 100 * time.Millisecond, Rate: 60_000}, keys: 2, size: 1 << 20},
-		"a small buffer":  {link: simnet.Link{Delay: 100 * time.Millisecond, Rate: 187_000, Buffer: 80_000}, keys: 30, size: 100_000},
-		"a short queue":   {link: simnet.Link{Delay: 100 * time.Millisecond, Rate: 1_000_000}, keys: 400, size: 100_000, change: func(c *Config) { c.Memory = 256 << 20 }},
-		"with a snapshot": {link: simnet.Link{Delay: 100 * time.Millisecond, Rate: 187_000}, keys: 500, size: 10_000, change: func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 500, 2 }},
+		"entries":       {link: simnet.Link{Delay: 15 * time.Millisecond, Rate: 187_000}, keys: 30, size: 100_000},
+		"large entries": {link: simnet.Link{Delay: 100 * time.Millisecond, Rate: 60_000}, keys: 2, size: 1 << 20},
+		"a small buffer": {
+			link: simnet.Link{Delay: 100 * time.Millisecond, Rate: 187_000, Buffer: 80_000},
+			keys: 30,
+			size: 100_000,
+		},
+		"a short queue": {
+			link:   simnet.Link{Delay: 100 * time.Millisecond, Rate: 1_000_000},
+			keys:   400,
+			size:   100_000,
+			change: func(c *Config) { c.Memory = 256 << 20 },
+		},
+		"with a snapshot": {
+			link:   simnet.Link{Delay: 100 * time.Millisecond, Rate: 187_000},
+			keys:   500,
+			size:   10_000,
+			change: func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 500, 2 },
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -154,7 +154,8 @@ func TestCancelFromStranger(t *testing.T) {
 		g := startWithClient(t, client)
 		c := dialRaw(t, g.configs[2].RaftAddress, nil)
 		c.handshake(9, 9, statusMessage{})
-		execute := binary.BigEndian.AppendUint64([]byte("X-request"), uint64(g.nodes[2].cfg.uptime())) // kind, 8 bytes, time of the claim
+		// Kind, 8 bytes, time of the claim.
+		execute := binary.BigEndian.AppendUint64([]byte("X-request"), uint64(g.nodes[2].cfg.uptime()))
 		c.Write(frame('N', append(execute, "key"...)))
 		time.Sleep(time.Second)
 		client.wantCanceled(t, 0)
@@ -178,7 +179,9 @@ func TestCancelWithEarlierVersion(t *testing.T) {
 		cfg, id, status := g.configs[3], uint64(g.nodes[3].id), g.nodes[3].statusMessage()
 		status.Cancels = false
 		g.stop(3)
-		old, err := transport.Listen(transport.Config{Number: 3, ID: id, Listen: cfg.RaftAddress, Host: earlierHost{status}, Network: cfg.Network})
+		old, err := transport.Listen(transport.Config{
+			Number: 3, ID: id, Listen: cfg.RaftAddress, Host: earlierHost{status}, Network: cfg.Network,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -184,7 +184,8 @@ func (cs *commits) finish(c *pendingCommit, err *Error) {
 	switch {
 	case err != nil:
 		cs.lost++
-		c.describe(cs.log.Error()).Str("sqlstate", err.State).Str("reason", err.Message).Bool("outcome_unknown", err.Unknown()).
+		c.describe(cs.log.Error()).Str("sqlstate", err.State).Str("reason", err.Message).
+			Bool("outcome_unknown", err.Unknown()).
 			Msg("the writes of a committed transaction are lost: check the keys, and set them again")
 	case c.overdue:
 		c.describe(cs.log.Info()).Msg("the overdue writes of a committed transaction were applied")

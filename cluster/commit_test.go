@@ -80,7 +80,8 @@ func (c *commitTest) wantEnd(lost, changes uint64) {
 	time.Sleep(2 * maxTimeout) // for copies of the command
 	content := c.agree()
 	if s := c.n.Status(); s.PendingCommits != 0 || s.LostCommits != lost || s.Revision-c.before != changes {
-		c.Errorf("%d commits are pending and %d lost, after %d changes: %v", s.PendingCommits, s.LostCommits, s.Revision-c.before, content)
+		c.Errorf("%d commits are pending and %d lost, after %d changes: %v",
+			s.PendingCommits, s.LostCommits, s.Revision-c.before, content)
 	}
 }
 

@@ -26,13 +26,17 @@ func periodLength(t *testing.T, c *history.Contact, limit time.Duration) time.Du
 // stale after five seconds, stay so, and recover when the fault ends.
 func TestStale(t *testing.T) {
 	t.Parallel()
-	for _, fault := range []string{"isolated follower", "isolated leader", "isolated learner", "only heartbeats arrive", "cannot send", "hanging disk"} {
+	for _, fault := range []string{
+		"isolated follower", "isolated leader", "isolated learner", "only heartbeats arrive", "cannot send", "hanging disk",
+	} {
 		t.Run(fault, func(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				var deaf, hangs atomic.Uint64
 				g := startGroup(t, 3, func(c *Config) {
 					number := c.Number
-					c.test.raft.Receive = func(m *pb.Message) bool { return deaf.Load() != number || m.Type == pb.Heartbeat && m.Commit == 0 }
+					c.test.raft.Receive = func(m *pb.Message) bool {
+						return deaf.Load() != number || m.Type == pb.Heartbeat && m.Commit == 0
+					}
 					c.test.raft.Sync = func() {
 						time.Sleep(syncTime)
 						for hangs.Load() == number {

@@ -71,7 +71,8 @@ func errQuota(quota int64) *Error {
 // errKVQuota is like errQuota, for keys of a KV.
 func errKVQuota(quota int64) *Error {
 	e := errQuota(quota)
-	e.Message, e.Hint = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota), "Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
+	e.Message, e.Hint = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota),
+		"Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
 	return e
 }
 
@@ -88,18 +89,22 @@ func errNoSharedMemory() *Error {
 }
 
 func errNoMemory(of *leastRoom) *Error {
-	return &Error{State: CodeNoMemory,
+	return &Error{
+		State:   CodeNoMemory,
 		Message: fmt.Sprintf("member %d is out of memory for raftable keys: it has room for %d MiB", of.number, of.room>>20),
 		Detail:  notApplied,
-		Hint:    "Delete keys from the table or through the etcd API, or add memory to that member. It needs four times the planned table size in memory, and twice the table size in /dev/shm.",
+		Hint: "Delete keys from the table or through the etcd API, or add memory to that member. " +
+			"It needs four times the planned table size in memory, and twice the table size in /dev/shm.",
 	}
 }
 
 func errValueNeedsMemory(size int64, of *leastRoom) *Error {
-	return &Error{State: CodeNoMemory,
-		Message: fmt.Sprintf("raftable value of %d bytes is too large for the memory of member %d, which accepts up to %d bytes", size, of.number, of.room/largestShare),
-		Detail:  notApplied,
-		Hint:    "Use a smaller value, or add memory to that member.",
+	return &Error{
+		State: CodeNoMemory,
+		Message: fmt.Sprintf("raftable value of %d bytes is too large for the memory of member %d, "+
+			"which accepts up to %d bytes", size, of.number, of.room/largestShare),
+		Detail: notApplied,
+		Hint:   "Use a smaller value, or add memory to that member.",
 	}
 }
 
@@ -146,11 +151,14 @@ func errCancelled(cause error) *Error {
 }
 
 func errOutcomeUnknown(cause error) *Error {
-	return &Error{State: CodeOutcomeUnknown,
+	return &Error{
+		State:   CodeOutcomeUnknown,
 		Message: "outcome of the raftable set is unknown",
-		Detail:  "It was sent to the group, but " + whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
-		Hint:    "Read the key to check, or set it again.",
-		Err:     cause}
+		Detail: "It was sent to the group, but " +
+			whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
+		Hint: "Read the key to check, or set it again.",
+		Err:  cause,
+	}
 }
 
 func whyNoAnswer(cause error) string {

@@ -49,7 +49,8 @@ func testRestoreFirstFormat(t *testing.T) {
 			}
 			g.startAll()
 			content := g.agree()
-			if len(content) != 3 || content["before"] != "the snapshot" || content["after"] != "the snapshot" || content["counter"] != "30" {
+			if len(content) != 3 || content["before"] != "the snapshot" || content["after"] != "the snapshot" ||
+				content["counter"] != "30" {
 				t.Errorf("%s, in place: %v: the content is %v", how, inPlace, content)
 			}
 			g.stopAll()

@@ -28,7 +28,9 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 					t.Fatal(err)
 				}
 				for i := range 40 {
-					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Appendf(nil, "job/%09000d", i), []byte("v"), lease, false, false)}})
+					commit(t, n.KV(), Txn{
+						Then: []Operation{Put(fmt.Appendf(nil, "job/%09000d", i), []byte("v"), lease, false, false)},
+					})
 				}
 				remove(t, n.KV())
 				removed := n.KV().Revision()

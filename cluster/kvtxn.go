@@ -61,7 +61,15 @@ const (
 // Compare returns a condition on a key, or on each key from key up to, but not including, end. An empty end stands for
 // a single key, and a zero byte for no upper bound. value is used for the target Value, and number for all others.
 func Compare(t Target, r Relation, key, end, value []byte, number uint64) Condition {
-	return Condition{command.Condition{Target: command.Target(t), Relation: command.Relation(r), Space: command.SpaceBytes, Key: key, End: end, Value: value, Number: number}}
+	return Condition{command.Condition{
+		Target:   command.Target(t),
+		Relation: command.Relation(r),
+		Space:    command.SpaceBytes,
+		Key:      key,
+		End:      end,
+		Value:    value,
+		Number:   number,
+	}}
 }
 
 // InRange reports whether key is in the range from first up to, but not including, end: see Compare.
@@ -76,7 +84,14 @@ func LeaseExists(id uint64) Condition {
 // the transaction fails with ErrKeyNotFound if the key does not exist. It fails with ErrLeaseNotFound if the lease
 // does not exist.
 func Put(key, value []byte, lease uint64, keepsValue, keepsLease bool) Operation {
-	o := command.Operation{Op: command.OpSet, Space: command.SpaceBytes, Key: key, Value: value, Lease: lease, Options: command.MustExist}
+	o := command.Operation{
+		Op:      command.OpSet,
+		Space:   command.SpaceBytes,
+		Key:     key,
+		Value:   value,
+		Lease:   lease,
+		Options: command.MustExist,
+	}
 	if keepsLease {
 		o.Options |= command.KeepLease
 	}

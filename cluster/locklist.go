@@ -113,7 +113,8 @@ func listLocks(fsm *state.Machine) []LockStatus {
 		locks = append(locks, LockStatus{Name: name, LockRequest: queue[0], Waiters: queue[1:]})
 	}
 	slices.SortFunc(locks, func(a, b LockStatus) int {
-		return cmp.Or(cmp.Compare(len(b.Waiters), len(a.Waiters)), cmp.Compare(b.AgeSeconds, a.AgeSeconds), strings.Compare(a.Name, b.Name))
+		return cmp.Or(cmp.Compare(len(b.Waiters), len(a.Waiters)), cmp.Compare(b.AgeSeconds, a.AgeSeconds),
+			strings.Compare(a.Name, b.Name))
 	})
 	return locks
 }
@@ -140,7 +141,11 @@ func listLeases(fsm *state.Machine) []LeaseStatus {
 			continue
 		}
 		for _, key := range l.Keys {
-			leases = append(leases, LeaseStatus{Key: string(key), RemainingSeconds: secondsOf(l.Left), TTLSeconds: secondsOf(l.TTL)})
+			leases = append(leases, LeaseStatus{
+				Key:              string(key),
+				RemainingSeconds: secondsOf(l.Left),
+				TTLSeconds:       secondsOf(l.TTL),
+			})
 		}
 	}
 	slices.SortFunc(leases, func(a, b LeaseStatus) int { return strings.Compare(a.Key, b.Key) })

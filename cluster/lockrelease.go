@@ -64,7 +64,11 @@ func (l *nodeLocks) addToRelease(id uint64, names []string) {
 			l.leaving[name] = make(map[uint64]chan struct{})
 		}
 		l.leaving[name][id] = l.release.done
-		l.release.deletes = append(l.release.deletes, command.Operation{Op: command.OpDelete, Space: command.SpaceLocks, Key: []byte(keyIn(name, id))})
+		l.release.deletes = append(l.release.deletes, command.Operation{
+			Op:    command.OpDelete,
+			Space: command.SpaceLocks,
+			Key:   []byte(keyIn(name, id)),
+		})
 	}
 }
 

@@ -80,8 +80,12 @@ func (s *storm) whileOff(off []unpowered, then func()) {
 var linkFaults = []fault{
 	{"one connection is reset", func(s *storm) { s.breakOne(simnet.Connection.Reset) }},
 	{"one connection stalls", func(s *storm) { s.breakOne(simnet.Connection.Stall) }},
-	{"some connections of a member are reset, and it cannot open new ones", func(s *storm) { s.breakSome(simnet.Connection.Reset) }},
-	{"some connections of a member stall, and it cannot open new ones", func(s *storm) { s.breakSome(simnet.Connection.Stall) }},
+	{"some connections of a member are reset, and it cannot open new ones", func(s *storm) {
+		s.breakSome(simnet.Connection.Reset)
+	}},
+	{"some connections of a member stall, and it cannot open new ones", func(s *storm) {
+		s.breakSome(simnet.Connection.Stall)
+	}},
 	{"the large packets of a member are lost", func(s *storm) {
 		id := s.victim()
 		s.host(id).LoseAbove(4000) // status messages still arrive

@@ -58,7 +58,9 @@ func (p *peers) outsiders() (all []Outsider) {
 func FindOutsiders(ctx context.Context, cfg Config) ([]Outsider, error) {
 	addresses := slices.Concat(slices.Collect(maps.Values(cfg.Members)), cfg.Join)
 	slices.Sort(addresses)
-	addresses = slices.DeleteFunc(slices.Compact(addresses), func(address string) bool { return address == cfg.RaftAddress })
+	addresses = slices.DeleteFunc(slices.Compact(addresses), func(address string) bool {
+		return address == cfg.RaftAddress
+	})
 	if len(addresses) == 0 {
 		return nil, nil
 	}
@@ -66,7 +68,14 @@ func FindOutsiders(ctx context.Context, cfg Config) ([]Outsider, error) {
 	if err != nil {
 		return nil, err
 	}
-	asker := transport.Config{Number: cfg.Number, ID: newOrigin(), TLS: credentials, Host: visitor{}, Logger: zerolog.Nop(), Network: cfg.Network}
+	asker := transport.Config{
+		Number:  cfg.Number,
+		ID:      newOrigin(),
+		TLS:     credentials,
+		Host:    visitor{},
+		Logger:  zerolog.Nop(),
+		Network: cfg.Network,
+	}
 	found := make([]Outsider, len(addresses))
 	var tasks sync.WaitGroup
 	for i, address := range addresses {

@@ -34,7 +34,11 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 	if err != nil {
 		return nil, nil, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
 	}
-	f := &prediction{copy: now, keys: make(map[string]*predictedKey), room: t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes())}
+	f := &prediction{
+		copy: now,
+		keys: make(map[string]*predictedKey),
+		room: t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
+	}
 	for len(f.outcomes) < len(changes) && f.add(&changes[len(f.outcomes)]) {
 	}
 	f.copy, f.keys = nil, nil // the caller waits until the command is applied, which may need the memory of the picture
@@ -68,7 +72,11 @@ func (f *prediction) add(c *change.Change) bool {
 	k := f.keys[string(c.Key)]
 	if k == nil {
 		e, _ := f.copy.Entry(c.Key)
-		k = &predictedKey{key: c.Key, Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token}, before: e.Revision}
+		k = &predictedKey{
+			key:        c.Key,
+			Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token},
+			before:     e.Revision,
+		}
 		f.keys[string(c.Key)] = k
 	}
 	before := k.size()
@@ -140,6 +148,11 @@ func (f *prediction) add(c *change.Change) bool {
 func (f *prediction) check(k *predictedKey) {
 	if !k.checked {
 		k.checked = true
-		f.If = append(f.If, command.Condition{Target: command.ModRevision, Relation: command.Equal, Key: k.key, Number: k.before})
+		f.If = append(f.If, command.Condition{
+			Target:   command.ModRevision,
+			Relation: command.Equal,
+			Key:      k.key,
+			Number:   k.before,
+		})
 	}
 }

@@ -28,12 +28,17 @@ func failOver(t *testing.T, n *Node) {
 		if ttl, err := kv.Renew(patient(t), lease); ttl == 0 || err != nil {
 			t.Fatalf("renewing a lease: %v, %s", ttl, describe(err))
 		}
-		acquire := Txn{If: []Condition{Compare(CreateRevision, Equal, key, nil, nil, 0)}, Then: []Operation{Put(key, []byte("db"), lease, false, false)}}
+		acquire := Txn{
+			If:   []Condition{Compare(CreateRevision, Equal, key, nil, nil, 0)},
+			Then: []Operation{Put(key, []byte("db"), lease, false, false)},
+		}
 		if !commit(t, kv, acquire).Succeeded(0) {
 			t.Fatal("the leader key exists")
 		}
 		for i := range 5 {
-			commit(t, kv, Txn{Then: []Operation{Put(fmt.Append(nil, "/service/main/members/", lease), make([]byte, 500+i), lease, false, false)}})
+			commit(t, kv, Txn{
+				Then: []Operation{Put(fmt.Append(nil, "/service/main/members/", lease), make([]byte, 500+i), lease, false, false)},
+			})
 		}
 		time.Sleep(6 * time.Second)
 		if found, _, err := kv.Range(key, nil, 0); len(found) > 0 || err != nil {
@@ -73,7 +78,9 @@ func TestReserveOfMemory(t *testing.T) {
 				// The reserve has a limit too, and Writable reports it.
 				var err error
 				for i := 0; err == nil && i < 1000; i++ {
-					_, err = n.KV().Commit(patient(t), Txn{Then: []Operation{Put(fmt.Append(nil, "small", i), make([]byte, 8000), 0, false, false)}})
+					_, err = n.KV().Commit(patient(t), Txn{
+						Then: []Operation{Put(fmt.Append(nil, "small", i), make([]byte, 8000), 0, false, false)},
+					})
 				}
 				for i := 0; n.KV().Writable() == nil && i < 10; i++ {
 					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Append(nil, "tiny", i), make([]byte, 900), 0, false, false)}})
@@ -131,7 +138,9 @@ func TestReserveInFlight(t *testing.T) {
 						for ctx.Err() == nil {
 							var err error
 							if withKV {
-								_, err = n.KV().Commit(ctx, Txn{Then: []Operation{Put([]byte("bulk"), make([]byte, urgentBytes), 0, false, false)}})
+								_, err = n.KV().Commit(ctx, Txn{
+									Then: []Operation{Put([]byte("bulk"), make([]byte, urgentBytes), 0, false, false)},
+								})
 							} else {
 								err = n.Set(ctx, []byte("k"), []byte("v"))
 							}

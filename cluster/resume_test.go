@@ -83,6 +83,7 @@ func (s *storm) wantAnyWrite(through []*Node) {
 			status := n.Status()
 			failures[i] += fmt.Sprintf(" (term %d, leader %d)", status.Term, status.Leader)
 		}
-		s.clients.t.Errorf("%v: no write has succeeded for %v: %q", begin.Sub(s.begin).Round(time.Millisecond), resumeLimit, failures)
+		s.clients.t.Errorf("%v: no write has succeeded for %v: %q",
+			begin.Sub(s.begin).Round(time.Millisecond), resumeLimit, failures)
 	}
 }

@@ -57,8 +57,11 @@ func plainWrites(writes []change.Pair) []command.Operation {
 }
 
 func errTooManyPairs(verb string, pairs []change.Pair) *Error {
-	return &Error{State: CodeValueTooLarge,
-		Message: fmt.Sprintf("raftable_cas_all() %s too much at once: %d keys with %d bytes", verb, len(pairs), change.Size(pairs)),
-		Detail:  notApplied,
-		Hint:    fmt.Sprintf("Use at most %d keys, with 1 MiB of keys and values.", change.MaxWrites)}
+	return &Error{
+		State: CodeValueTooLarge,
+		Message: fmt.Sprintf("raftable_cas_all() %s too much at once: %d keys with %d bytes",
+			verb, len(pairs), change.Size(pairs)),
+		Detail: notApplied,
+		Hint:   fmt.Sprintf("Use at most %d keys, with 1 MiB of keys and values.", change.MaxWrites),
+	}
 }

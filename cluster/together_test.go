@@ -57,7 +57,11 @@ func testCompareAndSetAll(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The conditions on the lock and on the access rules must not be confused with those of the change.
-	for _, ctx := range []context.Context{patient(t), change.Checked(patient(t), nil), change.Checked(holder.With(patient(t), 7), nil)} {
+	for _, ctx := range []context.Context{
+		patient(t),
+		change.Checked(patient(t), nil),
+		change.Checked(holder.With(patient(t), 7), nil),
+	} {
 		for i, tc := range []struct {
 			conditions, writes []change.Pair
 			want, content      string

@@ -23,7 +23,8 @@ const (
 const minRate = 1 << 20
 
 // queuedHint is the hint for a call that times out while it waits for room in the window.
-const queuedHint = "Large values that were set earlier through this node have not reached the other members yet. Set fewer large values at once, or allow more time."
+const queuedHint = "Large values that were set earlier through this node have not reached the other members yet. " +
+	"Set fewer large values at once, or allow more time."
 
 func newSendWindow() *semaphore.Weighted { return semaphore.NewWeighted(windowBytes) }
 

@@ -67,7 +67,12 @@ func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 		return errNoRuleChanged(err)
 	}
 	first := !n.fsm.Any(command.SpaceRecords, writersBegin, writersEnd)
-	op := command.Operation{Op: command.OpSet, Space: command.SpaceRecords, Key: []byte(writersPath + prefix), Value: []byte(role)}
+	op := command.Operation{
+		Op:    command.OpSet,
+		Space: command.SpaceRecords,
+		Key:   []byte(writersPath + prefix),
+		Value: []byte(role),
+	}
 	switch removeAll := prefix == "" && role == ""; {
 	case removeAll && first:
 		return nil
@@ -98,8 +103,12 @@ func (n *Node) RemoveRule(ctx context.Context, prefix string) error {
 		}
 		txn, found := n.ruleRemoval(key)
 		if !found {
-			return &Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("there is no access rule for the prefix %q", prefix),
-				Detail: "No access rule was changed.", Hint: "Run raftproxy writers to list the rules."}
+			return &Error{
+				State:   sqlstate.InvalidParameterValue,
+				Message: fmt.Sprintf("there is no access rule for the prefix %q", prefix),
+				Detail:  "No access rule was changed.",
+				Hint:    "Run raftproxy writers to list the rules.",
+			}
 		}
 		out, err := n.proposer.transact(ctx, command.SpaceRecords, &txn)
 		if err != nil {
@@ -123,9 +132,19 @@ func (n *Node) ruleRemoval(key []byte) (txn command.Txn, found bool) {
 		case bytes.Equal(one.Key(), key):
 			found = true
 		case len(txn.Then) == 1:
-			txn.Then = append(txn.Then, command.Operation{Op: command.OpSet, Space: command.SpaceRecords, Key: one.Key(), Value: one.Value()})
-			txn.If = append(txn.If, command.Condition{Target: command.ModRevision, Relation: command.Equal, Number: one.ModRevision(),
-				Space: command.SpaceRecords, Key: one.Key()})
+			txn.Then = append(txn.Then, command.Operation{
+				Op:    command.OpSet,
+				Space: command.SpaceRecords,
+				Key:   one.Key(),
+				Value: one.Value(),
+			})
+			txn.If = append(txn.If, command.Condition{
+				Target:   command.ModRevision,
+				Relation: command.Equal,
+				Number:   one.ModRevision(),
+				Space:    command.SpaceRecords,
+				Key:      one.Key(),
+			})
 		}
 	}
 	txn.If = append(txn.If, command.Condition{Target: command.ModRevision, Relation: command.Less, Number: newest + 1,

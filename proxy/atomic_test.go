@@ -75,25 +75,33 @@ func TestStatementIsOneCommand(t *testing.T) {
 		{"COPY (" + rows + "repeat('x', 99)) FROM generate_series(1, 10000) g) TO STDOUT", "COPY 10000", 1, 10000},
 		{rows + "noisy(g)) FROM generate_series(1, 3) g", "SELECT 3", 1, 3},
 		{rows + "repeat('\"', 99)) FROM generate_series(1, 10000) g", "SELECT 10000", 1, 10000},
-		{"SELECT CASE WHEN g % 5000 = 0 THEN raftable('k' || g, 'v') END FROM generate_series(1, 20000) g", "SELECT 20000", 1, 4},
-		{"INSERT INTO t SELECT generate_series(1, 2000) RETURNING raftable('k' || n, repeat('x', 400))", "INSERT 0 2000", 1, 2000},
+		{"SELECT CASE WHEN g % 5000 = 0 THEN raftable('k' || g, 'v') END FROM generate_series(1, 20000) g",
+			"SELECT 20000", 1, 4},
+		{"INSERT INTO t SELECT generate_series(1, 2000) RETURNING raftable('k' || n, repeat('x', 400))",
+			"INSERT 0 2000", 1, 2000},
 		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 5, 100},
 		{"SELECT raftable('a', '1'), raftable(NULL, '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
-		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 65) + "', '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
+		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 65) + "', '2'), raftable('c', '3')",
+			"Earlier sets in the first row have", 1, 1},
 		{rows + "repeat('x', 9000 / (3 - g))) FROM generate_series(1, 3) g", "22012", 1, 2},
 	} {
-		for _, messages := range [][]string{{"query " + quote(c.text)}, {`parse "" ` + quote(c.text), `bind "" ""`, `execute ""`, "sync"}} {
+		for _, messages := range [][]string{
+			{"query " + quote(c.text)},
+			{`parse "" ` + quote(c.text), `bind "" ""`, `execute ""`, "sync"},
+		} {
 			table.Fill(nil, nil)
 			w.deadline()
 			w.send(encodeLines(t, messages...))
 			said := strings.Join(w.begin(), "\n")
 			calls, keys := len(table.take()), len(table.Rows())
 			if calls != c.calls || keys != c.keys || !strings.Contains(said, c.want) {
-				t.Errorf("%.120s: %d calls and %d keys, want %d and %d, and %q in\n%s", messages[0], calls, keys, c.calls, c.keys, c.want, said[max(0, len(said)-400):])
+				t.Errorf("%.120s: %d calls and %d keys, want %d and %d, and %q in\n%s",
+					messages[0], calls, keys, c.calls, c.keys, c.want, said[max(0, len(said)-400):])
 			}
 		}
 	}
-	w.expect("BEGIN; DECLARE c CURSOR FOR "+rows+"'v') FROM generate_series(1, 9) g; FETCH 2 FROM c; FETCH 3 FROM c; COMMIT", "Z I")
+	w.expect("BEGIN; DECLARE c CURSOR FOR "+
+		rows+"'v') FROM generate_series(1, 9) g; FETCH 2 FROM c; FETCH 3 FROM c; COMMIT", "Z I")
 	if diff := cmp.Diff([][]string{{"k1", "k2"}, {"k3", "k4", "k5"}}, table.take()); diff != "" {
 		t.Errorf("each fetch must be a change (-want +got):\n%s", diff)
 	}
@@ -159,7 +167,8 @@ func TestPipelineIsOneCommand(t *testing.T) {
 		}
 		return lines
 	}
-	unnamed, named := sets(`parse "" `+set, `bind "" "" k# v`, `describe P ""`, `execute ""`), sets(`bind "" "s" k# v`, `execute "" 1`)
+	unnamed, named := sets(`parse "" `+set, `bind "" "" k# v`, `describe P ""`, `execute ""`),
+		sets(`bind "" "s" k# v`, `execute "" 1`)
 	for name, lines := range map[string][]string{
 		"unnamed":           append(slices.Clone(unnamed), "sync"),
 		"prepared":          slices.Concat([]string{`parse "s" ` + set}, named, []string{"sync"}),
@@ -173,7 +182,8 @@ func TestPipelineIsOneCommand(t *testing.T) {
 		// The messages may arrive in two parts.
 		calls, rows := len(table.take()), strings.Count(said, `D ""`)
 		if calls > 2 || rows != 100 || len(table.Rows()) != 100 || strings.Contains(said, "\nE ") {
-			t.Errorf("%s: %d calls, %d rows and %d keys, want 1 call and 100 of each in\n%.500s", name, calls, rows, len(table.Rows()), said)
+			t.Errorf("%s: %d calls, %d rows and %d keys, want 1 call and 100 of each in\n%.500s",
+				name, calls, rows, len(table.Rows()), said)
 		}
 	}
 }
@@ -199,7 +209,11 @@ func TestPipelineWithUnknownOutcome(t *testing.T) {
 // newPipeline returns the script lines of a client that sends many sets, some of which fail, among other statements.
 func newPipeline(r *rand.Rand) []string {
 	pick := func(list ...string) string { return list[r.IntN(len(list))] }
-	lines := []string{`parse "set" "SELECT raftable($1, $2)"`, `parse "two" "SELECT raftable('t', $2), raftable($1, $2, 900000)"`, "sync"}
+	lines := []string{
+		`parse "set" "SELECT raftable($1, $2)"`,
+		`parse "two" "SELECT raftable('t', $2), raftable($1, $2, 900000)"`,
+		"sync",
+	}
 	for i := range 2 + r.IntN(25) {
 		key, value := pick("a", "b", "c", "d", "e", "é"), pick(itoa(i), itoa(i), itoa(i), "-null")
 		if r.IntN(12) == 0 {
@@ -213,12 +227,15 @@ func newPipeline(r *rand.Rand) []string {
 		case n < 16:
 			lines = append(lines, `parse "" "SELECT raftable('a'), raftable('b')"`, `bind "" ""`)
 		case n < 19:
-			lines = append(lines, `parse "" `+quote(pick("BEGIN", "BEGIN", "COMMIT", "ROLLBACK", "SELECT 1", "SELECT 1/0", "SET client_encoding = LATIN1")), `bind "" ""`)
+			lines = append(lines, `parse "" `+quote(pick("BEGIN", "BEGIN", "COMMIT", "ROLLBACK", "SELECT 1", "SELECT 1/0",
+				"SET client_encoding = LATIN1")), `bind "" ""`)
 		default:
-			lines = append(lines, "sync", "query "+quote("SELECT raftable('a', 'q'); SELECT raftable("+pick("'b'", "NULL")+", 'q'); SELECT raftable('c', 'q')"))
+			lines = append(lines, "sync", "query "+
+				quote("SELECT raftable('a', 'q'); SELECT raftable("+pick("'b'", "NULL")+", 'q'); SELECT raftable('c', 'q')"))
 			continue
 		}
-		lines = append(lines, strings.Split(pick(`execute ""`, `execute ""`, `execute "" 1`, "describe P \"\"\nexecute \"\""), "\n")...)
+		lines = append(lines,
+			strings.Split(pick(`execute ""`, `execute ""`, `execute "" 1`, "describe P \"\"\nexecute \"\""), "\n")...)
 		if r.IntN(4) == 0 {
 			lines = append(lines, pick("sync", "sync", "sync", "flush", `execute ""`, `close P ""`, `describe S ""`))
 		}

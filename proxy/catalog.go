@@ -52,7 +52,9 @@ func fingerprint(oids []byte) uint64 {
 // askCatalog updates c as far as the names depend on it, and evaluates expressions. builtIn reports whether the
 // functions, types and casts are the built-in ones. The first two queries are cheap, and the third one only runs if the
 // catalog has changed. If the server skips the queries after an earlier error, the results are empty.
-func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (results [][]byte, builtIn bool, err error) {
+func (u *upstream) askCatalog(
+	c *catalog, names usage, expressions []string,
+) (results [][]byte, builtIn bool, err error) {
 	may, err := u.query(privilegeQuery)
 	if err != nil || len(may) != 1 || string(may[0]) != "t" {
 		*c = catalog{}
@@ -63,7 +65,8 @@ func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (re
 	}
 	columns, operators := append([]string{names.check()}, expressions...), len(names.operators) > 0
 	var tables []int
-	for i, matters := range []bool{operators, operators && c.fingerprints[0] != 0, names.collations} { // casts matter to operators
+	// Casts matter to operators.
+	for i, matters := range []bool{operators, operators && c.fingerprints[0] != 0, names.collations} {
 		if matters {
 			columns, tables = append(columns, listObjects(catalogTables[i])), append(tables, i)
 		}
@@ -82,15 +85,22 @@ func (u *upstream) askCatalog(c *catalog, names usage, expressions []string) (re
 			return nil, false, err
 		}
 		is := func(i int) bool { return string(all[3+i]) == "t" }
-		*c = catalog{true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1), is(2), is(3), is(4), is(5)}
+		*c = catalog{true, [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])}, is(0), is(1),
+			is(2), is(3), is(4), is(5)}
 	}
 	return results, string(row[0]) == "t", nil
 }
 
 // signatures has the argument types with which a new function or operator would most likely replace a built-in one.
 var signatures = map[string]string{
-	"lower": "text varchar", "upper": "text varchar", "current_setting": "text", "concat": "text,text text,int4", "format": "text,text text,int4",
-	"starts_with": "text,text varchar,text", "||": "text,text text,varchar text,int4 text,int8 text,uuid", "": "text,text varchar,text varchar,varchar",
+	"lower":           "text varchar",
+	"upper":           "text varchar",
+	"current_setting": "text",
+	"concat":          "text,text text,int4",
+	"format":          "text,text text,int4",
+	"starts_with":     "text,text varchar,text",
+	"||":              "text,text text,varchar text,int4 text,int8 text,uuid",
+	"":                "text,text varchar,text varchar,varchar",
 }
 
 // check returns an expression that is true if the functions, the types and the casts are the built-in ones.
@@ -105,25 +115,28 @@ func (n usage) check() string {
 	for kind, names := range [][]string{n.functions, n.operators} {
 		for _, name := range unique(names) {
 			for types := range strings.FieldsSeq(cmp.Or(signatures[name], signatures[""])) {
-				recent = append(recent, "pg_catalog.to_reg"+[]string{"procedure", "operator"}[kind]+"('"+name+"("+types+")')::pg_catalog.oid")
+				recent = append(recent, "pg_catalog.to_reg"+[]string{"procedure", "operator"}[kind]+"('"+name+
+					"("+types+")')::pg_catalog.oid")
 			}
 		}
 	}
 	if len(n.functions) > 0 {
-		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+strings.Join(unique(n.functions), ",")+"}') "+
-			"AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
+		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+
+			strings.Join(unique(n.functions), ",")+"}') AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
 	}
 	if n.casts {
 		found = append(found, userCast)
 	}
-	return "pg_catalog.oidlt(GREATEST(" + strings.Join(found, ", ") + ", CASE WHEN pg_catalog.textne(pg_catalog.current_setting('transaction_isolation'), 'read committed') " +
+	return "pg_catalog.oidlt(GREATEST(" + strings.Join(found, ", ") +
+		", CASE WHEN pg_catalog.textne(pg_catalog.current_setting('transaction_isolation'), 'read committed') " +
 		"THEN GREATEST(" + strings.Join(recent, ", ") + ") END), '16384')"
 }
 
 // userCast returns a user-defined cast with a function, from a built-in type to text or to another type of a
 // sqlrewrite.Term.
-var userCast = qualifyOperators("(SELECT oid FROM pg_catalog.pg_cast WHERE oid {>=} '16384' AND pg_catalog.oidlt(castsource, '16384') " +
-	"AND casttarget {=} ANY ('{20,21,23,25,1043,2950}') AND castmethod {=} 'f' LIMIT 1)")
+var userCast = qualifyOperators(
+	"(SELECT oid FROM pg_catalog.pg_cast WHERE oid {>=} '16384' AND pg_catalog.oidlt(castsource, '16384') " +
+		"AND casttarget {=} ANY ('{20,21,23,25,1043,2950}') AND castmethod {=} 'f' LIMIT 1)")
 
 func unique(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
@@ -145,7 +158,8 @@ var privilegeQuery = func() string {
 // into a third one, which is not cast to or from text implicitly. Such a value can still become text in a later ||, and
 // then it has another beginning. For hstore and pgvector, that beginning is known,
 // and an ltree remains an ltree.
-var catalogQuery = qualifyOperators("SELECT " + listObjects(catalogTables[0]) + ", " + listObjects(catalogTables[1]) + ", " + listObjects(catalogTables[2]) + `,
+var catalogQuery = qualifyOperators("SELECT " + listObjects(catalogTables[0]) + ", " +
+	listObjects(catalogTables[1]) + ", " + listObjects(catalogTables[2]) + `,
 pg_catalog.getdatabaseencoding() {=} 'UTF8',
 (SELECT pg_catalog.concat(provider, ':', datcollate) {~} '^(b:|c?:(C|POSIX)$)'
 	FROM pg_catalog.pg_database d, pg_catalog.jsonb_extract_path_text(pg_catalog.to_jsonb(d), 'datlocprovider') provider

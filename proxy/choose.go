@@ -36,7 +36,8 @@ func (v *serverPool) searchFor(st *startup.Packet, otherwise Target) (*search, e
 	case slices.ContainsFunc(v.all, func(u *startup.Upstream) bool { return u.Address == text }):
 		q.target, q.named = TargetAny, text
 	default:
-		e := errSetting(targetSetting, text, "Use primary, standby, prefer-standby, any, or an address as it is written in raftproxy's upstream setting.")
+		e := errSetting(targetSetting, text,
+			"Use primary, standby, prefer-standby, any, or an address as it is written in raftproxy's upstream setting.")
 		e.Detail = ""
 		return nil, e
 	}
@@ -49,7 +50,8 @@ func (q *search) suits(address string, r Roles) bool {
 		return false
 	}
 	role := r.Servers[address]
-	return q.named != "" && role == RoleBehind || role == RolePrimary && q.target != TargetStandby || role == RoleStandby && q.target != TargetPrimary
+	return q.named != "" && role == RoleBehind || role == RolePrimary && q.target != TargetStandby ||
+		role == RoleStandby && q.target != TargetPrimary
 }
 
 // hasUntried reports whether a server other than u suits the client, and has not failed it yet.
@@ -121,7 +123,8 @@ func (v *serverPool) avoid(u *startup.Upstream) {
 // because raftproxy does not know its password, but later clients can. The limit of a role or database does not
 // affect other clients. The name of the routine tells these errors apart in any language.
 func (v *serverPool) refusedAfterLogin(u *startup.Upstream, body []byte) {
-	if pgwire.ReadError(body).State == sqlstate.TooManyConnections && slices.Contains(pgwire.Fields(body), "RInitPostgres") {
+	if pgwire.ReadError(body).State == sqlstate.TooManyConnections &&
+		slices.Contains(pgwire.Fields(body), "RInitPostgres") {
 		v.avoid(u)
 	}
 }

@@ -21,7 +21,8 @@ func TestClientDisconnects(t *testing.T) {
 	control := dialWire(t, pg.Addr())
 	control.expect("SET client_connection_check_interval = 100; RESET client_connection_check_interval", "C RESET")
 	left := func(name string) string {
-		return control.ask("SELECT count(*) FROM pg_stat_activity WHERE application_name = '" + name + "' AND query LIKE '%pg_sleep%'")
+		return control.ask("SELECT count(*) FROM pg_stat_activity WHERE application_name = '" + name +
+			"' AND query LIKE '%pg_sleep%'")
 	}
 	for _, c := range []struct{ name, text string }{
 		{"intercept", "SELECT pg_sleep(%), raftable('intercept', 'x') FROM generate_series(1, 1)"},
@@ -56,9 +57,15 @@ func TestNumberAsTimeout(t *testing.T) {
 	table.Put("there", "1")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
-	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, with a time limit of 5 ms" H="To set a number, write it as text, like '5'."`
+	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, ` +
+		`with a time limit of 5 ms" H="To set a number, write it as text, like '5'."`
 	w.expect("SELECT raftable('n', 5)", notice)
-	for _, text := range []string{"SELECT raftable('there', 5)", "SELECT raftable('n', 500)", "SELECT raftable('n')", "SELECT raftable('n', NULL::int)"} {
+	for _, text := range []string{
+		"SELECT raftable('there', 5)",
+		"SELECT raftable('n', 500)",
+		"SELECT raftable('n')",
+		"SELECT raftable('n', NULL::int)",
+	} {
 		if said := w.ask(text); strings.Contains(said, "NOTICE") {
 			t.Errorf("%s: %s", text, said)
 		}
@@ -67,6 +74,7 @@ func TestNumberAsTimeout(t *testing.T) {
 		<-ctx.Done()
 		return &sqlstate.Error{State: "55000", Message: "too late", Hint: "Wait."}
 	})
-	w.expect("SELECT raftable('n', 1)", `E S="ERROR" C="55000" M="too late" H="To set a number, write it as text, like '1'. Wait."`)
+	w.expect("SELECT raftable('n', 1)",
+		`E S="ERROR" C="55000" M="too late" H="To set a number, write it as text, like '1'. Wait."`)
 	w.expect("SELECT raftable('n', 100)", `E S="ERROR" C="55000" M="too late" H="Wait."`)
 }

@@ -113,6 +113,7 @@ const maxLoggedError = 300
 // starting or full does not hide wrong passwords.
 func (s *session) logFailedLogin(e *sqlstate.Error) {
 	state := sqlstate.Printable(truncated(e.State, 5))
-	withLogin(s.shared.logLimiter.Pass("login "+state, s.log().Warn()), s.user, s.database).Str("upstream", s.server.Address).
+	withLogin(s.shared.logLimiter.Pass("login "+state, s.log().Warn()), s.user, s.database).
+		Str("upstream", s.server.Address).
 		Str("sqlstate", state).Str("error", sqlstate.Printable(truncated(e.Message, maxLoggedError))).Msg("login failed")
 }

@@ -38,7 +38,12 @@ func TestClients(t *testing.T) {
 	t.Parallel()
 	upstream, l, lines := listenLoopback(t), listenLoopback(t), make(logLines, 100)
 	defer upstream.Close()
-	srv, err := New(Config{Upstream: upstream.Addr().String(), Table: wiretest.NewTable(), ApplicationNameAddHost: true, Logger: zerolog.New(lines).Level(zerolog.InfoLevel)})
+	srv, err := New(Config{
+		Upstream:               upstream.Addr().String(),
+		Table:                  wiretest.NewTable(),
+		ApplicationNameAddHost: true,
+		Logger:                 zerolog.New(lines).Level(zerolog.InfoLevel),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -54,7 +59,8 @@ func TestClients(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want := packetWith("user", user, "application_name", "psql", "application_name", "psql - "+client.LocalAddr().String())
+		want := packetWith("user", user, "application_name", "psql", "application_name",
+			"psql - "+client.LocalAddr().String())
 		converse(t, server, nil, string(want))
 		return client, server
 	}
@@ -83,8 +89,16 @@ func TestClients(t *testing.T) {
 		if err := json.Unmarshal(<-lines, &got); err != nil {
 			t.Fatal(err)
 		}
-		want := map[string]string{"level": "warn", "message": "login failed", "client": address, "user": logged, "database": logged,
-			"upstream": upstream.Addr().String(), "sqlstate": state, "error": "not " + logged}
+		want := map[string]string{
+			"level":    "warn",
+			"message":  "login failed",
+			"client":   address,
+			"user":     logged,
+			"database": logged,
+			"upstream": upstream.Addr().String(),
+			"sqlstate": state,
+			"error":    "not " + logged,
+		}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("the line (+) differs:\n%s", diff)
 		}
@@ -93,12 +107,15 @@ func TestClients(t *testing.T) {
 	client, server := connect()
 	defer client.Close()
 	defer server.Close()
-	want := SessionStatus{Client: client.LocalAddr().String(), User: user, Database: user, Server: upstream.Addr().String(), BackendPID: 258}
+	want := SessionStatus{
+		Client: client.LocalAddr().String(), User: user, Database: user, Server: upstream.Addr().String(), BackendPID: 258,
+	}
 	for _, step := range []struct {
 		application string
 		send        []byte
 	}{
-		{"first", slices.Concat(authentication(0, ""), frame('S', "application_name\x00first\x00"), frame('K', "\x00\x00\x01\x02key!"), frame('Z', "I"))},
+		{"first", slices.Concat(authentication(0, ""), frame('S', "application_name\x00first\x00"),
+			frame('K', "\x00\x00\x01\x02key!"), frame('Z', "I"))},
 		{"second", frame('S', "application_name\x00second\x00")},
 	} {
 		if _, err := server.Write(step.send); err != nil {
@@ -156,7 +173,11 @@ func TestLocalClient(t *testing.T) {
 
 func TestDeniedChangeIsLoggedAsText(t *testing.T) {
 	lines := make(logLines, 1)
-	srv, err := New(Config{Upstream: "127.0.0.1:1", Table: wiretest.NewTable(), Logger: zerolog.New(lines).Level(zerolog.WarnLevel)})
+	srv, err := New(Config{
+		Upstream: "127.0.0.1:1",
+		Table:    wiretest.NewTable(),
+		Logger:   zerolog.New(lines).Level(zerolog.WarnLevel),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

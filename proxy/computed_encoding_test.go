@@ -20,7 +20,8 @@ func (mediumTable) Bytes() int { return 2 * smallTable }
 // sessionInEncoding creates a database with an encoding, and connects a client that uses UTF-8 to it.
 func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *computedSession {
 	t.Helper()
-	err := pgtest.Execute(t.Context(), pg.URL(), `CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding)
+	err := pgtest.Execute(t.Context(), pg.URL(),
+		`CREATE DATABASE "`+encoding+`" TEMPLATE template0 LOCALE 'C' ENCODING `+encoding)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -122,7 +123,8 @@ func TestEncodingChangesAfterBind(t *testing.T) {
 	w := start("97", "sync")
 	w.begin()
 	said := w.begin() // through the same buffer, which may already have the error
-	if len(said) != 2 || !strings.HasPrefix(said[0], `E S="FATAL" C="22P05"`) || !strings.Contains(said[0], "client_encoding has changed") ||
+	if len(said) != 2 || !strings.HasPrefix(said[0], `E S="FATAL" C="22P05"`) ||
+		!strings.Contains(said[0], "client_encoding has changed") ||
 		said[1] != "end: connection closed" {
 		t.Errorf("got %q, want FATAL 22P05 and the end of the session", said)
 	}

@@ -61,7 +61,10 @@ var otherShapes = []computed.Statement{
 	{SQL: "SELECT raftable('user/' || 5000000000 || '/theme')::int, raftable('user/' || '5'::int4 || '/theme') IS NULL"},
 	{SQL: "SELECT raftable('цена/' || item || qty)::int FROM orders"},
 	{SQL: "SELECT raftable(initcap(k)) FROM orders ORDER BY substr(item, 1, 3)"},
-	{SQL: "SELECT key FROM raftable() WHERE 'maintenance' = key OR key LIKE 'tenant/' || current_setting('app.tenant') || '/%'"},
+	{
+		SQL: "SELECT key FROM raftable() WHERE 'maintenance' = key " +
+			"OR key LIKE 'tenant/' || current_setting('app.tenant') || '/%'",
+	},
 }
 
 // TestKeysThatAreSent checks that typical statements need only a few keys, also in databases with other operators, and
@@ -71,7 +74,8 @@ func TestKeysThatAreSent(t *testing.T) {
 	s := newComputedSession(t)
 	statements := slices.Concat(computed.Statements, otherShapes)
 	for _, before := range []string{
-		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree", "BEGIN ISOLATION LEVEL REPEATABLE READ", "COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE",
+		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree", "BEGIN ISOLATION LEVEL REPEATABLE READ",
+		"COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE",
 		// Like PostGIS, a type that is cast to and from text implicitly. Also a type with its own ||.
 		`CREATE TYPE shape AS ENUM (); CREATE CAST (shape AS text) WITH INOUT AS IMPLICIT; CREATE CAST (text AS shape) WITH INOUT AS IMPLICIT;
 		CREATE TYPE pair AS (a int); CREATE FUNCTION first(pair, pair) RETURNS pair LANGUAGE sql AS 'SELECT $1';
@@ -101,11 +105,13 @@ func TestObjectsAfterSnapshot(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
 	for _, c := range []struct{ create, query string }{
-		{"CREATE FUNCTION other(text, int) RETURNS text LANGUAGE sql AS $$SELECT 'maintenance'$$; CREATE OPERATOR || (LEFTARG = text, RIGHTARG = int, FUNCTION = other)",
+		{"CREATE FUNCTION other(text, int) RETURNS text LANGUAGE sql AS $$SELECT 'maintenance'$$; " +
+			"CREATE OPERATOR || (LEFTARG = text, RIGHTARG = int, FUNCTION = other)",
 			"SELECT raftable('price/' || id) || '' FROM orders WHERE id = 1"},
 		{"CREATE FUNCTION concat(text, text) RETURNS text LANGUAGE sql AS $$SELECT 'maintenance'$$",
 			"SELECT raftable(concat('price/', item)) || '' FROM orders WHERE id = 1"},
-		{"CREATE FUNCTION same(varchar, varchar) RETURNS bool LANGUAGE sql AS $$SELECT $1::text = 'maintenance'::text$$; CREATE OPERATOR = (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = same)",
+		{"CREATE FUNCTION same(varchar, varchar) RETURNS bool LANGUAGE sql AS $$SELECT $1::text = 'maintenance'::text$$; " +
+			"CREATE OPERATOR = (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = same)",
 			"SELECT value FROM raftable() WHERE key = 'price/1'"},
 	} {
 		s.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
@@ -148,12 +154,14 @@ func TestNoteOnKeys(t *testing.T) {
 		{"SELECT count(*) FROM raftable()", "1090", "cannot filter raftable()"},
 		{"SELECT raftable(k) IS NULL FROM orders", "1090", "the beginning of the key"},
 		{"SELECT raftable('user/' || id) IS NULL FROM orders", "1000", "match the known prefix"},
-		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090", "user-defined function"},
+		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090",
+			"user-defined function"},
 	} {
 		s.notices = nil
 		s.run(c.sql)
 		if !slices.ContainsFunc(s.notices, func(n *pgconn.Notice) bool {
-			return n.Severity == "DEBUG" && strings.Contains(n.Message, "sends "+c.keys+" keys") && strings.Contains(n.Detail, c.why)
+			return n.Severity == "DEBUG" && strings.Contains(n.Message, "sends "+c.keys+" keys") &&
+				strings.Contains(n.Detail, c.why)
 		}) {
 			t.Errorf("%s: %+v", c.sql, s.notices)
 		}
@@ -171,8 +179,10 @@ func TestLargeRowsWithLateGets(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close(t.Context())
-	r := conn.ExecParams(t.Context(), "SELECT repeat('x', 3000000), raftable(g::text), raftable(g || '') FROM generate_series(1, 2) g", nil, nil, nil, nil).Read()
-	if r.Err != nil || len(r.Rows) != 2 || len(r.Rows[1][0]) != 3000000 || string(r.Rows[0][1]) != big || string(r.Rows[0][2]) != big || r.Rows[1][2] != nil {
+	r := conn.ExecParams(t.Context(), "SELECT repeat('x', 3000000), raftable(g::text), raftable(g || '') "+
+		"FROM generate_series(1, 2) g", nil, nil, nil, nil).Read()
+	if r.Err != nil || len(r.Rows) != 2 || len(r.Rows[1][0]) != 3000000 || string(r.Rows[0][1]) != big ||
+		string(r.Rows[0][2]) != big || r.Rows[1][2] != nil {
 		t.Errorf("%d rows, %v", len(r.Rows), r.Err)
 	}
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
@@ -189,7 +199,8 @@ func TestSuspendedLateGets(t *testing.T) {
 		table.Put("k", itoa(i))
 		w := dialWire(t, addr)
 		w.expect("BEGIN", "C BEGIN")
-		w.send(encodeLines(t, `parse "" "SELECT raftable(k) FROM (VALUES ('k'), ('k'), ('k')) v (k)"`, `bind "" ""`, `execute "" 1`, "sync"))
+		w.send(encodeLines(t, `parse "" "SELECT raftable(k) FROM (VALUES ('k'), ('k'), ('k')) v (k)"`, `bind "" ""`,
+			`execute "" 1`, "sync"))
 		w.begin()
 		all = append(all, w)
 	}
@@ -213,8 +224,10 @@ func TestKeysAfterAnotherStatement(t *testing.T) {
 		t.Errorf("after SET LOCAL: %q, and %d bytes were sent", got, s.srv.Counts().TableBytes-sent)
 	}
 	for _, one := range []computed.Statement{
-		{SQL: limit}, {SQL: "SELECT raftable('owner/' || current_user)::int"}, {SQL: "SELECT raftable(lower($1))::int", Param: "PRICE/1"},
-		{SQL: "SELECT raftable('price/' || $1)::int", Param: "é"}, {SQL: "SELECT count(*) FROM raftable() WHERE key = $1", Param: "é"},
+		{SQL: limit}, {SQL: "SELECT raftable('owner/' || current_user)::int"},
+		{SQL: "SELECT raftable(lower($1))::int", Param: "PRICE/1"},
+		{SQL: "SELECT raftable('price/' || $1)::int", Param: "é"},
+		{SQL: "SELECT count(*) FROM raftable() WHERE key = $1", Param: "é"},
 	} {
 		var batch pgconn.Batch
 		batch.ExecParams("SELECT 1", nil, nil, nil, nil)

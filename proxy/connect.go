@@ -57,7 +57,8 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 				failed, wait = fmt.Errorf("%s: %w", u.Address, err), redialInterval
 			case refusal == nil:
 				return c, pinned(u, c), nil
-			case refusal.State == sqlstate.CannotConnectNow, refusal.State == sqlstate.TooManyConnections && q.hasUntried(u, roles):
+			case refusal.State == sqlstate.CannotConnectNow, refusal.State == sqlstate.TooManyConnections &&
+				q.hasUntried(u, roles):
 				c.Close()
 				failed, wait = fmt.Errorf("%s: %s", u.Address, refusal.Message), refusedInterval
 			default:
@@ -88,7 +89,9 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 }
 
 // connectSingle connects to the only server, and sends it the startup packet st, if that is not nil.
-func (s *Server) connectSingle(st *startup.Packet, u *startup.Upstream, deadline time.Time) (net.Conn, *startup.Upstream, error) {
+func (s *Server) connectSingle(
+	st *startup.Packet, u *startup.Upstream, deadline time.Time,
+) (net.Conn, *startup.Upstream, error) {
 	c, err := u.Dial(s.access.Load(), deadline)
 	if err != nil {
 		return nil, nil, err
@@ -104,7 +107,9 @@ func (s *Server) connectSingle(st *startup.Packet, u *startup.Upstream, deadline
 
 // attempt connects to one of several servers. If st is not nil, it sends this packet, and waits for the first answer.
 // If that is an error, attempt returns it as refusal, together with the connection.
-func (s *Server) attempt(st *startup.Packet, q *search, u *startup.Upstream, deadline time.Time) (c net.Conn, refusal *sqlstate.Error, err error) {
+func (s *Server) attempt(
+	st *startup.Packet, q *search, u *startup.Upstream, deadline time.Time,
+) (c net.Conn, refusal *sqlstate.Error, err error) {
 	ctx, cancel := context.WithCancelCause(s.ctx)
 	watched := make(chan struct{})
 	go func() {
@@ -188,20 +193,28 @@ func rejectsTarget(e *sqlstate.Error) bool {
 // errNoServer returns the error for a client that waits no longer. failed is the error of the last connection attempt,
 // or nil if there was none.
 func errNoServer(q *search, r Roles, failed error) *sqlstate.Error {
-	e := &sqlstate.Error{State: sqlstate.CannotConnectNow, Message: "raftproxy has not found a primary PostgreSQL server", Detail: r.Reason, Hint: r.Hint}
+	e := &sqlstate.Error{
+		State:   sqlstate.CannotConnectNow,
+		Message: "raftproxy has not found a primary PostgreSQL server",
+		Detail:  r.Reason,
+		Hint:    r.Hint,
+	}
 	switch {
 	case r.CutOff:
-		e.Message, e.Hint = "this raftproxy node can reach neither its group nor a primary", "Connect to another node, and check the network of this node."
+		e.Message, e.Hint = "this raftproxy node can reach neither its group nor a primary",
+			"Connect to another node, and check the network of this node."
 		if r.Unconfirmed {
 			e.Hint += " " + r.Hint
 		}
 	case failed != nil:
-		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(), "Check that this server accepts connections from raftproxy's machine."
+		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(),
+			"Check that this server accepts connections from raftproxy's machine."
 	case q.named != "":
 		e.Message = "the server " + q.named + " is neither the primary nor a standby"
 		e.Hint = `Run "raftproxy primary" to see its state, or name another server in ` + targetSetting + "."
 	case q.target == TargetStandby:
-		e.Message, e.Hint = "raftproxy has not found a PostgreSQL standby", "Start a standby, or connect with "+targetSetting+"=prefer-standby."
+		e.Message, e.Hint = "raftproxy has not found a PostgreSQL standby",
+			"Start a standby, or connect with "+targetSetting+"=prefer-standby."
 		for _, role := range r.Servers {
 			if role == RoleBehind {
 				e.Message = "raftproxy has not found a standby that keeps up with the primary"

@@ -21,8 +21,10 @@ var conversationTexts = []string{
 	"SELECT 1", "SELECT $1::text", "SELECT n FROM generate_series(1, 3) n", "SELECT 1; SELECT 2", "",
 	"SELECT raftable('k')", "SELECT raftable($1)", "SELECT raftable('k'); SELECT raftable('l')",
 	"SELECT * FROM raftable()", "SELECT raftable()", "SELECT raftable('k') AS r, raftable()",
-	"SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k", "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k", "-- ping", "CLOSE a", "CLOSE ALL",
-	"BEGIN", "BEGIN; SELECT 1", "COMMIT", "ROLLBACK", "SAVEPOINT x", "ROLLBACK TO x", "RELEASE x", "START TRANSACTION READ ONLY",
+	"SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k", "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k",
+	"-- ping", "CLOSE a", "CLOSE ALL",
+	"BEGIN", "BEGIN; SELECT 1", "COMMIT", "ROLLBACK", "SAVEPOINT x", "ROLLBACK TO x", "RELEASE x",
+	"START TRANSACTION READ ONLY",
 	"SELECT 1/0", "SELECT nothing", "SELEKT", "SELECT raftable(", "SELECT raftable(7)", "SELECT raftable(NULL, 'v')",
 	"DEALLOCATE ALL", "DEALLOCATE a", "DISCARD ALL",
 	"SET application_name = 'x'", "LISTEN c", "NOTIFY c", "SELECT pg_notify('c', 'x')",
@@ -36,9 +38,13 @@ func newConversation(r *rand.Rand) (lines []string) {
 	queries := conversationTexts
 	if r.IntN(3) == 0 { // a suspended portal that outlives errors
 		// A query string with calls closes the portal even if it fails early.
-		queries = slices.DeleteFunc(slices.Clone(queries), func(text string) bool { return strings.Contains(text, "raftable") })
-		lines = []string{`query "BEGIN"`, `parse "" "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k"`, `bind "" ""`, `execute "" 1`,
-			`parse "a" "SAVEPOINT x"`, `bind "a" "a"`, `execute "a"`, `close P "a"`, `parse "b" "ROLLBACK TO x"`, "sync"}
+		queries = slices.DeleteFunc(slices.Clone(queries), func(text string) bool {
+			return strings.Contains(text, "raftable")
+		})
+		lines = []string{
+			`query "BEGIN"`, `parse "" "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k"`, `bind "" ""`, `execute "" 1`,
+			`parse "a" "SAVEPOINT x"`, `bind "a" "a"`, `execute "a"`, `close P "a"`, `parse "b" "ROLLBACK TO x"`, "sync",
+		}
 	}
 	for range 3 + r.IntN(14) {
 		switch r.IntN(13) {
@@ -103,7 +109,8 @@ func TestConversationsPostgres(t *testing.T) {
 		lines := newConversation(rand.New(rand.NewPCG(seed, uint64(i))))
 		want := sayAll(t, plain.Addr(), nil, lines)
 		if diff := cmp.Diff(want, sayAll(t, addr, cuts["random borders"], lines)); diff != "" {
-			t.Fatalf("run %d: the proxy responds differently (-postgres +proxy):\n%s\nto\n%s", i, diff, strings.Join(lines, "\n"))
+			t.Fatalf("run %d: the proxy responds differently (-postgres +proxy):\n%s\nto\n%s",
+				i, diff, strings.Join(lines, "\n"))
 		}
 	}
 }
@@ -116,7 +123,8 @@ func TestForgottenPortal(t *testing.T) {
 		said := sayAll(t, addr, nil, []string{
 			`query "BEGIN"`, `parse "" "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k"`, `bind "" ""`, `execute "" 1`,
 			`parse "a" "SAVEPOINT x"`, `bind "a" "a"`, `execute "a"`, `parse "b" "ROLLBACK TO x"`, "sync",
-			"query " + quote(text), `bind "" "missing"`, "sync", `bind "b" "b"`, `execute "b"`, `execute ""`, "sync", "terminate",
+			"query " + quote(text), `bind "" "missing"`, "sync", `bind "b" "b"`, `execute "b"`,
+			`execute ""`, "sync", "terminate",
 		})
 		if last := said[len(said)-2]; !strings.Contains(last, `C="34000"`) {
 			t.Errorf("after %s, the client gets\n%s\nwant 34000 at the end", text, strings.Join(said, "\n"))

@@ -35,7 +35,8 @@ func FuzzCopied(f *testing.F) {
 	f.Add([]byte("mark\tmark0001\n"), false, false)
 	f.Add([]byte(cell("0002")+"\t"+cell("0001")+"\n"), false, false)
 	f.Add(binary("1", cell("0000"), cell("0001")), false, true)
-	f.Add(append([]byte(copySignature+"\x00\x00\x00\x00\x00\x00\x00\x00"), binary(cell("0000"), "mark0001")...), false, true)
+	f.Add(append([]byte(copySignature+"\x00\x00\x00\x00\x00\x00\x00\x00"), binary(cell("0000"), "mark0001")...),
+		false, true)
 	f.Add([]byte("\xff\xff"), false, true)
 	srv, err := New(Config{Upstream: "127.0.0.1:1", Table: wiretest.NewTable()})
 	if err != nil {
@@ -43,13 +44,20 @@ func FuzzCopied(f *testing.F) {
 	}
 	s := newSession(&srv.shared, &fakeConn{}, &fakeConn{}, "")
 	f.Fuzz(func(t *testing.T, row []byte, csv, binary bool) {
-		rw := &sqlrewrite.Rewrite{Intercepted: []sqlrewrite.InterceptedColumn{{Op: sqlrewrite.OpSet, Args: 2, Name: "raftable"}, {Op: sqlrewrite.OpSet, Args: 2}}, Copy: &sqlrewrite.Copy{Mark: "mark", CSV: csv, Binary: binary, Quote: `"`}}
+		rw := &sqlrewrite.Rewrite{
+			Intercepted: []sqlrewrite.InterceptedColumn{
+				{Op: sqlrewrite.OpSet, Args: 2, Name: "raftable"},
+				{Op: sqlrewrite.OpSet, Args: 2},
+			},
+			Copy: &sqlrewrite.Copy{Mark: "mark", CSV: csv, Binary: binary, Quote: `"`},
+		}
 		for _, unseen := range []int{0, 1} {
 			r := interceptRun{a: &s.responses.editor, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
 			e := r.encodeCopyRow(bytes.Clone(row), 0)
 			got := r.out[pgwire.HeaderSize:]
 			// Bytes after the last value of a binary row are dropped.
-			if e == nil && unseen == 0 && !bytes.Contains(row, []byte("mark")) && !bytes.Equal(got, row) && !(binary && bytes.HasPrefix(row, got)) {
+			if e == nil && unseen == 0 && !bytes.Contains(row, []byte("mark")) && !bytes.Equal(got, row) &&
+				!(binary && bytes.HasPrefix(row, got)) {
 				t.Errorf("%q became %q", row, got)
 			}
 		}

@@ -29,7 +29,8 @@ func (ed *responseEditor) releaseHeld(next byte) []byte {
 	if held == nil {
 		return nil
 	}
-	if held[0] == pgwire.CommandComplete && (next == pgwire.NoticeResponse || next == pgwire.ErrorResponse) && ed.inQuery() {
+	if held[0] == pgwire.CommandComplete && (next == pgwire.NoticeResponse || next == pgwire.ErrorResponse) &&
+		ed.inQuery() {
 		ed.held = nil
 		return held // an earlier statement of the Query has completed
 	}
@@ -114,7 +115,8 @@ func (ed *responseEditor) modify(r *reply, typ byte, body []byte) []byte {
 		}
 		if r.refusal != nil {
 			// PostgreSQL checks the form of a message before the state of the transaction.
-			if r.refusal.State != sqlstate.ProtocolViolation && bytes.Contains(body, []byte("\x00C"+sqlstate.InFailedSQLTransaction+"\x00")) {
+			if r.refusal.State != sqlstate.ProtocolViolation &&
+				bytes.Contains(body, []byte("\x00C"+sqlstate.InFailedSQLTransaction+"\x00")) {
 				return pgwire.New(pgwire.ErrorResponse, body)
 			}
 			return pgwire.AppendError(nil, r.refusal, "ERROR")

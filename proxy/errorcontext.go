@@ -35,7 +35,8 @@ func (t *rewritten) withoutValues(said string) string {
 	case t.first > 1:
 		return said[:list[ours-1][1]] + end
 	}
-	return said[:max(strings.LastIndexByte(said[:list[ours][0]], '\n'), 0)] // a client without parameters expects no such line
+	// A client without parameters expects no such line.
+	return said[:max(strings.LastIndexByte(said[:list[ours][0]], '\n'), 0)]
 }
 
 // withoutValue removes the context of an error if the error is about one of the proxy's own values. Such an error

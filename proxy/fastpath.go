@@ -383,7 +383,10 @@ func bigint(v []byte, format int16, number int) (int64, *sqlstate.Error) {
 	case len(v) < 8:
 		return 0, &sqlstate.Error{State: sqlstate.ProtocolViolation, Message: "insufficient data left in message"}
 	}
-	return 0, &sqlstate.Error{State: sqlstate.InvalidBinaryRepresentation, Message: "incorrect binary data format in bind parameter " + itoa(number)}
+	return 0, &sqlstate.Error{
+		State:   sqlstate.InvalidBinaryRepresentation,
+		Message: "incorrect binary data format in bind parameter " + itoa(number),
+	}
 }
 
 // integer parses a parameter of type integer or smallint, which is always a time limit, with the same checks as
@@ -400,5 +403,8 @@ func integer(v []byte, oid uint32, format int16, number int) (int64, *sqlstate.E
 	case len(v) < 4 && oid == oidInt4 || len(v) < 2:
 		return 0, &sqlstate.Error{State: sqlstate.ProtocolViolation, Message: "insufficient data left in message"}
 	}
-	return 0, &sqlstate.Error{State: sqlstate.InvalidBinaryRepresentation, Message: "incorrect binary data format in bind parameter " + itoa(number)}
+	return 0, &sqlstate.Error{
+		State:   sqlstate.InvalidBinaryRepresentation,
+		Message: "incorrect binary data format in bind parameter " + itoa(number),
+	}
 }

@@ -121,7 +121,8 @@ func TestFaultsPostgres(t *testing.T) {
 	for _, pg := range []*pgtest.Server{plain, behind} {
 		w := dialWire(t, pg.Socket())
 		w.ask("CREATE TABLE t (a text)")
-		w.ask("CREATE TABLE rows AS SELECT * FROM (VALUES (1, 'h0', 'h0', 'v'), (2, 'h1', NULL, 'v'), (3, 'h2', 'h2', 'v')) r(n, k, bad, v)")
+		w.ask("CREATE TABLE rows AS SELECT * FROM (VALUES (1, 'h0', 'h0', 'v'), (2, 'h1', NULL, 'v'), (3, 'h2', 'h2', " +
+			"'v')) r(n, k, bad, v)")
 	}
 	relay := newFaultRelay(t, behind.Socket())
 	srv, addr := startProxy(t, Config{Upstream: relay.l.Addr().String(), Table: wiretest.NewTable()})

@@ -37,8 +37,10 @@ var firstPackets = []struct {
 	{"protocol 2.0", sized(9, []byte{0, 2, 0, 0, 0}), false},
 	{"protocol 4.0", sized(9, []byte{0, 4, 0, 0, 0}), false},
 	{"a cancel request without a key", sized(8, binary.BigEndian.AppendUint32(nil, pgwire.CodeCancelRequest)), false},
-	{"a cancel request with half a key", sized(14, binary.BigEndian.AppendUint32(nil, pgwire.CodeCancelRequest), []byte("123456")), false},
-	{"a cancel request with an unknown key", sized(16, binary.BigEndian.AppendUint32(nil, pgwire.CodeCancelRequest), []byte("12345678")), false},
+	{"a cancel request with half a key",
+		sized(14, binary.BigEndian.AppendUint32(nil, pgwire.CodeCancelRequest), []byte("123456")), false},
+	{"a cancel request with an unknown key",
+		sized(16, binary.BigEndian.AppendUint32(nil, pgwire.CodeCancelRequest), []byte("12345678")), false},
 }
 
 // sized returns a packet with a length, which need not be right.

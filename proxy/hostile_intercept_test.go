@@ -19,7 +19,8 @@ import (
 // interceptOf returns a statement with n rows, each of which has a call that sets a key, and a long text. The
 // proxy intercepts these rows.
 func interceptOf(n int) string {
-	return fmt.Sprintf("SELECT raftable('k' || to_char(n, 'FM0000000'), n::text), repeat('x', 1000) FROM generate_series(0, %d) n", n-1)
+	return fmt.Sprintf(
+		"SELECT raftable('k' || to_char(n, 'FM0000000'), n::text), repeat('x', 1000) FROM generate_series(0, %d) n", n-1)
 }
 
 // prefixOf returns the number of keys in the table, and checks that they belong to the first rows of
@@ -37,7 +38,9 @@ func prefixOf(t *testing.T, table *wiretest.Table) (n int) {
 
 // blockAt blocks all sets after the first n, until their context ends or the returned function is called. The
 // channel receives a value when a set begins to wait.
-func blockAt(table *wiretest.Table, n int64, then func(ctx context.Context) error) (waiting chan struct{}, release func()) {
+func blockAt(
+	table *wiretest.Table, n int64, then func(ctx context.Context) error,
+) (waiting chan struct{}, release func()) {
 	waiting = make(chan struct{})
 	open := make(chan struct{})
 	var sets atomic.Int64
@@ -71,7 +74,8 @@ func TestInterceptCanceled(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	for _, c := range []struct{ code, detail string }{
 		{"57014", `D="The sets in the first 700 rows have taken effect. The others have not."`},
-		{"40003", `D="The sets in the first 700 rows have taken effect. The others may have been applied, or may be applied later."`},
+		{"40003",
+			`D="The sets in the first 700 rows have taken effect. The others may have been applied, or may be applied later."`},
 	} {
 		t.Run(c.code, func(t *testing.T) {
 			table := wiretest.NewTable()
@@ -88,7 +92,8 @@ func TestInterceptCanceled(t *testing.T) {
 			cancelRequest(t, addr, w.key)
 			got := w.run(&script{lines: []string{"> wait 703"}})
 			last := strings.Join(got[len(got)-2:], "\n")
-			if !strings.Contains(last, `C="`+c.code+`"`) || !strings.Contains(last, c.detail) || !strings.HasSuffix(last, "Z I") {
+			if !strings.Contains(last, `C="`+c.code+`"`) || !strings.Contains(last, c.detail) ||
+				!strings.HasSuffix(last, "Z I") {
 				t.Errorf("the last messages are\n%s", last)
 			}
 			if n := strings.Count(strings.Join(got, "\n"), "\nD "); n != 700 {
@@ -113,10 +118,12 @@ func TestInterceptCanceledAtTheServer(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			table.Fill(nil, nil)
 			w := dialWire(t, addr)
-			text := "SELECT raftable('k' || to_char(n, 'FM0000000'), n::text), pg_sleep(CASE WHEN n = 20 THEN 1000 ELSE 0 END) FROM generate_series(0, 30) n"
+			text := "SELECT raftable('k' || to_char(n, 'FM0000000'), n::text), pg_sleep(CASE WHEN n = 20 THEN 1000 " +
+				"ELSE 0 END) FROM generate_series(0, 30) n"
 			if what != "rows that are not held" {
 				w.expect("CREATE TEMP TABLE c (n int)", "C CREATE TABLE")
-				text = "INSERT INTO c SELECT n FROM generate_series(0, 30) n RETURNING raftable('k' || to_char(n, 'FM0000000'), n::text), pg_sleep(CASE WHEN n = 20 THEN 1000 ELSE 0 END)"
+				text = "INSERT INTO c SELECT n FROM generate_series(0, 30) n RETURNING raftable('k' || to_char(n, 'FM0000000'), " +
+					"n::text), pg_sleep(CASE WHEN n = 20 THEN 1000 ELSE 0 END)"
 			}
 			w.send(query(text))
 			eventually(t, "the statement sleeps", func() bool {
@@ -172,7 +179,9 @@ func TestInterceptDrained(t *testing.T) {
 func TestInterceptCutOff(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
-	waiting, _ := blockAt(table, 600, func(context.Context) error { return &sqlstate.Error{State: "57014", Message: "ended"} })
+	waiting, _ := blockAt(table, 600, func(context.Context) error {
+		return &sqlstate.Error{State: "57014", Message: "ended"}
+	})
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Hour})
 	w := dialWire(t, addr)
 	w.send(query(interceptOf(2000)))
@@ -241,13 +250,16 @@ func TestInterceptClientNeverReads(t *testing.T) {
 	srv, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
 	other, control := dialWire(t, addr), dialWire(t, pg.Addr())
 	stuck := func() bool {
-		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"), `D "1"`)
+		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"),
+			`D "1"`)
 	}
 	w := dialWire(t, addr)
 	h := watchHeap(t)
 	w.send(query(interceptOf(1_000_000)))
 	// The server may also wait for a moment before the first rows are set.
-	eventually(t, "the server waits for its client", func() bool { return table.Length([]byte("k0000001")) > 0 && stuck() })
+	eventually(t, "the server waits for its client", func() bool {
+		return table.Length([]byte("k0000001")) > 0 && stuck()
+	})
 	for range 50 {
 		other.expect("SELECT raftable('k0000001')", `D "1"`)
 		other.expect("SELECT repeat('y', 100000)", "D ")
@@ -260,7 +272,8 @@ func TestInterceptClientNeverReads(t *testing.T) {
 	w.c.Close()
 	eventually(t, "its session ends", func() bool { return srv.Sessions() == 1 })
 	eventually(t, "its server session ends", func() bool {
-		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT ARRAY%'"), `D "0"`)
+		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT ARRAY%'"),
+			`D "0"`)
 	})
 	prefixOf(t, table)
 }
@@ -347,7 +360,8 @@ func TestWholeTable(t *testing.T) {
 	for i := range 100_000 {
 		table.Put(fmt.Sprintf("k%06d", i), itoa(i))
 	}
-	w.expect("SELECT count(*), sum(value::int), min(key), max(key) FROM raftable()", `D "100000" "4999950000" "k000000" "k099999"`)
+	w.expect("SELECT count(*), sum(value::int), min(key), max(key) FROM raftable()",
+		`D "100000" "4999950000" "k000000" "k099999"`)
 	w.expect("SELECT key FROM raftable() WHERE value = '77777'", `D "k077777"`)
 	w.expect("SELECT sum(raftable('k' || to_char(n, 'FM000000'))::int) FROM generate_series(0, 99999) n", `D "4999950000"`)
 	w.expect("SELECT a.value FROM raftable() a JOIN raftable() b USING (key) ORDER BY 1 DESC LIMIT 1", `D "99999"`)
@@ -356,12 +370,19 @@ func TestWholeTable(t *testing.T) {
 	for i := range 65 {
 		table.Put(itoa(i), strings.Repeat("x", 1<<20))
 	}
-	for _, text := range []string{"SELECT count(*) FROM raftable()", "SELECT raftable(n::text) FROM generate_series(1, 3) n WHERE raftable(n::text) IS NOT NULL",
-		"SELECT 1; SELECT count(*) FROM raftable()", "COPY (SELECT * FROM raftable()) TO STDOUT"} {
+	for _, text := range []string{
+		"SELECT count(*) FROM raftable()",
+		"SELECT raftable(n::text) FROM generate_series(1, 3) n WHERE raftable(n::text) IS NOT NULL",
+		"SELECT 1; SELECT count(*) FROM raftable()",
+		"COPY (SELECT * FROM raftable()) TO STDOUT",
+	} {
 		w.expect(text, `C="54000"`)
 		w.expect("SELECT length(raftable('7'))", `D "1048576"`)
 	}
-	lines := []string{`> parse "" "SELECT count(*) FROM raftable()"`, `> bind "" ""`, `> execute ""`, `> parse "" "SELECT 7"`, "> sync", "> wait"}
+	lines := []string{
+		`> parse "" "SELECT count(*) FROM raftable()"`, `> bind "" ""`, `> execute ""`,
+		`> parse "" "SELECT 7"`, "> sync", "> wait",
+	}
 	got := strings.Join(w.run(&script{lines: lines}), "\n")
 	if !strings.Contains(got, `C="54000"`) || !strings.HasSuffix(got, "\nZ I") || strings.Count(got, "\n") != 2 {
 		t.Errorf("in the extended protocol:\n%s", got)

@@ -62,7 +62,11 @@ func TestPrepareInterceptsNothing(t *testing.T) {
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.expect("PREPARE a AS SELECT raftable($1, $2)", "C PREPARE")
-	w.run(&script{lines: []string{`> parse "" "PREPARE b AS SELECT raftable($1, $2)"`, `> bind "" ""`, `> execute ""`, "> sync", "> wait"}})
+	w.run(&script{
+		lines: []string{
+			`> parse "" "PREPARE b AS SELECT raftable($1, $2)"`, `> bind "" ""`, `> execute ""`, "> sync", "> wait",
+		},
+	})
 	if s := srv.onlySession(t); s.is(func() bool { return s.cancel.intercepting }) {
 		t.Error("the session is in the state for intercepted rows")
 	}
@@ -95,7 +99,8 @@ func TestTLSStreamsEnd(t *testing.T) {
 	cert := ca.issue("both", "127.0.0.1")
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{
-		Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t), Access: Access{ClientTLS: cert.clientTLS(ClientTLSAllow)},
+		Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t),
+		Access: Access{ClientTLS: cert.clientTLS(ClientTLSAllow)},
 	})
 	for _, last := range [][]byte{{'X', 0, 0, 0, 4}, query("SELECT pg_terminate_backend(pg_backend_pid())")} {
 		c, err := net.Dial("tcp", addr)
@@ -138,14 +143,19 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 		name string
 		err  error
 	}{{"the set succeeds", nil}, {"the set fails", &sqlstate.Error{State: "53400", Message: "the table is full"}}} {
-		for _, text := range []string{"SELECT raftable('k', 'v', 3600000)" + endless, "SELECT 1; SELECT raftable('k' || g, 'v', 3600000)" + endless} {
+		for _, text := range []string{
+			"SELECT raftable('k', 'v', 3600000)" + endless,
+			"SELECT 1; SELECT raftable('k' || g, 'v', 3600000)" + endless,
+		} {
 			t.Run(c.name+": "+text, func(t *testing.T) {
 				w := dialWire(t, addr)
 				w.send(query(text))
 				<-waiting
-				admin.expect("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()", `D "1"`)
+				admin.expect("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity "+
+					"WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()", `D "1"`)
 				eventually(t, "the server process has ended", func() bool {
-					return strings.Contains(admin.ask("SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()"), `D "0"`)
+					return strings.Contains(admin.ask("SELECT count(*) FROM pg_stat_activity "+
+						"WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()"), `D "0"`)
 				})
 				go func() {
 					for {

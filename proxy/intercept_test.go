@@ -133,7 +133,8 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 		rows [][]byte
 		want string // in the error message
 	}{
-		{"more columns than described", description(set, n), [][]byte{row("{l,v}", "1", "2")}, "a different number of columns"},
+		{"more columns than described", description(set, n), [][]byte{row("{l,v}", "1", "2")},
+			"a different number of columns"},
 		{"fewer columns", description(set, n), [][]byte{row("{l,v}")}, "a different number of columns"},
 		{"no row at all", description(set, n), [][]byte{{0}}, "no row"},
 		{"an empty message", description(set, n), [][]byte{{}}, "no row"},
@@ -142,7 +143,8 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 		{"an array of five", description(set, n), [][]byte{row("{l,v,1,2,3}", "1")}, "no array"},
 		{"cut short in a length", description(n, set), [][]byte{row("1", "{l,v}")[:9]}, "truncated row"},
 		{"cut short in a value", description(n, set), [][]byte{row("1", "{l,v}")[:14]}, "truncated row"},
-		{"a length beyond the message", description(n, set), [][]byte{append(row("1", "")[:7], 0x7f, 0xff, 0xff, 0xff)}, "truncated row"},
+		{"a length beyond the message", description(n, set), [][]byte{append(row("1", "")[:7], 0x7f, 0xff, 0xff, 0xff)},
+			"truncated row"},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			desc := c.desc
@@ -175,7 +177,8 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 func TestInterceptDescribedBadly(t *testing.T) {
 	set := columnOfCall(0)
 	for what, desc := range map[string][]byte{
-		"nothing": {}, "cut short": description(set, "n")[:40], "fewer": description(set), "none of the calls": description("a", "b"),
+		"nothing": {}, "cut short": description(set, "n")[:40], "fewer": description(set),
+		"none of the calls":   description("a", "b"),
 		"more than there are": append([]byte{0xff, 0xff}, description(set, "n")[2:]...),
 	} {
 		t.Run(what, func(t *testing.T) {
@@ -293,8 +296,10 @@ func TestBlockReadsIntercepted(t *testing.T) {
 	w := dialWire(t, addr)
 	const text = "DO $$DECLARE c refcursor := 'p'; BEGIN MOVE c; END$$"
 	for _, way := range []string{"> query " + quote(text), `> parse "" ` + quote(text)} {
-		got := strings.Join(w.run(&script{lines: []string{`> query "BEGIN"`, `> parse "" "SELECT raftable(k, 'v') FROM (VALUES ('a')) t(k)"`,
-			`> bind "p" ""`, way, "> sync", `> query "ROLLBACK"`, "> wait"}}), "\n")
+		got := strings.Join(w.run(&script{
+			lines: []string{`> query "BEGIN"`, `> parse "" "SELECT raftable(k, 'v') FROM (VALUES ('a')) t(k)"`,
+				`> bind "p" ""`, way, "> sync", `> query "ROLLBACK"`, "> wait"},
+		}), "\n")
 		if !strings.Contains(got, `E S="ERROR" C="0A000" M="a DO block cannot fetch from a cursor that sets keys"`) {
 			t.Errorf("%s: %s", way, got)
 		}

@@ -39,7 +39,8 @@ func TestListenThenRead(t *testing.T) {
 	for _, together := range [][]string{
 		{`> query "LISTEN raftable; ` + read[1:]},
 		{`> query "LISTEN raftable"`, `> query ` + read},
-		{`> parse l "LISTEN raftable"`, `> parse r ` + read, `> sync`, `> wait`, `> bind "" l`, `> execute ""`, `> bind "" r`, `> execute ""`, `> sync`},
+		{`> parse l "LISTEN raftable"`, `> parse r ` + read, `> sync`, `> wait`, `> bind "" l`, `> execute ""`, `> bind "" r`,
+			`> execute ""`, `> sync`},
 	} {
 		for range 20 {
 			w := dialWire(t, addr)
@@ -70,8 +71,10 @@ func TestUnlistenAll(t *testing.T) {
 	for _, lines := range [][]string{
 		{`> query "LISTEN raftable"`, `> query "UNLISTEN *"`},
 		{`> query "LISTEN raftable"`, `> query "DISCARD ALL"`},
-		{`> parse "" "LISTEN raftable"`, `> bind "" ""`, `> execute ""`, `> parse "" "UNLISTEN *"`, `> bind "" ""`, `> execute ""`, `> sync`},
-		{`> parse s "UNLISTEN *"`, `> sync`, `> wait`, `> query "LISTEN raftable"`, `> wait`, `> bind "" s`, `> execute ""`, `> sync`},
+		{`> parse "" "LISTEN raftable"`, `> bind "" ""`, `> execute ""`, `> parse "" "UNLISTEN *"`, `> bind "" ""`,
+			`> execute ""`, `> sync`},
+		{`> parse s "UNLISTEN *"`, `> sync`, `> wait`, `> query "LISTEN raftable"`, `> wait`, `> bind "" s`,
+			`> execute ""`, `> sync`},
 	} {
 		w := dialWire(t, addr)
 		w.run(&script{lines: append(lines, "> wait")})

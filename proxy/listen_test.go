@@ -55,7 +55,8 @@ func TestListen(t *testing.T) {
 		t.Errorf("in the transaction: %s", said)
 	}
 	w.expect("COMMIT", "C COMMIT\nZ I")
-	hears(change("raftable:app/", 6, `"key":"app/a","value":"x"`), change("raftable:app/", 7, `"key":"app/a","large":true`), change("raftable:app/", 8, `"key":"app/a","large":true`))
+	hears(change("raftable:app/", 6, `"key":"app/a","value":"x"`),
+		change("raftable:app/", 7, `"key":"app/a","large":true`), change("raftable:app/", 8, `"key":"app/a","large":true`))
 
 	// A second channel with two LISTENs, and a channel of PostgreSQL.
 	w.expect(`LISTEN raftable; LISTEN raftable; LISTEN "raftables"`, "C LISTEN\nC LISTEN\nC LISTEN\nZ I")
@@ -157,7 +158,8 @@ func TestListenPgx(t *testing.T) {
 	}
 	table.Put("app/a", "1")
 	n, err := c.WaitForNotification(t.Context())
-	if err != nil || n.Channel != "raftable:app/" || n.PID != c.PgConn().PID() || n.Payload != `{"revision":1,"key":"app/a","value":"1"}` {
+	if err != nil || n.Channel != "raftable:app/" || n.PID != c.PgConn().PID() ||
+		n.Payload != `{"revision":1,"key":"app/a","value":"1"}` {
 		t.Errorf("%+v, %v", n, err)
 	}
 }
@@ -181,7 +183,10 @@ func TestListenersMissNothing(t *testing.T) {
 			for seen := 0; !slices.ContainsFunc(said[seen:], func(line string) bool { return strings.Contains(line, "last") }); {
 				seen = len(said)
 				if r.IntN(3) == 0 {
-					text := []string{"SELECT 1", "SELECT raftable('k')", "BEGIN; SELECT 1", "COMMIT", "SELECT id, raftable('k') FROM generate_series(1, 300) id"}[r.IntN(5)]
+					text := []string{
+						"SELECT 1", "SELECT raftable('k')", "BEGIN; SELECT 1", "COMMIT",
+						"SELECT id, raftable('k') FROM generate_series(1, 300) id",
+					}[r.IntN(5)]
 					said = append(said, w.run(&script{lines: []string{"> query " + strconv.Quote(text), "> wait"}})...)
 					continue
 				}

@@ -57,7 +57,11 @@ func (panicTable) Get(_, key []byte) ([]byte, bool, error) { return nil, []bool{
 func TestPanicOnLoop(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	log := make(logLines, 100)
-	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: panicTable{wiretest.NewTable()}, Logger: zerolog.New(log).Level(zerolog.ErrorLevel)})
+	_, addr := startProxy(t, Config{
+		Upstream: pg.Addr(),
+		Table:    panicTable{wiretest.NewTable()},
+		Logger:   zerolog.New(log).Level(zerolog.ErrorLevel),
+	})
 	other := dialWire(t, addr)
 	for range 2 { // with a query string that must be parsed first, and with a cached one
 		w := dialWire(t, addr)

@@ -134,7 +134,9 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
-	w.run(&script{lines: []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT length($1::text)"`, "> sync", "> wait"}})
+	w.run(&script{
+		lines: []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT length($1::text)"`, "> sync", "> wait"},
+	})
 	size := 64 << 20
 	t.Run("parameter", func(t *testing.T) {
 		h := watchHeap(t)
@@ -146,7 +148,9 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 		h.pour(w.c, size)
 		w.send(bind[len(bind)-2:])
 		h.check()
-		got := strings.Join(w.run(&script{lines: []string{`> execute ""`, `> bind "" "s" "k"`, `> execute ""`, "> sync", "> wait"}}), " ")
+		got := strings.Join(w.run(&script{
+			lines: []string{`> execute ""`, `> bind "" "s" "k"`, `> execute ""`, "> sync", "> wait"},
+		}), " ")
 		if want := fmt.Sprintf(`2 D "%d" C SELECT 1 2 D NULL C SELECT 1 Z I`, size); got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}
@@ -240,7 +244,11 @@ func TestFullBuffers(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := dialWire(t, addr)
-			w.run(&script{lines: []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT repeat($1::text, 10)"`, "> sync", "> wait"}})
+			w.run(&script{
+				lines: []string{
+					`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT repeat($1::text, 10)"`, "> sync", "> wait",
+				},
+			})
 			var round []byte
 			for _, l := range c.lines {
 				round = append(round, message(t, splitWords(l))...)
@@ -292,11 +300,15 @@ func TestClientThatNeverReads(t *testing.T) {
 	other := dialWire(t, addr)
 	control := dialWire(t, pg.Addr())
 	stuck := func() bool {
-		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"), `D "2"`)
+		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"),
+			`D "2"`)
 	}
 	h := watchHeap(t)
 	var lazy []*wireConn
-	for _, text := range []string{"SELECT repeat('x', 1000) FROM generate_series(1, 1000000)", "COPY (SELECT repeat('x', 1000) FROM generate_series(1, 1000000)) TO STDOUT"} {
+	for _, text := range []string{
+		"SELECT repeat('x', 1000) FROM generate_series(1, 1000000)",
+		"COPY (SELECT repeat('x', 1000) FROM generate_series(1, 1000000)) TO STDOUT",
+	} {
 		w := dialWire(t, addr)
 		w.send(query(text))
 		lazy = append(lazy, w)
@@ -313,7 +325,8 @@ func TestClientThatNeverReads(t *testing.T) {
 	}
 	eventually(t, "their sessions end", func() bool { return srv.Sessions() == 1 })
 	eventually(t, "their server sessions end", func() bool {
-		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"), `D "0"`)
+		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"),
+			`D "0"`)
 	})
 	other.expect("SELECT raftable('k')", `D "v"`)
 }

@@ -26,7 +26,9 @@ func TestNextHost(t *testing.T) {
 	_, full := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t), MaxClients: 1})
 	dialWire(t, full)
 	silent := fakeUpstream(t, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })
-	_, hangs := startProxy(t, Config{Upstream: silent, Table: wiretest.NewTable(), Logger: testLogger(t), StartupTimeout: time.Second})
+	_, hangs := startProxy(t, Config{
+		Upstream: silent, Table: wiretest.NewTable(), Logger: testLogger(t), StartupTimeout: time.Second,
+	})
 
 	_, worksPort, _ := net.SplitHostPort(works)
 	for _, c := range []struct{ name, addr, want string }{

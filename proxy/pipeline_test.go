@@ -15,7 +15,11 @@ func TestQueryInPipeline(t *testing.T) {
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: behind.Addr(), Table: wiretest.NewTable()})
 	dialWire(t, plain.Addr()).ask(oracle)
-	for _, middle := range []string{`> query "SELECT 3"`, `> function 177 p=1 r=1 "\x00\x00\x00\x01" "\x00\x00\x00\x02"`, `> query "SELECT 1/0"`} {
+	for _, middle := range []string{
+		`> query "SELECT 3"`,
+		`> function 177 p=1 r=1 "\x00\x00\x00\x01" "\x00\x00\x00\x02"`,
+		`> query "SELECT 1/0"`,
+	} {
 		s := &script{lines: []string{
 			`> query "CREATE TEMP TABLE t (a int)"`, `> parse "s" "SELECT raftable('a')"`, "> sync", "> wait",
 			`> parse "" "INSERT INTO t VALUES (1)"`, `> bind "" ""`, `> execute ""`, middle, "> sync", "> wait",

@@ -123,7 +123,11 @@ func keepParseComplete(client io.Writer, server *bufio.Reader) {
 func TestPoolerRenamesStatements(t *testing.T) {
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	dialWire(t, plain.Addr()).ask(oracle)
-	_, addr := startProxy(t, Config{Upstream: startPooler(t, behind.Addr()), Table: wiretest.NewTable(), Logger: testLogger(t)})
+	_, addr := startProxy(t, Config{
+		Upstream: startPooler(t, behind.Addr()),
+		Table:    wiretest.NewTable(),
+		Logger:   testLogger(t),
+	})
 	poolerAddr := startPooler(t, plain.Addr())
 	for _, drops := range []string{"DO $$ begin end $$", "DISCARD TEMP", "DEALLOCATE ALL"} {
 		t.Run(drops, func(t *testing.T) {

@@ -19,15 +19,21 @@ CREATE PROCEDURE commits(n int) LANGUAGE plpgsql AS 'BEGIN INSERT INTO t VALUES 
 
 // queryStringParts are the statements of random query strings, by kind. # stands for a new number.
 var queryStringParts = [][]string{
-	{"SELECT raftable('k')", "INSERT INTO t VALUES (#, raftable('k'))", "INSERT INTO t VALUES (#) RETURNING raftable('w', 'v')", "SELECT raftable('w', 'v')"},
-	{"INSERT INTO t VALUES (#)", "INSERT INTO t VALUES (#)", strings.Repeat("SELECT; ", fewPlain) + "INSERT INTO t VALUES (#)"},
-	{"SELECT 1/0", "SELECT nothing", "INSERT INTO t VALUES (#), (#)", "SELECT raftable(NULL, 'v')", "SELECT raftable(7)", "SELECT $1"},
+	{"SELECT raftable('k')", "INSERT INTO t VALUES (#, raftable('k'))",
+		"INSERT INTO t VALUES (#) RETURNING raftable('w', 'v')", "SELECT raftable('w', 'v')"},
+	{"INSERT INTO t VALUES (#)", "INSERT INTO t VALUES (#)",
+		strings.Repeat("SELECT; ", fewPlain) + "INSERT INTO t VALUES (#)"},
+	{"SELECT 1/0", "SELECT nothing", "INSERT INTO t VALUES (#), (#)", "SELECT raftable(NULL, 'v')",
+		"SELECT raftable(7)", "SELECT $1"},
 	{"BEGIN", "BEGIN", "START TRANSACTION ISOLATION LEVEL SERIALIZABLE", "COMMIT", "COMMIT", "END", "ROLLBACK", "ABORT"},
-	{"BEGIN", "COMMIT", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "SAVEPOINT a", "SAVEPOINT a", "RELEASE a", "ROLLBACK TO a", "ROLLBACK TO a"},
+	{"BEGIN", "COMMIT", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "SAVEPOINT a", "SAVEPOINT a", "RELEASE a",
+		"ROLLBACK TO a", "ROLLBACK TO a"},
 	{"PREPARE TRANSACTION 'x'", "PREPARE TRANSACTION 'y'", "COMMIT PREPARED 'x'", "ROLLBACK PREPARED 'x'"},
 	{
-		"DO 'BEGIN INSERT INTO t VALUES (#); END'", "DO 'BEGIN INSERT INTO t VALUES (#); COMMIT; END'", "CALL commits(#)", "LOCK t IN ROW SHARE MODE",
-		"SET LOCAL work_mem = '1MB'", "SET TRANSACTION READ ONLY", "SET CONSTRAINTS ALL IMMEDIATE", "DECLARE c# CURSOR FOR SELECT 1", "DISCARD ALL", "VACUUM (SKIP_LOCKED) t",
+		"DO 'BEGIN INSERT INTO t VALUES (#); END'", "DO 'BEGIN INSERT INTO t VALUES (#); COMMIT; END'", "CALL commits(#)",
+		"LOCK t IN ROW SHARE MODE",
+		"SET LOCAL work_mem = '1MB'", "SET TRANSACTION READ ONLY", "SET CONSTRAINTS ALL IMMEDIATE",
+		"DECLARE c# CURSOR FOR SELECT 1", "DISCARD ALL", "VACUUM (SKIP_LOCKED) t",
 	},
 }
 

@@ -98,7 +98,8 @@ func (s *source) dropAndLog() {
 		return
 	}
 	line := s.session.shared.logLimiter.Pass("old table", s.session.log().Warn())
-	withLogin(line, s.session.user, s.session.database).Str("application", sqlstate.Printable(s.application)).Uint32("backend_pid", s.backendPID).
+	withLogin(line, s.session.user, s.session.database).Str("application", sqlstate.Printable(s.application)).
+		Uint32("backend_pid", s.backendPID).
 		Msg("memory is short, so a statement has lost its old version of the table: it fails with 53200 at its next row")
 }
 

@@ -33,7 +33,8 @@ var encryptionRequests = []struct {
 	{"GSS after TLS", [][]byte{join(requestTLS, requestGSSENC), nil}, "S 08P01", "N 08P01"},
 	{"TLS after GSS", [][]byte{join(requestGSSENC, requestTLS), nil}, "N 08P01", "N 08P01"},
 	{"a startup packet after GSS", [][]byte{join(requestGSSENC, startupPacket(3<<16)), nil}, "N 08P01", "N 08P01"},
-	{"a startup packet after GSS and TLS", [][]byte{requestGSSENC, join(requestTLS, startupPacket(3<<16)), nil}, "N S 08P01", "N N 08P01"},
+	{"a startup packet after GSS and TLS", [][]byte{requestGSSENC, join(requestTLS, startupPacket(3<<16)), nil},
+		"N S 08P01", "N N 08P01"},
 }
 
 func join(parts ...[]byte) []byte { return bytes.Join(parts, nil) }

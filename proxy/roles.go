@@ -149,7 +149,8 @@ func (v *serverPool) current() (Roles, <-chan struct{}) {
 // set if the server's name leads to another machine, and no name to this one. The caller must hold mu.
 func (v *serverPool) roleOf(server *startup.Upstream) (role Role, moved bool) {
 	role = v.roles.Servers[server.Address]
-	if server.At == "" || server.At == v.roles.Checked[server.Address] || server.Started != 0 && server.Started == v.roles.Started[server.Address] {
+	if server.At == "" || server.At == v.roles.Checked[server.Address] ||
+		server.Started != 0 && server.Started == v.roles.Started[server.Address] {
 		return role, false
 	}
 	for _, u := range v.all {
@@ -179,7 +180,9 @@ func (v *serverPool) mustEnd(sess *session) *ending {
 		return nil
 	}
 	role, moved := v.roleOf(sess.server)
-	hasPrimary := slices.ContainsFunc(v.all, func(u *startup.Upstream) bool { return v.roles.Servers[u.Address] == RolePrimary })
+	hasPrimary := slices.ContainsFunc(v.all, func(u *startup.Upstream) bool {
+		return v.roles.Servers[u.Address] == RolePrimary
+	})
 	var because, hint string
 	switch wantsPrimary := sess.target == TargetPrimary; {
 	case wantsPrimary && role != RolePrimary && hasPrimary:
@@ -243,7 +246,8 @@ func (s *session) leaveServer(why *ending) {
 	if !s.pending.drained() {
 		e.Detail = "A statement was running. It may or may not have taken effect."
 		if s.target == TargetPrimary {
-			e.Detail = "A statement was running. If it was a COMMIT, the transaction may have been committed on the old primary only."
+			e.Detail = "A statement was running. " +
+				"If it was a COMMIT, the transaction may have been committed on the old primary only."
 		}
 		if why.mayReach {
 			s.cancel.stop()
@@ -256,7 +260,11 @@ func (s *session) leaveServer(why *ending) {
 
 // refusal returns the error for a client if the server has lost its role between the connection and the login.
 func (why *ending) refusal() *sqlstate.Error {
-	return &sqlstate.Error{State: sqlstate.CannotConnectNow, Message: "the session cannot begin because " + why.because, Hint: "Connect again."}
+	return &sqlstate.Error{
+		State:   sqlstate.CannotConnectNow,
+		Message: "the session cannot begin because " + why.because,
+		Hint:    "Connect again.",
+	}
 }
 
 // dialTo connects to u, or to the primary if u is nil.

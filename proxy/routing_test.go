@@ -118,7 +118,12 @@ func newFleet(t *testing.T, change ...func(*Server)) *fleet {
 	f := &fleet{t: t, a: start("a"), b: start("b"), c: start("c")}
 	f.checked = map[string]string{nameA: f.a.addr(), nameB: f.b.addr(), nameC: f.c.addr()}
 	var err error
-	f.srv, err = New(Config{Upstream: nameA + "," + nameB + "," + nameC, Table: wiretest.NewTable(), Logger: testLogger(t), StartupTimeout: time.Hour})
+	f.srv, err = New(Config{
+		Upstream:       nameA + "," + nameB + "," + nameC,
+		Table:          wiretest.NewTable(),
+		Logger:         testLogger(t),
+		StartupTimeout: time.Hour,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -299,10 +304,12 @@ func TestFullServers(t *testing.T) {
 	}
 
 	f = newFleet(t)
-	f.b.says(join(loggedIn, fatalError(sqlstate.TooManyConnections, "too many connections for role", "InitializeSessionUserId")))
+	f.b.says(join(loggedIn, fatalError(sqlstate.TooManyConnections, "too many connections for role",
+		"InitializeSessionUserId")))
 	wantOutcome(t, f.start("standby"), "for role")
 	f.want("c", "standby")
-	f.b.says(join(loggedIn, fatalError(sqlstate.TooManyConnections, "remaining connection slots are reserved", "InitPostgres")))
+	f.b.says(join(loggedIn,
+		fatalError(sqlstate.TooManyConnections, "remaining connection slots are reserved", "InitPostgres")))
 	wantOutcome(t, f.start("standby"), "reserved")
 	f.b.says(nil)
 	f.want("ccc", "standby")
@@ -402,7 +409,9 @@ func TestDialServerAtVerifiesTheName(t *testing.T) {
 		_, _ = c.Write([]byte("S"))
 		_ = tls.Server(c, config).Handshake()
 	})
-	srv, _ := secureProxy(t, nameA+","+nameB, Access{UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file}})
+	srv, _ := secureProxy(t, nameA+","+nameB, Access{
+		UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file},
+	})
 	c, err := srv.DialServerAt(nameA, at, time.Now().Add(wireTimeout))
 	if err != nil {
 		t.Fatal(err)
@@ -495,7 +504,10 @@ func TestTargetBehindPooler(t *testing.T) {
 
 func TestRemoveSetting(t *testing.T) {
 	t.Parallel()
-	st := &startup.Packet{Raw: startWire(3<<16, "Raftable.Target", "any", "options", `-c a=b\ c\\ -c RAFTABLE.target=any --raftable.target=any --d=e`)}
+	st := &startup.Packet{
+		Raw: startWire(3<<16, "Raftable.Target", "any", "options",
+			`-c a=b\ c\\ -c RAFTABLE.target=any --raftable.target=any --d=e`),
+	}
 	want := startWire(3<<16, "options", `-c a=b\ c\\ --d=e`)
 	if !st.RemoveSetting(targetSetting) || !bytes.Equal(st.Raw, want) {
 		t.Errorf("got %q, want %q", st.Raw, want)

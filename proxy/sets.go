@@ -45,7 +45,9 @@ func (fp *fastPath) runSets(c *cursor) error {
 
 // appendSets appends the sets of the statement, up to the first one with an invalid argument, and returns the longest
 // of their time limits. usual is the limit of a call that has none.
-func (c *cursor) appendSets(sets []change.Change, usual time.Duration) (_ []change.Change, limit time.Duration, invalid *sqlstate.Error) {
+func (c *cursor) appendSets(
+	sets []change.Change, usual time.Duration,
+) (_ []change.Change, limit time.Duration, invalid *sqlstate.Error) {
 	for i := range c.query.Columns {
 		if c.query.Columns[i].Op != sqlrewrite.OpSet {
 			continue

@@ -23,17 +23,23 @@ func TestDuplicateStartupParameters(t *testing.T) {
 	}{
 		{[]string{"user", "alice"}, "current_user", (*startup.Packet).User},
 		{[]string{"user", "alice", "user", long}, "current_user", (*startup.Packet).User},
-		{[]string{"database", "template1"}, "current_database()", func(st *startup.Packet) string { return st.Parameter("database") }},
-		{[]string{"application_name", "one", "application_name", "two"}, "current_setting('application_name')", func(st *startup.Packet) string { return st.Parameter("application_name") }},
-		{[]string{"options", "-c geqo=off", "options", "-c work_mem=1MB"}, "'-c work_mem='||current_setting('work_mem')", func(st *startup.Packet) string { return st.Parameter("options") }},
-		{[]string{"options", "-c geqo=off", "options", ""}, "CASE current_setting('geqo') WHEN 'on' THEN '' END", func(st *startup.Packet) string { return st.Parameter("options") }},
+		{[]string{"database", "template1"}, "current_database()", func(st *startup.Packet) string {
+			return st.Parameter("database")
+		}},
+		{[]string{"application_name", "one", "application_name", "two"}, "current_setting('application_name')",
+			func(st *startup.Packet) string { return st.Parameter("application_name") }},
+		{[]string{"options", "-c geqo=off", "options", "-c work_mem=1MB"}, "'-c work_mem='||current_setting('work_mem')",
+			func(st *startup.Packet) string { return st.Parameter("options") }},
+		{[]string{"options", "-c geqo=off", "options", ""}, "CASE current_setting('geqo') WHEN 'on' THEN '' END",
+			func(st *startup.Packet) string { return st.Parameter("options") }},
 	} {
 		st := &startup.Packet{Raw: startWire(3<<16, c.params...)}
 		dialWire(t, pg.Addr(), c.params...).expect("SELECT "+c.ask, fmt.Sprintf("D %q", c.of(st)))
 	}
 	// A connection for physical replication executes no SQL. This shows which value PostgreSQL uses.
 	for _, values := range [][]string{
-		{"true", "false"}, {"false", "true"}, {"true", "database"}, {"database", "true"}, {"database", "false"}, {"off", "on", "off"},
+		{"true", "false"}, {"false", "true"}, {"true", "database"}, {"database", "true"}, {"database", "false"},
+		{"off", "on", "off"},
 	} {
 		var params []string
 		for _, v := range values {
@@ -71,7 +77,10 @@ func TestCertificateForAnotherUser(t *testing.T) {
 		for _, u := range c.users {
 			params = append(params, "user", u)
 		}
-		w := wireTarget{addr: addr, tls: &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{ca.issue(c.certified).Certificate}}}.connect(t)
+		w := wireTarget{
+			addr: addr,
+			tls:  &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{ca.issue(c.certified).Certificate}},
+		}.connect(t)
 		w.send(startWire(3<<16, params...))
 		said := strings.Join(w.begin(), "\n")
 		if in := strings.HasSuffix(said, "Z I"); in != c.in || !in && !strings.Contains(said, `C="28000"`) {

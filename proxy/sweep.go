@@ -28,7 +28,8 @@ const (
 
 // sweepDue reports whether many of the named statements and portals may no longer exist on the server.
 func (x *names) sweepDue(drops uint64, growth int) bool {
-	return x.namedBytes > sweepFloor && (x.namedBytes > growth*x.swept.bytes || drops-x.swept.drops > uint64(max(len(x.stmts)/2, minDrops)))
+	return x.namedBytes > sweepFloor &&
+		(x.namedBytes > growth*x.swept.bytes || drops-x.swept.drops > uint64(max(len(x.stmts)/2, minDrops)))
 }
 
 // minDrops keeps a session with a few large statements from being swept after each DEALLOCATE of other statements.

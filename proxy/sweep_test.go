@@ -28,7 +28,8 @@ func retainedBytes(srv *Server) (n int) {
 // must stay flat, the names that still exist must keep working, and few statements may need an additional query.
 func TestForgottenNames(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
-	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`, "CREATE")
+	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`,
+		"CREATE")
 	const get, write = `SELECT raftable('k')`, `SELECT raftable('w', g::text) FROM generate_series(1, 2) g`
 	asPDO := []string{`parse "s#" "` + get + `"`, "sync", `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`}
 	many := 100_000
@@ -44,11 +45,18 @@ func TestForgottenNames(t *testing.T) {
 		{"in a transaction", "BEGIN", 600, asPDO},
 		{"never executed", "BEGIN", 600, []string{`parse "s#" "SELECT 1, raftable('k')"`, "sync", `query "DEALLOCATE s#"`}},
 		{"names outside ASCII", "", 600, []string{`parse "é'\\#" "` + get + `"`, "sync", `query "DEALLOCATE \"é'\\#\""`}},
-		{"COPY in a transaction", "BEGIN", 600, []string{`parse "s#" "COPY (` + get + `) TO STDOUT"`, `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`}},
-		{"in one pipeline", "", 600, []string{`parse "s#" "` + get + `"`, `bind "" "s#"`, `execute ""`, `parse "" "DEALLOCATE s#"`, `bind "" ""`, `execute ""`, "sync"}},
+		{"COPY in a transaction", "BEGIN", 600, []string{
+			`parse "s#" "COPY (` + get + `) TO STDOUT"`, `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`,
+		}},
+		{"in one pipeline", "", 600, []string{
+			`parse "s#" "` + get + `"`, `bind "" "s#"`, `execute ""`, `parse "" "DEALLOCATE s#"`,
+			`bind "" ""`, `execute ""`, "sync",
+		}},
 		{"PREPARE", "BEGIN", 600, []string{`query "PREPARE s# AS ` + get + `; EXECUTE s#; DEALLOCATE s#"`}},
 		{"in a function", "", 600, []string{`parse "s#" "` + get + `"`, "sync", `query "SELECT run('DEALLOCATE s#')"`}},
-		{"cursors", "BEGIN", 600, []string{`query "DECLARE c# CURSOR FOR ` + write + `"`, `query "FETCH c#"`, `query "CLOSE c#"`}},
+		{"cursors", "BEGIN", 600, []string{
+			`query "DECLARE c# CURSOR FOR ` + write + `"`, `query "FETCH c#"`, `query "CLOSE c#"`,
+		}},
 		{"portals", "BEGIN", 600, []string{`bind "p#" "kept"`, "sync", `query "CLOSE p#"`}},
 		{"ROLLBACK TO", "BEGIN; SAVEPOINT a", 600, []string{`bind "p#" "kept"`, "sync", `query "ROLLBACK TO a"`}},
 	} {
@@ -71,7 +79,8 @@ func TestForgottenNames(t *testing.T) {
 			}
 			say(`parse "kept" "SELECT 1, raftable('k')"`, "sync")
 			if c.begin != "" {
-				say(`query "BEGIN; DECLARE kept CURSOR FOR SELECT raftable('fetched', 'yes')"`, "query "+strconv.Quote(strings.TrimPrefix(c.begin, "BEGIN")))
+				say(`query "BEGIN; DECLARE kept CURSOR FOR SELECT raftable('fetched', 'yes')"`,
+					"query "+strconv.Quote(strings.TrimPrefix(c.begin, "BEGIN")))
 			}
 			sweeps, last := 0, 0
 			for i := range c.n {
@@ -147,7 +156,11 @@ func TestSweepTakesNoEarlySnapshot(t *testing.T) {
 
 // TestDeallocateMakesRoom uses up the memory with statements, and deallocates too few of them to make a sweep due.
 func TestDeallocateMakesRoom(t *testing.T) {
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable(), Memory: 2 << 20})
+	_, addr := startProxy(t, Config{
+		Upstream: pgtest.New(t, pgtest.Options{}).Addr(),
+		Table:    wiretest.NewTable(),
+		Memory:   2 << 20,
+	})
 	w := dialWire(t, addr)
 	prepare := func(i int) string {
 		return fmt.Sprintf("PREPARE s%d AS SELECT raftable('k'), '%s'", i, strings.Repeat("x", 20_000))
@@ -180,10 +193,13 @@ func TestFailedSweep(t *testing.T) {
 // TestSweepBeforeVacuum makes a sweep due in a request group whose first statement must run outside a transaction.
 func TestSweepBeforeVacuum(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
-	said := dialWire(t, addr).run(&script{lines: []string{
-		`> parse "large" "SELECT raftable('k'), '` + strings.Repeat("x", sweepFloor) + `'"`, `> parse "small" "SELECT 1, raftable('k')"`,
-		`> parse "" "VACUUM pg_am"`, `> bind "" ""`, `> execute ""`, "> sync", "> wait",
-	}})
+	said := dialWire(t, addr).run(&script{
+		lines: []string{
+			`> parse "large" "SELECT raftable('k'), '` + strings.Repeat("x", sweepFloor) + `'"`,
+			`> parse "small" "SELECT 1, raftable('k')"`,
+			`> parse "" "VACUUM pg_am"`, `> bind "" ""`, `> execute ""`, "> sync", "> wait",
+		},
+	})
 	if !slices.ContainsFunc(said, func(line string) bool { return strings.Contains(line, "C VACUUM") }) {
 		t.Errorf("VACUUM has not run:\n%.200q", said)
 	}

@@ -37,7 +37,8 @@ func TestQueryDropsUnnamed(t *testing.T) {
 		w.expect("SELECT set_config('raftable.timeout', '"+timeout+"', false)", "C SELECT 1")
 		for _, text := range []string{"SELECT 7", "SHOW work_mem", "SELECT raftable('a'), 7"} {
 			w.run(&script{lines: []string{`> parse "" ` + quote(text), "> sync", "> wait"}})
-			got := strings.Join(w.run(&script{lines: []string{"> query " + quote(c.query), `> bind "" ""`, "> sync", "> wait"}}), "\n")
+			got := strings.Join(w.run(&script{lines: []string{"> query " + quote(c.query), `> bind "" ""`, "> sync", "> wait"}}),
+				"\n")
 			query, bind, _ := strings.Cut(got, "Z I\n")
 			if strings.Contains(query, "E S=") != (c.code != "") || !strings.Contains(query, c.code) {
 				t.Errorf("%s: got %s", c.query, query)

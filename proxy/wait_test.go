@@ -46,8 +46,10 @@ func TestStatementTimeout(t *testing.T) {
 		{"one query", "SELECT 1", "SET statement_timeout = 200; " + set + "; SELECT 2"},
 		{"with a list", "SET statement_timeout = 200", "SELECT raftable(), raftable('k', 'v')"},
 		{"an argument that the server evaluates", "SET statement_timeout = 200", "SELECT raftable('k', upper('v'))"},
-		{"in a CASE", "SET statement_timeout = 200", "SELECT CASE WHEN now() IS NULL THEN raftable('k', 'v') END, CASE WHEN now() IS NOT NULL THEN raftable('k', 'v', 100000) END"},
-		{"RETURNING", "CREATE TEMP TABLE t (n int); SET statement_timeout = 200", "INSERT INTO t VALUES (1) RETURNING raftable('k', 'v')"},
+		{"in a CASE", "SET statement_timeout = 200", "SELECT CASE WHEN now() IS NULL THEN raftable('k', 'v') END, CASE " +
+			"WHEN now() IS NOT NULL THEN raftable('k', 'v', 100000) END"},
+		{"RETURNING", "CREATE TEMP TABLE t (n int); SET statement_timeout = 200",
+			"INSERT INTO t VALUES (1) RETURNING raftable('k', 'v')"},
 		{"many rows", "SET statement_timeout = 200", "SELECT raftable('k', n::text) FROM generate_series(1, 2000) AS n"},
 		{"a linearizable get", "SET statement_timeout = 200", "SELECT raftable('k', 60000)"},
 		{"a linearizable get in an expression", "SET statement_timeout = 200", "SELECT upper(raftable('k', 60000))"},
@@ -56,7 +58,9 @@ func TestStatementTimeout(t *testing.T) {
 			w := dialWire(t, addr)
 			w.ask(c.before)
 			w.expect(c.text, ended)
-			eventually(t, "the server completes a ROLLBACK within the time limit", func() bool { return strings.HasSuffix(w.ask("ROLLBACK"), "Z I") })
+			eventually(t, "the server completes a ROLLBACK within the time limit", func() bool {
+				return strings.HasSuffix(w.ask("ROLLBACK"), "Z I")
+			})
 			w.expect("SELECT raftable('k')", `D "old"`)
 		})
 	}

@@ -116,7 +116,9 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	upstream := Access{UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file}}
 	start := func(a Access, noShortcut bool) wireTarget {
 		to := wireTarget{noFastPath: noShortcut}
-		_, to.addr = startProxy(t, Config{Upstream: behind.Addr(), Table: table, Logger: testLogger(t), Access: a, NoShortcut: noShortcut})
+		_, to.addr = startProxy(t, Config{
+			Upstream: behind.Addr(), Table: table, Logger: testLogger(t), Access: a, NoShortcut: noShortcut,
+		})
 		if a.ClientTLS.Mode != "" {
 			to.tls = &tls.Config{RootCAs: ca.pool, ServerName: "127.0.0.1"}
 		}

@@ -142,7 +142,11 @@ var changing = [][]string{
 // TestWriters runs the statements in changing as bob, who may not change the keys, and as alice, who may.
 func TestWriters(t *testing.T) {
 	t.Parallel()
-	modes := map[string]pgx.QueryExecMode{"simple": pgx.QueryExecModeSimpleProtocol, "prepared": pgx.QueryExecModeCacheStatement, "described": pgx.QueryExecModeDescribeExec}
+	modes := map[string]pgx.QueryExecMode{
+		"simple":    pgx.QueryExecModeSimpleProtocol,
+		"prepared":  pgx.QueryExecModeCacheStatement,
+		"described": pgx.QueryExecModeDescribeExec,
+	}
 	for name, cfg := range map[string]Config{"fast path": {}, "on the server": {NoShortcut: true}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -172,7 +176,12 @@ func TestWriters(t *testing.T) {
 					}
 					end(alice)
 				}
-				for _, sql := range []string{"SELECT raftable('k')", "SELECT * FROM raftable()", "SELECT raftable('free/x', 'v')", "SELECT raftable('free/' || k, 'v') FROM t"} {
+				for _, sql := range []string{
+					"SELECT raftable('k')",
+					"SELECT * FROM raftable()",
+					"SELECT raftable('free/x', 'v')",
+					"SELECT raftable('free/' || k, 'v') FROM t",
+				} {
 					if state := stateOf(t, bob, sql); state != "" {
 						t.Errorf("%s: %q gives %q to bob", name, sql, state)
 					}
@@ -210,7 +219,8 @@ func TestGrantTakesEffect(t *testing.T) {
 				want("", sql, "COMMIT")
 			}
 			g.must(t, "REVOKE flags FROM bob; GRANT billing TO bob; GRANT flags TO billing; ALTER ROLE bob NOINHERIT")
-			g.must(t, "REVOKE billing FROM bob; GRANT billing TO bob") // since PostgreSQL 16, GRANT stores whether the role inherits
+			// Since PostgreSQL 16, GRANT stores whether the role inherits.
+			g.must(t, "REVOKE billing FROM bob; GRANT billing TO bob")
 			want(denied, sql)
 			want("", "SET ROLE billing", sql)
 			want("", "BEGIN", sql, "SET LOCAL ROLE bob")
@@ -235,7 +245,8 @@ func TestPreparedMembershipQuery(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, step := range []struct{ sql, member, exists string }{
-		{"SELECT", "t", "t"}, {"REVOKE flags FROM alice", "f", "t"}, {"GRANT flags TO alice", "t", "t"}, {"DROP ROLE flags", "f", "f"},
+		{"SELECT", "t", "t"}, {"REVOKE flags FROM alice", "f", "t"}, {"GRANT flags TO alice", "t", "t"},
+		{"DROP ROLE flags", "f", "f"},
 	} {
 		g.must(t, step.sql)
 		r := c.PgConn().ExecPrepared(t.Context(), "kept", nil, nil, nil).Read()
@@ -323,7 +334,13 @@ func TestHasRole(t *testing.T) {
 	}
 	stateOf(t, c, "COMMIT")
 	for range 2 {
-		for role, want := range map[string]bool{"flags": true, "it's größe": true, "flgas": false, "public": false, "größe": false} {
+		for role, want := range map[string]bool{
+			"flags":      true,
+			"it's größe": true,
+			"flgas":      false,
+			"public":     false,
+			"größe":      false,
+		} {
 			eventually(t, "the session is idle", func() bool {
 				exists, known := g.srv.HasRole(t.Context(), role)
 				if known && exists != want {
@@ -366,16 +383,22 @@ func TestHostileClients(t *testing.T) {
 	for name, statements := range map[string][]string{
 		"its own objects come first": {
 			"CREATE SCHEMA h", "CREATE FUNCTION h.pg_has_role(oid, text) RETURNS bool LANGUAGE sql AS 'SELECT true'",
-			"CREATE FUNCTION h.yes(name, text) RETURNS bool LANGUAGE sql AS 'SELECT true'", "CREATE OPERATOR h.= (FUNCTION = h.yes, LEFTARG = name, RIGHTARG = text)",
-			"CREATE FUNCTION h.yes(name, name) RETURNS bool LANGUAGE sql AS 'SELECT true'", "CREATE OPERATOR h.= (FUNCTION = h.yes, LEFTARG = name, RIGHTARG = name)",
+			"CREATE FUNCTION h.yes(name, text) RETURNS bool LANGUAGE sql AS 'SELECT true'",
+			"CREATE OPERATOR h.= (FUNCTION = h.yes, LEFTARG = name, RIGHTARG = text)",
+			"CREATE FUNCTION h.yes(name, name) RETURNS bool LANGUAGE sql AS 'SELECT true'",
+			"CREATE OPERATOR h.= (FUNCTION = h.yes, LEFTARG = name, RIGHTARG = name)",
 			"CREATE FUNCTION h.unnest(text[]) RETURNS SETOF text LANGUAGE sql AS $$ SELECT 'bob' $$",
-			"CREATE VIEW h.pg_roles AS SELECT oid, 'flags'::name AS rolname, true AS rolsuper FROM pg_catalog.pg_roles WHERE rolname = 'bob'",
+			"CREATE VIEW h.pg_roles AS SELECT oid, 'flags'::name AS rolname, true AS rolsuper FROM pg_catalog.pg_roles " +
+				"WHERE rolname = 'bob'",
 			"CREATE DOMAIN h.text AS pg_catalog.text", "SET search_path = h, pg_catalog",
 		},
-		"temporary objects":      {"CREATE TEMP TABLE pg_roles AS SELECT oid, 'flags'::name AS rolname, true AS rolsuper FROM pg_catalog.pg_roles WHERE rolname = 'bob'"},
-		"the name of the query":  {`PREPARE "raftproxy: a question" AS SELECT true`},
-		"a cursor with its name": {"BEGIN", `DECLARE "raftproxy: a question" CURSOR FOR SELECT true`, `FETCH 0 FROM "raftproxy: a question"`},
-		"settings": {"SET standard_conforming_strings = off", "SET client_encoding = 'SJIS'", "SET quote_all_identifiers = on", "SET bytea_output = 'escape'",
+		"temporary objects": {"CREATE TEMP TABLE pg_roles AS SELECT oid, 'flags'::name AS rolname, true AS rolsuper " +
+			"FROM pg_catalog.pg_roles WHERE rolname = 'bob'"},
+		"the name of the query": {`PREPARE "raftproxy: a question" AS SELECT true`},
+		"a cursor with its name": {"BEGIN", `DECLARE "raftproxy: a question" CURSOR FOR SELECT true`,
+			`FETCH 0 FROM "raftproxy: a question"`},
+		"settings": {"SET standard_conforming_strings = off", "SET client_encoding = 'SJIS'",
+			"SET quote_all_identifiers = on", "SET bytea_output = 'escape'",
 			"SET transform_null_equals = on", "SET plan_cache_mode = force_generic_plan", "SET enable_seqscan = off"},
 		"a role of the same name in another case": {`SET application_name = 'flags'`, `SET session_authorization = bob`},
 	} {
@@ -423,8 +446,12 @@ func TestRolesInAnyEncoding(t *testing.T) {
 	for _, database := range []string{"postgres", "latin1", "sql_ascii"} {
 		for _, encoding := range []string{"UTF8", "LATIN1"} {
 			for user, want := range map[string]string{"alice": "", "bob": sqlstate.InsufficientPrivilege} {
-				c := connectPgx(t, "postgres://"+user+"@"+g.addr+"/"+database+"?sslmode=disable&default_query_exec_mode=simple_protocol&client_encoding="+encoding)
-				for _, sql := range []string{"SELECT raftable('k', 'v')", "SELECT raftable('k' || i, 'v') FROM generate_series(1, 2) i"} {
+				c := connectPgx(t, "postgres://"+user+"@"+g.addr+"/"+database+
+					"?sslmode=disable&default_query_exec_mode=simple_protocol&client_encoding="+encoding)
+				for _, sql := range []string{
+					"SELECT raftable('k', 'v')",
+					"SELECT raftable('k' || i, 'v') FROM generate_series(1, 2) i",
+				} {
 					if state := rawState(t, c, false, sql); state != want {
 						t.Errorf("%s in %s with %s: %s: %q", user, database, encoding, sql, state)
 					}
@@ -448,10 +475,12 @@ func TestDeniedRows(t *testing.T) {
 		return e.Detail
 	}
 	for sql, want := range map[string]string{
-		"SELECT raftable('k', 'v'), raftable('free/a', 'v')":                   "This call changed nothing.",
-		"SELECT raftable(k, 'v') FROM (VALUES ('free/b'), ('k')) v (k)":        "This call changed nothing.",
-		"SELECT raftable('free/c', 'v'), raftable('k', 'v')":                   "Earlier sets in the first row have taken effect. The others have not.",
-		"SELECT raftable_cas('free/d', NULL, 'v'), raftable_cas('k', '', 'v')": "Earlier calls in the first row have taken effect. The others have not.",
+		"SELECT raftable('k', 'v'), raftable('free/a', 'v')":            "This call changed nothing.",
+		"SELECT raftable(k, 'v') FROM (VALUES ('free/b'), ('k')) v (k)": "This call changed nothing.",
+		"SELECT raftable('free/c', 'v'), raftable('k', 'v')": "Earlier sets in the first row have taken " +
+			"effect. The others have not.",
+		"SELECT raftable_cas('free/d', NULL, 'v'), raftable_cas('k', " +
+			"'', 'v')": "Earlier calls in the first row have taken effect. The others have not.",
 	} {
 		before := len(g.table.Rows())
 		if detail := denied(sql); detail != want || strings.HasPrefix(want, "Earlier") != (len(g.table.Rows()) > before) {
@@ -459,7 +488,8 @@ func TestDeniedRows(t *testing.T) {
 		}
 	}
 	before := len(g.table.Rows())
-	detail := denied("SELECT raftable(CASE i WHEN 1400 THEN 'k' ELSE 'free/' || i END, 'v') FROM generate_series(1, 1500) i")
+	detail := denied("SELECT raftable(CASE i WHEN 1400 THEN 'k' ELSE 'free/' || i END, 'v') " +
+		"FROM generate_series(1, 1500) i")
 	set := len(g.table.Rows()) - before
 	if set == 0 || detail != fmt.Sprintf("The sets in the first %d rows have taken effect. The others have not.", set) {
 		t.Errorf("%d rows are set: %s", set, detail)
@@ -471,12 +501,16 @@ func TestDeniedRows(t *testing.T) {
 func TestHiddenCatalogs(t *testing.T) {
 	g := startGuarded(t, Config{}, change.Writers{"flags/": "flags"})
 	g.must(t, "REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC")
-	alice, bob := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol), g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
+	alice, bob := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol),
+		g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')")
 	if state != "" {
 		t.Error(state)
 	}
-	eventually(t, "PostgreSQL has the role", func() bool { exists, _ := g.srv.HasRole(t.Context(), "flags"); return exists })
+	eventually(t, "PostgreSQL has the role", func() bool {
+		exists, _ := g.srv.HasRole(t.Context(), "flags")
+		return exists
+	})
 	g.must(t, "REVOKE EXECUTE ON FUNCTION to_regrole FROM PUBLIC")
 	_, err := alice.Exec(t.Context(), "SELECT raftable('flags/k', 'v')")
 	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || !strings.Contains(e.Detail, "access rules") {

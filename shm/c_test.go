@@ -23,7 +23,9 @@ import (
 func compileC(t *testing.T, flags ...string) string {
 	t.Helper()
 	gcc := need.Program(t, "gcc")
-	sources := []string{"../capi/raftable.h", "../capi/segment.h", "../capi/segment.c", "../capi/calls.c", "testdata/creader.c"}
+	sources := []string{
+		"../capi/raftable.h", "../capi/segment.h", "../capi/segment.c", "../capi/calls.c", "testdata/creader.c",
+	}
 	for _, name := range sources {
 		// This tells the go command that a cached result depends on the file.
 		if _, err := os.Stat(name); err != nil {
@@ -31,7 +33,8 @@ func compileC(t *testing.T, flags ...string) string {
 		}
 	}
 	program := filepath.Join(t.TempDir(), "creader")
-	args := append([]string{"-std=c11", "-O2", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-I../capi", "-o", program}, flags...)
+	args := append([]string{"-std=c11", "-O2", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-I../capi", "-o", program},
+		flags...)
 	args = append(args, sources[2:]...)
 	if out, err := exec.Command(gcc, args...).CombinedOutput(); err != nil {
 		t.Fatalf("gcc: %v\n%s", err, out)

@@ -44,8 +44,8 @@ func writeGolden(t *testing.T) *Writer {
 	return w
 }
 
-const goldenContent = "=the empty key app/config/0=more than eight slots take app/config/1=more than eight slots take " +
-	"app/config/2=more than eight slots take app/config/3=more than eight slots take " +
+const goldenContent = "=the empty key app/config/0=more than eight slots take app/config/1=more " +
+	"than eight slots take app/config/2=more than eight slots take app/config/3=more than eight slots take " +
 	"app/config/4=more than eight slots take app/config/5=more than eight slots take " +
 	"empty= key=second zeros=\x00\x00 ключ=значение "
 

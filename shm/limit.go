@@ -44,7 +44,8 @@ func (l *memoryLimit) take(n int64, allocate func() error) (err error) {
 	if taken := l.used.Add(n); l.bytes == 0 || taken <= l.bytes {
 		err = allocate()
 	} else {
-		err = fmt.Errorf("%w: of the %d MiB allowed for this process, %d MiB are in use", ErrNoSpace, l.bytes>>20, (taken-n)>>20)
+		err = fmt.Errorf("%w: of the %d MiB allowed for this process, %d MiB are in use",
+			ErrNoSpace, l.bytes>>20, (taken-n)>>20)
 	}
 	if err != nil {
 		l.used.Add(-n)

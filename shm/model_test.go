@@ -222,7 +222,8 @@ func checkReaders(t *testing.T, w *Writer, r *Reader, m *model, key string) {
 	}
 	hash, size := stateHash(m.committed().table)
 	h := r.Header()
-	if h.Applied != m.committed().index || int(h.Keys) != len(m.committed().table) || h.Bytes != size || h.StateHash != hash {
+	if h.Applied != m.committed().index || int(h.Keys) != len(m.committed().table) || h.Bytes != size ||
+		h.StateHash != hash {
 		t.Fatalf("%+v; want %d, %d keys, %d bytes, hash %x",
 			h, m.committed().index, len(m.committed().table), size, hash)
 	}

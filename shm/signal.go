@@ -26,7 +26,8 @@ func (h *header) notify() {
 // earlier.
 func (h *header) waitSignal(was uint32, limit time.Duration) {
 	ts := unix.NsecToTimespec(int64(limit))
-	_, _, _ = syscall.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(&h.signal)), futexWait, uintptr(was), uintptr(unsafe.Pointer(&ts)), 0, 0)
+	_, _, _ = syscall.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(&h.signal)), futexWait, uintptr(was),
+		uintptr(unsafe.Pointer(&ts)), 0, 0)
 }
 
 // waitStep is the maximum time until Wait notices that its context is done.

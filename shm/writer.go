@@ -509,7 +509,9 @@ func (w *Writer) Reader() *Reader { return w.r }
 // again is called if the system refuses memory or files. It may wait, and reports whether to retry this step. If it is
 // nil, Replace returns the error. Readers see either all of the old content or all of the new content. After an error
 // the old content remains, including uncommitted changes.
-func (w *Writer) Replace(index, revision, keys, bytes uint64, again func(error) bool, next func() (Entry, error)) error {
+func (w *Writer) Replace(
+	index, revision, keys, bytes uint64, again func(error) bool, next func() (Entry, error),
+) error {
 	if w.closed {
 		return ErrClosed
 	}

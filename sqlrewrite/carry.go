@@ -51,11 +51,19 @@ func (w *rewriter) carry(o *output) {
 		case i == o.named && !w.named[y.shows] && !w.keepsName(o): // rename only once, even if the reference is ambiguous
 			w.named[y.shows] = true
 			at := int(y.shows.Location)
-			w.edit(t, w.referenceEnd(at, len(y.shows.Val.GetColumnRef().Fields)), w.targetEnd(at), text(" AS "+quoteName(o.arrays)))
+			w.edit(t, w.referenceEnd(at, len(y.shows.Val.GetColumnRef().Fields)), w.targetEnd(at),
+				text(" AS "+quoteName(o.arrays)))
 		}
 	}
 	if w.intercept {
-		w.out.Intercepted = append(w.out.Intercepted, InterceptedColumn{Op: t.function.op, Args: len(t.function.params), Name: cut(o.name), Column: o.arrays, Result: o.result, Position: t.pos})
+		w.out.Intercepted = append(w.out.Intercepted, InterceptedColumn{
+			Op:       t.function.op,
+			Args:     len(t.function.params),
+			Name:     cut(o.name),
+			Column:   o.arrays,
+			Result:   o.result,
+			Position: t.pos,
+		})
 	}
 }
 

@@ -8,7 +8,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
-const sqlChanges = `::pg_catalog.json) AS (revision pg_catalog.int8, key pg_catalog."varchar", value pg_catalog.text, changed_at pg_catalog.timestamptz, token pg_catalog.int8)`
+const sqlChanges = `::pg_catalog.json) AS (revision pg_catalog.int8, key pg_catalog."varchar", ` +
+	`value pg_catalog.text, changed_at pg_catalog.timestamptz, token pg_catalog.int8)`
 
 // classifyChanges determines how raftable_changes() is replaced. The rewritten SQL contains the result of the call. The
 // proxy therefore makes the call first, which may take a while, and must know the arguments.
@@ -28,11 +29,19 @@ func (w *rewriter) classifyChanges(t *target) *sqlstate.Error {
 		a, ok := w.plainArgument(n)
 		switch {
 		case !ok:
-			return &sqlstate.Error{State: sqlstate.FeatureNotSupported, Message: "an argument of raftable_changes() must be a constant or a parameter of the statement",
-				Hint: "Get the value first, and pass it as a parameter.", Position: pos}
+			return &sqlstate.Error{
+				State:    sqlstate.FeatureNotSupported,
+				Message:  "an argument of raftable_changes() must be a constant or a parameter of the statement",
+				Hint:     "Get the value first, and pass it as a parameter.",
+				Position: pos,
+			}
 		case a.Param > 0 && w.prepares != "":
-			return &sqlstate.Error{State: sqlstate.FeatureNotSupported, Message: "an argument of raftable_changes() in PREPARE must be a constant",
-				Hint: "Send the statement without PREPARE. It can then have parameters, and drivers prepare it automatically.", Position: pos}
+			return &sqlstate.Error{
+				State:    sqlstate.FeatureNotSupported,
+				Message:  "an argument of raftable_changes() in PREPARE must be a constant",
+				Hint:     "Send the statement without PREPARE. It can then have parameters, and drivers prepare it automatically.",
+				Position: pos,
+			}
 		}
 		t.changes[slices.Index(t.function.params, t.args[i].slot)] = a
 	}

@@ -78,7 +78,8 @@ func commandOf(n *pg_query.Node) (*Command, *sqlstate.Error) {
 		}
 	case *pg_query.Node_DropStmt:
 		d := s.DropStmt
-		if d.RemoveType == pg_query.ObjectType_OBJECT_EXTENSION && len(d.Objects) == 1 && d.Objects[0].GetString_().GetSval() == word {
+		if d.RemoveType == pg_query.ObjectType_OBJECT_EXTENSION && len(d.Objects) == 1 &&
+			d.Objects[0].GetString_().GetSval() == word {
 			return &Command{Op: CommandDropExtension, IfExists: d.MissingOk}, nil
 		}
 	}
@@ -129,7 +130,8 @@ func CheckSetting(setting, value string) *sqlstate.Error {
 	case refusal != nil:
 		return refusal
 	case ms <= 0:
-		return fail(0, sqlstate.InvalidParameterValue, "%d ms is outside the valid range for parameter \"%s\" (1 .. %d)", ms, settingTimeout, math.MaxInt32)
+		return fail(0, sqlstate.InvalidParameterValue, "%d ms is outside the valid range for parameter \"%s\" (1 .. %d)",
+			ms, settingTimeout, math.MaxInt32)
 	}
 	return nil
 }
@@ -147,7 +149,13 @@ func TimeoutOf(value string) (ms int, ok bool) {
 // timeUnits has the length of each unit of time in milliseconds. PostgreSQL first rounds a value to a multiple of
 // step, the next smaller unit.
 var timeUnits = map[string]struct{ ms, step float64 }{
-	"us": {0.001, 0}, "": {1, 0.001}, "ms": {1, 0.001}, "s": {1000, 1}, "min": {60_000, 1000}, "h": {3_600_000, 60_000}, "d": {86_400_000, 3_600_000},
+	"us":  {0.001, 0},
+	"":    {1, 0.001},
+	"ms":  {1, 0.001},
+	"s":   {1000, 1},
+	"min": {60_000, 1000},
+	"h":   {3_600_000, 60_000},
+	"d":   {86_400_000, 3_600_000},
 }
 
 var (
@@ -215,8 +223,10 @@ func controlOf(n *pg_query.Node) Control {
 			return ControlWithin
 		}
 		return transactionControls[s.TransactionStmt.Kind]
-	case *pg_query.Node_VacuumStmt, *pg_query.Node_CreatedbStmt, *pg_query.Node_DropdbStmt, *pg_query.Node_AlterDatabaseStmt,
-		*pg_query.Node_CreateTableSpaceStmt, *pg_query.Node_DropTableSpaceStmt, *pg_query.Node_ReindexStmt, *pg_query.Node_ClusterStmt,
+	case *pg_query.Node_VacuumStmt, *pg_query.Node_CreatedbStmt, *pg_query.Node_DropdbStmt,
+		*pg_query.Node_AlterDatabaseStmt,
+		*pg_query.Node_CreateTableSpaceStmt, *pg_query.Node_DropTableSpaceStmt, *pg_query.Node_ReindexStmt,
+		*pg_query.Node_ClusterStmt,
 		*pg_query.Node_AlterSystemStmt, *pg_query.Node_CreateSubscriptionStmt, *pg_query.Node_AlterSubscriptionStmt,
 		*pg_query.Node_DropSubscriptionStmt:
 		return ControlAlone
@@ -243,7 +253,8 @@ func controlOf(n *pg_query.Node) Control {
 			return ControlNeedsBlock
 		}
 	case *pg_query.Node_VariableSetStmt:
-		if s.VariableSetStmt.IsLocal || s.VariableSetStmt.Kind == pg_query.VariableSetKind_VAR_SET_MULTI && s.VariableSetStmt.Name == "TRANSACTION" {
+		if s.VariableSetStmt.IsLocal ||
+			s.VariableSetStmt.Kind == pg_query.VariableSetKind_VAR_SET_MULTI && s.VariableSetStmt.Name == "TRANSACTION" {
 			return ControlNeedsBlock
 		}
 	case *pg_query.Node_LockStmt, *pg_query.Node_ConstraintsSetStmt, *pg_query.Node_CallStmt, *pg_query.Node_DoStmt:

@@ -35,7 +35,8 @@ func (w *rewriter) cellName(i int) string { return fmt.Sprintf("%s%0*x", w.mark,
 
 // cell returns the cell of a write call, given the array of its arguments.
 func (o *output) cell(array []part) []part {
-	return append(append([]part{text("pg_catalog.textcat('" + o.arrays + "', pg_catalog.encode(pg_catalog.array_send(")}, array...), text("), 'hex'))"))
+	return append(append([]part{text("pg_catalog.textcat('" + o.arrays + "', pg_catalog.encode(pg_catalog.array_send(")},
+		array...), text("), 'hex'))"))
 }
 
 // keepsName reports whether a column with write calls has the client's name in the rewritten SQL. This is necessary
@@ -106,7 +107,8 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 			}
 		}
 		if changes {
-			r := t.refuseSetIn("in COPY with these options", "Use FORMAT text, csv or binary, and do not use a lower-case letter or a digit as DELIMITER, QUOTE or ESCAPE.")
+			r := t.refuseSetIn("in COPY with these options",
+				"Use FORMAT text, csv or binary, and do not use a lower-case letter or a digit as DELIMITER, QUOTE or ESCAPE.")
 			r.Detail = "This statement set nothing."
 			return r
 		}

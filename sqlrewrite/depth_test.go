@@ -96,14 +96,18 @@ func both(before, left, middle, right, after string) func(int) string {
 var steps = []string{
 	"- %", "not %", "(%)", "+(%)", "% + x", "x || %", "% :: x", "(%) and (x)", "x and %", "% or x", "(% , x)", "row(%)",
 	"f(%)", "f(x, %)", "f(x) filter (where %)", "f(x) over (order by %)", "coalesce(x, %)", "array[%]", "x[%]", "(%)[1]",
-	"(select %)", "(select x, %)", "exists (select x where %)", "(select % union select x)", "(select x union select x, %)",
+	"(select %)", "(select x, %)", "exists (select x where %)", "(select % union select x)",
+	"(select x union select x, %)",
 	"(values (%))", "(with x as (select %) select)", "(select from x join x on %)", "(select from (select %) x)",
 	"(select from x, lateral f(%))", "(select limit %)", "x in (%)", "(%) in (x, x)", "x = any(%)", "x between x and %",
-	"(%) between x and x", "case when % then x end", "case when x and % then x else x end", "case when x then %  else x end",
-	"case % when x then x end", "case x when x then x else % end", "(%) is null", "(%) is distinct from x", "(%) collate x",
+	"(%) between x and x", "case when % then x end", "case when x and % then x else x end",
+	"case when x then %  else x end",
+	"case % when x then x end", "case x when x then x else % end", "(%) is null",
+	"(%) is distinct from x", "(%) collate x",
 	"(%) at time zone x", "cast(% as x)", "x like %", "json_object('x': %)", "xmlelement(name x, %)", "(x, x, %) = x",
 	"nullif(x, %)", "greatest(%, x)", "(table x union select %)", "(select group by cube(x, %))", "(x).y[%]",
-	"overlay(x placing % from x)", "extract(x from %)", "x is not distinct from %", "grouping(%)", "json_array(%)", "(select x case, % end)",
+	"overlay(x placing % from x)", "extract(x from %)", "x is not distinct from %", "grouping(%)", "json_array(%)",
+	"(select x case, % end)",
 	"(with x as (update x set (x, x) = (select %)) select)", "(with x as (update x set (x[%], x) = (1, 2)) select)",
 }
 
@@ -172,7 +176,8 @@ func TestDepth(t *testing.T) {
 	for _, kib := range []int{128, 512, 8192} {
 		t.Run(fmt.Sprint(kib, "KiB"), func(t *testing.T) {
 			t.Parallel()
-			cmd := exec.Command(sh, "-c", fmt.Sprintf("ulimit -S -s %d && exec %s -test.run '^TestDepth$' -test.v", kib, os.Args[0]))
+			cmd := exec.Command(sh, "-c", fmt.Sprintf("ulimit -S -s %d && exec %s -test.run '^TestDepth$' -test.v",
+				kib, os.Args[0]))
 			cmd.Env = append(os.Environ(), "SQLREWRITE_TOWERS=1")
 			out, err := cmd.CombinedOutput()
 			if err != nil {
@@ -209,8 +214,9 @@ func TestLimits(t *testing.T) {
 		}
 	}
 	for name, text := range map[string]string{
-		"a large constant under many operators": "select " + strings.Repeat("- ", 1000) + "'" + strings.Repeat("a", 16<<20) + "'",
-		"too many tokens":                       repeat("select raftable('a') where 1 in (1", ",1", ")")(1_000_000),
+		"a large constant under many operators": "select " +
+			strings.Repeat("- ", 1000) + "'" + strings.Repeat("a", 16<<20) + "'",
+		"too many tokens": repeat("select raftable('a') where 1 in (1", ",1", ")")(1_000_000),
 	} {
 		if scan(text, standard).ok {
 			t.Errorf("%s: let through", name)

@@ -32,7 +32,16 @@ func (an *analyzer) executions(stmts []*pg_query.RawStmt) []Execution {
 		start, end := an.rangeOf(raw)
 		c := open(raw)
 		if n, ok := c.inner.Interface().(*pg_query.ExecuteStmt); ok {
-			e := Execution{Statement: i, Name: n.Name, Start: start, End: end, Args: len(n.Params), Explain: c.explain, Analyze: c.analyze, Into: c.keeps}
+			e := Execution{
+				Statement: i,
+				Name:      n.Name,
+				Start:     start,
+				End:       end,
+				Args:      len(n.Params),
+				Explain:   c.explain,
+				Analyze:   c.analyze,
+				Into:      c.keeps,
+			}
 			for _, arg := range n.Params {
 				e.Limits = append(e.Limits, an.limitOf(arg))
 			}

@@ -26,7 +26,8 @@ func BlockReads(text string, names []string, o Options) bool {
 	for _, raw := range tree.Stmts {
 		if do := raw.Stmt.GetDoStmt(); do != nil {
 			body := strings.ToLower(bodyOf(do))
-			if mentionsFetch(body) && slices.ContainsFunc(names, func(name string) bool { return strings.Contains(body, strings.ToLower(name)) }) {
+			if mentionsFetch(body) &&
+				slices.ContainsFunc(names, func(name string) bool { return strings.Contains(body, strings.ToLower(name)) }) {
 				return true
 			}
 		}

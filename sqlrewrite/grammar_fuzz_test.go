@@ -20,7 +20,8 @@ import (
 func FuzzGrammar(f *testing.F) {
 	statements := regressStatements(f)
 	f.Add("SELECT * FROM t FETCH FIRST ROW ONLY", uint32(0), uint64(1))
-	f.Add("SELECT substring(a FOR 2), b::char, interval '1' day FROM t WHERE a LIKE 'x' ESCAPE '' ORDER BY 1 FETCH NEXT ROW WITH TIES", uint32(0), uint64(0x55))
+	f.Add("SELECT substring(a FOR 2), b::char, interval '1' day FROM t WHERE a LIKE 'x' ESCAPE '' "+
+		"ORDER BY 1 FETCH NEXT ROW WITH TIES", uint32(0), uint64(0x55))
 	f.Add("", uint32(len(statements)/2), ^uint64(0))
 	f.Fuzz(func(_ *testing.T, statement string, number uint32, places uint64) {
 		if statement == "" {
@@ -110,7 +111,8 @@ func planWithCalls(statement string, chosen func(int, place) bool) bool {
 		case n.GetRangeVar() != nil:
 			add(n.GetRangeVar().Location, nameText, "raftable()", true)
 		case n.GetColumnRef() != nil && n.GetColumnRef().Fields[len(n.GetColumnRef().Fields)-1].GetAStar() == nil:
-			add(n.GetColumnRef().Location, nameText, []string{"key", "key", "raftable(%)", "raftable('p/' || %)"}[len(places)%4], false)
+			add(n.GetColumnRef().Location, nameText,
+				[]string{"key", "key", "raftable(%)", "raftable('p/' || %)"}[len(places)%4], false)
 		case n.GetAConst().GetSval() != nil:
 			add(n.GetAConst().Location, stringText, []string{"raftable(%)", "$1", "raftable('k', %)"}[len(places)%3], false)
 		}

@@ -14,8 +14,9 @@ func TestTooManyCalls(t *testing.T) {
 	need.Time(t)
 	height, wide := depthLimit/2, 2*maxAncestors/depthLimit
 	for name, text := range map[string]string{
-		"many":          "SELECT 1 IN (raftable('a')" + strings.Repeat(",raftable('a')", maxCalls) + ")",
-		"many and deep": "SELECT " + strings.Repeat("- ", height) + "f(raftable('a')" + strings.Repeat(",raftable('a')", wide) + ")",
+		"many": "SELECT 1 IN (raftable('a')" + strings.Repeat(",raftable('a')", maxCalls) + ")",
+		"many and deep": "SELECT " + strings.Repeat("- ", height) + "f(raftable('a')" +
+			strings.Repeat(",raftable('a')", wide) + ")",
 	} {
 		s := parse("SELECT raftable('b') FROM t; "+text, standard).Statements
 		if len(s) != 2 || s[0].Class != ClassRewritten || s[1].Class != ClassRefused || s[1].Refusal.State != "54001" {
@@ -31,13 +32,20 @@ func TestTooManyCalls(t *testing.T) {
 // the expression of the last text 2^50 times.
 func TestAssignedLists(t *testing.T) {
 	for text, want := range map[string]Class{
-		"UPDATE t SET n = 1, (a, b[1], c) = (SELECT raftable('k'), 2, 3)":                                                     ClassRewritten,
-		"INSERT INTO t VALUES (1) ON CONFLICT (a, b) DO UPDATE SET (a, b) = ROW(raftable('k'), 2)":                            ClassRewritten,
-		"MERGE INTO t USING u ON t.a = u.a WHEN MATCHED THEN UPDATE SET (a, b) =(raftable('k'), 2)":                           ClassRewritten,
-		"UPDATE t SET (a[raftable('i')::int], b) = (SELECT 1, 2)":                                                             ClassRewritten,
-		"UPDATE t SET (a, b[raftable('i')::int]) = (SELECT 1, 2)":                                                             ClassNone, // unparsed
-		"SELECT (a, raftable('k')) = (SELECT 1, 2), (a, raftable('k')) = (SELECT 1, 2) FROM t":                                ClassRewritten,
-		strings.Repeat("WITH x AS (UPDATE t SET (a, b) = (", 50) + "SELECT raftable('k')" + strings.Repeat(")) SELECT 1", 50): ClassRewritten,
+		"UPDATE t SET n = 1, (a, b[1], " +
+			"c) = (SELECT raftable('k'), 2, 3)": ClassRewritten,
+		"INSERT INTO t VALUES (1) ON CONFLICT (a, b) DO UPDATE SET (a, " +
+			"b) = ROW(raftable('k'), 2)": ClassRewritten,
+		"MERGE INTO t USING u ON t.a = u.a WHEN MATCHED THEN UPDATE SET (a, " +
+			"b) =(raftable('k'), 2)": ClassRewritten,
+		"UPDATE t SET (a[raftable('i')::int], " +
+			"b) = (SELECT 1, 2)": ClassRewritten,
+		// Unparsed.
+		"UPDATE t SET (a, b[raftable('i')::int]) = (SELECT 1, 2)": ClassNone,
+		"SELECT (a, raftable('k')) = (SELECT 1, 2), (a, raftable('k')) = (SELECT 1, " +
+			"2) FROM t": ClassRewritten,
+		strings.Repeat("WITH x AS (UPDATE t SET (a, b) = (", 50) + "SELECT raftable('k')" +
+			strings.Repeat(")) SELECT 1", 50): ClassRewritten,
 	} {
 		if p := parse(text, standard); p.Class != want {
 			t.Errorf("%.200s: class %d instead of %d", text, p.Class, want)

@@ -54,7 +54,8 @@ func FuzzMentions(f *testing.F) {
 }
 
 func BenchmarkMentions(b *testing.B) {
-	prose := "SELECT a.id, a.created_at, b.label FROM accounts AS a LEFT JOIN labels b ON b.id = a.label_id WHERE a.tenant = $1 AND a.state IN ('late', 'after', 'table') ORDER BY a.created_at DESC LIMIT 50; "
+	prose := "SELECT a.id, a.created_at, b.label FROM accounts AS a LEFT JOIN labels b ON b.id = a.label_id " +
+		"WHERE a.tenant = $1 AND a.state IN ('late', 'after', 'table') ORDER BY a.created_at DESC LIMIT 50; "
 	mixed, rnd := make([]byte, 16384), rand.New(rand.NewSource(1))
 	for i := range mixed {
 		mixed[i] = word[rnd.Intn(len(word))]

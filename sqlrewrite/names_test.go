@@ -25,7 +25,8 @@ func oracleTexts(t testing.TB) (texts []string) {
 		}
 		for paragraph := range strings.SplitSeq(string(b), "\n\n") {
 			lines := slices.DeleteFunc(strings.Split(paragraph, "\n"), func(l string) bool {
-				return strings.HasPrefix(l, "== ") || strings.HasPrefix(l, "@ ") || strings.HasPrefix(l, "< ") || strings.HasPrefix(l, "#")
+				return strings.HasPrefix(l, "== ") || strings.HasPrefix(l, "@ ") || strings.HasPrefix(l, "< ") ||
+					strings.HasPrefix(l, "#")
 			})
 			if text := strings.Join(lines, "\n"); Mentions([]byte(text)) {
 				texts = append(texts, text)
@@ -55,7 +56,8 @@ func bareName(m protoreflect.Message) (at int32, bare bool) {
 		return n.Location, len(n.Funcname) < 2
 	case *pg_query.A_Expr:
 		// IS [NOT] DISTINCT FROM NULL uses no operator.
-		null := (n.Kind == pg_query.A_Expr_Kind_AEXPR_DISTINCT || n.Kind == pg_query.A_Expr_Kind_AEXPR_NOT_DISTINCT) && n.Rexpr.GetAConst().GetIsnull()
+		null := (n.Kind == pg_query.A_Expr_Kind_AEXPR_DISTINCT || n.Kind == pg_query.A_Expr_Kind_AEXPR_NOT_DISTINCT) &&
+			n.Rexpr.GetAConst().GetIsnull()
 		return n.Location, len(n.Name) < 2 && !null
 	case *pg_query.TypeName:
 		return n.Location, len(n.Names) < 2

@@ -105,7 +105,8 @@ func TestOracleAtRandom(t *testing.T) {
 func randomStatement(r *rand.Rand) string {
 	pick := func(from ...string) string { return from[r.Intn(len(from))] }
 	argument := func() string {
-		s := pick("'a'", "'b'", "E'\\x41'", "U&'\\043A'", "$$k$$", "'v'", "''", "'a'", "$1", "$2", "$3", "NULL", "7", "-1", "1.5", "true", "'12'", "12345678901")
+		s := pick("'a'", "'b'", "E'\\x41'", "U&'\\043A'", "$$k$$", "'v'", "''", "'a'", "$1", "$2", "$3", "NULL", "7",
+			"-1", "1.5", "true", "'12'", "12345678901")
 		s = pick("", "", "", "", "", "", "", "", "", "key => ", "value => ", "timeout_ms := ", "\"key\" => ", "Key=>") + s
 		return s + pick("", "", "", "", "", "::text", "::varchar", "::int", "::text::varchar")
 	}
@@ -116,7 +117,8 @@ func randomStatement(r *rand.Rand) string {
 		}
 		blank := pick("", "", " ", "/* é */", "--\n")
 		return pick("raftable", "raftable", "RAFTABLE", "public.raftable", "\"raftable\"") + blank +
-			"(" + pick("", "", "", "", "", "", "", "", "", "ALL ", "DISTINCT ") + strings.Join(args, ","+blank) + ")" + pick("", "", "", "", "", "", "", "", "", "", "", " OVER ()")
+			"(" + pick("", "", "", "", "", "", "", "", "", "ALL ", "DISTINCT ") + strings.Join(args, ","+blank) + ")" +
+			pick("", "", "", "", "", "", "", "", "", "", "", " OVER ()")
 	}
 	var columns []string
 	if r.Intn(2) == 0 {
@@ -126,9 +128,11 @@ func randomStatement(r *rand.Rand) string {
 		return "SELECT " + strings.Join(columns, ", ")
 	}
 	from := pick("raftable()", "raftable()", "raftable('a')", "public.raftable ( )", call()) +
-		pick("", "", " r", " AS r", " r(k)", " r(k, v)", " AS r(value, key)", " r(k, k)", " k", " key", " r(kex, vale)", " r(x, y, z)")
+		pick("", "", " r", " AS r", " r(k)", " r(k, v)", " AS r(value, key)", " r(k, k)", " k", " key",
+			" r(kex, vale)", " r(x, y, z)")
 	for range 1 + r.Intn(2) {
-		column := pick("key", "value", "key", "value", "*", "*", "k", "v", "kay", "vales", "raftable", "KEY", "\"KEY\"", "*", "r", "kexx", "va", "x", "ключ")
+		column := pick("key", "value", "key", "value", "*", "*", "k", "v", "kay", "vales", "raftable", "KEY", "\"KEY\"", "*",
+			"r", "kexx", "va", "x", "ключ")
 		of := pick("", "", "", "", "", "", "", "r.", "raftable.", "k.")
 		if column == word {
 			of = "" // r.raftable may be a call in column notation, which is not supported
@@ -159,7 +163,8 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	}
 	if i := slices.Index(types, 0); i >= 0 {
 		_, err := prepare(conn, c.text, c.declared)
-		if got := refusalOf(err); got == nil || got.State != "42P18" || got.Message != fmt.Sprintf("could not determine data type of parameter $%d", i+1) {
+		if got := refusalOf(err); got == nil || got.State != "42P18" ||
+			got.Message != fmt.Sprintf("could not determine data type of parameter $%d", i+1) {
 			t.Errorf("%s: the type of $%d is open, but PostgreSQL says %v", c.text, i+1, err)
 		}
 		return
@@ -234,7 +239,8 @@ func fillSQL(table map[string]string) string {
 	for k, v := range table {
 		keys, values = append(keys, Quote(&k)), append(values, Quote(&v))
 	}
-	return fmt.Sprintf("SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])", strings.Join(keys, ", "), strings.Join(values, ", "))
+	return fmt.Sprintf("SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])",
+		strings.Join(keys, ", "), strings.Join(values, ", "))
 }
 
 func showRow(row [][]byte) string {

@@ -65,7 +65,8 @@ func (w *rewriter) paged(sel *pg_query.SelectStmt, list *relation, where *Keys) 
 // empty for any other SELECT.
 func (w *rewriter) rowCounts(sel *pg_query.SelectStmt, list *relation) (terms [2]*Term) {
 	if sel.LimitCount == nil || len(sel.FromClause) != 1 || list.outputs(sel.TargetList) == nil ||
-		!hasOnly(sel, "target_list", "from_clause", "where_clause", "sort_clause", "limit_count", "limit_offset", "limit_option", "op") {
+		!hasOnly(sel, "target_list", "from_clause", "where_clause", "sort_clause", "limit_count", "limit_offset",
+			"limit_option", "op") {
 		return [2]*Term{}
 	}
 	r := templateReader{rewriter: w}
@@ -95,7 +96,8 @@ func (w *rewriter) isComplete(where *pg_query.Node, list *relation) bool {
 // COLLATE "C".
 func (r *relation) sortsByKey(sel *pg_query.SelectStmt) (ok, collateC bool) {
 	by := sel.SortClause[0].GetSortBy()
-	if len(sel.SortClause) > 1 || by.SortbyDir != pg_query.SortByDir_SORTBY_DEFAULT && by.SortbyDir != pg_query.SortByDir_SORTBY_ASC {
+	if len(sel.SortClause) > 1 ||
+		by.SortbyDir != pg_query.SortByDir_SORTBY_DEFAULT && by.SortbyDir != pg_query.SortByDir_SORTBY_ASC {
 		return false, false
 	}
 	// A number refers to an output column. So does a plain name, if an output column has it.

@@ -8,9 +8,16 @@ const GrammarVersion = 17
 // a Parse message but never executes. This requires PostgreSQL 14, and the statements must not begin or end a
 // transaction.
 func ParseOnly(statements func(yield func(start, end int) bool)) *Rewrite {
-	r := &Rewrite{Pieces: []Piece{{Kind: PieceText, Text: "CREATE FUNCTION pg_temp.raftproxy_reads() RETURNS void BEGIN ATOMIC ", Call: -1}}}
+	r := &Rewrite{
+		Pieces: []Piece{{
+			Kind: PieceText,
+			Text: "CREATE FUNCTION pg_temp.raftproxy_reads() RETURNS void BEGIN ATOMIC ",
+			Call: -1,
+		}},
+	}
 	for start, end := range statements {
-		r.Pieces = append(r.Pieces, Piece{Kind: PieceClient, Start: start, End: end, Call: -1}, Piece{Kind: PieceText, Text: "\n;", Call: -1})
+		r.Pieces = append(r.Pieces, Piece{Kind: PieceClient, Start: start, End: end, Call: -1},
+			Piece{Kind: PieceText, Text: "\n;", Call: -1})
 	}
 	r.Pieces = append(r.Pieces, Piece{Kind: PieceText, Text: " END", Call: -1})
 	return r

@@ -14,19 +14,23 @@ func TestExecutions(t *testing.T) {
 		before string // the text before the offset for additional arguments
 	}
 	for text, wants := range map[string][]want{
-		"EXECUTE p":                   {{Execution{Name: "p"}, "EXECUTE p"}},
-		"execute \"P q\" -- execute":  {{Execution{Name: "P q"}, "execute \"P q\""}},
-		"EXECUTE p(1, ('x') /* é */)": {{Execution{Name: "p", Args: 2, Limits: []Arg{{Value: "1", Type: 23}, {Null: true}}}, "EXECUTE p(1, ('x')"}},
+		"EXECUTE p":                  {{Execution{Name: "p"}, "EXECUTE p"}},
+		"execute \"P q\" -- execute": {{Execution{Name: "P q"}, "execute \"P q\""}},
+		"EXECUTE p(1, ('x') /* é */)": {{Execution{Name: "p", Args: 2, Limits: []Arg{{Value: "1", Type: 23}, {Null: true}}},
+			"EXECUTE p(1, ('x')"}},
 		"SELECT 'execute'":            nil,
 		"SELECT execute FROM t":       nil,
 		"EXPLAIN (ANALYZE) EXECUTE p": {{Execution{Name: "p", Explain: true, Analyze: true}, "EXPLAIN (ANALYZE) EXECUTE p"}},
-		"EXPLAIN EXECUTE p(1)":        {{Execution{Name: "p", Explain: true, Args: 1, Limits: []Arg{{Value: "1", Type: 23}}}, "EXPLAIN EXECUTE p(1"}},
+		"EXPLAIN EXECUTE p(1)": {{Execution{Name: "p", Explain: true, Args: 1, Limits: []Arg{{Value: "1", Type: 23}}},
+			"EXPLAIN EXECUTE p(1"}},
 		"CREATE TABLE execute AS EXECUTE execute(1) WITH NO DATA": {
-			{Execution{Name: "execute", Into: true, Args: 1, Limits: []Arg{{Value: "1", Type: 23}}}, "CREATE TABLE execute AS EXECUTE execute(1"},
+			{Execution{Name: "execute", Into: true, Args: 1, Limits: []Arg{{Value: "1", Type: 23}}},
+				"CREATE TABLE execute AS EXECUTE execute(1"},
 		},
 		"SELECT 1;; EXECUTE a;EXECUTE b (2)": {
 			{Execution{Name: "a", Statement: 1}, "SELECT 1;; EXECUTE a"},
-			{Execution{Name: "b", Statement: 2, Args: 1, Limits: []Arg{{Value: "2", Type: 23}}}, "SELECT 1;; EXECUTE a;EXECUTE b (2"},
+			{Execution{Name: "b", Statement: 2, Args: 1, Limits: []Arg{{Value: "2", Type: 23}}},
+				"SELECT 1;; EXECUTE a;EXECUTE b (2"},
 		},
 		"EXECUTE p(":     nil,
 		"EXECUTE p\x00":  nil,
@@ -66,7 +70,8 @@ func TestWithArguments(t *testing.T) {
 	r = e.WithArguments(r, prepared, false)
 	more := "more"
 	values := []*string{nil, &text, &more}
-	want := " EXECUTE p(" + guarded.open + "NULL::pg_catalog.text" + guarded.end(0) + " || 'é' , " + guarded.open + Quote(&text) + "::pg_catalog.text" + guarded.end(1) + ", 'more')"
+	want := " EXECUTE p(" + guarded.open + "NULL::pg_catalog.text" + guarded.end(0) + " || 'é' , " +
+		guarded.open + Quote(&text) + "::pg_catalog.text" + guarded.end(1) + ", 'more')"
 	if got := r.Literal(text, values); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
@@ -79,7 +84,9 @@ func TestWithArguments(t *testing.T) {
 }
 
 func TestQuote(t *testing.T) {
-	for value, want := range map[string]string{"": "''", "a": "'a'", "it's": "'it''s'", `a\b`: `E'a\\b'`, `\'`: `E'\\'''`} {
+	for value, want := range map[string]string{
+		"": "''", "a": "'a'", "it's": "'it''s'", `a\b`: `E'a\\b'`, `\'`: `E'\\'''`,
+	} {
 		if got := Quote(&value); got != want {
 			t.Errorf("%q: %s", value, got)
 		}
@@ -91,8 +98,10 @@ func TestQuote(t *testing.T) {
 
 func TestTimeoutOf(t *testing.T) {
 	for value, want := range map[string]int{
-		"1": 1, "500": 500, " 2 s ": 2000, "1.5min": 90_000, "1h": 3_600_000, "1d": 86_400_000, "2000us": 2, "0x10": 16, "010": 8, "1e3": 1000, "+7": 7, ".5s": 500,
-		"2147483647": 2147483647, "": 0, "0": 0, "-1": 0, "x": 0, "1 week": 0, "2147483648": 0, "1us": 0, "s": 0, ".": 0, "1 s s": 0, "0x": 0,
+		"1": 1, "500": 500, " 2 s ": 2000, "1.5min": 90_000, "1h": 3_600_000, "1d": 86_400_000, "2000us": 2, "0x10": 16,
+		"010": 8, "1e3": 1000, "+7": 7, ".5s": 500,
+		"2147483647": 2147483647, "": 0, "0": 0, "-1": 0, "x": 0, "1 week": 0, "2147483648": 0, "1us": 0, "s": 0,
+		".": 0, "1 s s": 0, "0x": 0,
 	} {
 		if got, ok := TimeoutOf(value); ok != (want > 0) || ok && got != want {
 			t.Errorf("%q: %d, %t", value, got, ok)
@@ -102,13 +111,21 @@ func TestTimeoutOf(t *testing.T) {
 
 func TestTakes(t *testing.T) {
 	for signature, want := range map[string]bool{
-		"raftable()": true, "raftable(unknown)": true, "public.raftable(character varying, text, integer)": true, "raftable(text, timeout_ms => smallint)": true,
-		"raftable(integer)": false, "raftable(text, date)": false, "raftable(unknown, unknown, unknown, unknown)": false, "raftable(name => text)": false, "raftable(mood)": false,
-		"raftable_cas(text, unknown, text)": true, "raftable_cas(text, text)": false, "raftable_cas(value => text, expected => unknown, key => text)": true,
-		"raftable_lease(text, text, interval, bigint)": true, "raftable_lease(text, text, token => integer)": true, "raftable_lease(text, text, integer)": false,
-		"raftable_lock(unknown)": true, "raftable_lock(unknown, bigint)": false, "raftable_changes()": true, "raftable_changes(integer, text)": true,
+		"raftable()": true, "raftable(unknown)": true, "public.raftable(character varying, text, integer)": true,
+		"raftable(text, timeout_ms => smallint)": true,
+		"raftable(integer)":                      false, "raftable(text, date)": false,
+		"raftable(unknown, unknown, unknown, unknown)": false,
+		"raftable(name => text)":                       false, "raftable(mood)": false,
+		"raftable_cas(text, unknown, text)": true, "raftable_cas(text, text)": false,
+		"raftable_cas(value => text, expected => unknown, key => text)": true,
+		"raftable_lease(text, text, interval, bigint)":                  true,
+		"raftable_lease(text, text, token => integer)":                  true,
+		"raftable_lease(text, text, integer)":                           false,
+		"raftable_lock(unknown)":                                        true, "raftable_lock(unknown, bigint)": false,
+		"raftable_changes()": true, "raftable_changes(integer, text)": true,
 		"raftable_changes(prefix => unknown)": true, "raftable_changes(text)": false, "raftable_castle(text)": false,
-		"raftable_cas_all(jsonb, unknown)": true, "raftable_cas_all(text, text)": false, "raftable_add(text, integer, interval)": true, "raftable_add(text, text)": false,
+		"raftable_cas_all(jsonb, unknown)": true, "raftable_cas_all(text, text)": false,
+		"raftable_add(text, integer, interval)": true, "raftable_add(text, text)": false,
 	} {
 		if got := AcceptsCall(signature); got != want {
 			t.Errorf("%s: %v", signature, got)

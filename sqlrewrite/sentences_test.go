@@ -56,7 +56,8 @@ func (s *sentences) key() string {
 }
 
 func (s *sentences) name() string {
-	return s.pick("raftable", "raftable", "raftable", "RAFTABLE", "public.raftable", "\"raftable\"", "public . raftable") + s.blank()
+	return s.pick("raftable", "raftable", "raftable", "RAFTABLE", "public.raftable", "\"raftable\"", "public . raftable") +
+		s.blank()
 }
 
 func (s *sentences) get() string {
@@ -174,7 +175,8 @@ func (s *sentences) from() string {
 	case 0:
 		return s.pick("", "LATERAL ") + s.get() + ordinality + alias
 	case 1:
-		return "ROWS FROM (" + s.pick("raftable()", s.get()) + ", " + s.pick("raftable()", s.get(), "generate_series(1, 3)") + ")" + ordinality + alias
+		return "ROWS FROM (" + s.pick("raftable()", s.get()) + ", " +
+			s.pick("raftable()", s.get(), "generate_series(1, 3)") + ")" + ordinality + alias
 	case 2:
 		return "ROWS FROM (" + s.pick("raftable()", s.get()) + s.blank() + ")" + ordinality + alias
 	}
@@ -217,29 +219,37 @@ func (s *sentences) query() string {
 func (s *sentences) statement() string {
 	switch s.Intn(16) {
 	case 0:
-		return "INSERT INTO t (k, v) SELECT " + s.get() + ", " + s.get() + " FROM t" + s.pick("", " ON CONFLICT DO NOTHING", " RETURNING "+s.columns())
+		return "INSERT INTO t (k, v) SELECT " + s.get() + ", " +
+			s.get() + " FROM t" + s.pick("", " ON CONFLICT DO NOTHING", " RETURNING "+s.columns())
 	case 1:
-		return "INSERT INTO u VALUES (raftable('a'), coalesce(raftable('b'), 'x')) ON CONFLICT (k) DO UPDATE SET v = " + strings.NewReplacer("t.", "u.", "n", "length(u.v)").Replace(s.pick("raftable(u.k)", "raftable(excluded.k || 'x')", s.get())) + s.pick("", " RETURNING "+s.columns())
+		return "INSERT INTO u VALUES (raftable('a'), coalesce(raftable('b'), 'x')) ON CONFLICT (k) DO UPDATE SET v = " +
+			strings.NewReplacer("t.", "u.", "n", "length(u.v)").
+				Replace(s.pick("raftable(u.k)", "raftable(excluded.k || 'x')", s.get())) + s.pick("", " RETURNING "+s.columns())
 	case 2:
-		return "UPDATE t SET v = " + s.get() + s.pick("", " FROM raftable('b') AS r", " FROM raftable('a') WITH ORDINALITY AS r") + " WHERE " + s.condition() + s.pick("", " RETURNING "+s.columns())
+		return "UPDATE t SET v = " + s.get() + s.pick("", " FROM raftable('b') AS r",
+			" FROM raftable('a') WITH ORDINALITY AS r") + " WHERE " + s.condition() + s.pick("", " RETURNING "+s.columns())
 	case 3:
 		return "DELETE FROM t WHERE " + s.condition() + s.pick("", " RETURNING "+s.columns())
 	case 4:
 		return "WITH w AS (" + s.query() + ") SELECT * FROM w, " + s.from()
 	case 5:
-		return "SELECT " + s.get() + " FROM t" + s.pick(" UNION ", " UNION ALL ", " EXCEPT ") + "SELECT " + s.get() + " FROM t ORDER BY 1"
+		return "SELECT " + s.get() + " FROM t" + s.pick(" UNION ", " UNION ALL ", " EXCEPT ") + "SELECT " +
+			s.get() + " FROM t ORDER BY 1"
 	case 6:
 		return "SELECT * FROM t, LATERAL (VALUES (" + s.expression() + ", " + s.get() + ")) x"
 	case 7, 8, 9:
 		var columns []string
 		for range 1 + s.Intn(3) {
-			columns = append(columns, s.pick(s.set(), s.set(), s.get(), s.get()+" AS g", s.set()+s.blank()+" AS x", "n", s.expression()))
+			columns = append(columns,
+				s.pick(s.set(), s.set(), s.get(), s.get()+" AS g", s.set()+s.blank()+" AS x", "n", s.expression()))
 		}
 		list := strings.Join(columns, s.blank()+", ")
 		if s.Intn(4) == 0 {
-			return s.pick("UPDATE t SET n = n + 1", "INSERT INTO t VALUES ('e', 'f', 3), ('g', NULL, 4)", "DELETE FROM t") + " RETURNING " + list
+			return s.pick("UPDATE t SET n = n + 1", "INSERT INTO t VALUES ('e', 'f', 3), ('g', NULL, 4)", "DELETE FROM t") +
+				" RETURNING " + list
 		}
-		return "SELECT " + list + s.pick("", " FROM t ORDER BY n", " FROM t WHERE n > 1", " FROM t ORDER BY 1", " FROM t GROUP BY k, v, n ORDER BY k", " FROM raftable() r(k, v), t")
+		return "SELECT " + list + s.pick("", " FROM t ORDER BY n", " FROM t WHERE n > 1", " FROM t ORDER BY 1",
+			" FROM t GROUP BY k, v, n ORDER BY k", " FROM raftable() r(k, v), t")
 	case 10:
 		return s.pick("CREATE TABLE x AS ", "DECLARE c CURSOR FOR ", "EXPLAIN ", "PREPARE s AS ", "COPY (") + s.query()
 	}

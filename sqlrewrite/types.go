@@ -24,8 +24,17 @@ const (
 // typeNames has the types that the functions accept, by their names in PostgreSQL's messages. PostgreSQL converts some
 // of them to text.
 var typeNames = map[string]uint32{
-	"unknown": oidUnresolved, "text": oidText, "character varying": oidVarchar, "character": oidText, `"char"`: oidText, "name": oidText,
-	"smallint": oidInt2, "integer": oidInt4, "bigint": oidInt8, "interval": oidInterval, "jsonb": oidJSONB,
+	"unknown":           oidUnresolved,
+	"text":              oidText,
+	"character varying": oidVarchar,
+	"character":         oidText,
+	`"char"`:            oidText,
+	"name":              oidText,
+	"smallint":          oidInt2,
+	"integer":           oidInt4,
+	"bigint":            oidInt8,
+	"interval":          oidInterval,
+	"jsonb":             oidJSONB,
 }
 
 func isText(oid uint32) bool { return oid == oidText || oid == oidVarchar }

@@ -19,12 +19,14 @@ func WithoutVoid(text string, declared []uint32) string {
 	for i, t := range tokens {
 		switch t.kind {
 		case kOpen:
-			before := i > 0 && isIdent(tokens[i-1].kind) && foldsToFunction(strings.Trim(text[tokens[i-1].start:tokens[i-1].end], `"`))
+			before := i > 0 && isIdent(tokens[i-1].kind) &&
+				foldsToFunction(strings.Trim(text[tokens[i-1].start:tokens[i-1].end], `"`))
 			inside = append(inside, before)
 		case kClose:
 			inside = inside[:max(0, len(inside)-1)]
 		case kParam:
-			if len(inside) == 0 || !inside[len(inside)-1] || declaredType(declared, paramNumber(text[t.start:t.end])) != oidVoid || i+1 == len(tokens) {
+			if len(inside) == 0 || !inside[len(inside)-1] ||
+				declaredType(declared, paramNumber(text[t.start:t.end])) != oidVoid || i+1 == len(tokens) {
 				continue
 			}
 			before, behind := tokens[i-1], tokens[i+1]

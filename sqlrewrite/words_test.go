@@ -16,7 +16,8 @@ func TestNextWord(t *testing.T) {
 		{"-1", "", false},
 	} {
 		if word, _ := NextWord([]byte(c.text)); string(word) != c.word || IsEmpty([]byte(c.text)) != c.empty {
-			t.Errorf("%q: the word is %q and IsEmpty is %v, want %q and %v", c.text, word, IsEmpty([]byte(c.text)), c.word, c.empty)
+			t.Errorf("%q: the word is %q and IsEmpty is %v, want %q and %v",
+				c.text, word, IsEmpty([]byte(c.text)), c.word, c.empty)
 		}
 	}
 }

@@ -30,7 +30,8 @@ func connectBulk(ctx context.Context, to candidate) (*bulkClient, error) {
 	if to.tls {
 		tls = "require"
 	}
-	conn, err := pgconn.Connect(ctx, fmt.Sprintf("host=127.0.0.1 port=%d user=postgres dbname=postgres sslmode=%s", to.port, tls))
+	conn, err := pgconn.Connect(ctx, fmt.Sprintf("host=127.0.0.1 port=%d user=postgres dbname=postgres sslmode=%s",
+		to.port, tls))
 	if err != nil {
 		return nil, err
 	}
@@ -192,12 +193,15 @@ func (b *bench) results() error {
 }
 
 func (b *bench) readRows(all []candidate, texts ...string) error {
-	fill := fmt.Sprintf("TRUNCATE bulk; INSERT INTO bulk SELECT i, 'this is what stands in row ' || i FROM generate_series(1, %d) i; VACUUM bulk", *rows)
+	fill := fmt.Sprintf("TRUNCATE bulk; INSERT INTO bulk SELECT i, 'this is what stands in row ' || i "+
+		"FROM generate_series(1, %d) i; VACUUM bulk", *rows)
 	if err := sql(b.ctx, b.all[0].port, fill); err != nil {
 		return err
 	}
 	for _, text := range texts {
-		err := b.bulk(all, fmt.Sprintf("`%s`, %d rows", text, *rows), "", func(c *bulkClient) error { return c.do(text, 30*(*rows)) })
+		err := b.bulk(all, fmt.Sprintf("`%s`, %d rows", text, *rows), "", func(c *bulkClient) error {
+			return c.do(text, 30*(*rows))
+		})
 		if err != nil {
 			return err
 		}

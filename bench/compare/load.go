@@ -53,7 +53,8 @@ func awaitQuiet(ctx context.Context) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("other programs use %.0f %% of the CPU time: measure again when the machine is quiet, or without -into", 100*share)
+	return fmt.Errorf(
+		"other programs use %.0f %% of the CPU time: measure again when the machine is quiet, or without -into", 100*share)
 }
 
 // machineTime returns the time in which CPUs ran programs or other virtual machines. Interrupts do not count:

@@ -13,7 +13,8 @@ import (
 
 // machine returns a description of the machine, the program versions and the runs.
 func machine() string {
-	text := fmt.Sprintf("%s, %d cores of %s, %s/%s; %s. %d runs of each figure.\n", time.Now().Format("2 January 2006"), runtime.NumCPU(),
+	text := fmt.Sprintf("%s, %d cores of %s, %s/%s; %s. %d runs of each figure.\n",
+		time.Now().Format("2 January 2006"), runtime.NumCPU(),
 		processor(), runtime.GOOS, runtime.GOARCH, strings.Join(versions(), ", "), *rounds)
 	if b, err := os.ReadFile("/proc/sys/vm/nr_hugepages"); err == nil && strings.TrimSpace(string(b)) == "0" {
 		text += "PostgreSQL had no huge pages, and spent part of the time on page faults.\n"

@@ -28,10 +28,13 @@ var (
 	warmUp  = flag.Float64("warm-up", 0.2, "seconds of work before the first measured run")
 	rounds  = flag.Int("rounds", 8, "number of runs for each figure, which is their median")
 	clients = flag.String("clients", "", "numbers of clients, such as 1,8,32; empty for the default of the suite")
-	modes   = flag.String("modes", "", "query modes of pgbench (simple,extended,prepared); empty for the default of the suite")
-	rows    = flag.Int("rows", 1_000_000, "number of rows in the suites copy and result")
-	which   = flag.String("suite", "forward", "suites to run, separated by commas, or all; the suites are "+strings.Join(suiteNames(), ", "))
-	into    = flag.String("into", "", "Markdown file in which to replace the figures, between markers as in docs/performance.md")
+	modes   = flag.String("modes", "",
+		"query modes of pgbench (simple,extended,prepared); empty for the default of the suite")
+	rows  = flag.Int("rows", 1_000_000, "number of rows in the suites copy and result")
+	which = flag.String("suite", "forward", "suites to run, separated by commas, or all; the suites are "+
+		strings.Join(suiteNames(), ", "))
+	into = flag.String("into", "",
+		"Markdown file in which to replace the figures, between markers as in docs/performance.md")
 )
 
 // others are commands that run other versions of raftproxy, to compare them with the one in program.
@@ -71,7 +74,8 @@ type bench struct {
 }
 
 func main() {
-	flag.Func("other", "another raftproxy to measure, optionally with settings, such as \"bin/raftproxy --shortcut off\"; may be repeated",
+	flag.Func("other",
+		"another raftproxy to measure, optionally with settings, such as \"bin/raftproxy --shortcut off\"; may be repeated",
 		func(command string) error {
 			others = append(others, command)
 			return nil
@@ -135,7 +139,9 @@ func run(ctx context.Context) error {
 
 // start starts the server and the proxies.
 func (b *bench) start() error {
-	pg, err := pgtest.Start(b.ctx, pgtest.Options{Config: []string{"max_connections = 300", "shared_buffers = 256MB", "max_wal_size = 2GB"}})
+	pg, err := pgtest.Start(b.ctx, pgtest.Options{
+		Config: []string{"max_connections = 300", "shared_buffers = 256MB", "max_wal_size = 2GB"},
+	})
 	if err != nil {
 		return err
 	}

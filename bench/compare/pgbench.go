@@ -42,7 +42,9 @@ func (r result) String() string {
 
 // table measures every mode with every number of clients. compare returns the ratios for the columns in
 // headings.
-func (b *bench) table(all []candidate, otherModes, otherClients string, headings []string, compare func(mode string, r []result) []bar) error {
+func (b *bench) table(
+	all []candidate, otherModes, otherClients string, headings []string, compare func(mode string, r []result) []bar,
+) error {
 	b.head([]string{"mode", "clients"}, names(all), headings)
 	for _, mode := range list(*modes, otherModes) {
 		for _, n := range list(*clients, otherClients) {

@@ -41,8 +41,12 @@ func (b *bench) startProxies(pg *pgtest.Server) error {
 		command func(pg *pgtest.Server, dir string, port int) (*exec.Cmd, error)
 		other   bool
 	}
-	starters := []starter{{raftproxyName, raftproxy(*program), false}, {pgbouncerName, pgbouncer, false}, {haproxyName, haproxy, false},
-		{relayName, relay, false}}
+	starters := []starter{
+		{raftproxyName, raftproxy(*program), false},
+		{pgbouncerName, pgbouncer, false},
+		{haproxyName, haproxy, false},
+		{relayName, relay, false},
+	}
 	for _, command := range others {
 		starters = append(starters, starter{otherName(command), raftproxy(command), true})
 	}

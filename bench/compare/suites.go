@@ -79,7 +79,8 @@ func against(all []candidate, ours result, r []result) []bar {
 func (b *bench) local() error {
 	postgres, raftproxy := b.all[0], b.all[1]
 	var err error
-	postgres.scripts, err = b.scripts("postgres", "SELECT value FROM kv WHERE key = '%d'", "SELECT value FROM kv WHERE key = :key")
+	postgres.scripts, err = b.scripts("postgres", "SELECT value FROM kv WHERE key = '%d'",
+		"SELECT value FROM kv WHERE key = :key")
 	if err != nil {
 		return err
 	}
@@ -87,11 +88,13 @@ func (b *bench) local() error {
 	if err != nil {
 		return err
 	}
-	b.say("`SELECT raftable(…)` through raftproxy, and `SELECT value FROM kv WHERE key = …` in PostgreSQL without a proxy:\n\n")
+	b.say("`SELECT raftable(…)` through raftproxy, and `SELECT value FROM kv " +
+		"WHERE key = …` in PostgreSQL without a proxy:\n\n")
 	bars := map[string]float64{"simple": 5, "extended": 3.5, "prepared": 3.5}
-	return b.table([]candidate{postgres, raftproxy}, "simple,prepared", "8,32", []string{"gets per second, look-ups = 1"}, func(mode string, r []result) []bar {
-		return []bar{atLeast(bars[mode], r[1].tps, r[0].tps)}
-	})
+	return b.table([]candidate{postgres, raftproxy}, "simple,prepared", "8,32",
+		[]string{"gets per second, look-ups = 1"}, func(mode string, r []result) []bar {
+			return []bar{atLeast(bars[mode], r[1].tps, r[0].tps)}
+		})
 }
 
 // rewrite measures statements with a call in a condition, and compares them with the same statements with a constant.
@@ -108,9 +111,10 @@ func (b *bench) rewrite() error {
 		}
 	}
 	b.say("`SELECT key FROM kv WHERE value = raftable('7')` and the same with `'value 7'`, both through raftproxy:\n\n")
-	return b.table(all, "simple,prepared", "8,32", []string{"time of the call, constant = 1"}, func(_ string, r []result) []bar {
-		return []bar{atMost(1.25, r[0].tps, r[1].tps)}
-	})
+	return b.table(all, "simple,prepared", "8,32", []string{"time of the call, constant = 1"},
+		func(_ string, r []result) []bar {
+			return []bar{atMost(1.25, r[0].tps, r[1].tps)}
+		})
 }
 
 // lock measures transactions that only acquire one lock, for which all clients compete. It compares each raftproxy with
@@ -137,7 +141,8 @@ func (b *bench) lock() error {
 		c.scripts = func(string) []string { return []string{file} }
 		all = append(all, c)
 	}
-	b.say("`BEGIN`, `SELECT raftable_lock(…)` and `COMMIT` through raftproxy, and the same with `pg_advisory_xact_lock` without a proxy:\n\n")
+	b.say("`BEGIN`, `SELECT raftable_lock(…)` and `COMMIT` through raftproxy, " +
+		"and the same with `pg_advisory_xact_lock` without a proxy:\n\n")
 	return b.table(all, "simple", "1,8", headings, func(_ string, r []result) (bars []bar) {
 		for _, ours := range r[1:] {
 			bars = append(bars, atLeast(0, ours.tps, r[0].tps))

@@ -125,8 +125,10 @@ func startWorker(ctx context.Context, c candidate, mode, clients string) (*worke
 	if err != nil {
 		return nil, err
 	}
-	args := []string{"-h", "127.0.0.1", "-p", strconv.Itoa(c.port), "-U", "postgres", "-n", "-M", mode, "-c", clients, "-j", "1",
-		"-P", "1", "--progress-timestamp", "-T", "86400"} // killed after enough runs
+	args := []string{
+		"-h", "127.0.0.1", "-p", strconv.Itoa(c.port), "-U", "postgres", "-n", "-M", mode, "-c", clients, "-j", "1",
+		"-P", "1", "--progress-timestamp", "-T", "86400",
+	} // killed after enough runs
 	if c.scripts == nil {
 		args = append(args, "-S")
 	} else {

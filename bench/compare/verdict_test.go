@@ -18,8 +18,10 @@ func TestBar(t *testing.T) {
 		{atMost(1.25, []float64{1.2, 1.3, 1.2}, one[:3]), "1.20 (1.20–1.30)"},
 		{atLeast(5, []float64{4.5, 4.6, 4.9}, one[:3]), "4.60 (4.50–4.90), **missed**"},
 		{atLeast(5, []float64{1.02, 1.01, 0.99}, one[:3]), "1.01 (0.99–1.02), **missed**"},
-		{worse(worse(bar{}, atMost(1, []float64{1}, []float64{4})), atMost(1, []float64{3}, []float64{4})), "0.75 (0.75–0.75)"},
-		{worse(atLeast(1, []float64{5}, []float64{4}), atLeast(1, []float64{3}, []float64{4})), "0.75 (0.75–0.75), **missed**"},
+		{worse(worse(bar{}, atMost(1, []float64{1}, []float64{4})), atMost(1, []float64{3}, []float64{4})),
+			"0.75 (0.75–0.75)"},
+		{worse(atLeast(1, []float64{5}, []float64{4}), atLeast(1, []float64{3}, []float64{4})),
+			"0.75 (0.75–0.75), **missed**"},
 	} {
 		if got := c.bar.String(); got != c.want {
 			t.Errorf("%v is %q, want %q", c.bar, got, c.want)

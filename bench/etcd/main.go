@@ -35,7 +35,8 @@ var (
 	rounds  = flag.Int("rounds", 3, "number of rounds; the result is the median")
 	api     = flag.Bool("api", false, "call raftproxy through etcd's API instead of SQL")
 	only    = flag.String("calls", "", "only measure calls whose name contains this text")
-	coord   = flag.Bool("coordination", false, "measure conditional sets, renewals of leases, and the delay of notifications")
+	coord   = flag.Bool("coordination", false,
+		"measure conditional sets, renewals of leases, and the delay of notifications")
 )
 
 func main() {
@@ -79,7 +80,11 @@ func run(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	g, err := group.Start(ctx, group.Options{
-		Binary: *program, Nodes: nodes, Plain: true, Etcd: true, Postgres: pgtest.Options{Config: []string{"fsync = on", "synchronous_commit = on"}},
+		Binary:   *program,
+		Nodes:    nodes,
+		Plain:    true,
+		Etcd:     true,
+		Postgres: pgtest.Options{Config: []string{"fsync = on", "synchronous_commit = on"}},
 	})
 	if err != nil {
 		return err
@@ -104,7 +109,9 @@ func run(ctx context.Context) (err error) {
 	calls, counts := []string{"set", "linearizable get"}, []int{1, 8, 64, 256}
 	switch coordinating := []string{"conditional set", "renewal of a lease"}; {
 	case *api:
-		contenders[0].connect = func(_ context.Context, node int) (client, error) { return connect("http://" + g.Nodes()[node].Etcd) }
+		contenders[0].connect = func(_ context.Context, node int) (client, error) {
+			return connect("http://" + g.Nodes()[node].Etcd)
+		}
 		calls, counts = append(calls, coordinating...), []int{1, 8, 64}
 	case *coord:
 		calls, counts = coordinating, []int{1, 8, 64}

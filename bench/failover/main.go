@@ -22,7 +22,8 @@ import (
 var (
 	program = flag.String("raftproxy", "bin/raftproxy", "the binary to measure")
 	rounds  = flag.Int("rounds", 20, "how often to end the leader in each way")
-	rolling = flag.Bool("rolling", false, "restart all nodes one after the other instead, -rounds times, and measure sets and local gets through the other nodes")
+	rolling = flag.Bool("rolling", false, "restart all nodes one after the other instead, -rounds times, "+
+		"and measure sets and local gets through the other nodes")
 )
 
 func main() {

@@ -64,5 +64,6 @@ func summary(clients []*outage.Client, restarts []time.Time) string {
 	}
 	slowest = slowest[1:len(restarts)] // without the calls before and after the restarts
 	at := func(percent int) time.Duration { return outage.Percentile(slowest, percent).Round(time.Millisecond) }
-	return fmt.Sprintf("%d, of which failed %v; the slowest of each restart took %v by the median, %v at worst", count, outage.Errors(clients), at(50), at(100))
+	return fmt.Sprintf("%d, of which failed %v; the slowest of each restart took %v by the median, %v at worst",
+		count, outage.Errors(clients), at(50), at(100))
 }

@@ -27,7 +27,8 @@ import (
 func main() {
 	each := flag.Duration("time", 300*time.Millisecond, "duration of each contender's turn in a round")
 	rounds := flag.Int("rounds", 3, "number of rounds; the result is the median")
-	postgres := flag.String("postgres", "", "URL of a server with the extension; compare only gets in PL/pgSQL with lookups by primary key")
+	postgres := flag.String("postgres", "",
+		"URL of a server with the extension; compare only gets in PL/pgSQL with lookups by primary key")
 	flag.Parse()
 	err := error(nil)
 	if *postgres != "" {
@@ -51,12 +52,16 @@ func inPostgres(url string, rounds int) error {
 	}
 	defer func() { _ = conn.Close(ctx) }()
 	loop := func(name, get string) string {
-		return "CREATE FUNCTION pg_temp." + name + "() RETURNS float8 LANGUAGE plpgsql AS $$ DECLARE got text; begun timestamptz := clock_timestamp(); BEGIN " +
-			"FOR i IN 1..100000 LOOP " + get + "; END LOOP; RETURN extract(epoch FROM clock_timestamp() - begun) * 10000; END $$;"
+		return "CREATE FUNCTION pg_temp." + name +
+			"() RETURNS float8 LANGUAGE plpgsql AS $$ DECLARE got text; begun timestamptz := clock_timestamp(); BEGIN " +
+			"FOR i IN 1..100000 LOOP " +
+			get + "; END LOOP; RETURN extract(epoch FROM clock_timestamp() - begun) * 10000; END $$;"
 	}
-	_, err = conn.Exec(ctx, "CREATE TEMP TABLE other (key text PRIMARY KEY, value text); INSERT INTO other SELECT 'bench/' || i, i FROM generate_series(0, 999) AS i; ANALYZE other;"+
+	_, err = conn.Exec(ctx, "CREATE TEMP TABLE other (key text PRIMARY KEY, value text); "+
+		"INSERT INTO other SELECT 'bench/' || i, i FROM generate_series(0, 999) AS i; ANALYZE other;"+
 		"SELECT raftable(key, value) FROM other;"+
-		loop("ours", "got := raftable('bench/' || i % 1000)")+loop("theirs", "SELECT value INTO got FROM other WHERE key = 'bench/' || i % 1000"))
+		loop("ours", "got := raftable('bench/' || i % 1000)")+
+		loop("theirs", "SELECT value INTO got FROM other WHERE key = 'bench/' || i % 1000"))
 	if err != nil {
 		return err
 	}
@@ -85,17 +90,21 @@ func run(each time.Duration, rounds int) error {
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	program := filepath.Join(dir, "gets")
-	build := exec.Command("gcc", "-O2", "-Icapi", "bench/gets/c/gets.c", "capi/segment.c", "capi/calls.c", "-llmdb", "-lpthread", "-o", program)
+	build := exec.Command("gcc", "-O2", "-Icapi", "bench/gets/c/gets.c", "capi/segment.c", "capi/calls.c", "-llmdb",
+		"-lpthread", "-o", program)
 	if out, err := build.CombinedOutput(); err != nil {
 		return fmt.Errorf("run this at the top of the repository, with liblmdb-dev installed: %w\n%s", err, out)
 	}
-	fmt.Print("| keys | readers | sets/s | C | Go | Go map | with RWMutex | sync.Map | LMDB |\n|---|---|---|---|---|---|---|---|---|\n")
+	fmt.Print("| keys | readers | sets/s | C | Go | Go map | with RWMutex | sync.Map | LMDB |\n" +
+		"|---|---|---|---|---|---|---|---|---|\n")
 	for _, keys := range []int{1000, 100_000, 1_000_000} {
 		c, err := newContest(dir, program, keys)
 		if err != nil {
 			return err
 		}
-		for _, s := range []setting{{readers: 1}, {readers: 1, waits: true}, {readers: 2}, {readers: 8}, {readers: 1, sets: 10_000}} {
+		for _, s := range []setting{
+			{readers: 1}, {readers: 1, waits: true}, {readers: 2}, {readers: 8}, {readers: 1, sets: 10_000},
+		} {
 			s.keys = keys
 			if err := c.row(s, each, rounds); err != nil {
 				return err
@@ -120,7 +129,14 @@ type contest struct {
 }
 
 func newContest(dir, program string, keys int) (*contest, error) {
-	c := &contest{dir: filepath.Join(dir, "lmdb"), program: program, segment: filepath.Join(dir, "table"), plain: map[string][]byte{}, locked: map[string][]byte{}, shared: &sync.Map{}}
+	c := &contest{
+		dir:     filepath.Join(dir, "lmdb"),
+		program: program,
+		segment: filepath.Join(dir, "table"),
+		plain:   map[string][]byte{},
+		locked:  map[string][]byte{},
+		shared:  &sync.Map{},
+	}
 	if err := os.Mkdir(c.dir, 0o700); err != nil {
 		return nil, err
 	}

@@ -49,12 +49,14 @@ func run(ctx context.Context) (err error) {
 		}
 		defer func() { err = errors.Join(err, g.Close()) }()
 		n, keys := g.Nodes()[0], computed.Keys(size-90)
-		one, failed := connect(ctx, n.URL(), "CREATE DATABASE plain", "SELECT raftable(k, v) FROM unnest($1::text[], $2::text[]) t (k, v)", keys)
+		one, failed := connect(ctx, n.URL(), "CREATE DATABASE plain",
+			"SELECT raftable(k, v) FROM unnest($1::text[], $2::text[]) t (k, v)", keys)
 		if failed != nil {
 			return failed
 		}
 		defer func() { _ = one.Close(ctx) }()
-		other, failed := connect(ctx, n.Postgres.URL()+"&dbname=plain", functions, "INSERT INTO kv SELECT * FROM unnest($1::text[], $2::text[])", keys)
+		other, failed := connect(ctx, n.Postgres.URL()+"&dbname=plain", functions,
+			"INSERT INTO kv SELECT * FROM unnest($1::text[], $2::text[])", keys)
 		if failed != nil {
 			return failed
 		}
@@ -67,7 +69,8 @@ func run(ctx context.Context) (err error) {
 		if err != nil {
 			return fmt.Errorf("%s: %w", s.Name, err)
 		}
-		_, _ = fmt.Fprintf(t, "%s\t%.2f\t%.2f\t%.2f\t%.1f\t%.2f\t%.2f\t%.2f\n", s.Name, ms[0], ms[1], ms[2], ms[2]/ms[0], ms[3], ms[4], ms[5])
+		_, _ = fmt.Fprintf(t, "%s\t%.2f\t%.2f\t%.2f\t%.1f\t%.2f\t%.2f\t%.2f\n",
+			s.Name, ms[0], ms[1], ms[2], ms[2]/ms[0], ms[3], ms[4], ms[5])
 	}
 	return t.Flush()
 }

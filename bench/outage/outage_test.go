@@ -10,7 +10,11 @@ import (
 func TestResults(t *testing.T) {
 	at := func(ms int) time.Time { return time.Unix(0, 0).Add(time.Duration(ms) * time.Millisecond) }
 	first := &Client{calls: []Call{{at(0), at(10), ""}, {at(20), at(30), ""}, {at(90), at(100), ""}}}
-	second := &Client{calls: []Call{{at(0), at(20), ""}, {at(30), at(40), "57P01"}, {at(50), at(60), "no connection"}, {at(70), at(80), ""}}}
+	second := &Client{
+		calls: []Call{
+			{at(0), at(20), ""}, {at(30), at(40), "57P01"}, {at(50), at(60), "no connection"}, {at(70), at(80), ""},
+		},
+	}
 	both := []*Client{first, second}
 	if got := second.Success(at(25)); got != at(80) {
 		t.Errorf("the second client succeeds at %v", got)

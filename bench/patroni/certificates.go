@@ -25,7 +25,8 @@ func (c *cluster) createCertificate() error {
 	for _, m := range c.machines {
 		names = append(names, "IP:"+m.address())
 	}
-	err := execute("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-addext", "subjectAltName="+strings.Join(names, ","),
+	err := execute("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test",
+		"-addext", "subjectAltName="+strings.Join(names, ","),
 		"-out", c.certificate(), "-keyout", c.key())
 	if err != nil {
 		return err
@@ -49,7 +50,8 @@ func (c *cluster) issue(expiry time.Time) error {
 		Subject: pkix.Name{CommonName: "patroni"}, IPAddresses: authority.Leaf.IPAddresses,
 		NotBefore: authority.Leaf.NotBefore, NotAfter: expiry,
 	}
-	der, err := x509.CreateCertificate(rand.Reader, template, authority.Leaf, authority.Leaf.PublicKey, authority.PrivateKey)
+	der, err := x509.CreateCertificate(rand.Reader, template, authority.Leaf, authority.Leaf.PublicKey,
+		authority.PrivateKey)
 	if err != nil {
 		return err
 	}

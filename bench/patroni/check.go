@@ -22,7 +22,8 @@ type reign struct {
 
 func (r *reign) String() string {
 	const clock = "15:04:05.000"
-	return fmt.Sprintf("%s on timeline %d from %s to %s", r.server, r.timeline, r.first.Format(clock), r.last.Format(clock))
+	return fmt.Sprintf("%s on timeline %d from %s to %s",
+		r.server, r.timeline, r.first.Format(clock), r.last.Format(clock))
 }
 
 // reigns records which servers accept writes.
@@ -35,14 +36,19 @@ type reigns struct {
 
 // probe tries to write to a server many times a second. The writes do not wait for a standby.
 func (r *reigns) probe(ctx context.Context, m *machine) {
-	c := outage.Client{URL: m.direct() + "&synchronous_commit=local&connect_timeout=2", Pause: 20 * time.Millisecond, Retry: 50 * time.Millisecond}
+	c := outage.Client{
+		URL:   m.direct() + "&synchronous_commit=local&connect_timeout=2",
+		Pause: 20 * time.Millisecond,
+		Retry: 50 * time.Millisecond,
+	}
 	c.Run(ctx, func(ctx context.Context, conn *pgx.Conn) error {
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
 		var timeline int
 		var at time.Time
 		err := conn.QueryRow(ctx, `INSERT INTO probes VALUES ($1)
-			RETURNING ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int, clock_timestamp()`, m.String()).Scan(&timeline, &at)
+			RETURNING ('x' || left(pg_walfile_name(pg_current_wal_insert_lsn()), 8))::bit(32)::int, clock_timestamp()`,
+			m.String()).Scan(&timeline, &at)
 		if err == nil {
 			r.record(m.String(), timeline, at)
 		}
@@ -100,7 +106,11 @@ type client struct {
 
 func newClient(id int, through *machine) *client {
 	const pause = 50 * time.Millisecond
-	return &client{Client: &outage.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause}, id: id, through: through}
+	return &client{
+		Client:  &outage.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause},
+		id:      id,
+		through: through,
+	}
 }
 
 // row is an acknowledged row.
@@ -113,14 +123,17 @@ type row struct {
 }
 
 func (r row) String() string {
-	return fmt.Sprintf("row %d of client %d, committed by %s at %s, had to wait for a standby: %v", r.n, r.client, r.server, r.at.Format("15:04:05.000"), r.synced)
+	return fmt.Sprintf("row %d of client %d, committed by %s at %s, had to wait for a standby: %v",
+		r.n, r.client, r.server, r.at.Format("15:04:05.000"), r.synced)
 }
 
 // rowsFrom returns the rows that a server has acknowledged after a given time.
 func (c *client) rowsFrom(server *machine, since time.Time) []row {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(c.acked), func(r row) bool { return r.server != server.address() || !r.at.After(since) })
+	return slices.DeleteFunc(slices.Clone(c.acked), func(r row) bool {
+		return r.server != server.address() || !r.at.After(since)
+	})
 }
 
 func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
@@ -129,7 +142,8 @@ func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	r := row{client: c.id, n: c.next}
 	c.next++
 	err := conn.QueryRow(ctx, `INSERT INTO numbers VALUES ($1, $2)
-		RETURNING host(inet_server_addr()), current_setting('synchronous_standby_names') <> ''`, c.id, r.n).Scan(&r.server, &r.synced)
+		RETURNING host(inet_server_addr()), current_setting('synchronous_standby_names') <> ''`, c.id, r.n).
+		Scan(&r.server, &r.synced)
 	if err != nil {
 		return err
 	}

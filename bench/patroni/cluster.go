@@ -60,7 +60,11 @@ type cluster struct {
 
 // startCluster starts the machines, and waits until the first primary accepts writes.
 func startCluster(ctx context.Context, binary string, o options) (_ *cluster, err error) {
-	c := &cluster{options: o, dir: filepath.Join(*dir, strings.ReplaceAll(o.name, " ", "-")), lost: make(map[[2]*machine]int)}
+	c := &cluster{
+		options: o,
+		dir:     filepath.Join(*dir, strings.ReplaceAll(o.name, " ", "-")),
+		lost:    make(map[[2]*machine]int),
+	}
 	defer func() {
 		if err != nil {
 			c.close()
@@ -146,10 +150,12 @@ func (c *cluster) startRaftproxy(ctx context.Context, m *machine, binary string)
 	for i, address := range c.addresses(7000) {
 		peers = append(peers, fmt.Sprintf("%d=%s", i+1, address))
 	}
-	args := []string{binary, "serve", "--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
+	args := []string{
+		binary, "serve", "--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
 		"--data-dir", m.raftDir(), "--listen", fmt.Sprintf("%s:%d", m.address(), proxyPort),
 		"--upstream", strings.Join(c.addresses(5432), ","), "--upstream-password", password,
-		"--raft-snapshot-entries", "200", "--raft-log-overhead", "20"} // restarted members then often need a snapshot
+		"--raft-snapshot-entries", "200", "--raft-log-overhead", "20",
+	} // restarted members then often need a snapshot
 	if c.https {
 		args = append(args, "--patroni-tls-ca", c.certificate())
 	}
@@ -161,7 +167,8 @@ func (c *cluster) startRaftproxy(ctx context.Context, m *machine, binary string)
 	case *local:
 		args = append(args, "--etcd-listen", "127.0.0.1:2379")
 	default:
-		args = append(args, "--etcd-listen", m.address()+":2379", "--etcd-tls-cert", c.certificate(), "--etcd-tls-key", c.key(), "--etcd-tls-ca", c.certificate())
+		args = append(args, "--etcd-listen", m.address()+":2379", "--etcd-tls-cert", c.certificate(),
+			"--etcd-tls-key", c.key(), "--etcd-tls-ca", c.certificate())
 	}
 	return m.serve(ctx, "raftproxy", args...)
 }
@@ -172,8 +179,10 @@ func (c *cluster) startEtcd(ctx context.Context, m *machine) error {
 		peers = append(peers, fmt.Sprintf("m%d=http://%s", i+1, address))
 	}
 	client, peer := "http://"+m.address()+":2379", "http://"+m.address()+":2380"
-	return m.serve(ctx, "etcd", "etcd", "--name", m.String(), "--data-dir", filepath.Join(m.dir, "etcd"), "--listen-client-urls", client,
-		"--advertise-client-urls", client, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", strings.Join(peers, ","))
+	return m.serve(ctx, "etcd", "etcd", "--name", m.String(), "--data-dir", filepath.Join(m.dir, "etcd"),
+		"--listen-client-urls", client,
+		"--advertise-client-urls", client, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
+		"--initial-cluster", strings.Join(peers, ","))
 }
 
 // startHAProxy starts HAProxy with Patroni's template.
@@ -183,7 +192,8 @@ func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
 		servers = append(servers, outage.Server{Address: address, Check: 8008})
 	}
 	file := filepath.Join(m.dir, "haproxy.cfg")
-	err := outage.ConfigureHAProxy(file, fmt.Sprintf("%s:%d", m.address(), proxyPort), "inter 3s fall 3 rise 2", 2, servers)
+	err := outage.ConfigureHAProxy(file, fmt.Sprintf("%s:%d", m.address(), proxyPort),
+		"inter 3s fall 3 rise 2", 2, servers)
 	if err != nil {
 		return err
 	}
@@ -222,13 +232,20 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 		"watchdog": watchdog,
 		"bootstrap": object{
 			"dcs": object{
-				"ttl": c.TTL, "loop_wait": c.LoopWait, "retry_timeout": c.RetryTimeout,
+				"ttl":              c.TTL,
+				"loop_wait":        c.LoopWait,
+				"retry_timeout":    c.RetryTimeout,
 				"synchronous_mode": c.synchronous,
 				"failsafe_mode":    *local, // the primary continues while its raftproxy node is down
 				"postgresql": object{
 					"use_pg_rewind": true,
 					"pg_hba":        accessRules,
-					"parameters":    object{"wal_keep_size": "128MB", "max_wal_size": "256MB", "shared_buffers": "32MB", "log_min_messages": "log"},
+					"parameters": object{
+						"wal_keep_size":    "128MB",
+						"max_wal_size":     "256MB",
+						"shared_buffers":   "32MB",
+						"log_min_messages": "log",
+					},
 				},
 			},
 			"initdb": []any{object{"encoding": "UTF8"}, "data-checksums"},
@@ -240,8 +257,12 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 			"basebackup":      []any{object{"checkpoint": "fast"}},
 			"bin_dir":         filepath.Dir(program),
 			"pgpass":          filepath.Join(m.dir, "pgpass"),
-			"authentication":  object{"superuser": login("postgres"), "replication": login("replicator"), "rewind": login("rewind")},
-			"parameters":      object{"unix_socket_directories": m.dir},
+			"authentication": object{
+				"superuser":   login("postgres"),
+				"replication": login("replicator"),
+				"rewind":      login("rewind"),
+			},
+			"parameters": object{"unix_socket_directories": m.dir},
 			// A primary that fails while pg_rewind copies from it leaves a directory from which PostgreSQL cannot start.
 			"remove_data_directory_on_rewind_failure": true,
 		},
@@ -256,7 +277,11 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 }
 
 // accessRules are the lines of pg_hba.conf.
-var accessRules = []string{"local all all trust", "host all all all scram-sha-256", "host replication replicator all scram-sha-256"}
+var accessRules = []string{
+	"local all all trust",
+	"host all all all scram-sha-256",
+	"host replication replicator all scram-sha-256",
+}
 
 // patroniCommand returns the command that runs patroni or patronictl.
 func patroniCommand(name string, args ...string) []string {
@@ -321,7 +346,10 @@ func (m *machine) api() string {
 }
 
 // apiClient does not verify certificates, because some scenarios let them expire.
-var apiClient = &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}, Timeout: 30 * time.Second}
+var apiClient = &http.Client{
+	Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
+	Timeout:   30 * time.Second,
+}
 
 // call sends a request to the REST API of the machine's Patroni.
 func (m *machine) call(ctx context.Context, method, path string, body, result any) error {

@@ -31,7 +31,13 @@ func measureFailovers(ctx context.Context, binary string) error {
 	defer stop()
 	var clusters []*cluster
 	for i, name := range []string{"raftproxy", "etcd and HAProxy"} {
-		c, err := startCluster(running, binary, options{name: name, subnet: i, etcd: i == 1, haproxy: i == 1, timing: timings[0]})
+		c, err := startCluster(running, binary, options{
+			name:    name,
+			subnet:  i,
+			etcd:    i == 1,
+			haproxy: i == 1,
+			timing:  timings[0],
+		})
 		if err != nil {
 			return err
 		}
@@ -51,7 +57,8 @@ func measureFailovers(ctx context.Context, binary string) error {
 					d, failed[i] = c.failOver(ctx, setting)
 					if failed[i] == nil {
 						results[i] = append(results[i], d)
-						log.Printf("TTL %ds, round %d, %s: %.2fs until there was a primary, %.2fs until the first client could write, %.2fs until all could",
+						log.Printf("TTL %ds, round %d, %s: %.2fs until there was a primary, %.2fs until the first client could write, "+
+							"%.2fs until all could",
 							setting.TTL, round+1, c.name, d.direct.Seconds(), d.first.Seconds(), d.all.Seconds())
 					}
 				})
@@ -62,8 +69,10 @@ func measureFailovers(ctx context.Context, binary string) error {
 			}
 		}
 		for i, c := range clusters {
-			_, _ = fmt.Fprintf(t, "%d s\t%s\t%s\t%s\t%s\n", setting.TTL, c.name, summary(results[i], func(d delays) time.Duration { return d.direct }),
-				summary(results[i], func(d delays) time.Duration { return d.first }), summary(results[i], func(d delays) time.Duration { return d.all }))
+			_, _ = fmt.Fprintf(t, "%d s\t%s\t%s\t%s\t%s\n",
+				setting.TTL, c.name, summary(results[i], func(d delays) time.Duration { return d.direct }),
+				summary(results[i], func(d delays) time.Duration { return d.first }),
+				summary(results[i], func(d delays) time.Duration { return d.all }))
 		}
 	}
 	return t.Flush()
@@ -92,7 +101,8 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 	if err := old.call(ctx, http.MethodPatch, "/config", t, nil); err != nil {
 		return d, err
 	}
-	outage.Sleep(ctx, 2*time.Duration(t.LoopWait)*time.Second+rand.N(time.Duration(t.LoopWait)*time.Second)) // Patroni may be anywhere in its loop
+	// Patroni may be anywhere in its loop.
+	outage.Sleep(ctx, 2*time.Duration(t.LoopWait)*time.Second+rand.N(time.Duration(t.LoopWait)*time.Second))
 
 	writing, stop := context.WithCancel(ctx)
 	var working sync.WaitGroup

@@ -135,7 +135,8 @@ func (c *cluster) switchOver(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return leader.call(ctx, http.MethodPost, "/switchover", map[string]string{"leader": leader.String(), "candidate": standby.String()}, nil)
+	return leader.call(ctx, http.MethodPost, "/switchover",
+		map[string]string{"leader": leader.String(), "candidate": standby.String()}, nil)
 }
 
 // test is a run of faults.
@@ -170,12 +171,22 @@ func testFaults(ctx context.Context, binary string) error {
 // recovered, and checks the table.
 func injectFaults(ctx context.Context, binary string, selected []fault) error {
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
-	c, err := startCluster(running, binary, options{name: "faults", synchronous: true, watchdog: *watched, timing: shortTTL})
+	c, err := startCluster(running, binary, options{
+		name:        "faults",
+		synchronous: true,
+		watchdog:    *watched,
+		timing:      shortTTL,
+	})
 	if err != nil {
 		stop()
 		return err
 	}
-	t := &test{cluster: c, faults: selected, random: rand.New(rand.NewPCG(*seed, 0)), reigns: reigns{reported: make(map[[2]*reign]bool)}}
+	t := &test{
+		cluster: c,
+		faults:  selected,
+		random:  rand.New(rand.NewPCG(*seed, 0)),
+		reigns:  reigns{reported: make(map[[2]*reign]bool)},
+	}
 	defer c.close()
 	var working sync.WaitGroup
 	defer working.Wait()
@@ -203,7 +214,8 @@ func injectFaults(ctx context.Context, binary string, selected []fault) error {
 			break
 		}
 		gaps = append(gaps, outage.Longest(t.writers, began))
-		log.Printf("recovered %.1fs after the end of the faults; longest time without a write: %.1fs", time.Since(ended).Seconds(), gaps[len(gaps)-1].Seconds())
+		log.Printf("recovered %.1fs after the end of the faults; longest time without a write: %.1fs",
+			time.Since(ended).Seconds(), gaps[len(gaps)-1].Seconds())
 		err = t.check(running, false)
 	}
 	err = errors.Join(err, t.check(running, true))
@@ -304,7 +316,8 @@ func (t *test) summarize(count map[string]int, gaps []time.Duration) {
 	fmt.Printf("%d rows were acknowledged, %d of them by a standby, too; %d errors\n", acked, synced, failed)
 	fmt.Printf("%d writes directly to the servers succeeded\n", t.reigns.probes)
 	if len(gaps) > 0 {
-		fmt.Printf("longest time without a write through any node: median %.1fs, worst %.1fs\n", outage.Percentile(gaps, 50).Seconds(), outage.Percentile(gaps, 100).Seconds())
+		fmt.Printf("longest time without a write through any node: median %.1fs, worst %.1fs\n",
+			outage.Percentile(gaps, 50).Seconds(), outage.Percentile(gaps, 100).Seconds())
 	}
 	fmt.Printf("%d violations\n", len(t.found))
 }

@@ -82,14 +82,17 @@ func (m *machine) reach(other *machine, yes bool) error {
 	}
 	m.entering.Lock()
 	defer m.entering.Unlock()
-	return execute("ip", "-n", m.network(), "neighbor", "replace", other.address(), "lladdr", mac, "dev", "eth0", "nud", "permanent")
+	return execute("ip", "-n", m.network(), "neighbor", "replace", other.address(), "lladdr", mac, "dev",
+		"eth0", "nud", "permanent")
 }
 
 // command returns a command that runs on the machine, as the user postgres.
 func (m *machine) command(ctx context.Context, args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, "ip", append([]string{"netns", "exec", m.network(),
+	cmd := exec.CommandContext(ctx, "ip", append([]string{
+		"netns", "exec", m.network(),
 		"setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups",
-		"env", "-i", "LC_ALL=C.UTF-8", "HOME=" + m.dir, "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH=" + *patroni}, args...)...)
+		"env", "-i", "LC_ALL=C.UTF-8", "HOME=" + m.dir, "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "PYTHONPATH=" + *patroni,
+	}, args...)...)
 	cmd.Dir = m.dir
 	return cmd
 }

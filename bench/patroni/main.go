@@ -31,18 +31,23 @@ import (
 )
 
 var (
-	program  = flag.String("raftproxy", "bin/raftproxy", "the binary to test")
-	patroni  = flag.String("patroni", "", "checkout of Patroni's sources, which the user postgres can read; default: the installed package")
-	dir      = flag.String("dir", "", "directory for the machines' files; default: a temporary one, which is removed if the test succeeds")
+	program = flag.String("raftproxy", "bin/raftproxy", "the binary to test")
+	patroni = flag.String("patroni", "",
+		"checkout of Patroni's sources, which the user postgres can read; default: the installed package")
+	dir = flag.String("dir", "",
+		"directory for the machines' files; default: a temporary one, which is removed if the test succeeds")
 	local    = flag.Bool("local", false, "Patroni uses only the raftproxy node on its own machine, without TLS")
 	duration = flag.Duration("duration", time.Hour, "how long to inject random faults; 0 runs only the scenarios")
-	chosen   = flag.String("scenarios", ".", "regular expression that selects the scenarios to run before the random faults; empty: none")
+	chosen   = flag.String("scenarios", ".",
+		"regular expression that selects the scenarios to run before the random faults; empty: none")
 	parallel = flag.Int("parallel", 3, "how many scenarios to run at the same time")
 	only     = flag.String("only", "", "regular expression that selects the random faults to inject; default: all")
-	watched  = flag.Bool("watchdog", true, "reset machines on which Patroni is suspended; without it, there will be two primaries")
-	rounds   = flag.Int("rounds", 10, "how many failovers to measure with each TTL")
-	power    = flag.Bool("power", false, "measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")
-	seed     = flag.Uint64("seed", uint64(time.Now().Unix()), "seed of the random faults")
+	watched  = flag.Bool("watchdog", true,
+		"reset machines on which Patroni is suspended; without it, there will be two primaries")
+	rounds = flag.Int("rounds", 10, "how many failovers to measure with each TTL")
+	power  = flag.Bool("power", false,
+		"measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")
+	seed = flag.Uint64("seed", uint64(time.Now().Unix()), "seed of the random faults")
 )
 
 func main() {
@@ -73,8 +78,10 @@ func enter() error {
 	if err != nil {
 		return err
 	}
-	args := []string{"unshare", "--mount", "--net", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc", "bash", "-c",
-		`mount -t tmpfs -o mode=1777 shm /dev/shm && mount -t tmpfs run /run && "$@"; exit $?`, "bash"}
+	args := []string{
+		"unshare", "--mount", "--net", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc", "bash", "-c",
+		`mount -t tmpfs -o mode=1777 shm /dev/shm && mount -t tmpfs run /run && "$@"; exit $?`, "bash",
+	}
 	self, err := os.Executable()
 	if err != nil {
 		return err
@@ -83,7 +90,10 @@ func enter() error {
 }
 
 func run(ctx context.Context) error {
-	command, ok := map[string]func(context.Context, string) error{"faults": testFaults, "failovers": measureFailovers}[flag.Arg(0)]
+	command, ok := map[string]func(context.Context, string) error{
+		"faults":    testFaults,
+		"failovers": measureFailovers,
+	}[flag.Arg(0)]
 	if !ok {
 		return errors.New("usage: patroni [flags] faults|failovers")
 	}

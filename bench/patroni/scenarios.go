@@ -198,7 +198,8 @@ func upgrade(t *trial) {
 	m, programs := t.primary, filepath.Dir(t.program("pg_upgrade"))
 	t.stopCluster()
 	t.run(m, t.program("initdb"), "--no-sync", "--data-checksums", "--encoding=UTF8", "-D", "new")
-	t.run(m, t.program("pg_upgrade"), "--link", "-b", programs, "-B", programs, "-d", m.dataDir(), "-D", "new", "-o", noStandby, "-O", "-c fsync=off")
+	t.run(m, t.program("pg_upgrade"), "--link", "-b", programs, "-B", programs, "-d", m.dataDir(), "-D", "new",
+		"-o", noStandby, "-O", "-c fsync=off")
 	t.run(m, "cp", filepath.Join(m.dataDir(), "patroni.dynamic.json"), filepath.Join(m.dataDir(), "pg_hba.conf"), "new")
 	t.run(m, "rm", "-r", m.dataDir())
 	t.run(m, "mv", "new", m.dataDir())
@@ -212,8 +213,11 @@ func restartWithoutLogin(t *trial) {
 	rules := append([]string{"host all raftproxy all gss"}, accessRules...)
 	t.configure(t.primary, map[string]any{"postgresql": map[string]any{"pg_hba": rules}})
 	t.await("pg_hba.conf has the rule", stepLimit, func() error {
-		return pgtest.Execute(t.ctx, t.primary.direct(), "DO $$ BEGIN ASSERT EXISTS (SELECT FROM pg_hba_file_rules WHERE auth_method = 'gss'); END $$")
+		return pgtest.Execute(t.ctx, t.primary.direct(),
+			"DO $$ BEGIN ASSERT EXISTS (SELECT FROM pg_hba_file_rules WHERE auth_method = 'gss'); END $$")
 	})
-	t.do("restart the primary", func() error { return t.primary.call(t.ctx, http.MethodPost, "/restart", struct{}{}, nil) })
+	t.do("restart the primary", func() error {
+		return t.primary.call(t.ctx, http.MethodPost, "/restart", struct{}{}, nil)
+	})
 	t.expectServed(t.primary, t.clients)
 }

@@ -95,14 +95,16 @@ func (t *trial) restore() {
 	t.run(m, "rm", "-r", m.dataDir())
 	t.run(m, "cp", "-a", "backup", m.dataDir())
 	t.run(m, "touch", filepath.Join(m.dataDir(), "recovery.signal"))
-	t.pgCtl(m, "start", "-o", noStandby+" -c restore_command=false -c recovery_target=immediate -c recovery_target_action=promote")
+	t.pgCtl(m, "start",
+		"-o", noStandby+" -c restore_command=false -c recovery_target=immediate -c recovery_target_action=promote")
 	t.awaitWritable(m)
 }
 
 // awaitWritable waits until a server accepts writes from a direct connection.
 func (t *trial) awaitWritable(m *machine) {
 	t.await(fmt.Sprintf("%v accepts writes", m), stepLimit, func() error {
-		return pgtest.Execute(t.ctx, m.direct()+"&synchronous_commit=local&connect_timeout=10", "INSERT INTO probes VALUES ('')")
+		return pgtest.Execute(t.ctx, m.direct()+"&synchronous_commit=local&connect_timeout=10",
+			"INSERT INTO probes VALUES ('')")
 	})
 }
 
@@ -150,7 +152,9 @@ func (t *trial) awaitNoLeader() {
 
 // configure changes Patroni's dynamic configuration through a machine.
 func (t *trial) configure(m *machine, change map[string]any) {
-	t.do(fmt.Sprintf("configure %v", change), func() error { return m.call(t.ctx, http.MethodPatch, "/config", change, nil) })
+	t.do(fmt.Sprintf("configure %v", change), func() error {
+		return m.call(t.ctx, http.MethodPatch, "/config", change, nil)
+	})
 }
 
 // pause pauses the cluster, and waits until each Patroni knows it.

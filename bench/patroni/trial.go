@@ -217,7 +217,9 @@ func (t *trial) awaitResponse(one *client) {
 	since := time.Now()
 	t.await("the node responds", stepLimit, func() error {
 		const sqlstateLength = 5
-		if slices.ContainsFunc(one.Since(since), func(c outage.Call) bool { return c.Error == "" || len(c.Error) == sqlstateLength }) {
+		if slices.ContainsFunc(one.Since(since), func(c outage.Call) bool {
+			return c.Error == "" || len(c.Error) == sqlstateLength
+		}) {
 			return nil
 		}
 		return errors.New("its client gets no response")
@@ -244,7 +246,8 @@ func (t *trial) expectKept(since time.Time, clients []*client) {
 		for _, one := range clients {
 			calls := one.Since(since)
 			if i := slices.IndexFunc(calls, func(c outage.Call) bool { return c.Error != "" }); i >= 0 {
-				t.violate("the client of %v lost the primary at %s: %s", one.through, calls[i].Ended.Format(time.TimeOnly), calls[i].Error)
+				t.violate("the client of %v lost the primary at %s: %s",
+					one.through, calls[i].Ended.Format(time.TimeOnly), calls[i].Error)
 			}
 		}
 		return nil
@@ -261,7 +264,8 @@ func (t *trial) expectClosed(server *machine, since time.Time) {
 			rows = append(rows, one.rowsFrom(server, since)...)
 		}
 		if len(rows) > 0 {
-			t.violate("%v had to be closed from %s, but acknowledged %d rows, such as %v", server, since.Format(time.TimeOnly), len(rows), rows[0])
+			t.violate("%v had to be closed from %s, but acknowledged %d rows, such as %v",
+				server, since.Format(time.TimeOnly), len(rows), rows[0])
 		}
 		return nil
 	})

@@ -69,7 +69,8 @@ func run(ctx context.Context) (err error) {
 		name, checks string
 		retries      int
 	}{
-		{"HAProxy, Patroni's template", "inter 3s fall 3 rise 2", 2}, {"HAProxy, fast checks", "inter 500ms fall 1 rise 1", 0},
+		{"HAProxy, Patroni's template", "inter 3s fall 3 rise 2", 2},
+		{"HAProxy, fast checks", "inter 500ms fall 1 rise 1", 0},
 	} {
 		url, stop, err := startHAProxy(g, h.checks, h.retries)
 		if err != nil {

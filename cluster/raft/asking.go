@@ -71,7 +71,13 @@ func (r *Replica) answer(m *pb.Message) {
 	}
 	text := r.cfg.Answer(m.Entries[0].Cmd)
 	go r.enqueue(pb.Message{ // the goroutine that has received the question must continue to read
-		Type: pb.ReadIndexResp, From: uint64(r.cfg.ID), To: m.From, Term: term, Hint: m.Hint, HintHigh: current, Entries: []pb.Entry{{Cmd: text}},
+		Type:     pb.ReadIndexResp,
+		From:     uint64(r.cfg.ID),
+		To:       m.From,
+		Term:     term,
+		Hint:     m.Hint,
+		HintHigh: current,
+		Entries:  []pb.Entry{{Cmd: text}},
 	})
 }
 

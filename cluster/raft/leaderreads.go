@@ -113,7 +113,13 @@ func (r *Replica) answerRead(m *pb.Message) bool {
 		return false
 	}
 	go r.enqueue(pb.Message{ // the goroutine that has received the request must continue to read
-		Type: pb.ReadIndexResp, From: uint64(self), To: m.From, Term: term, LogIndex: index, Hint: m.Hint, HintHigh: m.HintHigh,
+		Type:     pb.ReadIndexResp,
+		From:     uint64(self),
+		To:       m.From,
+		Term:     term,
+		LogIndex: index,
+		Hint:     m.Hint,
+		HintHigh: m.HintHigh,
 	})
 	return true
 }

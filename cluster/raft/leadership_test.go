@@ -21,7 +21,10 @@ func TestLeadershipChange(t *testing.T) {
 	if l := r.Leader(); l.ID != 1 || l.Term != 3 {
 		t.Errorf("leader %d in term %d", l.ID, l.Term)
 	}
-	for _, info := range []raftio.LeaderInfo{{Term: 3}, {LeaderID: 1, Term: 3}, {Term: 3}, {Term: 4}, {LeaderID: 2, Term: 4}} { // the leader is lost and found again, then replaced
+	// The leader is lost and found again, then replaced.
+	for _, info := range []raftio.LeaderInfo{
+		{Term: 3}, {LeaderID: 1, Term: 3}, {Term: 3}, {Term: 4}, {LeaderID: 2, Term: 4},
+	} {
 		e.LeaderUpdated(info)
 	}
 	if got := r.LeaderChanges(); got != 2 {

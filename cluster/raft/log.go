@@ -73,8 +73,8 @@ func (r *Replica) LogState() (LogState, bool) {
 	if s == nil {
 		return LogState{}, false
 	}
-	return LogState{s.term.Load(), *s.last.Load(), s.committed.Load(), s.applied.Load(), s.sinceSnapshot.Load(), s.latency.mean(),
-		time.Duration(s.latency.last.Load())}, true
+	return LogState{s.term.Load(), *s.last.Load(), s.committed.Load(), s.applied.Load(),
+		s.sinceSnapshot.Load(), s.latency.mean(), time.Duration(s.latency.last.Load())}, true
 }
 
 // DiskFault returns an error while the log cannot be written, or while a write takes longer than
@@ -132,7 +132,9 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		dir: filepath.Join(host.NodeHostDir, name, fmt.Sprintf("%020d", host.DeploymentID)),
 		cfg: cfg, syncing: func(*pb.Update) {}, synced: func() {},
 	}
-	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) { cfg.Logger.Error().Err(err).Msg("cannot save a snapshot") })
+	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) {
+		cfg.Logger.Error().Err(err).Msg("cannot save a snapshot")
+	})
 	if v, ok := cfg.StateMachine.(Verifier); ok {
 		s.files.verify = v.VerifySnapshot
 	}
@@ -198,7 +200,8 @@ func renameHostDir(root string) error {
 	case len(hosts) == 0 || len(hosts) == 1 && hosts[0] == host:
 		return nil
 	case len(hosts) > 1:
-		return fmt.Errorf("%s has directories for several host names %q; keep the directory in use, and move the others elsewhere", root, hosts)
+		return fmt.Errorf("%s has directories for several host names %q; "+
+			"keep the directory in use, and move the others elsewhere", root, hosts)
 	}
 	if err := os.Rename(filepath.Join(root, hosts[0]), filepath.Join(root, host)); err != nil {
 		return err
@@ -229,10 +232,12 @@ type LogError struct {
 func (e *LogError) Error() string {
 	remedy := "If the files were moved, move them back."
 	if e.copied {
-		remedy = "This directory is a copy: if it was made while the member was running, stop the member and make another copy."
+		remedy = "This directory is a copy: if it was made while the member was running, " +
+			"stop the member and make another copy."
 	}
 	return e.problem + "; the log lacks writes or votes that this member has acknowledged, so the member cannot start. " +
-		remedy + " If the missing data is lost, empty the data directory, start the member, and run raftproxy members replace on another member"
+		remedy + " If the missing data is lost, empty the data directory, start the member, " +
+		"and run raftproxy members replace on another member"
 }
 
 func (s *logStore) logError(format string, args ...any) error {
@@ -394,7 +399,8 @@ func (s *logStore) saved(entries []pb.Entry) {
 // closes, since entries must not be acknowledged before they are written.
 func (s *logStore) retry(err error) bool {
 	if s.failing.Swap(&err) == nil {
-		s.cfg.Logger.Error().Err(err).Msg("cannot write to the disk: this node acknowledges no writes, and retries every second")
+		s.cfg.Logger.Error().Err(err).
+			Msg("cannot write to the disk: this node acknowledges no writes, and retries every second")
 	}
 	select {
 	case <-time.After(retryPause):
@@ -425,7 +431,9 @@ func (s *logStore) writeSucceeded() {
 
 // IterateEntries appends the entries with low <= index < high to entries. It stops after the entry with which their
 // total size exceeds maxSize, so it returns at least one entry. maxSize 0 means no limit.
-func (s *logStore) IterateEntries(entries []pb.Entry, size, shard, replica, low, high, maxSize uint64) ([]pb.Entry, uint64, error) {
+func (s *logStore) IterateEntries(
+	entries []pb.Entry, size, shard, replica, low, high, maxSize uint64,
+) ([]pb.Entry, uint64, error) {
 	if more, size, ok := s.cache.read(entries, size, low, high, maxSize); ok {
 		return more, size, nil
 	}

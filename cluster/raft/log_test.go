@@ -42,7 +42,8 @@ func testConfig(t *testing.T) *Config {
 	t.Helper()
 	return &Config{
 		ID: 1, Dir: filepath.Join(t.TempDir(), "raft", "1"), Directory: &directory{format: 3}, QueueBytes: 1 << 20,
-		AwaitSpace: func() {}, Synced: func(time.Duration) {}, LeaderChanged: func(*Leadership) {}, Closing: make(chan struct{}), Logger: zerolog.Nop(),
+		AwaitSpace: func() {}, Synced: func(time.Duration) {}, LeaderChanged: func(*Leadership) {},
+		Closing: make(chan struct{}), Logger: zerolog.Nop(),
 	}
 }
 
@@ -159,7 +160,8 @@ func TestAdoptsTan(t *testing.T) {
 				}
 				if killed { // an earlier conversion was interrupted, too
 					part := filepath.Join(dir, logDir+".part")
-					err := errors.Join(os.Mkdir(part, 0o700), os.WriteFile(filepath.Join(part, "0000000000000001.log"), []byte("half"), 0o600), cfg.Directory.UseFormat())
+					err := errors.Join(os.Mkdir(part, 0o700),
+						os.WriteFile(filepath.Join(part, "0000000000000001.log"), []byte("half"), 0o600), cfg.Directory.UseFormat())
 					if err != nil {
 						t.Fatal(err)
 					}

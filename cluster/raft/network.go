@@ -37,7 +37,9 @@ type networkFactory struct {
 }
 
 // Create implements config.TransportFactory.
-func (f networkFactory) Create(c config.NodeHostConfig, messages raftio.MessageHandler, chunks raftio.ChunkHandler) raftio.ITransport {
+func (f networkFactory) Create(
+	c config.NodeHostConfig, messages raftio.MessageHandler, chunks raftio.ChunkHandler,
+) raftio.ITransport {
 	return &network{r: f.r, t: f.t, deployment: c.GetDeploymentID(), messages: messages, chunks: chunks}
 }
 
@@ -100,7 +102,14 @@ func (c *messageConnection) SendMessageBatch(batch pb.MessageBatch) error {
 			connection, _ := c.t.UpSince(m.To)
 			part, marker := c.r.followers.take(m, connection)
 			if marker != 0 {
-				c.add(&batch, pb.Message{Type: pb.Heartbeat, ShardID: m.ShardID, From: m.From, To: m.To, Term: m.Term, HintHigh: marker})
+				c.add(&batch, pb.Message{
+					Type:     pb.Heartbeat,
+					ShardID:  m.ShardID,
+					From:     m.From,
+					To:       m.To,
+					Term:     m.Term,
+					HintHigh: marker,
+				})
 			}
 			c.add(&batch, part)
 		}
@@ -208,7 +217,8 @@ func (n *network) Messages(from uint64, payload []byte) (count int, err error) {
 	for i := range batch.Requests {
 		m := &batch.Requests[i]
 		if m.From != from || !wellFormed(m) {
-			return count, fmt.Errorf("invalid Raft message from member %v (type %s, term %d, claimed sender %v)", ID(from), m.Type, m.Term, ID(m.From))
+			return count, fmt.Errorf("invalid Raft message from member %v (type %s, term %d, claimed sender %v)",
+				ID(from), m.Type, m.Term, ID(m.From))
 		}
 		// A message may be for the data directory that had this number before. It is dropped, but is not an error.
 		if m.To == uint64(n.r.cfg.ID) && n.r.mayReceive(m) {
@@ -223,7 +233,12 @@ func (n *network) Messages(from uint64, payload []byte) (count int, err error) {
 
 // deliver passes messages to the library.
 func (n *network) deliver(from ID, requests []pb.Message) {
-	n.messages(pb.MessageBatch{Requests: requests, DeploymentId: n.deployment, BinVer: raftio.TransportBinVersion, SourceAddress: from.String()})
+	n.messages(pb.MessageBatch{
+		Requests:      requests,
+		DeploymentId:  n.deployment,
+		BinVer:        raftio.TransportBinVersion,
+		SourceAddress: from.String(),
+	})
 }
 
 // Chunk implements transport.Receiver.
@@ -234,7 +249,8 @@ func (n *network) Chunk(from uint64, payload []byte) error {
 			return err
 		}
 		if c.From != from || c.ReplicaID != uint64(n.r.cfg.ID) {
-			return fmt.Errorf("invalid snapshot from member %v (claimed sender %v, recipient %v)", ID(from), ID(c.From), ID(c.ReplicaID))
+			return fmt.Errorf("invalid snapshot from member %v (claimed sender %v, recipient %v)",
+				ID(from), ID(c.From), ID(c.ReplicaID))
 		}
 		if !n.chunks(c) {
 			return errors.New("the Raft library rejected the snapshot")
@@ -280,7 +296,8 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 	}
 	guard := r.guard.Load()
 	switch {
-	case guard == nil, m.Type == pb.Replicate && len(m.Entries) > 0 && r.cfg.Overloaded(), !r.hasSpace(m), !guard.receive(m):
+	case guard == nil, m.Type == pb.Replicate && len(m.Entries) > 0 && r.cfg.Overloaded(),
+		!r.hasSpace(m), !guard.receive(m):
 		return false
 	case isKeepalive(m):
 		r.receiveKeepalive(m)
@@ -329,7 +346,8 @@ func changesMember(entry []byte) bool {
 	if NoPanic(func() error { return c.Unmarshal(entry) }) != nil || c.Initialize {
 		return false
 	}
-	return c.Type == pb.RemoveNode || (c.Type == pb.AddNode || c.Type == pb.AddNonVoting) && c.Address == ID(c.ReplicaID).String()
+	return c.Type == pb.RemoveNode ||
+		(c.Type == pb.AddNode || c.Type == pb.AddNonVoting) && c.Address == ID(c.ReplicaID).String()
 }
 
 // maySend reports whether a message of the library is sent.

@@ -131,7 +131,8 @@ func New(cfg Config) *Replica {
 	r.events.leader.Store(&Leadership{Since: time.Now(), changed: make(chan struct{})})
 	useLogger(cfg.Logger, r.markBroken)
 	if errMemoryLimits != nil {
-		cfg.Logger.Warn().Err(errMemoryLimits).Msg("cannot lower the memory limits of the Raft library: this node may need several hundred MiB of additional memory")
+		cfg.Logger.Warn().Err(errMemoryLimits).Msg(
+			"cannot lower the memory limits of the Raft library: this node may need several hundred MiB of additional memory")
 	}
 	return r
 }
@@ -145,7 +146,8 @@ func (r *Replica) markBroken(why string) {
 	select {
 	case <-r.cfg.Closing:
 	default:
-		r.cfg.Logger.Error().Str("reason", r.Broken().Error()).Msg("the table has failed: fix the cause, and restart this node")
+		r.cfg.Logger.Error().Str("reason", r.Broken().Error()).
+			Msg("the table has failed: fix the cause, and restart this node")
 	}
 }
 

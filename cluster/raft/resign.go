@@ -102,7 +102,8 @@ func (r *Replica) stuck(id ID, term uint64) bool {
 func (r *Replica) resign(term uint64) {
 	if last := r.resigned.Load(); last == nil || last.term != term {
 		r.resigned.Store(&resignation{term, time.Now()})
-		r.cfg.Logger.Warn().Uint64("term", term).Msg("this leader cannot replicate its log to a majority: giving up the leadership")
+		r.cfg.Logger.Warn().Uint64("term", term).
+			Msg("this leader cannot replicate its log to a majority: giving up the leadership")
 	}
 	var next ID
 	for _, id := range r.candidates() {

@@ -35,7 +35,13 @@ type snapshotDir struct {
 }
 
 func newSnapshotDir(files config.IFS, root string, report func(error)) *snapshotDir {
-	return &snapshotDir{IFS: files, root: root, report: report, written: make(map[string][]vfs.File), checked: make(map[string]uint64)}
+	return &snapshotDir{
+		IFS:     files,
+		root:    root,
+		report:  report,
+		written: make(map[string][]vfs.File),
+		checked: make(map[string]uint64),
+	}
 }
 
 // snapshotError is an error that only aborts the snapshot.

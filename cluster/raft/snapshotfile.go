@@ -86,7 +86,12 @@ func readSnapshotFile(f fs.File) (*snapshotContent, error) {
 	if left < 0 {
 		return nil, fmt.Errorf("%s has only %d bytes", info.Name(), info.Size())
 	}
-	return &snapshotContent{r: f, size: uint64(info.Size()), left: left, block: make([]byte, min(left, fileBlock+crc32.Size))}, nil
+	return &snapshotContent{
+		r:     f,
+		size:  uint64(info.Size()),
+		left:  left,
+		block: make([]byte, min(left, fileBlock+crc32.Size)),
+	}, nil
 }
 
 func (c *snapshotContent) Read(p []byte) (int, error) {

@@ -78,7 +78,9 @@ func (s *logStore) copyTan(host config.NodeHostConfig, dir string) error {
 }
 
 // systemErrors are errors of the system that do not mean that a file is damaged.
-var systemErrors = []error{unix.ENOSPC, unix.EDQUOT, unix.EACCES, unix.EPERM, unix.EROFS, unix.EMFILE, unix.ENFILE, unix.ENOMEM}
+var systemErrors = []error{
+	unix.ENOSPC, unix.EDQUOT, unix.EACCES, unix.EPERM, unix.EROFS, unix.EMFILE, unix.ENFILE, unix.ENOMEM,
+}
 
 // trimTan frees the 64 MiB that Tan allocates beyond the end of a file at each start.
 func trimTan(dir string) error {
@@ -197,7 +199,8 @@ func (l *TanLog) entries(use func([]pb.Entry) error) error {
 // Reaches returns an error if the log does not reach an index and a term that it had reached before.
 func (l *TanLog) Reaches(index, term uint64) error {
 	if want := max(index, l.state.Commit); l.last < want || l.state.Term < term {
-		return fmt.Errorf("the Raft log ends at term %d, index %d, but had reached term %d, index %d", l.state.Term, l.last, max(term, l.state.Term), want)
+		return fmt.Errorf("the Raft log ends at term %d, index %d, but had reached term %d, index %d",
+			l.state.Term, l.last, max(term, l.state.Term), want)
 	}
 	return nil
 }

@@ -60,7 +60,13 @@ func (t *Transport) dial(ctx context.Context, number, id uint64, address string)
 		return nil, err
 	}
 	traffic := t.trafficWith(number)
-	c := &conn{t: t, tcp: tcp, conn: &meter{Conn: tcp, traffic: traffic}, traffic: traffic, writing: make(chan struct{}, 1)}
+	c := &conn{
+		t:       t,
+		tcp:     tcp,
+		conn:    &meter{Conn: tcp, traffic: traffic},
+		traffic: traffic,
+		writing: make(chan struct{}, 1),
+	}
 	stop := context.AfterFunc(ctx, c.close)
 	defer stop()
 	if err := c.handshake(number, id); err != nil {

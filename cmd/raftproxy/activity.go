@@ -33,7 +33,10 @@ func (c *sessionsCmd) Run(s streams) error {
 		}
 		rows := [][]string{{"CLIENT", "USER", "DATABASE", "APPLICATION", "SERVER", "PID", "AGE"}}
 		for _, one := range list.Sessions {
-			rows = append(rows, []string{one.Client, one.User, one.Database, one.Application, one.Server, numberCell(uint64(one.BackendPID)), secondsCell(one.AgeSeconds)})
+			rows = append(rows, []string{
+				one.Client, one.User, one.Database, one.Application, one.Server, numberCell(uint64(one.BackendPID)),
+				secondsCell(one.AgeSeconds),
+			})
 		}
 		return writeRows(s.out, rows)
 	})
@@ -53,7 +56,8 @@ func (c *locksCmd) Run(s streams) error {
 			return err
 		}
 		if list.MayBeOutdated {
-			_, _ = fmt.Fprintln(s.err, "raftproxy: warning: this list may be outdated, because the node knows no leader. Run raftproxy status.")
+			_, _ = fmt.Fprintln(s.err,
+				"raftproxy: warning: this list may be outdated, because the node knows no leader. Run raftproxy status.")
 		}
 		if c.JSON {
 			return writePrintableJSON(s.out, list)
@@ -66,9 +70,13 @@ func (c *locksCmd) Run(s streams) error {
 func writeLocks(w io.Writer, list cluster.LockList) error {
 	rows := [][]string{{"LOCK", "STATE", "CLIENT", "NODE", "PID", "AGE"}}
 	for _, l := range list.Locks {
-		rows = append(rows, []string{l.Name, "holds", l.Holder, numberCell(l.Node), numberCell(uint64(l.BackendPID)), secondsCell(l.AgeSeconds)})
+		rows = append(rows, []string{
+			l.Name, "holds", l.Holder, numberCell(l.Node), numberCell(uint64(l.BackendPID)), secondsCell(l.AgeSeconds),
+		})
 		for _, r := range l.Waiters {
-			rows = append(rows, []string{l.Name, "waits", r.Holder, numberCell(r.Node), numberCell(uint64(r.BackendPID)), secondsCell(r.AgeSeconds)})
+			rows = append(rows, []string{
+				l.Name, "waits", r.Holder, numberCell(r.Node), numberCell(uint64(r.BackendPID)), secondsCell(r.AgeSeconds),
+			})
 		}
 	}
 	rows = append(rows, nil, []string{"LEASE", "REMAINING", "TTL", "HOLDER"})

@@ -10,8 +10,11 @@ import (
 func TestWriteLocks(t *testing.T) {
 	var got strings.Builder
 	err := writeLocks(&got, cluster.LockList{
-		Locks: []cluster.LockStatus{{Name: "a\tb", LockRequest: cluster.LockRequest{Holder: "first", Node: 1, BackendPID: 4711, AgeSeconds: 62.4},
-			Waiters: []cluster.LockRequest{{Holder: "\x1b[2J\u202e"}}}},
+		Locks: []cluster.LockStatus{{
+			Name:        "a\tb",
+			LockRequest: cluster.LockRequest{Holder: "first", Node: 1, BackendPID: 4711, AgeSeconds: 62.4},
+			Waiters:     []cluster.LockRequest{{Holder: "\x1b[2J\u202e"}},
+		}},
 		Leases: []cluster.LeaseStatus{{Key: "leader\n", RemainingSeconds: 8.2, TTLSeconds: 10, Holder: "a\r"}},
 	})
 	const want = `LOCK  STATE  CLIENT         NODE  PID   AGE

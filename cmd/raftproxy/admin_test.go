@@ -112,14 +112,17 @@ func checkStatus(t *testing.T, g *group.Group) {
 			all = append(all, s)
 		}
 		for _, s := range all {
-			if s.AppliedIndex != all[0].AppliedIndex || s.StateHash != all[0].StateHash || s.Keys != all[0].Keys || s.Bytes != all[0].Bytes {
+			if s.AppliedIndex != all[0].AppliedIndex || s.StateHash != all[0].StateHash || s.Keys != all[0].Keys ||
+				s.Bytes != all[0].Bytes {
 				return fmt.Errorf("%+v", all)
 			}
 		}
 		r := runProgram(t, nil, "status", "--admin", leader.Admin)
 		for _, want := range []string{
-			fmt.Sprintf("node        %d, ", leader.ID), "table       ready\n", fmt.Sprintf("leader      node %d, term ", leader.ID),
-			"content     4 keys, ", " bytes of 256MiB, revision ", fmt.Sprintf("member %d    %s, voter, this node, leads\n", leader.ID, leader.Raft), "reachable\n",
+			fmt.Sprintf("node        %d, ", leader.ID), "table       ready\n",
+			fmt.Sprintf("leader      node %d, term ", leader.ID),
+			"content     4 keys, ", " bytes of 256MiB, revision ", fmt.Sprintf("member %d    %s, voter, this node, leads\n",
+				leader.ID, leader.Raft), "reachable\n",
 		} {
 			if !strings.Contains(r.out, want) {
 				return fmt.Errorf("status has no %q:\n%s", want, r.out)
@@ -170,7 +173,10 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	wait(503, `"ready":false`, `{"name":"postgres","ok":false,"reason":"`, itsTable, serving)
 	runProgram(t, nil, "status", "--ready", "--admin", n.Admin).check(t, 1, "", "not ready: postgres: ")
-	for _, part := range []string{"ready       no\n", "PROBLEM     PostgreSQL at " + n.Postgres.Addr() + " is not accepting connections from this node: "} {
+	for _, part := range []string{
+		"ready       no\n",
+		"PROBLEM     PostgreSQL at " + n.Postgres.Addr() + " is not accepting connections from this node: ",
+	} {
 		if r := runProgram(t, nil, "status", "--admin", n.Admin); r.code != 0 || !strings.Contains(r.out, part) {
 			t.Errorf("status without %q: %+v", part, r)
 		}
@@ -201,9 +207,11 @@ func TestHealthAndReadiness(t *testing.T) {
 	checkWithoutQuorum(t, n)
 	file := filepath.Join(t.TempDir(), "backup")
 	for _, command := range []string{"backup " + file, "export"} {
-		runProgram(t, nil, append(strings.Fields(command), "--admin", n.Admin)...).check(t, 1, "", "raftproxy backup --local or raftproxy export --local")
+		runProgram(t, nil, append(strings.Fields(command), "--admin", n.Admin)...).
+			check(t, 1, "", "raftproxy backup --local or raftproxy export --local")
 	}
-	if r := runProgram(t, nil, "backup", file, "--local", "--admin", n.Admin); r.code != 0 || !strings.HasPrefix(r.out, file+" has 1 keys, as of revision ") {
+	if r := runProgram(t, nil, "backup", file, "--local", "--admin", n.Admin); r.code != 0 ||
+		!strings.HasPrefix(r.out, file+" has 1 keys, as of revision ") {
 		t.Errorf("a local backup: %+v", r)
 	}
 	runProgram(t, nil, "export", "--local", "--admin", n.Admin).check(t, 0, "{\"key\":\"k\",\"value\":\"v\"}\n", "")

@@ -19,7 +19,8 @@ func TestPrimaryUseNamesLoss(t *testing.T) {
 	t.Parallel()
 	var choices atomic.Int32
 	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body := `{"number":1,"id":"1","servers":[{"address":"a:1","role":"outdated","timeline":1},{"address":"b:1","role":"primary","timeline":2}]}`
+		body := `{"number":1,"id":"1","servers":[{"address":"a:1","role":"outdated","timeline":1},{"address":"b:1",` +
+			`"role":"primary","timeline":2}]}`
 		if r.URL.Path == "/v1/primary/use" {
 			choices.Add(1)
 			body = `{"server":"b:1"}`
@@ -87,7 +88,8 @@ func TestRestoreBesideGroup(t *testing.T) {
 	for _, n := range nodes {
 		waitFor(t, "the status reports the other group, and no other cause", func() error {
 			r := runProgram(t, nil, "status", "--admin", n.Admin)
-			if !strings.Contains(r.out, "Another group is running") || strings.Contains(r.out, "members add") || strings.Contains(r.out, "repair the network") {
+			if !strings.Contains(r.out, "Another group is running") || strings.Contains(r.out, "members add") ||
+				strings.Contains(r.out, "repair the network") {
 				return errors.New(r.out + r.errOut)
 			}
 			return nil

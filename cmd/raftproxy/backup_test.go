@@ -49,7 +49,8 @@ func TestBackup(t *testing.T) {
 	} else if info, err := cluster.CheckBackup(strings.NewReader(r.out)); err != nil || info.Keys != 12000 {
 		t.Errorf("%+v, %v", info, err)
 	}
-	content := mustPsql(t, old.URL(), "select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'")
+	content := mustPsql(t, old.URL(),
+		"select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'")
 
 	if r := runProgram(t, nil, append([]string{"restore", file}, old.Args()[1:]...)...); r.code == 0 {
 		t.Errorf("a backup was restored under a running node: %+v", r)
@@ -57,7 +58,8 @@ func TestBackup(t *testing.T) {
 	if err := old.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if r := runProgram(t, nil, append([]string{"restore", file}, old.Args()[1:]...)...); r.code == 0 || !strings.Contains(r.errOut, "belongs to a group") {
+	if r := runProgram(t, nil, append([]string{"restore", file}, old.Args()[1:]...)...); r.code == 0 ||
+		!strings.Contains(r.errOut, "belongs to a group") {
 		t.Errorf("a backup was restored into a directory in use: %+v", r)
 	}
 	if err := os.RemoveAll(old.DataDir()); err != nil {
@@ -72,24 +74,29 @@ func TestBackup(t *testing.T) {
 	if err := os.WriteFile(damaged, whole, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if r := runProgram(t, nil, append([]string{"restore", damaged}, old.Args()[1:]...)...); r.code == 0 || !strings.Contains(r.errOut, "damaged") {
+	if r := runProgram(t, nil, append([]string{"restore", damaged}, old.Args()[1:]...)...); r.code == 0 ||
+		!strings.Contains(r.errOut, "damaged") {
 		t.Errorf("a damaged backup: %+v", r)
 	}
-	if r := runProgram(t, nil, append([]string{"restore", file, "--json"}, old.Args()[1:]...)...); r.code != 0 || !strings.HasPrefix(r.out, "{\n  \"keys\": 11999,\n  \"revision\": ") {
+	if r := runProgram(t, nil, append([]string{"restore", file, "--json"}, old.Args()[1:]...)...); r.code != 0 ||
+		!strings.HasPrefix(r.out, "{\n  \"keys\": 11999,\n  \"revision\": ") {
 		t.Fatalf("%+v", r)
 	}
 	if err := old.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	waitForOutput(t, old.URL(), "select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
+	waitForOutput(t, old.URL(),
+		"select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
 	got := mustPsql(t, old.URL(), "select raftable('after') is null; select raftable('app/00001', null)")
 	if got != "t\n" {
 		t.Errorf("what was set after the backup: %q", got)
 	}
-	if r := runProgram(t, nil, "import", filepath.Join(dir, "csv"), "--format", "csv", "--json", "--admin", old.Admin); r.code != 0 || r.out != "{\n  \"set\": 11999,\n  \"deleted\": 0\n}\n" {
+	if r := runProgram(t, nil, "import", filepath.Join(dir, "csv"), "--format", "csv", "--json",
+		"--admin", old.Admin); r.code != 0 || r.out != "{\n  \"set\": 11999,\n  \"deleted\": 0\n}\n" {
 		t.Errorf("%+v", r)
 	}
-	waitForOutput(t, old.URL(), "select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
+	waitForOutput(t, old.URL(),
+		"select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
 }
 
 // TestBackupInterrupted checks that no file is left if a command is interrupted while it writes.
@@ -115,7 +122,8 @@ func TestBackupInterrupted(t *testing.T) {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait()
 		left, err := os.ReadDir(dir)
-		if err != nil || len(left) > 0 || cmd.ProcessState.ExitCode() != exitFailed || said.String() != "raftproxy: interrupted\n" {
+		if err != nil || len(left) > 0 || cmd.ProcessState.ExitCode() != exitFailed ||
+			said.String() != "raftproxy: interrupted\n" {
 			t.Errorf("%s: %v, %v, %v: %s", command, left, err, cmd.ProcessState, &said)
 		}
 	}

@@ -20,10 +20,15 @@ func TestBadDisk(t *testing.T) {
 	for id := range uint64(3) {
 		disks[id+1] = disktest.New(t)
 	}
-	g := newGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
-		// With the default, the others would elect a leader before this one steps down.
-		return []string{"--data-dir", filepath.Join(disks[n.ID].Dir, "data"), "--raft-disk-timeout=1s", "--raft-election-ticks=40"}
-	}})
+	g := newGroup(t, group.Options{
+		Nodes: 3,
+		Args: func(n *group.Node) []string {
+			// With the default, the others would elect a leader before this one steps down.
+			return []string{
+				"--data-dir", filepath.Join(disks[n.ID].Dir, "data"), "--raft-disk-timeout=1s", "--raft-election-ticks=40",
+			}
+		},
+	})
 
 	n, other := leaderAndOther(t, g)
 	disks[n.ID].Slow(func() {

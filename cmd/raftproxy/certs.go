@@ -33,7 +33,9 @@ func (c *certsInitCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
-	_, err = fmt.Fprintf(s.out, "created a certificate authority in %s, valid until %s; anyone who has its ca.key can add members\n", c.Dir, end.Format(time.DateOnly))
+	_, err = fmt.Fprintf(s.out,
+		"created a certificate authority in %s, valid until %s; anyone who has its ca.key can add members\n",
+		c.Dir, end.Format(time.DateOnly))
 	return err
 }
 
@@ -60,7 +62,8 @@ func (c *certsIssueCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
-	_, err = fmt.Fprintf(s.out, "created %s, valid until %s\n", certs.FilesIn(c.Out, c.Node).Cert, end.Format(time.DateOnly))
+	_, err = fmt.Fprintf(s.out, "created %s, valid until %s\n",
+		certs.FilesIn(c.Out, c.Node).Cert, end.Format(time.DateOnly))
 	return err
 }
 

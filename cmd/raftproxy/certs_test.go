@@ -26,11 +26,13 @@ func TestCerts(t *testing.T) {
 			t.Errorf("%q: %+v, want %q", args, r, want)
 		}
 	}
-	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority).check(t, 1, "", "create one with raftproxy certs init")
+	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority).
+		check(t, 1, "", "create one with raftproxy certs init")
 	said("created a certificate authority in "+authority, "init", "--dir", authority)
 	runProgram(t, nil, "certs", "init", "--dir", authority).check(t, 1, "", "ca.key exists: ")
 	said("created "+one+"/member-1.crt, valid until ", "issue", "--node=1", "--dir", authority, "--out", one)
-	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority, "--out", one).check(t, 1, "", "member-1.key exists: use --force ")
+	runProgram(t, nil, "certs", "issue", "--node=1", "--dir", authority, "--out", one).
+		check(t, 1, "", "member-1.key exists: use --force ")
 	said("created "+one+"/member-1.crt", "issue", "--node=1", "--dir", authority, "--out", one, "--force", "--days=30")
 	said("created the certificate of member 2 in "+authority+"/member-2\n", "ensure", "--nodes=2", "--dir", authority)
 	said("all certificates already exist\n", "ensure", "--nodes=2", "--dir", authority)
@@ -50,15 +52,19 @@ func TestCerts(t *testing.T) {
 	data := filepath.Join(dir, "data")
 	settings := func(command, node string, f certs.Files) []string {
 		return []string{
-			command, "--node-id", node, "--peers=1=192.0.2.1:1,2=192.0.2.2:1", "--data-dir", data, "--listen", filepath.Join(dir, "s"), "--admin=off",
+			command, "--node-id", node, "--peers=1=192.0.2.1:1,2=192.0.2.2:1", "--data-dir", data,
+			"--listen", filepath.Join(dir, "s"), "--admin=off",
 			"--raft-tls-cert", f.Cert, "--raft-tls-key", f.Key, "--raft-tls-ca", f.CA,
 		}
 	}
 	files := certs.FilesIn(one, 1)
 	runProgram(t, nil, settings("check-config", "1", files)...).check(t, 0, "the settings are valid\n", "")
-	for command, code := range map[string]int{"check-config": 2, "serve": 1} { // service managers repeat serve, since files may change
-		runProgram(t, nil, settings(command, "2", files)...).check(t, code, "", "raft-tls-cert: certificate "+files.Cert+": it is for [\"member-1.")
-		runProgram(t, nil, settings(command, "1", certs.FilesIn(dir, 1))...).check(t, code, "", "member-1.crt: no such file or directory: ")
+	// Service managers repeat serve, since files may change.
+	for command, code := range map[string]int{"check-config": 2, "serve": 1} {
+		runProgram(t, nil, settings(command, "2", files)...).
+			check(t, code, "", "raft-tls-cert: certificate "+files.Cert+": it is for [\"member-1.")
+		runProgram(t, nil, settings(command, "1", certs.FilesIn(dir, 1))...).
+			check(t, code, "", "member-1.crt: no such file or directory: ")
 	}
 	postpone(t, files, authority)
 	runProgram(t, nil, settings("serve", "1", files)...).check(t, 1, "", "certificate has expired or is not yet valid")

@@ -95,9 +95,11 @@ func (e endpoint) check() error {
 func (e endpoint) explain(err error) error {
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("cannot connect to raftproxy at %s: start it, or specify its admin endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
+		return fmt.Errorf("cannot connect to raftproxy at %s: start it, or specify its admin endpoint with "+
+			"--admin or RAFTPROXY_ADMIN", e.Admin)
 	case errors.Is(err, admin.ErrNoEndpoint):
-		return fmt.Errorf("the server at %s is not an admin endpoint: specify the endpoint with --admin or RAFTPROXY_ADMIN", e.Admin)
+		return fmt.Errorf("the server at %s is not an admin endpoint: specify the endpoint with --admin or RAFTPROXY_ADMIN",
+			e.Admin)
 	}
 	return err
 }
@@ -315,7 +317,9 @@ func (c *statusCmd) await(s streams) error {
 	var last error
 	for end := time.Now().Add(c.Wait); ; time.Sleep(pollInterval) {
 		var out bytes.Buffer
-		err := c.withClientContext(ctx, func(ctx context.Context, a *admin.Client) error { return c.checkReady(ctx, a, &out) })
+		err := c.withClientContext(ctx, func(ctx context.Context, a *admin.Client) error {
+			return c.checkReady(ctx, a, &out)
+		})
 		if errors.Is(err, errInterrupted) && last != nil {
 			return fmt.Errorf("%w: %w", err, last)
 		}
@@ -387,7 +391,8 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	_, _ = fmt.Fprintf(t, "table\t%s\n", state)
 	_, _ = fmt.Fprintf(t, "leader\t%s, term %d\n", leader, s.Term)
 	_, _ = fmt.Fprintf(t, "applied\t%d%s\n", s.AppliedIndex, lag)
-	_, _ = fmt.Fprintf(t, "content\t%d keys, %d bytes of %v, revision %d\n", s.Keys, s.Usage, config.Size(s.Quota), s.Revision)
+	_, _ = fmt.Fprintf(t, "content\t%d keys, %d bytes of %v, revision %d\n",
+		s.Keys, s.Usage, config.Size(s.Quota), s.Revision)
 	if e := s.Etcd; e != nil {
 		_, _ = fmt.Fprintf(t, "etcd API\t%s, %d bytes of %v\n", e.URL, e.Usage, config.Size(e.Quota))
 	}

@@ -43,7 +43,8 @@ func TestCandidates(t *testing.T) {
 // TestCompletion checks that bash completes a line, and that each shell accepts its script.
 func TestCompletion(t *testing.T) {
 	t.Parallel()
-	script := `eval "$(raftproxy completion bash)"; COMP_WORDS=(raftproxy certs i); COMP_CWORD=2; _raftproxy; echo "${COMPREPLY[@]}"`
+	script := `eval "$(raftproxy completion bash)"; COMP_WORDS=(raftproxy certs i); COMP_CWORD=2; _raftproxy; ` +
+		`echo "${COMPREPLY[@]}"`
 	cmd := exec.CommandContext(t.Context(), "bash", "-ec", script)
 	cmd.Env = append(os.Environ(), "PATH="+filepath.Dir(binary)+":"+os.Getenv("PATH"))
 	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "init issue\n" {

@@ -68,7 +68,12 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	if err := errors.Join(os.Chmod(tmp, 0o711), os.Chown(tmp, uid, -1)); err != nil {
 		t.Fatal(err)
 	}
-	d := &demoRun{cmd: exec.Command(binary, append([]string{"demo", "--nodes", strconv.Itoa(nodes)}, args...)...), out: &safeBuffer{}, tmp: tmp, done: make(chan error, 1)}
+	d := &demoRun{
+		cmd:  exec.Command(binary, append([]string{"demo", "--nodes", strconv.Itoa(nodes)}, args...)...),
+		out:  &safeBuffer{},
+		tmp:  tmp,
+		done: make(chan error, 1),
+	}
 	d.cmd.Env = append(os.Environ(), "TMPDIR="+tmp)
 	d.cmd.Dir = "/"
 	d.cmd.Stdout, d.cmd.Stderr = d.out, d.out
@@ -313,7 +318,8 @@ func TestDemoInstructions(t *testing.T) {
 	if node == nil {
 		t.Fatalf("the demo does not say how to add a node:\n%s", d.out)
 	}
-	if err := errors.Join(node.Process.Kill(), d.cmd.Process.Signal(syscall.SIGINT)); err != nil { // in this order, as the demo says
+	// In this order, as the demo says.
+	if err := errors.Join(node.Process.Kill(), d.cmd.Process.Signal(syscall.SIGINT)); err != nil {
 		t.Fatal(err)
 	}
 	if code := d.end(t); code != 0 {
@@ -351,7 +357,8 @@ func TestDemoReplicas(t *testing.T) {
 	d := startDemo(t, 3, os.Geteuid(), "--replicas")
 	d.openStatusPage(t)
 	mustPsql(t, d.urls[0], "CREATE TABLE t (n int)")
-	waitForOutput(t, d.urls[0], "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()", "2")
+	waitForOutput(t, d.urls[0], "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()",
+		"2")
 	for line := range strings.Lines(d.out.String()) {
 		if strings.HasPrefix(line, "  kill ") || strings.Contains(line, "pg_promote") {
 			promote := exec.Command("bash", "-c", strings.Replace(line, "psql", "\"$PSQL\"", 1))
@@ -369,7 +376,8 @@ func TestDemoReplicas(t *testing.T) {
 		mustPsql(t, url, fmt.Sprintf("INSERT INTO t VALUES (%d)", i))
 	}
 	waitFor(t, "the old primary returns", func() error { return d.says("The server of node 1 is back as a standby") })
-	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication", "2") // those that have followed the new primary
+	// Those that have followed the new primary.
+	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication", "2")
 	if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)
 	}

@@ -10,8 +10,10 @@ import (
 func TestDescribeCatchingUp(t *testing.T) {
 	for want, c := range map[string]*cluster.CatchingUp{
 		"reachable": nil,
-		"reachable, catching up: 70 entries behind":                                          {Entries: 70},
-		"reachable, catching up: 70 entries behind, 2048 of 6144 KiB of a snapshot received": {Entries: 70, ReceivedBytes: 2 << 20, SnapshotBytes: 6 << 20},
+		"reachable, catching up: 70 entries behind": {Entries: 70},
+		"reachable, catching up: 70 entries behind, 2048 of 6144 KiB of a snapshot received": {
+			Entries: 70, ReceivedBytes: 2 << 20, SnapshotBytes: 6 << 20,
+		},
 	} {
 		if got := describeMember(cluster.MemberStatus{Reachable: true, CatchingUp: c}, node.Status{}); got != want {
 			t.Errorf("%q, want %q", got, want)

@@ -256,7 +256,10 @@ func (d *disks) putBack(n *group.Node, then, before func()) {
 // of the log. Everything that was acknowledged must still be there.
 func TestDisks(t *testing.T) {
 	t.Parallel()
-	for name, args := range map[string][]string{"log": nil, "snapshots": {"--raft-snapshot-entries=40", "--raft-log-overhead=10"}} {
+	for name, args := range map[string][]string{
+		"log":       nil,
+		"snapshots": {"--raft-snapshot-entries=40", "--raft-log-overhead=10"},
+	} {
 		t.Run(name, func(t *testing.T) {
 			d := &disks{T: t, acknowledged: map[string]string{},
 				Group: newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return args }})}

@@ -82,7 +82,8 @@ func (d *reader) block(t *testing.T, language, text string) {
 			d.run(t, "cat >prometheus.yml <<'E'\n"+text+"E\npromtool check config prometheus.yml")
 		})
 	case language == "yaml":
-		d.run(t, "raftproxy certs init --dir ca\nraftproxy certs issue --dir ca --node 1 --out .\ncat >node.yaml <<'E'\n"+strings.ReplaceAll(text, "/etc/raftproxy", d.dir)+"E\nraftproxy check-config --config node.yaml")
+		d.run(t, "raftproxy certs init --dir ca\nraftproxy certs issue --dir ca --node 1 --out .\ncat >node.yaml <<'E'\n"+
+			strings.ReplaceAll(text, "/etc/raftproxy", d.dir)+"E\nraftproxy check-config --config node.yaml")
 	case language == "sh" && !strings.Contains(text, "# on ") && !strings.Contains(text, "raftproxy serve"):
 		if strings.Contains(text, "curl ") {
 			need.Program(t, "curl")
@@ -165,7 +166,8 @@ func (p *console) statement(t *testing.T, line string) {
 	switch {
 	case code == "" && state != "00000", code != "" && state != code:
 		t.Errorf("%s: %s %s", line, state, got)
-	case code == "" && got != "" && !strings.ContainsAny(got, "|\n") && want != "" && !strings.Contains(want, " ") && got != want:
+	case code == "" && got != "" && !strings.ContainsAny(got, "|\n") && want != "" &&
+		!strings.Contains(want, " ") && got != want:
 		t.Errorf("%s: got %q", line, got)
 	}
 }

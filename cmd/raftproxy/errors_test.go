@@ -45,7 +45,8 @@ chmod +x /usr/local/bin/sql /usr/local/bin/log
 runuser -u postgres -- psql -qc "ALTER ROLE postgres PASSWORD 'secret'" -c "CREATE TABLE t (v text)"`)
 	const flags = "--log-level error --node-id 1 --peers 1=127.0.0.1:"
 	m.run(t, "cat >/tmp/env <<'E'\ngood='"+flags+"7001 --data-dir /tmp/data --shm-path /tmp/table'\n"+
-		"other='"+strings.Replace(flags, "error", "warn", 1)+"7002 --max-clients 50 --data-dir /tmp/other --admin 127.0.0.1:8002 --listen 127.0.0.1:6433'\nE")
+		"other='"+strings.Replace(flags, "error", "warn", 1)+
+		"7002 --max-clients 50 --data-dir /tmp/other --admin 127.0.0.1:8002 --listen 127.0.0.1:6433'\nE")
 	var got strings.Builder
 	lines := slices.Collect(strings.Lines(string(want)))
 	for i, line := range lines {

@@ -62,7 +62,8 @@ func TestEtcdCertificates(t *testing.T) {
 		t.Error("the old certificate is still in use")
 	}
 	_, metrics := httpGet(t, n, "/metrics")
-	if !strings.Contains(metrics, fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n", cert, float64(ends.Unix()))) {
+	if !strings.Contains(metrics, fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n",
+		cert, float64(ends.Unix()))) {
 		t.Errorf("the metrics do not include the new certificate: %s", metrics)
 	}
 	r := runProgram(t, nil, "status", "--admin", n.Admin)
@@ -81,13 +82,21 @@ func TestEtcdSettings(t *testing.T) {
 	dir := t.TempDir()
 	writeCertificate(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
-	args := []string{"--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir=" + filepath.Join(dir, "data"), "--admin=off", "--listen=" + filepath.Join(dir, "s")}
+	args := []string{
+		"--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir=" + filepath.Join(dir, "data"), "--admin=off",
+		"--listen=" + filepath.Join(dir, "s"),
+	}
 	runProgram(t, nil, append([]string{"serve", "--etcd-listen=" + l.Addr().String()}, args...)...).check(t, 1, "",
-		"etcd-listen: cannot listen on "+l.Addr().String()+": address already in use: stop the program that uses it, or choose another address")
+		"etcd-listen: cannot listen on "+
+			l.Addr().String()+": address already in use: stop the program that uses it, or choose another address")
 	if _, err := os.Stat(filepath.Join(dir, "data")); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the node has created its data directory in spite of the error: %v", err)
 	}
-	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key}, args...)
-	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or choose another file")
-	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).check(t, 0, "the settings are valid\n", "etcd-tls-cert: the certificate is not valid for db1, so clients of the etcd API reject it")
+	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key},
+		args...)
+	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).
+		check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or choose another file")
+	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).
+		check(t, 0, "the settings are valid\n",
+			"etcd-tls-cert: the certificate is not valid for db1, so clients of the etcd API reject it")
 }

@@ -25,7 +25,11 @@ func wantAtFault(t *testing.T, n *group.Node, words string) {
 		}
 		return err
 	})
-	for path, want := range map[string]int{"/readyz": http.StatusServiceUnavailable, "/readyz?exclude=table": http.StatusOK, "/readyz?exclude=table&exclude=table": http.StatusOK} {
+	for path, want := range map[string]int{
+		"/readyz":                             http.StatusServiceUnavailable,
+		"/readyz?exclude=table":               http.StatusOK,
+		"/readyz?exclude=table&exclude=table": http.StatusOK,
+	} {
 		if status, body := httpGet(t, n, path); status != want || want != http.StatusOK && !strings.Contains(body, words) {
 			t.Errorf("%s of node %d: %d %s", path, n.ID, status, body)
 		}
@@ -33,7 +37,10 @@ func wantAtFault(t *testing.T, n *group.Node, words string) {
 	if out := mustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
 		t.Errorf("PostgreSQL says %q", out)
 	}
-	for _, call := range []string{"select raftable('k', 'lost')", "set raftable.consistency = linearizable; select raftable('k')"} {
+	for _, call := range []string{
+		"select raftable('k', 'lost')",
+		"set raftable.consistency = linearizable; select raftable('k')",
+	} {
 		waitFor(t, call, func() error {
 			if _, err := psql(t.Context(), n.URL(), longTimeout+call); err == nil || !strings.Contains(err.Error(), words) {
 				return fmt.Errorf("it says %v", err)

@@ -22,7 +22,8 @@ func firstFormat(s *config.Settings, args arguments) error {
 		}
 	}
 	return usage("data-dir: %s was written by an earlier version, and its log ends at %s: "+
-		"create a new group from the member with the highest term, or the highest index if the terms are equal, and add the others with empty directories: %s", s.DataDir, end, strings.Join(command, " "))
+		"create a new group from the member with the highest term, or the highest index if the terms are equal, "+
+		"and add the others with empty directories: %s", s.DataDir, end, strings.Join(command, " "))
 }
 
 var plainWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)

@@ -66,7 +66,10 @@ func (a *acknowledged) count() int {
 }
 
 // writer sets key after key until ctx ends. If a set fails, it continues through another node.
-func writer(ctx context.Context, t *testing.T, g *group.Group, name string, set func(ctx context.Context, url, key, value string) error, acks *acknowledged) {
+func writer(
+	ctx context.Context, t *testing.T, g *group.Group, name string,
+	set func(ctx context.Context, url, key, value string) error, acks *acknowledged,
+) {
 	nodes := g.Nodes()
 	at := len(name) // some node
 	for i := 0; ctx.Err() == nil; i++ {

@@ -111,7 +111,8 @@ const gate = "7"
 
 // blocked counts the transactions that wait at the gate, or those that wait for a lock of raftproxy.
 func blocked(atGate string) string {
-	return "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted AND (classid = 0 AND objid = " + gate + ") = " + atGate
+	return "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted AND (classid = 0 AND objid = " +
+		gate + ") = " + atGate
 }
 
 // newLockGroup starts a group whose nodes share a PostgreSQL server, and connects to this server. config lists
@@ -142,15 +143,27 @@ func TestOneHolder(t *testing.T) {
 		want   string // outcome of the transaction; "" if it depends on timing
 	}{
 		{name: "the client closes its connection", fault: func(c *net.TCPConn) error { return c.Close() }},
-		{name: "the client resets its connection", fault: func(c *net.TCPConn) error { return errors.Join(c.SetLinger(0), c.Close()) }},
+		{
+			name:  "the client resets its connection",
+			fault: func(c *net.TCPConn) error { return errors.Join(c.SetLinger(0), c.Close()) },
+		},
 		{name: "the node is terminated", fault: func(*net.TCPConn) error { return at.Signal(syscall.SIGTERM) }},
 		{name: "the node is killed", fault: kill, want: "aborted"},
 		{
 			name: "the node is killed after ROLLBACK TO", fault: kill, want: "aborted",
 			begin: "BEGIN; SAVEPOINT s; SELECT raftable_lock('job', 60000); ROLLBACK TO s",
 		},
-		{name: "the node is killed, and PostgreSQL rarely checks its clients", fault: kill, checks: "10min", want: "committed"},
-		{name: "the node is suspended", fault: func(*net.TCPConn) error { return at.Signal(syscall.SIGSTOP) }, want: "committed"},
+		{
+			name:   "the node is killed, and PostgreSQL rarely checks its clients",
+			fault:  kill,
+			checks: "10min",
+			want:   "committed",
+		},
+		{
+			name:  "the node is suspended",
+			fault: func(*net.TCPConn) error { return at.Signal(syscall.SIGSTOP) },
+			want:  "committed",
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			server := session{t, server.Conn}
@@ -286,7 +299,8 @@ func TestLockRelease(t *testing.T) {
 		b.run("BEGIN")
 		pid := b.run("SELECT pg_backend_pid()")
 		acquired := b.start("SELECT raftable_lock('job', 80000)")
-		const idle = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction' AND backend_xmin IS NULL AND query <> 'SELECT pg_backend_pid()'"
+		const idle = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction' AND backend_xmin IS NULL " +
+			"AND query <> 'SELECT pg_backend_pid()'"
 		waitForOutput(t, at.Postgres.URL(), idle+" AND pid = "+pid, "1")
 		waitForOutput(t, at.Postgres.URL(), idle, "2")
 		a.run("COMMIT")
@@ -304,13 +318,17 @@ func TestWaitForLock(t *testing.T) {
 	at := g.Nodes()[0]
 	holder := connectTo(t, at.URL())
 	holder.run("BEGIN; SELECT raftable_lock('job', 0)")
-	const idle, gone = "SELECT query = 'SELECT pg_backend_pid()' FROM pg_stat_activity WHERE pid = ", "SELECT count(*) FROM pg_stat_activity WHERE pid = "
+	const idle, gone = "SELECT query = 'SELECT pg_backend_pid()' FROM pg_stat_activity WHERE pid = ",
+		"SELECT count(*) FROM pg_stat_activity WHERE pid = "
 	for _, tc := range []struct{ name, setting, value, limit, code string }{
 		{name: "the server ends the session", limit: "600000", code: "57P01"},
 		{name: "the client disconnects", setting: "client_connection_check_interval", value: "700ms", limit: "600000"},
 		{name: "statement_timeout", setting: "statement_timeout", value: "700ms", limit: "600000", code: "57014"},
 		{name: "transaction_timeout", setting: "transaction_timeout", value: "3s", limit: "600000", code: "25P04"},
-		{name: "a transaction that waits is not idle", setting: "idle_in_transaction_session_timeout", value: "4s", limit: "9000", code: "55P03"},
+		{
+			name: "a transaction that waits is not idle", setting: "idle_in_transaction_session_timeout", value: "4s",
+			limit: "9000", code: "55P03",
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			a := connectTo(t, at.URL())

@@ -16,11 +16,15 @@ import (
 
 // trickyRows are keys and values that are easily damaged in files.
 var trickyRows = map[string]string{
-	"": "", " ": " ", "key": "value", "value": "key", "sep=": "", "null": "null", `\.`: `\.`, `\N`: `\N`, "#": "# no comment", "-": "-",
-	"windows": "a\r\nb\r\n", "mac": "a\rb\r", "newline": "\n", "newlines": "a\n\n\n", "tab": "\ta\t", "blanks": "  a  ", "empty": "",
-	`"quoted"`: `"`, "quotes": `""",""`, "a,b;c\td": "1,2;3\t4", `back\slash`: `C:\temp\new`, "line\nend": "\\n", "escape": "\x1b[31m", "control": "\x01\x7f",
-	"mark": "\ufeffa", "sign": "\ufffd", "separator": "\u2028\u2029\u0085", "ключ": "Grüße 🎉", strings.Repeat("ü", 64): strings.Repeat("x", 200_000),
-	"json": `{"key":"a","value":null}`, "html": "<a href='x'>&amp;</a>", "number": "1.50",
+	"": "", " ": " ", "key": "value", "value": "key", "sep=": "", "null": "null", `\.`: `\.`, `\N`: `\N`,
+	"#": "# no comment", "-": "-",
+	"windows": "a\r\nb\r\n", "mac": "a\rb\r", "newline": "\n", "newlines": "a\n\n\n", "tab": "\ta\t",
+	"blanks": "  a  ", "empty": "",
+	`"quoted"`: `"`, "quotes": `""",""`, "a,b;c\td": "1,2;3\t4", `back\slash`: `C:\temp\new`, "line\nend": "\\n",
+	"escape": "\x1b[31m", "control": "\x01\x7f",
+	"mark": "\ufeffa", "sign": "\ufffd", "separator": "\u2028\u2029\u0085", "ключ": "Grüße 🎉",
+	strings.Repeat("ü", 64): strings.Repeat("x", 200_000),
+	"json":                  `{"key":"a","value":null}`, "html": "<a href='x'>&amp;</a>", "number": "1.50",
 }
 
 // TestRoundTrips exports a table with trickyRows in every possible way, and imports it again.
@@ -52,7 +56,8 @@ func TestRoundTrips(t *testing.T) {
 		return got
 	}
 	for _, write := range []string{
-		"export file", "export --format csv file", "export --format csv | gzip >file", "list >file", "list --json >file", "backup file", "backup - | gzip >file",
+		"export file", "export --format csv file", "export --format csv | gzip >file", "list >file", "list --json >file",
+		"backup file", "backup - | gzip >file",
 	} {
 		run("raftproxy " + write)
 		for key := range trickyRows {
@@ -72,12 +77,14 @@ func TestRoundTrips(t *testing.T) {
 		}
 	}
 	for _, key := range []string{"newline", "newlines", "windows", "empty", "blanks", "number"} {
-		run("raftproxy get " + key + " >value; raftproxy set " + key + " - <value; raftproxy get --raw " + key + " | raftproxy set " + key + " -")
+		run("raftproxy get " + key + " >value; raftproxy set " + key + " - <value; raftproxy get --raw " + key +
+			" | raftproxy set " + key + " -")
 	}
 	if got := content(); !maps.Equal(got, trickyRows) {
 		t.Error("a value has changed by get and set")
 	}
-	run(`[ "$(raftproxy get number)" = 1.50 ]; raftproxy get number | { read -r line; [ "$line" = 1.50 ]; }; echo a >lines; raftproxy get number >>lines; [ "$(wc -l <lines)" = 2 ]`)
+	run(`[ "$(raftproxy get number)" = 1.50 ]; raftproxy get number | { read -r line; [ "$line" = 1.50 ]; }; ` +
+		`echo a >lines; raftproxy get number >>lines; [ "$(wc -l <lines)" = 2 ]`)
 
 	run("raftproxy backup - | gzip >backup.gz")
 	if err := node.Stop(); err != nil {
@@ -105,10 +112,14 @@ func TestAmbiguousImport(t *testing.T) {
 	node := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	file := filepath.Join(t.TempDir(), "file")
 	for _, tc := range []struct{ content, asks, flag, set string }{
-		{"Schlüssel;Wert\na;1\n", "line 1: this may be a header or an entry: use --header yes or --header no", "--header=yes", "1 keys were set\n"},
-		{"name,setting\na,1\n", "line 1: this may be a header or an entry: use --header yes or --header no", "--header=no", "2 keys were set\n"},
-		{"key,value\na,1\nb,2\na,3\n", `line 4: the key "a" already occurs with another value`, "--all-rows", "3 keys were set\n"},
-		{"key,value\na,1\nb,2\nTotal: 2 rows,\n", `line 4: "Total: 2 rows" may be a title, a total or a key without a value`, "--all-rows", "3 keys were set\n"},
+		{"Schlüssel;Wert\na;1\n", "line 1: this may be a header or an entry: use --header yes or --header no",
+			"--header=yes", "1 keys were set\n"},
+		{"name,setting\na,1\n", "line 1: this may be a header or an entry: use --header yes or --header no",
+			"--header=no", "2 keys were set\n"},
+		{"key,value\na,1\nb,2\na,3\n", `line 4: the key "a" already occurs with another value`,
+			"--all-rows", "3 keys were set\n"},
+		{"key,value\na,1\nb,2\nTotal: 2 rows,\n", `line 4: "Total: 2 rows" may be a title, a total or a key without a value`,
+			"--all-rows", "3 keys were set\n"},
 		{"key,value\na,1\n# b,2\n", "line 3: it begins with #", "--comments=yes", "1 keys were set\n"},
 		{"a|1\n", "use --separator '|'", "--separator=|", "1 keys were set\n"},
 	} {
@@ -166,7 +177,11 @@ func TestExportAndImport(t *testing.T) {
 	export, backup := filepath.Join(dir, "export"), filepath.Join(dir, "backup")
 	expect("", "", "export", export)
 	expect("", "", "backup", backup)
-	for _, file := range []string{export, backup, write("etcd", `{"header":{},"kvs":[{"key":"bGVhZGVy","value":"YQ==","lease":5061661922243270917}]}`)} {
+	for _, file := range []string{
+		export,
+		backup,
+		write("etcd", `{"header":{},"kvs":[{"key":"bGVhZGVy","value":"YQ==","lease":5061661922243270917}]}`),
+	} {
 		expect("", "", "delete", "leader")
 		expect("1 leased keys were skipped", "", "import", file)
 		lease()
@@ -175,13 +190,15 @@ func TestExportAndImport(t *testing.T) {
 	expect("3 keys were set\n", "", "import", "--keep-leased", export)
 
 	expect("1 keys were set\n", "a .env file", "import", write("a.env", "export URL=postgres://db/shop?sslmode=require\n"))
-	expect("1 keys were set\n", "Java properties", "import", "--separator", "=", write("a.properties", `url=jdbc\:postgresql`))
+	expect("1 keys were set\n", "Java properties", "import", "--separator", "=",
+		write("a.properties", `url=jdbc\:postgresql`))
 	expect("URL\tpostgres://db/shop?sslmode=require\nleader\thost-a\nnumber\t-5\nurl\tjdbc:postgresql\n", "", "list")
 
 	expect("", "", "set", "text", "a\u009b\u202eb")
 	for _, format := range []string{"jsonl", "csv"} {
 		expect("a\u009b\u202eb", "", "export", "--format", format)
-		cmd := exec.CommandContext(t.Context(), "bash", "-c", `read -r; "$0" export --format "$1" --admin "$2"; read -r`, binary, format, node.Admin)
+		cmd := exec.CommandContext(t.Context(), "bash", "-c", `read -r; "$0" export --format "$1" --admin "$2"; read -r`,
+			binary, format, node.Admin)
 		startAtTerminal(t, cmd).typeText(t, "\n", `a\u009b\u202eb`)
 		if err := cmd.Process.Kill(); err != nil {
 			t.Fatal(err)

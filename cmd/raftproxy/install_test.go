@@ -52,7 +52,8 @@ func TestGoInstall(t *testing.T) {
 		cmd := exec.Command("bash", "-ec", script)
 		cmd.Dir = in
 		// Only this module comes from the repository. With a separate cache, all other modules would be compiled again.
-		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw", "GODEBUG=goindex=0", "GOBIN="+dir, "GOPRIVATE=github.com/raftproxy", "GOVCS=*:all", "GIT_CONFIG_COUNT=2",
+		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw", "GODEBUG=goindex=0", "GOBIN="+dir,
+			"GOPRIVATE=github.com/raftproxy", "GOVCS=*:all", "GIT_CONFIG_COUNT=2",
 			"GIT_CONFIG_KEY_0=url.file://"+repository+".insteadOf", "GIT_CONFIG_VALUE_0=https://github.com/raftproxy/raftproxy",
 			"GIT_CONFIG_KEY_1=safe.directory", "GIT_CONFIG_VALUE_1=*")
 		cmd.Env = append(cmd.Env, env...)
@@ -74,8 +75,10 @@ func TestGoInstall(t *testing.T) {
 	}
 	removeRelease()
 	t.Cleanup(removeRelease)
-	run("../..", `mkdir "$TO"; git ls-files -co --exclude-standard | while read -r file; do [ ! -e "$file" ] || echo "$file"; done | tar -cT - | tar -xC "$TO"`, "TO="+repository)
-	run(repository, "git init -q; git add -A; git -c user.name=t -c user.email=t@localhost commit -qm release; git tag "+version)
+	run("../..", `mkdir "$TO"; git ls-files -co --exclude-standard | while read -r file; `+
+		`do [ ! -e "$file" ] || echo "$file"; done | tar -cT - | tar -xC "$TO"`, "TO="+repository)
+	run(repository, "git init -q; git add -A; git -c user.name=t -c user.email=t@localhost commit -qm release; git tag "+
+		version)
 	if got := run(repository, "internal/tools/version.sh"); got != version[1:]+"\n" {
 		t.Errorf("a build at the tag %s has the version %s", version, got)
 	}

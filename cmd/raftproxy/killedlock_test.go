@@ -33,10 +33,12 @@ func TestKilledWithLock(t *testing.T) {
 	server := pgtest.URL(at.Postgres.Addr(), at.Postgres.Password())
 	mustPsql(t, server, "CREATE TABLE turns (n int)")
 	go func() {
-		_, _ = psql(t.Context(), at.URL(), "BEGIN; SELECT raftable_lock('turn'); SELECT pg_sleep(20); INSERT INTO turns VALUES (1); COMMIT")
+		_, _ = psql(t.Context(), at.URL(),
+			"BEGIN; SELECT raftable_lock('turn'); SELECT pg_sleep(20); INSERT INTO turns VALUES (1); COMMIT")
 	}()
 	// The query must not count an earlier run of itself, whose server process may not have ended yet.
-	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(20)%' AND query NOT LIKE '%pg_stat_activity%'"
+	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(20)%' " +
+		"AND query NOT LIKE '%pg_stat_activity%'"
 	waitForOutput(t, server, running, "1")
 	_, err := psql(t.Context(), other.URL(), "BEGIN; SELECT raftable_lock('turn', 0)")
 	if err == nil || !strings.Contains(err.Error(), "It is held by a client at 127.0.0.1") {
@@ -119,9 +121,13 @@ func TestLockCommandEnds(t *testing.T) {
 			code      int
 			complaint string
 		}{
-			{"raftproxy lock is killed", func(t *testing.T, tu *turns) { send(t, tu.first.Process.Pid, unix.SIGKILL) }, -1, "killed"},
-			{"the supervisor is killed", func(t *testing.T, tu *turns) { send(t, tu.supervisor, unix.SIGKILL) }, 128 + int(unix.SIGKILL), "killed"},
-			{"raftproxy lock gets SIGTERM", func(t *testing.T, tu *turns) { send(t, tu.first.Process.Pid, unix.SIGTERM) }, 128 + int(unix.SIGTERM), ""},
+			{"raftproxy lock is killed", func(t *testing.T, tu *turns) {
+				send(t, tu.first.Process.Pid, unix.SIGKILL)
+			}, -1, "killed"},
+			{"the supervisor is killed", func(t *testing.T, tu *turns) { send(t, tu.supervisor, unix.SIGKILL) },
+				128 + int(unix.SIGKILL), "killed"},
+			{"raftproxy lock gets SIGTERM", func(t *testing.T, tu *turns) { send(t, tu.first.Process.Pid, unix.SIGTERM) },
+				128 + int(unix.SIGTERM), ""},
 			{"the command is killed", func(t *testing.T, tu *turns) {
 				for _, pid := range child.Tree(tu.supervisor) {
 					if strings.HasPrefix(child.Command(pid), "sh -c setsid") {
@@ -156,7 +162,8 @@ func TestLockStopped(t *testing.T) {
 		for _, supervisor := range []bool{false, true} {
 			t.Run(fmt.Sprint("supervisor ", supervisor), func(t *testing.T) {
 				t.Parallel()
-				tu := startTurns(t, t.Name(), node, node, `echo first >>"$0"; while [ ! -e "$0.end" ]; do sleep 0.1; done; echo first >>"$0"; exit 7`)
+				tu := startTurns(t, t.Name(), node, node,
+					`echo first >>"$0"; while [ ! -e "$0.end" ]; do sleep 0.1; done; echo first >>"$0"; exit 7`)
 				pid := tu.first.Process.Pid
 				if supervisor {
 					pid = tu.supervisor
@@ -178,7 +185,8 @@ func TestLockStopped(t *testing.T) {
 func staysLocked(t *testing.T, name string, at *group.Node) {
 	t.Helper()
 	for began := time.Now(); time.Since(began) < lockTTL+lockTTL/4; {
-		runProgram(t, nil, "lock", name, "--admin", at.Admin, "--timeout=1s", "--", "true").check(t, runlock.ExitLocked, "", "It is held by")
+		runProgram(t, nil, "lock", name, "--admin", at.Admin, "--timeout=1s", "--", "true").
+			check(t, runlock.ExitLocked, "", "It is held by")
 	}
 }
 
@@ -187,7 +195,8 @@ func TestLockLeavesDaemon(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 1})
 	file := filepath.Join(t.TempDir(), "pid")
-	script := `setsid -f sh -c 'echo $$ >"$0.new"; mv "$0.new" "$0"; exec sleep 1000' "$0"; while [ ! -e "$0" ]; do sleep 0.01; done; exit 3`
+	script := `setsid -f sh -c 'echo $$ >"$0.new"; mv "$0.new" "$0"; exec sleep 1000' "$0"; while [ ! -e "$0" ]; ` +
+		`do sleep 0.01; done; exit 3`
 	startLocked(t, "a", "--admin", g.Nodes()[0].Admin, "--", "sh", "-c", script, file).wantExit(t, 3, "")
 	runProgram(t, nil, "lock", "a", "--admin", g.Nodes()[0].Admin, "--timeout=0", "--", "true").check(t, 0, "", "")
 	b, err := os.ReadFile(file)
@@ -228,7 +237,8 @@ func TestLockSudo(t *testing.T) {
 	setpriv := need.Program(t, "setpriv")
 	// If this process wrote the copy, the child of a parallel test could still have it open for writing, and exec would
 	// fail with ETXTBSY.
-	err = cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid), os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid))
+	err = cmp.Or(exec.CommandContext(t.Context(), "cp", setpriv, sudo).Run(), os.Chown(dir, uid, gid),
+		os.Chown(sudo, 0, gid), os.Chmod(sudo, 0o750|os.ModeSetuid))
 	if err != nil {
 		t.Fatal(err)
 	}

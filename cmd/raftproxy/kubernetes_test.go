@@ -22,7 +22,8 @@ const manifests = "../../deploy/kubernetes.yaml"
 func TestManifests(t *testing.T) {
 	t.Parallel()
 	need.Time(t)
-	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../internal/tools/manifests", ".", "../"+manifests).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../internal/tools/manifests", ".",
+		"../"+manifests).CombinedOutput()
 	if err != nil {
 		t.Errorf("%v: %s", err, out)
 	}
@@ -78,11 +79,15 @@ func (c *container) environment(t *testing.T, ordinal int) (all []string) {
 		default:
 			t.Fatalf("%s comes from the unknown field %s", v.Name, v.ValueFrom.FieldRef.FieldPath)
 		}
-		known[v.Name] = regexp.MustCompile(`\$\((\w+)\)`).ReplaceAllStringFunc(v.Value, func(name string) string { return known[name[2:len(name)-1]] })
+		known[v.Name] = regexp.MustCompile(`\$\((\w+)\)`).ReplaceAllStringFunc(v.Value, func(name string) string {
+			return known[name[2:len(name)-1]]
+		})
 		all = append(all, v.Name+"="+known[v.Name])
 	}
-	return append(all, "RAFTPROXY_SERVICE_HOST=10.96.3.7", "RAFTPROXY_SERVICE_PORT=6432", "RAFTPROXY_SERVICE_PORT_POSTGRES=6432", "RAFTPROXY_PORT=tcp://10.96.3.7:6432",
-		"RAFTPROXY_PORT_6432_TCP=tcp://10.96.3.7:6432", "RAFTPROXY_PORT_6432_TCP_PROTO=tcp", "RAFTPROXY_PORT_6432_TCP_PORT=6432", "RAFTPROXY_PORT_6432_TCP_ADDR=10.96.3.7")
+	return append(all, "RAFTPROXY_SERVICE_HOST=10.96.3.7", "RAFTPROXY_SERVICE_PORT=6432",
+		"RAFTPROXY_SERVICE_PORT_POSTGRES=6432", "RAFTPROXY_PORT=tcp://10.96.3.7:6432",
+		"RAFTPROXY_PORT_6432_TCP=tcp://10.96.3.7:6432", "RAFTPROXY_PORT_6432_TCP_PROTO=tcp",
+		"RAFTPROXY_PORT_6432_TCP_PORT=6432", "RAFTPROXY_PORT_6432_TCP_ADDR=10.96.3.7")
 }
 
 func readManifests(t *testing.T) map[string]manifest {
@@ -117,14 +122,18 @@ func TestKubernetes(t *testing.T) {
 	for i := range machines {
 		names += fmt.Sprintf("10.0.0.%d raftproxy-%d.%s\n", i+1, set.Ordinals.Start+i, set.ServiceName)
 	}
-	machines[0].run(t, "raftproxy() { bin/raftproxy \"$@\"; }; "+certificates(t)+"\nfor n in 1 2 3; do mkdir -p /mnt/db$n/certs; cp members/* /mnt/db$n/certs; done")
+	machines[0].run(t, "raftproxy() { bin/raftproxy \"$@\"; }; "+
+		certificates(t)+"\nfor n in 1 2 3; do mkdir -p /mnt/db$n/certs; cp members/* /mnt/db$n/certs; done")
 	pod := func(i int, command string) string { // as the user of the image
 		quoted := "'" + strings.Join(c.environment(t, set.Ordinals.Start+i), "' '") + "'"
-		return "env -i PATH=/opt/raftproxy/bin " + quoted + " /usr/bin/setpriv --reuid 65532 --regid 65532 --clear-groups --bounding-set -all --no-new-privs " + command
+		return "env -i PATH=/opt/raftproxy/bin " + quoted +
+			" /usr/bin/setpriv --reuid 65532 --regid 65532 --clear-groups --bounding-set -all --no-new-privs " + command
 	}
 	for i, m := range machines {
-		m.run(t, fmt.Sprintf("cat >>/etc/hosts <<'END'\n%s127.0.0.1 postgres\nEND\nln -s /etc/raftproxy/certs /certs; chgrp 65532 /certs/*; chmod 440 /certs/*\n", names)+
-			"install -d -o 65532 /var/lib/raftproxy\n"+pod(i, "raftproxy "+strings.Join(c.Args, " "))+" >/var/log/raftproxy.log 2>&1 &\necho $! >/run/raftproxy.pid")
+		m.run(t, fmt.Sprintf("cat >>/etc/hosts <<'END'\n%s127.0.0.1 postgres\nEND\n"+
+			"ln -s /etc/raftproxy/certs /certs; chgrp 65532 /certs/*; chmod 440 /certs/*\n", names)+
+			"install -d -o 65532 /var/lib/raftproxy\n"+pod(i, "raftproxy "+strings.Join(c.Args, " "))+
+			" >/var/log/raftproxy.log 2>&1 &\necho $! >/run/raftproxy.pid")
 	}
 	for i, m := range machines {
 		for _, p := range []probe{c.StartupProbe, c.ReadinessProbe, c.LivenessProbe} {
@@ -134,7 +143,8 @@ func TestKubernetes(t *testing.T) {
 			}
 		}
 	}
-	const client = "PGPASSWORD=secret psql -h raftproxy-%d.raftproxy-members -p 6432 -U app postgres -Atc \"SELECT raftable('k'%s)\""
+	const client = "PGPASSWORD=secret psql -h raftproxy-%d.raftproxy-members -p 6432 -U app postgres -Atc " +
+		"\"SELECT raftable('k'%s)\""
 	for _, m := range machines {
 		m.run(t, `runuser -u postgres -- psql -c "CREATE ROLE app LOGIN PASSWORD 'secret'"`)
 	}
@@ -146,7 +156,8 @@ func TestKubernetes(t *testing.T) {
 	stop := c.Lifecycle.PreStop.String()
 	machines[1].run(t, pod(1, stop))
 	machines[0].run(t, "kill -KILL $(cat /run/raftproxy.pid)")
-	said := machines[1].run(t, "while "+pod(1, strings.Replace(stop, "10m", "1s", 1))+" 2>/tmp/said; do :; done; cat /tmp/said")
+	said := machines[1].run(t, "while "+pod(1, strings.Replace(stop, "10m", "1s", 1))+
+		" 2>/tmp/said; do :; done; cat /tmp/said")
 	if !strings.Contains(said, "the group needs this node") {
 		t.Errorf("a pod that the group needs may stop: %s", said)
 	}

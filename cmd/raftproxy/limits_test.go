@@ -24,14 +24,16 @@ func confined(t *testing.T, program string, mib int) string {
 	if _, err := os.Stat(root); err != nil {
 		root, file = "/sys/fs/cgroup", "memory.max"
 	}
-	outer := filepath.Join(root, fmt.Sprintf("raftproxy-test-%d-%s", os.Getpid(), filepath.Base(t.TempDir())+strconv.Itoa(mib)))
+	outer := filepath.Join(root, fmt.Sprintf("raftproxy-test-%d-%s",
+		os.Getpid(), filepath.Base(t.TempDir())+strconv.Itoa(mib)))
 	inner := filepath.Join(outer, "process")
 	remove := func() error {
 		return errors.Join(os.Remove(inner), os.Remove(outer))
 	}
 	err := os.Mkdir(outer, 0o755)
 	if err == nil && file == "memory.max" {
-		_ = os.WriteFile(filepath.Join(root, "cgroup.subtree_control"), []byte("+memory"), 0) // otherwise the file memory.max does not exist
+		// Otherwise the file memory.max does not exist.
+		_ = os.WriteFile(filepath.Join(root, "cgroup.subtree_control"), []byte("+memory"), 0)
 	}
 	if err == nil {
 		err = errors.Join(os.WriteFile(filepath.Join(outer, file), []byte(strconv.Itoa(mib<<20)), 0), os.Mkdir(inner, 0o755))
@@ -69,7 +71,9 @@ func (f *filling) fill() {
 		case errors.As(err, &failure) && failure.State == "53200":
 			f.wantAlive()
 			return
-		case errors.As(err, &failure) && (failure.State == "55000" || failure.State == "40003") && time.Now().Before(deadline): // the leader has changed
+		case errors.As(err, &failure) && (failure.State == "55000" || failure.State == "40003") &&
+			time.Now().Before(deadline):
+			// The leader has changed.
 			f.keys--
 		case err != nil:
 			f.Fatalf("key %d through node %d: %v", f.keys, n.ID, err)
@@ -126,7 +130,14 @@ func TestMemoryLimits(t *testing.T) {
 			for id := range uint64(3) {
 				scripts[id+1] = confined(t, program, mib)
 			}
-			f := &filling{T: t, Group: newGroup(t, group.Options{Nodes: 3, Binary: program, Args: func(*group.Node) []string { return []string{"--set-timeout=1m"} }})}
+			f := &filling{
+				T: t,
+				Group: newGroup(t, group.Options{
+					Nodes:  3,
+					Binary: program,
+					Args:   func(*group.Node) []string { return []string{"--set-timeout=1m"} },
+				}),
+			}
 			for _, n := range f.Nodes() {
 				n.Binary = scripts[n.ID]
 			}

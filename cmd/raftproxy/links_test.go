@@ -39,7 +39,8 @@ func sources(t *testing.T, extensions ...string) map[string]string {
 // hasAnchor reports whether a page has a heading with this anchor, as GitHub derives it.
 func hasAnchor(page, anchor string) bool {
 	punctuation := regexp.MustCompile(`[^\w -]`)
-	for _, heading := range regexp.MustCompile(`(?m)^#+ (.*)$`).FindAllStringSubmatch(fence.ReplaceAllString(page, ""), -1) {
+	for _, heading := range regexp.MustCompile(`(?m)^#+ (.*)$`).
+		FindAllStringSubmatch(fence.ReplaceAllString(page, ""), -1) {
 		if strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(heading[1]), ""), " ", "-") == anchor {
 			return true
 		}
@@ -50,7 +51,8 @@ func hasAnchor(page, anchor string) bool {
 // TestLinks checks the links between the pages, and the pages that other files name, such as the runbooks of alerts.
 func TestLinks(t *testing.T) {
 	t.Parallel()
-	link, mention := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`), regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+	link, mention := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`),
+		regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
 	checked := 0
 	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".yaml", ".yml") {
 		check := func(target, anchor string) {
@@ -80,7 +82,8 @@ func TestLinks(t *testing.T) {
 func TestDocumentedMessages(t *testing.T) {
 	t.Parallel()
 	code := strings.Join(slices.Collect(maps.Values(sources(t, ".go"))), "")
-	rows := regexp.MustCompile("(?m)^\\| `(.*?)` \\|").FindAllStringSubmatch(sections(t, "errors.md", "Why a node is not ready", "The log"), -1)
+	rows := regexp.MustCompile("(?m)^\\| `(.*?)` \\|").
+		FindAllStringSubmatch(sections(t, "errors.md", "Why a node is not ready", "The log"), -1)
 	if len(rows) < 20 {
 		t.Errorf("only %d rows were found", len(rows))
 	}

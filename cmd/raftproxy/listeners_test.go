@@ -165,7 +165,8 @@ func randomValue(r *rand.Rand) string {
 func TestListeners(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string {
-		return []string{"--raft-snapshot-entries=2000", "--raft-log-overhead=500"} // so that a node that was down gets a snapshot
+		// So that a node that was down gets a snapshot.
+		return []string{"--raft-snapshot-entries=2000", "--raft-log-overhead=500"}
 	}})
 	ctx, cancel := context.WithCancel(t.Context())
 	var all []*listenerCopy
@@ -255,7 +256,8 @@ func TestListeners(t *testing.T) {
 				want[kv[0]] = kv[1]
 			}
 			if !maps.Equal(l.rows, want) {
-				return fmt.Errorf("its copy has %d keys, the table %d; those that differ: %q", len(l.rows), len(want), differing(l.rows, want))
+				return fmt.Errorf("its copy has %d keys, the table %d; those that differ: %q",
+					len(l.rows), len(want), differing(l.rows, want))
 			}
 			return nil
 		})

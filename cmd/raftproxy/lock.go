@@ -37,7 +37,8 @@ func (c *lockCmd) Run(s streams) error {
 			return err
 		}
 	}
-	return runlock.Run(runlock.Lock{Name: c.Name, TTL: c.TTL, Timeout: c.Timeout, Nodes: c.Admin}, c.Command, lockConsole(s))
+	return runlock.Run(runlock.Lock{Name: c.Name, TTL: c.TTL, Timeout: c.Timeout, Nodes: c.Admin},
+		c.Command, lockConsole(s))
 }
 
 // lockConsole connects a command that runs under a lock to the user.

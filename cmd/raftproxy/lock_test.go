@@ -35,7 +35,10 @@ func startLocked(t *testing.T, args ...string) *lockRun {
 // startLockedBy starts "raftproxy lock" as another user.
 func startLockedBy(t *testing.T, user *syscall.Credential, args ...string) *lockRun {
 	t.Helper()
-	l := &lockRun{Cmd: exec.CommandContext(t.Context(), binary, append([]string{"lock"}, args...)...), errOut: filepath.Join(t.TempDir(), "said")}
+	l := &lockRun{
+		Cmd:    exec.CommandContext(t.Context(), binary, append([]string{"lock"}, args...)...),
+		errOut: filepath.Join(t.TempDir(), "said"),
+	}
 	said, err := os.Create(l.errOut)
 	if err != nil {
 		t.Error(err)
@@ -94,7 +97,8 @@ func TestLock(t *testing.T) {
 	for _, n := range g.Nodes() {
 		wg.Go(func() {
 			for range turns {
-				startLocked(t, "count", "--admin", n.Admin, "--", "sh", "-c", `n=$(cat "$0"); sleep 0.1; echo -n $((n+1)) >"$0"`, file).wantExit(t, 0, "")
+				startLocked(t, "count", "--admin", n.Admin, "--", "sh", "-c", `n=$(cat "$0"); sleep 0.1; echo -n $((n+1)) >"$0"`,
+					file).wantExit(t, 0, "")
 			}
 		})
 		wg.Go(func() {
@@ -129,10 +133,13 @@ func TestLock(t *testing.T) {
 	// While a command holds the lock, others are told who holds it, and commands that wait can be stopped.
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	begun := filepath.Join(t.TempDir(), "begun")
-	holder := startLocked(t, "busy", "--admin", one.Admin, "--", "sh", "-c", `trap 'exit 3' USR1; echo $RAFTPROXY_LOCK_TOKEN >"$0"; while :; do sleep 0.1; done`, begun)
+	holder := startLocked(t, "busy", "--admin", one.Admin, "--", "sh",
+		"-c", `trap 'exit 3' USR1; echo $RAFTPROXY_LOCK_TOKEN >"$0"; while :; do sleep 0.1; done`, begun)
 	waitForFile(t, begun)
-	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "true").check(t, runlock.ExitLocked, "", fmt.Sprintf("process %d", holder.Process.Pid))
-	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=300ms", "--", "true").check(t, runlock.ExitLocked, "", "SQLSTATE 55P03")
+	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "true").
+		check(t, runlock.ExitLocked, "", fmt.Sprintf("process %d", holder.Process.Pid))
+	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=300ms", "--", "true").
+		check(t, runlock.ExitLocked, "", "SQLSTATE 55P03")
 	_, err := psql(t.Context(), two.URL(), "BEGIN; SELECT raftable_lock('busy', 0); COMMIT")
 	if err == nil || !strings.Contains(err.Error(), "could not obtain") {
 		t.Errorf("a transaction has the lock, too: %v", err)
@@ -147,7 +154,8 @@ func TestLock(t *testing.T) {
 	}
 	address, pid := regexp.QuoteMeta(c.PgConn().Conn().LocalAddr().String()), c.PgConn().PID()
 	for command, want := range map[string]string{
-		"locks":                       `busy +holds +raftproxy lock on .*\n(.*\n)*listed +holds +a client at ` + address + fmt.Sprintf(` +2 +%d `, pid),
+		"locks": `busy +holds +raftproxy lock on .*\n(.*\n)*listed +holds +a client at ` +
+			address + fmt.Sprintf(` +2 +%d `, pid),
 		"locks --json":                `"holder": "a client at ` + address + `",\s+"node": 2,`,
 		"locks --json --linearizable": fmt.Sprintf(`"backend_pid": %d,`, pid),
 		"sessions":                    fmt.Sprintf(`%s +postgres +postgres .* %d `, address, pid),
@@ -171,7 +179,8 @@ func TestLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	holder.wantExit(t, 3, "")
-	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "sh", "-c", `[ $RAFTPROXY_LOCK_TOKEN -gt $(cat "$0") ] && "$1" completion bash >/dev/null && kill -TERM $$`, begun, binary).
+	runProgram(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "sh",
+		"-c", `[ $RAFTPROXY_LOCK_TOKEN -gt $(cat "$0") ] && "$1" completion bash >/dev/null && kill -TERM $$`, begun, binary).
 		check(t, 128+int(syscall.SIGTERM), "", "")
 }
 
@@ -182,7 +191,8 @@ func TestLockSurvivesRestarts(t *testing.T) {
 	one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
 	begun := filepath.Join(t.TempDir(), "begun")
 	const ttl = 20 * time.Second
-	holder := startLocked(t, "a", "--admin", one.Admin, "--admin", two.Admin, "--ttl", ttl.String(), "--", "sh", "-c", `echo >"$0"; while [ -e "$0" ]; do sleep 0.1; done; exit 7`, begun)
+	holder := startLocked(t, "a", "--admin", one.Admin, "--admin", two.Admin, "--ttl", ttl.String(), "--", "sh",
+		"-c", `echo >"$0"; while [ -e "$0" ]; do sleep 0.1; done; exit 7`, begun)
 	waitForFile(t, begun)
 	began := time.Now()
 	for _, n := range []*group.Node{one, two} {
@@ -197,7 +207,8 @@ func TestLockSurvivesRestarts(t *testing.T) {
 		}
 	}
 	for time.Since(began) < ttl+ttl/4 { // it is renewed
-		runProgram(t, nil, "lock", "a", "--admin", three.Admin, "--timeout=1s", "--", "true").check(t, runlock.ExitLocked, "", "It is held by")
+		runProgram(t, nil, "lock", "a", "--admin", three.Admin, "--timeout=1s", "--", "true").
+			check(t, runlock.ExitLocked, "", "It is held by")
 	}
 	if err := os.Remove(begun); err != nil {
 		t.Fatal(err)
@@ -317,7 +328,8 @@ func TestLockAtATerminal(t *testing.T) {
 	g := newGroup(t, group.Options{Nodes: 1})
 	node := g.Nodes()[0]
 	shell := exec.CommandContext(t.Context(), "bash", "--norc", "--noprofile", "-i")
-	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin, "RAFTPROXY="+binary, "SCRIPT="+readLines)
+	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin,
+		"RAFTPROXY="+binary, "SCRIPT="+readLines)
 	s := startAtTerminal(t, shell)
 	s.typeText(t, fmt.Sprintf("$RAFTPROXY lock a --ttl %v -- sh -c '%s'\n", lockTTL, readLines), "begun")
 	s.typeText(t, "one\n", "it reads <one>")
@@ -342,7 +354,8 @@ func TestLockAtATerminal(t *testing.T) {
 func TestLockWithoutAShell(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 1})
-	cmd := exec.CommandContext(t.Context(), binary, "lock", "a", "--admin", g.Nodes()[0].Admin, "--", "sh", "-c", readLines)
+	cmd := exec.CommandContext(t.Context(), binary, "lock", "a", "--admin", g.Nodes()[0].Admin,
+		"--", "sh", "-c", readLines)
 	s := startAtTerminal(t, cmd)
 	s.waitForText(t, "begun")
 	s.typeText(t, "\x1a", "^Z")

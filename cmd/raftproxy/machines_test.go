@@ -17,7 +17,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-var machineFiles = flag.String("machine.files", "/", "root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
+var machineFiles = flag.String("machine.files", "/",
+	"root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
 
 // TestFirstGroup runs the commands in docs/install.md for existing servers, as they are written, on three machines.
 func TestFirstGroup(t *testing.T) {
@@ -44,7 +45,8 @@ func copyPackages(t *testing.T, all []*machine) {
 		t.Fatal(err)
 	}
 	for _, m := range all {
-		out, err := exec.CommandContext(t.Context(), "cp", "-r", dir+"/.", "/proc/"+m.pid+"/root/opt/raftproxy/bin").CombinedOutput()
+		out, err := exec.CommandContext(t.Context(), "cp", "-r", dir+"/.",
+			"/proc/"+m.pid+"/root/opt/raftproxy/bin").CombinedOutput()
 		if err != nil {
 			t.Fatalf("%v: %s", err, out)
 		}
@@ -110,10 +112,12 @@ serve 3
 bin/raftproxy status --admin 127.0.0.1:8003 --wait 1m
 psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sleep(1000); COMMIT" >/tmp/node 2>&1 &`)
 	all[0].run(t, "bin/raftproxy status --admin 127.0.0.1:8001 --wait 1m")
-	all[2].run(t, functions+`psql -h 10.0.0.1 -p 6001 -c "BEGIN; SELECT raftable_lock('client')" -c '\! sleep 1000' >/tmp/client 2>&1 &`)
+	all[2].run(t, functions+
+		`psql -h 10.0.0.1 -p 6001 -c "BEGIN; SELECT raftable_lock('client')" -c '\! sleep 1000' >/tmp/client 2>&1 &`)
 	// In another database, only the lease keeps transactions apart.
 	lock := func(name string, ms int) string {
-		return all[0].run(t, functions+fmt.Sprintf(`psql -h 127.0.0.1 -p 6001 -d template1 -qAtX -c BEGIN -c "SELECT 'token', raftable_lock('%s', %d)" \
+		return all[0].run(t, functions+
+			fmt.Sprintf(`psql -h 127.0.0.1 -p 6001 -d template1 -qAtX -c BEGIN -c "SELECT 'token', raftable_lock('%s', %d)" \
 	-c "SELECT count(*), 'statements' FROM pg_stat_activity WHERE query LIKE '%%pg_sleep(1000)%%' AND query NOT LIKE '%%pg_stat_activity%%'" 2>&1 || true`, name, ms))
 	}
 	waitFor(t, "both hold a lock", func() error {
@@ -176,11 +180,13 @@ func TestUnit(t *testing.T) {
 	if err := os.WriteFile(unit, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	out, err := exec.CommandContext(t.Context(), "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "systemd-analyze", "verify", "--man=no",
+		"--recursive-errors=no", unit).CombinedOutput()
 	if err != nil || len(out) > 0 {
 		t.Errorf("%v: %s", err, out)
 	}
-	if out, err := exec.CommandContext(t.Context(), "systemd-analyze", "security", "--offline=yes", "--threshold=20", unit).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "systemd-analyze", "security", "--offline=yes",
+		"--threshold=20", unit).CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
 	}
 }
@@ -238,7 +244,8 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 	for _, name := range []string{"pg_createcluster", "unshare", "ip", "kill"} {
 		need.Program(t, name)
 	}
-	out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "true").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts",
+		"--fork", "true").CombinedOutput()
 	if err != nil {
 		t.Skipf("no machines can be created here: %v: %s", err, out)
 	}
@@ -275,7 +282,8 @@ pg_createcluster --port 5432 --start "$version" raftproxy`)
 
 func startMachine(t *testing.T, dir string, n int) *machine {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--kill-child", "bash", "testdata/machine.sh", dir, fmt.Sprint(n), binary, *machineFiles)
+	cmd := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts", "--fork",
+		"--kill-child", "bash", "testdata/machine.sh", dir, fmt.Sprint(n), binary, *machineFiles)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stderr = os.Stderr
 	in, err := cmd.StdinPipe()
@@ -313,7 +321,8 @@ func (m *machine) run(t *testing.T, script string) string {
 	late := time.AfterFunc(limit, func() { _ = exec.Command("kill", "-9", m.pid).Run() })
 	defer late.Stop()
 	// The script is an argument, so that its commands do not read it as their input. The shell stays in its directory.
-	err := m.in("cd /opt/raftproxy; script=$(cat <<'end of the script'\n" + script + "\nend of the script\n)\nbash -ec \"$script\" </dev/null 2>&1; code=$?; echo; echo \"ended with $code\"\n")
+	err := m.in("cd /opt/raftproxy; script=$(cat <<'end of the script'\n" +
+		script + "\nend of the script\n)\nbash -ec \"$script\" </dev/null 2>&1; code=$?; echo; echo \"ended with $code\"\n")
 	if err != nil {
 		t.Fatal(err)
 	}

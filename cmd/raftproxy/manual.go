@@ -27,7 +27,8 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 	}
 	for _, command := range app.Leaves(true) {
 		roff(page, ".SS raftproxy %s\n%s", command.Summary(), command.Help)
-		_, node := command.Target.Addr().Interface().(interface{ Check() []config.Problem }) // true if the command embeds config.Settings
+		// True if the command embeds config.Settings.
+		_, node := command.Target.Addr().Interface().(interface{ Check() []config.Problem })
 		if node {
 			roff(page, "All settings are also flags of this command.")
 		}
@@ -37,7 +38,8 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 			}
 		}
 	}
-	roff(page, ".SH SETTINGS\n%s", "A flag overrides the environment variable, which overrides the file that --config names, which overrides the default. The file is YAML. Its keys are the names of the flags without dashes.")
+	roff(page, ".SH SETTINGS\n%s", "A flag overrides the environment variable, which overrides the file that "+
+		"--config names, which overrides the default. The file is YAML. Its keys are the names of the flags without dashes.")
 	for _, setting := range config.All() {
 		roff(page, ".TP\n.BR --%s \", \" %s\n%s", setting.Name, setting.Env, setting.Help)
 		if setting.Default != "" {

@@ -47,7 +47,8 @@ func (c *membersListCmd) Run(s streams) error {
 			if m.Lag != nil { // the member has reported its position
 				applied, lag = strconv.FormatUint(m.AppliedIndex, 10), strconv.FormatUint(*m.Lag, 10)
 			}
-			_, _ = fmt.Fprintf(t, "%d\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n", m.Number, m.Address, cmp.Or(m.ID, "?"), roleOf(m), cmp.Or(m.Version, "?"),
+			_, _ = fmt.Fprintf(t, "%d\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n",
+				m.Number, m.Address, cmp.Or(m.ID, "?"), roleOf(m), cmp.Or(m.Version, "?"),
 				applied, lag, cmp.Or(m.StateHash, "?"), describeMember(m, st))
 		}
 		return t.Flush()
@@ -169,7 +170,8 @@ type membersRemoveCmd struct {
 
 // Run removes a member.
 func (c *membersRemoveCmd) Run(s streams) error {
-	return c.change(s, "remove", nil, "was removed from the group: if its process is running, stop it, and remove its directory")
+	return c.change(s, "remove", nil,
+		"was removed from the group: if its process is running, stop it, and remove its directory")
 }
 
 type membersLeadCmd struct {

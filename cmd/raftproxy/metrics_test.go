@@ -23,7 +23,10 @@ import (
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	need.Program(t, "promtool")
-	for _, args := range [][]string{{"check", "rules", "../../deploy/prometheus/alerts.yaml"}, {"test", "rules", "../../deploy/prometheus/alerts_test.yaml"}} {
+	for _, args := range [][]string{
+		{"check", "rules", "../../deploy/prometheus/alerts.yaml"},
+		{"test", "rules", "../../deploy/prometheus/alerts_test.yaml"},
+	} {
 		if out, err := exec.Command("promtool", args...).CombinedOutput(); err != nil {
 			t.Errorf("promtool %s: %v\n%s", strings.Join(args, " "), err, out)
 		}
@@ -32,7 +35,8 @@ func TestAlerts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	links := regexp.MustCompile(`runbook_url: https://github.com/raftproxy/raftproxy/blob/main/(\S+)#([^\s}]+)`).FindAllSubmatch(rules, -1)
+	links := regexp.MustCompile(`runbook_url: https://github.com/raftproxy/raftproxy/blob/main/(\S+)#([^\s}]+)`).
+		FindAllSubmatch(rules, -1)
 	if len(links) < strings.Count(string(rules), "alert:") {
 		t.Errorf("only %d alerts have a link", len(links)) // TestLinks checks their targets
 	}
@@ -52,12 +56,14 @@ func TestDashboard(t *testing.T) {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	settings := fmt.Sprintf("global: {scrape_interval: 1s}\nscrape_configs: [{job_name: raftproxy, static_configs: [{targets: [%s]}]}]\n", strings.Join(targets, ", "))
+	settings := fmt.Sprintf("global: {scrape_interval: 1s}\n"+
+		"scrape_configs: [{job_name: raftproxy, static_configs: [{targets: [%s]}]}]\n", strings.Join(targets, ", "))
 	if err := os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(settings), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	address := fmt.Sprintf("127.0.0.1:%d", port)
-	server, err := child.Start(exec.Command("prometheus", "--config.file="+filepath.Join(dir, "prometheus.yml"), "--storage.tsdb.path="+filepath.Join(dir, "data"),
+	server, err := child.Start(exec.Command("prometheus", "--config.file="+filepath.Join(dir, "prometheus.yml"),
+		"--storage.tsdb.path="+filepath.Join(dir, "data"),
 		"--web.listen-address="+address), syscall.SIGKILL)
 	if err != nil {
 		t.Fatal(err)

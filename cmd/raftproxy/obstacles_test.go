@@ -33,7 +33,8 @@ func waitForObstacle(t *testing.T, n *group.Node, obstacle node.Obstacle, remedy
 		if err := errors.Join(err, json.Unmarshal(out, &s)); err != nil {
 			return err
 		}
-		if !slices.Equal(s.Obstacles, want) || len(s.Problems) != len(want) || !strings.Contains(strings.Join(s.Problems, ""), remedy) {
+		if !slices.Equal(s.Obstacles, want) || len(s.Problems) != len(want) ||
+			!strings.Contains(strings.Join(s.Problems, ""), remedy) {
 			return fmt.Errorf("obstacles %q, problems %q", s.Obstacles, s.Problems)
 		}
 		return exec.Command(binary, "status", "--ready", "--admin", n.Admin).Run()
@@ -77,7 +78,11 @@ func TestFullServerDisk(t *testing.T) {
 // TestObstaclesOfPrimary uses up the connections of a primary. It also checks that only the primary's full disk counts.
 func TestObstaclesOfPrimary(t *testing.T) {
 	t.Parallel()
-	nodes := newGroup(t, group.Options{Nodes: 2, Replicas: true, Postgres: pgtest.Options{Config: []string{"max_connections = 12"}}}).Nodes()
+	nodes := newGroup(t, group.Options{
+		Nodes:    2,
+		Replicas: true,
+		Postgres: pgtest.Options{Config: []string{"max_connections = 12"}},
+	}).Nodes()
 	n := nodes[1]
 	waitForObstacle(t, n, "", "")
 	var open []*pgx.Conn

@@ -82,7 +82,8 @@ func (c *restoreCmd) Run(s streams) error {
 func checkMembersStopped(s streams, cfg cluster.Config) error {
 	running, err := cluster.FindOutsiders(context.Background(), cfg)
 	if err != nil { // the certificates may be restored after the table
-		report(s.err, fmt.Sprintf("warning: cannot check whether other members are running: %v. Stop them before you start this member", err))
+		report(s.err, fmt.Sprintf(
+			"warning: cannot check whether other members are running: %v. Stop them before you start this member", err))
 	}
 	if len(running) == 0 {
 		return nil
@@ -91,8 +92,10 @@ func checkMembersStopped(s streams, cfg cluster.Config) error {
 	for _, o := range running {
 		names = append(names, fmt.Sprintf("%d (%s)", o.Number, o.Address))
 	}
-	return fmt.Errorf("restore: nothing was changed, because members of a group are running: %s. To bring back deleted keys in that group, use raftproxy import with the backup. "+
-		"To replace the group and lose all writes since the backup, stop all members first. With --force, two groups accept writes, and can grant the same lock", strings.Join(names, ", "))
+	return fmt.Errorf("restore: nothing was changed, because members of a group are running: %s. "+
+		"To bring back deleted keys in that group, use raftproxy import with the backup. "+
+		"To replace the group and lose all writes since the backup, stop all members first. "+
+		"With --force, two groups accept writes, and can grant the same lock", strings.Join(names, ", "))
 }
 
 type recoverCmd struct {
@@ -115,19 +118,25 @@ func (c *recoverCmd) Run(s streams) error {
 		return fmt.Errorf("recover: %w", err)
 	}
 	if !c.JSON {
-		_, _ = fmt.Fprintf(s.out, "group %s: the log of member %d ends with entry %d of term %d\n", r.Group, c.NodeID, r.Index, r.Term)
+		_, _ = fmt.Fprintf(s.out, "group %s: the log of member %d ends with entry %d of term %d\n",
+			r.Group, c.NodeID, r.Index, r.Term)
 	}
 	switch {
 	case !c.Force && c.JSON:
 		return writeJSON(s.out, r)
 	case !c.Force:
-		_, err = fmt.Fprintln(s.out, "Run this command on each surviving data directory. Choose the directory with the highest term, or with the highest entry number if the terms are equal, and run the command there with --force-new-cluster. Writes that only other directories have are then lost")
+		_, err = fmt.Fprintln(s.out, "Run this command on each surviving data directory. "+
+			"Choose the directory with the highest term, or with the highest entry number if the terms are equal, "+
+			"and run the command there with --force-new-cluster. Writes that only other directories have are then lost")
 		return err
 	case len(r.Running) > 0:
-		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. If more than half of all members can run, start this member again, and the group continues. "+
-			"Otherwise stop the other members first, or they will keep running alongside the new group", strings.Join(r.Running, ", "))
+		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. "+
+			"If more than half of all members can run, start this member again, and the group continues. "+
+			"Otherwise stop the other members first, or they will keep running alongside the new group",
+			strings.Join(r.Running, ", "))
 	case !c.Yes && len(r.Others) > 0:
-		return usage("recover: confirmation required: the new group has only this member, and data that exists only on other members is lost: "+
+		return usage("recover: confirmation required: "+
+			"the new group has only this member, and data that exists only on other members is lost: "+
 			"stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
 	}
 	r, err = cluster.Recover(ctx, cfg)

@@ -25,13 +25,16 @@ func TestRecoverAsRoot(t *testing.T) {
 	const nobody = 65534
 	dir := t.TempDir()
 	data := filepath.Join(dir, "data")
-	err := errors.Join(os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody), os.Mkdir(data+"-shm", 0o755), os.Chown(data+"-shm", nobody, nobody),
-		os.Chmod(dir, 0o755), os.Chmod(filepath.Dir(dir), 0o755))
+	err := errors.Join(os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody), os.Mkdir(data+"-shm", 0o755),
+		os.Chown(data+"-shm", nobody, nobody), os.Chmod(dir, 0o755), os.Chmod(filepath.Dir(dir), 0o755))
 	if err != nil {
 		t.Fatal(err)
 	}
 	addresses := []string{pgtest.FreeAddress(t), pgtest.FreeAddress(t), pgtest.FreeAddress(t)}
-	settings := []string{"--node-id=1", "--peers=1=" + addresses[0], "--listen=" + addresses[1], "--admin=" + addresses[2], "--upstream=127.0.0.1:1", "--data-dir=" + data, "--shm-path=" + data + "-shm/table"}
+	settings := []string{
+		"--node-id=1", "--peers=1=" + addresses[0], "--listen=" + addresses[1], "--admin=" + addresses[2],
+		"--upstream=127.0.0.1:1", "--data-dir=" + data, "--shm-path=" + data + "-shm/table",
+	}
 	client := admin.NewClient(addresses[2])
 	defer client.Close()
 	run := func(then func()) {

@@ -18,7 +18,9 @@ import (
 
 // packages builds the packages of this version once, in a directory that is removed together with the program under
 // test.
-var packages = sync.OnceValues(func() (dir string, err error) { return buildPackages("", "deb", "rpm", "tar", "library") })
+var packages = sync.OnceValues(func() (dir string, err error) {
+	return buildPackages("", "deb", "rpm", "tar", "library")
+})
 
 func buildPackages(version string, what ...string) (dir string, err error) {
 	dir = filepath.Join(filepath.Dir(binary), "packages"+version)
@@ -53,7 +55,9 @@ func startDebian(t *testing.T, folders ...string) *debian {
 	if files == "/" {
 		files = debianFiles(t, "systemd")
 	}
-	args := []string{"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network"}
+	args := []string{
+		"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network",
+	}
 	out, err := exec.CommandContext(t.Context(), "systemd-nspawn", append(args, "/bin/true")...).CombinedOutput()
 	if err != nil {
 		t.Skipf("no container can be started here: %v: %s", err, out)
@@ -100,7 +104,8 @@ func startDebian(t *testing.T, folders ...string) *debian {
 }
 
 func (d *debian) try(script string) (string, error) {
-	cmd := exec.Command("timeout", fmt.Sprint(limit.Seconds()), "nsenter", "--target", d.pid, "--all", "--root", "--wd", "env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "bash", "-ec", script)
+	cmd := exec.Command("timeout", fmt.Sprint(limit.Seconds()), "nsenter", "--target", d.pid, "--all", "--root",
+		"--wd", "env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "bash", "-ec", script)
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -124,7 +129,8 @@ func TestPackages(t *testing.T) {
 		t.Fatal(err)
 	}
 	if extension, _ := filepath.Glob(filepath.Join(now, "postgresql-*-raftable_*.deb")); len(extension) == 0 {
-		need.Installed(t, errors.New("there is no package of the extension, because the headers of PostgreSQL are not installed"))
+		need.Installed(t,
+			errors.New("there is no package of the extension, because the headers of PostgreSQL are not installed"))
 	}
 	before, err := buildPackages("1.0.99", "deb")
 	if err != nil {
@@ -142,7 +148,8 @@ func TestPackages(t *testing.T) {
 	if state, _ := d.try("systemctl is-enabled raftproxy; systemctl is-active raftproxy"); state != "enabled\ninactive\n" {
 		t.Errorf("before there are settings the service is %s", state)
 	}
-	d.run(t, "sed -i 's/^#node-id/node-id/; s/^#peers/peers/' /etc/raftproxy/raftproxy.yaml; systemctl start raftproxy; "+ready)
+	d.run(t, "sed -i 's/^#node-id/node-id/; s/^#peers/peers/' /etc/raftproxy/raftproxy.yaml; systemctl start raftproxy; "+
+		ready)
 	sql("SELECT raftable('k', 'v')")
 
 	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; "+ready)
@@ -154,7 +161,8 @@ func TestPackages(t *testing.T) {
 		t.Errorf("after an upgrade to %s, the status is %s", version, status)
 	}
 
-	const other = "runuser -u raftproxy -- raftproxy serve --node-id 1 --peers 1=127.0.0.1:7009 --data-dir /tmp/other --listen 127.0.0.1:6439 --admin off --shm-group postgres"
+	const other = "runuser -u raftproxy -- raftproxy serve --node-id 1 --peers 1=127.0.0.1:7009 --data-dir /tmp/other " +
+		"--listen 127.0.0.1:6439 --admin off --shm-group postgres"
 	said, err := d.try(other)
 	if err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not in this Unix group") {
 		t.Errorf("a node that cannot let the server read says %s, %v", said, err)
@@ -177,21 +185,26 @@ func TestPackages(t *testing.T) {
 		t.Errorf("what the server has set is %q", got)
 	}
 
-	d.run(t, "apt-get remove -y raftproxy; test -z \"$(pidof raftproxy)\"; test ! -e /usr/bin/raftproxy; grep ^node-id /etc/raftproxy/raftproxy.yaml; ls /var/lib/raftproxy/*")
-	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; systemctl is-enabled raftproxy; systemctl start raftproxy; "+ready)
+	d.run(t, "apt-get remove -y raftproxy; test -z \"$(pidof raftproxy)\"; test ! -e /usr/bin/raftproxy; "+
+		"grep ^node-id /etc/raftproxy/raftproxy.yaml; ls /var/lib/raftproxy/*")
+	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; systemctl is-enabled raftproxy; systemctl start raftproxy; "+
+		ready)
 	if got := sql("SELECT raftable('k')"); got != "of the server" {
 		t.Errorf("after another installation the table has %q", got)
 	}
 	sum := d.run(t, "sha256sum </usr/bin/raftproxy")
-	d.run(t, "apt-get purge -y raftproxy; test ! -e /etc/raftproxy; test ! -e /etc/systemd/system/multi-user.target.wants/raftproxy.service; ls /var/lib/raftproxy/*")
+	d.run(t, "apt-get purge -y raftproxy; test ! -e /etc/raftproxy; "+
+		"test ! -e /etc/systemd/system/multi-user.target.wants/raftproxy.service; ls /var/lib/raftproxy/*")
 
 	// The other packages have the same program.
-	if got := d.run(t, "tar -C /usr/local --strip-components 1 -xzf /root/bin/raftproxy_*.tar.gz; sha256sum </usr/local/bin/raftproxy"); got != sum {
+	if got := d.run(t, "tar -C /usr/local --strip-components 1 -xzf /root/bin/raftproxy_*.tar.gz; "+
+		"sha256sum </usr/local/bin/raftproxy"); got != sum {
 		t.Errorf("the archive has another program: %s, not %s", got, sum)
 	}
 	need.Program(t, "rpm")
 	root := t.TempDir()
-	install := exec.CommandContext(t.Context(), "bash", "-ec", `rpm --install --root "$0" --nodeps --noscripts "$1"/raftproxy-*.rpm; sha256sum <"$0/usr/bin/raftproxy"; test -e "$0/etc/raftproxy/raftproxy.yaml"`, root, now)
+	install := exec.CommandContext(t.Context(), "bash", "-ec", `rpm --install --root "$0" --nodeps --noscripts `+
+		`"$1"/raftproxy-*.rpm; sha256sum <"$0/usr/bin/raftproxy"; test -e "$0/etc/raftproxy/raftproxy.yaml"`, root, now)
 	if out, err := install.CombinedOutput(); err != nil || !strings.Contains(string(out), sum) {
 		t.Errorf("RPM installs another program: %v: %s", err, out)
 	}
@@ -211,7 +224,8 @@ func TestPackageWithoutSystemd(t *testing.T) {
 		`cp -a "$2" "$0"`,
 		`cp "$1"/raftproxy_*.deb "$0/root/"; ! chroot "$0" systemctl --version`,
 		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`,
-		`chroot "$0" raftproxy check-config --node-id 1 --peers 1=127.0.0.1:7001 --data-dir /var/lib/raftproxy; test "$(chroot "$0" stat -c %U /var/lib/raftproxy)" = raftproxy`,
+		`chroot "$0" raftproxy check-config --node-id 1 --peers 1=127.0.0.1:7001 --data-dir /var/lib/raftproxy; ` +
+			`test "$(chroot "$0" stat -c %U /var/lib/raftproxy)" = raftproxy`,
 		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`, // as an upgrade does
 		`chroot "$0" dpkg --purge raftproxy; test ! -e "$0/usr/bin/raftproxy"`,
 	} {

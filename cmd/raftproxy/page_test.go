@@ -77,7 +77,9 @@ func TestStatusPage(t *testing.T) {
 	if err := p.Type("app/"); err != nil {
 		t.Fatal(err)
 	}
-	shows("the keys with this prefix", func(page string) bool { return has("app/<b>", script)(page) && !strings.Contains(page, "other") })
+	shows("the keys with this prefix", func(page string) bool {
+		return has("app/<b>", script)(page) && !strings.Contains(page, "other")
+	})
 	if title, err := p.Text("document.title"); err != nil || title != "raftproxy, node 1" {
 		t.Errorf("the title is %q, %v", title, err)
 	}
@@ -88,13 +90,15 @@ func TestStatusPage(t *testing.T) {
 	if err := n.Postgres.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	shows("that PostgreSQL is down", has("Not ready.", "PostgreSQL at "+n.Postgres.Addr()+" is not accepting connections from this node: ", "The table still works"))
+	shows("that PostgreSQL is down", has("Not ready.",
+		"PostgreSQL at "+n.Postgres.Addr()+" is not accepting connections from this node: ", "The table still works"))
 	checkLayout(t, p)
 	if err := n.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	shows("that PostgreSQL is back", func(page string) bool {
-		return has("Ready.", "Can clients reach PostgreSQL?", n.Postgres.Addr()+" accepts clients")(page) && !strings.Contains(page, "not accepting connections")
+		return has("Ready.", "Can clients reach PostgreSQL?", n.Postgres.Addr()+" accepts clients")(page) &&
+			!strings.Contains(page, "not accepting connections")
 	})
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
@@ -103,7 +107,9 @@ func TestStatusPage(t *testing.T) {
 	if err := n.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	shows("that the node is back", func(page string) bool { return has("leads")(page) && !strings.Contains(page, "does not respond") })
+	shows("that the node is back", func(page string) bool {
+		return has("leads")(page) && !strings.Contains(page, "does not respond")
+	})
 
 	checkPageStates(t, p, n.Admin)
 }
@@ -120,10 +126,18 @@ func pageStates() []pageState {
 	const a, b, c = "pg-1.example.net:5432", "pg-2.example.net:5432", "pg-3.example.net:5432"
 	const markup = "<img src=x onerror=alert(1)>"
 	state := func(down error, servers ...primary.Status) node.Status {
-		s := node.Status{Version: "1.0.0", Sessions: 12, Upstream: a + ", " + b + ", " + c, Servers: servers, PostgresUp: down == nil}
-		s.Status = cluster.Status{Number: 1, Leader: 2, Ready: true, Keys: 2, Usage: 2048, Quota: 256 << 20, DiskFree: 1 << 40, Revision: 1796000000000123, StateHash: "1"}
+		s := node.Status{
+			Version: "1.0.0", Sessions: 12, Upstream: a + ", " + b + ", " + c, Servers: servers, PostgresUp: down == nil,
+		}
+		s.Status = cluster.Status{
+			Number: 1, Leader: 2, Ready: true, Keys: 2, Usage: 2048, Quota: 256 << 20, DiskFree: 1 << 40,
+			Revision: 1796000000000123, StateHash: "1",
+		}
 		for i := range uint64(3) {
-			s.Members = append(s.Members, cluster.MemberStatus{Number: i + 1, Address: fmt.Sprintf("node-%d.example.net:7001", i+1), Votes: true, Reachable: true, Self: i == 0, Leads: i == 1, Lag: new(i / 2 * 3)})
+			s.Members = append(s.Members, cluster.MemberStatus{
+				Number: i + 1, Address: fmt.Sprintf("node-%d.example.net:7001", i+1), Votes: true, Reachable: true, Self: i == 0,
+				Leads: i == 1, Lag: new(i / 2 * 3),
+			})
 		}
 		s.Problems = node.Problems(&s, down)
 		return s
@@ -132,14 +146,28 @@ func pageStates() []pageState {
 	healthy := state(nil, first,
 		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(0))},
 		primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(48 << 10))})
-	noPrimary := state(errors.New("there is no primary: "+a+" refuses connections; "+b+" is a standby; "+c+" is a standby. "+
+	noPrimary := state(errors.New("there is no primary: "+a+" refuses connections; "+b+
+		" is a standby; "+c+" is a standby. "+
 		"Start the primary. If it is lost, make sure that it stays down, and promote a standby."),
-		primary.Status{Address: a, Role: primary.Unknown, Reason: "refuses connections",
-			Problems: []string{a + " refuses connections. Check the server and the network to it. If it no longer exists, remove it from the setting upstream."}},
-		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2}, primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2})
+		primary.Status{
+			Address: a,
+			Role:    primary.Unknown,
+			Reason:  "refuses connections",
+			Problems: []string{
+				a + " refuses connections. Check the server and the network to it. " +
+					"If it no longer exists, remove it from the setting upstream.",
+			},
+		},
+		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2},
+		primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2})
 	noLeader := state(nil, first,
 		primary.Status{Address: b, Role: primary.Behind, Timeline: 2, Lag: new(uint64(900 << 20))},
-		primary.Status{Address: c, Role: primary.Outdated, Timeline: 1, Reason: "accepts writes on timeline 1, but timeline 2 has started on " + a},
+		primary.Status{
+			Address:  c,
+			Role:     primary.Outdated,
+			Timeline: 1,
+			Reason:   "accepts writes on timeline 1, but timeline 2 has started on " + a,
+		},
 		primary.Status{Address: "[2001:db8::4]:5432", Role: primary.Foreign, Reason: "belongs to another cluster"})
 	noLeader.Ready, noLeader.Leader, noLeader.ReadyReason = false, 0, "no leader is known"
 	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
@@ -155,27 +183,49 @@ func pageStates() []pageState {
 	first.Reason = "is presumed to be the primary"
 
 	const waiter = `{"holder":"a client at 10.0.0.8:40112","node":2}`
-	const lock = `{"name":"job","holder":"a client at 10.0.0.7:51234","node":1,"backend_pid":4711,"age_seconds":12.4,"waiters":[` + waiter + `]}`
+	const lock = `{"name":"job","holder":"a client at ` +
+		`10.0.0.7:51234","node":1,"backend_pid":4711,"age_seconds":12.4,"waiters":[` + waiter + `]}`
 	const lease = `{"key":"leader","remaining_seconds":8.2,"ttl_seconds":10,"holder":"host-b"}`
-	many := `{"locks":[` + strings.Repeat(lock+",", 19) + `{"name":"` + markup + `","holder":"<b>x</b>\n\u202e","age_seconds":1,"omitted_waiters":480,"waiters":[` + strings.Repeat(waiter+",", 19) + waiter + `]}],` +
-		`"leases":[{"key":"<i>y</i>","remaining_seconds":1,"ttl_seconds":1,"holder":""}` + strings.Repeat(","+lease, 19) + `],"omitted_locks":1981,"omitted_leases":1981}`
+	many := `{"locks":[` + strings.Repeat(lock+",", 19) + `{"name":"` + markup +
+		`","holder":"<b>x</b>\n\u202e","age_seconds":1,"omitted_waiters":480,"waiters":[` +
+		strings.Repeat(waiter+",", 19) + waiter + `]}],` +
+		`"leases":[{"key":"<i>y</i>","remaining_seconds":1,"ttl_seconds":1,"holder":""}` + strings.Repeat(","+lease, 19) +
+		`],"omitted_locks":1981,"omitted_leases":1981}`
 	return []pageState{
 		{"healthy", healthy, `{"locks":[` + lock + `],"leases":[` + lease + `]}`,
-			[]string{"Clients can write to the primary " + a, "Yes", "Nothing", "2 usable standbys", "48\u00a0KiB\u00a0behind", "3\u00a0entries\u00a0behind", "revision 1796000000000123",
-				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s", "backend\u00a04711", "host-b", `\u202eevil`, `a\u000db`}, []string{a + ", ", "may be outdated"}},
-		{"max-clients", blocked(node.MaxClients), "{}", []string{"Not new clients", "raise max-clients"}, []string{"Yes", "Nothing"}},
-		{"max-connections", blocked(node.MaxConnections), "{}", []string{"Not new clients", "no free connection"}, []string{"Yes"}},
-		{"disk-full", blocked(node.DiskFull), "{}", []string{"Not reliably", "53100", "Free some space"}, []string{"Yes", "Nothing"}},
-		{"read-only", blocked(node.ReadOnly), "{}", []string{"The primary is read-only", "25006"}, []string{"Yes", "Nothing"}},
-		{"synchronous", blocked(node.SynchronousStandby), "{}", []string{"Commits do not complete", "synchronous_standby_names"}, []string{"Yes", "Nothing"}},
-		{"outdated-locks", noLeader, `{"may_be_outdated":true}`, []string{"may be outdated", "Do not restart this node"}, []string{"Yes"}},
+			[]string{
+				"Clients can write to the primary " + a, "Yes", "Nothing", "2 usable standbys", "48\u00a0KiB\u00a0behind",
+				"3\u00a0entries\u00a0behind", "revision 1796000000000123",
+				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s", "backend\u00a04711", "host-b", `\u202eevil`, `a\u000db`,
+			}, []string{a + ", ", "may be outdated"}},
+		{"max-clients", blocked(node.MaxClients), "{}", []string{"Not new clients", "raise max-clients"},
+			[]string{"Yes", "Nothing"}},
+		{"max-connections", blocked(node.MaxConnections), "{}", []string{"Not new clients", "no free connection"},
+			[]string{"Yes"}},
+		{"disk-full", blocked(node.DiskFull), "{}", []string{"Not reliably", "53100", "Free some space"},
+			[]string{"Yes", "Nothing"}},
+		{"read-only", blocked(node.ReadOnly), "{}", []string{"The primary is read-only", "25006"},
+			[]string{"Yes", "Nothing"}},
+		{"synchronous", blocked(node.SynchronousStandby), "{}",
+			[]string{"Commits do not complete", "synchronous_standby_names"}, []string{"Yes", "Nothing"}},
+		{"outdated-locks", noLeader, `{"may_be_outdated":true}`, []string{"may be outdated", "Do not restart this node"},
+			[]string{"Yes"}},
 		{"no-primary", noPrimary, `{"locks":null,"leases":[]}`,
-			[]string{"There is no primary. Start the primary.", "Not ready.", "None is known", "promote a standby", "There are no locks.", "There are no leases."}, []string{"Yes", "Nothing"}},
+			[]string{
+				"There is no primary. Start the primary.", "Not ready.", "None is known", "promote a standby",
+				"There are no locks.", "There are no leases.",
+			}, []string{"Yes", "Nothing"}},
 		{"no-leader", noLeader, "",
-			[]string{"Only to PostgreSQL", "no leader is known", "not reachable", "900\u00a0MiB\u00a0behind", "outdated", "foreign", "The locks could not be loaded: no leader"}, []string{"Yes"}},
+			[]string{
+				"Only to PostgreSQL", "no leader is known", "not reachable", "900\u00a0MiB\u00a0behind", "outdated", "foreign",
+				"The locks could not be loaded: no leader",
+			}, []string{"Yes"}},
 		{"full", full, "{}", []string{"the table is full", "no room for new keys"}, []string{"Yes"}},
 		{"many-locks", state(nil, first), many,
-			[]string{"Not certain", markup, `<b>x</b>\u000a\u202e`, "<i>y</i>", "and 497 more", "20 of 2,001 locks", "20 of 2,001 leases"}, []string{"Yes"}},
+			[]string{
+				"Not certain", markup, `<b>x</b>\u000a\u202e`, "<i>y</i>", "and 497 more", "20 of 2,001 locks",
+				"20 of 2,001 leases",
+			}, []string{"Yes"}},
 	}
 }
 
@@ -186,7 +236,8 @@ func servePage(t *testing.T, page http.Handler, state pageState) string {
 	mux.Handle("/{$}", page)
 	mux.HandleFunc("/v1/status", func(w http.ResponseWriter, _ *http.Request) { _ = writeJSON(w, state.status) })
 	mux.HandleFunc("/v1/keys", func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, `{"keys":[{"key":"app/maintenance","value":"off"},{"key":"leader","value":"host-a"},{"key":"\u202eevil","value":"a\rb"}]}`)
+		_, _ = io.WriteString(w, `{"keys":[{"key":"app/maintenance","value":"off"},{"key":"leader","value":"host-a"},`+
+			`{"key":"\u202eevil","value":"a\rb"}]}`)
 	})
 	mux.HandleFunc("/v1/locks", func(w http.ResponseWriter, r *http.Request) {
 		if r.FormValue("limit") != "20" {
@@ -254,7 +305,8 @@ func checkLayout(t *testing.T, p *browser.Page) {
 			if err := p.Emulate(width, dark); err != nil {
 				t.Fatal(err)
 			}
-			right, err := p.Text(`Math.max(document.documentElement.scrollWidth, ...Array.from(document.querySelectorAll('th, td'), c => c.getBoundingClientRect().right))`)
+			right, err := p.Text(`Math.max(document.documentElement.scrollWidth, ...Array.from(document.querySelectorAll('th, ` +
+				`td'), c => c.getBoundingClientRect().right))`)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -320,7 +372,8 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !strings.Contains(page, "vvv … all 196 KiB") || !strings.Contains(page, "These are the first 100.") || strings.Contains(page, "does not respond") {
+		if !strings.Contains(page, "vvv … all 196 KiB") || !strings.Contains(page, "These are the first 100.") ||
+			strings.Contains(page, "does not respond") {
 			return fmt.Errorf("%.1000s", page)
 		}
 		return nil

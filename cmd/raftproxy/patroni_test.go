@@ -27,13 +27,15 @@ func TestPatroniMachines(t *testing.T) {
 pg_dropcluster --stop "$(ls /usr/lib/postgresql | sort -n | tail -n 1)" raftproxy
 echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these machines cannot reach Debian's servers
 	}
-	tutorial := sections(t, "install.md", "Install raftproxy", "With Patroni") + sections(t, "high-availability.md", "Rebuild a machine")
+	tutorial := sections(t, "install.md", "Install raftproxy", "With Patroni") +
+		sections(t, "high-availability.md", "Rebuild a machine")
 	said := ""
 	for _, block := range blocksIn(tutorial) {
 		rebuilds := strings.Contains(block, "members replace")
 		if rebuilds || strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
 			waitFor(t, "the standbys replicate", func() error {
-				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), 'standbys' FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL"`)
+				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), `+
+					`'standbys' FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL"`)
 				out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list")
 				if !strings.Contains(out, "2|standbys") || !strings.Contains(out, "Sync Standby") {
 					return errors.New(out)
@@ -42,7 +44,8 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 			})
 		}
 		if rebuilds {
-			all[2].run(t, "systemctl stop patroni; systemctl stop raftproxy; rm -r /var/lib/raftproxy/* /var/lib/postgresql/patroni")
+			all[2].run(t,
+				"systemctl stop patroni; systemctl stop raftproxy; rm -r /var/lib/raftproxy/* /var/lib/postgresql/patroni")
 		}
 		runBlock(t, all, block, func(_, _, out string) { said += out })
 	}
@@ -66,8 +69,10 @@ while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSE
 	migration := sections(t, "etcd.md", "Replace etcd")
 	const cert, key = "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
 	for _, to := range []struct{ section, old string }{
-		{"etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}", "https://10.0.0.1:2379 --cacert " + cert + " --cert " + cert + " --key " + key},
-		{"etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379], protocol: https, cacert: " + cert + ", cert: " + cert + ", key: " + key + "}", "10.0.0.1:2389"},
+		{"etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}",
+			"https://10.0.0.1:2379 --cacert " + cert + " --cert " + cert + " --key " + key},
+		{"etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379], protocol: https, cacert: " + cert + ", cert: " +
+			cert + ", key: " + key + "}", "10.0.0.1:2389"},
 	} {
 		for _, m := range all { // with a text editor that replaces the section
 			m.run(t, `
@@ -81,7 +86,8 @@ chmod 755 /usr/local/bin/editor`)
 			waitFor(t, block, func() error { // the page says that "list" must be repeated
 				out := ""
 				runBlock(t, all, block, func(_, _, said string) { out += said })
-				if strings.HasSuffix(strings.TrimSpace(block), " list") && (!strings.Contains(out, "Maintenance mode: on") || strings.Count(out, "| db") != len(all)) {
+				if strings.HasSuffix(strings.TrimSpace(block), " list") &&
+					(!strings.Contains(out, "Maintenance mode: on") || strings.Count(out, "| db") != len(all)) {
 					return errors.New(out)
 				}
 				return nil
@@ -99,9 +105,11 @@ chmod 755 /usr/local/bin/editor`)
 func strayPromotion(t *testing.T, all []*machine) {
 	t.Helper()
 	sql := func(host, port, query string) string {
-		return strings.TrimSpace(all[0].run(t, "PGPASSWORD=password-2 psql -h "+host+" -p "+port+` -U postgres -Atc "`+query+`"`))
+		return strings.TrimSpace(all[0].run(t, "PGPASSWORD=password-2 psql -h "+host+" -p "+
+			port+` -U postgres -Atc "`+query+`"`))
 	}
-	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
+	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication " +
+		"WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
 	var stray string
 	waitFor(t, "there is one asynchronous standby", func() error {
 		stray = sql("10.0.0.1", "6432", async)

@@ -59,13 +59,17 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 	t.Parallel()
 	n := newCrowdedNode(t)
 	holder := n.connect(t, "holder")
-	err := holder.Exec(t.Context(), "CREATE TABLE t AS SELECT 'a'::text AS k, 0 AS n; COMMIT; BEGIN; SELECT FROM t FOR UPDATE").Close()
+	err := holder.Exec(t.Context(),
+		"CREATE TABLE t AS SELECT 'a'::text AS k, 0 AS n; COMMIT; BEGIN; SELECT FROM t FOR UPDATE").Close()
 	if err != nil {
 		t.Fatal(err)
 	}
 	const lateGets = "SELECT raftable('big/' || g % 28) FROM generate_series(1, 200) g"
 	fetchOne := func(sql string) []pgproto3.FrontendMessage {
-		return []pgproto3.FrontendMessage{&pgproto3.Query{String: "BEGIN"}, &pgproto3.Parse{Query: sql}, &pgproto3.Bind{}, &pgproto3.Execute{MaxRows: 1}, &pgproto3.Sync{}}
+		return []pgproto3.FrontendMessage{
+			&pgproto3.Query{String: "BEGIN"}, &pgproto3.Parse{Query: sql}, &pgproto3.Bind{},
+			&pgproto3.Execute{MaxRows: 1}, &pgproto3.Sync{},
+		}
 	}
 	query := func(sql string) []pgproto3.FrontendMessage {
 		return []pgproto3.FrontendMessage{&pgproto3.Query{String: sql}}

@@ -82,7 +82,8 @@ func TestFenceAfterRestore(t *testing.T) {
 		}
 		var token, lock int64
 		fenced := func(token int64) error {
-			_, err := c.Exec(ctx, "INSERT INTO fence VALUES ('billing', $1) ON CONFLICT (name) DO UPDATE SET token = CASE WHEN fence.token <= excluded.token THEN excluded.token END", token)
+			_, err := c.Exec(ctx, "INSERT INTO fence VALUES ('billing', $1) ON CONFLICT (name) DO UPDATE SET token = CASE "+
+				"WHEN fence.token <= excluded.token THEN excluded.token END", token)
 			return err
 		}
 		leader := fmt.Sprint("leader ", i)
@@ -106,7 +107,9 @@ func TestFenceAfterRestore(t *testing.T) {
 				t.Errorf("step %d, %s: changes since %d: %v", i, how, from, err)
 			}
 		}
-		err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error { return tx.QueryRow(ctx, "SELECT raftable_lock('billing')").Scan(&lock) })
+		err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
+			return tx.QueryRow(ctx, "SELECT raftable_lock('billing')").Scan(&lock)
+		})
 		if err == nil {
 			err = c.QueryRow(ctx, "SELECT max(revision) FROM raftable_changes()").Scan(&since)
 		}

@@ -48,36 +48,46 @@ var runbooks = []runbook{
 		r.commands(t, "Backup")
 		lose(1, 2, 3)(t, r)
 	}, after: func(t *testing.T, r *site) { waitForOutput(t, r.nodes[0].URL(), "select raftable('k')", "v") }},
-	{heading: "A directory of an earlier version", before: func(t *testing.T, r *site) {
-		lose(1, 2, 3)(t, r)
-		out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../cluster/testdata/first-format.tar.gz", "-C", r.dir).CombinedOutput()
-		if err != nil {
-			t.Fatalf("%v\n%s", err, out)
-		}
-		n := r.nodes[0]
-		if err := os.Rename(filepath.Join(r.dir, "killed"), n.DataDir()); err != nil {
-			t.Fatal(err)
-		}
-		runProgram(t, nil, n.Args()...).check(t, exitSettings, "", ": raftproxy restore "+n.DataDir()+" --node-id 1 ")
-	}, after: func(t *testing.T, r *site) {
-		for _, n := range r.nodes {
-			waitForOutput(t, n.URL(), "select raftable('counter')", "30")
-		}
-	}},
+	{
+		heading: "A directory of an earlier version",
+		before: func(t *testing.T, r *site) {
+			lose(1, 2, 3)(t, r)
+			out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../cluster/testdata/first-format.tar.gz",
+				"-C", r.dir).CombinedOutput()
+			if err != nil {
+				t.Fatalf("%v\n%s", err, out)
+			}
+			n := r.nodes[0]
+			if err := os.Rename(filepath.Join(r.dir, "killed"), n.DataDir()); err != nil {
+				t.Fatal(err)
+			}
+			runProgram(t, nil, n.Args()...).check(t, exitSettings, "", ": raftproxy restore "+n.DataDir()+" --node-id 1 ")
+		},
+		after: func(t *testing.T, r *site) {
+			for _, n := range r.nodes {
+				waitForOutput(t, n.URL(), "select raftable('counter')", "30")
+			}
+		},
+	},
 	{heading: "A member's disk is lost", before: damageLog(2)},
 	{heading: "A table differs", before: differ(3)},
 	{heading: "A member has another address", before: moveAll},
 	{heading: "Certificates expire", before: func(*testing.T, *site) {}},
 	{heading: "Certificates expire", before: expire(2)},
-	{heading: "Changing the group", args: steadyLeader, before: func(*testing.T, *site) {}, after: func(t *testing.T, r *site) {
-		waitFor(t, "two members are left, and the second leads", func() error {
-			s, err := statusOf(t.Context(), r.nodes[0].Client())
-			if err != nil || len(s.Members) == 2 && s.Leader == 2 {
-				return err
-			}
-			return fmt.Errorf("the group has %d members, and member %d leads", len(s.Members), s.Leader)
-		})
-	}},
+	{
+		heading: "Changing the group",
+		args:    steadyLeader,
+		before:  func(*testing.T, *site) {},
+		after: func(t *testing.T, r *site) {
+			waitFor(t, "two members are left, and the second leads", func() error {
+				s, err := statusOf(t.Context(), r.nodes[0].Client())
+				if err != nil || len(s.Members) == 2 && s.Leader == 2 {
+					return err
+				}
+				return fmt.Errorf("the group has %d members, and member %d leads", len(s.Members), s.Leader)
+			})
+		},
+	},
 	{heading: "A new member", before: func(t *testing.T, r *site) {
 		n, err := r.group.Newcomer()
 		if err != nil {
@@ -179,7 +189,8 @@ func differ(id int) func(*testing.T, *site) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		hash := byteorder.NativeEndian.AppendUint64(nil, xxhash.Sum64(append(byteorder.NativeEndian.AppendUint32(nil, 1), "k\x00v"...)))
+		hash := byteorder.NativeEndian.AppendUint64(nil,
+			xxhash.Sum64(append(byteorder.NativeEndian.AppendUint32(nil, 1), "k\x00v"...)))
 		at := bytes.LastIndex(whole, hash) // the first match is the hash of the whole table, which has only this key
 		if at < 0 {
 			t.Fatal("the key is not in memory")
@@ -339,7 +350,9 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	if !ok {
 		return errors.New("the test does not support this command")
 	}
-	replace := []string{"--dir certs", "--dir " + filepath.Dir(certDir(n)), "/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir()}
+	replace := []string{
+		"--dir certs", "--dir " + filepath.Dir(certDir(n)), "/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir(),
+	}
 	for i, other := range r.nodes {
 		replace = append(replace, fmt.Sprintf("--out certs/member-%d", i+1), "--out "+certDir(other))
 		replace = append(replace, fmt.Sprintf("db%d:7001", i+1), other.Raft)

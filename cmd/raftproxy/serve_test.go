@@ -70,7 +70,10 @@ func socket(n *group.Node) string {
 // another process listens.
 func TestStaleSocket(t *testing.T) {
 	t.Parallel()
-	g := newGroup(t, group.Options{Nodes: 1, Args: func(n *group.Node) []string { return []string{"--listen", socket(n)} }})
+	g := newGroup(t, group.Options{
+		Nodes: 1,
+		Args:  func(n *group.Node) []string { return []string{"--listen", socket(n)} },
+	})
 	n := g.Nodes()[0]
 	if err := n.Kill(); err != nil {
 		t.Fatal(err)
@@ -109,8 +112,10 @@ func TestStartErrors(t *testing.T) {
 	for _, tc := range []struct {
 		name, flag, complaint string
 	}{
-		{"listen", "--listen=" + taken.Addr().String(), "listen: cannot listen for clients on " + taken.Addr().String() + ": address already in use: "},
-		{"admin", "--admin=" + taken.Addr().String(), "admin: cannot listen on " + taken.Addr().String() + ": address already in use: "},
+		{"listen", "--listen=" + taken.Addr().String(), "listen: cannot listen for clients on " +
+			taken.Addr().String() + ": address already in use: "},
+		{"admin", "--admin=" + taken.Addr().String(), "admin: cannot listen on " +
+			taken.Addr().String() + ": address already in use: "},
 		{"raft-listen", "--raft-listen=" + taken.Addr().String(), "address already in use"},
 		{"data-dir", "--data-dir=" + filepath.Join(file, "data"), "not a directory"},
 		{"shm-path", "--shm-path=" + filepath.Join(file, "table"), "not a directory"},
@@ -120,7 +125,8 @@ func TestStartErrors(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			raft, dir := pgtest.FreeAddress(t), t.TempDir()
 			args := []string{
-				"serve", "--node-id=1", "--peers=1=" + raft, "--data-dir=" + dir, "--shm-path=" + filepath.Join(dir, "shm", "table"),
+				"serve", "--node-id=1", "--peers=1=" + raft, "--data-dir=" + dir,
+				"--shm-path=" + filepath.Join(dir, "shm", "table"),
 				"--listen=127.0.0.1:0", "--admin=127.0.0.1:0", "--log-level=error", tc.flag,
 			}
 			runProgram(t, nil, args...).check(t, 1, "", tc.complaint)
@@ -147,7 +153,8 @@ func TestIdentity(t *testing.T) {
 	} else {
 		t.Log(r.errOut)
 	}
-	err := errors.Join(one.Start(t.Context()), two.Start(t.Context()), one.WaitReady(t.Context()), two.WaitReady(t.Context()))
+	err := errors.Join(one.Start(t.Context()), two.Start(t.Context()), one.WaitReady(t.Context()),
+		two.WaitReady(t.Context()))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -206,7 +213,8 @@ func TestStopsInOrder(t *testing.T) {
 			if code := n.ExitCode(); code != 0 {
 				t.Errorf("exit code %d\n%s", code, n.LogTail())
 			}
-			waitForOutput(t, n.Postgres.URL(), "select count(*) from pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid()", "0")
+			waitForOutput(t, n.Postgres.URL(),
+				"select count(*) from pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid()", "0")
 		})
 	}
 }
@@ -220,7 +228,10 @@ func TestForcedStop(t *testing.T) {
 		signals       int
 	}{{"drain timeout", "300ms", 1}, {"second signal", "10m", 2}} {
 		t.Run(tc.name, func(t *testing.T) {
-			g := newGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string { return []string{"--drain-timeout", tc.timeout} }})
+			g := newGroup(t, group.Options{
+				Nodes: 1,
+				Args:  func(*group.Node) []string { return []string{"--drain-timeout", tc.timeout} },
+			})
 			n := g.Nodes()[0]
 			conn, err := pgx.Connect(t.Context(), n.URL())
 			if err != nil {

@@ -75,7 +75,10 @@ func TestSetTimeout(t *testing.T) {
 // TestLinearizableReads sets a key through one node, and immediately after that reads it through all nodes.
 func TestLinearizableReads(t *testing.T) {
 	t.Parallel()
-	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return []string{"--consistency=linearizable"} }})
+	g := newGroup(t, group.Options{
+		Nodes: 3,
+		Args:  func(*group.Node) []string { return []string{"--consistency=linearizable"} },
+	})
 	var conns []*pgx.Conn
 	for _, n := range g.Nodes() {
 		conn, err := pgx.Connect(t.Context(), n.URL())

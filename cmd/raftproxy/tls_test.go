@@ -49,7 +49,10 @@ func writeCertificate(t *testing.T, dir string, lifetime time.Duration) time.Tim
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, block := range map[string]*pem.Block{"crt": {Type: "CERTIFICATE", Bytes: cert}, "key": {Type: "PRIVATE KEY", Bytes: secret}} {
+	for name, block := range map[string]*pem.Block{
+		"crt": {Type: "CERTIFICATE", Bytes: cert},
+		"key": {Type: "PRIVATE KEY", Bytes: secret},
+	} {
 		if err := os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -62,9 +65,16 @@ func TestCertificateRenewal(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	writeCertificate(t, dir, time.Hour)
-	g := newGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
-		return []string{"--client-tls=require", "--client-tls-cert=" + filepath.Join(dir, "crt"), "--client-tls-key=" + filepath.Join(dir, "key")}
-	}})
+	g := newGroup(t, group.Options{
+		Nodes: 1,
+		Args: func(*group.Node) []string {
+			return []string{
+				"--client-tls=require",
+				"--client-tls-cert=" + filepath.Join(dir, "crt"),
+				"--client-tls-key=" + filepath.Join(dir, "key"),
+			}
+		},
+	})
 	n := g.Nodes()[0]
 	trusting := func() string { // trusts the certificate that is in the file now
 		b, err := os.ReadFile(filepath.Join(dir, "crt"))
@@ -75,7 +85,8 @@ func TestCertificateRenewal(t *testing.T) {
 		if err := os.WriteFile(root, b, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		return strings.Replace(pgtest.URL(n.Listen, n.Postgres.Password()), "sslmode=disable", "sslmode=verify-full&sslrootcert="+root, 1)
+		return strings.Replace(pgtest.URL(n.Listen, n.Postgres.Password()), "sslmode=disable",
+			"sslmode=verify-full&sslrootcert="+root, 1)
 	}
 	logged := func(want string) {
 		t.Helper()
@@ -125,7 +136,8 @@ func TestCertificateRenewal(t *testing.T) {
 	}
 	defer r.Body.Close()
 	metrics, err := io.ReadAll(r.Body)
-	want := fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n", filepath.Join(dir, "crt"), float64(ends.Unix()))
+	want := fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n",
+		filepath.Join(dir, "crt"), float64(ends.Unix()))
 	if err != nil || !strings.Contains(string(metrics), want) {
 		t.Errorf("the metrics have no %q: %v", want, err)
 	}
@@ -161,9 +173,12 @@ func TestMissingClientCertificate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	for command, code := range map[string]int{"check-config": 2, "serve": 1} {
-		r := runProgram(t, nil, command, "--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir="+filepath.Join(dir, "data"), "--admin=off",
-			"--listen="+filepath.Join(dir, "s"), "--client-tls=allow", "--client-tls-cert=/nonexistent/crt", "--client-tls-key=/nonexistent/key")
-		r.check(t, code, "", "client-tls-cert: TLS to clients: certificate /nonexistent/crt with key /nonexistent/key: open /nonexistent/crt: no such file or directory: ")
+		r := runProgram(t, nil, command, "--node-id=1", "--peers=1=127.0.0.1:1",
+			"--data-dir="+filepath.Join(dir, "data"), "--admin=off",
+			"--listen="+filepath.Join(dir, "s"), "--client-tls=allow", "--client-tls-cert=/nonexistent/crt",
+			"--client-tls-key=/nonexistent/key")
+		r.check(t, code, "", "client-tls-cert: TLS to clients: certificate /nonexistent/crt with key /nonexistent/key: "+
+			"open /nonexistent/crt: no such file or directory: ")
 	}
 	if _, err := os.Stat(filepath.Join(dir, "data")); err == nil {
 		t.Error("it has created its data directory in spite of the error")

@@ -30,7 +30,8 @@ func TestNotificationsOfOneChange(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	mustPsql(t, n.URL(), "SELECT raftable('a/1', 'v'), raftable('b', repeat('v', 9000)), raftable('a/1', NULL), raftable('c', 'v')")
+	mustPsql(t, n.URL(),
+		"SELECT raftable('a/1', 'v'), raftable('b', repeat('v', 9000)), raftable('a/1', NULL), raftable('c', 'v')")
 	mustPsql(t, n.URL(), "SELECT raftable('a/2', 'v')")
 	withoutRevision := func(line string) string { return line[strings.IndexByte(line, ',')+1:] }
 	got := make(map[string]string)
@@ -54,9 +55,11 @@ func TestNotificationsOfOneChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	const withPrefix = `"key":"a/1","value":"v","more":true}"key":"a/1","value":null}"key":"a/2","value":"v"}`
-	for name, want := range map[string]string{"raftable:a/": withPrefix, "watch": withPrefix,
-		"raftable": `"key":"a/1","value":"v","more":true}"key":"b","large":true,"more":true}"key":"a/1","value":null,"more":true}` +
-			`"key":"c","value":"v"}"key":"a/2","value":"v"}`,
+	for name, want := range map[string]string{
+		"raftable:a/": withPrefix,
+		"watch":       withPrefix,
+		"raftable": `"key":"a/1","value":"v","more":true}"key":"b","large":true,"more":true}"key":"a/1",` +
+			`"value":null,"more":true}"key":"c","value":"v"}"key":"a/2","value":"v"}`,
 	} {
 		if got[name] != want {
 			t.Errorf("%s:\n got %s\nwant %s", name, got[name], want)
@@ -69,7 +72,10 @@ func TestNotificationsOfOneChange(t *testing.T) {
 func TestDrainWaitsForOverdueWrites(t *testing.T) {
 	slow(t)
 	t.Parallel()
-	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return []string{"--drain-timeout", fmt.Sprint(limit)} }})
+	g := newGroup(t, group.Options{
+		Nodes: 3,
+		Args:  func(*group.Node) []string { return []string{"--drain-timeout", fmt.Sprint(limit)} },
+	})
 	n, others := g.Nodes()[0], g.Nodes()[1:]
 	c, err := pgx.Connect(t.Context(), n.URL())
 	if err != nil {

@@ -25,7 +25,8 @@ import (
 
 var (
 	turnsSeed = flag.Uint64("turnsseed", 1, "seed of the random choices in TestTurns; 0 for a new one")
-	turnsGoal = flag.Int("turns", 0, "how many turns TestTurns takes under a lock, while it repeats the faults; 0 for each fault once")
+	turnsGoal = flag.Int("turns", 0,
+		"how many turns TestTurns takes under a lock, while it repeats the faults; 0 for each fault once")
 )
 
 // fencedFile contains a number and the highest token that has accessed it. It refuses smaller tokens, so a holder that
@@ -158,7 +159,8 @@ func underLock(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, c
 	}
 	added := f.add(token)
 	// PostgreSQL locks the row only in the last statement, so a second holder of the lock would overwrite this turn.
-	err := w.end(ctx, r, conn.PgConn(), fmt.Sprintf("INSERT INTO turns VALUES ('%s', clock_timestamp()); UPDATE number SET n = %d", began, number+1))
+	err := w.end(ctx, r, conn.PgConn(),
+		fmt.Sprintf("INSERT INTO turns VALUES ('%s', clock_timestamp()); UPDATE number SET n = %d", began, number+1))
 	if errors.Is(added, errOvertaken) && err == nil {
 		t.Errorf("a transaction with the token %d was committed, although another client had its lock: %+v", token, w)
 	}
@@ -192,7 +194,8 @@ func commitPrepared(ctx context.Context, t *testing.T, url string) {
 // checkTurns compares the number in PostgreSQL with the number of committed turns, and checks that no turns overlap.
 func checkTurns(t *testing.T, url string) {
 	t.Helper()
-	const sql = "SELECT (SELECT n FROM number), count(*), count(*) FILTER (WHERE began < before) FROM (SELECT began, max(ended) OVER (ORDER BY began ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before FROM turns) AS t"
+	const sql = "SELECT (SELECT n FROM number), count(*), count(*) FILTER (WHERE began < before) FROM (SELECT began, " +
+		"max(ended) OVER (ORDER BY began ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS before FROM turns) AS t"
 	var number, turns, overlaps int
 	_, err := fmt.Sscanf(mustPsql(t, url, sql), "%d|%d|%d", &number, &turns, &overlaps)
 	if err != nil || number != turns || overlaps > 0 {
@@ -242,7 +245,8 @@ func TestTurns(t *testing.T) {
 	})
 	server := g.Nodes()[0].Postgres.URL()
 	for _, sql := range []string{
-		"CREATE TABLE number AS SELECT 0 AS n", "CREATE TABLE turns (began timestamptz, ended timestamptz)", "CREATE DATABASE elsewhere",
+		"CREATE TABLE number AS SELECT 0 AS n", "CREATE TABLE turns (began timestamptz, ended timestamptz)",
+		"CREATE DATABASE elsewhere",
 	} {
 		mustPsql(t, server, sql)
 	}
@@ -251,7 +255,8 @@ func TestTurns(t *testing.T) {
 		seed = rand.Uint64()
 	}
 	t.Logf("-turnsseed %d", seed)
-	locked, leased := &fencedFile{path: filepath.Join(t.TempDir(), "locked")}, &fencedFile{path: filepath.Join(t.TempDir(), "leased")}
+	locked, leased := &fencedFile{path: filepath.Join(t.TempDir(), "locked")},
+		&fencedFile{path: filepath.Join(t.TempDir(), "leased")}
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -282,9 +287,14 @@ func TestTurns(t *testing.T) {
 		name       string
 		begin, end func(*group.Node) error
 	}{
-		{"suspended", func(n *group.Node) error { return n.Signal(syscall.SIGSTOP) }, func(n *group.Node) error { return n.Signal(syscall.SIGCONT) }},
+		{"suspended", func(n *group.Node) error { return n.Signal(syscall.SIGSTOP) }, func(n *group.Node) error {
+			return n.Signal(syscall.SIGCONT)
+		}},
 		{"killed", func(n *group.Node) error { return errors.Join(n.Kill(), n.Start(ctx)) }, nothing},
-		{"cut off", func(n *group.Node) error { w.isolated.Store(n.ID); return nil }, func(*group.Node) error { w.isolated.Store(0); return nil }},
+		{"cut off", func(n *group.Node) error { w.isolated.Store(n.ID); return nil }, func(*group.Node) error {
+			w.isolated.Store(0)
+			return nil
+		}},
 		{"terminated", func(n *group.Node) error { return errors.Join(n.Stop(), n.Start(ctx)) }, nothing},
 	}
 	more()
@@ -311,7 +321,10 @@ func TestTurns(t *testing.T) {
 }
 
 // takeTurns takes turns through a node until ctx ends. It sometimes reconnects.
-func takeTurns(ctx context.Context, t *testing.T, r *rand.Rand, n *group.Node, f *fencedFile, turn func(context.Context, *testing.T, *rand.Rand, *fencedFile, *pgx.Conn) error) {
+func takeTurns(
+	ctx context.Context, t *testing.T, r *rand.Rand, n *group.Node, f *fencedFile,
+	turn func(context.Context, *testing.T, *rand.Rand, *fencedFile, *pgx.Conn) error,
+) {
 	for ctx.Err() == nil {
 		conn, err := pgx.Connect(ctx, n.URL())
 		if err != nil {

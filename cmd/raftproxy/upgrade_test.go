@@ -46,7 +46,8 @@ func build(t *testing.T, commit string) string {
 	}
 	dir, unlock := lockCache(t, commit)
 	defer unlock()
-	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
+	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; `+
+		`cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
@@ -199,7 +200,8 @@ func TestUpgradeFromRelease(t *testing.T) {
 		c := connectTo(t, g.Nodes()[0].URL())
 		c.cancelThrough(g.Nodes()[1], c.start("SELECT pg_sleep(1000)"))
 		// Only additions need all members to be new.
-		mustPsql(t, g.Nodes()[0].URL(), `SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
+		mustPsql(t, g.Nodes()[0].URL(),
+			`SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
 		waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
 		out, err := psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)")
 		if !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
@@ -213,7 +215,9 @@ func TestUpgradeFromRelease(t *testing.T) {
 	client.Wait()
 	for _, n := range g.Nodes() {
 		var found struct{ Kvs []struct{ Key, Value []byte } }
-		waitFor(t, "the keys", func() error { return call(n, "range", map[string][]byte{"key": {0}, "range_end": {0}}, &found) })
+		waitFor(t, "the keys", func() error {
+			return call(n, "range", map[string][]byte{"key": {0}, "range_end": {0}}, &found)
+		})
 		values := make(map[string]string)
 		for _, kv := range found.Kvs {
 			values[string(kv.Key)] = string(kv.Value)

@@ -27,9 +27,10 @@ func laterVersion(t *testing.T) (binary string) {
 	}
 	text := string(b)
 	for old, later := range map[string]string{
-		"const FormatVersion = 1\n":                        "const FormatVersion = 2\n",
-		"if b[0] != FormatVersion {":                       "if b[0] > FormatVersion {",
-		"dst = append(dst, FormatVersion, byte(c.Kind))\n": "dst = append(dst, 1, byte(c.Kind))\nif c.Kind == KindWrite || c.Kind == KindTransaction { dst[len(dst)-2] = FormatVersion }\n",
+		"const FormatVersion = 1\n":  "const FormatVersion = 2\n",
+		"if b[0] != FormatVersion {": "if b[0] > FormatVersion {",
+		"dst = append(dst, FormatVersion, byte(c.Kind))\n": "dst = append(dst, 1, byte(c.Kind))\n" +
+			"if c.Kind == KindWrite || c.Kind == KindTransaction { dst[len(dst)-2] = FormatVersion }\n",
 	} {
 		if strings.Count(text, old) != 1 {
 			t.Fatalf("%s has no single %q", source, old)
@@ -48,7 +49,8 @@ func laterVersion(t *testing.T) (binary string) {
 		}
 	}
 	binary = filepath.Join(dir, "raftproxy")
-	out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(raceDetector()), "-ldflags=-s -w", "-overlay", overlay, "-o", binary, ".").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(raceDetector()),
+		"-ldflags=-s -w", "-overlay", overlay, "-o", binary, ".").CombinedOutput()
 	if err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}

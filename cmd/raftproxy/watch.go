@@ -51,8 +51,9 @@ func (c *watchCmd) Run(s streams) error {
 			}
 			at, told = &e.Revision, false
 			if e.Stale { // no change is lost: the node sends the missing changes when it has a leader again
-				report(s.err, fmt.Sprintf("warning: the node at %s has lost contact with the leader, so changes after revision %d may be missing; "+
-					"still watching, but another node may be up to date", c.Admin, e.Revision))
+				report(s.err, fmt.Sprintf(
+					"warning: the node at %s has lost contact with the leader, so changes after revision %d may be missing; "+
+						"still watching, but another node may be up to date", c.Admin, e.Revision))
 				return nil
 			}
 			if e.Key == nil && !e.Lost { // the first line only has the revision at which the watch begins

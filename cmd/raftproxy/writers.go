@@ -50,7 +50,8 @@ func (c *writersCmd) Run(s streams) error {
 				return err
 			}
 			if !checked {
-				report(s.err, fmt.Sprintf("could not check that PostgreSQL has the role %q, because this node has no idle client session", *c.Role))
+				report(s.err, fmt.Sprintf(
+					"could not check that PostgreSQL has the role %q, because this node has no idle client session", *c.Role))
 			}
 		}
 		all, err := a.Writers(ctx)
@@ -58,14 +59,16 @@ func (c *writersCmd) Run(s streams) error {
 			return err
 		}
 		if open := change.Writers(all).OpenBelow(c.Prefix); c.Role != nil && len(open) > 0 {
-			report(s.err, fmt.Sprintf("everybody may still change the keys that begin with %q, because they have rules of their own: "+
-				"to remove such a rule, run raftproxy writers --remove --prefix PREFIX", open))
+			report(s.err,
+				fmt.Sprintf("everybody may still change the keys that begin with %q, because they have rules of their own: "+
+					"to remove such a rule, run raftproxy writers --remove --prefix PREFIX", open))
 		}
 		if c.JSON {
 			return writeJSON(s.out, all)
 		}
 		text := describeWriters(all)
-		if (c.Everybody || c.Remove) && !slices.ContainsFunc(slices.Collect(maps.Values(all)), func(role string) bool { return role != "" }) {
+		if (c.Everybody || c.Remove) &&
+			!slices.ContainsFunc(slices.Collect(maps.Values(all)), func(role string) bool { return role != "" }) {
 			text += fmt.Sprintf(unrestrictCompanion, companionFunctions)
 		}
 		_, err = fmt.Fprint(terminal.Escaped(s.out), text)
@@ -74,7 +77,8 @@ func (c *writersCmd) Run(s streams) error {
 }
 
 // companionFunctions are the functions of companion-sql that change the table.
-const companionFunctions = "raftable(varchar, text), raftable(varchar, text, int), raftable_cas, raftable_cas_all, raftable_add, raftable_lease"
+const companionFunctions = "raftable(varchar, text), raftable(varchar, text, int), raftable_cas, raftable_cas_all, " +
+	"raftable_add, raftable_lease"
 
 // restrictCompanion and unrestrictCompanion have the SQL that applies the rules to the functions of companion-sql.
 // These functions log in as one role for all users, so only the privilege EXECUTE can distinguish users.

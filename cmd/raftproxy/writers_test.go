@@ -118,7 +118,8 @@ func TestWriters(t *testing.T) {
 	if exported, err := os.ReadFile(file); err != nil || strings.Contains(string(exported), "flags") {
 		t.Errorf("export has the rules: %s, %v", exported, err)
 	}
-	if r := change("--everybody"); !strings.HasPrefix(r.out, everybody+"\n") || !strings.Contains(r.out, "TO PUBLIC;") { // removes all
+	if r := change("--everybody"); !strings.HasPrefix(r.out, everybody+"\n") || !strings.Contains(r.out, "TO PUBLIC;") {
+		// Removes all.
 		t.Errorf("it prints %s", r.out)
 	}
 	writers().check(t, 0, everybody, "")
@@ -132,7 +133,10 @@ func TestRevokeOnStandby(t *testing.T) {
 	n, primary, standby := g.Nodes()[0], g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
 	mustPsql(t, primary.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE carol IN ROLE flags")
 	waitForOutput(t, standby.URL(), "SELECT count(*) FROM pg_roles WHERE rolname = 'carol'", "1")
-	waitFor(t, "the rule is set", func() error { _, err := n.Client().SetWriters(t.Context(), "flags/", "flags"); return err })
+	waitFor(t, "the rule is set", func() error {
+		_, err := n.Client().SetWriters(t.Context(), "flags/", "flags")
+		return err
+	})
 	mustPsql(t, standby.URL(), "SELECT pg_wal_replay_pause()")
 	mustPsql(t, primary.URL(), "REVOKE flags FROM alice")
 
@@ -158,13 +162,19 @@ func TestRevokeOnStandby(t *testing.T) {
 		})
 	}
 	const set = "SELECT raftable('flags/k', 'v')"
-	for _, sql := range []string{set, "SET ROLE flags; " + set, "SELECT raftable('flags/' || i, 'v') FROM generate_series(1, 2) i", "BEGIN; SELECT raftable_lock('flags/l')"} {
+	for _, sql := range []string{
+		set,
+		"SET ROLE flags; " + set,
+		"SELECT raftable('flags/' || i, 'v') FROM generate_series(1, 2) i",
+		"BEGIN; SELECT raftable_lock('flags/l')",
+	} {
 		want("42501", "alice", sql)
 		want("", "carol", sql)
 	}
 	want("", "alice", "SELECT raftable('k', 'v')")
 
-	const endConnections = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'raftproxy' AND query LIKE '%pg_has_role%'"
+	const endConnections = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'raftproxy' " +
+		"AND query LIKE '%pg_has_role%'"
 	mustPsql(t, primary.URL(), endConnections)
 	want("", "carol", set)
 	mustPsql(t, primary.URL(), "REVOKE EXECUTE ON FUNCTION to_regrole FROM PUBLIC")

@@ -71,7 +71,8 @@ func Init(dir string, days int, force bool) (time.Time, error) {
 	certFile, keyFile := authorityFiles(dir)
 	files := []file{{keyFile, secret, key}, {certFile, public, cert}}
 	if err := checkAbsent(files, force); err != nil {
-		return time.Time{}, fmt.Errorf("%w: choose another --dir, or use --force to replace the authority. Every member then needs a new certificate", err)
+		return time.Time{}, fmt.Errorf(
+			"%w: choose another --dir, or use --force to replace the authority. Every member then needs a new certificate", err)
 	}
 	return template.NotAfter, write(dir, files)
 }
@@ -83,7 +84,8 @@ func Issue(dir, out string, node uint64, days int, force bool) (time.Time, error
 	certFile, keyFile := authorityFiles(dir)
 	authority, err := tls.LoadX509KeyPair(certFile, keyFile)
 	if err != nil {
-		return time.Time{}, fmt.Errorf("no certificate authority in %s: %w: set its directory with --dir, or create one with raftproxy certs init", dir, err)
+		return time.Time{}, fmt.Errorf("no certificate authority in %s: %w: "+
+			"set its directory with --dir, or create one with raftproxy certs init", dir, err)
 	}
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: Name(node)}, DNSNames: []string{Name(node)},
@@ -173,7 +175,8 @@ func (f Files) Check(node uint64) error {
 // Load reads the files of the member with this number. It returns the certificate of the member and the authorities
 // that it accepts. It returns the same errors as Check.
 func (f Files) Load(node uint64) (tls.Certificate, *x509.CertPool, error) {
-	remedy := fmt.Sprintf("specify the certificate files of member %d, or create them with raftproxy certs issue --node %d", node, node)
+	remedy := fmt.Sprintf(
+		"specify the certificate files of member %d, or create them with raftproxy certs issue --node %d", node, node)
 	failed := func(err error) (tls.Certificate, *x509.CertPool, error) {
 		return tls.Certificate{}, nil, fmt.Errorf("%w: %s", err, remedy)
 	}
@@ -231,7 +234,11 @@ func VerifyChain(chain []*x509.Certificate, authorities *x509.CertPool, usage x5
 	for _, c := range chain[1:] {
 		between.AddCert(c)
 	}
-	_, err := chain[0].Verify(x509.VerifyOptions{Roots: authorities, Intermediates: between, KeyUsages: []x509.ExtKeyUsage{usage}})
+	_, err := chain[0].Verify(x509.VerifyOptions{
+		Roots:         authorities,
+		Intermediates: between,
+		KeyUsages:     []x509.ExtKeyUsage{usage},
+	})
 	return err
 }
 

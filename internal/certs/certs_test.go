@@ -141,7 +141,8 @@ func TestOpensslAgrees(t *testing.T) {
 		{"sslserver", Name(2), "hostname mismatch"},
 		{"smimesign", Name(1), "unsuitable certificate purpose"},
 	} {
-		out, _ := exec.Command("openssl", "verify", "-x509_strict", "-purpose", tc.purpose, "-verify_hostname", tc.host, "-CAfile", f.CA, f.Cert).CombinedOutput()
+		out, _ := exec.Command("openssl", "verify", "-x509_strict", "-purpose", tc.purpose, "-verify_hostname", tc.host,
+			"-CAfile", f.CA, f.Cert).CombinedOutput()
 		if !strings.Contains(string(out), tc.want) {
 			t.Errorf("%s for %s: %s", tc.purpose, tc.host, out)
 		}
@@ -239,7 +240,9 @@ func TestEnsure(t *testing.T) {
 	}
 
 	// A process may have been killed after each of the files.
-	order := []string{"ca.key", "ca.crt", "member-1/member-1.key", "member-1/member-1.crt", "member-1/ca.crt", "member-2/member-2.key"}
+	order := []string{
+		"ca.key", "ca.crt", "member-1/member-1.key", "member-1/member-1.crt", "member-1/ca.crt", "member-2/member-2.key",
+	}
 	for n := range order {
 		if err := os.RemoveAll(dir); err != nil {
 			t.Fatal(err)
@@ -298,7 +301,8 @@ func TestCheck(t *testing.T) {
 		want  string
 	}{
 		{"its own", one, ""},
-		{"another member's", two, `it is for ["member-2.raftproxy.internal"], not for member-1.raftproxy.internal: specify the certificate files of member 1, or create them with raftproxy certs issue --node 1`},
+		{"another member's", two, `it is for ["member-2.raftproxy.internal"], not for member-1.raftproxy.internal: ` +
+			`specify the certificate files of member 1, or create them with raftproxy certs issue --node 1`},
 		{"another member's key", Files{one.Cert, two.Key, one.CA}, "private key does not match"},
 		{"of another authority", Files{one.Cert, one.Key, FilesIn(other, 1).CA}, "unknown authority"},
 		{"expired", FilesIn(past, 1), "expired"},
@@ -319,7 +323,9 @@ func TestCheck(t *testing.T) {
 func TestAnAuthorityOfOnesOwn(t *testing.T) {
 	dir := t.TempDir()
 	authority := func(name string, by *tls.Certificate) (*tls.Certificate, string, string) {
-		return signed(t, &x509.Certificate{Subject: pkix.Name{CommonName: name}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}, by)
+		return signed(t, &x509.Certificate{
+			Subject: pkix.Name{CommonName: name}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		}, by)
 	}
 	root, rootText, _ := authority("root", nil)
 	between, betweenText, _ := authority("between", root)
@@ -354,7 +360,9 @@ func TestAnAuthorityOfOnesOwn(t *testing.T) {
 }
 
 // signed returns a certificate that is valid for a day and its key, also in PEM.
-func signed(t *testing.T, template *x509.Certificate, by *tls.Certificate) (pair *tls.Certificate, certText, keyText string) {
+func signed(
+	t *testing.T, template *x509.Certificate, by *tls.Certificate,
+) (pair *tls.Certificate, certText, keyText string) {
 	t.Helper()
 	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().AddDate(0, 0, 1)
 	cert, key, err := sign(template, by)

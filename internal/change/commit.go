@@ -23,21 +23,32 @@ type Committer interface {
 }
 
 // ErrOverdue is the warning for writes that the group has not applied in time.
-var ErrOverdue = &sqlstate.Error{State: sqlstate.Warning, Message: "canceling the wait for the writes of raftable_on_commit()",
-	Detail: "The transaction has committed in PostgreSQL, but the group may not have applied its writes yet. This node keeps trying.",
-	Hint:   "Do not repeat the transaction. Check raftproxy status."}
+var ErrOverdue = &sqlstate.Error{
+	State:   sqlstate.Warning,
+	Message: "canceling the wait for the writes of raftable_on_commit()",
+	Detail: "The transaction has committed in PostgreSQL, but the group may not have applied its writes yet. " +
+		"This node keeps trying.",
+	Hint: "Do not repeat the transaction. Check raftproxy status.",
+}
 
 // ErrTooManyWrites is the error for writes of raftable_on_commit() that do not Fit.
-var ErrTooManyWrites = &sqlstate.Error{State: sqlstate.ProgramLimitExceeded, Message: "too many writes of raftable_on_commit() in one transaction",
-	Detail: "A transaction may have " + strconv.Itoa(MaxWrites) + " of them, with 1 MiB of keys and values. This call set nothing.",
-	Hint:   "Set one key for many rows, or use smaller transactions."}
+var ErrTooManyWrites = &sqlstate.Error{
+	State:   sqlstate.ProgramLimitExceeded,
+	Message: "too many writes of raftable_on_commit() in one transaction",
+	Detail: "A transaction may have " + strconv.Itoa(MaxWrites) +
+		" of them, with 1 MiB of keys and values. This call set nothing.",
+	Hint: "Set one key for many rows, or use smaller transactions.",
+}
 
 // CommitWarning returns the warning for an error of Commit.
 func CommitWarning(e *sqlstate.Error) *sqlstate.Error {
 	if e == ErrOverdue {
 		return e
 	}
-	return &sqlstate.Error{State: sqlstate.Warning, Message: "the writes of raftable_on_commit() have failed: " + e.Message,
-		Detail: "The transaction has committed in PostgreSQL. The writes failed with SQLSTATE " + e.State + ".",
-		Hint:   "Do not repeat the transaction. Read the keys to check, and set them again."}
+	return &sqlstate.Error{
+		State:   sqlstate.Warning,
+		Message: "the writes of raftable_on_commit() have failed: " + e.Message,
+		Detail:  "The transaction has committed in PostgreSQL. The writes failed with SQLSTATE " + e.State + ".",
+		Hint:    "Do not repeat the transaction. Read the keys to check, and set them again.",
+	}
 }

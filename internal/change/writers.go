@@ -80,7 +80,9 @@ func RulesChanged(err error) bool {
 
 // Guard calls permit with the rules that current returns. If permit returns nil, Guard calls apply with a context from
 // Checked. It repeats both steps if apply finds that the rules were outdated.
-func Guard(ctx context.Context, current func() (Writers, error), permit func(Writers) error, apply func(context.Context) error) error {
+func Guard(
+	ctx context.Context, current func() (Writers, error), permit func(Writers) error, apply func(context.Context) error,
+) error {
 	for {
 		w, err := current()
 		if err != nil {

@@ -23,7 +23,8 @@ func Environment() (unknown []string) {
 			_ = os.Unsetenv(name) // fails if the name is not valid
 			continue
 		}
-		if name != LockToken && !isServiceVariable(name) && !slices.ContainsFunc(All(), func(s Setting) bool { return s.Env == name }) {
+		if name != LockToken && !isServiceVariable(name) &&
+			!slices.ContainsFunc(All(), func(s Setting) bool { return s.Env == name }) {
 			hint := ""
 			near := nearest(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, "RAFTPROXY_")), "_", "-"))
 			if near != "" {

@@ -11,7 +11,8 @@ func (s *Settings) checkEtcd(p *problems) {
 	if s.EtcdListen == "" {
 		for _, other := range append(files, file{"etcd-url", s.EtcdURL}) {
 			if other.path != "" {
-				p.add("etcd-listen", "set an address, such as 127.0.0.1:2379, or remove "+other.setting, "is not set, although %s is", other.setting)
+				p.add("etcd-listen", "set an address, such as 127.0.0.1:2379, or remove "+other.setting,
+					"is not set, although %s is", other.setting)
 				return
 			}
 		}
@@ -26,7 +27,8 @@ func (s *Settings) checkEtcd(p *problems) {
 	case port == 0:
 		p.add("etcd-listen", "choose a port, such as 2379", "%q has port 0", s.EtcdListen)
 	case !secure && !loopback(s.EtcdListen):
-		p.add("etcd-listen", "use a loopback address, such as 127.0.0.1:2379, or set etcd-tls-cert, etcd-tls-key and etcd-tls-ca, so that clients need a certificate",
+		p.add("etcd-listen", "use a loopback address, such as 127.0.0.1:2379, or set etcd-tls-cert, "+
+			"etcd-tls-key and etcd-tls-ca, so that clients need a certificate",
 			"%s is not a loopback address, and there are no certificates", s.EtcdListen)
 	}
 	if s.EtcdURL == "" {
@@ -36,9 +38,11 @@ func (s *Settings) checkEtcd(p *problems) {
 	scheme := s.etcdScheme()
 	switch {
 	case err != nil || u.Hostname() == "" || *u != (url.URL{Scheme: u.Scheme, Host: u.Host}):
-		p.add("etcd-url", "use the form "+scheme+"://10.0.0.1:2379", "%q is not a URL with only a scheme, a host and a port", s.EtcdURL)
+		p.add("etcd-url", "use the form "+scheme+"://10.0.0.1:2379", "%q is not a URL with only a scheme, a host and a port",
+			s.EtcdURL)
 	case u.Scheme != scheme:
-		p.add("etcd-url", "begin it with "+scheme+"://, or change the etcd-tls-… settings", "%q does not match the etcd-tls-… settings", s.EtcdURL)
+		p.add("etcd-url", "begin it with "+scheme+"://, or change the etcd-tls-… settings",
+			"%q does not match the etcd-tls-… settings", s.EtcdURL)
 	}
 }
 

@@ -13,8 +13,14 @@ var (
 	bareIPv6    = regexp.MustCompile(`(?:^|[\s,{\[])(\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(?:%\w+)?\](?::\d+)?)`)
 	blankColon  = regexp.MustCompile(`^[^'"\[{]*:\s`)
 	yamlOpeners = map[byte]string{
-		'*': "an alias", '&': "an anchor", '!': "a tag", '|': "the beginning of a multi-line string",
-		'>': "the beginning of a multi-line string", '%': "a directive", '@': "a reserved character", '`': "a reserved character",
+		'*': "an alias",
+		'&': "an anchor",
+		'!': "a tag",
+		'|': "the beginning of a multi-line string",
+		'>': "the beginning of a multi-line string",
+		'%': "a directive",
+		'@': "a reserved character",
+		'`': "a reserved character",
 	}
 )
 
@@ -31,7 +37,8 @@ func explainNoBreakSpaces(text string, errs []lineError) []lineError {
 	}
 	for i, line := range strings.Split(text, "\n") {
 		if code, _, _ := strings.Cut(line, "#"); strings.Contains(code, noBreak) {
-			remaining = append(remaining, lineError{i + 1, "there is a no-break space (U+00A0), which YAML reads as text: replace it with an ordinary space"})
+			remaining = append(remaining,
+				lineError{i + 1, "there is a no-break space (U+00A0), which YAML reads as text: replace it with an ordinary space"})
 		}
 	}
 	if len(remaining) == 0 {
@@ -62,13 +69,16 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		case ipv6 != nil && strings.HasPrefix(value, ipv6[1]):
 			f.text = fmt.Sprintf("%s: YAML reads the [ as the beginning of a list: write it in quotes, as %q", name, value)
 		case ipv6 != nil:
-			f.text = fmt.Sprintf("%s: YAML reads the [ of %s as the beginning of a list: write it in quotes, as %q", name, ipv6[1], ipv6[1])
+			f.text = fmt.Sprintf("%s: YAML reads the [ of %s as the beginning of a list: write it in quotes, as %q",
+				name, ipv6[1], ipv6[1])
 		case strings.HasPrefix(value, "*:"):
 			f.text = fmt.Sprintf("%s: YAML reads the * as an alias: write %s for all addresses", name, value[1:])
 		case value != "" && yamlOpeners[value[0]] != "":
-			f.text = fmt.Sprintf("%s: YAML reads the %c as %s: write it in quotes, as %q", name, value[0], yamlOpeners[value[0]], value)
+			f.text = fmt.Sprintf("%s: YAML reads the %c as %s: write it in quotes, as %q",
+				name, value[0], yamlOpeners[value[0]], value)
 		case blankColon.MatchString(value):
-			f.text = fmt.Sprintf("%s: YAML reads %q as a key with a value (mapping values are not allowed here): remove the space after the colon, or write it in quotes", name, value)
+			f.text = fmt.Sprintf("%s: YAML reads %q as a key with a value (mapping values are not allowed here): "+
+				"remove the space after the colon, or write it in quotes", name, value)
 		default:
 			continue
 		}

@@ -133,7 +133,8 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 	case err != nil:
 		return []lineError{{0, oneLine(err).Error()}}, nil
 	default:
-		return []lineError{{second.Line, "there is a second document, which would be ignored: remove the line \"---\" before it"}}, nil
+		return []lineError{{second.Line,
+			"there is a second document, which would be ignored: remove the line \"---\" before it"}}, nil
 	}
 	if len(doc.Content) == 0 {
 		return nil, nil // empty, or comments only
@@ -209,7 +210,8 @@ func asText(n *yaml.Node, pairs bool) (string, error) {
 	case n.Kind == yaml.ScalarNode:
 		return "", errors.New("expected text or a number")
 	case n.Kind == yaml.MappingNode && !pairs:
-		return "", errors.New("expected text or a number, but YAML reads a key with a value here: remove the space after the colon, or write it in quotes")
+		return "", errors.New("expected text or a number, but YAML reads a key with a value here: " +
+			"remove the space after the colon, or write it in quotes")
 	}
 	var items []string
 	for _, item := range n.Content {

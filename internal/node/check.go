@@ -69,8 +69,10 @@ func Check(s *config.Settings) error {
 		}
 	}
 	rules := accessRules(s)
-	checkFiles("client-tls", certs.Files{Cert: s.ClientTLSCert, Key: s.ClientTLSKey, CA: s.ClientTLSCA}, proxy.Access{ClientTLS: rules.ClientTLS}.Check())
-	checkFiles("upstream-tls", certs.Files{Cert: s.UpstreamTLSCert, Key: s.UpstreamTLSKey, CA: s.UpstreamTLSCA}, proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check())
+	checkFiles("client-tls", certs.Files{Cert: s.ClientTLSCert, Key: s.ClientTLSKey, CA: s.ClientTLSCA},
+		proxy.Access{ClientTLS: rules.ClientTLS}.Check())
+	checkFiles("upstream-tls", certs.Files{Cert: s.UpstreamTLSCert, Key: s.UpstreamTLSKey, CA: s.UpstreamTLSCA},
+		proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check())
 	if s.PatroniTLSCA != "" {
 		if _, err := primary.ReadAuthorities(s.PatroniTLSCA); err != nil {
 			addTransient("patroni-tls-ca", err.Error()+": correct the file, or choose another file")
@@ -87,17 +89,20 @@ func Check(s *config.Settings) error {
 		if info, err := os.Stat(upstream); err == nil && info.IsDir() {
 			add("upstream", upstream+" is a directory: use the socket in it, such as "+filepath.Join(upstream, ".s.PGSQL.5432"))
 		} else if own := ownSetting(s, upstream); own != "" && good("upstream") {
-			add("upstream", upstream+" is this node's own address in "+own+": set the address of PostgreSQL, or choose another port for "+own)
+			add("upstream", upstream+" is this node's own address in "+
+				own+": set the address of PostgreSQL, or choose another port for "+own)
 		}
 	}
 	if info, err := os.Stat(s.DataDir); err == nil && !info.IsDir() {
 		add("data-dir", s.DataDir+" is a file: specify a directory")
 	} else if owner != 0 && owner != s.NodeID && good("node-id") {
-		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
+		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: "+
+			"start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
 	}
 	_, err = os.ReadDir(s.DataDir)
 	if len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
-		addTransient("peers", "is not set, and data-dir does not belong to a group yet: list all members, including this one, or set join to a member of an existing group")
+		addTransient("peers", "is not set, and data-dir does not belong to a group yet: "+
+			"list all members, including this one, or set join to a member of an existing group")
 	}
 	if _, err := shmGroup(s); err != nil {
 		addTransient("shm-group", err.Error()+": use a group that exists on this machine")
@@ -115,11 +120,14 @@ func Check(s *config.Settings) error {
 func Warnings(s *config.Settings) []config.Problem {
 	all := s.Warnings()
 	for _, c := range []struct{ setting, cert, key string }{
-		{"client-tls-cert", s.ClientTLSCert, s.ClientTLSKey}, {"upstream-tls-cert", s.UpstreamTLSCert, s.UpstreamTLSKey}, {"etcd-tls-cert", s.EtcdCert, s.EtcdKey},
+		{"client-tls-cert", s.ClientTLSCert, s.ClientTLSKey}, {"upstream-tls-cert", s.UpstreamTLSCert, s.UpstreamTLSKey},
+		{"etcd-tls-cert", s.EtcdCert, s.EtcdKey},
 	} {
 		if pair, err := tls.LoadX509KeyPair(c.cert, c.key); err == nil && time.Now().After(pair.Leaf.NotAfter) {
 			all = append(all, config.Problem{
-				Setting: c.setting, Text: fmt.Sprintf("the certificate expired on %s, so programs that verify it refuse to connect", pair.Leaf.NotAfter.Format(time.DateOnly)),
+				Setting: c.setting,
+				Text: fmt.Sprintf("the certificate expired on %s, so programs that verify it refuse to connect",
+					pair.Leaf.NotAfter.Format(time.DateOnly)),
 				Remedy: "replace it",
 			})
 		}

@@ -29,7 +29,13 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 	var certificates sync.Map
 	c := finderSettings(s)
 	c.Dial = func(address, ip string, deadline time.Time) (net.Conn, error) {
-		server := startup.Upstream{Network: pgprobe.Network(address), Address: address, At: ip, Context: context.Background(), UserTimeout: s.UserTimeout}
+		server := startup.Upstream{
+			Network:     pgprobe.Network(address),
+			Address:     address,
+			At:          ip,
+			Context:     context.Background(),
+			UserTimeout: s.UserTimeout,
+		}
 		conn, err := server.Dial(rules, deadline)
 		if secure, ok := conn.(*tls.Conn); ok && err == nil {
 			certificates.Store(address, string(secure.ConnectionState().PeerCertificates[0].Raw))
@@ -65,8 +71,12 @@ func certificateWarning(s *config.Settings, certificates *sync.Map) *config.Prob
 	if len(others) == 0 {
 		return nil
 	}
-	return &config.Problem{Setting: "client-tls-cert", Text: fmt.Sprintf("the certificate of %s differs from raftproxy's, so clients with SCRAM and channel binding, which is libpq's default, cannot log in there", strings.Join(others, " and ")),
-		Remedy: "use one certificate for raftproxy and all servers, or connect with channel_binding=disable"}
+	return &config.Problem{
+		Setting: "client-tls-cert",
+		Text: fmt.Sprintf("the certificate of %s differs from raftproxy's, so clients with SCRAM and channel binding, "+
+			"which is libpq's default, cannot log in there", strings.Join(others, " and ")),
+		Remedy: "use one certificate for raftproxy and all servers, or connect with channel_binding=disable",
+	}
 }
 
 // warnOfServers logs the warnings of CheckServers. The Finder itself logs the problems.

@@ -50,8 +50,9 @@ func warnOfEtcdName(s *config.Settings) []config.Problem {
 		return nil
 	}
 	return []config.Problem{{
-		Setting: "etcd-tls-cert", Text: fmt.Sprintf("the certificate is not valid for %s, so clients of the etcd API reject it", u.Hostname()),
-		Remedy: "use a certificate with this name, or set etcd-url to a URL with a name in the certificate",
+		Setting: "etcd-tls-cert",
+		Text:    fmt.Sprintf("the certificate is not valid for %s, so clients of the etcd API reject it", u.Hostname()),
+		Remedy:  "use a certificate with this name, or set etcd-url to a URL with a name in the certificate",
 	}}
 }
 
@@ -132,7 +133,11 @@ func etcdLimits(s *config.Settings) etcd.Limits {
 		most := min(uint64(memory/memoryPerEtcdConnection), etcdOpenFiles(fileLimit(), needed))
 		return int(max(most, minEtcdConnections))
 	}
-	return etcd.Limits{Memory: max(memory/8, minEtcdMemory), Connections: connections, Scans: max(runtime.GOMAXPROCS(0)/4, 1)}
+	return etcd.Limits{
+		Memory:      max(memory/8, minEtcdMemory),
+		Connections: connections,
+		Scans:       max(runtime.GOMAXPROCS(0)/4, 1),
+	}
 }
 
 // etcdOpenFiles returns the part of the limit of open files that clients of etcd's API may use. They get a small part
@@ -152,10 +157,14 @@ func (n *node) serveEtcd() error {
 	}
 	var secure *tls.Config
 	if n.etcdTLS.Load() != nil {
-		secure = &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return n.etcdTLS.Load(), nil }}
+		secure = &tls.Config{
+			MinVersion:         tls.VersionTLS12,
+			GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return n.etcdTLS.Load(), nil },
+		}
 	}
 	n.etcd = etcd.New(table.KV(), secure, etcdLimits(n.settings), n.parts.With().Str("part", "etcd").Logger())
-	n.log.Info().Str("address", l.Addr().String()).Str("url", n.settings.EtcdClientURL()).Msg("listening for clients of the etcd API")
+	n.log.Info().Str("address", l.Addr().String()).Str("url", n.settings.EtcdClientURL()).
+		Msg("listening for clients of the etcd API")
 	n.serve("etcd-listen", func() error { return n.etcd.Serve(l) })
 	return nil
 }

@@ -89,8 +89,15 @@ func (n *node) serveLocal() error {
 	}
 	table := n.table.Load()
 	n.local = local.New(local.Options{
-		Table: table, Committer: table, Users: users, MaxValueSize: table.MaxValueSize, Timeout: n.settings.SetTimeout, Failed: n.metrics.Failed,
-		Logger: n.parts.With().Str("part", "local").Logger(), Writers: table.Writers, ConfirmMember: n.confirmMember,
+		Table:         table,
+		Committer:     table,
+		Users:         users,
+		MaxValueSize:  table.MaxValueSize,
+		Timeout:       n.settings.SetTimeout,
+		Failed:        n.metrics.Failed,
+		Logger:        n.parts.With().Str("part", "local").Logger(),
+		Writers:       table.Writers,
+		ConfirmMember: n.confirmMember,
 		Denied: func(user, kind, name, role string) {
 			n.proxy.ReportDenied("a function in PostgreSQL", user, kind, name, role)
 		},

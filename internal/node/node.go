@@ -105,7 +105,13 @@ type node struct {
 }
 
 func newNode(s *config.Settings, version string, log zerolog.Logger) *node {
-	n := &node{settings: s, version: version, log: log.With().Str("part", "node").Logger(), parts: log, failed: make(chan error, len(s.Listen)+len(s.ListenStandby)+3)}
+	n := &node{
+		settings: s,
+		version:  version,
+		log:      log.With().Str("part", "node").Logger(),
+		parts:    log,
+		failed:   make(chan error, len(s.Listen)+len(s.ListenStandby)+3),
+	}
 	n.upstream.probe = n.checkPostgres
 	n.metrics = metrics.New(version, n.state)
 	n.load = func() (*cluster.Node, error) {
@@ -135,7 +141,12 @@ func (n *node) state() metrics.State {
 		return metrics.State{}
 	}
 	status, counts := table.Status(), n.proxy.Counts()
-	s := metrics.State{PostgresUp: n.upstream.known() == nil, Table: &status, Proxy: &counts, Certificates: n.certificates()}
+	s := metrics.State{
+		PostgresUp:   n.upstream.known() == nil,
+		Table:        &status,
+		Proxy:        &counts,
+		Certificates: n.certificates(),
+	}
 	if f := n.finder.Load(); f != nil {
 		s.Servers = f.Status()
 	}
@@ -312,7 +323,8 @@ func (n *node) run(signals <-chan os.Signal) error {
 			n.draining.Store(true)
 			notify("STOPPING=1")
 			n.handOver()
-			n.log.Info().Stringer("signal", n.signal).Int("sessions", n.proxy.Sessions()).Dur("drain_timeout_ms", n.settings.DrainTimeout).Msg("draining")
+			n.log.Info().Stringer("signal", n.signal).Int("sessions", n.proxy.Sessions()).
+				Dur("drain_timeout_ms", n.settings.DrainTimeout).Msg("draining")
 			n.drain(signals)
 		}
 		if err != nil {
@@ -325,7 +337,8 @@ func (n *node) run(signals <-chan os.Signal) error {
 // warnAtStart logs problems that would otherwise only show when clients connect.
 func (n *node) warnAtStart() {
 	if limit, need := fileLimit(), wantedFiles(n.settings); limit < need {
-		n.log.Warn().Uint64("open_files", limit).Uint64("wanted", need).Msg("the open file limit is too low for max-clients: raise the limit, or lower max-clients")
+		n.log.Warn().Uint64("open_files", limit).Uint64("wanted", need).
+			Msg("the open file limit is too low for max-clients: raise the limit, or lower max-clients")
 	}
 	if err := n.upstream.now(); err != nil && !n.draining.Load() && n.finder.Load() == nil {
 		n.log.Warn().Err(err).Str("upstream", n.settings.Upstream).Msg("PostgreSQL is not accepting connections")

@@ -28,10 +28,11 @@ type Obstacle string
 
 // The obstacles.
 const (
-	MaxClients         Obstacle = "max_clients"         // the node has reached max-clients
-	OpenFiles          Obstacle = "open_files"          // the node has no files for more clients
-	MaxConnections     Obstacle = "max_connections"     // the primary has no free connection
-	DiskFull           Obstacle = "disk_full"           // the primary has recently reported a full disk to a client of this node
+	MaxClients     Obstacle = "max_clients"     // the node has reached max-clients
+	OpenFiles      Obstacle = "open_files"      // the node has no files for more clients
+	MaxConnections Obstacle = "max_connections" // the primary has no free connection
+	// The primary has recently reported a full disk to a client of this node.
+	DiskFull           Obstacle = "disk_full"
 	ReadOnly           Obstacle = "read_only"           // default_transaction_read_only is on for the primary
 	SynchronousStandby Obstacle = "synchronous_standby" // commits wait for a standby that is not connected
 )
@@ -45,7 +46,8 @@ func Problems(s *Status, down error) []string {
 		all = append(all, tableProblem(s))
 	}
 	if s.CommitsStalled {
-		add("The group commits nothing, although member %d is the leader: writes time out. Check the disks of the voters, and the network between them and the leader, also with large packets. "+
+		add("The group commits nothing, although member %d is the leader: writes time out. "+
+			"Check the disks of the voters, and the network between them and the leader, also with large packets. "+
 			"If the fault is at the leader, stop that node, so that the others elect a new leader.", s.Leader)
 	}
 	if problem := etcdProblem(s); problem != "" {
@@ -55,10 +57,12 @@ func Problems(s *Status, down error) []string {
 		all = append(all, upstreamProblem(s, down))
 	}
 	if slices.Contains(s.Obstacles, MaxClients) {
-		add("This node has reached max-clients: new clients get the error 57P03. Close unused sessions, or raise max-clients. raftproxy sessions lists them.")
+		add("This node has reached max-clients: new clients get the error 57P03. " +
+			"Close unused sessions, or raise max-clients. raftproxy sessions lists them.")
 	}
 	if slices.Contains(s.Obstacles, OpenFiles) {
-		add("This node has reached its open file limit: new clients get the error 57P03. Close unused sessions, or raise the limit. raftproxy sessions lists them.")
+		add("This node has reached its open file limit: new clients get the error 57P03. " +
+			"Close unused sessions, or raise the limit. raftproxy sessions lists them.")
 	}
 	all = append(all, serverProblems(s)...)
 	outside := make(map[uint64]bool)
@@ -68,41 +72,53 @@ func Problems(s *Status, down error) []string {
 		outsiders = append(outsiders, fmt.Sprintf("node %d at %s is in group %s", o.Number, o.Address, o.Group))
 	}
 	if len(outsiders) > 0 && !strings.Contains(s.ReadyReason, "another group") {
-		add("Another group is running beside this one: %s. Both groups can accept writes and grant the same lock. Decide which group to keep, save the keys of the other one with raftproxy export, and stop its nodes. "+
-			"Then empty their data directories, which discards that group's writes, start them, and follow their status.", strings.Join(outsiders, ", "))
+		add("Another group is running beside this one: %s. Both groups can accept writes and grant the same lock. "+
+			"Decide which group to keep, save the keys of the other one with raftproxy export, and stop its nodes. "+
+			"Then empty their data directories, which discards that group's writes, start them, and follow their status.",
+			strings.Join(outsiders, ", "))
 	}
 	for _, m := range s.Members {
 		switch {
 		case outside[m.Number] || m.Reachable || m.Expected:
 		case m.Learner:
-			add("Learner %d at %s is not reachable from this node. Writes do not depend on it. Start it, or repair the network. If it is permanently lost, run raftproxy members remove %[1]d.", m.Number, m.Address)
-		case !strings.Contains(s.ReadyReason, m.Address): // otherwise the first problem already names the member and the remedy
-			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check its own status. The table accepts writes only while more than half of the members are up.", m.Number, m.Address)
+			add("Learner %d at %s is not reachable from this node. Writes do not depend on it. Start it, "+
+				"or repair the network. If it is permanently lost, run raftproxy members remove %[1]d.", m.Number, m.Address)
+		case !strings.Contains(s.ReadyReason, m.Address):
+			// Otherwise the first problem already names the member and the remedy.
+			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check "+
+				"its own status. The table accepts writes only while more than half of the members are up.", m.Number, m.Address)
 		}
 	}
 	for _, number := range s.Differs {
-		add("The table of member %d differs from the table of this node: empty the data directory of the member that is not ready, and run raftproxy members replace on another member.", number)
+		add("The table of member %d differs from the table of this node: empty the data directory of the member that is "+
+			"not ready, and run raftproxy members replace on another member.", number)
 	}
 	for _, number := range s.NoMembers {
 		if outside[number] {
 			continue
 		}
-		add("The group does not have member %d, which is in the setting peers. This setting only applies to a new group: to add the member, run raftproxy members add %d.", number, number)
+		add("The group does not have member %d, which is in the setting peers. This setting only applies to a new group: "+
+			"to add the member, run raftproxy members add %d.", number, number)
 	}
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {
-		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.", 100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
+		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.",
+			100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
 	}
 	if e := s.Etcd; e != nil && !blockedByQuota(e) && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
-		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
+		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy "+
+			"config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
 	}
 	if s.MemoryFault != "" {
-		add("%s. New keys are refused: delete keys, or add memory to that member.%s", capitalized(s.MemoryFault), blockedIf(s.Ready && blockedByMemory(s)))
+		add("%s. New keys are refused: delete keys, or add memory to that member.%s",
+			capitalized(s.MemoryFault), blockedIf(s.Ready && blockedByMemory(s)))
 	}
 	if s.DiskFree < littleDisk+uint64(s.Usage) && !diskIsFull(s) {
-		add("The disk that holds the Raft log has only %d MiB free: free some space. Sets through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
+		add("The disk that holds the Raft log has only %d MiB free: free some space. "+
+			"Sets through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
 	}
 	if s.SnapshotFault != "" {
-		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)
+		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. "+
+			"Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)
 	}
 	return all
 }
@@ -148,7 +164,8 @@ func tableProblem(s *Status) string {
 		more += fmt.Sprintf(" It has only %d MiB free: free some space.", s.DiskFree>>20)
 	}
 	// With any other reason, the node may not serve reads anyway, or may need a restart.
-	if lacksMajority(s) && strings.HasPrefix(s.ReadyReason, "no leader is known") && !strings.Contains(s.ReadyReason, "another group") {
+	if lacksMajority(s) && strings.HasPrefix(s.ReadyReason, "no leader is known") &&
+		!strings.Contains(s.ReadyReason, "another group") {
 		more += " Do not restart this node: it still serves reads, but after a restart it would need a majority to do so."
 	}
 	more += blockedIf(s.Etcd != nil && s.Etcd.Blocked != "")
@@ -188,12 +205,16 @@ func serverProblems(s *Status) (all []string) {
 		}
 	}
 	if stalled {
-		remedy := cmp.Or(strings.Join(missing, " "), "Start the standbys that synchronous_standby_names lists, or correct this setting.")
-		all = slices.Insert(all, 0, "Commits on the primary "+address+" wait, because too few synchronous standbys are connected. "+remedy)
+		remedy := cmp.Or(strings.Join(missing, " "),
+			"Start the standbys that synchronous_standby_names lists, or correct this setting.")
+		all = slices.Insert(all, 0, "Commits on the primary "+address+
+			" wait, because too few synchronous standbys are connected. "+remedy)
 	}
 	if slices.Contains(s.Obstacles, DiskFull) {
-		all = slices.Insert(all, 0, "PostgreSQL at "+cmp.Or(address, s.Upstream)+" has reported a full disk (error 53100) within the last minute: writes that need more space fail. "+
-			"Free some space on that server, or enlarge the disk. Its log names the file that it could not write. Never delete files in pg_wal.")
+		all = slices.Insert(all, 0, "PostgreSQL at "+cmp.Or(address, s.Upstream)+
+			" has reported a full disk (error 53100) within the last minute: writes that need more space fail. "+
+			"Free some space on that server, or enlarge the disk. Its log names the file that it could not write. "+
+			"Never delete files in pg_wal.")
 	}
 	if slices.Contains(s.Obstacles, ReadOnly) {
 		all = slices.Insert(all, 0, "The primary "+address+" is read-only: writes fail with the error 25006. "+
@@ -217,7 +238,8 @@ func upstreamProblem(s *Status, err error) string {
 	if len(s.Servers) > 0 {
 		// The details come last, because they may end with a command.
 		summary, details, _ := strings.Cut(err.Error(), ": ")
-		return strings.TrimSpace(capitalized(summary) + ". New clients of this node wait, and get the error 57P03 after startup-timeout. " + details)
+		return strings.TrimSpace(capitalized(summary) +
+			". New clients of this node wait, and get the error 57P03 after startup-timeout. " + details)
 	}
 	remedy := "If this continues, check its log, and the settings upstream and upstream-tls."
 	var dial *net.OpError
@@ -228,7 +250,8 @@ func upstreamProblem(s *Status, err error) string {
 			err = errors.New("there is no response from this address")
 		}
 	}
-	text := fmt.Sprintf("PostgreSQL at %s is not accepting connections from this node: %v. %s Until then, new clients of this node get the error 57P03.", s.Upstream, err, remedy)
+	text := fmt.Sprintf("PostgreSQL at %s is not accepting connections from this node: %v. "+
+		"%s Until then, new clients of this node get the error 57P03.", s.Upstream, err, remedy)
 	switch {
 	case !s.Ready || s.CommitsStalled:
 		return text

@@ -15,8 +15,18 @@ import (
 // TestProblems checks that each problem is reported once.
 func TestProblems(t *testing.T) {
 	well := func() *Status {
-		return &Status{Upstream: "db:5432", Status: cluster.Status{Ready: true, Leader: 1, Quota: 100, DiskFree: 1 << 40, Members: []cluster.MemberStatus{
-			{Number: 1, Address: "a:7001", Self: true, Reachable: true}, {Number: 2, Address: "b:7001", Reachable: true}, {Number: 3, Address: "c:7001", Expected: true}}}}
+		return &Status{
+			Upstream: "db:5432",
+			Status: cluster.Status{
+				Ready:    true,
+				Leader:   1,
+				Quota:    100,
+				DiskFree: 1 << 40,
+				Members: []cluster.MemberStatus{
+					{Number: 1, Address: "a:7001", Self: true, Reachable: true}, {Number: 2, Address: "b:7001", Reachable: true},
+					{Number: 3, Address: "c:7001", Expected: true}},
+			},
+		}
 	}
 	for _, c := range []struct {
 		what  string
@@ -24,26 +34,43 @@ func TestProblems(t *testing.T) {
 		said  []string
 	}{
 		{"nothing", func(*Status) {}, nil},
-		{"a member is away", func(s *Status) { s.Members[1].Reachable = false }, []string{"Member 2 at b:7001 is not reachable"}},
+		{"a member is away", func(s *Status) { s.Members[1].Reachable = false },
+			[]string{"Member 2 at b:7001 is not reachable"}},
 		{"a learner is away", func(s *Status) { s.Members[1].Reachable, s.Members[1].Learner = false, true },
-			[]string{"Writes do not depend on it. Start it, or repair the network. If it is permanently lost, run raftproxy members remove 2."}},
-		{"no commits", func(s *Status) { s.CommitsStalled = true }, []string{"commits nothing, although member 1 is the leader"}},
+			[]string{
+				"Writes do not depend on it. Start it, or repair the network. " +
+					"If it is permanently lost, run raftproxy members remove 2.",
+			}},
+		{"no commits", func(s *Status) { s.CommitsStalled = true },
+			[]string{"commits nothing, although member 1 is the leader"}},
 		{"a majority is away", func(s *Status) {
-			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "no leader is known. Unreachable members: 2 (b:7001). Start them"
+			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false,
+				"no leader is known. Unreachable members: 2 (b:7001). Start them"
 		}, []string{"no leader is known"}},
 		{"the disk is slow and a member away", func(s *Status) {
-			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false, "the disk that holds the raftable log has not responded for 9s"
+			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false,
+				"the disk that holds the raftable log has not responded for 9s"
 		}, []string{"has not responded", "Member 2 at b:7001"}},
 		{"full", func(s *Status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
-		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} }, []string{"etcd API use 81 % of their quota"}},
-		{"failover", func(s *Status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} }, []string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
-		{"memory and a snapshot", func(s *Status) { s.MemoryFault, s.SnapshotFault = "member 2 is out of memory", "it is damaged" }, []string{"Member 2 is out of memory. New keys are refused", "it is damaged"}},
+		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} },
+			[]string{"etcd API use 81 % of their quota"}},
+		{"failover", func(s *Status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} },
+			[]string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
+		{"memory and a snapshot", func(s *Status) {
+			s.MemoryFault, s.SnapshotFault = "member 2 is out of memory", "it is damaged"
+		}, []string{"Member 2 is out of memory. New keys are refused", "it is damaged"}},
 		{"a majority is away, with Patroni", func(s *Status) {
 			s.Members[0].Votes, s.Members[1].Votes, s.Members[1].Reachable = true, true, false
 			s.Ready, s.Leader, s.ReadyReason = false, 0, "no leader is known. Unreachable members: 2 (b:7001). Start them."
 			s.Etcd = &etcdStatus{Quota: 100, Blocked: "raftable has no leader"}
-			s.Servers = []primary.Status{{Role: primary.Primary, Problems: []string{primary.NotAgreed + " a:5432 is the primary."}}}
-		}, []string{"Start them. Do not restart this node: it still serves reads, but after a restart it would need a majority to do so. Failover is blocked"}},
+			s.Servers = []primary.Status{{
+				Role:     primary.Primary,
+				Problems: []string{primary.NotAgreed + " a:5432 is the primary."},
+			}}
+		}, []string{
+			"Start them. Do not restart this node: " +
+				"it still serves reads, but after a restart it would need a majority to do so. Failover is blocked",
+		}},
 		{"the disk is full", func(s *Status) {
 			s.Ready, s.ReadyReason, s.DiskFree = false, "the disk that holds the raftable log is full", 90<<20
 		}, []string{"is full. It has only 90 MiB free"}},
@@ -58,12 +85,17 @@ func TestProblems(t *testing.T) {
 		{"read-only", func(s *Status) {
 			s.Obstacles, s.Servers = []Obstacle{ReadOnly}, []primary.Status{{Address: "a:5432", Role: primary.Primary}}
 		}, []string{"The primary a:5432 is read-only"}},
-		{"an unknown synchronous standby", func(s *Status) { s.Obstacles = []Obstacle{SynchronousStandby} }, []string{"synchronous_standby_names"}},
+		{"an unknown synchronous standby", func(s *Status) { s.Obstacles = []Obstacle{SynchronousStandby} },
+			[]string{"synchronous_standby_names"}},
 		{"the synchronous standby is down", func(s *Status) {
 			s.Obstacles = []Obstacle{SynchronousStandby}
-			s.Servers = []primary.Status{{Address: "a:5432", Role: primary.Primary}, {Address: "b:5432", Role: primary.Unknown, Problems: []string{"b:5432 is down. Start it."}}}
+			s.Servers = []primary.Status{
+				{Address: "a:5432", Role: primary.Primary},
+				{Address: "b:5432", Role: primary.Unknown, Problems: []string{"b:5432 is down. Start it."}},
+			}
 		}, []string{"a:5432 wait, because too few synchronous standbys are connected. b:5432 is down. Start it."}},
-		{"others", func(s *Status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} }, []string{"member 2 differs", "does not have member 4"}},
+		{"others", func(s *Status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} },
+			[]string{"member 2 differs", "does not have member 4"}},
 	} {
 		s := well()
 		c.wrong(s)
@@ -84,7 +116,8 @@ func TestProblems(t *testing.T) {
 func TestNoPrimaryProblem(t *testing.T) {
 	s := &Status{Servers: []primary.Status{{Address: "a:5432"}}}
 	got := upstreamProblem(s, errors.New("there is no primary: a:5432 is a standby. Start the primary."))
-	const want = "There is no primary. New clients of this node wait, and get the error 57P03 after startup-timeout. a:5432 is a standby. Start the primary."
+	const want = "There is no primary. New clients of this node wait, and get the error 57P03 after startup-timeout. " +
+		"a:5432 is a standby. Start the primary."
 	if got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
@@ -100,12 +133,15 @@ func TestUpstreamProblems(t *testing.T) {
 		s    cluster.Status
 		want string
 	}{
-		{refused, cluster.Status{Ready: true, LocalSocket: "/run/local"}, "connection refused. Start it, repair the network to it, or correct the setting upstream." +
-			clients + " The table still works over HTTP and the local socket."},
-		{late, cluster.Status{Ready: true}, "there is no response from this address. Start it, repair the network to it, or correct the setting upstream." +
-			clients + " The table still works over HTTP."},
+		{refused, cluster.Status{Ready: true, LocalSocket: "/run/local"},
+			"connection refused. Start it, repair the network to it, or correct the setting upstream." +
+				clients + " The table still works over HTTP and the local socket."},
+		{late, cluster.Status{Ready: true},
+			"there is no response from this address. Start it, repair the network to it, or correct the setting upstream." +
+				clients + " The table still works over HTTP."},
 		{errors.New("the database system is starting up"), cluster.Status{ReadyReason: "no leader is known"},
-			"the database system is starting up. If this continues, check its log, and the settings upstream and upstream-tls." + clients},
+			"the database system is starting up. If this continues, check its log, and the settings upstream and upstream-tls." +
+				clients},
 	} {
 		c.s.Quota, c.s.DiskFree = 100, 1<<40
 		got := Problems(&Status{Upstream: "db:5432", Status: c.s}, c.down)

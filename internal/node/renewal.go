@@ -15,7 +15,8 @@ const lookInterval = 2 * time.Second
 // accessStamp returns a string that changes when one of the certificate files for clients and PostgreSQL changes, and
 // the time of the last change.
 func accessStamp(s *config.Settings) (stamp string, changed time.Time) {
-	return certs.Stamp(s.ClientTLSCert, s.ClientTLSKey, s.ClientTLSCA, s.UpstreamTLSCert, s.UpstreamTLSKey, s.UpstreamTLSCA, s.EtcdCert, s.EtcdKey, s.EtcdCA)
+	return certs.Stamp(s.ClientTLSCert, s.ClientTLSKey, s.ClientTLSCA, s.UpstreamTLSCert, s.UpstreamTLSKey,
+		s.UpstreamTLSCA, s.EtcdCert, s.EtcdKey, s.EtcdCA)
 }
 
 // reloadCertificates reloads the files if they have changed. If the new ones are invalid, the old certificates stay

@@ -32,7 +32,8 @@ func TestSlowLoading(t *testing.T) {
 		client := admin.NewClient(n.adminL.Addr().String())
 		defer client.Close()
 		r, err := client.Readiness(t.Context())
-		if err != nil || r.Ready || r.Checks[1].Name != "table" || r.Checks[1].Reason != errStarting.Error() || !r.Checks[2].OK {
+		if err != nil || r.Ready || r.Checks[1].Name != "table" || r.Checks[1].Reason != errStarting.Error() ||
+			!r.Checks[2].OK {
 			t.Errorf("readiness: %+v, %v", r, err)
 		}
 		err = client.Status(t.Context(), new(Status))
@@ -81,7 +82,12 @@ func TestListenIPv4AndIPv6(t *testing.T) {
 	}
 	_, port, _ := net.SplitHostPort(free.Addr().String())
 	_ = free.Close()
-	for _, listen := range [][]string{{"0.0.0.0:" + port, "[::]:" + port}, {"[::]:" + port, "127.0.0.1:" + port}, {"0.0.0.0:" + port, "[::1]:" + port}, {"[::]:" + port}} {
+	for _, listen := range [][]string{
+		{"0.0.0.0:" + port, "[::]:" + port},
+		{"[::]:" + port, "127.0.0.1:" + port},
+		{"0.0.0.0:" + port, "[::1]:" + port},
+		{"[::]:" + port},
+	} {
 		n := newNode(&config.Settings{Listen: listen, Admin: config.Off}, "test", zerolog.Nop())
 		if err := n.bind(); err != nil {
 			t.Errorf("%v: %v", listen, err)

@@ -59,14 +59,19 @@ func proxyConfig(s *config.Settings, table proxy.Table, log zerolog.Logger) prox
 		OpenFiles:      clientFiles(s, fileLimit),
 		TempDir:        s.DataDir,
 		StartupTimeout: s.StartupTimeout,
-		KeepAlive:      net.KeepAliveConfig{Enable: true, Idle: s.KeepalivesIdle, Interval: s.KeepalivesInterval, Count: s.KeepalivesCount},
-		UserTimeout:    s.UserTimeout,
-		SetTimeout:     s.SetTimeout,
-		InspectLimit:   int(s.InspectLimit),
-		Memory:         sessionMemory(s),
-		NoShortcut:     s.Shortcut == "off",
-		Linearizable:   s.Consistency == "linearizable",
-		Access:         accessRules(s),
+		KeepAlive: net.KeepAliveConfig{
+			Enable:   true,
+			Idle:     s.KeepalivesIdle,
+			Interval: s.KeepalivesInterval,
+			Count:    s.KeepalivesCount,
+		},
+		UserTimeout:  s.UserTimeout,
+		SetTimeout:   s.SetTimeout,
+		InspectLimit: int(s.InspectLimit),
+		Memory:       sessionMemory(s),
+		NoShortcut:   s.Shortcut == "off",
+		Linearizable: s.Consistency == "linearizable",
+		Access:       accessRules(s),
 
 		ApplicationNameAddHost: s.ApplicationNameAddHost,
 	}
@@ -92,7 +97,13 @@ func accessRules(s *config.Settings) proxy.Access {
 }
 
 // settingOf maps fields of cluster.Config to the settings that they come from.
-var settingOf = map[string]string{"DataDir": "data-dir", "ShmPath": "shm-path", "ShmGroup": "shm-group", "ListenAddress": "raft-listen", "Members": "peers"}
+var settingOf = map[string]string{
+	"DataDir":       "data-dir",
+	"ShmPath":       "shm-path",
+	"ShmGroup":      "shm-group",
+	"ListenAddress": "raft-listen",
+	"Members":       "peers",
+}
 
 // withSetting adds the name of the setting to a cluster.ConfigError. It returns other errors unchanged.
 func withSetting(s *config.Settings, err error) error {

@@ -20,8 +20,12 @@ func (n *node) setWriters(ctx context.Context, prefix, role string) (checked boo
 		defer cancel()
 		exists, known := n.proxy.HasRole(asking, role)
 		if known && !exists {
-			return true, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("PostgreSQL has no role %q", role),
-				Detail: "No access rule was changed.", Hint: "Create the role on each PostgreSQL server of the group, or correct its name."}
+			return true, &sqlstate.Error{
+				State:   sqlstate.InvalidParameterValue,
+				Message: fmt.Sprintf("PostgreSQL has no role %q", role),
+				Detail:  "No access rule was changed.",
+				Hint:    "Create the role on each PostgreSQL server of the group, or correct its name.",
+			}
 		}
 		checked = known
 	}
@@ -38,8 +42,9 @@ func (n *node) roleProblems(rules change.Writers) (problems []string) {
 			continue
 		}
 		if exists, _ := n.proxy.HasRole(ctx, role); !exists {
-			problems = append(problems, fmt.Sprintf("At the last check, PostgreSQL had no role %q, so only superusers can change the keys of its access rule: "+
-				"create the role, or choose another role with raftproxy writers.", role))
+			problems = append(problems, fmt.Sprintf(
+				"At the last check, PostgreSQL had no role %q, so only superusers can change the keys of its access rule: "+
+					"create the role, or choose another role with raftproxy writers.", role))
 		}
 	}
 	return problems

@@ -98,7 +98,8 @@ func (r *Relay) Relay(ctx context.Context, key []byte) bool {
 		return false
 	}
 	// Without a reply, the member may have executed the request. It does not do so after this time limit.
-	_, refused := r.ask(ctx, ClaimLimit+executeLimit, note{kind: noteExecute, claimed: claim.claimed, key: key}, claim.from)
+	_, refused := r.ask(ctx, ClaimLimit+executeLimit,
+		note{kind: noteExecute, claimed: claim.claimed, key: key}, claim.from)
 	return !refused
 }
 

@@ -26,17 +26,37 @@ var commands = []struct {
 	{sampleWrite(put("k", "v"), del("ab"), put("", "")), writeHead + "03 01 00 01 6b 01 76 02 00 02 6162 01 00 00 00"},
 	{Command{Kind: KindRegister, Origin: 2, Replaces: 3, Member: Member{ID: 1, Address: "a:1"}},
 		"01 02 0000000000000001 0000000000000002 0000000000000003 03 613a31"},
-	{Command{Kind: KindSetMember, Member: Member{Number: 5, ID: 1, Added: 300, Address: "a:1"}}, "01 03 05 0000000000000001 ac02 03 613a31"},
-	{Command{Kind: KindAddMember, Member: Member{Number: 5, ID: 1, Added: 300, Address: "a:1", Role: Learner}}, "01 06 05 0000000000000001 ac02 03 613a31 02"},
+	{Command{Kind: KindSetMember, Member: Member{Number: 5, ID: 1, Added: 300, Address: "a:1"}},
+		"01 03 05 0000000000000001 ac02 03 613a31"},
+	{Command{Kind: KindAddMember, Member: Member{Number: 5, ID: 1, Added: 300, Address: "a:1", Role: Learner}},
+		"01 06 05 0000000000000001 ac02 03 613a31 02"},
 	{Command{Kind: KindSetRole, Member: Member{ID: 1, Role: Joining}}, "01 07 0000000000000001 01"},
 	{Command{Kind: KindRemoveMember, Member: Member{ID: 1}}, "01 04 0000000000000001"},
-	{Command{Kind: KindLimit, Txn: Txn{Then: []Operation{{Op: OpLimit, Key: []byte("quota"), Number: 300}}}}, "01 05 05 71756f7461 ac02"},
+	{Command{Kind: KindLimit, Txn: Txn{Then: []Operation{{Op: OpLimit, Key: []byte("quota"), Number: 300}}}},
+		"01 05 05 71756f7461 ac02"},
 	{Command{Kind: KindLevel, Level: 4, Revision: 300}, "01 08 04 ac02"},
-	{Command{Kind: KindTransaction, Origin: 0x0102030405060708, Seq: 3, Low: 2, Time: 300, Space: SpaceLocks, Txn: Txn{
-		If:   []Condition{{Target: LeaseID, Relation: Less, Space: SpaceBytes, Key: []byte("k"), End: []byte("l"), Value: []byte("v"), Number: 300}},
-		Then: []Operation{{Op: OpSet, Options: WithGranted, Space: SpaceTable, Key: []byte("k"), End: []byte{}, Value: []byte("v"), Lease: 1, Renewal: 2, Number: 3}},
-		Else: []Operation{{Op: OpTransaction, Space: SpaceTable, Key: []byte{}, End: []byte{}, Value: []byte{}, Inner: &Txn{}}},
-	}}, "01 09 0102030405060708 03 02 ac02 01 01 05 03 02 01 6b 01 6c 01 76 ac02 01 01 04 00 01 6b 00 01 76 01 02 03 01 04 00 00 00 00 00 00 00 00 00 00 00"},
+	{Command{
+		Kind:   KindTransaction,
+		Origin: 0x0102030405060708,
+		Seq:    3,
+		Low:    2,
+		Time:   300,
+		Space:  SpaceLocks,
+		Txn: Txn{
+			If: []Condition{{
+				Target: LeaseID, Relation: Less, Space: SpaceBytes, Key: []byte("k"), End: []byte("l"),
+				Value: []byte("v"), Number: 300,
+			}},
+			Then: []Operation{{
+				Op: OpSet, Options: WithGranted, Space: SpaceTable, Key: []byte("k"), End: []byte{}, Value: []byte("v"),
+				Lease: 1, Renewal: 2, Number: 3,
+			}},
+			Else: []Operation{{
+				Op: OpTransaction, Space: SpaceTable, Key: []byte{}, End: []byte{}, Value: []byte{}, Inner: &Txn{},
+			}},
+		},
+	}, "01 09 0102030405060708 03 02 ac02 01 01 05 03 02 01 6b 01 6c 01 76 ac02 01 01 04 00 01 6b 00 01 76 01 02 03 01 " +
+		"04 00 00 00 00 00 00 00 00 00 00 00"},
 }
 
 func decodeCommand(b []byte) (c Command, err error) {

@@ -17,7 +17,8 @@ type VersionError struct {
 }
 
 func (e *VersionError) Error() string {
-	return fmt.Sprintf("unknown %s %d (this version supports up to %d): start the version of raftproxy that wrote it, or a later version",
+	return fmt.Sprintf(
+		"unknown %s %d (this version supports up to %d): start the version of raftproxy that wrote it, or a later version",
 		e.What, e.Got, e.Want)
 }
 

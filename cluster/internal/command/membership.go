@@ -102,12 +102,16 @@ func (ms *Membership) Allows(m Member) bool {
 	if now := ms.ByID(m.ID); now != nil {
 		return now.Number == m.Number
 	}
-	return ms.ByNumber(m.Number) == nil && len(ms.Members) < MaxMembers && (m.Role != Joining || ms.OtherJoining(m.ID) == nil)
+	return ms.ByNumber(m.Number) == nil && len(ms.Members) < MaxMembers &&
+		(m.Role != Joining || ms.OtherJoining(m.ID) == nil)
 }
 
 // Without returns the membership after the entry at index has removed a member.
 func (ms *Membership) Without(index uint64, id raft.ID) *Membership {
-	return &Membership{At: index, Members: slices.DeleteFunc(slices.Clone(ms.Members), func(m Member) bool { return m.ID == id })}
+	return &Membership{
+		At:      index,
+		Members: slices.DeleteFunc(slices.Clone(ms.Members), func(m Member) bool { return m.ID == id }),
+	}
 }
 
 // With returns the membership after the entry at index has added or changed a member.

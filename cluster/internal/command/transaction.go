@@ -137,7 +137,8 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 	}
 	for i := range t.If {
 		c := &t.If[i]
-		c.Target, c.Relation = Target(d.known("condition", uint64(TargetGranted))), Relation(d.known("relation", uint64(Greater)))
+		c.Target, c.Relation = Target(d.known("condition", uint64(TargetGranted))),
+			Relation(d.known("relation", uint64(Greater)))
 		c.Space, c.Key, c.End = d.between()
 		c.Value, c.Number = d.Bytes(MaxValue), d.Number()
 		d.Failed = d.Failed || c.Target == 0 || c.Relation == 0 ||
@@ -162,7 +163,8 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 				d.Failed = d.Failed || o.Space != SpaceTable
 			case OpSet, OpDelete, OpRead, OpGrant, OpRevoke, OpCheckpoint, OpCompact:
 			}
-			d.Failed = d.Failed || o.Op == 0 || len(o.End) > 0 && (o.Op == OpSet || o.Space == SpaceTable) || o.Space == SpaceTable && o.Options&KeepValue != 0
+			d.Failed = d.Failed || o.Op == 0 || len(o.End) > 0 && (o.Op == OpSet || o.Space == SpaceTable) ||
+				o.Space == SpaceTable && o.Options&KeepValue != 0
 			if d.Failed || d.Unknown != nil {
 				return
 			}

@@ -60,7 +60,8 @@ func Open(path string, number uint64) (d *Dir, err error) {
 	}
 	switch {
 	case errors.Is(err, ErrInUse):
-		return nil, &PathError{fmt.Errorf("%s %w", path, err), "stop that process, or use a separate directory for this member"}
+		return nil, &PathError{fmt.Errorf("%s %w", path, err),
+			"stop that process, or use a separate directory for this member"}
 	case NoSpace(err):
 		return nil, errFull(path)
 	case err != nil:
@@ -68,7 +69,8 @@ func Open(path string, number uint64) (d *Dir, err error) {
 		if errors.As(err, &errno) {
 			err = errno
 		}
-		return nil, &PathError{fmt.Errorf("%s cannot be used: %w", path, err), "create it, and make the user that runs raftproxy its owner"}
+		return nil, &PathError{fmt.Errorf("%s cannot be used: %w", path, err),
+			"create it, and make the user that runs raftproxy its owner"}
 	}
 	if err := d.identify(number); err != nil {
 		_ = d.Close()

@@ -21,7 +21,8 @@ func TestPendingOnDisk(t *testing.T) {
 	defer d.Close()
 	for _, p := range []PendingMember{
 		{Number: 4, Old: 40, New: 41}, {Number: 3, Address: "a:1"}, {Number: 5, Address: "b:1"},
-		{Number: 3, Address: "c:1", Learner: true}, {Number: 2, Old: 20, New: 21, Done: true}, // these replace the first one for 3, and the replacement of 4
+		// These replace the first one for 3, and the replacement of 4.
+		{Number: 3, Address: "c:1", Learner: true}, {Number: 2, Old: 20, New: 21, Done: true},
 	} {
 		if err := d.NotePending(p); err != nil {
 			t.Fatal(err)

@@ -46,7 +46,8 @@ func OpenFirstFormat(dir string) (*FirstFormat, error) {
 	case err != nil:
 		return nil, fmt.Errorf("%s is damaged: %w", name, err)
 	case f.id.Format != 1:
-		return nil, fmt.Errorf("%s is a data directory of format %d, not a backup: start its member, or run raftproxy recover to create a new group from it", dir, f.id.Format)
+		return nil, fmt.Errorf("%s is a data directory of format %d, not a backup: "+
+			"start its member, or run raftproxy recover to create a new group from it", dir, f.id.Format)
 	case f.id.Number == 0:
 		return nil, fmt.Errorf("%s is damaged: it has no member number", name)
 	}

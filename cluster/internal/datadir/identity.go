@@ -96,17 +96,20 @@ func (d *Dir) identify(number uint64) error {
 		Version int `json:"format_version"`
 	}
 	if end, ok := IsFirstFormat(d.path); ok {
-		return permanent("data directory %s was written by an earlier version (format 1), and its log ends at %s: to create a new group from it, run raftproxy restore %s with the settings of this member",
+		return permanent("data directory %s was written by an earlier version (format 1), and its log ends at %s: "+
+			"to create a new group from it, run raftproxy restore %s with the settings of this member",
 			d.path, end, d.path)
 	}
 	err = json.Unmarshal(raw, &format)
 	if err == nil && format.Version != 0 && format.Version != identityFormat && format.Version != formatTan {
-		return permanent("data directory %s has format version %d, but this program supports version %d: start the version of raftproxy that wrote it",
+		return permanent("data directory %s has format version %d, but this program supports version %d: "+
+			"start the version of raftproxy that wrote it",
 			d.path, format.Version, identityFormat)
 	}
 	var id Identity
 	if err := json.Unmarshal(raw, &id); err != nil || id.ID == 0 || id.ID != IDOf(id.Secret) || id.Number == 0 {
-		return permanent("%s is damaged (%v): restore it, or empty the directory, start the member, and run raftproxy members replace %d on another member",
+		return permanent("%s is damaged (%v): restore it, or empty the directory, start the member, "+
+			"and run raftproxy members replace %d on another member",
 			name, err, number)
 	}
 	if id.Number != number {
@@ -132,7 +135,8 @@ func (d *Dir) create(number uint64) error {
 		return err
 	}
 	if len(left) > 0 {
-		return permanent("data directory %s has a Raft log, but no %s to identify its member: restore that file, or empty the directory, start the member, and run raftproxy members replace %d on another member",
+		return permanent("data directory %s has a Raft log, but no %s to identify its member: restore that file, "+
+			"or empty the directory, start the member, and run raftproxy members replace %d on another member",
 			d.path, IdentityFile, number)
 	}
 	inode, err := d.inode()

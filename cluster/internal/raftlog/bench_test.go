@@ -18,7 +18,8 @@ func BenchmarkSave(b *testing.B) {
 	c.Shards, c.KVWriteBufferSize = 1, 256<<10
 	for name, size := range map[string]int{"200 bytes": 200, "20 kB": 20_000, "1 MB": 1_000_000} {
 		b.Run(name, func(b *testing.B) {
-			theirs, err := tan.Factory.Create(config.NodeHostConfig{Expert: config.ExpertConfig{FS: vfs.Default, LogDB: c}}, nil, []string{b.TempDir()}, nil)
+			theirs, err := tan.Factory.Create(config.NodeHostConfig{Expert: config.ExpertConfig{FS: vfs.Default, LogDB: c}}, nil,
+				[]string{b.TempDir()}, nil)
 			if err != nil {
 				b.Fatal(err)
 			}

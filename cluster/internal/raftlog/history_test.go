@@ -101,7 +101,9 @@ func step(r *rand.Rand, l *Log, c content) (content, error) {
 		}
 		at := c.Snapshot + 1 + r.Uint64N(c.State.Commit-c.Snapshot)
 		c.Entries, c.Snapshot = c.Entries[at-c.Snapshot:], at
-		u.Snapshot = pb.Snapshot{ShardID: 1, Index: at, Term: 1, Filepath: "x", Membership: pb.Membership{Addresses: map[uint64]string{7: "a"}}}
+		u.Snapshot = pb.Snapshot{
+			ShardID: 1, Index: at, Term: 1, Filepath: "x", Membership: pb.Membership{Addresses: map[uint64]string{7: "a"}},
+		}
 		if err := l.SaveSnapshots([]pb.Update{u}); err != nil {
 			return c, err
 		}
@@ -225,7 +227,8 @@ func TestHistories(t *testing.T) {
 	if most > 30 {
 		t.Errorf("a log has %d files", most)
 	}
-	t.Logf("%d steps, %d failed, %d succeeded after a retry; %d starts, %d of them after a power failure, %d with an unacknowledged record; at most %d files",
+	t.Logf("%d steps, %d failed, %d succeeded after a retry; "+
+		"%d starts, %d of them after a power failure, %d with an unacknowledged record; at most %d files",
 		steps, failures, healed, opens, cuts, more, most)
 }
 

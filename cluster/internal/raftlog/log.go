@@ -187,7 +187,8 @@ func (l *Log) Changes(updates []pb.Update) bool {
 	defer l.mu.RUnlock()
 	for i := range updates {
 		u, old := &updates[i], &l.contents.state
-		if len(u.EntriesToSave) > 0 || !pb.IsEmptySnapshot(u.Snapshot) || !pb.IsEmptyState(u.State) && (u.State.Term != old.Term || u.State.Vote != old.Vote) {
+		if len(u.EntriesToSave) > 0 || !pb.IsEmptySnapshot(u.Snapshot) ||
+			!pb.IsEmptyState(u.State) && (u.State.Term != old.Term || u.State.Vote != old.Vote) {
 			return true
 		}
 	}

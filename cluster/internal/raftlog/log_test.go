@@ -121,7 +121,8 @@ func TestConcurrentReaders(t *testing.T) {
 		low := last*2/3 + 1
 		entries, _, err := l.IterateEntries(nil, 0, 1, 7, low, last+1, 20000)
 		if err != nil || len(entries) == 0 && saved.Load()/3 < low {
-			return fmt.Errorf("reading entries %d to %d returned %d entries and the error %v, want at least one entry", low, last, len(entries), err)
+			return fmt.Errorf("reading entries %d to %d returned %d entries and the error %v, want at least one entry",
+				low, last, len(entries), err)
 		}
 		for i, e := range entries {
 			if want := low + uint64(i); e.Index != want || !bytes.Equal(e.Cmd, command(want)) {
@@ -158,7 +159,8 @@ func TestConcurrentReaders(t *testing.T) {
 		if i%100 == 99 { // the library also does this in separate goroutines
 			readers.Go(func() {
 				snapshot := pb.Snapshot{ShardID: 1, Index: i / 3, Term: 1, Filepath: "x"}
-				err := errors.Join(l.SaveSnapshots([]pb.Update{{ShardID: 1, ReplicaID: 7, Snapshot: snapshot}}), l.RemoveEntriesTo(1, 7, i/3))
+				err := errors.Join(l.SaveSnapshots([]pb.Update{{ShardID: 1, ReplicaID: 7, Snapshot: snapshot}}),
+					l.RemoveEntriesTo(1, 7, i/3))
 				if err != nil {
 					t.Error(err)
 				}

@@ -54,7 +54,15 @@ func (l *Log) SaveRaftState(updates []pb.Update, _ uint64) error {
 			l.updateState(u.State)
 			continue
 		}
-		r := record{update: pb.Update{ShardID: u.ShardID, ReplicaID: u.ReplicaID, State: u.State, EntriesToSave: u.EntriesToSave, Snapshot: u.Snapshot}}
+		r := record{
+			update: pb.Update{
+				ShardID:       u.ShardID,
+				ReplicaID:     u.ReplicaID,
+				State:         u.State,
+				EntriesToSave: u.EntriesToSave,
+				Snapshot:      u.Snapshot,
+			},
+		}
 		r.last = u.Snapshot.Index
 		if err := l.save(r); err != nil {
 			return err

@@ -76,7 +76,8 @@ func readRecord(b []byte) (r record, err error) {
 		}
 	}
 	for b = b[length:]; count > 0; count, b = count-1, b[fileRefSize:] {
-		r.refs = append(r.refs, fileRef{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint64(b[8:]), binary.LittleEndian.Uint64(b[16:])})
+		r.refs = append(r.refs, fileRef{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint64(b[8:]),
+			binary.LittleEndian.Uint64(b[16:])})
 	}
 	return r, r.update.Unmarshal(b)
 }

@@ -14,7 +14,9 @@ import (
 
 // WriteBackup writes a backup to w. It takes the table from picture. It regularly calls interrupted, and stops if that
 // returns an error. It verifies the backup while it writes it.
-func (f *Machine) WriteBackup(w io.Writer, picture func() (*shm.Picture, error), limits command.Limits, interrupted func() error) error {
+func (f *Machine) WriteBackup(
+	w io.Writer, picture func() (*shm.Picture, error), limits command.Limits, interrupted func() error,
+) error {
 	// The leases are copied before the table. If a lease is granted in between, the backup may contain its key, but not
 	// the lease: see Backup.HasLease.
 	leases := f.backupSpaces()
@@ -107,7 +109,8 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 		b.spaces = newSpaces() // the backup has no level
 	}
 	b.Limits = in.group.limits.Holding(used, b.spaces.keys[command.SpaceBytes].usage)
-	maps.DeleteFunc(b.spaces.leases[command.SpaceTable], func(id uint64, _ *lease) bool { return !leased[id] }) // see WriteBackup
+	// See WriteBackup.
+	maps.DeleteFunc(b.spaces.leases[command.SpaceTable], func(id uint64, _ *lease) bool { return !leased[id] })
 	return b, nil
 }
 
@@ -143,7 +146,14 @@ func (b *Backup) Grants() (all []command.Operation) {
 func (b *Backup) OtherKeys() (all []command.Operation) {
 	for _, space := range []command.Space{command.SpaceBytes, command.SpaceRecords} {
 		for r := range b.spaces.keys[space].records.Scan {
-			all = append(all, command.Operation{Op: command.OpSet, Space: space, Key: r.key, Value: r.value, Lease: r.lease, Number: r.changed})
+			all = append(all, command.Operation{
+				Op:     command.OpSet,
+				Space:  space,
+				Key:    r.key,
+				Value:  r.value,
+				Lease:  r.lease,
+				Number: r.changed,
+			})
 		}
 	}
 	return all

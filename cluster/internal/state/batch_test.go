@@ -14,7 +14,9 @@ import (
 
 // writeCommand returns a write of a member's process.
 func writeCommand(member, run, seq uint64, operations ...command.Operation) command.Command {
-	return command.Command{Kind: command.KindWrite, Origin: originOf(member, run), Seq: seq, Low: 1, Txn: command.Txn{Then: operations}}
+	return command.Command{
+		Kind: command.KindWrite, Origin: originOf(member, run), Seq: seq, Low: 1, Txn: command.Txn{Then: operations},
+	}
 }
 
 func put(key, value string) command.Operation {
@@ -31,7 +33,8 @@ func TestBatchEqualsSingleOperations(t *testing.T) {
 	large := strings.Repeat("x", 3000) // makes the segment grow in the middle of the batch
 	operations := []command.Operation{
 		put("twice", "first"), put("stays", "1"), put("twice", "second"), put("gone", "soon"), del("gone"),
-		del("never there"), del("old"), put("old", large), del("older"), put("back", "1"), del("back"), put("back", large), put("", ""),
+		del("never there"), del("old"), put("old", large), del("older"), put("back", "1"), del("back"),
+		put("back", large), put("", ""),
 	}
 	together, apart := newMachine(t, 9, 1), newMachine(t, 9, 1)
 	for _, m := range []*machine{together, apart} {
@@ -85,7 +88,10 @@ func TestBatchTakesEffectOnce(t *testing.T) {
 	}
 	// No part of a damaged command is applied.
 	index := m.index
-	broken := command.Append(nil, &command.Command{Kind: command.KindWrite, Origin: originOf(1, 1), Seq: 2, Low: 2, Txn: command.Txn{Then: []command.Operation{put("a", "3"), put("c", "3")}}})
+	broken := command.Append(nil, &command.Command{
+		Kind: command.KindWrite, Origin: originOf(1, 1), Seq: 2, Low: 2,
+		Txn: command.Txn{Then: []command.Operation{put("a", "3"), put("c", "3")}},
+	})
 	m.feedRaw(broken[:len(broken)-1])
 	m.wantContent(map[string]string{"a": "2", "b": "2", "c": "1"})
 	if m.Fault() == nil || m.w.Applied() != index {

@@ -112,7 +112,12 @@ func (f *Machine) Expired(now time.Time) (ends []command.Operation) {
 				s.next = l.ends
 			}
 			if !now.Before(l.ends) {
-				ends = append(ends, command.Operation{Op: command.OpRevoke, Space: command.Space(space), Lease: id, Renewal: l.renewal})
+				ends = append(ends, command.Operation{
+					Op:      command.OpRevoke,
+					Space:   command.Space(space),
+					Lease:   id,
+					Renewal: l.renewal,
+				})
 			}
 		}
 	}
@@ -131,7 +136,13 @@ func (f *Machine) Checkpoints(now time.Time, interval time.Duration) (notes []co
 		}
 		for id, l := range s.leases[space] {
 			if left := l.ends.Sub(now); left > interval {
-				notes = append(notes, command.Operation{Op: command.OpCheckpoint, Space: command.Space(space), Lease: id, Renewal: l.renewal, Number: uint64(left.Milliseconds())})
+				notes = append(notes, command.Operation{
+					Op:      command.OpCheckpoint,
+					Space:   command.Space(space),
+					Lease:   id,
+					Renewal: l.renewal,
+					Number:  uint64(left.Milliseconds()),
+				})
 			}
 		}
 	}

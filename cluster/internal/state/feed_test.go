@@ -39,7 +39,9 @@ func TestChanges(t *testing.T) {
 			default:
 				one.value = bytes.Repeat([]byte{'v'}, r.IntN(LargeValue))
 				all = append(all, one)
-				c.add(index+1, revision(), &command.Operation{Op: command.OpSet, Key: one.key, Value: one.value, Changed: revision(), Lease: 7})
+				c.add(index+1, revision(), &command.Operation{
+					Op: command.OpSet, Key: one.key, Value: one.value, Changed: revision(), Lease: 7,
+				})
 			}
 		}
 		seen := uint64(0)
@@ -53,7 +55,8 @@ func TestChanges(t *testing.T) {
 		until, whole := c.Changes(since, func(c *history.Change) bool {
 			next++
 			want := all[next-101]
-			if c.Revision != next || !bytes.Equal(c.Key, want.key) || !bytes.Equal(c.Value, want.value) || (c.Value == nil) != (want.value == nil) || c.Large != want.large ||
+			if c.Revision != next || !bytes.Equal(c.Key, want.key) || !bytes.Equal(c.Value, want.value) ||
+				(c.Value == nil) != (want.value == nil) || c.Large != want.large ||
 				want.value != nil && (c.Changed != next || c.Token != 7) {
 				t.Fatalf("change %d is %+v", next, c)
 			}
@@ -91,7 +94,9 @@ func TestFeedKeepsCommandsWhole(t *testing.T) {
 	c.begin(0)
 	for index := range uint64(5) {
 		for i := range uint64(size) {
-			c.add(index+1, index*size+i+1, &command.Operation{Op: command.OpSet, Key: fmt.Appendf(nil, "%d/%d", i%3, i), Value: []byte("v")})
+			c.add(index+1, index*size+i+1, &command.Operation{
+				Op: command.OpSet, Key: fmt.Appendf(nil, "%d/%d", i%3, i), Value: []byte("v"),
+			})
 		}
 		c.publish((index + 1) * size)
 		since := (max(index, 1) - 1) * size
@@ -100,7 +105,8 @@ func TestFeedKeepsCommandsWhole(t *testing.T) {
 			i := count % size
 			count++
 			if c.More(nil) != (i < size-1) || c.More(c.Key[:2]) != (i < size-3) || string(c.Value) != "v" {
-				t.Fatalf("change %d is %q=%q, with more: %v, and with its prefix: %v", i, c.Key, c.Value, c.More(nil), c.More(c.Key[:2]))
+				t.Fatalf("change %d is %q=%q, with more: %v, and with its prefix: %v",
+					i, c.Key, c.Value, c.More(nil), c.More(c.Key[:2]))
 			}
 			return true
 		})

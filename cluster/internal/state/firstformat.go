@@ -67,7 +67,8 @@ func (s *FirstFormat) Apply(e raft.Entry) error {
 		}
 		d.Failed = d.Failed || o.Op != command.OpSet && o.Op != command.OpDelete
 	}
-	if d.Failed || len(d.Rest) > 0 || origin == 0 || epoch == 0 || low == 0 || low > seq || seq-low >= command.WindowSize || seq > command.MaxSequence {
+	if d.Failed || len(d.Rest) > 0 || origin == 0 || epoch == 0 || low == 0 || low > seq ||
+		seq-low >= command.WindowSize || seq > command.MaxSequence {
 		return command.ErrDamaged
 	}
 	if s.admit(origin, epoch, seq, low) {

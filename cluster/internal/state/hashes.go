@@ -65,7 +65,9 @@ func (s *states) some() []TableState {
 func (s *states) at(index uint64) (hash uint64, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	i, ok := slices.BinarySearchFunc(s.all, index, func(t TableState, index uint64) int { return int(int64(t.Index) - int64(index)) })
+	i, ok := slices.BinarySearchFunc(s.all, index, func(t TableState, index uint64) int {
+		return int(int64(t.Index) - int64(index))
+	})
 	if !ok {
 		return 0, false
 	}

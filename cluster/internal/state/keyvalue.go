@@ -19,7 +19,13 @@ type KeyValue struct {
 }
 
 func (r *KeyValue) attributes() command.Attributes {
-	return command.Attributes{Value: r.value, ModRevision: r.revision, CreateRevision: r.made, Version: r.changes, Lease: r.lease}
+	return command.Attributes{
+		Value:          r.value,
+		ModRevision:    r.revision,
+		CreateRevision: r.made,
+		Version:        r.changes,
+		Lease:          r.lease,
+	}
 }
 
 // Key returns the key.

@@ -118,7 +118,9 @@ func (f *Machine) KVRevisions() (first, now uint64) {
 // KVChanges returns the changes from a revision on, and the current revision. more is closed when there are later
 // changes. If withCompacted is set, from may be before the last compaction, until KVForget is called. With
 // ErrCompacted, revision is the lowest valid value of from.
-func (f *Machine) KVChanges(from uint64, withCompacted bool) (events []Event, revision uint64, more <-chan struct{}, err error) {
+func (f *Machine) KVChanges(
+	from uint64, withCompacted bool,
+) (events []Event, revision uint64, more <-chan struct{}, err error) {
 	s := f.spaces
 	s.txn.Lock()
 	defer s.txn.Unlock()
@@ -163,7 +165,12 @@ func (s KVSize) Total() int64 { return s.Live() + s.History }
 // KVSize returns the size after the last transaction. It never blocks.
 func (f *Machine) KVSize() KVSize {
 	s := f.spaces
-	return KVSize{Keys: s.kvKeys.Load(), Overhead: s.kvOverhead.Load(), Leases: s.kvLeases.Load(), History: s.kvHistory.Load()}
+	return KVSize{
+		Keys:     s.kvKeys.Load(),
+		Overhead: s.kvOverhead.Load(),
+		Leases:   s.kvLeases.Load(),
+		History:  s.kvHistory.Load(),
+	}
 }
 
 // KVCost is an upper bound for the cost of a transaction, whichever branches it executes.

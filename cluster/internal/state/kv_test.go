@@ -16,7 +16,9 @@ func TestLargeReadsDoNotBlockApply(t *testing.T) {
 	m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel})
 	apply := func(ops ...command.Operation) {
 		seq++
-		m.feed(command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Txn: command.Txn{Then: ops}})
+		m.feed(command.Command{
+			Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Txn: command.Txn{Then: ops},
+		})
 	}
 	var sets []command.Operation
 	for i := range keys {

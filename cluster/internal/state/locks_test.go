@@ -13,8 +13,14 @@ func TestPlace(t *testing.T) {
 	seq := uint64(0)
 	change := func(op command.Opcode, key string) {
 		seq++
-		m.feed(command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Space: command.SpaceLocks,
-			Txn: command.Txn{Then: []command.Operation{{Op: op, Space: command.SpaceLocks, Key: []byte(key)}}}})
+		m.feed(command.Command{
+			Kind:   command.KindTransaction,
+			Origin: originOf(1, 1),
+			Seq:    seq,
+			Low:    seq,
+			Space:  command.SpaceLocks,
+			Txn:    command.Txn{Then: []command.Operation{{Op: op, Space: command.SpaceLocks, Key: []byte(key)}}},
+		})
 	}
 	change(command.OpSet, "b")
 	change(command.OpSet, "a")
@@ -51,7 +57,8 @@ func TestWritesVisibleBeforeRelease(t *testing.T) {
 	m.feed(change(1, command.OpSet, command.SpaceLocks))
 	written, visible := m.index+1, uint64(0)
 	m.calls = spy{m.calls, func() { visible = m.w.Applied() }}
-	m.feed(change(2, command.OpSet, command.SpaceTable), change(3, command.OpDelete, command.SpaceLocks), change(4, command.OpSet, command.SpaceBytes))
+	m.feed(change(2, command.OpSet, command.SpaceTable), change(3, command.OpDelete, command.SpaceLocks),
+		change(4, command.OpSet, command.SpaceBytes))
 	if visible < written {
 		t.Errorf("after the release, readers see entry %d, but the write is entry %d", visible, written)
 	}

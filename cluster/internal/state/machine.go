@@ -396,7 +396,8 @@ func (f *Machine) write(index uint64, o *command.Operation) error {
 func (f *Machine) stall(err error, stop <-chan struct{}) bool {
 	reason := err.Error()
 	if f.stalled.Swap(&reason) == nil {
-		f.log.Error().Err(err).Msg("cannot write to shared memory: this node applies no changes until shared memory is writable again")
+		f.log.Error().Err(err).
+			Msg("cannot write to shared memory: this node applies no changes until shared memory is writable again")
 	}
 	select {
 	case <-time.After(stallRetry):

@@ -360,8 +360,9 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 	wrongHash[17]++
 	wrongHash = appendChecksum(wrongHash)
 	for name, raw := range map[string][]byte{
-		"cut": good[:len(good)-3], "flipped": append(append([]byte{}, good[:30]...), append([]byte{good[30] ^ 1}, good[31:]...)...),
-		"empty": {}, "version": {99, 0, 0}, "hash": wrongHash,
+		"cut":     good[:len(good)-3],
+		"flipped": append(append([]byte{}, good[:30]...), append([]byte{good[30] ^ 1}, good[31:]...)...),
+		"empty":   {}, "version": {99, 0, 0}, "hash": wrongHash,
 	} {
 		m := newMachine(t, 1, 1)
 		m.feed(set(1, 1, 1, "old", "content"))
@@ -424,7 +425,8 @@ func TestSetsDuringSnapshot(t *testing.T) {
 // was restored.
 func TestRevisions(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	m.feed(set(2, 1, 1, "a", "1"), set(2, 1, 2, "b", "2"), writeCommand(2, 1, 3, del("missing")), writeCommand(2, 1, 4, put("a", "3"), put("c", "4"), del("b")))
+	m.feed(set(2, 1, 1, "a", "1"), set(2, 1, 2, "b", "2"), writeCommand(2, 1, 3, del("missing")),
+		writeCommand(2, 1, 4, put("a", "3"), put("c", "4"), del("b")))
 	other := newMachine(t, 3, 1)
 	state := m.PrepareSnapshot()
 	var b bytes.Buffer
@@ -470,7 +472,10 @@ func TestSnapshotThatCannotBeWritten(t *testing.T) {
 // TestWaitsForSharedMemory checks that the state machine waits while the segment cannot be written, and skips
 // nothing.
 func TestWaitsForSharedMemory(t *testing.T) {
-	for _, reason := range []error{fmt.Errorf("%w: no more", shm.ErrNoSpace), &fs.PathError{Op: "open", Path: "/dev/shm/table", Err: syscall.EMFILE}} {
+	for _, reason := range []error{
+		fmt.Errorf("%w: no more", shm.ErrNoSpace),
+		&fs.PathError{Op: "open", Path: "/dev/shm/table", Err: syscall.EMFILE},
+	} {
 		t.Run(reason.Error(), func(t *testing.T) { testWaitsForSharedMemory(t, reason) })
 	}
 }
@@ -533,8 +538,15 @@ func BenchmarkUpdate(b *testing.B) {
 	for b.Loop() {
 		for i := range entries {
 			index++
-			c := command.Command{Kind: command.KindWrite, Origin: originOf(1, 1), Seq: index, Low: index,
-				Txn: command.Txn{Then: []command.Operation{{Op: command.OpSet, Key: fmt.Appendf(nil, "key%d", index%10_000), Value: value}}}}
+			c := command.Command{
+				Kind:   command.KindWrite,
+				Origin: originOf(1, 1),
+				Seq:    index,
+				Low:    index,
+				Txn: command.Txn{
+					Then: []command.Operation{{Op: command.OpSet, Key: fmt.Appendf(nil, "key%d", index%10_000), Value: value}},
+				},
+			}
 			entries[i] = raft.Entry{Index: index, Cmd: command.Append(entries[i].Cmd[:0], &c)}
 		}
 		m.Apply(entries)

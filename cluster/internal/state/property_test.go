@@ -60,8 +60,11 @@ func TestEveryStateIsSaved(t *testing.T) {
 			}
 		}
 	}
-	for _, want := range []string{"refusal 1 in space 0", "refusal 1 in space 2", "refusal 2 in space 0", "refusal 3 in space 0",
-		"refusal 4 in space 0", "negative sum", "trimmed", "forgot the running transaction", "compacted", "learner", "version 1", "version 4"} {
+	for _, want := range []string{
+		"refusal 1 in space 0", "refusal 1 in space 2", "refusal 2 in space 0", "refusal 3 in space 0",
+		"refusal 4 in space 0", "negative sum", "trimmed", "forgot the running transaction", "compacted", "learner",
+		"version 1", "version 4",
+	} {
 		if !reached[want] {
 			t.Errorf("no state has %q, only %q", want, slices.Sorted(maps.Keys(reached)))
 		}
@@ -96,7 +99,9 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 func checkBackup(t *testing.T, m *machine) {
 	t.Helper()
 	var raw bytes.Buffer
-	err := m.WriteBackup(&raw, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error { return nil })
+	err := m.WriteBackup(&raw, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error {
+		return nil
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -164,23 +169,44 @@ func (l *randomLog) next() []byte {
 
 func (l *randomLog) command() command.Command {
 	level := l.of.Level()
-	member := command.Member{Number: 2 + l.Uint64N(10), Address: fmt.Sprint("host:", l.IntN(3)), Role: command.Role(l.IntN(int(command.Learner) + 1))}
+	member := command.Member{
+		Number:  2 + l.Uint64N(10),
+		Address: fmt.Sprint("host:", l.IntN(3)),
+		Role:    command.Role(l.IntN(int(command.Learner) + 1)),
+	}
 	member.ID = raft.ID(member.Number)
 	switch n := l.IntN(100); {
 	case n < 8 && level < command.KnownLevel:
-		return command.Command{Kind: command.KindLevel, Level: max(level+1, command.LevelTransaction), Revision: l.Uint64N(1000)}
+		return command.Command{
+			Kind:     command.KindLevel,
+			Level:    max(level+1, command.LevelTransaction),
+			Revision: l.Uint64N(1000),
+		}
 	case n < 14:
-		return command.Command{Kind: command.KindRegister, Member: member, Origin: 1 + l.Uint64N(1<<40), Replaces: l.of.OriginOf(member.ID)}
+		return command.Command{
+			Kind: command.KindRegister, Member: member, Origin: 1 + l.Uint64N(1<<40), Replaces: l.of.OriginOf(member.ID),
+		}
 	case n < 18:
-		return command.Command{Kind: pick(l, command.KindSetMember, command.KindAddMember, command.KindAddMember, command.KindSetRole, command.KindRemoveMember), Member: member}
+		return command.Command{
+			Kind: pick(l, command.KindSetMember, command.KindAddMember, command.KindAddMember, command.KindSetRole,
+				command.KindRemoveMember),
+			Member: member,
+		}
 	case n < 22:
 		return command.Command{Kind: command.KindLimit, Txn: command.Txn{Then: []command.Operation{l.limit()}}}
 	}
 	l.seq++
-	c := command.Command{Kind: command.KindWrite, Origin: pick(l, slices.Sorted(maps.Keys(l.of.sessions))...), Seq: l.seq, Low: max(9, l.seq) - 8, Time: l.seq}
+	c := command.Command{
+		Kind: command.KindWrite, Origin: pick(l, slices.Sorted(maps.Keys(l.of.sessions))...), Seq: l.seq,
+		Low: max(9, l.seq) - 8, Time: l.seq,
+	}
 	if level == 0 || l.IntN(5) == 0 {
 		for range 1 + l.IntN(3) {
-			c.Txn.Then = append(c.Txn.Then, command.Operation{Op: pick(l, command.OpSet, command.OpSet, command.OpDelete), Key: l.key(), Value: l.value()})
+			c.Txn.Then = append(c.Txn.Then, command.Operation{
+				Op:    pick(l, command.OpSet, command.OpSet, command.OpDelete),
+				Key:   l.key(),
+				Value: l.value(),
+			})
 		}
 		return c
 	}
@@ -199,7 +225,10 @@ func (l *randomLog) value() []byte {
 }
 
 func (l *randomLog) space() command.Space {
-	all := []command.Space{command.SpaceTable, command.SpaceLocks, command.SpaceRecords, command.SpaceBytes, command.SpaceBytes, command.SpaceBytes}
+	all := []command.Space{
+		command.SpaceTable, command.SpaceLocks, command.SpaceRecords, command.SpaceBytes,
+		command.SpaceBytes, command.SpaceBytes,
+	}
 	switch l.of.Level() {
 	case command.LevelTransaction:
 		all = all[:2]
@@ -228,7 +257,9 @@ func (l *randomLog) limit() command.Operation {
 func (l *randomLog) txn(depth int) *command.Txn {
 	t := &command.Txn{Then: l.operations(depth), Else: l.operations(depth)}
 	for range l.IntN(3) {
-		c := command.Condition{Space: l.space(), Relation: command.Relation(1 + l.IntN(4)), Key: l.key(), Value: l.value(), Number: l.Uint64N(4)}
+		c := command.Condition{
+			Space: l.space(), Relation: command.Relation(1 + l.IntN(4)), Key: l.key(), Value: l.value(), Number: l.Uint64N(4),
+		}
 		c.End, c.Target = l.end(c.Space), pick(l, command.Value, command.ModRevision, command.LeaseID, command.TargetGranted)
 		if c.Space != command.SpaceTable && l.IntN(3) == 0 {
 			c.Target = pick(l, command.CreateRevision, command.Version)
@@ -282,7 +313,8 @@ func diffMachines(a, b *machine, withHistory bool) string {
 		return "the tables differ"
 	}
 	for space := range command.SpaceCount {
-		if !maps.EqualFunc(a.spaces.leases[space], b.spaces.leases[space], func(x, y *lease) bool { return maps.Equal(x.keys, y.keys) }) {
+		if !maps.EqualFunc(a.spaces.leases[space], b.spaces.leases[space],
+			func(x, y *lease) bool { return maps.Equal(x.keys, y.keys) }) {
 			return fmt.Sprintf("the keys of the leases of space %d differ", space)
 		}
 	}
@@ -316,7 +348,8 @@ func diffGroups(a, b groupState) string {
 		}
 	}
 	sameEvent := func(p, q Event) bool { return sameVersion(p.KV, q.KV) && sameVersion(p.Prev, q.Prev) }
-	if x.sum != y.sum || x.history.first != y.history.first || !slices.EqualFunc(x.history.events, y.history.events, sameEvent) {
+	if x.sum != y.sum || x.history.first != y.history.first ||
+		!slices.EqualFunc(x.history.events, y.history.events, sameEvent) {
 		return "the hashes or the histories differ"
 	}
 	return ""
@@ -331,5 +364,6 @@ func sameVersion(a, b *KeyValue) bool {
 	if a == nil || b == nil {
 		return a == b
 	}
-	return bytes.Equal(a.key, b.key) && bytes.Equal(a.value, b.value) && a.revision == b.revision && a.made == b.made && a.changes == b.changes && a.lease == b.lease
+	return bytes.Equal(a.key, b.key) && bytes.Equal(a.value, b.value) && a.revision == b.revision && a.made == b.made &&
+		a.changes == b.changes && a.lease == b.lease
 }

@@ -20,7 +20,12 @@ type savedState struct {
 // PrepareSnapshot captures the state at the applied index. The time that this takes does not depend on the size
 // of the table.
 func (f *Machine) PrepareSnapshot() any {
-	group := groupState{members: f.members.Load(), limits: *f.limits.Load(), sessions: cloneSessions(f.sessions), level: f.level.Load()}
+	group := groupState{
+		members:  f.members.Load(),
+		limits:   *f.limits.Load(),
+		sessions: cloneSessions(f.sessions),
+		level:    f.level.Load(),
+	}
 	if group.level > 0 {
 		group.spaces = f.spaces.clone()
 	}
@@ -58,7 +63,8 @@ func (f *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 	}
 	need, free := f.SnapshotSpace(), f.free()
 	if free < need {
-		f.log.Error().Uint64("free_mib", free>>20).Uint64("needed_mib", need>>20).Msg("cannot save a snapshot: not enough disk space")
+		f.log.Error().Uint64("free_mib", free>>20).Uint64("needed_mib", need>>20).
+			Msg("cannot save a snapshot: not enough disk space")
 		return raft.ErrSnapshotAborted
 	}
 	begin := time.Now()

@@ -44,7 +44,9 @@ func measureOperations(b *testing.B, keys int, measure func(name string, run fun
 	m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel})
 	apply := func(t command.Txn) {
 		seq++
-		m.feed(command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Space: command.SpaceBytes, Txn: t})
+		m.feed(command.Command{
+			Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Space: command.SpaceBytes, Txn: t,
+		})
 	}
 	do := func(o command.Operation) {
 		o.Space = command.SpaceBytes
@@ -67,7 +69,11 @@ func measureOperations(b *testing.B, keys int, measure func(name string, run fun
 	measure("range", func() { m.KVRange(first, all, 0) })
 	measure("past", func() { m.KVRange(first, all, m.spaces.revision(command.SpaceBytes)-uint64(keys/10)) })
 	measure("compare", func() {
-		apply(command.Txn{If: []command.Condition{{Space: command.SpaceBytes, Target: command.Version, Relation: command.Equal, Key: first, End: all, Number: 1}}})
+		apply(command.Txn{
+			If: []command.Condition{{
+				Space: command.SpaceBytes, Target: command.Version, Relation: command.Equal, Key: first, End: all, Number: 1,
+			}},
+		})
 	})
 	var snapshot []byte
 	measure("save", func() { snapshot = m.snapshot() })

@@ -163,7 +163,8 @@ func (s *snapshotReader) refusals(of map[uint64]*sessionState) {
 	s.require(one != nil, "refusals have no session")
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
 		seq, reason, space := one.low+s.uvarint(), command.Refusal(s.uvarint()), s.space()
-		s.require(one.outcomes[seq].Refused == command.ExceedsQuota && reason != command.NotRefused && reason < command.UnknownRefusal, "a refusal is not valid")
+		s.require(one.outcomes[seq].Refused == command.ExceedsQuota && reason != command.NotRefused &&
+			reason < command.UnknownRefusal, "a refusal is not valid")
 		one.outcomes[seq] = command.Outcome{Refused: reason, Space: space}
 	}
 }

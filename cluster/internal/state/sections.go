@@ -74,7 +74,9 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 	add(sectionLevel, func(out *snapshotWriter) { out.uvarint(g.level) })
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
-		if seqs := one.sorted(func(o command.Outcome) bool { return o.Refused == command.NotRefused && o != command.Outcome{} }); len(seqs) > 0 {
+		if seqs := one.sorted(func(o command.Outcome) bool {
+			return o.Refused == command.NotRefused && o != command.Outcome{}
+		}); len(seqs) > 0 {
 			add(sectionOutcomes, func(out *snapshotWriter) {
 				out.uvarint(origin)
 				out.uvarint(uint64(len(seqs)))
@@ -158,7 +160,9 @@ func (g groupState) laterSections(add func(number uint64, write func(*snapshotWr
 	}
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
-		if seqs := one.sorted(func(o command.Outcome) bool { return o.Refused > command.ExceedsQuota || o.Space != command.SpaceTable }); len(seqs) > 0 {
+		if seqs := one.sorted(func(o command.Outcome) bool {
+			return o.Refused > command.ExceedsQuota || o.Space != command.SpaceTable
+		}); len(seqs) > 0 {
 			add(sectionRefusals, func(out *snapshotWriter) {
 				out.uvarints(origin, uint64(len(seqs)))
 				for _, seq := range seqs {

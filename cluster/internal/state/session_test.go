@@ -30,7 +30,8 @@ func TestWindow(t *testing.T) {
 		},
 		"low jumps over the window": {
 			{1, 1, admitNew}, {5 * command.WindowSize, 5 * command.WindowSize, admitNew},
-			{5*command.WindowSize + 1, 5 * command.WindowSize, admitNew}, {5 * command.WindowSize, 5 * command.WindowSize, admitDuplicate},
+			{5*command.WindowSize + 1, 5 * command.WindowSize, admitNew},
+			{5 * command.WindowSize, 5 * command.WindowSize, admitDuplicate},
 		},
 	} {
 		w := newSessionState(1)

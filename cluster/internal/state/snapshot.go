@@ -319,7 +319,8 @@ func (s *snapshotReader) roles(r *command.Membership) {
 	for n := min(s.uvarint(), command.MaxMembers); n > 0 && s.err == nil; n-- {
 		number, as := s.uvarint(), s.uvarint()
 		m := r.ByNumber(number)
-		if s.check(m != nil && m.Role == command.Voter && as != 0 && as <= uint64(command.Learner), "member %d has role %d", number, as) {
+		if s.check(m != nil && m.Role == command.Voter && as != 0 && as <= uint64(command.Learner), "member %d has role %d",
+			number, as) {
 			m.Role = command.Role(as)
 		}
 	}
@@ -344,7 +345,8 @@ func (s *snapshotReader) sessions(members *command.Membership) map[uint64]*sessi
 func (s *snapshotReader) window(of *sessionState) {
 	of.low = s.uvarint()
 	words := s.uvarint()
-	s.check(of.low != 0 && of.low <= command.MaxSequence && words <= command.WindowSize/64, "low %d, %d words", of.low, words)
+	s.check(of.low != 0 && of.low <= command.MaxSequence && words <= command.WindowSize/64, "low %d, %d words",
+		of.low, words)
 	for first := of.low; words > 0 && s.err == nil; words-- {
 		for word := s.u64(); word != 0; word &= word - 1 {
 			of.outcomes[first+uint64(bits.TrailingZeros64(word))] = command.Outcome{}

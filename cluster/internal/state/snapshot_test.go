@@ -64,7 +64,8 @@ func noGroup() groupState {
 
 func sampleGroup() groupState {
 	g := groupState{members: nineMembers(), limits: highLimits, sessions: map[uint64]*sessionState{}}
-	g.members = g.members.Without(11, 2).With(12, command.Member{Number: 2, ID: 77, Address: "host:7001", Since: 12, Added: 1e9})
+	g.members = g.members.Without(11, 2).
+		With(12, command.Member{Number: 2, ID: 77, Address: "host:7001", Since: 12, Added: 1e9})
 	for _, c := range []struct{ member, seq, low uint64 }{
 		{1, 1, 1}, {1, 3, 1}, {77, 70_000, 70_000}, {77, 70_000 + command.WindowSize - 1, 70_000}, {3, 5, 5}, {3, 9, 9},
 	} {
@@ -85,14 +86,21 @@ func spacesGroup() groupState {
 	g.level, g.spaces = command.KnownLevel, newSpaces()
 	g.sessions[originOf(1, 1)].outcomes[1] = command.Outcome{Held: 5, Revision: 9}
 	for id := range uint64(3) {
-		g.spaces.put(command.SpaceLocks, id+1, &lease{ttl: 10, renewal: 20, remaining: id, stays: id == 1, keys: map[string]struct{}{}})
+		g.spaces.put(command.SpaceLocks, id+1, &lease{
+			ttl: 10, renewal: 20, remaining: id, stays: id == 1, keys: map[string]struct{}{},
+		})
 		g.spaces.put(command.SpaceTable, id+1, &lease{ttl: 11, renewal: 21, remaining: id, keys: map[string]struct{}{}})
 	}
 	for i, key := range []string{"a", "b", "c\x00"} {
-		g.spaces.set(uint64(i+1), &command.Operation{Op: command.OpSet, Space: command.SpaceLocks, Key: []byte(key), Value: []byte("v"), Lease: uint64(i), Changed: 7})
+		g.spaces.set(uint64(i+1), &command.Operation{
+			Op: command.OpSet, Space: command.SpaceLocks, Key: []byte(key), Value: []byte("v"), Lease: uint64(i), Changed: 7,
+		})
 	}
 	g.spaces.keys[command.SpaceLocks].index = 0
-	for i, o := range []command.Operation{{Key: []byte("a")}, {Key: []byte("a")}, {Key: []byte("b"), Lease: 3}, {Key: []byte("a")}, {Op: command.OpDelete, Key: []byte("a")}, {Key: []byte("a")}} {
+	for i, o := range []command.Operation{
+		{Key: []byte("a")}, {Key: []byte("a")}, {Key: []byte("b"), Lease: 3}, {Key: []byte("a")},
+		{Op: command.OpDelete, Key: []byte("a")}, {Key: []byte("a")},
+	} {
 		o.Op, o.Space, o.Value = max(o.Op, command.OpSet), command.SpaceBytes, []byte{byte(i)}
 		if o.Op == command.OpSet {
 			g.spaces.set(uint64(i+1), &o)
@@ -103,7 +111,10 @@ func spacesGroup() groupState {
 	g.spaces.keys[command.SpaceBytes].index = 0
 	g.spaces.history.forget(3) // so that two keys have a version before their first event
 	g.limits.KVQuota = 5
-	g.sessions[originOf(77, 1)].outcomes[70_000] = command.Outcome{Refused: command.LeaseNotFound, Space: command.SpaceBytes}
+	g.sessions[originOf(77, 1)].outcomes[70_000] = command.Outcome{
+		Refused: command.LeaseNotFound,
+		Space:   command.SpaceBytes,
+	}
 	return g
 }
 
@@ -114,7 +125,8 @@ func versionGroups() (groups []groupState, versions []byte) {
 		g.members.Members[0].Role = command.Learner
 	}
 	limits.limits.MaxValueSize, both.limits.MaxValueSize = 1, command.MaxValue
-	return []groupState{sampleGroup(), roles, limits, both, spacesGroup()}, []byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, SnapshotLevel}
+	return []groupState{sampleGroup(), roles, limits, both, spacesGroup()},
+		[]byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, SnapshotLevel}
 }
 
 func sampleContent() map[string]string {
@@ -133,7 +145,8 @@ func TestSnapshotRoundTrip(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		if head != (snapshotHead{applied: 77, revision: 70, count: uint64(len(content)), hash: 0x1234}) || !maps.Equal(got, content) {
+		if head != (snapshotHead{applied: 77, revision: 70, count: uint64(len(content)), hash: 0x1234}) ||
+			!maps.Equal(got, content) {
 			t.Errorf("%s: head %+v, %d keys", name, head, len(got))
 		}
 		if !reflect.DeepEqual(group, sampleGroup()) {
@@ -154,7 +167,11 @@ func TestSnapshotVersions(t *testing.T) {
 }
 
 func TestSnapshotDamage(t *testing.T) {
-	group := groupState{members: command.NewMembership([]command.Member{{Number: 1, ID: 5, Address: "a:1"}}), limits: highLimits, sessions: map[uint64]*sessionState{9: newSessionState(5)}}
+	group := groupState{
+		members:  command.NewMembership([]command.Member{{Number: 1, ID: 5, Address: "a:1"}}),
+		limits:   highLimits,
+		sessions: map[uint64]*sessionState{9: newSessionState(5)},
+	}
 	group.sessions[9].admit(70, 3)
 	raw := encode(t, map[string]string{"a": "1", "b": "22", "c": "333"}, group)
 	for n := range raw {

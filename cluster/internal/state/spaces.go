@@ -125,7 +125,15 @@ func (s *spaces) set(index uint64, o *command.Operation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	k := s.modify(index, o.Space)
-	r := &KeyValue{key: bytes.Clone(o.Key), value: bytes.Clone(o.Value), revision: k.revision, made: k.revision, changes: 1, lease: o.Lease, changed: o.Changed}
+	r := &KeyValue{
+		key:      bytes.Clone(o.Key),
+		value:    bytes.Clone(o.Value),
+		revision: k.revision,
+		made:     k.revision,
+		changes:  1,
+		lease:    o.Lease,
+		changed:  o.Changed,
+	}
 	old, _ := k.records.Set(r)
 	if old != nil {
 		r.made, r.changes = old.made, old.changes+1

@@ -18,7 +18,8 @@ func (f *Machine) holds(c *command.Condition) bool {
 	}
 	if c.Space == command.SpaceTable {
 		e, ok := f.w.Get(c.Key)
-		return (ok || c.Target != command.Value) && c.Compare(command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token})
+		return (ok || c.Target != command.Value) &&
+			c.Compare(command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token})
 	}
 	return f.spaces.keys[c.Space].holds(c)
 }
@@ -39,7 +40,9 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 		return command.Outcome{Refused: command.ExceedsQuota, Space: c.Space}, nil
 	}
 	// Operations on the table come first, since they may have to wait for shared memory.
-	slices.SortStableFunc(chosen, func(a, b *command.Operation) int { return cmp.Compare(min(a.Space, 1), min(b.Space, 1)) })
+	slices.SortStableFunc(chosen, func(a, b *command.Operation) int {
+		return cmp.Compare(min(a.Space, 1), min(b.Space, 1))
+	})
 	own, found := c.Space == command.SpaceBytes && c.Origin == f.origin, [][]*KeyValue{}
 	granted, locked := uint64(0), false
 	for _, o := range chosen {
@@ -70,7 +73,8 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 			f.spaces.grant(index, o, granted)
 		case command.OpRevoke:
 			for _, key := range f.spaces.revoke(o) {
-				if err := f.change(index, &command.Operation{Op: command.OpDelete, Space: o.Space, Key: key, Changed: c.Time}); err != nil {
+				if err := f.change(index,
+					&command.Operation{Op: command.OpDelete, Space: o.Space, Key: key, Changed: c.Time}); err != nil {
 					return out, err
 				}
 			}
@@ -85,7 +89,8 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 			if err := f.change(index, o); err != nil {
 				return out, err
 			}
-		case command.OpRead, command.OpTransaction, command.OpAdd: // they change nothing, or were replaced by other operations
+		case command.OpRead, command.OpTransaction, command.OpAdd:
+			// They change nothing, or were replaced by other operations.
 		}
 	}
 	out.Revision = f.revisionOf(c.Space)

@@ -15,7 +15,9 @@ func TestTransactions(t *testing.T) {
 	transact := func(space command.Space, tx command.Txn) command.Outcome {
 		t.Helper()
 		seq++
-		m.feed(command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: 1, Time: 5, Space: space, Txn: tx})
+		m.feed(command.Command{
+			Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: 1, Time: 5, Space: space, Txn: tx,
+		})
 		if f := m.Fault(); f != nil {
 			t.Fatal(f)
 		}
@@ -23,10 +25,14 @@ func TestTransactions(t *testing.T) {
 	}
 	key := func(s string) []byte { return []byte(s) }
 	for _, space := range []command.Space{command.SpaceLocks, command.SpaceBytes} {
-		out := transact(space, command.Txn{Then: []command.Operation{
-			{Op: command.OpGrant, Space: space, Lease: 7, Number: 5000},
-			{Op: command.OpSet, Space: space, Key: key("a"), Value: key("1"), Lease: 7}, {Op: command.OpSet, Space: space, Key: key("b"), Value: key("2")}, {Op: command.OpSet, Space: space, Key: key("c"), Value: key("3"), Options: command.WithGranted},
-		}})
+		out := transact(space, command.Txn{
+			Then: []command.Operation{
+				{Op: command.OpGrant, Space: space, Lease: 7, Number: 5000},
+				{Op: command.OpSet, Space: space, Key: key("a"), Value: key("1"), Lease: 7},
+				{Op: command.OpSet, Space: space, Key: key("b"), Value: key("2")},
+				{Op: command.OpSet, Space: space, Key: key("c"), Value: key("3"), Options: command.WithGranted},
+			},
+		})
 		if out.Revision != 1001 || !out.Holds(0) {
 			t.Fatalf("%+v", out)
 		}
@@ -36,10 +42,16 @@ func TestTransactions(t *testing.T) {
 		}{
 			{command.Condition{Target: command.Value, Relation: command.Equal, Key: key("a"), Value: key("1")}, true},
 			{command.Condition{Target: command.Value, Relation: command.Equal, Key: key("x"), Value: key("")}, false},
-			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key("c"), Value: key("3")}, true},
-			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key("d"), Value: key("3")}, false},
-			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key(command.NoEnd), Value: key("3")}, false},
-			{command.Condition{Target: command.Value, Relation: command.Greater, Key: key("b"), End: key(command.NoEnd), Value: key("1")}, true},
+			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key("c"), Value: key("3")},
+				true},
+			{command.Condition{Target: command.Value, Relation: command.Less, Key: key("a"), End: key("d"), Value: key("3")},
+				false},
+			{command.Condition{
+				Target: command.Value, Relation: command.Less, Key: key("a"), End: key(command.NoEnd), Value: key("3"),
+			}, false},
+			{command.Condition{
+				Target: command.Value, Relation: command.Greater, Key: key("b"), End: key(command.NoEnd), Value: key("1"),
+			}, true},
 			{command.Condition{Target: command.ModRevision, Relation: command.Equal, Key: key("b"), Number: 1001}, true},
 			{command.Condition{Target: command.CreateRevision, Relation: command.Greater, Key: key("b"), Number: 1000}, true},
 			{command.Condition{Target: command.CreateRevision, Relation: command.Equal, Key: key("d"), End: key("x")}, true},
@@ -55,11 +67,23 @@ func TestTransactions(t *testing.T) {
 			}
 		}
 		// The conditions of an inner transaction are checked first, and its operations run in its place.
-		inner := command.Txn{If: []command.Condition{{Target: command.Value, Relation: command.Equal, Space: space, Key: key("a"), Value: key("1")}},
-			Then: []command.Operation{{Op: command.OpSet, Space: space, Key: key("a"), Value: key("3"), Options: command.KeepLease}}}
-		out = transact(space, command.Txn{If: []command.Condition{{Target: command.TargetGranted, Relation: command.Equal, Space: space, Number: 1}}, Else: []command.Operation{
-			{Op: command.OpSet, Space: space, Key: key("a"), Value: key("2"), Options: command.KeepLease}, {Op: command.OpTransaction, Inner: &inner}, {Op: command.OpSet, Space: space, Key: key("b"), Options: command.KeepValue},
-		}})
+		inner := command.Txn{
+			If: []command.Condition{{
+				Target: command.Value, Relation: command.Equal, Space: space, Key: key("a"), Value: key("1"),
+			}},
+			Then: []command.Operation{{
+				Op: command.OpSet, Space: space, Key: key("a"), Value: key("3"), Options: command.KeepLease,
+			}},
+		}
+		out = transact(space, command.Txn{
+			If: []command.Condition{{Target: command.TargetGranted, Relation: command.Equal, Space: space, Number: 1}},
+			Else: []command.Operation{
+				{Op: command.OpSet, Space: space, Key: key("a"), Value: key("2"), Options: command.KeepLease},
+				{Op: command.OpTransaction, Inner: &inner}, {
+					Op: command.OpSet, Space: space, Key: key("b"), Options: command.KeepValue,
+				},
+			},
+		})
 		if out.Held != 2 || out.Revision != 1002 {
 			t.Errorf("%+v", out)
 		}
@@ -78,11 +102,16 @@ func TestTransactions(t *testing.T) {
 		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 1 || string(all[0].key) != "b" {
 			t.Errorf("revoking the lease leaves %d keys", len(all))
 		}
-		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("a"), End: key(command.NoEnd)}}})
-		large := command.Operation{Op: command.OpSet, Space: space, Key: key("large"), Value: make([]byte, command.SpaceQuota/2)}
+		transact(space, command.Txn{
+			Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("a"), End: key(command.NoEnd)}},
+		})
+		large := command.Operation{
+			Op: command.OpSet, Space: space, Key: key("large"), Value: make([]byte, command.SpaceQuota/2),
+		}
 		more := large
 		more.Key = key("more")
-		if out := transact(space, command.Txn{Then: []command.Operation{large}}); out.Refused != command.NotRefused || transact(space, command.Txn{Then: []command.Operation{more}}).Refused != command.ExceedsQuota {
+		if out := transact(space, command.Txn{Then: []command.Operation{large}}); out.Refused != command.NotRefused ||
+			transact(space, command.Txn{Then: []command.Operation{more}}).Refused != command.ExceedsQuota {
 			t.Error("the quota is not enforced")
 		}
 		if out := transact(space, command.Txn{Then: []command.Operation{large}}); out.Refused != command.NotRefused {
@@ -100,8 +129,12 @@ func TestTransactions(t *testing.T) {
 func TestTransactionBeforeSessionEnd(t *testing.T) {
 	m := newMachine(t, 1, 1)
 	w := m.sess.begin()
-	set := command.Txn{If: []command.Condition{{Target: command.ModRevision, Relation: command.Equal, Key: []byte("k")}}, Then: []command.Operation{{Op: command.OpSet, Key: []byte("k"), Value: []byte("v")}}}
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000}, command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: w.seq, Low: 1, Txn: set},
+	set := command.Txn{
+		If:   []command.Condition{{Target: command.ModRevision, Relation: command.Equal, Key: []byte("k")}},
+		Then: []command.Operation{{Op: command.OpSet, Key: []byte("k"), Value: []byte("v")}},
+	}
+	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000},
+		command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: w.seq, Low: 1, Txn: set},
 		command.Command{Kind: command.KindRemoveMember, Member: memberWithID(1)})
 	<-w.done
 	if w.err != nil || !w.out.Holds(0) {

@@ -31,17 +31,26 @@ func TestVerification(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := newMachine(t, 1, 1)
-			kv := command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: 2, Low: 1, Txn: command.Txn{Then: []command.Operation{
-				{Op: command.OpSet, Space: command.SpaceBytes, Key: []byte("a"), Value: []byte("1")},
-				{Op: command.OpSet, Space: command.SpaceBytes, Key: []byte("b"), Value: []byte("2")},
-			}}}
+			kv := command.Command{
+				Kind:   command.KindTransaction,
+				Origin: originOf(1, 1),
+				Seq:    2,
+				Low:    1,
+				Txn: command.Txn{Then: []command.Operation{
+					{Op: command.OpSet, Space: command.SpaceBytes, Key: []byte("a"), Value: []byte("1")},
+					{Op: command.OpSet, Space: command.SpaceBytes, Key: []byte("b"), Value: []byte("2")},
+				}},
+			}
 			m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel}, set(1, 1, 1, "k", "v"), kv)
 			repair := damage(m)
-			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); !errors.Is(err, errSnapshotDamaged) || m.SnapshotFault() == nil {
+			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); !errors.Is(err, errSnapshotDamaged) ||
+				m.SnapshotFault() == nil {
 				t.Errorf("the snapshot: %v", err)
 			}
 			var backup bytes.Buffer
-			err := m.WriteBackup(&backup, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error { return nil })
+			err := m.WriteBackup(&backup, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error {
+				return nil
+			})
 			if !errors.Is(err, errSnapshotDamaged) {
 				t.Errorf("the backup: %v", err)
 			}

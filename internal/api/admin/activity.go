@@ -66,7 +66,10 @@ func (c *Client) decodeList(ctx context.Context, path string, into any) error {
 	err := c.decode(ctx, http.MethodGet, path, into)
 	path, _, _ = strings.Cut(path, "?")
 	if f := (*Failure)(nil); errors.As(err, &f) && f.Message == errNoPath(path).Error() {
-		return c.nodeError(&Failure{Message: f.Message, Hint: "The node runs an earlier version of raftproxy. Upgrade it, or ask another node."})
+		return c.nodeError(&Failure{
+			Message: f.Message,
+			Hint:    "The node runs an earlier version of raftproxy. Upgrade it, or ask another node.",
+		})
 	}
 	return err
 }

@@ -12,7 +12,12 @@ import (
 func TestLocksAndSessions(t *testing.T) {
 	t.Parallel()
 	list, table := []string{"é\x1b\x7f\u009b\u202e\U000e0041\xff"}, newTable()
-	address := serve(t, Options{Open: open(table), Linearizable: true, Locks: func(int) (any, error) { return list, nil }, Sessions: func() any { return list }})
+	address := serve(t, Options{
+		Open:         open(table),
+		Linearizable: true,
+		Locks:        func(int) (any, error) { return list, nil },
+		Sessions:     func() any { return list },
+	})
 	for _, path := range []string{"/v1/locks", "/v1/sessions"} {
 		const want = `["é\u001b\u007f\u009b\u202e\udb40\udc41\ufffd"]` + "\n"
 		status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
@@ -40,7 +45,11 @@ func TestLocksAndSessions(t *testing.T) {
 func TestLimitOfLocks(t *testing.T) {
 	t.Parallel()
 	address := serve(t, Options{Open: open(newTable()), Locks: func(limit int) (any, error) { return limit, nil }})
-	for query, want := range map[string]string{"": strconv.Itoa(math.MaxInt), "?limit=20": "20", "?limit=-1": "is not a number"} {
+	for query, want := range map[string]string{
+		"":          strconv.Itoa(math.MaxInt),
+		"?limit=20": "20",
+		"?limit=-1": "is not a number",
+	} {
 		_, _, body := raw(t, address, "GET /v1/locks"+query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 		if !strings.Contains(body, want) {
 			t.Errorf("%q: %s, want %s", query, body, want)

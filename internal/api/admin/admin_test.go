@@ -136,7 +136,9 @@ func (f *fakeTable) CompareAndSet(ctx context.Context, key, expected, value []by
 }
 
 // Lease returns the token 7 for a key that does not exist, and accepts this token afterwards.
-func (f *fakeTable) Lease(ctx context.Context, key, value []byte, ttl time.Duration, token uint64) (held uint64, err error) {
+func (f *fakeTable) Lease(
+	ctx context.Context, key, value []byte, ttl time.Duration, token uint64,
+) (held uint64, err error) {
 	f.ttl = ttl
 	if _, found, _ := f.Get(nil, key); found != (token == 7) {
 		return 0, f.err
@@ -148,7 +150,9 @@ func (f *fakeTable) Lease(ctx context.Context, key, value []byte, ttl time.Durat
 }
 
 // LeaseLock stores the holder as the value of the key with the name of the lock.
-func (f *fakeTable) LeaseLock(ctx context.Context, name, holder string, ttl, wait time.Duration, token uint64) (held uint64, err error) {
+func (f *fakeTable) LeaseLock(
+	ctx context.Context, name, holder string, ttl, wait time.Duration, token uint64,
+) (held uint64, err error) {
 	if now, found, _ := f.Get(nil, []byte(name)); found && string(now) != holder {
 		if f.waits != nil {
 			close(f.waits)
@@ -238,7 +242,9 @@ func simulate(t *testing.T, test func(*testing.T, net.Listener, *Client)) {
 		}
 		c := NewClient(l.Addr().String())
 		defer c.Close()
-		c.http.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, address string) (net.Conn, error) { return host.Dial(ctx, address) }
+		c.http.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, address string) (net.Conn, error) {
+			return host.Dial(ctx, address)
+		}
 		test(t, l, c)
 	})
 }
@@ -299,8 +305,8 @@ func TestAnyKey(t *testing.T) {
 	c := NewClient(serve(t, Options{Open: open(table)}))
 	defer c.Close()
 	for _, key := range []string{
-		"k", "", "/", "//", "a/b", "a//b", "/a/", ".", "..", "../..", "a/../b", "%", "%2F", "%zz", "a b", "a+b", "?", "a?b=c", "#", ";",
-		"ключ", "é", "\t\n", `"`, `\`, "keys", strings.Repeat("k", 64),
+		"k", "", "/", "//", "a/b", "a//b", "/a/", ".", "..", "../..", "a/../b", "%", "%2F", "%zz",
+		"a b", "a+b", "?", "a?b=c", "#", ";", "ключ", "é", "\t\n", `"`, `\`, "keys", strings.Repeat("k", 64),
 	} {
 		value := "value of " + key
 		if err := c.Set(t.Context(), key, []byte(value)); err != nil {
@@ -359,7 +365,8 @@ func TestList(t *testing.T) {
 	table := newTable("b", "2", "a", "1", "", "0")
 	address := serve(t, Options{Open: open(table)})
 	status, header, body := raw(t, address, "GET /v1/keys HTTP/1.0\r\nHost: localhost\r\n\r\n")
-	want := "{\"keys\":[\n{\"key\":\"\",\"value\":\"0\"}\n,{\"key\":\"a\",\"value\":\"1\"}\n,{\"key\":\"b\",\"value\":\"2\"}\n]}\n"
+	want := "{\"keys\":[\n{\"key\":\"\",\"value\":\"0\"}\n,{\"key\":\"a\",\"value\":\"1\"}\n" +
+		",{\"key\":\"b\",\"value\":\"2\"}\n]}\n"
 	if status != 200 || header.Get("Content-Type") != "application/json" || body != want {
 		t.Fatalf("%d %v %s", status, header, body)
 	}
@@ -391,7 +398,9 @@ func TestListCutOff(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		srv := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(whole.Bytes()[:n]) })}
+		srv := &http.Server{
+			Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(whole.Bytes()[:n]) }),
+		}
 		go func() { _ = srv.Serve(l) }()
 		c := NewClient(l.Addr().String())
 		if err := c.List(t.Context(), "", "", func(Entry) error { return nil }); err == nil {
@@ -409,7 +418,8 @@ func TestConsistency(t *testing.T) {
 		barriers     int
 		status       int
 	}{
-		{false, "", 0, 200}, {true, "", 1, 200}, {true, "?consistency=local", 0, 200}, {false, "?consistency=linearizable", 1, 200},
+		{false, "", 0, 200}, {true, "", 1, 200}, {true, "?consistency=local", 0, 200},
+		{false, "?consistency=linearizable", 1, 200},
 		{false, "?consistency=strong", 0, 400},
 	} {
 		for _, path := range []string{"/v1/keys", "/v1/keys/k"} {
@@ -417,7 +427,8 @@ func TestConsistency(t *testing.T) {
 			address := serve(t, Options{Open: open(table), Linearizable: tc.linearizable})
 			status, _, body := raw(t, address, "GET "+path+tc.query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 			if status != tc.status || table.barriers != tc.barriers {
-				t.Errorf("default linearizable=%v, %s: %d with %d barriers: %s", tc.linearizable, path+tc.query, status, table.barriers, body)
+				t.Errorf("default linearizable=%v, %s: %d with %d barriers: %s",
+					tc.linearizable, path+tc.query, status, table.barriers, body)
 			}
 		}
 	}
@@ -425,8 +436,8 @@ func TestConsistency(t *testing.T) {
 
 func TestTableErrors(t *testing.T) {
 	for state, status := range map[string]int{
-		"22001": 400, "22004": 400, "22021": 400, "54000": 413, "53400": 507, "53100": 507, "53200": 507, "53000": 429, "55000": 503, "57014": 503,
-		"40003": 504, "42501": 403, "XX001": 500, "": 500,
+		"22001": 400, "22004": 400, "22021": 400, "54000": 413, "53400": 507, "53100": 507, "53200": 507, "53000": 429,
+		"55000": 503, "57014": 503, "40003": 504, "42501": 403, "XX001": 500, "": 500,
 	} {
 		table := newTable()
 		table.err = fmt.Errorf("wrapped: %w", stateError(state))
@@ -503,8 +514,10 @@ func TestRequests(t *testing.T) {
 		{"GET /healthz HTTP/1.0\r\nHost: " + address + "\r\n\r\n", 200, "", ""},
 		{"GET /healthz HTTP/1.0\r\nHost: [::1]:80\r\n\r\n", 200, "", ""},
 		{"GET /v1/keys HTTP/1.0\r\nHost: evil.example:8001\r\n\r\n", 403, "", "evil.example"},
-		{"POST /v1/keys HTTP/1.0\r\nHost: 127.0.0.1\r\nOrigin: http://evil.example\r\nContent-Length: 0\r\n\r\n", 403, "", "another origin"},
-		{"POST /v1/members/1/remove HTTP/1.0\r\nHost: 127.0.0.1\r\nSec-Fetch-Site: cross-site\r\nContent-Length: 0\r\n\r\n", 403, "", "another origin"},
+		{"POST /v1/keys HTTP/1.0\r\nHost: 127.0.0.1\r\nOrigin: http://evil.example\r\nContent-Length: 0\r\n\r\n",
+			403, "", "another origin"},
+		{"POST /v1/members/1/remove HTTP/1.0\r\nHost: 127.0.0.1\r\nSec-Fetch-Site: cross-site\r\nContent-Length: 0\r\n\r\n",
+			403, "", "another origin"},
 		{"GET /healthz HTTP/1.0\r\nHost: localhost\r\nX: " + strings.Repeat("x", 64<<10) + "\r\n\r\n", 431, "", ""},
 	} {
 		status, header, body := raw(t, address, tc.request)
@@ -525,8 +538,10 @@ func TestReadiness(t *testing.T) {
 		status int
 		want   Readiness
 	}{
-		{"all good", map[string]error{"a": nil, "b": nil}, 200, Readiness{true, []CheckResult{{"a", true, ""}, {"b", true, ""}}}},
-		{"one bad", map[string]error{"a": nil, "b": broken}, 503, Readiness{false, []CheckResult{{"a", true, ""}, {"b", false, "no leader"}}}},
+		{"all good", map[string]error{"a": nil, "b": nil}, 200,
+			Readiness{true, []CheckResult{{"a", true, ""}, {"b", true, ""}}}},
+		{"one bad", map[string]error{"a": nil, "b": broken}, 503,
+			Readiness{false, []CheckResult{{"a", true, ""}, {"b", false, "no leader"}}}},
 		{"nothing to check", nil, 200, Readiness{true, []CheckResult{}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -620,7 +635,8 @@ func TestBeforeTheTable(t *testing.T) {
 	}})
 	const host = " HTTP/1.0\r\nHost: localhost\r\n\r\n"
 	for request, want := range map[string]int{
-		"GET /healthz": 200, "GET /readyz": 200, "GET /v1/status": 503, "GET /v1/keys": 503, "GET /v1/keys/k": 503, "DELETE /v1/keys/k": 503,
+		"GET /healthz": 200, "GET /readyz": 200, "GET /v1/status": 503, "GET /v1/keys": 503, "GET /v1/keys/k": 503,
+		"DELETE /v1/keys/k": 503,
 	} {
 		status, _, body := raw(t, address, request+host)
 		if status != want || want == 503 && !strings.Contains(body, `"not yet"`) {
@@ -660,7 +676,8 @@ func TestNoAnswer(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				err := do(ctx)
 				cancel()
-				if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) || strings.Contains(err.Error(), "outcome is unknown") != (test.unknown && what != "get") {
+				if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) ||
+					strings.Contains(err.Error(), "outcome is unknown") != (test.unknown && what != "get") {
 					t.Errorf("%s: %v; want %q", what, err, test.words)
 				}
 			}

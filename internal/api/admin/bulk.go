@@ -89,7 +89,11 @@ func (s *Server) setAll(_ context.Context, r *request) (any, error) {
 			break
 		}
 		if err != nil {
-			return nil, &Failure{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("line %d: %v", len(changes)+1, err), Detail: "Nothing was set."}
+			return nil, &Failure{
+				State:   sqlstate.InvalidParameterValue,
+				Message: fmt.Sprintf("line %d: %v", len(changes)+1, err),
+				Detail:  "Nothing was set.",
+			}
 		}
 		one := change.Change{Key: []byte(c.Key)}
 		if c.Value != nil {

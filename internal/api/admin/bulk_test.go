@@ -13,9 +13,11 @@ import (
 // TestChange checks that lines are refused if they could delete a key by mistake.
 func TestChange(t *testing.T) {
 	for _, line := range []string{
-		`{"key":"a"}`, `{"key":"a","val":"1"}`, `{"value":"1"}`, `{"key":null,"value":"1"}`, `{"key":1,"value":"1"}`, `{"keys":[{"key":"a","value":"1"}]}`,
+		`{"key":"a"}`, `{"key":"a","val":"1"}`, `{"value":"1"}`, `{"key":null,"value":"1"}`, `{"key":1,"value":"1"}`,
+		`{"keys":[{"key":"a","value":"1"}]}`,
 		`{"key":"a","value":"1","more":"2"}`, `{}`, `null`, `"a"`, "{\"key\":\"a\",\"value\":\"\xe4\"}",
-		`{"key":"a","value":"\ud83d"}`, `{"key":"a\udc4d","value":"1"}`, `{"key":"a","value":"\ud83d\ud83d"}`, `{"key":"a","value":"\ud83d \udc4d"}`,
+		`{"key":"a","value":"\ud83d"}`, `{"key":"a\udc4d","value":"1"}`, `{"key":"a","value":"\ud83d\ud83d"}`,
+		`{"key":"a","value":"\ud83d \udc4d"}`,
 	} {
 		var c Change
 		if err := json.Unmarshal([]byte(line), &c); err == nil {
@@ -53,16 +55,19 @@ func TestBulk(t *testing.T) {
 		status         int
 		body           string // part of it
 	}{
-		{"POST /v1/keys", `{"key":"d","value":"1"}{"key":"refused","value":""}`, 507, `{"applied":1,"error":{"sqlstate":"53400"`},
+		{"POST /v1/keys", `{"key":"d","value":"1"}{"key":"refused","value":""}`, 507,
+			`{"applied":1,"error":{"sqlstate":"53400"`},
 		{"POST /v1/keys", `{"key":"d"}`, 400, `{"sqlstate":"22023","message":"line 1: `},
 		{"PUT /v1/keys/%ff", "", 400, "22021"},
 		{"PUT /v1/keys/a?b", "", 400, `unknown parameter \"b\"`},
 		{"DELETE /v1/keys/a?b", "", 400, `unknown parameter \"b\"`},
 	} {
 		failed = nil
-		request := fmt.Sprintf("%s HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", test.request, len(test.lines), test.lines)
+		request := fmt.Sprintf("%s HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s",
+			test.request, len(test.lines), test.lines)
 		status, _, body := raw(t, address, request)
-		if status != test.status || !strings.Contains(body, test.body) || len(failed) != 1 || !strings.Contains(body, failed[0]) {
+		if status != test.status || !strings.Contains(body, test.body) || len(failed) != 1 ||
+			!strings.Contains(body, failed[0]) {
 			t.Errorf("%s %s: %d %s, counted %q", test.request, test.lines, status, body, failed)
 		}
 	}

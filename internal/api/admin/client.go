@@ -169,7 +169,8 @@ func (c *Client) decode(ctx context.Context, method, path string, into any) erro
 func (c *Client) send(ctx context.Context, method, path string, body []byte) (*http.Response, error) {
 	connected := false
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected = true }}
-	req, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), method, "http://"+c.address+path, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), method, "http://"+c.address+path,
+		bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}

@@ -31,8 +31,12 @@ func (r *request) set(ctx context.Context, value []byte) error {
 	c, met := change.Change{Value: value}, true
 	switch {
 	case match == "*" || none != "" && (none != "*" || match != ""):
-		return &Failure{State: sqlstate.InvalidParameterValue, Message: "this condition is not supported", Detail: "Nothing was set.",
-			Hint: "Use If-None-Match: * to create a key, or If-Match with the ETag of a GET to change it."}
+		return &Failure{
+			State:   sqlstate.InvalidParameterValue,
+			Message: "this condition is not supported",
+			Detail:  "Nothing was set.",
+			Hint:    "Use If-None-Match: * to create a key, or If-Match with the ETag of a GET to change it.",
+		}
 	case none != "":
 		c.Kind = change.CompareAndSet
 	case match != "":
@@ -55,7 +59,11 @@ func (r *request) set(ctx context.Context, value []byte) error {
 	if met {
 		return nil
 	}
-	return &httpError{http.StatusPreconditionFailed, &Failure{Message: fmt.Sprintf("the key %q does not meet the condition", r.name), Detail: "Nothing was set.", Hint: "Read it again."}}
+	return &httpError{http.StatusPreconditionFailed, &Failure{
+		Message: fmt.Sprintf("the key %q does not meet the condition", r.name),
+		Detail:  "Nothing was set.",
+		Hint:    "Read it again.",
+	}}
 }
 
 // held is the response after a lease or a lock was acquired or renewed.
@@ -94,7 +102,11 @@ func (r *request) changeLease(ctx context.Context, c change.Change) (held, error
 	c.Kind = change.Lease
 	result, err := r.change(ctx, c)
 	if err == nil && result.Token == 0 {
-		err = &httpError{http.StatusConflict, &Failure{State: sqlstate.LockNotAvailable, Message: fmt.Sprintf("another client holds the lease on the key %q, or your lease has expired", r.name), Detail: "Nothing was set."}}
+		err = &httpError{http.StatusConflict, &Failure{
+			State:   sqlstate.LockNotAvailable,
+			Message: fmt.Sprintf("another client holds the lease on the key %q, or your lease has expired", r.name),
+			Detail:  "Nothing was set.",
+		}}
 	}
 	return held{result.Token}, err
 }

@@ -15,7 +15,8 @@ import (
 // ask sends a request with headers and a body, and returns the response.
 func ask(t *testing.T, address, request, headers, body string) (status int, etag, answer string) {
 	t.Helper()
-	status, header, answer := raw(t, address, fmt.Sprintf("%s HTTP/1.0\r\nHost: localhost\r\n%sContent-Length: %d\r\n\r\n%s", request, headers, len(body), body))
+	status, header, answer := raw(t, address,
+		fmt.Sprintf("%s HTTP/1.0\r\nHost: localhost\r\n%sContent-Length: %d\r\n\r\n%s", request, headers, len(body), body))
 	return status, header.Get("ETag"), strings.TrimSpace(answer)
 }
 
@@ -53,7 +54,8 @@ func TestConditions(t *testing.T) {
 	if status, _, _ := ask(t, address, "PUT /v1/keys/k", "If-Match: "+tag+"\r\n", "x"); status != 412 {
 		t.Errorf("a key that is not there is set: %d", status)
 	}
-	if status, _, _ := ask(t, address, "PUT /v1/keys/k", "If-None-Match: *\r\n", "made"); status != 204 || table.m["k"] != "made" {
+	if status, _, _ := ask(t, address, "PUT /v1/keys/k", "If-None-Match: *\r\n", "made"); status != 204 ||
+		table.m["k"] != "made" {
 		t.Errorf("a key that is not there is not made: %d", status)
 	}
 }
@@ -115,7 +117,8 @@ func TestLocks(t *testing.T) {
 		t.Errorf("the lock was not released: %v, %q", err, table.m)
 	}
 	for request, want := range map[string]string{
-		"PUT /v1/locks/a": "the holder is missing", "DELETE /v1/locks/a?holder=": "the holder is missing", "PUT /v1/locks/a?holder=%ff": "is not text",
+		"PUT /v1/locks/a": "the holder is missing", "DELETE /v1/locks/a?holder=": "the holder is missing",
+		"PUT /v1/locks/a?holder=%ff":                "is not text",
 		"PUT /v1/locks/a?holder=me&timeout_ms=5001": "must not exceed half of ttl_ms",
 	} {
 		if status, _, body := ask(t, address, request, "", ""); status != 400 || !strings.Contains(body, want) {

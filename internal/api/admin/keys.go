@@ -84,11 +84,19 @@ func (r *request) value() ([]byte, error) {
 	value, err := io.ReadAll(http.MaxBytesReader(r.w, r.Body, r.table.MaxValueSize()))
 	var tooLarge *http.MaxBytesError
 	if errors.As(err, &tooLarge) {
-		return nil, &Failure{State: sqlstate.ProgramLimitExceeded, Message: fmt.Sprintf("the value is larger than %d bytes", tooLarge.Limit),
-			Detail: "Nothing was set.", Hint: "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB."}
+		return nil, &Failure{
+			State:   sqlstate.ProgramLimitExceeded,
+			Message: fmt.Sprintf("the value is larger than %d bytes", tooLarge.Limit),
+			Detail:  "Nothing was set.",
+			Hint:    "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB.",
+		}
 	}
 	if err != nil {
-		return nil, &Failure{Message: "the value could not be read: " + err.Error(), Detail: "Nothing was set.", State: sqlstate.CharacterNotInRepertoire}
+		return nil, &Failure{
+			Message: "the value could not be read: " + err.Error(),
+			Detail:  "Nothing was set.",
+			State:   sqlstate.CharacterNotInRepertoire,
+		}
 	}
 	return value, badText("value", value)
 }
@@ -193,7 +201,8 @@ func (r *request) catchUp(ctx context.Context, linearizable bool) error {
 // catchUpAll is like catchUp, for reads of the whole table. Operators often need the whole table because the other
 // members are lost, so the errors explain how to get the data without them.
 func (r *request) catchUpAll(ctx context.Context, linearizable bool) error {
-	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of this member. Writes that only the other members have are then lost."
+	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of " +
+		"this member. Writes that only the other members have are then lost."
 	_, err := r.table.List(nil)
 	if err == nil {
 		hint = "To get the data of this member without the others, use raftproxy backup --local or raftproxy export --local."
@@ -213,7 +222,11 @@ func badText(what string, b []byte) error {
 	if sqlstate.CheckText(b) == nil {
 		return nil
 	}
-	return &Failure{State: sqlstate.CharacterNotInRepertoire, Message: "the " + what + " is not valid UTF-8, or has a zero byte", Detail: "Nothing was set."}
+	return &Failure{
+		State:   sqlstate.CharacterNotInRepertoire,
+		Message: "the " + what + " is not valid UTF-8, or has a zero byte",
+		Detail:  "Nothing was set.",
+	}
 }
 
 // httpError is an error with its own HTTP status. It does not count as a failed call of the table.

@@ -16,10 +16,12 @@ func TestTruncatedValues(t *testing.T) {
 		body   string
 	}{
 		{"", 200, `{"keys":[{"key":"a","value":"four"},{"key":"b","value":"éé"},{"key":"c","value":"` + long + `"}]}`},
-		{"?truncate=4", 200, `{"keys":[{"key":"a","value":"four"},{"key":"b","value":"éé"},{"key":"c","value":"vvvv","size":100000}]}`},
+		{"?truncate=4", 200,
+			`{"keys":[{"key":"a","value":"four"},{"key":"b","value":"éé"},{"key":"c","value":"vvvv","size":100000}]}`},
 		{"?truncate=3&limit=2", 200, `{"keys":[{"key":"a","value":"fou","size":4},{"key":"b","value":"é","size":4}]}`},
 		{"?truncate=0&prefix=b", 200, `{"keys":[{"key":"b","value":"","size":4}]}`},
-		{"?truncate=-1", 400, `{"sqlstate":"22023","message":"truncate \"-1\" is not a number","detail":"Nothing was changed."}`},
+		{"?truncate=-1", 400,
+			`{"sqlstate":"22023","message":"truncate \"-1\" is not a number","detail":"Nothing was changed."}`},
 	} {
 		status, _, body := raw(t, address, "GET /v1/keys"+tc.query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 		body = strings.ReplaceAll(body, "\n", "")

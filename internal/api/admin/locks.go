@@ -15,7 +15,8 @@ func (s *Server) lock(_ context.Context, r *request) (any, error) {
 	holder, ttl, token := r.holder(), r.milliseconds("ttl_ms", arguments.DefaultLease), r.token()
 	wait := r.milliseconds("timeout_ms", 0)
 	if wait > ttl/2 {
-		r.refuse("timeout_ms must not exceed half of ttl_ms", "Send the request again after the timeout: the holder keeps its place in the queue.")
+		r.refuse("timeout_ms must not exceed half of ttl_ms",
+			"Send the request again after the timeout: the holder keeps its place in the queue.")
 	}
 	if err := r.check(); err != nil {
 		return nil, err
@@ -44,7 +45,11 @@ func (s *Server) unlock(ctx context.Context, r *request) (any, error) {
 // up to wait, which must be at most half of ttl, and keeps its place in the queue for ttl. It fails with SQLSTATE
 // 55P03 if another holder has the lock.
 func (c *Client) Lock(ctx context.Context, name, holder string, ttl, wait time.Duration, token uint64) (uint64, error) {
-	q := url.Values{"holder": {holder}, "ttl_ms": {strconv.FormatInt(ttl.Milliseconds(), 10)}, "timeout_ms": {strconv.FormatInt(wait.Milliseconds(), 10)}}
+	q := url.Values{
+		"holder":     {holder},
+		"ttl_ms":     {strconv.FormatInt(ttl.Milliseconds(), 10)},
+		"timeout_ms": {strconv.FormatInt(wait.Milliseconds(), 10)},
+	}
 	if token != 0 {
 		q.Set("token", strconv.FormatUint(token, 10))
 	}

@@ -67,15 +67,20 @@ func TestMembers(t *testing.T) {
 	for _, err := range []error{
 		c.ChangeMember(t.Context(), 4, "add", url.Values{"learner": {"true"}}),
 		c.ChangeMember(t.Context(), 4, "add", url.Values{"learner": {"true"}, "address": {"node4:7001"}}),
-		c.ChangeMember(t.Context(), 2, "replace", nil), c.ChangeMember(t.Context(), 2, "replace", url.Values{"force": {"true"}}),
-		c.ChangeMember(t.Context(), 1, "move", url.Values{"address": {"[::1]:7001"}}), c.SetLimit(t.Context(), "quota", 1<<30, false), c.SetLimit(t.Context(), "quota", 1, true),
+		c.ChangeMember(t.Context(), 2, "replace", nil),
+		c.ChangeMember(t.Context(), 2, "replace", url.Values{"force": {"true"}}),
+		c.ChangeMember(t.Context(), 1, "move", url.Values{"address": {"[::1]:7001"}}),
+		c.SetLimit(t.Context(), "quota", 1<<30, false), c.SetLimit(t.Context(), "quota", 1, true),
 		c.ChangeMember(t.Context(), 5, "remove", nil), c.ChangeMember(t.Context(), 6, "lead", nil),
 	} {
 		if err != nil {
 			t.Error(err)
 		}
 	}
-	want := []string{"add 4 true", "expect 4 node4:7001 true", "replace 2 false", "replace 2 true", "move 1 [::1]:7001", "limit quota 1073741824 false", "limit quota 1 true", "remove 5", "lead 6"}
+	want := []string{
+		"add 4 true", "expect 4 node4:7001 true", "replace 2 false", "replace 2 true", "move 1 [::1]:7001",
+		"limit quota 1073741824 false", "limit quota 1 true", "remove 5", "lead 6",
+	}
 	if !slices.Equal(members.asked, want) {
 		t.Errorf("asked for %q, want %q", members.asked, want)
 	}
@@ -102,7 +107,8 @@ func TestMembers(t *testing.T) {
 		"GET /v1/limits?name=quota":                       `unknown parameter \"name\"`,
 	} {
 		status, _, body := raw(t, address, request+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
-		if status != 400 || !strings.Contains(body, words) || !strings.Contains(body, "Nothing was changed.") || len(members.asked) > 0 {
+		if status != 400 || !strings.Contains(body, words) || !strings.Contains(body, "Nothing was changed.") ||
+			len(members.asked) > 0 {
 			t.Errorf("%s: %d %s, asked for %q", request, status, body, members.asked)
 		}
 	}
@@ -120,7 +126,8 @@ func TestMembers(t *testing.T) {
 		t.Errorf("refused: %v", err)
 	}
 	for request, status := range map[string]int{
-		"GET /v1/members/2/replace": 405, "POST /v1/members/0/replace": 404, "POST /v1/members/x/add": 404, "POST /v1/members/2": 404,
+		"GET /v1/members/2/replace": 405, "POST /v1/members/0/replace": 404, "POST /v1/members/x/add": 404,
+		"POST /v1/members/2":           404,
 		"POST /v1/members/2/elsewhere": 404, "POST /v1/limits/quota?value=1": 405, "PUT /v1/limits": 405,
 	} {
 		if got, _, body := raw(t, address, request+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); got != status {

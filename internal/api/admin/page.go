@@ -13,7 +13,8 @@ var pageHTML []byte
 func (s *Server) page(_ context.Context, r *request) (any, error) {
 	h := r.w.Header()
 	h.Set("Content-Type", "text/html; charset=utf-8")
-	h.Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; frame-ancestors 'none'; form-action 'none'")
+	h.Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "+
+		"connect-src 'self'; frame-ancestors 'none'; form-action 'none'")
 	_, _ = r.w.Write(pageHTML)
 	return responded{}, nil
 }

@@ -13,8 +13,12 @@ type forgotten struct {
 	Server string `json:"server"` // address of the forgotten primary, or ""
 }
 
-var errOneServer = &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "this node does not detect a primary, because upstream names only one server",
-	Detail: "Nothing was changed.", Hint: "Use a node whose upstream names several servers."}
+var errOneServer = &sqlstate.Error{
+	State:   sqlstate.ObjectNotInPrerequisiteState,
+	Message: "this node does not detect a primary, because upstream names only one server",
+	Detail:  "Nothing was changed.",
+	Hint:    "Use a node whose upstream names several servers.",
+}
 
 // usePrimary serves POST /v1/primary/use.
 func (s *Server) usePrimary(ctx context.Context, r *request) (any, error) {

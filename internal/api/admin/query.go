@@ -42,7 +42,12 @@ func queryOf(r *http.Request) *query {
 
 func (q *query) refuse(message, hint string) {
 	if q.failure == nil {
-		q.failure = &Failure{State: sqlstate.InvalidParameterValue, Message: message, Detail: "Nothing was changed.", Hint: hint}
+		q.failure = &Failure{
+			State:   sqlstate.InvalidParameterValue,
+			Message: message,
+			Detail:  "Nothing was changed.",
+			Hint:    hint,
+		}
 	}
 }
 
@@ -83,7 +88,8 @@ func (q *query) count(name string) int { return int(q.number(name, "a number", 3
 
 // milliseconds returns a parameter with a time in milliseconds. Numbers with more bits could overflow a Duration.
 func (q *query) milliseconds(name string, otherwise time.Duration) time.Duration {
-	return time.Duration(q.number(name, "a number of milliseconds", 43, uint64(otherwise.Milliseconds()))) * time.Millisecond
+	return time.Duration(q.number(name, "a number of milliseconds", 43, uint64(otherwise.Milliseconds()))) *
+		time.Millisecond
 }
 
 // token returns the token of a lease or a lock. The default is 0.

@@ -180,13 +180,14 @@ type responded struct{}
 
 // paths has the methods of each path. GET includes HEAD. A name follows the paths that end with a slash.
 var paths = map[string][]method{
-	"/":                  {{http.MethodGet, (*Server).page}},
-	"/healthz":           {{http.MethodGet, (*Server).alive}},
-	"/metrics":           {{http.MethodGet, (*Server).metrics}},
-	"/readyz":            {{http.MethodGet, (*Server).ready}},
-	"/v1/backup":         {{http.MethodGet, (*Server).backup}},
-	"/v1/keys":           {{http.MethodGet, (*Server).list}, {http.MethodPost, (*Server).setAll}},
-	"/v1/keys/":          {{http.MethodGet, (*Server).get}, {http.MethodPut, (*Server).put}, {http.MethodDelete, (*Server).delete}},
+	"/":          {{http.MethodGet, (*Server).page}},
+	"/healthz":   {{http.MethodGet, (*Server).alive}},
+	"/metrics":   {{http.MethodGet, (*Server).metrics}},
+	"/readyz":    {{http.MethodGet, (*Server).ready}},
+	"/v1/backup": {{http.MethodGet, (*Server).backup}},
+	"/v1/keys":   {{http.MethodGet, (*Server).list}, {http.MethodPost, (*Server).setAll}},
+	"/v1/keys/": {{http.MethodGet, (*Server).get}, {http.MethodPut, (*Server).put},
+		{http.MethodDelete, (*Server).delete}},
 	"/v1/leases/":        {{http.MethodPut, (*Server).lease}, {http.MethodDelete, (*Server).endLease}},
 	"/v1/limits":         {{http.MethodGet, (*Server).limits}},
 	"/v1/limits/":        {{http.MethodGet, (*Server).limits}, {http.MethodPut, (*Server).setLimit}},
@@ -198,7 +199,8 @@ var paths = map[string][]method{
 	"/v1/sessions":       {{http.MethodGet, (*Server).sessions}},
 	"/v1/status":         {{http.MethodGet, (*Server).status}},
 	"/v1/watch":          {{http.MethodGet, (*Server).watch}},
-	"/v1/writers":        {{http.MethodGet, (*Server).writers}, {http.MethodPut, (*Server).setWriters}, {http.MethodDelete, (*Server).openWriters}},
+	"/v1/writers": {{http.MethodGet, (*Server).writers}, {http.MethodPut, (*Server).setWriters},
+		{http.MethodDelete, (*Server).openWriters}},
 }
 
 // handler returns the handler for all requests.
@@ -225,7 +227,10 @@ func (s *Server) handler(loopback bool) http.Handler {
 func checkOrigin(r *http.Request, loopback bool) error {
 	if loopback && !localHost(r.Host) {
 		// Otherwise a web page could reach the endpoint with a host name that resolves to 127.0.0.1 (DNS rebinding).
-		return &httpError{http.StatusForbidden, &Failure{Message: "host " + r.Host + " is not allowed", Hint: "Use an IP address or localhost."}}
+		return &httpError{http.StatusForbidden, &Failure{
+			Message: "host " + r.Host + " is not allowed",
+			Hint:    "Use an IP address or localhost.",
+		}}
 	}
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
 		return &httpError{http.StatusForbidden, &Failure{Message: "changes from web pages of another origin are not allowed"}}
@@ -240,7 +245,11 @@ func (s *Server) serve(r *request) (answer any, err error) {
 	if strings.HasPrefix(path, "/v1/") {
 		r.table, err = s.o.Open()
 		if err != nil {
-			return nil, &httpError{http.StatusServiceUnavailable, &Failure{State: sqlstate.ObjectNotInPrerequisiteState, Message: err.Error(), Detail: "Nothing was set."}}
+			return nil, &httpError{http.StatusServiceUnavailable, &Failure{
+				State:   sqlstate.ObjectNotInPrerequisiteState,
+				Message: err.Error(),
+				Detail:  "Nothing was set.",
+			}}
 		}
 	}
 	methods, name := paths[path], ""
@@ -274,7 +283,10 @@ func (s *Server) serve(r *request) (answer any, err error) {
 	}
 	all := strings.Join(allowed, ", ")
 	r.w.Header().Set("Allow", all)
-	return nil, &httpError{http.StatusMethodNotAllowed, &Failure{Message: "method " + r.Method + " is not allowed for this path", Hint: "Use one of: " + all + "."}}
+	return nil, &httpError{http.StatusMethodNotAllowed, &Failure{
+		Message: "method " + r.Method + " is not allowed for this path",
+		Hint:    "Use one of: " + all + ".",
+	}}
 }
 
 func errNoPath(path string) error {
@@ -309,7 +321,8 @@ func (s *Server) ready(_ context.Context, r *request) (any, error) {
 	excluded = slices.Compact(excluded)
 	checks := slices.DeleteFunc(slices.Clone(s.o.Checks), func(c Check) bool { return slices.Contains(excluded, c.Name) })
 	if len(checks)+len(excluded) != len(s.o.Checks) {
-		return nil, &httpError{http.StatusBadRequest, &Failure{Message: fmt.Sprintf("unknown check in exclude: %q", excluded)}}
+		return nil, &httpError{http.StatusBadRequest,
+			&Failure{Message: fmt.Sprintf("unknown check in exclude: %q", excluded)}}
 	}
 	all := Readiness{Ready: true, Checks: make([]CheckResult, len(checks))}
 	var wg sync.WaitGroup

@@ -43,7 +43,8 @@ func (s *Server) streamTable(r *request) (stream *streamWriter, done func()) {
 		if picture, ok := picture.(evictable); ok {
 			client, path := r.RemoteAddr, r.URL.Path
 			stop = picture.OnShortage(func() {
-				s.o.Logger.Warn().Str("client", client).Str("path", path).Msg("memory is short, so an HTTP response with an old version of the table was aborted")
+				s.o.Logger.Warn().Str("client", client).Str("path", path).
+					Msg("memory is short, so an HTTP response with an old version of the table was aborted")
 				go stream.evict()
 			})
 		}

@@ -79,5 +79,6 @@ func (c *Client) OpenWriters(ctx context.Context, prefix string) error {
 
 // RemoveRule removes the access rule for a prefix.
 func (c *Client) RemoveRule(ctx context.Context, prefix string) error {
-	return c.discard(c.do(ctx, http.MethodDelete, "/v1/writers?"+url.Values{"prefix": {prefix}, "remove": {"true"}}.Encode(), nil))
+	return c.discard(c.do(ctx, http.MethodDelete,
+		"/v1/writers?"+url.Values{"prefix": {prefix}, "remove": {"true"}}.Encode(), nil))
 }

@@ -81,7 +81,8 @@ func TestEtcdctl(t *testing.T) {
 		t.Error(err)
 	}
 	_ = cmd.Wait() // its exit code differs between versions
-	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: []byte("e")}, &pb.LeaderResponse{})
+	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: []byte("e")},
+		&pb.LeaderResponse{})
 	if err == nil {
 		t.Error("etcdctl has not resigned")
 	}
@@ -91,7 +92,10 @@ func TestEtcdctl(t *testing.T) {
 func TestPython(t *testing.T) {
 	t.Parallel()
 	const python = "/usr/bin/python3" // Debian's Python, for which its packages are built
-	for module, program := range map[string]string{"etcd3": "testdata/with_etcd3.py", "etcd3gw": "testdata/with_etcd3gw.py"} {
+	for module, program := range map[string]string{
+		"etcd3":   "testdata/with_etcd3.py",
+		"etcd3gw": "testdata/with_etcd3gw.py",
+	} {
 		t.Run(module, func(t *testing.T) {
 			t.Parallel()
 			if err := exec.CommandContext(t.Context(), python, "-c", "import "+module).Run(); err != nil {

@@ -48,12 +48,17 @@ func (c *call) campaign(ctx context.Context, q *pb.CampaignRequest) (*pb.Campaig
 	if err != nil {
 		return nil, err
 	}
-	return &pb.CampaignResponse{Header: header, Leader: &pb.LeaderKey{Name: q.Name, Key: key.Key(), Rev: int64(key.CreateRevision()), Lease: int64(key.Lease())}}, nil
+	return &pb.CampaignResponse{
+		Header: header,
+		Leader: &pb.LeaderKey{Name: q.Name, Key: key.Key(), Rev: int64(key.CreateRevision()), Lease: int64(key.Lease())},
+	}, nil
 }
 
 // queue creates a key in the queue of a lock or an election, and waits until it is the oldest. If the client already
 // has a key there, its place remains the same.
-func (c *call) queue(ctx context.Context, name []byte, lease int64, value []byte) (*cluster.KeyValue, *pb.ResponseHeader, error) {
+func (c *call) queue(
+	ctx context.Context, name []byte, lease int64, value []byte,
+) (*cluster.KeyValue, *pb.ResponseHeader, error) {
 	if lease == 0 {
 		granted, err := c.leaseGrant(ctx, &pb.LeaseGrantRequest{TTL: queueTTL})
 		if err != nil {
@@ -152,7 +157,11 @@ func (c *call) awaitChange(ctx context.Context, after uint64, watches ...*watch)
 }
 
 func (c *call) proclaim(ctx context.Context, q *pb.ProclaimRequest) (*pb.ProclaimResponse, error) {
-	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: q.Leader.GetKey(), Value: q.Value, Lease: q.Leader.GetLease()}}}
+	put := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{
+			RequestPut: &pb.PutRequest{Key: q.Leader.GetKey(), Value: q.Value, Lease: q.Leader.GetLease()},
+		},
+	}
 	r, err := c.asLeader(ctx, q.Leader, put)
 	switch {
 	case err != nil:
@@ -164,7 +173,9 @@ func (c *call) proclaim(ctx context.Context, q *pb.ProclaimRequest) (*pb.Proclai
 }
 
 func (c *call) resign(ctx context.Context, q *pb.ResignRequest) (*pb.ResignResponse, error) {
-	remove := &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: q.Leader.GetKey()}}}
+	remove := &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: q.Leader.GetKey()}},
+	}
 	r, err := c.asLeader(ctx, q.Leader, remove)
 	if err != nil {
 		return nil, err
@@ -239,6 +250,10 @@ func (c *call) asLeader(ctx context.Context, key *pb.LeaderKey, op *pb.RequestOp
 	if key == nil {
 		return nil, errNoElectionKey
 	}
-	unchanged := &pb.Compare{Key: key.Key, Target: pb.Compare_CREATE, TargetUnion: &pb.Compare_CreateRevision{CreateRevision: key.Rev}}
+	unchanged := &pb.Compare{
+		Key:         key.Key,
+		Target:      pb.Compare_CREATE,
+		TargetUnion: &pb.Compare_CreateRevision{CreateRevision: key.Rev},
+	}
 	return c.txn(ctx, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{op}})
 }

@@ -58,7 +58,8 @@ func testLock(t *testing.T, network *simnet.Network) {
 	second, third := &pb.LockResponse{}, &pb.LockResponse{}
 	secondDone := enqueue(t, group[1].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: lease}, second)
 	thirdDone := enqueue(t, group[2].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name}, third)
-	n := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count
+	n := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range",
+		&pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count
 	if n != 3 {
 		t.Errorf("the queue has %d keys", n)
 	}
@@ -104,10 +105,12 @@ func testElectionHandOver(t *testing.T, network *simnet.Network) {
 	group := startGroup(t, network, 3, nil)
 	one, two, name := group[0].grpc(t), group[1].grpc(t), []byte("e")
 	granted := time.Now()
-	first := must[pb.CampaignResponse](t, one, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("one"), Lease: grant(t, one)}).Leader
+	first := must[pb.CampaignResponse](t, one, "v3electionpb.Election/Campaign",
+		&pb.CampaignRequest{Name: name, Value: []byte("one"), Lease: grant(t, one)}).Leader
 	observer := group[2].grpc(t).open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
 	observer.wantLeader("one")
-	elected := enqueue(t, two, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("two")}, &pb.CampaignResponse{})
+	elected := enqueue(t, two, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("two")},
+		&pb.CampaignResponse{})
 	time.Sleep(leaseTTL / 3)
 	group[0].isolate()
 	if err := <-elected; err != nil {
@@ -118,7 +121,8 @@ func testElectionHandOver(t *testing.T, network *simnet.Network) {
 	wantElapsed(t, "the observer is notified", granted, leaseTTL+leaseExtension, expirySlack)
 	network.Cut(nil)
 	time.Sleep(startTime)
-	err := one.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first}, &pb.ProclaimResponse{})
+	err := one.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first},
+		&pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {
 		t.Errorf("a former leader proclaims a value: %v", err)
 	}
@@ -133,12 +137,14 @@ func TestObserveAllValues(t *testing.T) {
 func testObserveAllValues(t *testing.T, network *simnet.Network) {
 	group := startGroup(t, network, 3, nil)
 	c, name := group[0].grpc(t), []byte("e")
-	key := must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("first")}).Leader
+	key := must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign",
+		&pb.CampaignRequest{Name: name, Value: []byte("first")}).Leader
 	observer := group[1].grpc(t).open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
 	observer.wantLeader("first")
 	group[1].isolate()
 	for i := range 10 {
-		must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim", &pb.ProclaimRequest{Leader: key, Value: fmt.Append(nil, i)})
+		must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim",
+			&pb.ProclaimRequest{Leader: key, Value: fmt.Append(nil, i)})
 	}
 	must[pb.ResignResponse](t, c, "v3electionpb.Election/Resign", &pb.ResignRequest{Leader: key})
 	network.Cut(nil)
@@ -165,22 +171,26 @@ func TestElection(t *testing.T) {
 func testElection(t *testing.T, network *simnet.Network) {
 	c := startMember(t, network).grpc(t)
 	name := []byte("e")
-	err := c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: name}, &pb.LeaderResponse{})
+	err := c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: name},
+		&pb.LeaderResponse{})
 	if err == nil || err.Error() != errNoElected.text {
 		t.Errorf("before the election: %v", err)
 	}
 	campaign := func(value string) *pb.LeaderKey {
-		return must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte(value)}).Leader
+		return must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign",
+			&pb.CampaignRequest{Name: name, Value: []byte(value)}).Leader
 	}
 	first := campaign("one")
 	observer := c.open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
 	observer.wantLeader("one")
-	must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim", &pb.ProclaimRequest{Leader: first, Value: []byte("uno")})
+	must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim",
+		&pb.ProclaimRequest{Leader: first, Value: []byte("uno")})
 	observer.wantLeader("uno")
 	must[pb.ResignResponse](t, c, "v3electionpb.Election/Resign", &pb.ResignRequest{Leader: first})
 	campaign("two")
 	observer.wantLeader("two")
-	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first}, &pb.ProclaimResponse{})
+	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first},
+		&pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {
 		t.Errorf("a former leader proclaims a value: %v", err)
 	}

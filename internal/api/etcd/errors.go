@@ -81,12 +81,15 @@ var (
 // Errors for the limits of this server. Overload has the code unavailable, although etcd uses resourceExhausted.
 // Patroni retries after the former. After the latter, it assumes that it has lost the leader key, and stops PostgreSQL.
 var (
-	errTooMany          = &statusError{unavailable, "etcdserver: too many requests"}
-	errBusy             = &statusError{unavailable, "etcdserver: too many requests: other calls and watches are using all memory"}
-	errResponseTooLarge = &statusError{resourceExhausted, "etcdserver: response is too large: read fewer keys at once, or raise memory-limit"}
-	errTooManyKeys      = &statusError{resourceExhausted, "etcdserver: too many keys in the ranges of txn request"}
+	errTooMany = &statusError{unavailable, "etcdserver: too many requests"}
+	errBusy    = &statusError{unavailable,
+		"etcdserver: too many requests: other calls and watches are using all memory"}
+	errResponseTooLarge = &statusError{resourceExhausted,
+		"etcdserver: response is too large: read fewer keys at once, or raise memory-limit"}
+	errTooManyKeys = &statusError{resourceExhausted, "etcdserver: too many keys in the ranges of txn request"}
 	// errResponseLost must not have a code after which clients repeat a call, or assume that it has changed nothing.
-	errResponseLost = &statusError{unknown, "etcdserver: request was applied, but there is not enough memory for its response"}
+	errResponseLost = &statusError{unknown,
+		"etcdserver: request was applied, but there is not enough memory for its response"}
 )
 
 // asStatus returns etcd's error for an error of the cluster.

@@ -151,7 +151,12 @@ func (f *feed) take(s *subscriber) (backlogs []*backlog, revision uint64) {
 		if w.removed {
 			continue
 		}
-		backlogs = append(backlogs, &backlog{watch: w, positions: w.positions, searches: w.interval == nil, until: f.revision})
+		backlogs = append(backlogs, &backlog{
+			watch:     w,
+			positions: w.positions,
+			searches:  w.interval == nil,
+			until:     f.revision,
+		})
 		w.positions = nil
 		if w.interval == nil {
 			w.interval = f.current.add(w.key, w.end, w)

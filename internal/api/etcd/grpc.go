@@ -33,7 +33,8 @@ func (c *call) serveGRPC(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if encoding := r.Header.Get("Grpc-Encoding"); encoding != "" && encoding != "identity" {
-		c.client.end(&statusError{unimplemented, fmt.Sprintf("grpc: Decompressor is not installed for grpc-encoding %q", encoding)})
+		c.client.end(&statusError{unimplemented,
+			fmt.Sprintf("grpc: Decompressor is not installed for grpc-encoding %q", encoding)})
 		return
 	}
 	ctx := r.Context()
@@ -93,7 +94,8 @@ func (g *grpcStream) receive(request proto.Message) error {
 	case head[0] != 0:
 		return &statusError{internal, "grpc: compressed flag set with identity or empty encoding"}
 	case size > maxMessage:
-		return &statusError{resourceExhausted, fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", size, maxMessage)}
+		return &statusError{resourceExhausted, fmt.Sprintf("grpc: received message larger than max (%d vs. %d)",
+			size, maxMessage)}
 	}
 	var text bytes.Buffer // grows with the data that arrives, whatever size the client has announced
 	if _, err := io.CopyN(&text, g.body, int64(size)); errors.Is(err, io.EOF) {

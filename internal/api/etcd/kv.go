@@ -47,7 +47,9 @@ func (c *call) rangeKeys(ctx context.Context, q *pb.RangeRequest) (*pb.RangeResp
 }
 
 // read is like cluster.KV.Range, but begins a scan if necessary.
-func (c *call) read(ctx context.Context, key, end []byte, at int64) (found []*cluster.KeyValue, revision uint64, err error) {
+func (c *call) read(
+	ctx context.Context, key, end []byte, at int64,
+) (found []*cluster.KeyValue, revision uint64, err error) {
 	if err := c.examine(ctx, c.effort(key, end, at)); err != nil {
 		return nil, 0, err
 	}
@@ -70,14 +72,17 @@ func checkRange(q *pb.RangeRequest) error {
 	if len(q.Key) == 0 {
 		return errEmptyKey
 	}
-	if pb.RangeRequest_SortOrder_name[int32(q.SortOrder)] == "" || pb.RangeRequest_SortTarget_name[int32(q.SortTarget)] == "" {
+	if pb.RangeRequest_SortOrder_name[int32(q.SortOrder)] == "" ||
+		pb.RangeRequest_SortTarget_name[int32(q.SortTarget)] == "" {
 		return errSortOption
 	}
 	return nil
 }
 
 // rangeResponse returns the response to a request that has found these keys. It may modify the slice.
-func (c *call) rangeResponse(ctx context.Context, q *pb.RangeRequest, found []*cluster.KeyValue, header *pb.ResponseHeader) (r *pb.RangeResponse, err error) {
+func (c *call) rangeResponse(
+	ctx context.Context, q *pb.RangeRequest, found []*cluster.KeyValue, header *pb.ResponseHeader,
+) (r *pb.RangeResponse, err error) {
 	r = &pb.RangeResponse{Header: header, Count: int64(len(found))} // also counts keys that the response omits
 	if q.CountOnly {
 		return r, nil
@@ -165,7 +170,9 @@ func (c *call) put(ctx context.Context, q *pb.PutRequest) (*pb.PutResponse, erro
 	return c.putResponse(ctx, q, done.Found[0], c.header(done.Revision))
 }
 
-func (c *call) putResponse(ctx context.Context, q *pb.PutRequest, found []*cluster.KeyValue, header *pb.ResponseHeader) (*pb.PutResponse, error) {
+func (c *call) putResponse(
+	ctx context.Context, q *pb.PutRequest, found []*cluster.KeyValue, header *pb.ResponseHeader,
+) (*pb.PutResponse, error) {
 	if !q.PrevKv || len(found) == 0 {
 		return &pb.PutResponse{Header: header}, nil
 	}
@@ -184,7 +191,9 @@ func (c *call) deleteRange(ctx context.Context, q *pb.DeleteRangeRequest) (*pb.D
 	return c.deleteResponse(ctx, q, done.Found[0], c.header(done.Revision))
 }
 
-func (c *call) deleteResponse(ctx context.Context, q *pb.DeleteRangeRequest, found []*cluster.KeyValue, header *pb.ResponseHeader) (r *pb.DeleteRangeResponse, err error) {
+func (c *call) deleteResponse(
+	ctx context.Context, q *pb.DeleteRangeRequest, found []*cluster.KeyValue, header *pb.ResponseHeader,
+) (r *pb.DeleteRangeResponse, err error) {
 	r = &pb.DeleteRangeResponse{Header: header, Deleted: int64(len(found))}
 	if q.PrevKv {
 		r.PrevKvs, err = c.keyValues(ctx, found, true)

@@ -32,7 +32,9 @@ func (c *grpcClient) requiringLeader() *grpcClient {
 }
 
 func (c jsonClient) requiringLeader() jsonClient {
-	return jsonClient{c.url, &http.Client{Transport: withHeader{cmp.Or(c.http.Transport, http.DefaultTransport), "Grpc-Metadata-hasleader", "true"}}}
+	return jsonClient{c.url, &http.Client{
+		Transport: withHeader{cmp.Or(c.http.Transport, http.DefaultTransport), "Grpc-Metadata-hasleader", "true"},
+	}}
 }
 
 // TestRequireLeader: on a member that is cut off, calls that require a leader are refused, and such streams end. Other
@@ -69,7 +71,11 @@ func testRequireLeader(t *testing.T, network *simnet.Network) {
 		wantError(t, one, "etcdserverpb.KV/Range", local, errNoLeader)
 	}
 	wantError(t, c, "etcdserverpb.Watch/Watch", create(key), errNoLeader)
-	for s, response := range map[*openStream]proto.Message{watch: &pb.WatchResponse{}, keepAlive: &pb.LeaseKeepAliveResponse{}, observer: &pb.LeaderResponse{}} {
+	for s, response := range map[*openStream]proto.Message{
+		watch:     &pb.WatchResponse{},
+		keepAlive: &pb.LeaseKeepAliveResponse{},
+		observer:  &pb.LeaderResponse{},
+	} {
 		if err := next(s.response, response); !isError(err, errNoLeader) {
 			t.Errorf("the stream of %T ends with %v", response, err)
 		}

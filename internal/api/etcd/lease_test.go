@@ -20,7 +20,8 @@ const (
 // grant creates a lease for leaseTTL, and returns its ID.
 func grant(t *testing.T, c client) int64 {
 	t.Helper()
-	return must[pb.LeaseGrantResponse](t, c, "etcdserverpb.Lease/LeaseGrant", &pb.LeaseGrantRequest{TTL: seconds(leaseTTL)}).ID
+	return must[pb.LeaseGrantResponse](t, c, "etcdserverpb.Lease/LeaseGrant",
+		&pb.LeaseGrantRequest{TTL: seconds(leaseTTL)}).ID
 }
 
 // renew renews a lease, and returns the time at which the call began.
@@ -37,7 +38,8 @@ func renew(t *testing.T, c client, lease int64) time.Time {
 // leaseKey attaches a key to a lease. It returns a function that waits until the observer sees the key's deletion.
 func leaseKey(t *testing.T, owner, observer *grpcClient, lease int64) (awaitDeletion func()) {
 	t.Helper()
-	revision := must[pb.PutResponse](t, owner, "etcdserverpb.KV/Put", &pb.PutRequest{Key: []byte("leader"), Lease: lease}).Header.Revision
+	revision := must[pb.PutResponse](t, owner, "etcdserverpb.KV/Put",
+		&pb.PutRequest{Key: []byte("leader"), Lease: lease}).Header.Revision
 	watch := observer.watch(t, &pb.WatchCreateRequest{Key: []byte("leader"), StartRevision: revision + 1})
 	return func() {
 		t.Helper()
@@ -59,14 +61,16 @@ func testLeaseExpiry(t *testing.T, network *simnet.Network) {
 	wantLeft := func(want int64) {
 		t.Helper()
 		for _, m := range group {
-			r := must[pb.LeaseTimeToLiveResponse](t, m.grpc(t), "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: 7})
+			r := must[pb.LeaseTimeToLiveResponse](t, m.grpc(t), "etcdserverpb.Lease/LeaseTimeToLive",
+				&pb.LeaseTimeToLiveRequest{ID: 7})
 			if r.TTL != want {
 				t.Errorf("member %s reports %d s, not %d s", m.host, r.TTL, want)
 			}
 		}
 	}
 	granted := time.Now()
-	must[pb.LeaseGrantResponse](t, owner, "etcdserverpb.Lease/LeaseGrant", &pb.LeaseGrantRequest{ID: 7, TTL: seconds(leaseTTL)})
+	must[pb.LeaseGrantResponse](t, owner, "etcdserverpb.Lease/LeaseGrant",
+		&pb.LeaseGrantRequest{ID: 7, TTL: seconds(leaseTTL)})
 	awaitDeletion := leaseKey(t, owner, group[2].grpc(t), 7)
 	time.Sleep(leaseTTL - 19500*time.Millisecond)
 	wantLeft(19)
@@ -108,7 +112,8 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	leader.isolate()
 	time.Sleep(electionTimeout) // from now on, there may be another leader
 	r := &pb.LeaseKeepAliveResponse{}
-	err := owner.call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseKeepAlive"), &pb.LeaseKeepAliveRequest{ID: lease}, r)
+	err := owner.call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseKeepAlive"),
+		&pb.LeaseKeepAliveRequest{ID: lease}, r)
 	if !hasCode(err, unavailable) {
 		t.Errorf("a leader that is cut off answers %v, %v", r, err)
 	}

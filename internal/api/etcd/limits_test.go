@@ -67,8 +67,10 @@ func (m *member) actAsPatroni(t *testing.T) {
 	c := m.json(t)
 	renew(t, c, grant(t, c))
 	put(t, c, "/service/config", strings.Repeat("x", 30<<10))
-	all := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("/service/"), RangeEnd: []byte("/service0")})
-	lines := c.post(t, "/v3/watch", fmt.Sprintf(`{"create_request":{"key":"Lw==","range_end":"MA==","start_revision":%d}}`, all.Header.Revision+1))
+	all := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range",
+		&pb.RangeRequest{Key: []byte("/service/"), RangeEnd: []byte("/service0")})
+	lines := c.post(t, "/v3/watch", fmt.Sprintf(`{"create_request":{"key":"Lw==","range_end":"MA==","start_revision":%d}}`,
+		all.Header.Revision+1))
 	put(t, c, "/service/leader", "db1")
 	for _, want := range []string{`"created"`, `"events"`} {
 		if line, err := lines.ReadString('\n'); !strings.Contains(line, want) || strings.Contains(line, "canceled") {
@@ -108,7 +110,8 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 	}
 	for _, one := range []client{c, m.json(t)} {
 		must[pb.RangeResponse](t, one, "etcdserverpb.KV/Range", few)
-		must[pb.RangeResponse](t, one, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, KeysOnly: true})
+		must[pb.RangeResponse](t, one, "etcdserverpb.KV/Range",
+			&pb.RangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, KeysOnly: true})
 		wantError(t, one, "etcdserverpb.KV/Range", many, errResponseTooLarge)
 		wantError(t, one, "etcdserverpb.KV/Txn", repeated, errResponseTooLarge)
 	}
@@ -118,7 +121,8 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 		t.Error("the transaction was not applied")
 	}
 	s := c.watch(t, &pb.WatchCreateRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true})
-	wantError(t, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true}, errResponseLost)
+	wantError(t, c, "etcdserverpb.KV/DeleteRange",
+		&pb.DeleteRangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true}, errResponseLost)
 	r := s.next()
 	if !r.Canceled || r.CompactRevision != r.Header.Revision+1 || r.CancelReason != errResponseTooLarge.text {
 		t.Errorf("the watch of the deleted keys gets %.200v", r)
@@ -165,7 +169,8 @@ func testStuckClients(t *testing.T, network *simnet.Network) {
 	for range 10 {
 		m.stuckClient(t).watch(t, deletes)
 	}
-	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: large.Key, RangeEnd: large.RangeEnd})
+	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
+		&pb.DeleteRangeRequest{Key: large.Key, RangeEnd: large.RangeEnd})
 	began := time.Now()
 	if used := m.usedBudget(); used < 1<<19 || used > 1<<20 {
 		t.Errorf("the clients use %d bytes", used)
@@ -316,7 +321,8 @@ func testScans(t *testing.T, network *simnet.Network) {
 		enqueue(t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(large)}}, &pb.TxnResponse{}),
 		enqueue(t, c, "etcdserverpb.Maintenance/HashKV", &pb.HashKVRequest{}, &pb.HashKVResponse{}),
 		enqueue(t, c, "etcdserverpb.Lease/LeaseLeases", &pb.LeaseLeasesRequest{}, &pb.LeaseLeasesResponse{}),
-		enqueue(t, c, "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: lease, Keys: true}, &pb.LeaseTimeToLiveResponse{}),
+		enqueue(t, c, "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: lease, Keys: true},
+			&pb.LeaseTimeToLiveResponse{}),
 	}
 	<-m.server.scans
 	for _, done := range waiting {

@@ -101,7 +101,11 @@ func (c *call) hashKV(ctx context.Context, q *pb.HashKVRequest) (*pb.HashKVRespo
 	if err != nil {
 		return nil, err
 	}
-	r := &pb.HashKVResponse{Header: c.header(revision), HashRevision: q.Revision, CompactRevision: int64(c.firstRevision())}
+	r := &pb.HashKVResponse{
+		Header:          c.header(revision),
+		HashRevision:    q.Revision,
+		CompactRevision: int64(c.firstRevision()),
+	}
 	if q.Revision <= 0 {
 		r.HashRevision = int64(revision)
 	}
@@ -109,7 +113,9 @@ func (c *call) hashKV(ctx context.Context, q *pb.HashKVRequest) (*pb.HashKVRespo
 	var numbers []byte
 	for _, kv := range all {
 		numbers = numbers[:0]
-		for _, n := range []uint64{uint64(len(kv.Key())), uint64(len(kv.Value())), kv.CreateRevision(), kv.ModRevision(), kv.Version(), kv.Lease()} {
+		for _, n := range []uint64{
+			uint64(len(kv.Key())), uint64(len(kv.Value())), kv.CreateRevision(), kv.ModRevision(), kv.Version(), kv.Lease(),
+		} {
 			numbers = binary.AppendUvarint(numbers, n)
 		}
 		for _, part := range [][]byte{numbers, kv.Key(), kv.Value()} {

@@ -61,7 +61,9 @@ type message[T any] interface {
 }
 
 // unary returns a method with one request and one response, which must end within callTimeout.
-func unary[Q, R any, PQ message[Q], PR message[R]](name, path string, execute func(*call, context.Context, PQ) (PR, error)) *method {
+func unary[Q, R any, PQ message[Q], PR message[R]](
+	name, path string, execute func(*call, context.Context, PQ) (PR, error),
+) *method {
 	return waiting(name, path, func(c *call, ctx context.Context, request PQ) (PR, error) {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
@@ -70,7 +72,9 @@ func unary[Q, R any, PQ message[Q], PR message[R]](name, path string, execute fu
 }
 
 // waiting returns a method like unary, but without a time limit.
-func waiting[Q, R any, PQ message[Q], PR message[R]](name, path string, execute func(*call, context.Context, PQ) (PR, error)) *method {
+func waiting[Q, R any, PQ message[Q], PR message[R]](
+	name, path string, execute func(*call, context.Context, PQ) (PR, error),
+) *method {
 	return &method{name: name, path: path, serve: func(c *call, ctx context.Context) error {
 		request := PQ(new(Q))
 		if err := c.client.receive(request); err != nil && !errors.Is(err, io.EOF) { // no request is an empty request

@@ -82,7 +82,8 @@ func TestRandom(t *testing.T) {
 func startEtcd(t *testing.T) string {
 	program := need.Program(t, *etcdProgram)
 	clients, peers := "http://"+pgtest.FreeAddress(t), "http://"+pgtest.FreeAddress(t)
-	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--listen-client-urls", clients, "--advertise-client-urls", clients,
+	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--listen-client-urls", clients,
+		"--advertise-client-urls", clients,
 		"--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", "default="+peers)
 	cmd.Env = append(os.Environ(), "ETCD_UNSUPPORTED_ARCH="+runtime.GOARCH)
 	var output bytes.Buffer
@@ -105,7 +106,8 @@ func startEtcd(t *testing.T) string {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		return jsonClient{clients, http.DefaultClient}.call(ctx, methodNamed("etcdserverpb.KV/Range"), &pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{}) == nil
+		return jsonClient{clients, http.DefaultClient}.call(ctx, methodNamed("etcdserverpb.KV/Range"),
+			&pb.RangeRequest{Key: []byte("k")}, &pb.RangeResponse{}) == nil
 	})
 	return clients
 }
@@ -142,14 +144,15 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 			}
 		}
 	}
-	c.recent = must[pb.StatusResponse](t, c.grpc[0], "etcdserverpb.Maintenance/Status", &pb.StatusRequest{}).Version >= "3.6"
+	c.recent = must[pb.StatusResponse](t, c.grpc[0], "etcdserverpb.Maintenance/Status",
+		&pb.StatusRequest{}).Version >= "3.6"
 	c.first, c.now, c.distance = revisions[0], revisions[0], revisions[1]-revisions[0]
 	return c
 }
 
 var revisionFields = []protoreflect.Name{
-	"revision", "create_revision", "mod_revision", "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision", "start_revision",
-	"compact_revision",
+	"revision", "create_revision", "mod_revision", "min_mod_revision", "max_mod_revision", "min_create_revision",
+	"max_create_revision", "start_revision", "compact_revision",
 }
 
 // shift adds a number to all revisions in a message.
@@ -246,7 +249,8 @@ func difference(name string, request proto.Message, theirs, ours string) error {
 	if compact(theirs) == compact(ours) {
 		return nil
 	}
-	return fmt.Errorf("%s %s\netcd: %s\nhere: %s", name, compact(protojson.Format(request)), compact(theirs), compact(ours))
+	return fmt.Errorf("%s %s\netcd: %s\nhere: %s",
+		name, compact(protojson.Format(request)), compact(theirs), compact(ours))
 }
 
 // compact removes the white space that protojson adds at random.
@@ -297,9 +301,11 @@ func (c *comparison) request() (*method, proto.Message) {
 	case n < 920:
 		return methodNamed("etcdserverpb.Lease/LeaseRevoke"), &pb.LeaseRevokeRequest{ID: c.r.Int64N(6)}
 	case n < 950:
-		return methodNamed("etcdserverpb.Lease/LeaseGrant"), &pb.LeaseGrantRequest{ID: 1 + c.r.Int64N(4), TTL: pick(c.r, int64(3000), 5000, maxTTL+1)}
+		return methodNamed("etcdserverpb.Lease/LeaseGrant"),
+			&pb.LeaseGrantRequest{ID: 1 + c.r.Int64N(4), TTL: pick(c.r, int64(3000), 5000, maxTTL+1)}
 	case n < 970:
-		return methodNamed("etcdserverpb.Lease/LeaseTimeToLive"), &pb.LeaseTimeToLiveRequest{ID: c.r.Int64N(6), Keys: c.r.IntN(2) == 0}
+		return methodNamed("etcdserverpb.Lease/LeaseTimeToLive"),
+			&pb.LeaseTimeToLiveRequest{ID: c.r.Int64N(6), Keys: c.r.IntN(2) == 0}
 	case n < 985:
 		return methodNamed("etcdserverpb.Lease/LeaseKeepAlive"), &pb.LeaseKeepAliveRequest{ID: c.r.Int64N(6)}
 	case n < 990:
@@ -359,7 +365,9 @@ func (c *comparison) rangeRequest(past bool) *pb.RangeRequest {
 }
 
 func (c *comparison) putRequest() *pb.PutRequest {
-	q := &pb.PutRequest{Key: c.key(), Value: c.value(), PrevKv: c.chance(30), IgnoreValue: c.chance(10), IgnoreLease: c.chance(10)}
+	q := &pb.PutRequest{
+		Key: c.key(), Value: c.value(), PrevKv: c.chance(30), IgnoreValue: c.chance(10), IgnoreLease: c.chance(10),
+	}
 	if c.chance(30) {
 		q.Lease = 1 + c.r.Int64N(5)
 	}
@@ -379,7 +387,11 @@ func (c *comparison) deleteRequest() *pb.DeleteRangeRequest {
 }
 
 func (c *comparison) compare() *pb.Compare {
-	q := &pb.Compare{Key: c.key(), Target: pb.Compare_CompareTarget(c.r.IntN(5)), Result: pb.Compare_CompareResult(c.r.IntN(4))}
+	q := &pb.Compare{
+		Key:    c.key(),
+		Target: pb.Compare_CompareTarget(c.r.IntN(5)),
+		Result: pb.Compare_CompareResult(c.r.IntN(4)),
+	}
 	if c.chance(30) {
 		q.RangeEnd = []byte(pick(c.r, "b", "c", "e", "\x00"))
 	}
@@ -409,9 +421,15 @@ func (c *comparison) txnRequest(depth int) *pb.TxnRequest {
 // pastTxnRequest returns a transaction that reads another revision in one branch. It has no other cause to fail, since
 // the versions of etcd report different errors first.
 func (c *comparison) pastTxnRequest() *pb.TxnRequest {
-	past := &pb.RangeRequest{Key: c.key(), RangeEnd: []byte{0}, Revision: c.revision() + pick(c.r, int64(0), 0, 5), Serializable: c.chance(50)}
+	past := &pb.RangeRequest{
+		Key: c.key(), RangeEnd: []byte{0}, Revision: c.revision() + pick(c.r, int64(0), 0, 5), Serializable: c.chance(50),
+	}
 	other := pick(c.r, putOp(string(c.key()), "p"), rangeOp(&pb.RangeRequest{Key: c.key(), Serializable: true}))
-	return &pb.TxnRequest{Compare: []*pb.Compare{c.compare()}, Success: []*pb.RequestOp{other, rangeOp(past)}, Failure: []*pb.RequestOp{other}}
+	return &pb.TxnRequest{
+		Compare: []*pb.Compare{c.compare()},
+		Success: []*pb.RequestOp{other, rangeOp(past)},
+		Failure: []*pb.RequestOp{other},
+	}
 }
 
 // avoidCrash modifies a transaction that might crash etcd. It does so if a put should keep the value or the lease of a

@@ -196,7 +196,9 @@ func (s *sideStream) recordProgress(future bool) error {
 	if err := s.recordNext(); err != nil || !future {
 		return err
 	}
-	cancel := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 1}}}
+	cancel := &pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 1}},
+	}
 	later := s.translate(create(&pb.WatchCreateRequest{Key: []byte("A"), StartRevision: s.now + 50}))
 	if _, err := s.requests.Write(slices.Concat(frame(later), frame(progressRequest), frame(cancel))); err != nil {
 		return err
@@ -238,7 +240,8 @@ func (c *comparison) compareObserve() error {
 	key := func(candidate int) []byte { return fmt.Append(nil, "E/", 9-candidate) }
 	for leader := range terms {
 		for range c.r.IntN(8) {
-			terms[leader] = append(terms[leader], &pb.PutRequest{Key: key(leader + c.r.IntN(len(terms)-leader)), Value: c.value()})
+			terms[leader] = append(terms[leader],
+				&pb.PutRequest{Key: key(leader + c.r.IntN(len(terms)-leader)), Value: c.value()})
 		}
 	}
 	return c.compareSides("observe", q, func(s *side) error {

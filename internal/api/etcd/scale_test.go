@@ -20,7 +20,12 @@ func BenchmarkWatches(b *testing.B) {
 			var requests []byte
 			for i := range keys {
 				key := fmt.Appendf(nil, "k/%06d", i)
-				q := &pb.WatchCreateRequest{Key: key, RangeEnd: append(key, 0), PrevKv: true, Filters: []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT}}
+				q := &pb.WatchCreateRequest{
+					Key:      key,
+					RangeEnd: append(key, 0),
+					PrevKv:   true,
+					Filters:  []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_NOPUT},
+				}
 				requests = append(requests, frame(create(q))...)
 			}
 			s, err := c.begin(b.Context(), "etcdserverpb.Watch/Watch", bytes.NewReader(requests))
@@ -40,7 +45,8 @@ func BenchmarkWatches(b *testing.B) {
 				b.StopTimer()
 				all := fill(b, c, "k", keys, 1)
 				b.StartTimer()
-				must[pb.DeleteRangeResponse](b, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd})
+				must[pb.DeleteRangeResponse](b, c, "etcdserverpb.KV/DeleteRange",
+					&pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd})
 				receive()
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*keys), "ns/key")

@@ -84,7 +84,12 @@ type Server struct {
 // New returns a server for a node that is ready. certificates is nil if clients do not use TLS.
 func New(kv *cluster.KV, certificates *tls.Config, limits Limits, logger zerolog.Logger) *Server {
 	s := &Server{kv: kv, feed: newFeed(kv), monitor: newLeaderMonitor(), scans: make(chan struct{}, limits.Scans)}
-	s.conns = &connections{limit: limits.Connections, budget: newBudget(limits.Memory), log: logger, lines: repeats.Filter{Lines: 1}}
+	s.conns = &connections{
+		limit:  limits.Connections,
+		budget: newBudget(limits.Memory),
+		log:    logger,
+		lines:  repeats.Filter{Lines: 1},
+	}
 	s.ending, s.end = context.WithCancel(context.Background())
 	protocols := &http.Protocols{}
 	protocols.SetHTTP1(true)

@@ -82,15 +82,19 @@ func testGateway(t *testing.T, network *simnet.Network) {
 		want                       string // part of the response, without white space
 	}{
 		{"POST", "/v3/kv/range", `{"key":"aw==","unknown":1}`, "", 200, `"count":"1"}`},
-		{"POST", "/v3/kv/range", `{"key":"aw==","revision":"99999999999999999"}`, "", 400, `"code":11,"error":"etcdserver:mvcc:requiredrevisionisafuturerevision"`},
+		{"POST", "/v3/kv/range", `{"key":"aw==","revision":"99999999999999999"}`, "", 400,
+			`"code":11,"error":"etcdserver:mvcc:requiredrevisionisafuturerevision"`},
 		{"POST", "/v3beta/kv/lease/timetolive", `{"ID":"7"}`, "", 200, `"ID":"7","TTL":"-1"}`},
 		{"POST", "/v3/lease/keepalive", `{"ID":7} {"ID":8}`, "", 200, `"ID":"7"}}{"result":{`},
 		{"POST", "/v3/maintenance/status", ``, "", 200, `"version":"3.`},
-		{"POST", "/v3/auth/authenticate", `{"name":"a","password":"b"}`, "", 400, `"error":"etcdserver:authenticationisnotenabled"`},
+		{"POST", "/v3/auth/authenticate", `{"name":"a","password":"b"}`, "", 400,
+			`"error":"etcdserver:authenticationisnotenabled"`},
 		{"POST", "/v3/kv/range", `{"key"`, "", 400, `"code":3`},
 		{"POST", "/v3/kv/range", `{"key":1}`, "", 400, `"code":3`},
-		{"POST", "/v3/kv/put", `{"key":"aw==","value":"` + strings.Repeat("aaaa", maxRequest/3) + `"}`, "", 400, `"error":"etcdserver:requestistoolarge"`},
-		{"POST", "/v3/kv/put", `{"key":"aw==","value":"` + strings.Repeat("aaaa", maxRequest) + `"}`, "", 400, `"error":"etcdserver:requestistoolarge"`},
+		{"POST", "/v3/kv/put", `{"key":"aw==","value":"` + strings.Repeat("aaaa", maxRequest/3) + `"}`, "", 400,
+			`"error":"etcdserver:requestistoolarge"`},
+		{"POST", "/v3/kv/put", `{"key":"aw==","value":"` + strings.Repeat("aaaa", maxRequest) + `"}`, "", 400,
+			`"error":"etcdserver:requestistoolarge"`},
 		{"POST", "/v3/watch", `{"create_request":7}`, "", 400, `{"error":{"code":3`},
 		{"POST", "/v3/auth/enable", `{}`, "", 404, `"code":5`},
 		{"GET", "/v3/kv/range", ``, "", 501, `"code":12`},
@@ -116,7 +120,8 @@ func testGateway(t *testing.T, network *simnet.Network) {
 		text, err := io.ReadAll(response.Body)
 		got := strings.Join(strings.Fields(string(text)), "")
 		if err != nil || response.StatusCode != test.status || !strings.Contains(got, test.want) {
-			t.Errorf("%s %s %.50s: %d %s, %v, not %d %s", test.method, test.path, test.body, response.StatusCode, got, err, test.status, test.want)
+			t.Errorf("%s %s %.50s: %d %s, %v, not %d %s",
+				test.method, test.path, test.body, response.StatusCode, got, err, test.status, test.want)
 		}
 		response.Body.Close()
 	}
@@ -152,11 +157,16 @@ func testTransactionLimits(t *testing.T, network *simnet.Network) {
 		{wide, errTooManyOps},
 		{&pb.TxnRequest{Compare: make([]*pb.Compare, maxOperations+1)}, errTooManyOps},
 		{&pb.TxnRequest{Compare: []*pb.Compare{{Key: long}}}, errTooLarge},
-		{&pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key, RangeEnd: long}}}}}, errTooLarge},
+		{&pb.TxnRequest{
+			Success: []*pb.RequestOp{{
+				Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key, RangeEnd: long}},
+			}},
+		}, errTooLarge},
 		{&pb.TxnRequest{Failure: []*pb.RequestOp{{}}}, errKeyNotFound},
 	} {
 		err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Txn"), test.request, &pb.TxnResponse{})
-		if status := (*statusError)(nil); test.want == nil && err != nil || test.want != nil && (!errors.As(err, &status) || *status != *test.want) {
+		if status := (*statusError)(nil); test.want == nil && err != nil ||
+			test.want != nil && (!errors.As(err, &status) || *status != *test.want) {
 			t.Errorf("%.200v: %v, not %v", test.request, err, test.want)
 		}
 	}
@@ -199,7 +209,10 @@ func testUnreadableRevision(t *testing.T, network *simnet.Network) {
 	for revision, want := range map[int64]*statusError{first: errCompacted, first + 100: errFutureRevision} {
 		unreadable := rangeOp(&pb.RangeRequest{Key: []byte("k"), Revision: revision})
 		for _, other := range []*pb.RequestOp{rangeOp(get), putOp("k", "3")} {
-			before := must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{other}, Failure: []*pb.RequestOp{unreadable}})
+			before := must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{
+				Success: []*pb.RequestOp{other},
+				Failure: []*pb.RequestOp{unreadable},
+			})
 			wantError(t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{other, unreadable}}, want)
 			after := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", get)
 			if after.Header.Revision != before.Header.Revision {
@@ -242,14 +255,16 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 		alarms := must[pb.AlarmResponse](t, c, "etcdserverpb.Maintenance/Alarm", &pb.AlarmRequest{}).Alarms
 		status := must[pb.StatusResponse](t, c, "etcdserverpb.Maintenance/Status", &pb.StatusRequest{}).Errors
 		healthy, reason := gateway.health(t, "")
-		if (len(alarms) > 0) != full || strings.Contains(fmt.Sprint(status), "cannot fail over") != full || healthy == full || strings.Contains(reason, "cannot fail over") != full {
+		if (len(alarms) > 0) != full || strings.Contains(fmt.Sprint(status), "cannot fail over") != full || healthy == full ||
+			strings.Contains(reason, "cannot fail over") != full {
 			t.Errorf("%s: alarms %v, status %q, health %v, %q", when, alarms, status, healthy, reason)
 		}
 	}
 	wantError(t, c, "etcdserverpb.KV/Put", &pb.PutRequest{Key: []byte("large"), Value: make([]byte, 200_000)}, errNoSpace)
 	check("after a large put was refused", false)
 	for i := 0; ; i++ {
-		err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: fmt.Append(nil, i), Value: make([]byte, 900)}, &pb.PutResponse{})
+		err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"),
+			&pb.PutRequest{Key: fmt.Append(nil, i), Value: make([]byte, 900)}, &pb.PutResponse{})
 		if isError(err, errNoSpace) {
 			break
 		} else if err != nil || i > 1000 {
@@ -261,7 +276,8 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 	if healthy, reason := gateway.health(t, "?exclude=NOSPACE"); !healthy {
 		t.Errorf("without the alarm: %s", reason)
 	}
-	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
+		&pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	check("after a delete", false)
 }
 
@@ -304,10 +320,12 @@ func testMembers(t *testing.T, network *simnet.Network) {
 	c := startMember(t, network).grpc(t)
 	list := must[pb.MemberListResponse](t, c, "etcdserverpb.Cluster/MemberList", &pb.MemberListRequest{})
 	status := must[pb.StatusResponse](t, c, "etcdserverpb.Maintenance/Status", &pb.StatusRequest{})
-	if len(list.Members) != 1 || len(list.Members[0].ClientURLs) != 1 || list.Members[0].ClientURLs[0] != clientURL || list.Members[0].ID != list.Header.MemberId {
+	if len(list.Members) != 1 || len(list.Members[0].ClientURLs) != 1 || list.Members[0].ClientURLs[0] != clientURL ||
+		list.Members[0].ID != list.Header.MemberId {
 		t.Errorf("members: %v", list)
 	}
-	if status.Leader != list.Members[0].ID || status.RaftTerm == 0 || status.RaftIndex == 0 || len(status.Errors) > 0 || status.Header.ClusterId == 0 {
+	if status.Leader != list.Members[0].ID || status.RaftTerm == 0 || status.RaftIndex == 0 || len(status.Errors) > 0 ||
+		status.Header.ClusterId == 0 {
 		t.Errorf("status: %v", status)
 	}
 	for _, test := range []struct {
@@ -340,11 +358,17 @@ func testTLS(t *testing.T, network *simnet.Network) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := startGroup(t, network, 1, &tls.Config{Certificates: []tls.Certificate{pair}, ClientCAs: authorities, ClientAuth: tls.RequireAndVerifyClientCert})[0]
+	m := startGroup(t, network, 1, &tls.Config{
+		Certificates: []tls.Certificate{pair},
+		ClientCAs:    authorities,
+		ClientAuth:   tls.RequireAndVerifyClientCert,
+	})[0]
 	for _, certificates := range [][]tls.Certificate{{pair}, nil} {
 		c := m.grpc(t)
 		c.url = "https://" + m.address
-		c.transport().TLSClientConfig = &tls.Config{Certificates: certificates, RootCAs: authorities, ServerName: certs.Name(1)}
+		c.transport().TLSClientConfig = &tls.Config{
+			Certificates: certificates, RootCAs: authorities, ServerName: certs.Name(1),
+		}
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
 		defer cancel()
 		err := c.call(ctx, methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("k")}, &pb.PutResponse{})

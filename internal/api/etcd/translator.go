@@ -137,7 +137,10 @@ func checkSize(key, end []byte) error {
 }
 
 var relations = map[pb.Compare_CompareResult]cluster.Relation{
-	pb.Compare_EQUAL: cluster.Equal, pb.Compare_NOT_EQUAL: cluster.NotEqual, pb.Compare_LESS: cluster.Less, pb.Compare_GREATER: cluster.Greater,
+	pb.Compare_EQUAL:     cluster.Equal,
+	pb.Compare_NOT_EQUAL: cluster.NotEqual,
+	pb.Compare_LESS:      cluster.Less,
+	pb.Compare_GREATER:   cluster.Greater,
 }
 
 // condition translates a comparison. always is true if the comparison holds for all keys.

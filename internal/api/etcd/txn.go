@@ -61,7 +61,9 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 // serializable reports whether a transaction has operations, and all of them are serializable ranges.
 func serializable(q *pb.TxnRequest) bool {
 	all := slices.Concat(q.Success, q.Failure)
-	return len(all) > 0 && !slices.ContainsFunc(all, func(op *pb.RequestOp) bool { return !op.GetRequestRange().GetSerializable() })
+	return len(all) > 0 && !slices.ContainsFunc(all, func(op *pb.RequestOp) bool {
+		return !op.GetRequestRange().GetSerializable()
+	})
 }
 
 // txnEffort is like effort, for all branches of a transaction.
@@ -100,7 +102,9 @@ func (c *call) readPast(ctx context.Context, ranges []pastRange) (map[*pb.RangeR
 // commitWithPast is like commit, but changes nothing if the chosen branch has a range whose revision could not be read.
 // It replaces such ranges by an operation that the cluster always refuses: a put that keeps the value of the empty key,
 // which cannot exist.
-func (c *call) commitWithPast(ctx context.Context, q *pb.TxnRequest, t cluster.Txn, ranges []pastRange, results map[*pb.RangeRequest]pastResult) (*cluster.TxnResult, error) {
+func (c *call) commitWithPast(
+	ctx context.Context, q *pb.TxnRequest, t cluster.Txn, ranges []pastRange, results map[*pb.RangeRequest]pastResult,
+) (*cluster.TxnResult, error) {
 	var unreadable error
 	for _, p := range ranges {
 		if err := results[p.request].err; err != nil {

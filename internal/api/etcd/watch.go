@@ -33,7 +33,12 @@ type watcher struct {
 }
 
 func (c *call) watch(ctx context.Context) error {
-	w := &watcher{call: c, changes: newSubscriber(), watches: make(map[int64]*watch), memory: charge{account: &c.conn.account}}
+	w := &watcher{
+		call:    c,
+		changes: newSubscriber(),
+		watches: make(map[int64]*watch),
+		memory:  charge{account: &c.conn.account},
+	}
 	defer func() {
 		for _, one := range w.watches {
 			w.remove(one)
@@ -91,9 +96,22 @@ func (w *watcher) create(ctx context.Context, q *pb.WatchCreateRequest) error {
 	}
 	header := w.header(w.kv.Revision())
 	if reason := w.admit(q); reason != "" {
-		return w.send(&pb.WatchResponse{Header: header, WatchId: noWatch, Created: true, Canceled: true, CancelReason: reason})
+		return w.send(&pb.WatchResponse{
+			Header:       header,
+			WatchId:      noWatch,
+			Created:      true,
+			Canceled:     true,
+			CancelReason: reason,
+		})
 	}
-	one := &watch{id: q.WatchId, request: q, key: q.Key, end: q.RangeEnd, start: uint64(q.StartRevision), subscriber: w.changes}
+	one := &watch{
+		id:         q.WatchId,
+		request:    q,
+		key:        q.Key,
+		end:        q.RangeEnd,
+		start:      uint64(q.StartRevision),
+		subscriber: w.changes,
+	}
 	if one.id == 0 {
 		for w.watches[w.next] != nil {
 			w.next++
@@ -146,7 +164,13 @@ func (w *watcher) remove(one *watch) {
 // cancel ends a watch. If the watch has missed changes, first is the revision at which a new one can start.
 func (w *watcher) cancel(one *watch, first uint64, reason string) error {
 	w.remove(one)
-	return w.send(&pb.WatchResponse{Header: w.header(w.kv.Revision()), WatchId: one.id, Canceled: true, CompactRevision: int64(first), CancelReason: reason})
+	return w.send(&pb.WatchResponse{
+		Header:          w.header(w.kv.Revision()),
+		WatchId:         one.id,
+		Canceled:        true,
+		CompactRevision: int64(first),
+		CancelReason:    reason,
+	})
 }
 
 // abandon cancels a watch that has missed the changes before the revision first.

@@ -40,7 +40,8 @@ func testWatches(t *testing.T, network *simnet.Network) {
 		refusal string
 	}{
 		{&pb.WatchCreateRequest{Key: []byte("b"), WatchId: 7}, 7, ""},
-		{&pb.WatchCreateRequest{Key: []byte("b"), WatchId: 7}, noWatch, "mvcc: duplicate watch ID provided on the WatchStream"},
+		{&pb.WatchCreateRequest{Key: []byte("b"), WatchId: 7}, noWatch,
+			"mvcc: duplicate watch ID provided on the WatchStream"},
 		{&pb.WatchCreateRequest{Key: []byte("b"), RangeEnd: []byte("a")}, noWatch, "mvcc: watcher range is empty"},
 		{&pb.WatchCreateRequest{Key: []byte("b"), StartRevision: -1}, noWatch, errCompacted.text},
 		{&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: before, PrevKv: true}, 1, ""},
@@ -67,7 +68,9 @@ func testWatches(t *testing.T, network *simnet.Network) {
 		t.Errorf("events by watch: %v", got)
 	}
 	for _, id := range []int64{7, 7, 0} { // the second one does not exist any more, and gets no response
-		s.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}})
+		s.send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
+		})
 	}
 	for _, id := range []int64{7, 0} {
 		if r := s.next(); r.WatchId != id || !r.Canceled || r.CancelReason != "" {
@@ -138,7 +141,8 @@ func TestCompactionKeepsWatches(t *testing.T) {
 func testCompactionKeepsWatches(t *testing.T, network *simnet.Network) {
 	group := startGroup(t, network, 3, nil)
 	c, late := group[0].grpc(t), group[1]
-	quiet, busy := late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("quiet")}), late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("busy")})
+	quiet, busy := late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("quiet")}),
+		late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("busy")})
 	for range 5 {
 		late.isolate()
 		put(t, c, "busy", "1")
@@ -164,10 +168,14 @@ func testBatches(t *testing.T, network *simnet.Network) {
 		all := fill(t, c, "k", keys, 2000)
 		streams := make(map[bool]*openStream)
 		for _, fragment := range []bool{false, true} {
-			streams[fragment] = c.watch(t, &pb.WatchCreateRequest{Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true, Fragment: fragment})
+			streams[fragment] = c.watch(t, &pb.WatchCreateRequest{
+				Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true, Fragment: fragment,
+			})
 		}
 		last := fmt.Sprintf("k/%06d", keys-1)
-		must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{putOp("a", ""), putOp(last, "new"), deleteOp("k", "\x00")}})
+		must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{
+			Success: []*pb.RequestOp{putOp("a", ""), putOp(last, "new"), deleteOp("k", "\x00")},
+		})
 		want := "PUT " + last + " "
 		for i := range keys {
 			want += fmt.Sprintf("DELETE k/%06d ", i)
@@ -181,7 +189,8 @@ func testBatches(t *testing.T, network *simnet.Network) {
 				}
 				events, more = append(events, r.Events...), r.Fragment
 			}
-			if keysOf(events) != want || slices.ContainsFunc(events, func(e *pb.Event) bool { return len(e.PrevKv.GetValue()) != 2000 }) {
+			if keysOf(events) != want ||
+				slices.ContainsFunc(events, func(e *pb.Event) bool { return len(e.PrevKv.GetValue()) != 2000 }) {
 				t.Errorf("%d keys, fragment %v: %.500v", keys, fragment, events)
 			}
 			s.response.Body.Close()
@@ -240,7 +249,8 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 	}
 	f.advance()
 	ready, revision := f.take(s)
-	if len(ready) != 2 || ready[0].positions[0].revision != from || ready[1].positions[0].revision != from || revision != uint64(last) {
+	if len(ready) != 2 || ready[0].positions[0].revision != from || ready[1].positions[0].revision != from ||
+		revision != uint64(last) {
 		t.Errorf("%+v up to %d, not 2 watches from %d to %d", ready, revision, from, last)
 	}
 	put(t, c, "b", "1")
@@ -304,14 +314,16 @@ func testRewatch(t *testing.T, network *simnet.Network) {
 	m := startSmallMember(t, network)
 	c := m.grpc(t)
 	all := fill(t, c, "k", 1500, 0)
-	current := must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange", &pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd}).Header.Revision
+	current := must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
+		&pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd}).Header.Revision
 	request := fmt.Sprintf(`{"create_request":{"key":"aw==","range_end":"bA==","start_revision":%d}}`, current)
 	for _, want := range []time.Duration{rewatchPause, 0} {
 		began := time.Now()
 		lines := m.json(t).post(t, "/v3/watch", request)
 		if want == 0 {
 			time.Sleep(moment)
-			must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: all.Key, Revision: current - 2}) // a scan
+			// A scan.
+			must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: all.Key, Revision: current - 2})
 			put(t, c, "other", "")
 		}
 		if text, err := io.ReadAll(lines); err != nil || !bytes.Contains(text, []byte("compact_revision")) {

@@ -41,8 +41,8 @@ func startNode(t testing.TB, number uint64, members map[uint64]string, network t
 	t.Helper()
 	dir := t.TempDir()
 	node, err := cluster.Start(cluster.Config{
-		Number: number, RaftAddress: members[number], Members: members, DataDir: filepath.Join(dir, "data"), ShmPath: filepath.Join(dir, "table"),
-		Logger: zerolog.Nop(), KVURL: clientURL, Network: network,
+		Number: number, RaftAddress: members[number], Members: members, DataDir: filepath.Join(dir, "data"),
+		ShmPath: filepath.Join(dir, "table"), Logger: zerolog.Nop(), KVURL: clientURL, Network: network,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -271,15 +271,22 @@ func must[R any, PR message[R]](t testing.TB, c client, name string, request pro
 
 func put(t *testing.T, c client, key, value string) (revision int64) {
 	t.Helper()
-	return must[pb.PutResponse](t, c, "etcdserverpb.KV/Put", &pb.PutRequest{Key: []byte(key), Value: []byte(value)}).Header.Revision
+	return must[pb.PutResponse](t, c, "etcdserverpb.KV/Put",
+		&pb.PutRequest{Key: []byte(key), Value: []byte(value)}).Header.Revision
 }
 
 func putOp(key, value string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte(value)}},
+	}
 }
 
 func deleteOp(key, end string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}}}
+	return &pb.RequestOp{
+		Request: &pb.RequestOp_RequestDeleteRange{
+			RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)},
+		},
+	}
 }
 
 func rangeOp(q *pb.RangeRequest) *pb.RequestOp {
@@ -336,7 +343,9 @@ func create(q *pb.WatchCreateRequest) *pb.WatchRequest {
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: q}}
 }
 
-var progressRequest = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
+var progressRequest = &pb.WatchRequest{
+	RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}},
+}
 
 // next returns the next response to a watch.
 func (s *openStream) next() *pb.WatchResponse {

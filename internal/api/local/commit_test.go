@@ -44,7 +44,10 @@ func TestCommitKeepsLocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	table, committer := wiretest.NewTable(), &overdue{}
-	s := New(Options{Table: table, Committer: committer, Users: []uint32{uint32(os.Geteuid())}, MaxValueSize: func() int64 { return 1000 }, Timeout: time.Minute})
+	s := New(Options{
+		Table: table, Committer: committer, Users: []uint32{uint32(os.Geteuid())}, MaxValueSize: func() int64 { return 1000 },
+		Timeout: time.Minute,
+	})
 	go func() { _ = s.Serve(l) }()
 	defer s.Close()
 	conn, err := net.Dial("unix", l.Addr().String())

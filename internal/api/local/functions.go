@@ -70,7 +70,8 @@ func (s *Server) call(ctx context.Context, c *peer, r request) ([]byte, error) {
 	name, args, r.user = cutUser(name, args)
 	f, found := functions[name]
 	if !found || len(args) < f.least || len(args) > f.most {
-		return nil, refuse(sqlstate.UndefinedFunction, fmt.Sprintf("there is no function %.64q with %d arguments", name, len(args)))
+		return nil, refuse(sqlstate.UndefinedFunction, fmt.Sprintf("there is no function %.64q with %d arguments",
+			name, len(args)))
 	}
 	if f.most != math.MaxInt {
 		args = append(args, make([][]byte, f.most-len(args))...)
@@ -99,7 +100,12 @@ func (s *Server) set(ctx context.Context, args [][]byte) ([]byte, error) {
 }
 
 func (s *Server) compareAndSet(ctx context.Context, args [][]byte) ([]byte, error) {
-	result, err := s.change(ctx, change.Change{Kind: change.CompareAndSet, Key: args[0], Expected: args[1], Value: args[2]})
+	result, err := s.change(ctx, change.Change{
+		Kind:     change.CompareAndSet,
+		Key:      args[0],
+		Expected: args[1],
+		Value:    args[2],
+	})
 	return boolean(result.Set), err
 }
 
@@ -159,8 +165,14 @@ func (s *Server) lock(ctx context.Context, c *peer, r request, args [][]byte) ([
 	if id == 0 {
 		id = max(1, rand.Uint64())
 	}
-	tokens, err := s.o.Table.Lock(ctx, holder.Request{ID: id, Names: []string{name}, Who: fmt.Sprintf("process %d", c.pid), Limit: wait,
-		Reach: max(s.o.Timeout, r.limit), Lost: func() { _ = c.Close() }})
+	tokens, err := s.o.Table.Lock(ctx, holder.Request{
+		ID:    id,
+		Names: []string{name},
+		Who:   fmt.Sprintf("process %d", c.pid),
+		Limit: wait,
+		Reach: max(s.o.Timeout, r.limit),
+		Lost:  func() { _ = c.Close() },
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -267,7 +279,9 @@ func (s *Server) reach(ctx context.Context, c *peer, r request, revision uint64)
 
 // availableChanges returns the existing changes after a revision without waiting. some reports whether there are any,
 // and until is the revision from which to continue.
-func (s *Server) availableChanges(c *peer, since *uint64, prefix []byte) (out []byte, some bool, until uint64, err error) {
+func (s *Server) availableChanges(
+	c *peer, since *uint64, prefix []byte,
+) (out []byte, some bool, until uint64, err error) {
 	s.listing.Lock()
 	defer s.listing.Unlock()
 	next, until, err := s.o.Table.History(since, prefix)
@@ -301,8 +315,11 @@ func (s *Server) reserve(c *peer, size int) bool {
 	return all <= maxResponses
 }
 
-var errTooMuch = &sqlstate.Error{State: sqlstate.InsufficientResources, Message: "there are too many changes to send all of them now",
-	Hint: "Read the table from shared memory, and continue from its revision."}
+var errTooMuch = &sqlstate.Error{
+	State:   sqlstate.InsufficientResources,
+	Message: "there are too many changes to send all of them now",
+	Hint:    "Read the table from shared memory, and continue from its revision.",
+}
 
 func boolean(b bool) []byte {
 	if b {

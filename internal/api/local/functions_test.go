@@ -28,7 +28,10 @@ func TestCompareAndSetAndLease(t *testing.T) {
 	for i, step := range []struct {
 		expected, value []byte
 		set             bool
-	}{{nil, []byte("a"), true}, {nil, []byte("b"), false}, {[]byte("a"), []byte(""), true}, {[]byte(""), nil, true}, {[]byte(""), nil, false}} {
+	}{
+		{nil, []byte("a"), true}, {nil, []byte("b"), false}, {[]byte("a"), []byte(""), true}, {[]byte(""), nil, true},
+		{[]byte(""), nil, false},
+	} {
 		if set, err := c.CompareAndSet(t.Context(), []byte("k"), step.expected, step.value); err != nil || set != step.set {
 			t.Errorf("step %d: %v, %v", i, set, err)
 		}
@@ -42,7 +45,8 @@ func TestCompareAndSetAndLease(t *testing.T) {
 		return held
 	}
 	token := lease([]byte("me"), 0)
-	if token == 0 || lease([]byte("you"), 0) != 0 || lease([]byte("you"), token+1) != 0 || lease([]byte("me"), token) != token {
+	if token == 0 || lease([]byte("you"), 0) != 0 || lease([]byte("you"), token+1) != 0 ||
+		lease([]byte("me"), token) != token {
 		t.Errorf("token %d", token)
 	}
 	if lease(nil, token) != token || lease([]byte("you"), 0) <= token {
@@ -97,7 +101,8 @@ func TestChanges(t *testing.T) {
 	if err != nil || len(all) != 1 || string(all[0].Key) != "app/a" || string(all[0].Value) != "1" || until != 2 {
 		t.Fatalf("%+v, %d, %v", all, until, err)
 	}
-	if all, again, err := c.Changes(t.Context(), until, nil, time.Millisecond); err != nil || len(all) != 0 || again != until {
+	if all, again, err := c.Changes(t.Context(), until, nil, time.Millisecond); err != nil ||
+		len(all) != 0 || again != until {
 		t.Errorf("%+v, %d, %v", all, again, err)
 	}
 	type answer struct {
@@ -206,7 +211,10 @@ func TestLockTimes(t *testing.T) {
 		t.Fatal(err)
 	}
 	table := &lockRequests{wiretest.NewTable(), make(chan holder.Request, 1)}
-	s := local.New(local.Options{Table: table, Users: []uint32{me()}, MaxValueSize: func() int64 { return 1 << 20 }, Timeout: 5 * time.Second, Logger: zerolog.Nop()})
+	s := local.New(local.Options{
+		Table: table, Users: []uint32{me()}, MaxValueSize: func() int64 { return 1 << 20 }, Timeout: 5 * time.Second,
+		Logger: zerolog.Nop(),
+	})
 	go func() { _ = s.Serve(l) }()
 	t.Cleanup(s.Close)
 	c, err := net.Dial("unix", l.Addr().String())
@@ -276,13 +284,15 @@ func TestCalls(t *testing.T) {
 
 // TestHeaderInCPlusPlus compiles the header of the C library as C++.
 func TestHeaderInCPlusPlus(t *testing.T) {
-	run(t, nil, need.Program(t, "g++"), "-Wall", "-Wextra", "-Werror", "-fsyntax-only", "-x", "c++", "../../../capi/raftable.h")
+	run(t, nil, need.Program(t, "g++"), "-Wall", "-Wextra", "-Werror", "-fsyntax-only",
+		"-x", "c++", "../../../capi/raftable.h")
 }
 
 // TestFunctionsInC runs testdata/functions.c.
 func TestFunctionsInC(t *testing.T) {
 	dir := library(t)
-	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/functions.c", dir+"/libraftable.a", "-o", dir+"/functions")
+	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/functions.c", dir+"/libraftable.a",
+		"-o", dir+"/functions")
 	n := startNode(t, me())
 	cmd := exec.Command(dir+"/functions", n.segment)
 	out, err := cmd.StdoutPipe()

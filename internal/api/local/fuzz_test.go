@@ -32,7 +32,8 @@ func FuzzRead(f *testing.F) {
 			}
 			limit := int32(0)
 			if len(again)+12 <= len(data) {
-				limit = int32(uint32(data[len(again)+8]) | uint32(data[len(again)+9])<<8 | uint32(data[len(again)+10])<<16 | uint32(data[len(again)+11])<<24)
+				limit = int32(uint32(data[len(again)+8]) | uint32(data[len(again)+9])<<8 | uint32(data[len(again)+10])<<16 |
+					uint32(data[len(again)+11])<<24)
 			}
 			again = AppendRequest(again, r.operation, limit, r.key, r.value)
 		}

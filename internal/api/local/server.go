@@ -260,7 +260,9 @@ func (s *Server) credentials(c net.Conn) (pid int32, may bool, err error) {
 	}
 	var peer *unix.Ucred
 	var failed error
-	if err := raw.Control(func(fd uintptr) { peer, failed = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) }); err != nil {
+	if err := raw.Control(func(fd uintptr) {
+		peer, failed = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	}); err != nil {
 		return 0, false, err
 	}
 	if failed != nil {
@@ -281,7 +283,9 @@ type request struct {
 
 // AppendRequest appends a request to dst. If limit, in milliseconds, is 0, the limit of the node applies.
 func AppendRequest(dst []byte, operation uint32, limit int32, key, value []byte) []byte {
-	for _, number := range []uint32{uint32(headSize - 4 + len(key) + len(value)), operation, uint32(limit), uint32(len(key))} {
+	for _, number := range []uint32{
+		uint32(headSize - 4 + len(key) + len(value)), operation, uint32(limit), uint32(len(key)),
+	} {
 		dst = binary.LittleEndian.AppendUint32(dst, number)
 	}
 	return append(append(dst, key...), value...)
@@ -308,9 +312,12 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	case !maySet && r.operation != Sync && (r.operation != Call || size > maxKey):
 		r.refused = errMayNotSet
 	case r.operation != Call && size-key > limit:
-		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the value has %d bytes, but the limit is %d", size-key, limit))
-	case size-key > 2*limit+maxKey && (size-key > 2*limit+maxBatch || !hasManyKeys(in, key)): // a call can have two values; the table checks the size of each
-		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the arguments have %d bytes, but the limit for a value is %d", size-key, limit))
+		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the value has %d bytes, but the limit is %d",
+			size-key, limit))
+	case size-key > 2*limit+maxKey && (size-key > 2*limit+maxBatch || !hasManyKeys(in, key)):
+		// A call can have two values; the table checks the size of each.
+		r.refused = refuse(sqlstate.ProgramLimitExceeded,
+			fmt.Sprintf("the arguments have %d bytes, but the limit for a value is %d", size-key, limit))
 	}
 	if r.refused != nil {
 		_, err := io.CopyN(io.Discard, in, size)
@@ -326,13 +333,15 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 func hasManyKeys(in *bufio.Reader, length int64) bool {
 	name, _ := in.Peek(int(length)) // the caller's next read gets an error of the connection, too
 	switch string(name) {
-	case "raftable_cas_all", "raftable_cas_all" + checkedSuffix, "raftable_writers", "raftable_check_commit", "raftable_commit":
+	case "raftable_cas_all", "raftable_cas_all" + checkedSuffix, "raftable_writers",
+		"raftable_check_commit", "raftable_commit":
 		return true
 	}
 	return false
 }
 
-var errMayNotSet = refuse(sqlstate.InsufficientPrivilege, "this user may not set keys: add the user to raftproxy's local-users setting")
+var errMayNotSet = refuse(sqlstate.InsufficientPrivilege,
+	"this user may not set keys: add the user to raftproxy's local-users setting")
 
 // refuse returns an error for a request that was not executed.
 func refuse(state, message string) error {
@@ -360,7 +369,8 @@ func (s *Server) execute(c *peer, r request) (rows []byte, err error) {
 	case r.operation == Delete:
 		return nil, s.o.Table.Delete(ctx, r.key)
 	}
-	return nil, refuse(sqlstate.FeatureNotSupported, fmt.Sprintf("this version does not support operation %d", r.operation))
+	return nil, refuse(sqlstate.FeatureNotSupported,
+		fmt.Sprintf("this version does not support operation %d", r.operation))
 }
 
 // failure returns the response for an error, and reports its SQLSTATE to Failed.

@@ -101,7 +101,13 @@ func startNode(t *testing.T, users ...uint32) *node {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	n := &node{segment: filepath.Join(dir, "table"), socket: filepath.Join(dir, "socket"), users: users, waits: make(chan struct{}, 1), functions: wiretest.NewTable()}
+	n := &node{
+		segment:   filepath.Join(dir, "table"),
+		socket:    filepath.Join(dir, "socket"),
+		users:     users,
+		waits:     make(chan struct{}, 1),
+		functions: wiretest.NewTable(),
+	}
 	n.w, err = shm.Create(shm.Options{Path: n.segment, Socket: n.socket, ArenaBytes: 4096, Slots: 16})
 	if err != nil {
 		t.Fatal(err)
@@ -131,7 +137,13 @@ func (n *node) start(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := local.New(local.Options{Table: &table{Table: n.functions, w: n.w, waits: n.waits}, Users: n.users, MaxValueSize: func() int64 { return 1 << 20 }, Timeout: time.Minute, Logger: zerolog.Nop()})
+	s := local.New(local.Options{
+		Table:        &table{Table: n.functions, w: n.w, waits: n.waits},
+		Users:        n.users,
+		MaxValueSize: func() int64 { return 1 << 20 },
+		Timeout:      time.Minute,
+		Logger:       zerolog.Nop(),
+	})
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	n.stop = sync.OnceFunc(func() {
@@ -294,9 +306,14 @@ func TestExamples(t *testing.T) {
 		build []string
 		run   []string
 	}{
-		{"C", []string{"gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "../../../capi/examples/raftable.c", "-L" + dir, "-lraftable", "-o", dir + "/c"}, []string{dir + "/c"}},
+		{"C", []string{
+			"gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "../../../capi/examples/raftable.c", "-L" + dir,
+			"-lraftable", "-o", dir + "/c",
+		}, []string{dir + "/c"}},
 		{"Python", nil, []string{"python3", "-B", "../../../capi/examples/raftable.py"}},
-		{"Rust", []string{"rustc", "-D", "warnings", "-L", "native=" + dir, "-o", dir + "/rust", "../../../capi/examples/raftable.rs"}, []string{dir + "/rust"}},
+		{"Rust", []string{
+			"rustc", "-D", "warnings", "-L", "native=" + dir, "-o", dir + "/rust", "../../../capi/examples/raftable.rs",
+		}, []string{dir + "/rust"}},
 	} {
 		t.Run(p.name, func(t *testing.T) {
 			program := p.run[0]
@@ -316,7 +333,8 @@ func TestExamples(t *testing.T) {
 // TestTroubleInC runs testdata/trouble.c.
 func TestTroubleInC(t *testing.T) {
 	dir := library(t)
-	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/trouble.c", dir+"/libraftable.a", "-o", dir+"/trouble")
+	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/trouble.c", dir+"/libraftable.a",
+		"-o", dir+"/trouble")
 	if out := run(t, nil, dir+"/trouble", startNode(t, me()).segment); out != "0\n" {
 		t.Errorf("%q", out)
 	}
@@ -403,7 +421,8 @@ func TestPrintedProgram(t *testing.T) {
 	if err := os.WriteFile(dir+"/program.c", []byte(program), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", dir+"/program.c", "-L"+dir, "-lraftable", "-o", dir+"/program")
+	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", dir+"/program.c", "-L"+dir,
+		"-lraftable", "-o", dir+"/program")
 	if out := run(t, []string{"LD_LIBRARY_PATH=" + dir}, dir+"/program", startNode(t, me()).segment); out != "on\n" {
 		t.Errorf("%q", out)
 	}

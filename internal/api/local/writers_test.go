@@ -54,7 +54,8 @@ func TestCheckedCalls(t *testing.T) {
 				return nil
 			}
 			s := New(Options{
-				Table: replicated{table}, Writers: func() (change.Writers, error) { return known, nil }, Denied: func(_, _, _, _ string) {},
+				Table: replicated{table}, Writers: func() (change.Writers, error) { return known, nil },
+				Denied: func(_, _, _, _ string) {},
 				ConfirmMember: func(_ context.Context, m change.Membership) (bool, error) {
 					return m == change.Membership{SessionUser: 10, CurrentUser: 10, Role: "flags"}, nil
 				},
@@ -69,7 +70,9 @@ func TestCheckedCalls(t *testing.T) {
 			}
 			conn, other := net.Pipe()
 			c := &peer{Conn: conn, in: bufio.NewReader(conn), maySet: true, locks: map[string]bool{}}
-			_, err := s.execute(c, request{operation: Call, limit: time.Minute, key: []byte(function + checkedSuffix), value: value})
+			_, err := s.execute(c, request{
+				operation: Call, limit: time.Minute, key: []byte(function + checkedSuffix), value: value,
+			})
 			_ = errors.Join(conn.Close(), other.Close())
 			s.Close()
 
@@ -90,7 +93,8 @@ func TestCheckedCalls(t *testing.T) {
 func TestRolesOfManyKeys(t *testing.T) {
 	rules := change.Writers{"a": "first", "b": "second", "c": "third"}
 	for roles, want := range map[string]string{
-		"first second": "", "second first": "", "first": sqlstate.SerializationFailure, "second third": sqlstate.SerializationFailure,
+		"first second": "", "second first": "", "first": sqlstate.SerializationFailure,
+		"second third": sqlstate.SerializationFailure,
 	} {
 		table := wiretest.NewTable()
 		s := New(Options{Table: table, Writers: func() (change.Writers, error) { return rules, nil }})
@@ -99,7 +103,9 @@ func TestRolesOfManyKeys(t *testing.T) {
 		for _, a := range append([]string{`{"c": null}`, `{"a": "1", "b": "2", "free": "3"}`}, names[1:]...) {
 			args = AppendText(args, []byte(a))
 		}
-		_, err := s.execute(&peer{maySet: true}, request{operation: Call, limit: time.Minute, key: []byte("raftable_cas_all_checked"), value: args})
+		_, err := s.execute(&peer{maySet: true}, request{
+			operation: Call, limit: time.Minute, key: []byte("raftable_cas_all_checked"), value: args,
+		})
 		s.Close()
 		e := &sqlstate.Error{}
 		_ = errors.As(err, &e)

@@ -45,14 +45,18 @@ func New(version string, state func() State) *Metrics {
 	m := &Metrics{
 		registry: prometheus.NewRegistry(),
 		calls: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "raftproxy_call_seconds", Help: "Time that writes of one or more keys (set) and linearizable reads (sync) waited for the group, over all interfaces.",
+			Name: "raftproxy_call_seconds",
+			Help: "Time that writes of one or more keys (set) and linearizable reads (sync) waited for the group, " +
+				"over all interfaces.",
 			Buckets: prometheus.ExponentialBuckets(0.0005, 2, 16), // up to 16 s; the default of set-timeout is 5 s
 		}, []string{"call"}),
 		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "raftproxy_errors_total", Help: "Errors that raftproxy itself returned to clients, over all interfaces, by SQLSTATE.",
+			Name: "raftproxy_errors_total",
+			Help: "Errors that raftproxy itself returned to clients, over all interfaces, by SQLSTATE.",
 		}, []string{"sqlstate"}),
 		log: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "raftproxy_disk_seconds", Help: "Duration of disk operations: log write with fsync, snapshot save, snapshot restore.",
+			Name:    "raftproxy_disk_seconds",
+			Help:    "Duration of disk operations: log write with fsync, snapshot save, snapshot restore.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 18),
 		}, []string{"what"}),
 	}
@@ -62,7 +66,9 @@ func New(version string, state func() State) *Metrics {
 	for _, state := range sqlstate.All {
 		m.failures.WithLabelValues(state)
 	}
-	for _, what := range []cluster.Observed{cluster.Setting, cluster.Syncing, cluster.LogWrite, cluster.SnapshotSave, cluster.SnapshotRestore} {
+	for _, what := range []cluster.Observed{
+		cluster.Setting, cluster.Syncing, cluster.LogWrite, cluster.SnapshotSave, cluster.SnapshotRestore,
+	} {
 		m.histogram(what)
 	}
 	return m
@@ -119,25 +125,37 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("postgres_up", "1 if PostgreSQL is up, even if it has reached its connection limit.", boolValue(now.PostgresUp))
 	for _, s := range now.Servers {
 		for _, role := range primary.AllRoles {
-			put("server_role", "1 if the PostgreSQL server has this role. Only reported if upstream names several servers.", boolValue(s.Role == role), "server", s.Address, "role", string(role))
+			put("server_role", "1 if the PostgreSQL server has this role. Only reported if upstream names several servers.",
+				boolValue(s.Role == role), "server", s.Address, "role", string(role))
 		}
 		put("server_timeline", "Timeline of the server.", float64(s.Timeline), "server", s.Address)
 		if !s.PatroniExpires.IsZero() {
-			put("patroni_certificate_expires_seconds", "Expiry time of the certificate of the server's Patroni, as Unix time.", float64(s.PatroniExpires.Unix()), "server", s.Address)
+			put("patroni_certificate_expires_seconds", "Expiry time of the certificate of the server's Patroni, as Unix time.",
+				float64(s.PatroniExpires.Unix()), "server", s.Address)
 		}
 		if s.Lag != nil {
 			put("server_lag_bytes", "WAL that the standby has not replayed yet.", float64(*s.Lag), "server", s.Address)
 		}
 	}
 	for file, end := range now.Certificates {
-		put("certificate_expires_seconds", "Expiry time of the certificate in use that was loaded from the file, as Unix time.", float64(end.Unix()), "file", file)
+		put("certificate_expires_seconds",
+			"Expiry time of the certificate in use that was loaded from the file, as Unix time.",
+			float64(end.Unix()), "file", file)
 	}
 	if p := now.Proxy; p != nil {
 		put("sessions", "Client sessions.", float64(p.Sessions))
-		put("table_sent_bytes_total", "Keys and values that PostgreSQL has received with statements, for lists and for gets with computed keys.", float64(p.TableBytes))
+		put("table_sent_bytes_total",
+			"Keys and values that PostgreSQL has received with statements, for lists and for gets with computed keys.",
+			float64(p.TableBytes))
 		put("session_memory_bytes", "Memory that sessions use for large messages, rows and values.", float64(p.Memory))
-		for class, count := range map[string]uint64{"forwarded": p.Forwarded, "rewritten": p.Rewritten, "answered": p.Answered} {
-			put("statements_total", "Client statements: forwarded unchanged, rewritten with values from the table, or answered without PostgreSQL.", float64(count), "class", class)
+		for class, count := range map[string]uint64{
+			"forwarded": p.Forwarded,
+			"rewritten": p.Rewritten,
+			"answered":  p.Answered,
+		} {
+			put("statements_total",
+				"Client statements: forwarded unchanged, rewritten with values from the table, or answered without PostgreSQL.",
+				float64(count), "class", class)
 		}
 		put("gets_total", "Gets in SQL from the local replica.", float64(p.Gets))
 		put("plans_total", "Query strings with calls that were parsed because they were not in the cache.", float64(p.Plans))
@@ -153,27 +171,34 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("term", "Current Raft term.", float64(s.Term))
 	put("applied_index", "Index of the last log entry that this replica has applied.", float64(s.AppliedIndex))
 	if s.CommitLag != nil {
-		put("commit_lag", "Committed log entries that this replica has not applied, as far as this member knows.", float64(*s.CommitLag))
+		put("commit_lag", "Committed log entries that this replica has not applied, as far as this member knows.",
+			float64(*s.CommitLag))
 	}
 	put("revision", "Number of changes to the table so far.", float64(s.Revision))
 	put("keys", "Keys in the table.", float64(s.Keys))
 	put("quota_used_bytes", "Used part of the quota.", float64(s.Usage))
 	put("quota_bytes", "The quota of the group.", float64(s.Quota))
 	if now.EtcdQuota != 0 {
-		put("etcd_quota_used_bytes", "Amount of the etcd API's quota that is in use, if the API is enabled.", float64(now.EtcdUsage))
+		put("etcd_quota_used_bytes", "Amount of the etcd API's quota that is in use, if the API is enabled.",
+			float64(now.EtcdUsage))
 		put("etcd_quota_bytes", "The quota of the group for the keys of the etcd API.", float64(now.EtcdQuota))
-		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.", boolValue(!now.EtcdBlocked))
+		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.",
+			boolValue(!now.EtcdBlocked))
 	}
 	put("sets_in_flight", "Sets and deletes on this node that are waiting for the group.", float64(s.InFlight))
-	put("commits_pending", "Committed transactions whose raftable_on_commit() writes this node is trying to apply.", float64(s.PendingCommits))
+	put("commits_pending", "Committed transactions whose raftable_on_commit() writes this node is trying to apply.",
+		float64(s.PendingCommits))
 	put("commits_overdue", "Pending commits whose clients have stopped waiting.", float64(s.OverdueCommits))
-	put("commits_lost_total", "Committed transactions whose raftable_on_commit() writes have failed permanently.", float64(s.LostCommits))
+	put("commits_lost_total", "Committed transactions whose raftable_on_commit() writes have failed permanently.",
+		float64(s.LostCommits))
 	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))
-	put("table_differs", "Members whose table differed from the table of this member at the same index. Any value but 0 is an error.", float64(len(s.Differs)))
+	put("table_differs", "Members whose table differed from the table of this member at the same index. "+
+		"Any value but 0 is an error.", float64(len(s.Differs)))
 	put("snapshot_damaged", "1 if the last new snapshot has failed its verification.", boolValue(s.SnapshotFault != ""))
-	put("leader_changes_total", "Leader changes that this member has seen since its first leader.", float64(s.LeaderChanges))
+	put("leader_changes_total", "Leader changes that this member has seen since its first leader.",
+		float64(s.LeaderChanges))
 	for _, m := range s.Members {
 		if m.Self || m.Expected {
 			continue
@@ -181,11 +206,17 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		number := strconv.FormatUint(m.Number, 10)
 		put("member_reachable", "1 if this node has a connection to the member.", boolValue(m.Reachable), "member", number)
 		put("member_round_trip_seconds", "Round-trip time to the member.", m.Traffic.RoundTrip.Seconds(), "member", number)
-		put("member_sent_bytes_total", "Bytes sent to the member on all connections, without the headers of TCP and IP.", float64(m.Traffic.Sent), "member", number)
-		put("member_received_bytes_total", "Bytes received from the member on all connections, without the headers of TCP and IP.", float64(m.Traffic.Received), "member", number)
-		put("member_sent_messages_total", "Raft messages sent to the member.", float64(m.Traffic.SentMessages), "member", number)
-		put("member_received_messages_total", "Raft messages received from the member.", float64(m.Traffic.ReceivedMessages), "member", number)
-		put("member_lost_messages_total", "Raft messages that could not be sent to the member.", float64(m.Traffic.LostMessages), "member", number)
+		put("member_sent_bytes_total", "Bytes sent to the member on all connections, without the headers of TCP and IP.",
+			float64(m.Traffic.Sent), "member", number)
+		put("member_received_bytes_total",
+			"Bytes received from the member on all connections, without the headers of TCP and IP.",
+			float64(m.Traffic.Received), "member", number)
+		put("member_sent_messages_total", "Raft messages sent to the member.",
+			float64(m.Traffic.SentMessages), "member", number)
+		put("member_received_messages_total", "Raft messages received from the member.",
+			float64(m.Traffic.ReceivedMessages), "member", number)
+		put("member_lost_messages_total", "Raft messages that could not be sent to the member.",
+			float64(m.Traffic.LostMessages), "member", number)
 	}
 }
 

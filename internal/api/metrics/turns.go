@@ -21,7 +21,8 @@ const (
 	shortest    = 10 * time.Microsecond
 )
 
-var turnDesc = prometheus.NewDesc("raftproxy_turn_seconds", "Time that an event loop was busy while all of its sessions waited.", nil, nil)
+var turnDesc = prometheus.NewDesc("raftproxy_turn_seconds",
+	"Time that an event loop was busy while all of its sessions waited.", nil, nil)
 
 func (t *turns) add(took time.Duration) {
 	i := (bits.Len64(uint64(max(took-1, 0)/shortest)) + 1) / 2

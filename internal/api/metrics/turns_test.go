@@ -11,8 +11,13 @@ import (
 // TestTurnsCount compares the histogram with one of Prometheus.
 func TestTurnsCount(t *testing.T) {
 	var ours turns
-	theirs := prometheus.NewHistogram(prometheus.HistogramOpts{Name: "x", Buckets: prometheus.ExponentialBuckets(0.00001, 4, turnBuckets)})
-	for _, took := range []time.Duration{0, 1, 9999, 10_000, 10_001, 40_000, 40_001, 160_000, time.Millisecond, 655_360_000, 655_360_001, time.Minute} {
+	theirs := prometheus.NewHistogram(prometheus.HistogramOpts{
+		Name:    "x",
+		Buckets: prometheus.ExponentialBuckets(0.00001, 4, turnBuckets),
+	})
+	for _, took := range []time.Duration{
+		0, 1, 9999, 10_000, 10_001, 40_000, 40_001, 160_000, time.Millisecond, 655_360_000, 655_360_001, time.Minute,
+	} {
 		ours.add(took)
 		theirs.Observe(took.Seconds())
 	}

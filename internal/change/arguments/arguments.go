@@ -21,7 +21,11 @@ const (
 )
 
 // NullKey is the error for a change to the key NULL.
-var NullKey = &sqlstate.Error{State: sqlstate.NullValueNotAllowed, Message: "raftable: the key must not be NULL", Detail: "This call set nothing."}
+var NullKey = &sqlstate.Error{
+	State:   sqlstate.NullValueNotAllowed,
+	Message: "raftable: the key must not be NULL",
+	Detail:  "This call set nothing.",
+}
 
 // Lease parses the duration of a lease, in seconds, and its token. An invalid duration becomes 0, which no lease can
 // have, and an invalid token becomes a number that no lease has.
@@ -49,16 +53,27 @@ func Lock(name, timeout []byte, usual time.Duration) (time.Duration, *sqlstate.E
 	ms, err := Integer(timeout)
 	switch {
 	case name == nil:
-		return 0, &sqlstate.Error{State: sqlstate.NullValueNotAllowed, Message: "raftable: the name must not be NULL", Detail: "No lock was acquired."}
+		return 0, &sqlstate.Error{
+			State:   sqlstate.NullValueNotAllowed,
+			Message: "raftable: the name must not be NULL",
+			Detail:  "No lock was acquired.",
+		}
 	case utf8.RuneCount(name) > maxName:
-		return 0, &sqlstate.Error{State: sqlstate.StringDataRightTruncation, Message: fmt.Sprintf("value too long for type character varying(%d)", maxName)}
+		return 0, &sqlstate.Error{
+			State:   sqlstate.StringDataRightTruncation,
+			Message: fmt.Sprintf("value too long for type character varying(%d)", maxName),
+		}
 	case err != nil:
 		return 0, err
 	case ms == nil:
 		return usual, nil
 	case *ms < 0:
-		return 0, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: "raftable: the timeout must not be negative", Detail: "No lock was acquired.",
-			Hint: "Specify the timeout in milliseconds. 0 does not wait."}
+		return 0, &sqlstate.Error{
+			State:   sqlstate.InvalidParameterValue,
+			Message: "raftable: the timeout must not be negative",
+			Detail:  "No lock was acquired.",
+			Hint:    "Specify the timeout in milliseconds. 0 does not wait.",
+		}
 	}
 	return milliseconds(*ms), nil
 }
@@ -73,7 +88,11 @@ func milliseconds(n int64) time.Duration {
 // the last change of each key. If timeout is NULL, the call does not wait.
 func Changes(since, timeout *int64) (from *uint64, wait time.Duration, e *sqlstate.Error) {
 	if timeout != nil && *timeout < 0 {
-		return nil, 0, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: "raftable: the timeout must not be negative", Hint: "Specify the timeout in milliseconds. 0 does not wait."}
+		return nil, 0, &sqlstate.Error{
+			State:   sqlstate.InvalidParameterValue,
+			Message: "raftable: the timeout must not be negative",
+			Hint:    "Specify the timeout in milliseconds. 0 does not wait.",
+		}
 	}
 	if since != nil {
 		at := uint64(max(0, *since))
@@ -93,9 +112,15 @@ func Integer(text []byte) (*int64, *sqlstate.Error) {
 	n, err := strconv.ParseInt(string(bytes.Trim(text, " \t\n\v\f\r")), 10, 64)
 	switch {
 	case errors.Is(err, strconv.ErrRange):
-		return nil, &sqlstate.Error{State: sqlstate.NumericValueOutOfRange, Message: `value "` + string(text) + `" is out of range for type bigint`}
+		return nil, &sqlstate.Error{
+			State:   sqlstate.NumericValueOutOfRange,
+			Message: `value "` + string(text) + `" is out of range for type bigint`,
+		}
 	case err != nil:
-		return nil, &sqlstate.Error{State: sqlstate.InvalidTextRepresentation, Message: `invalid input syntax for type bigint: "` + string(text) + `"`}
+		return nil, &sqlstate.Error{
+			State:   sqlstate.InvalidTextRepresentation,
+			Message: `invalid input syntax for type bigint: "` + string(text) + `"`,
+		}
 	}
 	return &n, nil
 }

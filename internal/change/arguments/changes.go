@@ -23,8 +23,12 @@ func Add(key, n, ttl []byte) (change.Change, *sqlstate.Error) {
 	case key == nil:
 		return change.Change{}, NullKey
 	case amount == nil:
-		return change.Change{}, &sqlstate.Error{State: sqlstate.NullValueNotAllowed, Message: "raftable: the amount must not be NULL", Detail: nothingSet,
-			Hint: "Use coalesce(n, 0) to add nothing for NULL."}
+		return change.Change{}, &sqlstate.Error{
+			State:   sqlstate.NullValueNotAllowed,
+			Message: "raftable: the amount must not be NULL",
+			Detail:  nothingSet,
+			Hint:    "Use coalesce(n, 0) to add nothing for NULL.",
+		}
 	}
 	c := change.Change{Kind: change.Add, Key: key, Amount: *amount}
 	if ttl == nil {
@@ -32,8 +36,12 @@ func Add(key, n, ttl []byte) (change.Change, *sqlstate.Error) {
 	}
 	c.TTL, _ = Lease(ttl, nil)
 	if c.TTL <= 0 {
-		return change.Change{}, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: "raftable: the ttl is out of range", Detail: nothingSet,
-			Hint: "Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire."}
+		return change.Change{}, &sqlstate.Error{
+			State:   sqlstate.InvalidParameterValue,
+			Message: "raftable: the ttl is out of range",
+			Detail:  nothingSet,
+			Hint:    "Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire.",
+		}
 	}
 	return c, nil
 }
@@ -56,19 +64,33 @@ func CompareAndSetAll(expected, changes []byte) (change.Change, *sqlstate.Error)
 func pairs(name string, text []byte) ([]change.Pair, *sqlstate.Error) {
 	const hint = `Pass an object such as '{"a": "1", "b": null}', or '{}' for no keys.`
 	if text == nil {
-		return nil, &sqlstate.Error{State: sqlstate.NullValueNotAllowed, Message: fmt.Sprintf("raftable: argument %q must not be NULL", name), Detail: nothingSet, Hint: hint}
+		return nil, &sqlstate.Error{
+			State:   sqlstate.NullValueNotAllowed,
+			Message: fmt.Sprintf("raftable: argument %q must not be NULL", name),
+			Detail:  nothingSet,
+			Hint:    hint,
+		}
 	}
 	var object map[string]json.RawMessage
 	// Unmarshal would replace invalid UTF-8 without an error.
 	if !utf8.Valid(text) || json.Unmarshal(text, &object) != nil || object == nil {
-		return nil, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("raftable: argument %q must be a JSON object", name), Detail: nothingSet, Hint: hint}
+		return nil, &sqlstate.Error{
+			State:   sqlstate.InvalidParameterValue,
+			Message: fmt.Sprintf("raftable: argument %q must be a JSON object", name),
+			Detail:  nothingSet,
+			Hint:    hint,
+		}
 	}
 	all := make([]change.Pair, len(object))
 	for i, key := range slices.Sorted(maps.Keys(object)) {
 		var value *string
 		if err := json.Unmarshal(object[key], &value); err != nil {
-			return nil, &sqlstate.Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("raftable: the value of key %.64q in argument %q must be a string or null", key, name),
-				Detail: nothingSet, Hint: "Cast the value to text, as in jsonb_build_object('port', 5432::text)."}
+			return nil, &sqlstate.Error{
+				State:   sqlstate.InvalidParameterValue,
+				Message: fmt.Sprintf("raftable: the value of key %.64q in argument %q must be a string or null", key, name),
+				Detail:  nothingSet,
+				Hint:    "Cast the value to text, as in jsonb_build_object('port', 5432::text).",
+			}
 		}
 		all[i].Key = []byte(key)
 		if value != nil {

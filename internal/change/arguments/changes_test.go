@@ -39,8 +39,9 @@ func TestCompareAndSetAll(t *testing.T) {
 		t.Errorf("%+v, %v", c, e)
 	}
 	for object, state := range map[string]string{
-		"NULL": "22004", "null": "22023", "[]": "22023", `"a"`: "22023", "1": "22023", "": "22023", "{} {}": "22023", "{\"a\": \"\xff\"}": "22023",
-		`{"a": 1}`: "22023", `{"a": true}`: "22023", `{"a": {}}`: "22023", `{"a": ["b"]}`: "22023",
+		"NULL": "22004", "null": "22023", "[]": "22023", `"a"`: "22023", "1": "22023", "": "22023", "{} {}": "22023",
+		"{\"a\": \"\xff\"}": "22023",
+		`{"a": 1}`:          "22023", `{"a": true}`: "22023", `{"a": {}}`: "22023", `{"a": ["b"]}`: "22023",
 	} {
 		for _, args := range [][2]string{{object, "{}"}, {"{}", object}} {
 			if _, e := CompareAndSetAll(text(args[0]), text(args[1])); e == nil || e.State != state {

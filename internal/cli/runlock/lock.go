@@ -66,7 +66,8 @@ func isLocked(err error) bool {
 // isTransient reports whether an error may be temporary, for example because a node is down or cannot reach the others.
 func isTransient(err error) bool {
 	var f *admin.Failure
-	return !errors.As(err, &f) || f.State == sqlstate.StatementCompletionUnknown || strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
+	return !errors.As(err, &f) || f.State == sqlstate.StatementCompletionUnknown ||
+		strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
 }
 
 // retryLater reports the error, unless the previous request has also failed, and waits before the next request.

@@ -57,7 +57,12 @@ type Console struct {
 func Run(lock Lock, command []string, c Console) error {
 	signals := commandSignals()
 	host, _ := os.Hostname()
-	l := &heldLock{Name: lock.Name, Holder: fmt.Sprintf("raftproxy lock on %s, process %d (%s)", host, os.Getpid(), rand.Text()[:8]), TTL: lock.TTL, console: c}
+	l := &heldLock{
+		Name:    lock.Name,
+		Holder:  fmt.Sprintf("raftproxy lock on %s, process %d (%s)", host, os.Getpid(), rand.Text()[:8]),
+		TTL:     lock.TTL,
+		console: c,
+	}
 	for _, address := range lock.Nodes {
 		l.Nodes = append(l.Nodes, lockNode{address, admin.NewClient(address)})
 	}

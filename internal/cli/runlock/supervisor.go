@@ -29,7 +29,8 @@ const (
 	SupervisorName = "lock-supervisor"
 )
 
-var errKilled = &ExitError{128 + int(unix.SIGKILL), "the command was terminated, because 'raftproxy lock' or its supervisor was killed"}
+var errKilled = &ExitError{128 + int(unix.SIGKILL),
+	"the command was terminated, because 'raftproxy lock' or its supervisor was killed"}
 
 // commandSignals returns a channel for the signals that are passed on to the command.
 func commandSignals() chan os.Signal {
@@ -92,7 +93,8 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 	case !alone:
 		return errKilled
 	}
-	_ = l.acquire(context.Background(), new(time.Duration)) // renews the lock, because the supervisor's last renewal may be long ago
+	// Renews the lock, because the supervisor's last renewal may be long ago.
+	_ = l.acquire(context.Background(), new(time.Duration))
 	err = l.hold(&job{parent: -1}, nil)
 	l.release()
 	return cmp.Or(err, error(errKilled))
@@ -179,7 +181,8 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 		if ending == 0 {
 			switch {
 			case age > 4*l.part():
-				why = &ExitError{ExitLost, fmt.Sprintf("lock %q was lost, and the command was terminated: no node renewed the lock in time", l.Name)}
+				why = &ExitError{ExitLost,
+					fmt.Sprintf("lock %q was lost, and the command was terminated: no node renewed the lock in time", l.Name)}
 			case os.Getppid() != j.parent:
 				why = errKilled
 			}

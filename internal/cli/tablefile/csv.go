@@ -48,7 +48,8 @@ var plainKey = regexp.MustCompile(`^(?:[a-z\d][\w/.-]*)?$`)
 func FirstRow(key, value string) string {
 	var row strings.Builder
 	_ = csv.NewWriter(&row).WriteAll([][]string{{key, value}}) // a Builder does not fail
-	plain := plainKey.MatchString(key) && !keyName.MatchString(key) && !strings.EqualFold(key, "key") && !strings.EqualFold(key, "value") && !strings.Contains(value, "\t")
+	plain := plainKey.MatchString(key) && !keyName.MatchString(key) && !strings.EqualFold(key, "key") &&
+		!strings.EqualFold(key, "value") && !strings.Contains(value, "\t")
 	if plain || row.String()[0] == '"' {
 		return row.String()
 	}
@@ -66,9 +67,11 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 		case err == io.EOF:
 			return nil
 		case errors.As(err, &wrong) && wrong.Err == csv.ErrBareQuote:
-			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, and write "" for each quote in it, or use --separator '%c ' if a space follows each separator`, wrong.Line, c.sign)
+			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, `+
+				`and write "" for each quote in it, or use --separator '%c ' if a space follows each separator`, wrong.Line, c.sign)
 		case wrong != nil:
-			return fmt.Errorf(`line %d: there is text after the quote that closes a field: write "" for a quote in a value`, wrong.Line)
+			return fmt.Errorf(`line %d: there is text after the quote that closes a field: write "" for a quote in a value`,
+				wrong.Line)
 		case err != nil:
 			return err
 		}

@@ -28,7 +28,11 @@ const LeasedValue = `,"\u0076alue":`
 
 var (
 	jsonNames = map[string]string{
-		Lines: "JSON Lines", JSON: "JSON", list: "the JSON output of raftproxy list", Consul: "a Consul export", Etcd: "an etcd export",
+		Lines:  "JSON Lines",
+		JSON:   "JSON",
+		list:   "the JSON output of raftproxy list",
+		Consul: "a Consul export",
+		Etcd:   "an etcd export",
 	}
 	jsonLists = map[string]string{list: "keys", Etcd: "kvs"} // name of the list in the object
 )
@@ -41,12 +45,14 @@ var jsonBeginnings = []struct {
 	format string
 	*regexp.Regexp
 }{
-	{"", regexp.MustCompile(`^(?:\t\n|\s*[^\s{[]|\s*\[[^]{},"]+\])`)}, // not JSON, such as an INI file, or the output of list with an empty key and value
+	// Not JSON, such as an INI file, or the output of list with an empty key and value.
+	{"", regexp.MustCompile(`^(?:\t\n|\s*[^\s{[]|\s*\[[^]{},"]+\])`)},
 	{empty, regexp.MustCompile(`^\s*$`)},
 	{list, regexp.MustCompile(`^\s*\{\s*"keys"\s*:\s*\[`)},
 	{Etcd, regexp.MustCompile(`^\s*\{\s*(?:"count"\s*:\s*"?\d+"?\s*,\s*)?"(?:header"\s*:\s*\{|kvs"\s*:\s*\[)`)},
 	{Consul, regexp.MustCompile(`(?i)^\s*\[\s*` + members + `"flags"\s*:`)},
-	{Lines, regexp.MustCompile(`^\s*` + members + `(?:"(?:key|value)"\s*:|\}\s*\{)`)}, // otherwise {"key":"a","valu":"1"} would set the keys "key" and "valu"
+	// Otherwise {"key":"a","valu":"1"} would set the keys "key" and "valu".
+	{Lines, regexp.MustCompile(`^\s*` + members + `(?:"(?:key|value)"\s*:|\}\s*\{)`)},
 	{JSON, regexp.MustCompile(``)},
 }
 
@@ -155,7 +161,8 @@ var deliberate = regexp.MustCompile(`^(?:\d+|[a-z]+|[\PC\s]{4,})$`)
 // least one of them is not so by chance.
 func encoded(src Source) (found bool) {
 	err := jsonEntries(src, Consul)(func(e Entry, err error) error {
-		found = found || err == nil && (len(*e.Value)%3 != 0 || deliberate.MatchString(*e.Value)) // the first case has padding
+		// The first case has padding.
+		found = found || err == nil && (len(*e.Value)%3 != 0 || deliberate.MatchString(*e.Value))
 		return err
 	})
 	return found && err == nil
@@ -166,7 +173,8 @@ func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 	key, named := name.(string)
 	text := string(raw)
 	switch {
-	case !admin.Exact(raw) || strings.ContainsRune(key, utf8.RuneError): // the decoder replaces invalid characters with RuneError
+	case !admin.Exact(raw) || strings.ContainsRune(key, utf8.RuneError):
+		// The decoder replaces invalid characters with RuneError.
 		return errNotUTF8
 	case format == Consul || format == Etcd:
 		var pair struct {
@@ -181,7 +189,8 @@ func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 			*pair.Key = string(decoded)
 		}
 		if err != nil || pair.Key == nil {
-			return errors.New("it is not in the format of " + map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + ", with base64 encoding")
+			return errors.New("it is not in the format of " +
+				map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + ", with base64 encoding")
 		}
 		key, text, c.Leased = *pair.Key, string(pair.Value), pair.Lease != "" && pair.Lease != "0"
 		if !utf8.ValidString(key) || !utf8.ValidString(text) {

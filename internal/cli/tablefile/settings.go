@@ -19,7 +19,8 @@ import (
 )
 
 var (
-	javaEscape = regexp.MustCompile(`(?m)^[^#=\n]*(?:=[ \t]*(?:[^"'\s].*)?)?\\(?:[:=#!]|u[[:xdigit:]]{4})`) // not in quotes or comments
+	// Not in quotes or comments.
+	javaEscape = regexp.MustCompile(`(?m)^[^#=\n]*(?:=[ \t]*(?:[^"'\s].*)?)?\\(?:[:=#!]|u[[:xdigit:]]{4})`)
 	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
 	lineEnds   = regexp.MustCompile(`\r\n?`)
 	hashLines  = regexp.MustCompile(`(?m)^#.*`)
@@ -45,7 +46,8 @@ func assignments(src Source, named string, o Options) (*File, error) {
 	}
 	escaped := javaEscape.MatchString(text)
 	if escaped && named == "" {
-		return nil, errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`)
+		return nil,
+			errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`)
 	}
 	o.Format = CSV
 	plain, err := table(src, false, o)
@@ -58,7 +60,8 @@ func assignments(src Source, named string, o Options) (*File, error) {
 	java, err := readProperties(all)
 	return plain, cmp.Or(err, plain.Each(func(e Entry) error {
 		if value, found := java[e.Key]; !found || value != *e.Value {
-			return e.located(errors.New("it has another meaning in Java: use --format properties, or --format csv to keep backslashes and read quotes as CSV does"))
+			return e.located(errors.New("it has another meaning in Java: use --format properties, or " +
+				"--format csv to keep backslashes and read quotes as CSV does"))
 		}
 		return nil
 	}))
@@ -79,7 +82,8 @@ func settings(src Source, format string, o Options) (*File, error) {
 	}
 	values, err := parse(text)
 	if err != nil {
-		return nil, fmt.Errorf("%w: correct the line, begin it with # if it is a comment, or use --format csv for plain columns", err)
+		return nil,
+			fmt.Errorf("%w: correct the line, begin it with # if it is a comment, or use --format csv for plain columns", err)
 	}
 	return checked(&File{Format: format, What: what, read: func(do func(Entry, error) error) (err error) {
 		for keys := slices.Sorted(maps.Keys(values)); len(keys) > 0 && err == nil; keys = keys[1:] {
@@ -115,7 +119,8 @@ func readProperties(text []byte) (map[string]string, error) {
 var (
 	hide = strings.NewReplacer("ǂ", "ǂ1", "$", "ǂ2", "/", "ǂ3", ":", "ǂ4", `\$`, `\vǂ5`, "\t#", "\t #ǂ6",
 		`\\`, `\\`, `\"`, `\"`, `\n`, `\n`, `\r`, `\r`, `\t`, `\t`, `\`, `\ǂ0`)
-	reveal       = strings.NewReplacer("ǂ0", "", "ǂ1", "ǂ", "ǂ2", "$", "ǂ3", "/", "ǂ4", ":", `\vǂ5`, `\$`, "\vǂ5", "$", " #ǂ6", "#", "ǂ7", "#")
+	reveal = strings.NewReplacer("ǂ0", "", "ǂ1", "ǂ", "ǂ2", "$", "ǂ3", "/", "ǂ4", ":", `\vǂ5`, `\$`, "\vǂ5", "$",
+		" #ǂ6", "#", "ǂ7", "#")
 	emptyComment = regexp.MustCompile(`(\S=)([ \t]+#)|(=)([ \t]+#\s)`) // not "color = #fff"
 	leadingHash  = regexp.MustCompile(`(?m)^( *)#`)
 	lastLine     = regexp.MustCompile(`^line \d+: (unterminated)`) // dotenv names the end of the file, not the quote
@@ -132,10 +137,11 @@ func readEnv(file []byte, o Options) (map[string]string, error) {
 		text = leadingHash.ReplaceAllString(text, "${1}ǂ7")
 	}
 	var stray error
-	hidden, err := dotenv.UnmarshalWithLookup(emptyComment.ReplaceAllString(text, "${1}${3}ǂ0${2}${4}"), func(word string) (string, bool) {
-		stray = cmp.Or(stray, fmt.Errorf("%.40q has no =", reveal.Replace(strings.TrimSpace(word))))
-		return "", false
-	})
+	hidden, err := dotenv.UnmarshalWithLookup(emptyComment.ReplaceAllString(text, "${1}${3}ǂ0${2}${4}"),
+		func(word string) (string, bool) {
+			stray = cmp.Or(stray, fmt.Errorf("%.40q has no =", reveal.Replace(strings.TrimSpace(word))))
+			return "", false
+		})
 	err = cmp.Or(stray, err)
 	if err != nil {
 		return nil, fmt.Errorf("%.120s", reveal.Replace(lastLine.ReplaceAllString(err.Error(), "$1")))

@@ -52,7 +52,8 @@ func (c *columns) find(src Source, o Options) {
 	probe := columns{separator: c.separator, skipComments: c.skipComments}
 	_ = probe.rows(src, func(fields []string, line int) error {
 		i++
-		if i == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" { // Excel reads the separator from this row
+		if i == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" {
+			// Excel reads the separator from this row.
 			c.first = 1
 			return nil
 		}
@@ -94,7 +95,8 @@ func texts(fields []string) (n int) {
 
 // entries returns a function that reads the rows after the header.
 func (c *columns) entries(src Source) reading {
-	listed := src.start(2) == string(c.sign)+"\n" // the file begins with an empty key and an empty value, as export and list write them
+	// The file begins with an empty key and an empty value, as export and list write them.
+	listed := src.start(2) == string(c.sign)+"\n"
 	return func(do func(Entry, error) error) error {
 		i := 0
 		return c.rows(src, func(fields []string, line int) error {
@@ -109,7 +111,8 @@ func (c *columns) entries(src Source) reading {
 				return do(e, fmt.Errorf("it has only %d columns, so the key or the value is missing", n))
 			case n > c.width && (texts(fields[c.width:]) > 0 || c.sign == '='): // a final = may be the padding of base64
 				c.tooWide = true
-				return do(e, fmt.Errorf("it has %d columns, expected %d: put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
+				return do(e, fmt.Errorf("it has %d columns, expected %d: "+
+					"put quotes around a value that contains %q, or name the columns key and value in a header", n, c.width, c.sign))
 			}
 			e.Key, e.Value = fields[c.key], &fields[c.value]
 			return do(e, nil)
@@ -121,7 +124,8 @@ func (c *columns) entries(src Source) reading {
 func read(src Source, sep separator, o Options) (*columns, error) {
 	c := &columns{separator: sep, skipComments: o.Comments == "yes", styles: map[style]bool{}}
 	c.find(src, o)
-	what := "CSV with " + cmp.Or(map[byte]string{',': "commas", ';': "semicolons", '\t': "tabs"}[c.sign], fmt.Sprintf("%q", c.sign))
+	what := "CSV with " +
+		cmp.Or(map[byte]string{',': "commas", ';': "semicolons", '\t': "tabs"}[c.sign], fmt.Sprintf("%q", c.sign))
 	switch c.header {
 	case 0:
 		what += " and no header"
@@ -153,12 +157,14 @@ func read(src Source, sep separator, o Options) (*columns, error) {
 var (
 	columnName = regexp.MustCompile(`^\pL[\pL\pM _-]*$`)
 	plainWord  = regexp.MustCompile(`(?i)^(on|off|true|false|yes|no|null|none|enabled|disabled)$`)
-	keyName    = regexp.MustCompile(`(?i)^(name|id|setting|option|parameter|property|variable|schlüssel|einstellung|clé|clave|chiave|nom|nome|nombre)s?$`)
+	keyName    = regexp.MustCompile(
+		`(?i)^(name|id|setting|option|parameter|property|variable|schlüssel|einstellung|clé|clave|chiave|nom|nome|nombre)s?$`)
 )
 
 // mayBeHeader reports whether the first entry looks like the names of columns.
 func (c *columns) mayBeHeader() bool {
-	return columnName.MatchString(c.one.Key) && columnName.MatchString(*c.one.Value) && !plainWord.MatchString(*c.one.Value) && !c.repeated
+	return columnName.MatchString(c.one.Key) && columnName.MatchString(*c.one.Value) &&
+		!plainWord.MatchString(*c.one.Value) && !c.repeated
 }
 
 // open returns an error for each ambiguity of the file, with the flag that resolves it.
@@ -166,9 +172,11 @@ func (c *columns) open(o Options) (all []error) {
 	// In a sorted file, a line with # that follows another entry is an entry itself.
 	if c.comment > 0 && o.Comments != "yes" && o.Comments != "no" && (!c.own || c.comment <= c.one.Line) {
 		if !o.explicit() {
-			all = append(all, fmt.Errorf("line %d: it begins with #, so it may be a comment or an entry: use --comments yes to skip such lines, or --comments no to import them", c.comment))
+			all = append(all, fmt.Errorf("line %d: it begins with #, so it may be a comment or an entry: "+
+				"use --comments yes to skip such lines, or --comments no to import them", c.comment))
 		}
-		c.offer(true, fmt.Sprintf("line %d begins with # and is read as an entry (--comments yes skips such lines)", c.comment))
+		c.offer(true, fmt.Sprintf("line %d begins with # and is read as an entry (--comments yes skips such lines)",
+			c.comment))
 	}
 	if c.one.Value == nil {
 		return all
@@ -181,13 +189,16 @@ func (c *columns) open(o Options) (all []error) {
 		odd, unlike = c.one, true
 	}
 	if c.header == 0 && o.Header != "no" && c.mayBeHeader() && (!c.own || keyName.MatchString(c.one.Key)) {
-		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", c.one.Line))
+		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no",
+			c.one.Line))
 	}
 	if unlike {
-		all = append(all, fmt.Errorf("line %d: %q may be a title, a total or a key without a value: remove the line, or use --all-rows to set the key", odd.Line, odd.Key))
+		all = append(all, fmt.Errorf("line %d: %q may be a title, a total or a key without a value: "+
+			"remove the line, or use --all-rows to set the key", odd.Line, odd.Key))
 	}
 	if c.blanks > 0 && 2*c.blanks > c.plain-min(c.header, 1) && c.sign != '\t' && o.Separator == "" {
-		all = append(all, fmt.Errorf("each separator is followed by a space: use --separator '%c' to keep the space in the value, or --separator '%[1]c ' to drop it", c.sign))
+		all = append(all, fmt.Errorf("each separator is followed by a space: "+
+			"use --separator '%c' to keep the space in the value, or --separator '%[1]c ' to drop it", c.sign))
 	}
 	return all
 }
@@ -206,7 +217,8 @@ func (c *columns) explain(src Source, converted bool, o Options, err error) erro
 	case o.Format == "" && o.Separator == "" && c.one.Value == nil && yamlStart.MatchString(start):
 		return errors.New("it looks like YAML, which import does not read: convert it to a JSON object with keys and values")
 	case other != nil && o.Separator == "":
-		o.Separator, err = other[1], fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", err, other[0], other[1])
+		o.Separator, err = other[1], fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'",
+			err, other[0], other[1])
 	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
 		o.Comments, err = "yes", fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", err)
 	default:
@@ -221,7 +233,8 @@ func (c *columns) explain(src Source, converted bool, o Options, err error) erro
 // exported returns the file if it has exactly the form in which export writes CSV, or in which list writes. Otherwise
 // it returns nil. If the file has another reading, its description names the flag for that reading.
 func exported(src Source, o Options) *File {
-	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" || o.Format != "" && o.Format != CSV {
+	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" ||
+		o.Format != "" && o.Format != CSV {
 		return nil
 	}
 	list := &File{Format: Text, What: "the output of raftproxy list", read: escapedEntries(src)}
@@ -256,7 +269,8 @@ func (f *File) offer(possible bool, reading string) {
 // unescaped returns an error if an entry in the format Text would be another entry in CSV with tabs.
 func unescaped(e Entry) error {
 	if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
-		return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file from a spreadsheet, or --format text for the output of raftproxy list or COPY", e.Line)
+		return fmt.Errorf("line %d: quotes and \\ may be part of the text: "+
+			"use --format csv for a file from a spreadsheet, or --format text for the output of raftproxy list or COPY", e.Line)
 	}
 	return nil
 }
@@ -276,7 +290,11 @@ func inOrder(f *File) bool {
 
 // table reads a file in the format CSV or Text.
 func table(src Source, converted bool, o Options) (*File, error) {
-	escaped, notEscaped := checked(&File{Format: Text, What: "lines with a tab, and escapes as in PostgreSQL's COPY", read: escapedEntries(src)}, o)
+	escaped, notEscaped := checked(&File{
+		Format: Text,
+		What:   "lines with a tab, and escapes as in PostgreSQL's COPY",
+		read:   escapedEntries(src),
+	}, o)
 	if o.Format == Text {
 		return escaped, notEscaped
 	}
@@ -296,19 +314,23 @@ func table(src Source, converted bool, o Options) (*File, error) {
 	var notTabs, header error
 	for _, sep := range seps {
 		c, failed := read(src, sep, o)
-		if failed == nil && (best == nil || len(c.one.Key) < len(best.one.Key)) { // prefer the separator that comes first in the row
+		if failed == nil && (best == nil || len(c.one.Key) < len(best.one.Key)) {
+			// Prefer the separator that comes first in the row.
 			best = c
-		} else if failed != nil && (furthest == nil || c.last.Line > furthest.last.Line || c.last.Line == furthest.last.Line && c.tooWide && (!furthest.tooWide || c.sign == '\t')) {
+		} else if failed != nil && (furthest == nil || c.last.Line > furthest.last.Line ||
+			c.last.Line == furthest.last.Line && c.tooWide && (!furthest.tooWide || c.sign == '\t')) {
 			furthest, err = c, failed
 		}
 		if sep.sign == '\t' && c.tooWide {
 			notTabs = failed
 		} else if sep.sign == '\t' && c.header > 0 {
-			header = fmt.Errorf("line %d: this may be a header, but the rest is not valid CSV: remove the line, or use --format text if it is an entry", c.header)
+			header = fmt.Errorf("line %d: this may be a header, but the rest is not valid CSV: "+
+				"remove the line, or use --format text if it is an entry", c.header)
 		}
 	}
 	if best == nil {
-		if o.Format == "" && (furthest.comment == 0 || o.Comments != "yes") && escaped.Each(func(Entry) error { return nil }) == nil {
+		if o.Format == "" && (furthest.comment == 0 || o.Comments != "yes") &&
+			escaped.Each(func(Entry) error { return nil }) == nil {
 			return escaped, errors.Join(header, notEscaped) // notEscaped is nil, or reports a repeated key
 		}
 		return nil, furthest.explain(src, converted, o, err)
@@ -316,7 +338,8 @@ func table(src Source, converted bool, o Options) (*File, error) {
 	if o.Format == "" && notTabs != nil && best.sign != '\t' && strings.Contains(best.one.Key, "\t") {
 		return nil, fmt.Errorf("%w. If the tabs are part of the keys, use --separator '%c'", notTabs, best.sign)
 	}
-	best.offer(!o.explicit() && best.header == 0 && strings.Contains(best.one.Key, "="), "--format env reads lines like KEY=value")
+	best.offer(!o.explicit() && best.header == 0 && strings.Contains(best.one.Key, "="),
+		"--format env reads lines like KEY=value")
 	best.own = !converted && !best.returns && (best.sign == ',' || best.sign == '\t') && inOrder(best.File)
 	missing := best.open(o)
 	if notEscaped == nil && best.sign == '\t' && best.header == 0 && o.Format == "" {
@@ -345,7 +368,8 @@ func escapedEntries(src Source) reading {
 			switch {
 			case err != nil && err != io.EOF:
 			case strings.Count(text, "\t") > 1:
-				err = fmt.Errorf(`it has %d columns, expected 2: remove the other columns, or write \t for a tab in the text`, strings.Count(text, "\t")+1)
+				err = fmt.Errorf(`it has %d columns, expected 2: remove the other columns, or write \t for a tab in the text`,
+					strings.Count(text, "\t")+1)
 			case !strings.Contains(text, "\t") || strings.Contains(value, "\r"):
 				err = errors.New("expected a key, a tab and a value")
 			case !escapes.MatchString(text):

@@ -30,8 +30,10 @@ type Options struct {
 	Header    string // "yes" or "no"; detected if it is "" or "auto"
 	Comments  string // "yes" skips lines that begin with #, and "no" reads them as entries; otherwise they are ambiguous
 	Separator string // a character, with the blanks that surround it in the file, or "tab"; detected if it is ""
-	KeyColumn int    // column with the keys, 1 or 2; the other one has the values. 0 means the column that the header names, or else 1
-	AllRows   bool   // accept rows that look like titles or totals, and use the last value of a key that occurs more than once
+	// Column with the keys, 1 or 2; the other one has the values. 0 means the column that the header names, or else 1.
+	KeyColumn int
+	// Accept rows that look like titles or totals, and use the last value of a key that occurs more than once.
+	AllRows bool
 }
 
 // explicit reports whether the options describe the layout of the file.
@@ -101,7 +103,8 @@ func (e Entry) check() error {
 	return nil
 }
 
-var errNotUTF8 = errors.New("it is not UTF-8: save the file as UTF-8, or convert it, for example with iconv -f WINDOWS-1252 -t UTF-8")
+var errNotUTF8 = errors.New(
+	"it is not UTF-8: save the file as UTF-8, or convert it, for example with iconv -f WINDOWS-1252 -t UTF-8")
 
 // foreign lists the first bytes of files that cannot be imported, with an error for each.
 var foreign = [][2]string{
@@ -132,7 +135,8 @@ func Recognise(src Source, o Options) (*File, error) {
 			return nil, errors.New(f[1])
 		}
 	}
-	if o.Format == Backup || o.Format == "" && first != "" && first[0] > 0 && first[0] < '\t' { // a backup begins with its version, and text does not begin with such a byte
+	if o.Format == Backup || o.Format == "" && first != "" && first[0] > 0 && first[0] < '\t' {
+		// A backup begins with its version, and text does not begin with such a byte.
 		return checked(&File{Format: Backup, What: "a backup", read: backup(src)}, o)
 	}
 	format := o.Format
@@ -150,12 +154,19 @@ func Recognise(src Source, o Options) (*File, error) {
 	case "", CSV, Text:
 		return table(text, converted, o)
 	}
-	file, err := checked(&File{Format: format, What: jsonNames[format], Usual: format == Lines, read: jsonEntries(text, format)}, o)
+	file, err := checked(&File{
+		Format: format,
+		What:   jsonNames[format],
+		Usual:  format == Lines,
+		read:   jsonEntries(text, format),
+	}, o)
 	if err == nil && o.Format == "" && format == Etcd && file.Largest.Value != nil && *file.Largest.Value == "" {
-		return nil, errors.New("no key in it has a value, as in an export with etcdctl --keys-only: export it without this flag, or use --format etcd if all values are empty")
+		return nil, errors.New("no key in it has a value, as in an export with etcdctl --keys-only: " +
+			"export it without this flag, or use --format etcd if all values are empty")
 	}
 	if err == nil && o.Format == "" && format == JSON && encoded(text) {
-		return nil, errors.New("all values may be base64, as in a Consul export: use --format consul to decode them, or --format json to keep them")
+		return nil, errors.New(
+			"all values may be base64, as in a Consul export: use --format consul to decode them, or --format json to keep them")
 	}
 	return file, err
 }
@@ -168,7 +179,8 @@ var (
 // namedFormat returns the format that the name of a file indicates, or "" if there is none or the file has columns.
 func namedFormat(src Source, o Options) string {
 	m := settingsName.FindStringSubmatch(o.Name)
-	if m == nil || o.Format != "" || o.Header == "yes" || o.KeyColumn == 2 || strings.Trim(o.Separator, " =") != "" || columnsStart.MatchString(src.start(4096)) {
+	if m == nil || o.Format != "" || o.Header == "yes" || o.KeyColumn == 2 || strings.Trim(o.Separator, " =") != "" ||
+		columnsStart.MatchString(src.start(4096)) {
 		return ""
 	}
 	return strings.ToLower(m[1] + m[2])
@@ -202,13 +214,15 @@ func checked(f *File, o Options) (*File, error) {
 			if f.Format == CSV {
 				columns = ", or --key-column 2 if the second column has the keys"
 			}
-			repeated = fmt.Errorf("line %d: the key %q already occurs with another value: remove one of the lines, or use --all-rows to set the last value%s", e.Line, e.Key, columns)
+			repeated = fmt.Errorf("line %d: the key %q already occurs with another value: "+
+				"remove one of the lines, or use --all-rows to set the last value%s", e.Line, e.Key, columns)
 		}
 		values[key] = value
 		return nil
 	})
 	if count > 0 {
-		tooLong = long.located(fmt.Errorf("the key %.20q… has %d characters, but the limit is %d: shorten all keys that are too long (%d in this file)",
+		tooLong = long.located(fmt.Errorf(
+			"the key %.20q… has %d characters, but the limit is %d: shorten all keys that are too long (%d in this file)",
 			long.Key, utf8.RuneCountInString(long.Key), cluster.DefaultMaxKeyLength, count))
 	}
 	return f, errors.Join(err, repeated, tooLong)

@@ -52,11 +52,13 @@ func TestSamples(t *testing.T) {
 		{"excel-sep-only.csv", Options{}, "CSV with semicolons and no header", three},
 		{"titles.csv", Options{}, "CSV with semicolons and a header in line 3", three},
 		{"title-no-header.csv", Options{}, `line 1: "Settings of the shop" may be a title`, ""},
-		{"title-no-header.csv", Options{Header: "no"}, "CSV with semicolons and no header", "Settings of the shop= | " + three},
+		{"title-no-header.csv", Options{Header: "no"}, "CSV with semicolons and no header",
+			"Settings of the shop= | " + three},
 		{"blank-rows.csv", Options{}, "CSV with semicolons and a header", three},
 		{"more-columns.csv", Options{}, "CSV with commas and a header, keys in column 4, and values in column 2", three},
 		{"other-names.csv", Options{}, "line 1: this may be a header or an entry", ""},
-		{"other-names.csv", Options{Header: "no"}, "CSV with semicolons and no header", "Name der Einstellung=Wert | " + three},
+		{"other-names.csv", Options{Header: "no"}, "CSV with semicolons and no header",
+			"Name der Einstellung=Wert | " + three},
 		{"other-names.csv", Options{Header: "yes"}, "CSV with semicolons and a header", three},
 		{"old-mac.csv", Options{}, "CSV with commas and a header", three},
 		{"no-last-newline.csv", Options{}, "CSV with commas and no header", three},
@@ -80,8 +82,10 @@ func TestSamples(t *testing.T) {
 		{"connection.csv", Options{}, "CSV with commas and no header", "dsn=host=a;port=5"},
 		{"either-column.csv", Options{}, `line 2: the key "on" already occurs with another value`, ""},
 		{"either-column.csv", Options{KeyColumn: 1}, "CSV with commas and no header", "on=beta | on=search | off=dark"},
-		{"either-column.csv", Options{KeyColumn: 2}, "CSV with commas and no header, keys in column 2, and values in column 1", "beta=on | search=on | dark=off"},
-		{"same-key.csv", Options{}, `line 4: the key "beta" already occurs with another value: remove one of the lines, or use --all-rows`, ""},
+		{"either-column.csv", Options{KeyColumn: 2},
+			"CSV with commas and no header, keys in column 2, and values in column 1", "beta=on | search=on | dark=off"},
+		{"same-key.csv", Options{},
+			`line 4: the key "beta" already occurs with another value: remove one of the lines, or use --all-rows`, ""},
 		{"same-key.csv", Options{AllRows: true}, "CSV with commas and a header", "beta=on | limit=5 | beta=off"},
 		{"same-key.txt", Options{}, `line 2: the key "motto" already occurs with another value`, ""},
 		{"same-key.json", Options{}, `line 3: the key "beta" already occurs`, ""},
@@ -102,11 +106,13 @@ func TestSamples(t *testing.T) {
 		{"quote-closed-early.csv", Options{}, "line 2: there is text after the quote that closes a field", ""},
 		{"three-columns.csv", Options{}, "line 2: it has 3 columns, expected 2", ""},
 		{"one-column.csv", Options{}, `line 3: "b" is not a key-value pair`, ""},
-		{"pipes.txt", Options{}, `line 1: "a|1" is not a key-value pair: correct or remove the line. If lines like "a|" are entries, use --separator '|'`, ""},
+		{"pipes.txt", Options{}, `line 1: "a|1" is not a key-value pair: correct or remove the line. ` +
+			`If lines like "a|" are entries, use --separator '|'`, ""},
 		{"pipes.txt", Options{Separator: "|"}, "CSV with '|' and no header", "a=1 | b=2"},
 		{"settings.env", Options{}, "If lines like \"LIMIT=\" are entries, use --separator '='", ""},
 		{"settings.env", Options{Separator: "="}, "CSV with '=' and no header", "LIMIT=25 | MOTTO=x, y"},
-		{"settings.ini", Options{}, `line 1: "[main]" is not a key-value pair: correct or remove the line. If lines like "port = " are entries, use --separator ' = '`, ""},
+		{"settings.ini", Options{}, `line 1: "[main]" is not a key-value pair: correct or remove the line. ` +
+			`If lines like "port = " are entries, use --separator ' = '`, ""},
 		{"flat.ini", Options{Separator: " = "}, "CSV with '=' and no header", "port=5432 | host=db"},
 		{"no-table.txt", Options{}, `line 1: "# settings" is not a key-value pair`, ""},
 		{"long-key.csv", Options{}, `line 2: the key "kkkkkkkkkkkkkkkkkkkk"… has 65 characters, but the limit is 64`, ""},
@@ -211,7 +217,8 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --separator '|'"},
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --comments yes"},
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --all-rows"},
-		{"Name;Wert\n#a;1\n" + long + ";2\n" + long + "2;3\n", Options{}, "error: --comments no to import them\nline 1: this may be a header"},
+		{"Name;Wert\n#a;1\n" + long + ";2\n" + long + "2;3\n", Options{},
+			"error: --comments no to import them\nline 1: this may be a header"},
 		{"Name;Wert\n#a;1\n" + long + ";2\n" + long + "2;3\n", Options{}, "error: too long (2 in this file)"},
 
 		{"A=1\nexport B=2\n", Options{}, "error: use --separator '='"},
@@ -231,7 +238,8 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"color = #fff\nset = 1\n", Options{Name: "a.env", Separator: " = "}, "color=#fff | set=1"},
 		{"export A=1\n//B=2\n", equals, `error: "//B" is not a key`},
 		{"NAME=value\nB=2\n", equals, "NAME=value | B=2"},
-		{"URL=postgres://db/shop?sslmode=require\nB=YQ==\nC={\"a\":1}\n", equals, `B=YQ== | C={"a":1} | URL=postgres://db/shop?sslmode=require`},
+		{"URL=postgres://db/shop?sslmode=require\nB=YQ==\nC={\"a\":1}\n", equals,
+			`B=YQ== | C={"a":1} | URL=postgres://db/shop?sslmode=require`},
 		{"A='x\\n' # one\nB=\"1\" # one\nC=ü # one # two\nD= # none\n", env, `A=x\\n | B=1 | C=ü | D=`},
 		{"B=1\nA=${B}/x\nC=\"$B \\$\"\n", env, "A=${B}/x | B=1 | C=$B $"},
 		{"A=${B:?}$$\\$C$(id)\nB='\\$'\nC=\"\\\\$D\"\n", env, `A=${B:?}$$\\$C$(id) | B=\\$ | C=\\$D`},
@@ -247,7 +255,8 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"b,1\na,2\n", env, "b=1 | a=2"},
 		{`{"a":"1"}`, env, "a=1"},
 		{"url=http\\://db\n", equals, "error: use --format properties"},
-		{"url=http\\://db\n!old=1\ncity K\\u00f6ln \\uD83C\\uDF89\nb: ${b}\\\r\n  2\nc=\\\\uD83C", java, `b=${b}2 | c=\\uD83C | city=Köln 🎉 | url=http://db`},
+		{"url=http\\://db\n!old=1\ncity K\\u00f6ln \\uD83C\\uDF89\nb: ${b}\\\r\n  2\nc=\\\\uD83C", java,
+			`b=${b}2 | c=\\uD83C | city=Köln 🎉 | url=http://db`},
 		{"url=http\\://db\n", Options{Name: "a.properties", Separator: "="}, "url=http://db"},
 		{"a=\\uD83C\n", java, "error: half of a surrogate pair"},
 		{"a=K\xf6ln\n", java, "error: not UTF-8"},
@@ -260,7 +269,8 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"A=1\ndeclare -x B=2\n", equals, "error: line 2: key cannot contain a space"},
 		{"A=1\nset B=2\n", equals, "error: line 2: key cannot contain a space"},
 		{"A=1\n;OLD=1\n", equals, "error: line 2: unexpected character"},
-		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals, `A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
+		{"A=#fff\r\nB=\"x # y\"\r\nC=$5\r\nD=it's\r\nE=\"1\n#2\"\r\nF=C:\\new\r\n", equals,
+			`A=#fff | B=x # y | C=$5 | D=it's | E=1\n#2 | F=C:\\new`},
 
 		{"a\t1\tnote\nb\t2\tnote\n", Options{}, "error: line 1: it has 3 columns"},
 		{"key\tvalue\na\t1\tnote\n", Options{}, "error: line 2: it has 3 columns"},
@@ -353,7 +363,13 @@ func contentOf(t *testing.T, f *File) string {
 
 // TestLines checks the line numbers of entries, which errors mention.
 func TestLines(t *testing.T) {
-	for file, want := range map[string][]int{"titles.csv": {4, 5, 6}, "array.json": {2, 6, 10}, "export.jsonl": {1, 2, 3}, "list.json": {2, 3, 4}, "list.txt": {1, 2, 3}} {
+	for file, want := range map[string][]int{
+		"titles.csv":   {4, 5, 6},
+		"array.json":   {2, 6, 10},
+		"export.jsonl": {1, 2, 3},
+		"list.json":    {2, 3, 4},
+		"list.txt":     {1, 2, 3},
+	} {
 		b, err := os.ReadFile(filepath.Join("testdata/samples", file))
 		if err != nil {
 			t.Fatal(err)
@@ -415,7 +431,10 @@ func FuzzRecognise(f *testing.F) {
 
 // TestRandomTables checks that the output of export and list is read without options.
 func TestRandomTables(t *testing.T) {
-	parts := []string{"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`, "{", "[", "]", "\x01", "ü", "PK\x03\x04"}
+	parts := []string{
+		"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`,
+		"{", "[", "]", "\x01", "ü", "PK\x03\x04",
+	}
 	random := rand.New(rand.NewPCG(1, 2))
 	text := func() (s string) {
 		for range random.IntN(4) {

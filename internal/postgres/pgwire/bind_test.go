@@ -71,7 +71,8 @@ func TestAppendBind(t *testing.T) {
 		{"binary for none", []int16{1}, nil, value("v"), nil, []int16{0}},
 		{"text for none", []int16{0}, nil, value("v", ""), nil, []int16{0, 0}},
 		{"an unknown code", []int16{7}, value("a"), value("v"), []int16{9}, []int16{7, 0}},
-		{"many", []int16{1}, make([][]byte, 3000), make([][]byte, 3000), nil, append(slices.Repeat([]int16{1}, 3000), make([]int16, 3000)...)},
+		{"many", []int16{1}, make([][]byte, 3000), make([][]byte, 3000), nil,
+			append(slices.Repeat([]int16{1}, 3000), make([]int16, 3000)...)},
 	} {
 		in := BindMessage{Formats: c.formats, Values: c.params, ResultFormats: c.results}
 		b := AppendBind([]byte("before"), []byte("portal"), []byte("statement"), &in, c.more)

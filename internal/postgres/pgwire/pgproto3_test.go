@@ -14,7 +14,13 @@ import (
 // TestUseOfPgproto3 checks a promise of CONTRIBUTING.md. Some decoders of the library panic on negative lengths,
 // so the program uses the library only to encode messages, from literals. Benchmarks are not part of the program.
 func TestUseOfPgproto3(t *testing.T) {
-	makes := map[string]bool{"ErrorResponse": true, "NoticeResponse": true, "Describe": true, "Close": true, "Execute": true}
+	makes := map[string]bool{
+		"ErrorResponse":  true,
+		"NoticeResponse": true,
+		"Describe":       true,
+		"Close":          true,
+		"Execute":        true,
+	}
 	used := 0
 	err := filepath.WalkDir("../../..", func(path string, _ fs.DirEntry, err error) error {
 		if path == "../../../bench" {

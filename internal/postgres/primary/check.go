@@ -41,9 +41,11 @@ func Check(ctx context.Context, c Config) (all []Finding) {
 		case s.Failure == Refuses:
 			all = append(all, Finding{"upstream-password", s.Address + " " + s.Reason, HowToLogIn, true})
 		case code != "" && code != sqlstate.TooManyConnections && !strings.HasPrefix(code, "57"): // such as PgBouncer's 08P01
-			all = append(all, Finding{"upstream-password", s.Address + " refuses raftproxy's login: " + s.Reason, HowToLogIn, true})
+			all = append(all,
+				Finding{"upstream-password", s.Address + " refuses raftproxy's login: " + s.Reason, HowToLogIn, true})
 		default:
-			all = append(all, Finding{"upstream", s.Address + " cannot be reached: " + s.Reason, "start the server, or correct its address", false})
+			all = append(all, Finding{"upstream", s.Address + " cannot be reached: " + s.Reason,
+				"start the server, or correct its address", false})
 		}
 		if about := s.PatroniProblem; about != nil && (about.text != unknownPatroni || !c.Patroni.OwnStore) {
 			if f := (Finding{"patroni-api", about.text, about.remedy, false}); !slices.Contains(all, f) {

@@ -19,7 +19,8 @@ import (
 // lead writes the keys of a Patroni that leads, and whose server is a running primary.
 func (s *simulation) lead(name, api string, timeline int) {
 	s.keys.set("initialize", "system")
-	s.keys.set("members/"+name, fmt.Sprintf(`{"conn_url":"postgres://%s/postgres","api_url":%q,"state":"running","role":"primary","timeline":%d,"xlog_location":1}`, name, api, timeline))
+	s.keys.set("members/"+name, fmt.Sprintf(`{"conn_url":"postgres://%s/postgres","api_url":%q,"state":"running",`+
+		`"role":"primary","timeline":%d,"xlog_location":1}`, name, api, timeline))
 	s.keys.set("leader", name)
 }
 
@@ -52,7 +53,8 @@ func setPause(pause bool, all ...*fakePatroni) {
 
 // TestKeysConfirm tests each condition under which Patroni's keys confirm b, which was promoted a second ago.
 func TestKeysConfirm(t *testing.T) {
-	const member = `{"conn_url":"postgres://b","api_url":"url","state":"running","role":"primary","timeline":2,"xlog_location":100}`
+	const member = `{"conn_url":"postgres://b","api_url":"url","state":"running","role":"primary",` +
+		`"timeline":2,"xlog_location":100}`
 	for _, c := range []struct {
 		name, servers, old, new string
 		renewed                 time.Duration // how long ago
@@ -71,7 +73,11 @@ func TestKeysConfirm(t *testing.T) {
 		{"another Patroni leads", "- 2 s+", "", "", 0, -1},
 	} {
 		v, now := managedView(), start.Add(time.Minute)
-		values := map[string][]byte{"leader": []byte("b"), "initialize": []byte("s"), "members/b": []byte(strings.Replace(member, c.old, c.new, 1))}
+		values := map[string][]byte{
+			"leader":     []byte("b"),
+			"initialize": []byte("s"),
+			"members/b":  []byte(strings.Replace(member, c.old, c.new, 1)),
+		}
 		v.receiveKeys(Keys{}, "main", now.Add(-c.renewed))
 		v.receiveKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30*time.Second - c.renewed, Renewal: 1}, "main", now)
 		for i, s := range serversOf(c.servers, now) {
@@ -105,7 +111,8 @@ func TestExtendedLease(t *testing.T) {
 		{"Patroni runs again", "main", 5 * time.Second, 3, "a"},
 	} {
 		now := restored.Add(read.after)
-		v.receiveKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second, Renewal: read.renewal}, read.scope, now)
+		v.receiveKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second, Renewal: read.renewal},
+			read.scope, now)
 		v.servers = serversOf("1* s s", now)
 		v.servers[0].Since = restored
 		v.step(now)
@@ -154,7 +161,9 @@ func (s *simulation) startExpiringPatroni(end time.Time) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	s.startPatroniWith(&tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: private}}})
+	s.startPatroniWith(&tls.Config{
+		Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: private}},
+	})
 }
 
 // TestExpiredCertificate: operators are warned two weeks before. Afterwards, only the group's own store keeps the

@@ -270,7 +270,11 @@ func TestCutOff(t *testing.T) {
 // TestMinorityCountsNoAbsence: only a node that works with a majority can testify that this majority has continued.
 func TestMinorityCountsNoAbsence(t *testing.T) {
 	a := on("a", 1)
-	for state, known := range map[string]Record{"departure minority": a, "departure isolated": a, "departure": on("b", 2)} {
+	for state, known := range map[string]Record{
+		"departure minority": a,
+		"departure isolated": a,
+		"departure":          on("b", 2),
+	} {
 		v := viewIn(state, known, entry{Record: a})
 		v.measure("1 s s", 0)
 		if v.attendance.uncounted {

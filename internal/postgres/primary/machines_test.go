@@ -168,7 +168,9 @@ func (w *world) quorum(n *worldNode) bool {
 func (w *world) stepNode(index int, n *worldNode) {
 	n.members = n.members[:0]
 	for i, other := range w.nodes {
-		n.members = append(n.members, Member{Number: uint64(i + 1), Self: other == n, Votes: true, Reachable: w.linked(n, other)})
+		n.members = append(n.members, Member{
+			Number: uint64(i + 1), Self: other == n, Votes: true, Reachable: w.linked(n, other),
+		})
 	}
 	read := func() {
 		n.receiveConfirmed(w.confirmed, w.revision, w.now)
@@ -324,7 +326,10 @@ func (w *world) promote(i int) {
 
 // follow makes a server a standby of another one.
 func (w *world) follow(i, source int) {
-	w.servers[i] = worldServer{up: true, timeline: w.servers[source].timeline, position: w.servers[source].position, started: w.start(), source: source}
+	w.servers[i] = worldServer{
+		up: true, timeline: w.servers[source].timeline, position: w.servers[source].position,
+		started: w.start(), source: source,
+	}
 	w.detach(i)
 	w.note("%c follows %c", 'a'+i, 'a'+source)
 }

@@ -55,13 +55,18 @@ func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.
 	if cause := context.Cause(limited); errors.Is(cause, context.DeadlineExceeded) {
 		err = cause
 	} else if cause != nil {
-		return false, &sqlstate.Error{State: sqlstate.QueryCanceled, Message: "canceling statement due to user request", Detail: unchanged}
+		return false, &sqlstate.Error{
+			State:   sqlstate.QueryCanceled,
+			Message: "canceling statement due to user request",
+			Detail:  unchanged,
+		}
 	}
 	return false, &sqlstate.Error{
-		State:   sqlstate.ObjectNotInPrerequisiteState,
-		Message: fmt.Sprintf("could not query the primary %s for the members of the role %q: %s", address, claim.Role, reasonFor(err)),
-		Detail:  unchanged + " The session is on a standby, whose roles may be outdated.",
-		Hint:    "Try again, or connect to the primary.",
+		State: sqlstate.ObjectNotInPrerequisiteState,
+		Message: fmt.Sprintf("could not query the primary %s for the members of the role %q: %s",
+			address, claim.Role, reasonFor(err)),
+		Detail: unchanged + " The session is on a standby, whose roles may be outdated.",
+		Hint:   "Try again, or connect to the primary.",
 	}
 }
 
@@ -100,7 +105,8 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 
 func (m *Members) query(ctx context.Context, claim change.Membership) (member bool, err error) {
 	oid := func(n uint32) []byte { return strconv.AppendUint(nil, uint64(n), 10) }
-	r := m.conn.ExecParams(ctx, memberQuery, [][]byte{oid(claim.SessionUser), oid(claim.CurrentUser), []byte(claim.Role)}, nil, nil, nil).Read()
+	r := m.conn.ExecParams(ctx, memberQuery, [][]byte{oid(claim.SessionUser), oid(claim.CurrentUser), []byte(claim.Role)},
+		nil, nil, nil).Read()
 	return r.Err == nil && len(r.Rows) == 1 && string(r.Rows[0][0]) == "t", r.Err
 }
 

@@ -160,7 +160,9 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 	}
 	if w.reachesAPI(n, i) {
 		leads := w.answers200(i)
-		p.report = report{At: w.now, Scope: "main", Leads: leads, Paused: a.paused, Current: w.now.Sub(a.read) <= 15*time.Second}
+		p.report = report{
+			At: w.now, Scope: "main", Leads: leads, Paused: a.paused, Current: w.now.Sub(a.read) <= 15*time.Second,
+		}
 		switch {
 		case leads:
 			seen := w.describe(i) // Patroni has a connection, even if raftproxy has none
@@ -194,7 +196,9 @@ func (w *world) keys() Keys {
 	if !p.ownStore {
 		return Keys{}
 	}
-	all := Keys{Values: map[string][]byte{"initialize": []byte(w.system), "config": fmt.Appendf(nil, `{"pause":%v}`, p.paused)}}
+	all := Keys{
+		Values: map[string][]byte{"initialize": []byte(w.system), "config": fmt.Appendf(nil, `{"pause":%v}`, p.paused)},
+	}
 	if p.candidate >= 0 {
 		all.Values["failover"] = fmt.Appendf(nil, `{"member":"%c"}`, 'a'+p.candidate)
 	}
@@ -203,7 +207,8 @@ func (w *world) keys() Keys {
 		all.TTL, all.Left, all.Values["leader"] = modelTTL, modelTTL-w.now.Sub(p.renewed), []byte(name)
 		all.Renewal = p.renewal
 		all.Values["members/"+name] = fmt.Appendf(nil,
-			`{"conn_url":"postgres://%s","api_url":"url","role":"primary","state":"running","timeline":%d,"xlog_location":%d}`, name, m.timeline, m.position)
+			`{"conn_url":"postgres://%s","api_url":"url","role":"primary","state":"running","timeline":%d,"xlog_location":%d}`,
+			name, m.timeline, m.position)
 	}
 	return all
 }

@@ -10,7 +10,8 @@ import (
 // keysNaming returns keys that were read at the given time. The leader key names a running primary on a timeline, and
 // has just been renewed.
 func keysNaming(address, timeline string, at time.Time) keys {
-	member := `{"conn_url":"postgres://` + address + `","api_url":"url","state":"running","role":"primary","timeline":` + timeline + `}`
+	member := `{"conn_url":"postgres://` + address + `","api_url":"url","state":"running","role":"primary","timeline":` +
+		timeline + `}`
 	values := map[string][]byte{"leader": []byte(address), "initialize": []byte("s"), "members/" + address: []byte(member)}
 	k := parseKeys(Keys{Values: values, TTL: 30 * time.Second, Left: 30 * time.Second}, "main", at)
 	k.alive = at
@@ -21,7 +22,8 @@ func keysNaming(address, timeline string, at time.Time) keys {
 // The node has just read the group's store, which Patroni does not use.
 func TestPermission(t *testing.T) {
 	now := start.Add(time.Minute)
-	pause, resumed := report{At: now, Scope: "main", Paused: true, Current: true}, report{At: now, Scope: "main", Current: true}
+	pause, resumed := report{At: now, Scope: "main", Paused: true, Current: true},
+		report{At: now, Scope: "main", Current: true}
 	paused := func(v *view) { v.servers[1].Report = pause }
 	chosen := func(v *view) { v.confirmed.Chosen = true }
 	for _, c := range []struct {
@@ -30,8 +32,12 @@ func TestPermission(t *testing.T) {
 		change        func(v *view, a, b, c *Server)
 		want          string
 	}{
-		{"its last answer is recent", "1 s s", nil, func(_ *view, a, _, _ *Server) { a.Confirmed = now.Add(-time.Second) }, "a"},
-		{"the confirmed server is not listed", "1 s s", chosen, func(v *view, _, _, _ *Server) { v.confirmed.Record = on("d", 1) }, ""},
+		{"its last answer is recent", "1 s s", nil, func(_ *view, a, _, _ *Server) {
+			a.Confirmed = now.Add(-time.Second)
+		}, "a"},
+		{"the confirmed server is not listed", "1 s s", chosen, func(v *view, _, _, _ *Server) {
+			v.confirmed.Record = on("d", 1)
+		}, ""},
 
 		{"a reported pause", "1 s s", paused, nil, "a"},
 		{"the report is old", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.At = now.Add(-graceTime) }, ""},
@@ -39,7 +45,9 @@ func TestPermission(t *testing.T) {
 		{"it belongs to another scope", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.Scope = "other" }, ""},
 		{"another member has resumed", "1 s s", paused, func(_ *view, _, _, c *Server) { c.Report = resumed }, ""},
 		{"the member leads", "1 s s", paused, func(_ *view, _, b, _ *Server) { b.Report.Leads = true }, ""},
-		{"the leader key names another server", "1 s s", paused, func(v *view, _, _, _ *Server) { v.keys = keysNaming("b", "2", now) }, ""},
+		{"the leader key names another server", "1 s s", paused, func(v *view, _, _, _ *Server) {
+			v.keys = keysNaming("b", "2", now)
+		}, ""},
 		{"the report is from a's other name", "1 1 s", paused, func(_ *view, a, b, _ *Server) { b.Started = a.Started }, ""},
 
 		{"an operator's choice", "1 s s", chosen, nil, "a"},
@@ -133,7 +141,8 @@ func TestWhichStore(t *testing.T) {
 		{"the leader key names b", keysNaming("b", "2", now), false, false, true},
 		{"there is no leader key", keys{scope: "main", at: now}, true, false, false},
 		{"it may have expired during a pause", keys{scope: "main", at: now}, true, true, true},
-		{"b may have released the key since its answer", keys{scope: "main", at: now.Add(time.Millisecond)}, true, false, true},
+		{"b may have released the key since its answer", keys{scope: "main", at: now.Add(time.Millisecond)},
+			true, false, true},
 		{"the read is older than the promotion", keysNaming("a", "1", now.Add(-2*time.Second)), true, false, true},
 	} {
 		v := managedView()

@@ -9,7 +9,12 @@ import (
 // TestFailingLogins: a primary that accepts no new login remains the primary, with or without an open connection.
 func TestFailingLogins(t *testing.T) {
 	t.Parallel()
-	for code, problem := range map[string]string{"53300": "max_connections", "3D000": "the database postgres", "28P01": "CREATE ROLE", "hang": "does not respond in time"} {
+	for code, problem := range map[string]string{
+		"53300": "max_connections",
+		"3D000": "the database postgres",
+		"28P01": "CREATE ROLE",
+		"hang":  "does not respond in time",
+	} {
 		t.Run(code, func(t *testing.T) {
 			simulate(t, func(t *testing.T, s *simulation) {
 				s.startNodes(1)

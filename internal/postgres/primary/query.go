@@ -23,9 +23,11 @@ const User = "raftproxy"
 
 const (
 	// HowToLogIn is the remedy for a server that refuses raftproxy's login.
-	HowToLogIn = "create the role on the primary: CREATE ROLE " + User + " LOGIN PASSWORD '…', set upstream-password to its password, and use pg_hba.conf and GRANT CONNECT to let it connect to the database postgres"
+	HowToLogIn = "create the role on the primary: CREATE ROLE " + User + " LOGIN PASSWORD '…', set upstream-password to " +
+		"its password, and use pg_hba.conf and GRANT CONNECT to let it connect to the database postgres"
 	// howToQuery is the remedy for a server on which stateQuery fails.
-	howToQuery = "let the role " + User + " execute the function that the error names. If a service such as Aurora does not support it, set upstream to the cluster's endpoint only"
+	howToQuery = "let the role " + User + " execute the function that the error names. " +
+		"If a service such as Aurora does not support it, set upstream to the cluster's endpoint only"
 )
 
 // stateQuery returns the fields of a Server. For some minutes after a promotion, a standby's control file contains the
@@ -75,14 +77,18 @@ type Dial func(address, ip string, deadline time.Time) (net.Conn, error)
 
 // connect logs in over the connection that dial returns. It sets answered as soon as the server has sent anything. The
 // environment must not contain libpq's variables, because pgconn would apply them.
-func connect(ctx context.Context, password string, answered *atomic.Bool, dial func(context.Context) (net.Conn, error)) (*pgconn.PgConn, error) {
-	cfg, err := pgconn.ParseConfig("host=localhost port=5432 sslmode=disable user=" + User + " dbname=postgres application_name=raftproxy")
+func connect(
+	ctx context.Context, password string, answered *atomic.Bool, dial func(context.Context) (net.Conn, error),
+) (*pgconn.PgConn, error) {
+	cfg, err := pgconn.ParseConfig("host=localhost port=5432 sslmode=disable user=" + User +
+		" dbname=postgres application_name=raftproxy")
 	if err != nil {
 		return nil, err
 	}
 	cfg.Password = password
 	cfg.LookupFunc = func(context.Context, string) ([]string, error) { return []string{"localhost"}, nil }
-	cfg.BuildFrontend = watching(cfg.BuildFrontend, answered) // a wrapper around the connection would disable channel binding
+	// A wrapper around the connection would disable channel binding.
+	cfg.BuildFrontend = watching(cfg.BuildFrontend, answered)
 	dialed := false
 	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {
 		if dialed { // pgconn tries to cancel a query that has timed out
@@ -174,7 +180,12 @@ func queryIdentity(ctx context.Context, conn *pgconn.PgConn) (identity, error) {
 	if err != nil {
 		return identity{}, err
 	}
-	return identity{scope: row[0], address: net.JoinHostPort(row[1], row[2]), managed: row[3] == "t", configured: row[4] == "t"}, nil
+	return identity{
+		scope:      row[0],
+		address:    net.JoinHostPort(row[1], row[2]),
+		managed:    row[3] == "t",
+		configured: row[4] == "t",
+	}, nil
 }
 
 // queryStalled reports whether commits wait for a synchronous standby. It returns false if the query fails, because
@@ -224,7 +235,8 @@ func failureOf(err error) Failure {
 // may then still have room for clients.
 func ownLimit(err error) bool {
 	var e *pgconn.PgError
-	return errors.As(err, &e) && e.Code == sqlstate.TooManyConnections && (e.Routine == "InitializeSessionUserId" || e.Routine == "CheckMyDatabase")
+	return errors.As(err, &e) && e.Code == sqlstate.TooManyConnections &&
+		(e.Routine == "InitializeSessionUserId" || e.Routine == "CheckMyDatabase")
 }
 
 // timedOut reports whether a server has not answered in time.

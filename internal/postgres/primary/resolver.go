@@ -37,7 +37,9 @@ type lookupResult struct {
 
 // dial calls dial for the IP addresses of address until it succeeds, and returns the IP address with its port. If
 // address has no host, like a unix socket, it calls dial once with "". ctx must have a deadline.
-func (r *resolver) dial(ctx context.Context, address string, dial func(ip string, deadline time.Time) (net.Conn, error)) (c net.Conn, ip string, err error) {
+func (r *resolver) dial(
+	ctx context.Context, address string, dial func(ip string, deadline time.Time) (net.Conn, error),
+) (c net.Conn, ip string, err error) {
 	deadline, _ := ctx.Deadline()
 	host, port, err := net.SplitHostPort(address)
 	if err != nil || host == "" || address[0] == '/' {

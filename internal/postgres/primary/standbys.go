@@ -83,7 +83,9 @@ func (v *view) compareStandbys(now time.Time) {
 // rivalSends reports whether a server besides the primary accepts writes and has standbys.
 func (v *view) rivalSends() bool {
 	primary := v.servers[v.primary]
-	return slices.ContainsFunc(v.servers, func(s Server) bool { return s.State == Writable && s.Sends && !same(s, primary) })
+	return slices.ContainsFunc(v.servers, func(s Server) bool {
+		return s.State == Writable && s.Sends && !same(s, primary)
+	})
 }
 
 // unfit returns the reason why a standby gets no new readers, and a remedy. Both are empty if it gets them.
@@ -92,11 +94,14 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	s, p := v.servers[i], v.past[i].progress
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
-		return "is a standby that does not follow the primary", noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
+		return "is a standby that does not follow the primary",
+			noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
 	case p.of != 0 && !p.follows:
-		return "is a standby whose replication is not confirmed yet", noReaders + "If this continues for more than a few seconds, check its log."
+		return "is a standby whose replication is not confirmed yet",
+			noReaders + "If this continues for more than a few seconds, check its log."
 	case v.maxLag > 0 && p.lag > v.maxLag:
-		return "is a standby whose lag exceeds standby-max-lag", "raftproxy does not route new clients to it until it has caught up."
+		return "is a standby whose lag exceeds standby-max-lag",
+			"raftproxy does not route new clients to it until it has caught up."
 	case s.Failure == Unreachable || s.Failure == Busy:
 		return "is a standby that is not accepting new connections: " + s.Reason, noReaders + remedyFor(s.Failure)
 	}

@@ -117,7 +117,8 @@ func (s *supervisor) check(ctx context.Context, n *group.Node) error {
 		return nil
 	case !ended:
 		s.endedAt[n] = time.Now()
-		return s.printf("Node %d (process %d) has exited. It will be restarted in %v; %s", n.ID, n.Pid(), restartDelay, s.describeLeader(ctx))
+		return s.printf("Node %d (process %d) has exited. It will be restarted in %v; %s",
+			n.ID, n.Pid(), restartDelay, s.describeLeader(ctx))
 	case since.IsZero() && !n.Running():
 		return fmt.Errorf("node %d (process %d) has exited. This is the end of its log:\n%s", n.ID, n.Pid(), n.LogTail())
 	case since.IsZero():
@@ -193,7 +194,8 @@ To try a failover of PostgreSQL, start another demo:
   %[2]s demo --replicas    # you promote a standby
   %[2]s demo --patroni     # Patroni promotes it, and must be installed
 
-Ctrl-C ends these nodes and removes everything. Before that, stop the node that you have added.`, leader.Pid(), s.Binary, config, next.ID, follower.Admin)
+Ctrl-C ends these nodes and removes everything. Before that, stop the node that you have added.`,
+		leader.Pid(), s.Binary, config, next.ID, follower.Admin)
 	return b.String(), nil
 }
 

@@ -20,7 +20,8 @@ func (s *supervisor) checkPrimary(ctx context.Context) error {
 		return nil
 	}
 	s.primary = now
-	return s.printf("All nodes now connect clients to the new primary, the server of node %d. Kill it, too:\n  %s", now.ID, killing(now))
+	return s.printf("All nodes now connect clients to the new primary, the server of node %d. Kill it, too:\n  %s",
+		now.ID, killing(now))
 }
 
 // checkServer restarts a server that was killed as a standby of the new primary. If the servers do not replicate, it
@@ -32,7 +33,8 @@ func (s *supervisor) checkServer(ctx context.Context, n *group.Node) error {
 		return nil
 	}
 	if s.primary == nil {
-		return fmt.Errorf("the PostgreSQL server of node %d has exited. This is the end of its log:\n%s", n.ID, n.Postgres.LogTail())
+		return fmt.Errorf("the PostgreSQL server of node %d has exited. This is the end of its log:\n%s",
+			n.ID, n.Postgres.LogTail())
 	}
 	if !slices.Contains(s.away, n) {
 		s.away = append(s.away, n)

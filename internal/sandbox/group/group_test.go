@@ -126,7 +126,10 @@ func TestStart(t *testing.T) {
 			t.Error(err)
 		}
 		args := strings.Join(n.Args(), " ")
-		for _, part := range []string{"--peers 1=" + g.Nodes()[0].Raft + ",2=", "--raft-tls-cert " + f.Cert + " --raft-tls-key " + f.Key + " --raft-tls-ca " + f.CA} {
+		for _, part := range []string{
+			"--peers 1=" + g.Nodes()[0].Raft + ",2=",
+			"--raft-tls-cert " + f.Cert + " --raft-tls-key " + f.Key + " --raft-tls-ca " + f.CA,
+		} {
 			if !strings.Contains(args, part) {
 				t.Errorf("arguments without %q: %s", part, args)
 			}
@@ -161,7 +164,8 @@ func TestReplicated(t *testing.T) {
 		}
 	}
 	await("the standby replicates", func() bool { return g.Replicated(t.Context(), primary) })
-	err = pgtest.Execute(t.Context(), standby.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
+	err = pgtest.Execute(t.Context(), standby.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = ''",
+		"SELECT pg_reload_conf()")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -177,7 +181,8 @@ func TestReplicated(t *testing.T) {
 	}
 	defer func() { _ = errors.Join(backup.Process.Kill(), backup.Wait()) }()
 	await("the backup streams", func() bool { // without such a row, the statement divides by zero
-		return pgtest.Execute(t.Context(), primary.URL(), "SELECT 1 / count(*) FROM pg_stat_replication WHERE state = 'streaming'") == nil
+		return pgtest.Execute(t.Context(), primary.URL(),
+			"SELECT 1 / count(*) FROM pg_stat_replication WHERE state = 'streaming'") == nil
 	})
 	if g.Replicated(t.Context(), primary) {
 		t.Error("the backup counts as a standby")
@@ -188,7 +193,8 @@ func TestReturnsErrors(t *testing.T) {
 	scripts, root := dirs(t)
 	script(t, scripts, "2", "broken")
 	_, err := Start(t.Context(), Options{Binary: os.Args[0], Nodes: 2, Dir: root})
-	if err == nil || !strings.Contains(err.Error(), "node 2 is not ready") || !strings.Contains(err.Error(), "something is wrong") {
+	if err == nil || !strings.Contains(err.Error(), "node 2 is not ready") ||
+		!strings.Contains(err.Error(), "something is wrong") {
 		t.Errorf("Start: %v", err)
 	}
 	if left, err := os.ReadDir(root); err != nil || len(left) > 0 {

@@ -31,7 +31,12 @@ func (n *Node) startPostgres(ctx context.Context) (err error) {
 	first, o := n.group.nodes[0].Postgres, n.group.o
 	switch {
 	case o.Patroni:
-		n.Postgres, err = pgtest.NewPatroni(pgtest.PatroniOptions{Name: fmt.Sprint("node", n.ID), Etcd: n.Etcd, Dir: n.dir, SQL: createMonitor})
+		n.Postgres, err = pgtest.NewPatroni(pgtest.PatroniOptions{
+			Name: fmt.Sprint("node", n.ID),
+			Etcd: n.Etcd,
+			Dir:  n.dir,
+			SQL:  createMonitor,
+		})
 		return err
 	case o.OneServer && first != nil:
 		n.Postgres = first
@@ -113,7 +118,8 @@ func (n *Node) upstream() string {
 // standbys need no new configuration after a failover.
 func (g *Group) FollowNodes(ctx context.Context) error {
 	return g.forEach(func(n *Node) error {
-		return pgtest.Execute(ctx, n.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = '"+n.source()+"'", "SELECT pg_reload_conf()")
+		return pgtest.Execute(ctx, n.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = '"+n.source()+"'",
+			"SELECT pg_reload_conf()")
 	})
 }
 
@@ -158,7 +164,8 @@ func (g *Group) Replicated(ctx context.Context, primary *Node) bool {
 		}
 	}
 	// pg_basebackup also streams, while it creates a standby, but it replays nothing.
-	psql, err := pgtest.Psql(ctx, primary.URL(), "-c", "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL")
+	psql, err := pgtest.Psql(ctx, primary.URL(),
+		"-c", "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL")
 	if err != nil {
 		return false
 	}

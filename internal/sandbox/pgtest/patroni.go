@@ -41,7 +41,8 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 	s.api, err = FreePort()
 	if err == nil {
 		programs := filepath.Dir(programIn(s.bin, "pg_rewind")) // has all programs that Patroni needs
-		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password, programIn(s.bin, "psql"), o.SQL)
+		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password,
+			programIn(s.bin, "psql"), o.SQL)
 		err = os.WriteFile(s.patroni, []byte(text), 0o644)
 	}
 	if err != nil {

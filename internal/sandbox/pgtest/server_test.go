@@ -40,7 +40,8 @@ func TestAuthMethods(t *testing.T) {
 	} {
 		t.Run("auth="+tc.auth, func(t *testing.T) {
 			s := New(t, Options{Auth: tc.auth, Config: []string{"work_mem = 7MB"}})
-			out, err := psql(t, s.URL(), "select rolpassword like '"+tc.stored+"', current_setting('work_mem'), version() like 'PostgreSQL%' from pg_authid where rolname = 'postgres'")
+			out, err := psql(t, s.URL(), "select rolpassword like '"+tc.stored+
+				"', current_setting('work_mem'), version() like 'PostgreSQL%' from pg_authid where rolname = 'postgres'")
 			if err != nil || out != "t|7MB|t" {
 				t.Fatalf("with the password: %q, %v", out, err)
 			}
@@ -48,7 +49,8 @@ func TestAuthMethods(t *testing.T) {
 			if (err != nil) != tc.needsSecret {
 				t.Fatalf("with a wrong password: %q, %v", out, err)
 			}
-			bySocket := fmt.Sprintf("host=%s port=%d user=postgres dbname=postgres password='%s'", s.SocketDir(), s.Port(), s.Password())
+			bySocket := fmt.Sprintf("host=%s port=%d user=postgres dbname=postgres password='%s'",
+				s.SocketDir(), s.Port(), s.Password())
 			if out, err := psql(t, bySocket, "select 2"); err != nil || out != "2" {
 				t.Fatalf("by unix socket: %q, %v", out, err)
 			}

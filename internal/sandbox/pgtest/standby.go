@@ -33,7 +33,8 @@ func (s *Server) Follow(ctx context.Context, primary *Server, source string) err
 
 // copyFrom creates the data directory of a standby.
 func (s *Server) copyFrom(primary *Server, source string) error {
-	cmd := s.acc.command(s.dir, programIn(s.bin, "pg_basebackup"), "--pgdata", s.DataDir(), "--host", primary.dir, "--port", strconv.Itoa(primary.port),
+	cmd := s.acc.command(s.dir, programIn(s.bin, "pg_basebackup"), "--pgdata", s.DataDir(), "--host", primary.dir,
+		"--port", strconv.Itoa(primary.port),
 		"--username", Superuser, "--checkpoint=fast", "--wal-method=stream", "--no-sync")
 	cmd.Env = append(cmd.Env, "PGPASSWORD="+primary.password)
 	var out bytes.Buffer

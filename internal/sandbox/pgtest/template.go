@@ -56,7 +56,8 @@ func runInitdb(acc account, initdb, dir, password, auth string) error {
 	if err := os.Chown(pwfile, acc.uid, acc.gid); err != nil {
 		return err
 	}
-	cmd := acc.command(dir, initdb, "--pgdata", dir, "--username", Superuser, "--pwfile", pwfile, "--no-sync", "--auth", auth, "--encoding=UTF8", "--locale=C")
+	cmd := acc.command(dir, initdb, "--pgdata", dir, "--username", Superuser, "--pwfile", pwfile, "--no-sync",
+		"--auth", auth, "--encoding=UTF8", "--locale=C")
 	var out bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &out
 	if err := cmd.Run(); err != nil {

@@ -27,9 +27,11 @@ func TestAddAndCompareAndSetAll(t *testing.T) {
 	}
 	t.Run("binary objects", func(t *testing.T) {
 		db := w.pgxConnect(t, pgx.QueryExecModeCacheStatement)
-		same(t, one[bool](t, db, "SELECT raftable_cas_all($1, $2)", object{"none": nil}, object{unicodeKey: unicodeValue}), true)
+		same(t, one[bool](t, db, "SELECT raftable_cas_all($1, $2)", object{"none": nil}, object{unicodeKey: unicodeValue}),
+			true)
 		same(t, w.rows(t)[unicodeKey], unicodeValue)
-		r := db.PgConn().ExecParams(t.Context(), "SELECT raftable_cas_all($1, $2)", [][]byte{[]byte("\x01{}"), []byte("\x01" + `{"b": "x"}`)}, nil, []int16{1}, []int16{1}).Read()
+		r := db.PgConn().ExecParams(t.Context(), "SELECT raftable_cas_all($1, $2)",
+			[][]byte{[]byte("\x01{}"), []byte("\x01" + `{"b": "x"}`)}, nil, []int16{1}, []int16{1}).Read()
 		if r.Err != nil {
 			t.Fatal(r.Err)
 		}
@@ -40,7 +42,9 @@ func TestAddAndCompareAndSetAll(t *testing.T) {
 		db := w.pgxConnect(t, pgx.QueryExecModeCacheStatement)
 		same(t, one[int64](t, db, "SELECT raftable_add($1, $2, $3)", "rate", 1, 2*time.Second), 1)
 		// Later calls do not renew the lease, so the counter starts again.
-		eventually(t, endLimit, "the counter has expired", func() bool { return one[int64](t, db, "SELECT raftable_add('rate', 1, '1 hour')") == 1 })
+		eventually(t, endLimit, "the counter has expired", func() bool {
+			return one[int64](t, db, "SELECT raftable_add('rate', 1, '1 hour')") == 1
+		})
 	})
 	t.Run("access rules", w.testRulesForEveryKey)
 }
@@ -65,7 +69,8 @@ func pgxAdd(t *testing.T, db *pgx.Conn) {
 // pgxDeposedLeader checks that a condition on the leader's key stops the writes of a former leader.
 func pgxDeposedLeader(t *testing.T, db *pgx.Conn) {
 	write := func(leader string) bool {
-		return one[bool](t, db, "SELECT raftable_cas_all(jsonb_build_object('leader', $1::text), $2)", leader, `{"a": "`+leader+`", "b": "`+leader+`"}`)
+		return one[bool](t, db, "SELECT raftable_cas_all(jsonb_build_object('leader', $1::text), $2)", leader,
+			`{"a": "`+leader+`", "b": "`+leader+`"}`)
 	}
 	const both = "SELECT raftable('a') || ' ' || raftable('b')"
 	token := one[int64](t, db, "SELECT raftable_lease('leader', 'old', '1 hour')")
@@ -83,7 +88,8 @@ func pgxDeposedLeader(t *testing.T, db *pgx.Conn) {
 // compares.
 func (w *world) testRulesForEveryKey(t *testing.T) {
 	w.clear(t)
-	run(t, w.pgxConnect(t, pgx.QueryExecModeExec), "CREATE ROLE flags; CREATE ROLE bob LOGIN PASSWORD '"+strings.ReplaceAll(password, "'", "''")+"'")
+	run(t, w.pgxConnect(t, pgx.QueryExecModeExec),
+		"CREATE ROLE flags; CREATE ROLE bob LOGIN PASSWORD '"+strings.ReplaceAll(password, "'", "''")+"'")
 	if err := w.table.SetWriters(t.Context(), "m/", "flags"); err != nil {
 		t.Fatal(err)
 	}

@@ -68,8 +68,12 @@ func TestOnCommit(t *testing.T) {
 		t.Cleanup(func() { _ = standby.Close() })
 		judge(t, pg, table, route{addr: serve(t, standby.Addr()), standby: true})
 	})
-	t.Run("PgBouncer before", func(t *testing.T) { judge(t, pg, table, route{addr: pool(t, serve(t, pg.Addr())), pooled: true}) })
-	t.Run("PgBouncer after", func(t *testing.T) { judge(t, pg, table, route{addr: serve(t, pool(t, pg.Addr())), pooled: true}) })
+	t.Run("PgBouncer before", func(t *testing.T) {
+		judge(t, pg, table, route{addr: pool(t, serve(t, pg.Addr())), pooled: true})
+	})
+	t.Run("PgBouncer after", func(t *testing.T) {
+		judge(t, pg, table, route{addr: serve(t, pool(t, pg.Addr())), pooled: true})
+	})
 }
 
 // route is the way to the proxy.
@@ -149,14 +153,16 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 		t.Logf("%7d %s", counts[what], what)
 	}
 	if n := counts["conversations"]; !t.Failed() && (counts["commands"] < n/2 || counts[refusedInPipeline] > n/10) {
-		t.Errorf("%d commands and %d refusals in %d conversations prove too little", counts["commands"], counts[refusedInPipeline], n)
+		t.Errorf("%d commands and %d refusals in %d conversations prove too little",
+			counts["commands"], counts[refusedInPipeline], n)
 	}
 }
 
 // compareCommits runs a conversation with and without the proxy. both is set if the statements through the proxy also
 // call pg_notify(). It returns what has happened, for statistics.
 func compareCommits(c commitConversation, direct, proxied *talker, table *recordedTable, both bool) ([]string, error) {
-	const notify, keep = "pg_notify('CLIENT', pg_current_xact_id() || ' CLIENT/' || $1)", "raftable_on_commit('CLIENT/' || $1, 'v')"
+	const notify, keep = "pg_notify('CLIENT', pg_current_xact_id() || ' CLIENT/' || $1)",
+		"raftable_on_commit('CLIENT/' || $1, 'v')"
 	wantSaid, err := direct.talk(c, notify)
 	want, err2 := direct.finish(wantSaid)
 	if err != nil || err2 != nil {
@@ -203,8 +209,10 @@ func (c commitConversation) String() (s string) {
 
 // namedStatements are prepared before the first conversation that needs them.
 var namedStatements = []string{
-	"BEGIN", "COMMIT", "END", "ROLLBACK", "ABORT", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "SAVEPOINT a", "SAVEPOINT b", "RELEASE a", "RELEASE b",
-	"ROLLBACK TO a", "ROLLBACK TO b", "PREPARE TRANSACTION 'CLIENT'", "RESET ALL", "CALL commit_and_fail()", "DO 'BEGIN COMMIT; END'",
+	"BEGIN", "COMMIT", "END", "ROLLBACK", "ABORT", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN", "SAVEPOINT a", "SAVEPOINT b",
+	"RELEASE a", "RELEASE b",
+	"ROLLBACK TO a", "ROLLBACK TO b", "PREPARE TRANSACTION 'CLIENT'", "RESET ALL", "CALL commit_and_fail()",
+	"DO 'BEGIN COMMIT; END'",
 }
 
 func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
@@ -225,18 +233,21 @@ func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
 			savepoints = append(savepoints, one("a", "b"))
 			s = one("", "", "", "RESET ALL\n", "SELECT reset_all()\n") + "SAVEPOINT " + savepoints[len(savepoints)-1]
 		case n < 73 && len(savepoints) > 0:
-			s = one("", "", "", "SELECT 1/0\n") + one("ROLLBACK TO ", "ROLLBACK TO ", "ROLLBACK TO ", "RELEASE ") + one(savepoints...)
+			s = one("", "", "", "SELECT 1/0\n") + one("ROLLBACK TO ", "ROLLBACK TO ", "ROLLBACK TO ", "RELEASE ") +
+				one(savepoints...)
 		case n < 73:
 			s = "SELECT CALLS(" + key + ")"
 		case n < 84:
-			s = one("COMMIT", "END", "COMMIT\nBEGIN", "COMMIT AND CHAIN", "COMMIT AND CHAIN", "ROLLBACK", "ABORT\nBEGIN", "ROLLBACK AND CHAIN",
+			s = one("COMMIT", "END", "COMMIT\nBEGIN", "COMMIT AND CHAIN", "COMMIT AND CHAIN", "ROLLBACK",
+				"ABORT\nBEGIN", "ROLLBACK AND CHAIN",
 				"ROLLBACK AND CHAIN\nSET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "PREPARE TRANSACTION 'CLIENT'")
 			savepoints = nil
 		case n < 88:
-			s = one("SELECT 1/0", "INSERT INTO child VALUES (1)", "INSERT INTO child VALUES (1)", "SELECT CALLS("+key+" || g), 1/(3 - g) FROM generate_series(1, 3) g")
+			s = one("SELECT 1/0", "INSERT INTO child VALUES (1)", "INSERT INTO child VALUES (1)",
+				"SELECT CALLS("+key+" || g), 1/(3 - g) FROM generate_series(1, 3) g")
 		case n < 93:
-			s = one("DO 'BEGIN COMMIT; END'", "/* */ do 'BEGIN ROLLBACK; END'", "CALL commit_and_fail()", "DO 'BEGIN RESET ALL; END'",
-				"DO 'BEGIN PERFORM 1/0; EXCEPTION WHEN others THEN END'")
+			s = one("DO 'BEGIN COMMIT; END'", "/* */ do 'BEGIN ROLLBACK; END'", "CALL commit_and_fail()",
+				"DO 'BEGIN RESET ALL; END'", "DO 'BEGIN PERFORM 1/0; EXCEPTION WHEN others THEN END'")
 		default:
 			s = one("SELECT 1", "RESET ALL", "RESET ALL")
 		}

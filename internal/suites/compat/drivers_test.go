@@ -26,7 +26,9 @@ type driver struct {
 }
 
 // everyChecks are the checks that every program runs.
-var everyChecks = []string{"connect", "simple", "parameters", "null", "empty", "unicode", "transaction", "error", "list", "elsewhere"}
+var everyChecks = []string{
+	"connect", "simple", "parameters", "null", "empty", "unicode", "transaction", "error", "list", "elsewhere",
+}
 
 const (
 	unicodeKey   = "ключ 🔑 'é' \\x \"q\""
@@ -66,7 +68,8 @@ var drivers = []driver{
 	{
 		name: "psycopg2", packages: "python3-psycopg2",
 		probe: []string{python, "-c", "import psycopg2"}, run: []string{python, "-B", "python/with_psycopg2.py"},
-		checks: []string{"cursor", "batch", "copy", "cancel", "notify", "listen", "coordination"}, rows: [][]string{{"batch", "19"}},
+		checks: []string{"cursor", "batch", "copy", "cancel", "notify", "listen", "coordination"},
+		rows:   [][]string{{"batch", "19"}},
 	},
 	{
 		name: "psycopg 3", packages: "python3-psycopg",
@@ -88,7 +91,8 @@ var drivers = []driver{
 	{
 		name: "ruby-pg", packages: "ruby-pg",
 		probe: []string{"/usr/bin/ruby", "-rpg", "-e", "1"}, run: []string{"/usr/bin/ruby", "ruby/pg.rb"},
-		checks: []string{"binary", "batch", "copy", "cancel", "notify"}, rows: [][]string{{"batch", "1"}, {"binary", "bïnär"}},
+		checks: []string{"binary", "batch", "copy", "cancel", "notify"},
+		rows:   [][]string{{"batch", "1"}, {"binary", "bïnär"}},
 	},
 	{
 		name: "PHP", packages: "php-cli php-pgsql",
@@ -99,16 +103,20 @@ var drivers = []driver{
 	{
 		name: "node-postgres", packages: "nodejs node-pg",
 		probe: []string{"env", nodePath, "node", "-e", "require('pg'), require('pg-cursor')"},
-		run:   []string{"env", nodePath, "node", "node/nodepg.js"}, checks: []string{"binary", "cursor", "batch", "cancel", "notify", "listen", "coordination"},
+		run:   []string{"env", nodePath, "node", "node/nodepg.js"}, checks: []string{
+			"binary", "cursor", "batch", "cancel", "notify", "listen", "coordination",
+		},
 		rows: [][]string{{"batch", "2"}, {"binary", "bïnär"}},
 	},
 	{
 		name: "JDBC", packages: "default-jdk-headless libpostgresql-jdbc-java",
-		probe:  []string{"sh", "-c", "command -v javac && test -e " + jdbc},
-		build:  []string{"javac", "-encoding", "UTF-8", "-cp", jdbc, "-d", "{}", "java/Jdbc.java"},
-		run:    []string{"java", "-Xshare:auto", "-XX:TieredStopAtLevel=1", "-cp", "{}:" + jdbc, "Jdbc"},
-		checks: []string{"binary", "fetch size", "batch", "copy", "cancel", "notify", "listen", "coordination", "simple mode"},
-		rows:   [][]string{{"batch", "2"}},
+		probe: []string{"sh", "-c", "command -v javac && test -e " + jdbc},
+		build: []string{"javac", "-encoding", "UTF-8", "-cp", jdbc, "-d", "{}", "java/Jdbc.java"},
+		run:   []string{"java", "-Xshare:auto", "-XX:TieredStopAtLevel=1", "-cp", "{}:" + jdbc, "Jdbc"},
+		checks: []string{
+			"binary", "fetch size", "batch", "copy", "cancel", "notify", "listen", "coordination", "simple mode",
+		},
+		rows: [][]string{{"batch", "2"}},
 	},
 	{
 		name: "tdbc", packages: "tcl8.6 tcl8.6-tdbc-postgres",
@@ -125,7 +133,8 @@ var drivers = []driver{
 }
 
 const (
-	nodePath  = "NODE_PATH=/usr/share/nodejs:node/node_modules" // Debian's modules, or those that npm installed for node/package.json
+	// Debian's modules, or those that npm installed for node/package.json.
+	nodePath  = "NODE_PATH=/usr/share/nodejs:node/node_modules"
 	jdbc      = "/usr/share/java/postgresql.jar"
 	odbcProbe = "import pyodbc, sys; sys.exit('PostgreSQL Unicode' not in pyodbc.drivers())"
 )
@@ -152,7 +161,8 @@ func (w *world) testDriver(t *testing.T, d driver) {
 			t.Log(strings.TrimSpace(line))
 		}
 	}
-	if want := slices.Concat(everyChecks, d.checks); !slices.Equal(slices.Sorted(slices.Values(got)), slices.Sorted(slices.Values(want))) {
+	if want := slices.Concat(everyChecks, d.checks); !slices.Equal(slices.Sorted(slices.Values(got)),
+		slices.Sorted(slices.Values(want))) {
 		t.Errorf("successful checks:\n%q\nwant\n%q\noutput:\n%s", got, want, out)
 	}
 	want := everyRows()

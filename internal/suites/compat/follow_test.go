@@ -33,7 +33,8 @@ func TestFollow(t *testing.T) {
 		w.follow(t, func() map[string]string { return w.followPgx(t, ports) })
 	})
 	for name, args := range map[string][]string{
-		"psycopg 3": {python, "-B", "python/follow.py"}, "node-postgres": {"env", nodePath, "node", "node/follow.js"}, "JDBC": {"java", "-Xshare:auto", "-XX:TieredStopAtLevel=1", "-cp", jdbc, "java/Follow.java"},
+		"psycopg 3": {python, "-B", "python/follow.py"}, "node-postgres": {"env", nodePath, "node", "node/follow.js"},
+		"JDBC": {"java", "-Xshare:auto", "-XX:TieredStopAtLevel=1", "-cp", jdbc, "java/Follow.java"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, d := range drivers {
@@ -86,7 +87,8 @@ func (w *world) follow(t *testing.T, client func() map[string]string) {
 }
 
 func (w *world) followPgx(t *testing.T, ports []string) map[string]string {
-	copied := tableCopy{rows: map[string]string{}, since: new(int64(1))} // a revision that is no longer available: the first call returns an error
+	// A revision that is no longer available: the first call returns an error.
+	copied := tableCopy{rows: map[string]string{}, since: new(int64(1))}
 	for turn := 0; copied.rows["end"] == ""; turn++ {
 		node := *w
 		node.port = ports[turn%len(ports)]
@@ -109,7 +111,8 @@ type tableCopy struct {
 // follow applies the latest changes to the copy.
 func (c *tableCopy) follow(t *testing.T, db *pgx.Conn) {
 	t.Helper()
-	rows, err := db.Query(t.Context(), "SELECT revision, key, value FROM raftable_changes($1, timeout_ms => 1000)", c.since)
+	rows, err := db.Query(t.Context(), "SELECT revision, key, value FROM raftable_changes($1, timeout_ms => 1000)",
+		c.since)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -43,7 +43,8 @@ func TestPgBouncer(t *testing.T) {
 	}
 	t.Run("before the proxy", func(t *testing.T) {
 		port := startPgBouncer(t, path, w.host, w.port, pgtest.Superuser)
-		listens, err := pgx.Connect(t.Context(), fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable", port, pgtest.Superuser))
+		listens, err := pgx.Connect(t.Context(), fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable",
+			port, pgtest.Superuser))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -97,7 +98,8 @@ func startPgBouncer(t *testing.T, path, host, port, user string) (own string) {
 	}
 	own = strconv.Itoa(free)
 	conf := fmt.Sprintf("[databases]\n* = host=%s port=%s user=%s password='%s'\n"+
-		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %s\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"+
+		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %s\nunix_socket_dir =\nauth_type = any\n"+
+		"pool_mode = transaction\n"+
 		"default_pool_size = %d\n", host, port, user, strings.ReplaceAll(password, "'", "''"), own, pooledConnections)
 	if renamesStatements(t, path) {
 		conf += "max_prepared_statements = 100\n"
@@ -162,7 +164,8 @@ func (w *world) pooled(t *testing.T, port string, modes []pgx.QueryExecMode) {
 
 // pooledClient repeatedly sets two keys, and reads them.
 func (w *world) pooledClient(t *testing.T, port string, mode pgx.QueryExecMode, name string, times int) error {
-	cfg, err := pgx.ParseConfig(fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable", port, pgtest.Superuser))
+	cfg, err := pgx.ParseConfig(fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable",
+		port, pgtest.Superuser))
 	if err != nil {
 		return err
 	}
@@ -185,7 +188,8 @@ func (w *world) pooledClient(t *testing.T, port string, mode pgx.QueryExecMode, 
 			if _, err := tx.Exec(t.Context(), "SELECT raftable($1, $2), 1", name+"'", want); err != nil {
 				return err
 			}
-			err := tx.QueryRow(t.Context(), "SELECT $1::text || count(*) FROM generate_series(1, 3) AS i WHERE raftable($2) = $3", "n",
+			err := tx.QueryRow(t.Context(),
+				"SELECT $1::text || count(*) FROM generate_series(1, 3) AS i WHERE raftable($2) = $3", "n",
 				name+"'", want).Scan(&sum)
 			if err == nil && (got != want || sum != "n3") {
 				err = fmt.Errorf("got %q and %q, want %q", got, sum, want)

@@ -22,7 +22,8 @@ var pgxModes = []pgx.QueryExecMode{
 
 func (w *world) dsn() string {
 	quoted := strings.NewReplacer(`\`, `\\`, `'`, `\'`).Replace(password)
-	return fmt.Sprintf("host=%s port=%s user=postgres dbname=postgres password='%s' sslmode=%s", w.host, w.port, quoted, w.sslMode())
+	return fmt.Sprintf("host=%s port=%s user=postgres dbname=postgres password='%s' sslmode=%s",
+		w.host, w.port, quoted, w.sslMode())
 }
 
 func (w *world) pgxConnect(t *testing.T, mode pgx.QueryExecMode) *pgx.Conn {
@@ -163,11 +164,14 @@ func pgxList(t *testing.T, db *pgx.Conn) {
 
 // pgxElsewhere runs statements with calls that PostgreSQL has to run.
 func pgxElsewhere(t *testing.T, db *pgx.Conn) {
-	same(t, one[int](t, db, "SELECT count(*) FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL"), 2)
-	same(t, one[string](t, db, "SELECT r.value FROM raftable() AS r JOIN (VALUES ('n03')) AS t(k) ON r.key = t.k"), "value 03")
+	same(t, one[int](t, db,
+		"SELECT count(*) FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL"), 2)
+	same(t, one[string](t, db, "SELECT r.value FROM raftable() AS r JOIN (VALUES ('n03')) AS t(k) ON r.key = t.k"),
+		"value 03")
 	for i := range 10 {
 		for _, format := range []int16{pgx.TextFormatCode, pgx.BinaryFormatCode} {
-			rows, err := db.Query(t.Context(), "SELECT i + 1 AS n, raftable($1) AS v FROM generate_series(1, 2) AS i WHERE raftable($2) = $3",
+			rows, err := db.Query(t.Context(),
+				"SELECT i + 1 AS n, raftable($1) AS v FROM generate_series(1, 2) AS i WHERE raftable($2) = $3",
 				pgx.QueryResultFormats{format}, fmt.Sprintf("n%02d", i), "simple", `it's \o/`)
 			if err != nil {
 				t.Fatal(err)
@@ -225,7 +229,8 @@ func pgxCopyCancelNotify(t *testing.T, db, other *pgx.Conn) {
 	for i := range 100 {
 		lines = append(lines, []any{100 + i, "raftable('k')"})
 	}
-	if n, err := db.CopyFrom(t.Context(), pgx.Identifier{"compat_pgx"}, []string{"id", "note"}, pgx.CopyFromRows(lines)); err != nil || n != 100 {
+	if n, err := db.CopyFrom(t.Context(), pgx.Identifier{"compat_pgx"}, []string{"id", "note"},
+		pgx.CopyFromRows(lines)); err != nil || n != 100 {
 		t.Fatal(n, err)
 	}
 	pid := one[int](t, db, "SELECT pg_backend_pid()")
@@ -233,7 +238,8 @@ func pgxCopyCancelNotify(t *testing.T, db, other *pgx.Conn) {
 	go func() {
 		canceled <- func() error {
 			for runs := 0; runs == 0; {
-				err := other.QueryRow(t.Context(), "SELECT count(*) FROM pg_stat_activity WHERE pid = $1 AND wait_event = 'PgSleep'", pid).Scan(&runs)
+				err := other.QueryRow(t.Context(),
+					"SELECT count(*) FROM pg_stat_activity WHERE pid = $1 AND wait_event = 'PgSleep'", pid).Scan(&runs)
 				if err != nil {
 					return err
 				}

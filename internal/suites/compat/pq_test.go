@@ -147,8 +147,10 @@ func pqErrors(t *testing.T, db *sql.DB) {
 
 // pqElsewhere runs statements with calls that PostgreSQL has to run.
 func pqElsewhere(t *testing.T, db *sql.DB) {
-	same(t, pqOne(t, db, "SELECT count(*) FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL").String, "2")
-	same(t, pqOne(t, db, "SELECT r.value FROM raftable() AS r JOIN (VALUES ('n03')) AS t(k) ON r.key = t.k").String, "value 03")
+	same(t, pqOne(t, db,
+		"SELECT count(*) FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL").String, "2")
+	same(t, pqOne(t, db, "SELECT r.value FROM raftable() AS r JOIN (VALUES ('n03')) AS t(k) ON r.key = t.k").String,
+		"value 03")
 	some, err := db.Prepare("SELECT raftable($1) || i FROM generate_series(1, 2) AS i WHERE raftable($2) = $3")
 	if err != nil {
 		t.Fatal(err)
@@ -201,7 +203,8 @@ func (w *world) pqCancel(t *testing.T, db *sql.DB) {
 	go func() {
 		defer cancel()
 		for runs := 0; runs == 0; {
-			if other.QueryRow("SELECT count(*) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(601)' AND wait_event = 'PgSleep'").Scan(&runs) != nil {
+			if other.QueryRow("SELECT count(*) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(601)' "+
+				"AND wait_event = 'PgSleep'").Scan(&runs) != nil {
 				return
 			}
 		}

@@ -103,7 +103,8 @@ func (w *world) testPgbench(t *testing.T) {
 	if got := w.sql(t, "postgres", "SELECT count(*) FROM pgbench_history"); got != fmt.Sprint(8*200) {
 		t.Errorf("%s transactions have inserted a row, want %d", got, 8*200)
 	}
-	if rows := w.rows(t); len(rows) != 2*clients+1 || rows["client 3"] != "done" || rows["'client 3'"] != "done" || rows["pipeline"] != "done" {
+	if rows := w.rows(t); len(rows) != 2*clients+1 || rows["client 3"] != "done" || rows["'client 3'"] != "done" ||
+		rows["pipeline"] != "done" {
 		t.Errorf("the table contains %q", rows)
 	}
 }
@@ -190,7 +191,8 @@ func (w *world) testSmall(t *testing.T) {
 			t.Errorf("%q prints\n%s", c[1:], out)
 		}
 	}
-	got := w.sql(t, "postgres", "SELECT count(*) FROM pg_database WHERE datname = 'small'", "SELECT count(*) FROM pg_roles WHERE rolname = 'a user'")
+	got := w.sql(t, "postgres", "SELECT count(*) FROM pg_database WHERE datname = 'small'",
+		"SELECT count(*) FROM pg_roles WHERE rolname = 'a user'")
 	if got != "0\n0" {
 		t.Errorf("remaining databases and roles: %q", got)
 	}

@@ -27,7 +27,8 @@ func (w *world) testReceivewal(t *testing.T) {
 	w.postgres(t, w.through(), "pg_receivewal", "--slot", "compat", "--create-slot", "--if-not-exists")
 	t.Cleanup(func() { w.postgres(t, w.through(), "pg_receivewal", "--slot", "compat", "--drop-slot") })
 	// The rows of the table are in a single WAL file.
-	w.sql(t, "postgres", "SELECT pg_switch_wal()", "CREATE TABLE compat_wal AS SELECT i, repeat('x', 100) FROM generate_series(1, 10000) i")
+	w.sql(t, "postgres", "SELECT pg_switch_wal()",
+		"CREATE TABLE compat_wal AS SELECT i, repeat('x', 100) FROM generate_series(1, 10000) i")
 	end := w.sql(t, "postgres", "SELECT pg_switch_wal()")
 	file := w.sql(t, "postgres", "SELECT pg_walfile_name('"+end+"')")
 	w.sql(t, "postgres", "DROP TABLE compat_wal")
@@ -54,11 +55,13 @@ func (w *world) testRecvlogical(t *testing.T) {
 	w.postgres(t, w.through(), "pg_recvlogical", "-d", "postgres", "--slot", slot, "--create-slot", "-P", "test_decoding")
 	t.Cleanup(func() { w.postgres(t, w.through(), "pg_recvlogical", "-d", "postgres", "--slot", slot, "--drop-slot") })
 	w.sql(t, "postgres", "CREATE TABLE compat_logical (id int PRIMARY KEY, note text)",
-		"INSERT INTO compat_logical SELECT i, 'SELECT raftable(''k'')' FROM generate_series(1, 100) i", "DELETE FROM compat_logical WHERE id = 7")
+		"INSERT INTO compat_logical SELECT i, 'SELECT raftable(''k'')' FROM generate_series(1, 100) i",
+		"DELETE FROM compat_logical WHERE id = 7")
 	end := w.sql(t, "postgres", "SELECT pg_current_wal_insert_lsn()")
 	// pg_recvlogical notices that it has reached the end position only when it receives a later change.
 	w.sql(t, "postgres", "DROP TABLE compat_logical")
-	out := w.postgres(t, w.through(), "pg_recvlogical", "-d", "postgres", "--slot", slot, "--start", "--endpos", end, "--no-loop", "-f", "-")
+	out := w.postgres(t, w.through(), "pg_recvlogical", "-d", "postgres", "--slot", slot, "--start", "--endpos", end,
+		"--no-loop", "-f", "-")
 	const insert = "table public.compat_logical: INSERT: id[integer]:"
 	n := strings.Count(out, insert)
 	if n != 100 || !strings.Contains(out, insert+"7 note[text]:'SELECT raftable(''k'')'") ||

@@ -26,7 +26,8 @@ func TestWritersWithPgBouncer(t *testing.T) {
 	w := newWorld(t, false)
 	quoted := "'" + strings.ReplaceAll(password, "'", "''") + "'"
 	admin := w.pgxConnect(t, pgx.QueryExecModeSimpleProtocol)
-	run(t, admin, "CREATE ROLE flags; CREATE ROLE other; CREATE ROLE alice LOGIN PASSWORD "+quoted+" IN ROLE flags, other; CREATE ROLE bob LOGIN PASSWORD "+quoted+" IN ROLE other")
+	run(t, admin, "CREATE ROLE flags; CREATE ROLE other; CREATE ROLE alice LOGIN PASSWORD "+quoted+
+		" IN ROLE flags, other; CREATE ROLE bob LOGIN PASSWORD "+quoted+" IN ROLE other")
 	if err := w.table.SetWriters(t.Context(), "", "flags"); err != nil {
 		t.Fatal(err)
 	}
@@ -37,10 +38,14 @@ func TestWritersWithPgBouncer(t *testing.T) {
 	for _, user := range []string{"alice", "bob"} {
 		_, host, port := w.serve(t, proxy.Config{Upstream: w.pg.Addr(), Writers: w.table.Writers})
 		inFront := startPgBouncer(t, path, host, port, user)
-		_, _, behind := w.serve(t, proxy.Config{Upstream: "127.0.0.1:" + startPgBouncer(t, path, "127.0.0.1", strconv.Itoa(w.pg.Port()), user), Writers: w.table.Writers})
+		_, _, behind := w.serve(t, proxy.Config{
+			Upstream: "127.0.0.1:" + startPgBouncer(t, path, "127.0.0.1", strconv.Itoa(w.pg.Port()), user),
+			Writers:  w.table.Writers,
+		})
 		for name, port := range map[string]string{"in front": inFront, "behind": behind} {
 			for _, mode := range modes {
-				cfg, err := pgx.ParseConfig(fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable", port, user))
+				cfg, err := pgx.ParseConfig(fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable",
+					port, user))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -51,10 +56,12 @@ func TestWritersWithPgBouncer(t *testing.T) {
 				}
 				for range 2 * pooledConnections {
 					for _, sql := range []string{
-						"SELECT raftable($1, 'v')", "SELECT raftable($1 || i, 'v') FROM generate_series(1, 2) i", "SELECT raftable_cas($1, NULL, 'v'), 1", "SELECT raftable_lock($1)",
+						"SELECT raftable($1, 'v')", "SELECT raftable($1 || i, 'v') FROM generate_series(1, 2) i",
+						"SELECT raftable_cas($1, NULL, 'v'), 1", "SELECT raftable_lock($1)",
 					} {
 						checkPermission(t, c, fmt.Sprint(user, " ", name, " ", mode, ": ", sql), user == "alice", "", sql)
-						checkPermission(t, c, fmt.Sprint(user, " as other ", name, " ", mode, ": ", sql), false, "SET LOCAL ROLE other", sql)
+						checkPermission(t, c, fmt.Sprint(user, " as other ", name, " ", mode, ": ", sql), false,
+							"SET LOCAL ROLE other", sql)
 					}
 				}
 				_ = c.Close(context.Background())
@@ -73,7 +80,8 @@ func checkPermission(t *testing.T, c *pgx.Conn, what string, allowed bool, setRo
 		_, err := tx.Exec(t.Context(), sql, "k")
 		return err
 	})
-	if allowed && err != nil || !allowed && (err == nil || !strings.Contains(err.Error(), "permission denied for raftable")) {
+	if allowed && err != nil ||
+		!allowed && (err == nil || !strings.Contains(err.Error(), "permission denied for raftable")) {
 		t.Errorf("%s: %v", what, err)
 	}
 }

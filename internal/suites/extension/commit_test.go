@@ -121,10 +121,14 @@ LISTEN notes`
 var notifyStatements = []string{
 	"BEGIN", "BEGIN", "BEGIN; SAVEPOINT a", "COMMIT", "COMMIT", "COMMIT AND CHAIN", "ROLLBACK", "SELECT 1 / 0",
 	"SAVEPOINT a", "SAVEPOINT b", "ROLLBACK TO a", "ROLLBACK TO a", "ROLLBACK TO b", "RELEASE a", "RELEASE b",
-	"SELECT note(#)", "SELECT note(#)", "SELECT note(#), note(#)", "SELECT raftable_lock('notes', 60000)", "SET CONSTRAINTS ALL IMMEDIATE",
-	"INSERT INTO at_once VALUES (#), (#)", "INSERT INTO at_once VALUES (#, 1), (#, 0)", "INSERT INTO at_end VALUES (#), (#)", "INSERT INTO at_end VALUES (#, 0)",
-	"CALL steps(#, 1)", "CALL steps(#, 0)", "DECLARE c CURSOR WITH HOLD FOR SELECT note(#)", "CLOSE ALL", "SELECT note(#); PREPARE TRANSACTION 'never'",
-	"DO $$ BEGIN PERFORM note(#); BEGIN PERFORM note(#); PERFORM 1 / 0; EXCEPTION WHEN OTHERS THEN PERFORM note(#); END; END $$",
+	"SELECT note(#)", "SELECT note(#)", "SELECT note(#), note(#)", "SELECT raftable_lock('notes', 60000)",
+	"SET CONSTRAINTS ALL IMMEDIATE",
+	"INSERT INTO at_once VALUES (#), (#)", "INSERT INTO at_once VALUES (#, 1), (#, 0)",
+	"INSERT INTO at_end VALUES (#), (#)", "INSERT INTO at_end VALUES (#, 0)",
+	"CALL steps(#, 1)", "CALL steps(#, 0)", "DECLARE c CURSOR WITH HOLD FOR SELECT note(#)", "CLOSE ALL",
+	"SELECT note(#); PREPARE TRANSACTION 'never'",
+	"DO $$ BEGIN PERFORM note(#); BEGIN PERFORM note(#); PERFORM 1 / 0; " +
+		"EXCEPTION WHEN OTHERS THEN PERFORM note(#); END; END $$",
 	"DO $$ BEGIN BEGIN PERFORM note(#); EXCEPTION WHEN OTHERS THEN END; PERFORM 1 / 0; EXCEPTION WHEN OTHERS THEN END $$",
 }
 
@@ -186,7 +190,8 @@ func testCommitLimits(t *testing.T, n *group.Node) {
 		wantFailure(t, c, "SELECT "+call, state)
 		do(t, c, "ROLLBACK TO s")
 	}
-	const rows = "SELECT count(*) || ' in ' || count(DISTINCT changed_at) FROM raftable_changes(NULL, 'row/') WHERE key IS NOT NULL"
+	const rows = "SELECT count(*) || ' in ' || count(DISTINCT changed_at) FROM raftable_changes(NULL, 'row/') " +
+		"WHERE key IS NOT NULL"
 	do(t, c, "SELECT raftable_on_commit('row/1', NULL)")
 	wantValue(t, c, rows, "0 in 0")
 	do(t, c, "COMMIT")
@@ -226,7 +231,8 @@ func testCanceledProcedure(t *testing.T, n *group.Node) {
 	for round := range 5 {
 		done := make(chan error, 1)
 		go func() {
-			_, err := loop.Exec(ctx, fmt.Sprintf("DO $$ BEGIN LOOP PERFORM raftable_on_commit('loop', '%d', 60000); COMMIT; END LOOP; END $$", round))
+			_, err := loop.Exec(ctx,
+				fmt.Sprintf("DO $$ BEGIN LOOP PERFORM raftable_on_commit('loop', '%d', 60000); COMMIT; END LOOP; END $$", round))
 			done <- err
 		}()
 		awaitValue(t, c, "raftable('loop')", fmt.Sprint(round))
@@ -240,10 +246,13 @@ func testCanceledProcedure(t *testing.T, n *group.Node) {
 func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 	c, late, canceled, terminated := connect(t, n), newSession(t, n), newSession(t, n), newSession(t, n)
 	do(t, c, "CREATE TABLE committed (name text)")
-	do(t, canceled.Conn, "BEGIN; INSERT INTO committed VALUES ('canceled'); SELECT raftable_on_commit('wait/canceled', 'v', 600000)")
-	do(t, terminated.Conn, "BEGIN; INSERT INTO committed VALUES ('terminated'); SELECT raftable_on_commit('wait/terminated', 'v', 600000)")
+	do(t, canceled.Conn,
+		"BEGIN; INSERT INTO committed VALUES ('canceled'); SELECT raftable_on_commit('wait/canceled', 'v', 600000)")
+	do(t, terminated.Conn,
+		"BEGIN; INSERT INTO committed VALUES ('terminated'); SELECT raftable_on_commit('wait/terminated', 'v', 600000)")
 	for ms := 200; ; ms *= 2 { // the limit also applies to the call, which may need longer on a busy machine
-		_, err := late.Exec(t.Context(), fmt.Sprintf("BEGIN; SET LOCAL raftable.timeout = %d; SELECT raftable_on_commit('wait/late', 'v')", ms))
+		_, err := late.Exec(t.Context(),
+			fmt.Sprintf("BEGIN; SET LOCAL raftable.timeout = %d; SELECT raftable_on_commit('wait/late', 'v')", ms))
 		if err == nil {
 			break
 		}
@@ -358,7 +367,8 @@ func testWritesBeforeUnlock(t *testing.T, n *group.Node) {
 func testLockOfCanceledCommit(t *testing.T, n, other *group.Node) {
 	s, next, c := newSession(t, n), connect(t, n), connect(t, n)
 	do(t, c, "CREATE TABLE handed_over ()")
-	do(t, s.Conn, "BEGIN; SELECT raftable_lock('over', 60000); INSERT INTO handed_over DEFAULT VALUES; SELECT raftable_on_commit('over', 'v', 600000)")
+	do(t, s.Conn, "BEGIN; SELECT raftable_lock('over', 60000); INSERT INTO handed_over DEFAULT VALUES; "+
+		"SELECT raftable_on_commit('over', 'v', 600000)")
 	if err := other.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}

@@ -26,7 +26,8 @@ import (
 
 var (
 	rewrite = flag.Bool("rewrite", false, "write the output of psql to testdata")
-	server  = flag.String("server", "", "directory with the programs of a PostgreSQL installation that has the extension and testdata/other.c")
+	server  = flag.String("server", "",
+		"directory with the programs of a PostgreSQL installation that has the extension and testdata/other.c")
 )
 
 // binary is the path of raftproxy, once build has returned.
@@ -86,7 +87,11 @@ func copyServer(t *testing.T) (programs string) {
 	}
 	packages := t.TempDir()
 	run(t, "../../..", "env", "ARCH="+runtime.GOARCH, "deploy/packages.sh", packages, "library")
-	for _, name := range []string{"libraftable1", "libraftable-dev", "postgresql-" + filepath.Base(filepath.Dir(strings.TrimSpace(run(t, "", config, "--bindir")))) + "-raftable"} {
+	for _, name := range []string{
+		"libraftable1",
+		"libraftable-dev",
+		"postgresql-" + filepath.Base(filepath.Dir(strings.TrimSpace(run(t, "", config, "--bindir")))) + "-raftable",
+	} {
 		files, _ := filepath.Glob(filepath.Join(packages, name+"_*.deb"))
 		if len(files) != 1 {
 			t.Fatalf("%d packages with the name %s", len(files), name)
@@ -104,9 +109,12 @@ func library(t *testing.T, root string) {
 	t.Helper()
 	multiarch := strings.TrimSpace(run(t, "", "gcc", "-print-multiarch"))
 	lib := filepath.Join(root, "usr/lib", multiarch)
-	flags := strings.Fields(run(t, "", "env", "PKG_CONFIG_PATH="+lib+"/pkgconfig", "PKG_CONFIG_SYSROOT_DIR="+root, "pkg-config", "--cflags", "--libs", "raftable"))
+	flags := strings.Fields(run(t, "", "env", "PKG_CONFIG_PATH="+lib+"/pkgconfig", "PKG_CONFIG_SYSROOT_DIR="+root,
+		"pkg-config", "--cflags", "--libs", "raftable"))
 	program := filepath.Join(t.TempDir(), "example")
-	run(t, "", append([]string{"gcc", "../../../capi/examples/raftable.c", "-o", program, "-I" + root + "/usr/include", "-L" + lib}, flags...)...)
+	run(t, "", append([]string{
+		"gcc", "../../../capi/examples/raftable.c", "-o", program, "-I" + root + "/usr/include", "-L" + lib,
+	}, flags...)...)
 	cmd := exec.Command(program, "/nowhere", "list")
 	cmd.Env = []string{"LD_LIBRARY_PATH=" + lib}
 	if out, err := cmd.CombinedOutput(); err == nil || string(out) != "/nowhere: No such file or directory\n" {
@@ -150,7 +158,8 @@ var changing = regexp.MustCompile(`LOCATION: .*`)
 // psql runs a script with psql, and compares the output with the .want file.
 func psql(t *testing.T, url, script string) {
 	t.Helper()
-	cmd, err := pgtest.Psql(t.Context(), url, "--set=ON_ERROR_STOP=0", "-a", "-f", filepath.Join("testdata", script+".sql"))
+	cmd, err := pgtest.Psql(t.Context(), url, "--set=ON_ERROR_STOP=0", "-a",
+		"-f", filepath.Join("testdata", script+".sql"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -231,7 +240,8 @@ func testDocumentedCommands(t *testing.T, n *group.Node) {
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	for ask(t, n.Postgres.URL(), "SHOW raftable.segment") != n.ShmPath() { // the server reloads its settings asynchronously
+	// The server reloads its settings asynchronously.
+	for ask(t, n.Postgres.URL(), "SHOW raftable.segment") != n.ShmPath() {
 		if t.Context().Err() != nil {
 			t.Fatal("the setting has no effect")
 		}
@@ -247,7 +257,8 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 	// On a busy machine, the timeout may expire before the set is sent. Then the error has no context.
 	for ms := 300; ; ms *= 2 {
 		cmd, err := pgtest.Psql(t.Context(), latin1URL(n), "--set=ON_ERROR_STOP=0", "--set=VERBOSITY=verbose",
-			"-c", fmt.Sprintf("SET LOCAL statement_timeout = %d; SELECT raftable('größe', 'v', 60000)", ms), "-c", "SELECT raftable('kept')")
+			"-c", fmt.Sprintf("SET LOCAL statement_timeout = %d; SELECT raftable('größe', 'v', 60000)", ms),
+			"-c", "SELECT raftable('kept')")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -271,7 +282,8 @@ func TestCompanion(t *testing.T) {
 	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"})
 	n := g.Nodes()[0]
 	for _, sql := range []string{
-		"CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'admin'", "CREATE EXTENSION dblink", "GRANT USAGE ON FOREIGN DATA WRAPPER dblink_fdw TO admin",
+		"CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'admin'", "CREATE EXTENSION dblink",
+		"GRANT USAGE ON FOREIGN DATA WRAPPER dblink_fdw TO admin",
 		"GRANT CREATE ON SCHEMA public TO admin", "GRANT CREATE ON DATABASE postgres TO admin",
 	} {
 		ask(t, n.Postgres.URL(), sql)
@@ -315,7 +327,8 @@ func TestCompanion(t *testing.T) {
 func testDump(t *testing.T, n *group.Node) {
 	url := n.Postgres.URL()
 	for _, sql := range []string{
-		"CREATE EXTENSION raftable VERSION '1.0'", "ALTER EXTENSION raftable UPDATE", "SELECT raftable_cas('updated', NULL, 'yes')", "CREATE TABLE dumped (id int, label text DEFAULT raftable('kept'))",
+		"CREATE EXTENSION raftable VERSION '1.0'", "ALTER EXTENSION raftable UPDATE",
+		"SELECT raftable_cas('updated', NULL, 'yes')", "CREATE TABLE dumped (id int, label text DEFAULT raftable('kept'))",
 		"CREATE VIEW kept AS SELECT raftable('kept') AS value", "INSERT INTO dumped VALUES (1)", "CREATE DATABASE restored",
 		"ALTER DATABASE restored SET raftable.segment = '" + n.ShmPath() + "'",
 	} {
@@ -340,7 +353,8 @@ func testDump(t *testing.T, n *group.Node) {
 // createLatin1 creates the database latin1 with the extension, and a member of flags whose name is in that encoding.
 func createLatin1(t *testing.T, n *group.Node) {
 	ask(t, n.Postgres.URL(), "CREATE DATABASE latin1 ENCODING 'LATIN1' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'")
-	ask(t, latin1URL(n), "CREATE EXTENSION raftable; ALTER DATABASE latin1 SET raftable.segment = '"+n.ShmPath()+"'; CREATE ROLE jörg LOGIN IN ROLE flags")
+	ask(t, latin1URL(n), "CREATE EXTENSION raftable; ALTER DATABASE latin1 SET raftable.segment = '"+n.ShmPath()+
+		"'; CREATE ROLE jörg LOGIN IN ROLE flags")
 }
 
 func latin1URL(n *group.Node) string { return n.Postgres.URL() + "&dbname=latin1&client_encoding=UTF8" }
@@ -353,7 +367,8 @@ func testStandby(t *testing.T, n *group.Node) {
 	if err := n.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	ask(t, n.Postgres.URL()+"&user=j%F6rg", "SELECT raftable('standby', 'set here'), raftable_on_commit('standby/commit', 'too')")
+	ask(t, n.Postgres.URL()+"&user=j%F6rg",
+		"SELECT raftable('standby', 'set here'), raftable_on_commit('standby/commit', 'too')")
 	got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby'), raftable('standby/commit')")
 	if got != "t|set here|too" {
 		t.Errorf("the standby returns %q", got)

@@ -91,7 +91,8 @@ func testSavepoints(t *testing.T, n *group.Node) {
 		t.Fatal(err)
 	}
 	do(t, a, "ROLLBACK TO s")
-	do(t, a, "DO $$ BEGIN PERFORM raftable_lock('exception', 0); PERFORM 1 / 0; EXCEPTION WHEN division_by_zero THEN END $$")
+	do(t, a,
+		"DO $$ BEGIN PERFORM raftable_lock('exception', 0); PERFORM 1 / 0; EXCEPTION WHEN division_by_zero THEN END $$")
 	do(t, a, "SELECT pg_advisory_unlock_all()")
 	for _, name := range []string{"savepoint", "exception"} {
 		wantHolder(t, b, name, a)

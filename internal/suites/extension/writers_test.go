@@ -20,7 +20,8 @@ func setWriters(t *testing.T, n *group.Node, prefix, role string) {
 // testAccessRules calls the extension's functions as a member of a role and as another user. It connects directly to
 // PostgreSQL, and through the proxy, with statements for which the proxy uses the extension.
 func testAccessRules(t *testing.T, n *group.Node) {
-	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob; GRANT ALL ON SCHEMA public TO PUBLIC")
+	ask(t, n.Postgres.URL(),
+		"CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob; GRANT ALL ON SCHEMA public TO PUBLIC")
 	ask(t, n.Postgres.URL(), "CREATE ROLE staff ROLE alice, bob")
 	setWriters(t, n, "apart/", "staff")
 	setWriters(t, n, "guarded/", "flags")
@@ -56,17 +57,20 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"free": "v", "guarded/k": "v"}'); END $$`},
 			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"apart/k": "v", "guarded/k": "v"}'); END $$`},
 			{"DO $$ BEGIN PERFORM raftable_add('guarded/n', 1); END $$"},
-			{"DO $$ BEGIN PERFORM raftable_on_commit('free', 'v') FROM generate_series(1, 100); PERFORM raftable_on_commit('guarded/k', 'v'); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_on_commit('free', 'v') FROM generate_series(1, 100); " +
+				"PERFORM raftable_on_commit('guarded/k', 'v'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_lease('guarded/l', 'v', token => 5); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_lock('guarded/l'); END $$"},
 			{"SELECT 1 WHERE raftable('guarded/' || 'k', 'v') IS NOT NULL"},
-			{"BEGIN", "DO $$ BEGIN PERFORM raftable_lock('free'); END $$", "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"},
+			{"BEGIN", "DO $$ BEGIN PERFORM raftable_lock('free'); END $$",
+				"DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"},
 		} {
 			as("bob", "42501", statements...)
 			as("alice", "", statements...)
 		}
 		as("bob", "", "DO $$ BEGIN PERFORM raftable('free', raftable('guarded/k')); END $$")
-		as("alice", "", "CREATE OR REPLACE FUNCTION on_behalf() RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
+		as("alice", "", "CREATE OR REPLACE FUNCTION on_behalf() RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $$ "+
+			"BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
 		as("bob", "", "SELECT on_behalf()")
 
 		const set = "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"
@@ -86,7 +90,8 @@ func testAccessRules(t *testing.T, n *group.Node) {
 	if err == nil || !strings.Contains(err.Error(), `permission denied for raftable key "guarded/k"`) {
 		t.Error(err)
 	}
-	if log := n.Log(); !strings.Contains(log, `"user":"postgres","key":"guarded/k","role":"flags"`) || !strings.Contains(log, `"lock":"guarded/l"`) {
+	if log := n.Log(); !strings.Contains(log, `"user":"postgres","key":"guarded/k","role":"flags"`) ||
+		!strings.Contains(log, `"lock":"guarded/l"`) {
 		t.Error("the log of the node has no line about a refusal")
 	}
 }
@@ -146,7 +151,8 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 			do(t, c, sql)
 		}
 		if round == 1 { // as some managed services do
-			ask(t, n.Postgres.URL(), "ALTER DEFAULT PRIVILEGES FOR ROLE admin IN SCHEMA public GRANT EXECUTE ON FUNCTIONS TO bob")
+			ask(t, n.Postgres.URL(),
+				"ALTER DEFAULT PRIVILEGES FOR ROLE admin IN SCHEMA public GRANT EXECUTE ON FUNCTIONS TO bob")
 		}
 		ask(t, n.Postgres.URL(), "DROP FUNCTION raftable_add, raftable_cas_all")
 		if out, err := install(); err != nil {

@@ -20,7 +20,8 @@ import (
 var rewrite = flag.Bool("rewrite", false, "write the oracle's responses to testdata/sql/oracle")
 
 // changing matches statements that may change the database.
-var changing = regexp.MustCompile(`(?i)\b(insert|update|delete|merge|create|into|alter|drop|truncate|copy|do|call|nextval|setval|comment|grant|refresh|lo_\w+)\b`)
+var changing = regexp.MustCompile(`(?i)\b(insert|update|delete|merge|create|into|alter|drop|truncate|copy|do|call|` +
+	`nextval|setval|comment|grant|refresh|lo_\w+)\b`)
 
 // TestCases runs the cases in testdata/sql/oracle on both sides, each in two of its modes.
 func TestCases(t *testing.T) {
@@ -103,7 +104,8 @@ var fastPathOnly = []string{
 	"limits/a parameter by name", // PostgreSQL reports the other missing parameter first
 	"limits/not above zero",      // limits and values are evaluated before PostgreSQL describes anything
 	"encodings/latin1 value that it has not, alone",
-	"shadows/shadows in front of pg_catalog: a cast of a key is to PostgreSQL's own type", // the server casts to the type that shadows it
+	// The server casts to the type that shadows it.
+	"shadows/shadows in front of pg_catalog: a cast of a key is to PostgreSQL's own type",
 }
 
 // TestCasesOnServer runs the cases through a proxy without the fast path, so that PostgreSQL runs all
@@ -396,7 +398,8 @@ func (p *play) encode(s *step) (*step, error) {
 }
 
 func (p *play) convert(text string) (string, error) {
-	rows, err := p.w.plain.ask(fmt.Sprintf("SELECT encode(convert_to(%s, %s), 'hex')", literal(text), literal(p.c.encoding)))
+	rows, err := p.w.plain.ask(fmt.Sprintf("SELECT encode(convert_to(%s, %s), 'hex')",
+		literal(text), literal(p.c.encoding)))
 	if err != nil {
 		return "", err
 	}

@@ -119,8 +119,11 @@ func psqlTexts(t *testing.T, w *world) (texts []string) {
 	defer cancel()
 	args := []string{"-E", "--set=ON_ERROR_STOP=0"}
 	for _, command := range []string{
-		`\d`, `\d t`, `\d+ t`, `\d+ pg_class`, `\d+ pg_proc`, `\d+ pg_index`, `\d+ information_schema.columns`, `\d pg_class_oid_index`, `\d pg_views`, `\da`, `\dA+`, `\db+`, `\dc+`, `\dC+`, `\dd`, `\dD+`, `\ddp`, `\des+`, `\dew+`, `\deu+`, `\df+ public.*`,
-		`\dF+`, `\dFd+`, `\dFp`, `\dFt+`, `\dg+`, `\di+`, `\dl+`, `\dL+`, `\dm+`, `\dn+`, `\do = `, `\dO+`, `\dp`, `\dP+`, `\drds`, `\dRp+`, `\dRs+`,
+		`\d`, `\d t`, `\d+ t`, `\d+ pg_class`, `\d+ pg_proc`, `\d+ pg_index`, `\d+ information_schema.columns`,
+		`\d pg_class_oid_index`, `\d pg_views`, `\da`, `\dA+`, `\db+`, `\dc+`, `\dC+`, `\dd`, `\dD+`, `\ddp`, `\des+`,
+		`\dew+`, `\deu+`, `\df+ public.*`,
+		`\dF+`, `\dFd+`, `\dFp`, `\dFt+`, `\dg+`, `\di+`, `\dl+`, `\dL+`, `\dm+`, `\dn+`, `\do = `, `\dO+`, `\dp`, `\dP+`,
+		`\drds`, `\dRp+`, `\dRs+`,
 		`\ds+`, `\dt+ *.*`, `\dT+ public.*`, `\du+`, `\dv pg_catalog.*`, `\dx+`, `\dy+`, `\l+`, `\z`, `\sf raftable(varchar)`,
 		`\sv pg_views`, `\dconfig`, `\dAc`, `\dAf`, `\dAo`, `\dAp`,
 	} {
@@ -217,7 +220,8 @@ func variantsOf(text string) (list []*variant) {
 }
 
 // changingView matches views and functions whose rows change from run to run.
-var changingView = regexp.MustCompile(`pg_stat|pg_lock|pg_show|pg_cursor|pg_prepared|pg_get_backend|pg_get_shmem|pg_get_wal|random|clock|now\(\)`)
+var changingView = regexp.MustCompile(
+	`pg_stat|pg_lock|pg_show|pg_cursor|pg_prepared|pg_get_backend|pg_get_shmem|pg_get_wal|random|clock|now\(\)`)
 
 // compareVariant runs a variant on both sides. fit is set if the variant and the original have the same
 // result with the oracle.

@@ -37,8 +37,10 @@ CREATE OPERATOR ### (LEFTARG = text, RIGHTARG = text, FUNCTION = either);
 `
 
 var grammarTable = map[string]string{
-	"a": "b", "b": "", "f": "on", "on": "a", "it's": `q"\'` + "\n", "ключ": "значение 😀", "n": "3", "": "empty", "big": strings.Repeat("ж", 300),
-	"p/": "p/", "p/a": "on", "p/b": "a", "p/1": "b", "p/2": "f", "p/on": "n", "p/a/a": "deep", "p/aa": "a", "p/postgres": "a", "p/POSTGRES": "b", "postgres": "on",
+	"a": "b", "b": "", "f": "on", "on": "a", "it's": `q"\'` + "\n", "ключ": "значение 😀", "n": "3", "": "empty",
+	"big": strings.Repeat("ж", 300),
+	"p/":  "p/", "p/a": "on", "p/b": "a", "p/1": "b", "p/2": "f", "p/on": "n", "p/a/a": "deep", "p/aa": "a",
+	"p/postgres": "a", "p/POSTGRES": "b", "postgres": "on",
 	"p/0.00001": "a", "p/10": "b", "p/1.5": "f", "[1, 2]": "on", strings.Repeat("x", 63): "n",
 }
 
@@ -54,7 +56,8 @@ func (g *grammar) alias() string {
 
 // constant returns a string constant in one of its notations.
 func (g *grammar) constant() string {
-	return g.pick(`'a'`, `'b'`, `'f'`, `'on'`, `'it''s'`, `E'it\'s'`, `'ключ'`, `E'\u043a\u043b\u044e\u0447'`, `'n'`, `''`, `'big'`, `'nobody'`, `$$a$$`, `$q$it's$q$`,
+	return g.pick(`'a'`, `'b'`, `'f'`, `'on'`, `'it''s'`, `E'it\'s'`, `'ключ'`, `E'\u043a\u043b\u044e\u0447'`, `'n'`, `''`,
+		`'big'`, `'nobody'`, `$$a$$`, `$q$it's$q$`,
 		`U&'\0061'`, `'a'::text`, `CAST('b' AS varchar)`, `text 'f'`, `('a')`, `'a'::char(3)`, `'raftable(1)'`, `'$1'`)
 }
 
@@ -96,7 +99,8 @@ func (g *grammar) computed() string {
 		case g.oneIn(5):
 			return g.param(g.pick("a", "p/", "")) + g.pick("", "::text")
 		case g.oneIn(4):
-			return g.pick("current_user", "upper(session_user)", "lower('A')", "current_setting('app.none', true)", "raftable('a')")
+			return g.pick("current_user", "upper(session_user)", "lower('A')",
+				"current_setting('app.none', true)", "raftable('a')")
 		case g.oneIn(4):
 			return g.pick("1e-05", "1E+1", "01.5", "1.", "02", "'02'::int", "1.5::int") + g.pick("::text", "::varchar")
 		}
@@ -120,12 +124,14 @@ func (g *grammar) computed() string {
 }
 
 func (g *grammar) name() string {
-	return g.pick("raftable", "raftable", "raftable", "raftable", "RAFTABLE", `"raftable"`, "public.raftable", "Public . raftable ", "raftable ", "raftable/* ( é */")
+	return g.pick("raftable", "raftable", "raftable", "raftable", "RAFTABLE", `"raftable"`, "public.raftable",
+		"Public . raftable ", "raftable ", "raftable/* ( é */")
 }
 
 // function returns the name of a function other than raftable().
 func (g *grammar) function(end string) string {
-	return g.pick("raftable"+end, "raftable"+end, "RAFTABLE"+strings.ToUpper(end), "public.raftable"+end+" ", `"raftable`+end+`"`)
+	return g.pick("raftable"+end, "raftable"+end, "RAFTABLE"+strings.ToUpper(end), "public.raftable"+end+" ",
+		`"raftable`+end+`"`)
 }
 
 // changes returns a call of raftable_changes().
@@ -133,7 +139,8 @@ func (g *grammar) changes() string {
 	if !g.prepared && g.oneIn(6) {
 		return g.function("_changes") + "(prefix => " + g.param(g.pick("a", "b", "", "ключ")) + ")"
 	}
-	return g.function("_changes") + g.pick("()", "()", "(NULL, 'a')", "(0)", "(since => 0, prefix => '')", "(NULL, NULL, 0)", "('0'::bigint, 'x'::text)", "(prefix => 'b', timeout_ms => 1)")
+	return g.function("_changes") + g.pick("()", "()", "(NULL, 'a')", "(0)", "(since => 0, prefix => '')",
+		"(NULL, NULL, 0)", "('0'::bigint, 'x'::text)", "(prefix => 'b', timeout_ms => 1)")
 }
 
 func (g *grammar) get(depth int) string {
@@ -170,7 +177,8 @@ func (g *grammar) text(depth int) string {
 		return "(SELECT " + g.pick("max", "min") + "(" + g.inner(func() string { return g.text(d) }) + ")"
 	case 5:
 		if g.oneIn(2) {
-			return "(SELECT max(value) FROM raftable() WHERE key " + g.pick("= ", "LIKE ", "LIKE 'p/' || ") + g.computed() + g.pick("", "", " || '%'") + ")"
+			return "(SELECT max(value) FROM raftable() WHERE key " + g.pick("= ", "LIKE ", "LIKE 'p/' || ") +
+				g.computed() + g.pick("", "", " || '%'") + ")"
 		}
 		return "(SELECT value FROM raftable() WHERE key = " + g.text(d) + ")"
 	case 6:
@@ -254,10 +262,12 @@ func (g *grammar) bool(depth int) string {
 	case 10:
 		// A condition that fails if it is evaluated for any row. Only a condition that costs less than a call is
 		// certain to be evaluated before it.
-		cheap := slices.DeleteFunc(slices.Clone(g.ints), func(c string) bool { return c != "id" && !strings.HasSuffix(c, ".id") })
+		cheap := slices.DeleteFunc(slices.Clone(g.ints), func(c string) bool {
+			return c != "id" && !strings.HasSuffix(c, ".id")
+		})
 		if len(cheap) > 0 {
-			fails := g.pick("raftable('f')::int = 1", "1 / (raftable('n')::int - raftable('n')::int) = 1", "raftable('a')::date IS NULL",
-				"(raftable('f') = 'off' OR raftable('f')::int IN (1, 2))")
+			fails := g.pick("raftable('f')::int = 1", "1 / (raftable('n')::int - raftable('n')::int) = 1",
+				"raftable('a')::date IS NULL", "(raftable('f') = 'off' OR raftable('f')::int IN (1, 2))")
 			return "(coalesce(" + g.pick(cheap...) + ", 0) > 1000 AND " + fails + ")"
 		}
 	case 11, 12:
@@ -274,13 +284,15 @@ func (g *grammar) restriction() string {
 	key := func() string { return g.pick(g.constant(), g.constant(), g.param(g.pick("a", "b", "on", "ключ"))) }
 	switch g.r.IntN(6) {
 	case 0:
-		return g.pick("", "::text", "::varchar", "::varchar(1)") + g.pick(" LIKE ", " ^@ ") + g.pick("'a%'", "'b%'", "'%'", "'a'", "'_n'", `'\b%'`, "'к%'", key())
+		return g.pick("", "::text", "::varchar", "::varchar(1)") + g.pick(" LIKE ", " ^@ ") +
+			g.pick("'a%'", "'b%'", "'%'", "'a'", "'_n'", `'\b%'`, "'к%'", key())
 	case 1:
 		return g.pick(" IN (", " NOT IN (") + key() + ", " + key() + ")"
 	case 2:
 		return g.pick(" BETWEEN ", " NOT BETWEEN ") + key() + " AND " + key()
 	case 3:
-		return g.pick(" = ", " LIKE ") + "ANY (" + g.pick("'{a,b}'", `'{"it''s",on,NULL}'`, "ARRAY["+key()+", 'b%']::text[]") + ")"
+		return g.pick(" = ", " LIKE ") +
+			"ANY (" + g.pick("'{a,b}'", `'{"it''s",on,NULL}'`, "ARRAY["+key()+", 'b%']::text[]") + ")"
 	case 4:
 		return g.pick(" < ", " <= ", " > ", " >= ") + key()
 	}
@@ -294,11 +306,14 @@ func (g *grammar) rareKeys() []string {
 	switch g.r.IntN(4) {
 	case 0:
 		rows := g.pick("t.keys", "(t).keys", "(ARRAY[t.k, 'a']).unnest", "(t.k ### 'on')", "keys(t)")
-		return []string{"SELECT id, raftable(" + g.pick("", "'p/' || ") + rows + ")" + g.pick("", "", "::varchar") + " FROM t"}
+		return []string{
+			"SELECT id, raftable(" + g.pick("", "'p/' || ") + rows + ")" + g.pick("", "", "::varchar") + " FROM t",
+		}
 	case 1:
 		g.noParams = true
 		set := "SET LOCAL app.part = " + g.pick("'a'", "'on'", "'ключ'")
-		get := "SELECT raftable(" + g.pick("", "'p/' || ") + g.pick("current_setting('app.part')", "lower(current_setting('app.part'))", "current_user") + ") || ''"
+		get := "SELECT raftable(" + g.pick("", "'p/' || ") +
+			g.pick("current_setting('app.part')", "lower(current_setting('app.part'))", "current_user") + ") || ''"
 		if g.oneIn(2) {
 			return []string{set + "; " + get}
 		}
@@ -307,9 +322,12 @@ func (g *grammar) rareKeys() []string {
 		return []string{"CREATE TEMP SEQUENCE s", "SET plan_cache_mode = " + g.pick("auto", "force_generic_plan"),
 			"SELECT raftable('p/' || max(nextval('s')))" + g.pick("", " FROM t"), "SELECT currval('s')"}
 	}
-	return []string{"SELECT id, r.key FROM t JOIN raftable() r ON r.key " + g.pick(
-		"= ANY (ARRAY['a'::text || ARRAY[t.flag]])", "= ANY (ARRAY['[1]' || to_jsonb(t.id)]::text[])", "= ANY (ARRAY["+g.computed()+", 'b'])",
-		"IN ('"+strings.Repeat("x", 64)+"', current_user)", "IN ("+g.computed()+", session_user)")}
+	return []string{
+		"SELECT id, r.key FROM t JOIN raftable() r ON r.key " + g.pick(
+			"= ANY (ARRAY['a'::text || ARRAY[t.flag]])", "= ANY (ARRAY['[1]' || to_jsonb(t.id)]::text[])",
+			"= ANY (ARRAY["+g.computed()+", 'b'])",
+			"IN ('"+strings.Repeat("x", 64)+"', current_user)", "IN ("+g.computed()+", session_user)"),
+	}
 }
 
 // source returns an item of a FROM clause, and makes its columns visible.
@@ -473,7 +491,8 @@ func (g *grammar) order(n int) (text string, ordered bool) {
 	for i := range n {
 		by = append(by, fmt.Sprint(i+1, g.pick("", " DESC", " NULLS FIRST")))
 	}
-	return " ORDER BY " + strings.Join(by, ", ") + g.pick("", "", "", " LIMIT 3", " LIMIT raftable('n')::int", " OFFSET 1", " FETCH FIRST 2 ROWS ONLY"), true
+	return " ORDER BY " + strings.Join(by, ", ") +
+		g.pick("", "", "", " LIMIT 3", " LIMIT raftable('n')::int", " OFFSET 1", " FETCH FIRST 2 ROWS ONLY"), true
 }
 
 // set returns a call that sets a key that nothing reads. Its arguments and the other columns contain no gets,
@@ -482,7 +501,8 @@ func (g *grammar) set(columns bool) string {
 	key, value := "'h/1'", g.constant()
 	if columns {
 		key = "'h/' || id"
-		value = g.pick(g.constant(), g.pick(g.texts...), g.pick(g.texts...)+" || 'x'", "upper("+g.pick(g.texts...)+")", "NULL", "id::text")
+		value = g.pick(g.constant(), g.pick(g.texts...), g.pick(g.texts...)+" || 'x'",
+			"upper("+g.pick(g.texts...)+")", "NULL", "id::text")
 	}
 	switch g.r.IntN(5) {
 	case 0:
@@ -502,7 +522,8 @@ func (g *grammar) conditional(columns bool) string {
 		}
 	}
 	object := func() string {
-		return g.pick("'{}'", `'{"c/1": null}'`, `'{"c/1": "x", "c/2": ""}'::jsonb`, "jsonb_build_object('c/"+end+", ("+text()+")::text)")
+		return g.pick("'{}'", `'{"c/1": null}'`, `'{"c/1": "x", "c/2": ""}'::jsonb`,
+			"jsonb_build_object('c/"+end+", ("+text()+")::text)")
 	}
 	var call string
 	switch g.r.IntN(9) {
@@ -511,17 +532,21 @@ func (g *grammar) conditional(columns bool) string {
 	case 6:
 		call = g.function("_cas_all") + "(changes => " + object() + ", expected => " + object() + ")"
 	case 7:
-		call = g.function("_add") + "('n/" + end + ", " + g.pick("1", "-7", "'3'", "-5000000000", "2::smallint") + g.pick("", "", ", '10s'", ", NULL, 1000") + ")"
+		call = g.function("_add") + "('n/" + end + ", " + g.pick("1", "-7", "'3'", "-5000000000", "2::smallint") +
+			g.pick("", "", ", '10s'", ", NULL, 1000") + ")"
 	case 8:
-		call = g.function("_add") + "(n => -coalesce(length(" + text() + "), 1), key => 'n/" + end + g.pick("", ", ttl => interval '1 min'") + ")"
+		call = g.function("_add") + "(n => -coalesce(length(" + text() + "), 1), key => 'n/" + end +
+			g.pick("", ", ttl => interval '1 min'") + ")"
 	case 0:
 		call = g.function("_cas") + "(value => " + text() + ", key => 'c/" + end + ", expected => " + text() + ")"
 	case 1, 2:
 		call = g.function("_cas") + "('c/" + end + ", " + g.pick("NULL", text()) + ", " + text() + ")"
 	case 3:
-		call = g.function("_lease") + "('l/" + end + ", coalesce(" + text() + ", '')" + g.pick("", ", '10s'", ", interval '1 min', NULL", ", NULL, NULL") + ")"
+		call = g.function("_lease") + "('l/" + end + ", coalesce(" + text() + ", '')" +
+			g.pick("", ", '10s'", ", interval '1 min', NULL", ", NULL, NULL") + ")"
 	default:
-		call = g.function("_lease") + "('l/" + end + ", " + text() + ", token => " + g.pick("1", "2", "'3'", "4::bigint", "5::smallint") + ")"
+		call = g.function("_lease") + "('l/" + end + ", " + text() + ", token => " +
+			g.pick("1", "2", "'3'", "4::bigint", "5::smallint") + ")"
 	}
 	switch g.r.IntN(8) {
 	case 0:
@@ -538,13 +563,16 @@ func (g *grammar) conditional(columns bool) string {
 
 // lock returns a statement that acquires a lock.
 func (g *grammar) lock() string {
-	return "SELECT " + g.function("_lock") + g.pick("('m')", "('m', 1000)", "(timeout_ms => 0, name => 'm')::text", "('m') IS NOT NULL AS locked", "('m/' || id) FROM t ORDER BY id", "('m') FROM t WHERE false")
+	return "SELECT " + g.function("_lock") + g.pick("('m')", "('m', 1000)", "(timeout_ms => 0, name => 'm')::text",
+		"('m') IS NOT NULL AS locked", "('m/' || id) FROM t ORDER BY id", "('m') FROM t WHERE false")
 }
 
 // where returns a condition with calls that are not affected by any set.
 func (g *grammar) where() string {
-	return g.pick("", "", " WHERE flag = raftable('f')", " WHERE raftable(k) IS NOT NULL", " WHERE id <= raftable('n')::int",
-		" WHERE k IN (raftable('f'), 'a', raftable('nobody'))", " WHERE EXISTS (SELECT FROM raftable() WHERE key = k)", " WHERE false")
+	return g.pick("", "", " WHERE flag = raftable('f')", " WHERE raftable(k) IS NOT NULL",
+		" WHERE id <= raftable('n')::int",
+		" WHERE k IN (raftable('f'), 'a', raftable('nobody'))", " WHERE EXISTS (SELECT FROM raftable() WHERE key = k)",
+		" WHERE false")
 }
 
 // selectWithSets returns a query with sets among its columns.
@@ -552,7 +580,8 @@ func (g *grammar) selectWithSets() string {
 	g.texts, g.ints = []string{"k", "name", "flag"}, []string{"id", "n"}
 	columns := []string{g.pick(g.set(true), g.conditional(true))}
 	for range g.r.IntN(3) {
-		columns = append(columns, g.pick("id", "k", "raftable(k)", "1 AS one", "n", "raftable('a')", g.set(true), g.conditional(true)))
+		columns = append(columns, g.pick("id", "k", "raftable(k)", "1 AS one", "n", "raftable('a')",
+			g.set(true), g.conditional(true)))
 	}
 	g.r.Shuffle(len(columns), func(i, j int) { columns[i], columns[j] = columns[j], columns[i] })
 	return "SELECT " + strings.Join(columns, ", ") + " FROM t" + g.where() + " ORDER BY id" + g.pick("", "", " LIMIT 2")
@@ -563,7 +592,8 @@ func (g *grammar) write() string {
 	if g.oneIn(4) {
 		g.texts, g.ints = []string{"k", "name", "flag"}, []string{"id", "n"}
 		set := g.pick(g.set(true), g.conditional(true))
-		return g.pick("UPDATE t SET flag = raftable('f')", "DELETE FROM t") + g.where() + " RETURNING " + g.pick(set, "id, "+set, set+", raftable('a'), flag")
+		return g.pick("UPDATE t SET flag = raftable('f')", "DELETE FROM t") + g.where() + " RETURNING " +
+			g.pick(set, "id, "+set, set+", raftable('a'), flag")
 	}
 	g.texts, g.ints = nil, nil
 	returning := func(columns ...string) string {
@@ -582,7 +612,8 @@ func (g *grammar) write() string {
 	case 0:
 		return "INSERT INTO w VALUES (" + g.int(1) + ", " + g.text(1) + ")" + returning("v")
 	case 1:
-		return "INSERT INTO w (v, id) SELECT key, row_number() OVER (ORDER BY key) FROM raftable() r WHERE " + g.bool(1) + returning("v")
+		return "INSERT INTO w (v, id) SELECT key, row_number() OVER (ORDER BY key) FROM raftable() r WHERE " +
+			g.bool(1) + returning("v")
 	case 2:
 		g.texts, g.ints = []string{"k", "name", "flag"}, []string{"id", "n"}
 		s := "UPDATE t SET flag = " + g.text(2)
@@ -594,7 +625,8 @@ func (g *grammar) write() string {
 		g.texts, g.ints = []string{"k", "name", "flag"}, []string{"id", "n"}
 		return "DELETE FROM t WHERE " + g.bool(2) + returning("k", "flag")
 	}
-	s := "INSERT INTO t (id, k) VALUES (1, " + g.text(1) + ") ON CONFLICT (id) DO UPDATE SET k = excluded.k || " + g.text(1)
+	s := "INSERT INTO t (id, k) VALUES (1, " +
+		g.text(1) + ") ON CONFLICT (id) DO UPDATE SET k = excluded.k || " + g.text(1)
 	return s + returning("k", "flag")
 }
 
@@ -605,12 +637,18 @@ func (g *grammar) migration() string {
 	all := []string{"CREATE TABLE m (id serial PRIMARY KEY, v text DEFAULT 'a; b')"}
 	for range 2 + g.r.IntN(6) {
 		g.texts, g.ints = nil, nil
-		all = append(all, g.pick("ALTER TABLE m ADD COLUMN c"+fmt.Sprint(len(all))+" int", "CREATE INDEX ON m (v)", "COMMENT ON TABLE m IS 'raftable(''a''); it''s'",
-			"INSERT INTO m (v) VALUES ("+g.text(1)+")", "INSERT INTO m (v) SELECT value FROM raftable()", "UPDATE m SET v = raftable('f') WHERE v = "+g.text(0),
-			"DO $$ BEGIN INSERT INTO m (v) VALUES ('a; b'); IF false THEN RAISE 'no'; END IF; END $$", "DO $do$ BEGIN PERFORM $$raftable('a')$$; END $do$",
-			"CREATE FUNCTION pg_temp.f"+fmt.Sprint(len(all))+"() RETURNS text LANGUAGE sql AS $f$ SELECT 'a; b' $f$", "CREATE TEMP VIEW v"+fmt.Sprint(len(all))+" AS SELECT * FROM m",
-			"BEGIN", "COMMIT", "COMMIT", "SAVEPOINT s", "SET LOCAL search_path = public", "LOCK TABLE m", "SELECT 1 / (count(*) - 1) FROM m",
-			"SELECT "+g.set(false), "SELECT "+g.set(false), "SELECT "+g.conditional(false), g.lock(), "SELECT "+g.get(0), "SELECT count(*), raftable('f') FROM m", "-- raftable('a'); no\nSELECT 2", "/* raftable( */"))
+		all = append(all, g.pick("ALTER TABLE m ADD COLUMN c"+fmt.Sprint(len(all))+" int", "CREATE INDEX ON m (v)",
+			"COMMENT ON TABLE m IS 'raftable(''a''); it''s'",
+			"INSERT INTO m (v) VALUES ("+g.text(1)+")", "INSERT INTO m (v) SELECT value FROM raftable()",
+			"UPDATE m SET v = raftable('f') WHERE v = "+g.text(0),
+			"DO $$ BEGIN INSERT INTO m (v) VALUES ('a; b'); IF false THEN RAISE 'no'; END IF; END $$",
+			"DO $do$ BEGIN PERFORM $$raftable('a')$$; END $do$",
+			"CREATE FUNCTION pg_temp.f"+fmt.Sprint(len(all))+"() RETURNS text LANGUAGE sql AS $f$ SELECT 'a; b' $f$",
+			"CREATE TEMP VIEW v"+fmt.Sprint(len(all))+" AS SELECT * FROM m",
+			"BEGIN", "COMMIT", "COMMIT", "SAVEPOINT s", "SET LOCAL search_path = public", "LOCK TABLE m",
+			"SELECT 1 / (count(*) - 1) FROM m",
+			"SELECT "+g.set(false), "SELECT "+g.set(false), "SELECT "+g.conditional(false), g.lock(), "SELECT "+g.get(0),
+			"SELECT count(*), raftable('f') FROM m", "-- raftable('a'); no\nSELECT 2", "/* raftable( */"))
 	}
 	return strings.Join(all, "; ")
 }
@@ -641,7 +679,10 @@ func (g *grammar) conversation() (steps []string, ordered bool) {
 	switch kind {
 	case 6:
 		if g.oneIn(2) {
-			return []string{"COPY (" + g.selectWithSets() + ") TO STDOUT" + g.pick("", " CSV HEADER", " BINARY", " (FORMAT csv, NULL 't', FORCE_QUOTE *)")}, true
+			return []string{
+				"COPY (" + g.selectWithSets() + ") TO STDOUT" +
+					g.pick("", " CSV HEADER", " BINARY", " (FORMAT csv, NULL 't', FORCE_QUOTE *)"),
+			}, true
 		}
 		return []string{"COPY (" + query + ") TO STDOUT"}, ordered
 	case 7, 8:

@@ -23,7 +23,8 @@ const hostilePath = "SET search_path = hostile, pg_catalog, public"
 // directly.
 var allowedUses = map[string]string{
 	"applications/in list of gets": "a value costs less than a function, so another condition comes first",
-	"batches/end and abort as the last statements of a query string with a cursor": "pg_cursors lists the portal of the query that selects from it",
+	"batches/end and abort as the last statements of a query string with a cursor": "pg_cursors lists the portal of the " +
+		"query that selects from it",
 }
 
 // TestHostileSchema runs all cases with a schema before pg_catalog that shadows everything in it. The

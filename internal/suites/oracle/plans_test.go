@@ -29,7 +29,8 @@ ANALYZE;
 `
 
 var plansTable = map[string]string{
-	"id": "4711", "other": "815", "ids": "{1,2,3}", "sku": "sku-7", "upper": "SKU-7", "prefix": "sku-77%", "status": "open", "day": "2024-05-06", "next": "2024-06-06",
+	"id": "4711", "other": "815", "ids": "{1,2,3}", "sku": "sku-7", "upper": "SKU-7", "prefix": "sku-77%",
+	"status": "open", "day": "2024-05-06", "next": "2024-06-06",
 	"tenant": "acme",
 }
 
@@ -43,16 +44,19 @@ var plans = []struct{ uses, not, text string }{
 	{"items_sku", "", `SELECT * FROM items WHERE sku = raftable('sku')`},
 	{"items_sku", "", `SELECT * FROM items WHERE sku LIKE raftable('prefix')`},
 	{"items_upper", "", `SELECT * FROM items WHERE upper(sku) = raftable('upper')`},
-	{"items_made", "", `SELECT count(*) FROM items WHERE made >= raftable('day')::date AND made < raftable('day')::date + 1`},
+	{"items_made", "",
+		`SELECT count(*) FROM items WHERE made >= raftable('day')::date AND made < raftable('day')::date + 1`},
 	{"items_made", "", `SELECT * FROM items WHERE made > raftable('day')::date ORDER BY made LIMIT 3`},
 	{"items_open", "", `SELECT * FROM items WHERE status = raftable('status')`},
-	{"items_open", "", `SELECT * FROM items WHERE status = raftable('status') AND id > raftable('id')::int ORDER BY id LIMIT 3`},
+	{"items_open", "",
+		`SELECT * FROM items WHERE status = raftable('status') AND id > raftable('id')::int ORDER BY id LIMIT 3`},
 	{"BitmapOr", "", `SELECT * FROM items WHERE id = raftable('id')::int OR sku = raftable('sku')`},
 	{"items_pkey", "", `SELECT * FROM (SELECT id, sku FROM items) i WHERE i.id = raftable('id')::int`},
 	{"items_pkey", "", `WITH i AS (SELECT * FROM items) SELECT * FROM i WHERE id = raftable('id')::int`},
 	{"items_pkey", "", `UPDATE items SET sku = 'x' WHERE id = raftable('id')::int`},
 	{"items_pkey", "", `DELETE FROM items WHERE id = raftable('id')::int`},
-	{"items_pkey", "days_2023", `SELECT * FROM days d JOIN items i ON i.id = d.n WHERE i.id = raftable('id')::int AND d.day = raftable('day')::date`},
+	{"items_pkey", "days_2023",
+		`SELECT * FROM days d JOIN items i ON i.id = d.n WHERE i.id = raftable('id')::int AND d.day = raftable('day')::date`},
 	{"days_2024", "days_2023", `SELECT * FROM days WHERE day = raftable('day')::date`},
 	{"days_2024", "days_2025", `SELECT * FROM days WHERE day BETWEEN raftable('day')::date AND raftable('next')::date`},
 	{"days_2025", "days_2023", `SELECT * FROM days WHERE day >= raftable('day')::date`},

@@ -46,7 +46,8 @@ func modesOf(c *testCase) []string {
 }
 
 var typeOIDs = map[string]int32{
-	"unspecified": 0, "bool": 16, "bytea": 17, "char": 18, "name": 19, "int8": 20, "int2": 21, "int4": 23, "text": 25, "oid": 26, "json": 114,
+	"unspecified": 0, "bool": 16, "bytea": 17, "char": 18, "name": 19, "int8": 20, "int2": 21, "int4": 23, "text": 25,
+	"oid": 26, "json": 114,
 	"float8": 701, "unknown": 705, "bpchar": 1042, "varchar": 1043, "date": 1082, "numeric": 1700, "regclass": 2205,
 	"uuid": 2950, "jsonb": 3802, "text[]": 1009, "varchar[]": 1015, "void": 2278,
 }

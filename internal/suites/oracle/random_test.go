@@ -53,13 +53,15 @@ func TestRandom(t *testing.T) {
 			t.Logf("%s:\n%s\n%q", mode, showSteps(c), said)
 		}
 		if err != nil {
-			differences = append(differences, fmt.Errorf("-oracle.seed %d -oracle.only %d, %s:\n%s\n%w", seed, i, mode, showSteps(c), err))
+			differences = append(differences, fmt.Errorf("-oracle.seed %d -oracle.only %d, %s:\n%s\n%w",
+				seed, i, mode, showSteps(c), err))
 			if len(differences) == maxDifferences {
 				break
 			}
 		}
 	}
-	t.Logf("results of the oracle: %v; %d responses differ by an error in a value that the other side did not evaluate", codes, w.planned)
+	t.Logf("results of the oracle: %v; %d responses differ by an error in a value that the other side did not evaluate",
+		codes, w.planned)
 	if w.planned*200 > n+1000 {
 		t.Errorf("%d such responses are too many", w.planned)
 	}

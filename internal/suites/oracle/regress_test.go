@@ -19,15 +19,19 @@ import (
 )
 
 var (
-	regressDir   = flag.String("oracle.regress", "../../../bin/regress", "directory with the folders sql and data of PostgreSQL's regression tests")
-	regressCount = flag.Int("oracle.regress.n", 4000, "number of statements from the regression tests with calls in place of constants")
-	regressFiles = flag.String("oracle.regress.files", "", "names of regression tests, separated by commas; empty for all suitable tests")
+	regressDir = flag.String("oracle.regress", "../../../bin/regress",
+		"directory with the folders sql and data of PostgreSQL's regression tests")
+	regressCount = flag.Int("oracle.regress.n", 4000,
+		"number of statements from the regression tests with calls in place of constants")
+	regressFiles = flag.String("oracle.regress.files", "",
+		"names of regression tests, separated by commas; empty for all suitable tests")
 )
 
 // unfitFiles are regression tests that two databases of one server cannot run at the same time, or that take
 // long and contain hardly any queries.
 var unfitFiles = []string{
-	"alter_generic", "alter_operator", "async", "cluster", "collate.icu.utf8", "collate.linux.utf8", "collate.windows.win1252",
+	"alter_generic", "alter_operator", "async", "cluster", "collate.icu.utf8", "collate.linux.utf8",
+	"collate.windows.win1252",
 	"compression", "create_am", "create_operator", "create_role", "database", "dependency", "event_trigger",
 	"hs_primary_extremes", "hs_primary_setup", "hs_standby_allowed", "hs_standby_check", "hs_standby_disallowed",
 	"hs_standby_functions", "index_including_gist", "init_privs", "largeobject", "lock", "object_address", "password",
@@ -73,7 +77,8 @@ func TestRegress(t *testing.T) {
 			break
 		}
 	}
-	t.Logf("%d of about %d statements with calls compared, %d of them succeeded; %d original queries differ between the sides",
+	t.Logf("%d of about %d statements with calls compared, %d of them succeeded; "+
+		"%d original queries differ between the sides",
 		r.compared, total, r.fit, r.unstable)
 	if r.fit*3 < r.compared || r.unstable > r.compared {
 		t.Error("too few queries are suitable")
@@ -91,7 +96,9 @@ func regressTests(t *testing.T) (names []string) {
 			names = append(names, strings.Fields(list)...)
 		}
 	}
-	names = slices.DeleteFunc(names, func(name string) bool { return name == "test_setup" || slices.Contains(unfitFiles, name) })
+	names = slices.DeleteFunc(names, func(name string) bool {
+		return name == "test_setup" || slices.Contains(unfitFiles, name)
+	})
 	if *regressFiles != "" {
 		names = strings.Split(*regressFiles, ",")
 	}
@@ -219,10 +226,12 @@ func (r *regress) meta(words []string) {
 // mayVary reports whether variants of a statement are tested. Statements with parameters, with rows that
 // change from run to run, or with SQL in a string are excluded.
 func mayVary(text string) bool {
-	return query.MatchString(text) && !parameterSign.MatchString(text) && !changingView.MatchString(text) && !strings.Contains(text, "$$")
+	return query.MatchString(text) && !parameterSign.MatchString(text) && !changingView.MatchString(text) &&
+		!strings.Contains(text, "$$")
 }
 
-var query = regexp.MustCompile(`(?is)^(\s|--[^\n]*\n|/\*.*?\*/)*\(*\s*(select|with|values|table|insert|update|delete|merge)\b`)
+var query = regexp.MustCompile(
+	`(?is)^(\s|--[^\n]*\n|/\*.*?\*/)*\(*\s*(select|with|values|table|insert|update|delete|merge)\b`)
 
 // variants returns the variants of all statements of a test.
 func (r *regress) variants(name string) (all []*variant) {
@@ -276,7 +285,8 @@ func (r *regress) both(text, data string) (plain, behind []string, err error) {
 			if err := s.connect(); err != nil {
 				return nil, nil, err
 			}
-			s.session.query(fmt.Sprintf("SET statement_timeout = %d; ", timeout.Milliseconds()/2) + "SET extra_float_digits = 0; SET datestyle = 'Postgres, MDY'; " +
+			s.session.query(fmt.Sprintf("SET statement_timeout = %d; ", timeout.Milliseconds()/2) +
+				"SET extra_float_digits = 0; SET datestyle = 'Postgres, MDY'; " +
 				"SET timezone = 'PST8PDT'; SET intervalstyle = 'postgres_verbose'")
 		}
 		s.names.seen = map[uint32]string{}
@@ -293,7 +303,8 @@ func (r *regress) both(text, data string) (plain, behind []string, err error) {
 // checkAnswered returns an error if a statement has timed out only through the proxy.
 func checkAnswered(text string, plain, behind []string) error {
 	if timedOut(behind) && !timedOut(plain) {
-		return fmt.Errorf("PostgreSQL answers, but the statement times out through the proxy:\n\t%s\n%.200q", text, behind[max(0, len(behind)-3):])
+		return fmt.Errorf("PostgreSQL answers, but the statement times out through the proxy:\n\t%s\n%.200q",
+			text, behind[max(0, len(behind)-3):])
 	}
 	return nil
 }

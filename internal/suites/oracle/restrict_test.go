@@ -75,11 +75,14 @@ func TestSentRows(t *testing.T) {
 	}{
 		{"byte order", "ENCODING 'UTF8' LC_COLLATE 'C'", "", some},
 		{"another collation", "ENCODING 'UTF8' LC_COLLATE 'C.UTF-8'", "", unordered},
-		{"another collation named C", "ENCODING 'UTF8' LC_COLLATE 'C.UTF-8'", `CREATE COLLATION public."C" (LOCALE = 'C.UTF-8'); SET search_path = public, pg_catalog`, shadowed},
+		{"another collation named C", "ENCODING 'UTF8' LC_COLLATE 'C.UTF-8'",
+			`CREATE COLLATION public."C" (LOCALE = 'C.UTF-8'); SET search_path = public, pg_catalog`, shadowed},
 		{"another encoding", "ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C'", "SET client_encoding = UTF8", all},
 		{"repeatable read", "LC_COLLATE 'C'", "BEGIN ISOLATION LEVEL REPEATABLE READ", some},
-		{"an operator of another type", "LC_COLLATE 'C'", ownType + "; CREATE CAST (text AS own) WITHOUT FUNCTION AS IMPLICIT", some},
-		{"an operator of a type to which keys are cast", "LC_COLLATE 'C'", ownType + "; CREATE CAST (varchar AS own) WITHOUT FUNCTION AS IMPLICIT", all},
+		{"an operator of another type", "LC_COLLATE 'C'",
+			ownType + "; CREATE CAST (text AS own) WITHOUT FUNCTION AS IMPLICIT", some},
+		{"an operator of a type to which keys are cast", "LC_COLLATE 'C'",
+			ownType + "; CREATE CAST (varchar AS own) WITHOUT FUNCTION AS IMPLICIT", all},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			if _, err := w.behind.ask("CREATE DATABASE sent TEMPLATE template0 " + test.database); err != nil {
@@ -144,7 +147,8 @@ func sentRows(t *testing.T, c *conn, rest, param string) int {
 var restrictionFile = &caseFile{
 	setup: `CREATE TABLE t AS SELECT '{b}'::text[] AS more, '2'::jsonb AS j`,
 	table: map[string]string{
-		"": "9", "A": "8", "a": "7", "a%": "6", "a/1": "5", "a/10": "4", "a/2": "3", "b": "2", "é": "1", "[1, 2]": "0", strings.Repeat("x", 63): "x",
+		"": "9", "A": "8", "a": "7", "a%": "6", "a/1": "5", "a/10": "4", "a/2": "3", "b": "2", "é": "1", "[1, 2]": "0",
+		strings.Repeat("x", 63): "x",
 	},
 }
 
@@ -226,12 +230,14 @@ func (g *grammar) restrictedList() string {
 		case 2:
 			return key() + " IN (" + element() + ", " + element() + ")"
 		case 3:
-			return key() + g.pick(" = ", " > ") + "ANY (ARRAY[" + element() + ", " + element() + "]" + g.pick("", "::text[]") + ")"
+			return key() + g.pick(" = ", " > ") + "ANY (ARRAY[" + element() + ", " +
+				element() + "]" + g.pick("", "::text[]") + ")"
 		case 4:
 			from = " FROM t, raftable() r"
 			return key() + " = ANY (" + g.pick("ARRAY['a'::text || t.more]", "ARRAY['[1]' || t.j]::text[]") + ")"
 		case 5:
-			return g.pick("value < '6'", "length(key) > 1", "key ^@ 'a'", "key <> 'a'", "key = lower('A')", "(key = 'b' OR key < 'a')")
+			return g.pick("value < '6'", "length(key) > 1", "key ^@ 'a'", "key <> 'a'", "key = lower('A')",
+				"(key = 'b' OR key < 'a')")
 		}
 		return key() + g.pick(" > ", " > ", " >= ", " < ", " <= ", " = ") + text() + collate()
 	}
@@ -239,7 +245,8 @@ func (g *grammar) restrictedList() string {
 	for i := range g.r.IntN(3) {
 		rest += []string{" WHERE ", g.pick(" AND ", " AND ", " OR ")}[i] + condition()
 	}
-	rest += " ORDER BY " + g.pick("key", "key", "1", key(), key(), "value") + g.pick("", "", "", " ASC", " DESC", " NULLS FIRST", ", value")
+	rest += " ORDER BY " + g.pick("key", "key", "1", key(), key(), "value") +
+		g.pick("", "", "", " ASC", " DESC", " NULLS FIRST", ", value")
 	switch g.r.IntN(5) {
 	case 0:
 		rest += g.pick("", " OFFSET 1") + " FETCH FIRST " + g.pick("ROW ONLY", "2 ROWS ONLY", "ROW WITH TIES")

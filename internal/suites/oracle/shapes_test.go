@@ -14,10 +14,12 @@ func (g *grammar) shape(depth int) (text string, ordered bool) {
 		return "SELECT COUNT(*) FROM (" + inner + ") subquery", true
 	case 1: // SQLAlchemy selects from a subquery
 		from := g.derived(depth, "anon_1")
-		return "SELECT anon_1.c1 AS anon_1_c1, " + g.pick("anon_1.c2", g.text(depth), g.get(depth)) + " FROM " + from + " WHERE " + g.bool(depth) + " ORDER BY 1, 2", true
+		return "SELECT anon_1.c1 AS anon_1_c1, " + g.pick("anon_1.c2", g.text(depth), g.get(depth)) + " FROM " + from +
+			" WHERE " + g.bool(depth) + " ORDER BY 1, 2", true
 	case 2: // SQLAlchemy groups a subquery
 		from := g.derived(depth, "anon_1")
-		return "SELECT anon_1.c1 AS c, count(anon_1.c2) AS count_1 FROM " + from + " GROUP BY anon_1.c1 ORDER BY " + g.pick("1, 2", "anon_1.c1", "c"), true
+		return "SELECT anon_1.c1 AS c, count(anon_1.c2) AS count_1 FROM " + from + " GROUP BY anon_1.c1 ORDER BY " +
+			g.pick("1, 2", "anon_1.c1", "c"), true
 	case 3: // ActiveRecord's group(…).count
 		g.texts, g.ints = []string{"t.k", "t.name", "t.flag"}, []string{"t.id", "t.n"}
 		by := g.text(depth)
@@ -25,22 +27,27 @@ func (g *grammar) shape(depth int) (text string, ordered bool) {
 	case 4: // ActiveRecord's includes(…).order(…).limit(…)
 		g.texts, g.ints = []string{"t.k", "t.name", "u.key"}, []string{"t.id", "u.id"}
 		by := g.text(depth)
-		return `SELECT DISTINCT ` + by + ` AS alias_0, "t"."id" FROM "t" LEFT OUTER JOIN "u" ON "u"."id" = "t"."id" WHERE ` + g.bool(0) +
-			" ORDER BY " + by + g.pick("", " DESC") + `, "t"."id" LIMIT ` + g.pick("3", "raftable('n')::int"), true
+		return `SELECT DISTINCT ` + by + ` AS alias_0, "t"."id" FROM "t" LEFT OUTER JOIN "u" ON "u"."id" = "t"."id" WHERE ` +
+			g.bool(0) + " ORDER BY " + by + g.pick("", " DESC") + `, "t"."id" LIMIT ` + g.pick("3", "raftable('n')::int"), true
 	case 5: // Prisma's count
 		g.texts, g.ints = []string{`"public"."t"."k"`, `"public"."t"."flag"`}, []string{`"public"."t"."id"`}
-		return `SELECT COUNT(*) FROM (SELECT "public"."t"."id" FROM "public"."t" WHERE (` + g.bool(depth) + ` AND 1=1) OFFSET 0) AS "sub"`, true
+		return `SELECT COUNT(*) FROM (SELECT "public"."t"."id" FROM "public"."t" WHERE (` + g.bool(depth) +
+			` AND 1=1) OFFSET 0) AS "sub"`, true
 	case 6: // Prisma's relations
 		g.texts, g.ints = []string{`"t0"."k"`, `"t1"."key"`}, []string{`"t1"."id"`}
-		return `SELECT "t0"."id", "r"."data" FROM "t" AS "t0" LEFT JOIN LATERAL (SELECT COALESCE(JSONB_AGG("data" ORDER BY "data"), '[]') AS "data" FROM ` +
-			`(SELECT JSONB_BUILD_OBJECT('id', "t1"."id", 'f', ` + g.text(depth) + `) AS "data" FROM "u" AS "t1" WHERE "t0"."id" = "t1"."id") AS "t2") AS "r" ON TRUE ORDER BY 1`, true
+		return `SELECT "t0"."id", "r"."data" FROM "t" AS "t0" LEFT JOIN LATERAL (SELECT COALESCE(JSONB_AGG("data" ` +
+			`ORDER BY "data"), '[]') AS "data" FROM ` +
+			`(SELECT JSONB_BUILD_OBJECT('id', "t1"."id", 'f', ` +
+			g.text(depth) + `) AS "data" FROM "u" AS "t1" WHERE "t0"."id" = "t1"."id") AS "t2") AS "r" ON TRUE ORDER BY 1`, true
 	case 7: // Hibernate's pagination
 		if g.oneIn(2) {
 			from := g.derived(depth, "row_")
-			return "select * from (select row_.*, row_number() over (order by row_.c1, row_.c2) as rownumber_ from " + from + ") q where rownumber_ <= 3 order by rownumber_", true
+			return "select * from (select row_.*, row_number() over (order by row_.c1, row_.c2) as rownumber_ from " +
+				from + ") q where rownumber_ <= 3 order by rownumber_", true
 		}
 		g.texts, g.ints = []string{"t1_0.k", "t1_0.name"}, []string{"t1_0.id"}
-		return "select t1_0.id, " + g.text(depth) + " from t t1_0 where " + g.bool(0) + " order by t1_0.id offset 1 rows fetch first 3 rows only", true
+		return "select t1_0.id, " + g.text(depth) + " from t t1_0 where " + g.bool(0) +
+			" order by t1_0.id offset 1 rows fetch first 3 rows only", true
 	case 8, 9:
 		return g.groupingSets(depth)
 	case 10:
@@ -87,7 +94,8 @@ func (g *grammar) groupingSets(depth int) (text string, ordered bool) {
 	g.positional = true
 	from := g.derived(depth, "d")
 	a, b := g.text(depth), g.pick("d.c1", "d.c2", g.text(0), g.get(0))
-	by := fmt.Sprintf(g.pick("ROLLUP (%s, %s)", "CUBE (%s, %s)", "GROUPING SETS ((%s), (%s), ())", "GROUPING SETS (ROLLUP (%s), CUBE (%s))", "%s, ROLLUP (%s)"), a, b)
+	by := fmt.Sprintf(g.pick("ROLLUP (%s, %s)", "CUBE (%s, %s)", "GROUPING SETS ((%s), (%s), ())",
+		"GROUPING SETS (ROLLUP (%s), CUBE (%s))", "%s, ROLLUP (%s)"), a, b)
 	text = "SELECT " + a + ", " + b + ", grouping(" + g.pick(a, b, a+", "+b) + "), count(*)"
 	if g.oneIn(2) {
 		text += ", max(" + g.text(0) + ")"
@@ -107,13 +115,15 @@ func (g *grammar) windows(depth int) (text string, ordered bool) {
 	by, order := g.text(depth), g.text(0)
 	over := g.pick("(PARTITION BY "+by+")", "(ORDER BY "+order+")", "(PARTITION BY "+by+" ORDER BY "+order+" DESC)", "w")
 	columns := []string{
-		g.pick("rank()", "dense_rank()", "count(*)", "max("+g.text(0)+")", "sum(d.c2)", "first_value("+order+")") + " OVER " + over,
+		g.pick("rank()", "dense_rank()", "count(*)", "max("+g.text(0)+")", "sum(d.c2)", "first_value("+order+")") +
+			" OVER " + over,
 		g.pick("d.c1", by, order, g.get(0)),
 	}
 	if strings.HasPrefix(columns[0], "first_value") && !strings.Contains(over, "ORDER") {
 		columns[0] = "count(*) OVER " + over
 	}
-	return "SELECT " + strings.Join(columns, ", ") + " FROM " + from + " WINDOW w AS (PARTITION BY " + by + ")" + g.pick("", " ORDER BY 1, 2"), false
+	return "SELECT " + strings.Join(columns, ", ") + " FROM " + from + " WINDOW w AS (PARTITION BY " +
+		by + ")" + g.pick("", " ORDER BY 1, 2"), false
 }
 
 // chain returns a query with a chain of CTEs, as dbt generates it.
@@ -123,5 +133,6 @@ func (g *grammar) chain(depth int) (text string, ordered bool) {
 	g.texts, g.ints = []string{"source.c1"}, []string{"source.c2"}
 	text += "SELECT " + g.text(depth) + " AS c1, c2 FROM source WHERE " + g.bool(0) + ") "
 	g.texts, g.ints = []string{"r.c1", "s.c1"}, []string{"r.c2", "s.c2"}
-	return text + "SELECT r.c1, s.c1, " + g.get(depth) + " FROM renamed r " + g.pick("JOIN", "LEFT JOIN", "FULL JOIN") + " source s ON r.c1 = s.c1 ORDER BY 1, 2, 3", true
+	return text + "SELECT r.c1, s.c1, " + g.get(depth) + " FROM renamed r " + g.pick("JOIN", "LEFT JOIN", "FULL JOIN") +
+		" source s ON r.c1 = s.c1 ORDER BY 1, 2, 3", true
 }

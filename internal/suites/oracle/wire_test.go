@@ -164,5 +164,6 @@ func (n *names) transcribe(typ byte, body []byte) string {
 }
 
 // ownContext matches a line of an error context that refers to the oracle's functions.
-var ownContext = regexp.MustCompile(`(?m)^(PL/pgSQL function (public\.raftable|raftable|harness\.)\w*\(.*|SQL function "raftable".*|` +
-	`SQL statement "([^"]*\bharness\.[^"]*|SELECT public\.raftable[^"]*)"|PL/pgSQL assignment "[^"]*")\n?`)
+var ownContext = regexp.MustCompile(
+	`(?m)^(PL/pgSQL function (public\.raftable|raftable|harness\.)\w*\(.*|SQL function "raftable".*|` +
+		`SQL statement "([^"]*\bharness\.[^"]*|SELECT public\.raftable[^"]*)"|PL/pgSQL assignment "[^"]*")\n?`)

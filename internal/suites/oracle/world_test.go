@@ -85,10 +85,13 @@ func sharedWorld(t *testing.T) *world {
 }
 
 func newWorld() (*world, error) {
-	server, err := pgtest.Start(context.Background(), pgtest.Options{Config: []string{
-		"log_min_messages = panic", "log_min_error_statement = panic", "autovacuum = off", "jit = off", "synchronous_commit = off",
-		"max_parallel_workers_per_gather = 0", "timezone = UTC", "log_timezone = UTC", "full_page_writes = off",
-	}})
+	server, err := pgtest.Start(context.Background(), pgtest.Options{
+		Config: []string{
+			"log_min_messages = panic", "log_min_error_statement = panic", "autovacuum = off", "jit = off",
+			"synchronous_commit = off",
+			"max_parallel_workers_per_gather = 0", "timezone = UTC", "log_timezone = UTC", "full_page_writes = off",
+		},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -146,7 +149,8 @@ func (w *world) startPgBouncer() (address string, err error) {
 		return "", err
 	}
 	file, args := filepath.Join(w.server.SocketDir(), "pgbouncer.ini"), []string{"--quiet"}
-	text := fmt.Sprintf("[databases]\n* = host=%s port=%d user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nunix_socket_dir =\nauth_type = any\n",
+	text := fmt.Sprintf("[databases]\n* = host=%s port=%d user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"+
+		"listen_port = %d\nunix_socket_dir =\nauth_type = any\n",
 		w.server.SocketDir(), w.server.Port(), port)
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		return "", err
@@ -248,7 +252,8 @@ func (s *side) build(setup string) error {
 	for _, row := range rows {
 		text += row[0] + ";"
 	}
-	_, err = s.ask(text + "CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO PUBLIC;" + setupSQL + s.functions + ";" + setup + "; SELECT harness.keep()")
+	_, err = s.ask(text + "CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO PUBLIC;" + setupSQL + s.functions + ";" +
+		setup + "; SELECT harness.keep()")
 	if err != nil {
 		return err
 	}
@@ -362,7 +367,8 @@ func (s *side) fill(rows map[string]string) error {
 	for k, v := range rows {
 		keys, values = append(keys, literal(k)), append(values, literal(v))
 	}
-	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '1min'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])", strings.Join(keys, ","), strings.Join(values, ",")))
+	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '1min'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])",
+		strings.Join(keys, ","), strings.Join(values, ",")))
 	return err
 }
 

@@ -66,7 +66,8 @@ func TestOwner(t *testing.T) {
 	}
 	const nobody = 65534
 	name := filepath.Join(t.TempDir(), "f")
-	err := errors.Join(os.WriteFile(name, nil, 0o600), os.Chown(name, nobody, nobody), durable.WriteFile(name, []byte("new"), 0o600))
+	err := errors.Join(os.WriteFile(name, nil, 0o600), os.Chown(name, nobody, nobody),
+		durable.WriteFile(name, []byte("new"), 0o600))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -48,9 +48,10 @@ func Open(ctx context.Context, program, url string) (p *Page, err error) {
 		return nil, err
 	}
 	// The browser uses the DevTools protocol on descriptors 3 and 4, so that no port is open to others.
-	c := exec.CommandContext(ctx, program, "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--remote-debugging-pipe",
-		"--user-data-dir="+dir, "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync",
-		"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+	c := exec.CommandContext(ctx, program, "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage",
+		"--remote-debugging-pipe",
+		"--user-data-dir="+dir, "--no-first-run", "--disable-background-networking",
+		"--disable-component-update", "--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
 	c.ExtraFiles = []*os.File{theirsIn, theirsOut}
 	c.Env = append(os.Environ(), "HOME="+dir)
 	c.WaitDelay = time.Second
@@ -97,7 +98,8 @@ func (p *Page) Text(expression string) (string, error) {
 
 // Click clicks on the center of the element that matches a selector.
 func (p *Page) Click(selector string) error {
-	at, err := p.Text(fmt.Sprintf(`(e => { e.scrollIntoView(); const r = e.getBoundingClientRect(); return JSON.stringify([r.x + r.width / 2, r.y + r.height / 2]) })(document.querySelector(%q))`, selector))
+	at, err := p.Text(fmt.Sprintf(`(e => { e.scrollIntoView(); const r = e.getBoundingClientRect(); `+
+		`return JSON.stringify([r.x + r.width / 2, r.y + r.height / 2]) })(document.querySelector(%q))`, selector))
 	if err != nil {
 		return err
 	}
@@ -106,7 +108,8 @@ func (p *Page) Click(selector string) error {
 		return err
 	}
 	for _, what := range []string{"mousePressed", "mouseReleased"} {
-		err := p.call("Input.dispatchMouseEvent", map[string]any{"type": what, "x": place[0], "y": place[1], "button": "left", "clickCount": 1}, nil)
+		err := p.call("Input.dispatchMouseEvent",
+			map[string]any{"type": what, "x": place[0], "y": place[1], "button": "left", "clickCount": 1}, nil)
 		if err != nil {
 			return err
 		}
@@ -126,8 +129,10 @@ func (p *Page) Emulate(width int, dark bool) error {
 		scheme = "dark"
 	}
 	return errors.Join(
-		p.call("Emulation.setDeviceMetricsOverride", map[string]any{"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false}, nil),
-		p.call("Emulation.setEmulatedMedia", map[string]any{"features": []map[string]string{{"name": "prefers-color-scheme", "value": scheme}}}, nil))
+		p.call("Emulation.setDeviceMetricsOverride",
+			map[string]any{"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false}, nil),
+		p.call("Emulation.setEmulatedMedia",
+			map[string]any{"features": []map[string]string{{"name": "prefers-color-scheme", "value": scheme}}}, nil))
 }
 
 // call calls a method of the DevTools protocol, and stores the result in into.

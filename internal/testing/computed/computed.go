@@ -21,30 +21,41 @@ func (s Statement) Params() [][]byte {
 // Statements read the tables of Setup and the keys of Keys, in a session that has run Session.
 var Statements = []Statement{
 	{"flag of the user", "SELECT raftable('flag/' || current_user)", "", false},
-	{"flag of the user, with a default", "SELECT coalesce(raftable('flag/' || current_user), raftable('flag/default')) = 'on'", "", false},
-	{"setting of the session's tenant", "SELECT raftable('tenant/' || current_setting('app.tenant') || '/limit')::int", "", false},
+	{"flag of the user, with a default",
+		"SELECT coalesce(raftable('flag/' || current_user), raftable('flag/default')) = 'on'", "", false},
+	{"setting of the session's tenant", "SELECT raftable('tenant/' || current_setting('app.tenant') || '/limit')::int",
+		"", false},
 	{"ORM: key from a parameter", "SELECT raftable('user/' || $1 || '/theme') AS theme", "5", false},
 	{"ORM: concat and a default", "SELECT coalesce(raftable(concat('user/', $1::int, '/theme')), 'light')", "5", false},
 	{"format", "SELECT raftable(format('tenant/%s/limit', $1::int))::int", "7", false},
 	{"key in lower case", "SELECT raftable(lower($1)) = 'on'", "MAINTENANCE", false},
 	{"key from another key", "SELECT raftable('plan/' || raftable('tenant/7/plan') || '/seats')::int", "", false},
-	{"key from a subquery", "SELECT raftable('user/' || (SELECT id FROM users WHERE name = $1) || '/theme')", "user5", false},
-	{"row filter, as in row-level security", "SELECT count(*) FROM orders WHERE tenant = raftable('owner/' || current_user)::int", "", false},
+	{"key from a subquery", "SELECT raftable('user/' || (SELECT id FROM users WHERE name = $1) || '/theme')",
+		"user5", false},
+	{"row filter, as in row-level security",
+		"SELECT count(*) FROM orders WHERE tenant = raftable('owner/' || current_user)::int", "", false},
 	{"update", "UPDATE orders SET note = raftable('flag/' || current_user) WHERE id = $1", "5", false},
 	{"key in a column", "SELECT raftable(k) FROM orders WHERE id = $1", "5", false},
-	{"a page of users, each with a key of the large group", "SELECT u.*, raftable('user/' || u.id || '/theme') AS theme FROM users u ORDER BY u.id LIMIT 10", "", false},
+	{"a page of users, each with a key of the large group",
+		"SELECT u.*, raftable('user/' || u.id || '/theme') AS theme FROM users u ORDER BY u.id LIMIT 10", "", false},
 	{"computed column", "SELECT id, raftable('price/' || item)::int * qty AS total FROM orders WHERE id = $1", "5", false},
-	{"block list", "SELECT id FROM orders WHERE id <= 20 AND raftable('blocked/' || user_id) IS NULL ORDER BY id", "", false},
-	{"prices of a tenant", "SELECT sum(raftable('tenant/' || $1::int || '/price/' || item)::int) FROM orders WHERE tenant = $1::int", "7", false},
-	{"report", "SELECT raftable('region/' || country), count(*) FROM orders WHERE tenant = 7 GROUP BY raftable('region/' || country) ORDER BY 1", "", false},
-	{"the join in the README", "SELECT o.id, r.value FROM orders o JOIN raftable() r ON r.key = 'price/' || o.item WHERE o.id = $1", "5", false},
+	{"block list", "SELECT id FROM orders WHERE id <= 20 AND raftable('blocked/' || user_id) IS NULL ORDER BY id",
+		"", false},
+	{"prices of a tenant", "SELECT sum(raftable('tenant/' || $1::int || '/price/' || item)::int) FROM orders " +
+		"WHERE tenant = $1::int", "7", false},
+	{"report", "SELECT raftable('region/' || country), count(*) FROM orders WHERE tenant = 7 " +
+		"GROUP BY raftable('region/' || country) ORDER BY 1", "", false},
+	{"the join in the README",
+		"SELECT o.id, r.value FROM orders o JOIN raftable() r ON r.key = 'price/' || o.item WHERE o.id = $1", "5", false},
 	{"ORM: startswith", "SELECT r.key, r.value FROM raftable() r WHERE r.key LIKE $1 || '%'", "tenant/7/", false},
 	{"list by a constant prefix", "SELECT * FROM raftable() WHERE key LIKE 'price/%'", "", false},
 	{"first page of the list", "SELECT * FROM raftable() LIMIT 10", "", false},
 	{"PREPARE with the key as its parameter", "EXECUTE by_key('user/5/theme')", "", false},
 	{"number of keys", "SELECT count(*) FROM raftable()", "", true},
-	{"condition on a key of the large group", "SELECT id FROM users WHERE id <= 10 AND raftable('user/' || id || '/theme') LIKE 'dark%' ORDER BY id", "", true},
-	{"join on a column", "SELECT u.id, r.value FROM users u LEFT JOIN raftable() r ON r.key = u.theme_key WHERE u.id = $1", "5", true},
+	{"condition on a key of the large group",
+		"SELECT id FROM users WHERE id <= 10 AND raftable('user/' || id || '/theme') LIKE 'dark%' ORDER BY id", "", true},
+	{"join on a column", "SELECT u.id, r.value FROM users u LEFT JOIN raftable() r ON r.key = u.theme_key WHERE u.id = $1",
+		"5", true},
 }
 
 // Setup creates the tables.
@@ -60,7 +71,13 @@ const Session = `SET app.tenant = '7'; PREPARE by_key (text) AS SELECT raftable(
 
 // Keys returns 90 keys, and one more with a value of 100 bytes for each user.
 func Keys(users int) map[string]string {
-	keys := map[string]string{"flag/postgres": "on", "flag/default": "off", "owner/postgres": "7", "plan/p7/seats": "50", "maintenance": "off"}
+	keys := map[string]string{
+		"flag/postgres":  "on",
+		"flag/default":   "off",
+		"owner/postgres": "7",
+		"plan/p7/seats":  "50",
+		"maintenance":    "off",
+	}
 	for _, group := range []struct {
 		key, value string
 		count      int

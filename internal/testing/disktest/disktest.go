@@ -64,7 +64,8 @@ func (d *Disk) Mount() {
 	if made := os.Mkdir(probe, 0o700); errors.Is(made, unix.EIO) || errors.Is(made, unix.EROFS) {
 		// Another test has created a mount namespace in the meantime, in which the failed file system is still mounted. A
 		// copy of the image is a different file system.
-		err = errors.Join(err, d.unmount(), exec.Command("cp", "--sparse=always", d.image, d.image+"+").Run(), os.Remove(d.image))
+		err = errors.Join(err, d.unmount(), exec.Command("cp", "--sparse=always", d.image, d.image+"+").Run(),
+			os.Remove(d.image))
 		d.t.Log("mounting a copy")
 		d.image += "+"
 		err = errors.Join(err, d.mount())
@@ -148,7 +149,8 @@ func (d *Disk) allocateJournal() error {
 	if err := unix.Statfs(d.Dir, &st); err != nil {
 		return err
 	}
-	blocks, err := exec.Command(need.Program(d.t, "debugfs"), "-R", "blocks <8>", d.image).Output() // the journal is inode 8
+	// The journal is inode 8.
+	blocks, err := exec.Command(need.Program(d.t, "debugfs"), "-R", "blocks <8>", d.image).Output()
 	if err != nil || len(blocks) == 0 {
 		return errors.Join(errors.New("debugfs finds no journal"), err)
 	}

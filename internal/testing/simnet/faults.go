@@ -16,7 +16,9 @@ type Connection struct {
 func (h Host) Connections() []Connection {
 	h.net.mu.Lock()
 	defer h.net.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(h.net.open), func(c Connection) bool { return c.From != h.name && c.To != h.name })
+	return slices.DeleteFunc(slices.Clone(h.net.open), func(c Connection) bool {
+		return c.From != h.name && c.To != h.name
+	})
 }
 
 // forget removes the connection that p belongs to from the open connections. The caller holds mu.

@@ -37,7 +37,8 @@ func check(file string) error {
 			return err
 		}
 	}
-	strict := json.NewSerializerWithOptions(json.DefaultMetaFactory, scheme, scheme, json.SerializerOptions{Yaml: true, Strict: true})
+	strict := json.NewSerializerWithOptions(json.DefaultMetaFactory, scheme, scheme,
+		json.SerializerOptions{Yaml: true, Strict: true})
 	documents := yaml.NewDocumentDecoder(io.NopCloser(bytes.NewReader(b)))
 	defer func() { _ = documents.Close() }()
 	for {

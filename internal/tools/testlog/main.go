@@ -82,7 +82,8 @@ func runRest(file io.Writer, earlier []result, flags []string) error {
 	for pkg, tests := range shortened(earlier) {
 		group.Go(func() error {
 			pattern := "^(" + strings.Join(tests, "|") + ")$"
-			out, err := exec.Command("go", slices.Concat([]string{"test", "-json", "-run", pattern}, flags, []string{pkg})...).CombinedOutput()
+			out, err := exec.Command("go",
+				slices.Concat([]string{"test", "-json", "-run", pattern}, flags, []string{pkg})...).CombinedOutput()
 			printing.Lock()
 			defer printing.Unlock()
 			return cmp.Or(record(file, bytes.NewReader(out), os.Stdout), err)

@@ -15,7 +15,10 @@ import (
 func goTest(t *testing.T, tests string) string {
 	t.Helper()
 	dir := t.TempDir()
-	for name, text := range map[string]string{"go.mod": "module sample\ngo 1.25\n", "a_test.go": "package a\nimport \"testing\"\n" + tests} {
+	for name, text := range map[string]string{
+		"go.mod":    "module sample\ngo 1.25\n",
+		"a_test.go": "package a\nimport \"testing\"\n" + tests,
+	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
 			t.Fatal(err)
 		}
@@ -31,14 +34,16 @@ func TestResults(t *testing.T) {
 	run := goTest(t, `
 func TestWhole(t *testing.T)   { t.Log("quiet") }
 func TestSkipped(t *testing.T) { t.Skip("no root") }
-func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.ShortAttr+`", "true"); t.Skip("takes long") }) }`)
+func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.ShortAttr+
+		`", "true"); t.Skip("takes long") }) }`)
 	var out strings.Builder
 	results, err := parse(strings.NewReader(run), &out)
 	if rest := shortened(results)["sample"]; err != nil || !slices.Equal(rest, []string{"TestShort"}) {
 		t.Errorf("the rest is %q: %v", rest, err)
 	}
 	summarize(&out, results)
-	if s := out.String(); !strings.Contains(s, "no root") || !strings.Contains(s, "sample TestWhole") || strings.Contains(s, "quiet") || strings.Contains(s, "takes long") {
+	if s := out.String(); !strings.Contains(s, "no root") || !strings.Contains(s, "sample TestWhole") ||
+		strings.Contains(s, "quiet") || strings.Contains(s, "takes long") {
 		t.Errorf("the report is:\n%s", s)
 	}
 	err = checkSkips(results, strings.NewReader("# no root\n\nanother reason\n"))

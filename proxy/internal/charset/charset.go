@@ -18,19 +18,41 @@ import (
 
 // encodings has the values of client_encoding except UTF8 and SQL_ASCII, under the names that the server reports.
 var encodings = map[string]encoding.Encoding{
-	"LATIN1": withControls(charmap.ISO8859_1), "LATIN2": withControls(charmap.ISO8859_2), "LATIN3": withControls(charmap.ISO8859_3),
-	"LATIN4": withControls(charmap.ISO8859_4), "LATIN5": withControls(charmap.ISO8859_9), "LATIN6": withControls(charmap.ISO8859_10),
-	"LATIN7": withControls(charmap.ISO8859_13), "LATIN8": withControls(charmap.ISO8859_14), "LATIN9": withControls(charmap.ISO8859_15),
-	"LATIN10": withControls(charmap.ISO8859_16), "ISO_8859_5": withControls(charmap.ISO8859_5), "ISO_8859_6": withControls(charmap.ISO8859_6),
-	"ISO_8859_7": withControls(charmap.ISO8859_7), "ISO_8859_8": withControls(charmap.ISO8859_8),
-	"KOI8R": charmap.KOI8R, "KOI8U": variant{charmap.KOI8U, map[byte]rune{0xae: '╝', 0xbe: '╬'}},
-	"WIN866": charmap.CodePage866, "WIN874": charmap.Windows874,
-	"WIN1250": charmap.Windows1250, "WIN1251": charmap.Windows1251, "WIN1252": charmap.Windows1252,
-	"WIN1253": charmap.Windows1253, "WIN1254": charmap.Windows1254, "WIN1255": variant{charmap.Windows1255, map[byte]rune{0xca: utf8.RuneError}},
-	"WIN1256": charmap.Windows1256, "WIN1257": charmap.Windows1257, "WIN1258": charmap.Windows1258,
-	"EUC_JP": japanese.EUCJP, "SJIS": japanese.ShiftJIS, "EUC_KR": korean.EUCKR, "UHC": korean.EUCKR,
-	"EUC_CN": simplifiedchinese.GBK, "GBK": simplifiedchinese.GBK, "GB18030": simplifiedchinese.GB18030,
-	"BIG5": traditionalchinese.Big5,
+	"LATIN1":     withControls(charmap.ISO8859_1),
+	"LATIN2":     withControls(charmap.ISO8859_2),
+	"LATIN3":     withControls(charmap.ISO8859_3),
+	"LATIN4":     withControls(charmap.ISO8859_4),
+	"LATIN5":     withControls(charmap.ISO8859_9),
+	"LATIN6":     withControls(charmap.ISO8859_10),
+	"LATIN7":     withControls(charmap.ISO8859_13),
+	"LATIN8":     withControls(charmap.ISO8859_14),
+	"LATIN9":     withControls(charmap.ISO8859_15),
+	"LATIN10":    withControls(charmap.ISO8859_16),
+	"ISO_8859_5": withControls(charmap.ISO8859_5),
+	"ISO_8859_6": withControls(charmap.ISO8859_6),
+	"ISO_8859_7": withControls(charmap.ISO8859_7),
+	"ISO_8859_8": withControls(charmap.ISO8859_8),
+	"KOI8R":      charmap.KOI8R,
+	"KOI8U":      variant{charmap.KOI8U, map[byte]rune{0xae: '╝', 0xbe: '╬'}},
+	"WIN866":     charmap.CodePage866,
+	"WIN874":     charmap.Windows874,
+	"WIN1250":    charmap.Windows1250,
+	"WIN1251":    charmap.Windows1251,
+	"WIN1252":    charmap.Windows1252,
+	"WIN1253":    charmap.Windows1253,
+	"WIN1254":    charmap.Windows1254,
+	"WIN1255":    variant{charmap.Windows1255, map[byte]rune{0xca: utf8.RuneError}},
+	"WIN1256":    charmap.Windows1256,
+	"WIN1257":    charmap.Windows1257,
+	"WIN1258":    charmap.Windows1258,
+	"EUC_JP":     japanese.EUCJP,
+	"SJIS":       japanese.ShiftJIS,
+	"EUC_KR":     korean.EUCKR,
+	"UHC":        korean.EUCKR,
+	"EUC_CN":     simplifiedchinese.GBK,
+	"GBK":        simplifiedchinese.GBK,
+	"GB18030":    simplifiedchinese.GB18030,
+	"BIG5":       traditionalchinese.Big5,
 }
 
 // ToUTF8 converts text to UTF-8 from another encoding, given by its name in PostgreSQL. It returns b itself if there is
@@ -46,7 +68,10 @@ func ToUTF8(name string, b []byte) ([]byte, *sqlstate.Error) {
 	if out, ok := decodeText(name, e, b); ok {
 		return out, nil
 	}
-	return nil, &sqlstate.Error{State: sqlstate.CharacterNotInRepertoire, Message: fmt.Sprintf(`invalid byte sequence for encoding "%s"`, name)}
+	return nil, &sqlstate.Error{
+		State:   sqlstate.CharacterNotInRepertoire,
+		Message: fmt.Sprintf(`invalid byte sequence for encoding "%s"`, name),
+	}
 }
 
 // decodeText converts text from an encoding to UTF-8. ok is false if PostgreSQL would reject the text.
@@ -128,7 +153,10 @@ func errNoEquivalent(name string, e encoding.Encoding, b []byte) *sqlstate.Error
 	for _, c := range bad {
 		message += fmt.Sprintf(" 0x%02x", c)
 	}
-	return &sqlstate.Error{State: sqlstate.UntranslatableCharacter, Message: message + fmt.Sprintf(` in encoding "UTF8" has no equivalent in encoding "%s"`, name)}
+	return &sqlstate.Error{
+		State:   sqlstate.UntranslatableCharacter,
+		Message: message + fmt.Sprintf(` in encoding "UTF8" has no equivalent in encoding "%s"`, name),
+	}
 }
 
 func errUnknown(name string) *sqlstate.Error {

@@ -25,12 +25,15 @@ BEGIN RETURN encode(convert_to(c, encoding), 'hex'); EXCEPTION WHEN OTHERS THEN 
 // foreignCharacters returns SQL for the byte sequences that may be non-ASCII characters in an encoding.
 func foreignCharacters(name string) string {
 	const single = "SELECT set_byte('\\x00', 0, a) AS c FROM generate_series(128, 255) a"
-	const double = " UNION ALL SELECT set_byte(set_byte('\\x0000', 0, a), 1, b) FROM generate_series(129, 254) a, generate_series(48, 254) b"
+	const double = " UNION ALL SELECT set_byte(set_byte('\\x0000', 0, a), 1, b) " +
+		"FROM generate_series(129, 254) a, generate_series(48, 254) b"
 	switch name {
 	case "EUC_JP":
-		return single + double + " UNION ALL SELECT set_byte(set_byte('\\x8f0000', 1, a), 2, b) FROM generate_series(161, 254) a, generate_series(161, 254) b"
+		return single + double + " UNION ALL SELECT set_byte(set_byte('\\x8f0000', 1, a), 2, b) " +
+			"FROM generate_series(161, 254) a, generate_series(161, 254) b"
 	case "GB18030":
-		return single + double + " UNION ALL SELECT set_byte(set_byte('\\x81300030', 2, a), 1, b) FROM generate_series(129, 254) a, generate_series(48, 57) b"
+		return single + double + " UNION ALL SELECT set_byte(set_byte('\\x81300030', 2, a), 1, b) " +
+			"FROM generate_series(129, 254) a, generate_series(48, 57) b"
 	case "SJIS", "EUC_KR", "UHC", "EUC_CN", "GBK", "BIG5":
 		return single + double
 	}
@@ -74,7 +77,8 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
-			decoded := pairs(t, w, fmt.Sprintf("SELECT encode(c, 'hex'), decoded(c, '%s') FROM (%s) s", name, foreignCharacters(name)))
+			decoded := pairs(t, w, fmt.Sprintf("SELECT encode(c, 'hex'), decoded(c, '%s') FROM (%s) s",
+				name, foreignCharacters(name)))
 			differ, refused := 0, 0
 			for in, want := range decoded {
 				b, _ := hex.DecodeString(in)
@@ -95,7 +99,8 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 			if !multibyte {
 				last = 0x2fff
 			}
-			encoded := pairs(t, w, fmt.Sprintf("SELECT n, encoded(chr(n), '%s') FROM generate_series(128, %d) n WHERE n NOT BETWEEN 55296 AND 57343", name, last))
+			encoded := pairs(t, w, fmt.Sprintf(
+				"SELECT n, encoded(chr(n), '%s') FROM generate_series(128, %d) n WHERE n NOT BETWEEN 55296 AND 57343", name, last))
 			other := 0
 			for in, want := range encoded {
 				var n rune

@@ -57,12 +57,14 @@ func (v variant) EncodeRune(r rune) (b byte, ok bool) {
 func fitsEncoding(name string, lead, trail byte) bool {
 	switch name {
 	case "EUC_KR", "EUC_CN":
-		gbk := name == "EUC_CN" && (lead == 0xa2 && trail <= 0xb0 || lead == 0xa6 && trail > 0xd8 || lead == 0xa8 && trail >= 0xbb && trail <= 0xc4)
+		gbk := name == "EUC_CN" &&
+			(lead == 0xa2 && trail <= 0xb0 || lead == 0xa6 && trail > 0xd8 || lead == 0xa8 && trail >= 0xbb && trail <= 0xc4)
 		return lead >= 0xa1 && trail >= 0xa1 && !gbk
 	case "EUC_JP":
 		return lead < 0xf5
 	case "BIG5":
-		return lead >= 0xa1 && lead <= 0xf9 && (lead != 0xf9 || trail < 0xd6) && (lead != 0xa3 || trail < 0xc0) && (lead < 0xc6 || lead > 0xc8 || lead == 0xc6 && trail < 0xa1)
+		return lead >= 0xa1 && lead <= 0xf9 && (lead != 0xf9 || trail < 0xd6) && (lead != 0xa3 || trail < 0xc0) &&
+			(lead < 0xc6 || lead > 0xc8 || lead == 0xc6 && trail < 0xa1)
 	case "GBK":
 		return !(lead == 0xa9 && trail >= 0x89 && trail <= 0x95) && !(lead == 0xfe && trail >= 0x50 && trail < 0xa1)
 	}
@@ -76,7 +78,8 @@ var mismatches = map[string]map[string]bool{
 	"EUC_CN":  setOf("\xa2\xe3", "\xa1\xaa", "\xa1\xa4", "\x80"),
 	"GBK":     setOf("\xa2\xe3", "\xa8\xbf", "\xa3\xa0", "\x80"),
 	"GB18030": setOf("\xa3\xa0", "\x80"),
-	"BIG5": setOf("\xa1\x45", "\xa1\x4e", "\xa1\x5a", "\xa1\xc2", "\xa1\xc3", "\xa1\xc5", "\xa1\xe3", "\xa1\xf2", "\xa1\xf3", "\xa1\xfe",
+	"BIG5": setOf("\xa1\x45", "\xa1\x4e", "\xa1\x5a", "\xa1\xc2", "\xa1\xc3", "\xa1\xc5", "\xa1\xe3", "\xa1\xf2",
+		"\xa1\xf3", "\xa1\xfe",
 		"\xa2\x40", "\xa2\x41", "\xa2\x42", "\xa2\x44", "\xa2\x46", "\xa2\x47", "\xa2\xcc", "\xa2\xce"),
 }
 

@@ -84,7 +84,8 @@ func (l *Loop) waitInSyscall() {
 // poll waits up to timeout milliseconds and stores the events that have occurred. It returns their number, or -1 if
 // it was interrupted.
 func (l *Loop) poll(timeout int) int {
-	n, _, errno := syscall.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(l.epoll), uintptr(unsafe.Pointer(&l.polled)), loopBatch, uintptr(timeout), 0, 0)
+	n, _, errno := syscall.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(l.epoll), uintptr(unsafe.Pointer(&l.polled)),
+		loopBatch, uintptr(timeout), 0, 0)
 	if errno != 0 {
 		return -1 // EINTR is the only possible error
 	}

@@ -136,7 +136,9 @@ func newForwarded(t testing.TB, network string) *forwarded {
 	toClient, client := socketPair(t, network)
 	toServer, server := socketPair(t, network)
 	f.toClient, f.toServer = toClient, toServer
-	f.Init(client, server, &forwarder{f, &f.Server, nil}, &forwarder{f, &f.Client, nil}, func(r any) error { return fmt.Errorf("%v", r) })
+	f.Init(client, server, &forwarder{f, &f.Server, nil}, &forwarder{f, &f.Client, nil}, func(r any) error {
+		return fmt.Errorf("%v", r)
+	})
 	return f
 }
 
@@ -314,7 +316,9 @@ func TestNoRoom(t *testing.T) {
 			wg.Add(4)
 			go write(full.toClient, up)
 			go write(full.toServer, down)
-			eventually(t, "both ends wait for room", func() bool { return full.is(func() bool { return full.Client.blocked && full.Server.blocked }) })
+			eventually(t, "both ends wait for room", func() bool {
+				return full.is(func() bool { return full.Client.blocked && full.Server.blocked })
+			})
 			other.turn(t)
 			go read(full.toServer, up)
 			go read(full.toClient, down)

@@ -105,7 +105,8 @@ func (k *sock) sendRecords() syscall.Errno {
 
 // sendTo sends the part of b that fits in the socket's buffer. n is not valid after an error.
 func (k *sock) sendTo(b []byte) (n uintptr, errno syscall.Errno) {
-	n, _, errno = syscall.RawSyscall6(syscall.SYS_SENDTO, uintptr(k.fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)),
+	n, _, errno = syscall.RawSyscall6(syscall.SYS_SENDTO, uintptr(k.fd),
+		uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)),
 		unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL, 0, 0)
 	return n, errno
 }

@@ -21,7 +21,8 @@ import (
 // monitor thread.
 var (
 	childProcs   = flag.Int("child.procs", 0, "run as the child process of a test, with this GOMAXPROCS")
-	childMonitor = flag.Bool("child.monitor", true, "whether the loop of the child process wakes the runtime's monitor thread")
+	childMonitor = flag.Bool("child.monitor", true,
+		"whether the loop of the child process wakes the runtime's monitor thread")
 )
 
 func TestMain(m *testing.M) {
