@@ -154,7 +154,7 @@ func TestCancelFromStranger(t *testing.T) {
 		g := startWithClient(t, client)
 		c := dialRaw(t, g.configs[2].RaftAddress, nil)
 		c.handshake(9, 9, statusMessage{})
-		// Kind, 8 bytes, time of the claim.
+		// The message consists of a kind, 8 bytes, and the time of the claim.
 		execute := binary.BigEndian.AppendUint64([]byte("X-request"), uint64(g.nodes[2].cfg.uptime()))
 		c.Write(frame('N', append(execute, "key"...)))
 		time.Sleep(time.Second)

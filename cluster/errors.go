@@ -71,8 +71,8 @@ func errQuota(quota int64) *Error {
 // errKVQuota is like errQuota, for keys of a KV.
 func errKVQuota(quota int64) *Error {
 	e := errQuota(quota)
-	e.Message, e.Hint = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota),
-		"Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
+	e.Message = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota)
+	e.Hint = "Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
 	return e
 }
 

@@ -92,8 +92,8 @@ func (c *clients) holdLeases(rnd *rand.Rand) {
 			rest(c.t)
 			continue
 		}
-		for stop := time.Now().Add(time.Duration(rnd.IntN(6000)) * time.Millisecond); c.ctx.Err() == nil &&
-			time.Now().Before(stop); rest(c.t) {
+		stop := time.Now().Add(time.Duration(rnd.IntN(6000)) * time.Millisecond)
+		for ; c.ctx.Err() == nil && time.Now().Before(stop); rest(c.t) {
 			ctx, cancel := context.WithTimeout(c.ctx, 500*time.Millisecond)
 			sent := time.Now()
 			got, err := c.pick(rnd).KV().Renew(ctx, id)

@@ -167,8 +167,8 @@ func TestPipelineIsOneCommand(t *testing.T) {
 		}
 		return lines
 	}
-	unnamed, named := sets(`parse "" `+set, `bind "" "" k# v`, `describe P ""`, `execute ""`),
-		sets(`bind "" "s" k# v`, `execute "" 1`)
+	unnamed := sets(`parse "" `+set, `bind "" "" k# v`, `describe P ""`, `execute ""`)
+	named := sets(`bind "" "s" k# v`, `execute "" 1`)
 	for name, lines := range map[string][]string{
 		"unnamed":           append(slices.Clone(unnamed), "sync"),
 		"prepared":          slices.Concat([]string{`parse "s" ` + set}, named, []string{"sync"}),

@@ -158,6 +158,8 @@ var privilegeQuery = func() string {
 // into a third one, which is not cast to or from text implicitly. Such a value can still become text in a later ||, and
 // then it has another beginning. For hstore and pgvector, that beginning is known,
 // and an ltree remains an ltree.
+//
+//nolint:lll // raw string
 var catalogQuery = qualifyOperators("SELECT " + listObjects(catalogTables[0]) + ", " +
 	listObjects(catalogTables[1]) + ", " + listObjects(catalogTables[2]) + `,
 pg_catalog.getdatabaseencoding() {=} 'UTF8',

@@ -73,6 +73,7 @@ func TestKeysThatAreSent(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
 	statements := slices.Concat(computed.Statements, otherShapes)
+	//nolint:lll // raw string
 	for _, before := range []string{
 		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree", "BEGIN ISOLATION LEVEL REPEATABLE READ",
 		"COMMIT; BEGIN ISOLATION LEVEL SERIALIZABLE",

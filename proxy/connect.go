@@ -201,20 +201,21 @@ func errNoServer(q *search, r Roles, failed error) *sqlstate.Error {
 	}
 	switch {
 	case r.CutOff:
-		e.Message, e.Hint = "this raftproxy node can reach neither its group nor a primary",
-			"Connect to another node, and check the network of this node."
+		e.Message = "this raftproxy node can reach neither its group nor a primary"
+		e.Hint = "Connect to another node, and check the network of this node."
 		if r.Unconfirmed {
 			e.Hint += " " + r.Hint
 		}
 	case failed != nil:
-		e.Message, e.Detail, e.Hint = "raftproxy could not connect to PostgreSQL", failed.Error(),
-			"Check that this server accepts connections from raftproxy's machine."
+		e.Message = "raftproxy could not connect to PostgreSQL"
+		e.Detail = failed.Error()
+		e.Hint = "Check that this server accepts connections from raftproxy's machine."
 	case q.named != "":
 		e.Message = "the server " + q.named + " is neither the primary nor a standby"
 		e.Hint = `Run "raftproxy primary" to see its state, or name another server in ` + targetSetting + "."
 	case q.target == TargetStandby:
-		e.Message, e.Hint = "raftproxy has not found a PostgreSQL standby",
-			"Start a standby, or connect with "+targetSetting+"=prefer-standby."
+		e.Message = "raftproxy has not found a PostgreSQL standby"
+		e.Hint = "Start a standby, or connect with " + targetSetting + "=prefer-standby."
 		for _, role := range r.Servers {
 			if role == RoleBehind {
 				e.Message = "raftproxy has not found a standby that keeps up with the primary"

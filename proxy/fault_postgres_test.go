@@ -96,6 +96,8 @@ func (r *faultRelay) serve(c net.Conn) {
 
 // forgetfulOracle makes the oracle's sets store nothing, so that concurrent sessions do not see each other's
 // sets.
+//
+//nolint:lll // raw string
 const forgetfulOracle = `
 CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN

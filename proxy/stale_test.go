@@ -37,8 +37,10 @@ func TestListenOnStaleNode(t *testing.T) {
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
-	const app, late, stale, changed = "raftable:app/", "raftable:late/", `"lost":true,"stale":true`,
-		`"key":"app/a","value":"1"`
+	const app = "raftable:app/"
+	const late = "raftable:late/"
+	const stale = `"lost":true,"stale":true`
+	const changed = `"key":"app/a","value":"1"`
 	hears := func(channel string, revision int, rest string) {
 		t.Helper()
 		want := "A " + strconv.Quote(fmt.Sprintf("%s\x00{\"revision\":%d,%s}\x00", channel, revision, rest))

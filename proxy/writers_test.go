@@ -51,6 +51,7 @@ func startGuarded(t *testing.T, cfg Config, rules change.Writers) *guarded {
 	t.Helper()
 	g := &guarded{pg: pgtest.New(t, pgtest.Options{}), table: wiretest.NewTable()}
 	g.admin = connectPgx(t, g.pg.URL())
+	//nolint:lll // raw string
 	g.must(t, `CREATE ROLE flags; CREATE ROLE billing; CREATE ROLE alice LOGIN IN ROLE flags; CREATE ROLE bob LOGIN;
 		CREATE TABLE t (n int, k text DEFAULT 'c'); INSERT INTO t VALUES (1, 'a'), (2, 'b'); GRANT ALL ON t TO PUBLIC; GRANT ALL ON SCHEMA public TO PUBLIC`)
 	g.rules.Store(&rules)
@@ -501,8 +502,8 @@ func TestDeniedRows(t *testing.T) {
 func TestHiddenCatalogs(t *testing.T) {
 	g := startGuarded(t, Config{}, change.Writers{"flags/": "flags"})
 	g.must(t, "REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC")
-	alice, bob := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol),
-		g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
+	alice := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol)
+	bob := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')")
 	if state != "" {
 		t.Error(state)

@@ -28,6 +28,7 @@ func oracleSQL(t *testing.T) string {
 		t.Fatal(err)
 	}
 	// These functions ignore time limits. The code that runs the statements enforces them.
+	//nolint:lll // raw string
 	return "CREATE SCHEMA harness;" + string(functions) + `
 CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), timeout_ms int) RETURNS text LANGUAGE sql STABLE AS 'SELECT public.raftable($1)';
 CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM harness.change($1, $2); END';

@@ -28,6 +28,8 @@ var (
 )
 
 // functions implements raftable() on a table, in a database of its own.
+//
+//nolint:lll // raw string
 const functions = `CREATE TABLE kv (key varchar(64) PRIMARY KEY, value text); CREATE INDEX ON kv (key varchar_pattern_ops);
 CREATE FUNCTION raftable(varchar) RETURNS text LANGUAGE plpgsql STABLE AS 'BEGIN RETURN (SELECT value FROM kv WHERE key = $1 COLLATE "default"); END';
 CREATE FUNCTION raftable() RETURNS TABLE (key varchar, value text) LANGUAGE sql STABLE AS 'SELECT * FROM kv'`

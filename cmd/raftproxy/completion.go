@@ -10,6 +10,8 @@ import (
 
 // completions has a script for each shell. The scripts run the program to get the completions, so they work with all
 // versions. If there are no completions, the shell completes file names.
+//
+//nolint:lll // raw string
 var completions = map[string]string{
 	"bash": `_raftproxy() { mapfile -t COMPREPLY < <(raftproxy complete -- "${COMP_WORDS[@]:1:COMP_CWORD}" 2>/dev/null); }
 complete -o default -F _raftproxy raftproxy

@@ -376,7 +376,7 @@ func TestDemoReplicas(t *testing.T) {
 		mustPsql(t, url, fmt.Sprintf("INSERT INTO t VALUES (%d)", i))
 	}
 	waitFor(t, "the old primary returns", func() error { return d.says("The server of node 1 is back as a standby") })
-	// Those that have followed the new primary.
+	// The query counts the standbys that have followed the new primary.
 	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication", "2")
 	if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)

@@ -34,6 +34,7 @@ func TestDocs(t *testing.T) {
 	}
 	g := newGroup(t, group.Options{Nodes: 1})
 	d := &reader{node: g.Nodes()[0], dir: t.TempDir()}
+	//nolint:lll // raw string
 	mustPsql(t, d.node.URL(), `CREATE TABLE orders (id int, region text, placed timestamptz, item text);
 		CREATE TABLE new_settings (name text, value text); INSERT INTO new_settings VALUES ('a', '1'), ('b', '2');
 		CREATE TABLE t (id serial, k text, flag text); INSERT INTO t (k) VALUES ('x');

@@ -22,6 +22,7 @@ func TestErrors(t *testing.T) {
 		t.Fatal(err)
 	}
 	m := newMachines(t, 1)[0]
+	//nolint:lll // raw string
 	m.run(t, `
 install bin/raftproxy /usr/local/bin/
 cat >/usr/local/bin/sql <<'SQL'

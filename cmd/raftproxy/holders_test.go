@@ -318,8 +318,8 @@ func TestWaitForLock(t *testing.T) {
 	at := g.Nodes()[0]
 	holder := connectTo(t, at.URL())
 	holder.run("BEGIN; SELECT raftable_lock('job', 0)")
-	const idle, gone = "SELECT query = 'SELECT pg_backend_pid()' FROM pg_stat_activity WHERE pid = ",
-		"SELECT count(*) FROM pg_stat_activity WHERE pid = "
+	const idle = "SELECT query = 'SELECT pg_backend_pid()' FROM pg_stat_activity WHERE pid = "
+	const gone = "SELECT count(*) FROM pg_stat_activity WHERE pid = "
 	for _, tc := range []struct{ name, setting, value, limit, code string }{
 		{name: "the server ends the session", limit: "600000", code: "57P01"},
 		{name: "the client disconnects", setting: "client_connection_check_interval", value: "700ms", limit: "600000"},

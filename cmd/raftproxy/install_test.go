@@ -70,6 +70,7 @@ func TestGoInstall(t *testing.T) {
 	_, unlock := lockCache(t, version)
 	t.Cleanup(unlock)
 	removeRelease := func() {
+		//nolint:lll // raw string
 		run(dir, `cd "$(go env GOMODCACHE)"; rm -rf github.com/raftproxy/raftproxy@$VERSION cache/download/github.com/raftproxy/raftproxy/@v/$VERSION.*
 			for info in $(grep -ls https://github.com/raftproxy/raftproxy cache/vcs/*.info); do rm -rf $info ${info%.info}*; done`, "VERSION="+version)
 	}

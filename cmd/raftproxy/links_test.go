@@ -51,8 +51,8 @@ func hasAnchor(page, anchor string) bool {
 // TestLinks checks the links between the pages, and the pages that other files name, such as the runbooks of alerts.
 func TestLinks(t *testing.T) {
 	t.Parallel()
-	link, mention := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`),
-		regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
+	mention := regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
 	checked := 0
 	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".yaml", ".yml") {
 		check := func(target, anchor string) {

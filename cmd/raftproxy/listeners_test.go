@@ -165,7 +165,7 @@ func randomValue(r *rand.Rand) string {
 func TestListeners(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string {
-		// So that a node that was down gets a snapshot.
+		// With these settings, a node that was down gets a snapshot.
 		return []string{"--raft-snapshot-entries=2000", "--raft-log-overhead=500"}
 	}})
 	ctx, cancel := context.WithCancel(t.Context())

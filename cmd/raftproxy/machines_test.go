@@ -90,6 +90,7 @@ func TestReadme(t *testing.T) {
 func TestLostMachines(t *testing.T) {
 	t.Parallel()
 	all := newMachines(t, 3)
+	//nolint:lll // raw string
 	const functions = `
 export PGUSER=app PGPASSWORD=secret PGDATABASE=postgres
 serve() {
@@ -116,6 +117,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 		`psql -h 10.0.0.1 -p 6001 -c "BEGIN; SELECT raftable_lock('client')" -c '\! sleep 1000' >/tmp/client 2>&1 &`)
 	// In another database, only the lease keeps transactions apart.
 	lock := func(name string, ms int) string {
+		//nolint:lll // raw string
 		return all[0].run(t, functions+
 			fmt.Sprintf(`psql -h 127.0.0.1 -p 6001 -d template1 -qAtX -c BEGIN -c "SELECT 'token', raftable_lock('%s', %d)" \
 	-c "SELECT count(*), 'statements' FROM pg_stat_activity WHERE query LIKE '%%pg_sleep(1000)%%' AND query NOT LIKE '%%pg_stat_activity%%'" 2>&1 || true`, name, ms))
@@ -128,6 +130,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 		}
 		return nil
 	})
+	//nolint:lll // raw string
 	all[0].run(t, functions+`
 bin/raftproxy serve --node-id 1 --peers 1=127.0.0.1:7004 --data-dir /var/lib/raftproxy4 --listen 127.0.0.1:6004 --admin 127.0.0.1:8004 --upstream 10.0.0.2:5432 \
 	--tcp-keepalives-idle 2s --tcp-keepalives-interval 1s --tcp-keepalives-count 2 --tcp-user-timeout 3s --quota 16MiB --local-socket off >/tmp/log4 2>&1 &

@@ -329,6 +329,8 @@ func checkLayout(t *testing.T, p *browser.Page) {
 }
 
 // lowestContrast is a script that finds the text with the least contrast to its background, by the formula of WCAG 2.
+//
+//nolint:lll // raw string
 const lowestContrast = `(() => {
 	const canvas = document.createElement('canvas').getContext('2d', { willReadFrequently: true })
 	const light = colours => { // luminance of colours on top of each other

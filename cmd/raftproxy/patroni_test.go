@@ -57,11 +57,13 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 	strayPromotion(t, all)
 	need.Program(t, "etcd")
 	for _, m := range all {
+		//nolint:lll // raw string
 		m.run(t, `
 u=http://10.0.0.$n
 etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --initial-advertise-peer-urls $u:2380 --listen-client-urls $u:2389 --advertise-client-urls $u:2389 \
 	--initial-cluster db1=http://10.0.0.1:2380,db2=http://10.0.0.2:2380,db3=http://10.0.0.3:2380 >/var/log/etcd.log 2>&1 &`)
 	}
+	//nolint:lll // raw string
 	all[2].run(t, `
 export PGPASSWORD=secret
 PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
@@ -108,7 +110,8 @@ func strayPromotion(t *testing.T, all []*machine) {
 		return strings.TrimSpace(all[0].run(t, "PGPASSWORD=password-2 psql -h "+host+" -p "+
 			port+` -U postgres -Atc "`+query+`"`))
 	}
-	const where, async = "SELECT host(inet_server_addr())", "SELECT host(client_addr) FROM pg_stat_replication " +
+	const where = "SELECT host(inet_server_addr())"
+	const async = "SELECT host(client_addr) FROM pg_stat_replication " +
 		"WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
 	var stray string
 	waitFor(t, "there is one asynchronous standby", func() error {

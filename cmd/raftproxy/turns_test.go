@@ -255,8 +255,8 @@ func TestTurns(t *testing.T) {
 		seed = rand.Uint64()
 	}
 	t.Logf("-turnsseed %d", seed)
-	locked, leased := &fencedFile{path: filepath.Join(t.TempDir(), "locked")},
-		&fencedFile{path: filepath.Join(t.TempDir(), "leased")}
+	locked := &fencedFile{path: filepath.Join(t.TempDir(), "locked")}
+	leased := &fencedFile{path: filepath.Join(t.TempDir(), "leased")}
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()

@@ -31,7 +31,7 @@ const (
 	MaxClients     Obstacle = "max_clients"     // the node has reached max-clients
 	OpenFiles      Obstacle = "open_files"      // the node has no files for more clients
 	MaxConnections Obstacle = "max_connections" // the primary has no free connection
-	// The primary has recently reported a full disk to a client of this node.
+	// DiskFull means that the primary has recently reported a full disk to a client of this node.
 	DiskFull           Obstacle = "disk_full"
 	ReadOnly           Obstacle = "read_only"           // default_transaction_read_only is on for the primary
 	SynchronousStandby Obstacle = "synchronous_standby" // commits wait for a standby that is not connected

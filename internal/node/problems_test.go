@@ -44,12 +44,14 @@ func TestProblems(t *testing.T) {
 		{"no commits", func(s *Status) { s.CommitsStalled = true },
 			[]string{"commits nothing, although member 1 is the leader"}},
 		{"a majority is away", func(s *Status) {
-			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false,
-				"no leader is known. Unreachable members: 2 (b:7001). Start them"
+			s.Members[1].Reachable = false
+			s.Ready = false
+			s.ReadyReason = "no leader is known. Unreachable members: 2 (b:7001). Start them"
 		}, []string{"no leader is known"}},
 		{"the disk is slow and a member away", func(s *Status) {
-			s.Members[1].Reachable, s.Ready, s.ReadyReason = false, false,
-				"the disk that holds the raftable log has not responded for 9s"
+			s.Members[1].Reachable = false
+			s.Ready = false
+			s.ReadyReason = "the disk that holds the raftable log has not responded for 9s"
 		}, []string{"has not responded", "Member 2 at b:7001"}},
 		{"full", func(s *Status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
 		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} },

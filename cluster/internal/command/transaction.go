@@ -137,8 +137,8 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 	}
 	for i := range t.If {
 		c := &t.If[i]
-		c.Target, c.Relation = Target(d.known("condition", uint64(TargetGranted))),
-			Relation(d.known("relation", uint64(Greater)))
+		c.Target = Target(d.known("condition", uint64(TargetGranted)))
+		c.Relation = Relation(d.known("relation", uint64(Greater)))
 		c.Space, c.Key, c.End = d.between()
 		c.Value, c.Number = d.Bytes(MaxValue), d.Number()
 		d.Failed = d.Failed || c.Target == 0 || c.Relation == 0 ||

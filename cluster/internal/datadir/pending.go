@@ -18,7 +18,7 @@ type PendingMember struct {
 	Old     raft.ID `json:"old,omitempty"`     // replaced data directory; 0 for an expected member
 	New     raft.ID `json:"new,omitempty"`     // data directory that replaces it
 	Learner bool    `json:"learner,omitempty"`
-	// The replacement is complete; it is kept for a while, so that its command can be repeated.
+	// Done marks a complete replacement, which is kept for a while, so that its command can be repeated.
 	Done bool `json:"done,omitempty"`
 }
 

@@ -99,8 +99,8 @@ type batch struct {
 // nextBatch selects the next changes of a client's watch.
 func (b *backlog) nextBatch(changes []cluster.Event) (selected batch) {
 	q, last := b.watch.request, uint64(0)
-	noPuts, noDeletes := slices.Contains(q.Filters, pb.WatchCreateRequest_NOPUT),
-		slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE)
+	noPuts := slices.Contains(q.Filters, pb.WatchCreateRequest_NOPUT)
+	noDeletes := slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE)
 	for i := range b.matches(changes) {
 		kv := changes[i].KV
 		if deleted := kv.Version() == 0; deleted && noDeletes || !deleted && noPuts {

@@ -141,8 +141,8 @@ func TestCompactionKeepsWatches(t *testing.T) {
 func testCompactionKeepsWatches(t *testing.T, network *simnet.Network) {
 	group := startGroup(t, network, 3, nil)
 	c, late := group[0].grpc(t), group[1]
-	quiet, busy := late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("quiet")}),
-		late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("busy")})
+	quiet := late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("quiet")})
+	busy := late.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("busy")})
 	for range 5 {
 		late.isolate()
 		put(t, c, "busy", "1")

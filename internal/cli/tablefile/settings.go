@@ -19,7 +19,7 @@ import (
 )
 
 var (
-	// Not in quotes or comments.
+	// javaEscape does not match in quotes or comments.
 	javaEscape = regexp.MustCompile(`(?m)^[^#=\n]*(?:=[ \t]*(?:[^"'\s].*)?)?\\(?:[:=#!]|u[[:xdigit:]]{4})`)
 	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
 	lineEnds   = regexp.MustCompile(`\r\n?`)

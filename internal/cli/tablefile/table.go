@@ -217,7 +217,8 @@ func (c *columns) explain(src Source, converted bool, o Options, err error) erro
 	case o.Format == "" && o.Separator == "" && c.one.Value == nil && yamlStart.MatchString(start):
 		return errors.New("it looks like YAML, which import does not read: convert it to a JSON object with keys and values")
 	case other != nil && o.Separator == "":
-		o.Separator, err = other[1], fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'",
+		o.Separator = other[1]
+		err = fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'",
 			err, other[0], other[1])
 	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
 		o.Comments, err = "yes", fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", err)

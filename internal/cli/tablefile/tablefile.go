@@ -30,9 +30,9 @@ type Options struct {
 	Header    string // "yes" or "no"; detected if it is "" or "auto"
 	Comments  string // "yes" skips lines that begin with #, and "no" reads them as entries; otherwise they are ambiguous
 	Separator string // a character, with the blanks that surround it in the file, or "tab"; detected if it is ""
-	// Column with the keys, 1 or 2; the other one has the values. 0 means the column that the header names, or else 1.
+	// KeyColumn is 1 or 2; the other column has the values. 0 means the column that the header names, or else 1.
 	KeyColumn int
-	// Accept rows that look like titles or totals, and use the last value of a key that occurs more than once.
+	// AllRows accepts rows that look like titles or totals, and uses the last value of a key that occurs more than once.
 	AllRows bool
 }
 

@@ -17,6 +17,8 @@ import (
 
 // memberQuery reports whether the user $1 may SET ROLE to $2, and $2 has the privileges of the role with the name $3.
 // Superusers have the privileges of all roles, even of missing ones. Before PostgreSQL 16, all members may SET ROLE.
+//
+//nolint:lll // raw string
 const memberQuery = `SELECT pg_catalog.pg_has_role($1::pg_catalog.oid, $2::pg_catalog.oid,
 		CASE WHEN pg_catalog.int4ge(pg_catalog.current_setting('server_version_num')::pg_catalog.int4, 160000) THEN 'SET' ELSE 'MEMBER' END) AND
 	pg_catalog.pg_has_role($2::pg_catalog.oid, COALESCE(pg_catalog.to_regrole(pg_catalog.quote_ident($3))::pg_catalog.oid, '0'), 'USAGE')`

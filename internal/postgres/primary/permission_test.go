@@ -22,8 +22,8 @@ func keysNaming(address, timeline string, at time.Time) keys {
 // The node has just read the group's store, which Patroni does not use.
 func TestPermission(t *testing.T) {
 	now := start.Add(time.Minute)
-	pause, resumed := report{At: now, Scope: "main", Paused: true, Current: true},
-		report{At: now, Scope: "main", Current: true}
+	pause := report{At: now, Scope: "main", Paused: true, Current: true}
+	resumed := report{At: now, Scope: "main", Current: true}
 	paused := func(v *view) { v.servers[1].Report = pause }
 	chosen := func(v *view) { v.confirmed.Chosen = true }
 	for _, c := range []struct {

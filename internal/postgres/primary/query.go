@@ -33,6 +33,8 @@ const (
 // stateQuery returns the fields of a Server. For some minutes after a promotion, a standby's control file contains the
 // old timeline. The current timeline is in pg_stat_wal_receiver, which is only visible to members of pg_monitor.
 // Logical replication does not count as sending WAL. A read-only role or database does not make the server read-only.
+//
+//nolint:lll // raw string
 const stateQuery = `SELECT recovering,
 	CASE WHEN recovering THEN coalesce((SELECT received_tli FROM pg_catalog.pg_stat_wal_receiver),
 		(SELECT greatest(timeline_id, min_recovery_end_timeline) FROM pg_catalog.pg_control_checkpoint(), pg_catalog.pg_control_recovery()))::text
@@ -49,6 +51,8 @@ FROM (SELECT pg_catalog.pg_is_in_recovery() AS recovering OFFSET 0) AS state`
 
 // identityQuery returns the fields of an identity. Patroni sets cluster_name to its scope, and keeps a connection open.
 // It also writes certain settings even if they have their default values, which shows on a server started by hand.
+//
+//nolint:lll // raw string
 const identityQuery = `SELECT scope, pg_catalog.host(pg_catalog.inet_server_addr()), pg_catalog.inet_server_port(),
 	CASE WHEN scope <> '' THEN EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL)
 		WHERE application_name IN ('Patroni', 'Patroni heartbeat', 'Patroni restapi')) END,
@@ -58,6 +62,8 @@ FROM pg_catalog.current_setting('cluster_name') AS scope`
 
 // stalledQuery reports whether commits wait, because fewer of the standbys in synchronous_standby_names are connected
 // than the setting requires. It compares their names, because only members of pg_monitor can see their sync_state.
+//
+//nolint:lll // raw string
 const stalledQuery = `SELECT names <> '' AND pg_catalog.current_setting('synchronous_commit') NOT IN ('off', 'local')
 	AND pg_catalog.current_setting('max_wal_senders') <> '0'
 	AND coalesce(substring(names FROM '(?i)^[[:space:]]*(?:first|any)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1) > (
@@ -67,6 +73,8 @@ const stalledQuery = `SELECT names <> '' AND pg_catalog.current_setting('synchro
 FROM pg_catalog.current_setting('synchronous_standby_names') AS names`
 
 // wantedQuery reports whether a command such as DROP DATABASE waits for the connections to this database to end.
+//
+//nolint:lll // raw string
 const wantedQuery = `SELECT EXISTS (SELECT FROM pg_catalog.pg_locks
 	WHERE classid = 'pg_catalog.pg_database'::pg_catalog.regclass AND locktype = 'object' AND mode IN ('ShareLock', 'AccessExclusiveLock')
 	AND objid = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))`

@@ -161,8 +161,8 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 // compareCommits runs a conversation with and without the proxy. both is set if the statements through the proxy also
 // call pg_notify(). It returns what has happened, for statistics.
 func compareCommits(c commitConversation, direct, proxied *talker, table *recordedTable, both bool) ([]string, error) {
-	const notify, keep = "pg_notify('CLIENT', pg_current_xact_id() || ' CLIENT/' || $1)",
-		"raftable_on_commit('CLIENT/' || $1, 'v')"
+	const notify = "pg_notify('CLIENT', pg_current_xact_id() || ' CLIENT/' || $1)"
+	const keep = "raftable_on_commit('CLIENT/' || $1, 'v')"
 	wantSaid, err := direct.talk(c, notify)
 	want, err2 := direct.finish(wantSaid)
 	if err != nil || err2 != nil {

@@ -133,7 +133,7 @@ var drivers = []driver{
 }
 
 const (
-	// Debian's modules, or those that npm installed for node/package.json.
+	// nodePath finds Debian's modules, or those that npm installed for node/package.json.
 	nodePath  = "NODE_PATH=/usr/share/nodejs:node/node_modules"
 	jdbc      = "/usr/share/java/postgresql.jar"
 	odbcProbe = "import pyodbc, sys; sys.exit('PostgreSQL Unicode' not in pyodbc.drivers())"

@@ -103,6 +103,8 @@ func TestOnCommit(t *testing.T) {
 
 // notifySchema has note(i), which writes a key and sends a notification with the same key and value, and other ways to
 // reach it. Each value is unique, since PostgreSQL drops duplicate notifications.
+//
+//nolint:lll // raw string
 const notifySchema = `
 CREATE FUNCTION note(i int) RETURNS void LANGUAGE sql AS $$
 	SELECT raftable_on_commit('note/' || k, i::text), pg_notify('notes', 'note/' || k || '=' || i)
@@ -200,6 +202,7 @@ func testCommitLimits(t *testing.T, n *group.Node) {
 	wantFailure(t, c, "BEGIN; SELECT raftable_on_commit('k', 'v'); PREPARE TRANSACTION 'p'", "0A000")
 	do(t, c, "BEGIN; SAVEPOINT s; SELECT raftable_on_commit('k', 'v'); ROLLBACK TO s; PREPARE TRANSACTION 'p'")
 	do(t, c, "COMMIT PREPARED 'p'")
+	//nolint:lll // raw string
 	do(t, c, `CREATE FUNCTION mislabeled() RETURNS void PARALLEL SAFE LANGUAGE plpgsql AS $$ BEGIN PERFORM raftable_on_commit('k', 'v'); END $$;
 		SELECT set_config(name, 'on', false) FROM pg_settings WHERE name IN ('force_parallel_mode', 'debug_parallel_query')`)
 	wantFailure(t, c, "SELECT mislabeled()", "25000")
@@ -340,6 +343,7 @@ func testCommitToFullTable(t *testing.T, n *group.Node) {
 // previous one. The large value makes the write slower than a release of the lock.
 func testWritesBeforeUnlock(t *testing.T, n *group.Node) {
 	const sessions, rounds = 3, 30
+	//nolint:lll // raw string
 	const increment = `BEGIN; SET LOCAL raftable.timeout = '1min'; SELECT raftable_lock('turns', 60000);
 		SELECT raftable_on_commit('turns', (coalesce(raftable('turns'), '0')::int + 1)::text), raftable_on_commit('ballast', repeat('v', 500000));
 		COMMIT`

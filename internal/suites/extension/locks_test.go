@@ -22,6 +22,7 @@ const advisoryKey = "('x' || left(encode(sha256(convert_to($1, 'UTF8')), 'hex'),
 func holders(t *testing.T, c *pgx.Conn, name string) string {
 	t.Helper()
 	var pids string
+	//nolint:lll // raw string
 	err := c.QueryRow(t.Context(), `SELECT coalesce(string_agg(pid::text, ' '), '') FROM pg_locks
 		WHERE locktype = 'advisory' AND granted AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 		AND objsubid = 1 AND (classid::bigint << 32) | objid::bigint = `+advisoryKey, name).Scan(&pids)

@@ -105,6 +105,7 @@ func testRuleDuringCall(t *testing.T, n *group.Node) {
 		do(t, waiter, "SET ROLE "+user+"; BEGIN; SELECT raftable_lock('other'); SAVEPOINT s")
 		done := make(chan error, 1)
 		go func() { _, err := lock(t, waiter, "late/"+user, 600_000); done <- err }()
+		//nolint:lll // raw string
 		do(t, holder, `DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Extension' AND query LIKE '%raftable_lock($1%')
 			LOOP PERFORM pg_sleep(0.01), pg_stat_clear_snapshot(); END LOOP; END $$`)
 		setWriters(t, n, "late/"+user, "flags")

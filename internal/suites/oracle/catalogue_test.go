@@ -77,6 +77,7 @@ type variant struct {
 // foundTexts returns the statements without duplicates.
 func foundTexts(t *testing.T, w *world) (texts []string) {
 	t.Helper()
+	//nolint:lll // raw string
 	for _, query := range []string{
 		`SELECT pg_get_viewdef(c.oid) FROM pg_class c WHERE relkind = 'v' AND relnamespace IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
 			AND relname NOT IN ('pg_timezone_names', 'pg_timezone_abbrevs') ORDER BY relname`,

@@ -24,6 +24,8 @@ type grammar struct {
 }
 
 // grammarSetup creates the tables that the statements use.
+//
+//nolint:lll // raw string
 const grammarSetup = `
 CREATE TABLE t (id int PRIMARY KEY, k text, name varchar(20), flag text, n int);
 INSERT INTO t VALUES (1, 'a', 'Ann', 'on', 10), (2, 'b', 'Bob', 'off', 20), (3, NULL, 'Cid', 'on', NULL), (4, 'it''s', 'Dan', NULL, 40), (5, 'ключ', 'e', 'a', 0);

@@ -8,6 +8,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
+//nolint:lll // raw string
 const plansSetup = `
 CREATE TABLE items (id int PRIMARY KEY, sku text, status text, made date);
 INSERT INTO items SELECT i, 'sku-' || i, CASE WHEN i % 100 = 0 THEN 'open' ELSE 'done' END, date '2024-01-01' + i % 1000 FROM generate_series(1, 20000) i;

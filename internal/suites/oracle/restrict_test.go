@@ -66,6 +66,7 @@ func TestSentRows(t *testing.T) {
 			shadowed[len(shadowed)-1] = 7
 		}
 	}
+	//nolint:lll // raw string
 	const ownType = `CREATE TYPE own; CREATE FUNCTION own_in(cstring) RETURNS own LANGUAGE internal IMMUTABLE STRICT AS 'textin';
 		CREATE FUNCTION own_out(own) RETURNS cstring LANGUAGE internal IMMUTABLE STRICT AS 'textout'; CREATE TYPE own (INPUT = own_in, OUTPUT = own_out, LIKE = text);
 		CREATE FUNCTION same(own, own) RETURNS bool LANGUAGE internal IMMUTABLE STRICT AS 'texteq'; CREATE OPERATOR = (LEFTARG = own, RIGHTARG = own, FUNCTION = same)`

@@ -262,6 +262,7 @@ func (s *side) build(setup string) error {
 
 // loadNames reads the OIDs of the objects that the setup has created.
 func (s *side) loadNames() error {
+	//nolint:lll // raw string
 	rows, err := s.ask(`SELECT c.oid, n.nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid >= 16384
 		UNION ALL SELECT t.oid, n.nspname || '.' || typname FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace WHERE t.oid >= 16384`)
 	if err != nil {

@@ -6,8 +6,8 @@ import (
 )
 
 func TestEscaper(t *testing.T) {
-	const text, want = "a\tä 😀\x1b[2K\r\u009b\u202e\U000e0001\x9b\n",
-		"a\tä 😀" + `\u001b[2K\u000d\u009b\u202e\udb40\udc01` + "\ufffd\n"
+	const text = "a\tä 😀\x1b[2K\r\u009b\u202e\U000e0001\x9b\n"
+	const want = "a\tä 😀" + `\u001b[2K\u000d\u009b\u202e\udb40\udc01` + "\ufffd\n"
 	for cut := range len(text) {
 		var out strings.Builder
 		e := &escaper{w: &out}

@@ -59,6 +59,8 @@ var Statements = []Statement{
 }
 
 // Setup creates the tables.
+//
+//nolint:lll // raw string
 const Setup = `CREATE TABLE users (id int PRIMARY KEY, name text UNIQUE, tenant int, theme_key text);
 CREATE TABLE orders (id int PRIMARY KEY, tenant int, user_id int, item text, qty int, country text, k text, note text);
 INSERT INTO users SELECT g, 'user' || g, g % 10 + 1, 'user/' || g || '/theme' FROM generate_series(1, 1000) g;

@@ -1,5 +1,5 @@
-// Command manifests checks files for Kubernetes: each field must be one that the API has, with a value of its type. It is a module of its own, so that
-// nobody who builds raftproxy needs the API.
+// Command manifests checks files for Kubernetes: each field must be one that the API has, with a value of its type.
+// It is a module of its own, so that nobody who builds raftproxy needs the API.
 package main
 
 import (

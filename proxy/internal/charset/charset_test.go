@@ -15,6 +15,8 @@ import (
 
 // encodingOracle has functions that convert single characters in PostgreSQL. They return NULL if the conversion
 // fails.
+//
+//nolint:lll // raw string
 const encodingOracle = `
 CREATE FUNCTION decoded(b bytea, encoding name) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN RETURN encode(convert_to(convert_from(b, encoding), 'UTF8'), 'hex'); EXCEPTION WHEN OTHERS THEN RETURN NULL; END $$;
