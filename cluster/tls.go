@@ -2,12 +2,8 @@ package cluster
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
-	"github.com/rs/zerolog"
-
-	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/certs"
 )
 
@@ -30,18 +26,4 @@ func (n *Node) Certificate() (file string, end time.Time) {
 		return "", end
 	}
 	return n.credentials.Certificate()
-}
-
-// loadCredentials reads the certificate files. It returns nil if the members do not use TLS.
-func (c *Config) loadCredentials(log zerolog.Logger) (*transport.Credentials, error) {
-	if (c.TLS == certs.Files{}) {
-		return nil, nil
-	}
-	credentials, err := transport.LoadCredentials(c.TLS, c.Number, func(err error) {
-		log.Error().Err(err).Msg("the new member certificate is invalid: keeping the old certificate")
-	})
-	if err != nil {
-		return nil, fmt.Errorf("member certificate: %w", err)
-	}
-	return credentials, nil
 }

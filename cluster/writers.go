@@ -26,23 +26,6 @@ var writersBegin, writersEnd = []byte(writersPath), []byte("writers0")
 // maxRoleName is the maximum length of a PostgreSQL role name in bytes. PostgreSQL truncates longer ones.
 const maxRoleName = 63
 
-// Writers returns the access rules as this node's replica has them. The caller enforces them. It fails as Set does
-// while the node is not ready, so that no rule is missed.
-func (r *records) Writers() (change.Writers, error) {
-	if err := r.ready.available(); err != nil {
-		return nil, err
-	}
-	all := r.fsm.Range(command.SpaceRecords, writersBegin, writersEnd)
-	if len(all) == 0 {
-		return nil, nil
-	}
-	writers := make(change.Writers, len(all))
-	for _, one := range all {
-		writers[strings.TrimPrefix(string(one.Key()), writersPath)] = string(one.Value())
-	}
-	return writers, nil
-}
-
 // SetWriters makes role the only one whose members may change keys with a prefix, or lets everybody change them if
 // role is "". If both are "", it removes all rules. When it returns, no node applies a change that the rule forbids,
 // even if the node lags.

@@ -3,7 +3,6 @@ package proxy
 import (
 	"encoding/binary"
 	"slices"
-	"strconv"
 
 	"github.com/raftproxy/raftproxy/internal/change/arguments"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
@@ -277,61 +276,6 @@ func newPrepared(prog *program, declared []uint32, conforming bool) *prepared {
 		p.query = st
 	}
 	return p
-}
-
-// appendDescription appends the response to a Describe of the statement.
-func (p *prepared) appendDescription(dst []byte, g *textSettings) []byte {
-	at := len(dst)
-	dst = append(dst, pgwire.ParameterDescription, 0, 0, 0, 0)
-	dst = binary.BigEndian.AppendUint16(dst, uint16(len(p.types)))
-	for _, oid := range p.types {
-		dst = binary.BigEndian.AppendUint32(dst, oid)
-	}
-	return p.query.appendRowDesc(pgwire.Finish(dst, at), nil, g)
-}
-
-// bind checks whether the values in a Bind fit the parameters of the statement, and copies them to the cursor in text
-// format.
-func (c *cursor) bind(m *pgwire.BindMessage, p *prepared) *sqlstate.Error {
-	if e := checkParameters(m, len(p.types)); e != nil {
-		return e
-	}
-	if e := checkFormats(m.Formats); e != nil {
-		return e
-	}
-	size := 0
-	for _, v := range m.Values {
-		size += max(len(v), maxInteger)
-	}
-	c.store = slices.Grow(c.store, size)
-	for i, v := range m.Values {
-		if v == nil {
-			c.params = append(c.params, nil)
-			continue
-		}
-		from := len(c.store)
-		switch {
-		case isInteger(p.types[i]):
-			n, e := integer(v, p.types[i], pgwire.FormatOf(m.Formats, i), i+1)
-			if e != nil {
-				return e
-			}
-			c.store = strconv.AppendInt(c.store, n, 10)
-		case p.types[i] == oidInt8:
-			n, e := bigint(v, pgwire.FormatOf(m.Formats, i), i+1)
-			if e != nil {
-				return e
-			}
-			c.store = strconv.AppendInt(c.store, n, 10)
-		default:
-			if e := sqlstate.CheckText(v); e != nil {
-				return e
-			}
-			c.store = append(c.store, v...)
-		}
-		c.params = append(c.params, c.store[from:len(c.store):len(c.store)])
-	}
-	return nil
 }
 
 // checkParameters checks the number of values and formats in a Bind. params is the number of parameters in the

@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -41,24 +40,6 @@ func (fp *fastPath) runSets(c *cursor) error {
 	}
 	c.applied = applied > 0
 	return c.failed(sqlrewrite.OpSet, err)
-}
-
-// appendSets appends the sets of the statement, up to the first one with an invalid argument, and returns the longest
-// of their time limits. usual is the limit of a call that has none.
-func (c *cursor) appendSets(
-	sets []change.Change, usual time.Duration,
-) (_ []change.Change, limit time.Duration, invalid *sqlstate.Error) {
-	for i := range c.query.Columns {
-		if c.query.Columns[i].Op != sqlrewrite.OpSet {
-			continue
-		}
-		one, own, e := changeOf(sqlrewrite.OpSet, c.operands(c.query.consts[i]))
-		if e != nil {
-			return sets, limit, e
-		}
-		sets, limit = append(sets, one), max(limit, cmp.Or(own, usual))
-	}
-	return sets, limit, nil
 }
 
 // applySets applies sets up to the first failure, and returns the number of applied sets. If the access rules

@@ -33,12 +33,6 @@ const CellNumber = 4
 // client, this is also its name.
 func (w *rewriter) cellName(i int) string { return fmt.Sprintf("%s%0*x", w.mark, CellNumber, i) }
 
-// cell returns the cell of a write call, given the array of its arguments.
-func (o *output) cell(array []part) []part {
-	return append(append([]part{text("pg_catalog.textcat('" + o.arrays + "', pg_catalog.encode(pg_catalog.array_send(")},
-		array...), text("), 'hex'))"))
-}
-
 // keepsName reports whether a column with write calls has the client's name in the rewritten SQL. This is necessary
 // in a COPY, where PostgreSQL sends the names to the client and needs them for FORCE_QUOTE.
 func (w *rewriter) keepsName(o *output) bool { return w.copies != nil && o.name != "" }

@@ -80,16 +80,6 @@ func within32(oid uint32, v *int64) *int64 {
 	return v
 }
 
-// number returns the value of a constant that is an integer or can be converted to one; nil for other arguments.
-func (a *argument) number() *int64 {
-	c := *a
-	if a.isParam || a.null || !c.toInt4() {
-		return nil
-	}
-	v, _ := strconv.ParseInt(c.value, 10, 64)
-	return &v
-}
-
 // computed reads an argument that is an integer expression. ok is false unless the expression consists of constants.
 func (an *analyzer) computed(n *pg_query.Node, a *argument) (ok bool) {
 	oid, value := an.integer(n)

@@ -2,7 +2,6 @@ package sqlrewrite
 
 import (
 	"slices"
-	"strings"
 
 	pg_query "github.com/pganalyze/pg_query_go/v6"
 )
@@ -14,21 +13,6 @@ type Page struct {
 	First [2]*Term
 	// Sorted is set for ORDER BY key. CollateC is set if that has COLLATE "C"; see Keys.CollateC.
 	Sorted, CollateC bool
-}
-
-// Exact reports whether all keys in the result of Ranges match the condition. It takes the same arguments.
-func (k *Keys) Exact(ordered bool, values func(*Keys) (texts []string, ok bool)) bool {
-	if k.Op == "AND" {
-		return !slices.ContainsFunc(k.Of, func(of *Keys) bool { return !of.Exact(ordered, values) })
-	}
-	if k.Op == "OR" || k.Array || k.Template != nil || !k.bytewise(ordered) {
-		return false
-	}
-	texts, ok := values(k)
-	if ok && k.Op == "~~" && len(texts) > 0 {
-		_, ok = patternPrefix(strings.TrimSuffix(texts[0], "%"))
-	}
-	return ok
 }
 
 // first returns Value.First for a list in FROM. It is empty unless a SELECT returns only the list's first rows.
@@ -90,22 +74,4 @@ func (w *rewriter) isComplete(where *pg_query.Node, list *relation) bool {
 		return !slices.ContainsFunc(e.Args, func(n *pg_query.Node) bool { return !w.isComplete(n, list) })
 	}
 	return where == nil || where.GetBoolExpr() == nil && w.condition(where, list) != nil
-}
-
-// sortsByKey reports whether a SELECT sorts its rows only by the key, in ascending order, and whether it does so with
-// COLLATE "C".
-func (r *relation) sortsByKey(sel *pg_query.SelectStmt) (ok, collateC bool) {
-	by := sel.SortClause[0].GetSortBy()
-	if len(sel.SortClause) > 1 ||
-		by.SortbyDir != pg_query.SortByDir_SORTBY_DEFAULT && by.SortbyDir != pg_query.SortByDir_SORTBY_ASC {
-		return false, false
-	}
-	// A number refers to an output column. So does a plain name, if an output column has it.
-	position, fields := int(by.Node.GetAConst().GetIval().GetIval()), by.Node.GetColumnRef().GetFields()
-	for i, column := range r.outputs(sel.TargetList) {
-		if position == i+1 || len(fields) == 1 && fields[0].GetString_().GetSval() == column.Name {
-			return column.Op == OpKey, false
-		}
-	}
-	return r.isKey(by.Node)
 }

@@ -26,6 +26,20 @@ type ancestor struct {
 	field protoreflect.Name
 }
 
+// clause reports whether the path to the call leads through a clause of a statement or a join, and whether this clause
+// is a WHERE or ON condition.
+func (a ancestor) clause() (clause, condition bool) {
+	switch a.node.Interface().(type) {
+	case *pg_query.SelectStmt, *pg_query.UpdateStmt, *pg_query.DeleteStmt:
+		return true, a.field == "where_clause"
+	case *pg_query.JoinExpr:
+		return true, a.field == "quals"
+	case *pg_query.MergeStmt:
+		return true, a.field == "join_condition"
+	}
+	return false, false
+}
+
 // findCalls returns the calls in a statement, in the order of the query string. names has the offsets of possible
 // calls. ok is false if there are too many calls. The last returned call is then the first that exceeds the limits.
 func findCalls(raw *pg_query.RawStmt, names []int) (sites []site, ok bool) {

@@ -57,12 +57,3 @@ func (c *cluster) issue(expiry time.Time) error {
 	}
 	return os.WriteFile(c.apiCertificate(), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o644)
 }
-
-// expiry returns when the certificate that the machine's Patroni presents expires.
-func (m *machine) expiry() (time.Time, error) {
-	resp, err := apiClient.Get(m.api() + "/liveness")
-	if err != nil {
-		return time.Time{}, err
-	}
-	return resp.TLS.PeerCertificates[0].NotAfter, resp.Body.Close()
-}

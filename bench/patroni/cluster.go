@@ -1,13 +1,11 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -294,12 +292,6 @@ func patroniCommand(name string, args ...string) []string {
 // proxyPort is the port of raftproxy or HAProxy.
 const proxyPort = 6432
 
-// direct returns a connection string for the machine's PostgreSQL server, and proxied for its raftproxy or HAProxy.
-func (m *machine) direct() string { return pgtest.URL(m.address()+":5432", password) }
-func (m *machine) proxied() string {
-	return pgtest.URL(fmt.Sprintf("%s:%d", m.address(), proxyPort), password)
-}
-
 // prepare waits for the first primary, and creates the role and the tables.
 func (c *cluster) prepare(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startLimit)
@@ -337,46 +329,10 @@ func (c *cluster) members(ctx context.Context) ([]member, error) {
 	return nil, failed
 }
 
-// api returns the URL of the REST API of the machine's Patroni.
-func (m *machine) api() string {
-	if m.https {
-		return "https://" + m.address() + ":8008"
-	}
-	return "http://" + m.address() + ":8008"
-}
-
 // apiClient does not verify certificates, because some scenarios let them expire.
 var apiClient = &http.Client{
 	Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
 	Timeout:   30 * time.Second,
-}
-
-// call sends a request to the REST API of the machine's Patroni.
-func (m *machine) call(ctx context.Context, method, path string, body, result any) error {
-	text, err := json.Marshal(body)
-	if err != nil {
-		return err
-	}
-	req, err := http.NewRequestWithContext(ctx, method, m.api()+path, bytes.NewReader(text))
-	if err != nil {
-		return err
-	}
-	resp, err := apiClient.Do(req)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = resp.Body.Close() }()
-	said, err := io.ReadAll(resp.Body)
-	if err != nil {
-		return err
-	}
-	if resp.StatusCode != http.StatusOK {
-		return fmt.Errorf("%s %s on %v: %s: %s", method, path, m, resp.Status, said)
-	}
-	if result == nil {
-		return nil
-	}
-	return json.Unmarshal(said, result)
 }
 
 // withRole returns the machine that has a role according to Patroni.

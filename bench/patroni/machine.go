@@ -1,8 +1,12 @@
 package main
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"fmt"
+	"io"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,6 +17,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // machine is a network namespace with PostgreSQL, Patroni and raftproxy. The program can always reach it, even while it
@@ -226,4 +231,56 @@ func (m *machine) reset(ctx context.Context, down time.Duration) {
 	}
 	m.watchdog.timer.Stop()
 	outage.Sleep(ctx, down)
+}
+
+// direct returns a connection string for the machine's PostgreSQL server, and proxied for its raftproxy or HAProxy.
+func (m *machine) direct() string { return pgtest.URL(m.address()+":5432", password) }
+
+func (m *machine) proxied() string {
+	return pgtest.URL(fmt.Sprintf("%s:%d", m.address(), proxyPort), password)
+}
+
+// api returns the URL of the REST API of the machine's Patroni.
+func (m *machine) api() string {
+	if m.https {
+		return "https://" + m.address() + ":8008"
+	}
+	return "http://" + m.address() + ":8008"
+}
+
+// call sends a request to the REST API of the machine's Patroni.
+func (m *machine) call(ctx context.Context, method, path string, body, result any) error {
+	text, err := json.Marshal(body)
+	if err != nil {
+		return err
+	}
+	req, err := http.NewRequestWithContext(ctx, method, m.api()+path, bytes.NewReader(text))
+	if err != nil {
+		return err
+	}
+	resp, err := apiClient.Do(req)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = resp.Body.Close() }()
+	said, err := io.ReadAll(resp.Body)
+	if err != nil {
+		return err
+	}
+	if resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s %s on %v: %s: %s", method, path, m, resp.Status, said)
+	}
+	if result == nil {
+		return nil
+	}
+	return json.Unmarshal(said, result)
+}
+
+// expiry returns when the certificate that the machine's Patroni presents expires.
+func (m *machine) expiry() (time.Time, error) {
+	resp, err := apiClient.Get(m.api() + "/liveness")
+	if err != nil {
+		return time.Time{}, err
+	}
+	return resp.TLS.PeerCertificates[0].NotAfter, resp.Body.Close()
 }

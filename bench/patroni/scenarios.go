@@ -1,12 +1,15 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"net/http"
 	"path/filepath"
 	"strconv"
 	"syscall"
 	"time"
 
+	"github.com/raftproxy/raftproxy/bench/outage"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
@@ -15,6 +18,49 @@ import (
 type scenario struct {
 	options
 	run func(*trial)
+}
+
+// try starts a cluster, and runs the scenario while a client writes through each machine. Then it waits until the
+// cluster has recovered, and looks for lost rows.
+func (s scenario) try(ctx context.Context, binary string) (r result) {
+	if ctx.Err() != nil {
+		return result{err: ctx.Err()}
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	c, err := startCluster(ctx, binary, s.options)
+	if err != nil {
+		return result{err: err}
+	}
+	defer c.close()
+	t := &trial{cluster: c, ctx: ctx, binary: binary}
+	defer t.writing.Wait()
+	defer stop()
+	for _, m := range c.machines {
+		t.addClient(m, "")
+	}
+	t.do("wait for the cluster", func() error { return c.awaitRecovery(ctx, t.clients) })
+	t.do("find the primary", t.findRoles)
+	if t.failed != nil {
+		return result{err: t.failed}
+	}
+	began := time.Now()
+	s.run(t)
+	t.do("wait for the recovery", func() error { return c.awaitRecovery(ctx, t.clients) })
+	t.do("look for lost rows", func() error {
+		lost, err := t.lostRows()
+		if len(lost) > 0 {
+			t.violate("%d acknowledged rows are lost, such as %v", len(lost), lost[0])
+		}
+		var writers []*outage.Client
+		for _, one := range t.clients {
+			writers = append(writers, one.Client)
+		}
+		r = result{measured: err == nil, gap: outage.Longest(writers, began), lost: len(lost)}
+		return err
+	})
+	r.err = errors.Join(append(t.found, t.failed)...)
+	return r
 }
 
 // longTTL delays a failover by more than a minute.

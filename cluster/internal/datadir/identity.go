@@ -11,6 +11,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -228,6 +229,21 @@ func (id Identity) GroupNumber() (uint64, error) {
 		return 0, fmt.Errorf("%s is damaged: group id %q", IdentityFile, id.Group)
 	}
 	return binary.BigEndian.Uint64(raw) | 2, nil // the Raft library reserves 0 and 1
+}
+
+func (id *Identity) forgetPending(number uint64) {
+	id.Expected = slices.DeleteFunc(slices.Clone(id.Expected), func(p PendingMember) bool { return p.Number == number })
+	if r := id.Replacement; r != nil && r.Number == number {
+		id.Replacement = nil
+	}
+}
+
+// Pending returns all pending members.
+func (id Identity) Pending() []PendingMember {
+	if id.Replacement == nil {
+		return id.Expected
+	}
+	return append(slices.Clip(id.Expected), *id.Replacement)
 }
 
 // NewSecret returns a random secret, from which the id of a new directory is derived. Ids are public. Only a process

@@ -1,8 +1,6 @@
 package datadir
 
 import (
-	"slices"
-
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 )
@@ -45,19 +43,4 @@ func (d *Dir) NotePending(p PendingMember) error {
 // ForgetPending removes the pending member with the given number.
 func (d *Dir) ForgetPending(number uint64) error {
 	return d.Change(func(id *Identity) { id.forgetPending(number) })
-}
-
-func (id *Identity) forgetPending(number uint64) {
-	id.Expected = slices.DeleteFunc(slices.Clone(id.Expected), func(p PendingMember) bool { return p.Number == number })
-	if r := id.Replacement; r != nil && r.Number == number {
-		id.Replacement = nil
-	}
-}
-
-// Pending returns all pending members.
-func (id Identity) Pending() []PendingMember {
-	if id.Replacement == nil {
-		return id.Expected
-	}
-	return append(slices.Clip(id.Expected), *id.Replacement)
 }

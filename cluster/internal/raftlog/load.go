@@ -115,22 +115,6 @@ func (l *Log) readSpans(u fileRef) ([]span, error) {
 	return c.spans, nil
 }
 
-// replay applies the records of a file, beginning at a place. It stops before a record that is incomplete or has a
-// number > until. It returns the last record applied and the place of the next one.
-func (c *contents) replay(data []byte, at place, until uint64) (last record, end place) {
-	for at.record <= until {
-		r, length, ok := readAt(data, at)
-		if !ok {
-			break
-		}
-		c.apply(&r, at, length)
-		last = r
-		at.record++
-		at.at += sizeOnDisk(length)
-	}
-	return last, at
-}
-
 func readAt(data []byte, at place) (r record, length int, ok bool) {
 	raw, ok := at.gather(data[min(at.at, int64(len(data))):])
 	if !ok {

@@ -90,13 +90,6 @@ func (f *Machine) RestartLeases() {
 	}
 }
 
-// extend makes the lease last until at least the given time.
-func (l *lease) extend(until time.Time) {
-	if until.After(l.ends) {
-		l.ends = until
-	}
-}
-
 // Expired returns operations that end the leases that have expired.
 func (f *Machine) Expired(now time.Time) (ends []command.Operation) {
 	s := f.spaces

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"fmt"
 	"slices"
 	"sync"
 )
@@ -20,6 +21,13 @@ const (
 type TableState struct {
 	Index uint64 `json:"index"`
 	Hash  uint64 `json:"hash,string"`
+}
+
+func (s TableState) mustHave(hash uint64) error {
+	if s.Hash != hash {
+		return fmt.Errorf("%w: the saved state has hash %016x, but the content has %016x", errSnapshotDamaged, hash, s.Hash)
+	}
+	return nil
 }
 
 // states holds the recorded states of this member's table, oldest first.

@@ -37,6 +37,13 @@ func (l *lease) hash(space command.Space, id uint64) uint64 {
 	return xxhash.Sum64(b)
 }
 
+// extend makes the lease last until at least the given time.
+func (l *lease) extend(until time.Time) {
+	if until.After(l.ends) {
+		l.ends = until
+	}
+}
+
 // leased reports whether a space has leases.
 func (s *spaces) leased(space command.Space) bool { return len(s.leases[space]) > 0 }
 

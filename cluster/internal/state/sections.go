@@ -44,17 +44,6 @@ const (
 	sectionSums     = 8
 )
 
-// sorted returns the sequences of the selected outcomes in ascending order.
-func (s *sessionState) sorted(which func(command.Outcome) bool) (seqs []uint64) {
-	for seq, o := range s.outcomes {
-		if which(o) {
-			seqs = append(seqs, seq)
-		}
-	}
-	slices.Sort(seqs)
-	return seqs
-}
-
 // sections writes the sections. It encodes each of them twice, first to measure its length, since a section may be too
 // large to keep in memory.
 func (s *snapshotWriter) sections(g groupState) {

@@ -1,6 +1,8 @@
 package state
 
 import (
+	"slices"
+
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 )
@@ -69,4 +71,15 @@ func (s *sessionState) words() []uint64 {
 		words[(seq-s.low)/64] |= 1 << ((seq - s.low) % 64)
 	}
 	return words
+}
+
+// sorted returns the sequences of the selected outcomes in ascending order.
+func (s *sessionState) sorted(which func(command.Outcome) bool) (seqs []uint64) {
+	for seq, o := range s.outcomes {
+		if which(o) {
+			seqs = append(seqs, seq)
+		}
+	}
+	slices.Sort(seqs)
+	return seqs
 }

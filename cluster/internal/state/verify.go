@@ -75,10 +75,3 @@ func (g groupState) hash() uint64 {
 	}
 	return g.spaces.sum
 }
-
-func (s TableState) mustHave(hash uint64) error {
-	if s.Hash != hash {
-		return fmt.Errorf("%w: the saved state has hash %016x, but the content has %016x", errSnapshotDamaged, hash, s.Hash)
-	}
-	return nil
-}

@@ -223,10 +223,3 @@ func keyPath(key string) string { return "/v1/keys/" + escape(key) }
 
 // escape encodes a name for a path. It also encodes dots, so that no client or proxy interprets them as path segments.
 func escape(name string) string { return strings.ReplaceAll(url.PathEscape(name), ".", "%2E") }
-
-func (how Consistency) query() string {
-	if how == "" {
-		return ""
-	}
-	return "?consistency=" + string(how)
-}

@@ -10,7 +10,6 @@ import (
 	"io"
 	"math"
 	"net/http"
-	"strings"
 	"unicode/utf8"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
@@ -77,28 +76,6 @@ func (s *Server) put(ctx context.Context, r *request) (any, error) {
 		return nil, err
 	}
 	return nil, r.set(ctx, value)
-}
-
-// value reads the body of a request.
-func (r *request) value() ([]byte, error) {
-	value, err := io.ReadAll(http.MaxBytesReader(r.w, r.Body, r.table.MaxValueSize()))
-	var tooLarge *http.MaxBytesError
-	if errors.As(err, &tooLarge) {
-		return nil, &Failure{
-			State:   sqlstate.ProgramLimitExceeded,
-			Message: fmt.Sprintf("the value is larger than %d bytes", tooLarge.Limit),
-			Detail:  "Nothing was set.",
-			Hint:    "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB.",
-		}
-	}
-	if err != nil {
-		return nil, &Failure{
-			Message: "the value could not be read: " + err.Error(),
-			Detail:  "Nothing was set.",
-			State:   sqlstate.CharacterNotInRepertoire,
-		}
-	}
-	return value, badText("value", value)
 }
 
 func (s *Server) delete(ctx context.Context, r *request) (any, error) {
@@ -188,34 +165,6 @@ func writeList(w io.Writer, truncate int, all func(yield func(key, value []byte)
 	return out.Flush()
 }
 
-// catchUp makes the following reads linearizable if the request asks for that. If the request does not specify the
-// consistency, the parameter linearizable decides.
-func (r *request) catchUp(ctx context.Context, linearizable bool) error {
-	linearizable = r.linearizable(linearizable)
-	if err := r.check(); err != nil || !linearizable {
-		return err
-	}
-	return r.table.Barrier(ctx)
-}
-
-// catchUpAll is like catchUp, for reads of the whole table. Operators often need the whole table because the other
-// members are lost, so the errors explain how to get the data without them.
-func (r *request) catchUpAll(ctx context.Context, linearizable bool) error {
-	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of " +
-		"this member. Writes that only the other members have are then lost."
-	_, err := r.table.List(nil)
-	if err == nil {
-		hint = "To get the data of this member without the others, use raftproxy backup --local or raftproxy export --local."
-		err = r.catchUp(ctx, linearizable)
-	}
-	if err == nil || asFailure(err).State != sqlstate.ObjectNotInPrerequisiteState {
-		return err
-	}
-	f := *asFailure(err)
-	f.Hint = strings.TrimSpace(f.Hint + " " + hint)
-	return &f
-}
-
 // badText returns an error if PostgreSQL would not accept b as text. Its result is an error and not a *Failure, so
 // that a comparison with nil works.
 func badText(what string, b []byte) error {
@@ -264,13 +213,6 @@ func (s *Server) recordFailure(r *http.Request, err error) {
 	if state := asFailure(err).State; state != sqlstate.NoData && s.o.Failed != nil {
 		s.o.Failed(state)
 	}
-}
-
-func (f *Failure) status() int {
-	if status, ok := httpStatus[f.State]; ok {
-		return status
-	}
-	return http.StatusInternalServerError
 }
 
 // asFailure converts an error of the table to the form for responses.

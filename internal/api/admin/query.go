@@ -23,6 +23,13 @@ const (
 	Linearizable Consistency = "linearizable" // everything that was acknowledged on any node before the read
 )
 
+func (how Consistency) query() string {
+	if how == "" {
+		return ""
+	}
+	return "?consistency=" + string(how)
+}
+
 // query has the parameters of a request. A handler first reads all parameters that it knows, then calls check, and does
 // nothing if check returns an error. So a misspelt parameter is an error, and not ignored.
 type query struct {

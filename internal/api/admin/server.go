@@ -159,15 +159,6 @@ func isLoopback(a net.Addr) bool {
 	return ok && tcp.IP.IsLoopback()
 }
 
-// request is a request to the endpoint.
-type request struct {
-	*http.Request
-	*query
-	w     http.ResponseWriter
-	table Table  // nil if the path does not begin with /v1/
-	name  []byte // the rest of the path, such as a key
-}
-
 // method is a method of a path. Its handler returns a value for a response in JSON, nil for a response without content,
 // or responded{}. The handler's ctx ends after the time limit of the table.
 type method struct {

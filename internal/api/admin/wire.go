@@ -4,6 +4,7 @@
 package admin
 
 import (
+	"net/http"
 	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
@@ -46,4 +47,11 @@ func (f *Failure) Error() string {
 		b.WriteString("; hint: " + f.Hint)
 	}
 	return b.String()
+}
+
+func (f *Failure) status() int {
+	if status, ok := httpStatus[f.State]; ok {
+		return status
+	}
+	return http.StatusInternalServerError
 }

@@ -116,6 +116,10 @@ func (w *watch) notify(at position) {
 	}
 }
 
+// started reports whether a watch may get a progress notification with a revision. A client continues from there after
+// a reconnect, so a revision before the start of the watch would repeat old changes.
+func (w *watch) started(revision uint64) bool { return revision >= uint64(w.request.StartRevision) }
+
 // suspend stops the notifications for a watch. The caller must hold mu.
 func (f *feed) suspend(w *watch) {
 	if w.interval != nil {

@@ -237,10 +237,6 @@ func (w *watcher) catchUp(ctx context.Context) (revision uint64, err error) {
 	return w.sendChanges(ctx)
 }
 
-// started reports whether a watch may get a progress notification with a revision. A client continues from there after
-// a reconnect, so a revision before the start of the watch would repeat old changes.
-func (w *watch) started(revision uint64) bool { return revision >= uint64(w.request.StartRevision) }
-
 // reportProgress answers a progress request. The response applies to all watches of the stream. As in etcd, there is no
 // response if there are no watches, or if one of them has not started.
 func (w *watcher) reportProgress(ctx context.Context) error {

@@ -37,3 +37,11 @@ func (s *signal) wait(a, b time.Time) {
 	s.wakeBy(b)
 	s.Wait()
 }
+
+func (s *signal) setDeadline(deadline *time.Time, t time.Time) error {
+	s.L.Lock()
+	defer s.L.Unlock()
+	*deadline = t
+	s.Broadcast()
+	return nil
+}

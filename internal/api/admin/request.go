@@ -1,0 +1,136 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"io"
+	"net/http"
+	"strings"
+)
+
+// request is a request to the endpoint.
+type request struct {
+	*http.Request
+	*query
+	w     http.ResponseWriter
+	table Table  // nil if the path does not begin with /v1/
+	name  []byte // the rest of the path, such as a key
+}
+
+// value reads the body of a request.
+func (r *request) value() ([]byte, error) {
+	value, err := io.ReadAll(http.MaxBytesReader(r.w, r.Body, r.table.MaxValueSize()))
+	var tooLarge *http.MaxBytesError
+	if errors.As(err, &tooLarge) {
+		return nil, &Failure{
+			State:   sqlstate.ProgramLimitExceeded,
+			Message: fmt.Sprintf("the value is larger than %d bytes", tooLarge.Limit),
+			Detail:  "Nothing was set.",
+			Hint:    "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB.",
+		}
+	}
+	if err != nil {
+		return nil, &Failure{
+			Message: "the value could not be read: " + err.Error(),
+			Detail:  "Nothing was set.",
+			State:   sqlstate.CharacterNotInRepertoire,
+		}
+	}
+	return value, badText("value", value)
+}
+
+// catchUp makes the following reads linearizable if the request asks for that. If the request does not specify the
+// consistency, the parameter linearizable decides.
+func (r *request) catchUp(ctx context.Context, linearizable bool) error {
+	linearizable = r.linearizable(linearizable)
+	if err := r.check(); err != nil || !linearizable {
+		return err
+	}
+	return r.table.Barrier(ctx)
+}
+
+// catchUpAll is like catchUp, for reads of the whole table. Operators often need the whole table because the other
+// members are lost, so the errors explain how to get the data without them.
+func (r *request) catchUpAll(ctx context.Context, linearizable bool) error {
+	hint := "If the other members are permanently lost, use raftproxy recover to create a new group from the data of " +
+		"this member. Writes that only the other members have are then lost."
+	_, err := r.table.List(nil)
+	if err == nil {
+		hint = "To get the data of this member without the others, use raftproxy backup --local or raftproxy export --local."
+		err = r.catchUp(ctx, linearizable)
+	}
+	if err == nil || asFailure(err).State != sqlstate.ObjectNotInPrerequisiteState {
+		return err
+	}
+	f := *asFailure(err)
+	f.Hint = strings.TrimSpace(f.Hint + " " + hint)
+	return &f
+}
+
+// change applies a change to the key of a request.
+func (r *request) change(ctx context.Context, c change.Change) (result change.Result, err error) {
+	c.Key = r.name
+	results, err := r.table.ChangeAll(ctx, []change.Change{c})
+	if err != nil {
+		return result, err
+	}
+	return results[0], nil
+}
+
+// set sets the key of a request, or deletes it if value is nil. If the headers have a condition, it must be met.
+func (r *request) set(ctx context.Context, value []byte) error {
+	match, none := r.Header.Get("If-Match"), r.Header.Get("If-None-Match")
+	c, met := change.Change{Value: value}, true
+	switch {
+	case match == "*" || none != "" && (none != "*" || match != ""):
+		return &Failure{
+			State:   sqlstate.InvalidParameterValue,
+			Message: "this condition is not supported",
+			Detail:  "Nothing was set.",
+			Hint:    "Use If-None-Match: * to create a key, or If-Match with the ETag of a GET to change it.",
+		}
+	case none != "":
+		c.Kind = change.CompareAndSet
+	case match != "":
+		if err := r.table.Barrier(ctx); err != nil { // the replica may not have the current value yet
+			return err
+		}
+		now, found, err := r.table.Get([]byte{}, r.name)
+		if err != nil {
+			return err
+		}
+		c.Kind, c.Expected, met = change.CompareAndSet, now, found && strings.Contains(match, entityTag(now))
+	}
+	if met {
+		result, err := r.change(ctx, c)
+		if err != nil {
+			return err
+		}
+		met = result.Set || c.Kind == change.Set
+	}
+	if met {
+		return nil
+	}
+	return &httpError{http.StatusPreconditionFailed, &Failure{
+		Message: fmt.Sprintf("the key %q does not meet the condition", r.name),
+		Detail:  "Nothing was set.",
+		Hint:    "Read it again.",
+	}}
+}
+
+// changeLease acquires, renews or releases a lease. It returns an error if the caller does not hold the lease.
+func (r *request) changeLease(ctx context.Context, c change.Change) (held, error) {
+	c.Kind = change.Lease
+	result, err := r.change(ctx, c)
+	if err == nil && result.Token == 0 {
+		err = &httpError{http.StatusConflict, &Failure{
+			State:   sqlstate.LockNotAvailable,
+			Message: fmt.Sprintf("another client holds the lease on the key %q, or your lease has expired", r.name),
+			Detail:  "Nothing was set.",
+		}}
+	}
+	return held{result.Token}, err
+}
