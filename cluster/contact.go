@@ -23,7 +23,7 @@ func (n *Node) monitorContact(ctx context.Context) {
 	staleAfter := max(minStaleAfter, n.proposer.leaderlessAfter())
 	applied := n.visibleIndex()
 	inContact := func(ctx context.Context) bool {
-		if !n.ready.answers() {
+		if !n.ready.serving() {
 			return false
 		}
 		ctx, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())

@@ -199,7 +199,7 @@ func (n *Node) freeLog(ctx context.Context) bool {
 
 // advanceLog adds an entry to the log, since the group may be idle.
 func (n *Node) advanceLog(ctx context.Context) {
-	if n.ready.answers() {
+	if n.ready.serving() {
 		n.proposer.proposeNothing(ctx)
 	}
 }

@@ -81,7 +81,7 @@ func (p *placement) assess() {
 	voters := p.raft.Voters()
 	distance, connected := p.measureDistance(voters)
 	log, _ := p.raft.LogState()
-	healthy := p.ready.answers() && p.ready.fault() == nil && log.Latency < slowSync
+	healthy := p.ready.serving() && p.ready.fault() == nil && log.Latency < slowSync
 	distant := false
 	for id := range voters {
 		other, known := p.standingOf(id)

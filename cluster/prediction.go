@@ -34,18 +34,18 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 	if err != nil {
 		return nil, nil, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
 	}
-	f := &prediction{
+	p := &prediction{
 		copy: now,
 		keys: make(map[string]*predictedKey),
 		room: t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
 	}
-	for len(f.outcomes) < len(changes) && f.add(&changes[len(f.outcomes)]) {
+	for len(p.outcomes) < len(changes) && p.add(&changes[len(p.outcomes)]) {
 	}
-	f.copy, f.keys = nil, nil // the caller waits until the command is applied, which may need the memory of the picture
-	if len(f.outcomes) < 2 {
+	p.copy, p.keys = nil, nil // the caller waits until the command is applied, which may need the memory of the picture
+	if len(p.outcomes) < 2 {
 		return changes[:1], nil, nil
 	}
-	return changes[:len(f.outcomes)], f, nil
+	return changes[:len(p.outcomes)], p, nil
 }
 
 // predictedKey is the state of a key after the operations so far. Its revision is 0 if the key does not exist.
@@ -67,17 +67,17 @@ func (k *predictedKey) size() int64 {
 
 // add adds a change of one key. It returns false, and adds nothing, if the change is refused or its outcome cannot be
 // predicted.
-func (f *prediction) add(c *change.Change) bool {
+func (p *prediction) add(c *change.Change) bool {
 	var out command.Outcome
-	k := f.keys[string(c.Key)]
+	k := p.keys[string(c.Key)]
 	if k == nil {
-		e, _ := f.copy.Entry(c.Key)
+		e, _ := p.copy.Entry(c.Key)
 		k = &predictedKey{
 			key:        c.Key,
 			Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token},
 			before:     e.Revision,
 		}
-		f.keys[string(c.Key)] = k
+		p.keys[string(c.Key)] = k
 	}
 	before := k.size()
 	value := c.Value
@@ -87,12 +87,12 @@ func (f *prediction) add(c *change.Change) bool {
 		if err != nil {
 			return false
 		}
-		f.check(k)
+		p.check(k)
 		setSum = command.SetSum(c.Key, sum)
 		value, out.Sum = setSum.Value, sum
 	}
 	if value != nil { // the quota is checked before the conditions
-		if more := command.Usage(1, uint64(len(c.Key)+len(value))) - before; more > max(0, f.room) {
+		if more := command.Usage(1, uint64(len(c.Key)+len(value))) - before; more > max(0, p.room) {
 			return false
 		}
 	}
@@ -102,7 +102,7 @@ func (f *prediction) add(c *change.Change) bool {
 	}
 	ok, looked := true, 0
 	chosen := t.Choose(func(c *command.Condition) bool {
-		f.check(k)
+		p.check(k)
 		ok = ok && !(k.leased && c.Target == command.LeaseID && c.Number != 0)
 		return (k.ModRevision != 0 || c.Target != command.Value) && c.Compare(k.Attributes)
 	}, nil, &out, &looked)
@@ -119,7 +119,7 @@ func (f *prediction) add(c *change.Change) bool {
 		case command.OpGrant:
 			granted = one.Lease
 		case command.OpSet:
-			f.revisions++
+			p.revisions++
 			k.Value, k.ModRevision = one.Value, math.MaxUint64
 			if one.Options&command.WithGranted != 0 && granted == 0 {
 				k.Lease, k.leased = math.MaxUint64, true
@@ -130,25 +130,25 @@ func (f *prediction) add(c *change.Change) bool {
 			// A revoke becomes a delete, since the quota check ignores the room that a revoke makes. The delete also
 			// ends the lease, which has no other key.
 			one = command.Operation{Op: command.OpDelete, Key: k.key}
-			f.check(k)
+			p.check(k)
 			if k.ModRevision != 0 {
-				f.revisions++
+				p.revisions++
 			}
 			k.Attributes, k.leased = command.Attributes{}, false
 		}
-		f.Then = append(f.Then, one)
+		p.Then = append(p.Then, one)
 	}
-	f.room += before - k.size()
-	out.Revision = f.revisions
-	f.outcomes = append(f.outcomes, out)
+	p.room += before - k.size()
+	out.Revision = p.revisions
+	p.outcomes = append(p.outcomes, out)
 	return true
 }
 
 // check adds the condition that a key has not changed since the copy.
-func (f *prediction) check(k *predictedKey) {
+func (p *prediction) check(k *predictedKey) {
 	if !k.checked {
 		k.checked = true
-		f.If = append(f.If, command.Condition{
+		p.If = append(p.If, command.Condition{
 			Target:   command.ModRevision,
 			Relation: command.Equal,
 			Key:      k.key,

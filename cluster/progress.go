@@ -121,7 +121,7 @@ func (n *Node) commitsStalled() bool {
 	if members == nil || members.ByID(id) == nil || !n.peers.reaches(*members.ByID(id)) {
 		return false
 	}
-	healthy := n.ready.answers() && n.ready.fault() == nil && n.logOf(n.id).index >= n.progress.committedAt(time.Now())
+	healthy := n.ready.serving() && n.ready.fault() == nil && n.logOf(n.id).index >= n.progress.committedAt(time.Now())
 	return n.progress.stalled() || healthy && n.Contact().Stale
 }
 

@@ -45,8 +45,8 @@ const (
 	RoleDown                 // it has not answered for a while: sessions that did not request the primary end, too
 )
 
-// answers reports whether a server with this role has answered its last check.
-func (r Role) answers() bool { return r != RoleUnknown && r != RoleDown }
+// responds reports whether a server with this role has answered its last check.
+func (r Role) responds() bool { return r != RoleUnknown && r != RoleDown }
 
 // Roles contains the role of each server.
 type Roles struct {
@@ -131,7 +131,7 @@ func (v *serverPool) answering() (all []*startup.Upstream) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for _, u := range v.all {
-		if len(v.all) == 1 || v.roles.Servers[u.Address].answers() {
+		if len(v.all) == 1 || v.roles.Servers[u.Address].responds() {
 			all = append(all, u)
 		}
 	}
@@ -206,7 +206,7 @@ func (v *serverPool) mustEnd(sess *session) *ending {
 	default:
 		return nil
 	}
-	return &ending{because: because, hint: hint, mayReach: moved || role.answers()}
+	return &ending{because: because, hint: hint, mayReach: moved || role.responds()}
 }
 
 // SetRoles sets the roles of several servers. Their addresses replace Config.Upstream. Waiting clients are connected if

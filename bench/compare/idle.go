@@ -22,7 +22,7 @@ func (b *bench) idle() error {
 	if err := b.idleSessions("without TLS", false, "", 3); err != nil {
 		return err
 	}
-	b.say("\n")
+	b.printf("\n")
 	return b.idleSessions("that listen for changes", false, "LISTEN raftable", math.Inf(1))
 }
 
@@ -71,7 +71,7 @@ func (b *bench) idleSessions(kind string, tls bool, statement string, most float
 	if size > most {
 		text += missedMark
 	}
-	b.say("%d idle sessions %s: %s of raftproxy's memory for each.\n", idleCount, kind, text)
+	b.printf("%d idle sessions %s: %s of raftproxy's memory for each.\n", idleCount, kind, text)
 	return nil
 }
 

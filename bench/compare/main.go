@@ -116,7 +116,7 @@ func run(ctx context.Context) error {
 		}
 	}
 	b := &bench{ctx: ctx}
-	b.say("%s", machine())
+	b.printf("%s", machine())
 	defer func() {
 		for _, end := range slices.Backward(b.ends) {
 			end()
@@ -126,7 +126,7 @@ func run(ctx context.Context) error {
 		return err
 	}
 	for _, s := range todo {
-		b.say("\n### %s\n\n", s.title)
+		b.printf("\n### %s\n\n", s.title)
 		if err := s.run(b); err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
@@ -192,8 +192,8 @@ func list(value, otherwise string) []string {
 	return strings.Split(value, ",")
 }
 
-// say prints a text and adds it to the page.
-func (b *bench) say(format string, args ...any) {
+// printf prints a text and adds it to the page.
+func (b *bench) printf(format string, args ...any) {
 	_, _ = fmt.Fprintf(io.MultiWriter(os.Stdout, &b.page), format, args...)
 }
 

@@ -21,11 +21,11 @@ func (b *bench) encrypted() error {
 			all = append(all, c)
 		}
 	}
-	b.say("`PGSSLMODE=require pgbench -S`:\n\n")
+	b.printf("`PGSSLMODE=require pgbench -S`:\n\n")
 	if err := b.forwarding(all, "simple,extended,prepared", "1,8,32"); err != nil {
 		return err
 	}
-	b.say("\nThe same with a new connection for each transaction (`pgbench -C`):\n\n")
+	b.printf("\nThe same with a new connection for each transaction (`pgbench -C`):\n\n")
 	logins := slices.Clone(all)
 	for i := range logins {
 		logins[i].logins = true
@@ -33,7 +33,7 @@ func (b *bench) encrypted() error {
 	if err := b.forwarding(logins, "simple", "1,8"); err != nil {
 		return err
 	}
-	b.say("\nBulk transfers with TLS:\n\n")
+	b.printf("\nBulk transfers with TLS:\n\n")
 	b.bulkHead(all)
 	if err := b.copyRows(all); err != nil {
 		return err
@@ -41,7 +41,7 @@ func (b *bench) encrypted() error {
 	if err := b.readRows(all, "SELECT * FROM bulk"); err != nil {
 		return err
 	}
-	b.say("\n")
+	b.printf("\n")
 	return b.idleSessions("with TLS", true, "", 18)
 }
 
@@ -88,7 +88,7 @@ func (b *bench) local() error {
 	if err != nil {
 		return err
 	}
-	b.say("`SELECT raftable(…)` through raftproxy, and `SELECT value FROM kv " +
+	b.printf("`SELECT raftable(…)` through raftproxy, and `SELECT value FROM kv " +
 		"WHERE key = …` in PostgreSQL without a proxy:\n\n")
 	bars := map[string]float64{"simple": 5, "extended": 3.5, "prepared": 3.5}
 	return b.table([]candidate{postgres, raftproxy}, "simple,prepared", "8,32",
@@ -110,7 +110,7 @@ func (b *bench) rewrite() error {
 			return err
 		}
 	}
-	b.say("`SELECT key FROM kv WHERE value = raftable('7')` and the same with `'value 7'`, both through raftproxy:\n\n")
+	b.printf("`SELECT key FROM kv WHERE value = raftable('7')` and the same with `'value 7'`, both through raftproxy:\n\n")
 	return b.table(all, "simple,prepared", "8,32", []string{"time of the call, constant = 1"},
 		func(_ string, r []result) []bar {
 			return []bar{atMost(1.25, r[0].tps, r[1].tps)}
@@ -141,7 +141,7 @@ func (b *bench) lock() error {
 		c.scripts = func(string) []string { return []string{file} }
 		all = append(all, c)
 	}
-	b.say("`BEGIN`, `SELECT raftable_lock(…)` and `COMMIT` through raftproxy, " +
+	b.printf("`BEGIN`, `SELECT raftable_lock(…)` and `COMMIT` through raftproxy, " +
 		"and the same with `pg_advisory_xact_lock` without a proxy:\n\n")
 	return b.table(all, "simple", "1,8", headings, func(_ string, r []result) (bars []bar) {
 		for _, ours := range r[1:] {
