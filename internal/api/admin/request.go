@@ -4,11 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"github.com/raftproxy/raftproxy/internal/change"
-	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"io"
 	"net/http"
 	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
 // request is a request to the endpoint.
