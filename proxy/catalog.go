@@ -109,11 +109,11 @@ var signatures = map[string]string{
 // would use them. Look-ups by name find them, but need the types of the arguments.
 func (n usage) check() string {
 	found, recent := []string{"'0'"}, []string{"'0'::pg_catalog.oid"}
-	for _, name := range unique(n.types) {
+	for _, name := range distinct(n.types) {
 		found = append(found, `pg_catalog.to_regtype('"`+name+`"')::pg_catalog.oid`)
 	}
 	for kind, names := range [][]string{n.functions, n.operators} {
-		for _, name := range unique(names) {
+		for _, name := range distinct(names) {
 			for types := range strings.FieldsSeq(cmp.Or(signatures[name], signatures[""])) {
 				recent = append(recent, "pg_catalog.to_reg"+[]string{"procedure", "operator"}[kind]+"('"+name+
 					"("+types+")')::pg_catalog.oid")
@@ -122,7 +122,7 @@ func (n usage) check() string {
 	}
 	if len(n.functions) > 0 {
 		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+
-			strings.Join(unique(n.functions), ",")+"}') AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
+			strings.Join(distinct(n.functions), ",")+"}') AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
 	}
 	if n.casts {
 		found = append(found, userCast)
@@ -138,7 +138,7 @@ var userCast = qualifyOperators(
 	"(SELECT oid FROM pg_catalog.pg_cast WHERE oid {>=} '16384' AND pg_catalog.oidlt(castsource, '16384') " +
 		"AND casttarget {=} ANY ('{20,21,23,25,1043,2950}') AND castmethod {=} 'f' LIMIT 1)")
 
-func unique(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
+func distinct(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
 // privilegeQuery returns whether the current user may read the tables that askCatalog needs. It runs before each
 // statement, because a privilege may be revoked at any time, and a denied query would abort the client's transaction.

@@ -29,14 +29,17 @@ func (ed *responseEditor) releaseHeld(next byte) []byte {
 	if held == nil {
 		return nil
 	}
-	if held[0] == pgwire.CommandComplete && (next == pgwire.NoticeResponse || next == pgwire.ErrorResponse) &&
-		ed.inQuery() {
+	// Since PostgreSQL 14, a ParameterStatus is not part of a statement's response: it precedes ReadyForQuery.
+	inStatement := next == pgwire.NoticeResponse || next == pgwire.ParameterStatus && ed.settings.serverVersion < 14
+	if held[0] == pgwire.CommandComplete && (inStatement || next == pgwire.ErrorResponse) && ed.inQuery() {
 		ed.held = nil
 		return held // an earlier statement of the Query has completed
 	}
 	switch next {
 	case pgwire.NoticeResponse, pgwire.ParameterStatus:
-		return nil
+		if inStatement || ed.s.pending.hides(pgwire.ReadyForQuery) {
+			return nil
+		}
 	case pgwire.RowDescription:
 		if held[0] != pgwire.CommandComplete || ed.s.pending.hides(next) {
 			return nil

@@ -128,7 +128,7 @@ func (fp *fastPath) answerGroups(steps []step) (decision, error) {
 		if len(steps) == 0 || status == pgwire.Failed {
 			return answered, fp.down.finishQuery()
 		}
-		fp.down.putBuffer(pgwire.AppendReady(fp.down.takeBuffer(), status))
+		fp.down.addReady(status)
 		if err := fp.down.flushLong(); err != nil {
 			return answered, err
 		}
