@@ -8,6 +8,7 @@ import (
 	"math/rand"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -50,12 +51,32 @@ func oracle(t *testing.T) *pgconn.PgConn {
 	return conn
 }
 
+// majorVersion returns the major version of a server.
+func majorVersion(t *testing.T, conn *pgconn.PgConn) (version int) {
+	if _, err := fmt.Sscanf(conn.ParameterStatus("server_version"), "%d", &version); err != nil {
+		t.Fatal(err)
+	}
+	return version
+}
+
+// bareKeyword matches a keyword that names the column of a call without AS.
+var bareKeyword = regexp.MustCompile(`\) (key|end)\b`)
+
+// inSyntaxOf returns a statement in the syntax of a server. Before PostgreSQL 14, a keyword needs AS to name a column.
+func inSyntaxOf(version int, text string) string {
+	if version >= 14 {
+		return text
+	}
+	return bareKeyword.ReplaceAllString(text, ") AS $1")
+}
+
 // TestOracle compares the local statements in the files of cases with PostgreSQL: columns, types and rows must be the
 // same. TestRewritten does so for the other statements.
 func TestOracle(t *testing.T) {
 	conn := oracle(t)
 	for _, f := range readSQLFiles(t) {
 		for _, c := range f.cases {
+			c.text = inSyntaxOf(majorVersion(t, conn), c.text)
 			p := parse(c.text, c.options)
 			if len(p.Statements) != 1 {
 				continue
@@ -85,6 +106,7 @@ func TestOracleAtRandom(t *testing.T) {
 	seen := map[Class]int{}
 	for seed := range int64(4000) {
 		c := sqlCase{text: randomStatement(rand.New(rand.NewSource(seed))), options: standard}
+		c.text = inSyntaxOf(majorVersion(t, conn), c.text)
 		plan := parse(c.text, c.options)
 		seen[plan.Class]++
 		if plan.Class == ClassLocal {

@@ -1,5 +1,7 @@
 package sqlrewrite
 
+import pg_query "github.com/pganalyze/pg_query_go/v6"
+
 // GrammarVersion is the PostgreSQL version of the parser's grammar.
 const GrammarVersion = 17
 
@@ -20,5 +22,20 @@ func ParseOnly(statements func(yield func(start, end int) bool)) *Rewrite {
 			Piece{Kind: PieceText, Text: "\n;", Call: -1})
 	}
 	r.Pieces = append(r.Pieces, Piece{Kind: PieceText, Text: " END", Call: -1})
+	return r
+}
+
+// parseAlone returns Statement.ParseOnly. For most utility statements, a Parse message only checks the syntax, so a
+// query becomes part of a PREPARE.
+func parseAlone(n *pg_query.Node, start, end int) *Rewrite {
+	r := Unchanged(start, end)
+	switch n.GetNode().(type) {
+	case *pg_query.Node_SelectStmt, *pg_query.Node_InsertStmt, *pg_query.Node_UpdateStmt, *pg_query.Node_DeleteStmt,
+		*pg_query.Node_MergeStmt:
+		r.Pieces = append([]Piece{{Kind: PieceText, Text: "PREPARE raftproxy_reads AS ", Call: -1}}, r.Pieces...)
+	case *pg_query.Node_ExplainStmt, *pg_query.Node_DeclareCursorStmt, *pg_query.Node_CreateTableAsStmt,
+		*pg_query.Node_CallStmt:
+		return nil // PostgreSQL would look for objects that an earlier statement has yet to create
+	}
 	return r
 }
