@@ -38,7 +38,7 @@ func TestCases(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.cases {
+		for _, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			t.Run(name, func(t *testing.T) {
 				if reportResult(t, name, w.runCase(t, f, c)) {
@@ -82,7 +82,7 @@ func TestCasesInOtherModes(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.cases {
+		for _, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			_, modes := splitModes(c)
 			if len(modes) == 0 || pending[name] {
@@ -130,7 +130,7 @@ func TestCasesOnServer(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.cases {
+		for _, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			if slices.Contains(fastPathOnly, name) {
 				continue

@@ -77,11 +77,15 @@ type variant struct {
 // foundTexts returns the statements without duplicates.
 func foundTexts(t *testing.T, w *world) (texts []string) {
 	t.Helper()
+	body := "prosrc"
+	if w.version >= 14 { // which stores some bodies in parsed form
+		body = `coalesce(nullif(prosrc, ''), regexp_replace(pg_get_function_sqlbody(oid), '^RETURN ', 'SELECT '))`
+	}
 	//nolint:lll // raw string
 	for _, query := range []string{
 		`SELECT pg_get_viewdef(c.oid) FROM pg_class c WHERE relkind = 'v' AND relnamespace IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
 			AND relname NOT IN ('pg_timezone_names', 'pg_timezone_abbrevs') ORDER BY relname`,
-		`SELECT coalesce(nullif(prosrc, ''), regexp_replace(pg_get_function_sqlbody(oid), '^RETURN ', 'SELECT ')) FROM pg_proc
+		`SELECT ` + body + ` FROM pg_proc
 			WHERE prolang = (SELECT oid FROM pg_language WHERE lanname = 'sql') AND oid < 16384 ORDER BY oid`,
 	} {
 		rows, err := w.plain.ask(query)

@@ -24,9 +24,18 @@ type caseFile struct {
 // written returns the version of PostgreSQL whose responses are in the file.
 func (f *caseFile) written() int { return max(f.since, 15) }
 
+// casesFor returns the cases that apply to a version of PostgreSQL.
+func (f *caseFile) casesFor(version int) []*testCase {
+	return slices.DeleteFunc(slices.Clone(f.cases), func(c *testCase) bool {
+		return version < c.since || c.until != 0 && version > c.until
+	})
+}
+
 // testCase is a sequence of steps in one session.
 type testCase struct {
 	title    string
+	since    int // the minimum version of PostgreSQL; 0 for any
+	until    int // the maximum version; 0 for any
 	modes    []string
 	encoding string
 	before   []string  // run first in the session; the responses are ignored
@@ -155,6 +164,10 @@ func (c *testCase) read(body string) error {
 
 func (c *testCase) directive(s *step, name string, words []string, rest string) (err error) {
 	switch name {
+	case "since":
+		c.since, err = strconv.Atoi(words[0])
+	case "until":
+		c.until, err = strconv.Atoi(words[0])
 	case "modes":
 		c.modes = words
 	case "encoding":

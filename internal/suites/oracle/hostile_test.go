@@ -42,7 +42,7 @@ func TestHostileSchema(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatal(err)
 		}
-		for _, c := range f.cases {
+		for _, c := range f.casesFor(w.version) {
 			mode := modesOf(c)[0]
 			if cases%2 == 1 { // the proxy's SQL has parameters in this mode, and constants in the others
 				mode = modePrepared

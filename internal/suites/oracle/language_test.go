@@ -58,7 +58,7 @@ func TestLanguage(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.cases {
+		for _, c := range f.casesFor(w.version) {
 			if !slices.ContainsFunc(c.steps, says) {
 				continue
 			}

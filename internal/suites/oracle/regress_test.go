@@ -244,6 +244,10 @@ func (r *regress) variants(name string) (all []*variant) {
 	return all
 }
 
+// crashes13 matches the tests of a bug that was fixed after the last release of PostgreSQL 13. They crash that version,
+// also without the proxy.
+var crashes13 = regexp.MustCompile(`(?s)ts_headline\(.*repeat\('x', 32768\)`)
+
 // file runs a test.
 func (r *regress) file(name string) error {
 	list, err := r.commands(name)
@@ -253,6 +257,9 @@ func (r *regress) file(name string) error {
 	r.w.plain.disconnect()
 	r.w.behind.disconnect()
 	for _, c := range list {
+		if r.w.version < 14 && crashes13.MatchString(c.text) {
+			continue
+		}
 		plain, behind, err := r.both(c.text, c.data)
 		if err != nil {
 			return err
