@@ -20,19 +20,19 @@ var (
 // an error has such a list if log_parameter_max_length_on_error is set. The detail of a log message has one, too, and
 // clients receive log messages if they set client_min_messages to log. The server translates the text around the list,
 // but not the list itself, which is always at the end of the last line.
-func (t *rewritten) withoutValues(said string) string {
-	if !t.bound() || len(t.rw.Values) == 0 {
+func (r *rewritten) withoutValues(said string) string {
+	if !r.bound() || len(r.rw.Values) == 0 {
 		return said
 	}
 	list := parameterValue.FindAllStringIndex(said, -1)
-	ours := len(list) - len(t.rw.Values)
-	if ours < t.first-1 || !strings.HasPrefix(said[list[ours][0]:], "$"+itoa(t.first)+" ") {
+	ours := len(list) - len(r.rw.Values)
+	if ours < r.first-1 || !strings.HasPrefix(said[list[ours][0]:], "$"+itoa(r.first)+" ") {
 		return said
 	}
 	switch end := said[list[len(list)-1][1]:]; {
 	case strings.Contains(end, "\n"):
 		return said
-	case t.first > 1:
+	case r.first > 1:
 		return said[:list[ours-1][1]] + end
 	}
 	// A client without parameters expects no such line.
@@ -42,9 +42,9 @@ func (t *rewritten) withoutValues(said string) string {
 // withoutValue removes the context of an error if the error is about one of the proxy's own values. Such an error
 // occurs if a value has a character that the encoding of the database lacks. Its context names the parameter and ends
 // with the value. Any other context stays unchanged.
-func (t *rewritten) withoutValue(said string) string {
+func (r *rewritten) withoutValue(said string) string {
 	if m := singleValue.FindStringSubmatch(said); m != nil {
-		if n, err := strconv.Atoi(m[1]); err == nil && n >= t.first && n < t.first+len(t.rw.Values) {
+		if n, err := strconv.Atoi(m[1]); err == nil && n >= r.first && n < r.first+len(r.rw.Values) {
 			return ""
 		}
 	}
