@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"cmp"
 	"encoding/csv"
-	"errors"
 	"fmt"
 	"io"
 	"regexp"
@@ -16,6 +15,7 @@ import (
 type separator struct {
 	sign          byte
 	before, after bool // a blank before or after the character belongs to the separator
+	escaped       bool // fields have backslash escapes and no quotes, as in the format Text
 }
 
 // Check returns an error if the separator is invalid.
@@ -37,7 +37,7 @@ func (o Options) separators() ([]separator, error) {
 	if len(sign) != 1 || strings.Contains("\"\r\n", sign) || sign[0] >= utf8.RuneSelf {
 		return nil, fmt.Errorf("%q is not a valid separator: use one character, or tab", o.Separator)
 	}
-	return []separator{{sign[0], before, after}}, nil
+	return []separator{{sign: sign[0], before: before, after: after}}, nil
 }
 
 // plainKey matches the keys that cannot make the first row of an export look like a comment or another format.
@@ -56,101 +56,83 @@ func FirstRow(key, value string) string {
 	return `"` + key + `"` + row.String()[len(key):]
 }
 
-// rows calls do for each CSV row that is not empty, with the number of its first line.
+// States of the CSV scanner.
+const (
+	bare    = iota // in a field without quotes
+	quoted         // between the quotes of a field
+	closed         // after a quote that closes a field, unless another quote follows
+	ignored        // in a comment
+)
+
+// rows calls do for each row, with the number of its first line. Unlike encoding/csv, it keeps the line ends in quoted
+// fields, and accepts a carriage return as the end of a row.
 func (c *columns) rows(src Source, do func(fields []string, line int) error) error {
-	r := csv.NewReader(c.lines(src))
-	r.Comma, r.FieldsPerRecord = rune(c.sign), -1
+	in := bufio.NewReader(src())
+	var fields []string
+	var field []byte
+	state, line, start, last := bare, 1, 1, byte('\n')
 	for {
-		fields, err := r.Read()
-		wrong := (*csv.ParseError)(nil)
+		b, err := in.ReadByte()
 		switch {
-		case err == io.EOF:
+		case err == io.EOF && state == quoted:
+			return fmt.Errorf("line %d: a quoted field begins here, but has no closing quote", start)
+		case err == io.EOF && last == '\n':
 			return nil
-		case errors.As(err, &wrong) && wrong.Err == csv.ErrBareQuote:
-			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, `+
-				`and write "" for each quote in it, or use --separator '%c ' if a space follows each separator`, wrong.Line, c.sign)
-		case wrong != nil:
-			return fmt.Errorf(`line %d: there is text after the quote that closes a field: write "" for a quote in a value`,
-				wrong.Line)
+		case err == io.EOF:
+			b = '\n'
 		case err != nil:
-			return err
+			return fmt.Errorf("line %d: %w", line, err)
+		case state == quoted:
+		case b == '\r' && (!c.escaped || follows(in, '\n') || in.Buffered() == 0): // Text has no Mac line ends
+			c.returns, b = true, '\n'
+			if follows(in, '\n') {
+				continue
+			}
+		case b == '#' && last == '\n' && c.sign != '#' && (line > c.header || c.skipComments):
+			c.comment = cmp.Or(c.comment, line)
+			if c.skipComments {
+				state = ignored
+			}
+		case b == ' ' && last == c.sign:
+			c.spaced++
+		case b != '"' && last == c.sign:
+			c.tight++
 		}
-		for i := range fields {
-			fields[i] = strings.ReplaceAll(fields[i], string([]byte{held}), "\r")
+		switch {
+		case state == quoted && b == '"':
+			state = closed
+		case state == quoted:
+			field = append(field, b)
+		case b == '\n':
+			if err := do(append(fields, string(field)), start); err != nil {
+				return err
+			}
+			fields, field, state, start = nil, field[:0], bare, line+1
+		case state == ignored, b == ' ' && (c.after && last == c.sign || c.before && follows(in, c.sign)):
+		case b == c.sign:
+			fields, field, state = append(fields, string(field)), field[:0], bare
+		case state == closed && b == '"':
+			field, state = append(field, b), quoted
+		case state == closed:
+			return fmt.Errorf(`line %d: there is text after the quote that closes a field: `+
+				`write "" for a quote in a value`, line)
+		case b != '"' || c.escaped:
+			field = append(field, b)
+		case len(field) == 0:
+			state = quoted
+		default:
+			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, and `+
+				`write "" for each quote in it, or use --separator '%c ' if a space follows each separator`, line, c.sign)
 		}
-		line, _ := r.FieldPos(0)
-		if err := do(fields, line); err != nil {
-			return err
+		if b == '\n' {
+			line++
 		}
+		last = b
 	}
 }
 
-// held replaces carriage returns in quoted fields until rows restores them, because csv.Reader would drop some of them.
-// This byte cannot occur in UTF-8.
-const held = 0xfe
-
-// lines returns a reader that converts all line ends to newlines, so that csv.Reader does not change the values. It
-// also removes comments and the blanks that belong to separators, and counts the unquoted fields.
-func (c *columns) lines(src Source) io.Reader {
-	in, line, opened, quoted, last := bufio.NewReader(src()), 1, 0, false, byte('\n')
-	skipping := false // the current line is a comment
-	next := func(sign byte) bool {
-		b, _ := in.Peek(1)
-		return string(b) == string([]byte{sign})
-	}
-	return reader(func(out []byte) (n int, err error) {
-		for n < len(out) {
-			b, err := in.ReadByte()
-			if err == io.EOF && quoted {
-				line, err = opened, errors.New("a quoted field begins here, but has no closing quote")
-			}
-			if err == io.EOF {
-				return n, err
-			} else if err != nil {
-				return n, fmt.Errorf("line %d: %w", line, err)
-			}
-			if b == '#' && !quoted && (last == '\n' || last == '\r') && c.sign != '#' && (line > c.header || c.skipComments) {
-				c.comment, skipping = cmp.Or(c.comment, line), c.skipComments
-			}
-			skipping = skipping && b != '\n' && b != '\r'
-			if skipping {
-				continue
-			}
-			before := last
-			last = b
-			if before == c.sign && b != '"' && !quoted {
-				c.plain++
-			}
-			switch {
-			case b == '"':
-				quoted = !quoted
-				if quoted && before != '"' {
-					opened = line
-				}
-			case b == held:
-				b = 0xff // rows must not convert it to a carriage return; 0xff is invalid in UTF-8, too
-			case b == '\r' && quoted:
-				b = held
-			case b == '\r':
-				c.returns = true
-				if next('\n') {
-					continue
-				}
-				b = '\n'
-			case b == ' ' && !quoted && before == c.sign:
-				c.blanks++
-				if c.after {
-					continue
-				}
-			case b == ' ' && !quoted && c.before && next(c.sign):
-				continue
-			}
-			if b == '\n' {
-				line++
-			}
-			out[n] = b
-			n++
-		}
-		return n, nil
-	})
+// follows reports whether b is the next byte.
+func follows(in *bufio.Reader, b byte) bool {
+	next, err := in.Peek(1)
+	return err == nil && next[0] == b
 }

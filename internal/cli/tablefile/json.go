@@ -45,7 +45,7 @@ var jsonBeginnings = []struct {
 	format string
 	*regexp.Regexp
 }{
-	// Not JSON, such as an INI file, or the output of list with an empty key and value.
+	// Not JSON, such as an INI file, or text with an empty key and value.
 	{"", regexp.MustCompile(`^(?:\t\n|\s*[^\s{[]|\s*\[[^]{},"]+\])`)},
 	{empty, regexp.MustCompile(`^\s*$`)},
 	{list, regexp.MustCompile(`^\s*\{\s*"keys"\s*:\s*\[`)},
@@ -66,10 +66,26 @@ func jsonFormat(beginning string) string {
 	return ""
 }
 
+// jsonFile reads a file in a JSON format.
+func jsonFile(src Source, format string, o Options) (*File, error) {
+	f := &File{Format: format, What: jsonNames[format], Usual: format == Lines, Each: jsonEntries(src, format)}
+	err := f.scan(o)
+	switch {
+	case err != nil || o.Format != "":
+	case format == Etcd && f.Largest.Value != nil && *f.Largest.Value == "":
+		err = errors.New("no key in it has a value, as in an export with etcdctl --keys-only: " +
+			"export it without this flag, or use --format etcd if all values are empty")
+	case format == JSON && encoded(src):
+		err = errors.New("all values may be base64, as in a Consul export: " +
+			"use --format consul to decode them, or --format json to keep them")
+	}
+	return f, err
+}
+
 // jsonEntries returns a function that reads the entries of a JSON format one by one. It reads the file a second time in
 // parallel, to count the lines.
 func jsonEntries(src Source, format string) reading {
-	return func(do func(Entry, error) error) error {
+	return func(do func(Entry) error) error {
 		d, again := json.NewDecoder(src()), bufio.NewReader(src())
 		line, at := 1, int64(0)
 		lineAt := func(offset int64) int {
@@ -80,15 +96,18 @@ func jsonEntries(src Source, format string) reading {
 			}
 			return line
 		}
-		var ended error // returned by do
+		var ended error // an error of an entry, or of do
 		value := func(name any) error {
 			var raw json.RawMessage
 			if err := d.Decode(&raw); err != nil {
 				return err
 			}
 			e := Entry{Line: lineAt(d.InputOffset() - int64(len(raw)))}
-			err := decode(name, raw, format, &e)
-			ended = do(e, err)
+			if err := decode(name, raw, format, &e); err != nil {
+				ended = e.located(err)
+			} else {
+				ended = do(e)
+			}
 			return ended
 		}
 		var each func(list string) error
@@ -131,13 +150,13 @@ func jsonEntries(src Source, format string) reading {
 			}
 		} else {
 			err = each(jsonLists[format])
-			if err == nil {
-				_, err = d.Token()
-				if err == io.EOF {
-					return nil
-				}
-				err = cmp.Or(err, errors.New("there is text after the end of the JSON: remove it"))
+		}
+		if err == nil {
+			_, err = d.Token()
+			if err == io.EOF {
+				return nil
 			}
+			err = cmp.Or(err, errors.New("there is text after the end of the JSON: remove it"))
 		}
 		if err == ended {
 			return err
@@ -149,7 +168,7 @@ func jsonEntries(src Source, format string) reading {
 		} else if errors.As(err, new(*json.SyntaxError)) {
 			err = fmt.Errorf("invalid JSON: correct it (%w)", err)
 		}
-		return do(e, err)
+		return e.located(err)
 	}
 }
 
@@ -160,10 +179,9 @@ var deliberate = regexp.MustCompile(`^(?:\d+|[a-z]+|[\PC\s]{4,})$`)
 // encoded reports whether the file may be a Consul export without flags: all its values are the base64 of text, and at
 // least one of them is not so by chance.
 func encoded(src Source) (found bool) {
-	err := jsonEntries(src, Consul)(func(e Entry, err error) error {
-		// The first case has padding.
-		found = found || err == nil && (len(*e.Value)%3 != 0 || deliberate.MatchString(*e.Value))
-		return err
+	err := jsonEntries(src, Consul)(func(e Entry) error {
+		found = found || len(*e.Value)%3 != 0 || deliberate.MatchString(*e.Value) // the first case has padding
+		return nil
 	})
 	return found && err == nil
 }

@@ -19,52 +19,65 @@ import (
 )
 
 var (
+	settingsName = regexp.MustCompile(`(?i)\.(env|properties)(?:\.gz)?$|(?:^|/)\.(env)\.[^/]*$`)
 	// javaEscape does not match in quotes or comments.
 	javaEscape = regexp.MustCompile(`(?m)^[^#=\n]*(?:=[ \t]*(?:[^"'\s].*)?)?\\(?:[:=#!]|u[[:xdigit:]]{4})`)
 	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
 	lineEnds   = regexp.MustCompile(`\r\n?`)
 	hashLines  = regexp.MustCompile(`(?m)^#.*`)
-	otherNotes = regexp.MustCompile(`(?m)^(?://|!)`)
 )
+
+// namedFormat returns the format that the name of a file indicates, or "".
+func namedFormat(name string) string {
+	if m := settingsName.FindStringSubmatch(name); m != nil {
+		return strings.ToLower(m[1] + m[2])
+	}
+	return ""
+}
+
+// columnsStart matches a file that begins with a row of CSV, although its name indicates another format.
+var columnsStart = map[string]*regexp.Regexp{
+	Env:        regexp.MustCompile(`^(?:\s|#.*\n)*(?:[,;"]|[^#=\s][^=\n]*(?:[,;"\n]|$))`),
+	Properties: regexp.MustCompile(`^(?:#.*\n|\r?\n)*(?:[^#!=:\s][^=:\s]*)?(?:[,;"]|\t+[^=:\s][^=\n]*\n)`),
+}
 
 // settingsSyntax matches text that has another meaning in a .env file than in plain columns.
 var settingsSyntax = regexp.MustCompile(`(?m)` + strings.Join([]string{
 	`^(?:export|declare|typeset|readonly|local|set|SET)[ \t]+[^\s=]`, // a shell command
-	`^[#;]|[ \t]#`,                                    // a comment
-	`^[^=\n]*='(?:.*'|[^'\n]*)$`,                      // single quotes
-	`^[\t\p{Zs}]|[\t\p{Zs}]=|=[\t\p{Zs}]|[\t\p{Zs}]$`, // a space around the key or the value
-	`^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`,               // an escape in double quotes
+	`^[#;]|[ \t]#`,               // a comment
+	`^[^=\n]*='(?:.*'|[^'\n]*)$`, // single quotes
+	`^[\t\p{Zs}]+\S|[\t\p{Zs}]=|=[\t\p{Zs}]|\S[\t\p{Zs}]+$`, // a space around the key or the value
+	`^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`,                     // an escape in double quotes
 }, "|"))
 
-// assignments reads a file without a header, for which the user has given the separator = and no format. It reads
-// plain columns as CSV, because their keys and quotes need not be valid in a .env file.
-func assignments(src Source, named string, o Options) (*File, error) {
+// namedSyntax matches further syntax in a file whose name indicates the format.
+var namedSyntax = map[string]*regexp.Regexp{
+	Env:        regexp.MustCompile(`(?m)^//`),
+	Properties: regexp.MustCompile(`(?m)^!|\\\\|^(?:[^\\\n]*[^:\\\n])?\\`), // a comment or an escape, but not C:\temp
+}
+
+// assignments reads a file for which the user has given the separator = and no format. It reads plain columns as CSV,
+// because their keys and quotes need not be valid in a .env file.
+func assignments(src Source, header bool, o Options) (*File, error) {
 	all, _ := io.ReadAll(src()) // an error occurs again when the entries are read
 	text := strings.ReplaceAll(lineEnds.ReplaceAllString(string(all), "\n"), o.Separator, "=")
 	if o.Comments == "yes" || o.Comments == "no" {
 		text = hashLines.ReplaceAllString(text, "")
 	}
-	escaped := javaEscape.MatchString(text)
-	if escaped && named == "" {
+	named := namedFormat(o.Name)
+	if named == "" && javaEscape.MatchString(text) {
 		return nil,
 			errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`)
 	}
+	if !header || o.Separator == "=" && strings.HasPrefix(strings.TrimSpace(text), "NAME=") {
+		o.Header = "no"
+	}
 	o.Format = CSV
-	plain, err := table(src, false, o)
-	if err != nil || escaped || settingsSyntax.MatchString(text) || named != "" && otherNotes.MatchString(text) {
+	plain, err := table(src, o)
+	if err != nil || settingsSyntax.MatchString(text) || named != "" && namedSyntax[named].MatchString(text) {
 		return settings(src, cmp.Or(named, Env), o)
 	}
-	if named != Properties {
-		return plain, nil
-	}
-	java, err := readProperties(all)
-	return plain, cmp.Or(err, plain.Each(func(e Entry) error {
-		if value, found := java[e.Key]; !found || value != *e.Value {
-			return e.located(errors.New("it has another meaning in Java: use --format properties, or " +
-				"--format csv to keep backslashes and read quotes as CSV does"))
-		}
-		return nil
-	}))
+	return plain, nil
 }
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
@@ -85,12 +98,15 @@ func settings(src Source, format string, o Options) (*File, error) {
 		return nil,
 			fmt.Errorf("%w: correct the line, begin it with # if it is a comment, or use --format csv for plain columns", err)
 	}
-	return checked(&File{Format: format, What: what, read: func(do func(Entry, error) error) (err error) {
-		for keys := slices.Sorted(maps.Keys(values)); len(keys) > 0 && err == nil; keys = keys[1:] {
-			err = do(Entry{Change: admin.Change{Key: keys[0], Value: new(values[keys[0]])}}, nil)
+	f := &File{Format: format, What: what, Each: func(do func(Entry) error) error {
+		for _, key := range slices.Sorted(maps.Keys(values)) {
+			if err := do(Entry{Change: admin.Change{Key: key, Value: new(values[key])}}); err != nil {
+				return err
+			}
 		}
-		return err
-	}}, o)
+		return nil
+	}}
+	return f, f.scan(o)
 }
 
 // readProperties returns the values in Java properties.
@@ -106,7 +122,7 @@ func readProperties(text []byte) (map[string]string, error) {
 	if !utf8.Valid(text) {
 		return nil, errors.New(`a \u escape is half of a surrogate pair`)
 	}
-	all, err := (&properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}).LoadBytes(text)
+	all, err := (&properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}).LoadBytes(append(text, '\n'))
 	if err != nil {
 		return nil, err
 	}

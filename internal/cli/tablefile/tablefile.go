@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"hash/maphash"
-	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -34,6 +33,8 @@ type Options struct {
 	KeyColumn int
 	// AllRows accepts rows that look like titles or totals, and uses the last value of a key that occurs more than once.
 	AllRows bool
+
+	converted bool // the file has a byte order mark, or is UTF-16
 }
 
 // explicit reports whether the options describe the layout of the file.
@@ -54,9 +55,8 @@ const (
 	Properties = "properties" // Java's properties
 )
 
-// reading is a function that calls do for each entry of a file until do returns an error. If an entry is invalid, do
-// also gets the error.
-type reading func(do func(Entry, error) error) error
+// reading is a function that calls do for each entry in order. It returns the first error of do or of the file.
+type reading func(do func(Entry) error) error
 
 // File is a file that was read to its end without an error.
 type File struct {
@@ -64,20 +64,18 @@ type File struct {
 	What    string // description of the format for the user
 	Usual   bool   // the file looks like the output of export in this format
 	Largest Entry  // the entry with the longest value
-	read    reading
+	Each    reading
+
+	first, last Entry
+	valid       bool // all entries could be read, although keys may be repeated or too long
+	unsorted    bool // the keys are not in the order of export and list
 }
 
-// Each calls do for each entry in order. It returns the first error of do or of the file.
-func (f *File) Each(do func(Entry) error) error {
-	return f.read(func(e Entry, err error) error {
-		if err == nil && f.Format != Backup { // the entries of a backup were valid in the table
-			err = e.check()
-		}
-		if err != nil {
-			return e.located(err)
-		}
-		return do(e)
-	})
+// offer adds another reading of the file to its description, if that reading is possible.
+func (f *File) offer(possible bool, reading string) {
+	if possible {
+		f.What, f.Usual = f.What+"; "+reading, false
+	}
 }
 
 // located adds the line of the entry to an error, or its key if the line is unknown.
@@ -88,35 +86,8 @@ func (e Entry) located(err error) error {
 	return fmt.Errorf("line %d: %w", e.Line, err)
 }
 
-// check returns an error if the table would refuse the text of the entry.
-func (e Entry) check() error {
-	text := e.Key
-	if e.Value != nil {
-		text += *e.Value
-	}
-	switch {
-	case !utf8.ValidString(e.Key) || !utf8.ValidString(text):
-		return errNotUTF8
-	case strings.Contains(text, "\x00"):
-		return errors.New("it has a zero byte, which PostgreSQL does not allow in text")
-	}
-	return nil
-}
-
 var errNotUTF8 = errors.New(
 	"it is not UTF-8: save the file as UTF-8, or convert it, for example with iconv -f WINDOWS-1252 -t UTF-8")
-
-// foreign lists the first bytes of files that cannot be imported, with an error for each.
-var foreign = [][2]string{
-	{"PK\x03\x04", "it is a spreadsheet workbook or another zip archive: save it as CSV"},
-	{"\xd0\xcf\x11\xe0", "it is a spreadsheet workbook: save it as CSV"},
-	{"\x28\xb5\x2f\xfd", "it is compressed with zstd: decompress it first"},
-	{"\xfd7zXZ", "it is compressed with xz: decompress it first"},
-	{"BZh91AY&SY", "it is compressed with bzip2: decompress it first"},
-	{"PGDMP\x01", "it is a pg_dump archive: export the table with \\copy (SELECT * FROM raftable()) TO 'FILE' CSV HEADER"},
-	{"\xff\xfe\x00\x00", "it is UTF-32: save it as UTF-8"},
-	{"\x00\x00\xfe\xff", "it is UTF-32: save it as UTF-8"},
-}
 
 // Recognise detects the format of a file. It reads the whole file, so that all errors are found before the first
 // entry is used.
@@ -124,88 +95,66 @@ func Recognise(src Source, o Options) (*File, error) {
 	if o.Format == "auto" {
 		o.Format = ""
 	}
-	text, converted := src.text()
-	named := namedFormat(text, o)
-	if file := exported(src, o); file != nil && named == "" {
-		return checked(file, o)
-	}
-	first := src.start(10)
-	for _, f := range foreign {
-		if strings.HasPrefix(first, f[0]) && o.Format != Text {
-			return nil, errors.New(f[1])
-		}
-	}
-	if o.Format == Backup || o.Format == "" && first != "" && first[0] > 0 && first[0] < '\t' {
-		// A backup begins with its version, and text does not begin with such a byte.
-		return checked(&File{Format: Backup, What: "a backup", read: backup(src)}, o)
-	}
-	format := o.Format
-	if found := jsonFormat(text.start(4096)); format == "" || format == JSON && found == list {
+	var text Source
+	text, o.converted = src.text()
+	start, format, named := text.start(4096), o.Format, namedFormat(o.Name)
+	if found := jsonFormat(start); format == "" || format == JSON && found == list {
 		format = found
 	}
-	if o.Separator == "" { // otherwise table looks for a header first
-		format = cmp.Or(format, named)
+	columns := named == "" || o.Separator != "" || o.Header == "yes" || o.KeyColumn == 2
+	if format == "" && !columns && !columnsStart[named].MatchString(lineEnds.ReplaceAllString(start, "\n")) {
+		format = named
+	} else if file, err := exported(src, format, o); file != nil {
+		return file, err
 	}
-	switch format {
-	case Env, Properties:
+	first := src.start(1)
+	switch {
+	case format == Backup || o.Format == "" && first > "\x00" && first < "\t": // the version of a backup is not text
+		f := &File{Format: Backup, What: "a backup", Each: backup(src)}
+		return f, f.scan(o)
+	case strings.Contains(text.start(32), "\x00"):
+		return nil, errors.New("it has a zero byte, so it is not text in UTF-8 or UTF-16: " +
+			"save a spreadsheet workbook as CSV, extract an archive, or convert the text to UTF-8")
+	case format == Env || format == Properties:
 		return settings(text, format, o)
-	case empty:
-		return &File{Format: Lines, What: "the file is empty", read: jsonEntries(text, Lines)}, nil
-	case "", CSV, Text:
-		return table(text, converted, o)
+	case format == empty:
+		return &File{Format: Lines, What: "the file is empty", Each: jsonEntries(text, Lines)}, nil
+	case jsonNames[format] != "":
+		return jsonFile(text, format, o)
 	}
-	file, err := checked(&File{
-		Format: format,
-		What:   jsonNames[format],
-		Usual:  format == Lines,
-		read:   jsonEntries(text, format),
-	}, o)
-	if err == nil && o.Format == "" && format == Etcd && file.Largest.Value != nil && *file.Largest.Value == "" {
-		return nil, errors.New("no key in it has a value, as in an export with etcdctl --keys-only: " +
-			"export it without this flag, or use --format etcd if all values are empty")
-	}
-	if err == nil && o.Format == "" && format == JSON && encoded(text) {
-		return nil, errors.New(
-			"all values may be base64, as in a Consul export: use --format consul to decode them, or --format json to keep them")
-	}
-	return file, err
-}
-
-var (
-	settingsName = regexp.MustCompile(`(?i)\.(env|properties)(?:\.gz)?$|(?:^|/)\.(env)\.[^/]*$`)
-	columnsStart = regexp.MustCompile(`^(?:#.*\n|\r?\n)*(?:[^#!=:\s][^=:\s]*)?(?:[,;"]|\t+[^=:\s][^=\n]*\n)`)
-)
-
-// namedFormat returns the format that the name of a file indicates, or "" if there is none or the file has columns.
-func namedFormat(src Source, o Options) string {
-	m := settingsName.FindStringSubmatch(o.Name)
-	if m == nil || o.Format != "" || o.Header == "yes" || o.KeyColumn == 2 || strings.Trim(o.Separator, " =") != "" ||
-		columnsStart.MatchString(src.start(4096)) {
-		return ""
-	}
-	return strings.ToLower(m[1] + m[2])
+	return table(text, o)
 }
 
 var seed = maphash.MakeSeed()
 
-// checked reads a file to its end, and returns it with all reasons why it cannot be imported.
-func checked(f *File, o Options) (*File, error) {
+// scan reads the file to its end, and returns all reasons why it cannot be imported.
+func (f *File) scan(o Options) error {
 	values := map[uint64]uint64{} // hashes of values by hashes of keys
 	var repeated, tooLong error
 	var long Entry // the first key that is too long
 	count := 0
 	err := f.Each(func(e Entry) error {
-		if f.Format != Backup && utf8.RuneCountInString(e.Key) > cluster.DefaultMaxKeyLength {
-			long, count = cmp.Or(long, e), count+1
-		}
 		value := uint64(0)
+		text := ""
 		if e.Value != nil {
-			value = maphash.String(seed, *e.Value)
-			if f.Largest.Value == nil || len(*e.Value) > len(*f.Largest.Value) {
+			text, value = *e.Value, maphash.String(seed, *e.Value)
+			if f.Largest.Value == nil || len(text) > len(*f.Largest.Value) {
 				f.Largest = e
 			}
 		}
-		if f.Format == Lines || f.Format == Backup || o.AllRows || o.KeyColumn == 1 {
+		switch {
+		case f.Format == Backup: // its entries were valid in the table
+			return nil
+		case !utf8.ValidString(e.Key) || !utf8.ValidString(text):
+			return e.located(errNotUTF8)
+		case strings.Contains(e.Key+text, "\x00"):
+			return e.located(errors.New("it has a zero byte, which PostgreSQL does not allow in text"))
+		case utf8.RuneCountInString(e.Key) > cluster.DefaultMaxKeyLength:
+			long, count = cmp.Or(long, e), count+1
+		}
+		f.unsorted = f.unsorted || f.last.Value != nil && e.Key <= f.last.Key
+		f.first, f.last = cmp.Or(f.first, e), e
+		if f.Format == Lines || o.AllRows || o.KeyColumn == 1 {
 			return nil // keys may occur more than once: lines of JSON, for example, are changes that are applied in order
 		}
 		key := maphash.String(seed, e.Key)
@@ -221,18 +170,19 @@ func checked(f *File, o Options) (*File, error) {
 		return nil
 	})
 	if count > 0 {
-		tooLong = long.located(fmt.Errorf(
-			"the key %.20q… has %d characters, but the limit is %d: shorten all keys that are too long (%d in this file)",
+		tooLong = long.located(fmt.Errorf("the key %.20q… has %d characters, but the limit is %d: "+
+			"shorten all keys that are too long (%d in this file)",
 			long.Key, utf8.RuneCountInString(long.Key), cluster.DefaultMaxKeyLength, count))
 	}
-	return f, errors.Join(err, repeated, tooLong)
+	f.valid = err == nil
+	return errors.Join(err, repeated, tooLong)
 }
 
 // backup returns a function that reads the entries of a backup.
 func backup(src Source) reading {
-	return func(do func(Entry, error) error) error {
+	return func(do func(Entry) error) error {
 		_, err := cluster.ReadBackupEntries(src(), func(e shm.Entry) error {
-			return do(Entry{Change: admin.Change{Key: string(e.Key), Value: new(string(e.Value))}, Leased: e.Token != 0}, nil)
+			return do(Entry{Change: admin.Change{Key: string(e.Key), Value: new(string(e.Value))}, Leased: e.Token != 0})
 		})
 		return err
 	}

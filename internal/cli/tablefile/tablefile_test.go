@@ -24,7 +24,7 @@ import (
 // three is the content of most samples: a number, a text with quotes and a comma, and a text with a Windows line end.
 const three = `app/limit=25 | app/motto=Grüße, "alle" | app/pem=a\r\nb`
 
-const listed = "the output of raftproxy list"
+const listed = "the output of raftproxy list, so every line is an entry (for CSV, use --format csv)"
 
 // TestSamples reads files in the forms that people, databases and spreadsheets save.
 func TestSamples(t *testing.T) {
@@ -67,9 +67,9 @@ func TestSamples(t *testing.T) {
 		{"utf16be.csv", Options{}, "CSV with commas and a header", three},
 		{"utf16-no-mark.csv", Options{}, "CSV with commas and a header", three},
 		{"utf16-cut-off.csv", Options{}, "line 4: it begins as UTF-16, but the rest is not UTF-16", ""},
-		{"utf32.csv", Options{}, "it is UTF-32: save it as UTF-8", ""},
+		{"utf32.csv", Options{}, "convert the text to UTF-8", ""},
 		{"latin1.csv", Options{}, "line 3: it is not UTF-8", ""},
-		{"workbook.xlsx", Options{}, "it is a spreadsheet workbook", ""},
+		{"workbook.xlsx", Options{}, "save a spreadsheet workbook as CSV", ""},
 		{"empty.csv", Options{}, "the file is empty", ""},
 		{"empty.csv", Options{Format: Lines}, "JSON Lines", ""},
 		{"blank.csv", Options{}, "the file is empty", ""},
@@ -119,10 +119,10 @@ func TestSamples(t *testing.T) {
 
 		{"list.txt", Options{}, listed, three}, // its quotes are not valid in CSV
 		{"tabs.txt", Options{}, listed, "a=1 | b=x, y"},
-		{"path.txt", Options{}, listed + "; --format csv keeps backslashes, and reads quotes as CSV does", `home=C:\temp`},
+		{"path.txt", Options{}, listed, `home=C:\temp`},
 		{"path.txt", Options{Format: CSV}, "CSV with tabs and no header", `home=C:\\temp`},
 		{"path.txt", Options{Format: Text}, "lines with a tab, and escapes as in PostgreSQL's COPY", `home=C:\temp`},
-		{"copy-escape.txt", Options{Format: Text}, `line 1: a \ is followed by an invalid character`, ""},
+		{"copy-escape.txt", Options{Format: Text}, `line 1: it has an invalid \`, ""},
 
 		{"export.jsonl", Options{}, "JSON Lines", three},
 		{"marked.jsonl", Options{}, "JSON Lines", three},
@@ -193,6 +193,7 @@ func TestSamples(t *testing.T) {
 func TestCommentsAndSettings(t *testing.T) {
 	const commented = "key,value\nb,1\n# old,2\na,3\n"
 	equals, env, java := Options{Separator: "="}, Options{Name: "dir/.env.local"}, Options{Name: "a.properties"}
+	javaEquals := Options{Name: "a.properties", Separator: "="}
 	long := strings.Repeat("k", 65)
 	for _, tc := range []struct {
 		file string
@@ -276,8 +277,7 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"key\tvalue\na\t1\tnote\n", Options{}, "error: line 2: it has 3 columns"},
 		{"a\t1\tx, y\n", Options{}, "error: line 1: it has 3 columns"},
 		{"a\t1\tnote\n", Options{Format: Text}, "error: line 1: it has 3 columns"},
-		{"# shop\nlimit: 25\n", Options{}, "error: it looks like YAML"},
-		{"limit:\u00a025\n", Options{}, "error: it looks like YAML"},
+		{"# shop\nlimit: 25\n", Options{}, `error: line 2: "limit: 25" is not a key-value pair`},
 		{`{"count": 1, "header": {"revision": 2}, "kvs": [{"key": "YQ==", "value": "MQ=="}]}`, Options{}, "a=1"},
 		{`{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}`, Options{}, "error: the export is incomplete"},
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "error: use --format consul"},
@@ -290,15 +290,44 @@ func TestCommentsAndSettings(t *testing.T) {
 		{`{"keys":[{"key":"a","value":"ZGFyaw=="}]}`, Options{}, "a=ZGFyaw=="},
 		{"key\tvalue\nmode\tdark\n", Options{Header: "yes"}, "mode=dark"},
 		{"key\tvalue\napp\tdark\n", Options{}, "app=dark"},
-		{"key\tvalue\ndisk\t5\" disk\n", Options{}, "error: line 1: this may be a header"},
+		{"key\tvalue\ndisk\t5\" disk\n", Options{}, `disk=5" disk`},
+		{"Name\tSize\ndisk\t5\" disk\n", Options{Header: "yes"}, `disk=5" disk`},
+		{"5\" disk\tdisk\n", Options{KeyColumn: 2}, `disk=5" disk`},
+		{"a\t1\r", Options{Format: Text}, "a=1"},
+		{"a\t1\rb\t\"x\"\r", Options{}, "a=1 | b=x"},
+		{"# note\ra\t1\r", Options{}, "error: use --comments yes"},
+		{"B,on\nzone,1\n", Options{KeyColumn: 2}, "on=B | 1=zone"},
 		{"a\tC:\\Users\n", Options{}, `a=C:\\Users`},
-		{"\ufeffa\t1\n🎉\t2\n", Options{}, "a=1 | 🎉=2"},
-		{"home=C:\\temp\n", Options{Name: "a.properties", Separator: "="}, "error: use --format properties"},
+
+		{"\ufeffa\t1\n🎉\t2\n", Options{}, "error: its byte order mark may be part of the first key"},
+		{"\ufeffa\t1\n🎉\t2\n", Options{Format: Text}, "a=1 | 🎉=2"},
+		{"\ufeffa\t1\n", Options{Header: "no"}, "a=1"},
+		{"\ufeffa\t1\nb\t2\n", Options{}, "a=1 | b=2"},
+		{"{\"id\":1}\t\n", Options{}, "error: use --format json or --format text"},
+		{"{\"id\":1}\t\n", Options{Format: Text}, `{"id":1}=`},
+		{"{\"id\":1}\t\n", Options{Format: JSON}, "id=1"},
+		{"\t{\"key\":\"a\",\"value\":\"1\"}\n", Options{}, "error: use --format jsonl or --format text"},
+		{"{\"id\":1}\t\n{\"id\":2}\ton\n", Options{}, `{"id":1}= | {"id":2}=on`},
+
+		{"home=C:\\temp\\new\n", javaEquals, `home=C:\\temp\\new`},
+		{"home=C:\\\\temp\n", javaEquals, `home=C:\\temp`},
+		{"text=one\\ntwo\n", javaEquals, `text=one\ntwo`},
+		{"a=\"x y\"\nb:c=1\n=2\n//d=3\n", javaEquals, "a=x y | b:c=1 | =2 | //d=3"},
+		{"!old=1\na=1\n", javaEquals, "a=1"},
+		{"a=1\\", java, "a=1"},
+		{"A=K\\u00f6ln\nmy key=1\n!b=2\n", Options{Name: "a.env", Separator: "="}, `A=K\\u00f6ln | my key=1 | !b=2`},
+		{"my key\t1\na:b\t2\n", env, "my key=1 | a:b=2"},
+		{"\t\n\tA\t= 1,2\n", env, "A=1,2"},
+		{"key=value\nHOSTNAME=db\n", equals, "HOSTNAME=db"},
+		{"NAME = value\nB = 2\n", Options{Separator: " = "}, "B=2"},
+		{"KEY=value\nexport A='x'\n", equals, "A=x | KEY=value"},
+		{"KEY=value\nURL=/?a=b\n", equals, "KEY=value | URL=/?a=b"},
+		{"my key=1\n \nb=2\n", equals, "my key=1 | b=2"},
 		{"key=value\na=1\n", Options{Name: "a.properties", Separator: "="}, "a=1"},
 		{"key=value\na=1\n", Options{Name: "a.env", Separator: "="}, "a=1"},
 		{"# note\r\nb,1\r\na,2\r\n", Options{Name: "a.properties", Comments: "yes"}, "b=1 | a=2"},
 		{"\ufeff# a, b\n\nb=1,2\n", java, "b=1,2"},
-		{"my key=1\n", Options{Name: "a.properties", Separator: "="}, "error: use --format properties"},
+		{"my key=1\n", javaEquals, "my key=1"},
 		{`[{"key":"a","value":"dark"}]`, Options{}, "a=dark"},
 		{`{"count": 1, "header": "x"}`, Options{}, "count=1 | header=x"},
 	} {
@@ -311,8 +340,8 @@ func TestCommentsAndSettings(t *testing.T) {
 			t.Errorf("%q with %+v: %s, want %s", tc.file, tc.o, contentOf(t, f), tc.want)
 		}
 	}
-	f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"})
-	if err != nil || f.Usual || !strings.Contains(f.What, "line 1 begins with #") {
+	if f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"}); err != nil || f.Usual ||
+		!strings.Contains(f.What, "line 1 begins with #") {
 		t.Errorf("a line with # is not reported: %+v, %v", f, err)
 	}
 }
@@ -324,11 +353,13 @@ func TestOtherReadings(t *testing.T) {
 		o                   Options
 		other               string
 	}{
-		{"key\tvalue\nmode\tdark\n", "key=value | mode=dark", "--header yes", Options{Header: "yes"}, "mode=dark"},
-		{"Setting\tContent\napp\tdark\n", "Setting=Content | app=dark", "--header yes", Options{Header: "yes"}, "app=dark"},
-		{"# old\t2\na\t1\n", "# old=2 | a=1", "--comments yes", Options{Comments: "yes"}, "a=1"},
+		{"key\tvalue\nmode\tdark\n", "key=value | mode=dark", "--format csv", Options{Format: CSV}, "mode=dark"},
+		{"Setting\tContent\napp\tdark\n", "Setting=Content | app=dark", "--format csv", Options{Format: CSV, Header: "yes"},
+			"app=dark"},
+		{"# old\t2\na\t1\n", "# old=2 | a=1", "--format csv", Options{Format: CSV, Comments: "yes"}, "a=1"},
+		{"{\"a\":\t1}\n", "a=1", "--format text", Options{Format: Text}, `{"a":=1}`},
 		{"a\t\"x\"\n", `a="x"`, "--format csv", Options{Format: CSV}, "a=x"},
-		{"a,x\ty\n", "a,x=y", "--separator ','", Options{Separator: ","}, `a=x\ty`},
+		{"a,x\ty\n", "a,x=y", "--format csv", Options{Format: CSV}, `a=x\ty`},
 		{"\"a\",x\ty\n", `a=x\ty`, "--format text", Options{Format: Text}, `"a",x=y`},
 		{"A=1,2\nB=3,4\n", "A=1=2 | B=3=4", "--format env", Options{Format: Env}, "A=1,2 | B=3,4"},
 	} {
@@ -420,7 +451,7 @@ func FuzzRecognise(f *testing.F) {
 				if file.Format == Backup { // the entries of a backup come from a table
 					return nil
 				}
-				return e.check()
+				return storable(e)
 			})
 			if err != nil {
 				t.Fatalf("%s: second reading: %v", file.What, err)
@@ -491,7 +522,7 @@ func FuzzExported(f *testing.F) {
 	f.Fuzz(func(t *testing.T, key1, value1, key2, value2 string) {
 		const mark = "\ufeff" // a byte order mark at the beginning of a file is not part of the text
 		table := []Entry{{Change: admin.Change{Key: key1, Value: &value1}}, {Change: admin.Change{Key: key2, Value: &value2}}}
-		if key1 >= key2 || table[0].check() != nil || table[1].check() != nil || strings.HasPrefix(key1, mark) ||
+		if key1 >= key2 || storable(table[0]) != nil || storable(table[1]) != nil || strings.HasPrefix(key1, mark) ||
 			max(utf8.RuneCountInString(key1), utf8.RuneCountInString(key2)) > cluster.DefaultMaxKeyLength {
 			return
 		}
@@ -537,4 +568,14 @@ func FuzzExported(f *testing.F) {
 			}
 		}
 	})
+}
+
+// storable returns an error if the table would refuse the text of the entry.
+func storable(e Entry) error {
+	for _, text := range []*string{&e.Key, e.Value} {
+		if text != nil && (!utf8.ValidString(*text) || strings.Contains(*text, "\x00")) {
+			return fmt.Errorf("%q is not valid text", *text)
+		}
+	}
+	return nil
 }
