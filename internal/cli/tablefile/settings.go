@@ -50,7 +50,7 @@ var settingsSyntax = regexp.MustCompile(`(?m)` + strings.Join([]string{
 	`^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`,                     // an escape in double quotes
 }, "|"))
 
-// namedSyntax matches further syntax in a file whose name indicates the format.
+// namedSyntax matches further syntax of the format that the file name indicates.
 var namedSyntax = map[string]*regexp.Regexp{
 	Env:        regexp.MustCompile(`(?m)^//`),
 	Properties: regexp.MustCompile(`(?m)^!|\\\\|^(?:[^\\\n]*[^:\\\n])?\\`), // a comment or an escape, but not C:\temp

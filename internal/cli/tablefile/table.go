@@ -183,7 +183,7 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 			"use --separator '%c' to keep the space in the value, or --separator '%[1]c ' to drop it", c.sign))
 	}
 	names := columnName.MatchString(one.Key) && columnName.MatchString(*one.Value) && !plainWord.MatchString(*one.Value)
-	styles := map[style]bool{} // of the keys that have a value
+	styles := map[style]bool{} // styles of the keys that have a value
 	_ = c.Each(func(e Entry) error {
 		if e.Line > one.Line {
 			names, second = names && e.Key != one.Key && *e.Value != *one.Value, cmp.Or(second, e.Line)
