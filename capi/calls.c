@@ -499,7 +499,7 @@ const char *rtable_strerror(int code)
 	    [RTABLE_UNAVAILABLE] = "the node is not running, or has no leader; nothing was set",
 	    [RTABLE_TIMEOUT] = "timed out waiting for a change",
 	    [RTABLE_NO_MEMORY] = "out of memory; nothing was set",
-	    [RTABLE_UNKNOWN] = "timed out waiting for the node: the set may have been applied, or may be applied later",
+	    [RTABLE_UNKNOWN] = "timed out waiting for the node: the write may have been applied, or may be applied later",
 	    [RTABLE_PENDING] = "the node has not responded yet",
 	    [RTABLE_UNREADABLE] = "the table can no longer be read",
 	    [RTABLE_FAILED] = "the function failed; see rtable_field",

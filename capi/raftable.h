@@ -2,7 +2,7 @@
  * The table of a raftproxy node, for programs in C.
  *
  * Reads use the node's shared memory: without a lock, a connection or a system call, they take some tens of
- * nanoseconds. Sets go to the node over its local socket, and return when they have been applied on this node. All
+ * nanoseconds. Writes go to the node over its local socket, and return when they have been applied on this node. All
  * strings are UTF-8.
  *
  * A handle can be used by any number of threads at the same time, and by a child process after a fork. (If another
@@ -25,7 +25,7 @@ extern "C" {
 #define RTABLE_API
 #endif
 
-/* Return codes. After a failed set, only RTABLE_UNKNOWN means that the set may have been applied, or may be applied later. */
+/* Return codes. After a failed write, only RTABLE_UNKNOWN means that the write may have been applied, or may be applied later. */
 enum {
 	RTABLE_OK = 0,
 	RTABLE_NOT_FOUND = 1,   /* there is no such key */

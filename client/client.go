@@ -138,7 +138,7 @@ func (t *Table) roundTrip(
 	return nil, nil, &Error{
 		State:   sqlstate.StatementCompletionUnknown,
 		Message: "the node did not respond: " + err.Error(),
-		Detail:  "The set may have been applied, or may be applied later.",
+		Detail:  "The write may have been applied, or may be applied later.",
 		Hint:    "Read the key to check, or set it again.",
 	}
 }

@@ -16,7 +16,7 @@ import (
 // Only a snapshot can shorten the log, so a node reserves the space for it: see state.Machine.SnapshotSpace. These
 // limits are the free bytes in addition to that space.
 const (
-	freeForSets    = 12 << 20 // below it, this node refuses sets
+	freeForSets    = 12 << 20 // below it, this node refuses writes
 	freeForEntries = 4 << 20  // below it, entries from other members wait until a snapshot has freed the log
 )
 

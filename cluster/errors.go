@@ -28,7 +28,7 @@ const (
 )
 
 // notApplied is the DETAIL of errors after which nothing was set, unless the message already says so.
-const notApplied = "This call set nothing."
+const notApplied = "This call changed nothing."
 
 // Error is the error type of all methods of Node except Start, Ready and Close.
 type Error = sqlstate.Error
@@ -110,7 +110,7 @@ func errValueNeedsMemory(size int64, of *leastRoom) *Error {
 
 func errTooMuchInFlight() *Error {
 	return &Error{State: CodeTooMuchInFlight,
-		Message: "too many raftable sets are in progress on this node",
+		Message: "too many raftable writes are in progress on this node",
 		Detail:  notApplied,
 		Hint:    "Try again when some of them have finished."}
 }
@@ -153,7 +153,7 @@ func errCancelled(cause error) *Error {
 func errOutcomeUnknown(cause error) *Error {
 	return &Error{
 		State:   CodeOutcomeUnknown,
-		Message: "outcome of the raftable set is unknown",
+		Message: "outcome of the raftable write is unknown",
 		Detail: "It was sent to the group, but " +
 			whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
 		Hint: "Read the key to check, or set it again.",

@@ -27,7 +27,7 @@ type prediction struct {
 // predict returns the changes that the next command applies, which are as many as possible, beginning with the first.
 // It also returns a prediction for them, or nil if all of them are sets or if there is only one.
 func (t *table) predict(changes []change.Change) (some []change.Change, _ *prediction, err error) {
-	if len(changes) == 1 || kindOf(changes) == "set" {
+	if len(changes) == 1 || onlySets(changes) {
 		return changes, nil, nil
 	}
 	now, err := t.reader.Picture()

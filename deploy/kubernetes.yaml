@@ -22,7 +22,7 @@ spec:
   ports:
     - {name: members, port: 7001, targetPort: members}
 ---
-# If fewer than two of the three nodes are up, sets fail.
+# If fewer than two of the three nodes are up, writes fail.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -120,7 +120,7 @@ raftable_sql_on_commit(PG_FUNCTION_ARGS)
 				(errcode(ERRCODE_INVALID_TRANSACTION_STATE), errmsg("cannot call raftable_on_commit() in a parallel worker"),
 				 errdetail("Nothing was set."), errhint("Mark the function that calls it as PARALLEL UNSAFE.")));
 	if (PG_ARGISNULL(0))
-		ereport(ERROR, (errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("the key of a raftable set must not be NULL"), errdetail("Nothing was set.")));
+		ereport(ERROR, (errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("the key of a raftable write must not be NULL"), errdetail("Nothing was set.")));
 	t = current_table();
 	make_room();
 	pair = &texts[2 * count];

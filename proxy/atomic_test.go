@@ -80,9 +80,9 @@ func TestStatementIsOneCommand(t *testing.T) {
 		{"INSERT INTO t SELECT generate_series(1, 2000) RETURNING raftable('k' || n, repeat('x', 400))",
 			"INSERT 0 2000", 1, 2000},
 		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 5, 100},
-		{"SELECT raftable('a', '1'), raftable(NULL, '2'), raftable('c', '3')", "Earlier sets in the first row have", 1, 1},
+		{"SELECT raftable('a', '1'), raftable(NULL, '2'), raftable('c', '3')", "Earlier writes in the first row have", 1, 1},
 		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 65) + "', '2'), raftable('c', '3')",
-			"Earlier sets in the first row have", 1, 1},
+			"Earlier writes in the first row have", 1, 1},
 		{rows + "repeat('x', 9000 / (3 - g))) FROM generate_series(1, 3) g", "22012", 1, 2},
 	} {
 		for _, messages := range [][]string{

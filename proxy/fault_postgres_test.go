@@ -102,7 +102,7 @@ const forgetfulOracle = `
 CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF $1 IS NULL THEN
-		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
 	END IF;
 END $$;
 `

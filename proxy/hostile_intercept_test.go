@@ -73,9 +73,10 @@ func blockAt(
 func TestInterceptCanceled(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	for _, c := range []struct{ code, detail string }{
-		{"57014", `D="The sets in the first 700 rows have taken effect. The others have not."`},
+		{"57014", `D="The writes in the first 700 rows have taken effect. The others have not."`},
 		{"40003",
-			`D="The sets in the first 700 rows have taken effect. The others may have been applied, or may be applied later."`},
+			`D="The writes in the first 700 rows have taken effect. ` +
+				`The others may have been applied, or may be applied later."`},
 	} {
 		t.Run(c.code, func(t *testing.T) {
 			table := wiretest.NewTable()

@@ -137,7 +137,7 @@ func (b *setBatch) outcomes(applied int, err error) []setOutcome {
 			all = append(all, setOutcome{known: true, err: e})
 		}
 	case e != nil && applied > begin:
-		all = append(all, setOutcome{known: true, err: errAfterCalls(e, earlierSets)})
+		all = append(all, setOutcome{known: true, err: errAfterCalls(e, earlierWrites)})
 	case e == nil || applied == 0 || e.State == sqlstate.InsufficientPrivilege || !isRefusal(e):
 		all = append(all, setOutcome{known: true, err: err})
 	default:

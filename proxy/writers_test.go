@@ -478,7 +478,7 @@ func TestDeniedRows(t *testing.T) {
 	for sql, want := range map[string]string{
 		"SELECT raftable('k', 'v'), raftable('free/a', 'v')":            "This call changed nothing.",
 		"SELECT raftable(k, 'v') FROM (VALUES ('free/b'), ('k')) v (k)": "This call changed nothing.",
-		"SELECT raftable('free/c', 'v'), raftable('k', 'v')": "Earlier sets in the first row have taken " +
+		"SELECT raftable('free/c', 'v'), raftable('k', 'v')": "Earlier writes in the first row have taken " +
 			"effect. The others have not.",
 		"SELECT raftable_cas('free/d', NULL, 'v'), raftable_cas('k', " +
 			"'', 'v')": "Earlier calls in the first row have taken effect. The others have not.",
@@ -492,7 +492,7 @@ func TestDeniedRows(t *testing.T) {
 	detail := denied("SELECT raftable(CASE i WHEN 1400 THEN 'k' ELSE 'free/' || i END, 'v') " +
 		"FROM generate_series(1, 1500) i")
 	set := len(g.table.Rows()) - before
-	if set == 0 || detail != fmt.Sprintf("The sets in the first %d rows have taken effect. The others have not.", set) {
+	if set == 0 || detail != fmt.Sprintf("The writes in the first %d rows have taken effect. The others have not.", set) {
 		t.Errorf("%d rows are set: %s", set, detail)
 	}
 }

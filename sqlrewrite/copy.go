@@ -103,7 +103,7 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 		if changes {
 			r := t.refuseSetIn("in COPY with these options",
 				"Use FORMAT text, csv or binary, and do not use a lower-case letter or a digit as DELIMITER, QUOTE or ESCAPE.")
-			r.Detail = "This statement set nothing."
+			r.Detail = "This statement changed nothing."
 			return r
 		}
 	}

@@ -50,7 +50,7 @@ type certsIssueCmd struct {
 // Run creates the certificate of a member.
 func (c *certsIssueCmd) Run(s streams) error {
 	if c.Node == 0 {
-		return usage("node: members are numbered from 1: use the --node-id of the member")
+		return usage("node: members are numbered from 1. Use the --node-id of the member")
 	}
 	if err := checkDays(c.Days); err != nil {
 		return err
@@ -75,7 +75,7 @@ type certsEnsureCmd struct {
 // Run creates the missing files.
 func (c *certsEnsureCmd) Run(s streams) error {
 	if c.Nodes < 1 {
-		return usage("nodes: a group has at least one member: use 1 or more")
+		return usage("nodes: a group has at least one member. Use 1 or more")
 	}
 	made, err := certs.Ensure(c.Dir, c.Nodes)
 	for _, node := range made {
@@ -92,7 +92,7 @@ func (c *certsEnsureCmd) Run(s streams) error {
 
 func checkDays(days int) error {
 	if days < 1 {
-		return usage("days: %d is not positive: use 1 or more", days)
+		return usage("days: %d is not positive. Use 1 or more", days)
 	}
 	return nil
 }

@@ -64,7 +64,7 @@ func TestCerts(t *testing.T) {
 		runProgram(t, nil, settings(command, "2", files)...).
 			check(t, code, "", "raft-tls-cert: certificate "+files.Cert+": it is for [\"member-1.")
 		runProgram(t, nil, settings(command, "1", certs.FilesIn(dir, 1))...).
-			check(t, code, "", "member-1.crt: no such file or directory: ")
+			check(t, code, "", "member-1.crt (no such file or directory). ")
 	}
 	postpone(t, files, authority)
 	runProgram(t, nil, settings("serve", "1", files)...).check(t, 1, "", "certificate has expired or is not yet valid")

@@ -86,7 +86,7 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 
 func (e endpoint) check() error {
 	if _, _, err := net.SplitHostPort(e.Admin); err != nil {
-		return usage("admin: %q is not host:port: specify the admin endpoint of a node, such as 127.0.0.1:8001", e.Admin)
+		return usage("admin: %q is not host:port. Specify the admin endpoint of a node, such as 127.0.0.1:8001", e.Admin)
 	}
 	return nil
 }
@@ -399,7 +399,7 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	_, _ = fmt.Fprintf(t, "state hash\t%s\n", s.StateHash)
 	_, _ = fmt.Fprintf(t, "segment\t%s, %d KiB, generation %d\n", s.ShmPath, s.ShmBytes>>10, s.Generation)
 	_, _ = fmt.Fprintf(t, "disk\t%d MiB free\n", s.DiskFree>>20)
-	_, _ = fmt.Fprintf(t, "in flight\t%d sets and deletes\n", s.InFlight)
+	_, _ = fmt.Fprintf(t, "in flight\t%d writes\n", s.InFlight)
 	_, _ = fmt.Fprintf(t, "sessions\t%d\n", s.Sessions)
 	for _, m := range s.Members {
 		_, _ = fmt.Fprintf(t, "member %d\t%s, %s, %s\n", m.Number, m.Address, roleOf(m), describeMember(m, s))

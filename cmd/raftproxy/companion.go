@@ -23,10 +23,10 @@ func (c *companionCmd) Run(s streams) error {
 	host, port, err := net.SplitHostPort(c.Proxy)
 	if err != nil || !regexp.MustCompile(`^[A-Za-z0-9.:_-]+$`).MatchString(host) ||
 		!regexp.MustCompile(`^[0-9]+$`).MatchString(port) {
-		return usage("proxy: %s is not an address: use the form 127.0.0.1:6432", c.Proxy)
+		return usage("proxy: %s is not an address. Use the form 127.0.0.1:6432", c.Proxy)
 	}
 	if !plainName.MatchString(c.Role) {
-		return usage("role: %s is not a plain name: use lower-case letters, digits and _", c.Role)
+		return usage("role: %s is not a plain name. Use lower-case letters, digits and _", c.Role)
 	}
 	return template.Must(template.New("").Parse(companionScript)).Execute(s.out, map[string]string{
 		"Host": host, "Port": port, "Role": c.Role, "Password": rand.Text(),

@@ -18,10 +18,10 @@ type demoCmd struct {
 // Run runs the demo. Its nodes run the same program.
 func (c *demoCmd) Run(s streams) error {
 	if c.Nodes < 1 || c.Nodes > demo.MaxNodes {
-		return usage("nodes: out of range: choose a number from 1 to 9")
+		return usage("nodes: out of range. Choose a number from 1 to 9")
 	}
 	if (c.Replicas || c.Patroni) && c.Nodes < 2 {
-		return usage("nodes: a standby needs a second node: use --nodes 2 to 9")
+		return usage("nodes: a standby needs a second node. Use --nodes 2 to 9")
 	}
 	self, err := os.Executable()
 	if err != nil {

@@ -88,14 +88,15 @@ func TestEtcdSettings(t *testing.T) {
 	}
 	runProgram(t, nil, append([]string{"serve", "--etcd-listen=" + l.Addr().String()}, args...)...).check(t, 1, "",
 		"etcd-listen: cannot listen on "+
-			l.Addr().String()+": address already in use: stop the program that uses it, or choose another address")
+			l.Addr().String()+" (address already in use). Stop the program that uses it, or choose another address")
 	if _, err := os.Stat(filepath.Join(dir, "data")); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the node has created its data directory in spite of the error: %v", err)
 	}
 	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key},
 		args...)
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+key)...).
-		check(t, 2, "", "etcd-tls-ca: authority "+key+": it has no certificate: correct the file, or choose another file")
+		check(t, 2, "", "etcd-tls-ca: cannot use authority "+key+
+			" (it has no certificate). Correct the file, or choose another file")
 	runProgram(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379")...).
 		check(t, 0, "the settings are valid\n",
 			"etcd-tls-cert: the certificate is not valid for db1, so clients of the etcd API reject it")

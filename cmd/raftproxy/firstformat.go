@@ -21,8 +21,8 @@ func firstFormat(s *config.Settings, args arguments) error {
 			command = append(command, quoted(arg))
 		}
 	}
-	return usage("data-dir: %s was written by an earlier version, and its log ends at %s: "+
-		"create a new group from the member with the highest term, or the highest index if the terms are equal, "+
+	return usage("data-dir: %s was written by an earlier version, and its log ends at %s. "+
+		"Create a new group from the member with the highest term, or the highest index if the terms are equal, "+
 		"and add the others with empty directories: %s", s.DataDir, end, strings.Join(command, " "))
 }
 

@@ -24,10 +24,10 @@ const minLockTTL = 2 * time.Second
 // Run waits for the lock, and runs the command while a supervisor holds it.
 func (c *lockCmd) Run(s streams) error {
 	if i := slices.Index(os.Args, "--"); c.Name == "" || i > 0 && len(os.Args)-i-1 > len(c.Command) {
-		return usage("lock: the name is missing: use raftproxy lock NAME -- COMMAND")
+		return usage("lock: the name is missing. Use raftproxy lock NAME -- COMMAND")
 	}
 	if c.TTL < minLockTTL {
-		return usage("ttl: %v is too short: use %v or more", c.TTL, minLockTTL)
+		return usage("ttl: %v is too short. Use %v or more", c.TTL, minLockTTL)
 	}
 	if _, err := exec.LookPath(c.Command[0]); err != nil {
 		return usage("lock: %v", err)

@@ -141,7 +141,7 @@ func (c memberFlags) blockedReason() string {
 type membersAddCmd struct {
 	memberFlags `embed:""`
 	Address     string `name:"address" placeholder:"HOST:PORT" help:"The raft-address of the member, if its process is not running yet. The node adds the member when its process contacts the group."`
-	Learner     bool   `name:"learner" help:"Add the member without a vote. It has all data, but sets do not wait for it, and it does not count towards a majority. Without this flag, the command promotes an existing learner to a voter."`
+	Learner     bool   `name:"learner" help:"Add the member without a vote. It has all data, but writes do not wait for it, and it does not count towards a majority. Without this flag, the command promotes an existing learner to a voter."`
 }
 
 // Run adds a member.

@@ -5,8 +5,11 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
+
+	"github.com/alecthomas/kong"
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
@@ -25,6 +28,29 @@ func offline(s streams, settings *config.Settings) (cluster.Config, error) {
 	return node.ClusterConfig(settings, versionText(), node.NewLogger(s.err, settings)), nil
 }
 
+// offlineSettings are the settings that the help of a command lists. The command accepts all other settings too, so
+// that it can be run with the flags of serve.
+var offlineSettings = map[string][]string{
+	"recover": {"config", "node-id", "data-dir"},
+	"restore": {"config", "node-id", "data-dir", "peers"},
+}
+
+// printHelp prints the help of a command, without the settings that the command does not need.
+func printHelp(options kong.HelpOptions, ctx *kong.Context) error {
+	command := ctx.Selected()
+	if command != nil && offlineSettings[command.Name] != nil {
+		for _, flag := range command.Flags {
+			if flag.Group != nil { // only settings have groups
+				flag.Hidden = !slices.Contains(offlineSettings[command.Name], flag.Name)
+				flag.Group = nil
+			}
+		}
+	}
+	return kong.DefaultHelpPrinter(options, ctx)
+}
+
+const offlineHelp = "Use the member's settings, usually with --config. All flags of serve are accepted."
+
 // printNewGroup prints the result of a command that has made a member the first one of a new group.
 func printNewGroup(s streams, asJSON bool, result any, member, keys uint64) error {
 	if asJSON {
@@ -41,6 +67,9 @@ type restoreCmd struct {
 	File            string `arg:"" help:"The backup, or a data directory in an old format that serve cannot use. It may be data-dir itself."`
 	config.Settings `embed:""`
 }
+
+// Help returns the details for --help.
+func (*restoreCmd) Help() string { return offlineHelp }
 
 // Run prepares the directory of a member that is not running.
 func (c *restoreCmd) Run(s streams) error {
@@ -105,6 +134,20 @@ type recoverCmd struct {
 	config.Settings `embed:""`
 }
 
+// Help returns the details for --help.
+func (*recoverCmd) Help() string {
+	return `Writes that only the lost members had are lost, so do not use this command if they are merely down.
+
+ 1. Stop the surviving members, and copy their data directories.
+ 2. Run this command on each of them. It only prints where the log ends.
+ 3. Choose the member with the highest term, then the highest entry number.
+    Run the command there again, with --force-new-cluster --yes.
+ 4. Start that member. Start the others with empty data directories, and add
+    each of them with "raftproxy members add N".
+
+` + offlineHelp
+}
+
 // Run recovers a group if a majority of the directories is lost.
 func (c *recoverCmd) Run(s streams) error {
 	cfg, err := offline(s, &c.Settings)
@@ -135,9 +178,9 @@ func (c *recoverCmd) Run(s streams) error {
 			"Otherwise stop the other members first, or they will keep running alongside the new group",
 			strings.Join(r.Running, ", "))
 	case !c.Yes && len(r.Others) > 0:
-		return usage("recover: confirmation required: "+
-			"the new group has only this member, and data that exists only on other members is lost: "+
-			"stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
+		return usage("recover: confirmation required. "+
+			"The new group has only this member, and data that exists only on other members is lost. "+
+			"Stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
 	}
 	r, err = cluster.Recover(ctx, cfg)
 	if err != nil {

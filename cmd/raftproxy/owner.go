@@ -36,8 +36,8 @@ func becomeOwner(dir string) error {
 		err = syscall.Setuid(int(owner.Uid))
 	}
 	if err != nil {
-		return fmt.Errorf("data-dir: %s belongs to user %d, but the command cannot switch to that user: %w: "+
-			"run it as that user", dir, owner.Uid, err)
+		return fmt.Errorf("data-dir: %s belongs to user %d, but the command cannot switch to that user (%w). "+
+			"Run it as that user", dir, owner.Uid, err)
 	}
 	return nil
 }

@@ -37,7 +37,7 @@ type runbook struct {
 
 var runbooks = []runbook{
 	{heading: "A member is down", before: kill(2)},
-	{heading: "No node accepts sets", before: kill(2, 3)},
+	{heading: "No node accepts writes", before: kill(2, 3)},
 	{heading: "A member's disk is lost", before: lose(2)},
 	{heading: "Two members of three are permanently lost", before: lose(2, 3)},
 	{heading: "Keys were deleted by mistake", before: func(t *testing.T, r *site) {

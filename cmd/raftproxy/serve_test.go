@@ -88,7 +88,7 @@ func TestStaleSocket(t *testing.T) {
 		t.Fatal(err)
 	}
 	runProgram(t, nil, "serve", "--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir="+t.TempDir(), "--listen="+socket(n)).
-		check(t, 1, "", "cannot listen for clients on "+socket(n)+": address already in use")
+		check(t, 1, "", "cannot listen on "+socket(n)+" (address already in use)")
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -112,10 +112,10 @@ func TestStartErrors(t *testing.T) {
 	for _, tc := range []struct {
 		name, flag, complaint string
 	}{
-		{"listen", "--listen=" + taken.Addr().String(), "listen: cannot listen for clients on " +
-			taken.Addr().String() + ": address already in use: "},
+		{"listen", "--listen=" + taken.Addr().String(), "listen: cannot listen on " +
+			taken.Addr().String() + " (address already in use). "},
 		{"admin", "--admin=" + taken.Addr().String(), "admin: cannot listen on " +
-			taken.Addr().String() + ": address already in use: "},
+			taken.Addr().String() + " (address already in use). "},
 		{"raft-listen", "--raft-listen=" + taken.Addr().String(), "address already in use"},
 		{"data-dir", "--data-dir=" + filepath.Join(file, "data"), "not a directory"},
 		{"shm-path", "--shm-path=" + filepath.Join(file, "table"), "not a directory"},

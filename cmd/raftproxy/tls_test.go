@@ -177,8 +177,7 @@ func TestMissingClientCertificate(t *testing.T) {
 			"--data-dir="+filepath.Join(dir, "data"), "--admin=off",
 			"--listen="+filepath.Join(dir, "s"), "--client-tls=allow", "--client-tls-cert=/nonexistent/crt",
 			"--client-tls-key=/nonexistent/key")
-		r.check(t, code, "", "client-tls-cert: TLS to clients: certificate /nonexistent/crt with key /nonexistent/key: "+
-			"open /nonexistent/crt: no such file or directory: ")
+		r.check(t, code, "", "client-tls-cert: cannot read /nonexistent/crt (no such file or directory). ")
 	}
 	if _, err := os.Stat(filepath.Join(dir, "data")); err == nil {
 		t.Error("it has created its data directory in spite of the error")

@@ -17,8 +17,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "no node of {{ $labels.job }} accepts sets"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-sets
+          summary: "no node of {{ $labels.job }} accepts writes"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-writes
       - alert: RaftproxyNotReady
         expr: raftproxy_ready == 0
         for: 2m
@@ -93,7 +93,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free for its log; it refuses sets when a snapshot needs the rest"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free for its log; it refuses writes when a snapshot needs the rest"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full
       - alert: RaftproxyDiskSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(raftproxy_disk_seconds_bucket{what="log write"}[5m]))) > 0.5

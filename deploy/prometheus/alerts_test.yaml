@@ -121,7 +121,7 @@ tests:
         alertname: RaftproxyDiskNearlyFull
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "a has 256MiB free for its log; it refuses sets when a snapshot needs the rest", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full}
+            exp_annotations: {summary: "a has 256MiB free for its log; it refuses writes when a snapshot needs the rest", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full}
       - eval_time: 4m
         alertname: RaftproxyCertificateExpires
         exp_alerts:
@@ -160,9 +160,9 @@ tests:
         alertname: RaftproxyNoSets
         exp_alerts:
           - exp_labels: {severity: critical, job: raftproxy-full}
-            exp_annotations: &full {summary: no node of raftproxy-full accepts sets, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-sets}
+            exp_annotations: &full {summary: no node of raftproxy-full accepts writes, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-writes}
           - exp_labels: {severity: critical, job: raftproxy-dead}
-            exp_annotations: &dead {summary: no node of raftproxy-dead accepts sets, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-sets}
+            exp_annotations: &dead {summary: no node of raftproxy-dead accepts writes, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-writes}
       - eval_time: 5m30s
         alertname: RaftproxyNoSets
         exp_alerts:

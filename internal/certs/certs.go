@@ -12,6 +12,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -84,8 +85,8 @@ func Issue(dir, out string, node uint64, days int, force bool) (time.Time, error
 	certFile, keyFile := authorityFiles(dir)
 	authority, err := tls.LoadX509KeyPair(certFile, keyFile)
 	if err != nil {
-		return time.Time{}, fmt.Errorf("no certificate authority in %s: %w: "+
-			"set its directory with --dir, or create one with raftproxy certs init", dir, err)
+		return time.Time{}, fmt.Errorf("no certificate authority in %s: %w. "+
+			"Set its directory with --dir, or create one with raftproxy certs init", dir, err)
 	}
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: Name(node)}, DNSNames: []string{Name(node)},
@@ -176,9 +177,9 @@ func (f Files) Check(node uint64) error {
 // that it accepts. It returns the same errors as Check.
 func (f Files) Load(node uint64) (tls.Certificate, *x509.CertPool, error) {
 	remedy := fmt.Sprintf(
-		"specify the certificate files of member %d, or create them with raftproxy certs issue --node %d", node, node)
+		"Specify the certificate files of member %d, or create them with raftproxy certs issue --node %d", node, node)
 	failed := func(err error) (tls.Certificate, *x509.CertPool, error) {
-		return tls.Certificate{}, nil, fmt.Errorf("%w: %s", err, remedy)
+		return tls.Certificate{}, nil, fmt.Errorf("%w. %s", err, remedy)
 	}
 	pair, err := Pair(f.Cert, f.Key)
 	if err != nil {
@@ -209,9 +210,27 @@ func (f Files) Load(node uint64) (tls.Certificate, *x509.CertPool, error) {
 func Pair(certFile, keyFile string) (tls.Certificate, error) {
 	pair, err := tls.LoadX509KeyPair(certFile, keyFile)
 	if err != nil {
-		return pair, fmt.Errorf("certificate %s with key %s: %w", certFile, keyFile, err)
+		return pair, unreadable(fmt.Sprintf("certificate %s with key %s", certFile, keyFile), err)
 	}
 	return pair, nil
+}
+
+// fileError means that certificate files cannot be used.
+type fileError struct {
+	text  string
+	cause error
+}
+
+func (e *fileError) Error() string { return e.text }
+func (e *fileError) Unwrap() error { return e.cause }
+
+// unreadable returns the error for files that cannot be read, or whose content is invalid.
+func unreadable(files string, err error) error {
+	var file *fs.PathError
+	if errors.As(err, &file) {
+		return &fileError{fmt.Sprintf("cannot read %s (%v)", file.Path, file.Err), err}
+	}
+	return &fileError{fmt.Sprintf("cannot use %s (%s)", files, strings.TrimPrefix(err.Error(), "tls: ")), err}
 }
 
 // Authorities reads a file with the certificates of authorities.
@@ -222,7 +241,7 @@ func Authorities(file string) (*x509.CertPool, error) {
 		err = errors.New("it has no certificate")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("authority %s: %w", file, err)
+		return nil, unreadable("authority "+file, err)
 	}
 	return pool, nil
 }

@@ -301,14 +301,14 @@ func TestCheck(t *testing.T) {
 		want  string
 	}{
 		{"its own", one, ""},
-		{"another member's", two, `it is for ["member-2.raftproxy.internal"], not for member-1.raftproxy.internal: ` +
-			`specify the certificate files of member 1, or create them with raftproxy certs issue --node 1`},
+		{"another member's", two, `it is for ["member-2.raftproxy.internal"], not for member-1.raftproxy.internal. ` +
+			`Specify the certificate files of member 1, or create them with raftproxy certs issue --node 1`},
 		{"another member's key", Files{one.Cert, two.Key, one.CA}, "private key does not match"},
 		{"of another authority", Files{one.Cert, one.Key, FilesIn(other, 1).CA}, "unknown authority"},
 		{"expired", FilesIn(past, 1), "expired"},
-		{"no certificate", Files{"/nonexistent", one.Key, one.CA}, "open /nonexistent: no such file"},
-		{"no authority", Files{one.Cert, one.Key, "/nonexistent"}, "open /nonexistent: no such file"},
-		{"no authority in the file", Files{one.Cert, one.Key, empty}, "empty: it has no certificate"},
+		{"no certificate", Files{"/nonexistent", one.Key, one.CA}, "cannot read /nonexistent (no such file"},
+		{"no authority", Files{one.Cert, one.Key, "/nonexistent"}, "cannot read /nonexistent (no such file"},
+		{"no authority in the file", Files{one.Cert, one.Key, empty}, "empty (it has no certificate)"},
 	} {
 		err := tc.files.Check(1)
 		if tc.want != "" {

@@ -36,7 +36,7 @@ var ErrTooManyWrites = &sqlstate.Error{
 	State:   sqlstate.ProgramLimitExceeded,
 	Message: "too many writes of raftable_on_commit() in one transaction",
 	Detail: "A transaction may have " + strconv.Itoa(MaxWrites) +
-		" of them, with 1 MiB of keys and values. This call set nothing.",
+		" of them, with 1 MiB of keys and values. This call changed nothing.",
 	Hint: "Set one key for many rows, or use smaller transactions.",
 }
 

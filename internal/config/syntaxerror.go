@@ -38,7 +38,7 @@ func explainNoBreakSpaces(text string, errs []lineError) []lineError {
 	for i, line := range strings.Split(text, "\n") {
 		if code, _, _ := strings.Cut(line, "#"); strings.Contains(code, noBreak) {
 			remaining = append(remaining,
-				lineError{i + 1, "there is a no-break space (U+00A0), which YAML reads as text: replace it with an ordinary space"})
+				lineError{i + 1, "there is a no-break space (U+00A0), which YAML reads as text. Replace it with an ordinary space"})
 		}
 	}
 	if len(remaining) == 0 {
@@ -65,20 +65,20 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		ipv6 := bareIPv6.FindStringSubmatch(value)
 		switch {
 		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
-			f.text = "YAML does not allow tabs at the beginning of a line: use spaces"
+			f.text = "YAML does not allow tabs at the beginning of a line. Use spaces"
 		case ipv6 != nil && strings.HasPrefix(value, ipv6[1]):
-			f.text = fmt.Sprintf("%s: YAML reads the [ as the beginning of a list: write it in quotes, as %q", name, value)
+			f.text = fmt.Sprintf("%s: YAML reads the [ as the beginning of a list. Write it in quotes, as %q", name, value)
 		case ipv6 != nil:
-			f.text = fmt.Sprintf("%s: YAML reads the [ of %s as the beginning of a list: write it in quotes, as %q",
+			f.text = fmt.Sprintf("%s: YAML reads the [ of %s as the beginning of a list. Write it in quotes, as %q",
 				name, ipv6[1], ipv6[1])
 		case strings.HasPrefix(value, "*:"):
-			f.text = fmt.Sprintf("%s: YAML reads the * as an alias: write %s for all addresses", name, value[1:])
+			f.text = fmt.Sprintf("%s: YAML reads the * as an alias. Write %s for all addresses", name, value[1:])
 		case value != "" && yamlOpeners[value[0]] != "":
-			f.text = fmt.Sprintf("%s: YAML reads the %c as %s: write it in quotes, as %q",
+			f.text = fmt.Sprintf("%s: YAML reads the %c as %s. Write it in quotes, as %q",
 				name, value[0], yamlOpeners[value[0]], value)
 		case blankColon.MatchString(value):
-			f.text = fmt.Sprintf("%s: YAML reads %q as a key with a value (mapping values are not allowed here): "+
-				"remove the space after the colon, or write it in quotes", name, value)
+			f.text = fmt.Sprintf("%s: YAML reads %q as a key with a value (mapping values are not allowed here). "+
+				"Remove the space after the colon, or write it in quotes", name, value)
 		default:
 			continue
 		}

@@ -41,7 +41,7 @@ func (s *Size) UnmarshalText(text []byte) error {
 		*s = Size(n << unit.shift)
 		return nil
 	}
-	return fmt.Errorf("%q is not a size: use the form 1048576, 64kB or 16MiB", in)
+	return fmt.Errorf("%q is not a size. Use the form 1048576, 64kB or 16MiB", in)
 }
 
 // String formats the size with the largest unit that divides it.
@@ -157,7 +157,7 @@ func (p *Peers) add(text string) error {
 		id, address, ok := strings.Cut(member, "=")
 		n, err := strconv.ParseUint(strings.TrimSpace(id), 10, 64)
 		if !ok || err != nil {
-			return fmt.Errorf("%q is not a member: use the form 1=10.0.0.1:7001", member)
+			return fmt.Errorf("%q is not a member. Use the form 1=10.0.0.1:7001", member)
 		}
 		if _, twice := (*p)[n]; twice {
 			return fmt.Errorf("member %d is listed twice", n)

@@ -134,7 +134,7 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		return []lineError{{0, oneLine(err).Error()}}, nil
 	default:
 		return []lineError{{second.Line,
-			"there is a second document, which would be ignored: remove the line \"---\" before it"}}, nil
+			"there is a second document, which would be ignored. Remove the line \"---\" before it"}}, nil
 	}
 	if len(doc.Content) == 0 {
 		return nil, nil // empty, or comments only
@@ -155,7 +155,7 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		case seen[key.Value] > 0:
 			fault(key.Line, "%s is already set in line %d", key.Value, seen[key.Value])
 		case value.Tag == "!!null":
-			fault(key.Line, "%s has no value: add a value, or remove the line", key.Value)
+			fault(key.Line, "%s has no value. Add a value, or remove the line", key.Value)
 		default:
 			var decoded any // Decode finds values that are invalid as a whole, such as a list that contains itself
 			err := value.Decode(&decoded)
@@ -187,16 +187,16 @@ var badTime = regexp.MustCompile(`expected duration but got (".*?"): .*`)
 func Plain(err error) string {
 	text := oneLine(err).Error()
 	if file := (*fs.PathError)(nil); errors.As(err, &file) { // only the file in the setting config can cause this error
-		return "config: " + text + ": name a file that raftproxy can read"
+		return fmt.Sprintf("config: cannot read %s (%v). Name a file that raftproxy can read", file.Path, file.Err)
 	}
 	if got := badValue.FindStringSubmatch(text); got != nil {
 		if got[1] == "EOL" {
-			return badValue.ReplaceAllString(text, "has no value: add a value")
+			return badValue.ReplaceAllString(text, "has no value. Add a value")
 		}
 		return badValue.ReplaceAllString(text, "$1 looks like a flag. If it is the value, write it with =")
 	}
 	text = unmarshal.ReplaceAllString(text, "")
-	return badTime.ReplaceAllString(text, "$1 is not a duration: use the form 500ms, 5s or 1m30s")
+	return badTime.ReplaceAllString(text, "$1 is not a duration. Use the form 500ms, 5s or 1m30s")
 }
 
 // asText converts a value to the format of the flag. It separates the items of a list by commas. If pairs is set, it
@@ -210,8 +210,8 @@ func asText(n *yaml.Node, pairs bool) (string, error) {
 	case n.Kind == yaml.ScalarNode:
 		return "", errors.New("expected text or a number")
 	case n.Kind == yaml.MappingNode && !pairs:
-		return "", errors.New("expected text or a number, but YAML reads a key with a value here: " +
-			"remove the space after the colon, or write it in quotes")
+		return "", errors.New("expected text or a number, but YAML reads a key with a value here. " +
+			"Remove the space after the colon, or write it in quotes")
 	}
 	var items []string
 	for _, item := range n.Content {

@@ -37,7 +37,7 @@ func Check(s *config.Settings) error {
 	}
 	e, wrong := &SettingsError{Transient: true}, map[string]bool{}
 	addTransient := func(setting, text string) { // for problems that depend on the state of the machine
-		e.Lines = append(e.Lines, s.File.Position(setting)+setting+": "+text)
+		e.Lines = append(e.Lines, s.File.Position(setting)+config.Problem{Setting: setting, Text: text}.String())
 		wrong[setting] = true
 	}
 	add := func(setting, text string) {
@@ -51,9 +51,10 @@ func Check(s *config.Settings) error {
 	for _, p := range problems {
 		if p.Setting == "data-dir" && owner != 0 { // an earlier version may have created a directory with this literal name
 			place, _ := filepath.Abs(s.DataDir)
-			p.Remedy += fmt.Sprintf(". Member %d has its table in %q: move this directory to the new path", owner, place)
+			p.Remedy += fmt.Sprintf(". Member %d has its table in %q, so move this directory to the new path", owner, place)
 		}
-		add(p.Setting, p.Text+": "+p.Remedy)
+		e.Lines = append(e.Lines, s.File.Position(p.Setting)+p.String())
+		e.Transient, wrong[p.Setting] = false, true
 	}
 	good := func(part string) bool { // reports whether there is no problem with a setting whose name contains part
 		for setting := range wrong {
@@ -65,7 +66,10 @@ func Check(s *config.Settings) error {
 	}
 	checkFiles := func(prefix string, files certs.Files, err error) {
 		if err != nil && good(prefix) {
-			addTransient(fileSetting(err, prefix, files), err.Error()+": correct the file, or choose another file")
+			if inner := errors.Unwrap(err); strings.HasPrefix(err.Error(), "TLS to ") { // the setting shows the connection
+				err = inner
+			}
+			addTransient(fileSetting(err, prefix, files), err.Error()+". Correct the file, or choose another file")
 		}
 	}
 	rules := accessRules(s)
@@ -75,7 +79,7 @@ func Check(s *config.Settings) error {
 		proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check())
 	if s.PatroniTLSCA != "" {
 		if _, err := primary.ReadAuthorities(s.PatroniTLSCA); err != nil {
-			addTransient("patroni-tls-ca", err.Error()+": correct the file, or choose another file")
+			addTransient("patroni-tls-ca", err.Error()+". Correct the file, or choose another file")
 		}
 	}
 	_, err := etcdTLS(s)
@@ -87,28 +91,28 @@ func Check(s *config.Settings) error {
 	}
 	for _, upstream := range s.Upstreams() {
 		if info, err := os.Stat(upstream); err == nil && info.IsDir() {
-			add("upstream", upstream+" is a directory: use the socket in it, such as "+filepath.Join(upstream, ".s.PGSQL.5432"))
+			add("upstream", upstream+" is a directory. Use the socket in it, such as "+filepath.Join(upstream, ".s.PGSQL.5432"))
 		} else if own := ownSetting(s, upstream); own != "" && good("upstream") {
 			add("upstream", upstream+" is this node's own address in "+
-				own+": set the address of PostgreSQL, or choose another port for "+own)
+				own+". Set the address of PostgreSQL, or choose another port for "+own)
 		}
 	}
 	if info, err := os.Stat(s.DataDir); err == nil && !info.IsDir() {
-		add("data-dir", s.DataDir+" is a file: specify a directory")
+		add("data-dir", s.DataDir+" is a file. Specify a directory")
 	} else if owner != 0 && owner != s.NodeID && good("node-id") {
-		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d: "+
-			"start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
+		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d. "+
+			"Start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
 	}
 	_, err = os.ReadDir(s.DataDir)
 	if len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
-		addTransient("peers", "is not set, and data-dir does not belong to a group yet: "+
-			"list all members, including this one, or set join to a member of an existing group")
+		addTransient("peers", "is not set, and data-dir does not belong to a group yet. "+
+			"List all members, including this one, or set join to a member of an existing group")
 	}
 	if _, err := shmGroup(s); err != nil {
-		addTransient("shm-group", err.Error()+": use a group that exists on this machine")
+		addTransient("shm-group", err.Error()+". Use a group that exists on this machine")
 	}
 	if _, err := localUsers(s); err != nil {
-		addTransient("local-users", err.Error()+": use users that exist on this machine")
+		addTransient("local-users", err.Error()+". Use users that exist on this machine")
 	}
 	if len(e.Lines) > 0 {
 		return e

@@ -81,7 +81,7 @@ func (n *node) bindEtcd() error {
 func (n *node) listenForEtcd() (net.Listener, error) {
 	l, err := listen("tcp", n.settings.EtcdListen)
 	if err != nil {
-		return nil, fmt.Errorf("etcd-listen: cannot listen on %s: %w: %s", n.settings.EtcdListen, cause(err), remedyFor(err))
+		return nil, listenError("etcd-listen", n.settings.EtcdListen, err)
 	}
 	return l, nil
 }

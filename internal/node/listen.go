@@ -2,9 +2,12 @@ package node
 
 import (
 	"errors"
+	"fmt"
 	"net"
 	"os"
 	"syscall"
+
+	"github.com/raftproxy/raftproxy/internal/config"
 )
 
 // listen listens for clients on host:port or the path of a unix socket.
@@ -50,17 +53,27 @@ func abandoned(path string) bool {
 	return errors.Is(err, syscall.ECONNREFUSED)
 }
 
+// listenError describes an error of listen for the address in a setting.
+func listenError(setting, address string, err error) error {
+	text := fmt.Sprintf("cannot listen on %s (%v)", address, cause(err))
+	return &settingError{config.Problem{Setting: setting, Text: text, Remedy: remedyFor(err)}, err}
+}
+
 // remedyFor returns the remedy for an error of listen.
 func remedyFor(err error) string {
 	switch {
 	case errors.Is(err, syscall.ENOENT):
 		return "create the directory of the socket, and make the user that runs raftproxy its owner"
+	case errors.Is(err, syscall.ENOTDIR), errors.Is(err, syscall.EROFS):
+		return "choose a path in a writable directory"
 	case errors.Is(err, syscall.EACCES):
 		return "allow the user that runs raftproxy to use this address, or choose another address"
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
 		return "choose an address of this machine"
+	case errors.Is(err, syscall.EADDRINUSE):
+		return "stop the program that uses it, or choose another address"
 	}
-	return "stop the program that uses it, or choose another address"
+	return "choose another address"
 }
 
 // cause returns the error of the system call, without the operation and the address. The caller adds its own

@@ -66,7 +66,7 @@ func localUsers(s *config.Settings) ([]uint32, error) {
 }
 
 func localSocketError(path string, err error) error {
-	return fmt.Errorf("local-socket: cannot listen on %s: %w: %s", path, cause(err), remedyFor(err))
+	return listenError("local-socket", path, err)
 }
 
 // serveLocal starts the server for local programs, if there is a local socket.

@@ -266,7 +266,7 @@ func (n *node) bind() (err error) {
 	for _, address := range slices.Concat(n.settings.Listen, n.settings.ListenStandby) {
 		l, err := listen(n.settings.ListenNetwork(address), address)
 		if err != nil {
-			return fmt.Errorf("listen: cannot listen for clients on %s: %w: %s", address, cause(err), remedyFor(err))
+			return listenError("listen", address, err)
 		}
 		n.clients = append(n.clients, l)
 	}
@@ -281,7 +281,7 @@ func (n *node) bind() (err error) {
 	}
 	n.adminL, err = listen("tcp", n.settings.Admin)
 	if err != nil {
-		return fmt.Errorf("admin: cannot listen on %s: %w: %s", n.settings.Admin, cause(err), remedyFor(err))
+		return listenError("admin", n.settings.Admin, err)
 	}
 	n.admin = admin.New(n.adminOptions())
 	n.log.Info().Str("address", n.adminL.Addr().String()).Msg("admin endpoint is up")

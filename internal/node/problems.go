@@ -114,7 +114,7 @@ func Problems(s *Status, down error) []string {
 	}
 	if s.DiskFree < littleDisk+uint64(s.Usage) && !diskIsFull(s) {
 		add("The disk that holds the Raft log has only %d MiB free: free some space. "+
-			"Sets through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
+			"Writes through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
 	}
 	if s.SnapshotFault != "" {
 		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. "+

@@ -2,7 +2,6 @@ package node
 
 import (
 	"errors"
-	"fmt"
 	"net"
 
 	"github.com/rs/zerolog"
@@ -105,6 +104,15 @@ var settingOf = map[string]string{
 	"Members":       "peers",
 }
 
+// settingError is a problem with a setting that occurs when the node starts.
+type settingError struct {
+	problem config.Problem
+	cause   error
+}
+
+func (e *settingError) Error() string { return e.problem.String() }
+func (e *settingError) Unwrap() error { return e.cause }
+
 // withSetting adds the name of the setting to a cluster.ConfigError. It returns other errors unchanged.
 func withSetting(s *config.Settings, err error) error {
 	var c *cluster.ConfigError
@@ -113,7 +121,7 @@ func withSetting(s *config.Settings, err error) error {
 		if c.Field == "ListenAddress" && s.RaftListen == "" {
 			setting = "raft-address" // its default comes from peers
 		}
-		return fmt.Errorf("%s: %w", setting, err)
+		return &settingError{config.Problem{Setting: setting, Text: c.Err.Error(), Remedy: c.Remedy}, err}
 	}
 	return err
 }

@@ -19,6 +19,6 @@ func (e *Error) SQLState() string { return e.State }
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
-// Unknown reports whether the set may have been applied, or may still be applied. After all other errors it is certain
-// that it was not.
+// Unknown reports whether the write may have been applied, or may still be applied. After all other errors it is
+// certain that it was not.
 func (e *Error) Unknown() bool { return e.State == StatementCompletionUnknown }

@@ -42,7 +42,7 @@ type PathError struct {
 }
 
 // Error returns the problem and its remedy.
-func (e *PathError) Error() string { return e.Err.Error() + ": " + e.Remedy }
+func (e *PathError) Error() string { return e.Err.Error() + "; " + e.Remedy }
 
 // ContentError means that the content of the directory cannot be used until an operator has corrected it.
 type ContentError struct{ error }
@@ -69,8 +69,7 @@ func Open(path string, number uint64) (d *Dir, err error) {
 		if errors.As(err, &errno) {
 			err = errno
 		}
-		return nil, &PathError{fmt.Errorf("%s cannot be used: %w", path, err),
-			"create it, and make the user that runs raftproxy its owner"}
+		return nil, &PathError{fmt.Errorf("%s cannot be used (%w)", path, err), RemedyFor(err, path)}
 	}
 	if err := d.identify(number); err != nil {
 		_ = d.Close()
@@ -80,6 +79,19 @@ func Open(path string, number uint64) (d *Dir, err error) {
 		return nil, err
 	}
 	return d, nil
+}
+
+// RemedyFor returns the remedy for an error in creating a directory, or a file in it.
+func RemedyFor(err error, dir string) string {
+	switch {
+	case errors.Is(err, fs.ErrPermission):
+		return "create " + dir + " if it is missing, and make the user that runs raftproxy its owner"
+	case errors.Is(err, unix.ENOTDIR):
+		return "choose another path, because a part of this one is a file"
+	case NoSpace(err):
+		return "free some space, or choose another path"
+	}
+	return "choose a path on a writable file system"
 }
 
 // NoSpace reports whether an error means that the file system is full, or that the user's disk quota is used up.

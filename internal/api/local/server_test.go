@@ -61,7 +61,7 @@ func (t *table) change(ctx context.Context, key []byte, f func(index uint64) err
 	case "slow":
 		t.notify()
 		<-ctx.Done()
-		return refused("40003", "outcome of raftable set is unknown")
+		return refused("40003", "outcome of raftable write is unknown")
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

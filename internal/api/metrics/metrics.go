@@ -185,7 +185,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.",
 			boolValue(!now.EtcdBlocked))
 	}
-	put("sets_in_flight", "Sets and deletes on this node that are waiting for the group.", float64(s.InFlight))
+	put("sets_in_flight", "Writes on this node that are waiting for the group.", float64(s.InFlight))
 	put("commits_pending", "Committed transactions whose raftable_on_commit() writes this node is trying to apply.",
 		float64(s.PendingCommits))
 	put("commits_overdue", "Pending commits whose clients have stopped waiting.", float64(s.OverdueCommits))

@@ -24,7 +24,7 @@ const (
 var NullKey = &sqlstate.Error{
 	State:   sqlstate.NullValueNotAllowed,
 	Message: "raftable: the key must not be NULL",
-	Detail:  "This call set nothing.",
+	Detail:  "This call changed nothing.",
 }
 
 // Lease parses the duration of a lease, in seconds, and its token. An invalid duration becomes 0, which no lease can

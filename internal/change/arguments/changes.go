@@ -11,7 +11,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
-const nothingSet = "This call set nothing."
+const nothingChanged = "This call changed nothing."
 
 // Add returns the change that raftable_add() makes. ttl is in seconds; NULL means no lease. The table checks the limits
 // of a positive ttl. The change retains key.
@@ -26,7 +26,7 @@ func Add(key, n, ttl []byte) (change.Change, *sqlstate.Error) {
 		return change.Change{}, &sqlstate.Error{
 			State:   sqlstate.NullValueNotAllowed,
 			Message: "raftable: the amount must not be NULL",
-			Detail:  nothingSet,
+			Detail:  nothingChanged,
 			Hint:    "Use coalesce(n, 0) to add nothing for NULL.",
 		}
 	}
@@ -39,7 +39,7 @@ func Add(key, n, ttl []byte) (change.Change, *sqlstate.Error) {
 		return change.Change{}, &sqlstate.Error{
 			State:   sqlstate.InvalidParameterValue,
 			Message: "raftable: the ttl is out of range",
-			Detail:  nothingSet,
+			Detail:  nothingChanged,
 			Hint:    "Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire.",
 		}
 	}
@@ -67,7 +67,7 @@ func pairs(name string, text []byte) ([]change.Pair, *sqlstate.Error) {
 		return nil, &sqlstate.Error{
 			State:   sqlstate.NullValueNotAllowed,
 			Message: fmt.Sprintf("raftable: argument %q must not be NULL", name),
-			Detail:  nothingSet,
+			Detail:  nothingChanged,
 			Hint:    hint,
 		}
 	}
@@ -77,7 +77,7 @@ func pairs(name string, text []byte) ([]change.Pair, *sqlstate.Error) {
 		return nil, &sqlstate.Error{
 			State:   sqlstate.InvalidParameterValue,
 			Message: fmt.Sprintf("raftable: argument %q must be a JSON object", name),
-			Detail:  nothingSet,
+			Detail:  nothingChanged,
 			Hint:    hint,
 		}
 	}
@@ -88,7 +88,7 @@ func pairs(name string, text []byte) ([]change.Pair, *sqlstate.Error) {
 			return nil, &sqlstate.Error{
 				State:   sqlstate.InvalidParameterValue,
 				Message: fmt.Sprintf("raftable: the value of key %.64q in argument %q must be a string or null", key, name),
-				Detail:  nothingSet,
+				Detail:  nothingChanged,
 				Hint:    "Cast the value to text, as in jsonb_build_object('port', 5432::text).",
 			}
 		}

@@ -46,7 +46,7 @@ CREATE FUNCTION public.raftable(key varchar(64), timeout_ms int) RETURNS text LA
 BEGIN
 	IF $2 OPERATOR(pg_catalog.<=) 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call set nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
 	END IF;
 	RETURN public.raftable($1);
 END $$;
@@ -55,11 +55,11 @@ CREATE FUNCTION public.raftable() RETURNS TABLE (key varchar(64), value text) LA
 CREATE FUNCTION public.raftable(key varchar(64), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF $1 IS NULL THEN
-		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
 	END IF;
 	IF $3 OPERATOR(pg_catalog.<=) 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call set nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
 	END IF;
 	PERFORM harness.change($1, $2);
 END $$;
@@ -79,11 +79,11 @@ CREATE FUNCTION public.raftable_on_commit(key varchar(64), value text, timeout_m
 	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 BEGIN
 	IF $1 IS NULL THEN
-		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
 	END IF;
 	IF $3 <= 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call set nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
 	END IF;
 	INSERT INTO harness.on_commit VALUES ($1, $2);
 END $$;
@@ -91,7 +91,7 @@ END $$;
 CREATE FUNCTION public.raftable_cas(key varchar(64), expected text, value text) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 BEGIN
 	IF $1 IS NULL THEN
-		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
 	END IF;
 	IF (SELECT r.value FROM harness.rows r WHERE r.key = $1) IS DISTINCT FROM $2 THEN
 		RETURN false;
@@ -103,7 +103,7 @@ CREATE FUNCTION harness.check_limit(timeout_ms int) RETURNS void LANGUAGE plpgsq
 BEGIN
 	IF $1 <= 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call set nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
 	END IF;
 END $$;
 CREATE FUNCTION harness.check_object(name text, object jsonb) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
@@ -112,14 +112,14 @@ DECLARE
 	wrong text;
 BEGIN
 	IF $2 IS NULL THEN
-		RAISE EXCEPTION 'raftable: argument "%" must not be NULL', $1 USING ERRCODE = '22004', DETAIL = 'This call set nothing.', HINT = advice;
+		RAISE EXCEPTION 'raftable: argument "%" must not be NULL', $1 USING ERRCODE = '22004', DETAIL = 'This call changed nothing.', HINT = advice;
 	ELSIF jsonb_typeof($2) <> 'object' THEN
-		RAISE EXCEPTION 'raftable: argument "%" must be a JSON object', $1 USING ERRCODE = '22023', DETAIL = 'This call set nothing.', HINT = advice;
+		RAISE EXCEPTION 'raftable: argument "%" must be a JSON object', $1 USING ERRCODE = '22023', DETAIL = 'This call changed nothing.', HINT = advice;
 	END IF;
 	wrong := (SELECT min(e.key COLLATE "C") FROM jsonb_each($2) e WHERE jsonb_typeof(e.value) NOT IN ('string', 'null'));
 	IF wrong IS NOT NULL THEN
 		RAISE EXCEPTION 'raftable: the value of key "%" in argument "%" must be a string or null', wrong, $1 USING ERRCODE = '22023',
-			DETAIL = 'This call set nothing.', HINT = $h$Cast the value to text, as in jsonb_build_object('port', 5432::text).$h$;
+			DETAIL = 'This call changed nothing.', HINT = $h$Cast the value to text, as in jsonb_build_object('port', 5432::text).$h$;
 	END IF;
 END $$;
 CREATE FUNCTION public.raftable_cas_all(expected jsonb, changes jsonb, timeout_ms int DEFAULT NULL) RETURNS boolean
@@ -146,13 +146,13 @@ DECLARE
 	total bigint;
 BEGIN
 	IF $1 IS NULL THEN
-		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
 	ELSIF $2 IS NULL THEN
 		RAISE EXCEPTION 'raftable: the amount must not be NULL' USING ERRCODE = '22004',
-			DETAIL = 'This call set nothing.', HINT = 'Use coalesce(n, 0) to add nothing for NULL.';
+			DETAIL = 'This call changed nothing.', HINT = 'Use coalesce(n, 0) to add nothing for NULL.';
 	ELSIF extract(epoch FROM $3) <= 0 THEN
 		RAISE EXCEPTION 'raftable: the ttl is out of range' USING ERRCODE = '22023',
-			DETAIL = 'This call set nothing.', HINT = 'Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire.';
+			DETAIL = 'This call changed nothing.', HINT = 'Use a duration from 2 seconds to 366 days, or NULL for a key that does not expire.';
 	END IF;
 	PERFORM harness.check_limit($4);
 	IF extract(epoch FROM $3) < 2 THEN
@@ -169,7 +169,7 @@ DECLARE
 	now harness.rows := (SELECT r FROM harness.rows r WHERE r.key = $1);
 BEGIN
 	IF $1 IS NULL THEN
-		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call set nothing.';
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
 	ELSIF extract(epoch FROM $3) < 2 THEN
 		RAISE EXCEPTION 'raftable: the lease is too short' USING ERRCODE = '22023';
 	ELSIF $4 IS NULL AND $2 IS NULL THEN
