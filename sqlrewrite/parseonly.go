@@ -34,8 +34,8 @@ func parseAlone(n *pg_query.Node, start, end int) *Rewrite {
 		*pg_query.Node_MergeStmt:
 		r.Pieces = append([]Piece{{Kind: PieceText, Text: "PREPARE raftproxy_reads AS ", Call: -1}}, r.Pieces...)
 	case *pg_query.Node_ExplainStmt, *pg_query.Node_DeclareCursorStmt, *pg_query.Node_CreateTableAsStmt,
-		*pg_query.Node_CallStmt:
-		return nil // PostgreSQL would look for objects that an earlier statement has yet to create
+		*pg_query.Node_CallStmt, *pg_query.Node_VariableShowStmt:
+		return nil // PostgreSQL would look for objects or settings that an earlier statement has yet to create
 	}
 	return r
 }
