@@ -88,6 +88,9 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 			if follows(in, '\n') {
 				continue
 			}
+			if last == c.sign {
+				c.tight++
+			}
 		case b == '#' && last == '\n' && c.sign != '#' && (line > c.header || c.skipComments):
 			c.comment = cmp.Or(c.comment, line)
 			if c.skipComments {

@@ -238,7 +238,7 @@ func exported(src Source, format string, o Options) (*File, error) {
 		return nil, nil
 	}
 	c, list := read(src, separator{sign: ','}, Options{Header: "no"}), readText(src, o)
-	listed := o.Format == "" && list.ordered() && !(o.converted && o.explicit())
+	listed := o.Format == "" && list.ordered() && !o.converted
 	if c.ordered() && c.spaced == 0 {
 		if row := FirstRow(c.first.Key, *c.first.Value); src.start(int64(len(row))) == row {
 			c.offer(listed, "--format text reads it as the output of raftproxy list")
@@ -249,17 +249,9 @@ func exported(src Source, format string, o Options) (*File, error) {
 		return nil, nil
 	}
 	list.What = "the output of raftproxy list, so every line is an entry (for CSV, use --format csv)"
-	if o.converted {
-		return &list.File, errors.New("its byte order mark may be part of the first key: " +
-			"use --format text or --format csv to remove the mark, or copy such keys with raftproxy export")
-	}
-	if other, err := jsonFile(src, format, o); format != "" && err == nil && other.first.Line > 0 {
-		// A tab inside a JSON value is layout. A whole key or value that is JSON may be either.
-		if strings.TrimSpace(list.first.Key) != "" && strings.TrimSpace(*list.first.Value) != "" {
-			other.offer(true, "--format text reads it as the output of raftproxy list")
-			return other, nil
-		}
-		return other, fmt.Errorf("it may be JSON or the output of raftproxy list: use --format %s or --format text", format)
+	if other, err := jsonFile(src, format, o); format != "" && other.valid && other.first.Line > 0 {
+		other.offer(true, "--format text reads it as the output of raftproxy list")
+		return other, err
 	}
 	return &list.File, list.err
 }
