@@ -18,12 +18,14 @@ type followers struct {
 // follower describes the messages that the libraries of the leader and of another member have exchanged.
 type follower struct {
 	sent, acked uint64        // highest index that the library has sent, and that was acknowledged
+	owed        uint64        // acknowledgments below this index do not count as progress
 	sentAt      time.Time     // when entries were last sent
 	took        time.Duration // from sentAt until the last acknowledgment of new entries
 	heardAt     time.Time     // when the last response arrived
 	keptAliveAt time.Time     // when the last response to a keepalive arrived
 	progressAt  time.Time     // when the member last acknowledged new entries, or responded without lacking any
 	heartbeatAt time.Time     // when the last heartbeat was sent
+	snapshotAt  time.Time     // when an outstanding snapshot was first sent or last delivered data; zero if none
 	run         run
 }
 
@@ -158,13 +160,44 @@ func (s *followers) received(m *pb.Message) {
 		f.run.reached = f.run.reached || isMarker(m) && m.HintHigh == f.run.number
 	case m.LogIndex <= f.acked:
 	case !m.Reject:
-		f.acked, f.took, f.progressAt = m.LogIndex, now.Sub(f.sentAt), now
+		f.acked, f.took, f.snapshotAt = m.LogIndex, now.Sub(f.sentAt), time.Time{}
+		if f.acked >= f.owed {
+			f.progressAt = now
+		}
 		f.run.end = max(f.run.end, f.acked)
 	case f.run.reached || f.run.broken:
 		f.run.end, f.run.broken = max(f.acked, min(m.LogIndex, m.Hint)), true // Hint is the member's last index
 	}
 	if f.upToDate() {
 		f.progressAt = now
+	}
+}
+
+// reconnected records that the connection to a member was replaced. If the old connection has stalled, the member must
+// acknowledge all entries that were sent so far. Otherwise each new connection could deliver a few small entries, and
+// stall again at the same large entry.
+func (s *followers) reconnected(id ID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.all[id]; f != nil && time.Since(f.progressAt) >= minProgressLimit {
+		f.owed = f.sent
+	}
+}
+
+// beginSnapshot records the beginning of a snapshot's transfer. Another attempt after a failure is no progress.
+func (s *followers) beginSnapshot(id ID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.all[id]; f != nil && f.snapshotAt.IsZero() {
+		f.snapshotAt = time.Now()
+	}
+}
+
+func (s *followers) setSnapshotAt(id ID, at time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.all[id]; f != nil {
+		f.snapshotAt = at
 	}
 }
 

@@ -49,6 +49,7 @@ func (e *events) lastElected() uint64 {
 
 // Reconnected is called when the link to a member is up again.
 func (r *Replica) Reconnected(id ID) {
+	r.followers.reconnected(id)
 	e := &r.events
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -185,12 +185,17 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		end()
 		return nil, err
 	}
-	return &snapshotConnection{stream, end}, nil
+	followers := &n.r.followers
+	if stream.OnReceipt(func() { followers.setSnapshotAt(to, time.Now()) }) {
+		followers.beginSnapshot(to)
+	}
+	return &snapshotConnection{stream, end, func() { followers.setSnapshotAt(to, time.Time{}) }}, nil
 }
 
 type snapshotConnection struct {
 	*transport.Stream
-	end func() // allows the next transfer
+	end     func() // allows the next transfer
+	arrived func() // called when the member has the whole snapshot
 }
 
 func (s *snapshotConnection) Close() {
@@ -200,10 +205,14 @@ func (s *snapshotConnection) Close() {
 
 func (s *snapshotConnection) SendChunk(chunk pb.Chunk) error {
 	err := s.Send(transport.Payload{Size: chunk.Size(), MarshalTo: chunk.MarshalTo})
-	if err == nil && chunk.IsLastChunk() {
-		return s.Flush()
+	if err != nil || !chunk.IsLastChunk() {
+		return err
 	}
-	return err
+	if err := s.Flush(); err != nil {
+		return err
+	}
+	s.arrived()
+	return nil
 }
 
 // Messages implements transport.Receiver. It rejects messages that a member sends in the name of another.

@@ -32,9 +32,11 @@ type conn struct {
 	peer    Greeting  // process on the other side
 	since   time.Time // end of the handshake
 	closed  atomic.Bool
-	sending atomic.Int32 // number of calls of Send that use the connection
 	traffic *traffic
 	legacy  *allowance // nil if the other side knows deltas and receipts
+
+	usedBySend atomic.Bool // Send has chosen this connection at least once
+	onReceipt  atomic.Pointer[func()]
 
 	// notes has the notes that wait to be sent. It is nil unless this is an express link to a process that accepts
 	// notes. It belongs to the connection, since the next one may reach another version of the program.
@@ -168,6 +170,9 @@ func (c *conn) readAnswers(limit time.Duration, answered func(Greeting)) error {
 		case err != nil:
 			return err
 		case !isAnswer:
+			if report := c.onReceipt.Load(); report != nil {
+				(*report)()
+			}
 		case peer.ID != c.peer.ID:
 			return errors.New("another process responded") // reconnect, so that the handshake verifies that process
 		default:
