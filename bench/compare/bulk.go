@@ -35,6 +35,9 @@ func connectBulk(ctx context.Context, to candidate) (*bulkClient, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := conn.SyncConn(ctx); err != nil { // after a slow write, pgconn still reads in the background
+		return nil, err
+	}
 	raw, err := conn.Hijack()
 	if err != nil {
 		return nil, err
