@@ -12,8 +12,6 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/lni/dragonboat/v4/raftpb"
-
 	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
@@ -124,31 +122,6 @@ func TestLeaderThatCannotSendEntries(t *testing.T) {
 			})
 		})
 	}
-}
-
-// TestLeaderThatCannotSendSnapshot loses the leader's large packets while a follower needs a snapshot. That follower
-// responds, and its main link works.
-func TestLeaderThatCannotSendSnapshot(t *testing.T) {
-	t.Parallel()
-	onlySimulated(t, func(t *testing.T, s *simulation) {
-		var deaf atomic.Uint64
-		g := startGroup(t, 3, func(c *Config) {
-			c.SnapshotEntries, c.CompactionOverhead = 10, 2
-			c.test.raft.Receive = func(*pb.Message) bool { return c.Number != deaf.Load() }
-		})
-		leader := g.leader()
-		behind, large := leader%3+1, strings.Repeat("x", 5000)
-		deaf.Store(behind)
-		for i := range 50 {
-			mustSet(t, g.nodes[leader], fmt.Sprint(i), large)
-		}
-		time.Sleep(2 * time.Second) // the log is compacted
-		s.Host(fmt.Sprint(leader)).LoseAbove(4000)
-		deaf.Store(0)
-		time.Sleep(time.Second) // the snapshot stalls, and the follower gets no more entries
-		wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), []byte(large)), CodeOutcomeUnknown)
-		wantWrites(t, g.nodes[behind%3+1])
-	})
 }
 
 // resetNetwork resets a connection instead of sending a large packet while active is set, like some firewalls.

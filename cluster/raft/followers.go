@@ -17,15 +17,16 @@ type followers struct {
 
 // follower describes the messages that the libraries of the leader and of another member have exchanged.
 type follower struct {
-	sent, acked uint64        // highest index that the library has sent, and that was acknowledged
-	owed        uint64        // acknowledgments below this index do not count as progress
+	sent, acked uint64 // highest index that the library has sent, and that was acknowledged
+	owed        uint64 // until owedUntil, acknowledgments below this index do not count as progress
+	owedUntil   time.Time
 	sentAt      time.Time     // when entries were last sent
 	took        time.Duration // from sentAt until the last acknowledgment of new entries
 	heardAt     time.Time     // when the last response arrived
 	keptAliveAt time.Time     // when the last response to a keepalive arrived
 	progressAt  time.Time     // when the member last acknowledged new entries, or responded without lacking any
 	heartbeatAt time.Time     // when the last heartbeat was sent
-	snapshotAt  time.Time     // when an outstanding snapshot was first sent or last delivered data; zero if none
+	snapshotAt  time.Time     // since when attempts to send a snapshot have delivered nothing; zero if none
 	run         run
 }
 
@@ -161,7 +162,7 @@ func (s *followers) received(m *pb.Message) {
 	case m.LogIndex <= f.acked:
 	case !m.Reject:
 		f.acked, f.took, f.snapshotAt = m.LogIndex, now.Sub(f.sentAt), time.Time{}
-		if f.acked >= f.owed {
+		if f.acked >= f.owed || now.After(f.owedUntil) {
 			f.progressAt = now
 		}
 		f.run.end = max(f.run.end, f.acked)
@@ -173,19 +174,19 @@ func (s *followers) received(m *pb.Message) {
 	}
 }
 
-// reconnected records that the connection to a member was replaced. If the old connection has stalled, the member must
-// acknowledge all entries that were sent so far. Otherwise each new connection could deliver a few small entries, and
-// stall again at the same large entry.
+// reconnected records that the connection to a member was replaced. If the old connection has stalled, the new one may
+// deliver a few small entries, and stall again at the same large entry. So at first, only the acknowledgment of all
+// entries that were sent so far counts as progress.
 func (s *followers) reconnected(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil && time.Since(f.progressAt) >= minProgressLimit {
-		f.owed = f.sent
+		f.owed, f.owedUntil = f.sent, time.Now().Add(minProgressLimit)
 	}
 }
 
-// beginSnapshot records the beginning of a snapshot's transfer. Another attempt after a failure is no progress.
-func (s *followers) beginSnapshot(id ID) {
+// snapshotBegun records an attempt to send a snapshot.
+func (s *followers) snapshotBegun(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil && f.snapshotAt.IsZero() {
@@ -193,11 +194,12 @@ func (s *followers) beginSnapshot(id ID) {
 	}
 }
 
-func (s *followers) setSnapshotAt(id ID, at time.Time) {
+// snapshotDelivers records that a part of a snapshot has arrived.
+func (s *followers) snapshotDelivers(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil {
-		f.snapshotAt = at
+		f.snapshotAt = time.Time{}
 	}
 }
 

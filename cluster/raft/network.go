@@ -180,22 +180,22 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		n.transfers.Delete(to)
 		close(done)
 	})
+	followers := &n.r.followers
+	followers.snapshotBegun(to)
 	stream, err := n.t.OpenStream(ctx, uint64(to))
 	if err != nil {
 		end()
 		return nil, err
 	}
-	followers := &n.r.followers
-	if stream.OnReceipt(func() { followers.setSnapshotAt(to, time.Now()) }) {
-		followers.beginSnapshot(to)
+	if !stream.OnReceipt(func() { followers.snapshotDelivers(to) }) {
+		followers.snapshotDelivers(to) // an earlier version of the program does not tell
 	}
-	return &snapshotConnection{stream, end, func() { followers.setSnapshotAt(to, time.Time{}) }}, nil
+	return &snapshotConnection{stream, end}, nil
 }
 
 type snapshotConnection struct {
 	*transport.Stream
-	end     func() // allows the next transfer
-	arrived func() // called when the member has the whole snapshot
+	end func() // allows the next transfer
 }
 
 func (s *snapshotConnection) Close() {
@@ -205,14 +205,10 @@ func (s *snapshotConnection) Close() {
 
 func (s *snapshotConnection) SendChunk(chunk pb.Chunk) error {
 	err := s.Send(transport.Payload{Size: chunk.Size(), MarshalTo: chunk.MarshalTo})
-	if err != nil || !chunk.IsLastChunk() {
-		return err
+	if err == nil && chunk.IsLastChunk() {
+		return s.Flush()
 	}
-	if err := s.Flush(); err != nil {
-		return err
-	}
-	s.arrived()
-	return nil
+	return err
 }
 
 // Messages implements transport.Receiver. It rejects messages that a member sends in the name of another.

@@ -78,7 +78,7 @@ func (r *Replica) lead(leader *Leadership) {
 func (r *Replica) replicates(term uint64, voters map[ID]bool) bool {
 	stuck := 0
 	for id := range voters {
-		if id != r.cfg.ID && (r.stuck(id, term) || r.snapshotStalled(id, term) && r.replaceable(voters)) {
+		if id != r.cfg.ID && r.stuck(id, term) {
 			stuck++
 		}
 	}
@@ -92,27 +92,13 @@ func (r *Replica) stuck(id ID, term uint64) bool {
 	if f.sent == 0 || time.Since(f.progressAt) < r.progressLimit() {
 		return false
 	}
+	// A snapshot that has delivered something is excused until its stream fails, since a new term would discard it.
+	if !f.snapshotAt.IsZero() && time.Since(f.snapshotAt) >= r.progressLimit() {
+		return true
+	}
 	upSince, up := r.upSince(id)
 	responds := min(time.Since(f.heardAt), time.Since(f.keptAliveAt)) < r.electionTimeout()
 	return !up || upSince.After(f.progressAt) || !responds
-}
-
-// snapshotStalled reports whether a member waits for a snapshot whose transfer has delivered nothing for too long.
-func (r *Replica) snapshotStalled(id ID, term uint64) bool {
-	at := r.followers.get(id, term).snapshotAt
-	return !at.IsZero() && time.Since(at) >= r.progressLimit()
-}
-
-// replaceable reports whether enough other voters are connected to elect a leader. Otherwise a resignation would only
-// make a snapshot's transfer start again.
-func (r *Replica) replaceable(voters map[ID]bool) bool {
-	connected := 0
-	for id := range voters {
-		if id != r.cfg.ID && r.reaches(id) {
-			connected++
-		}
-	}
-	return connected > len(voters)/2
 }
 
 // resign gives up the leadership of a term. It must be repeated until that ends, since a member ignores the request to

@@ -208,6 +208,11 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 	case kind == frameChunk && receiver == nil:
 		return errors.New("the Raft node is not running yet and cannot receive a snapshot")
 	case kind == frameChunk:
+		if s.deltas { // storing the chunk may take long, and the caller must know that the stream delivers data
+			if err := s.reply(frameReceipt, nil); err != nil {
+				return err
+			}
+		}
 		return receiver.Chunk(s.from.ID, payload)
 	case receiver == nil:
 		return nil

@@ -45,7 +45,7 @@ func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) 
 // streamAnswers is the number of answers on a stream: to the greeting that asks for receipts, and to Flush.
 const streamAnswers = 2
 
-// OnReceipt makes the stream call report about twice a second while it delivers data. It returns false if the other
+// OnReceipt makes the stream call report repeatedly while it delivers data. It returns false if the other
 // side sends no receipts.
 func (s *Stream) OnReceipt(report func()) bool {
 	s.c.onReceipt.Store(&report)

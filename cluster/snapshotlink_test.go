@@ -1,0 +1,162 @@
+package cluster
+
+import (
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "github.com/lni/dragonboat/v4/raftpb"
+
+	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+)
+
+// These tests check when a leader resigns while its majority depends on a follower that needs a snapshot.
+
+// lagging is a group of three in which one follower needs a snapshot. That follower ignores all messages at first.
+type lagging struct {
+	*group
+	first, behind, other uint64         // the leader, and its followers
+	deaf                 [4]atomic.Bool // by member: it ignores Raft's messages, but its connections work
+	slow                 atomic.Bool    // members pause while they receive much data
+}
+
+// startLagging starts the group, and sets 20 values of the given size.
+func startLagging(t *testing.T, size int) *lagging {
+	l := new(lagging)
+	l.group = startGroup(t, 3, func(c *Config) {
+		c.SnapshotEntries, c.CompactionOverhead = 10, 2
+		c.Network = pausingNetwork{c.Network, &l.slow}
+		c.test.raft.Receive = func(*pb.Message) bool { return !l.deaf[c.Number].Load() }
+	})
+	l.first = l.leader()
+	l.behind = l.first%3 + 1
+	l.other = l.behind%3 + 1
+	l.deaf[l.behind].Store(true)
+	for i := range 20 {
+		mustSet(t, l.nodes[l.first], fmt.Sprint(i), strings.Repeat("x", size))
+	}
+	time.Sleep(2 * time.Second) // the log is compacted
+	return l
+}
+
+// sendSnapshot returns after the leader has begun to send the snapshot.
+func (l *lagging) sendSnapshot() {
+	l.deaf[l.behind].Store(false)
+	time.Sleep(time.Second)
+}
+
+// timeToWrite returns the time until a set through a member succeeds.
+func (l *lagging) timeToWrite(id uint64) time.Duration {
+	begin := time.Now()
+	poll(l.t, "a set succeeds", func() error { return l.nodes[id].Set(within(l.t, time.Second), []byte("k"), nil) })
+	return time.Since(begin)
+}
+
+// TestLeaderThatCannotSendSnapshot checks that a leader resigns if it can send neither the snapshot nor entries,
+// although the follower that needs the snapshot responds.
+func TestLeaderThatCannotSendSnapshot(t *testing.T) {
+	t.Parallel()
+	t.Run("large packets are lost", func(t *testing.T) {
+		onlySimulated(t, func(t *testing.T, s *simulation) {
+			l := startLagging(t, 5000)
+			s.Host(fmt.Sprint(l.first)).LoseAbove(4000)
+			l.sendSnapshot()
+			wantCode(t, l.nodes[l.first].Set(within(t, DefaultRTT), []byte("large"), []byte(strings.Repeat("x", 5000))),
+				CodeOutcomeUnknown)
+			wantWrites(t, l.nodes[l.other])
+		})
+	})
+	t.Run("new connections fail", func(t *testing.T) {
+		onlySimulated(t, func(t *testing.T, s *simulation) {
+			l := startLagging(t, 5000)
+			s.DropNew(func(from, _ string) bool { return from == fmt.Sprint(l.first) })
+			l.sendSnapshot()
+			for _, c := range s.dialed(l.first, l.other) {
+				c.Reset()
+			}
+			if took := l.timeToWrite(l.other); took > resumeLimit {
+				t.Errorf("writes resumed after %v, want at most %v", took, resumeLimit)
+			}
+		})
+	})
+	t.Run("the transfer stalls later", func(t *testing.T) {
+		onlySimulated(t, func(t *testing.T, s *simulation) {
+			l := startLagging(t, 500_000)
+			s.SetLinks(func(string, string) simnet.Link { return simnet.Link{Rate: 2_000_000} })
+			l.sendSnapshot()
+			s.Host(fmt.Sprint(l.first)).LoseAbove(4000)
+			s.Cut(func(from, to string) bool { return from == fmt.Sprint(l.first) && to == fmt.Sprint(l.other) })
+			s.SetLinks(func(string, string) simnet.Link { return simnet.Link{} })
+			// The stream's patience of 10 s comes first.
+			if took, limit := l.timeToWrite(l.other), 10*time.Second+resumeLimit; took > limit {
+				t.Errorf("writes resumed after %v, want at most %v", took, limit)
+			}
+		})
+	})
+}
+
+// TestSlowSnapshotKeepsLeader checks that a snapshot that pauses again and again arrives without an election, while the
+// other follower is silent.
+func TestSlowSnapshotKeepsLeader(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		l := startLagging(t, 500_000)
+		term := l.nodes[l.first].raft.Leader().Term
+		l.slow.Store(true)
+		l.sendSnapshot()
+		l.deaf[l.other].Store(true)
+		if took := l.timeToWrite(l.behind); took < 3*time.Second {
+			t.Errorf("the snapshot arrived within %v, so it has not paused", took)
+		}
+		if now := l.nodes[l.behind].raft.Leader().Term; now != term {
+			t.Errorf("the term is %d, want %d", now, term)
+		}
+	})
+}
+
+// pausingNetwork makes a receiver pause for 3 s after each 3 MiB on a connection while active is set, as with a slow
+// disk.
+type pausingNetwork struct {
+	transport.Network
+	active *atomic.Bool
+}
+
+func (n pausingNetwork) Listen(address string) (net.Listener, error) {
+	l, err := n.Network.Listen(address)
+	return pausingListener{l, n.active}, err
+}
+
+type pausingListener struct {
+	net.Listener
+	active *atomic.Bool
+}
+
+func (l pausingListener) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return &pausingConn{Conn: c, active: l.active}, nil
+}
+
+type pausingConn struct {
+	net.Conn
+	active *atomic.Bool
+	read   int // bytes since the last pause
+}
+
+func (c *pausingConn) Read(b []byte) (int, error) {
+	if c.read >= 3<<20 {
+		c.read = 0
+		time.Sleep(3 * time.Second)
+	}
+	n, err := c.Conn.Read(b)
+	if c.active.Load() {
+		c.read += n
+	}
+	return n, err
+}
