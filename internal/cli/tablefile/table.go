@@ -24,6 +24,7 @@ type columns struct {
 	returns      bool  // lines end with a carriage return
 	spaced       int   // number of fields that begin with a blank after a separator
 	tight        int   // number of other unquoted fields after a separator
+	named        bool  // the user has named the format Text, so a field may contain a carriage return
 	tooWide      bool  // a row has too many columns
 }
 
@@ -83,7 +84,7 @@ func texts(fields []string) (n int) {
 }
 
 var (
-	escapes  = regexp.MustCompile(`^(?:[^\\\r]|\\[\\tnrbfv])*$`)
+	escapes  = regexp.MustCompile(`^(?:[^\\]|\\[\\tnrbfv])*$`)
 	unescape = strings.NewReplacer(`\\`, `\`, `\t`, "\t", `\n`, "\n", `\r`, "\r", `\b`, "\b", `\f`, "\f", `\v`, "\v")
 )
 
@@ -108,7 +109,7 @@ func (c *columns) entries(src Source) reading {
 			e := Entry{Line: line}
 			e.Key, e.Value = fields[c.key], &fields[c.value]
 			if c.escaped {
-				if !escapes.MatchString(e.Key + "\t" + *e.Value) {
+				if row := e.Key + "\t" + *e.Value; !escapes.MatchString(row) || !c.named && strings.Contains(row, "\r") {
 					return e.located(errors.New(`it has an invalid \ or a carriage return: write them as \\ and \r`))
 				}
 				e.Key, *e.Value = unescape.Replace(e.Key), unescape.Replace(*e.Value)
@@ -120,7 +121,7 @@ func (c *columns) entries(src Source) reading {
 
 // read reads a file with one separator.
 func read(src Source, sep separator, o Options) *columns {
-	c := &columns{separator: sep, skipComments: o.Comments == "yes"}
+	c := &columns{separator: sep, skipComments: o.Comments == "yes", named: o.Format == Text}
 	c.find(src, o)
 	what := "CSV with " +
 		cmp.Or(map[byte]string{',': "commas", ';': "semicolons", '\t': "tabs"}[c.sign], fmt.Sprintf("%q", c.sign))
@@ -148,7 +149,7 @@ var escapedTabs = separator{sign: '\t', escaped: true}
 
 // readText reads a file in the format Text, in which every line is an entry.
 func readText(src Source, o Options) *columns {
-	return read(src, escapedTabs, Options{Header: "no", AllRows: o.AllRows || o.KeyColumn == 1})
+	return read(src, escapedTabs, Options{Format: o.Format, Header: "no", AllRows: o.AllRows || o.KeyColumn == 1})
 }
 
 // ordered reports whether the file has sorted entries and Unix line ends, as the output of export and list has.

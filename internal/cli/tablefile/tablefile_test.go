@@ -294,6 +294,7 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"Name\tSize\ndisk\t5\" disk\n", Options{Header: "yes"}, `disk=5" disk`},
 		{"5\" disk\tdisk\n", Options{KeyColumn: 2}, `disk=5" disk`},
 		{"a\t1\r", Options{Format: Text}, "a=1"},
+		{"a\t1\r2\n", Options{Format: Text}, `a=1\r2`},
 		{"a\t1\rb\t\"x\"\r", Options{}, "a=1 | b=x"},
 		{"a,\rb, 2\r", Options{AllRows: true}, "a= | b= 2"},
 		{"# note\ra\t1\r", Options{}, "error: use --comments yes"},
