@@ -90,6 +90,9 @@ func (c session) start(sql string) <-chan error {
 
 // sendQuery sends a query string and returns the connection, which the caller can close without a cancel request.
 func sendQuery(conn *pgconn.PgConn, sql string) (*net.TCPConn, error) {
+	if err := conn.SyncConn(context.Background()); err != nil { // pgconn may still read in the background
+		return nil, err
+	}
 	c, err := conn.Hijack()
 	if err != nil {
 		return nil, err

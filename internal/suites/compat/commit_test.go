@@ -285,6 +285,9 @@ func dialTalker(t *testing.T, addr, name string, listener *pgx.Conn) *talker {
 	if err != nil {
 		t.Fatal(err)
 	}
+	if err := c.SyncConn(t.Context()); err != nil { // pgconn may still read in the background
+		t.Fatal(err)
+	}
 	raw, err := c.Hijack()
 	if err != nil {
 		t.Fatal(err)
