@@ -188,7 +188,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		return nil, err
 	}
 	if !stream.OnReceipt(func() { followers.snapshotDelivers(to) }) {
-		followers.snapshotDelivers(to) // an earlier version of the program does not tell
+		followers.snapshotDelivers(to) // an earlier version of the program sends no receipts
 	}
 	return &snapshotConnection{stream, end}, nil
 }

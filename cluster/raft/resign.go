@@ -92,7 +92,7 @@ func (r *Replica) stuck(id ID, term uint64) bool {
 	if f.sent == 0 || time.Since(f.progressAt) < r.progressLimit() {
 		return false
 	}
-	// A snapshot that has delivered something is excused until its stream fails, since a new term would discard it.
+	// Only a transfer that has delivered nothing counts as stalled. A new term would discard the progress of any other.
 	if !f.snapshotAt.IsZero() && time.Since(f.snapshotAt) >= r.progressLimit() {
 		return true
 	}
