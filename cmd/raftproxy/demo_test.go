@@ -430,6 +430,17 @@ func TestDemoPatroni(t *testing.T) {
 	insert()
 	waitFor(t, "the old primary returns", func() error { return d.says(`The server of node \d is back as a standby`) })
 	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", "2")
+
+	// The postmasters are not descendants of the demo, because Patroni detaches them.
+	servers := processesIn(d.tmp)
+	if len(servers) < 6 {
+		t.Fatalf("the processes of three Patronis and three servers: %d", servers)
+	}
+	d.pids = append(d.pids, servers...)
+	// The demo must not wait for Patroni, which needs a long time to stop without the nodes.
+	if err := syscall.Kill(d.victim(t, "patroni"), syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
 	if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)
 	}
@@ -438,4 +449,17 @@ func TestDemoPatroni(t *testing.T) {
 	}
 	d.noProcessLeft(t)
 	d.nothingLeft(t)
+}
+
+// processesIn returns the processes whose working directory is below dir.
+func processesIn(dir string) (pids []int) {
+	entries, _ := os.ReadDir("/proc")
+	for _, entry := range entries {
+		pid, err := strconv.Atoi(entry.Name())
+		cwd, _ := os.Readlink("/proc/" + entry.Name() + "/cwd")
+		if err == nil && strings.HasPrefix(cwd, dir+"/") {
+			pids = append(pids, pid)
+		}
+	}
+	return pids
 }

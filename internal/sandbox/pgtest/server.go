@@ -288,6 +288,11 @@ func (s *Server) Kill() error {
 }
 
 func (s *Server) kill() error {
+	// Patroni may start a postmaster until it is dead, so the processes are listed twice.
+	return errors.Join(s.killProcesses(), s.killProcesses())
+}
+
+func (s *Server) killProcesses() error {
 	var family []int
 	for _, pid := range s.pids() {
 		family = append(append(family, pid), child.Tree(pid)...)
@@ -348,7 +353,12 @@ func (s *Server) Close() error {
 		return nil
 	}
 	s.closed = true
-	err := errors.Join(s.stop(), s.kill()) // Patroni may have been killed, and its server may still run
+	// Patroni is killed, because its orderly shutdown waits for etcd's API, which may have stopped already.
+	var err error
+	if s.patroni == "" {
+		err = s.stop()
+	}
+	err = errors.Join(err, s.kill())
 	removeInterlock(s.DataDir())
 	return errors.Join(err, os.RemoveAll(s.dir))
 }
