@@ -121,24 +121,27 @@ func bulkRows(count int) (messages []byte) {
 	return append(messages, encode(&pgproto3.CopyDone{})...)
 }
 
-// bulk measures an operation with each candidate in turn. prepare is SQL that runs before each measurement,
-// without a proxy.
+// bulk adds a row for an operation. prepare is SQL that runs before each measurement, without a proxy.
 func (b *bench) bulk(all []candidate, what, prepare string, do func(c *bulkClient) error) error {
-	before := usageNow()
+	return b.row([]string{what}, func() ([]string, []bar, error) { return b.measureBulk(all, prepare, do) })
+}
+
+// measureBulk measures an operation with each candidate in turn.
+func (b *bench) measureBulk(all []candidate, prepare string, do func(c *bulkClient) error) ([]string, []bar, error) {
 	took, used := make([][]float64, len(all)), make([][]float64, len(all))
 	for range *rounds {
 		for i, c := range all {
 			if err := b.ctx.Err(); err != nil {
-				return err
+				return nil, nil, err
 			}
 			if prepare != "" {
 				if err := sql(b.ctx, b.all[0].port, prepare); err != nil {
-					return err
+					return nil, nil, err
 				}
 			}
 			client, err := connectBulk(b.ctx, c)
 			if err != nil {
-				return fmt.Errorf("%s: %w", c.name, err)
+				return nil, nil, fmt.Errorf("%s: %w", c.name, err)
 			}
 			cpu, began := cpuTime(c.pid), time.Now()
 			err = do(client)
@@ -146,7 +149,7 @@ func (b *bench) bulk(all []candidate, what, prepare string, do func(c *bulkClien
 			used[i] = append(used[i], float64((cpuTime(c.pid)-cpu).Microseconds())/1000)
 			client.Close()
 			if err != nil {
-				return fmt.Errorf("%s: %w", c.name, err)
+				return nil, nil, fmt.Errorf("%s: %w", c.name, err)
 			}
 		}
 	}
@@ -169,8 +172,7 @@ func (b *bench) bulk(all []candidate, what, prepare string, do func(c *bulkClien
 	if pgbouncer != nil {
 		ratio = atMost(1, ours, pgbouncer)
 	}
-	b.row([]string{what}, cells, []bar{ratio}, before)
-	return nil
+	return cells, []bar{ratio}, nil
 }
 
 func (b *bench) bulkHead(all []candidate) {

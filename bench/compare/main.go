@@ -212,21 +212,34 @@ func (b *bench) head(names, rates, ratios []string) {
 	b.page.WriteString(line(names, ratios) + rule(names, ratios))
 }
 
-// row adds a row. since is the usage before its measurement. If other programs have used much CPU time, the ratios are
-// unreliable, and the page says so.
-func (b *bench) row(names, rates []string, ratios []bar, since usage) {
-	others := since.others()
+// rowAttempts is the maximum number of measurements for a row.
+const rowAttempts = 4
+
+// row measures and adds a row. If other programs use much CPU time, the ratios are unreliable, so row measures again.
+// It prints all attempts. The page gets the last attempt, with a mark if that was disturbed, too.
+func (b *bench) row(names []string, measure func() (rates []string, ratios []bar, err error)) error {
 	var cells []string
-	for _, r := range ratios {
-		cells = append(cells, r.String())
-	}
-	fmt.Print(line(names, rates, []string{fmt.Sprintf("%.0f %%", 100*others)}, cells))
-	if others > mostOthers {
+	for range rowAttempts {
+		before := usageNow()
+		rates, ratios, err := measure()
+		if err != nil {
+			return err
+		}
+		others := before.others()
+		cells = nil
+		for _, r := range ratios {
+			cells = append(cells, r.String())
+		}
+		fmt.Print(line(names, rates, []string{fmt.Sprintf("%.0f %%", 100*others)}, cells))
+		if others <= mostOthers {
+			break
+		}
 		for i := range cells {
 			cells[i] += ", on a busy machine"
 		}
 	}
 	b.page.WriteString(line(names, cells))
+	return nil
 }
 
 func names(all []candidate) (out []string) {

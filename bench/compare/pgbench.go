@@ -48,16 +48,19 @@ func (b *bench) table(
 	b.head([]string{"mode", "clients"}, names(all), headings)
 	for _, mode := range list(*modes, otherModes) {
 		for _, n := range list(*clients, otherClients) {
-			before := usageNow()
-			r, err := b.measure(all, mode, n)
+			err := b.row([]string{mode, n}, func() (rates []string, ratios []bar, err error) {
+				r, err := b.measure(all, mode, n)
+				if err != nil {
+					return nil, nil, err
+				}
+				for _, one := range r {
+					rates = append(rates, one.String())
+				}
+				return rates, compare(mode, r), nil
+			})
 			if err != nil {
 				return err
 			}
-			var rates []string
-			for _, one := range r {
-				rates = append(rates, one.String())
-			}
-			b.row([]string{mode, n}, rates, compare(mode, r), before)
 		}
 	}
 	return nil
