@@ -3,6 +3,7 @@ package cluster
 import (
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -97,28 +98,70 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 			}
 		})
 	})
+	t.Run("each transfer breaks", func(t *testing.T) {
+		onlySimulated(t, func(t *testing.T, s *simulation) {
+			l := startLagging(t, 500_000)
+			s.SetLinks(func(from, _ string) simnet.Link {
+				if from == fmt.Sprint(l.first) {
+					return simnet.Link{Rate: 4_000_000}
+				}
+				return simnet.Link{}
+			})
+			links := s.dialed(l.first, l.behind)
+			l.sendSnapshot()
+			s.Cut(func(from, to string) bool { return from == fmt.Sprint(l.first) && to == fmt.Sprint(l.other) })
+			stop := make(chan struct{})
+			defer close(stop)
+			go func() {
+				for {
+					for _, c := range s.dialed(l.first, l.behind) {
+						if !slices.Contains(links, c) {
+							c.Reset()
+						}
+					}
+					select {
+					case <-time.After(1500 * time.Millisecond):
+					case <-stop:
+						return
+					}
+				}
+			}()
+			if took := l.timeToWrite(l.other); took > resumeLimit {
+				t.Errorf("writes resumed after %v, want at most %v", took, resumeLimit)
+			}
+		})
+	})
 }
 
 // TestSlowSnapshotKeepsLeader checks that a snapshot that pauses again and again arrives without an election, while the
 // other follower is silent.
 func TestSlowSnapshotKeepsLeader(t *testing.T) {
 	t.Parallel()
-	onlySimulated(t, func(t *testing.T, _ *simulation) {
-		l := startLagging(t, 500_000)
-		term := l.nodes[l.first].raft.Leader().Term
-		l.slow.Store(true)
-		l.sendSnapshot()
-		l.deaf[l.other].Store(true)
-		if took := l.timeToWrite(l.behind); took < 3*time.Second {
-			t.Errorf("the snapshot arrived within %v, so it has not paused", took)
-		}
-		if now := l.nodes[l.behind].raft.Leader().Term; now != term {
-			t.Errorf("the term is %d, want %d", now, term)
-		}
-	})
+	for _, restart := range []bool{false, true} {
+		t.Run(fmt.Sprint("restart=", restart), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, _ *simulation) {
+				l := startLagging(t, 500_000)
+				term := l.nodes[l.first].raft.Leader().Term
+				l.slow.Store(true)
+				if restart {
+					l.stop(l.behind)
+					l.deaf[l.behind].Store(false)
+					l.start(l.behind)
+				}
+				l.sendSnapshot()
+				l.deaf[l.other].Store(true)
+				if took := l.timeToWrite(l.first); took < 4*time.Second {
+					t.Errorf("the snapshot arrived within %v, so it has not paused", took)
+				}
+				if now := l.nodes[l.behind].raft.Leader().Term; now != term {
+					t.Errorf("the term is %d, want %d", now, term)
+				}
+			})
+		})
+	}
 }
 
-// pausingNetwork makes a receiver pause for 3 s after each 3 MiB on a connection while active is set, as with a slow
+// pausingNetwork makes a receiver pause for 6 s after each 3 MiB on a connection while active is set, as with a slow
 // disk.
 type pausingNetwork struct {
 	transport.Network
@@ -152,7 +195,7 @@ type pausingConn struct {
 func (c *pausingConn) Read(b []byte) (int, error) {
 	if c.read >= 3<<20 {
 		c.read = 0
-		time.Sleep(3 * time.Second)
+		time.Sleep(6 * time.Second)
 	}
 	n, err := c.Conn.Read(b)
 	if c.active.Load() {

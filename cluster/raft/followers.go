@@ -26,7 +26,8 @@ type follower struct {
 	keptAliveAt time.Time     // when the last response to a keepalive arrived
 	progressAt  time.Time     // when the member last acknowledged new entries, or responded without lacking any
 	heartbeatAt time.Time     // when the last heartbeat was sent
-	snapshotAt  time.Time     // since when attempts to send a snapshot have delivered nothing; zero if none
+	snapshotAt  time.Time     // since when attempts to send a snapshot have made no progress; zero if none
+	streams     int           // number of snapshot streams since the last acknowledgment
 	run         run
 }
 
@@ -161,7 +162,8 @@ func (s *followers) received(m *pb.Message) {
 		f.run.reached = f.run.reached || isMarker(m) && m.HintHigh == f.run.number
 	case m.LogIndex <= f.acked:
 	case !m.Reject:
-		f.acked, f.took, f.snapshotAt = m.LogIndex, now.Sub(f.sentAt), time.Time{}
+		f.acked, f.took = m.LogIndex, now.Sub(f.sentAt)
+		f.snapshotAt, f.streams = time.Time{}, 0
 		if f.acked >= f.owed || now.After(f.owedUntil) {
 			f.progressAt = now
 		}
@@ -194,12 +196,26 @@ func (s *followers) snapshotBegun(id ID) {
 	}
 }
 
-// snapshotDelivers records that a part of a snapshot has arrived.
-func (s *followers) snapshotDelivers(id ID) {
+// streamOpened records that the connection for a snapshot is ready. The first stream gets the full time for its first
+// part, because the handshake alone can take a second on a long link.
+func (s *followers) streamOpened(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil {
-		f.snapshotAt = time.Time{}
+		f.streams++
+		if f.streams == 1 {
+			f.snapshotAt = time.Now()
+		}
+	}
+}
+
+// snapshotDelivers records that a part of a snapshot has arrived. Only the first stream makes progress: a later stream
+// starts from the beginning, and may break at the same point.
+func (s *followers) snapshotDelivers(id ID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.all[id]; f != nil && f.streams <= 1 {
+		f.snapshotAt, f.progressAt = time.Time{}, time.Now()
 	}
 }
 

@@ -187,6 +187,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		end()
 		return nil, err
 	}
+	followers.streamOpened(to)
 	if !stream.OnReceipt(func() { followers.snapshotDelivers(to) }) {
 		followers.snapshotDelivers(to) // an earlier version of the program sends no receipts
 	}

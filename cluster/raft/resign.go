@@ -92,7 +92,7 @@ func (r *Replica) stuck(id ID, term uint64) bool {
 	if f.sent == 0 || time.Since(f.progressAt) < r.progressLimit() {
 		return false
 	}
-	// Only a transfer that has delivered nothing counts as stalled. A new term would discard the progress of any other.
+	// A snapshot that has begun to arrive may pause for as long as its stream waits.
 	if !f.snapshotAt.IsZero() && time.Since(f.snapshotAt) >= r.progressLimit() {
 		return true
 	}
