@@ -90,8 +90,10 @@ func RemedyFor(err error, dir string) string {
 		return "choose another path, because a part of this one is a file"
 	case NoSpace(err):
 		return "free some space, or choose another path"
+	case errors.Is(err, unix.EROFS):
+		return "choose a path on a writable file system"
 	}
-	return "choose a path on a writable file system"
+	return "choose another path"
 }
 
 // NoSpace reports whether an error means that the file system is full, or that the user's disk quota is used up.
