@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -432,11 +433,11 @@ func TestDemoPatroni(t *testing.T) {
 	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", "2")
 
 	// The postmasters are not descendants of the demo, because Patroni detaches them.
-	servers := processesIn(d.tmp)
-	if len(servers) < 6 {
-		t.Fatalf("the processes of three Patronis and three servers: %d", servers)
+	running := processesIn(d.tmp)
+	if len(running) < 9 {
+		t.Fatalf("processes %d, want three nodes, each with a Patroni and a postmaster", running)
 	}
-	d.pids = append(d.pids, servers...)
+	d.pids = append(d.pids, running...)
 	// The demo must not wait for Patroni, which needs a long time to stop without the nodes.
 	if err := syscall.Kill(d.victim(t, "patroni"), syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
@@ -451,13 +452,11 @@ func TestDemoPatroni(t *testing.T) {
 	d.nothingLeft(t)
 }
 
-// processesIn returns the processes whose working directory is below dir.
+// processesIn returns the processes that have a path below dir in their command line.
 func processesIn(dir string) (pids []int) {
 	entries, _ := os.ReadDir("/proc")
 	for _, entry := range entries {
-		pid, err := strconv.Atoi(entry.Name())
-		cwd, _ := os.Readlink("/proc/" + entry.Name() + "/cwd")
-		if err == nil && strings.HasPrefix(cwd, dir+"/") {
+		if pid, err := strconv.Atoi(entry.Name()); err == nil && strings.Contains(child.Command(pid), dir+"/") {
 			pids = append(pids, pid)
 		}
 	}

@@ -8,6 +8,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"syscall"
+
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
 // PatroniOptions are the options of NewPatroni.
@@ -68,6 +71,27 @@ func (s *Server) PatroniReplica(ctx context.Context) bool {
 	}
 	defer response.Body.Close()
 	return response.StatusCode == http.StatusOK
+}
+
+// abortPatroni kills Patroni, and ends the programs that it runs, except for the postmaster. An orderly shutdown of
+// Patroni would wait for etcd's API, which may have stopped already.
+func (s *Server) abortPatroni() error {
+	if s.proc == nil || !s.proc.Running() {
+		return nil
+	}
+	_ = s.proc.Signal(syscall.SIGSTOP) // so that it starts no further programs
+	programs := child.Tree(s.proc.Pid())
+	_ = s.proc.Signal(syscall.SIGKILL)
+	<-s.proc.Done()
+	// After SIGKILL, initdb would leave files in /dev/shm.
+	_ = syscall.Kill(-s.proc.Pid(), syscall.SIGTERM)
+	var err error
+	for _, pid := range programs {
+		if signalAndWait(pid, syscall.SIGTERM) != nil {
+			err = errors.Join(err, signalAndWait(pid, syscall.SIGKILL))
+		}
+	}
+	return err
 }
 
 // patroniConfig is a configuration with short times, in which a standby replaces a failed primary after 20 seconds.

@@ -15,10 +15,10 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
-// killAndWait kills a server process and polls until it has ended. It cannot wait for the process, which is not a
-// child of this one.
-func killAndWait(pid int) error {
-	if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
+// signalAndWait sends a signal to a server process, and polls until it has ended. It cannot wait for the process, which
+// is not a child of this one.
+func signalAndWait(pid int, sig syscall.Signal) error {
+	if err := syscall.Kill(pid, sig); err != nil {
 		if errors.Is(err, syscall.ESRCH) {
 			return nil
 		}
@@ -29,7 +29,7 @@ func killAndWait(pid int) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("server process %d survived SIGKILL", pid)
+	return fmt.Errorf("server process %d survived the signal %q", pid, sig)
 }
 
 // removeInterlock removes the small System V segment by which PostgreSQL detects a second server in the same data

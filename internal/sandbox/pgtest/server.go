@@ -288,11 +288,6 @@ func (s *Server) Kill() error {
 }
 
 func (s *Server) kill() error {
-	// Patroni may start a postmaster until it is dead, so the processes are listed twice.
-	return errors.Join(s.killProcesses(), s.killProcesses())
-}
-
-func (s *Server) killProcesses() error {
 	var family []int
 	for _, pid := range s.pids() {
 		family = append(append(family, pid), child.Tree(pid)...)
@@ -303,7 +298,7 @@ func (s *Server) killProcesses() error {
 	err := s.proc.Kill()
 	for _, pid := range family {
 		// Each one has its own process group, so killing the group of s.proc did not reach it.
-		err = errors.Join(err, killAndWait(pid))
+		err = errors.Join(err, signalAndWait(pid, syscall.SIGKILL))
 	}
 	return err
 }
@@ -326,7 +321,7 @@ func (s *Server) pids() (all []int) {
 	text, _ := os.ReadFile(filepath.Join(s.DataDir(), "postmaster.pid")) // does not exist after an orderly shutdown
 	first, _, _ := strings.Cut(string(text), "\n")
 	postmaster, _ := strconv.Atoi(first)
-	if _, _, running := child.State(postmaster); running {
+	if strings.Contains(child.Command(postmaster), s.DataDir()) { // after a crash, another process may have the pid
 		all = append(all, postmaster)
 	}
 	return all
@@ -353,12 +348,11 @@ func (s *Server) Close() error {
 		return nil
 	}
 	s.closed = true
-	// Patroni is killed, because its orderly shutdown waits for etcd's API, which may have stopped already.
-	var err error
-	if s.patroni == "" {
-		err = s.stop()
+	stop := s.stop
+	if s.patroni != "" {
+		stop = s.abortPatroni
 	}
-	err = errors.Join(err, s.kill())
+	err := errors.Join(stop(), s.kill())
 	removeInterlock(s.DataDir())
 	return errors.Join(err, os.RemoveAll(s.dir))
 }
