@@ -1,9 +1,9 @@
 package cluster
 
 import (
+	"context"
 	"fmt"
 	"net"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -22,6 +22,7 @@ type lagging struct {
 	*group
 	first, behind, other uint64         // the leader, and its followers
 	deaf                 [4]atomic.Bool // by member: it ignores Raft's messages, but its connections work
+	breaking             [4]atomic.Bool // by member: its new connections break after much data
 	slow                 atomic.Bool    // members pause while they receive much data
 }
 
@@ -30,7 +31,7 @@ func startLagging(t *testing.T, size int) *lagging {
 	l := new(lagging)
 	l.group = startGroup(t, 3, func(c *Config) {
 		c.SnapshotEntries, c.CompactionOverhead = 10, 2
-		c.Network = pausingNetwork{c.Network, &l.slow}
+		c.Network = breakingNetwork{pausingNetwork{c.Network, &l.slow}, &l.breaking[c.Number]}
 		c.test.raft.Receive = func(*pb.Message) bool { return !l.deaf[c.Number].Load() }
 	})
 	l.first = l.leader()
@@ -101,31 +102,9 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 	t.Run("each transfer breaks", func(t *testing.T) {
 		onlySimulated(t, func(t *testing.T, s *simulation) {
 			l := startLagging(t, 500_000)
-			s.SetLinks(func(from, _ string) simnet.Link {
-				if from == fmt.Sprint(l.first) {
-					return simnet.Link{Rate: 4_000_000}
-				}
-				return simnet.Link{}
-			})
-			links := s.dialed(l.first, l.behind)
+			l.breaking[l.first].Store(true)
 			l.sendSnapshot()
 			s.Cut(func(from, to string) bool { return from == fmt.Sprint(l.first) && to == fmt.Sprint(l.other) })
-			stop := make(chan struct{})
-			defer close(stop)
-			go func() {
-				for {
-					for _, c := range s.dialed(l.first, l.behind) {
-						if !slices.Contains(links, c) {
-							c.Reset()
-						}
-					}
-					select {
-					case <-time.After(1500 * time.Millisecond):
-					case <-stop:
-						return
-					}
-				}
-			}()
 			if took := l.timeToWrite(l.other); took > resumeLimit {
 				t.Errorf("writes resumed after %v, want at most %v", took, resumeLimit)
 			}
@@ -202,4 +181,32 @@ func (c *pausingConn) Read(b []byte) (int, error) {
 		c.read += n
 	}
 	return n, err
+}
+
+// breakingNetwork closes each connection after it has sent 3 MiB, if the connection was dialed while active was set.
+type breakingNetwork struct {
+	transport.Network
+	active *atomic.Bool
+}
+
+func (n breakingNetwork) Dial(ctx context.Context, address string) (net.Conn, error) {
+	c, err := n.Network.Dial(ctx, address)
+	if err != nil || !n.active.Load() {
+		return c, err
+	}
+	return &breakingConn{Conn: c}, nil
+}
+
+type breakingConn struct {
+	net.Conn
+	written int
+}
+
+func (c *breakingConn) Write(b []byte) (int, error) {
+	c.written += len(b)
+	if c.written > 3<<20 {
+		time.Sleep(300 * time.Millisecond) // the receipts for the earlier data arrive
+		_ = c.Close()
+	}
+	return c.Conn.Write(b)
 }
