@@ -142,7 +142,10 @@ func (w *world) checkPermissions() {
 		}
 		// The measured run counts, since the node only notices a restart at its next query.
 		s := n.servers[n.primary]
-		if last := p.permitted[index][run{s.Started, s.Timeline}]; w.now.Sub(last) > graceTime {
+		measured := run{s.Started, s.Timeline}
+		// For the same reason, a node that regains its majority may resume an operator's choice of a demoted server.
+		chosen := !p.ownStore && p.chosen[measured] && w.quorum(n) && w.now.Sub(s.At) <= pollInterval
+		if !chosen && w.now.Sub(p.permitted[index][measured]) > graceTime {
 			w.fail("node %d uses %s without a reason: %+v", index, s.Address, n.confirmed)
 		}
 	}
