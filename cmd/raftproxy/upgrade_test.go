@@ -101,6 +101,15 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	acks := &acknowledged{kv: map[string]string{}}
 	stop := startWriters(t, g, acks)
 	defer stop()
+	ready := func(n *group.Node) error {
+		// With the race detector, this version may need longer to load a snapshot than the old version needs to compact
+		// its short log again. The node then only catches up while the writers pause.
+		if raceDetector() {
+			acks.paused.Lock()
+			defer acks.paused.Unlock()
+		}
+		return n.WaitReady(t.Context())
+	}
 	more := func() {
 		t.Helper()
 		goal := acks.count() + 200
@@ -113,7 +122,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	}
 	start := func(n *group.Node) {
 		t.Helper()
-		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+		if err := errors.Join(n.Start(t.Context()), ready(n)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -146,7 +155,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 			t.Fatal(err)
 		}
 		members("replace", n, leader)
-		if err := n.WaitReady(t.Context()); err != nil {
+		if err := ready(n); err != nil {
 			t.Fatal(err)
 		}
 		more()
