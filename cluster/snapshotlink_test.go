@@ -112,7 +112,7 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 	})
 }
 
-// TestSlowSnapshotKeepsLeader checks that a snapshot that pauses again and again arrives without an election, while the
+// TestSlowSnapshotKeepsLeader checks that a snapshot with a long pause arrives without an election, while the
 // other follower is silent.
 func TestSlowSnapshotKeepsLeader(t *testing.T) {
 	t.Parallel()

@@ -79,7 +79,7 @@ func (s *Server) abortPatroni() error {
 	if s.proc == nil || !s.proc.Running() {
 		return nil
 	}
-	_ = s.proc.Signal(syscall.SIGSTOP) // so that it starts no further programs
+	_ = s.proc.Signal(syscall.SIGSTOP) // Patroni must not start another program
 	programs := child.Tree(s.proc.Pid())
 	_ = s.proc.Signal(syscall.SIGKILL)
 	<-s.proc.Done()
