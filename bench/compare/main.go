@@ -225,7 +225,7 @@ func (b *bench) row(names []string, measure func() (rates []string, ratios []bar
 		if err != nil {
 			return err
 		}
-		others := before.others()
+		others := before.others(usageNow())
 		cells = nil
 		for _, r := range ratios {
 			cells = append(cells, r.String())
