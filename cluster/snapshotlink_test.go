@@ -24,6 +24,7 @@ type lagging struct {
 	deaf                 [4]atomic.Bool // by member: it ignores Raft's messages, but its connections work
 	breaking             [4]atomic.Bool // by member: its new connections break after much data
 	slow                 atomic.Bool    // members pause while they receive much data
+	slowHandshake        atomic.Bool    // members pause before they answer a new connection
 }
 
 // startLagging starts the group, and sets 20 values of the given size.
@@ -31,7 +32,7 @@ func startLagging(t *testing.T, size int) *lagging {
 	l := new(lagging)
 	l.group = startGroup(t, 3, func(c *Config) {
 		c.SnapshotEntries, c.CompactionOverhead = 10, 2
-		c.Network = breakingNetwork{pausingNetwork{c.Network, &l.slow}, &l.breaking[c.Number]}
+		c.Network = breakingNetwork{pausingNetwork{c.Network, &l.slow, &l.slowHandshake}, &l.breaking[c.Number]}
 		c.test.raft.Receive = func(*pb.Message) bool { return !l.deaf[c.Number].Load() }
 	})
 	l.first = l.leader()
@@ -140,27 +141,48 @@ func TestSlowSnapshotKeepsLeader(t *testing.T) {
 	}
 }
 
+// TestSlowHandshakeKeepsLeader checks that the handshake of a snapshot's stream does not shorten the time for its first
+// part. Each takes less than the 2 s after which a leader resigns, but together they take longer.
+func TestSlowHandshakeKeepsLeader(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		l := startLagging(t, 100_000)
+		term := l.nodes[l.first].raft.Leader().Term
+		s.SetLinks(func(string, string) simnet.Link { return simnet.Link{Delay: 100 * time.Millisecond, Rate: 1_000_000} })
+		l.slowHandshake.Store(true)
+		l.deaf[l.other].Store(true)
+		l.sendSnapshot()
+		l.timeToWrite(l.first)
+		if now := l.nodes[l.behind].raft.Leader().Term; now != term {
+			t.Errorf("the term is %d, want %d", now, term)
+		}
+	})
+}
+
 // pausingNetwork makes a receiver pause for 6 s after each 3 MiB on a connection while active is set, as with a slow
-// disk.
+// disk. While handshake is set, it also pauses for 1.5 s before it accepts a connection.
 type pausingNetwork struct {
 	transport.Network
-	active *atomic.Bool
+	active, handshake *atomic.Bool
 }
 
 func (n pausingNetwork) Listen(address string) (net.Listener, error) {
 	l, err := n.Network.Listen(address)
-	return pausingListener{l, n.active}, err
+	return pausingListener{l, n.active, n.handshake}, err
 }
 
 type pausingListener struct {
 	net.Listener
-	active *atomic.Bool
+	active, handshake *atomic.Bool
 }
 
 func (l pausingListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
+	}
+	if l.handshake.Load() {
+		time.Sleep(1500 * time.Millisecond)
 	}
 	return &pausingConn{Conn: c, active: l.active}, nil
 }
