@@ -100,3 +100,52 @@ func TestStandbysLosePrimary(t *testing.T) {
 		w.chosen = 1
 	})
 }
+
+// TestRestartBeforePromotion: b is restarted and immediately promoted, so no node sees it as a standby in between.
+func TestRestartBeforePromotion(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.servers[1].up = false
+		wait(2 * time.Second)
+		w.resume(1)
+		w.promote(1)
+		wait(2 * time.Second)
+		w.follow(2, 1)
+		w.chosen, w.moved = 1, w.now.Add(steadyTime)
+	})
+}
+
+// TestRestartWithoutPrimary is like TestStandbysLosePrimary, but b restarts while no standby streams.
+func TestRestartWithoutPrimary(t *testing.T) {
+	scenario(t, func(w *world, wait func(time.Duration)) {
+		w.detach(0)
+		wait(20 * time.Second)
+		w.servers[1].up = false
+		wait(2 * time.Second)
+		w.resume(1)
+		wait(20 * time.Second)
+		w.promote(1)
+		wait(2 * time.Second)
+		w.follow(2, 1)
+		w.chosen, w.moved = 1, w.now.Add(steadyTime)
+	})
+}
+
+// TestStrayOutOfSight: while one node cannot reach b, that server gains a standby and is promoted by mistake. It may
+// also have been a stray before, and have been rebuilt meanwhile.
+func TestStrayOutOfSight(t *testing.T) {
+	for _, strayBefore := range []bool{false, true} {
+		scenario(t, func(w *world, wait func(time.Duration)) {
+			if strayBefore {
+				w.promote(1)
+				wait(time.Minute)
+			}
+			w.nodes[0].blind[1] = true
+			wait(steadyTime)
+			w.follow(1, 0)
+			w.follow(2, 1)
+			wait(time.Minute)
+			w.promote(1)
+			wait(time.Minute)
+		})
+	}
+}
