@@ -83,14 +83,15 @@ func (s *Server) abortPatroni() error {
 	programs := child.Tree(s.proc.Pid())
 	_ = s.proc.Signal(syscall.SIGKILL)
 	<-s.proc.Done()
-	// After SIGKILL, initdb would leave files in /dev/shm.
-	_ = syscall.Kill(-s.proc.Pid(), syscall.SIGTERM)
+	// Parents come first, so initdb can wait for its bootstrap process. A signal would end that process without removing
+	// its files in /dev/shm.
 	var err error
 	for _, pid := range programs {
 		if signalAndWait(pid, syscall.SIGTERM) != nil {
 			err = errors.Join(err, signalAndWait(pid, syscall.SIGKILL))
 		}
 	}
+	_ = syscall.Kill(-s.proc.Pid(), syscall.SIGTERM) // for programs that were started meanwhile
 	return err
 }
 

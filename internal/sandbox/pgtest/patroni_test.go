@@ -6,6 +6,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -85,4 +87,40 @@ func TestCloseLetsInitdbCleanUp(t *testing.T) {
 	if _, err := os.Stat(file); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the file of initdb after Close: %v, want it to be removed", err)
 	}
+}
+
+// TestCloseDuringInitdb closes a server while initdb runs its bootstrap process, which does not clean up after a
+// signal. A shell takes the place of Patroni.
+func TestCloseDuringInitdb(t *testing.T) {
+	s := newManagedServer(t)
+	err := s.launch(syscall.SIGTERM, "sh", "-c", `"$0" --no-sync "$1"; exit`, programIn(s.bin, "initdb"), s.DataDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	var files []string
+	for ; len(files) == 0; time.Sleep(pollEvery) {
+		if !s.proc.Running() {
+			t.Fatalf("initdb has not used /dev/shm:\n%s", s.LogTail())
+		}
+		files = sharedMemoryOfInitdb(s.Pid())
+	}
+	if err := s.Close(); err != nil {
+		t.Error(err)
+	}
+	for _, file := range files {
+		if os.Remove(file) == nil {
+			t.Errorf("%s was left behind", file)
+		}
+	}
+}
+
+// sharedMemoryOfInitdb returns the files in /dev/shm that the descendants of a process use to create a cluster.
+func sharedMemoryOfInitdb(root int) (files []string) {
+	for _, pid := range child.Tree(root) {
+		if !strings.Contains(child.Command(pid), "max_connections") { // initdb first tries values for this setting
+			maps, _ := os.ReadFile(fmt.Sprintf("/proc/%d/maps", pid))
+			files = append(files, regexp.MustCompile(`/dev/shm/PostgreSQL\.\d+`).FindAllString(string(maps), -1)...)
+		}
+	}
+	return files
 }
