@@ -281,6 +281,27 @@ func TestChoiceEnds(t *testing.T) {
 	}
 }
 
+// TestChoiceStaysWithItsServer: a confirmation keeps an operator's choice only for the same running server. The next
+// answer of Patroni would also end the choice, but there may be none.
+func TestChoiceStaysWithItsServer(t *testing.T) {
+	t.Parallel()
+	chosen := confirmation{Record: Record{System: "1", Timeline: 1, Server: "a", Started: 1}, Chosen: true}
+	for _, c := range []struct {
+		name   string
+		server Server
+		want   bool
+	}{
+		{"the same server", Server{Address: "a", Timeline: 1, Started: 1}, true},
+		{"after a restart", Server{Address: "a", Timeline: 1, Started: 2}, false},
+		{"another server", Server{Address: "b", Timeline: 2, Started: 3}, false},
+	} {
+		c.server.State, c.server.System = Writable, "1"
+		if got := chosen.movedTo(c.server).Chosen; got != c.want {
+			t.Errorf("%s: Chosen is %v, want %v", c.name, got, c.want)
+		}
+	}
+}
+
 // TestChoiceNeedsMajority: a node that is cut off would miss the end of an operator's choice.
 func TestChoiceNeedsMajority(t *testing.T) {
 	t.Parallel()
