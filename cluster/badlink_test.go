@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
@@ -166,6 +167,7 @@ func TestLeaderWithoutProgress(t *testing.T) {
 // its link can carry them.
 func TestCatchUpOnSlowLink(t *testing.T) {
 	t.Parallel()
+	need.Time(t)
 	for name, tc := range map[string]struct {
 		link       simnet.Link
 		keys, size int

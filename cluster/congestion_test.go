@@ -80,6 +80,7 @@ func sent(n *Node) (total uint64) {
 // TestLargeWrites sets 32 values of 1 MiB at once, at 100 Mbit/s.
 func TestLargeWrites(t *testing.T) {
 	t.Parallel()
+	need.Time(t)
 	for name, through := range map[string]func(leader, i uint64) uint64{
 		"the leader":  func(leader, _ uint64) uint64 { return leader },
 		"a follower":  func(leader, _ uint64) uint64 { return leader%3 + 1 },
@@ -123,6 +124,7 @@ func testLargeWrites(t *testing.T, s *simulation, through func(leader, i uint64)
 // must not pile up in the log, and a set that reports no effect must have none.
 func TestTooManyLargeWrites(t *testing.T) {
 	t.Parallel()
+	need.Time(t)
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
 		s.slowNetwork()

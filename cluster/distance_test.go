@@ -68,6 +68,7 @@ func (s *simulation) pass(d time.Duration) {
 // TestCrashAtDistance ends the leader's process several times. Each time, one election must be enough.
 func TestCrashAtDistance(t *testing.T) {
 	t.Parallel()
+	need.Time(t)
 	for _, tc := range []struct {
 		size      int
 		roundTrip time.Duration
@@ -105,6 +106,7 @@ func TestCrashAtDistance(t *testing.T) {
 // TestLeaderStaysNear checks that neither a stop nor a crash moves the leadership to a distant member.
 func TestLeaderStaysNear(t *testing.T) {
 	t.Parallel()
+	need.Time(t)
 	for far := uint64(1); far <= 3; far++ {
 		t.Run(fmt.Sprint("member ", far), func(t *testing.T) {
 			t.Parallel()
@@ -157,6 +159,7 @@ func TestChosenLeaderHolds(t *testing.T) {
 // must get the leadership back only after it has been healthy for ten minutes.
 func TestLeadershipDoesNotFlap(t *testing.T) {
 	t.Parallel()
+	need.Time(t)
 	// Member 1 reaches 2 and 3 within 2 ms. All other pairs are 40 ms apart.
 	star := func(a, b uint64) time.Duration {
 		if min(a, b) == 1 && max(a, b) <= 3 {
@@ -202,7 +205,6 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			probation := 90 * time.Second
 			if name == "lost link" { // only one case waits for the real time, which is expensive
-				need.Time(t)
 				probation = 10 * time.Minute
 			}
 			t.Parallel()

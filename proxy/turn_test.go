@@ -11,6 +11,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
@@ -174,6 +175,7 @@ func TestTurn(t *testing.T) {
 // the next message arrives. If there are many, it must leave the event loop first. With few portals it may leave
 // the loop too, if another goroutine still owns the session, so one get on the loop is enough.
 func TestTurnWithManyPortals(t *testing.T) {
+	need.Time(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := &turnTable{Table: wiretest.NewTable()}

@@ -172,6 +172,7 @@ func TestDepth(t *testing.T) {
 		towering(t)
 		return
 	}
+	need.Time(t)
 	sh := need.Program(t, "sh")
 	for _, kib := range []int{128, 512, 8192} {
 		t.Run(fmt.Sprint(kib, "KiB"), func(t *testing.T) {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // oracleSQL returns SQL that defines the functions over an ordinary table. They are the reference for all local
@@ -101,6 +102,7 @@ func TestOracle(t *testing.T) {
 // TestOracleAtRandom does the same with random statements, most of which have a mistake. PostgreSQL also runs the
 // rewritten form of all of them, and must report the same as for the original.
 func TestOracleAtRandom(t *testing.T) {
+	need.Time(t)
 	conn, p := oracle(t), newPair(t)
 	p.mistakes = true
 	seen := map[Class]int{}

@@ -23,8 +23,13 @@ var rewrite = flag.Bool("rewrite", false, "write the oracle's responses to testd
 var changing = regexp.MustCompile(`(?i)\b(insert|update|delete|merge|create|into|alter|drop|truncate|copy|do|call|` +
 	`nextval|setval|comment|grant|refresh|lo_\w+)\b`)
 
-// TestCases runs the cases in testdata/sql/oracle on both sides, each in two of its modes.
+// TestCases runs the cases in testdata/sql/oracle on both sides, each in two of its modes. Short mode runs every
+// fifth case.
 func TestCases(t *testing.T) {
+	every := 1
+	if need.Short(t) {
+		every = 5
+	}
 	w := sharedWorld(t)
 	pending := readPending(t)
 	found, left := map[string]bool{}, 0
@@ -38,7 +43,10 @@ func TestCases(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.casesFor(w.version) {
+		for i, c := range f.casesFor(w.version) {
+			if i%every != 0 {
+				continue
+			}
 			name := f.name + "/" + c.title
 			t.Run(name, func(t *testing.T) {
 				if reportResult(t, name, w.runCase(t, f, c)) {
