@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
@@ -112,6 +113,9 @@ func (ed *responseEditor) modify(r *reply, typ byte, body []byte) []byte {
 		case r.rows != nil:
 			r.rows.fail(body)
 			return nil
+		case r.expected != nil && pgwire.ReadError(body).State == r.expected.state:
+			r.expected.occurred = true
+			return nil
 		}
 		if ed.intercepted.failed != nil {
 			return nil // the client gets intercepted.failed instead
@@ -127,10 +131,9 @@ func (ed *responseEditor) modify(r *reply, typ byte, body []byte) []byte {
 		if ed.s.commit.refusesPrepare(body) {
 			return pgwire.AppendError(nil, errPrepared, "ERROR")
 		}
-		if r.hint != "" {
-			body = ed.settings.withHint(body, r.hint)
-		} else {
-			body = r.of.mapError(ed.settings.withHint(body, serverSideReply.hint))
+		body = ed.settings.withHint(body, cmp.Or(r.hint, serverSideReply.hint))
+		if r.of != nil {
+			body = r.of.mapError(body)
 		}
 	case pgwire.NoticeResponse:
 		if r.dropNotice {
@@ -200,6 +203,10 @@ func (ed *responseEditor) completed(r *reply, typ byte, body []byte, hidden bool
 	if r.rows != nil {
 		return nil
 	}
+	if r.dropTags > 0 {
+		r.dropTags--
+		return nil
+	}
 	if r.of.locks() {
 		ed.intercepted.begin(r)
 		if ed.intercepted.failed == nil {
@@ -212,6 +219,9 @@ func (ed *responseEditor) completed(r *reply, typ byte, body []byte, hidden bool
 	}
 	held := ed.held
 	ed.held = nil
+	if r.unseenChannels {
+		held = ed.s.appendUnseen(held, body)
+	}
 	if in := r.standIn(); in != nil && typ == pgwire.CommandComplete {
 		body = []byte(in.tag + "\x00")
 		if !hidden {

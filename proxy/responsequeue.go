@@ -52,7 +52,7 @@ func (e entry) endsInReady() bool {
 // server's rules for skipping messages: after an error in an extended query, the server discards everything up
 // to the next Sync. During COPY, it ignores a Sync that precedes CopyDone or CopyFail.
 //
-// The queue also tracks what the responses reveal about the transaction, settings and prepared statements.
+// The queue also tracks what the responses reveal about portals, settings and prepared statements.
 //
 // The zero value is not usable; call init first.
 type responseQueue struct {
@@ -74,21 +74,14 @@ type responseQueue struct {
 	// changed is set if the open transaction may have changed a setting. The end of the transaction may revert
 	// that.
 	changed bool
-	// begun is set if a BEGIN has succeeded since the last ReadyForQuery.
-	begun bool
-	// mayHaveEnded is set if a COMMIT, ROLLBACK or PREPARE TRANSACTION has succeeded since the last BEGIN or
-	// ReadyForQuery.
-	mayHaveEnded bool
-	// savepoint is set if the open transaction block has had a SAVEPOINT.
-	savepoint bool
-	tx        txState
+	tx      txState
 
 	space    [8]pendingResponse // for entries, as long as there are few
 	failures uint64
 	drops    uint64 // number of commands that may have deallocated prepared statements
 }
 
-// txState is the last known state of the server's transaction.
+// txState has the status that the client sees, and shows when portals end. Locks and writes depend on txn.Tx instead.
 type txState struct {
 	status byte // from the last ReadyForQuery or a later command tag
 	// ends increases whenever a transaction ends. Compare it only for equality: a command tag and the
@@ -156,7 +149,7 @@ func (o *responseQueue) empty() bool { return o.head == len(o.entries) }
 
 // keepaliveSync is the entry for a Sync that the proxy sends between two request groups of the client. The next
 // request group waits for the ReadyForQuery of this Sync (see upstream.flush), but responses that the proxy generates
-// do not. So no other message follows a keepaliveSync in the queue.
+// do not. So only another one follows a keepaliveSync in the queue.
 const keepaliveSync = pgwire.Sync | quiet | private
 
 // keepalivePending reports whether the response to a keepaliveSync is pending.
@@ -246,11 +239,8 @@ func (o *responseQueue) received(typ, status byte) {
 	}
 }
 
-// inBlock reports whether the server is in a transaction block, according to the responses received so far.
-func (o *responseQueue) inBlock() bool { return o.begun || o.tx.status == pgwire.InTransaction }
-
 // completed processes the tag of a CommandComplete. It may show that a setting may have changed, that prepared
-// statements were deallocated, or that a transaction has begun or ended. ReadyForQuery reports the end of a transaction
+// statements were deallocated, or that a transaction has ended. ReadyForQuery reports the end of a transaction
 // only later and, after COMMIT AND CHAIN, not at all.
 func (o *responseQueue) completed(tag []byte) {
 	end := 0
@@ -259,12 +249,6 @@ func (o *responseQueue) completed(tag []byte) {
 	}
 	switch string(tag[:end]) {
 	default:
-		return
-	case "BEGIN", "START":
-		o.begun, o.mayHaveEnded = true, false
-		return
-	case "SAVEPOINT":
-		o.savepoint = true
 		return
 	case "DEALLOCATE":
 		o.drops++
@@ -277,9 +261,7 @@ func (o *responseQueue) completed(tag []byte) {
 			return
 		}
 		o.tx.ends++
-		o.savepoint, o.mayHaveEnded = false, true
 	case "ROLLBACK":
-		o.mayHaveEnded = true
 		if o.tx.status == pgwire.Failed {
 			o.tx.status = pgwire.InTransaction // or Idle: ROLLBACK and ROLLBACK TO SAVEPOINT have the same tag
 		}
@@ -337,7 +319,7 @@ func (o *responseQueue) ready(status byte) {
 			break
 		}
 	}
-	o.copyIn, o.skipping, o.begun, o.mayHaveEnded = false, false, false, false
+	o.copyIn, o.skipping = false, false
 	// Since PostgreSQL 18, the end of a simple query does not end an implicit transaction that a pipeline has
 	// started. Only the Sync of the pipeline does.
 	o.open = o.extended > 0 || o.open && status == pgwire.InTransaction && e.kind() != pgwire.Sync
@@ -345,7 +327,6 @@ func (o *responseQueue) ready(status byte) {
 	o.tx.status = status
 	if status == pgwire.Idle && e.entry&private == 0 {
 		o.tx.ends++
-		o.savepoint = false
 		if o.changed {
 			o.changed = false
 			o.settingChanges++

@@ -43,6 +43,8 @@ type lexer struct {
 	// clean is the text for the parser, with all offsets unchanged: comments are replaced by spaces, and the contents of
 	// ordinary constants with escapes by x. It is nil if nothing was replaced.
 	clean []byte
+	// skims is set if no parser follows, so that escapes and clean are not needed.
+	skims bool
 }
 
 // quoting determines how the contents of a quoted constant are read.
@@ -167,6 +169,9 @@ func (l *lexer) blockComment() bool {
 
 // replace overwrites a part of the text for the parser.
 func (l *lexer) replace(start, end int, by byte) {
+	if l.skims {
+		return
+	}
 	if l.clean == nil {
 		l.clean = []byte(l.text)
 	}
@@ -310,7 +315,7 @@ func (l *lexer) quotedString(q quoting) kind {
 		if !ok {
 			return kBad
 		}
-		if quote || escaped && q == qPlain {
+		if !l.skims && (quote || escaped && q == qPlain) {
 			l.escapes = append(l.escapes, inside)
 		}
 		if escaped && q == qPlain {

@@ -1,0 +1,98 @@
+package txn
+
+import "bytes"
+
+// Statements has the effects of the statements that a session has prepared through the protocol.
+type Statements struct {
+	Names
+	ever Effects // also of earlier unnamed statements, whose portals may still exist
+}
+
+// Parse records the effects of a Parse message.
+func (s *Statements) Parse(name []byte, e Effects) {
+	s.Add(name, e)
+	s.ever |= e
+}
+
+// Portals determines the effects of each Execute. It only sees the messages of transactions with locks or writes.
+type Portals struct {
+	statements *Statements
+	portals    Names
+
+	// Within a request group, a message only runs if the preceding ones have succeeded. So the effects of its last Parse
+	// and Bind are certain.
+	parsed, bound definition
+	source        definition // the statement of bound, unless a Parse has followed
+	// The portal and the statement of the last Execute, if it may have had effects.
+	suspect, suspectSource definition
+}
+
+// definition is an optional name with its effects.
+type definition struct {
+	name    []byte
+	effects Effects
+	valid   bool
+}
+
+func (d *definition) set(name []byte, e Effects) {
+	*d = definition{name: append(d.name[:0], name...), effects: e, valid: true}
+}
+
+func (d *definition) is(name []byte) bool { return d.valid && bytes.Equal(d.name, name) }
+
+// Reset is called after messages that p has not seen. They may have bound any statement to any portal.
+func (p *Portals) Reset(s *Statements) {
+	p.statements, p.suspect.valid = s, false
+	p.portals.Reset(s.ever)
+	p.EndGroup()
+}
+
+// EndGroup is called for each message that ends a request group.
+func (p *Portals) EndGroup() { p.parsed.valid, p.bound.valid = false, false }
+
+// Parse is called for each Parse.
+func (p *Portals) Parse(name []byte, e Effects) {
+	p.parsed.set(name, e)
+	p.source.valid = false
+}
+
+// Bind is called for each Bind.
+func (p *Portals) Bind(portal, statement []byte) {
+	e := p.statements.Of(statement)
+	if p.parsed.is(statement) {
+		e = p.parsed.effects
+	}
+	p.portals.Add(portal, e)
+	p.bound.set(portal, e)
+	p.source.set(statement, e)
+}
+
+// Execute returns the effects of an Execute. If there are any, Answered must be called before the next Parse or Bind.
+func (p *Portals) Execute(portal []byte) Effects {
+	e, justBound := p.portals.Of(portal), p.bound.is(portal)
+	if justBound {
+		e = p.bound.effects
+	}
+	e = p.statements.Resolve(e)
+	if e != 0 {
+		p.suspect.set(portal, e)
+		p.suspectSource.set(p.source.name, e)
+		p.suspectSource.valid = justBound && p.source.valid
+	}
+	return e
+}
+
+// Suspects reports whether Answered must be called.
+func (p *Portals) Suspects() bool { return p.suspect.valid }
+
+// Answered is called with the result of the last Execute. If ordinary is set, it has run without any effect, and so
+// will later executions of its portal and statement.
+func (p *Portals) Answered(ordinary bool) {
+	if ordinary && p.suspect.valid {
+		p.portals.Clear(p.suspect.name)
+		if p.suspectSource.valid {
+			p.statements.Clear(p.suspectSource.name)
+		}
+	}
+	p.suspect.valid = false
+}

@@ -1,0 +1,232 @@
+// Package txn follows the transaction of a session. The first words of a statement show its possible [Effects], and
+// only the server's responses show what has happened. The package does no I/O, and knows neither locks nor writes.
+package txn
+
+import "github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+
+// State is the state of the server's transaction, according to the responses so far.
+type State uint8
+
+// COMMIT has the same tag as COMMIT AND CHAIN, and all forms of ROLLBACK share a tag, too. So some states are uncertain
+// until the next ReadyForQuery.
+const (
+	Outside     State = iota // no block is open, but an implicit transaction may be
+	Block                    // in a block without savepoints
+	Saved                    // in a block that may have savepoints
+	Failed                   // after an error, without savepoints
+	FailedSaved              // after an error that ROLLBACK TO may undo
+	MaybeBlock               // Outside or Block
+	MaybeSaved               // Outside, Block or Saved
+	// Rewound follows a ROLLBACK TO, until the proxy has checked which locks and writes remain.
+	Rewound
+	// MaybeRewound is like Rewound, but the ROLLBACK may also have ended the transaction.
+	MaybeRewound
+	// Unconfirmed means that the server has committed, but has stopped waiting for its synchronous standby.
+	Unconfirmed
+)
+
+// Event is a fact that a response reveals.
+type Event uint8
+
+// The events up to Prepare are command tags. [Tx.Completed] determines the kind of a rollback.
+const (
+	Begin Event = iota
+	Savepoint
+	Commit
+	Rollback        // of the whole transaction
+	RollbackTo      // to a savepoint
+	RollbackUnknown // either of them
+	RollbackUnheld  // either of them, in a transaction without locks and writes
+	Prepare         // PREPARE TRANSACTION
+	Error
+	WaitCanceled // the warning that the wait for a synchronous standby has ended early
+	ReadyIdle
+	ReadyInBlock
+	ReadyFailed
+	Checked // the proxy has brought the locks and writes up to date after a rollback
+)
+
+// Outcome is the consequence of an event for the locks and writes. All outcomes but Continues release the locks.
+type Outcome uint8
+
+// Only Committed applies the writes.
+const (
+	Continues          Outcome = iota
+	Committed                  // with all its writes
+	CommittedLocally           // but a failover may lose it
+	CommittedUnchecked         // but ROLLBACK TO may have undone some of its writes
+	Ended                      // rolled back, or prepared for two-phase commit
+)
+
+// Next returns the state after an event, and the outcome.
+func (s State) Next(e Event) (State, Outcome) {
+	switch e {
+	case Begin, ReadyInBlock:
+		if s.NeedsCheck() {
+			return s, Continues
+		}
+		return s.bySavepoints(Block, Saved), Continues
+	case Savepoint:
+		if s.NeedsCheck() {
+			return s, Continues
+		}
+		return Saved, Continues
+	case Error, ReadyFailed:
+		return s.bySavepoints(Failed, FailedSaved), Continues
+	case Commit:
+		return s.afterEnd(), s.commitOutcome()
+	case Rollback:
+		return s.afterEnd(), Ended
+	case RollbackTo:
+		return Rewound, Continues
+	case RollbackUnknown, RollbackUnheld:
+		switch {
+		case !s.MayHaveSavepoints():
+			return s.afterEnd(), Ended
+		case e == RollbackUnheld:
+			return MaybeSaved, Continues
+		}
+		return MaybeRewound, Continues
+	case Prepare:
+		return Outside, Ended
+	case WaitCanceled:
+		return Unconfirmed, Continues
+	case ReadyIdle:
+		if s.MayBeImplicit() || s == Unconfirmed {
+			return Outside, s.commitOutcome()
+		}
+		return Outside, Ended
+	case Checked:
+		if s.NeedsCheck() {
+			return Saved, Continues
+		}
+	}
+	return s, Continues
+}
+
+func (s State) bySavepoints(without, with State) State {
+	if s.MayHaveSavepoints() {
+		return with
+	}
+	return without
+}
+
+// afterEnd returns the state after COMMIT or ROLLBACK. Only a block can be chained.
+func (s State) afterEnd() State {
+	if s == Outside {
+		return Outside
+	}
+	return MaybeBlock
+}
+
+func (s State) commitOutcome() Outcome {
+	switch {
+	case s == Unconfirmed:
+		return CommittedLocally
+	case s.NeedsCheck():
+		return CommittedUnchecked
+	}
+	return Committed
+}
+
+// InBlock reports whether a block is certain to be open, and has not failed.
+func (s State) InBlock() bool { return s == Block || s == Saved || s == Rewound }
+
+// MayBeInBlock reports whether a block may be open that has not failed.
+func (s State) MayBeInBlock() bool { return s != Outside && s != Failed && s != FailedSaved }
+
+// MayBeImplicit reports whether the end of the request group may commit the transaction.
+func (s State) MayBeImplicit() bool { return s == Outside || s == MaybeBlock || s == MaybeSaved }
+
+// MayHaveSavepoints reports whether a ROLLBACK TO may succeed.
+func (s State) MayHaveSavepoints() bool {
+	return s == Saved || s == FailedSaved || s == MaybeSaved || s.NeedsCheck()
+}
+
+// NeedsCheck reports whether a rollback may have undone some of the locks and writes.
+func (s State) NeedsCheck() bool { return s == Rewound || s == MaybeRewound }
+
+// Tx is the transaction of a session. The zero value is the state after the login.
+type Tx struct {
+	State
+	running  Effects // the possible effects of the statements that were sent since Answered
+	eventful bool    // a response since Answered has shown an effect or an error
+}
+
+// Apply processes an event.
+func (t *Tx) Apply(e Event) (o Outcome) {
+	t.eventful = t.eventful || e == Error
+	t.State, o = t.Next(e)
+	return o
+}
+
+// Completed processes the body of a CommandComplete. held is set if the transaction has locks or writes.
+func (t *Tx) Completed(tag []byte, held bool) Outcome {
+	var e Event
+	switch string(tag) {
+	case "BEGIN\x00", "START TRANSACTION\x00":
+		e = Begin
+	case "SAVEPOINT\x00":
+		e = Savepoint
+	case "COMMIT\x00":
+		e = Commit
+	case "ROLLBACK\x00":
+		e = t.rollback(held)
+	case "PREPARE TRANSACTION\x00":
+		e = Prepare
+	case "CALL\x00", "DO\x00":
+		t.eventful = true
+		return Continues
+	default:
+		return Continues
+	}
+	t.eventful = true
+	return t.Apply(e)
+}
+
+// rollback returns the meaning of the tag ROLLBACK. A COMMIT of a failed transaction also has this tag.
+func (t *Tx) rollback(held bool) Event {
+	switch running := t.running & Awaited; {
+	case !held:
+		return RollbackUnheld
+	case running == RollsBackTo:
+		return RollbackTo
+	case running != 0 && running&RollsBackTo == 0:
+		return Rollback
+	}
+	return RollbackUnknown
+}
+
+// Ready processes the status in a ReadyForQuery.
+func (t *Tx) Ready(status byte) Outcome {
+	switch status {
+	case pgwire.Idle:
+		return t.Apply(ReadyIdle)
+	case pgwire.Failed:
+		return t.Apply(ReadyFailed)
+	}
+	return t.Apply(ReadyInBlock)
+}
+
+// Send records that the server gets a statement. It must be called for each statement of a transaction with locks or
+// writes.
+func (t *Tx) Send(e Effects) { t.running |= e }
+
+// Answered records that the server has answered all statements. It reports whether they have all succeeded without any
+// effect.
+func (t *Tx) Answered() (ordinary bool) {
+	ordinary = !t.eventful
+	t.running, t.eventful = 0, false
+	return ordinary
+}
+
+// MayCommit reports whether the unanswered messages may commit the transaction. synced is set if the last one ends a
+// request group.
+func (t *Tx) MayCommit(synced bool) bool {
+	return t.running&(Commits|Prepares) != 0 || t.State == Unconfirmed || synced && t.MayBeImplicit()
+}
+
+// MustWait reports whether the next statement must wait until the proxy has acted on the earlier ones.
+func (t *Tx) MustWait(synced bool) bool {
+	return t.running&Awaited != 0 || t.NeedsCheck() || t.MayCommit(synced)
+}
