@@ -1,0 +1,179 @@
+package proxy
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// endingStrings are query strings for a transaction with the savepoint s and the prepared COMMIT cm.
+var endingStrings = []string{
+	"COMMIT; SELEC 1",
+	"ROLLBACK TO s; COMMIT; SELECT 'é' +",
+	"ROLLBACK TO s; END; SELECT 'x",
+	"ROLLBACK TO s; COMMIT; BEGIN junk",
+	"COMMIT; RETURN 1",
+	"COMMIT; SELECT (1",
+	"ROLLBACK TO s; INSERT INTO t VALUES ('i'); END WORK; BEGIN TRANSACTION ISOLATION LEVEL SERIALIZABLE; " +
+		"INSERT INTO t VALUES ('i'); COMMIT -- x",
+	"COMMIT; VACUUM t",
+	"COMMIT; CALL commits()",
+	"COMMIT; LOCK t",
+	"COMMIT; SET LOCAL work_mem='9MB'",
+	"COMMIT; INSERT INTO t VALUES ('i'); SELECT 1/0",
+	"COMMIT; INSERT INTO t VALUES ('i'); COMMIT; INSERT INTO t VALUES ('i'); ROLLBACK",
+	"COMMIT; INSERT INTO t VALUES ('i'); SAVEPOINT x",
+	"COMMIT; INSERT INTO t VALUES ('i'); BEGIN; INSERT INTO t VALUES ('i')",
+	"COMMIT; COMMIT PREPARED 'x'",
+	"ROLLBACK TO s; SELECT 'éé日'; COMMIT; SELECT nope",
+	"COMMIT; SELECT $1",
+	"ROLLBACK TO s; COPY t FROM STDIN; COPY t FROM STDIN; COMMIT; COPY t FROM STDIN",
+	"COMMIT; COPY t TO STDOUT; SELECT 1",
+	"ROLLBACK TO s; CREATE OR REPLACE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; " +
+		"SELECT 2 AS end; END; COMMIT; SELECT f()",
+	"ROLLBACK TO s; SELECT begin atomic FROM (SELECT 1 AS begin) x; ROLLBACK TO s; END; " +
+		"SELECT $a$;COMMIT$a$ /* ; /* ; */ END; */;;",
+	"ROLLBACK AND CHAIN; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; COMMIT",
+	"ROLLBACK; BEGIN ISOLATION LEVEL SERIALIZABLE; COMMIT",
+	"COMMIT AND CHAIN; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
+	"ROLLBACK TO s; EXECUTE cm",
+	"RESET ALL; SAVEPOINT z; ROLLBACK TO z; COMMIT",
+	"ROLLBACK TO s; COMMIT; SELECT 1 AS " + strings.Repeat("n", 70),
+	"ROLLBACK TO s; " + tooLarge + "; COMMIT",
+	"ROLLBACK TO s; " + tooDeep + "; COMMIT",
+	"ROLLBACK TO s; COMMIT; SELECT '\xff'",
+	"ROLLBACK TO s; DELETE FROM t RETURNING WITH (OLD AS o) o.v; COMMIT",
+	"ROLLBACK TO s; SET client_encoding=LATIN1; COMMIT; INSERT INTO t VALUES ('é')",
+	"ROLLBACK TO s; SET standard_conforming_strings=off; COMMIT; SELECT 'a\\b'",
+	"ROLLBACK TO s; COMMIT; SELECT 1; PREPARE TRANSACTION 'x'",
+}
+
+// foreignTexts have characters that the proxy cannot convert, that change if they are converted to UTF-8 and back, or
+// that end with the byte of a backslash.
+var foreignTexts = []struct{ database, encoding, text string }{
+	{"postgres", "UTF8", "é日"},
+	{"postgres", "LATIN1", "\xe9"},
+	{"postgres", "SJIS", "\xb1\x95\x5c"},
+	{"postgres", "SHIFT_JIS_2004", "\x95\x5c"},
+	{"postgres", "BIG5", "\xc6\xe7\xb3\x5c"},
+	{"postgres", "GBK", "\x81\x5c"},
+	{"postgres", "GB18030", "\x81\x30\x84\x36\x81\x5c"},
+	{"postgres", "EUC_JP", "\xad\xf0"},
+	{"postgres", "EUC_JIS_2004", "\xc6\xfc\xcb\xdc"},
+	{"postgres", "EUC_TW", "\xc4\xe3\xc5\xc6"},
+	{"legacy", "WIN1252", "ÁlvaroPeña"},
+}
+
+const (
+	lockA     = "SELECT raftable_lock('a')"
+	writeK    = "SELECT raftable_on_commit('k', 'v')"
+	insertRow = "INSERT INTO t VALUES ('i')"
+)
+
+// txOpenings are the statements between BEGIN and the request under test.
+var txOpenings = []struct {
+	name       string
+	statements []string
+}{
+	{"writes", []string{insertRow, writeK, "SAVEPOINT s", "SELECT raftable_on_commit('l', 'v')"}},
+	{"lock", []string{insertRow, "SAVEPOINT s", lockA}},
+	{"failed", []string{insertRow, writeK, "SAVEPOINT s", "SELECT raftable_on_commit('l', 'v')", lockA, "SELECT 1/0"}},
+}
+
+// TestTransactionConversations ends transactions with locks and writes in many ways, with and without the proxy.
+func TestTransactionConversations(t *testing.T) {
+	rig, short, count := newTxRig(t), need.Short(t), 0
+	rig.addLegacyDatabase(t)
+	lines := func(lines ...string) []byte { return encodeLines(t, lines...) }
+	run := func(name, database, encoding string, last []byte) {
+		count++
+		for i, opening := range txOpenings {
+			if short && i != count%len(txOpenings) {
+				continue
+			}
+			var requests []txRequest
+			for _, statement := range opening.statements {
+				requests = append(requests, asString(statement))
+			}
+			requests = append(requests, txRequest{messages: last})
+			t.Run(name+"/"+opening.name, func(t *testing.T) {
+				begin := join(unsynced("BEGIN"), lines(`parse rb "ROLLBACK TO s"`, "parse cm COMMIT",
+					`parse sp "SAVEPOINT s"`, "bind early cm", "sync"))
+				rig.twins(t, database, "client_encoding", encoding).
+					compare(t, append([]txRequest{{messages: begin}}, requests...)...)
+			})
+			if last[0] != 'Q' || short && count%4 != 1 {
+				continue
+			}
+			t.Run(name+"/"+opening.name+" with replication", func(t *testing.T) {
+				rig.twins(t, database, "client_encoding", encoding, "replication", "database").
+					compare(t, append([]txRequest{asString("BEGIN")}, requests...)...)
+			})
+		}
+	}
+	for i, text := range endingStrings {
+		run(fmt.Sprint("string ", i), "postgres", "UTF8", query(text))
+	}
+	for _, f := range foreignTexts {
+		run(f.encoding, f.database, f.encoding, query(strings.ReplaceAll(
+			"ROLLBACK TO s; INSERT INTO t VALUES (E'?'); SAVEPOINT ?; COMMIT; SELECT '?', nope", "?", f.text)))
+	}
+	for i, pipeline := range [][]byte{
+		join(lines(`bind "" rb`, "execute", `bind "" cm`, "execute"), asPipeline("SELECT 1").messages),
+		join(lines("bind a rb", "bind b cm", "execute a"), asPipeline("COMMIT").messages),
+		join(lines("execute early"), asPipeline(insertRow).messages),
+		asPipeline("ROLLBACK", "BEGIN ISOLATION LEVEL SERIALIZABLE", "COMMIT").messages,
+		asPipeline("COMMIT", "VACUUM t").messages,
+		join(unsynced("COMMIT AND CHAIN"), query("COMMIT; SELECT 1")),
+		join(unsynced("ROLLBACK TO s"), query("COMMIT; SELECT 1")),
+	} {
+		run(fmt.Sprint("pipeline ", i), "postgres", "UTF8", pipeline)
+	}
+}
+
+// TestTransactionKeepsBytes inserts text in query strings that the proxy must split.
+func TestTransactionKeepsBytes(t *testing.T) {
+	rig := newTxRig(t)
+	rig.addLegacyDatabase(t)
+	for _, f := range foreignTexts {
+		t.Run(f.encoding, func(t *testing.T) {
+			s := rig.twins(t, f.database, "client_encoding", f.encoding)
+			insert := "INSERT /* text */ INTO t VALUES ('" + f.text + "')"
+			s.compare(t, asString("BEGIN", writeK), asString("SAVEPOINT s", insert, "RELEASE s"), asString("COMMIT"))
+			s.compare(t, asString("BEGIN", lockA), asString(insert, "COMMIT", insert))
+			s.compare(t, asString(insert, writeK, insert))
+			s.compare(t, asString("BEGIN", writeK), asString("SAVEPOINT s", "INSERT INTO t VALUES ('\xff')", "COMMIT"))
+		})
+	}
+}
+
+// TestLockAfterUnparsedRollback checks that no statement runs without the advisory lock that ROLLBACK TO has released.
+func TestLockAfterUnparsedRollback(t *testing.T) {
+	rig := newTxRig(t)
+	for name, statement := range map[string]string{
+		"deep": tooDeep, "large": tooLarge, "new syntax": "DELETE FROM t RETURNING WITH (OLD AS o) o.v",
+	} {
+		t.Run(name, func(t *testing.T) {
+			const holds = "SELECT holds('a')"
+			rig.twins(t, "postgres").compare(t, asString("BEGIN", "SAVEPOINT s", lockA),
+				asString("ROLLBACK TO s", holds, statement, "ROLLBACK TO s", holds, "COMMIT", holds))
+		})
+	}
+}
+
+// TestUnparsedListen expects a warning for a LISTEN that the proxy cannot execute.
+func TestUnparsedListen(t *testing.T) {
+	_, addr := startTable(t, Config{InspectLimit: rigInspectLimit})
+	const listen = `LISTEN "raftable:app/"`
+	w := dialWire(t, addr)
+	w.succeed(asString("LISTEN other", tooDeep).messages)
+	for _, unparsed := range []string{tooDeep, tooLarge} {
+		for _, r := range []txRequest{asString(listen, unparsed), asString(unparsed, listen)} {
+			if said := w.request(r.messages); countPrefix(said, `N S="WARNING"`) != 1 || countPrefix(said, "C ") != 2 {
+				t.Errorf("%.30q returns %q, want two results and a warning", r.statements, said)
+			}
+		}
+	}
+}
