@@ -137,6 +137,9 @@ func (ed *responseEditor) modify(r *reply, typ byte, body []byte) []byte {
 		}
 	case pgwire.NoticeResponse:
 		if r.dropNotice {
+			if r.rows != nil {
+				r.rows.warned = true
+			}
 			return nil
 		}
 		notice := pgwire.New(pgwire.NoticeResponse, r.of.mapError(body))
@@ -203,8 +206,8 @@ func (ed *responseEditor) completed(r *reply, typ byte, body []byte, hidden bool
 	if r.rows != nil {
 		return nil
 	}
-	if r.dropTags > 0 {
-		r.dropTags--
+	if r.ownSets > 0 {
+		r.ownSets--
 		return nil
 	}
 	if r.of.locks() {

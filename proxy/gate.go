@@ -11,8 +11,9 @@ import (
 // gate enforces one rule for a transaction with locks or writes: after a statement that may commit or roll back, the
 // server gets no other statement until the proxy has seen the result and acted on it.
 type gate struct {
-	s       *session
-	portals txn.Portals
+	s          *session
+	portals    txn.Portals
+	unreported *sqlstate.Error // has made the transaction fail while the client was idle
 }
 
 // holds reports whether the transaction has locks or writes. Otherwise messages bypass the gate.
@@ -57,7 +58,17 @@ func (g *gate) admit(typ byte, body []byte, whole bool) error {
 			return nil
 		}
 		_, err := s.up.awaitResponses() // it would hold up the keepalives of txWrites.apply
+		if err == nil && typ == pgwire.Sync && s.commit.pending() && s.pending.open && s.tx.MayBeImplicit() {
+			// Directly after a simple query, PostgreSQL 18 would answer the Sync without committing.
+			s.up.queueClose(internalName)
+			s.up.queue(pgwire.NewParse(internalName, ""), pgwire.Parse|quietAnswer, nil)
+			s.up.queueClose(internalName)
+		}
 		return err
+	}
+	if e := g.unreported; e != nil {
+		g.unreported = nil
+		return e
 	}
 	if err := g.settle(); err != nil || !s.holds() {
 		return err
@@ -147,8 +158,10 @@ func (g *gate) pause() error {
 	switch {
 	case g.checkDue():
 		e, fatal := asPgError(g.settle())
-		if e != nil && s.pending.skipping { // otherwise the next statement reports that the transaction has failed
+		if e != nil && s.pending.skipping {
 			s.down.addError(e)
+		} else {
+			g.unreported = e
 		}
 		return fatal
 	case s.up.unsynced && s.up.pending() && s.tx.MustWait(false):

@@ -6,6 +6,7 @@ import (
 	"unique"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/proxy/internal/txn"
 )
 
 // parameterReports delays ParameterStatus messages that the server sends early because of the proxy. Since
@@ -66,12 +67,19 @@ func (r *responses) delaysReport() bool {
 	return r.settings.serverVersion >= 14 || front.kind() == pgwire.Sync
 }
 
+// reportsOwnSet reports whether a ParameterStatus that arrives now is from a SET that the proxy reverts at once.
+func (r *responses) reportsOwnSet() bool {
+	reply := r.s.pending.front().reply
+	return reply != nil && reply.ownSets > 0 && r.settings.serverVersion < 14 && r.s.tx.State != txn.Failed &&
+		r.s.tx.State != txn.FailedSaved
+}
+
 // orderReports is called at the beginning of a message. It hides a ParameterStatus that must wait, and releases the
 // delayed ones before a message that must follow them.
 func (r *responses) orderReports() {
 	switch {
 	case r.typ == pgwire.ParameterStatus && r.buffered:
-		r.hidden = r.delaysReport()
+		r.hidden = r.reportsOwnSet() || r.delaysReport()
 	case r.typ == pgwire.ParameterStatus: // too long to be recorded, so any setting may have changed
 		r.edit.add(r.parameters.release(nil))
 		r.parameters.sent = nil

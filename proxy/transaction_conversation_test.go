@@ -4,8 +4,11 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
 // endingStrings are query strings for a transaction with the savepoint s and the prepared COMMIT cm.
@@ -48,6 +51,9 @@ var endingStrings = []string{
 	"ROLLBACK TO s; SET client_encoding=LATIN1; COMMIT; INSERT INTO t VALUES ('é')",
 	"ROLLBACK TO s; SET standard_conforming_strings=off; COMMIT; SELECT 'a\\b'",
 	"ROLLBACK TO s; COMMIT; SELECT 1; PREPARE TRANSACTION 'x'",
+	"ROLLBACK TO s; SHOW work_mem; COMMIT; SHOW TIME ZONE",
+	"ROLLBACK TO s; SELECT 1x$$; SELECT holds('a')",
+	"ROLLBACK TO s; SET client_encoding=LATIN1; COMMIT; INSERT INTO t VALUES ('é'); BEGIN; SELECT 'é', nope",
 }
 
 // foreignTexts have characters that the proxy cannot convert, that change if they are converted to UTF-8 and back, or
@@ -130,6 +136,61 @@ func TestTransactionConversations(t *testing.T) {
 		join(unsynced("ROLLBACK TO s"), query("COMMIT; SELECT 1")),
 	} {
 		run(fmt.Sprint("pipeline ", i), "postgres", "UTF8", pipeline)
+	}
+}
+
+// TestQueryAfterWriteInPipeline sends a query string while the tags leave open whether the write is in a block.
+func TestQueryAfterWriteInPipeline(t *testing.T) {
+	rig := newTxRig(t)
+	for _, before := range [][]string{
+		{}, {"BEGIN", "COMMIT"}, {"BEGIN", "COMMIT AND CHAIN"}, {"BEGIN", "SAVEPOINT x", "ROLLBACK TO x"},
+	} {
+		for _, text := range []string{
+			insertRow + "; SELECT 1; BEGIN; SAVEPOINT y; ROLLBACK TO y; ROLLBACK",
+			insertRow + "; RESET ALL; SAVEPOINT y; ROLLBACK TO y; COMMIT",
+			insertRow,
+		} {
+			rig.twins(t, "postgres").compare(t, txRequest{messages: join(unsynced(append(before, writeK)...), query(text))},
+				asString("SELECT 1", "SELECT 2"))
+		}
+	}
+}
+
+// TestSplitStringOfDepartedClient expects all statements to run, as they would without the proxy.
+func TestSplitStringOfDepartedClient(t *testing.T) {
+	_, addr := startTable(t, Config{})
+	w, other := dialWire(t, addr), dialWire(t, addr)
+	w.expect("CREATE TABLE t (v text); COMMIT; BEGIN; "+writeK, "Z T")
+	w.send(query(insertRow + "; SAVEPOINT s; COMMIT; " + insertRow))
+	_ = w.c.Close()
+	eventually(t, "both rows exist", func() bool { return strings.Contains(other.ask("SELECT count(*) FROM t"), `D "2"`) })
+}
+
+// TestCancelBetweenParts cancels a query string while the server is idle.
+func TestCancelBetweenParts(t *testing.T) {
+	table := stalledTable{wiretest.NewTable(), make(chan struct{}), make(chan error, 1)}
+	defer close(table.ends)
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table, SetTimeout: time.Hour})
+	w := dialWire(t, addr)
+	w.expect("BEGIN; "+writeK, "Z T")
+	go func() {
+		<-table.began
+		cancelRequest(t, addr, w.key)
+	}()
+	w.expect("COMMIT; SELECT pg_sleep(600)", `E S="ERROR" C="57014"`)
+}
+
+// TestNoMemoryToSplit refuses a query string only if it must be split to keep the lock.
+func TestNoMemoryToSplit(t *testing.T) {
+	_, addr := startTable(t, Config{InspectLimit: 64 << 10, MemoryLimit: 4 << 20})
+	w := dialWire(t, addr)
+	for _, size := range []int{2 << 20, 8 << 20} {
+		padding := strings.Repeat(" ", size)
+		w.expect("BEGIN; "+lockA+"; SAVEPOINT s", "Z T")
+		w.expect("ROLLBACK TO s; COMMIT; SELECT 1"+padding, "Z I")
+		w.expect("BEGIN; SAVEPOINT s; "+lockA, "Z T")
+		w.expect("ROLLBACK TO s; COMMIT"+padding, "53200")
+		w.expect("ROLLBACK", "Z I")
 	}
 }
 

@@ -225,7 +225,7 @@ func (l *lexer) number() {
 		switch c := l.text[l.at]; {
 		case c == '.' && !point && !strings.HasPrefix(l.text[l.at:], ".."):
 			point = true
-		case classes[c] != cDigit && classes[c] != cIdent:
+		case classes[c] != cDigit && (classes[c] != cIdent || l.skims): // before PostgreSQL 15, a letter begins a word
 			return
 		}
 	}
