@@ -63,6 +63,8 @@ func TestStatementIsOneCommand(t *testing.T) {
 	w.expect(`CREATE TABLE t (n int); CREATE FUNCTION noisy(n int) RETURNS text LANGUAGE plpgsql AS
 	'BEGIN RAISE NOTICE ''row''; PERFORM set_config(''application_name'', n::text, false); RETURN n; END'`, "CREATE")
 	const rows = "SELECT raftable('k' || g, "
+	const sparse = "SELECT CASE WHEN g % 1000 = 1 THEN raftable('k' || g, 'v') END FROM generate_series(1, "
+	const wide = rows + `repeat('"', 99)), repeat('y', 299) FROM generate_series(1, 10000) g` // at all three limits
 	for _, c := range []struct {
 		text, want  string
 		calls, keys int
@@ -77,6 +79,14 @@ func TestStatementIsOneCommand(t *testing.T) {
 		{rows + "repeat('\"', 99)) FROM generate_series(1, 10000) g", "SELECT 10000", 1, 10000},
 		{"SELECT CASE WHEN g % 5000 = 0 THEN raftable('k' || g, 'v') END FROM generate_series(1, 20000) g",
 			"SELECT 20000", 1, 4},
+		{sparse + "285000) g", "SELECT 285000", 1, 285},
+		{"COPY (" + sparse + "100000) g) TO STDOUT (FORMAT csv, HEADER)", "COPY 100000", 1, 100},
+		{wide, "SELECT 10000", 1, 10000},
+		{"COPY (" + wide + ") TO STDOUT", "COPY 10000", 1, 10000},
+		{"COPY (" + wide + ") TO STDOUT (FORMAT binary)", "COPY 10000", 1, 10000},
+		{rows + "'v'), repeat('y', 100000) FROM generate_series(1, 50) g", "SELECT 50", 2, 50},
+		{rows + "noisy(g)) FROM generate_series(1, 1100) g", "SELECT 1100", 1, 1100},
+		{"SELECT raftable('k' || nullif(g, 1500), 'v') FROM generate_series(1, 2000) g", "first 1499 rows", 1, 1499},
 		{"INSERT INTO t SELECT generate_series(1, 2000) RETURNING raftable('k' || n, repeat('x', 400))",
 			"INSERT 0 2000", 1, 2000},
 		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 5, 100},

@@ -1,0 +1,97 @@
+package proxy
+
+import (
+	"bytes"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+)
+
+// The sets of a statement wait for its end, so that they take effect together. Their results are known in advance. So
+// the proxy keeps the rows as the client will get them, and the keys and values as the table will get them. The
+// server's rows may be many times as large: they have hidden columns, and quoted or hexadecimal arguments.
+
+// A statement that exceeds one of these limits is several changes.
+const (
+	maxGatheredResult = 4 << 20 // the documented 3 MiB of rows, and room for notices
+	// maxGatheredWrites and maxGatheredBytes allow one full change of sets, and another of writes at commit.
+	maxGatheredWrites = 2 * change.MaxWrites
+	maxGatheredBytes  = 2 * change.MaxBytes
+)
+
+// heldNotice is a NoticeResponse that the client must get after a number of the buffered rows.
+type heldNotice struct {
+	after   int
+	message []byte
+}
+
+// holdNotice keeps a notice if it must not overtake gathered rows, and reports whether it did.
+func (h *interceptedRows) holdNotice(message []byte, memory *reserved) bool {
+	if len(h.rows) == 0 && h.gathered == nil || !h.gathers {
+		return false
+	}
+	h.notices = append(h.notices, heldNotice{after: len(h.rows), message: message})
+	h.grow(len(message), memory)
+	return true
+}
+
+// postpone replaces the buffered rows by r, which has gathered them. It returns false if the sets must run now.
+func (h *interceptedRows) postpone(r *interceptRun, memory *reserved) bool {
+	fits := len(r.out) <= maxGatheredResult && r.writes() <= maxGatheredWrites && r.writeBytes <= maxGatheredBytes
+	if !h.continues || h.refused || !fits || !memory.reserve(rowCopies*r.size()) {
+		return false
+	}
+	h.clear()
+	h.gathered, h.bytes = r, r.size()
+	return true
+}
+
+// writes returns the number of gathered writes.
+func (r *interceptRun) writes() int { return len(r.changes) + len(r.onCommit) }
+
+// size returns the approximate size in bytes of the gathered rows and writes. r may be nil.
+func (r *interceptRun) size() int {
+	if r == nil {
+		return 0
+	}
+	return len(r.out) + r.writeBytes + r.writes()*rowOverhead
+}
+
+// gather appends rows and notices to out, and adds the sets in the rows to the next flush.
+func (r *interceptRun) gather(rows [][]byte, notices []heldNotice) error {
+	for i := 0; ; i++ {
+		for ; len(notices) > 0 && notices[0].after == i; notices = notices[1:] {
+			r.out = append(r.out, notices[0].message...)
+		}
+		if i == len(rows) {
+			return nil
+		}
+		at := len(r.out)
+		if err := r.addRow(rows[i]); err != nil {
+			r.out = r.out[:at]
+			return err
+		}
+		r.out = pgwire.Finish(r.out, at)
+	}
+}
+
+// retain copies the key and the value of a set, which would otherwise keep their whole row in memory.
+func (r *interceptRun) retain(set *change.Change) {
+	set.Key, set.Value = bytes.Clone(set.Key), bytes.Clone(set.Value)
+	r.writeBytes += len(set.Key) + len(set.Value)
+}
+
+// firstRows returns the first n rows among messages, each with the notices that follow it.
+func firstRows(messages []byte, n int) []byte {
+	for at := 0; at < len(messages); {
+		typ, size := pgwire.Header(messages[at:])
+		if isRow(typ) {
+			if n == 0 {
+				return messages[:at]
+			}
+			n--
+		}
+		at += size
+	}
+	return messages
+}
