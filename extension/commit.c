@@ -5,11 +5,13 @@
 
 #include "access/parallel.h"
 #include "executor/spi.h"
+#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "pgstat.h"
 #include "portability/instr_time.h"
 #include "storage/pmsignal.h"
 #include "utils/builtins.h"
+#include "utils/guc.h"
 #include "utils/memutils.h"
 
 #include "extension.h"
@@ -41,6 +43,46 @@ static const char **texts; /* key, value, key, … in UTF-8 */
 static int count;
 static int room;
 
+static bool wait_canceled;	/* the commit has stopped waiting for its synchronous standby */
+static int saved_log_level; /* log_min_messages while before_commit overrides it, or 0 */
+static emit_log_hook_type next_log_hook;
+
+/*
+ * Detects a canceled wait for the synchronous standby. PostgreSQL's warning is the only certain sign of it. A standby
+ * may also lag behind a commit that did not have to wait, so its position proves nothing.
+ */
+static void
+watch_log(ErrorData *message)
+{
+	if (message->elevel == WARNING && message->funcname != NULL && strcmp(message->funcname, "SyncRepWaitForLSN") == 0)
+		wait_canceled = true;
+	if (next_log_hook != NULL)
+		next_log_hook(message);
+}
+
+/* Is called when the library is loaded. */
+void
+init_commit_writes(void)
+{
+	next_log_hook = emit_log_hook;
+	emit_log_hook = watch_log;
+}
+
+/*
+ * Prepares for the commit of a transaction with writes. watch_log only gets messages that are logged, so warnings are
+ * enabled until drop_commit_writes, which runs before PostgreSQL reverts the transaction's settings.
+ */
+void
+before_commit(void)
+{
+	wait_canceled = false;
+	if (log_min_messages > WARNING || log_min_messages == LOG) /* in the log, LOG ranks above ERROR */
+	{
+		saved_log_level = log_min_messages;
+		log_min_messages = WARNING;
+	}
+}
+
 bool
 has_commit_writes(void)
 {
@@ -54,6 +96,9 @@ drop_commit_writes(void)
 	writes = NULL;
 	texts = NULL;
 	count = room = 0;
+	if (saved_log_level != 0)
+		log_min_messages = saved_log_level;
+	saved_log_level = 0;
 }
 
 /* Drops the writes of an aborted subtransaction, and those of its children, which have higher IDs. */
@@ -215,6 +260,44 @@ warn(rtable_call_t *call, int code, bool locked)
 	}
 }
 
+/* Logs the keys of all writes, many in each line. It escapes bytes that would make a line invalid or ambiguous. */
+static void
+log_dropped_keys(void)
+{
+	bool utf8 = GetDatabaseEncoding() == PG_UTF8;
+	char line[4096]; /* half of it is enough for any key */
+	size_t n = 0;
+
+	for (int i = 0; i < count; i++)
+	{
+		n += sprintf(line + n, n == 0 ? "\"" : ", \"");
+		for (const unsigned char *c = (const unsigned char *) texts[2 * i]; *c != 0 && n < sizeof line - 8; c++)
+		{
+			bool plain = IS_HIGHBIT_SET(*c) ? utf8 : *c >= ' ' && *c != '"' && *c != '\\';
+
+			n += sprintf(line + n, plain ? "%c" : "\\x%02x", *c);
+		}
+		n += sprintf(line + n, "\"");
+		if (n < sizeof line / 2 && i < count - 1)
+			continue;
+		ereport(LOG_SERVER_ONLY,
+				(errmsg("writes of raftable_on_commit() dropped, although their transaction has committed locally: %s", line),
+				 errhidestmt(true), errhidecontext(true)));
+		n = 0;
+	}
+}
+
+/* Reports the writes that are dropped because no synchronous standby has confirmed their transaction. */
+static void
+warn_unconfirmed(void)
+{
+	log_dropped_keys();
+	ereport(WARNING,
+			(errmsg("the writes of raftable_on_commit() have failed: the wait for the synchronous standby was canceled"),
+			 errdetail("The transaction has committed locally, but a failover could lose it. Its writes were dropped."),
+			 errhint("If the primary has the transaction, set the keys again. The server log names them.")));
+}
+
 /*
  * Sends the writes of a transaction that has committed, and waits until the node has applied them. locks is the call
  * that holds the transaction's locks, or NULL. Once the node has the request, it applies the writes and then releases
@@ -224,9 +307,17 @@ void
 send_commit_writes(rtable_t *t, rtable_call_t *locks)
 {
 	int timeout_ms = writes[count - 1].timeout_ms;
-	rtable_call_t *call = rtable_begin_call(t, locks, "raftable_commit", texts, 2 * count, timeout_ms);
-	int code = call == NULL ? RTABLE_NO_MEMORY : await_commit(t, call, timeout_ms);
+	rtable_call_t *call;
+	int code;
 
+	/* If the postmaster dies, the wait ends without a warning. */
+	if (wait_canceled || (ProcDiePending && !PostmasterIsAlive()))
+	{
+		warn_unconfirmed();
+		return;
+	}
+	call = rtable_begin_call(t, locks, "raftable_commit", texts, 2 * count, timeout_ms);
+	code = call == NULL ? RTABLE_NO_MEMORY : await_commit(t, call, timeout_ms);
 	if (code != RTABLE_OK)
 		warn(call, code, locks != NULL);
 	rtable_end(call);

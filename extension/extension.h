@@ -21,6 +21,8 @@ extern int check_write(rtable_t *t, const char *const write[2], int timeout_ms);
 extern int time_limit(FunctionCallInfo fcinfo);
 
 /* commit.c */
+extern void init_commit_writes(void);
+extern void before_commit(void);
 extern bool has_commit_writes(void);
 extern void drop_commit_writes(void);
 extern void send_commit_writes(rtable_t *t, rtable_call_t *locks);

@@ -86,7 +86,10 @@ func wantFailure(t *testing.T, c *pgx.Conn, sql, state string) {
 func TestOnCommit(t *testing.T) {
 	t.Parallel()
 	need.Time(t)
-	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
+	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{
+		"max_prepared_transactions = 1", "wal_level = replica", "max_wal_senders = 1",
+		"synchronous_standby_names = absent", "synchronous_commit = local",
+	}})
 	n := g.Nodes()[0]
 	ask(t, n.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+n.ShmPath()+"'")
 	ask(t, n.Postgres.URL(), "CREATE EXTENSION raftable VERSION '1.1'; ALTER EXTENSION raftable UPDATE")
@@ -94,6 +97,7 @@ func TestOnCommit(t *testing.T) {
 	t.Run("limits", func(t *testing.T) { testCommitLimits(t, n) })
 	t.Run("documented trigger", func(t *testing.T) { testDocumentedTrigger(t, n) })
 	t.Run("canceled procedure", func(t *testing.T) { testCanceledProcedure(t, n) })
+	t.Run("canceled standby wait", func(t *testing.T) { testCanceledStandbyWait(t, n) })
 	t.Run("full table", func(t *testing.T) { testCommitToFullTable(t, n) })
 	t.Run("writes before unlock", func(t *testing.T) { testWritesBeforeUnlock(t, n) })
 	t.Run("lock of a canceled commit", func(t *testing.T) { testLockOfCanceledCommit(t, n, g.Nodes()[1]) })
@@ -392,4 +396,43 @@ func testLockOfCanceledCommit(t *testing.T, n, other *group.Node) {
 	do(t, next, "BEGIN; SET LOCAL raftable.timeout = '1min'; SELECT raftable_lock('over', 60000)")
 	wantValue(t, next, "raftable('over')", "v")
 	do(t, next, "COMMIT")
+}
+
+// testCanceledStandbyWait interrupts commits that wait for a standby that does not exist.
+func testCanceledStandbyWait(t *testing.T, n *group.Node) {
+	c := connect(t, n)
+	do(t, c, "CREATE TABLE replicated (); CREATE UNLOGGED TABLE unreplicated ()")
+	for _, one := range []struct{ function, client, log string }{
+		{"pg_cancel_backend", "notice", "warning"},
+		{"pg_cancel_backend", "error", "log"},
+		{"pg_cancel_backend", "error", "panic"},
+		{"pg_terminate_backend", "error", "error"},
+	} {
+		s, key := newSession(t, n), "standby/"+one.log
+		write, pid := "SELECT raftable_on_commit('"+key+"', 'v', 60000)", s.PgConn().PID()
+		do(t, s.Conn, "SET synchronous_commit = on; SET client_min_messages = "+one.client+
+			"; SET log_min_messages = "+one.log)
+		do(t, s.Conn, "BEGIN; SELECT raftable_lock('standby', 60000); INSERT INTO replicated DEFAULT VALUES; "+
+			`SELECT raftable_on_commit('"' || i, 'v', 60000) FROM generate_series(1, 500) i; `+write)
+		done := make(chan error, 1)
+		go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
+		awaitValue(t, c, fmt.Sprint("SELECT wait_event FROM pg_stat_activity WHERE pid = ", pid), "SyncRep")
+		do(t, c, fmt.Sprintf("SELECT %s(%d)", one.function, pid))
+		err := <-done
+		do(t, c, "BEGIN; SELECT raftable_lock('standby', 60000); COMMIT") // any writes precede the release of the lock
+		wantValue(t, c, "raftable('"+key+"', 60000)", "")
+		if log := n.Postgres.LogTail(); !strings.Contains(log, `"\x22500", "`+key+`"`) {
+			t.Errorf("%v: the log does not name the keys:\n%s", one, log)
+		}
+		if one.function == "pg_terminate_backend" {
+			continue
+		}
+		warned := strings.Contains(fmt.Sprint(s.warnings), "raftable_on_commit() have failed")
+		if err != nil || warned != (one.client == "notice") {
+			t.Errorf("%v: %v, with the warnings %q", one, err, s.warnings)
+		}
+		wantValue(t, s.Conn, "current_setting('log_min_messages')", one.log)
+		do(t, s.Conn, "INSERT INTO unreplicated DEFAULT VALUES; "+write) // this commit does not need the standby
+		wantValue(t, c, "raftable('"+key+"')", "v")
+	}
 }
