@@ -122,10 +122,11 @@ func TestStaleNode(t *testing.T) {
 	}
 }
 
-// TestStaleNodeWithEarlierWatch checks that the watch command of the last release continues when its node is stale.
+// TestStaleNodeWithEarlierWatch checks that a watch command that does not know the warning about a stale node
+// continues after it.
 func TestStaleNodeWithEarlierWatch(t *testing.T) {
 	t.Parallel()
-	old := build(t, earlierVersions(t, "release")[0])
+	old := build(t, earlierVersions(t, "before-add")[0])
 	g, w := newGroupOnNetwork(t)
 	n, other := leaderAndOther(t, g)
 	watchPrints := watchKey(t, old, n)

@@ -177,7 +177,17 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 // TestUpgradeFromRelease is like TestUpgrade, for the last release and with clients of etcd's API.
 func TestUpgradeFromRelease(t *testing.T) {
 	t.Parallel()
-	g := newOldGroup(t, build(t, earlierVersions(t, "release")[0]), true)
+	testUpgradeWithEtcd(t, build(t, earlierVersions(t, "release")[0]), true)
+}
+
+// TestUpgradeToAdditions is like TestUpgradeFromRelease, for a version whose log format has no additions.
+func TestUpgradeToAdditions(t *testing.T) {
+	t.Parallel()
+	testUpgradeWithEtcd(t, build(t, earlierVersions(t, "before-add")[0]), false)
+}
+
+func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
+	g := newOldGroup(t, old, true)
 	call := func(n *group.Node, method string, request, response any) error {
 		body, _ := json.Marshal(request)
 		r, err := http.Post("http://"+n.Etcd+"/v3/kv/"+method, "application/json", bytes.NewReader(body))
@@ -208,10 +218,14 @@ func TestUpgradeFromRelease(t *testing.T) {
 		// Each node has its own server, so only the node with the session can cancel the statement. Node 3 is old.
 		c := connectTo(t, g.Nodes()[0].URL())
 		c.cancelThrough(g.Nodes()[1], c.start("SELECT pg_sleep(1000)"))
-		// Only additions need all members to be new.
 		mustPsql(t, g.Nodes()[0].URL(),
 			`SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
 		waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
+		if oldCanAdd {
+			waitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', 1)", "3")
+			waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "3")
+			return
+		}
 		out, err := psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)")
 		if !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
 			t.Errorf("an addition in the mixed group: %s, %v", out, err)
