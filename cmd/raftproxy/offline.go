@@ -174,7 +174,7 @@ func (c *recoverCmd) Run(s streams) error {
 		return err
 	case len(r.Running) > 0:
 		return fmt.Errorf("recover: nothing was changed, because members of the group are running: %s. "+
-			"If more than half of all members can run, start this member again, and the group continues. "+
+			"If more than half of all voters can run, start this member again, and the group continues. "+
 			"Otherwise stop the other members first, or they will keep running alongside the new group",
 			strings.Join(r.Running, ", "))
 	case !c.Yes && len(r.Others) > 0:

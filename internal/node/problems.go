@@ -86,7 +86,7 @@ func Problems(s *Status, down error) []string {
 		case !strings.Contains(s.ReadyReason, m.Address):
 			// Otherwise the first problem already names the member and the remedy.
 			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check "+
-				"its own status. The table accepts writes only while more than half of the members are up.", m.Number, m.Address)
+				"its own status. The table accepts writes only while more than half of the voters are up.", m.Number, m.Address)
 		}
 	}
 	for _, number := range s.Differs {
