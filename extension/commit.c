@@ -7,6 +7,7 @@
 #include "executor/spi.h"
 #include "mb/pg_wchar.h"
 #include "miscadmin.h"
+#include "nodes/params.h"
 #include "pgstat.h"
 #include "portability/instr_time.h"
 #include "storage/pmsignal.h"
@@ -35,6 +36,7 @@ typedef struct Write
 	size_t bytes;	/* total size of the keys and values */
 	size_t checked; /* weight of the writes at the last call of raftable_check_commit */
 	int timeout_ms; /* longest time limit */
+	int follows;	/* number of the proxy's writes before this one, if the client has made the call; otherwise 0 */
 } Write;
 
 /* The writes of this transaction, in TopTransactionContext. */
@@ -42,6 +44,8 @@ static Write *writes;
 static const char **texts; /* key, value, key, … in UTF-8 */
 static int count;
 static int room;
+
+static int proxy_writes; /* the setting raftproxy.earlier_writes */
 
 static bool wait_canceled;	/* the commit has stopped waiting for its synchronous standby */
 static int saved_log_level; /* log_min_messages while before_commit overrides it, or 0 */
@@ -64,8 +68,42 @@ watch_log(ErrorData *message)
 void
 init_commit_writes(void)
 {
+	DefineCustomIntVariable("raftproxy.earlier_writes", "Number of writes that raftproxy keeps for this transaction.", NULL,
+							&proxy_writes, 0, 0, MAX_WRITES, PGC_USERSET,
+							GUC_NO_SHOW_ALL | GUC_NO_RESET_ALL | GUC_DISALLOW_IN_FILE, NULL, NULL, NULL);
 	next_log_hook = emit_log_hook;
 	emit_log_hook = watch_log;
+}
+
+/* Reports whether the running call is in the client's statement. Functions and triggers add an error context. */
+static bool
+called_by_client(void)
+{
+	for (ErrorContextCallback *c = error_context_stack; c != NULL; c = c->previous)
+		if (c->callback != ParamsErrorCallback)
+			return false;
+	return true;
+}
+
+/*
+ * Tells the proxy which writes follow its own; see proxy/writeorder.go. The proxy recognizes these messages by the name
+ * of this function, and hides them from the client. INFO is sent regardless of client_min_messages.
+ */
+static void
+report_write_order(void)
+{
+	for (int i = 0; i < count; i++)
+	{
+		size_t length = strlen(texts[2 * i]);
+		char *digits;
+
+		if (writes[i].follows == 0)
+			continue;
+		digits = palloc0(2 * length + 1);
+		hex_encode(texts[2 * i], length, digits);
+		ereport(INFO, (errmsg_internal("%d %s", writes[i].follows, digits)));
+		pfree(digits);
+	}
 }
 
 /*
@@ -75,6 +113,7 @@ init_commit_writes(void)
 void
 before_commit(void)
 {
+	report_write_order();
 	wait_canceled = false;
 	if (log_min_messages > WARNING || log_min_messages == LOG) /* in the log, LOG ranks above ERROR */
 	{
@@ -181,6 +220,7 @@ raftable_sql_on_commit(PG_FUNCTION_ARGS)
 			pair[i] = MemoryContextStrdup(TopTransactionContext, pair[i]);
 	w.subtransaction = GetCurrentSubTransactionId();
 	w.timeout_ms = Max(w.timeout_ms, timeout_ms);
+	w.follows = called_by_client() ? proxy_writes : 0;
 	writes[count++] = w;
 	PG_RETURN_VOID();
 }

@@ -104,6 +104,9 @@ func (g *gate) execute(portal []byte) error {
 
 // send is called before the server gets a statement, and after settle.
 func (g *gate) send(effects txn.Effects) error {
+	if err := g.s.handler.order.tell(&g.s.commit); err != nil {
+		return err
+	}
 	if err := g.s.commit.prepareFor(effects); err != nil {
 		return err
 	}

@@ -28,7 +28,12 @@ type session struct {
 
 func newSession(t *testing.T, n *group.Node) *session {
 	t.Helper()
-	config, err := pgx.ParseConfig(n.Postgres.URL())
+	return sessionAt(t, n.Postgres.URL())
+}
+
+func sessionAt(t *testing.T, url string) *session {
+	t.Helper()
+	config, err := pgx.ParseConfig(url)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,6 +103,7 @@ func TestOnCommit(t *testing.T) {
 	t.Run("documented trigger", func(t *testing.T) { testDocumentedTrigger(t, n) })
 	t.Run("canceled procedure", func(t *testing.T) { testCanceledProcedure(t, n) })
 	t.Run("canceled standby wait", func(t *testing.T) { testCanceledStandbyWait(t, n) })
+	t.Run("order", func(t *testing.T) { testWriteOrder(t, n) })
 	t.Run("full table", func(t *testing.T) { testCommitToFullTable(t, n) })
 	t.Run("writes before unlock", func(t *testing.T) { testWritesBeforeUnlock(t, n) })
 	t.Run("lock of a canceled commit", func(t *testing.T) { testLockOfCanceledCommit(t, n, g.Nodes()[1]) })

@@ -1,0 +1,84 @@
+package proxy
+
+import (
+	"bytes"
+	"encoding/hex"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+)
+
+// writeOrder keeps the client's calls of raftable_on_commit() in order if the extension runs some of them.
+//
+// The extension applies its writes before the proxy does. So the proxy must omit each of its own writes that a later
+// write in the extension replaces. It stores the number of its writes in a setting, which the extension records with
+// each call. Just before the commit, the extension reports the keys with these numbers; see extension/commit.c. A
+// server without this feature ignores the setting.
+type writeOrder struct {
+	// needed is set once the server may have received a call. It stays set, because the call may have been prepared.
+	needed   bool
+	told     int            // the number in the setting; 0 if it is unknown
+	replaced map[string]int // for each key, the number of the proxy's writes before its last write in the extension
+}
+
+// mentionsOnCommit reports whether a query string may call raftable_on_commit().
+func mentionsOnCommit(text []byte) bool { return containsFold(text, "raftable_on_commit") }
+
+// mayLeaveOnCommit reports whether the server may get a call of raftable_on_commit() in the query string.
+func (p *program) mayLeaveOnCommit() bool {
+	refused := slices.ContainsFunc(p.statements, func(t statement) bool { return t.refusal != nil })
+	return (refused || p.unparsed != nil) && mentionsOnCommit([]byte(p.text.Raw()))
+}
+
+// expectCall is called for a query string in which the server may get a call.
+func (o *writeOrder) expectCall() { o.needed, o.told = true, 0 }
+
+// reset is called after a commit or a rollback, which may have reverted the setting.
+func (o *writeOrder) reset() { o.told, o.replaced = 0, nil }
+
+// tell updates the setting before the server gets a statement.
+func (o *writeOrder) tell(w *txWrites) error {
+	if !o.needed || o.told == len(w.writes) {
+		return nil
+	}
+	if ok, err := w.ready(); !ok {
+		return err
+	}
+	o.told = len(w.writes)
+	return w.s.up.markEarlierWrites(o.told)
+}
+
+// expectsReport reports whether a message from the server may be a report of the extension.
+func (s *session) expectsReport(typ byte) bool {
+	return typ == pgwire.NoticeResponse && s.commit.pending() && s.handler.order.needed
+}
+
+// takeReport records the body of a NoticeResponse if it is a report of the extension, and reports whether it is.
+func (o *writeOrder) takeReport(body []byte) bool {
+	if !bytes.Contains(body, []byte("\x00Rreport_write_order\x00")) {
+		return false
+	}
+	number, digits, _ := strings.Cut(pgwire.ReadError(body).Message, " ")
+	earlier, _ := strconv.Atoi(number)
+	if key, err := hex.DecodeString(digits); err == nil && len(o.replaced) < change.MaxWrites {
+		if o.replaced == nil {
+			o.replaced = map[string]int{}
+		}
+		o.replaced[string(key)] = earlier
+	}
+	return true
+}
+
+// remaining removes the replaced writes in place, and returns the others.
+func (o *writeOrder) remaining(writes []change.Pair) []change.Pair {
+	kept := writes[:0]
+	for i, one := range writes {
+		if i >= o.replaced[string(one.Key)] {
+			kept = append(kept, one)
+		}
+	}
+	return kept
+}
