@@ -182,7 +182,7 @@ func TestCancelBetweenParts(t *testing.T) {
 
 // TestNoMemoryToSplit refuses a query string only if it must be split to keep the lock.
 func TestNoMemoryToSplit(t *testing.T) {
-	_, addr := startTable(t, Config{InspectLimit: 64 << 10, MemoryLimit: 4 << 20})
+	_, addr := startTable(t, Config{InspectLimit: 64 << 10, Memory: 4 << 20})
 	w := dialWire(t, addr)
 	for _, size := range []int{2 << 20, 8 << 20} {
 		padding := strings.Repeat(" ", size)

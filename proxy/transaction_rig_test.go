@@ -304,6 +304,7 @@ func unchangedIn(received, statement string) bool {
 
 // normalized moves the notices of PostgreSQL's lexer to the front, because their position depends on how a query string
 // is split. It moves the reports of settings to the end, because the protocol allows them at any time.
+// PostgreSQL 13 may also repeat a report at the end of a transaction.
 func normalized(said []string) []string {
 	rank := func(line string) int {
 		switch {
@@ -314,7 +315,8 @@ func normalized(said []string) []string {
 		}
 		return 0
 	}
-	return slices.SortedStableFunc(slices.Values(said), func(a, b string) int { return rank(a) - rank(b) })
+	said = slices.SortedStableFunc(slices.Values(said), func(a, b string) int { return rank(a) - rank(b) })
+	return slices.CompactFunc(said, func(a, b string) bool { return a == b && rank(a) == 1 })
 }
 
 func (s twins) selected(text string) []string {
