@@ -38,11 +38,11 @@ func (c notifyingClient) set(ctx context.Context, key, value string) error {
 
 // followers returns the contenders, and two other ways to follow a key in SQL.
 func followers(g *group.Group, contenders []contender) []contender {
-	asking := contender{"raftproxy, raftable_changes()", func(ctx context.Context, node int) (client, error) {
+	asking := contender{"raftproxy, raftable_changes()", nil, func(ctx context.Context, node int) (client, error) {
 		conn, err := pgx.Connect(ctx, g.Nodes()[node].URL())
 		return askingClient{sqlClient{conn}}, err
 	}}
-	notifying := contender{"PostgreSQL, one server, LISTEN", func(ctx context.Context, _ int) (client, error) {
+	notifying := contender{"PostgreSQL, one server, LISTEN", nil, func(ctx context.Context, _ int) (client, error) {
 		postgres := g.Nodes()[0].Postgres
 		conn, err := pgx.Connect(ctx, pgtest.URL(postgres.Addr(), postgres.Password()))
 		return notifyingClient{sqlClient{conn}}, err

@@ -23,6 +23,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
@@ -30,12 +31,14 @@ import (
 )
 
 var (
-	program = flag.String("raftproxy", "../../bin/raftproxy", "the binary to measure")
-	each    = flag.Duration("time", 3*time.Second, "duration of each contender's turn in a round")
-	rounds  = flag.Int("rounds", 3, "number of rounds; the result is the median")
-	api     = flag.Bool("api", false, "call raftproxy through etcd's API instead of SQL")
-	only    = flag.String("calls", "", "only measure calls whose name contains this text")
-	coord   = flag.Bool("coordination", false,
+	program     = flag.String("raftproxy", "../../bin/raftproxy", "the binary to measure")
+	others      = flag.String("others", "", "other builds to compare in SQL, separated by commas")
+	clientCount = flag.Int("clients", 0, "only measure this number of clients")
+	each        = flag.Duration("time", 3*time.Second, "duration of each contender's turn in a round")
+	rounds      = flag.Int("rounds", 3, "number of rounds; the result is the median")
+	api         = flag.Bool("api", false, "call raftproxy through etcd's API instead of SQL")
+	only        = flag.String("calls", "", "only measure calls whose name contains this text")
+	coord       = flag.Bool("coordination", false,
 		"measure conditional sets, renewals of leases, and the delay of notifications")
 )
 
@@ -57,6 +60,7 @@ var value = strings.Repeat("v", 100)
 // contender is a group, with a function that connects clients to it.
 type contender struct {
 	name string
+	pids []int
 	// connect returns a client of the node with the given index.
 	connect func(ctx context.Context, node int) (client, error)
 }
@@ -79,18 +83,12 @@ func run(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	g, err := group.Start(ctx, group.Options{
-		Binary:   *program,
-		Nodes:    nodes,
-		Plain:    true,
-		Etcd:     true,
-		Postgres: pgtest.Options{Config: []string{"fsync = on", "synchronous_commit = on"}},
-	})
+	g, inSQL, err := startGroup(ctx, "raftproxy", *program)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, g.Close()) }()
-	endpoints, stop, err := startEtcd(dir)
+	endpoints, pids, stop, err := startEtcd(dir)
 	defer stop()
 	if err != nil {
 		return err
@@ -100,11 +98,16 @@ func run(ctx context.Context) (err error) {
 		return etcdClient{c}, err
 	}
 	contenders := []contender{
-		{"raftproxy", func(ctx context.Context, node int) (client, error) {
-			conn, err := pgx.Connect(ctx, g.Nodes()[node].URL())
-			return sqlClient{conn}, err
-		}},
-		{"etcd", func(_ context.Context, node int) (client, error) { return connect(endpoints[node]) }},
+		inSQL,
+		{"etcd", pids, func(_ context.Context, node int) (client, error) { return connect(endpoints[node]) }},
+	}
+	for binary := range strings.FieldsFuncSeq(*others, func(r rune) bool { return r == ',' }) {
+		other, c, e := startGroup(ctx, filepath.Base(binary), binary)
+		if e != nil {
+			return e
+		}
+		defer func() { err = errors.Join(err, other.Close()) }()
+		contenders = append(contenders, c)
 	}
 	calls, counts := []string{"set", "linearizable get"}, []int{1, 8, 64, 256}
 	switch coordinating := []string{"conditional set", "renewal of a lease"}; {
@@ -117,35 +120,83 @@ func run(ctx context.Context) (err error) {
 		calls, counts = coordinating, []int{1, 8, 64}
 	}
 	calls = slices.DeleteFunc(calls, func(call string) bool { return !strings.Contains(call, *only) })
-	fmt.Print("| clients | what | raftproxy | etcd | times |\n|---|---|---|---|---|\n")
+	if *clientCount > 0 {
+		counts = []int{*clientCount}
+	}
+	fmt.Print("| clients | call | group | rate | raftproxy's, as a multiple | CPU time | raftproxy's, as a multiple |\n",
+		"|---|---|---|---|---|---|---|\n")
 	for _, what := range calls {
 		for _, count := range counts {
-			rates := make([][]float64, len(contenders))
-			for round := range *rounds {
-				for i, c := range contenders {
-					rate, err := c.measure(ctx, what, count, round)
-					if err != nil {
-						return fmt.Errorf("%s, %s, %d clients: %w", c.name, what, count, err)
-					}
-					rates[i] = append(rates[i], rate)
-				}
+			if err := compare(ctx, contenders, what, count); err != nil {
+				return err
 			}
-			median := func(i int) float64 { slices.Sort(rates[i]); return rates[i][len(rates[i])/2] }
-			fmt.Printf("| %d | %s | %.0f/s | %.0f/s | %.2f |\n", count, what, median(0), median(1), median(0)/median(1))
 		}
 	}
 	switch {
 	case *api:
-		return hearing(ctx, contenders)
+		return hearing(ctx, contenders[:2])
 	case *coord:
-		return hearing(ctx, followers(g, contenders))
+		return hearing(ctx, followers(g, contenders[:2]))
 	}
 	return nil
 }
 
-// measure returns the number of calls per second with the given number of clients. In each round, the first
+// startGroup starts a group whose clients use SQL.
+func startGroup(ctx context.Context, name, binary string) (*group.Group, contender, error) {
+	g, err := group.Start(ctx, group.Options{
+		Binary:   binary,
+		Nodes:    nodes,
+		Plain:    true,
+		Etcd:     true,
+		Postgres: pgtest.Options{Config: []string{"fsync = on", "synchronous_commit = on"}},
+	})
+	if err != nil {
+		return nil, contender{}, err
+	}
+	c := contender{name: name, connect: func(ctx context.Context, node int) (client, error) {
+		conn, err := pgx.Connect(ctx, g.Nodes()[node].URL())
+		return sqlClient{conn}, err
+	}}
+	for _, n := range g.Nodes() {
+		c.pids = append(c.pids, n.Pid())
+	}
+	return g, c, nil
+}
+
+// compare lets the contenders take turns, and prints their medians.
+func compare(ctx context.Context, contenders []contender, what string, count int) error {
+	rates, costs := make([][]float64, len(contenders)), make([][]float64, len(contenders))
+	for round := range *rounds {
+		for i, c := range contenders {
+			rate, cost, err := c.measure(ctx, what, count, round)
+			if err != nil {
+				return fmt.Errorf("%s, %s, %d clients: %w", c.name, what, count, err)
+			}
+			rates[i], costs[i] = append(rates[i], rate), append(costs[i], cost)
+		}
+	}
+	median := func(all []float64) float64 { slices.Sort(all); return all[len(all)/2] }
+	for i, c := range contenders {
+		rate, cost := median(rates[i]), median(costs[i])
+		fmt.Printf("| %d | %s | %s | %.0f/s | %.2f | %.0f µs | %.2f |\n",
+			count, what, c.name, rate, median(rates[0])/rate, cost, median(costs[0])/cost)
+	}
+	return nil
+}
+
+// cpuTime returns the CPU time that the contender's nodes have used.
+func (c contender) cpuTime() (sum time.Duration) {
+	for _, pid := range c.pids {
+		var t unix.Timespec
+		_ = unix.ClockGettime(int32(^pid<<3|2), &t) // the clock of a process; if that has ended, the calls fail
+		sum += time.Duration(t.Nano())
+	}
+	return sum
+}
+
+// measure returns the calls per second, and the nodes' CPU time for a call in microseconds. In each round, the first
 // client uses another node, because calls are faster on the leader.
-func (c contender) measure(ctx context.Context, what string, count, first int) (float64, error) {
+func (c contender) measure(ctx context.Context, what string, count, first int) (rate, cost float64, _ error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	clients, calls := make([]client, count), make([]func(n int) error, count)
@@ -153,18 +204,18 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 		var err error
 		clients[i], err = c.connect(ctx, (first+i)%nodes)
 		if err != nil {
-			return 0, err
+			return 0, 0, err
 		}
 		defer clients[i].close()
 		calls[i], err = prepare(ctx, clients[i], what, i)
 		if err != nil {
-			return 0, err
+			return 0, 0, err
 		}
 	}
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	var all sync.WaitGroup
-	begin := time.Now()
+	begin, used := time.Now(), c.cpuTime()
 	for i, call := range calls {
 		all.Go(func() {
 			for n := i; time.Since(begin) < *each; n++ {
@@ -178,9 +229,10 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 	}
 	all.Wait()
 	if err := failed.Load(); err != nil {
-		return 0, *err
+		return 0, 0, *err
 	}
-	return float64(done.Load()) / time.Since(begin).Seconds(), nil
+	n := float64(done.Load())
+	return n / time.Since(begin).Seconds(), float64((c.cpuTime() - used).Microseconds()) / n, nil
 }
 
 // prepare returns a function that a client calls repeatedly.
@@ -286,7 +338,7 @@ func (c etcdClient) watch(ctx context.Context, key string) (next func() error, e
 func (c etcdClient) close() { _ = c.Close() }
 
 // startEtcd starts three nodes of etcd with default settings.
-func startEtcd(dir string) (endpoints []string, stop func(), err error) {
+func startEtcd(dir string) (endpoints []string, pids []int, stop func(), err error) {
 	var started []*child.Process
 	stop = func() {
 		for _, p := range started {
@@ -295,7 +347,7 @@ func startEtcd(dir string) (endpoints []string, stop func(), err error) {
 	}
 	binary := filepath.Join(dir, "etcd")
 	if out, err := exec.Command("go", "build", "-o", binary, "./server").CombinedOutput(); err != nil {
-		return nil, stop, fmt.Errorf("run this in bench/etcd: %w\n%s", err, out)
+		return nil, nil, stop, fmt.Errorf("run this in bench/etcd: %w\n%s", err, out)
 	}
 	var members []string // names with the URLs for other members
 	for i := range nodes {
@@ -303,7 +355,7 @@ func startEtcd(dir string) (endpoints []string, stop func(), err error) {
 		for j := range urls {
 			port, err := pgtest.FreePort()
 			if err != nil {
-				return nil, stop, err
+				return nil, nil, stop, err
 			}
 			urls[j] = fmt.Sprintf("http://127.0.0.1:%d", port)
 		}
@@ -317,9 +369,9 @@ func startEtcd(dir string) (endpoints []string, stop func(), err error) {
 		cmd.Stderr = os.Stderr
 		p, err := child.Start(cmd, syscall.SIGKILL)
 		if err != nil {
-			return nil, stop, err
+			return nil, nil, stop, err
 		}
-		started = append(started, p)
+		started, pids = append(started, p), append(pids, cmd.Process.Pid)
 	}
-	return endpoints, stop, nil
+	return endpoints, pids, stop, nil
 }
