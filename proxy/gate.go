@@ -66,9 +66,11 @@ func (g *gate) admit(typ byte, body []byte, whole bool) error {
 		}
 		return err
 	}
-	if e := g.unreported; e != nil {
+	if e := g.unreported; e != nil && typ != pgwire.Close {
 		g.unreported = nil
-		return e
+		if !g.beginsRollback(typ, body, whole) { // a refused ROLLBACK would leave the locks held
+			return e
+		}
 	}
 	if err := g.settle(); err != nil || !s.holds() {
 		return err
@@ -89,6 +91,22 @@ func (g *gate) admit(typ byte, body []byte, whole bool) error {
 	return nil
 }
 
+// beginsRollback reports whether a message begins a statement that rolls back, and cannot be a COMMIT.
+func (g *gate) beginsRollback(typ byte, body []byte, whole bool) bool {
+	var effects txn.Effects
+	_, rest, _ := bytes.Cut(body, []byte{0})
+	switch typ {
+	case pgwire.Query:
+		effects = txn.OfParse(body, whole)
+	case pgwire.Parse:
+		effects = txn.OfParse(rest, whole)
+	case pgwire.Bind:
+		statement, _, _ := bytes.Cut(rest, []byte{0})
+		effects = g.s.requests.statements().Of(cutName(statement))
+	}
+	return effects == txn.RollsBack || effects == txn.RollsBackTo
+}
+
 func (g *gate) execute(portal []byte) error {
 	s := g.s
 	effects := g.portals.Execute(portal)
@@ -104,7 +122,7 @@ func (g *gate) execute(portal []byte) error {
 
 // send is called before the server gets a statement, and after settle.
 func (g *gate) send(effects txn.Effects) error {
-	if err := g.s.handler.order.tell(&g.s.commit); err != nil {
+	if err := g.s.handler.order.tell(&g.s.commit, effects); err != nil {
 		return err
 	}
 	if err := g.s.commit.prepareFor(effects); err != nil {

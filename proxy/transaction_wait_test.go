@@ -268,3 +268,31 @@ func TestSplitStringWithPgBouncer(t *testing.T) {
 		}
 	}
 }
+
+// TestFailureWhileClientIsIdle makes the check of the locks after ROLLBACK TO fail. The client's next statement gets
+// the error, unless it rolls back.
+func TestFailureWhileClientIsIdle(t *testing.T) {
+	rig := newTxRig(t)
+	control, w := rig.controls["postgres"], dialWire(t, rig.addr)
+	control.succeed(query("CREATE ROLE weak; REVOKE ALL ON FUNCTION current_setting(text, bool) FROM public"))
+	w.succeed(query("SET ROLE weak"))
+	w.succeed(join(rawMessage('P', "rb\x00ROLLBACK\x00\x00\x00"), rawMessage('S', "")))
+	fail := func() {
+		w.succeed(asString("BEGIN", "SAVEPOINT s", "RESET ROLE", lockA).messages)
+		w.succeed(query("ROLLBACK TO s"))
+		eventually(t, "the transaction has failed", func() bool {
+			return strings.Contains(control.ask("SELECT state FROM pg_stat_activity"), "aborted")
+		})
+	}
+	for _, rollback := range [][]byte{
+		query("ROLLBACK"), asPipeline("ROLLBACK").messages, join(bindTo("", "rb"), executeOf(""), rawMessage('S', "")),
+	} {
+		fail()
+		w.succeed(rollback)
+		if len(rig.table.holders()) > 0 {
+			t.Errorf("the lock outlasts %q", rollback)
+		}
+	}
+	fail()
+	w.expect("COMMIT", "42501")
+}

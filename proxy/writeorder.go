@@ -9,6 +9,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/proxy/internal/txn"
 )
 
 // writeOrder keeps the client's calls of raftable_on_commit() in order if the extension runs some of them.
@@ -39,8 +40,15 @@ func (o *writeOrder) expectCall() { o.needed, o.told = true, 0 }
 // reset is called after a commit or a rollback, which may have reverted the setting.
 func (o *writeOrder) reset() { o.told, o.replaced = 0, nil }
 
+// clearedBy reports whether a statement may clear the setting while it is needed. RESET ALL does so until the server
+// has loaded the extension's library.
+func (o *writeOrder) clearedBy(effects txn.Effects) bool { return o.needed && effects&txn.Resets != 0 }
+
 // tell updates the setting before the server gets a statement.
-func (o *writeOrder) tell(w *txWrites) error {
+func (o *writeOrder) tell(w *txWrites, effects txn.Effects) error {
+	if o.clearedBy(effects) {
+		defer func() { o.told = 0 }()
+	}
 	if !o.needed || o.told == len(w.writes) {
 		return nil
 	}

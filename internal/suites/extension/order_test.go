@@ -43,6 +43,8 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 		}},
 		{"second", []string{"PREPARE p AS " + second, "BEGIN", first, "EXECUTE p", "COMMIT"}},
 		{"second", []string{"BEGIN", second, first, "RESET ALL", second, "COMMIT"}},
+		{"second", []string{"BEGIN", first, "RESET ALL", second, "COMMIT"}},
+		{"second", []string{"PREPARE p AS " + second, "BEGIN", first, "RESET ALL", "EXECUTE p", "COMMIT"}},
 		{"third", []string{"BEGIN", first, second, "COMMIT AND CHAIN", third, "COMMIT"}},
 		{"second", []string{"BEGIN", first, unparsed, "COMMIT"}},
 		{"first", []string{"BEGIN", second, first, "INSERT INTO ordered VALUES ('#é')", "COMMIT"}},

@@ -18,6 +18,7 @@ const (
 	Saves                           // SAVEPOINT
 	Prepares                        // PREPARE TRANSACTION
 	Calls                           // CALL or DO, which may end an implicit transaction without a tag that shows it
+	Resets                          // RESET, which may clear the settings that the proxy has stored
 	executes                        // EXECUTE, which has the effects of another statement
 
 	// Awaited are the effects whose result the proxy needs before the next statement runs.
@@ -51,6 +52,8 @@ func effectOf(text []byte) (e Effects, rest []byte) {
 		e = Saves
 	case is(word, "call"), is(word, "do"):
 		e = Calls
+	case is(word, "reset"):
+		e = Resets
 	case is(word, "execute"):
 		e = executes
 	case is(word, "prepare"):

@@ -174,7 +174,7 @@ func (t *Tx) Completed(tag []byte, held bool) Outcome {
 		e = t.rollback(held)
 	case "PREPARE TRANSACTION\x00":
 		e = Prepare
-	case "CALL\x00", "DO\x00":
+	case "CALL\x00", "DO\x00", "RESET\x00":
 		t.eventful = true
 		return Continues
 	default:
