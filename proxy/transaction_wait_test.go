@@ -296,3 +296,14 @@ func TestFailureWhileClientIsIdle(t *testing.T) {
 	fail()
 	w.expect("COMMIT", "42501")
 }
+
+// TestCancelWithoutWarning lets the proxy cancel the wait of a commit while PostgreSQL's warning is suppressed.
+func TestCancelWithoutWarning(t *testing.T) {
+	t.Parallel()
+	pg := newWithoutStandby(t)
+	w := startWaitingCommit(t, pg, txCommit{
+		before: asString("SET client_min_messages = error", "BEGIN", insertRow, lockA, writeK), final: asString("COMMIT"),
+	})
+	w.table.holders()[0].Lost()
+	w.expectDropped(t)
+}
