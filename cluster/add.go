@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -17,7 +18,55 @@ import (
 // errNoSum reports that the group has refused an addition because of the key's value.
 var errNoSum = errUnavailable("the value of the raftable key does not allow the addition", "", nil)
 
-// addTransaction returns the transaction for a change of the kind Add. Its condition holds if it creates a lease.
+// beginCounters begins level 8 if the changes need it and all members know it. A single addition without a ttl does not
+// need it.
+func (t *table) beginCounters(ctx context.Context, changes []change.Change) *Error {
+	needs := func(c change.Change) bool { return c.Kind == change.Add && (c.TTL != 0 || len(changes) > 1) }
+	if t.canCount() || !slices.ContainsFunc(changes, needs) {
+		return nil
+	}
+	err := t.proposer.begin(ctx, command.LevelCounters, 0)
+	if mixed := t.proposer.peers.earlier(t.fsm.Members(), command.LevelCounters) != nil; mixed {
+		return nil // the additions use the formats of level 7
+	}
+	return err
+}
+
+// canCount reports whether the group's level allows OpCount.
+func (t *table) canCount() bool { return t.fsm.Level() >= command.LevelCounters }
+
+// countOperation returns the operation for a change of the kind Add.
+func countOperation(c *change.Change) command.Operation {
+	return command.Operation{Op: command.OpCount, Key: c.Key, Number: uint64(c.Amount), TTL: uint64(c.TTL.Milliseconds())}
+}
+
+// addAll applies additions and sets with one command that has no conditions, and appends their results.
+func (t *table) addAll(
+	ctx context.Context, changes []change.Change, results []change.Result,
+) ([]change.Result, *Error) {
+	ops := make([]command.Operation, len(changes))
+	for i := range changes {
+		if c := &changes[i]; c.Kind == change.Add {
+			ops[i] = countOperation(c)
+		} else {
+			ops[i] = plainWrite(c.Key, c.Value)
+		}
+	}
+	out, err := t.transact(ctx, &command.Txn{Then: ops})
+	if err != nil {
+		return results, err
+	}
+	for i := range changes {
+		var r change.Result
+		if changes[i].Kind == change.Add {
+			r.Sum = out.Counts.Next()
+		}
+		results = append(results, r)
+	}
+	return results, nil
+}
+
+// addTransaction returns the transaction for an addition before level 8. Its condition holds if it creates a lease.
 func addTransaction(c *change.Change) command.Txn {
 	add := command.Operation{Op: command.OpAdd, Key: c.Key, Number: uint64(c.Amount)}
 	if c.TTL == 0 {
@@ -34,9 +83,15 @@ func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Erro
 	if err := t.proposer.begin(ctx, command.LevelAdd, 0); err != nil {
 		return change.Result{}, err
 	}
-	txn := addTransaction(c)
+	txn, counts := addTransaction(c), t.canCount()
+	if counts {
+		txn = command.Txn{Then: []command.Operation{countOperation(c)}}
+	}
 	for {
 		out, err := t.transact(ctx, &txn)
+		if err == nil && counts {
+			return change.Result{Sum: out.Counts.Next()}, nil
+		}
 		if err == nil {
 			return changeResult(c, out)
 		}

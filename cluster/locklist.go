@@ -20,6 +20,8 @@ type LockList struct {
 	// OmittedLocks and OmittedLeases count the entries that exceed the limit of BusiestLocks.
 	OmittedLocks  int `json:"omitted_locks,omitempty"`
 	OmittedLeases int `json:"omitted_leases,omitempty"`
+	// OmittedCounters is the number of counters among the omitted leases.
+	OmittedCounters int `json:"omitted_counters,omitempty"`
 	// MayBeOutdated is set if this node knows no leader, so that it does not learn of changes.
 	MayBeOutdated bool `json:"may_be_outdated,omitempty"`
 }
@@ -50,6 +52,8 @@ type LeaseStatus struct {
 	RemainingSeconds float64 `json:"remaining_seconds"` // by this node's clock; the leader decides when a lease expires
 	TTLSeconds       float64 `json:"ttl_seconds"`
 	Holder           string  `json:"holder"` // the first 200 bytes of the key's value
+	// Counter is set if an addition has created the key, unless the group still had members of an earlier version.
+	Counter bool `json:"counter,omitempty"`
 }
 
 // maxLeaseHolder limits LeaseStatus.Holder, in bytes.
@@ -67,7 +71,7 @@ func (n *Node) Locks() (LockList, error) {
 }
 
 // BusiestLocks is like Locks, but returns at most limit locks, waiters of each lock, and leases. The locks with the
-// most waiters come first, and among these the oldest.
+// most waiters come first, and among these the oldest. Counters are omitted before other leases.
 func (n *Node) BusiestLocks(limit int) (LockList, error) {
 	if err := n.ready.readable(); err != nil {
 		return LockList{}, err
@@ -79,7 +83,7 @@ func (n *Node) BusiestLocks(limit int) (LockList, error) {
 		l := &list.Locks[i]
 		l.Waiters, l.OmittedWaiters = firstOf(l.Waiters, limit)
 	}
-	list.Leases, list.OmittedLeases = firstOf(listLeases(n.fsm), limit)
+	list.addLeases(n.fsm, limit)
 	var buffer []byte
 	for i := range list.Leases {
 		value, found, err := n.Get(buffer[:0], []byte(list.Leases[i].Key))
@@ -133,23 +137,15 @@ func requestOf(name string, key *state.KeyValue, now time.Time) LockRequest {
 	return r
 }
 
-func listLeases(fsm *state.Machine) []LeaseStatus {
-	leases := []LeaseStatus{}
-	for _, id := range fsm.Leases(command.SpaceTable) {
-		l := fsm.Lease(command.SpaceTable, id)
-		if l == nil { // it has just ended
-			continue
-		}
-		for _, key := range l.Keys {
-			leases = append(leases, LeaseStatus{
-				Key:              string(key),
-				RemainingSeconds: secondsOf(l.Left),
-				TTLSeconds:       secondsOf(l.TTL),
-			})
+func (list *LockList) addLeases(fsm *state.Machine, limit int) {
+	keys, leases, counters := fsm.ExpiringKeys(limit)
+	list.OmittedLeases, list.OmittedCounters = leases+counters, counters
+	list.Leases = make([]LeaseStatus, len(keys))
+	for i, k := range keys {
+		list.Leases[i] = LeaseStatus{
+			Key: k.Key, RemainingSeconds: secondsOf(k.Left), TTLSeconds: secondsOf(k.TTL), Counter: k.Counter,
 		}
 	}
-	slices.SortFunc(leases, func(a, b LeaseStatus) int { return strings.Compare(a.Key, b.Key) })
-	return leases
 }
 
 // secondsOf returns a duration in seconds with three decimals, or 0 if it is negative.

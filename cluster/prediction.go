@@ -3,6 +3,7 @@ package cluster
 import (
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
@@ -15,6 +16,9 @@ import (
 // at most 64 outcomes. So a prediction executes the transactions on this node's copy of the table, one after the other,
 // and collects their operations. The joined transaction applies these operations if the keys have not changed since the
 // copy. Otherwise it changes nothing.
+//
+// Additions are passed on without a condition. Only a group that cannot begin level 8 predicts their sums, because its
+// commands return a single sum.
 type prediction struct {
 	command.Txn
 	outcomes  []command.Outcome // one for each change; a revision is the number of changes since the copy
@@ -22,12 +26,15 @@ type prediction struct {
 	keys      map[string]*predictedKey
 	room      int64  // unused bytes of the quota
 	revisions uint64 // number of changes of the table so far
+	counts    bool   // additions become OpCount
 }
 
 // predict returns the changes that the next command applies, which are as many as possible, beginning with the first.
-// It also returns a prediction for them, or nil if all of them are sets or if there is only one.
+// It also returns a prediction for them, or nil if none of them has a condition or if there is only one.
 func (t *table) predict(changes []change.Change) (some []change.Change, _ *prediction, err error) {
-	if len(changes) == 1 || onlySets(changes) {
+	counts := t.canCount()
+	conditional := func(c change.Change) bool { return c.Kind != change.Set && (c.Kind != change.Add || !counts) }
+	if len(changes) == 1 || !slices.ContainsFunc(changes, conditional) {
 		return changes, nil, nil
 	}
 	now, err := t.reader.Picture()
@@ -35,9 +42,10 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 		return nil, nil, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
 	}
 	p := &prediction{
-		copy: now,
-		keys: make(map[string]*predictedKey),
-		room: t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
+		counts: counts,
+		copy:   now,
+		keys:   make(map[string]*predictedKey),
+		room:   t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
 	}
 	for len(p.outcomes) < len(changes) && p.add(&changes[len(p.outcomes)]) {
 	}
@@ -55,6 +63,7 @@ type predictedKey struct {
 	before  uint64 // revision in the copy
 	checked bool   // the joined transaction has a condition for it
 	leased  bool   // the joined transaction grants the lease, so its ID is not known yet
+	counted bool   // the joined transaction adds to it, so its state is unknown
 }
 
 // size returns the bytes of the quota that the key takes.
@@ -78,6 +87,13 @@ func (p *prediction) add(c *change.Change) bool {
 			before:     e.Revision,
 		}
 		p.keys[string(c.Key)] = k
+	}
+	if p.counts && c.Kind == change.Add {
+		p.count(c, k)
+		return true
+	}
+	if k.counted {
+		return false
 	}
 	before := k.size()
 	value := c.Value
@@ -124,7 +140,8 @@ func (p *prediction) add(c *change.Change) bool {
 			if one.Options&command.WithGranted != 0 && granted == 0 {
 				k.Lease, k.leased = math.MaxUint64, true
 			}
-		case command.OpRead, command.OpTransaction, command.OpCheckpoint, command.OpLimit, command.OpCompact, command.OpAdd:
+		case command.OpRead, command.OpTransaction, command.OpCheckpoint, command.OpLimit, command.OpCompact, command.OpAdd,
+			command.OpCount:
 			panic("the transaction of a change has an operation whose effect cannot be predicted")
 		case command.OpDelete, command.OpRevoke:
 			// A revoke becomes a delete, since the quota check ignores the room that a revoke makes. The delete also
@@ -142,6 +159,18 @@ func (p *prediction) add(c *change.Change) bool {
 	out.Revision = p.revisions
 	p.outcomes = append(p.outcomes, out)
 	return true
+}
+
+// count adds an addition, whose sum the state machine computes.
+func (p *prediction) count(c *change.Change, k *predictedKey) {
+	if !k.counted {
+		const longestSum = len("-9223372036854775808")
+		p.room -= command.Usage(1, uint64(len(c.Key)+longestSum)) - k.size()
+		k.counted = true
+	}
+	p.revisions++
+	p.Then = append(p.Then, countOperation(c))
+	p.outcomes = append(p.outcomes, command.Outcome{})
 }
 
 // check adds the condition that a key has not changed since the copy.

@@ -224,6 +224,8 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		if oldCanAdd {
 			waitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', 1)", "3")
 			waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "3")
+			mustPsql(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', i, '1 hour') FROM generate_series(1, 3) i")
+			waitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "9")
 			return
 		}
 		out, err := psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)")

@@ -2,6 +2,7 @@ package command
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"strconv"
 )
@@ -26,6 +27,17 @@ func Sum(value []byte, exists bool, amount int64) (int64, error) {
 		return 0, ErrOverflow
 	}
 	return sum, nil
+}
+
+// Counts contains the sum of each OpCount of a command, as signed varints. It is a string so that outcomes are
+// comparable and immutable.
+type Counts string
+
+// Next removes the first sum and returns it.
+func (c *Counts) Next() int64 {
+	sum, n := binary.Varint([]byte((*c)[:min(len(*c), binary.MaxVarintLen64)]))
+	*c = (*c)[max(0, n):]
+	return sum
 }
 
 // SetSum returns the operation that stores the result of OpAdd.

@@ -22,6 +22,7 @@ import (
 //	    space, key, end     as above
 //	    value, lease, renewal, number
 //	    and for OpTransaction the nested transaction, starting with its conditions
+//	    or for OpCount the ttl, as a uvarint
 //	otherwise   like then
 //
 // A range contains the keys from key up to, but not including, end. If end is a single zero byte, the range has
@@ -84,8 +85,10 @@ const (
 	StaysEmpty  Options = 8 // the lease continues to exist without keys
 	// MustExist refuses the whole transaction if the lease does not exist, or if the key does not exist and should keep
 	// its value or its lease. It requires level 6.
-	MustExist  Options = 16
-	allOptions         = KeepLease | KeepValue | WithGranted | StaysEmpty | MustExist
+	MustExist Options = 16
+	// Counter marks the lease that OpGrant grants in the table as the lease of a counter. It requires level 8.
+	Counter    Options = 32
+	allOptions         = KeepLease | KeepValue | WithGranted | StaysEmpty | MustExist | Counter
 )
 
 // Limits for nested transactions.
@@ -115,6 +118,9 @@ func (t *Txn) append(dst []byte) []byte {
 			dst = binary.AppendUvarint(binary.AppendUvarint(dst, o.Renewal), o.Number)
 			if o.Op == OpTransaction {
 				dst = o.Inner.append(dst)
+			}
+			if o.Op == OpCount {
+				dst = binary.AppendUvarint(dst, o.TTL)
 			}
 		}
 	}
@@ -150,7 +156,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		}
 		for i := range *branch {
 			o := &(*branch)[i]
-			o.Op, o.Options = Opcode(d.known("operation", uint64(OpAdd))), Options(d.known("option", uint64(allOptions)))
+			o.Op, o.Options = Opcode(d.known("operation", uint64(OpCount))), Options(d.known("option", uint64(allOptions)))
 			o.Space, o.Key, o.End = d.between()
 			o.Value, o.Lease, o.Renewal, o.Number = d.Bytes(MaxValue), d.Number(), d.Number(), d.Number()
 			switch o.Op {
@@ -159,12 +165,15 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 				d.transaction(o.Inner, depth+1, left)
 			case OpLimit:
 				d.limit(string(o.Key), o.Number)
+			case OpCount:
+				o.TTL = d.Number()
+				d.Failed = d.Failed || o.Space != SpaceTable
 			case OpAdd:
 				d.Failed = d.Failed || o.Space != SpaceTable
 			case OpSet, OpDelete, OpRead, OpGrant, OpRevoke, OpCheckpoint, OpCompact:
 			}
 			d.Failed = d.Failed || o.Op == 0 || len(o.End) > 0 && (o.Op == OpSet || o.Space == SpaceTable) ||
-				o.Space == SpaceTable && o.Options&KeepValue != 0
+				o.Space == SpaceTable && o.Options&KeepValue != 0 || o.Space != SpaceTable && o.Options&Counter != 0
 			if d.Failed || d.Unknown != nil {
 				return
 			}
@@ -181,7 +190,7 @@ const (
 	ExceedsQuota   Refusal = 1
 	LeaseNotFound  Refusal = 2 // since level 6, as the next one
 	KeyNotFound    Refusal = 3
-	NoSum          Refusal = 4 // Sum has failed for OpAdd; since level 7
+	NoSum          Refusal = 4 // Sum has failed for an addition; since level 7
 	UnknownRefusal Refusal = 5
 )
 
@@ -194,6 +203,7 @@ type Outcome struct {
 	Held     uint64
 	Revision uint64 // revision of the command's space after the command
 	Sum      int64  // result of the last OpAdd
+	Counts   Counts // results of all OpCount
 }
 
 // Holds reports whether the conditions of transaction i held.
@@ -270,8 +280,9 @@ type Operation struct {
 	Renewal uint64
 	// Number is the duration or the remaining time of the lease in milliseconds, the value of a limit, a revision, or the
 	// time at which a key was set. An existing lease keeps its duration if number is 0, which requires level 6.
-	// For OpAdd, it is the amount in two's complement.
+	// For OpAdd and OpCount, it is the amount in two's complement.
 	Number uint64
+	TTL    uint64 // OpCount only: milliseconds after which a new key expires, or 0
 	Inner  *Txn
 
 	Changed uint64 // time of the command, set when the operation is applied

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"io"
-	"maps"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/shm"
@@ -37,8 +36,8 @@ func (f *Machine) backupSpaces() *spaces {
 	for r := range all.keys[command.SpaceLocks].records.Scan {
 		all.subtract(command.SpaceLocks, r)
 	}
-	for id := range all.leases[command.SpaceLocks] {
-		all.put(command.SpaceLocks, id, nil)
+	for _, id := range all.leases[command.SpaceLocks].ids() {
+		all.end(command.SpaceLocks, id)
 	}
 	all.keys[command.SpaceLocks], all.history = newKeyspace(), kvHistory{}
 	return all
@@ -53,6 +52,9 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 		}
 		if limits.KVQuota > 0 {
 			group.level = command.LevelHistory
+		}
+		if leases.hasCounters() {
+			group.level = command.LevelCounters
 		}
 	}
 	r, copied := io.Pipe()
@@ -110,13 +112,19 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 	}
 	b.Limits = in.group.limits.Holding(used, b.spaces.keys[command.SpaceBytes].usage)
 	// See WriteBackup.
-	maps.DeleteFunc(b.spaces.leases[command.SpaceTable], func(id uint64, _ *lease) bool { return !leased[id] })
+	for _, id := range b.spaces.leases[command.SpaceTable].ids() {
+		if !leased[id] {
+			b.spaces.end(command.SpaceTable, id)
+		}
+	}
 	return b, nil
 }
 
 // Level returns the level that a group needs for the content.
 func (b *Backup) Level() uint64 {
 	switch {
+	case b.spaces.hasCounters():
+		return command.LevelCounters
 	case b.spaces.keys[command.SpaceBytes].records.Len() > 0, b.spaces.leased(command.SpaceBytes), b.Limits.KVQuota > 0:
 		return command.LevelHistory
 	case b.spaces.keys[command.SpaceRecords].records.Len() > 0:
@@ -131,10 +139,13 @@ func (b *Backup) HasLease(id uint64) bool { return b.spaces.granted(command.Spac
 // Grants returns the operations that grant all leases, or renew them.
 func (b *Backup) Grants() (all []command.Operation) {
 	for space := range b.spaces.leases {
-		for id, l := range b.spaces.leases[space] {
-			o := command.Operation{Op: command.OpGrant, Space: command.Space(space), Lease: id, Number: l.ttl}
+		for l := range b.spaces.leases[space].byID.Scan {
+			o := command.Operation{Op: command.OpGrant, Space: command.Space(space), Lease: l.id, Number: l.ttl}
 			if l.stays {
 				o.Options = command.StaysEmpty
+			}
+			if l.counter {
+				o.Options |= command.Counter
 			}
 			all = append(all, o)
 		}

@@ -1,9 +1,11 @@
 package state
 
 import (
-	"maps"
-	"slices"
+	"iter"
+	"math"
 	"time"
+
+	"github.com/tidwall/btree"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
@@ -28,24 +30,66 @@ func (f *Machine) lease(space command.Space, id uint64, withKeys bool) *LeaseInf
 	s := f.spaces
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	l := s.leases[space][id]
+	l := s.leases[space].get(id)
 	if l == nil {
 		return nil
 	}
-	one := &LeaseInfo{ID: id, TTL: time.Duration(l.ttl) * time.Millisecond, Left: time.Until(l.ends), Renewal: l.renewal}
+	one := &LeaseInfo{ID: id, TTL: time.Duration(l.ttl) * time.Millisecond, Left: l.left(time.Now()), Renewal: l.renewal}
 	if withKeys {
-		for key := range l.keys {
-			one.Keys = append(one.Keys, []byte(key))
-		}
+		one.Keys = s.leases[space].keys(l)
 	}
 	return one
 }
 
 // Leases returns the IDs of all leases of a key space.
 func (f *Machine) Leases(space command.Space) []uint64 {
-	f.spaces.mu.RLock()
-	defer f.spaces.mu.RUnlock()
-	return slices.Collect(maps.Keys(f.spaces.leases[space]))
+	return f.spaces.cloneLeases(space).ids()
+}
+
+// cloneLeases returns a copy of the leases of a key space, which can be read without a lock.
+func (s *spaces) cloneLeases(space command.Space) *leaseSet {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.leases[space].clone()
+}
+
+// ExpiringKey describes a key of the table that has a lease.
+type ExpiringKey struct {
+	Key       string
+	TTL, Left time.Duration
+	Counter   bool
+}
+
+// ExpiringKeys returns up to limit keys of the table that have a lease, ordered by key. It prefers the lowest keys that
+// are not counters, and then the counters that expire next. It also returns how many of each kind it has omitted.
+func (f *Machine) ExpiringKeys(limit int) (keys []ExpiringKey, omittedLeases, omittedCounters int) {
+	all, now := f.spaces.cloneLeases(command.SpaceTable), time.Now()
+	byKey := func(a, b *lease) bool { return a.key < b.key }
+	chosen := btree.NewBTreeGOptions(byKey, btree.Options{NoLocks: true})
+	for l := range all.plain.Scan {
+		if l.hasKey {
+			chosen.Set(l)
+		}
+		if chosen.Len() > max(0, limit) {
+			chosen.PopMax()
+			omittedLeases++
+		}
+	}
+	omittedCounters = all.counters.Len()
+	for l := range all.counters.Scan {
+		if chosen.Len() >= limit {
+			break
+		}
+		omittedCounters--
+		if l.hasKey {
+			chosen.Set(l)
+		}
+	}
+	keys = make([]ExpiringKey, 0, chosen.Len())
+	for l := range chosen.Scan {
+		keys = append(keys, ExpiringKey{l.key, time.Duration(l.ttl) * time.Millisecond, l.left(now), l.counter})
+	}
+	return keys, omittedLeases, omittedCounters
 }
 
 // LeaseTime returns the duration and the remaining time of a lease of a KV in milliseconds, or zeros if there is no
@@ -55,17 +99,17 @@ func (f *Machine) LeaseTime(id uint64, now time.Time, mayRenew func(logged uint6
 	s := f.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l := s.leases[command.SpaceBytes][id]
+	l := s.leases[command.SpaceBytes].get(id)
 	if l == nil {
 		return 0, 0
 	}
 	if mayRenew != nil {
-		if !now.Before(l.ends) || !mayRenew(l.renewal) {
+		if l.left(now) <= 0 || !mayRenew(l.renewal) {
 			return 0, 0
 		}
-		l.ends = endOf(l.ttl)
+		s.leases[command.SpaceBytes].setEnd(l, endOf(l.ttl))
 	}
-	return l.ttl, uint64(max(0, l.ends.Sub(now).Milliseconds()))
+	return l.ttl, uint64(max(0, l.left(now).Milliseconds()))
 }
 
 // ExtendRenewed extends the leases of a KV when this member has become the leader. An earlier leader may have renewed
@@ -74,9 +118,9 @@ func (f *Machine) ExtendRenewed(by time.Duration) {
 	s := f.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, l := range s.leases[command.SpaceBytes] {
-		l.extend(l.logged.Add(by))
-		l.extend(endOf(min(l.ttl, uint64(by.Milliseconds()))))
+	leases := s.leases[command.SpaceBytes]
+	for l := range leases.byID.Scan {
+		leases.setEnd(l, max(l.ends, leases.logged[l.id]+instant(by), endOf(min(l.ttl, uint64(by.Milliseconds())))))
 	}
 }
 
@@ -85,59 +129,102 @@ func (f *Machine) RestartLeases() {
 	s := f.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, l := range s.leases[command.SpaceBytes] {
-		l.extend(endOf(l.ttl))
+	leases := s.leases[command.SpaceBytes]
+	for l := range leases.byID.Scan {
+		leases.setEnd(l, max(l.ends, endOf(l.ttl)))
 	}
 }
 
-// Expired returns operations that end the leases that have expired.
-func (f *Machine) Expired(now time.Time) (ends []command.Operation) {
-	s := f.spaces
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if now.Before(s.next) {
-		return nil
+// Queue identifies a class of leases that expire independently of the other classes.
+type Queue struct {
+	Space    command.Space
+	Counters bool
+}
+
+// Queues lists all queues.
+var Queues = [...]Queue{
+	{Space: command.SpaceLocks}, {Space: command.SpaceBytes}, {Space: command.SpaceRecords},
+	{Space: command.SpaceTable}, {Space: command.SpaceTable, Counters: true},
+}
+
+// Due reports whether a lease of a queue has expired.
+func (f *Machine) Due(q Queue, now time.Time) bool {
+	f.spaces.mu.RLock()
+	defer f.spaces.mu.RUnlock()
+	first, ok := f.spaces.leases[q.Space].queue(q.Counters).Min()
+	return ok && first.left(now) <= 0
+}
+
+// shortKey is the length below which a key counts only once towards the limit of Expired. Deleting a key of the table
+// takes shared memory for a copy of the key, and a full table has little left.
+const shortKey = 32
+
+// Expired returns up to limit operations that end expired leases of a queue, and visits no other leases. If more have
+// expired, it takes half from each end: the oldest must not starve, and a backlog of unmarked counters must not delay
+// a lease that expires after them.
+func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Operation) {
+	f.spaces.mu.RLock()
+	defer f.spaces.mu.RUnlock()
+	queue, due := f.spaces.leases[q.Space].queue(q.Counters), &lease{ends: instantOf(now), id: math.MaxUint64}
+	used := 0
+	end := func(l *lease) {
+		used += 1 + len(l.key)/shortKey
+		ends = append(ends, command.Operation{Op: command.OpRevoke, Space: q.Space, Lease: l.id, Renewal: l.renewal})
 	}
-	s.next = now.Add(command.MaxLease)
-	for space := range s.leases {
-		for id, l := range s.leases[space] {
-			if l.ends.Before(s.next) {
-				s.next = l.ends
-			}
-			if !now.Before(l.ends) {
-				ends = append(ends, command.Operation{
-					Op:      command.OpRevoke,
-					Space:   command.Space(space),
-					Lease:   id,
-					Renewal: l.renewal,
-				})
-			}
+	var last *lease
+	for l := range queue.Scan {
+		if endsBefore(due, l) || used >= limit/2 {
+			break
 		}
+		end(l)
+		last = l
 	}
+	queue.Descend(due, func(l *lease) bool {
+		if l == last || used >= limit {
+			return false
+		}
+		end(l)
+		return true
+	})
 	return ends
 }
 
-// Checkpoints returns operations that record the remaining time of leases. It omits leases that expire before the next
-// checkpoint.
-func (f *Machine) Checkpoints(now time.Time, interval time.Duration) (notes []command.Operation) {
-	s := f.spaces
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for space := range s.leases {
-		if command.Space(space) == command.SpaceBytes {
-			continue // the log does not contain their renewals: see LeaseTime
+// Checkpoints yields operations that record the remaining time of a queue's leases, in batches of the given size. It
+// omits leases that expire within least. It holds no lock between batches.
+func (f *Machine) Checkpoints(q Queue, least time.Duration, size int) iter.Seq[[]command.Operation] {
+	return func(yield func([]command.Operation) bool) {
+		if q.Space == command.SpaceBytes {
+			return // the log does not contain their renewals: see LeaseTime
 		}
-		for id, l := range s.leases[space] {
-			if left := l.ends.Sub(now); left > interval {
-				notes = append(notes, command.Operation{
-					Op:      command.OpCheckpoint,
-					Space:   command.Space(space),
-					Lease:   id,
-					Renewal: l.renewal,
-					Number:  uint64(left.Milliseconds()),
-				})
-			}
+		f.spaces.mu.RLock()
+		last, more := f.spaces.leases[q.Space].queue(q.Counters).Max() // otherwise new leases could prolong the pass forever
+		f.spaces.mu.RUnlock()
+		for from := (&lease{ends: instantOf(time.Now().Add(least)) + 1}); more; {
+			var notes []command.Operation
+			notes, from = f.spaces.checkpoints(q, from, last, size)
+			more = len(notes) > 0 && yield(notes) && from != nil
 		}
 	}
-	return notes
+}
+
+// checkpoints returns one batch for the leases from first to last, and the first lease of the next batch, or nil.
+func (s *spaces) checkpoints(q Queue, first, last *lease, size int) (notes []command.Operation, next *lease) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	now := time.Now()
+	s.leases[q.Space].queue(q.Counters).Ascend(first, func(l *lease) bool {
+		if endsBefore(last, l) {
+			return false
+		}
+		if len(notes) == size {
+			next = l
+			return false
+		}
+		notes = append(notes, command.Operation{
+			Op: command.OpCheckpoint, Space: q.Space, Lease: l.id, Renewal: l.renewal,
+			Number: uint64(max(0, l.left(now).Milliseconds())),
+		})
+		return true
+	})
+	return notes, next
 }

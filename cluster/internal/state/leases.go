@@ -1,8 +1,8 @@
 package state
 
 import (
+	"bytes"
 	"encoding/binary"
-	"maps"
 	"slices"
 	"time"
 
@@ -12,59 +12,60 @@ import (
 )
 
 // lease limits the life of keys. When it expires without being renewed, its keys are deleted.
+//
+// Snapshots share leases with the live state, so a change replaces the lease. It takes 64 bytes.
 type lease struct {
+	id        uint64
 	ttl       uint64 // milliseconds
 	renewal   uint64 // index of the log entry that granted the lease, or renewed it last
 	remaining uint64 // milliseconds that remained at the last renewal or checkpoint
-	stays     bool   // the lease continues without keys
-	keys      map[string]struct{}
 	// ends is the time at which the lease has certainly expired, by the clock of this process. It only determines when
 	// a leader proposes to end the lease.
-	ends time.Time
-	// logged is the value of ends after the last renewal in the log. See LeaseTime for other renewals.
-	logged time.Time
+	ends    instant
+	key     string // one of its keys, if hasKey is set; a lease of the table has no other
+	hasKey  bool
+	stays   bool // the lease continues without keys
+	counter bool // see command.Counter
 }
 
-func (l *lease) hash(space command.Space, id uint64) uint64 {
-	b := binary.AppendUvarint(nil, uint64(space))
-	stays := uint64(0)
+// The flags of a lease in snapshots and hashes.
+const (
+	flagStays   = 1
+	flagCounter = 2
+)
+
+func (l *lease) flags() (flags uint64) {
 	if l.stays {
-		stays = 1
+		flags |= flagStays
 	}
-	for _, n := range [...]uint64{id, l.ttl, l.renewal, l.remaining, stays} {
+	if l.counter {
+		flags |= flagCounter
+	}
+	return flags
+}
+
+func (l *lease) hash(space command.Space) uint64 {
+	b := make([]byte, 0, 6*binary.MaxVarintLen64)
+	for _, n := range [...]uint64{uint64(space), l.id, l.ttl, l.renewal, l.remaining, l.flags()} {
 		b = binary.AppendUvarint(b, n)
 	}
 	return xxhash.Sum64(b)
 }
 
-// extend makes the lease last until at least the given time.
-func (l *lease) extend(until time.Time) {
-	if until.After(l.ends) {
-		l.ends = until
-	}
-}
+// left returns the remaining time, which is negative after the lease has expired.
+func (l *lease) left(now time.Time) time.Duration { return time.Duration(l.ends - instantOf(now)) }
 
 // leased reports whether a space has leases.
-func (s *spaces) leased(space command.Space) bool { return len(s.leases[space]) > 0 }
+func (s *spaces) leased(space command.Space) bool { return s.leases[space].len() > 0 }
 
-func (s *spaces) granted(space command.Space, id uint64) bool { return s.leases[space][id] != nil }
+func (s *spaces) hasCounters() bool { return s.leases[command.SpaceTable].counters.Len() > 0 }
 
-// attach adds a key to a lease. The caller holds mu.
-func (s *spaces) attach(space command.Space, id uint64, key []byte) {
-	if l := s.leases[space][id]; l != nil {
-		l.keys[string(key)] = struct{}{}
-	}
-}
+func (s *spaces) granted(space command.Space, id uint64) bool { return s.leases[space].get(id) != nil }
 
 // detach removes a key from a lease. A lease ends with its last key, unless stays is set. The caller holds mu.
 func (s *spaces) detach(space command.Space, id uint64, key []byte) {
-	l := s.leases[space][id]
-	if l == nil {
-		return
-	}
-	delete(l.keys, string(key))
-	if len(l.keys) == 0 && !l.stays {
-		s.put(space, id, nil)
+	if l := s.leases[space].get(id); l != nil && s.leases[space].detach(l, key) && !l.stays {
+		s.end(space, id)
 	}
 }
 
@@ -75,58 +76,61 @@ func (s *spaces) move(key []byte, from, to uint64) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.attach(command.SpaceTable, to, key)
+	s.leases[command.SpaceTable].attach(to, key)
 	s.detach(command.SpaceTable, from, key)
 }
 
-// put replaces a lease, or ends it if l is nil. The caller holds mu.
-func (s *spaces) put(space command.Space, id uint64, l *lease) {
-	if old := s.leases[space][id]; old != nil {
-		s.sum -= old.hash(space, id)
+// put adds or replaces a lease. The caller holds mu.
+func (s *spaces) put(space command.Space, l *lease) {
+	if old := s.leases[space].set(l); old != nil {
+		s.sum -= old.hash(space)
 	}
-	if l == nil {
-		delete(s.leases[space], id)
-		return
+	s.sum += l.hash(space)
+}
+
+// start is like put, and lets the remaining time of the lease begin now.
+func (s *spaces) start(space command.Space, l *lease) {
+	l.ends = endOf(l.remaining)
+	if space == command.SpaceBytes {
+		s.leases[space].logged[l.id] = l.ends
 	}
-	s.leases[space][id] = l
-	s.sum += l.hash(space, id)
-	if l.ends.Before(s.next) {
-		s.next = l.ends
-	}
+	s.put(space, l)
+}
+
+// end removes an existing lease. The caller holds mu.
+func (s *spaces) end(space command.Space, id uint64) {
+	l := s.leases[space].get(id)
+	s.leases[space].remove(l)
+	s.sum -= l.hash(space)
 }
 
 // grant grants or renews a lease.
 func (s *spaces) grant(index uint64, o *command.Operation, id uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l := &lease{ttl: o.Number, renewal: index, stays: o.Options&command.StaysEmpty != 0}
-	if old := s.leases[o.Space][id]; old != nil {
-		l.keys = old.keys
-		if o.Number == 0 {
-			l.ttl, l.stays = old.ttl, old.stays
-		}
-	} else {
-		l.keys = make(map[string]struct{})
+	l := &lease{
+		id: id, ttl: o.Number, renewal: index,
+		stays: o.Options&command.StaysEmpty != 0, counter: o.Options&command.Counter != 0,
 	}
-	l.remaining, l.ends = l.ttl, endOf(l.ttl)
-	l.logged = l.ends
-	s.put(o.Space, id, l)
+	if old := s.leases[o.Space].get(id); old != nil {
+		l.key, l.hasKey = old.key, old.hasKey
+		if o.Number == 0 {
+			l.ttl, l.stays, l.counter = old.ttl, old.stays, old.counter
+		}
+	}
+	l.remaining = l.ttl
+	s.start(o.Space, l)
 }
-
-// endOf returns the time that is the given number of milliseconds from now.
-func endOf(left uint64) time.Time { return time.Now().Add(time.Duration(left) * time.Millisecond) }
 
 // checkpoint records the remaining time of a lease. After a restart, a member uses it instead of the full duration.
 func (s *spaces) checkpoint(o *command.Operation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if old := s.leases[o.Space][o.Lease]; old != nil && old.renewal == o.Renewal {
+	if old := s.leases[o.Space].get(o.Lease); old != nil && old.renewal == o.Renewal {
 		l := *old
 		l.remaining = min(l.remaining, o.Number)
-		if ends := endOf(l.remaining); ends.Before(l.ends) {
-			l.ends = ends
-		}
-		s.put(o.Space, o.Lease, &l)
+		l.ends = min(l.ends, endOf(l.remaining))
+		s.put(o.Space, &l)
 	}
 }
 
@@ -135,13 +139,12 @@ func (s *spaces) checkpoint(o *command.Operation) {
 func (s *spaces) revoke(o *command.Operation) (keys [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l := s.leases[o.Space][o.Lease]
+	l := s.leases[o.Space].get(o.Lease)
 	if l == nil || o.Renewal != 0 && l.renewal != o.Renewal {
 		return nil
 	}
-	s.put(o.Space, o.Lease, nil)
-	for _, key := range slices.Sorted(maps.Keys(l.keys)) {
-		keys = append(keys, []byte(key))
-	}
+	keys = s.leases[o.Space].keys(l)
+	slices.SortFunc(keys, bytes.Compare)
+	s.end(o.Space, o.Lease)
 	return keys
 }

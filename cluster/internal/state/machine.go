@@ -84,10 +84,11 @@ type Machine struct {
 	// changed has an element after a change of the members.
 	changed chan struct{}
 
-	segment atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
-	leases  atomic.Int64              // number of leases of the table at that time
-	changes Feed
-	states  states
+	segment     atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
+	leases      atomic.Int64              // number of leases of the table at that time
+	leasedBytes atomic.Int64              // total length of their keys
+	changes     Feed
+	states      states
 	// unverified is the state in the snapshot that was saved last, until VerifySnapshot has read it.
 	unverified atomic.Pointer[TableState]
 	damaged    atomic.Pointer[error] // result of VerifySnapshot
@@ -283,7 +284,9 @@ func (f *Machine) removed() bool { return f.members.Load().ByID(f.self) == nil }
 func (f *Machine) noteSegment() {
 	stats := f.w.Stats()
 	stats.StateHash = f.hash()
-	f.leases.Store(int64(len(f.spaces.leases[command.SpaceTable])))
+	leases := f.spaces.leases[command.SpaceTable]
+	f.leases.Store(int64(leases.len()))
+	f.leasedBytes.Store(leases.keyBytes)
 	f.segment.Store(&stats)
 }
 

@@ -27,7 +27,7 @@ func TestEveryStateIsSaved(t *testing.T) {
 		log := &randomLog{Rand: rand.New(rand.NewPCG(seed, uint64(run))), of: newMachine(t, 1, 1)}
 		m, loaded, follower := log.of, newMachine(t, 1, 1), newMachine(t, 1, 1)
 		for _, one := range []*machine{m, loaded, follower} {
-			one.spaces.history.limit = 3000
+			one.spaces.history.limit = 3000 >> (run % 2)
 		}
 		for range 400 {
 			m.index++
@@ -63,7 +63,7 @@ func TestEveryStateIsSaved(t *testing.T) {
 	for _, want := range []string{
 		"refusal 1 in space 0", "refusal 1 in space 2", "refusal 2 in space 0", "refusal 3 in space 0",
 		"refusal 4 in space 0", "negative sum", "trimmed", "forgot the running transaction", "compacted", "learner",
-		"version 1", "version 4",
+		"version 1", "version 4", "counters",
 	} {
 		if !reached[want] {
 			t.Errorf("no state has %q, only %q", want, slices.Sorted(maps.Keys(reached)))
@@ -86,6 +86,7 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 		"trimmed":                        h.first > first && len(h.events) > 0,
 		"forgot the running transaction": h.first > m.spaces.revision(command.SpaceBytes),
 		"compacted":                      h.compacted > h.first,
+		"counters":                       m.spaces.hasCounters(),
 		"learner":                        len(m.Members().NonVoters()) > 0,
 		fmt.Sprint("version ", m.PrepareSnapshot().(*savedState).group.version()): true,
 	} {
@@ -275,6 +276,10 @@ func (l *randomLog) operations(depth int) (all []command.Operation) {
 		switch n := l.IntN(40); {
 		case n < 2 && l.of.Level() >= command.LevelAdd:
 			o = command.Operation{Op: command.OpAdd, Key: pick(l, l.key(), []byte("counter")), Number: pick(l, 1, l.Uint64())}
+		case n < 4 && l.of.Level() >= command.LevelCounters:
+			o = command.Operation{
+				Op: command.OpCount, Key: pick(l, l.key(), []byte("counter")), Number: 1, TTL: 1000 * l.Uint64N(3),
+			}
 		case n < 24:
 			o.Value, o.Options = l.value(), pick(l, 0, 0, command.KeepLease, command.WithGranted)
 			if o.Space == command.SpaceBytes && l.IntN(8) == 0 {
@@ -313,8 +318,14 @@ func diffMachines(a, b *machine, withHistory bool) string {
 		return "the tables differ"
 	}
 	for space := range command.SpaceCount {
-		if !maps.EqualFunc(a.spaces.leases[space], b.spaces.leases[space],
-			func(x, y *lease) bool { return maps.Equal(x.keys, y.keys) }) {
+		x, y := a.spaces.leases[space], b.spaces.leases[space]
+		if x.plain.Len()+x.counters.Len() != x.len() {
+			return fmt.Sprintf("the queues of space %d do not match its leases", space)
+		}
+		sorted := func(keys [][]byte) [][]byte { return slices.SortedFunc(slices.Values(keys), bytes.Compare) }
+		if !slices.EqualFunc(x.byID.Items(), y.byID.Items(), func(p, q *lease) bool {
+			return slices.EqualFunc(sorted(x.keys(p)), sorted(y.keys(q)), bytes.Equal)
+		}) {
 			return fmt.Sprintf("the keys of the leases of space %d differ", space)
 		}
 	}
@@ -343,7 +354,8 @@ func diffGroups(a, b groupState) string {
 		if k.revision != l.revision || k.usage != l.usage || !sameKeys(k.records.Items(), l.records.Items()) {
 			return fmt.Sprintf("the keys of space %d differ", space)
 		}
-		if !maps.EqualFunc(x.leases[space], y.leases[space], func(p, q *lease) bool { return p.hash(0, 0) == q.hash(0, 0) }) {
+		if !slices.EqualFunc(x.leases[space].byID.Items(), y.leases[space].byID.Items(),
+			func(p, q *lease) bool { return p.hash(0) == q.hash(0) }) {
 			return fmt.Sprintf("the leases of space %d differ", space)
 		}
 	}

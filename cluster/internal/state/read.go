@@ -22,8 +22,12 @@ func (f *Machine) Level() uint64 { return f.level.Load() }
 // Segment returns the statistics of the segment after the last applied entry, or nil before the first one.
 func (f *Machine) Segment() *shm.Stats { return f.segment.Load() }
 
+// tableLeaseCost is an upper bound for the heap that a lease of the table takes without its key, doubled for the
+// garbage collector.
+const tableLeaseCost = 224
+
 // LeaseMemory returns roughly the bytes that the leases of the table take. They are not in the segment.
-func (f *Machine) LeaseMemory() int64 { return f.leases.Load() * (leaseCost + keyOverhead) }
+func (f *Machine) LeaseMemory() int64 { return f.leases.Load()*tableLeaseCost + f.leasedBytes.Load() }
 
 // Feed returns the latest changes of the table.
 func (f *Machine) Feed() *Feed { return &f.changes }

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -113,7 +114,7 @@ func (f *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		stopped = !f.stall(err, stop)
 		return !stopped
 	}
-	size, leased := f.size(), make(map[string]uint64)
+	size, leased := f.size(), []leasedKey(nil)
 	err = f.w.Replace(head.applied, head.revision, min(head.count, size), size, again, func() (shm.Entry, error) {
 		select {
 		case <-stop:
@@ -121,7 +122,7 @@ func (f *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		default:
 			e, err := in.next()
 			if err == nil && e.Token != 0 {
-				leased[string(e.Key)] = e.Token
+				leased = append(leased, leasedKey{bytes.Clone(e.Key), e.Token})
 			}
 			return e, err
 		}

@@ -91,7 +91,7 @@ func measureOperations(b *testing.B, keys int, measure func(name string, run fun
 		}
 	})
 	measure("expire", func() {
-		for _, o := range m.Expired(time.Now().Add(time.Second)) {
+		for _, o := range m.Expired(Queue{Space: command.SpaceBytes}, time.Now().Add(time.Second), keys) {
 			do(o)
 		}
 	})

@@ -33,8 +33,10 @@ func (s *snapshotReader) sections(g *groupState) {
 			s.require(g.limits.KVQuota > 0, "the quota of the etcd API is not positive")
 		case sectionSums:
 			s.sums(g.sessions)
+		case sectionCounts:
+			s.counts(g.sessions)
 		default:
-			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionSums})
+			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionCounts})
 		}
 		s.check(s.size-start == length, "section %d has %d bytes instead of %d", number, s.size-start, length)
 	}
@@ -86,17 +88,32 @@ func (s *snapshotReader) sums(of map[uint64]*sessionState) {
 	}
 }
 
+func (s *snapshotReader) counts(of map[uint64]*sessionState) {
+	one := of[s.uvarint()]
+	s.require(one != nil, "counts have no session")
+	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
+		seq, counts := one.low+s.uvarint(), command.Counts(s.field(command.MaxValue))
+		out, ok := one.outcomes[seq]
+		s.require(ok && out.Refused == command.NotRefused && out.Counts == "" && counts != "", "counts are not valid")
+		out.Counts = counts
+		one.outcomes[seq] = out
+	}
+}
+
 func (s *snapshotReader) leases(into *spaces) {
 	space := s.space()
 	s.require(!into.leased(space), "a key space has two sections of leases")
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
 		id := s.uvarint()
-		l := &lease{ttl: s.uvarint(), renewal: s.uvarint(), remaining: s.uvarint(), stays: s.uvarint() == 1}
-		s.require(!into.granted(space, id), "a lease occurs twice")
+		l := &lease{id: id, ttl: s.uvarint(), renewal: s.uvarint(), remaining: s.uvarint()}
+		flags := s.uvarint()
+		l.stays, l.counter = flags&flagStays != 0, flags&flagCounter != 0
+		s.require(flags == l.flags() && (!l.counter || space == command.SpaceTable), "a lease has invalid flags")
+		s.require(id != 0 && !into.granted(space, id), "a lease has no ID, or occurs twice")
 		if s.onlyHash {
-			into.sum += l.hash(space, id)
+			into.sum += l.hash(space)
 		} else {
-			into.put(space, id, l)
+			into.start(space, l)
 		}
 	}
 }

@@ -16,8 +16,8 @@ import (
 //	2  outcomes  of one session: its origin and the number of outcomes; for each outcome the distance of its
 //	             sequence from the session's low-water mark, the conditions that held, and the revision
 //	3  leases    of one space: its number and the number of leases; for each lease its ID, its duration in
-//	             milliseconds, the index of its last renewal, the remaining milliseconds, and 1 if it
-//	             continues without keys, otherwise 0
+//	             milliseconds, the index of its last renewal, the remaining milliseconds, and flags: 1 if it
+//	             continues without keys, and since level 8, 2 if it belongs to a counter
 //	4  keys      of one space: its number, its revision and the number of keys; for each key the length and
 //	             bytes of key and value, the revision, the revision of its creation, the number of changes,
 //	             the lease, and the time of the last change
@@ -31,6 +31,8 @@ import (
 //	7  limits    since level 6: the quota of SpaceBytes
 //	8  sums      of one session, since level 7: its origin and the number of outcomes with a sum other than 0; for
 //	             each the distance of its sequence from the session's low-water mark, and the sum in two's complement
+//	9  counts    of one session, since level 8: its origin and the number of outcomes with command.Counts; for each
+//	             the distance of its sequence from the session's low-water mark, and their length and bytes
 //
 // Empty sections are omitted. A backup contains no outcomes and no history, and neither leases nor keys of locks.
 const (
@@ -42,6 +44,7 @@ const (
 	sectionRefusals = 6
 	sectionLimits   = 7
 	sectionSums     = 8
+	sectionCounts   = 9
 )
 
 // sections writes the sections. It encodes each of them twice, first to measure its length, since a section may be too
@@ -76,15 +79,11 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 		}
 	}
 	for space := range command.SpaceCount {
-		if leases := g.spaces.leases[space]; len(leases) > 0 {
+		if leases := g.spaces.leases[space]; leases.len() > 0 {
 			add(sectionLeases, func(out *snapshotWriter) {
-				out.uvarints(uint64(space), uint64(len(leases)))
-				for _, id := range slices.Sorted(maps.Keys(leases)) {
-					l, stays := leases[id], uint64(0)
-					if l.stays {
-						stays = 1
-					}
-					out.uvarints(id, l.ttl, l.renewal, l.remaining, stays)
+				out.uvarints(uint64(space), uint64(leases.len()))
+				for l := range leases.byID.Scan {
+					out.uvarints(l.id, l.ttl, l.renewal, l.remaining, l.flags())
 				}
 			})
 		}
@@ -108,7 +107,7 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 	g.sumSections(add)
 }
 
-// sumSections adds the sections that level 7 has introduced.
+// sumSections adds the sections that levels 7 and 8 have introduced.
 func (g groupState) sumSections(add func(number uint64, write func(*snapshotWriter))) {
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
@@ -117,6 +116,15 @@ func (g groupState) sumSections(add func(number uint64, write func(*snapshotWrit
 				out.uvarints(origin, uint64(len(seqs)))
 				for _, seq := range seqs {
 					out.uvarints(seq-one.low, uint64(one.outcomes[seq].Sum))
+				}
+			})
+		}
+		if seqs := one.sorted(func(o command.Outcome) bool { return o.Counts != "" }); len(seqs) > 0 {
+			add(sectionCounts, func(out *snapshotWriter) {
+				out.uvarints(origin, uint64(len(seqs)))
+				for _, seq := range seqs {
+					out.uvarint(seq - one.low)
+					out.bytes([]byte(one.outcomes[seq].Counts))
 				}
 			})
 		}

@@ -86,10 +86,8 @@ func spacesGroup() groupState {
 	g.level, g.spaces = command.KnownLevel, newSpaces()
 	g.sessions[originOf(1, 1)].outcomes[1] = command.Outcome{Held: 5, Revision: 9}
 	for id := range uint64(3) {
-		g.spaces.put(command.SpaceLocks, id+1, &lease{
-			ttl: 10, renewal: 20, remaining: id, stays: id == 1, keys: map[string]struct{}{},
-		})
-		g.spaces.put(command.SpaceTable, id+1, &lease{ttl: 11, renewal: 21, remaining: id, keys: map[string]struct{}{}})
+		g.spaces.put(command.SpaceLocks, &lease{id: id + 1, ttl: 10, renewal: 20, remaining: id, stays: id == 1})
+		g.spaces.put(command.SpaceTable, &lease{id: id + 1, ttl: 11, renewal: 21, remaining: id, counter: id == 1})
 	}
 	for i, key := range []string{"a", "b", "c\x00"} {
 		g.spaces.set(uint64(i+1), &command.Operation{

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
@@ -24,11 +23,10 @@ type spaces struct {
 	scanning sync.Mutex // held in visit
 
 	mu     sync.RWMutex
-	leases [command.SpaceCount]map[uint64]*lease
+	leases [command.SpaceCount]*leaseSet
 	keys   [command.SpaceCount]keyspace
 	// sum is a hash of all leases and keys, which depends only on the content.
 	sum  uint64
-	next time.Time                // no lease expires before this time
 	gone map[string]chan struct{} // by lock key; closed when the key is deleted
 	held map[string]heldKey       // by lock key; the locks that are held through this node
 	// recorded is raised at the next change of the group's own records.
@@ -38,7 +36,7 @@ type spaces struct {
 func newSpaces() *spaces {
 	s := &spaces{gone: make(map[string]chan struct{}), held: make(map[string]heldKey)}
 	for i := range s.leases {
-		s.leases[i], s.keys[i] = make(map[uint64]*lease), newKeyspace()
+		s.leases[i], s.keys[i] = newLeaseSet(), newKeyspace()
 	}
 	return s
 }
@@ -67,7 +65,7 @@ func (s *spaces) endTxn(index uint64) {
 func (s *spaces) noteKVSize() {
 	s.kvKeys.Store(s.keys[command.SpaceBytes].usage)
 	s.kvOverhead.Store(int64(s.keys[command.SpaceBytes].records.Len()) * keyOverhead)
-	s.kvLeases.Store(int64(len(s.leases[command.SpaceBytes])) * leaseCost)
+	s.kvLeases.Store(int64(s.leases[command.SpaceBytes].len()) * leaseCost)
 	s.kvHistory.Store(s.history.size)
 }
 
@@ -86,9 +84,22 @@ func (s *spaces) fit(more [command.SpaceCount]int64, kvQuota int64) bool {
 	return true
 }
 
-// replace replaces all leases and keys by the content of a snapshot. keys has the lease ID of each leased key of the
-// table.
-func (s *spaces) replace(with *spaces, keys map[string]uint64) {
+// leasedKey is a key of the table with the ID of its lease.
+type leasedKey struct {
+	key   []byte
+	lease uint64
+}
+
+// replace replaces all leases and keys by the content of a snapshot. keys are the leased keys of the table.
+func (s *spaces) replace(with *spaces, keys []leasedKey) {
+	for space, leases := range with.leases {
+		for r := range with.keys[space].records.Scan {
+			leases.attach(r.lease, r.key)
+		}
+	}
+	for _, k := range keys {
+		with.leases[command.SpaceTable].attach(k.lease, k.key)
+	}
 	s.txn.Lock()
 	defer s.txn.Unlock()
 	s.mu.Lock()
@@ -96,19 +107,7 @@ func (s *spaces) replace(with *spaces, keys map[string]uint64) {
 	s.history.more.raise()
 	with.history.limit = s.history.limit
 	s.history = with.history
-	s.leases, s.keys, s.sum, s.next = with.leases, with.keys, with.sum, time.Time{}
-	for space := range s.leases {
-		for _, l := range s.leases[space] {
-			l.keys, l.ends = make(map[string]struct{}), endOf(l.remaining)
-			l.logged = l.ends
-		}
-		for r := range s.keys[space].records.Scan {
-			s.attach(command.Space(space), r.lease, r.key)
-		}
-	}
-	for key, id := range keys {
-		s.attach(command.SpaceTable, id, []byte(key))
-	}
+	s.leases, s.keys, s.sum = with.leases, with.keys, with.sum
 	for _, gone := range s.gone {
 		close(gone)
 	}
@@ -146,7 +145,7 @@ func (s *spaces) set(index uint64, o *command.Operation) {
 		s.subtract(o.Space, old)
 	}
 	s.add(o.Space, r)
-	s.attach(o.Space, r.lease, r.key)
+	s.leases[o.Space].attach(r.lease, r.key)
 	if old != nil && old.lease != r.lease {
 		s.detach(o.Space, old.lease, old.key)
 	}
@@ -218,8 +217,7 @@ func (s *spaces) raise(before, level, revision uint64) {
 	}
 }
 
-// clone returns a copy from which a snapshot is written. Its leases do not list their keys, since each key
-// contains its lease.
+// clone returns a copy from which a snapshot is written, in constant time.
 func (s *spaces) clone() *spaces {
 	s.txn.Lock() // Copy modifies the original tree
 	defer s.txn.Unlock()
@@ -230,11 +228,7 @@ func (s *spaces) clone() *spaces {
 	c.history.first, c.history.events = s.history.floor(), s.history.since(s.history.floor())
 	for i := range s.keys {
 		c.keys[i].records = s.keys[i].records.Copy()
-		for id, l := range s.leases[i] {
-			one := *l
-			one.keys = nil
-			c.leases[i][id] = &one
-		}
+		c.leases[i] = s.leases[i].clone()
 	}
 	return c
 }

@@ -36,6 +36,10 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 	if !f.computeSums(chosen, &out) {
 		return command.Outcome{Refused: command.NoSum}, nil
 	}
+	chosen, ok := f.expandCounts(chosen, &out)
+	if !ok {
+		return command.Outcome{Refused: command.NoSum}, nil
+	}
 	if !f.allows(chosen) {
 		return command.Outcome{Refused: command.ExceedsQuota, Space: c.Space}, nil
 	}
@@ -89,7 +93,7 @@ func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcom
 			if err := f.change(index, o); err != nil {
 				return out, err
 			}
-		case command.OpRead, command.OpTransaction, command.OpAdd:
+		case command.OpRead, command.OpTransaction, command.OpAdd, command.OpCount:
 			// They change nothing, or were replaced by other operations.
 		}
 	}

@@ -1,0 +1,195 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/internal/change"
+)
+
+// manyChanges returns additions or new leases for count keys.
+func manyChanges(kind change.Kind, prefix string, count int, ttl time.Duration) []change.Change {
+	all := make([]change.Change, count)
+	for i := range all {
+		all[i] = change.Change{Kind: kind, Key: fmt.Append(nil, prefix, i), Amount: 1, TTL: ttl}
+		if kind == change.Lease {
+			all[i].Value = []byte("1")
+		}
+	}
+	return all
+}
+
+func mustChangeAll(t *testing.T, n *Node, changes []change.Change) []change.Result {
+	t.Helper()
+	results, err := n.ChangeAll(within(t, patienceOf(t)), changes)
+	if err != nil {
+		t.Fatal(describe(err))
+	}
+	return results
+}
+
+// TestCountersDoNotDelayLeases lets leases expire just after many other keys, or during their checkpoints. Unmarked
+// counters are stored like leases.
+func TestCountersDoNotDelayLeases(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		name       string
+		kind       change.Kind
+		ttl, lease time.Duration
+	}{
+		{"expiring", change.Add, 5 * time.Second, 5 * time.Second},
+		{"expiring unmarked", change.Lease, 5 * time.Second, 5 * time.Second},
+		{"idle unmarked", change.Lease, time.Hour, noteInterval},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				const trip = 200 * time.Millisecond
+				g := startGroup(t, 3, nil)
+				g.chooseLeader(1, 1)
+				s.pass(time.Second) // a new leader extends the leases that it finds
+				n := g.nodes[1]
+				mustChangeAll(t, n, manyChanges(tc.kind, "rate/", 2*expiryBatch, tc.ttl))
+				token := mustChangeAll(t, n, manyChanges(change.Lease, "leader", 1, tc.lease))[0].Token
+				if _, _, err := n.kv.Grant(within(t, patienceOf(t)), 7, tc.lease); err != nil {
+					t.Fatal(err)
+				}
+				s.distances(func(_, _ uint64) time.Duration { return trip })
+				s.pass(tc.lease + time.Second + 2*trip)
+				if a, b := n.fsm.Lease(command.SpaceTable, token), n.fsm.Lease(command.SpaceBytes, 7); a != nil || b != nil {
+					t.Errorf("leases have not ended: %+v, %+v", a, b)
+				}
+				if left := len(n.fsm.Leases(command.SpaceTable)); tc.ttl == tc.lease && left > 0 {
+					t.Errorf("%d counters are left", left)
+				}
+			})
+		})
+	}
+}
+
+// TestCounterCheckpoints counts the checkpoints of counters and leases, and checks that they outlast a restart.
+func TestCounterCheckpoints(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		const counters = manyOperations + 1
+		var notes atomic.Int64
+		g := startGroup(t, 1, func(c *Config) {
+			c.test.applied = func(b []byte) {
+				var c command.Command
+				if c.Decode(b) == nil && len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpCheckpoint {
+					notes.Add(int64(len(c.Txn.Then)))
+				}
+			}
+		})
+		mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "a", counters, time.Hour))
+		mustChangeAll(t, g.nodes[1], manyChanges(change.Lease, "z", 1, time.Hour))
+		s.pass(10*time.Minute + 5*time.Second)
+		if got := notes.Load(); got != counters+10 {
+			t.Errorf("%d checkpoints, want one of each counter and ten of the lease", got)
+		}
+		g.stopAll()
+		g.startAll()
+		all, err := g.nodes[1].Locks()
+		if err != nil || len(all.Leases) != counters+1 {
+			t.Fatalf("%d leases, %v", len(all.Leases), err)
+		}
+		for _, l := range all.Leases {
+			if l.RemainingSeconds < 49*60 || l.RemainingSeconds > 51*60 || l.Counter != (l.Key != "z0") {
+				t.Fatalf("after the restart: %+v", l)
+			}
+		}
+		top, err := g.nodes[1].BusiestLocks(2)
+		if err != nil || top.Leases[1].Key != "z0" || top.OmittedCounters != counters-1 || top.OmittedLeases != counters-1 {
+			t.Errorf("with a limit: %+v, %v", top, err)
+		}
+	})
+}
+
+// TestAdditionsIgnoreContention adds to busy keys from a distant member. Each call must take a single commit.
+func TestAdditionsIgnoreContention(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		s.farAway(3)
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		adds := manyChanges(change.Add, "hits", 50, time.Hour)
+		timed := func(changes []change.Change) time.Duration {
+			begin := time.Now()
+			mustChangeAll(t, g.nodes[3], changes)
+			return time.Since(begin)
+		}
+		timed(adds) // begins the level
+		alone, ctx := timed(adds), patient(t)
+		var stop atomic.Bool
+		var other sync.WaitGroup
+		defer other.Wait()
+		defer stop.Store(true)
+		other.Go(func() {
+			for ; !stop.Load(); time.Sleep(10 * time.Millisecond) {
+				if _, err := g.nodes[1].ChangeAll(ctx, adds); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+		for name, changes := range map[string][]change.Change{
+			"many keys":     adds,
+			"one key":       slices.Repeat(adds[:1], manyOperations),
+			"with a delete": slices.Concat(adds, []change.Change{{Key: adds[0].Key}}, adds),
+			"with a lease":  slices.Concat(adds, manyChanges(change.Lease, "job", 1, time.Hour), adds),
+		} {
+			if took := timed(changes); took > alone*3/2 {
+				t.Errorf("%s: %v, but %v without contention", name, took, alone)
+			}
+		}
+	})
+}
+
+// TestAdditionsBeforeLevel8 adds concurrently while a member runs an earlier version, and again after its upgrade.
+func TestAdditionsBeforeLevel8(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		g := startGroup(t, 3, nil)
+		old := g.leader()%3 + 1
+		n, id := g.nodes[g.leader()], g.nodes[old].id
+		g.stop(old)
+		time.Sleep(time.Second) // its last status message arrives
+		n.peers.receiveStatus(transport.Greeting{
+			Number: old,
+			ID:     uint64(id),
+			Text:   statusMessage{Group: n.data.Identity().Group, Level: command.LevelAdd}.text(),
+		}, true)
+		mustChangeAll(t, n, manyChanges(change.Add, "k", 1, time.Hour))
+		ctx := patient(t)
+		var clients sync.WaitGroup
+		for range 4 {
+			clients.Go(func() {
+				if _, err := n.ChangeAll(ctx, slices.Repeat([]change.Change{addition("k0", 1)}, 10)); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		clients.Wait()
+		if level := n.fsm.Level(); level != command.LevelAdd {
+			t.Fatalf("the level is %d", level)
+		}
+		g.start(old)
+		g.awaitReady()
+		poll(t, "its status message", func() error {
+			if m := n.peers.earlier(n.fsm.Members(), command.LevelCounters); m != nil {
+				return errEarlierMember(m)
+			}
+			return nil
+		})
+		sums := mustChangeAll(t, n, manyChanges(change.Add, "k", 2, time.Hour))
+		list, err := n.Locks()
+		if err != nil || sums[0].Sum != 42 || sums[1].Sum != 1 || list.Leases[0].Counter || !list.Leases[1].Counter {
+			t.Errorf("sums %v, leases %+v, %v", sums, list.Leases, err)
+		}
+		g.agree()
+	})
+}

@@ -1,0 +1,44 @@
+package state
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+// expandCounts replaces each OpCount by the set of its sum, after the grant of a lease if it creates an expiring key.
+// It stores the sums in out. It returns false if an addition is not possible.
+func (f *Machine) expandCounts(chosen []*command.Operation, out *command.Outcome) ([]*command.Operation, bool) {
+	if !slices.ContainsFunc(chosen, func(o *command.Operation) bool { return o.Op == command.OpCount }) {
+		return chosen, true
+	}
+	expanded := make([]*command.Operation, 0, 2*len(chosen))
+	written := make(map[string]*command.Operation, len(chosen)) // the last set or delete of each key
+	var sums []byte
+	for _, o := range chosen {
+		if o.Op == command.OpCount {
+			old, exists := f.w.Get(o.Key)
+			if last := written[string(o.Key)]; last != nil {
+				old.Value, exists = last.Value, last.Op == command.OpSet
+			}
+			sum, err := command.Sum(old.Value, exists, int64(o.Number))
+			if err != nil {
+				return nil, false
+			}
+			sums = binary.AppendVarint(sums, sum)
+			set := command.SetSum(o.Key, sum)
+			if !exists && o.TTL != 0 {
+				expanded = append(expanded, &command.Operation{Op: command.OpGrant, Options: command.Counter, Number: o.TTL})
+				set.Options = command.WithGranted
+			}
+			*o = set
+		}
+		if o.Space == command.SpaceTable && (o.Op == command.OpSet || o.Op == command.OpDelete) {
+			written[string(o.Key)] = o
+		}
+		expanded = append(expanded, o)
+	}
+	out.Counts = command.Counts(sums)
+	return expanded, true
+}

@@ -1,0 +1,80 @@
+package state
+
+import (
+	"fmt"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+)
+
+var counterQueue = Queue{Space: command.SpaceTable, Counters: true}
+
+// withCounters returns a machine with counters that expire in an hour. count must be a multiple of 100.
+func withCounters(t *testing.T, prefix string, count int) *machine {
+	m := newMachine(t, 1, 1)
+	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelCounters})
+	for batch := range uint64(count / 100) {
+		c := command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: batch + 1, Low: batch + 1}
+		for i := range uint64(100) {
+			key := fmt.Append(nil, prefix, 100*batch+i)
+			c.Txn.Then = append(c.Txn.Then, command.Operation{Op: command.OpCount, Key: key, Number: 1, TTL: 3_600_000})
+		}
+		m.feed(c)
+	}
+	return m
+}
+
+// TestCountersAreCheap checks the heap that a counter takes, and that routine work does not copy the counters.
+func TestCountersAreCheap(t *testing.T) {
+	const count = 20_000
+	m := withCounters(t, "rate/198.51.100/", count)
+	allocations := testing.AllocsPerRun(1, func() {
+		m.PrepareSnapshot()
+		m.ExpiringKeys(20)
+		m.Expired(counterQueue, time.Now().Add(2*time.Hour), 20)
+		for range m.Checkpoints(counterQueue, time.Minute, 20) {
+			break
+		}
+	})
+	if allocations > 500 {
+		t.Errorf("%v allocations", allocations)
+	}
+	heap := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.GC() // empties the pools
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	with := heap()
+	m.spaces.leases[command.SpaceTable] = newLeaseSet()
+	each := (with - heap()) / count
+	t.Logf("a counter takes %d bytes of the heap", each)
+	if charged := m.LeaseMemory() / count; each > min(150, charged) {
+		t.Errorf("that is too much; it counts as %d", charged)
+	}
+}
+
+func TestExpiredInBatches(t *testing.T) {
+	m, later := withCounters(t, "k", 100), time.Now().Add(2*time.Hour)
+	if m.Due(counterQueue, time.Now()) || m.Due(Queue{}, later) || len(m.Expired(counterQueue, time.Now(), 9)) > 0 {
+		t.Error("a lease has expired too early, or in the wrong queue")
+	}
+	ids := m.Leases(command.SpaceTable)
+	for _, limit := range []int{2, 99, 100, 101, 200, 1000} {
+		ends, seen := m.Expired(counterQueue, later, limit), make(map[uint64]bool)
+		for _, o := range ends {
+			seen[o.Lease] = true
+		}
+		if len(ends) != min(limit, 100) || len(seen) != len(ends) || !seen[ids[0]] || !seen[ids[99]] {
+			t.Errorf("limit %d: %d operations end %v", limit, len(ends), seen)
+		}
+	}
+	long := withCounters(t, strings.Repeat("k", 9*shortKey), 100)
+	if ends := long.Expired(counterQueue, later, 100); len(ends) != 10 {
+		t.Errorf("a batch has %d long keys", len(ends))
+	}
+}

@@ -1,0 +1,148 @@
+package state
+
+import (
+	"time"
+
+	"github.com/tidwall/btree"
+)
+
+// instant is a time on the monotonic clock of this process. It needs a third of the memory of a time.Time.
+type instant time.Duration
+
+var epoch = time.Now()
+
+func instantOf(t time.Time) instant { return instant(t.Sub(epoch)) }
+
+// endOf returns the time that is the given number of milliseconds from now.
+func endOf(left uint64) instant {
+	return instantOf(time.Now()) + instant(left)*instant(time.Millisecond)
+}
+
+// leaseSet holds the leases of one key space. There may be millions, so its trees can be copied in constant time, and
+// fields that only few leases need are in separate maps.
+type leaseSet struct {
+	byID *btree.BTreeG[*lease]
+	// Each lease is in one of these two queues, which are ordered by the time of expiry.
+	plain, counters *btree.BTreeG[*lease]
+	keyBytes        int64 // total length of lease.key
+
+	moreKeys map[uint64]map[string]struct{} // by ID: the keys other than lease.key
+	// logged has the end of each lease of a KV after its last renewal in the log. See LeaseTime for other renewals.
+	logged map[uint64]instant
+}
+
+func endsBefore(a, b *lease) bool { return a.ends < b.ends || a.ends == b.ends && a.id < b.id }
+
+func newLeaseSet() *leaseSet {
+	return &leaseSet{
+		byID:     btree.NewBTreeGOptions(func(a, b *lease) bool { return a.id < b.id }, btree.Options{NoLocks: true}),
+		plain:    btree.NewBTreeGOptions(endsBefore, btree.Options{NoLocks: true}),
+		counters: btree.NewBTreeGOptions(endsBefore, btree.Options{NoLocks: true}),
+		moreKeys: make(map[uint64]map[string]struct{}),
+		logged:   make(map[uint64]instant),
+	}
+}
+
+// clone returns a copy without the maps. It modifies the original trees.
+func (s *leaseSet) clone() *leaseSet {
+	return &leaseSet{byID: s.byID.Copy(), plain: s.plain.Copy(), counters: s.counters.Copy(), keyBytes: s.keyBytes}
+}
+
+func (s *leaseSet) len() int { return s.byID.Len() }
+
+func (s *leaseSet) ids() (all []uint64) {
+	for l := range s.byID.Scan {
+		all = append(all, l.id)
+	}
+	return all
+}
+
+// get returns a lease, or nil.
+func (s *leaseSet) get(id uint64) *lease {
+	if id == 0 { // most writes have no lease, and the search allocates
+		return nil
+	}
+	l, _ := s.byID.Get(&lease{id: id})
+	return l
+}
+
+func (s *leaseSet) queue(counters bool) *btree.BTreeG[*lease] {
+	if counters {
+		return s.counters
+	}
+	return s.plain
+}
+
+// set adds a lease, and returns the lease that it replaces, or nil.
+func (s *leaseSet) set(l *lease) *lease {
+	old, _ := s.byID.Set(l)
+	if old != nil {
+		s.keyBytes -= int64(len(old.key))
+		if old.ends != l.ends || old.counter != l.counter {
+			s.queue(old.counter).Delete(old)
+		}
+	}
+	s.queue(l.counter).Set(l)
+	s.keyBytes += int64(len(l.key))
+	return old
+}
+
+func (s *leaseSet) remove(l *lease) {
+	s.byID.Delete(l)
+	s.queue(l.counter).Delete(l)
+	s.keyBytes -= int64(len(l.key))
+	delete(s.moreKeys, l.id)
+	delete(s.logged, l.id)
+}
+
+// setEnd changes the time at which a lease of a KV expires. It modifies the lease in place, because the state
+// machine reads byID without a lock. So the ends of these leases must not be read through a clone.
+func (s *leaseSet) setEnd(l *lease, until instant) {
+	if until != l.ends {
+		s.queue(l.counter).Delete(l)
+		l.ends = until
+		s.queue(l.counter).Set(l)
+	}
+}
+
+// keys returns copies of the keys of a lease, in any order.
+func (s *leaseSet) keys(l *lease) (all [][]byte) {
+	if l.hasKey {
+		all = append(all, []byte(l.key))
+	}
+	for key := range s.moreKeys[l.id] {
+		all = append(all, []byte(key))
+	}
+	return all
+}
+
+// attach adds a key to a lease, if that exists.
+func (s *leaseSet) attach(id uint64, key []byte) {
+	switch l := s.get(id); {
+	case l == nil, l.hasKey && l.key == string(key):
+	case s.moreKeys[id] != nil:
+		s.moreKeys[id][string(key)] = struct{}{}
+	case l.hasKey:
+		s.moreKeys[id] = map[string]struct{}{string(key): {}}
+	default:
+		next := *l
+		next.key, next.hasKey = string(key), true
+		s.set(&next)
+	}
+}
+
+// detach removes a key from a lease, and reports whether no key is left.
+func (s *leaseSet) detach(l *lease, key []byte) (empty bool) {
+	if l.hasKey && l.key == string(key) {
+		next := *l
+		next.key, next.hasKey = "", false
+		l = &next
+		s.set(l)
+	}
+	delete(s.moreKeys[l.id], string(key))
+	if len(s.moreKeys[l.id]) > 0 {
+		return false
+	}
+	delete(s.moreKeys, l.id)
+	return !l.hasKey
+}
