@@ -1,5 +1,5 @@
-// Package raft runs this member's Raft node and keeps its log and its snapshots. It is the only package
-// that uses dragonboat, the Raft library.
+// Package raft runs this member's Raft node and keeps its log and its snapshots. Only this package
+// and cluster/internal/raftlog use dragonboat, the Raft library.
 //
 // OpenLog opens the log of a Replica, and Require sets the position that the member had reached before.
 // After Start, the Replica accepts proposals and reads, applies committed commands to a StateMachine, and

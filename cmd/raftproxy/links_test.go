@@ -36,7 +36,7 @@ func sources(t *testing.T, extensions ...string) map[string]string {
 	return all
 }
 
-// hasAnchor reports whether a page has a heading with this anchor, as GitHub derives it.
+// hasAnchor reports whether a page has this anchor, either explicitly or as GitHub derives it from a heading.
 func hasAnchor(page, anchor string) bool {
 	punctuation := regexp.MustCompile(`[^\w -]`)
 	for _, heading := range regexp.MustCompile(`(?m)^#+ (.*)$`).
@@ -45,7 +45,32 @@ func hasAnchor(page, anchor string) bool {
 			return true
 		}
 	}
-	return false
+	return strings.Contains(page, `<a id="`+anchor+`">`)
+}
+
+// TestReleasedLinks checks the links in the alerts that users have already installed.
+func TestReleasedLinks(t *testing.T) {
+	t.Parallel()
+	for page, anchors := range map[string][]string{
+		"etcd.md":              {"the-etcd-quota", "the-reserve-for-failovers"},
+		"high-availability.md": {"an-outdated-primary", "which-standbys-get-readers"},
+		"operations.md": {
+			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
+			"certificates-expire", "no-node-accepts-sets", "no-node-accepts-writes", "patronis-certificate-expires",
+			"postgresql-is-not-accepting-connections", "the-quota", "when-the-table-is-not-ready",
+			"writes-at-commit-are-overdue-or-lost",
+		},
+	} {
+		text, err := os.ReadFile("../../docs/" + page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, anchor := range anchors {
+			if !hasAnchor(string(text), anchor) {
+				t.Errorf("%s has no anchor #%s", page, anchor)
+			}
+		}
+	}
 }
 
 // TestLinks checks the links between the pages, and the pages that other files name, such as the runbooks of alerts.

@@ -28,7 +28,7 @@ pg_dropcluster --stop "$(ls /usr/lib/postgresql | sort -n | tail -n 1)" raftprox
 echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these machines cannot reach Debian's servers
 	}
 	tutorial := sections(t, "install.md", "Install raftproxy", "With Patroni") +
-		sections(t, "high-availability.md", "Rebuild a machine")
+		sections(t, "patroni.md", "Rebuild a machine")
 	said := ""
 	for _, block := range blocksIn(tutorial) {
 		rebuilds := strings.Contains(block, "members replace")
@@ -68,7 +68,7 @@ etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --init
 export PGPASSWORD=secret
 PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
 while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; sleep 0.05; done >/var/log/writes 2>&1 &`)
-	migration := sections(t, "etcd.md", "Replace etcd")
+	migration := sections(t, "patroni.md", "Replace etcd")
 	const cert, key = "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
 	for _, to := range []struct{ section, old string }{
 		{"etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}",

@@ -25,7 +25,7 @@ import (
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-// A runbook is a heading of docs/operations.md with the commands below it. The test runs them as they are written
+// A runbook is a heading in runbookPages with the commands below it. The test runs them as they are written
 // there, each on the node that the comment before it names.
 type runbook struct {
 	heading string
@@ -277,14 +277,31 @@ func TestRunbooks(t *testing.T) {
 	}
 }
 
-// TestEveryRunbook finds commands in the page that no test runs.
-func TestEveryRunbook(t *testing.T) {
-	text, err := os.ReadFile("../../docs/operations.md")
-	if err != nil {
-		t.Fatal(err)
+var runbookPages = []string{"runbooks.md", "operations.md", "upgrading.md"}
+
+// runbookSections returns the text below each heading in runbookPages.
+func runbookSections(t *testing.T) map[string]string {
+	t.Helper()
+	all := map[string]string{}
+	for _, page := range runbookPages {
+		text, err := os.ReadFile("../../docs/" + page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, part := range regexp.MustCompile(`(?m)^##+ `).Split(string(text), -1) {
+			heading, body, _ := strings.Cut(part, "\n")
+			if _, taken := all[heading]; taken {
+				t.Fatalf("%s repeats the heading %q", page, heading)
+			}
+			all[heading] = body
+		}
 	}
-	for _, part := range regexp.MustCompile(`(?m)^##+ `).Split(string(text), -1) {
-		heading, body, _ := strings.Cut(part, "\n")
+	return all
+}
+
+// TestEveryRunbook finds commands in the pages that no test runs.
+func TestEveryRunbook(t *testing.T) {
+	for heading, body := range runbookSections(t) {
 		known := heading == "Backup" || slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
 		if strings.Contains(body, "```sh\n# on db") && !known {
 			t.Errorf("the commands below %q are run by no test", heading)
@@ -303,7 +320,7 @@ type site struct {
 // commands runs the commands below a heading.
 func (r *site) commands(t *testing.T, heading string) {
 	t.Helper()
-	_, block, _ := strings.Cut(sections(t, "operations.md", heading), "```sh\n")
+	_, block, _ := strings.Cut(runbookSections(t)[heading], "```sh\n")
 	block, _, ok := strings.Cut(block, "```")
 	if !ok {
 		t.Fatalf("there are no commands below %q", heading)

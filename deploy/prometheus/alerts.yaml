@@ -10,7 +10,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not respond"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-member-is-down
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-member-is-down
       # A node that does not respond has no raftproxy_ready, so up replaces it.
       - alert: RaftproxyNoSets
         expr: max by (job) (raftproxy_ready or 0 * up{job=~"raftproxy(-.+)?"}) == 0
@@ -18,14 +18,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "no node of {{ $labels.job }} accepts writes"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-writes
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#no-node-accepts-writes
       - alert: RaftproxyNotReady
         expr: raftproxy_ready == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "the table of {{ $labels.instance }} is not available"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#when-the-table-is-not-ready
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#when-the-table-is-not-ready
       # A node that is still loading its table has not checked PostgreSQL yet, and has no raftproxy_sessions.
       - alert: RaftproxyPostgresDown
         expr: raftproxy_postgres_up == 0 and raftproxy_sessions
@@ -33,7 +33,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "PostgreSQL behind {{ $labels.instance }} is not accepting connections"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#postgresql-is-not-accepting-connections
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#postgresql-is-not-accepting-connections
       - alert: RaftproxyOutdatedPrimary
         expr: max by (server) (raftproxy_server_role{role="outdated"}) == 1
         for: 1m
@@ -54,13 +54,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the table of {{ $labels.instance }} differs from the tables of {{ $value }} other members"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-table-differs
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-table-differs
       - alert: RaftproxySnapshotDamaged
         expr: raftproxy_snapshot_damaged == 1
         labels: {severity: critical}
         annotations:
           summary: "a new snapshot of {{ $labels.instance }} has failed its verification"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-snapshot-is-damaged
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-snapshot-is-damaged
       - alert: RaftproxyFailoverBlocked
         expr: raftproxy_etcd_writable == 0
         for: 1m
@@ -73,7 +73,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has lost the raftable writes of committed transactions"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#writes-at-commit-are-overdue-or-lost
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-at-commit-are-overdue-or-lost
       - alert: RaftproxyQuotaNearlyUsed
         expr: raftproxy_quota_used_bytes / raftproxy_quota_bytes > 0.8
         for: 5m
@@ -94,23 +94,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B free for its log; it refuses writes when a snapshot needs the rest"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-full
       - alert: RaftproxyDiskSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(raftproxy_disk_seconds_bucket{what="log write"}[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "writes to the log of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-slow
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-slow
       - alert: RaftproxyCertificateExpires
         expr: raftproxy_certificate_expires_seconds < time() + 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "the certificate {{ $labels.file }} of {{ $labels.instance }} is valid until {{ $value | humanizeTimestamp }}"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#certificates-expire
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire
       - alert: RaftproxyPatroniCertificateExpires
         expr: min by (server) (raftproxy_patroni_certificate_expires_seconds) < time() + 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "the certificate of Patroni on {{ $labels.server }} is valid until {{ $value | humanizeTimestamp }}"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#patronis-certificate-expires
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/patroni.md#patronis-certificate-expires

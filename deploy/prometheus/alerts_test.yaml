@@ -54,29 +54,29 @@ tests:
         alertname: RaftproxyDiskSlow
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: writes to the log of a take 995ms, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-slow}
+            exp_annotations: {summary: writes to the log of a take 995ms, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-slow}
       - {eval_time: 2m, alertname: RaftproxyCommitWritesLost, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyCommitWritesLost
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: a has lost the raftable writes of committed transactions, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#writes-at-commit-are-overdue-or-lost}
+            exp_annotations: {summary: a has lost the raftable writes of committed transactions, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-at-commit-are-overdue-or-lost}
       - {eval_time: 2m, alertname: RaftproxyDown, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyDown
         exp_alerts:
           - exp_labels: {severity: warning, job: raftproxy, instance: a}
-            exp_annotations: {summary: a does not respond, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-member-is-down}
+            exp_annotations: {summary: a does not respond, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-member-is-down}
       - eval_time: 6m
         alertname: RaftproxyNotReady
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: the table of a is not available, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#when-the-table-is-not-ready}
+            exp_annotations: {summary: the table of a is not available, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#when-the-table-is-not-ready}
       - eval_time: 4m
         alertname: RaftproxyPostgresDown
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: PostgreSQL behind a is not accepting connections, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#postgresql-is-not-accepting-connections}
+            exp_annotations: {summary: PostgreSQL behind a is not accepting connections, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#postgresql-is-not-accepting-connections}
       - {eval_time: 3m, alertname: RaftproxyOutdatedPrimary, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyOutdatedPrimary
@@ -94,7 +94,7 @@ tests:
         alertname: RaftproxySnapshotDamaged
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: a new snapshot of a has failed its verification, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-snapshot-is-damaged}
+            exp_annotations: {summary: a new snapshot of a has failed its verification, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-snapshot-is-damaged}
       - {eval_time: 3m, alertname: RaftproxyFailoverBlocked, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyFailoverBlocked
@@ -106,7 +106,7 @@ tests:
         alertname: RaftproxyTableDiffers
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: the table of a differs from the tables of 2 other members, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-table-differs}
+            exp_annotations: {summary: the table of a differs from the tables of 2 other members, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-table-differs}
       - eval_time: 8m
         alertname: RaftproxyQuotaNearlyUsed
         exp_alerts:
@@ -121,17 +121,17 @@ tests:
         alertname: RaftproxyDiskNearlyFull
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "a has 256MiB free for its log; it refuses writes when a snapshot needs the rest", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#a-disk-is-full}
+            exp_annotations: {summary: "a has 256MiB free for its log; it refuses writes when a snapshot needs the rest", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-full}
       - eval_time: 4m
         alertname: RaftproxyCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, file: member.crt}
-            exp_annotations: {summary: "the certificate member.crt of a is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#certificates-expire}
+            exp_annotations: {summary: "the certificate member.crt of a is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire}
       - eval_time: 4m
         alertname: RaftproxyPatroniCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, server: "10.0.0.1:5432"}
-            exp_annotations: {summary: "the certificate of Patroni on 10.0.0.1:5432 is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#patronis-certificate-expires}
+            exp_annotations: {summary: "the certificate of Patroni on 10.0.0.1:5432 is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/patroni.md#patronis-certificate-expires}
 
   # There are three groups. The first one works, also while its nodes are started and restarted one after the other. In the
   # second one, the leader's disk is full and the other nodes are dead. In the third one, all nodes are dead.
@@ -160,9 +160,9 @@ tests:
         alertname: RaftproxyNoSets
         exp_alerts:
           - exp_labels: {severity: critical, job: raftproxy-full}
-            exp_annotations: &full {summary: no node of raftproxy-full accepts writes, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-writes}
+            exp_annotations: &full {summary: no node of raftproxy-full accepts writes, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#no-node-accepts-writes}
           - exp_labels: {severity: critical, job: raftproxy-dead}
-            exp_annotations: &dead {summary: no node of raftproxy-dead accepts writes, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#no-node-accepts-writes}
+            exp_annotations: &dead {summary: no node of raftproxy-dead accepts writes, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#no-node-accepts-writes}
       - eval_time: 5m30s
         alertname: RaftproxyNoSets
         exp_alerts:
