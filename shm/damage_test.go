@@ -43,7 +43,7 @@ func exercise(t testing.TB, data []byte) error {
 		if !errors.Is(err, ErrCorrupt) {
 			t.Errorf("Picture: %v", err)
 		}
-		p = &Picture{m, counters{applied: m.hdr.applied.Load()}}
+		p = &Picture{m: m, c: counters{applied: m.hdr.applied.Load()}}
 	}
 	if p.Len() < 0 || p.Len() > len(m.slots) {
 		t.Errorf("Len is %d with %d slots", p.Len(), len(m.slots))

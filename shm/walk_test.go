@@ -1,0 +1,39 @@
+package shm
+
+import (
+	"path/filepath"
+	"testing"
+)
+
+// TestPictureWalksOnce cuts the chain of later versions after a first get, so that a second walk would find nothing.
+func TestPictureWalksOnce(t *testing.T) {
+	w, err := Create(Options{Path: filepath.Join(t.TempDir(), "table")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer w.Close()
+	key, index := []byte("k"), uint64(0)
+	set := func(value string, times int) *Picture {
+		for range times {
+			index++
+			if err := w.Set(index, key, []byte(value)); err != nil {
+				t.Fatal(err)
+			}
+			w.Commit(index)
+		}
+		return w.Picture()
+	}
+	empty, old := w.Picture(), set("old", 1)
+	set("new", 1)
+	_, _, oldest, _ := old.m.find(key)
+	for round := range 2 {
+		if set("new", 2*shortWalk).m != old.m {
+			t.Fatal("the writer has begun a new generation")
+		}
+		value, _ := old.Get(key)
+		if _, found := empty.Get(key); found || string(value) != "old" {
+			t.Fatalf("round %d: the value is %q; found before its set: %v", round, value, found)
+		}
+		oldest.prev = 0
+	}
+}
