@@ -1,0 +1,59 @@
+package state
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/internal/history"
+)
+
+// addTwoRounds publishes a command that sets n keys, and then sets them again.
+func addTwoRounds(c *Feed, prefix string, n int) {
+	index := c.index + 1
+	for i := range 2 * n {
+		c.add(index, c.added+1, &command.Operation{Op: command.OpSet, Key: fmt.Appendf(nil, "%s%d/", prefix, i%n)})
+	}
+	c.publish(c.added)
+}
+
+// TestManyPrefixesCost counts the keys that are read if each key has its own prefix, and the reader often pauses.
+func TestManyPrefixesCost(t *testing.T) {
+	c := &Feed{size: 1}
+	cost := func(n int) (keys int) {
+		addTwoRounds(c, "u", n)
+		for first := 0; first < 2*n; first += 100 {
+			r := feedReader{feed: c, buffer: c.buffers[1], at: first}
+			for ; r.at < first+100; r.at++ {
+				if more := r.later(r.key(r.at)); more != (r.at < n) {
+					t.Fatalf("change %d of %d has more: %v", r.at, 2*n, more)
+				}
+			}
+			keys += r.keysRead
+		}
+		return keys
+	}
+	if few, many := cost(500), cost(5000); many > 15*few {
+		t.Errorf("%d keys are read for 500 prefixes, and %d for 5,000", few, many)
+	}
+}
+
+// TestFeedContinuesDuringRead replaces both buffers while a reader is in one of them.
+func TestFeedContinuesDuringRead(t *testing.T) {
+	c := &Feed{size: 1}
+	addTwoRounds(c, "old", 5)
+	until, _ := c.Changes(0, func(one *history.Change) bool {
+		if !c.mu.TryLock() {
+			t.Fatal("the reader blocks the state machine")
+		}
+		c.mu.Unlock()
+		addTwoRounds(c, "new", 5)
+		if want := fmt.Sprintf("old%d/", (one.Revision-1)%5); string(one.Key) != want {
+			t.Errorf("the key is %q, want %q", one.Key, want)
+		}
+		return true
+	})
+	if until != 10 {
+		t.Errorf("the changes end at %d, want 10", until)
+	}
+}
