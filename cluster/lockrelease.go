@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"maps"
+	"runtime"
 	"slices"
 	"time"
 
@@ -22,16 +23,30 @@ type release struct {
 	done    chan struct{} // closed when the keys are deleted
 }
 
+// locksPerTurn is the number of locks that are released at a time. Other holders need mu for each statement.
+const locksPerTurn = 256
+
+// inTurns calls do for consecutive parts of names. The caller holds mu, which inTurns releases between the parts.
+func (l *nodeLocks) inTurns(names []string, do func(some []string)) {
+	for ; len(names) > locksPerTurn; names = names[locksPerTurn:] {
+		do(names[:locksPerTurn])
+		l.mu.Unlock()
+		runtime.Gosched()
+		l.mu.Lock()
+	}
+	do(names)
+}
+
 // pass lets waiters on this node acquire the locks of a holder before its keys are deleted, and reports whether each
 // lock has such a waiter. Only the next waiter in a queue can do so, and its own key keeps all later waiters out.
 //
 // If a change of the holder may still be applied, the waiters must wait: only the deletion of the keys prevents it.
-func (l *nodeLocks) pass(id uint64, h *lockHolder) (all bool) {
+func (l *nodeLocks) pass(id uint64, h *lockHolder, names []string) (all bool) {
 	if h.unsettled.Load() > 0 {
 		return false
 	}
 	all = true
-	for name := range h.tokens {
+	for _, name := range names {
 		from, end := queueOf(name)
 		all = l.fsm.Pass(keyIn(name, id), from, end) && all
 	}
@@ -43,7 +58,7 @@ func (l *nodeLocks) pass(id uint64, h *lockHolder) (all bool) {
 func (l *nodeLocks) leave(id uint64, names []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.addToRelease(id, names)
+	l.inTurns(names, func(some []string) { l.addToRelease(id, some) })
 	l.sendRelease()
 }
 
@@ -84,17 +99,24 @@ func (l *nodeLocks) sendRelease() {
 		for some := range slices.Chunk(r.deletes, manyOperations) {
 			l.insist(context.Background(), &command.Txn{Then: some})
 		}
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		for i := range r.deletes {
-			name, id := ownerOf(r.deletes[i].Key)
-			delete(l.leaving[name], id)
-			if len(l.leaving[name]) == 0 {
-				delete(l.leaving, name)
-			}
+		for some := range slices.Chunk(r.deletes, locksPerTurn) {
+			l.departed(some)
 		}
 		close(r.done)
 	}()
+}
+
+// departed removes deleted keys from leaving.
+func (l *nodeLocks) departed(deletes []command.Operation) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for i := range deletes {
+		name, id := ownerOf(deletes[i].Key)
+		delete(l.leaving[name], id)
+		if len(l.leaving[name]) == 0 {
+			delete(l.leaving, name)
+		}
+	}
 }
 
 // drain waits until the keys of released locks are deleted, so that the next holders need not wait until the lease of a
