@@ -1,0 +1,135 @@
+package proxy
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// checkedTable counts the writes that CheckCommit gets.
+type checkedTable struct {
+	*wiretest.Table
+	total, most atomic.Int64
+}
+
+func (c *checkedTable) CheckCommit(ctx context.Context, writes []change.Pair) error {
+	c.total.Add(int64(len(writes)))
+	c.most.Store(max(c.most.Load(), int64(len(writes))))
+	return c.Table.CheckCommit(ctx, writes)
+}
+
+func TestOnCommitCost(t *testing.T) {
+	const n = 500
+	table := &checkedTable{Table: wiretest.NewTable()}
+	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	w := dialWire(t, addr)
+	w.expect("BEGIN;"+strings.Repeat(writeK+";", n)+"SAVEPOINT s", "Z T")
+	if total, most := table.total.Load(), table.most.Load(); total > 12*n || most < n*7/8 {
+		t.Errorf("%d calls check %d writes, and at most %d together", n, total, most)
+	}
+	const large = "SELECT raftable_on_commit('k', repeat('x', 600000))"
+	w.expect("SELECT raftable_on_commit(repeat('k', 65), '')", "Z E")
+	w.expect("ROLLBACK TO s;"+large, "Z T")
+	w.expect("ROLLBACK TO s;"+large, "Z T")
+	w.expect(large, change.ErrTooManyWrites.State)
+}
+
+// TestRecheckCost counts how often the server lists its prepared statements after a DO that replaces one of them.
+func TestRecheckCost(t *testing.T) {
+	rig, end := newTxRig(t), rawMessage('S', "")
+	w := dialWire(t, rig.addr)
+	var all []byte
+	for i := range 50 {
+		w.succeed(join(pgwire.NewParse("s"+itoa(i), "SELECT raftable('k') AS é"), end))
+		all = join(all, bindTo("", "s"+itoa(i)), executeOf(""))
+	}
+	w.expect("DO 'BEGIN DEALLOCATE s40; PREPARE s40 AS SELECT 42; END'", "C DO")
+	rig.relay.take()
+	said := strings.Join(w.request(join(all, end)), "\n")
+	lists := 0
+	for _, msg := range rig.relay.take() {
+		if strings.Contains(msg, "pg_prepared_statement") {
+			lists++
+		}
+	}
+	if lists > 5 || strings.Count(said, "SELECT 1") != 50 || strings.Count(said, "42") != 1 {
+		t.Errorf("%d queries list the statements, and the client gets\n%s", lists, said)
+	}
+}
+
+// TestExecutionSearch counts the entries that a search reads, by turning each in turn into a match.
+func TestExecutionSearch(t *testing.T) {
+	const n = 1000
+	p, read := &program{executions: make([]sqlrewrite.Execution, n)}, 0
+	for i := range p.executions {
+		p.executions[i].Start = n
+		if p.executesAt(n) {
+			read++
+		}
+		p.executions[i].Start = i
+	}
+	if read == 0 || read > 11 {
+		t.Errorf("a search reads %d of %d entries", read, n)
+	}
+}
+
+func TestChannelsForKey(t *testing.T) {
+	var x channelIndex
+	for i := range 1000 {
+		x.add(&channel{prefix: fmt.Appendf(nil, "u/%d", i)})
+	}
+	gone := &channel{}
+	x.add(gone)
+	x.add(&channel{})
+	x.remove(gone)
+	for key, want := range map[string]int{"": 1, "other": 1, "u/1": 2, "u/123/x": 4} {
+		got := 0
+		for _, same := range x.matches([]byte(key)) {
+			got += len(same)
+		}
+		if got != want {
+			t.Errorf("%d channels are visited for %q, want %d", got, key, want)
+		}
+	}
+}
+
+// pausedUnlock is a table whose Unlock waits until the test ends.
+type pausedUnlock struct {
+	*wiretest.Table
+	begun, resume chan struct{}
+}
+
+func (p *pausedUnlock) Unlock(uint64, ...string) {
+	p.begun <- struct{}{}
+	<-p.resume
+}
+
+// TestManyLocks checks that only new locks reach the server, and that their release does not block the event loop.
+func TestManyLocks(t *testing.T) {
+	table := &pausedUnlock{wiretest.NewTable(), make(chan struct{}, 1), make(chan struct{})}
+	defer close(table.resume)
+	relay := startRecorder(t, pgtest.New(t, pgtest.Options{}).Addr())
+	_, addr := startProxy(t, Config{Upstream: relay.addr, Table: table})
+	w := dialWire(t, addr)
+	const locks = "SELECT raftable_lock('l' || g) FROM generate_series(1, 1000) g"
+	w.succeed(query("BEGIN;" + locks))
+	relay.take()
+	w.succeed(query(locks))
+	if n := strings.Count(strings.Join(relay.take(), ""), "advisory"); n > 0 {
+		t.Errorf("%d queries acquire locks that the transaction holds", n)
+	}
+	w.send(query("COMMIT"))
+	<-table.begun
+	for range runtime.GOMAXPROCS(0) { // at least as many as there are loops
+		dialWire(t, addr).expect("SELECT 1", "Z I")
+	}
+}

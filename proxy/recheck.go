@@ -1,0 +1,49 @@
+package proxy
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+)
+
+// recheck counts the statements that were checked since a command may have deallocated them. The server lists all its
+// statements to find a single one. So after a few single checks, the proxy checks all statements with one query.
+type recheck struct {
+	drops   uint64 // responseQueue.drops
+	checks  int
+	renamed bool // a pooler renames the statements; see upstream.preparedText
+}
+
+// singleChecks is the number of single checks that cost about as much as a check of all statements.
+const singleChecks = 2
+
+// recheckIfDue is called before a single check. It may confirm all statements that the server still has. The others
+// keep needing a single check.
+func (pl *planner) recheckIfDue(byProtocol bool) error {
+	r := &pl.recheck
+	if drops := pl.s.pending.drops; r.drops != drops {
+		*r = recheck{drops: drops}
+	}
+	r.checks++
+	if r.checks != singleChecks+1 {
+		return nil
+	}
+	digests, err := pl.up.preparedDigests()
+	if err != nil || len(digests) == 0 {
+		return err
+	}
+	r.renamed = byProtocol && digests[internalName] == ""
+	if r.renamed {
+		return nil
+	}
+	for name, digest := range digests {
+		p := pl.names.stmts[name]
+		if p == nil || p.rewritten == nil {
+			continue
+		}
+		sql, e := p.rewritten.sql("")
+		if sum := sha256.Sum256(sql); e == nil && hex.EncodeToString(sum[:]) == digest {
+			p.drops = r.drops
+		}
+	}
+	return nil
+}
