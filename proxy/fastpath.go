@@ -273,7 +273,7 @@ func newPrepared(prog *program, declared []uint32, conforming bool) *prepared {
 	var ok bool
 	p.types, ok = st.ResolveParams(declared)
 	if ok && !slices.Contains(p.types, 0) {
-		p.query = st
+		p.query, p.printsIntegers = st, st.printsIntegers(p.types)
 	}
 	return p
 }
@@ -333,7 +333,7 @@ func bigint(v []byte, format int16, number int) (int64, *sqlstate.Error) {
 	}
 }
 
-// integer parses a parameter of type integer or smallint, which is always a time limit, with the same checks as
+// integer parses a parameter of type integer or smallint, with the same checks as
 // PostgreSQL. number is the parameter's number, for error messages.
 func integer(v []byte, oid uint32, format int16, number int) (int64, *sqlstate.Error) {
 	switch {

@@ -3,6 +3,7 @@ package proxy
 import (
 	"bytes"
 	"slices"
+	"strconv"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
@@ -128,6 +129,9 @@ func (sc *scan) accepts(s *step) bool {
 	if s.stmt == nil || s.stmt.query == nil {
 		return false
 	}
+	if s.typ == pgwire.Bind && s.stmt.printsIntegers && !hasPlainIntegers(s.body, s.stmt.types) {
+		return false
+	}
 	sc.mixed = sc.mixed || !s.stmt.query.onlySets
 	return !sc.mixed || !sc.midGroup && sc.whole == 0
 }
@@ -195,4 +199,43 @@ func (fp *fastPath) parseUnnamed(body []byte) *prepared {
 		return p // the client has prepared the same statement again
 	}
 	return newPrepared(prog, declared, fp.up.settings.standardConformingStrings)
+}
+
+// integerBytes has the size of each integer type.
+var integerBytes = map[uint32]int{oidInt2: 2, oidInt4: 4, oidInt8: 8}
+
+// printsIntegers reports whether the statement casts an integer to text, if its parameters have the given types.
+func (st *tableQuery) printsIntegers(types []uint32) bool {
+	for i := range st.Columns {
+		for _, a := range st.Columns[i].Args {
+			if a.Param > 0 && (a.Type == oidText || a.Type == oidVarchar) && integerBytes[types[a.Param-1]] > 0 {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// hasPlainIntegers reports whether all versions of PostgreSQL accept the integers in the body of a Bind. Otherwise the
+// server must read them: it may accept 0x10, and has its own errors.
+func hasPlainIntegers(body []byte, types []uint32) bool {
+	var m pgwire.BindMessage
+	if !m.Decode(body) || checkParameters(&m, len(types)) != nil {
+		return false
+	}
+	for i, v := range m.Values {
+		size := integerBytes[types[i]]
+		if v == nil || size == 0 {
+			continue
+		}
+		valid := len(v) == size
+		if pgwire.FormatOf(m.Formats, i) == 0 {
+			_, err := strconv.ParseInt(string(v), 10, 8*size)
+			valid = err == nil
+		}
+		if !valid {
+			return false
+		}
+	}
+	return true
 }

@@ -1,0 +1,84 @@
+package proxy
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// constantSets returns the plan for the fast path if the statement only sets keys to constants, and otherwise nil.
+func (t *statement) constantSets() *sqlrewrite.Local {
+	l := cmp.Or(t.Local, t.Alone)
+	if l == nil || t.FirstParam > 0 || t.refusal != nil ||
+		slices.ContainsFunc(l.Columns, func(c sqlrewrite.Column) bool { return c.Op != sqlrewrite.OpSet }) {
+		return nil
+	}
+	return l
+}
+
+// setsAhead returns the number of consecutive statements with constantSets, from the next one on.
+func (b *batch) setsAhead() (n int) {
+	if b.h.s.shared.cfg.NoShortcut || b.h.up.replicates || len(b.local.statements) != len(b.prog.statements) {
+		return 0
+	}
+	rest := b.local.statements[b.next:]
+	for n < len(rest) && rest[n].constantSets() != nil {
+		n++
+	}
+	return n
+}
+
+// runSets runs the next n statements, which only set keys, on the fast path, so that they share a Raft commit.
+func (b *batch) runSets(n int) error {
+	h, sets := b.h, slices.Clone(b.local.statements[b.next:b.next+n])
+	if err := b.admit(&b.prog.statements[b.next]); err != nil {
+		return err
+	}
+	// Like the sets, this statement takes the snapshot of the transaction, and fails if the transaction has failed.
+	b.queueStatement("SELECT WHERE false", quietAnswer)
+	if err := b.awaitResponses(); err != nil {
+		return err
+	}
+	if err := h.up.askSettings(); err != nil {
+		return err
+	}
+	if !b.readsSilently([]byte(b.prog.text.Slice(sets[0].Start, sets[n-1].End))) {
+		return b.runEach(n)
+	}
+	b.next += n
+	for i := range sets {
+		sets[i].query = newTableQuery(sets[i].constantSets())
+	}
+	last, rows, err := h.fastPath.runStatements(sets)
+	if err != nil {
+		return err
+	}
+	if b.next < len(b.prog.statements) {
+		h.down.putBuffer(last.appendComplete(h.down.takeBuffer(), rows))
+		return b.awaitResponses()
+	}
+	if err := b.awaitResponses(); err != nil {
+		return err
+	}
+	h.s.editor().held = last.appendComplete(nil, rows) // the commit may still fail; see reply.holdComplete
+	return nil
+}
+
+// readsSilently reports whether the server would read a text as the proxy has, without an error or a warning.
+func (b *batch) readsSilently(text []byte) bool {
+	now := b.h.up.settings
+	utf, e := now.toUTF8(text)
+	return isPlain(text) || e == nil && now.reading() == b.reading && b.reading.conforming && now.storable(utf)
+}
+
+// runEach runs the next n statements one by one.
+func (b *batch) runEach(n int) error {
+	for range n {
+		b.next++
+		if err := b.runNext(&b.prog.statements[b.next-1], b.next == len(b.prog.statements)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
