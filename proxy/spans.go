@@ -1,0 +1,55 @@
+package proxy
+
+import "sync"
+
+// span is the changes with since < revision <= until.
+type span struct{ since, until uint64 }
+
+// maxSpans limits the memory of a slow listener. Beyond it, the last span also covers changes of other keys.
+const maxSpans = 256
+
+// spans are the changes that a listener has yet to read. Any goroutine may call add; the session calls the rest.
+type spans struct {
+	mu   sync.Mutex
+	list []span
+	done uint64 // the listener needs no change up to this revision
+}
+
+// add adds a later span, and reports whether it is the only one.
+func (s *spans) add(next span) (first bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := len(s.list)
+	switch {
+	case next.until <= s.done:
+		return false
+	case n > 0 && (s.list[n-1].until >= next.since || n == maxSpans):
+		s.list[n-1].until = next.until
+	default:
+		s.list = append(s.list, next)
+	}
+	return n == 0
+}
+
+func (s *spans) empty() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.list) == 0
+}
+
+// first returns the unread part of the first span, which must exist.
+func (s *spans) first() span {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return span{max(s.list[0].since, s.done), s.list[0].until}
+}
+
+// advance drops the changes up to a revision.
+func (s *spans) advance(revision uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.done = revision
+	for len(s.list) > 0 && s.list[0].until <= revision {
+		s.list = s.list[1:]
+	}
+}
