@@ -193,3 +193,28 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 		g.agree()
 	})
 }
+
+// TestCountersExpireDespiteRestarts restarts each member more often than every counterNoteInterval.
+func TestCountersExpireDespiteRestarts(t *testing.T) {
+	t.Parallel()
+	for _, members := range []int{1, 3} {
+		t.Run(fmt.Sprint(members, " members"), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				const ttl, uptime = 4 * time.Minute, 150 * time.Second
+				g := startGroup(t, members, nil)
+				mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "a", 1, ttl))
+				for range 3 { // the first processes save no checkpoint
+					s.pass(uptime)
+					for number := range uint64(members) {
+						g.stop(number + 1)
+						g.start(number + 1)
+						g.awaitReady()
+					}
+				}
+				if list, err := g.nodes[1].Locks(); err != nil || len(list.Leases) > 0 {
+					t.Errorf("the counter has not expired: %+v, %v", list.Leases, err)
+				}
+			})
+		})
+	}
+}

@@ -147,6 +147,13 @@ var Queues = [...]Queue{
 	{Space: command.SpaceTable}, {Space: command.SpaceTable, Counters: true},
 }
 
+// HasCounters reports whether the table has an expiring counter.
+func (f *Machine) HasCounters() bool {
+	f.spaces.mu.RLock()
+	defer f.spaces.mu.RUnlock()
+	return f.spaces.hasCounters()
+}
+
 // Due reports whether a lease of a queue has expired.
 func (f *Machine) Due(q Queue, now time.Time) bool {
 	f.spaces.mu.RLock()
