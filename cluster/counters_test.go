@@ -218,3 +218,33 @@ func TestCountersExpireDespiteRestarts(t *testing.T) {
 		})
 	}
 }
+
+// TestMassExpiryKeepsWatches lets many leases of the KV expire together. If the deletes of one command do not fit into
+// the history, even a watch that has read all earlier revisions is canceled.
+func TestMassExpiryKeepsWatches(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		const ttl = 5 * time.Second
+		n := startSingle(t, func(c *Config) { c.Memory = 64 << 20 }).nodes[1]
+		putKV(t, n.kv, "first", "begins the level")
+		s.pass(time.Second) // a new leader extends the leases that it finds
+		to := &seeder{n: n, ctx: patient(t)}
+		for id := uint64(1); id <= expiryBatch; id++ {
+			to.add(
+				command.Operation{Op: command.OpGrant, Space: command.SpaceBytes, Lease: id, Number: uint64(ttl.Milliseconds())},
+				command.Operation{Op: command.OpSet, Space: command.SpaceBytes, Lease: id, Key: fmt.Append(nil, "/service/", id)})
+		}
+		to.flush()
+		if to.err != nil {
+			t.Fatal(to.err)
+		}
+		n.fsm.RestartLeases() // as after an outage
+		s.pass(ttl + time.Second)
+		if left := len(n.fsm.Leases(command.SpaceBytes)); left > 0 {
+			t.Errorf("%d leases are left", left)
+		}
+		if events, _, _, err := n.kv.Follow(n.kv.Revision()); len(events) == 0 || err != nil {
+			t.Errorf("the last revision has %d events: %v", len(events), err)
+		}
+	})
+}

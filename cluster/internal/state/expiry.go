@@ -175,7 +175,10 @@ func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Ope
 	queue, due := f.spaces.leases[q.Space].queue(q.Counters), &lease{ends: instantOf(now), id: math.MaxUint64}
 	used := 0
 	end := func(l *lease) {
-		used += 1 + len(l.key)/shortKey
+		used++
+		if q.Space == command.SpaceTable {
+			used += len(l.key) / shortKey
+		}
 		ends = append(ends, command.Operation{Op: command.OpRevoke, Space: q.Space, Lease: l.id, Renewal: l.renewal})
 	}
 	var last *lease
