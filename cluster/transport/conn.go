@@ -14,8 +14,7 @@ import (
 )
 
 const (
-	dialLimit   = 500 * time.Millisecond // shorter than the second after which the kernel retries a connect
-	answerLimit = 3 * time.Second        // timeout for the handshake and the first answer
+	answerLimit = 3 * time.Second // timeout for the handshake and the first answer
 	// stallLimit is the time without an answer or a receipt after which a connection counts as dead. A write has no
 	// deadline of its own, so a frame may take any time while its bytes keep arriving.
 	stallLimit = 2500 * time.Millisecond
@@ -53,11 +52,9 @@ type conn struct {
 }
 
 // dial connects to address. The process there must have the given member number and data directory ID.
-// Zero accepts any.
-func (t *Transport) dial(ctx context.Context, number, id uint64, address string) (*conn, error) {
-	limited, cancel := context.WithTimeout(ctx, dialLimit)
-	tcp, err := t.cfg.network().Dial(limited, address)
-	cancel()
+// Zero accepts any. limit does not include the handshake.
+func (t *Transport) dial(ctx context.Context, number, id uint64, address string, limit time.Duration) (*conn, error) {
+	tcp, err := t.connect(ctx, address, limit)
 	if err != nil {
 		return nil, err
 	}

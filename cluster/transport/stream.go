@@ -21,7 +21,7 @@ func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) 
 	if l == nil {
 		return nil, errors.New("the member is not connected")
 	}
-	c, err := t.dial(ctx, l.peer.Number, id, l.tcp.RemoteAddr().String())
+	c, err := t.dial(ctx, l.peer.Number, id, l.tcp.RemoteAddr().String(), dialLimit)
 	if err != nil {
 		return nil, err
 	}
