@@ -20,8 +20,8 @@ const (
 	freeForEntries = 4 << 20  // below it, entries from other members wait until a snapshot has freed the log
 )
 
-// headroomForTail is the headroom in bytes above which a snapshot keeps the newest entries for members that lag behind.
-// It is more than those entries can take on the disk.
+// headroomForTail is the headroom in bytes above which freeLog keeps the newest entries for members that lag behind.
+// Below it, the files that contain those entries could take too much of the space.
 const headroomForTail = 128 << 20
 
 // freeForLog is the free disk space in bytes below which the log pauses. It is enough for the smallest log file and the
@@ -39,8 +39,9 @@ type spaceGuard struct {
 	closing  <-chan struct{}
 
 	last    atomic.Uint64 // result of the last check
+	refused atomic.Uint64 // size of the snapshot that this member needs but could not accept, or 0
 	failed  atomic.Bool   // the last attempt to free the log has failed
-	wanted  atomic.Bool   // an entry waits until the log is freed
+	wanted  atomic.Bool   // an entry or a snapshot waits until the log is freed
 	removal atomic.Bool   // a snapshot is complete, and the library removes the log after its next write
 
 	mu       sync.Mutex
@@ -143,6 +144,48 @@ func (g *spaceGuard) admit(size uint64) bool {
 	return true
 }
 
+// checkIncoming returns an error if a snapshot of this size from another member would leave no space for the log.
+func (g *spaceGuard) checkIncoming(size uint64) error {
+	const reserve = freeForLog + freeForEntries
+	if free := g.now(); size <= free-min(free, reserve) {
+		return nil
+	}
+	return fmt.Errorf("the disk that holds the raftable log is too full for the leader's snapshot: "+
+		"this node cannot catch up until %d MiB are free", size>>20+reserve>>20+1)
+}
+
+// refusalDelay is how long a snapshot waits for disk space. The leader repeats a refused transfer at once, so the delay
+// also limits the traffic. It is shorter than the time after which the leader abandons a silent transfer.
+const refusalDelay = 5 * time.Second
+
+// admitSnapshot returns an error unless the disk has space for a snapshot of this size from another member.
+func (n *Node) admitSnapshot(size uint64) error {
+	g := n.space
+	g.check()
+	if g.checkIncoming(size) != nil {
+		n.raft.RemovePartialSnapshots()
+		n.raft.RemoveSpareFile()
+		g.wanted.Store(true)
+	}
+	for begin := time.Now(); ; {
+		g.check()
+		err := g.checkIncoming(size)
+		if err == nil {
+			g.refused.Store(0)
+			return nil
+		}
+		g.refused.Store(size)
+		if time.Since(begin) >= refusalDelay {
+			return err
+		}
+		select {
+		case <-time.After(watchInterval):
+		case <-g.closing:
+			return err
+		}
+	}
+}
+
 // beforeWrite blocks until the log may be written, or until the node closes.
 func (g *spaceGuard) beforeWrite() {
 	g.mu.Lock()
@@ -162,6 +205,7 @@ const plentyOfSpace = 1 << 30
 
 // afterWrite is called after each write to the log.
 func (g *spaceGuard) afterWrite() {
+	g.refused.Store(0) // another leader may have the entries that the member lacks
 	if g.headroom() < plentyOfSpace {
 		g.check()
 	}

@@ -53,13 +53,6 @@ func (c *entryCache) remove(from, to int) {
 	c.entries = slices.Delete(c.entries, from, to)
 }
 
-// count returns the number of entries, but at least 1.
-func (c *entryCache) count() uint64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return uint64(max(1, len(c.entries)))
-}
-
 func (c *entryCache) clear() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

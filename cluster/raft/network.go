@@ -176,10 +176,16 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		}
 		return nil, errors.New("another snapshot was being sent to this member")
 	}
+	sent, err := n.r.holdLog(ctx, to)
 	end := sync.OnceFunc(func() {
+		sent()
 		n.transfers.Delete(to)
 		close(done)
 	})
+	if err != nil {
+		end()
+		return nil, err
+	}
 	followers := &n.r.followers
 	followers.snapshotBegun(to)
 	stream, err := n.t.OpenStream(ctx, uint64(to))
@@ -257,6 +263,11 @@ func (n *network) Chunk(from uint64, payload []byte) error {
 		if c.From != from || c.ReplicaID != uint64(n.r.cfg.ID) {
 			return fmt.Errorf("invalid snapshot from member %v (claimed sender %v, recipient %v)",
 				ID(from), ID(c.From), ID(c.ReplicaID))
+		}
+		if admit := n.r.cfg.AdmitSnapshot; c.ChunkId == 0 && admit != nil {
+			if err := admit(c.FileSize); err != nil {
+				return err
+			}
 		}
 		if !n.chunks(c) {
 			return errors.New("the Raft library rejected the snapshot")

@@ -30,7 +30,7 @@ type Config struct {
 	ElectionRTT        uint64        // election timeout in ticks
 	HeartbeatRTT       uint64        // interval between heartbeats in ticks
 	DiskTimeout        time.Duration // duration of a write to the log after which this member counts as failed
-	SnapshotEntries    uint64        // number of entries between two snapshots
+	SnapshotEntries    uint64        // number of entries between two snapshots; 0: only on request
 	CompactionOverhead uint64        // number of entries before a snapshot that are kept
 	QueueBytes         uint64        // limit for each message queue: one to each member, and one for all received messages
 	PendingBytes       uint64        // limit for entries that are not applied yet; 0: no limit
@@ -48,6 +48,11 @@ type Config struct {
 	// HasSpace reports whether the log may take entries from another member, given the disk space that they need in
 	// bytes. If it is nil, the log takes all entries.
 	HasSpace func(bytes uint64) bool
+	// AdmitSnapshot returns an error if the disk has no space for a snapshot from another member, given its size in
+	// bytes. It may block for a few seconds. If it is nil, all snapshots are accepted.
+	AdmitSnapshot func(bytes uint64) error
+	// TailLimits returns the current limits for the entries that a snapshot leaves in the log. It may be nil.
+	TailLimits func() TailLimits
 	// FileLimit returns the size limit for the next file of the log in bytes. It may be nil.
 	FileLimit func() int64
 	// LeaderChanged is called after each change of the Leadership. It must not block.
@@ -99,6 +104,8 @@ type Replica struct {
 	elections elections
 	events    events
 	incoming  atomic.Pointer[IncomingSnapshot]
+
+	compaction compaction
 
 	resigned      atomic.Pointer[resignation] // nil if this member has never resigned
 	transferredAt atomic.Int64                // when it last asked another member to lead, in Unix nanoseconds
@@ -344,46 +351,6 @@ func (r *Replica) ReadIndex(timeout time.Duration) (answer <-chan Result, err er
 		return err
 	})
 	return answer, err
-}
-
-// Snapshot requests a snapshot. The log before the snapshot is then deleted, except for the entries that
-// are cached in memory. Errors are ignored, since the caller tries again: another snapshot may be in
-// progress, or there are no new entries.
-func (r *Replica) Snapshot() { r.requestSnapshot(true) }
-
-// SnapshotAndWait is like Snapshot, but waits and reports whether the snapshot was saved. Unless keepCached is set, the
-// cached entries are deleted too. The library deletes the entries after its next call of the log.
-func (r *Replica) SnapshotAndWait(ctx context.Context, keepCached bool) bool {
-	select {
-	case saved := <-r.requestSnapshot(keepCached):
-		return saved
-	case <-ctx.Done():
-		return false
-	}
-}
-
-// requestSnapshot returns a channel that reports whether the snapshot was saved.
-func (r *Replica) requestSnapshot(keepCached bool) <-chan bool {
-	saved := make(chan bool, 1)
-	err := r.call(func(host *dragonboat.NodeHost) error {
-		option := dragonboat.SnapshotOption{OverrideCompactionOverhead: true}
-		if keepCached {
-			option.CompactionOverhead = r.log.Load().cache.count()
-		}
-		rs, err := host.RequestSnapshot(shardID, option, time.Minute)
-		if err == nil {
-			go func() { // the library allows no other request before this one is released
-				result := <-rs.ResultC()
-				rs.Release()
-				saved <- result.Completed()
-			}()
-		}
-		return err
-	})
-	if err != nil {
-		saved <- false
-	}
-	return saved
 }
 
 // Voters returns the voters according to the entries that this node has applied. It returns nil before the

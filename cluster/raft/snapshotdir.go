@@ -163,6 +163,22 @@ func (d *snapshotDir) Remove(name string) error {
 func (d *snapshotDir) RemoveAll(name string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.removeLocked(name)
+	return nil
+}
+
+// removeReceived removes the parts of snapshots that other members have begun to send.
+func (d *snapshotDir) removeReceived() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for dir := range d.written {
+		if filepath.Ext(dir) == ".receiving" {
+			d.removeLocked(dir)
+		}
+	}
+}
+
+func (d *snapshotDir) removeLocked(name string) {
 	for _, f := range d.written[name] {
 		_ = f.Close()
 		d.unfinished.Store(0)
@@ -170,7 +186,6 @@ func (d *snapshotDir) RemoveAll(name string) error {
 	delete(d.written, name)
 	maps.DeleteFunc(d.checked, func(file string, _ uint64) bool { return filepath.Dir(file) == name })
 	_ = d.IFS.RemoveAll(name)
-	return nil
 }
 
 // OpenDir returns a directory that is not open, because the process may have too many open files.

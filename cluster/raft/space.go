@@ -41,3 +41,7 @@ func (r *Replica) RemoveSpareFile() { r.log.Load().RemoveSpare() }
 // EndLargeFile makes the next write begin a new file if the current one is large, and reports whether it is. A snapshot
 // can then free that file. The log must be open.
 func (r *Replica) EndLargeFile() bool { return r.log.Load().EndLargeFile() }
+
+// RemovePartialSnapshots frees the space of incomplete transfers to this member, which the library would keep for 15
+// minutes. A transfer that is still running fails. The log must be open.
+func (r *Replica) RemovePartialSnapshots() { r.log.Load().files.removeReceived() }

@@ -49,9 +49,8 @@ func TestSetHereReadThere(t *testing.T) {
 
 // acknowledged has the sets that have succeeded. Each key is set only once.
 type acknowledged struct {
-	mu     sync.Mutex
-	kv     map[string]string
-	paused sync.RWMutex // writers begin no set while it is locked
+	mu sync.Mutex
+	kv map[string]string
 }
 
 func (a *acknowledged) add(key, value string) {
@@ -74,9 +73,7 @@ func writer(
 	nodes := g.Nodes()
 	at := len(name) // some node
 	for i := 0; ctx.Err() == nil; i++ {
-		acks.paused.RLock()
 		key, value := name+"-"+strconv.Itoa(i), "value-"+strconv.Itoa(i)
-		acks.paused.RUnlock()
 		if err := set(ctx, nodes[at%len(nodes)].URL(), key, value); err == nil {
 			acks.add(key, value)
 			continue

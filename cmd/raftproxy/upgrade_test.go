@@ -90,8 +90,14 @@ func TestUpgrade(t *testing.T) {
 
 // newOldGroup starts a group of an earlier version that takes many snapshots.
 func newOldGroup(t *testing.T, old string, withEtcd bool) *group.Group {
+	// A leader of an earlier version compacts its log while a member loads a snapshot. Its log must cover that time,
+	// which is much longer with the race detector.
+	overhead := "10"
+	if raceDetector() {
+		overhead = "10000"
+	}
 	return newGroup(t, group.Options{Nodes: 3, Binary: old, Etcd: withEtcd, Args: func(*group.Node) []string {
-		return []string{"--raft-snapshot-entries", "100", "--raft-log-overhead", "10"}
+		return []string{"--raft-snapshot-entries", "100", "--raft-log-overhead", overhead}
 	}})
 }
 
@@ -101,15 +107,6 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	acks := &acknowledged{kv: map[string]string{}}
 	stop := startWriters(t, g, acks)
 	defer stop()
-	ready := func(n *group.Node) error {
-		// With the race detector, this version may need longer to load a snapshot than the old version needs to compact
-		// its short log again. The node then only catches up while the writers pause.
-		if raceDetector() {
-			acks.paused.Lock()
-			defer acks.paused.Unlock()
-		}
-		return n.WaitReady(t.Context())
-	}
 	more := func() {
 		t.Helper()
 		goal := acks.count() + 200
@@ -122,7 +119,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	}
 	start := func(n *group.Node) {
 		t.Helper()
-		if err := errors.Join(n.Start(t.Context()), ready(n)); err != nil {
+		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -155,7 +152,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 			t.Fatal(err)
 		}
 		members("replace", n, leader)
-		if err := ready(n); err != nil {
+		if err := n.WaitReady(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		more()

@@ -159,6 +159,29 @@ func (l *Log) read(s *span) ([]pb.Entry, error) {
 	return r.update.EntriesToSave, err
 }
 
+// Usage describes the resources that entries take, in bytes.
+type Usage struct{ Data, Disk, Memory int64 }
+
+// spanMemory is the memory for one span in bytes, including the spare capacity of the slice.
+const spanMemory = 64
+
+// TailStart returns the lowest index such that the entries after it, up to last, stay within a limit. It counts whole
+// records, and returns 0 if all of them fit.
+func (l *Log) TailStart(last uint64, limit Usage) uint64 {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	for _, s := range slices.Backward(l.contents.spans) {
+		if s.first > last {
+			continue
+		}
+		limit = Usage{limit.Data - int64(s.length), limit.Disk - sizeOnDisk(s.length), limit.Memory - spanMemory}
+		if min(limit.Data, limit.Disk, limit.Memory) < 0 {
+			return min(s.last, last)
+		}
+	}
+	return 0
+}
+
 // RemoveEntriesTo removes files that have only entries up to this index.
 func (l *Log) RemoveEntriesTo(_, _, index uint64) error {
 	l.mu.Lock()

@@ -1,0 +1,162 @@
+package raft
+
+import (
+	"context"
+	"errors"
+	"math"
+	"sync"
+	"time"
+
+	"github.com/lni/dragonboat/v4"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/raftlog"
+)
+
+// This file decides which entries stay in the log after a snapshot. They are called its tail.
+
+// TailLimits bound the entries that stay in the log although a snapshot contains them.
+type TailLimits struct {
+	Data   int64 // their size in bytes; a member that is catching up from a snapshot may need more
+	Disk   int64 // their disk space in bytes
+	Memory int64 // the size of their index in bytes
+}
+
+// holdPatience is how long the log is kept for a member that neither receives a snapshot nor acknowledges entries. The
+// member may be loading the snapshot.
+const holdPatience = time.Minute
+
+// hold keeps the entries after a snapshot in the log, for a member that is catching up from that snapshot.
+type hold struct {
+	index  uint64    // of the snapshot
+	sentAt time.Time // end of the transfer; zero while it runs
+}
+
+// compaction coordinates new snapshots with the transfers of earlier ones.
+type compaction struct {
+	mu     sync.Mutex
+	holds  map[ID]*hold
+	saving chan struct{} // closed when the requested snapshot is saved or has failed; nil if there is no request
+	upTo   uint64        // last entry that this request deletes
+}
+
+// Snapshot requests a snapshot. The log before the snapshot is then deleted, except for a tail for members that are
+// behind. Errors are ignored, since the caller tries again: another snapshot may be in progress, or there are no new
+// entries.
+func (r *Replica) Snapshot() { r.requestSnapshot(true) }
+
+// SnapshotAndWait is like Snapshot, but waits and reports whether the snapshot was saved. Unless keepTail is set, the
+// tail is deleted too. The library deletes the entries after its next call of the log.
+func (r *Replica) SnapshotAndWait(ctx context.Context, keepTail bool) bool {
+	select {
+	case saved := <-r.requestSnapshot(keepTail):
+		return saved
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// requestSnapshot returns a channel that reports whether the snapshot was saved.
+func (r *Replica) requestSnapshot(keepTail bool) <-chan bool {
+	saved, c := make(chan bool, 1), &r.compaction
+	err := r.call(func(host *dragonboat.NodeHost) error {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.saving != nil {
+			return dragonboat.ErrSystemBusy
+		}
+		option := dragonboat.SnapshotOption{OverrideCompactionOverhead: true}
+		c.upTo = math.MaxUint64
+		if keepTail {
+			c.upTo = r.compactionIndex()
+			option.CompactionIndex = c.upTo
+		}
+		if c.upTo == 0 { // the library treats this index as unset, and would delete all entries
+			option.CompactionOverhead = math.MaxUint64
+		}
+		rs, err := host.RequestSnapshot(shardID, option, time.Minute)
+		if err != nil {
+			return err
+		}
+		c.saving = make(chan struct{})
+		go func() { // the library allows no other request before this one is released
+			result := <-rs.ResultC()
+			rs.Release()
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			close(c.saving)
+			c.saving = nil
+			saved <- result.Completed()
+		}()
+		return nil
+	})
+	if err != nil {
+		saved <- false
+	}
+	return saved
+}
+
+// compactionIndex returns the last entry that the next snapshot deletes, and ends the holds that no longer apply. The
+// caller must hold compaction.mu.
+func (r *Replica) compactionIndex() uint64 {
+	log := r.log.Load()
+	limits := TailLimits{Data: cacheBytes, Disk: math.MaxInt64, Memory: math.MaxInt64}
+	if r.cfg.TailLimits != nil {
+		limits = r.cfg.TailLimits()
+	}
+	applied := max(1, log.applied.Load())
+	usual := max(applied-min(applied, r.cfg.CompactionOverhead), log.TailStart(applied, raftlog.Usage(limits)))
+
+	// A member begins with a backlog of one interval between snapshots. If its link is faster than the writes, the
+	// transfer adds less than the size of the snapshot. A member that lacks much more is not going to catch up.
+	_, size := r.SnapshotFile()
+	limits.Data = 4*min(limits.Data, math.MaxInt64/8) + 2*int64(size)
+	lowest := log.TailStart(applied, raftlog.Usage(limits))
+
+	upTo := min(usual, applied-1) // the library ignores an index that is not below the snapshot's
+	for id, h := range r.compaction.holds {
+		f := r.followers.get(id, r.Leader().Term)
+		has, sending := max(h.index, f.acked), h.sentAt.IsZero()
+		caughtUp := !sending && f.acked >= max(h.index, usual)
+		silent := !sending && time.Since(h.sentAt) > holdPatience && time.Since(f.progressAt) > holdPatience
+		if tooFarBehind := has < lowest; caughtUp || silent || tooFarBehind {
+			delete(r.compaction.holds, id)
+			continue
+		}
+		upTo = min(upTo, has)
+	}
+	return upTo
+}
+
+// holdLog keeps the entries after the newest snapshot for a member that is about to receive it. The caller must call
+// sent when the transfer has ended, also after an error.
+//
+// A request for a snapshot cannot be changed. If it is going to delete those entries, holdLog waits for it and fails,
+// and the library sends the new snapshot instead.
+func (r *Replica) holdLog(ctx context.Context, id ID) (sent func(), err error) {
+	c, h := &r.compaction, &hold{index: r.SnapshotIndex()}
+	c.mu.Lock()
+	if c.holds == nil {
+		c.holds = make(map[ID]*hold)
+	}
+	c.holds[id] = h
+	saving, outdated := c.saving, c.saving != nil && c.upTo > h.index
+	c.mu.Unlock()
+	if outdated {
+		err = errors.New("a newer snapshot was being saved")
+		select {
+		case <-saving:
+		case <-ctx.Done():
+		}
+	}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		h.sentAt = time.Now()
+	}, err
+}
+
+// SnapshotIndex returns the last entry in the newest snapshot, or 0 if there is none. The log must be open.
+func (r *Replica) SnapshotIndex() uint64 {
+	newest, _ := r.log.Load().Log.GetSnapshot(shardID, uint64(r.cfg.ID)) // it cannot fail
+	return newest.Index
+}

@@ -1,0 +1,66 @@
+package cluster
+
+import (
+	"context"
+	"math"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/raft"
+)
+
+const (
+	snapshotPause = time.Second // time after a snapshot that has failed, or that was taken for lack of disk space
+	damagedPause  = time.Minute // time after a snapshot has failed its verification
+)
+
+// compactLog requests all snapshots of this member: when the log is long, or the disk is nearly full. It also runs
+// before the node answers calls, since a member that catches up may fill its disk.
+func (n *Node) compactLog(ctx context.Context) {
+	tick := time.NewTicker(watchInterval)
+	defer tick.Stop()
+	for ctx.Err() == nil {
+		if n.fsm.SnapshotFault() != nil {
+			n.space.failed.Store(true)
+			sleep(ctx, damagedPause)
+		}
+		if n.freeLog(ctx) || n.logIsLong() && !n.raft.SnapshotAndWait(ctx, true) {
+			sleep(ctx, snapshotPause)
+		}
+		select {
+		case <-tick.C:
+		case <-n.longLog:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// logIsLong reports whether the settings call for a snapshot.
+func (n *Node) logIsLong() bool {
+	log, _ := n.raft.LogState()
+	entries := log.Applied - min(log.Applied, n.raft.SnapshotIndex())
+	return entries > n.cfg.SnapshotEntries || log.SinceSnapshot > n.cfg.SnapshotBytes && n.ready.serving()
+}
+
+// noteLogWrite wakes compactLog if the log has become long.
+func (n *Node) noteLogWrite() {
+	if n.logIsLong() {
+		select {
+		case n.longLog <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// tailLimits returns the limits for the entries that a snapshot leaves in the log. They get a third of the disk space
+// that the log could use, because freeLog takes the next snapshot at half of it.
+func (n *Node) tailLimits() raft.TailLimits {
+	limits := raft.TailLimits{
+		Data:   n.cfg.SnapshotBytes / 2,
+		Disk:   int64(n.space.headroom()/3 + n.space.oldLog()/3),
+		Memory: math.MaxInt64,
+	}
+	if n.cfg.Memory > 0 {
+		limits.Memory = n.cfg.Memory / 16
+	}
+	return limits
+}

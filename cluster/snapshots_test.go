@@ -1,0 +1,229 @@
+package cluster
+
+import (
+	"fmt"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/lni/vfs"
+
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+)
+
+// absence is a group of three that member 1 leads, and whose member 3 is stopped.
+type absence struct {
+	*group
+	world    *simulation
+	restored atomic.Int32 // snapshots that member 3 has loaded
+}
+
+func startAbsence(t *testing.T, s *simulation, change func(*Config)) *absence {
+	a := &absence{world: s}
+	a.group = startGroup(t, 3, func(c *Config) {
+		c.SnapshotEntries, c.CompactionOverhead = 40, 5
+		c.Observe = func(what Observed, _ time.Duration) {
+			if what == SnapshotRestore && c.Number == 3 {
+				a.restored.Add(1)
+			}
+		}
+		change(c)
+	})
+	a.chooseLeader(1, 1)
+	a.stop(3)
+	return a
+}
+
+// fill adds a number of values of 500 kB to the table, and deletes the leader's log.
+func (a *absence) fill(values int) {
+	for i := range values {
+		mustSet(a.t, a.nodes[1], fmt.Sprint("fill/", i), strings.Repeat("x", 500_000))
+	}
+	time.Sleep(8 * time.Second) // the messages to member 3 are dropped
+	a.nodes[1].raft.SnapshotAndWait(a.t.Context(), false)
+}
+
+// comeBack starts member 3, which then receives rate bytes per second.
+func (a *absence) comeBack(rate int) {
+	a.world.SetLinks(func(_, to string) simnet.Link {
+		if to == "3" {
+			return simnet.Link{Rate: rate}
+		}
+		return simnet.Link{}
+	})
+	a.start(3)
+}
+
+// write overwrites one key ten times a second.
+func (a *absence) write(count, size int) {
+	for range count {
+		mustSet(a.t, a.nodes[1], "k", strings.Repeat("v", size))
+		time.Sleep(100 * time.Millisecond)
+	}
+}
+
+// pausedSnapshots calls pause before a snapshot is saved.
+type pausedSnapshots struct {
+	vfs.FS
+	pause func()
+}
+
+func (f pausedSnapshots) Create(name string) (vfs.File, error) {
+	if strings.Contains(name, ".generating") && strings.HasSuffix(name, ".gbsnap") {
+		f.pause()
+	}
+	return f.FS.Create(name)
+}
+
+// TestOneSnapshotSuffices writes at half the speed of a member's link. The leader takes several snapshots during the
+// transfer, and more while the member receives the entries after it.
+func TestOneSnapshotSuffices(t *testing.T) {
+	t.Parallel()
+	for name, saving := range map[string]time.Duration{"idle leader": 0, "the leader is saving": 4 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var delay atomic.Int64
+				a := startAbsence(t, s, func(c *Config) {
+					c.test.raft.Files = func(files vfs.FS) vfs.FS {
+						return pausedSnapshots{files, func() { time.Sleep(time.Duration(delay.Swap(0))) }}
+					}
+				})
+				a.fill(2)
+				a.write(10, 1)
+				delay.Store(int64(saving))
+				a.nodes[1].raft.Snapshot()
+				a.comeBack(100_000)
+				a.write(400, 5000)
+				behind := a.nodes[1].visibleIndex() - a.nodes[3].visibleIndex()
+				if got := a.restored.Load(); got != 1 || behind > 10 {
+					t.Errorf("the member has loaded %d snapshots, and is %d entries behind", got, behind)
+				}
+			})
+		})
+	}
+}
+
+// TestHeldLogIsReleased checks each reason for which a leader no longer keeps its log for a member.
+func TestHeldLogIsReleased(t *testing.T) {
+	t.Parallel()
+	for name, event := range map[string]func(*absence, *smallDisk){
+		"the member dies":                    func(a *absence, _ *smallDisk) { a.stop(3); a.world.pass(75 * time.Second) },
+		"the transfer stalls":                func(a *absence, _ *smallDisk) { a.world.isolate(3); a.world.pass(75 * time.Second) },
+		"the disk fills up":                  func(_ *absence, d *smallDisk) { d.leave(18 << 20) },
+		"the link is slower than the writes": func(a *absence, _ *smallDisk) { a.write(14, 500_000) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var disk smallDisk
+				a := startAbsence(t, s, func(c *Config) {
+					if c.Number == 1 {
+						c.SnapshotBytes = 3 << 20
+						disk.attach(c)
+					}
+				})
+				a.fill(1)
+				a.comeBack(10_000)
+				time.Sleep(3 * time.Second)
+				a.write(50, 80_000)
+				oldest := oldestLogFile(t, disk.dir)
+				if a.nodes[1].space.oldLog() < 3<<20 {
+					t.Fatal("the leader has not kept its log")
+				}
+				event(a, &disk)
+				a.write(50, 1)
+				if oldestLogFile(t, disk.dir) == oldest {
+					t.Errorf("the leader still has %s", oldest)
+				}
+			})
+		})
+	}
+}
+
+func oldestLogFile(t *testing.T, dataDir string) string {
+	t.Helper()
+	files, _ := filepath.Glob(filepath.Join(dataDir, "raft/*/*/*/log/*.log"))
+	if len(files) == 0 {
+		t.Fatal("there is no log")
+	}
+	return files[0]
+}
+
+// TestLogOverhead checks that a snapshot for the size of the log keeps the configured number of entries, even if they
+// do not fit into the cache.
+func TestLogOverhead(t *testing.T) {
+	t.Parallel()
+	for overhead, want := range map[uint64]int32{10: 1, 1_000_000: 0} {
+		t.Run(fmt.Sprint(overhead), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				a := startAbsence(t, s, func(c *Config) {
+					c.SnapshotEntries, c.CompactionOverhead, c.SnapshotBytes = 1_000_000, overhead, 20<<20
+				})
+				a.write(18, 500_000)
+				for a.nodes[1].raft.SnapshotIndex() == 0 {
+					mustSet(t, a.nodes[1], "k", "v")
+				}
+				time.Sleep(8 * time.Second)
+				a.startAll()
+				if got := a.restored.Load(); got != want {
+					t.Errorf("the member has loaded %d snapshots, want %d", got, want)
+				}
+			})
+		})
+	}
+}
+
+// startSmallAbsence returns a group whose member 3 needs a snapshot of 10 MB, and the disk of that member.
+func startSmallAbsence(t *testing.T, s *simulation) (*absence, *smallDisk) {
+	disk := new(smallDisk)
+	a := startAbsence(t, s, func(c *Config) {
+		if c.Number == 3 {
+			disk.attach(c)
+		}
+	})
+	a.fill(20)
+	return a, disk
+}
+
+func TestSnapshotThatDoesNotFit(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		a, disk := startSmallAbsence(t, s)
+		disk.leave(8 << 20)
+		n := a.start(3)
+		time.Sleep(20 * time.Second)
+		wantWords(t, n.Ready(), "too full for the leader's snapshot", "16 MiB")
+		if disk.exceeded.Load() || n.raft.IncomingSnapshot() != nil {
+			t.Error("the member has stored a part of the snapshot")
+		}
+		if got := n.peers.net.Traffic(1).Received; got > 12<<20 {
+			t.Errorf("the member has received %d bytes", got)
+		}
+		disk.leave(100 << 20)
+		a.awaitReady()
+	})
+}
+
+// TestBrokenTransferFreesItsSpace checks that the remains of a transfer do not prevent the next one.
+func TestBrokenTransferFreesItsSpace(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		a, disk := startSmallAbsence(t, s)
+		disk.leave(19 << 20)
+		a.comeBack(2_000_000)
+		poll(t, "most of the snapshot arrives", func() error {
+			if in := a.nodes[3].raft.IncomingSnapshot(); in == nil || in.Received < 6<<20 {
+				return fmt.Errorf("%+v", in)
+			}
+			return nil
+		})
+		for _, c := range s.dialed(1, 3) {
+			c.Reset()
+		}
+		time.Sleep(15 * time.Second)
+		if a.restored.Load() != 1 || disk.exceeded.Load() {
+			t.Errorf("%d snapshots were loaded: %v", a.restored.Load(), a.nodes[3].Ready())
+		}
+	})
+}
