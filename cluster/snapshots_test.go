@@ -109,10 +109,10 @@ func TestOneSnapshotSuffices(t *testing.T) {
 func TestHeldLogIsReleased(t *testing.T) {
 	t.Parallel()
 	for name, event := range map[string]func(*absence, *smallDisk){
-		"the member dies":                    func(a *absence, _ *smallDisk) { a.stop(3); a.world.pass(75 * time.Second) },
-		"the transfer stalls":                func(a *absence, _ *smallDisk) { a.world.isolate(3); a.world.pass(75 * time.Second) },
-		"the disk fills up":                  func(_ *absence, d *smallDisk) { d.leave(18 << 20) },
-		"the link is slower than the writes": func(a *absence, _ *smallDisk) { a.write(14, 500_000) },
+		"the member dies":      func(a *absence, _ *smallDisk) { a.stop(3); a.world.pass(75 * time.Second) },
+		"the transfer stalls":  func(a *absence, _ *smallDisk) { a.world.isolate(3); a.world.pass(75 * time.Second) },
+		"the disk fills up":    func(_ *absence, d *smallDisk) { d.leave(18 << 20) },
+		"the link is too slow": func(a *absence, _ *smallDisk) { a.write(14, 500_000) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {

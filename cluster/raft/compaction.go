@@ -27,7 +27,7 @@ const holdPatience = time.Minute
 
 // hold keeps the entries after a snapshot in the log, for a member that is catching up from that snapshot.
 type hold struct {
-	index  uint64    // of the snapshot
+	index  uint64    // last entry in the snapshot
 	sentAt time.Time // end of the transfer; zero while it runs
 }
 
