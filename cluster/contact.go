@@ -7,8 +7,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/history"
 )
 
-// minStaleAfter is the time without contact with a leader after which a node is stale. It is longer if the election
-// timeout is long.
+// minStaleAfter is the time without contact with a leader, or the lag, that makes a node stale. It is longer if the
+// election timeout is long.
 const minStaleAfter = 5 * time.Second
 
 // Contact returns whether this node is stale, so that clients that wait for changes may miss some. It does not block.
@@ -41,7 +41,7 @@ func (n *Node) monitorContact(ctx context.Context) {
 		}
 		cancel()
 		if ctx.Err() == nil { // a node that stops ends its watches instead
-			n.contacts.SetStale(!confirmed)
+			n.contacts.SetStale(!confirmed || n.progress.of(n.id).age >= staleAfter)
 		}
 		sleep(ctx, contactInterval(len(n.raft.Voters())))
 	}

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -9,16 +10,15 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/raft"
 )
 
-// This file finds out for Status whether the group commits entries, and which members are catching up. It compares the
-// positions of the members' logs, since a member that receives no entries does not learn the commit index.
-
 const (
-	// stalledAfter is how long an entry must wait without any commit before Status reports it.
-	stalledAfter = 5 * time.Second
-	// behindAfter is how long a member must lack a committed entry before it counts as catching up.
-	behindAfter = 2 * time.Second
-	// progressSamples covers behindAfter and the longest interval between the status messages of a running member.
-	progressSamples = int(time.Minute / watchInterval)
+	currentWithin = time.Second     // a member with less lag may lead, and counts when the voters change
+	behindAfter   = 2 * time.Second // from this lag, Status reports that a member is catching up
+	stalledAfter  = 5 * time.Second // how long an entry must wait without any commit before Status reports it
+	// A leader is congested if congestedEntries have waited for congestedAfter, plus the time for the disks. A few large
+	// values are no reason to move: they may take as long under any leader.
+	congestedAfter   = 3 * time.Second
+	congestedEntries = 64
+	progressSamples  = int(time.Minute / watchInterval)
 )
 
 // CatchingUp describes a member whose log lacks entries that were committed seconds ago.
@@ -29,86 +29,98 @@ type CatchingUp struct {
 	ReceivedBytes uint64 `json:"received_bytes,omitempty"`
 }
 
-// progress is the recent history of the group's commit index. It is safe for concurrent use.
+// progress measures how far each member is behind. It compares the positions of the logs, since a member that receives
+// no entries does not learn the commit index. It is safe for concurrent use.
 type progress struct {
+	id    raft.ID
+	raft  *raft.Replica
+	peers *peers
+
 	mu      sync.Mutex
 	samples []progressSample // oldest first
-	moving  time.Time        // when the index last rose, or no entry was waiting
 }
 
 type progressSample struct {
-	at        time.Time
-	committed uint64
+	at                 time.Time
+	committed, written uint64 // the commit index of the group, and the last index of its leader
 }
 
-// add records the commit index, and whether the leader has entries after it.
-func (p *progress) add(committed uint64, waiting bool) {
+// lag is the last known state of a member's log.
+type lag struct {
+	CatchingUp
+	index uint64        // of its last entry
+	age   time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
+	sync  time.Duration
+}
+
+// current reports whether the member keeps up with the group, and has the log up to index.
+func (l lag) current(index uint64) bool {
+	return l.index >= max(index, 1) && l.age < currentWithin && l.SnapshotBytes == 0
+}
+
+// of returns the lag of a member: from this node's log, or from the member's last status message.
+func (p *progress) of(id raft.ID) (l lag) {
+	at, snapshot := time.Now(), (*raft.IncomingSnapshot)(nil)
+	if log, open := p.raft.LogState(); open && id == p.id {
+		l.index, l.sync, snapshot = log.Last.Index, log.Latency, p.raft.IncomingSnapshot()
+	} else if peer, ok := p.peers.inGroup(id); ok && peer.Log != nil {
+		l.index, l.sync, snapshot, at = peer.Log.Index, peer.Sync, peer.Snapshot, peer.at
+	} else {
+		return l
+	}
+	if acknowledged := p.raft.Acknowledged(id); acknowledged > 0 && p.raft.Leads() { // a leader has newer information
+		l.index, at = max(l.index, acknowledged), time.Now()
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	now := time.Now()
-	if !waiting || len(p.samples) == 0 || committed > p.samples[len(p.samples)-1].committed {
-		p.moving = now
+	for i := len(p.samples) - 1; i >= 0 && p.samples[i].committed > l.index; i-- {
+		l.Entries, l.age = max(l.Entries, p.samples[i].committed-l.index), max(0, at.Sub(p.samples[i].at))
 	}
-	p.samples = append(p.samples[max(0, len(p.samples)-progressSamples):], progressSample{now, committed})
+	if snapshot != nil && l.Entries > 0 {
+		l.SnapshotBytes, l.ReceivedBytes = snapshot.Size, snapshot.Received
+	}
+	return l
 }
 
-// committedAt returns the commit index at a time, or 0 if it is not known.
-func (p *progress) committedAt(t time.Time) uint64 {
+// ago returns the newest sample that is at least d old, or the zero value.
+func (p *progress) ago(d time.Duration) progressSample {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, s := range slices.Backward(p.samples) {
-		if !s.at.After(t) {
-			return s.committed
+		if time.Since(s.at) >= d {
+			return s
 		}
 	}
-	return 0
+	return progressSample{}
 }
 
-// stalled reports whether an entry has waited for stalledAfter, while none was committed.
-func (p *progress) stalled() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return len(p.samples) > 0 && p.samples[len(p.samples)-1].at.Sub(p.moving) >= stalledAfter
-}
-
-// logReport is the last known state of a member's log.
-type logReport struct {
-	index    uint64 // index of the last entry
-	snapshot *raft.IncomingSnapshot
-	at       time.Time // zero if nothing is known
-}
-
-// logOf returns the state of a member's log: from this node's log, or from the member's last status message.
-func (n *Node) logOf(id raft.ID) logReport {
-	if log, open := n.raft.LogState(); open && id == n.id {
-		return logReport{log.Last.Index, n.raft.IncomingSnapshot(), time.Now()}
-	}
-	if peer, ok := n.peers.inGroup(id); ok && peer.Log != nil {
-		return logReport{peer.Log.Index, peer.Snapshot, peer.at}
-	}
-	return logReport{}
-}
-
-// noteProgress samples the commit index. Entries that a majority of the voters has stored count as committed.
-func (n *Node) noteProgress() {
-	members := n.peers.members()
-	if members == nil {
-		return
-	}
+// sample records the commit index. Entries that a majority of the voters has stored count as committed.
+func (p *progress) sample() {
 	var stored []uint64
-	for _, m := range members.Members {
+	for _, m := range cmp.Or(p.peers.members(), &command.Membership{}).Members {
 		if m.Role == command.Voter {
-			stored = append(stored, n.logOf(m.ID).index)
+			stored = append(stored, p.of(m.ID).index)
 		}
 	}
-	log, _ := n.raft.LogState()
-	committed := log.Committed
+	log, _ := p.raft.LogState()
+	s := progressSample{time.Now(), log.Committed, p.of(p.raft.Leader().ID).index}
 	if len(stored) > 0 {
 		slices.Sort(stored)
-		committed = max(committed, stored[(len(stored)-1)/2])
+		s.committed = max(s.committed, stored[(len(stored)-1)/2])
 	}
-	leader, _ := n.knownLeader()
-	n.progress.add(committed, leader != 0 && n.logOf(leader).index > committed)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.samples = append(p.samples[max(0, len(p.samples)-progressSamples):], s)
+}
+
+// congested reports whether many entries of the present leader have waited for longer than the disks explain.
+func (p *progress) congested() bool {
+	limit := congestedAfter
+	for id := range p.raft.Voters() {
+		limit = max(limit, congestedAfter+slowFactor*p.of(id).sync)
+	}
+	then := p.ago(limit)
+	return then.at.After(p.raft.Leader().Since) && then.written >= p.ago(0).committed+congestedEntries
 }
 
 // commitsStalled reports whether the group commits nothing, although this node knows a leader and reaches it.
@@ -121,21 +133,8 @@ func (n *Node) commitsStalled() bool {
 	if members == nil || members.ByID(id) == nil || !n.peers.reaches(*members.ByID(id)) {
 		return false
 	}
-	healthy := n.ready.serving() && n.ready.fault() == nil && n.logOf(n.id).index >= n.progress.committedAt(time.Now())
-	return n.progress.stalled() || healthy && n.Contact().Stale
-}
-
-// catchingUp returns how far a member is behind, or nil if it keeps up. In a busy group, each status message is
-// outdated when it arrives, so catchingUp compares it with an earlier commit index.
-func (n *Node) catchingUp(id raft.ID) *CatchingUp {
-	log := n.logOf(id)
-	committed := n.progress.committedAt(time.Now())
-	if log.index >= committed || log.snapshot == nil && log.index >= n.progress.committedAt(log.at.Add(-behindAfter)) {
-		return nil
-	}
-	c := &CatchingUp{Entries: committed - log.index}
-	if s := log.snapshot; s != nil {
-		c.SnapshotBytes, c.ReceivedBytes = s.Size, s.Received
-	}
-	return c
+	then, now := n.progress.ago(stalledAfter), n.progress.ago(0)
+	waiting := then.committed >= now.committed && min(then.written, now.written) > now.committed
+	healthy := n.ready.serving() && n.ready.fault() == nil && n.progress.of(n.id).Entries == 0
+	return waiting || healthy && n.Contact().Stale
 }

@@ -33,7 +33,7 @@ func (r *Replica) stalled() (d time.Duration, failed bool) {
 }
 
 // slowerThanOthers is the factor by which a leader's write must take longer than the writes of a majority before the
-// leader stops its keepalives.
+// leader stops its keepalives. Package cluster applies the same factor to the average, as slowFactor.
 const slowerThanOthers = 4
 
 // sendKeepalives sends a keepalive to each voter whose heartbeats may be delayed.

@@ -51,8 +51,8 @@ func (r *Replica) lead(leader *Leadership) {
 	for failed := 0; ; {
 		voters := r.Voters()
 		r.followers.setVoters(voters)
-		switch {
-		case failed >= confirmTicks:
+		switch last := r.resigned.Load(); {
+		case failed >= confirmTicks, last != nil && last.term == leader.Term:
 			r.resign(leader.Term)
 		case r.replicates(leader.Term, voters):
 			failed = 0
@@ -99,6 +99,13 @@ func (r *Replica) stuck(id ID, term uint64) bool {
 	upSince, up := r.upSince(id)
 	responds := min(time.Since(f.heardAt), time.Since(f.keptAliveAt)) < r.electionTimeout()
 	return !up || upSince.After(f.progressAt) || !responds
+}
+
+// Resign gives up the leadership, if this member leads. Unlike HandOver, it does not wait for entries on their way.
+func (r *Replica) Resign() {
+	if leader := r.Leader(); leader.ID == r.cfg.ID {
+		r.resign(leader.Term)
+	}
 }
 
 // resign gives up the leadership of a term. It must be repeated until that ends, since a member ignores the request to

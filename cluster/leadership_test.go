@@ -1,0 +1,246 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+)
+
+func writeMegabytes(t *testing.T, n *Node, megabytes int) {
+	for i := range megabytes * 10 {
+		mustSet(t, n, fmt.Sprint("fill/", i), strings.Repeat("x", 100_000))
+	}
+}
+
+// runClients calls f from several goroutines, once in each interval, until stop is called.
+func runClients(clients int, interval time.Duration, f func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var wg sync.WaitGroup
+	for range clients {
+		wg.Go(func() {
+			for ctx.Err() == nil {
+				f(ctx)
+				time.Sleep(time.Until(time.Now().Truncate(interval).Add(interval)))
+			}
+		})
+	}
+	return func() { cancel(); wg.Wait() }
+}
+
+// limitLinksOf limits the links of one member.
+func limitLinksOf(s *simulation, member uint64, bytesPerSecond int) {
+	name := fmt.Sprint(member)
+	s.SetLinks(func(from, to string) simnet.Link {
+		if from == name || to == name {
+			return simnet.Link{Rate: bytesPerSecond}
+		}
+		return simnet.Link{}
+	})
+}
+
+// timedWriter sets a key ten times a second, with the default time limit of SQL.
+func timedWriter(n *Node) (stop func() (longest time.Duration, failed int)) {
+	last, longest, failed := time.Now(), time.Duration(0), 0
+	end := runClients(1, 100*time.Millisecond, func(ctx context.Context) {
+		limited, cancel := context.WithTimeout(ctx, 5*time.Second)
+		defer cancel()
+		err := n.Set(limited, []byte("small"), []byte("v"))
+		longest = max(longest, time.Since(last))
+		if err == nil {
+			last = time.Now()
+		} else if ctx.Err() == nil {
+			failed++
+		}
+	})
+	return func() (time.Duration, int) { end(); return longest.Round(time.Millisecond), failed }
+}
+
+// startWithLaggard returns a group in which member 1 leads, and one member lacks 4 MB, for which its link needs 80 s.
+func startWithLaggard(t *testing.T, s *simulation, member uint64) *group {
+	g := startGroup(t, 3, nil)
+	g.chooseLeader(1, 1)
+	s.isolate(member)
+	writeMegabytes(t, g.nodes[1], 4)
+	time.Sleep(8 * time.Second)
+	g.nodes[1].raft.SnapshotAndWait(t.Context(), false)
+	mustSet(t, g.nodes[1], "k", "v")
+	limitLinksOf(s, member, 50_000)
+	s.Cut(nil)
+	time.Sleep(5 * time.Second)
+	return g
+}
+
+// holdLockOn acquires a lock. The function that it returns fails the test if the lock was lost.
+func holdLockOn(t *testing.T, n *Node) (check func()) {
+	var lost atomic.Bool
+	if _, err := lockOne(t.Context(), n, 1, "job", "a client", true, func() { lost.Store(true) }); err != nil {
+		t.Fatal(err)
+	}
+	return func() {
+		if lost.Load() {
+			t.Error("the lock was lost")
+		}
+	}
+}
+
+// TestCommandsWhileMemberLags checks that no command disturbs the writes while member 2 catches up.
+func TestCommandsWhileMemberLags(t *testing.T) {
+	t.Parallel()
+	lead, remove := (*Node).Lead, (*Node).RemoveMember
+	stop := func(n *Node, ctx context.Context, _ uint64) error { n.HandOver(ctx); return nil }
+	for name, tc := range map[string]struct {
+		run        func(*Node, context.Context, uint64) error
+		by, number uint64
+		limit      time.Duration
+		refused    bool
+		leader     uint64
+		members    int
+	}{
+		"lead times out":           {lead, 3, 2, 20 * time.Second, true, 1, 3},
+		"lead waits":               {lead, 3, 2, 2 * time.Minute, false, 2, 3},
+		"any successor":            {lead, 3, 0, 5 * time.Second, false, 3, 3},
+		"stop":                     {stop, 1, 0, time.Second, false, 3, 3},
+		"remove the leader":        {remove, 3, 1, 20 * time.Second, true, 1, 3},
+		"remove times out":         {remove, 1, 3, 20 * time.Second, true, 1, 3},
+		"remove waits":             {remove, 1, 3, 2 * time.Minute, false, 1, 2},
+		"remove the lagging voter": {remove, 3, 2, time.Second, false, 1, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				n := startWithLaggard(t, s, 2).nodes[tc.by]
+				held, end := holdLockOn(t, n), timedWriter(n)
+				err := tc.run(n, within(t, tc.limit), tc.number)
+				time.Sleep(3 * time.Second)
+				if longest, failed := end(); failed > 0 || longest > 2*time.Second {
+					t.Errorf("%d writes failed, and the longest pause was %v", failed, longest)
+				}
+				held()
+				if tc.refused {
+					wantWords(t, err, "member 2 is still", "entries behind")
+				} else if err != nil {
+					t.Error(err)
+				}
+				if got := n.Status(); got.Leader != tc.leader || len(got.Members) != tc.members {
+					t.Errorf("member %d leads %d members, want %d and %d", got.Leader, len(got.Members), tc.leader, tc.members)
+				}
+			})
+		})
+	}
+}
+
+// TestThrottledLeader limits the leader to 1 Mbit/s, while clients write 2.4 Mbit/s.
+func TestThrottledLeader(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		n := g.nodes[2]
+		held := holdLockOn(t, n)
+		s.SetLinks(func(from, _ string) simnet.Link {
+			if from == "1" {
+				return simnet.Link{Rate: 125_000}
+			}
+			return simnet.Link{}
+		})
+		defer runClients(100, time.Second, func(context.Context) {
+			_ = n.Set(within(t, 5*time.Second), []byte("k"), make([]byte, 3000))
+		})()
+		stop := timedWriter(g.nodes[3])
+		s.pass(30 * time.Second)
+		if longest, failed := stop(); failed > 1 || n.Status().Leader == 1 {
+			t.Errorf("member %d leads; %d writes failed, with a pause of %v", n.Status().Leader, failed, longest)
+		}
+		held()
+	})
+}
+
+// TestProbationNeedsFault checks that voters which have handed over to a closer one remain candidates.
+func TestProbationNeedsFault(t *testing.T) {
+	t.Parallel()
+	need.Time(t)
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		place := map[uint64]time.Duration{1: 20, 2: 0, 3: 40, 4: 190, 5: 200} // on a line
+		s.distances(func(a, b uint64) time.Duration { return (place[a] - place[b]).Abs() * time.Millisecond })
+		g := startGroup(t, 5, nil)
+		g.awaitLeader(1)
+		for _, next := range []uint64{2, 3} {
+			g.moveLeader(next)
+			g.awaitLeader(1)
+			if got := g.nodes[next].placement.standing(); got.Unfit {
+				t.Errorf("member %d had no fault, but its standing is %+v", next, got)
+			}
+		}
+		s.isolate(1)
+		time.Sleep(3 * time.Second)
+		s.Cut(nil)
+		time.Sleep(5 * time.Second)
+		if g.leader() != 5 {
+			g.moveLeader(5) // an election can have any winner
+		}
+		g.awaitLeader(2, 3)
+	})
+}
+
+// TestTwoSlowDisks checks that the leadership moves once, to the fastest disk, also if it must wait for a probation.
+func TestTwoSlowDisks(t *testing.T) {
+	t.Parallel()
+	for _, probation := range []bool{false, true} {
+		t.Run(fmt.Sprint("probation ", probation), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var disks slowDisks
+				g := startGroup(t, 3, func(c *Config) {
+					disks.attach(c)
+					c.test.probation = 45 * time.Second
+				})
+				g.chooseLeader(1, 1)
+				n := g.nodes[3]
+				if probation {
+					n.placement.beginProbation(n.id)
+				}
+				term := n.Status().Term
+				disks.setAll(600 * time.Millisecond)
+				disks[3].Store(int64(120 * time.Millisecond))
+				defer g.smallSets()()
+				s.pass(100 * time.Second)
+				if got := n.Status(); got.Leader != 3 || got.Term != term+1 {
+					t.Errorf("member %d leads after %d elections, want member 3 after one", got.Leader, got.Term-term)
+				}
+			})
+		})
+	}
+}
+
+// TestLaggingNodeIsStale checks that a node is stale while it is far behind, but not after a short burst.
+func TestLaggingNodeIsStale(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		n, slow := g.nodes[1], g.nodes[3]
+		limitLinksOf(s, 3, 250_000)
+		fresh := slow.Contact()
+		writeMegabytes(t, n, 1)
+		if took := periodLength(t, fresh, 10*time.Second); fresh.Stale || took < 10*time.Second {
+			t.Fatalf("the node is stale %v after a short burst", took)
+		}
+		writeMegabytes(t, n, 6)
+		mustSet(t, n, "flag", "new")
+		periodLength(t, fresh, minStaleAfter+3*time.Second)
+		if !slow.Contact().Stale {
+			t.Fatal("the lagging node is not stale")
+		}
+		periodLength(t, slow.Contact(), time.Minute)
+		wantValue(t, slow, "flag", "new")
+		if slow.Contact().Stale {
+			t.Error("the node has caught up, but is stale")
+		}
+	})
+}
