@@ -151,7 +151,7 @@ func TestThrottledLeader(t *testing.T) {
 			return simnet.Link{}
 		})
 		defer runClients(100, time.Second, func(context.Context) {
-			_ = n.Set(within(t, 5*time.Second), []byte("k"), make([]byte, 3000))
+			_ = n.Set(within(t, 5*time.Second), []byte("k"), []byte(strings.Repeat("x", 3000)))
 		})()
 		stop := timedWriter(g.nodes[3])
 		s.pass(30 * time.Second)
@@ -205,13 +205,13 @@ func TestTwoSlowDisks(t *testing.T) {
 				if probation {
 					n.placement.beginProbation(n.id)
 				}
-				term := n.Status().Term
+				before := n.Status().LeaderChanges
 				disks.setAll(600 * time.Millisecond)
 				disks[3].Store(int64(120 * time.Millisecond))
 				defer g.smallSets()()
 				s.pass(100 * time.Second)
-				if got := n.Status(); got.Leader != 3 || got.Term != term+1 {
-					t.Errorf("member %d leads after %d elections, want member 3 after one", got.Leader, got.Term-term)
+				if got := n.Status(); got.Leader != 3 || got.LeaderChanges != before+1 {
+					t.Errorf("member %d leads after %d moves, want member 3 after one", got.Leader, got.LeaderChanges-before)
 				}
 			})
 		})
