@@ -11,6 +11,11 @@ import (
 // election timeout is long.
 const minStaleAfter = 5 * time.Second
 
+func (n *Node) staleAfter() time.Duration { return max(minStaleAfter, n.proposer.leaderlessAfter()) }
+
+// farBehind reports whether the lag of this node makes it stale, and not ready.
+func (n *Node) farBehind() bool { return n.progress.of(n.id).age >= n.staleAfter() }
+
 // Contact returns whether this node is stale, so that clients that wait for changes may miss some. It does not block.
 func (t *table) Contact() *history.Contact { return t.contacts.Current() }
 
@@ -20,7 +25,6 @@ func (t *table) Contact() *history.Contact { return t.contacts.Current() }
 // no entries. So the node must apply an entry, or complete a linearizable read. An idle group needs the read, and a
 // congested group the entries, since its reads may time out.
 func (n *Node) monitorContact(ctx context.Context) {
-	staleAfter := max(minStaleAfter, n.proposer.leaderlessAfter())
 	applied := n.visibleIndex()
 	inContact := func(ctx context.Context) bool {
 		if !n.ready.serving() {
@@ -33,7 +37,7 @@ func (n *Node) monitorContact(ctx context.Context) {
 		return confirmed
 	}
 	for ctx.Err() == nil {
-		limited, cancel := context.WithTimeout(ctx, staleAfter)
+		limited, cancel := context.WithTimeout(ctx, n.staleAfter())
 		confirmed := inContact(limited)
 		for !confirmed && limited.Err() == nil {
 			sleep(limited, watchInterval)
@@ -41,7 +45,7 @@ func (n *Node) monitorContact(ctx context.Context) {
 		}
 		cancel()
 		if ctx.Err() == nil { // a node that stops ends its watches instead
-			n.contacts.SetStale(!confirmed || n.progress.of(n.id).age >= staleAfter)
+			n.contacts.SetStale(!confirmed || n.farBehind())
 		}
 		sleep(ctx, contactInterval(len(n.raft.Voters())))
 	}

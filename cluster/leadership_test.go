@@ -143,7 +143,6 @@ func TestThrottledLeader(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(1, 1)
 		n := g.nodes[2]
-		held := holdLockOn(t, n)
 		s.SetLinks(func(from, _ string) simnet.Link {
 			if from == "1" {
 				return simnet.Link{Rate: 125_000}
@@ -158,7 +157,6 @@ func TestThrottledLeader(t *testing.T) {
 		if longest, failed := stop(); failed > 1 || n.Status().Leader == 1 {
 			t.Errorf("member %d leads; %d writes failed, with a pause of %v", n.Status().Leader, failed, longest)
 		}
-		held()
 	})
 }
 
@@ -234,8 +232,8 @@ func TestLaggingNodeIsStale(t *testing.T) {
 		writeMegabytes(t, n, 6)
 		mustSet(t, n, "flag", "new")
 		periodLength(t, fresh, minStaleAfter+3*time.Second)
-		if !slow.Contact().Stale {
-			t.Fatal("the lagging node is not stale")
+		if !slow.Contact().Stale || slow.Ready() == nil {
+			t.Fatal("the lagging node is not stale, or is ready")
 		}
 		periodLength(t, slow.Contact(), time.Minute)
 		wantValue(t, slow, "flag", "new")

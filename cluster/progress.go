@@ -14,8 +14,8 @@ const (
 	currentWithin = time.Second     // a member with less lag may lead, and counts when the voters change
 	behindAfter   = 2 * time.Second // from this lag, Status reports that a member is catching up
 	stalledAfter  = 5 * time.Second // how long an entry must wait without any commit before Status reports it
-	// A leader is congested if congestedEntries have waited for congestedAfter, plus the time for the disks. A few large
-	// values are no reason to move: they may take as long under any leader.
+	// A leader is congested if congestedEntries wait, the oldest for congestedAfter plus the time for the disks. A few
+	// large values are no reason to move: they may take as long under any leader.
 	congestedAfter   = 3 * time.Second
 	congestedEntries = 64
 	progressSamples  = int(time.Minute / watchInterval)
@@ -113,14 +113,15 @@ func (p *progress) sample() {
 	p.samples = append(p.samples[max(0, len(p.samples)-progressSamples):], s)
 }
 
-// congested reports whether many entries of the present leader have waited for longer than the disks explain.
+// congested reports whether the present leader has a backlog that the disks do not explain.
 func (p *progress) congested() bool {
 	limit := congestedAfter
 	for id := range p.raft.Voters() {
 		limit = max(limit, congestedAfter+slowFactor*p.of(id).sync)
 	}
-	then := p.ago(limit)
-	return then.at.After(p.raft.Leader().Since) && then.written >= p.ago(0).committed+congestedEntries
+	then, now := p.ago(limit), p.ago(0)
+	crawls := then.committed < now.committed && now.committed < then.written // package raft handles a standstill
+	return crawls && then.at.After(p.raft.Leader().Since) && now.written >= now.committed+congestedEntries
 }
 
 // commitsStalled reports whether the group commits nothing, although this node knows a leader and reaches it.

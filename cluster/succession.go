@@ -14,13 +14,12 @@ const (
 	negligibleDistance = 4 * time.Millisecond
 	slowSync           = 100 * time.Millisecond // differences between faster disks are noise
 	slowFactor         = 4                      // package raft applies the same factor to a single write
-	confirmTime        = 2 * time.Second        // for new status messages, since all members may have become slow at once
 	settleTime         = 10 * time.Second
 )
 
 // reason is a reason for a voluntary move of the leadership.
 type reason struct {
-	after   time.Duration // how long it must last
+	after   time.Duration // how long it must last: the next status messages may show that all members have become slow
 	level   zerolog.Level
 	message string // alerts match "transferring the leadership", so routine moves avoid these words
 }
@@ -30,8 +29,8 @@ var (
 	requested  = reason{0, zerolog.InfoLevel, "an operator's command moves the leadership"}
 	stopping   = reason{0, zerolog.InfoLevel, "this leader is stopping, and hands over"}
 	halted     = reason{0, zerolog.WarnLevel, "this leader cannot apply changes: transferring the leadership"}
-	congested  = reason{confirmTime, zerolog.WarnLevel, "this leader replicates too slowly: transferring the leadership"}
-	slowerDisk = reason{confirmTime, zerolog.WarnLevel,
+	congested  = reason{time.Second, zerolog.WarnLevel, "this leader replicates too slowly: transferring the leadership"}
+	slowerDisk = reason{2 * time.Second, zerolog.WarnLevel,
 		"the disk of this leader is much slower than the disk of another member: transferring the leadership"}
 	distant = reason{settleTime, zerolog.InfoLevel,
 		"another member is much closer to a majority than this leader: transferring the leadership"}
