@@ -53,6 +53,9 @@ func (r *Replica) sentInElection(m *pb.Message) {
 	if r.events.lastElected() >= e.request.Term {
 		e.failures = 0
 	}
+	if invited := time.Since(e.preVoteAt) > r.progressLimit(); invited {
+		e.failures = max(e.failures, 1) // a successor waits for slow voters at once, since any voter could win a second round
+	}
 	e.request, e.responded, e.voteTerm = *m, make(map[ID]bool), max(e.voteTerm, m.Term)
 	signal(e.begun)
 }

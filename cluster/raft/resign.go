@@ -125,8 +125,13 @@ func (r *Replica) resign(term uint64) {
 	r.sendUrgent(pb.Message{Type: pb.TimeoutNow, From: uint64(r.cfg.ID), To: uint64(next), Term: term})
 }
 
-// withheld reports whether a message of the library is dropped because this member has resigned.
+// withheld reports whether a message of the library is dropped because this member has resigned or handed over.
 func (r *Replica) withheld(m *pb.Message) bool {
+	const electionSyncs = 4 // on a slow disk, the election timer expires before the successor can win
+	if m.Type == pb.RequestPreVote &&
+		time.Since(time.Unix(0, r.transferredAt.Load())) < electionSyncs*r.log.Load().latency.mean() {
+		return true
+	}
 	last := r.resigned.Load()
 	if last == nil {
 		return false
