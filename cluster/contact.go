@@ -25,36 +25,21 @@ func (t *table) Contact() *history.Contact { return t.contacts.Current() }
 // no entries. So the node must apply an entry, or complete a linearizable read. An idle group needs the read, and a
 // congested group the entries, since its reads may time out.
 func (n *Node) monitorContact(ctx context.Context) {
-	applied := n.visibleIndex()
-	inContact := func(ctx context.Context) bool {
-		if !n.ready.serving() {
-			return false
-		}
-		ctx, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
-		defer cancel()
-		confirmed := n.visibleIndex() > applied || n.proposer.barrier(ctx) == nil || n.visibleIndex() > applied
-		applied = n.visibleIndex()
-		return confirmed
-	}
-	for ctx.Err() == nil {
-		limited, cancel := context.WithTimeout(ctx, n.staleAfter())
-		confirmed := inContact(limited)
-		for !confirmed && limited.Err() == nil {
-			sleep(limited, watchInterval)
-			confirmed = inContact(limited)
+	silence := time.AfterFunc(n.staleAfter(), func() { n.contacts.SetStale(true) })
+	defer silence.Stop() // a node that stops ends its watches instead
+	for applied := n.visibleIndex(); ctx.Err() == nil; {
+		pause := watchInterval
+		limited, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
+		advanced := func() bool { return n.visibleIndex() > applied }
+		if inContact := n.ready.serving() && (advanced() || n.proposer.barrier(limited) == nil || advanced()); inContact {
+			pause *= time.Duration(min(1+len(n.raft.Voters())/6, 5)) // all voters confirm each read
+			applied = n.visibleIndex()
+			silence.Reset(pause + n.staleAfter())
+			n.contacts.SetStale(n.farBehind())
 		}
 		cancel()
-		if ctx.Err() == nil { // a node that stops ends its watches instead
-			n.contacts.SetStale(!confirmed || n.farBehind())
-		}
-		sleep(ctx, contactInterval(len(n.raft.Voters())))
+		sleep(ctx, pause)
 	}
-}
-
-// contactInterval returns the time between two checks of monitorContact. The leader asks all voters to confirm each
-// read, so the members of a group with many voters check less often.
-func contactInterval(voters int) time.Duration {
-	return watchInterval * time.Duration(min(1+voters/6, 5))
 }
 
 // visibleIndex returns the index of the last log entry that is visible to readers on this node.

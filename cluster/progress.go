@@ -48,7 +48,7 @@ type progressSample struct {
 // lag is the last known state of a member's log.
 type lag struct {
 	CatchingUp
-	index uint64        // of its last entry
+	index uint64        // index of its last entry
 	age   time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
 	sync  time.Duration
 }
