@@ -39,6 +39,9 @@ type Options struct {
 	Version string // version of the program
 	Log     io.Writer
 	Reload  func() (*config.Settings, error) // reads and checks the settings again after SIGHUP
+	// Ready, if not nil, is called with the first address for clients, when the table has a leader. Until then, the node
+	// serves no clients.
+	Ready func(clients net.Addr)
 }
 
 // Run runs a node until a signal ends it. The settings must have passed Check. If a restart cannot help, the error is a
@@ -56,6 +59,13 @@ func Run(s *config.Settings, o Options) error {
 	n := newNode(s, o.Version, NewLogger(log, s))
 	n.reload = o.Reload
 	err := n.start(signals)
+	for err == nil && o.Ready != nil {
+		if n.table.Load().KV().HasLeader() {
+			o.Ready(n.clients[0].Addr())
+			break
+		}
+		err = n.awaitTable(signals)
+	}
 	if err == nil {
 		err = n.run(signals)
 	}

@@ -18,10 +18,9 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
+	"github.com/raftproxy/raftproxy/internal/sys/ports"
 )
 
 // Superuser and DefaultDatabase exist on every server. DefaultPassword is the superuser's password, unless Options
@@ -357,23 +356,5 @@ func (s *Server) Close() error {
 	return errors.Join(err, os.RemoveAll(s.dir))
 }
 
-// FreePort returns an unused port on 127.0.0.1. Until this process ends, the kernel does not assign the
-// port to other programs, but a program that asks for this port number gets it.
-func FreePort() (int, error) {
-	// Sockets with SO_REUSEADDR, which servers set, can share a port as long as only one of them listens.
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
-	if err == nil {
-		err = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
-	}
-	if err == nil {
-		err = unix.Bind(fd, &unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}})
-	}
-	if err != nil {
-		return 0, fmt.Errorf("reserve a port: %w", err)
-	}
-	address, err := unix.Getsockname(fd)
-	if err != nil {
-		return 0, err
-	}
-	return address.(*unix.SockaddrInet4).Port, nil
-}
+// FreePort reserves a port on 127.0.0.1; see ports.Reserve.
+func FreePort() (int, error) { return ports.Reserve() }

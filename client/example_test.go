@@ -1,0 +1,65 @@
+package client_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"time"
+
+	"github.com/raftproxy/raftproxy/client"
+)
+
+func Example() {
+	table, err := client.Open(segmentPath()) // "raftproxy status" prints the path
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = table.Close() }()
+	if err := table.Set(context.Background(), []byte("mode"), []byte("dark")); err != nil {
+		log.Fatal(err)
+	}
+	value, found := table.Get(nil, []byte("mode"))
+	fmt.Println(string(value), found)
+	// Output: dark true
+}
+
+func ExampleTable_Add() {
+	table, err := client.Open(segmentPath())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = table.Close() }()
+	for range 3 { // allow two requests an hour
+		requests, err := table.Add(context.Background(), []byte("rate/ann"), 1, time.Hour)
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println(requests <= 2)
+	}
+	// Output:
+	// true
+	// true
+	// false
+}
+
+func ExampleTable_Lock() {
+	table, err := client.Open(segmentPath())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = table.Close() }()
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	lock, err := table.Lock(ctx, "report")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer lock.Unlock()
+	select {
+	case <-lock.Lost():
+		fmt.Println("stop: another program may hold the lock")
+	default:
+		fmt.Println("write the report")
+	}
+	// Output: write the report
+}

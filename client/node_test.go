@@ -1,0 +1,47 @@
+package client_test
+
+import (
+	"bufio"
+	"log"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+	"syscall"
+	"testing"
+)
+
+var stopNode = func() {}
+
+func TestMain(m *testing.M) {
+	defer func() { stopNode() }()
+	m.Run()
+}
+
+// segmentPath returns the segment of a temporary node, which the first call starts.
+var segmentPath = sync.OnceValue(func() string {
+	dir := must(os.MkdirTemp("", "client"))
+	program := filepath.Join(dir, "raftproxy")
+	build := exec.Command("go", "build", "-ldflags=-w", "-o", program, "../cmd/raftproxy")
+	if out, err := build.CombinedOutput(); err != nil {
+		log.Fatalf("%v: %s", err, out)
+	}
+	node := exec.Command(program, "serve", "--temporary", "--set-timeout", "1m", "--upstream", dir+"/.s.PGSQL.5432")
+	node.Env, node.SysProcAttr = []string{"TMPDIR=" + dir}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	out := must(node.StdoutPipe())
+	must(0, node.Start())
+	stopNode = func() {
+		_ = node.Process.Kill()
+		_ = node.Wait()
+		_ = os.RemoveAll(dir)
+	}
+	must(bufio.NewReader(out).ReadString('\n'))
+	return must(filepath.Glob(dir + "/*/table"))[0]
+})
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}

@@ -1,0 +1,124 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/alecthomas/kong"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/node"
+	"github.com/raftproxy/raftproxy/internal/sandbox/scratch"
+	"github.com/raftproxy/raftproxy/internal/sys/ports"
+)
+
+// identitySettings tie a node to files or to a group. A temporary node accepts none of them, so that it cannot touch
+// real data.
+var identitySettings = []string{
+	"node-id", "peers", "join", "raft-address", "raft-listen", "raft-tls-cert", "raft-tls-key", "raft-tls-ca",
+	"data-dir", "trust-directory", "shm-path", "local-socket",
+}
+
+// hideRealNode unsets the variables that describe a real node, if the arguments ask for a temporary one. It must
+// precede the parser, which would open the real node's settings file.
+func hideRealNode(args []string) {
+	temporary := func(arg string) bool {
+		value, ok := strings.CutPrefix(strings.ToLower(arg), "--temporary")
+		return ok && slices.Contains([]string{"", "=true", "=yes", "=1"}, value)
+	}
+	if args[0] != "serve" || !slices.ContainsFunc(args, temporary) {
+		return
+	}
+	for _, setting := range config.All() {
+		if setting.Name == "config" || slices.Contains(identitySettings, setting.Name) {
+			_ = os.Unsetenv(setting.Env) // the name is valid
+		}
+	}
+}
+
+// givenSettings returns the names of the settings that have a value from a flag, a variable or the file.
+func givenSettings(parsed *kong.Context) map[string]bool {
+	given := map[string]bool{}
+	for _, setting := range config.All() {
+		given[setting.Name] = os.Getenv(setting.Env) != ""
+	}
+	for _, p := range parsed.Path {
+		if p.Flag != nil {
+			given[p.Flag.Name] = true
+		}
+	}
+	return given
+}
+
+// temporaryNode has the resources of a group with one member, which ends with the process.
+type temporaryNode struct {
+	dir      string
+	raftPort int
+}
+
+// settings parses the settings, and completes them.
+func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
+	s, parsed, err := parseSettings(args)
+	if err != nil {
+		return nil, err
+	}
+	given := givenSettings(parsed)
+	for _, name := range identitySettings {
+		if given[name] {
+			return nil, &node.SettingsError{Lines: []string{
+				name + ": a temporary node has its own files and no peers: remove this setting, or --temporary",
+			}}
+		}
+	}
+	s.NodeID, s.Peers = 1, config.Peers{1: "127.0.0.1:" + strconv.Itoa(t.raftPort)}
+	s.DataDir, s.ShmPath = filepath.Join(t.dir, "data"), filepath.Join(t.dir, "table")
+	if !given["listen"] {
+		s.Listen = []string{"127.0.0.1:0"}
+	}
+	if !given["admin"] {
+		s.Admin = "127.0.0.1:0"
+	}
+	if !given["drain-timeout"] { // a failed test may leave a transaction open
+		s.DrainTimeout = time.Second
+	}
+	return s, node.Check(s)
+}
+
+// serveTemporary runs a node until a signal ends it, and then removes its files.
+func serveTemporary(s streams, args arguments) (err error) {
+	port, err := ports.Reserve()
+	if err != nil {
+		return err
+	}
+	parent, err := filepath.Abs(os.TempDir())
+	if err != nil {
+		return err
+	}
+	dir, err := scratch.New(parent)
+	if err != nil {
+		return fmt.Errorf("cannot create the node's directory: %w; set TMPDIR to a writable directory", err)
+	}
+	defer func() {
+		if left := dir.Remove(); left != nil {
+			err = errors.Join(err, left)
+		}
+	}()
+	t := temporaryNode{dir: dir.Path, raftPort: port}
+	settings, err := t.settings(args)
+	if err != nil {
+		return err
+	}
+	return node.Run(settings, node.Options{
+		Version: versionText(),
+		Log:     s.err,
+		Reload:  func() (*config.Settings, error) { return t.settings(args) },
+		Ready:   func(clients net.Addr) { _, _ = fmt.Fprintln(s.out, clients) },
+	})
+}

@@ -1,0 +1,79 @@
+package main
+
+import (
+	"bufio"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+)
+
+// TestTemporary runs two nodes side by side, in the environment of a real node.
+func TestTemporary(t *testing.T) {
+	t.Parallel()
+	pg, dir := pgtest.New(t, pgtest.Options{}), t.TempDir()
+	command := func(args ...string) *exec.Cmd {
+		cmd := exec.CommandContext(t.Context(), binary, append([]string{"serve", "--temporary"}, args...)...)
+		cmd.Env = []string{
+			"TMPDIR=" + dir, "RAFTPROXY_UPSTREAM=" + pg.Addr(), "RAFTPROXY_DATA_DIR=" + dir + "/real", "RAFTPROXY_PEERS=invalid",
+			"RAFTPROXY_SHM_PATH=" + dir + "/table", "RAFTPROXY_CONFIG=" + dir + "/missing.yaml", "RAFTPROXY_SET_TIMEOUT=1m",
+		}
+		return cmd
+	}
+	nodes := []*exec.Cmd{command(), command()}
+	for _, node := range nodes {
+		out, _ := node.StdoutPipe()
+		if err := node.Start(); err != nil {
+			t.Fatal(err)
+		}
+		address, err := bufio.NewReader(out).ReadString('\n')
+		if err != nil || !strings.HasPrefix(address, "127.0.0.1:") {
+			t.Fatalf("the node prints %q: %v", address, err)
+		}
+		url := pgtest.URL(strings.TrimSpace(address), pg.Password())
+		if got := strings.TrimSpace(mustPsql(t, url, "SELECT raftable_add('n', 1)")); got != "1" {
+			t.Errorf("the counter of a new node is %q", got)
+		}
+	}
+	for _, node := range nodes {
+		_ = node.Process.Signal(syscall.SIGTERM)
+		if err := node.Wait(); err != nil {
+			t.Error(err)
+		}
+	}
+	file := filepath.Join(t.TempDir(), "real.yaml")
+	if err := os.WriteFile(file, []byte("data-dir: "+dir), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, flag := range []string{"--data-dir=" + dir, "--shm-path=" + dir, "--peers=1=" + pg.Addr(), "--config=" + file} {
+		cmd := command(flag)
+		out, _ := cmd.CombinedOutput()
+		if cmd.ProcessState.ExitCode() != exitSettings || !strings.Contains(string(out), "remove this setting") {
+			t.Errorf("%s: %v: %s", flag, cmd.ProcessState, out)
+		}
+	}
+	if left, _ := os.ReadDir(dir); len(left) > 0 {
+		t.Errorf("the nodes have left %v", left)
+	}
+}
+
+// TestTemporaryInScript runs the script in docs/applications.md.
+func TestTemporaryInScript(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	page, err := os.ReadFile("../../docs/applications.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	script := fence.FindStringSubmatch(string(page))[3]
+	script = strings.NewReplacer("127.0.0.1:5432", pg.Addr(), "raftproxy", binary).Replace(script)
+	cmd := exec.CommandContext(t.Context(), "bash", "-c", script+"\nwait $node")
+	cmd.Env = append(os.Environ(), "PGUSER=postgres", "PGPASSWORD="+pg.Password())
+	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "\n dark\n") {
+		t.Errorf("%v: %s", err, out)
+	}
+}
