@@ -29,7 +29,9 @@ const headroomForTail = 128 << 20
 // the log. So the limit must be lower than the space for any snapshot.
 const freeForLog = state.SnapshotReserve / 2
 
-var errLogPaused = errors.New("the disk that holds the raftable log is full: writes are paused until space is freed")
+var errLogPaused = fmt.Errorf("%w: writes are paused until space is freed", errLogFull)
+
+var errLogFull = errors.New("the disk that holds the raftable log is full")
 
 // spaceGuard monitors the free disk space, and decides which writes may use it.
 type spaceGuard struct {

@@ -71,7 +71,7 @@ func (n *Node) Locks() (LockList, error) {
 }
 
 // BusiestLocks is like Locks, but returns at most limit locks, waiters of each lock, and leases. The locks with the
-// most waiters come first, and among these the oldest. Counters are omitted before other leases.
+// most waiters come first, and among these the oldest. Counters are omitted first, and have no Holder.
 func (n *Node) BusiestLocks(limit int) (LockList, error) {
 	if err := n.ready.readable(); err != nil {
 		return LockList{}, err
@@ -86,6 +86,9 @@ func (n *Node) BusiestLocks(limit int) (LockList, error) {
 	list.addLeases(n.fsm, limit)
 	var buffer []byte
 	for i := range list.Leases {
+		if list.Leases[i].Counter && limit < math.MaxInt {
+			continue
+		}
 		value, found, err := n.Get(buffer[:0], []byte(list.Leases[i].Key))
 		if err != nil {
 			return LockList{}, err

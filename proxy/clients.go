@@ -25,13 +25,32 @@ type SessionStatus struct {
 	AgeSeconds  float64 `json:"age_seconds"`
 }
 
-// ListSessions describes all sessions, the oldest first. The result is never nil.
+// listWait is the time for which ListSessions waits for busy sessions.
+const listWait = 2 * time.Second
+
+// ListSessions describes all sessions, the oldest first. The result is never nil. A session that stays busy for two
+// seconds is listed without Application and BackendPID.
 func (s *Server) ListSessions() []SessionStatus {
 	all := s.allSessions()
 	slices.SortFunc(all, func(a, b *session) int { return cmp.Compare(a.began, b.began) })
-	list := make([]SessionStatus, len(all))
+	type details struct {
+		index       int
+		application string
+		pid         uint32
+	}
+	list, answers := make([]SessionStatus, len(all)), make(chan details, len(all))
 	for i, sess := range all {
-		sess.Do(func() { list[i] = sess.status() })
+		list[i] = sess.status()
+		go sess.Do(func() { answers <- details{i, sess.application, sess.backendPID()} })
+	}
+	deadline := time.After(listWait)
+	for range all {
+		select {
+		case d := <-answers:
+			list[d.index].Application, list[d.index].BackendPID = d.application, d.pid
+		case <-deadline:
+			return list
+		}
 	}
 	return list
 }
@@ -39,10 +58,11 @@ func (s *Server) ListSessions() []SessionStatus {
 // processStart is the origin of session.began.
 var processStart = time.Now()
 
+// status returns the fields that do not change after the login. The caller need not own the session.
 func (s *session) status() SessionStatus {
 	return SessionStatus{
-		Client: s.address, User: s.user, Database: s.database, Application: s.application, Server: s.server.Address,
-		BackendPID: s.backendPID(), AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
+		Client: s.address, User: s.user, Database: s.database, Server: s.server.Address,
+		AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
 	}
 }
 

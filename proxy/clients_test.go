@@ -15,6 +15,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/rs/zerolog"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
@@ -217,4 +218,15 @@ func TestAddHost(t *testing.T) {
 			t.Errorf("%s: the name is %q, want %q", c.name, got, c.want)
 		}
 	}
+}
+
+func TestListBusySession(t *testing.T) {
+	t.Parallel()
+	srv, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
+	dialWire(t, addr).expect("SELECT 1", "Z I")
+	srv.allSessions()[0].Do(func() {
+		if got := srv.ListSessions(); len(got) != 1 || got[0].User != "postgres" {
+			t.Errorf("got %+v, want the busy session", got)
+		}
+	})
 }

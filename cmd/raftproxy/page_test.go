@@ -146,9 +146,9 @@ func pageStates() []pageState {
 	healthy := state(nil, first,
 		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(0))},
 		primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(48 << 10))})
-	noPrimary := state(errors.New("there is no primary: "+a+" refuses connections; "+b+
-		" is a standby; "+c+" is a standby. "+
-		"Start the primary. If it is lost, make sure that it stays down, and promote a standby."),
+	noPrimary := state(primary.NoPrimaryError{Details: a + " refuses connections; " + b +
+		" is a standby; " + c + " is a standby. " +
+		"Start the primary. If it is lost, make sure that it stays down, and promote a standby."},
 		primary.Status{
 			Address: a,
 			Role:    primary.Unknown,
@@ -171,7 +171,10 @@ func pageStates() []pageState {
 		primary.Status{Address: "[2001:db8::4]:5432", Role: primary.Foreign, Reason: "belongs to another cluster"})
 	noLeader.Ready, noLeader.Leader, noLeader.ReadyReason = false, 0, "no leader is known"
 	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
+	noLeader.NotReady = cluster.NotReady{NoLeader: true}
 	noLeader.Problems = node.Problems(&noLeader, nil)
+	troubled := healthy
+	troubled.Listen, troubled.Problems = []string{"10.0.0.1:6432", "[::]:6433"}, []string{"Member 3 is not reachable."}
 	full := healthy
 	full.MemoryFault = "member 2 is out of memory"
 	blocked := func(obstacle node.Obstacle) node.Status {
@@ -198,6 +201,10 @@ func pageStates() []pageState {
 				"3\u00a0entries\u00a0behind", "revision 1796000000000123",
 				"10.0.0.7:51234", "10.0.0.8:40112", "12 s", "8 s of 10 s", "backend\u00a04711", "host-b", `\u202eevil`, `a\u000db`,
 			}, []string{a + ", ", "may be outdated"}},
+		{"counters", troubled, `{"leases":[` + lease + `,{"key":"rate/1","counter":true}],` +
+			`"omitted_leases":9,"omitted_counters":9}`,
+			[]string{"but this node sees 1 problem", "10.0.0.1:6432 or port 6433", "host-b", "10 expiring counters"},
+			[]string{"rate/1", "To list all"}},
 		{"max-clients", blocked(node.MaxClients), "{}", []string{"Not new clients", "raise max-clients"},
 			[]string{"Yes", "Nothing"}},
 		{"max-connections", blocked(node.MaxConnections), "{}", []string{"Not new clients", "no free connection"},

@@ -233,6 +233,11 @@ func unreadable(files string, err error) error {
 	return &fileError{fmt.Sprintf("cannot use %s (%s)", files, strings.TrimPrefix(err.Error(), "tls: ")), err}
 }
 
+// AuthoritiesError is the error of Authorities.
+type AuthoritiesError struct{ error }
+
+func (e AuthoritiesError) Unwrap() error { return e.error }
+
 // Authorities reads a file with the certificates of authorities.
 func Authorities(file string) (*x509.CertPool, error) {
 	text, err := os.ReadFile(file)
@@ -241,7 +246,7 @@ func Authorities(file string) (*x509.CertPool, error) {
 		err = errors.New("it has no certificate")
 	}
 	if err != nil {
-		return nil, unreadable("authority "+file, err)
+		return nil, AuthoritiesError{unreadable("authority "+file, err)}
 	}
 	return pool, nil
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -66,17 +67,14 @@ func Check(s *config.Settings) error {
 	}
 	checkFiles := func(prefix string, files certs.Files, err error) {
 		if err != nil && good(prefix) {
-			if inner := errors.Unwrap(err); strings.HasPrefix(err.Error(), "TLS to ") { // the setting shows the connection
-				err = inner
-			}
 			addTransient(fileSetting(err, prefix, files), err.Error()+". Correct the file, or choose another file")
 		}
 	}
-	rules := accessRules(s)
+	rules := accessRules(s) // their errors name the connection first, which the setting already shows
 	checkFiles("client-tls", certs.Files{Cert: s.ClientTLSCert, Key: s.ClientTLSKey, CA: s.ClientTLSCA},
-		proxy.Access{ClientTLS: rules.ClientTLS}.Check())
+		unwrapped(proxy.Access{ClientTLS: rules.ClientTLS}.Check()))
 	checkFiles("upstream-tls", certs.Files{Cert: s.UpstreamTLSCert, Key: s.UpstreamTLSKey, CA: s.UpstreamTLSCA},
-		proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check())
+		unwrapped(proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check()))
 	if s.PatroniTLSCA != "" {
 		if _, err := primary.ReadAuthorities(s.PatroniTLSCA); err != nil {
 			addTransient("patroni-tls-ca", err.Error()+". Correct the file, or choose another file")
@@ -168,13 +166,16 @@ func ownSetting(s *config.Settings, upstream string) string {
 	return ""
 }
 
+func unwrapped(err error) error { return cmp.Or(errors.Unwrap(err), err) }
+
 // fileSetting returns the setting that has caused an error: PREFIX-cert, PREFIX-key or PREFIX-ca.
 func fileSetting(err error, prefix string, files certs.Files) string {
 	var missing *fs.PathError
+	var authorities certs.AuthoritiesError
 	switch {
 	case errors.As(err, &missing) && missing.Path == files.Key && files.Key != files.Cert:
 		return prefix + "-key"
-	case files.Cert == "" || files.CA != "" && strings.Contains(err.Error(), files.CA):
+	case files.Cert == "" || errors.As(err, &authorities):
 		return prefix + "-ca"
 	}
 	return prefix + "-cert"

@@ -93,6 +93,7 @@ type etcdStatus struct {
 	Quota int64  `json:"quota"` // for the whole group
 	// Blocked is the reason why even small writes fail, so that Patroni cannot fail over through this node, or empty.
 	Blocked string `json:"blocked,omitempty"`
+	state   string // SQLSTATE of Blocked
 	remedy  string // for Blocked; may be empty
 }
 
@@ -107,7 +108,7 @@ func (n *node) etcdStatus() *etcdStatus {
 	if err := table.KV().Writable(); err != nil {
 		s.Blocked = err.Error()
 		if e := (*cluster.Error)(nil); errors.As(err, &e) {
-			s.remedy = e.Hint
+			s.state, s.remedy = e.State, e.Hint
 		}
 	}
 	return s

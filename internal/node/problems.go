@@ -10,6 +10,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/postgres/primary"
 )
@@ -71,7 +72,7 @@ func Problems(s *Status, down error) []string {
 		outside[o.Number] = true
 		outsiders = append(outsiders, fmt.Sprintf("node %d at %s is in group %s", o.Number, o.Address, o.Group))
 	}
-	if len(outsiders) > 0 && !strings.Contains(s.ReadyReason, "another group") {
+	if len(outsiders) > 0 && !s.NotReady.OtherGroup {
 		add("Another group is running beside this one: %s. Both groups can accept writes and grant the same lock. "+
 			"Decide which group to keep, save the keys of the other one with raftproxy export, and stop its nodes. "+
 			"Then empty their data directories, which discards that group's writes, start them, and follow their status.",
@@ -83,7 +84,7 @@ func Problems(s *Status, down error) []string {
 		case m.Learner:
 			add("Learner %d at %s is not reachable from this node. Writes do not depend on it. Start it, "+
 				"or repair the network. If it is permanently lost, run raftproxy members remove %[1]d.", m.Number, m.Address)
-		case !strings.Contains(s.ReadyReason, m.Address):
+		case !s.NotReady.AwaitsVoters:
 			// Otherwise the first problem already names the member and the remedy.
 			add("Member %d at %s is not reachable from this node: start it, or repair the network. If it is running, check "+
 				"its own status. The table accepts writes only while more than half of the voters are up.", m.Number, m.Address)
@@ -112,7 +113,7 @@ func Problems(s *Status, down error) []string {
 		add("%s. New keys are refused: delete keys, or add memory to that member.%s",
 			capitalized(s.MemoryFault), blockedIf(s.Ready && blockedByMemory(s)))
 	}
-	if s.DiskFree < littleDisk+uint64(s.Usage) && !diskIsFull(s) {
+	if s.DiskFree < littleDisk+uint64(s.Usage) && !s.NotReady.DiskFull {
 		add("The disk that holds the Raft log has only %d MiB free: free some space. "+
 			"Writes through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
 	}
@@ -132,15 +133,12 @@ func blockedIf(blocked bool) string {
 }
 
 // blockedByQuota reports whether the quota of the etcd API blocks a failover.
-func blockedByQuota(e *etcdStatus) bool { return strings.Contains(e.Blocked, "quota") }
+func blockedByQuota(e *etcdStatus) bool { return e.state == cluster.CodeQuota }
 
 // blockedByMemory reports whether the lack of memory that refuses new keys also blocks a failover.
 func blockedByMemory(s *Status) bool {
-	return s.MemoryFault != "" && s.Etcd != nil && strings.Contains(s.Etcd.Blocked, "memory")
+	return s.MemoryFault != "" && s.Etcd != nil && s.Etcd.state == cluster.CodeNoMemory
 }
-
-// diskIsFull reports whether the table is not ready because the disk of the log is full.
-func diskIsFull(s *Status) bool { return strings.Contains(s.ReadyReason, "log is full") }
 
 // lacksMajority reports whether at most half of the voters are reachable.
 func lacksMajority(s *Status) bool {
@@ -160,12 +158,11 @@ func lacksMajority(s *Status) bool {
 func tableProblem(s *Status) string {
 	text := "The table is not ready: " + s.ReadyReason
 	var more string
-	if diskIsFull(s) {
+	if s.NotReady.DiskFull {
 		more += fmt.Sprintf(" It has only %d MiB free: free some space.", s.DiskFree>>20)
 	}
 	// With any other reason, the node may not serve reads anyway, or may need a restart.
-	if lacksMajority(s) && strings.HasPrefix(s.ReadyReason, "no leader is known") &&
-		!strings.Contains(s.ReadyReason, "another group") {
+	if lacksMajority(s) && s.NotReady.NoLeader && !s.NotReady.OtherGroup {
 		more += " Do not restart this node: it still serves reads, but after a restart it would need a majority to do so."
 	}
 	more += blockedIf(s.Etcd != nil && s.Etcd.Blocked != "")
@@ -196,8 +193,8 @@ func serverProblems(s *Status) (all []string) {
 		for _, problem := range one.Problems {
 			switch {
 			case slices.Contains(all, problem), slices.Contains(missing, problem): // all servers may have the same
-			case leaderless && strings.HasPrefix(problem, primary.NotAgreed): // the table's problem has the cause
-			case stalled && one.Role == primary.Unknown && strings.HasPrefix(problem, one.Address+" "):
+			case leaderless && problem == one.NotAgreed: // the table's problem has the cause
+			case stalled && one.Role == primary.Unknown && problem == one.Unusable:
 				missing = append(missing, problem)
 			default:
 				all = append(all, problem)
@@ -235,11 +232,12 @@ func capitalized(text string) string {
 // upstreamProblem returns the problem for a PostgreSQL server that does not accept clients, with its remedy. err is the
 // reason.
 func upstreamProblem(s *Status, err error) string {
+	const clientsWait = ". New clients of this node wait, and get the error 57P03 after startup-timeout."
+	if none, ok := errors.AsType[primary.NoPrimaryError](err); ok { // the details may end with a command
+		return strings.TrimSpace("There is no primary" + clientsWait + " " + none.Details)
+	}
 	if len(s.Servers) > 0 {
-		// The details come last, because they may end with a command.
-		summary, details, _ := strings.Cut(err.Error(), ": ")
-		return strings.TrimSpace(capitalized(summary) +
-			". New clients of this node wait, and get the error 57P03 after startup-timeout. " + details)
+		return capitalized(strings.TrimSuffix(err.Error(), ".")) + clientsWait
 	}
 	remedy := "If this continues, check its log, and the settings upstream and upstream-tls."
 	var dial *net.OpError

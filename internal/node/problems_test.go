@@ -47,6 +47,7 @@ func TestProblems(t *testing.T) {
 			s.Members[1].Reachable = false
 			s.Ready = false
 			s.ReadyReason = "no leader is known. Unreachable members: 2 (b:7001). Start them"
+			s.NotReady = cluster.NotReady{NoLeader: true, AwaitsVoters: true}
 		}, []string{"no leader is known"}},
 		{"the disk is slow and a member away", func(s *Status) {
 			s.Members[1].Reachable = false
@@ -64,10 +65,12 @@ func TestProblems(t *testing.T) {
 		{"a majority is away, with Patroni", func(s *Status) {
 			s.Members[0].Votes, s.Members[1].Votes, s.Members[1].Reachable = true, true, false
 			s.Ready, s.Leader, s.ReadyReason = false, 0, "no leader is known. Unreachable members: 2 (b:7001). Start them."
+			s.NotReady = cluster.NotReady{NoLeader: true, AwaitsVoters: true}
 			s.Etcd = &etcdStatus{Quota: 100, Blocked: "raftable has no leader"}
 			s.Servers = []primary.Status{{
-				Role:     primary.Primary,
-				Problems: []string{primary.NotAgreed + " a:5432 is the primary."},
+				Role:      primary.Primary,
+				Problems:  []string{"No agreement."},
+				NotAgreed: "No agreement.",
 			}}
 		}, []string{
 			"Start them. Do not restart this node: " +
@@ -75,12 +78,13 @@ func TestProblems(t *testing.T) {
 		}},
 		{"the disk is full", func(s *Status) {
 			s.Ready, s.ReadyReason, s.DiskFree = false, "the disk that holds the raftable log is full", 90<<20
+			s.NotReady.DiskFull = true
 		}, []string{"is full. It has only 90 MiB free"}},
 		{"the quota blocks a failover", func(s *Status) {
-			s.Etcd = &etcdStatus{Usage: 100, Quota: 100, Blocked: "the quota is used up", remedy: "Delete keys."}
+			s.Etcd = &etcdStatus{Usage: 100, Quota: 100, Blocked: "used up", state: cluster.CodeQuota, remedy: "Delete keys."}
 		}, []string{"through this node. Delete keys."}},
 		{"memory blocks a failover", func(s *Status) {
-			s.MemoryFault, s.Etcd = "out of memory", &etcdStatus{Quota: 100, Blocked: "out of memory"}
+			s.MemoryFault, s.Etcd = "out of memory", &etcdStatus{Quota: 100, Blocked: "full", state: cluster.CodeNoMemory}
 		}, []string{"to that member. Failover is blocked"}},
 		{"max-clients", func(s *Status) { s.Obstacles = []Obstacle{MaxClients} }, []string{"raise max-clients"}},
 		{"open files", func(s *Status) { s.Obstacles = []Obstacle{OpenFiles} }, []string{"open file limit"}},
@@ -93,7 +97,8 @@ func TestProblems(t *testing.T) {
 			s.Obstacles = []Obstacle{SynchronousStandby}
 			s.Servers = []primary.Status{
 				{Address: "a:5432", Role: primary.Primary},
-				{Address: "b:5432", Role: primary.Unknown, Problems: []string{"b:5432 is down. Start it."}},
+				{Address: "b:5432", Role: primary.Unknown, Problems: []string{"b:5432 is down. Start it."},
+					Unusable: "b:5432 is down. Start it."},
 			}
 		}, []string{"a:5432 wait, because too few synchronous standbys are connected. b:5432 is down. Start it."}},
 		{"others", func(s *Status) { s.Differs, s.NoMembers = []uint64{2}, []uint64{4} },
@@ -117,7 +122,7 @@ func TestProblems(t *testing.T) {
 // TestNoPrimaryProblem checks that the problem begins with its cause, and ends with its remedy.
 func TestNoPrimaryProblem(t *testing.T) {
 	s := &Status{Servers: []primary.Status{{Address: "a:5432"}}}
-	got := upstreamProblem(s, errors.New("there is no primary: a:5432 is a standby. Start the primary."))
+	got := upstreamProblem(s, primary.NoPrimaryError{Details: "a:5432 is a standby. Start the primary."})
 	const want = "There is no primary. New clients of this node wait, and get the error 57P03 after startup-timeout. " +
 		"a:5432 is a standby. Start the primary."
 	if got != want {
