@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/node"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
@@ -206,9 +207,9 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	checkWithoutQuorum(t, n)
 	file := filepath.Join(t.TempDir(), "backup")
-	for _, command := range []string{"backup " + file, "export"} {
+	for command, out := range map[string]string{"backup " + file: "", "export": tablefile.FailedExport} {
 		runProgram(t, nil, append(strings.Fields(command), "--admin", n.Admin)...).
-			check(t, 1, "", "raftproxy backup --local or raftproxy export --local")
+			check(t, 1, out, "raftproxy backup --local or raftproxy export --local")
 	}
 	if r := runProgram(t, nil, "backup", file, "--local", "--admin", n.Admin); r.code != 0 ||
 		!strings.HasPrefix(r.out, file+" has 1 keys, as of revision ") {

@@ -1,7 +1,10 @@
 package main
 
 import (
+	"io"
 	"maps"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -11,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
@@ -137,6 +141,27 @@ func TestAmbiguousImport(t *testing.T) {
 	r := runProgram(t, nil, "import", os.DevNull, "--admin", node.Admin)
 	if r.code != 0 || r.out != "0 keys were set\n" || !strings.Contains(r.errOut, "the file is empty") {
 		t.Errorf("an empty file: %+v", r)
+	}
+}
+
+// TestFailedExport checks that an export that fails halfway marks its output, and that import refuses the output.
+func TestFailedExport(t *testing.T) {
+	t.Parallel()
+	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		_, _ = io.WriteString(w, `{"keys":[{"key":"a","value":"1"},{"key":"b","value":"2"},{"key":"c","val`)
+	}))
+	defer node.Close()
+	env, file := []string{"RAFTPROXY_ADMIN=" + node.Listener.Addr().String()}, filepath.Join(t.TempDir(), "file")
+	for format, last := range map[string]string{"jsonl": `{"key":"b","value":"2"}`, "csv": "b,2"} {
+		r := runProgram(t, env, "export", "--format", format)
+		if r.code != 1 || !strings.HasSuffix(r.out, last+"\n"+tablefile.FailedExport) {
+			t.Errorf("%s: %+v", format, r)
+		}
+		if err := os.WriteFile(file, []byte(r.out), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		runProgram(t, env, "import", file).check(t, 1, "0 keys were set\n", "line 3: the export that wrote this file failed")
 	}
 }
 

@@ -70,14 +70,9 @@ func jsonFormat(beginning string) string {
 func jsonFile(src Source, format string, o Options) (*File, error) {
 	f := &File{Format: format, What: jsonNames[format], Usual: format == Lines, Each: jsonEntries(src, format)}
 	err := f.scan(o)
-	switch {
-	case err != nil || o.Format != "":
-	case format == Etcd && f.Largest.Value != nil && *f.Largest.Value == "":
+	if err == nil && o.Format == "" && format == Etcd && f.Largest.Value != nil && *f.Largest.Value == "" {
 		err = errors.New("no key in it has a value, as in an export with etcdctl --keys-only: " +
 			"export it without this flag, or use --format etcd if all values are empty")
-	case format == JSON && encoded(src):
-		err = errors.New("all values may be base64, as in a Consul export: " +
-			"use --format consul to decode them, or --format json to keep them")
 	}
 	return f, err
 }
@@ -170,20 +165,6 @@ func jsonEntries(src Source, format string) reading {
 		}
 		return e.located(err)
 	}
-}
-
-// deliberate matches text whose base64 is unlikely to be an ordinary value. Words of four letters, such as "Type", may
-// decode to three arbitrary characters.
-var deliberate = regexp.MustCompile(`^(?:\d+|[a-z]+|[\PC\s]{4,})$`)
-
-// encoded reports whether the file may be a Consul export without flags: all its values are the base64 of text, and at
-// least one of them is not so by chance.
-func encoded(src Source) (found bool) {
-	err := jsonEntries(src, Consul)(func(e Entry) error {
-		found = found || len(*e.Value)%3 != 0 || deliberate.MatchString(*e.Value) // the first case has padding
-		return nil
-	})
-	return found && err == nil
 }
 
 // decode decodes an entry. In a plain object, name is its key; in a list, name is nil.

@@ -20,11 +20,8 @@ import (
 
 var (
 	settingsName = regexp.MustCompile(`(?i)\.(env|properties)(?:\.gz)?$|(?:^|/)\.(env)\.[^/]*$`)
-	// javaEscape does not match in quotes or comments.
-	javaEscape = regexp.MustCompile(`(?m)^[^#=\n]*(?:=[ \t]*(?:[^"'\s].*)?)?\\(?:[:=#!]|u[[:xdigit:]]{4})`)
-	surrogates = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
-	lineEnds   = regexp.MustCompile(`\r\n?`)
-	hashLines  = regexp.MustCompile(`(?m)^#.*`)
+	surrogates   = regexp.MustCompile(`\\\\|(?:\\u[dD][89a-fA-F][[:xdigit:]]{2})+`)
+	lineEnds     = regexp.MustCompile(`\r\n?`)
 )
 
 // namedFormat returns the format that the name of a file indicates, or "".
@@ -33,51 +30,6 @@ func namedFormat(name string) string {
 		return strings.ToLower(m[1] + m[2])
 	}
 	return ""
-}
-
-// columnsStart matches a file that begins with a row of CSV, although its name indicates another format.
-var columnsStart = map[string]*regexp.Regexp{
-	Env:        regexp.MustCompile(`^(?:\s|#.*\n)*(?:[,;"]|[^#=\s][^=\n]*(?:[,;"\n]|$))`),
-	Properties: regexp.MustCompile(`^(?:#.*\n|\r?\n)*(?:[^#!=:\s][^=:\s]*)?(?:[,;"]|\t+[^=:\s][^=\n]*\n)`),
-}
-
-// settingsSyntax matches text that has another meaning in a .env file than in plain columns.
-var settingsSyntax = regexp.MustCompile(`(?m)` + strings.Join([]string{
-	`^(?:export|declare|typeset|readonly|local|set|SET)[ \t]+[^\s=]`, // a shell command
-	`^[#;]|[ \t]#`,               // a comment
-	`^[^=\n]*='(?:.*'|[^'\n]*)$`, // single quotes
-	`^[\t\p{Zs}]+\S|[\t\p{Zs}]=|=[\t\p{Zs}]|\S[\t\p{Zs}]+$`, // a space around the key or the value
-	`^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`,                     // an escape in double quotes
-}, "|"))
-
-// namedSyntax matches further syntax of the format that the file name indicates.
-var namedSyntax = map[string]*regexp.Regexp{
-	Env:        regexp.MustCompile(`(?m)^//`),
-	Properties: regexp.MustCompile(`(?m)^!|\\\\|^(?:[^\\\n]*[^:\\\n])?\\`), // a comment or an escape, but not C:\temp
-}
-
-// assignments reads a file for which the user has given the separator = and no format. It reads plain columns as CSV,
-// because their keys and quotes need not be valid in a .env file.
-func assignments(src Source, header bool, o Options) (*File, error) {
-	all, _ := io.ReadAll(src()) // an error occurs again when the entries are read
-	text := strings.ReplaceAll(lineEnds.ReplaceAllString(string(all), "\n"), o.Separator, "=")
-	if o.Comments == "yes" || o.Comments == "no" {
-		text = hashLines.ReplaceAllString(text, "")
-	}
-	named := namedFormat(o.Name)
-	if named == "" && javaEscape.MatchString(text) {
-		return nil,
-			errors.New(`\ may be an escape of Java: use --format properties, or --format env if it is part of the text`)
-	}
-	if !header || o.Separator == "=" && strings.HasPrefix(strings.TrimSpace(text), "NAME=") {
-		o.Header = "no"
-	}
-	o.Format = CSV
-	plain, err := table(src, o)
-	if err != nil || settingsSyntax.MatchString(text) || named != "" && namedSyntax[named].MatchString(text) {
-		return settings(src, cmp.Or(named, Env), o)
-	}
-	return plain, nil
 }
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
@@ -98,7 +50,7 @@ func settings(src Source, format string, o Options) (*File, error) {
 		return nil,
 			fmt.Errorf("%w: correct the line, begin it with # if it is a comment, or use --format csv for plain columns", err)
 	}
-	f := &File{Format: format, What: what, Each: func(do func(Entry) error) error {
+	f := &File{Format: format, What: what, flags: "--format " + format, Each: func(do func(Entry) error) error {
 		for _, key := range slices.Sorted(maps.Keys(values)) {
 			if err := do(Entry{Change: admin.Change{Key: key, Value: new(values[key])}}); err != nil {
 				return err

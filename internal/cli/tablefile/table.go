@@ -137,9 +137,12 @@ func read(src Source, sep separator, o Options) *columns {
 	if c.key != 0 || c.value != 1 {
 		c.What += fmt.Sprintf(", keys in column %d, and values in column %d", c.key+1, c.value+1)
 	}
+	c.flags = "--format csv --separator " + strings.Replace("'"+cmp.Or(o.Separator, string(c.sign))+"'", "'\t'", "tab", 1)
 	if c.escaped {
-		c.Format, c.What = Text, "lines with a tab, and escapes as in PostgreSQL's COPY"
-		c.offer(c.header > 0, "the header is skipped")
+		c.Format, c.What, c.flags = Text, "lines with a tab, and escapes as in PostgreSQL's COPY", "--format text"
+		if c.header > 0 {
+			c.What, c.flags = c.What+"; the header is skipped", "--header yes"
+		}
 	}
 	c.err = c.scan(o)
 	return c
@@ -185,8 +188,11 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 	}
 	names := columnName.MatchString(one.Key) && columnName.MatchString(*one.Value) && !plainWord.MatchString(*one.Value)
 	styles := map[style]bool{} // styles of the keys that have a value
+	// Capitals sort first, so the order of the keys says nothing about a row that is the only one with capitals.
+	heading := styleOf(one.Key).capital && styleOf(*one.Value).capital && c.count > 1
 	_ = c.Each(func(e Entry) error {
 		if e.Line > one.Line {
+			heading = heading && !styleOf(e.Key).capital
 			names, second = names && e.Key != one.Key && *e.Value != *one.Value, cmp.Or(second, e.Line)
 		}
 		if *e.Value != "" {
@@ -194,7 +200,7 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 		}
 		return nil
 	})
-	if names && c.header == 0 && o.Header != "no" && (!own || keyName.MatchString(one.Key)) {
+	if names && c.header == 0 && o.Header != "no" && (!own || heading || keyName.MatchString(one.Key)) {
 		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", one.Line))
 	}
 	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
@@ -231,87 +237,13 @@ func (c *columns) explain(src Source, o Options) (err error) {
 	return err
 }
 
-// exported returns the file if it has exactly the form in which export writes CSV, or in which list writes. Otherwise
-// it returns nil. format is the result of jsonFormat, unless the options name a format.
-func exported(src Source, format string, o Options) (*File, error) {
-	if o.Header == "yes" || o.Separator != "" || o.KeyColumn == 2 || o.Comments == "yes" ||
-		o.Format != "" && o.Format != CSV {
-		return nil, nil
-	}
-	c, list := read(src, separator{sign: ','}, Options{Header: "no"}), readText(src, o)
-	listed := o.Format == "" && list.ordered() && !o.converted
-	if c.ordered() && c.spaced == 0 {
-		if row := FirstRow(c.first.Key, *c.first.Value); src.start(int64(len(row))) == row {
-			c.offer(listed, "--format text reads it as the output of raftproxy list")
-			return &c.File, c.err
-		}
-	}
-	if !listed {
-		return nil, nil
-	}
-	list.What = "the output of raftproxy list, so every line is an entry (for CSV, use --format csv)"
-	if other, err := jsonFile(src, format, o); format != "" && other.valid && other.first.Line > 0 {
-		other.offer(true, "--format text reads it as the output of raftproxy list")
-		return other, err
-	}
-	return &list.File, list.err
-}
-
-// table reads a file in the format CSV or Text.
-func table(src Source, o Options) (*File, error) {
-	text := readText(src, o)
-	if o.Format == Text {
-		return &text.File, text.err
-	}
-	seps, err := o.separators()
-	if err != nil {
-		return nil, err
-	}
-	if seps[0].sign == '=' && o.Format == "" && o.Header != "yes" {
-		if c := read(src, seps[0], o); c.key == 0 {
-			return assignments(src, c.header > 0, o)
-		}
-	}
-	var best, c *columns // after the loop, c has the last separator: a tab, unless the options name another
-	for _, sep := range seps {
-		c = read(src, sep, o)
-		if best == nil || c.better(best) {
-			best = c
-		}
-	}
-	if !best.valid && o.Format == "" {
-		if escaped := read(src, escapedTabs, o); escaped.valid && escaped.first.Line > 0 {
-			return &escaped.File, escaped.err
-		}
-	}
-	switch {
-	case !best.valid:
-		return nil, best.explain(src, o)
-	case o.Format == "" && c.tooWide && strings.Contains(best.first.Key, "\t"):
-		return nil, fmt.Errorf("%w. If the tabs are part of the keys, use --separator '%c'", c.err, best.sign)
-	}
-	best.offer(!o.explicit() && best.header == 0 && strings.Contains(best.first.Key, "="),
-		"--format env reads lines like KEY=value")
-	missing := best.ambiguities(src, o)
-	if best.sign == '\t' && best.header == 0 && o.Format == "" && text.err == nil {
-		missing = append(missing, text.Each(unescaped))
-	}
-	return &best.File, errors.Join(append(missing, best.err)...)
-}
-
 // better reports whether the separator of c is more likely than the separator of other.
 func (c *columns) better(other *columns) bool {
+	if c.valid && other.valid && other.count == 0 && other.header == 0 {
+		return c.count > 0
+	}
 	if c.valid || other.valid {
 		return c.valid && (!other.valid || len(c.first.Key) < len(other.first.Key)) // it comes first in the row
 	}
 	return c.last.Line > other.last.Line || c.last.Line == other.last.Line && c.tooWide
-}
-
-// unescaped returns an error if an entry in the format Text would be another entry in CSV with tabs.
-func unescaped(e Entry) error {
-	if strings.ContainsAny(e.Key+*e.Value, "\"\\\n\r\t\b\f\v") {
-		return fmt.Errorf("line %d: quotes and \\ may be part of the text: use --format csv for a file from a spreadsheet, "+
-			"or --format text for the output of raftproxy list or COPY", e.Line)
-	}
-	return nil
 }

@@ -3,6 +3,7 @@
 package tablefile
 
 import (
+	"bufio"
 	"cmp"
 	"errors"
 	"fmt"
@@ -66,6 +67,8 @@ type File struct {
 	Largest Entry  // the entry with the longest value
 	Each    reading
 
+	flags       string // the flags that select this reading
+	count       int    // number of entries
 	first, last Entry
 	valid       bool // all entries could be read, although keys may be repeated or too long
 	unsorted    bool // the keys are not in the order of export and list
@@ -89,40 +92,36 @@ func (e Entry) located(err error) error {
 var errNotUTF8 = errors.New(
 	"it is not UTF-8: save the file as UTF-8, or convert it, for example with iconv -f WINDOWS-1252 -t UTF-8")
 
+// FailedExport is the last line of an export that has failed. It is invalid in both JSON Lines and CSV.
+const FailedExport = `"raftproxy export" failed: this file is incomplete` + "\n"
+
 // Recognise detects the format of a file. It reads the whole file, so that all errors are found before the first
 // entry is used.
 func Recognise(src Source, o Options) (*File, error) {
 	if o.Format == "auto" {
 		o.Format = ""
 	}
-	var text Source
-	text, o.converted = src.text()
-	start, format, named := text.start(4096), o.Format, namedFormat(o.Name)
-	if found := jsonFormat(start); format == "" || format == JSON && found == list {
-		format = found
+	f, err := choose(src, o)
+	if err != nil {
+		if line, _ := src.findLine(func(_ int, text string) bool { return text == FailedExport }); line > 0 {
+			return nil, fmt.Errorf("line %d: the export that wrote this file failed: export the table again", line)
+		}
 	}
-	columns := named == "" || o.Separator != "" || o.Header == "yes" || o.KeyColumn == 2
-	if format == "" && !columns && !columnsStart[named].MatchString(lineEnds.ReplaceAllString(start, "\n")) {
-		format = named
-	} else if file, err := exported(src, format, o); file != nil {
-		return file, err
+	return f, err
+}
+
+// findLine returns the number and the text of the first line that matches, or 0. The text includes the line end.
+func (src Source) findLine(matches func(line int, text string) bool) (int, string) {
+	in := bufio.NewReader(src())
+	for line := 1; ; line++ {
+		text, err := in.ReadString('\n')
+		if matches(line, text) {
+			return line, text
+		}
+		if err != nil {
+			return 0, ""
+		}
 	}
-	first := src.start(1)
-	switch {
-	case format == Backup || o.Format == "" && first > "\x00" && first < "\t": // the version of a backup is not text
-		f := &File{Format: Backup, What: "a backup", Each: backup(src)}
-		return f, f.scan(o)
-	case strings.Contains(text.start(32), "\x00"):
-		return nil, errors.New("it has a zero byte, so it is not text in UTF-8 or UTF-16: " +
-			"save a spreadsheet workbook as CSV, extract an archive, or convert the text to UTF-8")
-	case format == Env || format == Properties:
-		return settings(text, format, o)
-	case format == empty:
-		return &File{Format: Lines, What: "the file is empty", Each: jsonEntries(text, Lines)}, nil
-	case jsonNames[format] != "":
-		return jsonFile(text, format, o)
-	}
-	return table(text, o)
 }
 
 var seed = maphash.MakeSeed()
@@ -153,7 +152,7 @@ func (f *File) scan(o Options) error {
 			long, count = cmp.Or(long, e), count+1
 		}
 		f.unsorted = f.unsorted || f.last.Value != nil && e.Key <= f.last.Key
-		f.first, f.last = cmp.Or(f.first, e), e
+		f.first, f.last, f.count = cmp.Or(f.first, e), e, f.count+1
 		if f.Format == Lines || o.AllRows || o.KeyColumn == 1 {
 			return nil // keys may occur more than once: lines of JSON, for example, are changes that are applied in order
 		}

@@ -24,7 +24,7 @@ import (
 // three is the content of most samples: a number, a text with quotes and a comma, and a text with a Windows line end.
 const three = `app/limit=25 | app/motto=Grüße, "alle" | app/pem=a\r\nb`
 
-const listed = "the output of raftproxy list, so every line is an entry (for CSV, use --format csv)"
+const listed = "lines with a tab, and escapes as in PostgreSQL's COPY"
 
 // TestSamples reads files in the forms that people, databases and spreadsheets save.
 func TestSamples(t *testing.T) {
@@ -118,8 +118,8 @@ func TestSamples(t *testing.T) {
 		{"long-key.csv", Options{}, `line 2: the key "kkkkkkkkkkkkkkkkkkkk"… has 65 characters, but the limit is 64`, ""},
 
 		{"list.txt", Options{}, listed, three}, // its quotes are not valid in CSV
-		{"tabs.txt", Options{}, listed, "a=1 | b=x, y"},
-		{"path.txt", Options{}, listed, `home=C:\temp`},
+		{"tabs.txt", Options{}, "CSV with tabs and no header", "a=1 | b=x, y"},
+		{"path.txt", Options{}, "can be read in two ways", ""},
 		{"path.txt", Options{Format: CSV}, "CSV with tabs and no header", `home=C:\\temp`},
 		{"path.txt", Options{Format: Text}, "lines with a tab, and escapes as in PostgreSQL's COPY", `home=C:\temp`},
 		{"copy-escape.txt", Options{Format: Text}, `line 1: it has an invalid \`, ""},
@@ -214,7 +214,7 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"Report\t\n\t\na\t1\n", Options{}, `error: line 1: "Report" may be a title`},
 		{"Report,\n,\na,1\n", Options{}, `error: line 1: "Report" may be a title`},
 		{"# note\nkey,value\na,1\n", Options{}, "a=1"},
-		{"b\tC:\\temp\na\t1\n", Options{}, `error: line 1: quotes and \ may be part of the text`},
+		{"b\tC:\\temp\na\t1\n", Options{}, `error: line 1: "b\tC:\\temp" can be read in two ways`},
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --separator '|'"},
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --comments yes"},
 		{"# App\nb|1\na|2\nb|3\n", Options{}, "error: use --all-rows"},
@@ -234,7 +234,8 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"# theme\ncolor = #fff\nsize = 2 # small\n", Options{Separator: " = "}, "color=#fff | size=2"},
 		{"# theme\r\n//a=1\r\n", Options{Separator: "=", Comments: "yes"}, "//a=1"},
 		{"a='x'y\n//b=1\n!c=2\n=3\n", equals, "a='x'y | //b=1 | !c=2 | =3"},
-		{"A=\"one\ntwo \\$5\"\n", equals, `A=one\ntwo $5`},
+		{"A=\"one\ntwo \\$5\"\n", equals, `A=one\ntwo \\$5`},
+		{"A=\"one\ntwo \\$5\"\n", Options{Name: "a.env", Separator: "="}, `A=one\ntwo $5`},
 		{"//A=1\n", Options{Name: "a.env", Separator: "="}, `error: "//A" is not a key`},
 		{"color = #fff\nset = 1\n", Options{Name: "a.env", Separator: " = "}, "color=#fff | set=1"},
 		{"export A=1\n//B=2\n", equals, `error: "//B" is not a key`},
@@ -255,7 +256,9 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"A=1\nB=\"x\nC=2\n", env, `error: unterminated quoted value "x`},
 		{"b,1\na,2\n", env, "b=1 | a=2"},
 		{`{"a":"1"}`, env, "a=1"},
-		{"url=http\\://db\n", equals, "error: use --format properties"},
+		{"url=http\\://db\n", equals, `url=http\\://db`},
+		{"# note\nurl=http\\://db\n", equals, "error: or --format properties"},
+		{"#Mon Jan 05 10:00:00 UTC 2026\na=x\\ny\n", Options{Separator: "=", Comments: "yes"}, `a=x\ny`},
 		{"url=http\\://db\n!old=1\ncity K\\u00f6ln \\uD83C\\uDF89\nb: ${b}\\\r\n  2\nc=\\\\uD83C", java,
 			`b=${b}2 | c=\\uD83C | city=Köln 🎉 | url=http://db`},
 		{"url=http\\://db\n", Options{Name: "a.properties", Separator: "="}, "url=http://db"},
@@ -280,11 +283,11 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"# shop\nlimit: 25\n", Options{}, `error: line 2: "limit: 25" is not a key-value pair`},
 		{`{"count": 1, "header": {"revision": 2}, "kvs": [{"key": "YQ==", "value": "MQ=="}]}`, Options{}, "a=1"},
 		{`{"header":{},"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}`, Options{}, "error: the export is incomplete"},
-		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "error: use --format consul"},
+		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "a=ZGFyaw=="},
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{Format: Consul}, "a=dark"},
 		{`[{"key":"a","value":"ZGFyaw=="}]`, Options{Format: JSON}, "a=ZGFyaw=="},
-		{`[{"key":"a","value":"MTAw"}]`, Options{}, "error: use --format consul"},
-		{`[{"key":"a","value":"SGVsbG8h"}]`, Options{}, "error: use --format consul"},
+		{`[{"key":"a","value":"MTAw"}]`, Options{}, "a=MTAw"},
+		{`[{"key":"a","value":"SGVsbG8h"}]`, Options{}, "a=SGVsbG8h"},
 		{`[{"key":"a","value":"TRUE"},{"key":"b","value":"Type"},{"key":"c","value":""}]`, Options{}, "a=TRUE | b=Type | c="},
 		{`[{"key":"a","value":"ZGFyaw=="},{"key":"b","value":"prod"}]`, Options{}, "a=ZGFyaw== | b=prod"},
 		{`{"keys":[{"key":"a","value":"ZGFyaw=="}]}`, Options{}, "a=ZGFyaw=="},
@@ -307,12 +310,22 @@ func TestCommentsAndSettings(t *testing.T) {
 		{"\ufeffa\t1\n", Options{Header: "no"}, "a=1"},
 		{"\ufeffa\t1\nb\t2\n", Options{}, "a=1 | b=2"},
 		{"{\"id\":1}\t\n", Options{Format: JSON}, "id=1"},
-		{"\t" + `[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "error: use --format consul"},
+		{"\t" + `[{"key":"a","value":"ZGFyaw=="}]`, Options{}, "a=ZGFyaw=="},
 		{"{\"id\":1}\t\n{\"id\":2}\ton\n", Options{}, `{"id":1}= | {"id":2}=on`},
 
 		{"home=C:\\temp\\new\n", javaEquals, `home=C:\\temp\\new`},
 		{"home=C:\\\\temp\n", javaEquals, `home=C:\\temp`},
-		{"text=one\\ntwo\n", javaEquals, `text=one\ntwo`},
+		{"text=one\\ntwo\n", javaEquals, `text=one\\ntwo`},
+		{"share=\\\\nas\\temp\n", javaEquals, `share=\\\\nas\\temp`},
+		{"user=CORP\\app\npattern=^\\d+$\n", javaEquals, `user=CORP\\app | pattern=^\\d+$`},
+		{"app:title=\"Shop #1\"\napp:dir=C:\\temp\n", javaEquals, `app:title=Shop #1 | app:dir=C:\\temp`},
+		{"A=\"a = b\"\nB=\"{\"\"x\"\"}\"\n", Options{Name: "a.env", Separator: "="}, `A=a = b | B={"x"}`},
+		{"key=value\nticket=Bug #12\nmax size=\\u00e9\n", equals, `ticket=Bug #12 | max size=\\u00e9`},
+		{"app:mode,1\napp:size,2\n", java, "app:mode=1 | app:size=2"},
+		{"app:mode,1\ndb:size,2\n", java, "error: or --format properties"},
+		{"Flag\tState\napp\tdark\n", Options{}, "error: line 1: this may be a header"},
+		{FailedExport, java, "error: line 1: the export that wrote this file failed"},
+		{"a,1\n" + FailedExport, java, "error: line 2: the export that wrote this file failed"},
 		{"a=\"x y\"\nb:c=1\n=2\n//d=3\n", javaEquals, "a=x y | b:c=1 | =2 | //d=3"},
 		{"!old=1\na=1\n", javaEquals, "a=1"},
 		{"a=1\\", java, "a=1"},
@@ -347,28 +360,32 @@ func TestCommentsAndSettings(t *testing.T) {
 	}
 }
 
-// TestOtherReadings checks that the description of a file names a flag that selects its other reading.
+// TestOtherReadings checks that the refusal or the description of a file names a flag that selects its other reading.
 func TestOtherReadings(t *testing.T) {
 	for _, tc := range []struct {
-		file, content, flag string
+		file, content, flag string // content is empty if the file is refused
 		o                   Options
 		other               string
 	}{
-		{"key\tvalue\nmode\tdark\n", "key=value | mode=dark", "--format csv", Options{Format: CSV}, "mode=dark"},
-		{"Setting\tContent\napp\tdark\n", "Setting=Content | app=dark", "--format csv", Options{Format: CSV, Header: "yes"},
+		{"key\tvalue\nmode\tdark\n", "", "--format csv", Options{Format: CSV}, "mode=dark"},
+		{"Setting\tContent\napp\tdark\n", "", "--header yes", Options{Format: CSV, Header: "yes"},
 			"app=dark"},
-		{"# old\t2\na\t1\n", "# old=2 | a=1", "--format csv", Options{Format: CSV, Comments: "yes"}, "a=1"},
+		{"# old\t2\na\t1\n", "", "--comments yes", Options{Format: CSV, Comments: "yes"}, "a=1"},
 		{"{\"a\":\t1}\n", "a=1", "--format text", Options{Format: Text}, `{"a":=1}`},
 		{"{\"id\":1}\t\n", "id=1", "--format text", Options{Format: Text}, `{"id":1}=`},
 		{"\t{\"key\":\"a\",\"value\":\"1\"}\n", "a=1", "--format text", Options{Format: Text},
 			`={"key":"a","value":"1"}`},
-		{"a\t\"x\"\n", `a="x"`, "--format csv", Options{Format: CSV}, "a=x"},
-		{"a,x\ty\n", "a,x=y", "--format csv", Options{Format: CSV}, `a=x\ty`},
+		{"a\t\"x\"\n", "", "--format csv", Options{Format: CSV}, "a=x"},
+		{"a,x\ty\n", "", "--format csv", Options{Format: CSV}, `a=x\ty`},
 		{"\"a\",x\ty\n", `a=x\ty`, "--format text", Options{Format: Text}, `"a",x=y`},
-		{"A=1,2\nB=3,4\n", "A=1=2 | B=3=4", "--format env", Options{Format: Env}, "A=1,2 | B=3,4"},
+		{"A=1,2\nB=3,4\n", "", "--format env", Options{Format: Env}, "A=1,2 | B=3,4"},
 	} {
 		f, err := recognise([]byte(tc.file), Options{})
-		if err != nil || f.Usual || !strings.Contains(f.What, tc.flag) || contentOf(t, f) != tc.content {
+		if tc.content == "" {
+			if err == nil || !strings.Contains(err.Error(), tc.flag) {
+				t.Errorf("%q: %v, want a refusal with %s", tc.file, err, tc.flag)
+			}
+		} else if err != nil || f.Usual || !strings.Contains(f.What, tc.flag) || contentOf(t, f) != tc.content {
 			t.Errorf("%q: %+v, %v, want %s and the flag %s", tc.file, f, err, tc.content, tc.flag)
 		}
 		f, err = recognise([]byte(tc.file), tc.o)
@@ -464,7 +481,7 @@ func FuzzRecognise(f *testing.F) {
 	})
 }
 
-// TestRandomTables checks that the output of export and list is read without options.
+// TestRandomTables checks that the output of export is read without options, and that of list is never misread.
 func TestRandomTables(t *testing.T) {
 	parts := []string{
 		"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`,
@@ -504,6 +521,9 @@ func TestRandomTables(t *testing.T) {
 		for _, written := range []*bytes.Buffer{&commas, &lines, &tabs, &object} {
 			got := map[string]string{}
 			file, err := recognise(written.Bytes(), Options{})
+			if err != nil && written == &tabs {
+				file, err = recognise(written.Bytes(), Options{Format: Text})
+			}
 			if err == nil {
 				err = file.Each(func(e Entry) error { got[e.Key] = *e.Value; return nil })
 			}

@@ -1,0 +1,271 @@
+package tablefile
+
+import (
+	"cmp"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"hash/maphash"
+	"io"
+	"regexp"
+	"strings"
+)
+
+// choose selects the reading of a file. Options.Format decides. Options.Separator means columns if the whole file
+// parses as columns. Otherwise all plausible readings must agree.
+func choose(raw Source, o Options) (*File, error) {
+	var src Source
+	src, o.converted = raw.text()
+	// The first key in the output of list may look like the beginning of any format.
+	listed := o.Format == "" && readText(src, o).ordered()
+	const asList = "--format text reads it as the output of raftproxy list"
+	if c := exported(src, o); c != nil {
+		c.offer(listed, asList)
+		return &c.File, c.err
+	}
+	format, first := o.Format, raw.start(1)
+	if found := jsonFormat(src.start(4096)); format == "" || format == JSON && found == list {
+		format = found
+	}
+	switch {
+	case format == Backup || o.Format == "" && !listed && first > "\x00" && first < "\t": // the version of a backup
+		f := &File{Format: Backup, What: "a backup", Each: backup(raw)}
+		return f, f.scan(o)
+	case strings.Contains(src.start(32), "\x00"):
+		return nil, errors.New("it has a zero byte, so it is not text in UTF-8 or UTF-16: " +
+			"save a spreadsheet workbook as CSV, extract an archive, or convert the text to UTF-8")
+	case format == Env || format == Properties:
+		return settings(src, format, o)
+	case format == Text:
+		c := readText(src, o)
+		return &c.File, c.err
+	case format == empty && !listed:
+		return &File{Format: Lines, What: "the file is empty", Each: jsonEntries(src, Lines)}, nil
+	case jsonNames[format] != "":
+		if f, err := jsonFile(src, format, o); !listed || f.valid && f.count > 0 {
+			f.offer(listed, asList)
+			return f, err
+		}
+	}
+	return table(src, o)
+}
+
+// wantsColumns reports whether the options ask for a layout that neither exports nor settings files have.
+func (o Options) wantsColumns() bool {
+	return o.Separator != "" || o.Header == "yes" || o.KeyColumn == 2
+}
+
+// exported returns the file if it has exactly the form in which export writes CSV. Otherwise it returns nil.
+func exported(src Source, o Options) *columns {
+	if o.wantsColumns() || o.Comments == "yes" || o.Format != "" && o.Format != CSV {
+		return nil
+	}
+	if c := read(src, separator{sign: ','}, Options{Header: "no"}); c.ordered() && c.spaced == 0 {
+		if row := FirstRow(c.first.Key, *c.first.Value); src.start(int64(len(row))) == row {
+			return c
+		}
+	}
+	return nil
+}
+
+// preamble matches the empty lines and comments at the beginning of a settings file.
+const preamble = `^(?:\s|[#!][^\r\n]*[\r\n])*`
+
+var (
+	startsWithSetting = regexp.MustCompile(preamble + `(?:export\s+)?[^\s#!,;"=][^\s,;"=]*[ \t]*(?:=|: )`)
+	startsWithRow     = regexp.MustCompile(preamble + `(?:[^\s#!=:][^\s=:]*)?[,;"]`)
+)
+
+// table reads a file that consists of columns or settings.
+func table(src Source, o Options) (*File, error) {
+	seps, err := o.separators()
+	if err != nil {
+		return nil, err
+	}
+	var all []*columns
+	var best *columns
+	for _, sep := range seps {
+		c := read(src, sep, o)
+		all = append(all, c)
+		if best == nil || c.better(best) {
+			best = c
+		}
+	}
+	if o.Format == "" {
+		if best.sign == '=' && best.key == 0 && o.Header != "yes" {
+			return assignments(src, best, o)
+		}
+		if !best.valid {
+			if escaped := read(src, escapedTabs, o); escaped.valid && escaped.count > 0 {
+				best = escaped
+			}
+		}
+		start := src.start(4096)
+		isSettings := startsWithSetting.MatchString(start) || javaDate.MatchString(start) ||
+			(!best.valid || best.count == 0 && best.header == 0) && !startsWithRow.MatchString(start)
+		if named := namedFormat(o.Name); named != "" && !o.wantsColumns() && isSettings {
+			return settings(src, named, o)
+		}
+	}
+	switch tabs := all[len(all)-1]; {
+	case !best.valid:
+		return nil, best.explain(src, o)
+	case o.Format == "" && tabs.tooWide && !best.escaped && strings.Contains(best.first.Key, "\t"):
+		return nil, fmt.Errorf("%w. If the tabs are part of the keys, use --separator '%c'", tabs.err, best.sign)
+	}
+	problems := append(best.ambiguities(src, o), agree(src, &best.File, best.rivals(src, all, o)...), best.err)
+	return &best.File, errors.Join(problems...)
+}
+
+// rivals returns the other plausible readings of a file. all has its readings as CSV.
+func (c *columns) rivals(src Source, all []*columns, o Options) (rivals []*File) {
+	// A separator is implausible if another one precedes it in every row, as with the comma in a;1,5.
+	precedes := func(key string) bool { return !strings.Contains(key, string(c.sign)) }
+	for _, other := range all {
+		if other != c && other.valid && other.key == 0 && other.hasKey(precedes) {
+			rivals = append(rivals, &other.File)
+		}
+	}
+	if o.Format != "" || o.Separator != "" || o.Header == "yes" {
+		return rivals
+	}
+	if c.skipped > 0 { // only in the output of list can a row that names the columns be an entry
+		if text := readText(src, o); text.ordered() && !o.converted && o.KeyColumn != 2 && o.Comments != "yes" {
+			rivals = append(rivals, &text.File)
+		}
+		return rivals
+	}
+	if text := read(src, escapedTabs, o); text.valid {
+		rivals = append(rivals, &text.File)
+	}
+	format := namedFormat(o.Name)
+	assigns := func(key string) bool { return strings.Contains(key, "=") && !padded(key) }
+	if format == "" && c.sign != '\t' && c.hasKey(assigns) {
+		format = Env
+	}
+	if format != "" && !o.wantsColumns() && !startsWithRow.MatchString(src.start(4096)) {
+		// Settings are implausible if all rows set the same key, as in app:mode,1 and app:size,2.
+		if f, err := settings(src, format, o); err == nil && (f.count > 1 || c.count == 1 || c.comment > 0) {
+			rivals = append(rivals, f)
+		}
+	}
+	return rivals
+}
+
+// padded reports whether the = in a key may be the padding of base64.
+func padded(key string) bool {
+	_, err := base64.StdEncoding.Strict().DecodeString(key)
+	return err == nil
+}
+
+// hasKey reports whether any key of the file matches.
+func (f *File) hasKey(matches func(key string) bool) (found bool) {
+	_ = f.Each(func(e Entry) error { found = found || matches(e.Key); return nil }) // scan has reported any error
+	return found
+}
+
+var (
+	hashLines   = regexp.MustCompile(`(?m)^#.*`)
+	quotedField = regexp.MustCompile(`(?m)(^|=)(?:"[^"]*")+`)
+
+	// notColumns matches lines that are not plain columns: a comment, or a space around the key or the value.
+	notColumns = regexp.MustCompile(`(?m)^[#;]|^[\t\p{Zs}]+\S|[\t\p{Zs}]=|=[\t\p{Zs}]|\S[\t\p{Zs}]+$`)
+	// shellSyntax matches a command before the key, or a value in single quotes.
+	shellSyntax = regexp.MustCompile(
+		`(?m)^(?:export|declare|typeset|readonly|local|set|SET)[ \t]+[^\s=]|^[^=\n]*='(?:.*'|[^'\n]*)$`)
+	// envComment and envEscape match syntax of .env files that is also ordinary text in columns.
+	envComment = regexp.MustCompile(`(?m)[ \t]#|^//`)
+	envEscape  = regexp.MustCompile(`(?m)^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`)
+	// javaDate matches the comment with which Java begins a file.
+	javaDate = regexp.MustCompile(preamble + `#\w{3} \w{3} \d\d \d\d:\d\d:\d\d `)
+	// javaSyntax matches a comment, or an escape outside quotes that paths do not have.
+	javaSyntax = regexp.MustCompile(`(?m)^!|^(?:[^#'"\n][^'"\n]*)?(?:[^=]\\\\|\\[:=#! ]|\\u[[:xdigit:]]{4})`)
+	// javaEscapes matches text in which each backslash begins an escape that Java writes.
+	javaEscapes = regexp.MustCompile(`^(?:[^\\]|\\[\\:=#! tnrf\n]|\\u[[:xdigit:]]{4})*$`)
+)
+
+// assignments reads a file for which the user has given the separator = and no format. c is its reading as columns.
+func assignments(src Source, c *columns, o Options) (*File, error) {
+	all, _ := io.ReadAll(src()) // an error occurs again when the entries are read
+	text := strings.ReplaceAll(lineEnds.ReplaceAllString(string(all), "\n"), o.Separator, "=")
+	if javaDate.MatchString(text) && javaEscapes.MatchString(text) && namedFormat(o.Name) != Env {
+		return settings(src, Properties, o)
+	}
+	if o.Comments == "yes" || o.Comments == "no" {
+		text = hashLines.ReplaceAllString(text, "")
+	}
+	if c.header == 0 || o.Separator == "=" && strings.HasPrefix(strings.TrimSpace(text), "NAME=") {
+		o.Header = "no"
+		c = read(src, c.separator, o)
+	}
+	unquoted, format := quotedField.ReplaceAllString(text, `$1""`), namedFormat(o.Name)
+	java := javaSyntax.MatchString(unquoted) && javaEscapes.MatchString(text)
+	plain := c.valid && !notColumns.MatchString(unquoted)
+	switch format {
+	case Properties:
+		plain = plain && !java
+	case Env:
+		plain = plain && !shellSyntax.MatchString(unquoted) && !envComment.MatchString(unquoted) &&
+			!envEscape.MatchString(text)
+	default:
+		plain = plain && !shellSyntax.MatchString(unquoted)
+	}
+	if plain && c.err == nil && len(c.ambiguities(src, o)) == 0 {
+		c.offer(format == "" && (envComment.MatchString(unquoted) || envEscape.MatchString(text)),
+			"--format env interprets its comments and escapes")
+		c.offer(format == Properties && strings.Contains(text, `\`), "--format properties interprets its escapes")
+		return &c.File, nil
+	}
+	f, err := settings(src, cmp.Or(format, Env), o)
+	switch {
+	case err != nil:
+		return nil, err
+	case plain:
+		return f, agree(src, f, &c.File)
+	case format == "" && java:
+		if other, err := settings(src, Properties, o); err == nil {
+			return f, agree(src, f, other)
+		}
+	}
+	return f, nil
+}
+
+// agree returns an error if a rival reading sets other keys or values than f. It shows the first line that differs.
+func agree(src Source, f *File, rivals ...*File) error {
+	for _, rival := range rivals {
+		ours, theirs := f.hashes(), rival.hashes()
+		var first *Entry
+		compare := func(e Entry) error {
+			key := maphash.String(seed, e.Key)
+			if ours[key] != theirs[key] && (first == nil || e.Line > 0 && (first.Line == 0 || e.Line < first.Line)) {
+				first = &e
+			}
+			return nil
+		}
+		if err := errors.Join(f.Each(compare), rival.Each(compare)); err != nil {
+			return err
+		}
+		if first == nil {
+			continue
+		}
+		line, text := src.findLine(func(line int, text string) bool {
+			return line == first.Line || first.Line == 0 && strings.HasPrefix(text, first.Key)
+		})
+		first.Line = cmp.Or(first.Line, line)
+		return first.located(fmt.Errorf("%.60q can be read in two ways: use %s (%s), or %s (%s)",
+			cmp.Or(strings.TrimRight(text, "\r\n"), first.Key), f.flags, f.What, rival.flags, rival.What))
+	}
+	return nil
+}
+
+// hashes returns the hash of the last value of each key, by the hash of the key. It ignores rows without text.
+func (f *File) hashes() map[uint64]uint64 {
+	all := map[uint64]uint64{}
+	_ = f.Each(func(e Entry) error { // scan has reported any error
+		if e.Key != "" || *e.Value != "" {
+			all[maphash.String(seed, e.Key)] = maphash.String(seed, *e.Value)
+		}
+		return nil
+	})
+	return all
+}
