@@ -242,3 +242,24 @@ func TestLaggingNodeIsStale(t *testing.T) {
 		}
 	})
 }
+
+// TestRemovalAfterRestart removes a voter that has caught up since its last status message, while two others lag.
+func TestRemovalAfterRestart(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 5, nil)
+		g.chooseLeader(1, 1)
+		g.stop(3)
+		mustSet(t, g.nodes[1], "k", "v")
+		time.Sleep(3 * time.Second)
+		s.SetLinks(func(from, to string) simnet.Link {
+			if from == "1" && (to == "4" || to == "5") {
+				return simnet.Link{Rate: 50_000}
+			}
+			return simnet.Link{}
+		})
+		g.start(3)
+		writeMegabytes(t, g.nodes[1], 1)
+		wantWords(t, g.nodes[2].RemoveMember(within(t, 3*time.Second), 3), "member 3 was not removed")
+	})
+}
