@@ -263,3 +263,34 @@ func TestRemovalAfterRestart(t *testing.T) {
 		wantWords(t, g.nodes[2].RemoveMember(within(t, 3*time.Second), 3), "member 3 was not removed")
 	})
 }
+
+// TestFormerLeaderLags checks that entries which were never committed do not make a member current.
+func TestFormerLeaderLags(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(2, 2)
+		s.isolate(2)
+		var clients sync.WaitGroup
+		for range 500 {
+			clients.Go(func() { _ = g.nodes[2].Set(within(t, time.Second), []byte("lost"), []byte("v")) })
+			time.Sleep(100 * time.Microsecond)
+		}
+		clients.Wait()
+		time.Sleep(8 * time.Second)
+		g.chooseLeader(1, 1)
+		n := g.nodes[1]
+		writeMegabytes(t, n, 2)
+		n.raft.SnapshotAndWait(t.Context(), false)
+		mustSet(t, n, "k", "v")
+		limitLinksOf(s, 2, 50_000)
+		s.Cut(nil)
+		time.Sleep(5 * time.Second)
+		end := timedWriter(n)
+		err := n.RemoveMember(within(t, 8*time.Second), 3)
+		if longest, failed := end(); failed > 0 {
+			t.Errorf("%d writes failed, and the longest pause was %v", failed, longest)
+		}
+		wantWords(t, err, "member 2 is still")
+	})
+}

@@ -43,12 +43,14 @@ type progress struct {
 type progressSample struct {
 	at                 time.Time
 	committed, written uint64 // the commit index of the group, and the last index of its leader
+	term               uint64 // the last term of which a majority has stored an entry
 }
 
 // lag is the last known state of a member's log.
 type lag struct {
 	CatchingUp
 	index uint64        // index of its last entry
+	term  uint64        // term of that entry
 	age   time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
 	sync  time.Duration
 }
@@ -58,23 +60,30 @@ func (l lag) current(index uint64) bool {
 	return l.index >= max(index, 1) && l.age < currentWithin && l.SnapshotBytes == 0
 }
 
+// lacks reports whether a committed entry is missing. A former leader may have more entries, but from an earlier term.
+func (l lag) lacks(s progressSample) bool { return l.index < s.committed || l.term < s.term }
+
 // of returns the lag of a member: from this node's log, or from the member's last status message.
 func (p *progress) of(id raft.ID) (l lag) {
 	at, snapshot := time.Now(), (*raft.IncomingSnapshot)(nil)
 	if log, open := p.raft.LogState(); open && id == p.id {
-		l.index, l.sync, snapshot = log.Last.Index, log.Latency, p.raft.IncomingSnapshot()
+		l.index, l.term, l.sync, snapshot = log.Last.Index, log.Last.Term, log.Latency, p.raft.IncomingSnapshot()
 	} else if peer, ok := p.peers.inGroup(id); ok && peer.Log != nil {
-		l.index, l.sync, snapshot, at = peer.Log.Index, peer.Sync, peer.Snapshot, peer.at
+		l.index, l.term, l.sync, snapshot, at = peer.Log.Index, peer.Log.LastEntry.Term, peer.Sync, peer.Snapshot, peer.at
 	} else {
 		return l
 	}
 	if acknowledged := p.raft.Acknowledged(id); acknowledged > 0 && p.raft.Leads() { // a leader has newer information
+		if term := p.raft.Leader().Term; l.term < term {
+			l.index, l.term = acknowledged, term
+		}
 		l.index, at = max(l.index, acknowledged), time.Now()
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for i := len(p.samples) - 1; i >= 0 && p.samples[i].committed > l.index; i-- {
-		l.Entries, l.age = max(l.Entries, p.samples[i].committed-l.index), max(0, at.Sub(p.samples[i].at))
+	for i := len(p.samples) - 1; i >= 0 && l.lacks(p.samples[i]); i-- {
+		s := p.samples[i]
+		l.Entries, l.age = max(l.Entries, 1, s.committed-min(s.committed, l.index)), max(0, at.Sub(s.at))
 	}
 	if snapshot != nil && l.Entries > 0 {
 		l.SnapshotBytes, l.ReceivedBytes = snapshot.Size, snapshot.Received
@@ -96,17 +105,20 @@ func (p *progress) ago(d time.Duration) progressSample {
 
 // sample records the commit index. Entries that a majority of the voters has stored count as committed.
 func (p *progress) sample() {
-	var stored []uint64
+	var stored []lag
 	for _, m := range cmp.Or(p.peers.members(), &command.Membership{}).Members {
 		if m.Role == command.Voter {
-			stored = append(stored, p.of(m.ID).index)
+			stored = append(stored, p.of(m.ID))
 		}
 	}
 	log, _ := p.raft.LogState()
-	s := progressSample{time.Now(), log.Committed, p.of(p.raft.Leader().ID).index}
+	s := progressSample{at: time.Now(), committed: log.Committed, written: p.of(p.raft.Leader().ID).index}
 	if len(stored) > 0 {
-		slices.Sort(stored)
-		s.committed = max(s.committed, stored[(len(stored)-1)/2])
+		slices.SortFunc(stored, func(a, b lag) int {
+			return cmp.Or(cmp.Compare(a.term, b.term), cmp.Compare(a.index, b.index))
+		})
+		majority := stored[(len(stored)-1)/2]
+		s.committed, s.term = max(s.committed, majority.index), majority.term
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
