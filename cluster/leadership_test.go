@@ -294,3 +294,21 @@ func TestFormerLeaderLags(t *testing.T) {
 		wantWords(t, err, "member 2 is still")
 	})
 }
+
+// TestRemovalWhileDiskIsFull uses an idle group, in which member 2 lacks no entry but cannot store the next.
+func TestRemovalWhileDiskIsFull(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var used [4]atomic.Uint64
+		g := startGroup(t, 3, func(c *Config) {
+			c.test.freeSpace = func() uint64 { return 1<<40 - used[c.Number].Load() }
+		})
+		g.chooseLeader(1, 1)
+		time.Sleep(2 * time.Second)
+		used[2].Store(1 << 40)
+		time.Sleep(3 * time.Second)
+		wantWords(t, g.nodes[1].RemoveMember(within(t, 3*time.Second), 3), "member 2 is not ready")
+		mustSet(t, g.nodes[1], "k", "v")
+		g.remove(1, 2)
+	})
+}
