@@ -43,7 +43,7 @@ type progress struct {
 type progressSample struct {
 	at                 time.Time
 	committed, written uint64 // the commit index of the group, and the last index of its leader
-	term               uint64 // the last term of which a majority has stored an entry
+	term               uint64 // the term of the last entry that a majority has stored
 }
 
 // lag is the last known state of a member's log.
