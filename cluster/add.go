@@ -107,6 +107,16 @@ func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Erro
 	}
 }
 
+// Permanent reports whether a key exists in this node's replica, and does not expire. It never blocks.
+func (t *table) Permanent(key []byte) bool {
+	now, err := t.reader.Picture()
+	if err != nil {
+		return false
+	}
+	e, exists := now.Entry(key)
+	return exists && e.Token == 0
+}
+
 // maxQuoted is the number of bytes of a value that an error message contains.
 const maxQuoted = 1000
 

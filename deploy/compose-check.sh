@@ -410,7 +410,7 @@ check_lease() {
 	check "a lease is acquired through node 1" '' is_token "$token"
 	check "the lease is refused through node 2" '' sql 2 "SELECT raftable_lease('check/lease', 'b')"
 	check "the lease is renewed for two seconds through node 3" "$token" sql 3 "SELECT raftable_lease('check/lease', 'a', '2s', $token)"
-	check "the lease expires" t eventually t sql 2 "SELECT raftable('check/lease', 5000) IS NULL"
+	check "the lease expires" t eventually t sql 2 "SELECT raftable('check/lease', timeout_ms => 5000) IS NULL"
 }
 
 readonly standbys="SELECT string_agg(application_name, ' ' ORDER BY application_name) FROM pg_stat_replication WHERE sync_state = 'quorum'"

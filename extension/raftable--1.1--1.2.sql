@@ -9,3 +9,26 @@ CREATE FUNCTION raftable_add(key varchar(64), n bigint, ttl interval DEFAULT NUL
 -- All such writes of a transaction take effect together when it commits.
 CREATE FUNCTION raftable_on_commit(key varchar(64), value text, timeout_ms int DEFAULT NULL) RETURNS void
 	AS 'MODULE_PATHNAME', 'raftable_sql_on_commit' LANGUAGE C VOLATILE PARALLEL UNSAFE;
+
+-- Writes may have been restricted before this upgrade, so the new functions that write get the privileges of an old one.
+DO $$
+DECLARE
+	model oid := 'raftable_cas(varchar, text, text)'::regprocedure;
+	added regprocedure;
+	command text;
+BEGIN
+	FOREACH added IN ARRAY ARRAY['raftable_cas_all(jsonb, jsonb, int)', 'raftable_add(varchar, bigint, interval, int)',
+		'raftable_on_commit(varchar, text, int)']::regprocedure[]
+	LOOP
+		CONTINUE WHEN (SELECT proacl::text FROM pg_proc WHERE oid = added::oid) IS NOT DISTINCT FROM (SELECT proacl::text FROM pg_proc WHERE oid = model);
+		FOR command IN SELECT pg_catalog.format(CASE WHEN p.oid = model THEN 'GRANT EXECUTE ON FUNCTION %s TO %s' ELSE 'REVOKE EXECUTE ON FUNCTION %s FROM %s' END,
+				added, CASE WHEN a.grantee = 0::oid THEN 'PUBLIC' ELSE a.grantee::regrole::text END)
+			FROM pg_proc p, pg_catalog.aclexplode(coalesce(p.proacl, pg_catalog.acldefault('f', p.proowner))) a
+			WHERE p.oid IN (model, added::oid) ORDER BY p.oid = model
+		LOOP
+			EXECUTE command;
+		END LOOP;
+		-- pg_dump omits privileges that the script of an extension has set, so a restore would lose the restriction.
+		DELETE FROM pg_init_privs WHERE classoid = 'pg_proc'::regclass::oid AND objoid = added::oid;
+	END LOOP;
+END $$;

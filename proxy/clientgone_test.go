@@ -58,7 +58,7 @@ func TestNumberAsTimeout(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, ` +
-		`with a time limit of 5 ms" H="To set a number, write it as text, like '5'."`
+		`with a time limit of 5 ms" H="To set a number, write CAST(5 AS text)."`
 	w.expect("SELECT raftable('n', 5)", notice)
 	for _, text := range []string{
 		"SELECT raftable('there', 5)",
@@ -75,6 +75,6 @@ func TestNumberAsTimeout(t *testing.T) {
 		return &sqlstate.Error{State: "55000", Message: "too late", Hint: "Wait."}
 	})
 	w.expect("SELECT raftable('n', 1)",
-		`E S="ERROR" C="55000" M="too late" H="To set a number, write it as text, like '1'. Wait."`)
+		`E S="ERROR" C="55000" M="too late" H="To set a number, write CAST(1 AS text). Wait."`)
 	w.expect("SELECT raftable('n', 100)", `E S="ERROR" C="55000" M="too late" H="Wait."`)
 }

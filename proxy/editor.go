@@ -147,6 +147,8 @@ func (ed *responseEditor) modify(r *reply, typ byte, body []byte) []byte {
 			return nil
 		}
 		return notice
+	case pgwire.BindComplete:
+		return ed.bound(r.of, hidden)
 	case pgwire.ParameterDescription:
 		body = trimParameters(body, r.of.params)
 	case pgwire.RowDescription:

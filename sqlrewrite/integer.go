@@ -90,6 +90,14 @@ func (an *analyzer) computed(n *pg_query.Node, a *argument) (ok bool) {
 	return value != nil
 }
 
+// isComputed reports whether an expression is more than a constant or a parameter with casts.
+func isComputed(n *pg_query.Node) bool {
+	for n.GetTypeCast() != nil {
+		n = n.GetTypeCast().Arg
+	}
+	return n.GetAConst() == nil && n.GetParamRef() == nil
+}
+
 func nodeStart(n *pg_query.Node) int {
 	switch e := n.GetNode().(type) {
 	case *pg_query.Node_AExpr:

@@ -27,7 +27,8 @@ func TestFirstGroup(t *testing.T) {
 	copyPackages(t, all)
 	for _, block := range blocksIn(sections(t, "install.md", "Install raftproxy", "With your own PostgreSQL", "Upgrade")) {
 		runBlock(t, all, block, func(name, script, said string) {
-			if strings.Contains(script, "SELECT raftable('maintenance', 5000)") && !strings.Contains(said, "\n on\n") {
+			if strings.Contains(script, "SELECT raftable('maintenance', timeout_ms => 5000)") &&
+				!strings.Contains(said, "\n on\n") {
 				t.Errorf("%s: %s", name, said)
 			}
 		})

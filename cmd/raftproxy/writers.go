@@ -76,27 +76,58 @@ func (c *writersCmd) Run(s streams) error {
 	})
 }
 
-// companionFunctions are the functions of companion-sql that change the table.
-const companionFunctions = "raftable(varchar, text), raftable(varchar, text, int), raftable_cas, raftable_cas_all, " +
-	"raftable_add, raftable_lease"
+// companionFunctions is a query for the functions of companion-sql that change the table, in any version and schema.
+const companionFunctions = `SELECT oid FROM pg_proc WHERE prosecdef AND prosrc ~ 'raftable_companion'
+    AND (proname ~ '^raftable_(cas|cas_all|add|lease)$' OR proname = 'raftable' AND prorettype = 'void'::regtype)`
 
 // restrictCompanion and unrestrictCompanion have the SQL that applies the rules to the functions of companion-sql.
-// These functions log in as one role for all users, so only the privilege EXECUTE can distinguish users.
+// These functions log in as one role for all users, so only the privilege EXECUTE can distinguish users. One
+// DO block makes all changes, because psql may continue after an error. The roles are outside of it: a name may
+// contain $$.
 const (
 	restrictCompanion = `
 If a database has the functions of "raftproxy companion-sql", also run this SQL there:
 
-ALTER ROLE raftable_companion INHERIT;
-GRANT %s TO raftable_companion;
-REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION %[2]s TO %[1]s;
+BEGIN;
+SET LOCAL search_path = pg_catalog, pg_temp;
+SET LOCAL raftproxy.writers = %s;
+DO $$
+DECLARE f regprocedure; other regrole;
+BEGIN
+  FOR f IN %s
+  LOOP
+    EXECUTE format('REVOKE EXECUTE ON FUNCTION %%s FROM PUBLIC;', f);
+    FOR other IN SELECT grantee FROM pg_proc, aclexplode(proacl) WHERE oid = f AND grantee NOT IN (0, proowner) LOOP
+      EXECUTE format('REVOKE EXECUTE ON FUNCTION %%s FROM %%s CASCADE;', f, other);
+    END LOOP;
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %%s TO %%s;', f, current_setting('raftproxy.writers'));
+    IF has_function_privilege('public', f, 'EXECUTE') THEN
+      RAISE 'cannot restrict %%, so nothing was changed: run this SQL as its owner', f;
+    END IF;
+  END LOOP;
+  IF NOT FOUND THEN
+    RAISE 'this database has no functions of companion-sql, so nothing was changed';
+  END IF;
+  -- Roles apply to all databases. If several have the functions, omit the next two lines in all but the last one.
+  ALTER ROLE raftable_companion INHERIT;
+  EXECUTE format('GRANT %%s TO raftable_companion;', current_setting('raftproxy.writers'));
+END $$;
+COMMIT;
 
 -- These functions ignore the prefixes: members of each role can use them to change all keys, and other users none.
 `
 	unrestrictCompanion = `
 If you have restricted the functions of "raftproxy companion-sql" in a database, run this SQL there:
 
-GRANT EXECUTE ON FUNCTION %s TO PUBLIC;
+DO $$
+DECLARE f regprocedure;
+BEGIN
+  SET LOCAL search_path = pg_catalog, pg_temp;
+  FOR f IN %s
+  LOOP
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %%s TO PUBLIC;', f);
+  END LOOP;
+END $$;
 `
 )
 
@@ -123,6 +154,7 @@ func describeWriters(all map[string]string) string {
 	}
 	slices.Sort(roles)
 	members := strings.Join(slices.Compact(roles), ", ")
-	_, _ = fmt.Fprintf(out, restrictCompanion, members, companionFunctions)
+	literal := "E'" + strings.NewReplacer(`\`, `\\`, "'", "''").Replace(members) + "'"
+	_, _ = fmt.Fprintf(out, restrictCompanion, literal, companionFunctions)
 	return out.String()
 }

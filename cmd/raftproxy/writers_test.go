@@ -73,7 +73,7 @@ func TestWriters(t *testing.T) {
 	r := change("flags")
 	want := "PREFIX   ROLE\n\"\"       flags\n\"app/\"   a b\n\"open/\"  (everybody)\n"
 	if !strings.HasPrefix(r.out, want) ||
-		!strings.Contains(r.out, `GRANT "a b", "flags" TO raftable_companion;`) || !strings.Contains(r.out, "FROM PUBLIC;") {
+		!strings.Contains(r.out, `raftproxy.writers = E'"a b", "flags"';`) || !strings.Contains(r.out, "FROM PUBLIC;") {
 		t.Errorf("%+v", r)
 	}
 	writers("--json").check(t, 0, "{\n  \"\": \"flags\",\n  \"app/\": \"a b\",\n  \"open/\": \"\"\n}\n", "")

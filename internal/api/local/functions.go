@@ -47,6 +47,7 @@ var functions = map[string]function{
 	"raftable_cas_all": {least: 2, most: 2, rows: (*Server).compareAndSetAll},
 	"raftable_writers": {least: 1, most: 1, rows: (*Server).writers},
 
+	"raftable_permanent":    {least: 1, most: 1, rows: (*Server).permanent},
 	"raftable_check_write":  {least: 2, most: 2, rows: (*Server).checkWrite},
 	"raftable_check_commit": {least: 2, most: math.MaxInt, rows: (*Server).checkCommit},
 	"raftable_commit":       {least: 2, most: math.MaxInt, rows: (*Server).commit},
@@ -131,6 +132,12 @@ func (s *Server) add(ctx context.Context, args [][]byte) ([]byte, error) {
 	}
 	result, err := s.change(ctx, addition)
 	return strconv.AppendInt(nil, result.Sum, 10), err
+}
+
+// permanent returns whether a key exists and does not expire. The extension asks after an addition with a ttl.
+func (s *Server) permanent(_ context.Context, _ *peer, _ request, args [][]byte) ([]byte, error) {
+	table, ok := s.o.Table.(change.Lifetimes)
+	return row("raftable_permanent", boolean(ok && table.Permanent(args[0]))), nil
 }
 
 func (s *Server) lease(ctx context.Context, args [][]byte) ([]byte, error) {

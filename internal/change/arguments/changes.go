@@ -89,7 +89,7 @@ func pairs(name string, text []byte) ([]change.Pair, *sqlstate.Error) {
 				State:   sqlstate.InvalidParameterValue,
 				Message: fmt.Sprintf("raftable: the value of key %.64q in argument %q must be a string or null", key, name),
 				Detail:  nothingChanged,
-				Hint:    "Cast the value to text, as in jsonb_build_object('port', 5432::text).",
+				Hint:    "Cast the value to text, as in jsonb_build_object('port', CAST(5432 AS text)).",
 			}
 		}
 		all[i].Key = []byte(key)

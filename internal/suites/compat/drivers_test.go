@@ -27,7 +27,7 @@ type driver struct {
 
 // everyChecks are the checks that every program runs.
 var everyChecks = []string{
-	"connect", "simple", "parameters", "null", "empty", "unicode", "transaction", "error", "list", "elsewhere",
+	"connect", "simple", "parameters", "null", "numbers", "empty", "unicode", "transaction", "error", "list", "elsewhere",
 }
 
 const (

@@ -102,6 +102,10 @@ func pgxValues(t *testing.T, db *pgx.Conn) {
 		same(t, one[string](t, db, "SELECT raftable($1)", key), value)
 		same(t, one[string](t, db, "SELECT $1::text || 'x'", value), value+"x")
 	}
+	run(t, db, "SELECT raftable($1, CAST($2 AS text))", "timed", "500") // by default, pgx refuses an int for text
+	for _, limit := range []any{30000, nil} {
+		same(t, one[string](t, db, "SELECT raftable($1, timeout_ms => $2)", "timed", limit), "500")
+	}
 	run(t, db, "SELECT raftable($1, $2, $3)", "timed", "in time", int32(20000))
 	same(t, one[*string](t, db, "SELECT raftable($1)", "missing"), nil)
 	run(t, db, "SELECT raftable($1, $2)", "timed", nil)

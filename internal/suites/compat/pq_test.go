@@ -63,6 +63,11 @@ func pqFails(t *testing.T, code string, err error) {
 }
 
 func pqValues(t *testing.T, db *sql.DB) {
+	pqExec(t, db, "SELECT raftable($1, CAST($2 AS text))", "number", 500)
+	for _, limit := range []any{30000, nil} {
+		same(t, pqOne(t, db, "SELECT raftable($1, timeout_ms => $2)", "number", limit).String, "500")
+	}
+	pqExec(t, db, "SELECT raftable($1, $2)", "number", nil)
 	set, err := db.Prepare("SELECT raftable($1, $2)")
 	if err != nil {
 		t.Fatal(err)

@@ -117,7 +117,9 @@ func (w *conn) until(types ...byte) (said []string) {
 		if typ == 'Z' {
 			w.status = body[0]
 		}
-		if typ != 'K' && typ != 'R' {
+		// A function cannot see how its argument was written, so only the proxy has this warning, and its own test.
+		ownWarning := typ == 'N' && bytes.Contains(body, []byte("Mraftable() wrote nothing"))
+		if typ != 'K' && typ != 'R' && !ownWarning {
 			said = append(said, w.names.transcribe(typ, body))
 		}
 		if typ == 'G' {

@@ -46,7 +46,7 @@ CREATE FUNCTION public.raftable(key varchar(64), timeout_ms int) RETURNS text LA
 BEGIN
 	IF $2 OPERATOR(pg_catalog.<=) 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write CAST(5 AS text).';
 	END IF;
 	RETURN public.raftable($1);
 END $$;
@@ -59,7 +59,7 @@ BEGIN
 	END IF;
 	IF $3 OPERATOR(pg_catalog.<=) 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write CAST(5 AS text).';
 	END IF;
 	PERFORM harness.change($1, $2);
 END $$;
@@ -83,7 +83,7 @@ BEGIN
 	END IF;
 	IF $3 <= 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write CAST(5 AS text).';
 	END IF;
 	INSERT INTO harness.on_commit VALUES ($1, $2);
 END $$;
@@ -103,7 +103,7 @@ CREATE FUNCTION harness.check_limit(timeout_ms int) RETURNS void LANGUAGE plpgsq
 BEGIN
 	IF $1 <= 0 THEN
 		RAISE EXCEPTION 'raftable: the timeout must be positive' USING ERRCODE = '22023',
-			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write it as text, like ''5''.';
+			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write CAST(5 AS text).';
 	END IF;
 END $$;
 CREATE FUNCTION harness.check_object(name text, object jsonb) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
@@ -119,7 +119,7 @@ BEGIN
 	wrong := (SELECT min(e.key COLLATE "C") FROM jsonb_each($2) e WHERE jsonb_typeof(e.value) NOT IN ('string', 'null'));
 	IF wrong IS NOT NULL THEN
 		RAISE EXCEPTION 'raftable: the value of key "%" in argument "%" must be a string or null', wrong, $1 USING ERRCODE = '22023',
-			DETAIL = 'This call changed nothing.', HINT = $h$Cast the value to text, as in jsonb_build_object('port', 5432::text).$h$;
+			DETAIL = 'This call changed nothing.', HINT = $h$Cast the value to text, as in jsonb_build_object('port', CAST(5432 AS text)).$h$;
 	END IF;
 END $$;
 CREATE FUNCTION public.raftable_cas_all(expected jsonb, changes jsonb, timeout_ms int DEFAULT NULL) RETURNS boolean

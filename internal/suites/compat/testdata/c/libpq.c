@@ -102,6 +102,12 @@ static void values(void)
 	same(with2("SELECT raftable($1)", NULL, NULL), NULL);
 	ok("null");
 
+	same(with2("SELECT raftable($1, CAST($2 AS text))", "number", "500"), "");
+	same(with2("SELECT raftable($1, timeout_ms => $2)", "number", "30000"), "500");
+	same(with2("SELECT raftable($1, timeout_ms => $2)", "number", NULL), "500");
+	same(with2("SELECT raftable($1, $2)", "number", NULL), "");
+	ok("numbers");
+
 	same(with2("SELECT raftable($1, $2)", "empty", ""), "");
 	same(with2("SELECT raftable($1)", "empty", NULL), "");
 	ok("empty");

@@ -45,9 +45,9 @@ public class Jdbc {
             + "/" + System.getenv("PGDATABASE"), p);
     }
 
-    static String one(String sql, String... args) throws SQLException {
+    static String one(String sql, Object... args) throws SQLException {
         try (PreparedStatement s = db.prepareStatement(sql)) {
-            for (int i = 0; i < args.length; i++) s.setString(i + 1, args[i]);
+            for (int i = 0; i < args.length; i++) s.setObject(i + 1, args[i]);
             try (ResultSet r = s.executeQuery()) {
                 r.next();
                 return r.getString(1);
@@ -130,6 +130,12 @@ public class Jdbc {
         same(one("SELECT raftable(?)", "gone"), null);
         same(one("SELECT raftable(?)", (String) null), null);
         ok("null");
+
+        one("SELECT raftable(?, CAST(? AS text))", "number", 500);
+        same(one("SELECT raftable(?, timeout_ms => ?)", "number", 30000), "500");
+        same(one("SELECT raftable(?, timeout_ms => ?)", "number", null), "500");
+        one("SELECT raftable(?, ?)", "number", null);
+        ok("numbers");
 
         one("SELECT raftable(?, ?)", "empty", "");
         same(one("SELECT raftable(?)", "empty"), "");

@@ -49,6 +49,12 @@ async function main () {
   same(await one('SELECT raftable($1)', [null]), null)
   ok('null')
 
+  await one('SELECT raftable($1, CAST($2 AS text))', ['number', 500])
+  same(await one('SELECT raftable($1, timeout_ms => $2)', ['number', 30000]), '500')
+  same(await one('SELECT raftable($1, timeout_ms => $2)', ['number', null]), '500')
+  await one('SELECT raftable($1, $2)', ['number', null])
+  ok('numbers')
+
   await db.query('SELECT raftable($1, $2)', ['empty', ''])
   same(await one('SELECT raftable($1)', ['empty']), '')
   ok('empty')

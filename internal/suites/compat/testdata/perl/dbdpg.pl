@@ -58,6 +58,12 @@ same(one("SELECT raftable(?)", "gone"), undef);
 same(one("SELECT raftable(?)", undef), undef);
 ok("null");
 
+one("SELECT raftable(?, CAST(? AS text))", "number", 500);
+same(one("SELECT raftable(?, timeout_ms => ?)", "number", 30000), "500");
+same(one("SELECT raftable(?, timeout_ms => ?)", "number", undef), "500");
+one("SELECT raftable(?, ?)", "number", undef);
+ok("numbers");
+
 $set->execute("empty", "");
 same(one("SELECT raftable(?)", "empty"), "");
 ok("empty");

@@ -22,7 +22,7 @@ function connect(): PDO
 
 $db = connect();
 
-function one(string $sql, ?string ...$args): mixed
+function one(string $sql, string|int|null ...$args): mixed
 {
     global $db;
     $s = $db->prepare($sql);
@@ -77,6 +77,12 @@ foreach ([false, true] as $emulate) {
 }
 same(one('SELECT raftable(?)', null), null);
 ok('null');
+
+one('SELECT raftable(?, CAST(? AS text))', 'number', 500);
+same(one('SELECT raftable(?, timeout_ms => ?)', 'number', 30000), '500');
+same(one('SELECT raftable(?, timeout_ms => ?)', 'number', null), '500');
+one('SELECT raftable(?, ?)', 'number', null);
+ok('numbers');
 
 one('SELECT raftable(?, ?)', 'empty', '');
 same(one('SELECT raftable(?)', 'empty'), '');

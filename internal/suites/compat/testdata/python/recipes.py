@@ -218,6 +218,14 @@ def counters():
             sums = pool.map(lambda client: [client.run(heading, n)[0][0][0] for _ in range(5)], [Client() for _ in range(4)])
             same(sorted(sum(sums, [])), list(range(1, 21)))
     same(ask("SELECT array_agg(key::text) FROM raftable_changes() WHERE key IN ('visits', 'rate/ann') AND token IS NOT NULL"), ["rate/ann"])
+    client = Client()
+    client.run(heading, 2)
+    same(client.run(heading, 1), [[(1,)]])
+    same(client.run(heading, 3), [[(1,)]])
+    [[(count, retry_after)]] = client.run(heading, 4)
+    assert count == 1 and 1 <= retry_after <= 60, (count, retry_after)
+    same([client.run(heading, 5) for _ in range(2)], [[[(1,)]], [[(2,)]]])
+    client.db.commit()
 
 
 def workers():

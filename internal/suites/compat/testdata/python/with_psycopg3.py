@@ -57,6 +57,12 @@ same(one("SELECT raftable(%s)", "gone"), None)
 same(one("SELECT raftable(%s)", None), None)
 ok("null")
 
+one("SELECT raftable(%s, CAST(%s AS text))", "number", 500)
+same(one("SELECT raftable(%s, timeout_ms => %s)", "number", 30000), "500")
+same(one("SELECT raftable(%s, timeout_ms => %s)", "number", None), "500")
+one("SELECT raftable(%s, %s)", "number", None)
+ok("numbers")
+
 conn.execute("SELECT raftable(%s, %s)", ("empty", ""))
 same(one("SELECT raftable(%s)", "empty"), "")
 ok("empty")

@@ -47,6 +47,12 @@ cur.execute("SELECT raftable(?, ?)", "gone", None)
 same(one("SELECT raftable(?)", "gone"), None)
 ok("null")
 
+one("SELECT raftable(?, CAST(? AS text))", "number", 500)
+same(one("SELECT raftable(?, timeout_ms => ?)", "number", 30000), "500")
+same(one("SELECT raftable(?, timeout_ms => ?)", "number", None), "500")
+one("SELECT raftable(?, ?)", "number", None)
+ok("numbers")
+
 cur.execute("SELECT raftable(?, ?)", "empty", "")
 same(one("SELECT raftable(?)", "empty"), "")
 ok("empty")

@@ -57,6 +57,12 @@ same(one('SELECT raftable($1)', 'gone'), nil)
 same(one('SELECT raftable($1)', nil), nil)
 ok 'null'
 
+one('SELECT raftable($1, CAST($2 AS text))', 'number', 500)
+same(one('SELECT raftable($1, timeout_ms => $2)', 'number', 30000), '500')
+same(one('SELECT raftable($1, timeout_ms => $2)', 'number', nil), '500')
+one('SELECT raftable($1, $2)', 'number', nil)
+ok 'numbers'
+
 one('SELECT raftable($1, $2)', 'empty', '')
 same(one('SELECT raftable($1)', 'empty'), '')
 ok 'empty'

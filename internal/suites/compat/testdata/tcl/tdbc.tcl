@@ -52,6 +52,12 @@ same [one {SELECT raftable(:k)} {k gone}] NULL
 same [one {SELECT raftable(:k)}] NULL
 ok null
 
+one {SELECT raftable(:k, CAST(:v AS text))} {k number v 500}
+same [one {SELECT raftable(:k, timeout_ms => :v)} {k number v 30000}] 500
+same [one {SELECT raftable(:k, timeout_ms => :v)} {k number}] 500
+one {SELECT raftable(:k, :v)} {k number}
+ok numbers
+
 one {SELECT raftable(:k, :v)} {k empty v {}}
 same [one {SELECT raftable(:k)} {k empty}] {}
 ok empty

@@ -1,0 +1,172 @@
+package extension
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// sharedCase is a statement with its only parameter, if it has one, which is declared as text.
+type sharedCase struct{ sql, param string }
+
+// sharedCases returns calls of all functions, with NULL in each of their arguments.
+func sharedCases() []sharedCase {
+	cases := []sharedCase{
+		{"SELECT raftable($1, upper($1))", "a longer key"},
+		{"SELECT raftable('k', timeout_ms => $1)", "5000"},
+		{"SELECT raftable('k', timeout_ms => 0)", ""},
+	}
+	const key, value, limit, ttl = "'k'::varchar", "'2'::text", "60000::int", "'1h'::interval"
+	for _, call := range [][]string{
+		{"raftable(%s)", key},
+		{"raftable(%s)", key, limit},
+		{"raftable(%s)", key, value},
+		{"raftable(%s)", key, value, limit},
+		{"raftable_cas(%s)", key, "'1'::text", value},
+		{"raftable_cas_all(%s)", `'{"k": "1"}'::jsonb`, `'{"k": "2"}'::jsonb`, limit},
+		{"raftable_add(%s)", key, "5::bigint", ttl, limit},
+		{"raftable_lease(%s) IS NULL", "'new'::varchar", value, ttl, "NULL::bigint"},
+		{"key, value FROM raftable_changes(%s)", "NULL::bigint", "'k'::text", "0::int"},
+		{"raftable_on_commit(%s)", key, value, limit},
+		{"raftable_lock(%s) IS NULL", key, limit},
+	} {
+		for i := range call {
+			args := slices.Clone(call)
+			if _, typ, isArgument := strings.Cut(args[i], "::"); isArgument {
+				args[i] = "NULL::" + typ
+			}
+			cases = append(cases, sharedCase{sql: "SELECT " + fmt.Sprintf(call[0], strings.Join(args[1:], ", "))})
+		}
+	}
+	return cases
+}
+
+// outcome runs the case, and describes its rows or its SQLSTATE.
+func (s sharedCase) outcome(t *testing.T, c *pgconn.PgConn) string {
+	t.Helper()
+	var values [][]byte
+	var types []uint32
+	if s.param != "" {
+		values, types = [][]byte{[]byte(s.param)}, []uint32{25}
+	}
+	r := c.ExecParams(t.Context(), s.sql, values, types, nil, nil).Read()
+	if e := new(pgconn.PgError); errors.As(r.Err, &e) {
+		return e.Code
+	} else if r.Err != nil {
+		t.Fatal(r.Err)
+	}
+	return fmt.Sprintf("%q", r.Rows)
+}
+
+// TestImplementationsAgree runs the same cases on the proxy, the extension and the functions of companion-sql.
+func TestImplementationsAgree(t *testing.T) {
+	t.Parallel()
+	need.Time(t)
+	n := start(t, pgtest.Options{Programs: copyServer(t)}).Nodes()[0]
+	script := filepath.Join(t.TempDir(), "companion.sql")
+	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	extended, managed := n.Postgres.URL()+"&dbname=extended", n.Postgres.URL()+"&dbname=managed"
+	ask(t, n.Postgres.URL(), "CREATE DATABASE extended")
+	ask(t, n.Postgres.URL(), "CREATE DATABASE managed")
+	ask(t, extended, "ALTER DATABASE extended SET raftable.segment = '"+n.ShmPath()+"'; CREATE EXTENSION raftable")
+	ask(t, managed, `\i `+script)
+	open := func(url string) *pgconn.PgConn {
+		c, err := pgconn.Connect(t.Context(), url)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = c.Close(t.Context()) })
+		return c
+	}
+	proxy, extension, companion := open(n.URL()), open(extended), open(managed)
+	send := func(c *pgconn.PgConn, sql string) string { return sharedCase{sql: sql}.outcome(t, c) }
+	for _, s := range sharedCases() {
+		on := func(c *pgconn.PgConn) string {
+			send(proxy, "SELECT raftable('k', '1'), raftable('new', NULL), raftable('a longer key', NULL)")
+			send(c, "BEGIN")
+			return s.outcome(t, c) + send(c, "COMMIT") + send(proxy, "SELECT * FROM raftable()")
+		}
+		want := on(proxy)
+		if got := on(extension); got != want {
+			t.Errorf("%s: extension %s, proxy %s", s.sql, got, want)
+		}
+		if strings.Contains(s.sql, "_lock") || strings.Contains(s.sql, "_on_commit") {
+			continue
+		}
+		if got := on(companion); got != want {
+			t.Errorf("%s: companion %s, proxy %s", s.sql, got, want)
+		}
+	}
+
+	for _, url := range []string{n.URL(), extended} {
+		for key, want := range map[string]int{"k": 1, "expiring": 0} {
+			out := ask(t, url, "SELECT raftable_add('"+key+"', 1, '1h') FROM generate_series(1, 3)")
+			if strings.Count(out, "ignored its ttl") != want {
+				t.Errorf("%s: want %d warnings:\n%s", url, want, out)
+			}
+		}
+	}
+
+	ask(t, managed, "CREATE FUNCTION raftable_on_commit(varchar, text) RETURNS void LANGUAGE sql AS ''")
+	through := open(n.URL() + "&dbname=managed")
+	for function, want := range map[string]string{"raftable_on_commit": "0A000", "raftable": "[]"} {
+		if got := send(through, "SELECT WHERE "+function+"('k', 'v') IS NULL"); got != want {
+			t.Errorf("%s in a database with a stand-in: %s, want %s", function, got, want)
+		}
+	}
+	testUpgradesKeepRestrictions(t, n, extended, managed, script)
+}
+
+// testUpgradesKeepRestrictions restricts the functions of the first version, and upgrades them.
+func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed, script string) {
+	ask(t, extended, "CREATE ROLE flags; DROP EXTENSION raftable; CREATE EXTENSION raftable VERSION '1.0'; "+
+		"REVOKE EXECUTE ON FUNCTION raftable(varchar, text), raftable(varchar, text, int) FROM PUBLIC; "+
+		"GRANT EXECUTE ON FUNCTION raftable(varchar, text), raftable(varchar, text, int) TO flags; "+
+		"ALTER EXTENSION raftable UPDATE")
+	if !strings.Contains(run(t, "", "pg_dump", extended), "REVOKE ALL ON FUNCTION public.raftable_add") {
+		t.Error("a dump loses the restriction")
+	}
+	printed := func(args ...string) string {
+		out := run(t, "", append([]string{n.Binary, "writers", "--admin", n.Admin}, args...)...)
+		_, sql, _ := strings.Cut(out, "run this SQL there:\n")
+		return sql
+	}
+	ask(t, managed, "DROP FUNCTION raftable_on_commit, raftable_cas, raftable_cas_all, raftable_add, raftable_lease")
+	ask(t, managed, printed("flags"))
+	ask(t, managed, `\i `+script)
+	const privileges = "SELECT DISTINCT has_function_privilege('public', oid, 'EXECUTE'), " +
+		"has_function_privilege('flags', oid, 'EXECUTE') FROM pg_proc " +
+		"WHERE proname ~ '^raftable_(cas|add|lease)' OR proname ~ '^raftable' AND prorettype = 'void'::regtype"
+	for _, url := range []string{extended, managed} {
+		if got := ask(t, url, privileges); got != "f|t" {
+			t.Errorf("%s: PUBLIC and the role may write: %s", url, got)
+		}
+	}
+	page, err := os.ReadFile("../../../docs/upgrading.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, repair, _ := strings.Cut(string(page), "```sql\n")
+	repair, _, _ = strings.Cut(repair, "```")
+	ask(t, extended, "GRANT EXECUTE ON FUNCTION raftable_cas_all, raftable_add, raftable_on_commit TO PUBLIC")
+	ask(t, extended, strings.ReplaceAll(repair, "writers", "flags"))
+	if got := ask(t, extended, privileges); got != "f|t" {
+		t.Errorf("after the documented repair, PUBLIC and the role may write: %s", got)
+	}
+	ask(t, managed, printed("--everybody"))
+	if got := ask(t, managed, privileges); got != "t|t" {
+		t.Errorf("without rules, PUBLIC and the role may write: %s", got)
+	}
+}

@@ -1,0 +1,56 @@
+package proxy
+
+import (
+	"slices"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// These warnings are about calls that succeed, but probably not as intended. A statement gets each at most once.
+var (
+	computedLimit = &sqlstate.Error{
+		State:   sqlstate.Warning,
+		Message: "raftable() wrote nothing, because its second argument is an integer",
+		Detail:  "An integer is a time limit, so the call only reads the key.",
+		Hint:    integerForms,
+	}
+	ignoredTTL = &sqlstate.Error{
+		State:   sqlstate.Warning,
+		Message: "raftable_add() ignored its ttl, because the key is permanent",
+		Detail:  "The number was added, but the key will not expire.",
+		Hint:    "Delete the key with raftable(key, NULL). The next call creates it with the ttl.",
+	}
+)
+
+const integerForms = "Write CAST(n AS text) for a value, or timeout_ms => n for a time limit."
+
+// mayWarn reports whether an execution of the statement may get one of the warnings.
+func (r *rewritten) mayWarn() bool {
+	adds := func(c sqlrewrite.InterceptedColumn) bool { return c.Op == sqlrewrite.OpAdd }
+	return r != nil && !r.prepares && (r.rw.ComputedLimit || slices.ContainsFunc(r.rw.Intercepted, adds))
+}
+
+// bound returns the messages that replace the BindComplete of a statement that may warn. Unlike Execute, Bind occurs
+// exactly once for each execution.
+func (ed *responseEditor) bound(r *rewritten, hidden bool) (out []byte) {
+	ed.intercepted.warned = false
+	if !hidden {
+		out = pgwire.New(pgwire.BindComplete, nil)
+	}
+	if r.rw.ComputedLimit {
+		out = appendWarning(out, computedLimit)
+	}
+	return out
+}
+
+// ignoresTTL reports whether an applied change is an addition with a ttl whose key does not expire.
+func (c *calls) ignoresTTL(applied *change.Change) bool {
+	if applied.Kind != change.Add || applied.TTL == 0 {
+		return false
+	}
+	table, ok := c.s.shared.cfg.Table.(change.Lifetimes)
+	return ok && table.Permanent(applied.Key)
+}
