@@ -14,7 +14,7 @@ const (
 	currentWithin = time.Second     // a member with less lag may lead, and counts when the voters change
 	behindAfter   = 2 * time.Second // from this lag, Status reports that a member is catching up
 	stalledAfter  = 5 * time.Second // how long an entry must wait without any commit before Status reports it
-	// A leader is congested if congestedEntries wait, the oldest for congestedAfter plus the time for the disks. A few
+	// congestedAfter, plus the time for the disks, is how long the oldest of congestedEntries must wait. A few
 	// large values are no reason to move: they may take as long under any leader.
 	congestedAfter   = 3 * time.Second
 	congestedEntries = 64

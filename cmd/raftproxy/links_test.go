@@ -56,7 +56,8 @@ func TestReleasedLinks(t *testing.T) {
 		"high-availability.md": {"an-outdated-primary", "which-standbys-get-readers"},
 		"operations.md": {
 			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
-			"certificates-expire", "no-node-accepts-sets", "no-node-accepts-writes", "patronis-certificate-expires",
+			"certificates-expire", "no-node-accepts-sets", "no-node-accepts-writes",
+			"patronis-certificate-expires", //nolint:misspell // the anchor of "Patroni's"
 			"postgresql-is-not-accepting-connections", "the-quota", "when-the-table-is-not-ready",
 			"writes-at-commit-are-overdue-or-lost",
 		},
