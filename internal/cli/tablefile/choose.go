@@ -38,6 +38,9 @@ func choose(raw Source, o Options) (*File, error) {
 		return settings(src, format, o)
 	case format == Text:
 		c := readText(src, o)
+		if o.Header == "yes" {
+			c = read(src, escapedTabs, o)
+		}
 		return &c.File, c.err
 	case format == empty && !listed:
 		return &File{Format: Lines, What: "the file is empty", Each: jsonEntries(src, Lines)}, nil
@@ -133,6 +136,10 @@ func (c *columns) rivals(src Source, all []*columns, o Options) (rivals []*File)
 		if text := readText(src, o); text.ordered() && !o.converted && o.KeyColumn != 2 && o.Comments != "yes" {
 			rivals = append(rivals, &text.File)
 		}
+		// COPY can write a header, too.
+		if text := read(src, escapedTabs, o); text.valid && text.header == 1 && !o.converted && hasBackslash(src) {
+			rivals = append(rivals, &text.File)
+		}
 		return rivals
 	}
 	if text := read(src, escapedTabs, o); text.valid {
@@ -150,6 +157,11 @@ func (c *columns) rivals(src Source, all []*columns, o Options) (rivals []*File)
 		}
 	}
 	return rivals
+}
+
+func hasBackslash(src Source) bool {
+	line, _ := src.findLine(func(_ int, text string) bool { return strings.Contains(text, `\`) })
+	return line > 0
 }
 
 // padded reports whether the = in a key may be the padding of base64.
@@ -213,7 +225,7 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 	if plain && c.err == nil && len(c.ambiguities(src, o)) == 0 {
 		c.offer(format == "" && (envComment.MatchString(unquoted) || envEscape.MatchString(text)),
 			"--format env interprets its comments and escapes")
-		c.offer(format == Properties && strings.Contains(text, `\`), "--format properties interprets its escapes")
+		c.offer((format == Properties || java) && strings.Contains(text, `\`), "--format properties interprets its escapes")
 		return &c.File, nil
 	}
 	f, err := settings(src, cmp.Or(format, Env), o)

@@ -100,3 +100,10 @@ func TestSameTableOrRefusal(t *testing.T) {
 		}
 	}
 }
+
+func TestJavaEscapesInColumns(t *testing.T) {
+	f, err := recognise([]byte(`url=http\://db`), Options{Separator: "="})
+	if err != nil || !strings.Contains(f.What, "--format properties") {
+		t.Errorf("the description does not name the other reading: %+v, %v", f, err)
+	}
+}

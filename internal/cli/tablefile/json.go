@@ -74,6 +74,10 @@ func jsonFile(src Source, format string, o Options) (*File, error) {
 		err = errors.New("no key in it has a value, as in an export with etcdctl --keys-only: " +
 			"export it without this flag, or use --format etcd if all values are empty")
 	}
+	if err == nil && o.Format == "" && format == JSON && f.Largest.Value != nil && *f.Largest.Value != "" {
+		decodes := jsonEntries(src, Consul)(func(Entry) error { return nil }) == nil
+		f.offer(decodes, "--format consul decodes its values from base64")
+	}
 	return f, err
 }
 

@@ -141,7 +141,7 @@ func read(src Source, sep separator, o Options) *columns {
 	if c.escaped {
 		c.Format, c.What, c.flags = Text, "lines with a tab, and escapes as in PostgreSQL's COPY", "--format text"
 		if c.header > 0 {
-			c.What, c.flags = c.What+"; the header is skipped", "--header yes"
+			c.What, c.flags = c.What+"; the header is skipped", "--format text --header yes"
 		}
 	}
 	c.err = c.scan(o)

@@ -23,7 +23,7 @@ type Entry struct {
 	Leased bool // the key had a lease when the file was written
 }
 
-// Options says how to interpret a file. Header, Comments, Separator and KeyColumn only apply to CSV.
+// Options says how to interpret a file. Header, Comments, Separator and KeyColumn only apply to columns.
 type Options struct {
 	Name      string // name of the file, which may indicate its format
 	Format    string // one of the formats; detected if it is "" or "auto"

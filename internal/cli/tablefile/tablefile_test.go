@@ -378,6 +378,9 @@ func TestOtherReadings(t *testing.T) {
 		{"a\t\"x\"\n", "", "--format csv", Options{Format: CSV}, "a=x"},
 		{"a,x\ty\n", "", "--format csv", Options{Format: CSV}, `a=x\ty`},
 		{"\"a\",x\ty\n", `a=x\ty`, "--format text", Options{Format: Text}, `"a",x=y`},
+		{"key\tvalue\nb\tx\\ny\na\t1\n", "", "--format text --header yes", Options{Format: Text, Header: "yes"},
+			`b=x\ny | a=1`},
+		{`[{"key":"a","value":"ZGFyaw=="}]`, "a=ZGFyaw==", "--format consul", Options{Format: Consul}, "a=dark"},
 		{"A=1,2\nB=3,4\n", "", "--format env", Options{Format: Env}, "A=1,2 | B=3,4"},
 	} {
 		f, err := recognise([]byte(tc.file), Options{})
