@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/alecthomas/kong"
@@ -91,8 +93,24 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 	return s, node.Check(s)
 }
 
+// stopSignals catches the signals that end a temporary node. SIGHUP counts as SIGTERM, so that the node does not
+// outlive its terminal.
+func stopSignals() <-chan os.Signal {
+	stop, hangup := make(chan os.Signal, 8), make(chan os.Signal, 1)
+	signal.Notify(stop, syscall.SIGTERM, syscall.SIGINT)
+	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores it
+		signal.Notify(hangup, syscall.SIGHUP)
+		go func() {
+			<-hangup
+			stop <- syscall.SIGTERM
+		}()
+	}
+	return stop
+}
+
 // serveTemporary runs a node until a signal ends it, and then removes its files.
 func serveTemporary(s streams, args arguments) (err error) {
+	signals := stopSignals() // before there are files to remove
 	port, err := ports.Reserve()
 	if err != nil {
 		return err
@@ -118,7 +136,7 @@ func serveTemporary(s streams, args arguments) (err error) {
 	return node.Run(settings, node.Options{
 		Version: versionText(),
 		Log:     s.err,
-		Reload:  func() (*config.Settings, error) { return t.settings(args) },
+		Signals: signals,
 		Ready:   func(clients net.Addr) { _, _ = fmt.Fprintln(s.out, clients) },
 	})
 }

@@ -2,12 +2,15 @@ package main
 
 import (
 	"bufio"
+	"context"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
@@ -75,5 +78,34 @@ func TestTemporaryInScript(t *testing.T) {
 	cmd.Env = append(os.Environ(), "PGUSER=postgres", "PGPASSWORD="+pg.Password())
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "\n dark\n") {
 		t.Errorf("%v: %s", err, out)
+	}
+}
+
+// TestTemporarySignals sends each signal as soon as the node has a directory.
+func TestTemporarySignals(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	dir := filepath.Join(t.TempDir(), "not[a pattern")
+	if err := os.Mkdir(dir, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	empty := func() bool { left, _ := os.ReadDir(dir); return len(left) == 0 }
+	for _, sig := range []os.Signal{syscall.SIGTERM, syscall.SIGHUP} {
+		if signal.Ignored(sig) {
+			continue
+		}
+		cmd := exec.CommandContext(ctx, binary, "serve", "--temporary", "--upstream", t.TempDir()+"/.s.PGSQL.1")
+		cmd.Env = []string{"TMPDIR=" + dir}
+		if err := cmd.Start(); err != nil {
+			t.Fatal(err)
+		}
+		for empty() && ctx.Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+		_ = cmd.Process.Signal(sig)
+		if err := cmd.Wait(); err != nil || !empty() {
+			t.Fatalf("%v: %v, files removed: %t", sig, err, empty())
+		}
 	}
 }

@@ -42,6 +42,8 @@ type Options struct {
 	// Ready, if not nil, is called with the first address for clients, when the table has a leader. Until then, the node
 	// serves no clients.
 	Ready func(clients net.Addr)
+	// Signals, if not nil, replaces the signals of the process.
+	Signals <-chan os.Signal
 }
 
 // Run runs a node until a signal ends it. The settings must have passed Check. If a restart cannot help, the error is a
@@ -49,9 +51,13 @@ type Options struct {
 func Run(s *config.Settings, o Options) error {
 	setHeapLimit(s)
 	ignoreLibpqVariables()
-	signals := make(chan os.Signal, 8)
-	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP)
-	defer signal.Stop(signals)
+	signals := o.Signals
+	if signals == nil {
+		caught := make(chan os.Signal, 8)
+		signal.Notify(caught, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP)
+		defer signal.Stop(caught)
+		signals = caught
+	}
 
 	signal.Ignore(syscall.SIGPIPE) // the reader of the log may have ended
 	log := newBacklog(o.Log, s)

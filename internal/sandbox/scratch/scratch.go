@@ -24,15 +24,12 @@ const name = "raftproxy-scratch-"
 
 // New creates a directory in parent, and removes the directories there whose process has ended.
 func New(parent string) (*Dir, error) {
-	left, err := filepath.Glob(filepath.Join(parent, name+"*"))
-	if err != nil {
-		return nil, err
-	}
-	for _, path := range left {
-		if strings.Trim(filepath.Base(path)[len(name):], "0123456789") != "" {
+	left, _ := os.ReadDir(parent) // a directory may be writable without being readable
+	for _, entry := range left {
+		if number, ok := strings.CutPrefix(entry.Name(), name); !ok || strings.Trim(number, "0123456789") != "" {
 			continue
 		}
-		if d, err := acquire(path); err == nil {
+		if d, err := acquire(filepath.Join(parent, entry.Name())); err == nil {
 			_ = d.Remove() // fails if it belongs to another user
 		}
 	}
