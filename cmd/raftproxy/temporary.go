@@ -134,9 +134,10 @@ func serveTemporary(s streams, args arguments) (err error) {
 		return err
 	}
 	return node.Run(settings, node.Options{
-		Version: versionText(),
-		Log:     s.err,
-		Signals: signals,
-		Ready:   func(clients net.Addr) { _, _ = fmt.Fprintln(s.out, clients) },
+		Version:    versionText(),
+		Log:        s.err,
+		Signals:    signals,
+		FinishLoad: true,
+		Ready:      func(clients net.Addr) { _, _ = fmt.Fprintln(s.out, clients) },
 	})
 }

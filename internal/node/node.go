@@ -44,6 +44,8 @@ type Options struct {
 	Ready func(clients net.Addr)
 	// Signals, if not nil, replaces the signals of the process.
 	Signals <-chan os.Signal
+	// FinishLoad delays signals until the table is loaded, so that no file is created after Run returns.
+	FinishLoad bool
 }
 
 // Run runs a node until a signal ends it. The settings must have passed Check. If a restart cannot help, the error is a
@@ -63,7 +65,7 @@ func Run(s *config.Settings, o Options) error {
 	log := newBacklog(o.Log, s)
 	defer log.end()
 	n := newNode(s, o.Version, NewLogger(log, s))
-	n.reload = o.Reload
+	n.reload, n.finishLoad = o.Reload, o.FinishLoad
 	err := n.start(signals)
 	for err == nil && o.Ready != nil {
 		if n.table.Load().KV().HasLeader() {
@@ -117,6 +119,7 @@ type node struct {
 	signal      os.Signal  // the signal that stops the node
 	draining    atomic.Bool
 	accessFiles string // result of accessStamp when the proxy last read the files
+	finishLoad  bool   // see Options
 	reload      func() (*config.Settings, error)
 }
 
@@ -224,7 +227,11 @@ func (n *node) start(signals <-chan os.Signal) error {
 	}()
 	// Loading the table cannot be interrupted. If a signal stops the node, the process exits immediately, and no
 	// acknowledged write is lost.
-	r, err := wait(n, signals, result)
+	interrupts := signals
+	if n.finishLoad {
+		interrupts = nil
+	}
+	r, err := wait(n, interrupts, result)
 	if errors.Is(err, errStopped) {
 		n.log.Info().Stringer("signal", n.signal).Msg("stopped while starting")
 	}
