@@ -13,9 +13,15 @@ import (
 // stopped member. The file is in the data directory of the group's only member, which sets the keys when it starts.
 const SeedFile = "recovered"
 
-// BeginGroup makes the data directory the only member of a new group. write(f) writes the seed to f.
-func (d *Dir) BeginGroup(number uint64, address string, limits command.Limits, write func(*os.File) error) error {
-	if err := durable.Write(filepath.Join(d.path, SeedFile), 0o600, write); err != nil {
+// BeginGroup makes the data directory the only member of a new group. write(f) writes the seed to f, and returns the
+// limits of the group.
+func (d *Dir) BeginGroup(number uint64, address string, write func(*os.File) (command.Limits, error)) error {
+	var limits command.Limits
+	err := durable.Write(filepath.Join(d.path, SeedFile), 0o600, func(f *os.File) (err error) {
+		limits, err = write(f)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	inode, err := d.inode()
