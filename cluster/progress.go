@@ -49,10 +49,11 @@ type progressSample struct {
 // lag is the last known state of a member's log.
 type lag struct {
 	CatchingUp
-	index uint64        // index of its last entry
-	term  uint64        // term of that entry
-	age   time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
-	sync  time.Duration
+	index  uint64        // index of its last entry
+	term   uint64        // term of that entry
+	age    time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
+	sync   time.Duration
+	synced uint64 // index of the last entry whose write is included in sync
 }
 
 // current reports whether the member keeps up with the group, and has the log up to index.
@@ -73,6 +74,7 @@ func (p *progress) of(id raft.ID) (l lag) {
 	} else {
 		return l
 	}
+	l.synced = l.index
 	if acknowledged := p.raft.Acknowledged(id); acknowledged > 0 && p.raft.Leads() { // a leader has newer information
 		if term := p.raft.Leader().Term; l.term < term {
 			l.index, l.term = acknowledged, term

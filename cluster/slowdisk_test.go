@@ -157,3 +157,24 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 		})
 	}
 }
+
+// TestEntryReachesSlowDisksLate makes all disks slow with one entry, which the followers receive seconds after the
+// leader. Their acknowledgments arrive before the status messages that show their slow disks.
+func TestEntryReachesSlowDisksLate(t *testing.T) {
+	t.Parallel()
+	for phase := time.Duration(0); phase < time.Second; phase += watchInterval / 2 { // between two status messages
+		t.Run(phase.String(), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var disks slowDisks
+				g := startGroup(t, 3, disks.attach)
+				leader, kept := g.leader(), g.keepsLeader()
+				time.Sleep(2*time.Second + phase)
+				s.Shape(200*time.Microsecond, 400_000)
+				disks.setAll(time.Second)
+				mustSet(t, g.nodes[leader], "large", strings.Repeat("x", 1_000_000))
+				time.Sleep(10 * time.Second)
+				kept()
+			})
+		})
+	}
+}
