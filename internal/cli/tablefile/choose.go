@@ -188,6 +188,8 @@ var (
 	// envComment and envEscape match syntax of .env files that is also ordinary text in columns.
 	envComment = regexp.MustCompile(`(?m)[ \t]#|^//`)
 	envEscape  = regexp.MustCompile(`(?m)^[^=\n]*="(?:[^"]|"")*\\[nrt"\\$]`)
+	// hashWord matches a # that begins a word of an unquoted value, as in "Bug #12". A .env file ends the value there.
+	hashWord = regexp.MustCompile(`(?m)^[^#=\n]*=[ \t]*[^\s#"'][^#\n]*[ \t]#[^\s#]`)
 	// javaDate matches the comment with which Java begins a file.
 	javaDate = regexp.MustCompile(preamble + `#\w{3} \w{3} \d\d \d\d:\d\d:\d\d `)
 	// javaSyntax matches a comment, or an escape outside quotes that paths do not have.
@@ -234,7 +236,7 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 		return nil, err
 	case plain:
 		return f, agree(src, f, &c.File)
-	case format == "" && java:
+	case format == "" && (java || hashWord.MatchString(unquoted) && !shellSyntax.MatchString(unquoted)):
 		if other, err := settings(src, Properties, o); err == nil {
 			return f, agree(src, f, other)
 		}

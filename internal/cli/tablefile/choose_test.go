@@ -107,3 +107,24 @@ func TestJavaEscapesInColumns(t *testing.T) {
 		t.Errorf("the description does not name the other reading: %+v, %v", f, err)
 	}
 }
+
+// TestHashInValue checks that a value does not lose its end because another line keeps the file from being columns.
+func TestHashInValue(t *testing.T) {
+	for _, other := range []string{"# tickets", "url=http://db?a=b", "size = 5"} {
+		text := []byte(other + "\nticket=Bug #12\n")
+		_, err := recognise(text, Options{Name: "shop.txt", Separator: "="})
+		for _, want := range []string{"line 2", "--format env", "--format properties"} {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("%q: the error lacks %q: %v", text, want, err)
+			}
+		}
+		if _, err := recognise(text, Options{Name: "shop.env", Separator: "="}); err != nil {
+			t.Errorf("%q in a .env file: %v", text, err)
+		}
+	}
+	for _, text := range []string{"# shop\na=1 # a comment\n", "export a=1 #comment\n", "# shop\ncolor = #fff\n"} {
+		if _, err := recognise([]byte(text), Options{Separator: "="}); err != nil {
+			t.Errorf("%q: %v", text, err)
+		}
+	}
+}
