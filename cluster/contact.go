@@ -24,14 +24,17 @@ func (t *table) Contact() *history.Contact { return t.contacts.Current() }
 // A known leader is no proof of contact: a learner never forgets its leader, and a follower may receive keepalives but
 // no entries. So the node must apply an entry, or complete a linearizable read. An idle group needs the read, and a
 // congested group the entries, since its reads may time out.
+//
+// A node that was cut off does not know for how long it has lacked entries. So it remains stale until it has caught up.
 func (n *Node) monitorContact(ctx context.Context) {
 	silence := time.AfterFunc(n.staleAfter(), func() { n.contacts.SetStale(true) })
 	defer silence.Stop() // a node that stops ends its watches instead
 	for applied := n.visibleIndex(); ctx.Err() == nil; {
 		pause := watchInterval
 		limited, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
-		advanced := func() bool { return n.visibleIndex() > applied }
-		if inContact := n.ready.serving() && (advanced() || n.proposer.barrier(limited) == nil || advanced()); inContact {
+		stale := n.Contact().Stale
+		advanced := func() bool { return n.visibleIndex() > applied && (!stale || n.progress.of(n.id).Entries == 0) }
+		if n.ready.serving() && (!stale && advanced() || n.proposer.barrier(limited) == nil || advanced()) {
 			pause *= time.Duration(min(1+len(n.raft.Voters())/6, 5)) // all voters confirm each read
 			applied = n.visibleIndex()
 			silence.Reset(pause + n.staleAfter())

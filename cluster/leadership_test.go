@@ -160,6 +160,22 @@ func TestThrottledLeader(t *testing.T) {
 	})
 }
 
+// TestLeadToSlowDisk asks for a leader whose disk never catches up within the time that the library allows.
+func TestLeadToSlowDisk(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var disks slowDisks
+		g := startGroup(t, 3, disks.attach)
+		g.chooseLeader(1, 1)
+		n, kept := g.nodes[1], g.keepsLeader()
+		disks[3].Store(int64(700 * time.Millisecond))
+		defer runClients(1, 20*time.Millisecond, func(ctx context.Context) { _ = n.Set(ctx, []byte("k"), []byte("v")) })()
+		time.Sleep(3 * time.Second)
+		wantWords(t, n.Lead(within(t, 10*time.Second), 3), "raftproxy status", "the command again")
+		kept()
+	})
+}
+
 // TestProbationNeedsFault checks that voters which have handed over to a closer one remain candidates.
 func TestProbationNeedsFault(t *testing.T) {
 	t.Parallel()
@@ -239,6 +255,29 @@ func TestLaggingNodeIsStale(t *testing.T) {
 		wantValue(t, slow, "flag", "new")
 		if slow.Contact().Stale {
 			t.Error("the node has caught up, but is stale")
+		}
+	})
+}
+
+// TestStaleUntilCaughtUp checks that a node that was cut off is not reported as current when its first entries arrive.
+func TestStaleUntilCaughtUp(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		n, slow := g.nodes[1], g.nodes[3]
+		s.isolate(3)
+		writeMegabytes(t, n, 3)
+		mustSet(t, n, "flag", "new")
+		time.Sleep(2 * minStaleAfter)
+		limitLinksOf(s, 3, 250_000)
+		s.Cut(nil)
+		stale := slow.Contact()
+		if periodLength(t, stale, time.Minute); !stale.Stale || slow.Contact().Stale {
+			t.Fatalf("stale is %v before the link returns, and %v afterwards", stale.Stale, slow.Contact().Stale)
+		}
+		if value, _, _ := slow.Get(nil, []byte("flag")); string(value) != "new" {
+			t.Error("the node is no longer stale, but lacks the last write")
 		}
 	})
 }
