@@ -194,6 +194,36 @@ func TestNoMemoryToSplit(t *testing.T) {
 	}
 }
 
+// TestUnsplitStrings sends query strings that fit into the memory, but whose parts do not.
+func TestUnsplitStrings(t *testing.T) {
+	const writeL = "SELECT raftable_on_commit('l', 'v')"
+	table, addr := startTable(t, Config{InspectLimit: 64 << 10, Memory: 4 << 20})
+	w := dialWire(t, addr, "client_encoding", "SJIS")
+	large := "SELECT length(E'rollback; \x95\x5c' || '" + strings.Repeat("x", 1<<20) + "')"
+	for _, c := range []struct {
+		before, text, want string
+		keys               int
+	}{
+		{lockA, "SELECT 1; ?; COMMIT", "Z I", 1},
+		{lockA, "?; ROLLBACK TO s", "Z T", 1},
+		{lockA, "ROLLBACK TO s; ?", "53200", 0},
+		{writeL, "?; SAVEPOINT r; SELECT 1; RELEASE r", "Z T", 2},
+		{writeL, "SAVEPOINT r; ?; ROLLBACK TO r; SELECT 1", "Z T", 2},
+		{writeL, "ROLLBACK TO s; ?", "Z T", 1},
+		{writeL, "?; ROLLBACK; BEGIN; COMMIT", "Z I", 0},
+		{writeL, "?; ROLLBACK TO s; COMMIT", "53200", 0},
+		{writeL, "?; RESET ALL; SAVEPOINT r", "53200", 0},
+	} {
+		table.Fill(nil, nil)
+		w.succeed(asString("BEGIN", writeK, "SAVEPOINT s", c.before).messages)
+		said := w.ask(strings.Replace(c.text, "?", large, 1))
+		w.ask("COMMIT")
+		if rows := table.Rows(); !strings.Contains(said, c.want) || len(rows) != c.keys {
+			t.Errorf("after %s, %q returns %q and sets %v, want %s and %d keys", c.before, c.text, said, rows, c.want, c.keys)
+		}
+	}
+}
+
 // TestTransactionKeepsBytes inserts text in query strings that the proxy must split.
 func TestTransactionKeepsBytes(t *testing.T) {
 	rig := newTxRig(t)

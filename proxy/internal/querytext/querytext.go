@@ -154,6 +154,28 @@ func (t Text) Split(standardConformingStrings bool, found func(start, end int, c
 	return sqlrewrite.Split(t.readable(), standardConformingStrings, found)
 }
 
+// Skim is like Split for a query string that is too large for a Text: it needs only one copy. found gets the client's
+// bytes of each statement.
+func Skim(raw []byte, encoding string, standardConformingStrings bool, found func(statement []byte)) bool {
+	var masked strings.Builder
+	masked.Grow(len(raw))
+	for at := 0; at < len(raw); {
+		if encoding == "" || raw[at] < utf8.RuneSelf {
+			masked.WriteByte(raw[at])
+			at++
+			continue
+		}
+		longest := raw[at:min(len(raw), at+utf8.UTFMax)]
+		for range charset.Width(encoding, string(longest)) {
+			masked.WriteByte(raw[at] | utf8.RuneSelf) // later bytes of a character may look like ASCII
+			at++
+		}
+	}
+	return sqlrewrite.Split(masked.String(), standardConformingStrings, func(start, end int, _ sqlrewrite.Control) {
+		found(raw[start:end])
+	})
+}
+
 // BlockReads is like sqlrewrite.BlockReads.
 func (t Text) BlockReads(cursors []string, o sqlrewrite.Options) bool {
 	return sqlrewrite.BlockReads(t.readable(), cursors, o)
