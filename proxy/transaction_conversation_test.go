@@ -213,6 +213,7 @@ func TestUnsplitStrings(t *testing.T) {
 		{writeL, "?; ROLLBACK; BEGIN; COMMIT", "Z I", 0},
 		{writeL, "?; ROLLBACK TO s; COMMIT", "53200", 0},
 		{writeL, "?; RESET ALL; SAVEPOINT r", "53200", 0},
+		{writeL, "?; ROLLBACK TO s; RESET ALL", "53200", 0},
 	} {
 		table.Fill(nil, nil)
 		w.succeed(asString("BEGIN", writeK, "SAVEPOINT s", c.before).messages)
