@@ -273,7 +273,8 @@ func TestStaleUntilCaughtUp(t *testing.T) {
 		limitLinksOf(s, 3, 250_000)
 		s.Cut(nil)
 		stale := slow.Contact()
-		if periodLength(t, stale, time.Minute); !stale.Stale || slow.Contact().Stale {
+		periodLength(t, stale, time.Minute)
+		if !stale.Stale || slow.Contact().Stale {
 			t.Fatalf("stale is %v before the link returns, and %v afterwards", stale.Stale, slow.Contact().Stale)
 		}
 		if value, _, _ := slow.Get(nil, []byte("flag")); string(value) != "new" {

@@ -53,7 +53,7 @@ type lag struct {
 	term   uint64        // term of that entry
 	age    time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
 	sync   time.Duration
-	synced uint64 // index of the last entry whose write is included in sync
+	synced uint64 // index of its last entry when sync was measured
 }
 
 // current reports whether the member keeps up with the group, and has the log up to index.
