@@ -2,14 +2,17 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
@@ -61,6 +64,41 @@ func TestPrimaryUseNamesLoss(t *testing.T) {
 			t.Errorf("%+v: %v, %d requests", c, err, choices.Load())
 		}
 	}
+}
+
+// TestTLSWarning checks that check-config and the log warn if only PostgreSQL offers TLS, even if it starts later.
+func TestTLSWarning(t *testing.T) {
+	t.Parallel()
+	const warning = "PostgreSQL offers TLS at"
+	dir := t.TempDir()
+	writeCertificate(t, dir, time.Hour)
+	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
+	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+	check := func(warns bool, flags ...string) {
+		t.Helper()
+		waitFor(t, "the result of check-config", func() error { // a busy server may respond too late
+			r := runProgram(t, nil, slices.Concat([]string{"check-config"}, n.Args()[1:], flags)...)
+			if r.code != 0 || strings.Contains(r.errOut, warning) != warns || strings.Contains(r.errOut, "upstream-tls:") {
+				return fmt.Errorf("%+v", r)
+			}
+			return nil
+		})
+	}
+	check(false)
+	if err := errors.Join(n.Stop(), n.Postgres.UseTLS(t.Context(), cert, key)); err != nil {
+		t.Fatal(err)
+	}
+	check(true)
+	check(false, "--client-tls=allow", "--client-tls-cert="+cert, "--client-tls-key="+key)
+	if err := errors.Join(n.Postgres.Stop(), n.Start(t.Context()), n.Postgres.Restart(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	waitFor(t, "the warning in the log", func() error {
+		if !strings.Contains(n.Log(), warning) {
+			return errors.New(n.LogTail())
+		}
+		return nil
+	})
 }
 
 // TestRestoreBesideGroup restores a backup while two members run. This needs --force, and both groups then report it.

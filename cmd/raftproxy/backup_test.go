@@ -2,6 +2,8 @@ package main
 
 import (
 	"bytes"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -154,6 +156,48 @@ func TestCtrlC(t *testing.T) {
 		_ = cmd.Wait()
 		if how := cmd.ProcessState.Sys().(syscall.WaitStatus); how.Signal() != syscall.SIGINT || said.String() != want {
 			t.Errorf("%s: %v: %s", command, cmd.ProcessState, &said)
+		}
+	}
+}
+
+// TestRestorePausesPatroni checks that restore pauses a Patroni cluster and says so, unless the copy must be exact.
+func TestRestorePausesPatroni(t *testing.T) {
+	t.Parallel()
+	n, file := newGroup(t, group.Options{Nodes: 1, Etcd: true}).Nodes()[0], filepath.Join(t.TempDir(), "backup")
+	call := func(method, key, value string) (found struct{ Kvs []struct{ Value []byte } }) {
+		waitFor(t, method+" "+key, func() error {
+			body, _ := json.Marshal(map[string][]byte{"key": []byte("/db/main/" + key), "value": []byte(value)})
+			r, err := http.Post("http://"+n.Etcd+"/v3/kv/"+method, "application/json", bytes.NewReader(body))
+			if err != nil {
+				return err
+			}
+			defer func() { _ = r.Body.Close() }()
+			if r.StatusCode != http.StatusOK {
+				return errors.New(r.Status)
+			}
+			return json.NewDecoder(r.Body).Decode(&found)
+		})
+		return found
+	}
+	call("put", "initialize", "7300000000000000001")
+	call("put", "config", `{"ttl":30}`)
+	if r := runProgram(t, nil, "backup", file, "--admin", n.Admin); r.code != 0 {
+		t.Fatalf("%+v", r)
+	}
+	for flag, want := range map[string]string{"--json": `{"pause":true,"ttl":30}`, "--exact": `{"ttl":30}`} {
+		if err := errors.Join(n.Stop(), os.RemoveAll(n.DataDir())); err != nil {
+			t.Fatal(err)
+		}
+		r := runProgram(t, nil, append([]string{"restore", file, flag}, n.Args()[1:]...)...)
+		advises := strings.Contains(r.errOut, "/db/main is paused") && strings.Contains(r.errOut, "patronictl resume")
+		if r.code != 0 || advises == (flag == "--exact") {
+			t.Fatalf("%s: %+v", flag, r)
+		}
+		if err := n.Start(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		if got := call("range", "config", "").Kvs; len(got) != 1 || string(got[0].Value) != want {
+			t.Errorf("%s: the configuration is %s, want %s", flag, got, want)
 		}
 	}
 }

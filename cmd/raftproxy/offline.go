@@ -15,6 +15,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/node"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
 // offline prepares a command that changes the directory of a member that is not running.
@@ -51,20 +52,49 @@ func printHelp(options kong.HelpOptions, ctx *kong.Context) error {
 
 const offlineHelp = "Use the member's settings, usually with --config. All flags of serve are accepted."
 
-// printNewGroup prints the result of a command that has made a member the first one of a new group.
-func printNewGroup(s streams, asJSON bool, result any, member, keys uint64) error {
-	if asJSON {
-		return writeJSON(s.out, result)
+// newGroupFlags has the flags of commands that make a member the first one of a new group.
+type newGroupFlags struct {
+	Exact bool `name:"exact" help:"Do not pause the Patroni clusters that use this group as their store. A former primary may then promote itself, and acknowledged rows are lost."`
+
+	paused []string // the prefixes of the Patroni clusters that the command has paused
+}
+
+// pausePatroni implements cluster.Config.Revise.
+func (c *newGroupFlags) pausePatroni(kv, records map[string][]byte) {
+	if !c.Exact {
+		c.paused = node.PausePatroni(kv, records)
 	}
-	_, err := fmt.Fprintf(s.out, "member %d will create a new group with %d keys when you start it.\n"+
-		"Then start the other members with empty directories, and add each of them: raftproxy members add N\n", member, keys)
+}
+
+// printNewGroup prints the result of the command, and the next steps.
+func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member, keys uint64) (err error) {
+	if asJSON {
+		err = writeJSON(s.out, result)
+	} else {
+		_, err = fmt.Fprintf(s.out, "member %d will create a new group with %d keys when you start it.\n"+
+			"Then start the other members with empty directories, and add each of them: raftproxy members add N\n",
+			member, keys)
+	}
+	for _, prefix := range c.paused {
+		report(s.err, fmt.Sprintf(pausedAdvice, sqlstate.Printable(prefix)))
+	}
 	return err
 }
+
+const pausedAdvice = "Patroni's cluster %s is paused, because its keys may name a former primary. " +
+	`Any scheduled switchover is canceled. There is no automatic failover until you resume:
+  1. Start Patroni everywhere, and run: patronictl list
+  2. If there is no leader, find the server with the newest timeline and WAL. Use pg_controldata for stopped servers.
+     If it is stopped, run: patronictl restart SCOPE MEMBER
+     If it is a standby, run: patronictl failover --candidate MEMBER
+     Start no other server, because a former primary would become the leader.
+  3. When the leader is the right server, run: patronictl resume --wait`
 
 type restoreCmd struct {
 	Force           bool   `name:"force" help:"Restore even if other members are running. Their group and the new one then both accept writes, and can grant the same lock."`
 	JSON            bool   `name:"json" help:"Print a summary of the backup as JSON."`
 	File            string `arg:"" help:"The backup, or a data directory in an old format that serve cannot use. It may be data-dir itself."`
+	newGroupFlags   `embed:""`
 	config.Settings `embed:""`
 }
 
@@ -91,6 +121,7 @@ func (c *restoreCmd) Run(s streams) error {
 			return err
 		}
 	}
+	cfg.Revise = c.pausePatroni
 	var info cluster.BackupInfo
 	if what.IsDir() {
 		info, err = cluster.RestoreDirectory(cfg, c.File)
@@ -104,7 +135,7 @@ func (c *restoreCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("restore: %w", err)
 	}
-	return printNewGroup(s, c.JSON, info, c.NodeID, info.Keys)
+	return c.printNewGroup(s, c.JSON, info, c.NodeID, info.Keys)
 }
 
 // checkMembersStopped returns an error if a restore would create a second group beside a running one.
@@ -131,6 +162,7 @@ type recoverCmd struct {
 	Force           bool `name:"force-new-cluster" help:"Create a new group with only this member. Writes that only other members have are lost. Without this flag, the command only prints the last entry of the log."`
 	JSON            bool `name:"json" help:"Print the last entry of the log as JSON."`
 	Yes             bool `name:"yes" help:"Confirm the new group. The directories of all other members must be emptied."`
+	newGroupFlags   `embed:""`
 	config.Settings `embed:""`
 }
 
@@ -182,11 +214,12 @@ func (c *recoverCmd) Run(s streams) error {
 			"The new group has only this member, and data that exists only on other members is lost. "+
 			"Stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
 	}
+	cfg.Revise = c.pausePatroni
 	r, err = cluster.Recover(ctx, cfg)
 	if err != nil {
 		return fmt.Errorf("recover: %w", err)
 	}
-	return printNewGroup(s, c.JSON, r, c.NodeID, r.Keys)
+	return c.printNewGroup(s, c.JSON, r, c.NodeID, r.Keys)
 }
 
 // recoverLimit is the timeout of recover. It is enough for a log of the maximum size on a slow disk.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"errors"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -84,12 +85,14 @@ echo '`+to.section+`' >>"$1"
 E
 chmod 755 /usr/local/bin/editor`)
 		}
-		for _, block := range blocksIn(strings.ReplaceAll(migration, "--endpoints 10.0.0.1:2379", "--endpoints "+to.old)) {
+		steps := strings.NewReplacer("--endpoints 10.0.0.1:2379", "--endpoints "+to.old,
+			"# on db2, db1, db3", "# on "+restartOrder(t, all)).Replace(migration)
+		for _, block := range blocksIn(steps) {
 			waitFor(t, block, func() error { // the page says that "list" must be repeated
 				out := ""
 				runBlock(t, all, block, func(_, _, said string) { out += said })
-				if strings.HasSuffix(strings.TrimSpace(block), " list") &&
-					(!strings.Contains(out, "Maintenance mode: on") || strings.Count(out, "| db") != len(all)) {
+				complete := strings.Contains(out, "Maintenance mode: on") && strings.Count(out, "| db") == len(all)
+				if strings.HasSuffix(strings.TrimSpace(block), " list") && !strings.Contains(block, "pause") && !complete {
 					return errors.New(out)
 				}
 				return nil
@@ -100,6 +103,24 @@ chmod 755 /usr/local/bin/editor`)
 	if strings.Contains(out, "failed") || !strings.Contains(out, "INSERT 0 1") {
 		t.Errorf("a client could not write: %s", out)
 	}
+}
+
+// restartOrder returns the names of the synchronous standby, the primary and the other standby.
+func restartOrder(t *testing.T, all []*machine) (names string) {
+	t.Helper()
+	waitFor(t, "each server has its role", func() error {
+		out := all[0].run(t, "patronictl -c /etc/patroni/config.yml list -f tsv")
+		names = ""
+		for _, role := range []string{"Sync Standby", "Leader", "Replica"} {
+			found := regexp.MustCompile(`(db\d)\t\S+\t` + role).FindStringSubmatch(out)
+			if found == nil {
+				return errors.New(out)
+			}
+			names += found[1] + " "
+		}
+		return nil
+	})
+	return names
 }
 
 // strayPromotion promotes the asynchronous standby behind Patroni's back. Clients must stay on Patroni's leader until

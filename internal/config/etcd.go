@@ -26,7 +26,7 @@ func (s *Settings) checkEtcd(p *problems) {
 		p.add("etcd-listen", "use the form 127.0.0.1:2379", "%s", problem)
 	case port == 0:
 		p.add("etcd-listen", "choose a port, such as 2379", "%q has port 0", s.EtcdListen)
-	case !secure && !loopback(s.EtcdListen):
+	case !secure && !IsLoopback(s.EtcdListen):
 		p.add("etcd-listen", "use a loopback address, such as 127.0.0.1:2379, or set etcd-tls-cert, "+
 			"etcd-tls-key and etcd-tls-ca, so that clients need a certificate",
 			"%s is not a loopback address, and there are no certificates", s.EtcdListen)

@@ -329,6 +329,7 @@ func (n *node) run(signals <-chan os.Signal) error {
 	n.logWarnings(Warnings(n.settings))
 	go n.warnAtStart()
 	go n.warnOfServers(*n.settings)
+	go n.warnOfTLS(*n.settings)
 	notify("READY=1")
 	look := time.NewTicker(lookInterval)
 	defer look.Stop()

@@ -38,7 +38,22 @@ func Network(addr string) string {
 // connection limit: if it were reported as down, a load balancer would disconnect its clients, then find it ready
 // again, and so on. Ready uses TLS if the server offers it, but does not verify the certificate, since it sends no
 // secrets. ctx limits the total time.
-func Ready(ctx context.Context, addr string) error {
+func Ready(ctx context.Context, addr string) error { return negotiate(ctx, addr, new(Asker).Ask) }
+
+// OffersTLS reports whether the server at addr offers TLS to its clients. It does not log in.
+func OffersTLS(ctx context.Context, addr string) (offers bool, err error) {
+	err = negotiate(ctx, addr, func(conn net.Conn) error {
+		_, offers = conn.(*tls.Conn)
+		if offers {
+			_ = conn.Close() // otherwise the server logs an unexpected end of TLS
+		}
+		return nil
+	})
+	return offers, err
+}
+
+// negotiate connects to a server, with TLS if it offers that, and calls use with the connection.
+func negotiate(ctx context.Context, addr string, use func(net.Conn) error) error {
 	var d net.Dialer
 	conn, err := d.DialContext(ctx, Network(addr), addr)
 	if err != nil {
@@ -47,7 +62,7 @@ func Ready(ctx context.Context, addr string) error {
 	defer func() { _ = conn.Close() }()
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	defer stop()
-	if err := ask(ctx, conn); err != nil {
+	if err := requestTLS(ctx, conn, use); err != nil {
 		if ctx.Err() != nil {
 			return fmt.Errorf("no response from %s: %w", addr, ctx.Err())
 		}
@@ -56,7 +71,7 @@ func Ready(ctx context.Context, addr string) error {
 	return nil
 }
 
-func ask(ctx context.Context, conn net.Conn) error {
+func requestTLS(ctx context.Context, conn net.Conn, use func(net.Conn) error) error {
 	if _, err := conn.Write(packet(sslRequest, "")); err != nil {
 		return err
 	}
@@ -77,7 +92,7 @@ func ask(ctx context.Context, conn net.Conn) error {
 	default:
 		return notPostgres(offer[:])
 	}
-	return new(Asker).Ask(conn)
+	return use(conn)
 }
 
 // Asker checks one server repeatedly without filling the server's log. PostgreSQL logs each rejected login. So if it

@@ -53,7 +53,8 @@ type worldNode struct {
 	apart     time.Time    // when it last belonged to no majority
 	failing   time.Time    // when a proposal was made that gets no answer, or zero
 	probes    [3]worldProbe
-	keysDue   time.Time // of the next read of Patroni's keys
+	haproxy   [3]backend // for each server, the checks of an HAProxy on this machine
+	keysDue   time.Time  // of the next read of Patroni's keys
 }
 
 // newWorldNode returns a node that starts with the given file.
@@ -228,8 +229,23 @@ func (w *world) pass(least, most time.Duration) {
 		}
 		if w.patroni != nil {
 			w.checkPermissions()
+			w.checkAvailability()
 		} else {
 			w.checkWrites()
+		}
+	}
+	w.checkAdvice()
+}
+
+// checkAdvice checks that no node suggests a command that it would refuse.
+func (w *world) checkAdvice() {
+	for index, n := range w.nodes {
+		for i, s := range n.servers {
+			advice := strings.Join(n.status(i).Problems, " ") + n.roles(w.now).Hint
+			_, _, err := n.operatorChoice(s.Address, w.now)
+			if err != nil && !n.down && strings.Contains(advice, Use+" "+s.Address) {
+				w.fail("node %d would refuse its own advice: %s: %v", index, advice, err)
+			}
 		}
 	}
 }
@@ -257,7 +273,7 @@ func (w *world) heal(i int) {
 	n := w.nodes[i]
 	n.cut, n.blind = false, [3]bool{}
 	if n.down {
-		w.nodes[i] = newWorldNode(savedRecords{n.known, n.confirmed, n.storedRevision})
+		w.nodes[i] = newWorldNode(savedRecords{Record: n.known, Confirmed: n.confirmed, Revision: n.storedRevision})
 		w.nodes[i].apart = w.now
 	}
 	w.note("node %d works", i)

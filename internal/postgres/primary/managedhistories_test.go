@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"slices"
 	"testing"
 	"time"
 )
@@ -9,15 +10,17 @@ import (
 const (
 	byHAProxy       = "HAProxy would route to it"
 	byRenewal       = "its leader key is renewed"
+	byStall         = "its Patroni may merely be stalled"
 	byPause         = "the group's store shows a pause"
 	byReportedPause = "another member reports a pause"
 	byOperator      = "an operator has chosen it"
 )
 
 // TestHistoriesWithPatroni simulates Patroni with the group's store or another one, and any mix of failures and of a
-// DBA's work. It checks three properties:
+// DBA's work. It checks four properties:
 //
 //   - At each step, a server gets clients only for one of the reasons above.
+//   - At each step, a healthy primary keeps its clients where it would with HAProxy: see checkAvailability.
 //   - When Patroni and the nodes work again, all nodes serve its leader. With the group's store, they even do so while
 //     all certificates are expired.
 //   - After Patroni was removed and forgotten, they serve the remaining primary.
@@ -44,6 +47,7 @@ func TestHistoriesWithPatroni(t *testing.T) {
 		for i := range p.agents {
 			w.heal(i)
 			p.agents[i].stopped, p.agents[i].expired = false, p.ownStore && p.agents[i].expired
+			p.agents[i].stalled, p.agents[i].firewall = false, isAnswered
 			w.servers[i].frozen, w.servers[i].failure = false, NoFailure
 		}
 		w.pass(modelTTL, modelTTL)
@@ -54,7 +58,7 @@ func TestHistoriesWithPatroni(t *testing.T) {
 		w.wantServed()
 	})
 	t.Log(reasons)
-	for _, reason := range []string{byHAProxy, byRenewal, byPause, byReportedPause, byOperator} {
+	for _, reason := range []string{byHAProxy, byRenewal, byStall, byPause, byReportedPause, byOperator} {
 		if reasons[reason] == 0 && *histories >= 20 {
 			t.Errorf("in no history is a server used because %s", reason)
 		}
@@ -68,7 +72,7 @@ func (w *world) happenUnderPatroni() {
 		i = w.chosen
 	}
 	a, s := &p.agents[i], &w.servers[i]
-	switch w.rnd.IntN(16) {
+	switch w.rnd.IntN(19) {
 	case 0, 1:
 		w.impair(w.rnd.IntN(3))
 	case 2, 3:
@@ -114,6 +118,15 @@ func (w *world) happenUnderPatroni() {
 		}
 	case 13:
 		w.refuse([]Failure{Busy, Refuses}[w.rnd.IntN(2)], i)
+	case 14, 15:
+		w.note("Patroni on %c stalls", 'a'+i)
+		a.stalled = true
+		w.pass(5*time.Second, 35*time.Second)
+		a.stalled = w.rnd.IntN(8) == 0
+		w.note("Patroni on %c stalls: %v", 'a'+i, a.stalled)
+	case 16:
+		a.firewall = []outcome{isAnswered, isAnswered, isRefused, hangs}[w.rnd.IntN(4)]
+		w.note("the firewall on %c causes the outcome %d", 'a'+i, a.firewall)
 	default:
 		n := w.nodes[w.rnd.IntN(3)]
 		accepted := w.use(n, i)
@@ -172,17 +185,70 @@ func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 	if readsStore && p.paused && p.candidate < 0 && (p.holder < 0 || p.holder == i) {
 		*pause = evidence{byPause, w.now}
 	}
+	probe := n.probes[i]
+	stalls := probe.unrefuted && w.request(n, i) == hangs
+	stall := probe.confirmed.Add(min(w.now.Sub(probe.confirmed), stallTime-graceTime))
+	// A dead Patroni refuses connections, so HAProxy closes its server, however recently the key was renewed.
+	dead := p.agents[i].stopped && !probe.refused.IsZero() && probe.last.State != Silent && p.renewed.Before(probe.refused)
+	renewed := readsStore && p.holder == i && w.now.Sub(p.renewed) < modelLoop+renewalSlack
 	switch {
 	case !s.up || !s.writable:
 	case w.answers200(i) && w.reachesAPI(n, i):
 		return byHAProxy, w.now
 	case !p.vouched[s.run()]:
-	case readsStore && p.holder == i && w.now.Sub(p.renewed) < modelLoop+renewalSlack:
+	case renewed && !dead:
 		return byRenewal, w.now
+	case renewed && probe.refused.After(pause.at):
+		return byRenewal, probe.refused
 	case !p.ownStore && p.chosen[s.run()] && w.quorum(n):
 		return byOperator, w.now
+	case stalls && !rival && stall.After(pause.at):
+		return byStall, stall
 	case !rival:
 		return pause.reason, pause.at
 	}
 	return "", time.Time{}
+}
+
+// backend is a server for HAProxy, which is as impatient as Patroni's template allows.
+type backend struct {
+	run     run
+	passing stopwatch // runs while the checks pass
+	up      time.Time // when HAProxy last had sessions on it, and a check passed
+	hanging bool      // all checks since then have hung
+}
+
+// checkAvailability checks that a node keeps the clients of a healthy primary wherever HAProxy would. docs/patroni.md
+// lists the exceptions: a rejected certificate, a second server that accepts writes, and a lease that is about to
+// expire or cannot be read.
+func (w *world) checkAvailability() {
+	const slack = 2 * pollInterval // a node's last answer may be older than HAProxy's
+	p := w.patroni
+	for index, n := range w.nodes {
+		for i, s := range w.servers {
+			b, result := &n.haproxy[i], w.request(n, i)
+			rival := slices.ContainsFunc(n.servers, func(o Server) bool {
+				return o.State == Writable && o.Address != n.servers[i].Address
+			})
+			healthy := s.up && s.writable && p.holder == i && b.run == s.run()
+			if !healthy || rival || n.down || result == failsTLS || result == isAnswered && !w.answers200(i) {
+				*b = backend{run: s.run()}
+				continue
+			}
+			b.passing.runIf(result == isAnswered, w.now)
+			b.hanging = b.hanging && result == hangs
+			expiring := p.ownStore && (w.now.Sub(p.renewed) >= modelTTL-renewalSlack-slack || w.now.Sub(n.keys.at) > slack)
+			switch since := w.now.Sub(b.up); {
+			case b.passing.reached(serverTimeout+slack, w.now):
+				b.up, b.hanging = w.now, true
+				if n.primary != i {
+					w.fail("HAProxy would connect clients to %c, but node %d does not: %s", 'a'+i, index, n.reason())
+				}
+			case since < graceTime-slack, b.hanging && since < stallTime-slack && !expiring:
+				if n.roles(w.now).Roles[i] == Outdated {
+					w.fail("HAProxy would keep the sessions on %c, but node %d ends them: %s", 'a'+i, index, n.reason())
+				}
+			}
+		}
+	}
 }

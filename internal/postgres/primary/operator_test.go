@@ -11,13 +11,13 @@ func afterFailover() *view {
 	v := newView([]string{"a", "b"}, Record{System: "1", Timeline: 2, Server: "b", Started: 2}, 0)
 	v.observe(0, Server{Address: "a", State: Writable, System: "1", Timeline: 1, Started: 1})
 	v.observe(1, Server{Address: "b", State: Writable, System: "1", Timeline: 2, Started: 2})
-	v.primary = 1
+	v.primary, v.members = 1, []Member{{Number: 1, Self: true, Votes: true}}
 	return v
 }
 
 // TestAdviceNamesLoss checks that the safe remedy comes first, and that the loss precedes the command.
 func TestAdviceNamesLoss(t *testing.T) {
-	_, _, remedy := afterFailover().describe(0)
+	_, remedy := afterFailover().describe(0)
 	rest := remedy
 	for _, part := range []string{"stop a", "make it a standby", "lose all writes that it lacks", Use + " a"} {
 		var found bool

@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 )
@@ -39,14 +40,26 @@ type evidence struct {
 
 // agent is the Patroni of one machine.
 type agent struct {
-	stopped bool
-	expired bool // nobody accepts the certificate of its REST API
-	leads   bool
-	paused  bool        // according to its last read
-	read    time.Time   // when it last read the store
-	due     time.Time   // of its next cycle
-	member  worldServer // its server, as its member key describes it
+	stopped  bool
+	stalled  bool
+	firewall outcome // of all requests to its REST API, unless they are answered
+	expired  bool    // nobody accepts the certificate of its REST API
+	leads    bool
+	paused   bool        // according to its last read
+	read     time.Time   // when it last read the store
+	due      time.Time   // of its next cycle
+	member   worldServer // its server, as its member key describes it
 }
+
+// outcome is the outcome of a request to Patroni.
+type outcome int
+
+const (
+	isAnswered outcome = iota
+	isRefused
+	hangs
+	failsTLS
+)
 
 // run identifies a server from its start or promotion on.
 type run struct {
@@ -69,7 +82,7 @@ func (w *world) stepPatroni() {
 	}
 	for i := range p.agents {
 		a, s := &p.agents[i], &w.servers[i]
-		if !a.stopped && !w.now.Before(a.due) {
+		if !a.stopped && !a.stalled && !w.now.Before(a.due) {
 			a.due = w.now.Add(modelLoop)
 			w.cycle(i)
 		}
@@ -131,20 +144,36 @@ func (w *world) demote(i int) {
 // answers200 reports whether the Patroni of a server answers /primary with 200.
 func (w *world) answers200(i int) bool {
 	a := w.patroni.agents[i]
-	return !a.stopped && a.leads && w.runs(i) && w.servers[i].writable
+	return !a.stopped && !a.stalled && a.leads && w.runs(i) && w.servers[i].writable
+}
+
+// request returns the outcome of a node's request to the Patroni of a server.
+func (w *world) request(n *worldNode, i int) outcome {
+	switch a := w.patroni.agents[i]; {
+	case n.blind[i], w.servers[i].frozen:
+		return hangs
+	case a.firewall != isAnswered:
+		return a.firewall
+	case a.stopped:
+		return isRefused
+	case a.stalled:
+		return hangs
+	case a.expired:
+		return failsTLS
+	}
+	return isAnswered
 }
 
 // reachesAPI reports whether a node gets answers from the Patroni of a server.
-func (w *world) reachesAPI(n *worldNode, i int) bool {
-	a := w.patroni.agents[i]
-	return !a.stopped && !a.expired && !n.blind[i] && !w.servers[i].frozen
-}
+func (w *world) reachesAPI(n *worldNode, i int) bool { return w.request(n, i) == isAnswered }
 
 // worldProbe is a node's memory of a server and its Patroni.
 type worldProbe struct {
 	last       Server
 	since      time.Time
 	confirmed  time.Time
+	unrefuted  bool
+	refused    time.Time
 	report     report
 	configured string
 }
@@ -158,7 +187,17 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 	if s.State != Silent {
 		p.configured = "main"
 	}
-	if w.reachesAPI(n, i) {
+	result := w.request(n, i)
+	p.unrefuted = p.unrefuted && (result == hangs || result == isAnswered && w.answers200(i))
+	if result == isRefused {
+		p.refused = cmp.Or(p.refused, w.now)
+	} else {
+		p.refused = time.Time{}
+	}
+	if a.stopped && s.State != Silent {
+		s.Ended = p.refused
+	}
+	if result == isAnswered {
 		leads := w.answers200(i)
 		p.report = report{
 			At: w.now, Scope: "main", Leads: leads, Paused: a.paused, Current: w.now.Sub(a.read) <= 15*time.Second,
@@ -167,12 +206,13 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 		case leads:
 			seen := w.describe(i) // Patroni has a connection, even if raftproxy has none
 			seen.Address, seen.At, seen.Failure, seen.Patroni, seen.Scope = s.Address, s.At, s.Failure, Leads, "main"
-			*s, p.confirmed = seen, w.now
+			*s, p.confirmed, p.unrefuted = seen, w.now, true
 		case w.runs(i):
 			s.Patroni, s.Scope = DoesNotLead, "main"
 		}
 	}
 	s.Since, s.Confirmed, s.Report, s.Configured = p.since, p.confirmed, p.report, p.configured
+	s.Unrefuted = p.unrefuted
 }
 
 // followPatroni lets a node read the keys and store its confirmation, as a Finder does.

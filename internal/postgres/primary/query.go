@@ -176,19 +176,27 @@ func queryState(ctx context.Context, conn *pgconn.PgConn) (s Server, err error) 
 
 // identity identifies a server among the members of a Patroni cluster.
 type identity struct {
+	at         time.Time // when the query began
 	scope      string
 	address    string // IP address and port, according to the server
 	managed    bool   // Patroni is connected to it
 	configured bool   // Patroni has written its settings
 }
 
+// abandonedSince reports whether Patroni had no connection to its server at some time after t, unless t is zero.
+func (i identity) abandonedSince(t time.Time) bool {
+	return !t.IsZero() && i.at.After(t) && i.scope != "" && !i.managed
+}
+
 // queryIdentity returns the identity of a server.
 func queryIdentity(ctx context.Context, conn *pgconn.PgConn) (identity, error) {
+	began := time.Now()
 	row, err := queryRow(ctx, conn, identityQuery, 5)
 	if err != nil {
 		return identity{}, err
 	}
 	return identity{
+		at:         began,
 		scope:      row[0],
 		address:    net.JoinHostPort(row[1], row[2]),
 		managed:    row[3] == "t",

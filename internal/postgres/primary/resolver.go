@@ -30,6 +30,14 @@ type resolver struct {
 	pending chan lookupResult // nil if no lookup is running
 }
 
+// newResolver returns a resolver whose lookups end with ctx.
+func (c *Config) newResolver(ctx context.Context) *resolver {
+	if c.Lookup == nil {
+		return &resolver{ctx: ctx, lookup: net.DefaultResolver.LookupHost}
+	}
+	return &resolver{ctx: ctx, lookup: c.Lookup}
+}
+
 type lookupResult struct {
 	ips []string
 	err error

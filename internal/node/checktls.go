@@ -1,0 +1,78 @@
+package node
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
+)
+
+const (
+	// offerTimeout is how long a server may take to say whether it offers TLS.
+	offerTimeout = 3 * time.Second
+	// offerInterval is the time between two attempts to ask the servers, which may start later than the node.
+	offerInterval = 10 * time.Second
+)
+
+// TLSWarnings returns warnings if PostgreSQL offers TLS, but the node does not use it. Drivers would then connect
+// without TLS, and report nothing. checked is false if no server has responded.
+func TLSWarnings(s *config.Settings) (warnings []config.Problem, checked bool) {
+	unencrypted := func(address string) bool { return s.UpstreamTLS == "disable" && !config.IsLoopback(address) }
+	matters := func(address string) bool {
+		return pgprobe.Network(address) == "tcp" && (s.ClientTLS == "off" || unencrypted(address))
+	}
+	servers := slices.DeleteFunc(s.Upstreams(), func(address string) bool { return !matters(address) })
+	offering, responded := offeringTLS(servers)
+	if len(offering) == 0 {
+		return nil, responded || len(servers) == 0
+	}
+	offers := "PostgreSQL offers TLS at " + strings.Join(offering, ", ")
+	if s.ClientTLS == "off" {
+		warnings = append(warnings, config.Problem{
+			Setting: "client-tls",
+			Text: offers + ", but raftproxy does not, so most clients connect unencrypted, " +
+				"and clients with sslmode=require are refused",
+			Remedy: "set client-tls to allow or require, and client-tls-cert and client-tls-key to the files of the server",
+		})
+	}
+	if slices.ContainsFunc(offering, unencrypted) {
+		warnings = append(warnings, config.Problem{
+			Setting: "upstream-tls",
+			Text:    offers + ", but raftproxy connects without it, so passwords and data may cross the network unencrypted",
+			Remedy:  "set upstream-tls to require or verify-full",
+		})
+	}
+	return warnings, true
+}
+
+// offeringTLS returns the servers that offer TLS, and reports whether any server has responded.
+func offeringTLS(servers []string) (offering []string, responded bool) {
+	ctx, cancel := context.WithTimeout(context.Background(), offerTimeout)
+	defer cancel()
+	offers, errs := make([]bool, len(servers)), make([]error, len(servers))
+	var asking sync.WaitGroup
+	for i, address := range servers {
+		asking.Go(func() { offers[i], errs[i] = pgprobe.OffersTLS(ctx, address) })
+	}
+	asking.Wait()
+	for i, address := range servers {
+		if offers[i] {
+			offering = append(offering, address)
+		}
+	}
+	return offering, slices.Contains(errs, nil)
+}
+
+// warnOfTLS logs the result of TLSWarnings as soon as a server responds.
+func (n *node) warnOfTLS(s config.Settings) {
+	for ; !n.draining.Load(); time.Sleep(offerInterval) {
+		if warnings, checked := TLSWarnings(&s); checked {
+			n.logWarnings(warnings)
+			return
+		}
+	}
+}

@@ -1,0 +1,116 @@
+package primary
+
+import (
+	"slices"
+	"time"
+)
+
+// This file decides whether the confirmed server of a managed cluster may have clients. docs/patroni.md has the same
+// table, and docs/dev/design.md explains why each permission is safe.
+
+// The limits follow from Patroni's template for HAProxy, which has "inter 3s fall 3".
+const (
+	// graceTime is how long an answer of Patroni or of the store remains valid if no newer one arrives. HAProxy takes at
+	// least as long to mark a server down.
+	graceTime = 6 * time.Second
+	// stallTime replaces graceTime for Patroni's answer while all later requests hang. HAProxy then takes at least as
+	// long: three checks that each wait 3 s, and two pauses of 3 s.
+	stallTime = 15 * time.Second
+	// endedTime is how long the leader key counts after Patroni was seen to have ended. Together with the time that a
+	// node needs to see this, it is at most graceTime.
+	endedTime = graceTime - 2*pollInterval
+)
+
+// Permission names the reason why the primary of a managed cluster may have clients.
+type Permission string
+
+// The permissions.
+const (
+	NoPermission    Permission = ""
+	ByAnswer        Permission = "answer"
+	ByLeaderKey     Permission = "leader_key"
+	ByStall         Permission = "stall"
+	ByPause         Permission = "pause"
+	ByReportedPause Permission = "reported_pause"
+	ByOperator      Permission = "operator"
+)
+
+// permissionOf returns the first permission that holds for s, provided that it is the confirmed server.
+func (v *view) permissionOf(s Server, now time.Time) Permission {
+	switch {
+	case now.Sub(s.Confirmed) < graceTime:
+		return ByAnswer
+	case v.recentKeys(now).renewedFor(s, now):
+		return ByLeaderKey
+	case v.stalls(s, now):
+		return ByStall
+	case v.paused(s, now):
+		return ByPause
+	case v.reportedPaused(s, now):
+		return ByReportedPause
+	case v.confirmed.Chosen && v.hasMajority(now): // otherwise the node would not learn that the choice has ended
+		return ByOperator
+	}
+	return NoPermission
+}
+
+// stalls reports whether the Patroni of s, or its machine, may merely be stalled. The keys need not be recent, because
+// they only shorten this time, and this node may have stalled, too.
+func (v *view) stalls(s Server, now time.Time) bool {
+	leased := v.keys.name(s) && now.Before(v.keys.leaseDue)
+	mayBeReplaced := v.hasRival(s) || v.confirmed.OwnStore && !leased
+	return s.Unrefuted && now.Sub(s.Confirmed) < stallTime && !mayBeReplaced
+}
+
+// paused reports whether the group's store shows a pause, and no sign that another server will replace s. During a
+// pause, Patroni promotes a server if an operator asks for it, and accepts a manual promotion.
+func (v *view) paused(s Server, now time.Time) bool {
+	k := v.recentKeys(now)
+	return v.confirmed.OwnStore && k.paused && !k.failover && !k.nameOther(s) && !v.hasRival(s)
+}
+
+// reportedPaused is like paused, for another store. mayFailOver covers each member that does not report a pause.
+func (v *view) reportedPaused(s Server, now time.Time) bool {
+	reported := v.othersReport(s, now, func(r report) bool { return r.Current })
+	return !v.confirmed.OwnStore && reported && !v.mayFailOver(s, now) && !v.hasRival(s)
+}
+
+// hasRival reports whether another server than s accepts writes.
+func (v *view) hasRival(s Server) bool {
+	return slices.ContainsFunc(v.servers, func(other Server) bool { return other.State == Writable && !same(other, s) })
+}
+
+// hasMajority reports whether a majority has just confirmed a read of the group's store.
+func (v *view) hasMajority(now time.Time) bool {
+	return v.keys.scope == v.scope() && now.Sub(v.keys.at) < graceTime
+}
+
+// recentKeys returns Patroni's keys if a majority has just confirmed them, and otherwise the zero value.
+func (v *view) recentKeys(now time.Time) keys {
+	if !v.hasMajority(now) {
+		return keys{}
+	}
+	return v.keys
+}
+
+// mayFailOver reports whether another member leads, or is free to take the lead.
+func (v *view) mayFailOver(s Server, now time.Time) bool {
+	return v.recentKeys(now).nameOther(s) || v.othersReport(s, now, func(r report) bool { return r.Leads || !r.Paused })
+}
+
+// endsChoice reports whether Patroni has spoken since an operator has chosen s, or another server has begun to accept
+// writes. Another member's report of a pause agrees with the choice.
+func (v *view) endsChoice(s Server, now time.Time) bool {
+	promoted := slices.ContainsFunc(v.servers, func(other Server) bool {
+		return other.State == Writable && !same(other, s) && other.Since.After(v.changed)
+	})
+	return promoted || s.Report.At.After(v.changed) || v.mayFailOver(s, now)
+}
+
+// othersReport reports whether the Patroni of any server except s has recently given a matching answer.
+func (v *view) othersReport(s Server, now time.Time, match func(report) bool) bool {
+	return slices.ContainsFunc(v.servers, func(other Server) bool {
+		r := other.Report
+		return other.Address != s.Address && !same(other, s) && r.Scope == v.scope() && now.Sub(r.At) < graceTime && match(r)
+	})
+}

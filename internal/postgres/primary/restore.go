@@ -1,0 +1,55 @@
+package primary
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// This file prepares old copies of Patroni's keys and of the confirmation for a new group. The servers may have changed
+// their roles since the copy was made, so it must not make any of them the primary.
+
+// PauseClusters pauses each Patroni cluster in the keys of a store, in any namespace, and returns the prefixes of their
+// keys. A standby that finds its name in the leader key then releases this key, instead of promoting itself.
+func PauseClusters(kv map[string][]byte) (prefixes []string) {
+	for _, key := range slices.Sorted(maps.Keys(kv)) {
+		prefix, ok := strings.CutSuffix(key, "/initialize")
+		if !ok {
+			continue
+		}
+		var config map[string]json.RawMessage
+		_ = json.Unmarshal(kv[prefix+"/config"], &config) // after an error, the keys are not Patroni's
+		if config == nil || !isSystemIdentifier(string(kv[key])) {
+			continue
+		}
+		config["pause"] = json.RawMessage("true")
+		kv[prefix+"/config"], _ = json.Marshal(config) // it was valid
+		// Patroni obeys a request for a failover even during a pause. It cancels a request in the same way.
+		if _, requested := kv[prefix+"/failover"]; requested {
+			kv[prefix+"/failover"] = []byte("{}")
+		}
+		prefixes = append(prefixes, prefix)
+	}
+	return prefixes
+}
+
+// isSystemIdentifier reports whether text has the form of the identifier of a PostgreSQL cluster.
+func isSystemIdentifier(text string) bool {
+	const leastDigits = 10 // as in Patroni
+	_, err := strconv.ParseUint(strings.TrimPrefix(text, "-"), 10, 64)
+	return err == nil && len(text) >= leastDigits
+}
+
+// Unconfirm returns a value of Config.Confirmed that no longer describes a running server. The cluster remains managed.
+// Otherwise the pause would open a former primary that is still running.
+func Unconfirm(value []byte) []byte {
+	var c confirmation
+	if json.Unmarshal(value, &c) != nil || c.Scope == "" {
+		return value
+	}
+	c.Started, c.Chosen = 0, false
+	value, _ = json.Marshal(c) // it cannot fail
+	return value
+}

@@ -1,0 +1,56 @@
+package primary
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+	"testing"
+	"time"
+)
+
+// TestPauseClusters checks that only Patroni's keys change, in any namespace, and that no key is added or lost.
+func TestPauseClusters(t *testing.T) {
+	const system = "7300000000000000001"
+	before := map[string]string{
+		"/service/main/initialize": system, "/service/main/config": `{"ttl":30,"big":12345678901234567890}`,
+		"/service/main/leader": "a", "/service/main/failover": `{"member":"a"}`,
+		"/db/citus/1/initialize": system, "/db/citus/1/config": `{"pause":false}`,
+		"/app/initialize": "yes", "/app/config": `{}`, "/app/failover": "b",
+		"/text/initialize": system, "/text/config": "no JSON",
+		"/service/new/initialize": "", // Patroni is running initdb
+	}
+	want := maps.Clone(before)
+	want["/service/main/config"] = `{"big":12345678901234567890,"pause":true,"ttl":30}`
+	want["/service/main/failover"] = "{}"
+	want["/db/citus/1/config"] = `{"pause":true}`
+	kv := map[string][]byte{}
+	for key, value := range before {
+		kv[key] = []byte(value)
+	}
+	if got := PauseClusters(kv); !slices.Equal(got, []string{"/db/citus/1", "/service/main"}) {
+		t.Errorf("%q are paused", got)
+	}
+	if !maps.EqualFunc(kv, want, func(got []byte, want string) bool { return string(got) == want }) {
+		t.Errorf("the keys are %q, want %q", kv, want)
+	}
+}
+
+// TestUnconfirm checks that the pause after a restore does not open the server that was the primary in the backup.
+func TestUnconfirm(t *testing.T) {
+	now := start.Add(time.Minute)
+	for _, restored := range []bool{false, true} {
+		value, err := json.Marshal(confirmation{Record: on("a", 1), Scope: "main", OwnStore: true})
+		if restored {
+			value = Unconfirm(value)
+		}
+		v := viewOf(entry{})
+		if err != nil || json.Unmarshal(value, &v.confirmed) != nil {
+			t.Fatal(value, err)
+		}
+		v.servers, v.keys = serversOf("1 - -", now), keys{scope: "main", at: now, paused: true}
+		v.step(now)
+		if (v.served() == "") != restored || !v.managed() {
+			t.Errorf("restored: %v, but the primary is %q, with %s", restored, v.served(), value)
+		}
+	}
+}

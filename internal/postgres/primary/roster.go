@@ -1,0 +1,311 @@
+package primary
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strconv"
+	"time"
+)
+
+// This file finds the members of Patroni's cluster, and the server in upstream that each of them manages. So a node
+// learns the URLs of the REST API, and notices a member that clients could not reach after a failover.
+
+// If the members are not in the group's store, the nodes ask Patroni. It reads its store for each request, which
+// occupies one of its few threads for long if that store is down.
+const (
+	listInterval = 10 * time.Second // between two requests
+	listBackoff  = 2 * time.Minute  // after a request has failed
+)
+
+// patroniMember is a member of Patroni's cluster.
+type patroniMember struct {
+	name, scope string
+	api         string   // URL of its REST API
+	addresses   []string // of its server and its pooler, as it announces them
+	tags        tags
+	found       identification
+	pending     chan identification // nil if no identification is running
+}
+
+// identification identifies the server of a member whose announced addresses are not spelled as in upstream.
+type identification struct {
+	at       time.Time // zero if none was attempted
+	started  int64     // start time of the server according to its Patroni, or 0
+	resolved []string  // if the start time does not decide: the IP addresses and ports of the announced addresses
+}
+
+// tags are the tags of a member.
+type tags map[string]any
+
+// has reports whether a tag is on. Patroni follows Python, in which even the string "false" is true.
+func (t tags) has(name string) bool {
+	switch value := t[name].(type) {
+	case nil:
+		return false
+	case bool:
+		return value
+	case float64:
+		return value != 0
+	}
+	return t[name] != ""
+}
+
+// noFailover reports whether Patroni never promotes the member on its own.
+func (t tags) noFailover() bool {
+	if t["nofailover"] != nil {
+		return t.has("nofailover")
+	}
+	priority, err := strconv.Atoi(fmt.Sprint(t["failover_priority"]))
+	return err == nil && priority <= 0
+}
+
+// parseMember interprets the value of a member's key. If it is not valid, the member has no address.
+func parseMember(name string, value []byte) patroniMember {
+	var m struct {
+		Server string `json:"conn_url"`
+		Pooler string `json:"proxy_url"`
+		API    string `json:"api_url"`
+		Tags   tags   `json:"tags"`
+	}
+	_ = json.Unmarshal(value, &m)
+	addresses := slices.DeleteFunc([]string{hostOf(m.Server), hostOf(m.Pooler)}, func(a string) bool { return a == "" })
+	return patroniMember{name: name, api: m.API, addresses: addresses, tags: m.Tags}
+}
+
+// announces reports whether the member announces an address of s, or has reported its start time.
+func (m patroniMember) announces(s Server) bool {
+	return s.hasAddress(m.addresses) || m.found.started != 0 && m.found.started == s.Started
+}
+
+// identifies is like announces, but also believes the name servers.
+func (m patroniMember) identifies(s Server) bool {
+	return m.announces(s) || s.hasAddress(m.found.resolved)
+}
+
+// manages is like identifies, but also believes an earlier identification.
+func (m patroniMember) manages(s Server) bool {
+	return m.identifies(s) || m.api != "" && m.api == s.API
+}
+
+// hasAddress reports whether any of the addresses leads to the server.
+func (s Server) hasAddress(addresses []string) bool {
+	return slices.ContainsFunc(addresses, func(a string) bool { return a == s.Address || a == s.IP || a == s.OwnAddress })
+}
+
+// learnURLs stores the URL of each member that identifies a server. A managed cluster keeps all other URLs, because the
+// members are only listed while Patroni runs.
+func (v *view) learnURLs() {
+	if !v.managed() {
+		clear(v.apis)
+	}
+	for _, m := range v.roster {
+		if m.api == "" || !slices.ContainsFunc(v.servers, m.identifies) {
+			continue
+		}
+		maps.DeleteFunc(v.apis, func(_, api string) bool { return api == m.api })
+		for _, s := range v.servers {
+			if m.identifies(s) {
+				v.apis[s.Address] = m.api
+			}
+		}
+	}
+}
+
+// announcement returns the information that the member of the server at an address has published.
+func (v *view) announcement(address string) (a announcement) {
+	a.api = v.apis[address]
+	if address == v.confirmed.Server {
+		a.api = cmp.Or(a.api, v.confirmed.API)
+	}
+	for _, m := range v.roster {
+		if a.api != "" && m.api == a.api {
+			a.listed, a.noReaders = true, m.tags.has("noloadbalance")
+		}
+	}
+	return a
+}
+
+// unlisted returns a problem for each member that Patroni may promote, but that manages no server in upstream.
+func (v *view) unlisted() (problems []string) {
+	if !v.managed() {
+		return nil
+	}
+	is := "is not"
+	unidentified := func(s Server) bool { return s.Started == 0 && v.announcement(s.Address).api == "" }
+	if slices.ContainsFunc(v.servers, unidentified) {
+		is = "may not be" // a server that cannot be queried may belong to any member
+	}
+	for _, m := range v.roster {
+		mayLead := m.scope == v.scope() && !m.tags.noFailover()
+		if mayLead && !m.found.at.IsZero() && !slices.ContainsFunc(v.servers, m.manages) {
+			problems = append(problems, fmt.Sprintf("Patroni's member %s at %s %s in the setting upstream, "+
+				"so clients cannot reach it when it is the primary. Add it to upstream on all nodes, "+
+				"and to patroni-api if that is set, and reload them. Or give it Patroni's tag nofailover.",
+				m.name, cmp.Or(append(m.addresses, hostOf(m.api))...), is))
+		}
+	}
+	return problems
+}
+
+// Problems returns the problems that concern no server in upstream, with their remedies.
+func (f *Finder) Problems() []string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.view.unlisted()
+}
+
+// scopes returns all names under which Patroni may know the cluster, or only "" if there is none.
+func (v *view) scopes() []string {
+	all := []string{v.scope()}
+	for _, s := range v.servers {
+		all = append(all, s.ClusterName)
+	}
+	slices.Sort(all)
+	all = slices.Compact(all)
+	if len(all) > 1 && all[0] == "" {
+		return all[1:]
+	}
+	return all
+}
+
+// followRoster keeps the view's list of Patroni's members up to date.
+func (f *Finder) followRoster(ctx context.Context) {
+	r := rosterReader{config: &f.config}
+	for {
+		f.mu.Lock()
+		scope, scopes, servers := f.view.scope(), f.view.scopes(), slices.Clone(f.view.servers)
+		f.mu.Unlock()
+		r.list(ctx, scope, scopes, servers)
+		r.identify(ctx, servers)
+		f.setRoster(ctx, r.members)
+		select {
+		case <-time.After(pollInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// setRoster updates the view with Patroni's members.
+func (f *Finder) setRoster(ctx context.Context, members []patroniMember) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	had := len(f.view.roster) > 0
+	f.view.roster = slices.Clone(members)
+	if ctx.Err() == nil && (had || len(members) > 0) {
+		f.decide(ctx)
+	}
+}
+
+// rosterReader lists and identifies Patroni's members. It is not safe for concurrent use.
+type rosterReader struct {
+	config  *Config
+	members []patroniMember
+	asked   []patroniMember // the last list from a Patroni
+	due     time.Time       // of the next request for the members
+}
+
+// list updates the members from the group's store. If that has none, it asks a Patroni of the given scope.
+func (r *rosterReader) list(ctx context.Context, scope string, scopes []string, servers []Server) {
+	members := r.inStore(scopes)
+	if len(members) == 0 && scope != "" {
+		members = r.ask(ctx, scope, servers)
+	} else {
+		r.asked = nil
+	}
+	for i, m := range members {
+		same := func(old patroniMember) bool { return old.api == m.api && slices.Equal(old.addresses, m.addresses) }
+		if at := slices.IndexFunc(r.members, same); at >= 0 {
+			members[i].found, members[i].pending = r.members[at].found, r.members[at].pending
+		}
+	}
+	r.members = members
+}
+
+// inStore returns the members in the group's store.
+func (r *rosterReader) inStore(scopes []string) (members []patroniMember) {
+	if r.config.Patroni.Members == nil {
+		return nil
+	}
+	for _, scope := range scopes {
+		values := r.config.Patroni.Members(scope)
+		for _, name := range slices.Sorted(maps.Keys(values)) {
+			m := parseMember(name, values[name])
+			m.scope = scope
+			members = append(members, m)
+		}
+	}
+	return members
+}
+
+// ask returns the members according to Patroni. If a request is due, it asks any Patroni whose store works.
+func (r *rosterReader) ask(ctx context.Context, scope string, servers []Server) []patroniMember {
+	var apis []string
+	for i, s := range servers {
+		if configured := r.config.Patroni.APIs; len(configured) > 0 {
+			s.API = configured[i]
+		}
+		if s.Report.Scope == scope && s.Report.Current && time.Since(s.Report.At) < graceTime && s.API != "" {
+			apis = append(apis, s.API)
+		}
+	}
+	if len(apis) > 0 && !time.Now().Before(r.due) {
+		members := askMembers(ctx, r.config.Patroni, r.config.newResolver(ctx), apis[rand.IntN(len(apis))])
+		for i := range members {
+			members[i].scope = scope
+		}
+		r.due = time.Now().Add(listBackoff)
+		if len(members) > 0 {
+			r.asked, r.due = members, time.Now().Add(listInterval)
+		}
+	}
+	return slices.Clone(r.asked)
+}
+
+// identify identifies the members that announce none of the servers, in the background, and briefly waits for the
+// results. It leaves the members of unrelated clusters alone, which are listed while the scope is not known.
+func (r *rosterReader) identify(ctx context.Context, servers []Server) {
+	for i, m := range r.members {
+		due := m.pending == nil && time.Since(m.found.at) >= patroniInterval
+		if due && m.scope != "" && !slices.ContainsFunc(servers, m.announces) {
+			pending := make(chan identification, 1)
+			r.members[i].pending = pending
+			go func() { pending <- r.config.identify(ctx, m, servers) }()
+		}
+	}
+	waiting, cancel := context.WithTimeout(ctx, loginWait)
+	defer cancel()
+	for i, m := range r.members {
+		if found, ok := receive(m.pending, waiting.Done()); ok {
+			r.members[i].found, r.members[i].pending = found, nil
+		}
+	}
+}
+
+// identify asks a member for the start time of its server. It resolves the member's addresses if that does not decide.
+func (c *Config) identify(ctx context.Context, m patroniMember, servers []Server) (found identification) {
+	a := askPatroni(ctx, c.Patroni, c.newResolver(ctx), m.api)
+	found.started = a.started()
+	known := func(started int64) bool {
+		return slices.ContainsFunc(servers, func(s Server) bool { return s.Started == started })
+	}
+	decides := found.started != 0 && (known(found.started) || !known(0))
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	for _, address := range m.addresses {
+		if host, port, err := net.SplitHostPort(address); err == nil && !decides {
+			ips, _ := c.newResolver(ctx).lookup(ctx, host) // after an error, there are none
+			for _, ip := range ips {
+				found.resolved = append(found.resolved, net.JoinHostPort(ip, port))
+			}
+		}
+	}
+	found.at = time.Now()
+	return found
+}

@@ -1,0 +1,213 @@
+package primary
+
+import (
+	"encoding/json"
+	"fmt"
+	"testing"
+	"time"
+)
+
+// announce writes the key of a member. tags is an object in JSON.
+func (s *simulation) announce(name, address, tags string) {
+	const member = `{"conn_url":"postgres://%s/postgres","api_url":"http://%s:8008/patroni","tags":%s}`
+	s.keys.set("members/"+name, fmt.Sprintf(member, address, name, tags))
+}
+
+// switchOver makes b the primary, and waits for the next query of the nodes.
+func (s *simulation) switchOver(a, b *fakePatroni) {
+	a.with(func() { a.leads = false })
+	s.a.set(Standby, 1)
+	b.with(func() { b.leads = true })
+	s.b.set(Writable, 2)
+	time.Sleep(pollInterval + fastInterval)
+}
+
+// announceOtherNames lets the members announce the names db0 to db2 in the group's store. Their lookups hang.
+func (s *simulation) announceOtherNames() {
+	s.useOwnStore()
+	for i, server := range []*fakeServer{s.a, s.b, s.c} {
+		server.with(func() { server.scope = "main" })
+		s.announce(s.servers[i], fmt.Sprintf("db%d:5432", i), "{}")
+		s.names.Store(fmt.Sprint("db", i), "")
+	}
+}
+
+// TestSilentMemberDelaysNobody: the nodes find the primary while they wait for the identification of another member.
+func TestSilentMemberDelaysNobody(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		_, _, c := s.startPatroni()
+		s.announceOtherNames()
+		silence(c)
+		s.startNodes(1)
+	})
+}
+
+// TestOtherNameAndSlowLogin: only the name server can identify a server to which the node cannot log in.
+func TestOtherNameAndSlowLogin(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		a, b, _ := s.startPatroni()
+		s.announceOtherNames()
+		s.names.Store("db1", "b")
+		s.servers[1] = "b:5432"
+		s.b.refuse("hang")
+		s.startNodes(1)
+		s.keys.set("leader", "b")
+		s.switchOver(a, b)
+		time.Sleep(2 * serverTimeout)
+		s.wantPrimary("b:5432")
+	})
+}
+
+// TestURLChangesDuringRequest: a member announces a name whose lookup hangs, while a request to its old URL hangs.
+func TestURLChangesDuringRequest(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startPatroni()
+		s.useOwnStore()
+		s.startNodes(1)
+		s.separate("node0", "b")
+		s.names.Store("new", "")
+		time.Sleep(10 * time.Second)
+		s.keys.set("members/b", `{"conn_url":"postgres://b/postgres","api_url":"http://new:8008"}`)
+		s.wantPrimaryFor(time.Minute, "a")
+	})
+}
+
+// TestUnlistedBesideDeadServer: a server that cannot be queried does not hide a member that upstream lacks.
+func TestUnlistedBesideDeadServer(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startPatroni()
+		s.useOwnStore()
+		s.servers[2] = "gone"
+		s.startNodes(1)
+		time.Sleep(patroniInterval)
+		s.wantProblem("member c at c may not be in the setting upstream")
+	})
+}
+
+// TestOtherSpelling: the members announce addresses that are not in upstream, and that the nodes cannot resolve.
+func TestOtherSpelling(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		a, b, _ := s.startPatroni()
+		s.announceOtherNames()
+		s.startNodes(3)
+		s.wantProblem("")
+		s.keys.set("leader", "b")
+		s.switchOver(a, b)
+		s.wantPrimaryFor(10*time.Second, "b")
+		silence(b) // the leader key still names this server
+		s.wantPrimaryFor(time.Minute, "b")
+	})
+}
+
+// TestURLsSurviveRestart: Patroni has left the group's store, and the nodes have restarted since.
+func TestURLsSurviveRestart(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		a, b, _ := s.startPatroni()
+		s.useOwnStore()
+		s.folder = t.TempDir()
+		s.startNodes(3)
+		for _, key := range []string{"leader", "members/a", "members/b", "members/c"} {
+			s.keys.set(key, "")
+		}
+		s.wantPrimaryFor(2*patroniMemory, "a")
+		s.restartNodes()
+		s.switchOver(a, b)
+		s.wantPrimaryFor(10*time.Second, "b")
+	})
+}
+
+// TestUnlistedMember: the status names a member that Patroni may promote, but that clients could not reach.
+func TestUnlistedMember(t *testing.T) {
+	t.Parallel()
+	for _, ownStore := range []bool{true, false} {
+		simulate(t, func(_ *testing.T, s *simulation) {
+			a, b, _ := s.startPatroni()
+			tag := func(tags string) {
+				cluster := `{"members":[{"name":"a","host":"a","port":5432,"api_url":"http://a:8008/patroni"},` +
+					`{"name":"c","host":"c","port":5432,"api_url":"http://c:8008/patroni","tags":` + tags + `}]}`
+				a.with(func() { a.cluster = cluster })
+				b.with(func() { b.cluster = cluster })
+				if ownStore {
+					s.announce("c", "c:5432", tags)
+				}
+				time.Sleep(listInterval + 2*pollInterval)
+			}
+			if ownStore {
+				s.useOwnStore()
+			} else {
+				s.patroni = s.patroni[:2]
+			}
+			s.servers = s.servers[:2]
+			tag("{}")
+			s.startNodes(1)
+			s.wantProblem("Patroni's member c at c:5432 is not in the setting upstream")
+			tag(`{"nofailover":true}`)
+			s.wantProblem("")
+		})
+	}
+}
+
+// TestTagInKey: noloadbalance also counts while only the member's key can be read.
+func TestTagInKey(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		_, b, _ := s.startPatroni()
+		s.useOwnStore()
+		s.startNodes(1)
+		b.with(func() { b.crashes = true })
+		for _, step := range []struct {
+			tags string
+			want Role
+		}{{`{"noloadbalance":true}`, Behind}, {"{}", StandbyRole}} {
+			s.announce("b", "b", step.tags)
+			time.Sleep(patroniInterval + 2*pollInterval)
+			s.wantRole(1, step.want)
+		}
+	})
+}
+
+// TestTags checks that tags are read as Patroni reads them.
+func TestTags(t *testing.T) {
+	for text, noFailover := range map[string]bool{
+		`{}`: false, `{"nofailover":true}`: true, `{"nofailover":"false"}`: true, `{"nofailover":0}`: false,
+		`{"nofailover":""}`: false, `{"failover_priority":0}`: true, `{"failover_priority":"2"}`: false,
+		`{"nofailover":false,"failover_priority":0}`: false,
+	} {
+		var all tags
+		if err := json.Unmarshal([]byte(text), &all); err != nil || all.noFailover() != noFailover {
+			t.Errorf("%s prevents a failover: %v, %v", text, !noFailover, err)
+		}
+	}
+}
+
+// TestRefusedConnections: a dead Patroni closes its server as soon as with HAProxy, although the leader key has just
+// been renewed. A firewall that refuses the same connections does not.
+func TestRefusedConnections(t *testing.T) {
+	t.Parallel()
+	for _, dead := range []bool{true, false} {
+		simulate(t, func(_ *testing.T, s *simulation) {
+			a, _, _ := s.startPatroni()
+			s.useOwnStore()
+			s.a.with(func() { s.a.scope, s.a.patroni = "main", !dead })
+			s.startNodes(1)
+			s.keys.with(func() { s.keys.renewed = time.Now() })
+			time.Sleep(pollInterval)
+			_ = a.api.Close()
+			s.wantPrimaryFor(graceTime-pollInterval, "a")
+			if dead {
+				time.Sleep(pollInterval + fastInterval)
+				s.wantRole(0, Outdated)
+				return
+			}
+			s.wantPrimaryFor(modelLoop-graceTime, "a")
+			s.keys.with(func() { s.keys.renewed = time.Time{} })
+			s.wantPrimaryFor(time.Minute, "a")
+		})
+	}
+}

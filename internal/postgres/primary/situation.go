@@ -1,0 +1,181 @@
+package primary
+
+import (
+	"slices"
+	"time"
+)
+
+// This file derives the role of each server from the choice of the primary. advice.go explains the same situations to
+// operators, and has no influence on routing.
+
+// situation is the reason why a server has its role.
+type situation int
+
+// The situations. The second and the third group describe other servers that accept writes, with and without Patroni.
+const (
+	isThePrimary situation = iota
+	presumedPrimary
+	notAsked
+	lostFormerPrimary
+	notQueried
+	otherCluster
+	aliasOfPrimary
+	unfitStandby
+	fitStandby
+
+	confirmationMissed
+	confirmationExpired
+	patroniChoseOther
+	rivalClaim
+	patroniDenies
+	patroniSilent
+
+	undecidedSplit
+	isolatedSplit
+	noneRecorded
+	promotedReadOnly
+	promotedBesidePatroni
+	promotedBesidePrimary
+	promotedTwice
+	awaitsAgreement
+	mayLackWrites
+)
+
+// role returns the role of a server in this situation.
+func (s situation) role() Role {
+	switch s {
+	case isThePrimary, presumedPrimary:
+		return Primary
+	case fitStandby:
+		return StandbyRole
+	case unfitStandby:
+		return Behind
+	case otherCluster:
+		return Foreign
+	case confirmationExpired, patroniChoseOther, patroniDenies, isolatedSplit, mayLackWrites:
+		return Outdated
+	case notAsked, lostFormerPrimary, notQueried, aliasOfPrimary, confirmationMissed, rivalClaim, patroniSilent,
+		undecidedSplit, noneRecorded, promotedReadOnly, promotedBesidePatroni, promotedBesidePrimary, promotedTwice,
+		awaitsAgreement:
+	}
+	return Unknown
+}
+
+// roles returns the roles for the proxy.
+func (v *view) roles(now time.Time) Roles {
+	r := Roles{Reason: v.reason(), CutOff: v.cutOff}
+	for i, s := range v.servers {
+		role := v.situation(i).role()
+		switch {
+		case v.replaced(i), v.fenced && i == find(v.servers, v.record()):
+			role = Outdated
+		case v.past[i].unreachable.reached(downTime, now):
+			role = Down
+		case role == StandbyRole && s.NoReaders:
+			role = Behind
+		}
+		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, role)
+		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, v.past[i].started)
+	}
+	if v.primary < 0 {
+		r.Hint, r.Unconfirmed = v.hint(), v.unconfirmed() >= 0
+	}
+	return r
+}
+
+// situation returns the situation of a server.
+func (v *view) situation(i int) situation {
+	s := v.servers[i]
+	switch {
+	case i == v.primary && s.State == Silent:
+		return presumedPrimary
+	case i == v.primary:
+		return isThePrimary
+	case s.State == Unasked:
+		return notAsked
+	case v.replaced(i) && s.Failure == Unreachable && !v.managed() && !hasPatroni(v.servers):
+		return lostFormerPrimary
+	case s.State == Silent:
+		return notQueried
+	case v.record().foreign(s):
+		return otherCluster
+	case v.primary >= 0 && same(s, v.servers[v.primary]):
+		return aliasOfPrimary
+	case s.State == Writable && (v.managed() || s.Patroni != NoOpinion):
+		return v.situationWithPatroni(s)
+	case s.State == Writable:
+		return v.situationWithoutPatroni(i)
+	}
+	if reason, _ := v.unfit(i); reason != "" {
+		return unfitStandby
+	}
+	return fitStandby
+}
+
+// situationWithPatroni is like situation, for a server of Patroni that accepts writes but is not the primary.
+func (v *view) situationWithPatroni(s Server) situation {
+	switch last := v.record().describes(s); {
+	case last && !v.fenced:
+		return confirmationMissed
+	case last:
+		return confirmationExpired
+	case v.primary >= 0 && v.managed():
+		return patroniChoseOther
+	case s.Patroni == Leads:
+		return rivalClaim
+	case s.Patroni == DoesNotLead:
+		return patroniDenies
+	}
+	return patroniSilent
+}
+
+// situationWithoutPatroni is like situation, for any other server that accepts writes but is not the primary.
+func (v *view) situationWithoutPatroni(i int) situation {
+	s, r := v.servers[i], v.known
+	vacant, expected := v.primary < 0, i == v.expected
+	eligible := s.Timeline >= r.Timeline && !r.bars(s.Address)
+	stillRecorded := i == find(v.servers, r) && s.Timeline >= r.Timeline
+	switch {
+	case expected && v.splitBrain && v.link.state == isolated:
+		return isolatedSplit
+	case expected && v.splitBrain:
+		return undecidedSplit
+	case r.Timeline == 0 && !expected && !v.unasked():
+		return noneRecorded
+	case s.ReadOnly && r.promoted(s):
+		return promotedReadOnly
+	case vacant && r.promoted(s) && !expected && hasPatroni(v.servers):
+		return promotedBesidePatroni
+	case vacant && r.promoted(s) && len(v.objectors()) > 0:
+		return promotedBesidePrimary
+	case vacant && contested(v.servers, r) && v.consent.down && !expected && eligible:
+		return promotedTwice
+	case vacant && (r.Timeline == 0 || r.promoted(s) || expected || stillRecorded):
+		return awaitsAgreement
+	}
+	return mayLackWrites
+}
+
+// replaced reports whether a server that cannot be queried accepted writes before, and is not the recorded primary.
+func (v *view) replaced(i int) bool {
+	return v.servers[i].State == Silent && v.past[i].writable && v.record().Timeline > 0 &&
+		i != find(v.servers, v.record())
+}
+
+// unconfirmed returns the index of a server that accepts writes, but lacks Patroni's answer, or -1. It prefers the
+// confirmed server.
+func (v *view) unconfirmed() int {
+	lacks := func(s Server) bool { return v.managed() && s.State == Writable && s.Patroni == NoOpinion }
+	if at := find(v.servers, v.confirmed.Record); at >= 0 && lacks(v.servers[at]) {
+		return at
+	}
+	return slices.IndexFunc(v.servers, lacks)
+}
+
+// objectors returns the other members that still reach the recorded primary.
+func (v *view) objectors() []uint64 {
+	if v.private() {
+		return nil
+	}
+	return v.group.count(v.members).objectors
+}
