@@ -50,6 +50,9 @@ func (c *cluster) issue(expiry time.Time) error {
 		Subject: pkix.Name{CommonName: "patroni"}, IPAddresses: authority.Leaf.IPAddresses,
 		NotBefore: authority.Leaf.NotBefore, NotAfter: expiry,
 	}
+	if c.nameless {
+		template.IPAddresses = nil
+	}
 	der, err := x509.CreateCertificate(rand.Reader, template, authority.Leaf, authority.Leaf.PublicKey,
 		authority.PrivateKey)
 	if err != nil {

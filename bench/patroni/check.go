@@ -95,21 +95,26 @@ func (r *reigns) promotions() int {
 // client writes numbered rows through one machine's raftproxy node. It never writes a number twice.
 type client struct {
 	*outage.Client
-	id      int
-	through *machine
-	next    int
+	id       int
+	through  *machine
+	next     int
+	patience time.Duration // for a write
 
 	mu       sync.Mutex
 	acked    []row
 	verified int // number of elements of acked that were found in the table at least once
 }
 
+// usualPatience is how long a client usually waits for a write.
+const usualPatience = 10 * time.Second
+
 func newClient(id int, through *machine) *client {
 	const pause = 50 * time.Millisecond
 	return &client{
-		Client:  &outage.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause},
-		id:      id,
-		through: through,
+		Client:   &outage.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause},
+		id:       id,
+		through:  through,
+		patience: usualPatience,
 	}
 }
 
@@ -137,7 +142,7 @@ func (c *client) rowsFrom(server *machine, since time.Time) []row {
 }
 
 func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, c.patience)
 	defer cancel()
 	r := row{client: c.id, n: c.next}
 	c.next++

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -38,10 +39,14 @@ type timing struct {
 type options struct {
 	name        string
 	subnet      int
-	etcd        bool // Patroni's store is etcd instead of raftproxy
-	haproxy     bool // clients use HAProxy instead of raftproxy; it needs etcd
-	https       bool // Patroni's REST API uses TLS
-	synchronous bool // commits wait for a standby
+	etcd        bool          // Patroni's store is etcd instead of raftproxy
+	haproxy     bool          // clients use HAProxy instead of raftproxy; it needs etcd
+	https       bool          // Patroni's REST API uses TLS
+	nameless    bool          // its certificate names no host
+	synchronous bool          // commits wait for a standby
+	failsafe    bool          // Patroni's failsafe_mode
+	namespace   string        // of Patroni's keys; "": the default
+	patience    time.Duration // how long clients wait for a write; 0: usualPatience
 	watchdog    bool
 	timing
 }
@@ -144,31 +149,71 @@ func (c *cluster) others(m *machine) []*machine {
 }
 
 func (c *cluster) startRaftproxy(ctx context.Context, m *machine, binary string) error {
+	return m.serve(ctx, "raftproxy", append([]string{binary, "serve"}, c.settings(m, c.machines)...)...)
+}
+
+// settings returns the flags of the node on a machine, which routes clients to the given servers.
+func (c *cluster) settings(m *machine, servers []*machine) []string {
 	var peers []string
 	for i, address := range c.addresses(7000) {
 		peers = append(peers, fmt.Sprintf("%d=%s", i+1, address))
 	}
+	var upstream []string
+	for _, one := range servers {
+		upstream = append(upstream, one.address()+":5432")
+	}
 	args := []string{
-		binary, "serve", "--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
+		"--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
 		"--data-dir", m.raftDir(), "--listen", fmt.Sprintf("%s:%d", m.address(), proxyPort),
-		"--upstream", strings.Join(c.addresses(5432), ","), "--upstream-password", password,
+		"--upstream", strings.Join(upstream, ","), "--upstream-password", password,
 		"--raft-snapshot-entries", "200", "--raft-log-overhead", "20",
 	} // restarted members then often need a snapshot
 	if c.https {
 		args = append(args, "--patroni-tls-ca", c.certificate())
 	}
-	switch {
-	case c.etcd:
-		for _, one := range c.machines {
+	if c.nameless {
+		args = append(args, "--patroni-tls", "verify-ca")
+	}
+	if c.etcd || c.namespace != "" {
+		for _, one := range servers {
 			args = append(args, "--patroni-api", one.api())
 		}
-	case *local:
-		args = append(args, "--etcd-listen", "127.0.0.1:2379")
-	default:
-		args = append(args, "--etcd-listen", m.address()+":2379", "--etcd-tls-cert", c.certificate(),
-			"--etcd-tls-key", c.key(), "--etcd-tls-ca", c.certificate())
 	}
-	return m.serve(ctx, "raftproxy", args...)
+	if c.etcd {
+		return args
+	}
+	return append(args, c.storeSettings(m)...)
+}
+
+// storePort is the port of raftproxy's etcd API. It differs from etcd's port, so that both can run during a move.
+const storePort = 2389
+
+// storeSettings returns the flags with which a node serves as Patroni's store.
+func (c *cluster) storeSettings(m *machine) []string {
+	if *local {
+		return []string{"--etcd-listen", fmt.Sprint("127.0.0.1:", storePort)}
+	}
+	return []string{
+		"--etcd-listen", fmt.Sprint(m.address(), ":", storePort), "--etcd-tls-cert", c.certificate(),
+		"--etcd-tls-key", c.key(), "--etcd-tls-ca", c.certificate(),
+	}
+}
+
+// object is an object in JSON.
+type object = map[string]any
+
+// store returns the section etcd3 of Patroni's configuration, for etcd or for raftproxy.
+func (c *cluster) store(etcd bool) object {
+	switch {
+	case etcd:
+		return object{"hosts": c.addresses(2379)}
+	case *local:
+		return object{"host": fmt.Sprint("127.0.0.1:", storePort)}
+	}
+	return object{
+		"hosts": c.addresses(storePort), "protocol": "https", "cacert": c.certificate(), "cert": c.certificate(),
+		"key": c.key(),
+	}
 }
 
 func (c *cluster) startEtcd(ctx context.Context, m *machine) error {
@@ -200,18 +245,9 @@ func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
 
 // startPatroni writes Patroni's configuration, as JSON, which is also YAML, and starts Patroni.
 func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
-	type object = map[string]any
 	program, err := pgtest.Program("pg_rewind")
 	if err != nil {
 		return err
-	}
-	store := object{"hosts": c.addresses(2379)}
-	switch {
-	case c.etcd:
-	case *local:
-		store = object{"host": "127.0.0.1:2379"}
-	default:
-		store["protocol"], store["cacert"], store["cert"], store["key"] = "https", c.certificate(), c.certificate(), c.key()
 	}
 	watchdog := object{"mode": "off"}
 	if c.watchdog {
@@ -223,18 +259,19 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 	}
 	login := func(user string) object { return object{"username": user, "password": password} }
 	text, err := json.MarshalIndent(object{
-		"scope":    scope,
-		"name":     m.String(),
-		"restapi":  api,
-		"etcd3":    store,
-		"watchdog": watchdog,
+		"scope":     scope,
+		"name":      m.String(),
+		"restapi":   api,
+		"namespace": cmp.Or(c.namespace, "/service/"),
+		"etcd3":     c.store(c.etcd),
+		"watchdog":  watchdog,
 		"bootstrap": object{
 			"dcs": object{
 				"ttl":              c.TTL,
 				"loop_wait":        c.LoopWait,
 				"retry_timeout":    c.RetryTimeout,
 				"synchronous_mode": c.synchronous,
-				"failsafe_mode":    *local, // the primary continues while its raftproxy node is down
+				"failsafe_mode":    c.failsafe || *local, // the primary continues while its raftproxy node is down
 				"postgresql": object{
 					"use_pg_rewind": true,
 					"pg_hba":        accessRules,
@@ -313,7 +350,10 @@ func (c *cluster) prepare(ctx context.Context) error {
 }
 
 // member is a member in the response of Patroni's REST API.
-type member struct{ Name, Role, State string }
+type member struct {
+	Name, Role, State, Host string
+	Tags                    object
+}
 
 // members returns the members that Patroni knows.
 func (c *cluster) members(ctx context.Context) ([]member, error) {

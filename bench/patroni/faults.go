@@ -161,7 +161,7 @@ func testFaults(ctx context.Context, binary string) error {
 	if len(selected) == 0 {
 		return errors.New("-only matches no fault")
 	}
-	if err := runScenarios(ctx, binary); err != nil || *duration == 0 {
+	if err := runScenarios(ctx, binary, scenarios); err != nil || *duration == 0 {
 		return err
 	}
 	return injectFaults(ctx, binary, selected)

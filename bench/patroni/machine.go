@@ -105,6 +105,7 @@ func (m *machine) command(ctx context.Context, args ...string) *exec.Cmd {
 // service is a program that a service manager starts again after it has ended.
 type service struct {
 	mu   sync.Mutex
+	args []string    // for the next start
 	held int         // number of faults that keep the service down
 	run  *os.Process // nil if it is not running
 }
@@ -114,7 +115,7 @@ const restartDelay = time.Second
 
 // serve runs a service until the program ends.
 func (m *machine) serve(ctx context.Context, name string, args ...string) error {
-	s := &service{}
+	s := &service{args: args}
 	m.services[name] = s
 	output, err := os.OpenFile(filepath.Join(m.dir, name+".log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
@@ -122,10 +123,13 @@ func (m *machine) serve(ctx context.Context, name string, args ...string) error 
 	}
 	go func() {
 		for ctx.Err() == nil {
-			cmd := m.command(context.WithoutCancel(ctx), args...)
-			cmd.Stdout, cmd.Stderr = output, output
-			cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C only ends the program
-			if !s.start(cmd) {
+			cmd := s.start(func(args []string) *exec.Cmd {
+				cmd := m.command(context.WithoutCancel(ctx), args...)
+				cmd.Stdout, cmd.Stderr = output, output
+				cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C only ends the program
+				return cmd
+			})
+			if cmd == nil {
 				time.Sleep(10 * time.Millisecond)
 				continue
 			}
@@ -140,15 +144,23 @@ func (m *machine) serve(ctx context.Context, name string, args ...string) error 
 	return nil
 }
 
-// start starts the service and reports whether it is running. It does nothing if a fault keeps the service down.
-func (s *service) start(cmd *exec.Cmd) bool {
+// start starts the service, and returns its command. It returns nil if a fault keeps the service down.
+func (s *service) start(command func(args []string) *exec.Cmd) *exec.Cmd {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	cmd := command(s.args)
 	if s.held > 0 || cmd.Start() != nil {
-		return false
+		return nil
 	}
 	s.run = cmd.Process
-	return true
+	return cmd
+}
+
+// setCommand replaces the command for the next start.
+func (s *service) setCommand(args []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.args = args
 }
 
 // running reports whether the service has a process.
@@ -267,7 +279,7 @@ func (m *machine) call(ctx context.Context, method, path string, body, result an
 	if err != nil {
 		return err
 	}
-	if resp.StatusCode != http.StatusOK {
+	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusAccepted {
 		return fmt.Errorf("%s %s on %v: %s: %s", method, path, m, resp.Status, said)
 	}
 	if result == nil {

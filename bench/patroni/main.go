@@ -5,6 +5,8 @@
 //     injects random faults, and checks that there are never two writable primaries. No acknowledged write may be lost.
 //   - "patroni failovers" measures the time from the end of the primary until clients can write again, next to the same
 //     machines with etcd and HAProxy.
+//   - "patroni stalls" counts the lost rows and the time without writes when Patroni or the primary's machine stalls,
+//     also next to etcd and HAProxy.
 //
 // The machines are network namespaces. They need root, PostgreSQL, and Patroni: Debian's package, or a checkout of its
 // sources with the flag -patroni.
@@ -44,7 +46,7 @@ var (
 	only     = flag.String("only", "", "regular expression that selects the random faults to inject; default: all")
 	watched  = flag.Bool("watchdog", true,
 		"reset machines on which Patroni is suspended; without it, there will be two primaries")
-	rounds = flag.Int("rounds", 10, "how many failovers to measure with each TTL")
+	rounds = flag.Int("rounds", 10, "how often to measure each failover or stall")
 	power  = flag.Bool("power", false,
 		"measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")
 	seed = flag.Uint64("seed", uint64(time.Now().Unix()), "seed of the random faults")
@@ -93,9 +95,10 @@ func run(ctx context.Context) error {
 	command, ok := map[string]func(context.Context, string) error{
 		"faults":    testFaults,
 		"failovers": measureFailovers,
+		"stalls":    measureStalls,
 	}[flag.Arg(0)]
 	if !ok {
-		return errors.New("usage: patroni [flags] faults|failovers")
+		return errors.New("usage: patroni [flags] faults|failovers|stalls")
 	}
 	binary, err := filepath.Abs(*program)
 	if err != nil {
@@ -116,6 +119,9 @@ func run(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := replaceNameService(); err != nil {
+		return err
+	}
 	copied := filepath.Join(*dir, "program") // the machines' user may not be able to read the original
 	if err := execute("install", binary, copied); err != nil {
 		return err
@@ -124,4 +130,16 @@ func run(ctx context.Context) error {
 		return fmt.Errorf("%w\nthe machines' files are in %s", err, *dir)
 	}
 	return os.RemoveAll(*dir)
+}
+
+// replaceNameService replaces /etc/hosts and /etc/resolv.conf, only in the mount namespace of this program.
+func replaceNameService() (err error) {
+	for name, text := range map[string]string{
+		"hosts":       "127.0.0.1 localhost\n",
+		"resolv.conf": "nameserver " + nameServer + "\noptions timeout:5 attempts:1\n",
+	} {
+		file := filepath.Join(*dir, name)
+		err = errors.Join(err, os.WriteFile(file, []byte(text), 0o644), execute("mount", "--bind", file, "/etc/"+name))
+	}
+	return err
 }

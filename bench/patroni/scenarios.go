@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -49,14 +50,17 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 	t.do("wait for the recovery", func() error { return c.awaitRecovery(ctx, t.clients) })
 	t.do("look for lost rows", func() error {
 		lost, err := t.lostRows()
-		if len(lost) > 0 {
+		if len(lost) > 0 && !t.lossy {
 			t.violate("%d acknowledged rows are lost, such as %v", len(lost), lost[0])
 		}
 		var writers []*outage.Client
 		for _, one := range t.clients {
 			writers = append(writers, one.Client)
+			if slices.ContainsFunc(one.Since(began), func(c outage.Call) bool { return c.Error != "" }) {
+				r.errors++
+			}
 		}
-		r = result{measured: err == nil, gap: outage.Longest(writers, began), lost: len(lost)}
+		r.measured, r.gap, r.lost = err == nil, outage.Longest(writers, began), len(lost)
 		return err
 	})
 	r.err = errors.Join(append(t.found, t.failed)...)
@@ -67,7 +71,10 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 var longTTL = timing{TTL: 90, LoopWait: 3, RetryTimeout: 5}
 
 // scenarios has the longest scenarios first, so that a parallel run ends sooner.
-var scenarios = []scenario{
+var scenarios = slices.Concat(wrongServers, oldStores, stallsWith(ownStore), stallsWith(otherStore), healthyPrimaries)
+
+// wrongServers has the scenarios in which Patroni does not vouch for a server that accepts writes.
+var wrongServers = []scenario{
 	{options{name: "long-ttl", timing: longTTL}, killPatroni},
 	{options{name: "isolated-primary", synchronous: true, timing: shortTTL}, isolatePrimary},
 	{options{name: "lost-directory", synchronous: true, timing: shortTTL}, loseDirectory},

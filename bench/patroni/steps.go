@@ -2,10 +2,13 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -209,4 +212,89 @@ func (t *trial) expireCertificate() time.Time {
 	expiry := t.replaceCertificate(10 * time.Second)
 	t.observe(time.Until(expiry))
 	return expiry
+}
+
+// patronictl runs patronictl on the machine of the first primary.
+func (t *trial) patronictl(args ...string) {
+	t.run(t.primary, patroniCommand("patronictl", append([]string{"-c", t.primary.patroniConfig()}, args...)...)...)
+}
+
+// awaitOutput waits until the output of a command contains a text, or no longer does. It ignores the exit code.
+func (t *trial) awaitOutput(m *machine, text string, want bool, command ...string) {
+	t.await(fmt.Sprintf("the output of %s has %q: %v", command[1], text, want), serveLimit, func() error {
+		out, _ := m.command(t.ctx, command...).CombinedOutput()
+		if len(out) == 0 || strings.Contains(string(out), text) != want {
+			return fmt.Errorf("it is: %s", out)
+		}
+		return nil
+	})
+}
+
+// editPatroni changes the file with the configuration of a Patroni.
+func (t *trial) editPatroni(m *machine, edit func(config object)) {
+	t.do(fmt.Sprintf("edit the configuration of %v", m), func() error {
+		var config object
+		text, err := os.ReadFile(m.patroniConfig())
+		if err := errors.Join(err, json.Unmarshal(text, &config)); err != nil {
+			return err
+		}
+		edit(config)
+		text, err = json.MarshalIndent(config, "", "  ")
+		return errors.Join(err, os.WriteFile(m.patroniConfig(), text, 0o644))
+	})
+}
+
+// tag sets a tag of a member, and waits until the member has published it.
+func (t *trial) tag(m *machine, name string) {
+	t.editPatroni(m, func(config object) { config["tags"] = object{name: true} })
+	m.services["patroni"].signal(syscall.SIGHUP)
+	t.awaitMember(m, "has the tag "+name, func(one member) bool { return one.Tags[name] == true })
+}
+
+// awaitMember waits until the key of a member fulfills a condition.
+func (t *trial) awaitMember(m *machine, name string, condition func(member) bool) {
+	t.await(fmt.Sprintf("%v %s", m, name), stepLimit, func() error {
+		all, err := t.members(t.ctx)
+		if !slices.ContainsFunc(all, func(one member) bool { return one.Name == m.String() && condition(one) }) {
+			return errors.Join(err, fmt.Errorf("the members are %+v", all))
+		}
+		return nil
+	})
+}
+
+// restartNodes restarts raftproxy on one machine after the other, with the settings that a function returns.
+func (t *trial) restartNodes(settings func(*machine) []string) {
+	for _, m := range t.machines {
+		t.stop("raftproxy", syscall.SIGTERM, m)
+		m.services["raftproxy"].setCommand(slices.Concat([]string{t.binary, "serve", "--drain-timeout", "1s"}, settings(m)))
+		t.start("raftproxy", m)
+		t.expectServed(t.primary, t.clients[m.number-1:m.number])
+	}
+}
+
+// usualSettings returns the flags with which the node on a machine was first started.
+func (t *trial) usualSettings(m *machine) []string { return t.settings(m, t.machines) }
+
+// changePrimary switches over to the synchronous standby, which must get the clients.
+func (t *trial) changePrimary() {
+	t.await("the cluster is complete", stepLimit, func() error { return t.incomplete(t.ctx) })
+	t.do("find the standby", t.findRoles)
+	t.do("switch over", func() error { return t.switchOver(t.ctx) })
+	t.primary, t.standby = t.standby, t.primary
+	t.awaitLeader(t.primary)
+}
+
+// blockReplication drops the packets from the primary's server to other machines, until unblock is called.
+func (t *trial) blockReplication(to ...*machine) (unblock func()) {
+	from := t.primary
+	rule := func(verb string) {
+		for _, m := range to {
+			t.do(fmt.Sprintf("%s a rule that drops PostgreSQL's packets from %v to %v", verb, from, m), func() error {
+				return execute("ip", "-n", from.network(), "rule", verb, "to", m.address(), "ipproto", "tcp", "sport", "5432",
+					"blackhole")
+			})
+		}
+	}
+	rule("add")
+	return func() { rule("delete") }
 }

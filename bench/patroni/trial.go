@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,6 +38,7 @@ type trial struct {
 	primary, standby, spare *machine
 
 	discarded time.Time // the scenario deliberately discards the rows that were acknowledged before
+	lossy     bool      // replication is asynchronous, and the first primary is cut off, so its last rows are lost
 	failed    error     // the step that has failed
 	found     []error   // violations
 }
@@ -45,12 +47,13 @@ type trial struct {
 type result struct {
 	measured bool          // whether gap and lost are known
 	gap      time.Duration // longest time in which no client could write
+	errors   int           // number of clients that had an error
 	lost     int           // number of acknowledged rows that are missing
 	err      error
 }
 
-// runScenarios runs the selected scenarios, and prints their results.
-func runScenarios(ctx context.Context, binary string) error {
+// runScenarios runs those scenarios that the flag selects, and prints their results.
+func runScenarios(ctx context.Context, binary string, scenarios []scenario) error {
 	if *chosen == "" {
 		return nil
 	}
@@ -74,11 +77,11 @@ func runScenarios(ctx context.Context, binary string) error {
 	}
 	err = running.Wait()
 	table := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	_, _ = fmt.Fprintln(table, "SCENARIO\tWITHOUT WRITES\tROWS LOST\tRESULT")
+	_, _ = fmt.Fprintln(table, "SCENARIO\tWITHOUT WRITES\tCLIENTS WITH ERRORS\tROWS LOST\tRESULT")
 	for i, r := range results {
-		figures, verdict := "-\t-", "passed"
+		figures, verdict := "-\t-\t-", "passed"
 		if r.measured {
-			figures = fmt.Sprintf("%.1f s\t%d", r.gap.Seconds(), r.lost)
+			figures = fmt.Sprintf("%.1f s\t%d\t%d", r.gap.Seconds(), r.errors, r.lost)
 		}
 		if r.err != nil {
 			verdict, err = "FAILED", errors.Join(err, fmt.Errorf("%s: %w", selected[i].name, r.err))
@@ -92,6 +95,7 @@ func runScenarios(ctx context.Context, binary string) error {
 func (t *trial) addClient(through *machine, parameters string) {
 	one := newClient(len(t.clients), through)
 	one.URL, one.Pause, one.Retry = one.URL+parameters, writePause, writePause
+	one.patience = cmp.Or(t.patience, one.patience)
 	t.clients = append(t.clients, one)
 	t.writing.Go(func() { one.Run(t.ctx, one.write) })
 }
@@ -157,6 +161,10 @@ func (t *trial) await(name string, limit time.Duration, condition func() error) 
 
 func (t *trial) violate(format string, args ...any) {
 	err := fmt.Errorf(format, args...)
+	if t.haproxy { // it is only measured
+		log.Printf("%s: with raftproxy, this would be a violation: %v", t.name, err)
+		return
+	}
 	t.found = append(t.found, err)
 	log.Printf("%s: VIOLATION: %v", t.name, err)
 }
