@@ -216,9 +216,8 @@ func (b *bench) head(names, rates, ratios []string) {
 const rowAttempts = 4
 
 // row measures and adds a row. If other programs use much CPU time, the ratios are unreliable, so row measures again.
-// It prints all attempts. The page gets the last attempt, with a mark if that was disturbed, too.
+// It prints all attempts. The page omits the row if all of them were disturbed.
 func (b *bench) row(names []string, measure func() (rates []string, ratios []bar, err error)) error {
-	var cells []string
 	for range rowAttempts {
 		before := usageNow()
 		rates, ratios, err := measure()
@@ -226,19 +225,16 @@ func (b *bench) row(names []string, measure func() (rates []string, ratios []bar
 			return err
 		}
 		others := before.others(usageNow())
-		cells = nil
+		var cells []string
 		for _, r := range ratios {
 			cells = append(cells, r.String())
 		}
 		fmt.Print(line(names, rates, []string{fmt.Sprintf("%.0f %%", 100*others)}, cells))
 		if others <= mostOthers {
+			b.page.WriteString(line(names, cells))
 			break
 		}
-		for i := range cells {
-			cells[i] += ", on a busy machine"
-		}
 	}
-	b.page.WriteString(line(names, cells))
 	return nil
 }
 
