@@ -22,3 +22,4 @@ if [ -z "$lint" ]; then
 fi
 "$lint" run "$@" ./...
 go test ./internal/tools/style
+internal/tools/planted.sh 0
