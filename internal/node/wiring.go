@@ -8,6 +8,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/certs"
+	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/proxy"
 )
@@ -48,6 +49,13 @@ func ClusterConfig(s *config.Settings, version string, log zerolog.Logger) clust
 func memberTLS(s *config.Settings) certs.Files {
 	return certs.Files{Cert: s.RaftTLSCert, Key: s.RaftTLSKey, CA: s.RaftTLSCA}
 }
+
+// The proxy looks for these interfaces at run time, so a changed signature would silently turn a guarantee off.
+var (
+	_ proxy.Pictures   = (*cluster.Node)(nil)
+	_ proxy.Contacts   = (*cluster.Node)(nil)
+	_ change.Committer = (*cluster.Node)(nil)
+)
 
 func proxyConfig(s *config.Settings, table proxy.Table, log zerolog.Logger) proxy.Config {
 	return proxy.Config{
