@@ -42,6 +42,10 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 	}
 	t.do("wait for the cluster", func() error { return c.awaitRecovery(ctx, t.clients) })
 	t.do("find the primary", t.findRoles)
+	t.await("both standbys stream", stepLimit, func() error { // Patroni may not have created their slots yet
+		return pgtest.Execute(ctx, t.primary.direct(),
+			"DO $$ BEGIN ASSERT (SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming') = 2; END $$")
+	})
 	if t.failed != nil {
 		return result{err: t.failed}
 	}
