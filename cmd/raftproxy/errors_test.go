@@ -43,7 +43,8 @@ sleep 2; kill $node; wait $node
 lines
 LOG
 chmod +x /usr/local/bin/sql /usr/local/bin/log
-runuser -u postgres -- psql -qc "ALTER ROLE postgres PASSWORD 'secret'" -c "CREATE TABLE t (v text)"`)
+runuser -u postgres -- psql -qc "ALTER ROLE postgres PASSWORD 'secret'" -c "CREATE TABLE t (v text)"
+runuser -u postgres -- psql -qc "ALTER SYSTEM SET ssl = off" -c "SELECT pg_reload_conf()" # otherwise each node warns that it has no TLS`)
 	const flags = "--log-level error --node-id 1 --peers 1=127.0.0.1:"
 	m.run(t, "cat >/tmp/env <<'E'\ngood='"+flags+"7001 --data-dir /tmp/data --shm-path /tmp/table'\n"+
 		"other='"+strings.Replace(flags, "error", "warn", 1)+
