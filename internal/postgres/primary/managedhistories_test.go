@@ -198,7 +198,7 @@ func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 	case !p.vouched[s.run()]:
 	case renewed && !dead:
 		return byRenewal, w.now
-	case renewed && probe.refused.After(pause.at):
+	case renewed && (rival || probe.refused.After(pause.at)):
 		return byRenewal, probe.refused
 	case !p.ownStore && p.chosen[s.run()] && w.quorum(n):
 		return byOperator, w.now
