@@ -7,9 +7,6 @@ import (
 	"io"
 	"maps"
 	"net"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -20,7 +17,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -338,27 +335,5 @@ func (s twins) keys() (lines []string) {
 // startPgBouncer starts PgBouncer in transaction mode, with additional lines for its configuration.
 func startPgBouncer(t *testing.T, pg *pgtest.Server, settings ...string) (addr string) {
 	t.Helper()
-	path := need.Program(t, "pgbouncer")
-	addr = pgtest.FreeAddress(t)
-	_, port, _ := net.SplitHostPort(addr)
-	file := filepath.Join(t.TempDir(), "pgbouncer.ini")
-	conf := fmt.Sprintf("[databases]\n* = host=127.0.0.1 port=%d user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"+
-		"listen_port = %s\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n%s\n",
-		pg.Port(), port, strings.Join(settings, "\n"))
-	if os.Geteuid() == 0 { // PgBouncer refuses to run as root
-		conf += "user = postgres\n"
-	}
-	if err := os.WriteFile(file, []byte(conf), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	cmd := exec.CommandContext(t.Context(), path, "-q", file)
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = cmd.Wait() })
-	eventually(t, "PgBouncer listens", func() bool {
-		c, err := net.Dial("tcp", addr)
-		return err == nil && c.Close() == nil
-	})
-	return addr
+	return pgbouncer.New(t, pgbouncer.Options{Upstream: pg.Addr(), Settings: append(settings, "pool_mode = transaction")})
 }

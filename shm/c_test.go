@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // compileC builds testdata/creader.c together with the C library.
@@ -153,7 +154,7 @@ func checkBankInC(t *testing.T, flags ...string) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the C reader has started", func() bool { return out.String() != "" })
+	poll.Until(t, "the C reader has started", func() bool { return out.String() != "" })
 	if err := b.work(5000); err != nil {
 		t.Error(err)
 	}

@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 func TestPermissions(t *testing.T) {
@@ -194,19 +196,19 @@ func TestGenerationsAreUnmapped(t *testing.T) {
 		}
 	}
 	// These belong to the writer, to the reader, and to the picture of the reader's first generation.
-	eventually(t, "three mappings left", unmapped(3))
+	poll.Until(t, "three mappings left", unmapped(3))
 	if v, ok := p.Get([]byte("key")); !ok || string(v) != "old" {
 		t.Errorf("the picture returns %q", v)
 	}
 	key, value, _ := p.Rows(nil)()
 	runtime.KeepAlive(p)
 	p = nil
-	eventually(t, "two mappings left", unmapped(2))
+	poll.Until(t, "two mappings left", unmapped(2))
 	if string(key) != "key" || string(value) != "old" {
 		t.Errorf("copies from the picture: %q, %q", key, value)
 	}
 	r.Close()
-	eventually(t, "one mapping left", unmapped(1))
+	poll.Until(t, "one mapping left", unmapped(1))
 	runtime.KeepAlive(w)
 }
 
@@ -222,7 +224,7 @@ func TestRetiredGenerationsAreCollected(t *testing.T) {
 		w.Commit(i)
 		r.Header()
 	}
-	eventually(t, "most of 120 mappings are gone", func() bool { return mappings(t, w.o.Path) < 20 })
+	poll.Until(t, "most of 120 mappings are gone", func() bool { return mappings(t, w.o.Path) < 20 })
 }
 
 // TestSpaceFollowsContent checks that the file only takes the space that it needs, not the space for its maximum

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestMemory replaces values with a limit for the memory of all generations. Generations without readers must be
@@ -24,7 +26,7 @@ func TestMemory(t *testing.T) {
 		return err
 	}
 	for i := range 300 { // about a hundred generations
-		eventually(t, fmt.Sprint("set ", i), func() bool { return set(i%12) == nil })
+		poll.Until(t, fmt.Sprint("set ", i), func() bool { return set(i%12) == nil })
 	}
 	if room := w.Room(); room != uint64(o.Memory/2) {
 		t.Errorf("Room returns %d", room)
@@ -41,7 +43,7 @@ func TestMemory(t *testing.T) {
 		t.Error("the old generation is no longer readable")
 	}
 	old = nil
-	eventually(t, "a set after the old picture was dropped", func() bool { return set(0) == nil })
+	poll.Until(t, "a set after the old picture was dropped", func() bool { return set(0) == nil })
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}

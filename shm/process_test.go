@@ -11,9 +11,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // childEnv is the environment variable that contains the role when the test binary runs itself as a child.
@@ -108,16 +109,6 @@ func (c *child) wait(t *testing.T) {
 	}
 }
 
-// eventually waits until cond returns true.
-func eventually(t *testing.T, what string, cond func() bool) {
-	t.Helper()
-	for end := time.Now().Add(30 * time.Second); !cond(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatal("timed out: ", what)
-		}
-	}
-}
-
 func childBank(path string) error {
 	w, err := Create(Options{Path: path, ArenaBytes: 2048, Slots: 8})
 	if err != nil {
@@ -143,13 +134,13 @@ func TestKilledWriters(t *testing.T) {
 	for range 15 {
 		c := startChild(t, "bank", path)
 		if r == nil {
-			eventually(t, "the first segment", func() bool {
+			poll.Until(t, "the first segment", func() bool {
 				var err error
 				r, err = Open(path)
 				return err == nil
 			})
 		}
-		eventually(t, "the new writer", func() bool { return r.Header().WriterPID == c.Process.Pid })
+		poll.Until(t, "the new writer", func() bool { return r.Header().WriterPID == c.Process.Pid })
 		last, target := uint64(0), rng.Uint64N(1000)
 		for last <= target {
 			var err error

@@ -18,6 +18,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/node"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestCommandsAndSQLAgree uses the table through commands, SQL and shared memory.
@@ -92,7 +93,7 @@ func checkStdinSet(t *testing.T, n *group.Node) {
 func checkStatus(t *testing.T, g *group.Group) {
 	t.Helper()
 	var leader *group.Node
-	waitFor(t, "the same state on all nodes", func() (err error) {
+	poll.For(t, "the same state on all nodes", func() (err error) {
 		leader, err = g.Leader(t.Context())
 		if err != nil {
 			return err
@@ -153,7 +154,7 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	wait := func(status int, parts ...string) {
 		t.Helper()
-		waitFor(t, "readiness", func() error {
+		poll.For(t, "readiness", func() error {
 			got, body := get("/readyz")
 			for _, p := range parts {
 				if got != status || !strings.Contains(body, p) {
@@ -188,7 +189,7 @@ func TestHealthAndReadiness(t *testing.T) {
 		t.Fatal(err)
 	}
 	wait(200, `"ready":true`)
-	waitFor(t, "the status has no problems", func() error {
+	poll.For(t, "the status has no problems", func() error {
 		s, err := statusOf(t.Context(), n.Client())
 		if err == nil && (!s.PostgresUp || len(s.Problems) > 0) {
 			err = fmt.Errorf("%+v", s)

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/certtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestPrimaryUseNamesLoss chooses an old primary. The command asks on a terminal, and warns in a script.
@@ -71,12 +73,12 @@ func TestTLSWarning(t *testing.T) {
 	t.Parallel()
 	const warning = "PostgreSQL offers TLS at"
 	dir := t.TempDir()
-	writeCertificate(t, dir, time.Hour)
+	certtest.Loopback(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
 	n := newGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	check := func(warns bool, flags ...string) {
 		t.Helper()
-		waitFor(t, "the result of check-config", func() error { // a busy server may respond too late
+		poll.For(t, "the result of check-config", func() error { // a busy server may respond too late
 			r := runProgram(t, nil, slices.Concat([]string{"check-config"}, n.Args()[1:], flags)...)
 			if r.code != 0 || strings.Contains(r.errOut, warning) != warns || strings.Contains(r.errOut, "upstream-tls:") {
 				return fmt.Errorf("%+v", r)
@@ -93,7 +95,7 @@ func TestTLSWarning(t *testing.T) {
 	if err := errors.Join(n.Postgres.Stop(), n.Start(t.Context()), n.Postgres.Restart(t.Context())); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the warning in the log", func() error {
+	poll.For(t, "the warning in the log", func() error {
 		if !strings.Contains(n.Log(), warning) {
 			return errors.New(n.LogTail())
 		}
@@ -124,7 +126,7 @@ func TestRestoreBesideGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, n := range nodes {
-		waitFor(t, "the status reports the other group, and no other cause", func() error {
+		poll.For(t, "the status reports the other group, and no other cause", func() error {
 			r := runProgram(t, nil, "status", "--admin", n.Admin)
 			if !strings.Contains(r.out, "Another group is running") || strings.Contains(r.out, "members add") ||
 				strings.Contains(r.out, "repair the network") {

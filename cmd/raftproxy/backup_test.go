@@ -17,6 +17,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestBackup moves a table from one group to another, by a backup and by files of both formats.
@@ -117,7 +118,7 @@ func TestBackupInterrupted(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
-		waitFor(t, "the file exists", func() error {
+		poll.For(t, "the file exists", func() error {
 			_, err := os.Stat(filepath.Join(dir, "file.part"))
 			return err
 		})
@@ -165,7 +166,7 @@ func TestRestorePausesPatroni(t *testing.T) {
 	t.Parallel()
 	n, file := newGroup(t, group.Options{Nodes: 1, Etcd: true}).Nodes()[0], filepath.Join(t.TempDir(), "backup")
 	call := func(method, key, value string) (found struct{ Kvs []struct{ Value []byte } }) {
-		waitFor(t, method+" "+key, func() error {
+		poll.For(t, method+" "+key, func() error {
 			body, _ := json.Marshal(map[string][]byte{"key": []byte("/db/main/" + key), "value": []byte(value)})
 			r, err := http.Post("http://"+n.Etcd+"/v3/kv/"+method, "application/json", bytes.NewReader(body))
 			if err != nil {

@@ -1,10 +1,8 @@
 package main
 
 import (
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,6 +10,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/certs"
+	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 )
 
 // TestCerts creates certificates as an operator does, and checks what check-config and serve report about them.
@@ -87,12 +86,8 @@ func postpone(t *testing.T, files certs.Files, authority string) {
 	}
 	later := *member.Leaf
 	later.NotBefore = time.Now().Add(time.Hour)
-	raw, err := x509.CreateCertificate(rand.Reader, &later, ca.Leaf, member.Leaf.PublicKey, ca.PrivateKey)
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = os.WriteFile(files.Cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: raw}), 0o600)
-	if err != nil {
+	p := certtest.Write(t, filepath.Dir(files.Cert), later, &ca)
+	if err := errors.Join(os.Rename(p.CertFile, files.Cert), os.Rename(p.KeyFile, files.Key)); err != nil {
 		t.Fatal(err)
 	}
 }

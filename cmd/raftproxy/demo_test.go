@@ -19,6 +19,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // demoRun is a running demo of the real program.
@@ -86,7 +87,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	}
 	go func() { d.done <- d.cmd.Wait() }()
 	t.Cleanup(func() { _ = d.cmd.Process.Kill() })
-	waitFor(t, "the demo", func() error {
+	poll.For(t, "the demo", func() error {
 		select {
 		case err := <-d.done:
 			t.Fatalf("the demo ended: %v\n%s", err, d.out)
@@ -161,7 +162,7 @@ func (d *demoRun) end(t *testing.T) int {
 // noProcessLeft waits until all processes of the demo are gone. Those whose parent was killed need a moment.
 func (d *demoRun) noProcessLeft(t *testing.T) {
 	t.Helper()
-	waitFor(t, "the end of all processes", func() error {
+	poll.For(t, "the end of all processes", func() error {
 		for _, pid := range d.pids {
 			if f := stat(pid); f != nil && f[0] != "Z" {
 				return errors.New("process " + strconv.Itoa(pid) + " is alive")
@@ -298,8 +299,8 @@ func TestDemoInstructions(t *testing.T) {
 			if out, err := exec.Command(words[0], words[1:]...).CombinedOutput(); err != nil {
 				t.Fatalf("%v\n%s", err, out)
 			}
-			waitFor(t, "another node leads", func() error { return d.says(`Node \d .* has exited. .* node \d leads`) })
-			waitFor(t, "the node is back", func() error { return d.says(`Node \d is back, .* leads`) })
+			poll.For(t, "another node leads", func() error { return d.says(`Node \d .* has exited. .* node \d leads`) })
+			poll.For(t, "the node is back", func() error { return d.says(`Node \d is back, .* leads`) })
 		case strings.Contains(line, " serve --config "):
 			node = exec.Command(words[0], words[1:]...)
 			if err := node.Start(); err != nil {
@@ -307,7 +308,7 @@ func TestDemoInstructions(t *testing.T) {
 			}
 			defer func() { _ = node.Process.Kill(); _ = node.Wait() }()
 		case strings.Contains(line, " members "):
-			waitFor(t, line, func() error {
+			poll.For(t, line, func() error {
 				out, err := exec.Command(words[0], words[1:]...).CombinedOutput()
 				if err != nil || !strings.Contains(string(out), "member 4 is") && strings.Count(string(out), "reachable") != 3 {
 					return fmt.Errorf("%v: %s", err, out)
@@ -376,7 +377,7 @@ func TestDemoReplicas(t *testing.T) {
 	for i, url := range d.urls {
 		mustPsql(t, url, fmt.Sprintf("INSERT INTO t VALUES (%d)", i))
 	}
-	waitFor(t, "the old primary returns", func() error { return d.says("The server of node 1 is back as a standby") })
+	poll.For(t, "the old primary returns", func() error { return d.says("The server of node 1 is back as a standby") })
 	// The query counts the standbys that have followed the new primary.
 	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication", "2")
 	if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
@@ -400,7 +401,7 @@ func TestDemoPatroni(t *testing.T) {
 	insert := func() { // each node must know the new primary
 		t.Helper()
 		for _, url := range d.urls {
-			waitFor(t, "a write", func() error { // a failed attempt may have been committed
+			poll.For(t, "a write", func() error { // a failed attempt may have been committed
 				_, err := psql(t.Context(), url, fmt.Sprintf("INSERT INTO t VALUES (%d) ON CONFLICT DO NOTHING", rows))
 				return err
 			})
@@ -410,10 +411,10 @@ func TestDemoPatroni(t *testing.T) {
 	}
 	command := func(pattern string) {
 		t.Helper()
-		waitFor(t, pattern, func() error { return d.says(pattern) })
+		poll.For(t, pattern, func() error { return d.says(pattern) })
 		lines := regexp.MustCompile(pattern).FindAllStringSubmatch(d.out.String(), -1)
 		line := lines[len(lines)-1][1]
-		waitFor(t, line, func() error {
+		poll.For(t, line, func() error {
 			out, err := exec.Command("bash", "-c", line).CombinedOutput()
 			if err != nil {
 				t.Fatalf("%s: %v\n%s", line, err, out)
@@ -429,7 +430,7 @@ func TestDemoPatroni(t *testing.T) {
 	command(`Switch over to another server:\n  (patronictl .*)\n`)
 	command(`Kill it, too:\n  (kill .*)\n`)
 	insert()
-	waitFor(t, "the old primary returns", func() error { return d.says(`The server of node \d is back as a standby`) })
+	poll.For(t, "the old primary returns", func() error { return d.says(`The server of node \d is back as a standby`) })
 	waitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", "2")
 
 	// The postmasters are not descendants of the demo, because Patroni detaches them.

@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // diskRounds is how often each disk fault is repeated. A thorough test, -disk.rounds 100, takes an hour.
@@ -77,7 +78,7 @@ func (d *disks) empty(n *group.Node) {
 // must work.
 func (d *disks) wantWaiting(n *group.Node, words string) {
 	d.Helper()
-	waitFor(d.T, fmt.Sprintf("node %d says %q", n.ID, words), func() error {
+	poll.For(d.T, fmt.Sprintf("node %d says %q", n.ID, words), func() error {
 		s, err := statusOf(d.Context(), n.Client())
 		if err == nil && (s.Ready || !strings.Contains(s.ReadyReason, words)) {
 			err = fmt.Errorf("ready %v: %s", s.Ready, s.ReadyReason)
@@ -98,7 +99,7 @@ func (d *disks) wantWaiting(n *group.Node, words string) {
 // replace replaces the old directory of a node by its new one, as an operator does.
 func (d *disks) replace(by, n *group.Node) {
 	d.Helper()
-	waitFor(d.T, "the replacement", func() error {
+	poll.For(d.T, "the replacement", func() error {
 		r := runProgram(d.T, nil, "members", "replace", strconv.FormatUint(n.ID, 10), "--admin", by.Admin)
 		if r.code != 0 {
 			return errors.New(r.errOut)
@@ -116,7 +117,7 @@ func (d *disks) check() {
 		}
 	}
 	for _, n := range d.Nodes() {
-		waitFor(d.T, fmt.Sprintf("node %d has what the others have", n.ID), func() error {
+		poll.For(d.T, fmt.Sprintf("node %d has what the others have", n.ID), func() error {
 			rows, err := table(d.Context(), n.URL())
 			if err != nil {
 				return err
@@ -187,7 +188,7 @@ var diskFaults = []struct {
 	}},
 	{"a node loses its disk while another one lags behind", func(d *disks, one, two, three *group.Node) {
 		d.kill(three)
-		waitFor(d.T, "sets without the third one", func() error {
+		poll.For(d.T, "sets without the third one", func() error {
 			_, err := psql(d.Context(), one.URL(), "select raftable('ping', 'x')")
 			return err
 		})
@@ -207,7 +208,7 @@ var diskFaults = []struct {
 		d.start(one, two, three)
 		// The first successful get must return what this node has acknowledged.
 		key := "k" + strconv.Itoa(d.count%150)
-		waitFor(d.T, "a first get", func() error {
+		poll.For(d.T, "a first get", func() error {
 			out, err := psql(d.Context(), one.URL(), "select raftable('"+key+"')")
 			if err == nil && out != d.acknowledged[key] {
 				d.Fatalf("%s is %q, %q was acknowledged", key, out, d.acknowledged[key])
@@ -228,7 +229,7 @@ func (d *disks) putBack(n *group.Node, then, before func()) {
 	}
 	// cp fails if files disappear while it copies them; then the copy is repeated. The copied log must not refer to a
 	// snapshot that was not copied.
-	waitFor(d.T, "a copy", func() error {
+	poll.For(d.T, "a copy", func() error {
 		if err := os.RemoveAll(old); err != nil {
 			return err
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // fence matches a code block. If there is a comment before it with the reason why it is not run, fence matches that,
@@ -224,7 +225,7 @@ func (d *reader) terminals(t *testing.T, text string) {
 				lines, end := watch(t.Context(), t, "--admin", d.node.Admin, prefix)
 				defer end()
 				s.watched = lines
-				waitFor(t, "it watches", func() error {
+				poll.For(t, "it watches", func() error {
 					mustPsql(t, d.node.URL(), "SELECT raftable('"+prefix+"', 'begins')")
 					if len(lines) == 0 {
 						return errors.New("nothing is printed")

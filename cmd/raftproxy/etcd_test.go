@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/certtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestEtcdCertificates replaces the certificates for clients of etcd's API while the node is running. Clients need a
@@ -22,7 +24,7 @@ import (
 func TestEtcdCertificates(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	writeCertificate(t, dir, time.Hour)
+	certtest.Loopback(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
 	n := newGroup(t, group.Options{Nodes: 1, Etcd: true, Args: func(*group.Node) []string {
 		return []string{"--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key, "--etcd-tls-ca=" + cert}
@@ -51,13 +53,13 @@ func TestEtcdCertificates(t *testing.T) {
 		return nil
 	}
 	first := client(true)
-	waitFor(t, "etcd's API", func() error { return status(first) })
+	poll.For(t, "etcd's API", func() error { return status(first) })
 	if err := status(client(false)); err == nil || !strings.Contains(err.Error(), "certificate required") {
 		t.Errorf("without a certificate: %v", err)
 	}
-	ends := writeCertificate(t, dir, 2*time.Hour)
+	ends := certtest.Loopback(t, dir, 2*time.Hour)
 	second := client(true)
-	waitFor(t, "the new certificate", func() error { return status(second) })
+	poll.For(t, "the new certificate", func() error { return status(second) })
 	if status(first) == nil {
 		t.Error("the old certificate is still in use")
 	}
@@ -80,7 +82,7 @@ func TestEtcdSettings(t *testing.T) {
 	}
 	defer func() { _ = l.Close() }()
 	dir := t.TempDir()
-	writeCertificate(t, dir, time.Hour)
+	certtest.Loopback(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
 	args := []string{
 		"--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir=" + filepath.Join(dir, "data"), "--admin=off",

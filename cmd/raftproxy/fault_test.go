@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // longTimeout sets a time limit that no test waits for: if a call still fails, it has failed at once.
@@ -18,7 +19,7 @@ const longTimeout = "set raftable.timeout = '1h'; "
 // once with the same words. Meanwhile PostgreSQL must work, and the readiness check must fail for load balancers.
 func wantAtFault(t *testing.T, n *group.Node, words string) {
 	t.Helper()
-	waitFor(t, fmt.Sprintf("node %d says %q", n.ID, words), func() error {
+	poll.For(t, fmt.Sprintf("node %d says %q", n.ID, words), func() error {
 		s, err := statusOf(t.Context(), n.Client())
 		if err == nil && (s.Ready || !strings.Contains(s.ReadyReason, words)) {
 			err = fmt.Errorf("ready %v: %s", s.Ready, s.ReadyReason)
@@ -41,7 +42,7 @@ func wantAtFault(t *testing.T, n *group.Node, words string) {
 		"select raftable('k', 'lost')",
 		"set raftable.consistency = linearizable; select raftable('k')",
 	} {
-		waitFor(t, call, func() error {
+		poll.For(t, call, func() error {
 			if _, err := psql(t.Context(), n.URL(), longTimeout+call); err == nil || !strings.Contains(err.Error(), words) {
 				return fmt.Errorf("it says %v", err)
 			}
@@ -77,7 +78,7 @@ func leaderAndOther(t *testing.T, g *group.Group) (leader, other *group.Node) {
 // setSoon sets a key as soon as the group has a leader.
 func setSoon(t *testing.T, n *group.Node, value string) {
 	t.Helper()
-	waitFor(t, "a set", func() error {
+	poll.For(t, "a set", func() error {
 		_, err := psql(t.Context(), n.URL(), "select raftable('k', '"+value+"')")
 		return err
 	})

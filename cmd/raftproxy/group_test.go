@@ -17,6 +17,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestSetHereReadThere sets through every node and reads on all others.
@@ -161,7 +162,7 @@ func TestAcknowledgedSetsSurvive(t *testing.T) {
 	more := func(what string, n int) {
 		t.Helper()
 		goal := acks.count() + n
-		waitFor(t, what, func() error {
+		poll.For(t, what, func() error {
 			if got := acks.count(); got < goal {
 				return fmt.Errorf("%d sets acknowledged, waiting for %d", got, goal)
 			}
@@ -217,7 +218,7 @@ func checkAcknowledged(t *testing.T, g *group.Group, acks *acknowledged) {
 	t.Helper()
 	t.Logf("%d acknowledged sets", acks.count())
 	for _, n := range g.Nodes() {
-		waitFor(t, fmt.Sprintf("all acknowledged sets on node %d", n.ID), func() error {
+		poll.For(t, fmt.Sprintf("all acknowledged sets on node %d", n.ID), func() error {
 			rows, err := table(t.Context(), n.URL())
 			if err != nil {
 				return err
@@ -266,7 +267,7 @@ func TestNodeCatchesUp(t *testing.T) {
 		for _, n := range g.Nodes() {
 			if n != away {
 				// If the leader was stopped, the others need a moment to elect a new one.
-				waitFor(t, "a set without the node", func() error {
+				poll.For(t, "a set without the node", func() error {
 					_, err := psql(t.Context(), n.URL(), "select raftable('ping', 'x')")
 					return err
 				})
@@ -284,7 +285,7 @@ func TestNodeCatchesUp(t *testing.T) {
 			t.Fatal(err)
 		}
 		for key, value := range want {
-			waitFor(t, key, func() error {
+			poll.For(t, key, func() error {
 				var got *string
 				if err := conn.QueryRow(t.Context(), "select raftable('"+key+"')").Scan(&got); err != nil {
 					return err

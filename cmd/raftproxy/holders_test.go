@@ -18,6 +18,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // session is a connection of a test. Its statements use the simple protocol.
@@ -70,7 +71,7 @@ func (c session) alterSystem(setting, value string) {
 	c.Helper()
 	c.run("ALTER SYSTEM SET " + setting + " = '" + value + "'")
 	c.run("SELECT pg_reload_conf()")
-	waitFor(c.T, setting, func() error {
+	poll.For(c.T, setting, func() error {
 		if got := c.run("SHOW " + setting); got != value {
 			return errors.New(got)
 		}
@@ -191,7 +192,7 @@ func TestOneHolder(t *testing.T) {
 			b.run("BEGIN")
 			acquired := b.start("SELECT raftable_lock('job', 80000)")
 			closed := true
-			waitFor(t, "the next transaction has the lock", func() error {
+			poll.For(t, "the next transaction has the lock", func() error {
 				select {
 				case err := <-acquired:
 					if err != nil {
@@ -262,7 +263,7 @@ func TestLockRelease(t *testing.T) {
 		a.run("BEGIN; SELECT raftable_lock('job', 60000)")
 		a.run("INSERT INTO jobs VALUES ('prepared')")
 		a.run("PREPARE TRANSACTION 'job'")
-		waitFor(t, "the group releases the lock", func() error {
+		poll.For(t, "the group releases the lock", func() error {
 			_, err := b.try("BEGIN; SELECT raftable_lock('job', 0)")
 			b.run("ROLLBACK")
 			var e *pgconn.PgError
@@ -403,7 +404,7 @@ func TestLostInCommit(t *testing.T) {
 // arrive before the statement, and a busy node may claim the key too late.
 func (c session) cancelThrough(n *group.Node, done <-chan error) {
 	c.Helper()
-	waitFor(c.T, "the statement ends", func() error {
+	poll.For(c.T, "the statement ends", func() error {
 		c.sendCancel(n)
 		select {
 		case err := <-done:

@@ -21,6 +21,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestKilledWithLock kills a node through which a client has sent a transaction in one piece. PostgreSQL must roll
@@ -207,7 +208,7 @@ func TestLockLeavesDaemon(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the daemon runs its command", func() error {
+	poll.For(t, "the daemon runs its command", func() error {
 		if got := child.Command(pid); got != "sleep 1000" {
 			return fmt.Errorf("it runs %q", got)
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // confined returns a script that runs a program in a cgroup, with a memory limit of mib MiB for all of its processes
@@ -42,7 +43,7 @@ func confined(t *testing.T, program string, mib int) string {
 		_ = remove()
 		t.Skipf("cannot create a cgroup: %v", err)
 	}
-	t.Cleanup(func() { waitFor(t, "the cgroup to be empty", remove) })
+	t.Cleanup(func() { poll.For(t, "the cgroup to be empty", remove) })
 	script := filepath.Join(t.TempDir(), "confined")
 	text := fmt.Sprintf("#!/bin/sh\necho $$ >%s/cgroup.procs && exec %s \"$@\"\n", inner, program)
 	if err := os.WriteFile(script, []byte(text), 0o755); err != nil {
@@ -142,7 +143,7 @@ func TestMemoryLimits(t *testing.T) {
 				n.Binary = scripts[n.ID]
 			}
 			f.restart((*group.Node).Stop, f.Nodes()...)
-			waitFor(t, "a warning", func() error {
+			poll.For(t, "a warning", func() error {
 				if log := f.Nodes()[0].Log(); !strings.Contains(log, "the memory limit is too low for the quota") {
 					return errors.New("there is none")
 				}

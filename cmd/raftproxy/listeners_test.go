@@ -21,6 +21,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 var listenersLoad = flag.Int("listeners.load", 1, "factor for the number of changes in TestListeners")
@@ -183,7 +184,7 @@ func TestListeners(t *testing.T) {
 		all = append(all, l)
 		listening.Go(func() { l.watch(ctx, t) })
 	}
-	waitFor(t, "all listen", func() error {
+	poll.For(t, "all listen", func() error {
 		mustPsql(t, g.Nodes()[0].URL(), "select raftable('begins', clock_timestamp()::text)")
 		for _, l := range all {
 			l.mu.Lock()
@@ -222,7 +223,7 @@ func TestListeners(t *testing.T) {
 	}
 	more := func() {
 		goal := changes.Load() + 1000*int64(*listenersLoad)
-		waitFor(t, "more changes", func() error {
+		poll.For(t, "more changes", func() error {
 			if n := changes.Load(); n < goal {
 				return fmt.Errorf("%d of %d", n, goal)
 			}
@@ -244,7 +245,7 @@ func TestListeners(t *testing.T) {
 	stop()
 	changing.Wait()
 	for _, l := range all {
-		waitFor(t, l.name+" has the table", func() error {
+		poll.For(t, l.name+" has the table", func() error {
 			rows, err := table(ctx, l.node.URL())
 			if err != nil {
 				return err

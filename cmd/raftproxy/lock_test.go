@@ -19,6 +19,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/cli/runlock"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // lockRun is a running "raftproxy lock".
@@ -55,7 +56,7 @@ func startLockedBy(t *testing.T, user *syscall.Credential, args ...string) *lock
 // wantOutput waits until the command has printed what.
 func (l *lockRun) wantOutput(t *testing.T, what string) {
 	t.Helper()
-	waitFor(t, what, func() error {
+	poll.For(t, what, func() error {
 		b, err := os.ReadFile(l.errOut)
 		if err == nil && !strings.Contains(string(b), what) {
 			err = fmt.Errorf("it says %q", b)
@@ -78,7 +79,7 @@ func (l *lockRun) wantExit(t *testing.T, code int, complaint string) {
 
 func waitForFile(t *testing.T, path string) {
 	t.Helper()
-	waitFor(t, path, func() error {
+	poll.For(t, path, func() error {
 		_, err := os.Stat(path)
 		return err
 	})
@@ -308,7 +309,7 @@ func (s *screen) typeText(t *testing.T, text, want string) {
 
 func (s *screen) waitForText(t *testing.T, want string) {
 	t.Helper()
-	waitFor(t, want, func() error {
+	poll.For(t, want, func() error {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		if !strings.Contains(string(s.shown), want) {

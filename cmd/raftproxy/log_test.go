@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestLogNotRead closes the other end of the pipe to which a node logs, or stops reading it. The node must continue,
@@ -44,7 +45,7 @@ func TestLogNotRead(t *testing.T) {
 			ended := make(chan error, 1)
 			go func() { ended <- cmd.Wait() }()
 			defer func() { _ = cmd.Process.Kill() }()
-			waitFor(t, "a set", func() error { return n.Client().Set(t.Context(), "k", []byte(name)) })
+			poll.For(t, "a set", func() error { return n.Client().Set(t.Context(), "k", []byte(name)) })
 			for range 5 {
 				if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
 					t.Fatal(err)

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 var machineFiles = flag.String("machine.files", "/",
@@ -123,7 +124,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 			fmt.Sprintf(`psql -h 127.0.0.1 -p 6001 -d template1 -qAtX -c BEGIN -c "SELECT 'token', raftable_lock('%s', %d)" \
 	-c "SELECT count(*), 'statements' FROM pg_stat_activity WHERE query LIKE '%%pg_sleep(1000)%%' AND query NOT LIKE '%%pg_stat_activity%%'" 2>&1 || true`, name, ms))
 	}
-	waitFor(t, "both hold a lock", func() error {
+	poll.For(t, "both hold a lock", func() error {
 		for _, name := range []string{"node", "client"} {
 			if got := lock(name, 0); !strings.Contains(got, "It is held by") {
 				return errors.New(got)

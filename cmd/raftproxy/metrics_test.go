@@ -18,6 +18,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 func TestAlerts(t *testing.T) {
@@ -94,7 +95,7 @@ func TestDashboard(t *testing.T) {
 		for _, target := range p.Targets {
 			asked++
 			query := strings.NewReplacer("$__rate_interval", "1m", "$job", ".*").Replace(target.Expr)
-			waitFor(t, p.Title+": "+query, func() error {
+			poll.For(t, p.Title+": "+query, func() error {
 				work()
 				return prometheusHas(address, query)
 			})

@@ -20,6 +20,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // waitForObstacle waits until a ready node reports only this obstacle, as one problem with the remedy. If obstacle is
@@ -27,7 +28,7 @@ import (
 func waitForObstacle(t *testing.T, n *group.Node, obstacle node.Obstacle, remedy string) {
 	t.Helper()
 	want := slices.DeleteFunc([]node.Obstacle{obstacle}, func(o node.Obstacle) bool { return o == "" })
-	waitFor(t, fmt.Sprint("the status has the obstacles ", want), func() error {
+	poll.For(t, fmt.Sprint("the status has the obstacles ", want), func() error {
 		out, err := exec.Command(binary, "status", "--json", "--admin", n.Admin).Output()
 		var s node.Status
 		if err := errors.Join(err, json.Unmarshal(out, &s)); err != nil {
@@ -86,7 +87,7 @@ func TestObstaclesOfPrimary(t *testing.T) {
 	n := nodes[1]
 	waitForObstacle(t, n, "", "")
 	var open []*pgx.Conn
-	waitFor(t, "the node finds no free connection", func() error {
+	poll.For(t, "the node finds no free connection", func() error {
 		// A connection becomes free whenever a node replaces its own.
 		if conn, err := pgx.Connect(t.Context(), nodes[0].Postgres.URL()); err == nil {
 			open = append(open, conn)

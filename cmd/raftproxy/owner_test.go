@@ -12,6 +12,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestRecoverAsRoot runs recover and restore as root. The node, which runs as another user, must be able to use the
@@ -53,7 +54,7 @@ func TestRecoverAsRoot(t *testing.T) {
 				t.Log(log.String())
 			}
 		}()
-		waitFor(t, "the table", func() error {
+		poll.For(t, "the table", func() error {
 			s, err := statusOf(t.Context(), client)
 			if err == nil && !s.Ready {
 				err = errors.New(s.ReadyReason)

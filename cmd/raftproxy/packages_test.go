@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // packages builds the packages of this version once, in a directory that is removed together with the program under
@@ -87,7 +88,7 @@ func startDebian(t *testing.T, folders ...string) *debian {
 		}
 	})
 	d := &debian{}
-	waitFor(t, "systemd", func() error {
+	poll.For(t, "systemd", func() error {
 		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", cmd.Process.Pid))
 		for _, pid := range strings.Fields(string(children)) {
 			if name, _ := os.ReadFile("/proc/" + pid + "/comm"); string(name) == "systemd\n" {

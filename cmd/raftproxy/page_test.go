@@ -22,6 +22,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/browser"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestStatusPage uses the status page in a real browser, while a member is killed. It then shows fake states.
@@ -45,7 +46,7 @@ func TestStatusPage(t *testing.T) {
 	defer func() { _ = p.Close() }()
 	shows := func(what string, good func(page string) bool) {
 		t.Helper()
-		waitFor(t, "the page shows "+what, func() error {
+		poll.For(t, "the page shows "+what, func() error {
 			page, err := p.Text("document.body?.innerText")
 			if err != nil {
 				t.Fatal(err)
@@ -268,7 +269,7 @@ func checkPageStates(t *testing.T, p *browser.Page, address string) {
 		if _, err := p.Text(fmt.Sprintf("setTimeout(() => location = %q)", servePage(t, page, state))); err != nil {
 			t.Fatal(err)
 		}
-		waitFor(t, "the page for "+state.name, func() error {
+		poll.For(t, "the page for "+state.name, func() error {
 			text, err := p.Text("document.body?.innerText")
 			if err != nil {
 				return err // the browser is between two pages
@@ -376,7 +377,7 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = p.Close() }()
-	waitFor(t, "the page shows truncated values", func() error {
+	poll.For(t, "the page shows truncated values", func() error {
 		page, err := p.Text("document.body?.innerText")
 		if err != nil {
 			t.Fatal(err)
@@ -391,7 +392,7 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 	if err := p.Click("#keys a"); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the complete value", func() error {
+	poll.For(t, "the complete value", func() error {
 		if size, err := p.Text("document.body?.innerText.length"); err != nil || size != "200000" {
 			return fmt.Errorf("%s characters, %v", size, err)
 		}

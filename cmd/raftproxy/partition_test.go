@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // network forwards the connections between the nodes of a group, and can cut off one node. Its data is then held
@@ -115,7 +116,7 @@ func TestPartition(t *testing.T) {
 
 	w.isolated.Store(0)
 	begin := time.Now()
-	waitFor(t, "the former leader is ready", func() error {
+	poll.For(t, "the former leader is ready", func() error {
 		if status, body := httpGet(t, former, "/readyz"); status != 200 {
 			return fmt.Errorf("%s", body)
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestPatroniMachines runs the commands in docs/install.md for Patroni, as they are written, on three machines. It
@@ -34,7 +35,7 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 	for _, block := range blocksIn(tutorial) {
 		rebuilds := strings.Contains(block, "members replace")
 		if rebuilds || strings.Contains(block, "switchover") { // only a synchronous standby can become the primary
-			waitFor(t, "the standbys replicate", func() error {
+			poll.For(t, "the standbys replicate", func() error {
 				out := all[0].run(t, `PGPASSWORD=password-2 psql -h 10.0.0.1 -p 6432 -U postgres -Atc "SELECT count(*), `+
 					`'standbys' FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL"`)
 				out += all[0].run(t, "patronictl -c /etc/patroni/config.yml list")
@@ -88,7 +89,7 @@ chmod 755 /usr/local/bin/editor`)
 		steps := strings.NewReplacer("--endpoints 10.0.0.1:2379", "--endpoints "+to.old,
 			"# on db2, db1, db3", "# on "+restartOrder(t, all)).Replace(migration)
 		for _, block := range blocksIn(steps) {
-			waitFor(t, block, func() error { // the page says that "list" must be repeated
+			poll.For(t, block, func() error { // the page says that "list" must be repeated
 				out := ""
 				runBlock(t, all, block, func(_, _, said string) { out += said })
 				complete := strings.Contains(out, "Maintenance mode: on") && strings.Count(out, "| db") == len(all)
@@ -108,7 +109,7 @@ chmod 755 /usr/local/bin/editor`)
 // restartOrder returns the names of the synchronous standby, the primary and the other standby.
 func restartOrder(t *testing.T, all []*machine) (names string) {
 	t.Helper()
-	waitFor(t, "each server has its role", func() error {
+	poll.For(t, "each server has its role", func() error {
 		out := all[0].run(t, "patronictl -c /etc/patroni/config.yml list -f tsv")
 		names = ""
 		for _, role := range []string{"Sync Standby", "Leader", "Replica"} {
@@ -135,7 +136,7 @@ func strayPromotion(t *testing.T, all []*machine) {
 	const async = "SELECT host(client_addr) FROM pg_stat_replication " +
 		"WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
 	var stray string
-	waitFor(t, "there is one asynchronous standby", func() error {
+	poll.For(t, "there is one asynchronous standby", func() error {
 		stray = sql("10.0.0.1", "6432", async)
 		if len(strings.Fields(stray)) != 1 {
 			return errors.New(stray)
@@ -145,7 +146,7 @@ func strayPromotion(t *testing.T, all []*machine) {
 	leader := sql("10.0.0.1", "6432", where)
 	sql(stray, "5432", "SELECT pg_promote(false)")
 	promoted := false
-	waitFor(t, "Patroni undoes the promotion", func() error {
+	poll.For(t, "Patroni undoes the promotion", func() error {
 		if got := sql(stray, "6432", where); got != leader {
 			t.Fatalf("clients are connected to %s instead of %s", got, leader)
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestFenceAfterRestore replaces a group several times. Each time the fence table of the recipes accepts the new leader
@@ -37,7 +38,7 @@ func TestFenceAfterRestore(t *testing.T) {
 	mustPsql(t, n.URL(), "CREATE TABLE fence (name text PRIMARY KEY, token bigint NOT NULL)")
 	lines, end := watch(ctx, t, "--admin", n.Admin)
 	defer end()
-	waitFor(t, "it watches", func() error {
+	poll.For(t, "it watches", func() error {
 		run("set", "app/a", "watched", "--admin", n.Admin)
 		if len(lines) == 0 {
 			return errors.New("it prints nothing")

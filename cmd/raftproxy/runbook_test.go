@@ -22,6 +22,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -79,7 +80,7 @@ var runbooks = []runbook{
 		args:    steadyLeader,
 		before:  func(*testing.T, *site) {},
 		after: func(t *testing.T, r *site) {
-			waitFor(t, "two members are left, and the second leads", func() error {
+			poll.For(t, "two members are left, and the second leads", func() error {
 				s, err := statusOf(t.Context(), r.nodes[0].Client())
 				if err != nil || len(s.Members) == 2 && s.Leader == 2 {
 					return err
@@ -123,7 +124,7 @@ var runbooks = []runbook{
 		if err := errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, int64(shm.Free(r.disk))-10<<20), f.Close()); err != nil {
 			t.Fatal(err)
 		}
-		waitFor(t, "it is full", func() error {
+		poll.For(t, "it is full", func() error {
 			if s, err := statusOf(t.Context(), n.Client()); err != nil || s.Ready {
 				return fmt.Errorf("ready, %v", err)
 			}
@@ -199,7 +200,7 @@ func differ(id int) func(*testing.T, *site) {
 			t.Fatal(err)
 		}
 		mustPsql(t, r.nodes[0].URL(), "select raftable('k', 'v')")
-		waitFor(t, "its table differs", func() error {
+		poll.For(t, "its table differs", func() error {
 			s, err := statusOf(t.Context(), n.Client())
 			if err == nil && (s.Ready || len(s.Differs) != 2) {
 				err = fmt.Errorf("%+v", s)
@@ -383,7 +384,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		}
 		return nil
 	}
-	waitFor(t, line, func() error { // it can be repeated
+	poll.For(t, line, func() error { // it can be repeated
 		if result := runProgram(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, words...); result.code != 0 {
 			return errors.New(result.errOut)
 		}

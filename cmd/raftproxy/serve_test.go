@@ -20,6 +20,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestAuthThroughTheProxy logs in with every usual method, over every kind of address. PostgreSQL itself asks the
@@ -198,7 +199,7 @@ func TestStopsInOrder(t *testing.T) {
 			if err := n.Signal(sig); err != nil {
 				t.Fatal(err)
 			}
-			waitFor(t, "the end of the idle session", func() error {
+			poll.For(t, "the end of the idle session", func() error {
 				if idle.Ping(t.Context()) == nil {
 					return errors.New("it is still open")
 				}
@@ -245,7 +246,7 @@ func TestForcedStop(t *testing.T) {
 				t.Fatal(err)
 			}
 			if tc.signals == 2 {
-				waitFor(t, "drain", func() error {
+				poll.For(t, "drain", func() error {
 					if r, err := n.Client().Readiness(t.Context()); err != nil || r.Ready {
 						return fmt.Errorf("%+v %v", r, err)
 					}
@@ -293,7 +294,7 @@ func TestReload(t *testing.T) {
 		if err := n.Signal(syscall.SIGHUP); err != nil {
 			t.Fatal(err)
 		}
-		waitFor(t, "reload", func() error {
+		poll.For(t, "reload", func() error {
 			if !strings.Contains(n.Log(), want) {
 				return fmt.Errorf("the log has no %s", want)
 			}
@@ -311,7 +312,7 @@ func TestReload(t *testing.T) {
 	if _, found, err := n.Client().Get(t.Context(), "nothing", ""); found || err != nil {
 		t.Fatal(found, err)
 	}
-	waitFor(t, "a line of level debug", func() error {
+	poll.For(t, "a line of level debug", func() error {
 		if !strings.Contains(n.Log(), `"level":"debug"`) {
 			return errors.New("none")
 		}

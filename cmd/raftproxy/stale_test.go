@@ -16,6 +16,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/client"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // watchKey runs "watch k --exec" of a program on a node, and waits until it receives changes. The returned function
@@ -44,13 +45,13 @@ func watchKey(t *testing.T, program string, n *group.Node) (await func(text stri
 		}
 		return nil
 	}
-	waitFor(t, "the watch has begun", func() error {
+	poll.For(t, "the watch has begun", func() error {
 		setSoon(t, n, "on")
 		return contains(`"value":"on"`)
 	})
 	return func(text string) string {
 		t.Helper()
-		waitFor(t, "watch prints "+text, func() error { return contains(text) })
+		poll.For(t, "watch prints "+text, func() error { return contains(text) })
 		return string(output)
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestThePoolIsFull fills the disk of one of the two remaining nodes. Its sessions must continue, and no set may be
@@ -31,7 +32,7 @@ func TestThePoolIsFull(t *testing.T) {
 				return args
 			}})
 			one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
-			waitFor(t, "node 1 leads", func() error {
+			poll.For(t, "node 1 leads", func() error {
 				if r := runProgram(t, nil, "members", "lead", "1", "--admin", one.Admin); r.code != 0 {
 					return errors.New(r.errOut)
 				}

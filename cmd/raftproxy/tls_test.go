@@ -1,16 +1,8 @@
 package main
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"fmt"
 	"io"
-	"math/big"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -23,48 +15,15 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/certtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
-
-// writeCertificate writes a self-signed certificate for 127.0.0.1 and its key to dir. It returns the time at which
-// the certificate expires.
-func writeCertificate(t *testing.T, dir string, lifetime time.Duration) time.Time {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	serial, err := rand.Int(rand.Reader, big.NewInt(1<<62))
-	if err != nil {
-		t.Fatal(err)
-	}
-	c := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: serial.String()}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(lifetime), IsCA: true, BasicConstraintsValid: true,
-	}
-	cert, err := x509.CreateCertificate(rand.Reader, c, c, &key.PublicKey, key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	secret, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for name, block := range map[string]*pem.Block{
-		"crt": {Type: "CERTIFICATE", Bytes: cert},
-		"key": {Type: "PRIVATE KEY", Bytes: secret},
-	} {
-		if err := os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	return c.NotAfter
-}
 
 // TestCertificateRenewal replaces the certificate of a running node by a new one, a broken one and an expired one.
 func TestCertificateRenewal(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	writeCertificate(t, dir, time.Hour)
+	certtest.Loopback(t, dir, time.Hour)
 	g := newGroup(t, group.Options{
 		Nodes: 1,
 		Args: func(*group.Node) []string {
@@ -90,7 +49,7 @@ func TestCertificateRenewal(t *testing.T) {
 	}
 	logged := func(want string) {
 		t.Helper()
-		waitFor(t, "reload", func() error {
+		poll.For(t, "reload", func() error {
 			if !strings.Contains(n.Log(), want) {
 				return fmt.Errorf("the log has no line %q", want)
 			}
@@ -108,7 +67,7 @@ func TestCertificateRenewal(t *testing.T) {
 	}
 	defer func() { _ = open.Close(t.Context()) }()
 
-	ends := writeCertificate(t, dir, 2*time.Hour)
+	ends := certtest.Loopback(t, dir, 2*time.Hour)
 	logged("reloaded the certificates for clients and PostgreSQL")
 	renewed := trusting()
 	mustPsql(t, renewed, "select raftable('k', 'v')")
@@ -141,7 +100,7 @@ func TestCertificateRenewal(t *testing.T) {
 	if err != nil || !strings.Contains(string(metrics), want) {
 		t.Errorf("the metrics have no %q: %v", want, err)
 	}
-	writeCertificate(t, dir, -time.Minute)
+	certtest.Loopback(t, dir, -time.Minute)
 	logged("the certificate expired on")
 }
 

@@ -13,13 +13,14 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
 // wantSameTable waits until all nodes are ready, and have applied the same commands with the same result.
 func wantSameTable(t *testing.T, g *group.Group) {
 	t.Helper()
-	waitFor(t, "the same table on all nodes", func() error {
+	poll.For(t, "the same table on all nodes", func() error {
 		seen := ""
 		for _, n := range g.Nodes() {
 			s, err := statusOf(t.Context(), n.Client())

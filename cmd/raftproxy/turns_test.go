@@ -21,6 +21,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 var (
@@ -273,7 +274,7 @@ func TestTurns(t *testing.T) {
 		t.Helper()
 		for _, f := range []*fencedFile{locked, leased} {
 			goal := f.added.Load() + 20
-			waitFor(t, "more turns", func() error {
+			poll.For(t, "more turns", func() error {
 				if n := f.added.Load(); n < goal {
 					return fmt.Errorf("%s: %d of %d", f.path, n, goal)
 				}

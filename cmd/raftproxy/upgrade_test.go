@@ -23,6 +23,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // earlierVersions returns the commits in a file in testdata. internal/tools/setup.sh downloads their modules.
@@ -110,7 +111,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	more := func() {
 		t.Helper()
 		goal := acks.count() + 200
-		waitFor(t, "sets", func() error {
+		poll.For(t, "sets", func() error {
 			if got := acks.count(); got < goal {
 				return fmt.Errorf("%d of %d", got, goal)
 			}
@@ -134,7 +135,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	}
 	members := func(what string, n, by *group.Node) {
 		t.Helper()
-		waitFor(t, what, func() error {
+		poll.For(t, what, func() error {
 			r := runProgram(t, nil, "members", what, strconv.FormatUint(n.ID, 10), "--admin", by.Admin)
 			if r.code != 0 {
 				return errors.New(r.errOut)
@@ -237,7 +238,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 	client.Wait()
 	for _, n := range g.Nodes() {
 		var found struct{ Kvs []struct{ Key, Value []byte } }
-		waitFor(t, "the keys", func() error {
+		poll.For(t, "the keys", func() error {
 			return call(n, "range", map[string][]byte{"key": {0}, "range_end": {0}}, &found)
 		})
 		values := make(map[string]string)
@@ -285,7 +286,7 @@ func testUpgrade(t *testing.T, old string) {
 	if err := errors.Join(back.Start(), said.Close()); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the earlier version says why it cannot go on", func() error {
+	poll.For(t, "the earlier version says why it cannot go on", func() error {
 		log, err := os.ReadFile(said.Name())
 		for _, why := range []string{"has format version 3, this program knows version 2", "is not known to this program"} {
 			if strings.Contains(string(log), why) {
@@ -376,7 +377,7 @@ func TestUpgradeToRecords(t *testing.T) {
 		}
 	}
 	upgrade(first)
-	waitFor(t, "it says why it decides on its own", func() error {
+	poll.For(t, "it says why it decides on its own", func() error {
 		r := runProgram(t, nil, "status", "--admin", first.Admin) // the log has only the first reason
 		if text := strings.Join(strings.Fields(r.out), " "); !strings.Contains(text, "runs an earlier version") ||
 			!strings.Contains(text, "decides on its own") || !strings.Contains(first.Log(), "decides on its own") {
@@ -389,7 +390,7 @@ func TestUpgradeToRecords(t *testing.T) {
 	upgrade(g.Nodes()[1])
 	sets()
 	upgrade(g.Nodes()[2])
-	waitFor(t, "the group has a record", func() error {
+	poll.For(t, "the group has a record", func() error {
 		var s struct{ Differs []uint64 }
 		if err := first.Client().Status(t.Context(), &s); err != nil || len(s.Differs) > 0 {
 			return fmt.Errorf("%v, %+v", err, s)

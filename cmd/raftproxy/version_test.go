@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // laterVersion builds a raftproxy that writes sets in a format that this version does not know.
@@ -78,7 +79,7 @@ func TestLaterVersion(t *testing.T) {
 	if err := n.WaitReady(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "a set in the later format", func() error {
+	poll.For(t, "a set in the later format", func() error {
 		// A leader accepts only commands that it can read, so the node with the later version must lead. Restarting the
 		// leader lets another node lead.
 		if leader, _ := leaderAndOther(t, g); leader != n {
@@ -93,7 +94,7 @@ func TestLaterVersion(t *testing.T) {
 	}
 	for _, other := range others {
 		wantAtFault(t, other, words)
-		waitFor(t, "a get that fails", func() error {
+		poll.For(t, "a get that fails", func() error {
 			out, err := psql(t.Context(), other.URL(), "select raftable('k')")
 			if err == nil || !strings.Contains(err.Error(), words) {
 				return fmt.Errorf("it finds %q, %v", out, err)

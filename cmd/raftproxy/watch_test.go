@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestWatch sets keys through one node and receives the changes from another one, by LISTEN and by "raftproxy
@@ -47,7 +48,7 @@ func TestWatch(t *testing.T) {
 		}
 	}
 	// A watch receives only changes that are made after it has reached the node.
-	waitFor(t, "both watch", func() error {
+	poll.For(t, "both watch", func() error {
 		set("app/begins", 0)
 		if b, err := os.ReadFile(file); err != nil || len(b) == 0 || len(lines) == 0 {
 			return fmt.Errorf("%q, %v, and %d lines", b, err, len(lines))
@@ -87,7 +88,7 @@ func TestWatch(t *testing.T) {
 	for i := range 20 {
 		hears("app/n", i)
 	}
-	waitFor(t, "the commands have run", func() error {
+	poll.For(t, "the commands have run", func() error {
 		b, err := os.ReadFile(file)
 		if err != nil || !strings.Contains(string(b), `"key":"app/n","value":"19"}`) || strings.Contains(string(b), "other") {
 			return fmt.Errorf("%s, %v", b, err)

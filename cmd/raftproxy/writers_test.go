@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestWriters manages access rules through one node, and meets them on another one.
@@ -43,7 +44,7 @@ func TestWriters(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = idle.Close(t.Context()) }()
-	waitFor(t, "the role is checked", func() error {
+	poll.For(t, "the role is checked", func() error {
 		if r := writers("flgas"); r.code != 1 || !strings.Contains(r.errOut, `PostgreSQL has no role "flgas"`) {
 			return errors.New(r.errOut)
 		}
@@ -51,7 +52,7 @@ func TestWriters(t *testing.T) {
 	})
 	change := func(args ...string) (r result) {
 		t.Helper()
-		waitFor(t, "PostgreSQL answers in time whether the role exists", func() error {
+		poll.For(t, "PostgreSQL answers in time whether the role exists", func() error {
 			r = writers(args...)
 			if r.code == 0 && strings.Contains(r.errOut, "could not check") {
 				return errors.New(r.errOut)
@@ -78,7 +79,7 @@ func TestWriters(t *testing.T) {
 	}
 	writers("--json").check(t, 0, "{\n  \"\": \"flags\",\n  \"app/\": \"a b\",\n  \"open/\": \"\"\n}\n", "")
 
-	waitFor(t, "the other node has the rules", func() error {
+	poll.For(t, "the other node has the rules", func() error {
 		out, err := psql(t.Context(), two.URL(), "SET ROLE bob; SELECT raftable('app/k', 'v')")
 		if err == nil || !strings.Contains(err.Error()+out, `Only members of the role "a b" may change it.`) {
 			return errors.Join(errors.New(out), err)
@@ -107,7 +108,7 @@ func TestWriters(t *testing.T) {
 		t.Errorf("the status does not report the renamed role: %+v", r)
 	}
 	mustPsql(t, one.URL(), "ALTER ROLE renamed RENAME TO flags")
-	waitFor(t, "the status reports no missing role", func() error {
+	poll.For(t, "the status reports no missing role", func() error {
 		if r := runProgram(t, env, "status"); strings.Contains(r.out, "had no role") {
 			return errors.New(r.out)
 		}
@@ -133,7 +134,7 @@ func TestRevokeOnStandby(t *testing.T) {
 	n, primary, standby := g.Nodes()[0], g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
 	mustPsql(t, primary.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE carol IN ROLE flags")
 	waitForOutput(t, standby.URL(), "SELECT count(*) FROM pg_roles WHERE rolname = 'carol'", "1")
-	waitFor(t, "the rule is set", func() error {
+	poll.For(t, "the rule is set", func() error {
 		_, err := n.Client().SetWriters(t.Context(), "flags/", "flags")
 		return err
 	})
@@ -147,7 +148,7 @@ func TestRevokeOnStandby(t *testing.T) {
 	defer func() { _ = conn.Close(t.Context()) }()
 	want := func(state, user, sql string) {
 		t.Helper()
-		waitFor(t, fmt.Sprintf("%s gets %q for %s", user, state, sql), func() error {
+		poll.For(t, fmt.Sprintf("%s gets %q for %s", user, state, sql), func() error {
 			if _, err := conn.Exec(t.Context(), "ROLLBACK; RESET ROLE; SET SESSION AUTHORIZATION "+user); err != nil {
 				t.Fatal(err)
 			}

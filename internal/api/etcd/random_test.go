@@ -26,6 +26,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 var (
@@ -100,7 +101,7 @@ func startEtcd(t *testing.T) string {
 			t.Error(err)
 		}
 	})
-	eventually(t, "etcd is ready", func() bool {
+	poll.Until(t, "etcd is ready", func() bool {
 		if !process.Running() {
 			t.Fatalf("etcd has ended: %s", output.Bytes())
 		}

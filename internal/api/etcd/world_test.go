@@ -28,6 +28,7 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // limit is the time after which a test gives up waiting.
@@ -76,23 +77,13 @@ func serve(t testing.TB, node *cluster.Node, l net.Listener, certificates *tls.C
 func startRealServer(t testing.TB) (url string) {
 	t.Helper()
 	node := startNode(t, 1, map[uint64]string{1: pgtest.FreeAddress(t)}, nil)
-	eventually(t, "the node is ready", func() bool { return node.Ready() == nil })
+	poll.Until(t, "the node is ready", func() bool { return node.Ready() == nil })
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	serve(t, node, l, nil)
 	return "http://" + l.Addr().String()
-}
-
-// eventually waits for a condition on the real clock. Simulated tests check conditions at a known time instead.
-func eventually(t testing.TB, what string, cond func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(limit); !cond(); time.Sleep(10 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("not in time: %s", what)
-		}
-	}
 }
 
 // client calls the methods of a server. It is independent of the code that it tests.

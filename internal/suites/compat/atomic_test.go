@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
@@ -42,7 +43,7 @@ func TestAddAndCompareAndSetAll(t *testing.T) {
 		db := w.pgxConnect(t, pgx.QueryExecModeCacheStatement)
 		same(t, one[int64](t, db, "SELECT raftable_add($1, $2, $3)", "rate", 1, 2*time.Second), 1)
 		// Later calls do not renew the lease, so the counter starts again.
-		eventually(t, endLimit, "the counter has expired", func() bool {
+		poll.Until(t, "the counter has expired", func() bool {
 			return one[int64](t, db, "SELECT raftable_add('rate', 1, '1 hour')") == 1
 		})
 	})

@@ -25,6 +25,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
@@ -55,9 +56,9 @@ func TestOnCommit(t *testing.T) {
 		return net.JoinHostPort(host, port)
 	}
 	pool := func(t *testing.T, addr string) string {
-		needDriver(t, "pgbouncer", "pgbouncer", "--version")
+		needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 		host, port, _ := net.SplitHostPort(addr)
-		return "127.0.0.1:" + startPgBouncer(t, "pgbouncer", host, port, pgtest.Superuser)
+		return "127.0.0.1:" + startPgBouncer(t, host, port, pgtest.Superuser)
 	}
 	t.Run("primary", func(t *testing.T) { judge(t, pg, table, route{addr: serve(t, pg.Addr())}) })
 	t.Run("standby", func(t *testing.T) {

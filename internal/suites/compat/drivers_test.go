@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // driver is a client program in testdata that uses one driver. It prints "ok NAME" for each successful check,
@@ -181,7 +182,7 @@ func (w *world) testDriver(t *testing.T, d driver) {
 // idle waits until the sessions of all finished programs have ended.
 func (w *world) idle(t *testing.T) {
 	t.Helper()
-	eventually(t, endLimit, "all sessions ended", func() bool { return w.proxy.Sessions() == 0 })
+	poll.Until(t, "all sessions ended", func() bool { return w.proxy.Sessions() == 0 })
 }
 
 // needDriver ends the test as need.Installed does if a probe fails.

@@ -4,13 +4,9 @@ import (
 	"context"
 	"fmt"
 	"net"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"strconv"
-	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
@@ -18,8 +14,9 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
@@ -28,21 +25,17 @@ import (
 // it is not in PATH.
 func TestPgBouncer(t *testing.T) {
 	need.Time(t)
-	path := os.Getenv("RAFTPROXY_PGBOUNCER")
-	if path == "" {
-		path = "pgbouncer"
-	}
-	needDriver(t, "pgbouncer", path, "--version")
+	needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 	documented(t, "PgBouncer")
 	w := newWorld(t, false)
 	// With shared connections, clients can only use parameters in these ways, and have no session state of their
 	// own.
 	modes := []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeExec}
-	if renamesStatements(t, path) {
+	if renamesStatements(t) {
 		modes = append(modes, pgx.QueryExecModeCacheStatement)
 	}
 	t.Run("before the proxy", func(t *testing.T) {
-		port := startPgBouncer(t, path, w.host, w.port, pgtest.Superuser)
+		port := startPgBouncer(t, w.host, w.port, pgtest.Superuser)
 		listens, err := pgx.Connect(t.Context(), fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable",
 			port, pgtest.Superuser))
 		if err != nil {
@@ -58,7 +51,7 @@ func TestPgBouncer(t *testing.T) {
 		}
 	})
 	t.Run("after the proxy", func(t *testing.T) {
-		bouncer := startPgBouncer(t, path, "127.0.0.1", strconv.Itoa(w.pg.Port()), pgtest.Superuser)
+		bouncer := startPgBouncer(t, "127.0.0.1", strconv.Itoa(w.pg.Port()), pgtest.Superuser)
 		logger := zerolog.New(zerolog.NewTestWriter(t))
 		_, _, port := w.serve(t, proxy.Config{Upstream: net.JoinHostPort("127.0.0.1", bouncer), Logger: logger})
 		w.pooled(t, port, modes)
@@ -71,9 +64,9 @@ func TestPgBouncer(t *testing.T) {
 
 // renamesStatements reports whether this version of PgBouncer supports prepared statements in transaction
 // mode. It gives them names of its own.
-func renamesStatements(t *testing.T, path string) bool {
+func renamesStatements(t *testing.T) bool {
 	t.Helper()
-	said, err := exec.Command(path, "--version").Output()
+	said, err := exec.Command(pgbouncer.Program(), "--version").Output()
 	var minor int
 	if _, scanned := fmt.Sscanf(string(said), "PgBouncer 1.%d", &minor); err != nil || scanned != nil {
 		t.Fatalf("%q, %v, %v", said, err, scanned)
@@ -85,55 +78,15 @@ const pooledConnections = 3
 
 // startPgBouncer runs PgBouncer for a server or a proxy until the test ends, and returns its port. Its connections
 // log in as user.
-func startPgBouncer(t *testing.T, path, host, port, user string) (own string) {
+func startPgBouncer(t *testing.T, host, port, user string) (own string) {
 	t.Helper()
-	dir, err := os.MkdirTemp("", "pgbouncer") // accessible to the user that runs PgBouncer
-	if err != nil {
-		t.Fatal(err)
+	settings := []string{"pool_mode = transaction", fmt.Sprint("default_pool_size = ", pooledConnections)}
+	if renamesStatements(t) {
+		settings = append(settings, "max_prepared_statements = 100")
 	}
-	t.Cleanup(func() { _ = os.RemoveAll(dir) })
-	free, err := pgtest.FreePort()
-	if err != nil {
-		t.Fatal(err)
-	}
-	own = strconv.Itoa(free)
-	conf := fmt.Sprintf("[databases]\n* = host=%s port=%s user=%s password='%s'\n"+
-		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %s\nunix_socket_dir =\nauth_type = any\n"+
-		"pool_mode = transaction\n"+
-		"default_pool_size = %d\n", host, port, user, strings.ReplaceAll(password, "'", "''"), own, pooledConnections)
-	if renamesStatements(t, path) {
-		conf += "max_prepared_statements = 100\n"
-	}
-	file := filepath.Join(dir, "ini")
-	if err := os.WriteFile(file, []byte(conf), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	args := []string{"-q", file}
-	if os.Geteuid() == 0 { // PgBouncer refuses to run as root
-		args = append([]string{"-u", "postgres"}, args...)
-		if err := os.Chmod(dir, 0o755); err != nil {
-			t.Fatal(err)
-		}
-	}
-	var log strings.Builder
-	cmd := exec.Command(path, args...)
-	cmd.Stdout, cmd.Stderr = &log, &log
-	proc, err := child.Start(cmd, syscall.SIGKILL)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := proc.Kill(); err != nil {
-			t.Error(err)
-		}
-		if t.Failed() {
-			t.Log(log.String())
-		}
-	})
-	eventually(t, readyLimit, "PgBouncer listens", func() bool {
-		c, err := net.DialTimeout("tcp", "127.0.0.1:"+own, time.Second)
-		return err == nil && c.Close() == nil
-	})
+	_, own, _ = net.SplitHostPort(pgbouncer.New(t, pgbouncer.Options{
+		Upstream: net.JoinHostPort(host, port), User: user, Password: password, Settings: settings,
+	}))
 	return own
 }
 
@@ -227,9 +180,12 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 	}
 	db, seen := node.pgxConnect(t, mode), tableCopy{rows: map[string]string{}}
 	all := strconv.Itoa(clients * each)
-	eventually(t, runLimit, "all increments are seen", func() bool {
+	poll.For(t, "all increments are seen", func() error {
 		seen.follow(t, db)
-		return t.Failed() || seen.rows["compared"] == all && seen.rows["leased"] == all && seen.rows["locked"] == all
+		if t.Failed() || seen.rows["compared"] == all && seen.rows["leased"] == all && seen.rows["locked"] == all {
+			return nil
+		}
+		return fmt.Errorf("the copy has %v", seen.rows)
 	})
 }
 

@@ -3,7 +3,6 @@ package compat
 import (
 	"context"
 	"fmt"
-	"os"
 	"strconv"
 	"strings"
 	"testing"
@@ -11,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
@@ -18,11 +18,7 @@ import (
 // user of the pool counts, and roles that a transaction sets.
 func TestWritersWithPgBouncer(t *testing.T) {
 	need.Time(t)
-	path := os.Getenv("RAFTPROXY_PGBOUNCER")
-	if path == "" {
-		path = "pgbouncer"
-	}
-	needDriver(t, "pgbouncer", path, "--version")
+	needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 	w := newWorld(t, false)
 	quoted := "'" + strings.ReplaceAll(password, "'", "''") + "'"
 	admin := w.pgxConnect(t, pgx.QueryExecModeSimpleProtocol)
@@ -32,14 +28,14 @@ func TestWritersWithPgBouncer(t *testing.T) {
 		t.Fatal(err)
 	}
 	modes := []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeExec}
-	if renamesStatements(t, path) {
+	if renamesStatements(t) {
 		modes = append(modes, pgx.QueryExecModeCacheStatement)
 	}
 	for _, user := range []string{"alice", "bob"} {
 		_, host, port := w.serve(t, proxy.Config{Upstream: w.pg.Addr(), Writers: w.table.Writers})
-		inFront := startPgBouncer(t, path, host, port, user)
+		inFront := startPgBouncer(t, host, port, user)
 		_, _, behind := w.serve(t, proxy.Config{
-			Upstream: "127.0.0.1:" + startPgBouncer(t, path, "127.0.0.1", strconv.Itoa(w.pg.Port()), user),
+			Upstream: "127.0.0.1:" + startPgBouncer(t, "127.0.0.1", strconv.Itoa(w.pg.Port()), user),
 			Writers:  w.table.Writers,
 		})
 		for name, port := range map[string]string{"in front": inFront, "behind": behind} {

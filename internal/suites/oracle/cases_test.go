@@ -31,12 +31,7 @@ func TestCases(t *testing.T) {
 		every = 5
 	}
 	w := sharedWorld(t)
-	pending := readPending(t)
-	found, left := map[string]bool{}, 0
 	for _, f := range readCaseFiles(t) {
-		for _, c := range f.cases {
-			found[f.name+"/"+c.title] = true
-		}
 		if w.version < f.since {
 			continue
 		}
@@ -49,8 +44,8 @@ func TestCases(t *testing.T) {
 			}
 			name := f.name + "/" + c.title
 			t.Run(name, func(t *testing.T) {
-				if reportResult(t, name, w.runCase(t, f, c)) {
-					left++
+				if err := w.runCase(t, f, c); err != nil {
+					t.Error(err)
 				}
 			})
 		}
@@ -60,12 +55,6 @@ func TestCases(t *testing.T) {
 			}
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(pending)) {
-		if strings.Contains(name, "/") && !found[name] {
-			t.Errorf("%s lists %q, but there is no such case", pendingFile, name)
-		}
-	}
-	t.Logf("%d of %d cases are pending", left, len(found))
 }
 
 // splitModes returns the first mode of a case and one more, which varies from case to case, and the other modes.
@@ -82,7 +71,6 @@ func splitModes(c *testCase) (two, others []string) {
 func TestCasesInOtherModes(t *testing.T) {
 	need.Time(t)
 	w := sharedWorld(t)
-	pending := readPending(t)
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
 			continue
@@ -93,7 +81,7 @@ func TestCasesInOtherModes(t *testing.T) {
 		for _, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			_, modes := splitModes(c)
-			if len(modes) == 0 || pending[name] {
+			if len(modes) == 0 {
 				continue
 			}
 			t.Run(name, func(t *testing.T) {

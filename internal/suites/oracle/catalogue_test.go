@@ -64,7 +64,9 @@ func TestCatalogue(t *testing.T) {
 	if unfit*2 > checked {
 		t.Error("most variants do not accept a call")
 	}
-	reportResult(t, "TestCatalogue", errors.Join(differences...))
+	if err := errors.Join(differences...); err != nil {
+		t.Error(err)
+	}
 }
 
 // variant is a statement with calls in place of some constants.

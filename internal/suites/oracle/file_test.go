@@ -67,9 +67,6 @@ func readCaseFiles(t *testing.T) (files []*caseFile) {
 		t.Fatalf("no cases: %v", err)
 	}
 	for _, path := range paths {
-		if filepath.Base(path) == "pending.txt" {
-			continue
-		}
 		f, err := readCaseFile(path)
 		if err != nil {
 			t.Fatalf("%s: %v", path, err)

@@ -65,7 +65,9 @@ func TestRandom(t *testing.T) {
 	if w.planned*200 > n+1000 {
 		t.Errorf("%d such responses are too many", w.planned)
 	}
-	reportResult(t, "TestRandom", errors.Join(differences...))
+	if err := errors.Join(differences...); err != nil {
+		t.Error(err)
+	}
 	if len(differences) == 0 && *randomOnly < 0 && n >= 1000 && codes["ok"]*3 < n {
 		t.Errorf("too few statements succeed: %v", codes)
 	}

@@ -83,7 +83,9 @@ func TestRegress(t *testing.T) {
 	if r.fit*3 < r.compared || r.unstable > r.compared {
 		t.Error("too few queries are suitable")
 	}
-	reportResult(t, "TestRegress", errors.Join(differences...))
+	if err := errors.Join(differences...); err != nil {
+		t.Error(err)
+	}
 }
 
 // regressTests returns the names of the tests in the order of their dependencies.

@@ -9,7 +9,6 @@ import (
 	"maps"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -21,6 +20,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy"
 )
@@ -144,32 +144,12 @@ func (w *world) atEnd(stop func()) {
 
 // startPgBouncer starts PgBouncer in front of the server, and returns its address.
 func (w *world) startPgBouncer() (address string, err error) {
-	port, err := pgtest.FreePort()
+	p, err := pgbouncer.Start(pgbouncer.Options{Upstream: fmt.Sprint(w.server.SocketDir(), ":", w.server.Port())})
 	if err != nil {
 		return "", err
 	}
-	file, args := filepath.Join(w.server.SocketDir(), "pgbouncer.ini"), []string{"--quiet"}
-	text := fmt.Sprintf("[databases]\n* = host=%s port=%d user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"+
-		"listen_port = %d\nunix_socket_dir =\nauth_type = any\n",
-		w.server.SocketDir(), w.server.Port(), port)
-	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-		return "", err
-	}
-	if os.Geteuid() == 0 {
-		args = append(args, "--user", "postgres")
-	}
-	cmd := exec.Command("pgbouncer", append(args, file)...)
-	if err := cmd.Start(); err != nil {
-		return "", err
-	}
-	w.atEnd(func() { _, _ = cmd.Process.Kill(), cmd.Wait() })
-	address = fmt.Sprint("127.0.0.1:", port)
-	for end := time.Now().Add(*timeout); ; time.Sleep(10 * time.Millisecond) {
-		err = pgtest.Execute(context.Background(), pgtest.URL(address, ""), "SELECT")
-		if err == nil || time.Now().After(end) {
-			return address, err
-		}
-	}
+	w.atEnd(func() { _ = p.Close() })
+	return p.Addr, nil
 }
 
 // serve runs a proxy on a unix socket.

@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 func TestMain(m *testing.M) {
@@ -42,15 +44,6 @@ func alive(pid int) bool {
 	return fields[0] != "Z"
 }
 
-func eventually(t *testing.T, what string, cond func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(20 * time.Second); !cond(); time.Sleep(2 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("never happened: %s", what)
-		}
-	}
-}
-
 func TestDiesWithItsParent(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "pid")
 	parent := exec.Command(os.Args[0])
@@ -59,7 +52,7 @@ func TestDiesWithItsParent(t *testing.T) {
 		t.Fatal(err)
 	}
 	var pid int
-	eventually(t, "the parent reports its child", func() bool {
+	poll.Until(t, "the parent reports its child", func() bool {
 		b, err := os.ReadFile(file)
 		pid, _ = strconv.Atoi(string(b))
 		return err == nil
@@ -71,7 +64,7 @@ func TestDiesWithItsParent(t *testing.T) {
 		t.Fatal(err)
 	}
 	_ = parent.Wait()
-	eventually(t, "the child of a killed parent ends", func() bool { return !alive(pid) })
+	poll.Until(t, "the child of a killed parent ends", func() bool { return !alive(pid) })
 }
 
 func TestStop(t *testing.T) {

@@ -13,19 +13,12 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // testTimeout is how long a test waits for something that must happen.
 const testTimeout = time.Minute
-
-func eventually(t testing.TB, what string, cond func() bool) {
-	t.Helper()
-	for end := time.Now().Add(testTimeout); !cond(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("never: %s", what)
-		}
-	}
-}
 
 // descriptors counts the open files of the process.
 func descriptors(t testing.TB) int {
@@ -257,9 +250,9 @@ func TestHandOff(t *testing.T) {
 	if _, err := io.WriteString(slow.toClient, "second"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the loop notices new data", func() bool { return slow.is(func() bool { return slow.Client.unread }) })
+	poll.Until(t, "the loop notices new data", func() bool { return slow.is(func() bool { return slow.Client.unread }) })
 	resume <- struct{}{}
-	eventually(t, "the pair is in Await", func() bool { return slow.is(func() bool { return slow.waiters == 1 }) })
+	poll.Until(t, "the pair is in Await", func() bool { return slow.is(func() bool { return slow.waiters == 1 }) })
 	other.turn(t)
 	slow.Do(func() { done = true; slow.Changed() })
 	go func() { <-waits; resume <- struct{}{} }()
@@ -268,7 +261,7 @@ func TestHandOff(t *testing.T) {
 	if n, err := io.ReadFull(slow.toServer, got); err != nil || string(got) != "firstsecond" {
 		t.Errorf("%q arrives, %v", got[:n], err)
 	}
-	eventually(t, "the end is idle again", func() bool { return slow.is(func() bool { return !slow.Client.feeding }) })
+	poll.Until(t, "the end is idle again", func() bool { return slow.is(func() bool { return !slow.Client.feeding }) })
 }
 
 // TestWake wakes an end while it is idle and while it is being fed.
@@ -284,9 +277,9 @@ func TestWake(t *testing.T) {
 	}
 	f.attach(t, startLoop(t))
 	f.Do(f.Client.Wake)
-	eventually(t, "it is woken", func() bool { return f.is(func() bool { return woken == 1 }) })
+	poll.Until(t, "it is woken", func() bool { return f.is(func() bool { return woken == 1 }) })
 	f.turn(t)
-	eventually(t, "it is woken again", func() bool { return f.is(func() bool { return woken == 2 && !f.Client.feeding }) })
+	poll.Until(t, "it is woken again", func() bool { return f.is(func() bool { return woken == 2 && !f.Client.feeding }) })
 }
 
 // TestNoRoom fills all buffers of a pair in both directions before anybody reads. No data may be lost, and another
@@ -316,7 +309,7 @@ func TestNoRoom(t *testing.T) {
 			wg.Add(4)
 			go write(full.toClient, up)
 			go write(full.toServer, down)
-			eventually(t, "both ends wait for room", func() bool {
+			poll.Until(t, "both ends wait for room", func() bool {
 				return full.is(func() bool { return full.Client.blocked && full.Server.blocked })
 			})
 			other.turn(t)
@@ -337,14 +330,14 @@ func TestShutdownWithoutRoom(t *testing.T) {
 		f := newOnLoop(t, l, socketKinds[i%len(socketKinds)])
 		sent := make(chan struct{})
 		go func() { defer close(sent); _, _ = f.toServer.Write(much) }()
-		eventually(t, "the write blocks", func() bool { return f.is(func() bool { return f.Client.blocked }) })
+		poll.Until(t, "the write blocks", func() bool { return f.is(func() bool { return f.Client.blocked }) })
 		f.Do(f.Shutdown)
 		<-sent
 		<-f.closed
 		f.toClient.Close()
 		f.toServer.Close()
 	}
-	eventually(t, "all descriptors are closed", func() bool { return descriptors(t) <= files })
+	poll.Until(t, "all descriptors are closed", func() bool { return descriptors(t) <= files })
 }
 
 // lastWords writes a large message after the end of its connection.
@@ -364,7 +357,7 @@ func TestEndsDuringLastWords(t *testing.T) {
 		f.Server.feeder = lastWords{f.Server.feeder.(*forwarder)}
 		f.attach(t, l)
 		f.toServer.Close()
-		eventually(t, "the write blocks", func() bool { return f.is(func() bool { return f.Client.blocked }) })
+		poll.Until(t, "the write blocks", func() bool { return f.is(func() bool { return f.Client.blocked }) })
 		f.toClient.Close()
 		<-f.closed
 		if !f.is(func() bool { return !f.Client.blocked && len(l.free) == len(l.slots) }) {
@@ -420,12 +413,12 @@ func TestManyPairs(t *testing.T) {
 		}()
 	}
 	wg.Wait()
-	eventually(t, "all slots are free", func() bool {
+	poll.Until(t, "all slots are free", func() bool {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		return len(l.free) == len(l.slots)
 	})
-	eventually(t, "all descriptors are closed", func() bool { return descriptors(t) <= files })
+	poll.Until(t, "all descriptors are closed", func() bool { return descriptors(t) <= files })
 }
 
 // TestShutdownBeforeLoop shuts down a pair just before it is attached to a loop.

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestSlowReader has a peer that reads nothing for much longer than the limit of CloseSilent, and then everything.
@@ -26,7 +28,7 @@ func TestSlowReader(t *testing.T) {
 	}()
 	var fd int
 	f.Do(func() { fd = f.Client.fd })
-	eventually(t, "the kernel has probed the full receive window four times", func() bool {
+	poll.Until(t, "the kernel has probed the full receive window four times", func() bool {
 		info, err := unix.GetsockoptTCPInfo(fd, unix.IPPROTO_TCP, unix.TCP_INFO)
 		if err != nil {
 			t.Fatal(err)
