@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/lni/dragonboat/v4/raftpb"
+
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
@@ -173,6 +175,25 @@ func TestLeadToSlowDisk(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		wantWords(t, n.Lead(within(t, 10*time.Second), 3), "raftproxy status", "the command again")
 		kept()
+	})
+}
+
+// TestIgnoredRequestToCampaign checks that the first attempt of a transfer succeeds on any member, even if the
+// successor ignores the first requests to campaign, as it does while it applies entries.
+func TestIgnoredRequestToCampaign(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var ignored atomic.Int64 // how many more requests
+		g := startGroup(t, 3, func(c *Config) {
+			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.TimeoutNow || ignored.Add(-1) < 0 }
+		})
+		for by, n := range g.nodes {
+			g.chooseLeader(1, 1)
+			ignored.Store(3)
+			if err := n.Lead(within(t, n.proposer.answerTimeout()), 2); err != nil {
+				t.Errorf("on member %d: %v", by, err)
+			}
+		}
 	})
 }
 

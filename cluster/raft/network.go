@@ -323,6 +323,8 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 		return !isMarker(m)
 	case m.Type == pb.RequestPreVote, m.Type == pb.RequestVote, m.Type == pb.RequestVoteResp:
 		return r.receivedInElection(m)
+	case m.Type == pb.LeaderTransfer:
+		r.urge(ID(m.Hint))
 	case m.Type == pb.Propose:
 		return r.mayPropose(m)
 	case m.Type == pb.ReadIndex && len(m.Entries) > 0:
