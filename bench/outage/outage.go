@@ -23,6 +23,8 @@ type Client struct {
 	URL   string
 	Pause time.Duration // between two calls
 	Retry time.Duration // before it connects again
+	// OnNotice receives the notices and warnings of the server. It may be nil.
+	OnNotice pgconn.NoticeHandler
 
 	mu    sync.Mutex
 	calls []Call
@@ -32,13 +34,14 @@ type Client struct {
 type Call struct {
 	Began, Ended time.Time
 	Error        string // SQLSTATE, or a description; "" if the call was successful
+	Cause        error
 }
 
 // Run makes calls until ctx is done.
 func (c *Client) Run(ctx context.Context, call func(context.Context, *pgx.Conn) error) {
 	for ; ctx.Err() == nil; Sleep(ctx, c.Retry) {
 		began := time.Now()
-		conn, err := pgx.Connect(ctx, c.URL)
+		conn, err := c.connect(ctx)
 		if err != nil {
 			c.record(ctx, began, err)
 			continue
@@ -54,6 +57,15 @@ func (c *Client) Run(ctx context.Context, call func(context.Context, *pgx.Conn) 
 	}
 }
 
+func (c *Client) connect(ctx context.Context) (*pgx.Conn, error) {
+	config, err := pgx.ParseConfig(c.URL)
+	if err != nil {
+		return nil, err
+	}
+	config.OnNotice = c.OnNotice
+	return pgx.ConnectConfig(ctx, config)
+}
+
 // record records a call, unless ctx has ended it.
 func (c *Client) record(ctx context.Context, began time.Time, err error) {
 	if err != nil && ctx.Err() != nil {
@@ -61,7 +73,7 @@ func (c *Client) record(ctx context.Context, began time.Time, err error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.calls = append(c.calls, Call{began, time.Now(), kind(err)})
+	c.calls = append(c.calls, Call{began, time.Now(), kind(err), err})
 }
 
 // Since returns the calls that began after t.

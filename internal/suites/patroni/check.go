@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/bench/outage"
 )
@@ -21,9 +22,7 @@ type reign struct {
 }
 
 func (r *reign) String() string {
-	const clock = "15:04:05.000"
-	return fmt.Sprintf("%s on timeline %d from %s to %s",
-		r.server, r.timeline, r.first.Format(clock), r.last.Format(clock))
+	return fmt.Sprintf("%s on timeline %d from %s to %s", r.server, r.timeline, clock(r.first), clock(r.last))
 }
 
 // reigns records which servers accept writes.
@@ -31,14 +30,13 @@ type reigns struct {
 	mu       sync.Mutex
 	all      []*reign
 	reported map[[2]*reign]bool
-	probes   int
 }
 
 // probe tries to write to a server many times a second. The writes do not wait for a standby.
 func (r *reigns) probe(ctx context.Context, m *machine) {
 	c := outage.Client{
 		URL:   m.direct() + "&synchronous_commit=local&connect_timeout=2",
-		Pause: 20 * time.Millisecond,
+		Pause: 50 * time.Millisecond,
 		Retry: 50 * time.Millisecond,
 	}
 	c.Run(ctx, func(ctx context.Context, conn *pgx.Conn) error {
@@ -52,6 +50,9 @@ func (r *reigns) probe(ctx context.Context, m *machine) {
 		if err == nil {
 			r.record(m.String(), timeline, at)
 		}
+		if code(err) == readOnly { // a standby keeps its session, because a login takes much CPU time
+			return nil
+		}
 		return err
 	})
 }
@@ -59,7 +60,6 @@ func (r *reigns) probe(ctx context.Context, m *machine) {
 func (r *reigns) record(server string, timeline int, at time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.probes++
 	for _, one := range r.all {
 		if one.server == server && one.timeline == timeline {
 			one.last = at
@@ -92,17 +92,20 @@ func (r *reigns) promotions() int {
 	return len(r.all) - 1
 }
 
-// client writes numbered rows through one machine's raftproxy node. It never writes a number twice.
+// client works through one machine's raftproxy node. Unless a recipe gives it other work, it writes numbered rows, and
+// never writes a number twice.
 type client struct {
 	*outage.Client
 	id       int
+	name     string // of its work
 	through  *machine
+	port     int
 	next     int
-	patience time.Duration // for a write
+	patience time.Duration    // for a write
+	warnings []*pgconn.Notice // of its current step
 
-	mu       sync.Mutex
-	acked    []row
-	verified int // number of elements of acked that were found in the table at least once
+	mu    sync.Mutex
+	acked []row
 }
 
 // usualPatience is how long a client usually waits for a write.
@@ -113,9 +116,15 @@ func newClient(id int, through *machine) *client {
 	return &client{
 		Client:   &outage.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause},
 		id:       id,
+		name:     rowsWork,
 		through:  through,
+		port:     proxyPort,
 		patience: usualPatience,
 	}
+}
+
+func (c *client) String() string {
+	return fmt.Sprintf("client %d (%s, through port %d of %v)", c.id, c.name, c.port, c.through)
 }
 
 // row is an acknowledged row.
@@ -129,7 +138,7 @@ type row struct {
 
 func (r row) String() string {
 	return fmt.Sprintf("row %d of client %d, committed by %s at %s, had to wait for a standby: %v",
-		r.n, r.client, r.server, r.at.Format("15:04:05.000"), r.synced)
+		r.n, r.client, r.server, clock(r.at), r.synced)
 }
 
 // rowsFrom returns the rows that a server has acknowledged after a given time.
@@ -159,20 +168,12 @@ func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	return nil
 }
 
-// missing returns the acknowledged rows that are not in the table. Unless all is set, it only checks the rows that
-// were added since the last call.
-func (c *client) missing(ctx context.Context, conn *pgx.Conn, all bool) (lost []row, err error) {
+// missing returns the acknowledged rows that are not in the table.
+func (c *client) missing(ctx context.Context, conn *pgx.Conn) (lost []row, err error) {
 	c.mu.Lock()
 	acked := slices.Clone(c.acked)
-	from := c.verified
 	c.mu.Unlock()
-	if all {
-		from = 0
-	}
-	if from == len(acked) {
-		return nil, nil
-	}
-	rows, err := conn.Query(ctx, "SELECT n FROM numbers WHERE client = $1 AND n >= $2", c.id, acked[from].n)
+	rows, err := conn.Query(ctx, "SELECT n FROM numbers WHERE client = $1", c.id)
 	if err != nil {
 		return nil, err
 	}
@@ -184,13 +185,10 @@ func (c *client) missing(ctx context.Context, conn *pgx.Conn, all bool) (lost []
 	for _, n := range found {
 		exists[n] = true
 	}
-	for _, r := range acked[from:] {
+	for _, r := range acked {
 		if !exists[r.n] {
 			lost = append(lost, r)
 		}
 	}
-	c.mu.Lock()
-	c.verified = len(acked)
-	c.mu.Unlock()
 	return lost, nil
 }

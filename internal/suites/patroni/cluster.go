@@ -48,6 +48,7 @@ type options struct {
 	namespace   string        // of Patroni's keys; "": the default
 	patience    time.Duration // how long clients wait for a write; 0: usualPatience
 	watchdog    bool
+	whole       bool // commits never proceed without a standby, and there are PgBouncer and a port for readers
 	timing
 }
 
@@ -120,6 +121,11 @@ func (c *cluster) startServices(ctx context.Context, m *machine, binary string) 
 	if c.haproxy {
 		return errors.Join(c.startHAProxy(ctx, m), c.startPatroni(ctx, m))
 	}
+	if c.whole {
+		if err := c.startPgBouncer(ctx, m); err != nil {
+			return err
+		}
+	}
 	return errors.Join(c.startRaftproxy(ctx, m, binary), c.startPatroni(ctx, m))
 }
 
@@ -166,8 +172,13 @@ func (c *cluster) settings(m *machine, servers []*machine) []string {
 		"--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
 		"--data-dir", m.raftDir(), "--listen", fmt.Sprintf("%s:%d", m.address(), proxyPort),
 		"--upstream", strings.Join(upstream, ","), "--upstream-password", password,
-		"--raft-snapshot-entries", "200", "--raft-log-overhead", "20",
-	} // restarted members then often need a snapshot
+	}
+	entries := 200 // few enough that a restarted member often needs a snapshot
+	if c.whole {
+		entries = 2000
+		args = append(args, "--listen-standby", fmt.Sprint(m.address(), ":", standbyPort))
+	}
+	args = append(args, "--raft-snapshot-entries", strconv.Itoa(entries), "--raft-log-overhead", strconv.Itoa(entries/10))
 	if c.https {
 		args = append(args, "--patroni-tls-ca", c.certificate())
 	}
@@ -243,6 +254,25 @@ func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
 	return m.serve(ctx, "haproxy", "haproxy", "-db", "-f", file)
 }
 
+// startPgBouncer starts PgBouncer in transaction mode, in front of the machine's node.
+func (c *cluster) startPgBouncer(ctx context.Context, m *machine) error {
+	file := filepath.Join(m.dir, "pgbouncer.ini")
+	text := fmt.Appendf(nil, `[databases]
+* = host=%[1]s port=%[2]d user=postgres password=%[3]s
+[pgbouncer]
+listen_addr = %[1]s
+listen_port = %[4]d
+unix_socket_dir =
+auth_type = any
+pool_mode = transaction
+server_login_retry = 1
+`, m.address(), proxyPort, password, poolerPort)
+	if err := os.WriteFile(file, text, 0o644); err != nil {
+		return err
+	}
+	return m.serve(ctx, "pgbouncer", "pgbouncer", file)
+}
+
 // startPatroni writes Patroni's configuration, as JSON, which is also YAML, and starts Patroni.
 func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 	program, err := pgtest.Program("pg_rewind")
@@ -267,11 +297,12 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 		"watchdog":  watchdog,
 		"bootstrap": object{
 			"dcs": object{
-				"ttl":              c.TTL,
-				"loop_wait":        c.LoopWait,
-				"retry_timeout":    c.RetryTimeout,
-				"synchronous_mode": c.synchronous,
-				"failsafe_mode":    c.failsafe || *local, // the primary continues while its raftproxy node is down
+				"ttl":                     c.TTL,
+				"loop_wait":               c.LoopWait,
+				"retry_timeout":           c.RetryTimeout,
+				"synchronous_mode":        c.synchronous,
+				"synchronous_mode_strict": c.whole,
+				"failsafe_mode":           c.failsafe || *local, // the primary continues while its raftproxy node is down
 				"postgresql": object{
 					"use_pg_rewind": true,
 					"pg_hba":        accessRules,
@@ -326,8 +357,11 @@ func patroniCommand(name string, args ...string) []string {
 	return append([]string{"python3", filepath.Join(*patroni, name+".py")}, args...)
 }
 
-// proxyPort is the port of raftproxy or HAProxy.
-const proxyPort = 6432
+const (
+	proxyPort   = 6432 // of raftproxy or HAProxy
+	standbyPort = 6433 // of raftproxy, for readers
+	poolerPort  = 6434 // of PgBouncer, in front of raftproxy
+)
 
 // prepare waits for the first primary, and creates the role and the tables.
 func (c *cluster) prepare(ctx context.Context) error {
@@ -418,7 +452,7 @@ func (c *cluster) awaitRecovery(ctx context.Context, clients []*client) error {
 		err := c.incomplete(ctx)
 		for _, one := range clients {
 			if one.Success(began).IsZero() {
-				err = errors.Join(err, fmt.Errorf("client %d cannot write through %v", one.id, one.through))
+				err = errors.Join(err, fmt.Errorf("%v has no success", one))
 			}
 		}
 		if err == nil || ctx.Err() != nil {

@@ -3,18 +3,9 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
-	"log"
-	"math/rand/v2"
 	"net/http"
-	"regexp"
-	"slices"
-	"strings"
-	"sync"
 	"syscall"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/bench/outage"
 )
@@ -28,49 +19,63 @@ const maxFault = 40 * time.Second
 // fault is a kind of fault. It lasts for the given time, if it does not end by itself.
 type fault struct {
 	name   string
+	hits   parts
 	inject func(ctx context.Context, c *cluster, m *machine, d time.Duration) error
 }
 
 var faults = []fault{
-	{"kill PostgreSQL", func(_ context.Context, _ *cluster, m *machine, _ time.Duration) error {
+	{"kill PostgreSQL", database, func(_ context.Context, _ *cluster, m *machine, _ time.Duration) error {
 		m.signalPostgres(syscall.SIGKILL)
 		return nil
 	}},
-	{"kill Patroni", endService("patroni", syscall.SIGKILL)},
-	{"kill raftproxy", endService("raftproxy", syscall.SIGKILL)},
-	{"stop Patroni", endService("patroni", syscall.SIGTERM)},
-	{"stop raftproxy", endService("raftproxy", syscall.SIGTERM)},
-	{"kill PostgreSQL and Patroni", func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
+	{"kill Patroni", database, endService("patroni", syscall.SIGKILL)},
+	{"kill raftproxy", node, endService("raftproxy", syscall.SIGKILL)},
+	{"kill PgBouncer", pooler, endService("pgbouncer", syscall.SIGKILL)},
+	{"stop Patroni", database, endService("patroni", syscall.SIGTERM)},
+	{"stop raftproxy", node, endService("raftproxy", syscall.SIGTERM)},
+	{"kill PostgreSQL and Patroni", database, func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
 		defer m.killDatabase()()
 		outage.Sleep(ctx, d)
 		return nil
 	}},
-	{"cut the power", func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
+	{"cut the power", node | database, func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
 		m.reset(ctx, d)
 		return nil
 	}},
-	{"suspend PostgreSQL", suspend((*machine).signalPostgres)},
-	{"suspend Patroni", suspend(func(m *machine, sig syscall.Signal) { m.services["patroni"].signal(sig) })},
-	{"suspend raftproxy", suspend(func(m *machine, sig syscall.Signal) { m.services["raftproxy"].signal(sig) })},
-	{"suspend everything", suspend((*machine).signalAll)},
-	{"isolate", func(ctx context.Context, c *cluster, m *machine, d time.Duration) error {
-		return c.disconnect(ctx, d, func(from, to *machine) bool { return from == m || to == m })
-	}},
-	{"lose sent packets", func(ctx context.Context, c *cluster, m *machine, d time.Duration) error {
-		return c.disconnect(ctx, d, func(from, _ *machine) bool { return from == m })
-	}},
-	{"lose received packets", func(ctx context.Context, c *cluster, m *machine, d time.Duration) error {
-		return c.disconnect(ctx, d, func(_, to *machine) bool { return to == m })
-	}},
-	{"disconnect the other two", func(ctx context.Context, c *cluster, m *machine, d time.Duration) error {
-		return c.disconnect(ctx, d, func(from, to *machine) bool { return from != m && to != m })
-	}},
-	{"disconnect all machines", func(ctx context.Context, c *cluster, _ *machine, d time.Duration) error {
-		return c.disconnect(ctx, d, func(_, _ *machine) bool { return true })
-	}},
-	{"switch over", func(ctx context.Context, c *cluster, _ *machine, _ time.Duration) error {
-		return c.switchOver(ctx)
-	}},
+	{"suspend PostgreSQL", database, suspend((*machine).signalPostgres)},
+	{"suspend Patroni", database, suspend(func(m *machine, sig syscall.Signal) { m.services["patroni"].signal(sig) })},
+	{"suspend raftproxy", node, suspend(func(m *machine, sig syscall.Signal) { m.services["raftproxy"].signal(sig) })},
+	{"suspend everything", node | database, suspend((*machine).signalAll)},
+	{"isolate", node | database, losePackets(func(m, from, to *machine) bool { return from == m || to == m })},
+	{"lose sent packets", node | database, losePackets(func(m, from, _ *machine) bool { return from == m })},
+	{"lose received packets", node | database, losePackets(func(m, _, to *machine) bool { return to == m })},
+	{"disconnect the other two", others, losePackets(func(m, from, to *machine) bool { return from != m && to != m })},
+	{"disconnect all machines", others, losePackets(func(_, _, _ *machine) bool { return true })},
+	{"lose the commits that wait for a standby", others, loseCommits},
+}
+
+// losePackets returns a fault of a machine m that loses the packets between the selected machines.
+func losePackets(
+	selected func(m, from, to *machine) bool,
+) func(context.Context, *cluster, *machine, time.Duration) error {
+	return func(ctx context.Context, c *cluster, m *machine, d time.Duration) error {
+		return c.disconnect(ctx, d, func(from, to *machine) bool { return selected(m, from, to) })
+	}
+}
+
+// loseCommits keeps the primary's WAL from the standbys, and kills its Patroni, until a standby must have been
+// promoted. All nodes stay connected, so they could publish the writes of the commits that the failover loses.
+func loseCommits(ctx context.Context, c *cluster, _ *machine, _ time.Duration) (err error) {
+	primary, err := c.withRole(ctx, "leader")
+	if err != nil {
+		return nil // another fault has been faster
+	}
+	for _, standby := range c.others(primary) {
+		err = errors.Join(err, primary.replicate(standby, false))
+		defer func() { err = errors.Join(err, primary.replicate(standby, true)) }()
+	}
+	failover := time.Duration(c.TTL+2*c.LoopWait) * time.Second
+	return errors.Join(err, endService("patroni", syscall.SIGKILL)(ctx, c, primary, failover))
 }
 
 // endService returns a fault that ends a service and starts it again later.
@@ -137,187 +142,4 @@ func (c *cluster) switchOver(ctx context.Context) error {
 	}
 	return leader.call(ctx, http.MethodPost, "/switchover",
 		map[string]string{"leader": leader.String(), "candidate": standby.String()}, nil)
-}
-
-// test is a run of faults.
-type test struct {
-	*cluster
-	faults  []fault
-	reigns  reigns
-	clients []*client
-	writers []*outage.Client // the same clients, for package outage
-	random  *rand.Rand
-	found   []string // violations
-}
-
-// testFaults runs the scenarios, and then injects random faults.
-func testFaults(ctx context.Context, binary string) error {
-	log.Printf("seed %d, files in %s", *seed, *dir)
-	pattern, err := regexp.Compile(*only)
-	if err != nil {
-		return err
-	}
-	selected := slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !pattern.MatchString(f.name) })
-	if len(selected) == 0 {
-		return errors.New("-only matches no fault")
-	}
-	if err := runScenarios(ctx, binary, scenarios); err != nil || *duration == 0 {
-		return err
-	}
-	return injectFaults(ctx, binary, selected)
-}
-
-// injectFaults injects random faults until the time is up or ctx is done. In both cases, it waits until the cluster has
-// recovered, and checks the table.
-func injectFaults(ctx context.Context, binary string, selected []fault) error {
-	running, stop := context.WithCancel(context.WithoutCancel(ctx))
-	c, err := startCluster(running, binary, options{
-		name:        "faults",
-		synchronous: true,
-		watchdog:    *watched,
-		timing:      shortTTL,
-	})
-	if err != nil {
-		stop()
-		return err
-	}
-	t := &test{
-		cluster: c,
-		faults:  selected,
-		random:  rand.New(rand.NewPCG(*seed, 0)),
-		reigns:  reigns{reported: make(map[[2]*reign]bool)},
-	}
-	defer c.close()
-	var working sync.WaitGroup
-	defer working.Wait()
-	defer stop()
-	for _, m := range c.machines {
-		working.Go(func() { t.reigns.probe(running, m) })
-		for range 2 {
-			one := newClient(len(t.clients), m)
-			t.clients, t.writers = append(t.clients, one), append(t.writers, one.Client)
-			working.Go(func() { one.Run(running, one.write) })
-		}
-	}
-	count := make(map[string]int)
-	var gaps []time.Duration
-	err = t.awaitRecovery(running, t.clients)
-	for end := time.Now().Add(*duration); err == nil && time.Now().Before(end) && ctx.Err() == nil; {
-		began := time.Now()
-		err = t.round(ctx, count)
-		if err != nil {
-			break
-		}
-		ended := time.Now()
-		err = t.awaitRecovery(running, t.clients)
-		if err != nil {
-			break
-		}
-		gaps = append(gaps, outage.Longest(t.writers, began))
-		log.Printf("recovered %.1fs after the end of the faults; longest time without a write: %.1fs",
-			time.Since(ended).Seconds(), gaps[len(gaps)-1].Seconds())
-		err = t.check(running, false)
-	}
-	err = errors.Join(err, t.check(running, true))
-	t.summarize(count, gaps)
-	if len(t.found) > 0 {
-		err = errors.Join(errors.New(strings.Join(t.found, "\n")), err)
-	}
-	return err
-}
-
-// round injects one or two faults at the same time, and waits until they have ended.
-func (t *test) round(ctx context.Context, count map[string]int) error {
-	outage.Sleep(ctx, time.Duration(t.random.Int64N(int64(5*time.Second))))
-	primary, _ := t.withRole(ctx, "leader")
-	var injected sync.WaitGroup
-	failures := make(chan error, 2)
-	for range 1 + t.random.IntN(10)/7 {
-		f := t.faults[t.random.IntN(len(t.faults))]
-		m := t.machines[t.random.IntN(len(t.machines))]
-		if primary != nil && t.random.IntN(2) == 0 {
-			m = primary
-		}
-		after := time.Duration(t.random.Int64N(int64(5 * time.Second)))
-		d := time.Duration(t.random.Int64N(int64(maxFault)))
-		count[f.name]++
-		injected.Go(func() {
-			outage.Sleep(ctx, after)
-			role := ""
-			if m == primary {
-				role = " (primary)"
-			}
-			log.Printf("%v%s: %s, %.1fs", m, role, f.name, d.Seconds())
-			if err := f.inject(ctx, t.cluster, m, d); err != nil {
-				failures <- fmt.Errorf("%s: %w", f.name, err)
-			}
-		})
-	}
-	injected.Wait()
-	close(failures)
-	for err := range failures {
-		if !strings.HasPrefix(err.Error(), "switch over") {
-			return err
-		}
-		log.Print(err) // Patroni refuses it if another fault has removed the standby
-	}
-	return nil
-}
-
-// check looks for two primaries and for lost rows, and logs the new ones.
-func (t *test) check(ctx context.Context, all bool) error {
-	found := t.reigns.overlaps()
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	conn, err := pgx.Connect(ctx, t.machines[0].proxied())
-	if err != nil {
-		return err
-	}
-	defer func() { _ = conn.Close(ctx) }()
-	for _, one := range t.clients {
-		lost, err := one.missing(ctx, conn, all)
-		if err != nil {
-			return err
-		}
-		for _, r := range lost {
-			found = append(found, "lost: "+r.String())
-		}
-	}
-	for _, violation := range found {
-		if !slices.Contains(t.found, violation) { // the last check repeats all
-			t.found = append(t.found, violation)
-			log.Print("VIOLATION: ", violation)
-		}
-	}
-	return nil
-}
-
-func (t *test) summarize(count map[string]int, gaps []time.Duration) {
-	acked, synced, failed := 0, 0, 0
-	for _, n := range outage.Errors(t.writers) {
-		failed += n
-	}
-	for _, one := range t.clients {
-		one.mu.Lock()
-		acked += len(one.acked)
-		for _, r := range one.acked {
-			if r.synced {
-				synced++
-			}
-		}
-		one.mu.Unlock()
-	}
-	total := 0
-	for _, f := range t.faults {
-		fmt.Printf("%5d  %s\n", count[f.name], f.name)
-		total += count[f.name]
-	}
-	fmt.Printf("%5d  faults, with %d promotions\n", total, t.reigns.promotions())
-	fmt.Printf("%d rows were acknowledged, %d of them by a standby, too; %d errors\n", acked, synced, failed)
-	fmt.Printf("%d writes directly to the servers succeeded\n", t.reigns.probes)
-	if len(gaps) > 0 {
-		fmt.Printf("longest time without a write through any node: median %.1fs, worst %.1fs\n",
-			outage.Percentile(gaps, 50).Seconds(), outage.Percentile(gaps, 100).Seconds())
-	}
-	fmt.Printf("%d violations\n", len(t.found))
 }

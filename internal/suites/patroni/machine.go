@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -29,7 +30,8 @@ type machine struct {
 	https    bool // Patroni's REST API uses TLS
 	services map[string]*service
 	watchdog *watchdog
-	entering sync.Mutex // locked while a program of the test runs on the machine, so that reset does not kill it
+	outdated atomic.Bool // raftproxy has not been upgraded yet
+	entering sync.Mutex  // locked while a program of the test runs on the machine, so that reset does not kill it
 }
 
 func (m *machine) String() string  { return "m" + strconv.Itoa(m.number) }
@@ -89,6 +91,18 @@ func (m *machine) reach(other *machine, yes bool) error {
 	defer m.entering.Unlock()
 	return execute("ip", "-n", m.network(), "neighbor", "replace", other.address(), "lladdr", mac, "dev",
 		"eth0", "nud", "permanent")
+}
+
+// replicate sets whether the packets of this machine's PostgreSQL server arrive at the other machine.
+func (m *machine) replicate(to *machine, yes bool) error {
+	verb := "add"
+	if yes {
+		verb = "delete"
+	}
+	m.entering.Lock()
+	defer m.entering.Unlock()
+	return execute("ip", "-n", m.network(), "rule", verb, "to", to.address(), "ipproto", "tcp", "sport", "5432",
+		"blackhole")
 }
 
 // command returns a command that runs on the machine, as the user postgres.
@@ -245,12 +259,14 @@ func (m *machine) reset(ctx context.Context, down time.Duration) {
 	outage.Sleep(ctx, down)
 }
 
-// direct returns a connection string for the machine's PostgreSQL server, and proxied for its raftproxy or HAProxy.
-func (m *machine) direct() string { return pgtest.URL(m.address()+":5432", password) }
-
-func (m *machine) proxied() string {
-	return pgtest.URL(fmt.Sprintf("%s:%d", m.address(), proxyPort), password)
+// url returns a connection string for a port of the machine.
+func (m *machine) url(port int) string {
+	return pgtest.URL(fmt.Sprint(m.address(), ":", port), password)
 }
+
+// direct returns a connection string for the machine's PostgreSQL server, and proxied for its raftproxy or HAProxy.
+func (m *machine) direct() string  { return m.url(5432) }
+func (m *machine) proxied() string { return m.url(proxyPort) }
 
 // api returns the URL of the REST API of the machine's Patroni.
 func (m *machine) api() string {

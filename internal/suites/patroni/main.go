@@ -1,8 +1,9 @@
 // Command patroni tests and measures three machines that each run PostgreSQL, Patroni and raftproxy, which is also
 // Patroni's configuration store.
 //
-//   - "patroni faults" first runs scenarios from a DBA's work, and checks which server gets the clients. Then it
-//     injects random faults, and checks that there are never two writable primaries. No acknowledged write may be lost.
+//   - "patroni faults" tests the whole product. Clients run all recipes of the manual, while random faults mix with an
+//     operator's commands. It checks the clients' results, and that a fault explains each error and each pause.
+//   - "patroni scenarios" runs scenarios from a DBA's work, and checks which server gets the clients.
 //   - "patroni failovers" measures the time from the end of the primary until clients can write again, next to the same
 //     machines with etcd and HAProxy.
 //   - "patroni stalls" counts the lost rows and the time without writes when Patroni or the primary's machine stalls,
@@ -11,7 +12,7 @@
 // The machines are network namespaces. They need root, PostgreSQL, and Patroni: Debian's package, or a checkout of its
 // sources with the flag -patroni.
 //
-// Some scenarios use etcd as Patroni's store, so it must be installed, too.
+// The random faults also need PgBouncer, and some scenarios need etcd.
 //
 // Patroni relies on a watchdog to reset a machine on which it is suspended or was killed. Without one, PostgreSQL would
 // accept writes there after another server has been promoted. So the program imitates the watchdog device: if Patroni
@@ -39,11 +40,12 @@ var (
 	dir = flag.String("dir", "",
 		"directory for the machines' files; default: a temporary one, which is removed if the test succeeds")
 	local    = flag.Bool("local", false, "Patroni uses only the raftproxy node on its own machine, without TLS")
-	duration = flag.Duration("duration", time.Hour, "how long to inject random faults; 0 runs only the scenarios")
-	chosen   = flag.String("scenarios", ".",
-		"regular expression that selects the scenarios to run before the random faults; empty: none")
+	duration = flag.Duration("duration", time.Hour, "how long to inject random faults")
+	earlier  = flag.String("from", "", "an earlier binary, with which the random faults begin before a rolling upgrade")
+	idle     = flag.Int("counters", 200_000, "how many idle counters the table has during the random faults")
+	chosen   = flag.String("scenarios", ".", "regular expression that selects the scenarios")
 	parallel = flag.Int("parallel", 3, "how many scenarios to run at the same time")
-	only     = flag.String("only", "", "regular expression that selects the random faults to inject; default: all")
+	only     = flag.String("only", "", "regular expression that selects the random faults and commands; default: all")
 	watched  = flag.Bool("watchdog", true,
 		"reset machines on which Patroni is suspended; without it, there will be two primaries")
 	rounds = flag.Int("rounds", 10, "how often to measure each failover or stall")
@@ -94,16 +96,14 @@ func enter() error {
 func run(ctx context.Context) error {
 	command, ok := map[string]func(context.Context, string) error{
 		"faults":    testFaults,
+		"scenarios": func(ctx context.Context, binary string) error { return runScenarios(ctx, binary, scenarios) },
 		"failovers": measureFailovers,
 		"stalls":    measureStalls,
 	}[flag.Arg(0)]
 	if !ok {
-		return errors.New("usage: patroni [flags] faults|failovers|stalls")
+		return errors.New("usage: patroni [flags] faults|scenarios|failovers|stalls")
 	}
-	binary, err := filepath.Abs(*program)
-	if err != nil {
-		return err
-	}
+	var err error
 	if *patroni != "" {
 		*patroni, err = filepath.Abs(*patroni)
 		if err != nil {
@@ -122,11 +122,16 @@ func run(ctx context.Context) error {
 	if err := replaceNameService(); err != nil {
 		return err
 	}
-	copied := filepath.Join(*dir, "program") // the machines' user may not be able to read the original
-	if err := execute("install", binary, copied); err != nil {
-		return err
+	for name, binary := range map[string]*string{"program": program, "earlier": earlier} {
+		if *binary != "" { // the machines' user may not be able to read the original
+			copied := filepath.Join(*dir, name)
+			if err := execute("install", *binary, copied); err != nil {
+				return err
+			}
+			*binary = copied
+		}
 	}
-	if err := command(ctx, copied); err != nil {
+	if err := command(ctx, *program); err != nil {
 		return fmt.Errorf("%w\nthe machines' files are in %s", err, *dir)
 	}
 	return os.RemoveAll(*dir)

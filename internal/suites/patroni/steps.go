@@ -287,14 +287,13 @@ func (t *trial) changePrimary() {
 // blockReplication drops the packets from the primary's server to other machines, until unblock is called.
 func (t *trial) blockReplication(to ...*machine) (unblock func()) {
 	from := t.primary
-	rule := func(verb string) {
+	allow := func(yes bool) {
 		for _, m := range to {
-			t.do(fmt.Sprintf("%s a rule that drops PostgreSQL's packets from %v to %v", verb, from, m), func() error {
-				return execute("ip", "-n", from.network(), "rule", verb, "to", m.address(), "ipproto", "tcp", "sport", "5432",
-					"blackhole")
+			t.do(fmt.Sprintf("let PostgreSQL's packets pass from %v to %v: %v", from, m, yes), func() error {
+				return from.replicate(m, yes)
 			})
 		}
 	}
-	rule("add")
-	return func() { rule("delete") }
+	allow(false)
+	return func() { allow(true) }
 }

@@ -54,9 +54,6 @@ type result struct {
 
 // runScenarios runs those scenarios that the flag selects, and prints their results.
 func runScenarios(ctx context.Context, binary string, scenarios []scenario) error {
-	if *chosen == "" {
-		return nil
-	}
 	pattern, err := regexp.Compile(*chosen)
 	if err != nil {
 		return err
@@ -69,7 +66,7 @@ func runScenarios(ctx context.Context, binary string, scenarios []scenario) erro
 	var running errgroup.Group
 	running.SetLimit(max(*parallel, 1))
 	for i, s := range selected {
-		s.subnet = i + 1 // the random faults use subnet 0
+		s.subnet = i
 		running.Go(func() error {
 			results[i] = s.try(ctx, binary)
 			return ctx.Err()
@@ -127,7 +124,7 @@ func (t *trial) lostRows() (lost []row, err error) {
 	}
 	defer func() { _ = conn.Close(ctx) }()
 	for _, one := range t.clients {
-		rows, err := one.missing(ctx, conn, true)
+		rows, err := one.missing(ctx, conn)
 		if err != nil {
 			return nil, err
 		}

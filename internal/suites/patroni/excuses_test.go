@@ -1,0 +1,74 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestExcuses checks which clients may lose their session, and which may pause, after the events of a round.
+func TestExcuses(t *testing.T) {
+	primary, standby, spare := &machine{number: 1}, &machine{number: 2}, &machine{number: 3}
+	clients := []*client{
+		{name: rowsWork, through: primary, port: proxyPort},
+		{name: keysWork, through: standby, port: proxyPort},
+		{name: keysWork, through: spare, port: poolerPort},
+		{name: "reader", through: primary, port: standbyPort},
+	}
+	for name, tc := range map[string]struct {
+		events []event
+		want   string // for each client: its session may end, its writes may pause, a call may time out, or nothing
+	}{
+		"a backup":                  {[]event{{on: primary}}, "- - - -"},
+		"a new leader":              {[]event{{on: spare, hits: leadership}}, "- timeout timeout timeout"},
+		"the primary's node":        {[]event{{on: primary, hits: node}}, "end timeout timeout end"},
+		"two nodes":                 {[]event{{on: standby, hits: node}, {on: spare, hits: node}}, "end end end end"},
+		"one node twice":            {[]event{{on: spare, hits: node}, {on: spare, hits: node}}, "- timeout end timeout"},
+		"a pooler":                  {[]event{{on: spare, hits: pooler}, {on: standby, hits: pooler}}, "- - end -"},
+		"the primary":               {[]event{{on: primary, hits: database}}, "end end end end"},
+		"the synchronous standby":   {[]event{{on: standby, hits: database}}, "pause - - end"},
+		"the asynchronous standby":  {[]event{{on: spare, hits: database}}, "- - - end"},
+		"links of several machines": {[]event{{on: spare, hits: others}}, "end end end end"},
+	} {
+		x := excuseFor(tc.events, primary, standby)
+		var got []string
+		for _, c := range clients {
+			switch {
+			case x.ends(c):
+				got = append(got, "end")
+			case x.pauses(c):
+				got = append(got, "pause")
+			case x.timesOut(c):
+				got = append(got, "timeout")
+			default:
+				got = append(got, "-")
+			}
+		}
+		if strings.Join(got, " ") != tc.want {
+			t.Errorf("%s: %v, want %s", name, got, tc.want)
+		}
+	}
+}
+
+// TestConflicts checks that turns conflict if they overlap, or if the later one has no higher token.
+func TestConflicts(t *testing.T) {
+	at := func(name string, token, from, until int64) turn {
+		return turn{name, token, time.Unix(from, 0), time.Unix(until, 0)}
+	}
+	for name, tc := range map[string]struct {
+		second turn
+		want   int
+	}{
+		"afterwards":      {at("a", 6, 21, 30), 0},
+		"another name":    {at("b", 6, 15, 30), 0},
+		"a late response": {at("a", 4, 25, 9), 0},
+		"overlap":         {at("a", 6, 19, 30), 1},
+		"lower token":     {at("a", 4, 21, 30), 1},
+		"same token":      {at("a", 5, 21, 30), 1},
+	} {
+		s := turns{all: []turn{at("a", 5, 10, 20), tc.second}}
+		if got := s.conflicts(); len(got) != tc.want {
+			t.Errorf("%s: %q", name, got)
+		}
+	}
+}
