@@ -9,6 +9,8 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
 var stopNode = func() {}
@@ -21,12 +23,8 @@ func TestMain(m *testing.M) {
 // segmentPath returns the segment of a temporary node, which the first call starts.
 var segmentPath = sync.OnceValue(func() string {
 	dir := must(os.MkdirTemp("", "client"))
-	program := filepath.Join(dir, "raftproxy")
-	build := exec.Command("go", "build", "-ldflags=-w", "-o", program, "../cmd/raftproxy")
-	if out, err := build.CombinedOutput(); err != nil {
-		log.Fatalf("%v: %s", err, out)
-	}
-	node := exec.Command(program, "serve", "--temporary", "--set-timeout", "1m", "--upstream", dir+"/.s.PGSQL.5432")
+	binary := must(program.Install(dir))
+	node := exec.Command(binary, "serve", "--temporary", "--set-timeout", "1m", "--upstream", dir+"/.s.PGSQL.5432")
 	node.Env, node.SysProcAttr = []string{"TMPDIR=" + dir}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	out := must(node.StdoutPipe())
 	must(0, node.Start())

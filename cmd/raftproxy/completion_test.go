@@ -4,12 +4,12 @@ import (
 	"io"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/alecthomas/kong"
 
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -46,7 +46,7 @@ func TestCompletion(t *testing.T) {
 	script := `eval "$(raftproxy completion bash)"; COMP_WORDS=(raftproxy certs i); COMP_CWORD=2; _raftproxy; ` +
 		`echo "${COMPREPLY[@]}"`
 	cmd := exec.CommandContext(t.Context(), "bash", "-ec", script)
-	cmd.Env = append(os.Environ(), "PATH="+filepath.Dir(binary)+":"+os.Getenv("PATH"))
+	cmd.Env = append(os.Environ(), e2e.PathVariable())
 	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "init issue\n" {
 		t.Errorf("%s, %v", out, err)
 	}
@@ -59,7 +59,7 @@ func TestCompletion(t *testing.T) {
 			}
 		})
 	}
-	if got := runProgram(t, nil, "completion", "csh"); got.code != exitUsage {
+	if got := e2e.Run(t, nil, "completion", "csh"); got.Code != exitUsage {
 		t.Errorf("for an unknown shell: %+v", got)
 	}
 }

@@ -6,27 +6,28 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestManual checks that the manual page has all commands and settings, and that groff can format it.
 func TestManual(t *testing.T) {
 	t.Parallel()
-	page := runProgram(t, nil, "manual")
-	page.check(t, 0, page.out, "")
+	page := e2e.Run(t, nil, "manual")
+	page.Check(t, 0, page.Out, "")
 	for _, s := range config.All() {
-		if want := "--" + s.Name + ` ", " ` + s.Env; !strings.Contains(strings.ReplaceAll(page.out, `\-`, "-"), want) {
+		if want := "--" + s.Name + ` ", " ` + s.Env; !strings.Contains(strings.ReplaceAll(page.Out, `\-`, "-"), want) {
 			t.Errorf("it lacks %s", want)
 		}
 	}
 	for _, command := range candidates(commandLine(t), []string{""}) {
-		if !strings.Contains(page.out, ".SS raftproxy "+strings.ReplaceAll(command, "-", `\-`)) {
+		if !strings.Contains(page.Out, ".SS raftproxy "+strings.ReplaceAll(command, "-", `\-`)) {
 			t.Errorf("it lacks the command %s", command)
 		}
 	}
 	need.Program(t, "groff")
 	groff := exec.CommandContext(t.Context(), "groff", "-man", "-ww", "-z", "-Kutf8")
-	groff.Stdin = strings.NewReader(page.out)
+	groff.Stdin = strings.NewReader(page.Out)
 	if out, err := groff.CombinedOutput(); err != nil || len(out) > 0 {
 		t.Errorf("groff: %v: %s", err, out)
 	}

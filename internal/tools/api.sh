@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-readonly release=${1:-$(<cmd/raftproxy/testdata/release)}
+readonly release=${1:-$(<internal/suites/upgrade/testdata/release)}
 readonly version=v0.0.0-20261121134650-e1094eeca1b5
 git() { command git -c safe.directory="$PWD" "$@"; }
 

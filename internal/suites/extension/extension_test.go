@@ -11,7 +11,6 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -21,6 +20,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -30,26 +30,7 @@ var (
 		"directory with the programs of a PostgreSQL installation that has the extension and testdata/other.c")
 )
 
-// binary is the path of raftproxy, once build has returned.
-var binary string
-
-var build = sync.OnceValue(func() error {
-	out, err := exec.Command("go", "build", "-ldflags=-w", "-o", binary, "../../../cmd/raftproxy").CombinedOutput()
-	if err != nil {
-		return fmt.Errorf("%w: %s", err, out)
-	}
-	return nil
-})
-
-func TestMain(m *testing.M) {
-	dir, err := os.MkdirTemp("", "raftproxy-extension")
-	if err != nil {
-		panic(err)
-	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	binary = filepath.Join(dir, "raftproxy")
-	m.Run()
-}
+func TestMain(m *testing.M) { e2e.Main(m) }
 
 func run(t *testing.T, dir string, args ...string) string {
 	t.Helper()
@@ -125,15 +106,12 @@ func library(t *testing.T, root string) {
 // start starts a group whose PostgreSQL servers may read and change the local table.
 func start(t *testing.T, o pgtest.Options) *group.Group {
 	t.Helper()
-	if err := build(); err != nil {
-		t.Fatal(err)
-	}
 	user, users := "postgres", "postgres" // the user and group of the server that pgtest starts
 	if os.Geteuid() != 0 {
 		user, users = fmt.Sprint(os.Geteuid()), fmt.Sprint(os.Getegid())
 	}
 	g, err := group.Start(t.Context(), group.Options{
-		Binary: binary, Nodes: 2, Postgres: o,
+		Binary: e2e.Program(), Nodes: 2, Postgres: o,
 		Args: func(*group.Node) []string { return []string{"--local-users", user, "--shm-group", users} },
 	})
 	if err != nil {

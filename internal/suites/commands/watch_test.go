@@ -1,0 +1,97 @@
+package commands
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestWatch sets keys through one node and receives the changes from another one, by LISTEN and by "raftproxy
+// watch". The command must continue after its node was killed and started again.
+func TestWatch(t *testing.T) {
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	from, at := g.Nodes()[0], g.Nodes()[1]
+	set := func(key string, value any) {
+		t.Helper()
+		e2e.MustPsql(t, from.URL(), fmt.Sprintf("SELECT raftable('%s', '%v')", key, value))
+	}
+	ctx, stop := context.WithTimeout(t.Context(), poll.Limit)
+	defer stop()
+	c, err := pgx.Connect(ctx, at.URL())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close(context.Background()) }()
+	if _, err := c.Exec(ctx, `LISTEN "raftable:app/"`); err != nil {
+		t.Fatal(err)
+	}
+	file := filepath.Join(t.TempDir(), "changes")
+	lines, end := e2e.Watch(ctx, t, "--admin", at.Admin, "app/")
+	defer end()
+	_, endExec := e2e.Watch(ctx, t, "--admin", at.Admin, "app/", "--exec", "cat >> "+file)
+	defer endExec()
+	hears := func(key string, value any) {
+		t.Helper()
+		if want, line := fmt.Sprintf(`"key":"%s","value":"%v"}`, key, value), <-lines; !strings.Contains(line, want) {
+			t.Fatalf("watch says %q, not %s", line, want)
+		}
+	}
+	// A watch receives only changes that are made after it has reached the node.
+	poll.For(t, "both watch", func() error {
+		set("app/begins", 0)
+		if b, err := os.ReadFile(file); err != nil || len(b) == 0 || len(lines) == 0 {
+			return fmt.Errorf("%q, %v, and %d lines", b, err, len(lines))
+		}
+		return nil
+	})
+	set("other", 0)
+	set("app/a", "first")
+	for line := range lines {
+		if strings.Contains(line, "first") {
+			break
+		}
+		if !strings.Contains(line, "app/begins") {
+			t.Fatal(line)
+		}
+	}
+	for {
+		n, err := c.WaitForNotification(ctx)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if strings.Contains(n.Payload, `"key":"app/a","value":"first"`) {
+			break
+		}
+	}
+	if err := at.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	set("app/a", "while it was away")
+	if err := at.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	hears("app/a", "while it was away")
+	for i := range 20 {
+		set("app/n", i)
+	}
+	for i := range 20 {
+		hears("app/n", i)
+	}
+	poll.For(t, "the commands have run", func() error {
+		b, err := os.ReadFile(file)
+		if err != nil || !strings.Contains(string(b), `"key":"app/n","value":"19"}`) || strings.Contains(string(b), "other") {
+			return fmt.Errorf("%s, %v", b, err)
+		}
+		return nil
+	})
+}

@@ -1,0 +1,110 @@
+package docs
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+// outside is a program of another module that reads the table of a node on the same machine.
+const outside = `package main
+
+import (
+	"fmt"
+	"os"
+
+	"github.com/raftproxy/raftproxy/client"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+func main() {
+	table, err := client.Open(os.Args[1])
+	if err != nil {
+		panic(err)
+	}
+	defer table.Close()
+	segment, err := shm.Open(os.Args[1])
+	if err != nil {
+		panic(err)
+	}
+	defer segment.Close()
+	byClient, _ := table.Get(nil, []byte("k"))
+	bySegment, _ := segment.Get(nil, []byte("k"))
+	fmt.Printf("%s %s\n", byClient, bySegment)
+}
+`
+
+// TestGoInstall installs a release from a repository with Go, as users do from the real one. Then a program of
+// another module uses its packages.
+func TestGoInstall(t *testing.T) {
+	t.Parallel()
+	e2e.Slow(t)
+	need.Program(t, "git")
+	dir := t.TempDir()
+	repository, user := filepath.Join(dir, "repository"), filepath.Join(dir, "program")
+	run := func(in, script string, env ...string) string {
+		t.Helper()
+		cmd := exec.Command("bash", "-ec", script)
+		cmd.Dir = in
+		// Only this module comes from the repository. With a separate cache, all other modules would be compiled again.
+		cmd.Env = append(os.Environ(), "GOFLAGS=-modcacherw", "GODEBUG=goindex=0", "GOBIN="+dir,
+			"GOPRIVATE=github.com/raftproxy", "GOVCS=*:all", "GIT_CONFIG_COUNT=2",
+			"GIT_CONFIG_KEY_0=url.file://"+repository+".insteadOf", "GIT_CONFIG_VALUE_0=https://github.com/raftproxy/raftproxy",
+			"GIT_CONFIG_KEY_1=safe.directory", "GIT_CONFIG_VALUE_1=*")
+		cmd.Env = append(cmd.Env, env...)
+		out, err := cmd.CombinedOutput()
+		if err != nil {
+			t.Fatalf("%s\n%v: %s", script, err, out)
+		}
+		return string(out)
+	}
+	// The version is part of the path of the sources, so Go would compile all packages again for a new one. Instead, the
+	// test removes the release from the module cache, and disables Go's index of that cache, which assumes that a version
+	// never changes.
+	const version = "v1.99.0"
+	_, unlock, err := program.LockCache(version)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(unlock)
+	removeRelease := func() {
+		//nolint:lll // raw string
+		run(dir, `cd "$(go env GOMODCACHE)"; rm -rf github.com/raftproxy/raftproxy@$VERSION cache/download/github.com/raftproxy/raftproxy/@v/$VERSION.*
+			for info in $(grep -ls https://github.com/raftproxy/raftproxy cache/vcs/*.info); do rm -rf $info ${info%.info}*; done`, "VERSION="+version)
+	}
+	removeRelease()
+	t.Cleanup(removeRelease)
+	run("../../..", `mkdir "$TO"; git ls-files -co --exclude-standard | while read -r file; `+
+		`do [ ! -e "$file" ] || echo "$file"; done | tar -cT - | tar -xC "$TO"`, "TO="+repository)
+	run(repository, "git init -q; git add -A; git -c user.name=t -c user.email=t@localhost commit -qm release; git tag "+
+		version)
+	if got := run(repository, "internal/tools/version.sh"); got != version[1:]+"\n" {
+		t.Errorf("a build at the tag %s has the version %s", version, got)
+	}
+
+	run(dir, "go install github.com/raftproxy/raftproxy/cmd/raftproxy@"+version)
+	installed := filepath.Join(dir, "raftproxy")
+	if got := run(dir, installed+" --version"); !strings.HasPrefix(got, "raftproxy "+version[1:]+" ") {
+		t.Errorf("%s installs %s", version, got)
+	}
+	n := e2e.NewGroup(t, group.Options{Nodes: 1, Binary: installed}).Nodes()[0]
+	e2e.MustPsql(t, n.URL(), "SELECT raftable('k', 'v')")
+
+	if err := os.Mkdir(user, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(filepath.Join(user, "main.go"), []byte(outside), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	run(user, "go mod init example.com/outside; go get github.com/raftproxy/raftproxy@"+version+"; go mod tidy")
+	if got := run(user, "go run . "+n.ShmPath()); got != "v v\n" {
+		t.Errorf("a program of another module finds %q", got)
+	}
+}

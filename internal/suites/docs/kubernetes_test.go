@@ -1,0 +1,181 @@
+package docs
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+const manifests = "../../../deploy/kubernetes.yaml"
+
+// TestManifests decodes the manifests with the types of the Kubernetes API.
+func TestManifests(t *testing.T) {
+	t.Parallel()
+	need.Time(t)
+	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../../internal/tools/manifests", ".",
+		manifests).CombinedOutput() // the path fits both directories
+	if err != nil {
+		t.Errorf("%v: %s", err, out)
+	}
+}
+
+// manifest has the fields of a manifest that the tests need.
+type manifest struct {
+	Kind     string
+	Metadata struct{ Name string }
+	Spec     struct {
+		ClusterIP   string `yaml:"clusterIP"`
+		ServiceName string `yaml:"serviceName"`
+		Replicas    int
+		Ordinals    struct{ Start int }
+		Template    struct {
+			Spec struct{ Containers []container }
+		}
+	}
+}
+
+type container struct {
+	Args []string
+	Env  []struct {
+		Name, Value string
+		ValueFrom   struct {
+			FieldRef struct {
+				FieldPath string `yaml:"fieldPath"`
+			} `yaml:"fieldRef"`
+		} `yaml:"valueFrom"`
+	}
+	StartupProbe   probe `yaml:"startupProbe"`
+	ReadinessProbe probe `yaml:"readinessProbe"`
+	LivenessProbe  probe `yaml:"livenessProbe"`
+	Lifecycle      struct {
+		PreStop probe `yaml:"preStop"`
+	}
+}
+
+type probe struct{ Exec struct{ Command []string } }
+
+func (p probe) String() string { return strings.Join(p.Exec.Command, " ") }
+
+// environment returns the variables that Kubernetes sets for the container in a pod: those in the manifest, and the
+// address of the Service.
+func (c *container) environment(t *testing.T, ordinal int) (all []string) {
+	t.Helper()
+	known := map[string]string{}
+	for _, v := range c.Env {
+		switch v.ValueFrom.FieldRef.FieldPath {
+		case "":
+		case "metadata.labels['apps.kubernetes.io/pod-index']":
+			v.Value = fmt.Sprint(ordinal)
+		default:
+			t.Fatalf("%s comes from the unknown field %s", v.Name, v.ValueFrom.FieldRef.FieldPath)
+		}
+		known[v.Name] = regexp.MustCompile(`\$\((\w+)\)`).ReplaceAllStringFunc(v.Value, func(name string) string {
+			return known[name[2:len(name)-1]]
+		})
+		all = append(all, v.Name+"="+known[v.Name])
+	}
+	return append(all, "RAFTPROXY_SERVICE_HOST=10.96.3.7", "RAFTPROXY_SERVICE_PORT=6432",
+		"RAFTPROXY_SERVICE_PORT_POSTGRES=6432", "RAFTPROXY_PORT=tcp://10.96.3.7:6432",
+		"RAFTPROXY_PORT_6432_TCP=tcp://10.96.3.7:6432", "RAFTPROXY_PORT_6432_TCP_PROTO=tcp",
+		"RAFTPROXY_PORT_6432_TCP_PORT=6432", "RAFTPROXY_PORT_6432_TCP_ADDR=10.96.3.7")
+}
+
+func readManifests(t *testing.T) map[string]manifest {
+	t.Helper()
+	b, err := os.ReadFile(manifests)
+	if err != nil {
+		t.Fatal(err)
+	}
+	all := map[string]manifest{}
+	for d := yaml.NewDecoder(bytes.NewReader(b)); ; {
+		var m manifest
+		if err := d.Decode(&m); errors.Is(err, io.EOF) {
+			return all
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		all[m.Kind+"/"+m.Metadata.Name] = m
+	}
+}
+
+// TestKubernetes runs the pods' command on machines with the names of the pods, as their user and in their
+// environment. After that it runs their probes.
+func TestKubernetes(t *testing.T) {
+	t.Parallel()
+	all := readManifests(t)
+	set := all["StatefulSet/raftproxy"].Spec
+	if service := all["Service/"+set.ServiceName].Spec; service.ClusterIP != "None" {
+		t.Errorf("the pods have no DNS names: %+v", service)
+	}
+	c := set.Template.Spec.Containers[0]
+	machines, names := newMachines(t, set.Replicas), ""
+	for i := range machines {
+		names += fmt.Sprintf("10.0.0.%d raftproxy-%d.%s\n", i+1, set.Ordinals.Start+i, set.ServiceName)
+	}
+	machines[0].run(t, "raftproxy() { bin/raftproxy \"$@\"; }; "+
+		certificates(t)+"\nfor n in 1 2 3; do mkdir -p /mnt/db$n/certs; cp members/* /mnt/db$n/certs; done")
+	pod := func(i int, command string) string { // as the user of the image
+		quoted := "'" + strings.Join(c.environment(t, set.Ordinals.Start+i), "' '") + "'"
+		return "env -i PATH=/opt/raftproxy/bin " + quoted +
+			" /usr/bin/setpriv --reuid 65532 --regid 65532 --clear-groups --bounding-set -all --no-new-privs " + command
+	}
+	for i, m := range machines {
+		m.run(t, fmt.Sprintf("cat >>/etc/hosts <<'END'\n%s127.0.0.1 postgres\nEND\n"+
+			"ln -s /etc/raftproxy/certs /certs; chgrp 65532 /certs/*; chmod 440 /certs/*\n", names)+
+			"install -d -o 65532 /var/lib/raftproxy\n"+pod(i, "raftproxy "+strings.Join(c.Args, " "))+
+			" >/var/log/raftproxy.log 2>&1 &\necho $! >/run/raftproxy.pid")
+	}
+	for i, m := range machines {
+		for _, p := range []probe{c.StartupProbe, c.ReadinessProbe, c.LivenessProbe} {
+			said := m.run(t, "for i in $(seq 90); do "+pod(i, p.String())+" 2>/tmp/said && break; sleep 1; done; cat /tmp/said")
+			if strings.TrimSpace(said) != "ready" {
+				t.Fatalf("%s: %s\n%s", p, said, m.run(t, "tail -n 20 /var/log/raftproxy.log"))
+			}
+		}
+	}
+	const client = "PGPASSWORD=secret psql -h raftproxy-%d.raftproxy-members -p 6432 -U app postgres -Atc " +
+		"\"SELECT raftable('k'%s)\""
+	for _, m := range machines {
+		m.run(t, `runuser -u postgres -- psql -c "CREATE ROLE app LOGIN PASSWORD 'secret'"`)
+	}
+	machines[0].run(t, fmt.Sprintf(client, 2, ", 'v'"))
+	if said := machines[1].run(t, fmt.Sprintf(client, 3, ", 60000")); strings.TrimSpace(said) != "v" {
+		t.Errorf("another pod has %s", said)
+	}
+	// A pod may stop while the others are up. Otherwise it waits.
+	stop := c.Lifecycle.PreStop.String()
+	machines[1].run(t, pod(1, stop))
+	machines[0].run(t, "kill -KILL $(cat /run/raftproxy.pid)")
+	said := machines[1].run(t, "while "+pod(1, strings.Replace(stop, "10m", "1s", 1))+
+		" 2>/tmp/said; do :; done; cat /tmp/said")
+	if !strings.Contains(said, "the group needs this node") {
+		t.Errorf("a pod that the group needs may stop: %s", said)
+	}
+	// Without a majority PostgreSQL is still served.
+	machines[1].run(t, "kill -KILL $(cat /run/raftproxy.pid)")
+	last := machines[2]
+	last.run(t, "while "+pod(2, c.StartupProbe.String())+"; do sleep 0.2; done 2>/dev/null")
+	last.run(t, pod(2, c.ReadinessProbe.String())+"; "+pod(2, c.LivenessProbe.String()))
+}
+
+// certificates returns the commands in the docs that create the certificates.
+func certificates(t *testing.T) string {
+	t.Helper()
+	for _, block := range shellBlocks(t, "../../../docs/docker.md") {
+		if strings.Contains(block, "raftproxy certs") {
+			return regexp.MustCompile(`(?m)^kubectl .*\n`).ReplaceAllString(block, "")
+		}
+	}
+	t.Fatal("the page has no commands that create certificates")
+	return ""
+}

@@ -1,0 +1,124 @@
+package docs
+
+import (
+	"cmp"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// sources returns the contents of the repository's files with the given extensions, by path. It omits tests.
+func sources(t *testing.T, extensions ...string) map[string]string {
+	t.Helper()
+	all := map[string]string{}
+	err := filepath.WalkDir("../../..", func(path string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if entry.IsDir() && slices.Contains([]string{".git", "bin", "testdata"}, entry.Name()) {
+			return fs.SkipDir
+		}
+		if !slices.Contains(extensions, filepath.Ext(path)) || strings.HasSuffix(path, "_test.go") {
+			return nil
+		}
+		text, err := os.ReadFile(path)
+		all[path] = string(text)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+// hasAnchor reports whether a page has this anchor, either explicitly or as GitHub derives it from a heading.
+func hasAnchor(page, anchor string) bool {
+	punctuation := regexp.MustCompile(`[^\w -]`)
+	for _, heading := range regexp.MustCompile(`(?m)^#+ (.*)$`).
+		FindAllStringSubmatch(fence.ReplaceAllString(page, ""), -1) {
+		if strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(heading[1]), ""), " ", "-") == anchor {
+			return true
+		}
+	}
+	return strings.Contains(page, `<a id="`+anchor+`">`)
+}
+
+// TestReleasedLinks checks the links in the alerts that users have already installed.
+func TestReleasedLinks(t *testing.T) {
+	t.Parallel()
+	for page, anchors := range map[string][]string{
+		"etcd.md":              {"the-etcd-quota", "the-reserve-for-failovers"},
+		"high-availability.md": {"an-outdated-primary", "which-standbys-get-readers"},
+		"operations.md": {
+			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
+			"certificates-expire", "no-node-accepts-sets", "no-node-accepts-writes",
+			"patronis-certificate-expires", //nolint:misspell // the anchor of "Patroni's"
+			"postgresql-is-not-accepting-connections", "the-quota", "when-the-table-is-not-ready",
+			"writes-at-commit-are-overdue-or-lost",
+		},
+	} {
+		text, err := os.ReadFile("../../../docs/" + page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, anchor := range anchors {
+			if !hasAnchor(string(text), anchor) {
+				t.Errorf("%s has no anchor #%s", page, anchor)
+			}
+		}
+	}
+}
+
+// TestLinks checks the links between the pages, and the pages that other files name, such as the runbooks of alerts.
+func TestLinks(t *testing.T) {
+	t.Parallel()
+	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
+	mention := regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+	checked := 0
+	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".yaml", ".yml") {
+		check := func(target, anchor string) {
+			checked++
+			if page, err := os.ReadFile(target); err != nil {
+				t.Errorf("%s: %v", path, err)
+			} else if anchor != "" && !hasAnchor(string(page), anchor) {
+				t.Errorf("%s: %s has no heading for #%s", path, target, anchor)
+			}
+		}
+		for _, m := range mention.FindAllStringSubmatch(text, -1) {
+			check("../../../"+m[1], m[2])
+		}
+		if filepath.Ext(path) != ".md" {
+			continue
+		}
+		for _, m := range link.FindAllStringSubmatch(fence.ReplaceAllString(text, ""), -1) {
+			check(filepath.Join(filepath.Dir(path), cmp.Or(m[1], filepath.Base(path))), m[2])
+		}
+	}
+	if checked < 100 {
+		t.Errorf("only %d links were found", checked)
+	}
+}
+
+// TestDocumentedMessages checks that the program has the messages that docs/errors.md explains.
+func TestDocumentedMessages(t *testing.T) {
+	t.Parallel()
+	code := strings.Join(slices.Collect(maps.Values(sources(t, ".go"))), "")
+	rows := regexp.MustCompile("(?m)^\\| `(.*?)` \\|").
+		FindAllStringSubmatch(sections(t, "errors.md", "Why a node is not ready", "The log"), -1)
+	if len(rows) < 20 {
+		t.Errorf("only %d rows were found", len(rows))
+	}
+	for _, row := range rows {
+		for message := range strings.SplitSeq(row[1], "`, `") {
+			pattern := strings.ReplaceAll(regexp.QuoteMeta(message), "…", `%[dsv]`)
+			if !regexp.MustCompile(`"[^"\n]*` + pattern).MatchString(code) {
+				t.Errorf("the program has no message %q", message)
+			}
+		}
+	}
+}

@@ -1,0 +1,239 @@
+package docs
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// packages builds the packages of this version once, in a directory that is removed together with the program under
+// test.
+var packages = sync.OnceValues(func() (dir string, err error) {
+	return buildPackages("", "deb", "rpm", "tar", "library")
+})
+
+func buildPackages(version string, what ...string) (dir string, err error) {
+	dir = filepath.Join(filepath.Dir(e2e.Program()), "packages"+version)
+	cmd := exec.Command("../../../deploy/packages.sh", append([]string{dir}, what...)...)
+	cmd.Env = append(os.Environ(), "VERSION="+version, "ARCH="+runtime.GOARCH)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("%w: %s", err, out)
+	}
+	return dir, nil
+}
+
+// debianFiles returns the root directory of a system that internal/tools/debian.sh has installed. Tests must not change
+// it.
+func debianFiles(t *testing.T, name string) string {
+	t.Helper()
+	if os.Getuid() != 0 {
+		t.Skip("only root can run another Debian")
+	}
+	root := filepath.Join("/var/cache/raftproxy-tests", name)
+	_, err := os.Stat(root)
+	need.Installed(t, err)
+	return root
+}
+
+// debian is a Debian in a container, started by systemd, in which only PostgreSQL is installed.
+type debian struct{ pid string }
+
+func startDebian(t *testing.T, folders ...string) *debian {
+	t.Helper()
+	need.Program(t, "systemd-nspawn")
+	files := *machineFiles
+	if files == "/" {
+		files = debianFiles(t, "systemd")
+	}
+	args := []string{
+		"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network",
+	}
+	out, err := exec.CommandContext(t.Context(), "systemd-nspawn", append(args, "/bin/true")...).CombinedOutput()
+	if err != nil {
+		t.Skipf("no container can be started here: %v: %s", err, out)
+	}
+	args = append(args, "--boot")
+	for _, folder := range folders {
+		args = append(args, "--bind-ro="+folder)
+	}
+	cmd := exec.Command("systemd-nspawn", args...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	said, err := os.Create(filepath.Join(t.TempDir(), "console"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	cmd.Stdout, cmd.Stderr = said, said
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- cmd.Wait() }()
+	t.Cleanup(func() {
+		_ = cmd.Process.Signal(syscall.SIGTERM) // it shuts down
+		select {
+		case <-ended:
+		case <-time.After(poll.Limit):
+			_ = cmd.Process.Kill()
+		}
+	})
+	d := &debian{}
+	poll.For(t, "systemd", func() error {
+		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", cmd.Process.Pid))
+		for _, pid := range strings.Fields(string(children)) {
+			if name, _ := os.ReadFile("/proc/" + pid + "/comm"); string(name) == "systemd\n" {
+				d.pid = pid
+				if out, _ := d.try("systemctl is-system-running --wait"); strings.HasPrefix(out, "running") {
+					return nil
+				}
+			}
+		}
+		console, _ := os.ReadFile(said.Name())
+		return errors.Join(err, fmt.Errorf("it is not up: %s", console))
+	})
+	return d
+}
+
+func (d *debian) try(script string) (string, error) {
+	cmd := exec.Command("timeout", fmt.Sprint(poll.Limit.Seconds()), "nsenter", "--target", d.pid, "--all", "--root",
+		"--wd", "env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "bash", "-ec", script)
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+func (d *debian) run(t *testing.T, script string) string {
+	t.Helper()
+	out, err := d.try(script)
+	if err != nil {
+		journal, _ := d.try("journalctl --no-pager --output cat --unit raftproxy --lines 30")
+		t.Fatalf("%s\n%v: %s\n%s", script, err, out, journal)
+	}
+	return strings.TrimSpace(out)
+}
+
+// TestPackages installs an earlier version on a Debian, upgrades it, adds the extension, and removes everything.
+func TestPackages(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	now, err := packages()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if extension, _ := filepath.Glob(filepath.Join(now, "postgresql-*-raftable_*.deb")); len(extension) == 0 {
+		need.Installed(t,
+			errors.New("there is no package of the extension, because the headers of PostgreSQL are not installed"))
+	}
+	before, err := buildPackages("1.0.99", "deb")
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := startDebian(t, before+":/root/before", now+":/root/bin")
+	sql := func(statement string) string {
+		t.Helper()
+		return d.run(t, "PGPASSWORD=secret psql -h 127.0.0.1 -p 6432 -U app postgres -Atc \""+statement+"\"")
+	}
+	const ready = "until raftproxy status --ready; do sleep 0.2; done"
+	d.run(t, `runuser -u postgres -- psql -c "CREATE ROLE app LOGIN PASSWORD 'secret'"`)
+
+	d.run(t, "apt-get install -y /root/before/raftproxy_*.deb")
+	if state, _ := d.try("systemctl is-enabled raftproxy; systemctl is-active raftproxy"); state != "enabled\ninactive\n" {
+		t.Errorf("before there are settings the service is %s", state)
+	}
+	d.run(t, "sed -i 's/^#node-id/node-id/; s/^#peers/peers/' /etc/raftproxy/raftproxy.yaml; systemctl start raftproxy; "+
+		ready)
+	sql("SELECT raftable('k', 'v')")
+
+	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; "+ready)
+	if got := sql("SELECT raftable('k')"); got != "v" {
+		t.Errorf("after an upgrade the table has %q", got)
+	}
+	status, version := d.run(t, "raftproxy status"), strings.Fields(d.run(t, "raftproxy --version"))[1]
+	if version == "1.0.99" || !strings.Contains(status, version) {
+		t.Errorf("after an upgrade to %s, the status is %s", version, status)
+	}
+
+	const other = "runuser -u raftproxy -- raftproxy serve --node-id 1 --peers 1=127.0.0.1:7009 --data-dir /tmp/other " +
+		"--listen 127.0.0.1:6439 --admin off --shm-group postgres"
+	said, err := d.try(other)
+	if err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not in this Unix group") {
+		t.Errorf("a node that cannot let the server read says %s, %v", said, err)
+	}
+	page := shellBlocks(t, "../../../docs/extension.md")[0]
+	major := d.run(t, "ls /usr/lib/postgresql")
+	d.run(t, "cd /root\n"+strings.Replace(page, "postgresql-15-", "postgresql-"+major+"-", 1)+ready)
+	text, err := os.ReadFile("../../../docs/extension.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, statements, _ := strings.Cut(string(text), "```sql\n")
+	statements, _, _ = strings.Cut(statements, "```")
+	d.run(t, "runuser -u postgres -- psql --set=ON_ERROR_STOP=1 <<'END'\n"+statements+"END")
+	got := d.run(t, `runuser -u postgres -- psql -Atc "SELECT raftable('k')" -c "SELECT raftable('k', 'of the server')"`)
+	if got != "v" {
+		t.Errorf("the server finds %q", got)
+	}
+	if got := sql("SELECT raftable('k')"); got != "of the server" {
+		t.Errorf("what the server has set is %q", got)
+	}
+
+	d.run(t, "apt-get remove -y raftproxy; test -z \"$(pidof raftproxy)\"; test ! -e /usr/bin/raftproxy; "+
+		"grep ^node-id /etc/raftproxy/raftproxy.yaml; ls /var/lib/raftproxy/*")
+	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; systemctl is-enabled raftproxy; systemctl start raftproxy; "+
+		ready)
+	if got := sql("SELECT raftable('k')"); got != "of the server" {
+		t.Errorf("after another installation the table has %q", got)
+	}
+	sum := d.run(t, "sha256sum </usr/bin/raftproxy")
+	d.run(t, "apt-get purge -y raftproxy; test ! -e /etc/raftproxy; "+
+		"test ! -e /etc/systemd/system/multi-user.target.wants/raftproxy.service; ls /var/lib/raftproxy/*")
+
+	// The other packages have the same program.
+	if got := d.run(t, "tar -C /usr/local --strip-components 1 -xzf /root/bin/raftproxy_*.tar.gz; "+
+		"sha256sum </usr/local/bin/raftproxy"); got != sum {
+		t.Errorf("the archive has another program: %s, not %s", got, sum)
+	}
+	need.Program(t, "rpm")
+	root := t.TempDir()
+	install := exec.CommandContext(t.Context(), "bash", "-ec", `rpm --install --root "$0" --nodeps --noscripts `+
+		`"$1"/raftproxy-*.rpm; sha256sum <"$0/usr/bin/raftproxy"; test -e "$0/etc/raftproxy/raftproxy.yaml"`, root, now)
+	if out, err := install.CombinedOutput(); err != nil || !strings.Contains(string(out), sum) {
+		t.Errorf("RPM installs another program: %v: %s", err, out)
+	}
+}
+
+// TestPackageWithoutSystemd installs and removes the package in an image that has only systemd-sysusers.
+func TestPackageWithoutSystemd(t *testing.T) {
+	t.Parallel()
+	need.Time(t)
+	files := debianFiles(t, "minimal")
+	dir, err := packages()
+	if err != nil {
+		t.Fatal(err)
+	}
+	root := filepath.Join(t.TempDir(), "debian")
+	for _, command := range []string{
+		`cp -a "$2" "$0"`,
+		`cp "$1"/raftproxy_*.deb "$0/root/"; ! chroot "$0" systemctl --version`,
+		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`,
+		`chroot "$0" raftproxy check-config --node-id 1 --peers 1=127.0.0.1:7001 --data-dir /var/lib/raftproxy; ` +
+			`test "$(chroot "$0" stat -c %U /var/lib/raftproxy)" = raftproxy`,
+		`chroot "$0" sh -c "dpkg --install /root/raftproxy_*.deb"`, // as an upgrade does
+		`chroot "$0" dpkg --purge raftproxy; test ! -e "$0/usr/bin/raftproxy"`,
+	} {
+		out, err := exec.CommandContext(t.Context(), "bash", "-ec", command, root, dir, files).CombinedOutput()
+		if err != nil {
+			t.Fatalf("%s\n%v: %s", command, err, out)
+		}
+	}
+}

@@ -1,0 +1,395 @@
+package docs
+
+import (
+	"bytes"
+	byteorder "encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/certs"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// A runbook is a heading in runbookPages with the commands below it. The test runs them as they are written
+// there, each on the node that the comment before it names.
+type runbook struct {
+	heading string
+	small   uint64                      // the node that has a small disk
+	args    func(*group.Node) []string  // additional flags of the nodes
+	before  func(t *testing.T, r *site) // causes the problem
+	after   func(t *testing.T, r *site) // checks the result; nil: all nodes have the key, and can set it
+}
+
+var runbooks = []runbook{
+	{heading: "A member is down", before: kill(2)},
+	{heading: "No node accepts writes", before: kill(2, 3)},
+	{heading: "A member's disk is lost", before: lose(2)},
+	{heading: "Two members of three are permanently lost", before: lose(2, 3)},
+	{heading: "Keys were deleted by mistake", before: func(t *testing.T, r *site) {
+		r.commands(t, "Backup")
+		e2e.MustPsql(t, r.nodes[0].URL(), "select raftable('k', null)")
+	}},
+	{heading: "All members are lost", before: func(t *testing.T, r *site) {
+		r.commands(t, "Backup")
+		lose(1, 2, 3)(t, r)
+	}, after: func(t *testing.T, r *site) { e2e.WaitForOutput(t, r.nodes[0].URL(), "select raftable('k')", "v") }},
+	{
+		heading: "A directory of an earlier version",
+		before: func(t *testing.T, r *site) {
+			lose(1, 2, 3)(t, r)
+			out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../../cluster/testdata/first-format.tar.gz",
+				"-C", r.dir).CombinedOutput()
+			if err != nil {
+				t.Fatalf("%v\n%s", err, out)
+			}
+			n := r.nodes[0]
+			if err := os.Rename(filepath.Join(r.dir, "killed"), n.DataDir()); err != nil {
+				t.Fatal(err)
+			}
+			e2e.Run(t, nil, n.Args()...).Check(t, e2e.ExitSettings, "", ": raftproxy restore "+n.DataDir()+" --node-id 1 ")
+		},
+		after: func(t *testing.T, r *site) {
+			for _, n := range r.nodes {
+				e2e.WaitForOutput(t, n.URL(), "select raftable('counter')", "30")
+			}
+		},
+	},
+	{heading: "A member's disk is lost", before: damageLog(2)},
+	{heading: "A table differs", before: differ(3)},
+	{heading: "A member has another address", before: moveAll},
+	{heading: "Certificates expire", before: func(*testing.T, *site) {}},
+	{heading: "Certificates expire", before: expire(2)},
+	{
+		heading: "Changing the group",
+		args:    e2e.SteadyLeader,
+		before:  func(*testing.T, *site) {},
+		after: func(t *testing.T, r *site) {
+			poll.For(t, "two members are left, and the second leads", func() error {
+				s, err := e2e.StatusOf(t.Context(), r.nodes[0].Client())
+				if err != nil || len(s.Members) == 2 && s.Leader == 2 {
+					return err
+				}
+				return fmt.Errorf("the group has %d members, and member %d leads", len(s.Members), s.Leader)
+			})
+		},
+	},
+	{heading: "A new member", before: func(t *testing.T, r *site) {
+		n, err := r.group.Newcomer()
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = n.Kill() })
+		r.nodes = append(slices.Clone(r.nodes), n)
+		if err := os.RemoveAll(certDir(n)); err != nil {
+			t.Fatal(err)
+		}
+	}},
+	{heading: "A volume was restored from a copy", before: func(t *testing.T, r *site) {
+		n, old := r.nodes[1], filepath.Join(r.dir, "copy")
+		kill(2)(t, r)
+		if err := os.CopyFS(old, os.DirFS(n.DataDir())); err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+		e2e.MustPsql(t, n.URL(), "select raftable('k', 'other'); select raftable('k', 'v')")
+		lose(2)(t, r)
+		if err := os.Rename(old, n.DataDir()); err != nil {
+			t.Fatal(err)
+		}
+	}},
+	{heading: "A disk is full", small: 2, before: func(t *testing.T, r *site) {
+		n := r.nodes[1]
+		f, err := os.Create(filepath.Join(r.disk, "old.tar"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, int64(shm.Free(r.disk))-10<<20), f.Close()); err != nil {
+			t.Fatal(err)
+		}
+		poll.For(t, "it is full", func() error {
+			if s, err := e2e.StatusOf(t.Context(), n.Client()); err != nil || s.Ready {
+				return fmt.Errorf("ready, %v", err)
+			}
+			return nil
+		})
+	}},
+}
+
+// certDir returns the directory with the certificate of a node.
+func certDir(n *group.Node) string { return filepath.Dir(n.Certificate().Cert) }
+
+func kill(ids ...int) func(*testing.T, *site) {
+	return func(t *testing.T, r *site) {
+		for _, id := range ids {
+			if err := r.nodes[id-1].Kill(); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+}
+
+func lose(ids ...int) func(*testing.T, *site) {
+	return func(t *testing.T, r *site) {
+		kill(ids...)(t, r)
+		for _, id := range ids {
+			if err := os.RemoveAll(r.nodes[id-1].DataDir()); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+}
+
+// damageLog truncates the log of a member, so that it cannot start again.
+func damageLog(id int) func(*testing.T, *site) {
+	return func(t *testing.T, r *site) {
+		n := r.nodes[id-1]
+		kill(id)(t, r)
+		logs, err := filepath.Glob(filepath.Join(n.DataDir(), "raft", "*", "*", "*", "log", "*.log"))
+		if err != nil || len(logs) == 0 {
+			t.Fatalf("no log: %v", err)
+		}
+		for _, log := range logs {
+			if err := os.Truncate(log, 100); err != nil {
+				t.Fatal(err)
+			}
+		}
+		e2e.Run(t, nil, append(n.Args(), "--log-level=error")...).Check(t, e2e.ExitSettings, "", "Raft log in")
+	}
+}
+
+// differ changes a bit of a member's table in shared memory. The other members notice this after the next change of
+// the key.
+func differ(id int) func(*testing.T, *site) {
+	return func(t *testing.T, r *site) {
+		n := r.nodes[id-1]
+		e2e.WaitForOutput(t, n.URL(), "select raftable('k')", "v")
+		memory, err := os.OpenFile(n.ShmPath(), os.O_RDWR, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = memory.Close() }()
+		whole, err := io.ReadAll(memory)
+		if err != nil {
+			t.Fatal(err)
+		}
+		hash := byteorder.NativeEndian.AppendUint64(nil,
+			xxhash.Sum64(append(byteorder.NativeEndian.AppendUint32(nil, 1), "k\x00v"...)))
+		at := bytes.LastIndex(whole, hash) // the first match is the hash of the whole table, which has only this key
+		if at < 0 {
+			t.Fatal("the key is not in memory")
+		}
+		if _, err := memory.WriteAt([]byte{hash[0] ^ 1}, int64(at)); err != nil {
+			t.Fatal(err)
+		}
+		e2e.MustPsql(t, r.nodes[0].URL(), "select raftable('k', 'v')")
+		poll.For(t, "its table differs", func() error {
+			s, err := e2e.StatusOf(t.Context(), n.Client())
+			if err == nil && (s.Ready || len(s.Differs) != 2) {
+				err = fmt.Errorf("%+v", s)
+			}
+			return err
+		})
+	}
+}
+
+// moveAll changes the addresses of all members. The second member does not learn the new addresses of the others.
+func moveAll(t *testing.T, r *site) {
+	kill(2)(t, r)
+	var olds []string
+	for _, n := range r.nodes {
+		olds = append(olds, n.Raft)
+		n.Raft = pgtest.FreeAddress(t)
+		if n == r.nodes[1] {
+			continue
+		}
+		if err := errors.Join(n.Kill(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+	first, third := r.nodes[0].Raft, r.nodes[2].Raft
+	r.nodes[0].Raft, r.nodes[2].Raft = olds[0], olds[2]
+	if err := r.nodes[1].Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	r.nodes[0].Raft, r.nodes[2].Raft = first, third
+}
+
+// expire replaces a member's certificate by one that expired yesterday, so that the member cannot start again.
+func expire(id int) func(*testing.T, *site) {
+	return func(t *testing.T, r *site) {
+		n := r.nodes[id-1]
+		if _, err := certs.Issue(filepath.Dir(certDir(n)), certDir(n), n.ID, -1, true); err != nil {
+			t.Fatal(err)
+		}
+		kill(id)(t, r)
+		e2e.Run(t, nil, append(n.Args(), "--log-level=error")...).Check(t, 1, "", "certificate has expired")
+	}
+}
+
+func TestRunbooks(t *testing.T) {
+	t.Parallel()
+	e2e.Slow(t)
+	for _, b := range runbooks {
+		t.Run(b.heading, func(t *testing.T) {
+			t.Parallel()
+			r := &site{dir: t.TempDir()}
+			o := group.Options{Nodes: 3, OneServer: true, Args: b.args}
+			if b.small > 0 {
+				r.disk = filepath.Join(disktest.Small(t, 1000), "data")
+				o.Args = func(n *group.Node) []string {
+					if n.ID == b.small {
+						return []string{"--data-dir", r.disk}
+					}
+					return nil
+				}
+			}
+			r.group = e2e.NewGroup(t, o)
+			r.nodes = r.group.Nodes()
+			e2e.MustPsql(t, r.nodes[0].URL(), "select raftable('k', 'v')")
+			b.before(t, r)
+			r.commands(t, b.heading)
+			if b.after != nil {
+				b.after(t, r)
+				return
+			}
+			for _, n := range r.nodes {
+				e2e.WaitForOutput(t, n.URL(), "select raftable('k')", "v")
+				e2e.WaitForOutput(t, n.URL(), "select raftable('k', 'v')", "")
+			}
+		})
+	}
+}
+
+var runbookPages = []string{"runbooks.md", "operations.md", "upgrading.md"}
+
+// runbookSections returns the text below each heading in runbookPages.
+func runbookSections(t *testing.T) map[string]string {
+	t.Helper()
+	all := map[string]string{}
+	for _, page := range runbookPages {
+		text, err := os.ReadFile("../../../docs/" + page)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, part := range regexp.MustCompile(`(?m)^##+ `).Split(string(text), -1) {
+			heading, body, _ := strings.Cut(part, "\n")
+			if _, taken := all[heading]; taken {
+				t.Fatalf("%s repeats the heading %q", page, heading)
+			}
+			all[heading] = body
+		}
+	}
+	return all
+}
+
+// TestEveryRunbook finds commands in the pages that no test runs.
+func TestEveryRunbook(t *testing.T) {
+	for heading, body := range runbookSections(t) {
+		known := heading == "Backup" || slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
+		if strings.Contains(body, "```sh\n# on db") && !known {
+			t.Errorf("the commands below %q are run by no test", heading)
+		}
+	}
+}
+
+// site is the group on which the commands run.
+type site struct {
+	group *group.Group
+	nodes []*group.Node
+	dir   string
+	disk  string // directory of the node that has a small disk
+}
+
+// commands runs the commands below a heading.
+func (r *site) commands(t *testing.T, heading string) {
+	t.Helper()
+	_, block, _ := strings.Cut(runbookSections(t)[heading], "```sh\n")
+	block, _, ok := strings.Cut(block, "```")
+	if !ok {
+		t.Fatalf("there are no commands below %q", heading)
+	}
+	var n *group.Node
+	for line := range strings.Lines(block) {
+		line = strings.TrimSpace(line)
+		if on, ok := strings.CutPrefix(line, "# on db"); ok {
+			n = r.nodes[on[0]-'1']
+			continue
+		}
+		if err := r.command(t, n, line); err != nil {
+			t.Fatalf("%s: %v", line, err)
+		}
+	}
+}
+
+func (r *site) command(t *testing.T, n *group.Node, line string) error {
+	t.Helper()
+	switch line {
+	case "systemctl start raftproxy":
+		return n.Start(t.Context())
+	case "systemctl stop raftproxy":
+		if !n.Running() {
+			return nil
+		}
+		return n.Stop()
+	case "systemctl reload-or-restart raftproxy":
+		if !n.Running() {
+			return n.Start(t.Context())
+		}
+		return n.Signal(syscall.SIGHUP)
+	case "rm -r /var/lib/raftproxy/*":
+		return errors.Join(os.RemoveAll(n.DataDir()), os.Mkdir(n.DataDir(), 0o700))
+	case "rm /var/lib/raftproxy/old.tar":
+		return os.Remove(filepath.Join(r.disk, "old.tar"))
+	case "chown raftproxy: /etc/raftproxy/*":
+		return nil // all files have the same owner
+	}
+	if strings.HasPrefix(line, "scp certs/") {
+		return nil // the nodes read the files where they were created
+	}
+	args, ok := strings.CutPrefix(line, "raftproxy ")
+	if !ok {
+		return errors.New("the test does not support this command")
+	}
+	replace := []string{
+		"--dir certs", "--dir " + filepath.Dir(certDir(n)), "/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir(),
+	}
+	for i, other := range r.nodes {
+		replace = append(replace, fmt.Sprintf("--out certs/member-%d", i+1), "--out "+certDir(other))
+		replace = append(replace, fmt.Sprintf("db%d:7001", i+1), other.Raft)
+	}
+	words := strings.Fields(strings.NewReplacer(replace...).Replace(args))
+	if i := slices.Index(words, "--config"); i >= 0 {
+		words = append(append(words[:i:i], n.Args()[1:]...), words[i+2:]...)
+		result := e2e.Run(t, nil, words...)
+		if result.Code != 0 {
+			return errors.New(result.ErrOut)
+		}
+		return nil
+	}
+	poll.For(t, line, func() error { // it can be repeated
+		if result := e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, words...); result.Code != 0 {
+			return errors.New(result.ErrOut)
+		}
+		return nil
+	})
+	return nil
+}

@@ -1,0 +1,43 @@
+package faults
+
+import (
+	"errors"
+	"net"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+)
+
+// TestOutOfFileDescriptors opens more connections to a node's Raft port than it may have files. The node and the
+// others must continue.
+func TestOutOfFileDescriptors(t *testing.T) {
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	leader, err := g.Leader(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	few := unix.Rlimit{Cur: 60, Max: 400}
+	if err := unix.Prlimit(leader.Pid(), unix.RLIMIT_NOFILE, &few, nil); err != nil {
+		t.Fatal(err)
+	}
+	for range 600 {
+		c, err := net.Dial("tcp", leader.Raft)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = c.Close() }()
+	}
+	other := g.Nodes()[leader.ID%3]
+	e2e.MustPsql(t, other.URL(), "select raftable('k', 'v')")
+	if err := errors.Join(other.Kill(), other.Start(t.Context()), other.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	e2e.MustPsql(t, other.URL(), "select raftable('k', 'w')")
+	if !leader.Running() {
+		t.Error("the leader's process has ended")
+	}
+}

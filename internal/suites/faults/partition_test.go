@@ -1,0 +1,38 @@
+package faults
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestPartition cuts off the leader. The others must continue. The former leader must report that its table accepts
+// no sets, while its clients can use PostgreSQL and read the old table. After the partition, everything must work as
+// before.
+func TestPartition(t *testing.T) {
+	t.Parallel()
+	g, w := e2e.NewGroupOnNetwork(t)
+	former, other := e2e.LeaderAndOther(t, g)
+	e2e.MustPsql(t, former.URL(), "select raftable('k', 'before')")
+	w.Isolated.Store(former.ID)
+	e2e.SetSoon(t, other, "meanwhile")
+	e2e.WantAtFault(t, former, "leader")
+	if out := e2e.MustPsql(t, former.URL(), "select raftable('k')"); out != "before" {
+		t.Errorf("a local get finds %q", out)
+	}
+
+	w.Isolated.Store(0)
+	begin := time.Now()
+	poll.For(t, "the former leader is ready", func() error {
+		if status, body := e2e.HTTPGet(t, former, "/readyz"); status != 200 {
+			return fmt.Errorf("%s", body)
+		}
+		return nil
+	})
+	e2e.MustPsql(t, former.URL(), "select raftable('k', 'after')")
+	t.Logf("a set through the former leader: %v after the end of the partition", time.Since(begin))
+	e2e.WantSameTable(t, g)
+}

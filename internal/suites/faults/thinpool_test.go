@@ -1,0 +1,103 @@
+package faults
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestThePoolIsFull fills the disk of one of the two remaining nodes. Its sessions must continue, and no set may be
+// acknowledged with its help until there is room. Sets that are acknowledged then must survive a power cut and the
+// loss of the other node's disk, even if the node was killed meanwhile, and has read data from memory that it had
+// never written to the disk.
+func TestThePoolIsFull(t *testing.T) {
+	t.Parallel()
+	e2e.Slow(t)
+	for _, killed := range []bool{false, true} {
+		t.Run(fmt.Sprint("killed: ", killed), func(t *testing.T) {
+			thin := disktest.New(t)
+			g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
+				args := []string{"--set-timeout=" + poll.Limit.String()}
+				if n.ID == 3 {
+					args = append(args, "--data-dir", filepath.Join(thin.Dir, "data"))
+				}
+				return args
+			}})
+			one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
+			poll.For(t, "node 1 leads", func() error {
+				if r := e2e.Run(t, nil, "members", "lead", "1", "--admin", one.Admin); r.Code != 0 {
+					return errors.New(r.ErrOut)
+				}
+				return nil
+			})
+			session, err := pgx.Connect(t.Context(), three.URL())
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer func() { _ = session.Close(t.Context()) }()
+			goesOn := func() {
+				t.Helper()
+				var answer int
+				if err := session.QueryRow(t.Context(), "select 6 * 7").Scan(&answer); err != nil || answer != 42 {
+					t.Errorf("a session through the node: %d, %v", answer, err)
+				}
+			}
+			if err := two.Kill(); err != nil {
+				t.Fatal(err)
+			}
+
+			empty := thin.FillPool()
+			set := make(chan error, 1)
+			go func() { // this needs a new log file
+				_, err := e2e.Psql(t.Context(), one.URL(), "select raftable('precious', repeat('42', 500000))")
+				set <- err
+			}()
+			e2e.WantAtFault(t, three, "cannot write the raftable log to disk")
+			goesOn()
+			select {
+			case err := <-set:
+				t.Errorf("the set has ended: %v", err)
+			default:
+			}
+			if killed {
+				if err := three.Kill(); err != nil {
+					t.Fatal(err)
+				}
+			}
+			empty()
+			if killed {
+				if err := three.Start(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if err := <-set; err != nil {
+				t.Fatal(err)
+			}
+			if err := three.WaitReady(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			if !killed {
+				goesOn()
+			}
+
+			thin.CutPower()
+			if err := errors.Join(one.Kill(), three.Kill(), os.RemoveAll(one.DataDir())); err != nil {
+				t.Fatal(err)
+			}
+			thin.Mount()
+			if err := errors.Join(two.Start(t.Context()), three.Start(t.Context())); err != nil {
+				t.Fatal(err)
+			}
+			e2e.WaitForOutput(t, two.URL(), "select length(raftable('precious'))", "1000000")
+		})
+	}
+}

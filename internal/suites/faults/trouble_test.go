@@ -1,0 +1,157 @@
+package faults
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// TestTableFull fills the table up to its quota, with 64 MiB of shared memory, as containers have. Sets must be
+// refused, and everything else must work, even after a restart.
+func TestTableFull(t *testing.T) {
+	t.Parallel()
+	for name, fill := range map[string]string{
+		"many small": "select raftable(to_hex(i), '') from generate_series(1, 1500000) i",
+		"some large": "select raftable(to_hex(i), repeat('v', 20000)) from generate_series(1, 3186) i",
+	} {
+		t.Run(name, func(t *testing.T) {
+			shm := make(map[uint64]string)
+			for id := range uint64(3) {
+				shm[id+1] = disktest.Small(t, 64)
+			}
+			g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
+				return []string{"--shm-path", filepath.Join(shm[n.ID], "table"), "--quota", "16MiB", "--set-timeout", "1m"}
+			}})
+			n := g.Nodes()[0]
+			_, err := e2e.Psql(t.Context(), n.URL(), fill)
+			if err == nil || !strings.Contains(err.Error(), "raftable quota of 16777216 bytes exceeded") {
+				t.Fatalf("filling the table: %.300v", err)
+			}
+			for range 2 {
+				e2e.WantSameTable(t, g)
+				for _, n := range g.Nodes() {
+					if out := e2e.MustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
+						t.Errorf("PostgreSQL says %q", out)
+					}
+					key := strconv.FormatUint(n.ID, 16)
+					if _, err := e2e.Psql(t.Context(), n.URL(), "select raftable('one more', repeat('v', 200000))"); err == nil {
+						t.Error("a set above the quota succeeds")
+					}
+					e2e.MustPsql(t, n.URL(), fmt.Sprintf("select raftable('%s', null)", key))
+					e2e.MustPsql(t, n.URL(), fmt.Sprintf("select raftable('%s', '')", key))
+				}
+				for _, n := range g.Nodes() {
+					if err := errors.Join(n.Kill(), n.Start(t.Context())); err != nil {
+						t.Fatal(err)
+					}
+				}
+			}
+			e2e.WantSameTable(t, g)
+		})
+	}
+}
+
+// TestSmallDisk sets a large value again and again, in total twice the size of the disk. The disk has room for the
+// largest data directory, of four quotas and 512 MiB, and for the space that must stay free. The log must be
+// shortened in time, and no set refused.
+func TestSmallDisk(t *testing.T) {
+	t.Parallel()
+	const quota = 16
+	disk := disktest.Small(t, 4*quota+512+16)
+	g := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
+		return []string{"--data-dir", filepath.Join(disk, "data"), "--quota", fmt.Sprintf("%dMiB", quota)}
+	}})
+	n := g.Nodes()[0]
+	for i := range 150 { // 10 MB each time
+		e2e.MustPsql(t, n.URL(), fmt.Sprintf("select raftable('k', repeat('%d', 1000000)) from generate_series(1, 10)", i%10))
+	}
+	if err := errors.Join(n.Kill(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	if out := e2e.MustPsql(t, n.URL(), "select length(raftable('k'))"); out != "1000000" {
+		t.Errorf("%s bytes", out)
+	}
+}
+
+// TestDiskFull fills the disk of a node with another file. The node must report this, and continue when there is
+// room again. Meanwhile, the others must continue.
+func TestDiskFull(t *testing.T) {
+	t.Parallel()
+	disk := disktest.Small(t, 700)
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
+		if n.ID == 1 {
+			return []string{"--data-dir", filepath.Join(disk, "data")}
+		}
+		return nil
+	}})
+	n, other := g.Nodes()[0], g.Nodes()[1]
+	full := fillDisk(t, disk, 1<<20)
+	e2e.WantAtFault(t, n, "holds the raftable log is full")
+	e2e.MustPsql(t, other.URL(), "select raftable('k', 'v')")
+	if err := os.Remove(full); err != nil {
+		t.Fatal(err)
+	}
+	e2e.WantSameTable(t, g)
+	e2e.MustPsql(t, n.URL(), "select raftable('k', 'w')")
+}
+
+// fillDisk creates a file that leaves the given number of bytes free, and returns its name.
+func fillDisk(t *testing.T, disk string, free int64) string {
+	t.Helper()
+	f, err := os.CreateTemp(disk, "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, int64(shm.Free(disk))-free), f.Close()); err != nil {
+		t.Fatal(err)
+	}
+	return f.Name()
+}
+
+// TestStartOnFullDisk starts a node without a single free byte. It must lead clients to the primary, also after a
+// failover, and serve the table as soon as there is a little space.
+func TestStartOnFullDisk(t *testing.T) {
+	t.Parallel()
+	disk := disktest.Small(t, 32)
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true, Args: func(n *group.Node) []string {
+		if n.ID == 3 {
+			return []string{"--data-dir", filepath.Join(disk, "data")}
+		}
+		return nil
+	}})
+	old, next, n := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
+	e2e.WantServer(t, n.URL(), old.Postgres.Port())
+	if err := n.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	full := fillDisk(t, disk, 0)
+	if err := n.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	e2e.WaitForServer(t, n.URL(), old.Postgres.Port())
+	e2e.WantAtFault(t, n, "holds the raftable log is full")
+	e2e.MustPsql(t, next.URL(), "select raftable('k', 'v')")
+	if err := errors.Join(old.Postgres.Kill(), next.Postgres.Promote()); err != nil {
+		t.Fatal(err)
+	}
+	e2e.WaitForServer(t, n.URL(), next.Postgres.Port())
+	if err := os.Remove(full); err != nil {
+		t.Fatal(err)
+	}
+	e2e.WantSameTable(t, g)
+	e2e.MustPsql(t, n.URL(), "select raftable('k', 'w')")
+	if count := strings.Count(n.Log(), "cannot write the file with the last known primary"); count > 1 {
+		t.Errorf("the same warning was logged %d times", count)
+	}
+}

@@ -1,0 +1,352 @@
+package upgrade
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+// TestUpgrade upgrades a group from an earlier version to this one, node by node, while clients set keys. In
+// between, nodes of both versions lead, and send the whole table to a node of the other version that has lost its
+// disk. New features must not be used until all nodes have them.
+func TestUpgrade(t *testing.T) {
+	t.Parallel()
+	for _, commit := range earlierVersions(t, "earlier") { // each has other formats than the next one
+		t.Run(commit[:8], func(t *testing.T) {
+			t.Parallel()
+			testUpgrade(t, build(t, commit))
+		})
+	}
+}
+
+// newOldGroup starts a group of an earlier version that takes many snapshots.
+func newOldGroup(t *testing.T, old string, withEtcd bool) *group.Group {
+	// A leader of an earlier version compacts its log while a member loads a snapshot. Its log must cover that time,
+	// which is much longer with the race detector.
+	overhead := "10"
+	if program.Race() {
+		overhead = "10000"
+	}
+	return e2e.NewGroup(t, group.Options{Nodes: 3, Binary: old, Etcd: withEtcd, Args: func(*group.Node) []string {
+		return []string{"--raft-snapshot-entries", "100", "--raft-log-overhead", overhead}
+	}})
+}
+
+// upgradeAll upgrades a group while clients set keys. It calls mixed before the last node is upgraded, and upgraded
+// afterwards.
+func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
+	acks := &e2e.Acknowledged{}
+	stop := e2e.StartWriters(t, g, acks)
+	defer stop()
+	more := func() {
+		t.Helper()
+		goal := acks.Count() + 200
+		poll.For(t, "sets", func() error {
+			if got := acks.Count(); got < goal {
+				return fmt.Errorf("%d of %d", got, goal)
+			}
+			return nil
+		})
+	}
+	start := func(n *group.Node) {
+		t.Helper()
+		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+	upgrade := func(n *group.Node) {
+		t.Helper()
+		if err := n.Stop(); err != nil {
+			t.Fatal(err)
+		}
+		n.Binary = e2e.Program()
+		start(n)
+		more()
+	}
+	members := func(what string, n, by *group.Node) {
+		t.Helper()
+		poll.For(t, what, func() error {
+			r := e2e.Run(t, nil, "members", what, strconv.FormatUint(n.ID, 10), "--admin", by.Admin)
+			if r.Code != 0 {
+				return errors.New(r.ErrOut)
+			}
+			return nil
+		})
+	}
+	lose := func(n, leader *group.Node) {
+		t.Helper()
+		members("lead", leader, leader)
+		if err := errors.Join(n.Kill(), os.RemoveAll(n.DataDir())); err != nil {
+			t.Fatal(err)
+		}
+		if err := n.Start(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		members("replace", n, leader)
+		if err := n.WaitReady(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		more()
+	}
+	more()
+	one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
+	upgrade(one)
+	lose(two, one)
+	lose(one, three)
+	upgrade(two)
+	mixed()
+	upgrade(three)
+	upgraded()
+	more()
+	stop()
+	e2e.CheckAcknowledged(t, g, acks)
+}
+
+// TestUpgradeFromRelease is like TestUpgrade, for the last release and with clients of etcd's API.
+func TestUpgradeFromRelease(t *testing.T) {
+	t.Parallel()
+	testUpgradeWithEtcd(t, build(t, earlierVersions(t, "release")[0]), true)
+}
+
+// TestUpgradeToAdditions is like TestUpgradeFromRelease, for a version whose log format has no additions.
+func TestUpgradeToAdditions(t *testing.T) {
+	t.Parallel()
+	testUpgradeWithEtcd(t, build(t, earlierVersions(t, "before-add")[0]), false)
+}
+
+func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
+	g := newOldGroup(t, old, true)
+	call := func(n *group.Node, method string, request, response any) error {
+		body, _ := json.Marshal(request)
+		r, err := http.Post("http://"+n.Etcd+"/v3/kv/"+method, "application/json", bytes.NewReader(body))
+		if err != nil {
+			return err
+		}
+		defer r.Body.Close()
+		if r.StatusCode != http.StatusOK {
+			return errors.New(r.Status)
+		}
+		return json.NewDecoder(r.Body).Decode(response)
+	}
+	var stored []string
+	var client sync.WaitGroup
+	ctx, stop := context.WithCancel(t.Context())
+	defer client.Wait()
+	defer stop()
+	client.Go(func() {
+		for i := 0; ctx.Err() == nil; i++ {
+			key := fmt.Append(nil, "key", i)
+			if call(g.Nodes()[i%3], "put", map[string][]byte{"key": key, "value": key}, new(any)) == nil {
+				stored = append(stored, string(key))
+			}
+			time.Sleep(20 * time.Millisecond)
+		}
+	})
+	upgradeAll(t, g, func() {
+		// Each node has its own server, so only the node with the session can cancel the statement. Node 3 is old.
+		c := e2e.ConnectTo(t, g.Nodes()[0].URL())
+		c.CancelThrough(g.Nodes()[1], c.Start("SELECT pg_sleep(1000)"))
+		e2e.MustPsql(t, g.Nodes()[0].URL(),
+			`SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
+		e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
+		if oldCanAdd {
+			e2e.WaitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', 1)", "3")
+			e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "3")
+			e2e.MustPsql(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', i, '1 hour') FROM generate_series(1, 3) i")
+			e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "9")
+			return
+		}
+		out, err := e2e.Psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)")
+		if !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
+			t.Errorf("an addition in the mixed group: %s, %v", out, err)
+		}
+	}, func() {
+		e2e.WaitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)", "2")
+		e2e.MustPsql(t, g.Nodes()[0].URL(), "SELECT raftable('n', NULL), raftable('m', NULL)")
+	})
+	stop()
+	client.Wait()
+	for _, n := range g.Nodes() {
+		var found struct{ Kvs []struct{ Key, Value []byte } }
+		poll.For(t, "the keys", func() error {
+			return call(n, "range", map[string][]byte{"key": {0}, "range_end": {0}}, &found)
+		})
+		values := make(map[string]string)
+		for _, kv := range found.Kvs {
+			values[string(kv.Key)] = string(kv.Value)
+		}
+		lost := slices.IndexFunc(stored, func(key string) bool { return values[key] != key })
+		if lost >= 0 || len(stored) == 0 {
+			t.Errorf("node %d lacks number %d of %d acknowledged keys", n.ID, lost, len(stored))
+		}
+		var s struct {
+			Differs       []uint64
+			SnapshotFault string `json:"snapshot_fault"`
+		}
+		if err := n.Client().Status(t.Context(), &s); err != nil || len(s.Differs) > 0 || s.SnapshotFault != "" {
+			t.Errorf("node %d: %+v, %v", n.ID, s, err)
+		}
+	}
+}
+
+func testUpgrade(t *testing.T, old string) {
+	g := newOldGroup(t, old, false)
+	one := g.Nodes()[0]
+	const lease = "SELECT raftable_lease('leader', 'me', '1 hour') IS NOT NULL"
+	upgradeAll(t, g, func() {
+		_, err := e2e.Psql(t.Context(), one.URL(), lease)
+		if err == nil || !strings.Contains(err.Error(), "member 3 runs an earlier version") {
+			t.Errorf("with a member that does not know leases: %v", err)
+		}
+	}, func() {
+		e2e.WaitForOutput(t, one.URL(), lease, "t")
+		e2e.MustPsql(t, one.URL(), "SELECT raftable('leader', NULL)")
+	})
+
+	// A downgrade by mistake must fail: the earlier version does not know the formats that are in the log now.
+	if err := one.Stop(); err != nil {
+		t.Fatal(err)
+	}
+	said, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	back := exec.Command(old, one.Args()...)
+	back.Stdout, back.Stderr = said, said
+	if err := errors.Join(back.Start(), said.Close()); err != nil {
+		t.Fatal(err)
+	}
+	poll.For(t, "the earlier version says why it cannot go on", func() error {
+		log, err := os.ReadFile(said.Name())
+		for _, why := range []string{"has format version 3, this program knows version 2", "is not known to this program"} {
+			if strings.Contains(string(log), why) {
+				return nil
+			}
+		}
+		return errors.Join(err, fmt.Errorf("it says %s", log))
+	})
+	_ = back.Process.Kill()
+	_ = back.Wait()
+	if err := errors.Join(one.Start(t.Context()), one.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestRestartOneByOne checks that no call through the other nodes fails while a node is restarted, not even a set.
+// Calls have their default time limit. TestRollingRestart in package cluster checks how long they take.
+func TestRestartOneByOne(t *testing.T) {
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.SteadyLeader})
+	for _, n := range g.Nodes() {
+		ctx, cancel := context.WithCancel(t.Context())
+		var clients sync.WaitGroup
+		for _, other := range g.Nodes() {
+			if other == n {
+				continue
+			}
+			for _, call := range []string{"SELECT raftable('k', $1)", "SELECT raftable('k') = $1"} {
+				conn, err := pgx.Connect(ctx, other.URL())
+				if err != nil {
+					t.Error(err)
+					continue
+				}
+				clients.Go(func() {
+					defer func() { _ = conn.Close(t.Context()) }()
+					for i := 0; ctx.Err() == nil; i++ {
+						if _, err := conn.Exec(ctx, call, strconv.Itoa(i)); err != nil && ctx.Err() == nil {
+							t.Errorf("%s on node %d while node %d is restarted: %v", call, other.ID, n.ID, err)
+							return
+						}
+					}
+				})
+			}
+		}
+		if err := errors.Join(n.Stop(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Error(err)
+		}
+		cancel()
+		clients.Wait()
+	}
+}
+
+// TestUpgradeToRecords begins to look for the primary while other members run a version that cannot record it. The node
+// decides on its own until all members have this version.
+func TestUpgradeToRecords(t *testing.T) {
+	t.Parallel()
+	old := build(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Binary: old, OneServer: true, Args: func(n *group.Node) []string {
+		args := []string{"--raft-snapshot-entries=50", "--raft-log-overhead=10"}
+		if n.Binary == e2e.Program() { // the second server does not run
+			args = append(args, "--upstream", n.Postgres.Addr()+",127.0.0.1:1")
+		}
+		return args
+	}})
+	first := g.Nodes()[0]
+	e2e.MustPsql(t, first.Postgres.URL(), "CREATE ROLE raftproxy LOGIN")
+	upgrade := func(n *group.Node) {
+		t.Helper()
+		if err := n.Stop(); err != nil {
+			t.Fatal(err)
+		}
+		n.Binary = e2e.Program()
+		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+	sets := func() { // enough for a snapshot
+		t.Helper()
+		for _, n := range g.Nodes() {
+			e2e.MustPsql(t, n.URL(), "SELECT raftable('k' || n, random()::text) FROM generate_series(1, 100) n")
+			err := pgtest.Execute(t.Context(), n.URL(), slices.Repeat([]string{"SELECT raftable('one', 'more')"}, 60)...)
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	upgrade(first)
+	poll.For(t, "it says why it decides on its own", func() error {
+		r := e2e.Run(t, nil, "status", "--admin", first.Admin) // the log has only the first reason
+		if text := strings.Join(strings.Fields(r.Out), " "); !strings.Contains(text, "runs an earlier version") ||
+			!strings.Contains(text, "decides on its own") || !strings.Contains(first.Log(), "decides on its own") {
+			return errors.New(r.Out + r.ErrOut + first.Log())
+		}
+		return nil
+	})
+	e2e.WantServer(t, first.URL(), first.Postgres.Port())
+	sets()
+	upgrade(g.Nodes()[1])
+	sets()
+	upgrade(g.Nodes()[2])
+	poll.For(t, "the group has a record", func() error {
+		var s struct{ Differs []uint64 }
+		if err := first.Client().Status(t.Context(), &s); err != nil || len(s.Differs) > 0 {
+			return fmt.Errorf("%v, %+v", err, s)
+		}
+		r := e2e.Run(t, nil, "primary", "forget", "--admin", first.Admin)
+		if !strings.Contains(r.Out, first.Postgres.Addr()) {
+			return errors.New(r.Out + r.ErrOut)
+		}
+		return nil
+	})
+	sets()
+}

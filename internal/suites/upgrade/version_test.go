@@ -1,0 +1,133 @@
+package upgrade
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+// laterVersion builds a raftproxy that writes sets in a format that this version does not know.
+func laterVersion(t *testing.T) (binary string) {
+	t.Helper()
+	source, err := filepath.Abs("../../../cluster/internal/command/command.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	b, err := os.ReadFile(source)
+	if err != nil {
+		t.Fatal(err)
+	}
+	text := string(b)
+	for old, later := range map[string]string{
+		"const FormatVersion = 1\n":  "const FormatVersion = 2\n",
+		"if b[0] != FormatVersion {": "if b[0] > FormatVersion {",
+		"dst = append(dst, FormatVersion, byte(c.Kind))\n": "dst = append(dst, 1, byte(c.Kind))\n" +
+			"if c.Kind == KindWrite || c.Kind == KindTransaction { dst[len(dst)-2] = FormatVersion }\n",
+	} {
+		if strings.Count(text, old) != 1 {
+			t.Fatalf("%s has no single %q", source, old)
+		}
+		text = strings.Replace(text, old, later, 1)
+	}
+	dir := t.TempDir()
+	changed, overlay := filepath.Join(dir, "command.go"), filepath.Join(dir, "overlay.json")
+	replace, err := json.Marshal(map[string]any{"Replace": map[string]string{source: changed}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, content := range map[string][]byte{changed: []byte(text), overlay: replace} {
+		if err := os.WriteFile(name, content, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	binary = filepath.Join(dir, "raftproxy")
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(program.Race()),
+		"-ldflags=-s -w", "-overlay", overlay, "-o", binary, program.Package).CombinedOutput()
+	if err != nil {
+		t.Fatalf("build: %v\n%s", err, out)
+	}
+	return binary
+}
+
+// TestLaterVersion starts one node with a later version, which writes sets that the others cannot read. Only their
+// tables may stop. After an upgrade, the others must continue from there.
+func TestLaterVersion(t *testing.T) {
+	t.Parallel()
+	e2e.Slow(t)
+	later := laterVersion(t)
+	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	nodes := g.Nodes()
+	n, others := nodes[0], nodes[1:]
+	e2e.MustPsql(t, n.URL(), "select raftable('k', 'first')")
+	restart := func(n *group.Node) {
+		t.Helper()
+		if err := errors.Join(n.Stop(), n.Start(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n.Binary = later
+	restart(n)
+	if err := n.WaitReady(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	poll.For(t, "a set in the later format", func() error {
+		// A leader accepts only commands that it can read, so the node with the later version must lead. Restarting the
+		// leader lets another node lead.
+		if leader, _ := e2e.LeaderAndOther(t, g); leader != n {
+			restart(leader)
+		}
+		_, err := e2e.Psql(t.Context(), n.URL(), "select raftable('k', 'later')")
+		return err
+	})
+	const words = "unknown command format 2"
+	if err := errors.Join(others[0].Kill(), others[0].Start(t.Context())); err != nil { // a restart does not help
+		t.Fatal(err)
+	}
+	for _, other := range others {
+		e2e.WantAtFault(t, other, words)
+		poll.For(t, "a get that fails", func() error {
+			out, err := e2e.Psql(t.Context(), other.URL(), "select raftable('k')")
+			if err == nil || !strings.Contains(err.Error(), words) {
+				return fmt.Errorf("it finds %q, %v", out, err)
+			}
+			return nil
+		})
+		e2e.WaitForLog(t, other, "the table has stopped: this node no longer applies changes")
+	}
+	for _, other := range others {
+		other.Binary = later
+		restart(other)
+	}
+	e2e.WantSameTable(t, g)
+	for _, n := range nodes {
+		if out := e2e.MustPsql(t, n.URL(), "select raftable('k')"); out != "later" {
+			t.Errorf("node %d has %q", n.ID, out)
+		}
+	}
+}
+
+// TestStaleNodeWithEarlierWatch checks that a watch command that does not know the warning about a stale node
+// continues after it.
+func TestStaleNodeWithEarlierWatch(t *testing.T) {
+	t.Parallel()
+	old := build(t, earlierVersions(t, "before-add")[0])
+	g, w := e2e.NewGroupOnNetwork(t)
+	n, other := e2e.LeaderAndOther(t, g)
+	watchPrints := e2e.WatchKey(t, old, n)
+	w.Isolated.Store(n.ID)
+	e2e.SetSoon(t, other, "off")
+	watchPrints("lost")
+	w.Isolated.Store(0)
+	watchPrints(`"value":"off"`)
+}

@@ -1,0 +1,119 @@
+// Package program builds raftproxy for tests. The tests of all packages share one build in the user's cache directory.
+package program
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+)
+
+// Package is the import path of the command.
+const Package = "github.com/raftproxy/raftproxy/cmd/raftproxy"
+
+// Race reports whether this test was built with the race detector.
+func Race() bool {
+	info, _ := debug.ReadBuildInfo()
+	return info != nil && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
+}
+
+// Install puts the program in dir, and returns its path. It has the race detector if the test has it.
+func Install(dir string) (path string, err error) {
+	if err := DependOnSources(); err != nil {
+		return "", err
+	}
+	name := "program"
+	if Race() {
+		name = "program-race"
+	}
+	cache, unlock, err := LockCache(name)
+	if err != nil {
+		return "", err
+	}
+	defer unlock()
+	// Go does not link the program again if the file is up to date, and replaces the file otherwise.
+	built := filepath.Join(cache, "raftproxy")
+	_, err = run("go", "build", "-buildvcs=false", "-ldflags=-w", fmt.Sprint("-race=", Race()), "-o", built, Package)
+	if err != nil {
+		return "", err
+	}
+	// Other users may not reach the cache, and the tests of another checkout may replace the file.
+	path = filepath.Join(dir, "raftproxy")
+	if os.Link(built, path) != nil {
+		_, err = run("cp", built, path)
+	}
+	return path, err
+}
+
+// DependOnSources makes Go's test cache notice changes of the program. The cache records the files that the tests look
+// at, but not those of TestMain. So if TestMain calls Install, a test must call DependOnSources.
+func DependOnSources() error {
+	list, err := sources()
+	if err != nil {
+		return err
+	}
+	for path := range strings.Lines(list) {
+		if _, err := os.Stat(strings.TrimSuffix(path, "\n")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sources lists the program's files in this module, and their directories, which change if a file is added.
+var sources = sync.OnceValues(func() (string, error) {
+	const files = `{{if and .Module .Module.Main}}{{.Module.GoMod}}
+{{.Dir}}
+{{range .GoFiles}}{{$.Dir}}/{{.}}
+{{end}}{{range .CgoFiles}}{{$.Dir}}/{{.}}
+{{end}}{{range .EmbedFiles}}{{$.Dir}}/{{.}}
+{{end}}{{end}}`
+	return run("go", "list", "-buildvcs=false", "-deps", "-f", files, Package)
+})
+
+func run(name string, args ...string) (output string, err error) {
+	var messages strings.Builder
+	cmd := exec.Command(name, args...)
+	cmd.Stderr = &messages
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("%s %s: %w\n%s", name, args[0], err, &messages)
+	}
+	return string(out), nil
+}
+
+// LockCache returns a directory that is kept from one run to the next. It waits until no other test has locked it.
+func LockCache(name string) (dir string, unlock func(), err error) {
+	return lockCache(name, syscall.LOCK_EX)
+}
+
+// TryLockCache is like LockCache, but returns syscall.EWOULDBLOCK instead of waiting.
+func TryLockCache(name string) (dir string, unlock func(), err error) {
+	return lockCache(name, syscall.LOCK_EX|syscall.LOCK_NB)
+}
+
+func lockCache(name string, how int) (dir string, unlock func(), err error) {
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		cache = os.TempDir()
+	}
+	dir = filepath.Join(cache, "raftproxy-tests", name)
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return "", nil, err
+	}
+	f, err := os.Open(dir)
+	if err != nil {
+		return "", nil, err
+	}
+	unlock = func() { _ = f.Close() }
+	if err := syscall.Flock(int(f.Fd()), how); err != nil {
+		unlock()
+		return "", nil, err
+	}
+	return dir, unlock, nil
+}
