@@ -339,7 +339,7 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 	if err := os.WriteFile(m.patroniConfig(), text, 0o644); err != nil {
 		return err
 	}
-	return m.serve(ctx, "patroni", patroniCommand("patroni", m.patroniConfig())...)
+	return m.serve(ctx, "patroni", "patroni", m.patroniConfig())
 }
 
 // accessRules are the lines of pg_hba.conf.
@@ -347,14 +347,6 @@ var accessRules = []string{
 	"local all all trust",
 	"host all all all scram-sha-256",
 	"host replication replicator all scram-sha-256",
-}
-
-// patroniCommand returns the command that runs patroni or patronictl.
-func patroniCommand(name string, args ...string) []string {
-	if *patroni == "" {
-		return append([]string{name}, args...)
-	}
-	return append([]string{"python3", filepath.Join(*patroni, name+".py")}, args...)
 }
 
 const (

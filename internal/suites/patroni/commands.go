@@ -12,6 +12,9 @@ import (
 	"slices"
 	"strconv"
 	"syscall"
+	"time"
+
+	"github.com/raftproxy/raftproxy/bench/outage"
 )
 
 // command is a task of an operator on a machine. Like the manual's operator, it repeats an interrupted step.
@@ -66,13 +69,19 @@ func (t *test) raftproxy(ctx context.Context, m *machine, args ...string) error 
 	return err
 }
 
-// changeMember runs a subcommand of "raftproxy members" for m on another machine.
-func (t *test) changeMember(ctx context.Context, action string, m *machine) error {
-	err := t.raftproxy(ctx, t.others(m)[0], "members", action, strconv.Itoa(m.number))
+// operate runs an operator's command. It logs the error, and pauses before the command can be repeated.
+func (t *test) operate(ctx context.Context, m *machine, args ...string) error {
+	err := t.raftproxy(ctx, m, args...)
 	if err != nil {
 		log.Print(err)
+		outage.Sleep(ctx, 3*time.Second)
 	}
 	return err
+}
+
+// changeMember runs a subcommand of "raftproxy members" for m on another machine.
+func (t *test) changeMember(ctx context.Context, action string, m *machine) error {
+	return t.operate(ctx, t.others(m)[0], "members", action, strconv.Itoa(m.number))
 }
 
 // groupMember is an element in the output of "raftproxy members --json".
@@ -154,8 +163,7 @@ func removeAndAdd(ctx context.Context, t *test, m *machine) error {
 func backUpTable(ctx context.Context, t *test, m *machine) error {
 	return retry(ctx, func() error {
 		key, file := t.keys.last(), filepath.Join(m.dir, "raftproxy.backup")
-		if err := t.raftproxy(ctx, m, "backup", file); err != nil {
-			log.Print(err)
+		if err := t.operate(ctx, m, "backup", file); err != nil {
 			return err
 		}
 		saved, err := os.ReadFile(file)

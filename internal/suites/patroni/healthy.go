@@ -59,10 +59,10 @@ func (t *trial) moveStore(toEtcd bool) {
 		t.await(path+" returns 200", stepLimit, func() error { return m.call(t.ctx, http.MethodGet, path, nil, nil) })
 	}
 	t.awaitOutput(t.primary, "Maintenance mode: on", true,
-		patroniCommand("patronictl", "-c", t.primary.patroniConfig(), "list")...)
+		"patronictl", "-c", t.primary.patroniConfig(), "list")
 	t.patronictl("resume", "--wait")
 	t.runWithInput(t.primary, fmt.Sprintf("%s\nYes I am aware\n%v\n", scope, t.primary),
-		patroniCommand("patronictl", "-c", "previous.yaml", "remove", scope)...)
+		"patronictl", "-c", "previous.yaml", "remove", scope)
 	t.await("the cluster is complete", stepLimit, func() error { return t.incomplete(t.ctx) })
 }
 

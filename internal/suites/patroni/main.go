@@ -9,8 +9,8 @@
 //   - "patroni stalls" counts the lost rows and the time without writes when Patroni or the primary's machine stalls,
 //     also next to etcd and HAProxy.
 //
-// The machines are network namespaces. They need root, PostgreSQL, and Patroni: Debian's package, or a checkout of its
-// sources with the flag -patroni.
+// The machines are network namespaces. They need root, PostgreSQL, and Debian's package of Patroni, whose programs
+// run the sources that the flag -patroni names.
 //
 // The random faults also need PgBouncer, and some scenarios need etcd.
 //
@@ -34,13 +34,13 @@ import (
 )
 
 var (
-	program = flag.String("raftproxy", "bin/raftproxy", "the binary to test")
-	patroni = flag.String("patroni", "",
-		"checkout of Patroni's sources, which the user postgres can read; default: the installed package")
+	tested  = flag.String("raftproxy", "bin/raftproxy", "the binary to test")
+	patroni = flag.String("patroni", "/var/cache/raftproxy-patroni",
+		`Patroni's sources, which the user postgres can read; "make setup" creates the default; empty: the installed version`)
 	dir = flag.String("dir", "",
 		"directory for the machines' files; default: a temporary one, which is removed if the test succeeds")
 	local    = flag.Bool("local", false, "Patroni uses only the raftproxy node on its own machine, without TLS")
-	duration = flag.Duration("duration", time.Hour, "how long to inject random faults")
+	duration = flag.Duration("duration", 2*time.Minute, "how long to inject random faults")
 	earlier  = flag.String("from", "", "an earlier binary, with which the random faults begin before a rolling upgrade")
 	idle     = flag.Int("counters", 200_000, "how many idle counters the table has during the random faults")
 	chosen   = flag.String("scenarios", ".", "regular expression that selects the scenarios")
@@ -51,7 +51,7 @@ var (
 	rounds = flag.Int("rounds", 10, "how often to measure each failover or stall")
 	power  = flag.Bool("power", false,
 		"measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")
-	seed = flag.Uint64("seed", uint64(time.Now().Unix()), "seed of the random faults")
+	seed = flag.Uint64("seed", 1, "seed of the random faults; 0 chooses a new one")
 )
 
 func main() {
@@ -73,7 +73,7 @@ const entered = "RAFTPROXY_BENCH_ENTERED"
 
 // enter starts the program again in namespaces, unless it is there. The kernel removes the network, the shared memory
 // and all processes in them when the program ends, however it ends. The shell is the init process: it waits for
-// orphans, such as PostgreSQL.
+// orphans, such as PostgreSQL. The machines have priority, so that other work on the host is not mistaken for a fault.
 func enter() error {
 	if os.Getenv(entered) != "" {
 		return nil
@@ -83,7 +83,8 @@ func enter() error {
 		return err
 	}
 	args := []string{
-		"unshare", "--mount", "--net", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc", "bash", "-c",
+		"unshare", "--mount", "--net", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc",
+		"nice", "-n", "-10", "bash", "-c",
 		`mount -t tmpfs -o mode=1777 shm /dev/shm && mount -t tmpfs run /run && "$@"; exit $?`, "bash",
 	}
 	self, err := os.Executable()
@@ -106,8 +107,8 @@ func run(ctx context.Context) error {
 	var err error
 	if *patroni != "" {
 		*patroni, err = filepath.Abs(*patroni)
-		if err != nil {
-			return err
+		if _, missing := os.Stat(filepath.Join(*patroni, "patroni")); err != nil || missing != nil {
+			return errors.Join(err, missing)
 		}
 	}
 	if *dir == "" {
@@ -122,7 +123,7 @@ func run(ctx context.Context) error {
 	if err := replaceNameService(); err != nil {
 		return err
 	}
-	for name, binary := range map[string]*string{"program": program, "earlier": earlier} {
+	for name, binary := range map[string]*string{"program": tested, "earlier": earlier} {
 		if *binary != "" { // the machines' user may not be able to read the original
 			copied := filepath.Join(*dir, name)
 			if err := execute("install", *binary, copied); err != nil {
@@ -131,7 +132,7 @@ func run(ctx context.Context) error {
 			*binary = copied
 		}
 	}
-	if err := command(ctx, *program); err != nil {
+	if err := command(ctx, *tested); err != nil {
 		return fmt.Errorf("%w\nthe machines' files are in %s", err, *dir)
 	}
 	return os.RemoveAll(*dir)

@@ -57,6 +57,7 @@ func (d *deck[T]) draw(random *rand.Rand) T {
 
 // testFaults injects random faults until the time is up or ctx is done.
 func testFaults(ctx context.Context, binary string) error {
+	*seed = cmp.Or(*seed, uint64(rand.Uint32()))
 	log.Printf("seed %d, files in %s", *seed, *dir)
 	pattern, err := regexp.Compile(*only)
 	if err != nil {
@@ -181,11 +182,14 @@ func (t *test) nextFault(primary *machine) event {
 // round runs events at about the same time, with one or two faults if faulty is set. Then it waits until the cluster
 // has recovered, and checks all results so far.
 func (t *test) round(ctx context.Context, events []event, faulty bool) error {
-	primary, err := t.withRole(ctx, "leader")
-	if err != nil {
+	var primary, standby *machine
+	err := retry(ctx, func() (err error) {
+		primary, err = t.withRole(ctx, "leader")
+		if err == nil {
+			standby, err = t.withRole(ctx, "sync_standby")
+		}
 		return err
-	}
-	standby, err := t.withRole(ctx, "sync_standby")
+	})
 	if err != nil {
 		return err
 	}

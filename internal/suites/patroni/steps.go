@@ -117,7 +117,7 @@ func (t *trial) stopCluster() { t.stop("patroni", syscall.SIGTERM, t.spare, t.st
 // recreateCluster removes Patroni's keys and the data of the standbys, and starts Patroni on the data of the primary.
 func (t *trial) recreateCluster() {
 	t.runWithInput(t.primary, fmt.Sprintf("%s\nYes I am aware\n%v\n", scope, t.primary),
-		patroniCommand("patronictl", "-c", t.primary.patroniConfig(), "remove", scope)...)
+		"patronictl", "-c", t.primary.patroniConfig(), "remove", scope)
 	for _, m := range t.others(t.primary) {
 		t.run(m, "rm", "-r", m.dataDir())
 	}
@@ -216,7 +216,7 @@ func (t *trial) expireCertificate() time.Time {
 
 // patronictl runs patronictl on the machine of the first primary.
 func (t *trial) patronictl(args ...string) {
-	t.run(t.primary, patroniCommand("patronictl", append([]string{"-c", t.primary.patroniConfig()}, args...)...)...)
+	t.run(t.primary, append([]string{"patronictl", "-c", t.primary.patroniConfig()}, args...)...)
 }
 
 // awaitOutput waits until the output of a command contains a text, or no longer does. It ignores the exit code.

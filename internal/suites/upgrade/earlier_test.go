@@ -2,14 +2,11 @@ package upgrade
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
-	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
 // earlierVersions returns the commits in a file in testdata. internal/tools/setup.sh downloads their modules.
@@ -21,25 +18,4 @@ func earlierVersions(t *testing.T, file string) (commits []string) {
 		t.Fatal(err)
 	}
 	return strings.Fields(string(names))
-}
-
-// build builds the program from an earlier commit of the repository. The sources stay in the user's cache directory,
-// because Go compiles a package again if its path changes.
-func build(t *testing.T, commit string) string {
-	t.Helper()
-	need.Program(t, "git")
-	if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
-		t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
-	}
-	dir, unlock, err := program.LockCache(commit)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer unlock()
-	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; `+
-		`cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
-	}
-	return filepath.Join(dir, "raftproxy-earlier")
 }

@@ -34,7 +34,7 @@ func TestUpgrade(t *testing.T) {
 	for _, commit := range earlierVersions(t, "earlier") { // each has other formats than the next one
 		t.Run(commit[:8], func(t *testing.T) {
 			t.Parallel()
-			testUpgrade(t, build(t, commit))
+			testUpgrade(t, program.Earlier(t, commit))
 		})
 	}
 }
@@ -125,13 +125,13 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 // TestUpgradeFromRelease is like TestUpgrade, for the last release and with clients of etcd's API.
 func TestUpgradeFromRelease(t *testing.T) {
 	t.Parallel()
-	testUpgradeWithEtcd(t, build(t, earlierVersions(t, "release")[0]), true)
+	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "release")[0]), true)
 }
 
 // TestUpgradeToAdditions is like TestUpgradeFromRelease, for a version whose log format has no additions.
 func TestUpgradeToAdditions(t *testing.T) {
 	t.Parallel()
-	testUpgradeWithEtcd(t, build(t, earlierVersions(t, "before-add")[0]), false)
+	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "before-add")[0]), false)
 }
 
 func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
@@ -293,7 +293,7 @@ func TestRestartOneByOne(t *testing.T) {
 // decides on its own until all members have this version.
 func TestUpgradeToRecords(t *testing.T) {
 	t.Parallel()
-	old := build(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
+	old := program.Earlier(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Binary: old, OneServer: true, Args: func(n *group.Node) []string {
 		args := []string{"--raft-snapshot-entries=50", "--raft-log-overhead=10"}
 		if n.Binary == e2e.Program() { // the second server does not run

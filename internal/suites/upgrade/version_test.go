@@ -121,7 +121,7 @@ func TestLaterVersion(t *testing.T) {
 // continues after it.
 func TestStaleNodeWithEarlierWatch(t *testing.T) {
 	t.Parallel()
-	old := build(t, earlierVersions(t, "before-add")[0])
+	old := program.Earlier(t, earlierVersions(t, "before-add")[0])
 	g, w := e2e.NewGroupOnNetwork(t)
 	n, other := e2e.LeaderAndOther(t, g)
 	watchPrints := e2e.WatchKey(t, old, n)

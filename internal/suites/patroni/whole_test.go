@@ -1,0 +1,55 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+// asCommand is set in the environment of a test binary that acts as the command, since that needs its own namespaces.
+const asCommand = "RAFTPROXY_TEST_AS_COMMAND"
+
+func TestMain(m *testing.M) {
+	if os.Getenv(asCommand) != "" {
+		main()
+		return
+	}
+	m.Run()
+}
+
+// TestWholeProduct runs the command "faults", with an upgrade from the baseline. It passes on the flags -duration,
+// -seed and -patroni.
+func TestWholeProduct(t *testing.T) {
+	need.Time(t)
+	if os.Geteuid() != 0 {
+		need.Installed(t, errors.New("the machines need root"))
+	}
+	for _, name := range []string{"ip", "patroni", "pgbouncer", "unshare"} {
+		need.Program(t, name)
+	}
+	_, err := os.Stat(filepath.Join(*patroni, "patroni"))
+	need.Installed(t, err)
+	baseline, err := os.ReadFile("../upgrade/testdata/release")
+	if err != nil {
+		t.Fatal(err)
+	}
+	from := program.Earlier(t, strings.TrimSpace(string(baseline)))
+	binary, err := program.Install(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-raftproxy", binary, "-from", from, "-patroni", *patroni,
+		"-duration", duration.String(), "-seed", fmt.Sprint(*seed), "faults")
+	cmd.Env = append(os.Environ(), asCommand+"=1")
+	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
+	if err := cmd.Run(); err != nil {
+		t.Error(err)
+	}
+}
