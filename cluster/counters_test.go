@@ -72,38 +72,84 @@ func TestCountersDoNotDelayLeases(t *testing.T) {
 	}
 }
 
-// TestCounterCheckpoints counts the checkpoints of counters and leases, and checks that they outlast a restart.
+// TestCountersExpireInSmallCommands checks that the expiry of counters delays other writes only briefly if commits are
+// fast. TestCountersDoNotDelayLeases has slow commits.
+func TestCountersExpireInSmallCommands(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var commands atomic.Int64
+		n := startSingle(t, func(c *Config) {
+			c.test.applied = func(b []byte) {
+				var c command.Command
+				if c.Decode(b) == nil && len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpRevoke {
+					commands.Add(1)
+				}
+			}
+		}).nodes[1]
+		mustChangeAll(t, n, manyChanges(change.Add, "a", 4*counterBatch, 5*time.Second))
+		s.pass(6 * time.Second)
+		if left := n.fsm.Counters(); left > 0 || commands.Load() < 4 {
+			t.Errorf("%d counters are left after %d commands", left, commands.Load())
+		}
+	})
+}
+
+// TestCounterCheckpoints compares the checkpoints of counters with those of leases, and checks that they outlast a
+// restart.
 func TestCounterCheckpoints(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
-		const counters = manyOperations + 1
-		var notes atomic.Int64
+		const counters, leases = 20 * manyOperations, manyOperations
+		var mu sync.Mutex
+		var firstLease uint64 // the counters have lower IDs
+		var counterBytes, leaseBytes, busiestSecond int
+		perSecond := make(map[int64]int)
 		g := startGroup(t, 1, func(c *Config) {
 			c.test.applied = func(b []byte) {
+				mu.Lock()
+				defer mu.Unlock()
 				var c command.Command
-				if c.Decode(b) == nil && len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpCheckpoint {
-					notes.Add(int64(len(c.Txn.Then)))
+				switch {
+				case c.Decode(b) != nil || len(c.Txn.Then) == 0 || c.Txn.Then[0].Op != command.OpCheckpoint:
+				case c.Txn.Then[0].Lease >= firstLease:
+					leaseBytes += len(b)
+				default:
+					counterBytes += len(b)
+					perSecond[time.Now().Unix()] += len(c.Txn.Then)
+					busiestSecond = max(busiestSecond, perSecond[time.Now().Unix()])
 				}
 			}
 		})
 		mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "a", counters, time.Hour))
-		mustChangeAll(t, g.nodes[1], manyChanges(change.Lease, "z", 1, time.Hour))
-		s.pass(10*time.Minute + 5*time.Second)
-		if got := notes.Load(); got != counters+10 {
-			t.Errorf("%d checkpoints, want one of each counter and ten of the lease", got)
-		}
+		token := mustChangeAll(t, g.nodes[1], manyChanges(change.Lease, "z", leases, time.Hour))[0].Token
+		mu.Lock()
+		firstLease = token
+		mu.Unlock()
+		s.pass(10*time.Minute + 30*time.Second)
 		g.stopAll()
+		perCounter, perLease := float64(counterBytes)/counters, float64(leaseBytes)/leases
+		t.Logf("checkpoints take %.1f bytes for a counter, and %.1f for a lease", perCounter, perLease)
+		if perCounter > perLease/5 {
+			t.Error("that is more than a fifth")
+		}
+		if busiestSecond > manyOperations {
+			t.Errorf("%d counters had a checkpoint within one second", busiestSecond)
+		}
 		g.startAll()
 		all, err := g.nodes[1].Locks()
-		if err != nil || len(all.Leases) != counters+1 {
+		if err != nil || len(all.Leases) != counters+leases {
 			t.Fatalf("%d leases, %v", len(all.Leases), err)
 		}
 		for _, l := range all.Leases {
-			if l.RemainingSeconds < 49*60 || l.RemainingSeconds > 51*60 || l.Counter != (l.Key != "z0") {
+			gained, most := time.Duration(l.RemainingSeconds)*time.Second-49*time.Minute-30*time.Second, time.Minute
+			if l.Counter {
+				most = 10 * time.Minute
+			}
+			if gained < 0 || gained > most || l.Counter != (l.Key[0] == 'a') {
 				t.Fatalf("after the restart: %+v", l)
 			}
 		}
-		top, err := g.nodes[1].BusiestLocks(2)
+		top, err := g.nodes[1].BusiestLocks(leases + 1)
 		if err != nil || top.Leases[1].Key != "z0" || top.OmittedCounters != counters-1 || top.OmittedLeases != counters-1 {
 			t.Errorf("with a limit: %+v, %v", top, err)
 		}

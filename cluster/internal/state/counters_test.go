@@ -35,7 +35,7 @@ func TestCountersAreCheap(t *testing.T) {
 		m.PrepareSnapshot()
 		m.ExpiringKeys(20)
 		m.Expired(counterQueue, time.Now().Add(2*time.Hour), 20)
-		for range m.Checkpoints(counterQueue, time.Minute, 20) {
+		for range m.Checkpoints(counterQueue, time.Minute, 0, 20) {
 			break
 		}
 	})

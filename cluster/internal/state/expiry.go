@@ -3,6 +3,7 @@ package state
 import (
 	"iter"
 	"math"
+	"math/bits"
 	"time"
 
 	"github.com/tidwall/btree"
@@ -147,11 +148,11 @@ var Queues = [...]Queue{
 	{Space: command.SpaceTable}, {Space: command.SpaceTable, Counters: true},
 }
 
-// HasCounters reports whether the table has an expiring counter.
-func (f *Machine) HasCounters() bool {
+// Counters returns the number of expiring counters.
+func (f *Machine) Counters() int {
 	f.spaces.mu.RLock()
 	defer f.spaces.mu.RUnlock()
-	return f.spaces.hasCounters()
+	return f.spaces.leases[command.SpaceTable].counters.Len()
 }
 
 // Due reports whether a lease of a queue has expired.
@@ -199,26 +200,36 @@ func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Ope
 	return ends
 }
 
-// Checkpoints yields operations that record the remaining time of a queue's leases, in batches of the given size. It
-// omits leases that expire within least. It holds no lock between batches.
-func (f *Machine) Checkpoints(q Queue, least time.Duration, size int) iter.Seq[[]command.Operation] {
+// Checkpoints yields operations that record the remaining time of a queue's leases, in batches of up to the given size.
+// It omits leases that expire within least. Unless period is 0, it also omits those whose checkpoint is not due: see
+// checkpointDue. It holds no lock between batches, and reuses their memory.
+func (f *Machine) Checkpoints(q Queue, least, period time.Duration, size int) iter.Seq[[]command.Operation] {
 	return func(yield func([]command.Operation) bool) {
 		if q.Space == command.SpaceBytes {
 			return // the log does not contain their renewals: see LeaseTime
 		}
 		f.spaces.mu.RLock()
-		last, more := f.spaces.leases[q.Space].queue(q.Counters).Max() // otherwise new leases could prolong the pass forever
+		last, ok := f.spaces.leases[q.Space].queue(q.Counters).Max() // otherwise new leases could prolong the pass forever
 		f.spaces.mu.RUnlock()
-		for from := (&lease{ends: instantOf(time.Now().Add(least)) + 1}); more; {
-			var notes []command.Operation
-			notes, from = f.spaces.checkpoints(q, from, last, size)
-			more = len(notes) > 0 && yield(notes) && from != nil
+		var notes []command.Operation
+		for from := (&lease{ends: instantOf(time.Now().Add(least)) + 1}); ok && from != nil; {
+			from = f.spaces.walk(q, from, last, size-len(notes), func(l *lease, left uint64) {
+				if period == 0 || l.checkpointDue(left, uint64(period.Milliseconds())) {
+					notes = append(notes, command.Operation{
+						Op: command.OpCheckpoint, Space: q.Space, Lease: l.id, Renewal: l.renewal, Number: left,
+					})
+				}
+			})
+			if len(notes) == size || from == nil && len(notes) > 0 {
+				ok, notes = yield(notes), notes[:0]
+			}
 		}
 	}
 }
 
-// checkpoints returns one batch for the leases from first to last, and the first lease of the next batch, or nil.
-func (s *spaces) checkpoints(q Queue, first, last *lease, size int) (notes []command.Operation, next *lease) {
+// walk calls do for up to limit leases from first to last, with their remaining time in milliseconds. It returns the
+// next lease, or nil if there is none.
+func (s *spaces) walk(q Queue, first, last *lease, limit int, do func(l *lease, left uint64)) (next *lease) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	now := time.Now()
@@ -226,15 +237,21 @@ func (s *spaces) checkpoints(q Queue, first, last *lease, size int) (notes []com
 		if endsBefore(last, l) {
 			return false
 		}
-		if len(notes) == size {
+		if limit == 0 {
 			next = l
 			return false
 		}
-		notes = append(notes, command.Operation{
-			Op: command.OpCheckpoint, Space: q.Space, Lease: l.id, Renewal: l.renewal,
-			Number: uint64(max(0, l.left(now).Milliseconds())),
-		})
+		limit--
+		do(l, uint64(max(0, l.left(now).Milliseconds())))
 		return true
 	})
-	return notes, next
+	return next
+}
+
+// checkpointDue divides the duration of a lease into periods, and reports whether a new one has begun since the last
+// checkpoint. The times are in milliseconds. The ID determines where the periods begin, so all leaders agree on them,
+// and the checkpoints of leases that were granted together are spread evenly.
+func (l *lease) checkpointDue(left, period uint64) bool {
+	offset, _ := bits.Mul64(l.id*0x9e3779b97f4a7c15, period) // Fibonacci hashing
+	return (left+offset)/period < (l.remaining+offset)/period
 }
