@@ -101,6 +101,7 @@ func measure(ctx context.Context, w work, size int) (c cost, err error) {
 	bystander := t.connect()
 	t.conn = t.connect()
 	t.exec("SELECT raftable('first', 'call')")
+	unix.Sync() // otherwise the bystander's writes could wait for the files of the new server, or of an earlier trial
 	before, err := usage(t.node.Pid())
 	if err != nil || t.err != nil {
 		return c, errors.Join(err, t.err)
