@@ -1,7 +1,3 @@
-// Command primary measures how soon clients can write again after the primary was killed and a standby promoted:
-// through raftproxy, and through HAProxy with the settings that Patroni documents and with faster ones. All of them are
-// measured during the same failovers. Times are relative to the first write that the new primary accepts over a direct
-// connection.
 package main
 
 import (
@@ -9,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"log"
 	"net"
 	"net/http"
 	"os"
@@ -19,7 +14,6 @@ import (
 	"strings"
 	"sync"
 	"syscall"
-	"text/tabwriter"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -30,18 +24,10 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
 
-var (
-	program = flag.String("raftproxy", "bin/raftproxy", "the binary to measure")
-	rounds  = flag.Int("rounds", 10, "how many failovers")
-	clients = flag.Int("clients", 3, "how many clients write through each proxy")
-)
+var writers int
 
-func main() {
-	flag.Parse()
-	log.SetFlags(0)
-	if err := run(context.Background()); err != nil {
-		log.Fatal("primary: ", err)
-	}
+func primaryFlags(flags *flag.FlagSet) {
+	flags.IntVar(&writers, "clients", 3, "how many clients write through each proxy")
 }
 
 // way is a proxy through which clients reach the primary, with its results.
@@ -52,12 +38,15 @@ type way struct {
 	delays  []time.Duration
 }
 
-func run(ctx context.Context) (err error) {
-	g, err := group.Start(ctx, group.Options{Binary: *program, Nodes: 3, Replicas: true})
+// primary measures how soon clients can write again after the primary was killed and a standby promoted: through
+// raftproxy, and through HAProxy with the settings that Patroni documents and with faster ones. All of them are
+// measured during the same failovers. Times are relative to the first write that the new primary accepts over a direct
+// connection.
+func primary(ctx context.Context, t *trial) error {
+	g, err := t.start(ctx, group.Options{Nodes: 3, Replicas: true})
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, g.Close()) }()
 	if err := g.FollowNodes(ctx); err != nil {
 		return err
 	}
@@ -83,31 +72,29 @@ func run(ctx context.Context) (err error) {
 		return err
 	}
 	time.Sleep(haproxySettles)
-	for round := range *rounds {
-		if err := failOver(ctx, g, ways); err != nil {
+	for round := range t.rounds {
+		if err := replacePrimary(ctx, g, ways); err != nil {
 			return fmt.Errorf("round %d: %w", round, err)
 		}
 	}
-	t := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	_, _ = fmt.Fprintln(t, "ACCESS\tFASTEST\tMEDIAN\tSLOWEST\tERRORS PER CLIENT AND FAILOVER")
+	t.row("ACCESS\tFASTEST\tMEDIAN\tSLOWEST\tERRORS PER CLIENT AND FAILOVER")
 	for _, w := range ways {
 		var all []string
 		for kind, n := range outage.Errors(w.clients) {
 			all = append(all, fmt.Sprintf("%s: %.1f", kind, float64(n)/float64(len(w.clients))))
 		}
 		slices.Sort(all)
-		at := func(percent int) time.Duration { return outage.Percentile(w.delays, percent).Round(time.Millisecond) }
-		_, _ = fmt.Fprintf(t, "%s\t%v\t%v\t%v\t%s\n", w.name, at(0), at(50), at(100), strings.Join(all, ", "))
+		t.row("%s\t%s\t%s", w.name, percentiles(w.delays, 0, 50, 100), strings.Join(all, ", "))
 	}
-	return t.Flush()
+	return nil
 }
 
 // haproxySettles is the time that HAProxy needs after its start to detect the standbys.
 const haproxySettles = 10 * time.Second
 
-// failOver kills the primary while clients write through all proxies, promotes a standby, and waits until all clients
-// can write again.
-func failOver(ctx context.Context, g *group.Group, ways []*way) error {
+// replacePrimary kills the primary while clients write through all proxies, promotes a standby, and waits until all
+// clients can write again.
+func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 	old := g.Primary(ctx)
 	if old == nil {
 		return errors.New("there is no primary")
@@ -119,7 +106,7 @@ func failOver(ctx context.Context, g *group.Group, ways []*way) error {
 	defer stop()
 	current := make([][]*outage.Client, len(ways))
 	for i, w := range ways {
-		for n := range *clients {
+		for n := range writers {
 			c := &outage.Client{URL: w.urls[n%len(w.urls)], Pause: 5 * time.Millisecond, Retry: 10 * time.Millisecond}
 			current[i] = append(current[i], c)
 			working.Go(func() {

@@ -11,14 +11,18 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 )
 
-// roll restarts all nodes one after the other, as described in the docs, while clients of each node set and
+// rolling restarts all nodes one after the other, as described in the docs, while clients of each node set and
 // get keys in SQL. The clients of a node pause while it is restarted.
-func roll(ctx context.Context, g *group.Group) error {
+func rolling(ctx context.Context, t *trial) error {
+	g, err := t.start(ctx, group.Options{Nodes: 3})
+	if err != nil {
+		return err
+	}
 	statements := []string{set, get}
 	clients, stops := make([][]*outage.Client, len(statements)), make([][]func(), len(g.Nodes()))
 	startClients := func(node int) {
 		for i, sql := range statements {
-			stops[node] = append(stops[node], start(ctx, clients[i][node], sql))
+			stops[node] = append(stops[node], repeat(ctx, clients[i][node], sql))
 		}
 	}
 	stopClients := func(node int) {
@@ -36,7 +40,7 @@ func roll(ctx context.Context, g *group.Group) error {
 	}
 	time.Sleep(time.Second)
 	restarts := []time.Time{time.Now()}
-	for range *rounds {
+	for range t.rounds {
 		for node, n := range g.Nodes() {
 			stopClients(node)
 			if err := errors.Join(n.Stop(), n.Start(ctx), n.WaitReady(ctx)); err != nil {
@@ -46,8 +50,9 @@ func roll(ctx context.Context, g *group.Group) error {
 			restarts = append(restarts, time.Now())
 		}
 	}
-	fmt.Printf("%d rolling restarts of %d nodes\n  sets:       %s\n  local gets: %s\n", *rounds, len(g.Nodes()),
-		summary(clients[0], restarts), summary(clients[1], restarts))
+	t.row("%d ROLLING RESTARTS\tCALLS\tFAILED\tSLOWEST OF A RESTART: MEDIAN\tWORST", t.rounds)
+	t.row("sets\t%s", summary(clients[0], restarts))
+	t.row("local gets\t%s", summary(clients[1], restarts))
 	return nil
 }
 
@@ -63,7 +68,5 @@ func summary(clients []*outage.Client, restarts []time.Time) string {
 		}
 	}
 	slowest = slowest[1:len(restarts)] // without the calls before and after the restarts
-	at := func(percent int) time.Duration { return outage.Percentile(slowest, percent).Round(time.Millisecond) }
-	return fmt.Sprintf("%d, of which failed %v; the slowest of each restart took %v by the median, %v at worst",
-		count, outage.Errors(clients), at(50), at(100))
+	return fmt.Sprintf("%d\t%v\t%s", count, outage.Errors(clients), percentiles(slowest, 50, 100))
 }

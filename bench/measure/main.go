@@ -1,0 +1,137 @@
+// Command measure runs a benchmark on temporary nodes, each with a PostgreSQL server. Without arguments, it lists the
+// benchmarks.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+)
+
+// benchmark is a subcommand.
+type benchmark struct {
+	name, help string
+	rounds     int                 // the default of -rounds
+	flags      func(*flag.FlagSet) // defines its own flags, if it has any
+	run        func(context.Context, *trial) error
+}
+
+var benchmarks = []benchmark{
+	{"batches", "a driver's batch of sets, beside one statement", 100, batchFlags, batches},
+	{"failover", "how long sets fail after the leader's process has ended", 20, nil, failover},
+	{"keys", "computed keys, beside a table with a primary key", 200, keyFlags, computedKeys},
+	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
+	{"rolling", "sets and local gets while all nodes restart one after the other", 20, nil, rolling},
+}
+
+func main() {
+	log.SetFlags(0)
+	i := slices.IndexFunc(benchmarks, func(b benchmark) bool { return len(os.Args) > 1 && b.name == os.Args[1] })
+	if i < 0 {
+		log.Print("usage: measure BENCHMARK [FLAG...]")
+		for _, b := range benchmarks {
+			log.Printf("  %-10s%s", b.name, b.help)
+		}
+		os.Exit(2)
+	}
+	b, t := benchmarks[i], &trial{out: tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)}
+	flags := flag.NewFlagSet(b.name, flag.ExitOnError)
+	flags.StringVar(&t.program, "raftproxy", "bin/raftproxy", "the binary to measure")
+	flags.IntVar(&t.rounds, "rounds", b.rounds, "how often to repeat each measurement")
+	if b.flags != nil {
+		b.flags(flags)
+	}
+	_ = flags.Parse(os.Args[2:]) // exits on an error
+	if t.rounds < 1 {
+		log.Fatal("-rounds must be at least 1")
+	}
+	err := errors.Join(b.run(context.Background(), t), t.out.Flush())
+	for _, g := range t.groups {
+		err = errors.Join(err, g.Close())
+	}
+	if err != nil {
+		log.Fatalf("%s: %v", b.name, err)
+	}
+}
+
+// trial is a run of a benchmark.
+type trial struct {
+	program string
+	rounds  int
+	out     *tabwriter.Writer
+	groups  []*group.Group
+}
+
+// start starts a group, which runs until the benchmark has ended.
+func (t *trial) start(ctx context.Context, options group.Options) (*group.Group, error) {
+	options.Binary = t.program
+	g, err := group.Start(ctx, options)
+	if err == nil {
+		t.groups = append(t.groups, g)
+	}
+	return g, err
+}
+
+// row adds a row to the table of results. Tabs separate its columns.
+func (t *trial) row(format string, args ...any) {
+	_, _ = fmt.Fprintf(t.out, format+"\n", args...)
+}
+
+// takeTurns calls run for each of n candidates in each round, so that they suffer equally from other load. It returns
+// their median times in milliseconds.
+func takeTurns(rounds, n int, run func(candidate int) error) (medians []float64, err error) {
+	times := make([][]time.Duration, n)
+	for range rounds {
+		for i := range n {
+			began := time.Now()
+			if err := run(i); err != nil {
+				return nil, err
+			}
+			times[i] = append(times[i], time.Since(began))
+		}
+	}
+	for _, all := range times {
+		slices.Sort(all)
+		medians = append(medians, all[len(all)/2].Seconds()*1000)
+	}
+	return medians, nil
+}
+
+// percentiles returns percentiles of times in whole milliseconds, as columns of a row.
+func percentiles(times []time.Duration, percents ...int) string {
+	var columns []string
+	for _, percent := range percents {
+		columns = append(columns, outage.Percentile(times, percent).Round(time.Millisecond).String())
+	}
+	return strings.Join(columns, "\t")
+}
+
+// repeat lets a client execute a statement repeatedly, with the time as its parameter. stop waits until the last call
+// has ended.
+func repeat(ctx context.Context, c *outage.Client, sql string) (stop func()) {
+	working, cancel := context.WithCancel(ctx)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		c.Run(working, func(_ context.Context, conn *pgx.Conn) error {
+			_, err := conn.Exec(ctx, sql, time.Now().String())
+			return err
+		})
+	}()
+	return func() {
+		cancel()
+		<-done
+	}
+}
