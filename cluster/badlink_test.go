@@ -66,7 +66,11 @@ func TestOneConnectionFails(t *testing.T) {
 				s.distances(func(_, _ uint64) time.Duration { return 80 * time.Millisecond })
 				for from := uint64(1); from <= 3; from++ {
 					for _, to := range g.followersOf(from) {
-						for _, c := range s.dialed(from, to.cfg.Number) {
+						pair := s.dialed(from, to.cfg.Number)
+						if len(pair) != 2 {
+							t.Fatalf("member %d has %d connections to member %d, want 2", from, len(pair), to.cfg.Number)
+						}
+						for _, c := range pair {
 							fail(c)
 							wantWrites(t, g.nodes[1], g.nodes[2], g.nodes[3])
 							time.Sleep(7 * time.Second) // until an express link has noticed the fault

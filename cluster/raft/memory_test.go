@@ -2,9 +2,9 @@ package raft
 
 import "testing"
 
-// TestMemoryLimits fails if a new version of the library has renamed or changed its limits. In that case,
+// TestLibraryLimitsAreSet fails if a new version of the library has renamed or changed its limits. In that case,
 // find them in the library and adapt memory.go.
-func TestMemoryLimits(t *testing.T) {
+func TestLibraryLimitsAreSet(t *testing.T) {
 	if errMemoryLimits != nil {
 		t.Fatal(errMemoryLimits)
 	}

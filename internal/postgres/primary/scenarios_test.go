@@ -110,7 +110,7 @@ func TestRestartBeforePromotion(t *testing.T) {
 		w.promote(1)
 		wait(2 * time.Second)
 		w.follow(2, 1)
-		w.chosen, w.moved = 1, w.now.Add(steadyTime)
+		w.chosen = 1
 	})
 }
 
@@ -126,7 +126,7 @@ func TestRestartWithoutPrimary(t *testing.T) {
 		w.promote(1)
 		wait(2 * time.Second)
 		w.follow(2, 1)
-		w.chosen, w.moved = 1, w.now.Add(steadyTime)
+		w.chosen = 1
 	})
 }
 
