@@ -8,7 +8,30 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    strategy:
+      matrix:
+        script: [.ci/run, .ci/nightly long]
+    runs-on: ubuntu-24.04
+    # The tests create namespaces, cgroups and loop devices.
+    container:
+      image: golang:1.26-bookworm
+      options: --privileged --init --volume /dev:/dev
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests and the version need the history
+      # The image may lag behind Go's newest patch release, which has the security fixes.
+      - uses: actions/setup-go@v5
+        with:
+          go-version: '1.26'
+          check-latest: true
+          cache: false
+      - run: ${{ matrix.script }}
+
   build:
+    needs: test
     runs-on: ubuntu-24.04
     container: golang:1.26-bookworm
     timeout-minutes: 90
@@ -16,6 +39,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
+      - uses: actions/setup-go@v5
+        with:
+          go-version: '1.26'
+          check-latest: true
+          cache: false
       - run: |
           git config --global safe.directory "$PWD"
           apt-get update -qq
