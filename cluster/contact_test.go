@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
 	"github.com/raftproxy/raftproxy/internal/history"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // periodLength returns the time until a period ends, but at most limit.
@@ -110,6 +111,7 @@ func TestStale(t *testing.T) {
 
 // TestElectionIsNotStale replaces the leader of an idle group, also with an election timeout of five seconds.
 func TestElectionIsNotStale(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for _, rtt := range []time.Duration{DefaultRTT, 10 * DefaultRTT} {
 		t.Run(fmt.Sprint(rtt), func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // manyChanges returns additions or new leases for count keys.
@@ -37,6 +38,7 @@ func mustChangeAll(t *testing.T, n *Node, changes []change.Change) []change.Resu
 // TestCountersDoNotDelayLeases lets leases expire just after many other keys, or during their checkpoints. Unmarked
 // counters are stored like leases.
 func TestCountersDoNotDelayLeases(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for _, tc := range []struct {
 		name       string
@@ -242,6 +244,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 
 // TestCountersExpireDespiteRestarts restarts each member more often than every counterNoteInterval.
 func TestCountersExpireDespiteRestarts(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for _, members := range []int{1, 3} {
 		t.Run(fmt.Sprint(members, " members"), func(t *testing.T) {

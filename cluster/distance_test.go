@@ -158,8 +158,9 @@ func TestChosenLeaderHolds(t *testing.T) {
 // TestLeadershipDoesNotFlap lets the only member that is close to a majority lose the leadership through a fault. It
 // must get the leadership back only after it has been healthy for ten minutes.
 func TestLeadershipDoesNotFlap(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
-	need.Time(t)
+	short := need.Short(t)
 	// Member 1 reaches 2 and 3 within 2 ms. All other pairs are 40 ms apart.
 	star := func(a, b uint64) time.Duration {
 		if min(a, b) == 1 && max(a, b) <= 3 {
@@ -202,9 +203,12 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 			}
 		},
 	} {
+		if short && name != "lost link" {
+			continue
+		}
 		t.Run(name, func(t *testing.T) {
 			probation := 90 * time.Second
-			if name == "lost link" { // only one case waits for the real time, which is expensive
+			if name == "lost link" && !short { // only one case waits for the real time, which is expensive
 				probation = 10 * time.Minute
 			}
 			t.Parallel()

@@ -94,6 +94,7 @@ func holdLockOn(t *testing.T, n *Node) (check func()) {
 
 // TestCommandsWhileMemberLags checks that no command disturbs the writes while member 2 catches up.
 func TestCommandsWhileMemberLags(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	lead, remove := (*Node).Lead, (*Node).RemoveMember
 	stop := func(n *Node, ctx context.Context, _ uint64) error { n.HandOver(ctx); return nil }
@@ -226,6 +227,7 @@ func TestProbationNeedsFault(t *testing.T) {
 
 // TestTwoSlowDisks checks that the leadership moves once, to the fastest disk, also if it must wait for a probation.
 func TestTwoSlowDisks(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for _, probation := range []bool{false, true} {
 		t.Run(fmt.Sprint("probation ", probation), func(t *testing.T) {

@@ -6,6 +6,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestRestartWhileMemberIsDead restarts one of the two remaining members. Patroni waits 10 s for the store, and then
@@ -72,6 +74,7 @@ func TestLeaseSurvivesOutage(t *testing.T) {
 
 // TestLeaseSurvivesUnnoticedOutage causes outages during which the members still believe in their leader.
 func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	const ttl, outage = 10 * time.Second, 15 * time.Second
 	for _, cause := range []string{"hanging disks", "full disks", "long election timeout"} {

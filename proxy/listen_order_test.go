@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -115,6 +116,7 @@ func TestListenToRareChanges(t *testing.T) {
 // TestSlowListener listens without reading. Other clients still get their notifications, and the session ends
 // with its client.
 func TestSlowListener(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()

@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -167,6 +168,7 @@ func TestListenPgx(t *testing.T) {
 // TestListenersMissNothing runs clients that execute statements while they listen. Each must be notified of
 // every change, in order.
 func TestListenersMissNothing(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()

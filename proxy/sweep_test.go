@@ -27,6 +27,7 @@ func retainedBytes(srv *Server) (n int) {
 // TestForgottenNames creates statements and portals under new names, and destroys them in SQL. The session's memory
 // must stay flat, the names that still exist must keep working, and few statements may need an additional query.
 func TestForgottenNames(t *testing.T) {
+	need.Patience(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`,
 		"CREATE")

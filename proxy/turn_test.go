@@ -137,6 +137,7 @@ func (t *turnTable) turnEnds(time.Duration) {
 // TestTurn checks the limits for the work that a session does while it blocks the other sessions of its event
 // loop: the number of values that it reads, and their size. It must not parse new query strings there.
 func TestTurn(t *testing.T) {
+	need.Patience(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	for _, c := range heavyTurns {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -95,6 +96,7 @@ func TestStatementTimeout(t *testing.T) {
 
 // TestStatementTimeoutEndsPlanning exceeds statement_timeout during the planning of a statement.
 func TestStatementTimeoutEndsPlanning(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	var slow atomic.Bool
 	slow.Store(true)

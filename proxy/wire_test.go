@@ -133,6 +133,9 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	if need.Short(t) {
 		each, all, part = 4, 10, 20
 	}
+	if need.Quick() {
+		each, all, part = 16, 40, 80
+	}
 	return []wireVariant{
 		{"whole", plain, "whole", 1},
 		{"single bytes", plain, "single bytes", each},

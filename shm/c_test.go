@@ -99,6 +99,7 @@ func TestCReadsTheSame(t *testing.T) {
 
 // TestCUnderValgrind checks that the C reader makes no invalid access to memory, and frees all of it.
 func TestCUnderValgrind(t *testing.T) {
+	need.Patience(t)
 	valgrind := need.Program(t, "valgrind")
 	runC(t, valgrind, "-q", "--error-exitcode=1", "--leak-check=full", compileC(t), "dump", randomSegment(t))
 }

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
@@ -87,6 +88,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 
 // TestProgressNotification: after ten minutes, an idle watch gets the current revision if it has asked for it.
 func TestProgressNotification(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	simulate(t, testProgressNotification)
 }
@@ -263,6 +265,7 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 // TestSlowWatch does not read the responses to a watch while the history forgets the changes. The server must not store
 // them for the client, so the watch ends.
 func TestSlowWatch(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	simulate(t, testSlowWatch)
 }

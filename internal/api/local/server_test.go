@@ -299,6 +299,7 @@ func run(t *testing.T, env []string, args ...string) string {
 
 // TestExamples runs the same commands with the example programs in all languages.
 func TestExamples(t *testing.T) {
+	need.Patience(t)
 	dir := library(t)
 	env := []string{"LD_LIBRARY_PATH=" + dir}
 	for _, p := range []struct {
@@ -332,6 +333,7 @@ func TestExamples(t *testing.T) {
 
 // TestTroubleInC runs testdata/trouble.c.
 func TestTroubleInC(t *testing.T) {
+	need.Patience(t)
 	dir := library(t)
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/trouble.c", dir+"/libraftable.a",
 		"-o", dir+"/trouble")

@@ -26,10 +26,7 @@ var changing = regexp.MustCompile(`(?i)\b(insert|update|delete|merge|create|into
 // TestCases runs the cases in testdata/sql/oracle on both sides, each in two of its modes. Short mode runs every
 // fifth case.
 func TestCases(t *testing.T) {
-	every := 1
-	if need.Short(t) {
-		every = 5
-	}
+	runs := sampled(t, 0)
 	w := sharedWorld(t)
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
@@ -39,7 +36,7 @@ func TestCases(t *testing.T) {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
 		for i, c := range f.casesFor(w.version) {
-			if i%every != 0 {
+			if !runs(i) {
 				continue
 			}
 			name := f.name + "/" + c.title
@@ -67,9 +64,16 @@ func splitModes(c *testCase) (two, others []string) {
 	return []string{modes[0], modes[i]}, slices.Concat(modes[1:i], modes[i+1:])
 }
 
+// sampled returns a filter for the indexes of cases. In short mode, it accepts every fifth, beginning with first.
+func sampled(t *testing.T, first int) func(i int) bool {
+	short := need.Short(t)
+	return func(i int) bool { return !short || i%5 == first }
+}
+
 // TestCasesInOtherModes runs the cases in the modes that TestCases leaves out.
 func TestCasesInOtherModes(t *testing.T) {
-	need.Time(t)
+	need.Patience(t)
+	runs := sampled(t, 1)
 	w := sharedWorld(t)
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
@@ -78,10 +82,10 @@ func TestCasesInOtherModes(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.casesFor(w.version) {
+		for i, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			_, modes := splitModes(c)
-			if len(modes) == 0 {
+			if !runs(i) || len(modes) == 0 {
 				continue
 			}
 			t.Run(name, func(t *testing.T) {
@@ -107,7 +111,8 @@ var fastPathOnly = []string{
 // TestCasesOnServer runs the cases through a proxy without the fast path, so that PostgreSQL runs all
 // statements.
 func TestCasesOnServer(t *testing.T) {
-	need.Time(t)
+	need.Patience(t)
+	runs := sampled(t, 2)
 	if *self || *rewrite {
 		t.Skip("there is no proxy")
 	}
@@ -126,9 +131,9 @@ func TestCasesOnServer(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
-		for _, c := range f.casesFor(w.version) {
+		for i, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
-			if slices.Contains(fastPathOnly, name) {
+			if !runs(i) || slices.Contains(fastPathOnly, name) {
 				continue
 			}
 			t.Run(name, func(t *testing.T) {

@@ -24,6 +24,7 @@ const maxDifferences = 5
 
 // TestRandom compares random statements with calls in random places, in random modes.
 func TestRandom(t *testing.T) {
+	need.Patience(t)
 	seed := *randomSeed
 	if seed == 0 {
 		seed = uint64(time.Now().UnixNano())

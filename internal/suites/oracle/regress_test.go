@@ -45,8 +45,11 @@ var unfitFiles = []string{
 // be equal, including errors. A query whose original already differs between the sides, for example by an
 // OID, is skipped, unless only PostgreSQL answers it.
 func TestRegress(t *testing.T) {
-	need.Time(t)
-	names := regressTests(t)
+	need.Patience(t)
+	names, count := regressTests(t), *regressCount
+	if need.Short(t) {
+		names, count = []string{"text", "case", "union", "subselect", "with"}, 200
+	}
 	w, err := newWorld()
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +66,7 @@ func TestRegress(t *testing.T) {
 	for _, name := range names {
 		total += len(r.variants(name))
 	}
-	r.share = float64(*regressCount) / float64(max(total, 1))
+	r.share = float64(count) / float64(max(total, 1))
 	var differences []error
 	for _, name := range names {
 		if err := r.file(name); err != nil {

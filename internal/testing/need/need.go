@@ -27,6 +27,18 @@ func Time(t testing.TB) {
 	}
 }
 
+// Quick reports whether the tests run in short mode outside CI, where somebody waits for them.
+func Quick() bool { return testing.Short() && os.Getenv("CI") != "true" }
+
+// Patience skips a test if Quick reports true. Unlike Time, it leaves the test in CI's short runs, including those with
+// the race detector.
+func Patience(t testing.TB) {
+	t.Helper()
+	if Quick() {
+		t.Skip("takes long")
+	}
+}
+
 // Installed ends a test if err is not nil, which means that a tool is missing. In CI, which installs all tools, the
 // test fails, except in short mode: "make test" installs only PostgreSQL. Elsewhere the test is skipped.
 func Installed(t testing.TB, err error) {

@@ -1,8 +1,9 @@
 // Command testlog collects the results of several runs of "go test -json" in a file.
 //
-//	testlog read FILE          reads a run from standard input, and prints its failures
+//	testlog read FILE          reads a run from standard input, and prints its progress and its failures
 //	testlog rest FILE FLAG...  runs the tests that have done less in short mode, with these flags of "go test"
 //	testlog skips FILE         fails if a skip matches none of the regular expressions on standard input
+//	testlog long FILE          fails if a test in the list on standard input has not run, unless the list says why
 //	testlog summary FILE       prints the skipped tests and the slowest tests
 package main
 
@@ -32,7 +33,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) < 2 {
-		return errors.New("usage: testlog read|rest|skips|summary FILE")
+		return errors.New("usage: testlog read|rest|skips|long|summary FILE")
 	}
 	file, err := os.OpenFile(args[1], os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o644)
 	if err != nil {
@@ -54,6 +55,8 @@ func run(args []string) error {
 		return runRest(file, earlier, args[2:])
 	case "skips":
 		return checkSkips(earlier, os.Stdin)
+	case "long":
+		return checkLong(earlier, os.Stdin)
 	case "summary":
 		summarize(os.Stdout, earlier)
 		return nil
@@ -139,6 +142,36 @@ func checkSkips(results []result, list io.Reader) error {
 		return errors.New("these tests must not be skipped:\n" + strings.Join(lines, "\n"))
 	}
 	return nil
+}
+
+// nightOnly follows the name of a long test that does not run for each change. The reason comes after it.
+const nightOnly = "only at night:"
+
+// checkLong compares a list in the format of .ci/long-tests with the results. Each name must belong to exactly one
+// package, and the test must have run unless its line has nightOnly.
+func checkLong(results []result, list io.Reader) error {
+	text, err := io.ReadAll(list)
+	if err != nil {
+		return err
+	}
+	for line := range strings.SplitSeq(string(text), "\n") {
+		name, _, _ := strings.Cut(line, " ")
+		if name == "" || strings.HasPrefix(name, "#") {
+			continue
+		}
+		packages, ran := make(map[string]bool), false
+		for _, r := range results {
+			if r.Test == name {
+				packages[r.Package], ran = true, ran || r.Ran
+			}
+		}
+		if len(packages) != 1 {
+			err = errors.Join(err, fmt.Errorf("%d packages have the long test %s, want 1", len(packages), name))
+		} else if !ran && !strings.Contains(line, nightOnly) {
+			err = errors.Join(err, fmt.Errorf("the long test %s has not run, and is not marked %q", name, nightOnly))
+		}
+	}
+	return err
 }
 
 // summarize prints the skipped tests and the slowest tests.

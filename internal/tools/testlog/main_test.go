@@ -53,10 +53,39 @@ func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+ne
 	if err := checkSkips(results, strings.NewReader("^sample TestSkipped: .*no root$\n")); err != nil {
 		t.Errorf("an allowed skip causes an error: %v", err)
 	}
+	for list, ok := range map[string]bool{
+		"# TestShort\n\nTestWhole\n":      true,
+		"TestShort only at night: slow\n": true,
+		"TestShort\n":                     false, // its only subtest is skipped
+		"TestSkipped\n":                   false,
+		"TestGone only at night: slow\n":  false,
+	} {
+		if err := checkLong(results, strings.NewReader(list)); ok != (err == nil) {
+			t.Errorf("the long tests %q cause the error %v", list, err)
+		}
+	}
+	if checkLong(append(results, result{Package: "other", Test: "TestWhole"}), strings.NewReader("TestWhole")) == nil {
+		t.Error("no error for a long test whose name is in two packages")
+	}
 	for _, incomplete := range []string{"", run[:len(run)/2]} {
 		if _, err := parse(strings.NewReader(incomplete), &out); err == nil {
 			t.Errorf("no error for an incomplete run:\n%s", incomplete)
 		}
+	}
+}
+
+func TestProgress(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	_, err := parse(strings.NewReader(`{"Time":"2030-01-01T00:00:00Z","Action":"start","Package":"slow"}
+{"Time":"2030-01-01T00:00:01Z","Action":"pass","Package":"quick","Test":"TestA"}
+{"Time":"2030-01-01T00:00:02Z","Action":"output","Package":"quick","Output":"ok quick\n"}
+{"Time":"2030-01-01T00:00:02Z","Action":"pass","Package":"quick"}
+{"Time":"2030-01-01T00:00:40Z","Action":"output","Package":"slow","Output":"ok slow\n"}
+{"Time":"2030-01-01T00:00:40Z","Action":"pass","Package":"slow"}
+`), &out)
+	if want := "ok quick\n...\t1 tests have ended; running: slow\nok slow\n"; err != nil || out.String() != want {
+		t.Errorf("the report is %q, want %q: %v", &out, want, err)
 	}
 }
 

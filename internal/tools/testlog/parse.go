@@ -21,12 +21,15 @@ type result struct {
 	Seconds       float64  // until its last subtest has ended
 	Short         bool     // it has done less because of -short
 	Skipped       []string // names of the skipped tests, with their last messages
+	Ran           bool     // it or one of its subtests has passed, without a skip
 
 	began time.Time
 }
 
+const module = "github.com/raftproxy/raftproxy/"
+
 func (r result) shortPackage() string {
-	return strings.TrimPrefix(r.Package, "github.com/raftproxy/raftproxy/")
+	return strings.TrimPrefix(r.Package, module)
 }
 
 // event is a line of "go test -json".
@@ -41,11 +44,15 @@ type running struct {
 	results map[string]*result  // by running top-level test
 }
 
-// parse reads a run of "go test -json". It prints the output of failed tests and a line for each package. It returns an
-// error if anything has failed, or if the run is incomplete.
+// progressInterval is the time between two lines that name the running packages.
+const progressInterval = 30 * time.Second
+
+// parse reads a run of "go test -json". It prints the output of failed tests, a line for each package as it ends, and
+// the progress. It returns an error if anything has failed, or if the run is incomplete.
 func parse(in io.Reader, out io.Writer) (results []result, err error) {
 	packages := make(map[string]*running)
 	ended := 0
+	var reported time.Time
 	show := func(lines ...string) { _, _ = io.WriteString(out, strings.Join(lines, "")) }
 	for lines := bufio.NewReader(in); ; {
 		line, readErr := lines.ReadString('\n')
@@ -66,6 +73,13 @@ func parse(in io.Reader, out io.Writer) (results []result, err error) {
 		if p == nil {
 			p = &running{make(map[string][]string), make(map[string]*result)}
 			packages[e.Package] = p
+		}
+		if reported.IsZero() {
+			reported = e.Time
+		} else if e.Time.Sub(reported) >= progressInterval {
+			reported = e.Time
+			names := strings.Join(slices.Sorted(maps.Keys(packages)), ", ")
+			show(fmt.Sprintf("...\t%d tests have ended; running: %s\n", len(results), strings.ReplaceAll(names, module, "")))
 		}
 		switch {
 		case e.Action == "output":
@@ -122,6 +136,9 @@ func (p *running) update(e event) *result {
 			}
 			r.Skipped = append(r.Skipped, e.Test+": "+why)
 		}
+		r.Ran = r.Ran || e.Action == "pass" && !slices.ContainsFunc(r.Skipped, func(line string) bool {
+			return strings.HasPrefix(line, e.Test+"/")
+		})
 		delete(p.output, e.Test)
 		if !isSubtest {
 			r.Seconds = e.Time.Sub(r.began).Seconds()
