@@ -27,7 +27,7 @@ func Time(t testing.TB) {
 	}
 }
 
-// Quick reports whether the tests run in short mode outside CI, where somebody waits for them.
+// Quick reports whether the tests run in short mode outside CI.
 func Quick() bool { return testing.Short() && os.Getenv("CI") != "true" }
 
 // Patience skips a test if Quick reports true. Unlike Time, it leaves the test in CI's short runs, including those with
