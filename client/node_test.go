@@ -23,6 +23,7 @@ func TestMain(m *testing.M) {
 // segmentPath returns the segment of a temporary node, which the first call starts.
 var segmentPath = sync.OnceValue(func() string {
 	dir := must(os.MkdirTemp("", "client"))
+	must(0, program.DependOnSources())
 	binary := must(program.Install(dir))
 	node := exec.Command(binary, "serve", "--temporary", "--set-timeout", "1m", "--upstream", dir+"/.s.PGSQL.5432")
 	node.Env, node.SysProcAttr = []string{"TMPDIR=" + dir}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}

@@ -196,7 +196,7 @@ func (d *demoRun) nothingLeft(t *testing.T) {
 func TestDemo(t *testing.T) {
 	t.Parallel()
 	users := map[string]int{"as this user": os.Geteuid()}
-	if os.Geteuid() == 0 {
+	if os.Geteuid() == 0 && !need.Short(t) {
 		users["as an ordinary user"] = 65534
 	}
 	for name, uid := range users {

@@ -21,6 +21,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -28,7 +29,11 @@ import (
 // client for the password, and refuses a wrong one.
 func TestAuthThroughTheProxy(t *testing.T) {
 	t.Parallel()
-	for _, auth := range []string{"trust", "md5", "scram-sha-256"} {
+	methods := []string{"scram-sha-256"}
+	if !need.Short(t) {
+		methods = append(methods, "trust", "md5")
+	}
+	for _, auth := range methods {
 		t.Run(auth, func(t *testing.T) {
 			g := e2e.NewGroup(t, group.Options{
 				Nodes: 1, Postgres: pgtest.Options{Auth: auth},

@@ -19,6 +19,7 @@ import (
 // TestTemporary runs two nodes side by side, in the environment of a real node.
 func TestTemporary(t *testing.T) {
 	t.Parallel()
+	e2e.Admit(t)
 	pg, dir := pgtest.New(t, pgtest.Options{}), t.TempDir()
 	command := func(args ...string) *exec.Cmd {
 		cmd := exec.CommandContext(t.Context(), e2e.Program(), append([]string{"serve", "--temporary"}, args...)...)

@@ -269,6 +269,7 @@ func TestGoVersion(t *testing.T) {
 // TestTemporaryInScript runs the script in docs/applications.md.
 func TestTemporaryInScript(t *testing.T) {
 	t.Parallel()
+	e2e.Admit(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	page, err := os.ReadFile("../../../docs/applications.md")
 	if err != nil {

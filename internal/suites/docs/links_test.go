@@ -108,6 +108,10 @@ func TestLinks(t *testing.T) {
 func TestDocumentedMessages(t *testing.T) {
 	t.Parallel()
 	code := strings.Join(slices.Collect(maps.Values(sources(t, ".go"))), "")
+	afterQuote := func(match []int) bool {
+		before := code[:match[0]]
+		return strings.LastIndexByte(before, '"') > strings.LastIndexByte(before, '\n')
+	}
 	rows := regexp.MustCompile("(?m)^\\| `(.*?)` \\|").
 		FindAllStringSubmatch(sections(t, "errors.md", "Why a node is not ready", "The log"), -1)
 	if len(rows) < 20 {
@@ -116,7 +120,8 @@ func TestDocumentedMessages(t *testing.T) {
 	for _, row := range rows {
 		for message := range strings.SplitSeq(row[1], "`, `") {
 			pattern := strings.ReplaceAll(regexp.QuoteMeta(message), "…", `%[dsv]`)
-			if !regexp.MustCompile(`"[^"\n]*` + pattern).MatchString(code) {
+			// A pattern that begins with the quote would be much slower.
+			if !slices.ContainsFunc(regexp.MustCompile(pattern).FindAllStringIndex(code, -1), afterQuote) {
 				t.Errorf("the program has no message %q", message)
 			}
 		}

@@ -64,8 +64,7 @@ func PathVariable() string { return "PATH=" + filepath.Dir(Program()) + ":" + os
 // promised lists the tests of the promises in the README. They run even in short mode.
 var promised = map[string]bool{
 	"TestSetHereReadThere": true, "TestAcknowledgedSetsSurvive": true, "TestReadme": true,
-	"TestDemo": true, "TestDocs": true,
-	"TestStopsInOrder": true, "TestAuthThroughTheProxy": true, "TestBackup": true, "TestRoundTrips": true,
+	"TestDemo": true, "TestDocs": true, "TestStopsInOrder": true, "TestAuthThroughTheProxy": true,
 }
 
 // Slow skips a test of real groups in short mode, unless promised has it.

@@ -9,7 +9,6 @@ import (
 	"runtime/debug"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 )
 
@@ -22,11 +21,9 @@ func Race() bool {
 	return info != nil && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
-// Install puts the program in dir, and returns its path. It has the race detector if the test has it.
+// Install puts the program in dir, and returns its path. It has the race detector if the test has it. The caller
+// also needs DependOnSources.
 func Install(dir string) (path string, err error) {
-	if err := DependOnSources(); err != nil {
-		return "", err
-	}
 	name := "program"
 	if Race() {
 		name = "program-race"
@@ -50,10 +47,16 @@ func Install(dir string) (path string, err error) {
 	return path, err
 }
 
-// DependOnSources makes Go's test cache notice changes of the program. The cache records the files that the tests look
-// at, but not those of TestMain. So if TestMain calls Install, a test must call DependOnSources.
+// DependOnSources makes Go's test cache notice changes of the program's files in this module, and of their directories.
+// The cache records which files the tests look at, so a test must call it, and not TestMain.
 func DependOnSources() error {
-	list, err := sources()
+	const files = `{{if and .Module .Module.Main}}{{.Module.GoMod}}
+{{.Dir}}
+{{range .GoFiles}}{{$.Dir}}/{{.}}
+{{end}}{{range .CgoFiles}}{{$.Dir}}/{{.}}
+{{end}}{{range .EmbedFiles}}{{$.Dir}}/{{.}}
+{{end}}{{end}}`
+	list, err := run("go", "list", "-buildvcs=false", "-deps", "-f", files, Package)
 	if err != nil {
 		return err
 	}
@@ -64,17 +67,6 @@ func DependOnSources() error {
 	}
 	return nil
 }
-
-// sources lists the program's files in this module, and their directories, which change if a file is added.
-var sources = sync.OnceValues(func() (string, error) {
-	const files = `{{if and .Module .Module.Main}}{{.Module.GoMod}}
-{{.Dir}}
-{{range .GoFiles}}{{$.Dir}}/{{.}}
-{{end}}{{range .CgoFiles}}{{$.Dir}}/{{.}}
-{{end}}{{range .EmbedFiles}}{{$.Dir}}/{{.}}
-{{end}}{{end}}`
-	return run("go", "list", "-buildvcs=false", "-deps", "-f", files, Package)
-})
 
 func run(name string, args ...string) (output string, err error) {
 	var messages strings.Builder
