@@ -92,7 +92,7 @@ func TestOneHolder(t *testing.T) {
 		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			server := e2e.Session{t, server.Conn}
+			server := e2e.Session{T: t, Conn: server.Conn}
 			server.AlterSystem("client_connection_check_interval", cmp.Or(tc.checks, "0"))
 			server.Run("SELECT pg_advisory_lock(" + gate + ")")
 			a, b := e2e.ConnectTo(t, at.URL()), e2e.ConnectTo(t, other.URL())
