@@ -96,6 +96,38 @@ func TestCountersExpireInSmallCommands(t *testing.T) {
 	})
 }
 
+// TestNewLeaderContinuesCheckpoints checks that a member which has started with counters does not save all of them as
+// soon as it leads.
+func TestNewLeaderContinuesCheckpoints(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		const counters = 4096
+		var notes atomic.Int64
+		g := startGroup(t, 2, func(c *Config) {
+			if c.Number == 2 {
+				c.test.applied = func(b []byte) {
+					var c command.Command
+					if c.Decode(b) == nil && len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpCheckpoint {
+						notes.Add(int64(len(c.Txn.Then)))
+					}
+				}
+			}
+		})
+		mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "a", counters, time.Hour))
+		g.stopAll()
+		g.startAll()
+		g.chooseLeader(1, 1)
+		s.pass(9*time.Minute + 30*time.Second)
+		notes.Store(0)
+		g.chooseLeader(1, 2)
+		s.pass(55 * time.Second)
+		if got := notes.Load(); got == 0 || got > counters/4 {
+			t.Errorf("%d of %d counters had a checkpoint in the first minute", got, counters)
+		}
+	})
+}
+
 // TestCounterCheckpoints compares the checkpoints of counters with those of leases, and checks that they outlast a
 // restart.
 func TestCounterCheckpoints(t *testing.T) {
