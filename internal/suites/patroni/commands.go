@@ -26,10 +26,7 @@ type command struct {
 
 var commands = []command{
 	{"switch over", others, func(ctx context.Context, t *test, _ *machine) error {
-		if err := t.switchOver(ctx); err != nil {
-			log.Print(err) // Patroni refuses it if a fault has removed the standby
-		}
-		return nil
+		return retry(ctx, func() error { return t.switchOver(ctx) }) // Patroni refuses while it has no standby
 	}},
 	{"move the leadership", leadership, func(ctx context.Context, t *test, m *machine) error {
 		return retry(ctx, func() error { return t.changeMember(ctx, "lead", m) })
@@ -54,6 +51,8 @@ var upgradeNode = command{"upgrade a node", node, func(ctx context.Context, t *t
 
 // output runs a command of raftproxy on a machine, and returns its standard output.
 func (t *test) output(ctx context.Context, m *machine, args ...string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, stepLimit)
+	defer cancel()
 	cmd := m.command(ctx, append([]string{t.binary}, args...)...)
 	var said bytes.Buffer
 	cmd.Stderr = &said

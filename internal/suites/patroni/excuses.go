@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -35,6 +36,7 @@ const pauseLimit = 10 * time.Second
 type excuse struct {
 	from, to time.Time // to is zero until the cluster has recovered
 	anything bool      // the primary or the majority may be lost
+	host     bool      // the cause is not part of the test
 	nodes    []*machine
 	poolers  []*machine
 	readers  bool // a standby may be lost
@@ -59,6 +61,17 @@ func excuseFor(events []event, primary, standby *machine) (x excuse) {
 		x.delays = x.delays || e.hits&(leadership|node) != 0
 	}
 	return x
+}
+
+// commandLimit is the time in which a command must succeed if there is no fault.
+const commandLimit = 45 * time.Second
+
+// recoveryLimit returns for how long the consequences may last after the end of the events.
+func (x excuse) recoveryLimit() time.Duration {
+	if x.anything || x.readers { // Patroni may have to rewind or copy a server
+		return 3 * time.Minute
+	}
+	return 45 * time.Second
 }
 
 // ends reports whether the sessions of a client may end.
@@ -96,16 +109,19 @@ func (s *excuses) begin(x excuse) (end func()) {
 	}
 }
 
-// watchHost treats a stall of the computer that runs the test as a fault of all machines.
-func (s *excuses) watchHost(ctx context.Context) {
-	const stall = 3 * time.Second
+// watchHost treats a stall of the computer that runs the test, or of its disk, as a fault of all machines.
+func (s *excuses) watchHost(ctx context.Context, onDisk *os.File) {
+	const stall = 2 * time.Second
 	for ctx.Err() == nil {
 		before := time.Now()
-		outage.Sleep(ctx, 100*time.Millisecond)
+		outage.Sleep(ctx, 200*time.Millisecond)
+		if _, err := onDisk.WriteAt([]byte{0}, 0); err != nil || onDisk.Sync() != nil {
+			log.Printf("cannot watch the disk with %s", onDisk.Name())
+		}
 		if took := time.Since(before); took > stall {
 			log.Printf("the host has stalled for %.1fs", took.Seconds())
 			s.mu.Lock()
-			s.all = append(s.all, &excuse{from: before, to: time.Now().Add(maxFault), anything: true})
+			s.all = append(s.all, &excuse{from: before, to: time.Now().Add(maxFault), anything: true, host: true})
 			s.mu.Unlock()
 		}
 	}
@@ -121,10 +137,16 @@ func (s *excuses) during(begin, end time.Time, condition func(excuse) bool) bool
 	})
 }
 
+// stalledSince reports whether the host has stalled since a given time.
+func (s *excuses) stalledSince(t time.Time) bool {
+	return s.during(t, time.Now(), func(x excuse) bool { return x.host })
+}
+
 const (
-	readOnly      = "25006"
-	tooOld        = "72000" // the node no longer has the changes
-	failedFencing = "23502"
+	readOnly         = "25006"
+	recoveryConflict = "40001"
+	tooOld           = "72000" // the node no longer has the changes
+	failedFencing    = "23502"
 )
 
 // code returns the SQLSTATE of an error, or "".
@@ -140,10 +162,10 @@ func isTimeout(err error) bool {
 	return pgconn.Timeout(err) || slices.Contains([]string{"40003", "55000", "55P03", "57014"}, code(err))
 }
 
-// isEnd reports whether an error says that the session has ended, or that its server is no longer the primary.
+// isEnd reports whether an error says that the session has ended, or that its server can no longer serve it.
 func isEnd(err error) bool {
 	c := code(err)
-	return c == "" || strings.HasPrefix(c, "08") || strings.HasPrefix(c, "57P") || c == readOnly
+	return c == "" || strings.HasPrefix(c, "08") || strings.HasPrefix(c, "57P") || c == readOnly || c == recoveryConflict
 }
 
 // unexplained describes the errors and pauses of a client that no excuse covers.

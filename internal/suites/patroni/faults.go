@@ -23,6 +23,8 @@ type fault struct {
 	inject func(ctx context.Context, c *cluster, m *machine, d time.Duration) error
 }
 
+const lostCommits = "lose the commits that wait for a standby"
+
 var faults = []fault{
 	{"kill PostgreSQL", database, func(_ context.Context, _ *cluster, m *machine, _ time.Duration) error {
 		m.signalPostgres(syscall.SIGKILL)
@@ -51,7 +53,7 @@ var faults = []fault{
 	{"lose received packets", node | database, losePackets(func(m, _, to *machine) bool { return to == m })},
 	{"disconnect the other two", others, losePackets(func(m, from, to *machine) bool { return from != m && to != m })},
 	{"disconnect all machines", others, losePackets(func(_, _, _ *machine) bool { return true })},
-	{"lose the commits that wait for a standby", others, loseCommits},
+	{lostCommits, others, loseCommits},
 }
 
 // losePackets returns a fault of a machine m that loses the packets between the selected machines.

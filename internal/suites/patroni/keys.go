@@ -98,7 +98,9 @@ func (r *relatedKeys) start(ctx context.Context) {
 			if text(host) != text(port) {
 				r.violate("related keys change together", "%v has read %s and %s", c, text(host), text(port))
 			}
-			r.reads.Add(1)
+			if host != nil {
+				r.reads.Add(1)
+			}
 			c.next++
 			_, err := conn.Exec(ctx, fmt.Sprintf([]string{
 				`SELECT raftable('db/host', '%[1]s'), raftable('db/port', '%[1]s')`,
@@ -166,8 +168,15 @@ func (s *counters) check(ctx context.Context, conn *pgx.Conn) error {
 	least := s.acked.Load()
 	var visits, quota int64
 	err := conn.QueryRow(ctx, "SELECT raftable('visits')::bigint, raftable('quota')::bigint").Scan(&visits, &quota)
-	if err == nil {
-		s.compare(least, visits, quota)
+	if err != nil {
+		return err
+	}
+	s.compare(least, visits, quota)
+	// An election or a restart extends a counter by up to its ttl, and the cluster has been calm for longer than that.
+	overdue, err := pairs(ctx, conn, `SELECT key, value FROM raftable()
+		WHERE key LIKE 'rate/%' AND key < 'rate/' || floor(extract(epoch FROM now())) - 30`)
+	for key := range overdue {
+		s.violate("counters expire", "%s still exists", key)
 	}
 	return err
 }
@@ -186,6 +195,8 @@ func (*idleCounters) start(context.Context) {} // they have no clients
 
 // create creates the counters, which is no excuse for any error of the clients.
 func (s *idleCounters) create(ctx context.Context, count int) error {
+	ctx, cancel := context.WithTimeout(ctx, recoverLimit)
+	defer cancel()
 	conn, err := pgx.Connect(ctx, s.anyMachine().proxied())
 	if err != nil {
 		return err

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -104,6 +105,7 @@ func (o *orders) readFromStandby(ctx context.Context, conn *pgx.Conn) error {
 		return conn.Ping(ctx)
 	}
 	var replayed, exists bool
+	began := time.Now()
 	err := conn.QueryRow(ctx, `SELECT CASE WHEN $1::text::xid8 >= pg_snapshot_xmax(pg_current_snapshot()) THEN false
 		ELSE pg_xact_status($1::text::xid8) IS DISTINCT FROM 'in progress' END`, xid).Scan(&replayed)
 	if err != nil || !replayed {
@@ -113,7 +115,9 @@ func (o *orders) readFromStandby(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	o.replayed.Add(1)
-	if !exists {
+	// After a failover, the former primary has other transactions with the same IDs until Patroni rewinds it.
+	mayHaveDiverged := o.excuses.during(began, time.Now(), func(x excuse) bool { return x.anything })
+	if !exists && !mayHaveDiverged {
 		o.violate("a standby that has replayed a transaction has its rows", "order %s, transaction %s", id, xid)
 	}
 	return nil

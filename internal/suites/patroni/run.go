@@ -9,6 +9,8 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net/http"
+	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -102,19 +104,28 @@ func (t *test) startClients(ctx context.Context) error {
 	if err := t.awaitRecovery(ctx, nil); err != nil {
 		return err
 	}
-	if err := pgtest.Execute(ctx, t.machines[0].proxied(), schema); err != nil {
+	limited, cancel := context.WithTimeout(ctx, stepLimit)
+	defer cancel()
+	if err := pgtest.Execute(limited, t.machines[0].proxied(), schema); err != nil {
 		return err
 	}
 	for _, m := range t.machines {
 		m.outdated.Store(*earlier != "")
 		t.working.Go(func() { t.reigns.probe(ctx, m) })
 	}
-	t.working.Go(func() { t.excuses.watchHost(ctx) })
+	probe, err := os.Create(filepath.Join(t.dir, "probe"))
+	if err != nil {
+		return err
+	}
+	t.working.Go(func() {
+		defer probe.Close()
+		t.excuses.watchHost(ctx, probe)
+	})
 	t.recipes = allRecipes(t)
 	for _, r := range t.recipes {
 		r.start(ctx)
 	}
-	err := t.awaitCalm(ctx)
+	err = t.awaitCalm(ctx)
 	t.began = time.Now()
 	return err
 }
@@ -138,13 +149,17 @@ func (t *test) rounds(ctx context.Context) error {
 		return err
 	}
 	t.recipes = append(t.recipes, counters)
+	// Even the shortest run has a failover that loses commits.
+	if i := slices.IndexFunc(t.faults.all, func(f fault) bool { return f.name == lostCommits }); i >= 0 {
+		t.faults.left = slices.Insert(t.faults.left, 0, t.faults.all[i])
+	}
 	for first := true; first || time.Since(t.began) < *duration; first = false {
 		var events []event
 		kind := t.random.IntN(5)
 		if len(t.commands.all) > 0 && (kind < 3 || len(t.faults.all) == 0) {
 			events = append(events, t.commandOn(t.anyMachine(), t.commands.draw(t.random)))
 		}
-		if err := t.round(ctx, events, len(t.faults.all) > 0 && (kind > 0 || events == nil)); err != nil {
+		if err := t.round(ctx, events, len(t.faults.all) > 0 && (first || kind > 0 || events == nil)); err != nil {
 			return err
 		}
 	}
@@ -198,8 +213,8 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 			events = append(events, t.nextFault(primary))
 		}
 	}
-	began := time.Now()
-	recovered := t.excuses.begin(excuseFor(events, primary, standby))
+	began, x := time.Now(), excuseFor(events, primary, standby)
+	recovered := t.excuses.begin(x)
 	var running errgroup.Group
 	for _, e := range events {
 		after := t.upTo(time.Duration(len(events)-1)*3*time.Second + 1)
@@ -221,10 +236,22 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 		return err
 	}
 	recovered()
+	slow := !faulty && ended.Sub(began) > commandLimit || time.Since(ended) > x.recoveryLimit()
+	if slow && !t.excuses.stalledSince(began) {
+		t.violate("commands complete, and the cluster recovers, in time", "the events took from %s to %s, the recovery %v",
+			clock(began), clock(ended), time.Since(ended).Round(time.Second))
+	}
 	log.Printf("calm %.1fs after the end; longest time without a new row: %.1fs, without a new key: %.1fs",
 		time.Since(ended).Seconds(), outage.Longest(t.doing(rowsWork), began).Seconds(),
 		outage.Longest(t.doing(keysWork), began).Seconds())
-	return t.check(ctx)
+	return retry(ctx, func() error {
+		began := time.Now()
+		err := t.check(ctx)
+		if err != nil && !t.excuses.stalledSince(began) {
+			t.violate("a fault explains each error and each pause", "the check: %v", err)
+		}
+		return err
+	})
 }
 
 // doing returns the clients with the given work.

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -48,6 +49,7 @@ func TestWholeProduct(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-raftproxy", binary, "-from", from, "-patroni", *patroni,
 		"-duration", duration.String(), "-seed", fmt.Sprint(*seed), "faults")
 	cmd.Env = append(os.Environ(), asCommand+"=1")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
 	if err := cmd.Run(); err != nil {
 		t.Error(err)
