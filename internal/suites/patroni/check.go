@@ -92,17 +92,17 @@ func (r *reigns) promotions() int {
 	return len(r.all) - 1
 }
 
-// client works through one machine's raftproxy node. Unless a recipe gives it other work, it writes numbered rows, and
-// never writes a number twice.
+// client works through one machine's raftproxy node. Unless a recipe has other work for it, it writes numbered rows,
+// and never writes a number twice.
 type client struct {
 	*outage.Client
 	id       int
-	name     string // of its work
+	name     string // name of its work
 	through  *machine
 	port     int
 	next     int
 	patience time.Duration    // for a write
-	warnings []*pgconn.Notice // of its current step
+	warnings []*pgconn.Notice // warnings during its current step
 
 	mu    sync.Mutex
 	acked []row

@@ -350,9 +350,9 @@ var accessRules = []string{
 }
 
 const (
-	proxyPort   = 6432 // of raftproxy or HAProxy
-	standbyPort = 6433 // of raftproxy, for readers
-	poolerPort  = 6434 // of PgBouncer, in front of raftproxy
+	proxyPort   = 6432 // raftproxy or HAProxy
+	standbyPort = 6433 // raftproxy, for readers
+	poolerPort  = 6434 // PgBouncer, in front of raftproxy
 )
 
 // prepare waits for the first primary, and creates the role and the tables.

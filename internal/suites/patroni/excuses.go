@@ -22,7 +22,7 @@ import (
 type parts uint8
 
 const (
-	leadership parts = 1 << iota // of the group
+	leadership parts = 1 << iota // the leadership of the group
 	pooler                       // PgBouncer on its machine
 	node                         // raftproxy on its machine
 	database                     // PostgreSQL or Patroni on its machine

@@ -16,7 +16,7 @@ import (
 // encoded is a text in a client encoding.
 type encoded struct {
 	encoding, bytes string
-	text            string // as PostgreSQL stores it in UTF-8
+	text            string // the same text in UTF-8
 	inCalls         bool   // raftproxy can convert it, so a call may contain it
 }
 
@@ -31,7 +31,7 @@ var texts = []encoded{
 
 // order is a transaction that inserts a row, and announces it with a key at its commit.
 type order struct {
-	note, value string // of the row, and of the key
+	note, value string // the texts of the row and of the key
 	hasRow      bool   // the commit was acknowledged, after a standby had confirmed it
 	hasKey      bool   // nothing has warned the client. Where the manual allows a row without its key, something does
 }
@@ -41,7 +41,7 @@ type orders struct {
 	*test
 	mu       sync.Mutex
 	all      map[string]order // by ID, including those that were only attempted
-	id, xid  string           // of the last acknowledged order
+	id, xid  string           // the last acknowledged order, and its transaction
 	replayed atomic.Int64
 }
 

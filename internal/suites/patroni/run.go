@@ -31,7 +31,7 @@ type test struct {
 	random   *rand.Rand
 	faults   deck[fault]
 	commands deck[command]
-	count    map[string]int // of the faults and commands so far
+	count    map[string]int // number of faults and commands so far, by name
 	excuses  excuses
 	reigns   reigns
 	recipes  []recipe
