@@ -9,10 +9,10 @@ import (
 // TestResults evaluates the calls of two clients. The second one fails for a while.
 func TestResults(t *testing.T) {
 	at := func(ms int) time.Time { return time.Unix(0, 0).Add(time.Duration(ms) * time.Millisecond) }
-	first := &Client{calls: []Call{{at(0), at(10), ""}, {at(20), at(30), ""}, {at(90), at(100), ""}}}
+	first := &Client{calls: []Call{{at(0), at(10), "", nil}, {at(20), at(30), "", nil}, {at(90), at(100), "", nil}}}
 	second := &Client{
 		calls: []Call{
-			{at(0), at(20), ""}, {at(30), at(40), "57P01"}, {at(50), at(60), "no connection"}, {at(70), at(80), ""},
+			{at(0), at(20), "", nil}, {at(30), at(40), "57P01", nil}, {at(50), at(60), "no connection", nil}, {at(70), at(80), "", nil},
 		},
 	}
 	both := []*Client{first, second}
