@@ -12,7 +12,8 @@ func TestResults(t *testing.T) {
 	first := &Client{calls: []Call{{at(0), at(10), "", nil}, {at(20), at(30), "", nil}, {at(90), at(100), "", nil}}}
 	second := &Client{
 		calls: []Call{
-			{at(0), at(20), "", nil}, {at(30), at(40), "57P01", nil}, {at(50), at(60), "no connection", nil}, {at(70), at(80), "", nil},
+			{at(0), at(20), "", nil}, {at(30), at(40), "57P01", nil},
+			{at(50), at(60), "no connection", nil}, {at(70), at(80), "", nil},
 		},
 	}
 	both := []*Client{first, second}

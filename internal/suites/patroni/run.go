@@ -73,7 +73,9 @@ func testFaults(ctx context.Context, binary string) error {
 		found:  make(map[string][]string),
 	}
 	t.faults.all = slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !pattern.MatchString(f.name) })
-	t.commands.all = slices.DeleteFunc(slices.Clone(commands), func(c command) bool { return !pattern.MatchString(c.name) })
+	t.commands.all = slices.DeleteFunc(slices.Clone(commands), func(c command) bool {
+		return !pattern.MatchString(c.name)
+	})
 	if len(t.faults.all)+len(t.commands.all) == 0 {
 		return errors.New("-only matches no fault or command")
 	}

@@ -195,8 +195,8 @@ func (c *candidate) acquire(ctx context.Context, conn *pgx.Conn) error {
 func (c *candidate) lead(ctx context.Context, conn *pgx.Conn) error {
 	deposed := c.highest.Load() > c.held.token
 	var leads bool
-	err := conn.QueryRow(ctx, fmt.Sprintf(`SELECT raftable_cas_all('{"leader": "%s"}', '{"cursor": "%[1]s"}')`, c.value())).
-		Scan(&leads)
+	guarded := fmt.Sprintf(`SELECT raftable_cas_all('{"leader": "%s"}', '{"cursor": "%[1]s"}')`, c.value())
+	err := conn.QueryRow(ctx, guarded).Scan(&leads)
 	switch {
 	case err != nil:
 		return err

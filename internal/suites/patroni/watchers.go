@@ -54,7 +54,8 @@ func (s *watchers) start(ctx context.Context) {
 // begin begins a new watch at the node's revision.
 func (s *watchers) begin(ctx context.Context, conn *pgx.Conn, by string) error {
 	w := &watch{by: by, seen: make(map[string]int64)}
-	if err := conn.QueryRow(ctx, "SELECT max(revision) FROM raftable_changes(prefix => 'none/')").Scan(&w.since); err != nil {
+	err := conn.QueryRow(ctx, "SELECT max(revision) FROM raftable_changes(prefix => 'none/')").Scan(&w.since)
+	if err != nil {
 		return err
 	}
 	w.upTo = w.since
