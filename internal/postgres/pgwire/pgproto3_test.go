@@ -12,7 +12,8 @@ import (
 )
 
 // TestUseOfPgproto3 checks a promise of CONTRIBUTING.md. Some decoders of the library panic on negative lengths,
-// so the program uses the library only to encode messages, from literals. Benchmarks are not part of the program.
+// so the program uses the library only to encode messages, from literals. Benchmarks and the helpers of tests are not
+// part of the program.
 func TestUseOfPgproto3(t *testing.T) {
 	makes := map[string]bool{
 		"ErrorResponse":  true,
@@ -23,7 +24,7 @@ func TestUseOfPgproto3(t *testing.T) {
 	}
 	used := 0
 	err := filepath.WalkDir("../../..", func(path string, _ fs.DirEntry, err error) error {
-		if path == "../../../bench" {
+		if path == "../../../bench" || path == "../../../internal/testing" {
 			return filepath.SkipDir
 		}
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
