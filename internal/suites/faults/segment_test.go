@@ -38,8 +38,8 @@ func TestProgramsOutliveNodes(t *testing.T) {
 		t.Errorf("the socket must have the mode 0660: %v, %v", info, err)
 	}
 	program := filepath.Join(t.TempDir(), "reader")
-	build := exec.CommandContext(t.Context(), "gcc", "-std=c11", "-O2", "-I../../capi", "../../../shm/testdata/creader.c",
-		"../../../capi/segment.c", "../../../capi/calls.c", "-o", program)
+	build := exec.CommandContext(t.Context(), "gcc", "-std=c11", "-O2", "-I../../../capi",
+		"../../../shm/testdata/creader.c", "../../../capi/segment.c", "../../../capi/calls.c", "-o", program)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
