@@ -198,25 +198,36 @@ func TestIgnoredRequestToCampaign(t *testing.T) {
 	})
 }
 
-// TestAbandonedTransfer checks that a successor does not depose the leader after the writes have resumed.
+// TestAbandonedTransfer checks that a successor does not depose the leader after the writes have resumed. A second
+// request during the attempt does not prolong it.
 func TestAbandonedTransfer(t *testing.T) {
 	t.Parallel()
-	onlySimulated(t, func(t *testing.T, s *simulation) {
-		var deaf atomic.Bool
-		g := startGroup(t, 3, func(c *Config) {
-			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.TimeoutNow || !deaf.Load() }
+	for _, repeated := range []bool{false, true} {
+		t.Run(fmt.Sprint("repeated ", repeated), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var deaf atomic.Bool
+				g := startGroup(t, 3, func(c *Config) {
+					c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.TimeoutNow || !deaf.Load() }
+				})
+				g.chooseLeader(1, 1)
+				s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Delay: 20 * time.Millisecond} })
+				n, kept := g.nodes[1], g.keepsLeader()
+				defer runClients(1, 60*time.Millisecond, func(ctx context.Context) {
+					_ = n.Set(ctx, []byte("k"), []byte("v"))
+				})()
+				deaf.Store(true)
+				g.nodes[3].raft.TransferLeadership(g.nodes[2].id)
+				time.Sleep(n.kv.ElectionTimeout() * 7 / 10)
+				if repeated {
+					g.nodes[3].raft.TransferLeadership(g.nodes[2].id)
+				}
+				time.Sleep(n.kv.ElectionTimeout() / 2)
+				deaf.Store(false)
+				time.Sleep(2 * time.Second)
+				kept()
+			})
 		})
-		g.chooseLeader(1, 1)
-		s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Delay: 20 * time.Millisecond} })
-		n, kept := g.nodes[1], g.keepsLeader()
-		defer runClients(1, 60*time.Millisecond, func(ctx context.Context) { _ = n.Set(ctx, []byte("k"), []byte("v")) })()
-		deaf.Store(true)
-		g.nodes[3].raft.TransferLeadership(g.nodes[2].id)
-		time.Sleep(n.kv.ElectionTimeout() * 6 / 5)
-		deaf.Store(false)
-		time.Sleep(2 * time.Second)
-		kept()
-	})
+	}
 }
 
 // TestProbationNeedsFault checks that voters which have handed over to a closer one remain candidates.

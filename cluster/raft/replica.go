@@ -109,7 +109,7 @@ type Replica struct {
 
 	resigned      atomic.Pointer[resignation] // nil if this member has never resigned
 	transferredAt atomic.Int64                // when it last asked another member to lead, in Unix nanoseconds
-	transfers     atomic.Uint64               // number of requests to transfer the leadership
+	transfer      atomic.Pointer[transfer]    // its last attempt as the leader, or nil
 
 	// mu is read-locked during each call of host, since the library does not allow calls while it closes.
 	mu    sync.RWMutex
