@@ -168,6 +168,7 @@ func TestStartsStale(t *testing.T) {
 // TestHistoryEndsWithLargeValue reads the history while a large value is replaced. The history omits a replaced value,
 // so it must then include the change that has replaced it.
 func TestHistoryEndsWithLargeValue(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	n := startGroup(t, 1, nil).nodes[1]
 	large := strings.Repeat("x", state.LargeValue)

@@ -131,6 +131,7 @@ func TestNewLeaderContinuesCheckpoints(t *testing.T) {
 // TestCounterCheckpoints compares the checkpoints of counters with those of leases, and checks that they outlast a
 // restart.
 func TestCounterCheckpoints(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		const counters, leases = 20 * manyOperations, manyOperations

@@ -144,6 +144,7 @@ func TestLogLargerThanDisk(t *testing.T) {
 
 // TestReserveFollowsTable checks that a member keeps the space for one snapshot of its table, and no more.
 func TestReserveFollowsTable(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disk smallDisk
@@ -212,6 +213,7 @@ func TestUnopenedLogHasNoPosition(t *testing.T) {
 
 // TestFreesLogForLargeEntry sends a member an entry that needs more than its headroom, while its log is short.
 func TestFreesLogForLargeEntry(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disk smallDisk

@@ -136,6 +136,7 @@ func TestLeaderStaysNear(t *testing.T) {
 
 // TestChosenLeaderHolds checks that a distant member that an operator has chosen leads until it restarts.
 func TestChosenLeaderHolds(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.farAway(1)
@@ -283,6 +284,7 @@ func TestRoundTrips(t *testing.T) {
 
 // TestLostLeaderAtDistance cuts off the leader several times. Members that time out together must not split the vote.
 func TestLostLeaderAtDistance(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.distances(func(_, _ uint64) time.Duration { return 150 * time.Millisecond })
@@ -308,6 +310,7 @@ var idleSize = flag.Uint64("cluster.idle", 8, "number of members in TestIdleTraf
 // TestIdleTraffic checks the traffic of an idle group with three voters. It may grow with the number of pairs, but not
 // faster.
 func TestIdleTraffic(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		const seconds = 8

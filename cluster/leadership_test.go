@@ -141,6 +141,7 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 
 // TestThrottledLeader limits the leader to 1 Mbit/s, while clients write 2.4 Mbit/s.
 func TestThrottledLeader(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
@@ -165,6 +166,7 @@ func TestThrottledLeader(t *testing.T) {
 
 // TestLeadToSlowDisk asks for a leader whose disk never catches up within the time that the library allows.
 func TestLeadToSlowDisk(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disks slowDisks

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // These tests check that slow disks make writes slow, but cause no elections.
@@ -161,6 +163,7 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 // TestEntryReachesSlowDisksLate makes all disks slow with one entry, which the followers receive seconds after the
 // leader. Their acknowledgments arrive before the status messages that show their slow disks.
 func TestEntryReachesSlowDisksLate(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for phase := time.Duration(0); phase < time.Second; phase += watchInterval / 2 { // between two status messages
 		t.Run(phase.String(), func(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
 	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
@@ -62,6 +63,7 @@ func (l *lagging) timeToWrite(id uint64) time.Duration {
 // TestLeaderThatCannotSendSnapshot checks that a leader resigns if it can send neither the snapshot nor entries,
 // although the follower that needs the snapshot responds.
 func TestLeaderThatCannotSendSnapshot(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	t.Run("large packets are lost", func(t *testing.T) {
 		onlySimulated(t, func(t *testing.T, s *simulation) {
@@ -116,6 +118,7 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 // TestSlowSnapshotKeepsLeader checks that a snapshot with a long pause arrives without an election, while the
 // other follower is silent.
 func TestSlowSnapshotKeepsLeader(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for _, restart := range []bool{false, true} {
 		t.Run(fmt.Sprint("restart=", restart), func(t *testing.T) {

@@ -191,6 +191,7 @@ func startSmallAbsence(t *testing.T, s *simulation) (*absence, *smallDisk) {
 }
 
 func TestSnapshotThatDoesNotFit(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		a, disk := startSmallAbsence(t, s)
@@ -211,6 +212,7 @@ func TestSnapshotThatDoesNotFit(t *testing.T) {
 
 // TestBrokenTransferFreesItsSpace checks that the remains of a transfer do not prevent the next one.
 func TestBrokenTransferFreesItsSpace(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		a, disk := startSmallAbsence(t, s)

@@ -9,11 +9,13 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
 // TestJoinedSets counts the commands of batches, and expects the same responses and keys as without the fast path.
 func TestJoinedSets(t *testing.T) {
+	need.Patience(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	slow, fast := wiretest.NewTable(), &commandTable{Table: wiretest.NewTable()}
 	_, slowAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: slow, NoShortcut: true})

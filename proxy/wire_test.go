@@ -129,15 +129,15 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	plain, both := proxy(Access{}), proxy(Access{ClientTLS: client.ClientTLS, UpstreamTLS: upstream.UpstreamTLS})
 	ragged := both
 	ragged.cut = cuts["random borders"]
-	each, all, part := 1, 1, 4
+	whole, each, all, part := 1, 1, 1, 4
 	if need.Short(t) {
 		each, all, part = 4, 10, 20
 	}
 	if need.Quick() {
-		each, all, part = 16, 40, 80
+		whole, each, all, part = 2, 24, 60, 80
 	}
 	return []wireVariant{
-		{"whole", plain, "whole", 1},
+		{"whole", plain, "whole", whole},
 		{"single bytes", plain, "single bytes", each},
 		{"random borders", plain, "random borders", each},
 		{"all on the server, whole", server, "whole", each},

@@ -6,10 +6,13 @@ import (
 	"testing"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestEntryCache compares the cache with a plain slice while the log grows, is truncated, and skips indexes.
 func TestEntryCache(t *testing.T) {
+	need.Patience(t)
 	var r entryCache
 	var log []pb.Entry // all entries since the last gap
 	next := uint64(1)

@@ -41,6 +41,7 @@ const maxDifferences = 5
 // TestRandom sends the same random calls to this server and to an etcd server. All responses, errors and watch events
 // must be equal, except that there is a constant difference between the revisions.
 func TestRandom(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	seed := *randomSeed
 	if seed == 0 {

@@ -234,6 +234,7 @@ func testCompactedWatch(t *testing.T, network *simnet.Network) {
 // TestFeedGap: if the history lacks changes that the feed has not processed, all watches are pending, since each may
 // have missed a change.
 func TestFeedGap(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	simulate(t, testFeedGap)
 }

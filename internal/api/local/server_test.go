@@ -413,6 +413,7 @@ func checkExample(t *testing.T, n *node, env, program []string) {
 
 // TestPrintedProgram compiles the program in the documentation.
 func TestPrintedProgram(t *testing.T) {
+	need.Patience(t)
 	text, err := os.ReadFile("../../../docs/shared-memory.md")
 	if err != nil {
 		t.Fatal(err)

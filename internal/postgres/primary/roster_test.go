@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // announce writes the key of a member. tags is an object in JSON.
@@ -106,6 +108,7 @@ func TestOtherSpelling(t *testing.T) {
 
 // TestURLsSurviveRestart: Patroni has left the group's store, and the nodes have restarted since.
 func TestURLsSurviveRestart(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	simulate(t, func(_ *testing.T, s *simulation) {
 		a, b, _ := s.startPatroni()

@@ -14,6 +14,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // psql runs a statement and returns its output, or the text of its error.
@@ -159,6 +160,7 @@ func interlockID(t *testing.T, dataDir string) string {
 }
 
 func TestTemplateIsReused(t *testing.T) {
+	need.Patience(t)
 	dir := shortDir(t)
 	templates := filepath.Join(dir, "templates")
 	var made []os.FileInfo

@@ -62,6 +62,7 @@ func pairs(t *testing.T, c *pgconn.PgConn, sql string) map[string]string {
 // TestEncodingsAgainstPostgres compares the conversion of all characters of all encodings, in both directions, with
 // PostgreSQL. Some characters of multibyte encodings are refused.
 func TestEncodingsAgainstPostgres(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	w, err := pgconn.Connect(t.Context(), pg.URL())
