@@ -19,7 +19,7 @@ import (
 // watch". The command must continue after its node was killed and started again.
 func TestWatch(t *testing.T) {
 	t.Parallel()
-	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.PatientSets})
 	from, at := g.Nodes()[0], g.Nodes()[1]
 	set := func(key string, value any) {
 		t.Helper()

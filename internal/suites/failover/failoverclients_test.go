@@ -74,6 +74,7 @@ func TestClientsOverFailovers(t *testing.T) {
 	}
 	wantLines("wrote")
 	waitForStandby(one.URL())
+	e2e.WaitForOutput(t, two.Postgres.URL(), "SELECT to_regclass('writes')", "writes")
 	if err := errors.Join(one.Postgres.Kill(), two.Postgres.Promote()); err != nil {
 		t.Fatal(err)
 	}

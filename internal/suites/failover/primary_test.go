@@ -27,7 +27,9 @@ import (
 // TestFailover kills the primary, promotes a standby, and lets the old primary return.
 func TestFailover(t *testing.T) {
 	t.Parallel()
-	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true})
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true, Args: func(*group.Node) []string {
+		return []string{"--startup-timeout", poll.Limit.String()} // clients also wait for the test's promotion
+	}})
 	nodes := g.Nodes()
 	old, next := nodes[0].Postgres, nodes[1].Postgres
 	var open []*pgx.Conn
@@ -204,16 +206,25 @@ func TestForget(t *testing.T) {
 	if err := errors.Join(nodes[1].Postgres.Kill(), nodes[2].Postgres.Kill(), old.Restart(t.Context())); err != nil {
 		t.Fatal(err)
 	}
-	_, err := e2e.ServerPort(t.Context(), nodes[2].URL())
-	var e *pgconn.PgError
-	if !errors.As(err, &e) || e.Code != "57P03" || !strings.Contains(e.Hint, "raftproxy primary forget") ||
-		!strings.Contains(e.Detail, "timeline 1") {
-		t.Errorf("without a primary, a client gets %v, %+v", err, e)
-	}
-	r := e2e.Run(t, nil, "status", "--ready", "--admin", nodes[0].Admin)
-	if r.Code == 0 || !strings.Contains(r.ErrOut, "postgres: there is no primary") {
-		t.Errorf("the node is ready: %+v", r)
-	}
+	poll.For(t, "the node reports the outdated server", func() error {
+		port, err := e2e.ServerPort(t.Context(), nodes[2].URL())
+		if err == nil {
+			t.Fatalf("without a primary, a client reaches port %d", port)
+		}
+		var e *pgconn.PgError
+		if !errors.As(err, &e) || e.Code != "57P03" || !strings.Contains(e.Hint, "raftproxy primary forget") ||
+			!strings.Contains(e.Detail, "timeline 1") {
+			return fmt.Errorf("a client gets %w, %+v", err, e)
+		}
+		return nil
+	})
+	poll.For(t, "the node is not ready", func() error {
+		r := e2e.Run(t, nil, "status", "--ready", "--admin", nodes[0].Admin)
+		if r.Code == 0 || !strings.Contains(r.ErrOut, "postgres: there is no primary") {
+			return fmt.Errorf("%+v", r)
+		}
+		return nil
+	})
 	if r := e2e.Run(t, nil, "status", "--ready", "--wait=1m", "--exclude", "postgres",
 		"--admin", nodes[0].Admin); r.Code != 0 {
 		t.Errorf("%+v", r)
@@ -241,10 +252,11 @@ func TestTargets(t *testing.T) {
 		ports[id] = port
 	}
 	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true, Args: func(n *group.Node) []string {
-		return []string{"--listen-standby", fmt.Sprintf("127.0.0.1:%d", ports[n.ID]), "--startup-timeout=5s"}
+		return []string{"--listen-standby", fmt.Sprintf("127.0.0.1:%d", ports[n.ID])}
 	}})
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	standbys := pgtest.URL(fmt.Sprintf("127.0.0.1:%d", ports[1]), one.Postgres.Password())
+	const withTarget = "&options=-c%20raftable.target%3D"
 	for _, c := range []struct {
 		url, target string
 		want        *group.Node
@@ -254,24 +266,28 @@ func TestTargets(t *testing.T) {
 	} {
 		url := c.url
 		if c.target != "" {
-			url += "&options=-c%20raftable.target%3D" + c.target
+			url += withTarget + c.target
 		}
-		e2e.WantServer(t, url, c.want.Postgres.Port())
+		if c.want == one {
+			e2e.WantServer(t, url, one.Postgres.Port())
+		} else { // the primary stands in until the node has confirmed the standby, and whenever the standby is slow
+			e2e.WaitForServer(t, url, two.Postgres.Port())
+		}
 	}
-	_, err := e2e.ServerPort(t.Context(), one.URL()+"&options=-c%20raftable.target%3Dmaster")
+	_, err := e2e.ServerPort(t.Context(), one.URL()+withTarget+"master")
 	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || e.Code != "22023" ||
 		!strings.Contains(e.Hint, "prefer-standby") {
 		t.Errorf("a target that does not exist: %v", err)
 	}
 
 	// The cancel request is sent to the other node, as can happen behind a load balancer.
-	conn, err := pgx.Connect(t.Context(), standbys)
+	conn, err := pgx.Connect(t.Context(), standbys+withTarget+"standby")
 	if err != nil {
 		t.Fatal(err)
 	}
 	done := make(chan error, 1)
 	go func() { _, err := conn.Exec(t.Context(), "SELECT pg_sleep(600)"); done <- err }()
-	e2e.WaitForOutput(t, standbys,
+	e2e.WaitForOutput(t, two.Postgres.URL(),
 		"SELECT count(*) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(600)' AND state = 'active'", "1")
 	secret := conn.PgConn().SecretKey()
 	request := wire.BigEndian.AppendUint32(nil, uint32(12+len(secret)))
@@ -294,9 +310,14 @@ func TestTargets(t *testing.T) {
 		t.Fatal(err)
 	}
 	e2e.WantServer(t, standbys, one.Postgres.Port())
-	if err := errors.Join(two.Postgres.Restart(t.Context()), one.Postgres.Kill()); err != nil {
+	if err := two.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+	e2e.WaitForServer(t, standbys, two.Postgres.Port()) // without a primary, the node cannot confirm it any more
+	if err := one.Postgres.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	e2e.WaitForLog(t, one, "there is no primary")
 	e2e.WantServer(t, standbys, two.Postgres.Port())
 }
 
@@ -331,12 +352,15 @@ func TestServerList(t *testing.T) {
 	nobody := fmt.Sprintf("127.0.0.1:%d", ports[3])
 	check := func(code int, want ...string) {
 		t.Helper()
-		r := e2e.Run(t, nil, "check-config", "--config", file)
-		for _, text := range want {
-			if r.Code != code || !strings.Contains(r.ErrOut, text) {
-				t.Errorf("%+v, want %q", r, want)
+		poll.For(t, "the report of check-config", func() error { // a busy server may answer too late
+			r := e2e.Run(t, nil, "check-config", "--config", file)
+			for _, text := range want {
+				if r.Code != code || !strings.Contains(r.ErrOut, text) {
+					return fmt.Errorf("%+v, want %q", r, want)
+				}
 			}
-		}
+			return nil
+		})
 	}
 	write("secret", first.Addr(), nobody)
 	check(2, "warning: upstream: "+nobody+" cannot be reached: connection refused",

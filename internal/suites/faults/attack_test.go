@@ -15,7 +15,7 @@ import (
 // others must continue.
 func TestOutOfFileDescriptors(t *testing.T) {
 	t.Parallel()
-	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.PatientSets})
 	leader, err := g.Leader(t.Context())
 	if err != nil {
 		t.Fatal(err)

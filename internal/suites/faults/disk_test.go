@@ -263,8 +263,10 @@ func TestDisks(t *testing.T) {
 		"snapshots": {"--raft-snapshot-entries=40", "--raft-log-overhead=10"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := &disks{T: t, acknowledged: map[string]string{},
-				Group: e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return args }})}
+			g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
+				return append(e2e.PatientSets(n), args...)
+			}})
+			d := &disks{T: t, acknowledged: map[string]string{}, Group: g}
 			for round := range *diskRounds {
 				for i, fate := range diskFaults {
 					leader, err := d.Leader(t.Context())

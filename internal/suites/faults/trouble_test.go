@@ -93,7 +93,7 @@ func TestDiskFull(t *testing.T) {
 		if n.ID == 1 {
 			return []string{"--data-dir", filepath.Join(disk, "data")}
 		}
-		return nil
+		return e2e.PatientSets(n)
 	}})
 	n, other := g.Nodes()[0], g.Nodes()[1]
 	full := fillDisk(t, disk, 1<<20)

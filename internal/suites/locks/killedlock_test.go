@@ -36,10 +36,10 @@ func TestKilledWithLock(t *testing.T) {
 	e2e.MustPsql(t, server, "CREATE TABLE turns (n int)")
 	go func() {
 		_, _ = e2e.Psql(t.Context(), at.URL(),
-			"BEGIN; SELECT raftable_lock('turn'); SELECT pg_sleep(20); INSERT INTO turns VALUES (1); COMMIT")
+			"BEGIN; SELECT raftable_lock('turn'); SELECT pg_sleep(600); INSERT INTO turns VALUES (1); COMMIT")
 	}()
 	// The query must not count an earlier run of itself, whose server process may not have ended yet.
-	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(20)%' " +
+	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(600)%' " +
 		"AND query NOT LIKE '%pg_stat_activity%'"
 	e2e.WaitForOutput(t, server, running, "1")
 	_, err := e2e.Psql(t.Context(), other.URL(), "BEGIN; SELECT raftable_lock('turn', 0)")

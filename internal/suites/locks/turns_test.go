@@ -378,7 +378,12 @@ func replaceGroup(t *testing.T, g *group.Group, first int, backup string, restor
 		if err := errors.Join(os.RemoveAll(other.DataDir()), other.Start(t.Context())); err != nil {
 			t.Fatal(err)
 		}
-		run("members", "add", fmt.Sprint(other.ID), "--admin", n.Admin)
+		poll.For(t, "the new member", func() error { // the command fails until the node listens
+			if r := e2e.Run(t, nil, "members", "add", fmt.Sprint(other.ID), "--admin", n.Admin); r.Code != 0 {
+				return errors.New(r.ErrOut)
+			}
+			return nil
+		})
 		if err := other.WaitReady(t.Context()); err != nil {
 			t.Fatal(err)
 		}

@@ -170,7 +170,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 			`SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
 		e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
 		if oldCanAdd {
-			e2e.WaitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', 1)", "3")
+			wantSum(t, g.Nodes()[0], "m", "3")
 			e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "3")
 			e2e.MustPsql(t, g.Nodes()[0].URL(), "SELECT raftable_add('m', i, '1 hour') FROM generate_series(1, 3) i")
 			e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "9")
@@ -181,7 +181,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 			t.Errorf("an addition in the mixed group: %s, %v", out, err)
 		}
 	}, func() {
-		e2e.WaitForOutput(t, g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)", "2")
+		wantSum(t, g.Nodes()[0], "n", "2")
 		e2e.MustPsql(t, g.Nodes()[0].URL(), "SELECT raftable('n', NULL), raftable('m', NULL)")
 	})
 	stop()
@@ -349,4 +349,19 @@ func TestUpgradeToRecords(t *testing.T) {
 		return nil
 	})
 	sets()
+}
+
+// wantSum adds 1 to a key as soon as the group has the level for it. Only a refused addition may be repeated.
+func wantSum(t *testing.T, n *group.Node, key, want string) {
+	t.Helper()
+	poll.For(t, "an addition", func() error {
+		sum, err := e2e.Psql(t.Context(), n.URL(), "SET raftable.timeout = '1min'; SELECT raftable_add('"+key+"', 1)")
+		if err != nil && strings.Contains(err.Error(), "requires a newer version") {
+			return err
+		}
+		if err != nil || sum != want {
+			t.Fatalf("the sum is %q, want %s: %v", sum, want, err)
+		}
+		return nil
+	})
 }

@@ -75,6 +75,9 @@ func WaitForLog(t *testing.T, n *group.Node, want string) {
 // SteadyLeader returns settings with which the delays of a busy machine cause no elections.
 func SteadyLeader(*group.Node) []string { return []string{"--raft-election-ticks=40"} }
 
+// PatientSets returns settings with which a set outlasts an election on a busy machine.
+func PatientSets(*group.Node) []string { return []string{"--set-timeout=1m"} }
+
 // LeaderAndOther returns the leader and another node.
 func LeaderAndOther(t *testing.T, g *group.Group) (leader, other *group.Node) {
 	t.Helper()
