@@ -28,7 +28,7 @@ var commands = []command{
 	{"switch over", others, func(ctx context.Context, t *test, _ *machine) error {
 		return retry(ctx, func() error { return t.switchOver(ctx) }) // Patroni refuses while it has no standby
 	}},
-	{"move the leadership", leadership, func(ctx context.Context, t *test, m *machine) error {
+	{"move the leadership", 0, func(ctx context.Context, t *test, m *machine) error {
 		return retry(ctx, func() error { return t.changeMember(ctx, "lead", m) })
 	}},
 	{"back up the table", 0, backUpTable},

@@ -22,11 +22,10 @@ import (
 type parts uint8
 
 const (
-	leadership parts = 1 << iota // the leadership of the group
-	pooler                       // PgBouncer on its machine
-	node                         // raftproxy on its machine
-	database                     // PostgreSQL or Patroni on its machine
-	others                       // the other machines, or the primary wherever it is
+	pooler   parts = 1 << iota // PgBouncer on its machine
+	node                       // raftproxy on its machine
+	database                   // PostgreSQL or Patroni on its machine
+	others                     // the other machines, or the primary wherever it is
 )
 
 // pauseLimit is the longest time without a write that needs no excuse. It includes an election.
@@ -58,7 +57,7 @@ func excuseFor(events []event, primary, standby *machine) (x excuse) {
 		x.anything = x.anything || e.hits&others != 0 || losesPrimary || losesMajority
 		x.readers = x.readers || hitsServer
 		x.commits = x.commits || hitsServer && e.on == standby
-		x.delays = x.delays || e.hits&(leadership|node) != 0
+		x.delays = x.delays || e.hits&node != 0
 	}
 	return x
 }
@@ -135,6 +134,23 @@ func (s *excuses) during(begin, end time.Time, condition func(excuse) bool) bool
 		overlaps := !end.Before(x.from) && (x.to.IsZero() || !begin.After(x.to))
 		return overlaps && condition(*x)
 	})
+}
+
+// stalled returns the total time that stalls of the host have excused so far.
+func (s *excuses) stalled() (total time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var counted time.Time // the excuses overlap, and are in the order of time
+	for _, x := range s.all {
+		if x.host {
+			total += min(time.Since(x.from), x.to.Sub(x.from)) - max(0, counted.Sub(x.from))
+			counted = x.to
+			if now := time.Now(); counted.After(now) {
+				counted = now
+			}
+		}
+	}
+	return total
 }
 
 // stalledSince reports whether the host has stalled since a given time.

@@ -3,6 +3,7 @@ package main
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -20,7 +21,6 @@ func TestExcuses(t *testing.T) {
 		want   string // for each client: its session may end, its writes may pause, a call may time out, or nothing
 	}{
 		"a backup":                  {[]event{{on: primary}}, "- - - -"},
-		"a new leader":              {[]event{{on: spare, hits: leadership}}, "- timeout timeout timeout"},
 		"the primary's node":        {[]event{{on: primary, hits: node}}, "end timeout timeout end"},
 		"two nodes":                 {[]event{{on: standby, hits: node}, {on: spare, hits: node}}, "end end end end"},
 		"one node twice":            {[]event{{on: spare, hits: node}, {on: spare, hits: node}}, "- timeout end timeout"},
@@ -48,6 +48,20 @@ func TestExcuses(t *testing.T) {
 			t.Errorf("%s: %v, want %s", name, got, tc.want)
 		}
 	}
+}
+
+// TestStalled checks that overlapping stalls count once, and that neither faults nor the future count.
+func TestStalled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		at := func(second time.Duration) time.Time { return time.Now().Add((second - 100) * time.Second) }
+		s := excuses{all: []*excuse{
+			{from: at(0), to: at(20), host: true}, {from: at(10), to: at(30), host: true}, {from: at(30), to: at(60)},
+			{from: at(90), to: at(130), host: true}, {from: at(95), to: at(135), host: true},
+		}}
+		if got := s.stalled(); got != 40*time.Second {
+			t.Errorf("the stalls have excused %v", got)
+		}
+	})
 }
 
 // TestConflicts checks that turns conflict if they overlap, or if the later one has no higher token.

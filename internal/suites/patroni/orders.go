@@ -32,8 +32,16 @@ var texts = []encoded{
 // order is a transaction that inserts a row, and announces it with a key at its commit.
 type order struct {
 	note, value string // the texts of the row and of the key
+	inDoubt     bool   // COMMIT has failed after the transaction had run, or has not waited for the standby
 	hasRow      bool   // the commit was acknowledged, after a standby had confirmed it
 	hasKey      bool   // nothing has warned the client. Where the manual allows a row without its key, something does
+}
+
+// warning is the first warning that a client got for an order.
+type warning struct {
+	client       *client
+	began, ended time.Time
+	message      string
 }
 
 // orders is the recipe for cache invalidation, in all encodings of texts.
@@ -42,7 +50,9 @@ type orders struct {
 	mu       sync.Mutex
 	all      map[string]order // by ID, including those that were only attempted
 	id, xid  string           // the last acknowledged order, and its transaction
+	warned   []warning
 	replayed atomic.Int64
+	lost     atomic.Int64 // number of orders in doubt whose row did not exist at the last check
 }
 
 const orderPrefix = watchedPrefix + "order/"
@@ -75,12 +85,16 @@ func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 	}
 	locked(&o.mu, func() { o.all[id] = one })
 	var xid string
+	const commit = "SELECT pg_current_xact_id(); COMMIT"
+	began := time.Now()
 	for _, query := range slices.Concat([]string{"BEGIN; SET LOCAL client_encoding = " + t.encoding}, announce, []string{
 		fmt.Sprintf("SAVEPOINT t; INSERT INTO orders VALUES ('%s', '%s'); RELEASE t", id, t.bytes),
-		"SELECT pg_current_xact_id(); COMMIT",
+		commit,
 	}) {
 		results, err := conn.PgConn().Exec(ctx, query).ReadAll()
 		if err != nil {
+			one.inDoubt = query == commit
+			locked(&o.mu, func() { o.all[id] = one })
 			return err
 		}
 		if rows := results[0].Rows; len(rows) == 1 && len(rows[0]) == 1 {
@@ -88,8 +102,12 @@ func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 		}
 	}
 	one.hasRow, one.hasKey = c.replicated(), announce != nil && len(c.warnings) == 0
+	one.inDoubt = !one.hasRow
 	locked(&o.mu, func() {
 		o.all[id] = one
+		if len(c.warnings) > 0 {
+			o.warned = append(o.warned, warning{c, began, time.Now(), c.warnings[0].Message})
+		}
 		if one.hasRow {
 			o.id, o.xid = id, xid
 		}
@@ -125,7 +143,13 @@ func (o *orders) readFromStandby(ctx context.Context, conn *pgx.Conn) error {
 
 func (o *orders) check(ctx context.Context, conn *pgx.Conn) error {
 	var before, after map[string]order
-	locked(&o.mu, func() { before = maps.Clone(o.all) })
+	var warned []warning
+	locked(&o.mu, func() { before, warned = maps.Clone(o.all), slices.Clone(o.warned) })
+	for _, w := range warned {
+		if !o.excuses.during(w.began, w.ended, func(x excuse) bool { return x.timesOut(w.client) }) {
+			o.violate("a fault explains each warning", "%v at %s: %s", w.client, clock(w.ended), w.message)
+		}
+	}
 	// The keys come first, because each must follow its row.
 	announced, err := pairs(ctx, conn, fmt.Sprintf("SELECT substr(key, %d), value FROM raftable() WHERE key LIKE '%s%%'",
 		len(orderPrefix)+1, orderPrefix))
@@ -149,14 +173,18 @@ func (o *orders) check(ctx context.Context, conn *pgx.Conn) error {
 			o.violate("rows have their exact bytes", "order %s has %q instead of %q", id, note, after[id].note)
 		}
 	}
+	var lost int64
 	for id, one := range before {
 		if _, ok := stored[id]; one.hasRow && !ok {
 			o.violate("acknowledged rows exist", "order %s", id)
+		} else if one.inDoubt && !ok {
+			lost++
 		}
 		if _, ok := announced[id]; one.hasKey && !ok {
 			o.violate("a row lacks its key only after an error or a warning", "order %s", id)
 		}
 	}
+	o.lost.Store(lost)
 	return nil
 }
 

@@ -23,8 +23,9 @@ type recipe interface {
 
 func allRecipes(t *test) []recipe {
 	t.keys = &keys{test: t, acked: make(map[string]string)}
+	t.orders = &orders{test: t}
 	return []recipe{
-		&rows{test: t}, t.keys, &relatedKeys{test: t}, &counters{test: t}, &swaps{test: t}, &orders{test: t},
+		&rows{test: t}, t.keys, &relatedKeys{test: t}, &counters{test: t}, &swaps{test: t}, t.orders,
 		&migrations{test: t}, &leases{test: t}, &watchers{test: t},
 	}
 }
@@ -37,6 +38,8 @@ const (
 	lockWork   = "migrations"
 	leaseWork  = "leases"
 )
+
+const otherDatabase = "other"
 
 const schema = `
 	CREATE TABLE orders (id text PRIMARY KEY, note text NOT NULL);

@@ -35,7 +35,8 @@ type test struct {
 	excuses  excuses
 	reigns   reigns
 	recipes  []recipe
-	keys     *keys // one of the recipes
+	keys     *keys   // one of the recipes
+	orders   *orders // another
 	clients  []*client
 	working  sync.WaitGroup
 	began    time.Time // when all clients had succeeded for the first time
@@ -108,7 +109,7 @@ func (t *test) startClients(ctx context.Context) error {
 	}
 	limited, cancel := context.WithTimeout(ctx, stepLimit)
 	defer cancel()
-	if err := pgtest.Execute(limited, t.machines[0].proxied(), schema); err != nil {
+	if err := pgtest.Execute(limited, t.machines[0].proxied(), schema, "CREATE DATABASE "+otherDatabase); err != nil {
 		return err
 	}
 	for _, m := range t.machines {
@@ -132,6 +133,9 @@ func (t *test) startClients(ctx context.Context) error {
 	return err
 }
 
+// overtime is the longest extension of a run.
+const overtime = 15 * time.Minute
+
 // rounds runs rounds until the time is up. The machines are upgraded in the first third of that time. The idle counters
 // follow the upgrade, because they would delay Patroni's lease on earlier versions.
 func (t *test) rounds(ctx context.Context) error {
@@ -151,21 +155,28 @@ func (t *test) rounds(ctx context.Context) error {
 		return err
 	}
 	t.recipes = append(t.recipes, counters)
-	// Even the shortest run has a failover that loses commits.
-	if i := slices.IndexFunc(t.faults.all, func(f fault) bool { return f.name == lostCommits }); i >= 0 {
-		t.faults.left = slices.Insert(t.faults.left, 0, t.faults.all[i])
-	}
-	for first := true; first || time.Since(t.began) < *duration; first = false {
+	losing := slices.IndexFunc(t.faults.all, func(f fault) bool { return f.name == lostCommits })
+	for first := true; ; first = false {
+		// Even the shortest run has a failover that loses commits. The time that the host excuses does not count.
+		untested := losing >= 0 && (first || t.reigns.promotions() == 0 || t.orders.lost.Load() == 0)
+		switch elapsed := time.Since(t.began); {
+		case !first && !untested && elapsed-t.excuses.stalled() >= *duration:
+			return nil
+		case !first && elapsed > *duration+overtime:
+			return fmt.Errorf("the run is inconclusive: the host has stalled for %v, and %d commits were lost",
+				t.excuses.stalled().Round(time.Second), t.orders.lost.Load())
+		case untested:
+			t.faults.left = slices.Insert(t.faults.left, 0, t.faults.all[losing])
+		}
 		var events []event
 		kind := t.random.IntN(5)
 		if len(t.commands.all) > 0 && (kind < 3 || len(t.faults.all) == 0) {
 			events = append(events, t.commandOn(t.anyMachine(), t.commands.draw(t.random)))
 		}
-		if err := t.round(ctx, events, len(t.faults.all) > 0 && (first || kind > 0 || events == nil)); err != nil {
+		if err := t.round(ctx, events, len(t.faults.all) > 0 && (untested || kind > 0 || events == nil)); err != nil {
 			return err
 		}
 	}
-	return nil
 }
 
 // event is a fault or a command on one machine.
@@ -303,7 +314,7 @@ func retry(ctx context.Context, step func() error) error {
 	}
 }
 
-// check checks all results so far through the node of a random machine.
+// check checks all results so far through each node.
 func (t *test) check(ctx context.Context) error {
 	for _, overlap := range t.reigns.overlaps() {
 		t.violate("there is one primary", "%s", overlap)
@@ -313,9 +324,19 @@ func (t *test) check(ctx context.Context) error {
 			t.violate("a fault explains each error and each pause", "%v: %s", c, problem)
 		}
 	}
+	for _, m := range t.machines {
+		if err := t.checkThrough(ctx, m); err != nil {
+			return fmt.Errorf("through %v: %w", m, err)
+		}
+	}
+	return nil
+}
+
+// checkThrough compares the records of the recipes with the database, and with the table of one node.
+func (t *test) checkThrough(ctx context.Context, m *machine) error {
 	ctx, cancel := context.WithTimeout(ctx, stepLimit)
 	defer cancel()
-	conn, err := pgx.Connect(ctx, t.anyMachine().proxied())
+	conn, err := pgx.Connect(ctx, m.proxied())
 	if err != nil {
 		return err
 	}
@@ -354,6 +375,8 @@ func (t *test) summarize() error {
 		fmt.Printf("%7d  %s\n", t.count[name], name)
 	}
 	fmt.Printf("%7d  promotions\n", t.reigns.promotions())
+	fmt.Printf("%7d  lost commits\n", t.orders.lost.Load())
+	fmt.Printf("%7.0f  seconds that stalls of the host have excused\n", t.excuses.stalled().Seconds())
 	for _, r := range t.recipes {
 		results := r.results()
 		for _, name := range slices.Sorted(maps.Keys(results)) {

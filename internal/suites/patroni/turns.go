@@ -58,12 +58,17 @@ func (s *turns) conflicts() (found []string) {
 	return found
 }
 
-// migrations is the recipe for schema migrations: each holder of a lock adds the next version.
+// migrations is the recipe for schema migrations: each holder of a lock adds the next version. PostgreSQL's advisory
+// lock alone would keep these holders apart, so a client of another database competes with them.
 type migrations struct {
 	*test
 	committed turns
+	brief     turns        // in both databases
 	last      atomic.Int64 // the highest version that a committed holder has written to the table
 }
+
+// briefTurn is the time after a request in which its lock cannot expire, even if the node is suspended.
+const briefTurn = 2 * time.Second
 
 func (s *migrations) start(ctx context.Context) {
 	s.addClients(ctx, lockWork, true, func(c *client) work {
@@ -71,13 +76,42 @@ func (s *migrations) start(ctx context.Context) {
 			return s.migrate(ctx, conn, c)
 		}
 	})
+	s.addClient(ctx, lockWork, s.anyMachine(), proxyPort, func(c *client) work {
+		c.URL += "&dbname=" + otherDatabase
+		return s.compete
+	})
+}
+
+// compete holds the lock for a moment.
+func (s *migrations) compete(ctx context.Context, conn *pgx.Conn) error {
+	if _, err := conn.Exec(ctx, "BEGIN"); err != nil {
+		return err
+	}
+	held, requested := turn{name: "the lock"}, time.Now()
+	if err := conn.QueryRow(ctx, "SELECT raftable_lock('migrate', 8000)").Scan(&held.token); err != nil {
+		return err
+	}
+	held.from = time.Now()
+	outage.Sleep(ctx, workPause/4)
+	held.until = time.Now()
+	if _, err := conn.Exec(ctx, "COMMIT"); err != nil {
+		return err
+	}
+	s.addIfBrief(held, requested)
+	return nil
+}
+
+func (s *migrations) addIfBrief(held turn, requested time.Time) {
+	if held.until.Sub(requested) < briefTurn {
+		s.brief.add(held)
+	}
 }
 
 func (s *migrations) migrate(ctx context.Context, conn *pgx.Conn, c *client) error {
 	if _, err := conn.Exec(ctx, "BEGIN; SET TRANSACTION ISOLATION LEVEL READ COMMITTED"); err != nil {
 		return err
 	}
-	held, written := turn{name: "the lock"}, s.last.Load()
+	held, written, requested := turn{name: "the lock"}, s.last.Load(), time.Now()
 	if err := conn.QueryRow(ctx, "SELECT raftable_lock('migrate', 8000)").Scan(&held.token); err != nil {
 		return err
 	}
@@ -101,11 +135,12 @@ func (s *migrations) migrate(ctx context.Context, conn *pgx.Conn, c *client) err
 	}
 	s.last.Store(version)
 	s.committed.add(held)
+	s.addIfBrief(held, requested)
 	return nil
 }
 
 func (s *migrations) check(ctx context.Context, conn *pgx.Conn) error {
-	for _, conflict := range s.committed.conflicts() {
+	for _, conflict := range slices.Concat(s.committed.conflicts(), s.brief.conflicts()) {
 		s.violate("locks exclude each other", "%s", conflict)
 	}
 	wrong, err := pairs(ctx, conn, `SELECT version::text, token::text FROM (
@@ -117,7 +152,7 @@ func (s *migrations) check(ctx context.Context, conn *pgx.Conn) error {
 }
 
 func (s *migrations) results() map[string]int {
-	return map[string]int{"migrations under a lock": s.committed.count()}
+	return map[string]int{"migrations under a lock": s.committed.count(), "brief turns of the lock": s.brief.count()}
 }
 
 // leases has the recipes for a leader with fencing tokens, for a semaphore, and for the list of live workers.
