@@ -4,7 +4,7 @@
 //	testlog rest FILE FLAG...  runs the tests that have done less in short mode, with these flags of "go test"
 //	testlog skips FILE         fails if a skip matches none of the regular expressions on standard input
 //	testlog long FILE          fails if a test in the list on standard input has not run, unless the list says why
-//	testlog summary FILE       prints the skipped tests and the slowest tests
+//	testlog summary FILE       prints the slowest, the skipped and the failed tests
 package main
 
 import (
@@ -50,7 +50,7 @@ func run(args []string) error {
 	}
 	switch args[0] {
 	case "read":
-		return record(file, os.Stdin, os.Stdout)
+		return record(file, os.Stdin, os.Stdout, os.Stdout)
 	case "rest":
 		return runRest(file, earlier, args[2:])
 	case "skips":
@@ -64,9 +64,9 @@ func run(args []string) error {
 	return fmt.Errorf("unknown command %q", args[0])
 }
 
-// record reads a run of "go test -json", prints its report to out, and appends its results to file.
-func record(file io.Writer, in io.Reader, out io.Writer) error {
-	results, failure := parse(in, out)
+// record reads a run of "go test -json", prints its report like parse, and appends its results to file.
+func record(file io.Writer, in io.Reader, out, progress io.Writer) error {
+	results, failure := parse(in, out, progress)
 	var lines bytes.Buffer
 	for _, r := range results {
 		if err := json.NewEncoder(&lines).Encode(r); err != nil {
@@ -89,7 +89,7 @@ func runRest(file io.Writer, earlier []result, flags []string) error {
 				slices.Concat([]string{"test", "-json", "-run", pattern}, flags, []string{pkg})...).CombinedOutput()
 			printing.Lock()
 			defer printing.Unlock()
-			return cmp.Or(record(file, bytes.NewReader(out), os.Stdout), err)
+			return cmp.Or(record(file, bytes.NewReader(out), os.Stdout, io.Discard), err)
 		})
 	}
 	return group.Wait()
@@ -106,7 +106,10 @@ func shortened(results []result) map[string][]string {
 	return names
 }
 
-const slowestCount = 20
+const (
+	slowestCount  = 20
+	shownMessages = 10 // for each failed test
+)
 
 // skips returns a line for each test that was skipped for another reason than short mode.
 func skips(results []result) (lines []string) {
@@ -174,14 +177,20 @@ func checkLong(results []result, list io.Reader) error {
 	return err
 }
 
-// summarize prints the skipped tests and the slowest tests.
+// summarize prints the slowest tests, the skipped tests, and last the messages of the failed tests, which are hard to
+// find among the logs of their processes.
 func summarize(out io.Writer, results []result) {
-	for _, line := range skips(results) {
-		_, _ = fmt.Fprintln(out, "skipped:", line)
-	}
 	slices.SortStableFunc(results, func(a, b result) int { return cmp.Compare(b.Seconds, a.Seconds) })
 	_, _ = fmt.Fprintf(out, "The %d slowest tests:\n", slowestCount)
 	for _, r := range results[:min(len(results), slowestCount)] {
 		_, _ = fmt.Fprintf(out, "%7.1f s  %s %s\n", r.Seconds, r.shortPackage(), r.Test)
+	}
+	for _, line := range skips(results) {
+		_, _ = fmt.Fprintln(out, "skipped:", line)
+	}
+	for _, r := range results {
+		for _, line := range r.Failed[:min(len(r.Failed), shownMessages)] {
+			_, _ = fmt.Fprintln(out, "failed:", r.shortPackage(), line)
+		}
 	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -37,7 +38,7 @@ func TestSkipped(t *testing.T) { t.Skip("no root") }
 func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.ShortAttr+
 		`", "true"); t.Skip("takes long") }) }`)
 	var out strings.Builder
-	results, err := parse(strings.NewReader(run), &out)
+	results, err := parse(strings.NewReader(run), &out, &out)
 	if rest := shortened(results)["sample"]; err != nil || !slices.Equal(rest, []string{"TestShort"}) {
 		t.Errorf("the rest is %q: %v", rest, err)
 	}
@@ -68,7 +69,7 @@ func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+ne
 		t.Error("no error for a long test whose name is in two packages")
 	}
 	for _, incomplete := range []string{"", run[:len(run)/2]} {
-		if _, err := parse(strings.NewReader(incomplete), &out); err == nil {
+		if _, err := parse(strings.NewReader(incomplete), &out, &out); err == nil {
 			t.Errorf("no error for an incomplete run:\n%s", incomplete)
 		}
 	}
@@ -83,7 +84,7 @@ func TestProgress(t *testing.T) {
 {"Time":"2030-01-01T00:00:02Z","Action":"pass","Package":"quick"}
 {"Time":"2030-01-01T00:00:40Z","Action":"output","Package":"slow","Output":"ok slow\n"}
 {"Time":"2030-01-01T00:00:40Z","Action":"pass","Package":"slow"}
-`), &out)
+`), &out, &out)
 	if want := "ok quick\n...\t1 tests have ended; running: slow\nok slow\n"; err != nil || out.String() != want {
 		t.Errorf("the report is %q, want %q: %v", &out, want, err)
 	}
@@ -97,9 +98,20 @@ func TestFailures(t *testing.T) {
 		"compiler": `func TestA(t *testing.T) { theReason() }`,
 	} {
 		var out strings.Builder
-		_, err := parse(strings.NewReader(goTest(t, tests)), &out)
+		_, err := parse(strings.NewReader(goTest(t, tests)), &out, &out)
 		if err == nil || !strings.Contains(out.String(), "theReason") {
 			t.Errorf("%s: %v; the report is:\n%s", name, err, &out)
 		}
+	}
+}
+
+func TestSummaryOfFailure(t *testing.T) {
+	t.Parallel()
+	run := goTest(t, `func TestA(t *testing.T) { t.Run("b", func(t *testing.T) { t.Error("theReason\ntheLog") }) }`)
+	results, _ := parse(strings.NewReader(run), io.Discard, io.Discard)
+	var out strings.Builder
+	summarize(&out, results)
+	if want := "failed: sample TestA/b: a_test.go:3: theReason\n"; !strings.HasSuffix(out.String(), want) {
+		t.Errorf("the summary is %q, want the end %q", &out, want)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -21,6 +22,7 @@ type result struct {
 	Seconds       float64  // until its last subtest has ended
 	Short         bool     // it has done less because of -short
 	Skipped       []string // names of the skipped tests, with their last messages
+	Failed        []string // names of the failed tests, with the first line of each message
 	Ran           bool     // it or one of its subtests has passed, without a skip
 
 	began time.Time
@@ -47,9 +49,9 @@ type running struct {
 // progressInterval is the time between two lines that name the running packages.
 const progressInterval = 30 * time.Second
 
-// parse reads a run of "go test -json". It prints the output of failed tests, a line for each package as it ends, and
-// the progress. It returns an error if anything has failed, or if the run is incomplete.
-func parse(in io.Reader, out io.Writer) (results []result, err error) {
+// parse reads a run of "go test -json". It prints the output of failed tests and a line for each package to out, and
+// names the running packages in progress. It returns an error if anything has failed, or if the run is incomplete.
+func parse(in io.Reader, out, progress io.Writer) (results []result, err error) {
 	packages := make(map[string]*running)
 	ended := 0
 	var reported time.Time
@@ -79,7 +81,8 @@ func parse(in io.Reader, out io.Writer) (results []result, err error) {
 		} else if e.Time.Sub(reported) >= progressInterval {
 			reported = e.Time
 			names := strings.Join(slices.Sorted(maps.Keys(packages)), ", ")
-			show(fmt.Sprintf("...\t%d tests have ended; running: %s\n", len(results), strings.ReplaceAll(names, module, "")))
+			names = strings.ReplaceAll(names, module, "")
+			_, _ = fmt.Fprintf(progress, "...\t%d tests have ended; running: %s\n", len(results), names)
 		}
 		switch {
 		case e.Action == "output":
@@ -113,6 +116,9 @@ func parse(in io.Reader, out io.Writer) (results []result, err error) {
 	return results, err
 }
 
+// message matches the first line of a message of a test.
+var message = regexp.MustCompile(`^ {4}\S+\.go:\d+: `)
+
 // update handles an event of a test. If a top-level test has ended, update returns its result.
 func (p *running) update(e event) *result {
 	top, _, isSubtest := strings.Cut(e.Test, "/")
@@ -135,6 +141,11 @@ func (p *running) update(e event) *result {
 				why = strings.TrimSpace(output[len(output)-2])
 			}
 			r.Skipped = append(r.Skipped, e.Test+": "+why)
+		}
+		for _, line := range p.output[e.Test] {
+			if e.Action == "fail" && message.MatchString(line) {
+				r.Failed = append(r.Failed, fmt.Sprintf("%s: %.300s", e.Test, strings.TrimSpace(line)))
+			}
 		}
 		r.Ran = r.Ran || e.Action == "pass" && !slices.ContainsFunc(r.Skipped, func(line string) bool {
 			return strings.HasPrefix(line, e.Test+"/")
