@@ -21,6 +21,7 @@ type world struct {
 	// For a cluster that is not managed.
 	chosen    int       // the server that the operator has made the primary. Rows on other servers are lost
 	moved     time.Time // when chosen last changed
+	recovered time.Time // when the chosen server last came back after a failure
 	ambiguous bool      // the nodes cannot tell which server is chosen
 
 	group     entry
