@@ -230,6 +230,9 @@ func (w *world) checkAvailability() {
 			rival := slices.ContainsFunc(n.servers, func(o Server) bool {
 				return o.State == Writable && o.Address != n.servers[i].Address
 			})
+			// The node may not see a second server that an operator has chosen through another node.
+			recorded := run{n.confirmed.Started, n.confirmed.Timeline}
+			rival = rival || recorded != s.run() && p.chosen[recorded] && w.now.Sub(n.changed) <= slack
 			healthy := s.up && s.writable && p.holder == i && b.run == s.run()
 			if !healthy || rival || n.down || result == failsTLS || result == isAnswered && !w.answers200(i) {
 				*b = backend{run: s.run()}
