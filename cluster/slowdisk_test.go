@@ -177,6 +177,9 @@ func TestEntryReachesSlowDisksLate(t *testing.T) {
 				mustSet(t, g.nodes[leader], "large", strings.Repeat("x", 1_000_000))
 				time.Sleep(10 * time.Second)
 				kept()
+				if g.nodes[leader].placement.standing().Probation { // an attempt that fails also pauses the writes
+					t.Error("the leader has tried to hand over")
+				}
 			})
 		})
 	}
