@@ -16,6 +16,7 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 func addition(key string, amount int64) change.Change {
@@ -110,6 +111,7 @@ func TestAddWithTTL(t *testing.T) {
 // TestAddIsFair adds to one key through all members, one of which has a slow disk. Each client must be about as fast
 // as with plain sets, and each sum must occur once.
 func TestAddIsFair(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var slow atomic.Uint64

@@ -291,6 +291,7 @@ func TestTwoSlowDisks(t *testing.T) {
 
 // TestLaggingNodeIsStale checks that a node is stale while it is far behind, but not after a short burst.
 func TestLaggingNodeIsStale(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
@@ -363,6 +364,7 @@ func TestRemovalAfterRestart(t *testing.T) {
 
 // TestFormerLeaderLags checks that entries which were never committed do not make a member current.
 func TestFormerLeaderLags(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)

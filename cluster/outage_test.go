@@ -37,6 +37,7 @@ func TestRestartWhileMemberIsDead(t *testing.T) {
 // TestLeaseSurvivesOutage checks that a lease does not end because its holder could not renew it, and that the lease
 // of a dead holder ends afterwards.
 func TestLeaseSurvivesOutage(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	const ttl, alive, dead = 10 * time.Second, 1, 2
 	for _, c := range []struct{ before, outage, pause time.Duration }{

@@ -6,10 +6,12 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestRestartAtLongRoundTrip checks that both the links and the stream for a snapshot connect to a distant member.
 func TestRestartAtLongRoundTrip(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	for _, trip := range []time.Duration{600 * time.Millisecond, 1200 * time.Millisecond} {
 		t.Run(trip.String(), func(t *testing.T) {

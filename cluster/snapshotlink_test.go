@@ -147,6 +147,7 @@ func TestSlowSnapshotKeepsLeader(t *testing.T) {
 // TestSlowHandshakeKeepsLeader checks that the handshake of a snapshot's stream does not shorten the time for its first
 // part. Each takes less than the 2 s after which a leader resigns, but together they take longer.
 func TestSlowHandshakeKeepsLeader(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		l := startLagging(t, 100_000)

@@ -134,7 +134,7 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 		each, all, part = 4, 10, 20
 	}
 	if need.Quick() {
-		whole, each, all, part = 2, 24, 60, 80
+		whole, each, all, part = 3, 36, 80, 120
 	}
 	return []wireVariant{
 		{"whole", plain, "whole", whole},

@@ -13,7 +13,6 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -23,7 +22,6 @@ var runsFlag = flag.Int("state.runs", 4, "number of logs that TestEveryStateIsSa
 // state must pass the verification, and be the same after it is saved and loaded. A member that has loaded an earlier
 // snapshot and applied the rest of the log must have that state, too.
 func TestEveryStateIsSaved(t *testing.T) {
-	need.Patience(t)
 	seed, reached := testSeed(t), make(map[string]bool)
 	for run := range *runsFlag {
 		log := &randomLog{Rand: rand.New(rand.NewPCG(seed, uint64(run))), of: newMachine(t, 1, 1)}

@@ -23,6 +23,7 @@ import (
 )
 
 func TestAlerts(t *testing.T) {
+	need.Patience(t)
 	t.Parallel()
 	need.Program(t, "promtool")
 	for _, args := range [][]string{

@@ -65,9 +65,13 @@ func splitModes(c *testCase) (two, others []string) {
 }
 
 // sampled returns a filter for the indexes of cases. In short mode, it accepts every fifth, beginning with first.
+// A quick run gets every fifteenth.
 func sampled(t *testing.T, first int) func(i int) bool {
-	short := need.Short(t)
-	return func(i int) bool { return !short || i%5 == first }
+	short, every := need.Short(t), 5
+	if need.Quick() {
+		every = 15
+	}
+	return func(i int) bool { return !short || i%every == first }
 }
 
 // TestCasesInOtherModes runs the cases in the modes that TestCases leaves out.
