@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// TestUseOfPgproto3 checks a promise of CONTRIBUTING.md. Some decoders of the library panic on negative lengths,
+// TestUseOfPgproto3 checks a promise of dependencies.md. Some decoders of the library panic on negative lengths,
 // so the program uses the library only to encode messages, from literals. Benchmarks and the helpers of tests are not
 // part of the program.
 func TestUseOfPgproto3(t *testing.T) {
