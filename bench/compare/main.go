@@ -216,8 +216,9 @@ func (b *bench) head(names, rates, ratios []string) {
 const rowAttempts = 4
 
 // row measures and adds a row. If other programs use much CPU time, the ratios are unreliable, so row measures again.
-// It prints all attempts. The page omits the row if all of them were disturbed.
+// It prints all attempts. If all of them were disturbed, the page says "not measured".
 func (b *bench) row(names []string, measure func() (rates []string, ratios []bar, err error)) error {
+	var columns int
 	for range rowAttempts {
 		before := usageNow()
 		rates, ratios, err := measure()
@@ -232,9 +233,12 @@ func (b *bench) row(names []string, measure func() (rates []string, ratios []bar
 		fmt.Print(line(names, rates, []string{fmt.Sprintf("%.0f %%", 100*others)}, cells))
 		if others <= mostOthers {
 			b.page.WriteString(line(names, cells))
-			break
+			return nil
 		}
+		columns = len(cells)
 	}
+
+	b.page.WriteString(line(names, slices.Repeat([]string{"not measured"}, columns)))
 	return nil
 }
 
