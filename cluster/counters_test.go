@@ -191,7 +191,7 @@ func TestCounterCheckpoints(t *testing.T) {
 	})
 }
 
-// TestAdditionsIgnoreContention adds to busy keys from a distant member. Each call must take a single commit.
+// TestAdditionsIgnoreContention adds to busy keys from a distant member. They must share a single commit.
 func TestAdditionsIgnoreContention(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
@@ -226,6 +226,43 @@ func TestAdditionsIgnoreContention(t *testing.T) {
 			if took := timed(changes); took > alone*3/2 {
 				t.Errorf("%s: %v, but %v without contention", name, took, alone)
 			}
+		}
+
+		// The joined command fails. Then the additions take one commit, and the swap another.
+		swap := change.Change{Kind: change.CompareAndSet, Key: adds[0].Key, Expected: []byte("0")}
+		if took := timed(append(slices.Clone(adds), swap)); took > alone*7/2 {
+			t.Errorf("with a swap: %v, but %v for one commit", took, alone)
+		}
+	})
+}
+
+// TestAdditionsAndSwapsShareCommands adds to each key, and deletes it if the sum is 0. The other keys must be counters.
+func TestAdditionsAndSwapsShareCommands(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		const keys = 1000
+		var commands atomic.Int64
+		n := startSingle(t, func(c *Config) { c.test.applied = func([]byte) { commands.Add(1) } }).nodes[1]
+		mustChangeAll(t, n, manyChanges(change.Add, "ref/", keys/2, 0))
+		var changes []change.Change
+		for _, add := range manyChanges(change.Add, "ref/", keys, time.Hour) {
+			add.Amount = -1
+			changes = append(changes, add, change.Change{Kind: change.CompareAndSet, Key: add.Key, Expected: []byte("0")})
+		}
+
+		commands.Store(0)
+		results := mustChangeAll(t, n, changes)
+		if got := commands.Load(); got != 4 {
+			t.Errorf("%d changes took %d commands", len(changes), got)
+		}
+		for i := range keys {
+			existed := i < keys/2
+			if sum, deleted := results[2*i].Sum, results[2*i+1].Set; (sum == 0) != existed || deleted != existed {
+				t.Fatalf("key %d: the sum is %d, deleted: %v", i, sum, deleted)
+			}
+		}
+		if got := n.fsm.Counters(); got != keys/2 {
+			t.Errorf("%d counters, want %d", got, keys/2)
 		}
 	})
 }

@@ -17,8 +17,8 @@ import (
 // and collects their operations. The joined transaction applies these operations if the keys have not changed since the
 // copy. Otherwise it changes nothing.
 //
-// Additions are passed on without a condition. Only a group that cannot begin level 8 predicts their sums, because its
-// commands return a single sum.
+// Additions are passed on without a condition. Their predicted sums only serve later changes of the key, which add the
+// condition if they need it. Before level 8, a command returns a single sum, so additions become conditional sets.
 type prediction struct {
 	command.Txn
 	outcomes  []command.Outcome // one for each change; a revision is the number of changes since the copy
@@ -27,6 +27,7 @@ type prediction struct {
 	room      int64  // unused bytes of the quota
 	revisions uint64 // number of changes of the table so far
 	counts    bool   // additions become OpCount
+	certain   int    // number of changes before the first that needs a condition
 }
 
 // predict returns the changes that the next command applies, which are as many as possible, beginning with the first.
@@ -48,6 +49,9 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 		room:   t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
 	}
 	for len(p.outcomes) < len(changes) && p.add(&changes[len(p.outcomes)]) {
+		if len(p.If) == 0 {
+			p.certain++
+		}
 	}
 	p.copy, p.keys = nil, nil // the caller waits until the command is applied, which may need the memory of the picture
 	if len(p.outcomes) < 2 {
@@ -63,7 +67,6 @@ type predictedKey struct {
 	before  uint64 // revision in the copy
 	checked bool   // the joined transaction has a condition for it
 	leased  bool   // the joined transaction grants the lease, so its ID is not known yet
-	counted bool   // the joined transaction adds to it, so its state is unknown
 }
 
 // size returns the bytes of the quota that the key takes.
@@ -89,11 +92,7 @@ func (p *prediction) add(c *change.Change) bool {
 		p.keys[string(c.Key)] = k
 	}
 	if p.counts && c.Kind == change.Add {
-		p.count(c, k)
-		return true
-	}
-	if k.counted {
-		return false
+		return p.count(c, k)
 	}
 	before := k.size()
 	value := c.Value
@@ -107,10 +106,8 @@ func (p *prediction) add(c *change.Change) bool {
 		setSum = command.SetSum(c.Key, sum)
 		value, out.Sum = setSum.Value, sum
 	}
-	if value != nil { // the quota is checked before the conditions
-		if more := command.Usage(1, uint64(len(c.Key)+len(value))) - before; more > max(0, p.room) {
-			return false
-		}
+	if value != nil && !p.fits(k, value) { // the quota is checked before the conditions
+		return false
 	}
 	t, refused := changeTransaction(c)
 	if refused != nil {
@@ -161,16 +158,37 @@ func (p *prediction) add(c *change.Change) bool {
 	return true
 }
 
-// count adds an addition, whose sum the state machine computes.
-func (p *prediction) count(c *change.Change, k *predictedKey) {
-	if !k.counted {
-		const longestSum = len("-9223372036854775808")
-		p.room -= command.Usage(1, uint64(len(c.Key)+longestSum)) - k.size()
-		k.counted = true
+// fits reports whether the quota has room for a new value of a key.
+func (p *prediction) fits(k *predictedKey, value []byte) bool {
+	more := command.Usage(1, uint64(len(k.key)+len(value))) - k.size()
+	return more <= max(0, p.room)
+}
+
+// count is like add, for an addition whose sum the state machine computes.
+func (p *prediction) count(c *change.Change, k *predictedKey) bool {
+	exists := k.ModRevision != 0
+	sum, err := command.Sum(k.Value, exists, c.Amount)
+	if err != nil {
+		return false
 	}
+	value := command.SetSum(c.Key, sum).Value
+	if !p.fits(k, value) {
+		return false
+	}
+
+	before := k.size()
+	k.Value = value
+	k.ModRevision = math.MaxUint64
+	if !exists && c.TTL != 0 {
+		k.Lease = math.MaxUint64
+		k.leased = true
+	}
+	p.room += before - k.size()
+
 	p.revisions++
 	p.Then = append(p.Then, countOperation(c))
 	p.outcomes = append(p.outcomes, command.Outcome{})
+	return true
 }
 
 // check adds the condition that a key has not changed since the copy.
