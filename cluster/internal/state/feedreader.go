@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"slices"
 	"sort"
+	"sync"
 )
 
 // feedReader is a position in a buffer of the Feed.
 type feedReader struct {
-	feed   *Feed
 	buffer feedBuffer
 	at     int // index of the current change
 
@@ -19,14 +19,19 @@ type feedReader struct {
 
 // commandOrder has the changes of a large command in the order of their keys. It is immutable, so readers share it.
 type commandOrder struct {
-	buffer      uint64 // feedBuffer.number
-	first, last int    // indexes in the buffer
-	changes     []int  // indexes in the buffer
+	first, last int     // indexes in the buffer
+	changes     []int32 // indexes in the buffer
+}
+
+// commandOrders has the orders that the readers of a buffer have needed. They are discarded with the buffer.
+type commandOrders struct {
+	mu  sync.Mutex      // held during a sort, so that other readers wait for its result
+	all []*commandOrder // oldest command first
 }
 
 // covers reports whether o, which may be nil, includes the current change of a reader.
 func (o *commandOrder) covers(r *feedReader) bool {
-	return o != nil && o.buffer == r.buffer.number && o.first <= r.at && r.at <= o.last
+	return o != nil && o.first <= r.at && r.at <= o.last
 }
 
 // shortScan is the number of changes that later compares before it uses a commandOrder.
@@ -60,25 +65,39 @@ func (r *feedReader) lastWith(prefix []byte) int {
 		return last
 	}
 	found := r.order.changes
-	found = found[sort.Search(len(found), func(i int) bool { return bytes.Compare(r.key(found[i]), prefix) >= 0 }):]
-	found = found[:sort.Search(len(found), func(i int) bool { return !bytes.HasPrefix(r.key(found[i]), prefix) })]
+	key := func(i int) []byte { return r.key(int(found[i])) }
+	found = found[sort.Search(len(found), func(i int) bool { return bytes.Compare(key(i), prefix) >= 0 }):]
+	found = found[:sort.Search(len(found), func(i int) bool { return !bytes.HasPrefix(key(i), prefix) })]
 	if len(found) > 0 {
-		last = slices.Max(found)
+		last = int(slices.Max(found))
 	}
 	r.last[string(prefix)] = last
 	return last
 }
 
-// sortCommand returns the order of the current command, at least from the current change on.
+// sortCommand returns the order of the current command. Only the first reader that needs it sorts the command.
 func (r *feedReader) sortCommand() *commandOrder {
-	if o := r.feed.order.Load(); o.covers(r) {
-		return o
+	orders := r.buffer.orders
+	orders.mu.Lock()
+	defer orders.mu.Unlock()
+	place := sort.Search(len(orders.all), func(i int) bool { return orders.all[i].last >= r.at })
+	if place < len(orders.all) && orders.all[place].covers(r) {
+		return orders.all[place]
 	}
-	o := &commandOrder{buffer: r.buffer.number, first: r.at}
-	for i := r.at; i == r.at || r.buffer.continues(i); i++ {
-		o.changes, o.last = append(o.changes, i), i
+
+	o := &commandOrder{first: r.at, last: r.at}
+	for o.first > 0 && r.buffer.continues(o.first) {
+		o.first--
 	}
-	slices.SortFunc(o.changes, func(a, b int) int { return bytes.Compare(r.key(a), r.key(b)) })
-	r.feed.order.Store(o)
+	for r.buffer.continues(o.last + 1) {
+		o.last++
+	}
+
+	o.changes = make([]int32, o.last-o.first+1)
+	for i := range o.changes {
+		o.changes[i] = int32(o.first + i)
+	}
+	slices.SortFunc(o.changes, func(a, b int32) int { return bytes.Compare(r.key(int(a)), r.key(int(b))) })
+	orders.all = slices.Insert(orders.all, place, o)
 	return o
 }

@@ -23,7 +23,7 @@ func TestManyPrefixesCost(t *testing.T) {
 	cost := func(n int) (keys int) {
 		addTwoRounds(c, "u", n)
 		for first := 0; first < 2*n; first += 100 {
-			r := feedReader{feed: c, buffer: c.buffers[1], at: first}
+			r := feedReader{buffer: c.buffers[1], at: first}
 			for ; r.at < first+100; r.at++ {
 				if more := r.later(r.key(r.at)); more != (r.at < n) {
 					t.Fatalf("change %d of %d has more: %v", r.at, 2*n, more)
@@ -35,6 +35,27 @@ func TestManyPrefixesCost(t *testing.T) {
 	}
 	if few, many := cost(500), cost(5000); many > 15*few {
 		t.Errorf("%d keys are read for 500 prefixes, and %d for 5,000", few, many)
+	}
+}
+
+// TestReadersShareOrders lets readers alternate between three commands, each reader at an earlier change than the last.
+// Only the first reader of a command may read all of its keys.
+func TestReadersShareOrders(t *testing.T) {
+	const keys, latest = 500, 900
+	c := &Feed{size: maxFeedBuffer}
+	for range 3 {
+		addTwoRounds(c, "u", keys)
+	}
+	for offset := latest; offset >= 0; offset -= 100 {
+		for _, number := range []int{2, 0, 1} {
+			r := feedReader{buffer: c.buffers[1], at: number*2*keys + offset}
+			if more := r.later(r.key(r.at)); more != (offset < keys) {
+				t.Errorf("change %d has more: %v", r.at, more)
+			}
+			if offset != latest && r.keysRead > 100 {
+				t.Errorf("the reader at change %d has read %d keys", r.at, r.keysRead)
+			}
+		}
 	}
 }
 
