@@ -125,6 +125,6 @@ if [ "$purpose" = drivers ]; then
 	internal/tools/debian.sh &
 	modules || note 'could not download all Go modules'
 	internal/tools/regress.sh
-	[ "$(id -u)" != 0 ] || internal/tools/patroni.sh || note 'could not download a recent Patroni'
+	[ "$(id -u)" != 0 ] || internal/tools/recent.sh || note 'could not download a recent Patroni and PgBouncer'
 	wait $!
 fi

@@ -22,6 +22,7 @@ import (
 
 // Options of a PgBouncer.
 type Options struct {
+	Program  string   // default: the result of the function Program
 	Upstream string   // host:port of the server or proxy; the host may be the directory of a socket
 	User     string   // user of the connections to Upstream; default: the superuser
 	Password string   // password of User, if Upstream asks for one
@@ -40,10 +41,16 @@ type Pooler struct {
 // Program returns the name or the path of PgBouncer. RAFTPROXY_PGBOUNCER selects another one than that in PATH.
 func Program() string { return cmp.Or(os.Getenv("RAFTPROXY_PGBOUNCER"), "pgbouncer") }
 
+// Recent returns the path of a PgBouncer that tracks prepared statements, which needs version 1.21. "make setup"
+// unpacks it. RAFTPROXY_PGBOUNCER selects another one.
+func Recent() string {
+	return cmp.Or(os.Getenv("RAFTPROXY_PGBOUNCER"), "/var/cache/raftproxy-pgbouncer/pgbouncer")
+}
+
 // New starts a PgBouncer that ends with the test, and returns its address. If the test fails, it shows the log.
 func New(t testing.TB, o Options) (addr string) {
 	t.Helper()
-	need.Program(t, Program())
+	need.Program(t, cmp.Or(o.Program, Program()))
 	p, err := Start(o)
 	if err != nil {
 		t.Fatal(err)
@@ -104,7 +111,7 @@ func (p *Pooler) launch(o Options, port int) error {
 	if err := os.WriteFile(file, []byte(strings.Join(lines, "\n")+"\n"), 0o600); err != nil {
 		return err
 	}
-	cmd := exec.Command(Program(), file)
+	cmd := exec.Command(cmp.Or(o.Program, Program()), file)
 	cmd.Stdout, cmd.Stderr = &p.log, &p.log
 	p.process, err = child.Start(cmd, syscall.SIGKILL)
 	return err
