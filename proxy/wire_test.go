@@ -21,7 +21,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the responses of the oracle to testdata/wire")
+var rewrite = flag.Bool("rewrite", false, "update testdata/wire from the oracle, and the table of TestCosts")
 
 // oracle is the reference implementation: the functions in SQL, with an ordinary table.
 var oracle = func() string {

@@ -1,0 +1,143 @@
+package proxy
+
+import (
+	"bufio"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sandbox/scratch"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+)
+
+const costsFile = "testdata/costs.txt"
+
+const costsHeader = `# The costs of the conversations in steps_conversations_test.go and costs_test.go, for each style of driver.
+# "4/1 3/1" means 4 round trips to PostgreSQL and 1 Raft command in a new session, and 3 and 1 when it is repeated.
+# The first addition in a group has one more command, which raises the group's level.
+# To update this file: go test ./proxy -run TestCosts -rewrite
+
+`
+
+// bulkConversations call each function that writes for many rows.
+var bulkConversations = []stepConversation{
+	{name: "1000-set", text: "SELECT raftable(k, 'v') FROM <1000 keys>"},
+	{name: "1000-set-and-delete", text: "SELECT raftable(k, 'v'), raftable(k, NULL) FROM <1000 keys>"},
+	{name: "1000-add", text: "SELECT raftable_add(k, 1) FROM <1000 keys>"},
+	{name: "1000-add-ttl", text: "SELECT raftable_add(k, 1, '1h') FROM <1000 keys>"},
+	{name: "1000-cas", text: "SELECT raftable_cas(k, NULL, 'v') FROM <1000 keys>"},
+	{name: "1000-cas-all",
+		text: "SELECT raftable_cas_all(jsonb_build_object(k, NULL), jsonb_build_object(k, 'v')) FROM <1000 keys>"},
+	{name: "1000-lease", text: "SELECT raftable_lease(k, 'v', '1h') FROM <1000 keys>"},
+	{name: "1000-lock", text: "BEGIN | SELECT raftable_lock(k) FROM <1000 keys> | COMMIT"},
+	{name: "1000-on-commit", text: "SELECT raftable_on_commit(k, 'v') FROM <1000 keys>"},
+	{name: "1000-count-up-and-down", text: "SELECT raftable_add('@/' || g, 1) FROM <1000 keys> | " +
+		"SELECT raftable_add('@/' || g, -1), raftable_cas('@/' || g, '0', NULL) FROM <1000 keys>"},
+}
+
+// TestCosts compares the round trips and Raft commands of each conversation with a table. The proxy and a real node run
+// in simulated time, which stands still during a conversation. So no timer adds a message or a command.
+func TestCosts(t *testing.T) {
+	need.Time(t)
+	pg := newStepRig(t).pg
+	got := costsHeader + fmt.Sprintf("%-24s", "conversation")
+	for _, d := range stepDrivers {
+		got += fmt.Sprintf(" %15s", d)
+	}
+	for _, c := range slices.Concat(stepConversations, bulkConversations) {
+		got += fmt.Sprintf("\n%-24s", c.name)
+		synctest.Test(t, func(t *testing.T) {
+			node := startSimulatedNode(t, c.rules)
+			holdBusyLock(t, node)
+			for _, d := range stepDrivers {
+				got += fmt.Sprintf(" %15s", costsOf(t, pg, node, c, d))
+			}
+		})
+	}
+	got += "\n"
+
+	if *rewrite {
+		if err := os.WriteFile(costsFile, []byte(got), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(costsFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff(strings.Split(string(want), "\n"), strings.Split(got, "\n")); diff != "" {
+		t.Errorf("the costs have changed; if that is intended, run this test with -rewrite (-before +now):\n%s", diff)
+	}
+}
+
+// startSimulatedNode starts a group of one member in a bubble of synctest.
+func startSimulatedNode(t *testing.T, rules change.Writers) *cluster.Node {
+	dir, err := scratch.New("/dev/shm")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = dir.Remove() })
+	network := simnet.New()
+	address := network.NewAddress()
+	node, err := cluster.Start(cluster.Config{
+		Number: 1, RaftAddress: address, Members: map[uint64]string{1: address}, Network: network.Host("1"),
+		DataDir: filepath.Join(dir.Path, "data"), ShmPath: filepath.Join(dir.Path, "table"), Logger: zerolog.Nop(),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := node.Close(); err != nil {
+			t.Error(err)
+		}
+		time.Sleep(time.Hour) // for goroutines that end after a timeout
+	})
+
+	eventually(t, "the node is ready", func() bool { return node.Ready() == nil })
+	time.Sleep(5 * time.Second) // for the commands with which a new group sets its level and its limits
+	for prefix, role := range rules {
+		if err := node.SetWriters(t.Context(), prefix, role); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return node
+}
+
+// costsOf plays a conversation twice in a new session, and returns its cell of the table.
+func costsOf(t *testing.T, pg *pgtest.Server, node *cluster.Node, c stepConversation, d stepDriver) string {
+	if !d.canPlay(c) {
+		return "-"
+	}
+	cfg := Config{Upstream: pg.Addr(), Table: node, Writers: node.Writers}
+	if c.noLeader {
+		cfg.Table = c.newTable()
+	}
+	link := newLockstep(t, cfg)
+	name := c.name + "/" + string(d)
+	client := stepClient{
+		w: &wireConn{t: t, c: link, r: bufio.NewReader(link)}, driver: d, name: name, prefix: name, status: 'I',
+	}
+	client.fail = func(check stepCheck, detail any) { t.Fatalf("%s: %s: %v\n%q", name, check, detail, client.trace) }
+
+	var costs []string
+	for round := range 2 {
+		link.trips = 0
+		before := node.KV().Applied()
+		client.playRound(c, round)
+		client.expectState(c.state)
+		costs = append(costs, fmt.Sprint(link.trips, "/", node.KV().Applied()-before))
+	}
+	return strings.Join(costs, " ")
+}

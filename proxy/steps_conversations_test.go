@@ -1,0 +1,146 @@
+package proxy
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// stepConversation is what a client sends in one round. The client continues after errors.
+type stepConversation struct {
+	name string
+	// text has " | " between requests, and "; " between the statements of a request. $1 is unique to each execution of a
+	// statement, and @ to the session. See also stepWords.
+	text      string
+	state     string         // SQLSTATE of the first error without a fault, if any
+	rules     change.Writers // access rules
+	slowGroup bool           // writes take so long that the proxy queries statement_timeout
+	noLeader  bool           // writes fail
+}
+
+const (
+	firstRow     = "/* first row */" // ends a statement of which the client fetches only one row
+	resumePortal = "<resume>"        // fetches the other rows
+	stepUser     = "alice"           // a member of the role flags, but not of billing
+)
+
+// stepWords expands the abbreviations in conversations.
+var stepWords = strings.NewReplacer(
+	"<row>", "INSERT INTO t VALUES ($1)",
+	"<set>", "SELECT raftable($1, 'v')",
+	"<later>", "SELECT raftable_on_commit($1, 'v')",
+	"<lock>", "SELECT raftable_lock('@')",
+	"<held>", "SELECT holds('@')",
+	"<keys>", "unnest(ARRAY[$1::text, $1::text]) k",
+	"<1000 keys>", "generate_series(1, 1000) g, concat($1::text, '/', g) k",
+)
+
+var stepRules = change.Writers{"": "flags", "billing/": "billing"}
+
+var stepConversations = []stepConversation{
+	{name: "plain", text: "BEGIN | <row> | COMMIT"},
+	{name: "get", text: "SELECT raftable($1)"},
+	{name: "get-in-insert", text: "INSERT INTO t SELECT $1::text WHERE raftable('k') IS NULL"},
+	{name: "get-computed", text: "SELECT raftable(k) FROM <keys>"},
+	{name: "list", text: "SELECT count(*) FROM raftable()"},
+	{name: "set", text: "<set>"},
+	{name: "set-in-block", text: "BEGIN | <row> | <set> | COMMIT"},
+	{name: "set-slow", text: "BEGIN | <row> | <set> | COMMIT", slowGroup: true},
+	{name: "set-computed", text: "SELECT raftable(k, 'v') FROM <keys>"},
+	{name: "returning", text: "<row> RETURNING raftable(v, 'v')"},
+	{name: "returning-in-block", text: "BEGIN | <row> RETURNING raftable(v, 'v') | COMMIT"},
+	{name: "counter", text: "SELECT raftable_add($1, 1)"},
+	{name: "counter-computed", text: "SELECT raftable_add(lower($1), 1)"},
+	{name: "setting", text: "BEGIN | SET LOCAL raftable.timeout = '1min' | <row> RETURNING raftable(v, 'v') | COMMIT"},
+	{name: "lock", text: "BEGIN | <lock> | <held> | <row> | COMMIT"},
+	{name: "lock-computed", text: "BEGIN; SELECT raftable_lock(lower('@')) | <held> | COMMIT"},
+	{name: "lock-savepoint", text: "BEGIN | SAVEPOINT s | <lock> | ROLLBACK TO s | <held> | <row> | COMMIT"},
+	{name: "lock-split", text: "BEGIN; <lock> | <row>; COMMIT; <row>"},
+	{name: "lock-busy", text: "BEGIN | SELECT raftable_lock(lower('busy'), 0) | ROLLBACK", state: "55P03"},
+	{name: "commit", text: "BEGIN | <row> | <later> | COMMIT"},
+	{name: "commit-returning", text: "<row> RETURNING raftable_on_commit(v, 'v')"},
+	{name: "commit-batch", text: "BEGIN; <later>; <row>; COMMIT"},
+	{name: "commit-savepoint", text: "BEGIN; <later> | SAVEPOINT s | <later> | ROLLBACK TO s | <row> | COMMIT"},
+	{name: "commit-split", text: "BEGIN; <later> | SAVEPOINT s; <row>; ROLLBACK TO s; <row> | COMMIT"},
+	{name: "commit-fails", text: "<later>; INSERT INTO deferred SELECT pg_backend_pid() FROM <keys>", state: "23505"},
+	{name: "commit-after-slow", text: "<later>; <row>; SELECT pg_sleep(0.05)"},
+	{name: "commit-after-slow-block", text: "BEGIN | <later> | <row>; SELECT pg_sleep(0.05); COMMIT"},
+	{name: "refused-alone", text: "SELECT 1 WHERE raftable($1, 'w') IS NULL", state: "0A000"},
+	{name: "refused", text: "BEGIN | <row> | SELECT 1 WHERE raftable('k', 'w') IS NULL | COMMIT", state: "0A000"},
+	{name: "no-leader", text: "BEGIN | <row> | <set> | COMMIT", noLeader: true, state: "55000"},
+	{name: "no-leader-commit", text: "<row>; <later>", noLeader: true, state: "55000"},
+	{name: "batch", text: "<row>; <set>; <set>; <row>"},
+	{name: "batch-slow", text: "<row>; <set>; <set>", slowGroup: true},
+	{name: "batch-block", text: "<row>; DO 'BEGIN END'; <set>"},
+	{name: "cursor", text: "BEGIN | DECLARE c CURSOR FOR SELECT raftable('k') | FETCH c | CLOSE c | COMMIT"},
+	{name: "portal", text: "BEGIN | SELECT raftable(k, 'v') FROM <keys> " + firstRow + " | " + resumePortal + " | COMMIT"},
+	{name: "copy-out", text: "<set> | COPY (SELECT count(*) FROM raftable()) TO STDOUT"},
+	{name: "copy-in", text: "BEGIN | <later>; COPY t (v) FROM STDIN | COMMIT"},
+	{name: "listen", text: "LISTEN raftable | <set> | UNLISTEN raftable"},
+	{name: "rules-set", text: "<set>", rules: stepRules},
+	{name: "rules-returning", text: "<row> RETURNING raftable(v, 'v')", rules: stepRules},
+	{name: "rules-commit", text: "BEGIN | <lock> | <row> | <later> | COMMIT", rules: stepRules},
+	{name: "rules-denied", text: "<row>; SELECT raftable('billing/k', 'w')", rules: stepRules, state: "42501"},
+}
+
+func (c stepConversation) has(text string) bool { return strings.Contains(c.text, text) }
+
+// newTable returns an empty table with the group of the conversation.
+func (c stepConversation) newTable() *wiretest.Table {
+	table := wiretest.NewTable()
+	table.Block = func(context.Context) error {
+		if c.noLeader {
+			return &sqlstate.Error{State: "55000", Message: "no leader"}
+		}
+		if c.slowGroup {
+			time.Sleep(firstCheck * 3 / 2)
+		}
+		return nil
+	}
+	return table
+}
+
+// holdBusyLock acquires the lock "busy" for another client.
+func holdBusyLock(t *testing.T, table Table) {
+	t.Helper()
+	other := holder.Request{ID: 1 << 62, Who: "another", Names: []string{"busy"}, Reach: wireTimeout, Lost: func() {}}
+	if _, err := table.Lock(t.Context(), other); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// stepDriver is a way to send a request.
+type stepDriver string
+
+const (
+	likePsql    stepDriver = "psql"    // one Query
+	likeLibpq   stepDriver = "libpq"   // unnamed statements
+	likePgx     stepDriver = "pgx"     // new statements are prepared first, with a Sync
+	likeAsyncpg stepDriver = "asyncpg" // the same with a Flush
+)
+
+var stepDrivers = []stepDriver{likePsql, likeLibpq, likePgx, likeAsyncpg}
+
+func (d stepDriver) canPlay(c stepConversation) bool { return d != likePsql || !c.has(resumePortal) }
+
+// stepStatement is one execution of a statement, with its value for $1.
+type stepStatement struct{ sql, value string }
+
+// effects returns what the statement stores at once, and at the commit.
+func (st stepStatement) effects() (now, later []string) {
+	if strings.HasPrefix(st.sql, "INSERT INTO t") || strings.HasPrefix(st.sql, "COPY t") {
+		later = []string{"row " + st.value}
+	}
+	if strings.Contains(st.sql, "on_commit") {
+		later = append(later, "key "+st.value)
+	} else if strings.Contains(st.sql, "'v')") || strings.Contains(st.sql, "raftable_add") {
+		now = []string{"key " + st.value}
+	}
+	return now, later
+}

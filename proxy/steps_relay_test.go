@@ -1,0 +1,178 @@
+package proxy
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// stepFault is what happens at one message from the proxy to the server.
+type stepFault string
+
+const (
+	serverFails  stepFault = "error"
+	serverEnds   stepFault = "cut"
+	clientLeaves stepFault = "leave"
+)
+
+// canFail reports whether PostgreSQL could answer the last of the messages with 57014. The timer of statement_timeout
+// runs from Parse, Bind or Describe to the end of an Execute, Query or Sync. If it expires between two messages, the
+// second gets the error. copies is set if an Execute may begin COPY FROM STDIN, which ignores Flush and Sync.
+func canFail(types string, copies bool) bool {
+	endsWith := func(s, oneOf string) bool { return strings.TrimRight(s, oneOf) != s }
+	before := types[:len(types)-1]
+	works := endsWith(types, "PBEQdc")
+	timerRuns := endsWith(strings.TrimRight(before, "CH"), "PBD")
+	expiresAsExecuteEnds := endsWith(before, "E") && !copies
+	return works || timerRuns || expiresAsExecuteEnds
+}
+
+// stepRelay is between the proxy and the server, and causes at most one fault.
+type stepRelay struct {
+	fault   stepFault
+	at      int  // number of the message, from 1; 0 for no fault
+	copies  bool // see canFail
+	client  atomic.Pointer[net.TCPConn]
+	fired   atomic.Bool // the fault has happened
+	running sync.WaitGroup
+
+	mu    sync.Mutex
+	types string // of the messages so far
+	trace []string
+}
+
+// String returns the messages so far, with the fault after its message: P"SELECT 1" B <<error>> E S.
+func (r *stepRelay) String() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return strings.Join(r.trace, " ")
+}
+
+var shortenText = strings.NewReplacer("\x00", "", "pg_catalog.", "", internalName, "*")
+
+// note records a message, and returns its fault, if any.
+func (r *stepRelay) note(typ byte, body []byte) stepFault {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	word := string(typ)
+	r.types += word
+	if typ == pgwire.Parse || typ == pgwire.Query {
+		word += fmt.Sprintf("%.36q", shortenText.Replace(string(body)))
+	}
+	r.trace = append(r.trace, word)
+
+	// The proxy's timers can add messages, so this may be another message than in the run without a fault.
+	if len(r.types) != r.at || (r.fault == serverFails && !canFail(r.types, r.copies)) {
+		return ""
+	}
+	r.trace = append(r.trace, "<<"+string(r.fault)+">>")
+	r.fired.Store(true)
+	return r.fault
+}
+
+// injected is in the error of a replaced message. The server really fails, and the relay turns the error into 57014.
+const injected = "injected_fault"
+
+// failingLike returns messages that have the same effect as a failure of a message of this type.
+func failingLike(typ byte) []byte {
+	switch typ {
+	case 'Q':
+		return query(injected)
+	case 'd', 'c':
+		return rawMessage('f', injected+"\x00")
+	case 'S':
+		return join(executeOf(injected), syncMessage)
+	}
+	return executeOf(injected)
+}
+
+// listen relays connections to a server until the listener is closed.
+func (r *stepRelay) listen(t *testing.T, network, address string) net.Listener {
+	l := listenLoopback(t)
+	r.running.Go(func() {
+		for {
+			proxy, err := l.Accept()
+			if err != nil {
+				return
+			}
+			server, err := net.Dial(network, address)
+			if err != nil {
+				proxy.Close()
+				continue
+			}
+			context.AfterFunc(t.Context(), func() { server.Close() })
+			r.running.Go(func() { r.serve(proxy, server) })
+		}
+	})
+	return l
+}
+
+// serve returns when the server has closed the connection, which PostgreSQL does after releasing its locks.
+func (r *stepRelay) serve(proxy, server net.Conn) {
+	defer server.Close()
+	defer proxy.Close()
+	packet, err := readStartupBytes(proxy)
+	if err != nil {
+		return
+	}
+	_, _ = server.Write(sized(uint32(len(packet)+4), packet))
+	if packet[0] != 0 { // a cancel request
+		_, _ = io.Copy(io.Discard, server)
+		return
+	}
+	r.running.Go(func() { r.forward(proxy, server) })
+	for in, out := bufio.NewReader(server), bufio.NewWriter(proxy); ; {
+		typ, body, err := wiretest.Read(in)
+		if err != nil {
+			return
+		}
+		msg := pgwire.New(typ, body)
+		if typ == 'E' && bytes.Contains(body, []byte(injected)) {
+			msg = pgwire.AppendError(nil, &sqlstate.Error{State: sqlstate.QueryCanceled, Message: injected}, "ERROR")
+		}
+		_, _ = out.Write(msg)
+		if in.Buffered() == 0 {
+			_ = out.Flush()
+		}
+	}
+}
+
+// forward passes the proxy's messages to the server, and causes the fault.
+func (r *stepRelay) forward(proxy, server net.Conn) {
+	defer func() { _ = closeWrite(server) }()
+	for in, out := bufio.NewReader(proxy), bufio.NewWriter(server); ; {
+		typ, body, err := wiretest.Read(in)
+		if err != nil {
+			return
+		}
+		msg := pgwire.New(typ, body)
+		switch r.note(typ, body) {
+		case serverFails:
+			msg = failingLike(typ)
+		case serverEnds: // the server gets the message, but its response is lost
+			proxy.Close()
+			in.Reset(proxy)
+		case clientLeaves:
+			_ = out.Flush()
+			_ = r.client.Load().SetLinger(r.at%2 - 1) // in turn with a reset and in order
+			r.client.Load().Close()
+			time.Sleep(2 * time.Millisecond) // usually, the proxy notices it first
+		}
+		_, _ = out.Write(msg)
+		if in.Buffered() == 0 {
+			_ = out.Flush()
+		}
+	}
+}
