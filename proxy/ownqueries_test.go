@@ -1,0 +1,53 @@
+package proxy
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+)
+
+// TestOverloadIsNoStandIn checks that only the body of a function decides whether it is a stand-in.
+func TestOverloadIsNoStandIn(t *testing.T) {
+	rig := newTxRig(t)
+	w, control := dialWire(t, rig.addr), rig.controls["postgres"]
+	control.succeed(query(`CREATE FUNCTION raftable(varchar, text) RETURNS void LANGUAGE sql AS '-- raftable_sql_set';
+CREATE FUNCTION raftable_add(text, int8) RETURNS int8 LANGUAGE sql AS 'SELECT $2 -- raftable'`))
+	const runs, refused = `D "t"`, `C="0A000"`
+	bodies := map[string]string{"AS 'SELECT raftable_add(k, 1)'": runs, "AS 'SELECT 1::int8'": refused}
+	if !strings.Contains(control.ask("SHOW server_version_num"), `D "13`) {
+		bodies["RETURN raftable_add(k, 1)"] = runs
+		bodies["BEGIN ATOMIC SELECT raftable_add(k, 1); END"] = runs
+		bodies["RETURN 1"] = refused
+	}
+	for body, want := range bodies {
+		control.succeed(query("CREATE OR REPLACE FUNCTION raftable_add(k text) RETURNS int8 LANGUAGE sql " + body))
+		if got := w.ask("SELECT raftable_add('rate', 1) <= 100"); !strings.Contains(got, want) {
+			t.Errorf("with %s: got %s, want %s", body, got, want)
+		}
+	}
+}
+
+// TestSetsStopStatementTimer checks that statement_timeout does not cover a whole pipeline of sets. The server's timer
+// runs from a Parse to the next Execute.
+func TestSetsStopStatementTimer(t *testing.T) {
+	rig := newTxRig(t)
+	w := dialWire(t, rig.addr)
+	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), 5)
+	got := rig.traffic(w, join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, syncMessage))
+	got = slices.DeleteFunc(got, func(msg string) bool { return msg[0] == pgwire.Flush || msg[0] == pgwire.Close })
+	if got[len(got)-1][0] != pgwire.Execute {
+		t.Errorf("the timer still runs after %q", got)
+	}
+}
+
+// TestBeginAfterNamedPortal checks that no query of the proxy takes a snapshot between COMMIT and a prepared BEGIN.
+func TestBeginAfterNamedPortal(t *testing.T) {
+	w := dialWire(t, newTxRig(t).addr)
+	w.succeed(join(pgwire.NewParse("begin", "BEGIN ISOLATION LEVEL SERIALIZABLE"), syncMessage))
+	w.succeed(join(unsynced("BEGIN"), pgwire.NewParse("", "SELECT raftable('k', 'v')"), bindTo("p", ""), executeOf("p"),
+		unsynced("COMMIT"), bindTo("", "begin"), executeOf(""), syncMessage))
+	w.expect("SHOW transaction_isolation", `D "serializable"`)
+}
