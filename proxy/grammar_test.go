@@ -1,0 +1,53 @@
+package proxy
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+// TestSyntaxCheckOfSplitString checks that the constants of a successful query string stay out of the server's log, and
+// that an error in a constant still stops the whole string.
+func TestSyntaxCheckOfSplitString(t *testing.T) {
+	rig := newTxRig(t)
+	rig.addLegacyDatabase(t)
+	valid := []string{
+		`'secret', 'it''s secret', 'secret\', 'sécret', E'secret', N'secret', $$secret$$, $é$secret$$ $é$`,
+		"'secret' -- c\n'secret'",
+		`'', $$$$, B'01', X'ff', E'\n', U&'!0041' UESCAPE '!'`,
+	}
+	invalid := []string{`1 'a'`, `E'\u1'`, `E'\xff'`, `U&'!z' UESCAPE '!'`, `U&'a' UESCAPE 'ab'`, "'\xff'", "'a'\n$$b$$"}
+	run := func(s twins, constants ...string) {
+		for _, calls := range []txRequest{asString(lockA), asString(lockA, writeK)} {
+			for _, before := range []string{"SELECT 1", "SELECT 1/0"} {
+				for _, list := range constants {
+					s.compare(t, asString("BEGIN"), calls, asString("SAVEPOINT s", "SAVEPOINT later", before),
+						asString("ROLLBACK TO s", insertRow, "COMMIT", "SELECT "+list+strings.Repeat(" ", shortText)),
+						asString("ROLLBACK TO later"))
+				}
+			}
+		}
+	}
+	for _, replication := range []string{"false", "database"} {
+		s := rig.twins(t, "postgres", "replication", replication)
+		run(s, valid...)
+		run(s, invalid...)
+	}
+	run(rig.twins(t, "postgres", "standard_conforming_strings", "off", "escape_string_warning", "off"),
+		`'\'', 'secret'`, `'\u1'`)
+	run(rig.twins(t, "postgres", "client_encoding", "SJIS"), "'\x95\x5c secret', 'secret'")
+	run(rig.twins(t, "legacy", "client_encoding", "UTF8"), "'secret'", "'表'")
+
+	log, err := os.ReadFile(rig.pg.LogFile())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !strings.Contains(string(log), "SELECT 1/0") {
+		t.Fatal("the server does not log failed statements")
+	}
+	for line := range strings.Lines(string(log)) {
+		if strings.Contains(line, "cret") {
+			t.Fatalf("the log has a constant: %.300s", line)
+		}
+	}
+}
