@@ -127,6 +127,7 @@ func TestImplementationsAgree(t *testing.T) {
 		}
 	}
 	testUpgradesKeepRestrictions(t, n, extended, managed, script)
+	testRoleAfterUpdate(t, extended)
 }
 
 // testUpgradesKeepRestrictions restricts the functions of the first version, and upgrades them.
@@ -154,14 +155,8 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 			t.Errorf("%s: PUBLIC and the role may write: %s", url, got)
 		}
 	}
-	page, err := os.ReadFile("../../../docs/upgrading.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, repair, _ := strings.Cut(string(page), "```sql\n")
-	repair, _, _ = strings.Cut(repair, "```")
 	ask(t, extended, "GRANT EXECUTE ON FUNCTION raftable_cas_all, raftable_add, raftable_on_commit TO PUBLIC")
-	ask(t, extended, strings.ReplaceAll(repair, "writers", "flags"))
+	ask(t, extended, strings.ReplaceAll(documentedRepair(t, "REVOKE"), "writers", "flags"))
 	if got := ask(t, extended, privileges); got != "f|t" {
 		t.Errorf("after the documented repair, PUBLIC and the role may write: %s", got)
 	}

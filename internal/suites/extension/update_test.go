@@ -1,0 +1,52 @@
+package extension
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+// documentedRepair returns the SQL in docs/upgrading.md that contains a word.
+func documentedRepair(t *testing.T, word string) string {
+	t.Helper()
+	page, err := os.ReadFile("../../../docs/upgrading.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, rest := range strings.Split(string(page), "```sql\n")[1:] {
+		if sql, _, _ := strings.Cut(rest, "```"); strings.Contains(sql, word) {
+			return sql
+		}
+	}
+	t.Fatalf("no SQL block contains %s", word)
+	return ""
+}
+
+// addDependencies makes the updated functions that the role granter may execute depend on it, as initial privileges do
+// since PostgreSQL 17. With it, the test can also fail on earlier versions.
+const addDependencies = `INSERT INTO pg_shdepend
+	SELECT d.dbid, d.classid, d.objid, d.objsubid, d.refclassid, d.refobjid, 'i'
+	FROM pg_shdepend d JOIN pg_proc p ON p.oid = d.objid
+	WHERE d.refobjid = 'granter'::regrole AND d.deptype = 'a' AND p.proname <> 'raftable'`
+
+// testRoleAfterUpdate checks that a role keeps its grant option in an update, and can be dropped afterwards.
+func testRoleAfterUpdate(t *testing.T, url string) {
+	ask(t, url, `CREATE ROLE granter; DROP EXTENSION raftable; CREATE EXTENSION raftable VERSION '1.0';
+		GRANT EXECUTE ON FUNCTION raftable(varchar, text) TO granter WITH GRANT OPTION;
+		CREATE FUNCTION depend() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+			`+addDependencies+` AND p.oid IN (SELECT objoid FROM pg_init_privs);
+		END $$;
+		CREATE EVENT TRIGGER depend ON ddl_command_end WHEN TAG IN ('GRANT') EXECUTE FUNCTION depend();
+		ALTER EXTENSION raftable UPDATE;
+		DROP EVENT TRIGGER depend`)
+	const grantable = "SELECT count(*) FROM pg_proc " +
+		"WHERE proname ~ '^raftable_' AND has_function_privilege('granter', oid, 'EXECUTE WITH GRANT OPTION')"
+	if got := ask(t, url, grantable); got != "5" {
+		t.Errorf("the role may grant %s of the 5 new functions that write", got)
+	}
+	ask(t, url, "BEGIN; DROP OWNED BY granter; DROP ROLE granter; ROLLBACK")
+
+	ask(t, url, addDependencies)
+	ask(t, url, documentedRepair(t, "pg_shdepend"))
+	ask(t, url, "DROP OWNED BY granter; DROP ROLE granter")
+}
