@@ -19,10 +19,6 @@ trap 'rm -rf "$old"' EXIT
 git archive "$release" | tar -x -C "$old"
 (cd "$old" && "$apidiff" -m -w api "$module")
 changes=$("$apidiff" -m -incompatible "$old/api" "$module" 2>"$old/errors") || { cat "$old/errors" >&2; exit 1; }
-# Programs cannot import a command, so the commands of the benchmarks may move.
-for command in $(go list -C "$old" -find -f '{{if eq .Name "main"}}{{.ImportPath}}{{end}}' ./bench/...); do
-	changes=$(grep -vxF -e "- package $command: removed" <<<"$changes" || true)
-done
 if [ -n "$changes" ]; then
 	printf 'api: these changes break programs that were written for %s:\n%s\n' "$release" "$changes" >&2
 	exit 1

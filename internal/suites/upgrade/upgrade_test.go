@@ -128,6 +128,12 @@ func TestUpgradeFromRelease(t *testing.T) {
 	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "release")[0]), true)
 }
 
+// TestUpgradeToCounters is like TestUpgradeFromRelease, for a version whose commands return only one sum.
+func TestUpgradeToCounters(t *testing.T) {
+	t.Parallel()
+	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "before-counters")[0]), true)
+}
+
 // TestUpgradeToAdditions is like TestUpgradeFromRelease, for a version whose log format has no additions.
 func TestUpgradeToAdditions(t *testing.T) {
 	t.Parallel()
