@@ -30,17 +30,29 @@ CREATE FUNCTION raftable_add(text, int8) RETURNS int8 LANGUAGE sql AS 'SELECT $2
 	}
 }
 
-// TestSetsStopStatementTimer checks that statement_timeout does not cover a whole pipeline of sets. The server's timer
+// TestSetsStopStatementTimer checks that statement_timeout does not cover a long pipeline of sets. The server's timer
 // runs from a Parse to the next Execute.
 func TestSetsStopStatementTimer(t *testing.T) {
 	rig := newTxRig(t)
 	w := dialWire(t, rig.addr)
-	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), 5)
+	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), maxSteps)
 	got := rig.traffic(w, join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, syncMessage))
 	got = slices.DeleteFunc(got, func(msg string) bool { return msg[0] == pgwire.Flush || msg[0] == pgwire.Close })
 	if got[len(got)-1][0] != pgwire.Execute {
 		t.Errorf("the timer still runs after %q", got)
 	}
+}
+
+// TestVacuumAfterSets checks that the proxy adds no query to a short pipeline of sets. It tries again, because a slow
+// write makes the proxy query statement_timeout.
+func TestVacuumAfterSets(t *testing.T) {
+	w := dialWire(t, newTxRig(t).addr)
+	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), 5)
+	pipeline := join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, unsynced("VACUUM pg_am"), syncMessage)
+	eventually(t, "VACUUM runs", func() bool {
+		w.succeed(join(pgwire.NewClose(pgwire.Statement, "s"), syncMessage))
+		return slices.Contains(w.request(pipeline), "C VACUUM")
+	})
 }
 
 // TestBeginAfterNamedPortal checks that no query of the proxy takes a snapshot between COMMIT and a prepared BEGIN.
