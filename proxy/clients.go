@@ -23,6 +23,8 @@ type SessionStatus struct {
 	Server      string  `json:"server"`      // address of the server, as in Config.Upstream
 	BackendPID  uint32  `json:"backend_pid"` // 0 until the client has logged in
 	AgeSeconds  float64 `json:"age_seconds"`
+	Unencrypted bool    `json:"unencrypted,omitempty"` // the client uses TCP without TLS
+	FellBack    bool    `json:"fell_back,omitempty"`   // it does so because channel binding has failed
 }
 
 // listWait is the time for which ListSessions waits for busy sessions.
@@ -62,7 +64,8 @@ var processStart = time.Now()
 func (s *session) status() SessionStatus {
 	return SessionStatus{
 		Client: s.address, User: s.user, Database: s.database, Server: s.server.Address,
-		AgeSeconds: float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
+		AgeSeconds:  float64((time.Since(processStart) - s.began).Milliseconds()) / 1000,
+		Unencrypted: s.transport != transportPrivate, FellBack: s.transport == transportFellBack,
 	}
 }
 

@@ -110,6 +110,7 @@ func TestClients(t *testing.T) {
 	defer server.Close()
 	want := SessionStatus{
 		Client: client.LocalAddr().String(), User: user, Database: user, Server: upstream.Addr().String(), BackendPID: 258,
+		Unencrypted: true,
 	}
 	for _, step := range []struct {
 		application string

@@ -102,6 +102,18 @@ groups:
         annotations:
           summary: "writes to the log of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-slow
+      - alert: RaftproxyClientsFellBack
+        expr: raftproxy_sessions_fallen_back > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "clients of {{ $labels.instance }} have fallen back to plain text"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+      - alert: RaftproxyChannelBindingFails
+        expr: increase(raftproxy_channel_binding_failures_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "channel binding fails on {{ $labels.instance }}: clients are refused or fall back to plain text"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
       - alert: RaftproxyCertificateExpires
         expr: raftproxy_certificate_expires_seconds < time() + 14 * 86400
         labels: {severity: warning}

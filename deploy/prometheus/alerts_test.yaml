@@ -173,3 +173,27 @@ tests:
         exp_alerts:
           - {exp_labels: {severity: critical, job: raftproxy-full}, exp_annotations: *full}
           - {exp_labels: {severity: critical, job: raftproxy-dead}, exp_annotations: *dead}
+  # A client of node a falls back to plain text and stays connected. The clients of node b never request TLS.
+  - interval: 1m
+    input_series:
+      - {series: 'raftproxy_channel_binding_failures_total{instance="a"}', values: 0x2 1x30}
+      - {series: 'raftproxy_sessions_fallen_back{instance="a"}', values: 0x2 1x30}
+      - {series: 'raftproxy_channel_binding_failures_total{instance="b"}', values: 0x33}
+      - {series: 'raftproxy_sessions_fallen_back{instance="b"}', values: 0x33}
+      - {series: 'raftproxy_sessions_unencrypted{instance="b"}', values: 5x33}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RaftproxyChannelBindingFails
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "channel binding fails on a: clients are refused or fall back to plain text"
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+      - {eval_time: 20m, alertname: RaftproxyChannelBindingFails, exp_alerts: []}
+      - eval_time: 20m
+        alertname: RaftproxyClientsFellBack
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: clients of a have fallen back to plain text
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text

@@ -134,6 +134,7 @@ func Warnings(s *config.Settings) []config.Problem {
 			})
 		}
 	}
+	all = append(all, warnOfOptionalTLS(s)...)
 	return append(all, warnOfEtcdName(s)...)
 }
 

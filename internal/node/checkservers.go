@@ -17,18 +17,18 @@ import (
 
 // CheckServers logs in to each server if upstream names several. A server that refuses the login is a problem, because
 // the node could not detect that it is the primary. An unreachable server is only a warning, since it may be down.
+// With TLS on both sides, it also compares the certificates, even if there is only one server.
 func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
-	if !s.SeveralServers() {
+	bothEncrypted := s.ClientTLS != "off" && encryptsUpstream(s)
+	if !s.SeveralServers() && !bothEncrypted {
 		return nil, nil
 	}
-	ignoreLibpqVariables()
 	rules, err := accessRules(s).Rules(s.Upstreams()[0])
 	if err != nil {
 		return nil, nil // Check has reported it
 	}
 	var certificates sync.Map
-	c := finderSettings(s)
-	c.Dial = func(address, ip string, deadline time.Time) (net.Conn, error) {
+	dial := func(address, ip string, deadline time.Time) (net.Conn, error) {
 		server := startup.Upstream{
 			Network:     pgprobe.Network(address),
 			Address:     address,
@@ -42,6 +42,16 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		}
 		return conn, err
 	}
+	if !s.SeveralServers() {
+		if conn, err := dial(s.Upstreams()[0], "", time.Now().Add(offerTimeout)); err == nil {
+			_ = conn.Close()
+		}
+		return nil, certificateWarning(s, &certificates)
+	}
+
+	ignoreLibpqVariables()
+	c := finderSettings(s)
+	c.Dial = dial
 	for _, f := range primary.Check(context.Background(), c) {
 		if p := (config.Problem{Setting: f.Setting, Text: f.Text, Remedy: f.Remedy}); f.Fatal {
 			problems = append(problems, p)
@@ -49,15 +59,12 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 			warnings = append(warnings, p)
 		}
 	}
-	if f := certificateWarning(s, &certificates); f != nil {
-		warnings = append(warnings, *f)
-	}
-	return problems, warnings
+	return problems, append(warnings, certificateWarning(s, &certificates)...)
 }
 
 // certificateWarning returns a warning if the certificate of a server differs from raftproxy's. Clients with channel
 // binding cannot log in to such a server, because their login is bound to the certificate that raftproxy presents.
-func certificateWarning(s *config.Settings, certificates *sync.Map) *config.Problem {
+func certificateWarning(s *config.Settings, certificates *sync.Map) []config.Problem {
 	own, err := tls.LoadX509KeyPair(s.ClientTLSCert, s.ClientTLSKey)
 	if err != nil {
 		return nil // clients have no TLS
@@ -71,12 +78,16 @@ func certificateWarning(s *config.Settings, certificates *sync.Map) *config.Prob
 	if len(others) == 0 {
 		return nil
 	}
-	return &config.Problem{
+	outcome := "cannot log in there"
+	if s.ClientTLS == "allow" {
+		outcome = "silently fall back to plain text, or fail if they require TLS"
+	}
+	return []config.Problem{{
 		Setting: "client-tls-cert",
 		Text: fmt.Sprintf("the certificate of %s differs from raftproxy's, so clients with SCRAM and channel binding, "+
-			"which is libpq's default, cannot log in there", strings.Join(others, " and ")),
-		Remedy: "use one certificate for raftproxy and all servers, or connect with channel_binding=disable",
-	}
+			"which is libpq's default, %s", strings.Join(others, " and "), outcome),
+		Remedy: "make sure that all clients connect with channel_binding=disable (JDBC: channelBinding=disable)",
+	}}
 }
 
 // warnOfServers logs the warnings of CheckServers. The Finder itself logs the problems.

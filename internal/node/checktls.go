@@ -36,7 +36,8 @@ func TLSWarnings(s *config.Settings) (warnings []config.Problem, checked bool) {
 			Setting: "client-tls",
 			Text: offers + ", but raftproxy does not, so most clients connect unencrypted, " +
 				"and clients with sslmode=require are refused",
-			Remedy: "set client-tls to allow or require, and client-tls-cert and client-tls-key to the files of the server",
+			Remedy: "set client-tls to require, and client-tls-cert and client-tls-key to a certificate for this node. " +
+				"If some clients do not use TLS yet, use allow until they do",
 		})
 	}
 	if slices.ContainsFunc(offering, unencrypted) {
@@ -47,6 +48,26 @@ func TLSWarnings(s *config.Settings) (warnings []config.Problem, checked bool) {
 		})
 	}
 	return warnings, true
+}
+
+// warnOfOptionalTLS returns a warning if clients can use plain text while PostgreSQL sees TLS. It also applies if the
+// certificates are the same now, because they will differ during a renewal.
+func warnOfOptionalTLS(s *config.Settings) []config.Problem {
+	if s.ClientTLS != "allow" || !encryptsUpstream(s) {
+		return nil
+	}
+	return []config.Problem{{
+		Setting: "client-tls",
+		Text: "is set to allow, so clients without TLS pass the hostssl rules in pg_hba.conf, and others silently " +
+			"fall back to plain text whenever raftproxy and PostgreSQL have different certificates",
+		Remedy: "set it to require once raftproxy sessions --json shows no unencrypted clients",
+	}}
+}
+
+// encryptsUpstream reports whether the node requests TLS from any server.
+func encryptsUpstream(s *config.Settings) bool {
+	isTCP := func(address string) bool { return pgprobe.Network(address) == "tcp" }
+	return s.UpstreamTLS != "disable" && slices.ContainsFunc(s.Upstreams(), isTCP)
 }
 
 // offeringTLS returns the servers that offer TLS, and reports whether any server has responded.

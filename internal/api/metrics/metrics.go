@@ -144,6 +144,11 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	}
 	if p := now.Proxy; p != nil {
 		put("sessions", "Client sessions.", float64(p.Sessions))
+		put("sessions_unencrypted", "Client sessions over TCP without TLS.", float64(p.Encryption.Unencrypted))
+		put("sessions_fallen_back", "Client sessions that have fallen back to plain text after channel binding failed.",
+			float64(p.Encryption.FellBack))
+		put("channel_binding_failures_total", "Logins that failed because PostgreSQL's certificate differs from the node's.",
+			float64(p.Encryption.BindingFailures))
 		put("table_sent_bytes_total",
 			"Keys and values that PostgreSQL has received with statements, for lists and for gets with computed keys.",
 			float64(p.TableBytes))
