@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
 
@@ -74,4 +75,50 @@ func TestTargetInStartup(t *testing.T) {
 			t.Errorf("%q: got %q, but PostgreSQL has %s", parameters, got, want)
 		}
 	}
+}
+
+// TestReadersLeaveDrainingStandby checks which sessions on a draining standby end, and when.
+func TestReadersLeaveDrainingStandby(t *testing.T) {
+	t.Parallel()
+	const primary, other = "127.0.0.1:1", "127.0.0.1:2"
+	standby := pgtest.New(t, pgtest.Options{}).Addr()
+	srv, addr := startProxy(t, Config{Upstream: primary + "," + standby + "," + other, Table: wiretest.NewTable()})
+	setRoles := func(ofStandby, ofOther Role, draining ...string) {
+		servers := map[string]Role{primary: RolePrimary, standby: ofStandby, other: ofOther}
+		srv.SetRoles(Roles{Servers: servers, Draining: draining})
+	}
+	expectOpen := func(sessions ...*wireConn) {
+		t.Helper()
+		for _, w := range sessions {
+			w.succeed(query("SELECT 1"))
+			w.succeed(query("SELECT 2")) // a session may end after its statement
+		}
+	}
+
+	setRoles(RoleStandby, RoleDown)
+	pooled := dialWire(t, addr, targetSetting, "prefer-standby")
+	report := dialWire(t, addr, targetSetting, "standby")
+	longerReport := dialWire(t, addr, targetSetting, "standby")
+	named := dialWire(t, addr, targetSetting, standby)
+	dump := dialWire(t, addr, targetSetting, "standby", "application_name", "pg_dump")
+	replication := dialWire(t, addr, targetSetting, "standby", "replication", "database")
+	report.succeed(query("BEGIN"))
+	longerReport.succeed(query("BEGIN"))
+
+	setRoles(RoleBehind, RoleStandby)
+	expectOpen(pooled)
+	setRoles(RoleBehind, RoleBehind, standby) // a new connection would reach the primary
+	expectOpen(pooled)
+
+	setRoles(RoleBehind, RoleStandby, standby)
+	readRefusal(t, pooled.c, "C57P01\x00", "standby-max-lag")
+	expectOpen(report, longerReport, named, dump, replication)
+	report.succeed(query("COMMIT"))
+	if said := strings.Join(report.begin(), " "); !strings.Contains(said, "57P01") {
+		t.Errorf("after its transaction, the report gets %s", said)
+	}
+
+	setRoles(RoleStandby, RoleStandby)
+	longerReport.succeed(query("COMMIT"))
+	expectOpen(longerReport)
 }

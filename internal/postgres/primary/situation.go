@@ -74,6 +74,9 @@ func (v *view) roles(now time.Time) Roles {
 		case role == StandbyRole && s.NoReaders:
 			role = Behind
 		}
+		if role == Behind && v.past[i].unwanted.reached(drainTime, now) {
+			r.Draining = append(r.Draining, s.Address)
+		}
 		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, role)
 		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, v.past[i].started)
 	}

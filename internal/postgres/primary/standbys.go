@@ -99,11 +99,21 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	case p.of != 0 && !p.follows:
 		return "is a standby whose replication is not confirmed yet",
 			noReaders + "If this continues for more than a few seconds, check its log."
-	case v.maxLag > 0 && p.lag > v.maxLag:
+	case v.exceedsMaxLag(i):
 		return "is a standby whose lag exceeds standby-max-lag",
 			"raftproxy does not route new clients to it until it has caught up."
 	case s.Failure == Unreachable || s.Failure == Busy:
 		return "is a standby that is not accepting new connections: " + s.Reason, noReaders + remedyFor(s.Failure)
 	}
 	return "", ""
+}
+
+func (v *view) exceedsMaxLag(i int) bool { return v.maxLag > 0 && v.past[i].lag > v.maxLag }
+
+// unwanted reports whether the operator wants no readers on a standby, through standby-max-lag or noloadbalance. A
+// replay that merely waits does not count, because a long report causes that itself.
+func (v *view) unwanted(i int) bool {
+	s := v.servers[i]
+	lags := v.exceedsMaxLag(i) && v.measuredPrimary() != nil // without a primary, the lag is an old figure
+	return s.State == Standby && (lags || s.NoReaders)
 }
