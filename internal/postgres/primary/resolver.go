@@ -2,7 +2,6 @@ package primary
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/netip"
 	"slices"
@@ -118,7 +117,8 @@ func (r *resolver) collect(done <-chan struct{}) {
 	}
 	old := r.ips
 	r.pending, r.err = nil, result.err
-	if e := (*net.DNSError)(nil); result.err == nil || errors.As(result.err, &e) && e.IsNotFound {
+	// Even "no such name" keeps the addresses: a public fallback server says that about internal names.
+	if result.err == nil {
 		r.ips = result.ips
 	}
 	if len(old) > 0 {
