@@ -83,12 +83,17 @@ func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member
 
 const pausedAdvice = "Patroni's cluster %s is paused, because its keys may name a former primary. " +
 	`Any scheduled switchover is canceled. There is no automatic failover until you resume:
-  1. Start Patroni everywhere, and run: patronictl list
-  2. If there is no leader, find the server with the newest timeline and WAL. Use pg_controldata for stopped servers.
-     If it is stopped, run: patronictl restart SCOPE MEMBER
-     If it is a standby, run: patronictl failover --candidate MEMBER
-     Start no other server, because a former primary would become the leader.
-  3. When the leader is the right server, run: patronictl resume --wait`
+  1. Patroni's settings, such as synchronous_mode and pg_hba, return to their state in this copy of the store.
+     Before you start the group, save patroni.dynamic.json from the data directory of the primary, or of a standby.
+  2. Start the group, and Patroni everywhere. Wait for Patroni's ttl, and run: patronictl list
+  3. If there is no leader, read the state and the timeline of each stopped server with pg_controldata.
+     Ignore its WAL positions, which are too low after a crash.
+     If a server on the newest timeline was a primary, start only that server: patronictl restart SCOPE MEMBER
+     Otherwise start all standbys in that way, and wait until their pg_last_wal_replay_lsn() stops growing.
+     Promote the standby with the highest position on the newest timeline: patronictl failover --candidate MEMBER
+     Never start an earlier primary, because it would become the leader.
+  4. Compare the saved file with patronictl show-config, and repair the settings with: patronictl edit-config
+  5. When the leader is the right server, run: patronictl resume --wait`
 
 type restoreCmd struct {
 	Force           bool   `name:"force" help:"Restore even if other members are running. Their group and the new one then both accept writes, and can grant the same lock."`

@@ -27,6 +27,8 @@ var healthyPrimaries = []scenario{
 		loseMajority,
 	},
 	{options{name: "noloadbalance", https: true, timing: shortTTL}, tagAfterExpiry},
+	{options{name: "lagging-standby", timing: shortTTL}, lagBesideReader},
+	{options{name: "new-password", timing: shortTTL}, changePassword},
 	{options{name: "unlisted", timing: shortTTL}, omitMember},
 	{options{name: "etcd-unlisted", etcd: true, timing: shortTTL}, omitMember},
 	{options{name: "tls-warning", timing: shortTTL}, offerTLS},

@@ -17,8 +17,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
-// oldStores has the scenarios in which the store returns to a state from before the last switchover. Its keys name the
-// former primary as the leader, and as the candidate of a failover. That server lags by now, and must not be promoted.
+// oldStores has the scenarios in which the store returns to an earlier state. In most, its keys name a former primary
+// as the leader, and as the candidate of a failover. That server lags by now, and must not be promoted.
 var oldStores = []scenario{
 	{options{name: "old-store", failsafe: true, synchronous: true, timing: shortTTL}, restoreBesidePrimary},
 	{
@@ -28,6 +28,8 @@ var oldStores = []scenario{
 	{options{name: "old-store-recover", failsafe: true, synchronous: true, timing: shortTTL}, recoverBesidePrimary},
 	{options{name: "old-store-demoted", synchronous: true, timing: shortTTL}, restoreAfterDemotion},
 	{options{name: "old-store-stopped", synchronous: true, timing: shortTTL}, restoreWhileStopped},
+	{options{name: "old-store-lost-primary", synchronous: true, timing: shortTTL}, restoreWithoutPrimary},
+	{options{name: "old-store-settings", failsafe: true, timing: shortTTL}, restoreOldSettings},
 }
 
 // restoreBesidePrimary restores the store while failsafe_mode keeps the primary running.
@@ -75,6 +77,79 @@ func restoreWhileStopped(t *trial) {
 	}
 	t.start("patroni", t.spare)
 	t.resumeAfterRestore(former, unblock)
+}
+
+// restoreWithoutPrimary compares the standbys as in docs/patroni.md. The outdated standby has shut down cleanly and the
+// other has crashed, so pg_controldata would favor the wrong one.
+func restoreWithoutPrimary(t *trial) {
+	t.backUpStore()
+	t.stop("patroni", syscall.SIGTERM, t.spare)
+	t.expectServed(t.primary, t.clients)
+	t.primary.killDatabase()
+	t.standby.killDatabase()
+	t.loseStore(t.machines...)
+	t.rebuildStore(t.primary, "restore", "store.backup")
+
+	t.start("patroni", t.spare, t.standby)
+	t.awaitNoLeader()
+	for _, m := range t.others(t.primary) {
+		t.awaitMember(m, "is stopped", func(m member) bool { return m.State == "stopped" })
+		t.patronictl("restart", scope, m.String(), "--force")
+	}
+	newest := t.spare
+	if t.replayedPosition(t.standby) > t.replayedPosition(t.spare) {
+		newest = t.standby
+	}
+
+	t.patronictl("failover", "--candidate", newest.String(), "--force")
+	t.awaitLeader(newest)
+	t.patronictl("resume", "--wait")
+	t.start("patroni", t.primary)
+}
+
+// replayedPosition returns the position of a standby when it has stopped growing.
+func (t *trial) replayedPosition(m *machine) (position uint64) {
+	t.await(fmt.Sprintf("%v has replayed its WAL", m), stepLimit, func() error {
+		var status struct {
+			Xlog struct {
+				Replayed uint64 `json:"replayed_location"`
+			}
+		}
+		if err := m.call(t.ctx, http.MethodGet, "/patroni", nil, &status); err != nil {
+			return err
+		}
+		previous := position
+		position = status.Xlog.Replayed
+		if position == 0 || position != previous {
+			return errors.New("it is still replaying")
+		}
+		return nil
+	})
+	return position
+}
+
+// restoreOldSettings restores a backup that lacks a permanent slot, and keeps the slot as in docs/patroni.md.
+func restoreOldSettings(t *trial) {
+	dynamic := filepath.Join(t.primary.dataDir(), "patroni.dynamic.json")
+	hasSlot := func() error {
+		return pgtest.Execute(t.ctx, t.primary.direct(),
+			"DO $$ BEGIN ASSERT 'kept_slot' IN (SELECT slot_name FROM pg_replication_slots); END $$")
+	}
+	t.backUpStore()
+	t.configure(t.primary, object{"slots": object{"kept_slot": object{"type": "physical"}}})
+	t.await("the slot exists", stepLimit, hasSlot)
+	t.awaitOutput(t.primary, "kept_slot", true, "cat", dynamic)
+
+	t.loseStore(t.machines...)
+	t.run(t.primary, "cp", dynamic, "saved.json")
+	t.rebuildStore(t.primary, "restore", "store.backup")
+	t.awaitOutput(t.primary, "kept_slot", false, "cat", dynamic)
+
+	t.patronictl("edit-config", "--force", "--quiet", "--apply", "saved.json")
+	t.awaitLeader(t.primary)
+	t.patronictl("resume", "--wait")
+	t.observe(closeLimit)
+	t.do("check that the slot remains", hasSlot)
 }
 
 // outdateStore calls save while the keys request a failover to the primary. Then it switches over, and lets the former
