@@ -1,4 +1,4 @@
-// Package pgbouncer runs a temporary PgBouncer, which admits every client without a password.
+// Package pgbouncer runs a temporary PgBouncer, which by default admits every client without a password.
 package pgbouncer
 
 import (
@@ -26,6 +26,7 @@ type Options struct {
 	Upstream string   // host:port of the server or proxy; the host may be the directory of a socket
 	User     string   // user of the connections to Upstream; default: the superuser
 	Password string   // password of User, if Upstream asks for one
+	OwnUsers bool     // clients keep their users, and User only looks up their passwords
 	Settings []string // lines for the section [pgbouncer]; without pool_mode, it pools sessions
 }
 
@@ -96,7 +97,11 @@ func (p *Pooler) launch(o Options, port int) error {
 	if err != nil {
 		return err
 	}
-	database := fmt.Sprintf("* = host=%s port=%s user=%s", host, upstreamPort, cmp.Or(o.User, pgtest.Superuser))
+	login := "user"
+	if o.OwnUsers {
+		login = "auth_user"
+	}
+	database := fmt.Sprintf("* = host=%s port=%s %s=%s", host, upstreamPort, login, cmp.Or(o.User, pgtest.Superuser))
 	if o.Password != "" {
 		database += " password='" + strings.ReplaceAll(o.Password, "'", "''") + "'"
 	}

@@ -1,0 +1,140 @@
+package docs
+
+import (
+	"crypto/x509"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/certtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+)
+
+// TestManagedServer runs docs/managed.md against an imitation of a provider, with and without its pooler.
+func TestManagedServer(t *testing.T) {
+	t.Parallel()
+	need.Program(t, "openssl")
+	for name, pooled := range map[string]bool{"direct": false, "pooled": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newManagedSite(t, pooled)
+			said := s.run(t, "Connect", "Servers that pause", "Calls in triggers and views")
+			if !strings.Contains(said, "\n on\n") || strings.Contains(said, "ERROR") {
+				t.Errorf("the commands print:\n%s", said)
+			}
+
+			// A DO block runs in the server, so its call uses the functions of companion-sql.
+			e2e.MustPsql(t, s.url(0, "require"), "DO $$ BEGIN ASSERT raftable('maintenance', 60000) = 'on'; END $$")
+			if _, err := e2e.Psql(t.Context(), s.url(0, "disable"), "SELECT"); err == nil {
+				t.Error("a client has logged in without TLS")
+			}
+			if pooled {
+				s.loseHolder(t)
+			}
+		})
+	}
+}
+
+// managedSite is a group in front of the imitation. Its nodes share a directory in place of their three machines.
+type managedSite struct {
+	nodes    []*group.Node
+	dir      string
+	endpoint string
+}
+
+func newManagedSite(t *testing.T, pooled bool) *managedSite {
+	var settings []string
+	g := e2e.NewGroup(t, group.Options{
+		Nodes: 3, OneServer: true, Postgres: pgtest.Options{Auth: "scram-sha-256"},
+		Args: func(n *group.Node) []string { return append(e2e.PatientSets(n), settings...) },
+	})
+	s := &managedSite{nodes: g.Nodes(), dir: t.TempDir()}
+	s.endpoint = imitateProvider(t, s.nodes[0].Postgres, filepath.Join(s.dir, "provider-ca.crt"), pooled)
+	s.run(t, "Set up the nodes")
+
+	settings = []string{"--config", filepath.Join(s.dir, "etc", "raftproxy.yaml"), "--upstream", s.endpoint}
+	for _, n := range s.nodes {
+		must(t, n.Stop())
+		must(t, n.Start(t.Context()))
+		must(t, n.WaitReady(t.Context()))
+	}
+	return s
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// imitateProvider makes a server require TLS, writes its certificate to caFile, and returns its endpoint. Its user app
+// is no superuser, but may use dblink.
+func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool) (endpoint string) {
+	must(t, pgtest.Execute(t.Context(), pg.URL(),
+		"CREATE ROLE app LOGIN CREATEROLE PASSWORD 'secret'", "CREATE DATABASE shop OWNER app"))
+	must(t, pgtest.Execute(t.Context(), pg.URL()+"&dbname=shop",
+		"CREATE SCHEMA raftable_companion AUTHORIZATION app", "CREATE EXTENSION dblink SCHEMA raftable_companion",
+		"GRANT USAGE ON FOREIGN DATA WRAPPER dblink_fdw TO app"))
+
+	own := certtest.Write(t, t.TempDir(), x509.Certificate{IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}, nil)
+	must(t, os.Link(own.CertFile, caFile))
+	rules := "local all all trust\nhostssl all all all scram-sha-256\n"
+	must(t, os.WriteFile(filepath.Join(pg.DataDir(), "pg_hba.conf"), []byte(rules), 0o600))
+	must(t, pg.UseTLS(t.Context(), own.CertFile, own.KeyFile))
+	if !pooled {
+		return pg.Addr()
+	}
+
+	_, port, _ := net.SplitHostPort(pg.Addr())
+	return pgbouncer.New(t, pgbouncer.Options{
+		Program: pgbouncer.Recent(), Upstream: pg.SocketDir() + ":" + port, OwnUsers: true,
+		Settings: []string{
+			"pool_mode = transaction", "auth_type = scram-sha-256", "client_tls_sslmode = require",
+			"client_tls_cert_file = " + own.CertFile, "client_tls_key_file = " + own.KeyFile,
+		},
+	})
+}
+
+// run runs the commands below some headings in one shell, and returns their output.
+func (s *managedSite) run(t *testing.T, headings ...string) string {
+	t.Helper()
+	const oneMachine = "mkdir -p certs etc; scp() { :; }; chown() { :; }; systemctl() { :; }\n"
+	script := strings.NewReplacer(
+		"/etc/raftproxy", filepath.Join(s.dir, "etc"), "db.example.com:5432", s.endpoint, "IP:10.0.0.", "IP:127.0.0.",
+		"10.0.0.1:6432", s.nodes[0].Listen, "10.0.0.2:6432", s.nodes[1].Listen, "10.0.0.3:6432", s.nodes[2].Listen,
+	).Replace(strings.Join(blocksIn(sections(t, "managed.md", headings...)), ""))
+
+	cmd := exec.CommandContext(t.Context(), "bash", "-e", "-o", "pipefail", "-c", oneMachine+script)
+	cmd.Dir = s.dir
+	cmd.Env = []string{e2e.PathVariable(), "RAFTPROXY_ADMIN=" + s.nodes[0].Admin}
+	said, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%s\n%v: %s", script, err, said)
+	}
+	return string(said)
+}
+
+func (s *managedSite) url(node int, sslmode string) string {
+	return "postgresql://app:secret@" + s.nodes[node].Listen + "/shop?channel_binding=disable&sslmode=" + sslmode
+}
+
+// loseHolder runs the page's transaction up to its COMMIT, and suspends its node. To the pooler, that looks like a
+// dead machine. Another client must get the lock.
+func (s *managedSite) loseHolder(t *testing.T) {
+	_, example, _ := strings.Cut(sections(t, "managed.md", "Pooled endpoints"), "```sql")
+	untilCommit, _, _ := strings.Cut(example, "COMMIT")
+	e2e.ConnectTo(t, s.url(0, "require")).Run(untilCommit)
+
+	must(t, s.nodes[0].Signal(syscall.SIGSTOP))
+	defer func() { must(t, s.nodes[0].Signal(syscall.SIGCONT)) }()
+	e2e.MustPsql(t, s.url(1, "require"), "BEGIN; SELECT raftable_lock('job', 300000); COMMIT")
+}
