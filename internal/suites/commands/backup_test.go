@@ -192,7 +192,8 @@ func TestRestorePausesPatroni(t *testing.T) {
 		}
 		r := e2e.Run(t, nil, append([]string{"restore", file, flag}, n.Args()[1:]...)...)
 		advises := strings.Contains(r.ErrOut, "/db/main is paused") && strings.Contains(r.ErrOut, "patronictl resume") &&
-			strings.Contains(r.ErrOut, "patroni.dynamic.json") && strings.Contains(r.ErrOut, "pg_last_wal_replay_lsn")
+			strings.Contains(r.ErrOut, "patroni.dynamic.json") && strings.Contains(r.ErrOut, "pg_last_wal_replay_lsn") &&
+			strings.Contains(r.ErrOut, "pg_wal/*.history")
 		if r.Code != 0 || advises == (flag == "--exact") {
 			t.Fatalf("%s: %+v", flag, r)
 		}
