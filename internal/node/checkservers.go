@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -43,7 +44,15 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		return conn, err
 	}
 	if !s.SeveralServers() {
-		if conn, err := dial(s.Upstreams()[0], "", time.Now().Add(offerTimeout)); err == nil {
+		conn, err := dial(s.Upstreams()[0], "", time.Now().Add(offerTimeout))
+		if failed := (*startup.TLSError)(nil); errors.As(err, &failed) {
+			return nil, []config.Problem{{
+				Setting: "upstream-tls",
+				Text:    fmt.Sprintf("cannot connect to %s (%v)", s.Upstreams()[0], failed),
+				Remedy:  "check upstream-tls-ca, and the TLS settings of the server",
+			}}
+		}
+		if err == nil {
 			_ = conn.Close()
 		}
 		return nil, certificateWarning(s, &certificates)

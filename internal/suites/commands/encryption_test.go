@@ -52,10 +52,10 @@ func awaitMention(t *testing.T, n *group.Node, path, text string, want bool) {
 }
 
 // awaitWarning waits until check-config succeeds, with or without a warning. A busy server may respond too late.
-func awaitWarning(t *testing.T, n *group.Node, text string, want bool) {
+func awaitWarning(t *testing.T, n *group.Node, text string, want bool, flags ...string) {
 	t.Helper()
 	poll.For(t, fmt.Sprintf("check-config prints %q: %v", text, want), func() error {
-		r := e2e.Run(t, nil, slices.Concat([]string{"check-config"}, n.Args()[1:])...)
+		r := e2e.Run(t, nil, slices.Concat([]string{"check-config"}, n.Args()[1:], flags)...)
 		if r.Code != 0 || strings.Contains(r.ErrOut, text) != want {
 			return fmt.Errorf("%+v", r)
 		}
@@ -87,6 +87,9 @@ func TestFallbackIsReported(t *testing.T) {
 	}
 	awaitWarning(t, n, "differs from raftproxy's", true)
 	awaitWarning(t, n, "hostssl", true)
+
+	// With the wrong authority, check-config cannot compare the certificates, and says why.
+	awaitWarning(t, n, "failed to verify", true, "--upstream-tls=verify-full", "--upstream-tls-ca="+own+"/crt")
 
 	// Deliberate plain text is counted, but is no problem.
 	e2e.ConnectTo(t, n.URL())
