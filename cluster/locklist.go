@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"cmp"
+	"iter"
 	"math"
 	"slices"
 	"strconv"
@@ -64,41 +65,68 @@ const throughMember = ", through member "
 
 // Locks lists the locks and leases in this node's replica. The queues are replicated, so the list includes the clients
 // of all members, and Locks needs no other member. It fails under the same conditions as Get.
-func (n *Node) Locks() (LockList, error) {
-	list, err := n.BusiestLocks(math.MaxInt)
+func (n *Node) Locks() (LockList, error) { return collectLeases(n.LocksSeq()) }
+
+// LocksSeq is like Locks, but yields the leases one by one instead of putting them into the list. That needs far less
+// memory if there are many counters. The sequence ends after an error.
+func (n *Node) LocksSeq() (LockList, iter.Seq2[LeaseStatus, error], error) {
+	list, leases, err := n.busiestLocks(math.MaxInt)
 	slices.SortFunc(list.Locks, func(a, b LockStatus) int { return strings.Compare(a.Name, b.Name) })
-	return list, err
+	return list, leases, err
 }
 
 // BusiestLocks is like Locks, but returns at most limit locks, waiters of each lock, and leases. The locks with the
 // most waiters come first, and among these the oldest. Counters are omitted first, and have no Holder.
-func (n *Node) BusiestLocks(limit int) (LockList, error) {
-	if err := n.ready.readable(); err != nil {
+func (n *Node) BusiestLocks(limit int) (LockList, error) { return collectLeases(n.busiestLocks(limit)) }
+
+// collectLeases puts the leases into the list, unless there is an error.
+func collectLeases(list LockList, leases iter.Seq2[LeaseStatus, error], err error) (LockList, error) {
+	if err != nil {
 		return LockList{}, err
 	}
+	for lease, err := range leases {
+		if err != nil {
+			return LockList{}, err
+		}
+		list.Leases = append(list.Leases, lease)
+	}
+	return list, nil
+}
+
+func (n *Node) busiestLocks(limit int) (LockList, iter.Seq2[LeaseStatus, error], error) {
+	if err := n.ready.readable(); err != nil {
+		return LockList{}, nil, err
+	}
 	leader, _ := n.knownLeader()
-	list := LockList{MayBeOutdated: leader == 0}
+	list := LockList{Leases: []LeaseStatus{}, MayBeOutdated: leader == 0}
 	list.Locks, list.OmittedLocks = firstOf(listLocks(n.fsm), limit)
 	for i := range list.Locks {
 		l := &list.Locks[i]
 		l.Waiters, l.OmittedWaiters = firstOf(l.Waiters, limit)
 	}
-	list.addLeases(n.fsm, limit)
-	var buffer []byte
-	for i := range list.Leases {
-		if list.Leases[i].Counter && limit < math.MaxInt {
-			continue
-		}
-		value, found, err := n.Get(buffer[:0], []byte(list.Leases[i].Key))
-		if err != nil {
-			return LockList{}, err
-		}
-		if found {
-			list.Leases[i].Holder = strings.ToValidUTF8(string(value[:min(len(value), maxLeaseHolder)]), "")
-			buffer = value
+
+	keys, leases, counters := n.fsm.ExpiringKeys(limit)
+	list.OmittedLeases = leases + counters
+	list.OmittedCounters = counters
+	return list, n.describeLeases(keys, limit == math.MaxInt), nil
+}
+
+// describeLeases yields the status of each key's lease. Counters have a Holder only if withSums is set.
+func (n *Node) describeLeases(keys iter.Seq[state.ExpiringKey], withSums bool) iter.Seq2[LeaseStatus, error] {
+	return func(yield func(LeaseStatus, error) bool) {
+		var value []byte
+		var err error
+		for k := range keys {
+			l := LeaseStatus{Key: k.Key, RemainingSeconds: secondsOf(k.Left), TTLSeconds: secondsOf(k.TTL), Counter: k.Counter}
+			if withSums || !k.Counter {
+				value, _, err = n.Get(value[:0], []byte(k.Key))
+				l.Holder = strings.ToValidUTF8(string(value[:min(len(value), maxLeaseHolder)]), "")
+			}
+			if !yield(l, err) || err != nil {
+				return
+			}
 		}
 	}
-	return list, nil
 }
 
 // firstOf returns the first limit elements of all, and the number of the remaining elements.
@@ -138,17 +166,6 @@ func requestOf(name string, key *state.KeyValue, now time.Time) LockRequest {
 		r.Holder, r.BackendPID = holder.CutBackend(r.Holder[:i])
 	}
 	return r
-}
-
-func (list *LockList) addLeases(fsm *state.Machine, limit int) {
-	keys, leases, counters := fsm.ExpiringKeys(limit)
-	list.OmittedLeases, list.OmittedCounters = leases+counters, counters
-	list.Leases = make([]LeaseStatus, len(keys))
-	for i, k := range keys {
-		list.Leases[i] = LeaseStatus{
-			Key: k.Key, RemainingSeconds: secondsOf(k.Left), TTLSeconds: secondsOf(k.TTL), Counter: k.Counter,
-		}
-	}
 }
 
 // secondsOf returns a duration in seconds with three decimals, or 0 if it is negative.

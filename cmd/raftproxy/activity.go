@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"text/tabwriter"
@@ -14,6 +15,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/node"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/sys/terminal"
 )
 
 type sessionsCmd struct {
@@ -51,8 +53,8 @@ type locksCmd struct {
 // Run prints the locks and leases of the group.
 func (c *locksCmd) Run(s streams) error {
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
-		var list cluster.LockList
-		if err := a.Locks(ctx, c.Linearizable, &list); err != nil {
+		list, err := c.fetch(ctx, a, !c.JSON && terminal.Is(s.out))
+		if err != nil {
 			return err
 		}
 		if list.MayBeOutdated {
@@ -64,6 +66,32 @@ func (c *locksCmd) Run(s streams) error {
 		}
 		return writeLocks(s.out, list)
 	})
+}
+
+// usualLocks is the number of locks, waiters and leases that is enough for most groups.
+const usualLocks = 1000
+
+// fetch gets all locks and leases. If summarize is set, it only counts the counters, in OmittedCounters.
+func (c *locksCmd) fetch(ctx context.Context, a *admin.Client, summarize bool) (list cluster.LockList, err error) {
+	if !summarize {
+		err = a.Locks(ctx, c.Linearizable, &list)
+		return list, err
+	}
+
+	// The node omits counters first, so raise the limit until it omits nothing else.
+	for limit, complete := usualLocks, false; !complete; limit *= 4 {
+		list = cluster.LockList{}
+		if err := a.BusiestLocks(ctx, c.Linearizable, limit, &list); err != nil {
+			return list, err
+		}
+		lacksWaiters := slices.ContainsFunc(list.Locks, func(l cluster.LockStatus) bool { return l.OmittedWaiters > 0 })
+		complete = !lacksWaiters && list.OmittedLocks == 0 && list.OmittedLeases == list.OmittedCounters
+	}
+
+	listed := len(list.Leases)
+	list.Leases = slices.DeleteFunc(list.Leases, func(l cluster.LeaseStatus) bool { return l.Counter })
+	list.OmittedCounters += listed - len(list.Leases)
+	return list, nil
 }
 
 // writeLocks writes a table with a row for each holder and waiter, and a table of the leases.
@@ -82,6 +110,9 @@ func writeLocks(w io.Writer, list cluster.LockList) error {
 	rows = append(rows, nil, []string{"LEASE", "REMAINING", "TTL", "HOLDER"})
 	for _, l := range list.Leases {
 		rows = append(rows, []string{l.Key, secondsCell(l.RemainingSeconds), secondsCell(l.TTLSeconds), l.Holder})
+	}
+	if n := list.OmittedCounters; n > 0 {
+		rows = append(rows, nil, []string{fmt.Sprintf("Expiring counters: %d. To list them, use --json or a pipe.", n)})
 	}
 	return writeRows(w, rows)
 }

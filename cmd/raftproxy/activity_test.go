@@ -1,10 +1,15 @@
 package main
 
 import (
+	"encoding/json"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
 func TestWriteLocks(t *testing.T) {
@@ -26,5 +31,35 @@ leader\n  8s         10s  a\r
 `
 	if err != nil || got.String() != want {
 		t.Errorf("got %v and\n%swant\n%s", err, &got, want)
+	}
+}
+
+// TestLocksSummarizesCounters checks that the summary has all leases, and does not fetch all counters.
+func TestLocksSummarizesCounters(t *testing.T) {
+	const leases, counters = usualLocks + 1, 1_000_000
+	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		limit, err := strconv.Atoi(r.FormValue("limit"))
+		if err != nil || limit > 10*leases {
+			http.Error(w, "too much", http.StatusInternalServerError)
+			return
+		}
+		omitted := leases + counters - limit
+		list := cluster.LockList{OmittedLeases: omitted, OmittedCounters: min(omitted, counters)}
+		for i := range limit {
+			list.Leases = append(list.Leases, cluster.LeaseStatus{Key: "key", Counter: i >= leases})
+		}
+		_ = json.NewEncoder(w).Encode(list)
+	}))
+	defer node.Close()
+	client := admin.NewClient(node.Listener.Addr().String())
+	defer client.Close()
+
+	list, err := new(locksCmd).fetch(t.Context(), client, true)
+	if err != nil || len(list.Leases) != leases {
+		t.Fatalf("%d leases, %v", len(list.Leases), err)
+	}
+	var got strings.Builder
+	if err := writeLocks(&got, list); err != nil || !strings.Contains(got.String(), "Expiring counters: 1000000.") {
+		t.Errorf("the summary is wrong: %d counters, %v", list.OmittedCounters, err)
 	}
 }

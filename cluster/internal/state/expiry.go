@@ -63,7 +63,7 @@ type ExpiringKey struct {
 
 // ExpiringKeys returns up to limit keys of the table that have a lease, ordered by key. It prefers the lowest keys that
 // are not counters, and then the counters that expire next. It also returns how many of each kind it has omitted.
-func (f *Machine) ExpiringKeys(limit int) (keys []ExpiringKey, omittedLeases, omittedCounters int) {
+func (f *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLeases, omittedCounters int) {
 	all, now := f.spaces.cloneLeases(command.SpaceTable), time.Now()
 	byKey := func(a, b *lease) bool { return a.key < b.key }
 	chosen := btree.NewBTreeGOptions(byKey, btree.Options{NoLocks: true})
@@ -86,9 +86,10 @@ func (f *Machine) ExpiringKeys(limit int) (keys []ExpiringKey, omittedLeases, om
 			chosen.Set(l)
 		}
 	}
-	keys = make([]ExpiringKey, 0, chosen.Len())
-	for l := range chosen.Scan {
-		keys = append(keys, ExpiringKey{l.key, time.Duration(l.ttl) * time.Millisecond, l.left(now), l.counter})
+	keys = func(yield func(ExpiringKey) bool) {
+		chosen.Scan(func(l *lease) bool {
+			return yield(ExpiringKey{l.key, time.Duration(l.ttl) * time.Millisecond, l.left(now), l.counter})
+		})
 	}
 	return keys, omittedLeases, omittedCounters
 }

@@ -5,10 +5,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"strconv"
 	"strings"
 	"unicode/utf16"
+	"unicode/utf8"
+
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
 // locks serves GET /v1/locks. By default, it needs no leader, whatever the node's default consistency is.
@@ -21,8 +25,20 @@ func (s *Server) locks(ctx context.Context, r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return PrintableJSON(list)
+	write, long := list.(LongJSON)
+	if !long {
+		return PrintableJSON(list)
+	}
+
+	r.w.Header().Set("Content-Type", "application/json")
+	if err := write(r.w); err != nil {
+		panic(http.ErrAbortHandler) // the client must not take a part of the list for all of it
+	}
+	return responded{}, nil
 }
+
+// LongJSON is a result of Options.Locks that writes itself, because it may be too long to keep in memory.
+type LongJSON func(w io.Writer) error
 
 // sessions serves GET /v1/sessions.
 func (s *Server) sessions(_ context.Context, r *request) (any, error) {
@@ -35,17 +51,23 @@ func (s *Server) sessions(_ context.Context, r *request) (any, error) {
 // PrintableJSON encodes v as JSON that is safe for terminals: it escapes all characters that are not printable.
 func PrintableJSON(v any) (json.RawMessage, error) {
 	text, err := json.Marshal(v)
-	out := make([]byte, 0, len(text))
-	for _, r := range string(text) {
+	return AppendPrintable(make([]byte, 0, len(text)), text), err
+}
+
+// AppendPrintable appends compact JSON to out, and escapes all characters that are not printable.
+func AppendPrintable(out, text []byte) []byte {
+	for len(text) > 0 {
+		r, size := utf8.DecodeRune(text)
+		text = text[size:]
 		if strconv.IsPrint(r) {
-			out = append(out, string(r)...)
+			out = utf8.AppendRune(out, r)
 			continue
 		}
 		for _, unit := range utf16.AppendRune(nil, r) {
 			out = fmt.Appendf(out, `\u%04x`, unit)
 		}
 	}
-	return out, err
+	return out
 }
 
 // Locks gets the locks and leases of the group, and decodes them into a struct.
@@ -54,6 +76,20 @@ func (c *Client) Locks(ctx context.Context, linearizable bool, into any) error {
 		return c.decodeList(ctx, "/v1/locks?consistency="+string(Linearizable), into)
 	}
 	return c.decodeList(ctx, "/v1/locks", into)
+}
+
+// BusiestLocks is like Locks, but gets at most limit locks, waiters of each lock, and leases. A node of an earlier
+// version, which rejects the limit, returns all.
+func (c *Client) BusiestLocks(ctx context.Context, linearizable bool, limit int, into any) error {
+	path := "/v1/locks?limit=" + strconv.Itoa(limit)
+	if linearizable {
+		path += "&consistency=" + string(Linearizable)
+	}
+	err := c.decodeList(ctx, path, into)
+	if f, ok := errors.AsType[*Failure](err); ok && f.State == sqlstate.InvalidParameterValue {
+		return c.Locks(ctx, linearizable, into)
+	}
+	return err
 }
 
 // Sessions gets the sessions of the node, and decodes them into a struct.
