@@ -81,6 +81,13 @@ groups:
         annotations:
           summary: "the table uses {{ $value | humanizePercentage }} of its quota"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota
+      # It fires at once, because a flood of counters can take the rest within minutes.
+      - alert: RaftproxyMemoryNearlyUsed
+        expr: raftproxy_table_memory_used_ratio > 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: "the keys use {{ $value | humanizePercentage }} of the memory that is available for them"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#memory
       - alert: RaftproxyEtcdQuotaNearlyUsed
         expr: raftproxy_etcd_quota_used_bytes / raftproxy_etcd_quota_bytes > 0.8
         for: 5m

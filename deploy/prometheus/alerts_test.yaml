@@ -28,6 +28,8 @@ tests:
         values: 0x4 1x10
       - series: raftproxy_quota_used_bytes{instance="a"}
         values: 50x4 90x20
+      - series: raftproxy_table_memory_used_ratio{instance="a"}
+        values: 0.5x4 0.85x20
       - series: raftproxy_quota_bytes{instance="a"}
         values: 100x30
       - series: raftproxy_etcd_quota_used_bytes{instance="a"}
@@ -112,6 +114,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations: {summary: the table uses 90% of its quota, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota}
+      - {eval_time: 2m, alertname: RaftproxyMemoryNearlyUsed, exp_alerts: []}
+      - eval_time: 3m
+        alertname: RaftproxyMemoryNearlyUsed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: the keys use 85% of the memory that is available for them, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#memory}
       - eval_time: 8m
         alertname: RaftproxyEtcdQuotaNearlyUsed
         exp_alerts:

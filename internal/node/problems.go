@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	nearlyUsed = 0.8       // fraction of the quota
+	nearlyUsed = 0.8       // fraction of the quota, or of the memory for keys
 	littleDisk = 384 << 20 // free bytes in addition to the size of the table, which a snapshot needs
 
 	// diskFullTime is how long the status reports an error 53100. A successful write does not end it, because on a full
@@ -108,6 +108,10 @@ func Problems(s *Status, down error) []string {
 	if e := s.Etcd; e != nil && !blockedByQuota(e) && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
 		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy "+
 			"config set etcd-quota.", 100*float64(e.Usage)/float64(e.Quota), config.Size(e.Quota))
+	}
+	if s.MemoryUsed > nearlyUsed && s.MemoryFault == "" {
+		add("The keys use %.0f %% of the memory that is available for them: delete keys, or add memory or shared memory "+
+			"to the member that has the least. From 90 %% on, new expiring counters may be refused.", 100*s.MemoryUsed)
 	}
 	if s.MemoryFault != "" {
 		add("%s. New keys are refused: delete keys, or add memory to that member.%s",

@@ -25,6 +25,7 @@ type leaseSet struct {
 	// Each lease is in one of these two queues, which are ordered by the time of expiry.
 	plain, counters *btree.BTreeG[*lease]
 	keyBytes        int64 // total length of lease.key
+	counterKeyBytes int64 // the part of keyBytes that belongs to counters
 
 	moreKeys map[uint64]map[string]struct{} // by ID: the keys other than lease.key
 	// logged has the end of each lease of a KV after its last renewal in the log. See LeaseTime for other renewals.
@@ -45,7 +46,10 @@ func newLeaseSet() *leaseSet {
 
 // clone returns a copy without the maps. It modifies the original trees.
 func (s *leaseSet) clone() *leaseSet {
-	return &leaseSet{byID: s.byID.Copy(), plain: s.plain.Copy(), counters: s.counters.Copy(), keyBytes: s.keyBytes}
+	return &leaseSet{
+		byID: s.byID.Copy(), plain: s.plain.Copy(), counters: s.counters.Copy(),
+		keyBytes: s.keyBytes, counterKeyBytes: s.counterKeyBytes,
+	}
 }
 
 func (s *leaseSet) len() int { return s.byID.Len() }
@@ -77,22 +81,30 @@ func (s *leaseSet) queue(counters bool) *btree.BTreeG[*lease] {
 func (s *leaseSet) set(l *lease) *lease {
 	old, _ := s.byID.Set(l)
 	if old != nil {
-		s.keyBytes -= int64(len(old.key))
+		s.countKey(old, -1)
 		if old.ends != l.ends || old.counter != l.counter {
 			s.queue(old.counter).Delete(old)
 		}
 	}
 	s.queue(l.counter).Set(l)
-	s.keyBytes += int64(len(l.key))
+	s.countKey(l, 1)
 	return old
 }
 
 func (s *leaseSet) remove(l *lease) {
 	s.byID.Delete(l)
 	s.queue(l.counter).Delete(l)
-	s.keyBytes -= int64(len(l.key))
+	s.countKey(l, -1)
 	delete(s.moreKeys, l.id)
 	delete(s.logged, l.id)
+}
+
+// countKey adds the length of a lease's key to the totals, or subtracts it if sign is -1.
+func (s *leaseSet) countKey(l *lease, sign int64) {
+	s.keyBytes += sign * int64(len(l.key))
+	if l.counter {
+		s.counterKeyBytes += sign * int64(len(l.key))
+	}
 }
 
 // setEnd changes the time at which a lease of a KV expires. It modifies the lease in place, because the state

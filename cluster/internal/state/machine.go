@@ -87,6 +87,8 @@ type Machine struct {
 	segment     atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
 	leases      atomic.Int64              // number of leases of the table at that time
 	leasedBytes atomic.Int64              // total length of their keys
+	counters    atomic.Int64              // like leases, only for counters
+	counterKeys atomic.Int64              // like leasedBytes, only for counters
 	changes     Feed
 	states      states
 	// unverified is the state in the snapshot that was saved last, until VerifySnapshot has read it.
@@ -287,6 +289,8 @@ func (f *Machine) noteSegment() {
 	leases := f.spaces.leases[command.SpaceTable]
 	f.leases.Store(int64(leases.len()))
 	f.leasedBytes.Store(leases.keyBytes)
+	f.counters.Store(int64(leases.counters.Len()))
+	f.counterKeys.Store(leases.counterKeyBytes)
 	f.segment.Store(&stats)
 }
 

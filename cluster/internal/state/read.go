@@ -27,7 +27,19 @@ func (f *Machine) Segment() *shm.Stats { return f.segment.Load() }
 const tableLeaseCost = 224
 
 // LeaseMemory returns roughly the bytes that the leases of the table take. They are not in the segment.
-func (f *Machine) LeaseMemory() int64 { return f.leases.Load()*tableLeaseCost + f.leasedBytes.Load() }
+func (f *Machine) LeaseMemory() int64 { return LeaseCost(f.leases.Load(), f.leasedBytes.Load()) }
+
+// LeaseCost returns the part of LeaseMemory for a number of leases whose keys have the given total length.
+func LeaseCost(leases, keyBytes int64) int64 { return leases*tableLeaseCost + keyBytes }
+
+// CounterSize returns the number of expiring counters, and the total length of their keys. While the group's level does
+// not mark counters, it includes all leases of the table.
+func (f *Machine) CounterSize() (counters, keyBytes int64) {
+	if f.Level() < command.LevelCounters {
+		return f.leases.Load(), f.leasedBytes.Load()
+	}
+	return f.counters.Load(), f.counterKeys.Load()
+}
 
 // Feed returns the latest changes of the table.
 func (f *Machine) Feed() *Feed { return &f.changes }

@@ -183,6 +183,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("keys", "Keys in the table.", float64(s.Keys))
 	put("quota_used_bytes", "Used part of the quota.", float64(s.Usage))
 	put("quota_bytes", "The quota of the group.", float64(s.Quota))
+	put("table_memory_used_ratio", "Used fraction of the memory for keys, on the member that has the least.", s.MemoryUsed)
 	if now.EtcdQuota != 0 {
 		put("etcd_quota_used_bytes", "Amount of the etcd API's quota that is in use, if the API is enabled.",
 			float64(now.EtcdUsage))

@@ -1,0 +1,203 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"sync"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/state"
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// Strangers can create expiring counters through a rate limit. So these counters get only nine tenths of the room that
+// other keys leave, and the last tenth remains for flags and leases. Only the proposing node checks this: members of
+// all versions must apply a command in the same way.
+
+// footprint describes a number of expiring keys.
+type footprint struct{ keys, keyBytes, valueBytes int64 }
+
+func (f footprint) plus(g footprint) footprint {
+	return footprint{f.keys + g.keys, f.keyBytes + g.keyBytes, f.valueBytes + g.valueBytes}
+}
+
+func (f footprint) minus(g footprint) footprint {
+	return footprint{f.keys - g.keys, f.keyBytes - g.keyBytes, f.valueBytes - g.valueBytes}
+}
+
+func (f footprint) quota() int64 {
+	return command.Usage(uint64(f.keys), uint64(f.keyBytes+f.valueBytes))
+}
+
+func (f footprint) segment() int64 {
+	return int64(shm.Cost(uint64(f.keys), uint64(f.keyBytes+f.valueBytes)))
+}
+
+func (f footprint) memory() int64 { return f.segment() + state.LeaseCost(f.keys, f.keyBytes) }
+
+// footprintOf returns the footprint of a change if it creates its key.
+func footprintOf(c *change.Change) footprint {
+	value := len(c.Value)
+	if c.Kind == change.Add {
+		var digits [20]byte
+		value = len(strconv.AppendInt(digits[:0], c.Amount, 10))
+	}
+	return footprint{1, int64(len(c.Key)), int64(value)}
+}
+
+// budget is one of the limits of the table's size, in bytes.
+type budget struct {
+	used, limit int64
+	cost        func(footprint) int64
+	code        string // SQLSTATE of a refusal
+	member      uint64 // the member whose memory it is
+}
+
+// budgets returns the quota, the memory of the member that has the least, and this node's shared memory.
+func (c *capacity) budgets() (quota, memory, shared budget) {
+	var table footprint
+	if u := c.fsm.Segment(); u != nil {
+		table = footprint{keys: int64(u.Keys), valueBytes: int64(u.Bytes)}
+	}
+	least := c.least.Load()
+	if least == nil {
+		least = &leastRoom{room: unlimitedRoom, ownShared: unlimitedRoom}
+	}
+	heap := c.fsm.KVSize().Total() + c.fsm.LeaseMemory()
+
+	quota = budget{table.quota(), c.fsm.Limits().Quota, footprint.quota, CodeQuota, 0}
+	memory = budget{table.segment() + heap, int64(least.room), footprint.memory, CodeNoMemory, least.number}
+	shared = budget{table.segment() + shmReserve, int64(least.ownShared), footprint.segment, CodeDiskFull, c.cfg.Number}
+	return quota, memory, shared
+}
+
+// memoryUsed returns the used fraction of the memory or of the shared memory, whichever is higher.
+func (c *capacity) memoryUsed() float64 {
+	_, memory, shared := c.budgets()
+	fraction := func(b budget) float64 { return float64(b.used) / float64(max(1, b.limit)) }
+	return max(fraction(memory), fraction(shared))
+}
+
+// tenth returns the bytes that must remain free, given the existing counters.
+func (b budget) tenth(counters footprint) int64 { return max(0, b.limit-b.used+b.cost(counters)) / 10 }
+
+// allows reports whether more counters fit beside the existing ones.
+func (b budget) allows(counters, more footprint) bool {
+	return b.used+b.cost(more) <= b.limit-b.tenth(counters)
+}
+
+// newCounters tracks the counters that this node has admitted, but not applied yet.
+type newCounters struct {
+	mu       sync.Mutex
+	inFlight footprint
+	fewer    chan struct{} // closed when inFlight decreases; nil if nobody waits
+}
+
+// createsCounter reports whether a change would create an expiring counter in this node's replica.
+func (t *table) createsCounter(c *change.Change) bool {
+	return c.Kind == change.Add && c.TTL != 0 && t.Length(c.Key) == 0
+}
+
+// admitCounters returns the number of changes before the first new counter that has no room, or an error if that is 0.
+// The caller passes taken to releaseCounters after it has applied these changes.
+//
+// If only counters in flight are in the way, it waits for them. For example, they may all have the same key.
+func (t *table) admitCounters(ctx context.Context, changes []change.Change) (size int, taken footprint, err *Error) {
+	creates := false
+	for i := 0; i < len(changes) && !creates; i++ {
+		creates = t.createsCounter(&changes[i])
+	}
+	if !creates {
+		return len(changes), taken, nil
+	}
+
+	n := &t.newCounters
+	for {
+		n.mu.Lock()
+		size, taken, err = t.fittingCounters(changes, n.inFlight)
+		if size > 0 || err != nil {
+			n.inFlight = n.inFlight.plus(taken)
+			n.mu.Unlock()
+			return size, taken, err
+		}
+		if n.fewer == nil {
+			n.fewer = make(chan struct{})
+		}
+		fewer := n.fewer
+		n.mu.Unlock()
+
+		select {
+		case <-fewer:
+		case <-ctx.Done():
+			return 0, taken, t.proposer.errNotProposed(whyEnded(ctx))
+		}
+	}
+}
+
+// fittingCounters is like admitCounters, but returns 0 and no error instead of waiting.
+func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (size int, taken footprint, _ *Error) {
+	quota, memory, shared := t.capacity.budgets()
+	keys, keyBytes := t.fsm.CounterSize()
+	counters := footprint{keys, keyBytes, keys} // further digits of the sums count like other keys
+	members := int64(max(1, len(t.fsm.Members().Members)))
+
+	growth := inFlight // an upper bound, as if each change created a key
+	for i := range changes {
+		one := footprintOf(&changes[i])
+		growth = growth.plus(one)
+		if !t.createsCounter(&changes[i]) {
+			continue
+		}
+
+		admitted := inFlight.plus(taken).plus(one)
+		for _, b := range [...]budget{quota, memory, shared} {
+			if i == 0 && !b.allows(counters, one) {
+				return 0, taken, errNoRoomForCounters(b)
+			}
+			// No member sees the counters that the others have in flight. Together, they must not take the last tenth.
+			tooManyAtOnce := admitted.keys > 1 && b.cost(admitted) > b.tenth(counters)/members
+			if tooManyAtOnce || !b.allows(counters, growth) {
+				return i, taken, nil
+			}
+		}
+		taken = taken.plus(one)
+	}
+	return len(changes), taken, nil
+}
+
+// releaseCounters records that admitted counters are no longer in flight.
+func (t *table) releaseCounters(taken footprint) {
+	if taken.keys == 0 {
+		return
+	}
+	n := &t.newCounters
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.inFlight = n.inFlight.minus(taken)
+	if n.fewer != nil {
+		close(n.fewer)
+		n.fewer = nil
+	}
+}
+
+func errNoRoomForCounters(b budget) *Error {
+	what := fmt.Sprintf("the memory of member %d", b.member)
+	remedy := "add memory to that member"
+	switch b.code {
+	case CodeQuota:
+		what = fmt.Sprintf("the quota of %d bytes", b.limit)
+		remedy = "raise the quota with raftproxy config set quota"
+	case CodeDiskFull:
+		what = fmt.Sprintf("the shared memory of member %d", b.member)
+		remedy = "increase that member's shared memory"
+	}
+	return &Error{
+		State:   b.code,
+		Message: "expiring raftable counters have used up their share of " + what,
+		Detail:  notApplied,
+		Hint: "Treat the request as over its rate limit, or serve it without counting. Existing counters still work, " +
+			"and new ones fit when others expire. For more room, use a shorter ttl, or " + remedy + ".",
+	}
+}

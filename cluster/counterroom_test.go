@@ -1,0 +1,105 @@
+package cluster
+
+import (
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+)
+
+// floodWithCounters creates counters through all nodes, until each client is refused with the given code.
+func floodWithCounters(t *testing.T, g *group, clients, batch int, code string) {
+	var wg sync.WaitGroup
+	errs := make([]error, clients)
+	for client := range clients {
+		n := g.nodes[uint64(1+client%len(g.nodes))]
+		wg.Go(func() {
+			for round := 0; errs[client] == nil; round++ {
+				changes := manyChanges(change.Add, fmt.Sprintf("rate/%d/%d/", client, round), batch, 10*time.Second)
+				_, errs[client] = n.ChangeAll(patient(t), changes)
+			}
+		})
+	}
+	wg.Wait()
+	for _, err := range errs {
+		wantCode(t, err, code)
+		if !strings.Contains(err.Error(), "their share") {
+			t.Fatal(describe(err))
+		}
+	}
+}
+
+// TestCountersLeaveRoom floods the table with counters. Flags, leases and existing counters must still work.
+func TestCountersLeaveRoom(t *testing.T) {
+	t.Parallel()
+	quota := func(c *Config) { c.Quota = 40_000 }
+	memory := func(c *Config) { c.Memory = processOverhead + 8<<20 }
+	for _, tc := range []struct {
+		name                  string
+		settings              func(*Config)
+		code                  string
+		other, clients, batch int     // other is the size of a permanent value
+		least, most           float64 // used fraction after the flood
+	}{
+		{"one client", quota, CodeQuota, 1, 1, 512, 0.895, 0.905},
+		{"beside other keys", quota, CodeQuota, 20_000, 1, 512, 0.945, 0.955},
+		{"single additions in flight", quota, CodeQuota, 1, 600, 1, 0.895, 0.97},
+		{"joined additions in flight", quota, CodeQuota, 1, 12, 512, 0.895, 0.97},
+		{"memory", memory, CodeNoMemory, 1, 12, 512, 0.895, 0.97},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, 3, tc.settings)
+				n := g.nodes[1]
+				existing := change.Change{Kind: change.Add, Key: []byte("ann"), Amount: 9, TTL: time.Hour}
+				mustChangeAll(t, n, []change.Change{existing, {Key: []byte("other"), Value: []byte(strings.Repeat("x", tc.other))}})
+
+				floodWithCounters(t, g, tc.clients, tc.batch, tc.code)
+				s.pass(time.Second)
+				status := n.Status()
+				if used := max(status.MemoryUsed, float64(status.Usage)/float64(status.Quota)); used < tc.least || used > tc.most {
+					t.Errorf("%.3f of the room is used, want %v to %v", used, tc.least, tc.most)
+				}
+
+				visitor := manyChanges(change.Add, "rate/of/a/late/visitor/", 1, time.Hour)
+				results, err := n.ChangeAll(patient(t), []change.Change{
+					existing,
+					{Kind: change.Lease, Key: []byte("leader"), Value: []byte("a"), TTL: time.Hour},
+					{Key: []byte("flag"), Value: []byte("off")},
+					{Kind: change.Add, Key: []byte("permanent"), Amount: 1},
+					visitor[0],
+				})
+				wantCode(t, err, tc.code)
+				if len(results) != 4 || results[0].Sum != 18 || results[1].Token == 0 {
+					t.Errorf("got %+v, want all changes but the last", results)
+				}
+
+				s.pass(15 * time.Second)
+				if counters, keyBytes := n.fsm.CounterSize(); counters != 1 || keyBytes != int64(len(existing.Key)) {
+					t.Errorf("%d counters with %d bytes remain", counters, keyBytes)
+				}
+				mustChangeAll(t, n, visitor)
+			})
+		})
+	}
+}
+
+// TestFirstAdditionsToOneCounter checks that additions in flight are not refused for room that they will not take.
+func TestFirstAdditionsToOneCounter(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		n := startGroup(t, 3, func(c *Config) { c.Quota = 1000 }).nodes[1]
+		var wg sync.WaitGroup
+		for range 100 {
+			wg.Go(func() {
+				if _, err := n.ChangeAll(patient(t), manyChanges(change.Add, "rate/", 1, time.Hour)); err != nil {
+					t.Error(describe(err))
+				}
+			})
+		}
+		wg.Wait()
+	})
+}
