@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"cmp"
 	"context"
 	"fmt"
@@ -119,7 +120,8 @@ func writeLocks(w io.Writer, list cluster.LockList) error {
 
 // writeRows writes aligned columns. It escapes the cells, and writes "-" for empty cells. An empty row ends a table.
 func writeRows(w io.Writer, rows [][]string) error {
-	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	out := bufio.NewWriter(w) // a tabwriter writes each cell separately
+	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	for _, row := range rows {
 		cells := make([]string, len(row))
 		for i, cell := range row {
@@ -129,7 +131,7 @@ func writeRows(w io.Writer, rows [][]string) error {
 			return err
 		}
 	}
-	return t.Flush()
+	return cmp.Or(t.Flush(), out.Flush())
 }
 
 // numberCell formats a number, and returns "" for 0.
