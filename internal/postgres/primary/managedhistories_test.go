@@ -133,6 +133,8 @@ func (w *world) happenUnderPatroni() {
 		if accepted {
 			r := run{n.servers[i].Started, n.servers[i].Timeline}
 			p.vouched[r], p.chosen[r] = true, true
+			p.lastChoice = r
+			p.lastChoiceAt = w.now
 		}
 	}
 }
@@ -231,8 +233,8 @@ func (w *world) checkAvailability() {
 				return o.State == Writable && o.Address != n.servers[i].Address
 			})
 			// The node may not see a second server that an operator has chosen through another node.
-			recorded := run{n.confirmed.Started, n.confirmed.Timeline}
-			rival = rival || recorded != s.run() && p.chosen[recorded] && w.now.Sub(n.changed) <= slack
+			otherJustChosen := p.lastChoice != s.run() && w.now.Sub(p.lastChoiceAt) <= slack
+			rival = rival || otherJustChosen
 			healthy := s.up && s.writable && p.holder == i && b.run == s.run()
 			if !healthy || rival || n.down || result == failsTLS || result == isAnswered && !w.answers200(i) {
 				*b = backend{run: s.run()}

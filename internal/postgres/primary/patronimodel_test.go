@@ -25,11 +25,13 @@ type worldPatroni struct {
 	candidate int  // of a requested failover, or -1
 	available bool // the store had a majority at the last step
 
-	vouched   map[run]bool         // the runs that Patroni or an operator has confirmed
-	chosen    map[run]bool         // the runs that an operator has chosen
-	permitted [3]map[run]time.Time // for each node, when it last had a reason to use a run
-	pauses    [3][3]evidence       // for each node and server, the last sign of a pause that protects this server
-	reasons   map[string]int       // how often each reason was the first to justify a node's primary
+	vouched      map[run]bool // the runs that Patroni or an operator has confirmed
+	chosen       map[run]bool // the runs that an operator has chosen
+	lastChoice   run
+	lastChoiceAt time.Time
+	permitted    [3]map[run]time.Time // for each node, when it last had a reason to use a run
+	pauses       [3][3]evidence       // for each node and server, the last sign of a pause that protects this server
+	reasons      map[string]int       // how often each reason was the first to justify a node's primary
 }
 
 // evidence is a reason to use a server, and the time at which it was true.

@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -378,12 +379,14 @@ func replaceGroup(t *testing.T, g *group.Group, first int, backup string, restor
 		if err := errors.Join(os.RemoveAll(other.DataDir()), other.Start(t.Context())); err != nil {
 			t.Fatal(err)
 		}
-		poll.For(t, "the new member", func() error { // the command fails until the node listens
-			if r := e2e.Run(t, nil, "members", "add", fmt.Sprint(other.ID), "--admin", n.Admin); r.Code != 0 {
-				return errors.New(r.ErrOut)
+		poll.For(t, "the new member listens", func() error {
+			c, err := net.Dial("tcp", other.Raft)
+			if err != nil {
+				return err
 			}
-			return nil
+			return c.Close()
 		})
+		run("members", "add", fmt.Sprint(other.ID), "--admin", n.Admin)
 		if err := other.WaitReady(t.Context()); err != nil {
 			t.Fatal(err)
 		}
