@@ -8,11 +8,12 @@ import (
 )
 
 // The cache keeps at most cacheEntries log entries with at most cacheBytes. Older entries are read from disk, up to
-// oldPortion bytes at a time.
+// oldPortion bytes or oldRecords records at a time: a small write has a record of its own, which fills a page.
 const (
 	cacheBytes   = 8 << 20
 	cacheEntries = 1 << 14
 	oldPortion   = 1 << 20
+	oldRecords   = 512
 )
 
 // entryCache holds the newest entries of the log, without a gap. The leader sends each entry to all other members, and

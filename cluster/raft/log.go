@@ -437,14 +437,17 @@ func (s *logStore) IterateEntries(
 	if more, size, ok := s.cache.read(entries, size, low, high, maxSize); ok {
 		return more, size, nil
 	}
-	// A member that has fallen behind gets old entries in small portions, since heartbeats to all members
-	// wait while the entries are read.
-	portion := min(maxSize, oldPortion)
 	if maxSize == 0 {
-		portion = 0
+		return s.Log.IterateEntries(entries, size, shard, replica, low, high, 0)
 	}
-	more, size, err := s.Log.IterateEntries(entries, size, shard, replica, low, high, portion)
-	if err == nil && portion > 0 && size > portion {
+
+	// A member that has fallen behind gets old entries in small portions, since commits and heartbeats wait while the
+	// entries are read.
+	portion := min(maxSize, oldPortion)
+	end := min(high, s.IndexAfterRecords(low, oldRecords))
+	more, size, err := s.Log.IterateEntries(entries, size, shard, replica, low, end, portion)
+	stoppedEarly := size > portion || (end < high && len(more) > len(entries))
+	if err == nil && stoppedEarly {
 		size = max(size, maxSize+1) // tells the library that there are more entries
 	}
 	return more, size, err

@@ -36,6 +36,8 @@ type Log struct {
 	files    []*file      // oldest first
 	contents contents
 	unsaved  bool // the commit index is newer than the one on the disk
+
+	recent recentRecords
 }
 
 // file is a file of the log that is open for reading.

@@ -3,7 +3,9 @@ package raftlog
 import (
 	"errors"
 	"io"
+	"math"
 	"slices"
+	"sort"
 
 	"github.com/lni/dragonboat/v4/raftio"
 	pb "github.com/lni/dragonboat/v4/raftpb"
@@ -121,15 +123,9 @@ func (l *Log) ReadRaftState(_, _, index uint64) (rs raftio.RaftState, err error)
 func (l *Log) IterateEntries(to []pb.Entry, size, _, _, low, high, maxSize uint64) ([]pb.Entry, uint64, error) {
 	l.mu.RLock() // held while reading, so that the file is not removed
 	defer l.mu.RUnlock()
-	i, _ := slices.BinarySearchFunc(l.contents.spans, low, func(s span, index uint64) int {
-		if s.last < index {
-			return -1
-		}
-		return 1
-	})
-	for ; i < len(l.contents.spans) && l.contents.spans[i].first <= low && low < high; i++ {
+	for i := l.spanOf(low); i < len(l.contents.spans) && l.contents.spans[i].first <= low && low < high; i++ {
 		s := &l.contents.spans[i]
-		entries, err := l.read(s)
+		entries, err := l.recent.get(s, l.read)
 		if err != nil {
 			return nil, 0, err
 		}
@@ -142,6 +138,22 @@ func (l *Log) IterateEntries(to []pb.Entry, size, _, _, low, high, maxSize uint6
 		}
 	}
 	return to, size, nil
+}
+
+// spanOf returns the position of the first span that does not end before an index. The caller must hold mu.
+func (l *Log) spanOf(index uint64) int {
+	return sort.Search(len(l.contents.spans), func(i int) bool { return l.contents.spans[i].last >= index })
+}
+
+// IndexAfterRecords returns the first index after a number of records, of which the first contains the index low. It
+// returns math.MaxUint64 if the log ends before that.
+func (l *Log) IndexAfterRecords(low uint64, records int) uint64 {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if i := l.spanOf(low) + records; i < len(l.contents.spans) {
+		return l.contents.spans[i].first
+	}
+	return math.MaxUint64
 }
 
 // read returns all entries of a record, including those that have been replaced. The caller must hold mu.

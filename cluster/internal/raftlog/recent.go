@@ -1,0 +1,60 @@
+package raftlog
+
+import (
+	"sync"
+	"time"
+
+	pb "github.com/lni/dragonboat/v4/raftpb"
+)
+
+const (
+	recentBytes = 4 << 20     // disk space of the records in one generation
+	recentTime  = time.Second // without a read, after which the records are dropped
+)
+
+// recentRecords keeps the records that were read last. For a member that catches up, the library requests the same
+// entries at each heartbeat until they are acknowledged, and reads the preceding entry again for its term.
+type recentRecords struct {
+	mu sync.Mutex
+	// A record never changes. If some of its entries are replaced, it gets another span.
+	newer, older map[span][]pb.Entry
+	bytes        int64 // of newer
+	expiry       *time.Timer
+}
+
+// get returns the entries of a record, which must not be modified. It calls read if it does not have them.
+func (r *recentRecords) get(s *span, read func(*span) ([]pb.Entry, error)) ([]pb.Entry, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.expiry == nil {
+		r.expiry = time.AfterFunc(recentTime, r.clear)
+	}
+	r.expiry.Reset(recentTime)
+
+	if entries, ok := r.newer[*s]; ok {
+		return entries, nil
+	}
+	if entries, ok := r.older[*s]; ok {
+		return entries, nil
+	}
+
+	entries, err := read(s)
+	if err != nil {
+		return nil, err
+	}
+	if r.newer == nil || r.bytes >= recentBytes {
+		r.older = r.newer
+		r.newer = map[span][]pb.Entry{}
+		r.bytes = 0
+	}
+	r.newer[*s] = entries
+	r.bytes += sizeOnDisk(s.length)
+	return entries, nil
+}
+
+func (r *recentRecords) clear() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.newer = nil
+	r.older = nil
+}
