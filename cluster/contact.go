@@ -14,7 +14,7 @@ const minStaleAfter = 5 * time.Second
 func (n *Node) staleAfter() time.Duration { return max(minStaleAfter, n.proposer.leaderlessAfter()) }
 
 // farBehind reports whether the lag of this node makes it stale, and not ready.
-func (n *Node) farBehind() bool { return n.progress.of(n.id).age >= n.staleAfter() }
+func (n *Node) farBehind() bool { return n.progress.of(n.id).tableAge() >= n.staleAfter() }
 
 // Contact returns whether this node is stale, so that clients that wait for changes may miss some. It does not block.
 func (t *table) Contact() *history.Contact { return t.contacts.Current() }

@@ -36,8 +36,9 @@ type placement struct {
 type standing struct {
 	Distance  time.Duration `json:"distance,omitempty"`  // round trip to a majority, or 0 if that is negligible
 	Unable    bool          `json:"unable,omitempty"`    // it is starting, at fault, or about to stop
+	DiskFull  bool          `json:"disk_full,omitempty"` // it refuses writes of its clients, but still stores entries
 	Probation bool          `json:"probation,omitempty"` // it has recently lost the leadership through a fault
-	Unfit     bool          `json:"unfit,omitempty"`     // it campaigns last: for these two reasons, or for a slow disk
+	Unfit     bool          `json:"unfit,omitempty"`     // it campaigns last: for these reasons, or for a slow disk
 	Chosen    uint64        `json:"chosen,omitempty"`    // the last term whose leader was chosen by an operator
 }
 
@@ -53,7 +54,8 @@ func (p *placement) standing() standing {
 	log, _ := p.raft.LogState()
 	s := standing{Distance: time.Duration(p.distance.Load()), Probation: p.onProbation(p.id), Chosen: p.chosen.Load()}
 	s.Unable = !p.ready.serving() || p.ready.fault() != nil || time.Now().UnixNano() < p.leaving.Load()
-	s.Unfit = s.Unable || s.Probation || log.Latency >= slowSync
+	s.DiskFull = p.ready.space.headroom() == 0
+	s.Unfit = s.Unable || s.DiskFull || s.Probation || log.Latency >= slowSync
 	return s
 }
 
@@ -89,7 +91,8 @@ func (p *placement) measureDistance() {
 			return
 		}
 		p.distance.Store(int64(now))
-		jumped := !p.confirmed.IsZero() && (now-old).Abs() > min(now, old)/2+negligibleDistance
+		shorter := max(min(now, old), negligibleDistance)
+		jumped := !p.confirmed.IsZero() && max(now, old) > shorter+shorter/2+negligibleDistance
 		if jumped && now > old {
 			p.worsenedIn.Store(p.raft.Leader().Term)
 		}
@@ -163,7 +166,8 @@ func (p *placement) situation() situation {
 		published, known := p.standingOf(m.ID)
 		s.pinned = s.pinned || !known && p.peers.runs(m.ID) // its version cannot announce an operator's choice
 		c := candidate{p.progress.of(m.ID), published, m.ID, m.Number}
-		c.Unable = c.Unable || c.Unfit && !c.Probation && c.sync < slowSync // earlier versions publish only Unfit
+		onlyUnfit := c.Unfit && !c.Probation && c.sync < slowSync // earlier versions do not publish Unable
+		c.Unable = c.Unable || c.DiskFull || onlyUnfit
 		c.Probation = c.Probation || p.onProbation(m.ID)
 		if m.ID == leader.ID {
 			s.leader = c

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -21,9 +22,9 @@ const (
 	progressSamples  = int(time.Minute / watchInterval)
 )
 
-// CatchingUp describes a member whose log lacks entries that were committed seconds ago.
+// CatchingUp describes a member whose log or table lacks entries that were committed seconds ago.
 type CatchingUp struct {
-	Entries uint64 `json:"entries"` // committed entries that its log lacks
+	Entries uint64 `json:"entries"` // entries that it has yet to receive or to apply
 	// While the member receives a snapshot, SnapshotBytes is its size, and ReceivedBytes the part that has arrived.
 	SnapshotBytes uint64 `json:"snapshot_bytes,omitempty"`
 	ReceivedBytes uint64 `json:"received_bytes,omitempty"`
@@ -32,9 +33,10 @@ type CatchingUp struct {
 // progress measures how far each member is behind. It compares the positions of the logs, since a member that receives
 // no entries does not learn the commit index. It is safe for concurrent use.
 type progress struct {
-	id    raft.ID
-	raft  *raft.Replica
-	peers *peers
+	id      raft.ID
+	raft    *raft.Replica
+	peers   *peers
+	visible func() uint64 // Node.visibleIndex
 
 	mu      sync.Mutex
 	samples []progressSample // oldest first
@@ -43,6 +45,7 @@ type progress struct {
 type progressSample struct {
 	at                 time.Time
 	committed, written uint64 // the commit index of the group, and the last index of its leader
+	known              uint64 // the commit index that this node has received
 	term               uint64 // the term of the last entry that a majority has stored
 }
 
@@ -54,9 +57,10 @@ type lag struct {
 	age    time.Duration // how long it had lacked a committed entry at the time of its report, up to a minute
 	sync   time.Duration
 	synced uint64 // index of its last entry when sync was measured
+	table  tableLag
 }
 
-// current reports whether the member keeps up with the group, and has the log up to index.
+// current reports whether the member's log keeps up with the group, and reaches index. Commits need no more.
 func (l lag) current(index uint64) bool {
 	return l.index >= max(index, 1) && l.age < currentWithin && l.SnapshotBytes == 0
 }
@@ -64,33 +68,100 @@ func (l lag) current(index uint64) bool {
 // lacks reports whether a committed entry is missing. A former leader may have more entries, but from an earlier term.
 func (l lag) lacks(s progressSample) bool { return l.index < s.committed || l.term < s.term }
 
-// of returns the lag of a member: from this node's log, or from the member's last status message.
-func (p *progress) of(id raft.ID) (l lag) {
-	at, snapshot := time.Now(), (*raft.IncomingSnapshot)(nil)
-	if log, open := p.raft.LogState(); open && id == p.id {
-		l.index, l.term, l.sync, snapshot = log.Last.Index, log.Last.Term, log.Latency, p.raft.IncomingSnapshot()
-	} else if peer, ok := p.peers.inGroup(id); ok && peer.Log != nil {
-		l.index, l.term, l.sync, snapshot, at = peer.Log.Index, peer.Log.LastEntry.Term, peer.Sync, peer.Snapshot, peer.at
-	} else {
-		return l
-	}
-	l.synced = l.index
-	if acknowledged := p.raft.Acknowledged(id); acknowledged > 0 && p.raft.Leads() { // a leader has newer information
-		if term := p.raft.Leader().Term; l.term < term {
-			l.index, l.term = acknowledged, term
-		}
-		l.index, at = max(l.index, acknowledged), time.Now()
-	}
+// canLead is like current, but the member must also keep up with applying. The library does not campaign otherwise.
+func (l lag) canLead(index uint64) bool { return l.current(index) && l.table.Age < currentWithin }
+
+// tableAge returns how long the member's table has lacked a committed entry, whether or not its log has that entry.
+func (l lag) tableAge() time.Duration { return max(l.age, l.table.Age) }
+
+// tableLag describes how a member applies its log. Each member measures its own, against the commit index that it
+// knows: with slow disks, it learns of a commit seconds after the others.
+type tableLag struct {
+	Applied uint64        `json:"applied"`       // index of the last applied entry
+	Age     time.Duration `json:"age,omitempty"` // how long the next committed entry has waited
+}
+
+// unknownTable is assumed for a member whose version reports no tableLag, so that only its log counts.
+var unknownTable = tableLag{Applied: math.MaxUint64}
+
+// ownTable returns the tableLag of this node.
+func (p *progress) ownTable() tableLag {
+	// The table never sees the library's own entries, and the library reports its index only between two syncs.
+	log, _ := p.raft.LogState()
+	table := tableLag{Applied: max(log.Applied, p.visible())}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for i := len(p.samples) - 1; i >= 0 && l.lacks(p.samples[i]); i-- {
-		s := p.samples[i]
-		l.Entries, l.age = max(l.Entries, 1, s.committed-min(s.committed, l.index)), max(0, at.Sub(s.at))
+	for _, s := range slices.Backward(p.samples) {
+		if s.known <= table.Applied {
+			break
+		}
+		table.Age = time.Since(s.at)
 	}
-	if snapshot != nil && l.Entries > 0 {
-		l.SnapshotBytes, l.ReceivedBytes = snapshot.Size, snapshot.Received
+	return table
+}
+
+// report is a member's position, before it is compared with the group's.
+type report struct {
+	lag
+	snapshot *raft.IncomingSnapshot
+	at       time.Time
+}
+
+// lastReport returns the position of a member: from this node's log, or from the member's last status message.
+func (p *progress) lastReport(id raft.ID) (r report, known bool) {
+	if log, open := p.raft.LogState(); open && id == p.id {
+		own := lag{index: log.Last.Index, term: log.Last.Term, sync: log.Latency, table: p.ownTable()}
+		return report{lag: own, snapshot: p.raft.IncomingSnapshot(), at: time.Now()}, true
 	}
-	return l
+
+	peer, ok := p.peers.inGroup(id)
+	if !ok || peer.Log == nil {
+		return report{}, false
+	}
+	theirs := lag{index: peer.Log.Index, term: peer.Log.LastEntry.Term, sync: peer.Sync, table: unknownTable}
+	if peer.Table != nil {
+		theirs.table = *peer.Table
+	}
+	return report{lag: theirs, snapshot: peer.Snapshot, at: peer.at}, true
+}
+
+// of returns the lag of a member.
+func (p *progress) of(id raft.ID) lag {
+	r, known := p.lastReport(id)
+	if !known {
+		return lag{}
+	}
+	r.synced = r.index
+
+	// A leader has newer information than the status message.
+	if acknowledged := p.raft.Acknowledged(id); acknowledged > 0 && p.raft.Leads() {
+		if term := p.raft.Leader().Term; r.term < term {
+			r.index = acknowledged
+			r.term = term
+		}
+		r.index = max(r.index, acknowledged)
+		r.at = time.Now()
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, s := range slices.Backward(p.samples) {
+		if !r.lacks(s) {
+			break
+		}
+		r.Entries = max(r.Entries, 1, s.committed-min(s.committed, r.index))
+		r.age = max(0, r.at.Sub(s.at))
+	}
+	if r.snapshot != nil && r.Entries > 0 {
+		r.SnapshotBytes = r.snapshot.Size
+		r.ReceivedBytes = r.snapshot.Received
+	}
+
+	if r.table.Age > 0 {
+		r.Entries += r.index - min(r.index, r.table.Applied)
+	}
+	return r.lag
 }
 
 // ago returns the newest sample that is at least d old, or the zero value.
@@ -114,7 +185,8 @@ func (p *progress) sample() {
 		}
 	}
 	log, _ := p.raft.LogState()
-	s := progressSample{at: time.Now(), committed: log.Committed, written: p.of(p.raft.Leader().ID).index}
+	leader := p.of(p.raft.Leader().ID)
+	s := progressSample{at: time.Now(), committed: log.Committed, known: log.Committed, written: leader.index}
 	if len(stored) > 0 {
 		slices.SortFunc(stored, func(a, b lag) int {
 			return cmp.Or(cmp.Compare(a.term, b.term), cmp.Compare(a.index, b.index))
@@ -151,5 +223,5 @@ func (n *Node) commitsStalled() bool {
 	then, now := n.progress.ago(stalledAfter), n.progress.ago(0)
 	waiting := then.committed >= now.committed && min(then.written, now.written) > now.committed
 	healthy := n.ready.serving() && n.ready.fault() == nil && n.progress.of(n.id).Entries == 0
-	return waiting || healthy && n.Contact().Stale
+	return waiting || (healthy && n.Contact().Stale)
 }

@@ -18,23 +18,40 @@ const (
 )
 
 // reason is a reason for a voluntary move of the leadership.
-type reason struct {
+type reason int
+
+const (
+	stay reason = iota
+	requested
+	stopping
+	halted
+	congested
+	slowerDisk
+	distant
+)
+
+// reasons describes each reason.
+var reasons = [...]struct {
 	after   time.Duration // how long it must last: the next status messages may show that all members have become slow
 	level   zerolog.Level
 	message string // alerts match "transferring the leadership", so routine moves avoid these words
+}{
+	requested: {level: zerolog.InfoLevel, message: "an operator's command moves the leadership"},
+	stopping:  {level: zerolog.InfoLevel, message: "this leader is stopping, and hands over"},
+	halted:    {level: zerolog.WarnLevel, message: "this leader cannot apply changes: transferring the leadership"},
+	congested: {
+		after: time.Second, level: zerolog.WarnLevel,
+		message: "this leader replicates too slowly: transferring the leadership",
+	},
+	slowerDisk: {
+		after: 2 * time.Second, level: zerolog.WarnLevel,
+		message: "the disk of this leader is much slower than the disk of another member: transferring the leadership",
+	},
+	distant: {
+		after: settleTime, level: zerolog.InfoLevel,
+		message: "another member is much closer to a majority than this leader: transferring the leadership",
+	},
 }
-
-var (
-	stay       = reason{}
-	requested  = reason{0, zerolog.InfoLevel, "an operator's command moves the leadership"}
-	stopping   = reason{0, zerolog.InfoLevel, "this leader is stopping, and hands over"}
-	halted     = reason{0, zerolog.WarnLevel, "this leader cannot apply changes: transferring the leadership"}
-	congested  = reason{time.Second, zerolog.WarnLevel, "this leader replicates too slowly: transferring the leadership"}
-	slowerDisk = reason{2 * time.Second, zerolog.WarnLevel,
-		"the disk of this leader is much slower than the disk of another member: transferring the leadership"}
-	distant = reason{settleTime, zerolog.InfoLevel,
-		"another member is much closer to a majority than this leader: transferring the leadership"}
-)
 
 // candidate is a reachable voter.
 type candidate struct {
@@ -49,7 +66,8 @@ func (c candidate) cost(rival candidate) (total, noise time.Duration) {
 	if max(c.sync, rival.sync) < slowSync {
 		c.sync = 0
 	}
-	return c.Distance + c.sync, negligibleDistance + c.Distance/2 + (slowFactor-1)*c.sync
+	distance := max(c.Distance, negligibleDistance) // 3.8 ms are published as 0, but are hardly less than 4.1 ms
+	return distance + c.sync, negligibleDistance + distance/2 + (slowFactor-1)*c.sync
 }
 
 // situation is the input of decide.
@@ -60,6 +78,7 @@ type situation struct {
 	request           reason // requested or stopping, if the leader must go
 	halted, congested bool
 	pinned            bool // an operator may have chosen the leader
+	mayWaiveProbation bool // a leader with a slow disk may hand over to a member on probation
 }
 
 // decide returns the voter that should take over and the reason, or stay. It is a pure function.
@@ -70,20 +89,26 @@ func decide(s situation) (candidate, reason) {
 		y, _ := b.cost(s.leader)
 		return cmp.Or(falseFirst(a.Unable, b.Unable), falseFirst(a.Probation, b.Probation), cmp.Compare(x+a.age, y+b.age))
 	})
+
+	winWithoutLeader := len(current) > s.voters/2 // a congested leader's vote may not arrive
+
 	for _, c := range current {
 		own, _ := s.leader.cost(c)
 		cost, noise := c.cost(s.leader)
-		better := !c.Unable && !c.Probation && cost+noise < own
+		better := !c.Unable && cost+noise < own
+		fasterDisk := s.leader.sync >= max(slowSync, slowFactor*c.sync)
+
 		switch {
+		case !c.canLead(0):
 		case s.request != stay:
 			return c, s.request
 		case s.halted:
 			return c, halted
-		case s.congested && !c.Unable && len(current) > s.voters/2: // they must win without the leader's vote
+		case s.congested && !c.Unable && winWithoutLeader:
 			return c, congested
-		case better && s.leader.sync >= max(slowSync, slowFactor*c.sync):
+		case better && fasterDisk && (!c.Probation || s.mayWaiveProbation):
 			return c, slowerDisk
-		case better && !s.pinned:
+		case better && !c.Probation && !s.pinned:
 			return c, distant
 		}
 	}

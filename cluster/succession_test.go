@@ -14,6 +14,8 @@ func TestDecide(t *testing.T) {
 	near, far, slow := v(0, 1), v(80, 1), v(0, 600)
 	lagging, loading, avoided, unable := near, near, near, near
 	lagging.age, loading.SnapshotBytes, avoided.Probation, unable.Unable = currentWithin, 1, true, true
+	applying := near
+	applying.table.Age = currentWithin
 	type voters = []candidate // the leader is first, and has number 1
 	for name, tc := range map[string]struct {
 		s      situation
@@ -33,6 +35,12 @@ func TestDecide(t *testing.T) {
 		"two slow disks":        {situation{}, voters{slow, slow, v(0, 120)}, 3, slowerDisk},
 		"all disks slow":        {situation{}, voters{slow, slow, v(0, 200)}, 0, stay},
 		"fast on probation":     {situation{}, voters{slow, slow, avoided}, 0, stay},
+		"probation waived":      {situation{mayWaiveProbation: true}, voters{slow, slow, avoided}, 3, slowerDisk},
+		"no need to waive":      {situation{mayWaiveProbation: true}, voters{slow, avoided, near}, 3, slowerDisk},
+		"far, not waived":       {situation{mayWaiveProbation: true}, voters{far, far, avoided}, 0, stay},
+		"hardly closer":         {situation{}, voters{v(5, 1), near, near}, 0, stay},
+		"stop, one applying":    {situation{request: stopping}, voters{near, applying, far}, 3, stopping},
+		"congested, applying":   {situation{congested: true}, voters{near, applying, far}, 3, congested},
 		"faster, but far":       {situation{}, voters{v(0, 110), far, far}, 0, stay},
 		"stop":                  {situation{request: stopping}, voters{near, avoided, far}, 3, stopping},
 		"stop, none current":    {situation{request: stopping}, voters{near, lagging, loading}, 0, stay},
@@ -46,7 +54,8 @@ func TestDecide(t *testing.T) {
 		}
 		tc.s.leader, tc.s.others, tc.s.voters = tc.voters[0], tc.voters[1:], len(tc.voters)
 		if to, why := decide(tc.s); to.number != tc.to || why != tc.why {
-			t.Errorf("%s: got member %d (%q), want %d (%q)", name, to.number, why.message, tc.to, tc.why.message)
+			t.Errorf("%s: got member %d (%q), want %d (%q)", name, to.number, reasons[why].message,
+				tc.to, reasons[tc.why].message)
 		}
 	}
 }

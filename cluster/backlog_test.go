@@ -1,0 +1,189 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+)
+
+// startUnapplied returns a group in which member 2 has the whole log, but needs another 25 s to apply it.
+func startUnapplied(t *testing.T) *group {
+	var delay atomic.Int64
+	g := startGroup(t, 3, func(c *Config) {
+		if c.Number == 2 {
+			c.test.written = func(v []byte) []byte { time.Sleep(time.Duration(delay.Load())); return v }
+		}
+	})
+	t.Cleanup(func() { delay.Store(0) })
+	g.chooseLeader(1, 1)
+	delay.Store(int64(100 * time.Millisecond))
+	for range 500 {
+		mustSet(t, g.nodes[3], "k", "v")
+		time.Sleep(50 * time.Millisecond)
+	}
+	mustSet(t, g.nodes[3], "flag", "new")
+	return g
+}
+
+// TestUnappliedLog checks that a member with an old table is not ready, and is not asked to lead.
+func TestUnappliedLog(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startUnapplied(t)
+		slow := g.nodes[2]
+		for range 8 {
+			if slow.Ready() == nil || !slow.Contact().Stale || slow.commitsStalled() {
+				t.Fatalf("ready: %v, stale: %t, commits stalled: %t", slow.Ready(), slow.Contact().Stale, slow.commitsStalled())
+			}
+			s.pass(time.Second)
+		}
+
+		stop := startSetters(2, 200*time.Millisecond, 1, g.nodes[3])
+		err := g.nodes[3].Lead(within(t, 4*time.Second), 2)
+		if r := stop(); !strings.Contains(fmt.Sprint(err), "entries behind") || r.Longest > 400*time.Millisecond {
+			t.Errorf("the transfer returns %v, and a write took %v", err, r.Longest)
+		}
+		g.nodes[1].HandOver(within(t, time.Second))
+		if g.leader() != 3 {
+			t.Errorf("after the hand-over, member %d leads", g.leader())
+		}
+
+		periodLength(t, slow.Contact(), time.Minute)
+		wantValue(t, slow, "flag", "new")
+		if err := slow.Ready(); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// TestShortBacklog checks that a member stays ready while it applies a burst for a few seconds.
+func TestShortBacklog(t *testing.T) {
+	need.Patience(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, func(c *Config) {
+			if c.Number == 2 {
+				c.test.written = func(v []byte) []byte { time.Sleep(time.Second); return v }
+			}
+		})
+		g.chooseLeader(1, 1)
+		for range 3 {
+			mustSet(t, g.nodes[1], "k", "v")
+		}
+
+		for range 20 {
+			s.pass(watchInterval)
+			if n := g.nodes[2]; n.Ready() != nil || n.Contact().Stale {
+				t.Fatalf("ready: %v, stale: %t", n.Ready(), n.Contact().Stale)
+			}
+		}
+	})
+}
+
+// TestRepeatsOnSlowLink lets writes wait longer than the time after which a lost command is repeated.
+func TestRepeatsOnSlowLink(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	for _, size := range []int{4500, 3500} {
+		t.Run(fmt.Sprint(size), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, 3, nil)
+				g.chooseLeader(1, 1)
+				s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Rate: 125_000, Delay: 5 * time.Millisecond} })
+				stop := startSetters(60, 50*time.Millisecond, size, g.nodes[1])
+				s.pass(30 * time.Second)
+				r := stop()
+				t.Logf("values of %d bytes: %+v", size, r)
+				if r.Failed > 0 {
+					t.Error("the link needs only about two seconds for the values of all clients")
+				}
+			})
+		})
+	}
+}
+
+// TestLeaderReadsLogOnce lets a distant member catch up while linearizable reads cause many heartbeats. It measures the
+// reads of the whole process, so it does not run in parallel.
+func TestLeaderReadsLogOnce(t *testing.T) {
+	need.Time(t)
+	bytesRead := func(t *testing.T) (n int) {
+		text, _ := os.ReadFile("/proc/self/io")
+		if _, err := fmt.Sscanf(string(text), "rchar: %d", &n); err != nil {
+			t.Fatal(err)
+		}
+		return n
+	}
+
+	const page, largeValue = 4096, 1_000_000
+	// The last large values push the earlier writes out of the cache.
+	for _, c := range []struct{ small, large int }{{7000, 9}, {0, 30}} {
+		t.Run(fmt.Sprint(c), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, 3, nil)
+				g.chooseLeader(1, 1)
+				leader := g.nodes[1]
+				g.stop(3)
+				for range c.small {
+					mustSet(t, leader, "k", "v")
+				}
+				for range c.large {
+					mustSet(t, leader, "k", strings.Repeat("x", largeValue))
+				}
+				s.SetLinks(func(from, to string) simnet.Link {
+					if from == "3" || to == "3" {
+						return simnet.Link{Rate: 1_250_000, Delay: 40 * time.Millisecond}
+					}
+					return simnet.Link{}
+				})
+
+				before, began := bytesRead(t), time.Now()
+				for back, end := g.start(3), leader.visibleIndex(); back.visibleIndex() < end; {
+					must(t, "a linearizable read", func(ctx context.Context) error { return leader.Barrier(ctx) })
+					time.Sleep(10 * time.Millisecond)
+				}
+
+				read, log := bytesRead(t)-before, c.small*page+c.large*largeValue
+				t.Logf("%d MB were read in %v, for a log of %d MB", read/1e6, time.Since(began), log/1e6)
+				if read > 2*log {
+					t.Error("the leader reads the same entries again and again")
+				}
+			})
+		})
+	}
+}
+
+// TestPromotionWaitsForTable adds a member that has the log at once, but needs several seconds to apply it.
+func TestPromotionWaitsForTable(t *testing.T) {
+	need.Patience(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		g := startGroup(t, 2, nil)
+		leader := g.nodes[g.leader()]
+		for range 5 {
+			mustSet(t, leader, "k", "v")
+		}
+		written := leader.visibleIndex()
+
+		cfg := g.configs[1]
+		cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
+		cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
+		cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+		cfg.test.written = func(v []byte) []byte { time.Sleep(time.Second); return v }
+		g.configs[3] = cfg
+		added := g.start(3)
+		must(t, "adding the member", func(ctx context.Context) error { return leader.AddMember(ctx, 3, false) })
+
+		if !leader.raft.Voters()[added.id] || added.visibleIndex() < written {
+			t.Errorf("it has applied %d of %d entries, and the voters are %v",
+				added.visibleIndex(), written, leader.raft.Voters())
+		}
+	})
+}

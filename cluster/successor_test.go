@@ -1,0 +1,179 @@
+package cluster
+
+import (
+	"context"
+	"math"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+type setResults struct {
+	Calls, Failed int
+	Longest       time.Duration
+}
+
+// startSetters sets a key with random pauses, and with the default time limit of SQL.
+func startSetters(each int, pause time.Duration, size int, nodes ...*Node) (stop func() setResults) {
+	var r setResults
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	ctx, cancel := context.WithCancel(context.Background())
+	for i := range each * len(nodes) {
+		wg.Go(func() {
+			for sleep(ctx, rand.N(2*pause)); ctx.Err() == nil; sleep(ctx, rand.N(2*pause)) {
+				limited, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+				begin := time.Now()
+				err := nodes[i%len(nodes)].Set(limited, []byte("k"), []byte(strings.Repeat("x", size)))
+				cancel()
+				mu.Lock()
+				r.Calls, r.Longest = r.Calls+1, max(r.Longest, time.Since(begin).Round(time.Millisecond))
+				if err != nil {
+					r.Failed++
+				}
+				mu.Unlock()
+			}
+		})
+	}
+	return func() setResults { cancel(); wg.Wait(); return r }
+}
+
+// TestSlowLeaderBesideProbation slows down the leader's disk while both other members are on probation.
+func TestSlowLeaderBesideProbation(t *testing.T) {
+	need.Patience(t)
+	t.Parallel()
+	for _, took := range []time.Duration{150 * time.Millisecond, 400 * time.Millisecond, 800 * time.Millisecond} {
+		t.Run(took.String(), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				var disks slowDisks
+				g := startGroup(t, 3, disks.attach)
+				g.chooseLeader(3, 3)
+				for _, n := range []*Node{g.nodes[1], g.nodes[2]} {
+					n.placement.beginProbation(n.id)
+				}
+
+				defer startSetters(3, 200*time.Millisecond, 1, g.nodes[3])()
+				disks[3].Store(int64(took))
+				s.pass(10 * time.Second)
+				if g.leader() == 3 {
+					t.Error("the slow leader stays, although both other disks are fast")
+				}
+			})
+		})
+	}
+}
+
+// TestDisksThatAreSlowWhileLeading checks that the leadership comes to rest, although each move looks like a gain.
+func TestDisksThatAreSlowWhileLeading(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var disks slowDisks
+		g := startGroup(t, 2, disks.attach)
+		before := g.nodes[1].Status().Term
+
+		defer startSetters(3, 500*time.Millisecond, 1, g.nodes[1])()
+		for range 150 {
+			disks.setAll(0)
+			disks[g.leader()].Store(int64(200 * time.Millisecond))
+			s.pass(time.Second)
+		}
+		if moves := g.nodes[1].Status().Term - before; moves == 0 || moves > 3 {
+			t.Errorf("the leadership has moved %d times, want 1 to 3", moves)
+		}
+	})
+}
+
+// TestNegligibleGain has distances on both sides of negligibleDistance.
+func TestNegligibleGain(t *testing.T) {
+	need.Patience(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		s.distances(func(a, b uint64) time.Duration {
+			if a == 1 || b == 1 {
+				return 4100 * time.Microsecond
+			}
+			return 3800 * time.Microsecond
+		})
+		g := startGroup(t, 3, nil)
+		if g.leader() != 1 {
+			g.moveLeader(1)
+		}
+		s.pass(30 * time.Second)
+		if g.leader() != 1 {
+			t.Error("the leadership has moved to gain 0.3 ms")
+		}
+	})
+}
+
+// TestSuccessorsWin transfers the leadership during writes, while the time of a sync varies.
+func TestSuccessorsWin(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		s.distances(func(_, _ uint64) time.Duration { return 2 * time.Millisecond })
+		g := startGroup(t, 3, func(c *Config) {
+			c.test.raft.Sync = func() { time.Sleep(time.Duration(10e6 * math.Exp(0.7*rand.NormFloat64()))) }
+		})
+		lost, longest := 0, time.Duration(0)
+		for range 100 {
+			leader, stop := g.leader(), startSetters(3, 20*time.Millisecond, 1, g.nodes[1], g.nodes[2], g.nodes[3])
+			time.Sleep(100*time.Millisecond + rand.N(100*time.Millisecond))
+			term := g.nodes[leader].Status().Term
+			g.chooseLeader(leader, leader%3+1)
+			longest = max(longest, stop().Longest)
+			if g.nodes[g.leader()].Status().Term != term+1 {
+				lost++
+			}
+			time.Sleep(600 * time.Millisecond)
+		}
+		t.Logf("%d of 100 successors lost their election; the slowest write took %v", lost, longest)
+		if lost > 0 {
+			t.Error("want one election for each transfer")
+		}
+	})
+}
+
+// TestSuccessorWithFullDisk stops a leader while one follower refuses writes.
+func TestSuccessorWithFullDisk(t *testing.T) {
+	need.Patience(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var used [4]atomic.Uint64
+		g := startGroup(t, 3, func(c *Config) {
+			c.test.freeSpace = func() uint64 { return 1<<40 - used[c.Number].Load() }
+		})
+		g.chooseLeader(1, 1)
+		used[2].Store(1<<40 - 3<<20)
+		time.Sleep(3 * time.Second)
+		t.Log("member 2:", g.nodes[2].Ready())
+		g.nodes[1].HandOver(within(t, time.Second))
+		if g.leader() == 2 {
+			t.Error("the stopping leader has chosen member 2, although member 3 is healthy")
+		}
+	})
+}
+
+// TestCongestedLeaderNamesNoSuccessor checks the log of a leader that resigns, and so has not asked its candidate.
+func TestCongestedLeaderNamesNoSuccessor(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		var log strings.Builder
+		n := g.nodes[1]
+		p := &placement{id: n.id, log: zerolog.New(&log), raft: n.raft, ready: n.ready, progress: n.progress}
+
+		p.transfer(t.Context(), candidate{id: g.nodes[2].id, number: 2}, congested)
+		if got := log.String(); !strings.Contains(got, "too slowly") || strings.Contains(got, "successor") {
+			t.Errorf("the log has %s", got)
+		}
+	})
+}
