@@ -160,6 +160,35 @@ func TestLeaderReadsLogOnce(t *testing.T) {
 	}
 }
 
+// TestCatchingUpInIdleGroup checks that the portions of old entries do not wait for heartbeats.
+func TestCatchingUpInIdleGroup(t *testing.T) {
+	need.Time(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		g := startGroup(t, 3, nil)
+		g.chooseLeader(1, 1)
+		leader := g.nodes[1]
+		g.stop(3)
+		first := leader.visibleIndex()
+		for range 6000 {
+			mustSet(t, leader, "k", "v")
+		}
+		last := leader.visibleIndex()
+		for range 9 { // pushes the earlier writes out of the cache
+			mustSet(t, leader, "k", strings.Repeat("x", 1_000_000))
+		}
+
+		back := g.start(3)
+		for back.visibleIndex() <= first {
+			time.Sleep(time.Millisecond)
+		}
+		time.Sleep(3 * DefaultRTT)
+		if got := back.visibleIndex(); got < last {
+			t.Errorf("after three heartbeats, the member has %d of %d entries", got, last)
+		}
+	})
+}
+
 // TestPromotionWaitsForTable adds a member that has the log at once, but needs several seconds to apply it.
 func TestPromotionWaitsForTable(t *testing.T) {
 	need.Patience(t)

@@ -230,3 +230,16 @@ func (s *followers) keptAlive(m *pb.Message) {
 
 // Acknowledged returns the last index that another member has acknowledged to this member as the current leader.
 func (r *Replica) Acknowledged(id ID) uint64 { return r.followers.get(id, r.Leader().Term).acked }
+
+// requestNextPortion makes the library send more entries if m acknowledges the whole run, and the member is
+// still far behind. In an idle group, the library would send only one portion for each response to a heartbeat.
+func (r *Replica) requestNextPortion(m *pb.Message) {
+	log := r.log.Load()
+	farBehind := log != nil && m.LogIndex+oldRecords <= log.last.Load().Index
+	if m.Type != pb.ReplicateResp || m.Reject || !farBehind {
+		return
+	}
+	if f := r.followers.get(ID(m.From), m.Term); f.sent > 0 && m.LogIndex >= f.run.end {
+		r.Inject(pb.Message{Type: pb.HeartbeatResp, From: m.From, To: m.To, Term: m.Term}) // confirms no read
+	}
+}

@@ -320,6 +320,7 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 		r.receiveKeepalive(m)
 	case m.Type == pb.HeartbeatResp, m.Type == pb.ReplicateResp:
 		r.followers.received(m)
+		r.requestNextPortion(m)
 		return !isMarker(m)
 	case m.Type == pb.RequestPreVote, m.Type == pb.RequestVote, m.Type == pb.RequestVoteResp:
 		return r.receivedInElection(m)
