@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/lni/dragonboat/v4/raftpb"
+
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
@@ -108,6 +110,30 @@ func TestRepeatsOnSlowLink(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestLostWriteOnSlowDisks loses a write of the size of Patroni's, which has no time to wait for a probe.
+func TestLostWriteOnSlowDisks(t *testing.T) {
+	need.Patience(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var disks slowDisks
+		var lose atomic.Bool
+		g := startGroup(t, 3, func(c *Config) {
+			disks.attach(c)
+			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !lose.Swap(false) }
+		})
+		g.chooseLeader(1, 1)
+		disks.setAll(500 * time.Millisecond)
+		defer startSetters(2, 100*time.Millisecond, 1, g.nodes[1])()
+		s.pass(3 * time.Second)
+
+		lose.Store(true)
+		value := []byte(strings.Repeat("x", 600))
+		if err := g.nodes[2].Set(within(t, 4500*time.Millisecond), []byte("k"), value); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // TestLeaderReadsLogOnce lets a distant member catch up while linearizable reads cause many heartbeats. It measures the

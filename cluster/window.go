@@ -17,6 +17,7 @@ const (
 	windowBytes  = 4 << 20 // size of the large commands on their way; a single command may be larger
 	smallCommand = 4 << 10 // size up to which a command does not count
 	tinyCommand  = 256     // size up to which a copy costs little more than a probe
+	lightLoad    = 8 << 10 // size of the writes in flight up to which small commands are repeated without a probe
 )
 
 // minRate is the minimum rate, in bytes per second, at which commands are expected to reach the other members and their
