@@ -153,7 +153,8 @@ func TestThrottledLeader(t *testing.T) {
 			}
 			return simnet.Link{}
 		})
-		defer runClients(100, time.Second, func(context.Context) {
+		// The values of these clients need 3.6 seconds, which exceeds congestedAfter.
+		defer runClients(150, time.Second, func(context.Context) {
 			_ = n.Set(within(t, 5*time.Second), []byte("k"), []byte(strings.Repeat("x", 3000)))
 		})()
 		stop := timedWriter(g.nodes[3])
