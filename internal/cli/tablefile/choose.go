@@ -225,9 +225,14 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 		plain = plain && !shellSyntax.MatchString(unquoted)
 	}
 	if plain && c.err == nil && len(c.ambiguities(src, o)) == 0 {
-		c.offer(format == "" && (envComment.MatchString(unquoted) || envEscape.MatchString(text)),
-			"--format env interprets its comments and escapes")
-		c.offer((format == Properties || java) && strings.Contains(text, `\`), "--format properties interprets its escapes")
+		if format == "" && (envComment.MatchString(unquoted) || envEscape.MatchString(text)) {
+			c.offer(true, "--format env interprets its comments and escapes")
+			c.showDifference(src, Env, o)
+		}
+		if (format == Properties || java) && strings.Contains(text, `\`) {
+			c.offer(true, "--format properties interprets its escapes")
+			c.showDifference(src, Properties, o)
+		}
 		return &c.File, nil
 	}
 	f, err := settings(src, cmp.Or(format, Env), o)

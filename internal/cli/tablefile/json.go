@@ -77,6 +77,9 @@ func jsonFile(src Source, format string, o Options) (*File, error) {
 	if err == nil && o.Format == "" && format == JSON && f.Largest.Value != nil && *f.Largest.Value != "" {
 		decodes := jsonEntries(src, Consul)(func(Entry) error { return nil }) == nil
 		f.offer(decodes, "--format consul decodes its values from base64")
+		if decodes {
+			f.showFirst(func(e Entry) bool { return *e.Value != "" })
+		}
 	}
 	return f, err
 }

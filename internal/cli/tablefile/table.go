@@ -175,6 +175,7 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 			all = append(all, fmt.Errorf("line %d: it begins with #, so it may be a comment or an entry: "+
 				"use --comments yes to skip such lines, or --comments no to import them", c.comment))
 		}
+		c.showFirst(func(e Entry) bool { return e.Line == c.comment })
 		c.offer(true, fmt.Sprintf("line %d begins with # and is read as an entry (--comments yes skips such lines)",
 			c.comment))
 	}
@@ -225,7 +226,11 @@ func (c *columns) explain(src Source, o Options) (err error) {
 	switch {
 	case other != nil && o.Separator == "":
 		o.Separator = other[1]
-		err = fmt.Errorf("%w. If lines like %.40q are entries, use --separator '%s'", c.err, other[0], other[1])
+		flags := fmt.Sprintf("--separator '%s'", other[1])
+		if strings.Contains(other[1], "=") { // as columns, PORT=80 # web has the value "80 # web"
+			flags = "--format env or --format properties. Only for literal values, without comments or escapes, use " + flags
+		}
+		err = fmt.Errorf("%w. If lines like %.40q are entries, use %s", c.err, other[0], flags)
 	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
 		o.Comments, err = "yes", fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", c.err)
 	default:

@@ -70,8 +70,9 @@ type File struct {
 	flags       string // the flags that select this reading
 	count       int    // number of entries
 	first, last Entry
-	valid       bool // all entries could be read, although keys may be repeated or too long
-	unsorted    bool // the keys are not in the order of export and list
+	affected    Entry // the first entry that an offered reading would change, if that is not the first of the file
+	valid       bool  // all entries could be read, although keys may be repeated or too long
+	unsorted    bool  // the keys are not in the order of export and list
 }
 
 // offer adds another reading of the file to its description, if that reading is possible.

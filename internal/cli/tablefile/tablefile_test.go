@@ -109,7 +109,7 @@ func TestSamples(t *testing.T) {
 		{"pipes.txt", Options{}, `line 1: "a|1" is not a key-value pair: correct or remove the line. ` +
 			`If lines like "a|" are entries, use --separator '|'`, ""},
 		{"pipes.txt", Options{Separator: "|"}, "CSV with '|' and no header", "a=1 | b=2"},
-		{"settings.env", Options{}, "If lines like \"LIMIT=\" are entries, use --separator '='", ""},
+		{"settings.env", Options{}, "If lines like \"LIMIT=\" are entries, use --format env or --format properties", ""},
 		{"settings.env", Options{Separator: "="}, "CSV with '=' and no header", "LIMIT=25 | MOTTO=x, y"},
 		{"settings.ini", Options{}, `line 1: "[main]" is not a key-value pair: correct or remove the line. ` +
 			`If lines like "port = " are entries, use --separator ' = '`, ""},

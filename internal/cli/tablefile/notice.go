@@ -1,0 +1,43 @@
+package tablefile
+
+import (
+	"cmp"
+	"fmt"
+	"hash/maphash"
+)
+
+// Notice describes how the file is read. It shows the first entry that depends on a guess, as it will be stored, so
+// that the user notices a header that has become a key, or a value in base64.
+func (f *File) Notice() string {
+	e := cmp.Or(f.affected, f.first)
+	if e.Value == nil {
+		return f.What
+	}
+
+	const longest = 100
+	value := fmt.Sprintf("%.*q", longest, *e.Value)
+	if len([]rune(*e.Value)) > longest {
+		value += "…"
+	}
+	return fmt.Sprintf("%s. The key %q gets the value %s", f.What, e.Key, value)
+}
+
+// showFirst selects the first entry that matches for the notice, unless it has one.
+func (f *File) showFirst(matches func(Entry) bool) {
+	_ = f.Each(func(e Entry) error { // scan has reported any error
+		if f.affected.Value == nil && e.Value != nil && matches(e) {
+			f.affected = e
+		}
+		return nil
+	})
+}
+
+// showDifference selects the first entry for the notice that would differ in a settings file of the given format.
+func (f *File) showDifference(src Source, format string, o Options) {
+	other, err := settings(src, format, o)
+	if err != nil {
+		return
+	}
+	theirs := other.hashes()
+	f.showFirst(func(e Entry) bool { return theirs[maphash.String(seed, e.Key)] != maphash.String(seed, *e.Value) })
+}

@@ -1,0 +1,28 @@
+package tablefile
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestNoticeShowsAffectedEntry(t *testing.T) {
+	for _, c := range []struct {
+		text string
+		o    Options
+		want string
+	}{
+		{"flag,enabled\nnew_checkout,true\ndark_mode,false\n", Options{}, `"flag" gets the value "enabled"`},
+		{"code,name\nde,Germany\nfr,France\n", Options{}, `"code" gets the value "name"`},
+		{`[{"key":"a","value":""},{"key":"b","value":"ZGFyaw=="}]`, Options{}, `"b" gets the value "ZGFyaw=="`},
+		{"HOST=a\nPORT=80 # web\n", Options{Separator: "="}, `"PORT" gets the value "80 # web"`},
+		{"a=1\nmotd=a\\nb\n", Options{Separator: "=", Name: "app.properties"}, `"motd" gets the value "a\\nb"`},
+		{"red,1\n#fff,white\n", Options{Header: "no"}, `"#fff" gets the value "white"`},
+	} {
+		f, err := recognise([]byte(c.text), c.o)
+		if err != nil {
+			t.Errorf("%q: %v", c.text, err)
+		} else if !strings.HasSuffix(f.Notice(), c.want) {
+			t.Errorf("%q: the notice is %s", c.text, f.Notice())
+		}
+	}
+}
