@@ -45,7 +45,8 @@ import (
 //	checksum   u64, xxhash64 of all preceding bytes
 //
 // A snapshot has the lowest version that can represent its content, so that members with an earlier version of
-// the program can read it if possible.
+// the program can read it if possible. New versions must keep the first five fields and the checksum: see
+// CheckComplete.
 const (
 	snapshotVersion = 1
 	snapshotRoles   = 2
