@@ -21,3 +21,15 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
       - run: .ci/run
+
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    container:
+      image: golang:1.26-bookworm
+      options: --privileged --init --volume /dev:/dev
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: .ci/nightly quick

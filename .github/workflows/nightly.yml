@@ -40,3 +40,15 @@ jobs:
       - if: startsWith(matrix.check, 'patroni')
         run: git clone --quiet --depth 1 --branch v4.1.4 https://github.com/patroni/patroni /tmp/patroni
       - run: .ci/nightly ${{ matrix.check }}
+
+  newest-go:
+    runs-on: ubuntu-24.04
+    container:
+      image: golang:bookworm
+      options: --privileged --init --volume /dev:/dev
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: .ci/nightly quick

@@ -165,13 +165,19 @@ func jsonEntries(src Source, format string) reading {
 		}
 		rest, _ := io.ReadAll(d.Buffered())
 		e := Entry{Line: lineAt(d.InputOffset() + int64(len(rest)-len(bytes.TrimLeft(rest, " \t\r\n,"))))}
-		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+		if isTruncated(err) {
 			err = errors.New("the JSON is truncated: check that the file is complete")
 		} else if errors.As(err, new(*json.SyntaxError)) {
 			err = fmt.Errorf("invalid JSON: correct it (%w)", err)
 		}
 		return e.located(err)
 	}
+}
+
+// isTruncated reports whether a decoder has reached the end of its input too early. Since Go 1.27, only the text of the
+// error may show that.
+func isTruncated(err error) bool {
+	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || err.Error() == "unexpected end of JSON input"
 }
 
 // decode decodes an entry. In a plain object, name is its key; in a list, name is nil.

@@ -26,3 +26,11 @@ func TestNoticeShowsAffectedEntry(t *testing.T) {
 		}
 	}
 }
+
+func TestTruncatedJSON(t *testing.T) {
+	for _, text := range []string{`[{"key":"a","value":"1"}`, `[{"key":"a","value":"1"},`, `{"a":"1"`, `{"a":"1","b`} {
+		if _, err := recognise([]byte(text), Options{}); err == nil || !strings.Contains(err.Error(), "truncated") {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+}
