@@ -112,7 +112,7 @@ func TestSamples(t *testing.T) {
 		{"settings.env", Options{}, "If lines like \"LIMIT=\" are entries, use --format env or --format properties", ""},
 		{"settings.env", Options{Separator: "="}, "CSV with '=' and no header", "LIMIT=25 | MOTTO=x, y"},
 		{"settings.ini", Options{}, `line 1: "[main]" is not a key-value pair: correct or remove the line. ` +
-			`If lines like "port = " are entries, use --separator ' = '`, ""},
+			`If lines like "port = " are entries, use --format env`, ""},
 		{"flat.ini", Options{Separator: " = "}, "CSV with '=' and no header", "port=5432 | host=db"},
 		{"no-table.txt", Options{}, `line 1: "# settings" is not a key-value pair`, ""},
 		{"long-key.csv", Options{}, `line 2: the key "kkkkkkkkkkkkkkkkkkkk"… has 65 characters, but the limit is 64`, ""},
