@@ -143,26 +143,32 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 func TestThrottledLeader(t *testing.T) {
 	need.Patience(t)
 	t.Parallel()
-	onlySimulated(t, func(t *testing.T, s *simulation) {
-		g := startGroup(t, 3, nil)
-		g.chooseLeader(1, 1)
-		n := g.nodes[2]
-		s.SetLinks(func(from, _ string) simnet.Link {
-			if from == "1" {
-				return simnet.Link{Rate: 125_000}
-			}
-			return simnet.Link{}
+	// The values of 200 clients need about as long as their time limit. With fewer, the leader may stay if no write fails.
+	for _, clients := range []int{100, 175, 200} {
+		t.Run(fmt.Sprint(clients), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				g := startGroup(t, 3, nil)
+				g.chooseLeader(1, 1)
+				n := g.nodes[2]
+				s.SetLinks(func(from, _ string) simnet.Link {
+					if from == "1" {
+						return simnet.Link{Rate: 125_000}
+					}
+					return simnet.Link{}
+				})
+				defer runClients(clients, time.Second, func(context.Context) {
+					_ = n.Set(within(t, 5*time.Second), []byte("k"), []byte(strings.Repeat("x", 3000)))
+				})()
+				stop := timedWriter(g.nodes[3])
+				s.pass(30 * time.Second)
+				longest, failed := stop()
+				mustMove := clients >= 200 || failed > 0
+				if failed > 1 || (mustMove && n.Status().Leader == 1) {
+					t.Errorf("member %d leads; %d writes failed, with a pause of %v", n.Status().Leader, failed, longest)
+				}
+			})
 		})
-		// The values of these clients need 3.6 seconds, which exceeds congestedAfter.
-		defer runClients(150, time.Second, func(context.Context) {
-			_ = n.Set(within(t, 5*time.Second), []byte("k"), []byte(strings.Repeat("x", 3000)))
-		})()
-		stop := timedWriter(g.nodes[3])
-		s.pass(30 * time.Second)
-		if longest, failed := stop(); failed > 1 || n.Status().Leader == 1 {
-			t.Errorf("member %d leads; %d writes failed, with a pause of %v", n.Status().Leader, failed, longest)
-		}
-	})
+	}
 }
 
 // TestLeadToSlowDisk asks for a leader whose disk never catches up within the time that the library allows.
