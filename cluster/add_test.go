@@ -111,7 +111,7 @@ func TestAddWithTTL(t *testing.T) {
 // TestAddIsFair adds to one key through all members, one of which has a slow disk. Each client must be about as fast
 // as with plain sets, and each sum must occur once.
 func TestAddIsFair(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var slow atomic.Uint64

@@ -36,7 +36,7 @@ func startUnapplied(t *testing.T) *group {
 
 // TestUnappliedLog checks that a member with an old table is not ready, and is not asked to lead.
 func TestUnappliedLog(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startUnapplied(t)
@@ -68,7 +68,7 @@ func TestUnappliedLog(t *testing.T) {
 
 // TestShortBacklog checks that a member stays ready while it applies a burst for a few seconds.
 func TestShortBacklog(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) {
@@ -92,7 +92,7 @@ func TestShortBacklog(t *testing.T) {
 
 // TestRepeatsOnSlowLink lets writes wait longer than the time after which a lost command is repeated.
 func TestRepeatsOnSlowLink(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	for _, size := range []int{4500, 3500} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
@@ -114,7 +114,7 @@ func TestRepeatsOnSlowLink(t *testing.T) {
 
 // TestLostWriteOnSlowDisks loses a write of the size of Patroni's, which has no time to wait for a probe.
 func TestLostWriteOnSlowDisks(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		var disks slowDisks
@@ -139,7 +139,7 @@ func TestLostWriteOnSlowDisks(t *testing.T) {
 // TestLeaderReadsLogOnce lets a distant member catch up while linearizable reads cause many heartbeats. It measures the
 // reads of the whole process, so it does not run in parallel.
 func TestLeaderReadsLogOnce(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	bytesRead := func(t *testing.T) (n int) {
 		text, _ := os.ReadFile("/proc/self/io")
 		if _, err := fmt.Sscanf(string(text), "rchar: %d", &n); err != nil {
@@ -188,7 +188,7 @@ func TestLeaderReadsLogOnce(t *testing.T) {
 
 // TestCatchingUpInIdleGroup checks that the portions of old entries do not wait for heartbeats.
 func TestCatchingUpInIdleGroup(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		g := startGroup(t, 3, nil)
@@ -217,7 +217,7 @@ func TestCatchingUpInIdleGroup(t *testing.T) {
 
 // TestPromotionWaitsForTable adds a member that has the log at once, but needs several seconds to apply it.
 func TestPromotionWaitsForTable(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		g := startGroup(t, 2, nil)

@@ -171,7 +171,7 @@ func TestLeaderWithoutProgress(t *testing.T) {
 // its link can carry them.
 func TestCatchUpOnSlowLink(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	for name, tc := range map[string]struct {
 		link       simnet.Link
 		keys, size int

@@ -80,7 +80,7 @@ func sent(n *Node) (total uint64) {
 // TestLargeWrites sets 32 values of 1 MiB at once, at 100 Mbit/s.
 func TestLargeWrites(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	for name, through := range map[string]func(leader, i uint64) uint64{
 		"the leader":  func(leader, _ uint64) uint64 { return leader },
 		"a follower":  func(leader, _ uint64) uint64 { return leader%3 + 1 },
@@ -124,7 +124,7 @@ func testLargeWrites(t *testing.T, s *simulation, through func(leader, i uint64)
 // must not pile up in the log, and a set that reports no effect must have none.
 func TestTooManyLargeWrites(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
 		s.slowNetwork()
@@ -164,7 +164,7 @@ func TestTooManyLargeWrites(t *testing.T) {
 // TestLargestValue sets a value of the maximum size through a follower, at 100 Mbit/s and with disks that need a second
 // for it.
 func TestLargestValue(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		var disks slowDisks
@@ -197,7 +197,7 @@ func TestLargestValue(t *testing.T) {
 // TestLargeWritesAreSentOnce fills the windows of all members, on networks that need longer for this than a call waits
 // before it suspects a loss.
 func TestLargeWritesAreSentOnce(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	for name, tc := range map[string]struct{ members, mbits, count uint64 }{
 		"five members at 100 Mbit": {5, 100, 20},
@@ -264,7 +264,7 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 // TestAbandonedLargeWrites lets a client of each member give up on large values for half a minute, at 10 Mbit/s.
 // No more than the windows may remain on their way.
 func TestAbandonedLargeWrites(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
@@ -291,7 +291,7 @@ func TestAbandonedLargeWrites(t *testing.T) {
 // TestSnapshotsInARow lets a follower catch up by snapshots that are out of date when they arrive. The library then
 // starts a second transfer while one is running, and the two must not abort each other forever.
 func TestSnapshotsInARow(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 10, 2 })

@@ -111,7 +111,7 @@ func TestStale(t *testing.T) {
 
 // TestElectionIsNotStale replaces the leader of an idle group, also with an election timeout of five seconds.
 func TestElectionIsNotStale(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, rtt := range []time.Duration{DefaultRTT, 10 * DefaultRTT} {
 		t.Run(fmt.Sprint(rtt), func(t *testing.T) {
@@ -168,7 +168,7 @@ func TestStartsStale(t *testing.T) {
 // TestHistoryEndsWithLargeValue reads the history while a large value is replaced. The history omits a replaced value,
 // so it must then include the change that has replaced it.
 func TestHistoryEndsWithLargeValue(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	n := startGroup(t, 1, nil).nodes[1]
 	large := strings.Repeat("x", state.LargeValue)

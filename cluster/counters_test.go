@@ -38,7 +38,7 @@ func mustChangeAll(t *testing.T, n *Node, changes []change.Change) []change.Resu
 // TestCountersDoNotDelayLeases lets leases expire just after many other keys, or during their checkpoints. Unmarked
 // counters are stored like leases.
 func TestCountersDoNotDelayLeases(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, tc := range []struct {
 		name       string
@@ -99,7 +99,7 @@ func TestCountersExpireInSmallCommands(t *testing.T) {
 // TestNewLeaderContinuesCheckpoints checks that a member which has started with counters does not save all of them as
 // soon as it leads.
 func TestNewLeaderContinuesCheckpoints(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		const counters = 4096
@@ -131,7 +131,7 @@ func TestNewLeaderContinuesCheckpoints(t *testing.T) {
 // TestCounterCheckpoints compares the checkpoints of counters with those of leases, and checks that they outlast a
 // restart.
 func TestCounterCheckpoints(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		const counters, leases = 20 * manyOperations, manyOperations
@@ -314,7 +314,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 
 // TestCountersExpireDespiteRestarts restarts each member more often than every counterNoteInterval.
 func TestCountersExpireDespiteRestarts(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, members := range []int{1, 3} {
 		t.Run(fmt.Sprint(members, " members"), func(t *testing.T) {

@@ -75,7 +75,7 @@ func overwrite(t *testing.T, n *Node, mib int) {
 
 // TestFreesOwnLog lets another program fill the disk of a member with a long log and a small table.
 func TestFreesOwnLog(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		log    int // MiB
@@ -113,7 +113,7 @@ func TestFreesOwnLog(t *testing.T) {
 
 // TestLogLargerThanDisk sends a member more entries than its disk holds, faster than it checks the free space.
 func TestLogLargerThanDisk(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	for _, role := range []string{"leader", "follower", "restarted"} {
 		t.Run(role, func(t *testing.T) {
@@ -144,7 +144,7 @@ func TestLogLargerThanDisk(t *testing.T) {
 
 // TestReserveFollowsTable checks that a member keeps the space for one snapshot of its table, and no more.
 func TestReserveFollowsTable(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disk smallDisk
@@ -213,7 +213,7 @@ func TestUnopenedLogHasNoPosition(t *testing.T) {
 
 // TestFreesLogForLargeEntry sends a member an entry that needs more than its headroom, while its log is short.
 func TestFreesLogForLargeEntry(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disk smallDisk

@@ -68,7 +68,7 @@ func (s *simulation) pass(d time.Duration) {
 // TestCrashAtDistance ends the leader's process several times. Each time, one election must be enough.
 func TestCrashAtDistance(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	for _, tc := range []struct {
 		size      int
 		roundTrip time.Duration
@@ -106,7 +106,7 @@ func TestCrashAtDistance(t *testing.T) {
 // TestLeaderStaysNear checks that neither a stop nor a crash moves the leadership to a distant member.
 func TestLeaderStaysNear(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	for far := uint64(1); far <= 3; far++ {
 		t.Run(fmt.Sprint("member ", far), func(t *testing.T) {
 			t.Parallel()
@@ -136,7 +136,7 @@ func TestLeaderStaysNear(t *testing.T) {
 
 // TestChosenLeaderHolds checks that a distant member that an operator has chosen leads until it restarts.
 func TestChosenLeaderHolds(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.farAway(1)
@@ -159,9 +159,9 @@ func TestChosenLeaderHolds(t *testing.T) {
 // TestLeadershipDoesNotFlap lets the only member that is close to a majority lose the leadership through a fault. It
 // must get the leadership back only after it has been healthy for ten minutes.
 func TestLeadershipDoesNotFlap(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
-	short := need.Short(t)
+	short := need.BelowNight()
 	// Member 1 reaches 2 and 3 within 2 ms. All other pairs are 40 ms apart.
 	star := func(a, b uint64) time.Duration {
 		if min(a, b) == 1 && max(a, b) <= 3 {
@@ -284,7 +284,7 @@ func TestRoundTrips(t *testing.T) {
 
 // TestLostLeaderAtDistance cuts off the leader several times. Members that time out together must not split the vote.
 func TestLostLeaderAtDistance(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.distances(func(_, _ uint64) time.Duration { return 150 * time.Millisecond })
@@ -310,7 +310,7 @@ var idleSize = flag.Uint64("cluster.idle", 8, "number of members in TestIdleTraf
 // TestIdleTraffic checks the traffic of an idle group with three voters. It may grow with the number of pairs, but not
 // faster.
 func TestIdleTraffic(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		const seconds = 8

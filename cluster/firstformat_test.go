@@ -64,7 +64,7 @@ func testRestoreFirstFormat(t *testing.T) {
 // TestRestoreDamagedFirstFormat damages each file in turn: it flips a byte in the middle, truncates the file, or
 // removes it. A restore either has all keys, or fails and writes nothing.
 func TestRestoreDamagedFirstFormat(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	simulate(t, testRestoreDamagedFirstFormat)
 }

@@ -94,7 +94,7 @@ func holdLockOn(t *testing.T, n *Node) (check func()) {
 
 // TestCommandsWhileMemberLags checks that no command disturbs the writes while member 2 catches up.
 func TestCommandsWhileMemberLags(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	lead, remove := (*Node).Lead, (*Node).RemoveMember
 	stop := func(n *Node, ctx context.Context, _ uint64) error { n.HandOver(ctx); return nil }
@@ -141,7 +141,7 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 
 // TestThrottledLeader limits the leader to 1 Mbit/s, while clients write 2.4 Mbit/s.
 func TestThrottledLeader(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	// The values of 200 clients need about as long as their time limit. With fewer, the leader may stay if no write fails.
 	for _, clients := range []int{100, 175, 200} {
@@ -173,7 +173,7 @@ func TestThrottledLeader(t *testing.T) {
 
 // TestLeadToSlowDisk asks for a leader whose disk never catches up within the time that the library allows.
 func TestLeadToSlowDisk(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var disks slowDisks
@@ -242,7 +242,7 @@ func TestAbandonedTransfer(t *testing.T) {
 // TestProbationNeedsFault checks that voters which have handed over to a closer one remain candidates.
 func TestProbationNeedsFault(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		place := map[uint64]time.Duration{1: 20, 2: 0, 3: 40, 4: 190, 5: 200} // on a line
 		s.distances(func(a, b uint64) time.Duration { return (place[a] - place[b]).Abs() * time.Millisecond })
@@ -268,7 +268,7 @@ func TestProbationNeedsFault(t *testing.T) {
 
 // TestTwoSlowDisks checks that the leadership moves once, to the fastest disk, also if it must wait for a probation.
 func TestTwoSlowDisks(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, probation := range []bool{false, true} {
 		t.Run(fmt.Sprint("probation ", probation), func(t *testing.T) {
@@ -298,7 +298,7 @@ func TestTwoSlowDisks(t *testing.T) {
 
 // TestLaggingNodeIsStale checks that a node is stale while it is far behind, but not after a short burst.
 func TestLaggingNodeIsStale(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
@@ -371,7 +371,7 @@ func TestRemovalAfterRestart(t *testing.T) {
 
 // TestFormerLeaderLags checks that entries which were never committed do not make a member current.
 func TestFormerLeaderLags(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)

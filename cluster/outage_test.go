@@ -37,7 +37,7 @@ func TestRestartWhileMemberIsDead(t *testing.T) {
 // TestLeaseSurvivesOutage checks that a lease does not end because its holder could not renew it, and that the lease
 // of a dead holder ends afterwards.
 func TestLeaseSurvivesOutage(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	const ttl, alive, dead = 10 * time.Second, 1, 2
 	for _, c := range []struct{ before, outage, pause time.Duration }{
@@ -75,7 +75,7 @@ func TestLeaseSurvivesOutage(t *testing.T) {
 
 // TestLeaseSurvivesUnnoticedOutage causes outages during which the members still believe in their leader.
 func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	const ttl, outage = 10 * time.Second, 15 * time.Second
 	for _, cause := range []string{"hanging disks", "full disks", "long election timeout"} {

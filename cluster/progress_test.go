@@ -36,7 +36,7 @@ func wantProgress(t *testing.T, g *group, d time.Duration, meanwhile func()) {
 // TestCommitsStalled checks that all members report a leader that commits nothing. An idle group and a busy one are
 // fine.
 func TestCommitsStalled(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for name, lost := range map[string]func(*pb.Message) bool{
 		"entries are lost":  func(m *pb.Message) bool { return m.Type == pb.Replicate && len(m.Entries) > 0 },
@@ -108,7 +108,7 @@ func TestCatchingUp(t *testing.T) {
 
 // TestCatchingUpBySnapshot checks that all members report the part of a snapshot that a member has received.
 func TestCatchingUpBySnapshot(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 20, 2 })

@@ -11,7 +11,7 @@ import (
 
 // TestRestartAtLongRoundTrip checks that both the links and the stream for a snapshot connect to a distant member.
 func TestRestartAtLongRoundTrip(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, trip := range []time.Duration{600 * time.Millisecond, 1200 * time.Millisecond} {
 		t.Run(trip.String(), func(t *testing.T) {

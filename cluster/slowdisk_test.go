@@ -163,7 +163,7 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 // TestEntryReachesSlowDisksLate makes all disks slow with one entry, which the followers receive seconds after the
 // leader. Their acknowledgments arrive before the status messages that show their slow disks.
 func TestEntryReachesSlowDisksLate(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for phase := time.Duration(0); phase < time.Second; phase += watchInterval / 2 { // between two status messages
 		t.Run(phase.String(), func(t *testing.T) {

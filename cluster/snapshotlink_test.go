@@ -63,7 +63,7 @@ func (l *lagging) timeToWrite(id uint64) time.Duration {
 // TestLeaderThatCannotSendSnapshot checks that a leader resigns if it can send neither the snapshot nor entries,
 // although the follower that needs the snapshot responds.
 func TestLeaderThatCannotSendSnapshot(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	t.Run("large packets are lost", func(t *testing.T) {
 		onlySimulated(t, func(t *testing.T, s *simulation) {
@@ -118,7 +118,7 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 // TestSlowSnapshotKeepsLeader checks that a snapshot with a long pause arrives without an election, while the
 // other follower is silent.
 func TestSlowSnapshotKeepsLeader(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, restart := range []bool{false, true} {
 		t.Run(fmt.Sprint("restart=", restart), func(t *testing.T) {
@@ -147,7 +147,7 @@ func TestSlowSnapshotKeepsLeader(t *testing.T) {
 // TestSlowHandshakeKeepsLeader checks that the handshake of a snapshot's stream does not shorten the time for its first
 // part. Each takes less than the 2 s after which a leader resigns, but together they take longer.
 func TestSlowHandshakeKeepsLeader(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		l := startLagging(t, 100_000)

@@ -81,7 +81,7 @@ func (f pausedSnapshots) Create(name string) (vfs.File, error) {
 // TestOneSnapshotSuffices writes at half the speed of a member's link. The leader takes several snapshots during the
 // transfer, and more while the member receives the entries after it.
 func TestOneSnapshotSuffices(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for name, saving := range map[string]time.Duration{"idle leader": 0, "the leader is saving": 4 * time.Second} {
 		t.Run(name, func(t *testing.T) {
@@ -109,7 +109,7 @@ func TestOneSnapshotSuffices(t *testing.T) {
 
 // TestHeldLogIsReleased checks each reason for which a leader no longer keeps its log for a member.
 func TestHeldLogIsReleased(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for name, event := range map[string]func(*absence, *smallDisk){
 		"the member dies":      func(a *absence, _ *smallDisk) { a.stop(3); a.world.pass(75 * time.Second) },
@@ -156,7 +156,7 @@ func oldestLogFile(t *testing.T, dataDir string) string {
 // TestLogOverhead checks that a snapshot for the size of the log keeps the configured number of entries, even if they
 // do not fit into the cache.
 func TestLogOverhead(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for overhead, want := range map[uint64]int32{10: 1, 1_000_000: 0} {
 		t.Run(fmt.Sprint(overhead), func(t *testing.T) {
@@ -191,7 +191,7 @@ func startSmallAbsence(t *testing.T, s *simulation) (*absence, *smallDisk) {
 }
 
 func TestSnapshotThatDoesNotFit(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		a, disk := startSmallAbsence(t, s)
@@ -212,7 +212,7 @@ func TestSnapshotThatDoesNotFit(t *testing.T) {
 
 // TestBrokenTransferFreesItsSpace checks that the remains of a transfer do not prevent the next one.
 func TestBrokenTransferFreesItsSpace(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		a, disk := startSmallAbsence(t, s)

@@ -47,7 +47,7 @@ func startSetters(each int, pause time.Duration, size int, nodes ...*Node) (stop
 
 // TestSlowLeaderBesideProbation slows down the leader's disk while both other members are on probation.
 func TestSlowLeaderBesideProbation(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	for _, took := range []time.Duration{150 * time.Millisecond, 400 * time.Millisecond, 800 * time.Millisecond} {
 		t.Run(took.String(), func(t *testing.T) {
@@ -72,7 +72,7 @@ func TestSlowLeaderBesideProbation(t *testing.T) {
 
 // TestDisksThatAreSlowWhileLeading checks that the leadership comes to rest, although each move looks like a gain.
 func TestDisksThatAreSlowWhileLeading(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		var disks slowDisks
@@ -93,7 +93,7 @@ func TestDisksThatAreSlowWhileLeading(t *testing.T) {
 
 // TestNegligibleGain has distances on both sides of negligibleDistance.
 func TestNegligibleGain(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.distances(func(a, b uint64) time.Duration {
@@ -115,7 +115,7 @@ func TestNegligibleGain(t *testing.T) {
 
 // TestSuccessorsWin transfers the leadership during writes, while the time of a sync varies.
 func TestSuccessorsWin(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.distances(func(_, _ uint64) time.Duration { return 2 * time.Millisecond })
@@ -143,7 +143,7 @@ func TestSuccessorsWin(t *testing.T) {
 
 // TestSuccessorWithFullDisk stops a leader while one follower refuses writes.
 func TestSuccessorWithFullDisk(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		var used [4]atomic.Uint64

@@ -57,7 +57,6 @@ func (c *commandTable) ChangeAll(ctx context.Context, changes []change.Change) (
 // TestStatementIsOneCommand checks that the table gets all sets of a statement at once, in both protocols, and that the
 // sets before an error remain.
 func TestStatementIsOneCommand(t *testing.T) {
-	need.Patience(t)
 	table := &commandTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
 	w := dialWire(t, addr)
@@ -257,9 +256,9 @@ func newPipeline(r *rand.Rand) []string {
 // TestPipelines expects the same responses and the same keys from random pipelines as if the server ran each statement
 // by itself.
 func TestPipelines(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	n := 600
-	if need.Short(t) {
+	if need.BelowCI(t) {
 		n = 100
 	}
 	if *faultRuns > 0 {

@@ -104,7 +104,7 @@ func (r *leavingRig) expect(t *testing.T, committed bool) {
 
 // TestStatementBeforeCommit ends sessions whose commit was sent after a slow statement.
 func TestStatementBeforeCommit(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	const asynchronous = "synchronous_commit = off"
 

@@ -71,7 +71,7 @@ var otherShapes = []computed.Statement{
 // TestKeysThatAreSent checks that typical statements need only a few keys, also in databases with other operators, and
 // under every isolation level. The oracle checks their results.
 func TestKeysThatAreSent(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	s := newComputedSession(t)
 	statements := slices.Concat(computed.Statements, otherShapes)
@@ -173,7 +173,7 @@ func TestNoteOnKeys(t *testing.T) {
 
 // TestLargeRowsWithLateGets returns rows that exceed the memory budget, from the server and from the table.
 func TestLargeRowsWithLateGets(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	pg, table, big := pgtest.New(t, pgtest.Options{}), wiretest.NewTable(), strings.Repeat("v", 1<<20)
 	table.Put("1", big)

@@ -95,7 +95,7 @@ func sayAll(t *testing.T, addr string, cut func([]byte) [][]byte, lines []string
 // TestConversationsPostgres expects identical responses to random conversations from PostgreSQL and through
 // the proxy.
 func TestConversationsPostgres(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	n := 200
 	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)

@@ -50,7 +50,7 @@ var bulkConversations = []stepConversation{
 // TestCosts compares the round trips and Raft commands of each conversation with a table. The proxy and a real node run
 // in simulated time, which stands still during a conversation. So no timer adds a message or a command.
 func TestCosts(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := newStepRig(t).pg
 	got := costsHeader + fmt.Sprintf("%-24s", "conversation")
 	for _, d := range stepDrivers {

@@ -110,7 +110,7 @@ END $$;
 // TestFaultsPostgres is TestFaults with real servers. Through the proxy, the client must see the responses of
 // a server that has the functions in SQL, or a prefix of them.
 func TestFaultsPostgres(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	n := 400
 	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)

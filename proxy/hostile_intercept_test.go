@@ -204,7 +204,7 @@ func TestInterceptCutOff(t *testing.T) {
 
 // TestInterceptServerDies kills the server while rows are intercepted.
 func TestInterceptServerDies(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, release := blockAt(table, 3000, func(ctx context.Context) error { return ctx.Err() })
@@ -294,7 +294,7 @@ func manyCalls(calls, size int) string {
 // one has as many calls as can have values of their own, the second one has more. The memory needed is a few
 // times the size of the statement.
 func TestLargestStatementWithManyCalls(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	for _, calls := range []int{10_000, 20_000} {
 		s, said := modelSession(t)
@@ -313,7 +313,7 @@ func TestLargestStatementWithManyCalls(t *testing.T) {
 
 // TestManyCallsPostgres runs statements with many calls in PostgreSQL.
 func TestManyCallsPostgres(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
@@ -352,7 +352,7 @@ func TestTooManyValues(t *testing.T) {
 // TestWholeTable runs statements that need the whole table, with a table of 100,000 keys and with one that is
 // too large.
 func TestWholeTable(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()

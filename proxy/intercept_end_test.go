@@ -24,7 +24,7 @@ const endless = " FROM generate_series(1, 1000000) g, generate_series(1, 1000000
 // TestInterceptEndlessRows ends endless statements by canceling a waiting set, and by an error in a row. In
 // both cases PostgreSQL must be canceled, and the next statement must not be affected.
 func TestInterceptEndlessRows(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting := make(chan struct{}, 1)
@@ -129,7 +129,7 @@ func TestTLSStreamsEnd(t *testing.T) {
 // running set has ended, the client gets the same error as without a proxy. A server that is blocked because
 // its rows are not read ends without an error message.
 func TestServerEndsDuringIntercept(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, goOn := make(chan struct{}, 1), make(chan error)

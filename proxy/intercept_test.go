@@ -197,7 +197,7 @@ func TestInterceptDescribedBadly(t *testing.T) {
 // TestInterceptGiantArrays makes the server send an array with a very large value, and an invalid one with
 // very many elements.
 func TestInterceptGiantArrays(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	large := strings.Repeat("x", 32<<20)
 	p := newScripted(t, interceptAnswers(description(columnOfCall(0), "n"), row("{k,"+large+"}", "1")))
 	feedAll(t, p.s, query(textSetAndColumn))

@@ -116,7 +116,7 @@ func TestListenToRareChanges(t *testing.T) {
 // TestSlowListener listens without reading. Other clients still get their notifications, and the session ends
 // with its client.
 func TestSlowListener(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()

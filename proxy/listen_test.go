@@ -168,7 +168,7 @@ func TestListenPgx(t *testing.T) {
 // TestListenersMissNothing runs clients that execute statements while they listen. Each must be notified of
 // every change, in order.
 func TestListenersMissNothing(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()

@@ -82,7 +82,7 @@ func (h *heapWatch) pour(w io.Writer, n int) {
 
 // TestLargeFieldsOfTheServer reads fields of up to 256 MiB from PostgreSQL, in a row and in COPY data.
 func TestLargeFieldsOfTheServer(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
@@ -129,7 +129,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 // TestLargeFieldsOfTheClient sends a parameter and COPY data of many MiB to PostgreSQL, in a session that has
 // a prepared statement with a call.
 func TestLargeFieldsOfTheClient(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
@@ -174,7 +174,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 
 // TestGigabyte sends a message of the maximum size to a server that echoes it.
 func TestGigabyte(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	size := 1<<30 - 1
 	server := newEcho(t)
@@ -230,7 +230,7 @@ func newEcho(t *testing.T) (addr string) {
 // TestFullBuffers fills the buffers of both directions before either side reads. A client that reads and
 // writes at the same time, as PostgreSQL requires, gets all responses.
 func TestFullBuffers(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
@@ -275,7 +275,7 @@ func TestFullBuffers(t *testing.T) {
 // TestWriteAllThenRead writes a complete pipeline before it reads. With PostgreSQL this works as long as the
 // responses fit into the socket buffers, so it must also work with the proxy.
 func TestWriteAllThenRead(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -294,7 +294,7 @@ func TestWriteAllThenRead(t *testing.T) {
 // TestClientThatNeverReads runs clients that do not read their rows. This must block only their own server
 // sessions.
 func TestClientThatNeverReads(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	srv, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	other := dialWire(t, addr)

@@ -82,7 +82,7 @@ func outcomeOf(w *wireConn, texts []string) (said []string) {
 // the same rows and the same transaction state as in PostgreSQL.
 func TestQueryStrings(t *testing.T) {
 	n := 2000
-	if need.Short(t) {
+	if need.BelowCI(t) {
 		n = 200
 	}
 	if *faultRuns > 0 {

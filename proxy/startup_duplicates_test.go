@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
 
@@ -57,7 +56,6 @@ func TestDuplicateStartupParameters(t *testing.T) {
 // TestCertificateForAnotherUser shows a certificate for one user, names two users in the startup packet, and
 // expects that only the effective user counts.
 func TestCertificateForAnotherUser(t *testing.T) {
-	need.Patience(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	ca := newAuthority(t)
 	a := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)}

@@ -27,14 +27,14 @@ func retainedBytes(srv *Server) (n int) {
 // TestForgottenNames creates statements and portals under new names, and destroys them in SQL. The session's memory
 // must stay flat, the names that still exist must keep working, and few statements may need an additional query.
 func TestForgottenNames(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`,
 		"CREATE")
 	const get, write = `SELECT raftable('k')`, `SELECT raftable('w', g::text) FROM generate_series(1, 2) g`
 	asPDO := []string{`parse "s#" "` + get + `"`, "sync", `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`}
 	many := 100_000
-	if need.Short(t) {
+	if need.BelowNight() {
 		many = 2000
 	}
 	for _, c := range []struct {

@@ -19,7 +19,7 @@ var (
 // TestRandomTransactions compares random sessions with and without the proxy. Each subtest can be repeated alone.
 func TestRandomTransactions(t *testing.T) {
 	runs, seed := 33, cmp.Or(*txSeed, rand.Uint64())
-	if need.Short(t) {
+	if need.BelowCI(t) {
 		runs = 11
 	}
 	t.Logf("seed %d", seed)

@@ -137,7 +137,7 @@ func (t *turnTable) turnEnds(time.Duration) {
 // TestTurn checks the limits for the work that a session does while it blocks the other sessions of its event
 // loop: the number of values that it reads, and their size. It must not parse new query strings there.
 func TestTurn(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	for _, c := range heavyTurns {
@@ -176,7 +176,7 @@ func TestTurn(t *testing.T) {
 // the next message arrives. If there are many, it must leave the event loop first. With few portals it may leave
 // the loop too, if another goroutine still owns the session, so one get on the loop is enough.
 func TestTurnWithManyPortals(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	table := &turnTable{Table: wiretest.NewTable()}

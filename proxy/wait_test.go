@@ -96,7 +96,7 @@ func TestStatementTimeout(t *testing.T) {
 
 // TestStatementTimeoutEndsPlanning exceeds statement_timeout during the planning of a statement.
 func TestStatementTimeoutEndsPlanning(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	var slow atomic.Bool
 	slow.Store(true)

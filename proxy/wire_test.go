@@ -130,10 +130,10 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	ragged := both
 	ragged.cut = cuts["random borders"]
 	whole, each, all, part := 1, 1, 1, 4
-	if need.Short(t) {
+	if need.BelowNight() {
 		each, all, part = 4, 10, 20
 	}
-	if need.Quick() {
+	if !need.Race && need.BelowCI(t) {
 		whole, each, all, part = 3, 36, 80, 120
 	}
 	return []wireVariant{

@@ -23,7 +23,6 @@ import (
 	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -381,7 +380,6 @@ func rawState(t *testing.T, c *pgx.Conn, extended bool, statements ...string) (s
 
 // TestHostileClients: nothing that a client can put into its session or schema makes it a member of a role.
 func TestHostileClients(t *testing.T) {
-	need.Patience(t)
 	g := startGuarded(t, Config{}, change.Writers{"": "flags"})
 	for name, statements := range map[string][]string{
 		"its own objects come first": {

@@ -99,7 +99,7 @@ func TestCReadsTheSame(t *testing.T) {
 
 // TestCUnderValgrind checks that the C reader makes no invalid access to memory, and frees all of it.
 func TestCUnderValgrind(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	valgrind := need.Program(t, "valgrind")
 	runC(t, valgrind, "-q", "--error-exitcode=1", "--leak-check=full", compileC(t), "dump", randomSegment(t))
 }
@@ -132,7 +132,7 @@ func TestCReadsWhileWritten(t *testing.T) { checkBankInC(t) }
 
 // TestCWithSanitizers is TestCReadsWhileWritten with the compiler's sanitizers.
 func TestCWithSanitizers(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	for name, flags := range map[string][]string{
 		"thread": {"-g", "-fsanitize=thread"}, "address": {"-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"},
 	} {
@@ -186,7 +186,7 @@ func (b *lockedBuffer) String() string {
 
 // TestCDamagedSegments compares the C reader, built with sanitizers, with the Go reader on damaged segments.
 func TestCDamagedSegments(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	program := compileC(t, "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 	segments := readCorpus(t)
 	if len(segments) < 10 {

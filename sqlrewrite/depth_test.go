@@ -138,7 +138,7 @@ func towering(t *testing.T) {
 		t.Logf("%s: depth %d, %d bytes, %v", name, seen.depth, len(s), err)
 	}
 	parsed, randomTowers, rnd := 0, 80, rand.New(rand.NewSource(1))
-	if raceEnabled {
+	if need.Race {
 		randomTowers = 15
 	}
 	for range randomTowers {
@@ -172,7 +172,7 @@ func TestDepth(t *testing.T) {
 		towering(t)
 		return
 	}
-	need.Time(t)
+	need.CI(t)
 	sh := need.Program(t, "sh")
 	for _, kib := range []int{128, 512, 8192} {
 		t.Run(fmt.Sprint(kib, "KiB"), func(t *testing.T) {
@@ -191,7 +191,7 @@ func TestDepth(t *testing.T) {
 
 // TestLimits shows that flat texts of any length are accepted, and that deep ones are not.
 func TestLimits(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	flat := map[string]string{
 		"IN list":      repeat("select raftable('a') where 1 in (1", ",1", ")")(200_000),
 		"VALUES":       repeat("insert into t values (1,'a',raftable('b'))", ",(1,'a','b')", "")(100_000),

@@ -35,7 +35,7 @@ func FuzzGrammar(f *testing.F) {
 // in place of other parts.
 func TestGrammar(t *testing.T) {
 	statements, step, planned := regressStatements(t), 1, 0
-	if need.Short(t) {
+	if need.BelowNight() {
 		step = 40
 	}
 	for i := 0; i < len(statements); i += step {

@@ -11,7 +11,7 @@ import (
 
 // TestTooManyCalls checks which statements are refused, and the error position.
 func TestTooManyCalls(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	height, wide := depthLimit/2, 2*maxAncestors/depthLimit
 	for name, text := range map[string]string{
 		"many": "SELECT 1 IN (raftable('a')" + strings.Repeat(",raftable('a')", maxCalls) + ")",

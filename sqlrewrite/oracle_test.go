@@ -102,7 +102,7 @@ func TestOracle(t *testing.T) {
 // TestOracleAtRandom does the same with random statements, most of which have a mistake. PostgreSQL also runs the
 // rewritten form of all of them, and must report the same as for the original.
 func TestOracleAtRandom(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	conn, p := oracle(t), newPair(t)
 	p.mistakes = true
 	seen := map[Class]int{}

@@ -258,7 +258,7 @@ func (s *sentences) statement() string {
 
 // TestRewrittenAtRandom compares random statements.
 func TestRewrittenAtRandom(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	p := newPair(t)
 	p.unordered, p.mistakes = true, true
 	seen := map[string]int{}

@@ -12,7 +12,7 @@ import (
 
 // TestEntryCache compares the cache with a plain slice while the log grows, is truncated, and skips indexes.
 func TestEntryCache(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	var r entryCache
 	var log []pb.Entry // all entries since the last gap
 	next := uint64(1)

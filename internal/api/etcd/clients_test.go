@@ -90,7 +90,7 @@ func TestEtcdctl(t *testing.T) {
 
 // TestPython runs programs that use the client libraries for Python.
 func TestPython(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	const python = "/usr/bin/python3" // Debian's Python, for which its packages are built
 	for module, program := range map[string]string{

@@ -41,14 +41,14 @@ const maxDifferences = 5
 // TestRandom sends the same random calls to this server and to an etcd server. All responses, errors and watch events
 // must be equal, except that there is a constant difference between the revisions.
 func TestRandom(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	seed := *randomSeed
 	if seed == 0 {
 		seed = uint64(time.Now().UnixNano())
 	}
 	n := *randomCount
-	if need.Short(t) {
+	if need.BelowCI(t) {
 		n = min(n, 500)
 	}
 	t.Logf("-etcd.seed %d", seed)

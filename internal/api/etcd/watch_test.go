@@ -88,7 +88,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 
 // TestProgressNotification: after ten minutes, an idle watch gets the current revision if it has asked for it.
 func TestProgressNotification(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	simulate(t, testProgressNotification)
 }
@@ -234,7 +234,7 @@ func testCompactedWatch(t *testing.T, network *simnet.Network) {
 // TestFeedGap: if the history lacks changes that the feed has not processed, all watches are pending, since each may
 // have missed a change.
 func TestFeedGap(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	simulate(t, testFeedGap)
 }
@@ -266,7 +266,7 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 // TestSlowWatch does not read the responses to a watch while the history forgets the changes. The server must not store
 // them for the client, so the watch ends.
 func TestSlowWatch(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	simulate(t, testSlowWatch)
 }

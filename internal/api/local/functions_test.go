@@ -290,7 +290,7 @@ func TestHeaderInCPlusPlus(t *testing.T) {
 
 // TestFunctionsInC runs testdata/functions.c.
 func TestFunctionsInC(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	dir := library(t)
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/functions.c", dir+"/libraftable.a",
 		"-o", dir+"/functions")

@@ -299,7 +299,7 @@ func run(t *testing.T, env []string, args ...string) string {
 
 // TestExamples runs the same commands with the example programs in all languages.
 func TestExamples(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	dir := library(t)
 	env := []string{"LD_LIBRARY_PATH=" + dir}
 	for _, p := range []struct {
@@ -333,7 +333,7 @@ func TestExamples(t *testing.T) {
 
 // TestTroubleInC runs testdata/trouble.c.
 func TestTroubleInC(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	dir := library(t)
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/trouble.c", dir+"/libraftable.a",
 		"-o", dir+"/trouble")
@@ -413,7 +413,7 @@ func checkExample(t *testing.T, n *node, env, program []string) {
 
 // TestPrintedProgram compiles the program in the documentation.
 func TestPrintedProgram(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	text, err := os.ReadFile("../../../docs/shared-memory.md")
 	if err != nil {
 		t.Fatal(err)

@@ -108,7 +108,7 @@ func TestOtherSpelling(t *testing.T) {
 
 // TestURLsSurviveRestart: Patroni has left the group's store, and the nodes have restarted since.
 func TestURLsSurviveRestart(t *testing.T) {
-	need.Patience(t)
+	need.CIWithRace(t)
 	t.Parallel()
 	simulate(t, func(_ *testing.T, s *simulation) {
 		a, b, _ := s.startPatroni()

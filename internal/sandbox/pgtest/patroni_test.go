@@ -32,6 +32,7 @@ func newManagedServer(t *testing.T) *Server {
 
 // After a crash, postmaster.pid may name an unrelated process, which must survive the end of the server.
 func TestCloseSparesReusedPid(t *testing.T) {
+	need.CI(t)
 	s := newManagedServer(t)
 	if err := s.launch(syscall.SIGTERM, "false"); err != nil {
 		t.Fatal(err)
@@ -60,6 +61,7 @@ func TestCloseSparesReusedPid(t *testing.T) {
 
 // initdb removes its files in /dev/shm after SIGTERM, but not after SIGKILL. Close must let it do so, and wait for it.
 func TestCloseLetsInitdbCleanUp(t *testing.T) {
+	need.CI(t)
 	s := newManagedServer(t)
 	dir, err := s.acc.tempDir("")
 	if err != nil {
@@ -92,6 +94,7 @@ func TestCloseLetsInitdbCleanUp(t *testing.T) {
 // TestCloseDuringInitdb closes a server while initdb runs its bootstrap process, which does not clean up after a
 // signal. A shell takes the place of Patroni.
 func TestCloseDuringInitdb(t *testing.T) {
+	need.CI(t)
 	s := newManagedServer(t)
 	err := s.launch(syscall.SIGTERM, "sh", "-c", `"$0" --no-sync "$1"; exit`, programIn(s.bin, "initdb"), s.DataDir())
 	if err != nil {

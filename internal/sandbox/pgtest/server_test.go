@@ -29,6 +29,7 @@ func psql(t *testing.T, url, sql string) (string, error) {
 }
 
 func TestAuthMethods(t *testing.T) {
+	need.CI(t)
 	for _, tc := range []struct {
 		auth        string
 		stored      string // pattern for the stored password
@@ -60,6 +61,7 @@ func TestAuthMethods(t *testing.T) {
 }
 
 func TestStopKillRestart(t *testing.T) {
+	need.CI(t)
 	s := New(t, Options{})
 	if _, err := psql(t, s.URL(), "create table kept as select 1 as n"); err != nil {
 		t.Fatal(err)
@@ -100,6 +102,7 @@ func TestStopKillRestart(t *testing.T) {
 }
 
 func TestCloseLeavesNothing(t *testing.T) {
+	need.CI(t)
 	for _, killed := range []bool{false, true} {
 		s := New(t, Options{Dir: shortDir(t)})
 		segments := sysvSegments(t)
@@ -160,7 +163,7 @@ func interlockID(t *testing.T, dataDir string) string {
 }
 
 func TestTemplateIsReused(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	dir := shortDir(t)
 	templates := filepath.Join(dir, "templates")
 	var made []os.FileInfo
@@ -191,6 +194,7 @@ func TestTemplateIsReused(t *testing.T) {
 }
 
 func TestBadConfigReportsServerError(t *testing.T) {
+	need.CI(t)
 	_, err := Start(t.Context(), Options{Config: []string{"no_such_setting = 1"}})
 	if err == nil || !strings.Contains(err.Error(), "no_such_setting") {
 		t.Fatalf("Start: %v", err)
@@ -198,6 +202,7 @@ func TestBadConfigReportsServerError(t *testing.T) {
 }
 
 func TestRestartOnTakenPort(t *testing.T) {
+	need.CI(t)
 	s := New(t, Options{})
 	if err := s.Stop(); err != nil {
 		t.Fatal(err)
@@ -216,6 +221,7 @@ func TestRestartOnTakenPort(t *testing.T) {
 
 // TestFreePort checks that the kernel treats the port as used, although a server can listen on it again and again.
 func TestFreePort(t *testing.T) {
+	need.CI(t)
 	port, err := FreePort()
 	if err != nil {
 		t.Fatal(err)
@@ -246,6 +252,7 @@ func TestFreePort(t *testing.T) {
 }
 
 func TestEndsByItself(t *testing.T) {
+	need.CI(t)
 	s := New(t, Options{})
 	if err := syscall.Kill(s.Pid(), syscall.SIGTERM); err != nil {
 		t.Fatal(err)
@@ -259,6 +266,7 @@ func TestEndsByItself(t *testing.T) {
 }
 
 func TestPickBinDir(t *testing.T) {
+	need.CI(t)
 	root := t.TempDir()
 	add := func(dir string, programs ...string) string {
 		path := filepath.Join(root, dir)

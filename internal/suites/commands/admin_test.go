@@ -19,11 +19,13 @@ import (
 	"github.com/raftproxy/raftproxy/internal/node"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestCommandsAndSQLAgree uses the table through commands, SQL and shared memory.
 func TestCommandsAndSQLAgree(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	n, other := g.Nodes()[0], g.Nodes()[1]
@@ -137,6 +139,7 @@ func checkStatus(t *testing.T, g *group.Group) {
 
 // TestHealthAndReadiness stops the PostgreSQL server of a node, and then the other nodes of its group.
 func TestHealthAndReadiness(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	n := g.Nodes()[0]
@@ -251,6 +254,7 @@ func checkWithoutQuorum(t *testing.T, n *group.Node) {
 
 // TestCommandsAsTyped runs commands as people type them.
 func TestCommandsAsTyped(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	long := strings.Repeat("k", 65)

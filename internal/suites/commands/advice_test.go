@@ -17,6 +17,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -71,6 +72,7 @@ func TestPrimaryUseNamesLoss(t *testing.T) {
 
 // TestTLSWarning checks that check-config and the log warn if only PostgreSQL offers TLS, even if it starts later.
 func TestTLSWarning(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	const warning = "PostgreSQL offers TLS at"
 	dir := t.TempDir()
@@ -106,6 +108,7 @@ func TestTLSWarning(t *testing.T) {
 
 // TestRestoreBesideGroup restores a backup while two members run. This needs --force, and both groups then report it.
 func TestRestoreBesideGroup(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	nodes := e2e.NewGroup(t, group.Options{Nodes: 3, OneServer: true}).Nodes()
 	first, file := nodes[0], filepath.Join(t.TempDir(), "backup")

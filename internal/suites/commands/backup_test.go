@@ -18,11 +18,13 @@ import (
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestBackup moves a table from one group to another, by a backup and by files of both formats.
 func TestBackup(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	old := g.Nodes()[0]
@@ -164,6 +166,7 @@ func TestCtrlC(t *testing.T) {
 
 // TestRestorePausesPatroni checks that restore pauses a Patroni cluster and says so, unless the copy must be exact.
 func TestRestorePausesPatroni(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n, file := e2e.NewGroup(t, group.Options{Nodes: 1, Etcd: true}).Nodes()[0], filepath.Join(t.TempDir(), "backup")
 	call := func(method, key, value string) (found struct{ Kvs []struct{ Value []byte } }) {

@@ -12,12 +12,10 @@ import (
 	"github.com/raftproxy/raftproxy/internal/certs"
 	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestCerts creates certificates as an operator does, and checks what check-config and serve report about them.
 func TestCerts(t *testing.T) {
-	need.Patience(t)
 	t.Parallel()
 	dir := t.TempDir()
 	authority, one := filepath.Join(dir, "authority"), filepath.Join(dir, "one")

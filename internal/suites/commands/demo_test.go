@@ -196,7 +196,7 @@ func (d *demoRun) nothingLeft(t *testing.T) {
 func TestDemo(t *testing.T) {
 	t.Parallel()
 	users := map[string]int{"as this user": os.Geteuid()}
-	if os.Geteuid() == 0 && !need.Short(t) {
+	if os.Geteuid() == 0 && !need.BelowCI(t) {
 		users["as an ordinary user"] = 65534
 	}
 	for name, uid := range users {
@@ -274,6 +274,7 @@ func (d *demoRun) victim(t *testing.T, program string) int {
 }
 
 func TestDemoEndsWithItsServers(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	d := startDemo(t, 1, os.Geteuid())
 	if err := syscall.Kill(d.victim(t, "postgres"), syscall.SIGKILL); err != nil {
@@ -288,6 +289,7 @@ func TestDemoEndsWithItsServers(t *testing.T) {
 
 // TestDemoInstructions runs the commands that the demo prints, which kill the leader and add a node.
 func TestDemoInstructions(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	d := startDemo(t, 3, os.Geteuid())
 	need.Program(t, "kill")
@@ -340,6 +342,7 @@ func (d *demoRun) says(what string) error {
 
 // TestKilledDemoLeavesNoProcess kills the demo itself. The kernel must end the processes that it has started.
 func TestKilledDemoLeavesNoProcess(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	d := startDemo(t, 1, os.Geteuid())
 	defer func() {
@@ -356,6 +359,7 @@ func TestKilledDemoLeavesNoProcess(t *testing.T) {
 
 // TestDemoReplicas runs what the demo prints for a failover, with a session on every port.
 func TestDemoReplicas(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	d := startDemo(t, 3, os.Geteuid(), "--replicas")
 	d.openStatusPage(t)
@@ -393,8 +397,8 @@ func TestDemoReplicas(t *testing.T) {
 
 // TestDemoPatroni runs the commands that the demo prints for a switchover and a failover, with a session on every port.
 func TestDemoPatroni(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	need.Installed(t, pgtest.HasPatroni())
 	d := startDemo(t, 3, os.Geteuid(), "--patroni")
 	e2e.MustPsql(t, d.urls[0], "CREATE TABLE t (n int PRIMARY KEY)")

@@ -14,6 +14,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -65,6 +66,7 @@ func awaitWarning(t *testing.T, n *group.Node, text string, want bool, flags ...
 
 // TestFallbackIsReported puts a node in front of a server that requires TLS, and whose key the node lacks.
 func TestFallbackIsReported(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	var flags []string
 	n := e2e.NewGroup(t, group.Options{
@@ -116,6 +118,7 @@ func TestFallbackIsReported(t *testing.T) {
 
 // TestRollingRenewal renews a shared certificate on one machine after the other, as docs/security.md describes.
 func TestRollingRenewal(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	old, renewed := newCertificate(t), newCertificate(t)
 	dirs := []string{t.TempDir(), t.TempDir()}
@@ -174,6 +177,7 @@ func TestRollingRenewal(t *testing.T) {
 
 // TestSeveralServersRequireTLS checks the advice if the node cannot even find the primary without TLS.
 func TestSeveralServersRequireTLS(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	nodes := e2e.NewGroup(t, group.Options{
 		Nodes: 2, Replicas: true, Postgres: pgtest.Options{Auth: "scram-sha-256"},

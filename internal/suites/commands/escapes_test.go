@@ -8,10 +8,12 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestTextStaysText: a terminal gets no control characters of a value, and a pipe gets its exact bytes.
 func TestTextStaysText(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	env := []string{"RAFTPROXY_ADMIN=" + e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0].Admin}
 	const value = "\x1b[2K\u009b\u202eend"

@@ -17,12 +17,14 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestEtcdCertificates replaces the certificates for clients of etcd's API while the node is running. Clients need a
 // certificate.
 func TestEtcdCertificates(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	dir := t.TempDir()
 	certtest.Loopback(t, dir, time.Hour)

@@ -17,6 +17,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // trickyRows are keys and values that are easily damaged in files.
@@ -34,6 +35,7 @@ var trickyRows = map[string]string{
 
 // TestRoundTrips exports a table with trickyRows in every possible way, and imports it again.
 func TestRoundTrips(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	node := g.Nodes()[0]
@@ -113,6 +115,7 @@ func TestRoundTrips(t *testing.T) {
 
 // TestAmbiguousImport checks that a file that can be read in two ways is not imported until a flag decides.
 func TestAmbiguousImport(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	file := filepath.Join(t.TempDir(), "file")
@@ -168,6 +171,7 @@ func TestFailedExport(t *testing.T) {
 
 // TestExportAndImport checks leased keys, formulas, terminals, and formats that the name of a file indicates.
 func TestExportAndImport(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	env, dir := []string{"RAFTPROXY_ADMIN=" + node.Admin}, t.TempDir()

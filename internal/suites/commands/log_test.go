@@ -12,12 +12,14 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestLogNotRead closes the other end of the pipe to which a node logs, or stops reading it. The node must continue,
 // and end when it is told to.
 func TestLogNotRead(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	for name, goes := range map[string]bool{"goes away": true, "stops reading": false} {
@@ -71,6 +73,7 @@ func TestLogNotRead(t *testing.T) {
 // TestErrorNotRead starts a node that cannot start, and reads no error from it. It must end all the same, so that it
 // can be started again.
 func TestErrorNotRead(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	r, w, err := os.Pipe()

@@ -23,7 +23,7 @@ import (
 )
 
 func TestAlerts(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	t.Parallel()
 	need.Program(t, "promtool")
 	for _, args := range [][]string{
@@ -47,6 +47,7 @@ func TestAlerts(t *testing.T) {
 
 // TestDashboard runs all queries of the dashboard on a Prometheus server that scrapes a group at work.
 func TestDashboard(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	need.Program(t, "prometheus")
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Etcd: true})
@@ -132,6 +133,7 @@ func prometheusHas(address, query string) error {
 // TestCallMetrics checks that sets and linearizable gets are counted, from SQL and from commands, and that all
 // series begin with 0.
 func TestCallMetrics(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	states, err := os.ReadFile("../../../internal/sqlstate/sqlstate.go")

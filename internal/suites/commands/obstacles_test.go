@@ -21,6 +21,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -58,6 +59,7 @@ func failWith(t *testing.T, url, state, sql string) {
 
 // TestFullServerDisk fills a tablespace on a small file system.
 func TestFullServerDisk(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	dir := disktest.Small(t, 1)
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
@@ -79,6 +81,7 @@ func TestFullServerDisk(t *testing.T) {
 
 // TestObstaclesOfPrimary uses up the connections of a primary. It also checks that only the primary's full disk counts.
 func TestObstaclesOfPrimary(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	nodes := e2e.NewGroup(t, group.Options{
 		Nodes:    2,

@@ -13,14 +13,15 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestRecoverAsRoot runs recover and restore as root. The node, which runs as another user, must be able to use the
 // result.
 func TestRecoverAsRoot(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	if os.Geteuid() != 0 {
 		t.Skip("only root can run a node as another user")
 	}

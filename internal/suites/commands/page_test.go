@@ -29,8 +29,8 @@ import (
 
 // TestStatusPage uses the status page in a real browser, while a member is killed. It then shows fake states.
 func TestStatusPage(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	program, err := browser.Program()
 	need.Installed(t, err)
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
@@ -370,8 +370,8 @@ const lowestContrast = `(() => {
 
 // TestStatusPageOnSlowLine reads the page of a table with large values through a slow line, such as an SSH tunnel.
 func TestStatusPageOnSlowLine(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	program, err := browser.Program()
 	need.Installed(t, err)
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]

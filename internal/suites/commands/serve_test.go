@@ -30,7 +30,7 @@ import (
 func TestAuthThroughTheProxy(t *testing.T) {
 	t.Parallel()
 	methods := []string{"scram-sha-256"}
-	if !need.Short(t) {
+	if !need.BelowCI(t) {
 		methods = append(methods, "trust", "md5")
 	}
 	for _, auth := range methods {
@@ -76,6 +76,7 @@ func socket(n *group.Node) string {
 // TestStaleSocket restarts a node that has left its socket when it was killed. A node must not use a socket on which
 // another process listens.
 func TestStaleSocket(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{
 		Nodes: 1,
@@ -146,6 +147,7 @@ func TestStartErrors(t *testing.T) {
 
 // TestIdentity starts a node with the data directory of another one.
 func TestIdentity(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	one, two := g.Nodes()[0], g.Nodes()[1]
@@ -230,6 +232,7 @@ func TestStopsInOrder(t *testing.T) {
 // TestForcedStop checks that sessions that do not end by themselves are closed after the drain timeout, or by a
 // second signal.
 func TestForcedStop(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	for _, tc := range []struct {
 		name, timeout string
@@ -280,6 +283,7 @@ func TestForcedStop(t *testing.T) {
 
 // TestReload changes the configuration file of a running node.
 func TestReload(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	var file string
 	write := func(text string) {

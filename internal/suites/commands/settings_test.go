@@ -11,10 +11,12 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestLimits sets low limits, and exceeds each of them.
 func TestLimits(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
 		return []string{"--max-value-size=100", "--quota=300", "--max-clients=2", "--inspect-limit=1000"}
@@ -57,6 +59,7 @@ func TestLimits(t *testing.T) {
 
 // TestSetTimeout checks how long a set waits without a quorum.
 func TestSetTimeout(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 2, Args: func(*group.Node) []string {
 		return []string{"--set-timeout=100ms"}
@@ -77,6 +80,7 @@ func TestSetTimeout(t *testing.T) {
 
 // TestLinearizableReads sets a key through one node, and immediately after that reads it through all nodes.
 func TestLinearizableReads(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{
 		Nodes: 3,

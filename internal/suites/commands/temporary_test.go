@@ -14,10 +14,12 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestTemporary runs two nodes side by side, in the environment of a real node.
 func TestTemporary(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	e2e.Admit(t)
 	pg, dir := pgtest.New(t, pgtest.Options{}), t.TempDir()

@@ -17,11 +17,13 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestCertificateRenewal replaces the certificate of a running node by a new one, a broken one and an expired one.
 func TestCertificateRenewal(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	dir := t.TempDir()
 	certtest.Loopback(t, dir, time.Hour)

@@ -12,11 +12,13 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestNotificationsOfOneChange checks that each channel can tell where a change ends, whatever its prefix is.
 func TestNotificationsOfOneChange(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	ctx, stop := context.WithTimeout(t.Context(), poll.Limit)
@@ -72,7 +74,7 @@ func TestNotificationsOfOneChange(t *testing.T) {
 // TestDrainWaitsForOverdueWrites stops a node whose group has failed after a commit. The node must apply the writes
 // when the group returns, although it has no sessions any more.
 func TestDrainWaitsForOverdueWrites(t *testing.T) {
-	e2e.Slow(t)
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{
 		Nodes: 3,

@@ -12,12 +12,14 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestWatch sets keys through one node and receives the changes from another one, by LISTEN and by "raftproxy
 // watch". The command must continue after its node was killed and started again.
 func TestWatch(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.PatientSets})
 	from, at := g.Nodes()[0], g.Nodes()[1]

@@ -16,6 +16,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -130,6 +131,7 @@ func TestWriters(t *testing.T) {
 
 // TestRevokeOnStandby writes through a standby that has not replayed a REVOKE.
 func TestRevokeOnStandby(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true})
 	n, primary, standby := g.Nodes()[0], g.Nodes()[0].Postgres, g.Nodes()[1].Postgres

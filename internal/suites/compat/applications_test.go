@@ -31,7 +31,7 @@ raise 'cached' unless 2.times.map { raftable_call("SELECT raftable_add('n', 1)")
 
 // TestApplications runs the programs in docs/applications.md.
 func TestApplications(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	page, err := os.ReadFile("../../../docs/applications.md")
 	if err != nil {
 		t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/proxy"
 )
@@ -17,6 +18,7 @@ type object = map[string]any
 
 // TestAddAndCompareAndSetAll runs raftable_add() and raftable_cas_all() on a real table.
 func TestAddAndCompareAndSetAll(t *testing.T) {
+	need.CI(t)
 	w := newWorld(t, false)
 	for _, mode := range pgxModes {
 		t.Run(mode.String(), func(t *testing.T) {

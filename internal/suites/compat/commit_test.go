@@ -43,7 +43,7 @@ CREATE PROCEDURE commit_and_fail() LANGUAGE plpgsql AS 'BEGIN COMMIT; PERFORM 1/
 // itself with pg_notify(), and through the proxy with raftable_on_commit() or with both. Each committed transaction
 // must become one command with the keys that it has notified, and the client must get the same tags and errors.
 func TestOnCommit(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	zerolog.SetGlobalLevel(zerolog.WarnLevel)
 	logger := zerolog.New(zerolog.NewTestWriter(t))
 	pg := pgtest.New(t, pgtest.Options{Config: []string{"max_prepared_transactions = 20"}})

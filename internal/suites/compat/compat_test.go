@@ -12,7 +12,7 @@ import (
 // connections of the proxy use TLS, which each program implements in its own way. All other tests run without
 // TLS.
 func TestClients(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	w := newWorld(t, true)
 	for _, p := range []struct {
 		name string // as in docs/compatibility.md

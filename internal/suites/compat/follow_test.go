@@ -21,7 +21,7 @@ import (
 // TestFollow runs clients that keep a copy of the table with raftable_changes(). They switch between three
 // nodes while the table changes. At the end, each copy must be equal to the table.
 func TestFollow(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	w := newWorld(t, false)
 	logger := zerolog.New(zerolog.NewTestWriter(t))
 	var ports []string

@@ -24,7 +24,7 @@ import (
 // proxy and PostgreSQL. Many clients share a few connections. RAFTPROXY_PGBOUNCER is the path of PgBouncer if
 // it is not in PATH.
 func TestPgBouncer(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 	documented(t, "PgBouncer")
 	w := newWorld(t, false)

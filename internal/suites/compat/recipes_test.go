@@ -13,7 +13,7 @@ import (
 
 // TestRecipes runs every SQL block of docs/recipes.md in psycopg's default transaction mode, and checks the outcomes.
 func TestRecipes(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	needDriver(t, "python3-psycopg", python, "-c", "import psycopg")
 	page, err := filepath.Abs("../../../docs/recipes.md")
 	if err != nil {

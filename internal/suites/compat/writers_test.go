@@ -17,7 +17,7 @@ import (
 // TestWritersWithPgBouncer checks access rules with PgBouncer in front of the proxy, and behind it. In both places, the
 // user of the pool counts, and roles that a transaction sets.
 func TestWritersWithPgBouncer(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 	w := newWorld(t, false)
 	quoted := "'" + strings.ReplaceAll(password, "'", "''") + "'"

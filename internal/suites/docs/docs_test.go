@@ -268,6 +268,7 @@ func TestGoVersion(t *testing.T) {
 
 // TestTemporaryInScript runs the script in docs/applications.md.
 func TestTemporaryInScript(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	e2e.Admit(t)
 	pg := pgtest.New(t, pgtest.Options{})

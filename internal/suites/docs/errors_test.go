@@ -9,12 +9,15 @@ import (
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var update = flag.Bool("update", false, "rewrite testdata/errors.txt")
 
 // TestErrors runs the commands in testdata/errors.txt, and compares the output with the text below each command.
 func TestErrors(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	const file = "testdata/errors.txt"
 	want, err := os.ReadFile(file)

@@ -44,8 +44,8 @@ func main() {
 // TestGoInstall installs a release from a repository with Go, as users do from the real one. Then a program of
 // another module uses its packages.
 func TestGoInstall(t *testing.T) {
+	need.Night(t, "it compiles the program and all its dependencies again")
 	t.Parallel()
-	e2e.Slow(t)
 	need.Program(t, "git")
 	dir := t.TempDir()
 	repository, user := filepath.Join(dir, "repository"), filepath.Join(dir, "program")

@@ -21,7 +21,7 @@ const manifests = "../../../deploy/kubernetes.yaml"
 // TestManifests decodes the manifests with the types of the Kubernetes API.
 func TestManifests(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.Night(t, "it compiles Kubernetes' API")
 	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../../internal/tools/manifests", ".",
 		manifests).CombinedOutput() // the path fits both directories
 	if err != nil {
@@ -111,6 +111,7 @@ func readManifests(t *testing.T) map[string]manifest {
 // TestKubernetes runs the pods' command on machines with the names of the pods, as their user and in their
 // environment. After that it runs their probes.
 func TestKubernetes(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	all := readManifests(t)
 	set := all["StatefulSet/raftproxy"].Spec

@@ -24,6 +24,7 @@ var machineFiles = flag.String("machine.files", "/",
 
 // TestFirstGroup runs the commands in docs/install.md for existing servers, as they are written, on three machines.
 func TestFirstGroup(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	all := newMachines(t, 3)
 	copyPackages(t, all)
@@ -91,6 +92,7 @@ func TestReadme(t *testing.T) {
 // TestLostMachines disconnects a machine with a node and a machine with a client, which both hold a lock. The first
 // machine also runs the PostgreSQL server of another group.
 func TestLostMachines(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	all := newMachines(t, 3)
 	//nolint:lll // raw string

@@ -20,6 +20,7 @@ import (
 
 // TestManagedServer runs docs/managed.md against an imitation of a provider, with and without its pooler.
 func TestManagedServer(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	need.Program(t, "openssl")
 	for name, pooled := range map[string]bool{"direct": false, "pooled": true} {

@@ -124,7 +124,7 @@ func (d *debian) run(t *testing.T, script string) string {
 
 // TestPackages installs an earlier version on a Debian, upgrades it, adds the extension, and removes everything.
 func TestPackages(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	t.Parallel()
 	now, err := packages()
 	if err != nil {
@@ -215,7 +215,7 @@ func TestPackages(t *testing.T) {
 // TestPackageWithoutSystemd installs and removes the package in an image that has only systemd-sysusers.
 func TestPackageWithoutSystemd(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	files := debianFiles(t, "minimal")
 	dir, err := packages()
 	if err != nil {

@@ -7,7 +7,6 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
@@ -15,8 +14,8 @@ import (
 // TestPatroniMachines runs the commands in docs/install.md for Patroni, as they are written, on three machines. It
 // then moves the state of Patroni to etcd and back, while a client writes.
 func TestPatroniMachines(t *testing.T) {
+	need.Night(t, "it runs three machines with Patroni and etcd for minutes")
 	t.Parallel()
-	e2e.Slow(t)
 	need.Installed(t, pgtest.HasPatroni())
 	all := newMachines(t, 3)
 	copyPackages(t, all)

@@ -23,6 +23,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/shm"
 )
@@ -246,8 +247,8 @@ func expire(id int) func(*testing.T, *site) {
 }
 
 func TestRunbooks(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	for _, b := range runbooks {
 		t.Run(b.heading, func(t *testing.T) {
 			t.Parallel()

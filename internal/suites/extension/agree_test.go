@@ -71,7 +71,7 @@ func (s sharedCase) outcome(t *testing.T, c *pgconn.PgConn) string {
 // TestImplementationsAgree runs the same cases on the proxy, the extension and the functions of companion-sql.
 func TestImplementationsAgree(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	n := start(t, pgtest.Options{Programs: copyServer(t)}).Nodes()[0]
 	script := filepath.Join(t.TempDir(), "companion.sql")
 	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {

@@ -173,7 +173,7 @@ func ask(t *testing.T, url, sql string) string {
 
 func TestExtension(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
 	first, second := g.Nodes()[0], g.Nodes()[1]
 	ask(t, first.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+first.ShmPath()+"'")
@@ -256,7 +256,7 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 // servers.
 func TestCompanion(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"})
 	n := g.Nodes()[0]
 	for _, sql := range []string{

@@ -15,7 +15,7 @@ import (
 // TestStaleNode calls raftable_changes() of the extension and of the companion on a node without a majority.
 func TestStaleNode(t *testing.T) {
 	t.Parallel()
-	need.Time(t)
+	need.CI(t)
 	g := start(t, pgtest.Options{Programs: copyServer(t)})
 	n := g.Nodes()[0]
 	script := filepath.Join(t.TempDir(), "companion.sql")

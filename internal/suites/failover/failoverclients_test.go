@@ -30,6 +30,7 @@ const javaPath = "/usr/share/java/postgresql.jar:/usr/share/java/HikariCP.jar:" 
 // a standby is promoted and chosen while the primary still runs. Each time, each client gets one error, reconnects, and
 // continues.
 func TestClientsOverFailovers(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true})
 	if err := g.FollowNodes(t.Context()); err != nil {

@@ -21,11 +21,13 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/certtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestFailover kills the primary, promotes a standby, and lets the old primary return.
 func TestFailover(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true, Args: func(*group.Node) []string {
 		return []string{"--startup-timeout", poll.Limit.String()} // clients also wait for the test's promotion
@@ -90,6 +92,7 @@ func TestFailover(t *testing.T) {
 // TestSwitchover promotes a standby while the old primary still runs. Clients stay until an operator chooses the new
 // server. Then sessions end with 57P01.
 func TestSwitchover(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true})
 	nodes := g.Nodes()
@@ -144,6 +147,7 @@ func TestSwitchover(t *testing.T) {
 // TestIsolatedNode isolates a node from its group. The node continues to use the primary, and detects the promotion of
 // a standby. It never accepts the old primary again, even after a restart.
 func TestIsolatedNode(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true})
 	nodes := g.Nodes()
@@ -190,6 +194,7 @@ func TestIsolatedNode(t *testing.T) {
 
 // TestForget leaves only an outdated server. No node accepts it as the primary until the group forgets the newer one.
 func TestForget(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{
 		Nodes:    3,
@@ -242,6 +247,7 @@ func TestForget(t *testing.T) {
 
 // TestTargets connects clients that want a standby, and cancels a statement through another node.
 func TestTargets(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	ports := map[uint64]int{}
 	for id := uint64(1); id <= 2; id++ {
@@ -323,8 +329,8 @@ func TestTargets(t *testing.T) {
 
 // TestServerList checks the settings for several servers, starts a node with them, and reloads the list.
 func TestServerList(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	first := pgtest.New(t, pgtest.Options{Auth: "scram-sha-256"})
 	second, err := first.Standby(t.Context(), "", "")
 	if err != nil {
@@ -421,6 +427,7 @@ func TestServerList(t *testing.T) {
 // TestFailoverWithTLS encrypts all connections. libpq and pgx bind their logins to the certificate, which is the same
 // on raftproxy and on the servers. libpq before version 15 does not verify the IP address in a certificate.
 func TestFailoverWithTLS(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	dir := t.TempDir()
 	certtest.Loopback(t, dir, time.Hour)

@@ -9,11 +9,13 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestOutOfFileDescriptors opens more connections to a node's Raft port than it may have files. The node and the
 // others must continue.
 func TestOutOfFileDescriptors(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.PatientSets})
 	leader, err := g.Leader(t.Context())

@@ -10,14 +10,15 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestBadDisk makes the disk of the leader slow, hang, fail, and become read-only. Each time, another node must
 // become the leader, and the former one must report the problem. Its clients can still use PostgreSQL.
 func TestBadDisk(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	disks := make(map[uint64]*disktest.Disk)
 	for id := range uint64(3) {
 		disks[id+1] = disktest.New(t)

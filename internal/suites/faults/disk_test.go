@@ -16,6 +16,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -257,6 +258,7 @@ func (d *disks) putBack(n *group.Node, then, before func()) {
 // TestDisks removes, replaces and restores the directories of real nodes, leaders or not, with and without snapshots
 // of the log. Everything that was acknowledged must still be there.
 func TestDisks(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	for name, args := range map[string][]string{
 		"log":       nil,

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,10 +15,12 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
-// TestSetHereReadThere sets through every node and reads on all others.
+// TestSetHereReadThere sets through every node and reads on all others. Then two nodes contend for a lock, and one
+// node serves ordinary SQL without the other two.
 func TestSetHereReadThere(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string { return []string{"--set-timeout=1m"} }})
@@ -42,6 +45,35 @@ func TestSetHereReadThere(t *testing.T) {
 	for _, n := range g.Nodes() {
 		e2e.WaitForOutput(t, n.URL(), "select count(*) from (select 1) x", "1")
 		e2e.WaitForOutput(t, n.URL(), "select * from raftable()", "from-2|vfrom-2\nfrom-3|vfrom-3")
+	}
+
+	const lock = "BEGIN; SELECT raftable_lock('contended', 600000)"
+	holder := e2e.ConnectTo(t, g.Nodes()[0].URL())
+	rival := e2e.ConnectTo(t, g.Nodes()[1].URL())
+	holder.Run(lock)
+	_, err := rival.Try("BEGIN; SELECT raftable_lock('contended', 200)")
+	e2e.WantCode(t, err, "55P03")
+	rival.Run("ROLLBACK")
+
+	acquired := rival.Start(lock)
+	holder.Run("COMMIT")
+	if err := <-acquired; err != nil {
+		t.Fatalf("the rival does not get the released lock: %v", err)
+	}
+	rival.Run("COMMIT")
+
+	survivor := g.Nodes()[2]
+	session := e2e.ConnectTo(t, survivor.URL())
+	if err := errors.Join(g.Nodes()[0].Kill(), g.Nodes()[1].Kill()); err != nil {
+		t.Fatal(err)
+	}
+	poll.Until(t, "the last node notices that it is alone", func() bool {
+		status, _ := e2e.HTTPGet(t, survivor, "/readyz")
+		return status == http.StatusServiceUnavailable
+	})
+	session.Run("CREATE TABLE alone AS SELECT 42")
+	if out := e2e.MustPsql(t, survivor.URL(), "TABLE alone"); out != "42" {
+		t.Errorf("with two nodes down, a new session reads %q, want 42", out)
 	}
 }
 
@@ -109,6 +141,7 @@ func TestAcknowledgedSetsSurvive(t *testing.T) {
 // TestNodeCatchesUp repeats the test of the original extension. It sets values of several sizes on every node, while
 // one of them is stopped for a time. After that, every node must return every key, one by one and in the list.
 func TestNodeCatchesUp(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	want := map[string]string{}

@@ -15,6 +15,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
@@ -118,8 +119,8 @@ func (f *filling) restart(end func(*group.Node) error, nodes ...*group.Node) {
 // TestMemoryLimits fills groups whose members have little memory, and restarts them. Sets must be refused in time,
 // deletes must succeed, and no member may be killed.
 func TestMemoryLimits(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	binary := e2e.Program()
 	if program.Race() { // it needs several times the memory
 		binary = filepath.Join(t.TempDir(), "raftproxy")

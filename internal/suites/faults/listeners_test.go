@@ -22,6 +22,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -165,6 +166,7 @@ func randomValue(r *rand.Rand) string {
 // TestListeners runs clients on all nodes that rebuild the table from its changes, while other clients change it
 // through all nodes, and nodes are killed.
 func TestListeners(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(*group.Node) []string {
 		// With these settings, a node that was down gets a snapshot.

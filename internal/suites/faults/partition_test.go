@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -13,6 +14,7 @@ import (
 // no sets, while its clients can use PostgreSQL and read the old table. After the partition, everything must work as
 // before.
 func TestPartition(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g, w := e2e.NewGroupOnNetwork(t)
 	former, other := e2e.LeaderAndOther(t, g)

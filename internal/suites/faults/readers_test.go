@@ -14,6 +14,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -58,6 +59,7 @@ func (n crowdedNode) fill(t *testing.T, times int) {
 // TestReadersDoNotStopWrites leaves statements unfinished while the table is replaced. All writes must succeed. The
 // statements must fail with 53200, and the log must name their sessions.
 func TestReadersDoNotStopWrites(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n := newCrowdedNode(t)
 	holder := n.connect(t, "holder")
@@ -142,6 +144,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 // TestDownloadsDoNotStopWrites does not read a list and a backup while the table is replaced. All writes must succeed,
 // and both responses must be incomplete.
 func TestDownloadsDoNotStopWrites(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	n := newCrowdedNode(t)
 	bodies := map[string]io.Reader{}

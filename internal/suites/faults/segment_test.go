@@ -18,6 +18,7 @@ import (
 	"github.com/raftproxy/raftproxy/client"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var kills = flag.Int("segment.kills", 5, "how often the node is killed while programs read its shared memory")
@@ -26,6 +27,7 @@ var kills = flag.Int("segment.kills", 5, "how often the node is killed while pro
 // keys. They must never see an earlier state than before, and everything acknowledged must be there whenever the
 // node is back.
 func TestProgramsOutliveNodes(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	n := g.Nodes()[0]
@@ -103,6 +105,7 @@ func between(text []byte, least, most int) bool {
 // TestProgramsTakeTurns runs programs on several nodes that count under a lock. The holder must see everything that
 // the holders before it have set.
 func TestProgramsTakeTurns(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	const workers, turns = 3, 20
 	g := e2e.NewGroup(t, group.Options{Nodes: 2})

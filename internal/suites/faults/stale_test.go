@@ -13,12 +13,14 @@ import (
 
 	"github.com/raftproxy/raftproxy/client"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestStaleNode cuts off the leader, and turns a flag off through another node. Every client that waits for changes on
 // the former leader must learn that it is stale, and must receive the change after the partition.
 func TestStaleNode(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g, w := e2e.NewGroupOnNetwork(t)
 	n, other := e2e.LeaderAndOther(t, g)

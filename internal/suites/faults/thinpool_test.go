@@ -12,6 +12,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -20,8 +21,8 @@ import (
 // loss of the other node's disk, even if the node was killed meanwhile, and has read data from memory that it had
 // never written to the disk.
 func TestThePoolIsFull(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	for _, killed := range []bool{false, true} {
 		t.Run(fmt.Sprint("killed: ", killed), func(t *testing.T) {
 			thin := disktest.New(t)

@@ -14,12 +14,14 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/disktest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
 // TestTableFull fills the table up to its quota, with 64 MiB of shared memory, as containers have. Sets must be
 // refused, and everything else must work, even after a restart.
 func TestTableFull(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	for name, fill := range map[string]string{
 		"many small": "select raftable(to_hex(i), '') from generate_series(1, 1500000) i",
@@ -66,6 +68,7 @@ func TestTableFull(t *testing.T) {
 // largest data directory, of four quotas and 512 MiB, and for the space that must stay free. The log must be
 // shortened in time, and no set refused.
 func TestSmallDisk(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	const quota = 16
 	disk := disktest.Small(t, 4*quota+512+16)
@@ -87,6 +90,7 @@ func TestSmallDisk(t *testing.T) {
 // TestDiskFull fills the disk of a node with another file. The node must report this, and continue when there is
 // room again. Meanwhile, the others must continue.
 func TestDiskFull(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	disk := disktest.Small(t, 700)
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
@@ -122,6 +126,7 @@ func fillDisk(t *testing.T, disk string, free int64) string {
 // TestStartOnFullDisk starts a node without a single free byte. It must lead clients to the primary, also after a
 // failover, and serve the table as soon as there is a little space.
 func TestStartOnFullDisk(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	disk := disktest.Small(t, 32)
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true, Args: func(n *group.Node) []string {

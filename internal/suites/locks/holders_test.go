@@ -16,6 +16,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -57,6 +58,7 @@ func newLockGroup(t *testing.T, config ...string) (*group.Group, e2e.Session) {
 // TestOneHolder ends clients and nodes while PostgreSQL executes the last query string of a transaction that holds a
 // lock. The next transaction acquires the lock only after PostgreSQL has ended the first one.
 func TestOneHolder(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g, server := newLockGroup(t)
 	at, other := g.Nodes()[0], g.Nodes()[1]
@@ -145,6 +147,7 @@ func TestOneHolder(t *testing.T) {
 
 // TestLockRelease checks that a lock is free after the end of its transaction, and not before.
 func TestLockRelease(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g, _ := newLockGroup(t)
 	at, other := g.Nodes()[0], g.Nodes()[1]
@@ -239,6 +242,7 @@ func TestLockRelease(t *testing.T) {
 
 // TestWaitForLock ends the session of a transaction that waits for a lock. The client and PostgreSQL notice at once.
 func TestWaitForLock(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g, server := newLockGroup(t)
 	at := g.Nodes()[0]
@@ -300,6 +304,7 @@ func TestWaitForLock(t *testing.T) {
 // TestLostInCommit loses a lock while PostgreSQL waits for a standby in COMMIT. The client learns that the transaction
 // may be committed, which it is.
 func TestLostInCommit(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	// After a reload, synchronous_standby_names would take effect only once the checkpointer has read it.
 	g, _ := newLockGroup(t, "synchronous_standby_names = 'nobody'", "synchronous_commit = off")

@@ -28,7 +28,7 @@ import (
 // TestKilledWithLock kills a node through which a client has sent a transaction in one piece. PostgreSQL must roll
 // the transaction back before another client gets its lock.
 func TestKilledWithLock(t *testing.T) {
-	e2e.Slow(t)
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	at, other := g.Nodes()[0], g.Nodes()[1]
@@ -113,6 +113,7 @@ func send(t *testing.T, pid int, sig syscall.Signal) {
 // TestLockCommandEnds ends the first of two commands in different ways. All processes that it has started, a daemon
 // among them, end before the second command begins.
 func TestLockCommandEnds(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	one, two := g.Nodes()[0], g.Nodes()[1]
@@ -157,6 +158,7 @@ func TestLockCommandEnds(t *testing.T) {
 
 // TestLockStopped stops 'raftproxy lock' or its supervisor for longer than the lock lives without them.
 func TestLockStopped(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	node := g.Nodes()[0]
@@ -194,6 +196,7 @@ func staysLocked(t *testing.T, name string, at *group.Node) {
 
 // TestLockLeavesDaemon checks that a command that ends by itself releases the lock, and that its daemon continues.
 func TestLockLeavesDaemon(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	file := filepath.Join(t.TempDir(), "pid")
@@ -221,6 +224,7 @@ func TestLockLeavesDaemon(t *testing.T) {
 // TestLockSudo runs a command as root for an ordinary user, who cannot end it. The lock must be held until the
 // command ends. If the lock is lost, too, 'raftproxy lock' must say so.
 func TestLockSudo(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	if os.Getuid() != 0 {
 		t.Skip("only root can make a set-user-ID program")

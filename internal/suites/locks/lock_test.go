@@ -20,6 +20,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/cli/runlock"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -88,6 +89,7 @@ func waitForFile(t *testing.T, path string) {
 
 // TestLock increments a number in a file under a lock, with commands and transactions on all nodes.
 func TestLock(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	file := filepath.Join(t.TempDir(), "count")
@@ -189,6 +191,7 @@ func TestLock(t *testing.T) {
 
 // TestLockSurvivesRestarts kills and restarts one node after the other, while a command holds a lock through them.
 func TestLockSurvivesRestarts(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
@@ -222,6 +225,7 @@ func TestLockSurvivesRestarts(t *testing.T) {
 // TestLockLost stops all nodes for longer than the lock lasts. The command ignores SIGTERM. It ends with its background
 // process before another client has the lock.
 func TestLockLost(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	file := filepath.Join(t.TempDir(), "turns")
@@ -256,6 +260,7 @@ const readLines = `echo beg""un; while read -r line; do echo "it reads <$line>";
 // TestLockAtATerminal types into a shell: the command can read its input, be stopped and continued, and be ended. A
 // stopped command keeps the lock.
 func TestLockAtATerminal(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	node := g.Nodes()[0]
@@ -284,6 +289,7 @@ func TestLockAtATerminal(t *testing.T) {
 
 // TestLockWithoutAShell checks that Ctrl-Z has no effect without a shell that could continue the command.
 func TestLockWithoutAShell(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	cmd := exec.CommandContext(t.Context(), e2e.Program(), "lock", "a", "--admin", g.Nodes()[0].Admin,

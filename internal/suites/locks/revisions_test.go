@@ -15,12 +15,14 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestFenceAfterRestore replaces a group several times. Each time the fence table of the recipes accepts the new leader
 // and refuses all earlier ones, and clients that follow the table learn that they must begin anew.
 func TestFenceAfterRestore(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	n := g.Nodes()[0]

@@ -22,6 +22,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -237,6 +238,7 @@ func underLease(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, 
 // nodes are killed, terminated, suspended and cut off for longer than the lock's lease. No increment is lost, and no
 // transaction commits after another one has acquired its lock.
 func TestTurns(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	w := e2e.NewNetwork(t)
 	g := e2e.NewGroup(t, group.Options{

@@ -23,10 +23,10 @@ var rewrite = flag.Bool("rewrite", false, "write the oracle's responses to testd
 var changing = regexp.MustCompile(`(?i)\b(insert|update|delete|merge|create|into|alter|drop|truncate|copy|do|call|` +
 	`nextval|setval|comment|grant|refresh|lo_\w+)\b`)
 
-// TestCases runs the cases in testdata/sql/oracle on both sides, each in two of its modes. Short mode runs every
-// fifth case.
+// TestCases runs the cases in testdata/sql/oracle on both sides, each in two of its modes. A quick run has every
+// fifteenth case.
 func TestCases(t *testing.T) {
-	runs := sampled(t, 0)
+	runs := sampled(need.BelowCI(t), 15, 0)
 	w := sharedWorld(t)
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
@@ -64,20 +64,15 @@ func splitModes(c *testCase) (two, others []string) {
 	return []string{modes[0], modes[i]}, slices.Concat(modes[1:i], modes[i+1:])
 }
 
-// sampled returns a filter for the indexes of cases. In short mode, it accepts every fifth, beginning with first.
-// A quick run gets every fifteenth.
-func sampled(t *testing.T, first int) func(i int) bool {
-	short, every := need.Short(t), 5
-	if need.Quick() {
-		every = 15
-	}
-	return func(i int) bool { return !short || i%every == first }
+// sampled returns a filter for the indexes of cases. It accepts all, or in a small run one in n, beginning with first.
+func sampled(small bool, n, first int) func(i int) bool {
+	return func(i int) bool { return !small || i%n == first }
 }
 
 // TestCasesInOtherModes runs the cases in the modes that TestCases leaves out.
 func TestCasesInOtherModes(t *testing.T) {
-	need.Patience(t)
-	runs := sampled(t, 1)
+	need.CI(t)
+	runs := sampled(need.BelowNight(), 5, 1)
 	w := sharedWorld(t)
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
@@ -115,8 +110,8 @@ var fastPathOnly = []string{
 // TestCasesOnServer runs the cases through a proxy without the fast path, so that PostgreSQL runs all
 // statements.
 func TestCasesOnServer(t *testing.T) {
-	need.Patience(t)
-	runs := sampled(t, 2)
+	need.CI(t)
+	runs := sampled(need.BelowNight(), 5, 2)
 	if *self || *rewrite {
 		t.Skip("there is no proxy")
 	}

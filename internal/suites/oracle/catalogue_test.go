@@ -23,7 +23,7 @@ import (
 // views, the bodies of all SQL functions, and the queries of psql's \d commands. Each call returns the
 // constant that it replaces, so the result must not change.
 func TestCatalogue(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	w := sharedWorld(t)
 	if err := w.build(grammarSetup); err != nil {
 		t.Fatal(err)

@@ -31,7 +31,7 @@ var allowedUses = map[string]string{
 // client's own statements may use the schema, as they do in a plain PostgreSQL server. SQL that the proxy
 // adds must not, because it would run with the rights of the client.
 func TestHostileSchema(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	w := sharedWorld(t)
 	w.makeHostile(t)
 	cases, used := 0, 0

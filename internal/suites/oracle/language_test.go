@@ -19,7 +19,7 @@ const language = "de_DE.UTF-8"
 
 // TestLanguage runs the cases with errors or notices on a server that translates its messages.
 func TestLanguage(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	// For messages only the name of a locale matters, not its contents, so any other locale can be used under
 	// this name.
 	const source = "/usr/lib/locale/C.utf8"

@@ -24,13 +24,13 @@ const maxDifferences = 5
 
 // TestRandom compares random statements with calls in random places, in random modes.
 func TestRandom(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	seed := *randomSeed
 	if seed == 0 {
 		seed = uint64(time.Now().UnixNano())
 	}
 	n := *randomCount
-	if need.Short(t) {
+	if need.BelowCI(t) {
 		n = min(n, 300)
 	}
 	t.Logf("-oracle.seed %d", seed)

@@ -45,9 +45,9 @@ var unfitFiles = []string{
 // be equal, including errors. A query whose original already differs between the sides, for example by an
 // OID, is skipped, unless only PostgreSQL answers it.
 func TestRegress(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	names, count := regressTests(t), *regressCount
-	if need.Short(t) {
+	if need.BelowNight() {
 		names, count = []string{"text", "case", "union", "subselect", "with"}, 200
 	}
 	w, err := newWorld()

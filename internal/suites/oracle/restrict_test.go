@@ -183,7 +183,7 @@ func TestRestrictions(t *testing.T) {
 		}
 	}
 	seed, n, succeeded := cmp.Or(*randomSeed, rand.Uint64()), *randomCount, 0
-	if need.Short(t) {
+	if need.BelowCI(t) {
 		n = min(n, 300)
 	}
 	t.Logf("-oracle.seed %d", seed)

@@ -28,7 +28,7 @@ func TestMain(m *testing.M) {
 // TestWholeProduct runs the command "faults", with an upgrade from the baseline. It passes on the flags -duration,
 // -seed and -patroni.
 func TestWholeProduct(t *testing.T) {
-	need.Time(t)
+	need.CI(t)
 	if os.Geteuid() != 0 {
 		need.Installed(t, errors.New("the machines need root"))
 	}

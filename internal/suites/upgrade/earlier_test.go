@@ -5,14 +5,11 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-
-	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 )
 
 // earlierVersions returns the commits in a file in testdata. internal/tools/setup.sh downloads their modules.
 func earlierVersions(t *testing.T, file string) (commits []string) {
 	t.Helper()
-	e2e.Slow(t)
 	names, err := os.ReadFile(filepath.Join("testdata", file))
 	if err != nil {
 		t.Fatal(err)

@@ -22,6 +22,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
@@ -30,6 +31,7 @@ import (
 // between, nodes of both versions lead, and send the whole table to a node of the other version that has lost its
 // disk. New features must not be used until all nodes have them.
 func TestUpgrade(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	for _, commit := range earlierVersions(t, "earlier") { // each has other formats than the next one
 		t.Run(commit[:8], func(t *testing.T) {
@@ -124,18 +126,21 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 
 // TestUpgradeFromRelease is like TestUpgrade, for the last release and with clients of etcd's API.
 func TestUpgradeFromRelease(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "release")[0]), true)
 }
 
 // TestUpgradeToCounters is like TestUpgradeFromRelease, for a version whose commands return only one sum.
 func TestUpgradeToCounters(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "before-counters")[0]), true)
 }
 
 // TestUpgradeToAdditions is like TestUpgradeFromRelease, for a version whose log format has no additions.
 func TestUpgradeToAdditions(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "before-add")[0]), false)
 }
@@ -261,6 +266,7 @@ func testUpgrade(t *testing.T, old string) {
 // TestRestartOneByOne checks that no call through the other nodes fails while a node is restarted, not even a set.
 // Calls have their default time limit. TestRollingRestart in package cluster checks how long they take.
 func TestRestartOneByOne(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.SteadyLeader})
 	for _, n := range g.Nodes() {
@@ -298,6 +304,7 @@ func TestRestartOneByOne(t *testing.T) {
 // TestUpgradeToRecords begins to look for the primary while other members run a version that cannot record it. The node
 // decides on its own until all members have this version.
 func TestUpgradeToRecords(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	old := program.Earlier(t, earlierVersions(t, "before-records")[0]) // the last version without the group's own records
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Binary: old, OneServer: true, Args: func(n *group.Node) []string {

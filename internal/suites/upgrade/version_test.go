@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
@@ -63,8 +64,8 @@ func laterVersion(t *testing.T) (binary string) {
 // TestLaterVersion starts one node with a later version, which writes sets that the others cannot read. Only their
 // tables may stop. After an upgrade, the others must continue from there.
 func TestLaterVersion(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
-	e2e.Slow(t)
 	later := laterVersion(t)
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	nodes := g.Nodes()
@@ -120,6 +121,7 @@ func TestLaterVersion(t *testing.T) {
 // TestStaleNodeWithEarlierWatch checks that a watch command that does not know the warning about a stale node
 // continues after it.
 func TestStaleNodeWithEarlierWatch(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	old := program.Earlier(t, earlierVersions(t, "before-add")[0])
 	g, w := e2e.NewGroupOnNetwork(t)

@@ -11,14 +11,12 @@ import (
 	"path"
 	"path/filepath"
 	"runtime"
-	"strings"
 	"sync"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/scratch"
-	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
@@ -61,32 +59,16 @@ var dependOnSources = sync.OnceValue(program.DependOnSources)
 // PathVariable returns an entry for the environment of a shell that runs the program as "raftproxy".
 func PathVariable() string { return "PATH=" + filepath.Dir(Program()) + ":" + os.Getenv("PATH") }
 
-// promised lists the tests of the promises in the README. They run even in short mode.
-var promised = map[string]bool{
-	"TestSetHereReadThere": true, "TestAcknowledgedSetsSurvive": true, "TestReadme": true,
-	"TestDemo": true, "TestDocs": true, "TestStopsInOrder": true, "TestAuthThroughTheProxy": true,
-}
-
-// Slow skips a test of real groups in short mode, unless promised has it.
-func Slow(t *testing.T) {
-	t.Helper()
-	name, _, _ := strings.Cut(t.Name(), "/")
-	if !promised[name] {
-		need.Time(t)
-	}
-}
-
 // slots is the number of tests that may run nodes at the same time, in all packages together. Most of them mostly wait.
 var slots = max(8, runtime.NumCPU())
 
 // admitted has the names of the running tests that have a slot.
 var admitted sync.Map
 
-// Admit is like Slow, and then waits until the test has a slot. Go's -parallel only limits the tests of one package,
+// Admit waits until the test has a slot. Go's -parallel only limits the tests of one package,
 // and many more nodes would starve each other. Subtests share the slot of their parent.
 func Admit(t *testing.T) {
 	t.Helper()
-	Slow(t)
 	for name := t.Name(); name != "."; name = path.Dir(name) {
 		if _, ok := admitted.Load(name); ok {
 			return

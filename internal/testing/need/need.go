@@ -1,5 +1,12 @@
-// Package need decides whether a test runs, and how much it tests. It marks each test that does less in short mode, so
-// that CI repeats only those tests without -short. Tests use it instead of testing.Short.
+// Package need decides whether a test runs, and how much it tests. Each test has one of three levels, and a run
+// includes the levels below its own:
+//
+//	level  the test calls    the run
+//	quick  nothing           go test -short
+//	CI     CI or CIWithRace  TEST_LEVEL=ci go test
+//	night  Night             go test
+//
+// A test that does more in a higher run chooses its size with BelowCI or BelowNight.
 package need
 
 import (
@@ -8,44 +15,52 @@ import (
 	"testing"
 )
 
-// ShortAttr is the attribute of a test that has done less than it does without -short.
-const ShortAttr = "short"
+// RepeatAttr marks a test that the quick run has skipped or reduced. CI repeats only these tests at its own level.
+const RepeatAttr = "repeat"
 
-// Short reports whether the tests run in short mode. If so, the caller does only a part of its work.
-func Short(t testing.TB) bool {
+// BelowCI reports whether this is a quick run. If so, the caller does only a part of its work.
+func BelowCI(t testing.TB) bool {
 	if testing.Short() {
-		t.Attr(ShortAttr, "true")
+		t.Attr(RepeatAttr, "true")
 	}
 	return testing.Short()
 }
 
-// Time skips a test in short mode.
-func Time(t testing.TB) {
+// BelowNight reports whether this is a quick run or a run at the level CI. If so, the caller runs a small form that
+// still checks its property.
+func BelowNight() bool { return testing.Short() || os.Getenv("TEST_LEVEL") == "ci" }
+
+// CI gives a test the level CI.
+func CI(t testing.TB) {
 	t.Helper()
-	if Short(t) {
-		t.Skip("takes long")
+	if BelowCI(t) {
+		t.Skip("has the level CI")
 	}
 }
 
-// Quick reports whether the tests run in short mode outside CI.
-func Quick() bool { return testing.Short() && os.Getenv("CI") != "true" }
-
-// Patience skips a test if Quick reports true. Unlike Time, it leaves the test in CI's short runs, including those with
-// the race detector.
-func Patience(t testing.TB) {
+// CIWithRace is like CI, and also adds the test to the quick tests that "make test-race" runs.
+func CIWithRace(t testing.TB) {
 	t.Helper()
-	if Quick() {
-		t.Skip("takes long")
+	if !Race {
+		CI(t)
+	}
+}
+
+// Night gives a test the level night. The reason says why it has no small form.
+func Night(t testing.TB, reason string) {
+	t.Helper()
+	if BelowNight() {
+		t.Skip("has the level night: " + reason)
 	}
 }
 
 // Installed ends a test if err is not nil, which means that a tool is missing. In CI, which installs all tools, the
-// test fails, except in short mode: "make test" installs only PostgreSQL. Elsewhere the test is skipped.
+// test fails, except in a quick run: "make test" installs only PostgreSQL. Elsewhere the test is skipped.
 func Installed(t testing.TB, err error) {
 	t.Helper()
 	switch {
 	case err == nil:
-	case os.Getenv("CI") == "true" && !Short(t):
+	case os.Getenv("CI") == "true" && !BelowCI(t):
 		t.Fatalf("a tool is missing: %v", err)
 	default:
 		t.Skipf(`a tool is missing, and "make setup" installs it: %v`, err)

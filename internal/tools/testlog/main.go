@@ -1,9 +1,8 @@
 // Command testlog collects the results of several runs of "go test -json" in a file.
 //
 //	testlog read FILE          reads a run from standard input, and prints its progress and its failures
-//	testlog rest FILE FLAG...  runs the tests that have done less in short mode, with these flags of "go test"
+//	testlog rest FILE FLAG...  runs the tests that have done less in a quick run, with these flags of "go test"
 //	testlog skips FILE         fails if a skip matches none of the regular expressions on standard input
-//	testlog long FILE          fails if a test in the list on standard input has not run, unless the list says why
 //	testlog summary FILE       prints the slowest, the skipped and the failed tests
 package main
 
@@ -33,7 +32,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) < 2 {
-		return errors.New("usage: testlog read|rest|skips|long|summary FILE")
+		return errors.New("usage: testlog read|rest|skips|summary FILE")
 	}
 	file, err := os.OpenFile(args[1], os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o644)
 	if err != nil {
@@ -55,8 +54,6 @@ func run(args []string) error {
 		return runRest(file, earlier, args[2:])
 	case "skips":
 		return checkSkips(earlier, os.Stdin)
-	case "long":
-		return checkLong(earlier, os.Stdin)
 	case "summary":
 		summarize(os.Stdout, earlier)
 		return nil
@@ -77,7 +74,7 @@ func record(file io.Writer, in io.Reader, out, progress io.Writer) error {
 	return errors.Join(failure, err)
 }
 
-// runRest runs the tests that have done less in short mode. Each package needs a command of its own, since tests of
+// runRest runs the tests that have done less in a quick run. Each package needs a command of its own, since tests of
 // different packages can have the same name. The commands run at the same time, since many tests mostly wait.
 func runRest(file io.Writer, earlier []result, flags []string) error {
 	var group errgroup.Group
@@ -95,11 +92,11 @@ func runRest(file io.Writer, earlier []result, flags []string) error {
 	return group.Wait()
 }
 
-// shortened returns the names of the tests that have done less in short mode, by package.
+// shortened returns the names of the tests that have done less in a quick run, by package.
 func shortened(results []result) map[string][]string {
 	names := make(map[string][]string)
 	for _, r := range results {
-		if r.Short {
+		if r.Repeat {
 			names[r.Package] = append(names[r.Package], r.Test)
 		}
 	}
@@ -111,10 +108,10 @@ const (
 	shownMessages = 10 // for each failed test
 )
 
-// skips returns a line for each test that was skipped for another reason than short mode.
+// skips returns a line for each test that was skipped and will not be repeated.
 func skips(results []result) (lines []string) {
 	for _, r := range results {
-		if !r.Short {
+		if !r.Repeat {
 			for _, why := range r.Skipped {
 				lines = append(lines, r.shortPackage()+" "+why)
 			}
@@ -145,36 +142,6 @@ func checkSkips(results []result, list io.Reader) error {
 		return errors.New("these tests must not be skipped:\n" + strings.Join(lines, "\n"))
 	}
 	return nil
-}
-
-// nightOnly follows the name of a long test that does not run for each change. The reason comes after it.
-const nightOnly = "only at night:"
-
-// checkLong compares a list in the format of .ci/long-tests with the results. Each name must belong to exactly one
-// package, and the test must have run unless its line has nightOnly.
-func checkLong(results []result, list io.Reader) error {
-	text, err := io.ReadAll(list)
-	if err != nil {
-		return err
-	}
-	for line := range strings.SplitSeq(string(text), "\n") {
-		name, _, _ := strings.Cut(line, " ")
-		if name == "" || strings.HasPrefix(name, "#") {
-			continue
-		}
-		packages, ran := make(map[string]bool), false
-		for _, r := range results {
-			if r.Test == name {
-				packages[r.Package], ran = true, ran || r.Ran
-			}
-		}
-		if len(packages) != 1 {
-			err = errors.Join(err, fmt.Errorf("%d packages have the long test %s, want 1", len(packages), name))
-		} else if !ran && !strings.Contains(line, nightOnly) {
-			err = errors.Join(err, fmt.Errorf("the long test %s has not run, and is not marked %q", name, nightOnly))
-		}
-	}
-	return err
 }
 
 // summarize prints the slowest tests, the skipped tests, and last the messages of the failed tests, which are hard to

@@ -31,11 +31,12 @@ func goTest(t *testing.T, tests string) string {
 }
 
 func TestResults(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	run := goTest(t, `
 func TestWhole(t *testing.T)   { t.Log("quiet") }
 func TestSkipped(t *testing.T) { t.Skip("no root") }
-func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.ShortAttr+
+func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.RepeatAttr+
 		`", "true"); t.Skip("takes long") }) }`)
 	var out strings.Builder
 	results, err := parse(strings.NewReader(run), &out, &out)
@@ -53,20 +54,6 @@ func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+ne
 	}
 	if err := checkSkips(results, strings.NewReader("^sample TestSkipped: .*no root$\n")); err != nil {
 		t.Errorf("an allowed skip causes an error: %v", err)
-	}
-	for list, ok := range map[string]bool{
-		"# TestShort\n\nTestWhole\n":      true,
-		"TestShort only at night: slow\n": true,
-		"TestShort\n":                     false, // its only subtest is skipped
-		"TestSkipped\n":                   false,
-		"TestGone only at night: slow\n":  false,
-	} {
-		if err := checkLong(results, strings.NewReader(list)); ok != (err == nil) {
-			t.Errorf("the long tests %q cause the error %v", list, err)
-		}
-	}
-	if checkLong(append(results, result{Package: "other", Test: "TestWhole"}), strings.NewReader("TestWhole")) == nil {
-		t.Error("no error for a long test whose name is in two packages")
 	}
 	for _, incomplete := range []string{"", run[:len(run)/2]} {
 		if _, err := parse(strings.NewReader(incomplete), &out, &out); err == nil {
@@ -91,6 +78,7 @@ func TestProgress(t *testing.T) {
 }
 
 func TestFailures(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	for name, tests := range map[string]string{
 		"error":    `func TestA(t *testing.T) { t.Run("b", func(t *testing.T) { t.Error("theReason") }) }`,
@@ -106,6 +94,7 @@ func TestFailures(t *testing.T) {
 }
 
 func TestSummaryOfFailure(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	run := goTest(t, `func TestA(t *testing.T) { t.Run("b", func(t *testing.T) { t.Error("theReason\ntheLog") }) }`)
 	results, _ := parse(strings.NewReader(run), io.Discard, io.Discard)

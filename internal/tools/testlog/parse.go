@@ -13,17 +13,16 @@ import (
 	"time"
 )
 
-// shortAttr is need.ShortAttr. Only tests may import that package.
-const shortAttr = "short"
+// repeatAttr is need.RepeatAttr. Only tests may import that package.
+const repeatAttr = "repeat"
 
 // result describes a run of a top-level test, with its subtests.
 type result struct {
 	Package, Test string
 	Seconds       float64  // until its last subtest has ended
-	Short         bool     // it has done less because of -short
+	Repeat        bool     // it has done less than it does at the level CI
 	Skipped       []string // names of the skipped tests, with their last messages
 	Failed        []string // names of the failed tests, with the first line of each message
-	Ran           bool     // it or one of its subtests has passed, without a skip
 
 	began time.Time
 }
@@ -133,7 +132,7 @@ func (p *running) update(e event) *result {
 			r.began = e.Time
 		}
 	case "attr":
-		r.Short = r.Short || e.Key == shortAttr
+		r.Repeat = r.Repeat || e.Key == repeatAttr
 	case "pass", "fail", "skip":
 		if e.Action == "skip" {
 			why := ""
@@ -147,9 +146,6 @@ func (p *running) update(e event) *result {
 				r.Failed = append(r.Failed, fmt.Sprintf("%s: %.300s", e.Test, strings.TrimSpace(line)))
 			}
 		}
-		r.Ran = r.Ran || e.Action == "pass" && !slices.ContainsFunc(r.Skipped, func(line string) bool {
-			return strings.HasPrefix(line, e.Test+"/")
-		})
 		delete(p.output, e.Test)
 		if !isSubtest {
 			r.Seconds = e.Time.Sub(r.began).Seconds()

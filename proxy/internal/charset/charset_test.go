@@ -62,7 +62,7 @@ func pairs(t *testing.T, c *pgconn.PgConn, sql string) map[string]string {
 // TestEncodingsAgainstPostgres compares the conversion of all characters of all encodings, in both directions, with
 // PostgreSQL. Some characters of multibyte encodings are refused.
 func TestEncodingsAgainstPostgres(t *testing.T) {
-	need.Patience(t)
+	need.CI(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	w, err := pgconn.Connect(t.Context(), pg.URL())
@@ -76,7 +76,7 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 	for name, e := range encodings {
 		_, single := e.(singleByte)
 		multibyte := !single
-		if multibyte && need.Short(t) {
+		if multibyte && need.BelowNight() {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

@@ -1,5 +1,0 @@
-//go:build race
-
-package sqlrewrite
-
-const raceEnabled = true
