@@ -99,7 +99,7 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 			return each(e)
 		})
 	}
-	if later := (*command.VersionError)(nil); errors.As(err, &later) && later.Got >= ' ' {
+	if in.version >= ' ' {
 		// Text files begin with a byte of at least ' ', which is higher than any format version.
 		return nil, errors.New("it is not a backup")
 	}

@@ -12,8 +12,15 @@ import (
 
 // TestBackupOfLaterLevel accepts a backup that this version cannot read, but none that is truncated or changed.
 func TestBackupOfLaterLevel(t *testing.T) {
+	for _, level := range []uint64{command.KnownLevel + 1, 200} {
+		checkLaterBackup(t, level)
+	}
+}
+
+func checkLaterBackup(t *testing.T, level uint64) {
+	t.Helper()
 	var file bytes.Buffer
-	group := groupState{members: command.NewMembership(nil), level: command.KnownLevel + 1, spaces: newSpaces()}
+	group := groupState{members: command.NewMembership(nil), level: level, spaces: newSpaces()}
 	entries := slices.Values([]shm.Entry{{Key: []byte("k"), Value: []byte("v"), Revision: 7}})
 	err := writeSnapshot(&file, snapshotHead{revision: 7, count: 1}, entries, group, func() error { return nil })
 	if err != nil {
@@ -26,7 +33,7 @@ func TestBackupOfLaterLevel(t *testing.T) {
 	}
 	keys, revision, err := CheckComplete(iotest.OneByteReader(bytes.NewReader(whole)))
 	if keys != 1 || revision != 7 || err != nil {
-		t.Errorf("got %d keys, revision %d, and the error %v", keys, revision, err)
+		t.Errorf("level %d: got %d keys, revision %d, and the error %v", level, keys, revision, err)
 	}
 
 	for at := range whole {
