@@ -246,6 +246,7 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 			return f, agree(src, f, other)
 		}
 	}
+	f.showDifferenceFrom(&c.File)
 	return f, nil
 }
 

@@ -9,8 +9,8 @@ import (
 // Notice describes how the file is read. It shows the first entry that depends on a guess, as it will be stored, so
 // that the user notices a header that has become a key, or a value in base64.
 func (f *File) Notice() string {
-	e := cmp.Or(f.affected, f.first)
-	if e.Value == nil {
+	e := cmp.Or(f.affected, f.example)
+	if e.Value == nil || f.certain {
 		return f.What
 	}
 
@@ -34,10 +34,13 @@ func (f *File) showFirst(matches func(Entry) bool) {
 
 // showDifference selects the first entry for the notice that would differ in a settings file of the given format.
 func (f *File) showDifference(src Source, format string, o Options) {
-	other, err := settings(src, format, o)
-	if err != nil {
-		return
+	if other, err := settings(src, format, o); err == nil {
+		f.showDifferenceFrom(other)
 	}
+}
+
+// showDifferenceFrom selects the first entry for the notice that another reading does not have.
+func (f *File) showDifferenceFrom(other *File) {
 	theirs := other.hashes()
 	f.showFirst(func(e Entry) bool { return theirs[maphash.String(seed, e.Key)] != maphash.String(seed, *e.Value) })
 }

@@ -17,6 +17,11 @@ func TestNoticeShowsAffectedEntry(t *testing.T) {
 		{"HOST=a\nPORT=80 # web\n", Options{Separator: "="}, `"PORT" gets the value "80 # web"`},
 		{"a=1\nmotd=a\\nb\n", Options{Separator: "=", Name: "app.properties"}, `"motd" gets the value "a\\nb"`},
 		{"red,1\n#fff,white\n", Options{Header: "no"}, `"#fff" gets the value "white"`},
+		{"A=1\nB='2'\n", Options{Separator: "="}, `"B" gets the value "2"`},
+		{"a,1\nb,2\na,3\n", Options{AllRows: true}, `"a" gets the value "3"`},
+		{`{"header":{},"kvs":[{"key":"YQ==","value":"MQ==","lease":7},{"key":"Yg==","value":"Mg=="}]}`, Options{},
+			`"b" gets the value "2"`},
+		{"API_KEY=secret\n", Options{Name: "app.env"}, "a .env file"},
 	} {
 		f, err := recognise([]byte(c.text), c.o)
 		if err != nil {

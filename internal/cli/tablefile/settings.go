@@ -58,6 +58,7 @@ func settings(src Source, format string, o Options) (*File, error) {
 		}
 		return nil
 	}}
+	f.certain = namedFormat(o.Name) == format && o.Separator == ""
 	return f, f.scan(o)
 }
 

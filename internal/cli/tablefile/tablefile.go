@@ -70,7 +70,9 @@ type File struct {
 	flags       string // the flags that select this reading
 	count       int    // number of entries
 	first, last Entry
-	affected    Entry // the first entry that an offered reading would change, if that is not the first of the file
+	affected    Entry // the first entry that another reading would change, if it is known
+	example     Entry // otherwise the notice shows this: the first key without a lease, with its last value
+	certain     bool  // its name states the format, as in app.env, so the notice need not reveal a value
 	valid       bool  // all entries could be read, although keys may be repeated or too long
 	unsorted    bool  // the keys are not in the order of export and list
 }
@@ -154,6 +156,9 @@ func (f *File) scan(o Options) error {
 		}
 		f.unsorted = f.unsorted || f.last.Value != nil && e.Key <= f.last.Key
 		f.first, f.last, f.count = cmp.Or(f.first, e), e, f.count+1
+		if !e.Leased && (f.example.Value == nil || e.Key == f.example.Key) {
+			f.example = e
+		}
 		if f.Format == Lines || o.AllRows || o.KeyColumn == 1 {
 			return nil // keys may occur more than once: lines of JSON, for example, are changes that are applied in order
 		}
