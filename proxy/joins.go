@@ -1,0 +1,32 @@
+package proxy
+
+import "bytes"
+
+// mayJoin reports whether the fast path may evaluate ||, as in raftable('user/' || $1). No response may be pending.
+//
+// That requires pg_catalog to come first in the search path. Any statement can change the path unnoticed, for example
+// in a function. So mayJoin asks again if the server has received a client message since the last time. This takes one
+// round trip, which the statement itself would need, too. After a negative answer it never asks again, so that such a
+// session does not pay for both.
+func (u *upstream) mayJoin() (bool, error) {
+	if u.settings.serverEncoding != "UTF8" { // the server may lack a character of the operands
+		u.joinsRefused = true
+	}
+	if u.joinsChecked || u.joinsRefused {
+		return u.joinsChecked, nil
+	}
+
+	path, err := u.show("search_path")
+	if err != nil || len(path) != 1 {
+		return false, err
+	}
+	u.joinsChecked = catalogComesFirst(path[0])
+	u.joinsRefused = !u.joinsChecked
+	return u.joinsChecked, nil
+}
+
+// catalogComesFirst reports whether pg_catalog certainly comes first in a search path, as it does if it is not named.
+func catalogComesFirst(searchPath []byte) bool {
+	_, later, _ := bytes.Cut(searchPath, []byte(","))
+	return !containsFold(later, "pg_catalog")
+}

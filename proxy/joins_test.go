@@ -1,0 +1,49 @@
+package proxy
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+)
+
+// TestLaterOperators creates operators after a session has joined a key. The key must remain the text that PostgreSQL
+// computes, and the proxy may only answer alone where no such operator can win.
+func TestLaterOperators(t *testing.T) {
+	t.Parallel()
+	rig := newTxRig(t)
+	rig.table.Fill(map[string]string{"a1": "a1", "theirs": "theirs"}, nil) // each value shows its key
+	w, control := dialWire(t, rig.addr), rig.controls["postgres"]
+	expect := func(key string, alone bool) {
+		t.Helper()
+		want := w.request(query("SELECT " + key))[1]
+		for protocol, encode := range bothProtocols {
+			get := encode("SELECT raftable(" + key + ")").messages
+			if said := w.request(get); !slices.Contains(said, want) {
+				t.Errorf("%s (%s): got %q, want %s", key, protocol, said, want)
+			}
+			if sent := rig.traffic(w, get); (len(sent) == 0) != alone {
+				t.Errorf("%s (%s): the server receives %q", key, protocol, sent)
+			}
+		}
+	}
+	expect("'a' || '1'", true)
+
+	control.succeed(query("CREATE DOMAIN word AS text"))
+	types := []string{"text", "varchar", "name", "bpchar", "word", "int", "anyelement"}
+	for _, left := range types {
+		for _, right := range types {
+			control.succeed(query(fmt.Sprintf("CREATE FUNCTION f(%[1]s, %[2]s) RETURNS text LANGUAGE sql "+
+				"AS $$SELECT 'theirs'$$; CREATE OPERATOR || (FUNCTION = f, LEFTARG = %[1]s, RIGHTARG = %[2]s)", left, right)))
+		}
+	}
+	for _, key := range []string{"'a' || '1'", "'a'::text || '1'", "'a' || '1'::varchar::text", "'a' || '' || '1'"} {
+		expect(key, true)
+	}
+	expect("'a'::text || 1", false)
+	expect("'a' || '1'::varchar", false)
+
+	expect("'a' || '1'", true)
+	w.succeed(query("SELECT set_config('search' || '_path', 'public, PG_CATALOG', false)"))
+	w.expect("SELECT raftable('a' || '1')", `D "theirs"`)
+	expect("'a' || '1'", false)
+}
