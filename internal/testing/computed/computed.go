@@ -25,6 +25,7 @@ var Statements = []Statement{
 		"SELECT coalesce(raftable('flag/' || current_user), raftable('flag/default')) = 'on'", "", false},
 	{"setting of the session's tenant", "SELECT raftable('tenant/' || current_setting('app.tenant') || '/limit')::int",
 		"", false},
+	{"JDBC: key from a varchar", "SELECT raftable('user/' || $1::varchar || '/theme') AS theme", "5", false},
 	{"ORM: key from a parameter", "SELECT raftable('user/' || $1 || '/theme') AS theme", "5", false},
 	{"ORM: concat and a default", "SELECT coalesce(raftable(concat('user/', $1::int, '/theme')), 'light')", "5", false},
 	{"format", "SELECT raftable(format('tenant/%s/limit', $1::int))::int", "7", false},
