@@ -16,7 +16,8 @@ func (u *upstream) mayJoin() (bool, error) {
 		return u.joinsChecked, nil
 	}
 
-	path, err := u.show("search_path")
+	// Unlike SHOW, this takes the snapshot of a REPEATABLE READ transaction, as the statement would on the server.
+	path, err := u.query("SELECT pg_catalog.current_setting('search_path')")
 	if err != nil || len(path) != 1 {
 		return false, err
 	}

@@ -47,3 +47,28 @@ func TestLaterOperators(t *testing.T) {
 	w.expect("SELECT raftable('a' || '1')", `D "theirs"`)
 	expect("'a' || '1'", false)
 }
+
+// TestJoinedKeyTakesSnapshot begins a REPEATABLE READ transaction with a joined key. It must not see later rows.
+func TestJoinedKeyTakesSnapshot(t *testing.T) {
+	t.Parallel()
+	rig := newTxRig(t)
+	w, control := dialWire(t, rig.addr), rig.controls["postgres"]
+	control.succeed(query("CREATE TABLE later (n int)"))
+	for _, encode := range bothProtocols {
+		w.succeed(query("BEGIN ISOLATION LEVEL REPEATABLE READ"))
+		w.succeed(encode("SELECT raftable('a' || '1')").messages)
+		control.succeed(query("INSERT INTO later VALUES (1)"))
+		w.expect("SELECT count(*) FROM later", `D "0"`)
+		w.succeed(query("ROLLBACK; DELETE FROM later"))
+	}
+}
+
+// TestJoinedKeyAddsNoMessages has statements that the server answers without a notice or an error.
+func TestJoinedKeyAddsNoMessages(t *testing.T) {
+	t.Parallel()
+	w := dialWire(t, newTxRig(t).addr)
+	w.succeed(query("SELECT raftable('no' || 'key', 99)"))
+
+	// The unused parameter is a binary false, which is not a valid text.
+	w.succeed(encodeLines(t, `parse "" "SELECT raftable('a' || '1')" 16`, `bind "" "" p=1 "\x00"`, `execute "" 0`, "sync"))
+}
