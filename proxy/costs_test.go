@@ -14,12 +14,12 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/cluster" //nolint:depguard // for real Raft commands
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/sandbox/scratch"
+	"github.com/raftproxy/raftproxy/internal/sandbox/scratch" //nolint:depguard // for real Raft commands
 	"github.com/raftproxy/raftproxy/internal/testing/need"
-	"github.com/raftproxy/raftproxy/internal/testing/simnet"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet" //nolint:depguard // for real Raft commands
 )
 
 const costsFile = "testdata/costs.txt"
