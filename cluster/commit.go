@@ -42,6 +42,7 @@ func (cs *commits) CheckCommit(ctx context.Context, writes []change.Pair) error 
 	if err := cs.checkValid(writes); err != nil {
 		return err
 	}
+
 	size := 0
 	for _, w := range writes {
 		size += len(w.Key) + len(w.Value)
@@ -52,12 +53,14 @@ func (cs *commits) CheckCommit(ctx context.Context, writes []change.Pair) error 
 	if err := t.ready.fault(); err != nil {
 		return t.ready.errAtFault(err)
 	}
+
 	if err := t.Barrier(ctx); err != nil {
 		return err
 	}
-	if !awaitCommits(ctx, cs.list(true)) {
+	if !awaitCommits(ctx, cs.list(overdueCommits)) {
 		return errBehindOverdue(whyEnded(ctx))
 	}
+
 	return asError(t.capacity.checkAll(writes))
 }
 
@@ -82,6 +85,7 @@ func (cs *commits) Commit(ctx context.Context, writes []change.Pair, holderID ui
 	cs.mu.Lock()
 	cs.pending[c] = struct{}{}
 	cs.mu.Unlock()
+
 	go func() {
 		err := cs.apply(writes, holderID)
 		if holderID != 0 {
@@ -89,6 +93,7 @@ func (cs *commits) Commit(ctx context.Context, writes []change.Pair, holderID ui
 		}
 		cs.finish(c, err)
 	}()
+
 	select {
 	case <-c.done:
 	case <-ctx.Done():
@@ -107,6 +112,7 @@ func (cs *commits) apply(writes []change.Pair, holderID uint64) *Error {
 	if len(writes) == 0 {
 		return nil
 	}
+
 	t := cs.table
 	if err := cs.retry(func() *Error { return cs.checkValid(writes) }); err != nil { // the node may still be starting
 		return err
@@ -114,7 +120,9 @@ func (cs *commits) apply(writes []change.Pair, holderID uint64) *Error {
 	if err := cs.awaitRoom(writes); err != nil {
 		return err
 	}
-	ctx, ops := holder.With(context.Background(), holderID), plainWrites(writes)
+
+	ctx := holder.With(context.Background(), holderID)
+	ops := plainWrites(writes)
 	return cs.retry(func() *Error { return t.write(ctx, ops) })
 }
 
@@ -159,6 +167,7 @@ func (cs *commits) pause() *Error {
 
 // transient reports whether a write that has failed with err had no effect, and may succeed later.
 func (cs *commits) transient(err *Error) bool {
+	// These are permanent, even if the SQLSTATE is the same as while the group has no leader.
 	if errors.Is(err, errLocksLost) || cs.table.proposer.sess.ended() != nil || cs.table.fsm.Halted() != nil {
 		return false
 	}
@@ -172,6 +181,7 @@ func (cs *commits) markOverdue(c *pendingCommit) bool {
 	if _, pending := cs.pending[c]; !pending {
 		return false
 	}
+
 	c.overdue = true
 	c.describe(cs.log.Warn()).Msg("the writes of a committed transaction are overdue: this node keeps trying")
 	return true
@@ -181,6 +191,7 @@ func (cs *commits) markOverdue(c *pendingCommit) bool {
 func (cs *commits) finish(c *pendingCommit, err *Error) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
+
 	switch {
 	case err != nil:
 		cs.lost++
@@ -190,6 +201,7 @@ func (cs *commits) finish(c *pendingCommit, err *Error) {
 	case c.overdue:
 		c.describe(cs.log.Info()).Msg("the overdue writes of a committed transaction were applied")
 	}
+
 	delete(cs.pending, c)
 	c.err = err
 	close(c.done)
@@ -208,14 +220,22 @@ func (c *pendingCommit) describe(line *zerolog.Event) *zerolog.Event {
 }
 
 // AwaitCommits returns when the writes of all earlier calls of Commit are applied or lost, or when ctx ends.
-func (cs *commits) AwaitCommits(ctx context.Context) { awaitCommits(ctx, cs.list(false)) }
+func (cs *commits) AwaitCommits(ctx context.Context) { awaitCommits(ctx, cs.list(allCommits)) }
+
+// commitFilter selects pending commits.
+type commitFilter int
+
+const (
+	allCommits commitFilter = iota
+	overdueCommits
+)
 
 // list returns the pending commits, or only those that are overdue.
-func (cs *commits) list(onlyOverdue bool) (found []*pendingCommit) {
+func (cs *commits) list(which commitFilter) (found []*pendingCommit) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	for c := range cs.pending {
-		if c.overdue || !onlyOverdue {
+		if c.overdue || which == allCommits {
 			found = append(found, c)
 		}
 	}

@@ -45,10 +45,13 @@ func (l *nodeLocks) pass(id uint64, h *lockHolder, names []string) (all bool) {
 	if h.unsettled.Load() > 0 {
 		return false
 	}
+
 	all = true
 	for _, name := range names {
 		from, end := queueOf(name)
-		all = l.fsm.Pass(keyIn(name, id), from, end) && all
+		if !l.fsm.Pass(keyIn(name, id), from, end) {
+			all = false
+		}
 	}
 	return all
 }
@@ -68,16 +71,14 @@ func (l *nodeLocks) addToRelease(id uint64, names []string) {
 		if l.leaving[name][id] != nil {
 			continue
 		}
+
 		if l.release == nil {
-			l.release = &release{done: make(chan struct{}), timer: time.AfterFunc(releaseDelay, func() {
-				l.mu.Lock()
-				defer l.mu.Unlock()
-				l.sendRelease()
-			})}
+			l.release = l.newRelease()
 		}
 		if l.leaving[name] == nil {
 			l.leaving[name] = make(map[uint64]chan struct{})
 		}
+
 		l.leaving[name][id] = l.release.done
 		l.release.deletes = append(l.release.deletes, command.Operation{
 			Op:    command.OpDelete,
@@ -85,6 +86,16 @@ func (l *nodeLocks) addToRelease(id uint64, names []string) {
 			Key:   []byte(keyIn(name, id)),
 		})
 	}
+}
+
+// newRelease returns an empty batch, whose timer is running.
+func (l *nodeLocks) newRelease() *release {
+	send := func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.sendRelease()
+	}
+	return &release{done: make(chan struct{}), timer: time.AfterFunc(releaseDelay, send)}
 }
 
 // sendRelease begins to delete the keys of the next batch, if a batch exists. The caller holds mu.
@@ -95,6 +106,7 @@ func (l *nodeLocks) sendRelease() {
 	}
 	l.release = nil
 	r.timer.Stop()
+
 	go func() {
 		for some := range slices.Chunk(r.deletes, manyOperations) {
 			l.insist(context.Background(), &command.Txn{Then: some})
@@ -145,6 +157,7 @@ func (l *nodeLocks) awaitLeaving(ctx context.Context, names ...string) *Error {
 			l.sendRelease()
 		}
 		l.mu.Unlock()
+
 		for _, done := range left {
 			select {
 			case <-done:

@@ -34,10 +34,14 @@ type prediction struct {
 // It also returns a prediction for them, or nil if none of them has a condition or if there is only one.
 func (t *table) predict(changes []change.Change) (some []change.Change, _ *prediction, err error) {
 	counts := t.canCount()
-	conditional := func(c change.Change) bool { return c.Kind != change.Set && (c.Kind != change.Add || !counts) }
+	conditional := func(c change.Change) bool {
+		counted := c.Kind == change.Add && counts
+		return c.Kind != change.Set && !counted
+	}
 	if len(changes) == 1 || !slices.ContainsFunc(changes, conditional) {
 		return changes, nil, nil
 	}
+
 	now, err := t.reader.Picture()
 	if err != nil {
 		return nil, nil, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
@@ -48,12 +52,17 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 		keys:   make(map[string]*predictedKey),
 		room:   t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
 	}
+
 	for len(p.outcomes) < len(changes) && p.add(&changes[len(p.outcomes)]) {
 		if len(p.If) == 0 {
 			p.certain++
 		}
 	}
-	p.copy, p.keys = nil, nil // the caller waits until the command is applied, which may need the memory of the picture
+
+	// The caller waits until the command is applied, which may need the memory of the picture.
+	p.copy = nil
+	p.keys = nil
+
 	if len(p.outcomes) < 2 {
 		return changes[:1], nil, nil
 	}
@@ -69,9 +78,14 @@ type predictedKey struct {
 	leased  bool   // the joined transaction grants the lease, so its ID is not known yet
 }
 
+// notYetKnown stands for a revision or a lease ID that the state machine will assign. It only matters that it is not 0.
+const notYetKnown = math.MaxUint64
+
+func (k *predictedKey) exists() bool { return k.ModRevision != 0 }
+
 // size returns the bytes of the quota that the key takes.
 func (k *predictedKey) size() int64 {
-	if k.ModRevision == 0 {
+	if !k.exists() {
 		return 0
 	}
 	return command.Usage(1, uint64(len(k.key)+len(k.Value)))
@@ -80,82 +94,126 @@ func (k *predictedKey) size() int64 {
 // add adds a change of one key. It returns false, and adds nothing, if the change is refused or its outcome cannot be
 // predicted.
 func (p *prediction) add(c *change.Change) bool {
-	var out command.Outcome
-	k := p.keys[string(c.Key)]
-	if k == nil {
-		e, _ := p.copy.Entry(c.Key)
-		k = &predictedKey{
-			key:        c.Key,
-			Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token},
-			before:     e.Revision,
-		}
-		p.keys[string(c.Key)] = k
-	}
+	k := p.key(c.Key)
 	if p.counts && c.Kind == change.Add {
 		return p.count(c, k)
 	}
-	before := k.size()
-	value := c.Value
+
+	var out command.Outcome
 	var setSum command.Operation
+	value := c.Value
 	if c.Kind == change.Add {
-		sum, err := command.Sum(k.Value, k.ModRevision != 0, c.Amount)
+		sum, err := command.Sum(k.Value, k.exists(), c.Amount)
 		if err != nil {
 			return false
 		}
 		p.check(k)
 		setSum = command.SetSum(c.Key, sum)
-		value, out.Sum = setSum.Value, sum
+		value = setSum.Value
+		out.Sum = sum
 	}
 	if value != nil && !p.fits(k, value) { // the quota is checked before the conditions
 		return false
 	}
+
 	t, refused := changeTransaction(c)
 	if refused != nil {
 		return false
 	}
-	ok, looked := true, 0
-	chosen := t.Choose(func(c *command.Condition) bool {
-		p.check(k)
-		ok = ok && !(k.leased && c.Target == command.LeaseID && c.Number != 0)
-		return (k.ModRevision != 0 || c.Target != command.Value) && c.Compare(k.Attributes)
-	}, nil, &out, &looked)
-	if _, refused := changeResult(c, out); !ok || refused != nil {
+	chosen, predictable := p.choose(&t, k, &out)
+	if _, refused := changeResult(c, out); !predictable || refused != nil {
 		return false
 	}
-	granted := uint64(0)
+
+	before := k.size()
+	p.execute(chosen, k, setSum)
+	p.room += before - k.size()
+
+	out.Revision = p.revisions
+	p.outcomes = append(p.outcomes, out)
+	return true
+}
+
+// key returns the state of a key. The first call reads it from the copy.
+func (p *prediction) key(key []byte) *predictedKey {
+	if k := p.keys[string(key)]; k != nil {
+		return k
+	}
+
+	e, _ := p.copy.Entry(key)
+	k := &predictedKey{
+		key:        key,
+		Attributes: command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token},
+		before:     e.Revision,
+	}
+	p.keys[string(key)] = k
+	return k
+}
+
+// choose evaluates the conditions of a transaction on k, records in out which of them hold, and returns the operations
+// to execute.
+func (p *prediction) choose(
+	t *command.Txn, k *predictedKey, out *command.Outcome,
+) (chosen []*command.Operation, predictable bool) {
+	predictable = true
+	holds := func(c *command.Condition) bool {
+		p.check(k)
+
+		// For example, one change acquires a lease, and the next renews it with token 7. The new token may be 7 or not.
+		if comparesToken := c.Target == command.LeaseID && c.Number != 0; comparesToken && k.leased {
+			predictable = false
+		}
+
+		if c.Target == command.Value && !k.exists() { // a missing key does not equal the empty value
+			return false
+		}
+		return c.Compare(k.Attributes)
+	}
+
+	looked := 0
+	chosen = t.Choose(holds, nil, out, &looked)
+	return chosen, predictable
+}
+
+// execute applies operations to k, and appends them to the joined transaction. setSum replaces an OpAdd.
+func (p *prediction) execute(chosen []*command.Operation, k *predictedKey, setSum command.Operation) {
+	renews := false
 	for _, o := range chosen {
 		one := *o
 		if one.Op == command.OpAdd {
 			one = setSum
 		}
+
 		switch one.Op {
 		case command.OpGrant:
-			granted = one.Lease
+			renews = one.Lease != 0
+
 		case command.OpSet:
 			p.revisions++
-			k.Value, k.ModRevision = one.Value, math.MaxUint64
-			if one.Options&command.WithGranted != 0 && granted == 0 {
-				k.Lease, k.leased = math.MaxUint64, true
+			k.Value = one.Value
+			k.ModRevision = notYetKnown
+			if getsNewLease := one.Options&command.WithGranted != 0 && !renews; getsNewLease {
+				k.Lease = notYetKnown
+				k.leased = true
 			}
-		case command.OpRead, command.OpTransaction, command.OpCheckpoint, command.OpLimit, command.OpCompact, command.OpAdd,
-			command.OpCount:
-			panic("the transaction of a change has an operation whose effect cannot be predicted")
+
 		case command.OpDelete, command.OpRevoke:
 			// A revoke becomes a delete, since the quota check ignores the room that a revoke makes. The delete also
 			// ends the lease, which has no other key.
 			one = command.Operation{Op: command.OpDelete, Key: k.key}
 			p.check(k)
-			if k.ModRevision != 0 {
+			if k.exists() {
 				p.revisions++
 			}
-			k.Attributes, k.leased = command.Attributes{}, false
+			k.Attributes = command.Attributes{}
+			k.leased = false
+
+		case command.OpRead, command.OpTransaction, command.OpCheckpoint, command.OpLimit, command.OpCompact, command.OpAdd,
+			command.OpCount:
+			panic("the transaction of a change has an operation whose effect cannot be predicted")
 		}
 		p.Then = append(p.Then, one)
 	}
-	p.room += before - k.size()
-	out.Revision = p.revisions
-	p.outcomes = append(p.outcomes, out)
-	return true
 }
 
 // fits reports whether the quota has room for a new value of a key.
@@ -166,7 +224,7 @@ func (p *prediction) fits(k *predictedKey, value []byte) bool {
 
 // count is like add, for an addition whose sum the state machine computes.
 func (p *prediction) count(c *change.Change, k *predictedKey) bool {
-	exists := k.ModRevision != 0
+	exists := k.exists()
 	sum, err := command.Sum(k.Value, exists, c.Amount)
 	if err != nil {
 		return false
@@ -178,9 +236,9 @@ func (p *prediction) count(c *change.Change, k *predictedKey) bool {
 
 	before := k.size()
 	k.Value = value
-	k.ModRevision = math.MaxUint64
+	k.ModRevision = notYetKnown
 	if !exists && c.TTL != 0 {
-		k.Lease = math.MaxUint64
+		k.Lease = notYetKnown
 		k.leased = true
 	}
 	p.room += before - k.size()

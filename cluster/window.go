@@ -43,8 +43,11 @@ func (p *proposal) transferTime() time.Duration {
 	if p.share() == 0 {
 		return 0
 	}
+
 	_, outstanding := p.by.sess.load()
-	return time.Duration(max(int64(len(p.bytes)), min(outstanding, windowBytes))) * time.Second / minRate
+	inWindow := min(outstanding, windowBytes)
+	size := max(int64(len(p.bytes)), inWindow)
+	return time.Duration(size) * time.Second / minRate
 }
 
 // enterWindow waits until there is room for the command. It returns false if one of the events that end proposal.wait
@@ -54,6 +57,7 @@ func (p *proposal) enterWindow(ctx context.Context, leader *raft.Leadership) boo
 	if p.share() == 0 || p.by.window.TryAcquire(p.share()) {
 		return true
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
@@ -65,6 +69,7 @@ func (p *proposal) enterWindow(ctx context.Context, leader *raft.Leadership) boo
 		case <-ctx.Done():
 		}
 	}()
+
 	p.queued = p.by.window.Acquire(ctx, p.share()) != nil
 	return !p.queued
 }
@@ -90,13 +95,14 @@ func (p *proposal) leaveWindow(leader *raft.Leadership, pending <-chan raft.Resu
 func (p *proposer) awaitArrival(leader *raft.Leadership, pending <-chan raft.Result, timeout time.Duration) {
 	timer := time.NewTimer(timeout)
 	defer timer.Stop()
+
 	for {
 		select {
 		case result := <-pending:
 			if result.Completed() || result.Dropped() {
 				return
 			}
-			pending = nil
+			pending = nil // the library has stopped waiting, but the command may still arrive
 		case <-timer.C:
 			pending = p.probe(timeout)
 			timer.Reset(timeout)
