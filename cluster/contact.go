@@ -29,20 +29,38 @@ func (t *table) Contact() *history.Contact { return t.contacts.Current() }
 func (n *Node) monitorContact(ctx context.Context) {
 	silence := time.AfterFunc(n.staleAfter(), func() { n.contacts.SetStale(true) })
 	defer silence.Stop() // a node that stops ends its watches instead
+
 	for applied := n.visibleIndex(); ctx.Err() == nil; {
 		pause := watchInterval
-		limited, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
-		stale := n.Contact().Stale
-		advanced := func() bool { return n.visibleIndex() > applied && (!stale || n.progress.of(n.id).Entries == 0) }
-		if n.ready.serving() && (!stale && advanced() || n.proposer.barrier(limited) == nil || advanced()) {
+		if n.hasContact(ctx, applied) {
 			pause *= time.Duration(min(1+len(n.raft.Voters())/6, 5)) // all voters confirm each read
 			applied = n.visibleIndex()
 			silence.Reset(pause + n.staleAfter())
 			n.contacts.SetStale(n.farBehind())
 		}
-		cancel()
 		sleep(ctx, pause)
 	}
+}
+
+// hasContact reports whether this node has applied an entry after index applied, or can complete a linearizable read.
+func (n *Node) hasContact(ctx context.Context, applied uint64) bool {
+	stale := n.Contact().Stale
+	if !n.ready.serving() {
+		return false
+	}
+	if !stale && n.visibleIndex() > applied {
+		return true
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
+	defer cancel()
+	if n.proposer.barrier(ctx) == nil {
+		return true
+	}
+
+	// Entries may have arrived while the read timed out. A stale node needs all that it lacks.
+	advanced := n.visibleIndex() > applied
+	return advanced && (!stale || n.progress.of(n.id).Entries == 0)
 }
 
 // visibleIndex returns the index of the last log entry that is visible to readers on this node.

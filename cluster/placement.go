@@ -72,7 +72,8 @@ func (p *placement) standingOf(id raft.ID) (standing, bool) {
 
 // measureDistance publishes the round trip to a majority, if it is the first or has differed by a quarter for a while.
 func (p *placement) measureDistance() {
-	voters, distances := p.raft.Voters(), []time.Duration{0} // to itself
+	voters := p.raft.Voters()
+	distances := []time.Duration{0} // to itself
 	for id := range voters {
 		if distance, up := p.peers.net.Distance(uint64(id)); up {
 			distances = append(distances, distance)
@@ -81,18 +82,25 @@ func (p *placement) measureDistance() {
 	if len(voters) == 0 || len(distances) <= len(voters)/2 {
 		return
 	}
+
 	slices.Sort(distances)
-	old, now := time.Duration(p.distance.Load()), distances[len(voters)/2]
+	now := distances[len(voters)/2]
 	if now < negligibleDistance {
 		now = 0
 	}
+
+	old := time.Duration(p.distance.Load())
 	if (now - old).Abs() > old/4 {
 		if time.Since(p.confirmed) <= distanceDelay {
 			return
 		}
 		p.distance.Store(int64(now))
+
+		// For example, a change from 20 ms to 30 ms is published, but only one to more than 34 ms is a jump.
 		shorter := max(min(now, old), negligibleDistance)
-		jumped := !p.confirmed.IsZero() && max(now, old) > shorter+shorter/2+negligibleDistance
+		noise := shorter/2 + negligibleDistance
+		isFirst := p.confirmed.IsZero()
+		jumped := !isFirst && max(now, old) > shorter+noise
 		if jumped && now > old {
 			p.worsenedIn.Store(p.raft.Leader().Term)
 		}
@@ -122,9 +130,11 @@ func (p *placement) announceChoice(leader *raft.Leadership) bool {
 
 // receive handles a status message of another member. before is its previous status message.
 func (p *placement) receive(before, now peer) {
-	if before.Standing != nil && before.Standing.Probation && before.Process != now.Process {
+	wasOnProbation := before.Standing != nil && before.Standing.Probation
+	if restarted := before.Process != now.Process; restarted && wasOnProbation {
 		p.beginProbation(now.id) // a restart does not end the probation
 	}
+
 	if now.Standing != nil && now.Standing.Chosen == p.raft.Leader().Term {
 		p.chosen.Store(now.Standing.Chosen)
 	}
@@ -142,8 +152,10 @@ func (p *placement) sort(voters []raft.ID) {
 		s.Unfit = s.Unfit || !known
 		standings[id] = s
 	}
+
 	slices.SortStableFunc(voters, func(a, b raft.ID) int {
-		x, y := standings[a], standings[b]
+		x := standings[a]
+		y := standings[b]
 		return cmp.Or(falseFirst(x.Unfit, y.Unfit), cmp.Compare(x.Distance, y.Distance))
 	})
 }
@@ -158,17 +170,23 @@ func falseFirst(a, b bool) int {
 	return 1
 }
 
-// situation describes the voters for decide.
+// situation describes the voters for chooseSuccessor.
 func (p *placement) situation() situation {
-	leader, voters := p.raft.Leader(), p.raft.Voters()
+	leader := p.raft.Leader()
+	voters := p.raft.Voters()
 	s := situation{voters: len(voters), pinned: p.chosen.Load() == leader.Term}
+
 	for _, m := range p.peers.fsm.Members().Members {
 		published, known := p.standingOf(m.ID)
-		s.pinned = s.pinned || !known && p.peers.runs(m.ID) // its version cannot announce an operator's choice
-		c := candidate{p.progress.of(m.ID), published, m.ID, m.Number}
+		if !s.pinned && !known {
+			s.pinned = p.peers.runs(m.ID) // its version cannot announce an operator's choice
+		}
+
+		c := candidate{lag: p.progress.of(m.ID), standing: published, id: m.ID, number: m.Number}
 		onlyUnfit := c.Unfit && !c.Probation && c.sync < slowSync // earlier versions do not publish Unable
 		c.Unable = c.Unable || c.DiskFull || onlyUnfit
 		c.Probation = c.Probation || p.onProbation(m.ID)
+
 		if m.ID == leader.ID {
 			s.leader = c
 		} else if voters[m.ID] && p.peers.reaches(m) {

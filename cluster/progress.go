@@ -184,6 +184,7 @@ func (p *progress) sample() {
 			stored = append(stored, p.of(m.ID))
 		}
 	}
+
 	log, _ := p.raft.LogState()
 	leader := p.of(p.raft.Leader().ID)
 	s := progressSample{at: time.Now(), committed: log.Committed, known: log.Committed, written: leader.index}
@@ -191,9 +192,11 @@ func (p *progress) sample() {
 		slices.SortFunc(stored, func(a, b lag) int {
 			return cmp.Or(cmp.Compare(a.term, b.term), cmp.Compare(a.index, b.index))
 		})
-		majority := stored[(len(stored)-1)/2]
-		s.committed, s.term = max(s.committed, majority.index), majority.term
+		majority := stored[(len(stored)-1)/2] // the second shortest log of three or four, and the third of five
+		s.committed = max(s.committed, majority.index)
+		s.term = majority.term
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.samples = append(p.samples[max(0, len(p.samples)-progressSamples):], s)
@@ -205,9 +208,12 @@ func (p *progress) congested() bool {
 	for id := range p.raft.Voters() {
 		limit = max(limit, congestedAfter+slowFactor*p.of(id).sync)
 	}
-	then, now := p.ago(limit), p.ago(0)
+
+	then := p.ago(limit)
+	now := p.ago(0)
 	crawls := then.committed < now.committed && now.committed < then.written // package raft handles a standstill
-	return crawls && then.at.After(p.raft.Leader().Since) && now.written >= now.committed+congestedEntries
+	manyWait := now.written >= now.committed+congestedEntries
+	return crawls && manyWait && then.at.After(p.raft.Leader().Since)
 }
 
 // commitsStalled reports whether the group commits nothing, although this node knows a leader and reaches it.
@@ -220,7 +226,9 @@ func (n *Node) commitsStalled() bool {
 	if members == nil || members.ByID(id) == nil || !n.peers.reaches(*members.ByID(id)) {
 		return false
 	}
-	then, now := n.progress.ago(stalledAfter), n.progress.ago(0)
+
+	then := n.progress.ago(stalledAfter)
+	now := n.progress.ago(0)
 	waiting := then.committed >= now.committed && min(then.written, now.written) > now.committed
 	healthy := n.ready.serving() && n.ready.fault() == nil && n.progress.of(n.id).Entries == 0
 	return waiting || (healthy && n.Contact().Stale)

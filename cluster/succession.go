@@ -17,37 +17,37 @@ const (
 	settleTime         = 10 * time.Second
 )
 
-// reason is a reason for a voluntary move of the leadership.
-type reason int
+// moveReason is a reason for a voluntary move of the leadership.
+type moveReason int
 
 const (
-	stay reason = iota
-	requested
-	stopping
-	halted
-	congested
-	slowerDisk
-	distant
+	noMove moveReason = iota
+	moveRequested
+	moveStopping
+	moveHalted
+	moveCongested
+	moveSlowerDisk
+	moveDistant
 )
 
-// reasons describes each reason.
-var reasons = [...]struct {
+// moveReasons describes each reason.
+var moveReasons = [...]struct {
 	after   time.Duration // how long it must last: the next status messages may show that all members have become slow
 	level   zerolog.Level
 	message string // alerts match "transferring the leadership", so routine moves avoid these words
 }{
-	requested: {level: zerolog.InfoLevel, message: "an operator's command moves the leadership"},
-	stopping:  {level: zerolog.InfoLevel, message: "this leader is stopping, and hands over"},
-	halted:    {level: zerolog.WarnLevel, message: "this leader cannot apply changes: transferring the leadership"},
-	congested: {
+	moveRequested: {level: zerolog.InfoLevel, message: "an operator's command moves the leadership"},
+	moveStopping:  {level: zerolog.InfoLevel, message: "this leader is stopping, and hands over"},
+	moveHalted:    {level: zerolog.WarnLevel, message: "this leader cannot apply changes: transferring the leadership"},
+	moveCongested: {
 		after: time.Second, level: zerolog.WarnLevel,
 		message: "this leader replicates too slowly: transferring the leadership",
 	},
-	slowerDisk: {
+	moveSlowerDisk: {
 		after: 2 * time.Second, level: zerolog.WarnLevel,
 		message: "the disk of this leader is much slower than the disk of another member: transferring the leadership",
 	},
-	distant: {
+	moveDistant: {
 		after: settleTime, level: zerolog.InfoLevel,
 		message: "another member is much closer to a majority than this leader: transferring the leadership",
 	},
@@ -62,6 +62,7 @@ type candidate struct {
 }
 
 // cost returns the time that a write takes if c leads. It includes the sync only if a disk of c or its rival is slow.
+// noise is the amount by which the rival must cost more for c to count as better.
 func (c candidate) cost(rival candidate) (total, noise time.Duration) {
 	if max(c.sync, rival.sync) < slowSync {
 		c.sync = 0
@@ -70,19 +71,20 @@ func (c candidate) cost(rival candidate) (total, noise time.Duration) {
 	return distance + c.sync, negligibleDistance + distance/2 + (slowFactor-1)*c.sync
 }
 
-// situation is the input of decide.
+// situation is the input of chooseSuccessor.
 type situation struct {
 	leader            candidate
 	others            []candidate
-	voters            int    // includes those that are unreachable
-	request           reason // requested or stopping, if the leader must go
-	halted, congested bool
-	pinned            bool // an operator may have chosen the leader
-	mayWaiveProbation bool // a leader with a slow disk may hand over to a member on probation
+	voters            int        // includes those that are unreachable
+	request           moveReason // moveRequested or moveStopping, if the leader must go
+	halted            bool       // see Node.cannotEndLeases
+	congested         bool       // see progress.congested
+	pinned            bool       // an operator may have chosen the leader
+	mayWaiveProbation bool       // a leader with a slow disk may hand over to a member on probation
 }
 
-// decide returns the voter that should take over and the reason, or stay. It is a pure function.
-func decide(s situation) (candidate, reason) {
+// chooseSuccessor returns the voter that should take over and the reason, or noMove. It is a pure function.
+func chooseSuccessor(s situation) (candidate, moveReason) {
 	current := slices.DeleteFunc(slices.Clone(s.others), func(c candidate) bool { return !c.current(0) })
 	slices.SortStableFunc(current, func(a, b candidate) int {
 		x, _ := a.cost(s.leader)
@@ -99,18 +101,18 @@ func decide(s situation) (candidate, reason) {
 		fasterDisk := s.leader.sync >= max(slowSync, slowFactor*c.sync)
 
 		switch {
-		case !c.canLead(0):
-		case s.request != stay:
+		case !c.canLead(0): // it is still applying its log, so it can vote, but would not campaign
+		case s.request != noMove:
 			return c, s.request
 		case s.halted:
-			return c, halted
+			return c, moveHalted
 		case s.congested && !c.Unable && winWithoutLeader:
-			return c, congested
+			return c, moveCongested
 		case better && fasterDisk && (!c.Probation || s.mayWaiveProbation):
-			return c, slowerDisk
+			return c, moveSlowerDisk
 		case better && !c.Probation && !s.pinned:
-			return c, distant
+			return c, moveDistant
 		}
 	}
-	return candidate{}, stay
+	return candidate{}, noMove
 }

@@ -171,7 +171,7 @@ func TestCongestedLeaderNamesNoSuccessor(t *testing.T) {
 		n := g.nodes[1]
 		p := &placement{id: n.id, log: zerolog.New(&log), raft: n.raft, ready: n.ready, progress: n.progress}
 
-		p.transfer(t.Context(), candidate{id: g.nodes[2].id, number: 2}, congested)
+		p.transfer(t.Context(), candidate{id: g.nodes[2].id, number: 2}, moveCongested)
 		if got := log.String(); !strings.Contains(got, "too slowly") || strings.Contains(got, "successor") {
 			t.Errorf("the log has %s", got)
 		}
