@@ -64,16 +64,6 @@ struct rtable_call {
 	bool borrowed;            /* another call uses the connection */
 };
 
-void rtable__close_connections(struct connections *c)
-{
-	bool ours = atomic_load(&c->pid) == getpid();
-	for (int i = 0; i < IDLE_CONNECTIONS; i++) {
-		int fd = atomic_exchange(&c->idle[i], 0) - 1;
-		if (fd >= 0 && ours)
-			close(fd);
-	}
-}
-
 /*
  * Drops the connections of the parent after a fork, because the parent continues to use them. They are not closed here:
  * this process may have closed them already, and use their descriptors for other files.

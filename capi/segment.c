@@ -651,6 +651,16 @@ struct connections *rtable__connections(struct rtable *t)
 	return &(t->of != NULL ? t->of : t)->connections;
 }
 
+void rtable__close_connections(struct connections *c)
+{
+	bool ours = atomic_load(&c->pid) == getpid();
+	for (int i = 0; i < IDLE_CONNECTIONS; i++) {
+		int fd = atomic_exchange(&c->idle[i], 0) - 1;
+		if (fd >= 0 && ours)
+			close(fd);
+	}
+}
+
 void rtable__socket(struct rtable *t, char path[SOCKET_SIZE + 1])
 {
 	if (t->of != NULL)

@@ -1,4 +1,4 @@
-/* The layout of a segment, which shm/layout.go describes, and the declarations that segment.c and calls.c share. */
+/* The layout of a segment, which shm/layout.go describes, and what segment.c provides for calls.c. */
 #ifndef RAFTABLE_SEGMENT_H
 #define RAFTABLE_SEGMENT_H
 

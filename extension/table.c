@@ -1,0 +1,286 @@
+/* The session's handle of the table, and the picture of it that each statement sees. */
+#include "postgres.h"
+
+#include <errno.h>
+#include <sys/stat.h>
+
+#include "executor/executor.h"
+#include "utils/guc.h"
+#include "utils/memutils.h"
+#include "utils/snapmgr.h"
+
+#include "extension.h"
+
+static char *segment; /* the setting raftable.segment */
+static char *opened;  /* the path of table */
+static rtable_t *table;
+static bool used;  /* the table was used since the last call of release_table */
+static bool ended; /* no transaction has used the table since the last one ended */
+
+/* A statement that has read the table. It continues to see the same picture until its executor ends. */
+typedef struct Statement
+{
+	QueryDesc *query;
+	rtable_t *picture; /* NULL after a set by this statement */
+	struct Statement *next;
+	MemoryContextCallback end;
+} Statement;
+
+/* A running query, and the one that has called it. */
+typedef struct Running
+{
+	QueryDesc *query;
+	struct Running *outer;
+} Running;
+
+static Statement *statements;
+static Running *running; /* innermost running query */
+static ExecutorStart_hook_type next_start;
+static ExecutorRun_hook_type next_run;
+static ExecutorFinish_hook_type next_finish;
+
+static void
+close_table(void)
+{
+	rtable_close(table);
+	table = NULL;
+	free(opened);
+	opened = NULL;
+}
+
+/* An idle session may keep a replaced table in memory if it is no larger than this, the minimum size of a table. */
+#define MAX_IDLE_SIZE (1024 * 1024)
+
+/*
+ * Closes a large table at the end of a transaction. After an error this may have to wait until the last statement is
+ * freed.
+ */
+void
+release_table(void)
+{
+	struct stat file;
+
+	if (!used || statements != NULL)
+		return;
+	used = false;
+	if (table != NULL && (stat(opened, &file) != 0 || file.st_blocks * 512 > MAX_IDLE_SIZE))
+		close_table();
+}
+
+/* Records whether the transaction has ended. The next call of open_table resets this. */
+void
+set_transaction_ended(bool value)
+{
+	ended = value;
+}
+
+bool
+transaction_has_ended(void)
+{
+	return ended;
+}
+
+/* Raises the error of a read that has failed with errno. */
+void
+unreadable(void)
+{
+	int state = errno == ENOMEM ? ERRCODE_OUT_OF_MEMORY : ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+
+	ereport(ERROR, (errcode(state), errmsg("could not read the raftproxy table: %m")));
+}
+
+/*
+ * Returns the table, and opens it if necessary. SET raftable.segment has no effect while a statement reads the old
+ * table, or if keep is set.
+ */
+rtable_t *
+open_table(bool keep)
+{
+	used = true;
+	ended = false;
+	if (opened != NULL && strcmp(opened, segment) != 0 && statements == NULL && !keep)
+		close_table();
+	if (table == NULL)
+	{
+		if ((table = rtable_open(segment)) == NULL)
+			ereport(ERROR,
+					(errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+					 errmsg("could not open the raftproxy table at \"%s\": %m", segment),
+					 errhint("Set raftable.segment to the path that \"raftproxy status\" prints, and allow the user that runs PostgreSQL to read it.")));
+		opened = strdup(segment);
+	}
+	return table;
+}
+
+/* Returns the table if it is open, or NULL. It raises no error, so it may be called after a commit. */
+rtable_t *
+table_if_open(void)
+{
+	return table;
+}
+
+static void
+end_statement(void *arg)
+{
+	Statement *s = arg;
+	Statement **p = &statements;
+
+	while (*p != s)
+		p = &(*p)->next;
+	*p = s->next;
+	if (s->picture != NULL)
+		rtable_close(s->picture);
+	if (ended)
+		release_table();
+}
+
+/*
+ * Returns the statement to which the caller belongs, or NULL. An expression that PL/pgSQL evaluates without an executor
+ * has its own snapshot, so it belongs to no statement and sees the newest table. A query in a stable function has the
+ * snapshot of the calling statement, and belongs to it.
+ */
+static Statement *
+current_statement(void)
+{
+	QueryDesc *query = NULL;
+	Statement *s;
+
+	if (!ActiveSnapshotSet())
+		return NULL;
+	for (Running *r = running; r != NULL && r->query->estate != NULL && r->query->snapshot == GetActiveSnapshot(); r = r->outer)
+		query = r->query;
+	if (query == NULL)
+		return NULL;
+	for (s = statements; s != NULL; s = s->next)
+		if (s->query == query)
+			return s;
+	s = MemoryContextAllocZero(query->estate->es_query_cxt, sizeof *s);
+	s->query = query;
+	s->next = statements;
+	statements = s;
+	s->end.func = end_statement;
+	s->end.arg = s;
+	MemoryContextRegisterResetCallback(query->estate->es_query_cxt, &s->end);
+	return s;
+}
+
+/* Returns the handle that a read of t must use. */
+rtable_t *
+table_to_read(rtable_t *t)
+{
+	Statement *s = current_statement();
+
+	if (s == NULL)
+		return t;
+	if (s->picture == NULL && (s->picture = rtable_picture(t)) == NULL)
+		unreadable();
+	return s->picture;
+}
+
+/* Drops the statement's picture, so that it sees its own set. */
+void
+forget_picture(void)
+{
+	Statement *s = current_statement();
+
+	if (s != NULL && s->picture != NULL)
+	{
+		rtable_close(s->picture);
+		s->picture = NULL;
+	}
+}
+
+/* Reports whether the running query is the client's own, and not that of a function or a DO block. */
+bool
+in_top_level_query(void)
+{
+	return running != NULL && running->outer == NULL && running->query->dest->mydest != DestSPI;
+}
+
+/*
+ * Records which statement is running. A statement may already read the table when it starts, to find the partitions it
+ * needs.
+ */
+static void
+start_statement(QueryDesc *query, int flags)
+{
+	Running me = {query, running};
+
+	running = &me;
+	PG_TRY();
+	{
+		if (next_start != NULL)
+			next_start(query, flags);
+		else
+			standard_ExecutorStart(query, flags);
+	}
+	PG_FINALLY();
+	{
+		running = me.outer;
+	}
+	PG_END_TRY();
+}
+
+#if PG_VERSION_NUM >= 180000
+static void
+run_statement(QueryDesc *query, ScanDirection direction, uint64 count)
+#define RUN(run) run(query, direction, count)
+#else
+static void
+run_statement(QueryDesc *query, ScanDirection direction, uint64 count, bool once)
+#define RUN(run) run(query, direction, count, once)
+#endif
+{
+	Running me = {query, running};
+
+	running = &me;
+	PG_TRY();
+	{
+		if (next_run != NULL)
+			RUN(next_run);
+		else
+			RUN(standard_ExecutorRun);
+	}
+	PG_FINALLY();
+	{
+		running = me.outer;
+	}
+	PG_END_TRY();
+}
+
+/* Does the same for the rest of a data-modifying WITH query. */
+static void
+finish_statement(QueryDesc *query)
+{
+	Running me = {query, running};
+
+	running = &me;
+	PG_TRY();
+	{
+		if (next_finish != NULL)
+			next_finish(query);
+		else
+			standard_ExecutorFinish(query);
+	}
+	PG_FINALLY();
+	{
+		running = me.outer;
+	}
+	PG_END_TRY();
+}
+
+/* Is called when the library is loaded. */
+void
+init_table(void)
+{
+	DefineCustomStringVariable("raftable.segment", "Path of the shared memory in which raftproxy keeps the table.", NULL, &segment,
+							   "/dev/shm/raftproxy/table", PGC_SUSET, 0, NULL, NULL, NULL);
+	/* Other settings that begin with "raftable." belong to the proxy, which keeps them in the session. */
+
+	next_start = ExecutorStart_hook;
+	ExecutorStart_hook = start_statement;
+	next_run = ExecutorRun_hook;
+	ExecutorRun_hook = run_statement;
+	next_finish = ExecutorFinish_hook;
+	ExecutorFinish_hook = finish_statement;
+}
