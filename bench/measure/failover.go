@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // failover measures how long sets fail after the leader's process has ended. A client sets keys through a follower,

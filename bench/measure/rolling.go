@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // rolling restarts all nodes one after the other, as described in the docs, while clients of each node set and

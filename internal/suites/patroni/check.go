@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // reign is a time during which a server accepted writes on one timeline.

@@ -16,8 +16,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 const (

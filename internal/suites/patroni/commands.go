@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // command is a task of an operator on a machine. Like the manual's operator, it repeats an interrupted step.

@@ -15,7 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // timings are Patroni's defaults, and shorter ones.

@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // shortTTL makes failovers as fast as Patroni allows, so that more of them happen.

@@ -17,8 +17,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // machine is a network namespace with PostgreSQL, Patroni and raftproxy. The program can always reach it, even while it

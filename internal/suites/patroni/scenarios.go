@@ -10,8 +10,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // scenario is a situation in which Patroni cannot confirm a server, or confirms a server unknown to raftproxy. It

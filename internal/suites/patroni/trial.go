@@ -16,7 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 const (

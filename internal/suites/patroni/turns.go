@@ -12,7 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/raftproxy/raftproxy/bench/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // turn is a time during which a client may rely on a lock or a lease.
