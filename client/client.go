@@ -2,8 +2,8 @@
 // with package shm, and uses the node's local socket for everything else. It does not depend on how the table is
 // replicated.
 //
-// The API is stable, including the types of package shm that it returns. Other parts of shm, such as shm.Writer,
-// may change.
+// This is the package for applications. Its API is stable, including the types of package shm that it returns. The rest
+// of this module is meant for raftproxy itself.
 package client
 
 import (

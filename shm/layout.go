@@ -4,6 +4,9 @@
 // goroutines and processes read it without locks or system calls. The package does not depend on Raft, SQL or the
 // network: an "applied index" is just a number that increases with every commit.
 //
+// This package is meant for the node, which writes the table, and for package client. Applications should use
+// [github.com/raftproxy/raftproxy/client], and need only the types that it returns, such as [Picture].
+//
 // # Layout
 //
 // A file contains one generation of the table. All numbers are little-endian (the package does not build on other

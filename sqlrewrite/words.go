@@ -56,6 +56,8 @@ func blankLength(text []byte) int {
 
 // CommitsAfterRollback reports whether a query string has a statement that begins with ROLLBACK or ABORT, and a later
 // statement that begins with COMMIT or END. It takes linear time, even for a query string that Parse refuses.
+//
+// Deprecated: The proxy does not use this function, and it has no replacement.
 func CommitsAfterRollback(text string, standardConformingStrings bool) bool {
 	l := lexer{text: text, backslashes: !standardConformingStrings}
 	rolledBack, first := false, true
