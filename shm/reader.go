@@ -47,6 +47,7 @@ func (r *Reader) Get(dst, key []byte) (out []byte, ok bool) {
 			return dst, false
 		}
 	}
+
 	value, ok := m.get(key, m.hdr.applied.Load())
 	dst = append(dst, value...)
 	runtime.KeepAlive(m)
@@ -109,6 +110,7 @@ func (r *Reader) Header() Header {
 	if !ok {
 		return Header{}
 	}
+
 	h := Header{
 		Generation: m.hdr.generation,
 		Applied:    c.applied,
@@ -165,17 +167,25 @@ func (r *Reader) newest() (*mapping, error) {
 func (r *Reader) follow() (*mapping, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	old := r.m.Load()
-	if old == nil || r.path == "" || old.hdr.superseded.Load() == 0 {
+	closed := old == nil
+	ownedByWriter := r.path == ""
+	if closed || ownedByWriter {
 		return old, nil
 	}
+	if old.hdr.superseded.Load() == 0 {
+		return old, nil // another goroutine has followed first, or the writer's rename has failed
+	}
+
 	next, err := mapFile(r.path, old)
 	switch {
-	case errors.Is(err, fs.ErrNotExist):
+	case errors.Is(err, fs.ErrNotExist): // the file was removed, and the writer has not restored it yet
 		return old, nil
 	case err != nil:
 		return old, err
 	}
+
 	if next != old {
 		r.m.Store(next)
 		retire(old)
@@ -191,6 +201,7 @@ func mapFile(path string, old *mapping) (*mapping, error) {
 		return nil, err
 	}
 	defer f.Close()
+
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
@@ -201,6 +212,7 @@ func mapFile(path string, old *mapping) (*mapping, error) {
 	if old != nil && os.SameFile(old.file, info) {
 		return old, nil
 	}
+
 	data, err := unix.Mmap(int(f.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_SHARED)
 	if err != nil {
 		return nil, &os.PathError{Op: "mmap", Path: path, Err: err}

@@ -82,6 +82,7 @@ func Create(o Options) (*Writer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	w := &Writer{o: o, lock: lock, r: new(Reader)}
 	if err := w.start(); err != nil {
 		_ = unlockFile(lock)
@@ -138,9 +139,9 @@ func lockFile(name string, mode os.FileMode) (*os.File, error) {
 			}
 			return nil, &os.PathError{Op: "flock", Path: name, Err: err}
 		}
-		held, err := f.Stat()
-		there, gone := os.Stat(name)
-		if err == nil && gone == nil && os.SameFile(held, there) {
+
+		linked, err := isAt(f, name)
+		if linked {
 			return f, nil
 		}
 		f.Close()
@@ -148,6 +149,16 @@ func lockFile(name string, mode os.FileMode) (*os.File, error) {
 			return nil, err
 		}
 	}
+}
+
+// isAt reports whether name still refers to the open file f.
+func isAt(f *os.File, name string) (bool, error) {
+	held, err := f.Stat()
+	if err != nil {
+		return false, err
+	}
+	there, err := os.Stat(name)
+	return err == nil && os.SameFile(held, there), nil
 }
 
 // unlockFile releases the lock and closes the file. Closing alone is not enough: a child process shares the lock
@@ -166,13 +177,15 @@ func (w *Writer) start() error {
 	defer unmap(stale.data)
 	w.gen = stale.hdr.generation
 	w.staleBytes = w.o.limit.addFile(w.o.Path)
+
 	w.t, err = w.build(uint64(w.o.Slots), 0)
 	if err != nil {
 		return err
 	}
 	w.r.m.Store(w.t.m)
+
 	if stale.data != nil {
-		return nil
+		return nil // after a restart, readers keep the old table until this one has caught up
 	}
 	if err := w.Publish(); err != nil {
 		w.t.mem.release()
@@ -189,11 +202,14 @@ func (w *Writer) Publish() error {
 	if w.published || w.closed {
 		return nil
 	}
+
 	stale, err := openStale(w.o.Path)
 	if err != nil {
 		return err
 	}
 	defer unmap(stale.data)
+
+	// The mark precedes the rename, as in switchTo.
 	stale.hdr.superseded.Store(1)
 	if err := w.t.mem.publish(); err != nil {
 		stale.hdr.superseded.Store(0)
@@ -202,6 +218,7 @@ func (w *Writer) Publish() error {
 	if stale.hdr.layout > 1 { // version 1 has no signal
 		stale.hdr.notify() // readers that wait for a change check the path
 	}
+
 	w.o.limit.used.Add(-w.staleBytes)
 	w.published = true
 	return nil
@@ -216,7 +233,6 @@ func (w *Writer) publishForSpace(err error) bool {
 // build creates an unpublished generation with room for twice the carried bytes. Unused room takes no memory. If
 // space is scarce, the generation gets only half of it, so that there is still space to create the next generation.
 func (w *Writer) build(slots, carried uint64) (*table, error) {
-	arena := max(uint64(w.o.ArenaBytes), 2*carried)
 	space := Free(filepath.Dir(w.o.Path))
 	if w.t != nil {
 		space += max(w.t.used, uint64(w.o.limit.used.Load())) // this generation and older ones will be freed
@@ -224,10 +240,13 @@ func (w *Writer) build(slots, carried uint64) (*table, error) {
 	if w.o.Memory > 0 {
 		space = min(space, uint64(w.o.Memory))
 	}
+
+	arena := max(uint64(w.o.ArenaBytes), 2*carried)
 	if space/2 < arena {
 		arena = max(space/2, carried+pageSize)
 	}
-	size := (headerSize + slots*8 + arena + pageSize - 1) &^ (pageSize - 1)
+	size := wholePages(headerSize + slots*8 + arena)
+
 	w.gen++
 	mem, err := w.o.newMemory(w.gen, size)
 	if err != nil {
@@ -238,6 +257,7 @@ func (w *Writer) build(slots, carried uint64) (*table, error) {
 		mem.release()
 		return nil, err
 	}
+
 	copy(t.m.hdr.socket[:], w.o.Socket)
 	t.m.hdr.writerPID.Store(uint64(os.Getpid()))
 	if w.t != nil {
@@ -246,11 +266,15 @@ func (w *Writer) build(slots, carried uint64) (*table, error) {
 	return t, nil
 }
 
+// slotsFor returns the number of slots for a new generation. The keys and one more fill at most half of them.
+func (w *Writer) slotsFor(keys uint64) uint64 {
+	return max(uint64(w.o.Slots), powerOfTwo(2*(keys+1)))
+}
+
 // grow builds an unpublished generation from the live records of t, with room for another record of need bytes.
 func (w *Writer) grow(t *table, need uint64) (*table, error) {
 	offs, keys, size := t.liveRecords()
-	slots := max(uint64(w.o.Slots), powerOfTwo(2*(keys+1)))
-	next, err := w.build(slots, size+need)
+	next, err := w.build(w.slotsFor(keys), size+need)
 	if err != nil {
 		return nil, err
 	}
@@ -279,6 +303,7 @@ func (w *Writer) switchTo(next *table) error {
 	defer w.mu.Unlock()
 	old := w.t
 	next.m.hdr.heartbeat.Store(old.m.hdr.heartbeat.Load()) // building next may have taken a while
+
 	old.m.hdr.superseded.Store(1)
 	if w.published {
 		if err := next.mem.publish(); err != nil {
@@ -287,8 +312,11 @@ func (w *Writer) switchTo(next *table) error {
 			return err
 		}
 	}
+
 	w.r.m.Store(next.m)
-	w.t, w.o.limit.holders.current = next, next.m.hdr.generation
+	w.t = next
+	w.o.limit.holders.current = next.m.hdr.generation
+
 	old.m.hdr.notify()
 	old.mem.release()
 	retire(old.m)
@@ -341,6 +369,7 @@ func (w *Writer) Delete(index uint64, key []byte) (existed bool, err error) {
 	return true, nil
 }
 
+// check returns an error unless a change may take effect at index.
 func (w *Writer) check(index uint64) error {
 	if w.closed {
 		return ErrClosed
@@ -351,10 +380,12 @@ func (w *Writer) check(index uint64) error {
 	return nil
 }
 
+// set adds an entry with the next revision. flag is 0 or tombstone.
 func (w *Writer) set(index uint64, e Entry, flag uint32) error {
 	if err := w.check(index); err != nil {
 		return err
 	}
+
 	old := w.t.m
 	e.Revision = w.t.latest().revision + 1
 	err := w.setOnce(index, e, flag)
@@ -365,11 +396,13 @@ func (w *Writer) set(index uint64, e Entry, flag uint32) error {
 	return err
 }
 
+// setOnce adds an entry to the current generation, or to a new one if that is full.
 func (w *Writer) setOnce(index uint64, e Entry, flag uint32) error {
 	err := w.t.set(index, e, flag)
 	if err != errFull {
 		return err
 	}
+
 	if err := w.rewrite(sizeOf(uint64(len(e.Key)), uint64(len(e.Value)))); err != nil {
 		return err
 	}
@@ -410,11 +443,10 @@ func (w *Writer) Removed() (removed bool, err error) {
 // path.
 func (w *Writer) relock() error {
 	name := w.o.Path + ".lock"
-	held, err := w.lock.Stat()
-	there, gone := os.Stat(name)
-	if err != nil || gone == nil && os.SameFile(held, there) {
+	if linked, err := isAt(w.lock, name); err != nil || linked {
 		return err
 	}
+
 	if err := makeDir(filepath.Dir(name), w.o.Group); err != nil {
 		return err
 	}
@@ -422,17 +454,22 @@ func (w *Writer) relock() error {
 	if err != nil {
 		return err
 	}
-	w.lock, lock = lock, w.lock
-	return unlockFile(lock)
+
+	old := w.lock
+	w.lock = lock
+	return unlockFile(old)
 }
 
 // compact rewrites the table if its file was removed, or to free the space of dead records. For the latter, it waits
 // until they take at least as much space as the live ones, so it adds little to the cost of each change.
 func (w *Writer) compact() {
 	c := w.t.latest()
-	if !w.recreate.Swap(false) && (w.t.used < w.t.compactAt || w.t.used < wasteFactor*Cost(c.keys, c.bytes)+spare) {
+	removed := w.recreate.Swap(false)
+	wasteful := w.t.used >= w.t.compactAt && w.t.used >= wasteFactor*Cost(c.keys, c.bytes)+spare
+	if !removed && !wasteful {
 		return
 	}
+
 	err := w.relock()
 	if err == nil {
 		err = w.rewrite(0)
@@ -515,8 +552,10 @@ func (w *Writer) Replace(
 	if w.closed {
 		return ErrClosed
 	}
-	retry := func(err error) bool { return w.publishForSpace(err) || again != nil && again(err) }
-	slots, size := max(uint64(w.o.Slots), powerOfTwo(2*(keys+1))), Cost(keys, bytes)
+	retry := func(err error) bool { return w.publishForSpace(err) || (again != nil && again(err)) }
+
+	slots := w.slotsFor(keys)
+	size := Cost(keys, bytes)
 	t, err := w.build(slots, size)
 	for err != nil {
 		if !retry(err) {
@@ -524,13 +563,15 @@ func (w *Writer) Replace(
 		}
 		t, err = w.build(slots, size)
 	}
+
 	for {
 		e, err := next()
 		if err == io.EOF {
 			break
 		}
 		if err == nil {
-			for t, err = w.load(t, e); err != nil && retry(err); {
+			t, err = w.load(t, e)
+			for err != nil && retry(err) {
 				t, err = w.load(t, e)
 			}
 		}
@@ -539,9 +580,12 @@ func (w *Writer) Replace(
 			return err
 		}
 	}
+
+	// Everything that was loaded counts as committed at index.
 	t.pending[0] = t.latest()
 	t.pending = t.pending[:1]
-	t.pending[0].applied, t.pending[0].revision = index, revision
+	t.pending[0].applied = index
+	t.pending[0].revision = revision
 	t.publishCounters()
 	return w.switchTo(t)
 }
@@ -556,6 +600,7 @@ func (w *Writer) load(t *table, e Entry) (*table, error) {
 	if err != errFull {
 		return t, err
 	}
+
 	next, err := w.grow(t, sizeOf(uint64(len(e.Key)), uint64(len(e.Value))))
 	if err != nil {
 		return t, err
@@ -585,4 +630,8 @@ func (w *Writer) Close() error {
 	return unlockFile(w.lock)
 }
 
+// wholePages rounds a size up to a multiple of pageSize.
+func wholePages(size uint64) uint64 { return (size + pageSize - 1) &^ (pageSize - 1) }
+
+// powerOfTwo rounds n up to a power of two.
 func powerOfTwo(n uint64) uint64 { return 1 << bits.Len64(n-1) }
