@@ -58,7 +58,9 @@ func (v *view) permissionOf(s Server, now time.Time) Permission {
 // they only shorten this time, and this node may have stalled, too.
 func (v *view) stalls(s Server, now time.Time) bool {
 	leased := v.keys.name(s) && now.Before(v.keys.leaseDue)
-	mayBeReplaced := v.hasRival(s) || v.confirmed.OwnStore && !leased
+	keyMayExpire := v.confirmed.OwnStore && !leased // a lease in another store is not visible
+	mayBeReplaced := v.hasRival(s) || keyMayExpire
+
 	return s.Unrefuted && now.Sub(s.Confirmed) < stallTime && !mayBeReplaced
 }
 
@@ -66,7 +68,8 @@ func (v *view) stalls(s Server, now time.Time) bool {
 // pause, Patroni promotes a server if an operator asks for it, and accepts a manual promotion.
 func (v *view) paused(s Server, now time.Time) bool {
 	k := v.recentKeys(now)
-	return v.confirmed.OwnStore && k.paused && !k.failover && !k.nameOther(s) && !v.hasRival(s)
+	pauseForbidsPromotion := k.paused && !k.failover // patronictl failover --candidate db2 works during a pause
+	return v.confirmed.OwnStore && pauseForbidsPromotion && !k.nameOther(s) && !v.hasRival(s)
 }
 
 // reportedPaused is like paused, for another store. mayFailOver covers each member that does not report a pause.
@@ -104,13 +107,18 @@ func (v *view) endsChoice(s Server, now time.Time) bool {
 	promoted := slices.ContainsFunc(v.servers, func(other Server) bool {
 		return other.State == Writable && !same(other, s) && other.Since.After(v.changed)
 	})
-	return promoted || s.Report.At.After(v.changed) || v.mayFailOver(s, now)
+	patroniAnswered := s.Report.At.After(v.changed)
+	return promoted || patroniAnswered || v.mayFailOver(s, now)
 }
 
 // othersReport reports whether the Patroni of any server except s has recently given a matching answer.
 func (v *view) othersReport(s Server, now time.Time, match func(report) bool) bool {
 	return slices.ContainsFunc(v.servers, func(other Server) bool {
+		if other.Address == s.Address || same(other, s) {
+			return false
+		}
+
 		r := other.Report
-		return other.Address != s.Address && !same(other, s) && r.Scope == v.scope() && now.Sub(r.At) < graceTime && match(r)
+		return r.Scope == v.scope() && now.Sub(r.At) < graceTime && match(r)
 	})
 }
