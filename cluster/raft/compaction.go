@@ -57,13 +57,15 @@ func (r *Replica) SnapshotAndWait(ctx context.Context, keepTail bool) bool {
 
 // requestSnapshot returns a channel that reports whether the snapshot was saved.
 func (r *Replica) requestSnapshot(keepTail bool) <-chan bool {
-	saved, c := make(chan bool, 1), &r.compaction
+	saved := make(chan bool, 1)
+	c := &r.compaction
 	err := r.call(func(host *dragonboat.NodeHost) error {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if c.saving != nil {
 			return dragonboat.ErrSystemBusy
 		}
+
 		option := dragonboat.SnapshotOption{OverrideCompactionOverhead: true}
 		c.upTo = math.MaxUint64
 		if keepTail {
@@ -73,6 +75,7 @@ func (r *Replica) requestSnapshot(keepTail bool) <-chan bool {
 		if c.upTo == 0 { // the library treats this index as unset, and would delete all entries
 			option.CompactionOverhead = math.MaxUint64
 		}
+
 		rs, err := host.RequestSnapshot(shardID, option, time.Minute)
 		if err != nil {
 			return err
@@ -81,6 +84,7 @@ func (r *Replica) requestSnapshot(keepTail bool) <-chan bool {
 		go func() { // the library allows no other request before this one is released
 			result := <-rs.ResultC()
 			rs.Release()
+
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			close(c.saving)
@@ -104,21 +108,27 @@ func (r *Replica) compactionIndex() uint64 {
 		limits = r.cfg.TailLimits()
 	}
 	applied := max(1, log.applied.Load())
-	usual := max(applied-min(applied, r.cfg.CompactionOverhead), log.TailStart(applied, raftlog.Usage(limits)))
+	byCount := applied - min(applied, r.cfg.CompactionOverhead)
+	bySize := log.TailStart(applied, raftlog.Usage(limits))
+	usual := max(byCount, bySize)
 
 	// A member begins with a backlog of one interval between snapshots. If its link is faster than the writes, the
 	// transfer adds less than the size of the snapshot. A member that lacks much more is not going to catch up.
 	_, size := r.SnapshotFile()
-	limits.Data = 4*min(limits.Data, math.MaxInt64/8) + 2*int64(size)
+	const maxData = math.MaxInt64 / 8 // prevents an overflow
+	limits.Data = 4*min(limits.Data, maxData) + 2*int64(size)
 	lowest := log.TailStart(applied, raftlog.Usage(limits))
 
 	upTo := min(usual, applied-1) // the library ignores an index that is not below the snapshot's
 	for id, h := range r.compaction.holds {
 		f := r.followers.get(id, r.Leader().Term)
-		has, sending := max(h.index, f.acked), h.sentAt.IsZero()
+		has := max(h.index, f.acked)
+		sending := h.sentAt.IsZero()
+
 		caughtUp := !sending && f.acked >= max(h.index, usual)
 		silent := !sending && time.Since(h.sentAt) > holdPatience && time.Since(f.progressAt) > holdPatience
-		if tooFarBehind := has < lowest; caughtUp || silent || tooFarBehind {
+		tooFarBehind := has < lowest
+		if caughtUp || silent || tooFarBehind {
 			delete(r.compaction.holds, id)
 			continue
 		}
@@ -133,14 +143,18 @@ func (r *Replica) compactionIndex() uint64 {
 // A request for a snapshot cannot be changed. If it is going to delete those entries, holdLog waits for it and fails,
 // and the library sends the new snapshot instead.
 func (r *Replica) holdLog(ctx context.Context, id ID) (sent func(), err error) {
-	c, h := &r.compaction, &hold{index: r.SnapshotIndex()}
+	h := &hold{index: r.SnapshotIndex()}
+
+	c := &r.compaction
 	c.mu.Lock()
 	if c.holds == nil {
 		c.holds = make(map[ID]*hold)
 	}
 	c.holds[id] = h
-	saving, outdated := c.saving, c.saving != nil && c.upTo > h.index
+	saving := c.saving
+	outdated := saving != nil && c.upTo > h.index
 	c.mu.Unlock()
+
 	if outdated {
 		err = errors.New("a newer snapshot was being saved")
 		select {
@@ -148,11 +162,13 @@ func (r *Replica) holdLog(ctx context.Context, id ID) (sent func(), err error) {
 		case <-ctx.Done():
 		}
 	}
-	return func() {
+
+	sent = func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		h.sentAt = time.Now()
-	}, err
+	}
+	return sent, err
 }
 
 // SnapshotIndex returns the last entry in the newest snapshot, or 0 if there is none. The log must be open.

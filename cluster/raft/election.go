@@ -39,24 +39,32 @@ func (r *Replica) sentInElection(m *pb.Message) {
 	if m.Type != pb.RequestVote && m.Type != pb.RequestPreVote {
 		return
 	}
+
 	e := &r.elections
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if m.Type == pb.RequestPreVote {
-		e.preVoteAt, e.responded = time.Now(), nil
+		e.preVoteAt = time.Now()
+		e.responded = nil
 		return
 	}
 	if m.Term <= e.request.Term {
-		return
+		return // the same campaign: there is one request for each voter
 	}
+
 	e.failures++
-	if r.events.lastElected() >= e.request.Term {
+	if someoneWon := r.events.lastElected() >= e.request.Term; someoneWon {
 		e.failures = 0
 	}
+	// A successor campaigns after TimeoutNow, without pre-votes. It waits for slow voters at once, since any voter could
+	// win a second round.
 	if invited := time.Since(e.preVoteAt) > r.progressLimit(); invited {
-		e.failures = max(e.failures, 1) // a successor waits for slow voters at once, since any voter could win a second round
+		e.failures = max(e.failures, 1)
 	}
-	e.request, e.responded, e.voteTerm = *m, make(map[ID]bool), max(e.voteTerm, m.Term)
+
+	e.request = *m
+	e.responded = make(map[ID]bool)
+	e.voteTerm = max(e.voteTerm, m.Term)
 	signal(e.begun)
 }
 
@@ -89,17 +97,25 @@ func (e *elections) takeDelayed() []pb.Message {
 // receivedInElection records a request for a vote or a pre-vote, or a vote. It reports whether the message is passed to
 // the library.
 func (r *Replica) receivedInElection(m *pb.Message) bool {
-	own, theirs := *r.log.Load().last.Load(), LastEntry{m.LogTerm, m.LogIndex}
-	from, crossing := ID(m.From), 2*r.distance(ID(m.From))+r.cfg.RTT
+	from := ID(m.From)
+	own := *r.log.Load().last.Load()
+	theirs := LastEntry{Term: m.LogTerm, Index: m.LogIndex}
+	crossingTime := 2*r.distance(from) + r.cfg.RTT
+
 	e := &r.elections
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	switch {
 	case m.Type == pb.RequestPreVote:
-		return from < r.cfg.ID || !own.Covers(theirs) || time.Since(e.preVoteAt) > crossing
+		crossed := time.Since(e.preVoteAt) <= crossingTime
+		senderGoesFirst := from < r.cfg.ID || !own.Covers(theirs)
+		return !crossed || senderGoesFirst
+
 	case m.Type == pb.RequestVote && theirs.Covers(own):
 		e.voteTerm = max(e.voteTerm, m.Term)
+
 	case m.Type == pb.RequestVoteResp && m.Term == e.request.Term && e.responded != nil:
+		// A voter responds again after each repeatRequest. One copy is enough.
 		if e.writing && !e.responded[from] {
 			e.delayed = append(e.delayed, *m)
 		}
@@ -158,19 +174,26 @@ func (r *Replica) extension() time.Duration {
 // the given time. It reports whether it has done so.
 func (r *Replica) repeatRequest(until time.Time) bool {
 	voters := r.Voters()
+
 	e := &r.elections
 	e.mu.Lock()
-	request, waits := e.request, e.writing
+	request := e.request
+	waits := e.writing
+	extended := e.responded != nil && time.Now().Before(until)
 	for id := range voters {
-		waits = waits || time.Now().Before(until) && e.responded != nil && !e.responded[id] && r.reaches(id)
+		if extended && !waits {
+			waits = !e.responded[id] && r.reaches(id)
+		}
 	}
 	e.mu.Unlock()
-	if _, failed := r.stalled(); failed {
+
+	if _, failed := r.stalled(); failed || !waits {
 		return false
 	}
-	if !waits || r.events.lastElected() >= request.Term || r.Leader().Term > request.Term {
+	if over := r.events.lastElected() >= request.Term || r.Leader().Term > request.Term; over {
 		return false
 	}
+
 	for id := range voters {
 		request.To = uint64(id)
 		if id == r.cfg.ID {

@@ -79,35 +79,49 @@ func (s *followers) find(id ID, term uint64) *follower {
 func (s *followers) take(m *pb.Message, connection time.Time) (part pb.Message, marker uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now, to := time.Now(), ID(m.To)
+
+	now := time.Now()
+	to := ID(m.To)
 	if m.Term > s.term {
-		s.term, s.all = m.Term, make(map[ID]*follower)
+		s.term = m.Term
+		s.all = make(map[ID]*follower)
 	}
-	if m.Term < s.term {
+	if m.Term < s.term { // the message has waited in a queue since an earlier leadership
 		return split(m, len(m.Entries)), 0
 	}
+
 	f := s.all[to]
 	if f == nil {
+		// The first real run replaces this broken one, and gets a number above keepaliveMark, as isMarker requires.
 		f = &follower{progressAt: now, run: run{number: keepaliveMark, end: m.LogIndex, connection: connection, broken: true}}
 		s.all[to] = f
 	}
-	f.sent, f.sentAt = max(f.sent, m.LogIndex+uint64(len(m.Entries))), now
-	if !connection.Equal(f.run.connection) {
-		f.run.end, f.run.connection, f.run.broken = f.acked, connection, true
+	f.sent = max(f.sent, m.LogIndex+uint64(len(m.Entries)))
+	f.sentAt = now
+
+	if !connection.Equal(f.run.connection) { // the old connection may have lost all that was not acknowledged
+		f.run.end = f.acked
+		f.run.connection = connection
+		f.run.broken = true
 	}
+
+	// LogIndex is the index before the message's first entry.
 	switch {
 	case m.LogIndex > f.run.end: // the member would reject the entries
 		m.Entries = nil
 	case m.LogIndex < f.run.begin || f.run.broken:
 		f.run = run{number: f.run.number + 1, begin: m.LogIndex, end: m.LogIndex, connection: connection}
-	default:
-		split(m, int(min(f.run.end-m.LogIndex, uint64(len(m.Entries)))))
+	default: // for example, the run ends at 15, and the library sends 11 to 20: only 16 to 20 remain
+		repeated := min(f.run.end-m.LogIndex, uint64(len(m.Entries)))
+		split(m, int(repeated))
 	}
+
 	count := 0
 	for size := 0; count < len(m.Entries) && size < frameBytes; count++ {
 		size += m.Entries[count].SizeUpperLimit()
 	}
 	f.run.end += uint64(count)
+
 	if !f.run.reached { // earlier markers may have been lost
 		marker = f.run.number
 	}
@@ -117,10 +131,12 @@ func (s *followers) take(m *pb.Message, connection time.Time) (part pb.Message, 
 // split removes the first entries from a message, and returns a message with those entries.
 func split(m *pb.Message, count int) pb.Message {
 	first := *m
-	first.Entries, m.Entries = m.Entries[:count], m.Entries[count:]
+	first.Entries = m.Entries[:count]
+	m.Entries = m.Entries[count:]
 	if count > 0 {
 		last := &first.Entries[count-1]
-		m.LogIndex, m.LogTerm = last.Index, last.Term
+		m.LogIndex = last.Index
+		m.LogTerm = last.Term
 	}
 	return first
 }
@@ -155,22 +171,33 @@ func (s *followers) received(m *pb.Message) {
 	if f == nil {
 		return
 	}
+
 	now := time.Now()
 	f.heardAt = now
 	switch {
 	case m.Type == pb.HeartbeatResp:
-		f.run.reached = f.run.reached || isMarker(m) && m.HintHigh == f.run.number
-	case m.LogIndex <= f.acked:
+		if isMarker(m) && m.HintHigh == f.run.number {
+			f.run.reached = true
+		}
+
+	case m.LogIndex <= f.acked: // nothing new, as in the response to a message that only has a new commit index
+
 	case !m.Reject:
-		f.acked, f.took = m.LogIndex, now.Sub(f.sentAt)
-		f.snapshotAt, f.streams = time.Time{}, 0
+		f.acked = m.LogIndex
+		f.took = now.Sub(f.sentAt)
+		f.snapshotAt = time.Time{}
+		f.streams = 0
 		if f.acked >= f.owed || now.After(f.owedUntil) {
 			f.progressAt = now
 		}
 		f.run.end = max(f.run.end, f.acked)
-	case f.run.reached || f.run.broken:
-		f.run.end, f.run.broken = max(f.acked, min(m.LogIndex, m.Hint)), true // Hint is the member's last index
+
+	case f.run.reached || f.run.broken: // otherwise the rejected message is from before the run
+		memberLast := m.Hint
+		f.run.end = max(f.acked, min(m.LogIndex, memberLast))
+		f.run.broken = true
 	}
+
 	if f.upToDate() {
 		f.progressAt = now
 	}
@@ -183,7 +210,8 @@ func (s *followers) reconnected(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil && time.Since(f.progressAt) >= minProgressLimit {
-		f.owed, f.owedUntil = f.sent, time.Now().Add(minProgressLimit)
+		f.owed = f.sent
+		f.owedUntil = time.Now().Add(minProgressLimit)
 	}
 }
 
@@ -215,7 +243,8 @@ func (s *followers) snapshotDelivers(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil && f.streams <= 1 {
-		f.snapshotAt, f.progressAt = time.Time{}, time.Now()
+		f.snapshotAt = time.Time{}
+		f.progressAt = time.Now()
 	}
 }
 

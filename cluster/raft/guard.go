@@ -16,7 +16,10 @@ type LastEntry struct {
 
 // Covers reports whether a log that ends at e contains all acknowledged entries of a log that ends at o.
 func (e LastEntry) Covers(o LastEntry) bool {
-	return e.Term > o.Term || e.Term == o.Term && e.Index >= o.Index
+	if e.Term != o.Term {
+		return e.Term > o.Term
+	}
+	return e.Index >= o.Index
 }
 
 // Position records how far a member has come: it may have voted in Term, and may have acknowledged all
@@ -36,7 +39,8 @@ func (p Position) Valid() bool {
 func (p Position) Max(o Position) Position {
 	p.Term = max(p.Term, o.Term)
 	if !p.Covers(o.LastEntry) {
-		p.LastEntry, p.By = o.LastEntry, o.By
+		p.LastEntry = o.LastEntry
+		p.By = o.By
 	}
 	return p
 }
@@ -77,20 +81,28 @@ func (g *VoteGuard) CaughtUp() bool { return g.log.last.Load().Covers(g.Position
 // receive reports whether a message from another member is delivered to the Raft node. It clears the commit
 // index of a heartbeat if this process has not acknowledged the log up to it.
 func (g *VoteGuard) receive(m *pb.Message) bool {
-	if m.Term != 0 && m.Term < g.Position.Term {
+	hasTerm := m.Term != 0 // a forwarded proposal has none
+	if hasTerm && m.Term < g.Position.Term {
 		return false
 	}
+
 	switch m.Type {
 	case pb.RequestVote, pb.RequestPreVote:
 		if m.Term <= g.Position.Term {
-			return false
+			return false // an earlier process may have voted for another member
 		}
-		return LastEntry{m.LogTerm, m.LogIndex}.Covers(g.Position.LastEntry) || g.CaughtUp()
+		candidate := LastEntry{Term: m.LogTerm, Index: m.LogIndex}
+		return candidate.Covers(g.Position.LastEntry) || g.CaughtUp()
+
 	case pb.TimeoutNow:
 		return g.CaughtUp()
+
 	case pb.Heartbeat:
+		// For example, an earlier process has acknowledged entry 100, and this one starts from a copy that ends at 80.
+		// The leader's heartbeats still say that 100 is committed.
 		g.mu.Lock()
-		if m.Term != g.term || m.Commit > g.acked {
+		acknowledged := m.Term == g.term && m.Commit <= g.acked
+		if !acknowledged {
 			m.Commit = 0
 		}
 		g.mu.Unlock()
@@ -103,11 +115,13 @@ func (g *VoteGuard) send(m *pb.Message) bool {
 	switch m.Type {
 	case pb.RequestVote, pb.RequestPreVote:
 		return m.Term > g.Position.Term && g.CaughtUp()
+
 	case pb.ReplicateResp:
 		if !m.Reject {
 			g.mu.Lock()
 			if m.Term != g.term {
-				g.term, g.acked = m.Term, 0
+				g.term = m.Term
+				g.acked = 0 // the new leader may replace entries that were acknowledged to the old one
 			}
 			g.acked = max(g.acked, m.LogIndex)
 			g.mu.Unlock()

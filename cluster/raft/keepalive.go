@@ -42,7 +42,9 @@ func (r *Replica) sendKeepalives(term uint64, voters map[ID]bool) {
 	if failed {
 		return
 	}
+
 	late := time.Duration(r.cfg.HeartbeatRTT+1) * r.cfg.RTT
+	leaderLate := stalled > late
 	faster := 0
 	var delayed []ID
 	for id := range voters {
@@ -50,16 +52,17 @@ func (r *Replica) sendKeepalives(term uint64, voters map[ID]bool) {
 			continue
 		}
 		f := r.followers.get(id, term)
-		if f.upToDate() && stalled > late && stalled > slowerThanOthers*f.took {
+		if leaderLate && f.upToDate() && stalled > slowerThanOthers*f.took {
 			faster++
 		}
-		if !f.upToDate() || stalled > late || time.Since(f.heardAt) > late {
+		if leaderLate || !f.upToDate() || time.Since(f.heardAt) > late {
 			delayed = append(delayed, id)
 		}
 	}
 	if faster > len(voters)/2 {
-		return
+		return // only this leader's disk hangs, so the others should elect another leader
 	}
+
 	for _, id := range delayed {
 		r.sendKeepalive(pb.Heartbeat, id, term)
 	}
@@ -79,6 +82,8 @@ func (r *Replica) receiveKeepalive(m *pb.Message) {
 		*m = pb.Message{Type: pb.ReplicateResp, ShardID: m.ShardID, From: m.From, To: m.To, Term: m.Term}
 		return
 	}
+
+	// A leader of an earlier term, such as one that returns from a partition, must not keep its quorum.
 	if _, failed := r.stalled(); !failed && m.Term >= r.log.Load().term.Load() {
 		r.sendKeepalive(pb.HeartbeatResp, ID(m.From), m.Term)
 	}

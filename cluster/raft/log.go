@@ -73,8 +73,15 @@ func (r *Replica) LogState() (LogState, bool) {
 	if s == nil {
 		return LogState{}, false
 	}
-	return LogState{s.term.Load(), *s.last.Load(), s.committed.Load(), s.applied.Load(),
-		s.sinceSnapshot.Load(), s.latency.mean(), time.Duration(s.latency.last.Load())}, true
+	return LogState{
+		Term:          s.term.Load(),
+		Last:          *s.last.Load(),
+		Committed:     s.committed.Load(),
+		Applied:       s.applied.Load(),
+		SinceSnapshot: s.sinceSnapshot.Load(),
+		Latency:       s.latency.mean(),
+		LastLatency:   time.Duration(s.latency.last.Load()),
+	}, true
 }
 
 // DiskFault returns an error while the log cannot be written, or while a write takes longer than
@@ -123,6 +130,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	files := vfs.Default
 	if change := cfg.Test.Files; change != nil {
 		files = change(files)
@@ -139,6 +147,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		s.files.verify = v.VerifySnapshot
 	}
 	s.last.Store(&LastEntry{})
+
 	s.floor, err = openFloor(filepath.Join(cfg.Dir, floorFile))
 	if err != nil {
 		return nil, err
@@ -148,6 +157,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 			s.floor.close()
 		}
 	}()
+
 	if err := s.convertTan(host); err != nil {
 		return nil, err
 	}
@@ -158,6 +168,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 	if err := errors.Join(cfg.Directory.UseFormat(), durable.MkdirAll(host.NodeHostDir, own)); err != nil {
 		return nil, err
 	}
+
 	_, err = raftlog.Open(raftlog.Dir(own), s.retry, func(log *raftlog.Log) error {
 		s.Log = log
 		log.FileLimit = cfg.FileLimit
@@ -180,12 +191,14 @@ func renameHostDir(root string) error {
 	if err := durable.MkdirAll(filepath.Dir(filepath.Dir(root)), root); err != nil {
 		return err
 	}
+
 	// The library recreates these files. It would reject one that a power failure has truncated.
 	for _, name := range []string{"dragonboat.ds", "NODEHOST.ID"} {
 		if err := os.Remove(filepath.Join(root, name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
+
 	entries, err := os.ReadDir(root)
 	if err != nil {
 		return err
@@ -196,13 +209,17 @@ func renameHostDir(root string) error {
 			hosts = append(hosts, e.Name())
 		}
 	}
+
 	switch {
-	case len(hosts) == 0 || len(hosts) == 1 && hosts[0] == host:
+	case len(hosts) == 0: // the first start
+		return nil
+	case len(hosts) == 1 && hosts[0] == host:
 		return nil
 	case len(hosts) > 1:
 		return fmt.Errorf("%s has directories for several host names %q; "+
 			"keep the directory in use, and move the others elsewhere", root, hosts)
 	}
+
 	if err := os.Rename(filepath.Join(root, hosts[0]), filepath.Join(root, host)); err != nil {
 		return err
 	}
@@ -266,26 +283,44 @@ func (s *logStore) check() error {
 	case err != nil:
 		return err
 	}
+
 	last := max(ss.Index, ss.Index+rs.EntryCount)
-	if want := max(s.floor.index, rs.State.Commit); last < want || rs.State.Term < s.floor.term {
+	wantIndex := max(s.floor.index, rs.State.Commit)
+	wantTerm := max(s.floor.term, rs.State.Term)
+	if last < wantIndex || rs.State.Term < wantTerm { // for example, the newest file of the log was deleted
 		return s.logError("the Raft log in %s ends at index %d and term %d, but had reached index %d and term %d",
-			s.dir, last, rs.State.Term, want, max(s.floor.term, rs.State.Term))
+			s.dir, last, rs.State.Term, wantIndex, wantTerm)
 	}
-	if !pb.IsEmptySnapshot(ss) {
-		size, err := s.files.check(ss.Filepath)
-		if err == nil && size != ss.FileSize {
-			err = fmt.Errorf("%s has %d bytes, expected %d", ss.Filepath, size, ss.FileSize)
-		}
-		if errno := unix.Errno(0); errors.As(err, &errno) && errno != unix.ENOENT {
-			return fmt.Errorf("the newest snapshot cannot be read: %w", err)
-		} else if err != nil {
-			return s.logError("the newest snapshot is damaged: %v", err)
-		}
+	if err := s.checkSnapshot(ss); err != nil {
+		return err
 	}
+
 	s.last.Store(&LastEntry{Term: ss.Term, Index: ss.Index})
 	s.term.Store(rs.State.Term)
 	s.committed.Store(rs.State.Commit)
 	return s.readAll(ss.Index+1, last)
+}
+
+// checkSnapshot returns a LogError if the file of a snapshot is missing or damaged, and another error if the system
+// cannot read it.
+func (s *logStore) checkSnapshot(ss pb.Snapshot) error {
+	if pb.IsEmptySnapshot(ss) {
+		return nil
+	}
+
+	size, err := s.files.check(ss.Filepath)
+	if err == nil && size != ss.FileSize {
+		err = fmt.Errorf("%s has %d bytes, expected %d", ss.Filepath, size, ss.FileSize)
+	}
+	if err == nil {
+		return nil
+	}
+
+	var errno unix.Errno
+	if errors.As(err, &errno) && errno != unix.ENOENT { // after EACCES, for example, the data may be intact
+		return fmt.Errorf("the newest snapshot cannot be read: %w", err)
+	}
+	return s.logError("the newest snapshot is damaged: %v", err)
 }
 
 // openError returns a LogError if the log is damaged, and another error if the system cannot read it.
@@ -324,8 +359,9 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 	if s.recovering {
 		return nil
 	}
-	changed := s.Changes(updates)
-	if changed {
+
+	mustSync := s.Changes(updates)
+	if mustSync {
 		s.cfg.AwaitSpace()
 		if sendsEntries(updates) {
 			runtime.Gosched()
@@ -334,19 +370,21 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 			s.syncing(&updates[i])
 		}
 	}
+
 	began := time.Now()
 	for i := range updates {
 		if entries := updates[i].EntriesToSave; len(entries) > 0 {
 			s.times.add(entries[len(entries)-1], began)
 		}
 	}
-	if hook := s.cfg.Test.Sync; changed && hook != nil {
+	if hook := s.cfg.Test.Sync; mustSync && hook != nil {
 		hook()
 	}
 	if err := s.Log.SaveRaftState(updates, worker); err != nil {
 		return err
 	}
-	if changed {
+
+	if mustSync {
 		took := time.Since(began)
 		s.latency.record(took)
 		s.cfg.Synced(took)
@@ -356,20 +394,25 @@ func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 		}
 		s.writeSucceeded()
 	}
+
 	for i := range updates {
-		u := &updates[i]
-		if ss := &u.Snapshot; !pb.IsEmptySnapshot(*ss) {
-			s.cache.clear()
-			s.last.Store(&LastEntry{Term: ss.Term, Index: ss.Index})
-		}
-		s.saved(u.EntriesToSave)
-		if !pb.IsEmptyState(u.State) {
-			s.term.Store(u.State.Term)
-			s.committed.Store(u.State.Commit)
-		}
+		s.savedUpdate(&updates[i])
 	}
 	s.floor.raise(s.committed.Load(), s.term.Load(), floorInterval)
 	return nil
+}
+
+// savedUpdate records an update that the log has accepted.
+func (s *logStore) savedUpdate(u *pb.Update) {
+	if !pb.IsEmptySnapshot(u.Snapshot) { // it is from the leader, and replaces all entries
+		s.cache.clear()
+		s.last.Store(&LastEntry{Term: u.Snapshot.Term, Index: u.Snapshot.Index})
+	}
+	s.saved(u.EntriesToSave)
+	if !pb.IsEmptyState(u.State) {
+		s.term.Store(u.State.Term)
+		s.committed.Store(u.State.Commit)
+	}
 }
 
 // sendsEntries reports whether entries are being sent to other members. The goroutines that send them may still wait

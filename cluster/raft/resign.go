@@ -48,22 +48,26 @@ func (r *Replica) watchLeadership() {
 func (r *Replica) lead(leader *Leadership) {
 	tick := time.NewTicker(r.cfg.RTT)
 	defer tick.Stop()
-	for failed := 0; ; {
+
+	stuckTicks := 0
+	for {
 		voters := r.Voters()
 		r.followers.setVoters(voters)
-		switch last := r.resigned.Load(); {
-		case failed >= confirmTicks, last != nil && last.term == leader.Term:
+
+		switch {
+		case stuckTicks >= confirmTicks || r.resignedIn(leader.Term):
 			r.resign(leader.Term)
 		case r.replicates(leader.Term, voters):
-			failed = 0
+			stuckTicks = 0
 			r.sendKeepalives(leader.Term, voters)
 		default:
-			failed++
+			stuckTicks++
 		}
+
 		select {
 		case <-tick.C:
 		case <-leader.Changed():
-			transferred := time.Since(time.Unix(0, r.transferredAt.Load())) < r.progressLimit()
+			transferred := r.sinceTransfer() < r.progressLimit()
 			if !transferred && r.cfg.Deposed != nil {
 				r.cfg.Deposed()
 			}
@@ -72,6 +76,17 @@ func (r *Replica) lead(leader *Leadership) {
 			return
 		}
 	}
+}
+
+// resignedIn reports whether the last resignation of this member was in the given term.
+func (r *Replica) resignedIn(term uint64) bool {
+	last := r.resigned.Load()
+	return last != nil && last.term == term
+}
+
+// sinceTransfer returns the time since the last request to transfer the leadership.
+func (r *Replica) sinceTransfer() time.Duration {
+	return time.Since(time.Unix(0, r.transferredAt.Load()))
 }
 
 // replicates reports whether a majority of the voters makes progress.
@@ -92,13 +107,16 @@ func (r *Replica) stuck(id ID, term uint64) bool {
 	if f.sent == 0 || time.Since(f.progressAt) < r.progressLimit() {
 		return false
 	}
+
 	// A snapshot that has begun to arrive may pause for as long as its stream waits.
 	if !f.snapshotAt.IsZero() && time.Since(f.snapshotAt) >= r.progressLimit() {
 		return true
 	}
+
 	upSince, up := r.upSince(id)
+	sameConnection := up && !upSince.After(f.progressAt)
 	responds := min(time.Since(f.heardAt), time.Since(f.keptAliveAt)) < r.electionTimeout()
-	return !up || upSince.After(f.progressAt) || !responds
+	return !sameConnection || !responds
 }
 
 // Resign gives up the leadership, if this member leads. Unlike HandOver, it does not wait for entries on their way.
@@ -111,14 +129,19 @@ func (r *Replica) Resign() {
 // resign gives up the leadership of a term. It must be repeated until that ends, since a member ignores the request to
 // campaign while it applies entries.
 func (r *Replica) resign(term uint64) {
-	if last := r.resigned.Load(); last == nil || last.term != term {
-		r.resigned.Store(&resignation{term, time.Now()})
+	if !r.resignedIn(term) {
+		r.resigned.Store(&resignation{term: term, at: time.Now()})
 		r.cfg.Logger.Warn().Uint64("term", term).
 			Msg("this leader cannot replicate its log to a majority: giving up the leadership")
 	}
+
+	// The voter with the longest log has the best chance to win.
 	var next ID
 	for _, id := range r.candidates() {
-		if id != r.cfg.ID && (next == 0 || r.followers.get(id, term).acked > r.followers.get(next, term).acked) {
+		if id == r.cfg.ID {
+			continue
+		}
+		if next == 0 || r.followers.get(id, term).acked > r.followers.get(next, term).acked {
 			next = id
 		}
 	}
@@ -128,10 +151,10 @@ func (r *Replica) resign(term uint64) {
 // withheld reports whether a message of the library is dropped because this member has resigned or handed over.
 func (r *Replica) withheld(m *pb.Message) bool {
 	const electionSyncs = 4 // on a slow disk, the election timer expires before the successor can win
-	if m.Type == pb.RequestPreVote &&
-		time.Since(time.Unix(0, r.transferredAt.Load())) < electionSyncs*r.log.Load().latency.mean() {
+	if m.Type == pb.RequestPreVote && r.sinceTransfer() < electionSyncs*r.log.Load().latency.mean() {
 		return true
 	}
+
 	last := r.resigned.Load()
 	if last == nil {
 		return false
@@ -139,5 +162,6 @@ func (r *Replica) withheld(m *pb.Message) bool {
 	if m.Type == pb.RequestPreVote {
 		return time.Since(last.at) < r.progressLimit()
 	}
-	return m.Term == last.term && (m.Type == pb.Heartbeat || m.Type == pb.Replicate)
+	restartsElectionTimer := m.Type == pb.Heartbeat || m.Type == pb.Replicate
+	return m.Term == last.term && restartsElectionTimer
 }

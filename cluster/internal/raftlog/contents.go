@@ -41,20 +41,22 @@ func (c *contents) apply(r *record, at place, length int) {
 	if u.Snapshot.Index > c.snapshot.Index {
 		c.snapshot = u.Snapshot
 	}
+
 	if !pb.IsEmptyState(u.State) {
 		commit := max(c.state.Commit, c.snapshot.Index) // a snapshot has only committed entries
 		c.state = u.State
 		c.state.Commit = max(c.state.Commit, commit)
 	}
+
 	if n := len(u.EntriesToSave); n > 0 {
 		first := u.EntriesToSave[0].Index
-		c.truncate(first)
+		c.truncate(first) // a new leader may replace entries that were not committed
 		if c.last()+1 != first {
 			c.spans = nil // a snapshot covers the gap
 		}
 		c.spans = append(c.spans, span{first: first, last: u.EntriesToSave[n-1].Index, place: at, length: length})
 	}
-	c.truncate(r.last + 1)
+	c.truncate(r.last + 1) // a snapshot from the leader also discards the entries after its index
 }
 
 // truncate drops the entry with this index and all later entries.
@@ -79,13 +81,15 @@ func (c *contents) compact(index uint64) {
 // complete copies the fields that every record must have to r, unless r changes them.
 func (c *contents) complete(r *record) {
 	u := &r.update
-	u.ShardID, u.ReplicaID = max(u.ShardID, 1), max(u.ReplicaID, c.replica)
+	u.ShardID = max(u.ShardID, 1)
+	u.ReplicaID = max(u.ReplicaID, c.replica)
 	if pb.IsEmptyState(u.State) {
 		u.State = c.state
 	}
+
 	if n := len(u.EntriesToSave); n > 0 {
 		r.last = u.EntriesToSave[n-1].Index
-	} else if r.last == 0 {
+	} else if r.last == 0 { // it is already set for a snapshot from the leader
 		r.last = c.last()
 	}
 }
@@ -100,6 +104,7 @@ func (c *contents) checkpoint(r record) record {
 	if r.bootstrap == nil {
 		r.bootstrap = c.bootstrap
 	}
+
 	next := r.last + 1
 	if len(u.EntriesToSave) > 0 {
 		next = u.EntriesToSave[0].Index
@@ -118,7 +123,9 @@ func (c *contents) fileRefs(below uint64) (files []fileRef) {
 		if n := len(files); n == 0 || files[n-1].file != s.file {
 			files = append(files, fileRef{file: s.file})
 		}
-		files[len(files)-1].records, files[len(files)-1].last = s.record, min(s.last, below-1)
+		ref := &files[len(files)-1]
+		ref.records = s.record
+		ref.last = min(s.last, below-1)
 	}
 	return files
 }

@@ -121,9 +121,9 @@ func (l *Log) OldBytes() int64 { return l.old.Load() }
 func (l *Log) removeUnused() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	in := l.contents.fileRefs(l.contents.last() + 1)
+	used := l.contents.fileRefs(l.contents.last() + 1)
 	l.remove(func(number uint64) bool {
-		return !slices.ContainsFunc(in, func(u fileRef) bool { return u.file == number })
+		return !slices.ContainsFunc(used, func(ref fileRef) bool { return ref.file == number })
 	})
 }
 
@@ -154,6 +154,7 @@ func (l *Log) remove(which func(number uint64) bool) {
 		})
 		return true
 	})
+
 	old := -newest.size
 	for _, f := range l.files {
 		old += f.size
@@ -173,5 +174,6 @@ func (l *Log) closeFiles() {
 	for _, f := range l.files {
 		_ = f.Close()
 	}
-	l.files, l.contents.spans = nil, nil
+	l.files = nil
+	l.contents.spans = nil
 }

@@ -15,6 +15,7 @@ func (l *Log) load() (last record, err error) {
 	if err := l.openFiles(); err != nil || len(l.files) == 0 {
 		return last, err
 	}
+
 	newest := l.files[len(l.files)-1]
 	l.end = place{file: newest.number, record: 1}
 	data, err := readAll(newest)
@@ -28,27 +29,46 @@ func (l *Log) load() (last record, err error) {
 	case int64(len(data)) < head.size:
 		return last, damaged("%s has %d bytes, expected %d", nameOf(newest.number), len(data), head.size)
 	}
-	for _, u := range head.refs {
-		spans, err := l.readSpans(u)
-		if err != nil {
-			return last, err
-		}
-		if len(spans) == 0 || l.contents.last()+1 != spans[0].first {
-			l.contents.spans = nil // if these entries are needed, the check below fails
-		}
-		l.contents.spans = append(l.contents.spans, spans...)
+
+	if err := l.loadOlderFiles(head.refs); err != nil {
+		return last, err
 	}
-	last, l.end = l.contents.replay(data, l.end, 1<<62)
-	if !l.end.isTorn(data[min(l.end.at, int64(len(data))):]) {
+	const allRecords = 1 << 62
+	last, l.end = l.contents.replay(data, l.end, allRecords)
+
+	// A power failure can interrupt only the last record. If record 7 is invalid and record 8 follows, 7 was synced.
+	if !l.end.isTorn(l.end.rest(data)) {
 		return last, damaged("%s, record %d", nameOf(newest.number), l.end.record)
 	}
+
 	first := l.contents.snapshot.Index + 1
-	if last.last >= first && (l.contents.last() != last.last || l.contents.spans[0].first > first) {
-		return last, damaged("some entries from %d to %d are missing", first, last.last)
+	if needsEntries := last.last >= first; needsEntries {
+		complete := l.contents.last() == last.last && l.contents.spans[0].first <= first
+		if !complete {
+			return last, damaged("some entries from %d to %d are missing", first, last.last)
+		}
 	}
+
 	l.contents.compact(l.contents.snapshot.Index) // entries in the snapshot are not read after a start
 	last.update.EntriesToSave, err = l.tail(len(last.update.EntriesToSave) > 0)
 	return last, err
+}
+
+// loadOlderFiles finds the entries to which the newest file refers, and keeps those after the last gap. A gap need not
+// be damage: a file is removed when a snapshot covers it, but the reference stays. load checks what is needed.
+func (l *Log) loadOlderFiles(refs []fileRef) error {
+	for _, ref := range refs {
+		spans, err := l.readSpans(ref)
+		if err != nil {
+			return err
+		}
+
+		if gap := len(spans) == 0 || l.contents.last()+1 != spans[0].first; gap {
+			l.contents.spans = nil
+		}
+		l.contents.spans = append(l.contents.spans, spans...)
+	}
+	return nil
 }
 
 // tail returns the newest entries, but no more than can be written quickly. If must is set, it returns at least the
@@ -63,12 +83,14 @@ func (l *Log) tail(must bool) (entries []pb.Entry, err error) {
 			break
 		}
 		must = false
+
 		all, err := l.read(s)
 		if err != nil {
 			return nil, err
 		}
 		from := all[0].Index
-		entries = append(slices.Clone(all[s.first-from:s.last+1-from]), entries...)
+		current := all[s.first-from : s.last+1-from]
+		entries = append(slices.Clone(current), entries...)
 	}
 	return entries, nil
 }
@@ -78,10 +100,11 @@ func (l *Log) openFiles() error {
 	if err != nil {
 		return err
 	}
+
 	for _, name := range names {
 		f := &file{}
 		if _, err := fmt.Sscanf(name, "%016x.log", &f.number); err != nil || name != nameOf(f.number) {
-			continue
+			continue // for example, nextName
 		}
 		f.File, err = l.disk.Open(name)
 		if err != nil {
@@ -93,13 +116,14 @@ func (l *Log) openFiles() error {
 			return err
 		}
 	}
+
 	slices.SortFunc(l.files, func(a, b *file) int { return cmp.Compare(a.number, b.number) })
 	return nil
 }
 
-// readSpans returns the places of the entries to which u refers. It returns nil if the file is missing or incomplete.
-func (l *Log) readSpans(u fileRef) ([]span, error) {
-	i := slices.IndexFunc(l.files, func(f *file) bool { return f.number == u.file })
+// readSpans returns the places of the entries in an older file. It returns nil if the file is missing or incomplete.
+func (l *Log) readSpans(ref fileRef) ([]span, error) {
+	i := slices.IndexFunc(l.files, func(f *file) bool { return f.number == ref.file })
 	if i < 0 {
 		return nil, nil
 	}
@@ -107,16 +131,18 @@ func (l *Log) readSpans(u fileRef) ([]span, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var c contents
-	if _, end := c.replay(data, place{file: u.file, record: 1}, u.records); end.record <= u.records {
+	_, end := c.replay(data, place{file: ref.file, record: 1}, ref.records)
+	if incomplete := end.record <= ref.records; incomplete {
 		return nil, nil
 	}
-	c.truncate(u.last + 1)
+	c.truncate(ref.last + 1)
 	return c.spans, nil
 }
 
 func readAt(data []byte, at place) (r record, length int, ok bool) {
-	raw, ok := at.gather(data[min(at.at, int64(len(data))):])
+	raw, ok := at.gather(at.rest(data))
 	if !ok {
 		return r, 0, false
 	}

@@ -79,18 +79,23 @@ func (l *Log) save(r record) error {
 	if l.failed != nil {
 		return l.failed
 	}
+
 	l.mu.RLock()
 	l.contents.complete(&r)
 	l.mu.RUnlock()
 	l.raw = r.appendTo(l.raw[:0])
 	defer l.trim()
+
 	err := errFull
-	if !l.ended && l.end.at+sizeOnDisk(len(l.raw)) <= l.size {
+	fits := !l.ended && l.end.at+sizeOnDisk(len(l.raw)) <= l.size
+	if fits {
 		err = l.append(&r)
 		if err == nil {
 			return nil
 		}
 	}
+
+	// After an error such as EIO, another sync of the same file could succeed without writing anything.
 	for err == errFull || l.retry(err) {
 		err = l.startFile(r)
 		if err == nil {
@@ -108,9 +113,11 @@ func (l *Log) append(r *record) error {
 	l.mu.RLock()
 	newest := l.files[len(l.files)-1]
 	l.mu.RUnlock()
+
 	if err := l.write(newest.File, l.end); err != nil {
 		return err
 	}
+
 	l.mu.Lock()
 	l.apply(r)
 	l.mu.Unlock()
@@ -130,7 +137,8 @@ func (l *Log) write(f File, at place) error {
 // trim releases the buffers if a large record has enlarged them.
 func (l *Log) trim() {
 	if cap(l.raw) > 1<<20 {
-		l.raw, l.out = nil, nil
+		l.raw = nil
+		l.out = nil
 	}
 }
 
@@ -141,13 +149,18 @@ func (l *Log) startFile(r record) error {
 	if err != nil {
 		return err
 	}
+
 	l.mu.RLock()
 	r = l.contents.checkpoint(r)
 	l.mu.RUnlock()
 	l.end = place{file: l.end.file + 1, record: 1} // never use a number twice, even after an error
+
+	// The record contains the size of the file, which a large record increases. So it is encoded twice.
 	l.raw = r.appendTo(l.raw[:0])
 	r.size = max(size, sizeOnDisk(len(l.raw)))
 	l.raw = r.appendTo(l.raw[:0])
+
+	// The file gets its name after the sync, so each file of the log has a valid first record.
 	err = l.write(f, l.end)
 	if err == nil {
 		err = l.disk.Rename(nextName, nameOf(l.end.file))
@@ -156,11 +169,14 @@ func (l *Log) startFile(r record) error {
 		discard(l.disk, f)
 		return err
 	}
+
 	l.mu.Lock()
-	l.files = append(l.files, &file{f, l.end.file, r.size})
+	l.files = append(l.files, &file{File: f, number: l.end.file, size: r.size})
 	l.apply(&r)
 	l.mu.Unlock()
-	l.size, l.ended = r.size, false
+
+	l.size = r.size
+	l.ended = false
 	l.advance()
 	l.removeUnused()
 	return nil
@@ -177,7 +193,10 @@ func (l *Log) advance() {
 	took := sizeOnDisk(len(l.raw))
 	l.end.record++
 	l.end.at += took
-	if l.next == nil && (l.end.at > l.size/2 || took > firstFileSize/4) { // a few large records fill a file
+
+	halfFull := l.end.at > l.size/2
+	largeRecord := took > firstFileSize/4 // a few of them fill a file
+	if l.next == nil && (halfFull || largeRecord) {
 		l.next = l.prepare(l.nextSize())
 	}
 }
@@ -187,10 +206,17 @@ func (l *Log) advance() {
 func (l *Log) Changes(updates []pb.Update) bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
+
+	old := &l.contents.state
 	for i := range updates {
-		u, old := &updates[i], &l.contents.state
-		if len(u.EntriesToSave) > 0 || !pb.IsEmptySnapshot(u.Snapshot) ||
-			!pb.IsEmptyState(u.State) && (u.State.Term != old.Term || u.State.Vote != old.Vote) {
+		u := &updates[i]
+		if len(u.EntriesToSave) > 0 || !pb.IsEmptySnapshot(u.Snapshot) {
+			return true
+		}
+
+		// The vote alone changes if a member has rejected one candidate, and then votes for another in the same term.
+		newTermOrVote := u.State.Term != old.Term || u.State.Vote != old.Vote
+		if !pb.IsEmptyState(u.State) && newTermOrVote {
 			return true
 		}
 	}
@@ -205,6 +231,7 @@ func (l *Log) Close() error {
 	if unsaved {
 		_ = l.save(record{})
 	}
+
 	l.writing.Lock()
 	defer l.writing.Unlock()
 	l.failed = errClosed

@@ -56,7 +56,9 @@ func (l *Log) SaveRaftState(updates []pb.Update, _ uint64) error {
 			l.updateState(u.State)
 			continue
 		}
+
 		r := record{
+			last: u.Snapshot.Index,
 			update: pb.Update{
 				ShardID:       u.ShardID,
 				ReplicaID:     u.ReplicaID,
@@ -65,7 +67,6 @@ func (l *Log) SaveRaftState(updates []pb.Update, _ uint64) error {
 				Snapshot:      u.Snapshot,
 			},
 		}
-		r.last = u.Snapshot.Index
 		if err := l.save(r); err != nil {
 			return err
 		}
@@ -113,7 +114,8 @@ func (l *Log) ReadRaftState(_, _, index uint64) (rs raftio.RaftState, err error)
 	}
 	rs.State = l.contents.state
 	if last := l.contents.last(); last > index {
-		rs.FirstIndex, rs.EntryCount = index+1, last-index
+		rs.FirstIndex = index + 1
+		rs.EntryCount = last - index
 	}
 	return rs, nil
 }
@@ -123,15 +125,22 @@ func (l *Log) ReadRaftState(_, _, index uint64) (rs raftio.RaftState, err error)
 func (l *Log) IterateEntries(to []pb.Entry, size, _, _, low, high, maxSize uint64) ([]pb.Entry, uint64, error) {
 	l.mu.RLock() // held while reading, so that the file is not removed
 	defer l.mu.RUnlock()
-	for i := l.spanOf(low); i < len(l.contents.spans) && l.contents.spans[i].first <= low && low < high; i++ {
+
+	next := low
+	for i := l.spanOf(low); i < len(l.contents.spans) && next < high; i++ {
 		s := &l.contents.spans[i]
+		if s.first > next {
+			break // RemoveEntriesTo has removed the entry
+		}
 		entries, err := l.recent.get(s, l.read)
 		if err != nil {
 			return nil, 0, err
 		}
-		for j := low - entries[0].Index; low <= s.last && low < high; j, low = j+1, low+1 {
-			to = append(to, entries[j])
-			size += uint64(entries[j].SizeUpperLimit())
+
+		for ; next <= s.last && next < high; next++ {
+			e := &entries[next-entries[0].Index]
+			to = append(to, *e)
+			size += uint64(e.SizeUpperLimit())
 			if maxSize > 0 && size > maxSize {
 				return to, size, nil
 			}
@@ -186,7 +195,10 @@ func (l *Log) TailStart(last uint64, limit Usage) uint64 {
 		if s.first > last {
 			continue
 		}
-		limit = Usage{limit.Data - int64(s.length), limit.Disk - sizeOnDisk(s.length), limit.Memory - spanMemory}
+
+		limit.Data -= int64(s.length)
+		limit.Disk -= sizeOnDisk(s.length)
+		limit.Memory -= spanMemory
 		if min(limit.Data, limit.Disk, limit.Memory) < 0 {
 			return min(s.last, last)
 		}

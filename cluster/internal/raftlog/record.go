@@ -41,21 +41,26 @@ func (r *record) appendTo(b []byte) []byte {
 	if r.bootstrap != nil {
 		bootstrap = pb.MustMarshal(r.bootstrap)
 	}
+
 	b = binary.LittleEndian.AppendUint64(b, r.last)
 	b = binary.LittleEndian.AppendUint64(b, uint64(r.size))
 	b = binary.LittleEndian.AppendUint32(b, uint32(len(r.refs)))
 	b = binary.LittleEndian.AppendUint32(b, uint32(len(bootstrap)))
+
 	b = append(b, bootstrap...)
-	for _, u := range r.refs {
-		for _, v := range []uint64{u.file, u.records, u.last} {
-			b = binary.LittleEndian.AppendUint64(b, v)
-		}
+	for _, ref := range r.refs {
+		b = binary.LittleEndian.AppendUint64(b, ref.file)
+		b = binary.LittleEndian.AppendUint64(b, ref.records)
+		b = binary.LittleEndian.AppendUint64(b, ref.last)
 	}
+
+	// The library encodes the update in place, into the spare capacity of b.
 	at := len(b)
 	if most := at + r.update.SizeUpperLimit(); cap(b) < most {
 		b = append(make([]byte, 0, most), b...)
 	}
-	return b[:at+len(pb.MustMarshalTo(&r.update, b[at:cap(b)]))]
+	update := pb.MustMarshalTo(&r.update, b[at:cap(b)])
+	return b[:at+len(update)]
 }
 
 // readRecord decodes a record that appendTo has encoded.
@@ -63,21 +68,31 @@ func readRecord(b []byte) (r record, err error) {
 	if len(b) < recordHead {
 		return r, errInvalidRecord
 	}
-	r.last, r.size = binary.LittleEndian.Uint64(b), int64(binary.LittleEndian.Uint64(b[8:]))
-	count, length := int(binary.LittleEndian.Uint32(b[16:])), int(binary.LittleEndian.Uint32(b[20:]))
+
+	r.last = binary.LittleEndian.Uint64(b)
+	r.size = int64(binary.LittleEndian.Uint64(b[8:]))
+	refCount := int(binary.LittleEndian.Uint32(b[16:]))
+	bootstrapLength := int(binary.LittleEndian.Uint32(b[20:]))
 	b = b[recordHead:]
-	if len(b) < length || (len(b)-length)/fileRefSize < count {
+	if len(b) < bootstrapLength || (len(b)-bootstrapLength)/fileRefSize < refCount {
 		return r, errInvalidRecord
 	}
-	if length > 0 {
+
+	if bootstrapLength > 0 {
 		r.bootstrap = new(pb.Bootstrap)
-		if err := r.bootstrap.Unmarshal(b[:length]); err != nil {
+		if err := r.bootstrap.Unmarshal(b[:bootstrapLength]); err != nil {
 			return r, err
 		}
 	}
-	for b = b[length:]; count > 0; count, b = count-1, b[fileRefSize:] {
-		r.refs = append(r.refs, fileRef{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint64(b[8:]),
-			binary.LittleEndian.Uint64(b[16:])})
+	b = b[bootstrapLength:]
+
+	for range refCount {
+		r.refs = append(r.refs, fileRef{
+			file:    binary.LittleEndian.Uint64(b),
+			records: binary.LittleEndian.Uint64(b[8:]),
+			last:    binary.LittleEndian.Uint64(b[16:]),
+		})
+		b = b[fileRefSize:]
 	}
 	return r, r.update.Unmarshal(b)
 }

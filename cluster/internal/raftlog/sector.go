@@ -13,6 +13,12 @@ const (
 	payload = sector - header
 )
 
+// The offsets in a sector's header, which begins with the checksum of everything after it.
+const (
+	numberOffset = 4
+	lengthOffset = 12
+)
+
 // place is the position of a record.
 type place struct {
 	file   uint64 // file number
@@ -33,18 +39,24 @@ func sizeOnDisk(length int) int64 {
 	return (sectors*sector + page - 1) / page * page
 }
 
+// rest returns the data of a file from this place on. It is empty if the file ends earlier.
+func (p place) rest(data []byte) []byte { return data[min(p.at, int64(len(data))):] }
+
 // scatter appends the sectors of a record to b, with zeros up to the end of the last page.
 func (p place) scatter(b, record []byte) []byte {
-	start, end := len(b), len(b)+int(sizeOnDisk(len(record)))
+	start := len(b)
+	end := start + int(sizeOnDisk(len(record)))
 	for len(record) > 0 {
 		at := len(b)
 		b = append(b, zeros[:header]...)
-		binary.LittleEndian.PutUint64(b[at+4:], p.record)
-		binary.LittleEndian.PutUint32(b[at+12:], uint32(len(record)))
+		binary.LittleEndian.PutUint64(b[at+numberOffset:], p.record)
+		binary.LittleEndian.PutUint32(b[at+lengthOffset:], uint32(len(record)))
+
 		n := min(len(record), payload)
 		b = append(b, record[:n]...)
 		b = append(b, zeros[:payload-n]...)
 		record = record[n:]
+
 		binary.LittleEndian.PutUint32(b[at:], p.checksum(b[at:], at-start))
 	}
 	return append(b, zeros[:end-len(b)]...)
@@ -52,20 +64,24 @@ func (p place) scatter(b, record []byte) []byte {
 
 // gather returns the record at the beginning of data. ok is false if it is incomplete.
 func (p place) gather(data []byte) (record []byte, ok bool) {
-	for off, left := 0, -1; left != 0; off += sector {
+	left := 0 // bytes of the record that the following sectors must have
+	for off := 0; off == 0 || left > 0; off += sector {
 		if off+sector > len(data) || !p.isIntact(data[off:off+sector], off) {
 			return nil, false
 		}
-		length := int(binary.LittleEndian.Uint32(data[off+12:]))
-		if length == 0 || left >= 0 && length != left {
+
+		first := off == 0
+		length := int(binary.LittleEndian.Uint32(data[off+lengthOffset:]))
+		if length == 0 || (!first && length != left) {
 			return nil, false
 		}
-		if left < 0 {
+		if first {
 			if sizeOnDisk(length) > int64(len(data)) {
 				return nil, false
 			}
 			record = make([]byte, 0, length)
 		}
+
 		n := min(length, payload)
 		record = append(record, data[off+header:off+header+n]...)
 		left = length - n
@@ -75,7 +91,8 @@ func (p place) gather(data []byte) (record []byte, ok bool) {
 
 // isIntact reports whether a sector belongs to this record and is unchanged.
 func (p place) isIntact(b []byte, off int) bool {
-	return binary.LittleEndian.Uint64(b[4:]) == p.record && binary.LittleEndian.Uint32(b) == p.checksum(b[:sector], off)
+	sameRecord := binary.LittleEndian.Uint64(b[numberOffset:]) == p.record
+	return sameRecord && binary.LittleEndian.Uint32(b) == p.checksum(b[:sector], off)
 }
 
 // isTorn reports whether data, the rest of the file from this place on, can be the result of an interrupted write
@@ -91,5 +108,8 @@ func (p place) isTorn(data []byte) bool {
 
 // checksum returns the checksum of a sector. It depends on the position, so that a misplaced sector is detected.
 func (p place) checksum(b []byte, off int) uint32 {
-	return crc32.Update(uint32(p.file)*2654435761^uint32((p.at+int64(off))/sector), crcTable, b[4:])
+	const goldenRatio = 2654435761 // spreads consecutive file numbers over all 32 bits
+	sectorNumber := uint32((p.at + int64(off)) / sector)
+	seed := (uint32(p.file) * goldenRatio) ^ sectorNumber
+	return crc32.Update(seed, crcTable, b[numberOffset:])
 }

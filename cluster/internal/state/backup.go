@@ -13,12 +13,12 @@ import (
 
 // WriteBackup writes a backup to w. It takes the table from picture. It regularly calls interrupted, and stops if that
 // returns an error. It verifies the backup while it writes it.
-func (f *Machine) WriteBackup(
+func (m *Machine) WriteBackup(
 	w io.Writer, picture func() (*shm.Picture, error), limits command.Limits, interrupted func() error,
 ) error {
 	// The leases are copied before the table. If a lease is granted in between, the backup may contain its key, but not
 	// the lease: see Backup.HasLease.
-	leases := f.backupSpaces()
+	leases := m.backupSpaces()
 	p, err := picture()
 	if err != nil {
 		return err
@@ -28,11 +28,11 @@ func (f *Machine) WriteBackup(
 
 // backupSpaces returns a copy of all leases and of the keys outside the table, without the locks. It returns
 // nil while the level is 0, since there are no leases then.
-func (f *Machine) backupSpaces() *spaces {
-	if f.level.Load() == 0 {
+func (m *Machine) backupSpaces() *spaces {
+	if m.level.Load() == 0 {
 		return nil
 	}
-	all := f.spaces.clone()
+	all := m.spaces.clone()
 	for r := range all.keys[command.SpaceLocks].records.Scan {
 		all.subtract(command.SpaceLocks, r)
 	}

@@ -9,24 +9,28 @@ import (
 
 // expandCounts replaces each OpCount by the set of its sum, after the grant of a lease if it creates an expiring key.
 // It stores the sums in out. It returns false if an addition is not possible.
-func (f *Machine) expandCounts(chosen []*command.Operation, out *command.Outcome) ([]*command.Operation, bool) {
+func (m *Machine) expandCounts(chosen []*command.Operation, out *command.Outcome) ([]*command.Operation, bool) {
 	if !slices.ContainsFunc(chosen, func(o *command.Operation) bool { return o.Op == command.OpCount }) {
 		return chosen, true
 	}
+
 	expanded := make([]*command.Operation, 0, 2*len(chosen))
 	written := make(map[string]*command.Operation, len(chosen)) // the last set or delete of each key
 	var sums []byte
 	for _, o := range chosen {
 		if o.Op == command.OpCount {
-			old, exists := f.w.Get(o.Key)
+			// The table does not have this command's writes yet, but adding 1 twice to a new key must give 1 and 2.
+			old, exists := m.w.Get(o.Key)
 			if last := written[string(o.Key)]; last != nil {
-				old.Value, exists = last.Value, last.Op == command.OpSet
+				old.Value = last.Value
+				exists = last.Op == command.OpSet
 			}
 			sum, err := command.Sum(old.Value, exists, int64(o.Number))
 			if err != nil {
 				return nil, false
 			}
 			sums = binary.AppendVarint(sums, sum)
+
 			set := command.SetSum(o.Key, sum)
 			if !exists && o.TTL != 0 {
 				expanded = append(expanded, &command.Operation{Op: command.OpGrant, Options: command.Counter, Number: o.TTL})
@@ -34,11 +38,13 @@ func (f *Machine) expandCounts(chosen []*command.Operation, out *command.Outcome
 			}
 			*o = set
 		}
-		if o.Space == command.SpaceTable && (o.Op == command.OpSet || o.Op == command.OpDelete) {
+
+		if o.Space == command.SpaceTable && writesKey(o) {
 			written[string(o.Key)] = o
 		}
 		expanded = append(expanded, o)
 	}
+
 	out.Counts = command.Counts(sums)
 	return expanded, true
 }

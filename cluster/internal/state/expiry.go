@@ -20,15 +20,15 @@ type LeaseInfo struct {
 }
 
 // Lease returns a lease, or nil if it does not exist.
-func (f *Machine) Lease(space command.Space, id uint64) *LeaseInfo { return f.lease(space, id, true) }
+func (m *Machine) Lease(space command.Space, id uint64) *LeaseInfo { return m.lease(space, id, true) }
 
 // LeaseWithoutKeys is like Lease, but does not copy the keys.
-func (f *Machine) LeaseWithoutKeys(space command.Space, id uint64) *LeaseInfo {
-	return f.lease(space, id, false)
+func (m *Machine) LeaseWithoutKeys(space command.Space, id uint64) *LeaseInfo {
+	return m.lease(space, id, false)
 }
 
-func (f *Machine) lease(space command.Space, id uint64, withKeys bool) *LeaseInfo {
-	s := f.spaces
+func (m *Machine) lease(space command.Space, id uint64, withKeys bool) *LeaseInfo {
+	s := m.spaces
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	l := s.leases[space].get(id)
@@ -43,8 +43,8 @@ func (f *Machine) lease(space command.Space, id uint64, withKeys bool) *LeaseInf
 }
 
 // Leases returns the IDs of all leases of a key space.
-func (f *Machine) Leases(space command.Space) []uint64 {
-	return f.spaces.cloneLeases(space).ids()
+func (m *Machine) Leases(space command.Space) []uint64 {
+	return m.spaces.cloneLeases(space).ids()
 }
 
 // cloneLeases returns a copy of the leases of a key space, which can be read without a lock.
@@ -63,8 +63,10 @@ type ExpiringKey struct {
 
 // ExpiringKeys returns up to limit keys of the table that have a lease, ordered by key. It prefers the lowest keys that
 // are not counters, and then the counters that expire next. It also returns how many of each kind it has omitted.
-func (f *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLeases, omittedCounters int) {
-	all, now := f.spaces.cloneLeases(command.SpaceTable), time.Now()
+func (m *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLeases, omittedCounters int) {
+	all := m.spaces.cloneLeases(command.SpaceTable)
+	now := time.Now()
+
 	byKey := func(a, b *lease) bool { return a.key < b.key }
 	chosen := btree.NewBTreeGOptions(byKey, btree.Options{NoLocks: true})
 	for l := range all.plain.Scan {
@@ -76,6 +78,7 @@ func (f *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLe
 			omittedLeases++
 		}
 	}
+
 	omittedCounters = all.counters.Len()
 	for l := range all.counters.Scan {
 		if chosen.Len() >= limit {
@@ -86,9 +89,11 @@ func (f *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLe
 			chosen.Set(l)
 		}
 	}
+
 	keys = func(yield func(ExpiringKey) bool) {
 		chosen.Scan(func(l *lease) bool {
-			return yield(ExpiringKey{l.key, time.Duration(l.ttl) * time.Millisecond, l.left(now), l.counter})
+			ttl := time.Duration(l.ttl) * time.Millisecond
+			return yield(ExpiringKey{Key: l.key, TTL: ttl, Left: l.left(now), Counter: l.counter})
 		})
 	}
 	return keys, omittedLeases, omittedCounters
@@ -97,14 +102,15 @@ func (f *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLe
 // LeaseTime returns the duration and the remaining time of a lease of a KV in milliseconds, or zeros if there is no
 // such lease. Unless mayRenew is nil, it first renews the lease in the memory of this process, and returns zeros if it
 // cannot. mayRenew gets the index of the last renewal in the log.
-func (f *Machine) LeaseTime(id uint64, now time.Time, mayRenew func(logged uint64) bool) (ttl, left uint64) {
-	s := f.spaces
+func (m *Machine) LeaseTime(id uint64, now time.Time, mayRenew func(logged uint64) bool) (ttl, left uint64) {
+	s := m.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	l := s.leases[command.SpaceBytes].get(id)
 	if l == nil {
 		return 0, 0
 	}
+
 	if mayRenew != nil {
 		if l.left(now) <= 0 || !mayRenew(l.renewal) {
 			return 0, 0
@@ -116,19 +122,21 @@ func (f *Machine) LeaseTime(id uint64, now time.Time, mayRenew func(logged uint6
 
 // ExtendRenewed extends the leases of a KV when this member has become the leader. An earlier leader may have renewed
 // them in its memory for up to the given time, and their holders get as much time to find this leader.
-func (f *Machine) ExtendRenewed(by time.Duration) {
-	s := f.spaces
+func (m *Machine) ExtendRenewed(by time.Duration) {
+	s := m.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	leases := s.leases[command.SpaceBytes]
 	for l := range leases.byID.Scan {
-		leases.setEnd(l, max(l.ends, leases.logged[l.id]+instant(by), endOf(min(l.ttl, uint64(by.Milliseconds())))))
+		ifRenewed := leases.logged[l.id] + instant(by)
+		toFindLeader := endOf(min(l.ttl, uint64(by.Milliseconds())))
+		leases.setEnd(l, max(l.ends, ifRenewed, toFindLeader))
 	}
 }
 
 // RestartLeases makes all leases of a KV start again with their full duration, in the memory of this process.
-func (f *Machine) RestartLeases() {
-	s := f.spaces
+func (m *Machine) RestartLeases() {
+	s := m.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	leases := s.leases[command.SpaceBytes]
@@ -150,17 +158,17 @@ var Queues = [...]Queue{
 }
 
 // Counters returns the number of expiring counters.
-func (f *Machine) Counters() int {
-	f.spaces.mu.RLock()
-	defer f.spaces.mu.RUnlock()
-	return f.spaces.leases[command.SpaceTable].counters.Len()
+func (m *Machine) Counters() int {
+	m.spaces.mu.RLock()
+	defer m.spaces.mu.RUnlock()
+	return m.spaces.leases[command.SpaceTable].counters.Len()
 }
 
 // Due reports whether a lease of a queue has expired.
-func (f *Machine) Due(q Queue, now time.Time) bool {
-	f.spaces.mu.RLock()
-	defer f.spaces.mu.RUnlock()
-	first, ok := f.spaces.leases[q.Space].queue(q.Counters).Min()
+func (m *Machine) Due(q Queue, now time.Time) bool {
+	m.spaces.mu.RLock()
+	defer m.spaces.mu.RUnlock()
+	first, ok := m.spaces.leases[q.Space].queue(q.Counters).Min()
 	return ok && first.left(now) <= 0
 }
 
@@ -171,10 +179,12 @@ const shortKey = 32
 // Expired returns up to limit operations that end expired leases of a queue, and visits no other leases. If more have
 // expired, it takes half from each end: the oldest must not starve, and a backlog of unmarked counters must not delay
 // a lease that expires after them.
-func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Operation) {
-	f.spaces.mu.RLock()
-	defer f.spaces.mu.RUnlock()
-	queue, due := f.spaces.leases[q.Space].queue(q.Counters), &lease{ends: instantOf(now), id: math.MaxUint64}
+func (m *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Operation) {
+	m.spaces.mu.RLock()
+	defer m.spaces.mu.RUnlock()
+	queue := m.spaces.leases[q.Space].queue(q.Counters)
+	due := &lease{ends: instantOf(now), id: math.MaxUint64} // sorts between the expired leases and the others
+
 	used := 0
 	end := func(l *lease) {
 		used++
@@ -183,7 +193,8 @@ func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Ope
 		}
 		ends = append(ends, command.Operation{Op: command.OpRevoke, Space: q.Space, Lease: l.id, Renewal: l.renewal})
 	}
-	var last *lease
+
+	var last *lease // where the pass from the other end must stop
 	for l := range queue.Scan {
 		if endsBefore(due, l) || used >= limit/2 {
 			break
@@ -191,6 +202,7 @@ func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Ope
 		end(l)
 		last = l
 	}
+
 	queue.Descend(due, func(l *lease) bool {
 		if l == last || used >= limit {
 			return false
@@ -204,25 +216,37 @@ func (f *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Ope
 // Checkpoints yields operations that record the remaining time of a queue's leases, in batches of up to the given size.
 // It omits leases that expire within least. Unless period is 0, it also omits those whose checkpoint is not due: see
 // checkpointDue. It holds no lock between batches, and reuses their memory.
-func (f *Machine) Checkpoints(q Queue, least, period time.Duration, size int) iter.Seq[[]command.Operation] {
+func (m *Machine) Checkpoints(q Queue, least, period time.Duration, size int) iter.Seq[[]command.Operation] {
 	return func(yield func([]command.Operation) bool) {
 		if q.Space == command.SpaceBytes {
 			return // the log does not contain their renewals: see LeaseTime
 		}
-		f.spaces.mu.RLock()
-		last, ok := f.spaces.leases[q.Space].queue(q.Counters).Max() // otherwise new leases could prolong the pass forever
-		f.spaces.mu.RUnlock()
-		var notes []command.Operation
-		for from := (&lease{ends: instantOf(time.Now().Add(least)) + 1}); ok && from != nil; {
-			from = f.spaces.walk(q, from, last, size-len(notes), func(l *lease, left uint64) {
-				if period == 0 || l.checkpointDue(left, uint64(period.Milliseconds())) {
-					notes = append(notes, command.Operation{
-						Op: command.OpCheckpoint, Space: q.Space, Lease: l.id, Renewal: l.renewal, Number: left,
-					})
+
+		m.spaces.mu.RLock()
+		last, ok := m.spaces.leases[q.Space].queue(q.Counters).Max() // otherwise new leases could prolong the pass forever
+		m.spaces.mu.RUnlock()
+		if !ok {
+			return
+		}
+
+		var batch []command.Operation
+		add := func(l *lease, left uint64) {
+			if period == 0 || l.checkpointDue(left, uint64(period.Milliseconds())) {
+				batch = append(batch, command.Operation{
+					Op: command.OpCheckpoint, Space: q.Space, Lease: l.id, Renewal: l.renewal, Number: left,
+				})
+			}
+		}
+
+		from := &lease{ends: instantOf(time.Now().Add(least)) + 1}
+		for from != nil {
+			from = m.spaces.walk(q, from, last, size-len(batch), add)
+			lastBatch := from == nil && len(batch) > 0
+			if len(batch) == size || lastBatch {
+				if !yield(batch) {
+					return
 				}
-			})
-			if len(notes) == size || from == nil && len(notes) > 0 {
-				ok, notes = yield(notes), notes[:0]
+				batch = batch[:0]
 			}
 		}
 	}
@@ -253,6 +277,7 @@ func (s *spaces) walk(q Queue, first, last *lease, limit int, do func(l *lease, 
 // checkpoint. The times are in milliseconds. The ID determines where the periods begin, so all leaders agree on them,
 // and the checkpoints of leases that were granted together are spread evenly.
 func (l *lease) checkpointDue(left, period uint64) bool {
-	offset, _ := bits.Mul64(l.id*0x9e3779b97f4a7c15, period) // Fibonacci hashing
+	const goldenRatio = 0x9e3779b97f4a7c15            // for Fibonacci hashing
+	offset, _ := bits.Mul64(l.id*goldenRatio, period) // the high word is below period
 	return (left+offset)/period < (l.remaining+offset)/period
 }

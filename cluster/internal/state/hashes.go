@@ -83,18 +83,18 @@ func (s *states) at(index uint64) (hash uint64, ok bool) {
 }
 
 // TableStates returns the states for a status message. The last one is the newest.
-func (f *Machine) TableStates() []TableState {
-	all := f.states.some()
-	if s := f.segment.Load(); s != nil {
+func (m *Machine) TableStates() []TableState {
+	all := m.states.some()
+	if s := m.segment.Load(); s != nil {
 		all = append(all, TableState{s.Applied, s.StateHash})
 	}
 	return all
 }
 
 // StateAt returns the hash of the table at an index, if it is known.
-func (f *Machine) StateAt(index uint64) (hash uint64, ok bool) {
-	if s := f.segment.Load(); s != nil && s.Applied == index {
+func (m *Machine) StateAt(index uint64) (hash uint64, ok bool) {
+	if s := m.segment.Load(); s != nil && s.Applied == index {
 		return s.StateHash, true
 	}
-	return f.states.at(index)
+	return m.states.at(index)
 }

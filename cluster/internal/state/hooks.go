@@ -7,13 +7,13 @@ import (
 )
 
 // ForceMembers replaces the members without an entry of the log. It is only for tests.
-func (f *Machine) ForceMembers(members *command.Membership) { f.members.Store(members) }
+func (m *Machine) ForceMembers(members *command.Membership) { m.members.Store(members) }
 
 // ForceLevel replaces the level without an entry of the log, and returns the old one. It is only for tests.
-func (f *Machine) ForceLevel(level uint64) uint64 { return f.level.Swap(level) }
+func (m *Machine) ForceLevel(level uint64) uint64 { return m.level.Swap(level) }
 
 // Sessions returns the number of sessions. It is only for tests.
-func (f *Machine) Sessions() int { return len(*f.owners.Load()) }
+func (m *Machine) Sessions() int { return len(*m.owners.Load()) }
 
 // DescribeSnapshot returns the level of a snapshot or a backup, and the key spaces in it. It is only for tests.
 func DescribeSnapshot(r io.Reader) (level uint64, mentioned []command.Space, err error) {

@@ -38,11 +38,11 @@ func (s *spaces) visit(keys int, read func()) {
 }
 
 // KVRead executes a transaction that changes nothing. found has the keys in the range of each operation.
-func (f *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyValue) {
-	s, leases := f.spaces, make(map[*command.Condition]bool)
+func (m *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyValue) {
+	s, leases := m.spaces, make(map[*command.Condition]bool)
 	s.txn.RLock()
 	k := s.copyKV()
-	f.checkLeases(t, leases)
+	m.checkLeases(t, leases)
 	s.txn.RUnlock()
 	holds := func(c *command.Condition) bool {
 		if c.Target == command.TargetGranted {
@@ -63,24 +63,24 @@ func (f *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyVal
 }
 
 // checkLeases evaluates all conditions of a transaction on the existence of leases.
-func (f *Machine) checkLeases(t *command.Txn, results map[*command.Condition]bool) {
+func (m *Machine) checkLeases(t *command.Txn, results map[*command.Condition]bool) {
 	for i := range t.If {
 		if c := &t.If[i]; c.Target == command.TargetGranted {
-			results[c] = f.holds(c)
+			results[c] = m.holds(c)
 		}
 	}
 	for _, branch := range [...][]command.Operation{t.Then, t.Else} {
 		for i := range branch {
 			if inner := branch[i].Inner; inner != nil {
-				f.checkLeases(inner, results)
+				m.checkLeases(inner, results)
 			}
 		}
 	}
 }
 
 // KVRange returns the keys of a range at a revision or, if at is 0, now. It also returns the current revision.
-func (f *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revision uint64, err error) {
-	s := f.spaces
+func (m *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revision uint64, err error) {
+	s := m.spaces
 	s.txn.RLock()
 	if at == 0 && len(end) == 0 {
 		defer s.txn.RUnlock()
@@ -108,8 +108,8 @@ func (f *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revisi
 }
 
 // KVRevisions returns the first revision that is not compacted, and the current revision.
-func (f *Machine) KVRevisions() (first, now uint64) {
-	s := f.spaces
+func (m *Machine) KVRevisions() (first, now uint64) {
+	s := m.spaces
 	s.txn.RLock()
 	defer s.txn.RUnlock()
 	return s.history.floor(), s.revision(command.SpaceBytes)
@@ -118,10 +118,10 @@ func (f *Machine) KVRevisions() (first, now uint64) {
 // KVChanges returns the changes from a revision on, and the current revision. more is closed when there are later
 // changes. If withCompacted is set, from may be before the last compaction, until KVForget is called. With
 // ErrCompacted, revision is the lowest valid value of from.
-func (f *Machine) KVChanges(
+func (m *Machine) KVChanges(
 	from uint64, withCompacted bool,
 ) (events []Event, revision uint64, more <-chan struct{}, err error) {
-	s := f.spaces
+	s := m.spaces
 	s.txn.Lock()
 	defer s.txn.Unlock()
 	first := s.history.floor()
@@ -135,8 +135,8 @@ func (f *Machine) KVChanges(
 }
 
 // KVForget frees the changes before a revision that KVRevisions has returned as the first.
-func (f *Machine) KVForget(before uint64) {
-	s := f.spaces
+func (m *Machine) KVForget(before uint64) {
+	s := m.spaces
 	s.txn.Lock()
 	defer s.txn.Unlock()
 	if before > s.history.first {
@@ -163,8 +163,8 @@ func (s KVSize) Live() int64 { return s.Keys + s.Overhead + s.Leases }
 func (s KVSize) Total() int64 { return s.Live() + s.History }
 
 // KVSize returns the size after the last transaction. It never blocks.
-func (f *Machine) KVSize() KVSize {
-	s := f.spaces
+func (m *Machine) KVSize() KVSize {
+	s := m.spaces
 	return KVSize{
 		Keys:     s.kvKeys.Load(),
 		Overhead: s.kvOverhead.Load(),
@@ -181,11 +181,11 @@ type KVCost struct {
 }
 
 // KVCost returns the cost of executing a transaction now.
-func (f *Machine) KVCost(t *command.Txn) KVCost {
-	f.spaces.txn.RLock()
-	defer f.spaces.txn.RUnlock()
+func (m *Machine) KVCost(t *command.Txn) KVCost {
+	m.spaces.txn.RLock()
+	defer m.spaces.txn.RUnlock()
 	var c KVCost
-	c.addTxn(&f.spaces.keys[command.SpaceBytes], t)
+	c.addTxn(&m.spaces.keys[command.SpaceBytes], t)
 	return c
 }
 

@@ -64,7 +64,13 @@ func (s *spaces) granted(space command.Space, id uint64) bool { return s.leases[
 
 // detach removes a key from a lease. A lease ends with its last key, unless stays is set. The caller holds mu.
 func (s *spaces) detach(space command.Space, id uint64, key []byte) {
-	if l := s.leases[space].get(id); l != nil && s.leases[space].detach(l, key) && !l.stays {
+	l := s.leases[space].get(id)
+	if l == nil {
+		return
+	}
+
+	empty := s.leases[space].detach(l, key)
+	if empty && !l.stays {
 		s.end(space, id)
 	}
 }
@@ -108,16 +114,21 @@ func (s *spaces) end(space command.Space, id uint64) {
 func (s *spaces) grant(index uint64, o *command.Operation, id uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	l := &lease{
 		id: id, ttl: o.Number, renewal: index,
 		stays: o.Options&command.StaysEmpty != 0, counter: o.Options&command.Counter != 0,
 	}
 	if old := s.leases[o.Space].get(id); old != nil {
-		l.key, l.hasKey = old.key, old.hasKey
-		if o.Number == 0 {
-			l.ttl, l.stays, l.counter = old.ttl, old.stays, old.counter
+		l.key = old.key
+		l.hasKey = old.hasKey
+		if onlyRenews := o.Number == 0; onlyRenews {
+			l.ttl = old.ttl
+			l.stays = old.stays
+			l.counter = old.counter
 		}
 	}
+
 	l.remaining = l.ttl
 	s.start(o.Space, l)
 }
@@ -134,17 +145,24 @@ func (s *spaces) checkpoint(o *command.Operation) {
 	}
 }
 
-// revoke ends a lease, and returns its keys, which the caller must delete. If o.renewal is set, the lease ends only if
+// revoke ends a lease, and returns its keys, which the caller must delete. If o.Renewal is set, the lease ends only if
 // it was not renewed after that entry.
 func (s *spaces) revoke(o *command.Operation) (keys [][]byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	l := s.leases[o.Space].get(o.Lease)
-	if l == nil || o.Renewal != 0 && l.renewal != o.Renewal {
+	if l == nil {
 		return nil
 	}
+
+	// The leader finds the lease expired and proposes to end it, but the holder's renewal reaches the log first.
+	renewedSince := o.Renewal != 0 && l.renewal != o.Renewal
+	if renewedSince {
+		return nil
+	}
+
 	keys = s.leases[o.Space].keys(l)
-	slices.SortFunc(keys, bytes.Compare)
+	slices.SortFunc(keys, bytes.Compare) // all members must delete them in the same order
 	s.end(o.Space, o.Lease)
 	return keys
 }

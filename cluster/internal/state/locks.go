@@ -16,24 +16,26 @@ type heldKey struct {
 
 // Hold reports whether all of the given lock keys exist and were created at revision made. If so, lost is set
 // when one of them is deleted.
-func (f *Machine) Hold(keys []string, made uint64, lost *atomic.Bool) bool {
-	s := f.spaces
+func (m *Machine) Hold(keys []string, made uint64, lost *atomic.Bool) bool {
+	s := m.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, key := range keys {
 		if r := s.keys[command.SpaceLocks].get([]byte(key)); r == nil || r.made != made {
 			return false
 		}
 	}
+
 	for _, key := range keys {
 		s.held[key] = heldKey{made: made, lost: lost}
 	}
 	return true
 }
 
-// Release reverts hold for a key that the holder is about to delete.
-func (f *Machine) Release(key string) {
-	s := f.spaces
+// Release reverts Hold for a key that the holder is about to delete.
+func (m *Machine) Release(key string) {
+	s := m.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.held, key)
@@ -41,17 +43,19 @@ func (f *Machine) Release(key string) {
 
 // Pass makes LocalPlace ignore a held key that is about to be deleted, and wakes the waiter behind it. It does not
 // change the replicated state. It reports whether the next key of the range, by creation, belongs to the same lease.
-func (f *Machine) Pass(key string, from, end []byte) (sameLease bool) {
-	s := f.spaces
+func (m *Machine) Pass(key string, from, end []byte) (sameLease bool) {
+	s := m.spaces
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	h, held := s.held[key]
 	if !held {
 		return false
 	}
+
 	h.passed = true
 	s.held[key] = h
 	s.wakeWaiters(key)
+
 	var own, next *KeyValue
 	for r := range s.keys[command.SpaceLocks].between(from, end) {
 		switch {
@@ -75,7 +79,13 @@ func (s *spaces) wakeWaiters(key string) {
 // notifyIfGone notifies the holder of a lock key if that key was deleted. The caller must hold mu.
 func (s *spaces) notifyIfGone(key string) {
 	h, held := s.held[key]
-	if r := s.keys[command.SpaceLocks].get([]byte(key)); held && (r == nil || r.made != h.made) {
+	if !held {
+		return
+	}
+
+	// A snapshot from the leader may contain a key of the same name that was created after the deletion.
+	r := s.keys[command.SpaceLocks].get([]byte(key))
+	if gone := r == nil || r.made != h.made; gone {
 		h.lost.Store(true)
 		delete(s.held, key)
 	}
@@ -94,33 +104,37 @@ func (s *spaces) awaitGone(key []byte) <-chan struct{} {
 // Place orders the lock keys of a range by their creation. It returns the first one, and the revision at which key was
 // made, or 0 if it does not exist. The channel ahead is closed when the key before it is deleted, and the channel own
 // when key is deleted.
-func (f *Machine) Place(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
-	return f.spaces.place(key, from, end, false)
+func (m *Machine) Place(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
+	return m.spaces.place(key, from, end, false)
 }
 
 // LocalPlace is like Place, but treats the other keys for which Pass was called as deleted.
-func (f *Machine) LocalPlace(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
-	return f.spaces.place(key, from, end, true)
+func (m *Machine) LocalPlace(key, from, end []byte) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
+	return m.spaces.place(key, from, end, true)
 }
 
 func (s *spaces) place(key, from, end []byte, local bool) (first KeyValue, made uint64, ahead, own <-chan struct{}) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r := s.keys[command.SpaceLocks].get(key); r != nil {
-		made, own = r.made, s.awaitGone(r.key)
+		made = r.made
+		own = s.awaitGone(r.key)
 	}
-	var before KeyValue
+
+	var before KeyValue // the newest key that is older than key
 	for r := range s.keys[command.SpaceLocks].between(from, end) {
-		if local && r.made < made && s.held[string(r.key)].passed {
+		older := r.made < made
+		if local && older && s.held[string(r.key)].passed {
 			continue
 		}
 		if first.made == 0 || r.made < first.made {
 			first = *r
 		}
-		if r.made < made && r.made > before.made {
+		if older && r.made > before.made {
 			before = *r
 		}
 	}
+
 	if before.made > 0 {
 		ahead = s.awaitGone(before.key)
 	}

@@ -115,40 +115,44 @@ const stallRetry = 200 * time.Millisecond
 
 // New returns a state machine with an empty table, as it is before the first entry of the log.
 func New(cfg Config, first *command.Membership, limits command.Limits) *Machine {
-	f := &Machine{
+	m := &Machine{
 		w: cfg.Segment, self: cfg.Self, origin: cfg.Origin, calls: cfg.Calls, log: cfg.Logger,
 		free: cfg.FreeDisk, size: cfg.SnapshotSize, saved: cfg.Saved, restored: cfg.Restored,
 		sessions: make(map[uint64]*sessionState), spaces: newSpaces(),
 		stop: make(chan struct{}), failed: make(chan struct{}), changed: make(chan struct{}, 1),
 	}
-	if f.free == nil {
-		f.free = func() uint64 { return math.MaxUint64 }
+	if m.free == nil {
+		m.free = func() uint64 { return math.MaxUint64 }
 	}
-	if f.size == nil {
-		f.size = func() uint64 { return 0 }
+	if m.size == nil {
+		m.size = func() uint64 { return 0 }
 	}
-	f.Begin(first, limits)
-	f.changes.size = maxFeedBuffer
+
+	m.Begin(first, limits)
+	m.changes.size = maxFeedBuffer
 	if cfg.HistoryBytes > 0 {
-		f.changes.size, f.spaces.history.limit = int(min(maxFeedBuffer, cfg.HistoryBytes)), min(maxHistory, cfg.HistoryBytes)
+		m.changes.size = int(min(maxFeedBuffer, cfg.HistoryBytes))
+		m.spaces.history.limit = min(maxHistory, cfg.HistoryBytes)
 	}
-	f.changes.begin(f.w.Stats().Revision)
-	f.noteOwners()
-	f.put, f.wake = f.putOnce, f.answer
+	m.changes.begin(m.w.Stats().Revision)
+	m.noteOwners()
+
+	m.put = m.putOnce
+	m.wake = m.answer
 	if cfg.TestValue != nil {
-		f.put = func(index uint64, o *command.Operation) error {
+		m.put = func(index uint64, o *command.Operation) error {
 			changed := *o
 			changed.Value = cfg.TestValue(o.Value)
-			return f.putOnce(index, &changed)
+			return m.putOnce(index, &changed)
 		}
 	}
-	return f
+	return m
 }
 
 // Begin sets the initial members and limits of the group, which are not in the log.
-func (f *Machine) Begin(first *command.Membership, limits command.Limits) {
-	f.members.Store(first)
-	f.limits.Store(&limits)
+func (m *Machine) Begin(first *command.Membership, limits command.Limits) {
+	m.members.Store(first)
+	m.limits.Store(&limits)
 }
 
 var (
@@ -157,170 +161,202 @@ var (
 )
 
 // Apply applies committed commands, and then wakes the calls that wait for them.
-func (f *Machine) Apply(entries []raft.Entry) {
-	if f.halted.Load() != nil {
+func (m *Machine) Apply(entries []raft.Entry) {
+	if m.halted.Load() != nil {
 		return
 	}
-	f.woken = f.woken[:0]
+
+	m.woken = m.woken[:0]
 	last := uint64(0)
 	for i := range entries {
 		if i == 0 || stateBefore(entries[i-1].Index) != stateBefore(entries[i].Index) {
-			f.states.record(entries[i].Index, f.hash())
+			m.states.record(entries[i].Index, m.hash())
 		}
-		if err := f.apply(&entries[i]); err != nil {
+		if err := m.apply(&entries[i]); err != nil {
 			if err != errReleased {
-				f.Halt(fmt.Errorf("log entry %d: %w", entries[i].Index, err))
+				m.Halt(fmt.Errorf("log entry %d: %w", entries[i].Index, err))
 			}
 			break
 		}
 		last = entries[i].Index
 	}
+
 	if last > 0 {
-		f.w.Commit(last)
-		f.noteSegment()
-		f.changes.publish(f.segment.Load().Revision)
+		m.w.Commit(last)
+		m.noteSegment()
+		m.changes.publish(m.segment.Load().Revision)
 	}
-	f.cmd.Reset() // otherwise it would keep the entry in memory
-	clear(f.chosen)
+	m.cmd.Reset() // otherwise it would keep the entry in memory
+	clear(m.chosen)
+
 	// Calls are woken after Commit, so that each call finds its own set.
-	registered := f.ownerOf(f.origin) == f.self
-	if registered {
-		f.noteRegistered()
+	hasSession := m.ownerOf(m.origin) == m.self
+	if hasSession {
+		m.noteRegistered()
 	}
-	f.wake(f.woken)
-	if !registered && f.registered {
+	m.wake(m.woken)
+	if sessionEnded := m.registered && !hasSession; sessionEnded {
 		// No member applies further commands of this process, wherever they are in the log.
-		f.calls.Terminated(f.removed(), false)
+		m.calls.Terminated(m.removed(), false)
 	}
 }
 
 // apply applies one command. Readers see the effect after Commit.
-func (f *Machine) apply(e *raft.Entry) error {
-	c := &f.cmd
+func (m *Machine) apply(e *raft.Entry) error {
+	c := &m.cmd
 	if err := c.Decode(e.Cmd); err != nil {
 		return err
 	}
+
 	switch c.Kind {
 	case command.KindRegister:
-		f.register(e.Index, c)
+		m.register(e.Index, c)
 		return nil
 	case command.KindSetMember, command.KindAddMember, command.KindSetRole, command.KindRemoveMember:
-		if now, next := f.members.Load(), f.members.Load().After(e.Index, c); next != now {
-			f.setMembers(next)
+		members := m.members.Load()
+		if next := members.After(e.Index, c); next != members {
+			m.setMembers(next)
 		}
 		return nil
 	case command.KindLimit:
-		_, err := f.transact(e.Index, c)
+		_, err := m.transact(e.Index, c)
 		return err
 	case command.KindLevel:
-		before := f.level.Load()
-		if c.Level <= before {
-			return nil // several members may have proposed it
-		}
-		f.level.Store(c.Level)
-		f.spaces.raise(before, c.Level, c.Revision)
-		if before >= command.LevelTransaction {
-			return nil // the revisions of the table are high enough since then
-		}
-		if err := f.w.Raise(e.Index, c.Revision); err != nil {
-			return err
-		}
-		// If the group was restored from a backup, its log lacks the changes before that. So clients cannot continue
-		// from an earlier revision.
-		f.changes.forget(f.w.Stats().Revision)
-		return nil
+		return m.raiseLevel(e.Index, c)
 	case command.KindWrite, command.KindTransaction:
 	}
-	s := f.sessions[c.Origin]
-	if s == nil {
-		return nil // the session has ended
+	return m.applyInSession(e.Index, c)
+}
+
+// raiseLevel raises the group's feature version.
+func (m *Machine) raiseLevel(index uint64, c *command.Command) error {
+	before := m.level.Load()
+	if c.Level <= before {
+		return nil // several members may have proposed it
 	}
+
+	m.level.Store(c.Level)
+	m.spaces.raise(before, c.Level, c.Revision)
+	if before >= command.LevelTransaction {
+		return nil // the revisions of the table are high enough since then
+	}
+
+	if err := m.w.Raise(index, c.Revision); err != nil {
+		return err
+	}
+	// If the group was restored from a backup, its log lacks the changes before that. So clients cannot continue
+	// from an earlier revision.
+	m.changes.forget(m.w.Stats().Revision)
+	return nil
+}
+
+// applyInSession applies a write or a transaction at most once, however often it is in the log.
+func (m *Machine) applyInSession(index uint64, c *command.Command) error {
+	s := m.sessions[c.Origin]
+	if s == nil {
+		return nil // the session has ended: for example, the member has restarted while the command was on its way
+	}
+
 	// A call succeeds only if this very command was applied, now or earlier.
 	switch s.admit(c.Seq, c.Low) {
 	case admitNew:
-		if f.level.Load() < command.LevelTransaction {
-			c.Time = 0 // the snapshots of earlier versions have no field for the time of a change
-		}
-		if c.Space == command.SpaceLocks {
-			f.w.Commit(e.Index - 1) // the next holder wakes before the batch ends, and must see the previous holder's writes
-		}
-		out, err := f.transact(e.Index, c)
+		out, err := m.applyNew(index, c)
 		if err != nil {
 			return err
 		}
-		if c.Kind == command.KindWrite && out.Refused == command.NotRefused {
-			out = command.Outcome{} // earlier versions do not store it, and all members must have the same snapshots
-		}
-		if out != (command.Outcome{}) {
+		if out != (command.Outcome{}) { // admit has stored the zero outcome
 			s.outcomes[c.Seq] = out
 		}
-	case admitAbandoned:
+	case admitAbandoned: // for example, its call has timed out, and a later command has overtaken it
 		return nil
-	case admitDuplicate:
+	case admitDuplicate: // for example, it was proposed again after an election, and both copies were committed
 	}
-	if c.Origin == f.origin {
-		f.woken = append(f.woken, c.Seq)
+
+	if c.Origin == m.origin {
+		m.woken = append(m.woken, c.Seq)
 	}
 	return nil
 }
 
+// applyNew applies a command that its session has admitted, and returns the outcome for the session to keep.
+func (m *Machine) applyNew(index uint64, c *command.Command) (command.Outcome, error) {
+	if m.level.Load() < command.LevelTransaction {
+		c.Time = 0 // the snapshots of earlier versions have no field for the time of a change
+	}
+	if c.Space == command.SpaceLocks {
+		m.w.Commit(index - 1) // the next holder wakes before the batch ends, and must see the previous holder's writes
+	}
+
+	out, err := m.transact(index, c)
+	if c.Kind == command.KindWrite && out.Refused == command.NotRefused {
+		out = command.Outcome{} // earlier versions do not store it, and all members must have the same snapshots
+	}
+	return out, err
+}
+
 // answer passes the outcomes of this process's commands to the calls that wait for them.
-func (f *Machine) answer(seqs []uint64) {
+func (m *Machine) answer(seqs []uint64) {
 	for _, seq := range seqs {
-		f.calls.Applied(seq, f.own.outcomes[seq], f.Limits())
+		m.calls.Applied(seq, m.own.outcomes[seq], m.Limits())
 	}
 }
 
 // noteRegistered is called when the log has the session of this process.
-func (f *Machine) noteRegistered() {
-	if !f.registered {
-		f.registered = true
-		f.calls.Registered()
+func (m *Machine) noteRegistered() {
+	if !m.registered {
+		m.registered = true
+		m.calls.Registered()
 	}
 }
 
 // removed reports whether this member was removed from the group.
-func (f *Machine) removed() bool { return f.members.Load().ByID(f.self) == nil }
+func (m *Machine) removed() bool { return m.members.Load().ByID(m.self) == nil }
 
 // noteSegment publishes the statistics of the segment, and the number of its leases.
-func (f *Machine) noteSegment() {
-	stats := f.w.Stats()
-	stats.StateHash = f.hash()
-	leases := f.spaces.leases[command.SpaceTable]
-	f.leases.Store(int64(leases.len()))
-	f.leasedBytes.Store(leases.keyBytes)
-	f.counters.Store(int64(leases.counters.Len()))
-	f.counterKeys.Store(leases.counterKeyBytes)
-	f.segment.Store(&stats)
+func (m *Machine) noteSegment() {
+	stats := m.w.Stats()
+	stats.StateHash = m.hash()
+	leases := m.spaces.leases[command.SpaceTable]
+	m.leases.Store(int64(leases.len()))
+	m.leasedBytes.Store(leases.keyBytes)
+	m.counters.Store(int64(leases.counters.Len()))
+	m.counterKeys.Store(leases.counterKeyBytes)
+	m.segment.Store(&stats)
 }
 
 // hash returns a hash of the state that must be equal on all members.
-func (f *Machine) hash() uint64 { return f.w.Stats().StateHash + f.spaces.hash() }
+func (m *Machine) hash() uint64 { return m.w.Stats().StateHash + m.spaces.hash() }
 
 // register begins the session of a member's new process, and ends the session of its previous process. The command
 // names the session that it ends, so a late or duplicate registration does not bring an old session back.
-func (f *Machine) register(index uint64, c *command.Command) {
-	members := f.members.Load()
-	m := members.ByID(c.Member.ID)
-	if m == nil || f.OriginOf(m.ID) != c.Replaces || c.Origin == c.Replaces {
+func (m *Machine) register(index uint64, c *command.Command) {
+	members := m.members.Load()
+	member := members.ByID(c.Member.ID)
+	if member == nil {
+		return // it was removed while the command was on its way
+	}
+	replacesCurrent := m.OriginOf(member.ID) == c.Replaces
+	if !replacesCurrent || c.Origin == c.Replaces {
 		return
 	}
-	delete(f.sessions, c.Replaces)
-	f.sessions[c.Origin] = newSessionState(m.ID)
-	if c.Origin == f.origin {
-		f.own = f.sessions[c.Origin]
+
+	delete(m.sessions, c.Replaces)
+	m.sessions[c.Origin] = newSessionState(member.ID)
+	if c.Origin == m.origin {
+		m.own = m.sessions[c.Origin]
 	}
-	if c.Member.Address != "" && c.Member.Address != m.Address {
-		moved := *m
+
+	if c.Member.Address != "" && c.Member.Address != member.Address {
+		moved := *member
 		moved.Address = c.Member.Address
-		f.setMembers(members.With(index, moved))
+		m.setMembers(members.With(index, moved))
 	}
-	f.noteOwners()
+	m.noteOwners()
 }
 
 // OriginOf returns the origin of a member's session, 0 if it has none.
-func (f *Machine) OriginOf(id raft.ID) uint64 {
-	for origin, owner := range *f.owners.Load() {
+func (m *Machine) OriginOf(id raft.ID) uint64 {
+	for origin, owner := range *m.owners.Load() {
 		if owner == id {
 			return origin
 		}
@@ -329,28 +365,28 @@ func (f *Machine) OriginOf(id raft.ID) uint64 {
 }
 
 // ownerOf returns the member that a session belongs to, 0 if there is no such session.
-func (f *Machine) ownerOf(origin uint64) raft.ID { return (*f.owners.Load())[origin] }
+func (m *Machine) ownerOf(origin uint64) raft.ID { return (*m.owners.Load())[origin] }
 
 // noteOwners updates owners. It must be called after every change of sessions.
-func (f *Machine) noteOwners() {
-	owners := make(map[uint64]raft.ID, len(f.sessions))
-	for origin, s := range f.sessions {
+func (m *Machine) noteOwners() {
+	owners := make(map[uint64]raft.ID, len(m.sessions))
+	for origin, s := range m.sessions {
 		owners[origin] = s.member
 	}
-	f.owners.Store(&owners)
+	m.owners.Store(&owners)
 }
 
 // setMembers replaces the membership, and ends the sessions of members that were removed.
-func (f *Machine) setMembers(members *command.Membership) {
-	for origin, s := range f.sessions {
+func (m *Machine) setMembers(members *command.Membership) {
+	for origin, s := range m.sessions {
 		if members.ByID(s.member) == nil {
-			delete(f.sessions, origin)
+			delete(m.sessions, origin)
 		}
 	}
-	f.members.Store(members)
-	f.noteOwners()
+	m.members.Store(members)
+	m.noteOwners()
 	select {
-	case f.changed <- struct{}{}:
+	case m.changed <- struct{}{}:
 	default:
 	}
 }
@@ -358,8 +394,8 @@ func (f *Machine) setMembers(members *command.Membership) {
 // errReleased reports that the node was closed while a command waited for shared memory.
 var errReleased = errors.New("closed while waiting for room in the segment")
 
-// refused reports whether the system has refused shared memory. Unlike other errors, this one may be transient.
-func refused(err error) bool {
+// lacksMemory reports whether the system has denied shared memory. Unlike other errors, this one may be transient.
+func lacksMemory(err error) bool {
 	if err == nil {
 		return false
 	}
@@ -368,42 +404,44 @@ func refused(err error) bool {
 }
 
 // write applies an operation to a key of the table. It waits while the system refuses shared memory.
-func (f *Machine) write(index uint64, o *command.Operation) error {
-	before := uint64(0)
-	if f.spaces.leased(command.SpaceTable) {
-		old, _ := f.w.Get(o.Key)
-		before = old.Token
+func (m *Machine) write(index uint64, o *command.Operation) error {
+	oldLease := uint64(0)
+	if m.spaces.leased(command.SpaceTable) {
+		old, _ := m.w.Get(o.Key)
+		oldLease = old.Token
 	}
 	switch {
 	case o.Op == command.OpDelete:
 		o.Lease = 0
 	case o.Options&command.KeepLease != 0:
-		o.Lease = before
+		o.Lease = oldLease
 	}
+
 	for {
-		err := f.put(index, o)
-		if !refused(err) {
-			f.spaces.move(o.Key, before, o.Lease)
-			f.resumed()
+		err := m.put(index, o)
+		if !lacksMemory(err) {
+			m.spaces.move(o.Key, oldLease, o.Lease)
+			m.resumed()
 			return err
 		}
-		if f.w.Applied() < index-1 { // Commit frees the values that earlier entries have replaced
-			f.w.Commit(index - 1)
+
+		if m.w.Applied() < index-1 { // Commit frees the values that earlier entries have replaced
+			m.w.Commit(index - 1)
 			continue
 		}
-		if !f.stall(err, f.stop) {
+		if !m.stall(err, m.stop) {
 			// The state lacks this entry, so SaveSnapshot must not save it.
-			f.halted.CompareAndSwap(nil, &haltError{errReleased})
+			m.halted.CompareAndSwap(nil, &haltError{err: errReleased})
 			return errReleased
 		}
 	}
 }
 
 // stall waits before the next attempt to write. It returns false if stop was closed.
-func (f *Machine) stall(err error, stop <-chan struct{}) bool {
+func (m *Machine) stall(err error, stop <-chan struct{}) bool {
 	reason := err.Error()
-	if f.stalled.Swap(&reason) == nil {
-		f.log.Error().Err(err).
+	if m.stalled.Swap(&reason) == nil {
+		m.log.Error().Err(err).
 			Msg("cannot write to shared memory: this node applies no changes until shared memory is writable again")
 	}
 	select {
@@ -415,40 +453,42 @@ func (f *Machine) stall(err error, stop <-chan struct{}) bool {
 }
 
 // resumed is called after a successful write.
-func (f *Machine) resumed() {
-	if f.stalled.Swap(nil) != nil {
-		f.log.Info().Msg("shared memory is writable again: this node continues to apply changes")
+func (m *Machine) resumed() {
+	if m.stalled.Swap(nil) != nil {
+		m.log.Info().Msg("shared memory is writable again: this node continues to apply changes")
 	}
 }
 
-func (f *Machine) putOnce(index uint64, o *command.Operation) error {
-	existed, err := true, error(nil)
+func (m *Machine) putOnce(index uint64, o *command.Operation) error {
+	var err error
+	changed := true
 	if o.Op == command.OpDelete {
-		existed, err = f.w.Delete(index, o.Key)
+		changed, err = m.w.Delete(index, o.Key)
 	} else {
-		err = f.w.Put(index, o.Key, o.Value, shm.Note{Changed: o.Changed, Token: o.Lease})
+		err = m.w.Put(index, o.Key, o.Value, shm.Note{Changed: o.Changed, Token: o.Lease})
 	}
-	if existed && err == nil {
-		f.changes.add(index, f.w.Stats().Revision, o)
+
+	if changed && err == nil {
+		m.changes.add(index, m.w.Stats().Revision, o)
 	}
 	return err
 }
 
 // Halt stops applying until the next start.
-func (f *Machine) Halt(err error) {
-	f.once.Do(func() {
-		f.halted.Store(&haltError{err})
-		close(f.failed)
-		f.log.Error().Err(err).Msg("the table has stopped: this node no longer applies changes")
+func (m *Machine) Halt(err error) {
+	m.once.Do(func() {
+		m.halted.Store(&haltError{err: err})
+		close(m.failed)
+		m.log.Error().Err(err).Msg("the table has stopped: this node no longer applies changes")
 	})
 }
 
 // Fault returns the reason why nothing is applied at the moment, or nil.
-func (f *Machine) Fault() error {
-	if h := f.halted.Load(); h != nil {
+func (m *Machine) Fault() error {
+	if h := m.halted.Load(); h != nil {
 		return h
 	}
-	if reason := f.stalled.Load(); reason != nil {
+	if reason := m.stalled.Load(); reason != nil {
 		return errors.New("the table is waiting for shared memory: " + *reason)
 	}
 	return nil
@@ -456,14 +496,17 @@ func (f *Machine) Fault() error {
 
 // MayPropose reports whether a command from another member is allowed in the log. A command that cannot be decoded
 // would halt all members, and a member may only use its own session.
-func (f *Machine) MayPropose(from raft.ID, text []byte) bool {
+func (m *Machine) MayPropose(from raft.ID, text []byte) bool {
 	var c command.Command
 	if c.Decode(text) != nil {
 		return false
 	}
-	owner := f.ownerOf(c.Origin) // 0: this member may not have applied the registration yet
-	return (c.Kind != command.KindRegister || c.Member.ID == from) && (owner == 0 || owner == from)
+
+	owner := m.ownerOf(c.Origin) // 0: this member may not have applied the registration yet
+	usesOtherSession := owner != 0 && owner != from
+	registersOther := c.Kind == command.KindRegister && c.Member.ID != from
+	return !usesOtherSession && !registersOther
 }
 
 // Stop ends a wait for shared memory in Apply. It must be called at most once.
-func (f *Machine) Stop() { close(f.stop) }
+func (m *Machine) Stop() { close(m.stop) }

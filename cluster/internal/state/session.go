@@ -44,6 +44,7 @@ func (s *sessionState) admit(seq, low uint64) admission {
 	for ; s.low < low; s.low++ {
 		delete(s.outcomes, s.low)
 	}
+
 	switch {
 	case seq < s.low:
 		return admitAbandoned
@@ -66,9 +67,11 @@ func (s *sessionState) words() []uint64 {
 	for seq := range s.outcomes {
 		top = max(top, seq+1)
 	}
+
 	words := make([]uint64, (top-s.low+63)/64)
 	for seq := range s.outcomes {
-		words[(seq-s.low)/64] |= 1 << ((seq - s.low) % 64)
+		bit := seq - s.low
+		words[bit/64] |= 1 << (bit % 64)
 	}
 	return words
 }

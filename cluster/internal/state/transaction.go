@@ -8,126 +8,169 @@ import (
 )
 
 // holds reports whether a condition holds.
-func (f *Machine) holds(c *command.Condition) bool {
+func (m *Machine) holds(c *command.Condition) bool {
 	if c.Target == command.TargetGranted {
-		there := 1
-		if f.spaces.granted(c.Space, c.Number) {
-			there = 0
+		const equal, different = 0, 1 // as from cmp.Compare
+		if m.spaces.granted(c.Space, c.Number) {
+			return c.Relation.Fits(equal)
 		}
-		return c.Relation.Fits(there)
+		return c.Relation.Fits(different)
 	}
-	if c.Space == command.SpaceTable {
-		e, ok := f.w.Get(c.Key)
-		return (ok || c.Target != command.Value) &&
-			c.Compare(command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token})
+	if c.Space != command.SpaceTable {
+		return m.spaces.keys[c.Space].holds(c)
 	}
-	return f.spaces.keys[c.Space].holds(c)
+
+	e, exists := m.w.Get(c.Key)
+	if !exists && c.Target == command.Value {
+		return false // a missing key neither equals a value, not even "", nor differs from it
+	}
+	return c.Compare(command.Attributes{Value: e.Value, ModRevision: e.Revision, Lease: e.Token})
 }
 
 // transact executes a transaction. If it returns an error, the state machine halts.
-func (f *Machine) transact(index uint64, c *command.Command) (out command.Outcome, err error) {
+func (m *Machine) transact(index uint64, c *command.Command) (out command.Outcome, err error) {
 	looked := 0
-	clear(f.chosen)
-	chosen := c.Txn.Choose(f.holds, f.chosen[:0], &out, &looked)
-	f.chosen = chosen
-	if missing := f.missing(chosen); missing != command.NotRefused {
+	clear(m.chosen)
+	chosen := c.Txn.Choose(m.holds, m.chosen[:0], &out, &looked)
+	m.chosen = chosen
+
+	// All refusals precede the first change, since nothing can be rolled back.
+	if missing := m.missing(chosen); missing != command.NotRefused {
 		return command.Outcome{Refused: missing}, nil
 	}
-	if !f.computeSums(chosen, &out) {
+	if !m.computeSums(chosen, &out) {
 		return command.Outcome{Refused: command.NoSum}, nil
 	}
-	chosen, ok := f.expandCounts(chosen, &out)
+	chosen, ok := m.expandCounts(chosen, &out)
 	if !ok {
 		return command.Outcome{Refused: command.NoSum}, nil
 	}
-	if !f.allows(chosen) {
+	if !m.allows(chosen) {
 		return command.Outcome{Refused: command.ExceedsQuota, Space: c.Space}, nil
 	}
-	// Operations on the table come first, since they may have to wait for shared memory.
-	slices.SortStableFunc(chosen, func(a, b *command.Operation) int {
-		return cmp.Compare(min(a.Space, 1), min(b.Space, 1))
-	})
-	own, found := c.Space == command.SpaceBytes && c.Origin == f.origin, [][]*KeyValue{}
-	granted, locked := uint64(0), false
+
+	out.Revision, err = m.executeAll(index, c, chosen)
+	return out, err
+}
+
+// executeAll executes the chosen operations of a command, and returns the resulting revision of its key space.
+func (m *Machine) executeAll(index uint64, c *command.Command, chosen []*command.Operation) (uint64, error) {
+	// Operations on the table may have to wait for shared memory, so they come before spaces.txn is locked.
+	slices.SortStableFunc(chosen, tableFirst)
+
+	reportsKeys := c.Space == command.SpaceBytes && c.Origin == m.origin
+	found := [][]*KeyValue{}
+	granted := uint64(0) // ID of the last lease that this command has granted
+	locked := false
 	for _, o := range chosen {
 		if o.Space != command.SpaceTable && !locked {
 			locked = true
-			f.spaces.txn.Lock()
-			defer f.spaces.endTxn(index)
+			m.spaces.txn.Lock()
+			defer m.spaces.endTxn(index)
 		}
-		if own && (o.Op == command.OpSet || o.Op == command.OpDelete || o.Op == command.OpRead) {
-			found = append(found, f.spaces.keys[o.Space].list(o.Key, o.End))
+		if reportsKeys && (writesKey(o) || o.Op == command.OpRead) { // before the write, as for etcd's prev_kv
+			found = append(found, m.spaces.keys[o.Space].list(o.Key, o.End))
 		}
-		o.Changed = c.Time
-		if o.Op == command.OpSet && o.Number != 0 {
-			o.Changed = o.Number
-		}
-		if o.Options&command.WithGranted != 0 {
-			o.Lease = granted
-		}
-		if o.Op == command.OpSet && !f.spaces.granted(o.Space, o.Lease) {
-			o.Lease = 0 // otherwise the key would belong to a lease that is granted later with this ID
-		}
-		switch o.Op {
-		case command.OpGrant:
+
+		m.setTimeAndLease(o, c.Time, granted)
+		if o.Op == command.OpGrant {
 			granted = o.Lease
 			if granted == 0 {
-				granted = f.revisionOf(o.Space) + 1 // revision of the next change
+				granted = m.revisionOf(o.Space) + 1 // revision of the next change
 			}
-			f.spaces.grant(index, o, granted)
-		case command.OpRevoke:
-			for _, key := range f.spaces.revoke(o) {
-				if err := f.change(index,
-					&command.Operation{Op: command.OpDelete, Space: o.Space, Key: key, Changed: c.Time}); err != nil {
-					return out, err
-				}
-			}
-		case command.OpCheckpoint:
-			f.spaces.checkpoint(o)
-		case command.OpCompact:
-			f.spaces.history.compacted = max(f.spaces.history.compacted, o.Number)
-		case command.OpLimit:
-			next, _ := f.limits.Load().With(string(o.Key), o.Number)
-			f.limits.Store(&next)
-		case command.OpSet, command.OpDelete:
-			if err := f.change(index, o); err != nil {
-				return out, err
-			}
-		case command.OpRead, command.OpTransaction, command.OpAdd, command.OpCount:
-			// They change nothing, or were replaced by other operations.
+		}
+		if err := m.execute(index, o, granted); err != nil {
+			return 0, err
 		}
 	}
-	out.Revision = f.revisionOf(c.Space)
-	if own {
-		f.calls.Found(c.Seq, found)
+
+	revision := m.revisionOf(c.Space)
+	if reportsKeys {
+		m.calls.Found(c.Seq, found)
 	}
-	return out, nil
+	return revision, nil
+}
+
+// tableFirst orders the operations on the table before all others, which it treats as equal.
+func tableFirst(a, b *command.Operation) int {
+	const other = command.SpaceTable + 1
+	return cmp.Compare(min(a.Space, other), min(b.Space, other))
+}
+
+func writesKey(o *command.Operation) bool { return o.Op == command.OpSet || o.Op == command.OpDelete }
+
+// setTimeAndLease completes an operation with the time of its command, and the lease that the command has granted.
+func (m *Machine) setTimeAndLease(o *command.Operation, commandTime, granted uint64) {
+	o.Changed = commandTime
+	if hasOwnTime := o.Op == command.OpSet && o.Number != 0; hasOwnTime { // as in the restore of a backup
+		o.Changed = o.Number
+	}
+
+	if o.Options&command.WithGranted != 0 {
+		o.Lease = granted
+	}
+	if o.Op == command.OpSet && !m.spaces.granted(o.Space, o.Lease) {
+		o.Lease = 0 // otherwise the key would belong to a lease that is granted later with this ID
+	}
+}
+
+// execute executes one operation. For OpGrant, leaseID is the ID of the lease.
+func (m *Machine) execute(index uint64, o *command.Operation, leaseID uint64) error {
+	switch o.Op {
+	case command.OpSet, command.OpDelete:
+		return m.change(index, o)
+	case command.OpGrant:
+		m.spaces.grant(index, o, leaseID)
+	case command.OpRevoke:
+		for _, key := range m.spaces.revoke(o) {
+			deletion := &command.Operation{Op: command.OpDelete, Space: o.Space, Key: key, Changed: o.Changed}
+			if err := m.change(index, deletion); err != nil {
+				return err
+			}
+		}
+	case command.OpCheckpoint:
+		m.spaces.checkpoint(o)
+	case command.OpCompact:
+		m.spaces.history.compacted = max(m.spaces.history.compacted, o.Number)
+	case command.OpLimit:
+		next, _ := m.limits.Load().With(string(o.Key), o.Number)
+		m.limits.Store(&next)
+	case command.OpRead, command.OpTransaction, command.OpAdd, command.OpCount:
+		// They change nothing, or were replaced by other operations.
+	}
+	return nil
 }
 
 // computeSums replaces each OpAdd by the set of its result. It returns false if an addition is not possible.
-func (f *Machine) computeSums(chosen []*command.Operation, out *command.Outcome) bool {
+func (m *Machine) computeSums(chosen []*command.Operation, out *command.Outcome) bool {
 	for _, o := range chosen {
 		if o.Op != command.OpAdd {
 			continue
 		}
-		old, exists := f.w.Get(o.Key)
+
+		old, exists := m.w.Get(o.Key)
 		sum, err := command.Sum(old.Value, exists, int64(o.Number))
 		if err != nil {
 			return false
 		}
-		*o, out.Sum = command.SetSum(o.Key, sum), sum
+		*o = command.SetSum(o.Key, sum)
+		out.Sum = sum
 	}
 	return true
 }
 
 // missing returns a refusal if an operation with the option MustExist needs a key or a lease that does not exist.
-func (f *Machine) missing(chosen []*command.Operation) command.Refusal {
+func (m *Machine) missing(chosen []*command.Operation) command.Refusal {
 	for _, o := range chosen {
-		switch {
-		case o.Options&command.MustExist == 0:
-		case o.Options&(command.KeepLease|command.KeepValue) != 0 && f.spaces.keys[o.Space].get(o.Key) == nil:
+		if o.Options&command.MustExist == 0 {
+			continue
+		}
+
+		needsKey := o.Options&(command.KeepLease|command.KeepValue) != 0 // etcd's ignore_lease and ignore_value
+		if needsKey && m.spaces.keys[o.Space].get(o.Key) == nil {
 			return command.KeyNotFound
-		case o.Lease != 0 && !f.spaces.granted(o.Space, o.Lease):
+		}
+		if o.Lease != 0 && !m.spaces.granted(o.Space, o.Lease) {
 			return command.LeaseNotFound
 		}
 	}
@@ -135,41 +178,43 @@ func (f *Machine) missing(chosen []*command.Operation) command.Refusal {
 }
 
 // change changes keys in any key space.
-func (f *Machine) change(index uint64, o *command.Operation) error {
+func (m *Machine) change(index uint64, o *command.Operation) error {
 	switch {
 	case o.Space == command.SpaceTable:
-		return f.write(index, o)
+		return m.write(index, o)
 	case o.Op == command.OpSet:
-		f.spaces.set(index, o)
+		m.spaces.set(index, o)
 	default:
-		f.spaces.delete(index, o)
+		m.spaces.delete(index, o)
 	}
 	return nil
 }
 
 // allows reports whether the quotas have room for the chosen operations.
-func (f *Machine) allows(chosen []*command.Operation) bool {
+func (m *Machine) allows(chosen []*command.Operation) bool {
 	more := [command.SpaceCount]int64{}
 	for _, o := range chosen {
 		if o.Op == command.OpSet && o.Space != command.SpaceTable {
-			more[o.Space] += f.spaces.keys[o.Space].growth(o) // existing keys can change in a full space unless they grow
+			more[o.Space] += m.spaces.keys[o.Space].growth(o) // existing keys can change in a full space unless they grow
 		}
 	}
-	return f.fits(chosen) && f.spaces.fit(more, f.limits.Load().EffectiveKVQuota())
+	return m.fits(chosen) && m.spaces.fit(more, m.limits.Load().EffectiveKVQuota())
 }
 
-func (f *Machine) revisionOf(space command.Space) uint64 {
+func (m *Machine) revisionOf(space command.Space) uint64 {
 	if space == command.SpaceTable {
-		return f.w.Stats().Revision
+		return m.w.Stats().Revision
 	}
-	return f.spaces.revision(space)
+	return m.spaces.revision(space)
 }
 
 // fits reports whether the quota of the table allows the chosen operations. Each operation must leave the table within
 // the quota, or must not make it larger.
-func (f *Machine) fits(chosen []*command.Operation) bool {
-	stats := f.w.Stats()
-	used, quota := command.Usage(uint64(stats.Keys), stats.Bytes), f.limits.Load().Quota
+func (m *Machine) fits(chosen []*command.Operation) bool {
+	stats := m.w.Stats()
+	used := command.Usage(uint64(stats.Keys), stats.Bytes)
+	quota := m.limits.Load().Quota
+
 	most := int64(0)
 	for _, o := range chosen {
 		if o.Op == command.OpSet && o.Space == command.SpaceTable {
@@ -179,15 +224,17 @@ func (f *Machine) fits(chosen []*command.Operation) bool {
 	if used+most <= quota { // it fits even if it replaces no key
 		return true
 	}
+
 	more := int64(0)
 	sizes := make(map[string]int64, len(chosen)) // usage of each key after the operations so far
 	for _, o := range chosen {
-		if o.Space != command.SpaceTable || o.Op != command.OpSet && o.Op != command.OpDelete {
+		if o.Space != command.SpaceTable || !writesKey(o) {
 			continue
 		}
+
 		before, seen := sizes[string(o.Key)]
 		if !seen {
-			if old, ok := f.w.Get(o.Key); ok {
+			if old, ok := m.w.Get(o.Key); ok {
 				before = command.Usage(1, uint64(len(o.Key)+len(old.Value)))
 			}
 		}
@@ -195,6 +242,7 @@ func (f *Machine) fits(chosen []*command.Operation) bool {
 		if o.Op == command.OpSet {
 			after = command.Usage(1, uint64(len(o.Key)+len(o.Value)))
 		}
+
 		sizes[string(o.Key)] = after
 		more += after - before
 		if after > before && used+more > quota {

@@ -11,26 +11,26 @@ import (
 
 // VerifySnapshot reads a new snapshot as RestoreSnapshot would, but keeps nothing. If this member has saved the
 // snapshot, it must also have the hash of the saved state.
-func (f *Machine) VerifySnapshot(r io.Reader) error {
-	saved := f.unverified.Load()
+func (m *Machine) VerifySnapshot(r io.Reader) error {
+	saved := m.unverified.Load()
 	got, err := verify(r)
 	if later := (*command.VersionError)(nil); errors.As(err, &later) && saved == nil {
 		return nil // a later version has sent it, and RestoreSnapshot reports that
 	}
-	if saved != nil && saved.Index == got.Index && f.unverified.CompareAndSwap(saved, nil) && err == nil {
+	if saved != nil && saved.Index == got.Index && m.unverified.CompareAndSwap(saved, nil) && err == nil {
 		err = got.mustHave(saved.Hash)
 	}
 	if err != nil {
-		f.damaged.Store(&err)
+		m.damaged.Store(&err)
 		return fmt.Errorf("verification failed, so this node keeps its previous snapshot and its log: %w", err)
 	}
-	f.damaged.Store(nil)
+	m.damaged.Store(nil)
 	return nil
 }
 
 // SnapshotFault returns the reason why the last new snapshot has failed its verification, or nil.
-func (f *Machine) SnapshotFault() error {
-	if err := f.damaged.Load(); err != nil {
+func (m *Machine) SnapshotFault() error {
+	if err := m.damaged.Load(); err != nil {
 		return *err
 	}
 	return nil
