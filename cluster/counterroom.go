@@ -47,12 +47,12 @@ func footprintOf(c *change.Change) footprint {
 	return footprint{1, int64(len(c.Key)), int64(value)}
 }
 
-// budget is one of the limits of the table's size, in bytes.
+// budget is a limit on the table's size, in bytes.
 type budget struct {
 	used, limit int64
 	cost        func(footprint) int64
 	code        string // SQLSTATE of a refusal
-	member      uint64 // the member whose memory it is
+	member      uint64 // the member that has this limit
 }
 
 // budgets returns the quota, the memory of the member that has the least, and this node's shared memory.
@@ -92,7 +92,7 @@ func (b budget) allows(counters, more footprint) bool {
 type newCounters struct {
 	mu       sync.Mutex
 	inFlight footprint
-	fewer    chan struct{} // closed when inFlight decreases; nil if nobody waits
+	fewer    chan struct{} // closed when inFlight decreases; nil if no call waits
 }
 
 // createsCounter reports whether a change would create an expiring counter in this node's replica.

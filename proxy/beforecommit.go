@@ -28,7 +28,7 @@ func (w *txWrites) statementPrecedes() bool {
 // if there is one, and asks for its response.
 func (w *txWrites) markLastStatement() {
 	s := w.s
-	commitSent := s.tx.MayCommit(false) // as for the Sync after COMMIT
+	commitSent := s.tx.MayCommit(false) // for example, this message is the Sync after COMMIT
 	if !w.pending() || commitSent {
 		return
 	}

@@ -18,7 +18,7 @@ type recentRecords struct {
 	mu sync.Mutex
 	// A record never changes. If some of its entries are replaced, it gets another span.
 	newer, older map[span][]pb.Entry
-	bytes        int64 // of newer
+	bytes        int64 // the size of the records in newer
 	expiry       *time.Timer
 }
 

@@ -45,7 +45,7 @@ const (
 type envelope struct {
 	head []byte
 	tail []byte         // the last bytes so far, which may be the checksum
-	sum  *xxhash.Digest // of the bytes before tail
+	sum  *xxhash.Digest // covers the bytes before tail
 }
 
 // Write adds the next bytes of the snapshot.

@@ -10,7 +10,7 @@ import (
 // holds reports whether a condition holds.
 func (m *Machine) holds(c *command.Condition) bool {
 	if c.Target == command.TargetGranted {
-		const equal, different = 0, 1 // as from cmp.Compare
+		const equal, different = 0, 1 // negative, zero or positive, like cmp.Compare
 		if m.spaces.granted(c.Space, c.Number) {
 			return c.Relation.Fits(equal)
 		}

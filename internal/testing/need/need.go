@@ -30,7 +30,7 @@ func BelowCI(t testing.TB) bool {
 // still checks its property.
 func BelowNight() bool { return testing.Short() || os.Getenv("TEST_LEVEL") == "ci" }
 
-// CI gives a test the level CI.
+// CI assigns a test to the level CI.
 func CI(t testing.TB) {
 	t.Helper()
 	if BelowCI(t) {
@@ -46,7 +46,7 @@ func CIWithRace(t testing.TB) {
 	}
 }
 
-// Night gives a test the level night. The reason says why it has no small form.
+// Night assigns a test to the level night. The reason says why it has no small form.
 func Night(t testing.TB, reason string) {
 	t.Helper()
 	if BelowNight() {
