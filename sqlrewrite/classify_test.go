@@ -1,0 +1,32 @@
+package sqlrewrite
+
+import (
+	"strings"
+	"testing"
+)
+
+// TestIntegerParameterAsKey checks that the proxy does not take the value of an integer parameter for a key.
+func TestIntegerParameterAsKey(t *testing.T) {
+	o := standard
+	o.Integers = []int{1}
+	p := parse("SELECT raftable($1), raftable('k', $1)", o)
+	if p.Class != ClassRewritten {
+		t.Fatalf("class %s, want a rewritten statement", className(p.Class))
+	}
+
+	if v := p.Statements[0].Rewrite.Values[0]; v.Kind != ValueObject {
+		t.Errorf("the first call gets %+v, want the table for a lookup", v)
+	}
+}
+
+// TestNoPreparedExplain checks that the grammar does not combine PREPARE and EXPLAIN. classifySet has no case for that.
+func TestNoPreparedExplain(t *testing.T) {
+	for _, text := range []string{
+		"PREPARE p AS EXPLAIN SELECT raftable('k', 'v')",
+		"EXPLAIN PREPARE p AS SELECT raftable('k', 'v')",
+	} {
+		if p := parse(text, standard); !strings.Contains(p.ParseError, "syntax error") {
+			t.Errorf("%s: class %s and error %q, want a syntax error", text, className(p.Class), p.ParseError)
+		}
+	}
+}
