@@ -180,7 +180,8 @@ func (r *Reader) follow() (*mapping, error) {
 
 	next, err := mapFile(r.path, old)
 	switch {
-	case errors.Is(err, fs.ErrNotExist): // the file was removed, and the writer has not restored it yet
+	case errors.Is(err, fs.ErrNotExist):
+		// The file was removed. Until the writer restores it, this reader misses the changes since old was superseded.
 		return old, nil
 	case err != nil:
 		return old, err

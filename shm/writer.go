@@ -190,7 +190,9 @@ func (w *Writer) publishForSpace(err error) bool {
 func (w *Writer) build(slots, carried uint64) (*table, error) {
 	space := Free(filepath.Dir(w.o.Path))
 	if w.t != nil {
-		space += max(w.t.used, uint64(w.o.limit.used.Load())) // this generation and older ones will be freed
+		// This generation and older ones will be freed. limit.used counts all of them, even without a limit, unless a test
+		// has replaced the files by other memory.
+		space += max(w.t.used, uint64(w.o.limit.used.Load()))
 	}
 	if w.o.Memory > 0 {
 		space = min(space, uint64(w.o.Memory))
@@ -404,7 +406,7 @@ func (w *Writer) compact() {
 		return
 	}
 
-	err := w.relock()
+	err := w.relock() // the lock file may be gone too, for example with the whole directory
 	if err == nil {
 		err = w.rewrite(0)
 	}
@@ -477,9 +479,12 @@ func (w *Writer) Reader() *Reader { return w.r }
 // keys and bytes are the expected number of keys and the total length of keys and values, or 0. If they are known,
 // the table is written only once, and needs no additional space to grow.
 //
-// again is called if the system refuses memory or files. It may wait, and reports whether to retry this step. If it is
-// nil, Replace returns the error. Readers see either all of the old content or all of the new content. After an error
-// the old content remains, including uncommitted changes.
+// again is called if the new table cannot be created or cannot take an entry. The error may be transient, like
+// ErrNoSpace, or permanent, like ErrTooLarge. again may wait, and reports whether to retry this step. If it is nil,
+// Replace returns the error. Errors of next, and of the final rename of the file, are always returned.
+//
+// Readers see either all of the old content or all of the new content. After an error the old content remains,
+// including uncommitted changes.
 func (w *Writer) Replace(
 	index, revision, keys, bytes uint64, again func(error) bool, next func() (Entry, error),
 ) error {

@@ -72,10 +72,12 @@ func (v *view) paused(s Server, now time.Time) bool {
 	return v.confirmed.OwnStore && pauseForbidsPromotion && !k.nameOther(s) && !v.hasRival(s)
 }
 
-// reportedPaused is like paused, for another store. mayFailOver covers each member that does not report a pause.
+// reportedPaused is like paused, for another store. It needs a witness: another member whose Patroni has recently read
+// that store, since one that is cut off from it still reports a pause after patronictl resume. The witness reports a
+// pause, or else mayFailOver is true.
 func (v *view) reportedPaused(s Server, now time.Time) bool {
-	reported := v.othersReport(s, now, func(r report) bool { return r.Current })
-	return !v.confirmed.OwnStore && reported && !v.mayFailOver(s, now) && !v.hasRival(s)
+	hasWitness := v.othersReport(s, now, func(r report) bool { return r.Current })
+	return !v.confirmed.OwnStore && hasWitness && !v.mayFailOver(s, now) && !v.hasRival(s)
 }
 
 // hasRival reports whether another server than s accepts writes.
