@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/lni/dragonboat/v4/raftpb"
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -68,6 +69,40 @@ func TestSlowLeaderBesideProbation(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestSlowLeaderIsNotReelected has syncs that cost the leader its quorum. Whether it is then the first to campaign
+// depends on random timers, so the test drops the requests of the others until the leader has had its chance.
+func TestSlowLeaderIsNotReelected(t *testing.T) {
+	need.CIWithRace(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var disks slowDisks
+		var onlyCandidate atomic.Uint64
+		g := startGroup(t, 3, func(c *Config) {
+			disks.attach(c)
+			c.test.raft.Receive = func(m *pb.Message) bool {
+				only := onlyCandidate.Load()
+				return m.Type != pb.RequestPreVote || only == 0 || m.From == only
+			}
+		})
+		g.chooseLeader(3, 3)
+		slow := g.nodes[3]
+		leadership := slow.raft.Leader()
+		const electionTimeout = DefaultElectionRTT * DefaultRTT
+
+		onlyCandidate.Store(uint64(slow.id))
+		disks[3].Store(int64(3 * electionTimeout))
+		defer startSetters(1, time.Millisecond, 1, slow)()
+		<-leadership.Changed()
+		s.pass(3 * electionTimeout)
+		if log, _ := g.nodes[1].raft.LogState(); log.Term != leadership.Term {
+			t.Fatal("the member with the slow disk has campaigned again")
+		}
+
+		disks.setAll(syncTime)
+		g.awaitLeader(3) // it does campaign later, if no other member wins
+	})
 }
 
 // TestDisksThatAreSlowWhileLeading checks that the leadership comes to rest, although each move looks like a gain.

@@ -60,7 +60,9 @@ func (r *Replica) sendKeepalives(term uint64, voters map[ID]bool) {
 		}
 	}
 	if faster > len(voters)/2 {
-		return // only this leader's disk hangs, so the others should elect another leader
+		// Only this leader's disk hangs, so the others should elect another leader.
+		r.yieldedAt.Store(time.Now().UnixNano())
+		return
 	}
 
 	for _, id := range delayed {

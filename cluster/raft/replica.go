@@ -109,6 +109,7 @@ type Replica struct {
 
 	resigned      atomic.Pointer[resignation] // nil if this member has never resigned
 	transferredAt atomic.Int64                // when it last asked another member to lead, in Unix nanoseconds
+	yieldedAt     atomic.Int64                // when it last omitted keepalives for its slow disk, in Unix nanoseconds
 	transfer      atomic.Pointer[transfer]    // its last attempt as the leader, or nil
 
 	// mu is read-locked during each call of host, since the library does not allow calls while it closes.

@@ -148,10 +148,16 @@ func (r *Replica) resign(term uint64) {
 	r.sendUrgent(pb.Message{Type: pb.TimeoutNow, From: uint64(r.cfg.ID), To: uint64(next), Term: term})
 }
 
-// withheld reports whether a message of the library is dropped because this member has resigned or handed over.
+// withheld reports whether a message of the library is dropped because another member should lead.
 func (r *Replica) withheld(m *pb.Message) bool {
 	const electionSyncs = 4 // on a slow disk, the election timer expires before the successor can win
 	if m.Type == pb.RequestPreVote && r.sinceTransfer() < electionSyncs*r.log.Load().latency.mean() {
+		return true
+	}
+
+	// Without keepalives, a sync of 800 ms costs a leader its quorum. But its late heartbeats restart the election timers
+	// of the others, so it would campaign first, win, and lose its quorum again.
+	if m.Type == pb.RequestPreVote && time.Since(time.Unix(0, r.yieldedAt.Load())) < r.progressLimit() {
 		return true
 	}
 
