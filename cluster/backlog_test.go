@@ -186,33 +186,40 @@ func TestLeaderReadsLogOnce(t *testing.T) {
 	}
 }
 
-// TestCatchingUpInIdleGroup checks that the portions of old entries do not wait for heartbeats.
+// TestCatchingUpInIdleGroup checks that the portions of old entries wait neither for heartbeats nor for each other.
 func TestCatchingUpInIdleGroup(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	onlySimulated(t, func(t *testing.T, _ *simulation) {
-		g := startGroup(t, 3, nil)
-		g.chooseLeader(1, 1)
-		leader := g.nodes[1]
-		g.stop(3)
-		first := leader.visibleIndex()
-		for range 6000 {
-			mustSet(t, leader, "k", "v")
-		}
-		last := leader.visibleIndex()
-		for range 9 { // pushes the earlier writes out of the cache
-			mustSet(t, leader, "k", strings.Repeat("x", 1_000_000))
-		}
+	for _, roundTrip := range []time.Duration{0, 80 * time.Millisecond} {
+		t.Run(roundTrip.String(), func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) { testCatchingUpInIdleGroup(t, s, roundTrip) })
+		})
+	}
+}
 
-		back := g.start(3)
-		for back.visibleIndex() <= first {
-			time.Sleep(time.Millisecond)
-		}
-		time.Sleep(3 * DefaultRTT)
-		if got := back.visibleIndex(); got < last {
-			t.Errorf("after three heartbeats, the member has %d of %d entries", got, last)
-		}
-	})
+func testCatchingUpInIdleGroup(t *testing.T, s *simulation, roundTrip time.Duration) {
+	g := startGroup(t, 3, nil)
+	g.chooseLeader(1, 1)
+	leader := g.nodes[1]
+	g.stop(3)
+	first := leader.visibleIndex()
+	for range 6000 {
+		mustSet(t, leader, "k", "v")
+	}
+	last := leader.visibleIndex()
+	for range 9 { // pushes the earlier writes out of the cache
+		mustSet(t, leader, "k", strings.Repeat("x", 1_000_000))
+	}
+
+	s.distances(func(_, _ uint64) time.Duration { return roundTrip })
+	back := g.start(3)
+	for back.visibleIndex() <= first {
+		time.Sleep(time.Millisecond)
+	}
+	time.Sleep(roundTrip + 3*DefaultRTT)
+	if got := back.visibleIndex(); got < last {
+		t.Errorf("after a round trip and three heartbeats, the member has %d of %d entries", got, last)
+	}
 }
 
 // TestPromotionWaitsForTable adds a member that has the log at once, but needs several seconds to apply it.

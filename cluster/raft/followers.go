@@ -28,6 +28,8 @@ type follower struct {
 	heartbeatAt time.Time     // when the last heartbeat was sent
 	snapshotAt  time.Time     // since when attempts to send a snapshot have made no progress; zero if none
 	streams     int           // number of snapshot streams since the last acknowledgment
+	allowance   int           // bytes that remain of oldPortion since the last response to a heartbeat
+	nextPortion time.Time     // when the last request of sentPortion is due
 	run         run
 }
 
@@ -117,9 +119,11 @@ func (s *followers) take(m *pb.Message, connection time.Time) (part pb.Message, 
 	}
 
 	count := 0
-	for size := 0; count < len(m.Entries) && size < frameBytes; count++ {
+	size := 0
+	for ; count < len(m.Entries) && size < frameBytes; count++ {
 		size += m.Entries[count].SizeUpperLimit()
 	}
+	f.allowance = max(0, f.allowance-size)
 	f.run.end += uint64(count)
 
 	if !f.run.reached { // earlier markers may have been lost
@@ -176,7 +180,9 @@ func (s *followers) received(m *pb.Message) {
 	f.heardAt = now
 	switch {
 	case m.Type == pb.HeartbeatResp:
-		if isMarker(m) && m.HintHigh == f.run.number {
+		if !isMarker(m) {
+			f.allowance = oldPortion
+		} else if m.HintHigh == f.run.number {
 			f.run.reached = true
 		}
 
@@ -259,16 +265,3 @@ func (s *followers) keptAlive(m *pb.Message) {
 
 // Acknowledged returns the last index that another member has acknowledged to this member as the current leader.
 func (r *Replica) Acknowledged(id ID) uint64 { return r.followers.get(id, r.Leader().Term).acked }
-
-// requestNextPortion makes the library send more entries if m acknowledges the whole run, and the member is
-// still far behind. In an idle group, the library would send only one portion for each response to a heartbeat.
-func (r *Replica) requestNextPortion(m *pb.Message) {
-	log := r.log.Load()
-	farBehind := log != nil && m.LogIndex+oldRecords <= log.last.Load().Index
-	if m.Type != pb.ReplicateResp || m.Reject || !farBehind {
-		return
-	}
-	if f := r.followers.get(ID(m.From), m.Term); f.sent > 0 && m.LogIndex >= f.run.end {
-		r.Inject(pb.Message{Type: pb.HeartbeatResp, From: m.From, To: m.To, Term: m.Term}) // confirms no read
-	}
-}

@@ -112,6 +112,9 @@ func (c *messageConnection) SendMessageBatch(batch pb.MessageBatch) error {
 				})
 			}
 			c.add(&batch, part)
+			if isLast := len(m.Entries) == 0; isLast {
+				c.r.sentPortion(&part)
+			}
 		}
 	}
 	c.flush(&batch)
@@ -320,7 +323,7 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 		r.receiveKeepalive(m)
 	case m.Type == pb.HeartbeatResp, m.Type == pb.ReplicateResp:
 		r.followers.received(m)
-		r.requestNextPortion(m)
+		r.acknowledgedPortion(m)
 		return !isMarker(m)
 	case m.Type == pb.RequestPreVote, m.Type == pb.RequestVote, m.Type == pb.RequestVoteResp:
 		return r.receivedInElection(m)
