@@ -169,6 +169,20 @@ func TestNoPassToLeasedLock(t *testing.T) {
 	})
 }
 
+// TestLeaseLockDuringRelease calls LeaseLock without waiting, while the release of the lock has to be repeated.
+func TestLeaseLockDuringRelease(t *testing.T) {
+	simulatePass(t, func(p *passTest) {
+		p.losesProposals.Store(true)
+		p.n.Unlock(1)
+		time.Sleep(2 * passDelay)
+		p.losesProposals.Store(false)
+
+		if _, err := p.n.LeaseLock(patient(p.T), "a", "web", time.Minute, 0, 0); err != nil {
+			p.Error(err)
+		}
+	})
+}
+
 // TestLockDuringRelease requests a lock without waiting, while its release is on the way. The request must succeed, and
 // take no longer than a request for a free lock.
 func TestLockDuringRelease(t *testing.T) {

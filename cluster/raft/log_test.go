@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -267,4 +268,21 @@ func FuzzFloor(f *testing.F) {
 			t.Fatalf("% x was decoded to a different record", b)
 		}
 	})
+}
+
+// TestLogEndsBeforeCommitIndex checks that a log without committed entries is rejected, although the floor is older.
+func TestLogEndsBeforeCommitIndex(t *testing.T) {
+	cfg := testConfig(t)
+	db, err := openStore(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = db.Log.SaveRaftState(update(pb.State{Term: 1, Commit: 2}, entry(1, 1, 10)), 1) // does not raise the floor
+	if err := errors.Join(err, db.Close()); err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := openStore(cfg); err == nil || !strings.Contains(err.Error(), "had reached index 2 and term 1") {
+		t.Errorf("opening the log returns %v", err)
+	}
 }

@@ -191,7 +191,9 @@ func (s *logStore) check() error {
 		return err
 	}
 
-	last := max(ss.Index, ss.Index+rs.EntryCount)
+	last := ss.Index + rs.EntryCount
+	// The floor is written only at intervals, so the log's own state may be newer. For example, with the floor at 90 and
+	// the commit index at 100, a log that ends at 95 has lost entries.
 	wantIndex := max(s.floor.index, rs.State.Commit)
 	wantTerm := max(s.floor.term, rs.State.Term)
 	if last < wantIndex || rs.State.Term < wantTerm { // for example, the newest file of the log was deleted

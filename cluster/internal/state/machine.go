@@ -336,7 +336,10 @@ func (m *Machine) register(index uint64, c *command.Command) {
 		return // it was removed while the command was on its way
 	}
 	replacesCurrent := m.OriginOf(member.ID) == c.Replaces
-	if !replacesCurrent || c.Origin == c.Replaces {
+	// A process registers its own session again when it needs an entry without an effect, for example as a probe before
+	// it repeats a command. A new session would forget that the command was applied, and apply it twice.
+	sameSession := c.Origin == c.Replaces
+	if !replacesCurrent || sameSession {
 		return
 	}
 

@@ -593,3 +593,14 @@ func TestMemberNumbers(t *testing.T) {
 		t.Errorf("%d members", got)
 	}
 }
+
+// TestRegisterSameSession checks that a probe between a command and its duplicate does not reset the session.
+func TestRegisterSameSession(t *testing.T) {
+	m := newMachine(t, 1, 1)
+	first := set(2, 1, 1, "k", "old")
+	probe := command.Command{
+		Kind: command.KindRegister, Origin: first.Origin, Replaces: first.Origin, Member: memberWithID(2),
+	}
+	m.feed(first, set(3, 1, 1, "k", "new"), probe, first)
+	m.wantContent(map[string]string{"k": "new"})
+}
