@@ -18,18 +18,18 @@ import (
 
 // statementPrecedes reports whether the server has been sent the commit of the writes, but still runs an earlier
 // statement. A COPY that waits for data does not count, because it fails when the connection is closed.
-func (w *txWrites) statementPrecedes() bool {
-	queue := &w.s.pending
+func (t *transaction) statementPrecedes() bool {
+	queue := &t.s.pending
 	marked := func(p pendingResponse) bool { return p.entry&beforeCommit != 0 }
-	return w.inDoubt() && !queue.copyIn && slices.ContainsFunc(queue.entries[queue.head:], marked)
+	return t.writesInDoubt() && !queue.copyIn && slices.ContainsFunc(queue.entries[queue.head:], marked)
 }
 
 // markLastStatement is called before the server gets a message that may commit. It marks the last unanswered statement,
 // if there is one, and asks for its response.
-func (w *txWrites) markLastStatement() {
-	s := w.s
-	commitSent := s.tx.MayCommit(false) // for example, this message is the Sync after COMMIT
-	if !w.pending() || commitSent {
+func (t *transaction) markLastStatement() {
+	s := t.s
+	commitSent := t.MayCommit(false) // for example, this message is the Sync after COMMIT
+	if !t.writes.pending() || commitSent {
 		return
 	}
 
@@ -52,9 +52,9 @@ func markLast(responses []pendingResponse) bool {
 }
 
 // prepareForSync is called before the server gets a Sync, which commits an implicit transaction.
-func (w *txWrites) prepareForSync() {
-	if w.s.tx.MayBeImplicit() {
-		w.markLastStatement()
+func (t *transaction) prepareForSync() {
+	if t.MayBeImplicit() {
+		t.markLastStatement()
 	}
 }
 
@@ -62,7 +62,7 @@ func (w *txWrites) prepareForSync() {
 // sendWithCommit is not needed for the query string, or cannot send it.
 func (p *splitter) finalCommit() int {
 	s := p.s
-	needed := s.commit.pending() && len(p.parts) > 1 && p.last == txn.Commits
+	needed := s.tx.writes.pending() && len(p.parts) > 1 && p.last == txn.Commits
 	// A COPY FROM STDIN would read the next messages as its data.
 	possible := s.tx.InBlock() && !s.up.replicates && !p.mayCopy
 	if !needed || !possible {
