@@ -255,7 +255,7 @@ func TestInterceptClientNeverReads(t *testing.T) {
 			`D "1"`)
 	}
 	w := dialWire(t, addr)
-	h := watchHeap(t)
+	h := watchLiveHeap(t)
 	w.send(query(interceptOf(1_000_000)))
 	// The server may also wait for a moment before the first rows are set.
 	eventually(t, "the server waits for its client", func() bool {

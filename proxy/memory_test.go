@@ -25,6 +25,7 @@ const heapLimit = 16 << 20
 type heapWatch struct {
 	t           *testing.T
 	first, peak uint64
+	onlyLive    bool // garbage does not count
 }
 
 func watchHeap(t *testing.T) *heapWatch {
@@ -35,9 +36,22 @@ func watchHeap(t *testing.T) *heapWatch {
 	return &heapWatch{t: t, first: m.HeapInuse, peak: m.HeapInuse}
 }
 
+// watchLiveHeap is for tests that produce more garbage than heapLimit. The amount that is still uncollected depends on
+// the size of the heap that earlier tests have left.
+func watchLiveHeap(t *testing.T) *heapWatch {
+	t.Helper()
+	h := watchHeap(t)
+	h.onlyLive = true
+	return h
+}
+
 func (h *heapWatch) look() {
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
+	if h.onlyLive && m.HeapInuse > h.first+heapLimit {
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+	}
 	h.peak = max(h.peak, m.HeapInuse)
 }
 
