@@ -29,7 +29,7 @@ func (t *transaction) statementPrecedes() bool {
 func (t *transaction) markLastStatement() {
 	s := t.s
 	commitSent := t.MayCommit(false) // for example, this message is the Sync after COMMIT
-	if !t.writes.pending() || commitSent {
+	if !t.writes.exist() || commitSent {
 		return
 	}
 
@@ -62,7 +62,7 @@ func (t *transaction) prepareForSync() {
 // sendWithCommit is not needed for the query string, or cannot send it.
 func (p *splitter) finalCommit() int {
 	s := p.s
-	needed := s.tx.writes.pending() && len(p.parts) > 1 && p.last == txn.Commits
+	needed := s.tx.writes.exist() && len(p.parts) > 1 && p.last == txn.Commits
 	// A COPY FROM STDIN would read the next messages as its data.
 	possible := s.tx.InBlock() && !s.up.replicates && !p.mayCopy
 	if !needed || !possible {

@@ -23,17 +23,17 @@ type search struct {
 
 // searchFor returns the search for the client of a startup packet. Its target is otherwise if the packet contains none,
 // or if there is only one server.
-func (v *serverPool) searchFor(st *startup.Packet, otherwise Target) (*search, error) {
+func (pool *serverPool) searchFor(st *startup.Packet, otherwise Target) (*search, error) {
 	replicates, _ := st.Replication()
 	q := &search{target: otherwise, steady: replicates || st.Parameter("application_name") == "pg_dump"}
 	text := st.Setting(targetSetting)
-	v.mu.Lock()
-	defer v.mu.Unlock()
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
 	switch {
-	case text == "", len(v.all) == 1:
+	case text == "", len(pool.all) == 1:
 	case slices.Contains(targets, Target(text)):
 		q.target = Target(text)
-	case slices.ContainsFunc(v.all, func(u *startup.Upstream) bool { return u.Address == text }):
+	case slices.ContainsFunc(pool.all, func(u *startup.Upstream) bool { return u.Address == text }):
 		q.target, q.named = TargetAny, text
 	default:
 		e := errSetting(targetSetting, text,
@@ -74,25 +74,25 @@ func (q *search) fail(u *startup.Upstream) {
 
 // choose returns the next server to try, or nil. Of the suitable servers that have failed this client least often, it
 // prefers a standby, then the primary, and then an avoided standby.
-func (v *serverPool) choose(q *search) *startup.Upstream {
+func (pool *serverPool) choose(q *search) *startup.Upstream {
 	const standby, primary, avoided, ranks = 0, 1, 2, 3
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	start, now := v.next, time.Now()
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	start, now := pool.next, time.Now()
 	if q.steady {
 		start = 0
 	}
 	best, bestRank := -1, 0
-	for n := range v.all {
-		i := (start + n) % len(v.all)
-		address := v.all[i].Address
-		if !q.suits(address, v.roles) {
+	for n := range pool.all {
+		i := (start + n) % len(pool.all)
+		address := pool.all[i].Address
+		if !q.suits(address, pool.roles) {
 			continue
 		}
 		rank := standby
-		if v.roles.Servers[address] == RolePrimary {
+		if pool.roles.Servers[address] == RolePrimary {
 			rank = primary
-		} else if now.Before(v.avoided[address]) {
+		} else if now.Before(pool.avoided[address]) {
 			rank = avoided
 		}
 		rank += ranks * q.failures[address]
@@ -104,17 +104,17 @@ func (v *serverPool) choose(q *search) *startup.Upstream {
 		return nil
 	}
 	if bestRank%ranks != primary && !q.steady && q.named == "" {
-		v.next = best + 1
+		pool.next = best + 1
 	}
-	return v.all[best]
+	return pool.all[best]
 }
 
 // avoid makes a server the last choice for a while, if it is a standby.
-func (v *serverPool) avoid(u *startup.Upstream) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if v.roles.Servers[u.Address] == RoleStandby {
-		v.avoided[u.Address] = time.Now().Add(v.avoidFor)
+func (pool *serverPool) avoid(u *startup.Upstream) {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	if pool.roles.Servers[u.Address] == RoleStandby {
+		pool.avoided[u.Address] = time.Now().Add(pool.avoidFor)
 	}
 }
 
@@ -122,9 +122,9 @@ func (v *serverPool) avoid(u *startup.Upstream) {
 // reserved connections are left, PostgreSQL refuses a client after the login. This client cannot get another server,
 // because raftproxy does not know its password, but later clients can. The limit of a role or database does not
 // affect other clients. The name of the routine tells these errors apart in any language.
-func (v *serverPool) refusedAfterLogin(u *startup.Upstream, body []byte) {
+func (pool *serverPool) refusedAfterLogin(u *startup.Upstream, body []byte) {
 	if pgwire.ReadError(body).State == sqlstate.TooManyConnections &&
 		slices.Contains(pgwire.Fields(body), "RInitPostgres") {
-		v.avoid(u)
+		pool.avoid(u)
 	}
 }

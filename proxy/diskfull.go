@@ -8,9 +8,9 @@ import (
 )
 
 // noteDiskFull records the time of an ErrorResponse from a server if it reports a full disk.
-func (v *serverPool) noteDiskFull(address string, body []byte) {
+func (pool *serverPool) noteDiskFull(address string, body []byte) {
 	if bytes.Contains(body, []byte("\x00C"+sqlstate.DiskFull+"\x00")) {
-		v.diskFull.Store(address, time.Now())
+		pool.diskFull.Store(address, time.Now())
 	}
 }
 

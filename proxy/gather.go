@@ -26,23 +26,23 @@ type heldNotice struct {
 }
 
 // holdNotice keeps a notice if it must not overtake gathered rows, and reports whether it did.
-func (h *interceptedRows) holdNotice(message []byte, memory *reserved) bool {
-	if len(h.rows) == 0 && h.gathered == nil || !h.gathers {
+func (ir *interceptedRows) holdNotice(message []byte, memory *reserved) bool {
+	if len(ir.rows) == 0 && ir.gathered == nil || !ir.gathers {
 		return false
 	}
-	h.notices = append(h.notices, heldNotice{after: len(h.rows), message: message})
-	h.grow(len(message), memory)
+	ir.notices = append(ir.notices, heldNotice{after: len(ir.rows), message: message})
+	ir.grow(len(message), memory)
 	return true
 }
 
 // postpone replaces the buffered rows by r, which has gathered them. It returns false if the sets must run now.
-func (h *interceptedRows) postpone(r *interceptRun, memory *reserved) bool {
+func (ir *interceptedRows) postpone(r *interceptRun, memory *reserved) bool {
 	fits := len(r.out) <= maxGatheredResult && r.writes() <= maxGatheredWrites && r.writeBytes <= maxGatheredBytes
-	if !h.continues || h.refused || !fits || !memory.reserve(rowCopies*r.size()) {
+	if !ir.continues || ir.refused || !fits || !memory.reserve(rowCopies*r.size()) {
 		return false
 	}
-	h.clear()
-	h.gathered, h.bytes = r, r.size()
+	ir.clear()
+	ir.gathered, ir.bytes = r, r.size()
 	return true
 }
 
