@@ -50,8 +50,10 @@ func (q *search) suits(address string, r Roles) bool {
 		return false
 	}
 	role := r.Servers[address]
-	return q.named != "" && role == RoleBehind || role == RolePrimary && q.target != TargetStandby ||
-		role == RoleStandby && q.target != TargetPrimary
+	asNamed := role == RoleBehind && q.named != ""
+	asPrimary := role == RolePrimary && q.target != TargetStandby
+	asStandby := role == RoleStandby && q.target != TargetPrimary
+	return asNamed || asPrimary || asStandby
 }
 
 // hasUntried reports whether a server other than u suits the client, and has not failed it yet.

@@ -73,7 +73,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 			}
 		}
 		left := time.Until(deadline)
-		if left <= 0 || roles.CutOff && wait > 0 {
+		if left <= 0 || (roles.CutOff && wait > 0) {
 			return nil, nil, errNoServer(q, roles, failed)
 		}
 		if hungUp(st) {
@@ -152,7 +152,9 @@ func (s *Server) watchAttempt(ctx context.Context, st *startup.Packet, q *search
 	defer check.Stop()
 	for {
 		roles, changed := s.servers.current()
-		if at := roles.Checked[u.Address]; !q.suits(u.Address, roles) || u.At != "" && at != "" && at != u.At {
+		at := roles.Checked[u.Address]
+		moved := u.At != "" && at != "" && at != u.At
+		if !q.suits(u.Address, roles) || moved {
 			return errUnsuited
 		}
 		if time.Since(began) >= s.servers.patience && q.hasUntried(u, roles) {

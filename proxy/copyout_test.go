@@ -52,7 +52,7 @@ func FuzzCopied(f *testing.F) {
 			Copy: &sqlrewrite.Copy{Mark: "mark", CSV: csv, Binary: binary, Quote: `"`},
 		}
 		for _, unseen := range []int{0, 1} {
-			r := interceptRun{a: &s.responses.editor, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
+			r := interceptRun{editor: &s.responses.editor, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
 			e := r.encodeCopyRow(bytes.Clone(row), 0)
 			got := r.out[pgwire.HeaderSize:]
 			// Bytes after the last value of a binary row are dropped.

@@ -27,7 +27,8 @@ type heldNotice struct {
 
 // holdNotice keeps a notice if it must not overtake gathered rows, and reports whether it did.
 func (ir *interceptedRows) holdNotice(message []byte, memory *reserved) bool {
-	if len(ir.rows) == 0 && ir.gathered == nil || !ir.gathers {
+	hasRows := len(ir.rows) > 0 || ir.gathered != nil
+	if !hasRows || !ir.gathers {
 		return false
 	}
 	ir.notices = append(ir.notices, heldNotice{after: len(ir.rows), message: message})
@@ -41,8 +42,10 @@ func (ir *interceptedRows) postpone(r *interceptRun, memory *reserved) bool {
 	if !ir.continues || ir.refused || !fits || !memory.reserve(rowCopies*r.size()) {
 		return false
 	}
+
 	ir.clear()
-	ir.gathered, ir.bytes = r, r.size()
+	ir.gathered = r
+	ir.bytes = r.size()
 	return true
 }
 
@@ -66,6 +69,7 @@ func (r *interceptRun) gather(rows [][]byte, notices []heldNotice) error {
 		if i == len(rows) {
 			return nil
 		}
+
 		at := len(r.out)
 		if err := r.addRow(rows[i]); err != nil {
 			r.out = r.out[:at]
@@ -77,7 +81,8 @@ func (r *interceptRun) gather(rows [][]byte, notices []heldNotice) error {
 
 // retain copies the key and the value of a set, which would otherwise keep their whole row in memory.
 func (r *interceptRun) retain(set *change.Change) {
-	set.Key, set.Value = bytes.Clone(set.Key), bytes.Clone(set.Value)
+	set.Key = bytes.Clone(set.Key)
+	set.Value = bytes.Clone(set.Value)
 	r.writeBytes += len(set.Key) + len(set.Value)
 }
 

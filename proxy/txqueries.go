@@ -23,6 +23,7 @@ func (u *upstream) checkBlock() error {
 	if u.s.tx.InBlock() {
 		return nil
 	}
+
 	_, err := u.query("SAVEPOINT raftproxy", "RELEASE SAVEPOINT raftproxy")
 	if e, _ := asPgError(err); e != nil && e.State == sqlstate.NoActiveSQLTransaction {
 		return errNoBlock
@@ -38,9 +39,11 @@ func (u *upstream) ensureBlock() (wasOpen bool, err error) {
 	if err != nil || len(level) == 0 {
 		return false, err
 	}
+
 	begin := &internalQuery{}
 	u.queueStatement("", "BEGIN", quiet, &reply{rows: begin, dropNotice: true})
-	_, err = u.valuesOf([]*internalQuery{begin, u.queueQuery("SELECT " + fmt.Sprintf(setLevel, level[0]))})
+	restoreLevel := u.queueQuery("SELECT " + fmt.Sprintf(setLevel, level[0]))
+	_, err = u.valuesOf([]*internalQuery{begin, restoreLevel})
 	return begin.warned, err
 }
 
@@ -121,27 +124,14 @@ func (u *upstream) checkClient() string {
 // The transaction holds them until it ends. held is the number of its earlier locks. If there are none, tryLocks also
 // returns transactionTime and applies checkClient.
 func (u *upstream) tryLocks(keys []int64, held int) (granted []bool, began string, err error) {
-	first := held == 0
-	sql := "SELECT pg_catalog.pg_try_advisory_xact_lock(" + strconv.FormatInt(keys[0], 10) + ")"
-	if len(keys) > 1 {
-		sql = "SELECT pg_catalog.pg_try_advisory_xact_lock(key) FROM pg_catalog.unnest(" + int8Array(keys) + ") AS key"
-	}
-	texts := []string{sql}
-	if state := transactionTime + ", " + checkInterval + ", " + u.checkClient(); first && len(keys) > 1 {
-		texts = []string{sql, "SELECT " + state}
-	} else if first {
-		texts = []string{sql + ", " + state}
-	}
-	if u.s.tx.MayHaveSavepoints() {
-		texts = append(texts, "SELECT "+markLocks(held+len(keys)))
-	}
-	open := u.unsynced || u.s.pending.open
-	queries := u.queueQueries(texts...)
+	open := u.inGroup()
+	queries := u.queueQueries(u.lockQueries(keys, held)...)
 	if open {
 		// In a transaction block, an additional Sync does no harm. After it, the proxy can answer the client's own Sync
 		// itself, which saves a round trip.
 		u.queue(syncMessage, pgwire.Sync|quiet, nil)
 	}
+
 	values, err := u.valuesOf(queries)
 	if err != nil {
 		return nil, "", err
@@ -150,20 +140,48 @@ func (u *upstream) tryLocks(keys []int64, held int) (granted []bool, began strin
 	if len(values) < len(keys) {
 		return nil, "", errFailedTransaction // the server has not run the query
 	}
+
 	for i := range keys {
 		granted = append(granted, string(values[i]) == "t")
 	}
-	if first {
-		began = string(values[len(keys)])
-		interval := string(values[len(keys)+1])
-		u.clientCheck, _ = parseTimeout(interval) // askClientCheck cannot see it while there are locks
-		// PostgreSQL applies the new interval only after the check that it has already scheduled.
-		if u.clientCheck > time.Second {
-			u.s.shared.logLimiter.Pass("client check", u.s.log().Warn()).Str("client_connection_check_interval", interval).
-				Msg("PostgreSQL may be slow to release a lock if raftproxy crashes: set client_connection_check_interval to 1s")
-		}
+	if held > 0 {
+		return granted, "", nil
+	}
+
+	began = string(values[len(keys)])
+	interval := string(values[len(keys)+1])
+	u.clientCheck, _ = parseTimeout(interval) // askClientCheck cannot see it while there are locks
+	// PostgreSQL applies the new interval only after the check that it has already scheduled.
+	if u.clientCheck > time.Second {
+		u.s.shared.logLimiter.Pass("client check", u.s.log().Warn()).Str("client_connection_check_interval", interval).
+			Msg("PostgreSQL may be slow to release a lock if raftproxy crashes: set client_connection_check_interval to 1s")
 	}
 	return granted, began, nil
+}
+
+// lockQueries returns the queries of tryLocks. Their values begin with a boolean for each key. If held is 0,
+// transactionTime and checkInterval follow.
+func (u *upstream) lockQueries(keys []int64, held int) []string {
+	oneRow := len(keys) == 1
+	sql := "SELECT pg_catalog.pg_try_advisory_xact_lock(" + strconv.FormatInt(keys[0], 10) + ")"
+	if !oneRow {
+		sql = "SELECT pg_catalog.pg_try_advisory_xact_lock(key) FROM pg_catalog.unnest(" + int8Array(keys) + ") AS key"
+	}
+	texts := []string{sql}
+
+	if held == 0 {
+		state := transactionTime + ", " + checkInterval + ", " + u.checkClient()
+		if oneRow {
+			texts[0] += ", " + state
+		} else {
+			texts = append(texts, "SELECT "+state)
+		}
+	}
+
+	if u.s.tx.MayHaveSavepoints() {
+		texts = append(texts, "SELECT "+markLocks(held+len(keys)))
+	}
+	return texts
 }
 
 func int8Array(keys []int64) string {
@@ -173,6 +191,10 @@ func int8Array(keys []int64) string {
 // lockHolder returns the process ID of the server process that holds an advisory lock, or "" if a prepared
 // transaction holds it. held is false if the lock is free.
 func (u *upstream) lockHolder(key int64) (pid string, held bool, err error) {
+	// PostgreSQL lists the two halves of a key separately.
+	high := uint32(uint64(key) >> 32)
+	low := uint32(uint64(key))
+
 	values, err := u.query(
 		fmt.Sprintf("SELECT pid FROM pg_catalog.pg_lock_status() "+
 			"WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND granted "+
@@ -180,7 +202,7 @@ func (u *upstream) lockHolder(key int64) (pid string, held bool, err error) {
 			"AND objid OPERATOR(pg_catalog.=) '%d' "+
 			"AND database OPERATOR(pg_catalog.=) (SELECT d.objid FROM pg_catalog.pg_get_object_address('database', "+
 			"ARRAY[pg_catalog.current_database()::pg_catalog.text], '{}') AS d)",
-			uint32(uint64(key)>>32), uint32(uint64(key))))
+			high, low))
 	if err != nil || len(values) == 0 {
 		return "", false, err
 	}

@@ -42,13 +42,17 @@ func (d *definition) is(name []byte) bool { return d.valid && bytes.Equal(d.name
 
 // Reset is called after messages that p has not seen. They may have bound any statement to any portal.
 func (p *Portals) Reset(s *Statements) {
-	p.statements, p.suspect.valid = s, false
+	p.statements = s
+	p.suspect.valid = false
 	p.portals.Reset(s.ever)
 	p.EndGroup()
 }
 
 // EndGroup is called for each message that ends a request group.
-func (p *Portals) EndGroup() { p.parsed.valid, p.bound.valid = false, false }
+func (p *Portals) EndGroup() {
+	p.parsed.valid = false
+	p.bound.valid = false
+}
 
 // Parse is called for each Parse.
 func (p *Portals) Parse(name []byte, e Effects) {
@@ -69,11 +73,13 @@ func (p *Portals) Bind(portal, statement []byte) {
 
 // Execute returns the effects of an Execute. If there are any, Answered must be called before the next Parse or Bind.
 func (p *Portals) Execute(portal []byte) Effects {
-	e, justBound := p.portals.Of(portal), p.bound.is(portal)
+	e := p.portals.Of(portal)
+	justBound := p.bound.is(portal)
 	if justBound {
 		e = p.bound.effects
 	}
 	e = p.statements.Resolve(e)
+
 	if e != 0 {
 		p.suspect.set(portal, e)
 		p.suspectSource.set(p.source.name, e)
