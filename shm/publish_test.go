@@ -77,6 +77,30 @@ func TestPublishForRoom(t *testing.T) {
 	}
 }
 
+// TestPublishWhileFull publishes the table while a write lacks space. The race detector checks it, too.
+func TestPublishWhileFull(t *testing.T) {
+	o := smallOptions(t)
+	if err := create(t, o).Close(); err != nil {
+		t.Fatal(err)
+	}
+	w, err := Create(o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer w.Close()
+
+	published := make(chan error)
+	go func() { published <- w.Publish() }()
+	time.Sleep(20 * time.Millisecond) // lets Publish run first, without synchronizing with it
+	w.publishForSpace(ErrNoSpace)
+	if err := <-published; err != nil {
+		t.Fatal(err)
+	}
+	if w.publishForSpace(ErrNoSpace) {
+		t.Error("the write is repeated, although there was no old table left to free")
+	}
+}
+
 // TestWait checks that each change wakes a reader, and that nothing else does.
 func TestWait(t *testing.T) {
 	w := create(t, smallOptions(t))

@@ -182,7 +182,14 @@ func (w *Writer) Publish() error {
 // publishForSpace calls Publish if err is ErrNoSpace, to free the segment of the previous writer. It reports whether
 // there may be enough space now.
 func (w *Writer) publishForSpace(err error) bool {
-	return errors.Is(err, ErrNoSpace) && !w.published && w.Publish() == nil
+	if !errors.Is(err, ErrNoSpace) {
+		return false
+	}
+
+	w.mu.Lock()
+	published := w.published
+	w.mu.Unlock()
+	return !published && w.Publish() == nil
 }
 
 // build creates an unpublished generation with room for twice the carried bytes. Unused room takes no memory. If
