@@ -52,6 +52,7 @@ var suites = []suite{
 	{"copy", "Loading rows", (*bench).copyIn},
 	{"result", "Reading many rows", (*bench).results},
 	{"local", "A get from the table compared with a look-up by primary key", (*bench).local},
+	{"joined", "A joined key compared with a plain key", (*bench).joined},
 	{"rewrite", "A call in a condition compared with a constant", (*bench).rewrite},
 	{"lock", "One lock compared with an advisory lock", (*bench).lock},
 	{"idle", "Idle sessions", (*bench).idle},

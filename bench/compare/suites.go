@@ -97,6 +97,38 @@ func (b *bench) local() error {
 		})
 }
 
+// joined compares calls whose key is joined in SQL with calls whose key is a parameter.
+func (b *bench) joined() error {
+	for i, call := range []string{"SELECT raftable(%s)", "SELECT raftable_add(%s, 1)"} {
+		var all []candidate
+		for j, key := range []string{":key", "'1' || :key"} {
+			// Additions need other keys than gets, whose values are not numbers.
+			script := fmt.Sprintf("\\set key random(1, 9) + %d\n"+call+";\n", i*10*keys, key)
+			file := filepath.Join(b.dir, fmt.Sprintf("joined-%d-%d.sql", i, j))
+			if err := os.WriteFile(file, []byte(script), 0o644); err != nil {
+				return err
+			}
+
+			c := b.all[1]
+			c.name = []string{"plain", "joined"}[j]
+			c.scripts = func(string) []string { return []string{file} }
+			all = append(all, c)
+		}
+
+		if i > 0 {
+			b.printf("\n")
+		}
+		b.printf("`"+call+"` and the same with `$1` alone:\n\n", "'1' || $1")
+		err := b.table(all, "extended", "8", []string{"throughput, plain key = 1"}, func(_ string, r []result) []bar {
+			return []bar{atLeast(0.8, r[1].tps, r[0].tps)}
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // rewrite measures statements with a call in a condition, and compares them with the same statements with a constant.
 // PostgreSQL evaluates both conditions.
 func (b *bench) rewrite() error {
