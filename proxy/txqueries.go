@@ -125,7 +125,8 @@ func (u *upstream) checkClient() string {
 // returns transactionTime and applies checkClient.
 func (u *upstream) tryLocks(keys []int64, held int) (granted []bool, began string, err error) {
 	open := u.inGroup()
-	queries := u.queueQueries(u.lockQueries(keys, held)...)
+	var space [3]string
+	queries := u.queueQueries(u.lockQueries(space[:], keys, held)...)
 	if open {
 		// In a transaction block, an additional Sync does no harm. After it, the proxy can answer the client's own Sync
 		// itself, which saves a round trip.
@@ -160,14 +161,14 @@ func (u *upstream) tryLocks(keys []int64, held int) (granted []bool, began strin
 }
 
 // lockQueries returns the queries of tryLocks. Their values begin with a boolean for each key. If held is 0,
-// transactionTime and checkInterval follow.
-func (u *upstream) lockQueries(keys []int64, held int) []string {
+// transactionTime and checkInterval follow. The result uses the memory of space.
+func (u *upstream) lockQueries(space []string, keys []int64, held int) []string {
 	oneRow := len(keys) == 1
 	sql := "SELECT pg_catalog.pg_try_advisory_xact_lock(" + strconv.FormatInt(keys[0], 10) + ")"
 	if !oneRow {
 		sql = "SELECT pg_catalog.pg_try_advisory_xact_lock(key) FROM pg_catalog.unnest(" + int8Array(keys) + ") AS key"
 	}
-	texts := []string{sql}
+	texts := append(space[:0], sql)
 
 	if held == 0 {
 		state := transactionTime + ", " + checkInterval + ", " + u.checkClient()
