@@ -182,7 +182,7 @@ func (r *Replica) repeatRequest(until time.Time) bool {
 	extended := e.responded != nil && time.Now().Before(until)
 	for id := range voters {
 		if extended && !waits {
-			waits = !e.responded[id] && r.reaches(id)
+			waits = !e.responded[id] && r.reaches(id) // false for this member, which has no connection to itself
 		}
 	}
 	e.mu.Unlock()

@@ -27,7 +27,7 @@ type Log struct {
 	failed   error      // the reason why nothing can be written any more
 	end      place      // place of the next record
 	size     int64      // size of the newest file
-	ended    bool       // the newest file takes no more records
+	ended    bool       // the newest file takes no more records: see EndLargeFile
 	next     *spare     // successor of the newest file; nil if not needed soon
 	raw, out []byte     // buffers
 	tasks    sync.WaitGroup

@@ -169,6 +169,7 @@ func (m *Machine) Apply(entries []raft.Entry) {
 	m.woken = m.woken[:0]
 	last := uint64(0)
 	for i := range entries {
+		// Members compare their hashes at the multiples of StateStride. One of these may also lie between two batches.
 		if i == 0 || stateBefore(entries[i-1].Index) != stateBefore(entries[i].Index) {
 			m.states.record(entries[i].Index, m.hash())
 		}
