@@ -42,9 +42,10 @@ func TestSlowDisks(t *testing.T) {
 				stop := g.smallSets()
 				time.Sleep(time.Minute)
 				// A set through a follower needs one sync of its own. Five times, it may find a member in the middle of another
-				// sync: as a proposal on the follower and the leader, as an entry, as an acknowledgment, and as a commit.
-				if slowest := stop(); slowest > 6*sync {
-					t.Errorf("a set has taken %v, want at most %v", slowest, 6*sync)
+				// sync: as a proposal on the follower and the leader, as an entry, as an acknowledgment, and as a commit. If
+				// the follower handles the proposal in one step with other entries, it also syncs these before it forwards it.
+				if slowest := stop(); slowest > 7*sync {
+					t.Errorf("a set has taken %v, want at most %v", slowest, 7*sync)
 				}
 				kept()
 			})
