@@ -1,0 +1,57 @@
+package proxy
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// TestFailedParseWithPgBouncer cancels an internal query, so that the client's named Parse fails in the proxy.
+// PgBouncer must still learn the name, or it ends the session at the Bind.
+func TestFailedParseWithPgBouncer(t *testing.T) {
+	need.CI(t)
+	const waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+	large := `parse "large" "SELECT raftable('k'), now() /*` + strings.Repeat("x", 70_000) + `*/"`
+
+	for _, c := range []struct {
+		name    string
+		setup   []byte
+		catalog string // a lock on this table blocks the internal query
+		trigger string // a statement that causes the query; "" if the Parse does
+	}{
+		{name: "sweep", setup: encodeLines(t, large, "sync"), catalog: "pg_proc"},
+		{name: "gate", setup: query("BEGIN; SAVEPOINT s; " + lockA), catalog: "pg_aggregate", trigger: "ROLLBACK TO s"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			pg := pgtest.New(t, pgtest.Options{Config: []string{"autovacuum = off"}})
+			pooler := pgbouncer.New(t, pgbouncer.Options{
+				Program: pgbouncer.Recent(), Upstream: pg.Addr(),
+				Settings: []string{"pool_mode = transaction", "max_prepared_statements = 200"},
+			})
+			_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable()})
+			w := dialWire(t, addr)
+			w.succeed(c.setup)
+
+			control := dialWire(t, pg.Addr())
+			control.succeed(query("BEGIN; LOCK " + c.catalog))
+			if c.trigger != "" {
+				w.succeed(query(c.trigger))
+			}
+			w.send(encodeLines(t, `parse "n" "SELECT 1"`, `bind "" "n"`))
+			eventually(t, "the internal query waits", func() bool {
+				return strings.Contains(control.ask(waiting), `D "1"`)
+			})
+			cancelRequest(t, addr, w.key)
+
+			if said := strings.Join(w.request(encodeLines(t, "sync")), " "); !strings.Contains(said, `C="57014"`) {
+				t.Errorf("the client gets %s", said)
+			}
+			control.succeed(query("ROLLBACK"))
+			w.expect("ROLLBACK; SELECT 1", `D "1"`)
+		})
+	}
+}
