@@ -41,7 +41,7 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 			if c.trigger != "" {
 				w.succeed(query(c.trigger))
 			}
-			w.send(encodeLines(t, `parse "n" "SELECT 1"`, `bind "" "n"`))
+			w.send(encodeLines(t, `parse "n" "SAVEPOINT s"`, `bind "" "n"`))
 			eventually(t, "the internal query waits", func() bool {
 				return strings.Contains(control.ask(waiting), `D "1"`)
 			})
@@ -52,6 +52,13 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 			}
 			control.succeed(query("ROLLBACK"))
 			w.expect("ROLLBACK; SELECT 1", `D "1"`)
+
+			// PgBouncer prepares the statement at a later Bind, so the proxy must know that it is a SAVEPOINT.
+			w.succeed(query("BEGIN; SAVEPOINT s; SELECT raftable_on_commit('k', 'v')"))
+			w.succeed(encodeLines(t, `bind "" "n"`, `execute "" 0`, "sync"))
+			w.succeed(query("ROLLBACK TO s"))
+			w.succeed(query("COMMIT"))
+			w.expect("SELECT raftable('k')", `D "v"`)
 		})
 	}
 }
