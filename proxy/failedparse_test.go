@@ -62,3 +62,23 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 		})
 	}
 }
+
+// TestRefusedParseWithPgBouncer sends a named Parse for which the proxy has no memory.
+func TestRefusedParseWithPgBouncer(t *testing.T) {
+	need.CI(t)
+	pg := pgtest.New(t, pgtest.Options{})
+	pooler := pgbouncer.New(t, pgbouncer.Options{
+		Program: pgbouncer.Recent(), Upstream: pg.Addr(),
+		Settings: []string{"pool_mode = transaction", "max_prepared_statements = 200"},
+	})
+	_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable(), Memory: 256 << 10})
+	w := dialWire(t, addr)
+	w.succeed(query("CREATE TABLE t (n int)"))
+
+	large := `parse "n" "INSERT INTO t VALUES (1) /*` + strings.Repeat("x", 512<<10) + `*/"`
+	said := strings.Join(w.request(encodeLines(t, large, `bind "" "n"`, `execute "" 0`, "sync")), " ")
+	if !strings.Contains(said, `C="53200"`) {
+		t.Errorf("the client gets %s", said)
+	}
+	w.expect("SELECT count(*) FROM t", `D "0"`)
+}
