@@ -63,7 +63,8 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 	}
 }
 
-// TestRefusedParseWithPgBouncer sends a named Parse for which the proxy has no memory.
+// TestRefusedParseWithPgBouncer sends a named Parse for which the proxy has no memory. The client must be able to
+// try again with the same name.
 func TestRefusedParseWithPgBouncer(t *testing.T) {
 	need.CI(t)
 	pg := pgtest.New(t, pgtest.Options{})
@@ -73,12 +74,10 @@ func TestRefusedParseWithPgBouncer(t *testing.T) {
 	})
 	_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable(), Memory: 256 << 10})
 	w := dialWire(t, addr)
-	w.succeed(query("CREATE TABLE t (n int)"))
 
-	large := `parse "n" "INSERT INTO t VALUES (1) /*` + strings.Repeat("x", 512<<10) + `*/"`
-	said := strings.Join(w.request(encodeLines(t, large, `bind "" "n"`, `execute "" 0`, "sync")), " ")
-	if !strings.Contains(said, `C="53200"`) {
+	large := `parse "n" "SELECT 1 /*` + strings.Repeat("x", 512<<10) + `*/"`
+	if said := strings.Join(w.request(encodeLines(t, large, "sync")), " "); !strings.Contains(said, `C="53200"`) {
 		t.Errorf("the client gets %s", said)
 	}
-	w.expect("SELECT count(*) FROM t", `D "0"`)
+	w.succeed(encodeLines(t, `parse "n" "SELECT 1"`, `bind "" "n"`, `execute "" 0`, "sync"))
 }
