@@ -49,7 +49,7 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 			return nil, []config.Problem{{
 				Setting: "upstream-tls",
 				Text:    fmt.Sprintf("cannot connect to %s (%v)", s.Upstreams()[0], failed),
-				Remedy:  "check upstream-tls-ca, and the TLS settings of the server",
+				Remedy:  "check the host name in upstream, upstream-tls-ca, and the TLS settings of the server",
 			}}
 		}
 		if err == nil {
