@@ -63,27 +63,32 @@ func (s situation) role() Role {
 
 // roles returns the roles for the proxy.
 func (v *view) roles(now time.Time) Roles {
-	r := Roles{Reason: v.reason(), CutOff: v.cutOff}
+	r := Roles{Reason: v.reason(), CutOff: v.cutOff, Draining: map[string]string{}}
 	for i, s := range v.servers {
-		role := v.situation(i).role()
-		switch {
-		case v.replaced(i), v.fenced && i == find(v.servers, v.record()):
-			role = Outdated
-		case v.past[i].unreachable.reached(downTime, now):
-			role = Down
-		case role == StandbyRole && s.NoReaders:
-			role = Behind
+		if reason := v.drainReason(i, now); reason != "" {
+			r.Draining[s.Address] = reason
 		}
-		if role == Behind && v.past[i].unwanted.reached(drainTime, now) {
-			r.Draining = append(r.Draining, s.Address)
-		}
-		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, role)
+		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, v.role(i, now))
 		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, v.past[i].started)
 	}
 	if v.primary < 0 {
 		r.Hint, r.Unconfirmed = v.hint(), v.unconfirmed() >= 0
 	}
 	return r
+}
+
+// role returns the role of a server for the proxy.
+func (v *view) role(i int, now time.Time) Role {
+	role := v.situation(i).role()
+	switch {
+	case v.replaced(i), v.fenced && i == find(v.servers, v.record()):
+		return Outdated
+	case v.past[i].unreachable.reached(downTime, now):
+		return Down
+	case role == StandbyRole && v.servers[i].NoReaders:
+		return Behind
+	}
+	return role
 }
 
 // situation returns the situation of a server.

@@ -109,11 +109,3 @@ func (v *view) unfit(i int) (reason, remedy string) {
 }
 
 func (v *view) exceedsMaxLag(i int) bool { return v.maxLag > 0 && v.past[i].lag > v.maxLag }
-
-// unwanted reports whether the operator wants no readers on a standby, through standby-max-lag or noloadbalance. A
-// replay that merely waits does not count, because a long report causes that itself.
-func (v *view) unwanted(i int) bool {
-	s := v.servers[i]
-	lags := v.exceedsMaxLag(i) && v.measuredPrimary() != nil // without a primary, the lag is an old figure
-	return s.State == Standby && (lags || s.NoReaders)
-}

@@ -1,0 +1,65 @@
+package primary
+
+import (
+	"slices"
+	"time"
+)
+
+// This file decides when the connected readers of a standby must move. That ends their sessions, so another standby
+// must be clearly better.
+
+const (
+	// drainTime is how long a standby must be unwanted, and another standby usable, before readers move. A burst of
+	// writes causes a shorter lag.
+	drainTime = 10 * time.Second
+	// probationTime is how long no lag moves readers back to a standby that they had to leave because of its own lag.
+	probationTime = time.Minute
+)
+
+// The reasons for a drain.
+const (
+	drainForLag = "its lag exceeds standby-max-lag"
+	drainForTag = "it has Patroni's tag noloadbalance"
+)
+
+// unwanted reports whether the operator wants no readers on a standby, through standby-max-lag or noloadbalance. A
+// replay that merely waits does not count, because a long report causes that itself.
+func (v *view) unwanted(i int) bool {
+	s := v.servers[i]
+	lags := v.exceedsMaxLag(i) && v.measuredPrimary() != nil // without a primary, the lag is an old figure
+	return s.State == Standby && (lags || s.NoReaders)
+}
+
+// drainReason returns why the readers of a standby must move, or "" if they may stay.
+func (v *view) drainReason(i int, now time.Time) string {
+	if !v.past[i].unwanted.reached(drainTime, now) || v.role(i, now) != Behind {
+		return ""
+	}
+
+	// For example, two standbys catch up together after a bulk load. The node measures one of them first, but that
+	// standby is not better.
+	steady := func(other past) bool { return other.usable.reached(drainTime, now) }
+	// For example, two standbys lag in turns of 15 s. Without probation, all readers would move at each turn.
+	reliable := func(other past) bool { return steady(other) && now.Sub(other.drained) >= probationTime }
+
+	switch tagged := v.servers[i].NoReaders; {
+	case tagged && slices.ContainsFunc(v.past, steady):
+		return drainForTag
+	case !tagged && slices.ContainsFunc(v.past, reliable):
+		return drainForLag
+	}
+	return ""
+}
+
+// trackDrains records which standbys are usable, and which are draining because of their lag.
+func (v *view) trackDrains(now time.Time) {
+	for i := range v.past {
+		v.past[i].usable.runIf(v.role(i, now) == StandbyRole, now)
+	}
+
+	for i := range v.past {
+		if v.drainReason(i, now) == drainForLag {
+			v.past[i].drained = now
+		}
+	}
+}

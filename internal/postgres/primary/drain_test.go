@@ -1,0 +1,221 @@
+package primary
+
+import (
+	"cmp"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+)
+
+// TestWhichStandbysDrain measures the standby b once a second.
+func TestWhichStandbysDrain(t *testing.T) {
+	v, now := viewOf(entry{Record: on("a", 2)}), start
+	for _, c := range []struct {
+		name, servers string
+		seconds       int
+		lag, maxLag   uint64
+		tagged        bool
+		reason        string
+	}{
+		{name: "replay waits, and there is no limit", seconds: 30, lag: 500},
+		{name: "a burst", seconds: 8, lag: 500, maxLag: 100},
+		{name: "it has caught up", seconds: 2, maxLag: 100},
+		{name: "another burst", seconds: 8, lag: 500, maxLag: 100},
+		{name: "the primary is lost during the burst", servers: "- s s", seconds: 20, maxLag: 100},
+		{name: "a lasting lag", seconds: 13, lag: 500, maxLag: 100, reason: drainForLag},
+		{name: "it has caught up again", seconds: 2, maxLag: 100},
+		{name: "noloadbalance", seconds: 13, tagged: true, reason: drainForTag},
+	} {
+		v.maxLag = c.maxLag
+		for range c.seconds {
+			now = now.Add(time.Second)
+			for i, s := range serversOf(cmp.Or(c.servers, "2> s> s>"), now) {
+				s.Position = 1000
+				if s.Address == "b" {
+					s.Position -= c.lag
+					s.NoReaders = c.tagged
+				}
+				v.observe(i, s)
+				v.step(now)
+			}
+		}
+
+		want := map[string]string{}
+		if c.reason != "" {
+			want["b"] = c.reason
+		}
+		if got := v.roles(now).Draining; !maps.Equal(got, want) {
+			t.Errorf("%s: the draining standbys are %q, want %q", c.name, got, want)
+		}
+	}
+}
+
+// lagTrial has the primary a and its standbys, with standby-max-lag. It measures each server once a second, at a moment
+// that depends on the seed.
+type lagTrial struct {
+	*view
+	rnd     *rand.Rand
+	seconds int   // since the start
+	order   []int // of the measurements within a second
+
+	readers map[string]int // connected readers, by the address of their standby
+	moves   []int          // the seconds in which sessions have ended
+}
+
+const trialMaxLag = 1000
+
+func newLagTrial(seed uint64, standbys ...string) *lagTrial {
+	l := &lagTrial{
+		view:    newView(append([]string{"a"}, standbys...), Record{}, trialMaxLag),
+		rnd:     rand.New(rand.NewPCG(seed, 0)),
+		readers: map[string]int{},
+	}
+	l.members = []Member{{Number: 1, Self: true, Votes: true, Reachable: true}}
+	l.receive(entry{Record: on("a", 1)}, start.Add(-time.Second))
+	l.order = l.rnd.Perm(len(l.servers))
+	for _, address := range standbys {
+		l.readers[address] = 10
+	}
+	l.run(15)
+	return l
+}
+
+// run lets some seconds pass, in which the lag of the given standbys exceeds the limit.
+func (l *lagTrial) run(seconds int, lagging ...string) {
+	l.runWith(seconds, func(s *Server) {
+		if slices.Contains(lagging, s.Address) {
+			s.Position -= 3 * trialMaxLag
+		}
+	})
+}
+
+// runWith lets some seconds pass. change may change each measurement of a standby, which has a small random lag.
+func (l *lagTrial) runWith(seconds int, change func(*Server)) {
+	for range seconds {
+		l.seconds++
+		for turn, i := range l.order {
+			now := start.Add(time.Duration(l.seconds)*time.Second + time.Duration(turn)*100*time.Millisecond)
+			s := Server{Address: l.servers[i].Address, At: now, System: l.known.System, Timeline: 1}
+			s.Started = int64(i + 1)
+			s.Position = 1_000_001 + 10*uint64(l.seconds)
+			if i == 0 {
+				s.State, s.Sends = Writable, true
+			} else {
+				s.State, s.Receives = Standby, true
+				s.Position -= l.rnd.Uint64N(trialMaxLag / 2)
+				change(&s)
+			}
+
+			l.observe(i, s)
+			l.step(now)
+			l.moveReaders(now)
+		}
+	}
+}
+
+// moveReaders ends the sessions on draining standbys as the proxy does, and reconnects them to a usable standby.
+func (l *lagTrial) moveReaders(now time.Time) {
+	for i, from := range l.servers {
+		if l.readers[from.Address] == 0 || l.drainReason(i, now) == "" {
+			continue
+		}
+		for j, to := range l.servers {
+			if l.role(j, now) == StandbyRole {
+				l.readers[to.Address] += l.readers[from.Address]
+				l.readers[from.Address] = 0
+				l.moves = append(l.moves, l.seconds)
+				break
+			}
+		}
+	}
+}
+
+// TestLagInPhase: two standbys exceed the limit and catch up again, within seconds of each other. No session ends.
+func TestLagInPhase(t *testing.T) {
+	for seed := range uint64(10) {
+		l := newLagTrial(seed, "b", "c")
+		either := func() string { return []string{"b", "c"}[l.rnd.IntN(2)] }
+		for range 20 {
+			l.run(l.rnd.IntN(4), either())
+			l.run(1+l.rnd.IntN(40), "b", "c")
+			l.run(l.rnd.IntN(4), either())
+			l.run(2 + l.rnd.IntN(20))
+		}
+		if len(l.moves) > 0 {
+			t.Fatalf("seed %d: sessions end in the seconds %v, want none to end", seed, l.moves)
+		}
+	}
+}
+
+// TestLagOutOfPhase: two standbys exceed the limit in turns. Readers move at most once a minute.
+func TestLagOutOfPhase(t *testing.T) {
+	for seed := range uint64(10) {
+		l := newLagTrial(seed, "b", "c")
+		for range 20 {
+			l.run(1+l.rnd.IntN(40), "b")
+			l.run(1+l.rnd.IntN(40), "c")
+		}
+
+		if len(l.moves) == 0 {
+			t.Fatalf("seed %d: no reader moves, want a lasting lag to move them", seed)
+		}
+		for i := 1; i < len(l.moves); i++ {
+			if l.moves[i]-l.moves[i-1] < 60 {
+				t.Fatalf("seed %d: sessions end in the seconds %v, want a minute between them", seed, l.moves)
+			}
+		}
+	}
+}
+
+// TestRegularTurns: if two standbys lag in turns of 15 s, the readers move once, and then stay.
+func TestRegularTurns(t *testing.T) {
+	l := newLagTrial(0, "b", "c")
+	for range 20 {
+		l.run(15, "b")
+		l.run(15, "c")
+	}
+	if len(l.moves) != 1 {
+		t.Errorf("sessions end in the seconds %v, want that to happen once", l.moves)
+	}
+}
+
+// TestReadersMoveBack: a tag moves readers back to a standby without probation, and a lasting lag does so after it.
+func TestReadersMoveBack(t *testing.T) {
+	wantOn := func(l *lagTrial, when, address string) {
+		t.Helper()
+		if l.readers[address] != 20 {
+			t.Errorf("%s, the readers are %v, want all on %s", when, l.readers, address)
+		}
+	}
+
+	l := newLagTrial(0, "b", "c")
+	l.run(13, "b")
+	wantOn(l, "after 13 s of lag on b", "c")
+	l.run(55, "c")
+	wantOn(l, "after 55 s of lag on c", "c")
+	l.run(8, "c")
+	wantOn(l, "after 63 s of lag on c", "b")
+	l.runWith(13, func(s *Server) { s.NoReaders = s.Address == "b" })
+	wantOn(l, "after 13 s of noloadbalance on b", "c")
+	l.run(13, "c")
+	wantOn(l, "after the tag, and 13 s of lag on c", "b")
+}
+
+// TestUnusableStandbyIsNotBetter: b and c catch up together, while d has no lag, but no free connection either.
+func TestUnusableStandbyIsNotBetter(t *testing.T) {
+	l := newLagTrial(0, "b", "c", "d")
+	for _, lag := range []uint64{3 * trialMaxLag, 0} {
+		l.runWith(20, func(s *Server) {
+			if s.Address == "d" {
+				s.Failure = Busy
+			} else {
+				s.Position -= lag
+			}
+		})
+	}
+	if len(l.moves) > 0 {
+		t.Errorf("sessions end in the seconds %v, want none to end", l.moves)
+	}
+}
