@@ -19,6 +19,7 @@ type Finding struct {
 func Check(ctx context.Context, c Config) (all []Finding) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	c.hosts = newHostTable(&c)
 	probes, servers := make([]*probe, len(c.Servers)), make([]Server, len(c.Servers))
 	var wg sync.WaitGroup
 	for i := range probes {

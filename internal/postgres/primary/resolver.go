@@ -13,14 +13,17 @@ const (
 	lookupWait    = 50 * time.Millisecond // for a lookup if there are addresses from an earlier one
 )
 
+// lookupIsLate is the reason for a lookup that is still running.
+const lookupIsLate = "the name server did not respond in time"
+
 // Lookup returns the IP addresses of a host name.
 type Lookup func(ctx context.Context, host string) ([]string, error)
 
-// resolver resolves one host name in the background, so that a slow name server delays no connection. It keeps the
-// last addresses while lookups fail. It is not safe for concurrent use.
+// resolver resolves one host name in the background, so that a slow name server delays no connection. It begins with
+// the addresses in hosts, and keeps the last addresses while lookups fail. It is not safe for concurrent use.
 type resolver struct {
-	ctx    context.Context // ends the lookups
-	lookup Lookup
+	ctx   context.Context // ends the lookups
+	hosts *hostTable
 
 	host    string
 	ips     []string // the first has accepted the last connection
@@ -31,10 +34,7 @@ type resolver struct {
 
 // newResolver returns a resolver whose lookups end with ctx.
 func (c *Config) newResolver(ctx context.Context) *resolver {
-	if c.Lookup == nil {
-		return &resolver{ctx: ctx, lookup: net.DefaultResolver.LookupHost}
-	}
-	return &resolver{ctx: ctx, lookup: c.Lookup}
+	return &resolver{ctx: ctx, hosts: c.hosts}
 }
 
 type lookupResult struct {
@@ -84,11 +84,11 @@ func (r *resolver) prefer(ip string) {
 // refresh starts a lookup if the last one is old enough, and collects its result.
 func (r *resolver) refresh(ctx context.Context, host string) {
 	if host != r.host {
-		*r = resolver{ctx: r.ctx, lookup: r.lookup, host: host}
+		*r = resolver{ctx: r.ctx, hosts: r.hosts, host: host, ips: slices.Clone(r.hosts.state(host).ips)}
 	}
 	r.collect(nil)
 	if r.pending == nil && time.Since(r.began) >= pollInterval {
-		pending, parent, lookup := make(chan lookupResult, 1), r.ctx, r.lookup
+		pending, parent, lookup := make(chan lookupResult, 1), r.ctx, r.hosts.resolve
 		r.pending, r.began = pending, time.Now()
 		go func() {
 			ctx, cancel := context.WithTimeout(parent, lookupTimeout)
@@ -105,7 +105,7 @@ func (r *resolver) refresh(ctx context.Context, host string) {
 		ctx, cancel = context.WithDeadline(ctx, r.began.Add(lookupWait))
 		defer cancel()
 	}
-	r.err = &net.DNSError{Err: "the name server did not respond in time", Name: host}
+	r.err = &net.DNSError{Err: lookupIsLate, Name: host}
 	r.collect(ctx.Done())
 }
 

@@ -12,12 +12,13 @@ import (
 func TestMissingName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var answer string
-		r := resolver{ctx: t.Context(), lookup: func(context.Context, string) ([]string, error) {
+		config := Config{Lookup: func(context.Context, string) ([]string, error) {
 			if answer == "" {
 				return nil, &net.DNSError{Err: "no such host", IsNotFound: true}
 			}
 			return []string{answer}, nil
 		}}
+		r := resolver{ctx: t.Context(), hosts: newHostTable(&config)}
 
 		for _, c := range []struct{ answer, want string }{
 			{"", ""}, {"10.0.0.1", "10.0.0.1:5432"}, {"", "10.0.0.1:5432"}, {"10.0.0.2", "10.0.0.2:5432"},

@@ -153,11 +153,11 @@ func (v *view) unlisted() (problems []string) {
 	return problems
 }
 
-// Problems returns the problems that concern no server in upstream, with their remedies.
+// Problems returns the problems that Status omits, with their remedies: unlisted members and unresolved host names.
 func (f *Finder) Problems() []string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.view.unlisted()
+	return append(f.view.unlisted(), f.unresolvedHosts()...)
 }
 
 // scopes returns all names under which Patroni may know the cluster, or only "" if there is none.
@@ -300,7 +300,7 @@ func (c *Config) identify(ctx context.Context, m patroniMember, servers []Server
 	defer cancel()
 	for _, address := range m.addresses {
 		if host, port, err := net.SplitHostPort(address); err == nil && !decides {
-			ips, _ := c.newResolver(ctx).lookup(ctx, host) // after an error, there are none
+			ips, _ := c.hosts.lookup(ctx, host) // after an error, there are none
 			for _, ip := range ips {
 				found.resolved = append(found.resolved, net.JoinHostPort(ip, port))
 			}

@@ -25,6 +25,9 @@ import (
 // moment is enough simulated time for a login, a query and a proposal to the group.
 const moment = 10 * time.Millisecond
 
+// missingName is the entry in simulation.names for a name that the name server does not know.
+const missingName = "missing"
+
 // simulation has the servers a, b and c, and a group. At first, a is the primary, and the others are its standbys.
 // The address of a server is also the name of its host.
 type simulation struct {
@@ -38,7 +41,8 @@ type simulation struct {
 	a, b, c   *fakeServer
 	servers   []string // addresses for the nodes that are started next
 	patroni   []string // likewise, the URLs of Patroni
-	names     sync.Map // the IP address of each host name; "" if the lookup hangs
+	names     sync.Map // the IP address of each host name; "" if the lookup hangs; missingName if there is none
+	log       lockedLog
 	nodes     []*node
 }
 
@@ -81,8 +85,8 @@ func (s *simulation) launch(count int) {
 			file = filepath.Join(s.folder, fmt.Sprint(len(s.nodes)))
 		}
 		n.Finder = Start(Config{
-			Servers: s.servers, Group: fakeMember{s.group, uint64(len(s.nodes) + 1)}, Logger: zerolog.Nop(), Lookup: s.lookup,
-			Confirmed: fakeMember{s.confirmed, 0}, File: file,
+			Servers: s.servers, Group: fakeMember{s.group, uint64(len(s.nodes) + 1)}, Lookup: s.lookup,
+			Confirmed: fakeMember{s.confirmed, 0}, File: file, Logger: zerolog.New(&s.log),
 			Patroni: PatroniConfig{
 				APIs: s.patroni, CA: s.authority, OwnStore: len(s.keys.members("")) > 0, Dial: host.Dial,
 				Members: s.keys.members, Keys: s.keys.read,
@@ -110,6 +114,8 @@ func (s *simulation) lookup(ctx context.Context, host string) ([]string, error) 
 	switch {
 	case !ok:
 		return []string{host}, nil
+	case ip == missingName:
+		return nil, &net.DNSError{Err: "no such host", IsNotFound: true}
 	case ip == "":
 		<-ctx.Done()
 		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
@@ -173,6 +179,25 @@ func (s *simulation) isolate(host string) {
 // separate cuts the link between two hosts.
 func (s *simulation) separate(one, other string) {
 	s.network.Cut(func(from, to string) bool { return from == one && to == other || from == other && to == one })
+}
+
+// lockedLog is the log of all nodes. It is safe for concurrent use.
+type lockedLog struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (l *lockedLog) Write(line []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.Write(line)
+}
+
+// count returns how often the log contains a text.
+func (l *lockedLog) count(text string) int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Count(l.text.String(), text)
 }
 
 // timeLog records the times of events. It is safe for concurrent use.
