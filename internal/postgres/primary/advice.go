@@ -193,6 +193,12 @@ func remedyFor(f Failure) string {
 func (v *view) hint() string {
 	some := func(match func(Server) bool) bool { return slices.ContainsFunc(v.servers, match) }
 	at, objectors, unconfirmed := find(v.servers, v.known), v.objectors(), v.unconfirmed()
+	hiddenLeader := slices.IndexFunc(v.servers, func(s Server) bool {
+		return s.State == Silent && s.PatroniUp && s.Report.Leads
+	})
+	// Patroni has no opinion about a server that cannot be queried, for example behind a paused pooler.
+	patroniResponds := hasPatroni(v.servers) || (!v.cutOff && some(func(s Server) bool { return s.PatroniUp }))
+
 	switch {
 	case len(objectors) > 0 && !v.managed():
 		return fmt.Sprintf("Node %d can still reach the primary %s. Connect clients through that node, "+
@@ -209,7 +215,10 @@ func (v *view) hint() string {
 		return remedyFor(Refuses)
 	case some(func(s Server) bool { return s.State == Silent && s.Failure == QueryFails }):
 		return remedyFor(QueryFails)
-	case hasPatroni(v.servers):
+	case hiddenLeader >= 0 && !v.cutOff:
+		return "Patroni reports that " + v.servers[hiddenLeader].Address + " is the primary, but this node cannot " +
+			"query it. Check the server and the network to it. If a pooler is in between, check whether it is paused."
+	case patroniResponds:
 		return "Patroni chooses the primary. If this continues, run patronictl list."
 	case v.managed() && !v.cutOff:
 		return "Patroni chooses the primary, but no Patroni responds. Start Patroni. " + afterPatroni

@@ -251,6 +251,7 @@ type fakeServer struct {
 	started  int64
 	refusal  string // SQLSTATE for logins; "hang" if they get no answer; "blocked" while they wait for a lock; "gss"
 	locked   bool   // a command waits for the connections to end
+	paused   bool   // queries get no answer, as behind a paused pooler
 	open     int    // number of sessions
 	conns    []net.Conn
 }
@@ -320,6 +321,12 @@ func (s *fakeServer) serve(c net.Conn) {
 		request, _ := client.Receive()
 		query, ok := request.(*pgproto3.Query)
 		if !ok {
+			return
+		}
+		var paused bool
+		s.with(func() { paused = s.paused })
+		if paused {
+			_, _ = client.Receive()
 			return
 		}
 		row := s.answer(query.String)

@@ -1,0 +1,39 @@
+package primary
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestPausedPoolers: logins succeed, but no query gets an answer. The node blames Patroni only if no Patroni responds.
+func TestPausedPoolers(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, s *simulation) {
+		wantHint := func(want string) {
+			t.Helper()
+			time.Sleep(15 * time.Second) // for the timeouts
+			for range 40 {
+				time.Sleep(time.Second / 2)
+				if err := s.nodes[0].Err(); err == nil || !strings.Contains(err.Error(), want) {
+					t.Fatalf("the node reports %v, want %q", err, want)
+				}
+			}
+		}
+		a, b, c := s.startPatroni()
+		s.startNodes(1)
+
+		for _, server := range []*fakeServer{s.a, s.b, s.c} {
+			server.with(func() { server.paused = true })
+		}
+		wantHint("Patroni reports that a is the primary, but this node cannot query it")
+
+		a.with(func() { a.leads = false })
+		wantHint("Patroni chooses the primary. If this continues, run patronictl list.")
+
+		for _, p := range []*fakePatroni{a, b, c} {
+			_ = p.api.Close()
+		}
+		wantHint("no Patroni responds")
+	})
+}
