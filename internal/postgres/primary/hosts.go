@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,12 +35,7 @@ func (h hostState) unresolved(now time.Time) bool {
 }
 
 // cause explains why the name is unresolved.
-func (h hostState) cause() string {
-	if h.reason == "" {
-		return lookupIsLate
-	}
-	return h.reason
-}
+func (h hostState) cause() string { return cmp.Or(h.reason, lookupIsLate) }
 
 // hostTable records the lookups of all resolvers of a Finder. It is safe for concurrent use.
 type hostTable struct {
