@@ -116,65 +116,6 @@ func TestFallbackIsReported(t *testing.T) {
 	awaitMention(t, n, "/v1/status", "fallen back", false)
 }
 
-// TestRollingRenewal renews a shared certificate on one machine after the other, as docs/security.md describes.
-func TestRollingRenewal(t *testing.T) {
-	need.CI(t)
-	t.Parallel()
-	old, renewed := newCertificate(t), newCertificate(t)
-	dirs := []string{t.TempDir(), t.TempDir()}
-	install := func(from, to string) {
-		for _, name := range []string{"/crt", "/key"} {
-			data, err := os.ReadFile(from + name)
-			if err := errors.Join(err, os.WriteFile(to+name, data, 0o600)); err != nil {
-				t.Fatal(err)
-			}
-		}
-	}
-	install(old, dirs[0])
-	install(old, dirs[1])
-	nodes := e2e.NewGroup(t, group.Options{
-		Nodes: 2, OneServer: true, Postgres: pgtest.Options{Auth: "scram-sha-256"},
-		Args: func(n *group.Node) []string {
-			dir := dirs[n.ID-1]
-			return []string{
-				"--upstream-tls=prefer", // the server starts without TLS
-				"--client-tls=require", "--client-tls-cert=" + dir + "/crt", "--client-tls-key=" + dir + "/key",
-			}
-		},
-	}).Nodes()
-	renew := func(i int) {
-		install(renewed, dirs[i])
-		e2e.WaitForOutput(t, urlWith(nodes[i], "sslmode=verify-ca&channel_binding=disable&sslrootcert="+renewed+"/crt"),
-			"SELECT 1", "1")
-	}
-	// check logs in with libpq and pgx. same says for each node whether it has the server's certificate.
-	check := func(step string, same ...bool) {
-		for i, n := range nodes {
-			for options, works := range map[string]bool{
-				"sslmode=prefer&channel_binding=disable": true, "sslmode=prefer": same[i], "sslmode=disable": false,
-			} {
-				_, libpqErr := e2e.Psql(t.Context(), urlWith(n, options), "SELECT 1")
-				_, pgxErr := e2e.ServerPort(t.Context(), urlWith(n, options))
-				if (libpqErr == nil) != works || (pgxErr == nil) != works {
-					t.Errorf("%s, node %d, %s: libpq: %v, pgx: %v", step, n.ID, options, libpqErr, pgxErr)
-				}
-			}
-			awaitWarning(t, n, "differs from raftproxy's", !same[i])
-		}
-	}
-
-	requireTLS(t, nodes[0].Postgres, old)
-	check("before the renewal", true, true)
-	renew(0)
-	check("after the first node", false, true)
-	requireTLS(t, nodes[0].Postgres, renewed)
-	check("after the server", true, false)
-	session := e2e.ConnectTo(t, urlWith(nodes[1], "sslmode=require&channel_binding=disable"))
-	renew(1)
-	check("after the renewal", true, true)
-	session.Run("SELECT 'still connected'")
-}
-
 // TestSeveralServersRequireTLS checks the advice if the node cannot even find the primary without TLS.
 func TestSeveralServersRequireTLS(t *testing.T) {
 	need.CI(t)

@@ -2,10 +2,12 @@ package docs
 
 import (
 	"crypto/x509"
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -18,7 +20,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
 )
 
-// TestManagedServer runs docs/managed.md against an imitation of a provider, with and without its pooler.
+// TestManagedServer runs docs/managed.md against an imitation of a provider, with and without its pooler. The nodes
+// read the file that the page writes. The server and the pooler require TLS and SCRAM, as the page says.
 func TestManagedServer(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -32,8 +35,10 @@ func TestManagedServer(t *testing.T) {
 				t.Errorf("the commands print:\n%s", said)
 			}
 
+			s.runExamples(t)
+
 			// A DO block runs in the server, so its call uses the functions of companion-sql.
-			e2e.MustPsql(t, s.url(0, "require"), "DO $$ BEGIN ASSERT raftable('maintenance', 60000) = 'on'; END $$")
+			e2e.MustPsql(t, s.url(0, "verify-full"), "DO $$ BEGIN ASSERT raftable('maintenance', 60000) = 'on'; END $$")
 			if _, err := e2e.Psql(t.Context(), s.url(0, "disable"), "SELECT"); err == nil {
 				t.Error("a client has logged in without TLS")
 			}
@@ -55,6 +60,8 @@ func newManagedSite(t *testing.T, pooled bool) *managedSite {
 	var settings []string
 	g := e2e.NewGroup(t, group.Options{
 		Nodes: 3, OneServer: true, Postgres: pgtest.Options{Auth: "scram-sha-256"},
+		// The longer set-timeout only lets a set outlast an election after the restarts below. No step of the page
+		// relies on this limit, and TestFirstGroup sets a key with the default.
 		Args: func(n *group.Node) []string { return append(e2e.PatientSets(n), settings...) },
 	})
 	s := &managedSite{nodes: g.Nodes(), dir: t.TempDir()}
@@ -67,6 +74,7 @@ func newManagedSite(t *testing.T, pooled bool) *managedSite {
 		must(t, n.Start(t.Context()))
 		must(t, n.WaitReady(t.Context()))
 	}
+	awaitCertificateWarning(t, s.nodes[0], true)
 	return s
 }
 
@@ -78,7 +86,8 @@ func must(t *testing.T, err error) {
 }
 
 // imitateProvider makes a server require TLS, writes its certificate to caFile, and returns its endpoint. Its user app
-// is no superuser, but may use dblink.
+// is no superuser, but may use dblink. A provider lets such a user create that extension. PostgreSQL alone does not,
+// so it already exists.
 func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool) (endpoint string) {
 	must(t, pgtest.Execute(t.Context(), pg.URL(),
 		"CREATE ROLE app LOGIN CREATEROLE PASSWORD 'secret'", "CREATE DATABASE shop OWNER app"))
@@ -101,6 +110,7 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 		Settings: []string{
 			"pool_mode = transaction", "auth_type = scram-sha-256", "client_tls_sslmode = require",
 			"client_tls_cert_file = " + own.CertFile, "client_tls_key_file = " + own.KeyFile,
+			regexp.MustCompile(`ignore_startup_parameters = \w+`).FindString(sections(t, "managed.md", "JDBC")),
 		},
 	})
 }
@@ -109,10 +119,7 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 func (s *managedSite) run(t *testing.T, headings ...string) string {
 	t.Helper()
 	const oneMachine = "mkdir -p certs etc; scp() { :; }; chown() { :; }; systemctl() { :; }\n"
-	script := strings.NewReplacer(
-		"/etc/raftproxy", filepath.Join(s.dir, "etc"), "db.example.com:5432", s.endpoint, "IP:10.0.0.", "IP:127.0.0.",
-		"10.0.0.1:6432", s.nodes[0].Listen, "10.0.0.2:6432", s.nodes[1].Listen, "10.0.0.3:6432", s.nodes[2].Listen,
-	).Replace(strings.Join(blocksIn(sections(t, "managed.md", headings...)), ""))
+	script := s.localize(strings.Join(blocksIn(sections(t, "managed.md", headings...)), ""))
 
 	cmd := exec.CommandContext(t.Context(), "bash", "-e", "-o", "pipefail", "-c", oneMachine+script)
 	cmd.Dir = s.dir
@@ -124,8 +131,55 @@ func (s *managedSite) run(t *testing.T, headings ...string) string {
 	return string(said)
 }
 
+// localize replaces the page's paths and addresses with those of the site.
+func (s *managedSite) localize(text string) string {
+	_, firstPort, _ := net.SplitHostPort(s.nodes[0].Listen)
+	return strings.NewReplacer(
+		"/etc/raftproxy", filepath.Join(s.dir, "etc"), "db.example.com:5432", s.endpoint,
+		"10.0.0.1:6432", s.nodes[0].Listen, "10.0.0.2:6432", s.nodes[1].Listen, "10.0.0.3:6432", s.nodes[2].Listen,
+		"10.0.0.", "127.0.0.", "port: 6432", "port: "+firstPort,
+	).Replace(text)
+}
+
+// runExamples runs the page's programs, which print the key that "Connect" has set.
+func (s *managedSite) runExamples(t *testing.T) {
+	const jdbc = "/usr/share/java/postgresql.jar"
+	npmModules, err := filepath.Abs("../compat/testdata/node/node_modules")
+	must(t, err)
+	node := []string{"env", "NODE_PATH=/usr/share/nodejs:" + npmModules, "node"}
+
+	for _, example := range []struct {
+		heading, frame string
+		probe, run     []string
+	}{
+		{"node-postgres", "%s", append(node, "-e", "require('pg')"), node},
+		{"JDBC", "class Main { public static void main(String[] args) throws Exception { %s } }",
+			[]string{"sh", "-c", "command -v javac && test -e " + jdbc}, []string{"java", "-cp", jdbc}},
+	} {
+		t.Run(example.heading, func(t *testing.T) {
+			if err := exec.CommandContext(t.Context(), example.probe[0], example.probe[1:]...).Run(); err != nil {
+				need.Installed(t, fmt.Errorf("%s is missing: %w", example.heading, err))
+			}
+
+			block := fence.FindStringSubmatch(sections(t, "managed.md", example.heading))
+			language, code := block[2], block[3]
+			file := filepath.Join(t.TempDir(), "main."+language)
+			must(t, os.WriteFile(file, fmt.Appendf(nil, example.frame, s.localize(code)), 0o600))
+
+			cmd := exec.CommandContext(t.Context(), example.run[0], append(example.run[1:], file)...)
+			cmd.Dir = s.dir
+			cmd.Env = []string{e2e.PathVariable()}
+			cmd.Stderr = t.Output()
+			if out, err := cmd.Output(); err != nil || string(out) != "on\n" {
+				t.Errorf("the example prints %q and ends with %v, want \"on\" and no error", out, err)
+			}
+		})
+	}
+}
+
 func (s *managedSite) url(node int, sslmode string) string {
-	return "postgresql://app:secret@" + s.nodes[node].Listen + "/shop?channel_binding=disable&sslmode=" + sslmode
+	return "postgresql://app:secret@" + s.nodes[node].Listen + "/shop?channel_binding=disable&sslmode=" + sslmode +
+		"&sslrootcert=" + filepath.Join(s.dir, "certs", "proxy.crt")
 }
 
 // loseHolder runs the page's transaction up to its COMMIT, and suspends its node. To the pooler, that looks like a
@@ -133,9 +187,9 @@ func (s *managedSite) url(node int, sslmode string) string {
 func (s *managedSite) loseHolder(t *testing.T) {
 	_, example, _ := strings.Cut(sections(t, "managed.md", "Pooled endpoints"), "```sql")
 	untilCommit, _, _ := strings.Cut(example, "COMMIT")
-	e2e.ConnectTo(t, s.url(0, "require")).Run(untilCommit)
+	e2e.ConnectTo(t, s.url(0, "verify-full")).Run(untilCommit)
 
 	must(t, s.nodes[0].Signal(syscall.SIGSTOP))
 	defer func() { must(t, s.nodes[0].Signal(syscall.SIGCONT)) }()
-	e2e.MustPsql(t, s.url(1, "require"), "BEGIN; SELECT raftable_lock('job', 300000); COMMIT")
+	e2e.MustPsql(t, s.url(1, "verify-full"), "BEGIN; SELECT raftable_lock('job', 300000); COMMIT")
 }
