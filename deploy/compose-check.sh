@@ -191,7 +191,7 @@ ensure_images() {
 }
 
 # export_settings sets the variables for the compose files. The kernel chooses the ports, and Go modules are downloaded with
-# the settings of this machine.
+# the settings of this machine. The nodes and the servers get no other settings than in docs/docker.md.
 export_settings() {
 	local name value
 	POSTGRES_PASSWORD=$(od -An -N12 -tx1 /dev/urandom | tr -d ' \n')

@@ -5,14 +5,12 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
-	"github.com/rs/zerolog"
-
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
-	"github.com/raftproxy/raftproxy/proxy"
 )
 
 const (
@@ -41,8 +39,7 @@ func TestApplications(t *testing.T) {
 		code, _, _ := strings.Cut(rest, "```")
 		return code
 	}
-	w := &world{pg: pgtest.New(t, pgtest.Options{Auth: "trust"}), table: startTable(t, zerolog.Nop())}
-	_, w.host, w.port = w.serve(t, proxy.Config{Upstream: w.pg.Addr()})
+	w, asApp := newManualWorld(t)
 	node := []string{"env", nodePath, "node"}
 	for _, p := range []struct {
 		language, frame, packages string
@@ -63,11 +60,12 @@ func TestApplications(t *testing.T) {
 				t.Fatal(err)
 			}
 			cmd := exec.CommandContext(t.Context(), p.run[0], append(p.run[1:], file)...)
-			cmd.Dir, cmd.Env, cmd.Stderr = "testdata", append(w.through(), toolVariables(p.language)...), t.Output()
+			cmd.Dir, cmd.Env, cmd.Stderr = "testdata", slices.Concat(asApp, toolVariables(p.language)), t.Output()
 			if out, err := cmd.Output(); err != nil || string(out) != "5\n" || w.rows(t)["retries"] != "5" {
 				t.Errorf("the program prints %q, and leaves %v: %v", out, w.rows(t), err)
 			}
-			if err := pgtest.Execute(t.Context(), pgtest.URL(w.host+":"+w.port, ""), block("sql")); err != nil {
+			url := "postgresql://app:secret@" + w.host + ":" + w.port + "/postgres"
+			if err := pgtest.Execute(t.Context(), url, block("sql")); err != nil {
 				t.Fatal(err)
 			}
 			if rows := w.rows(t); len(rows) > 0 {

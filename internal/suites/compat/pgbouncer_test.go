@@ -78,6 +78,11 @@ const pooledConnections = 3
 
 // startPgBouncer runs PgBouncer for a server or a proxy until the test ends, and returns its port. Its connections
 // log in as user.
+//
+// It runs in transaction mode, the harder case of docs/sql.md. The other settings favor no outcome. The small pool
+// makes clients share connections more often than the default does. Without max_prepared_statements, PgBouncer itself
+// breaks prepared statements, also without raftproxy. No node restarts here, so server_login_retry never applies.
+// The passwords and the TLS in docs/patroni.md only concern the connection, not the statements that are tested here.
 func startPgBouncer(t *testing.T, host, port, user string) (own string) {
 	t.Helper()
 	settings := []string{"pool_mode = transaction", fmt.Sprint("default_pool_size = ", pooledConnections)}

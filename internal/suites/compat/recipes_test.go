@@ -4,9 +4,6 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/rs/zerolog"
-
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/proxy"
 )
@@ -19,8 +16,7 @@ func TestRecipes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &world{pg: pgtest.New(t, pgtest.Options{Auth: "trust"}), table: startTable(t, zerolog.Nop())}
-	_, w.host, w.port = w.serve(t, proxy.Config{Upstream: w.pg.Addr()})
+	w, asApp := newManualWorld(t)
 	standby, err := w.pg.Standby(t.Context(), "", "")
 	if err != nil {
 		t.Fatal(err)
@@ -31,5 +27,5 @@ func TestRecipes(t *testing.T) {
 		}
 	})
 	_, _, port := w.serve(t, proxy.Config{Upstream: standby.Addr()})
-	w.program(t, w.through(), python, "-B", "python/recipes.py", page, port)
+	w.program(t, asApp, python, "-B", "python/recipes.py", page, port)
 }

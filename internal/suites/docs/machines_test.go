@@ -23,6 +23,8 @@ var machineFiles = flag.String("machine.files", "/",
 	"root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
 
 // TestFirstGroup runs the commands in docs/install.md for existing servers, as they are written, on three machines.
+// Their systemctl starts the unit's command as the unit's user, but without its sandbox. TestPackages covers that with
+// the same paths, under a real systemd.
 func TestFirstGroup(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -90,7 +92,10 @@ func TestReadme(t *testing.T) {
 }
 
 // TestLostMachines disconnects a machine with a node and a machine with a client, which both hold a lock. The first
-// machine also runs the PostgreSQL server of another group.
+// machine also runs the PostgreSQL server of another group, which has the TCP settings of docs/managed.md.
+//
+// All other timeouts have their defaults. The small quota, the missing local socket and the plain connections between
+// the members play no part in noticing a lost machine.
 func TestLostMachines(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -138,7 +143,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 	//nolint:lll // raw string
 	all[0].run(t, functions+`
 bin/raftproxy serve --node-id 1 --peers 1=127.0.0.1:7004 --data-dir /var/lib/raftproxy4 --listen 127.0.0.1:6004 --admin 127.0.0.1:8004 --upstream 10.0.0.2:5432 \
-	--tcp-keepalives-idle 2s --tcp-keepalives-interval 1s --tcp-keepalives-count 2 --tcp-user-timeout 3s --quota 16MiB --local-socket off >/tmp/log4 2>&1 &
+	`+managedTCPFlags(t)+` --quota 16MiB --local-socket off >/tmp/log4 2>&1 &
 bin/raftproxy status --admin 127.0.0.1:8004 --wait 1m
 psql -h 127.0.0.1 -p 6004 -c "SELECT 'before'" -c "SELECT pg_sleep(1000)" >/tmp/running 2>&1 &
 psql -h 127.0.0.1 -p 6004 -c "SELECT 'before'" -c '\! while [ ! -e /tmp/lost ]; do sleep 0.1; done' -c "SELECT 1" >/tmp/next 2>&1 &
@@ -173,6 +178,18 @@ until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
 		}
 		t.Logf("the lock is free after %v", time.Since(began))
 	})
+}
+
+// managedTCPFlags returns the TCP settings of docs/managed.md as flags.
+func managedTCPFlags(t *testing.T) string {
+	t.Helper()
+	var flags []string
+	for line := range strings.Lines(sections(t, "managed.md", "Set up the nodes")) {
+		if strings.HasPrefix(line, "tcp-") {
+			flags = append(flags, "--"+strings.Replace(strings.TrimSpace(line), ": ", "=", 1))
+		}
+	}
+	return strings.Join(flags, " ")
 }
 
 // TestUnit checks the systemd unit with systemd-analyze.

@@ -12,7 +12,8 @@ import (
 )
 
 // TestPatroniMachines runs the commands in docs/install.md for Patroni, as they are written, on three machines. It
-// then moves the state of Patroni to etcd and back, while a client writes.
+// then moves the state of Patroni to etcd and back, while a client writes. Only the old etcd has settings that the
+// manual lacks. It uses port 2389 and raftproxy 2379, the reverse of docs/patroni.md, because raftproxy is there first.
 func TestPatroniMachines(t *testing.T) {
 	need.Night(t, "it runs three machines with Patroni and etcd for minutes")
 	t.Parallel()

@@ -79,7 +79,7 @@ var runbooks = []runbook{
 	{heading: "Certificates expire", before: expire(2)},
 	{
 		heading: "Changing the group",
-		args:    e2e.SteadyLeader,
+		args:    e2e.SteadyLeader, // the commands do not depend on it, but the check of the leader does
 		before:  func(*testing.T, *site) {},
 		after: func(t *testing.T, r *site) {
 			poll.For(t, "two members are left, and the second leads", func() error {
@@ -246,6 +246,10 @@ func expire(id int) func(*testing.T, *site) {
 	}
 }
 
+// TestRunbooks runs the runbooks on nodes with the settings of "Install raftproxy" in docs/install.md, apart from paths
+// and addresses. The nodes have no TLS to clients and share a server without passwords, but the commands only use the
+// admin endpoint and the node's files. TestPatroniMachines rebuilds a machine with all settings of the installation,
+// and TestRecoverAsRoot covers a node that runs as another user than the commands.
 func TestRunbooks(t *testing.T) {
 	need.CI(t)
 	t.Parallel()

@@ -1,4 +1,7 @@
 // Package pgbouncer runs a temporary PgBouncer, which by default admits every client without a password.
+//
+// That default only skips PgBouncer's own check of its clients: it still logs in to Upstream as usual. Apart from its
+// addresses and its user, all other settings have PgBouncer's defaults, unless the test sets them.
 package pgbouncer
 
 import (
