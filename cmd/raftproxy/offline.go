@@ -86,14 +86,15 @@ const pausedAdvice = "Patroni's cluster %s is paused, because its keys may name 
   1. Patroni's settings, such as synchronous_mode and pg_hba, return to their state in this copy of the store.
      Before you start the group, save patroni.dynamic.json from the data directory of the primary, or of a standby.
   2. Start the group, and Patroni everywhere. Wait for Patroni's ttl, and run: patronictl list
-  3. If there is no leader, read the state of each stopped server with pg_controldata.
+  3. Compare the saved file with patronictl show-config, and repair the settings with: patronictl edit-config
+     Keep pause: true. Then wait for Patroni's loop_wait, or a server may start with the old settings.
+  4. If there is no leader, read the state of each stopped server with pg_controldata.
      Ignore its timelines and WAL positions, which can be too low after a crash.
      Take each server's timeline from the last name that ls pg_wal/*.history prints. Without such a file, it is 1.
      If a server on the newest timeline was a primary, start only that server: patronictl restart SCOPE MEMBER
      Otherwise start all standbys in that way, and wait until their pg_last_wal_replay_lsn() stops growing.
      Promote the standby with the highest position on the newest timeline: patronictl failover --candidate MEMBER
      Never start an earlier primary, because it would become the leader.
-  4. Compare the saved file with patronictl show-config, and repair the settings with: patronictl edit-config
   5. When the leader is the right server, run: patronictl resume --wait`
 
 type restoreCmd struct {

@@ -1,0 +1,31 @@
+package main
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// TestPausedAdvice checks that restore prints the manual's steps in the manual's order. The settings must be repaired
+// before a server starts with them.
+func TestPausedAdvice(t *testing.T) {
+	page, err := os.ReadFile("../../docs/patroni.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, _ := strings.Cut(string(page), "### Restore raftproxy\n")
+	section, _, _ = strings.Cut(section, "\n#")
+
+	step := regexp.MustCompile(`patronictl [a-z-]+|pause: true|loop_wait`)
+	want := []string{
+		"patronictl list", "patronictl show-config", "patronictl edit-config", "pause: true", "loop_wait",
+		"patronictl restart", "patronictl failover", "patronictl resume",
+	}
+	for name, text := range map[string]string{"the manual": section, "the advice": pausedAdvice} {
+		if got := step.FindAllString(text, -1); !slices.Equal(got, want) {
+			t.Errorf("%s has the steps %q, want %q", name, got, want)
+		}
+	}
+}
