@@ -91,7 +91,8 @@ func RemedyFor(err error, dir string) string {
 	case NoSpace(err):
 		return "free some space, or choose another path"
 	case errors.Is(err, unix.EROFS):
-		return "choose a path on a writable file system"
+		// The packaged service sees all directories but its own as read-only.
+		return "choose a path on a writable file system, and under systemd add it to ReadWritePaths= in the unit"
 	}
 	return "choose another path"
 }

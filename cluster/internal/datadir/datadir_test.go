@@ -74,3 +74,12 @@ func TestCloseWhileForking(t *testing.T) {
 	}
 	d.Close()
 }
+
+// TestReadOnlyRemedy checks the remedy for a directory that systemd's ProtectSystem= has made read-only.
+func TestReadOnlyRemedy(t *testing.T) {
+	t.Parallel()
+	err := &os.PathError{Op: "mkdir", Path: "/mnt/fast/raftproxy", Err: unix.EROFS}
+	if remedy := RemedyFor(err, err.Path); !strings.Contains(remedy, "ReadWritePaths=") {
+		t.Errorf("the remedy is %q, want it to name ReadWritePaths=", remedy)
+	}
+}
