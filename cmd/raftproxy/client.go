@@ -85,8 +85,9 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 }
 
 func (e endpoint) check() error {
-	if _, _, err := net.SplitHostPort(e.Admin); err != nil {
-		return usage("admin: %q is not host:port. Specify the admin endpoint of a node, such as 127.0.0.1:8001", e.Admin)
+	if _, _, err := net.SplitHostPort(e.Admin); err != nil || config.MayHavePassword(e.Admin) {
+		return usage("admin: %s is not host:port. Specify the admin endpoint of a node, such as 127.0.0.1:8001",
+			config.Quote(e.Admin))
 	}
 	return nil
 }

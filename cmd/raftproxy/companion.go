@@ -6,6 +6,8 @@ import (
 	"net"
 	"regexp"
 	"text/template"
+
+	"github.com/raftproxy/raftproxy/internal/config"
 )
 
 //go:embed companion.sql
@@ -23,7 +25,7 @@ func (c *companionCmd) Run(s streams) error {
 	host, port, err := net.SplitHostPort(c.Proxy)
 	if err != nil || !regexp.MustCompile(`^[A-Za-z0-9.:_-]+$`).MatchString(host) ||
 		!regexp.MustCompile(`^[0-9]+$`).MatchString(port) {
-		return usage("proxy: %s is not an address. Use the form 127.0.0.1:6432", c.Proxy)
+		return usage("proxy: %s is not an address. Use the form 127.0.0.1:6432", config.Quote(c.Proxy))
 	}
 	if !plainName.MatchString(c.Role) {
 		return usage("role: %s is not a plain name. Use lower-case letters, digits and _", c.Role)

@@ -4,9 +4,11 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/cli/runlock"
+	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/sys/terminal"
 )
 
@@ -31,6 +33,9 @@ func (c *lockCmd) Run(s streams) error {
 	}
 	if _, err := exec.LookPath(c.Command[0]); err != nil {
 		return usage("lock: %v", err)
+	}
+	if all := strings.Join(c.Admin, ","); config.MayHavePassword(all) { // a comma may have split the password
+		return endpoint{Admin: all}.check()
 	}
 	for _, address := range c.Admin {
 		if err := (endpoint{Admin: address}).check(); err != nil {

@@ -63,9 +63,13 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		}
 		value := yamlValue.FindStringSubmatch(line)[1]
 		ipv6 := bareIPv6.FindStringSubmatch(value)
+		secret := strings.Contains(line, passwordSetting) || nearest(name) == passwordSetting || MayHavePassword(value)
+		needsQuotes := ipv6 != nil || blankColon.MatchString(value) || (value != "" && yamlOpeners[value[0]] != "")
 		switch {
 		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
 			f.text = "YAML does not allow tabs at the beginning of a line. Use spaces"
+		case secret && needsQuotes:
+			f.text = name + ": YAML does not read the value as text. Write it in quotes"
 		case ipv6 != nil && strings.HasPrefix(value, ipv6[1]):
 			f.text = fmt.Sprintf("%s: YAML reads the [ as the beginning of a list. Write it in quotes, as %q", name, value)
 		case ipv6 != nil:

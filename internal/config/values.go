@@ -41,7 +41,7 @@ func (s *Size) UnmarshalText(text []byte) error {
 		*s = Size(n << unit.shift)
 		return nil
 	}
-	return fmt.Errorf("%q is not a size. Use the form 1048576, 64kB or 16MiB", in)
+	return fmt.Errorf("%s is not a size. Use the form 1048576, 64kB or 16MiB", Quote(in))
 }
 
 // String formats the size with the largest unit that divides it.
@@ -90,7 +90,7 @@ func decodeNumber(ctx *kong.DecodeContext, target reflect.Value) (err error) {
 		target.SetInt(n)
 	}
 	if err != nil {
-		return fmt.Errorf("use a whole number, not %q", text)
+		return fmt.Errorf("use a whole number, not %s", Quote(text))
 	}
 	return nil
 }
@@ -113,7 +113,7 @@ func (switchMapper) Decode(ctx *kong.DecodeContext, target reflect.Value) error 
 	case "off", "false", "no", "0":
 		target.SetBool(false)
 	default:
-		return fmt.Errorf("use on or off, not %q", text)
+		return fmt.Errorf("use on or off, not %s", Quote(text))
 	}
 	return nil
 }
@@ -157,7 +157,10 @@ func (p *Peers) add(text string) error {
 		id, address, ok := strings.Cut(member, "=")
 		n, err := strconv.ParseUint(strings.TrimSpace(id), 10, 64)
 		if !ok || err != nil {
-			return fmt.Errorf("%q is not a member. Use the form 1=10.0.0.1:7001", member)
+			if MayHavePassword(text) {
+				member = text // a comma may have split the password
+			}
+			return fmt.Errorf("%s is not a member. Use the form 1=10.0.0.1:7001", Quote(member))
 		}
 		if _, twice := (*p)[n]; twice {
 			return fmt.Errorf("member %d is listed twice", n)

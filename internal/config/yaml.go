@@ -151,7 +151,8 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		key, value := root.Content[i], root.Content[i+1]
 		switch {
 		case !validKey(key.Value):
-			fault(key.Line, "unknown setting %q%s", key.Value, suggestion(key.Value))
+			name := nameIn(key.Value)
+			fault(key.Line, "unknown setting %q%s", name, suggestion(name))
 		case seen[key.Value] > 0:
 			fault(key.Line, "%s is already set in line %d", key.Value, seen[key.Value])
 		case value.Tag == "!!null":
@@ -163,7 +164,9 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 			if err == nil {
 				text, err = asText(value, key.Value == "peers")
 			}
-			if err != nil {
+			if err != nil && (key.Value == passwordSetting || MayHavePassword(value.Value)) {
+				fault(value.Line, "%s: YAML does not read the value as text. Write it in quotes", key.Value)
+			} else if err != nil {
 				fault(value.Line, "%s: %s", key.Value, Plain(err))
 			} else if err := checkValue(key.Value, text); err != nil {
 				fault(key.Line, "%s", Plain(err))
@@ -187,16 +190,26 @@ var badTime = regexp.MustCompile(`expected duration but got (".*?"): .*`)
 func Plain(err error) string {
 	text := oneLine(err).Error()
 	if file := (*fs.PathError)(nil); errors.As(err, &file) { // only the file in the setting config can cause this error
+		if MayHavePassword(file.Path) {
+			file.Path = "the file"
+		}
 		return fmt.Sprintf("config: cannot read %s (%v). Name a file that raftproxy can read", file.Path, file.Err)
 	}
 	if got := badValue.FindStringSubmatch(text); got != nil {
 		if got[1] == "EOL" {
 			return badValue.ReplaceAllString(text, "has no value. Add a value")
 		}
+		if strings.HasPrefix(text, "--"+passwordSetting) || MayHavePassword(got[1]) {
+			return badValue.ReplaceAllString(text, "the value looks like a flag. Write it with =")
+		}
 		return badValue.ReplaceAllString(text, "$1 looks like a flag. If it is the value, write it with =")
 	}
 	text = unmarshal.ReplaceAllString(text, "")
-	return badTime.ReplaceAllString(text, "$1 is not a duration. Use the form 500ms, 5s or 1m30s")
+	value := "$1"
+	if got := badTime.FindStringSubmatch(text); got != nil && MayHavePassword(got[1]) {
+		value = "the value"
+	}
+	return badTime.ReplaceAllString(text, value+" is not a duration. Use the form 500ms, 5s or 1m30s")
 }
 
 // asText converts a value to the format of the flag. It separates the items of a list by commas. If pairs is set, it
@@ -228,6 +241,20 @@ func asText(n *yaml.Node, pairs bool) (string, error) {
 		items = items[:len(items)/2]
 	}
 	return strings.Join(items, ","), nil
+}
+
+// nameIn returns the key of a setting without a value that has become a part of it, and may be a password. For example,
+// YAML reads {upstream-password:secret} as one key, because the space is missing.
+func nameIn(key string) string {
+	separators := ":="
+	if strings.HasPrefix(key, passwordSetting) {
+		separators += " \t"
+	}
+
+	if i := strings.IndexAny(key, separators); i >= 0 {
+		return key[:i+1] + "…"
+	}
+	return key
 }
 
 // suggestion returns a hint with the setting whose name is most similar to an unknown one, or "" if none is similar.
@@ -269,9 +296,13 @@ func editDistance(a, b string) int {
 	return row[len(b)]
 }
 
+// unknownAnchor matches the error for a word that begins with *, such as a password without quotes.
+var unknownAnchor = regexp.MustCompile(`unknown anchor '.*' referenced`)
+
 // oneLine joins the lines of a decoder error.
 func oneLine(err error) error {
-	lines := strings.Split(err.Error(), "\n")
+	text := unknownAnchor.ReplaceAllString(err.Error(), "a value that begins with * is an alias. Write it in quotes")
+	lines := strings.Split(text, "\n")
 	for i := range lines {
 		lines[i] = strings.TrimSpace(lines[i])
 	}

@@ -1,0 +1,37 @@
+package config
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+)
+
+// passwordSetting is the only setting whose value is a password.
+const passwordSetting = "upstream-password"
+
+// credentials matches a connection string with a password, which people paste into other settings:
+// postgresql://app:secret@db/shop, or host=db password=secret.
+var credentials = regexp.MustCompile(`(?is):.*@|(password|pwd)\s*=`)
+
+// MayHavePassword reports whether a message must not repeat a text.
+func MayHavePassword(text string) bool { return credentials.MatchString(text) }
+
+// Quote returns a value in quotes for a message, or "the value" if it may contain a password.
+func Quote(value string) string {
+	if MayHavePassword(value) {
+		return "the value"
+	}
+	return strconv.Quote(value)
+}
+
+// Conceal replaces the description of a problem if the value of its setting may contain a password. It looks at the
+// whole value, because a comma in a password splits it between two items of a list.
+func (s *Settings) Conceal(p Problem) Problem {
+	all := All()
+	i := slices.IndexFunc(all, func(setting Setting) bool { return setting.Name == p.Setting })
+	if i >= 0 && MayHavePassword(fmt.Sprint(s.field(all[i]))) && p.Text != isConnectionString {
+		p.Text = "is not valid, and its value is not shown because it may contain a password"
+	}
+	return p
+}
