@@ -45,6 +45,7 @@ x-raftproxy: &raftproxy
     RAFTPROXY_PEERS: 1=raftproxy1:7001,2=raftproxy2:7001,3=raftproxy3:7001
     RAFTPROXY_RAFT_LISTEN: 0.0.0.0:7001
     RAFTPROXY_LISTEN: 0.0.0.0:6432
+    RAFTPROXY_METRICS_LISTEN: 0.0.0.0:9001
     RAFTPROXY_DRAIN_TIMEOUT: 30s
     RAFTPROXY_QUOTA: 256MiB
   # The table is in /dev/shm. It needs as much as the quota, and more than twice as much while a larger segment replaces the

@@ -57,9 +57,9 @@ COPY --from=build /out/bin/raftproxy /usr/local/bin/raftproxy
 USER 65532:65532
 ENV RAFTPROXY_DATA_DIR=/var/lib/raftproxy
 VOLUME /var/lib/raftproxy
-# The ports for clients and for the other members. The admin endpoint requires no password, so it only listens on the
-# container's loopback.
-EXPOSE 6432 7001
+# The ports for clients, for the other members, and for metrics-listen. The admin endpoint requires no password, so it
+# only listens on the container's loopback.
+EXPOSE 6432 7001 9001
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["/usr/local/bin/raftproxy", "status", "--ready"]
 ENTRYPOINT ["/usr/local/bin/raftproxy"]

@@ -55,6 +55,7 @@ x-raftproxy: &raftproxy
     RAFTPROXY_PEERS: 1=raftproxy1:7001,2=raftproxy2:7001,3=raftproxy3:7001
     RAFTPROXY_RAFT_LISTEN: 0.0.0.0:7001
     RAFTPROXY_LISTEN: 0.0.0.0:6432
+    RAFTPROXY_METRICS_LISTEN: 0.0.0.0:9001
     RAFTPROXY_UPSTREAM: postgres1:5432,postgres2:5432,postgres3:5432
     RAFTPROXY_UPSTREAM_PASSWORD: ${MONITOR_PASSWORD:?choose a password for the role raftproxy}
     RAFTPROXY_DRAIN_TIMEOUT: 30s

@@ -38,7 +38,8 @@ func Check(s *config.Settings) error {
 	}
 	e, wrong := &SettingsError{Transient: true}, map[string]bool{}
 	addTransient := func(setting, text string) { // for problems that depend on the state of the machine
-		e.Lines = append(e.Lines, s.File.Position(setting)+config.Problem{Setting: setting, Text: text}.String())
+		p := s.Conceal(config.Problem{Setting: setting, Text: text})
+		e.Lines = append(e.Lines, s.File.Position(setting)+p.String())
 		wrong[setting] = true
 	}
 	add := func(setting, text string) {

@@ -71,6 +71,26 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 	return problems, append(warnings, certificateWarning(s, &certificates)...)
 }
 
+// ReachWarning returns a warning if upstream names one server, and that server does not respond as PostgreSQL does. It
+// does not log in. A running node does not need it, because it logs that PostgreSQL is not accepting connections.
+func ReachWarning(s *config.Settings) []config.Problem {
+	if s.SeveralServers() {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(context.Background(), offerTimeout)
+	defer cancel()
+	address := s.Upstreams()[0]
+	if _, err := pgprobe.OffersTLS(ctx, address); err != nil {
+		return []config.Problem{{
+			Setting: "upstream",
+			Text:    fmt.Sprintf("cannot connect to %s (%v)", address, cause(err)),
+			Remedy:  "start the server, or check its host, its port and the firewall",
+		}}
+	}
+	return nil
+}
+
 // certificateWarning returns a warning if the certificate of a server differs from raftproxy's. Clients with channel
 // binding cannot log in to such a server, because their login is bound to the certificate that raftproxy presents.
 func certificateWarning(s *config.Settings, certificates *sync.Map) []config.Problem {

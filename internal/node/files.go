@@ -4,6 +4,7 @@ import (
 	"math"
 	"syscall"
 
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/config"
 )
 
@@ -24,8 +25,18 @@ func fileLimit() uint64 {
 	return min(files.Cur, math.MaxInt32)
 }
 
+// reservedFiles returns ownFiles, plus the files for the connections to metrics-listen.
+func reservedFiles(s *config.Settings) int {
+	if s.ServesMetrics() {
+		return ownFiles + admin.MonitorConnections
+	}
+	return ownFiles
+}
+
 // neededFiles returns the number of open files for max-clients sessions and for the node itself.
-func neededFiles(s *config.Settings) uint64 { return uint64(2*s.MaxClients + refusalFiles + ownFiles) }
+func neededFiles(s *config.Settings) uint64 {
+	return uint64(2*s.MaxClients + refusalFiles + reservedFiles(s))
+}
 
 // wantedFiles returns a limit of open files that is enough for neededFiles and for the clients of etcd's API.
 func wantedFiles(s *config.Settings) uint64 {
@@ -43,8 +54,9 @@ func clientFiles(s *config.Settings, limit func() uint64) func() int {
 	if s.EtcdListen != "" {
 		etcdFiles = etcdLimits(s).Connections
 	}
+	reserved := reservedFiles(s)
 	return func() int {
 		all := int(limit())
-		return max(all-ownFiles-etcdFiles(), all/4)
+		return max(all-reserved-etcdFiles(), all/4)
 	}
 }

@@ -109,6 +109,7 @@ type node struct {
 	metrics     *metrics.Metrics
 	load        func() (*cluster.Node, error)
 	admin       *admin.Server              // nil if the admin endpoint is off
+	monitor     *admin.Monitor             // nil if metrics-listen is off
 	local       *local.Server              // nil if there is no local socket
 	clients     []net.Listener             // for listen, and then for listen-standby
 	finder      atomic.Pointer[finder]     // nil if upstream names one server
@@ -129,7 +130,7 @@ func newNode(s *config.Settings, version string, log zerolog.Logger) *node {
 		version:  version,
 		log:      log.With().Str("part", "node").Logger(),
 		parts:    log,
-		failed:   make(chan error, len(s.Listen)+len(s.ListenStandby)+3),
+		failed:   make(chan error, len(s.Listen)+len(s.ListenStandby)+4),
 	}
 	n.upstream.probe = n.checkPostgres
 	n.metrics = metrics.New(version, n.state)
@@ -284,8 +285,8 @@ func (n *node) serve(setting string, do func() error) {
 	}()
 }
 
-// bind listens on all addresses, and starts the admin endpoint.
-func (n *node) bind() (err error) {
+// bind listens on all addresses, and starts the HTTP endpoints.
+func (n *node) bind() error {
 	for _, address := range slices.Concat(n.settings.Listen, n.settings.ListenStandby) {
 		l, err := listen(n.settings.ListenNetwork(address), address)
 		if err != nil {
@@ -299,17 +300,14 @@ func (n *node) bind() (err error) {
 			return localSocketError(path, err)
 		}
 	}
-	if err := n.bindEtcd(); err != nil || n.settings.Admin == config.Off {
+
+	if err := n.bindEtcd(); err != nil {
 		return err
 	}
-	n.adminL, err = listen("tcp", n.settings.Admin)
-	if err != nil {
-		return listenError("admin", n.settings.Admin, err)
+	if err := n.serveMonitor(); err != nil {
+		return err
 	}
-	n.admin = admin.New(n.adminOptions())
-	n.log.Info().Str("address", n.adminL.Addr().String()).Msg("admin endpoint is up")
-	n.serve("admin", func() error { return n.admin.Serve(n.adminL) })
-	return nil
+	return n.serveAdmin()
 }
 
 // run serves clients until a signal stops the node, and then drains the sessions. It returns an error if a listener
@@ -436,6 +434,9 @@ func (n *node) closeAll() error {
 	}
 	if n.etcd != nil {
 		_ = n.etcd.Close()
+	}
+	if n.monitor != nil {
+		_ = n.monitor.Close()
 	}
 	if n.admin != nil {
 		ctx, cancel := context.WithTimeout(context.Background(), adminGrace)

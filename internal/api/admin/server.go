@@ -292,9 +292,10 @@ func localHost(host string) bool {
 	return host == "localhost" || net.ParseIP(strings.Trim(host, "[]")) != nil
 }
 
-func (s *Server) alive(context.Context, *request) (any, error) {
-	return map[string]bool{"alive": true}, nil
-}
+// aliveResponse is the response to GET /healthz.
+var aliveResponse = map[string]bool{"alive": true}
+
+func (s *Server) alive(context.Context, *request) (any, error) { return aliveResponse, nil }
 
 func (s *Server) metrics(_ context.Context, r *request) (any, error) {
 	s.o.Metrics.ServeHTTP(r.w, r.Request)
@@ -303,18 +304,24 @@ func (s *Server) metrics(_ context.Context, r *request) (any, error) {
 
 func (s *Server) status(context.Context, *request) (any, error) { return s.o.Status(), nil }
 
-// ready runs all checks in parallel, except those in the parameter exclude.
 func (s *Server) ready(_ context.Context, r *request) (any, error) {
-	ctx, cancel := context.WithTimeout(r.Context(), checkTimeout)
-	defer cancel()
+	serveReadiness(r.w, r.Request, s.o.Checks)
+	return responded{}, nil
+}
+
+// serveReadiness runs the checks in parallel, except those in the parameter exclude, and responds with their results.
+func serveReadiness(w http.ResponseWriter, r *http.Request, known []Check) {
 	excluded := r.URL.Query()["exclude"]
 	slices.Sort(excluded)
 	excluded = slices.Compact(excluded)
-	checks := slices.DeleteFunc(slices.Clone(s.o.Checks), func(c Check) bool { return slices.Contains(excluded, c.Name) })
-	if len(checks)+len(excluded) != len(s.o.Checks) {
-		return nil, &httpError{http.StatusBadRequest,
-			&Failure{Message: fmt.Sprintf("unknown check in exclude: %q", excluded)}}
+	checks := slices.DeleteFunc(slices.Clone(known), func(c Check) bool { return slices.Contains(excluded, c.Name) })
+	if len(checks)+len(excluded) != len(known) {
+		respond(w, http.StatusBadRequest, &Failure{Message: fmt.Sprintf("unknown check in exclude: %q", excluded)})
+		return
 	}
+
+	ctx, cancel := context.WithTimeout(r.Context(), checkTimeout)
+	defer cancel()
 	all := Readiness{Ready: true, Checks: make([]CheckResult, len(checks))}
 	var wg sync.WaitGroup
 	for i, c := range checks {
@@ -326,14 +333,13 @@ func (s *Server) ready(_ context.Context, r *request) (any, error) {
 		})
 	}
 	wg.Wait()
+
 	status := http.StatusOK
-	for _, c := range all.Checks {
-		if !c.OK {
-			all.Ready, status = false, http.StatusServiceUnavailable
-		}
+	if slices.ContainsFunc(all.Checks, func(c CheckResult) bool { return !c.OK }) {
+		all.Ready = false
+		status = http.StatusServiceUnavailable
 	}
-	respond(r.w, status, all)
-	return responded{}, nil
+	respond(w, status, all)
 }
 
 // respond writes v as JSON.

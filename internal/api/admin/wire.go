@@ -1,6 +1,7 @@
 // Package admin provides the admin HTTP endpoint of a node, and the client that the command line uses. The endpoint
 // serves operators and scripts: it has the health, readiness and status of the node, and access to the table. The
-// package does not depend on the implementation of the table, but declares the interfaces that it needs.
+// package does not depend on the implementation of the table, but declares the interfaces that it needs. Monitor is a
+// second endpoint, with only the health checks and the metrics.
 package admin
 
 import (

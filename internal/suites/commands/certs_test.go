@@ -53,7 +53,7 @@ func TestCerts(t *testing.T) {
 	settings := func(command, node string, f certs.Files) []string {
 		return []string{
 			command, "--node-id", node, "--peers=1=192.0.2.1:1,2=192.0.2.2:1", "--data-dir", data,
-			"--listen", filepath.Join(dir, "s"), "--admin=off",
+			"--listen", filepath.Join(dir, "s"), "--admin=off", "--upstream", e2e.StandIn(t),
 			"--raft-tls-cert", f.Cert, "--raft-tls-key", f.Key, "--raft-tls-ca", f.CA,
 		}
 	}

@@ -50,10 +50,13 @@ func TestDashboard(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	need.Program(t, "prometheus")
-	g := e2e.NewGroup(t, group.Options{Nodes: 3, Etcd: true})
+	addresses := []string{pgtest.FreeAddress(t), pgtest.FreeAddress(t), pgtest.FreeAddress(t)}
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Etcd: true, Args: func(n *group.Node) []string {
+		return []string{"--metrics-listen", addresses[n.ID-1]}
+	}})
 	var targets []string
-	for _, n := range g.Nodes() {
-		targets = append(targets, "'"+n.Admin+"'")
+	for _, address := range addresses {
+		targets = append(targets, "'"+address+"'")
 	}
 	port, err := pgtest.FreePort()
 	if err != nil {

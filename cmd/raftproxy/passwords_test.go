@@ -1,0 +1,91 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// wantNoPassword runs a command line, and fails if the output has a part of the passwords in these tests.
+func wantNoPassword(t *testing.T, args ...string) (code int) {
+	t.Helper()
+	var out strings.Builder
+	code = run(args, streams{nil, &out, &out}, func(int) {})
+	if strings.Contains(out.String(), "hush") {
+		t.Errorf("raftproxy %q prints the password: %s", args, out.String())
+	}
+	return code
+}
+
+// TestPastedPasswords pastes connection strings into every setting.
+func TestPastedPasswords(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	dir := t.TempDir()
+	valid := []string{"check-config", "--node-id=1", "--data-dir=" + dir, "--raft-address=127.0.0.1:7001",
+		"--upstream=" + e2e.StandIn(t)}
+
+	for _, value := range []string{
+		"postgresql://app:hush1,hush2@db.invalid:5432/shop",
+		"host=db.invalid password='hush1 hush2'",
+		"1=jdbc:postgresql://db.invalid/shop?password=hush1,hush2",
+	} {
+		for _, setting := range config.All() {
+			wantNoPassword(t, append(valid, "--"+setting.Name+"="+value)...)
+		}
+		wantNoPassword(t, "status", "--admin", value)
+		wantNoPassword(t, "lock", "--admin", value, "job", "true")
+		wantNoPassword(t, "companion-sql", "--proxy", value)
+	}
+}
+
+// TestMistypedPasswords makes the mistakes after which a parser usually quotes its input.
+func TestMistypedPasswords(t *testing.T) {
+	t.Parallel()
+	for _, flags := range [][]string{
+		{"--upstream-password", "-hush"},
+		{"--upstream-password", "--hush"},
+		{"--upstream-password", "hush1", "hush2"},
+		{"--upstream-password", "hush\xff"},
+		{"--upstream-pasword=hush"},
+		{"--upstream", "host=db", "password=hush"},
+	} {
+		if code := wantNoPassword(t, append([]string{"check-config"}, flags...)...); code != exitUsage {
+			t.Errorf("the exit code for %q is %d, want %d", flags, code, exitUsage)
+		}
+	}
+
+	file := filepath.Join(t.TempDir(), "raftproxy.yaml")
+	for _, text := range []string{
+		"upstream-password: @hush",
+		"upstream-password: *hush",
+		"upstream-password: *:hush",
+		"upstream-password: hush1: hush2",
+		"upstream-password: [::1]hush",
+		"upstream-password: !!int hush",
+		"upstream-password: {hush: 1, hush: 2}",
+		"upstream-password: [*hush]",
+		"upstream-password:\n  %hush",
+		"upstream-password:hush1: hush2",
+		"upstream-password=hush1: hush2",
+		"upstream-password hush1: hush2",
+		"upstream-pasword: @hush",
+		"upstream: host=db password=hush1: hush2",
+		"upstream: postgresql://app:hush@[::1]:5432/shop",
+		"patroni-api: [http://admin:hush@db1:8008/cluster]",
+	} {
+		if err := os.WriteFile(file, []byte("node-id: 1\n"+text+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		t.Run(text, func(t *testing.T) {
+			if code := wantNoPassword(t, "check-config", "--config", file); code != exitUsage {
+				t.Errorf("the exit code is %d, want %d", code, exitUsage)
+			}
+		})
+	}
+}
