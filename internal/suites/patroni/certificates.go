@@ -8,6 +8,7 @@ import (
 	"encoding/pem"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -15,24 +16,38 @@ import (
 // certificateLife is the validity of a certificate that must not expire during a test.
 const certificateLife = 29 * 24 * time.Hour
 
-// certificate and key return the names of the files with which raftproxy and Patroni authenticate to each other.
-func (c *cluster) certificate() string { return filepath.Join(c.dir, "tls.crt") }
-func (c *cluster) key() string         { return filepath.Join(c.dir, "tls.key") }
+// certs returns the name of a file in the folder with all certificates and keys.
+func (c *cluster) certs(name string) string { return filepath.Join(c.dir, "certs", name) }
 
-// createCertificate creates one certificate for all machines, which is its own authority, and one for the REST API.
-func (c *cluster) createCertificate() error {
+// certificate and key return the names of the files with which raftproxy and Patroni authenticate to each other.
+func (c *cluster) certificate() string { return c.certs("etcd.crt") }
+func (c *cluster) key() string         { return c.certs("etcd.key") }
+
+// createCertificates creates the certificates of docs/install.md, and another for the REST API.
+func (c *cluster) createCertificates(binary string) error {
 	var names []string
 	for _, m := range c.machines {
 		names = append(names, "IP:"+m.address())
 	}
-	err := execute("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test",
-		"-addext", "subjectAltName="+strings.Join(names, ","),
-		"-out", c.certificate(), "-keyout", c.key())
-	if err != nil {
-		return err
+	selfSigned := func(name string) []string {
+		return []string{
+			"openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "3650", "-subj", "/CN=" + name,
+			"-addext", "subjectAltName=" + strings.Join(names, ","),
+			"-out", c.certs(name + ".crt"), "-keyout", c.certs(name + ".key"),
+		}
 	}
-	if err := os.Chmod(c.key(), 0o644); err != nil { // it only protects this test
-		return err
+
+	for _, command := range [][]string{
+		{"env", "--chdir", c.dir, binary, "certs", "ensure", "--nodes", strconv.Itoa(machines)},
+		{"env", "--chdir", c.certs(""), "sh", "-c", "cp member-*/member-* ."},
+		selfSigned("etcd"),
+		selfSigned("server"),
+		{"cp", c.certs("server.crt"), c.certs("server-ca.crt")},
+		{"chown", "-R", "postgres:", c.certs("")},
+	} {
+		if err := execute(command...); err != nil {
+			return err
+		}
 	}
 	return c.issue(time.Now().Add(certificateLife))
 }

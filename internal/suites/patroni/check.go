@@ -155,8 +155,10 @@ func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	defer cancel()
 	r := row{client: c.id, n: c.next}
 	c.next++
+	// inet_server_addr would return 127.0.0.1 behind a pooler on the server's machine.
 	err := conn.QueryRow(ctx, `INSERT INTO numbers VALUES ($1, $2)
-		RETURNING host(inet_server_addr()), current_setting('synchronous_standby_names') <> ''`, c.id, r.n).
+		RETURNING split_part(current_setting('listen_addresses'), ',', 1),
+			current_setting('synchronous_standby_names') <> ''`, c.id, r.n).
 		Scan(&r.server, &r.synced)
 	if err != nil {
 		return err

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -11,7 +10,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -22,7 +20,7 @@ import (
 
 const (
 	machines     = 3
-	scope        = "test"          // name of Patroni's cluster
+	scope        = "main"          // name of Patroni's cluster
 	password     = "secret"        // password of all roles
 	startLimit   = 3 * time.Minute // until the first primary accepts writes
 	recoverLimit = 5 * time.Minute // until a cluster is complete again
@@ -44,7 +42,9 @@ type options struct {
 	https       bool          // Patroni's REST API uses TLS
 	nameless    bool          // its certificate names no host
 	synchronous bool          // commits wait for a standby
-	failsafe    bool          // Patroni's failsafe_mode
+	demotes     bool          // Patroni's failsafe_mode is off, as it always is with etcd
+	discovers   bool          // the nodes lack patroni-api, and find the URLs in Patroni's keys
+	unprepared  bool          // the clients use no named statements, which a pooler may not support
 	namespace   string        // of Patroni's keys; "": the default
 	patience    time.Duration // how long clients wait for a write; 0: usualPatience
 	watchdog    bool
@@ -57,6 +57,7 @@ type cluster struct {
 	options
 	dir      string
 	machines []*machine
+	manual   manual
 
 	mu   sync.Mutex
 	lost map[[2]*machine]int // number of faults that lose the packets from the first machine to the second
@@ -68,6 +69,10 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 		options: o,
 		dir:     filepath.Join(*dir, strings.ReplaceAll(o.name, " ", "-")),
 		lost:    make(map[[2]*machine]int),
+	}
+	c.manual, err = readManual()
+	if err != nil {
+		return nil, err
 	}
 	defer func() {
 		if err != nil {
@@ -95,7 +100,7 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 		m.https = o.https
 		c.machines = append(c.machines, m)
 	}
-	if err := c.createCertificate(); err != nil {
+	if err := c.createCertificates(binary); err != nil {
 		return nil, err
 	}
 	for _, m := range c.machines {
@@ -122,7 +127,7 @@ func (c *cluster) startServices(ctx context.Context, m *machine, binary string) 
 		return errors.Join(c.startHAProxy(ctx, m), c.startPatroni(ctx, m))
 	}
 	if c.whole {
-		if err := c.startPgBouncer(ctx, m); err != nil {
+		if err := c.startPgBouncer(ctx, m, proxyPort); err != nil {
 			return err
 		}
 	}
@@ -158,75 +163,6 @@ func (c *cluster) startRaftproxy(ctx context.Context, m *machine, binary string)
 	return m.serve(ctx, "raftproxy", append([]string{binary, "serve"}, c.settings(m, c.machines)...)...)
 }
 
-// settings returns the flags of the node on a machine, which routes clients to the given servers.
-func (c *cluster) settings(m *machine, servers []*machine) []string {
-	var peers []string
-	for i, address := range c.addresses(7000) {
-		peers = append(peers, fmt.Sprintf("%d=%s", i+1, address))
-	}
-	var upstream []string
-	for _, one := range servers {
-		upstream = append(upstream, one.address()+":5432")
-	}
-	args := []string{
-		"--node-id", strconv.Itoa(m.number), "--peers", strings.Join(peers, ","), "--raft-insecure",
-		"--data-dir", m.raftDir(), "--listen", fmt.Sprintf("%s:%d", m.address(), proxyPort),
-		"--upstream", strings.Join(upstream, ","), "--upstream-password", password,
-	}
-	entries := 200 // few enough that a restarted member often needs a snapshot
-	if c.whole {
-		entries = 2000
-		args = append(args, "--listen-standby", fmt.Sprint(m.address(), ":", standbyPort))
-	}
-	args = append(args, "--raft-snapshot-entries", strconv.Itoa(entries), "--raft-log-overhead", strconv.Itoa(entries/10))
-	if c.https {
-		args = append(args, "--patroni-tls-ca", c.certificate())
-	}
-	if c.nameless {
-		args = append(args, "--patroni-tls", "verify-ca")
-	}
-	if c.etcd || c.namespace != "" {
-		for _, one := range servers {
-			args = append(args, "--patroni-api", one.api())
-		}
-	}
-	if c.etcd {
-		return args
-	}
-	return append(args, c.storeSettings(m)...)
-}
-
-// storePort is the port of raftproxy's etcd API. It differs from etcd's port, so that both can run during a move.
-const storePort = 2389
-
-// storeSettings returns the flags with which a node serves as Patroni's store.
-func (c *cluster) storeSettings(m *machine) []string {
-	if *local {
-		return []string{"--etcd-listen", fmt.Sprint("127.0.0.1:", storePort)}
-	}
-	return []string{
-		"--etcd-listen", fmt.Sprint(m.address(), ":", storePort), "--etcd-tls-cert", c.certificate(),
-		"--etcd-tls-key", c.key(), "--etcd-tls-ca", c.certificate(),
-	}
-}
-
-// object is an object in JSON.
-type object = map[string]any
-
-// store returns the section etcd3 of Patroni's configuration, for etcd or for raftproxy.
-func (c *cluster) store(etcd bool) object {
-	switch {
-	case etcd:
-		return object{"hosts": c.addresses(2379)}
-	case *local:
-		return object{"host": fmt.Sprint("127.0.0.1:", storePort)}
-	}
-	return object{
-		"hosts": c.addresses(storePort), "protocol": "https", "cacert": c.certificate(), "cert": c.certificate(),
-		"key": c.key(),
-	}
-}
-
 func (c *cluster) startEtcd(ctx context.Context, m *machine) error {
 	var peers []string
 	for i, address := range c.addresses(2380) {
@@ -254,20 +190,18 @@ func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
 	return m.serve(ctx, "haproxy", "haproxy", "-db", "-f", file)
 }
 
-// startPgBouncer starts PgBouncer in transaction mode, in front of the machine's node.
-func (c *cluster) startPgBouncer(ctx context.Context, m *machine) error {
+// startPgBouncer starts PgBouncer, which connects to a port of its own machine.
+func (c *cluster) startPgBouncer(ctx context.Context, m *machine, serverPort int) error {
+	var users []byte
+	for _, role := range []string{"postgres", "raftproxy"} {
+		users = fmt.Appendf(users, "%q %q\n", role, password)
+	}
+	if err := os.WriteFile(filepath.Join(m.dir, "userlist.txt"), users, 0o644); err != nil {
+		return err
+	}
+
 	file := filepath.Join(m.dir, "pgbouncer.ini")
-	text := fmt.Appendf(nil, `[databases]
-* = host=%[1]s port=%[2]d user=postgres password=%[3]s
-[pgbouncer]
-listen_addr = %[1]s
-listen_port = %[4]d
-unix_socket_dir =
-auth_type = any
-pool_mode = transaction
-server_login_retry = 1
-`, m.address(), proxyPort, password, poolerPort)
-	if err := os.WriteFile(file, text, 0o644); err != nil {
+	if err := os.WriteFile(file, []byte(c.poolerSettings(m, serverPort)), 0o644); err != nil {
 		return err
 	}
 	return m.serve(ctx, "pgbouncer", "pgbouncer", file)
@@ -275,64 +209,11 @@ server_login_retry = 1
 
 // startPatroni writes Patroni's configuration, as JSON, which is also YAML, and starts Patroni.
 func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
-	program, err := pgtest.Program("pg_rewind")
+	settings, err := c.patroniSettings(m)
 	if err != nil {
 		return err
 	}
-	watchdog := object{"mode": "off"}
-	if c.watchdog {
-		watchdog = object{"driver": "testing", "device": m.watchdog.device, "mode": "required"}
-	}
-	api := object{"listen": m.address() + ":8008", "connect_address": m.address() + ":8008"}
-	if c.https {
-		api["certfile"], api["keyfile"], api["cafile"] = c.apiCertificate(), c.key(), c.certificate()
-	}
-	login := func(user string) object { return object{"username": user, "password": password} }
-	text, err := json.MarshalIndent(object{
-		"scope":     scope,
-		"name":      m.String(),
-		"restapi":   api,
-		"namespace": cmp.Or(c.namespace, "/service/"),
-		"etcd3":     c.store(c.etcd),
-		"watchdog":  watchdog,
-		"bootstrap": object{
-			"dcs": object{
-				"ttl":                     c.TTL,
-				"loop_wait":               c.LoopWait,
-				"retry_timeout":           c.RetryTimeout,
-				"synchronous_mode":        c.synchronous,
-				"synchronous_mode_strict": c.whole,
-				"failsafe_mode":           c.failsafe || *local, // the primary continues while its raftproxy node is down
-				"postgresql": object{
-					"use_pg_rewind": true,
-					"pg_hba":        accessRules,
-					"parameters": object{
-						"wal_keep_size":    "128MB",
-						"max_wal_size":     "256MB",
-						"shared_buffers":   "32MB",
-						"log_min_messages": "log",
-					},
-				},
-			},
-			"initdb": []any{object{"encoding": "UTF8"}, "data-checksums"},
-		},
-		"postgresql": object{
-			"listen":          m.address() + ":5432",
-			"connect_address": m.address() + ":5432",
-			"data_dir":        m.dataDir(),
-			"basebackup":      []any{object{"checkpoint": "fast"}},
-			"bin_dir":         filepath.Dir(program),
-			"pgpass":          filepath.Join(m.dir, "pgpass"),
-			"authentication": object{
-				"superuser":   login("postgres"),
-				"replication": login("replicator"),
-				"rewind":      login("rewind"),
-			},
-			"parameters": object{"unix_socket_directories": m.dir},
-			// A primary that fails while pg_rewind copies from it leaves a directory from which PostgreSQL cannot start.
-			"remove_data_directory_on_rewind_failure": true,
-		},
-	}, "", "  ") // YAML does not allow tabs
+	text, err := json.MarshalIndent(settings, "", "  ") // YAML does not allow tabs
 	if err != nil {
 		return err
 	}
@@ -342,20 +223,14 @@ func (c *cluster) startPatroni(ctx context.Context, m *machine) error {
 	return m.serve(ctx, "patroni", "patroni", m.patroniConfig())
 }
 
-// accessRules are the lines of pg_hba.conf.
-var accessRules = []string{
-	"local all all trust",
-	"host all all all scram-sha-256",
-	"host replication replicator all scram-sha-256",
-}
-
 const (
 	proxyPort   = 6432 // raftproxy or HAProxy
 	standbyPort = 6433 // raftproxy, for readers
-	poolerPort  = 6434 // PgBouncer, in front of raftproxy
+	poolerPort  = 6434 // PgBouncer
+	storePort   = 2389 // raftproxy's etcd API; it differs from etcd's port, so that both can run during a move
 )
 
-// prepare waits for the first primary, and creates the role and the tables.
+// prepare waits for the first primary, and creates the tables.
 func (c *cluster) prepare(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startLimit)
 	defer cancel()
@@ -363,7 +238,6 @@ func (c *cluster) prepare(ctx context.Context) error {
 	for ctx.Err() == nil {
 		for _, m := range c.machines {
 			failed = pgtest.Execute(ctx, m.direct(), `
-				CREATE ROLE raftproxy LOGIN PASSWORD '`+password+`';
 				CREATE TABLE probes (server text);
 				CREATE TABLE numbers (client int, n int, PRIMARY KEY (client, n))`)
 			if failed == nil {

@@ -36,6 +36,7 @@ func measureFailovers(ctx context.Context, binary string) error {
 			subnet:  i,
 			etcd:    i == 1,
 			haproxy: i == 1,
+			demotes: true,
 			timing:  timings[0],
 		})
 		if err != nil {

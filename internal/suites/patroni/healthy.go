@@ -18,20 +18,17 @@ import (
 // healthyPrimaries has the scenarios in which Patroni has a healthy primary, so clients must reach it.
 var healthyPrimaries = []scenario{
 	{options{name: "move", etcd: true, synchronous: true, timing: shortTTL}, moveThereAndBack},
-	{options{name: "back-to-etcd", synchronous: true, timing: shortTTL}, returnToEtcd},
-	{options{name: "host-names", synchronous: true, timing: shortTTL}, announceHostNames},
+	{options{name: "back-to-etcd", discovers: true, synchronous: true, timing: shortTTL}, returnToEtcd},
+	{options{name: "host-names", discovers: true, synchronous: true, timing: shortTTL}, announceHostNames},
 	{options{name: "slow-login", synchronous: true, timing: shortTTL}, restartWithSlowLogins},
 	{options{name: "scheduled-switchover", synchronous: true, timing: shortTTL}, pauseBeforeSwitchover},
-	{
-		options{name: "nameless-certificate", https: true, nameless: true, failsafe: true, timing: shortTTL},
-		loseMajority,
-	},
-	{options{name: "noloadbalance", https: true, timing: shortTTL}, tagAfterExpiry},
+	{options{name: "nameless-certificate", https: true, nameless: true, timing: shortTTL}, loseMajority},
+	{options{name: "noloadbalance", discovers: true, https: true, timing: shortTTL}, tagAfterExpiry},
 	{options{name: "lagging-standby", timing: shortTTL}, lagBesideReader},
 	{options{name: "new-password", timing: shortTTL}, changePassword},
-	{options{name: "unlisted", timing: shortTTL}, omitMember},
+	{options{name: "unlisted", discovers: true, timing: shortTTL}, omitMember},
 	{options{name: "etcd-unlisted", etcd: true, timing: shortTTL}, omitMember},
-	{options{name: "tls-warning", timing: shortTTL}, offerTLS},
+	{options{name: "tls-warning", timing: shortTTL}, omitTLS},
 }
 
 // moveThereAndBack moves Patroni from etcd to raftproxy and back, as in docs/patroni.md. No session may end.
@@ -51,7 +48,7 @@ func (t *trial) moveStore(toEtcd bool) {
 	t.run(t.primary, "cp", t.primary.patroniConfig(), "previous.yaml")
 	t.patronictl("pause", "--wait")
 	for _, m := range []*machine{t.standby, t.primary, t.spare} {
-		t.editPatroni(m, func(config object) { config["etcd3"] = t.store(toEtcd) })
+		t.editPatroni(m, func(config object) { config["etcd3"] = t.store(m, toEtcd) })
 		t.stop("patroni", syscall.SIGTERM, m)
 		t.start("patroni", m)
 		path := "/replica"
@@ -97,9 +94,8 @@ func announceHostNames(t *trial) {
 	})
 	for _, m := range t.machines {
 		t.editPatroni(m, func(config object) {
-			for section, port := range map[string]string{"postgresql": ":5432", "restapi": ":8008"} {
-				settings, _ := config[section].(object)
-				settings["connect_address"] = m.hostName() + port
+			for name, port := range map[string]string{"postgresql": ":5432", "restapi": ":8008"} {
+				section(config, name)["connect_address"] = m.hostName() + port
 			}
 		})
 		m.services["patroni"].signal(syscall.SIGHUP)
@@ -118,8 +114,7 @@ func announceHostNames(t *trial) {
 func restartWithSlowLogins(t *trial) {
 	m := t.primary
 	t.editPatroni(m, func(config object) { // Patroni's own logins must remain fast
-		settings, _ := config["postgresql"].(object)
-		settings["use_unix_socket"] = true
+		section(config, "postgresql")["use_unix_socket"] = true
 	})
 	m.services["patroni"].signal(syscall.SIGHUP)
 	t.configure(m, object{"postgresql": object{"parameters": object{"log_hostname": true}}})
@@ -194,17 +189,12 @@ func omitMember(t *trial) {
 	t.awaitOutput(t.standby, problem, false, t.binary, "status")
 }
 
-// offerTLS enables TLS in PostgreSQL. check-config must warn until the node uses TLS, too.
-func offerTLS(t *trial) {
-	for _, m := range t.machines {
-		t.run(m, "install", "--mode=600", t.key(), filepath.Join(m.dataDir(), "server.key"))
-		t.run(m, "install", t.certificate(), filepath.Join(m.dataDir(), "server.crt"))
-	}
-	t.configure(t.primary, object{"postgresql": object{"parameters": object{"ssl": "on"}}})
-	check := slices.Concat([]string{t.binary, "check-config"}, t.usualSettings(t.primary))
-	t.awaitOutput(t.primary, "client-tls: PostgreSQL offers TLS", true, check...)
-	t.awaitOutput(t.primary, "upstream-tls: PostgreSQL offers TLS", true, check...)
-	t.run(t.primary, check...)
-	t.awaitOutput(t.primary, "offers TLS", false, append(check, "--upstream-tls", "require", "--client-tls", "allow",
-		"--client-tls-cert", t.certificate(), "--client-tls-key", t.key())...)
+// omitTLS checks settings without TLS, which PostgreSQL offers. check-config must warn, but not about the usual ones.
+func omitTLS(t *trial) {
+	check, usual := []string{t.binary, "check-config"}, t.usualSettings(t.primary)
+	plain := slices.Concat(check, without(usual, "--client-tls", "--upstream-tls"))
+	t.awaitOutput(t.primary, "client-tls: PostgreSQL offers TLS", true, plain...)
+	t.awaitOutput(t.primary, "upstream-tls: PostgreSQL offers TLS", true, plain...)
+	t.run(t.primary, plain...)
+	t.awaitOutput(t.primary, "offers TLS", false, slices.Concat(check, usual)...)
 }

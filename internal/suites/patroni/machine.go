@@ -261,7 +261,8 @@ func (m *machine) reset(ctx context.Context, down time.Duration) {
 
 // url returns a connection string for a port of the machine.
 func (m *machine) url(port int) string {
-	return pgtest.URL(fmt.Sprint(m.address(), ":", port), password)
+	plain := pgtest.URL(fmt.Sprint(m.address(), ":", port), password)
+	return strings.Replace(plain, "sslmode=disable", "sslmode=require", 1)
 }
 
 // direct returns a connection string for the machine's PostgreSQL server, and proxied for its raftproxy or HAProxy.

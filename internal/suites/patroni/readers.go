@@ -4,7 +4,6 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"syscall"
 	"time"
 
@@ -68,9 +67,7 @@ func changePassword(t *trial) {
 	}
 	configure(password)
 	t.restartNodes(func(m *machine) []string {
-		settings := t.usualSettings(m)
-		at := slices.Index(settings, "--upstream-password")
-		return slices.Replace(settings, at, at+2, "--config", file)
+		return append(without(t.usualSettings(m), "--upstream-password"), "--config", file)
 	})
 
 	began := time.Now()

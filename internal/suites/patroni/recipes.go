@@ -69,7 +69,7 @@ func (t *test) addClient(ctx context.Context, name string, m *machine, port int,
 	c := newClient(len(t.clients), m)
 	c.name, c.port, c.URL = name, port, m.url(port)+"&connect_timeout=10"
 	if port == poolerPort {
-		c.URL += "&default_query_exec_mode=exec" // without named statements
+		c.URL += unnamedStatements
 	}
 	c.Pause, c.Retry = workPause/2+rand.N(workPause), workPause
 	c.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) { c.warnings = append(c.warnings, n) }

@@ -20,16 +20,17 @@ import (
 // oldStores has the scenarios in which the store returns to an earlier state. In most, its keys name a former primary
 // as the leader, and as the candidate of a failover. That server lags by now, and must not be promoted.
 var oldStores = []scenario{
-	{options{name: "old-store", failsafe: true, synchronous: true, timing: shortTTL}, restoreBesidePrimary},
+	{options{name: "old-store", synchronous: true, timing: shortTTL}, restoreBesidePrimary},
 	{
-		options{name: "old-store-namespace", namespace: "/db/", failsafe: true, synchronous: true, timing: shortTTL},
+		options{name: "old-store-namespace", namespace: "/db/", synchronous: true, timing: shortTTL},
 		restoreBesidePrimary,
 	},
-	{options{name: "old-store-recover", failsafe: true, synchronous: true, timing: shortTTL}, recoverBesidePrimary},
-	{options{name: "old-store-demoted", synchronous: true, timing: shortTTL}, restoreAfterDemotion},
+	{options{name: "old-store-recover", synchronous: true, timing: shortTTL}, recoverBesidePrimary},
+	{options{name: "old-store-demoted", demotes: true, synchronous: true, timing: shortTTL}, restoreAfterDemotion},
 	{options{name: "old-store-stopped", synchronous: true, timing: shortTTL}, restoreWhileStopped},
 	{options{name: "old-store-lost-primary", synchronous: true, timing: shortTTL}, restoreWithoutPrimary},
-	{options{name: "old-store-settings", failsafe: true, timing: shortTTL}, restoreOldSettings},
+	{options{name: "old-store-settings", timing: shortTTL}, restoreOldSettings},
+	{options{name: "old-store-wal-level", timing: shortTTL}, restoreOldWALLevel},
 }
 
 // restoreBesidePrimary restores the store while failsafe_mode keeps the primary running.
@@ -150,6 +151,38 @@ func restoreOldSettings(t *trial) {
 	t.patronictl("resume", "--wait")
 	t.observe(closeLimit)
 	t.do("check that the slot remains", hasSlot)
+}
+
+// restoreOldWALLevel restores a backup with settings under which the stopped primary cannot start, because it has a
+// logical slot. So the settings must be repaired first, as in docs/patroni.md.
+func restoreOldWALLevel(t *trial) {
+	const marker = "ignore_slots" // only the new settings have it
+	dynamic := filepath.Join(t.primary.dataDir(), "patroni.dynamic.json")
+	t.backUpStore()
+	t.configure(t.primary, object{
+		marker:       []object{{"name": "changes"}},
+		"postgresql": object{"parameters": object{"wal_level": "logical"}},
+	})
+	t.awaitOutput(t.primary, marker, true, "cat", dynamic)
+	t.patronictl("restart", scope, t.primary.String(), "--force")
+	t.await("the slot is created", stepLimit, func() error {
+		return pgtest.Execute(t.ctx, t.primary.direct(), "SELECT pg_create_logical_replication_slot('changes', 'pgoutput')")
+	})
+
+	t.stopCluster()
+	t.loseStore(t.machines...)
+	t.run(t.primary, "cp", dynamic, "saved.json")
+	t.rebuildStore(t.primary, "restore", "store.backup")
+	t.start("patroni", t.machines...)
+	t.awaitNoLeader()
+	t.awaitOutput(t.primary, marker, false, "cat", dynamic)
+
+	t.patronictl("edit-config", "--force", "--quiet", "--apply", "saved.json")
+	t.observe(time.Duration(t.LoopWait) * time.Second)
+	t.patronictl("restart", scope, t.primary.String(), "--force")
+	t.awaitLeader(t.primary)
+	t.patronictl("resume", "--wait")
+	t.expectServed(t.primary, t.clients)
 }
 
 // outdateStore calls save while the keys request a failover to the primary. Then it switches over, and lets the former

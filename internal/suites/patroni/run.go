@@ -85,7 +85,6 @@ func testFaults(ctx context.Context, binary string) error {
 	t.cluster, err = startCluster(ctx, cmp.Or(*earlier, binary), options{
 		name:        "faults",
 		synchronous: true,
-		failsafe:    true,
 		whole:       true,
 		watchdog:    *watched,
 		timing:      shortTTL,

@@ -75,13 +75,15 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 var longTTL = timing{TTL: 90, LoopWait: 3, RetryTimeout: 5}
 
 // scenarios has the longest scenarios first, so that a parallel run ends sooner.
-var scenarios = slices.Concat(wrongServers, oldStores, stallsWith(ownStore), stallsWith(otherStore), healthyPrimaries)
+var scenarios = slices.Concat(
+	wrongServers, oldStores, stallsWith(ownStore), stallsWith(otherStore), healthyPrimaries, poolers,
+)
 
 // wrongServers has the scenarios in which Patroni does not vouch for a server that accepts writes.
 var wrongServers = []scenario{
 	{options{name: "long-ttl", timing: longTTL}, killPatroni},
 	{options{name: "isolated-primary", synchronous: true, timing: shortTTL}, isolatePrimary},
-	{options{name: "lost-directory", synchronous: true, timing: shortTTL}, loseDirectory},
+	{options{name: "lost-directory", discovers: true, synchronous: true, timing: shortTTL}, loseDirectory},
 	{options{name: "restore", synchronous: true, timing: shortTTL}, inspectBackup},
 	{options{name: "isolated-copy", synchronous: true, timing: shortTTL}, promoteCopy},
 	{options{name: "resume", timing: shortTTL}, resumeWithoutPatroni},
@@ -267,7 +269,13 @@ func upgrade(t *trial) {
 // restartWithoutLogin restarts the primary after pg_hba.conf has got a method that raftproxy cannot perform. Patroni's
 // confirmation must be enough.
 func restartWithoutLogin(t *trial) {
-	rules := append([]string{"host all raftproxy all gss"}, accessRules...)
+	var rules []any
+	t.do("read the rules", func() error {
+		settings, err := t.patroniSettings(t.primary)
+		rules, _ = section(settings, "bootstrap", "dcs", "postgresql")["pg_hba"].([]any)
+		return err
+	})
+	rules = slices.Insert(rules, 0, "host all raftproxy all gss")
 	t.configure(t.primary, map[string]any{"postgresql": map[string]any{"pg_hba": rules}})
 	t.await("pg_hba.conf has the rule", stepLimit, func() error {
 		return pgtest.Execute(t.ctx, t.primary.direct(),

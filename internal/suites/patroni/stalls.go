@@ -14,7 +14,7 @@ import (
 
 // The setups that are compared.
 var (
-	ownStore    = options{name: "own"}
+	ownStore    = options{name: "own", demotes: true}
 	otherStore  = options{name: "etcd", etcd: true}
 	withHAProxy = options{name: "haproxy", etcd: true, haproxy: true}
 )

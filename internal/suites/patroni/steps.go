@@ -265,11 +265,16 @@ func (t *trial) awaitMember(m *machine, name string, condition func(member) bool
 // restartNodes restarts raftproxy on one machine after the other, with the settings that a function returns.
 func (t *trial) restartNodes(settings func(*machine) []string) {
 	for _, m := range t.machines {
-		t.stop("raftproxy", syscall.SIGTERM, m)
-		m.services["raftproxy"].setCommand(slices.Concat([]string{t.binary, "serve", "--drain-timeout", "1s"}, settings(m)))
-		t.start("raftproxy", m)
-		t.expectServed(t.primary, t.clients[m.number-1:m.number])
+		t.restartNode(m, settings)
 	}
+}
+
+// restartNode restarts raftproxy on a machine, and waits until its client can write.
+func (t *trial) restartNode(m *machine, settings func(*machine) []string) {
+	t.stop("raftproxy", syscall.SIGTERM, m)
+	m.services["raftproxy"].setCommand(append([]string{t.binary, "serve"}, settings(m)...))
+	t.start("raftproxy", m)
+	t.expectServed(t.primary, t.clients[m.number-1:m.number])
 }
 
 // usualSettings returns the flags with which the node on a machine was first started.

@@ -91,7 +91,17 @@ func runScenarios(ctx context.Context, binary string, scenarios []scenario) erro
 // addClient starts a client that writes through a machine. parameters is appended to its URL.
 func (t *trial) addClient(through *machine, parameters string) {
 	one := newClient(len(t.clients), through)
-	one.URL, one.Pause, one.Retry = one.URL+parameters, writePause, writePause
+	one.URL += parameters
+	t.startClient(one)
+}
+
+// startClient lets a client write until the trial ends.
+func (t *trial) startClient(one *client) {
+	if t.unprepared {
+		one.URL += unnamedStatements
+	}
+	one.Pause = writePause
+	one.Retry = writePause
 	one.patience = cmp.Or(t.patience, one.patience)
 	t.clients = append(t.clients, one)
 	t.writing.Go(func() { one.Run(t.ctx, one.write) })
