@@ -274,11 +274,15 @@ type statusCmd struct {
 	Ready    bool          `name:"ready" help:"Print whether the node is ready, and fail if it is not. Use it for health checks."`
 	Exclude  []string      `name:"exclude" placeholder:"CHECK" help:"Exclude this check from --ready: postgres, table or serving. Load balancers should exclude table. May be repeated."`
 	Spare    bool          `name:"spare" help:"Wait until the group can continue without this node, and fail after the time in --wait. Run this before you stop the node."`
+	Stopping bool          `name:"stopping" help:"With --spare: tell the group that this node is about to stop. Several such nodes then stop in turn, or together if no other voter is reachable."`
 	Wait     time.Duration `name:"wait" placeholder:"TIME" help:"Wait until the node is ready. If it is not ready within this time, fail with the reason."`
 }
 
 // Run prints the status.
 func (c *statusCmd) Run(s streams) error {
+	if c.Stopping && !c.Spare {
+		return usage("stopping: this flag needs --spare. Use raftproxy status --spare --stopping")
+	}
 	if c.Spare {
 		return c.awaitSpare()
 	}

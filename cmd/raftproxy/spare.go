@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
@@ -12,8 +13,11 @@ import (
 
 const (
 	// spareTime is the time for which every check must succeed. In this time, load balancers notice that the node
-	// is about to stop.
+	// is about to stop, and the announcements of the other members arrive.
 	spareTime = 5 * time.Second
+	// shutdownTime is the time for which all reachable voters must be stopping before they give up their majority. It
+	// lets a member that has just left return, so that deleting all pods becomes a rolling restart.
+	shutdownTime = 30 * time.Second
 	// spareLag is the number of log entries by which a member may be behind and still count as caught up.
 	spareLag = 10_000
 )
@@ -26,47 +30,102 @@ var errNeeded = errors.New("the group needs this node")
 func (c *statusCmd) awaitSpare() error {
 	ctx, stop := interruptible(context.Background())
 	defer stop()
-	since := time.Now()
-	for end := since.Add(max(c.Wait, spareTime)); ; time.Sleep(pollInterval) {
-		err := c.withClientContext(ctx, func(ctx context.Context, a *admin.Client) error {
-			st, err := statusOf(ctx, a)
-			if err != nil {
-				return err
-			}
-			return spare(&st.Status)
-		})
-		now := time.Now()
-		if err != nil {
-			since = now
-		}
-		switch {
-		case err != nil && !errors.Is(err, errNeeded):
+
+	w := newSpareWait(c.Stopping)
+	for end := time.Now().Add(max(c.Wait, spareTime)); ; time.Sleep(pollInterval) {
+		var over bool
+		err := c.withClientContext(ctx, func(ctx context.Context, a *admin.Client) (err error) {
+			over, err = w.poll(ctx, a)
 			return err
-		case now.Sub(since) >= spareTime:
-			return nil
-		case now.After(end) && err != nil:
+		})
+
+		needed := errors.Is(err, errNeeded)
+		failed := err != nil && !needed
+		if over || failed || (needed && time.Now().After(end)) {
 			return err
 		}
 	}
 }
 
+// spareWait decides when a node may stop, from a series of its statuses.
+type spareWait struct {
+	stopping    bool      // the node announces its stop, and respects the announcements of others
+	lastNeeded  time.Time // when the group last needed the node
+	lastStaying time.Time // when a reachable voter was last staying
+}
+
+func newSpareWait(stopping bool) *spareWait {
+	return &spareWait{stopping: stopping, lastNeeded: time.Now(), lastStaying: time.Now()}
+}
+
+// poll renews the announcement, and checks the node's current status.
+func (w *spareWait) poll(ctx context.Context, a *admin.Client) (over bool, err error) {
+	if w.stopping {
+		if err := a.AnnounceStop(ctx, false); err != nil {
+			return false, err
+		}
+	}
+
+	st, err := statusOf(ctx, a)
+	if err != nil {
+		return false, err
+	}
+
+	over, err = w.observe(&st.Status)
+	if over && w.stopping {
+		err = a.AnnounceStop(ctx, true)
+	}
+	return over, err
+}
+
+// observe reports whether the wait is over. If it is not, and the group needs the node, the error says so.
+func (w *spareWait) observe(st *cluster.Status) (over bool, err error) {
+	now := time.Now()
+	err = w.spare(st)
+	if err != nil {
+		w.lastNeeded = now
+	}
+
+	stays := func(m cluster.MemberStatus) bool { return m.Votes && m.Reachable && m.Stop == "" }
+	if !w.stopping || slices.ContainsFunc(st.Members, stays) {
+		w.lastStaying = now
+	}
+
+	if now.Sub(w.lastNeeded) >= spareTime || now.Sub(w.lastStaying) >= shutdownTime {
+		return true, nil
+	}
+	return false, err
+}
+
 // spare returns an error if the group would have no majority without this member.
-func spare(st *cluster.Status) error {
+func (w *spareWait) spare(st *cluster.Status) error {
 	if st.Leader == 0 {
 		return nil // the group has no majority now, or this member does not belong to the group
 	}
+
 	voters, others := 0, 0
 	for _, m := range st.Members {
 		if !m.Votes {
 			continue
 		}
 		voters++
-		if !m.Self && m.Reachable && m.Lag != nil && *m.Lag < spareLag {
+
+		caughtUp := m.Reachable && m.Lag != nil && *m.Lag < spareLag
+		// Of two waiting members, the higher number leaves first, as in a StatefulSet.
+		leavesFirst := m.Stop == cluster.StopBegun || (m.Stop == cluster.StopAnnounced && m.Number > st.Number)
+		if !m.Self && caughtUp && (!w.stopping || !leavesFirst) {
 			others++
 		}
 	}
-	if need := voters/2 + 1; voters > 2 && others < need {
-		return fmt.Errorf("%w: %d other members are up and have caught up, but %d are required", errNeeded, others, need)
+
+	need := voters/2 + 1
+	if voters <= 2 || others >= need {
+		return nil
 	}
-	return nil
+
+	condition := "are up and have caught up"
+	if w.stopping {
+		condition = "are up, have caught up and do not stop first"
+	}
+	return fmt.Errorf("%w: %d other members %s, but %d are required", errNeeded, others, condition, need)
 }

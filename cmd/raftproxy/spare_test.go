@@ -1,9 +1,13 @@
 package main
 
 import (
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 )
@@ -14,5 +18,113 @@ func TestSpareWithoutNode(t *testing.T) {
 	r := e2e.Run(t, nil, "status", "--spare", "--wait", "100h", "--admin", pgtest.FreeAddress(t))
 	if r.Code == 0 || !strings.Contains(r.ErrOut, "cannot connect to raftproxy") {
 		t.Errorf("%+v", r)
+	}
+}
+
+// pod is a simulated member. Its times count from the beginning of a simulation, and 0 means never.
+type pod struct {
+	deleted time.Duration // when its command begins to wait
+	down    bool
+	old     bool // it runs "status --spare" of an earlier version, and announces nothing
+
+	wait  *spareWait
+	begun time.Duration // when the wait was over
+}
+
+// stopPods simulates ten minutes. A pod drains for 10 s after its wait. If restart is set, it is back 10 s later.
+// stopPods returns the smallest number of members that were up at the same time.
+func stopPods(pods []pod, restart bool) (fewest int) {
+	const drain, start = 10 * time.Second, 10 * time.Second
+	fewest = len(pods)
+
+	for now := pollInterval; now < 10*time.Minute; now += pollInterval {
+		time.Sleep(pollInterval)
+
+		var members []cluster.MemberStatus
+		up := 0
+		for i, p := range pods {
+			ended := p.begun > 0 && now >= p.begun+drain
+			back := restart && ended && now >= p.begun+drain+start
+			m := cluster.MemberStatus{Number: uint64(i + 1), Votes: true, Lag: new(uint64)}
+			m.Reachable = !p.down && (!ended || back)
+			switch {
+			case p.old || back:
+			case p.begun > 0 && now >= p.begun+time.Second: // a status message takes up to a second
+				m.Stop = cluster.StopBegun
+			case p.deleted > 0 && now >= p.deleted+time.Second:
+				m.Stop = cluster.StopAnnounced
+			}
+			if m.Reachable {
+				up++
+			}
+			members = append(members, m)
+		}
+		fewest = min(fewest, up)
+
+		for i := range pods {
+			p := &pods[i]
+			if p.deleted == 0 || now < p.deleted || p.begun > 0 {
+				continue
+			}
+			if p.wait == nil {
+				p.wait = newSpareWait(!p.old)
+			}
+
+			st := cluster.Status{Number: uint64(i + 1), Members: slices.Clone(members)}
+			st.Members[i].Self = true
+			if up > len(pods)/2 {
+				st.Leader = 1
+			}
+			if over, _ := p.wait.observe(&st); over {
+				p.begun = now
+			}
+		}
+	}
+	return fewest
+}
+
+// TestStoppingPodsKeepMajority deletes two or three pods at any distance in time. They restart one after the other.
+func TestStoppingPodsKeepMajority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const base = 20 * time.Second
+		for second := time.Second; second < 2*base; second += 700 * time.Millisecond {
+			for _, third := range []time.Duration{0, base} {
+				pods := []pod{{deleted: third}, {deleted: second}, {deleted: base}}
+				if fewest := stopPods(pods, true); fewest < 2 {
+					t.Errorf("pods deleted at %v, %v and %v: only %d were up, want a majority", third, second, base, fewest)
+				}
+				if pods[1].begun == 0 || pods[2].begun == 0 {
+					t.Errorf("pods deleted at %v, %v and %v: one of them never stopped", third, second, base)
+				}
+			}
+		}
+	})
+}
+
+func TestWhenPodsStop(t *testing.T) {
+	const s = time.Second
+	for _, tc := range []struct {
+		name string
+		pods []pod
+		want []bool // whether the pod's wait is over within a minute. Otherwise it must last
+	}{
+		{"the group is removed", []pod{{deleted: s}, {deleted: s}, {deleted: s}}, []bool{true, true, true}},
+		{"a group of five is removed", slices.Repeat([]pod{{deleted: s}}, 5), slices.Repeat([]bool{true}, 5)},
+		{"the last two are removed", []pod{{deleted: s}, {deleted: s}, {down: true}}, []bool{true, true, false}},
+		{"a rollout while a pod is down", []pod{{down: true}, {}, {deleted: s}}, []bool{false, false, false}},
+		{"the first of two does not return", []pod{{}, {deleted: s}, {deleted: s}}, []bool{false, false, true}},
+		{"an older member stays", []pod{{down: true}, {deleted: s, old: true}, {deleted: s}}, []bool{false, false, false}},
+		{"plain --spare ignores announcements", []pod{{}, {deleted: s, old: true}, {deleted: s}}, []bool{false, true, true}},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				stopPods(tc.pods, false)
+				for i, p := range tc.pods {
+					if stopped := p.begun > 0; stopped != tc.want[i] || p.begun > time.Minute {
+						t.Errorf("pod %d stops after %v (0s: never), want a stop within a minute: %v", i+1, p.begun, tc.want[i])
+					}
+				}
+			})
+		})
 	}
 }

@@ -344,6 +344,7 @@ func (n *node) run(signals <-chan os.Signal) error {
 		if errors.Is(err, errStopped) {
 			n.draining.Store(true)
 			notify("STOPPING=1")
+			n.table.Load().AnnounceStop(cluster.StopBegun, n.settings.DrainTimeout+announcementTime)
 			n.handOver()
 			n.log.Info().Stringer("signal", n.signal).Int("sessions", n.proxy.Sessions()).
 				Dur("drain_timeout_ms", n.settings.DrainTimeout).Msg("draining")

@@ -89,7 +89,8 @@ type Options struct {
 	ForgetPrimary func(ctx context.Context) (server string, err error)
 	// UsePrimary makes a server the primary, and returns the address of the previous one. It is nil like ForgetPrimary.
 	UsePrimary   func(ctx context.Context, address string) (previous string, err error)
-	Metrics      http.Handler // serves GET /metrics
+	AnnounceStop func(begun bool) // see Client.AnnounceStop; only called when there is a table
+	Metrics      http.Handler     // serves GET /metrics
 	Checks       []Check
 	Timeout      time.Duration      // time limit of sets, deletes and linearizable reads
 	Linearizable bool               // default consistency of reads
@@ -189,6 +190,7 @@ var paths = map[string][]method{
 	"/v1/primary/use":    {{http.MethodPost, (*Server).usePrimary}},
 	"/v1/sessions":       {{http.MethodGet, (*Server).sessions}},
 	"/v1/status":         {{http.MethodGet, (*Server).status}},
+	"/v1/stopping":       {{http.MethodPost, (*Server).announceStop}},
 	"/v1/watch":          {{http.MethodGet, (*Server).watch}},
 	"/v1/writers": {{http.MethodGet, (*Server).writers}, {http.MethodPut, (*Server).setWriters},
 		{http.MethodDelete, (*Server).openWriters}},
