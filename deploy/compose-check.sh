@@ -63,6 +63,7 @@ install_tools() {
 	docker info >/dev/null 2>&1 || command -v dockerd >/dev/null || missing+=(docker.io iptables)
 	docker compose version >/dev/null 2>&1 || command -v docker-compose >/dev/null || missing+=(docker-compose)
 	command -v openssl >/dev/null || missing+=(openssl)
+	command -v curl >/dev/null || missing+=(curl)
 	if [ ${#missing[@]} -gt 0 ]; then
 		say "installing ${missing[*]}"
 		apt_install "${missing[@]}"
@@ -369,6 +370,44 @@ check_replace() {
 	check "all nodes have the same state hash" 1 eventually 1 state_hashes
 }
 
+# repair NUMBER runs a block of the section "Backup and repair" in docs/docker.md as printed.
+repair() (
+	local block work=${TMPDIR:-/tmp}/$project
+	block=$(awk -v want="$1" '/^## / { inside = /Backup and repair/ } /^```/ { shown = inside && /sh$/ && ++n == want; next } shown' docs/docker.md)
+	[ -n "$block" ] || die "docs/docker.md has no block $1"
+	export COMPOSE_FILE=$PWD/$COMPOSE_FILE COMPOSE_PROJECT_NAME=$project
+	mkdir -p "$work"
+	cd "$work"
+	timeout "$session_timeout" bash -ec "project=$project; docker-compose() { command ${compose[*]} \"\$@\"; }; $block" </dev/null >log 2>&1 ||
+		{ tail -n 10 log; exit 1; }
+)
+
+# metrics_status NODE PATH prints the HTTP status of a request to metrics-listen.
+metrics_status() {
+	local address
+	address=$(docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(container "raftproxy$1")")
+	curl --noproxy '*' --silent --output /dev/null --write-out '%{http_code}' "http://$address:9001$2"
+}
+
+check_metrics() {
+	check "node 1 serves its health check to the compose network" 200 eventually 200 metrics_status 1 /readyz
+	check "node 1 does not serve the table there" 404 metrics_status 1 /v1/keys
+}
+
+check_repair() {
+	check "a backup is made" '' repair 1
+	check "a key is deleted" '' sql 2 "SELECT raftable('check/a', NULL)"
+	check "the backup is imported" '' repair 2
+	check "the key is back" three sql 1 "SELECT raftable('check/a')"
+	check "a lost volume is replaced" '' repair 3
+	check "node 2 is ready with its new volume" ready wait_nodes 2
+	check "a key is set after the backup" '' sql 2 "SELECT raftable('check/later', 'x')"
+	check "the backup is restored" '' repair 4
+	check "all three are ready in the new group" ready wait_nodes 1 2 3
+	check "the new group has the table of the backup" 'check/a|three' sql 3 'SELECT * FROM raftable()'
+	rm -rf "${TMPDIR:-/tmp}/$project"
+}
+
 # hold_lock NODE acquires the lock check/lock in a new session, and sets lock_token. The session reads its statements from the
 # file descriptor holder, and ends when that is closed.
 hold_lock() {
@@ -508,6 +547,8 @@ check_clients
 check_stop
 check_kill
 check_replace
+check_metrics
+check_repair
 remove_group || die "docker-compose down failed"
 
 say "starting three nodes with a primary and two standbys"

@@ -1,4 +1,4 @@
-# A group of three nodes for the PostgreSQL server of the Service postgres. docs/docker.md describes the installation.
+# A group of three nodes for the PostgreSQL server of the Service postgres. docs/kubernetes.md describes the installation.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   ports:
     - {name: postgres, port: 6432, targetPort: clients}
 ---
-# This Service gives the members the names by which they find each other, even before they are ready.
+# This Service lists all pods, even those that are not ready. Clients use it as their second host.
 apiVersion: v1
 kind: Service
 metadata:
@@ -21,6 +21,44 @@ spec:
   selector: *labels
   ports:
     - {name: members, port: 7001, targetPort: members}
+---
+# Each member has a Service, whose address outlives the pod. With the name of the pod, the other members would wait for the
+# DNS cache after each restart, often for 30 s.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftproxy-1
+  labels: {app.kubernetes.io/name: raftproxy}
+spec:
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: raftproxy-1}
+  ports:
+    - {name: members, port: 7001, targetPort: members}
+    - {name: metrics, port: 9001, targetPort: metrics}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftproxy-2
+  labels: {app.kubernetes.io/name: raftproxy}
+spec:
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: raftproxy-2}
+  ports:
+    - {name: members, port: 7001, targetPort: members}
+    - {name: metrics, port: 9001, targetPort: metrics}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftproxy-3
+  labels: {app.kubernetes.io/name: raftproxy}
+spec:
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: raftproxy-3}
+  ports:
+    - {name: members, port: 7001, targetPort: members}
+    - {name: metrics, port: 9001, targetPort: metrics}
 ---
 # If fewer than two of the three nodes are up, writes fail.
 apiVersion: policy/v1
@@ -54,6 +92,15 @@ spec:
         runAsGroup: 65532
         fsGroup: 65532
         seccompProfile: {type: RuntimeDefault}
+      # Both rules are preferences, so that a small cluster works, too. The zone is not a second spread constraint, because that
+      # would disable the first constraint on machines without a zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector: {matchLabels: *labels}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -66,37 +113,39 @@ spec:
           env:
             - name: RAFTPROXY_NODE_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
-            - {name: RAFTPROXY_PEERS, value: "1=raftproxy-1.raftproxy-members:7001,2=raftproxy-2.raftproxy-members:7001,3=raftproxy-3.raftproxy-members:7001"}
+            - {name: RAFTPROXY_PEERS, value: "1=raftproxy-1:7001,2=raftproxy-2:7001,3=raftproxy-3:7001"}
             - {name: RAFTPROXY_RAFT_LISTEN, value: ":7001"}
             - {name: RAFTPROXY_RAFT_TLS_CERT, value: /certs/member-$(RAFTPROXY_NODE_ID).crt}
             - {name: RAFTPROXY_RAFT_TLS_KEY, value: /certs/member-$(RAFTPROXY_NODE_ID).key}
             - {name: RAFTPROXY_RAFT_TLS_CA, value: /certs/ca.crt}
             - {name: RAFTPROXY_DATA_DIR, value: /var/lib/raftproxy/member}
             - {name: RAFTPROXY_LISTEN, value: ":6432"}
+            - {name: RAFTPROXY_METRICS_LISTEN, value: ":9001"}
             - {name: RAFTPROXY_UPSTREAM, value: "postgres:5432"}
             - {name: RAFTPROXY_MEMORY_LIMIT, value: 1056MiB} # for the default quota
           ports:
             - {name: clients, containerPort: 6432}
             - {name: members, containerPort: 7001}
-          # Kubernetes replaces the next pod when this one has the table. After that, the pod serves PostgreSQL even without the
-          # table.
+            - {name: metrics, containerPort: 9001}
+          # When this pod has the table, Kubernetes sends it clients and replaces the next pod. From then on, the pod keeps its
+          # clients even if it loses the table.
           startupProbe:
-            exec: {command: [raftproxy, status, --ready]}
-            periodSeconds: 2
+            httpGet: {port: metrics, path: /readyz}
+            periodSeconds: 1
             timeoutSeconds: 5
-            failureThreshold: 1000000 # a group may lack a majority for days; the pod serves PostgreSQL meanwhile
+            failureThreshold: 1000000 # a group may lack a majority for days
           readinessProbe:
-            exec: {command: [raftproxy, status, --ready, --exclude=table]}
+            httpGet: {port: metrics, path: "/readyz?exclude=table"}
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe:
-            exec: {command: [raftproxy, status, --ready, "--exclude=table,postgres"]}
+            httpGet: {port: metrics, path: /healthz}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
           # A ready pod may lack the table, so a pod only stops when the others have it. It waits at least 5 s, until the
           # Service sends it no new clients.
-          lifecycle: {preStop: {exec: {command: [raftproxy, status, --spare, --wait=10m]}}}
+          lifecycle: {preStop: {exec: {command: [raftproxy, status, --spare, --stopping, --wait=10m]}}}
           resources:
             requests: {cpu: 100m, memory: 1152Mi}
             limits: {memory: 1152Mi}

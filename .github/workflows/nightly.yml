@@ -41,6 +41,27 @@ jobs:
         run: git clone --quiet --depth 1 --branch v4.1.4 https://github.com/patroni/patroni /tmp/patroni
       - run: .ci/nightly ${{ matrix.check }}
 
+  # The project's own cluster needs cgroup v1, which hosted runners lack.
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the test upgrades from the last release
+      - uses: actions/setup-go@v5
+        with:
+          go-version: '1.26'
+          cache: false
+      - uses: helm/kind-action@v1
+        with:
+          cluster_name: kind
+          version: v0.30.0
+          node_image: kindest/node:v1.34.0
+          kubectl_version: v1.34.0
+          config: internal/suites/kubernetes/testdata/kind.yaml
+      - run: sudo --preserve-env=HOME env "PATH=$PATH" .ci/nightly kubernetes kind load image-archive
+
   newest-go:
     runs-on: ubuntu-24.04
     container:

@@ -5,6 +5,7 @@
 #     c          build the C library: a C compiler
 #     build      build raftproxy: Go and a C compiler
 #     (none)     run servers and tests: these, and the server and client programs of PostgreSQL
+#     kubernetes pack the images for the test on Kubernetes: these, Prometheus and OpenSSL
 #     drivers    run all tests: these, the headers of PostgreSQL, drivers of other languages, other programs and Go modules
 #                that tests run, two small Debian systems, and the regression tests of PostgreSQL. Whatever cannot be
 #                installed is no failure here: its tests are skipped, or fail in CI.
@@ -44,6 +45,10 @@ essentials() {
 	if [ "$purpose" != c ] && [ "$purpose" != build ]; then
 		server || packages+=(postgresql)
 		have psql || packages+=(postgresql-client)
+	fi
+	if [ "$purpose" = kubernetes ]; then
+		have prometheus || packages+=(prometheus)
+		have openssl || packages+=(openssl)
 	fi
 	[ ${#packages[@]} -gt 0 ] || return 0
 	have apt-get || die "install these missing packages (with Debian's names): ${packages[*]}"
@@ -127,4 +132,7 @@ if [ "$purpose" = drivers ]; then
 	internal/tools/regress.sh
 	[ "$(id -u)" != 0 ] || internal/tools/recent.sh || note 'could not download a recent Patroni and PgBouncer'
 	wait $!
+fi
+if [ "$purpose" = kubernetes ]; then
+	modules # the cluster has no route to a module proxy
 fi

@@ -54,6 +54,10 @@ type container struct {
 			} `yaml:"fieldRef"`
 		} `yaml:"valueFrom"`
 	}
+	Ports []struct {
+		Name          string
+		ContainerPort int `yaml:"containerPort"`
+	}
 	StartupProbe   probe `yaml:"startupProbe"`
 	ReadinessProbe probe `yaml:"readinessProbe"`
 	LivenessProbe  probe `yaml:"livenessProbe"`
@@ -62,9 +66,22 @@ type container struct {
 	}
 }
 
-type probe struct{ Exec struct{ Command []string } }
+type probe struct {
+	Exec    struct{ Command []string }
+	HTTPGet struct{ Port, Path string } `yaml:"httpGet"`
+}
 
-func (p probe) String() string { return strings.Join(p.Exec.Command, " ") }
+// request returns a command that runs an HTTP probe against a pod, as the kubelet does.
+func (c *container) request(t *testing.T, p probe, host string) string {
+	t.Helper()
+	for _, port := range c.Ports {
+		if port.Name == p.HTTPGet.Port {
+			return fmt.Sprintf("curl --noproxy '*' -fsS 'http://%s:%d%s'", host, port.ContainerPort, p.HTTPGet.Path)
+		}
+	}
+	t.Fatalf("the container has no port %q", p.HTTPGet.Port)
+	return ""
+}
 
 // environment returns the variables that Kubernetes sets for the container in a pod: those in the manifest, and the
 // address of the Service.
@@ -109,10 +126,11 @@ func readManifests(t *testing.T) map[string]manifest {
 }
 
 // TestKubernetes runs the pods' command on machines with the names of the pods, as their user and in their
-// environment. After that it runs their probes.
+// environment. After that it runs their probes. Each night, package kubernetes uses a real cluster.
 func TestKubernetes(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
+	need.Program(t, "curl")
 	all := readManifests(t)
 	set := all["StatefulSet/raftproxy"].Spec
 	if service := all["Service/"+set.ServiceName].Spec; service.ClusterIP != "None" {
@@ -121,7 +139,11 @@ func TestKubernetes(t *testing.T) {
 	c := set.Template.Spec.Containers[0]
 	machines, names := newMachines(t, set.Replicas), ""
 	for i := range machines {
-		names += fmt.Sprintf("10.0.0.%d raftproxy-%d.%s\n", i+1, set.Ordinals.Start+i, set.ServiceName)
+		name := fmt.Sprintf("raftproxy-%d", set.Ordinals.Start+i)
+		if _, found := all["Service/"+name]; !found {
+			t.Errorf("the pod %s has no Service", name)
+		}
+		names += fmt.Sprintf("10.0.0.%d %s\n", i+1, name)
 	}
 	machines[0].run(t, "raftproxy() { bin/raftproxy \"$@\"; }; "+
 		certificates(t)+"\nfor n in 1 2 3; do mkdir -p /mnt/db$n/certs; cp members/* /mnt/db$n/certs; done")
@@ -138,13 +160,14 @@ func TestKubernetes(t *testing.T) {
 	}
 	for i, m := range machines {
 		for _, p := range []probe{c.StartupProbe, c.ReadinessProbe, c.LivenessProbe} {
-			said := m.run(t, "for i in $(seq 90); do "+pod(i, p.String())+" 2>/tmp/said && break; sleep 1; done; cat /tmp/said")
-			if strings.TrimSpace(said) != "ready" {
-				t.Fatalf("%s: %s\n%s", p, said, m.run(t, "tail -n 20 /var/log/raftproxy.log"))
+			request := c.request(t, p, fmt.Sprintf("10.0.0.%d", i+1))
+			said := m.run(t, "for i in $(seq 90); do "+request+" >/tmp/said 2>&1 && echo passed && break; sleep 1; done")
+			if strings.TrimSpace(said) != "passed" {
+				t.Fatalf("%s fails:\n%s", request, m.run(t, "cat /tmp/said; tail -n 20 /var/log/raftproxy.log"))
 			}
 		}
 	}
-	const client = "PGPASSWORD=secret psql -h raftproxy-%d.raftproxy-members -p 6432 -U app postgres -Atc " +
+	const client = "PGPASSWORD=secret psql -h raftproxy-%d -p 6432 -U app postgres -Atc " +
 		"\"SELECT raftable('k'%s)\""
 	for _, m := range machines {
 		m.run(t, `runuser -u postgres -- psql -c "CREATE ROLE app LOGIN PASSWORD 'secret'"`)
@@ -154,7 +177,7 @@ func TestKubernetes(t *testing.T) {
 		t.Errorf("another pod has %s", said)
 	}
 	// A pod may stop while the others are up. Otherwise it waits.
-	stop := c.Lifecycle.PreStop.String()
+	stop := strings.Join(c.Lifecycle.PreStop.Exec.Command, " ")
 	machines[1].run(t, pod(1, stop))
 	machines[0].run(t, "kill -KILL $(cat /run/raftproxy.pid)")
 	said := machines[1].run(t, "while "+pod(1, strings.Replace(stop, "10m", "1s", 1))+
@@ -165,14 +188,14 @@ func TestKubernetes(t *testing.T) {
 	// Without a majority PostgreSQL is still served.
 	machines[1].run(t, "kill -KILL $(cat /run/raftproxy.pid)")
 	last := machines[2]
-	last.run(t, "while "+pod(2, c.StartupProbe.String())+"; do sleep 0.2; done 2>/dev/null")
-	last.run(t, pod(2, c.ReadinessProbe.String())+"; "+pod(2, c.LivenessProbe.String()))
+	last.run(t, "while "+c.request(t, c.StartupProbe, "10.0.0.3")+"; do sleep 0.2; done 2>/dev/null")
+	last.run(t, c.request(t, c.ReadinessProbe, "10.0.0.3")+"; "+c.request(t, c.LivenessProbe, "10.0.0.3"))
 }
 
 // certificates returns the commands in the docs that create the certificates.
 func certificates(t *testing.T) string {
 	t.Helper()
-	for _, block := range shellBlocks(t, "../../../docs/docker.md") {
+	for _, block := range shellBlocks(t, "../../../docs/kubernetes.md") {
 		if strings.Contains(block, "raftproxy certs") {
 			return regexp.MustCompile(`(?m)^kubectl .*\n`).ReplaceAllString(block, "")
 		}

@@ -1,0 +1,4 @@
+# The base for your own settings. docs/kubernetes.md has an example.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [kubernetes.yaml]

@@ -1,0 +1,2 @@
+// Package kubernetes tests docs/kubernetes.md on a real cluster. ".ci/nightly kubernetes" runs it.
+package kubernetes
