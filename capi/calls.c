@@ -62,7 +62,15 @@ struct rtable_call {
 	bool holds_lock;          /* the connection holds a lock */
 	struct rtable_call *lock; /* call whose connection is used; NULL if this call has its own */
 	bool borrowed;            /* another call uses the connection */
+	struct heartbeat_watch heartbeats;
 };
+
+static int64_t nanoseconds(clockid_t clock)
+{
+	struct timespec ts;
+	clock_gettime(clock, &ts);
+	return (int64_t)ts.tv_sec * 1000000000 + ts.tv_nsec;
+}
 
 /*
  * Drops the connections of the parent after a fork, because the parent continues to use them. They are not closed here:
@@ -193,6 +201,11 @@ static struct rtable_call *begin(rtable_t *t, struct rtable_call *lock, uint32_t
 	c->function = operation == CALL;
 	c->changes = operation != SYNC && !(c->function && changes_nothing(key));
 	c->result = RTABLE_INVALID;
+	if (c->function) { /* it may acquire a lock */
+		int64_t heartbeat = rtable__heartbeat(t);
+		int64_t now = nanoseconds(CLOCK_REALTIME);
+		c->heartbeats = new_heartbeat_watch(heartbeat, now, nanoseconds(CLOCK_BOOTTIME));
+	}
 
 	size_t key_len = key == NULL ? 0 : strlen(key);
 	uint32_t head[4] = {0, operation, timeout_ms, key_len};
@@ -371,15 +384,25 @@ static int finish(struct rtable_call *c)
 	return c->result;
 }
 
+/* Updates the call's watch, and reports whether the node is alive for the purpose of a lock. */
+static bool watch_heartbeats(struct rtable_call *c)
+{
+	/* The heartbeat is read first, so that it is not in the future. */
+	int64_t heartbeat = rtable__heartbeat(c->table);
+	if (heartbeat <= 0)
+		return heartbeat == 0; /* unknown, for example for lack of descriptors; the connection still shows a stop */
+
+	int64_t now = nanoseconds(CLOCK_REALTIME);
+	return heartbeat_silence(&c->heartbeats, heartbeat, now, nanoseconds(CLOCK_BOOTTIME)) / 1000000 <= LOCK_SILENCE_MS;
+}
+
 /* Reports whether the lock is still held. The node then sends heartbeats, but nothing on this connection. */
 static bool lock_is_held(struct rtable_call *c)
 {
 	char none;
-	int64_t silence;
 	if (c->fd < 0 || (!c->borrowed && c->pid == getpid() && (recv(c->fd, &none, 1, MSG_DONTWAIT | MSG_PEEK) >= 0 || (errno != EAGAIN && errno != EINTR))))
 		return false;
-	silence = rtable_age(c->table);
-	return silence >= 0 && silence <= LOCK_SILENCE_MS;
+	return watch_heartbeats(c);
 }
 
 int rtable_result(rtable_call_t *c)
@@ -395,8 +418,11 @@ int rtable_result(rtable_call_t *c)
 		ssize_t n = left == 0 ? 0 : recv(c->fd, to, left, MSG_DONTWAIT);
 		if (n < 0 && errno == EINTR)
 			continue;
-		if (n < 0 && errno == EAGAIN)
+		if (n < 0 && errno == EAGAIN) {
+			if (c->function) /* the clock may be stepped during the wait for a lock */
+				(void)watch_heartbeats(c);
 			return RTABLE_PENDING;
+		}
 		if (n < 0 || (n == 0 && left != 0))
 			return fail(c);
 		c->got += n;
@@ -423,9 +449,7 @@ void rtable_end(rtable_call_t *c)
 
 static int64_t now_ms(void)
 {
-	struct timespec ts;
-	clock_gettime(CLOCK_MONOTONIC, &ts);
-	return (int64_t)ts.tv_sec * 1000 + ts.tv_nsec / 1000000;
+	return nanoseconds(CLOCK_MONOTONIC) / 1000000;
 }
 
 /* Waits for the node's response, which arrives in time unless the node has failed. */
@@ -434,13 +458,17 @@ static int wait_for(struct rtable_call *c, int timeout_ms)
 	const int step = 1000;
 	int64_t until = now_ms() + timeout_ms + step;
 	int result;
+	bool was_silent = false; /* a step of the clock makes one heartbeat look old, but not the next */
 	while ((result = rtable_result(c)) == RTABLE_PENDING) {
 		struct pollfd p = {.fd = c->fd, .events = POLLIN};
-		if (poll(&p, 1, step) <= 0) {
-			int64_t silence = rtable_age(c->table);
-			if (silence < 0 || silence > SILENCE_MS || (timeout_ms > 0 && now_ms() > until))
-				return fail(c);
-		}
+		if (poll(&p, 1, step) > 0)
+			continue;
+
+		int64_t age = rtable_age(c->table);
+		bool silent = age > SILENCE_MS, timed_out = timeout_ms > 0 && now_ms() > until;
+		if (age < 0 || (silent && was_silent) || timed_out)
+			return fail(c);
+		was_silent = silent;
 	}
 	return result;
 }

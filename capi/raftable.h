@@ -139,6 +139,8 @@ RTABLE_API void rtable_end(rtable_call_t *);
  * If raftable_changes has found no change in its whole wait, and the node has had no leader for five seconds,
  * rtable_result returns RTABLE_UNAVAILABLE. Other nodes may have changes. Call it again with the same revision.
  *
+ * Only one thread at a time may use a call.
+ *
  * A call of raftable_lock holds the lock until rtable_end, or until the process exits. If the lock is lost earlier,
  * rtable_result returns RTABLE_UNAVAILABLE. Call it twice a second, and whenever the descriptor from rtable_fd is
  * readable: a suspended node cannot report the loss over the connection.

@@ -594,19 +594,30 @@ uint64_t rtable_revision(rtable_t *t)
 	return revision;
 }
 
-int64_t rtable_age(rtable_t *t)
+int64_t rtable__heartbeat(struct rtable *t)
 {
 	if (t->of != NULL)
 		t = t->of;
 	struct reading r = begin(t);
 	if (r.view == NULL)
-		return 0; /* the age is unknown */
+		return 0;
 	uint64_t alive = atomic_load(&r.view->header->heartbeat), writer = atomic_load(&r.view->header->writer_pid);
 	end(t, r);
+	if (writer == 0)
+		return -1;
+	return alive == 0 ? 1 : (int64_t)alive; /* without any heartbeat, the node has always been silent */
+}
+
+int64_t rtable_age(rtable_t *t)
+{
+	int64_t heartbeat = rtable__heartbeat(t);
+	if (heartbeat <= 0)
+		return heartbeat;
+
 	struct timespec now;
 	clock_gettime(CLOCK_REALTIME, &now);
-	int64_t age = ((int64_t)now.tv_sec * 1000000000 + now.tv_nsec - (int64_t)alive) / 1000000;
-	return writer == 0 ? -1 : age > 0 ? age : 0;
+	int64_t age = ((int64_t)now.tv_sec * 1000000000 + now.tv_nsec - heartbeat) / 1000000;
+	return age > 0 ? age : 0;
 }
 
 /* Returns the time of the monotonic clock in nanoseconds. */

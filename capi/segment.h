@@ -89,4 +89,39 @@ void rtable__close_connections(struct connections *);
 /* Copies the path of the node's socket, or an empty string if the node has none. */
 void rtable__socket(struct rtable *, char path[SOCKET_SIZE + 1]);
 
+/* Returns the node's last heartbeat in Unix nanoseconds, 0 if it is unknown, or -1 if the node was shut down. */
+int64_t rtable__heartbeat(struct rtable *);
+
+/*
+ * Measures how long a node has been silent, even if the wall clock is stepped. client/heartbeat.go has the same code for
+ * Go, and explains it. All times are nanoseconds: now is CLOCK_REALTIME, and uptime is CLOCK_BOOTTIME.
+ */
+struct heartbeat_watch {
+	int64_t heartbeat; /* the last heartbeat that was seen */
+	int64_t alive_at;  /* since boot; the node was alive then, or later */
+	int64_t offset;    /* now - uptime at the last check */
+};
+
+static inline struct heartbeat_watch new_heartbeat_watch(int64_t heartbeat, int64_t now, int64_t uptime)
+{
+	return (struct heartbeat_watch){.heartbeat = heartbeat, .alive_at = uptime, .offset = now - uptime};
+}
+
+static inline int64_t heartbeat_silence(struct heartbeat_watch *w, int64_t heartbeat, int64_t now, int64_t uptime)
+{
+	int64_t offset = now - uptime;
+	if (heartbeat != w->heartbeat) {
+		int64_t earlier = heartbeat - (offset > w->offset ? offset : w->offset);
+		int64_t later = heartbeat - (offset > w->offset ? w->offset : offset);
+		w->heartbeat = heartbeat;
+		if (w->alive_at <= earlier && earlier <= uptime)
+			w->alive_at = earlier;
+		else if (w->alive_at <= later && later <= uptime)
+			w->alive_at = later;
+	}
+
+	w->offset = offset;
+	return uptime - w->alive_at;
+}
+
 #endif

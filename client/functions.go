@@ -15,6 +15,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/api/local"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/internal/sys/uptime"
 )
 
 // changes reports whether a function changes the table.
@@ -157,7 +158,9 @@ type Lock struct {
 
 // Lock acquires a lock. It waits until the lock is free or ctx ends. Lock names are independent of keys.
 func (t *Table) Lock(ctx context.Context, name string) (*Lock, error) {
+	stopWatching := t.watchHeartbeats()
 	values, c, err := t.function(ctx, "raftable_lock", notNull([]byte(name)), number(math.MaxInt32))
+	heartbeats := stopWatching()
 	if err != nil {
 		return nil, err
 	}
@@ -165,7 +168,7 @@ func (t *Table) Lock(ctx context.Context, name string) (*Lock, error) {
 		return nil, errors.New("the node did not return a lock")
 	}
 	l := &Lock{Token: parseNumber(values[0]), c: c, lost: make(chan struct{})}
-	go l.watch(t)
+	go l.watch(t, heartbeats)
 	return l, nil
 }
 
@@ -177,10 +180,10 @@ const (
 	lockCheckInterval = 500 * time.Millisecond
 )
 
-func (l *Lock) watch(t *Table) {
+func (l *Lock) watch(t *Table, heartbeats heartbeatWatch) {
 	defer close(l.lost)
 	defer func() { _ = l.c.Close() }()
-	for time.Since(t.Header().Heartbeat) < lockSilence {
+	for heartbeats.silence(t.Header().Heartbeat, time.Now(), uptime.Now()) < lockSilence {
 		_ = l.c.SetReadDeadline(time.Now().Add(lockCheckInterval))
 		if _, err := l.c.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) { // silent while the lock is held
 			return

@@ -44,6 +44,16 @@ fail_call(rtable_call_t *call, int code)
 			 detail != NULL ? errdetail("%s", detail) : 0, hint != NULL ? errhint("%s", hint) : 0));
 }
 
+/* Reports whether the node has hung or crashed. A step of the clock makes one heartbeat look old, but not the next. */
+bool
+node_is_silent(rtable_t *t)
+{
+	if (rtable_age(t) <= MAX_SILENCE)
+		return false;
+	pg_usleep(1000000);
+	return rtable_age(t) > MAX_SILENCE;
+}
+
 /* Waits until a call has ended, and returns its result. keys describes the keys that it may set, or is NULL. */
 int
 wait_for_result(rtable_t *t, rtable_call_t *call, const char *keys)
@@ -54,14 +64,11 @@ wait_for_result(rtable_t *t, rtable_call_t *call, const char *keys)
 	error_context_stack = &context;
 	while ((code = rtable_result(call)) == RTABLE_PENDING)
 	{
-		int64_t silence;
-
 		(void) WaitLatchOrSocket(MyLatch, WL_LATCH_SET | WL_SOCKET_READABLE | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, rtable_fd(call), 1000,
 								 PG_WAIT_EXTENSION);
 		ResetLatch(MyLatch);
 		CHECK_FOR_INTERRUPTS();
-		silence = rtable_age(t);
-		if ((silence < 0 || silence > MAX_SILENCE) && rtable_result(call) == RTABLE_PENDING)
+		if ((rtable_age(t) < 0 || node_is_silent(t)) && rtable_result(call) == RTABLE_PENDING)
 		{
 			code = keys == NULL ? RTABLE_UNAVAILABLE : RTABLE_UNKNOWN;
 			break;

@@ -1,0 +1,104 @@
+package client
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+// clockCase is a program that checks its lock beside a node. Its times count from the request for the lock.
+type clockCase struct {
+	interval     time.Duration // between two checks
+	step, stepAt time.Duration // the wall clock is stepped once
+	silentFrom   time.Duration // the node sends no heartbeats from then on
+}
+
+// clockCheck is the input and the result of a check.
+type clockCheck struct {
+	heartbeat, now  time.Time
+	uptime          time.Duration
+	silence, actual time.Duration // according to the watch, and in truth
+}
+
+func (c clockCase) run() (checks []clockCheck) {
+	const boot, beatInterval, phase = time.Hour, 500 * time.Millisecond, 130 * time.Millisecond
+	wall := func(at time.Duration) time.Time {
+		if at >= c.stepAt {
+			at += c.step
+		}
+		return time.Unix(1_800_000_000, 0).Add(at)
+	}
+
+	w := newHeartbeatWatch(wall(-phase), wall(0), boot)
+	for at := time.Duration(0); at < 2*time.Minute; at += c.interval {
+		beatAt := (min(at, c.silentFrom) + phase).Truncate(beatInterval) - phase
+		check := clockCheck{heartbeat: wall(beatAt), now: wall(at), uptime: boot + at, actual: at - beatAt}
+		if at > 0 { // the first entry is the request
+			check.silence = w.silence(check.heartbeat, check.now, check.uptime)
+		}
+		checks = append(checks, check)
+	}
+	return checks
+}
+
+func randomClockCases() (all []clockCase) {
+	rnd := rand.New(rand.NewPCG(1, 2))
+	upTo := func(d time.Duration) time.Duration { return time.Duration(rnd.Int64N(int64(d))) }
+	for range 500 {
+		all = append(all, clockCase{
+			interval:   []time.Duration{lockCheckInterval, 3 * time.Second, 40 * time.Second}[rnd.IntN(3)],
+			step:       []time.Duration{0, upTo(20*time.Second) - 10*time.Second, time.Hour, -time.Hour}[rnd.IntN(4)],
+			stepAt:     time.Millisecond + upTo(time.Minute),
+			silentFrom: []time.Duration{time.Hour, time.Second + upTo(time.Minute)}[rnd.IntN(2)],
+		})
+	}
+
+	// The last heartbeat precedes the request, and the step would make it look recent.
+	return append(all, clockCase{interval: 5 * time.Second, step: -4 * time.Second, stepAt: time.Second})
+}
+
+// TestLockAndClockSteps checks that no step hides a silent node, and that a healthy node is only taken for silent in
+// the cases that the manual names.
+func TestLockAndClockSteps(t *testing.T) {
+	for _, c := range randomClockCases() {
+		// A step that fits between two rare checks leaves two possible ages.
+		inDoubt := c.interval > lockCheckInterval && c.step != 0 && c.step.Abs() < c.interval+time.Second
+
+		for _, check := range c.run() {
+			lost := check.silence >= lockSilence
+			if check.actual >= lockSilence && !lost {
+				t.Fatalf("%+v: the node has been silent for %v, but the watch reports %v", c, check.actual, check.silence)
+			}
+			if check.actual < time.Second && lost && !inDoubt {
+				t.Fatalf("%+v: the node is healthy, but the watch reports a silence of %v", c, check.silence)
+			}
+		}
+	}
+}
+
+// TestHeartbeatWatchInC checks that the C library has the same results.
+func TestHeartbeatWatchInC(t *testing.T) {
+	program := filepath.Join(t.TempDir(), "heartbeat")
+	build := exec.Command("gcc", "-Wall", "-Werror", "-I../capi", "-o", program, "testdata/heartbeat.c")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("compiling: %v\n%s", err, out)
+	}
+
+	var input, want strings.Builder
+	for _, c := range randomClockCases() {
+		for i, check := range c.run() {
+			fmt.Fprintln(&input, 1-min(i, 1), check.heartbeat.UnixNano(), check.now.UnixNano(), int64(check.uptime))
+			fmt.Fprintln(&want, int64(check.silence))
+		}
+	}
+
+	cmd := exec.Command(program)
+	cmd.Stdin = strings.NewReader(input.String())
+	if got, err := cmd.Output(); err != nil || string(got) != want.String() {
+		t.Errorf("the results of capi/segment.h differ from those of heartbeat.go (%v)", err)
+	}
+}
