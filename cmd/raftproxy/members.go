@@ -112,7 +112,7 @@ func (c memberFlags) change(s streams, action string, parameters url.Values, don
 		select {
 		case <-tick.C:
 			p.add(1)
-			p.setReason(c.blockedReason())
+			p.setReason(c.status().ReadyReason)
 		case err = <-told:
 			waits = false
 		}
@@ -125,17 +125,61 @@ func (c memberFlags) change(s streams, action string, parameters url.Values, don
 	return err
 }
 
-// blockedReason returns the reason why the node cannot change the group yet, or "".
-func (c memberFlags) blockedReason() string {
-	var s cluster.Status
+// status returns the status of the node, or an empty status if it does not respond. The command itself reports errors.
+func (c memberFlags) status() (s cluster.Status) {
 	a := admin.NewClient(c.Admin)
 	defer a.Close()
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	if a.Status(ctx, &s) != nil {
-		return "" // the command itself will report the error
+		return cluster.Status{}
 	}
-	return s.ReadyReason
+	return s
+}
+
+// admit is like change, for an action that adds a data directory. It warns if the member has not caught up.
+func (c memberFlags) admit(s streams, action string, parameters url.Values, done string) error {
+	if err := c.change(s, action, parameters, done); err != nil {
+		return err
+	}
+
+	// The node does not wait for a learner, which usually needs only a moment.
+	warning := c.memberWarning()
+	for end := time.Now().Add(catchUpPatience); warning != "" && time.Now().Before(end); warning = c.memberWarning() {
+		time.Sleep(200 * time.Millisecond)
+	}
+	if warning != "" {
+		report(s.err, warning)
+	}
+	return nil
+}
+
+// catchUpPatience is how long admit waits before it warns.
+const catchUpPatience = 3 * time.Second
+
+// memberWarning returns the catchUpWarning for the member that the command has added.
+func (c memberFlags) memberWarning() string {
+	for _, m := range c.status().Members {
+		if warning := catchUpWarning(m); m.Number == c.Number && warning != "" {
+			return warning
+		}
+	}
+	return ""
+}
+
+// catchUpWarning returns a warning if a member that was just added has not caught up, or "".
+func catchUpWarning(m cluster.MemberStatus) string {
+	const next = "Run raftproxy status --wait 10m on its machine, and raftproxy members here for its progress"
+	hasTable := m.AppliedIndex > 0 && m.CatchingUp == nil
+
+	switch {
+	case m.Learner && !hasTable:
+		return fmt.Sprintf("member %d has not caught up yet. %s", m.Number, next)
+	case roleOf(m) == "joining":
+		return fmt.Sprintf("member %d has not caught up yet, and votes only when it has. %s", m.Number, next)
+	}
+	return ""
 }
 
 type membersAddCmd struct {
@@ -146,12 +190,14 @@ type membersAddCmd struct {
 
 // Run adds a member.
 func (c *membersAddCmd) Run(s streams) error {
-	parameters, done := url.Values{"learner": {strconv.FormatBool(c.Learner)}}, "is in the group"
-	if c.Address != "" {
-		parameters.Set("address", c.Address)
-		done = "is expected at " + c.Address + ", and will be added when its process contacts the group"
+	parameters := url.Values{"learner": {strconv.FormatBool(c.Learner)}}
+	if c.Address == "" {
+		return c.admit(s, "add", parameters, "is in the group")
 	}
-	return c.change(s, "add", parameters, done)
+
+	parameters.Set("address", c.Address)
+	return c.change(s, "add", parameters,
+		"is expected at "+c.Address+", and will be added when its process contacts the group")
 }
 
 type membersReplaceCmd struct {
@@ -161,7 +207,7 @@ type membersReplaceCmd struct {
 
 // Run replaces the directory of a member.
 func (c *membersReplaceCmd) Run(s streams) error {
-	return c.change(s, "replace", url.Values{"force": {strconv.FormatBool(c.Yes)}}, "was replaced")
+	return c.admit(s, "replace", url.Values{"force": {strconv.FormatBool(c.Yes)}}, "was replaced")
 }
 
 type membersRemoveCmd struct {
