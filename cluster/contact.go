@@ -54,7 +54,8 @@ func (n *Node) hasContact(ctx context.Context, applied uint64) bool {
 
 	ctx, cancel := context.WithTimeout(ctx, n.proposer.answerTimeout())
 	defer cancel()
-	if n.proposer.barrier(ctx) == nil {
+	// A learner that has lost its leader must still ask, or it might never notice that the leader is back.
+	if n.proposer.readIndex(ctx, n.proposer.electionOverdue) == nil {
 		return true
 	}
 

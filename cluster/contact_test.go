@@ -52,13 +52,7 @@ func TestStale(t *testing.T) {
 					id = g.leader()
 				case "isolated learner":
 					id = 4
-					cfg := g.configs[1]
-					cfg.Number, cfg.RaftAddress = id, freeAddress(t)
-					cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-4", cfg.ShmPath+"-4"
-					cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
-					s.configure(&cfg)
-					g.configs[id] = cfg
-					g.start(id)
+					g.startNewcomer(s, id)
 					g.add(1, id, true)
 					g.awaitReady()
 				}

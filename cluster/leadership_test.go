@@ -11,6 +11,8 @@ import (
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
@@ -139,36 +141,128 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 	}
 }
 
-// TestThrottledLeader limits the leader to 1 Mbit/s, while clients write 2.4 Mbit/s.
+// TestThrottledLeader limits the leader to 1 Mbit/s, while each client writes 3 kB a second. It states the limit in
+// docs/regions.md: the leader hands over only when writes wait for over four seconds, and until then locks can be lost.
 func TestThrottledLeader(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	// The values of 200 clients need about as long as their time limit. With fewer, the leader may stay if no write fails.
-	for _, clients := range []int{100, 175, 200} {
-		t.Run(fmt.Sprint(clients), func(t *testing.T) {
+	for _, tc := range []struct {
+		clients             int
+		keepsLock, mustMove bool
+	}{
+		{clients: 100, keepsLock: true}, // writes wait for under three seconds
+		{clients: 150},                  // they wait too long for the renewal of a lock, but not long enough for a move
+		{clients: 175},
+		{clients: 200, mustMove: true}, // they need about as long as their time limit
+	} {
+		t.Run(fmt.Sprint(tc.clients), func(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				g := startGroup(t, 3, nil)
 				g.chooseLeader(1, 1)
 				n := g.nodes[2]
+
+				var toldOfLoss atomic.Bool
+				lock := holder.Request{
+					ID: 1, Names: []string{"lock"}, Limit: time.Minute, Reach: time.Second, Lost: func() { toldOfLoss.Store(true) },
+				}
+				if _, err := g.nodes[3].Lock(patient(t), lock); err != nil {
+					t.Fatal(describe(err))
+				}
+				defer g.nodes[3].Unlock(lock.ID)
+
 				s.SetLinks(func(from, _ string) simnet.Link {
 					if from == "1" {
 						return simnet.Link{Rate: 125_000}
 					}
 					return simnet.Link{}
 				})
-				defer runClients(clients, time.Second, func(context.Context) {
+				defer runClients(tc.clients, time.Second, func(context.Context) {
 					_ = n.Set(within(t, 5*time.Second), []byte("k"), []byte(strings.Repeat("x", 3000)))
 				})()
 				stop := timedWriter(g.nodes[3])
 				s.pass(30 * time.Second)
+
 				longest, failed := stop()
-				mustMove := clients >= 200 || failed > 0
-				if failed > 1 || (mustMove && n.Status().Leader == 1) {
-					t.Errorf("member %d leads; %d writes failed, with a pause of %v", n.Status().Leader, failed, longest)
+				leader, holds := n.Status().Leader, g.nodes[3].Holds(lock.ID)
+				t.Logf("member %d leads; the lock is held: %v; the longest pause was %v", leader, holds, longest)
+				if mustMove := tc.mustMove || failed > 0; failed > 1 || (mustMove && leader == 1) {
+					t.Errorf("member %d leads after %d failed writes, want at most one failure and a move", leader, failed)
+				}
+				if tc.keepsLock && !holds {
+					t.Error("the lock was lost, want it held at this load")
+				}
+				if !holds && !toldOfLoss.Load() {
+					t.Error("the lock was lost, but its holder was not told")
 				}
 			})
 		})
 	}
+}
+
+// slowApplying returns a group in which member 1 leads, and the time that each member needs to apply a value.
+func slowApplying(t *testing.T) (*group, *[4]atomic.Int64) {
+	var delays [4]atomic.Int64
+	g := startGroup(t, 3, func(c *Config) {
+		delay := &delays[c.Number]
+		c.test.written = func(v []byte) []byte { time.Sleep(time.Duration(delay.Load())); return v }
+	})
+	t.Cleanup(func() {
+		for i := range delays {
+			delays[i].Store(0)
+		}
+	})
+
+	g.chooseLeader(1, 1)
+	return g, &delays
+}
+
+// TestLeaderBehindInApplying lets the leader apply 14 writes a second, while a follower's clients send 20.
+func TestLeaderBehindInApplying(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g, delays := slowApplying(t)
+		delays[1].Store(int64(70 * time.Millisecond))
+		write := func(count int) {
+			for range count {
+				mustSet(t, g.nodes[3], "k", "v")
+				s.pass(50 * time.Millisecond)
+			}
+		}
+		write(800)
+
+		lease := change.Change{Kind: change.Lease, Key: []byte("lease"), Value: []byte("a"), TTL: 2 * time.Second}
+		mustChangeAll(t, g.nodes[2], []change.Change{lease})
+		write(100)
+		if g.nodes[2].Length(lease.Key) > 0 {
+			t.Errorf("a lease of 2 s exists after 5 s, and member %d leads; want another leader to end it", g.leader())
+		}
+	})
+}
+
+// TestBurstMovesNoLeader delays all members by about ten seconds, and the leader a little more.
+func TestBurstMovesNoLeader(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g, delays := slowApplying(t)
+		kept := g.keepsLeader()
+		delays[1].Store(int64(110 * time.Millisecond))
+		delays[2].Store(int64(100 * time.Millisecond))
+		delays[3].Store(int64(100 * time.Millisecond))
+
+		var burst sync.WaitGroup
+		for i := range 100 {
+			burst.Go(func() { _ = g.nodes[2].Set(within(t, time.Minute), fmt.Append(nil, i), []byte("v")) })
+		}
+		s.pass(8 * time.Second)
+		if !g.nodes[1].farBehind() {
+			t.Error("the leader is not far behind, so the burst proves nothing")
+		}
+
+		burst.Wait()
+		s.pass(10 * time.Second)
+		kept()
+	})
 }
 
 // TestLeadToSlowDisk asks for a leader whose disk never catches up within the time that the library allows.

@@ -28,7 +28,7 @@ type placement struct {
 	distance   atomic.Int64  // standing.Distance
 	chosen     atomic.Uint64 // standing.Chosen
 	worsenedIn atomic.Uint64 // the last term in which the distance has grown much
-	leaving    atomic.Int64  // until when the member expects to stop, in Unix nanoseconds
+	leaving    deadline      // until when the member expects to stop
 	confirmed  time.Time     // when measureDistance has last found the published distance
 }
 
@@ -53,7 +53,7 @@ const (
 func (p *placement) standing() standing {
 	log, _ := p.raft.LogState()
 	s := standing{Distance: time.Duration(p.distance.Load()), Probation: p.onProbation(p.id), Chosen: p.chosen.Load()}
-	s.Unable = !p.ready.serving() || p.ready.fault() != nil || time.Now().UnixNano() < p.leaving.Load()
+	s.Unable = !p.ready.serving() || p.ready.fault() != nil || p.leaving.pending()
 	s.DiskFull = p.ready.space.headroom() == 0
 	s.Unfit = s.Unable || s.DiskFull || s.Probation || log.Latency >= slowSync
 	return s

@@ -1,6 +1,9 @@
 package cluster
 
-import "time"
+import (
+	"sync"
+	"time"
+)
 
 // Stop is the stage of a member's planned stop. It has no effect within the group. It lets the commands that stop
 // members agree on an order.
@@ -14,27 +17,41 @@ const (
 
 // AnnounceStop tells the other members, for the given time, that this member has reached a stage of its stop.
 func (n *Node) AnnounceStop(stage Stop, d time.Duration) {
-	until := &n.stopAnnouncedUntil
 	if stage == StopBegun {
-		until = &n.stopBegunUntil
-	}
-
-	// A command may repeat its short announcement while the node already drains its sessions.
-	end := time.Now().Add(d)
-	if old := until.Load(); old == nil || end.After(*old) {
-		until.Store(&end)
+		n.stopBegun.extend(d)
+	} else {
+		n.stopAnnounced.extend(d)
 	}
 }
 
 // stopStage returns the latest stage whose announcement has not lapsed, or "".
 func (n *Node) stopStage() Stop {
-	pending := func(until *time.Time) bool { return until != nil && time.Now().Before(*until) }
-
 	switch {
-	case pending(n.stopBegunUntil.Load()):
+	case n.stopBegun.pending():
 		return StopBegun
-	case pending(n.stopAnnouncedUntil.Load()):
+	case n.stopAnnounced.pending():
 		return StopAnnounced
 	}
 	return ""
+}
+
+// deadline is the end of a period, by the monotonic clock. The zero value has passed. It is safe for concurrent use.
+type deadline struct {
+	mu  sync.Mutex
+	end time.Time
+}
+
+// extend makes the period last for at least d from now.
+func (p *deadline) extend(d time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if end := time.Now().Add(d); end.After(p.end) {
+		p.end = end
+	}
+}
+
+func (p *deadline) pending() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return time.Now().Before(p.end)
 }

@@ -25,6 +25,7 @@ const (
 	moveRequested
 	moveStopping
 	moveHalted
+	moveBehind
 	moveCongested
 	moveSlowerDisk
 	moveDistant
@@ -39,6 +40,10 @@ var moveReasons = [...]struct {
 	moveRequested: {level: zerolog.InfoLevel, message: "an operator's command moves the leadership"},
 	moveStopping:  {level: zerolog.InfoLevel, message: "this leader is stopping, and hands over"},
 	moveHalted:    {level: zerolog.WarnLevel, message: "this leader cannot apply changes: transferring the leadership"},
+	moveBehind: {
+		after: 3 * time.Second, level: zerolog.WarnLevel,
+		message: "this leader applies changes too slowly: transferring the leadership",
+	},
 	moveCongested: {
 		after: time.Second, level: zerolog.WarnLevel,
 		message: "this leader replicates too slowly: transferring the leadership",
@@ -78,9 +83,10 @@ type situation struct {
 	voters            int        // includes those that are unreachable
 	request           moveReason // moveRequested or moveStopping, if the leader must go
 	halted            bool       // see Node.cannotEndLeases
+	behind            bool       // see Node.farBehind; such a leader cannot confirm its leadership in time to end leases
 	congested         bool       // see progress.congested
 	pinned            bool       // an operator may have chosen the leader
-	mayWaiveProbation bool       // a leader with a slow disk may hand over to a member on probation
+	mayWaiveProbation bool       // a slow leader may hand over to a member on probation
 }
 
 // chooseSuccessor returns the voter that should take over and the reason, or noMove. It is a pure function.
@@ -99,6 +105,7 @@ func chooseSuccessor(s situation) (candidate, moveReason) {
 		cost, noise := c.cost(s.leader)
 		better := !c.Unable && cost+noise < own
 		fasterDisk := s.leader.sync >= max(slowSync, slowFactor*c.sync)
+		allowed := !c.Probation || s.mayWaiveProbation
 
 		switch {
 		case !c.canLead(0): // it is still applying its log, so it can vote, but would not campaign
@@ -106,9 +113,11 @@ func chooseSuccessor(s situation) (candidate, moveReason) {
 			return c, s.request
 		case s.halted:
 			return c, moveHalted
+		case s.behind && !c.Unable && allowed:
+			return c, moveBehind
 		case s.congested && !c.Unable && winWithoutLeader:
 			return c, moveCongested
-		case better && fasterDisk && (!c.Probation || s.mayWaiveProbation):
+		case better && fasterDisk && allowed:
 			return c, moveSlowerDisk
 		case better && !c.Probation && !s.pinned:
 			return c, moveDistant

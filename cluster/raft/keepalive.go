@@ -28,7 +28,7 @@ func isKeepalive(m *pb.Message) bool {
 // stalled returns the time since the library has begun its last step, and whether this member counts as failed. The
 // library begins a step at least once per tick.
 func (r *Replica) stalled() (d time.Duration, failed bool) {
-	d = time.Since(time.Unix(0, r.log.Load().stepped.Load()))
+	d = r.log.Load().stepped.age()
 	return d, d > r.cfg.DiskTimeout || r.Broken() != nil
 }
 
@@ -61,7 +61,7 @@ func (r *Replica) sendKeepalives(term uint64, voters map[ID]bool) {
 	}
 	if faster > len(voters)/2 {
 		// Only this leader's disk hangs, so the others should elect another leader.
-		r.yieldedAt.Store(time.Now().UnixNano())
+		r.yieldedAt.store(time.Now())
 		return
 	}
 

@@ -7,15 +7,15 @@ import (
 
 // latency measures the duration of writes to the log.
 type latency struct {
-	since   atomic.Int64 // start of the current write in Unix nanoseconds, 0 if there is none
+	since   instant      // start of the current write, zero if there is none
 	average atomic.Int64 // nanoseconds, a moving average of the synced writes
 	last    atomic.Int64 // nanoseconds, the duration of the last synced write
 }
 
 // begin marks the start of a write. The caller must call end after the write.
 func (p *latency) begin() (end func()) {
-	p.since.Store(time.Now().UnixNano())
-	return func() { p.since.Store(0) }
+	p.since.store(time.Now())
+	return func() { p.since.store(time.Time{}) }
 }
 
 // record adds the duration of a synced write to the average.
@@ -27,11 +27,11 @@ func (p *latency) record(took time.Duration) {
 
 // pending returns how long the current write has taken so far, or 0 if there is none.
 func (p *latency) pending() time.Duration {
-	since := p.since.Load()
-	if since == 0 {
+	since := p.since.load()
+	if since.IsZero() {
 		return 0
 	}
-	return time.Since(time.Unix(0, since))
+	return time.Since(since)
 }
 
 func (p *latency) mean() time.Duration { return time.Duration(p.average.Load()) }

@@ -61,6 +61,16 @@ func (l *leaderReads) sent(m *pb.Message) {
 	}
 }
 
+// commitIn returns the highest commit index that was sent in a term, or 0 unless that is the last term.
+func (l *leaderReads) commitIn(term uint64) uint64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if term != l.term {
+		return 0
+	}
+	return l.commit
+}
+
 // majority reports whether the members self and other are a majority of the voters in a term. applied is
 // the index that this member has applied. lookUp returns the voters as of that index or a later one.
 func (l *leaderReads) majority(term uint64, self, other ID, applied uint64, lookUp func() map[ID]bool) bool {

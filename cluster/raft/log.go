@@ -42,7 +42,7 @@ type logStore struct {
 	term          atomic.Uint64 // stored term
 	times         logTimes
 	latency       latency
-	stepped       atomic.Int64          // time of the library's last call of SaveRaftState, in Unix nanoseconds
+	stepped       instant               // time of the library's last call of SaveRaftState
 	failing       atomic.Pointer[error] // last error of the current write, nil if it has not failed
 	closed        sync.Once
 	sinceSnapshot atomic.Int64  // size of the entries after the newest snapshot, in bytes
@@ -109,7 +109,7 @@ func (r *Replica) SnapshotFile() (path string, size uint64) {
 // SaveRaftState writes and syncs updates. It blocks while the disk is full or fails.
 func (s *logStore) SaveRaftState(updates []pb.Update, worker uint64) error {
 	defer s.latency.begin()()
-	s.stepped.Store(time.Now().UnixNano())
+	s.stepped.store(time.Now())
 	for i := range updates {
 		s.applied.Store(updates[i].LastApplied)
 	}

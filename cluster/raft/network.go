@@ -314,6 +314,10 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 	if receive := r.cfg.Test.Receive; receive != nil && !receive(m) {
 		return false
 	}
+	if m.Type == pb.Heartbeat || m.Type == pb.Replicate {
+		r.leaderHeardAt.store(time.Now())
+	}
+
 	guard := r.guard.Load()
 	switch {
 	case guard == nil, m.Type == pb.Replicate && len(m.Entries) > 0 && r.cfg.Overloaded(),
@@ -388,7 +392,7 @@ func (r *Replica) maySend(m *pb.Message) bool {
 		return false
 	}
 	if m.Type == pb.TimeoutNow {
-		r.transferredAt.Store(time.Now().UnixNano())
+		r.transferredAt.store(time.Now())
 	}
 	r.reads.sent(m)
 	r.sentInElection(m)

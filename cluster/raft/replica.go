@@ -55,6 +55,8 @@ type Config struct {
 	TailLimits func() TailLimits
 	// FileLimit returns the size limit for the next file of the log in bytes. It may be nil.
 	FileLimit func() int64
+	// NonVoters returns the learners and the joining member. It may be nil.
+	NonVoters func() []ID
 	// LeaderChanged is called after each change of the Leadership. It must not block.
 	LeaderChanged func(*Leadership)
 	// Candidates sorts voters by their preference as leaders, unless it is nil. All members should arrive at the same
@@ -108,8 +110,9 @@ type Replica struct {
 	compaction compaction
 
 	resigned      atomic.Pointer[resignation] // nil if this member has never resigned
-	transferredAt atomic.Int64                // when it last asked another member to lead, in Unix nanoseconds
-	yieldedAt     atomic.Int64                // when it last omitted keepalives for its slow disk, in Unix nanoseconds
+	transferredAt instant                     // when it last asked another member to lead
+	yieldedAt     instant                     // when it last omitted keepalives for its slow disk
+	leaderHeardAt instant                     // when it last received a heartbeat or entries
 	transfer      atomic.Pointer[transfer]    // its last attempt as the leader, or nil
 
 	// mu is read-locked during each call of host, since the library does not allow calls while it closes.

@@ -60,6 +60,7 @@ func (r *Replica) lead(leader *Leadership) {
 		case r.replicates(leader.Term, voters):
 			stuckTicks = 0
 			r.sendKeepalives(leader.Term, voters)
+			r.sendMissingHeartbeats(leader.Term, voters)
 		default:
 			stuckTicks++
 		}
@@ -67,7 +68,7 @@ func (r *Replica) lead(leader *Leadership) {
 		select {
 		case <-tick.C:
 		case <-leader.Changed():
-			transferred := r.sinceTransfer() < r.progressLimit()
+			transferred := r.transferredAt.age() < r.progressLimit()
 			if !transferred && r.cfg.Deposed != nil {
 				r.cfg.Deposed()
 			}
@@ -82,11 +83,6 @@ func (r *Replica) lead(leader *Leadership) {
 func (r *Replica) resignedIn(term uint64) bool {
 	last := r.resigned.Load()
 	return last != nil && last.term == term
-}
-
-// sinceTransfer returns the time since the last request to transfer the leadership.
-func (r *Replica) sinceTransfer() time.Duration {
-	return time.Since(time.Unix(0, r.transferredAt.Load()))
 }
 
 // replicates reports whether a majority of the voters makes progress.
@@ -151,13 +147,13 @@ func (r *Replica) resign(term uint64) {
 // withheld reports whether a message of the library is dropped because another member should lead.
 func (r *Replica) withheld(m *pb.Message) bool {
 	const electionSyncs = 4 // on a slow disk, the election timer expires before the successor can win
-	if m.Type == pb.RequestPreVote && r.sinceTransfer() < electionSyncs*r.log.Load().latency.mean() {
+	if m.Type == pb.RequestPreVote && r.transferredAt.age() < electionSyncs*r.log.Load().latency.mean() {
 		return true
 	}
 
 	// Without keepalives, a sync of 800 ms costs a leader its quorum. But its late heartbeats restart the election timers
 	// of the others, so it would campaign first, win, and lose its quorum again.
-	if m.Type == pb.RequestPreVote && time.Since(time.Unix(0, r.yieldedAt.Load())) < r.progressLimit() {
+	if m.Type == pb.RequestPreVote && r.yieldedAt.age() < r.progressLimit() {
 		return true
 	}
 

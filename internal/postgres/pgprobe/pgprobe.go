@@ -99,13 +99,13 @@ func requestTLS(ctx context.Context, conn net.Conn, use func(net.Conn) error) er
 // rejects a user, Asker uses the next name in users from then on. When all of them have been rejected, Asker only
 // checks that the server responds.
 type Asker struct {
-	rejected atomic.Uint32 // number of rejected users
-	since    atomic.Int64  // Unix time of the last rejection
+	rejected atomic.Uint32             // number of rejected users
+	since    atomic.Pointer[time.Time] // time of the last rejection
 }
 
-// retryAfter is the time in seconds after which a rejected user is tried again. The check without a user does not show
+// retryAfter is the time after which a rejected user is tried again. The check without a user does not show
 // whether the server is starting up or shutting down.
-const retryAfter = 60
+const retryAfter = time.Minute
 
 // users are the user names to try. They need not exist: a server that requires a password requests it anyway.
 var users = []string{"postgres", "raftproxy"}
@@ -115,7 +115,7 @@ var users = []string{"postgres", "raftproxy"}
 func (a *Asker) Ask(conn net.Conn) error {
 	turned := int(a.rejected.Load())
 	if turned >= len(users) {
-		if time.Now().Unix()-a.since.Load() < retryAfter {
+		if time.Since(*a.since.Load()) < retryAfter {
 			return checkAlive(conn)
 		}
 		turned = len(users) - 1
@@ -142,8 +142,8 @@ func (a *Asker) Ask(conn net.Conn) error {
 			return errors.New(message)
 		}
 		if strings.HasPrefix(code, "28") {
+			a.since.Store(new(time.Now())) // first, because other calls read it after rejected
 			a.rejected.CompareAndSwap(uint32(turned), uint32(turned+1))
-			a.since.Store(time.Now().Unix())
 		}
 		return nil
 	default:

@@ -1,0 +1,56 @@
+package style
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// wallClockFiles convert a time to a number, because the time leaves the process.
+var wallClockFiles = []string{
+	"client/heartbeat.go",                     // compares with the heartbeat in shared memory
+	"cluster/level.go",                        // the first revision of a group
+	"cluster/propose.go",                      // the time of a change
+	"cluster/statusmessage.go",                // the time at which a member was added
+	"internal/api/metrics/metrics.go",         // the expiry of certificates
+	"internal/postgres/primary/patroniapi.go", // the start of a server
+	"shm/writer.go",                           // the heartbeat
+}
+
+// TestDurationsIgnoreWallClock checks that the program stores no other time as a number. A number has no reading of the
+// monotonic clock, so a step of the wall clock would change the durations that are derived from it.
+func TestDurationsIgnoreWallClock(t *testing.T) {
+	toNumber := regexp.MustCompile(`\.Unix(Milli|Micro|Nano)?\(\)`)
+	notInProgram := []string{".git", "bench", "bin", "sandbox", "suites", "testdata", "testing", "tools"}
+
+	var found []string
+	root := os.DirFS("../../..")
+	err := fs.WalkDir(root, ".", func(path string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case entry.IsDir() && slices.Contains(notInProgram, entry.Name()):
+			return fs.SkipDir
+		case filepath.Ext(path) != ".go" || strings.HasSuffix(path, "_test.go"):
+			return nil
+		}
+
+		text, err := fs.ReadFile(root, path)
+		if toNumber.Match(text) {
+			found = append(found, path)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if !slices.Equal(found, wallClockFiles) {
+		t.Errorf("these files convert times to numbers:\n%q\nwant only:\n%q\nFor durations, keep the time.Time",
+			found, wallClockFiles)
+	}
+}
