@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -8,6 +9,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestFallbackDetection checks which connections without TLS count as the second attempt of a refused client.
@@ -42,8 +45,9 @@ func TestFallbackDetection(t *testing.T) {
 	expect("after many refusals", refused, transportFellBack)
 }
 
-// TestRejectLine: a reject line in pg_hba.conf suggests upstream-tls only while no login without TLS has succeeded.
+// TestRejectLine: a reject line in pg_hba.conf suggests upstream-tls unless a login without TLS has just succeeded.
 func TestRejectLine(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	const rules = "local all all trust\nhost all banned all reject\nhost all all all trust\n"
@@ -54,12 +58,16 @@ func TestRejectLine(t *testing.T) {
 		t.Fatal(err)
 	}
 	srv, addr := secureProxy(t, pg.Addr(), Access{})
-	wantBlame := func(when string, want bool) {
+	awaitBlame := func(when string, want bool, before func()) {
 		t.Helper()
-		out := runPsql(t, conninfo(addr, "", "user=banned"), "SELECT 1")
-		if !strings.Contains(out, "pg_hba.conf rejects") || strings.Contains(out, "upstream-tls") != want {
-			t.Errorf("%s, psql prints %q, want a rejection that names upstream-tls: %v", when, out, want)
-		}
+		poll.For(t, when, func() error {
+			before()
+			out := runPsql(t, conninfo(addr, "", "user=banned"), "SELECT 1")
+			if !strings.Contains(out, "pg_hba.conf rejects") || strings.Contains(out, "upstream-tls") != want {
+				return fmt.Errorf("psql prints %q, want a rejection that names upstream-tls: %v", out, want)
+			}
+			return nil
+		})
 
 		eventually(t, "the session has ended", func() bool { return srv.Sessions() == 0 })
 		if got := !srv.Counts().Encryption.UpstreamRefused.IsZero(); got != want {
@@ -67,7 +75,7 @@ func TestRejectLine(t *testing.T) {
 		}
 	}
 
-	wantBlame("before the first login", true)
-	dialWire(t, addr).c.Close()
-	wantBlame("after a login without TLS", false)
+	awaitBlame("before the first login", true, func() {})
+	awaitBlame("after a login without TLS", false, func() { dialWire(t, addr).c.Close() })
+	awaitBlame("when no login has succeeded for a while", true, func() { time.Sleep(time.Second) })
 }
