@@ -75,6 +75,9 @@ func TestMistypedPasswords(t *testing.T) {
 		"upstream-password=hush1: hush2",
 		"upstream-password hush1: hush2",
 		"upstream-pasword: @hush",
+		"password: @hush",
+		"RAFTPROXY_UPSTREAM_PASSWORD: *hush",
+		"upstream: db1:5432\n upstream-password:hush",
 		"upstream: host=db password=hush1: hush2",
 		"upstream: postgresql://app:hush@[::1]:5432/shop",
 		"patroni-api: [http://admin:hush@db1:8008/cluster]",
@@ -87,5 +90,16 @@ func TestMistypedPasswords(t *testing.T) {
 				t.Errorf("the exit code is %d, want %d", code, exitUsage)
 			}
 		})
+	}
+}
+
+// TestPasswordsInVariables pastes a connection string into a setting of each type. Containers log these errors.
+func TestPasswordsInVariables(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"PEERS", "QUOTA", "NODE_ID", "RAFT_INSECURE", "SET_TIMEOUT", "LISTEN", "CONFIG"} {
+		r := e2e.Run(t, []string{"RAFTPROXY_" + name + "=postgresql://app:hush@db.invalid/shop"}, "check-config")
+		if r.Code != exitUsage || strings.Contains(r.ErrOut, "hush") {
+			t.Errorf("%s: exit code %d and %q, want an error without the password", name, r.Code, r.ErrOut)
+		}
 	}
 }

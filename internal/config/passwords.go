@@ -12,7 +12,7 @@ const passwordSetting = "upstream-password"
 
 // credentials matches a connection string with a password, which people paste into other settings:
 // postgresql://app:secret@db/shop, or host=db password=secret.
-var credentials = regexp.MustCompile(`(?is):.*@|(password|pwd)\s*=`)
+var credentials = regexp.MustCompile(`(?is):.*@|(password|pwd)\s*[=:]`)
 
 // MayHavePassword reports whether a message must not repeat a text.
 func MayHavePassword(text string) bool { return credentials.MatchString(text) }

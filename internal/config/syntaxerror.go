@@ -63,7 +63,8 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		}
 		value := yamlValue.FindStringSubmatch(line)[1]
 		ipv6 := bareIPv6.FindStringSubmatch(value)
-		secret := strings.Contains(line, passwordSetting) || nearest(name) == passwordSetting || MayHavePassword(value)
+		namesPassword := strings.Contains(strings.ToLower(name+line), "password") || nearest(name) == passwordSetting
+		secret := namesPassword || MayHavePassword(value)
 		needsQuotes := ipv6 != nil || blankColon.MatchString(value) || (value != "" && yamlOpeners[value[0]] != "")
 		switch {
 		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):

@@ -180,8 +180,9 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 }
 
 var (
-	badValue  = regexp.MustCompile(`expected \w+ value but got "(.*?)" \(.*`)
-	unmarshal = regexp.MustCompile(`yaml: unmarshal errors: line \d+: `)
+	badValue     = regexp.MustCompile(`expected \w+ value but got "(.*?)" \(.*`)
+	fromVariable = regexp.MustCompile(`\(from envar (\w+)=(".*")\)$`)
+	unmarshal    = regexp.MustCompile(`yaml: unmarshal errors: line \d+: `)
 )
 
 var badTime = regexp.MustCompile(`expected duration but got (".*?"): .*`)
@@ -189,6 +190,10 @@ var badTime = regexp.MustCompile(`expected duration but got (".*?"): .*`)
 // Plain rewrites the libraries' errors about a value, so that users understand them.
 func Plain(err error) string {
 	text := oneLine(err).Error()
+	if got := fromVariable.FindStringSubmatch(text); got != nil && MayHavePassword(got[2]) {
+		text = fromVariable.ReplaceAllString(text, "(from envar $1)")
+	}
+
 	if file := (*fs.PathError)(nil); errors.As(err, &file) { // only the file in the setting config can cause this error
 		if MayHavePassword(file.Path) {
 			file.Path = "the file"
