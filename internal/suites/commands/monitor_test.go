@@ -79,7 +79,8 @@ func TestCheckConfigReachesServer(t *testing.T) {
 	web := httptest.NewServer(http.NotFoundHandler())
 	defer web.Close()
 
-	for _, upstream := range []string{pgtest.FreeAddress(t), web.Listener.Addr().String(), t.TempDir() + "/.s.PGSQL.5432"} {
+	upstreams := []string{pgtest.FreeAddress(t), web.Listener.Addr().String(), t.TempDir() + "/.s.PGSQL.5432"}
+	for _, upstream := range upstreams {
 		e2e.Run(t, nil, "check-config", "--node-id=1", "--peers=1=127.0.0.1:7001", "--data-dir="+t.TempDir(),
 			"--upstream="+upstream).Check(t, 0, "the settings are valid\n", "warning: upstream: cannot connect to "+upstream)
 	}
