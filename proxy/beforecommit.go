@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
-	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/proxy/internal/txn"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
@@ -71,7 +70,8 @@ func (p *splitter) finalCommit() int {
 
 	// A syntax error, as in "UPDATE …; COMMIT NOW", must stop the whole string.
 	start := p.parts[len(p.parts)-1].Start
-	if !isValidCommit([]byte(p.text.Slice(start, p.text.Len()))) {
+	words, _ := cutCommit(p.text.Slice(start, p.text.Len()))
+	if !isPlain([]byte(words)) || !commitWords.MatchString(words) {
 		return 0
 	}
 	return start
@@ -85,27 +85,31 @@ func mayCopy(statement []byte) bool {
 
 var commitWords = regexp.MustCompile(`(?i)^(commit|end) (work |transaction )?(and (no )?chain )?$`)
 
-// isValidCommit reports whether a statement is a COMMIT that PostgreSQL accepts under all settings.
-func isValidCommit(statement []byte) bool {
-	var words []byte
-	word, rest := sqlrewrite.NextWord(statement)
+// cutCommit separates the words of a statement from its comments. If the statement has other tokens, there are no
+// words. The server may reject a comment for its encoding, so the comments must be sent before anything runs.
+func cutCommit(statement string) (words, comments string) {
+	blanked := []byte(statement)
+	word, rest := sqlrewrite.NextWord(blanked)
 	for len(word) > 0 {
-		words = append(append(words, word...), ' ')
+		words += string(word) + " "
+		copy(word, bytes.Repeat([]byte(" "), len(word)))
 		word, rest = sqlrewrite.NextWord(rest)
 	}
-	return len(rest) == 0 && isPlain(statement) && commitWords.Match(words)
+	if len(rest) > 0 {
+		return "", ""
+	}
+	return words, string(blanked)
 }
 
 // sendWithCommit sends a query string up to its final COMMIT, and then the COMMIT, without waiting in between.
 func (u *upstream) sendWithCommit(prog *program) {
-	statements := prog.text.Slice(0, prog.finalCommit)
+	commit, comments := cutCommit(prog.text.Slice(prog.finalCommit, prog.text.Len()))
+	statements := prog.text.Slice(0, prog.finalCommit) + comments
 	u.queue(pgwire.NewQuery(statements), pgwire.Query|quietReady|beforeCommit, prog.unparsed)
 
 	// If a statement has failed, so does this Parse. The server then skips the COMMIT, as in the whole query string.
-	provoked := &reply{expected: &expectedError{state: sqlstate.InFailedSQLTransaction}}
-	u.queue(pgwire.NewParse("", "SELECT"), pgwire.Parse|quiet, provoked)
+	u.queue(pgwire.NewParse("", "SELECT"), pgwire.Parse|quiet, &reply{probe: true})
 
-	commit := prog.text.Slice(prog.finalCommit, prog.text.Len())
 	u.queue(pgwire.NewParse("", commit), pgwire.Parse|quietAnswer, nil)
 	u.queueBind(nil, nil, &pgwire.BindMessage{}, nil, pgwire.Bind|quietAnswer, nil)
 	u.queue(executeUnnamed, pgwire.Execute, nil)

@@ -1,0 +1,129 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/change/arguments"
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// This file runs the calls of the fast path that return a result, such as additions, swaps and locks.
+
+// change appends the result of the call in column i, and runs the call unless it was applied ahead. It is used for all
+// columns if any call in the row returns the result of its change.
+func (fp *fastPath) change(dst []byte, c *cursor, i int) ([]byte, error) {
+	if i == 0 && len(c.query.Columns) > 1 && !c.outcome.known {
+		c.outcome = fp.changeTogether(c)
+	}
+
+	col := &c.query.Columns[i]
+	var r result
+	err := c.outcome.err
+	switch {
+	case i < len(c.outcome.results):
+		applied, _, _ := changeOf(col.Op, c.operands(c.query.consts[i]))
+		c.keptKey = c.keptKey || fp.calls.ignoresTTL(&applied)
+		r, err = resultOf(col.Op, c.outcome.results[i]), nil
+	case err == nil:
+		r, err = fp.call(c, col.Op, c.query.consts[i])
+	}
+	if err != nil {
+		return dst, err
+	}
+	return appendResult(dst, r, col.Result, pgwire.FormatOf(c.formats, i)), nil
+}
+
+// changeTogether applies the first calls of a row with one command, as far as they are valid and have the same time
+// limit. The other calls must run one by one.
+func (fp *fastPath) changeTogether(c *cursor) setOutcome {
+	var changes []change.Change
+	var limit time.Duration
+	for i := range c.query.Columns {
+		one, own, e := changeOf(c.query.Columns[i].Op, c.operands(c.query.consts[i]))
+		if e != nil || (i > 0 && own != limit) {
+			break
+		}
+		changes = append(changes, one)
+		limit = own
+	}
+	if len(changes) < 2 {
+		return setOutcome{}
+	}
+
+	results, err := fp.applySets(changes, cmp.Or(limit, fp.calls.settings.timeout))
+	c.applied = len(results) > 0
+	return setOutcome{known: true, results: results, err: c.failed(sqlrewrite.OpAdd, err)}
+}
+
+// call runs a call that changes the table or acquires a lock. If the access rules have got a new role meanwhile, it
+// queries the permissions again.
+func (fp *fastPath) call(c *cursor, op sqlrewrite.Op, operands []operand) (result, error) {
+	r, err := fp.tryCall(c, op, operands)
+	for change.RulesChanged(err) {
+		err = fp.calls.checkPermissions()
+		if err == nil {
+			r, err = fp.tryCall(c, op, operands)
+		}
+	}
+	if err != nil {
+		return r, c.failed(op, err)
+	}
+	c.applied = c.applied || op != sqlrewrite.OpLock
+	return r, nil
+}
+
+// failed adds to the error of a call that earlier calls of the statement have taken effect, if they have.
+func (c *cursor) failed(op sqlrewrite.Op, err error) error {
+	e, _ := asPgError(err)
+	switch {
+	case e == nil || !c.applied:
+		return err
+	case op == sqlrewrite.OpLock: // the detail may name the holder
+		both := *e
+		both.Detail = strings.TrimSpace(e.Detail + " Earlier changes of this statement have taken effect.")
+		return &both
+	case c.query.hasResults:
+		return errAfterCalls(e, earlierCalls)
+	}
+	return errAfterCalls(e, earlierWrites)
+}
+
+const (
+	earlierWrites = "Earlier writes in the first row have"
+	earlierCalls  = "Earlier calls in the first row have"
+)
+
+func (fp *fastPath) tryCall(c *cursor, op sqlrewrite.Op, operands []operand) (result, error) {
+	args := c.operands(operands)
+	if op == sqlrewrite.OpLock {
+		limit, e := arguments.Lock(args[0], args[1], fp.calls.settings.timeout)
+		if e != nil {
+			return result{}, e
+		}
+		tokens, err := fp.s.tx.lock([]string{string(args[0])}, limit)
+		if err != nil {
+			return result{}, err
+		}
+		return result{op: op, number: tokens[0]}, nil
+	}
+	one, limit, e := changeOf(op, args)
+	if e != nil {
+		return result{}, e
+	}
+	var results []change.Result
+	e = fp.calls.wait.limited(cmp.Or(limit, fp.calls.settings.timeout), func(ctx context.Context) (e *sqlstate.Error) {
+		results, e = fp.calls.changeAll(ctx, []change.Change{one}, 1)
+		return e
+	})
+	if e != nil {
+		return result{}, e
+	}
+	c.keptKey = c.keptKey || fp.calls.ignoresTTL(&one)
+	return resultOf(op, results[0]), nil
+}
