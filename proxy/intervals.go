@@ -1,0 +1,45 @@
+package proxy
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+const oidInterval = 1186
+
+// isInterval reports whether the parameter with index i is a ttl. Its type is interval, or text that is cast.
+func (p *prepared) isInterval(i int) bool { return slices.Contains(p.query.intervals, i+1) }
+
+// hasPlainIntervals reports whether the fast path can read each ttl in the body of a Bind. Otherwise the server must.
+func (p *prepared) hasPlainIntervals(body []byte) bool {
+	var m pgwire.BindMessage
+	if !m.Decode(body) || checkParameters(&m, len(p.types)) != nil {
+		return false
+	}
+
+	for _, param := range p.query.intervals {
+		i := param - 1
+		if _, ok := intervalSeconds(m.Values[i], p.types[i], pgwire.FormatOf(m.Formats, i)); !ok && m.Values[i] != nil {
+			return false
+		}
+	}
+	return true
+}
+
+// intervalSeconds returns the length of an interval in a parameter. ok is false if only PostgreSQL can tell.
+func intervalSeconds(value []byte, oid uint32, format int16) (seconds float64, ok bool) {
+	if format == 0 || oid != oidInterval {
+		return sqlrewrite.IntervalSeconds(string(value))
+	}
+	if len(value) != 16 {
+		return 0, false
+	}
+
+	microseconds := int64(binary.BigEndian.Uint64(value))
+	days := int32(binary.BigEndian.Uint32(value[8:]))
+	months := binary.BigEndian.Uint32(value[12:]) // infinity has months, too
+	return float64(microseconds)/1e6 + float64(int64(days)*24*3600), months == 0
+}

@@ -1,0 +1,108 @@
+package sqlrewrite
+
+import (
+	"cmp"
+	"regexp"
+	"strconv"
+	"strings"
+
+	pg_query "github.com/pganalyze/pg_query_go/v6"
+)
+
+// These patterns match the usual spellings of an interval. They have neither signs nor months, so their meaning depends
+// on no setting and no version of PostgreSQL. The groups are days, hours, minutes, seconds and a fraction of a second.
+var plainIntervals = []*regexp.Regexp{
+	// 1 day, 90 min, and as drivers write them: 0 years 0 mons 0 days 0 hours 1 mins 0.0 secs
+	regexp.MustCompile(`^(?:0 years )?(?:0 mons )?(?:` + digits + ` ?(?:d|days?) )?(?:` + digits + ` ?(?:h|hours?) )?` +
+		`(?:` + digits + ` ?(?:m|mins?|minutes?) )?(?:` + digits + fraction + ` ?(?:s|secs?|seconds?) )?$`),
+	// 1 day 00:01:30
+	regexp.MustCompile(`^(?:` + digits + ` days? )?` + digits + `:([0-5][0-9]):([0-5][0-9])` + fraction + ` $`),
+	// PT1M30S
+	regexp.MustCompile(`^P(?:` + digits + `D)?(?:T(?:` + digits + `H)?(?:` + digits + `M)?(?:` + digits + `S)?)?() $`),
+	// 90
+	regexp.MustCompile(`^()()()` + digits + `() $`),
+}
+
+const (
+	digits   = `([0-9]{1,6})`
+	fraction = `(?:\.([0-9]{1,6}))?`
+)
+
+// IntervalSeconds returns the length of an interval in seconds, as PostgreSQL's date_part('epoch', …) does. ok is false
+// unless the interval has one of the usual spellings. Only PostgreSQL can parse all of them.
+func IntervalSeconds(interval string) (seconds float64, ok bool) {
+	const longest = 100
+	if len(interval) > longest || !strings.ContainsAny(interval, "0123456789") {
+		return 0, false
+	}
+
+	for _, pattern := range plainIntervals {
+		fields := pattern.FindStringSubmatch(interval + " ") // so that a space follows each field
+		if fields == nil {
+			continue
+		}
+
+		number := func(digits string) int64 {
+			n, _ := strconv.ParseInt(digits, 10, 64) // an omitted field is 0
+			return n
+		}
+		whole := number(fields[2])*3600 + number(fields[3])*60 + number(fields[4])
+		microseconds := whole*1e6 + number((fields[5] + "000000")[:6])
+		return float64(microseconds)/1e6 + float64(number(fields[1])*24*3600), true
+	}
+	return 0, false
+}
+
+// toSeconds converts a constant that IntervalSeconds accepts to seconds. It returns false for other constants.
+func (a *argument) toSeconds() bool {
+	seconds, ok := IntervalSeconds(a.value)
+	if ok {
+		a.value = strconv.FormatFloat(seconds, 'f', -1, 64)
+	}
+	return ok || a.null
+}
+
+// readIntervals reads the arguments that cast a constant or a parameter to interval, such as interval '1 min'. Only a
+// Local may have them.
+func (an *analyzer) readIntervals(c *call, fn *pg_query.FuncCall) {
+	for i, n := range fn.Args {
+		cast := cmp.Or(n.GetNamedArgExpr().GetArg(), n).GetTypeCast()
+		// The parser qualifies the keyword. In quotes, the name could refer to a user's type.
+		if cast == nil || castName(cast) != "interval" || len(cast.TypeName.Names) != 2 {
+			continue
+		}
+
+		a := an.readArgument(cast.Arg)
+		untyped := a.known && a.textType() == oidUnresolved
+		if untyped && (a.isParam || a.toSeconds()) {
+			a.name = c.args[i].name
+			a.casts = []uint32{oidInterval}
+			c.args[i] = a
+		}
+	}
+}
+
+// Intervals returns the numbers of the parameters that are a ttl. ok is false if one of them is also used otherwise.
+func (l *Local) Intervals() (params []int, ok bool) {
+	others := map[int]bool{}
+	for _, c := range l.calls {
+		for _, a := range c.args {
+			if a.isParam && a.slot == ttlSlot {
+				params = append(params, a.param)
+				continue
+			}
+
+			others[a.param] = true
+			for _, part := range a.parts {
+				others[part.param] = true
+			}
+		}
+	}
+
+	for _, param := range params {
+		if others[param] {
+			return nil, false
+		}
+	}
+	return params, true
+}
