@@ -220,12 +220,14 @@ func (g *grammar) restrictedList() string {
 		if g.oneIn(2) {
 			return text()
 		}
-		return g.pick("current_user", "lower('A')", "'a/' || 1", "NULL")
+		return g.pick("current_user", "lower('A')", "'a/' || 1", "NULL", "reverse('1/a')", "btrim('a ')::name",
+			"'a'::char(3)", "left('a/10', 3)::varchar", "'a/' || 10 / 5")
 	}
 	condition := func() string {
 		switch g.r.IntN(10) {
 		case 0:
-			return key() + " LIKE " + value("a%", "a/%", "%", "a%2", "a_1%", `a\%`, "a%%", "a/1")
+			return key() + " LIKE " + value("a%", "a/%", "%", "a%2", "a_1%", `a\%`, "a%%", "a/1") +
+				g.pick("", "", " ESCAPE '/'", " ESCAPE ''", " || '%' ESCAPE 'a'")
 		case 1:
 			return key() + g.pick(" BETWEEN ", " NOT BETWEEN ") + text() + " AND " + text()
 		case 2:

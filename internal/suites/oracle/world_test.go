@@ -106,7 +106,7 @@ func newWorld() (*world, error) {
 			return nil, err
 		}
 	}
-	addr, stop, err := serve(proxy.Config{Upstream: upstream, Table: w.table})
+	addr, stop, err := serve(proxy.Config{Upstream: upstream, Table: w.table, EvaluateKeysFirst: true})
 	if err != nil {
 		w.end()
 		return nil, err

@@ -1,0 +1,354 @@
+package proxy
+
+import (
+	"bytes"
+	"encoding/json"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// This file lets the server evaluate keys that refer to no column before their statement; see sqlrewrite.Closed.
+//
+// All queries belong to the statement's request group, so they have its transaction, its now(), and behind a pooler its
+// server. If one of them fails, the statement would have failed in the same way, and the client gets the error.
+
+// manyKeys is the size in bytes from which the keys of a statement cost more than the queries that avoid them.
+const manyKeys = 2 * smallTable
+
+// maxClosed is the number of bytes that the results of a statement's closed expressions share. Longer results count as
+// unknown.
+const maxClosed = 256 << 10
+
+// closedResult is the result of a sqlrewrite.Closed.
+type closedResult struct {
+	oid  int
+	text []byte // nil for NULL
+}
+
+// closedToEvaluate returns the closed expressions of a statement if it would otherwise need many keys.
+func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *selection) []*sqlrewrite.Keys {
+	// raftable_changes() may wait, and must not keep a transaction open meanwhile.
+	waits := slices.ContainsFunc(values, func(v sqlrewrite.Value) bool { return v.Kind == sqlrewrite.ValueChanges })
+	if waits || s.ascii || s.why != "" || c.up.replicates || c.s.pending.skipping || !s.hasAllParameters() {
+		return nil
+	}
+
+	var all []*sqlrewrite.Keys
+	size := 0
+	for i := range values {
+		v := &values[i]
+		if !restricts(v, late) {
+			continue
+		}
+		if found := s.appendClosed(nil, v.Keys); found != nil {
+			all = append(all, found...)
+			size += c.estimate(v, *s)
+		}
+	}
+
+	if size <= manyKeys && !c.s.shared.cfg.EvaluateKeysFirst {
+		return nil
+	}
+	return all
+}
+
+// hasAllParameters reports whether the statement is sent with parameters, and the client has supplied its own.
+func (s *selection) hasAllParameters() bool {
+	return s.of.bound() && (s.m != nil || s.of.params == 0)
+}
+
+// appendClosed appends the comparisons with a closed expression whose template does not yield the whole text.
+func (s *selection) appendClosed(dst []*sqlrewrite.Keys, k *sqlrewrite.Keys) []*sqlrewrite.Keys {
+	for _, of := range k.Of {
+		dst = s.appendClosed(dst, of)
+	}
+	if k.Closed == nil {
+		return dst
+	}
+
+	if t := k.Closed.Template; t != nil && t.Whole && len(s.texts(t.Terms)) == len(t.Terms) {
+		return dst
+	}
+	return append(dst, k)
+}
+
+// estimate returns the size of the rows that a value needs without its closed expressions, up to just above manyKeys.
+func (c *calls) estimate(v *sqlrewrite.Value, s selection) (size int) {
+	const punctuation = len(`"":"",`)
+	if s.catalog == nil { // the server has not been asked yet
+		s.catalog = &catalog{ordered: true, loose: true}
+	}
+
+	l, err := c.listRanges(c.rangesFor(v.Keys, &s))
+	for rows := c.rowsNeeded(v, &s); err == nil && l.ok && rows > 0 && size <= manyKeys; l.advance() {
+		size += len(l.key) + len(l.value) + punctuation
+		rows--
+	}
+	return size
+}
+
+// evaluateFirst evaluates those closed expressions for which that is safe, and completes s. It returns false, and leaves
+// s unchanged, if the database has objects that could change their meaning.
+func (c *calls) evaluateFirst(values []sqlrewrite.Value, late bool, all []*sqlrewrite.Keys, s *selection) (bool, error) {
+	wider := *s
+	wider.evaluates = true
+	wider.collectAll(values, late)
+	checks := map[*sqlrewrite.Closed]string{}
+	for _, k := range all {
+		checks[k.Closed] = wider.collectClosed(k.Closed)
+	}
+
+	description := c.up.describeAlong(s)
+	if err := c.askServer(&wider); err != nil || wider.catalog == nil || len(description.types) < s.of.params {
+		return false, err
+	}
+
+	q := closedQuery{up: c.up, types: description.types[:s.of.params], m: s.m}
+	var safe, unsure []*sqlrewrite.Closed
+	for _, k := range all {
+		passed, _ := wider.result(checks[k.Closed])
+		switch one := k.Closed; {
+		case one.SQL() == "":
+		case (checks[one] == "" || string(passed) == "t") && q.typesAllow(one):
+			safe = append(safe, one)
+		case one.Planned:
+			unsure = append(unsure, one)
+		}
+	}
+
+	if !c.memory.reserve(valueCopies * (q.parameterBytes() + maxClosed)) {
+		return false, nil // the statement may still fit
+	}
+	constants, err := q.constants(unsure)
+	if err != nil {
+		return false, err
+	}
+	wider.closed, err = q.results(append(safe, constants...))
+	*s = wider
+	return true, err
+}
+
+// collectClosed notes the names that a closed expression depends on. It returns the condition on the catalog under which
+// the expression is safe without a look at its plan, or "" if there is none.
+func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
+	s.computes = true
+	s.casts = true
+	if c.Harmless || c.Certain {
+		s.types = slices.Concat(s.types, c.Types)
+	}
+
+	var conditions []string
+	if c.Harmless {
+		s.functions = slices.Concat(s.functions, c.Functions)
+		s.operators = slices.Concat(s.operators, c.Operators)
+	}
+	if c.Harmless && c.Stable {
+		conditions = appendEachFunction(conditions, c.Others, notUsersVolatile)
+	}
+	if c.Certain {
+		// A set beside the key may have no rows.
+		conditions = appendEachFunction(conditions, c.Others, notUsersVolatile+" AND NOT proretset")
+		conditions = appendEachFunction(conditions, c.Functions, hasOneResult)
+		conditions = append(conditions, usersOperatorsAreImmutable(c.Operators))
+	}
+
+	check = strings.Join(conditions, " AND ")
+	if check != "" && !slices.Contains(s.asked, check) { // the elements of a list usually share it
+		s.asked = append(slices.Clip(s.asked), check)
+	}
+	return check
+}
+
+// Conditions on a row of pg_proc. An immutable function may have a volatile default.
+var (
+	notUsersVolatile = qualifyOperators("(NOT oid {>=} '16384' OR provolatile {<>} 'v')")
+	hasOneResult     = qualifyOperators("prokind {=} 'f' AND NOT proretset AND provolatile {<>} 'v' " +
+		"AND (NOT oid {>=} '16384' OR provolatile {=} 'i' AND proargdefaults IS NULL)")
+)
+
+// appendEachFunction appends the condition that all functions with the given names meet a condition, in any schema.
+// A function that is newer than the transaction's snapshot is not found, and so does not meet it.
+func appendEachFunction(conditions, names []string, condition string) []string {
+	if len(names) == 0 {
+		return conditions
+	}
+	return append(conditions, "NOT EXISTS (SELECT FROM pg_catalog.unnest("+nameArray(names)+") AS names (name) "+
+		"WHERE (SELECT pg_catalog.bool_and("+condition+") FROM pg_catalog.pg_proc "+
+		"WHERE proname OPERATOR(pg_catalog.=) name) IS NOT TRUE)")
+}
+
+// usersOperatorsAreImmutable returns a condition on the user-defined casts, and on the user-defined operators with the
+// given names. CASE, IN and BETWEEN use comparisons without naming them.
+func usersOperatorsAreImmutable(names []string) string {
+	names = slices.Concat(names, []string{"=", "<>", "<", "<=", ">", ">="})
+	return qualifyOperators("NOT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (provolatile {<>} 'i' OR proretset) "+
+		"AND oid {=} ANY (ARRAY(SELECT castfunc FROM pg_catalog.pg_cast WHERE oid {>=} '16384' UNION ALL "+
+		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (") +
+		nameArray(names) + "))))"
+}
+
+func nameArray(names []string) string {
+	quoted := distinct(names)
+	for i := range quoted {
+		quoted[i] = sqlrewrite.Quote(&quoted[i])
+	}
+	return "ARRAY[" + strings.Join(quoted, ", ") + "]::pg_catalog.name[]"
+}
+
+// describeAlong queues the messages with which the server analyzes a statement, and returns the types of its parameters.
+// The whole statement determines them: after id = $1, the text of 007 is 7. Errors in the statement also come first.
+func (u *upstream) describeAlong(s *selection) *internalQuery {
+	q := &internalQuery{along: true, of: s.of}
+	r := &reply{rows: q, dropNotice: true} // the client gets the notices with the statement itself
+	if s.m != nil {
+		u.queue(pgwire.NewDescribe(pgwire.Statement, string(s.statement)), pgwire.Describe|quiet, r)
+		return q
+	}
+
+	// The server has not seen this statement of a query string yet.
+	serverUnnamed := u.serverUnnamed
+	parse, _ := s.of.parseMessage(internalName, u.settings) // it fails only in encodings other than UTF-8
+	u.queueClose(r)
+	u.queue(parse, pgwire.Parse|quiet, r)
+	u.serverUnnamed = serverUnnamed
+	return q
+}
+
+// closedQuery runs the queries that contain closed expressions.
+type closedQuery struct {
+	up    *upstream
+	types []uint32            // of the client's parameters
+	m     *pgwire.BindMessage // nil for a query string
+}
+
+const (
+	oidNumeric   = 1700
+	firstUserOID = 16384
+)
+
+// plainTypes are the types whose text depends on no setting.
+var plainTypes = []uint32{oidText, oidVarchar, oidBpchar, oidInt2, oidInt4, oidInt8, oidNumeric, oidUUID, oidBool}
+
+// typesAllow reports whether the types of its parameters make an expression safe without a look at its plan.
+func (q closedQuery) typesAllow(c *sqlrewrite.Closed) bool {
+	for _, param := range c.Params {
+		oid := q.types[param-1]
+		if oid >= firstUserOID || (c.Harmless && !slices.Contains(plainTypes, oid)) {
+			return false
+		}
+	}
+	return c.Harmless || c.Certain
+}
+
+func (q closedQuery) parameterBytes() (n int) {
+	if q.m != nil {
+		for _, value := range q.m.Values {
+			n += len(value)
+		}
+	}
+	return n
+}
+
+// constants returns those expressions that the planner reduces to a constant. It calls only immutable functions for that,
+// and knows their overloads, defaults, casts and operators.
+func (q closedQuery) constants(all []*sqlrewrite.Closed) (constants []*sqlrewrite.Closed, err error) {
+	if len(all) == 0 {
+		return nil, nil
+	}
+	columns := make([]string, len(all))
+	for i, c := range all {
+		columns[i] = "pg_catalog.num_nulls(" + c.SQL() + ")" // for a constant, the plan has only a digit
+	}
+
+	rows, err := q.run("EXPLAIN (VERBOSE, COSTS OFF, FORMAT JSON) SELECT "+strings.Join(columns, ", "), all)
+	var plans []struct{ Plan struct{ Output []string } }
+	if err != nil || len(rows) != 1 || json.Unmarshal(rows[0], &plans) != nil || len(plans) != 1 {
+		return nil, err
+	}
+
+	outputs := plans[0].Plan.Output
+	for i, output := range outputs {
+		if len(outputs) == len(all) && (output == "0" || output == "1") {
+			constants = append(constants, all[i])
+		}
+	}
+	return constants, nil
+}
+
+// results evaluates expressions. It omits the results that are too long.
+func (q closedQuery) results(all []*sqlrewrite.Closed) (map[*sqlrewrite.Closed]closedResult, error) {
+	if len(all) == 0 {
+		return nil, nil
+	}
+
+	longest := maxClosed / len(all) / 4 // in characters of up to 4 bytes
+	var columns, expressions []string
+	for i, c := range all {
+		name := "v" + itoa(i)
+		expressions = append(expressions, c.SQL()+" AS "+name)
+		columns = append(columns, "pg_catalog.pg_typeof("+name+")::pg_catalog.oid",
+			"CASE WHEN "+name+" IS NOT NULL THEN pg_catalog.left(pg_catalog.concat("+name+"), "+itoa(longest)+") END")
+	}
+	row, err := q.run("SELECT "+strings.Join(columns, ", ")+
+		" FROM (SELECT "+strings.Join(expressions, ", ")+" OFFSET 0) AS closed", all)
+	if err != nil || len(row) != len(columns) {
+		return nil, err
+	}
+
+	results := map[*sqlrewrite.Closed]closedResult{}
+	for i, c := range all {
+		oid, _ := strconv.Atoi(string(row[2*i]))
+		results[c] = closedResult{oid: oid, text: row[2*i+1]}
+	}
+	maps.DeleteFunc(results, func(_ *sqlrewrite.Closed, r closedResult) bool { return len(r.text) >= longest })
+	return results, nil
+}
+
+// run runs a query with the parameters that the expressions use. The others are NULL.
+func (q closedQuery) run(sql string, all []*sqlrewrite.Closed) ([][]byte, error) {
+	types := slices.Repeat([]uint32{oidText}, len(q.types))
+	bind := pgwire.BindMessage{Values: make([][]byte, len(q.types))}
+	for _, c := range all {
+		for _, param := range c.Params {
+			types[param-1] = q.types[param-1]
+			bind.Values[param-1] = q.m.Values[param-1]
+			bind.Formats = q.m.Formats
+		}
+	}
+
+	u, name := q.up, []byte(internalName)
+	query := &internalQuery{along: true}
+	r := &reply{rows: query, dropNotice: true}
+	serverUnnamed := u.serverUnnamed
+	u.queue(pgwire.NewParse(internalName, sql, types...), pgwire.Parse|quiet, r)
+	u.queueBind(name, name, &bind, nil, pgwire.Bind|quiet, r)
+	u.queue(pgwire.NewExecute(internalName), pgwire.Execute|quiet, r)
+	u.queueClose(r)
+	u.serverUnnamed = serverUnnamed
+	return u.valuesOf([]*internalQuery{query})
+}
+
+// closedTexts returns the texts for a comparison with a closed expression; see sqlrewrite.Keys.Ranges. A result of
+// another type, such as character or citext, would be compared in another way.
+func (s *selection) closedTexts(k *sqlrewrite.Keys) (texts []string, ok bool) {
+	r := s.closed[k.Closed]
+	isText := r.oid == oidText || r.oid == oidVarchar
+	isArray := r.oid == oidTextArray || r.oid == oidVarcharArray
+
+	switch {
+	case (k.Array && !isArray) || (!k.Array && !isText):
+		return nil, false
+	case r.text == nil:
+		return nil, true
+	case isText:
+		return []string{string(r.text)}, true
+	case bytes.HasPrefix(r.text, []byte("{{")): // it has several dimensions
+		return nil, false
+	}
+	return arrayTexts(r.text, 0)
+}

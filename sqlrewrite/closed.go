@@ -1,0 +1,249 @@
+package sqlrewrite
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	pg_query "github.com/pganalyze/pg_query_go/v6"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// Closed is a key, a pattern or an array of keys that refers to no column, such as 'rate/' || md5($1). The server may
+// evaluate it before the statement, so that the statement needs only these keys.
+//
+// That must neither change a result nor make a statement fail. Harmless, Certain and Planned each name a way to be sure
+// of it, and the checks that are left to the caller. At least one of them is set.
+type Closed struct {
+	// Harmless is set if the expression cannot fail. Its names must refer to PostgreSQL's own objects, and its
+	// parameters must be texts, integers or the like.
+	Harmless bool
+	// Certain is set if the statement is certain to evaluate the expression. The functions and operators in it must
+	// be immutable, or stable and PostgreSQL's own.
+	Certain bool
+	// Planned is set if PostgreSQL is certain to simplify the expression when it plans the statement. That must yield a
+	// constant.
+	Planned bool
+
+	// Functions, Operators and Types are the names in the expression, and Params are its parameters.
+	Functions, Operators, Types []string
+	Params                      []int
+	// Others are the functions of the statement that the expression does not call. If Stable is set, none of them may
+	// be a volatile function of a user, which could change a setting. Only Planned does not depend on that.
+	Others []string
+	Stable bool
+	// Template is the template of the same expression, or nil.
+	Template *Template
+
+	sql func() string
+}
+
+// SQL returns the expression, with the client's parameters, or "" if it cannot be printed faithfully. The server must
+// have accepted the statement.
+func (c *Closed) SQL() string { return c.sql() }
+
+// The limits of a closed expression: its size as a protocol buffer in bytes, and the depth of its nodes.
+const (
+	maxClosedSize  = 32 << 10
+	maxClosedDepth = 100
+)
+
+// closedGet returns the condition for the keys of a lookup, and the SQL for its key, given the SQL for the client's key.
+func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
+	n := t.keyNode()
+	known := w.template("=", n)
+	r := w.readClosed(n, w.reachOf(t), known)
+	if r == nil {
+		return known, key
+	}
+
+	// A key that reads the clock or a setting may have another result a moment later, so the statement must use the
+	// first result. That would make equal calls differ, and is not worth it if there are better ways to avoid the keys.
+	mayReplace := !w.traits.comparesExpressions && !w.drifts() && w.out.Late == nil && !known.whole()
+	r.Harmless = r.Harmless && (!r.readsClock || mayReplace)
+	r.Certain = r.Certain && !r.Harmless && mayReplace
+	keys := r.keys(Keys{Op: "="}, known, sqlKeyOpen, sqlKeyClose)
+	if replaces := r.Certain || (r.Harmless && r.readsClock); !replaces {
+		return keys, key
+	}
+
+	// COALESCE would be simpler than an array, but PostgreSQL rejects set-returning functions in it.
+	first := part{kind: PieceValue, value: w.value(Value{Kind: ValueClosed, Closed: r.Closed, State: strconv.Itoa(t.number)})}
+	return keys, slices.Concat([]part{text("(ARRAY["), first, text(sqlVarchar + ", ")}, key,
+		[]part{text("])[CASE WHEN "), first, text(" IS NULL THEN 2 ELSE 1 END]")})
+}
+
+// closedOperand returns the condition that compares the keys of a list with n. known is its condition from a template,
+// or nil.
+func (w *rewriter) closedOperand(comparison Keys, n *pg_query.Node, known *Keys) *Keys {
+	if w.behindCondition || w.readArgument(n).known || strings.ContainsAny(comparison.Op, "<>") {
+		return known
+	}
+	r := w.readClosed(n, min(w.reachOf(w.current), reachPlanned), known)
+	if r == nil {
+		return known
+	}
+
+	r.Harmless = r.Harmless && !r.readsClock
+	return r.keys(comparison, known, "(", ")")
+}
+
+// closedReader reads an expression into a Closed.
+type closedReader struct {
+	*Closed
+	node *pg_query.Node
+
+	readsClock  bool // see closedReader.harmless
+	foreignType bool // it has a cast to a type that is not in closedTypes
+}
+
+// readClosed returns nil if n is not closed, or must stay with the statement. known is its condition from a template.
+func (w *rewriter) readClosed(n *pg_query.Node, reached reach, known *Keys) *closedReader {
+	hasParameters := !w.literals && w.prepares == ""
+	if reached == reachConditional || !hasParameters || !w.mayRestrict() || w.closed >= maxRestricted {
+		return nil
+	}
+
+	r := &closedReader{Closed: &Closed{}, node: n}
+	if !r.read(n.ProtoReflect(), 0) || proto.Size(n) > maxClosedSize {
+		return nil
+	}
+	if known.whole() && r.Params == nil { // the template always yields the text
+		return nil
+	}
+	w.closed++
+
+	// In a statement with two calls of statement_timestamp(), both must return the same time.
+	splitsClock := slices.Contains(r.Functions, "statement_timestamp") && w.traits.functions["statement_timestamp"] > 1
+	r.Planned = reached >= reachPlanned
+	r.Certain = reached == reachCertain && !w.traits.configures && !r.foreignType && !splitsClock
+	r.Harmless = r.harmless(n) == plainText && (!r.Stable || !w.traits.configures)
+	for name := range w.traits.functions {
+		if !slices.Contains(r.Functions, name) {
+			r.Others = append(r.Others, name)
+		}
+	}
+	slices.Sort(r.Others)
+	return r
+}
+
+// keys returns the condition for a comparison with the expression, whose SQL is enclosed in before and after. It
+// includes known, which still applies if the server does not evaluate the expression first.
+func (r *closedReader) keys(comparison Keys, known *Keys, before, after string) *Keys {
+	encoded, err := proto.Marshal(r.node) // it is much smaller than the tree
+	if err != nil || (!r.Harmless && !r.Certain && !r.Planned) {
+		return known
+	}
+
+	r.Stable = r.Stable || r.Certain
+	r.sql = sync.OnceValue(func() string {
+		if sql := deparse(encoded); sql != "" {
+			return before + sql + after
+		}
+		return ""
+	})
+	comparison.Closed = r.Closed
+	if known == nil {
+		return &comparison
+	}
+
+	r.Template = known.Template
+	return &Keys{Op: "AND", Of: []*Keys{&comparison, known}}
+}
+
+// closedTypes are built-in types whose casts call no function of a user.
+var closedTypes = strings.Fields(`text varchar bpchar name bytea bool int2 int4 int8 numeric float4 float8 uuid
+	date time timestamp timestamptz interval inet cidr json jsonb`)
+
+// read records the names in an expression. It returns false if a node could refer to a row or to the table.
+func (r *closedReader) read(m protoreflect.Message, depth int) (closed bool) {
+	switch n := m.Interface().(type) {
+	case *pg_query.A_Const:
+		return true
+	case *pg_query.TypeName:
+		return r.readType(n)
+	case *pg_query.ParamRef:
+		r.Params = append(r.Params, int(n.Number))
+	case *pg_query.FuncCall:
+		if !hasOnly(n, "funcname", "args", "funcformat", "location") || isFunction(lastName(n.Funcname)) {
+			return false
+		}
+		r.Functions = append(r.Functions, catalogName(n))
+	case *pg_query.A_Expr:
+		r.Operators = append(r.Operators, lastName(n.Name))
+	case *pg_query.A_Indirection: // (x).f may call the function f
+		if slices.ContainsFunc(n.Indirection, func(n *pg_query.Node) bool { return n.GetAIndices() == nil }) {
+			return false
+		}
+	case *pg_query.Node, *pg_query.List, *pg_query.String, *pg_query.TypeCast, *pg_query.BoolExpr, *pg_query.NullTest,
+		*pg_query.BooleanTest, *pg_query.CaseExpr, *pg_query.CaseWhen, *pg_query.CoalesceExpr, *pg_query.MinMaxExpr,
+		*pg_query.SQLValueFunction, *pg_query.A_ArrayExpr, *pg_query.A_Indices, *pg_query.NamedArgExpr:
+	default:
+		return false
+	}
+
+	return depth < maxClosedDepth && !anyNode(m, func(child protoreflect.Message) (found, skip bool) {
+		if child == m {
+			return false, false
+		}
+		return !r.read(child, depth+1), true
+	})
+}
+
+// readType records the type of a cast. It returns false if a modifier is not a number, as it is in varchar(64).
+func (r *closedReader) readType(t *pg_query.TypeName) bool {
+	name := plainName(&pg_query.TypeName{Names: t.Names, Typemod: t.Typemod})
+	if slices.Contains(closedTypes, name) {
+		r.Types = append(r.Types, name)
+	} else {
+		r.foreignType = true
+	}
+	return !slices.ContainsFunc(t.Typmods, func(n *pg_query.Node) bool { return n.GetAConst().GetIval() == nil })
+}
+
+func lastName(names []*pg_query.Node) string { return names[len(names)-1].GetString_().GetSval() }
+
+// catalogName returns the name under which pg_proc lists a function. Before PostgreSQL 14, EXTRACT calls date_part.
+func catalogName(fn *pg_query.FuncCall) string {
+	if funcName(fn) == "pg_catalog.extract" {
+		return "date_part"
+	}
+	return lastName(fn.Funcname)
+}
+
+// deparse returns the SQL for an encoded expression, or "" unless the parser reads that SQL as the same expression.
+// Unlike the client's text, the SQL means the same under each value of standard_conforming_strings.
+func deparse(encoded []byte) string {
+	const prefix = "SELECT "
+	column := func(tree *pg_query.ParseResult) *pg_query.ResTarget {
+		return tree.Stmts[0].Stmt.GetSelectStmt().TargetList[0].GetResTarget()
+	}
+
+	tree, err := pg_query.Parse(prefix + "1")
+	if err != nil || proto.Unmarshal(encoded, column(tree).Val) != nil {
+		return ""
+	}
+	sql, err := pg_query.Deparse(tree)
+	if err != nil {
+		return ""
+	}
+
+	again, err := pg_query.Parse(sql)
+	if err != nil || !proto.Equal(withoutLocations(tree), withoutLocations(again)) {
+		return ""
+	}
+	return strings.TrimPrefix(sql, prefix)
+}
+
+// withoutLocations clears the offsets in a tree, and returns it.
+func withoutLocations(tree *pg_query.ParseResult) *pg_query.ParseResult {
+	anyNode(tree.ProtoReflect(), func(m protoreflect.Message) (found, skip bool) {
+		if field := m.Descriptor().Fields().ByName("location"); field != nil {
+			m.Clear(field)
+		}
+		return false, false
+	})
+	return tree
+}

@@ -1,0 +1,124 @@
+package sqlrewrite
+
+import (
+	"slices"
+
+	pg_query "github.com/pganalyze/pg_query_go/v6"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// reach says how sure it is that PostgreSQL evaluates the arguments of a call. A higher value is surer.
+type reach uint8
+
+const (
+	// reachConditional is for a call that a condition may protect, as in CASE WHEN $1 <> 0 THEN raftable(…) END.
+	reachConditional reach = iota
+	// reachPossible is for a call that the planner may drop unseen, such as an unused column of a sub-select.
+	reachPossible
+	// reachPlanned is for a call whose arguments the planner simplifies, although there may be no row that needs them.
+	reachPlanned
+	// reachCertain is for a call that each execution evaluates.
+	reachCertain
+)
+
+// reachOf returns the reach of a call, which is the lowest that a node around it allows.
+func (w *rewriter) reachOf(t *target) reach {
+	sel, _ := w.inner.Interface().(*pg_query.SelectStmt)
+	hasOneRow := w.depth == 1 && isPlainSelect(sel) && len(sel.FromClause) == 0 && w.traitsOf().selects == 1
+
+	reached := reachPlanned
+	switch {
+	case hasOneRow:
+		reached = reachCertain
+	case w.keeps: // CREATE TABLE AS … WITH NO DATA plans nothing
+		reached = reachPossible
+	}
+
+	var child proto.Message = t.fn
+	for i := len(t.ancestors) - 1; i > w.depth; i-- {
+		a := t.ancestors[i]
+		if rowsOfInsert := i == w.depth+1 && t.ancestors[w.depth].field == "select_stmt"; !rowsOfInsert {
+			reached = min(reached, a.reachOf(child))
+		}
+		child = a.node.Interface()
+	}
+	return reached
+}
+
+// reachOf returns the highest reach that a node allows for its child.
+func (a ancestor) reachOf(child proto.Message) reach {
+	switch n := a.node.Interface().(type) {
+	case *pg_query.ResTarget, *pg_query.TypeCast, *pg_query.NullTest, *pg_query.BooleanTest:
+		return reachCertain
+	case *pg_query.CoalesceExpr:
+		return certainIf(indexOf(n.Args, child) == 0)
+	case *pg_query.CaseWhen:
+		return certainIf(a.field == "expr")
+	case *pg_query.CaseExpr:
+		first := certainIf(a.field == "arg" || indexOf(n.Args, child) == 0)
+		if n.Arg != nil {
+			return min(first, reachPlanned)
+		}
+		return first
+	case *pg_query.BoolExpr:
+		protects := func(operand *pg_query.Node) bool { return protectsLaterOperands(n.Boolop, operand) }
+		return min(certainIf(!slices.ContainsFunc(n.Args[:indexOf(n.Args, child)], protects)), reachPlanned)
+	case *pg_query.A_Expr:
+		return reachOfOperand(n, a.field)
+	case *pg_query.FuncCall, *pg_query.NamedArgExpr, *pg_query.MinMaxExpr, *pg_query.A_ArrayExpr, *pg_query.SortBy,
+		*pg_query.JoinExpr, *pg_query.RangeFunction, *pg_query.List:
+		return reachPlanned
+	}
+	return reachPossible
+}
+
+func certainIf(comesFirst bool) reach {
+	if comesFirst {
+		return reachCertain
+	}
+	return reachConditional
+}
+
+// reachOfOperand returns the highest reach of the operand in a field of e.
+func reachOfOperand(e *pg_query.A_Expr, field protoreflect.Name) reach {
+	other := e.Lexpr
+	if field == "lexpr" {
+		other = e.Rexpr
+	} else if e.Rexpr.GetList() != nil {
+		return reachConditional // IN and BETWEEN become OR and AND
+	}
+
+	// The planner replaces raftable(…) || $1 by NULL if $1 is NULL.
+	neverNull := other == nil || (other.GetAConst() != nil && !other.GetAConst().Isnull)
+	if e.Kind == pg_query.A_Expr_Kind_AEXPR_OP && neverNull {
+		return reachCertain
+	}
+	return reachPlanned
+}
+
+// protectsLaterOperands reports whether an operand of AND or OR may keep PostgreSQL from looking at the later operands.
+// For AND, the planner must be able to reduce it to false, as in $1 <> 0, or in (id = 1 AND $2).
+func protectsLaterOperands(op pg_query.BoolExprType, operand *pg_query.Node) bool {
+	mayDropColumns := func(m protoreflect.Message) (found, skip bool) {
+		switch n := m.Interface().(type) {
+		case *pg_query.CaseExpr, *pg_query.CoalesceExpr:
+			return true, false
+		case *pg_query.BoolExpr:
+			return n.Boolop != pg_query.BoolExprType_OR_EXPR, false
+		}
+		return false, false
+	}
+
+	m := operand.ProtoReflect()
+	return op == pg_query.BoolExprType_OR_EXPR || !anyNode(m, isColumn) || anyNode(m, mayDropColumns)
+}
+
+// indexOf returns the index of the node that wraps child, or -1.
+func indexOf(nodes []*pg_query.Node, child proto.Message) int {
+	return slices.IndexFunc(nodes, func(n *pg_query.Node) bool {
+		return anyNode(n.ProtoReflect(), func(m protoreflect.Message) (found, skip bool) {
+			return m.Interface() == child, m.Interface() != n
+		})
+	})
+}
