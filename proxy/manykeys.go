@@ -1,0 +1,50 @@
+package proxy
+
+import (
+	"sync"
+	"sync/atomic"
+
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// loggedStatements has the statements that logManyKeys has logged, by sqlrewrite.Value.Near.
+type loggedStatements struct {
+	near  sync.Map
+	count atomic.Uint64
+}
+
+// maxLogged is the number of statements after which the node forgets which it has logged.
+const maxLogged = 1000
+
+const manyKeysHelp = "https://github.com/raftproxy/raftproxy/blob/main/docs/computed-keys.md#find-expensive-statements"
+
+// logManyKeys logs a statement once if it sends much of the table. If its text shows that it will do so when the table
+// has grown, it is logged at its first execution, so that a test with a few keys reveals it.
+func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selection, ranges []sqlrewrite.KeyRange, bytes int) {
+	logged, large := &c.s.shared.loggedStatements, bytes > manyKeys
+	if !large && !v.Grows {
+		return
+	}
+	if _, found := logged.near.Load(v.Near); found {
+		return
+	}
+
+	line, message := c.s.log().Info(), "a statement will send more keys to PostgreSQL as the table grows"
+	if large {
+		line = c.s.log().Warn().Str("reason", s.reason(v, ranges))
+		message = "a statement sends many keys to PostgreSQL"
+	}
+	if line = c.s.shared.logLimiter.Pass("many keys", line); line == nil {
+		return // a later execution tries again
+	}
+
+	if logged.count.Add(1)%maxLogged == 0 {
+		logged.near.Clear()
+	}
+	if _, found := logged.near.LoadOrStore(v.Near, nil); found {
+		line.Discard() // another session was faster
+	}
+	withLogin(line, c.s.user, c.s.database).Str("near", sqlstate.Printable(v.Near)).Int("bytes", bytes).
+		Str("help", manyKeysHelp).Msg(message)
+}

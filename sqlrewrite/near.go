@@ -1,0 +1,50 @@
+package sqlrewrite
+
+import (
+	"slices"
+	"strings"
+)
+
+// noteUse records for the log that the current call uses a value with rows. use has the conditions of this call alone.
+func (w *rewriter) noteUse(shared, use *Value) {
+	grows := use.Kind != ValueChanges && !use.Keys.narrow() && use.First[0] == nil
+	if shared.Near == "" || (grows && !shared.Grows) {
+		shared.Near = w.near(w.current)
+	}
+	shared.Grows = shared.Grows || grows
+}
+
+// narrow reports whether a condition is likely to select only keys that the statement has asked for, rather than all
+// keys that a row could refer to. k may be nil.
+func (k *Keys) narrow() bool {
+	switch {
+	case k == nil:
+		return false
+	case k.Op == "AND":
+		return k.Page != nil || slices.ContainsFunc(k.Of, (*Keys).narrow)
+	case k.Op == "OR":
+		return !slices.ContainsFunc(k.Of, func(of *Keys) bool { return !of.narrow() })
+	}
+	onlyPrefix := k.Template != nil && !k.Template.Whole && k.Op == "="
+	return !onlyPrefix
+}
+
+// near returns the tokens around a call, with a question mark for each constant.
+func (an *analyzer) near(t *target) string {
+	const before, after = 12, 30
+	from := max(t.open-before, 0)
+
+	var b strings.Builder
+	for i := from; i < min(t.open+after, len(an.tokens)); i++ {
+		token := an.tokens[i]
+		if i > from && an.tokens[i-1].end < token.start {
+			b.WriteByte(' ')
+		}
+		if token.kind == kString || token.kind == kNumber {
+			b.WriteByte('?')
+		} else {
+			b.WriteString(cut(an.text[token.start:token.end]))
+		}
+	}
+	return b.String()
+}
