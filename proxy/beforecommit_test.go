@@ -23,6 +23,7 @@ var commitsAfterInsert = []txCommit{
 	{name: "whole string", before: asString(), final: asString("BEGIN", writeK, blockedInsert, "COMMIT")},
 	{name: "pipeline", before: asString("BEGIN", writeK), final: asPipeline(blockedInsert, "COMMIT")},
 	{name: "string", before: asString("BEGIN", writeK), final: asString(blockedInsert, "COMMIT")},
+	{name: "comment", before: asString("BEGIN", writeK), final: asString(blockedInsert, "-- Ä \\\nCOMMIT /* é */")},
 }
 
 // leavingClient is a session with a proxy of its own.

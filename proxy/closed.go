@@ -3,7 +3,6 @@ package proxy
 import (
 	"bytes"
 	"encoding/json"
-	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -92,9 +91,11 @@ func (c *calls) estimate(v *sqlrewrite.Value, s selection) (size int) {
 	return size
 }
 
-// evaluateFirst evaluates those closed expressions for which that is safe, and completes s. It returns false, and leaves
-// s unchanged, if the database has objects that could change their meaning.
-func (c *calls) evaluateFirst(values []sqlrewrite.Value, late bool, all []*sqlrewrite.Keys, s *selection) (bool, error) {
+// evaluateFirst evaluates those closed expressions for which that is safe, and completes s. It returns false, and
+// leaves s unchanged, if the database has objects that could change their meaning.
+func (c *calls) evaluateFirst(
+	values []sqlrewrite.Value, late bool, all []*sqlrewrite.Keys, s *selection,
+) (done bool, err error) {
 	wider := *s
 	wider.evaluates = true
 	wider.collectAll(values, late)
@@ -113,7 +114,7 @@ func (c *calls) evaluateFirst(values []sqlrewrite.Value, late bool, all []*sqlre
 	for _, k := range all {
 		passed, _ := wider.result(checks[k.Closed])
 		switch one := k.Closed; {
-		case one.SQL() == "":
+		case slices.ContainsFunc(one.Params, q.lacks) || one.SQL() == "":
 		case (checks[one] == "" || string(passed) == "t") && q.typesAllow(one):
 			safe = append(safe, one)
 		case one.Planned:
@@ -133,8 +134,8 @@ func (c *calls) evaluateFirst(values []sqlrewrite.Value, late bool, all []*sqlre
 	return true, err
 }
 
-// collectClosed notes the names that a closed expression depends on. It returns the condition on the catalog under which
-// the expression is safe without a look at its plan, or "" if there is none.
+// collectClosed notes the names that a closed expression depends on. It returns the condition on the catalog under
+// which the expression is safe without a look at its plan, or "" if there is none.
 func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
 	s.computes = true
 	s.casts = true
@@ -200,8 +201,9 @@ func nameArray(names []string) string {
 	return "ARRAY[" + strings.Join(quoted, ", ") + "]::pg_catalog.name[]"
 }
 
-// describeAlong queues the messages with which the server analyzes a statement, and returns the types of its parameters.
-// The whole statement determines them: after id = $1, the text of 007 is 7. Errors in the statement also come first.
+// describeAlong queues the messages with which the server analyzes a statement, and returns the types of its
+// parameters. The whole statement determines them: after id = $1, the text of 007 is 7. This also lets errors in the
+// statement come first.
 func (u *upstream) describeAlong(s *selection) *internalQuery {
 	q := &internalQuery{along: true, of: s.of}
 	r := &reply{rows: q, dropNotice: true} // the client gets the notices with the statement itself
@@ -234,6 +236,9 @@ const (
 // plainTypes are the types whose text depends on no setting.
 var plainTypes = []uint32{oidText, oidVarchar, oidBpchar, oidInt2, oidInt4, oidInt8, oidNumeric, oidUUID, oidBool}
 
+// lacks reports whether the statement has no parameter with this number.
+func (q closedQuery) lacks(param int) bool { return param < 1 || param > len(q.types) }
+
 // typesAllow reports whether the types of its parameters make an expression safe without a look at its plan.
 func (q closedQuery) typesAllow(c *sqlrewrite.Closed) bool {
 	for _, param := range c.Params {
@@ -254,8 +259,8 @@ func (q closedQuery) parameterBytes() (n int) {
 	return n
 }
 
-// constants returns those expressions that the planner reduces to a constant. It calls only immutable functions for that,
-// and knows their overloads, defaults, casts and operators.
+// constants returns those expressions that the planner reduces to a constant. It calls only immutable functions for
+// that, and knows their overloads, defaults, casts and operators.
 func (q closedQuery) constants(all []*sqlrewrite.Closed) (constants []*sqlrewrite.Closed, err error) {
 	if len(all) == 0 {
 		return nil, nil
@@ -303,9 +308,10 @@ func (q closedQuery) results(all []*sqlrewrite.Closed) (map[*sqlrewrite.Closed]c
 	results := map[*sqlrewrite.Closed]closedResult{}
 	for i, c := range all {
 		oid, _ := strconv.Atoi(string(row[2*i]))
-		results[c] = closedResult{oid: oid, text: row[2*i+1]}
+		if text := row[2*i+1]; len(text) < longest {
+			results[c] = closedResult{oid: oid, text: text}
+		}
 	}
-	maps.DeleteFunc(results, func(_ *sqlrewrite.Closed, r closedResult) bool { return len(r.text) >= longest })
 	return results, nil
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -181,4 +182,20 @@ func TestPoolerRenamesStatements(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestSavepointAfterDeallocate sends a SAVEPOINT, which needs an internal query, behind an unanswered DEALLOCATE ALL.
+func TestSavepointAfterDeallocate(t *testing.T) {
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	pooler := pgbouncer.New(t, pgbouncer.Options{
+		Program: pgbouncer.Recent(), Upstream: pg.Addr(),
+		Settings: []string{"pool_mode = transaction", "max_prepared_statements = 200"},
+	})
+	_, addr := startProxy(t, Config{Upstream: pooler, Table: table})
+	w := dialWire(t, addr)
+	w.succeed(asString("BEGIN", writeK).messages)
+	w.succeed(asPipeline("SAVEPOINT s", "RELEASE s").messages)
+	w.succeed(asPipeline("DEALLOCATE ALL", "SAVEPOINT s", "RELEASE s").messages)
+	w.succeed(query("COMMIT"))
+	eventually(t, "the key is set", func() bool { return len(table.Rows()) == 1 })
 }

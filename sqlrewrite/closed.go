@@ -50,7 +50,7 @@ const (
 	maxClosedDepth = 100
 )
 
-// closedGet returns the condition for the keys of a lookup, and the SQL for its key, given the SQL for the client's key.
+// closedGet returns the condition for the keys of a lookup, and the SQL for its key. key is the client's key.
 func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 	n := t.keyNode()
 	known := w.template("=", n)
@@ -70,7 +70,8 @@ func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 	}
 
 	// COALESCE would be simpler than an array, but PostgreSQL rejects set-returning functions in it.
-	first := part{kind: PieceValue, value: w.value(Value{Kind: ValueClosed, Closed: r.Closed, State: strconv.Itoa(t.number)})}
+	result := Value{Kind: ValueClosed, Closed: r.Closed, State: strconv.Itoa(t.number)}
+	first := part{kind: PieceValue, value: w.value(result)}
 	return keys, slices.Concat([]part{text("(ARRAY["), first, text(sqlVarchar + ", ")}, key,
 		[]part{text("])[CASE WHEN "), first, text(" IS NULL THEN 2 ELSE 1 END]")})
 }
@@ -78,7 +79,7 @@ func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 // closedOperand returns the condition that compares the keys of a list with n. known is its condition from a template,
 // or nil.
 func (w *rewriter) closedOperand(comparison Keys, n *pg_query.Node, known *Keys) *Keys {
-	if w.behindCondition || w.readArgument(n).known || strings.ContainsAny(comparison.Op, "<>") {
+	if w.skipsClosed || w.readArgument(n).known || strings.ContainsAny(comparison.Op, "<>") {
 		return known
 	}
 	r := w.readClosed(n, min(w.reachOf(w.current), reachPlanned), known)

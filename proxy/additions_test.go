@@ -1,0 +1,181 @@
+package proxy
+
+import (
+	"encoding/binary"
+	"math/rand/v2"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// pathPair has two sessions with a table each. Only the second may use the fast path.
+type pathPair struct {
+	slowTable *wiretest.Table
+	fastTable *commandTable
+	slow      *wireConn
+	fast      *wireConn
+}
+
+func newPathPair(t *testing.T) *pathPair {
+	pg := pgtest.New(t, pgtest.Options{})
+	p := &pathPair{slowTable: wiretest.NewTable(), fastTable: &commandTable{Table: wiretest.NewTable()}}
+	_, slowAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: p.slowTable, NoShortcut: true})
+	_, fastAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: p.fastTable})
+	p.slow, p.fast = dialWire(t, slowAddr), dialWire(t, fastAddr)
+	return p
+}
+
+// compare sends a request to both sessions, and expects the same responses and keys, and a number of commands.
+func (p *pathPair) compare(t *testing.T, commands int, request []byte) {
+	t.Helper()
+	p.slowTable.Fill(map[string]string{"word": "x"}, nil)
+	p.fastTable.Fill(map[string]string{"word": "x"}, nil)
+	for _, r := range [][]byte{request, query("ROLLBACK")} {
+		for _, w := range []*wireConn{p.slow, p.fast} {
+			w.deadline()
+			w.send(r)
+		}
+		diff := cmp.Diff(p.slow.begin(), p.fast.begin()) + cmp.Diff(p.slowTable.Rows(), p.fastTable.Rows())
+		if diff != "" {
+			t.Errorf("%q (-server +fast path):\n%s", request, diff)
+		}
+	}
+
+	if got := len(p.fastTable.take()); got != commands {
+		t.Errorf("%q needs %d commands, want %d", request, got, commands)
+	}
+}
+
+// runWith returns a Bind of the unnamed statement with parameters in text format, and an Execute.
+func runWith(params ...string) []byte {
+	var m pgwire.BindMessage
+	for _, param := range params {
+		m.Values = append(m.Values, []byte(param))
+	}
+	return join(pgwire.AppendBind(nil, nil, nil, &m, nil), executeOf(""))
+}
+
+func TestAdditionsShareCommands(t *testing.T) {
+	t.Parallel()
+	p := newPathPair(t)
+	const additions = "SELECT raftable_add('a', 1); SELECT raftable_add('a', 2, '1 day'), raftable_add('b', -1) IS NULL"
+	for text, commands := range map[string]int{
+		"#; #":                                 1,
+		"BEGIN; #; COMMIT":                     1,
+		"#; SELECT raftable('a', '7'); #":      3,
+		"#; SELECT raftable_add(NULL, 1); #":   1,
+		"#; SELECT raftable_add('word', 1); #": 2,
+		"#; SELECT raftable_add('c', 1), raftable_add('word', 1); #":                            1,
+		"SELECT raftable_add('k/' || 'a', 1), raftable_cas('b', NULL, 'v'), raftable('c', 'v')": 1,
+		"SELECT raftable_add('a', 1), raftable_add('word', 1), raftable_add('b', 1)":            1,
+		"SELECT raftable_add('a', 1), raftable_add('b', 1), raftable_add('c', 1, NULL, 9000)":   2,
+	} {
+		p.compare(t, commands, query(strings.ReplaceAll(text, "#", additions)))
+	}
+
+	for _, key := range []string{"$1", "'k/' || $1", "'k/' || $1::bigint::text", "'k/' || CAST(-07 AS text) || $1"} {
+		batch := [][]byte{pgwire.NewParse("", "SELECT raftable_add("+key+", 1)")}
+		for i := range 20 {
+			batch = append(batch, runWith(itoa(i%3)))
+		}
+		p.compare(t, 1, join(join(batch...), syncMessage))
+	}
+}
+
+// TestTTLSpellings sends two additions at once. They share a command only on the fast path.
+func TestTTLSpellings(t *testing.T) {
+	t.Parallel()
+	p := newPathPair(t)
+	for ttl, commands := range map[string]int{
+		"interval '1 min'": 1, "'1 day'": 1, "ttl => '0 days 60.000000 seconds'::interval": 1, "NULL::interval": 1,
+		"'1 month'": 2, "interval '5' minute": 2, "'soon'": 0, "'0 s'": 0,
+	} {
+		p.compare(t, commands, query(strings.Repeat("SELECT raftable_add('a', 1, "+ttl+");", 2)))
+	}
+
+	for _, c := range []struct {
+		ttl string
+		oid uint32
+	}{{"$1", 0}, {"$1", oidInterval}, {"$1::interval", 0}, {"CAST($1 AS interval)", oidVarchar}} {
+		start := join(pgwire.NewParse("", "SELECT raftable_add('a', 1, "+c.ttl+")", c.oid),
+			pgwire.NewDescribe(pgwire.Statement, ""))
+		for value, commands := range map[string]int{"0:01:00": 1, "PT1M": 1, "1 mon": 2, "soon": 0, "": 0} {
+			p.compare(t, commands, join(start, runWith(value), runWith(value), syncMessage))
+		}
+	}
+}
+
+// randomInterval returns a text that often has one of the forms that drivers send, and often is nearly such a form.
+func randomInterval(rnd *rand.Rand) string {
+	pick := func(from ...string) string { return from[rnd.IntN(len(from))] }
+	number := func() string {
+		return pick("0", "1", "05", "59", "60", "100", "999999", "1000000", itoa(rnd.IntN(400)))
+	}
+	fraction := func() string { return pick("", "", "", ".5", ".000001", ".999999", ".1234567", ".") }
+	field := func(units ...string) string { return pick("", number()+pick(" ", " ", "")+pick(units...)+" ") }
+
+	var text string
+	switch rnd.IntN(4) {
+	case 0:
+		text = pick("", "", "0 years 0 mons ", "0 mons ", "1 mons ", "-") + field("d", "day", "days") +
+			field("h", "hour", "hours") + field("m", "min", "mins", "minute", "minutes") +
+			pick("", number()+fraction()+pick(" ", "")+pick("s", "sec", "secs", "second", "seconds"))
+	case 1:
+		text = field("day", "days") + number() + ":" + pick("00", "59", "60") + ":" + pick("00", "07", "59") + fraction()
+	case 2:
+		text = "P" + pick("", number()+"D") + pick("T", "T", "") + pick("", number()+"H") + pick("", number()+"M") +
+			pick("", number()+fraction()+"S")
+	default:
+		text = number() + fraction()
+	}
+	return strings.TrimSpace(text)
+}
+
+// TestIntervalsLikePostgres lets PostgreSQL compute each interval that the fast path accepts.
+func TestIntervalsLikePostgres(t *testing.T) {
+	t.Parallel()
+	conn, err := pgconn.Connect(t.Context(), pgtest.New(t, pgtest.Options{}).URL())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close(t.Context())
+
+	rnd, accepted := rand.New(rand.NewPCG(1, 2)), 0
+	for i := range 4000 {
+		if i%1000 == 0 {
+			style := []string{"postgres", "sql_standard", "iso_8601", "postgres_verbose"}[i/1000]
+			if err := conn.Exec(t.Context(), "SET IntervalStyle = "+style).Close(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		value, format := []byte(randomInterval(rnd)), int16(0)
+		if i%4 == 0 {
+			value = binary.BigEndian.AppendUint64(nil, uint64(rnd.Int64N(1e12)-1e11))
+			value = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(500)-50))
+			value, format = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(5)/4)), 1
+		}
+		seconds, ok := intervalSeconds(value, oidInterval, format)
+		if !ok {
+			continue
+		}
+
+		accepted++
+		const sql = "SELECT date_part('epoch', $1::interval)"
+		r := conn.ExecParams(t.Context(), sql, [][]byte{value}, nil, []int16{format}, nil).Read()
+		if r.Err != nil {
+			t.Errorf("the fast path accepts %q, but PostgreSQL reports %v", value, r.Err)
+		} else if want, _ := strconv.ParseFloat(string(r.Rows[0][0]), 64); seconds != want {
+			t.Errorf("%q is %v seconds, want %v", value, seconds, want)
+		}
+	}
+	if accepted < 4000/3 {
+		t.Errorf("the fast path accepts %d of 4000 intervals, want at least a third", accepted)
+	}
+}
