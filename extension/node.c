@@ -48,9 +48,9 @@ fail_call(rtable_call_t *call, int code)
 bool
 node_is_silent(rtable_t *t)
 {
-	if (rtable_age(t) <= MAX_SILENCE)
-		return false;
-	pg_usleep(1000000);
+	/* A signal ends a sleep early, so the second has ten parts. */
+	for (int i = 0; i < 10 && rtable_age(t) > MAX_SILENCE; i++)
+		pg_usleep(100000);
 	return rtable_age(t) > MAX_SILENCE;
 }
 

@@ -152,8 +152,8 @@ func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
 		conditions = appendEachFunction(conditions, c.Others, notUsersVolatile)
 	}
 	if c.Certain {
-		// A set beside the key may have no rows.
-		conditions = appendEachFunction(conditions, c.Others, notUsersVolatile+" AND NOT proretset")
+		// Even a user's stable function can change a setting. A set beside the key may have no rows.
+		conditions = appendEachFunction(conditions, c.Others, builtInOrImmutable+" AND NOT proretset")
 		conditions = appendEachFunction(conditions, c.Functions, hasOneResult)
 		conditions = append(conditions, usersOperatorsAreImmutable(c.Operators))
 	}
@@ -167,9 +167,10 @@ func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
 
 // Conditions on a row of pg_proc. An immutable function may have a volatile default.
 var (
-	notUsersVolatile = qualifyOperators("(NOT oid {>=} '16384' OR provolatile {<>} 'v')")
-	hasOneResult     = qualifyOperators("prokind {=} 'f' AND NOT proretset AND provolatile {<>} 'v' " +
-		"AND (NOT oid {>=} '16384' OR provolatile {=} 'i' AND proargdefaults IS NULL)")
+	notUsersVolatile   = qualifyOperators("(NOT oid {>=} '16384' OR provolatile {<>} 'v')")
+	builtInOrImmutable = qualifyOperators("(NOT oid {>=} '16384' OR provolatile {=} 'i' AND proargdefaults IS NULL)")
+	hasOneResult       = qualifyOperators("prokind {=} 'f' AND NOT proretset AND provolatile {<>} 'v' AND ") +
+		builtInOrImmutable
 )
 
 // appendEachFunction appends the condition that all functions with the given names meet a condition, in any schema.
@@ -224,7 +225,7 @@ func (u *upstream) describeAlong(s *selection) *internalQuery {
 // closedQuery runs the queries that contain closed expressions.
 type closedQuery struct {
 	up    *upstream
-	types []uint32            // of the client's parameters
+	types []uint32            // the types of the client's parameters
 	m     *pgwire.BindMessage // nil for a query string
 }
 

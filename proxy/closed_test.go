@@ -120,3 +120,24 @@ func TestClosedKeysAndMemory(t *testing.T) {
 	}
 	eventually(t, "all memory is released", func() bool { return s.srv.memory.used.Load() == 0 })
 }
+
+// TestTimeInPreparedKey changes the settings under which a prepared statement has read its constants.
+func TestTimeInPreparedKey(t *testing.T) {
+	t.Parallel()
+	s := newSpellingSession(t, Config{EvaluateKeysFirst: true}, 0)
+	for _, sql := range []string{
+		"SELECT raftable('rate/' || (41 + date_part('month', date '01/02/2020'))::int::text)::int FROM users",
+		"SELECT value FROM raftable() WHERE key = 'rate/' || (41 + date_part('month', date '01/02/2020'))::int::text",
+	} {
+		s.run("SET DateStyle = MDY")
+		if _, err := s.Prepare(t.Context(), sql[:20], sql, nil); err != nil {
+			t.Fatal(err)
+		}
+		s.run("SET DateStyle = DMY")
+
+		r := s.ExecPrepared(t.Context(), sql[:20], nil, nil, nil).Read()
+		if r.Err != nil || len(r.Rows) == 0 || string(r.Rows[0][0]) != "4" {
+			t.Errorf("%s returns %q and the error %v, want the value of rate/42", sql, r.Rows, r.Err)
+		}
+	}
+}

@@ -8,7 +8,7 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// loggedStatements has the statements that logManyKeys has logged, by sqlrewrite.Value.Near.
+// loggedStatements has the statements that logManyKeys has logged, by the Near of their values.
 type loggedStatements struct {
 	near  sync.Map
 	count atomic.Uint64
@@ -26,7 +26,11 @@ func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selection, ranges []sqlrewri
 	if !large && !v.Grows {
 		return
 	}
-	if _, found := logged.near.Load(v.Near); found {
+	statement := ""
+	for i := range s.of.rw.Values {
+		statement += s.of.rw.Values[i].Near
+	}
+	if _, found := logged.near.Load(statement); found {
 		return
 	}
 
@@ -35,15 +39,20 @@ func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selection, ranges []sqlrewri
 		line = c.s.log().Warn().Str("reason", s.reason(v, ranges))
 		message = "a statement sends many keys to PostgreSQL"
 	}
-	if line = c.s.shared.logLimiter.Pass("many keys", line); line == nil {
-		return // a later execution tries again
+
+	// A test suite may run many such statements at once, and each only once. Clients still must not flood the log.
+	if logged.count.Load() >= maxLogged {
+		line = c.s.shared.logLimiter.Pass("many keys", line)
+	}
+	if line == nil {
+		return
 	}
 
 	if logged.count.Add(1)%maxLogged == 0 {
 		logged.near.Clear()
 	}
-	if _, found := logged.near.LoadOrStore(v.Near, nil); found {
-		line.Discard() // another session was faster
+	if _, found := logged.near.LoadOrStore(statement, nil); found {
+		return // another session was faster
 	}
 	withLogin(line, c.s.user, c.s.database).Str("near", sqlstate.Printable(v.Near)).Int("bytes", bytes).
 		Str("help", manyKeysHelp).Msg(message)

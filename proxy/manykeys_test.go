@@ -25,6 +25,7 @@ func TestLogOfManyKeys(t *testing.T) {
 		"prefix of a column": {0, "SELECT raftable('secret/' || name)::int + 4711 FROM users /* secret */", grows},
 		"whole list":         {0, "SELECT count(*) FROM raftable() WHERE value <> $x$secret$x$ || E'secret'", grows},
 		"behind a condition": {0, "SELECT coalesce(NULL, raftable(md5('secret')))", grows},
+		"a get and a list":   {0, "SELECT raftable(key)::text, 1, 2, 3, 4, 5, 6, 7, 8, 9 FROM raftable()", grows},
 		"volatile and small": {0, "SELECT raftable(volatile_key('secret'))::int", ""},
 		"volatile and large": {1000, "SELECT raftable(volatile_key('secret'))::int", large},
 		"hashed key":         {1000, "SELECT raftable('rate/' || md5('secret'))::int", ""},
@@ -54,5 +55,17 @@ func TestLogOfManyKeys(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+func TestLogOfManyStatements(t *testing.T) {
+	t.Parallel()
+	lines := make(lineChannel, 100)
+	s := newSpellingSession(t, Config{Logger: zerolog.New(lines).Level(zerolog.InfoLevel)}, 0)
+	for i := range 30 {
+		s.run("SELECT raftable('s/' || name)::int AS column" + itoa(i) + " FROM users")
+	}
+	if len(lines) < 30 {
+		t.Errorf("the log has %d lines, want a line for each of 30 statements", len(lines))
 	}
 }

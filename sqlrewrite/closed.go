@@ -1,6 +1,7 @@
 package sqlrewrite
 
 import (
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,7 +28,8 @@ type Closed struct {
 	// constant.
 	Planned bool
 
-	// Functions, Operators and Types are the names in the expression, and Params are its parameters.
+	// Functions, Operators and Types are the names in the expression, and Params are its parameters. If Certain is set,
+	// Operators has the operators of the whole statement.
 	Functions, Operators, Types []string
 	Params                      []int
 	// Others are the functions of the statement that the expression does not call. If Stable is set, none of them may
@@ -64,6 +66,9 @@ func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 	mayReplace := !w.traits.comparesExpressions && !w.drifts() && w.out.Late == nil && !known.whole()
 	r.Harmless = r.Harmless && (!r.readsClock || mayReplace)
 	r.Certain = r.Certain && !r.Harmless && mayReplace
+	if r.Certain {
+		r.Operators = w.traits.operators
+	}
 	keys := r.keys(Keys{Op: "="}, known, sqlKeyOpen, sqlKeyClose)
 	if replaces := r.Certain || (r.Harmless && r.readsClock); !replaces {
 		return keys, key
@@ -98,6 +103,7 @@ type closedReader struct {
 
 	readsClock  bool // see closedReader.harmless
 	foreignType bool // it has a cast to a type that is not in closedTypes
+	mayHaveTime bool // a constant matches timeConstant
 }
 
 // readClosed returns nil if n is not closed, or must stay with the statement. known is its condition from a template.
@@ -118,9 +124,10 @@ func (w *rewriter) readClosed(n *pg_query.Node, reached reach, known *Keys) *clo
 
 	// In a statement with two calls of statement_timestamp(), both must return the same time.
 	splitsClock := slices.Contains(r.Functions, "statement_timestamp") && w.traits.functions["statement_timestamp"] > 1
-	r.Planned = reached >= reachPlanned
-	r.Certain = reached == reachCertain && !w.traits.configures && !r.foreignType && !splitsClock
-	r.Harmless = r.harmless(n) == plainText && (!r.Stable || !w.traits.configures)
+	configures := w.traits.configures || w.traits.runsQueries || w.fields // (x).f may call any function
+	r.Planned = reached >= reachPlanned && !r.mayHaveTime
+	r.Certain = reached == reachCertain && !r.mayHaveTime && !r.foreignType && !configures && !splitsClock
+	r.Harmless = r.harmless(n) == plainText && (!r.Stable || !configures)
 	for name := range w.traits.functions {
 		if !slices.Contains(r.Functions, name) {
 			r.Others = append(r.Others, name)
@@ -162,6 +169,7 @@ var closedTypes = strings.Fields(`text varchar bpchar name bytea bool int2 int4 
 func (r *closedReader) read(m protoreflect.Message, depth int) (closed bool) {
 	switch n := m.Interface().(type) {
 	case *pg_query.A_Const:
+		r.mayHaveTime = r.mayHaveTime || timeConstant.MatchString(n.GetSval().GetSval())
 		return true
 	case *pg_query.TypeName:
 		return r.readType(n)
@@ -174,6 +182,9 @@ func (r *closedReader) read(m protoreflect.Message, depth int) (closed bool) {
 		r.Functions = append(r.Functions, catalogName(n))
 	case *pg_query.A_Expr:
 		r.Operators = append(r.Operators, lastName(n.Name))
+		if lastName(n.Name) == "||" && n.Lexpr != nil {
+			return r.readJoined(n.Lexpr, depth) && r.readJoined(n.Rexpr, depth)
+		}
 	case *pg_query.A_Indirection: // (x).f may call the function f
 		if slices.ContainsFunc(n.Indirection, func(n *pg_query.Node) bool { return n.GetAIndices() == nil }) {
 			return false
@@ -191,6 +202,18 @@ func (r *closedReader) read(m protoreflect.Message, depth int) (closed bool) {
 		}
 		return !r.read(child, depth+1), true
 	})
+}
+
+// timeConstant matches the constants that may be a date or a time, such as 'today' and '01/02/2020'. PostgreSQL reads
+// them when it prepares the statement, so another query could read them with another clock, TimeZone or DateStyle.
+var timeConstant = regexp.MustCompile(`(?i)\d\D+\d|\d{4}|\b(now|today|tomorrow|yesterday)\b`)
+
+// readJoined is like read, for an operand of ||. A constant there is no time, unless it is an array.
+func (r *closedReader) readJoined(n *pg_query.Node, depth int) (closed bool) {
+	if text := n.GetAConst().GetSval(); text != nil && !strings.Contains(text.Sval, "{") {
+		return true
+	}
+	return depth < maxClosedDepth && r.read(n.ProtoReflect(), depth+2)
 }
 
 // readType records the type of a cast. It returns false if a modifier is not a number, as it is in varchar(64).

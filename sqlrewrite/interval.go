@@ -9,7 +9,7 @@ import (
 	pg_query "github.com/pganalyze/pg_query_go/v6"
 )
 
-// These patterns match the usual spellings of an interval. They have neither signs nor months, so their meaning depends
+// plainIntervals match the usual spellings of an interval. They have neither signs nor months, so their meaning depends
 // on no setting and no version of PostgreSQL. The groups are days, hours, minutes, seconds and a fraction of a second.
 var plainIntervals = []*regexp.Regexp{
 	// 1 day, 90 min, and as drivers write them: 0 years 0 mons 0 days 0 hours 1 mins 0.0 secs

@@ -98,20 +98,28 @@ func reachOfOperand(e *pg_query.A_Expr, field protoreflect.Name) reach {
 }
 
 // protectsLaterOperands reports whether an operand of AND or OR may keep PostgreSQL from looking at the later operands.
-// For AND, the planner must be able to reduce it to false, as in $1 <> 0, or in (id = 1 AND $2).
 func protectsLaterOperands(op pg_query.BoolExprType, operand *pg_query.Node) bool {
-	mayDropColumns := func(m protoreflect.Message) (found, skip bool) {
-		switch n := m.Interface().(type) {
-		case *pg_query.CaseExpr, *pg_query.CoalesceExpr:
-			return true, false
-		case *pg_query.BoolExpr:
-			return n.Boolop != pg_query.BoolExprType_OR_EXPR, false
-		}
-		return false, false
+	return op == pg_query.BoolExprType_OR_EXPR || !testsColumn(operand)
+}
+
+// testsColumn reports whether a condition is such a plain test of a column that the planner cannot reduce it to false.
+// It can reduce $1 <> 0, and also (id = $1) IS TRUE if $1 is NULL.
+func testsColumn(n *pg_query.Node) bool {
+	isBare := func(n *pg_query.Node) bool {
+		return n.GetColumnRef() != nil || n.GetTypeCast().GetArg().GetColumnRef() != nil
 	}
 
-	m := operand.ProtoReflect()
-	return op == pg_query.BoolExprType_OR_EXPR || !anyNode(m, isColumn) || anyNode(m, mayDropColumns)
+	switch e := n.GetBoolExpr(); {
+	case e.GetBoolop() == pg_query.BoolExprType_OR_EXPR:
+		return slices.ContainsFunc(e.Args, testsColumn)
+	case e.GetBoolop() == pg_query.BoolExprType_AND_EXPR:
+		return !slices.ContainsFunc(e.Args, func(n *pg_query.Node) bool { return !testsColumn(n) })
+	case e != nil:
+		return isBare(e.Args[0])
+	case n.GetAExpr() != nil:
+		return isBare(n.GetAExpr().Lexpr) || isBare(n.GetAExpr().Rexpr)
+	}
+	return isBare(n) || isBare(n.GetNullTest().GetArg()) || isBare(n.GetBooleanTest().GetArg())
 }
 
 // indexOf returns the index of the node that wraps child, or -1.

@@ -107,6 +107,7 @@ func (m *Monitor) limitConnections(c net.Conn, state http.ConnState) {
 		m.conns = append(m.conns, c)
 	case http.StateClosed:
 		m.conns = slices.DeleteFunc(m.conns, func(open net.Conn) bool { return open == c })
+	case http.StateActive, http.StateIdle, http.StateHijacked:
 	}
 }
 
