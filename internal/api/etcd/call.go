@@ -40,6 +40,7 @@ type call struct {
 	w      http.ResponseWriter
 	client stream
 	body   body
+	whole  bool // all requests have arrived before the call began
 
 	response  charge
 	weight    int64 // sum of the weights in the next response

@@ -53,6 +53,7 @@ func (c *call) prepareStream(w http.ResponseWriter, r *http.Request) error {
 	}
 	requests, err := io.ReadAll(r.Body)
 	c.body.reader = bytes.NewReader(requests)
+	c.whole = true
 	return err
 }
 

@@ -52,6 +52,14 @@ func (c *call) leaseKeepAlive(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	requests, failed := receiveAll[pb.LeaseKeepAliveRequest](ctx, c.client)
+
+	// Patroni sends one request in each call. If an error followed the response, it would fail to parse both, and demote
+	// its primary.
+	stopping := c.ending.Done()
+	if c.whole {
+		stopping = nil
+	}
+
 	for {
 		select {
 		case q := <-requests:
@@ -63,7 +71,7 @@ func (c *call) leaseKeepAlive(ctx context.Context) error {
 				return nil
 			}
 			return err
-		case <-c.ending.Done():
+		case <-stopping:
 			return errStopped
 		case <-ctx.Done():
 			return ctx.Err()

@@ -73,6 +73,28 @@ func TestGateway(t *testing.T) {
 	simulate(t, testGateway)
 }
 
+// TestKeepAliveDuringStop renews a lease as Patroni does, while the server ends its streams.
+func TestKeepAliveDuringStop(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T, network *simnet.Network) {
+		m := startMember(t, network)
+		c := m.json(t)
+		m.server.end()
+
+		for range 50 {
+			response, err := c.http.Post(c.url+"/v3/lease/keepalive", "application/json", strings.NewReader(`{"ID":7}`))
+			if err != nil {
+				t.Fatal(err)
+			}
+			text, err := io.ReadAll(response.Body)
+			response.Body.Close()
+			if err != nil || !strings.HasPrefix(string(text), `{"result"`) || strings.Count(string(text), "\n") != 1 {
+				t.Fatalf("the response is %q (%v), want one result and nothing else", text, err)
+			}
+		}
+	})
+}
+
 func testGateway(t *testing.T, network *simnet.Network) {
 	c := startMember(t, network).json(t)
 	put(t, c, "k", "v")
