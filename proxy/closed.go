@@ -148,14 +148,17 @@ func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
 		s.functions = slices.Concat(s.functions, c.Functions)
 		s.operators = slices.Concat(s.operators, c.Operators)
 	}
-	if c.Harmless && c.Stable {
-		conditions = appendEachFunction(conditions, c.Others, notUsersVolatile)
-	}
-	if c.Certain {
-		// Even a user's stable function can change a setting. A set beside the key may have no rows.
+	switch {
+	case c.Certain: // a set beside the key may have no rows
 		conditions = appendEachFunction(conditions, c.Others, builtInOrImmutable+" AND NOT proretset")
 		conditions = appendEachFunction(conditions, c.Functions, hasOneResult)
-		conditions = append(conditions, usersOperatorsAreImmutable(c.Operators))
+	case c.ReadsSettings: // even a user's stable function can change a setting
+		conditions = appendEachFunction(conditions, c.Others, builtInOrImmutable)
+	case c.Harmless && c.Stable:
+		conditions = appendEachFunction(conditions, c.Others, notUsersVolatile)
+	}
+	if c.ReadsSettings {
+		conditions = append(conditions, usersOperatorsAreImmutable(c.AllOperators))
 	}
 
 	check = strings.Join(conditions, " AND ")
@@ -242,9 +245,11 @@ func (q closedQuery) lacks(param int) bool { return param < 1 || param > len(q.t
 
 // typesAllow reports whether the types of its parameters make an expression safe without a look at its plan.
 func (q closedQuery) typesAllow(c *sqlrewrite.Closed) bool {
+	if c.ReadsSettings && slices.ContainsFunc(q.types, func(oid uint32) bool { return oid >= firstUserOID }) {
+		return false
+	}
 	for _, param := range c.Params {
-		oid := q.types[param-1]
-		if oid >= firstUserOID || (c.Harmless && !slices.Contains(plainTypes, oid)) {
+		if c.Harmless && !slices.Contains(plainTypes, q.types[param-1]) {
 			return false
 		}
 	}

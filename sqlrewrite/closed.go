@@ -28,14 +28,17 @@ type Closed struct {
 	// constant.
 	Planned bool
 
-	// Functions, Operators and Types are the names in the expression, and Params are its parameters. If Certain is set,
-	// Operators has the operators of the whole statement.
+	// Functions, Operators and Types are the names in the expression, and Params are its parameters.
 	Functions, Operators, Types []string
 	Params                      []int
 	// Others are the functions of the statement that the expression does not call. If Stable is set, none of them may
-	// be a volatile function of a user, which could change a setting. Only Planned does not depend on that.
+	// be a volatile function of a user. Only Planned does not depend on that.
 	Others []string
 	Stable bool
+	// ReadsSettings is set if the result may depend on a setting, so nothing in the statement may be able to change one.
+	// Then the user's Others and AllOperators must be immutable, and no parameter may have a user's type.
+	ReadsSettings bool
+	AllOperators  []string
 	// Template is the template of the same expression, or nil.
 	Template *Template
 
@@ -63,14 +66,15 @@ func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 
 	// A key that reads the clock or a setting may have another result a moment later, so the statement must use the
 	// first result. That would make equal calls differ, and is not worth it if there are better ways to avoid the keys.
-	mayReplace := !w.traits.comparesExpressions && !w.drifts() && w.out.Late == nil && !known.whole()
+	// Even a cast can change a setting, through the constraint of a domain.
+	mayReplace := !w.traits.comparesExpressions && !w.traits.foreignCast && !w.drifts() && w.out.Late == nil &&
+		!known.whole()
 	r.Harmless = r.Harmless && (!r.readsClock || mayReplace)
 	r.Certain = r.Certain && !r.Harmless && mayReplace
-	if r.Certain {
-		r.Operators = w.traits.operators
-	}
+	r.ReadsSettings = r.Certain || (r.Harmless && r.readsClock)
+	r.AllOperators = w.traits.operators
 	keys := r.keys(Keys{Op: "="}, known, sqlKeyOpen, sqlKeyClose)
-	if replaces := r.Certain || (r.Harmless && r.readsClock); !replaces {
+	if !r.ReadsSettings {
 		return keys, key
 	}
 
@@ -84,10 +88,10 @@ func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 // closedOperand returns the condition that compares the keys of a list with n. known is its condition from a template,
 // or nil.
 func (w *rewriter) closedOperand(comparison Keys, n *pg_query.Node, known *Keys) *Keys {
-	if w.skipsClosed || w.readArgument(n).known || strings.ContainsAny(comparison.Op, "<>") {
+	if w.readArgument(n).known || strings.ContainsAny(comparison.Op, "<>") {
 		return known
 	}
-	r := w.readClosed(n, min(w.reachOf(w.current), reachPlanned), known)
+	r := w.readClosed(n, min(w.reachOf(w.current), w.conditionReach), known)
 	if r == nil {
 		return known
 	}
@@ -102,7 +106,6 @@ type closedReader struct {
 	node *pg_query.Node
 
 	readsClock  bool // see closedReader.harmless
-	foreignType bool // it has a cast to a type that is not in closedTypes
 	mayHaveTime bool // a constant matches timeConstant
 }
 
@@ -126,7 +129,7 @@ func (w *rewriter) readClosed(n *pg_query.Node, reached reach, known *Keys) *clo
 	splitsClock := slices.Contains(r.Functions, "statement_timestamp") && w.traits.functions["statement_timestamp"] > 1
 	configures := w.traits.configures || w.traits.runsQueries || w.fields // (x).f may call any function
 	r.Planned = reached >= reachPlanned && !r.mayHaveTime
-	r.Certain = reached == reachCertain && !r.mayHaveTime && !r.foreignType && !configures && !splitsClock
+	r.Certain = reached == reachCertain && !r.mayHaveTime && !configures && !splitsClock
 	r.Harmless = r.harmless(n) == plainText && (!r.Stable || !configures)
 	for name := range w.traits.functions {
 		if !slices.Contains(r.Functions, name) {
@@ -145,7 +148,6 @@ func (r *closedReader) keys(comparison Keys, known *Keys, before, after string) 
 		return known
 	}
 
-	r.Stable = r.Stable || r.Certain
 	r.sql = sync.OnceValue(func() string {
 		if sql := deparse(encoded); sql != "" {
 			return before + sql + after
@@ -206,7 +208,8 @@ func (r *closedReader) read(m protoreflect.Message, depth int) (closed bool) {
 
 // timeConstant matches the constants that may be a date or a time, such as 'today' and '01/02/2020'. PostgreSQL reads
 // them when it prepares the statement, so another query could read them with another clock, TimeZone or DateStyle.
-var timeConstant = regexp.MustCompile(`(?i)\d\D+\d|\d{4}|\b(now|today|tomorrow|yesterday)\b`)
+// Likewise, '{NULL}' depends on array_nulls.
+var timeConstant = regexp.MustCompile(`(?i)\d\D+\d|\d{4}|\b(now|today|tomorrow|yesterday)\b|\{.*null`)
 
 // readJoined is like read, for an operand of ||. A constant there is no time, unless it is an array.
 func (r *closedReader) readJoined(n *pg_query.Node, depth int) (closed bool) {
@@ -218,13 +221,18 @@ func (r *closedReader) readJoined(n *pg_query.Node, depth int) (closed bool) {
 
 // readType records the type of a cast. It returns false if a modifier is not a number, as it is in varchar(64).
 func (r *closedReader) readType(t *pg_query.TypeName) bool {
-	name := plainName(&pg_query.TypeName{Names: t.Names, Typemod: t.Typemod})
-	if slices.Contains(closedTypes, name) {
+	if name := closedType(t); name != "" {
 		r.Types = append(r.Types, name)
-	} else {
-		r.foreignType = true
 	}
 	return !slices.ContainsFunc(t.Typmods, func(n *pg_query.Node) bool { return n.GetAConst().GetIval() == nil })
+}
+
+// closedType returns the name of a type, or of its elements, if it is in closedTypes. Otherwise it returns "".
+func closedType(t *pg_query.TypeName) string {
+	if name := plainName(&pg_query.TypeName{Names: t.Names, Typemod: t.Typemod}); slices.Contains(closedTypes, name) {
+		return name
+	}
+	return ""
 }
 
 func lastName(names []*pg_query.Node) string { return names[len(names)-1].GetString_().GetSval() }

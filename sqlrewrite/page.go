@@ -71,8 +71,8 @@ func (w *rewriter) rowCounts(sel *pg_query.SelectStmt, list *relation) (terms [2
 // isComplete reports whether each part of a WHERE clause, which may be nil, is a condition on the key.
 func (w *rewriter) isComplete(where *pg_query.Node, list *relation) bool {
 	// A closed expression does not count, because the server may not evaluate it.
-	defer func(before bool) { w.skipsClosed = before }(w.skipsClosed)
-	w.skipsClosed = true
+	defer func(before reach) { w.conditionReach = before }(w.conditionReach)
+	w.conditionReach = reachConditional
 
 	if e := where.GetBoolExpr(); e.GetBoolop() == pg_query.BoolExprType_AND_EXPR {
 		return !slices.ContainsFunc(e.Args, func(n *pg_query.Node) bool { return !w.isComplete(n, list) })

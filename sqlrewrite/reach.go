@@ -62,8 +62,11 @@ func (a ancestor) reachOf(child proto.Message) reach {
 		}
 		return first
 	case *pg_query.BoolExpr:
-		protects := func(operand *pg_query.Node) bool { return protectsLaterOperands(n.Boolop, operand) }
-		return min(certainIf(!slices.ContainsFunc(n.Args[:indexOf(n.Args, child)], protects)), reachPlanned)
+		reached := reachPlanned
+		for _, earlier := range n.Args[:indexOf(n.Args, child)] {
+			reached = min(reached, reachAfter(n.Boolop, earlier))
+		}
+		return reached
 	case *pg_query.A_Expr:
 		return reachOfOperand(n, a.field)
 	case *pg_query.FuncCall, *pg_query.NamedArgExpr, *pg_query.MinMaxExpr, *pg_query.A_ArrayExpr, *pg_query.SortBy,
@@ -97,29 +100,15 @@ func reachOfOperand(e *pg_query.A_Expr, field protoreflect.Name) reach {
 	return reachPlanned
 }
 
-// protectsLaterOperands reports whether an operand of AND or OR may keep PostgreSQL from looking at the later operands.
-func protectsLaterOperands(op pg_query.BoolExprType, operand *pg_query.Node) bool {
-	return op == pg_query.BoolExprType_OR_EXPR || !testsColumn(operand)
-}
-
-// testsColumn reports whether a condition is such a plain test of a column that the planner cannot reduce it to false.
-// It can reduce $1 <> 0, and also (id = $1) IS TRUE if $1 is NULL.
-func testsColumn(n *pg_query.Node) bool {
-	isBare := func(n *pg_query.Node) bool {
-		return n.GetColumnRef() != nil || n.GetTypeCast().GetArg().GetColumnRef() != nil
+// reachAfter returns the highest reach of the operands of AND or OR that follow an operand.
+//
+// The planner skips them if it reduces an operand of AND to false. A column does not prevent that: it may be a constant
+// in a view, or vanish as in (id = $1) IS TRUE with NULL.
+func reachAfter(op pg_query.BoolExprType, operand *pg_query.Node) reach {
+	if op == pg_query.BoolExprType_AND_EXPR && anyNode(operand.ProtoReflect(), isColumn) {
+		return reachPossible
 	}
-
-	switch e := n.GetBoolExpr(); {
-	case e.GetBoolop() == pg_query.BoolExprType_OR_EXPR:
-		return slices.ContainsFunc(e.Args, testsColumn)
-	case e.GetBoolop() == pg_query.BoolExprType_AND_EXPR:
-		return !slices.ContainsFunc(e.Args, func(n *pg_query.Node) bool { return !testsColumn(n) })
-	case e != nil:
-		return isBare(e.Args[0])
-	case n.GetAExpr() != nil:
-		return isBare(n.GetAExpr().Lexpr) || isBare(n.GetAExpr().Rexpr)
-	}
-	return isBare(n) || isBare(n.GetNullTest().GetArg()) || isBare(n.GetBooleanTest().GetArg())
+	return reachConditional
 }
 
 // indexOf returns the index of the node that wraps child, or -1.
