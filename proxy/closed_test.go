@@ -77,6 +77,8 @@ func (s *computedSession) sent(sql, params string) (value string, bytes uint64) 
 //go:embed testdata/spellings.txt
 var spellings string
 
+const volatileTimezone = "SELECT bool_or(provolatile = 'v') FROM pg_proc WHERE proname = 'timezone'"
+
 // TestSpellings pins the bytes that the statements in testdata/spellings.txt send to PostgreSQL.
 func TestSpellings(t *testing.T) {
 	t.Parallel()
@@ -88,6 +90,11 @@ func TestSpellings(t *testing.T) {
 		}
 		for i := range fields {
 			fields[i] = strings.TrimSpace(fields[i])
+		}
+
+		// In PostgreSQL 13, one of the functions named timezone is volatile.
+		if strings.Contains(fields[3], "AT TIME ZONE") && s.run(volatileTimezone) == "t" {
+			fields[0] = "many"
 		}
 
 		value, bytes := s.sent(fields[3], fields[2])
