@@ -23,7 +23,7 @@ func (r *Replica) sendMissingHeartbeats(term uint64, voters map[ID]bool) {
 			continue
 		}
 
-		// On a slow link, heartbeats wait behind the entries, and the member would take the leader for lost.
+		// On a slow link, heartbeats are queued after the entries, so the member would report that it has no leader.
 		if !f.upToDate() && time.Since(f.heardAt) > r.electionTimeout() {
 			r.sendKeepalive(pb.Heartbeat, id, term)
 		}

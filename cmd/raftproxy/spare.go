@@ -111,7 +111,7 @@ func (w *spareWait) spare(st *cluster.Status) error {
 		voters++
 
 		caughtUp := m.Reachable && m.Lag != nil && *m.Lag < spareLag
-		// Of two waiting members, the higher number leaves first, as in a StatefulSet.
+		// If two members wait, the member with the higher number leaves first, as in a StatefulSet.
 		leavesFirst := m.Stop == cluster.StopBegun || (m.Stop == cluster.StopAnnounced && m.Number > st.Number)
 		if !m.Self && caughtUp && (!w.stopping || !leavesFirst) {
 			others++
