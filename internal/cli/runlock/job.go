@@ -55,6 +55,8 @@ func (j *job) pass(sig syscall.Signal) {
 	switch {
 	case j.ended: // another process may have the same pid now
 	case sig == unix.SIGCHLD:
+	case sig == unix.SIGCONT && j.foreground() == j.pid:
+		// The command runs already. The signal may be from the start, and would undo a Ctrl-Z that reap has not seen yet.
 	case sig == unix.SIGCONT:
 		j.lend()
 	default:
@@ -63,12 +65,21 @@ func (j *job) pass(sig syscall.Signal) {
 	}
 }
 
+// foreground returns the foreground process group of the terminal, or -1 if there is none.
+func (j *job) foreground() int {
+	if j.terminal == nil {
+		return -1
+	}
+	group, err := unix.IoctlGetUint32(int(j.terminal.Fd()), unix.TIOCGPGRP)
+	if err != nil {
+		return -1
+	}
+	return int(group)
+}
+
 // moveTerminal moves the terminal from one process group to another.
 func (j *job) moveTerminal(from, to int) {
-	if j.terminal == nil {
-		return
-	}
-	if now, err := unix.IoctlGetInt(int(j.terminal.Fd()), unix.TIOCGPGRP); err == nil && now == from {
+	if j.foreground() == from {
 		_ = unix.IoctlSetPointerInt(int(j.terminal.Fd()), unix.TIOCSPGRP, to)
 	}
 }
