@@ -49,11 +49,6 @@ func asReadError(e *Error) *Error {
 	return e
 }
 
-func errKeyTooLong(limit int) *Error {
-	return &Error{State: CodeKeyTooLong,
-		Message: fmt.Sprintf("value too long for type character varying(%d)", limit)}
-}
-
 func errValueTooLarge(size int, limit int64) *Error {
 	return &Error{State: CodeValueTooLarge,
 		Message: fmt.Sprintf("raftable value of %d bytes exceeds the limit of %d bytes", size, limit),

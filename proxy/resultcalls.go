@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/change"
-	"github.com/raftproxy/raftproxy/internal/change/arguments"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
@@ -74,7 +73,7 @@ func (fp *fastPath) call(c *cursor, op sqlrewrite.Op, operands []operand) (resul
 	if err != nil {
 		return r, c.failed(op, err)
 	}
-	c.applied = c.applied || op != sqlrewrite.OpLock
+	c.applied = c.applied || !op.Locks()
 	return r, nil
 }
 
@@ -84,7 +83,7 @@ func (c *cursor) failed(op sqlrewrite.Op, err error) error {
 	switch {
 	case e == nil || !c.applied:
 		return err
-	case op == sqlrewrite.OpLock: // the detail may name the holder
+	case op.Locks(): // the detail may name the holder
 		both := *e
 		both.Detail = strings.TrimSpace(e.Detail + " Earlier changes of this statement have taken effect.")
 		return &both
@@ -101,16 +100,16 @@ const (
 
 func (fp *fastPath) tryCall(c *cursor, op sqlrewrite.Op, operands []operand) (result, error) {
 	args := c.operands(operands)
-	if op == sqlrewrite.OpLock {
-		limit, e := arguments.Lock(args[0], args[1], fp.calls.settings.timeout)
+	if op.Locks() {
+		limit, e := lockLimit(op, args, fp.calls.settings.timeout)
 		if e != nil {
 			return result{}, e
 		}
-		tokens, err := fp.s.tx.lock([]string{string(args[0])}, limit)
+		tokens, err := fp.s.tx.lock(op, []string{string(args[0])}, limit)
 		if err != nil {
 			return result{}, err
 		}
-		return result{op: op, number: tokens[0]}, nil
+		return lockResult(op, tokens[0]), nil
 	}
 	one, limit, e := changeOf(op, args)
 	if e != nil {

@@ -5,12 +5,12 @@ package arguments
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"math"
 	"strconv"
 	"time"
 	"unicode/utf8"
 
+	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
@@ -59,10 +59,7 @@ func Lock(name, timeout []byte, usual time.Duration) (time.Duration, *sqlstate.E
 			Detail:  "No lock was acquired.",
 		}
 	case utf8.RuneCount(name) > maxName:
-		return 0, &sqlstate.Error{
-			State:   sqlstate.StringDataRightTruncation,
-			Message: fmt.Sprintf("value too long for type character varying(%d)", maxName),
-		}
+		return 0, change.ErrKeyTooLong(maxName)
 	case err != nil:
 		return 0, err
 	case ms == nil:
