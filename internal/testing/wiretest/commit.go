@@ -14,7 +14,7 @@ func (t *Table) CheckCommit(ctx context.Context, writes []change.Pair) error {
 	}
 	for _, w := range writes {
 		if utf8.RuneCount(w.Key) > 64 {
-			return errKeyTooLong
+			return change.ErrKeyTooLong(64)
 		}
 	}
 	return t.Barrier(ctx)
