@@ -127,11 +127,13 @@ RTABLE_API const char *rtable_field(const rtable_call_t *, char field);
 RTABLE_API void rtable_end(rtable_call_t *);
 
 /*
- * rtable_call calls a function that also exists in SQL: raftable_cas, raftable_cas_all, raftable_add, raftable_lease,
- * raftable_lock or raftable_changes. args has the arguments as strings, and count is their number. A NULL argument is
- * an SQL NULL, and so are missing arguments at the end. The argument ttl is in seconds, and writes have no argument for
- * the time limit. rtable_call returns when the function has returned, or when the time limit has expired; with
- * timeout_ms 0, the limit of the function or of the node applies. It returns NULL if there is not enough memory.
+ * rtable_call calls a function that also exists in SQL: raftable_expiring, raftable_cas, raftable_cas_all,
+ * raftable_add, raftable_lease, raftable_lock, raftable_try_lock or raftable_changes. args has the arguments as strings,
+ * and count is their number. A NULL argument is an SQL NULL, and so are missing arguments at the end, except for the ttl
+ * of raftable_cas. The argument ttl is in seconds, and writes have no argument for the time limit.
+ *
+ * rtable_call returns when the function has returned, or when the time limit has expired; with timeout_ms 0, the limit
+ * of the function or of the node applies. It returns NULL if there is not enough memory.
  *
  * Check rtable_result first. The call contains the rows of the result and the names of their columns, until you free it
  * with rtable_end. rtable_value returns NULL for an SQL NULL.
@@ -143,7 +145,8 @@ RTABLE_API void rtable_end(rtable_call_t *);
  *
  * A call of raftable_lock holds the lock until rtable_end, or until the process exits. If the lock is lost earlier,
  * rtable_result returns RTABLE_UNAVAILABLE. Call it twice a second, and whenever the descriptor from rtable_fd is
- * readable: a suspended node cannot report the loss over the connection.
+ * readable: a suspended node cannot report the loss over the connection. The same applies to raftable_try_lock, unless
+ * its value is NULL because the lock has another holder.
  */
 RTABLE_API rtable_call_t *rtable_call(rtable_t *, const char *function, const char *const *args, int count, int timeout_ms);
 RTABLE_API int rtable_rows(const rtable_call_t *);

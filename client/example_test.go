@@ -42,6 +42,25 @@ func ExampleTable_Add() {
 	// false
 }
 
+func ExampleTable_SetExpiring() {
+	table, err := client.Open(segmentPath())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = table.Close() }()
+	ctx, key := context.Background(), []byte("session/42")
+
+	if err := table.SetExpiring(ctx, key, []byte("ann"), time.Hour); err != nil {
+		log.Fatal(err)
+	}
+	// Extend the session, unless it has ended or belongs to another user.
+	fmt.Println(table.CompareAndSetExpiring(ctx, key, []byte("ann"), []byte("ann"), time.Hour))
+	fmt.Println(table.CompareAndSetExpiring(ctx, key, []byte("bob"), []byte("bob"), time.Hour))
+	// Output:
+	// true <nil>
+	// false <nil>
+}
+
 func ExampleTable_Lock() {
 	table, err := client.Open(segmentPath())
 	if err != nil {

@@ -33,7 +33,7 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 	if e := (*Error)(nil); errors.As(err, &e) && e.State == sqlstate.UndefinedFunction {
 		return nil, nil, &Error{
 			State:   e.State,
-			Message: "the raftproxy node is too old for " + name + "()",
+			Message: "the raftproxy node is too old for this call of " + name + "()",
 			Detail:  "Nothing was set.",
 			Hint:    "Upgrade the node.",
 		}
@@ -69,6 +69,23 @@ func parseNumber(text []byte) uint64 {
 // nil, CompareAndSet deletes the key. It reports whether it changed the key.
 func (t *Table) CompareAndSet(ctx context.Context, key, expected, value []byte) (set bool, err error) {
 	values, _, err := t.function(ctx, "raftable_cas", notNull(key), expected, value)
+	return err == nil && string(values[0]) == "t", err
+}
+
+// SetExpiring sets key, and replaces its expiry: the node deletes the key after ttl, which must be from 2 seconds to
+// 366 days. If value is nil, SetExpiring deletes the key. A later Set keeps the expiry.
+//
+// Expiry is cleanup, not a deadline. The key remains longer while the group has no leader, or after a restart.
+func (t *Table) SetExpiring(ctx context.Context, key, value []byte, ttl time.Duration) error {
+	_, _, err := t.function(ctx, "raftable_expiring", notNull(key), value, seconds(ttl))
+	return err
+}
+
+// CompareAndSetExpiring is like CompareAndSet, but also replaces the expiry of the key, as SetExpiring does.
+func (t *Table) CompareAndSetExpiring(
+	ctx context.Context, key, expected, value []byte, ttl time.Duration,
+) (set bool, err error) {
+	values, _, err := t.function(ctx, "raftable_cas", notNull(key), expected, value, seconds(ttl))
 	return err == nil && string(values[0]) == "t", err
 }
 

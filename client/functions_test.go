@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/raftproxy/raftproxy/client"
 	"github.com/raftproxy/raftproxy/shm"
@@ -50,5 +51,36 @@ func TestOldNode(t *testing.T) {
 	var e *client.Error
 	if !errors.As(err, &e) || e.State != "42883" || e.Hint != "Upgrade the node." {
 		t.Errorf("%+v", err)
+	}
+}
+
+// TestExpiry checks that both writes with a ttl make their key expire, and that 0 does not mean "forever".
+func TestExpiry(t *testing.T) {
+	table := must(client.Open(segmentPath()))
+	defer func() { _ = table.Close() }()
+	ctx, value := t.Context(), []byte("v")
+
+	for key, write := range map[string]func(key []byte, ttl time.Duration) error{
+		"expiry/set": func(key []byte, ttl time.Duration) error { return table.SetExpiring(ctx, key, value, ttl) },
+		"expiry/cas": func(key []byte, ttl time.Duration) error {
+			_, err := table.CompareAndSetExpiring(ctx, key, nil, value, ttl)
+			return err
+		},
+	} {
+		var e *client.Error
+		if err := write([]byte(key), 0); !errors.As(err, &e) || e.State != "22023" {
+			t.Errorf("%s with a ttl of 0: got %v, want 22023", key, err)
+		}
+
+		if err := write([]byte(key), time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		changes, _, err := table.Changes(ctx, 0, []byte(key), 0)
+		if err != nil || len(changes) != 1 || changes[0].Token == 0 {
+			t.Errorf("%s: got %+v and %v, want one key with the token of its expiry", key, changes, err)
+		}
+		if err := table.Delete(ctx, []byte(key)); err != nil {
+			t.Fatal(err)
+		}
 	}
 }

@@ -21,7 +21,7 @@ type LockList struct {
 	// OmittedLocks and OmittedLeases count the entries that exceed the limit of BusiestLocks.
 	OmittedLocks  int `json:"omitted_locks,omitempty"`
 	OmittedLeases int `json:"omitted_leases,omitempty"`
-	// OmittedCounters is the number of counters among the omitted leases.
+	// OmittedCounters is the number of expiring values, including counters, among the omitted leases.
 	OmittedCounters int `json:"omitted_counters,omitempty"`
 	// MayBeOutdated is set if this node knows no leader, so that it does not learn of changes.
 	MayBeOutdated bool `json:"may_be_outdated,omitempty"`
@@ -52,8 +52,9 @@ type LeaseStatus struct {
 	Key              string  `json:"key"`
 	RemainingSeconds float64 `json:"remaining_seconds"` // by this node's clock; the leader decides when a lease expires
 	TTLSeconds       float64 `json:"ttl_seconds"`
-	Holder           string  `json:"holder"` // the first 200 bytes of the key's value
-	// Counter is set if an addition has created the key, unless the group still had members of an earlier version.
+	Holder           string  `json:"holder"` // the first 200 bytes of the key's value; see also Counter
+	// Counter marks an expiring value: an addition has created the key, unless the group still had members of an earlier
+	// version, or a write had a ttl. Holder is then empty unless the value is an integer, since it may be session data.
 	Counter bool `json:"counter,omitempty"`
 }
 
@@ -68,7 +69,7 @@ const throughMember = ", through member "
 func (n *Node) Locks() (LockList, error) { return collectLeases(n.LocksSeq()) }
 
 // LocksSeq is like Locks, but yields the leases one by one instead of putting them into the list. That needs far less
-// memory if there are many counters. The sequence ends after an error.
+// memory if there are many expiring values. The sequence ends after an error.
 func (n *Node) LocksSeq() (LockList, iter.Seq2[LeaseStatus, error], error) {
 	list, leases, err := n.busiestLocks(math.MaxInt)
 	slices.SortFunc(list.Locks, func(a, b LockStatus) int { return strings.Compare(a.Name, b.Name) })
@@ -76,7 +77,7 @@ func (n *Node) LocksSeq() (LockList, iter.Seq2[LeaseStatus, error], error) {
 }
 
 // BusiestLocks is like Locks, but returns at most limit locks, waiters of each lock, and leases. The locks with the
-// most waiters come first, and among these the oldest. Counters are omitted first, and have no Holder.
+// most waiters come first, and among these the oldest. Expiring values are omitted first, and have no Holder.
 func (n *Node) BusiestLocks(limit int) (LockList, error) { return collectLeases(n.busiestLocks(limit)) }
 
 // collectLeases puts the leases into the list, unless there is an error.
@@ -111,7 +112,8 @@ func (n *Node) busiestLocks(limit int) (LockList, iter.Seq2[LeaseStatus, error],
 	return list, n.describeLeases(keys, limit == math.MaxInt), nil
 }
 
-// describeLeases yields the status of each key's lease. Counters have a Holder only if withSums is set.
+// describeLeases yields the status of each key's lease. Expiring values have a Holder only if withSums is set, and if
+// they may be the sum of a counter.
 func (n *Node) describeLeases(keys iter.Seq[state.ExpiringKey], withSums bool) iter.Seq2[LeaseStatus, error] {
 	return func(yield func(LeaseStatus, error) bool) {
 		var value []byte
@@ -122,11 +124,19 @@ func (n *Node) describeLeases(keys iter.Seq[state.ExpiringKey], withSums bool) i
 				value, _, err = n.Get(value[:0], []byte(k.Key))
 				l.Holder = strings.ToValidUTF8(string(value[:min(len(value), maxLeaseHolder)]), "")
 			}
+			if k.Counter && !isInteger(l.Holder) {
+				l.Holder = ""
+			}
 			if !yield(l, err) || err != nil {
 				return
 			}
 		}
 	}
+}
+
+func isInteger(text string) bool {
+	_, err := strconv.ParseInt(text, 10, 64)
+	return err == nil
 }
 
 // firstOf returns the first limit elements of all, and the number of the remaining elements.

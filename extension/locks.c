@@ -91,6 +91,39 @@ begin_function(rtable_t *t, const char *function, const char *const *args, int c
 	return call;
 }
 
+/* Releases one of several locks that this transaction has in the group. The caller must then turn on watch_locks. */
+void
+release_group_lock(rtable_t *t, const char *name /* in UTF-8 */)
+{
+	rtable_call_t *call = begin_function(t, "raftable_unlock", &name, 1, 0);
+
+	PG_TRY();
+	{
+		await_call(t, call);
+	}
+	PG_FINALLY();
+	{
+		rtable_end(call);
+	}
+	PG_END_TRY();
+}
+
+/*
+ * Returns the tag of PostgreSQL's advisory lock for a name in UTF-8. The key is in docs/operations.md. raftproxy
+ * acquires the same lock for the transactions of its clients.
+ */
+static LOCKTAG
+advisory_tag(const char *name)
+{
+	bytea *hash = DatumGetByteaPP(DirectFunctionCall1(sha256_bytea, CStringGetTextDatum(name)));
+	uint32 key[2];
+	LOCKTAG tag;
+
+	memcpy(key, VARDATA_ANY(hash), sizeof key);
+	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, pg_ntoh32(key[0]), pg_ntoh32(key[1]), 1);
+	return tag;
+}
+
 /* The pause between two attempts to acquire an advisory lock, in ms. */
 #define LOCK_PAUSE 50
 
@@ -98,16 +131,17 @@ begin_function(rtable_t *t, const char *function, const char *const *args, int c
  * Tries to acquire an advisory lock. The top-level transaction owns it, so ROLLBACK TO SAVEPOINT does not release it.
  * The group's lock survives that, too.
  */
-static bool
-try_advisory_lock(const LOCKTAG *tag)
+bool
+try_advisory_lock(const char *name /* in UTF-8 */)
 {
+	LOCKTAG tag = advisory_tag(name);
 	ResourceOwner owner = CurrentResourceOwner;
 	volatile LockAcquireResult result = LOCKACQUIRE_NOT_AVAIL;
 
 	PG_TRY();
 	{
 		CurrentResourceOwner = TopTransactionResourceOwner;
-		result = LockAcquire(tag, ExclusiveLock, false, true);
+		result = LockAcquire(&tag, ExclusiveLock, false, true);
 	}
 	PG_FINALLY();
 	{
@@ -119,22 +153,23 @@ try_advisory_lock(const LOCKTAG *tag)
 
 /* Raises the error of a call that could not acquire an advisory lock in time. Returns if the lock is free by now. */
 static void
-fail_locked(const LOCKTAG *tag, const char *name /* in UTF-8 */)
+fail_locked(const char *name /* in UTF-8 */)
 {
+	LOCKTAG tag = advisory_tag(name);
 	LockData *all = GetLockStatusData();
 
 	for (int i = 0; i < all->nelements; i++)
 	{
 		LockInstanceData *lock = &all->locks[i];
 
-		if (lock->holdMask == 0 || lock->pid == MyProcPid || memcmp(&lock->locktag, tag, sizeof *tag) != 0)
+		if (lock->holdMask == 0 || lock->pid == MyProcPid || memcmp(&lock->locktag, &tag, sizeof tag) != 0)
 			continue;
 		ereport(ERROR,
 				(errcode(ERRCODE_LOCK_NOT_AVAILABLE), errmsg("could not obtain raftable lock \"%s\"", from_table(name)),
 				 lock->pid == 0 ? errdetail("A prepared transaction, which has no process, still holds it. The lock was not acquired.")
 								: errdetail("Process %d still holds it. The lock was not acquired.", lock->pid),
 				 lock->pid == 0 ? errhint("Find the prepared transaction in pg_prepared_xacts. End it with COMMIT PREPARED or ROLLBACK PREPARED.")
-								: errhint("Wait until its transaction ends, or end it with SELECT pg_terminate_backend(%d).", lock->pid)));
+								: errhint(WAIT_LONGER " To end that transaction, run SELECT pg_terminate_backend(%d).", lock->pid)));
 	}
 	pfree(all->locks);
 	pfree(all);
@@ -144,19 +179,11 @@ fail_locked(const LOCKTAG *tag, const char *name /* in UTF-8 */)
  * Acquires PostgreSQL's advisory lock for a name that the group has granted to holder. If the lease of a transaction
  * has expired but PostgreSQL still runs it, that transaction still has the advisory lock, and this one waits for its
  * end. The time limit counts from the beginning of the call.
- *
- * The key is in docs/operations.md. raftproxy acquires the same lock for the transactions of its clients.
  */
 void
 acquire_advisory_lock(rtable_call_t *holder, const char *name, instr_time began, int timeout_ms)
 {
-	bytea *hash = DatumGetByteaPP(DirectFunctionCall1(sha256_bytea, CStringGetTextDatum(name)));
-	uint32 key[2];
-	LOCKTAG tag;
-
-	memcpy(key, VARDATA_ANY(hash), sizeof key);
-	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, pg_ntoh32(key[0]), pg_ntoh32(key[1]), 1);
-	while (!try_advisory_lock(&tag))
+	while (!try_advisory_lock(name))
 	{
 		instr_time waited;
 
@@ -164,7 +191,7 @@ acquire_advisory_lock(rtable_call_t *holder, const char *name, instr_time began,
 		INSTR_TIME_SET_CURRENT(waited);
 		INSTR_TIME_SUBTRACT(waited, began);
 		if (INSTR_TIME_GET_MILLISEC(waited) >= timeout_ms)
-			fail_locked(&tag, name);
+			fail_locked(name);
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, LOCK_PAUSE, PG_WAIT_EXTENSION);
 		ResetLatch(MyLatch);
 		CHECK_FOR_INTERRUPTS();

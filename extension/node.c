@@ -36,6 +36,8 @@ fail_call(rtable_call_t *call, int code)
 		ereport(ERROR,
 				(errcode(ERRCODE_UNDEFINED_FUNCTION), errmsg("the raftproxy node is too old for this function"), errdetail("Nothing was set."),
 				 errhint("Upgrade the node.")));
+	if (state != NULL && strcmp(state, "55P03") == 0) /* the node's hint is for all of its clients */
+		hint = WAIT_LONGER " raftable_try_lock() returns NULL instead of failing.";
 	if (state == NULL || strlen(state) != 5)
 		state = code == RTABLE_UNKNOWN ? "40003" : code == RTABLE_INVALID ? "22001" : "55000";
 	ereport(ERROR,

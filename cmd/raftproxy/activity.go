@@ -72,14 +72,14 @@ func (c *locksCmd) Run(s streams) error {
 // usualLocks is the number of locks, waiters and leases that is enough for most groups.
 const usualLocks = 1000
 
-// fetch gets all locks and leases. If summarize is set, it only counts the counters, in OmittedCounters.
+// fetch gets all locks and leases. If summarize is set, it only counts the expiring values, in OmittedCounters.
 func (c *locksCmd) fetch(ctx context.Context, a *admin.Client, summarize bool) (list cluster.LockList, err error) {
 	if !summarize {
 		err = a.Locks(ctx, c.Linearizable, &list)
 		return list, err
 	}
 
-	// The node omits counters first, so raise the limit until it omits nothing else.
+	// The node omits expiring values first, so raise the limit until it omits nothing else.
 	for limit, complete := usualLocks, false; !complete; limit *= 4 {
 		list = cluster.LockList{}
 		if err := a.BusiestLocks(ctx, c.Linearizable, limit, &list); err != nil {
@@ -113,7 +113,7 @@ func writeLocks(w io.Writer, list cluster.LockList) error {
 		rows = append(rows, []string{l.Key, secondsCell(l.RemainingSeconds), secondsCell(l.TTLSeconds), l.Holder})
 	}
 	if n := list.OmittedCounters; n > 0 {
-		rows = append(rows, nil, []string{fmt.Sprintf("Expiring counters: %d. To list them, use --json or a pipe.", n)})
+		rows = append(rows, nil, []string{fmt.Sprintf("Expiring values: %d. To list them, use --json or a pipe.", n)})
 	}
 	return writeRows(w, rows)
 }

@@ -59,7 +59,7 @@ func TestLocksSummarizesCounters(t *testing.T) {
 		t.Fatalf("%d leases, %v", len(list.Leases), err)
 	}
 	var got strings.Builder
-	if err := writeLocks(&got, list); err != nil || !strings.Contains(got.String(), "Expiring counters: 1000000.") {
+	if err := writeLocks(&got, list); err != nil || !strings.Contains(got.String(), "Expiring values: 1000000.") {
 		t.Errorf("the summary is wrong: %d counters, %v", list.OmittedCounters, err)
 	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/node"
@@ -163,12 +164,17 @@ func isNewFile(w io.Writer) bool {
 
 type setCmd struct {
 	endpoint `embed:""`
-	Key      string `arg:"" help:"The key."`
-	Value    string `arg:"" help:"The value, or - to read it from standard input."`
+	TTL      *time.Duration `name:"ttl" placeholder:"TIME" help:"Let the key expire after this time, such as 30m. Without this flag, an existing key keeps its expiry."`
+	Key      string         `arg:"" help:"The key."`
+	Value    string         `arg:"" help:"The value, or - to read it from standard input."`
 }
 
 // Run sets the key.
 func (c *setCmd) Run(s streams) error {
+	if c.TTL != nil && *c.TTL < cluster.MinLease {
+		return usage("ttl: %v is too short. Use %v or more", *c.TTL, cluster.MinLease)
+	}
+
 	value := []byte(c.Value)
 	if c.Value == "-" {
 		var err error
@@ -177,7 +183,13 @@ func (c *setCmd) Run(s streams) error {
 			return err
 		}
 	}
-	return c.withClient(func(ctx context.Context, a *admin.Client) error { return a.Set(ctx, c.Key, value) })
+
+	return c.withClient(func(ctx context.Context, a *admin.Client) error {
+		if c.TTL != nil {
+			return a.SetExpiring(ctx, c.Key, value, *c.TTL)
+		}
+		return a.Set(ctx, c.Key, value)
+	})
 }
 
 type deleteCmd struct {

@@ -22,7 +22,7 @@ type importCmd struct {
 	Separator  string `name:"separator" placeholder:"SIGN" help:"Separator of the columns in a CSV file: one character, or tab. Default: detect it."`
 	KeyColumn  int    `name:"key-column" enum:"0,1,2" default:"0" placeholder:"N" help:"Column with the keys in a CSV file, 1 or 2. The other column has the values. Default: the column that the header names, or else 1."`
 	AllRows    bool   `name:"all-rows" help:"Import every row, even if it looks like a title or a total. If a key occurs more than once, its last value is used."`
-	KeepLeased bool   `name:"keep-leased" help:"Import keys that had a lease, too. They become permanent, and nobody can lease them until they are deleted."`
+	KeepLeased bool   `name:"keep-leased" help:"Import leases and expiring values, too. They become permanent, and nobody can lease them until they are deleted."`
 	DryRun     bool   `name:"dry-run" help:"Print the entries as lines of JSON, and set nothing. This needs no node."`
 	JSON       bool   `name:"json" help:"Print the result as JSON."`
 	File       string `arg:"" default:"-" help:"The file to read, or - for standard input."`
@@ -42,7 +42,7 @@ func (i imported) String() string {
 		text += fmt.Sprintf(", and %d deleted", i.Deleted)
 	}
 	if i.Skipped > 0 {
-		text += fmt.Sprintf("; %d leased keys were skipped (--keep-leased sets them permanently)", i.Skipped)
+		text += fmt.Sprintf("; %d leases or expiring values were skipped (--keep-leased sets them permanently)", i.Skipped)
 	}
 	if i.Unknown {
 		text += "; more changes may have been applied"

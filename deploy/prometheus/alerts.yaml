@@ -81,7 +81,7 @@ groups:
         annotations:
           summary: "the table uses {{ $value | humanizePercentage }} of its quota"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota
-      # It fires at once, because a flood of counters can take the rest within minutes.
+      # It fires at once, because a flood of expiring values can take the rest within minutes.
       - alert: RaftproxyMemoryNearlyUsed
         expr: raftproxy_table_memory_used_ratio > 0.8
         labels: {severity: warning}

@@ -111,7 +111,7 @@ func Problems(s *Status, down error) []string {
 	}
 	if s.MemoryUsed > nearlyUsed && s.MemoryFault == "" {
 		add("The keys use %.0f %% of the memory that is available for them: delete keys, or add memory or shared memory "+
-			"to the member that has the least. From 90 %% on, new expiring counters may be refused.", 100*s.MemoryUsed)
+			"to the member that has the least. From 90 %% on, new expiring values may be refused.", 100*s.MemoryUsed)
 	}
 	if s.MemoryFault != "" {
 		add("%s. New keys are refused: delete keys, or add memory to that member.%s",

@@ -67,6 +67,22 @@ func (c *Client) Set(ctx context.Context, key string, value []byte) error {
 	return c.discard(c.do(ctx, http.MethodPut, keyPath(key), value))
 }
 
+// SetExpiring stores a value that expires after ttl.
+func (c *Client) SetExpiring(ctx context.Context, key string, value []byte, ttl time.Duration) error {
+	path := fmt.Sprintf("%s?ttl_ms=%d", keyPath(key), ttl.Milliseconds())
+	err := c.discard(c.do(ctx, http.MethodPut, path, value))
+
+	if f := (*Failure)(nil); errors.As(err, &f) && strings.HasPrefix(f.Message, `unknown parameter "ttl_ms"`) {
+		return c.nodeError(&Failure{
+			State:   sqlstate.UndefinedFunction,
+			Message: "the raftproxy node is too old for expiring values",
+			Detail:  "Nothing was set.",
+			Hint:    "Upgrade the node.",
+		})
+	}
+	return err
+}
+
 // Delete deletes a key. It is not an error if the key does not exist.
 func (c *Client) Delete(ctx context.Context, key string) error {
 	return c.discard(c.do(ctx, http.MethodDelete, keyPath(key), nil))

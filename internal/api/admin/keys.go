@@ -68,6 +68,7 @@ func (s *Server) get(ctx context.Context, r *request) (any, error) {
 }
 
 func (s *Server) put(ctx context.Context, r *request) (any, error) {
+	ttl := r.expiry()
 	if err := r.check(); err != nil {
 		return nil, err
 	}
@@ -75,14 +76,14 @@ func (s *Server) put(ctx context.Context, r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, r.set(ctx, value)
+	return nil, r.set(ctx, value, ttl)
 }
 
 func (s *Server) delete(ctx context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
-	return nil, r.set(ctx, nil)
+	return nil, r.set(ctx, nil, 0)
 }
 
 // list streams the table as {"keys":[…]}, with one entry per line. The request may specify a prefix, the maximum number

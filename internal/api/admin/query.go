@@ -99,6 +99,17 @@ func (q *query) milliseconds(name string, otherwise time.Duration) time.Duration
 		time.Millisecond
 }
 
+// expiry returns the ttl of a value, or 0 if the request has none. An explicit 0 is an error, because a missing setting
+// of the application would otherwise make its sessions permanent. The table checks the limits of a positive ttl.
+func (q *query) expiry() time.Duration {
+	given := q.unused.Has("ttl_ms")
+	ttl := q.milliseconds("ttl_ms", 0)
+	if given && ttl == 0 {
+		q.refuse("ttl_ms must not be 0", "Use a duration from 2 seconds to 366 days, or omit the parameter.")
+	}
+	return ttl
+}
+
 // token returns the token of a lease or a lock. The default is 0.
 func (q *query) token() uint64 {
 	value, given := q.text("token")

@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"strings"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
@@ -82,9 +83,10 @@ func (r *request) change(ctx context.Context, c change.Change) (result change.Re
 }
 
 // set sets the key of a request, or deletes it if value is nil. If the headers have a condition, it must be met.
-func (r *request) set(ctx context.Context, value []byte) error {
+// If ttl is 0, the key keeps its expiry.
+func (r *request) set(ctx context.Context, value []byte, ttl time.Duration) error {
 	match, none := r.Header.Get("If-Match"), r.Header.Get("If-None-Match")
-	c, met := change.Change{Value: value}, true
+	c, met := change.Change{Value: value, TTL: ttl}, true
 	switch {
 	case match == "*" || none != "" && (none != "*" || match != ""):
 		return &Failure{

@@ -35,6 +35,7 @@ func TestCheckedCalls(t *testing.T) {
 	for function, args := range map[string][]string{
 		"raftable": {"k", "v"}, "raftable_cas": {"k", "old", "v"}, "raftable_lease": {"k2", "v"}, "raftable_lock": {"k"},
 		"raftable_add": {"k2", "1"}, "raftable_cas_all": {`{"k": "old"}`, `{"k2": "v"}`},
+		"raftable_expiring": {"k", "v", "60"}, "raftable_try_lock": {"k"},
 	} {
 		for _, tc := range []struct{ role, standbyUser, want string }{
 			{"", "", sqlstate.SerializationFailure},

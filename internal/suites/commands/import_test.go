@@ -200,7 +200,7 @@ func TestExportAndImport(t *testing.T) {
 	expect("", "", "set", "#note", "=1+1")
 	expect("", "", "set", "number", "-5")
 	expect(`{"key":"leader","\u0076alue":"host-a"}`, "", "export")
-	expect("leader,host-a\n", "cannot mark leased keys (1 in", "export", "--format=csv")
+	expect("leader,host-a\n", "cannot mark leases and expiring values (1 in", "export", "--format=csv")
 	expect("\"#note\",=1+1\n", "as formulas (1 in", "export", "--format=csv")
 	expect("\"#note\",'=1+1\nleader,host-a\nnumber,-5\n", "", "export", "--format=csv", "--escape-formulas")
 
@@ -213,7 +213,7 @@ func TestExportAndImport(t *testing.T) {
 		write("etcd", `{"header":{},"kvs":[{"key":"bGVhZGVy","value":"YQ==","lease":5061661922243270917}]}`),
 	} {
 		expect("", "", "delete", "leader")
-		expect("1 leased keys were skipped", "", "import", file)
+		expect("1 leases or expiring values were skipped", "", "import", file)
 		lease()
 	}
 	expect("", "", "delete", "leader")

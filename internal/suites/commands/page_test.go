@@ -206,7 +206,7 @@ func pageStates() []pageState {
 			}, []string{a + ", ", "may be outdated"}},
 		{"counters", troubled, `{"leases":[` + lease + `,{"key":"rate/1","counter":true}],` +
 			`"omitted_leases":9,"omitted_counters":9}`,
-			[]string{"but this node sees 1 problem", "10.0.0.1:6432 or port 6433", "host-b", "10 expiring counters"},
+			[]string{"but this node sees 1 problem", "10.0.0.1:6432 or port 6433", "host-b", "10 expiring values"},
 			[]string{"rate/1", "To list all"}},
 		{"max-clients", blocked(node.MaxClients), "{}", []string{"Not new clients", "raise max-clients"},
 			[]string{"Yes", "Nothing"}},

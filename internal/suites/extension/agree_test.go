@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -25,6 +26,10 @@ func sharedCases() []sharedCase {
 		{"SELECT raftable($1, upper($1))", "a longer key"},
 		{"SELECT raftable('k', timeout_ms => $1)", "5000"},
 		{"SELECT raftable('k', timeout_ms => 0)", ""},
+		{"SELECT raftable_expiring('k', '2', '0s')", ""},
+		{"SELECT raftable_expiring('k', '2', '1s')", ""},
+		{"SELECT raftable_expiring('k', '2', '1h', 0)", ""},
+		{"SELECT raftable_cas('k', '1', '2', '2 years')", ""},
 	}
 	const key, value, limit, ttl = "'k'::varchar", "'2'::text", "60000::int", "'1h'::interval"
 	for _, call := range [][]string{
@@ -33,12 +38,15 @@ func sharedCases() []sharedCase {
 		{"raftable(%s)", key, value},
 		{"raftable(%s)", key, value, limit},
 		{"raftable_cas(%s)", key, "'1'::text", value},
+		{"raftable_cas(%s)", key, "'1'::text", value, ttl},
+		{"raftable_expiring(%s)", key, value, ttl, limit},
 		{"raftable_cas_all(%s)", `'{"k": "1"}'::jsonb`, `'{"k": "2"}'::jsonb`, limit},
 		{"raftable_add(%s)", key, "5::bigint", ttl, limit},
 		{"raftable_lease(%s) IS NULL", "'new'::varchar", value, ttl, "NULL::bigint"},
 		{"key, value FROM raftable_changes(%s)", "NULL::bigint", "'k'::text", "0::int"},
 		{"raftable_on_commit(%s)", key, value, limit},
 		{"raftable_lock(%s) IS NULL", key, limit},
+		{"raftable_try_lock(%s) IS NULL", key},
 	} {
 		for i := range call {
 			args := slices.Clone(call)
@@ -68,6 +76,19 @@ func (s sharedCase) outcome(t *testing.T, c *pgconn.PgConn) string {
 	return fmt.Sprintf("%q", r.Rows)
 }
 
+// expiries describes the keys that expire, with their ttl.
+func expiries(t *testing.T, n *group.Node) (text string) {
+	t.Helper()
+	var list cluster.LockList
+	if err := n.Client().Locks(t.Context(), false, &list); err != nil {
+		t.Fatal(err)
+	}
+	for _, l := range list.Leases {
+		text += fmt.Sprintf(" %s expires after %v s", l.Key, l.TTLSeconds)
+	}
+	return text
+}
+
 // TestImplementationsAgree runs the same cases on the proxy, the extension and the functions of companion-sql.
 func TestImplementationsAgree(t *testing.T) {
 	t.Parallel()
@@ -94,9 +115,10 @@ func TestImplementationsAgree(t *testing.T) {
 	send := func(c *pgconn.PgConn, sql string) string { return sharedCase{sql: sql}.outcome(t, c) }
 	for _, s := range sharedCases() {
 		on := func(c *pgconn.PgConn) string {
-			send(proxy, "SELECT raftable('k', '1'), raftable('new', NULL), raftable('a longer key', NULL)")
+			send(proxy, "SELECT raftable('k', NULL), raftable('new', NULL), raftable('a longer key', NULL)")
+			send(proxy, "SELECT raftable('k', '1')")
 			send(c, "BEGIN")
-			return s.outcome(t, c) + send(c, "COMMIT") + send(proxy, "SELECT * FROM raftable()")
+			return s.outcome(t, c) + send(c, "COMMIT") + send(proxy, "SELECT * FROM raftable()") + expiries(t, n)
 		}
 		want := on(proxy)
 		if got := on(extension); got != want {
@@ -110,7 +132,9 @@ func TestImplementationsAgree(t *testing.T) {
 		}
 	}
 
+	send(proxy, "SELECT raftable('k', NULL)")
 	for _, url := range []string{n.URL(), extended} {
+		send(proxy, "SELECT raftable('k', '1')")
 		for key, want := range map[string]int{"k": 1, "expiring": 0} {
 			out := ask(t, url, "SELECT raftable_add('"+key+"', 1, '1h') FROM generate_series(1, 3)")
 			if strings.Count(out, "ignored its ttl") != want {
@@ -127,8 +151,13 @@ func TestImplementationsAgree(t *testing.T) {
 		}
 	}
 	testUpgradesKeepRestrictions(t, n, extended, managed, script)
+	testUpdateKeepsLockPrivileges(t, extended)
 	testRoleAfterUpdate(t, extended)
 }
+
+// laterWrites lists the writes of the extension and of companion-sql that their first versions lack.
+const laterWrites = "raftable_cas(varchar, text, text), raftable_cas(varchar, text, text, interval), " +
+	"raftable_cas_all, raftable_add, raftable_expiring, raftable_lease"
 
 // testUpgradesKeepRestrictions restricts the functions of the first version, and upgrades them.
 func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed, script string) {
@@ -144,18 +173,19 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 		_, sql, _ := strings.Cut(out, "run this SQL there:\n")
 		return sql
 	}
-	ask(t, managed, "DROP FUNCTION raftable_on_commit, raftable_cas, raftable_cas_all, raftable_add, raftable_lease")
+	ask(t, managed, "DROP FUNCTION raftable_on_commit, "+laterWrites)
 	ask(t, managed, printed("flags"))
 	ask(t, managed, `\i `+script)
-	const privileges = "SELECT DISTINCT has_function_privilege('public', oid, 'EXECUTE'), " +
+	privileges := "SELECT DISTINCT has_function_privilege('public', oid, 'EXECUTE'), " +
 		"has_function_privilege('flags', oid, 'EXECUTE') FROM pg_proc " +
-		"WHERE proname ~ '^raftable_(cas|add|lease)' OR proname ~ '^raftable' AND prorettype = 'void'::regtype"
+		"WHERE proname ~ '^(" + strings.Join(writes(), "|") + ")$' " +
+		"AND (proname <> 'raftable' OR prorettype = 'void'::regtype)"
 	for _, url := range []string{extended, managed} {
 		if got := ask(t, url, privileges); got != "f|t" {
 			t.Errorf("%s: PUBLIC and the role may write: %s", url, got)
 		}
 	}
-	ask(t, extended, "GRANT EXECUTE ON FUNCTION raftable_cas_all, raftable_add, raftable_on_commit TO PUBLIC")
+	ask(t, extended, "GRANT EXECUTE ON FUNCTION raftable_on_commit, "+laterWrites+" TO PUBLIC")
 	ask(t, extended, strings.ReplaceAll(documentedRepair(t, "REVOKE"), "writers", "flags"))
 	if got := ask(t, extended, privileges); got != "f|t" {
 		t.Errorf("after the documented repair, PUBLIC and the role may write: %s", got)
@@ -163,5 +193,22 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 	ask(t, managed, printed("--everybody"))
 	if got := ask(t, managed, privileges); got != "t|t" {
 		t.Errorf("without rules, PUBLIC and the role may write: %s", got)
+	}
+	ask(t, managed, printed("flags"))
+	if got := ask(t, managed, privileges); got != "f|t" {
+		t.Errorf("with a new rule, PUBLIC and the role may write: %s, want f|t", got)
+	}
+}
+
+// testUpdateKeepsLockPrivileges restricts only the locks of version 1.3, and updates the extension.
+func testUpdateKeepsLockPrivileges(t *testing.T, url string) {
+	ask(t, url, "DROP EXTENSION raftable; CREATE EXTENSION raftable VERSION '1.3'; "+
+		"REVOKE EXECUTE ON FUNCTION raftable_lock FROM PUBLIC; GRANT EXECUTE ON FUNCTION raftable_lock TO flags; "+
+		"ALTER EXTENSION raftable UPDATE")
+
+	got := ask(t, url, "SELECT string_agg(proname, ' ' ORDER BY proname) FROM pg_proc WHERE proname ~ '^raftable' "+
+		"AND has_function_privilege('flags', oid, 'EXECUTE') AND NOT has_function_privilege('public', oid, 'EXECUTE')")
+	if want := "raftable_lock raftable_try_lock"; got != want {
+		t.Errorf("the restricted functions are %q, want %q", got, want)
 	}
 }

@@ -186,6 +186,7 @@ func TestExtension(t *testing.T) {
 	testDump(t, second)
 	testSavepoints(t, second)
 	testProxyAndExtension(t, second)
+	testTryLock(t, second)
 	testFencing(t, second)
 	testOrphan(t, second)
 	testAccessRules(t, first)
@@ -346,7 +347,11 @@ func testStandby(t *testing.T, n *group.Node) {
 		t.Fatal(err)
 	}
 	ask(t, n.Postgres.URL()+"&user=j%F6rg",
-		"SELECT raftable('standby', 'set here'), raftable_on_commit('standby/commit', 'too')")
+		"SELECT raftable('standby', 'set here'), raftable_on_commit('standby/commit', 'too'), "+
+			"raftable_expiring('standby/session', 'old', '1h'), raftable_cas('standby/session', 'old', 'new', '1h')")
+	if got := ask(t, n.Postgres.URL(), "SELECT raftable('standby/session')"); got != "new" {
+		t.Errorf("the expiring value on the standby is %q, want new", got)
+	}
 	got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby'), raftable('standby/commit')")
 	if got != "t|set here|too" {
 		t.Errorf("the standby returns %q", got)

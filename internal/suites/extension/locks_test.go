@@ -155,6 +155,38 @@ func beginOrphan(t *testing.T, c *pgx.Conn, name string) {
 	}
 }
 
+// testTryLock tries locks that are free, that the group has granted to another holder, and that only PostgreSQL has.
+func testTryLock(t *testing.T, n *group.Node) {
+	c, orphan, other := connect(t, n), connect(t, n), connect(t, n)
+	_, err := c.Exec(t.Context(), "SELECT raftable_try_lock('try/free')")
+	if err == nil || !strings.Contains(err.Error(), "raftable_try_lock() can only be used in transaction blocks") {
+		t.Errorf("outside a block: got %v, want an error that asks for a block", err)
+	}
+
+	beginOrphan(t, orphan, "try/orphan")
+	do(t, other, "BEGIN; SELECT raftable_lock('try/held')")
+	do(t, c, "BEGIN")
+	for range 2 { // in the second round, the transaction already holds a lock
+		wantValue(t, c, "SELECT raftable_try_lock('try/held')", "")
+		wantValue(t, c, "SELECT raftable_try_lock('try/orphan')", "")
+		wantValue(t, c, "SELECT raftable_try_lock('try/free') = raftable_lock('try/free', 0)", "true")
+	}
+	wantHolder(t, other, "try/free", c)
+	do(t, c, "SELECT raftable_expiring('try/session', 'v', '1h'), raftable('try/session', NULL)")
+
+	do(t, orphan, "ROLLBACK; BEGIN")
+	if _, err := lock(t, orphan, "try/orphan", 60_000); err != nil {
+		t.Errorf("a try that returned NULL has kept the group's lock: %v", err)
+	}
+	_, err = lock(t, orphan, "try/free", 0)
+	wantHeld(t, err, "It is held by", "pass timeout_ms")
+	do(t, orphan, "ROLLBACK")
+
+	do(t, c, "COMMIT")
+	awaitValue(t, other, "SELECT raftable_try_lock('try/free') IS NOT NULL", "true")
+	do(t, other, "COMMIT")
+}
+
 // testFencing checks calls that wait for a transaction whose lease has expired.
 func testFencing(t *testing.T, n *group.Node) {
 	const name = "zaun ß" // a name that is not ASCII, with a negative advisory key

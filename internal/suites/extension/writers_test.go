@@ -56,6 +56,9 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			{"DO $$ BEGIN PERFORM raftable_cas('guarded/k', 'a', 'b'); END $$"},
 			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"free": "v", "guarded/k": "v"}'); END $$`},
 			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"apart/k": "v", "guarded/k": "v"}'); END $$`},
+			{"DO $$ BEGIN PERFORM raftable_expiring('guarded/e', 'v', '1h'); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_cas('guarded/e', 'a', 'b', '1h'); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_try_lock('guarded/l'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_add('guarded/n', 1); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_on_commit('free', 'v') FROM generate_series(1, 100); " +
 				"PERFORM raftable_on_commit('guarded/k', 'v'); END $$"},
@@ -144,8 +147,10 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 
 	const add = "DO $$ BEGIN PERFORM raftable_add('counter', 1); END $$"
 	const setAll = "DO $$ BEGIN PERFORM raftable_cas_all('{}', '{}'); END $$"
+	const expiring = "DO $$ BEGIN PERFORM raftable_expiring('session', 'v', '1h'); END $$"
+	const sliding = "DO $$ BEGIN PERFORM raftable_cas('session', 'v', 'v', '1h'); END $$"
 	for round := range 3 { // the later rounds follow an upgrade from a script without these functions
-		for _, sql := range []string{add, setAll} {
+		for _, sql := range []string{add, setAll, expiring, sliding} {
 			do(t, c, "SET ROLE bob")
 			wantFailure(t, c, sql, "42501")
 			do(t, c, "SET ROLE alice")
@@ -155,7 +160,8 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 			ask(t, n.Postgres.URL(),
 				"ALTER DEFAULT PRIVILEGES FOR ROLE admin IN SCHEMA public GRANT EXECUTE ON FUNCTIONS TO bob")
 		}
-		ask(t, n.Postgres.URL(), "DROP FUNCTION raftable_add, raftable_cas_all")
+		ask(t, n.Postgres.URL(),
+			"DROP FUNCTION raftable_add, raftable_cas_all, raftable_expiring, raftable_cas(varchar, text, text, interval)")
 		if out, err := install(); err != nil {
 			t.Fatalf("%v\n%s", err, out)
 		}

@@ -57,6 +57,15 @@ int main(int argc, char **argv)
 	c = ask("raftable_lease", "k", "mine", NULL);
 	CHECK(rtable_result(c) == RTABLE_FAILED && is(rtable_field(c, 'C'), "42809") && rtable_rows(c) == 0 && rtable_value(c, 0, 0) == NULL);
 	rtable_end(c);
+	c = ask("raftable_expiring", "session", "old", "60");
+	CHECK(rtable_result(c) == RTABLE_OK);
+	rtable_end(c);
+	c = rtable_call(table, "raftable_cas", (const char *[]){"session", "old", "new", NULL}, 4, 0);
+	CHECK(rtable_result(c) == RTABLE_FAILED && is(rtable_field(c, 'C'), "22004"));
+	rtable_end(c);
+	c = rtable_call(table, "raftable_cas", (const char *[]){"session", "old", "new", "60"}, 4, 0);
+	CHECK(rtable_result(c) == RTABLE_OK && is(rtable_value(c, 0, 0), "t"));
+	rtable_end(c);
 	c = ask("raftable_soon", NULL, NULL, NULL);
 	CHECK(rtable_result(c) == RTABLE_FAILED && is(rtable_field(c, 'C'), "42883"));
 	rtable_end(c);
@@ -70,6 +79,9 @@ int main(int argc, char **argv)
 	CHECK(rtable_result(lock) == RTABLE_OK && rtable_value(lock, 0, 0) != NULL && rtable_fd(lock) >= 0);
 	c = rtable_call(table, "raftable_lock", names, 2, 0); /* another holder */
 	CHECK(rtable_result(c) == RTABLE_FAILED && is(rtable_field(c, 'C'), "55P03"));
+	rtable_end(c);
+	c = rtable_call(table, "raftable_try_lock", &name, 1, 0);
+	CHECK(rtable_result(c) == RTABLE_OK && rtable_rows(c) == 1 && rtable_value(c, 0, 0) == NULL && rtable_fd(c) == -1);
 	rtable_end(c);
 	c = rtable_begin_call(table, lock, "raftable_lock", names, 2, 0); /* the same */
 	CHECK(result(c) == RTABLE_OK && is(rtable_value(c, 0, 0), rtable_value(lock, 0, 0)));

@@ -1,0 +1,90 @@
+package extension
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+func isLock(function string) bool { return strings.HasSuffix(function, "_lock") }
+
+// writes returns the names of the proxy's functions that change the table.
+func writes() []string { return slices.DeleteFunc(sqlrewrite.WritingFunctions(), isLock) }
+
+// sources returns the text of the files that match a pattern, which is relative to the root of the repository.
+func sources(t *testing.T, pattern string) string {
+	t.Helper()
+	paths, err := filepath.Glob("../../../" + pattern)
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("no file matches %s: %v", pattern, err)
+	}
+
+	var all []byte
+	for _, path := range paths {
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		all = append(all, text...)
+	}
+	return string(all)
+}
+
+// TestListsOfFunctions compares the hand-written lists of functions with the proxy's catalogue.
+func TestListsOfFunctions(t *testing.T) {
+	all := sqlrewrite.WritingFunctions()
+	locks := slices.DeleteFunc(slices.Clone(all), func(name string) bool { return !isLock(name) })
+	const plain, onCommit = "raftable", "raftable_on_commit"
+
+	for _, list := range []struct {
+		files, before, after string // each name must occur between before and after
+		names, except        []string
+	}{
+		{"extension/*.sql", "CREATE FUNCTION ", "(", all, nil},
+		{"cmd/raftproxy/companion.sql", "CREATE OR REPLACE FUNCTION ", "(", writes(), []string{onCommit}},
+		{"cmd/raftproxy/companion.sql", "\t('", "(", writes(), []string{plain, onCommit}}, // inherits privileges
+		{"internal/api/local/functions.go", "\t\"", `":`, all, []string{onCommit}},
+		{"client/functions.go", `t.function(ctx, "`, `"`, writes(), []string{plain, onCommit}},
+		{"capi/calls.c", `"`, `",`, locks, nil},
+		{"capi/calls.c", `"`, `_checked",`, locks, nil},
+		{"capi/raftable.h", " ", "", all, []string{onCommit}},
+		{"capi/raftable.3", ".TP\n.BR ", " ", all, []string{plain, onCommit}},
+		{"internal/suites/extension/agree_test.go", `{"`, "(%s)", all, nil},
+		{"internal/suites/extension/writers_test.go", `PERFORM `, "(", all, nil},
+	} {
+		text := sources(t, list.files)
+		for _, name := range list.names {
+			if want := list.before + name + list.after; !slices.Contains(list.except, name) && !strings.Contains(text, want) {
+				t.Errorf("%s does not contain %q", list.files, want)
+			}
+		}
+	}
+
+	// After a lost connection, these lists claim that nothing was set.
+	for _, name := range writes() {
+		if strings.Contains(sources(t, "capi/calls.c"), `"`+name+`",`) {
+			t.Errorf("capi/calls.c says that %s changes nothing", name)
+		}
+		if strings.Contains(sources(t, "client/functions.go"), `[]byte("`+name+`")`) {
+			t.Errorf("client/functions.go says that %s changes nothing", name)
+		}
+	}
+}
+
+// TestDocumentedPrivileges checks that the manual's GRANT and REVOKE statements for the functions omit no write.
+func TestDocumentedPrivileges(t *testing.T) {
+	statement := regexp.MustCompile("(GRANT|REVOKE) EXECUTE ON FUNCTION raftable[^;`]*")
+	for _, sql := range statement.FindAllString(sources(t, "docs/*.md"), -1) {
+		named := regexp.MustCompile(`raftable\w*`).FindAllString(sql, -1)
+		for _, name := range writes() {
+			if name != "raftable" && !slices.Contains(named, name) { // a repair assumes that raftable() is restricted
+				t.Errorf("this statement omits %s: %s", name, sql)
+			}
+		}
+	}
+}
