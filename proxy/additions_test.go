@@ -179,3 +179,18 @@ func TestIntervalsLikePostgres(t *testing.T) {
 		t.Errorf("the fast path accepts %d of 4000 intervals, want at least a third", accepted)
 	}
 }
+
+// TestExpiringValuesShareCommands checks that values with a ttl share a command with each other and with plain writes.
+func TestExpiringValuesShareCommands(t *testing.T) {
+	t.Parallel()
+	p := newPathPair(t)
+	p.compare(t, 1, query("SELECT raftable_expiring('a', 'v', '1 day'); SELECT raftable('b', 'v'), "+
+		"raftable_expiring('c', 'v', interval '1 min')"))
+	p.compare(t, 1, query("SELECT raftable_expiring('a', 'v', '1h'); SELECT raftable_expiring('b', 'v', NULL)"))
+
+	batch := [][]byte{pgwire.NewParse("", "SELECT raftable_expiring('s/' || $1, $2, $3)")}
+	for i := range 20 {
+		batch = append(batch, runWith(itoa(i%3), "v", itoa(10+i)+" seconds"))
+	}
+	p.compare(t, 1, join(join(batch...), syncMessage))
+}

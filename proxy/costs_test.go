@@ -38,6 +38,8 @@ var bulkConversations = []stepConversation{
 	{name: "1000-add", text: "SELECT raftable_add(k, 1) FROM <1000 keys>"},
 	{name: "1000-add-ttl", text: "SELECT raftable_add(k, 1, '1h') FROM <1000 keys>"},
 	{name: "1000-cas", text: "SELECT raftable_cas(k, NULL, 'v') FROM <1000 keys>"},
+	{name: "1000-expiring", text: "SELECT raftable_expiring(k, 'v', '1h') FROM <1000 keys>"},
+	{name: "1000-cas-ttl", text: "SELECT raftable_cas(k, NULL, 'v', '1h') FROM <1000 keys>"},
 	{name: "1000-cas-all",
 		text: "SELECT raftable_cas_all(jsonb_build_object(k, NULL), jsonb_build_object(k, 'v')) FROM <1000 keys>"},
 	{name: "1000-lease", text: "SELECT raftable_lease(k, 'v', '1h') FROM <1000 keys>"},

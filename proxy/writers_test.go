@@ -123,6 +123,9 @@ var changing = [][]string{
 	{"SELECT * FROM raftable('k', 'v')"},
 	{"SELECT raftable_cas('k', NULL, 'v')"},
 	{"SELECT raftable_cas('k', 'other', 'v') IS NULL"},
+	{"SELECT raftable_cas('k', NULL, 'v', '1h')"},
+	{"SELECT raftable_expiring('k', 'v', '1h')"},
+	{"SELECT raftable_expiring(k, 'v', '1h') FROM t"},
 	{"SELECT raftable_lease('l', 'v')"},
 	{"SELECT raftable_lease('l', 'v', token => 1)"},
 	{"SELECT raftable(k, 'v') FROM t"},
@@ -138,6 +141,8 @@ var changing = [][]string{
 	{"BEGIN", "SELECT raftable_lock('k')"},
 	{"BEGIN", "SELECT raftable_lock('k', 0), 1"},
 	{"BEGIN", "SELECT raftable_lock(k) FROM t"},
+	{"BEGIN", "SELECT raftable_try_lock('k')"},
+	{"BEGIN", "SELECT raftable_try_lock(k) FROM t"},
 }
 
 // TestWriters runs the statements in changing as bob, who may not change the keys, and as alice, who may.

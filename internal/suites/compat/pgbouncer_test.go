@@ -3,6 +3,7 @@ package compat
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"os/exec"
 	"strconv"
@@ -162,10 +163,11 @@ func (w *world) pooledClient(t *testing.T, port string, mode pgx.QueryExecMode, 
 }
 
 // pooledCounters runs more clients than there are connections. They increment numbers in the table, each of
-// which is protected in another way: by comparing, by a lease, or by a lock. Another client follows the
-// table.
+// which is protected in another way: by comparing, by a lease, by a lock, or by a lock that they try. Another client
+// follows the table.
 func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode) {
 	const clients, each = 2 * pooledConnections, 10
+	ways := []func(context.Context, *pgx.Conn) error{addByComparing, addUnderLease, addUnderLock, addUnderTriedLock}
 	node := *w
 	node.port = port
 	var running sync.WaitGroup
@@ -174,7 +176,7 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 		db := node.pgxConnect(t, mode)
 		running.Go(func() {
 			for range each {
-				for _, add := range []func(context.Context, *pgx.Conn) error{addByComparing, addUnderLease, addUnderLock} {
+				for _, add := range ways {
 					if err := add(t.Context(), db); err != nil {
 						t.Errorf("%v: %v", mode, err)
 						return
@@ -187,10 +189,12 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 	all := strconv.Itoa(clients * each)
 	poll.For(t, "all increments are seen", func() error {
 		seen.follow(t, db)
-		if t.Failed() || seen.rows["compared"] == all && seen.rows["leased"] == all && seen.rows["locked"] == all {
-			return nil
+		for _, key := range []string{"compared", "leased", "locked", "tried"} {
+			if seen.rows[key] != all && !t.Failed() {
+				return fmt.Errorf("the copy has %v, want %s in %q", seen.rows, all, key)
+			}
 		}
-		return fmt.Errorf("the copy has %v", seen.rows)
+		return nil
 	})
 }
 
@@ -251,6 +255,30 @@ func addUnderLease(ctx context.Context, db *pgx.Conn) error {
 		_, err = db.Exec(ctx, "SELECT raftable_lease($1, $2, token => $3)", "leader", nil, *token)
 	}
 	return err
+}
+
+// addUnderTriedLock commits each attempt, which fails if a busy lock has aborted the transaction.
+func addUnderTriedLock(ctx context.Context, db *pgx.Conn) error {
+	var token *int64
+	attempt := func(pgx.Tx) error {
+		err := db.QueryRow(ctx, "SELECT raftable_try_lock($1)", "attempt").Scan(&token)
+		if err != nil || token == nil {
+			return err
+		}
+
+		_, more, err := next(ctx, db, "tried")
+		if err == nil {
+			_, err = db.Exec(ctx, "SELECT raftable_expiring($1, $2, '1 hour')", "tried", more)
+		}
+		return err
+	}
+
+	for {
+		if err := pgx.BeginFunc(ctx, db, attempt); err != nil || token != nil {
+			return err
+		}
+		time.Sleep(rand.N(20 * time.Millisecond))
+	}
 }
 
 func addUnderLock(ctx context.Context, db *pgx.Conn) error {

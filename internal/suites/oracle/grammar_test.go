@@ -506,13 +506,22 @@ func (g *grammar) set(columns bool) string {
 		value = g.pick(g.constant(), g.pick(g.texts...), g.pick(g.texts...)+" || 'x'",
 			"upper("+g.pick(g.texts...)+")", "NULL", "id::text")
 	}
-	switch g.r.IntN(5) {
+	switch g.r.IntN(7) {
+	case 5:
+		return g.function("_expiring") + "(" + key + ", " + value + ", " + g.ttl() + g.pick("", ", 1000") + ")"
+	case 6:
+		return g.function("_expiring") + "(ttl => " + g.ttl() + ", key => " + key + ", value => " + value + ")"
 	case 0:
 		return g.name() + "(value => " + value + ", key => " + key + ")"
 	case 1:
 		return g.name() + "(" + key + ", " + value + ", 1000)"
 	}
 	return g.name() + "(" + key + ", " + value + ")"
+}
+
+// ttl returns a valid ttl, which the proxy can read itself, or must leave to PostgreSQL.
+func (g *grammar) ttl() string {
+	return g.pick("'10s'", "'1 day'", "interval '5 min'", "'1 month'", "2 * interval '1 min'")
 }
 
 // conditional returns a call that sets a key under a condition, with keys like those of set.
@@ -528,7 +537,10 @@ func (g *grammar) conditional(columns bool) string {
 			"jsonb_build_object('c/"+end+", ("+text()+")::text)")
 	}
 	var call string
-	switch g.r.IntN(9) {
+	switch g.r.IntN(10) {
+	case 9:
+		call = g.function("_cas") + "('c/" + end + ", " + g.pick("NULL", text()) + ", " + text() + ", " +
+			g.pick("", "ttl => ") + g.ttl() + ")"
 	case 5:
 		call = g.function("_cas_all") + "(" + object() + ", " + object() + g.pick("", ", 1000") + ")"
 	case 6:
@@ -565,6 +577,10 @@ func (g *grammar) conditional(columns bool) string {
 
 // lock returns a statement that acquires a lock.
 func (g *grammar) lock() string {
+	if g.oneIn(3) {
+		return "SELECT " + g.function("_try_lock") + g.pick("('m')", "(name => 'm')::text", "('m') IS NOT NULL AS locked",
+			"('m/' || id) FROM t ORDER BY id", "('m') FROM t WHERE false")
+	}
 	return "SELECT " + g.function("_lock") + g.pick("('m')", "('m', 1000)", "(timeout_ms => 0, name => 'm')::text",
 		"('m') IS NOT NULL AS locked", "('m/' || id) FROM t ORDER BY id", "('m') FROM t WHERE false")
 }

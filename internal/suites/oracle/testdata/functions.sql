@@ -17,10 +17,19 @@ CREATE FUNCTION harness.fill(keys text[], texts text[]) RETURNS void LANGUAGE sq
 	SELECT setval('harness.revision', 0), setval('harness.turns', 0);
 $$;
 SELECT harness.fill('{}', '{}');
+-- checked returns a key or a lock name, unless it is too long.
+CREATE FUNCTION harness.checked(key text) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+	IF length($1) > 64 THEN
+		RAISE EXCEPTION 'value too long for type character varying(64)' USING ERRCODE = '22001',
+			HINT = 'A raftable key or lock name has at most 64 characters. Replace its long part by a hash, such as md5(email).';
+	END IF;
+	RETURN $1;
+END $$;
 -- change sets a key, or deletes it, and gives the revision. It keeps its lease, or gets a new one, whose token is the revision.
 CREATE FUNCTION harness.change(key varchar, value text, leased bool DEFAULT false) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 DECLARE
-	name varchar(64) := $1;
+	name varchar(64) := harness.checked($1);
 	lease bigint := (SELECT r.token FROM harness.rows r WHERE r.key = $1);
 	at bigint;
 BEGIN
@@ -106,6 +115,38 @@ BEGIN
 			DETAIL = 'This call changed nothing.', HINT = 'Specify the timeout in milliseconds. To set a number, write CAST(5 AS text).';
 	END IF;
 END $$;
+CREATE FUNCTION harness.check_expiring(key text, ttl interval, timeout_ms int) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+DECLARE
+	advice text := 'Use a duration from 2 seconds to 366 days.';
+BEGIN
+	IF $1 IS NULL THEN
+		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';
+	ELSIF $2 IS NULL THEN
+		RAISE EXCEPTION 'raftable: the ttl must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.', HINT = advice;
+	ELSIF extract(epoch FROM $2) <= 0 THEN
+		RAISE EXCEPTION 'raftable: the ttl is out of range' USING ERRCODE = '22023', DETAIL = 'This call changed nothing.', HINT = advice;
+	END IF;
+	PERFORM harness.check_limit($3), harness.checked($1);
+	IF extract(epoch FROM $2) < 2 THEN
+		RAISE EXCEPTION 'raftable: the lease is too short' USING ERRCODE = '22023';
+	END IF;
+END $$;
+CREATE FUNCTION public.raftable_expiring(key varchar(64), value text, ttl interval, timeout_ms int DEFAULT NULL) RETURNS void
+	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+	PERFORM harness.check_expiring($1, $3, $4);
+	PERFORM harness.change($1, $2, true);
+END $$;
+CREATE FUNCTION public.raftable_cas(key varchar(64), expected text, value text, ttl interval) RETURNS boolean
+	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+	PERFORM harness.check_expiring($1, $4, NULL);
+	IF (SELECT r.value FROM harness.rows r WHERE r.key = $1) IS DISTINCT FROM $2 THEN
+		RETURN false;
+	END IF;
+	PERFORM harness.change($1, $3, true);
+	RETURN true;
+END $$;
 CREATE FUNCTION harness.check_object(name text, object jsonb) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 DECLARE
 	advice text := $h$Pass an object such as '{"a": "1", "b": null}', or '{}' for no keys.$h$;
@@ -125,12 +166,10 @@ END $$;
 CREATE FUNCTION public.raftable_cas_all(expected jsonb, changes jsonb, timeout_ms int DEFAULT NULL) RETURNS boolean
 	LANGUAGE plpgsql SET search_path = pg_catalog AS $$
 DECLARE
-	name varchar(64);
 	pair record;
 BEGIN
 	PERFORM harness.check_object('expected', $1), harness.check_object('changes', $2), harness.check_limit($3);
-	FOR name IN SELECT jsonb_object_keys($1 || $2) LOOP -- fails for a key that is too long
-	END LOOP;
+	PERFORM harness.checked(name) FROM jsonb_object_keys($1 || $2) name;
 	IF EXISTS (SELECT FROM jsonb_each_text($1) e WHERE e.value IS DISTINCT FROM (SELECT r.value FROM harness.rows r WHERE r.key = e.key)) THEN
 		RETURN false;
 	END IF;
@@ -197,11 +236,14 @@ BEGIN
 		RAISE EXCEPTION 'raftable: the timeout must not be negative' USING ERRCODE = '22023',
 			DETAIL = 'No lock was acquired.', HINT = 'Specify the timeout in milliseconds. 0 does not wait.';
 	ELSIF held IS NULL THEN
-		INSERT INTO harness.locks VALUES ($1) ON CONFLICT ON CONSTRAINT locks_pkey DO UPDATE SET holder = NULL;
+		INSERT INTO harness.locks VALUES (harness.checked($1)) ON CONFLICT ON CONSTRAINT locks_pkey DO UPDATE SET holder = NULL;
 		UPDATE harness.locks l SET holder = pg_current_xact_id(), token = nextval('harness.turns') WHERE l.name = $1 RETURNING l.token INTO held;
 	END IF;
 	RETURN held;
 END $$;
+-- A case has one session, so the lock is always free.
+CREATE FUNCTION public.raftable_try_lock(name varchar(64)) RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN RETURN public.raftable_lock($1); END $$;
 -- It does not wait for changes.
 CREATE FUNCTION public.raftable_changes(since bigint DEFAULT NULL, prefix text DEFAULT '', timeout_ms int DEFAULT 0)
 	RETURNS TABLE (revision bigint, key varchar(64), value text, changed_at timestamptz, token bigint) LANGUAGE plpgsql SET search_path = pg_catalog AS $$
