@@ -10,16 +10,16 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change"
 )
 
-// floodWithCounters creates counters through all nodes, until each client is refused with the given code.
-func floodWithCounters(t *testing.T, g *group, clients, batch int, code string) {
+// flood creates keys through all nodes, until each client is refused with the given code. batch returns the changes of
+// one call, whose keys begin with prefix.
+func flood(t *testing.T, g *group, clients int, code string, batch func(prefix string) []change.Change) {
 	var wg sync.WaitGroup
 	errs := make([]error, clients)
 	for client := range clients {
 		n := g.nodes[uint64(1+client%len(g.nodes))]
 		wg.Go(func() {
 			for round := 0; errs[client] == nil; round++ {
-				changes := manyChanges(change.Add, fmt.Sprintf("rate/%d/%d/", client, round), batch, 10*time.Second)
-				_, errs[client] = n.ChangeAll(patient(t), changes)
+				_, errs[client] = n.ChangeAll(patient(t), batch(fmt.Sprintf("rate/%d/%d/", client, round)))
 			}
 		})
 	}
@@ -57,7 +57,9 @@ func TestCountersLeaveRoom(t *testing.T) {
 				existing := change.Change{Kind: change.Add, Key: []byte("ann"), Amount: 9, TTL: time.Hour}
 				mustChangeAll(t, n, []change.Change{existing, {Key: []byte("other"), Value: []byte(strings.Repeat("x", tc.other))}})
 
-				floodWithCounters(t, g, tc.clients, tc.batch, tc.code)
+				flood(t, g, tc.clients, tc.code, func(prefix string) []change.Change {
+					return manyChanges(change.Add, prefix, tc.batch, 10*time.Second)
+				})
 				s.pass(time.Second)
 				status := n.Status()
 				if used := max(status.MemoryUsed, float64(status.Usage)/float64(status.Quota)); used < tc.least || used > tc.most {
