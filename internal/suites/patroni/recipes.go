@@ -26,7 +26,7 @@ func allRecipes(t *test) []recipe {
 	t.orders = &orders{test: t}
 	return []recipe{
 		&rows{test: t}, t.keys, &relatedKeys{test: t}, &counters{test: t}, &swaps{test: t}, t.orders,
-		&migrations{test: t}, &leases{test: t}, &watchers{test: t},
+		&migrations{test: t}, &leases{test: t}, &expiringValues{test: t}, &watchers{test: t},
 	}
 }
 

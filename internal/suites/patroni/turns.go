@@ -59,12 +59,15 @@ func (s *turns) conflicts() (found []string) {
 }
 
 // migrations is the recipe for schema migrations: each holder of a lock adds the next version. PostgreSQL's advisory
-// lock alone would keep these holders apart, so a client of another database competes with them.
+// lock alone would keep these holders apart, so a client of another database competes with them. Further clients
+// only try the lock, as for a job that is skipped while it runs elsewhere.
 type migrations struct {
 	*test
 	committed turns
 	brief     turns        // in both databases
 	last      atomic.Int64 // the highest version that a committed holder has written to the table
+
+	granted, refused atomic.Int64 // the tries
 }
 
 // briefTurn is the time after a request in which its lock cannot expire, even if the node is suspended.
@@ -80,6 +83,49 @@ func (s *migrations) start(ctx context.Context) {
 		c.URL += "&dbname=" + otherDatabase
 		return s.compete
 	})
+	s.addClients(ctx, lockWork, true, func(c *client) work {
+		if c.port != poolerPort { // only the group keeps these clients apart from the migrations
+			c.URL += "&dbname=" + otherDatabase
+		}
+		return func(ctx context.Context, conn *pgx.Conn) error {
+			return s.try(ctx, conn, c)
+		}
+	})
+}
+
+// try holds the lock for a moment if it is free. Its transaction must commit in either case.
+func (s *migrations) try(ctx context.Context, conn *pgx.Conn, c *client) error {
+	if c.through.outdated.Load() { // the earlier version lacks the function
+		return conn.Ping(ctx)
+	}
+	if _, err := conn.Exec(ctx, "BEGIN"); err != nil {
+		return err
+	}
+	requested := time.Now()
+	var token *int64
+	if err := conn.QueryRow(ctx, "SELECT raftable_try_lock('migrate')").Scan(&token); err != nil {
+		return err
+	}
+
+	held := turn{name: "the lock", from: time.Now()}
+	outage.Sleep(ctx, workPause/16)
+	held.until = time.Now()
+	tag, err := conn.Exec(ctx, "COMMIT")
+	if err != nil {
+		return err
+	}
+	if tag.String() != "COMMIT" {
+		s.violate("a transaction continues after a try", "the COMMIT of %v has returned %s", c, tag)
+	}
+
+	if token == nil {
+		s.refused.Add(1)
+		return nil
+	}
+	s.granted.Add(1)
+	held.token = *token
+	s.addIfBrief(held, requested)
+	return nil
 }
 
 // compete holds the lock for a moment.
@@ -152,7 +198,12 @@ func (s *migrations) check(ctx context.Context, conn *pgx.Conn) error {
 }
 
 func (s *migrations) results() map[string]int {
-	return map[string]int{"migrations under a lock": s.committed.count(), "brief turns of the lock": s.brief.count()}
+	return map[string]int{
+		"migrations under a lock": s.committed.count(),
+		"brief turns of the lock": s.brief.count(),
+		"tries of a free lock":    int(s.granted.Load()),
+		"tries of a lock in use":  int(s.refused.Load()),
+	}
 }
 
 // leases has the recipes for a leader with fencing tokens, for a semaphore, and for the list of live workers.
