@@ -1,0 +1,108 @@
+package upgrade
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+// TestExpiringValuesWithRelease uses expiring values and try-locks through the only upgraded node of a group. The last
+// release leads that group, and finally restores its backup.
+func TestExpiringValuesWithRelease(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	release := program.Earlier(t, earlierVersions(t, "release")[0])
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Binary: release, Args: e2e.PatientSets})
+	upgraded, old := g.Nodes()[0], g.Nodes()[1]
+	if err := upgraded.Stop(); err != nil {
+		t.Fatal(err)
+	}
+	upgraded.Binary = e2e.Program()
+	if err := errors.Join(upgraded.Start(t.Context()), upgraded.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	poll.For(t, "the release leads", func() error {
+		if r := e2e.Run(t, nil, "members", "lead", strconv.FormatUint(old.ID, 10), "--admin", old.Admin); r.Code != 0 {
+			return errors.New(r.ErrOut)
+		}
+		return nil
+	})
+
+	// The brief values are written last, so the value with the replaced ttl would have expired before them.
+	e2e.WaitForOutput(t, upgraded.URL(), "SELECT raftable_expiring('session', 'old', '2s')", "")
+	e2e.MustPsql(t, upgraded.URL(), "SELECT raftable_expiring('session', 'new', '1 hour'), raftable('flag', 'on')")
+	e2e.WaitForOutput(t, upgraded.URL(), "SELECT raftable_cas('webhook', NULL, 'seen', '1 hour')", "t")
+	e2e.MustPsql(t, upgraded.URL(),
+		"SELECT raftable_expiring('brief', 'v', '2s'); SELECT raftable_cas('code', NULL, 'v', '2s')")
+	const table = "SELECT string_agg(key || '=' || value, ' ' ORDER BY key) FROM raftable()"
+	const lasting = "flag=on session=new webhook=seen"
+	for _, n := range g.Nodes() {
+		e2e.WaitForOutput(t, n.URL(), table, lasting)
+	}
+	e2e.WantSameTable(t, g)
+
+	checkTryLock(t, upgraded, old)
+
+	backup := filepath.Join(t.TempDir(), "backup")
+	if r := e2e.Run(t, nil, "backup", backup, "--admin", upgraded.Admin); r.Code != 0 {
+		t.Fatalf("the backup failed: %+v", r)
+	}
+	restored := restoreWith(t, release, backup)
+	e2e.WaitForOutput(t, restored.URL(), table, lasting)
+	e2e.WaitForOutput(t, restored.URL(),
+		"SELECT string_agg(key, ' ' ORDER BY key) FROM raftable_changes() WHERE token IS NOT NULL", "session webhook")
+}
+
+// checkTryLock checks that a try through one node and a lock through another exclude each other. Each node has its own
+// server, so only the group can keep them apart.
+func checkTryLock(t *testing.T, trying, locking *group.Node) {
+	t.Helper()
+	const try = "SELECT raftable_try_lock('job') IS NOT NULL"
+	a, b := e2e.ConnectTo(t, trying.URL()), e2e.ConnectTo(t, locking.URL())
+	b.Run("BEGIN")
+	b.Run("SELECT raftable_lock('job')")
+	a.Run("BEGIN")
+	if got := a.Run(try); got != "f" {
+		t.Fatalf("a try of a held lock returned %q, want f", got)
+	}
+
+	b.Run("COMMIT")
+	poll.For(t, "a try in the same transaction acquires the released lock", func() error {
+		if a.Run(try) != "t" {
+			return errors.New("it returns NULL")
+		}
+		return nil
+	})
+
+	b.Run("BEGIN")
+	_, err := b.Try("SELECT raftable_lock('job', 0)")
+	e2e.WantCode(t, err, "55P03")
+	b.Run("ROLLBACK")
+	a.Run("COMMIT")
+}
+
+// restoreWith returns the only node of a group that a binary has restored from a backup.
+func restoreWith(t *testing.T, binary, backup string) *group.Node {
+	t.Helper()
+	n := e2e.NewGroup(t, group.Options{Nodes: 1, Binary: binary}).Nodes()[0]
+	if err := errors.Join(n.Stop(), os.RemoveAll(n.DataDir())); err != nil {
+		t.Fatal(err)
+	}
+	restore := exec.CommandContext(t.Context(), binary, append([]string{"restore", backup}, n.Args()[1:]...)...)
+	if out, err := restore.CombinedOutput(); err != nil {
+		t.Fatalf("the restore failed: %v: %s", err, out)
+	}
+	if err := n.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	return n
+}
