@@ -1,7 +1,7 @@
 // Command etcd compares a group of three nodes, called in SQL, with three nodes of etcd. They take turns in one run.
-// The command measures sets and linearizable gets. With -coordination, it measures conditional sets, leases and
-// notifications instead. With -api, clients call both groups through etcd's API, and everything is measured. Both
-// groups write to the same disk with fsync, and do not use TLS.
+// The command measures sets and linearizable gets. With -coordination, it measures conditional sets, leases, values
+// that expire and notifications instead. With -api, clients call both groups through etcd's API, and everything except
+// the values that expire is measured. Both groups write to the same disk with fsync, and do not use TLS.
 package main
 
 import (
@@ -39,7 +39,7 @@ var (
 	api         = flag.Bool("api", false, "call raftproxy through etcd's API instead of SQL")
 	only        = flag.String("calls", "", "only measure calls whose name contains this text")
 	coord       = flag.Bool("coordination", false,
-		"measure conditional sets, renewals of leases, and the delay of notifications")
+		"measure conditional sets, renewals of leases, values that expire, and the delay of notifications")
 )
 
 func main() {
@@ -53,6 +53,12 @@ func main() {
 const (
 	nodes = 3
 	keys  = 1000
+)
+
+// These calls differ only in etcd: see client.expiring.
+const (
+	ownLease    = "expiring value"
+	sharedLease = "expiring value, one lease in etcd"
 )
 
 var value = strings.Repeat("v", 100)
@@ -72,6 +78,9 @@ type client interface {
 	swap(ctx context.Context, key, old, value string) error
 	// lease acquires a lease for a minute, and renew renews it.
 	lease(ctx context.Context, key string) (renew func() error, err error)
+	// expiring returns a function that sets a value for an hour. etcd needs a new lease for each such value. If shared is
+	// set, it uses one lease for all of them instead, so that they expire together.
+	expiring(ctx context.Context, shared bool) (set func(key, value string) error, err error)
 	// watch follows a key. next returns after the next change.
 	watch(ctx context.Context, key string) (next func() error, err error)
 	close()
@@ -117,7 +126,7 @@ func run(ctx context.Context) (err error) {
 		}
 		calls, counts = append(calls, coordinating...), []int{1, 8, 64}
 	case *coord:
-		calls, counts = coordinating, []int{1, 8, 64}
+		calls, counts = append(coordinating, ownLease, sharedLease), []int{1, 8, 64}
 	}
 	calls = slices.DeleteFunc(calls, func(call string) bool { return !strings.Contains(call, *only) })
 	if *clientCount > 0 {
@@ -244,6 +253,9 @@ func prepare(ctx context.Context, c client, what string, number int) (call func(
 		return func(n int) error { return c.set(ctx, key(n), value) }, nil
 	case "linearizable get":
 		return func(n int) error { return c.get(ctx, key(n)) }, c.set(ctx, key(number), value)
+	case ownLease, sharedLease:
+		set, err := c.expiring(ctx, what == sharedLease)
+		return func(n int) error { return set("expiring/"+key(n), value) }, err
 	case "conditional set":
 		last := "none"
 		return func(n int) error {
@@ -287,6 +299,13 @@ func (c sqlClient) lease(ctx context.Context, key string) (renew func() error, e
 	}, err
 }
 
+func (c sqlClient) expiring(ctx context.Context, _ bool) (set func(key, value string) error, err error) {
+	return func(key, value string) error {
+		_, err := c.Exec(ctx, "SELECT raftable_expiring($1, $2, '1 hour')", key, value)
+		return err
+	}, nil
+}
+
 func (c sqlClient) watch(ctx context.Context, key string) (next func() error, err error) {
 	_, err = c.Exec(ctx, `LISTEN "raftable:`+key+`"`)
 	return func() error {
@@ -325,6 +344,21 @@ func (c etcdClient) lease(ctx context.Context, key string) (renew func() error, 
 	_, err = c.Put(ctx, key, "me", clientv3.WithLease(l.ID))
 	return func() error {
 		_, err := c.KeepAliveOnce(ctx, l.ID)
+		return err
+	}, err
+}
+
+func (c etcdClient) expiring(ctx context.Context, shared bool) (set func(key, value string) error, err error) {
+	const ttl = 3600
+	l, err := c.Grant(ctx, ttl)
+	return func(key, value string) (err error) {
+		if !shared {
+			l, err = c.Grant(ctx, ttl)
+			if err != nil {
+				return err
+			}
+		}
+		_, err = c.Put(ctx, key, value, clientv3.WithLease(l.ID))
 		return err
 	}, err
 }

@@ -31,6 +31,7 @@ type benchmark struct {
 var benchmarks = []benchmark{
 	{"batches", "a driver's batch of sets, beside one statement", 100, batchFlags, batches},
 	{"distant", "common calls with a distant server, beside a direct connection", 200, distantFlags, distant},
+	{"expiring", "values that expire beside plain writes, and a try beside a lock", 9, expiringFlags, expiring},
 	{"failover", "how long sets fail after the leader's process has ended", 20, nil, failover},
 	{"keys", "computed keys, beside a table with a primary key", 200, keyFlags, computedKeys},
 	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
