@@ -48,18 +48,36 @@ func hasAnchor(page, anchor string) bool {
 	return strings.Contains(page, `<a id="`+anchor+`">`)
 }
 
-// TestReleasedLinks checks the links in the alerts that users have already installed.
+// TestReleasedLinks checks the links in the alerts, messages and files that users have already installed. Add the links
+// of each release, and remove none. TestLinks checks those of the current sources.
 func TestReleasedLinks(t *testing.T) {
 	t.Parallel()
 	for page, anchors := range map[string][]string{
+		"computed-keys.md":     {"find-expensive-statements"},
+		"dev/architecture.md":  nil,
+		"dev/design.md":        nil,
+		"docker.md":            nil,
+		"errors.md":            nil,
+		"extension.md":         nil,
+		"install.md":           nil,
+		"kubernetes.md":        nil,
+		"patroni.md":           {"patronis-certificate-expires"}, //nolint:misspell // the anchor of "Patroni's"
+		"performance.md":       nil,
+		"recipes.md":           nil,
+		"security.md":          {"clients-fall-back-to-plain-text"},
 		"etcd.md":              {"the-etcd-quota", "the-reserve-for-failovers"},
 		"high-availability.md": {"an-outdated-primary", "which-standbys-get-readers"},
 		"operations.md": {
 			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
-			"certificates-expire", "no-node-accepts-sets", "no-node-accepts-writes",
+			"certificates-expire", "memory", "no-node-accepts-sets", "no-node-accepts-writes",
 			"patronis-certificate-expires", //nolint:misspell // the anchor of "Patroni's"
 			"postgresql-is-not-accepting-connections", "the-quota", "when-the-table-is-not-ready",
 			"writes-at-commit-are-overdue-or-lost",
+		},
+		"runbooks.md": {
+			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
+			"certificates-expire", "no-node-accepts-writes", "postgresql-is-not-accepting-connections",
+			"when-the-table-is-not-ready", "writes-at-commit-are-overdue-or-lost",
 		},
 	} {
 		text, err := os.ReadFile("../../../docs/" + page)
@@ -80,7 +98,7 @@ func TestLinks(t *testing.T) {
 	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
 	mention := regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
 	checked := 0
-	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".yaml", ".yml") {
+	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".sql", ".yaml", ".yml") {
 		check := func(target, anchor string) {
 			checked++
 			if page, err := os.ReadFile(target); err != nil {

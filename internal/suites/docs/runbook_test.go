@@ -309,7 +309,9 @@ func runbookSections(t *testing.T) map[string]string {
 // TestEveryRunbook finds commands in the pages that no test runs.
 func TestEveryRunbook(t *testing.T) {
 	for heading, body := range runbookSections(t) {
-		known := heading == "Backup" || slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
+		known := heading == "Backup" ||
+			heading == "Upgrade a group" || // TestFirstGroup runs it
+			slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
 		if strings.Contains(body, "```sh\n# on db") && !known {
 			t.Errorf("the commands below %q are run by no test", heading)
 		}

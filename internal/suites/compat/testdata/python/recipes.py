@@ -117,6 +117,60 @@ def fencing():
     same(ask("SELECT balance FROM accounts"), 90)
 
 
+def expires(key):
+    return ask(f"SELECT token IS NOT NULL FROM raftable_changes() WHERE key = '{key}'")
+
+
+def sessions():
+    heading = "Sessions"
+    client = Client()
+    same(client.run(heading)[-1], [("ann",)])
+    same(expires("session/4f2a"), True)
+    same(client.run(heading, 1), [[(True,)]])
+    same(expires("session/4f2a"), True)
+    expire("session/4f2a")
+    same(client.run(heading, 1), [[(False,)]])
+    same(get("session/4f2a"), None)
+
+
+def login_codes():
+    heading = "Login codes"
+    Client().run(heading)
+    same(expires("code/ann"), True)
+    code, deadline = get("code/ann").split()
+    same(Client().run(heading, 1), [[(True,)]])
+    same(Client().run(heading, 1), [[]])
+    for refused in f"{code} {int(deadline) - 301}", f"another {deadline}":  # the key has outlived its deadline; a wrong code
+        other.execute("SELECT raftable_expiring('code/ann', %s, '5 min')", [refused])
+        same(Client().run(heading, 1), [[]])
+
+
+def webhooks():
+    heading = "Duplicate webhooks"
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        results = pool.map(lambda client: client.run(heading)[0][0][0], [Client(f"host-{n}") for n in range(4)])
+        same(sorted(results), [False, False, False, True])
+    same(expires("hook/evt_1042"), True)
+
+
+def delete_by_prefix():
+    other.execute("SELECT raftable('tmp/a', '1'), raftable('tmp/b', '2'), raftable('tmp2', '3')")
+    Client().run("Delete by prefix")
+    same([get("tmp/a"), get("tmp/b"), get("tmp2")], [None, None, "3"])
+
+
+def running_job():
+    heading = "Skip a job that is already running"
+    first = Client().steps(heading)
+    [(token,)] = next(first)
+    rival = Client("host-b")
+    second = rival.steps(heading)
+    same(next(second), [(None,)])
+    same(ask("SELECT 1", rival.db), 1)  # its transaction has not failed
+    list(second), list(first)
+    until(lambda: (rival.run(heading)[0][0][0] or 0) > token)
+
+
 def daily_job():
     heading = "A daily job on one host"
     assert "now()" not in BLOCKS[heading, 0][0]  # a test cannot keep a transaction open over midnight
@@ -262,5 +316,7 @@ other.execute("""CREATE TABLE accounts (id int, balance int); INSERT INTO accoun
 exclusive("Leader election")
 exclusive("Semaphore")
 for check in fencing, daily_job, migration, flags, related_keys, cache, cache_on_standby, counters, workers, compare_and_swap:
+    check()
+for check in sessions, login_codes, webhooks, delete_by_prefix, running_job:
     check()
 assert not unused, f"blocks without a check: {unused}"
