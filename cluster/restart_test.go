@@ -33,7 +33,7 @@ func TestRestartAtLongRoundTrip(t *testing.T) {
 	}
 }
 
-// TestLeasesAfterRollingRestart checks the bound in docs/etcd.md: a lease ends at most its duration and two seconds
+// TestLeasesAfterRollingRestart checks the bound in docs/sql.md: a lease ends at most its duration and two seconds
 // after the start of the new leader.
 func TestLeasesAfterRollingRestart(t *testing.T) {
 	t.Parallel()

@@ -13,9 +13,9 @@ import (
 // wallClockFiles convert a time to a number, because the time leaves the process.
 var wallClockFiles = []string{
 	"client/heartbeat.go",                     // compares with the heartbeat in shared memory
-	"cluster/level.go",                        // the first revision of a group
+	"cluster/node_level.go",                   // the first revision of a group
+	"cluster/peer_statusmessage.go",           // the time at which a member was added
 	"cluster/propose.go",                      // the time of a change
-	"cluster/statusmessage.go",                // the time at which a member was added
 	"internal/api/metrics/metrics.go",         // the expiry of certificates
 	"internal/postgres/primary/patroniapi.go", // the start of a server
 	"shm/writer.go",                           // the heartbeat

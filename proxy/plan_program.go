@@ -142,7 +142,7 @@ type tableQuery struct {
 	list   bool        // the rows come from a list
 	reads  int         // number of gets and lists
 	sets   bool        // there is a call that changes the table or acquires a lock
-	// batches is set if all columns are plain sets, or all are additions; see sets.go.
+	// batches is set if all columns are plain sets, or all are additions; see fast_sets.go.
 	batches bool
 	// hasResults is set if a call returns the result of its change. Then all calls are changes, and run in order.
 	hasResults bool

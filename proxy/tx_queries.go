@@ -11,7 +11,7 @@ import (
 )
 
 // This file has the internal queries about the client's transaction: its block, its writes and its advisory locks.
-// The rules in internalquery.go apply.
+// The rules in session_queries.go apply.
 
 // checkBlock returns errNoBlock unless the session is in a transaction block. If a command in the current request group
 // may have ended the block, checkBlock asks the server, because the command tag does not show it: ROLLBACK, ROLLBACK TO

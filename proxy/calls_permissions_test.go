@@ -320,8 +320,8 @@ func TestChangesAreGuarded(t *testing.T) {
 				users = append(users, positions.Position(use.Pos()).Filename)
 			}
 		}
-		if !slices.Equal(users, []string{"writers.go"}) {
-			t.Errorf("Table.%s is used in %q, want only the use by guardedTable in writers.go", name, users)
+		if !slices.Equal(users, []string{"calls_permissions.go"}) {
+			t.Errorf("Table.%s is used in %q, want only the use by guardedTable in calls_permissions.go", name, users)
 		}
 	}
 }

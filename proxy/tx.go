@@ -14,7 +14,7 @@ import (
 // each other: whatever concerns both is a method of transaction.
 //
 //   - A call adds to it with lock or addWrites.
-//   - The client's messages pass admit, admitQuery or admitStatement (gate.go, split.go).
+//   - The client's messages pass admit, admitQuery or admitStatement (tx_gate.go, tx_split.go).
 //   - The server's responses update Tx, and conclude acts on the outcome.
 //   - A session that ends first calls linger, abandon or serverEnded.
 type transaction struct {

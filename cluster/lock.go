@@ -14,11 +14,11 @@ import (
 	"github.com/raftproxy/raftproxy/internal/holder"
 )
 
-// A lock is a queue: see lockqueue.go. A holder is a transaction, or another client that has an id.
+// A lock is a queue: see lock_queue.go. A holder is a transaction, or another client that has an id.
 //
 // All keys of a node's holders belong to one lease, which the node renews while it has holders. When the lease expires,
 // the next holders in the queues acquire the locks. If the node cannot renew the lease, it notifies its holders before
-// that. A holder that belongs to no node has its own lease: see leasedlocks.go.
+// that. A holder that belongs to no node has its own lease: see lock_leased.go.
 const (
 	lockLease   = 10 * time.Second
 	lockRenewal = lockLease / 3
