@@ -121,10 +121,12 @@ func (t *table) createsCounter(c *change.Change) bool {
 		return c.TTL != 0 && t.Length(c.Key) == 0
 	case !c.Expires():
 		return false
-	case len(c.Value) > 0:
-		return len(c.Value) > t.Length(c.Key)
+	case c.Kind == change.CompareAndSet && c.Expected != nil: // it can only replace the expected value
+		return len(c.Value) > len(c.Expected)
+	case c.Kind == change.CompareAndSet:
+		return !t.exists(c.Key)
 	}
-	return t.Length(c.Key) == 0 && !t.exists(c.Key) // the length of an empty value is 0, too
+	return len(c.Value) > t.Length(c.Key) || !t.exists(c.Key)
 }
 
 // needsNoRoom reports whether a change deletes its key, or replaces a value of at least the same length.
@@ -136,6 +138,9 @@ func (t *table) needsNoRoom(c *change.Change) bool {
 }
 
 func (t *table) exists(key []byte) bool {
+	if t.Length(key) > 0 { // this avoids a copy of the value
+		return true
+	}
 	_, found := t.reader.Get(nil, key)
 	return found
 }

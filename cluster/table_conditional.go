@@ -56,7 +56,9 @@ func (t *table) checkChange(c *change.Change) *Error {
 	switch c.Kind {
 	case change.Set, change.CompareAndSet:
 		if c.TTL != 0 && !validLeaseTime(c.TTL) {
-			return errLeaseTime(c.TTL)
+			e := errLeaseTime(c.TTL)
+			e.Message = fmt.Sprintf("raftable: the ttl %v is out of range", c.TTL)
+			return e
 		}
 		return t.checkWrite(c.Key, c.Value)
 

@@ -322,7 +322,12 @@ func TestExpiringValuesLeaveRoom(t *testing.T) {
 					expiringValue("ann", value, time.Hour),
 					expiringValue("ann", "shorter", time.Hour),
 					expiringValue("empty", "", time.Hour),
+					expiringSwap("expired", value, value, time.Hour),
+					expiringSwap("ann", "", value, time.Hour),
 				})
+				if results[6].Set || results[7].Set {
+					t.Errorf("swaps whose conditions do not hold return %+v in the full table, want false", results[6:])
+				}
 				if results[0].Token == 0 || !results[2].Set {
 					t.Errorf("the results in the full table are %+v, want a token and a successful swap", results)
 				}

@@ -22,6 +22,7 @@ func TestHints(t *testing.T) {
 		"SELECT raftable('" + strings.Repeat("k", 65) + "', '')": "A raftable key or lock name has at most 64 characters",
 		"SELECT raftable_add('n', 1)::int":                       "Write CAST(raftable_add(...) AS text)",
 		"SELECT raftable_add('n', 1)::text || 'x'":               "Run SELECT raftable_add(...) by itself",
+		"SELECT 1 WHERE raftable_add('n', 1)::int > 0":           "Run SELECT raftable_add(...) by itself",
 		"BEGIN; SELECT raftable_lock('busy', 0)":                 "raise raftable.timeout",
 	} {
 		w.expect(sql, want)

@@ -208,7 +208,7 @@ var takenForSet = regexp.MustCompile(`raftable\((unknown|text|character|characte
 // serverSideReply is for errors in calls that PostgreSQL runs by itself: in definitions, functions and DO blocks.
 var serverSideReply = reply{
 	hint: "raftproxy does not see calls in definitions, functions and DO blocks. The call did not run. " +
-		"Send the call from the client, or install raftproxy's extension or its functions for managed " +
+		"Send the call from the client, or install or update raftproxy's extension or its functions for managed " +
 		"servers in the search_path.",
 }
 
