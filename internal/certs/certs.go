@@ -69,6 +69,7 @@ func Init(dir string, days int, force bool) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, err
 	}
+
 	certFile, keyFile := authorityFiles(dir)
 	files := []file{{keyFile, secret, key}, {certFile, public, cert}}
 	if err := checkAbsent(files, force); err != nil {
@@ -88,6 +89,7 @@ func Issue(dir, out string, node uint64, days int, force bool) (time.Time, error
 		return time.Time{}, fmt.Errorf("no certificate authority in %s: %w. "+
 			"Set its directory with --dir, or create one with raftproxy certs init", dir, err)
 	}
+
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: Name(node)}, DNSNames: []string{Name(node)},
 		NotBefore: time.Now().Add(-skew), NotAfter: time.Now().AddDate(0, 0, days),
@@ -101,6 +103,7 @@ func Issue(dir, out string, node uint64, days int, force bool) (time.Time, error
 	if err != nil {
 		return time.Time{}, err
 	}
+
 	member := FilesIn(out, node)
 	files := []file{{member.Key, secret, key}, {member.Cert, public, cert}}
 	if err := checkAbsent(files, force); err != nil {
@@ -124,6 +127,7 @@ func Ensure(dir string, nodes int) (made []uint64, err error) {
 			missing = append(missing, node)
 		}
 	}
+
 	// A new authority would be useless if other members already have certificates of another one. If only the key of an
 	// authority exists, a process was killed before it could write the certificate, and the key can be replaced.
 	if cert, _ := authorityFiles(dir); len(missing) == nodes && !exists(cert) {
@@ -131,6 +135,7 @@ func Ensure(dir string, nodes int) (made []uint64, err error) {
 			return nil, err
 		}
 	}
+
 	for _, node := range missing {
 		if _, err := Issue(dir, Folder(dir, node), node, MemberDays, true); err != nil {
 			return made, fmt.Errorf("member %d has no certificate: %w", node, err)
@@ -151,6 +156,7 @@ func sign(template *x509.Certificate, authority *tls.Certificate) (cert, key []b
 	if err != nil {
 		return nil, nil, err
 	}
+
 	parent, signer := template, any(private)
 	if authority != nil {
 		parent, signer = authority.Leaf, authority.PrivateKey
@@ -159,6 +165,7 @@ func sign(template *x509.Certificate, authority *tls.Certificate) (cert, key []b
 	if err != nil {
 		return nil, nil, err
 	}
+
 	text, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		return nil, nil, err
@@ -181,6 +188,7 @@ func (f Files) Load(node uint64) (tls.Certificate, *x509.CertPool, error) {
 	failed := func(err error) (tls.Certificate, *x509.CertPool, error) {
 		return tls.Certificate{}, nil, fmt.Errorf("%w. %s", err, remedy)
 	}
+
 	pair, err := Pair(f.Cert, f.Key)
 	if err != nil {
 		return failed(err)
@@ -189,6 +197,7 @@ func (f Files) Load(node uint64) (tls.Certificate, *x509.CertPool, error) {
 	if err != nil {
 		return failed(err)
 	}
+
 	chain := []*x509.Certificate{pair.Leaf}
 	for _, der := range pair.Certificate[1:] {
 		if c, err := x509.ParseCertificate(der); err == nil {
@@ -200,6 +209,7 @@ func (f Files) Load(node uint64) (tls.Certificate, *x509.CertPool, error) {
 			return failed(fmt.Errorf("certificate %s: %w", f.Cert, err))
 		}
 	}
+
 	if err := IsFor(pair.Leaf, node); err != nil {
 		return failed(fmt.Errorf("certificate %s: %w", f.Cert, err))
 	}

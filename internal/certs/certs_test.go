@@ -112,6 +112,7 @@ func TestMembersMeet(t *testing.T) {
 			ClientAuth: tls.RequireAndVerifyClientCert, ServerName: Name(other),
 		}
 	}
+
 	a, b := net.Pipe()
 	defer func() { _, _ = a.Close(), b.Close() }()
 	client, server := tls.Client(a, config(1, 2)), tls.Server(b, config(2, 1))
@@ -123,6 +124,7 @@ func TestMembersMeet(t *testing.T) {
 	if err := <-heard; err != nil {
 		t.Fatal(err)
 	}
+
 	names := server.ConnectionState().PeerCertificates[0].DNSNames
 	if !slices.Equal(names, []string{"member-1.raftproxy.internal"}) {
 		t.Errorf("member 2 met %q", names)
@@ -147,6 +149,7 @@ func TestOpensslAgrees(t *testing.T) {
 			t.Errorf("%s for %s: %s", tc.purpose, tc.host, out)
 		}
 	}
+
 	if out, err := exec.Command("openssl", "pkey", "-check", "-noout", "-in", f.Key).CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
 	}
@@ -159,6 +162,7 @@ func TestNothingIsReplacedWithoutForce(t *testing.T) {
 	wantError(t, err, "ca.key exists: choose another --dir")
 	_, err = Issue(dir, dir, 1, 10, false)
 	wantError(t, err, "member-1.key exists: use --force to replace the key and the certificate of member 1")
+
 	other := group(t, 0)
 	_, err = Issue(other, dir, 2, 10, false)
 	wantError(t, err, "ca.crt exists and belongs to another authority: choose another --out")
@@ -196,6 +200,7 @@ func TestNeverHalf(t *testing.T) {
 	if err := os.MkdirAll(filepath.Join(obstacle, "x"), 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := Issue(dir, dir, 1, 10, true); err == nil {
 		t.Fatal("it wrote over a directory")
 	}
@@ -204,6 +209,7 @@ func TestNeverHalf(t *testing.T) {
 	if !maps.Equal(before, after) {
 		t.Error("files have changed")
 	}
+
 	if err := os.RemoveAll(obstacle); err != nil {
 		t.Fatal(err)
 	}
@@ -226,6 +232,7 @@ func TestEnsure(t *testing.T) {
 		}
 		return tree(t, dir)
 	}
+
 	first := ensure(2, 1, 2)
 	wantFiles(t, dir, "ca.crt -rw-r--r--", "ca.key -rw-------",
 		"member-1/ca.crt -rw-r--r--", "member-1/member-1.crt -rw-r--r--", "member-1/member-1.key -rw-------",
@@ -233,6 +240,7 @@ func TestEnsure(t *testing.T) {
 	if !maps.Equal(first, ensure(2)) {
 		t.Error("with nothing missing it changes files")
 	}
+
 	third := ensure(3, 3)
 	maps.DeleteFunc(third, func(name, _ string) bool { return strings.HasPrefix(name, "member-3/") })
 	if !maps.Equal(first, third) {
@@ -274,6 +282,7 @@ func TestEnsureWithoutTheAuthority(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		before := tree(t, dir)
 		if made, err := Ensure(dir, 2); err != nil || made != nil {
 			t.Errorf("with nothing missing but %v: made %v, %v", gone, made, err)
@@ -295,6 +304,7 @@ func TestCheck(t *testing.T) {
 	}
 	past := t.TempDir()
 	must(t)(Issue(dir, past, 1, -1, false))
+
 	for _, tc := range []struct {
 		name  string
 		files Files
@@ -330,6 +340,7 @@ func TestAnAuthorityOfOnesOwn(t *testing.T) {
 	root, rootText, _ := authority("root", nil)
 	between, betweenText, _ := authority("between", root)
 	both := []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
+
 	for _, tc := range []struct {
 		name   string
 		names  []string
@@ -351,6 +362,7 @@ func TestAnAuthorityOfOnesOwn(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if err := f.Check(1); tc.want != "" {
 			wantError(t, err, tc.want)
 		} else if err != nil {
@@ -386,12 +398,14 @@ func TestVerifyChain(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c := &x509.Certificate{SerialNumber: big.NewInt(int64(i + 1)), Subject: pkix.Name{CommonName: name},
 			NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour), IsCA: i < 2, BasicConstraintsValid: true}
 		parent, key := c, keys[i]
 		if i > 0 {
 			parent, key = chain[i-1], keys[i-1]
 		}
+
 		der, err := x509.CreateCertificate(rand.Reader, c, parent, &keys[i].PublicKey, key)
 		if err != nil {
 			t.Fatal(err)
@@ -401,6 +415,7 @@ func TestVerifyChain(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	roots := x509.NewCertPool()
 	roots.AddCert(chain[0])
 	usage := x509.ExtKeyUsageServerAuth

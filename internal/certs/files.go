@@ -67,11 +67,13 @@ func write(dir string, files []file) error {
 			return err
 		}
 	}
+
 	for _, f := range files {
 		if err := f.writeTemp(); err != nil {
 			return err
 		}
 	}
+
 	for _, f := range files {
 		if err := os.Rename(f.tempPath(), f.path); err != nil {
 			return err

@@ -12,6 +12,8 @@ func CheckText(b []byte) *Error {
 	if utf8.Valid(b) && bytes.IndexByte(b, 0) < 0 {
 		return nil
 	}
+
+	// Skip to the first invalid character. There is one, so b does not become empty.
 	for b[0] != 0 {
 		r, size := utf8.DecodeRune(b)
 		if r == utf8.RuneError && size == 1 {
@@ -19,6 +21,7 @@ func CheckText(b []byte) *Error {
 		}
 		b = b[size:]
 	}
+
 	length := 1 // length of the character according to its first byte
 	switch c := b[0]; {
 	case c&0xe0 == 0xc0:
@@ -28,6 +31,7 @@ func CheckText(b []byte) *Error {
 	case c&0xf8 == 0xf0:
 		length = 4
 	}
+
 	message := `invalid byte sequence for encoding "UTF8":`
 	for _, c := range b[:min(length, len(b))] {
 		message += fmt.Sprintf(" 0x%02x", c)

@@ -106,6 +106,7 @@ func Integer(text []byte) (*int64, *sqlstate.Error) {
 	if text == nil {
 		return nil, nil
 	}
+
 	n, err := strconv.ParseInt(string(bytes.Trim(text, " \t\n\v\f\r")), 10, 64)
 	switch {
 	case errors.Is(err, strconv.ErrRange):

@@ -64,10 +64,11 @@ func TestChanges(t *testing.T) {
 		since, _ := Integer(text(tc.since))
 		timeout, _ := Integer(text(tc.timeout))
 		from, wait, e := Changes(since, timeout)
-		if e != nil || (from == nil) != (tc.from < 0) || from != nil && *from != uint64(tc.from) || wait != tc.wait {
+		if e != nil || (from == nil) != (tc.from < 0) || (from != nil && *from != uint64(tc.from)) || wait != tc.wait {
 			t.Errorf("%s, %s: %v, %v, %v", tc.since, tc.timeout, from, wait, e)
 		}
 	}
+
 	negative := int64(-1)
 	if _, _, e := Changes(nil, &negative); e == nil || e.State != "22023" {
 		t.Errorf("a negative time: %v", e)

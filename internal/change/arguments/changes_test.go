@@ -24,7 +24,7 @@ func TestAdd(t *testing.T) {
 	} {
 		c, e := Add(text(tc.key), text(tc.n), text(tc.ttl))
 		want := change.Change{Kind: change.Add, Key: text(tc.key), Amount: tc.amount, TTL: tc.last}
-		if e != nil && e.State != tc.state || e == nil && (tc.state != "" || !reflect.DeepEqual(c, want)) {
+		if (e != nil && e.State != tc.state) || (e == nil && (tc.state != "" || !reflect.DeepEqual(c, want))) {
 			t.Errorf("%+v: %+v, %v", tc, c, e)
 		}
 	}
@@ -38,6 +38,7 @@ func TestCompareAndSetAll(t *testing.T) {
 	if e != nil || !reflect.DeepEqual(c, want) {
 		t.Errorf("%+v, %v", c, e)
 	}
+
 	for object, state := range map[string]string{
 		"NULL": "22004", "null": "22023", "[]": "22023", `"a"`: "22023", "1": "22023", "": "22023", "{} {}": "22023",
 		"{\"a\": \"\xff\"}": "22023",
@@ -58,6 +59,7 @@ func FuzzCompareAndSetAll(f *testing.F) {
 		if e != nil {
 			return
 		}
+
 		got := map[string]any{}
 		for _, p := range c.Writes {
 			got[string(p.Key)] = nil
@@ -65,6 +67,7 @@ func FuzzCompareAndSetAll(f *testing.F) {
 				got[string(p.Key)] = string(p.Value)
 			}
 		}
+
 		var want map[string]any
 		if json.Unmarshal(object, &want) == nil && !reflect.DeepEqual(got, want) {
 			t.Errorf("%q: %v", object, got)

@@ -21,6 +21,7 @@ func AppendChange(dst []byte, c *history.Change, prefix []byte) []byte {
 	}
 	dst = strconv.AppendUint(append(dst, `{"revision":`...), c.Revision, 10)
 	dst = AppendText(append(dst, `,"key":`...), c.Key, true)
+
 	short := len(dst)
 	switch {
 	case c.Value != nil:
@@ -49,7 +50,7 @@ func AppendText(dst, s []byte, ascii bool) []byte {
 			dst = append(dst, c)
 		default:
 			r, n := utf8.DecodeRune(s)
-			if r >= 0x10000 {
+			if r >= 0x10000 { // JSON needs a surrogate pair of UTF-16
 				r -= 0x10000
 				dst = appendUnit(dst, 0xd800+r>>10)
 				r = 0xdc00 + r&0x3ff
@@ -63,6 +64,7 @@ func AppendText(dst, s []byte, ascii bool) []byte {
 	return append(dst, '"')
 }
 
+// appendUnit appends the escape sequence for a code unit of UTF-16.
 func appendUnit(dst []byte, r rune) []byte {
 	const hex = "0123456789abcdef"
 	return append(dst, '\\', 'u', hex[r>>12&15], hex[r>>8&15], hex[r>>4&15], hex[r&15])

@@ -62,6 +62,7 @@ func negotiate(ctx context.Context, addr string, use func(net.Conn) error) error
 	defer func() { _ = conn.Close() }()
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	defer stop()
+
 	if err := requestTLS(ctx, conn, use); err != nil {
 		if ctx.Err() != nil {
 			return fmt.Errorf("no response from %s: %w", addr, ctx.Err())
@@ -79,6 +80,7 @@ func requestTLS(ctx context.Context, conn net.Conn, use func(net.Conn) error) er
 	if _, err := io.ReadFull(conn, offer[:]); err != nil {
 		return explain(err)
 	}
+
 	switch offer[0] {
 	case 'S':
 		secure := tls.Client(conn, &tls.Config{InsecureSkipVerify: true})
@@ -128,11 +130,13 @@ func (a *Asker) Ask(conn net.Conn) error {
 	if err != nil {
 		return explain(err)
 	}
+
 	if kind == 'R' && bytes.Equal(body, []byte{0, 0, 0, 0}) {
 		// The server has accepted the user and expects Terminate. A server that waits for a password would take the
 		// message for a wrong password.
 		_, _ = conn.Write([]byte{'X', 0, 0, 0, 4})
 	}
+
 	switch kind {
 	case 'R', 'v':
 		return nil
@@ -141,7 +145,7 @@ func (a *Asker) Ask(conn net.Conn) error {
 		if code == sqlstate.CannotConnectNow {
 			return errors.New(message)
 		}
-		if strings.HasPrefix(code, "28") {
+		if strings.HasPrefix(code, "28") { // the class "invalid authorization specification"
 			a.since.Store(new(time.Now())) // first, because other calls read it after rejected
 			a.rejected.CompareAndSwap(uint32(turned), uint32(turned+1))
 		}
@@ -198,6 +202,7 @@ func readMessage(r io.Reader) (kind byte, body []byte, err error) {
 	if n < 4 || n > maxAnswer {
 		return 0, nil, notPostgres(head[:])
 	}
+
 	body = make([]byte, n-4)
 	_, err = io.ReadFull(r, body)
 	return head[0], body, err

@@ -26,6 +26,7 @@ func server(t *testing.T, l net.Listener, offer, answer string) {
 			return
 		}
 		defer func() { _ = conn.Close() }()
+
 		for _, say := range []string{offer, answer} {
 			var head [4]byte
 			if _, err := io.ReadFull(conn, head[:]); err != nil {
@@ -73,14 +74,16 @@ func TestReady(t *testing.T) {
 				t.Fatal(err)
 			}
 			server(t, l, tc.offer, tc.answer)
+
 			limit := 20 * time.Second
 			if tc.offer == "silence" {
 				limit = time.Second
 			}
 			ctx, cancel := context.WithTimeout(context.Background(), limit)
 			defer cancel()
+
 			err = Ready(ctx, l.Addr().String())
-			if tc.want == "" && err != nil || tc.want != "" && (err == nil || !strings.Contains(err.Error(), tc.want)) {
+			if (tc.want == "" && err != nil) || (tc.want != "" && (err == nil || !strings.Contains(err.Error(), tc.want))) {
 				t.Fatalf("Ready: %v, want %q", err, tc.want)
 			}
 		})
@@ -92,6 +95,7 @@ func TestReadyUnixSocket(t *testing.T) {
 	if err := Ready(context.Background(), path); err == nil {
 		t.Fatal("a socket that is not there is ready")
 	}
+
 	l, err := net.Listen("unix", path)
 	if err != nil {
 		t.Fatal(err)

@@ -15,6 +15,7 @@ func binaryElements(b []byte) (elements [][]byte, ok bool) {
 	if len(b) < head || binary.BigEndian.Uint32(b) != 1 {
 		return nil, false
 	}
+
 	n := int(binary.BigEndian.Uint32(b[12:]))
 	for b = b[head:]; len(elements) < n; {
 		if len(b) < 4 {
@@ -32,6 +33,7 @@ func binaryElements(b []byte) (elements [][]byte, ok bool) {
 		elements = append(elements, b[:size:size])
 		b = b[size:]
 	}
+
 	return elements, len(b) == 0
 }
 
@@ -40,9 +42,11 @@ func textElements(b []byte) (elements [][]byte, ok bool) {
 	if len(b) < 2 || b[0] != '{' || b[len(b)-1] != '}' {
 		return nil, false
 	}
+
 	b = b[1:]
-	for len(b) > 1 || len(b) == 1 && b[0] != '}' {
+	for len(b) > 1 || (len(b) == 1 && b[0] != '}') {
 		var e []byte
+		// An element is quoted if it is empty, is the word NULL, or contains special characters.
 		if b[0] == '"' {
 			e = []byte{}
 			i := 1
@@ -69,6 +73,8 @@ func textElements(b []byte) (elements [][]byte, ok bool) {
 			}
 			b = b[i:]
 		}
+
+		// A comma or the final brace must follow.
 		elements = append(elements, e)
 		switch {
 		case len(b) == 0:

@@ -99,11 +99,13 @@ func FuzzArrayElements(f *testing.F) {
 	}
 	f.Add(binaryArray("a", nil, ""), true)
 	f.Add(append(binaryArray("a")[:12], 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 1), true)
+
 	f.Fuzz(func(t *testing.T, b []byte, binary bool) {
 		format := int16(0)
 		if binary {
 			format = 1
 		}
+
 		before := bytes.Clone(b)
 		elements, ok := ArrayElements(b, format)
 		if !bytes.Equal(b, before) {
@@ -112,6 +114,7 @@ func FuzzArrayElements(f *testing.F) {
 		if !ok || len(elements) == 0 {
 			return
 		}
+
 		values := make([]any, len(elements))
 		for i, e := range elements {
 			if e != nil {
@@ -122,6 +125,7 @@ func FuzzArrayElements(f *testing.F) {
 		if diff := cmp.Diff(elementsLine(elements), elementsLine(again)); !ok || diff != "" {
 			t.Fatalf("read again as binary: %v\n%s", ok, diff)
 		}
+
 		again, ok = textElements(arrayText(elements))
 		if !ok || elementsLine(again) != elementsLine(elements) {
 			t.Fatalf("read again as text: %v, %s of %s", ok, elementsLine(again), elementsLine(elements))

@@ -23,10 +23,12 @@ func (m *BindMessage) Decode(b []byte) (ok bool) {
 	if !ok {
 		return false
 	}
+
 	m.Formats, b, ok = cutFormats(b)
 	if !ok || len(b) < 2 {
 		return false
 	}
+
 	n := int(binary.BigEndian.Uint16(b))
 	b = b[2:]
 	if n > len(b)/4 {
@@ -48,6 +50,7 @@ func (m *BindMessage) Decode(b []byte) (ok bool) {
 		m.Values[i] = b[:size:size]
 		b = b[size:]
 	}
+
 	m.ResultFormats, b, ok = cutFormats(b)
 	return ok && len(b) == 0
 }
@@ -64,6 +67,7 @@ func cutFormats(b []byte) (formats []int16, rest []byte, ok bool) {
 	if len(b) < 2*n {
 		return nil, nil, false
 	}
+
 	switch {
 	case n == 1 && b[0] == 0 && b[1] <= 1:
 		formats = oneFormat[b[1]]
@@ -83,6 +87,8 @@ func AppendBind(dst, portal, statement []byte, m *BindMessage, values [][]byte) 
 	dst = append(dst, Bind, 0, 0, 0, 0)
 	dst = append(append(dst, portal...), 0)
 	dst = append(append(dst, statement...), 0)
+
+	// The added values are text. They only need formats if the client's list would give them another one, or none.
 	switch n := len(m.Formats); {
 	case n == 0:
 		dst = append(dst, 0, 0)
@@ -95,6 +101,7 @@ func AppendBind(dst, portal, statement []byte, m *BindMessage, values [][]byte) 
 		}
 		dst = append(dst, make([]byte, 2*len(values))...)
 	}
+
 	dst = binary.BigEndian.AppendUint16(dst, uint16(len(m.Values)+len(values)))
 	for _, v := range m.Values {
 		dst = AppendNullable(dst, v)
@@ -102,6 +109,7 @@ func AppendBind(dst, portal, statement []byte, m *BindMessage, values [][]byte) 
 	for _, v := range values {
 		dst = AppendNullable(dst, v)
 	}
+
 	dst = binary.BigEndian.AppendUint16(dst, uint16(len(m.ResultFormats)))
 	for _, c := range m.ResultFormats {
 		dst = binary.BigEndian.AppendUint16(dst, uint16(c))

@@ -25,6 +25,7 @@ func FuzzBind(f *testing.F) {
 				put(int(uint16(v)))
 			}
 		}
+
 		b = append(append(b, m.Portal...), 0)
 		b = append(append(b, m.Statement...), 0)
 		codes(m.Formats)
@@ -37,6 +38,7 @@ func FuzzBind(f *testing.F) {
 			b = AppendValue(b, v)
 		}
 		codes(m.ResultFormats)
+
 		if !bytes.Equal(b, body) {
 			t.Errorf("%q was read as %q", body, b)
 		}
@@ -55,6 +57,7 @@ func TestAppendBind(t *testing.T) {
 		}
 		return out
 	}
+
 	for _, c := range []struct {
 		what         string
 		formats      []int16
@@ -76,6 +79,7 @@ func TestAppendBind(t *testing.T) {
 	} {
 		in := BindMessage{Formats: c.formats, Values: c.params, ResultFormats: c.results}
 		b := AppendBind([]byte("before"), []byte("portal"), []byte("statement"), &in, c.more)
+
 		if typ, size := Header(b[6:]); typ != 'B' || size != len(b)-6 {
 			t.Errorf("%s: the header says %c and %d", c.what, typ, size)
 			continue
@@ -85,6 +89,7 @@ func TestAppendBind(t *testing.T) {
 			t.Errorf("%s: cannot read %q", c.what, b)
 			continue
 		}
+
 		if !slices.Equal(got.Formats, c.want) {
 			t.Errorf("%s: formats %v, want %v", c.what, got.Formats, c.want)
 		}

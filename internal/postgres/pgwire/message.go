@@ -138,7 +138,7 @@ func encode(m pgproto3.FrontendMessage) []byte {
 
 // Target decodes the body of a Describe or Close. ok is false if the body is not well formed.
 func Target(body []byte) (kind byte, name []byte, ok bool) {
-	if len(body) < 2 || body[0] != Statement && body[0] != Portal || bytes.IndexByte(body[1:], 0) != len(body)-2 {
+	if len(body) < 2 || (body[0] != Statement && body[0] != Portal) || bytes.IndexByte(body[1:], 0) != len(body)-2 {
 		return 0, nil, false
 	}
 	return body[0], body[1 : len(body)-1], true

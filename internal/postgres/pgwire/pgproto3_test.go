@@ -22,6 +22,7 @@ func TestUseOfPgproto3(t *testing.T) {
 		"Close":          true,
 		"Execute":        true,
 	}
+
 	used := 0
 	err := filepath.WalkDir("../../..", func(path string, _ fs.DirEntry, err error) error {
 		if path == "../../../bench" || path == "../../../internal/testing" {
@@ -30,10 +31,12 @@ func TestUseOfPgproto3(t *testing.T) {
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 			return err
 		}
+
 		file, err := parser.ParseFile(gotoken.NewFileSet(), path, nil, parser.SkipObjectResolution)
 		if err != nil {
 			return err
 		}
+
 		name := ""
 		for _, i := range file.Imports {
 			if p, _ := strconv.Unquote(i.Path.Value); strings.HasSuffix(p, "/pgproto3") || strings.Contains(p, "/pgproto3/") {
@@ -43,6 +46,7 @@ func TestUseOfPgproto3(t *testing.T) {
 				}
 			}
 		}
+
 		literals := map[ast.Node]bool{}
 		ast.Inspect(file, func(n ast.Node) bool {
 			if l, ok := n.(*ast.CompositeLit); ok && len(l.Elts) > 0 {
@@ -60,6 +64,7 @@ func TestUseOfPgproto3(t *testing.T) {
 		})
 		return nil
 	})
+
 	if err != nil || used == 0 {
 		t.Errorf("%d uses found, %v", used, err)
 	}

@@ -154,11 +154,13 @@ func (v *view) describeOutdated(i int) (reason, remedy string) {
 	if v.primary >= 0 {
 		r.Server, r.Timeline = v.servers[v.primary].Address, max(r.Timeline, v.servers[v.primary].Timeline)
 	}
+
 	reason = fmt.Sprintf("accepts writes on timeline %d, but may lack writes made on the primary %s", s.Timeline, r.Server)
 	if s.Timeline < r.Timeline {
 		reason = fmt.Sprintf("accepts writes on timeline %d, but timeline %d has started on %s",
 			s.Timeline, r.Timeline, r.Server)
 	}
+
 	switch {
 	case v.primary < 0 && recorded:
 		remedy = "Check whether another server has newer data. "

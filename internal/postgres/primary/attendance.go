@@ -36,6 +36,7 @@ func (a *attendance) update(members []Member, inMajority bool, now time.Time) {
 	case a.standing == joining && now.Sub(a.joined) >= steadyTime:
 		a.standing, overdue = settled, true
 	}
+
 	before := a.present
 	a.present = nil
 	for _, m := range members {
@@ -45,6 +46,7 @@ func (a *attendance) update(members []Member, inMajority bool, now time.Time) {
 			a.uncounted = true
 		}
 	}
+
 	if a.standing == outside {
 		a.uncounted = false // a minority proves nothing
 	}

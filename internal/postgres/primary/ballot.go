@@ -46,10 +46,12 @@ func (b ballot) count(members []Member) (t tally) {
 	for _, m := range members {
 		present, lost := m.Self || m.Reachable, slices.Contains(b.Down, m.Number)
 		if m.Self {
+			// The caller has lost the primary, even if the ballot does not say so yet.
 			t.cast, lost = lost, true
 		} else if present && slices.Contains(b.Up, m.Number) {
 			t.objectors = append(t.objectors, m.Number)
 		}
+
 		if !m.Votes {
 			continue
 		}
@@ -61,6 +63,7 @@ func (b ballot) count(members []Member) (t tally) {
 			down++
 		}
 	}
+
 	t.quorum, t.majority = reachable > voters/2, down > voters/2
 	return t
 }

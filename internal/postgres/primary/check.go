@@ -20,6 +20,7 @@ func Check(ctx context.Context, c Config) (all []Finding) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	c.hosts = newHostTable(&c)
+
 	probes, servers := make([]*probe, len(c.Servers)), make([]Server, len(c.Servers))
 	var wg sync.WaitGroup
 	for i := range probes {
@@ -34,6 +35,7 @@ func Check(ctx context.Context, c Config) (all []Finding) {
 		})
 	}
 	wg.Wait()
+
 	for i, s := range servers {
 		switch code := codeOf(probes[i].err); {
 		case probes[i].err == nil:
@@ -48,6 +50,7 @@ func Check(ctx context.Context, c Config) (all []Finding) {
 			all = append(all, Finding{"upstream", s.Address + " cannot be reached: " + s.Reason,
 				"start the server, or correct its address", false})
 		}
+
 		if about := s.PatroniProblem; about != nil && (about.text != unknownPatroni || !c.Patroni.OwnStore) {
 			if f := (Finding{"patroni-api", about.text, about.remedy, false}); !slices.Contains(all, f) {
 				all = append(all, f)

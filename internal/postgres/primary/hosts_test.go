@@ -34,6 +34,7 @@ func TestUnresolvedName(t *testing.T) {
 				}
 				problem := "The host name " + c.host + " cannot be resolved: " + c.reason + ". This node keeps using a,"
 				warning := `"host":"` + c.host + `","reason":"` + c.reason + `","addresses":["a"],"message":"cannot resolve`
+
 				s.startPatroni()
 				s.servers[0], s.patroni[0] = "db:5432", "http://api:8008"
 				s.names.Store("db", "a")

@@ -56,6 +56,7 @@ func (v *view) adopt(r Record, now time.Time) {
 			v.past[i].promoted, v.servers[i].Leaf = stopwatch{}, false
 		}
 	}
+
 	if !r.equivalent(v.known) {
 		v.changed = now
 	}
@@ -70,9 +71,11 @@ func (v *view) receive(e entry, now time.Time) {
 	if e.Absences != v.group.Absences {
 		v.attendance.uncounted = false
 	}
+
 	if !v.private() || overrules(e.Record, v.known) {
 		v.adopt(e.Record, now)
 	}
+
 	v.group, v.loaded = e, true
 }
 
@@ -163,6 +166,7 @@ func (v *view) next(now time.Time) Record {
 	if v.unasked() || slices.ContainsFunc(v.servers, func(s Server) bool { return s.State != Silent && stale(s) }) {
 		return v.known
 	}
+
 	v.markStrays()
 	at, c := find(v.servers, v.known), v.consent
 	switch {
@@ -171,13 +175,16 @@ func (v *view) next(now time.Time) Record {
 	case v.private(): // the ballot concerns another record
 		c = consent{down: v.link.state == isolated, restart: true}
 	}
+
 	next, pace := decide(v.servers, v.known, c)
 	if hasPatroni(v.servers) && v.known.Timeline > 0 && find(v.servers, next) != at {
 		next = v.known // a Patroni that answers is about to take over, and would undo a promotion by anyone else
 	}
+
 	if !next.equivalent(v.pending) {
 		v.pending, v.pendingSince = next, now
 	}
+
 	if pace == steady && now.Sub(v.pendingSince) < steadyTime {
 		return v.known
 	}
@@ -201,6 +208,7 @@ func (v *view) markStrays() {
 		case v.known.promoted(*s):
 			promoted.runIf(true, s.At)
 		}
+
 		limit := steadyTime
 		if s.ReadOnly {
 			limit = readOnlyTime
@@ -215,6 +223,7 @@ func (v *view) choose(next Record) {
 	if v.expected >= 0 && v.servers[v.expected].Patroni == DoesNotLead {
 		v.expected = -1
 	}
+
 	// A node that does not hear from the group may have missed a failover, so it trusts its record only without a rival.
 	uninformed := v.link.state == isolated || !v.loaded
 	v.splitBrain = v.expected >= 0 && uninformed && contested(v.servers, next)

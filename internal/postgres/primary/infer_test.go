@@ -138,6 +138,7 @@ func TestReconcile(t *testing.T) {
 		case e != nil && e.equivalent(b) && e.Absences == c.group.Absences:
 			got = privateWins
 		}
+
 		if got != c.want {
 			t.Errorf("%s: the verdict is %d, want %d; %+v is proposed", c.name, got, c.want, e)
 		}
@@ -236,10 +237,11 @@ func TestDelays(t *testing.T) {
 		a := on("a", 1)
 		v, got := viewIn(c.state, a, entry{a, votes(c.ballot)}), time.Duration(0)
 		for ; got < never; got += time.Second {
-			if e := v.measure(c.servers, got); v.known != a || e != nil && e.Record != a {
+			if e := v.measure(c.servers, got); v.known != a || (e != nil && e.Record != a) {
 				break
 			}
 		}
+
 		if got != c.want {
 			t.Errorf("%s: after %v, want %v", c.name, got, c.want)
 		}

@@ -32,6 +32,7 @@ func (l *link) answered(yes bool, began, now time.Time) {
 		}
 		return
 	}
+
 	if l.state != connected {
 		l.state, l.since = connected, now
 	}
@@ -44,10 +45,12 @@ func (l *link) advance(quorum bool, now time.Time) {
 	if !l.failing() {
 		return
 	}
+
 	patience := groupTimeout
 	if quorum {
 		patience = steadyTime
 	}
+
 	l.state = interrupted
 	if now.Sub(l.since) >= patience {
 		l.state = isolated

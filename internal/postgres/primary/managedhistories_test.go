@@ -38,6 +38,7 @@ func TestHistoriesWithPatroni(t *testing.T) {
 		}
 		w.pass(steadyTime, steadyTime)
 		for range 25 {
+
 			w.happenUnderPatroni()
 			w.pass(0, 20*time.Second)
 		}
@@ -57,6 +58,7 @@ func TestHistoriesWithPatroni(t *testing.T) {
 		w.forget()
 		w.wantServed()
 	})
+
 	t.Log(reasons)
 	for _, reason := range []string{byHAProxy, byRenewal, byStall, byPause, byReportedPause, byOperator} {
 		if reasons[reason] == 0 && *histories >= 20 {
@@ -72,6 +74,7 @@ func (w *world) happenUnderPatroni() {
 		i = w.chosen
 	}
 	a, s := &p.agents[i], &w.servers[i]
+
 	switch w.rnd.IntN(19) {
 	case 0, 1:
 		w.impair(w.rnd.IntN(3))
@@ -152,6 +155,7 @@ func (w *world) checkPermissions() {
 				p.reasons[reason]++
 			}
 		}
+
 		if n.down || n.primary < 0 {
 			continue
 		}
@@ -173,13 +177,14 @@ func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 	readsStore, pause := p.ownStore && w.quorum(n), &p.pauses[index][i]
 	// A node that has not heard from the group since it lost its data directory cannot know which store is used.
 	otherStore := !p.ownStore || n.storedRevision == 0
+
 	rival := false
 	for other, a := range p.agents {
 		if other == i {
 			continue
 		}
 		o := w.servers[other]
-		rival = rival || w.runs(other) && o.writable && o.failure == NoFailure && !n.blind[other]
+		rival = rival || (w.runs(other) && o.writable && o.failure == NoFailure && !n.blind[other])
 		if otherStore && w.reachesAPI(n, other) && a.paused && w.now.Sub(a.read) <= modelLoop+renewalSlack {
 			*pause = evidence{byReportedPause, w.now}
 		}
@@ -187,12 +192,14 @@ func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 	if readsStore && p.paused && p.candidate < 0 && (p.holder < 0 || p.holder == i) {
 		*pause = evidence{byPause, w.now}
 	}
+
 	probe := n.probes[i]
 	stalls := probe.unrefuted && w.request(n, i) == hangs
 	stall := probe.confirmed.Add(min(w.now.Sub(probe.confirmed), stallTime-graceTime))
 	// A dead Patroni refuses connections, so HAProxy closes its server, however recently the key was renewed.
 	dead := p.agents[i].stopped && !probe.refused.IsZero() && probe.last.State != Silent && p.renewed.Before(probe.refused)
 	renewed := readsStore && p.holder == i && w.now.Sub(p.renewed) < modelLoop+renewalSlack
+
 	switch {
 	case !s.up || !s.writable:
 	case w.answers200(i) && w.reachesAPI(n, i):
@@ -232,16 +239,19 @@ func (w *world) checkAvailability() {
 			rival := slices.ContainsFunc(n.servers, func(o Server) bool {
 				return o.State == Writable && o.Address != n.servers[i].Address
 			})
+
 			// The node may not see a second server that an operator has chosen through another node.
 			otherJustChosen := p.lastChoice != s.run() && w.now.Sub(p.lastChoiceAt) <= slack
 			rival = rival || otherJustChosen
 			healthy := s.up && s.writable && p.holder == i && b.run == s.run()
-			if !healthy || rival || n.down || result == failsTLS || result == isAnswered && !w.answers200(i) {
+			if !healthy || rival || n.down || result == failsTLS || (result == isAnswered && !w.answers200(i)) {
 				*b = backend{run: s.run()}
 				continue
 			}
+
 			b.passing.runIf(result == isAnswered, w.now)
 			b.hanging = b.hanging && result == hangs
+
 			expiring := p.ownStore && (w.now.Sub(p.renewed) >= modelTTL-renewalSlack-slack || w.now.Sub(n.keys.at) > slack)
 			switch since := w.now.Sub(b.up); {
 			case b.passing.reached(serverTimeout+slack, w.now):

@@ -47,12 +47,14 @@ func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.
 	if claim.Role == "pg_database_owner" {
 		return true, nil // its member depends on the database of the session, and this connection has another one
 	}
+
 	limited, cancel := context.WithTimeout(ctx, serverTimeout)
 	defer cancel()
 	member, err := m.confirm(limited, address, ip, claim)
 	if err == nil {
 		return member, nil
 	}
+
 	const unchanged = "This call changed nothing."
 	if cause := context.Cause(limited); errors.Is(cause, context.DeadlineExceeded) {
 		err = cause
@@ -63,6 +65,7 @@ func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.
 			Detail:  unchanged,
 		}
 	}
+
 	return false, &sqlstate.Error{
 		State: sqlstate.ObjectNotInPrerequisiteState,
 		Message: fmt.Sprintf("could not query the primary %s for the members of the role %q: %s",
@@ -79,6 +82,7 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}
+
 	if m.conn != nil && m.address == address && m.ip == ip {
 		// The server may have ended the connection while it was idle.
 		member, err = m.query(ctx, claim)
@@ -86,6 +90,7 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 			return member, err
 		}
 	}
+
 	m.disconnect()
 	conn, err := connect(ctx, m.password, new(atomic.Bool), func(ctx context.Context) (net.Conn, error) {
 		deadline, _ := ctx.Deadline()
@@ -94,6 +99,7 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 	if err != nil {
 		return false, err
 	}
+
 	m.conn, m.address, m.ip = conn, address, ip
 	time.AfterFunc(loginInterval, func() {
 		m.turn <- struct{}{}

@@ -24,12 +24,14 @@ func TestConfirmSetRole(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	claim, revoke := change.Membership{Role: "flags"}, ""
 	if err := admin.QueryRow(t.Context(), `SELECT 'alice'::regrole::oid, 'flags'::regrole::oid,
 		CASE WHEN current_setting('server_version_num')::int >= 160000 THEN 'REVOKE SET OPTION FOR' ELSE 'REVOKE' END`,
 	).Scan(&claim.SessionUser, &claim.CurrentUser, &revoke); err != nil {
 		t.Fatal(err)
 	}
+
 	members := NewMembers(func(address, _ string, _ time.Time) (net.Conn, error) { return net.Dial("tcp", address) }, "")
 	defer members.Close()
 	for _, step := range []struct {

@@ -44,8 +44,9 @@ func TestChoiceWithEarlierMember(t *testing.T) {
 		if c.stopRival {
 			v.servers[1].State = Silent
 		}
+
 		_, _, err := v.operatorChoice(c.server, time.Now())
-		if (err != nil) != c.refused || err != nil && !strings.Contains(err.Error(), "member 3 runs an earlier version") {
+		if (err != nil) != c.refused || (err != nil && !strings.Contains(err.Error(), "member 3 runs an earlier version")) {
 			t.Errorf("%+v: %v", c, err)
 		}
 	}

@@ -82,6 +82,7 @@ func (w *world) stepPatroni() {
 	if available && w.now.Sub(p.renewed) >= modelTTL {
 		p.holder = -1
 	}
+
 	for i := range p.agents {
 		a, s := &p.agents[i], &w.servers[i]
 		if !a.stopped && !a.stalled && !w.now.Before(a.due) {
@@ -108,21 +109,24 @@ func (w *world) cycle(i int) {
 		}
 		return
 	}
+
 	a.read, a.paused = w.now, p.paused
 	if !s.up && !p.paused {
 		s.writable = s.writable && p.holder == i
 		w.resume(i)
 	}
+
 	switch {
-	case p.holder == i && (!w.runs(i) || p.paused && !s.writable):
+	case p.holder == i && (!w.runs(i) || (p.paused && !s.writable)):
 		p.holder = -1
 	case p.holder == i && p.candidate >= 0 && p.candidate != i:
 		p.holder = -1
 		w.demote(i)
-	case p.holder < 0 && w.runs(i) && (p.candidate == i || p.candidate < 0 && (s.writable || !p.paused)):
+	case p.holder < 0 && w.runs(i) && (p.candidate == i || (p.candidate < 0 && (s.writable || !p.paused))):
 		p.holder, p.candidate, w.chosen = i, -1, i
 		w.note("%c takes the leader key", 'a'+i)
 	}
+
 	a.leads = p.holder == i
 	switch {
 	case a.leads:
@@ -133,6 +137,7 @@ func (w *world) cycle(i int) {
 	case p.holder >= 0 && !p.paused && (s.writable || s.source != p.holder):
 		w.follow(i, p.holder)
 	}
+
 	a.member = *s
 }
 
@@ -186,11 +191,13 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 	if s.State != p.last.State || s.Started != p.last.Started || s.Timeline != p.last.Timeline {
 		p.last, p.since = *s, w.now
 	}
+
 	if s.State != Silent {
 		p.configured = "main"
 	}
+
 	result := w.request(n, i)
-	p.unrefuted = p.unrefuted && (result == hangs || result == isAnswered && w.answers200(i))
+	p.unrefuted = p.unrefuted && (result == hangs || (result == isAnswered && w.answers200(i)))
 	if result == isRefused {
 		p.refused = cmp.Or(p.refused, w.now)
 	} else {
@@ -199,6 +206,7 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 	if a.stopped && s.State != Silent {
 		s.Ended = p.refused
 	}
+
 	if result == isAnswered {
 		leads := w.answers200(i)
 		p.report = report{
@@ -213,6 +221,7 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 			s.Patroni, s.Scope = DoesNotLead, "main"
 		}
 	}
+
 	s.Since, s.Confirmed, s.Report, s.Configured = p.since, p.confirmed, p.report, p.configured
 	s.Unrefuted = p.unrefuted
 }
@@ -241,6 +250,7 @@ func (w *world) keys() Keys {
 	all := Keys{
 		Values: map[string][]byte{"initialize": []byte(w.system), "config": fmt.Appendf(nil, `{"pause":%v}`, p.paused)},
 	}
+
 	if p.candidate >= 0 {
 		all.Values["failover"] = fmt.Appendf(nil, `{"member":"%c"}`, 'a'+p.candidate)
 	}

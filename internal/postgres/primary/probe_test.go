@@ -26,6 +26,7 @@ func TestFailingLogins(t *testing.T) {
 				if code == "hang" {
 					return
 				}
+
 				s.a.disconnect()
 				s.wantPrimaryFor(30*time.Second, "a")
 				s.wantProblem("is presumed to be")
@@ -77,11 +78,13 @@ func TestLockedDatabase(t *testing.T) {
 		if n := s.a.sessions(); n > 0 {
 			t.Errorf("%d sessions are open", n)
 		}
+
 		last := s.a.logins.last()
 		s.wantPrimaryFor(2*time.Minute, "a")
 		if s.a.logins.last() != last {
 			t.Error("further logins occupy connections")
 		}
+
 		s.a.refuse("3D000")
 		s.wantPrimaryFor(10*time.Second, "a")
 		s.a.with(func() { s.a.refusal, s.a.locked = "", false })
@@ -102,7 +105,7 @@ func TestNames(t *testing.T) {
 			t.Helper()
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(moment) {
 				told := s.nodes[0].told()
-				if i := slices.Index(told.Roles, Primary); i < 0 && !mayWait || i >= 0 && told.Checked[i] != want+":5432" {
+				if i := slices.Index(told.Roles, Primary); (i < 0 && !mayWait) || (i >= 0 && told.Checked[i] != want+":5432") {
 					t.Fatalf("%+v", told)
 				}
 			}
@@ -135,10 +138,12 @@ func TestPasswordChange(t *testing.T) {
 			server.disconnect()
 			s.wantPrimaryFor(3*time.Second, "a")
 		}
+
 		s.wantPrimaryFor(time.Minute, "a")
 		for _, server := range []*fakeServer{s.a, s.b, s.c} {
 			server.refuse("")
 		}
+
 		for range 1500 {
 			time.Sleep(moment)
 			if s.nodes[0].primary() == "" {
@@ -157,12 +162,14 @@ func TestHangingLogin(t *testing.T) {
 		defer s.a.refuse("")
 		s.a.refuse("blocked")
 		time.Sleep(4 * time.Second)
+
 		s.a.with(func() {
 			_ = s.a.listener.Close()
 			for _, c := range s.a.conns[:len(s.a.conns)-1] {
 				_ = c.Close()
 			}
 		})
+
 		time.Sleep(4 * time.Second)
 		s.wantPrimary("")
 		s.startServer("a", Writable)

@@ -57,12 +57,15 @@ func (r *resolver) dial(
 		c, err = dial(literal.String(), deadline)
 		return c, literal.String(), err
 	}
+
 	r.refresh(ctx, host)
 	if len(r.ips) == 0 {
 		return nil, "", r.err
 	}
+
 	for i, one := range r.ips {
 		ip = net.JoinHostPort(one, port)
+		// An address that does not answer must leave time for the next one.
 		share := time.Until(deadline) / time.Duration(min(2, len(r.ips)-i))
 		c, err = dial(ip, time.Now().Add(share))
 		if err == nil {
@@ -86,6 +89,7 @@ func (r *resolver) refresh(ctx context.Context, host string) {
 	if host != r.host {
 		*r = resolver{ctx: r.ctx, hosts: r.hosts, host: host, ips: slices.Clone(r.hosts.state(host).ips)}
 	}
+
 	r.collect(nil)
 	if r.pending == nil && time.Since(r.began) >= pollInterval {
 		pending, parent, lookup := make(chan lookupResult, 1), r.ctx, r.hosts.resolve
@@ -97,9 +101,11 @@ func (r *resolver) refresh(ctx context.Context, host string) {
 			pending <- lookupResult{ips, err}
 		}()
 	}
+
 	if r.pending == nil {
 		return
 	}
+
 	if len(r.ips) > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, r.began.Add(lookupWait))
@@ -115,6 +121,7 @@ func (r *resolver) collect(done <-chan struct{}) {
 	if !ok {
 		return
 	}
+
 	old := r.ips
 	r.pending, r.err = nil, result.err
 	// Even "no such name" keeps the addresses: a public fallback server says that about internal names.

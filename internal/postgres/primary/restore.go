@@ -19,11 +19,13 @@ func PauseClusters(kv map[string][]byte) (prefixes []string) {
 		if !ok {
 			continue
 		}
+
 		var config map[string]json.RawMessage
 		_ = json.Unmarshal(kv[prefix+"/config"], &config) // after an error, the keys are not Patroni's
 		if config == nil || !isSystemIdentifier(string(kv[key])) {
 			continue
 		}
+
 		config["pause"] = json.RawMessage("true")
 		kv[prefix+"/config"], _ = json.Marshal(config) // it was valid
 		// Patroni obeys a request for a failover even during a pause. It cancels a request in the same way.

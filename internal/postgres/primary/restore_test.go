@@ -19,6 +19,7 @@ func TestPauseClusters(t *testing.T) {
 		"/text/initialize": system, "/text/config": "no JSON",
 		"/service/new/initialize": "", // Patroni is running initdb
 	}
+
 	want := maps.Clone(before)
 	want["/service/main/config"] = `{"big":12345678901234567890,"pause":true,"ttl":30}`
 	want["/service/main/failover"] = "{}"
@@ -27,6 +28,7 @@ func TestPauseClusters(t *testing.T) {
 	for key, value := range before {
 		kv[key] = []byte(value)
 	}
+
 	if got := PauseClusters(kv); !slices.Equal(got, []string{"/db/citus/1", "/service/main"}) {
 		t.Errorf("%q are paused", got)
 	}

@@ -90,7 +90,7 @@ func (m patroniMember) identifies(s Server) bool {
 
 // manages is like identifies, but also believes an earlier identification.
 func (m patroniMember) manages(s Server) bool {
-	return m.identifies(s) || m.api != "" && m.api == s.API
+	return m.identifies(s) || (m.api != "" && m.api == s.API)
 }
 
 // hasAddress reports whether any of the addresses leads to the server.
@@ -104,6 +104,7 @@ func (v *view) learnURLs() {
 	if !v.managed() {
 		clear(v.apis)
 	}
+
 	for _, m := range v.roster {
 		if m.api == "" || !slices.ContainsFunc(v.servers, m.identifies) {
 			continue
@@ -136,11 +137,13 @@ func (v *view) unlisted() (problems []string) {
 	if !v.managed() {
 		return nil
 	}
+
 	is := "is not"
 	unidentified := func(s Server) bool { return s.Started == 0 && v.announcement(s.Address).api == "" }
 	if slices.ContainsFunc(v.servers, unidentified) {
 		is = "may not be" // a server that cannot be queried may belong to any member
 	}
+
 	for _, m := range v.roster {
 		mayLead := m.scope == v.scope() && !m.tags.noFailover()
 		if mayLead && !m.found.at.IsZero() && !slices.ContainsFunc(v.servers, m.manages) {
@@ -181,6 +184,7 @@ func (f *Finder) followRoster(ctx context.Context) {
 		f.mu.Lock()
 		scope, scopes, servers := f.view.scope(), f.view.scopes(), slices.Clone(f.view.servers)
 		f.mu.Unlock()
+
 		r.list(ctx, scope, scopes, servers)
 		r.identify(ctx, servers)
 		f.setRoster(ctx, r.members)
@@ -219,6 +223,7 @@ func (r *rosterReader) list(ctx context.Context, scope string, scopes []string, 
 	} else {
 		r.asked = nil
 	}
+
 	for i, m := range members {
 		same := func(old patroniMember) bool { return old.api == m.api && slices.Equal(old.addresses, m.addresses) }
 		if at := slices.IndexFunc(r.members, same); at >= 0 {
@@ -255,6 +260,7 @@ func (r *rosterReader) ask(ctx context.Context, scope string, servers []Server) 
 			apis = append(apis, s.API)
 		}
 	}
+
 	if len(apis) > 0 && !time.Now().Before(r.due) {
 		members := askMembers(ctx, r.config.Patroni, r.config.newResolver(ctx), apis[rand.IntN(len(apis))])
 		for i := range members {
@@ -279,6 +285,7 @@ func (r *rosterReader) identify(ctx context.Context, servers []Server) {
 			go func() { pending <- r.config.identify(ctx, m, servers) }()
 		}
 	}
+
 	waiting, cancel := context.WithTimeout(ctx, loginWait)
 	defer cancel()
 	for i, m := range r.members {
@@ -292,10 +299,13 @@ func (r *rosterReader) identify(ctx context.Context, servers []Server) {
 func (c *Config) identify(ctx context.Context, m patroniMember, servers []Server) (found identification) {
 	a := askPatroni(ctx, c.Patroni, c.newResolver(ctx), m.api)
 	found.started = a.started()
+
 	known := func(started int64) bool {
 		return slices.ContainsFunc(servers, func(s Server) bool { return s.Started == started })
 	}
+	// A start time that matches no server only decides if the start times of all servers are known.
 	decides := found.started != 0 && (known(found.started) || !known(0))
+
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	for _, address := range m.addresses {

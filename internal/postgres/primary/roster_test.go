@@ -141,6 +141,7 @@ func TestUnlistedMember(t *testing.T) {
 				}
 				time.Sleep(listInterval + 2*pollInterval)
 			}
+
 			if ownStore {
 				s.useOwnStore()
 			} else {
@@ -149,7 +150,9 @@ func TestUnlistedMember(t *testing.T) {
 			s.servers = s.servers[:2]
 			tag("{}")
 			s.startNodes(1)
+
 			s.wantProblem("Patroni's member c at c:5432 is not in the setting upstream")
+
 			tag(`{"nofailover":true}`)
 			s.wantProblem("")
 		})
@@ -202,6 +205,7 @@ func TestRefusedConnections(t *testing.T) {
 			s.keys.with(func() { s.keys.renewed = time.Now() })
 			time.Sleep(pollInterval)
 			_ = a.api.Close()
+
 			s.wantPrimaryFor(graceTime-pollInterval, "a")
 			if dead {
 				time.Sleep(pollInterval + fastInterval)

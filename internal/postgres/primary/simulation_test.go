@@ -84,6 +84,7 @@ func (s *simulation) launch(count int) {
 		if s.folder != "" {
 			file = filepath.Join(s.folder, fmt.Sprint(len(s.nodes)))
 		}
+
 		n.Finder = Start(Config{
 			Servers: s.servers, Group: fakeMember{s.group, uint64(len(s.nodes) + 1)}, Lookup: s.lookup,
 			Confirmed: fakeMember{s.confirmed, 0}, File: file, Logger: zerolog.New(&s.log),
@@ -105,6 +106,7 @@ func (s *simulation) launch(count int) {
 		s.t.Cleanup(n.Stop)
 		s.nodes = append(s.nodes, n)
 	}
+
 	time.Sleep(3*time.Second + 5*moment)
 }
 
@@ -137,7 +139,7 @@ func (s *simulation) wantProblem(text string) {
 	for _, one := range s.nodes[0].Status() {
 		all = append(all, one.Problems...)
 	}
-	if got := strings.Join(all, "\n"); !strings.Contains(got, text) || text == "" && got != "" {
+	if got := strings.Join(all, "\n"); !strings.Contains(got, text) || (text == "" && got != "") {
 		s.t.Fatalf("the problems are %q, want %q", got, text)
 	}
 }
@@ -178,7 +180,7 @@ func (s *simulation) isolate(host string) {
 
 // separate cuts the link between two hosts.
 func (s *simulation) separate(one, other string) {
-	s.network.Cut(func(from, to string) bool { return from == one && to == other || from == other && to == one })
+	s.network.Cut(func(from, to string) bool { return (from == one && to == other) || (from == other && to == one) })
 }
 
 // lockedLog is the log of all nodes. It is safe for concurrent use.
@@ -224,6 +226,7 @@ func (l *timeLog) wantInterval(t *testing.T, d, want, slack time.Duration) {
 	t.Helper()
 	began := time.Now()
 	time.Sleep(d)
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	times := slices.DeleteFunc(slices.Clone(l.times), began.After)
@@ -263,10 +266,12 @@ func (s *simulation) startServer(address string, state State) *fakeServer {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	server := &fakeServer{
 		listener: l, state: state, system: "system", timeline: 1, started: time.Now().UnixMicro() + int64(address[0]),
 	}
 	s.t.Cleanup(server.crash)
+
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
 			server.mu.Lock()
@@ -285,6 +290,7 @@ func (s *fakeServer) serve(c net.Conn) {
 	if _, ok := first.(*pgproto3.StartupMessage); !ok {
 		return
 	}
+
 	s.logins.add()
 	var refusal string
 	s.with(func() { refusal = s.refusal })
@@ -296,6 +302,7 @@ func (s *fakeServer) serve(c net.Conn) {
 		time.Sleep(moment)
 		s.with(func() { refusal = s.refusal })
 	}
+
 	if refusal == "gss" {
 		client.Send(&pgproto3.AuthenticationGSS{})
 		_ = client.Flush()
@@ -310,6 +317,7 @@ func (s *fakeServer) serve(c net.Conn) {
 		_ = client.Flush()
 		return
 	}
+
 	s.with(func() { s.open++ })
 	defer s.with(func() { s.open-- })
 	client.Send(&pgproto3.AuthenticationOk{})
@@ -318,6 +326,7 @@ func (s *fakeServer) serve(c net.Conn) {
 		if client.Flush() != nil {
 			return
 		}
+
 		request, _ := client.Receive()
 		query, ok := request.(*pgproto3.Query)
 		if !ok {
@@ -329,6 +338,7 @@ func (s *fakeServer) serve(c net.Conn) {
 			_, _ = client.Receive()
 			return
 		}
+
 		row := s.answer(query.String)
 		client.Send(&pgproto3.RowDescription{Fields: make([]pgproto3.FieldDescription, len(row))})
 		client.Send(&pgproto3.DataRow{Values: row})

@@ -114,6 +114,7 @@ func (v *view) situation(i int) situation {
 	case s.State == Writable:
 		return v.situationWithoutPatroni(i)
 	}
+
 	if reason, _ := v.unfit(i); reason != "" {
 		return unfitStandby
 	}
@@ -143,6 +144,7 @@ func (v *view) situationWithoutPatroni(i int) situation {
 	vacant, expected := v.primary < 0, i == v.expected
 	eligible := s.Timeline >= r.Timeline && !r.bars(s.Address)
 	stillRecorded := i == find(v.servers, r) && s.Timeline >= r.Timeline
+
 	switch {
 	case expected && v.splitBrain && v.link.state == isolated:
 		return isolatedSplit

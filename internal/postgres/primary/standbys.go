@@ -32,10 +32,10 @@ func (v *view) measuredPrimary() *Server {
 func (v *view) trackStandby(i int, old Server) {
 	s, p, primary := v.servers[i], &v.past[i].progress, v.measuredPrimary()
 	switch {
-	case s.State != Standby:
+	case s.State != Standby: // its progress is reset when it is a standby again
 	case old.State != Standby || old.Started != s.Started:
 		*p = progress{}
-	case primary == nil || p.of != primary.Started:
+	case primary == nil || p.of != primary.Started: // there is nothing to compare with yet
 	case s.Position > old.Position:
 		p.stuck = 0
 		p.follows = p.follows || old.At.After(p.since) && (s.Receives || s.Timeline == primary.Timeline)
@@ -53,26 +53,31 @@ func (v *view) compareStandbys(now time.Time) {
 	if primary == nil {
 		return
 	}
+
 	for i, s := range v.servers {
 		p := &v.past[i].progress
 		if s.State != Standby {
 			continue
 		}
+
 		if p.of != primary.Started {
 			*p = progress{of: primary.Started, since: now}
 		}
 		if !s.At.Before(primary.At) {
 			p.lag = primary.Position - min(primary.Position, s.Position)
 		}
+
 		switch {
 		case s.Position == primary.Position:
 			p.follows, p.ahead, p.stuck, p.lag = true, false, 0, 0
 		case s.Position < primary.Position:
 			p.ahead = false
 			p.follows = p.follows || s.Receives && s.Timeline == primary.Timeline
-		case primary.At.After(s.At.Add(s.Took)):
+		case primary.At.After(s.At.Add(s.Took)): // otherwise the primary may have written this WAL since its measurement
 			p.ahead = true
 		}
+
+		// For example, the standby streams from a stray, or from a server that is not listed.
 		elsewhere := s.Position != primary.Position && (s.Receives && !primary.Sends || v.rivalSends())
 		if p.ahead || elsewhere || s.Timeline > primary.Timeline {
 			p.follows = false
@@ -108,4 +113,5 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	return "", ""
 }
 
+// exceedsMaxLag reports whether the last known lag of a standby exceeds standby-max-lag.
 func (v *view) exceedsMaxLag(i int) bool { return v.maxLag > 0 && v.past[i].lag > v.maxLag }

@@ -43,10 +43,12 @@ func Run(ctx context.Context, o Options) error {
 	case o.Replicas:
 		servers = "in front of a temporary PostgreSQL and its standbys"
 	}
+
 	s := &supervisor{Options: o, endedAt: map[*group.Node]time.Time{}}
 	if err := s.printf("Starting %s %s …", count(o.Nodes), servers); err != nil {
 		return err
 	}
+
 	var err, closeErr error
 	s.g, err = group.Start(ctx, group.Options{
 		Binary: o.Binary, Nodes: o.Nodes, Dir: o.Dir, Templates: true, Replicas: o.Replicas, Patroni: o.Patroni,
@@ -85,6 +87,7 @@ func (s *supervisor) run(ctx context.Context) error {
 	if s.Replicas || s.Patroni {
 		explain = s.explainReplicas
 	}
+
 	text, err := explain(ctx)
 	if err != nil {
 		return err
@@ -92,6 +95,7 @@ func (s *supervisor) run(ctx context.Context) error {
 	if err := s.printf("%s", text); err != nil {
 		return err
 	}
+
 	for ctx.Err() == nil {
 		if err := s.checkPrimary(ctx); err != nil {
 			return err
@@ -101,6 +105,7 @@ func (s *supervisor) run(ctx context.Context) error {
 				return err
 			}
 		}
+
 		select {
 		case <-time.After(pollInterval):
 		case <-ctx.Done():
@@ -161,6 +166,7 @@ func (s *supervisor) explainGroup(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	follower := s.other(leader)
 	var b strings.Builder
 	fmt.Fprintf(&b, "\nReady: %s. Node %d leads.\n\n", count(s.Nodes), leader.ID)
@@ -169,6 +175,7 @@ func (s *supervisor) explainGroup(ctx context.Context) (string, error) {
 		fmt.Fprintf(&b, "           %s status --admin %s\n", s.Binary, n.Admin)
 	}
 	b.WriteString(statusPage(follower))
+
 	fmt.Fprintf(&b, `
 Try on one node:
   select raftable('greeting', 'hello');     -- set
@@ -205,6 +212,7 @@ func (s *supervisor) prepareNewcomer() (n *group.Node, config string, err error)
 	if err != nil {
 		return nil, "", err
 	}
+
 	var yaml strings.Builder
 	for args := n.Args()[1:]; len(args) > 0; args = args[1:] {
 		name, value, ok := strings.Cut(strings.TrimPrefix(args[0], "--"), "=")
@@ -213,6 +221,7 @@ func (s *supervisor) prepareNewcomer() (n *group.Node, config string, err error)
 		}
 		fmt.Fprintf(&yaml, "%s: %s\n", name, value)
 	}
+
 	config = filepath.Join(s.g.Dir(), fmt.Sprintf("node%d.yaml", n.ID))
 	return n, config, os.WriteFile(config, []byte(yaml.String()), 0o644)
 }

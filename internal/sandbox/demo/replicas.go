@@ -32,14 +32,17 @@ func (s *supervisor) checkServer(ctx context.Context, n *group.Node) error {
 	default:
 		return nil
 	}
+
 	if s.primary == nil {
 		return fmt.Errorf("the PostgreSQL server of node %d has exited. This is the end of its log:\n%s",
 			n.ID, n.Postgres.LogTail())
 	}
+
 	if !slices.Contains(s.away, n) {
 		s.away = append(s.away, n)
 		return s.printf("The server of node %d has exited. Clients wait until there is a primary.", n.ID)
 	}
+
 	primary := s.g.Primary(ctx)
 	if primary == nil || primary == n {
 		return nil
@@ -48,6 +51,7 @@ func (s *supervisor) checkServer(ctx context.Context, n *group.Node) error {
 		return err
 	}
 	s.away = slices.DeleteFunc(s.away, func(one *group.Node) bool { return one == n })
+
 	commands := promotion(n)
 	if !s.Patroni { // clients stay on a primary that runs
 		commands = killing(primary) + "\n  " + commands
@@ -75,10 +79,12 @@ func (s *supervisor) explainReplicas(ctx context.Context) (string, error) {
 			return "", err
 		}
 	}
+
 	s.primary = s.g.Primary(ctx)
 	if s.primary == nil {
 		return "", errors.New("the nodes have not found a primary")
 	}
+
 	other := s.other(s.primary)
 	var b strings.Builder
 	fmt.Fprintf(&b, "\nReady: %s. All of them connect you to the primary:\n\n", count(s.Nodes))
@@ -87,6 +93,7 @@ func (s *supervisor) explainReplicas(ctx context.Context) (string, error) {
 	}
 	b.WriteString(statusPage(other))
 	fmt.Fprintf(&b, "\nSee which server is the primary:\n  %s primary --admin %s\n", s.Binary, other.Admin)
+
 	if config := other.Postgres.PatroniConfig(); config == "" {
 		fmt.Fprintf(&b, "\nKill it, and promote a standby:\n  %s\n  %s\n", killing(s.primary), promotion(other))
 	} else {

@@ -60,6 +60,7 @@ func (g *Group) start(ctx context.Context) error {
 	if err := g.makeDirs(); err != nil {
 		return err
 	}
+
 	for id := range g.o.Nodes {
 		n, err := g.newNode(id + 1)
 		if err != nil {
@@ -70,12 +71,14 @@ func (g *Group) start(ctx context.Context) error {
 	if err := g.startPostgres(ctx); err != nil {
 		return err
 	}
+
 	// The nodes are started one by one: if one of them cannot be started, the others are not needed.
 	for _, n := range g.nodes {
 		if err := n.launch(); err != nil {
 			return err
 		}
 	}
+
 	starting, cancel := context.WithCancel(ctx)
 	defer cancel()
 	err := g.forEach(func(n *Node) error {
@@ -88,6 +91,7 @@ func (g *Group) start(ctx context.Context) error {
 		}
 		return err
 	})
+
 	if err == nil && g.o.Patroni {
 		err = g.awaitStandbys(ctx)
 	}
@@ -126,6 +130,7 @@ func (g *Group) newNode(id int) (*Node, error) {
 			return nil, err
 		}
 	}
+
 	n := &Node{ID: uint64(id), Binary: g.o.Binary, group: g, dir: filepath.Join(g.dir, "node"+strconv.Itoa(id))}
 	for _, address := range []*string{&n.Raft, &n.Listen, &n.Admin, &n.Etcd} {
 		port, err := pgtest.FreePort()

@@ -36,6 +36,7 @@ func fakeNode(args []string) {
 	for i := 0; i+1 < len(args); i += 2 {
 		flags[args[i]] = args[i+1]
 	}
+
 	file := filepath.Join(os.Getenv("GROUP_TEST_DIR"), flags["--node-id"])
 	script, _ := os.ReadFile(file)
 	line, rest, _ := strings.Cut(string(script), "\n")
@@ -46,6 +47,7 @@ func fakeNode(args []string) {
 	if err := os.Mkdir(flags["--data-dir"], 0o700); err != nil && line != "again" {
 		exit(err.Error())
 	}
+
 	http.HandleFunc("/v1/status", func(w http.ResponseWriter, _ *http.Request) {
 		_ = json.NewEncoder(w).Encode(map[string]int{"leader": 2})
 	})
@@ -56,6 +58,7 @@ func fakeNode(args []string) {
 	if err != nil {
 		exit(err.Error())
 	}
+
 	stop := make(chan os.Signal, 1)
 	signal.Notify(stop, syscall.SIGTERM)
 	go func() { _ = http.Serve(l, nil) }()
@@ -118,6 +121,7 @@ func TestStart(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer closeGroup(t, g, root)
+
 	var addresses []string
 	for _, n := range g.Nodes() {
 		addresses = append(addresses, n.Raft, n.Listen, n.Admin)
@@ -135,10 +139,12 @@ func TestStart(t *testing.T) {
 			}
 		}
 	}
+
 	slices.Sort(addresses)
 	if unique := slices.Compact(slices.Clone(addresses)); len(unique) != 9 {
 		t.Errorf("addresses: %v", addresses)
 	}
+
 	leader, err := g.Leader(t.Context())
 	if err != nil || leader.ID != 2 {
 		t.Errorf("leader: %v, %v", leader, err)
@@ -155,6 +161,7 @@ func TestReplicated(t *testing.T) {
 	defer closeGroup(t, g, root)
 	primary, standby := g.Nodes()[0], g.Nodes()[1]
 	primary.Listen = primary.Postgres.Addr() // these nodes have no proxy
+
 	await := func(what string, done func() bool) {
 		t.Helper()
 		for deadline := time.Now().Add(readyLimit); !done(); time.Sleep(20 * time.Millisecond) {
@@ -163,6 +170,7 @@ func TestReplicated(t *testing.T) {
 			}
 		}
 	}
+
 	await("the standby replicates", func() bool { return g.Replicated(t.Context(), primary) })
 	err = pgtest.Execute(t.Context(), standby.Postgres.URL(), "ALTER SYSTEM SET primary_conninfo = ''",
 		"SELECT pg_reload_conf()")
@@ -213,6 +221,7 @@ func TestRestart(t *testing.T) {
 	if args := strings.Join(n.Args(), " "); strings.Contains(args, "tls") {
 		t.Errorf("a group without TLS has the arguments %s", args)
 	}
+
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -220,6 +229,7 @@ func TestRestart(t *testing.T) {
 	if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}

@@ -87,6 +87,7 @@ func (n *Node) Args() []string {
 	args := append([]string{"serve", "--node-id", strconv.FormatUint(n.ID, 10)}, place...)
 	args = append(args, "--data-dir", n.DataDir(),
 		"--shm-path", n.ShmPath(), "--listen", n.Listen, "--upstream", n.upstream(), "--admin", n.Admin)
+
 	if !n.group.o.Plain {
 		f := n.Certificate()
 		args = append(args, "--raft-tls-cert", f.Cert, "--raft-tls-key", f.Key, "--raft-tls-ca", f.CA)
@@ -115,6 +116,7 @@ func (n *Node) launch() error {
 		return err
 	}
 	n.logStart = info.Size()
+
 	cmd := exec.Command(n.Binary, n.Args()...)
 	cmd.Stdout, cmd.Stderr = log, log
 	for _, kv := range os.Environ() {
@@ -122,6 +124,7 @@ func (n *Node) launch() error {
 			cmd.Env = append(cmd.Env, kv)
 		}
 	}
+
 	if n.client != nil {
 		n.client.Close()
 	}

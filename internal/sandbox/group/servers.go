@@ -45,6 +45,7 @@ func (n *Node) startPostgres(ctx context.Context) (err error) {
 		n.Postgres, err = first.Standby(ctx, n.dir, "")
 		return err
 	}
+
 	o.Postgres.Dir = n.dir
 	if o.Templates {
 		o.Postgres.Templates = filepath.Join(n.group.dir, "templates")
@@ -55,6 +56,7 @@ func (n *Node) startPostgres(ctx context.Context) (err error) {
 			"wal_keep_size = '64MB'",  // for standbys that are created at the same time
 			"max_wal_senders = 20")    // creating a standby takes two
 	}
+
 	n.Postgres, err = pgtest.Start(ctx, o.Postgres)
 	if err != nil || !o.Replicas {
 		return err
@@ -152,6 +154,7 @@ func (g *Group) Primary(ctx context.Context) *Node {
 func (g *Group) Replicated(ctx context.Context, primary *Node) bool {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second) // a server may hang, and the callers try again
 	defer cancel()
+
 	standbys := -1 // without the primary
 	for _, n := range g.nodes {
 		select {
@@ -163,6 +166,7 @@ func (g *Group) Replicated(ctx context.Context, primary *Node) bool {
 			}
 		}
 	}
+
 	// pg_basebackup also streams, while it creates a standby, but it replays nothing.
 	psql, err := pgtest.Psql(ctx, primary.URL(),
 		"-c", "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL")

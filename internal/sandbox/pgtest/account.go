@@ -29,6 +29,7 @@ func serverAccount() (account, error) {
 		return account{}, errors.New("PostgreSQL does not run as root and there is no user \"postgres\" to run it as: " +
 			"install the server, on Debian with: apt-get install postgresql")
 	}
+
 	uid, err := strconv.ParseUint(u.Uid, 10, 32)
 	if err != nil {
 		return account{}, err
@@ -46,6 +47,7 @@ func (a account) command(dir, path string, args ...string) *exec.Cmd {
 	cmd := exec.Command(path, args...)
 	cmd.Dir = dir
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: a.credential}
+
 	for _, kv := range os.Environ() {
 		if !strings.HasPrefix(kv, "PG") && !strings.HasPrefix(kv, "LC_") && !strings.HasPrefix(kv, "LANG") {
 			cmd.Env = append(cmd.Env, kv)

@@ -59,6 +59,7 @@ func pickBinDir(path, pattern string, pgConfig func() string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	sort.Slice(byVersion, func(i, j int) bool { return versionIn(byVersion[i]) > versionIn(byVersion[j]) })
 	dirs = append(dirs, byVersion...)
 	for _, dir := range dirs {

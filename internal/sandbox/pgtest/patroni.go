@@ -40,6 +40,7 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s.patroni = filepath.Join(s.dir, "patroni.yml")
 	s.api, err = FreePort()
 	if err == nil {
@@ -79,10 +80,12 @@ func (s *Server) abortPatroni() error {
 	if s.proc == nil || !s.proc.Running() {
 		return nil
 	}
+
 	_ = s.proc.Signal(syscall.SIGSTOP) // Patroni must not start another program
 	programs := child.Tree(s.proc.Pid())
 	_ = s.proc.Signal(syscall.SIGKILL)
 	<-s.proc.Done()
+
 	// Parents come first, so initdb can wait for its bootstrap process. A signal would end that process without removing
 	// its files in /dev/shm.
 	var err error

@@ -38,11 +38,13 @@ func TestCloseSparesReusedPid(t *testing.T) {
 		t.Fatal(err)
 	}
 	<-s.Done()
+
 	other, err := child.Start(exec.Command("sleep", "3600"), syscall.SIGKILL)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = other.Kill() })
+
 	if err := os.Mkdir(s.DataDir(), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -68,12 +70,14 @@ func TestCloseLetsInitdbCleanUp(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+
 	file := filepath.Join(dir, "segment")
 	const initdb = `trap 'trap "" TERM; sleep 0.2; rm "$0"; exit' TERM; : >"$0"; while :; do sleep 0.05; done`
 	const patroni = `sh -c "$0" "$1" & wait`
 	if err := s.launch(syscall.SIGTERM, "sh", "-c", patroni, initdb, file); err != nil {
 		t.Fatal(err)
 	}
+
 	for deadline := time.Now().Add(startLimit); ; time.Sleep(pollEvery) {
 		if _, err := os.Stat(file); err == nil {
 			break
@@ -100,6 +104,7 @@ func TestCloseDuringInitdb(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var files []string
 	for ; len(files) == 0; time.Sleep(pollEvery) {
 		if !s.proc.Running() {
@@ -107,6 +112,7 @@ func TestCloseDuringInitdb(t *testing.T) {
 		}
 		files = sharedMemoryOfInitdb(s.Pid())
 	}
+
 	if err := s.Close(); err != nil {
 		t.Error(err)
 	}

@@ -40,6 +40,7 @@ func removeInterlock(dataDir string) {
 	if err != nil {
 		return
 	}
+
 	const shmemLine = 6 // "key id", counted from 0
 	lines := strings.Split(string(b), "\n")
 	if len(lines) <= shmemLine {

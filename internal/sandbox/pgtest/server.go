@@ -74,6 +74,7 @@ func start(ctx context.Context, o Options, create func(*Server) error) (*Server,
 	if err != nil {
 		return nil, err
 	}
+
 	err = create(s)
 	if err == nil {
 		err = s.Restart(ctx)
@@ -94,6 +95,7 @@ func newServer(o Options) (s *Server, err error) {
 			return nil, err
 		}
 	}
+
 	s.acc, err = serverAccount()
 	if err != nil {
 		return nil, err
@@ -115,9 +117,11 @@ func (s *Server) create(o Options) error {
 	if err != nil {
 		return err
 	}
+
 	if err := copyTree(from, s.DataDir()); err != nil {
 		return err
 	}
+
 	// A killed server must leave nothing behind, so dynamic shared memory is in the data directory and not in /dev/shm.
 	// fsync is off, because the data only has to survive a crash of the server.
 	return s.configure(append([]string{
@@ -149,11 +153,13 @@ func (s *Server) run(ctx context.Context) error {
 	if s.patroni != "" {
 		return s.launch(syscall.SIGTERM, "patroni", s.patroni) // after SIGTERM, Patroni stops its server
 	}
+
 	// After SIGQUIT, the server ends its child processes and releases its shared memory immediately.
 	err := s.launch(syscall.SIGQUIT, filepath.Join(s.bin, "postgres"), "-D", s.DataDir(), "-p", strconv.Itoa(s.port))
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, startLimit)
 	defer cancel()
 	for _, addr := range []string{s.Socket(), s.Addr()} {
@@ -182,6 +188,7 @@ func (s *Server) launch(deathSignal syscall.Signal, program string, args ...stri
 		return err
 	}
 	defer func() { _ = log.Close() }()
+
 	cmd := s.acc.command(s.dir, program, args...)
 	cmd.Stdout, cmd.Stderr = log, log
 	s.proc, err = child.Start(cmd, deathSignal)
@@ -294,6 +301,7 @@ func (s *Server) kill() error {
 	if len(family) == 0 {
 		return nil
 	}
+
 	err := s.proc.Kill()
 	for _, pid := range family {
 		// Each one has its own process group, so killing the group of s.proc did not reach it.
@@ -317,6 +325,7 @@ func (s *Server) pids() (all []int) {
 	if s.patroni == "" {
 		return all
 	}
+
 	text, _ := os.ReadFile(filepath.Join(s.DataDir(), "postmaster.pid")) // does not exist after an orderly shutdown
 	first, _, _ := strings.Cut(string(text), "\n")
 	postmaster, _ := strconv.Atoi(first)
@@ -347,6 +356,7 @@ func (s *Server) Close() error {
 		return nil
 	}
 	s.closed = true
+
 	stop := s.stop
 	if s.patroni != "" {
 		stop = s.abortPatroni

@@ -47,10 +47,12 @@ func TestAuthMethods(t *testing.T) {
 			if err != nil || out != "t|7MB|t" {
 				t.Fatalf("with the password: %q, %v", out, err)
 			}
+
 			out, err = psql(t, URL(s.Addr(), "wrong"), "select 1")
 			if (err != nil) != tc.needsSecret {
 				t.Fatalf("with a wrong password: %q, %v", out, err)
 			}
+
 			bySocket := fmt.Sprintf("host=%s port=%d user=postgres dbname=postgres password='%s'",
 				s.SocketDir(), s.Port(), s.Password())
 			if out, err := psql(t, bySocket, "select 2"); err != nil || out != "2" {
@@ -66,6 +68,7 @@ func TestStopKillRestart(t *testing.T) {
 	if _, err := psql(t, s.URL(), "create table kept as select 1 as n"); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, end := range []struct {
 		name string
 		do   func() error
@@ -75,6 +78,7 @@ func TestStopKillRestart(t *testing.T) {
 		if len(family) < 3 {
 			t.Fatalf("the server has only %d processes", len(family))
 		}
+
 		if err := end.do(); err != nil {
 			t.Fatalf("%s: %v", end.name, err)
 		}
@@ -83,12 +87,14 @@ func TestStopKillRestart(t *testing.T) {
 				t.Errorf("after %s process %d is alive", end.name, p)
 			}
 		}
+
 		if err := end.do(); err != nil {
 			t.Fatalf("second %s: %v", end.name, err)
 		}
 		if err := pgprobe.Ready(t.Context(), addr); err == nil {
 			t.Fatalf("after %s the server accepts connections", end.name)
 		}
+
 		if err := s.Restart(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -111,10 +117,12 @@ func TestCloseLeavesNothing(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		dir, id := s.dir, interlockID(t, s.DataDir())
 		if !strings.Contains(segments, id) {
 			t.Fatalf("segment %s is not in /proc/sysvipc/shm", id)
 		}
+
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -172,6 +180,7 @@ func TestTemplateIsReused(t *testing.T) {
 		if out, err := psql(t, s.URL(), "show data_directory"); err != nil || !strings.HasPrefix(out, dir) {
 			t.Fatalf("%q, %v", out, err)
 		}
+
 		found, err := filepath.Glob(filepath.Join(templates, "*", "PG_VERSION"))
 		if err != nil || len(found) != 1 {
 			t.Fatalf("templates: %v, %v", found, err)
@@ -182,9 +191,11 @@ func TestTemplateIsReused(t *testing.T) {
 		}
 		made = append(made, info)
 	}
+
 	if !os.SameFile(made[0], made[1]) {
 		t.Fatal("initdb ran twice for the same options")
 	}
+
 	if err := os.Chmod(templates, 0o777); err != nil {
 		t.Fatal(err)
 	}
@@ -227,6 +238,7 @@ func TestFreePort(t *testing.T) {
 		t.Fatal(err)
 	}
 	address := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: port}
+
 	for range 2 {
 		l, err := net.ListenTCP("tcp", address)
 		if err != nil {
@@ -241,6 +253,7 @@ func TestFreePort(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	other, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -280,6 +293,7 @@ func TestPickBinDir(t *testing.T) {
 		}
 		return path
 	}
+
 	inPath := add("path/bin", "initdb", "postgres")
 	clientOnly := add("client/bin", "psql")
 	nine := add("lib/9.6/bin", "initdb", "postgres")
@@ -287,6 +301,7 @@ func TestPickBinDir(t *testing.T) {
 	add("lib/17/bin", "initdb") // incomplete
 	configured := add("configured", "initdb", "postgres")
 	pattern := filepath.Join(root, "lib/*/bin")
+
 	for _, tc := range []struct {
 		name, path, pattern, pgConfig, want string
 	}{

@@ -39,12 +39,14 @@ func (s *Server) copyFrom(primary *Server, source string) error {
 	cmd.Env = append(cmd.Env, "PGPASSWORD="+primary.password)
 	var out bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &out
+
 	if err := s.acc.mkdir(s.DataDir()); err != nil {
 		return err
 	}
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("pg_basebackup: %w\n%s", err, &out)
 	}
+
 	if source == "" {
 		source = fmt.Sprintf("host=127.0.0.1 port=%d", primary.port)
 	}
@@ -54,6 +56,7 @@ func (s *Server) copyFrom(primary *Server, source string) error {
 		fmt.Sprintf("primary_conninfo = '%s user=%s password=''%s'''", source, Superuser, primary.password)); err != nil {
 		return err
 	}
+
 	signal := filepath.Join(s.DataDir(), "standby.signal")
 	return errors.Join(os.WriteFile(signal, nil, 0o600), os.Chown(signal, s.acc.uid, s.acc.gid))
 }

@@ -19,6 +19,7 @@ func template(acc account, parent, bin, password, auth string) (string, error) {
 	if err := templateParent(acc, parent); err != nil {
 		return "", err
 	}
+
 	initdb := filepath.Join(bin, "initdb")
 	version, err := exec.Command(initdb, "--version").Output()
 	if err != nil {
@@ -26,6 +27,7 @@ func template(acc account, parent, bin, password, auth string) (string, error) {
 	}
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s\x00%d\x00%s\x00%s", version, acc.uid, password, auth))
 	path := filepath.Join(parent, hex.EncodeToString(sum[:8]))
+
 	unlock, err := lock(path + ".lock")
 	if err != nil {
 		return "", err
@@ -34,6 +36,7 @@ func template(acc account, parent, bin, password, auth string) (string, error) {
 	if _, err := os.Stat(path); err == nil {
 		return path, nil
 	}
+
 	half := path + ".half" // protected by the lock; a killed process may have left one
 	if err := os.RemoveAll(half); err != nil {
 		return "", err
@@ -56,6 +59,7 @@ func runInitdb(acc account, initdb, dir, password, auth string) error {
 	if err := os.Chown(pwfile, acc.uid, acc.gid); err != nil {
 		return err
 	}
+
 	cmd := acc.command(dir, initdb, "--pgdata", dir, "--username", Superuser, "--pwfile", pwfile, "--no-sync",
 		"--auth", auth, "--encoding=UTF8", "--locale=C")
 	var out bytes.Buffer
@@ -97,6 +101,7 @@ func lock(path string) (unlock func(), err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for {
 		err = syscall.Flock(int(f.Fd()), syscall.LOCK_EX)
 		if err != syscall.EINTR {

@@ -33,6 +33,7 @@ func New(parent string) (*Dir, error) {
 			_ = d.Remove() // fails if it belongs to another user
 		}
 	}
+
 	for {
 		path, err := os.MkdirTemp(parent, name)
 		if err != nil {
@@ -55,6 +56,7 @@ func acquire(path string) (*Dir, error) {
 	if err != nil {
 		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
 	}
+
 	f := os.NewFile(uintptr(fd), path)
 	err = unix.Flock(fd, unix.LOCK_EX|unix.LOCK_NB)
 	if err == nil {

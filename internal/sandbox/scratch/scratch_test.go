@@ -30,11 +30,13 @@ func TestLeftBehind(t *testing.T) {
 	if err := os.Mkdir(other, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	cmd := exec.Command(os.Args[0])
 	cmd.Env = append(os.Environ(), "SCRATCH_TEST_PARENT="+parent)
 	if err := cmd.Run(); err == nil {
 		t.Fatal("it was not killed")
 	}
+
 	all := func() int {
 		names, _ := filepath.Glob(filepath.Join(parent, "*"))
 		return len(names)
@@ -42,6 +44,7 @@ func TestLeftBehind(t *testing.T) {
 	if n := all(); n != 3 {
 		t.Fatalf("%d directories with the one that was left", n)
 	}
+
 	next, err := New(parent)
 	if err != nil {
 		t.Fatal(err)
@@ -54,6 +57,7 @@ func TestLeftBehind(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	if err := next.Remove(); err != nil || all() != 2 {
 		t.Errorf("%v, %d directories are left", err, all())
 	}

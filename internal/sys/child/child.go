@@ -27,6 +27,7 @@ func Start(cmd *exec.Cmd, deathSignal syscall.Signal) (*Process, error) {
 	}
 	cmd.SysProcAttr.Pdeathsig = deathSignal
 	cmd.SysProcAttr.Setpgid = true
+
 	p := &Process{cmd: cmd, done: make(chan struct{})}
 	started := make(chan error)
 	go func() {
@@ -42,6 +43,7 @@ func Start(cmd *exec.Cmd, deathSignal syscall.Signal) (*Process, error) {
 		p.err = cmd.Wait()
 		close(p.done)
 	}()
+
 	if err := <-started; err != nil {
 		return nil, fmt.Errorf("start %s: %w", cmd.Path, err)
 	}
@@ -102,6 +104,7 @@ func (p *Process) Stop(sig syscall.Signal, grace time.Duration) error {
 	if err := p.Signal(sig); err != nil {
 		return err
 	}
+
 	t := time.NewTimer(grace)
 	defer t.Stop()
 	select {

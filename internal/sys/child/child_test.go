@@ -51,6 +51,7 @@ func TestDiesWithItsParent(t *testing.T) {
 	if err := parent.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	var pid int
 	poll.Until(t, "the parent reports its child", func() bool {
 		b, err := os.ReadFile(file)
@@ -60,6 +61,7 @@ func TestDiesWithItsParent(t *testing.T) {
 	if !alive(pid) {
 		t.Fatalf("child %d is gone while its parent lives", pid)
 	}
+
 	if err := parent.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -82,6 +84,7 @@ func TestStop(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() { _ = r.Close() }()
+
 			cmd := exec.Command("sh", "-c", tc.script)
 			cmd.Stdout = w
 			p, err := Start(cmd, syscall.SIGKILL)
@@ -92,9 +95,11 @@ func TestStop(t *testing.T) {
 			if line, err := bufio.NewReader(r).ReadString('\n'); err != nil || line != "ready\n" {
 				t.Fatalf("read %q, %v", line, err)
 			}
+
 			if !p.Running() {
 				t.Fatal("not running after its output")
 			}
+
 			err = p.Stop(syscall.SIGTERM, tc.grace)
 			if (err != nil) != tc.killed {
 				t.Fatalf("Stop: %v, want killed=%v", err, tc.killed)

@@ -33,6 +33,7 @@ func Tree(root int) []int {
 			children[parent] = append(children[parent], pid)
 		}
 	}
+
 	all := children[root]
 	for i := 0; i < len(all); i++ {
 		all = append(all, children[all[i]]...)

@@ -23,6 +23,7 @@ func Write(name string, mode fs.FileMode, write func(*os.File) error) (err error
 	if missing == nil && !old.Mode().IsRegular() {
 		return fmt.Errorf("%s is not a regular file", name) // otherwise even /dev/null would be replaced
 	}
+
 	f, err := openPart(name+".part", mode)
 	if err != nil {
 		return err
@@ -30,6 +31,7 @@ func Write(name string, mode fs.FileMode, write func(*os.File) error) (err error
 	if missing == nil {
 		err = errors.Join(KeepOwner(f, name), f.Chmod(old.Mode().Perm()))
 	}
+
 	err = errors.Join(err, write(f))
 	if err == nil {
 		err = f.Sync()
@@ -40,6 +42,7 @@ func Write(name string, mode fs.FileMode, write func(*os.File) error) (err error
 	if err != nil {
 		_ = os.Remove(f.Name())
 	}
+
 	err = errors.Join(err, f.Close())
 	if err != nil {
 		return err
@@ -58,6 +61,7 @@ func openPart(name string, mode fs.FileMode) (*os.File, error) {
 		if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 			return nil, errors.Join(fmt.Errorf("%s is being written by another process", name), f.Close())
 		}
+
 		ours, err := f.Stat()
 		there, gone := os.Lstat(name)
 		if err == nil && gone == nil && os.SameFile(ours, there) {

@@ -23,12 +23,14 @@ func TestWrite(t *testing.T) {
 			t.Errorf("%.100q, %v", got, err)
 		}
 	}
+
 	for _, content := range []string{"longer content", "short"} {
 		if err := durable.WriteFile(name, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		wantFile(name, content)
 	}
+
 	err := durable.Write(name, 0o600, func(f *os.File) error {
 		_, err := f.WriteString("half")
 		return errors.Join(err, errors.New("no more"))
@@ -37,10 +39,12 @@ func TestWrite(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 	wantFile(name, "short")
+
 	err = durable.Write(name, 0o600, func(*os.File) error { return durable.WriteFile(name, nil, 0o600) })
 	if err == nil || !strings.Contains(err.Error(), "by another process") {
 		t.Errorf("two at once: %v", err)
 	}
+
 	link := filepath.Join(t.TempDir(), "link")
 	err = errors.Join(os.Chmod(name, 0o644), os.Symlink(name, link), durable.WriteFile(link, []byte("short"), 0o600))
 	if err != nil {
@@ -53,6 +57,7 @@ func TestWrite(t *testing.T) {
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
 		t.Errorf("%v, %v", left, err)
 	}
+
 	err = durable.WriteFile(os.DevNull, nil, 0o600)
 	if err == nil || !strings.Contains(err.Error(), "is not a regular file") {
 		t.Errorf("got %v", err)
@@ -88,6 +93,7 @@ func TestPowerLost(t *testing.T) {
 	if err := durable.WriteFile(name, []byte(content), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range 2 {
 		if i == 1 { // a process with a copy of the mount, as other tests may start
 			other := exec.Command("unshare", "--mount", "sleep", "60")
@@ -101,11 +107,13 @@ func TestPowerLost(t *testing.T) {
 				}
 			}
 		}
+
 		disk.CutPower()
 		disk.Mount()
 		if got, err := os.ReadFile(name); err != nil || string(got) != content {
 			t.Errorf("%.100q, %v", got, err)
 		}
+
 		_ = durable.Write(name, 0o600, func(f *os.File) error {
 			_, err := f.WriteString("half")
 			disk.CutPower()

@@ -21,6 +21,7 @@ func Reserve() (int, error) {
 	if err != nil {
 		return 0, fmt.Errorf("reserve a port: %w", err)
 	}
+
 	address, err := unix.Getsockname(fd)
 	if err != nil {
 		return 0, err

@@ -46,6 +46,7 @@ func (f *Filter) Pass(name string, line *zerolog.Event) *zerolog.Event {
 func (f *Filter) allow(name string, now time.Time) (held int, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	k := f.kinds[name]
 	if k == nil || now.Sub(k.since) >= Interval {
 		if k != nil {
@@ -57,6 +58,7 @@ func (f *Filter) allow(name string, now time.Time) (held int, ok bool) {
 		k = &kind{since: now}
 		f.kinds[name] = k
 	}
+
 	if k.written >= f.Lines {
 		k.held++
 		return 0, false

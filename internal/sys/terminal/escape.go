@@ -38,6 +38,7 @@ func (e *escaper) Write(b []byte) (int, error) {
 			out = fmt.Appendf(out, `\u%04x`, unit)
 		}
 	}
+
 	e.rest = text
 	if _, err := e.w.Write(out); err != nil {
 		return 0, err

@@ -26,6 +26,7 @@ func TestSlack(t *testing.T) {
 	if err := unix.SchedGetaffinity(0, &cpus); err != nil || cpus.Count() == 1 {
 		t.Skip("there is only one processor")
 	}
+
 	for _, c := range []struct {
 		name, processors string
 		inherited, want  uintptr

@@ -39,6 +39,7 @@ func Open(ctx context.Context, program, url string) (p *Page, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	theirsIn, to, err := os.Pipe()
 	if err != nil {
 		return nil, err
@@ -47,6 +48,7 @@ func Open(ctx context.Context, program, url string) (p *Page, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// The browser uses the DevTools protocol on descriptors 3 and 4, so that no port is open to others.
 	c := exec.CommandContext(ctx, program, "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage",
 		"--remote-debugging-pipe",
@@ -55,6 +57,7 @@ func Open(ctx context.Context, program, url string) (p *Page, err error) {
 	c.ExtraFiles = []*os.File{theirsIn, theirsOut}
 	c.Env = append(os.Environ(), "HOME="+dir)
 	c.WaitDelay = time.Second
+
 	p = &Page{cmd: c, dir: dir, to: to, from: bufio.NewReader(from), ctx: ctx}
 	err = c.Start()
 	_, _ = theirsIn.Close(), theirsOut.Close()
@@ -62,6 +65,7 @@ func Open(ctx context.Context, program, url string) (p *Page, err error) {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
 	context.AfterFunc(ctx, func() { _ = from.Close() })
+
 	var target struct{ TargetID string }
 	var session struct{ SessionID string }
 	err = p.call("Target.createTarget", map[string]any{"url": url}, &target)
@@ -103,6 +107,7 @@ func (p *Page) Click(selector string) error {
 	if err != nil {
 		return err
 	}
+
 	var place [2]float64
 	if err := json.Unmarshal([]byte(at), &place); err != nil {
 		return err
@@ -145,6 +150,7 @@ func (p *Page) call(method string, params, into any) error {
 	if p.session != "" && method != "Browser.close" {
 		request["sessionId"] = p.session
 	}
+
 	b, err := json.Marshal(request)
 	if err != nil {
 		return err
@@ -152,6 +158,7 @@ func (p *Page) call(method string, params, into any) error {
 	if _, err := p.to.Write(append(b, 0)); err != nil {
 		return err
 	}
+
 	for {
 		b, err := p.from.ReadBytes(0)
 		if err != nil {

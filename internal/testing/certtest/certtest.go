@@ -33,6 +33,7 @@ func Write(t testing.TB, dir string, template x509.Certificate, issuer *tls.Cert
 			t.Fatal(err)
 		}
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	check(err)
 	if template.NotBefore.IsZero() {
@@ -44,10 +45,12 @@ func Write(t testing.TB, dir string, template x509.Certificate, issuer *tls.Cert
 	if issuer == nil {
 		issuer = &tls.Certificate{Leaf: &template, PrivateKey: key}
 	}
+
 	cert, err := x509.CreateCertificate(rand.Reader, &template, issuer.Leaf, &key.PublicKey, issuer.PrivateKey)
 	check(err)
 	secret, err := x509.MarshalPKCS8PrivateKey(key)
 	check(err)
+
 	p := Pair{CertFile: filepath.Join(dir, "crt"), KeyFile: filepath.Join(dir, "key")}
 	check(os.WriteFile(p.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}), 0o600))
 	check(os.WriteFile(p.KeyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: secret}), 0o600))

@@ -85,6 +85,7 @@ func Keys(users int) map[string]string {
 		"plan/p7/seats":  "50",
 		"maintenance":    "off",
 	}
+
 	for _, group := range []struct {
 		key, value string
 		count      int

@@ -42,12 +42,14 @@ func New(t *testing.T) *Disk {
 	if err := errors.Join(os.WriteFile(d.image, nil, 0o600), os.Truncate(d.image, 500<<20)); err != nil {
 		t.Fatal(err)
 	}
+
 	if out, err := exec.Command(need.Program(t, "mkfs.ext4"), "-q", "-J", "size=4", d.image).CombinedOutput(); err != nil {
 		t.Fatalf("mkfs.ext4: %v: %s", err, out)
 	}
 	if err := d.mount(); err != nil {
 		t.Skipf("no loop device: %v", err)
 	}
+
 	t.Cleanup(func() {
 		if err := d.unmount(); err != nil {
 			t.Error(err)
@@ -126,6 +128,7 @@ func (d *Disk) FillPool() (empty func()) {
 	if err := d.allocateJournal(); err != nil {
 		d.t.Fatal(err)
 	}
+
 	filler := filepath.Join(filepath.Dir(d.image), "filler")
 	f, err := os.Create(filler)
 	for block := make([]byte, 4096); err == nil; {
@@ -135,6 +138,7 @@ func (d *Disk) FillPool() (empty func()) {
 	if !errors.Is(err, unix.ENOSPC) {
 		d.t.Fatal(err)
 	}
+
 	return func() {
 		d.t.Helper()
 		if err := os.Remove(filler); err != nil {
@@ -149,11 +153,13 @@ func (d *Disk) allocateJournal() error {
 	if err := unix.Statfs(d.Dir, &st); err != nil {
 		return err
 	}
+
 	// The journal is inode 8.
 	blocks, err := exec.Command(need.Program(d.t, "debugfs"), "-R", "blocks <8>", d.image).Output()
 	if err != nil || len(blocks) == 0 {
 		return errors.Join(errors.New("debugfs finds no journal"), err)
 	}
+
 	image, err := os.OpenFile(d.image, os.O_WRONLY, 0)
 	if err != nil {
 		return err
@@ -231,6 +237,7 @@ func mount(dir string, what ...string) (unmount func() error, err error) {
 	keeper := exec.Command("sh", append([]string{"-c", `mount "$@" "$0" && echo mounted && cat
 		fsfreeze -u "$0"; umount "$0" || umount -l "$0"`, dir}, what...)...)
 	keeper.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // a Ctrl-C must not reach it
+
 	in, err := keeper.StdinPipe()
 	if err != nil {
 		return nil, err
@@ -242,6 +249,7 @@ func mount(dir string, what ...string) (unmount func() error, err error) {
 	if err := keeper.Start(); err != nil {
 		return nil, err
 	}
+
 	unmount = func() error { return errors.Join(in.Close(), keeper.Wait()) }
 	if _, err := out.Read(make([]byte, 1)); err != nil {
 		return nil, errors.Join(errors.New("mount failed"), unmount())

@@ -57,6 +57,7 @@ func Run(t *testing.T, env []string, args ...string) Result {
 		}
 	}
 	cmd.Env = append(cmd.Env, env...)
+
 	var out, errOut bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &errOut
 	err := cmd.Run()
@@ -107,6 +108,7 @@ func StartAtTerminal(t *testing.T, cmd *exec.Cmd) *Screen {
 		t.Skip(err)
 	}
 	t.Cleanup(func() { _ = keys.Close() })
+
 	if err := unix.IoctlSetPointerInt(int(keys.Fd()), unix.TIOCSPTLCK, 0); err != nil {
 		t.Fatal(err)
 	}
@@ -119,11 +121,13 @@ func StartAtTerminal(t *testing.T, cmd *exec.Cmd) *Screen {
 		t.Fatal(err)
 	}
 	defer func() { _ = terminal.Close() }()
+
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = terminal, terminal, terminal
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	s := &Screen{keys: keys}
 	go func() {
 		for b := make([]byte, 4096); ; {
@@ -150,6 +154,7 @@ func Watch(ctx context.Context, t *testing.T, args ...string) (lines chan string
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	lines = make(chan string, 10_000)
 	go func() {
 		defer close(lines)
@@ -173,6 +178,7 @@ func WatchKey(t *testing.T, program string, n *group.Node) (await func(text stri
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cmd := exec.Command(program, "watch", "k", "--admin", n.Admin, "--exec", "sed 's/^/exec /'")
 	cmd.Stdout, cmd.Stderr = out, out
 	if err := errors.Join(cmd.Start(), out.Close()); err != nil {
@@ -183,6 +189,7 @@ func WatchKey(t *testing.T, program string, n *group.Node) (await func(text stri
 			t.Errorf("watch ends with %v", err)
 		}
 	})
+
 	var output []byte
 	contains := func(text string) (err error) {
 		output, err = os.ReadFile(out.Name())
@@ -191,10 +198,12 @@ func WatchKey(t *testing.T, program string, n *group.Node) (await func(text stri
 		}
 		return nil
 	}
+
 	poll.For(t, "the watch has begun", func() error {
 		SetSoon(t, n, "on")
 		return contains(`"value":"on"`)
 	})
+
 	return func(text string) string {
 		t.Helper()
 		poll.For(t, "watch prints "+text, func() error { return contains(text) })

@@ -30,6 +30,7 @@ func Main(m *testing.M) {
 		log.Fatal(err)
 	}
 	defer func() { _ = dir.Remove() }()
+
 	binary, err = program.Install(dir.Path)
 	err = errors.Join(err,
 		os.Chmod(dir.Path, 0o755), // an ordinary user runs the program, too
@@ -39,6 +40,7 @@ func Main(m *testing.M) {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	// A shell ignores SIGINT in its background jobs, and their children inherit that. They do not inherit a handler.
 	if signal.Ignored(os.Interrupt) {
 		signal.Notify(make(chan os.Signal, 1), os.Interrupt)
@@ -74,11 +76,13 @@ func Admit(t *testing.T) {
 			return
 		}
 	}
+
 	_, leaveQueue, err := program.LockCache("slots") // only the first test in the queue polls
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer leaveQueue()
+
 	for ; ; time.Sleep(50 * time.Millisecond) {
 		for slot := range slots {
 			_, release, err := program.TryLockCache(fmt.Sprint("slots/", slot))

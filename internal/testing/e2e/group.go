@@ -27,6 +27,7 @@ func NewGroup(t *testing.T, o group.Options) *group.Group {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		for _, n := range g.Nodes() {
 			if n.Running() && !t.Failed() {
@@ -117,6 +118,7 @@ func WantAtFault(t *testing.T, n *group.Node, words string) {
 		}
 		return err
 	})
+
 	for path, want := range map[string]int{
 		"/readyz":                             http.StatusServiceUnavailable,
 		"/readyz?exclude=table":               http.StatusOK,
@@ -126,9 +128,11 @@ func WantAtFault(t *testing.T, n *group.Node, words string) {
 			t.Errorf("%s of node %d: %d %s", path, n.ID, status, body)
 		}
 	}
+
 	if out := MustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
 		t.Errorf("PostgreSQL says %q", out)
 	}
+
 	for _, call := range []string{
 		"select raftable('k', 'lost')",
 		"set raftable.consistency = linearizable; select raftable('k')",

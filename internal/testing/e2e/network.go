@@ -34,11 +34,13 @@ func (w *Network) ListenAddress(n *group.Node) string {
 		w.Fatal(err)
 	}
 	address := net.JoinHostPort("127.0.0.2", port)
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.relays[n.Raft] != nil {
 		return address
 	}
+
 	l, err := net.Listen("tcp", n.Raft)
 	if err != nil {
 		w.Fatal(err)
@@ -64,11 +66,13 @@ func (w *Network) forward(caller net.Conn, to string, number uint64) {
 		return
 	}
 	from := uint64(begin[callerOffset])
+
 	node, err := net.Dial("tcp", to)
 	if err != nil {
 		return
 	}
 	defer func() { _ = node.Close() }()
+
 	relay := func(to, from net.Conn, b []byte, ends ...uint64) {
 		defer func() { _, _ = to.Close(), from.Close() }()
 		for rest := make([]byte, 64<<10); ; {

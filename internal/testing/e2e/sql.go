@@ -67,6 +67,7 @@ func Table(ctx context.Context, url string) ([][2]string, error) {
 		return nil, err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
 	rows, err := conn.Query(ctx, "select key, value from raftable()")
 	if err != nil {
 		return nil, err
@@ -149,12 +150,14 @@ func (c Session) sendCancel(n *group.Node) {
 	if err != nil {
 		c.Fatal(err)
 	}
+
 	conn, err := net.Dial("tcp", n.Listen)
 	if err != nil {
 		c.Fatal(err)
 	}
 	defer func() { _ = conn.Close() }()
 	_ = conn.SetDeadline(time.Now().Add(poll.Limit))
+
 	if _, err := conn.Write(request); err != nil {
 		c.Fatal(err)
 	}
@@ -179,6 +182,7 @@ func ConnectTo(t *testing.T, url string) Session {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol
 	conn, err := pgx.ConnectConfig(t.Context(), cfg)
 	if err != nil {

@@ -93,6 +93,7 @@ func (w *PgxWriter) Set(ctx context.Context, url, key, value string) error {
 		}
 		w.Conn, w.url = conn, url
 	}
+
 	_, err := w.Conn.Exec(ctx, "select raftable($1, $2)", w.Mode, key, value)
 	return err
 }
@@ -118,6 +119,7 @@ func StartWriters(t *testing.T, g *group.Group, acks *Acknowledged) (stop func()
 			writer(ctx, t, g, name, w.Set, acks)
 		})
 	}
+
 	wg.Go(func() {
 		writer(ctx, t, g, "psql", func(ctx context.Context, url, key, value string) error {
 			_, err := Psql(ctx, url, "select raftable('"+key+"', '"+value+"')")
@@ -137,6 +139,7 @@ func CheckAcknowledged(t *testing.T, g *group.Group, acks *Acknowledged) {
 			if err != nil {
 				return err
 			}
+
 			found := map[string]string{}
 			for _, kv := range rows {
 				found[kv[0]] = kv[1]
@@ -146,6 +149,7 @@ func CheckAcknowledged(t *testing.T, g *group.Group, acks *Acknowledged) {
 					return fmt.Errorf("%s is %q, %q was acknowledged", key, found[key], value)
 				}
 			}
+
 			for key, value := range found {
 				if _, number, _ := strings.Cut(key, "-"); value != "value-"+number {
 					t.Fatalf("%s is %q, which nobody wrote", key, value)

@@ -46,11 +46,13 @@ func (c *Client) Run(ctx context.Context, call func(context.Context, *pgx.Conn) 
 			c.record(ctx, began, err)
 			continue
 		}
+
 		for ; err == nil && ctx.Err() == nil; Sleep(ctx, c.Pause) {
 			began := time.Now()
 			err = call(ctx, conn)
 			c.record(ctx, began, err)
 		}
+
 		closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), closeLimit)
 		_ = conn.Close(closing)
 		cancel()
@@ -98,6 +100,7 @@ func (c *Client) Success(t time.Time) (ended time.Time) {
 func Await(ctx context.Context, clients []*Client, t time.Time) (ended []time.Time, err error) {
 	ctx, cancel := context.WithTimeout(ctx, awaitLimit)
 	defer cancel()
+
 	for _, c := range clients {
 		at := c.Success(t)
 		for ; at.IsZero(); at = c.Success(t) {
@@ -121,6 +124,7 @@ func Longest(clients []*Client, t time.Time) (longest time.Duration) {
 			}
 		}
 	}
+
 	slices.SortFunc(ended, time.Time.Compare)
 	for i := 1; i < len(ended); i++ {
 		if ended[i].After(t) {

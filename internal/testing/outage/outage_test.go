@@ -17,6 +17,7 @@ func TestResults(t *testing.T) {
 		},
 	}
 	both := []*Client{first, second}
+
 	if got := second.Success(at(25)); got != at(80) {
 		t.Errorf("the second client succeeds at %v", got)
 	}
@@ -26,15 +27,18 @@ func TestResults(t *testing.T) {
 	if ended, err := Await(t.Context(), both, at(25)); err != nil || ended[0] != at(100) || ended[1] != at(80) {
 		t.Errorf("they succeed at %v, %v", ended, err)
 	}
+
 	if got := Longest(both, at(0)); got != 50*time.Millisecond {
 		t.Errorf("the longest time without a successful call is %v", got)
 	}
 	if got := Longest(both, at(80)); got != 20*time.Millisecond {
 		t.Errorf("later, it is %v", got)
 	}
+
 	if got := Errors(both); !maps.Equal(got, map[string]int{"57P01": 1, "no connection": 1}) {
 		t.Errorf("errors: %v", got)
 	}
+
 	all := []time.Duration{3, 1, 2, 5, 4}
 	if Percentile(all, 0) != 1 || Percentile(all, 50) != 3 || Percentile(all, 100) != 5 || all[0] != 3 {
 		t.Errorf("percentiles of %v: %v, %v, %v", all, Percentile(all, 0), Percentile(all, 50), Percentile(all, 100))

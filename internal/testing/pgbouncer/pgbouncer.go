@@ -80,9 +80,11 @@ func Start(o Options) (*Pooler, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := p.launch(o, port); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(p.dir))
 	}
+
 	for end := time.Now().Add(poll.Limit); ; time.Sleep(10 * time.Millisecond) {
 		c, err := net.Dial("tcp", p.Addr)
 		if err == nil {
@@ -100,6 +102,7 @@ func (p *Pooler) launch(o Options, port int) error {
 	if err != nil {
 		return err
 	}
+
 	login := "user"
 	if o.OwnUsers {
 		login = "auth_user"
@@ -108,6 +111,7 @@ func (p *Pooler) launch(o Options, port int) error {
 	if o.Password != "" {
 		database += " password='" + strings.ReplaceAll(o.Password, "'", "''") + "'"
 	}
+
 	lines := append([]string{
 		"[databases]", database, "[pgbouncer]", "listen_addr = 127.0.0.1", fmt.Sprint("listen_port = ", port),
 		"unix_socket_dir =", "auth_type = any",
@@ -115,10 +119,12 @@ func (p *Pooler) launch(o Options, port int) error {
 	if os.Geteuid() == 0 { // PgBouncer refuses to run as root
 		lines = append(lines, "user = postgres")
 	}
+
 	file := filepath.Join(p.dir, "pgbouncer.ini")
 	if err := os.WriteFile(file, []byte(strings.Join(lines, "\n")+"\n"), 0o600); err != nil {
 		return err
 	}
+
 	cmd := exec.Command(cmp.Or(o.Program, Program()), file)
 	cmd.Stdout, cmd.Stderr = &p.log, &p.log
 	p.process, err = child.Start(cmd, syscall.SIGKILL)

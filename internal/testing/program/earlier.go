@@ -16,11 +16,13 @@ func Earlier(t *testing.T, commit string) string {
 	if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
 		t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
 	}
+
 	dir, unlock, err := LockCache(commit)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer unlock()
+
 	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; `+
 		`cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
 	if out, err := build.CombinedOutput(); err != nil {

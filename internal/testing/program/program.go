@@ -28,17 +28,20 @@ func Install(dir string) (path string, err error) {
 	if Race() {
 		name = "program-race"
 	}
+
 	cache, unlock, err := LockCache(name)
 	if err != nil {
 		return "", err
 	}
 	defer unlock()
+
 	// Go does not link the program again if the file is up to date, and replaces the file otherwise.
 	built := filepath.Join(cache, "raftproxy")
 	_, err = run("go", "build", "-buildvcs=false", "-ldflags=-w", fmt.Sprint("-race=", Race()), "-o", built, Package)
 	if err != nil {
 		return "", err
 	}
+
 	// Other users may not reach the cache, and the tests of another checkout may replace the file.
 	path = filepath.Join(dir, "raftproxy")
 	if os.Link(built, path) != nil {
@@ -94,10 +97,12 @@ func lockCache(name string, how int) (dir string, unlock func(), err error) {
 	if err != nil {
 		cache = os.TempDir()
 	}
+
 	dir = filepath.Join(cache, "raftproxy-tests", name)
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return "", nil, err
 	}
+
 	f, err := os.Open(dir)
 	if err != nil {
 		return "", nil, err

@@ -71,6 +71,7 @@ func (n *Network) transmit(r route) {
 	time.AfterFunc(time.Duration(len(packet))*time.Second/time.Duration(rate), func() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
+
 		p.deliver(packet, time.Now())
 		p.unsent[0] = p.unsent[0][len(packet):]
 		if len(p.unsent[0]) == 0 {
@@ -79,6 +80,7 @@ func (n *Network) transmit(r route) {
 		if p.stalled || passed(p.resetAt) {
 			p.unsent = nil
 		}
+
 		n.turns[r] = n.turns[r][1:]
 		if len(p.unsent) > 0 {
 			n.turns[r] = append(n.turns[r], p)

@@ -18,6 +18,7 @@ func (s *signal) wakeBy(t time.Time) {
 	if t.IsZero() || !s.due.IsZero() && !t.Before(s.due) {
 		return
 	}
+
 	s.due = t
 	if s.timer != nil {
 		s.timer.Reset(time.Until(t))

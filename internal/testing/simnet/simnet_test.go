@@ -75,6 +75,7 @@ func TestThrottledLink(t *testing.T) {
 		if took := time.Since(begin); took < 50*time.Millisecond || took > 70*time.Millisecond {
 			t.Errorf("a small write took %v", took)
 		}
+
 		expect(t, transfer(a2, b2, 1e6), nil)
 		data, err := io.ReadAll(b1)
 		if took := time.Since(begin); len(data) != 1e6 || err != nil || took.Truncate(time.Second) != 20*time.Second {
@@ -124,6 +125,7 @@ func TestLargePacketsAreLost(t *testing.T) {
 		_, err := a.Write(make([]byte, 1401))
 		expect(t, err, nil)
 		expect(t, transfer(b, a, 5000), nil)
+
 		w.Host("a").LoseAbove(0)
 		n, err := a.Write(make([]byte, 1e6))
 		expect(t, err, os.ErrDeadlineExceeded)

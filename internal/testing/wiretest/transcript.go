@@ -45,6 +45,7 @@ func (t *Transcript) Line(typ byte, body []byte) string {
 	case pgwire.CopyData:
 		return "d " + t.Quote(body)
 	}
+
 	if len(body) == 0 {
 		return string(typ)
 	}
@@ -62,6 +63,7 @@ func (t *Transcript) rowDescription(b []byte) string {
 		if strings.ContainsAny(name, " :\"\n") || strings.ContainsFunc(name, func(r rune) bool { return r > '~' }) {
 			name = strconv.Quote(name)
 		}
+
 		u16 := func(at int) uint16 { return binary.BigEndian.Uint16([]byte(f[at : at+2])) }
 		u32 := func(at int) uint32 { return binary.BigEndian.Uint32([]byte(f[at : at+4])) }
 		fmt.Fprintf(&line, " %s:%s:%d:%d:%d", name, t.Type(u32(6)), int16(u16(10)), int32(u32(12)), u16(16))

@@ -31,6 +31,7 @@ func check(file string) error {
 	if err != nil {
 		return err
 	}
+
 	scheme := runtime.NewScheme()
 	for _, add := range []func(*runtime.Scheme) error{corev1.AddToScheme, appsv1.AddToScheme, policyv1.AddToScheme} {
 		if err := add(scheme); err != nil {
@@ -39,6 +40,7 @@ func check(file string) error {
 	}
 	strict := json.NewSerializerWithOptions(json.DefaultMetaFactory, scheme, scheme,
 		json.SerializerOptions{Yaml: true, Strict: true})
+
 	documents := yaml.NewDocumentDecoder(io.NopCloser(bytes.NewReader(b)))
 	defer func() { _ = documents.Close() }()
 	for {

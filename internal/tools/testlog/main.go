@@ -39,6 +39,7 @@ func run(args []string) error {
 		return err
 	}
 	defer file.Close()
+
 	var earlier []result
 	for d := json.NewDecoder(file); d.More(); {
 		var r result
@@ -47,6 +48,7 @@ func run(args []string) error {
 		}
 		earlier = append(earlier, r)
 	}
+
 	switch args[0] {
 	case "read":
 		return record(file, os.Stdin, os.Stdout, os.Stdout)
@@ -127,6 +129,7 @@ func checkSkips(results []result, list io.Reader) error {
 	if err != nil {
 		return err
 	}
+
 	lines := skips(results)
 	for pattern := range strings.SplitSeq(string(text), "\n") {
 		if pattern == "" || strings.HasPrefix(pattern, "#") {
@@ -138,6 +141,7 @@ func checkSkips(results []result, list io.Reader) error {
 		}
 		lines = slices.DeleteFunc(lines, allowed.MatchString)
 	}
+
 	if len(lines) > 0 {
 		return errors.New("these tests must not be skipped:\n" + strings.Join(lines, "\n"))
 	}
@@ -152,9 +156,11 @@ func summarize(out io.Writer, results []result) {
 	for _, r := range results[:min(len(results), slowestCount)] {
 		_, _ = fmt.Fprintf(out, "%7.1f s  %s %s\n", r.Seconds, r.shortPackage(), r.Test)
 	}
+
 	for _, line := range skips(results) {
 		_, _ = fmt.Fprintln(out, "skipped:", line)
 	}
+
 	for _, r := range results {
 		for _, line := range r.Failed[:min(len(r.Failed), shownMessages)] {
 			_, _ = fmt.Fprintln(out, "failed:", r.shortPackage(), line)

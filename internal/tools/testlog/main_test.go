@@ -38,16 +38,19 @@ func TestWhole(t *testing.T)   { t.Log("quiet") }
 func TestSkipped(t *testing.T) { t.Skip("no root") }
 func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+need.RepeatAttr+
 		`", "true"); t.Skip("takes long") }) }`)
+
 	var out strings.Builder
 	results, err := parse(strings.NewReader(run), &out, &out)
 	if rest := shortened(results)["sample"]; err != nil || !slices.Equal(rest, []string{"TestShort"}) {
 		t.Errorf("the rest is %q: %v", rest, err)
 	}
+
 	summarize(&out, results)
 	if s := out.String(); !strings.Contains(s, "no root") || !strings.Contains(s, "sample TestWhole") ||
 		strings.Contains(s, "quiet") || strings.Contains(s, "takes long") {
 		t.Errorf("the report is:\n%s", s)
 	}
+
 	err = checkSkips(results, strings.NewReader("# no root\n\nanother reason\n"))
 	if err == nil || !strings.Contains(err.Error(), "TestSkipped") {
 		t.Errorf("a skip that is not allowed causes the error %v, want its name", err)
@@ -55,6 +58,7 @@ func TestShort(t *testing.T)   { t.Run("part", func(t *testing.T) { t.Attr("`+ne
 	if err := checkSkips(results, strings.NewReader("^sample TestSkipped: .*no root$\n")); err != nil {
 		t.Errorf("an allowed skip causes an error: %v", err)
 	}
+
 	for _, incomplete := range []string{"", run[:len(run)/2]} {
 		if _, err := parse(strings.NewReader(incomplete), &out, &out); err == nil {
 			t.Errorf("no error for an incomplete run:\n%s", incomplete)

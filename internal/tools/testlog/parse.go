@@ -55,12 +55,14 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 	ended := 0
 	var reported time.Time
 	show := func(lines ...string) { _, _ = io.WriteString(out, strings.Join(lines, "")) }
+
 	for lines := bufio.NewReader(in); ; {
 		line, readErr := lines.ReadString('\n')
 		if readErr != nil {
 			show(line)
 			break
 		}
+
 		var e event
 		if json.Unmarshal([]byte(line), &e) != nil {
 			show(line) // from make, or from a program that it runs
@@ -70,11 +72,13 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 			show(e.Output) // from the compiler
 			continue
 		}
+
 		p := packages[e.Package]
 		if p == nil {
 			p = &running{make(map[string][]string), make(map[string]*result)}
 			packages[e.Package] = p
 		}
+
 		if reported.IsZero() {
 			reported = e.Time
 		} else if e.Time.Sub(reported) >= progressInterval {
@@ -83,6 +87,7 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 			names = strings.ReplaceAll(names, module, "")
 			_, _ = fmt.Fprintf(progress, "...\t%d tests have ended; running: %s\n", len(results), names)
 		}
+
 		switch {
 		case e.Action == "output":
 			if !strings.HasPrefix(e.Output, "=== ") && e.Output != "PASS\n" {
@@ -109,6 +114,7 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 			ended++
 		}
 	}
+
 	if len(packages) > 0 || ended == 0 {
 		err = errors.Join(err, errors.New("the tests have not run to their end"))
 	}
@@ -126,6 +132,7 @@ func (p *running) update(e event) *result {
 		r = &result{Package: e.Package, Test: top}
 		p.results[top] = r
 	}
+
 	switch e.Action {
 	case "run", "cont": // a parallel test continues when it is its turn
 		if !isSubtest {
@@ -141,11 +148,13 @@ func (p *running) update(e event) *result {
 			}
 			r.Skipped = append(r.Skipped, e.Test+": "+why)
 		}
+
 		for _, line := range p.output[e.Test] {
 			if e.Action == "fail" && message.MatchString(line) {
 				r.Failed = append(r.Failed, fmt.Sprintf("%s: %.300s", e.Test, strings.TrimSpace(line)))
 			}
 		}
+
 		delete(p.output, e.Test)
 		if !isSubtest {
 			r.Seconds = e.Time.Sub(r.began).Seconds()
