@@ -127,7 +127,7 @@ func TestMembersMeet(t *testing.T) {
 
 	names := server.ConnectionState().PeerCertificates[0].DNSNames
 	if !slices.Equal(names, []string{"member-1.raftproxy.internal"}) {
-		t.Errorf("member 2 met %q", names)
+		t.Errorf("the client's certificate has the names %q, want only that of member 1", names)
 	}
 }
 
@@ -146,12 +146,12 @@ func TestOpensslAgrees(t *testing.T) {
 		out, _ := exec.Command("openssl", "verify", "-x509_strict", "-purpose", tc.purpose, "-verify_hostname", tc.host,
 			"-CAfile", f.CA, f.Cert).CombinedOutput()
 		if !strings.Contains(string(out), tc.want) {
-			t.Errorf("%s for %s: %s", tc.purpose, tc.host, out)
+			t.Errorf("openssl verify, as %s for %s: got %s, want %q", tc.purpose, tc.host, out, tc.want)
 		}
 	}
 
 	if out, err := exec.Command("openssl", "pkey", "-check", "-noout", "-in", f.Key).CombinedOutput(); err != nil {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("openssl rejects the key: %v: %s", err, out)
 	}
 }
 
@@ -167,7 +167,7 @@ func TestNothingIsReplacedWithoutForce(t *testing.T) {
 	_, err = Issue(other, dir, 2, 10, false)
 	wantError(t, err, "ca.crt exists and belongs to another authority: choose another --out")
 	if !maps.Equal(before, tree(t, dir)) {
-		t.Error("files have changed")
+		t.Error("the refused calls have changed files, want no change")
 	}
 
 	// While a member changes to another authority, it trusts both. Issue must keep that.
@@ -202,12 +202,12 @@ func TestNeverHalf(t *testing.T) {
 	}
 
 	if _, err := Issue(dir, dir, 1, 10, true); err == nil {
-		t.Fatal("it wrote over a directory")
+		t.Fatal("Issue succeeded although a directory is in the way, want an error")
 	}
 	after := tree(t, dir)
 	maps.DeleteFunc(after, func(name, _ string) bool { return strings.HasPrefix(name, "member-1.key.new ") })
 	if !maps.Equal(before, after) {
-		t.Error("files have changed")
+		t.Error("the failed call has changed files, want no change")
 	}
 
 	if err := os.RemoveAll(obstacle); err != nil {
@@ -238,7 +238,7 @@ func TestEnsure(t *testing.T) {
 		"member-1/ca.crt -rw-r--r--", "member-1/member-1.crt -rw-r--r--", "member-1/member-1.key -rw-------",
 		"member-2/ca.crt -rw-r--r--", "member-2/member-2.crt -rw-r--r--", "member-2/member-2.key -rw-------")
 	if !maps.Equal(first, ensure(2)) {
-		t.Error("with nothing missing it changes files")
+		t.Error("Ensure has changed files although none was missing")
 	}
 
 	third := ensure(3, 3)
@@ -324,7 +324,7 @@ func TestCheck(t *testing.T) {
 		if tc.want != "" {
 			wantError(t, err, tc.want)
 		} else if err != nil {
-			t.Errorf("%s: %v", tc.name, err)
+			t.Errorf("%s: Check returns %v, want nil", tc.name, err)
 		}
 	}
 }
@@ -366,7 +366,7 @@ func TestAnAuthorityOfOnesOwn(t *testing.T) {
 		if err := f.Check(1); tc.want != "" {
 			wantError(t, err, tc.want)
 		} else if err != nil {
-			t.Errorf("%s: %v", tc.name, err)
+			t.Errorf("%s: Check returns %v, want nil", tc.name, err)
 		}
 	}
 }
@@ -376,7 +376,8 @@ func signed(
 	t *testing.T, template *x509.Certificate, by *tls.Certificate,
 ) (pair *tls.Certificate, certText, keyText string) {
 	t.Helper()
-	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().AddDate(0, 0, 1)
+	template.NotBefore = time.Now().Add(-time.Hour)
+	template.NotAfter = time.Now().AddDate(0, 0, 1)
 	cert, key, err := sign(template, by)
 	if err != nil {
 		t.Fatal(err)
@@ -420,10 +421,10 @@ func TestVerifyChain(t *testing.T) {
 	roots.AddCert(chain[0])
 	usage := x509.ExtKeyUsageServerAuth
 	if err := VerifyChain([]*x509.Certificate{chain[2], chain[1]}, roots, usage); err != nil {
-		t.Errorf("by way of another: %v", err)
+		t.Errorf("with the intermediate certificate: got %v, want nil", err)
 	}
 	var unknown x509.UnknownAuthorityError
 	if err := VerifyChain(chain[2:], roots, usage); !errors.As(err, &unknown) {
-		t.Errorf("without it: %v", err)
+		t.Errorf("without the intermediate certificate: got %v, want an unknown authority", err)
 	}
 }

@@ -21,7 +21,8 @@ func (w Writers) Role(key []byte) (role string, ok bool) {
 	longest := -1
 	for prefix, r := range w {
 		if len(prefix) > longest && strings.HasPrefix(string(key), prefix) {
-			longest, role = len(prefix), r
+			longest = len(prefix)
+			role = r
 		}
 	}
 	return role, role != ""

@@ -30,21 +30,23 @@ var NullKey = &sqlstate.Error{
 // Lease parses the duration of a lease, in seconds, and its token. An invalid duration becomes 0, which no lease can
 // have, and an invalid token becomes a number that no lease has.
 func Lease(ttl, token []byte) (time.Duration, uint64) {
-	last, number := DefaultLease, uint64(0)
+	duration := DefaultLease
 	if ttl != nil {
 		seconds, err := strconv.ParseFloat(string(ttl), 64)
-		if err != nil || !(math.Abs(seconds) <= math.MaxInt32) {
+		if err != nil || !(math.Abs(seconds) <= math.MaxInt32) { // the negation also catches NaN
 			seconds = 0
 		}
-		last = time.Duration(seconds * float64(time.Second))
+		duration = time.Duration(seconds * float64(time.Second))
 	}
+
+	var number uint64
 	if token != nil {
 		number, _ = strconv.ParseUint(string(token), 10, 64)
 		if number == 0 || number > math.MaxInt64 {
 			number = math.MaxUint64
 		}
 	}
-	return last, number
+	return duration, number
 }
 
 // Lock checks the name of a lock, and parses the timeout for acquiring it, in milliseconds. NULL stands for the usual

@@ -31,7 +31,7 @@ func TestLease(t *testing.T) {
 		{"1e300", "18446744073709551615", 0, nobody},
 	} {
 		if last, number := Lease(text(tc.ttl), text(tc.token)); last != tc.last || number != tc.number {
-			t.Errorf("%s, %s: %v, %d", tc.ttl, tc.token, last, number)
+			t.Errorf("Lease(%s, %s) = %v, %d; want %v, %d", tc.ttl, tc.token, last, number, tc.last, tc.number)
 		}
 	}
 }
@@ -50,7 +50,7 @@ func TestLock(t *testing.T) {
 			e = &sqlstate.Error{}
 		}
 		if wait != tc.wait || e.State != tc.state {
-			t.Errorf("%s, %s: %v, %s", tc.name, tc.timeout, wait, e.State)
+			t.Errorf("Lock(%s, %s) = %v, SQLSTATE %q; want %v, %q", tc.name, tc.timeout, wait, e.State, tc.wait, tc.state)
 		}
 	}
 }
@@ -65,12 +65,12 @@ func TestChanges(t *testing.T) {
 		timeout, _ := Integer(text(tc.timeout))
 		from, wait, e := Changes(since, timeout)
 		if e != nil || (from == nil) != (tc.from < 0) || (from != nil && *from != uint64(tc.from)) || wait != tc.wait {
-			t.Errorf("%s, %s: %v, %v, %v", tc.since, tc.timeout, from, wait, e)
+			t.Errorf("Changes(%s, %s) = %v, %v, %v; want %d, %v, nil", tc.since, tc.timeout, from, wait, e, tc.from, tc.wait)
 		}
 	}
 
 	negative := int64(-1)
 	if _, _, e := Changes(nil, &negative); e == nil || e.State != "22023" {
-		t.Errorf("a negative time: %v", e)
+		t.Errorf("a negative timeout: got %v, want SQLSTATE 22023", e)
 	}
 }

@@ -25,7 +25,7 @@ func TestAdd(t *testing.T) {
 		c, e := Add(text(tc.key), text(tc.n), text(tc.ttl))
 		want := change.Change{Kind: change.Add, Key: text(tc.key), Amount: tc.amount, TTL: tc.last}
 		if (e != nil && e.State != tc.state) || (e == nil && (tc.state != "" || !reflect.DeepEqual(c, want))) {
-			t.Errorf("%+v: %+v, %v", tc, c, e)
+			t.Errorf("Add(%s, %s, %s) = %+v, %v; want %+v, or SQLSTATE %q", tc.key, tc.n, tc.ttl, c, e, want, tc.state)
 		}
 	}
 }
@@ -36,7 +36,7 @@ func TestCompareAndSetAll(t *testing.T) {
 		Conditions: []change.Pair{{Key: text(""), Value: text("")}, {Key: text("b")}},
 		Writes:     []change.Pair{{Key: text("c")}, {Key: text("é"), Value: text("a\n\"")}}}
 	if e != nil || !reflect.DeepEqual(c, want) {
-		t.Errorf("%+v, %v", c, e)
+		t.Errorf("valid objects: got %+v, %v; want %+v", c, e, want)
 	}
 
 	for object, state := range map[string]string{
@@ -46,7 +46,7 @@ func TestCompareAndSetAll(t *testing.T) {
 	} {
 		for _, args := range [][2]string{{object, "{}"}, {"{}", object}} {
 			if _, e := CompareAndSetAll(text(args[0]), text(args[1])); e == nil || e.State != state {
-				t.Errorf("%q: %v", args, e)
+				t.Errorf("the arguments %q: got %v, want SQLSTATE %s", args, e, state)
 			}
 		}
 	}
@@ -70,7 +70,7 @@ func FuzzCompareAndSetAll(f *testing.F) {
 
 		var want map[string]any
 		if json.Unmarshal(object, &want) == nil && !reflect.DeepEqual(got, want) {
-			t.Errorf("%q: %v", object, got)
+			t.Errorf("the writes for %q are %v, want %v", object, got, want)
 		}
 	})
 }

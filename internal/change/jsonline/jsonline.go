@@ -15,7 +15,8 @@ const maxChange = 7999
 // AppendChange appends a change to the table in ASCII, for a watcher of the keys with a prefix. It omits a value that
 // would make the line too long.
 func AppendChange(dst []byte, c *history.Change, prefix []byte) []byte {
-	begin, end := len(dst), "}"
+	begin := len(dst)
+	end := "}"
 	if c.More(prefix) {
 		end = `,"more":true}`
 	}

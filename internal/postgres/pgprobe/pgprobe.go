@@ -115,15 +115,16 @@ var users = []string{"postgres", "raftproxy"}
 // Ask is like Ready, for a connection on which no startup packet has been sent. If the server requires TLS, conn must
 // already use it.
 func (a *Asker) Ask(conn net.Conn) error {
-	turned := int(a.rejected.Load())
-	if turned >= len(users) {
+	next := int(a.rejected.Load()) // index in users
+	if next >= len(users) {
 		if time.Since(*a.since.Load()) < retryAfter {
 			return checkAlive(conn)
 		}
-		turned = len(users) - 1
-		a.rejected.Store(uint32(turned))
+		next = len(users) - 1
+		a.rejected.Store(uint32(next))
 	}
-	if _, err := conn.Write(packet(protocol30, "user\x00"+users[turned]+"\x00database\x00postgres\x00\x00")); err != nil {
+
+	if _, err := conn.Write(packet(protocol30, "user\x00"+users[next]+"\x00database\x00postgres\x00\x00")); err != nil {
 		return err
 	}
 	kind, body, err := readMessage(conn)
@@ -147,7 +148,7 @@ func (a *Asker) Ask(conn net.Conn) error {
 		}
 		if strings.HasPrefix(code, "28") { // the class "invalid authorization specification"
 			a.since.Store(new(time.Now())) // first, because other calls read it after rejected
-			a.rejected.CompareAndSwap(uint32(turned), uint32(turned+1))
+			a.rejected.CompareAndSwap(uint32(next), uint32(next+1))
 		}
 		return nil
 	default:

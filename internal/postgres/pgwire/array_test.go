@@ -109,7 +109,7 @@ func FuzzArrayElements(f *testing.F) {
 		before := bytes.Clone(b)
 		elements, ok := ArrayElements(b, format)
 		if !bytes.Equal(b, before) {
-			t.Fatal("the message was changed in its place")
+			t.Fatalf("ArrayElements has modified its input: got %q, want %q", b, before)
 		}
 		if !ok || len(elements) == 0 {
 			return

@@ -88,7 +88,7 @@ func AppendBind(dst, portal, statement []byte, m *BindMessage, values [][]byte) 
 	dst = append(append(dst, portal...), 0)
 	dst = append(append(dst, statement...), 0)
 
-	// The added values are text. They only need formats if the client's list would give them another one, or none.
+	// The added values are text. So if the client's values are text, too, the message needs no list of formats.
 	switch n := len(m.Formats); {
 	case n == 0:
 		dst = append(dst, 0, 0)

@@ -81,7 +81,7 @@ func TestAppendBind(t *testing.T) {
 		b := AppendBind([]byte("before"), []byte("portal"), []byte("statement"), &in, c.more)
 
 		if typ, size := Header(b[6:]); typ != 'B' || size != len(b)-6 {
-			t.Errorf("%s: the header says %c and %d", c.what, typ, size)
+			t.Errorf("%s: the header has the type %c and the size %d, want B and %d", c.what, typ, size, len(b)-6)
 			continue
 		}
 		var got BindMessage
@@ -94,7 +94,7 @@ func TestAppendBind(t *testing.T) {
 			t.Errorf("%s: formats %v, want %v", c.what, got.Formats, c.want)
 		}
 		if !slices.Equal(got.ResultFormats, c.results) {
-			t.Errorf("%s: result formats %v", c.what, got.ResultFormats)
+			t.Errorf("%s: result formats %v, want %v", c.what, got.ResultFormats, c.results)
 		}
 		if a, b := elementsLine(got.Values), elementsLine(slices.Concat(c.params, c.more)); a != b {
 			t.Errorf("%s: values%s, want%s", c.what, a, b)

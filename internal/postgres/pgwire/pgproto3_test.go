@@ -66,7 +66,7 @@ func TestUseOfPgproto3(t *testing.T) {
 	})
 
 	if err != nil || used == 0 {
-		t.Errorf("%d uses found, %v", used, err)
+		t.Errorf("search for uses of pgproto3: got %d, %v; want at least one, and no error", used, err)
 	}
 }
 
@@ -76,7 +76,7 @@ func FuzzReadError(f *testing.F) {
 	f.Add([]byte("P99999999999\x00M"))
 	f.Fuzz(func(t *testing.T, body []byte) {
 		if e := ReadError(body); len(e.State)+len(e.Message)+len(e.Detail)+len(e.Hint) > len(body) {
-			t.Errorf("%q gives more than there is: %+v", body, e)
+			t.Errorf("ReadError(%q) = %+v, want no more text than the body has", body, e)
 		}
 	})
 }

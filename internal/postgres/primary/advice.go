@@ -149,10 +149,12 @@ func (v *view) remedyUnconfirmed(s Server) string {
 
 // describeOutdated is like describe, for a server that may lack writes.
 func (v *view) describeOutdated(i int) (reason, remedy string) {
-	s, r := v.servers[i], v.known
+	s := v.servers[i]
+	r := v.known
 	recorded := i == find(v.servers, r)
 	if v.primary >= 0 {
-		r.Server, r.Timeline = v.servers[v.primary].Address, max(r.Timeline, v.servers[v.primary].Timeline)
+		r.Server = v.servers[v.primary].Address
+		r.Timeline = max(r.Timeline, v.servers[v.primary].Timeline)
 	}
 
 	reason = fmt.Sprintf("accepts writes on timeline %d, but may lack writes made on the primary %s", s.Timeline, r.Server)
@@ -194,7 +196,9 @@ func remedyFor(f Failure) string {
 // hint suggests a remedy if there is no primary. It only suggests a promotion if the primary is down for all nodes.
 func (v *view) hint() string {
 	some := func(match func(Server) bool) bool { return slices.ContainsFunc(v.servers, match) }
-	at, objectors, unconfirmed := find(v.servers, v.known), v.objectors(), v.unconfirmed()
+	at := find(v.servers, v.known)
+	objectors := v.objectors()
+	unconfirmed := v.unconfirmed()
 	hiddenLeader := slices.IndexFunc(v.servers, func(s Server) bool {
 		return s.State == Silent && s.PatroniUp && s.Report.Leads
 	})

@@ -32,9 +32,11 @@ func (a *attendance) update(members []Member, inMajority bool, now time.Time) {
 	case !inMajority:
 		a.standing = outside
 	case a.standing == outside:
-		a.standing, a.joined = joining, now
+		a.standing = joining
+		a.joined = now
 	case a.standing == joining && now.Sub(a.joined) >= steadyTime:
-		a.standing, overdue = settled, true
+		a.standing = settled
+		overdue = true
 	}
 
 	before := a.present

@@ -44,10 +44,12 @@ type tally struct {
 func (b ballot) count(members []Member) (t tally) {
 	var voters, reachable, down int
 	for _, m := range members {
-		present, lost := m.Self || m.Reachable, slices.Contains(b.Down, m.Number)
+		present := m.Self || m.Reachable
+		lost := slices.Contains(b.Down, m.Number)
 		if m.Self {
 			// The caller has lost the primary, even if the ballot does not say so yet.
-			t.cast, lost = lost, true
+			t.cast = lost
+			lost = true
 		} else if present && slices.Contains(b.Up, m.Number) {
 			t.objectors = append(t.objectors, m.Number)
 		}
@@ -64,6 +66,7 @@ func (b ballot) count(members []Member) (t tally) {
 		}
 	}
 
-	t.quorum, t.majority = reachable > voters/2, down > voters/2
+	t.quorum = reachable > voters/2
+	t.majority = down > voters/2
 	return t
 }

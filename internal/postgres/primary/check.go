@@ -21,13 +21,15 @@ func Check(ctx context.Context, c Config) (all []Finding) {
 	defer cancel()
 	c.hosts = newHostTable(&c)
 
-	probes, servers := make([]*probe, len(c.Servers)), make([]Server, len(c.Servers))
+	probes := make([]*probe, len(c.Servers))
+	servers := make([]Server, len(c.Servers))
 	var wg sync.WaitGroup
 	for i := range probes {
 		wg.Go(func() {
 			p := newProbe(ctx, &c, i)
 			defer p.close()
-			probes[i], servers[i] = p, p.measure()
+			probes[i] = p
+			servers[i] = p.measure()
 			if a, ok := receive(p.patroni.pending, ctx.Done()); ok { // measure has not waited for this answer
 				p.patroni.accept(a)
 				p.patroni.apply(&servers[i])
@@ -37,13 +39,16 @@ func Check(ctx context.Context, c Config) (all []Finding) {
 	wg.Wait()
 
 	for i, s := range servers {
-		switch code := codeOf(probes[i].err); {
+		code := codeOf(probes[i].err)
+		transient := code == sqlstate.TooManyConnections || strings.HasPrefix(code, "57")
+		refusesOtherwise := code != "" && !transient // such as PgBouncer's 08P01
+		switch {
 		case probes[i].err == nil:
 		case s.Failure == QueryFails:
 			all = append(all, Finding{"upstream", s.Address + " " + s.Reason, howToQuery, true})
 		case s.Failure == Refuses:
 			all = append(all, Finding{"upstream-password", s.Address + " " + s.Reason, HowToLogIn, true})
-		case code != "" && code != sqlstate.TooManyConnections && !strings.HasPrefix(code, "57"): // such as PgBouncer's 08P01
+		case refusesOtherwise:
 			all = append(all,
 				Finding{"upstream-password", s.Address + " refuses raftproxy's login: " + s.Reason, HowToLogIn, true})
 		default:

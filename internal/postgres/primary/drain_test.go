@@ -101,9 +101,11 @@ func (l *lagTrial) runWith(seconds int, change func(*Server)) {
 			s.Started = int64(i + 1)
 			s.Position = 1_000_001 + 10*uint64(l.seconds)
 			if i == 0 {
-				s.State, s.Sends = Writable, true
+				s.State = Writable
+				s.Sends = true
 			} else {
-				s.State, s.Receives = Standby, true
+				s.State = Standby
+				s.Receives = true
 				s.Position -= l.rnd.Uint64N(trialMaxLag / 2)
 				change(&s)
 			}

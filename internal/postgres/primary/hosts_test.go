@@ -36,7 +36,8 @@ func TestUnresolvedName(t *testing.T) {
 				warning := `"host":"` + c.host + `","reason":"` + c.reason + `","addresses":["a"],"message":"cannot resolve`
 
 				s.startPatroni()
-				s.servers[0], s.patroni[0] = "db:5432", "http://api:8008"
+				s.servers[0] = "db:5432"
+				s.patroni[0] = "http://api:8008"
 				s.names.Store("db", "a")
 				s.names.Store("api", "a")
 				s.startNodes(1)

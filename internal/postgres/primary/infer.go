@@ -53,7 +53,8 @@ func (v *view) adopt(r Record, now time.Time) {
 	if r.Epoch != v.known.Epoch || r.Timeline != v.known.Timeline {
 		// Both observations refer to the previous primary.
 		for i := range v.past {
-			v.past[i].promoted, v.servers[i].Leaf = stopwatch{}, false
+			v.past[i].promoted = stopwatch{}
+			v.servers[i].Leaf = false
 		}
 	}
 
@@ -76,13 +77,15 @@ func (v *view) receive(e entry, now time.Time) {
 		v.adopt(e.Record, now)
 	}
 
-	v.group, v.loaded = e, true
+	v.group = e
+	v.loaded = true
 }
 
 // overrules reports whether the group's record beats a private one, whatever the servers do now. It does if it is at
 // least as new, or if a majority has barred the privately chosen server while the node was absent.
 func overrules(group, private Record) bool {
-	return !group.older(private) || group.Absences != private.Absences && group.bars(private.Server)
+	barredMeanwhile := group.Absences != private.Absences && group.bars(private.Server)
+	return !group.older(private) || barredMeanwhile
 }
 
 // infer is like step, for a cluster that is not managed. Each stage uses only the results of the stages before it.
@@ -90,7 +93,8 @@ func (v *view) infer(now time.Time) *entry {
 	// Where does this node stand in its group?
 	t := v.group.count(v.members)
 	v.link.advance(t.quorum, now)
-	v.attendance.update(v.members, t.quorum && !v.private() && v.link.state != isolated, now)
+	inMajority := t.quorum && !v.private() && v.link.state != isolated
+	v.attendance.update(v.members, inMajority, now)
 	v.voted.runIf(t.cast && t.quorum && !v.link.failing(), now)
 	v.consent = v.consentOf(t, now)
 
@@ -109,10 +113,12 @@ func (v *view) infer(now time.Time) *entry {
 	// Which servers get clients?
 	v.choose(next)
 	v.compareStandbys(now)
-	v.cutOff, v.fenced = v.primary < 0 && v.link.state == isolated && !t.quorum, false
+	v.cutOff = v.primary < 0 && v.link.state == isolated && !t.quorum
+	v.fenced = false
 
 	want := v.proposal(next, result)
-	if want.Record == v.group.Record && want.equal(v.group.ballot) && !v.needsAnswer() {
+	unchanged := want.Record == v.group.Record && want.equal(v.group.ballot)
+	if unchanged && !v.needsAnswer() {
 		return nil
 	}
 	return &want
@@ -168,7 +174,8 @@ func (v *view) next(now time.Time) Record {
 	}
 
 	v.markStrays()
-	at, c := find(v.servers, v.known), v.consent
+	at := find(v.servers, v.known)
+	c := v.consent
 	switch {
 	case at >= 0 && stale(v.servers[at]): // the primary was silent before it was recorded, which proves nothing
 		c = consent{}
@@ -177,12 +184,14 @@ func (v *view) next(now time.Time) Record {
 	}
 
 	next, pace := decide(v.servers, v.known, c)
-	if hasPatroni(v.servers) && v.known.Timeline > 0 && find(v.servers, next) != at {
+	movesPrimary := v.known.Timeline > 0 && find(v.servers, next) != at
+	if movesPrimary && hasPatroni(v.servers) {
 		next = v.known // a Patroni that answers is about to take over, and would undo a promotion by anyone else
 	}
 
 	if !next.equivalent(v.pending) {
-		v.pending, v.pendingSince = next, now
+		v.pending = next
+		v.pendingSince = now
 	}
 
 	if pace == steady && now.Sub(v.pendingSince) < steadyTime {
@@ -201,7 +210,8 @@ func hasPatroni(servers []Server) bool {
 func (v *view) markStrays() {
 	at := route(v.servers, v.known)
 	for i := range v.servers {
-		s, promoted := &v.servers[i], &v.past[i].promoted
+		s := &v.servers[i]
+		promoted := &v.past[i].promoted
 		switch {
 		case v.known.bars(s.Address): // the ban replaces the mark, so that another node can lift it
 			*promoted = stopwatch{}
@@ -260,8 +270,8 @@ func (v *view) proposal(next Record, result verdict) entry {
 // the recorded primary under this record.
 func (v *view) opinion() ballot {
 	at := find(v.servers, v.group.Record)
-	switch {
-	case len(v.members) == 0, at < 0 && v.unasked(), at >= 0 && !v.servers[at].At.After(v.changed):
+	notMeasured := (at < 0 && v.unasked()) || (at >= 0 && !v.servers[at].At.After(v.changed))
+	if len(v.members) == 0 || notMeasured {
 		return v.group.ballot
 	}
 	return v.group.with(v.members, lost(v.servers, v.group.Record))
@@ -271,5 +281,6 @@ func (v *view) opinion() ballot {
 // a promotion, the answer shows that the node has not missed a failover.
 func (v *view) needsAnswer() bool {
 	promotion := slices.ContainsFunc(v.past, func(p past) bool { return p.promoted.startedAfter(v.link.asked) })
-	return v.link.failing() || v.private() && v.link.state == untested || promotion
+	untestedPrivate := v.private() && v.link.state == untested // as after a start with a private record in the file
+	return v.link.failing() || untestedPrivate || promotion
 }

@@ -37,7 +37,8 @@ func viewIn(state string, known Record, e entry) *view {
 		case "unloaded":
 			v.loaded = false
 		case "departure":
-			v.attendance.present, v.members = []uint64{1, 2, 3}, membersOf("++-")
+			v.attendance.present = []uint64{1, 2, 3}
+			v.members = membersOf("++-")
 		default:
 			panic(word)
 		}
@@ -152,7 +153,7 @@ func TestPrivateRecord(t *testing.T) {
 		t.Errorf("after a start, %+v is proposed; want the group's record, to test the link", e)
 	}
 	if e := viewIn("connected", b, entry{a.absent(), votes("d..")}).measure("- 2 s", 0); e != nil {
-		t.Errorf("while the ballot is open, %+v is proposed", e)
+		t.Errorf("while the ballot is open, %+v is proposed; want no proposal", e)
 	}
 	v := viewIn("interrupted", b, entry{a, votes("dd.")})
 	v.measure("- - 3", 0)
@@ -213,7 +214,7 @@ func TestNoOpinionWithoutMembers(t *testing.T) {
 	v := viewOf(entry{on("a", 1), votes(".d.")})
 	v.members = nil
 	if e := v.measure("1 s s", 0); e != nil {
-		t.Errorf("%+v is proposed", e)
+		t.Errorf("without members, %+v is proposed; want no proposal", e)
 	}
 }
 
@@ -309,6 +310,6 @@ func TestLiftedBan(t *testing.T) {
 	v.measure("1 - s", steadyTime)
 	v.receive(entry{Record: on("a", 1)}, start.Add(time.Minute))
 	if e := v.measure("1 - s", time.Minute); e != nil {
-		t.Errorf("%+v is proposed", e)
+		t.Errorf("after the ban was lifted, %+v is proposed; want no proposal", e)
 	}
 }

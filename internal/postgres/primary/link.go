@@ -28,13 +28,15 @@ func (l *link) failing() bool { return l.state == interrupted || l.state == isol
 func (l *link) answered(yes bool, began, now time.Time) {
 	if !yes {
 		if !l.failing() {
-			l.state, l.since = interrupted, began
+			l.state = interrupted
+			l.since = began
 		}
 		return
 	}
 
 	if l.state != connected {
-		l.state, l.since = connected, now
+		l.state = connected
+		l.since = now
 	}
 	l.asked = began
 }

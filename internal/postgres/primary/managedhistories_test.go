@@ -44,17 +44,22 @@ func TestHistoriesWithPatroni(t *testing.T) {
 		}
 
 		w.note("everything is repaired")
-		p.paused, p.candidate = false, -1
+		p.paused = false
+		p.candidate = -1
 		for i := range p.agents {
 			w.heal(i)
-			p.agents[i].stopped, p.agents[i].expired = false, p.ownStore && p.agents[i].expired
-			p.agents[i].stalled, p.agents[i].firewall = false, isAnswered
-			w.servers[i].frozen, w.servers[i].failure = false, NoFailure
+			p.agents[i].stopped = false
+			p.agents[i].expired = p.ownStore && p.agents[i].expired
+			p.agents[i].stalled = false
+			p.agents[i].firewall = isAnswered
+			w.servers[i].frozen = false
+			w.servers[i].failure = NoFailure
 		}
 		w.pass(modelTTL, modelTTL)
 		w.wantServed()
 
-		w.patroni, w.moved = nil, w.now
+		w.patroni = nil
+		w.moved = w.now
 		w.forget()
 		w.wantServed()
 	})
@@ -85,9 +90,11 @@ func (w *world) happenUnderPatroni() {
 		w.note("node %d loses its data directory", i)
 		old := w.nodes[i]
 		w.nodes[i] = newWorldNode(savedRecords{})
-		w.nodes[i].cut, w.nodes[i].blind = old.cut || w.rnd.IntN(2) == 0, old.blind
+		w.nodes[i].cut = old.cut || w.rnd.IntN(2) == 0
+		w.nodes[i].blind = old.blind
 	case 5, 6:
-		a.stopped, a.leads = !a.stopped, false
+		a.stopped = !a.stopped
+		a.leads = false
 		w.note("Patroni on %c is stopped: %v", 'a'+i, a.stopped)
 	case 7:
 		expired := !a.expired
@@ -100,7 +107,8 @@ func (w *world) happenUnderPatroni() {
 		w.note("the cluster is paused: %v", p.paused)
 		if p.paused {
 			w.pass(modelLoop, 2*modelLoop)
-			a.stopped, a.leads = true, false
+			a.stopped = true
+			a.leads = false
 			w.note("Patroni on %c is stopped", 'a'+i)
 		}
 	case 9:
@@ -111,7 +119,8 @@ func (w *world) happenUnderPatroni() {
 		w.pass(0, 40*time.Second)
 		w.resume(i)
 	case 11: // a backup is restored, with or without a recovery
-		a.stopped, a.leads = true, false
+		a.stopped = true
+		a.leads = false
 		*s = worldServer{up: true, writable: true, timeline: s.timeline + w.rnd.Uint32N(2), started: w.start()}
 		w.detach(i)
 		w.note("Patroni on %c is stopped, and a backup is started on timeline %d", 'a'+i, s.timeline)
@@ -135,7 +144,8 @@ func (w *world) happenUnderPatroni() {
 		accepted := w.use(n, i)
 		if accepted {
 			r := run{n.servers[i].Started, n.servers[i].Timeline}
-			p.vouched[r], p.chosen[r] = true, true
+			p.vouched[r] = true
+			p.chosen[r] = true
 			p.lastChoice = r
 			p.lastChoiceAt = w.now
 		}
@@ -174,7 +184,8 @@ func (w *world) checkPermissions() {
 // zero if there is none. It judges by the true state of the world, as far as the node can reach it.
 func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 	p, n, s := w.patroni, w.nodes[index], w.servers[i]
-	readsStore, pause := p.ownStore && w.quorum(n), &p.pauses[index][i]
+	readsStore := p.ownStore && w.quorum(n)
+	pause := &p.pauses[index][i]
 	// A node that has not heard from the group since it lost its data directory cannot know which store is used.
 	otherStore := !p.ownStore || n.storedRevision == 0
 
@@ -255,7 +266,8 @@ func (w *world) checkAvailability() {
 			expiring := p.ownStore && (w.now.Sub(p.renewed) >= modelTTL-renewalSlack-slack || w.now.Sub(n.keys.at) > slack)
 			switch since := w.now.Sub(b.up); {
 			case b.passing.reached(serverTimeout+slack, w.now):
-				b.up, b.hanging = w.now, true
+				b.up = w.now
+				b.hanging = true
 				if n.primary != i {
 					w.fail("HAProxy would connect clients to %c, but node %d does not: %s", 'a'+i, index, n.reason())
 				}

@@ -100,7 +100,9 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 		return false, err
 	}
 
-	m.conn, m.address, m.ip = conn, address, ip
+	m.conn = conn
+	m.address = address
+	m.ip = ip
 	time.AfterFunc(loginInterval, func() {
 		m.turn <- struct{}{}
 		defer func() { <-m.turn }()

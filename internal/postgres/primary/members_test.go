@@ -42,7 +42,7 @@ func TestConfirmSetRole(t *testing.T) {
 			t.Fatal(err)
 		}
 		if member, err := members.confirm(t.Context(), pg.Addr(), "", claim); err != nil || member != step.want {
-			t.Errorf("after %s: %v, %v", step.sql, member, err)
+			t.Errorf("membership after %s: got %v, %v; want %v", step.sql, member, err, step.want)
 		}
 	}
 }
@@ -51,6 +51,6 @@ func TestConfirmSetRole(t *testing.T) {
 func TestDatabaseOwnerIsNotConfirmed(t *testing.T) {
 	claim := change.Membership{SessionUser: 1, CurrentUser: 1, Role: "pg_database_owner"}
 	if member, err := NewMembers(nil, "").Confirm(t.Context(), "", "", claim); !member || err != nil {
-		t.Errorf("%v, %v", member, err)
+		t.Errorf("membership in pg_database_owner: got %v, %v; want true, nil", member, err)
 	}
 }

@@ -11,7 +11,8 @@ func afterFailover() *view {
 	v := newView([]string{"a", "b"}, Record{System: "1", Timeline: 2, Server: "b", Started: 2}, 0)
 	v.observe(0, Server{Address: "a", State: Writable, System: "1", Timeline: 1, Started: 1})
 	v.observe(1, Server{Address: "b", State: Writable, System: "1", Timeline: 2, Started: 2})
-	v.primary, v.members = 1, []Member{{Number: 1, Self: true, Votes: true}}
+	v.primary = 1
+	v.members = []Member{{Number: 1, Self: true, Votes: true}}
 	return v
 }
 
@@ -47,7 +48,7 @@ func TestChoiceWithEarlierMember(t *testing.T) {
 
 		_, _, err := v.operatorChoice(c.server, time.Now())
 		if (err != nil) != c.refused || (err != nil && !strings.Contains(err.Error(), "member 3 runs an earlier version")) {
-			t.Errorf("%+v: %v", c, err)
+			t.Errorf("choice with %+v: got the error %v; want an error that names member 3: %v", c, err, c.refused)
 		}
 	}
 }

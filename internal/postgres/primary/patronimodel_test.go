@@ -110,7 +110,8 @@ func (w *world) cycle(i int) {
 		return
 	}
 
-	a.read, a.paused = w.now, p.paused
+	a.read = w.now
+	a.paused = p.paused
 	if !s.up && !p.paused {
 		s.writable = s.writable && p.holder == i
 		w.resume(i)
@@ -123,14 +124,17 @@ func (w *world) cycle(i int) {
 		p.holder = -1
 		w.demote(i)
 	case p.holder < 0 && w.runs(i) && (p.candidate == i || (p.candidate < 0 && (s.writable || !p.paused))):
-		p.holder, p.candidate, w.chosen = i, -1, i
+		p.holder = i
+		p.candidate = -1
+		w.chosen = i
 		w.note("%c takes the leader key", 'a'+i)
 	}
 
 	a.leads = p.holder == i
 	switch {
 	case a.leads:
-		p.renewed, p.renewal = w.now, p.renewal+1
+		p.renewed = w.now
+		p.renewal++
 		if !s.writable {
 			w.promote(i)
 		}
@@ -144,7 +148,9 @@ func (w *world) cycle(i int) {
 // demote restarts a server as a standby without a source.
 func (w *world) demote(i int) {
 	s := &w.servers[i]
-	s.writable, s.source, s.started = false, -1, w.start()
+	s.writable = false
+	s.source = -1
+	s.started = w.start()
 	w.note("%c is demoted", 'a'+i)
 }
 
@@ -189,7 +195,8 @@ type worldProbe struct {
 func (w *world) consult(n *worldNode, i int, s *Server) {
 	p, a := &n.probes[i], w.patroni.agents[i]
 	if s.State != p.last.State || s.Started != p.last.Started || s.Timeline != p.last.Timeline {
-		p.last, p.since = *s, w.now
+		p.last = *s
+		p.since = w.now
 	}
 
 	if s.State != Silent {
@@ -215,14 +222,24 @@ func (w *world) consult(n *worldNode, i int, s *Server) {
 		switch {
 		case leads:
 			seen := w.describe(i) // Patroni has a connection, even if raftproxy has none
-			seen.Address, seen.At, seen.Failure, seen.Patroni, seen.Scope = s.Address, s.At, s.Failure, Leads, "main"
-			*s, p.confirmed, p.unrefuted = seen, w.now, true
+			seen.Address = s.Address
+			seen.At = s.At
+			seen.Failure = s.Failure
+			seen.Patroni = Leads
+			seen.Scope = "main"
+			*s = seen
+			p.confirmed = w.now
+			p.unrefuted = true
 		case w.runs(i):
-			s.Patroni, s.Scope = DoesNotLead, "main"
+			s.Patroni = DoesNotLead
+			s.Scope = "main"
 		}
 	}
 
-	s.Since, s.Confirmed, s.Report, s.Configured = p.since, p.confirmed, p.report, p.configured
+	s.Since = p.since
+	s.Confirmed = p.confirmed
+	s.Report = p.report
+	s.Configured = p.configured
 	s.Unrefuted = p.unrefuted
 }
 
@@ -236,7 +253,9 @@ func (w *world) followPatroni(index int, n *worldNode) {
 		n.receiveKeys(w.keys(), n.scope(), w.now)
 	}
 	if n.confirmed.Scope != "" && n.confirmed != n.stored && n.storedRevision == w.revision {
-		w.confirmed, w.revision, w.changed = n.confirmed, w.revision+1, w.now
+		w.confirmed = n.confirmed
+		w.revision++
+		w.changed = w.now
 		w.note("node %d stores %+v", index, n.confirmed)
 	}
 }
@@ -256,7 +275,9 @@ func (w *world) keys() Keys {
 	}
 	if p.holder >= 0 {
 		name, m := string(rune('a'+p.holder)), p.agents[p.holder].member
-		all.TTL, all.Left, all.Values["leader"] = modelTTL, modelTTL-w.now.Sub(p.renewed), []byte(name)
+		all.TTL = modelTTL
+		all.Left = modelTTL - w.now.Sub(p.renewed)
+		all.Values["leader"] = []byte(name)
 		all.Renewal = p.renewal
 		all.Values["members/"+name] = fmt.Appendf(nil,
 			`{"conn_url":"postgres://%s","api_url":"url","role":"primary","state":"running","timeline":%d,"xlog_location":%d}`,

@@ -60,7 +60,7 @@ func TestSmartShutdown(t *testing.T) {
 		s.a.refuse("57P03")
 		time.Sleep(4 * time.Second)
 		if n := s.a.sessions(); n > 0 {
-			t.Errorf("%d sessions are open", n)
+			t.Errorf("%d sessions are open, want none", n)
 		}
 		s.wantPrimary("")
 		s.wantProblem("hot_standby")
@@ -76,7 +76,7 @@ func TestLockedDatabase(t *testing.T) {
 		s.a.with(func() { s.a.refusal, s.a.locked = "blocked", true })
 		s.wantPrimaryFor(4*time.Second+2*loginWait, "a")
 		if n := s.a.sessions(); n > 0 {
-			t.Errorf("%d sessions are open", n)
+			t.Errorf("%d sessions are open, want none", n)
 		}
 
 		last := s.a.logins.last()
@@ -106,7 +106,7 @@ func TestNames(t *testing.T) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(moment) {
 				told := s.nodes[0].told()
 				if i := slices.Index(told.Roles, Primary); (i < 0 && !mayWait) || (i >= 0 && told.Checked[i] != want+":5432") {
-					t.Fatalf("%+v", told)
+					t.Fatalf("the node reports %+v, want a primary on the machine %s", told, want)
 				}
 			}
 		}

@@ -92,8 +92,11 @@ func (r *resolver) refresh(ctx context.Context, host string) {
 
 	r.collect(nil)
 	if r.pending == nil && time.Since(r.began) >= pollInterval {
-		pending, parent, lookup := make(chan lookupResult, 1), r.ctx, r.hosts.resolve
-		r.pending, r.began = pending, time.Now()
+		pending := make(chan lookupResult, 1)
+		parent := r.ctx
+		lookup := r.hosts.resolve
+		r.pending = pending
+		r.began = time.Now()
 		go func() {
 			ctx, cancel := context.WithTimeout(parent, lookupTimeout)
 			defer cancel()
@@ -123,7 +126,8 @@ func (r *resolver) collect(done <-chan struct{}) {
 	}
 
 	old := r.ips
-	r.pending, r.err = nil, result.err
+	r.pending = nil
+	r.err = result.err
 	// Even "no such name" keeps the addresses: a public fallback server says that about internal names.
 	if result.err == nil {
 		r.ips = result.ips

@@ -51,7 +51,8 @@ func Unconfirm(value []byte) []byte {
 	if json.Unmarshal(value, &c) != nil || c.Scope == "" {
 		return value
 	}
-	c.Started, c.Chosen = 0, false
+	c.Started = 0
+	c.Chosen = false
 	value, _ = json.Marshal(c) // it cannot fail
 	return value
 }

@@ -30,7 +30,7 @@ func TestPauseClusters(t *testing.T) {
 	}
 
 	if got := PauseClusters(kv); !slices.Equal(got, []string{"/db/citus/1", "/service/main"}) {
-		t.Errorf("%q are paused", got)
+		t.Errorf("%q are paused, want /db/citus/1 and /service/main", got)
 	}
 	if !maps.EqualFunc(kv, want, func(got []byte, want string) bool { return string(got) == want }) {
 		t.Errorf("the keys are %q, want %q", kv, want)
@@ -47,9 +47,10 @@ func TestUnconfirm(t *testing.T) {
 		}
 		v := viewOf(entry{})
 		if err != nil || json.Unmarshal(value, &v.confirmed) != nil {
-			t.Fatal(value, err)
+			t.Fatalf("cannot encode and decode the confirmation %q: %v", value, err)
 		}
-		v.servers, v.keys = serversOf("1 - -", now), keys{scope: "main", at: now, paused: true}
+		v.servers = serversOf("1 - -", now)
+		v.keys = keys{scope: "main", at: now, paused: true}
 		v.step(now)
 		if (v.served() == "") != restored || !v.managed() {
 			t.Errorf("restored: %v, but the primary is %q, with %s", restored, v.served(), value)

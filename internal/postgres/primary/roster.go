@@ -80,7 +80,8 @@ func parseMember(name string, value []byte) patroniMember {
 
 // announces reports whether the member announces an address of s, or has reported its start time.
 func (m patroniMember) announces(s Server) bool {
-	return s.hasAddress(m.addresses) || m.found.started != 0 && m.found.started == s.Started
+	sameStart := m.found.started != 0 && m.found.started == s.Started
+	return s.hasAddress(m.addresses) || sameStart
 }
 
 // identifies is like announces, but also believes the name servers.
@@ -126,7 +127,8 @@ func (v *view) announcement(address string) (a announcement) {
 	}
 	for _, m := range v.roster {
 		if a.api != "" && m.api == a.api {
-			a.listed, a.noReaders = true, m.tags.has("noloadbalance")
+			a.listed = true
+			a.noReaders = m.tags.has("noloadbalance")
 		}
 	}
 	return a
@@ -182,7 +184,9 @@ func (f *Finder) followRoster(ctx context.Context) {
 	r := rosterReader{config: &f.config}
 	for {
 		f.mu.Lock()
-		scope, scopes, servers := f.view.scope(), f.view.scopes(), slices.Clone(f.view.servers)
+		scope := f.view.scope()
+		scopes := f.view.scopes()
+		servers := slices.Clone(f.view.servers)
 		f.mu.Unlock()
 
 		r.list(ctx, scope, scopes, servers)
@@ -227,7 +231,8 @@ func (r *rosterReader) list(ctx context.Context, scope string, scopes []string, 
 	for i, m := range members {
 		same := func(old patroniMember) bool { return old.api == m.api && slices.Equal(old.addresses, m.addresses) }
 		if at := slices.IndexFunc(r.members, same); at >= 0 {
-			members[i].found, members[i].pending = r.members[at].found, r.members[at].pending
+			members[i].found = r.members[at].found
+			members[i].pending = r.members[at].pending
 		}
 	}
 	r.members = members
@@ -256,7 +261,8 @@ func (r *rosterReader) ask(ctx context.Context, scope string, servers []Server) 
 		if configured := r.config.Patroni.APIs; len(configured) > 0 {
 			s.API = configured[i]
 		}
-		if s.Report.Scope == scope && s.Report.Current && time.Since(s.Report.At) < graceTime && s.API != "" {
+		storeWorks := s.Report.Scope == scope && s.Report.Current && time.Since(s.Report.At) < graceTime
+		if storeWorks && s.API != "" {
 			apis = append(apis, s.API)
 		}
 	}
@@ -268,7 +274,8 @@ func (r *rosterReader) ask(ctx context.Context, scope string, servers []Server) 
 		}
 		r.due = time.Now().Add(listBackoff)
 		if len(members) > 0 {
-			r.asked, r.due = members, time.Now().Add(listInterval)
+			r.asked = members
+			r.due = time.Now().Add(listInterval)
 		}
 	}
 	return slices.Clone(r.asked)
@@ -290,7 +297,8 @@ func (r *rosterReader) identify(ctx context.Context, servers []Server) {
 	defer cancel()
 	for i, m := range r.members {
 		if found, ok := receive(m.pending, waiting.Done()); ok {
-			r.members[i].found, r.members[i].pending = found, nil
+			r.members[i].found = found
+			r.members[i].pending = nil
 		}
 	}
 }

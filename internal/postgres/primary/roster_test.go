@@ -187,7 +187,7 @@ func TestTags(t *testing.T) {
 	} {
 		var all tags
 		if err := json.Unmarshal([]byte(text), &all); err != nil || all.noFailover() != noFailover {
-			t.Errorf("%s prevents a failover: %v, %v", text, !noFailover, err)
+			t.Errorf("%s prevents a failover: got %v, %v; want %v", text, all.noFailover(), err, noFailover)
 		}
 	}
 }

@@ -48,12 +48,16 @@ func TestStrayInCascade(t *testing.T) {
 // machine remains valid, although the old primary has been running all the time.
 func TestFailoverWithoutMajority(t *testing.T) {
 	scenario(t, func(w *world, wait func(time.Duration)) {
-		w.nodes[2].down, w.servers[2].up = true, false
+		w.nodes[2].down = true
+		w.servers[2].up = false
 		wait(time.Minute)
-		w.nodes[0].cut, w.nodes[0].blind, w.nodes[1].blind = true, [3]bool{false, true, true}, [3]bool{true}
+		w.nodes[0].cut = true
+		w.nodes[0].blind = [3]bool{false, true, true}
+		w.nodes[1].blind = [3]bool{true}
 		wait(20 * time.Second)
 		w.promote(1)
-		w.chosen, w.moved = 1, w.now
+		w.chosen = 1
+		w.moved = w.now
 		wait(time.Minute)
 	})
 }
@@ -63,12 +67,15 @@ func TestFailoverToFormerStray(t *testing.T) {
 	scenario(t, func(w *world, wait func(time.Duration)) {
 		w.promote(1)
 		wait(20 * time.Second)
-		w.nodes[0].down, w.nodes[2].down = true, true
+		w.nodes[0].down = true
+		w.nodes[2].down = true
 		w.follow(1, 0)
 		wait(30 * time.Second)
-		w.servers[0].up, w.servers[2].up = false, false
+		w.servers[0].up = false
+		w.servers[2].up = false
 		w.promote(1)
-		w.chosen, w.moved = 1, w.now
+		w.chosen = 1
+		w.moved = w.now
 		wait(time.Minute)
 		w.resume(0)
 	})
@@ -80,7 +87,8 @@ func TestStrayAfterPowerCut(t *testing.T) {
 	scenario(t, func(w *world, wait func(time.Duration)) {
 		for i, n := range w.nodes {
 			w.nodes[i] = newWorldNode(savedRecords{Record: n.known})
-			w.nodes[i].blind, w.nodes[i].cut = [3]bool{i == 1, i != 1, i == 1}, i == 1
+			w.nodes[i].blind = [3]bool{i == 1, i != 1, i == 1}
+			w.nodes[i].cut = i == 1
 			w.servers[i].started = w.start()
 		}
 		wait(time.Minute)

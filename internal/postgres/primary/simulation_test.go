@@ -55,7 +55,9 @@ func simulate(t *testing.T, test func(*testing.T, *simulation)) {
 			t: t, network: simnet.New(), servers: []string{"a", "b", "c"}, group: &fakeGroup{changed: make(chan struct{})},
 		}
 		s.confirmed = &fakeGroup{changed: make(chan struct{})}
-		s.a, s.b, s.c = s.startServer("a", Writable), s.startServer("b", Standby), s.startServer("c", Standby)
+		s.a = s.startServer("a", Writable)
+		s.b = s.startServer("b", Standby)
+		s.c = s.startServer("c", Standby)
 		test(t, s)
 	})
 }
@@ -382,7 +384,8 @@ func (s *fakeServer) sessions() (n int) {
 func (s *fakeServer) set(state State, timeline int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.state, s.timeline = state, timeline
+	s.state = state
+	s.timeline = timeline
 }
 
 // disconnect closes all connections.
@@ -458,7 +461,8 @@ func (g *fakeGroup) Store(ctx context.Context, value []byte, revision uint64) (b
 	if revision != g.revision {
 		return false, nil
 	}
-	g.value, g.revision = value, revision+1
+	g.value = value
+	g.revision = revision + 1
 	close(g.changed)
 	g.changed = make(chan struct{})
 	return true, nil

@@ -68,11 +68,14 @@ func (v *view) roles(now time.Time) Roles {
 		if reason := v.drainReason(i, now); reason != "" {
 			r.Draining[s.Address] = reason
 		}
-		r.Addresses, r.Roles = append(r.Addresses, s.Address), append(r.Roles, v.role(i, now))
-		r.Checked, r.Started = append(r.Checked, s.IP), append(r.Started, v.past[i].started)
+		r.Addresses = append(r.Addresses, s.Address)
+		r.Roles = append(r.Roles, v.role(i, now))
+		r.Checked = append(r.Checked, s.IP)
+		r.Started = append(r.Started, v.past[i].started)
 	}
 	if v.primary < 0 {
-		r.Hint, r.Unconfirmed = v.hint(), v.unconfirmed() >= 0
+		r.Hint = v.hint()
+		r.Unconfirmed = v.unconfirmed() >= 0
 	}
 	return r
 }
@@ -140,8 +143,10 @@ func (v *view) situationWithPatroni(s Server) situation {
 
 // situationWithoutPatroni is like situation, for any other server that accepts writes but is not the primary.
 func (v *view) situationWithoutPatroni(i int) situation {
-	s, r := v.servers[i], v.known
-	vacant, expected := v.primary < 0, i == v.expected
+	s := v.servers[i]
+	r := v.known
+	vacant := v.primary < 0
+	expected := i == v.expected
 	eligible := s.Timeline >= r.Timeline && !r.bars(s.Address)
 	stillRecorded := i == find(v.servers, r) && s.Timeline >= r.Timeline
 

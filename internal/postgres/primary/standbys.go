@@ -30,7 +30,10 @@ func (v *view) measuredPrimary() *Server {
 // trackStandby compares the new measurement of a server with the old one. A standby that replays WAL follows the
 // primary, unless compareStandbys finds that the WAL may come from another server.
 func (v *view) trackStandby(i int, old Server) {
-	s, p, primary := v.servers[i], &v.past[i].progress, v.measuredPrimary()
+	s := v.servers[i]
+	p := &v.past[i].progress
+	primary := v.measuredPrimary()
+
 	switch {
 	case s.State != Standby: // its progress is reset when it is a standby again
 	case old.State != Standby || old.Started != s.Started:
@@ -38,7 +41,9 @@ func (v *view) trackStandby(i int, old Server) {
 	case primary == nil || p.of != primary.Started: // there is nothing to compare with yet
 	case s.Position > old.Position:
 		p.stuck = 0
-		p.follows = p.follows || old.At.After(p.since) && (s.Receives || s.Timeline == primary.Timeline)
+		replayedSince := old.At.After(p.since) // both measurements are from the time of this primary
+		mayBeFromPrimary := s.Receives || s.Timeline == primary.Timeline
+		p.follows = p.follows || (replayedSince && mayBeFromPrimary)
 	case s.Position < primary.Position && primary.Position%walPage == 0:
 		// The primary may have written only a part of a record. It writes the rest within 15 s.
 		p.stuck += s.At.Sub(old.At) / 3
@@ -69,16 +74,21 @@ func (v *view) compareStandbys(now time.Time) {
 
 		switch {
 		case s.Position == primary.Position:
-			p.follows, p.ahead, p.stuck, p.lag = true, false, 0, 0
+			p.follows = true
+			p.ahead = false
+			p.stuck = 0
+			p.lag = 0
 		case s.Position < primary.Position:
 			p.ahead = false
-			p.follows = p.follows || s.Receives && s.Timeline == primary.Timeline
+			streamsOnTimeline := s.Receives && s.Timeline == primary.Timeline
+			p.follows = p.follows || streamsOnTimeline
 		case primary.At.After(s.At.Add(s.Took)): // otherwise the primary may have written this WAL since its measurement
 			p.ahead = true
 		}
 
 		// For example, the standby streams from a stray, or from a server that is not listed.
-		elsewhere := s.Position != primary.Position && (s.Receives && !primary.Sends || v.rivalSends())
+		otherSource := (s.Receives && !primary.Sends) || v.rivalSends()
+		elsewhere := s.Position != primary.Position && otherSource
 		if p.ahead || elsewhere || s.Timeline > primary.Timeline {
 			p.follows = false
 		}
@@ -96,7 +106,9 @@ func (v *view) rivalSends() bool {
 // unfit returns the reason why a standby gets no new readers, and a remedy. Both are empty if it gets them.
 func (v *view) unfit(i int) (reason, remedy string) {
 	const noReaders = "raftproxy does not route new clients to it. "
-	s, p := v.servers[i], v.past[i].progress
+	s := v.servers[i]
+	p := v.past[i].progress
+
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
 		return "is a standby that does not follow the primary",

@@ -217,7 +217,8 @@ func (s *supervisor) prepareNewcomer() (n *group.Node, config string, err error)
 	for args := n.Args()[1:]; len(args) > 0; args = args[1:] {
 		name, value, ok := strings.Cut(strings.TrimPrefix(args[0], "--"), "=")
 		if !ok {
-			value, args = args[1], args[1:]
+			value = args[1]
+			args = args[1:]
 		}
 		fmt.Fprintf(&yaml, "%s: %s\n", name, value)
 	}

@@ -149,7 +149,8 @@ func (g *Group) Newcomer() (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
-	n.Postgres, n.join = g.nodes[0].Postgres, g.nodes[0].Raft
+	n.Postgres = g.nodes[0].Postgres
+	n.join = g.nodes[0].Raft
 	return n, nil
 }
 

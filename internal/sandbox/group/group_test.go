@@ -103,14 +103,14 @@ func closeGroup(t *testing.T, g *Group, root string) {
 	}
 	for _, n := range g.Nodes() {
 		if n.Running() {
-			t.Errorf("node %d runs", n.ID)
+			t.Errorf("node %d still runs after Close", n.ID)
 		}
 	}
 	if left, err := os.ReadDir(root); err != nil || len(left) > 0 {
-		t.Errorf("left: %v, %v", left, err)
+		t.Errorf("the directory after Close: got %v, %v; want it to be empty", left, err)
 	}
 	if _, err := os.Stat(shm); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("left: %s", shm)
+		t.Errorf("%s still exists after Close", shm)
 	}
 }
 
@@ -142,12 +142,12 @@ func TestStart(t *testing.T) {
 
 	slices.Sort(addresses)
 	if unique := slices.Compact(slices.Clone(addresses)); len(unique) != 9 {
-		t.Errorf("addresses: %v", addresses)
+		t.Errorf("the addresses are %v, want 9 different ones", addresses)
 	}
 
 	leader, err := g.Leader(t.Context())
 	if err != nil || leader.ID != 2 {
-		t.Errorf("leader: %v, %v", leader, err)
+		t.Errorf("Leader: got %v, %v; want node 2", leader, err)
 	}
 }
 
@@ -203,10 +203,10 @@ func TestReturnsErrors(t *testing.T) {
 	_, err := Start(t.Context(), Options{Binary: os.Args[0], Nodes: 2, Dir: root})
 	if err == nil || !strings.Contains(err.Error(), "node 2 is not ready") ||
 		!strings.Contains(err.Error(), "something is wrong") {
-		t.Errorf("Start: %v", err)
+		t.Errorf("Start with a broken node: got %v, want an error with the node and its log", err)
 	}
 	if left, err := os.ReadDir(root); err != nil || len(left) > 0 {
-		t.Errorf("left: %v, %v", left, err)
+		t.Errorf("the directory after a failed start: got %v, %v; want it to be empty", left, err)
 	}
 }
 
@@ -235,6 +235,6 @@ func TestRestart(t *testing.T) {
 	}
 	script(t, scripts, "1", "broken")
 	if err := n.Start(t.Context()); err == nil || !strings.Contains(err.Error(), "something is wrong") {
-		t.Errorf("Start: %v", err)
+		t.Errorf("Start of a broken node: got %v, want an error with its log", err)
 	}
 }

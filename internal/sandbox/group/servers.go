@@ -28,7 +28,8 @@ func (g *Group) startPostgres(ctx context.Context) error {
 }
 
 func (n *Node) startPostgres(ctx context.Context) (err error) {
-	first, o := n.group.nodes[0].Postgres, n.group.o
+	first := n.group.nodes[0].Postgres
+	o := n.group.o
 	switch {
 	case o.Patroni:
 		n.Postgres, err = pgtest.NewPatroni(pgtest.PatroniOptions{

@@ -76,7 +76,9 @@ func (a account) reach(dir string) error {
 			return err
 		}
 		st, ok := info.Sys().(*syscall.Stat_t)
-		if !ok || info.Mode()&0o001 == 0 && (int(st.Uid) != a.uid || info.Mode()&0o100 == 0) {
+		openToAll := info.Mode()&0o001 != 0
+		openToAccount := ok && int(st.Uid) == a.uid && info.Mode()&0o100 != 0
+		if !ok || (!openToAll && !openToAccount) {
 			return fmt.Errorf("the user that PostgreSQL runs as cannot reach %s: choose another directory", dir)
 		}
 		if at == "/" {

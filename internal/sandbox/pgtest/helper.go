@@ -43,7 +43,7 @@ func FreeAddress(t TB) string {
 	t.Helper()
 	port, err := FreePort()
 	if err != nil {
-		t.Fatalf("%v", err)
+		t.Fatalf("find a free address: %v", err)
 	}
 	return fmt.Sprint("127.0.0.1:", port)
 }

@@ -45,18 +45,18 @@ func TestAuthMethods(t *testing.T) {
 			out, err := psql(t, s.URL(), "select rolpassword like '"+tc.stored+
 				"', current_setting('work_mem'), version() like 'PostgreSQL%' from pg_authid where rolname = 'postgres'")
 			if err != nil || out != "t|7MB|t" {
-				t.Fatalf("with the password: %q, %v", out, err)
+				t.Fatalf("with the password: got %q, %v; want t|7MB|t", out, err)
 			}
 
 			out, err = psql(t, URL(s.Addr(), "wrong"), "select 1")
 			if (err != nil) != tc.needsSecret {
-				t.Fatalf("with a wrong password: %q, %v", out, err)
+				t.Fatalf("with a wrong password: got %q, %v; want an error: %v", out, err, tc.needsSecret)
 			}
 
 			bySocket := fmt.Sprintf("host=%s port=%d user=postgres dbname=postgres password='%s'",
 				s.SocketDir(), s.Port(), s.Password())
 			if out, err := psql(t, bySocket, "select 2"); err != nil || out != "2" {
-				t.Fatalf("by unix socket: %q, %v", out, err)
+				t.Fatalf("by unix socket: got %q, %v; want 2", out, err)
 			}
 		})
 	}
@@ -80,7 +80,7 @@ func TestStopKillRestart(t *testing.T) {
 		}
 
 		if err := end.do(); err != nil {
-			t.Fatalf("%s: %v", end.name, err)
+			t.Fatalf("the first %s has failed: %v", end.name, err)
 		}
 		for _, p := range family {
 			if state, _, ok := child.State(p); ok && state != 'Z' {
@@ -102,7 +102,7 @@ func TestStopKillRestart(t *testing.T) {
 			t.Fatalf("restarted at %s, was at %s", s.Addr(), addr)
 		}
 		if out, err := psql(t, s.URL(), "select n from kept"); err != nil || out != "1" {
-			t.Fatalf("after %s and restart: %q, %v", end.name, out, err)
+			t.Fatalf("the row after %s and restart: got %q, %v; want 1", end.name, out, err)
 		}
 	}
 }
@@ -178,12 +178,12 @@ func TestTemplateIsReused(t *testing.T) {
 	for range 2 {
 		s := New(t, Options{Dir: dir, Templates: templates})
 		if out, err := psql(t, s.URL(), "show data_directory"); err != nil || !strings.HasPrefix(out, dir) {
-			t.Fatalf("%q, %v", out, err)
+			t.Fatalf("data_directory: got %q, %v; want a directory in %s", out, err, dir)
 		}
 
 		found, err := filepath.Glob(filepath.Join(templates, "*", "PG_VERSION"))
 		if err != nil || len(found) != 1 {
-			t.Fatalf("templates: %v, %v", found, err)
+			t.Fatalf("templates: got %v, %v; want exactly one", found, err)
 		}
 		info, err := os.Stat(found[0])
 		if err != nil {
@@ -208,7 +208,7 @@ func TestBadConfigReportsServerError(t *testing.T) {
 	need.CI(t)
 	_, err := Start(t.Context(), Options{Config: []string{"no_such_setting = 1"}})
 	if err == nil || !strings.Contains(err.Error(), "no_such_setting") {
-		t.Fatalf("Start: %v", err)
+		t.Fatalf("Start with an unknown setting: got %v, want an error that names it", err)
 	}
 }
 

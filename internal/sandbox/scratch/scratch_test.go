@@ -34,7 +34,7 @@ func TestLeftBehind(t *testing.T) {
 	cmd := exec.Command(os.Args[0])
 	cmd.Env = append(os.Environ(), "SCRATCH_TEST_PARENT="+parent)
 	if err := cmd.Run(); err == nil {
-		t.Fatal("it was not killed")
+		t.Fatal("the child has exited normally, want it to be killed")
 	}
 
 	all := func() int {
@@ -42,7 +42,7 @@ func TestLeftBehind(t *testing.T) {
 		return len(names)
 	}
 	if n := all(); n != 3 {
-		t.Fatalf("%d directories with the one that was left", n)
+		t.Fatalf("%d directories after the child was killed, want 3", n)
 	}
 
 	next, err := New(parent)
@@ -50,7 +50,7 @@ func TestLeftBehind(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := all(); n != 3 {
-		t.Errorf("%d directories after the next was made", n)
+		t.Errorf("%d directories after the next call of New, want 3: it replaces that of the child", n)
 	}
 	for _, path := range []string{ours.Path, other, next.Path} {
 		if _, err := os.Stat(path); err != nil {
@@ -59,6 +59,6 @@ func TestLeftBehind(t *testing.T) {
 	}
 
 	if err := next.Remove(); err != nil || all() != 2 {
-		t.Errorf("%v, %d directories are left", err, all())
+		t.Errorf("Remove: got %v, and %d remaining directories; want nil and 2", err, all())
 	}
 }

@@ -93,7 +93,7 @@ func TestStop(t *testing.T) {
 				t.Fatal(err)
 			}
 			if line, err := bufio.NewReader(r).ReadString('\n'); err != nil || line != "ready\n" {
-				t.Fatalf("read %q, %v", line, err)
+				t.Fatalf("the first line of the process: got %q, %v; want ready", line, err)
 			}
 
 			if !p.Running() {
@@ -121,10 +121,10 @@ func TestExit(t *testing.T) {
 	}
 	var exit *exec.ExitError
 	if err := p.Wait(); !errors.As(err, &exit) {
-		t.Fatalf("Wait: %v", err)
+		t.Fatalf("Wait: got %v, want an *exec.ExitError", err)
 	}
 	if p.ExitCode() != 3 {
-		t.Fatalf("exit code %d", p.ExitCode())
+		t.Fatalf("the exit code is %d, want 3", p.ExitCode())
 	}
 	if _, err := Start(exec.Command("/nonexistent/program"), syscall.SIGKILL); err == nil {
 		t.Fatal("started a program that does not exist")

@@ -20,7 +20,7 @@ func TestWrite(t *testing.T) {
 	wantFile := func(name, want string) {
 		t.Helper()
 		if got, err := os.ReadFile(name); err != nil || string(got) != want {
-			t.Errorf("%.100q, %v", got, err)
+			t.Errorf("the content of the file: got %.100q, %v; want %q", got, err, want)
 		}
 	}
 
@@ -36,13 +36,13 @@ func TestWrite(t *testing.T) {
 		return errors.Join(err, errors.New("no more"))
 	})
 	if err == nil || err.Error() != "no more" {
-		t.Errorf("got %v", err)
+		t.Errorf("a failed write: got %v, want the error of the function", err)
 	}
 	wantFile(name, "short")
 
 	err = durable.Write(name, 0o600, func(*os.File) error { return durable.WriteFile(name, nil, 0o600) })
 	if err == nil || !strings.Contains(err.Error(), "by another process") {
-		t.Errorf("two at once: %v", err)
+		t.Errorf("two writes at once: got %v, want an error that names another process", err)
 	}
 
 	link := filepath.Join(t.TempDir(), "link")
@@ -51,16 +51,16 @@ func TestWrite(t *testing.T) {
 		t.Error(err)
 	}
 	if info, err := os.Stat(name); err != nil || info.Mode().Perm() != 0o644 {
-		t.Errorf("%v, %v", info.Mode(), err)
+		t.Errorf("the mode after a write through a link: got %v, %v; want 0644", info.Mode(), err)
 	}
 	wantFile(name, "short")
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 1 {
-		t.Errorf("%v, %v", left, err)
+		t.Errorf("the directory: got %v, %v; want only the file", left, err)
 	}
 
 	err = durable.WriteFile(os.DevNull, nil, 0o600)
 	if err == nil || !strings.Contains(err.Error(), "is not a regular file") {
-		t.Errorf("got %v", err)
+		t.Errorf("a write to %s: got %v, want an error that it is not a regular file", os.DevNull, err)
 	}
 }
 
@@ -81,7 +81,7 @@ func TestOwner(t *testing.T) {
 		t.Fatal(err)
 	}
 	if owner := info.Sys().(*syscall.Stat_t); owner.Uid != nobody || owner.Gid != nobody {
-		t.Errorf("it is %d's", owner.Uid)
+		t.Errorf("the owner is %d:%d, want %d for both", owner.Uid, owner.Gid, nobody)
 	}
 }
 
@@ -111,7 +111,7 @@ func TestPowerLost(t *testing.T) {
 		disk.CutPower()
 		disk.Mount()
 		if got, err := os.ReadFile(name); err != nil || string(got) != content {
-			t.Errorf("%.100q, %v", got, err)
+			t.Errorf("the file after power cut %d: got %.100q, %v; want its synced content", i+1, got, err)
 		}
 
 		_ = durable.Write(name, 0o600, func(f *os.File) error {

@@ -31,7 +31,7 @@ func TestFilter(t *testing.T) {
 		{199, "a", true, 0},
 	} {
 		if held, ok := f.allow(c.kind, start.Add(time.Duration(c.second)*time.Second)); held != c.held || ok != c.ok {
-			t.Errorf("second %d, %s: %d, %v", c.second, c.kind, held, ok)
+			t.Errorf("allow(%s) in second %d = %d, %v; want %d, %v", c.kind, c.second, held, ok, c.held, c.ok)
 		}
 	}
 }

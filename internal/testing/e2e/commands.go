@@ -38,7 +38,7 @@ func (r Result) Check(t *testing.T, code int, out, complaint string) {
 	}
 	switch lines := strings.Count(r.ErrOut, "\n"); {
 	case complaint == "" && r.ErrOut != "":
-		t.Errorf("standard error: %s", r.ErrOut)
+		t.Errorf("standard error is %q, want it to be empty", r.ErrOut)
 	case complaint != "" &&
 		(lines != 1 || !strings.HasPrefix(r.ErrOut, "raftproxy: ") || !strings.Contains(r.ErrOut, complaint)):
 		t.Errorf("standard error is not one line with %q: %s", complaint, r.ErrOut)

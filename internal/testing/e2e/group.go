@@ -124,13 +124,14 @@ func WantAtFault(t *testing.T, n *group.Node, words string) {
 		"/readyz?exclude=table":               http.StatusOK,
 		"/readyz?exclude=table&exclude=table": http.StatusOK,
 	} {
-		if status, body := HTTPGet(t, n, path); status != want || want != http.StatusOK && !strings.Contains(body, words) {
-			t.Errorf("%s of node %d: %d %s", path, n.ID, status, body)
+		status, body := HTTPGet(t, n, path)
+		if status != want || (want != http.StatusOK && !strings.Contains(body, words)) {
+			t.Errorf("%s of node %d: got %d %s; want %d, with %q in a failure", path, n.ID, status, body, want, words)
 		}
 	}
 
 	if out := MustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
-		t.Errorf("PostgreSQL says %q", out)
+		t.Errorf("a query through the node returns %q, want 42", out)
 	}
 
 	for _, call := range []string{
@@ -168,11 +169,11 @@ func WantSameTable(t *testing.T, g *group.Group) {
 			if !s.Ready {
 				return errors.New(s.ReadyReason)
 			}
-			if this := fmt.Sprint(s.AppliedIndex, s.StateHash, s.Keys); seen != "" && seen != this {
-				return fmt.Errorf("%s and %s", seen, this)
-			} else {
-				seen = this
+			this := fmt.Sprint(s.AppliedIndex, s.StateHash, s.Keys)
+			if seen != "" && seen != this {
+				return fmt.Errorf("the index, hash and number of keys differ: %s and %s", seen, this)
 			}
+			seen = this
 		}
 		return nil
 	})

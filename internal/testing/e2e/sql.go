@@ -41,7 +41,7 @@ func MustPsql(t *testing.T, url, sql string) string {
 	t.Helper()
 	out, err := Psql(t.Context(), url, sql)
 	if err != nil {
-		t.Fatalf("%.100s: %v", sql, err)
+		t.Fatalf("psql has failed for %.100s: %v", sql, err)
 	}
 	return out
 }
@@ -99,7 +99,7 @@ func (c Session) Run(sql string) string {
 	c.Helper()
 	value, err := c.Try(sql)
 	if err != nil {
-		c.Fatalf("%s: %v", sql, err)
+		c.Fatalf("the query %s has failed: %v", sql, err)
 	}
 	return value
 }
@@ -111,7 +111,7 @@ func (c Session) AlterSystem(setting, value string) {
 	c.Run("SELECT pg_reload_conf()")
 	poll.For(c.T, setting, func() error {
 		if got := c.Run("SHOW " + setting); got != value {
-			return errors.New(got)
+			return fmt.Errorf("it is %q, want %q", got, value)
 		}
 		return nil
 	})

@@ -48,11 +48,14 @@ func writer(
 	at := len(name) // some node
 	for i := 0; ctx.Err() == nil; i++ {
 		key, value := name+"-"+strconv.Itoa(i), "value-"+strconv.Itoa(i)
-		if err := set(ctx, nodes[at%len(nodes)].URL(), key, value); err == nil {
+		err := set(ctx, nodes[at%len(nodes)].URL(), key, value)
+		if err == nil {
 			acks.add(key, value)
 			continue
-		} else if bad := WrongError(err); bad != "" && ctx.Err() == nil {
-			t.Errorf("%s: %s: %v", key, bad, err)
+		}
+
+		if bad := WrongError(err); bad != "" && ctx.Err() == nil {
+			t.Errorf("the set of %s has failed with %s: %v", key, bad, err)
 		}
 		at++
 	}
@@ -91,7 +94,8 @@ func (w *PgxWriter) Set(ctx context.Context, url, key, value string) error {
 		if err != nil {
 			return err
 		}
-		w.Conn, w.url = conn, url
+		w.Conn = conn
+		w.url = url
 	}
 
 	_, err := w.Conn.Exec(ctx, "select raftable($1, $2)", w.Mode, key, value)

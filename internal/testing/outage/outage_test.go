@@ -19,24 +19,24 @@ func TestResults(t *testing.T) {
 	both := []*Client{first, second}
 
 	if got := second.Success(at(25)); got != at(80) {
-		t.Errorf("the second client succeeds at %v", got)
+		t.Errorf("the second client succeeds at %v, want %v", got, at(80))
 	}
 	if got := second.Success(at(75)); !got.IsZero() {
 		t.Errorf("a call that began earlier counts: %v", got)
 	}
 	if ended, err := Await(t.Context(), both, at(25)); err != nil || ended[0] != at(100) || ended[1] != at(80) {
-		t.Errorf("they succeed at %v, %v", ended, err)
+		t.Errorf("Await: got %v, %v; want %v and %v", ended, err, at(100), at(80))
 	}
 
 	if got := Longest(both, at(0)); got != 50*time.Millisecond {
-		t.Errorf("the longest time without a successful call is %v", got)
+		t.Errorf("the longest time without a successful call is %v, want 50ms", got)
 	}
 	if got := Longest(both, at(80)); got != 20*time.Millisecond {
-		t.Errorf("later, it is %v", got)
+		t.Errorf("the longest such time after 80 ms is %v, want 20ms", got)
 	}
 
 	if got := Errors(both); !maps.Equal(got, map[string]int{"57P01": 1, "no connection": 1}) {
-		t.Errorf("errors: %v", got)
+		t.Errorf("the errors are %v, want one 57P01 and one failed connection", got)
 	}
 
 	all := []time.Duration{3, 1, 2, 5, 4}

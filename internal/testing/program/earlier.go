@@ -26,7 +26,7 @@ func Earlier(t *testing.T, commit string) string {
 	build := exec.Command("sh", "-ec", `git -C "$(git rev-parse --show-toplevel)" archive "$1" | tar -x -C "$2"; `+
 		`cd "$2"; go build -buildvcs=false -ldflags=-w -o raftproxy-earlier ./cmd/raftproxy`, "sh", commit, dir)
 	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("cannot build the commit %s: %v\n%s", commit, err, out)
 	}
 	return filepath.Join(dir, "raftproxy-earlier")
 }

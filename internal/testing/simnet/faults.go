@@ -33,7 +33,8 @@ func (c Connection) Reset() {
 	defer n.mu.Unlock()
 	n.forget(c.there)
 	for _, p := range []*pipe{c.there, c.back} {
-		p.reset, p.resetAt = true, time.Now()
+		p.reset = true
+		p.resetAt = time.Now()
 		p.wake()
 	}
 }
@@ -45,7 +46,8 @@ func (c Connection) Stall() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, p := range []*pipe{c.there, c.back} {
-		p.stalled, p.queue = true, nil
+		p.stalled = true
+		p.queue = nil
 	}
 }
 

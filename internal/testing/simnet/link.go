@@ -66,7 +66,8 @@ func (n *Network) throttle(p *pipe, data []byte) {
 // transmit sends a packet of the first pipe that waits for a route, and then moves that pipe to the end of the queue.
 // The caller holds mu.
 func (n *Network) transmit(r route) {
-	p, rate := n.turns[r][0], cmp.Or(n.link(r).Rate, n.rate)
+	p := n.turns[r][0]
+	rate := cmp.Or(n.link(r).Rate, n.rate)
 	packet := p.unsent[0][:min(len(p.unsent[0]), max(minPacket, rate/packetsPerSecond))]
 	time.AfterFunc(time.Duration(len(packet))*time.Second/time.Duration(rate), func() {
 		n.mu.Lock()

@@ -15,7 +15,8 @@ type signal struct {
 
 // wakeBy wakes the waiting goroutines no later than t. It ignores a time that is zero.
 func (s *signal) wakeBy(t time.Time) {
-	if t.IsZero() || !s.due.IsZero() && !t.Before(s.due) {
+	earlierTimer := !s.due.IsZero() && !t.Before(s.due)
+	if t.IsZero() || earlierTimer {
 		return
 	}
 

@@ -73,13 +73,13 @@ func TestThrottledLink(t *testing.T) {
 		_ = a1.Close()
 		expect(t, transfer(a2, b2, 100), nil)
 		if took := time.Since(begin); took < 50*time.Millisecond || took > 70*time.Millisecond {
-			t.Errorf("a small write took %v", took)
+			t.Errorf("a small write took %v, want 50 to 70 ms", took)
 		}
 
 		expect(t, transfer(a2, b2, 1e6), nil)
 		data, err := io.ReadAll(b1)
 		if took := time.Since(begin); len(data) != 1e6 || err != nil || took.Truncate(time.Second) != 20*time.Second {
-			t.Errorf("%d bytes and %v after %v", len(data), err, took)
+			t.Errorf("the large write: got %d bytes and %v after %v; want 1 MB after 20 s", len(data), err, took)
 		}
 	})
 }
@@ -98,7 +98,7 @@ func TestBrokenConnections(t *testing.T) {
 		_ = a2.Close()
 		expect(t, transfer(b2, b2, 1), os.ErrDeadlineExceeded)
 		if left := w.Host("a").Connections(); len(left) != 1 || left[0] != open[2] {
-			t.Errorf("open connections: %v", left)
+			t.Errorf("the open connections are %v, want only the third", left)
 		}
 	})
 }
@@ -130,7 +130,7 @@ func TestLargePacketsAreLost(t *testing.T) {
 		n, err := a.Write(make([]byte, 1e6))
 		expect(t, err, os.ErrDeadlineExceeded)
 		if n != stalledWindow-1401 {
-			t.Errorf("wrote %d bytes", n)
+			t.Errorf("the stalled connection has accepted %d bytes, want %d", n, stalledWindow-1401)
 		}
 		_ = b.SetDeadline(time.Now().Add(time.Minute))
 		_, err = b.Read(make([]byte, 1))
