@@ -11,12 +11,14 @@ import (
 func TestSyntaxCheckOfSplitString(t *testing.T) {
 	rig := newTxRig(t)
 	rig.addLegacyDatabase(t)
+
 	valid := []string{
 		`'secret', 'it''s secret', 'secret\', 'sécret', E'secret', N'secret', $$secret$$, $é$secret$$ $é$`,
 		"'secret' -- c\n'secret'",
 		`'', $$$$, B'01', X'ff', E'\n', U&'!0041' UESCAPE '!'`,
 	}
 	invalid := []string{`1 'a'`, `E'\u1'`, `E'\xff'`, `U&'!z' UESCAPE '!'`, `U&'a' UESCAPE 'ab'`, "'\xff'", "'a'\n$$b$$"}
+
 	run := func(s twins, constants ...string) {
 		for _, calls := range []txRequest{asString(lockA), asString(lockA, writeK)} {
 			for _, before := range []string{"SELECT 1", "SELECT 1/0"} {
@@ -28,6 +30,7 @@ func TestSyntaxCheckOfSplitString(t *testing.T) {
 			}
 		}
 	}
+
 	for _, replication := range []string{"false", "database"} {
 		s := rig.twins(t, "postgres", "replication", replication)
 		run(s, valid...)
@@ -45,6 +48,7 @@ func TestSyntaxCheckOfSplitString(t *testing.T) {
 	if !strings.Contains(string(log), "SELECT 1/0") {
 		t.Fatal("the server does not log failed statements")
 	}
+
 	for line := range strings.Lines(string(log)) {
 		if strings.Contains(line, "cret") {
 			t.Fatalf("the log has a constant: %.300s", line)

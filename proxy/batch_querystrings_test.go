@@ -50,6 +50,7 @@ func newQueryStrings(r *rand.Rand) (texts []string) {
 			number++
 			statements = append(statements, strings.ReplaceAll(kind[r.IntN(len(kind))], "#", fmt.Sprint(number)))
 		}
+
 		if r.IntN(4) > 0 {
 			statements = slices.Insert(statements, r.IntN(len(statements)+1), queryStringParts[0][0])
 		}
@@ -70,9 +71,11 @@ func outcomeOf(w *wireConn, texts []string) (said []string) {
 			}
 		}
 	}
+
 	w.ask("ROLLBACK")
 	const rows = "SELECT array_agg(n ORDER BY n) FROM t"
 	said = append(said, w.ask("SELECT array_agg(gid ORDER BY gid) FROM pg_prepared_xacts; "+rows))
+
 	w.ask("COMMIT PREPARED 'x'")
 	w.ask("COMMIT PREPARED 'y'")
 	return append(said, w.ask(rows+"; DELETE FROM t"))
@@ -89,16 +92,19 @@ func TestQueryStrings(t *testing.T) {
 		n = *faultRuns
 	}
 	seed := faultSeedOf(t, n)
+
 	options := pgtest.Options{Config: []string{"log_min_messages = panic", "max_prepared_transactions = 2"}}
 	plain, behind := pgtest.New(t, options), pgtest.New(t, options)
 	_, addr := startProxy(t, Config{Upstream: behind.Socket(), Table: wiretest.NewTable()})
 	judge, proxied := dialWire(t, plain.Socket()), dialWire(t, addr)
+
 	// These functions take no locks, which a prepared transaction would keep.
 	judge.expect(`CREATE FUNCTION raftable(varchar) RETURNS text STABLE LANGUAGE sql AS 'SELECT NULL';
 CREATE FUNCTION raftable(key varchar, text) RETURNS void LANGUAGE plpgsql AS
 	'BEGIN IF key IS NULL THEN RAISE null_value_not_allowed; END IF; END'`, "Z I")
 	judge.expect(queryStringSchema, "CREATE PROCEDURE")
 	proxied.expect(queryStringSchema, "CREATE PROCEDURE")
+
 	cases := [][]string{
 		{"INSERT INTO t VALUES (1, raftable('k')); PREPARE TRANSACTION 'x'"},
 		{"BEGIN", "SELECT 1/0; COMMIT; DO 'BEGIN END'; SELECT raftable('k')", "INSERT INTO t VALUES (1)"},
@@ -107,6 +113,7 @@ CREATE FUNCTION raftable(key varchar, text) RETURNS void LANGUAGE plpgsql AS
 	for i := range n {
 		cases = append(cases, newQueryStrings(rand.New(rand.NewPCG(seed, uint64(i)))))
 	}
+
 	differences := 0
 	for _, texts := range cases {
 		if diff := cmp.Diff(outcomeOf(judge, texts), outcomeOf(proxied, texts)); diff != "" {

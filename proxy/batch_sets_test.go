@@ -22,10 +22,12 @@ func TestJoinedSets(t *testing.T) {
 	_, fastAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: fast})
 	single, joined := dialWire(t, slowAddr), dialWire(t, fastAddr)
 	single.expect("CREATE TABLE d (n int UNIQUE INITIALLY DEFERRED)", "C CREATE")
+
 	compare := func(commands int, requests ...[]byte) {
 		t.Helper()
 		slow.Fill(nil, nil)
 		fast.Fill(nil, nil)
+
 		for _, r := range append(requests, query("ROLLBACK; RESET ALL; TABLE d")) {
 			single.deadline()
 			joined.deadline()
@@ -35,10 +37,12 @@ func TestJoinedSets(t *testing.T) {
 				t.Errorf("%q (-one by one +together):\n%s", requests, diff)
 			}
 		}
+
 		if got := len(fast.take()); got > commands {
 			t.Errorf("%q needs %d commands, want %d", requests, got, commands)
 		}
 	}
+
 	const sets = `SELECT raftable('a', 'é\\'); SELECT raftable('b', CAST(-07 AS text)) AS b;
 		SELECT raftable('c', value => 05000000000::text) IS NULL`
 	for text, commands := range map[string]int{

@@ -77,10 +77,12 @@ func rewrittenSession(tb testing.TB) (s *session, server *benchServer, said *byt
 			tb.Fatal(err)
 		}
 	}
+
 	srv, err := New(Config{Upstream: "127.0.0.1:1", Table: table})
 	if err != nil {
 		tb.Fatal(err)
 	}
+
 	said, server = &bytes.Buffer{}, &benchServer{}
 	conn := &fakeConn{}
 	s = newSession(&srv.shared, &fakeConn{write: func(b []byte) { said.Write(b) }}, conn, "")
@@ -93,6 +95,7 @@ func rewrittenSession(tb testing.TB) (s *session, server *benchServer, said *byt
 			tb.Fatal(err)
 		}
 	}
+
 	if err := s.serverSays([]byte(benchReady)); err != nil {
 		tb.Fatal(err)
 	}
@@ -144,6 +147,7 @@ func BenchmarkRewritten(b *testing.B) {
 			if err := s.clientSays(messages(b, r.prepare...)); err != nil {
 				b.Fatal(err)
 			}
+
 			b.ReportAllocs()
 			b.SetBytes(int64(len(run)))
 			for b.Loop() {
@@ -152,6 +156,7 @@ func BenchmarkRewritten(b *testing.B) {
 					b.Fatal(err)
 				}
 			}
+
 			if said.String() != r.want {
 				b.Fatalf("the client got %q", said)
 			}
@@ -174,6 +179,7 @@ func TestRewrittenAllocatesNothing(t *testing.T) {
 			if err := s.clientSays(messages(t, r.prepare...)); err != nil {
 				t.Fatal(err)
 			}
+
 			n := testing.AllocsPerRun(100, func() {
 				said.Reset()
 				if err := s.clientSays(run); err != nil {

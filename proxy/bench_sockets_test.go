@@ -23,6 +23,7 @@ func (v benchServer) listen(b *testing.B) (path string) {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { l.Close() })
+
 	go func() {
 		for {
 			c, err := l.Accept()
@@ -41,6 +42,7 @@ func (v benchServer) serve(c net.Conn) {
 	if _, err := c.Read(buf); err != nil { // the startup packet
 		return
 	}
+
 	v.answer = append(v.answer, loginResponse...)
 	for {
 		if _, err := c.Write(v.answer); err != nil {

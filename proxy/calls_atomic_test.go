@@ -62,9 +62,11 @@ func TestStatementIsOneCommand(t *testing.T) {
 	w := dialWire(t, addr)
 	w.expect(`CREATE TABLE t (n int); CREATE FUNCTION noisy(n int) RETURNS text LANGUAGE plpgsql AS
 	'BEGIN RAISE NOTICE ''row''; PERFORM set_config(''application_name'', n::text, false); RETURN n; END'`, "CREATE")
+
 	const rows = "SELECT raftable('k' || g, "
 	const sparse = "SELECT CASE WHEN g % 1000 = 1 THEN raftable('k' || g, 'v') END FROM generate_series(1, "
 	const wide = rows + `repeat('"', 99)), repeat('y', 299) FROM generate_series(1, 10000) g` // at all three limits
+
 	for _, c := range []struct {
 		text, want  string
 		calls, keys int
@@ -103,6 +105,7 @@ func TestStatementIsOneCommand(t *testing.T) {
 			w.deadline()
 			w.send(encodeLines(t, messages...))
 			said := strings.Join(w.begin(), "\n")
+
 			calls, keys := len(table.take()), len(table.Rows())
 			if calls != c.calls || keys != c.keys || !strings.Contains(said, c.want) {
 				t.Errorf("%.120s: %d calls and %d keys, want %d and %d, and %q in\n%s",
@@ -110,11 +113,15 @@ func TestStatementIsOneCommand(t *testing.T) {
 			}
 		}
 	}
+
+	// Each fetch from a cursor is a command.
 	w.expect("BEGIN; DECLARE c CURSOR FOR "+
 		rows+"'v') FROM generate_series(1, 9) g; FETCH 2 FROM c; FETCH 3 FROM c; COMMIT", "Z I")
 	if diff := cmp.Diff([][]string{{"k1", "k2"}, {"k3", "k4", "k5"}}, table.take()); diff != "" {
 		t.Errorf("each fetch must be a change (-want +got):\n%s", diff)
 	}
+
+	// The sets of the rows before a timeout remain.
 	table.Fill(nil, nil)
 	w.expect("SET statement_timeout = '1s'", "C SET")
 	w.expect(rows+"repeat('x', 9000)), pg_sleep(CASE g WHEN 3 THEN 600 ELSE 0 END) FROM generate_series(1, 3) g", "57014")
@@ -148,6 +155,7 @@ func TestStatementSeesOneMoment(t *testing.T) {
 	table := &changingTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
 	w := dialWire(t, addr)
+
 	for _, text := range []string{
 		"SELECT raftable('a'), raftable('b')",
 		"SELECT raftable('a', 5000), raftable()",
@@ -167,6 +175,7 @@ func TestStatementSeesOneMoment(t *testing.T) {
 func TestPipelineIsOneCommand(t *testing.T) {
 	table := &commandTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+
 	const set = `"SELECT raftable($1, $2)"`
 	run := func(sql string) []string { return []string{`parse "" "` + sql + `"`, `bind "" ""`, `execute ""`} }
 	sets := func(each ...string) (lines []string) {
@@ -179,6 +188,7 @@ func TestPipelineIsOneCommand(t *testing.T) {
 	}
 	unnamed := sets(`parse "" `+set, `bind "" "" k# v`, `describe P ""`, `execute ""`)
 	named := sets(`bind "" "s" k# v`, `execute "" 1`)
+
 	for name, lines := range map[string][]string{
 		"unnamed":           append(slices.Clone(unnamed), "sync"),
 		"prepared":          slices.Concat([]string{`parse "s" ` + set}, named, []string{"sync"}),
@@ -205,10 +215,12 @@ func TestPipelineWithUnknownOutcome(t *testing.T) {
 		return &sqlstate.Error{State: sqlstate.StatementCompletionUnknown, Message: "unknown"}
 	}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+
 	var lines []string
 	for _, key := range []string{"a", "b", "c"} {
 		lines = append(lines, `parse "" "SELECT raftable($1, 'v')"`, `bind "" "" `+key, `execute ""`, "sync")
 	}
+
 	said := strings.Join(sayAll(t, addr, nil, append(lines, "terminate")), "\n")
 	sent := slices.Concat(table.take()...)
 	if strings.Count(said, `C="40003"`) != 3 || !slices.Equal(sent, []string{"a", "b", "c"}) {
@@ -229,6 +241,7 @@ func newPipeline(r *rand.Rand) []string {
 		if r.IntN(12) == 0 {
 			key = pick("-null", strings.Repeat("k", 65), "a b", `"\xff"`)
 		}
+
 		switch n := r.IntN(20); {
 		case n < 5:
 			lines = append(lines, `parse "" "SELECT raftable($1, $2)"`, fmt.Sprintf(`bind "" "" %s %s`, key, value))
@@ -244,6 +257,7 @@ func newPipeline(r *rand.Rand) []string {
 				quote("SELECT raftable('a', 'q'); SELECT raftable("+pick("'b'", "NULL")+", 'q'); SELECT raftable('c', 'q')"))
 			continue
 		}
+
 		lines = append(lines,
 			strings.Split(pick(`execute ""`, `execute ""`, `execute "" 1`, "describe P \"\"\nexecute \"\""), "\n")...)
 		if r.IntN(4) == 0 {
@@ -265,10 +279,12 @@ func TestPipelines(t *testing.T) {
 		n = *faultRuns
 	}
 	seed := faultSeedOf(t, n)
+
 	pg := pgtest.New(t, pgtest.Options{Config: []string{"log_min_messages = panic"}})
 	slow, fast := wiretest.NewTable(), wiretest.NewTable()
 	_, slowAddr := startProxy(t, Config{Upstream: pg.Socket(), Table: slow, NoShortcut: true})
 	_, fastAddr := startProxy(t, Config{Upstream: pg.Socket(), Table: fast})
+
 	// PostgreSQL finds an invalid argument earlier than the table does, and adds its own context.
 	outline := func(said []string) (lines []string) {
 		for _, line := range said {
@@ -285,9 +301,11 @@ func TestPipelines(t *testing.T) {
 		}
 		return lines
 	}
+
 	for i := range n {
 		r := rand.New(rand.NewPCG(seed, uint64(i)))
 		lines, cut := newPipeline(r), []string{"whole", "whole", "random borders"}[r.IntN(3)]
+
 		slow.Fill(nil, nil)
 		fast.Fill(nil, nil)
 		want, got := sayAll(t, slowAddr, nil, lines), sayAll(t, fastAddr, cuts[cut], lines)

@@ -57,6 +57,7 @@ func TestConditionalCalls(t *testing.T) {
 	for name, c := range connectEach(t, wiretest.NewTable()) {
 		t.Run(name, func(t *testing.T) {
 			ctx := t.Context()
+
 			var set bool
 			for i, q := range []struct {
 				expected, value any
@@ -67,6 +68,7 @@ func TestConditionalCalls(t *testing.T) {
 					t.Errorf("%d: %v, %v", i, set, err)
 				}
 			}
+
 			lease := func(sql string, args ...any) *int64 {
 				t.Helper()
 				var token *int64
@@ -75,14 +77,17 @@ func TestConditionalCalls(t *testing.T) {
 				}
 				return token
 			}
+
 			token := lease("SELECT raftable_lease('leader', 'me', '10s')")
 			if token == nil || lease("SELECT raftable_lease('leader', 'you')") != nil {
 				t.Fatal("no token, or two holders")
 			}
+
 			again := lease("SELECT raftable_lease('leader', 'me', interval '1 minute', $1)", *token)
 			if again == nil || *again != *token {
 				t.Errorf("renewed: %v", again)
 			}
+
 			var leads bool
 			var text string
 			err := c.QueryRow(ctx, "SELECT raftable_lease('leader', 'me', token => $1) IS NOT NULL, raftable_cas('x', 'y', "+
@@ -90,10 +95,12 @@ func TestConditionalCalls(t *testing.T) {
 			if err != nil || !leads || text != "false" {
 				t.Errorf("%v, %q, %v", leads, text, err)
 			}
+
 			if lease("SELECT raftable_lease('leader', NULL, token => $1)", *token+1) != nil ||
 				lease("SELECT raftable_lease('leader', NULL, token => $1)", *token) == nil {
 				t.Error("released with another token, or not with its own")
 			}
+
 			rows, err := c.Query(ctx,
 				"SELECT n, raftable_cas('row', nullif(n - 1, 0)::text, n::text) FROM generate_series(1, 700) n ORDER BY n")
 			if err != nil {
@@ -106,9 +113,11 @@ func TestConditionalCalls(t *testing.T) {
 			if err != nil || len(all) != 700 || !all[0] || !all[699] {
 				t.Errorf("%d rows, %v", len(all), err)
 			}
+
 			if _, err := c.Exec(ctx, "SELECT raftable('row', NULL)"); err != nil {
 				t.Error(err)
 			}
+
 			_, err = c.Exec(ctx, "SELECT raftable_cas('row', 'x', 'y'), raftable_lease('row/' || n, nullif(n, 3)::text) "+
 				"FROM generate_series(1, 3) n")
 			var e *pgconn.PgError
@@ -116,9 +125,11 @@ func TestConditionalCalls(t *testing.T) {
 			if !errors.As(err, &e) || e.Detail != want {
 				t.Errorf("%v, %+v", err, e)
 			}
+
 			if _, err := c.Exec(ctx, "SELECT raftable('row/' || n, NULL) FROM generate_series(1, 2) n"); err != nil {
 				t.Error(err)
 			}
+
 			_, err = c.Exec(ctx, "SELECT raftable_cas('k', 1, 2)")
 			wantState(t, err, "42883")
 			_, err = c.Exec(ctx, "SELECT raftable_cas(NULL, 'a', 'b')")
@@ -137,8 +148,10 @@ func TestLockCalls(t *testing.T) {
 			lock := func(c *pgx.Conn, ms int) (token int64, err error) {
 				return token, c.QueryRow(ctx, "SELECT raftable_lock('migrate', $1)", ms).Scan(&token)
 			}
+
 			_, err := lock(c, 0)
 			wantState(t, err, "25P01")
+
 			for _, end := range []string{"COMMIT", "ROLLBACK"} {
 				if _, err := c.Exec(ctx, "BEGIN"); err != nil {
 					t.Fatal(err)
@@ -147,11 +160,13 @@ func TestLockCalls(t *testing.T) {
 				if again, e := lock(c, 1000); err != nil || e != nil || again != first {
 					t.Fatalf("%d, %v; %d, %v", first, err, again, e)
 				}
+
 				if _, err := other.Exec(ctx, "BEGIN"); err != nil {
 					t.Fatal(err)
 				}
 				_, err = lock(other, 0)
 				wantState(t, err, "55P03")
+
 				if _, err := other.Exec(ctx, "ROLLBACK; BEGIN"); err != nil {
 					t.Fatal(err)
 				}
@@ -168,6 +183,7 @@ func TestLockCalls(t *testing.T) {
 					t.Error("two transactions hold the lock")
 				case <-time.After(50 * time.Millisecond):
 				}
+
 				if _, err := c.Exec(ctx, end); err != nil {
 					t.Fatal(err)
 				}
@@ -178,6 +194,7 @@ func TestLockCalls(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			// A transaction that does not get a lock can return to a savepoint, continue, and set keys.
 			for _, sql := range []string{
 				"BEGIN; SAVEPOINT s", "ROLLBACK TO s", "SELECT raftable('behind', 'savepoint')", "COMMIT",
@@ -196,10 +213,12 @@ func TestLockCalls(t *testing.T) {
 			if _, err := other.Exec(ctx, "COMMIT"); err != nil {
 				t.Fatal(err)
 			}
+
 			// The implicit transaction of a query string, and a transaction that begins and ends in a pipeline.
 			if _, err := c.PgConn().Exec(ctx, "SELECT raftable_lock('migrate', 0); SELECT 1").ReadAll(); err != nil {
 				t.Error(err)
 			}
+
 			b := &pgx.Batch{}
 			b.Queue("BEGIN")
 			b.Queue("SELECT raftable_lock('migrate', 0)")
@@ -208,6 +227,7 @@ func TestLockCalls(t *testing.T) {
 			if err := c.SendBatch(ctx, b).Close(); err != nil {
 				t.Error(err)
 			}
+
 			if _, err := lock(other, 0); err == nil {
 				t.Error("no error outside of a transaction block")
 			}
@@ -224,6 +244,7 @@ func TestLostLock(t *testing.T) {
 	if _, err := watcher.Exec(t.Context(), "CREATE TABLE behind_a_lock (n int)"); err != nil {
 		t.Fatal(err)
 	}
+
 	delete(conns, "described")
 	for name, c := range conns {
 		t.Run(name, func(t *testing.T) {
@@ -237,9 +258,11 @@ func TestLostLock(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			table.LoseLocks()
 			_, err := c.Exec(t.Context(), "COMMIT")
 			wantState(t, err, "57P01")
+
 			var rows int
 			if err := watcher.QueryRow(t.Context(), "SELECT count(*) FROM behind_a_lock").Scan(&rows); err != nil || rows != 0 {
 				t.Errorf("%d rows, %v", rows, err)
@@ -262,6 +285,7 @@ func TestLockGrantedTwice(t *testing.T) {
 				t.Cleanup(func() { _ = other.Close(context.Background()) })
 				return other
 			}
+
 			// run executes statements. If state is not empty, the last statement must fail with it.
 			run := func(c *pgx.Conn, state string, statements ...string) {
 				t.Helper()
@@ -275,6 +299,7 @@ func TestLockGrantedTwice(t *testing.T) {
 					}
 				}
 			}
+
 			other := connect()
 			run(other, "", "BEGIN", "SELECT raftable_lock('fence', 0)")
 			table.LoseLocks()
@@ -289,12 +314,14 @@ func TestLockGrantedTwice(t *testing.T) {
 				run(c, "", "BEGIN", "SAVEPOINT s", "SELECT raftable_lock('fence', 60000)"+rows, "ROLLBACK TO s", "SELECT 1")
 				run(other, "55P03", "BEGIN", "SELECT raftable_lock('fence', 0)")
 				run(other, "", "ROLLBACK")
+
 				held := 0
 				err := other.QueryRow(t.Context(), "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND granted").
 					Scan(&held)
 				if err != nil || held != 1 {
 					t.Errorf("%d advisory locks after ROLLBACK TO, %v", held, err)
 				}
+
 				run(c, "", "ROLLBACK AND CHAIN")
 				run(other, "", "BEGIN", "SELECT raftable_lock('fence', 5000)", "COMMIT")
 				run(c, "", "COMMIT")
@@ -314,12 +341,14 @@ func TestLockAfterSavepoint(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer other.Close(context.Background())
+
 	exec := func(c *pgx.Conn, sql string) {
 		t.Helper()
 		if _, err := c.Exec(t.Context(), sql); err != nil {
 			t.Fatalf("%s: %v", sql, err)
 		}
 	}
+
 	for name, begin := range map[string]string{
 		"lock alone":    "SAVEPOINT s; SELECT raftable_lock('a')",
 		"lock of a row": "SAVEPOINT s; SELECT raftable_lock('a') FROM generate_series(1, 1)",
@@ -344,6 +373,7 @@ func TestLockAfterSavepoint(t *testing.T) {
 				if _, err := c.Conn().Write(b); err != nil {
 					return err
 				}
+
 				for ready := 0; ready < 3; {
 					m, err := c.ReceiveMessage(t.Context())
 					if err != nil {
@@ -362,6 +392,7 @@ func TestLockAfterSavepoint(t *testing.T) {
 				exec(c, begin)
 				done := make(chan error, 1)
 				go func() { done <- rest(c.PgConn()) }()
+
 				waits, held := 0, 0
 				deadline := time.Now().Add(time.Minute)
 				for ; waits == 0 && time.Now().Before(deadline); time.Sleep(time.Millisecond) {
@@ -374,6 +405,7 @@ func TestLockAfterSavepoint(t *testing.T) {
 				if held != 2 {
 					t.Errorf("%d advisory locks are held, want the gate and the lock", held)
 				}
+
 				exec(other, fmt.Sprintf("SELECT pg_advisory_unlock(%d)", gate))
 				if err := <-done; err != nil {
 					t.Error(err)
@@ -395,6 +427,7 @@ func TestLockInNextTransaction(t *testing.T) {
 			t.Fatalf("%s: %v", sql, err)
 		}
 	}
+
 	for _, next := range []string{"ROLLBACK; BEGIN", "ROLLBACK AND CHAIN", "ABORT; BEGIN"} {
 		for _, how := range []string{"query string", "pipeline"} {
 			t.Run(next+", "+how, func(t *testing.T) {
@@ -403,6 +436,7 @@ func TestLockInNextTransaction(t *testing.T) {
 				if err := c.QueryRow(t.Context(), "SELECT raftable_lock('next')::text").Scan(&first); err != nil {
 					t.Fatal(err)
 				}
+
 				if how == "pipeline" {
 					b := &pgx.Batch{}
 					if next == "ROLLBACK AND CHAIN" {
@@ -422,10 +456,12 @@ func TestLockInNextTransaction(t *testing.T) {
 					}
 					second = string(results[len(results)-1].Rows[0][0])
 				}
+
 				exec(c, "SELECT 1")
 				if first == second {
 					t.Errorf("two transactions got the token %s", first)
 				}
+
 				exec(other, "BEGIN")
 				_, err := other.Exec(t.Context(), "SELECT raftable_lock('next', 0)")
 				wantState(t, err, "55P03")
@@ -447,6 +483,7 @@ func TestClientCheckOfLock(t *testing.T) {
 		}
 		return interval
 	}
+
 	for before, want := range map[string]string{
 		"0": "1s", "100ms": "100ms", "999ms": "999ms", "1s": "1s", "1500ms": "1s", "59999ms": "1s", "1min": "1s",
 	} {
@@ -459,9 +496,11 @@ func TestClientCheckOfLock(t *testing.T) {
 				t.Fatalf("%s: %v", sql, err)
 			}
 		}
+
 		if got := show(); got != want {
 			t.Errorf("%s becomes %s, want %s", before, got, want)
 		}
+
 		if _, err := c.Exec(t.Context(), "COMMIT"); err != nil {
 			t.Fatal(err)
 		}
@@ -492,6 +531,7 @@ func TestLockAfterEndInPipeline(t *testing.T) {
 					if _, err := c.Exec(t.Context(), test.before); err != nil {
 						t.Fatal(err)
 					}
+
 					var err error
 					if how == "pipeline" {
 						p := c.PgConn().StartPipeline(t.Context())
@@ -507,6 +547,7 @@ func TestLockAfterEndInPipeline(t *testing.T) {
 					} else if err != nil {
 						t.Error(err)
 					}
+
 					var one int
 					if err := c.QueryRow(t.Context(), "SELECT 1").Scan(&one); err != nil {
 						t.Error(err)
@@ -531,6 +572,7 @@ func TestCallOnReplicationConnection(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer r.Close(context.Background())
+
 	for _, sql := range []string{
 		"CREATE TABLE replicated (n int)", "BEGIN", "INSERT INTO replicated VALUES (1) RETURNING raftable('k')", "COMMIT",
 	} {
@@ -538,6 +580,7 @@ func TestCallOnReplicationConnection(t *testing.T) {
 			t.Fatalf("%s: %v", sql, err)
 		}
 	}
+
 	rows := 0
 	if err := c.QueryRow(t.Context(), "SELECT count(*) FROM replicated").Scan(&rows); err != nil || rows != 1 {
 		t.Errorf("%d rows after COMMIT, %v", rows, err)
@@ -583,6 +626,7 @@ func TestChangesCalls(t *testing.T) {
 		return nil
 	}
 	table.Revision()
+
 	for name, c := range connectEach(t, table) {
 		t.Run(name, func(t *testing.T) {
 			ctx := t.Context()
@@ -590,6 +634,7 @@ func TestChangesCalls(t *testing.T) {
 				Revision   int64
 				Key, Value *string
 			}
+
 			changes := func(sql string, args ...any) (all []string, last int64) {
 				t.Helper()
 				rows, err := c.Query(ctx, sql, args...)
@@ -600,6 +645,7 @@ func TestChangesCalls(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				for _, one := range got {
 					last = one.Revision
 					switch {
@@ -613,6 +659,7 @@ func TestChangesCalls(t *testing.T) {
 				}
 				return all, last
 			}
+
 			table.Put("app/a", "1")
 			table.Put("other", "1")
 			table.Put("app/a", "2")
@@ -620,10 +667,12 @@ func TestChangesCalls(t *testing.T) {
 			if fmt.Sprint(all) != "[app/a=2 end]" {
 				t.Errorf("%v", all)
 			}
+
 			again, at := changes("SELECT revision, key, value FROM raftable_changes($1, 'app/')", last)
 			if fmt.Sprint(again) != "[end]" || at != last {
 				t.Errorf("%v, %d after %d", again, at, last)
 			}
+
 			go func() {
 				time.Sleep(20 * time.Millisecond)
 				table.Put("other", "2")
@@ -634,15 +683,18 @@ func TestChangesCalls(t *testing.T) {
 				last); fmt.Sprint(all) != "[app/a gone end]" {
 				t.Errorf("%v", all)
 			}
+
 			began := time.Now()
 			if all, _ := changes("SELECT c.revision, c.key, c.value FROM raftable_changes($1, 'nothing', 50) AS c",
 				last); fmt.Sprint(all) != "[end]" || time.Since(began) < 50*time.Millisecond {
 				t.Errorf("%v after %v", all, time.Since(began))
 			}
+
 			table.Forget()
 			table.Put("x", "1")
 			_, err := c.Exec(ctx, "SELECT * FROM raftable_changes(1)")
 			wantState(t, err, "72000")
+
 			// While the group does not answer, this node may just lag behind.
 			ahead := last + 1000
 			leaderless.Store(true)
@@ -650,11 +702,13 @@ func TestChangesCalls(t *testing.T) {
 				ahead); fmt.Sprint(all) != "[end]" || until != ahead {
 				t.Errorf("%v, until %d", all, until)
 			}
+
 			leaderless.Store(false)
 			for _, limit := range []any{nil, 60000} {
 				_, err = c.Exec(ctx, "SELECT * FROM raftable_changes($1, NULL, $2)", ahead, limit)
 				wantState(t, err, "72000")
 			}
+
 			_, err = c.Exec(ctx, "SELECT * FROM raftable_changes('x')")
 			wantState(t, err, "22P02")
 		})

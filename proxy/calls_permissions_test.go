@@ -54,6 +54,7 @@ func startGuarded(t *testing.T, cfg Config, rules change.Writers) *guarded {
 	//nolint:lll // raw string
 	g.must(t, `CREATE ROLE flags; CREATE ROLE billing; CREATE ROLE alice LOGIN IN ROLE flags; CREATE ROLE bob LOGIN;
 		CREATE TABLE t (n int, k text DEFAULT 'c'); INSERT INTO t VALUES (1, 'a'), (2, 'b'); GRANT ALL ON t TO PUBLIC; GRANT ALL ON SCHEMA public TO PUBLIC`)
+
 	g.rules.Store(&rules)
 	if cfg.Upstream == "" {
 		cfg.Upstream = g.pg.Addr()
@@ -99,6 +100,7 @@ func stateOf(t *testing.T, c *pgx.Conn, statements ...string) (state string) {
 			rows.Close()
 			err = rows.Err()
 		}
+
 		var e *pgconn.PgError
 		if errors.As(err, &e) {
 			state = e.Code
@@ -153,6 +155,7 @@ func TestWriters(t *testing.T) {
 		"prepared":  pgx.QueryExecModeCacheStatement,
 		"described": pgx.QueryExecModeDescribeExec,
 	}
+
 	for name, cfg := range map[string]Config{"fast path": {}, "on the server": {NoShortcut: true}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -164,6 +167,7 @@ func TestWriters(t *testing.T) {
 					stateOf(t, c, "DEALLOCATE ALL")
 					_ = c.DeallocateAll(t.Context())
 				}
+
 				for _, statements := range changing {
 					rows := g.table.Rows()
 					if state := stateOf(t, bob, statements...); state != sqlstate.InsufficientPrivilege {
@@ -174,6 +178,7 @@ func TestWriters(t *testing.T) {
 					if now := g.table.Rows(); !maps.Equal(now, rows) && len(now) != len(rows)+1 {
 						t.Errorf("%s: %q has changed %v to %v", name, statements, rows, now)
 					}
+
 					if strings.Contains(strings.Join(statements, ""), "free/") {
 						continue
 					}
@@ -182,6 +187,7 @@ func TestWriters(t *testing.T) {
 					}
 					end(alice)
 				}
+
 				for _, sql := range []string{
 					"SELECT raftable('k')",
 					"SELECT * FROM raftable()",
@@ -193,6 +199,7 @@ func TestWriters(t *testing.T) {
 					}
 				}
 			}
+
 			if denied := g.srv.Counts().Denied; denied < uint64(len(changing)*len(modes)) {
 				t.Errorf("%d refusals are counted", denied)
 			}
@@ -213,9 +220,11 @@ func TestGrantTakesEffect(t *testing.T) {
 					t.Errorf("%q: %q, want %q", statements, got, state)
 				}
 			}
+
 			want(denied, sql)
 			g.must(t, "GRANT flags TO bob")
 			want("", sql)
+
 			for _, level := range []string{"READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"} {
 				want("", "BEGIN ISOLATION LEVEL "+level, sql, "SAVEPOINT s")
 				g.must(t, "REVOKE flags FROM bob")
@@ -224,6 +233,8 @@ func TestGrantTakesEffect(t *testing.T) {
 				g.must(t, "GRANT flags TO bob")
 				want("", sql, "COMMIT")
 			}
+
+			// Without INHERIT, bob has the permissions of a role only after SET ROLE.
 			g.must(t, "REVOKE flags FROM bob; GRANT billing TO bob; GRANT flags TO billing; ALTER ROLE bob NOINHERIT")
 			// Since PostgreSQL 16, GRANT stores whether the role inherits.
 			g.must(t, "REVOKE billing FROM bob; GRANT billing TO bob")
@@ -233,6 +244,7 @@ func TestGrantTakesEffect(t *testing.T) {
 			want(denied, sql)
 			want("", "ROLLBACK", sql, "RESET ROLE")
 			want(denied, sql)
+
 			g.rules.Store(&change.Writers{"other": "flags"})
 			want("", sql)
 			g.rules.Store(&change.Writers{"": "flags"})
@@ -250,6 +262,7 @@ func TestPreparedMembershipQuery(t *testing.T) {
 	if _, err := c.PgConn().Prepare(t.Context(), "kept", membershipQuery([]string{"flags"}), nil); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, step := range []struct{ sql, member, exists string }{
 		{"SELECT", "t", "t"}, {"REVOKE flags FROM alice", "f", "t"}, {"GRANT flags TO alice", "t", "t"},
 		{"DROP ROLE flags", "f", "f"},
@@ -271,6 +284,7 @@ func TestMissingRole(t *testing.T) {
 	if !errors.As(err, &e) || e.Code != sqlstate.InsufficientPrivilege || !strings.Contains(e.Detail, `no role "flgas"`) {
 		t.Errorf("%+v", err)
 	}
+
 	state := stateOf(t, g.connect(t, "postgres", pgx.QueryExecModeSimpleProtocol), "SELECT raftable('k', 'v')")
 	if state != "" {
 		t.Error(state)
@@ -297,6 +311,7 @@ func TestChangesAreGuarded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	positions := token.NewFileSet()
 	var files []*ast.File
 	for _, name := range names {
@@ -309,6 +324,7 @@ func TestChangesAreGuarded(t *testing.T) {
 		}
 		files = append(files, file)
 	}
+
 	// Table is declared in this package, so its methods are found although the imports fail.
 	info := gotypes.Info{Uses: make(map[*ast.Ident]gotypes.Object)}
 	pkg, _ := (&gotypes.Config{Error: func(error) {}}).Check("proxy", positions, files, &info)
@@ -333,12 +349,14 @@ func TestHasRole(t *testing.T) {
 	if _, known := g.srv.HasRole(t.Context(), "flags"); known {
 		t.Error("known without a client")
 	}
+
 	c := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	stateOf(t, c, "BEGIN")
 	if _, known := g.srv.HasRole(t.Context(), "flags"); known {
 		t.Error("asked in the transaction of a client")
 	}
 	stateOf(t, c, "COMMIT")
+
 	for range 2 {
 		for role, want := range map[string]bool{
 			"flags":      true,
@@ -372,6 +390,7 @@ func rawState(t *testing.T, c *pgx.Conn, extended bool, statements ...string) (s
 		} else {
 			_, err = c.PgConn().Exec(t.Context(), sql).ReadAll()
 		}
+
 		var e *pgconn.PgError
 		state = ""
 		if errors.As(err, &e) {
@@ -428,6 +447,7 @@ func TestHostileClients(t *testing.T) {
 			}
 		}
 	}
+
 	if rows := g.table.Rows(); len(rows) > 0 {
 		t.Errorf("changed: %v", rows)
 	}
@@ -449,6 +469,7 @@ func TestRolesInAnyEncoding(t *testing.T) {
 	for _, encoding := range []string{"LATIN1", "SQL_ASCII"} {
 		g.must(t, "CREATE DATABASE "+encoding+" ENCODING '"+encoding+"' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'")
 	}
+
 	for _, database := range []string{"postgres", "latin1", "sql_ascii"} {
 		for _, encoding := range []string{"UTF8", "LATIN1"} {
 			for user, want := range map[string]string{"alice": "", "bob": sqlstate.InsufficientPrivilege} {
@@ -480,6 +501,7 @@ func TestDeniedRows(t *testing.T) {
 		}
 		return e.Detail
 	}
+
 	for sql, want := range map[string]string{
 		"SELECT raftable('k', 'v'), raftable('free/a', 'v')":            "This call changed nothing.",
 		"SELECT raftable(k, 'v') FROM (VALUES ('free/b'), ('k')) v (k)": "This call changed nothing.",
@@ -493,6 +515,7 @@ func TestDeniedRows(t *testing.T) {
 			t.Errorf("%s: %s The table has %v", sql, detail, g.table.Rows())
 		}
 	}
+
 	before := len(g.table.Rows())
 	detail := denied("SELECT raftable(CASE i WHEN 1400 THEN 'k' ELSE 'free/' || i END, 'v') " +
 		"FROM generate_series(1, 1500) i")
@@ -507,16 +530,19 @@ func TestDeniedRows(t *testing.T) {
 func TestHiddenCatalogs(t *testing.T) {
 	g := startGuarded(t, Config{}, change.Writers{"flags/": "flags"})
 	g.must(t, "REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC")
+
 	alice := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol)
 	bob := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')")
 	if state != "" {
 		t.Error(state)
 	}
+
 	eventually(t, "PostgreSQL has the role", func() bool {
 		exists, _ := g.srv.HasRole(t.Context(), "flags")
 		return exists
 	})
+
 	g.must(t, "REVOKE EXECUTE ON FUNCTION to_regrole FROM PUBLIC")
 	_, err := alice.Exec(t.Context(), "SELECT raftable('flags/k', 'v')")
 	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || !strings.Contains(e.Detail, "access rules") {
@@ -536,6 +562,7 @@ func TestOutdatedRules(t *testing.T) {
 		}
 		return nil
 	}
+
 	for _, mode := range []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeDescribeExec} {
 		for _, client := range []struct{ user, want string }{{"bob", sqlstate.InsufficientPrivilege}, {"alice", ""}} {
 			c, rows := g.connect(t, client.user, mode), g.table.Rows()

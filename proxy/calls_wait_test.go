@@ -32,6 +32,7 @@ func TestStatementTimeout(t *testing.T) {
 		return &sqlstate.Error{State: "57014", Message: "canceling statement due to user request", Detail: "Nothing was set."}
 	}
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Hour})
+
 	const (
 		ended = `C="57014" M="canceling statement due to statement timeout"`
 		set   = "SELECT raftable('k', 'v')"
@@ -40,6 +41,7 @@ func TestStatementTimeout(t *testing.T) {
 	control.expect("SET statement_timeout = 200; SELECT pg_sleep(1000)", ended)
 	control.expect("RESET statement_timeout", "C RESET")
 	control.expect("CREATE ROLE hasty LOGIN SUPERUSER; ALTER ROLE hasty SET statement_timeout = 200", "C ALTER ROLE")
+
 	for _, c := range []struct{ name, before, text string }{
 		{"SET", "SET statement_timeout = '200ms'", set},
 		{"a function", "SELECT set_config('statement_timeout', '200', false)", set},
@@ -65,10 +67,12 @@ func TestStatementTimeout(t *testing.T) {
 			w.expect("SELECT raftable('k')", `D "old"`)
 		})
 	}
+
 	t.Run("set for the role", func(t *testing.T) {
 		w := dialWire(t, addr, "user", "hasty")
 		w.expect(set, ended)
 	})
+
 	t.Run("proposed", func(t *testing.T) {
 		proposed.Store(true)
 		defer proposed.Store(false)
@@ -76,6 +80,7 @@ func TestStatementTimeout(t *testing.T) {
 		w.expect(set, `C="40003" M="outcome unknown"`)
 		w.expect("SELECT raftable('k', upper('v'))", `C="40003" M="outcome unknown"`)
 	})
+
 	t.Run("a pipeline", func(t *testing.T) {
 		w := dialWire(t, addr, "options", "-c statement_timeout=2000")
 		got := strings.Join(w.run(&script{lines: strings.Split(`> parse "" "SELECT 1"
@@ -115,6 +120,7 @@ func TestCancelDuringSuccessfulWait(t *testing.T) {
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	var waits atomic.Int32
 	table.Fill(nil, func(ctx context.Context) error {
 		if waits.Add(1) > 1 {
@@ -133,6 +139,7 @@ func TestCancelDuringSuccessfulWait(t *testing.T) {
 		})
 		return nil
 	})
+
 	w.expect("SELECT raftable('k', 50), raftable('new', 'v')", `C="57014"`)
 	w.expect("SELECT raftable('new')", "D NULL")
 }

@@ -46,6 +46,7 @@ func newConversation(r *rand.Rand) (lines []string) {
 			`parse "a" "SAVEPOINT x"`, `bind "a" "a"`, `execute "a"`, `close P "a"`, `parse "b" "ROLLBACK TO x"`, "sync",
 		}
 	}
+
 	for range 3 + r.IntN(14) {
 		switch r.IntN(13) {
 		case 0, 1:
@@ -75,11 +76,13 @@ func sayAll(t *testing.T, addr string, cut func([]byte) [][]byte, lines []string
 	w := dialWire(t, addr)
 	defer w.c.Close()
 	w.cut = cut
+
 	var all []byte
 	for _, l := range lines {
 		all = append(all, message(t, splitWords(l))...)
 	}
 	w.send(all)
+
 	for {
 		typ, body, err := w.read()
 		if err != nil {
@@ -101,10 +104,12 @@ func TestConversationsPostgres(t *testing.T) {
 		n = max(1, *faultRuns/20)
 	}
 	seed := faultSeedOf(t, n)
+
 	options := pgtest.Options{Config: []string{"log_min_messages = panic"}}
 	plain, behind := pgtest.New(t, options), pgtest.New(t, options)
 	dialWire(t, plain.Socket()).ask(oracle)
 	_, addr := startProxy(t, Config{Upstream: behind.Socket(), Table: wiretest.NewTable()})
+
 	for i := range n {
 		lines := newConversation(rand.New(rand.NewPCG(seed, uint64(i))))
 		want := sayAll(t, plain.Addr(), nil, lines)

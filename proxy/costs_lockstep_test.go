@@ -53,12 +53,14 @@ func newLockstep(t *testing.T, cfg Config) *lockstep {
 		t.Fatal(err)
 	}
 	l := &lockstep{postgres: connectWire(t, cfg.Upstream)}
+
 	s := newSession(&srv.shared, &l.client, &l.server, "")
 	s.Init(&l.client, &l.server, &l.client, &l.server, s.failed)
 	s.user = stepUser
 	l.session = s
 	l.client.Feeder = &s.requests
 	l.server.Feeder = &s.responses
+
 	t.Cleanup(func() {
 		s.Do(s.abort)
 		s.Do(s.finish)
@@ -96,6 +98,7 @@ func (l *lockstep) Read(b []byte) (n int, err error) {
 		if n > 0 {
 			return n, nil
 		}
+
 		var messages bytes.Buffer
 		l.session.Do(func() { _, _ = l.server.out.WriteTo(&messages) })
 		if messages.Len() == 0 {

@@ -58,6 +58,7 @@ func TestCosts(t *testing.T) {
 	for _, d := range stepDrivers {
 		got += fmt.Sprintf(" %15s", d)
 	}
+
 	for _, c := range slices.Concat(stepConversations, bulkConversations) {
 		got += fmt.Sprintf("\n%-24s", c.name)
 		synctest.Test(t, func(t *testing.T) {
@@ -94,6 +95,7 @@ func startSimulatedNode(t *testing.T, rules change.Writers) *cluster.Node {
 	network := simnet.New()
 	address := network.NewAddress()
 	node, err := cluster.Start(cluster.Config{
+
 		Number: 1, RaftAddress: address, Members: map[uint64]string{1: address}, Network: network.Host("1"),
 		DataDir: filepath.Join(dir.Path, "data"), ShmPath: filepath.Join(dir.Path, "table"), Logger: zerolog.Nop(),
 	})
@@ -126,6 +128,7 @@ func costsOf(t *testing.T, pg *pgtest.Server, node *cluster.Node, c stepConversa
 	if c.noLeader {
 		cfg.Table = c.newTable()
 	}
+
 	link := newLockstep(t, cfg)
 	name := c.name + "/" + string(d)
 	client := stepClient{

@@ -35,6 +35,7 @@ func newPathPair(t *testing.T) *pathPair {
 // compare sends a request to both sessions, and expects the same responses and keys, and a number of commands.
 func (p *pathPair) compare(t *testing.T, commands int, request []byte) {
 	t.Helper()
+
 	p.slowTable.Fill(map[string]string{"word": "x"}, nil)
 	p.fastTable.Fill(map[string]string{"word": "x"}, nil)
 	for _, r := range [][]byte{request, query("ROLLBACK")} {
@@ -155,6 +156,7 @@ func TestIntervalsLikePostgres(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		value, format := []byte(randomInterval(rnd)), int16(0)
 		if i%4 == 0 {
 			value = binary.BigEndian.AppendUint64(nil, uint64(rnd.Int64N(1e12)-1e11))

@@ -19,6 +19,7 @@ func TestLaterOperators(t *testing.T) {
 		for protocol, encode := range bothProtocols {
 			get := encode("SELECT raftable(" + key + ")").messages
 			if said := w.request(get); !slices.Contains(said, want) {
+
 				t.Errorf("%s (%s): got %q, want %s", key, protocol, said, want)
 			}
 			if sent := rig.traffic(w, get); (len(sent) == 0) != alone {

@@ -14,6 +14,7 @@ func TestQueryDropsUnnamed(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	for _, c := range []struct{ query, code string }{
 		{"SELECT 1", ""},
 		{"SELECT raftable(1)", "42883"},
@@ -35,6 +36,7 @@ func TestQueryDropsUnnamed(t *testing.T) {
 			timeout = "-1" // invalid, which calls notice only when they run
 		}
 		w.expect("SELECT set_config('raftable.timeout', '"+timeout+"', false)", "C SELECT 1")
+
 		for _, text := range []string{"SELECT 7", "SHOW work_mem", "SELECT raftable('a'), 7"} {
 			w.run(&script{lines: []string{`> parse "" ` + quote(text), "> sync", "> wait"}})
 			got := strings.Join(w.run(&script{lines: []string{"> query " + quote(c.query), `> bind "" ""`, "> sync", "> wait"}}),

@@ -47,6 +47,7 @@ func (c *faultyConn) Write(b []byte) (n int, err error) {
 			}
 			continue
 		}
+
 		w, err := c.Conn.Write(b[n : n+size])
 		n, c.at = n+w, c.at-w
 		if err != nil {

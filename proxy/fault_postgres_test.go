@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
@@ -115,27 +116,32 @@ func TestFaultsPostgres(t *testing.T) {
 	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)
 	}
+
 	seed := faultSeedOf(t, n)
 	options := pgtest.Options{Config: []string{"max_connections = 60", "log_min_messages = fatal"}}
 	plain, behind := pgtest.New(t, options), pgtest.New(t, options)
 	dialWire(t, plain.Socket()).ask(oracle)
 	dialWire(t, plain.Socket()).ask(forgetfulOracle)
+
 	for _, pg := range []*pgtest.Server{plain, behind} {
 		w := dialWire(t, pg.Socket())
 		w.ask("CREATE TABLE t (a text)")
 		w.ask("CREATE TABLE rows AS SELECT * FROM (VALUES (1, 'h0', 'h0', 'v'), (2, 'h1', NULL, 'v'), (3, 'h2', 'h2', " +
 			"'v')) r(n, k, bad, v)")
 	}
+
 	relay := newFaultRelay(t, behind.Socket())
 	srv, addr := startProxy(t, Config{Upstream: relay.l.Addr().String(), Table: wiretest.NewTable()})
 	playFaults(t, n, func(number int) error {
 		run := newFaultRun(t, seed, number)
 		relay.runs.Store(number, run)
 		defer relay.runs.Delete(number)
+
 		want, err := run.direct(plain.Addr(), len(run.send))
 		if err != nil {
 			return err
 		}
+
 		least, alternative := want, want
 		if run.client == faultShut {
 			least, err = run.direct(plain.Addr(), run.clientAt)
@@ -148,6 +154,7 @@ func TestFaultsPostgres(t *testing.T) {
 		if run.client > faultShut || run.server > faultStall {
 			least = ""
 		}
+
 		c, err := net.Dial("tcp", addr)
 		if err != nil {
 			return err
@@ -158,6 +165,7 @@ func TestFaultsPostgres(t *testing.T) {
 		if time.Since(started) >= wireTimeout {
 			return fmt.Errorf("the session does not end\nthe client saw %s\n%v", said, run)
 		}
+
 		if run.server > faultStall {
 			said = strings.TrimSuffix(said, "E")
 		}

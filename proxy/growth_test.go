@@ -32,10 +32,12 @@ func TestOnCommitCost(t *testing.T) {
 	table := &checkedTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
 	w := dialWire(t, addr)
+
 	w.expect("BEGIN;"+strings.Repeat(writeK+";", n)+"SAVEPOINT s", "Z T")
 	if total, most := table.total.Load(), table.most.Load(); total > 12*n || most < n*7/8 {
 		t.Errorf("%d calls check %d writes, and at most %d together", n, total, most)
 	}
+
 	const large = "SELECT raftable_on_commit('k', repeat('x', 600000))"
 	w.expect("SELECT raftable_on_commit(repeat('k', 65), '')", "Z E")
 	w.expect("ROLLBACK TO s;"+large, "Z T")
@@ -53,6 +55,7 @@ func TestRecheckCost(t *testing.T) {
 		all = join(all, bindTo("", "s"+itoa(i)), executeOf(""))
 	}
 	w.expect("DO 'BEGIN DEALLOCATE s40; PREPARE s40 AS SELECT 42; END'", "C DO")
+
 	rig.relay.take()
 	said := strings.Join(w.request(join(all, end)), "\n")
 	lists := 0
@@ -87,10 +90,12 @@ func TestChannelsForKey(t *testing.T) {
 	for i := range 1000 {
 		x.add(&channel{prefix: fmt.Appendf(nil, "u/%d", i)})
 	}
+
 	gone := &channel{}
 	x.add(gone)
 	x.add(&channel{})
 	x.remove(gone)
+
 	for key, want := range map[string]int{"": 1, "other": 1, "u/1": 2, "u/123/x": 4} {
 		got := 0
 		for _, same := range x.matches([]byte(key)) {
@@ -120,6 +125,7 @@ func TestManyLocks(t *testing.T) {
 	relay := startRecorder(t, pgtest.New(t, pgtest.Options{}).Addr())
 	_, addr := startProxy(t, Config{Upstream: relay.addr, Table: table})
 	w := dialWire(t, addr)
+
 	const locks = "SELECT raftable_lock('l' || g) FROM generate_series(1, 1000) g"
 	w.succeed(query("BEGIN;" + locks))
 	relay.take()
@@ -127,6 +133,7 @@ func TestManyLocks(t *testing.T) {
 	if n := strings.Count(strings.Join(relay.take(), ""), "advisory"); n > 0 {
 		t.Errorf("%d queries acquire locks that the transaction holds", n)
 	}
+
 	w.send(query("COMMIT"))
 	<-table.begun
 	for range runtime.GOMAXPROCS(0) { // at least as many as there are loops

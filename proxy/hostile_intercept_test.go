@@ -44,10 +44,12 @@ func blockAt(
 	waiting = make(chan struct{})
 	open := make(chan struct{})
 	var sets atomic.Int64
+
 	table.Block = func(ctx context.Context) error {
 		if sets.Add(1) <= n {
 			return nil
 		}
+
 		select {
 		case <-open:
 			return nil
@@ -88,10 +90,12 @@ func TestInterceptCanceled(t *testing.T) {
 			})
 			_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Minute})
 			w := dialWire(t, addr)
+
 			w.send(query(interceptOf(2000)))
 			<-waiting
 			cancelRequest(t, addr, w.key)
 			got := w.run(&script{lines: []string{"> wait 703"}})
+
 			last := strings.Join(got[len(got)-2:], "\n")
 			if !strings.Contains(last, `C="`+c.code+`"`) || !strings.Contains(last, c.detail) ||
 				!strings.HasSuffix(last, "Z I") {
@@ -126,11 +130,13 @@ func TestInterceptCanceledAtTheServer(t *testing.T) {
 				text = "INSERT INTO c SELECT n FROM generate_series(0, 30) n RETURNING raftable('k' || to_char(n, 'FM0000000'), " +
 					"n::text), pg_sleep(CASE WHEN n = 20 THEN 1000 ELSE 0 END)"
 			}
+
 			w.send(query(text))
 			eventually(t, "the statement sleeps", func() bool {
 				return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), `D "1"`)
 			})
 			cancelRequest(t, addr, w.key)
+
 			got := strings.Join(w.run(&script{lines: []string{"> query \"SELECT 1\"", "> wait"}}), "\n")
 			got += strings.Join(w.run(&script{lines: []string{"> query \"SELECT 2\"", "> wait"}}), "\n")
 			if !strings.Contains(got, `C="57014"`) {
@@ -151,15 +157,18 @@ func TestInterceptDrained(t *testing.T) {
 	waiting, release := blockAt(table, 700, func(ctx context.Context) error { return ctx.Err() })
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Minute})
 	w := dialWire(t, addr)
+
 	w.send(query(interceptOf(2000)))
 	<-waiting
 	s := srv.onlySession(t)
+
 	ctx, cancel := context.WithTimeout(context.Background(), wireTimeout)
 	defer cancel()
 	done := make(chan error, 1)
 	go func() { done <- srv.Shutdown(ctx) }()
 	eventually(t, "the session is draining", func() bool { return s.is(func() bool { return s.draining }) })
 	release()
+
 	got := w.run(&script{lines: []string{"> wait 2005"}})
 	if n := strings.Count(strings.Join(got, "\n"), "\nD "); n != 2000 {
 		t.Errorf("the client got %d rows", n)
@@ -168,6 +177,7 @@ func TestInterceptDrained(t *testing.T) {
 	if !strings.Contains(last, "C SELECT 2000\nZ I\n") || !strings.Contains(last, `C="57P01"`) {
 		t.Errorf("the last messages are\n%s", last)
 	}
+
 	if err := <-done; err != nil {
 		t.Errorf("Shutdown: %v", err)
 	}
@@ -185,6 +195,7 @@ func TestInterceptCutOff(t *testing.T) {
 	})
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Hour})
 	w := dialWire(t, addr)
+
 	w.send(query(interceptOf(2000)))
 	<-waiting
 	ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
@@ -196,6 +207,7 @@ func TestInterceptCutOff(t *testing.T) {
 	case <-time.After(wireTimeout):
 		t.Fatal("Shutdown hangs")
 	}
+
 	eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 	if n := prefixOf(t, table); n != 600 {
 		t.Errorf("%d keys were set", n)
@@ -210,12 +222,14 @@ func TestInterceptServerDies(t *testing.T) {
 	waiting, release := blockAt(table, 3000, func(ctx context.Context) error { return ctx.Err() })
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Minute})
 	w := dialWire(t, addr)
+
 	w.send(query(interceptOf(1_000_000)))
 	<-waiting
 	if err := pg.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	release()
+
 	rows := 0
 	for {
 		typ, body, err := w.read()
@@ -237,6 +251,7 @@ func TestInterceptServerDies(t *testing.T) {
 			t.Fatalf("the client got %s", transcribe(typ, body))
 		}
 	}
+
 	eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 	if n := prefixOf(t, table); n < rows || n < 3000 || n >= 1_000_000 {
 		t.Errorf("the client got %d rows, and %d keys were set", rows, n)
@@ -254,6 +269,7 @@ func TestInterceptClientNeverReads(t *testing.T) {
 		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"),
 			`D "1"`)
 	}
+
 	w := dialWire(t, addr)
 	h := watchLiveHeap(t)
 	w.send(query(interceptOf(1_000_000)))
@@ -261,6 +277,7 @@ func TestInterceptClientNeverReads(t *testing.T) {
 	eventually(t, "the server waits for its client", func() bool {
 		return table.Length([]byte("k0000001")) > 0 && stuck()
 	})
+
 	for range 50 {
 		other.expect("SELECT raftable('k0000001')", `D "1"`)
 		other.expect("SELECT repeat('y', 100000)", "D ")
@@ -270,6 +287,7 @@ func TestInterceptClientNeverReads(t *testing.T) {
 	if n := prefixOf(t, table); n == 0 || n > 100_000 {
 		t.Errorf("%d keys were set", n)
 	}
+
 	w.c.Close()
 	eventually(t, "its session ends", func() bool { return srv.Sessions() == 1 })
 	eventually(t, "its server session ends", func() bool {
@@ -320,6 +338,7 @@ func TestManyCallsPostgres(t *testing.T) {
 	for i := range 100 {
 		table.Put("k"+itoa(i), itoa(i))
 	}
+
 	w := dialWire(t, addr)
 	for _, calls := range []int{1000, 11_000} {
 		w.deadline()
@@ -342,6 +361,7 @@ func TestTooManyValues(t *testing.T) {
 	if got := types(said.Bytes()); got != "EZI " || !bytes.Contains(said.Bytes(), []byte("C54000\x00")) {
 		t.Errorf("responses %q", said.Bytes())
 	}
+
 	said.Reset()
 	feedAll(t, s, query(textGet))
 	if got := types(said.Bytes()); got != "TDCZI " {
@@ -358,19 +378,23 @@ func TestWholeTable(t *testing.T) {
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	for i := range 100_000 {
 		table.Put(fmt.Sprintf("k%06d", i), itoa(i))
 	}
+
 	w.expect("SELECT count(*), sum(value::int), min(key), max(key) FROM raftable()",
 		`D "100000" "4999950000" "k000000" "k099999"`)
 	w.expect("SELECT key FROM raftable() WHERE value = '77777'", `D "k077777"`)
 	w.expect("SELECT sum(raftable('k' || to_char(n, 'FM000000'))::int) FROM generate_series(0, 99999) n", `D "4999950000"`)
 	w.expect("SELECT a.value FROM raftable() a JOIN raftable() b USING (key) ORDER BY 1 DESC LIMIT 1", `D "99999"`)
 
+	// This table is too large to be sent.
 	table.Fill(nil, nil)
 	for i := range 65 {
 		table.Put(itoa(i), strings.Repeat("x", 1<<20))
 	}
+
 	for _, text := range []string{
 		"SELECT count(*) FROM raftable()",
 		"SELECT raftable(n::text) FROM generate_series(1, 3) n WHERE raftable(n::text) IS NOT NULL",
@@ -380,6 +404,7 @@ func TestWholeTable(t *testing.T) {
 		w.expect(text, `C="54000"`)
 		w.expect("SELECT length(raftable('7'))", `D "1048576"`)
 	}
+
 	lines := []string{
 		`> parse "" "SELECT count(*) FROM raftable()"`, `> bind "" ""`, `> execute ""`,
 		`> parse "" "SELECT 7"`, "> sync", "> wait",
@@ -388,6 +413,7 @@ func TestWholeTable(t *testing.T) {
 	if !strings.Contains(got, `C="54000"`) || !strings.HasSuffix(got, "\nZ I") || strings.Count(got, "\n") != 2 {
 		t.Errorf("in the extended protocol:\n%s", got)
 	}
+
 	w.expect("BEGIN", "Z T")
 	w.expect("SELECT count(*) FROM raftable()", "Z E")
 	w.expect("ROLLBACK", "Z I")

@@ -29,6 +29,7 @@ func FuzzCopied(f *testing.F) {
 		}
 		return b
 	}
+
 	f.Add([]byte("1,"+cell("0000")+","+cell("0001")+"\n"), true, false)
 	f.Add([]byte(`"1","`+cell("0000")+`","mark0001"`+"\n"), true, false)
 	f.Add([]byte(`"mark0001"`), true, false)
@@ -38,11 +39,13 @@ func FuzzCopied(f *testing.F) {
 	f.Add(append([]byte(copySignature+"\x00\x00\x00\x00\x00\x00\x00\x00"), binary(cell("0000"), "mark0001")...),
 		false, true)
 	f.Add([]byte("\xff\xff"), false, true)
+
 	srv, err := New(Config{Upstream: "127.0.0.1:1", Table: wiretest.NewTable()})
 	if err != nil {
 		f.Fatal(err)
 	}
 	s := newSession(&srv.shared, &fakeConn{}, &fakeConn{}, "")
+
 	f.Fuzz(func(t *testing.T, row []byte, csv, binary bool) {
 		rw := &sqlrewrite.Rewrite{
 			Intercepted: []sqlrewrite.InterceptedColumn{
@@ -51,6 +54,7 @@ func FuzzCopied(f *testing.F) {
 			},
 			Copy: &sqlrewrite.Copy{Mark: "mark", CSV: csv, Binary: binary, Quote: `"`},
 		}
+
 		for _, unseen := range []int{0, 1} {
 			r := interceptRun{editor: &s.responses.editor, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
 			e := r.encodeCopyRow(bytes.Clone(row), 0)

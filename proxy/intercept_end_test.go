@@ -38,14 +38,17 @@ func TestInterceptEndlessRows(t *testing.T) {
 	}
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	w.send(query("SELECT raftable('k' || g, 'v', 3600000)" + endless))
 	<-waiting
 	cancelRequest(t, addr, w.key)
 	expectEnd(t, w, "57014")
 	w.expect("SELECT 1", `D "1"`)
+
 	table.Unblock()
 	w.send(query("SELECT raftable(CASE WHEN g < 1000 THEN NULL ELSE 'k' END, 'v')" + endless))
 	expectEnd(t, w, "22004")
+
 	w.expect("BEGIN", "Z T")
 	w.send(query("SELECT raftable(NULL, 'v'), g" + endless))
 	expectEnd(t, w, "22004")
@@ -82,11 +85,12 @@ func expectEnd(t *testing.T, w *wireConn, code string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		found = found || typ == 'E' && strings.Contains(string(body), "C"+code+"\x00")
+		found = found || (typ == 'E' && strings.Contains(string(body), "C"+code+"\x00"))
 		if typ == 'Z' {
 			break
 		}
 	}
+
 	if !found {
 		t.Fatalf("no error %s", code)
 	}
@@ -102,6 +106,7 @@ func TestTLSStreamsEnd(t *testing.T) {
 		Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t),
 		Access: Access{ClientTLS: cert.clientTLS(ClientTLSAllow)},
 	})
+
 	for _, last := range [][]byte{{'X', 0, 0, 0, 4}, query("SELECT pg_terminate_backend(pg_backend_pid())")} {
 		c, err := net.Dial("tcp", addr)
 		if err != nil {
@@ -109,12 +114,14 @@ func TestTLSStreamsEnd(t *testing.T) {
 		}
 		defer c.Close()
 		_ = c.SetDeadline(time.Now().Add(wireTimeout))
+
 		if _, err := c.Write(requestTLS); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.ReadFull(c, make([]byte, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		s := tls.Client(c, &tls.Config{InsecureSkipVerify: true})
 		if _, err := s.Write(append(startWire(3<<16), last...)); err != nil {
 			t.Fatal(err)
@@ -139,6 +146,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 	}
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	admin := dialWire(t, pg.Addr())
+
 	for _, c := range []struct {
 		name string
 		err  error
@@ -151,12 +159,14 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 				w := dialWire(t, addr)
 				w.send(query(text))
 				<-waiting
+
 				admin.expect("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity "+
 					"WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()", `D "1"`)
 				eventually(t, "the server process has ended", func() bool {
 					return strings.Contains(admin.ask("SELECT count(*) FROM pg_stat_activity "+
 						"WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()"), `D "0"`)
 				})
+
 				go func() {
 					for {
 						select {
@@ -167,6 +177,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 						}
 					}
 				}()
+
 				var said []string
 				w.deadline()
 				for {
@@ -181,6 +192,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 						said = append(said, regexp.MustCompile("\x00C([0-9A-Z]{5})\x00").FindStringSubmatch(string(body))[1])
 					}
 				}
+
 				if len(said) > 0 && !slices.Equal(said, []string{"57P01"}) {
 					t.Errorf("the errors are %q", said)
 				}
@@ -201,6 +213,7 @@ func TestExecuteOfProtocolStatement(t *testing.T) {
 		`> parse "local" "SELECT raftable($1)"`, `> parse "key" "SELECT raftable($1), length($2::text)"`,
 		`> parse "other" "SELECT raftable('k'), length($1::text)"`, "> sync", "> wait",
 	}})
+
 	for _, c := range []struct{ text, want string }{
 		{"EXECUTE other('abc')", `D "v" "3"`},
 		{"EXECUTE other(raftable('k'))", `D "v" "1"`},

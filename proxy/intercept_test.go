@@ -33,6 +33,7 @@ func newScripted(t *testing.T, answer func(msgs []byte) []byte) *scripted {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	p := &scripted{t: t}
 	server := &fakeConn{}
 	p.s = newSession(&srv.shared, &fakeConn{write: func(b []byte) { p.said.Write(b) }}, server, "")
@@ -42,6 +43,7 @@ func newScripted(t *testing.T, answer func(msgs []byte) []byte) *scripted {
 			p.say(answer(b))
 		}
 	}
+
 	p.feed([]byte("Z\x00\x00\x00\x05I"))
 	p.said.Reset()
 	return p
@@ -92,6 +94,7 @@ func interceptAnswers(rowDesc []byte, rows ...[]byte) func([]byte) []byte {
 			typ, size := pgwire.Header(msgs)
 			msg := msgs[:size]
 			msgs = msgs[size:]
+
 			switch typ {
 			case 'P':
 				out = append(out, pgwire.New('1', nil)...)
@@ -152,6 +155,7 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 			if bytes.HasPrefix(desc[2:], []byte("n\x00")) {
 				first = row("1", "{k,v}")
 			}
+
 			p := newScripted(t, interceptAnswers(desc, append([][]byte{first}, c.rows...)...))
 			feedAll(t, p.s, query(textSetAndColumn))
 			got := p.transcript()
@@ -164,6 +168,7 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 			if diff := cmp.Diff(map[string]string{"k": "v"}, p.table()); diff != "" {
 				t.Errorf("the table (-want +got):\n%s", diff)
 			}
+
 			p.said.Reset()
 			feedAll(t, p.s, query("SELECT raftable('k')"))
 			if got := p.transcript(); !strings.Contains(got, `D "v"`) {
@@ -204,6 +209,7 @@ func TestInterceptGiantArrays(t *testing.T) {
 	if got := p.table()["k"]; got != large {
 		t.Errorf("%d bytes were set", len(got))
 	}
+
 	many := "{" + strings.Repeat("a,", 1<<20) + "a}"
 	p = newScripted(t, interceptAnswers(description(columnOfCall(0), "n"), row(many, "1")))
 	feedAll(t, p.s, query(textSetAndColumn))
@@ -223,6 +229,7 @@ func TestInterceptInPieces(t *testing.T) {
 		}
 		return append(b, pgwire.New('C', []byte("SELECT 1\x00"))...)
 	}
+
 	for _, portal := range []bool{false, true} {
 		all := answers(portal)
 		for at := range len(all) {
@@ -233,8 +240,10 @@ func TestInterceptInPieces(t *testing.T) {
 			o.push(pendingResponse{'D', &reply{of: &rewritten{statement: &statement{}, columns: shape}}})
 			o.push(pendingResponse{entry: 'B'})
 			o.push(pendingResponse{'E', &reply{of: &rewritten{statement: &statement{}, columns: shape}}})
+
 			p.feed(all[:at])
 			p.feed(all[at:])
+
 			want := "1\nT c0:2278:4:-1:1 n:1009:-1:-1:1\n2\nD \"\" \"1\"\n"
 			if portal {
 				want += "s"
@@ -271,15 +280,18 @@ func TestInterceptFollowsSettings(t *testing.T) {
 		}
 		return answer(msgs)
 	})
+
 	p.s.shared.cfg.Table.(*wiretest.Table).Block = func(ctx context.Context) error {
 		<-ctx.Done() // ends after the session's time limit
 		return &sqlstate.Error{State: "55000", Message: "no leader"}
 	}
+
 	feedAll(t, p.s, query("SET raftable.timeout = '1ms'"))
 	p.said.Reset()
 	done := make(chan struct{})
 	go func() { defer close(done); feedAll(t, p.s, query(textSetAndColumn)) }()
 	<-done
+
 	if p.s.handler.calls.settings.timeout.Milliseconds() != 1 {
 		t.Errorf("the set had %v", p.s.handler.calls.settings.timeout)
 	}
@@ -294,6 +306,7 @@ func TestBlockReadsIntercepted(t *testing.T) {
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	const text = "DO $$DECLARE c refcursor := 'p'; BEGIN MOVE c; END$$"
 	for _, way := range []string{"> query " + quote(text), `> parse "" ` + quote(text)} {
 		got := strings.Join(w.run(&script{
@@ -304,6 +317,7 @@ func TestBlockReadsIntercepted(t *testing.T) {
 			t.Errorf("%s: %s", way, got)
 		}
 	}
+
 	if table.Rows()["a"] != "" {
 		t.Error("a key was set")
 	}

@@ -136,6 +136,7 @@ func TestTimeInPreparedKey(t *testing.T) {
 		"SELECT raftable('rate/' || (41 + date_part('month', date '01/02/2020'))::int::text)::int FROM users",
 		"SELECT value FROM raftable() WHERE key = 'rate/' || (41 + date_part('month', date '01/02/2020'))::int::text",
 	} {
+
 		s.run("SET DateStyle = MDY")
 		if _, err := s.Prepare(t.Context(), sql[:20], sql, nil); err != nil {
 			t.Fatal(err)

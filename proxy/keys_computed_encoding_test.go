@@ -25,6 +25,7 @@ func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
 	if err != nil {
 		t.Fatal(err)
@@ -59,6 +60,7 @@ func TestKeysOutsideClientEncoding(t *testing.T) {
 				t.Errorf("%s: %s: %q, %v", encoding, sql, got, r.Err)
 			}
 		}
+
 		s.run(`CREATE TABLE t (k text); INSERT INTO t VALUES ('a'), (E'caf\x81'), ('b'); SET app.part = E'caf\x81'`)
 		expect("SELECT raftable(k) FROM t", "1,,é")
 		expect("SELECT raftable(current_setting('app.part')) IS NULL", "t")
@@ -89,6 +91,7 @@ func TestWholeTableNeedsNoPicture(t *testing.T) {
 	table.Put("a", "1")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 	s := sessionInEncoding(t, pg, addr, "SQL_ASCII")
+
 	const sql = "SELECT raftable(chr(n)) FROM generate_series(97, 97) n"
 	r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read()
 	if r.Err != nil || len(r.Rows) != 1 || string(r.Rows[0][0]) != "1" {
@@ -103,6 +106,7 @@ func TestEncodingChangesAfterBind(t *testing.T) {
 	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
 	table.Fill(map[string]string{"é": "è", "a": "ж"}, nil)
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+
 	change := []string{`parse "s" "SET client_encoding = LATIN1"`, `bind "p" "s"`, `execute "p" 0`}
 	start := func(key string, between ...string) *wireConn {
 		w := dialWire(t, addr)
@@ -111,6 +115,7 @@ func TestEncodingChangesAfterBind(t *testing.T) {
 		w.send(encodeLines(t, slices.Concat(bind, change, between, []string{`execute "" 0`, "sync"})...))
 		return w
 	}
+
 	for _, between := range [][]string{nil, {"sync"}} {
 		w := start("233", between...)
 		if between != nil {
@@ -120,6 +125,7 @@ func TestEncodingChangesAfterBind(t *testing.T) {
 			t.Errorf("with %q before Execute: %q", between, said)
 		}
 	}
+
 	w := start("97", "sync")
 	w.begin()
 	said := w.begin() // through the same buffer, which may already have the error

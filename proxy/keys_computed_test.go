@@ -28,6 +28,7 @@ func newComputedSession(t *testing.T) *computedSession {
 	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
 	table.Fill(computed.Keys(1000), nil)
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+
 	s := &computedSession{t: t, srv: srv, direct: pg.URL()}
 	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
 	if err != nil {
@@ -39,6 +40,7 @@ func newComputedSession(t *testing.T) *computedSession {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = s.Close(context.Background()) })
+
 	s.run(computed.Setup + "; " + computed.Session)
 	return s
 }
@@ -75,6 +77,7 @@ func TestKeysThatAreSent(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
 	statements := slices.Concat(computed.Statements, otherShapes)
+
 	//nolint:lll // raw string
 	for _, before := range []string{
 		"SELECT", "CREATE EXTENSION hstore; CREATE EXTENSION ltree", "BEGIN ISOLATION LEVEL REPEATABLE READ",
@@ -88,6 +91,7 @@ func TestKeysThatAreSent(t *testing.T) {
 		if strings.Contains(before, "pair") {
 			statements = computed.Statements // in some of the other shapes, a pair could become the key
 		}
+
 		for _, one := range statements {
 			sent := s.srv.Counts().TableBytes
 			if one.Param == "" {
@@ -152,6 +156,7 @@ func TestNoteOnKeys(t *testing.T) {
 	if len(s.notices) > 0 {
 		t.Errorf("by default: %+v", s.notices[0])
 	}
+
 	s.run("SET client_min_messages = debug1")
 	for _, c := range []struct{ sql, keys, why string }{
 		{"SELECT count(*) FROM raftable()", "1090", "cannot filter raftable()"},
@@ -178,11 +183,13 @@ func TestLargeRowsWithLateGets(t *testing.T) {
 	pg, table, big := pgtest.New(t, pgtest.Options{}), wiretest.NewTable(), strings.Repeat("v", 1<<20)
 	table.Put("1", big)
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 1 << 20})
+
 	conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close(t.Context())
+
 	r := conn.ExecParams(t.Context(), "SELECT repeat('x', 3000000), raftable(g::text), raftable(g || '') "+
 		"FROM generate_series(1, 2) g", nil, nil, nil, nil).Read()
 	if r.Err != nil || len(r.Rows) != 2 || len(r.Rows[1][0]) != 3000000 || string(r.Rows[0][1]) != big ||
@@ -197,6 +204,7 @@ func TestSuspendedLateGets(t *testing.T) {
 	t.Parallel()
 	pg, table := pgtest.New(t, pgtest.Options{}), &movingTable{Table: wiretest.NewTable()}
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 15 << 20})
+
 	var all []*wireConn
 	for i := range 3 {
 		table.move(10)
@@ -208,8 +216,10 @@ func TestSuspendedLateGets(t *testing.T) {
 		w.begin()
 		all = append(all, w)
 	}
+
 	all[0].send(encodeLines(t, `execute "" 1`, "sync"))
 	readRefusal(t, all[0].c, "C53200\x00", "long-running statement")
+
 	all[1].send(encodeLines(t, `execute "" 1`, "sync"))
 	if said := all[1].begin(); said[0] != `D "1"` {
 		t.Errorf("the second portal returns %q", said)
@@ -222,11 +232,13 @@ func TestSuspendedLateGets(t *testing.T) {
 func TestKeysAfterAnotherStatement(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
+
 	const limit = "SELECT raftable('tenant/' || current_setting('app.tenant') || '/limit')::int"
 	sent := s.srv.Counts().TableBytes
 	if got := s.run("SET LOCAL app.tenant = '3'; " + limit); got != "3" || s.srv.Counts().TableBytes-sent > 30 {
 		t.Errorf("after SET LOCAL: %q, and %d bytes were sent", got, s.srv.Counts().TableBytes-sent)
 	}
+
 	for _, one := range []computed.Statement{
 		{SQL: limit}, {SQL: "SELECT raftable('owner/' || current_user)::int"},
 		{SQL: "SELECT raftable(lower($1))::int", Param: "PRICE/1"},
@@ -266,9 +278,11 @@ func TestPreparedCopyTakesNoSnapshot(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 	w := dialWire(t, addr)
 	w.expect("BEGIN", "C BEGIN")
+
 	w.send(encodeLines(t, `parse "copy" "COPY (SELECT raftable('p/' || lower('A'))) TO STDOUT"`, "sync"))
 	w.begin()
 	w.expect("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "C SET")
+
 	w.send(encodeLines(t, `bind "" "copy"`, `execute "" 0`, "sync"))
 	if said := w.begin(); !strings.Contains(strings.Join(said, "\n"), `"value\n"`) {
 		t.Errorf("the COPY returns %q", said)

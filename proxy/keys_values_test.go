@@ -27,6 +27,7 @@ func TestAppendJSON(t *testing.T) {
 		}
 	}
 	all = append(all, "", `a"b\c`, "\x7f\x1f", "é\U0001f600é", strings.Join(all, ""), "\\u0041")
+
 	for _, s := range all {
 		for _, ascii := range []bool{false, true} {
 			b := jsonline.AppendText([]byte("["), []byte(s), ascii)
@@ -61,6 +62,7 @@ func TestCheckParameters(t *testing.T) {
 				t.Errorf("%v: code %s", c, e.State)
 			}
 		}
+
 		if (got == "") != (c.want == "") || !strings.Contains(got, c.want) {
 			t.Errorf("%v: %q", c, got)
 		}
@@ -91,6 +93,7 @@ func TestParseTimeoutAgainstPostgres(t *testing.T) {
 			"C SET") {
 			want = strings.Split(w.ask("SELECT setting FROM pg_settings WHERE name = 'lock_timeout'"), `"`)[1]
 		}
+
 		got := ""
 		if d, ok := parseTimeout(s); ok {
 			got = fmt.Sprint(d.Milliseconds())
@@ -135,9 +138,11 @@ func TestReleaseHeld(t *testing.T) {
 		p := newScripted(t, nil)
 		b := &p.s.responses.editor
 		p.s.pending.push(pendingResponse{c.entry, c.reply})
+
 		if b.releaseHeld(c.next) != nil {
 			t.Errorf("%s: a message is released, but none is held", c.what)
 		}
+
 		b.held = []byte("held")
 		got := b.releaseHeld(c.next)
 		said := "released"
@@ -149,6 +154,7 @@ func TestReleaseHeld(t *testing.T) {
 		case b.held != nil || !bytes.Equal(got, []byte("held")):
 			t.Errorf("%s: the message is released and still held", c.what)
 		}
+
 		if said != c.want {
 			t.Errorf("%s: the message is %s, want %s", c.what, said, c.want)
 		}

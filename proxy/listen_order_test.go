@@ -24,6 +24,7 @@ func TestListenThenRead(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	table.Put("k", "1") // the value is the revision
 	ctx, stop := context.WithCancel(t.Context())
 	var changing sync.WaitGroup
@@ -35,6 +36,7 @@ func TestListenThenRead(t *testing.T) {
 	})
 	defer changing.Wait()
 	defer stop()
+
 	const read = `"SELECT raftable('k') || '' FROM generate_series(1, 1)"`
 	value, revision := regexp.MustCompile(`D "(\d+)"`), regexp.MustCompile(`A "raftable\\x00\{\\"revision\\":(\d+),`)
 	for _, together := range [][]string{
@@ -50,6 +52,7 @@ func TestListenThenRead(t *testing.T) {
 				said += "\n" + w.run(&script{lines: []string{"> wait 1"}})[0]
 			}
 			w.c.Close()
+
 			got, next := value.FindStringSubmatch(said), revision.FindStringSubmatch(said)
 			if got == nil {
 				t.Fatalf("%q: %s", together, said)
@@ -69,6 +72,7 @@ func TestUnlistenAll(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	for _, lines := range [][]string{
 		{`> query "LISTEN raftable"`, `> query "UNLISTEN *"`},
 		{`> query "LISTEN raftable"`, `> query "DISCARD ALL"`},
@@ -79,6 +83,7 @@ func TestUnlistenAll(t *testing.T) {
 	} {
 		w := dialWire(t, addr)
 		w.run(&script{lines: append(lines, "> wait")})
+
 		table.Put("k", "v")
 		time.Sleep(50 * time.Millisecond) // enough for a notification to arrive
 		if said := w.ask("SELECT 1"); strings.Contains(said, "A ") {
@@ -98,6 +103,7 @@ func TestListenToRareChanges(t *testing.T) {
 	few, all := dialWire(t, addr), dialWire(t, addr)
 	few.expect(`LISTEN "raftable:few/"`, "C LISTEN")
 	all.expect("LISTEN raftable", "C LISTEN")
+
 	for range 3 {
 		for range 10 {
 			table.Put("many", "v")
@@ -123,6 +129,7 @@ func TestSlowListener(t *testing.T) {
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	other := dialWire(t, addr)
 	other.expect(`LISTEN "raftable:last"`, "C LISTEN")
+
 	for _, end := range []func(w *wireConn){
 		func(w *wireConn) { w.c.Close() },
 		func(w *wireConn) { _ = w.c.(*net.TCPConn).CloseWrite() },
@@ -139,10 +146,12 @@ func TestSlowListener(t *testing.T) {
 		for range 4000 { // more than the socket buffers hold
 			table.Put("k", strings.Repeat("v", 7000))
 		}
+
 		table.Put("last", "v")
 		if said := other.run(&script{lines: []string{"> wait 1"}}); !strings.Contains(said[0], `\"last\"`) {
 			t.Fatalf("the notification for another client is %q", said)
 		}
+
 		end(slow)
 		eventually(t, "the session has ended", func() bool { return srv.Sessions() <= 1 })
 		eventually(t, "no goroutine sends changes to the client", func() bool {

@@ -27,17 +27,20 @@ func TestListenersReadOnlyTheirChanges(t *testing.T) {
 	const listeners, keys = 10, 20
 	table := &changesRead{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+
 	var all []*wireConn
 	for i := range listeners {
 		all = append(all, dialWire(t, addr))
 		all[i].expect(fmt.Sprintf(`LISTEN "raftable:%d/"`, i), "C LISTEN")
 	}
+
 	for i := range listeners * keys {
 		table.Put(fmt.Sprint(i%listeners, "/", i), "v")
 	}
 	for _, w := range all {
 		w.run(&script{lines: []string{fmt.Sprint("> wait ", keys)}})
 	}
+
 	if got := table.count.Load(); got != 2*listeners*keys {
 		t.Errorf("%d changes were read, want each of the %d twice", got, listeners*keys)
 	}
@@ -52,6 +55,7 @@ func TestSpansAreBounded(t *testing.T) {
 	if len(s.list) != maxSpans {
 		t.Errorf("there are %d spans, want %d", len(s.list), maxSpans)
 	}
+
 	for r := uint64(2); r <= last; r += 2 {
 		if next := s.first(); next.since >= r || next.until < r {
 			t.Fatalf("span %v lacks revision %d", next, r)

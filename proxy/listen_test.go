@@ -24,6 +24,7 @@ func TestListen(t *testing.T) {
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w, other := dialWire(t, addr), dialWire(t, pg.Addr())
+
 	hears := func(want ...string) {
 		t.Helper()
 		for _, line := range want {
@@ -35,6 +36,7 @@ func TestListen(t *testing.T) {
 	change := func(channel string, revision int, rest string) string {
 		return "A " + strconv.Quote(channel+"\x00"+fmt.Sprintf(`{"revision":%d,%s}`, revision, rest)+"\x00")
 	}
+
 	table.Put("app/before", "0")
 	w.expect(`LISTEN "raftable:app/"`, "C LISTEN\nZ I")
 	table.Put("app/a", "1")
@@ -86,6 +88,7 @@ func TestListen(t *testing.T) {
 		table.Put("d", end)
 		hears(change("raftable", int(table.Revision()), `"key":"d","value":"`+end+`"`))
 	}
+
 	w.expect("BEGIN; SELECT 1/0", "Z E")
 	w.expect("LISTEN raftable", `C="25P02"`)
 	w.expect("ROLLBACK", "Z I")
@@ -98,6 +101,7 @@ func TestListenLongName(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	const quiet = "SET client_min_messages = warning"
 	for _, c := range []struct{ name, channel, before string }{
 		{"63 bytes", "raftable:" + strings.Repeat("k", 54), ""},
@@ -119,6 +123,7 @@ func TestListenLongName(t *testing.T) {
 					return strings.Join(w.run(&script{lines: lines}), "\n")
 				}
 				want, got := said(pg.Addr()), said(addr)
+
 				if got != want {
 					t.Errorf("%s: %s:\n%s\nPostgreSQL:\n%s", c.name, lines[0], got, want)
 				}
@@ -128,6 +133,7 @@ func TestListenLongName(t *testing.T) {
 			}
 		}
 	}
+
 	w := dialWire(t, addr)
 	long := "raftable:" + strings.Repeat("k", 53)
 	w.expect(`LISTEN "`+long+`üx"`, "C LISTEN")
@@ -136,6 +142,7 @@ func TestListenLongName(t *testing.T) {
 	if len(got) != 1 || !strings.HasPrefix(got[0], "A "+strconv.Quote(long + "\x00")[:60]) {
 		t.Errorf("notification: %q", got)
 	}
+
 	w.expect(`UNLISTEN "`+long+`üy"`, "C UNLISTEN")
 	table.Put(long[9:]+"a", "2")
 	if said := w.ask("SELECT 1"); strings.Contains(said, "A ") {
@@ -154,9 +161,11 @@ func TestListenPgx(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close(context.Background())
+
 	if tag, err := c.Exec(t.Context(), `LISTEN "raftable:app/"`); err != nil || tag.String() != "LISTEN" {
 		t.Fatalf("%s, %v", tag, err)
 	}
+
 	table.Put("app/a", "1")
 	n, err := c.WaitForNotification(t.Context())
 	if err != nil || n.Channel != "raftable:app/" || n.PID != c.PgConn().PID() ||
@@ -173,6 +182,7 @@ func TestListenersMissNothing(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	const changes = 3000
 	var listening, done sync.WaitGroup
 	for i := range 8 {
@@ -181,6 +191,7 @@ func TestListenersMissNothing(t *testing.T) {
 		done.Go(func() {
 			said := []string{w.ask("LISTEN raftable")}
 			listening.Done()
+
 			r := rand.New(rand.NewPCG(1, uint64(i)))
 			for seen := 0; !slices.ContainsFunc(said[seen:], func(line string) bool { return strings.Contains(line, "last") }); {
 				seen = len(said)
@@ -198,6 +209,7 @@ func TestListenersMissNothing(t *testing.T) {
 				}
 				said = append(said, w.run(&script{lines: []string{"> wait 1"}})...)
 			}
+
 			told := slices.DeleteFunc(said, func(line string) bool { return !strings.HasPrefix(line, "A ") })
 			for n, line := range told {
 				if want := fmt.Sprintf(`\"revision\":%d,`, n+1); !strings.Contains(line, want) {
@@ -210,6 +222,7 @@ func TestListenersMissNothing(t *testing.T) {
 			}
 		})
 	}
+
 	listening.Wait()
 	for i := range changes - 1 {
 		table.Put("k", strconv.Itoa(i))
@@ -226,6 +239,7 @@ func TestListenNames(t *testing.T) {
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr, "client_encoding", "LATIN1")
+
 	for _, c := range []struct{ listen, key, told string }{
 		{"\xfc", "ü/k", "\xfc"},
 		{strings.Repeat("x", 60), strings.Repeat("x", 54) + "y", strings.Repeat("x", 54)},

@@ -24,6 +24,7 @@ func TestWaitBlocksNoOthers(t *testing.T) {
 		return nil
 	}
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	slow, other := dialWire(t, addr), dialWire(t, addr)
 	slow.send(query("SELECT raftable('k', 'v')"))
 	<-waiting
@@ -31,6 +32,7 @@ func TestWaitBlocksNoOthers(t *testing.T) {
 		other.expect("SELECT 1", `D "1"`)
 		other.expect("SELECT raftable('k')", "D NULL")
 	}
+
 	slow.send(query("SELECT raftable('k')"))
 	close(goOn)
 	readMessages(t, slow, "TDCZTDCZ")
@@ -63,11 +65,13 @@ func TestPanicOnLoop(t *testing.T) {
 		Logger:   zerolog.New(log).Level(zerolog.ErrorLevel),
 	})
 	other := dialWire(t, addr)
+
 	for range 2 { // with a query string that must be parsed first, and with a cached one
 		w := dialWire(t, addr)
 		w.send(query("SELECT raftable('k')"))
 		w.deadline()
 		readRefusal(t, w.c, "CXX000\x00")
+
 		if len(log) != 1 {
 			t.Fatalf("the log has %d lines", len(log))
 		}
@@ -76,6 +80,7 @@ func TestPanicOnLoop(t *testing.T) {
 			t.Errorf("the log has %s", line)
 		}
 	}
+
 	other.expect("SELECT 1", `D "1"`)
 }
 

@@ -71,9 +71,11 @@ func TestManyBinds(t *testing.T) {
 	}}
 	table.Put("k", strings.Repeat("v", size))
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	w := dialWire(t, addr)
 	w.run(&script{lines: []string{`> parse "s" "SELECT length(raftable('k'))"`, "> sync", "> wait"}})
 	watched.Store(srv.onlySession(t))
+
 	lines := slices.Repeat([]string{`> bind "" "s"`, `> execute ""`}, n)
 	if said := w.run(&script{lines: append(lines, "> sync", "> wait")}); len(said) != 3*n+1 || said[1] != `D "10000"` {
 		t.Errorf("%d messages: %.200q", len(said), said)
@@ -92,10 +94,12 @@ func TestManyDescriptions(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.deadline()
+
 	sql := "SELECT raftable('k')" + strings.Repeat(", raftable('k')", columns-1)
 	h := watchLiveHeap(t)
 	w.send(encodeLines(t,
 		append(append([]string{`parse "" "` + sql + `"`}, slices.Repeat([]string{`describe S ""`}, n)...), "sync")...))
+
 	for rows := 0; ; {
 		typ, body, err := w.read()
 		if err != nil {
@@ -126,6 +130,7 @@ func TestHeldRows(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.expect("CREATE TABLE t (n int, v text)", "C CREATE")
+
 	for _, c := range []struct {
 		rows, size int
 		some       bool
@@ -134,6 +139,7 @@ func TestHeldRows(t *testing.T) {
 			w.deadline()
 			w.send(query(fmt.Sprintf(`INSERT INTO t SELECT g, repeat('x', %d) FROM generate_series(1, %d) g
 				RETURNING v, raftable(CASE WHEN n < %d THEN 'k' END, n::text)`, c.size, c.rows, c.rows)))
+
 			var said []byte
 			rows := 0
 			for typ, body, err := w.read(); ; typ, body, err = w.read() {
@@ -152,6 +158,7 @@ func TestHeldRows(t *testing.T) {
 					break
 				}
 			}
+
 			want := "EZ"
 			if c.some {
 				want = "TEZ"
@@ -176,11 +183,13 @@ func TestTotalSizeOfValues(t *testing.T) {
 	table.Put("one", "v")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	for i := range n {
 		key := fmt.Sprint("k", i)
 		table.Put(key, strings.Repeat("v", 1<<20))
 		all += "length(raftable('" + key + "')) + "
 	}
+
 	w.expect("SELECT "+all+"length(raftable('none'))", "D NULL")
 	w.expect("SELECT "+all+"length(raftable('one'))", `C="54000"`)
 	w.expect("SELECT "+all+"0", fmt.Sprintf(`D "%d"`, n<<20))
@@ -193,6 +202,7 @@ func TestLargeBindInPieces(t *testing.T) {
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), InspectLimit: 1000})
 	value := strings.Repeat("v", 100_000)
+
 	for _, cut := range []int{
 		1, pgwire.HeaderSize, pgwire.HeaderSize + 1, pgwire.HeaderSize + 4, pgwire.HeaderSize + 10, 50_000,
 	} {
@@ -203,6 +213,7 @@ func TestLargeBindInPieces(t *testing.T) {
 				`> parse "rewritten" "SELECT raftable('k'), length($1::text)"`, "> sync", "> wait",
 			}})
 			s := srv.onlySession(t)
+
 			for _, c := range []struct{ name, want string }{
 				{"local", `D ""`}, {"other", `D "100000"`}, {"rewritten", "D " + quoted([]byte(value)) + ` "100000"`},
 			} {
@@ -215,6 +226,7 @@ func TestLargeBindInPieces(t *testing.T) {
 					t.Errorf("%s: %.200q", c.name, said)
 				}
 			}
+
 			w.c.Close()
 			eventually(t, "the session has ended", func() bool { return srv.Sessions() == 0 })
 		})
@@ -374,11 +386,13 @@ func TestLargeMessagesAgainstPostgres(t *testing.T) {
 	control.run(&script{lines: []string{"> query " + quote(oracle), "> wait"}})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: behind.Addr(), Table: table, Logger: testLogger(t), InspectLimit: 300})
+
 	for _, large := range largeScripts {
 		var s script
 		for _, line := range strings.Split(strings.TrimSpace(large.lines), "\n") {
 			s.lines = append(s.lines, "> "+strings.TrimSpace(line))
 		}
+
 		for name, cut := range cuts {
 			t.Run(large.name+", "+name, func(t *testing.T) {
 				control.run(&script{lines: []string{`> query "SELECT harness.fill('{}', '{}')"`, "> wait"}})

@@ -22,6 +22,7 @@ func TestMemoryOfMessages(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: 20 << 20})
+
 	const size = 6 << 20
 	begin := frame('P', "\x00SELECT raftable('k', $1)\x00\x00\x00")
 	value := strings.Repeat("v", size)
@@ -41,6 +42,7 @@ func TestMemoryOfMessages(t *testing.T) {
 		})
 		waiting = append(waiting, w)
 	}
+
 	for _, w := range waiting {
 		w.send(append(bind[size:], rest...))
 		said := strings.Join(w.begin(), "\n")
@@ -52,6 +54,7 @@ func TestMemoryOfMessages(t *testing.T) {
 			t.Errorf("got %s", said)
 		}
 	}
+
 	if refused == 0 || refused == len(waiting) {
 		t.Errorf("%d of %d sessions were refused", refused, len(waiting))
 	}
@@ -70,6 +73,7 @@ func TestMemoryOfResponses(t *testing.T) {
 	table.Put("big", strings.Repeat("v", 1<<20))
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: 8 << 20})
 	w := dialWire(t, addr)
+
 	many := strings.Repeat(", raftable('big')", 12)
 	for _, c := range []struct{ name, text, want string }{
 		{"a row with a set", "SELECT raftable('x', '1'), repeat('x', 10000000)", "This call changed nothing."},
@@ -91,6 +95,7 @@ func TestMemoryOfResponses(t *testing.T) {
 			w.expect("SELECT raftable('none')", "D NULL")
 		})
 	}
+
 	// Rows that fit into the memory one by one pass.
 	w.send(query("SELECT raftable('x', '1'), repeat('x', 2000000) FROM generate_series(1, 20)"))
 	if said := w.begin(); len(said) != 23 || said[21] != "C SELECT 20" {
@@ -164,6 +169,7 @@ func TestSlowLists(t *testing.T) {
 	table := &movingTable{Table: wiretest.NewTable()}
 	const limit = 400 << 20
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: limit})
+
 	var slow []*wireConn
 	for i := range 20 {
 		table.move(40)
@@ -182,6 +188,7 @@ func TestSlowLists(t *testing.T) {
 		}
 		slow = append(slow, w)
 	}
+
 	eventually(t, "the memory of earlier tables is released", func() bool {
 		runtime.GC()
 		return table.held.Load() <= limit+int64(table.now.Load().size())
@@ -189,6 +196,7 @@ func TestSlowLists(t *testing.T) {
 	if used := srv.memory.used.Load(); used > limit || used < limit/2 {
 		t.Errorf("%d MiB are in use", used>>20)
 	}
+
 	whole, cut := 0, 0
 	for i, w := range slow {
 		w.deadline()
@@ -213,6 +221,7 @@ func TestSlowLists(t *testing.T) {
 				}
 			}
 		}
+
 		switch {
 		case refused:
 			cut++
@@ -223,6 +232,7 @@ func TestSlowLists(t *testing.T) {
 		}
 		w.c.Close()
 	}
+
 	if whole < 4 || cut < 4 {
 		t.Errorf("%d lists are complete, %d were cut off", whole, cut)
 	}
@@ -238,6 +248,7 @@ func TestMemoryOfProcess(t *testing.T) {
 		row, sessions = "4e8", 14 // each still exceeds the heap that the test allows
 	}
 	extendTimeout(t)
+
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	table.Put("big", strings.Repeat("v", 1<<20))
@@ -245,6 +256,7 @@ func TestMemoryOfProcess(t *testing.T) {
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: limit})
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(limit / 2 * 3)) // as in the program, for this session memory
 	runtime.GC()
+
 	var peak uint64
 	watch := func() {
 		var m runtime.MemStats
@@ -265,6 +277,7 @@ func TestMemoryOfProcess(t *testing.T) {
 			}
 		}
 	}
+
 	w := dialWire(t, addr)
 	for _, text := range []string{
 		"SELECT raftable('x', '1')" + strings.Repeat(", raftable('big')", 100) + " FROM generate_series(1, 512)",
@@ -276,6 +289,7 @@ func TestMemoryOfProcess(t *testing.T) {
 		w.send(query(text))
 		refusedOrDone(w)
 	}
+
 	// Each session sends half of a value of 60 MB.
 	const size = 60_000_000
 	bind := frame('B', "\x00\x00\x00\x00\x00\x01"+string(binary.BigEndian.AppendUint32(nil, size))+
@@ -287,6 +301,7 @@ func TestMemoryOfProcess(t *testing.T) {
 		w.send(bind[:size/2]) // returns when the rest fits into the socket buffers
 		watch()
 	}
+
 	t.Logf("the heap had at most %d MiB", peak>>20)
 	if peak > 4*limit+uint64(2*size) { // the test itself holds two values
 		t.Errorf("the heap had %d MiB", peak>>20)
@@ -306,6 +321,7 @@ func TestMemoryOfNames(t *testing.T) {
 	})
 	long := strings.Repeat("x", 50_000)
 	w := dialWire(t, addr)
+
 	for _, c := range []struct {
 		name       string
 		ready, one string // %d is a number
@@ -320,6 +336,7 @@ func TestMemoryOfNames(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w.roundTrip(encodeLines(t, c.ready))
+
 			made := 0
 			for refused := false; !refused; made++ {
 				if made > 100 {
@@ -337,6 +354,7 @@ func TestMemoryOfNames(t *testing.T) {
 					t.Fatalf("got %.500s", said)
 				}
 			}
+
 			if made < 10 {
 				t.Errorf("there is memory for only %d", made-1)
 			}

@@ -102,6 +102,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.expect("SELECT raftable('k', 'v')", `D ""`)
+
 	for name, c := range map[string]struct {
 		text  string
 		size  int
@@ -116,6 +117,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 			h := watchHeap(t)
 			w.deadline()
 			w.send(query(fmt.Sprintf(c.text, size)))
+
 			var hdr [pgwire.HeaderSize]byte
 			for hdr[0] != c.typ {
 				if _, err := io.ReadFull(w.r, hdr[:]); err != nil {
@@ -127,6 +129,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 				}
 				h.drain(w.r, n-pgwire.HeaderSize)
 			}
+
 			for typ := byte(0); typ != 'Z'; {
 				var err error
 				typ, _, err = w.read()
@@ -152,6 +155,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 		lines: []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT length($1::text)"`, "> sync", "> wait"},
 	})
 	size := 64 << 20
+
 	t.Run("parameter", func(t *testing.T) {
 		h := watchHeap(t)
 		w.deadline()
@@ -162,6 +166,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 		h.pour(w.c, size)
 		w.send(bind[len(bind)-2:])
 		h.check()
+
 		got := strings.Join(w.run(&script{
 			lines: []string{`> execute ""`, `> bind "" "s" "k"`, `> execute ""`, "> sync", "> wait"},
 		}), " ")
@@ -169,6 +174,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 			t.Errorf("got %s, want %s", got, want)
 		}
 	})
+
 	t.Run("copy", func(t *testing.T) {
 		w.expect("CREATE TEMP TABLE t (a text)", "C CREATE TABLE")
 		h := watchHeap(t)
@@ -178,6 +184,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 		h.pour(w.c, size)
 		w.send([]byte{'\n'})
 		h.check()
+
 		got := strings.Join(w.run(&script{lines: []string{"> copydone", "> wait 3"}}), " ")
 		if got != `G "\x00\x00\x01\x00\x00" C COPY 1 Z I` {
 			t.Errorf("got %s", got)
@@ -195,6 +202,7 @@ func TestGigabyte(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: server, Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.deadline()
+
 	h := watchHeap(t)
 	done := make(chan struct{})
 	go func() {
@@ -208,6 +216,7 @@ func TestGigabyte(t *testing.T) {
 			}
 		}
 	}()
+
 	h.drain(w.r, pgwire.HeaderSize+size)
 	<-done
 	h.check()
@@ -222,6 +231,7 @@ func newEcho(t *testing.T) (addr string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -248,6 +258,7 @@ func TestFullBuffers(t *testing.T) {
 	extendTimeout(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
+
 	for name, c := range map[string]struct {
 		lines []string
 		want  string
@@ -263,15 +274,18 @@ func TestFullBuffers(t *testing.T) {
 					`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT repeat($1::text, 10)"`, "> sync", "> wait",
 				},
 			})
+
 			var round []byte
 			for _, l := range c.lines {
 				round = append(round, message(t, splitWords(l))...)
 			}
 			rounds := 3000
 			all := append(bytes.Repeat(round, rounds), syncMessage...)
+
 			sent := make(chan error, 1)
 			w.deadline()
 			go func() { _, err := w.c.Write(all); sent <- err }()
+
 			want := strings.Repeat(c.want, rounds) + "Z"
 			for i := range len(want) {
 				typ, _, err := w.read()
@@ -294,11 +308,13 @@ func TestWriteAllThenRead(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	_ = w.c.(*net.TCPConn).SetReadBuffer(4 << 20)
+
 	round := []string{`> bind "" "t" "{x*5000}"`, `> execute ""`, `> bind "" "s" "k"`, `> execute ""`}
 	lines := []string{`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT length($1::text)"`}
 	for range 1000 {
 		lines = append(lines, round...)
 	}
+
 	got := w.run(&script{lines: append(lines, "> sync", "> wait")})
 	if len(got) != 2+6*1000+1 || got[3] != `D "5000"` || got[len(got)-2] != "C SELECT 1" {
 		t.Fatalf("%d messages, the last is %s", len(got), got[len(got)-1])
@@ -317,6 +333,7 @@ func TestClientThatNeverReads(t *testing.T) {
 		return strings.Contains(control.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"),
 			`D "2"`)
 	}
+
 	h := watchHeap(t)
 	var lazy []*wireConn
 	for _, text := range []string{
@@ -328,12 +345,14 @@ func TestClientThatNeverReads(t *testing.T) {
 		lazy = append(lazy, w)
 	}
 	eventually(t, "both servers wait for their clients", stuck)
+
 	for range 50 {
 		other.expect("SELECT raftable('k', 'v')", `D ""`)
 		other.expect("SELECT repeat('y', 100000)", "D ")
 	}
 	eventually(t, "the servers still wait for their clients", stuck) // not only for a moment
 	h.check()
+
 	for _, w := range lazy {
 		w.c.Close()
 	}

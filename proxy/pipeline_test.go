@@ -15,6 +15,7 @@ func TestQueryInPipeline(t *testing.T) {
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: behind.Addr(), Table: wiretest.NewTable()})
 	dialWire(t, plain.Addr()).ask(oracle)
+
 	for _, middle := range []string{
 		`> query "SELECT 3"`,
 		`> function 177 p=1 r=1 "\x00\x00\x00\x01" "\x00\x00\x00\x02"`,

@@ -23,6 +23,7 @@ func startSlow(
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	begun, ended = make(chan struct{}, 10), make(chan struct{}, 10)
 	srv.planLimit = limit
 	srv.parse = func(ctx context.Context, text string, o sqlrewrite.Options) (*sqlrewrite.Plan, error) {
@@ -45,6 +46,7 @@ func TestPlanningEnds(t *testing.T) {
 	var slow atomic.Bool
 	slow.Store(true)
 	srv, addr, begun, ended := startSlow(t, time.Hour, &slow)
+
 	for _, c := range []struct {
 		name, want string
 		end        func(w *wireConn)
@@ -61,6 +63,7 @@ func TestPlanningEnds(t *testing.T) {
 				other.expect("SELECT raftable('k')", "D NULL")
 				other.c.Close()
 			}
+
 			c.end(w)
 			<-ended
 			if c.want == "" {
@@ -74,6 +77,7 @@ func TestPlanningEnds(t *testing.T) {
 			w.c.Close()
 		})
 	}
+
 	t.Run("shutdown", func(t *testing.T) {
 		w := dialWire(t, addr)
 		w.send(query(longGet))
@@ -98,16 +102,19 @@ func TestCancelPlanningOfParse(t *testing.T) {
 			return strings.Join(w.run(&script{lines: append(lines, run...)}), "\n")
 		}
 		ask(`> parse "" "` + previous + `"`)
+
 		slow.Store(true)
 		go func() {
 			<-begun
 			slow.Store(false) // a second attempt would succeed
 			cancelRequest(t, addr, w.key)
 		}()
+
 		if got := ask(`> parse "" "` + longGet + `"`); !strings.HasPrefix(got, `E S="ERROR" C="57014"`) {
 			t.Fatalf("after %s: got %q", previous, got)
 		}
 		<-ended
+
 		if got := ask(); !strings.Contains(got, `C="26000"`) {
 			t.Errorf("%s still exists: %q", previous, got)
 		}
@@ -129,6 +136,7 @@ func TestCancelPlanningOfFetch(t *testing.T) {
 	fetch := func() string {
 		return strings.Join(w.run(&script{lines: []string{`> bind "" "f"`, `> execute "" 0`, "> sync", "> wait"}}), "\n")
 	}
+
 	slow.Store(true)
 	go func() {
 		<-begun
@@ -138,6 +146,7 @@ func TestCancelPlanningOfFetch(t *testing.T) {
 	if got := fetch(); !strings.HasPrefix(got, `E S="ERROR" C="57014"`) {
 		t.Fatalf("got %q", got)
 	}
+
 	w.expect("ROLLBACK TO s", "Z T")
 	fetch()
 	w.expect("SELECT raftable('k')", `D "1"`)
@@ -152,15 +161,18 @@ func TestPlanningTimeout(t *testing.T) {
 	slow.Store(true)
 	_, addr, _, _ := startSlow(t, time.Second, &slow)
 	w := dialWire(t, addr)
+
 	w.expect("CREATE TABLE t (n int)", "C CREATE TABLE")
 	w.expect("INSERT INTO t VALUES (1); "+longGet, `C="54001"`)
 	w.expect("SELECT count(*) FROM t", `D "0"`)
+
 	got := strings.Join(w.run(&script{
 		lines: []string{`> parse "" "` + longGet + `"`, `> bind "" ""`, `> execute "" 0`, "> sync", "> wait"},
 	}), "\n")
 	if !strings.Contains(got, `C="54001"`) {
 		t.Fatalf("got %q", got)
 	}
+
 	slow.Store(false)
 	eventually(t, "the same query string is planned", func() bool { return strings.Contains(w.ask(longGet), "D NULL") })
 }

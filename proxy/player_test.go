@@ -132,6 +132,7 @@ func (p *player) startup(words []string) {
 	major, minor, _ := strings.Cut(words[1], ".")
 	high, _ := strconv.Atoi(major)
 	low, _ := strconv.Atoi(minor)
+
 	w := p.to.connect(p.t)
 	w.cut = p.cut
 	p.conns[p.name] = w
@@ -156,16 +157,19 @@ func (p *player) wait(words []string) bool {
 	p.t.Helper()
 	w := p.conn()
 	w.flush()
+
 	count := -1
 	if len(words) > 1 {
 		count, _ = strconv.Atoi(words[1])
 	}
+
 	for count != 0 && (count > 0 || w.ready > 0) {
 		typ, body, err := w.read()
 		if err != nil {
 			p.record("end: " + errorKind(err))
 			return false
 		}
+
 		if typ == 'Z' && w.ready > 0 {
 			w.ready--
 		}

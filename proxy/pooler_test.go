@@ -28,6 +28,7 @@ func startPooler(t testing.TB, upstream string) (addr string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var running sync.WaitGroup
 	running.Go(func() {
 		for {
@@ -46,6 +47,7 @@ func startPooler(t testing.TB, upstream string) (addr string) {
 			})
 		}
 	})
+
 	t.Cleanup(func() {
 		l.Close()
 		running.Wait()
@@ -57,11 +59,12 @@ func startPooler(t testing.TB, upstream string) (addr string) {
 func renameStatements(server io.Writer, client *bufio.Reader) {
 	names := map[string]string{"": ""}
 	renamed := func(name []byte, anew bool) string {
-		if _, known := names[string(name)]; !known || anew && len(name) > 0 {
+		if _, known := names[string(name)]; !known || (anew && len(name) > 0) {
 			names[string(name)] = "POOLER_" + strconv.Itoa(len(names)) + "_" + string(name)
 		}
 		return names[string(name)]
 	}
+
 	head := 0 // the startup packet has no type
 	for {
 		b, err := client.Peek(head + 4)
@@ -72,6 +75,7 @@ func renameStatements(server io.Writer, client *bufio.Reader) {
 		if _, err := io.ReadFull(client, msg); err != nil {
 			return
 		}
+
 		if head == 1 {
 			first, rest, _ := bytes.Cut(msg[pgwire.HeaderSize:], []byte{0})
 			var body string
@@ -88,6 +92,7 @@ func renameStatements(server io.Writer, client *bufio.Reader) {
 				msg = pgwire.New(msg[0], []byte(body))
 			}
 		}
+
 		if _, err := server.Write(msg); err != nil {
 			return
 		}
@@ -108,6 +113,7 @@ func keepParseComplete(client io.Writer, server *bufio.Reader) {
 		if _, err := io.ReadFull(server, msg); err != nil {
 			return
 		}
+
 		kept = append(kept, msg...)
 		if msg[0] == '1' {
 			continue
@@ -130,6 +136,7 @@ func TestPoolerRenamesStatements(t *testing.T) {
 		Logger:   testLogger(t),
 	})
 	poolerAddr := startPooler(t, plain.Addr())
+
 	for _, drops := range []string{"DO $$ begin end $$", "DISCARD TEMP", "DEALLOCATE ALL"} {
 		t.Run(drops, func(t *testing.T) {
 			s := &script{lines: strings.Split(`> query "SELECT raftable('a', 'one'), raftable('n', 'old')"
@@ -192,6 +199,7 @@ func TestSavepointAfterDeallocate(t *testing.T) {
 		Settings: []string{"pool_mode = transaction", "max_prepared_statements = 200"},
 	})
 	_, addr := startProxy(t, Config{Upstream: pooler, Table: table})
+
 	w := dialWire(t, addr)
 	w.succeed(asString("BEGIN", writeK).messages)
 	w.succeed(asPipeline("SAVEPOINT s", "RELEASE s").messages)

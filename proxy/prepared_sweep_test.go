@@ -31,12 +31,14 @@ func TestForgottenNames(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`,
 		"CREATE")
+
 	const get, write = `SELECT raftable('k')`, `SELECT raftable('w', g::text) FROM generate_series(1, 2) g`
 	asPDO := []string{`parse "s#" "` + get + `"`, "sync", `bind "" "s#"`, `execute ""`, "sync", `query "DEALLOCATE s#"`}
 	many := 100_000
 	if need.BelowNight() {
 		many = 2000
 	}
+
 	for _, c := range []struct {
 		name, begin string
 		n           int
@@ -66,6 +68,7 @@ func TestForgottenNames(t *testing.T) {
 			table.Fill(map[string]string{"k": "the value"}, nil)
 			srv, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
 			w := dialWire(t, addr)
+
 			say := func(lines ...string) string {
 				s := &script{}
 				for _, l := range lines {
@@ -78,11 +81,13 @@ func TestForgottenNames(t *testing.T) {
 				}
 				return said
 			}
+
 			say(`parse "kept" "SELECT 1, raftable('k')"`, "sync")
 			if c.begin != "" {
 				say(`query "BEGIN; DECLARE kept CURSOR FOR SELECT raftable('fetched', 'yes')"`,
 					"query "+strconv.Quote(strings.TrimPrefix(c.begin, "BEGIN")))
 			}
+
 			sweeps, last := 0, 0
 			for i := range c.n {
 				say(strings.Split(strings.ReplaceAll(strings.Join(c.round, "\n"), "#", strconv.Itoa(i)), "\n")...)
@@ -98,6 +103,7 @@ func TestForgottenNames(t *testing.T) {
 			if sweeps == 0 || sweeps > c.n/50 {
 				t.Errorf("%d sweeps in %d rounds, want 1 to %d", sweeps, c.n, c.n/50)
 			}
+
 			if got := say(`bind "" "kept"`, `execute ""`, "sync"); !strings.Contains(got, "the value") {
 				t.Errorf("the statement that still exists returns\n%s", got)
 			}
@@ -117,6 +123,7 @@ func TestAllNamesDropped(t *testing.T) {
 	for _, upstream := range []string{pg.Addr(), startPooler(t, pg.Addr())} {
 		srv, addr := startProxy(t, Config{Upstream: upstream, Table: wiretest.NewTable(), Logger: testLogger(t)})
 		w := dialWire(t, addr)
+
 		const n = 400
 		prepare := func() {
 			for i := range n {
@@ -126,6 +133,7 @@ func TestAllNamesDropped(t *testing.T) {
 				t.Fatalf("the session keeps %d bytes for %d statements: it has forgotten some", bytes, n)
 			}
 		}
+
 		for _, all := range []string{"DEALLOCATE ALL", "DISCARD ALL"} {
 			prepare()
 			w.expect(all, all)
@@ -133,6 +141,7 @@ func TestAllNamesDropped(t *testing.T) {
 				t.Errorf("after %s, the session keeps %d bytes, want 0", all, retainedBytes(srv))
 			}
 		}
+
 		if upstream != pg.Addr() {
 			continue // a pooler does not know DEALLOCATE with a name
 		}
@@ -166,6 +175,7 @@ func TestDeallocateMakesRoom(t *testing.T) {
 	prepare := func(i int) string {
 		return fmt.Sprintf("PREPARE s%d AS SELECT raftable('k'), '%s'", i, strings.Repeat("x", 20_000))
 	}
+
 	n := 0
 	for !strings.Contains(w.ask(prepare(n)), "53200") {
 		n++
@@ -173,6 +183,7 @@ func TestDeallocateMakesRoom(t *testing.T) {
 			t.Fatal("the memory has no limit")
 		}
 	}
+
 	for i := range 8 {
 		w.expect(fmt.Sprint("DEALLOCATE s", i), "C DEALLOCATE")
 	}

@@ -7,6 +7,7 @@ func TestWithoutValues(t *testing.T) {
 	alone := parseRewritten(t, "SELECT raftable('k'), raftable(k) FROM t")
 	beside := parseRewritten(t, "SELECT raftable('k'), raftable(k), $1, $2 FROM t")
 	beside.first = 3
+
 	for _, c := range []struct {
 		sent     *rewritten
 		in, want string

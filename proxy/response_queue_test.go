@@ -35,6 +35,7 @@ func TestResponseQueue(t *testing.T) {
 			var o responseQueue
 			o.init()
 			o.received('Z', 'I')
+
 			for i, w := range strings.Fields(strings.ReplaceAll(strings.ReplaceAll(c.play, "[ ", "["), " copy]", "+copy]")) {
 				switch w[0] {
 				case '>':
@@ -88,6 +89,7 @@ func TestResponseQueueReplies(t *testing.T) {
 			o.init()
 			o.received('Z', 'I')
 			names := map[*reply]string{nil: ""}
+
 			for i, w := range strings.Fields(c.play) {
 				switch w[0] {
 				case '>':
@@ -129,6 +131,7 @@ func TestResponseQueueHides(t *testing.T) {
 		if o.hides('D') {
 			t.Error("a message is hidden, but no response is pending")
 		}
+
 		o.push(pendingResponse{c.entry, &reply{}})
 		got := ""
 		for _, typ := range "12DCsTntZENAS" {

@@ -80,6 +80,7 @@ func TestDescribe(t *testing.T) {
 			" " + strconv.Quote(name(2)) + ":1009:-1:-1:1", []int{-1}},
 		{"no columns", description(), "", []int{}},
 	} {
+
 		s := interceptingColumns(2)
 		got := s.describe(c.body, &textSettings{})
 		if line := transcribe('T', got); line != "T"+c.want {
@@ -88,6 +89,7 @@ func TestDescribe(t *testing.T) {
 		if diff := cmp.Diff(c.calls, s.calls); diff != "" {
 			t.Errorf("%s: intercepted columns (-want +got):\n%s", c.what, diff)
 		}
+
 		// A truncated message is forwarded unchanged.
 		for n := range len(c.body) {
 			if got := s.describe(c.body[:n], &textSettings{}); n != 2 && !bytes.Equal(got, c.body[:n]) {
@@ -95,6 +97,7 @@ func TestDescribe(t *testing.T) {
 			}
 		}
 	}
+
 	plain := &columns{rw: &sqlrewrite.Rewrite{}}
 	if b := description("a"); &plain.describe(b, &textSettings{})[0] != &b[0] {
 		t.Error("a description without intercepted columns is copied")
@@ -109,6 +112,7 @@ func TestTrimParameters(t *testing.T) {
 		}
 		return b
 	}
+
 	for _, c := range []struct {
 		in     []byte
 		params int
@@ -135,10 +139,12 @@ func parseRewritten(t testing.TB, text string, values ...string) *rewritten {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	rw := plan.Statements[0].Rewrite
 	if rw == nil {
 		t.Fatalf("%s is not rewritten", text)
 	}
+
 	s := &rewritten{statement: &statement{}, rw: rw, text: querytext.New(text, ""), first: 1}
 	if rw.Literals {
 		for i := range values {
@@ -171,6 +177,7 @@ func TestMapError(t *testing.T) {
 			t.Errorf("%s: %q, want %q", c.what, got, want)
 		}
 	}
+
 	s := parseRewritten(t, text)
 	for _, c := range []struct{ what, in, want string }{
 		{"no position", "SERROR\x00C22012\x00Mno\x00\x00", "SERROR\x00C22012\x00Mno\x00\x00"},
@@ -222,6 +229,7 @@ func FuzzDescribe(f *testing.F) {
 	f.Add(append(description(columnOfCall(0)), "more"...))
 	f.Add([]byte("\xff\xffa\x00"))
 	f.Add([]byte{0})
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		s := interceptingColumns(2)
 		before := bytes.Clone(body)
@@ -229,6 +237,7 @@ func FuzzDescribe(f *testing.F) {
 		if !bytes.Equal(body, before) {
 			t.Error("the message was modified in place")
 		}
+
 		if len(body) < 2 {
 			return
 		}
@@ -243,6 +252,7 @@ func FuzzDescribe(f *testing.F) {
 			}
 			whole += name + 1 + fieldSize
 		}
+
 		if len(s.calls) != n || binary.BigEndian.Uint16(got) != uint16(n) {
 			t.Errorf("%d columns, %d inspected, %d in the result", n, len(s.calls), binary.BigEndian.Uint16(got))
 		}
@@ -261,11 +271,13 @@ func FuzzMapError(f *testing.F) {
 	f.Add([]byte("C22012\x00Mdivision by zero\x00Wunnamed portal with parameters: $1 = 'it''s', $2 = NULL\x00\x00"))
 	f.Add([]byte("P9223372036854775807\x00\x00\x00\x00"))
 	f.Add([]byte{})
+
 	sent := []*rewritten{
 		parseRewritten(f, "SELECT 'é', raftable('k') || nothing, raftable(x) FROM t"),
 		parseRewritten(f, "COPY (SELECT raftable('k'), nothing) TO STDOUT", "värde"),
 		{statement: &statement{arguments: 2}, rw: sqlrewrite.Unchanged(0, 8), text: querytext.New("SELECT 1", ""), first: 1},
 	}
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		before := bytes.Clone(body)
 		for _, s := range sent {
@@ -273,6 +285,7 @@ func FuzzMapError(f *testing.F) {
 			if len(got) == 0 || got[len(got)-1] != 0 {
 				t.Fatalf("%q became %q, which has no terminator", body, got)
 			}
+
 			var in, out []byte
 			for _, f := range pgwire.Fields(body) {
 				if !strings.Contains("PDW", f[:1]) {
@@ -290,6 +303,7 @@ func FuzzMapError(f *testing.F) {
 				t.Fatalf("fields %q became %q", in, out)
 			}
 		}
+
 		if !bytes.Equal(before, body) {
 			t.Error("the message was modified in place")
 		}

@@ -29,6 +29,7 @@ func TestLikelyMistakes(t *testing.T) {
 			t.Errorf("%q: want %d warnings and no error:\n%.2000s", messages, want, said)
 		}
 	}
+
 	const computed, rows = "raftable('n', raftable('n')::int + 1)", " FROM generate_series(1, 1100) g"
 	const add = "raftable_add('permanent', 1, '60s')"
 	notices(0, "query "+quote("PREPARE p AS SELECT "+computed))
@@ -95,6 +96,7 @@ func TestNamedLimitIsFast(t *testing.T) {
 	table.Put("k", "v")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 	w, admin := dialWire(t, addr), dialWire(t, pg.Addr())
+
 	const last = "SELECT 1 AS marker"
 	w.expect(last, "C SELECT")
 	for _, limit := range []string{"$2::int", "timeout_ms => $2"} {

@@ -21,6 +21,7 @@ func TestNextHost(t *testing.T) {
 	if err := gone.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	_, works := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	_, down := startProxy(t, Config{Upstream: gone.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	_, full := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t), MaxClients: 1})
@@ -50,6 +51,7 @@ func TestNextHost(t *testing.T) {
 			}
 		})
 	}
+
 	if out := isReady(t, worksPort); !strings.Contains(out, "accepting connections") {
 		t.Errorf("pg_isready for a working proxy: %q", out)
 	}

@@ -23,6 +23,7 @@ func TestClientsWaitForThePrimary(t *testing.T) {
 		defer srv.mu.Unlock()
 		return len(srv.conns)
 	}
+
 	impatient := dialRaw(t, addr)
 	if _, err := impatient.Write(startupPacket(3 << 16)); err != nil {
 		t.Fatal(err)
@@ -70,6 +71,7 @@ func TestTargetInStartup(t *testing.T) {
 			raw = append(append(raw, text...), 0)
 		}
 		st := &startup.Packet{Raw: append(append(make([]byte, 8), raw...), 0)}
+
 		want := dialWire(t, pg.Addr(), parameters...).ask("SELECT coalesce(current_setting('raftable.target', true), '')")
 		if got := st.Setting(targetSetting); !strings.Contains(want, `D "`+got+`"`) {
 			t.Errorf("%q: got %q, but PostgreSQL has %s", parameters, got, want)

@@ -32,6 +32,7 @@ func (to wireTarget) connect(t testing.TB) *wireConn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.Close() })
+
 	w := &wireConn{t: t, c: c}
 	w.deadline()
 	if to.tls != nil {
@@ -41,6 +42,7 @@ func (to wireTarget) connect(t testing.TB) *wireConn {
 		}
 		w.c = tls.Client(c, to.tls)
 	}
+
 	w.r = bufio.NewReader(w.c)
 	return w
 }

@@ -51,10 +51,12 @@ func (m *machine) serve(c net.Conn) {
 	if _, err := io.ReadFull(c, packet); err != nil {
 		return
 	}
+
 	if binary.BigEndian.Uint32(packet) == pgwire.CodeCancelRequest {
 		m.cancels.Add(1)
 		return
 	}
+
 	m.clients.Add(1)
 	answer := (*m.answer.Load())(packet)
 	switch {
@@ -115,6 +117,7 @@ func newFleet(t *testing.T, change ...func(*Server)) *fleet {
 		})
 		return m
 	}
+
 	f := &fleet{t: t, a: start("a"), b: start("b"), c: start("c")}
 	f.checked = map[string]string{nameA: f.a.addr(), nameB: f.b.addr(), nameC: f.c.addr()}
 	var err error
@@ -127,6 +130,7 @@ func newFleet(t *testing.T, change ...func(*Server)) *fleet {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f.srv.servers.patience, f.srv.servers.avoidFor = time.Hour, time.Hour
 	for _, do := range change {
 		do(f.srv)
@@ -266,6 +270,7 @@ func TestReadersGetStandbysThatAccept(t *testing.T) {
 			if n := f.b.clients.Load(); n > 1 {
 				t.Errorf("the standby was tried %d times", n)
 			}
+
 			f = newFleet(t)
 			fail(f, f.b)
 			fail(f, f.c)
@@ -308,6 +313,7 @@ func TestFullServers(t *testing.T) {
 		"InitializeSessionUserId")))
 	wantOutcome(t, f.start("standby"), "for role")
 	f.want("c", "standby")
+
 	f.b.says(join(loggedIn,
 		fatalError(sqlstate.TooManyConnections, "remaining connection slots are reserved", "InitPostgres")))
 	wantOutcome(t, f.start("standby"), "reserved")
@@ -356,10 +362,12 @@ func TestNamesChange(t *testing.T) {
 	f.checked = map[string]string{nameA: f.b.addr(), nameB: f.a.addr()}
 	f.set(RoleStandby, RolePrimary, RoleDown)
 	f.wantEnd(w, "")
+
 	cancelRequest(t, f.addr, w.key)
 	if f.a.cancels.Load() != 1 || f.b.cancels.Load() != 0 {
 		t.Error("the cancel request has not reached the machine of the session")
 	}
+
 	f.checked = map[string]string{nameA: f.c.addr()}
 	f.set(RoleStandby, RoleDown, RoleDown)
 	f.wantEnd(w, "")
@@ -392,6 +400,7 @@ func TestServerWithSeveralAddresses(t *testing.T) {
 		r.Checked[nameA], r.Started = at, map[string]int64{nameA: started}
 		f.srv.SetRoles(r)
 	}
+
 	set(f.a.addr(), 1)
 	w, other := f.want("a", "primary"), refusingAddress(t)
 	set(other, 1)
@@ -409,6 +418,7 @@ func TestDialServerAtVerifiesTheName(t *testing.T) {
 		_, _ = c.Write([]byte("S"))
 		_ = tls.Server(c, config).Handshake()
 	})
+
 	srv, _ := secureProxy(t, nameA+","+nameB, Access{
 		UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file},
 	})
@@ -417,6 +427,7 @@ func TestDialServerAtVerifiesTheName(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Close()
+
 	_, err = srv.DialServerAt(nameB, at, time.Now().Add(wireTimeout))
 	if err == nil || !strings.Contains(err.Error(), "not b.invalid") {
 		t.Errorf("another name: %v", err)
@@ -432,12 +443,14 @@ func TestCutOff(t *testing.T) {
 	f.set(RolePrimary, RoleDown, RoleDown)
 	waiting := f.start("standby")
 	eventually(t, "both clients wait", func() bool { return connections(f.srv) == 2 })
+
 	r := f.roles(RoleDown, RoleDown, RoleDown)
 	r.CutOff = true
 	f.srv.SetRoles(r)
 	for _, w := range []*wireConn{connected, waiting, f.start("any")} {
 		readRefusal(t, w.c, "C57P03\x00", "can reach neither its group nor a primary")
 	}
+
 	r = f.roles(RoleDown, RoleStandby, RoleDown)
 	r.CutOff = true
 	f.srv.SetRoles(r)
@@ -489,6 +502,7 @@ func TestTargetBehindPooler(t *testing.T) {
 		}
 		return nil
 	}
+
 	f.b.answer.Store(&pooler)
 	f.c.answer.Store(&pooler)
 	f.want("bcb", "standby", "options", "-c raftable.target=standby")
@@ -525,12 +539,14 @@ func TestClientsKeepToTheirFiles(t *testing.T) {
 	waiting := f.start("primary")
 	dialRaw(t, f.addr)
 	eventually(t, "two clients are counted", func() bool { return connections(f.srv) == 2 })
+
 	refused := dialRaw(t, f.addr)
 	dialRaw(t, f.addr)
 	eventually(t, "four clients are counted", func() bool { return connections(f.srv) == 4 })
 	converse(t, dialRaw(t, f.addr), nil, "")
 	converse(t, refused, startupPacket(3<<16), "E")
 	readRefusal(t, refused, "C57P03\x00", "open file limit allows only 2 sessions")
+
 	f.set(RolePrimary, RoleDown, RoleDown)
 	wantOutcome(t, waiting, "a")
 }

@@ -42,6 +42,7 @@ func readScripts(t *testing.T, path string) []*script {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var all []*script
 	for n, line := range strings.Split(string(b), "\n") {
 		switch {
@@ -71,6 +72,7 @@ func writeScripts(t *testing.T, path string, all []*script) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	head, _, _ := strings.Cut("\n"+string(old), "\n== ")
 	var b strings.Builder
 	b.WriteString(strings.TrimLeft(head, "\n"))
@@ -80,6 +82,7 @@ func writeScripts(t *testing.T, path string, all []*script) {
 			fmt.Fprintf(&b, "< %s\n", w)
 		}
 	}
+
 	if err := os.WriteFile(path, []byte(strings.ReplaceAll(b.String(), "\n\n\n", "\n\n")), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -136,6 +139,7 @@ func (w *wireConn) send(b []byte) {
 	if w.cut != nil {
 		pieces = w.cut(b)
 	}
+
 	for _, p := range pieces {
 		if len(p) == 0 {
 			continue
@@ -198,11 +202,13 @@ func message(t testing.TB, w []string) []byte {
 		}
 		return ""
 	}
+
 	var b []byte
 	str := func(s string) { b = append(append(b, s...), 0) }
 	u16 := func(n int) { b = binary.BigEndian.AppendUint16(b, uint16(n)) }
 	u32 := func(n int) { b = binary.BigEndian.AppendUint32(b, uint32(n)) }
 	typ := byte(0)
+
 	switch w[0] {
 	case "query":
 		typ = 'Q'
@@ -256,6 +262,7 @@ func message(t testing.TB, w []string) []byte {
 	default:
 		t.Fatalf("no such message: %q", w)
 	}
+
 	return append(binary.BigEndian.AppendUint32([]byte{typ}, uint32(len(b)+4)), b...)
 }
 

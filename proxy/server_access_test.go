@@ -33,6 +33,7 @@ func TestNetworks(t *testing.T) {
 			t.Errorf("from %s: %q", from, out)
 		}
 	}
+
 	for _, from := range []string{"192.0.3.1", "127.0.0.1"} {
 		_, addr := farProxy(t, nobody, from, only)
 		out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1")
@@ -40,12 +41,14 @@ func TestNetworks(t *testing.T) {
 			!strings.Contains(out, "client-cidrs") {
 			t.Errorf("from %s: %q", from, out)
 		}
+
 		c := dialRaw(t, addr)
 		converse(t, c, startupPacket(3<<16), "E")
 		readRefusal(t, c, "C28000\x00")
 		converse(t, dialRaw(t, addr),
 			append(binary.BigEndian.AppendUint32([]byte{0, 0, 0, 16}, pgwire.CodeCancelRequest), "12345678"...), "")
 	}
+
 	select {
 	case <-reached:
 		t.Error("a client that may not connect has reached the server")
@@ -72,6 +75,7 @@ func TestNetworksReload(t *testing.T) {
 	if err := srv.SetAccess(Access{ClientNetworks: networks(t, "10.0.0.0/8")}); err != nil {
 		t.Fatal(err)
 	}
+
 	if out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1"); !strings.Contains(out, "client-cidrs") {
 		t.Errorf("a new client: %q", out)
 	}
@@ -91,6 +95,7 @@ func TestTrust(t *testing.T) {
 		p := ca.issue(name)
 		return "sslmode=require sslcert=" + p.certFile + " sslkey=" + p.keyFile
 	}
+
 	const refused = "allow-trust-from-network"
 	for _, c := range []struct {
 		name     string
@@ -115,17 +120,19 @@ func TestTrust(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			_, addr := farProxy(t, c.upstream, c.from, c.a)
 			out := runPsql(t, conninfo(addr, pgtest.DefaultPassword, c.more), "SELECT 1")
-			if c.want == "1" && out != "1" || !strings.Contains(out, c.want) {
+			if (c.want == "1" && out != "1") || !strings.Contains(out, c.want) {
 				t.Errorf("psql prints %q, want %q", out, c.want)
 			}
 		})
 	}
+
 	t.Run("on the wire", func(t *testing.T) {
 		// The client receives nothing of the session, pipelined statements do not run, and the server session ends.
 		_, addr := farProxy(t, trusting.Addr(), "192.0.2.1", Access{})
 		c := dialRaw(t, addr)
 		converse(t, c, append(startupPacket(3<<16), query("CREATE TABLE public.sneaked_in (i int)")...), "E")
 		readRefusal(t, c, "C28000\x00", `user "postgres"`, "192.0.2.1", "pg_hba.conf")
+
 		watcher := connectPgx(t, trusting.URL())
 		eventually(t, "the server session ends", func() bool {
 			var n int
@@ -133,6 +140,7 @@ func TestTrust(t *testing.T) {
 				"SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()").Scan(&n)
 			return err == nil && n == 0
 		})
+
 		var none bool
 		err := watcher.QueryRow(t.Context(), "SELECT to_regclass('public.sneaked_in') IS NULL").Scan(&none)
 		if err != nil || !none {
@@ -152,21 +160,25 @@ func TestClientsInStartupAreBounded(t *testing.T) {
 		defer srv.mu.Unlock()
 		return len(srv.conns) + len(srv.sessions)
 	}
+
 	var silent []net.Conn
 	for n := range 3 {
 		silent = append(silent, dialRaw(t, addr))
 		eventually(t, "the connection is counted", func() bool { return counted() == n+1 })
 	}
+
 	late := dialRaw(t, addr)
 	converse(t, late, startupPacket(3<<16), "E")
 	readRefusal(t, late, "C57P03\x00")
 	late.Close()
 	eventually(t, "the refused connection is closed", func() bool { return counted() == 3 })
+
 	for n := range spareClients {
 		silent = append(silent, dialRaw(t, addr))
 		eventually(t, "the connection is counted", func() bool { return counted() == 3+n+1 })
 	}
 	converse(t, dialRaw(t, addr), nil, "") // closed without an error message
+
 	// Closing one of the first connections makes room for another client.
 	silent[0].Close()
 	eventually(t, "there is room for another client", func() bool { return counted() == 3+spareClients-1 })

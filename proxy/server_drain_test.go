@@ -34,6 +34,7 @@ func TestDrainEndsStreams(t *testing.T) {
 	if !streams() {
 		t.Error("the stream has ended before the transaction")
 	}
+
 	busy.expect("COMMIT", "C COMMIT")
 	busy.c.Close()
 	if rest, _ := io.ReadAll(stream.c); !strings.Contains(string(rest), "C57P01\x00") {

@@ -24,6 +24,7 @@ func TestFallbackDetection(t *testing.T) {
 			t.Errorf("%s: got %d, want %d", what, got, want)
 		}
 	}
+
 	r.noteBinding(refused, now)
 	r.noteBinding(refused, now)
 	expect("another client", other, transportPlain)
@@ -57,6 +58,7 @@ func TestRejectLine(t *testing.T) {
 	if err := pg.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	srv, addr := secureProxy(t, pg.Addr(), Access{})
 	awaitBlame := func(when string, want bool, before func()) {
 		t.Helper()

@@ -65,6 +65,7 @@ func TestFirstPacket(t *testing.T) {
 	plain := pgtest.New(t, pgtest.Options{})
 	_, addr := secureProxy(t, plain.Addr(), Access{})
 	_, secure := secureProxy(t, pg.Addr(), Access{ClientTLS: cert.clientTLS(ClientTLSAllow)})
+
 	for _, c := range firstPackets {
 		for _, to := range []struct {
 			name            string
@@ -108,6 +109,7 @@ func firstAnswer(t *testing.T, c net.Conn, b []byte, half bool) string {
 			t.Fatal(err)
 		}
 	}
+
 	answer, err := io.ReadAll(c)
 	end := "closed"
 	switch {

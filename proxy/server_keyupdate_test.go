@@ -48,6 +48,7 @@ func TestKeyUpdates(t *testing.T) {
 		go func() { _, _ = io.Copy(c, proxy) }()
 		_, _ = io.Copy(&cutConn{Conn: proxy, cut: cuts["single bytes"]}, c)
 	})
+
 	client := exec.Command(openssl, "s_client", "-connect", slow, "-alpn", pgwire.ALPN, "-msg")
 	said := &screen{}
 	client.Stdout, client.Stderr = said, said
@@ -59,6 +60,7 @@ func TestKeyUpdates(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { in.Close(); _ = client.Wait() }()
+
 	say := func(b []byte, until string, count int) {
 		t.Helper()
 		if _, err := in.Write(b); err != nil {
@@ -68,6 +70,7 @@ func TestKeyUpdates(t *testing.T) {
 			return said.count(until) == count
 		})
 	}
+
 	say(startWire(3<<16), "Z\x00\x00\x00\x05I", 1)
 	for round := range 10 {
 		// The requested update of the proxy's keys.

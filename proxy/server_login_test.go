@@ -48,21 +48,24 @@ func TestLoginLimits(t *testing.T) {
 			if _, err := conn.Write(c.send); err != nil {
 				t.Fatal(err)
 			}
+
 			b, err := io.ReadAll(conn)
 			_, said, _ := bytes.Cut(b, []byte("SCRAM-SHA-256\x00\x00"))
-			if c.want == "" && len(said) > 0 || !bytes.Contains(said, []byte(c.want)) {
+			if (c.want == "" && len(said) > 0) || !bytes.Contains(said, []byte(c.want)) {
 				t.Errorf("got %q, %v, want %q", b, err, c.want)
 			}
 			conn.Close()
 			eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 		})
 	}
+
 	t.Run("the client disconnects", func(t *testing.T) {
 		conn := dialRaw(t, addr)
 		converse(t, conn, startupPacket(3<<16), "R")
 		conn.Close()
 		eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 	})
+
 	t.Run("timeout", func(t *testing.T) {
 		l := listenLoopback(t)
 		serveProxy(t, Config{Upstream: pg.Addr(), StartupTimeout: 3 * time.Second}, l)
@@ -148,6 +151,7 @@ func TestUnusualLogins(t *testing.T) {
 			for len(seen) > 0 {
 				<-seen
 			}
+
 			conn := dialRaw(t, addr)
 			send := append([][]byte{startupPacket(3 << 16)}, c.client...)
 			for i, want := range c.want {
@@ -158,6 +162,7 @@ func TestUnusualLogins(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			if b, err := io.ReadAll(conn); len(b) > 0 || isTimeout(err) {
 				t.Errorf("at the end: %q, %v", b, err)
 			}

@@ -50,6 +50,7 @@ func TestClients(t *testing.T) {
 	}
 	go func() { _ = srv.Serve(l) }()
 	defer func() { _ = srv.Shutdown(context.Background()) }()
+
 	const user, logged = "a\x1b[2J\u202e\xff", `a\x1b[2J\u202e\xff`
 	connect := func() (client, server net.Conn) {
 		client = dialRaw(t, l.Addr().String())
@@ -65,6 +66,7 @@ func TestClients(t *testing.T) {
 		converse(t, server, nil, string(want))
 		return client, server
 	}
+
 	// refuse makes a login fail, and returns the address of the client.
 	refuse := func(before []byte, state string) string {
 		client, server := connect()
@@ -81,6 +83,7 @@ func TestClients(t *testing.T) {
 		eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 		return client.LocalAddr().String()
 	}
+
 	for state, before := range map[string][]byte{"28P01": nil, "3D000": authentication(0, "")} {
 		address := refuse(before, state)
 		if len(lines) != 1 {
@@ -90,6 +93,7 @@ func TestClients(t *testing.T) {
 		if err := json.Unmarshal(<-lines, &got); err != nil {
 			t.Fatal(err)
 		}
+
 		want := map[string]string{
 			"level":    "warn",
 			"message":  "login failed",
@@ -124,6 +128,7 @@ func TestClients(t *testing.T) {
 			t.Fatal(err)
 		}
 		converse(t, client, nil, string(step.send))
+
 		got := srv.ListSessions()
 		if len(got) != 1 {
 			t.Fatalf("the sessions are %+v", got)
@@ -145,12 +150,14 @@ func TestLocalClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	srv, err := New(Config{Upstream: upstream.Addr().String(), Table: wiretest.NewTable(), MaxClients: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
 	go func() { _ = srv.Serve(l) }()
 	defer func() { _ = srv.Shutdown(context.Background()) }()
+
 	client, err := net.DialUnix("unix", &net.UnixAddr{Net: "unix", Name: filepath.Join(dir, "10.0.0.7:51234")}, address)
 	if err != nil {
 		t.Fatal(err)
@@ -164,6 +171,7 @@ func TestLocalClient(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer server.Close()
+
 	eventually(t, "the session begins", func() bool { return srv.Sessions() == 1 })
 	if got := srv.ListSessions()[0].Client; got != "[local]" {
 		t.Errorf("the client is %q, want [local]", got)
@@ -184,6 +192,7 @@ func TestDeniedChangeIsLoggedAsText(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = srv.Shutdown(context.Background()) }()
+
 	srv.ReportDenied("[local]", "a\u202e", "key", "b\u009b", "admins")
 	if line := string(<-lines); !strings.Contains(line, `"user":"a\\u202e","key":"b\\u009b"`) {
 		t.Errorf("the line is %q", line)

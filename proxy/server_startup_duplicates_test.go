@@ -16,6 +16,7 @@ func TestDuplicateStartupParameters(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	long := strings.Repeat("a", 70)
 	dialWire(t, pg.Addr()).expect("CREATE ROLE alice LOGIN; CREATE ROLE "+long+" LOGIN", "C CREATE ROLE")
+
 	for _, c := range []struct {
 		params []string // after user=postgres and database=postgres
 		ask    string
@@ -36,6 +37,7 @@ func TestDuplicateStartupParameters(t *testing.T) {
 		st := &startup.Packet{Raw: startWire(3<<16, c.params...)}
 		dialWire(t, pg.Addr(), c.params...).expect("SELECT "+c.ask, fmt.Sprintf("D %q", c.of(st)))
 	}
+
 	// A connection for physical replication executes no SQL. This shows which value PostgreSQL uses.
 	for _, values := range [][]string{
 		{"true", "false"}, {"false", "true"}, {"true", "database"}, {"database", "true"}, {"database", "false"},
@@ -45,6 +47,7 @@ func TestDuplicateStartupParameters(t *testing.T) {
 		for _, v := range values {
 			params = append(params, "replication", v)
 		}
+
 		st := &startup.Packet{Raw: startWire(3<<16, params...)}
 		refused := strings.Contains(dialWire(t, pg.Addr(), params...).ask("SELECT 1"), "E ")
 		if physical(st) != refused {
@@ -61,6 +64,7 @@ func TestCertificateForAnotherUser(t *testing.T) {
 	a := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)}
 	a.ClientTLS.CAFile = ca.file
 	_, addr := farProxy(t, pg.Addr(), "192.0.2.1", a)
+
 	long := strings.Repeat("a", 64) // PostgreSQL truncates the name by one letter
 	dialWire(t, pg.Addr()).expect("CREATE ROLE "+long[1:]+" LOGIN", "C CREATE ROLE")
 	for _, c := range []struct {
@@ -77,11 +81,13 @@ func TestCertificateForAnotherUser(t *testing.T) {
 		for _, u := range c.users {
 			params = append(params, "user", u)
 		}
+
 		w := wireTarget{
 			addr: addr,
 			tls:  &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{ca.issue(c.certified).Certificate}},
 		}.connect(t)
 		w.send(startWire(3<<16, params...))
+
 		said := strings.Join(w.begin(), "\n")
 		if in := strings.HasSuffix(said, "Z I"); in != c.in || !in && !strings.Contains(said, `C="28000"`) {
 			t.Errorf("certificate for %s, users %q: %s", c.certified, c.users, said)

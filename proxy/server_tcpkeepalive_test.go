@@ -21,10 +21,12 @@ func socketsOf(t *testing.T, addr string, local bool) (found []int) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	entries, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, e := range entries {
 		fd, _ := strconv.Atoi(e.Name())
 		peer, err := unix.Getpeername(fd)
@@ -50,6 +52,7 @@ func TestTCPKeepalive(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	dialWire(t, addr).expect("SELECT 1", `D "1"`)
+
 	for name, sockets := range map[string][]int{
 		"client": socketsOf(t, addr, true), "PostgreSQL": socketsOf(t, pg.Addr(), false),
 	} {

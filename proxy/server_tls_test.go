@@ -36,6 +36,7 @@ func TestChannelBinding(t *testing.T) {
 		noPlus   = "channel binding is required, but server did not offer"
 		remedies = "client-tls-cert"
 	)
+
 	for _, up := range []struct {
 		name, upstream string
 		tls            UpstreamTLS
@@ -59,9 +60,10 @@ func TestChannelBinding(t *testing.T) {
 		} {
 			t.Run(up.name+"/"+c.sslmode+"/"+c.binding, func(t *testing.T) {
 				out := runPsql(t, conninfo(addr, pg.Password(), "sslmode="+c.sslmode, "channel_binding="+c.binding), seesTLS)
-				if c.want == "" && out != up.sees || !strings.Contains(out, c.want) {
+				if (c.want == "" && out != up.sees) || !strings.Contains(out, c.want) {
 					t.Errorf("psql prints %q, want %q", out, c.want+up.sees)
 				}
+
 				err := tryPgx(t, conninfo(addr, pg.Password(), "sslmode="+c.sslmode, "channel_binding="+c.binding))
 				var pgErr *pgconn.PgError
 				if (err == nil) != (c.want == "") ||
@@ -88,6 +90,7 @@ func TestClientTLSModes(t *testing.T) {
 	ca := newAuthority(t)
 	cert := ca.issue("raftproxy", "127.0.0.1")
 	const noTLS, onlyTLS = "server does not support SSL", "raftproxy accepts only TLS connections"
+
 	for _, c := range []struct {
 		mode    ClientTLSMode
 		sslmode string
@@ -115,6 +118,7 @@ func TestClientTLSModes(t *testing.T) {
 			}
 		})
 	}
+
 	t.Run("unix socket", func(t *testing.T) {
 		dir := t.TempDir()
 		l, err := net.Listen("unix", filepath.Join(dir, ".s.PGSQL.5432"))
@@ -127,6 +131,7 @@ func TestClientTLSModes(t *testing.T) {
 		if out != "1" {
 			t.Errorf("psql prints %q", out)
 		}
+
 		c, err := net.Dial("unix", l.Addr().String())
 		if err != nil {
 			t.Fatal(err)
@@ -244,6 +249,7 @@ func TestPlaintextInjection(t *testing.T) {
 	reached := make(chan struct{}, 1)
 	upstream := fakeUpstream(t, func(net.Conn) { reached <- struct{}{} })
 	srv, addr := secureProxy(t, upstream, Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)})
+
 	for name, stuffed := range map[string][]byte{
 		"startup packet": startupPacket(3 << 16),
 		"request":        requestTLS,
@@ -255,6 +261,7 @@ func TestPlaintextInjection(t *testing.T) {
 			secure := tls.Client(c, &tls.Config{RootCAs: ca.pool, ServerName: "127.0.0.1"})
 			converse(t, secure, nil, "E")
 			readRefusal(t, secure, "C08P01\x00", "received unencrypted data")
+
 			eventually(t, "the connection ends", func() bool {
 				srv.mu.Lock()
 				defer srv.mu.Unlock()
@@ -279,6 +286,7 @@ func TestClientCertificates(t *testing.T) {
 	_, addr := secureProxy(t, pg.Addr(), access)
 	known, unknown := ca.issue("postgres"), newAuthority(t).issue("postgres")
 	show := func(p pair) string { return " sslcert=" + p.certFile + " sslkey=" + p.keyFile }
+
 	for _, c := range []struct{ name, show, want string }{
 		{"none", "", "1"},
 		{"of the authority", show(known), "1"},
@@ -286,7 +294,7 @@ func TestClientCertificates(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			out := runPsql(t, conninfo(addr, "", "sslmode=verify-full", "sslrootcert="+ca.file, c.show), "SELECT 1")
-			if c.want == "1" && out != "1" || !strings.Contains(out, c.want) {
+			if (c.want == "1" && out != "1") || !strings.Contains(out, c.want) {
 				t.Errorf("psql prints %q, want %q", out, c.want)
 			}
 		})
@@ -302,6 +310,7 @@ func TestCertificateRenewal(t *testing.T) {
 	srv, addr := secureProxy(t, pg.Addr(), access)
 	trusting := func(a *authority) string { return conninfo(addr, "", "sslmode=verify-full", "sslrootcert="+a.file) }
 	open := connectPgx(t, trusting(before))
+
 	works := func() {
 		t.Helper()
 		if _, err := open.Exec(t.Context(), "SELECT raftable('k', 'v')"); err != nil {
@@ -321,6 +330,7 @@ func TestCertificateRenewal(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	connectPgx(t, trusting(before)) // the files are read only by SetAccess
 	if err := srv.SetAccess(access); err != nil {
 		t.Fatal(err)
@@ -344,6 +354,7 @@ func TestUpstreamTLS(t *testing.T) {
 	named := newTLSPostgres(t, ca.issue("postgres", "127.0.0.1"), pgtest.Options{})
 	elsewhere := newTLSPostgres(t, ca.issue("postgres", "db.example"), pgtest.Options{})
 	plain := pgtest.New(t, pgtest.Options{})
+
 	const noTLS = "PostgreSQL does not support TLS"
 	const unknown = "certificate signed by unknown authority"
 	const wrongName = "cannot validate certificate"
@@ -369,7 +380,7 @@ func TestUpstreamTLS(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			_, addr := secureProxy(t, c.pg.Addr(), Access{UpstreamTLS: c.tls})
 			out := runPsql(t, conninfo(addr, "", "sslmode=disable"), seesTLS)
-			if len(c.want) == 1 && out != c.want || !strings.Contains(out, c.want) {
+			if (len(c.want) == 1 && out != c.want) || !strings.Contains(out, c.want) {
 				t.Errorf("psql prints %q, want %q", out, c.want)
 			}
 			if len(c.want) > 1 && !strings.Contains(out, "upstream-tls") {
@@ -377,6 +388,7 @@ func TestUpstreamTLS(t *testing.T) {
 			}
 		})
 	}
+
 	t.Run("prefer with a failing handshake", func(t *testing.T) {
 		// If a server accepts the request for TLS but the handshake fails, the proxy connects in plain text.
 		requests := 0
@@ -392,6 +404,7 @@ func TestUpstreamTLS(t *testing.T) {
 			}
 			_, _ = c.Write(pgwire.AppendError(nil, &sqlstate.Error{State: "57P03", Message: "reached in plain text"}, "FATAL"))
 		})
+
 		_, addr := secureProxy(t, upstream, Access{UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSPrefer}})
 		c := dialRaw(t, addr)
 		converse(t, c, startupPacket(3<<16), "E")
@@ -407,6 +420,7 @@ func TestCancelOverTLS(t *testing.T) {
 	_, addr := secureProxy(t, pg.Addr(), Access{
 		ClientTLS: cert.clientTLS(ClientTLSRequire), UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file},
 	})
+
 	config := &tls.Config{RootCAs: ca.pool, ServerName: "127.0.0.1", NextProtos: []string{"postgresql"}}
 	for name, dial := range map[string]func(t *testing.T) net.Conn{
 		"TLS":   func(t *testing.T) net.Conn { return tls.Client(dialRaw(t, addr), config) },
@@ -419,6 +433,7 @@ func TestCancelOverTLS(t *testing.T) {
 				_, err := victim.Exec(context.Background(), "SELECT pg_sleep(1000)")
 				failed <- err
 			}()
+
 			watcher := connectPgx(t, pg.URL())
 			eventually(t, "the statement runs", func() bool {
 				var n int
@@ -427,6 +442,7 @@ func TestCancelOverTLS(t *testing.T) {
 					victim.PgConn().PID()).Scan(&n)
 				return err == nil && n == 1
 			})
+
 			c := dial(t)
 			request := binary.BigEndian.AppendUint32([]byte{0, 0, 0, 16}, pgwire.CodeCancelRequest)
 			request = binary.BigEndian.AppendUint32(request, victim.PgConn().PID())
@@ -458,6 +474,7 @@ func TestCancelUpstreamTLS(t *testing.T) {
 		got <- b
 		_ = secure.Close()
 	})
+
 	_, addr := secureProxy(t, upstream, Access{UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file}})
 	request := binary.BigEndian.AppendUint32([]byte{0, 0, 0, byte(8 + len(key))}, pgwire.CodeCancelRequest)
 	request = append(request, key...)
@@ -476,6 +493,7 @@ func TestLargeValuesOverTLS(t *testing.T) {
 	_, addr := secureProxy(t, pg.Addr(), Access{
 		ClientTLS: cert.clientTLS(ClientTLSRequire), UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSRequire},
 	})
+
 	c := connectPgx(t, conninfo(addr, "", "sslmode=require"))
 	for _, size := range []int{0, 1, 1 << 14, 1<<16 - 1, 1 << 20, 5 << 20} {
 		value := strings.Repeat("x", size)
@@ -516,6 +534,7 @@ func TestInvalidAccess(t *testing.T) {
 	if err := os.WriteFile(empty, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range []struct {
 		name string
 		a    Access

@@ -33,6 +33,7 @@ func (k *keyServer) serve(c net.Conn) {
 	if err != nil {
 		return
 	}
+
 	if k.tls != nil {
 		if !bytes.Equal(raw, requestTLS) {
 			k.got <- []byte("a connection without TLS")
@@ -46,6 +47,7 @@ func (k *keyServer) serve(c net.Conn) {
 			return
 		}
 	}
+
 	rest := make([]byte, int(binary.BigEndian.Uint32(raw))-len(raw))
 	_, err = io.ReadFull(c, rest)
 	if err != nil {
@@ -55,6 +57,7 @@ func (k *keyServer) serve(c net.Conn) {
 		k.got <- rest
 		return
 	}
+
 	b := []byte("R\x00\x00\x00\x08\x00\x00\x00\x00")
 	data := append(binary.BigEndian.AppendUint32(nil, keyServerPid), k.key...)
 	b = append(append(b, rawMessage('K', string(data))...), 'Z', 0, 0, 0, 5, 'I')
@@ -99,6 +102,7 @@ func (k *keyServer) cancels(t *testing.T, to wireTarget, access Access) {
 		}
 	}()
 	t.Cleanup(func() { l.Close() })
+
 	table := wiretest.NewTable()
 	waiting := make(chan struct{}, 1)
 	table.Block = func(ctx context.Context) error {
@@ -107,6 +111,7 @@ func (k *keyServer) cancels(t *testing.T, to wireTarget, access Access) {
 		return &sqlstate.Error{State: "57014", Message: "canceling statement due to user request"}
 	}
 	_, to.addr = startProxy(t, Config{Upstream: l.Addr().String(), Table: table, Access: access})
+
 	w := to.connect(t)
 	w.send(startWire(3<<16 | 2))
 	w.begin()
@@ -130,6 +135,7 @@ func (k *keyServer) cancels(t *testing.T, to wireTarget, access Access) {
 			t.Errorf("the server got the key %q, want %q", got, key)
 		}
 	}
+
 	to.cancel(t, w.key)
 	if got := strings.Join(w.run(&script{lines: []string{"> wait 3"}}), "\n"); !strings.Contains(got, `C="57014"`) {
 		t.Fatalf("the set ended with %s", got)
@@ -175,6 +181,7 @@ func TestCancelThroughAnotherServer(t *testing.T) {
 		srv, addr := startProxy(t, cfg)
 		return k, srv, addr
 	}
+
 	table, waiting := blockingTable()
 	own, owner, addr := start(Config{Table: table, SetTimeout: wireTimeout})
 	other, _, otherAddr := start(Config{Table: table, RelayCancel: func(ctx context.Context, key []byte) bool {
@@ -188,6 +195,7 @@ func TestCancelThroughAnotherServer(t *testing.T) {
 			t.Fatalf("the servers got %d and %d requests, want %d and %d", len(own.got), len(other.got), toOwn, toOther)
 		}
 	}
+
 	w := dialWire(t, addr)
 	w.send(query("SELECT raftable('k', 'v')"))
 	<-waiting
@@ -196,6 +204,7 @@ func TestCancelThroughAnotherServer(t *testing.T) {
 		t.Fatalf("the set ended with %s", got)
 	}
 	wantForwarded(0, 0)
+
 	cancelRequest(t, otherAddr, w.key) // no call waits any more
 	wantForwarded(1, 0)
 	cancelRequest(t, otherAddr, []byte("no such key!"))

@@ -20,6 +20,7 @@ func TestClientDisconnects(t *testing.T) {
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	control := dialWire(t, pg.Addr())
 	control.expect("SET client_connection_check_interval = 100; RESET client_connection_check_interval", "C RESET")
+
 	left := func(name string) string {
 		return control.ask("SELECT count(*) FROM pg_stat_activity WHERE application_name = '" + name +
 			"' AND query LIKE '%pg_sleep%'")
@@ -39,6 +40,7 @@ func TestClientDisconnects(t *testing.T) {
 			}
 		})
 	}
+
 	t.Run("to the end", func(t *testing.T) {
 		w := dialWire(t, addr, "application_name", "end")
 		w.send(query("SELECT pg_sleep(0.5), raftable('end', 'x') FROM generate_series(1, 1)"))
@@ -57,6 +59,7 @@ func TestNumberAsTimeout(t *testing.T) {
 	table.Put("there", "1")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, ` +
 		`with a time limit of 5 ms" H="To set a number, write CAST(5 AS text)."`
 	w.expect("SELECT raftable('n', 5)", notice)
@@ -70,6 +73,7 @@ func TestNumberAsTimeout(t *testing.T) {
 			t.Errorf("%s: %s", text, said)
 		}
 	}
+
 	table.Fill(table.Rows(), func(ctx context.Context) error {
 		<-ctx.Done()
 		return &sqlstate.Error{State: "55000", Message: "too late", Hint: "Wait."}

@@ -32,10 +32,12 @@ func FuzzFrames(f *testing.F) {
 	f.Add([]byte("Q\x00\x00\x00\x00"), []byte{2})
 	f.Add([]byte("Z\x00\x00\x00\x05TS\x00\x00\x00\x18client_encoding\x00UTF8\x00E\x00\x00\x00\x05\x00"), []byte{1, 4})
 	f.Add([]byte("d\xff\xff\xff\xff"), []byte{200})
+
 	f.Fuzz(func(t *testing.T, data, cuts []byte) {
 		if sqlrewrite.Mentions(data) {
 			t.Skip() // the session would wait for a server
 		}
+
 		srv, err := New(Config{Upstream: "127.0.0.1:1", Table: wiretest.NewTable()})
 		if err != nil {
 			t.Fatal(err)
@@ -45,6 +47,7 @@ func FuzzFrames(f *testing.F) {
 			&fakeConn{write: func(b []byte) { toServer.Write(b) }}, "")
 		s.server = &startup.Upstream{Address: "127.0.0.1:1"}
 		s.pending.closed = true // do not wait for the server
+
 		for _, p := range pieces(data, cuts) {
 			if err := s.clientSays(bytes.Clone(p)); errors.Is(err, errTerminated) {
 				return // a named portal requires waiting for the pending responses
@@ -55,6 +58,7 @@ func FuzzFrames(f *testing.F) {
 				t.Fatal(err)
 			}
 		}
+
 		if got := append(toServer.Bytes(), s.requests.held...); !bytes.Equal(got, data) {
 			t.Errorf("the server got %q, want %q", got, data)
 		}

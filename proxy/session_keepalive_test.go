@@ -21,6 +21,7 @@ func TestKeepalive(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	control := dialWire(t, pg.Addr())
+
 	for _, c := range []struct{ name, begin, ready, lines string }{
 		{"get", "SELECT 1", "Z I", `> query "SELECT raftable('k')"`},
 		{"set", "SELECT 1", "Z I", `> query "SELECT raftable('k', 'v')"`},
@@ -56,10 +57,12 @@ func TestKeepaliveWhileClientReads(t *testing.T) {
 		table.Put(strconv.Itoa(i), value)
 	}
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+
 	control := dialWire(t, pg.Addr())
 	w := dialWire(t, addr, "application_name", "reader")
 	w.expect("SELECT 1", "Z I")
 	first := stateChange(control, "reader")
+
 	w.send(query("SELECT raftable()"))
 	eventually(t, "the server begins to wait anew while the client reads", func() bool {
 		if typ, _, err := w.read(); err != nil || typ == 'C' {

@@ -15,6 +15,7 @@ func TestOverloadIsNoStandIn(t *testing.T) {
 	w, control := dialWire(t, rig.addr), rig.controls["postgres"]
 	control.succeed(query(`CREATE FUNCTION raftable(varchar, text) RETURNS void LANGUAGE sql AS '-- raftable_sql_set';
 CREATE FUNCTION raftable_add(text, int8) RETURNS int8 LANGUAGE sql AS 'SELECT $2 -- raftable'`))
+
 	const runs, refused = `D "t"`, `C="0A000"`
 	bodies := map[string]string{"AS 'SELECT raftable_add(k, 1)'": runs, "AS 'SELECT 1::int8'": refused}
 	if !strings.Contains(control.ask("SHOW server_version_num"), `D "13`) {
@@ -22,6 +23,7 @@ CREATE FUNCTION raftable_add(text, int8) RETURNS int8 LANGUAGE sql AS 'SELECT $2
 		bodies["BEGIN ATOMIC SELECT raftable_add(k, 1); END"] = runs
 		bodies["RETURN 1"] = refused
 	}
+
 	for body, want := range bodies {
 		control.succeed(query("CREATE OR REPLACE FUNCTION raftable_add(k text) RETURNS int8 LANGUAGE sql " + body))
 		if got := w.ask("SELECT raftable_add('rate', 1) <= 100"); !strings.Contains(got, want) {

@@ -51,6 +51,7 @@ func TestEncryptionRequests(t *testing.T) {
 	_, plainProxy := secureProxy(t, plain.Addr(), Access{})
 	_, secureProxy := secureProxy(t, plain.Addr(), Access{ClientTLS: cert.clientTLS(ClientTLSAllow)})
 	config := &tls.Config{RootCAs: ca.pool, ServerName: "127.0.0.1"}
+
 	for _, c := range encryptionRequests {
 		for _, to := range []struct{ name, addr, want string }{
 			{"PostgreSQL", plain.Socket(), c.without},
@@ -80,10 +81,12 @@ func requestEncryption(t *testing.T, addr string, config *tls.Config, steps [][]
 		if _, err := c.Write(step); err != nil && !errors.Is(err, syscall.EPIPE) && !errors.Is(err, syscall.ECONNRESET) {
 			t.Fatalf("after %q: %v", said, err)
 		}
+
 		var answer [1]byte
 		if _, err := io.ReadFull(c, answer[:]); err != nil {
 			t.Fatalf("after %q: %v", said, err)
 		}
+
 		if said != "" {
 			said += " "
 		}

@@ -40,6 +40,7 @@ func newSlowClient(t *testing.T, secure bool, offset int) *slowClient {
 		<-over
 	})
 	t.Cleanup(func() { close(over) })
+
 	var access Access
 	var to wireTarget
 	if secure {
@@ -50,6 +51,7 @@ func newSlowClient(t *testing.T, secure bool, offset int) *slowClient {
 	to.addr = addr
 	s := &slowClient{client: to.dial(t), server: <-servers}
 	s.session = srv.onlySession(t)
+
 	padding := rawMessage('N', string(make([]byte, 60_000)))
 	for on := true; ; on = !on {
 		// Each piece changes a setting, which shows when the proxy has processed it.
@@ -59,6 +61,7 @@ func newSlowClient(t *testing.T, secure bool, offset int) *slowClient {
 		if len(s.sent) == 0 {
 			piece = piece[offset:]
 		}
+
 		if _, err := s.server.Write(piece); err != nil {
 			t.Fatal(err)
 		}
@@ -129,6 +132,7 @@ func TestSlowReaderWithLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close(context.Background())
+
 	if err := c.Exec(t.Context(), "BEGIN; SELECT "+(&upstream{sameHost: false}).checkClient()).Close(); err != nil {
 		t.Fatal(err)
 	}

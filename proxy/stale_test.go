@@ -19,6 +19,7 @@ func TestChangesOnStaleNode(t *testing.T) {
 	table.Revision() // from now on, the table keeps changes
 	table.Put("app/a", "1")
 	table.Put("other", "2")
+
 	table.SetStale(true)
 	const waits = "SELECT count(key) FROM raftable_changes(1, 'app/', 20)"
 	w.expect(waits, `C="55000"`)
@@ -26,6 +27,7 @@ func TestChangesOnStaleNode(t *testing.T) {
 	w.expect("SELECT count(key) FROM raftable_changes(1, 'app/')", `D "0"`)
 	w.expect("SELECT count(key) FROM raftable_changes(0, 'app/', 20)", `D "1"`)
 	w.expect("SELECT raftable('app/a')", `D "1"`)
+
 	table.SetStale(false)
 	w.expect(waits, `D "0"`)
 }
@@ -37,6 +39,7 @@ func TestListenOnStaleNode(t *testing.T) {
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
+
 	const app = "raftable:app/"
 	const late = "raftable:late/"
 	const stale = `"lost":true,"stale":true`
@@ -48,6 +51,7 @@ func TestListenOnStaleNode(t *testing.T) {
 			t.Fatalf("the client got %q, want %q", got, want)
 		}
 	}
+
 	w.expect(`LISTEN "raftable:app/"`, "C LISTEN\nZ I")
 	table.Put("other", "1")
 	table.SetStale(true)

@@ -98,6 +98,7 @@ func (w *wireConn) roundTrip(b []byte) {
 	w.deadline()
 	sent := make(chan struct{})
 	go func() { defer close(sent); _, _ = w.c.Write(b) }()
+
 	for n := readies(b); n > 0; {
 		typ, _, err := w.read()
 		if err != nil {
@@ -146,6 +147,7 @@ func TestTurn(t *testing.T) {
 			table.Put("small", "v")
 			table.Put("big", strings.Repeat("v", 1<<20))
 			table.Put("longest", strings.Repeat("v", 64<<20))
+
 			srv, err := New(Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 			if err != nil {
 				t.Fatal(err)
@@ -158,6 +160,7 @@ func TestTurn(t *testing.T) {
 				}
 				return parse(ctx, text, o)
 			}
+
 			w := dialWire(t, serve(t, srv))
 			w.roundTrip(c.ready(t))
 			table.s.Store(srv.onlySession(t))
@@ -184,22 +187,26 @@ func TestTurnWithManyPortals(t *testing.T) {
 	w := dialWire(t, addr)
 	get := query("SELECT raftable('k')")
 	w.roundTrip(get) // so that the query string is cached
+
 	getsOnLoop := func(portals int) int64 {
 		b := encodeLines(t, `query "BEGIN"`, `parse "s" "SELECT raftable('k'), 1"`)
 		for i := range portals {
 			b = append(b, encodeLines(t, fmt.Sprintf(`bind "p%d" "s"`, i))...)
 		}
+
 		table.s.Store(nil)
 		w.roundTrip(append(b, encodeLines(t, `close S "s"`, "sync", `query "COMMIT"`)...))
 		s := srv.onlySession(t)
 		// With pending responses, the session would leave the event loop to wait for them.
 		eventually(t, "all responses are processed", func() bool { return s.is(s.pending.idle) })
+
 		table.turnEnds(0)
 		table.mostValues.Store(0)
 		table.s.Store(s)
 		w.roundTrip(get)
 		return table.mostValues.Load()
 	}
+
 	eventually(t, "a get runs on the event loop after 10 portals", func() bool { return getsOnLoop(10) == 1 })
 	for range 3 {
 		if n := getsOnLoop(netloop.TurnWork/portalWork + 10); n != 0 {
@@ -222,10 +229,12 @@ func BenchmarkTurn(b *testing.B) {
 			if err != nil {
 				b.Fatal(err)
 			}
+
 			var most atomic.Int64
 			srv.turn = func(d time.Duration) { most.Store(max(most.Load(), int64(d))) }
 			w := dialWire(b, serve(b, srv))
 			w.roundTrip(c.ready(b))
+
 			heavy := c.heavy(b)
 			var longest []int64
 			for b.Loop() {
@@ -233,6 +242,7 @@ func BenchmarkTurn(b *testing.B) {
 				w.roundTrip(heavy)
 				longest = append(longest, most.Load())
 			}
+
 			slices.Sort(longest)
 			b.ReportMetric(float64(longest[len(longest)/2])/1e6, "ms/turn")
 		})

@@ -98,6 +98,7 @@ var txOpenings = []struct {
 func TestTransactionConversations(t *testing.T) {
 	rig, short, count := newTxRig(t), need.BelowCI(t), 0
 	rig.addLegacyDatabase(t)
+
 	lines := func(lines ...string) []byte { return encodeLines(t, lines...) }
 	run := func(name, database, encoding string, last []byte) {
 		count++
@@ -110,13 +111,15 @@ func TestTransactionConversations(t *testing.T) {
 				requests = append(requests, asString(statement))
 			}
 			requests = append(requests, txRequest{messages: last})
+
 			t.Run(name+"/"+opening.name, func(t *testing.T) {
 				begin := join(unsynced("BEGIN"), lines(`parse rb "ROLLBACK TO s"`, "parse cm COMMIT",
 					`parse sp "SAVEPOINT s"`, "bind early cm", "sync"))
 				rig.twins(t, database, "client_encoding", encoding).
 					compare(t, append([]txRequest{{messages: begin}}, requests...)...)
 			})
-			if last[0] != 'Q' || short && count%4 != 1 {
+
+			if last[0] != 'Q' || (short && count%4 != 1) {
 				continue
 			}
 			t.Run(name+"/"+opening.name+" with replication", func(t *testing.T) {
@@ -125,6 +128,7 @@ func TestTransactionConversations(t *testing.T) {
 			})
 		}
 	}
+
 	for i, text := range endingStrings {
 		run(fmt.Sprint("string ", i), "postgres", "UTF8", query(text))
 	}
@@ -132,6 +136,7 @@ func TestTransactionConversations(t *testing.T) {
 		run(f.encoding, f.database, f.encoding, query(strings.ReplaceAll(
 			"ROLLBACK TO s; INSERT INTO t VALUES (E'?'); SAVEPOINT ?; COMMIT; SELECT '?', nope", "?", f.text)))
 	}
+
 	for i, pipeline := range [][]byte{
 		join(lines(`bind "" rb`, "execute", `bind "" cm`, "execute"), asPipeline("SELECT 1").messages),
 		join(lines("bind a rb", "bind b cm", "execute a"), asPipeline("COMMIT").messages),
@@ -214,6 +219,7 @@ func TestUnsplitStrings(t *testing.T) {
 	table, addr := startTable(t, Config{InspectLimit: 64 << 10, Memory: 4 << 20})
 	w := dialWire(t, addr, "client_encoding", "SJIS")
 	large := "SELECT length(E'rollback; \x95\x5c' || '" + strings.Repeat("x", 1<<20) + "')"
+
 	for _, c := range []struct {
 		before, text, want string
 		keys               int
@@ -229,6 +235,7 @@ func TestUnsplitStrings(t *testing.T) {
 		{writeL, "?; RESET ALL; SAVEPOINT r", "53200", 0},
 		{writeL, "?; ROLLBACK TO s; RESET ALL", "53200", 0},
 	} {
+
 		table.Fill(nil, nil)
 		w.succeed(asString("BEGIN", writeK, "SAVEPOINT s", c.before).messages)
 		said := w.ask(strings.Replace(c.text, "?", large, 1))

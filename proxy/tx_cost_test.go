@@ -48,6 +48,7 @@ func TestBatchAfterOldSavepoints(t *testing.T) {
 		name := fmt.Sprint("s", i)
 		many = append(many, join(pgwire.NewParse(name, "SAVEPOINT "+name), bindTo("", name), executeOf(""))...)
 	}
+
 	for history, savepoints := range map[string][]byte{"one": unsynced("SAVEPOINT s", "ROLLBACK TO s"), "many": many} {
 		for _, c := range []struct {
 			name          string
@@ -83,6 +84,7 @@ func TestRollbackCost(t *testing.T) {
 					w.succeed(query(begin))
 					w.succeed(query(fmt.Sprintf("SELECT raftable_lock('l' || g) FROM generate_series(1, %d) g", locks)))
 					w.succeed(encode("SAVEPOINT s").messages)
+
 					rig.relay.take()
 					for range 20 {
 						w.succeed(encode("ROLLBACK TO s").messages)

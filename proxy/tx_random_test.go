@@ -23,6 +23,7 @@ func TestRandomTransactions(t *testing.T) {
 		runs = 11
 	}
 	t.Logf("seed %d", seed)
+
 	rig := newTxRig(t)
 	rig.addLegacyDatabase(t)
 	for i := range cmp.Or(*txRuns, runs) {
@@ -61,6 +62,7 @@ func (g *txGenerator) conversation() (requests []txRequest) {
 func (g *txGenerator) request() txRequest {
 	extended := g.IntN(5) < 2
 	calls := extended || g.IntN(2) == 0
+
 	var statements []string
 	for range 1 + g.IntN(5) {
 		switch n := g.IntN(12); {
@@ -74,6 +76,7 @@ func (g *txGenerator) request() txRequest {
 			statements = append(statements, g.withoutCalls()...)
 		}
 	}
+
 	if extended {
 		return g.pipeline(statements)
 	}
@@ -119,6 +122,7 @@ func (g *txGenerator) pipeline(statements []string) txRequest {
 		}
 		return join(rawMessage('C', "S"+name+"\x00"), pgwire.NewParse(name, text))
 	}
+
 	for i, text := range statements {
 		name, portal := g.oneOf("", "", "x", "y"), g.oneOf("", "", "p")
 		if g.IntN(5) == 0 {
@@ -127,6 +131,7 @@ func (g *txGenerator) pipeline(statements []string) txRequest {
 		} else {
 			b = append(b, parse(name, text)...)
 		}
+
 		if portal != "" {
 			b = append(b, rawMessage('C', "P"+portal+"\x00")...)
 		}

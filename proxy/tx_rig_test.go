@@ -262,18 +262,21 @@ func (s twins) compare(t *testing.T, requests ...txRequest) {
 	t.Helper()
 	requests = append(slices.Clip(requests), asString("ROLLBACK"))
 	const empty = "DELETE FROM t; DELETE FROM reference.writes"
+
 	var want [][]string
 	s.control.succeed(query(empty))
 	for _, r := range requests {
 		want = append(want, slices.Concat(normalized(s.direct.request(r.messages)), s.rows(),
 			s.selected("SELECT DISTINCT ON (key) key, value FROM reference.writes ORDER BY key, n DESC")))
 	}
+
 	s.control.succeed(query(empty))
 	s.table.Fill(nil, nil)
 	var sent string
 	for i, r := range requests {
 		sent += strings.NewReplacer(tooDeep, "<too deep>", tooLarge, "<too large>", `\x00`, ".").
 			Replace(fmt.Sprintf("%q\n", r.messages))
+
 		s.relay.take()
 		said := s.proxied.request(r.messages)
 		if diff := cmp.Diff(want[i], slices.Concat(normalized(said), s.rows(), s.keys())); diff != "" {
@@ -282,6 +285,7 @@ func (s twins) compare(t *testing.T, requests ...txRequest) {
 		if slices.Contains(said, "Z I") && len(s.table.holders()) > 0 {
 			t.Fatalf("after\n%sa lock outlasts its transaction", sent)
 		}
+
 		isProbe := func(msg string) bool { return strings.Contains(msg, probePrefix) } // it is redacted, and never runs
 		received := strings.Join(slices.DeleteFunc(s.relay.take(), isProbe), "")
 		for _, statement := range r.statements[:min(len(r.statements), countPrefix(said, "C "))] {

@@ -64,6 +64,7 @@ func startWaitingCommit(t *testing.T, pg *pgtest.Server, c txCommit) *waitingCom
 		w.control.ask("SELECT pg_terminate_backend(pid)" + standbyWaiters)
 		awaitWaiters(w.control, "SyncRep", "0")
 	})
+
 	w.client = dialWire(t, w.addr, "synchronous_commit", "on")
 	w.client.succeed(c.before.messages)
 	w.client.send(c.final.messages)
@@ -86,6 +87,7 @@ func (w *waitingCommit) expectDropped(t *testing.T) {
 func TestSessionEndsDuringCommit(t *testing.T) {
 	t.Parallel()
 	pg := newWithoutStandby(t)
+
 	for cause, end := range map[string]func(*waitingCommit){
 		"role change": func(w *waitingCommit) {
 			w.srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RoleOutdated, pg.Socket(): RolePrimary}})
@@ -107,6 +109,7 @@ func TestSessionEndsDuringCommit(t *testing.T) {
 				}
 				w := startWaitingCommit(t, pg, c)
 				end(w)
+
 				w.client.deadline()
 				said := w.client.begin()
 				if slices.Contains(said, "C COMMIT") || !slices.Contains(said, "end: connection closed") {
@@ -122,6 +125,7 @@ func TestSessionEndsDuringCommit(t *testing.T) {
 func TestCanceledWaitForStandby(t *testing.T) {
 	t.Parallel()
 	pg := newWithoutStandby(t)
+
 	for how, cancel := range map[string]func(*waitingCommit){
 		"cancel request":    func(w *waitingCommit) { cancelRequest(w.client.t, w.addr, w.client.key) },
 		"pg_cancel_backend": func(w *waitingCommit) { w.control.ask("SELECT pg_cancel_backend(pid)" + standbyWaiters) },
@@ -130,6 +134,7 @@ func TestCanceledWaitForStandby(t *testing.T) {
 			t.Run(how+"/"+c.name, func(t *testing.T) {
 				w := startWaitingCommit(t, pg, c)
 				cancel(w)
+
 				said := w.client.begin()
 				warned := slices.ContainsFunc(said, func(line string) bool {
 					return strings.HasPrefix(line, `N S="WARNING"`) && strings.Contains(line, "raftable_on_commit")
@@ -161,6 +166,7 @@ func TestResetDuringWaitForStandby(t *testing.T) {
 			}
 		})
 	}
+
 	t.Run("other statements are canceled", func(t *testing.T) {
 		_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()})
 		w, control := dialWire(t, addr), dialWire(t, pg.Addr())
@@ -177,6 +183,7 @@ func TestResetDuringWaitForStandby(t *testing.T) {
 func TestCommitBeforeSlowStatement(t *testing.T) {
 	const slow = "SELECT pg_advisory_xact_lock(1)"
 	rig := newTxRig(t)
+
 	for name, r := range map[string]txRequest{
 		"string":   asString("COMMIT", slow),
 		"chain":    asString(insertRow, "END AND CHAIN", slow, "COMMIT"),
@@ -190,11 +197,13 @@ func TestCommitBeforeSlowStatement(t *testing.T) {
 				control.succeed(query("SELECT pg_advisory_lock(1)"))
 				w.succeed(asString("BEGIN", call).messages)
 				rig.table.Fill(nil, nil)
+
 				w.send(r.messages)
 				awaitWaiters(control, "advisory", "1")
 				eventually(t, "the table follows the commit", func() bool {
 					return len(rig.table.holders()) == 0 && (call == lockA || rig.table.Rows()["k"] == "v")
 				})
+
 				control.succeed(query("SELECT pg_advisory_unlock(1)"))
 				w.succeed(nil)
 			})
@@ -228,9 +237,11 @@ func expectKeepalives(t *testing.T, upstream string, c txCommit) {
 	defer close(table.ends)
 	_, addr := startProxy(t, Config{Upstream: relay.addr, Table: table, SetTimeout: time.Hour})
 	w := dialWire(t, addr)
+
 	w.succeed(c.before.messages)
 	w.send(c.final.messages)
 	eventually(t, "the proxy applies the writes", func() bool { return len(table.began) > 0 })
+
 	// The server only becomes idle at the end of a request group.
 	sent := slices.DeleteFunc(relay.take(), func(msg string) bool { return msg[0] == 'H' })
 	if last := sent[len(sent)-1][0]; last == 'Q' || last == 'S' {
@@ -238,6 +249,7 @@ func expectKeepalives(t *testing.T, upstream string, c txCommit) {
 			eventually(t, "the server gets a keepalive", func() bool { return len(relay.take()) > 0 })
 		}
 	}
+
 	table.ends <- nil
 	w.succeed(nil)
 	w.expect("SELECT raftable('k'), count(*) > 0 FROM t", "D \"v\" \"t\"\nC SELECT 1\nZ I")
@@ -248,6 +260,7 @@ func TestSplitStringWithPgBouncer(t *testing.T) {
 	const pid = "SELECT pg_backend_pid()"
 	pooler := startPgBouncer(t, pgtest.New(t, pgtest.Options{}), "server_round_robin = 1")
 	_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable()})
+
 	// With several idle server connections, each transaction gets another one.
 	clients := []*wireConn{dialWire(t, addr), dialWire(t, addr), dialWire(t, addr)}
 	for _, statement := range []string{"BEGIN; SELECT 1", "COMMIT"} {
@@ -255,6 +268,7 @@ func TestSplitStringWithPgBouncer(t *testing.T) {
 			w.succeed(query(statement))
 		}
 	}
+
 	w := clients[0]
 	for protocol, encode := range bothProtocols {
 		for _, call := range []string{lockA, writeK} {
@@ -277,6 +291,7 @@ func TestFailureWhileClientIsIdle(t *testing.T) {
 	control.succeed(query("CREATE ROLE weak; REVOKE ALL ON FUNCTION current_setting(text, bool) FROM public"))
 	w.succeed(query("SET ROLE weak"))
 	w.succeed(join(rawMessage('P', "rb\x00ROLLBACK\x00\x00\x00"), rawMessage('S', "")))
+
 	fail := func() {
 		w.succeed(asString("BEGIN", "SAVEPOINT s", "RESET ROLE", lockA).messages)
 		w.succeed(query("ROLLBACK TO s"))
@@ -284,6 +299,7 @@ func TestFailureWhileClientIsIdle(t *testing.T) {
 			return strings.Contains(control.ask("SELECT state FROM pg_stat_activity"), "aborted")
 		})
 	}
+
 	for _, rollback := range [][]byte{
 		query("ROLLBACK"), asPipeline("ROLLBACK").messages, join(bindTo("", "rb"), executeOf(""), rawMessage('S', "")),
 	} {
@@ -293,6 +309,7 @@ func TestFailureWhileClientIsIdle(t *testing.T) {
 			t.Errorf("the lock outlasts %q", rollback)
 		}
 	}
+
 	fail()
 	w.expect("COMMIT", "42501")
 }

@@ -55,6 +55,7 @@ func TestCommitWithoutGroup(t *testing.T) {
 	table := stalledTable{wiretest.NewTable(), make(chan struct{}), make(chan error)}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table, SetTimeout: time.Hour})
 	w, other := dialWire(t, addr), dialWire(t, addr)
+
 	commit := func(statements string) {
 		w.expect("BEGIN; SELECT raftable_lock('l', 60000); "+statements, "Z T")
 		w.send(query("COMMIT"))
@@ -68,6 +69,7 @@ func TestCommitWithoutGroup(t *testing.T) {
 			t.Fatalf("got %q, want a warning with %q, and COMMIT", got, text)
 		}
 	}
+
 	for _, c := range []struct{ value, statements string }{
 		{"cancel", "SELECT raftable_on_commit('k', 'cancel')"},
 		{"setting", "SET LOCAL raftable.timeout = '50ms'; SELECT raftable_on_commit('k', 'setting')"},
@@ -82,6 +84,7 @@ func TestCommitWithoutGroup(t *testing.T) {
 		table.ends <- nil
 		other.expect("SELECT raftable_lock('l', 60000); SELECT raftable('k')", c.value)
 	}
+
 	commit("SELECT raftable_on_commit('k', 'lost')")
 	table.ends <- &sqlstate.Error{State: "53400", Message: "the table is full"}
 	expectWarning("have failed: the table is full")
@@ -98,6 +101,7 @@ CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN LOOP BEGIN
 	PERFORM pg_advisory_xact_lock(1); RAISE NOTICE ''done''; RETURN NULL; EXCEPTION WHEN query_canceled THEN END; END LOOP; END';
 CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION slow()`,
 		"CREATE TRIGGER")
+
 	withoutSync := slices.Concat(pgwire.NewParse("", "COMMIT"),
 		pgwire.AppendBind(nil, nil, nil, &pgwire.BindMessage{}, nil), executeUnnamed)
 	for path, upstream := range map[string]string{"direct": server, "pooler": startPooler(t, server)} {
@@ -117,6 +121,7 @@ CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW
 				if _, err := w.c.Write(last); err != nil {
 					t.Fatal(err)
 				}
+
 				eventually(t, "COMMIT waits", func() bool {
 					return strings.Contains(other.ask("SELECT count(*) FROM pg_locks WHERE NOT granted"), `D "1"`)
 				})
@@ -128,6 +133,7 @@ CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW
 				other.expect("SELECT pg_advisory_unlock(1)", `D "t"`)
 				return strings.Contains(other.ask("BEGIN; LOCK t; SELECT k FROM t; COMMIT"), key)
 			}
+
 			// The proxy cancels the COMMIT, which the trigger usually survives. But PostgreSQL signals a backend twice
 			// for each request, and the second signal may arrive outside the trigger's exception block.
 			key := path + ", " + how
@@ -140,6 +146,7 @@ CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW
 			}
 			eventually(t, key+": the key is set", func() bool { return table.Rows()[key] == "v" })
 		}
+
 		for _, key := range rolledBack {
 			if _, ok := table.Rows()[key]; ok {
 				t.Errorf("%s: the key is set, although its transaction was rolled back", key)
@@ -169,10 +176,14 @@ func TestFailedCallOnReplicationConnection(t *testing.T) {
 func TestOnCommitRefusals(t *testing.T) {
 	table, addr := startTable(t, Config{InspectLimit: 64 << 10})
 	w := dialWire(t, addr)
+
+	// A key that is too long, too many writes, and too many bytes.
 	w.expect("SELECT raftable_on_commit('k', 'v'); SELECT raftable_on_commit(repeat('k', 65), 'v')", "22001")
 	w.expect("SELECT raftable_on_commit('k' || g, 'v') FROM generate_series(1, 10001) g", "54000")
 	w.expect("SELECT raftable_on_commit('a', repeat('v', 600000)); SELECT raftable_on_commit('b', repeat('v', 600000))",
 		"54000")
+
+	// ROLLBACK TO drops the write, even in query strings that the proxy does not parse.
 	w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
 	w.expect("ROLLBACK TO a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
 	w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
@@ -181,11 +192,13 @@ func TestOnCommitRefusals(t *testing.T) {
 	w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v')", "Z T")
 	w.expect("SAVEPOINT b; ROLLBACK TO a; COMMIT; SELECT "+strings.Repeat("(", 1000)+"1"+strings.Repeat(")", 1000),
 		"C COMMIT")
+
 	w.expect("ROLLBACK; BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
 	w.expect("PREPARE TRANSACTION 'x'", "cannot PREPARE a transaction that has called raftable_on_commit()")
 	if rows := table.Rows(); len(rows) > 0 {
 		t.Errorf("the table has %d keys, want none", len(rows))
 	}
+
 	w.expect("BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
 	w.expect("SAVEPOINT a; RELEASE a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
 	if got := table.Rows()["k"]; got != "v" {

@@ -114,6 +114,7 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	behind := newTLSPostgres(t, cert, options)
 	client := Access{ClientTLS: cert.clientTLS(ClientTLSRequire)}
 	upstream := Access{UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSVerifyFull, CAFile: ca.file}}
+
 	start := func(a Access, noShortcut bool) wireTarget {
 		to := wireTarget{noFastPath: noShortcut}
 		_, to.addr = startProxy(t, Config{
@@ -125,10 +126,12 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 		return to
 	}
 	proxy := func(a Access) wireTarget { return start(a, false) }
+
 	server := start(Access{}, true)
 	plain, both := proxy(Access{}), proxy(Access{ClientTLS: client.ClientTLS, UpstreamTLS: upstream.UpstreamTLS})
 	ragged := both
 	ragged.cut = cuts["random borders"]
+
 	whole, each, all, part := 1, 1, 1, 4
 	if need.BelowNight() {
 		each, all, part = 4, 10, 20
@@ -136,6 +139,7 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 	if !need.Race && need.BelowCI(t) {
 		whole, each, all, part = 3, 36, 80, 120
 	}
+
 	return []wireVariant{
 		{"whole", plain, "whole", whole},
 		{"single bytes", plain, "single bytes", each},
@@ -164,6 +168,7 @@ func TestWire(t *testing.T) {
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
 	}
+
 	options := pgtest.Options{Config: []string{"wal_level = logical", "max_prepared_transactions = 5"}}
 	plain := pgtest.New(t, options)
 	control := dialWire(t, plain.Addr())
@@ -171,6 +176,7 @@ func TestWire(t *testing.T) {
 	table := wiretest.NewTable()
 	table.Revision() // makes the table record its changes
 	ways := wireVariants(t, options, table)
+
 	number := 0
 	for _, file := range files {
 		scripts := readScripts(t, file)
@@ -185,8 +191,9 @@ func TestWire(t *testing.T) {
 				} else if diff := cmp.Diff(s.want, said); diff != "" {
 					t.Fatalf("PostgreSQL responds differently (-script +postgres):\n%s", diff)
 				}
+
 				for i, way := range ways {
-					if (number+i)%way.every != 0 || way.to.noFastPath && slices.Contains(fastPathOnly, name) {
+					if (number+i)%way.every != 0 || (way.to.noFastPath && slices.Contains(fastPathOnly, name)) {
 						continue
 					}
 					table.Fill(nil, nil)

@@ -73,6 +73,7 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 	if _, err := w.Exec(t.Context(), encodingOracle).ReadAll(); err != nil {
 		t.Fatal(err)
 	}
+
 	for name, e := range encodings {
 		_, single := e.(singleByte)
 		multibyte := !single
@@ -98,6 +99,7 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 					}
 				}
 			}
+
 			last := 0xffff
 			if !multibyte {
 				last = 0x2fff
@@ -121,6 +123,7 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 					}
 				}
 			}
+
 			t.Logf("%d are refused", refused)
 			if differ+other > 0 {
 				t.Errorf("%d and %d of %d and %d", differ, other, len(decoded), len(encoded))

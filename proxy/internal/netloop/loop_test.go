@@ -32,6 +32,7 @@ func manualEnd(t testing.TB, l *Loop, network string) (e *End, peer net.Conn) {
 func TestParking(t *testing.T) {
 	l := manualLoop(t)
 	e, peer := manualEnd(t, l, "unix")
+
 	for i := range 20 {
 		for parks := range 2 {
 			wait := l.waitParked
@@ -39,6 +40,7 @@ func TestParking(t *testing.T) {
 				l.parker.detach(l.epoll)
 				wait = func() { l.poll(-1) }
 			}
+
 			for sent := range 3 {
 				if _, err := peer.Write([]byte("x")); err != nil {
 					t.Fatal(err)

@@ -44,6 +44,7 @@ func socketPair(t testing.TB, network string) (peer, c net.Conn) {
 		peer, c = socketPair(t, "tcp")
 		return tlsPair(t, peer, c)
 	}
+
 	l, err := net.Listen(network, addr)
 	if err != nil {
 		t.Fatal(err)
@@ -57,6 +58,7 @@ func socketPair(t testing.TB, network string) (peer, c net.Conn) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_ = peer.SetDeadline(time.Now().Add(testTimeout))
 	t.Cleanup(func() { peer.Close(); c.Close() })
 	return peer, c
@@ -68,6 +70,7 @@ func tlsPair(t testing.TB, peer, c net.Conn) (securePeer, secure *tls.Conn) {
 	securePeer = tls.Client(peer, &tls.Config{InsecureSkipVerify: true})
 	shaken := make(chan error, 1)
 	go func() { shaken <- securePeer.Handshake() }()
+
 	known := httptest.NewTLSServer(nil) // to get a certificate
 	known.Close()
 	secure = ServerTLS(c, nil, &tls.Config{Certificates: known.TLS.Certificates, SessionTicketsDisabled: true})
@@ -151,6 +154,7 @@ func (f *forwarded) attach(t testing.TB, l *Loop) {
 	if _, err := io.ReadFull(f.toClient, make([]byte, len("welcome"))); err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		f.toClient.Close()
 		f.toServer.Close()
@@ -239,6 +243,7 @@ func TestHandOff(t *testing.T) {
 		slow.Await(func() bool { return done })
 	}
 	slow.attach(t, l)
+
 	if _, err := io.WriteString(slow.toClient, "first"); err != nil {
 		t.Fatal(err)
 	}
@@ -247,16 +252,19 @@ func TestHandOff(t *testing.T) {
 		other.turn(t)
 	}
 	pass(t, slow.toServer, slow.toClient, "the other direction is not blocked")
+
 	if _, err := io.WriteString(slow.toClient, "second"); err != nil {
 		t.Fatal(err)
 	}
 	poll.Until(t, "the loop notices new data", func() bool { return slow.is(func() bool { return slow.Client.unread }) })
+
 	resume <- struct{}{}
 	poll.Until(t, "the pair is in Await", func() bool { return slow.is(func() bool { return slow.waiters == 1 }) })
 	other.turn(t)
 	slow.Do(func() { done = true; slow.Changed() })
 	go func() { <-waits; resume <- struct{}{} }()
 	pass(t, slow.toClient, slow.toServer, "") // nothing more
+
 	got := make([]byte, len("firstsecond"))
 	if n, err := io.ReadFull(slow.toServer, got); err != nil || string(got) != "firstsecond" {
 		t.Errorf("%q arrives, %v", got[:n], err)
@@ -276,6 +284,7 @@ func TestWake(t *testing.T) {
 		}
 	}
 	f.attach(t, startLoop(t))
+
 	f.Do(f.Client.Wake)
 	poll.Until(t, "it is woken", func() bool { return f.is(func() bool { return woken == 1 }) })
 	f.turn(t)
@@ -291,6 +300,7 @@ func TestNoRoom(t *testing.T) {
 			full, other := newForwarded(t, network), newOnLoop(t, l, network)
 			smallBuffers(t, full.toClient, full.Client.conn.(net.Conn), full.toServer, full.Server.conn.(net.Conn))
 			full.attach(t, l)
+
 			up, down := tagged(1, 4<<20), tagged(2, 4<<20)
 			var wg sync.WaitGroup
 			write := func(c net.Conn, b []byte) {
@@ -306,12 +316,14 @@ func TestNoRoom(t *testing.T) {
 					t.Errorf("received %d of %d bytes, or wrong data: %v", n, len(want), err)
 				}
 			}
+
 			wg.Add(4)
 			go write(full.toClient, up)
 			go write(full.toServer, down)
 			poll.Until(t, "both ends wait for room", func() bool {
 				return full.is(func() bool { return full.Client.blocked && full.Server.blocked })
 			})
+
 			other.turn(t)
 			go read(full.toServer, up)
 			go read(full.toClient, down)
@@ -328,12 +340,14 @@ func TestShutdownWithoutRoom(t *testing.T) {
 	much := bytes.Repeat(tagged(1, 1<<20), 16)
 	for i := range 20 {
 		f := newOnLoop(t, l, socketKinds[i%len(socketKinds)])
+
 		sent := make(chan struct{})
 		go func() { defer close(sent); _, _ = f.toServer.Write(much) }()
 		poll.Until(t, "the write blocks", func() bool { return f.is(func() bool { return f.Client.blocked }) })
 		f.Do(f.Shutdown)
 		<-sent
 		<-f.closed
+
 		f.toClient.Close()
 		f.toServer.Close()
 	}
@@ -382,6 +396,7 @@ func TestManyPairs(t *testing.T) {
 				who := worker*100 + round
 				f := newOnLoop(t, l, socketKinds[rnd.IntN(len(socketKinds))])
 				up, down := tagged(2*who, rnd.IntN(300<<10)), tagged(2*who+1, rnd.IntN(300<<10))
+
 				var talk sync.WaitGroup
 				talk.Add(4)
 				// The received data must be a prefix of what was sent, and complete unless the pair was interrupted.
@@ -389,15 +404,17 @@ func TestManyPairs(t *testing.T) {
 					defer talk.Done()
 					got := make([]byte, len(want))
 					n, err := io.ReadFull(c, got)
-					if !bytes.Equal(got[:n], want[:n]) || err != nil && !cut {
+					if !bytes.Equal(got[:n], want[:n]) || (err != nil && !cut) {
 						t.Errorf("received %d of %d bytes, or wrong data: %v", n, len(want), err)
 					}
 				}
+
 				end := rnd.IntN(4)
 				go func() { defer talk.Done(); _, _ = f.toClient.Write(up) }()
 				go func() { defer talk.Done(); _, _ = f.toServer.Write(down) }()
 				go read(f.toServer, up, end > 0)
 				go read(f.toClient, down, end > 0)
+
 				switch end {
 				case 1:
 					f.Do(f.Shutdown)
@@ -406,6 +423,7 @@ func TestManyPairs(t *testing.T) {
 				case 3:
 					f.toServer.Close()
 				}
+
 				talk.Wait()
 				f.toClient.Close()
 				f.toServer.Close()
@@ -413,6 +431,7 @@ func TestManyPairs(t *testing.T) {
 		}()
 	}
 	wg.Wait()
+
 	poll.Until(t, "all slots are free", func() bool {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -446,6 +465,7 @@ func TestNoSocket(t *testing.T) {
 	if err := f.Attach(l, nil, nil); err == nil || errors.Is(err, ErrGone) {
 		t.Fatalf("attached, %v", err)
 	}
+
 	for _, c := range []struct {
 		peer net.Conn
 		end  *End
@@ -473,6 +493,7 @@ func TestPanic(t *testing.T) {
 				panic("as planned")
 			}
 		})
+
 		if _, err := io.WriteString(f.toClient, "x"); err != nil {
 			t.Fatal(err)
 		}

@@ -20,12 +20,14 @@ func TestSlowReader(t *testing.T) {
 	go l.CloseSilent(limit)
 	f := newOnLoop(t, l, "tcp")
 	smallBuffers(t, f.toClient, f.toServer)
+
 	sent := bytes.Repeat([]byte("0123456789abcdef"), 1<<16)
 	written := make(chan error, 1)
 	go func() {
 		_, err := f.toServer.Write(sent)
 		written <- err
 	}()
+
 	var fd int
 	f.Do(func() { fd = f.Client.fd })
 	poll.Until(t, "the kernel has probed the full receive window four times", func() bool {
@@ -35,6 +37,7 @@ func TestSlowReader(t *testing.T) {
 		}
 		return info.Notsent_bytes > 0 && info.Backoff >= 4 // after 0.2 s, 0.4 s, and so on
 	})
+
 	got := make([]byte, len(sent))
 	if _, err := io.ReadFull(f.toClient, got); err != nil || !bytes.Equal(got, sent) {
 		t.Errorf("the client has not received everything: %v", err)

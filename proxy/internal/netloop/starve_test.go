@@ -52,6 +52,7 @@ func runChild() (err error) {
 	if !*childMonitor {
 		wakeMonitor = func() {}
 	}
+
 	var conns [3]net.Conn
 	for i := range conns {
 		f := os.NewFile(uintptr(3+i), "socket")
@@ -61,6 +62,7 @@ func runChild() (err error) {
 		}
 		f.Close()
 	}
+
 	l, err := Start(nil)
 	if err != nil {
 		return err
@@ -71,6 +73,7 @@ func runChild() (err error) {
 	if err := p.Attach(l, []byte("w"), func() {}); err != nil {
 		return err
 	}
+
 	for b := make([]byte, 1); ; {
 		if _, err := conns[0].Read(b); err != nil {
 			return nil // the parent has ended
@@ -97,6 +100,7 @@ func startChild(t testing.TB, procs int, monitor bool) *child {
 	t.Helper()
 	cmd := exec.Command(os.Args[0], fmt.Sprint("-child.procs=", procs), fmt.Sprint("-child.monitor=", monitor))
 	cmd.Stderr = os.Stderr
+
 	var conns []net.Conn
 	for range 3 {
 		ours, theirs := socketPair(t, "unix")
@@ -107,6 +111,7 @@ func startChild(t testing.TB, procs int, monitor bool) *child {
 		defer f.Close()
 		conns, cmd.ExtraFiles = append(conns, ours), append(cmd.ExtraFiles, f)
 	}
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -196,6 +201,7 @@ func BenchmarkOthersAfterBurst(b *testing.B) {
 				ask(b, c.ordinary, tc.request)
 				all = append(all, time.Since(began))
 			}
+
 			slices.Sort(all)
 			b.ReportMetric(0, "ns/op") // it would include the pauses
 			b.ReportMetric(all[len(all)/2].Seconds()*1e3, "median-ms")

@@ -37,6 +37,7 @@ func TestTLSInPieces(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	var got []byte
 	feed := func(b []byte) error { got = append(got, b...); return nil }
 	records := sentRecords()
@@ -45,6 +46,7 @@ func TestTLSInPieces(t *testing.T) {
 			t.Fatalf("byte %d: %v", i, err)
 		}
 	}
+
 	if !bytes.Equal(got, text) {
 		t.Errorf("received %d of %d bytes, or wrong data", len(got), len(text))
 	}

@@ -39,6 +39,7 @@ func TestUrgentData(t *testing.T) {
 						sendUrgent(t, from)
 						_, after = io.WriteString(from, message[at:])
 					})
+
 					got := make([]byte, len(message))
 					n, err := io.ReadFull(to, got)
 					if err := errors.Join(before, after, err); err != nil || string(got) != message {

@@ -24,6 +24,7 @@ func FuzzOwnBytes(f *testing.F) {
 				t.Errorf("a statement ends before %q", rest)
 			}
 		}
+
 		text.Split(true, send)
 		send(0, text.Len(), sqlrewrite.ControlNone)
 		if sent != raw {
@@ -37,6 +38,7 @@ func TestPlaceholdersStayInside(t *testing.T) {
 		p, _ := text.Parse(t.Context(), sqlrewrite.Parse, sqlrewrite.Options{StandardConformingStrings: true})
 		return p
 	}
+
 	text := New("SELECT raftable('k', '\x81')", "WIN1252")
 	if plan(text).Class != sqlrewrite.ClassRefused {
 		t.Error("a call with an unknown character was not refused")
@@ -44,6 +46,7 @@ func TestPlaceholdersStayInside(t *testing.T) {
 	if sql, e := text.SQL(sqlrewrite.Unchanged(0, text.Len()), Values{}, ""); e == nil {
 		t.Errorf("an unknown character was converted: %q", sql)
 	}
+
 	text = New("SELECT '\xad\xf0', raftable('k')", "EUC_JP")
 	sql, e := text.SQL(plan(text).Statements[0].Rewrite, Values{First: 1}, "EUC_JP")
 	if e != nil || !strings.Contains(string(sql), "\xad\xf0") {
