@@ -83,7 +83,8 @@ func rewrittenSession(tb testing.TB) (s *session, server *benchServer, said *byt
 		tb.Fatal(err)
 	}
 
-	said, server = &bytes.Buffer{}, &benchServer{}
+	said = &bytes.Buffer{}
+	server = &benchServer{}
 	conn := &fakeConn{}
 	s = newSession(&srv.shared, &fakeConn{write: func(b []byte) { said.Write(b) }}, conn, "")
 	conn.write = func(b []byte) {
@@ -158,10 +159,10 @@ func BenchmarkRewritten(b *testing.B) {
 			}
 
 			if said.String() != r.want {
-				b.Fatalf("the client got %q", said)
+				b.Fatalf("the client got %q, want %q", said, r.want)
 			}
 			if !bytes.Contains(server.bind, []byte("\x00\x00\x00\x07value 7")) {
-				b.Fatalf("the server got %q", server.bind)
+				b.Fatalf("the server got %q, want a Bind with the value of key 7", server.bind)
 			}
 		})
 	}
@@ -187,7 +188,7 @@ func TestRewrittenAllocatesNothing(t *testing.T) {
 				}
 			})
 			if n != 0 {
-				t.Errorf("%v allocations", n)
+				t.Errorf("a run makes %v allocations, want 0", n)
 			}
 		})
 	}

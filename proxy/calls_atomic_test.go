@@ -40,7 +40,8 @@ func (c *commandTable) record(changes []change.Change) {
 func (c *commandTable) take() (calls [][]string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	calls, c.calls = c.calls, nil
+	calls = c.calls
+	c.calls = nil
 	return calls
 }
 
@@ -166,7 +167,7 @@ func TestStatementSeesOneMoment(t *testing.T) {
 		table.change()
 		next := "v" + itoa(int(table.version.Load())+1)
 		if got := w.ask(text); strings.Contains(got, next) || !strings.Contains(got, "SELECT") {
-			t.Errorf("%s returns\n%s", text, got)
+			t.Errorf("%s returns\n%s\nwant a result without the later version %s", text, got, next)
 		}
 	}
 }
@@ -304,7 +305,8 @@ func TestPipelines(t *testing.T) {
 
 	for i := range n {
 		r := rand.New(rand.NewPCG(seed, uint64(i)))
-		lines, cut := newPipeline(r), []string{"whole", "whole", "random borders"}[r.IntN(3)]
+		lines := newPipeline(r)
+		cut := []string{"whole", "whole", "random borders"}[r.IntN(3)]
 
 		slow.Fill(nil, nil)
 		fast.Fill(nil, nil)

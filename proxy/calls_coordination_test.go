@@ -49,7 +49,7 @@ func wantState(t *testing.T, err error, state string) {
 	t.Helper()
 	var e *pgconn.PgError
 	if !errors.As(err, &e) || e.Code != state {
-		t.Errorf("got %v, want %s", err, state)
+		t.Errorf("got the error %v, want SQLSTATE %s", err, state)
 	}
 }
 
@@ -65,7 +65,7 @@ func TestConditionalCalls(t *testing.T) {
 			}{{nil, "a", true}, {nil, "b", false}, {"a", "b", true}, {"b", nil, true}} {
 				err := c.QueryRow(ctx, "SELECT raftable_cas($1, $2, $3)", "k", q.expected, q.value).Scan(&set)
 				if err != nil || set != q.set {
-					t.Errorf("%d: %v, %v", i, set, err)
+					t.Errorf("swap %d, from %v to %v: got %v, %v; want %v, nil", i, q.expected, q.value, set, err, q.set)
 				}
 			}
 
@@ -80,12 +80,12 @@ func TestConditionalCalls(t *testing.T) {
 
 			token := lease("SELECT raftable_lease('leader', 'me', '10s')")
 			if token == nil || lease("SELECT raftable_lease('leader', 'you')") != nil {
-				t.Fatal("no token, or two holders")
+				t.Fatal("two holders ask for a free lease: want a token for the first, and NULL for the second")
 			}
 
 			again := lease("SELECT raftable_lease('leader', 'me', interval '1 minute', $1)", *token)
 			if again == nil || *again != *token {
-				t.Errorf("renewed: %v", again)
+				t.Errorf("renewal: got another token or NULL, want %d", *token)
 			}
 
 			var leads bool
@@ -93,12 +93,12 @@ func TestConditionalCalls(t *testing.T) {
 			err := c.QueryRow(ctx, "SELECT raftable_lease('leader', 'me', token => $1) IS NOT NULL, raftable_cas('x', 'y', "+
 				"'z')::text", *token).Scan(&leads, &text)
 			if err != nil || !leads || text != "false" {
-				t.Errorf("%v, %q, %v", leads, text, err)
+				t.Errorf("a renewal and a failing swap in expressions: got %v, %q, %v; want true, false, nil", leads, text, err)
 			}
 
 			if lease("SELECT raftable_lease('leader', NULL, token => $1)", *token+1) != nil ||
 				lease("SELECT raftable_lease('leader', NULL, token => $1)", *token) == nil {
-				t.Error("released with another token, or not with its own")
+				t.Error("release: want NULL for another token, and a result for the holder's token")
 			}
 
 			rows, err := c.Query(ctx,
@@ -111,7 +111,7 @@ func TestConditionalCalls(t *testing.T) {
 				return won, row.Scan(&n, &won)
 			})
 			if err != nil || len(all) != 700 || !all[0] || !all[699] {
-				t.Errorf("%d rows, %v", len(all), err)
+				t.Errorf("a chain of swaps: got %d rows, %v; want 700 rows with true at both ends", len(all), err)
 			}
 
 			if _, err := c.Exec(ctx, "SELECT raftable('row', NULL)"); err != nil {
@@ -123,7 +123,7 @@ func TestConditionalCalls(t *testing.T) {
 			var e *pgconn.PgError
 			want := "The calls in the first 2 rows, and earlier ones in row 3, have taken effect. The others have not."
 			if !errors.As(err, &e) || e.Detail != want {
-				t.Errorf("%v, %+v", err, e)
+				t.Errorf("an error in row 3: got %v, %+v; want the detail %q", err, e, want)
 			}
 
 			if _, err := c.Exec(ctx, "SELECT raftable('row/' || n, NULL) FROM generate_series(1, 2) n"); err != nil {
@@ -158,7 +158,7 @@ func TestLockCalls(t *testing.T) {
 				}
 				first, err := lock(c, 0)
 				if again, e := lock(c, 1000); err != nil || e != nil || again != first {
-					t.Fatalf("%d, %v; %d, %v", first, err, again, e)
+					t.Fatalf("the same lock twice: got %d, %v and %d, %v; want the same token", first, err, again, e)
 				}
 
 				if _, err := other.Exec(ctx, "BEGIN"); err != nil {
@@ -188,7 +188,7 @@ func TestLockCalls(t *testing.T) {
 					t.Fatal(err)
 				}
 				if token := <-got; token <= first {
-					t.Errorf("token %d after %d", token, first)
+					t.Errorf("the next holder has token %d, want more than %d", token, first)
 				}
 				if _, err := other.Exec(ctx, "COMMIT"); err != nil {
 					t.Fatal(err)
@@ -200,7 +200,7 @@ func TestLockCalls(t *testing.T) {
 				"BEGIN; SAVEPOINT s", "ROLLBACK TO s", "SELECT raftable('behind', 'savepoint')", "COMMIT",
 			} {
 				if _, err := c.Exec(ctx, sql); err != nil {
-					t.Errorf("%s: %v", sql, err)
+					t.Errorf("%s fails: %v", sql, err)
 				}
 				if sql == "BEGIN; SAVEPOINT s" {
 					if _, err := other.Exec(ctx, "BEGIN; SELECT raftable_lock('taken', 0)"); err != nil {
@@ -265,7 +265,7 @@ func TestLostLock(t *testing.T) {
 
 			var rows int
 			if err := watcher.QueryRow(t.Context(), "SELECT count(*) FROM behind_a_lock").Scan(&rows); err != nil || rows != 0 {
-				t.Errorf("%d rows, %v", rows, err)
+				t.Errorf("after a COMMIT without the lock: got %d rows, %v; want 0", rows, err)
 			}
 		})
 	}
@@ -295,7 +295,7 @@ func TestLockGrantedTwice(t *testing.T) {
 					case state != "" && i == len(statements)-1:
 						wantState(t, err, state)
 					case err != nil:
-						t.Fatalf("%s: %v", sql, err)
+						t.Fatalf("%s fails: %v", sql, err)
 					}
 				}
 			}
@@ -319,7 +319,7 @@ func TestLockGrantedTwice(t *testing.T) {
 				err := other.QueryRow(t.Context(), "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND granted").
 					Scan(&held)
 				if err != nil || held != 1 {
-					t.Errorf("%d advisory locks after ROLLBACK TO, %v", held, err)
+					t.Errorf("after ROLLBACK TO: got %d advisory locks, %v; want 1", held, err)
 				}
 
 				run(c, "", "ROLLBACK AND CHAIN")
@@ -345,7 +345,7 @@ func TestLockAfterSavepoint(t *testing.T) {
 	exec := func(c *pgx.Conn, sql string) {
 		t.Helper()
 		if _, err := c.Exec(t.Context(), sql); err != nil {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s fails: %v", sql, err)
 		}
 	}
 
@@ -424,7 +424,7 @@ func TestLockInNextTransaction(t *testing.T) {
 	exec := func(c *pgx.Conn, sql string) {
 		t.Helper()
 		if _, err := c.PgConn().Exec(t.Context(), sql).ReadAll(); err != nil {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s fails: %v", sql, err)
 		}
 	}
 
@@ -493,7 +493,7 @@ func TestClientCheckOfLock(t *testing.T) {
 			"SELECT raftable_lock('checked')",
 		} {
 			if _, err := c.Exec(t.Context(), sql); err != nil {
-				t.Fatalf("%s: %v", sql, err)
+				t.Fatalf("%s fails: %v", sql, err)
 			}
 		}
 
@@ -577,13 +577,13 @@ func TestCallOnReplicationConnection(t *testing.T) {
 		"CREATE TABLE replicated (n int)", "BEGIN", "INSERT INTO replicated VALUES (1) RETURNING raftable('k')", "COMMIT",
 	} {
 		if _, err := r.Exec(t.Context(), sql); err != nil {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s fails: %v", sql, err)
 		}
 	}
 
 	rows := 0
 	if err := c.QueryRow(t.Context(), "SELECT count(*) FROM replicated").Scan(&rows); err != nil || rows != 1 {
-		t.Errorf("%d rows after COMMIT, %v", rows, err)
+		t.Errorf("after COMMIT: got %d rows, %v; want 1", rows, err)
 	}
 }
 
@@ -611,7 +611,7 @@ func TestFailedLock(t *testing.T) {
 		if step.state != "" {
 			wantState(t, err, step.state)
 		} else if err != nil {
-			t.Errorf("%s: %v", step.sql, err)
+			t.Errorf("%s fails: %v", step.sql, err)
 		}
 	}
 }
@@ -665,12 +665,12 @@ func TestChangesCalls(t *testing.T) {
 			table.Put("app/a", "2")
 			all, last := changes("SELECT revision, key, value FROM raftable_changes(prefix => 'app/')")
 			if fmt.Sprint(all) != "[app/a=2 end]" {
-				t.Errorf("%v", all)
+				t.Errorf("the current keys under app/: got %v, want [app/a=2 end]", all)
 			}
 
 			again, at := changes("SELECT revision, key, value FROM raftable_changes($1, 'app/')", last)
 			if fmt.Sprint(again) != "[end]" || at != last {
-				t.Errorf("%v, %d after %d", again, at, last)
+				t.Errorf("no new changes: got %v at revision %d, want [end] at %d", again, at, last)
 			}
 
 			go func() {
@@ -679,15 +679,16 @@ func TestChangesCalls(t *testing.T) {
 				time.Sleep(20 * time.Millisecond)
 				_ = table.Delete(context.Background(), []byte("app/a"))
 			}()
-			if all, _ := changes("SELECT revision, key, value FROM raftable_changes($1, 'app/', 60000) AS c ORDER BY c.revision",
-				last); fmt.Sprint(all) != "[app/a gone end]" {
-				t.Errorf("%v", all)
+			all, _ = changes("SELECT revision, key, value FROM raftable_changes($1, 'app/', 60000) AS c ORDER BY c.revision",
+				last)
+			if fmt.Sprint(all) != "[app/a gone end]" {
+				t.Errorf("waiting for a change: got %v, want [app/a gone end]", all)
 			}
 
 			began := time.Now()
-			if all, _ := changes("SELECT c.revision, c.key, c.value FROM raftable_changes($1, 'nothing', 50) AS c",
-				last); fmt.Sprint(all) != "[end]" || time.Since(began) < 50*time.Millisecond {
-				t.Errorf("%v after %v", all, time.Since(began))
+			all, _ = changes("SELECT c.revision, c.key, c.value FROM raftable_changes($1, 'nothing', 50) AS c", last)
+			if fmt.Sprint(all) != "[end]" || time.Since(began) < 50*time.Millisecond {
+				t.Errorf("waiting in vain: got %v after %v, want [end] after at least 50ms", all, time.Since(began))
 			}
 
 			table.Forget()
@@ -698,9 +699,9 @@ func TestChangesCalls(t *testing.T) {
 			// While the group does not answer, this node may just lag behind.
 			ahead := last + 1000
 			leaderless.Store(true)
-			if all, until := changes("SELECT revision, key, value FROM raftable_changes($1)",
-				ahead); fmt.Sprint(all) != "[end]" || until != ahead {
-				t.Errorf("%v, until %d", all, until)
+			all, until := changes("SELECT revision, key, value FROM raftable_changes($1)", ahead)
+			if fmt.Sprint(all) != "[end]" || until != ahead {
+				t.Errorf("a future revision without a leader: got %v until %d, want [end] until %d", all, until, ahead)
 			}
 
 			leaderless.Store(false)

@@ -59,7 +59,8 @@ func startGuarded(t *testing.T, cfg Config, rules change.Writers) *guarded {
 	if cfg.Upstream == "" {
 		cfg.Upstream = g.pg.Addr()
 	}
-	cfg.Table, cfg.Logger = replicated{g.table}, testLogger(t)
+	cfg.Table = replicated{g.table}
+	cfg.Logger = testLogger(t)
 	cfg.Writers = func() (change.Writers, error) { return *g.rules.Load(), nil }
 	g.srv, g.addr = startProxy(t, cfg)
 	return g
@@ -105,10 +106,10 @@ func stateOf(t *testing.T, c *pgx.Conn, statements ...string) (state string) {
 		if errors.As(err, &e) {
 			state = e.Code
 		} else if err != nil {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s fails: %v", sql, err)
 		}
 		if i < len(statements)-1 && state != "" {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s fails: %v", sql, err)
 		}
 	}
 	return state
@@ -171,7 +172,7 @@ func TestWriters(t *testing.T) {
 				for _, statements := range changing {
 					rows := g.table.Rows()
 					if state := stateOf(t, bob, statements...); state != sqlstate.InsufficientPrivilege {
-						t.Errorf("%s: %q gives %q to bob", name, statements, state)
+						t.Errorf("%s: %q returns %q to bob, want 42501", name, statements, state)
 					}
 					end(bob)
 					delete(rows, "free/k")
@@ -183,7 +184,7 @@ func TestWriters(t *testing.T) {
 						continue
 					}
 					if state := stateOf(t, alice, statements...); state != "" {
-						t.Errorf("%s: %q gives %q to alice", name, statements, state)
+						t.Errorf("%s: %q returns %q to alice, want no error", name, statements, state)
 					}
 					end(alice)
 				}
@@ -195,13 +196,13 @@ func TestWriters(t *testing.T) {
 					"SELECT raftable('free/' || k, 'v') FROM t",
 				} {
 					if state := stateOf(t, bob, sql); state != "" {
-						t.Errorf("%s: %q gives %q to bob", name, sql, state)
+						t.Errorf("%s: %q returns %q to bob, want no error", name, sql, state)
 					}
 				}
 			}
 
 			if denied := g.srv.Counts().Denied; denied < uint64(len(changing)*len(modes)) {
-				t.Errorf("%d refusals are counted", denied)
+				t.Errorf("%d refusals are counted, want at least %d", denied, len(changing)*len(modes))
 			}
 		})
 	}
@@ -217,7 +218,7 @@ func TestGrantTakesEffect(t *testing.T) {
 			want := func(state string, statements ...string) {
 				t.Helper()
 				if got := stateOf(t, bob, statements...); got != state {
-					t.Errorf("%q: %q, want %q", statements, got, state)
+					t.Errorf("%q: got SQLSTATE %q, want %q", statements, got, state)
 				}
 			}
 
@@ -270,7 +271,7 @@ func TestPreparedMembershipQuery(t *testing.T) {
 		g.must(t, step.sql)
 		r := c.PgConn().ExecPrepared(t.Context(), "kept", nil, nil, nil).Read()
 		if r.Err != nil || string(r.Rows[0][0]) != step.member || string(r.Rows[0][1]) != step.exists {
-			t.Errorf("after %s: %q, %v", step.sql, r.Rows, r.Err)
+			t.Errorf("after %s: got %q, %v; want member %s, exists %s", step.sql, r.Rows, r.Err, step.member, step.exists)
 		}
 	}
 }
@@ -282,12 +283,12 @@ func TestMissingRole(t *testing.T) {
 	_, err := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol).Exec(t.Context(), "SELECT raftable('k', 'v')")
 	var e *pgconn.PgError
 	if !errors.As(err, &e) || e.Code != sqlstate.InsufficientPrivilege || !strings.Contains(e.Detail, `no role "flgas"`) {
-		t.Errorf("%+v", err)
+		t.Errorf("alice gets %+v, want 42501 with the name of the missing role", err)
 	}
 
 	state := stateOf(t, g.connect(t, "postgres", pgx.QueryExecModeSimpleProtocol), "SELECT raftable('k', 'v')")
 	if state != "" {
-		t.Error(state)
+		t.Errorf("a superuser gets SQLSTATE %s, want no error", state)
 	}
 
 	// The same holds after a role was renamed, even for a transaction whose snapshot still has the old name.
@@ -297,11 +298,11 @@ func TestMissingRole(t *testing.T) {
 	stateOf(t, alice, "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT 1", set, "SAVEPOINT s")
 	g.must(t, "ALTER ROLE flags RENAME TO renamed")
 	if state := stateOf(t, alice, set); state != sqlstate.InsufficientPrivilege || !g.srv.LackedRole("flags") {
-		t.Errorf("after the role was renamed: %q, %v", state, g.srv.LackedRole("flags"))
+		t.Errorf("after the role was renamed: got %q, LackedRole %v; want 42501, true", state, g.srv.LackedRole("flags"))
 	}
 	g.must(t, "ALTER ROLE renamed RENAME TO flags")
 	if state := stateOf(t, alice, "ROLLBACK TO s", set); state != "" || g.srv.LackedRole("flags") {
-		t.Errorf("after the role has got its name back: %q, %v", state, g.srv.LackedRole("flags"))
+		t.Errorf("with the old name: got %q, LackedRole %v; want no error, false", state, g.srv.LackedRole("flags"))
 	}
 }
 
@@ -347,13 +348,13 @@ func TestHasRole(t *testing.T) {
 	g := startGuarded(t, Config{}, nil)
 	g.must(t, `CREATE ROLE "it's größe"`)
 	if _, known := g.srv.HasRole(t.Context(), "flags"); known {
-		t.Error("known without a client")
+		t.Error("HasRole has an answer without a client, want none")
 	}
 
 	c := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	stateOf(t, c, "BEGIN")
 	if _, known := g.srv.HasRole(t.Context(), "flags"); known {
-		t.Error("asked in the transaction of a client")
+		t.Error("HasRole has queried the server in the transaction of a client")
 	}
 	stateOf(t, c, "COMMIT")
 
@@ -368,12 +369,12 @@ func TestHasRole(t *testing.T) {
 			eventually(t, "the session is idle", func() bool {
 				exists, known := g.srv.HasRole(t.Context(), role)
 				if known && exists != want {
-					t.Errorf("%s: %v", role, exists)
+					t.Errorf("HasRole(%q) = %v, want %v", role, exists, want)
 				}
 				return known
 			})
 			if state := stateOf(t, c, "SELECT 1"); state != "" {
-				t.Error(state)
+				t.Errorf("the client's statement after HasRole fails with %s", state)
 			}
 		}
 		stateOf(t, c, "SELECT raftable('k')")
@@ -396,7 +397,7 @@ func rawState(t *testing.T, c *pgx.Conn, extended bool, statements ...string) (s
 		if errors.As(err, &e) {
 			state = e.Code
 		} else if err != nil {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s fails: %v", sql, err)
 		}
 	}
 	return state
@@ -433,7 +434,7 @@ func TestHostileClients(t *testing.T) {
 				g.must(t, "DROP SCHEMA IF EXISTS h CASCADE; GRANT CREATE ON DATABASE postgres TO bob")
 			}
 			if state := rawState(t, bob, extended, statements...); state != "" {
-				t.Fatalf("%s: %s", name, state)
+				t.Fatalf("%s: the preparation fails with %s", name, state)
 			}
 			for _, sql := range []string{
 				"SELECT raftable('k', 'v')", "SELECT raftable(k, 'v') FROM public.t",
@@ -441,7 +442,7 @@ func TestHostileClients(t *testing.T) {
 			} {
 				rawState(t, bob, extended, "SAVEPOINT s")
 				if state := rawState(t, bob, extended, sql); state != sqlstate.InsufficientPrivilege {
-					t.Errorf("%s: %s gives %q", name, sql, state)
+					t.Errorf("%s: %s returns %q, want 42501", name, sql, state)
 				}
 				rawState(t, bob, extended, "ROLLBACK TO s")
 			}
@@ -449,7 +450,7 @@ func TestHostileClients(t *testing.T) {
 	}
 
 	if rows := g.table.Rows(); len(rows) > 0 {
-		t.Errorf("changed: %v", rows)
+		t.Errorf("the table has %v, want no keys", rows)
 	}
 
 	// A statement that sets a role still runs with the permissions that the client had before it.
@@ -457,7 +458,7 @@ func TestHostileClients(t *testing.T) {
 	bob := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	const escalates = "SELECT set_config('role', 'flags', false), raftable(k, 'v') FROM t"
 	if state := stateOf(t, bob, escalates); state != sqlstate.InsufficientPrivilege {
-		t.Errorf("SET ROLE during a statement: %q", state)
+		t.Errorf("SET ROLE during a statement: got %q, want 42501", state)
 	}
 }
 
@@ -480,7 +481,7 @@ func TestRolesInAnyEncoding(t *testing.T) {
 					"SELECT raftable('k' || i, 'v') FROM generate_series(1, 2) i",
 				} {
 					if state := rawState(t, c, false, sql); state != want {
-						t.Errorf("%s in %s with %s: %s: %q", user, database, encoding, sql, state)
+						t.Errorf("%s in %s with %s: %s: got %q, want %q", user, database, encoding, sql, state, want)
 					}
 				}
 			}
@@ -497,7 +498,7 @@ func TestDeniedRows(t *testing.T) {
 		_, err := c.Exec(t.Context(), sql)
 		var e *pgconn.PgError
 		if !errors.As(err, &e) || e.Code != sqlstate.InsufficientPrivilege {
-			t.Fatalf("%s: %v", sql, err)
+			t.Fatalf("%s: got %v, want 42501", sql, err)
 		}
 		return e.Detail
 	}
@@ -511,8 +512,11 @@ func TestDeniedRows(t *testing.T) {
 			"'', 'v')": "Earlier calls in the first row have taken effect. The others have not.",
 	} {
 		before := len(g.table.Rows())
-		if detail := denied(sql); detail != want || strings.HasPrefix(want, "Earlier") != (len(g.table.Rows()) > before) {
-			t.Errorf("%s: %s The table has %v", sql, detail, g.table.Rows())
+		detail := denied(sql)
+		changed := len(g.table.Rows()) > before
+		if detail != want || changed != strings.HasPrefix(want, "Earlier") {
+			t.Errorf("%s: got the detail %q and the table %v, want %q and a table that agrees",
+				sql, detail, g.table.Rows(), want)
 		}
 	}
 
@@ -521,7 +525,7 @@ func TestDeniedRows(t *testing.T) {
 		"FROM generate_series(1, 1500) i")
 	set := len(g.table.Rows()) - before
 	if set == 0 || detail != fmt.Sprintf("The writes in the first %d rows have taken effect. The others have not.", set) {
-		t.Errorf("%d rows are set: %s", set, detail)
+		t.Errorf("%d rows are set, and the detail is %q; want some rows, and their number in the detail", set, detail)
 	}
 }
 
@@ -535,7 +539,7 @@ func TestHiddenCatalogs(t *testing.T) {
 	bob := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	state := stateOf(t, alice, "SELECT raftable('flags/k', 'v')") + stateOf(t, bob, "SELECT raftable('k', 'v')")
 	if state != "" {
-		t.Error(state)
+		t.Errorf("permitted sets without access to the catalog fail with %s", state)
 	}
 
 	eventually(t, "PostgreSQL has the role", func() bool {
@@ -546,7 +550,7 @@ func TestHiddenCatalogs(t *testing.T) {
 	g.must(t, "REVOKE EXECUTE ON FUNCTION to_regrole FROM PUBLIC")
 	_, err := alice.Exec(t.Context(), "SELECT raftable('flags/k', 'v')")
 	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || !strings.Contains(e.Detail, "access rules") {
-		t.Errorf("%+v", err)
+		t.Errorf("without to_regrole: got %+v, want a detail about the access rules", err)
 	}
 }
 
@@ -571,9 +575,12 @@ func TestOutdatedRules(t *testing.T) {
 				for i, statements := range changing {
 					g.rules.Store(outdated)
 					state := stateOf(t, c, statements...)
-					if fastPath := i == 0 || statements[len(statements)-1] == "SELECT raftable_lock('k')"; state != client.want &&
-						(knowsRole || fastPath || state != sqlstate.SerializationFailure) {
-						t.Errorf("%q gives %q to %s after the rules %v", statements, state, client.user, *outdated)
+					fastPath := i == 0 || statements[len(statements)-1] == "SELECT raftable_lock('k')"
+					mayAskForRetry := !knowsRole && !fastPath
+					asksForRetry := state == sqlstate.SerializationFailure
+					if state != client.want && (!mayAskForRetry || !asksForRetry) {
+						t.Errorf("%q returns %q to %s after the rules %v, want %q",
+							statements, state, client.user, *outdated, client.want)
 					}
 					stateOf(t, c, "ROLLBACK", "DEALLOCATE ALL")
 				}

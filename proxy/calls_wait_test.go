@@ -94,7 +94,7 @@ func TestStatementTimeout(t *testing.T) {
 > query "SELECT raftable('k')"
 > wait`, "\n")}), "\n")
 		if !strings.Contains(got, "1\n2\nE "+`S="ERROR" `+ended) || !strings.HasSuffix(got, "D \"old\"\nC SELECT 1\nZ I") {
-			t.Errorf("got %s", got)
+			t.Errorf("got\n%s\nwant a timeout of the set, and then the old value", got)
 		}
 	})
 }

@@ -134,7 +134,9 @@ func costsOf(t *testing.T, pg *pgtest.Server, node *cluster.Node, c stepConversa
 	client := stepClient{
 		w: &wireConn{t: t, c: link, r: bufio.NewReader(link)}, driver: d, name: name, prefix: name, status: 'I',
 	}
-	client.fail = func(check stepCheck, detail any) { t.Fatalf("%s: %s: %v\n%q", name, check, detail, client.trace) }
+	client.fail = func(check stepCheck, detail any) {
+		t.Fatalf("%s: %s: %v\nthe client got %q", name, check, detail, client.trace)
+	}
 
 	var costs []string
 	for round := range 2 {

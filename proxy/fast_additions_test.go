@@ -28,7 +28,8 @@ func newPathPair(t *testing.T) *pathPair {
 	p := &pathPair{slowTable: wiretest.NewTable(), fastTable: &commandTable{Table: wiretest.NewTable()}}
 	_, slowAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: p.slowTable, NoShortcut: true})
 	_, fastAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: p.fastTable})
-	p.slow, p.fast = dialWire(t, slowAddr), dialWire(t, fastAddr)
+	p.slow = dialWire(t, slowAddr)
+	p.fast = dialWire(t, fastAddr)
 	return p
 }
 
@@ -148,7 +149,8 @@ func TestIntervalsLikePostgres(t *testing.T) {
 	}
 	defer conn.Close(t.Context())
 
-	rnd, accepted := rand.New(rand.NewPCG(1, 2)), 0
+	rnd := rand.New(rand.NewPCG(1, 2))
+	accepted := 0
 	for i := range 4000 {
 		if i%1000 == 0 {
 			style := []string{"postgres", "sql_standard", "iso_8601", "postgres_verbose"}[i/1000]
@@ -161,7 +163,8 @@ func TestIntervalsLikePostgres(t *testing.T) {
 		if i%4 == 0 {
 			value = binary.BigEndian.AppendUint64(nil, uint64(rnd.Int64N(1e12)-1e11))
 			value = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(500)-50))
-			value, format = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(5)/4)), 1
+			value = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(5)/4))
+			format = 1
 		}
 		seconds, ok := intervalSeconds(value, oidInterval, format)
 		if !ok {

@@ -23,7 +23,7 @@ func TestLaterOperators(t *testing.T) {
 				t.Errorf("%s (%s): got %q, want %s", key, protocol, said, want)
 			}
 			if sent := rig.traffic(w, get); (len(sent) == 0) != alone {
-				t.Errorf("%s (%s): the server receives %q", key, protocol, sent)
+				t.Errorf("%s (%s): the server receives %q; want an answer without the server: %v", key, protocol, sent, alone)
 			}
 		}
 	}

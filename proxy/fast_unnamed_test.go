@@ -43,10 +43,10 @@ func TestQueryDropsUnnamed(t *testing.T) {
 				"\n")
 			query, bind, _ := strings.Cut(got, "Z I\n")
 			if strings.Contains(query, "E S=") != (c.code != "") || !strings.Contains(query, c.code) {
-				t.Errorf("%s: got %s", c.query, query)
+				t.Errorf("%s: got %s, want SQLSTATE %q", c.query, query, c.code)
 			}
 			if want := "E S=\"ERROR\" C=\"26000\" M=\"unnamed prepared statement does not exist\"\nZ I"; bind != want {
-				t.Errorf("%s after %s: Bind got %s", c.query, text, bind)
+				t.Errorf("%s after %s: Bind got %s, want %s", c.query, text, bind, want)
 			}
 		}
 	}

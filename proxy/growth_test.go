@@ -35,7 +35,8 @@ func TestOnCommitCost(t *testing.T) {
 
 	w.expect("BEGIN;"+strings.Repeat(writeK+";", n)+"SAVEPOINT s", "Z T")
 	if total, most := table.total.Load(), table.most.Load(); total > 12*n || most < n*7/8 {
-		t.Errorf("%d calls check %d writes, and at most %d together", n, total, most)
+		t.Errorf("%d calls check %d writes, and at most %d together; want at most %d, and at least %d together",
+			n, total, most, 12*n, n*7/8)
 	}
 
 	const large = "SELECT raftable_on_commit('k', repeat('x', 600000))"
@@ -47,7 +48,8 @@ func TestOnCommitCost(t *testing.T) {
 
 // TestRecheckCost counts how often the server lists its prepared statements after a DO that replaces one of them.
 func TestRecheckCost(t *testing.T) {
-	rig, end := newTxRig(t), rawMessage('S', "")
+	rig := newTxRig(t)
+	end := rawMessage('S', "")
 	w := dialWire(t, rig.addr)
 	var all []byte
 	for i := range 50 {
@@ -65,14 +67,15 @@ func TestRecheckCost(t *testing.T) {
 		}
 	}
 	if lists > 5 || strings.Count(said, "SELECT 1") != 50 || strings.Count(said, "42") != 1 {
-		t.Errorf("%d queries list the statements, and the client gets\n%s", lists, said)
+		t.Errorf("%d queries list the statements, want at most 5; want 50 results, one of them 42, in\n%s", lists, said)
 	}
 }
 
 // TestExecutionSearch counts the entries that a search reads, by turning each in turn into a match.
 func TestExecutionSearch(t *testing.T) {
 	const n = 1000
-	p, read := &program{executions: make([]sqlrewrite.Execution, n)}, 0
+	p := &program{executions: make([]sqlrewrite.Execution, n)}
+	read := 0
 	for i := range p.executions {
 		p.executions[i].Start = n
 		if p.executesAt(n) {
@@ -81,7 +84,7 @@ func TestExecutionSearch(t *testing.T) {
 		p.executions[i].Start = i
 	}
 	if read == 0 || read > 11 {
-		t.Errorf("a search reads %d of %d entries", read, n)
+		t.Errorf("a search reads %d of %d entries, want 1 to 11", read, n)
 	}
 }
 

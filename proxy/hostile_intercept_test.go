@@ -99,13 +99,13 @@ func TestInterceptCanceled(t *testing.T) {
 			last := strings.Join(got[len(got)-2:], "\n")
 			if !strings.Contains(last, `C="`+c.code+`"`) || !strings.Contains(last, c.detail) ||
 				!strings.HasSuffix(last, "Z I") {
-				t.Errorf("the last messages are\n%s", last)
+				t.Errorf("the last messages are\n%s\nwant %s with %s, and Z I", last, c.code, c.detail)
 			}
 			if n := strings.Count(strings.Join(got, "\n"), "\nD "); n != 700 {
-				t.Errorf("the client got %d rows", n)
+				t.Errorf("the client got %d rows, want 700", n)
 			}
 			if n := prefixOf(t, table); n != 700 {
-				t.Errorf("%d keys were set", n)
+				t.Errorf("%d keys were set, want 700", n)
 			}
 			w.expect("SELECT raftable('k0000007')", `D "7"`)
 		})
@@ -140,10 +140,10 @@ func TestInterceptCanceledAtTheServer(t *testing.T) {
 			got := strings.Join(w.run(&script{lines: []string{"> query \"SELECT 1\"", "> wait"}}), "\n")
 			got += strings.Join(w.run(&script{lines: []string{"> query \"SELECT 2\"", "> wait"}}), "\n")
 			if !strings.Contains(got, `C="57014"`) {
-				t.Errorf("got\n%s", got)
+				t.Errorf("the canceled statement returns\n%s\nwant 57014", got)
 			}
 			if n := prefixOf(t, table); n > 20 {
-				t.Errorf("%d keys were set", n)
+				t.Errorf("%d keys were set, want at most 20", n)
 			}
 		})
 	}
@@ -171,18 +171,18 @@ func TestInterceptDrained(t *testing.T) {
 
 	got := w.run(&script{lines: []string{"> wait 2005"}})
 	if n := strings.Count(strings.Join(got, "\n"), "\nD "); n != 2000 {
-		t.Errorf("the client got %d rows", n)
+		t.Errorf("the client got %d rows, want 2000", n)
 	}
 	last := strings.Join(got[max(0, len(got)-4):], "\n")
 	if !strings.Contains(last, "C SELECT 2000\nZ I\n") || !strings.Contains(last, `C="57P01"`) {
-		t.Errorf("the last messages are\n%s", last)
+		t.Errorf("the last messages are\n%s\nwant the end of the statement, and then 57P01", last)
 	}
 
 	if err := <-done; err != nil {
 		t.Errorf("Shutdown: %v", err)
 	}
 	if n := prefixOf(t, table); n != 2000 {
-		t.Errorf("%d keys were set", n)
+		t.Errorf("%d keys were set, want 2000", n)
 	}
 }
 
@@ -210,7 +210,7 @@ func TestInterceptCutOff(t *testing.T) {
 
 	eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 	if n := prefixOf(t, table); n != 600 {
-		t.Errorf("%d keys were set", n)
+		t.Errorf("%d keys were set, want 600", n)
 	}
 }
 
@@ -245,16 +245,16 @@ func TestInterceptServerDies(t *testing.T) {
 		case 'T':
 		case 'E':
 			if line := transcribe(typ, body); !strings.Contains(line, `C="57P0`) {
-				t.Errorf("the client got %s", line)
+				t.Errorf("the client got %s, want an error about the end of the server", line)
 			}
 		default:
-			t.Fatalf("the client got %s", transcribe(typ, body))
+			t.Fatalf("the client got %s, want only rows and an error", transcribe(typ, body))
 		}
 	}
 
 	eventually(t, "the session ends", func() bool { return srv.Sessions() == 0 })
 	if n := prefixOf(t, table); n < rows || n < 3000 || n >= 1_000_000 {
-		t.Errorf("the client got %d rows, and %d keys were set", rows, n)
+		t.Errorf("the client got %d rows, and %d keys were set; want a key for each row, 3000 to 999999", rows, n)
 	}
 }
 
@@ -285,7 +285,7 @@ func TestInterceptClientNeverReads(t *testing.T) {
 	eventually(t, "the server still waits", stuck)
 	h.check()
 	if n := prefixOf(t, table); n == 0 || n > 100_000 {
-		t.Errorf("%d keys were set", n)
+		t.Errorf("%d keys were set, want 1 to 100000", n)
 	}
 
 	w.c.Close()
@@ -321,10 +321,10 @@ func TestLargestStatementWithManyCalls(t *testing.T) {
 		feedAll(t, s, query(text), query(textGet))
 		h.look()
 		if got := types(said.Bytes()); strings.Contains(got, "E") || !strings.HasSuffix(got, "CZI TDCZI ") {
-			t.Errorf("responses %q", got)
+			t.Errorf("%d calls: got the responses %q, want two results and no error", calls, got)
 		}
 		if grown := int64(h.peak) - int64(h.first); grown > 512<<20 {
-			t.Errorf("the heap grew by %d MiB", grown>>20)
+			t.Errorf("the heap grew by %d MiB, want at most 512", grown>>20)
 		}
 	}
 }
@@ -346,7 +346,7 @@ func TestManyCallsPostgres(t *testing.T) {
 		w.ready = 1
 		got := strings.Join(w.run(&script{lines: []string{"> wait"}}), "\n")
 		if !strings.Contains(got, `D "101"`) {
-			t.Errorf("%d calls: %s", calls, got)
+			t.Errorf("%d calls: got %s, want the count 101", calls, got)
 		}
 	}
 	w.expect("SELECT raftable('k1')", `D "1"`)
@@ -359,13 +359,13 @@ func TestTooManyValues(t *testing.T) {
 	text := "SELECT raftable($1), $" + itoa(maxValues) + "::text"
 	feedAll(t, s, message(t, []string{"parse", "", text}), syncMessage)
 	if got := types(said.Bytes()); got != "EZI " || !bytes.Contains(said.Bytes(), []byte("C54000\x00")) {
-		t.Errorf("responses %q", said.Bytes())
+		t.Errorf("got the responses %q, want the error 54000", said.Bytes())
 	}
 
 	said.Reset()
 	feedAll(t, s, query(textGet))
 	if got := types(said.Bytes()); got != "TDCZI " {
-		t.Errorf("responses to a query: %q", got)
+		t.Errorf("the next query returns %q, want TDCZI", got)
 	}
 }
 
@@ -411,7 +411,7 @@ func TestWholeTable(t *testing.T) {
 	}
 	got := strings.Join(w.run(&script{lines: lines}), "\n")
 	if !strings.Contains(got, `C="54000"`) || !strings.HasSuffix(got, "\nZ I") || strings.Count(got, "\n") != 2 {
-		t.Errorf("in the extended protocol:\n%s", got)
+		t.Errorf("the extended protocol returns\n%s\nwant three messages that end with 54000 and Z I", got)
 	}
 
 	w.expect("BEGIN", "Z T")

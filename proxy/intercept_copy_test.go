@@ -59,10 +59,11 @@ func FuzzCopied(f *testing.F) {
 			r := interceptRun{editor: &s.responses.editor, columns: &columns{rw: rw, unseen: unseen}, args: make([][][]byte, 2)}
 			e := r.encodeCopyRow(bytes.Clone(row), 0)
 			got := r.out[pgwire.HeaderSize:]
+			unmarked := unseen == 0 && !bytes.Contains(row, []byte("mark"))
 			// Bytes after the last value of a binary row are dropped.
-			if e == nil && unseen == 0 && !bytes.Contains(row, []byte("mark")) && !bytes.Equal(got, row) &&
-				!(binary && bytes.HasPrefix(row, got)) {
-				t.Errorf("%q became %q", row, got)
+			unchanged := bytes.Equal(got, row) || (binary && bytes.HasPrefix(row, got))
+			if e == nil && unmarked && !unchanged {
+				t.Errorf("%q became %q, want it unchanged", row, got)
 			}
 		}
 	})

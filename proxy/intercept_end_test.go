@@ -92,7 +92,7 @@ func expectEnd(t *testing.T, w *wireConn, code string) {
 	}
 
 	if !found {
-		t.Fatalf("no error %s", code)
+		t.Fatalf("the response has no error %s", code)
 	}
 }
 
@@ -127,7 +127,7 @@ func TestTLSStreamsEnd(t *testing.T) {
 			t.Fatal(err)
 		}
 		if said, err := io.ReadAll(s); err != nil || errors.Is(err, io.ErrUnexpectedEOF) || len(said) == 0 {
-			t.Errorf("after %q: %d bytes, %v", last, len(said), err)
+			t.Errorf("after %q: read %d bytes, %v; want data and an orderly end", last, len(said), err)
 		}
 	}
 }
@@ -184,7 +184,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 					typ, body, err := w.read()
 					if err != nil {
 						if kind := errorKind(err); kind != "connection closed" {
-							t.Errorf("the session ends with %s", kind)
+							t.Errorf("the session ends with %s, want a closed connection", kind)
 						}
 						break
 					}
@@ -194,7 +194,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 				}
 
 				if len(said) > 0 && !slices.Equal(said, []string{"57P01"}) {
-					t.Errorf("the errors are %q", said)
+					t.Errorf("the errors are %q, want none or 57P01", said)
 				}
 				eventually(t, "the session has ended", func() bool { return srv.Sessions() == 0 })
 			})

@@ -160,10 +160,10 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 			feedAll(t, p.s, query(textSetAndColumn))
 			got := p.transcript()
 			if !strings.Contains(got, c.want) || !strings.Contains(got, `C="XX000"`) || !strings.HasSuffix(got, "Z I") {
-				t.Errorf("the client got\n%s", got)
+				t.Errorf("the client got\n%s\nwant XX000 with %q, and Z I", got, c.want)
 			}
 			if n := strings.Count(got, "\nD "); n != 1 {
-				t.Errorf("the client got %d rows in\n%s", n, got)
+				t.Errorf("the client got %d rows, want 1, in\n%s", n, got)
 			}
 			if diff := cmp.Diff(map[string]string{"k": "v"}, p.table()); diff != "" {
 				t.Errorf("the table (-want +got):\n%s", diff)
@@ -172,7 +172,7 @@ func TestInterceptRowsThatDoNotFit(t *testing.T) {
 			p.said.Reset()
 			feedAll(t, p.s, query("SELECT raftable('k')"))
 			if got := p.transcript(); !strings.Contains(got, `D "v"`) {
-				t.Errorf("afterwards\n%s", got)
+				t.Errorf("the next get returns\n%s\nwant v", got)
 			}
 		})
 	}
@@ -190,10 +190,10 @@ func TestInterceptDescribedBadly(t *testing.T) {
 			p := newScripted(t, interceptAnswers(desc, row("{k,v}", "1")))
 			feedAll(t, p.s, query(textSetAndColumn))
 			if !bytes.HasSuffix(p.said.Bytes(), []byte("Z\x00\x00\x00\x05I")) {
-				t.Errorf("the client got %q", p.said.Bytes())
+				t.Errorf("the client got %q, want ReadyForQuery at the end", p.said.Bytes())
 			}
 			if len(p.table()) > 0 {
-				t.Errorf("%v was set", p.table())
+				t.Errorf("the table has %v, want no keys", p.table())
 			}
 		})
 	}
@@ -207,14 +207,14 @@ func TestInterceptGiantArrays(t *testing.T) {
 	p := newScripted(t, interceptAnswers(description(columnOfCall(0), "n"), row("{k,"+large+"}", "1")))
 	feedAll(t, p.s, query(textSetAndColumn))
 	if got := p.table()["k"]; got != large {
-		t.Errorf("%d bytes were set", len(got))
+		t.Errorf("%d bytes were set, want %d", len(got), len(large))
 	}
 
 	many := "{" + strings.Repeat("a,", 1<<20) + "a}"
 	p = newScripted(t, interceptAnswers(description(columnOfCall(0), "n"), row(many, "1")))
 	feedAll(t, p.s, query(textSetAndColumn))
 	if got := p.transcript(); !strings.Contains(got, "no array of arguments") {
-		t.Errorf("the client got\n%s", got)
+		t.Errorf("the client got\n%s\nwant an error about the array of arguments", got)
 	}
 }
 
@@ -293,10 +293,10 @@ func TestInterceptFollowsSettings(t *testing.T) {
 	<-done
 
 	if p.s.handler.calls.settings.timeout.Milliseconds() != 1 {
-		t.Errorf("the set had %v", p.s.handler.calls.settings.timeout)
+		t.Errorf("the set had the time limit %v, want 1ms", p.s.handler.calls.settings.timeout)
 	}
 	if got := p.transcript(); !strings.Contains(got, `C="55000"`) {
-		t.Errorf("the client got\n%s", got)
+		t.Errorf("the client got\n%s\nwant 55000", got)
 	}
 }
 
@@ -314,7 +314,7 @@ func TestBlockReadsIntercepted(t *testing.T) {
 				`> bind "p" ""`, way, "> sync", `> query "ROLLBACK"`, "> wait"},
 		}), "\n")
 		if !strings.Contains(got, `E S="ERROR" C="0A000" M="a DO block cannot fetch from a cursor that sets keys"`) {
-			t.Errorf("%s: %s", way, got)
+			t.Errorf("%s: got %s, want 0A000 about the cursor", way, got)
 		}
 	}
 

@@ -37,7 +37,8 @@ func newSpellingSession(t *testing.T, cfg Config, further int) *computedSession 
 
 	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
 	table.Fill(keys, nil)
-	cfg.Upstream, cfg.Table = pg.Addr(), table
+	cfg.Upstream = pg.Addr()
+	cfg.Table = table
 	srv, addr := startProxy(t, cfg)
 	conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
 	if err != nil {

@@ -30,7 +30,8 @@ func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg.Database, cfg.RuntimeParams["client_encoding"] = encoding, "UTF8"
+	cfg.Database = encoding
+	cfg.RuntimeParams["client_encoding"] = "UTF8"
 	s := &computedSession{t: t}
 	s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg)
 	if err != nil {
@@ -57,7 +58,7 @@ func TestKeysOutsideClientEncoding(t *testing.T) {
 				got = append(got, string(row[0]))
 			}
 			if r.Err != nil || strings.Join(got, ",") != want {
-				t.Errorf("%s: %s: %q, %v", encoding, sql, got, r.Err)
+				t.Errorf("%s: %s: got %q, %v; want %s", encoding, sql, got, r.Err, want)
 			}
 		}
 
@@ -95,7 +96,7 @@ func TestWholeTableNeedsNoPicture(t *testing.T) {
 	const sql = "SELECT raftable(chr(n)) FROM generate_series(97, 97) n"
 	r := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read()
 	if r.Err != nil || len(r.Rows) != 1 || string(r.Rows[0][0]) != "1" {
-		t.Fatalf("%q, %v", r.Rows, r.Err)
+		t.Fatalf("%s: got %q, %v; want one row with 1", sql, r.Rows, r.Err)
 	}
 	s.run(sql)
 }
@@ -122,7 +123,7 @@ func TestEncodingChangesAfterBind(t *testing.T) {
 			w.begin()
 		}
 		if said := w.begin(); !slices.Contains(said, `D "\xe8"`) {
-			t.Errorf("with %q before Execute: %q", between, said)
+			t.Errorf("with %q before Execute: got %q, want the value in LATIN1", between, said)
 		}
 	}
 

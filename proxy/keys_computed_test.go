@@ -50,7 +50,7 @@ func (s *computedSession) run(sql string) string {
 	s.t.Helper()
 	results, err := s.Exec(s.t.Context(), sql).ReadAll()
 	if err != nil {
-		s.t.Fatalf("%s: %v", sql, err)
+		s.t.Fatalf("%s fails: %v", sql, err)
 	}
 	if rows := results[len(results)-1].Rows; len(rows) > 0 && len(rows[0]) > 0 {
 		return string(rows[0][0])
@@ -100,7 +100,8 @@ func TestKeysThatAreSent(t *testing.T) {
 			r := s.ExecParams(t.Context(), one.SQL, one.Params(), nil, nil, nil).Read()
 			sent = s.srv.Counts().TableBytes - sent
 			if r.Err != nil || r.CommandTag.RowsAffected() == 0 || (sent > 4000) != one.Grows {
-				t.Errorf("after %.30s: %s: %d bytes were sent: %v, %v", before, one.SQL, sent, r.CommandTag, r.Err)
+				t.Errorf("after %.30s: %s: sent %d bytes, and got %v, %v; want rows, and more than 4000 bytes: %v",
+					before, one.SQL, sent, r.CommandTag, r.Err, one.Grows)
 			}
 		}
 	}
@@ -127,7 +128,7 @@ func TestObjectsAfterSnapshot(t *testing.T) {
 		}
 		s.run("LOCK users") // makes the session update its caches
 		if got := s.run(c.query); got != "off" {
-			t.Errorf("%s: %q", c.query, got)
+			t.Errorf("%s: got %q, want off", c.query, got)
 		}
 		s.run("COMMIT")
 	}
@@ -143,7 +144,7 @@ func TestHiddenCatalog(t *testing.T) {
 		got := s.run("SET ROLE " + role + "; SELECT raftable('price/' || 7)::int")
 		sent = s.srv.Counts().TableBytes - sent
 		if got != "7" || (sent > 4000) != (role == "app") {
-			t.Errorf("%s gets %q, and %d bytes were sent", role, got, sent)
+			t.Errorf("%s gets %q, and %d bytes were sent; want 7, and the whole table only for app", role, got, sent)
 		}
 	}
 }
@@ -154,7 +155,7 @@ func TestNoteOnKeys(t *testing.T) {
 	s := newComputedSession(t)
 	s.run("SELECT count(*) FROM raftable()")
 	if len(s.notices) > 0 {
-		t.Errorf("by default: %+v", s.notices[0])
+		t.Errorf("by default, the client gets %+v, want no notice", s.notices[0])
 	}
 
 	s.run("SET client_min_messages = debug1")
@@ -171,7 +172,7 @@ func TestNoteOnKeys(t *testing.T) {
 			return n.Severity == "DEBUG" && strings.Contains(n.Message, "sends "+c.keys+" keys") &&
 				strings.Contains(n.Detail, c.why)
 		}) {
-			t.Errorf("%s: %+v", c.sql, s.notices)
+			t.Errorf("%s: got %+v, want a debug message with %s keys and %q", c.sql, s.notices, c.keys, c.why)
 		}
 	}
 }
@@ -180,7 +181,8 @@ func TestNoteOnKeys(t *testing.T) {
 func TestLargeRowsWithLateGets(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg, table, big := pgtest.New(t, pgtest.Options{}), wiretest.NewTable(), strings.Repeat("v", 1<<20)
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	big := strings.Repeat("v", 1<<20)
 	table.Put("1", big)
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 1 << 20})
 
@@ -194,7 +196,7 @@ func TestLargeRowsWithLateGets(t *testing.T) {
 		"FROM generate_series(1, 2) g", nil, nil, nil, nil).Read()
 	if r.Err != nil || len(r.Rows) != 2 || len(r.Rows[1][0]) != 3000000 || string(r.Rows[0][1]) != big ||
 		string(r.Rows[0][2]) != big || r.Rows[1][2] != nil {
-		t.Errorf("%d rows, %v", len(r.Rows), r.Err)
+		t.Errorf("got %d rows, %v; want 2 complete rows, with the value in the first", len(r.Rows), r.Err)
 	}
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
 }
@@ -222,7 +224,7 @@ func TestSuspendedLateGets(t *testing.T) {
 
 	all[1].send(encodeLines(t, `execute "" 1`, "sync"))
 	if said := all[1].begin(); said[0] != `D "1"` {
-		t.Errorf("the second portal returns %q", said)
+		t.Errorf("the second portal returns %q, want 1", said)
 	}
 	all[1].expect("COMMIT", "C COMMIT")
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
@@ -236,7 +238,7 @@ func TestKeysAfterAnotherStatement(t *testing.T) {
 	const limit = "SELECT raftable('tenant/' || current_setting('app.tenant') || '/limit')::int"
 	sent := s.srv.Counts().TableBytes
 	if got := s.run("SET LOCAL app.tenant = '3'; " + limit); got != "3" || s.srv.Counts().TableBytes-sent > 30 {
-		t.Errorf("after SET LOCAL: %q, and %d bytes were sent", got, s.srv.Counts().TableBytes-sent)
+		t.Errorf("after SET LOCAL: got %q, and sent %d bytes; want 3, and at most 30", got, s.srv.Counts().TableBytes-sent)
 	}
 
 	for _, one := range []computed.Statement{
@@ -250,7 +252,7 @@ func TestKeysAfterAnotherStatement(t *testing.T) {
 		batch.ExecParams(one.SQL, one.Params(), nil, nil, nil)
 		sent = s.srv.Counts().TableBytes
 		if _, err := s.ExecBatch(t.Context(), &batch).ReadAll(); err != nil || s.srv.Counts().TableBytes-sent > 30 {
-			t.Errorf("%s: %d bytes were sent: %v", one.SQL, s.srv.Counts().TableBytes-sent, err)
+			t.Errorf("%s: sent %d bytes, %v; want at most 30", one.SQL, s.srv.Counts().TableBytes-sent, err)
 		}
 	}
 }
@@ -265,7 +267,7 @@ func TestCatalogBecomesHidden(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := s.run(get); got != "7" {
-		t.Errorf("the value is %q", got)
+		t.Errorf("without access to the catalog, the value is %q, want 7", got)
 	}
 }
 
@@ -285,6 +287,6 @@ func TestPreparedCopyTakesNoSnapshot(t *testing.T) {
 
 	w.send(encodeLines(t, `bind "" "copy"`, `execute "" 0`, "sync"))
 	if said := w.begin(); !strings.Contains(strings.Join(said, "\n"), `"value\n"`) {
-		t.Errorf("the COPY returns %q", said)
+		t.Errorf("the COPY returns %q, want the value", said)
 	}
 }

@@ -22,7 +22,8 @@ func TestAppendJSON(t *testing.T) {
 		if r == 0xd800 {
 			r = 0xe000
 		}
-		if r < 0x3000 || r%97 == 0 || r > 0xffff && r < 0x10100 || r > 0x10fff0 || r >= 0xe000 && r < 0x10000 {
+		nearLimit := (r > 0xffff && r < 0x10100) || r > 0x10fff0 || (r >= 0xe000 && r < 0x10000)
+		if r < 0x3000 || r%97 == 0 || nearLimit {
 			all = append(all, string(r))
 		}
 	}
@@ -59,12 +60,12 @@ func TestCheckParameters(t *testing.T) {
 		if e := checkParameters(&m, c.params); e != nil {
 			got = e.Message
 			if e.State != "08P01" {
-				t.Errorf("%v: code %s", c, e.State)
+				t.Errorf("%v: got SQLSTATE %s, want 08P01", c, e.State)
 			}
 		}
 
 		if (got == "") != (c.want == "") || !strings.Contains(got, c.want) {
-			t.Errorf("%v: %q", c, got)
+			t.Errorf("%v: got the error %q, want %q", c, got, c.want)
 		}
 	}
 }
@@ -89,8 +90,8 @@ func TestParseTimeoutAgainstPostgres(t *testing.T) {
 		"-010", "00", "0", "0.4999us", "3.14159min", "0.5h",
 	} {
 		want := ""
-		if got := w.ask(fmt.Sprintf("SET lock_timeout = '%s'", strings.ReplaceAll(s, "'", "''"))); strings.HasPrefix(got,
-			"C SET") {
+		said := w.ask(fmt.Sprintf("SET lock_timeout = '%s'", strings.ReplaceAll(s, "'", "''")))
+		if strings.HasPrefix(said, "C SET") {
 			want = strings.Split(w.ask("SELECT setting FROM pg_settings WHERE name = 'lock_timeout'"), `"`)[1]
 		}
 

@@ -55,7 +55,7 @@ func TestListenThenRead(t *testing.T) {
 
 			got, next := value.FindStringSubmatch(said), revision.FindStringSubmatch(said)
 			if got == nil {
-				t.Fatalf("%q: %s", together, said)
+				t.Fatalf("%q returns %s, want a value", together, said)
 			}
 			seen, _ := strconv.Atoi(got[1])
 			if first, _ := strconv.Atoi(next[1]); first > seen+1 {
@@ -87,7 +87,7 @@ func TestUnlistenAll(t *testing.T) {
 		table.Put("k", "v")
 		time.Sleep(50 * time.Millisecond) // enough for a notification to arrive
 		if said := w.ask("SELECT 1"); strings.Contains(said, "A ") {
-			t.Errorf("after %q: %s", lines, said)
+			t.Errorf("after %q: got %s, want no notification", lines, said)
 		}
 		w.c.Close()
 	}
@@ -114,7 +114,7 @@ func TestListenToRareChanges(t *testing.T) {
 		table.Put("few/k", "v")
 		all.run(&script{lines: []string{"> wait 1"}})
 		if said := few.run(&script{lines: []string{"> wait 1"}}); !strings.Contains(said[0], "few/k") {
-			t.Fatalf("the notification is %q", said)
+			t.Fatalf("the notification is %q, want few/k", said)
 		}
 	}
 }
@@ -149,7 +149,7 @@ func TestSlowListener(t *testing.T) {
 
 		table.Put("last", "v")
 		if said := other.run(&script{lines: []string{"> wait 1"}}); !strings.Contains(said[0], `\"last\"`) {
-			t.Fatalf("the notification for another client is %q", said)
+			t.Fatalf("the notification for another client is %q, want the key last", said)
 		}
 
 		end(slow)

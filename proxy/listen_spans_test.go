@@ -63,6 +63,6 @@ func TestSpansAreBounded(t *testing.T) {
 		s.advance(r)
 	}
 	if !s.empty() {
-		t.Errorf("%v remain", s.list)
+		t.Errorf("the spans %v remain, want none", s.list)
 	}
 }

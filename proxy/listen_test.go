@@ -55,7 +55,7 @@ func TestListen(t *testing.T) {
 	table.Put("app/a", strings.Repeat("x", 8000))
 	table.Put("app/a", strings.Repeat("ü", 2000))
 	if said := w.ask("SELECT raftable('app/a')"); strings.Contains(said, "A ") {
-		t.Errorf("in the transaction: %s", said)
+		t.Errorf("in the transaction: got %s, want no notification", said)
 	}
 	w.expect("COMMIT", "C COMMIT\nZ I")
 	hears(change("raftable:app/", 6, `"key":"app/a","value":"x"`),
@@ -128,7 +128,7 @@ func TestListenLongName(t *testing.T) {
 					t.Errorf("%s: %s:\n%s\nPostgreSQL:\n%s", c.name, lines[0], got, want)
 				}
 				if notices := strings.Contains(want, "42622"); notices != (len(c.channel) > 63 && c.before != quiet) {
-					t.Errorf("%s: PostgreSQL's notices: %s", c.name, want)
+					t.Errorf("%s: PostgreSQL returns %s, want a notice only for a long name, unless suppressed", c.name, want)
 				}
 			}
 		}
@@ -140,13 +140,13 @@ func TestListenLongName(t *testing.T) {
 	table.Put(long[9:]+"a", "1")
 	got := w.run(&script{lines: []string{"> wait 1"}})
 	if len(got) != 1 || !strings.HasPrefix(got[0], "A "+strconv.Quote(long + "\x00")[:60]) {
-		t.Errorf("notification: %q", got)
+		t.Errorf("got %q, want a notification on the truncated channel", got)
 	}
 
 	w.expect(`UNLISTEN "`+long+`üy"`, "C UNLISTEN")
 	table.Put(long[9:]+"a", "2")
 	if said := w.ask("SELECT 1"); strings.Contains(said, "A ") {
-		t.Errorf("after UNLISTEN: %s", said)
+		t.Errorf("after UNLISTEN: got %s, want no notification", said)
 	}
 }
 
@@ -163,14 +163,14 @@ func TestListenPgx(t *testing.T) {
 	defer c.Close(context.Background())
 
 	if tag, err := c.Exec(t.Context(), `LISTEN "raftable:app/"`); err != nil || tag.String() != "LISTEN" {
-		t.Fatalf("%s, %v", tag, err)
+		t.Fatalf("LISTEN: got the tag %s, %v; want LISTEN", tag, err)
 	}
 
 	table.Put("app/a", "1")
 	n, err := c.WaitForNotification(t.Context())
 	if err != nil || n.Channel != "raftable:app/" || n.PID != c.PgConn().PID() ||
 		n.Payload != `{"revision":1,"key":"app/a","value":"1"}` {
-		t.Errorf("%+v, %v", n, err)
+		t.Errorf("got the notification %+v, %v; want revision 1 of app/a, from the session's backend", n, err)
 	}
 }
 
@@ -213,12 +213,12 @@ func TestListenersMissNothing(t *testing.T) {
 			told := slices.DeleteFunc(said, func(line string) bool { return !strings.HasPrefix(line, "A ") })
 			for n, line := range told {
 				if want := fmt.Sprintf(`\"revision\":%d,`, n+1); !strings.Contains(line, want) {
-					t.Errorf("notification %d of client %d is %s", n+1, i, line)
+					t.Errorf("notification %d of client %d is %s, want %s", n+1, i, line, want)
 					return
 				}
 			}
 			if len(told) != changes {
-				t.Errorf("client %d was notified of %d changes", i, len(told))
+				t.Errorf("client %d was notified of %d changes, want %d", i, len(told), changes)
 			}
 		})
 	}
@@ -248,9 +248,10 @@ func TestListenNames(t *testing.T) {
 		w.expect(`LISTEN "raftable:`+c.listen+`"`, "C LISTEN")
 		table.Put("x", "")
 		table.Put(c.key, "")
-		got, want := w.run(&script{lines: []string{"> wait 1"}})[0], strconv.Quote("raftable:"+c.told+"\x00")
+		got := w.run(&script{lines: []string{"> wait 1"}})[0]
+		want := strconv.Quote("raftable:" + c.told + "\x00")
 		if !strings.HasPrefix(got, "A "+want[:len(want)-1]) {
-			t.Errorf("%q: %s", c.listen, got)
+			t.Errorf("LISTEN to %q: got %s, want a notification on %s", c.listen, got, want)
 		}
 		w.expect(`UNLISTEN "raftable:`+c.listen+`"`, "C UNLISTEN")
 	}

@@ -17,7 +17,8 @@ import (
 // and messages that the waiting session receives are processed afterwards, in order.
 func TestWaitBlocksNoOthers(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{})
-	table, waiting, goOn := wiretest.NewTable(), make(chan struct{}), make(chan struct{})
+	table := wiretest.NewTable()
+	waiting, goOn := make(chan struct{}), make(chan struct{})
 	table.Block = func(context.Context) error {
 		waiting <- struct{}{}
 		<-goOn
@@ -44,7 +45,7 @@ func readMessages(t testing.TB, w *wireConn, types string) {
 	w.deadline()
 	for i := range types {
 		if typ, _, err := w.read(); err != nil || typ != types[i] {
-			t.Fatalf("message %d is %q, %v", i, typ, err)
+			t.Fatalf("message %d is %q, %v; want %q", i, typ, err, types[i])
 		}
 	}
 }
@@ -73,11 +74,11 @@ func TestPanicOnLoop(t *testing.T) {
 		readRefusal(t, w.c, "CXX000\x00")
 
 		if len(log) != 1 {
-			t.Fatalf("the log has %d lines", len(log))
+			t.Fatalf("the log has %d lines, want 1", len(log))
 		}
 		line := string(<-log)
 		if !strings.Contains(line, `"panic":"runtime error: index out of range`) {
-			t.Errorf("the log has %s", line)
+			t.Errorf("the log has %s, want the panic", line)
 		}
 	}
 

@@ -31,7 +31,7 @@ func (s *Server) onlySession(t testing.TB) *session {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.sessions) != 1 {
-		t.Fatalf("there are %d sessions", len(s.sessions))
+		t.Fatalf("there are %d sessions, want 1", len(s.sessions))
 	}
 	for one := range s.sessions {
 		return one
@@ -78,10 +78,10 @@ func TestManyBinds(t *testing.T) {
 
 	lines := slices.Repeat([]string{`> bind "" "s"`, `> execute ""`}, n)
 	if said := w.run(&script{lines: append(lines, "> sync", "> wait")}); len(said) != 3*n+1 || said[1] != `D "10000"` {
-		t.Errorf("%d messages: %.200q", len(said), said)
+		t.Errorf("got %d messages, want %d with the length of the value: %.200q", len(said), 3*n+1, said)
 	}
 	if held := longest.Load(); gets.Load() != n || held < netloop.BufferSize/2 || held > netloop.BufferSize+size+1000 {
-		t.Errorf("%d gets, at most %d bytes held", gets.Load(), held)
+		t.Errorf("%d gets, and at most %d bytes held; want %d, and about %d", gets.Load(), held, n, netloop.BufferSize)
 	}
 }
 
@@ -108,12 +108,12 @@ func TestManyDescriptions(t *testing.T) {
 		if typ == 'T' {
 			rows++
 			if len(body) < 20*columns {
-				t.Fatalf("a description has only %d bytes", len(body))
+				t.Fatalf("a description has %d bytes, want at least %d", len(body), 20*columns)
 			}
 		}
 		if typ == 'Z' {
 			if rows != n {
-				t.Errorf("there are %d descriptions", rows)
+				t.Errorf("there are %d descriptions, want %d", rows, n)
 			}
 			break
 		}
@@ -152,7 +152,7 @@ func TestHeldRows(t *testing.T) {
 				}
 				said = append(said, typ)
 				if typ == 'E' && !strings.Contains(string(body), "C22004\x00") {
-					t.Errorf("the error is %s", transcribe('E', body))
+					t.Errorf("the error is %s, want 22004", transcribe('E', body))
 				}
 				if typ == 'Z' {
 					break
@@ -164,7 +164,7 @@ func TestHeldRows(t *testing.T) {
 				want = "TEZ"
 			}
 			if string(said) != want || (rows > 0) != c.some || rows >= c.rows {
-				t.Errorf("the client got %q and %d rows", said, rows)
+				t.Errorf("the client got %q and %d rows; want %q, and some of the rows: %v", said, rows, want, c.some)
 			}
 			w.expect("SELECT count(*) FROM t", `D "0"`)
 		})
@@ -223,7 +223,7 @@ func TestLargeBindInPieces(t *testing.T) {
 				w.send(append(bind[cut:], encodeLines(t, `execute ""`, "sync")...))
 				w.ready++
 				if said := w.run(&script{lines: []string{"> wait"}}); len(said) != 4 || said[1] != c.want {
-					t.Errorf("%s: %.200q", c.name, said)
+					t.Errorf("%s: got %.200q, want 4 messages with %.200s", c.name, said, c.want)
 				}
 			}
 

@@ -51,12 +51,12 @@ func TestMemoryOfMessages(t *testing.T) {
 			refused++
 			w.expect("SELECT 1", `D "1"`)
 		case !strings.Contains(said, "C SELECT 1"):
-			t.Errorf("got %s", said)
+			t.Errorf("got %s, want a result or 53200", said)
 		}
 	}
 
 	if refused == 0 || refused == len(waiting) {
-		t.Errorf("%d of %d sessions were refused", refused, len(waiting))
+		t.Errorf("%d of %d sessions were refused, want some but not all", refused, len(waiting))
 	}
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
 }
@@ -90,7 +90,7 @@ func TestMemoryOfResponses(t *testing.T) {
 			w.send(query(c.text))
 			said := strings.Join(w.begin(), "\n")
 			if !strings.Contains(said, `C="53200"`) || !strings.Contains(said, c.want) {
-				t.Errorf("got %.2000s", said)
+				t.Errorf("got %.2000s, want 53200 with %q", said, c.want)
 			}
 			w.expect("SELECT raftable('none')", "D NULL")
 		})
@@ -99,7 +99,7 @@ func TestMemoryOfResponses(t *testing.T) {
 	// Rows that fit into the memory one by one pass.
 	w.send(query("SELECT raftable('x', '1'), repeat('x', 2000000) FROM generate_series(1, 20)"))
 	if said := w.begin(); len(said) != 23 || said[21] != "C SELECT 20" {
-		t.Errorf("%d messages, the second to last is %.200s", len(said), said[max(0, len(said)-2)])
+		t.Errorf("got %d messages, with %.200s near the end; want 23, with SELECT 20", len(said), said[max(0, len(said)-2)])
 	}
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
 }
@@ -194,7 +194,7 @@ func TestSlowLists(t *testing.T) {
 		return table.held.Load() <= limit+int64(table.now.Load().size())
 	})
 	if used := srv.memory.used.Load(); used > limit || used < limit/2 {
-		t.Errorf("%d MiB are in use", used>>20)
+		t.Errorf("%d MiB are in use, want %d to %d", used>>20, limit>>21, limit>>20)
 	}
 
 	whole, cut := 0, 0
@@ -217,7 +217,7 @@ func TestSlowLists(t *testing.T) {
 			case 'E':
 				refused = true
 				if !bytes.Contains(body, []byte("C53200\x00")) {
-					t.Errorf("list %d ended with %s", i, transcribe('E', body))
+					t.Errorf("list %d ended with %s, want 53200", i, transcribe('E', body))
 				}
 			}
 		}
@@ -228,13 +228,13 @@ func TestSlowLists(t *testing.T) {
 		case rows == 40:
 			whole++
 		default:
-			t.Errorf("list %d has %d rows", i, rows)
+			t.Errorf("list %d has %d rows, want 40", i, rows)
 		}
 		w.c.Close()
 	}
 
 	if whole < 4 || cut < 4 {
-		t.Errorf("%d lists are complete, %d were cut off", whole, cut)
+		t.Errorf("%d lists are complete, %d were cut off; want at least 4 of each", whole, cut)
 	}
 	eventually(t, "all memory is released", func() bool { return srv.memory.used.Load() == 0 })
 }
@@ -273,7 +273,7 @@ func TestMemoryOfProcess(t *testing.T) {
 				t.Fatal(err)
 			}
 			if typ == 'E' && !bytes.Contains(body, []byte("C53200\x00")) {
-				t.Errorf("got %s", transcribe('E', body))
+				t.Errorf("got %s, want no error or 53200", transcribe('E', body))
 			}
 		}
 	}
@@ -304,10 +304,10 @@ func TestMemoryOfProcess(t *testing.T) {
 
 	t.Logf("the heap had at most %d MiB", peak>>20)
 	if peak > 4*limit+uint64(2*size) { // the test itself holds two values
-		t.Errorf("the heap had %d MiB", peak>>20)
+		t.Errorf("the heap had %d MiB, want at most %d", peak>>20, (4*limit+2*size)>>20)
 	}
 	if used := srv.memory.used.Load(); used > limit {
-		t.Errorf("%d MiB are held", used>>20)
+		t.Errorf("%d MiB are held, want at most %d", used>>20, limit>>20)
 	}
 }
 
@@ -351,12 +351,12 @@ func TestMemoryOfNames(t *testing.T) {
 				said := strings.Join(w.begin(), "\n")
 				refused = strings.Contains(said, `C="53200"`)
 				if !refused && strings.Contains("\n"+said, "\nE ") {
-					t.Fatalf("got %.500s", said)
+					t.Fatalf("got %.500s, want no error or 53200", said)
 				}
 			}
 
 			if made < 10 {
-				t.Errorf("there is memory for only %d", made-1)
+				t.Errorf("there is memory for %d, want at least 9", made-1)
 			}
 			w.roundTrip(encodeLines(t, c.free))
 			w.roundTrip(query("SELECT raftable('none')"))

@@ -125,7 +125,7 @@ func TestLargeFieldsOfTheServer(t *testing.T) {
 				}
 				_, n := pgwire.Header(hdr[:])
 				if hdr[0] == c.typ && n != pgwire.HeaderSize+size+c.extra {
-					t.Fatalf("the message has %d bytes", n)
+					t.Fatalf("the message has %d bytes, want %d", n, pgwire.HeaderSize+size+c.extra)
 				}
 				h.drain(w.r, n-pgwire.HeaderSize)
 			}
@@ -171,7 +171,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 			lines: []string{`> execute ""`, `> bind "" "s" "k"`, `> execute ""`, "> sync", "> wait"},
 		}), " ")
 		if want := fmt.Sprintf(`2 D "%d" C SELECT 1 2 D NULL C SELECT 1 Z I`, size); got != want {
-			t.Errorf("got %s, want %s", got, want)
+			t.Errorf("after the large parameter: got %s, want %s", got, want)
 		}
 	})
 
@@ -187,7 +187,7 @@ func TestLargeFieldsOfTheClient(t *testing.T) {
 
 		got := strings.Join(w.run(&script{lines: []string{"> copydone", "> wait 3"}}), " ")
 		if got != `G "\x00\x00\x01\x00\x00" C COPY 1 Z I` {
-			t.Errorf("got %s", got)
+			t.Errorf("the COPY returns %s, want COPY 1", got)
 		}
 		w.expect("SELECT raftable('k')", "D NULL")
 	})
@@ -317,7 +317,7 @@ func TestWriteAllThenRead(t *testing.T) {
 
 	got := w.run(&script{lines: append(lines, "> sync", "> wait")})
 	if len(got) != 2+6*1000+1 || got[3] != `D "5000"` || got[len(got)-2] != "C SELECT 1" {
-		t.Fatalf("%d messages, the last is %s", len(got), got[len(got)-1])
+		t.Fatalf("got %d messages, the last is %s; want the results of 1000 rounds", len(got), got[len(got)-1])
 	}
 }
 

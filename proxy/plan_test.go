@@ -24,7 +24,8 @@ func startSlow(
 		t.Fatal(err)
 	}
 
-	begun, ended = make(chan struct{}, 10), make(chan struct{}, 10)
+	begun = make(chan struct{}, 10)
+	ended = make(chan struct{}, 10)
 	srv.planLimit = limit
 	srv.parse = func(ctx context.Context, text string, o sqlrewrite.Options) (*sqlrewrite.Plan, error) {
 		if len(text) > shortText && slow.Load() {
@@ -71,7 +72,7 @@ func TestPlanningEnds(t *testing.T) {
 				return
 			}
 			if got := strings.Join(w.run(&script{lines: []string{"> wait 2"}}), "\n"); !strings.Contains(got, c.want) {
-				t.Fatalf("got %q", got)
+				t.Fatalf("the statement returns %q, want %s", got, c.want)
 			}
 			w.expect("SELECT raftable('k')", "D NULL")
 			w.c.Close()
@@ -111,12 +112,12 @@ func TestCancelPlanningOfParse(t *testing.T) {
 		}()
 
 		if got := ask(`> parse "" "` + longGet + `"`); !strings.HasPrefix(got, `E S="ERROR" C="57014"`) {
-			t.Fatalf("after %s: got %q", previous, got)
+			t.Fatalf("after %s: got %q, want 57014", previous, got)
 		}
 		<-ended
 
 		if got := ask(); !strings.Contains(got, `C="26000"`) {
-			t.Errorf("%s still exists: %q", previous, got)
+			t.Errorf("Bind after the canceled Parse: got %q, want 26000 since %s is gone", got, previous)
 		}
 		w.expect("SELECT raftable('k')", "D NULL")
 	}
@@ -144,7 +145,7 @@ func TestCancelPlanningOfFetch(t *testing.T) {
 		cancelRequest(t, addr, w.key)
 	}()
 	if got := fetch(); !strings.HasPrefix(got, `E S="ERROR" C="57014"`) {
-		t.Fatalf("got %q", got)
+		t.Fatalf("the canceled FETCH returns %q, want 57014", got)
 	}
 
 	w.expect("ROLLBACK TO s", "Z T")
@@ -170,7 +171,7 @@ func TestPlanningTimeout(t *testing.T) {
 		lines: []string{`> parse "" "` + longGet + `"`, `> bind "" ""`, `> execute "" 0`, "> sync", "> wait"},
 	}), "\n")
 	if !strings.Contains(got, `C="54001"`) {
-		t.Fatalf("got %q", got)
+		t.Fatalf("the extended protocol returns %q, want 54001", got)
 	}
 
 	slow.Store(false)

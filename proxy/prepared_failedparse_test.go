@@ -48,7 +48,7 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 			cancelRequest(t, addr, w.key)
 
 			if said := strings.Join(w.request(encodeLines(t, "sync")), " "); !strings.Contains(said, `C="57014"`) {
-				t.Errorf("the client gets %s", said)
+				t.Errorf("the client gets %s, want 57014", said)
 			}
 			control.succeed(query("ROLLBACK"))
 			w.expect("ROLLBACK; SELECT 1", `D "1"`)
@@ -77,7 +77,7 @@ func TestRefusedParseWithPgBouncer(t *testing.T) {
 
 	large := `parse "n" "SELECT 1 /*` + strings.Repeat("x", 512<<10) + `*/"`
 	if said := strings.Join(w.request(encodeLines(t, large, "sync")), " "); !strings.Contains(said, `C="53200"`) {
-		t.Errorf("the client gets %s", said)
+		t.Errorf("the client gets %s, want 53200", said)
 	}
 	w.succeed(encodeLines(t, `parse "n" "SELECT 1"`, `bind "" "n"`, `execute "" 0`, "sync"))
 }

@@ -105,7 +105,7 @@ func TestForgottenNames(t *testing.T) {
 			}
 
 			if got := say(`bind "" "kept"`, `execute ""`, "sync"); !strings.Contains(got, "the value") {
-				t.Errorf("the statement that still exists returns\n%s", got)
+				t.Errorf("the statement that still exists returns\n%s\nwant the value", got)
 			}
 			if c.begin != "" {
 				say(`query "FETCH kept"`)
@@ -188,7 +188,7 @@ func TestDeallocateMakesRoom(t *testing.T) {
 		w.expect(fmt.Sprint("DEALLOCATE s", i), "C DEALLOCATE")
 	}
 	if got := w.ask(prepare(n)); !strings.Contains(got, "C PREPARE") {
-		t.Errorf("after DEALLOCATE, PREPARE returns\n%s", got)
+		t.Errorf("after DEALLOCATE, PREPARE returns\n%s\nwant success", got)
 	}
 }
 

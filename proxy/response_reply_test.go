@@ -84,7 +84,7 @@ func TestDescribe(t *testing.T) {
 		s := interceptingColumns(2)
 		got := s.describe(c.body, &textSettings{})
 		if line := transcribe('T', got); line != "T"+c.want {
-			t.Errorf("%s: %q, want %q", c.what, line, c.want)
+			t.Errorf("%s: got the description %q, want %q", c.what, line, c.want)
 		}
 		if diff := cmp.Diff(c.calls, s.calls); diff != "" {
 			t.Errorf("%s: intercepted columns (-want +got):\n%s", c.what, diff)
@@ -93,7 +93,7 @@ func TestDescribe(t *testing.T) {
 		// A truncated message is forwarded unchanged.
 		for n := range len(c.body) {
 			if got := s.describe(c.body[:n], &textSettings{}); n != 2 && !bytes.Equal(got, c.body[:n]) {
-				t.Errorf("%s, truncated to %d bytes: %q", c.what, n, got)
+				t.Errorf("%s, truncated to %d bytes: got %q, want it unchanged", c.what, n, got)
 			}
 		}
 	}
@@ -126,7 +126,7 @@ func TestTrimParameters(t *testing.T) {
 		{nil, 3, nil},
 	} {
 		if got := trimParameters(c.in, c.params); !bytes.Equal(got, c.want) {
-			t.Errorf("%d of %v: %v, want %v", c.params, c.in, got, c.want)
+			t.Errorf("%d parameters of %v: got %v, want %v", c.params, c.in, got, c.want)
 		}
 	}
 }
@@ -174,7 +174,7 @@ func TestMapError(t *testing.T) {
 		sql, _ := c.sent.sql("")
 		got := c.sent.mapError(fields("SERROR", "C42703", "Mno", place(string(sql)), "Dwhy", "Hhow"))
 		if want := fields("SERROR", "C42703", "Mno", place(c.sent.text.Raw()), "Dwhy", "Hhow"); !bytes.Equal(got, want) {
-			t.Errorf("%s: %q, want %q", c.what, got, want)
+			t.Errorf("%s: got the error %q, want %q", c.what, got, want)
 		}
 	}
 
@@ -194,7 +194,7 @@ func TestMapError(t *testing.T) {
 		{"a logged statement", "SLOG\x00Mexecute\x00DParameters: $1 = 'a', $2 = 'b'\x00\x00", "SLOG\x00Mexecute\x00\x00"},
 	} {
 		if got := s.mapError([]byte(c.in)); string(got) != c.want {
-			t.Errorf("%s: %q, want %q", c.what, got, c.want)
+			t.Errorf("%s: got the error %q, want %q", c.what, got, c.want)
 		}
 	}
 }
@@ -246,7 +246,7 @@ func FuzzDescribe(f *testing.F) {
 			name := bytes.IndexByte(body[whole:], 0)
 			if name < 0 || len(body)-whole-name-1 < fieldSize {
 				if !bytes.Equal(got, body) {
-					t.Errorf("%q became %q", body, got)
+					t.Errorf("the invalid message %q became %q, want it unchanged", body, got)
 				}
 				return
 			}
@@ -254,7 +254,7 @@ func FuzzDescribe(f *testing.F) {
 		}
 
 		if len(s.calls) != n || binary.BigEndian.Uint16(got) != uint16(n) {
-			t.Errorf("%d columns, %d inspected, %d in the result", n, len(s.calls), binary.BigEndian.Uint16(got))
+			t.Errorf("%d columns were inspected, and the result has %d; want %d", len(s.calls), binary.BigEndian.Uint16(got), n)
 		}
 		if !bytes.HasSuffix(got, body[whole:]) {
 			t.Errorf("the bytes after the columns changed to %q", got)

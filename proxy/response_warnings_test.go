@@ -105,7 +105,7 @@ func TestNamedLimitIsFast(t *testing.T) {
 			`> parse "" "SELECT raftable($1, ` + limit + `)"`, `> bind "" "" k 5000`, `> execute ""`, "> sync", "> wait",
 		}})
 		if !strings.Contains(strings.Join(said, "\n"), `D "v"`) {
-			t.Errorf("%s: %q", limit, said)
+			t.Errorf("with the limit %s: got %q, want v", limit, said)
 		}
 		admin.expect("SELECT count(*) FROM pg_stat_activity WHERE query = '"+last+"'", `D "1"`)
 	}

@@ -44,16 +44,16 @@ func TestNextHost(t *testing.T) {
 				t.Errorf("psql with two hosts is connected to port %q, want %s", out, worksPort)
 			}
 			if out := runPsql(t, conninfo(c.addr, "x"), "SELECT 1"); !strings.Contains(out, c.want) {
-				t.Errorf("psql with one host: %q", out)
+				t.Errorf("psql with one host prints %q, want %q", out, c.want)
 			}
 			if out := isReady(t, port); !strings.Contains(out, "rejecting connections") {
-				t.Errorf("pg_isready: %q", out)
+				t.Errorf("pg_isready prints %q, want rejecting connections", out)
 			}
 		})
 	}
 
 	if out := isReady(t, worksPort); !strings.Contains(out, "accepting connections") {
-		t.Errorf("pg_isready for a working proxy: %q", out)
+		t.Errorf("pg_isready for a working proxy prints %q, want accepting connections", out)
 	}
 }
 

@@ -117,7 +117,7 @@ func TestReadersLeaveDrainingStandby(t *testing.T) {
 	expectOpen(report, longerReport, named, dump, replication)
 	report.succeed(query("COMMIT"))
 	if said := strings.Join(report.begin(), " "); !strings.Contains(said, "57P01") {
-		t.Errorf("after its transaction, the report gets %s", said)
+		t.Errorf("after its transaction, the report gets %s, want 57P01", said)
 	}
 
 	setRoles(RoleStandby, RoleStandby)

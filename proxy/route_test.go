@@ -131,7 +131,8 @@ func newFleet(t *testing.T, change ...func(*Server)) *fleet {
 		t.Fatal(err)
 	}
 
-	f.srv.servers.patience, f.srv.servers.avoidFor = time.Hour, time.Hour
+	f.srv.servers.patience = time.Hour
+	f.srv.servers.avoidFor = time.Hour
 	for _, do := range change {
 		do(f.srv)
 	}
@@ -164,8 +165,10 @@ func outcome(w *wireConn) string {
 
 func wantOutcome(t *testing.T, w *wireConn, want string) {
 	t.Helper()
-	if got := outcome(w); got != want && (len(want) == 1 || !strings.Contains(got, want)) {
-		t.Fatalf("got %q, want %q", got, want)
+	got := outcome(w)
+	wantsError := len(want) != 1 // otherwise it names a machine
+	if got != want && (!wantsError || !strings.Contains(got, want)) {
+		t.Fatalf("the client's login ends with %q, want %q", got, want)
 	}
 }
 
@@ -185,7 +188,7 @@ func (f *fleet) wantEnd(w *wireConn, because string) {
 	if because != "" {
 		readRefusal(f.t, w.c, "C57P01\x00", because)
 	} else if all := f.srv.allSessions(); len(all) != 1 || f.srv.servers.mustEnd(all[0]) != nil {
-		f.t.Error("the session ends")
+		f.t.Error("the session ends, want it to continue")
 	}
 }
 
@@ -233,7 +236,7 @@ func TestCancelWithUnknownKey(t *testing.T) {
 	f.set(RolePrimary, RoleBehind, RoleDown)
 	cancelRequest(t, f.addr, []byte("12345678"))
 	if got := []int32{f.a.cancels.Load(), f.b.cancels.Load(), f.c.cancels.Load()}; !slices.Equal(got, []int32{1, 1, 0}) {
-		t.Errorf("cancel requests of the machines: %v", got)
+		t.Errorf("the machines got %v cancel requests, want [1 1 0]", got)
 	}
 }
 
@@ -268,7 +271,7 @@ func TestReadersGetStandbysThatAccept(t *testing.T) {
 			f.set(RolePrimary, RoleStandby, RoleStandby)
 			f.want("ccc", "standby")
 			if n := f.b.clients.Load(); n > 1 {
-				t.Errorf("the standby was tried %d times", n)
+				t.Errorf("the standby was tried %d times, want at most once", n)
 			}
 
 			f = newFleet(t)
@@ -397,7 +400,8 @@ func TestServerWithSeveralAddresses(t *testing.T) {
 	f := newFleet(t)
 	set := func(at string, started int64) {
 		r := f.roles(RolePrimary, RoleStandby, RoleStandby)
-		r.Checked[nameA], r.Started = at, map[string]int64{nameA: started}
+		r.Checked[nameA] = at
+		r.Started = map[string]int64{nameA: started}
 		f.srv.SetRoles(r)
 	}
 
@@ -430,7 +434,7 @@ func TestDialServerAtVerifiesTheName(t *testing.T) {
 
 	_, err = srv.DialServerAt(nameB, at, time.Now().Add(wireTimeout))
 	if err == nil || !strings.Contains(err.Error(), "not b.invalid") {
-		t.Errorf("another name: %v", err)
+		t.Errorf("another name: got %v, want an error about the certificate's name", err)
 	}
 }
 
@@ -463,7 +467,9 @@ func TestUnconfirmedPrimary(t *testing.T) {
 	f := newFleet(t)
 	w := f.want("a", "primary")
 	r := f.roles(RoleOutdated, RoleDown, RoleDown)
-	r.Unconfirmed, r.CutOff, r.Hint = true, true, "Start Patroni."
+	r.Unconfirmed = true
+	r.CutOff = true
+	r.Hint = "Start Patroni."
 	f.srv.SetRoles(r)
 	readRefusal(t, w.c, "C57P01\x00", "Patroni no longer confirms", r.Hint)
 	readRefusal(t, f.start("primary").c, "C57P03\x00", r.Hint)
@@ -487,7 +493,7 @@ func TestSeveralConnectionsToOneServer(t *testing.T) {
 		f.set(RolePrimary, role, RoleStandby)
 		_, _, err := f.srv.connect(nil, &search{target: TargetAny, named: nameB}, time.Now())
 		if err == nil || !strings.Contains(err.Error(), nameB+" is neither the primary nor a standby") {
-			t.Errorf("role %d: %v", role, err)
+			t.Errorf("role %d: got %v, want a refusal of the named server", role, err)
 		}
 	}
 }
@@ -512,7 +518,7 @@ func TestTargetBehindPooler(t *testing.T) {
 	f.srv.SetRoles(Roles{Servers: map[string]Role{pg.Addr(): RolePrimary, nameB: RoleDown}})
 	got := dialWire(t, f.addr, "options", "-c raftable.target=any").ask("SHOW raftable.target")
 	if !strings.Contains(got, `D "any"`) {
-		t.Errorf("SHOW: %s", got)
+		t.Errorf("SHOW returns %s, want any", got)
 	}
 }
 
@@ -524,7 +530,7 @@ func TestRemoveSetting(t *testing.T) {
 	}
 	want := startWire(3<<16, "options", `-c a=b\ c\\ --d=e`)
 	if !st.RemoveSetting(targetSetting) || !bytes.Equal(st.Raw, want) {
-		t.Errorf("got %q, want %q", st.Raw, want)
+		t.Errorf("without the setting, the packet is %q, want %q", st.Raw, want)
 	}
 	if st.RemoveSetting(targetSetting) {
 		t.Error("the setting was removed twice")

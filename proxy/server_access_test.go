@@ -30,7 +30,7 @@ func TestNetworks(t *testing.T) {
 	for _, from := range []string{"192.0.2.1", "2001:db8::1"} {
 		_, addr := farProxy(t, pg.Addr(), from, only)
 		if out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1"); out != "1" {
-			t.Errorf("from %s: %q", from, out)
+			t.Errorf("from %s: psql prints %q, want 1", from, out)
 		}
 	}
 
@@ -39,7 +39,7 @@ func TestNetworks(t *testing.T) {
 		out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1")
 		if !strings.Contains(out, "FATAL:  raftproxy does not accept connections from "+from) ||
 			!strings.Contains(out, "client-cidrs") {
-			t.Errorf("from %s: %q", from, out)
+			t.Errorf("from %s: psql prints %q, want a refusal that names client-cidrs", from, out)
 		}
 
 		c := dialRaw(t, addr)
@@ -63,7 +63,7 @@ func TestNetworks(t *testing.T) {
 	serveProxy(t, Config{Upstream: pg.Addr(), Access: only}, l)
 	out := runPsql(t, "host="+dir+" user=postgres dbname=postgres password='"+pg.Password()+"'", "SELECT 1")
 	if out != "1" {
-		t.Errorf("through a unix socket: %q", out)
+		t.Errorf("through a unix socket: psql prints %q, want 1", out)
 	}
 }
 
@@ -77,7 +77,7 @@ func TestNetworksReload(t *testing.T) {
 	}
 
 	if out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1"); !strings.Contains(out, "client-cidrs") {
-		t.Errorf("a new client: %q", out)
+		t.Errorf("a new client: psql prints %q, want a refusal that names client-cidrs", out)
 	}
 	if _, err := open.Exec(t.Context(), "SELECT 1"); err != nil {
 		t.Errorf("the open session: %v", err)

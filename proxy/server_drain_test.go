@@ -38,7 +38,7 @@ func TestDrainEndsStreams(t *testing.T) {
 	busy.expect("COMMIT", "C COMMIT")
 	busy.c.Close()
 	if rest, _ := io.ReadAll(stream.c); !strings.Contains(string(rest), "C57P01\x00") {
-		t.Errorf("the stream has ended with %q", rest[max(0, len(rest)-100):])
+		t.Errorf("the stream has ended with %q, want 57P01", rest[max(0, len(rest)-100):])
 	}
 	if err := <-done; err != nil {
 		t.Fatalf("Shutdown: %v", err)

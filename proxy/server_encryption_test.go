@@ -41,7 +41,7 @@ func TestFallbackDetection(t *testing.T) {
 	}
 	r.noteBinding(refused, now)
 	if len(r.pending) > maxBindingRefusals {
-		t.Errorf("%d refusals are remembered", len(r.pending))
+		t.Errorf("%d refusals are remembered, want at most %d", len(r.pending), maxBindingRefusals)
 	}
 	expect("after many refusals", refused, transportFellBack)
 }

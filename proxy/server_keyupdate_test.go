@@ -51,7 +51,8 @@ func TestKeyUpdates(t *testing.T) {
 
 	client := exec.Command(openssl, "s_client", "-connect", slow, "-alpn", pgwire.ALPN, "-msg")
 	said := &screen{}
-	client.Stdout, client.Stderr = said, said
+	client.Stdout = said
+	client.Stderr = said
 	in, err := client.StdinPipe()
 	if err != nil {
 		t.Fatal(err)

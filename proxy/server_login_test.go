@@ -164,7 +164,7 @@ func TestUnusualLogins(t *testing.T) {
 			}
 
 			if b, err := io.ReadAll(conn); len(b) > 0 || isTimeout(err) {
-				t.Errorf("at the end: %q, %v", b, err)
+				t.Errorf("after the last response: got %q, %v; want the end of the connection", b, err)
 			}
 		})
 	}

@@ -37,7 +37,8 @@ func (l logLines) Write(line []byte) (int, error) {
 // TestClients plays the server, and checks the log and the list of sessions.
 func TestClients(t *testing.T) {
 	t.Parallel()
-	upstream, l, lines := listenLoopback(t), listenLoopback(t), make(logLines, 100)
+	upstream, l := listenLoopback(t), listenLoopback(t)
+	lines := make(logLines, 100)
 	defer upstream.Close()
 	srv, err := New(Config{
 		Upstream:               upstream.Addr().String(),
@@ -131,11 +132,12 @@ func TestClients(t *testing.T) {
 
 		got := srv.ListSessions()
 		if len(got) != 1 {
-			t.Fatalf("the sessions are %+v", got)
+			t.Fatalf("the sessions are %+v, want one", got)
 		}
-		want.Application, want.AgeSeconds = step.application, got[0].AgeSeconds
+		want.Application = step.application
+		want.AgeSeconds = got[0].AgeSeconds
 		if got[0] != want {
-			t.Errorf("got %+v, want %+v", got[0], want)
+			t.Errorf("the session is listed as %+v, want %+v", got[0], want)
 		}
 	}
 }
@@ -177,7 +179,7 @@ func TestLocalClient(t *testing.T) {
 		t.Errorf("the client is %q, want [local]", got)
 	}
 	if limit, full := srv.Full(); limit != 1 || !full {
-		t.Errorf("the limit is %d, and full is %v", limit, full)
+		t.Errorf("Full returns %d, %v; want 1, true", limit, full)
 	}
 }
 
@@ -195,7 +197,7 @@ func TestDeniedChangeIsLoggedAsText(t *testing.T) {
 
 	srv.ReportDenied("[local]", "a\u202e", "key", "b\u009b", "admins")
 	if line := string(<-lines); !strings.Contains(line, `"user":"a\\u202e","key":"b\\u009b"`) {
-		t.Errorf("the line is %q", line)
+		t.Errorf("the line is %q, want an escaped user and key", line)
 	}
 }
 

@@ -89,8 +89,9 @@ func TestCertificateForAnotherUser(t *testing.T) {
 		w.send(startWire(3<<16, params...))
 
 		said := strings.Join(w.begin(), "\n")
-		if in := strings.HasSuffix(said, "Z I"); in != c.in || !in && !strings.Contains(said, `C="28000"`) {
-			t.Errorf("certificate for %s, users %q: %s", c.certified, c.users, said)
+		in := strings.HasSuffix(said, "Z I")
+		if in != c.in || (!in && !strings.Contains(said, `C="28000"`)) {
+			t.Errorf("certificate for %s, users %q: got %s; want a session: %v, or else 28000", c.certified, c.users, said, c.in)
 		}
 	}
 }

@@ -57,7 +57,7 @@ func TestTCPKeepalive(t *testing.T) {
 		"client": socketsOf(t, addr, true), "PostgreSQL": socketsOf(t, pg.Addr(), false),
 	} {
 		if len(sockets) != 1 {
-			t.Fatalf("%d sockets to the %s", len(sockets), name)
+			t.Fatalf("%d sockets to the %s, want 1", len(sockets), name)
 		}
 		for _, option := range []struct{ level, name, want int }{
 			{unix.SOL_SOCKET, unix.SO_KEEPALIVE, 1}, {unix.IPPROTO_TCP, unix.TCP_KEEPIDLE, 45},

@@ -66,8 +66,8 @@ func TestChannelBinding(t *testing.T) {
 
 				err := tryPgx(t, conninfo(addr, pg.Password(), "sslmode="+c.sslmode, "channel_binding="+c.binding))
 				var pgErr *pgconn.PgError
-				if (err == nil) != (c.want == "") ||
-					c.want == remedies && (!errors.As(err, &pgErr) || !strings.Contains(pgErr.Hint, remedies)) {
+				namesRemedies := errors.As(err, &pgErr) && strings.Contains(pgErr.Hint, remedies)
+				if (err == nil) != (c.want == "") || (c.want == remedies && !namesRemedies) {
 					t.Errorf("pgx returns %v, want %q", err, c.want)
 				}
 			})
@@ -129,7 +129,7 @@ func TestClientTLSModes(t *testing.T) {
 		out := runPsql(t, "host="+dir+" port=5432 user=postgres dbname=postgres sslmode=require password='"+pg.Password()+"'",
 			"SELECT 1")
 		if out != "1" {
-			t.Errorf("psql prints %q", out)
+			t.Errorf("psql prints %q, want 1", out)
 		}
 
 		c, err := net.Dial("unix", l.Addr().String())
@@ -186,7 +186,7 @@ func TestTLSStartup(t *testing.T) {
 			t.Fatal(err)
 		}
 		if b, err := io.ReadAll(c); len(b) > 0 || os.IsTimeout(err) {
-			t.Fatalf("got %q, %v", b, err)
+			t.Fatalf("got %q, %v; want the end of the connection", b, err)
 		}
 	})
 	t.Run("another protocol in ALPN", func(t *testing.T) {
@@ -197,7 +197,7 @@ func TestTLSStartup(t *testing.T) {
 			}
 			err := tls.Client(c, config("h2", "http/1.1")).Handshake()
 			if err == nil || !strings.Contains(err.Error(), "no application protocol") {
-				t.Errorf("direct %v: %v", direct, err)
+				t.Errorf("direct %v: the handshake returns %v, want no application protocol", direct, err)
 			}
 		}
 	})
@@ -219,10 +219,11 @@ func TestTLSStartup(t *testing.T) {
 		c := dialRaw(t, addr)
 		converse(t, c, requestTLS, "S")
 		old := config()
-		old.MinVersion, old.MaxVersion = tls.VersionTLS10, tls.VersionTLS11
+		old.MinVersion = tls.VersionTLS10
+		old.MaxVersion = tls.VersionTLS11
 		err := tls.Client(c, old).Handshake()
 		if err == nil || !strings.Contains(err.Error(), "protocol version not supported") {
-			t.Errorf("the handshake with TLS 1.1 returned %v", err)
+			t.Errorf("the handshake with TLS 1.1 returned %v, want a refusal of the version", err)
 		}
 	})
 	t.Run("1.2", func(t *testing.T) {
@@ -449,7 +450,7 @@ func TestCancelOverTLS(t *testing.T) {
 			request = append(request, victim.PgConn().SecretKey()...)
 			converse(t, c, request, "")
 			if err := <-failed; err == nil || !strings.Contains(err.Error(), "57014") {
-				t.Errorf("the statement ended with %v", err)
+				t.Errorf("the statement ended with %v, want 57014", err)
 			}
 		})
 	}
@@ -480,7 +481,7 @@ func TestCancelUpstreamTLS(t *testing.T) {
 	request = append(request, key...)
 	converse(t, dialRaw(t, addr), request, "")
 	if b := <-got; !bytes.Equal(b, request) {
-		t.Errorf("the server got %q", b)
+		t.Errorf("the server got %q, want %q", b, request)
 	}
 }
 
@@ -499,7 +500,7 @@ func TestLargeValuesOverTLS(t *testing.T) {
 		value := strings.Repeat("x", size)
 		var echo, local string
 		if err := c.QueryRow(t.Context(), "SELECT $1::text", value).Scan(&echo); err != nil || echo != value {
-			t.Fatalf("%d bytes from the server: %d, %v", size, len(echo), err)
+			t.Fatalf("the server returns %d bytes, %v; want the same %d", len(echo), err, size)
 		}
 		if size > 1<<20 {
 			continue
@@ -508,7 +509,7 @@ func TestLargeValuesOverTLS(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := c.QueryRow(t.Context(), "SELECT raftable('k')").Scan(&local); err != nil || local != value {
-			t.Fatalf("%d bytes from the table: %d, %v", size, len(local), err)
+			t.Fatalf("the table returns %d bytes, %v; want the same %d", len(local), err, size)
 		}
 	}
 
@@ -522,7 +523,7 @@ func TestLargeValuesOverTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	if b, err := io.ReadAll(half); err != nil || !bytes.Contains(b, []byte("last words")) {
-		t.Errorf("after a half-close: %q, %v", b, err)
+		t.Errorf("after a half-close: got %q, %v; want the result", b, err)
 	}
 }
 

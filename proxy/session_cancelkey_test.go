@@ -138,7 +138,7 @@ func (k *keyServer) cancels(t *testing.T, to wireTarget, access Access) {
 
 	to.cancel(t, w.key)
 	if got := strings.Join(w.run(&script{lines: []string{"> wait 3"}}), "\n"); !strings.Contains(got, `C="57014"`) {
-		t.Fatalf("the set ended with %s", got)
+		t.Fatalf("the set ended with %s, want 57014", got)
 	}
 	if len(k.got) > 0 {
 		t.Errorf("the server got a request that has canceled a set: %q", <-k.got)
@@ -201,7 +201,7 @@ func TestCancelThroughAnotherServer(t *testing.T) {
 	<-waiting
 	cancelRequest(t, otherAddr, w.key)
 	if got := strings.Join(w.run(&script{lines: []string{"> wait 3"}}), "\n"); !strings.Contains(got, `C="57014"`) {
-		t.Fatalf("the set ended with %s", got)
+		t.Fatalf("the set ended with %s, want 57014", got)
 	}
 	wantForwarded(0, 0)
 

@@ -36,7 +36,7 @@ func TestClientDisconnects(t *testing.T) {
 			w.c.Close()
 			eventually(t, "the server has ended the statement", func() bool { return strings.Contains(left(c.name), `D "0"`) })
 			if rows := table.Rows(); len(rows) > 0 {
-				t.Errorf("the table has %v", rows)
+				t.Errorf("the table has %v, want no keys", rows)
 			}
 		})
 	}
@@ -70,7 +70,7 @@ func TestNumberAsTimeout(t *testing.T) {
 		"SELECT raftable('n', NULL::int)",
 	} {
 		if said := w.ask(text); strings.Contains(said, "NOTICE") {
-			t.Errorf("%s: %s", text, said)
+			t.Errorf("%s returns %s, want no notice", text, said)
 		}
 	}
 

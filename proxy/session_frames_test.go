@@ -18,7 +18,8 @@ func pieces(data, cuts []byte) [][]byte {
 		if len(cuts) > 0 {
 			n = min(n, 1+int(cuts[i%len(cuts)]))
 		}
-		out, data = append(out, bytes.Clone(data[:n])), data[n:]
+		out = append(out, bytes.Clone(data[:n]))
+		data = data[n:]
 	}
 	return out
 }

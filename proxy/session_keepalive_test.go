@@ -32,11 +32,12 @@ func TestKeepalive(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			w := dialWire(t, addr, "application_name", c.name)
 			w.expect(c.begin, c.ready)
-			first, changes := stateChange(control, c.name), 0
+			first := stateChange(control, c.name)
+			changes := 0
 			eventually(t, "the server begins to wait anew, twice", func() bool {
 				got := strings.Join(w.run(&script{lines: append(strings.Split(c.lines, "\n"), "> wait")}), "\n")
 				if !strings.HasSuffix(got, c.ready) {
-					t.Fatalf("got %q", got)
+					t.Fatalf("the statement returns %q, want %s at the end", got, c.ready)
 				}
 				if now := stateChange(control, c.name); now != first {
 					first = now

@@ -64,7 +64,7 @@ func TestEncryptionRequests(t *testing.T) {
 			}
 			t.Run(c.name+"/"+to.name, func(t *testing.T) {
 				if got := requestEncryption(t, to.addr, config, c.steps); got != to.want {
-					t.Errorf("%s, want %s", got, to.want)
+					t.Errorf("the responses are %s, want %s", got, to.want)
 				}
 			})
 		}

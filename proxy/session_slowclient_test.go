@@ -105,7 +105,7 @@ func TestDrainOfSlowClient(t *testing.T) {
 	eachSlowClient(t, 0, func(t *testing.T, s *slowClient) {
 		s.drain()
 		if more := s.read(t); len(more) == 0 || more[0] != 'E' {
-			t.Errorf("followed by %q", more)
+			t.Errorf("the data is followed by %q, want an error", more)
 		}
 	})
 }
@@ -116,7 +116,7 @@ func TestServerEndsBeforeSlowClient(t *testing.T) {
 	eachSlowClient(t, 500, func(t *testing.T, s *slowClient) {
 		s.server.Close()
 		if more := s.read(t); len(more) > 0 {
-			t.Errorf("followed by %q", more)
+			t.Errorf("the data is followed by %q, want nothing", more)
 		}
 	})
 }

@@ -11,7 +11,7 @@ func TestHintIsAdded(t *testing.T) {
 	for _, hint := range []string{"", "HAdd casts.\x00"} {
 		got := string(initialText.withHint([]byte(fields+hint+"\x00"), "Ours."))
 		if !strings.HasPrefix(got, fields) || !strings.HasSuffix(got, "\x00HOurs.\x00\x00") {
-			t.Errorf("with the hint %q, the error is %q", hint, got)
+			t.Errorf("with the hint %q, the error is %q, want it to end with our hint", hint, got)
 		}
 	}
 }

@@ -166,10 +166,10 @@ func TestTurn(t *testing.T) {
 			table.s.Store(srv.onlySession(t))
 			w.roundTrip(c.heavy(t))
 			if n := table.mostValues.Load(); n > netloop.TurnWork/valueWork {
-				t.Errorf("%d values were read in a turn", n)
+				t.Errorf("%d values were read in a turn, want at most %d", n, netloop.TurnWork/valueWork)
 			}
 			if n := table.mostSize.Load(); n > netloop.TurnWork+1<<20 {
-				t.Errorf("%d bytes of values were read in a turn", n)
+				t.Errorf("%d bytes of values were read in a turn, want at most %d", n, netloop.TurnWork+1<<20)
 			}
 		})
 	}
@@ -210,7 +210,7 @@ func TestTurnWithManyPortals(t *testing.T) {
 	eventually(t, "a get runs on the event loop after 10 portals", func() bool { return getsOnLoop(10) == 1 })
 	for range 3 {
 		if n := getsOnLoop(netloop.TurnWork/portalWork + 10); n != 0 {
-			t.Fatalf("after many portals there are %d gets on the event loop", n)
+			t.Fatalf("after many portals there are %d gets on the event loop, want none", n)
 		}
 	}
 }

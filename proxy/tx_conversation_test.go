@@ -96,7 +96,9 @@ var txOpenings = []struct {
 
 // TestTransactionConversations ends transactions with locks and writes in many ways, with and without the proxy.
 func TestTransactionConversations(t *testing.T) {
-	rig, short, count := newTxRig(t), need.BelowCI(t), 0
+	rig := newTxRig(t)
+	short := need.BelowCI(t)
+	count := 0
 	rig.addLegacyDatabase(t)
 
 	lines := func(lines ...string) []byte { return encodeLines(t, lines...) }

@@ -42,7 +42,8 @@ func TestPlainTransactionCost(t *testing.T) {
 // TestBatchAfterOldSavepoints checks that the savepoints of earlier transactions add no messages for each statement.
 func TestBatchAfterOldSavepoints(t *testing.T) {
 	const size, slack = 200, 20
-	rig, end := newTxRig(t), rawMessage('S', "")
+	rig := newTxRig(t)
+	end := rawMessage('S', "")
 	var many []byte
 	for i := range 1100 {
 		name := fmt.Sprint("s", i)
@@ -66,7 +67,7 @@ func TestBatchAfterOldSavepoints(t *testing.T) {
 				w.succeed(join(c.prepare, end))
 				got := rig.traffic(w, join(bytes.Repeat(c.each, size), end))
 				if len(got) > size*c.messages+slack {
-					t.Errorf("the server receives %d messages for %d of the client", len(got), size*c.messages)
+					t.Errorf("the server receives %d messages, want at most %d more than %d", len(got), slack, size*c.messages)
 				}
 			})
 		}
@@ -94,7 +95,7 @@ func TestRollbackCost(t *testing.T) {
 					return len(strings.Join(rig.relay.take(), ""))
 				}
 				if few, many := cost(2), cost(500); many > few+1000 {
-					t.Errorf("the server receives %d bytes with 2 locks, and %d with 500", few, many)
+					t.Errorf("the server receives %d bytes with 2 locks, and %d with 500; want at most 1000 more", few, many)
 				}
 			})
 		}

@@ -18,7 +18,8 @@ var (
 
 // TestRandomTransactions compares random sessions with and without the proxy. Each subtest can be repeated alone.
 func TestRandomTransactions(t *testing.T) {
-	runs, seed := 33, cmp.Or(*txSeed, rand.Uint64())
+	runs := 33
+	seed := cmp.Or(*txSeed, rand.Uint64())
 	if need.BelowCI(t) {
 		runs = 11
 	}

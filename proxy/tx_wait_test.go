@@ -139,8 +139,8 @@ func TestCanceledWaitForStandby(t *testing.T) {
 				warned := slices.ContainsFunc(said, func(line string) bool {
 					return strings.HasPrefix(line, `N S="WARNING"`) && strings.Contains(line, "raftable_on_commit")
 				})
-				if !warned || !slices.Contains(said, "Z I") ||
-					slices.Contains(said, "C COMMIT") != slices.Contains(c.final.statements, "COMMIT") {
+				hasTag := slices.Contains(said, "C COMMIT")
+				if !warned || !slices.Contains(said, "Z I") || hasTag != slices.Contains(c.final.statements, "COMMIT") {
 					t.Errorf("got %q, want a commit with a warning about its writes", said)
 				}
 				w.expectDropped(t)
@@ -162,7 +162,8 @@ func TestResetDuringWaitForStandby(t *testing.T) {
 			time.Sleep(300 * time.Millisecond) // if the proxy has not noticed by then, the test only proves less
 			w.control.expect("SELECT count(*)"+standbyWaiters, `D "1"`)
 			if rows, held := w.table.Rows(), len(w.table.holders()) > 0; len(rows) > 0 || held != c.hasLock {
-				t.Errorf("while the commit waits, the table has %v, and the lock is held: %t", rows, held)
+				t.Errorf("while the commit waits, the table has %v, and the lock is held: %t; want no keys, and %t",
+					rows, held, c.hasLock)
 			}
 		})
 	}

@@ -90,7 +90,8 @@ var cuts = map[string]func([]byte) [][]byte{
 			if len(b) > manyBytes {
 				n = 1 + rand.IntN(len(b))
 			}
-			out, b = append(out, b[:n]), b[n:]
+			out = append(out, b[:n])
+			b = b[n:]
 		}
 		return out
 	},

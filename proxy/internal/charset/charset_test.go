@@ -47,7 +47,7 @@ func pairs(t *testing.T, c *pgconn.PgConn, sql string) map[string]string {
 	t.Helper()
 	rows := c.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read()
 	if rows.Err != nil {
-		t.Fatalf("%s: %v", sql, rows.Err)
+		t.Fatalf("%s fails: %v", sql, rows.Err)
 	}
 	out := map[string]string{}
 	for _, row := range rows.Rows {
@@ -126,7 +126,8 @@ func TestEncodingsAgainstPostgres(t *testing.T) {
 
 			t.Logf("%d are refused", refused)
 			if differ+other > 0 {
-				t.Errorf("%d and %d of %d and %d", differ, other, len(decoded), len(encoded))
+				t.Errorf("%d of %d decoded characters and %d of %d encoded characters differ from PostgreSQL",
+					differ, len(decoded), other, len(encoded))
 			}
 		})
 	}

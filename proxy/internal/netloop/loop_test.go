@@ -45,13 +45,14 @@ func TestParking(t *testing.T) {
 				if _, err := peer.Write([]byte("x")); err != nil {
 					t.Fatal(err)
 				}
-				l.at, l.n = 0, 0
+				l.at = 0
+				l.n = 0
 				wait()
 				if l.n != 1 || l.events[0].end != e {
-					t.Fatalf("turn %d, parks %d, byte %d: %d events", i, parks, sent, l.n)
+					t.Fatalf("turn %d, parks %d, byte %d: got %d events, want 1 for the end", i, parks, sent, l.n)
 				}
 				if n, errno := e.receive(new(Buffer)); n != 1 || errno != 0 {
-					t.Fatalf("received %d bytes, %v", n, errno)
+					t.Fatalf("received %d bytes, %v; want 1 byte", n, errno)
 				}
 			}
 		}

@@ -131,7 +131,8 @@ func newForwarded(t testing.TB, network string) *forwarded {
 	f := &forwarded{closed: make(chan struct{})}
 	toClient, client := socketPair(t, network)
 	toServer, server := socketPair(t, network)
-	f.toClient, f.toServer = toClient, toServer
+	f.toClient = toClient
+	f.toServer = toServer
 	f.Init(client, server, &forwarder{f, &f.Server, nil}, &forwarder{f, &f.Client, nil}, func(r any) error {
 		return fmt.Errorf("%v", r)
 	})
@@ -181,7 +182,8 @@ func (w *forwarder) Feed(b []byte) error {
 }
 
 func (w *forwarder) Ended(err error) {
-	if errors.Is(err, io.EOF) && w.to.CloseWrite() == nil && w.to.Write(nil) == nil && w.to == &w.f.Server {
+	halfClosed := errors.Is(err, io.EOF) && w.to.CloseWrite() == nil && w.to.Write(nil) == nil
+	if halfClosed && w.to == &w.f.Server {
 		return
 	}
 	w.f.Shutdown()
@@ -225,7 +227,7 @@ func TestEndAfterData(t *testing.T) {
 				}
 				f.toServer.Close()
 				if got, err := io.ReadAll(f.toClient); err != nil || string(got) != "the last message" {
-					t.Fatalf("read %q, %v", got, err)
+					t.Fatalf("read %q, %v; want the last message", got, err)
 				}
 			}
 		})
@@ -237,7 +239,8 @@ func TestEndAfterData(t *testing.T) {
 func TestHandOff(t *testing.T) {
 	l := startLoop(t)
 	slow, other := newForwarded(t, "unix"), newOnLoop(t, l, "tcp")
-	resume, waits, done := make(chan struct{}), make(chan struct{}), false
+	resume, waits := make(chan struct{}), make(chan struct{})
+	done := false
 	slow.Client.feeder.(*forwarder).first = func([]byte) {
 		slow.Unlocked(func() { waits <- struct{}{}; <-resume })
 		slow.Await(func() bool { return done })
@@ -267,7 +270,7 @@ func TestHandOff(t *testing.T) {
 
 	got := make([]byte, len("firstsecond"))
 	if n, err := io.ReadFull(slow.toServer, got); err != nil || string(got) != "firstsecond" {
-		t.Errorf("%q arrives, %v", got[:n], err)
+		t.Errorf("the server receives %q, %v; want firstsecond", got[:n], err)
 	}
 	poll.Until(t, "the end is idle again", func() bool { return slow.is(func() bool { return !slow.Client.feeding }) })
 }
@@ -375,7 +378,7 @@ func TestEndsDuringLastWords(t *testing.T) {
 		f.toClient.Close()
 		<-f.closed
 		if !f.is(func() bool { return !f.Client.blocked && len(l.free) == len(l.slots) }) {
-			t.Errorf("%s: %d of %d slots are free", network, len(l.free), len(l.slots))
+			t.Errorf("%s: %d of %d slots are free, want all, and no blocked end", network, len(l.free), len(l.slots))
 		}
 	}
 }
@@ -446,7 +449,7 @@ func TestShutdownBeforeLoop(t *testing.T) {
 	f := newForwarded(t, "tcp")
 	f.Do(f.Shutdown)
 	if err := f.Attach(l, nil, nil); !errors.Is(err, ErrGone) {
-		t.Fatalf("attached, %v", err)
+		t.Fatalf("Attach returns %v, want ErrGone", err)
 	}
 	if len(l.free) != len(l.slots) {
 		t.Error("slots are still in use")
@@ -463,7 +466,7 @@ func TestNoSocket(t *testing.T) {
 	f := newForwarded(t, "tcp")
 	f.Client.conn = bareConn{f.Client.conn.(net.Conn)}
 	if err := f.Attach(l, nil, nil); err == nil || errors.Is(err, ErrGone) {
-		t.Fatalf("attached, %v", err)
+		t.Fatalf("Attach returns %v, want an error other than ErrGone", err)
 	}
 
 	for _, c := range []struct {

@@ -61,7 +61,7 @@ func TestIsSilent(t *testing.T) {
 		{"no room, and no answer", unix.TCPInfo{Notsent_bytes: 1, Probes: 2}, true},
 	} {
 		if got := isSilent(&c.info); got != c.want {
-			t.Errorf("%s: %v", c.name, got)
+			t.Errorf("%s: isSilent returns %v, want %v", c.name, got, c.want)
 		}
 	}
 }

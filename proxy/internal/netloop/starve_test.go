@@ -109,14 +109,16 @@ func startChild(t testing.TB, procs int, monitor bool) *child {
 			t.Fatal(err)
 		}
 		defer f.Close()
-		conns, cmd.ExtraFiles = append(conns, ours), append(cmd.ExtraFiles, f)
+		conns = append(conns, ours)
+		cmd.ExtraFiles = append(cmd.ExtraFiles, f)
 	}
 
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	c := &child{ordinary: conns[0], loop: conns[1], stop: sync.OnceValue(func() time.Duration {
-		_, _ = cmd.Process.Kill(), cmd.Wait()
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
 		return cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
 	})}
 	t.Cleanup(func() { c.stop() })

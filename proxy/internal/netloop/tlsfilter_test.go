@@ -51,7 +51,7 @@ func TestTLSInPieces(t *testing.T) {
 		t.Errorf("received %d of %d bytes, or wrong data", len(got), len(text))
 	}
 	if err := f.receive(nil, io.EOF, feed); err != io.EOF {
-		t.Errorf("end between records: %v", err)
+		t.Errorf("end between records: got %v, want io.EOF", err)
 	}
 }
 
@@ -66,7 +66,7 @@ func TestTLSCutOff(t *testing.T) {
 	}
 	records := sentRecords()
 	if err := f.receive(records[:len(records)-1], io.EOF, feed); err != io.ErrUnexpectedEOF || got != "" {
-		t.Errorf("incomplete record: %q, %v", got, err)
+		t.Errorf("incomplete record: got %q, %v; want no data and io.ErrUnexpectedEOF", got, err)
 	}
 
 	f, peer, sentRecords = memoryTLS(t)
@@ -77,7 +77,7 @@ func TestTLSCutOff(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := f.receive(sentRecords(), nil, feed); err != io.EOF || got != "hello" {
-		t.Errorf("complete stream: %q, %v", got, err)
+		t.Errorf("complete stream: got %q, %v; want hello and io.EOF", got, err)
 	}
 }
 
@@ -94,6 +94,6 @@ func TestTLSFlood(t *testing.T) {
 		err = e.flushTLS()
 	}
 	if !errors.Is(err, errTLSFlood) || len(e.filter.out) > 2*BufferSize {
-		t.Errorf("stopped after %d bytes: %v", len(e.filter.out), err)
+		t.Errorf("stopped after %d bytes with %v, want errTLSFlood after at most %d", len(e.filter.out), err, 2*BufferSize)
 	}
 }

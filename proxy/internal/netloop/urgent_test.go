@@ -43,7 +43,7 @@ func TestUrgentData(t *testing.T) {
 					got := make([]byte, len(message))
 					n, err := io.ReadFull(to, got)
 					if err := errors.Join(before, after, err); err != nil || string(got) != message {
-						t.Fatalf("urgent byte at %d: received %q: %v", at, got[:n], err)
+						t.Fatalf("urgent byte at %d: received %q, %v; want %q", at, got[:n], err, message)
 					}
 					f.turn(t)
 				}

@@ -13,13 +13,15 @@ func FuzzOwnBytes(f *testing.F) {
 	f.Add("SELECT E'\x95\x5c'; END --\xb1", "SJIS")
 	f.Add("SELECT $\x81$;$\x8d$;$\x81$; SELECT 'Álvaro'", "WIN1252")
 	f.Fuzz(func(t *testing.T, raw, encoding string) {
-		text, sent, at := New(raw, encoding), "", 0
+		text := New(raw, encoding)
+		sent, at := "", 0
 		send := func(_, end int, _ sqlrewrite.Control) {
 			sql, e := text.SQL(sqlrewrite.Unchanged(at, end), Values{}, encoding)
 			if e != nil {
 				t.Fatal(e)
 			}
-			sent, at = sent+string(sql), end
+			sent = sent + string(sql)
+			at = end
 			if rest := raw[len(sent):]; rest != "" && rest[0] != ';' {
 				t.Errorf("a statement ends before %q", rest)
 			}
@@ -28,7 +30,7 @@ func FuzzOwnBytes(f *testing.F) {
 		text.Split(true, send)
 		send(0, text.Len(), sqlrewrite.ControlNone)
 		if sent != raw {
-			t.Errorf("got %q, want %q", sent, raw)
+			t.Errorf("the statements together are %q, want %q", sent, raw)
 		}
 	})
 }
