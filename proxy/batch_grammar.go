@@ -16,6 +16,7 @@ func (b *batch) checkWhole() error {
 	if b.prog.split || (b.prog.newer && len(b.prog.statements) > 1) {
 		return b.checkSplit()
 	}
+
 	if unconverted := b.prog.text.Unconverted(); unconverted != "" {
 		if b.h.up.replicates {
 			b.queueStatement("--"+unconverted, quietAnswer)
@@ -26,6 +27,7 @@ func (b *batch) checkWhole() error {
 			return err
 		}
 	}
+
 	b.checkSyntax()
 	return nil
 }
@@ -38,10 +40,12 @@ func (b *batch) checkSyntax() {
 		b.prog.syntaxChecked.Load() || b.h.s.txFailed() {
 		return
 	}
+
 	if version >= 14 {
 		b.queueSyntaxCheck(sqlrewrite.ParseOnly(b.prog.withoutTransactionControl))
 		return
 	}
+
 	for i := range b.prog.statements {
 		if rw := b.prog.statements[i].ParseOnly; rw != nil {
 			b.queueSyntaxCheck(rw)
@@ -56,6 +60,7 @@ func (b *batch) queueSyntaxCheck(rw *sqlrewrite.Rewrite) {
 	if e != nil {
 		return // the statement itself will report the error
 	}
+
 	r := m.reply(nil)
 	r.dropNotice = true
 	b.h.up.queue(msg, pgwire.Parse|quietAnswer, r)
@@ -89,6 +94,7 @@ func (b *batch) checkSplit() error {
 	case up.settings.serverVersion < 14 || up.replicates:
 		return b.probeInSavepoint()
 	}
+
 	q := b.queueParseOnly()
 	if _, err := up.awaitResponses(); err != nil || q.failed == nil {
 		return err
@@ -105,6 +111,7 @@ func (b *batch) parserAccepts() bool {
 	if !sameGrammar || b.prog.newer || text.Len() > shortText || !isPlain([]byte(text.Raw())) {
 		return false
 	}
+
 	b.h.s.LeaveLoop()
 	o.Split = true
 	plan, e := b.h.plans.plan(text, o)
@@ -125,6 +132,7 @@ func (b *batch) queueParseOnly() *internalQuery {
 		})
 		yield(at, text.Len())
 	})
+
 	sql, _ := text.SQL(others, querytext.Values{}, text.Encoding()) // there is nothing to convert
 	up.queue(pgwire.NewParse("", sql), pgwire.Parse|quiet, r)
 	return r.rows
@@ -190,6 +198,7 @@ func (b *batch) probeInSavepoint() error {
 	if err := b.probe(probeState); err != nil {
 		return err
 	}
+
 	b.queueStatement("ROLLBACK TO raftproxy", quietAnswer)
 	b.queueStatement("RELEASE raftproxy", quietAnswer)
 	return b.awaitResponses()

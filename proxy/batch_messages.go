@@ -21,11 +21,13 @@ func (q *queryMessages) build(g *textSettings, formats []int16) (e *sqlstate.Err
 	if e != nil {
 		return e
 	}
+
 	variant := func(holdComplete, dropNoData bool) *reply {
 		r := q.m.reply(formats)
 		r.query, r.holdComplete, r.dropNoData = true, holdComplete, dropNoData
 		return r
 	}
+
 	q.reply, q.describe, q.run, q.last = q.m.reply(nil), variant(false, true), variant(false, false), variant(true, false)
 	return nil
 }
@@ -37,6 +39,7 @@ func (b *batch) cursorFormats(t *statement) ([]int16, error) {
 	if t.Fetches == "" {
 		return nil, nil
 	}
+
 	if state, err := h.up.awaitResponses(); err != nil || state == serverSkipping || h.s.txFailed() {
 		return nil, err
 	}
@@ -53,17 +56,20 @@ func (b *batch) rejectParameters(t *statement, rw *sqlrewrite.Rewrite) error {
 	if err := b.awaitResponses(); err != nil {
 		return err
 	}
+
 	m := newRewritten(b.prog.text, t.with(rw), nil)
 	m.literals = make([]*string, len(rw.Values))
 	sql, e := m.sql(b.h.up.settings.foreignEncoding)
 	if e != nil {
 		return e
 	}
+
 	msg, r := pgwire.NewQuery(sql), m.reply(nil)
 	if !b.ownBlock {
 		b.h.up.queue(msg, 'Q', r)
 		return errAnswered
 	}
+
 	b.h.up.queue(msg, pgwire.Query|quietAnswer, r)
 	b.queueStatement("ROLLBACK", quiet)
 	if err := b.h.up.endQuery(); err != nil {

@@ -23,6 +23,7 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 	since, limit := integerArgument(&args[0], m), integerArgument(&args[2], m)
 	prefix, _ := argument(&args[1], m)
 	prefix = asText(prefix, args[1].Param, types)
+
 	if err := c.up.settingsFor(prefix); err != nil {
 		return nil, err
 	}
@@ -30,20 +31,24 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 	if e != nil {
 		return nil, e
 	}
+
 	from, longest, e := arguments.Changes(since, limit)
 	if e != nil {
 		return nil, e
 	}
+
 	c.s.LeaveLoop()
 	if from != nil && *from > c.s.shared.cfg.Table.Revision() {
 		if e := c.reach(*from); e != nil {
 			return nil, e
 		}
 	}
+
 	out, some, until, err := c.changeRows(from, prefix)
 	if err != nil || some || longest == 0 {
 		return out, err
 	}
+
 	c.wait.begin()
 	defer c.wait.ended()
 	over := false
@@ -66,6 +71,7 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 			return nil, err
 		}
 	}
+
 	if !some && contactOf(c.s.shared.cfg.Table).Stale {
 		return nil, history.StaleError()
 	}
@@ -98,6 +104,7 @@ func (c *calls) changeRows(since *uint64, prefix []byte) (out []byte, some bool,
 	}
 	ascii := c.up.settings.foreignEncoding != "" || c.up.settingsStale
 	out = []byte{'['}
+
 	for one, ok := next(); ok; one, ok = next() {
 		out = append(appendChange(out, &one, ascii), ',')
 		some = true
@@ -108,6 +115,7 @@ func (c *calls) changeRows(since *uint64, prefix []byte) (out []byte, some bool,
 			return nil, false, 0, errNoMemory
 		}
 	}
+
 	return append(strconv.AppendUint(append(out, `{"revision":`...), until, 10), "}]"...), some, until, nil
 }
 

@@ -45,6 +45,7 @@ func (c *calls) checkPermissions() error {
 	case c.s.txFailed():
 		return errFailedTransaction
 	}
+
 	memberships, err := c.up.memberships(roles)
 	if err != nil {
 		return explainMembershipError(err)
@@ -86,10 +87,12 @@ func (c *calls) permit(ctx context.Context, rules change.Writers, kind string, n
 	if !restricted {
 		return nil
 	}
+
 	m, queried := c.permissions[role]
 	if !queried {
 		return change.ErrRulesChanged
 	}
+
 	if confirm := c.s.shared.cfg.ConfirmMember; m.unconfirmed != nil && confirm != nil {
 		member, err := confirm(ctx, *m.unconfirmed)
 		if err != nil {
@@ -98,9 +101,11 @@ func (c *calls) permit(ctx context.Context, rules change.Writers, kind string, n
 		m.member, m.unconfirmed = member, nil
 		c.permissions[role] = m
 	}
+
 	if m.member {
 		return nil
 	}
+
 	c.s.shared.ReportDenied(c.s.address, c.s.user, kind, string(name), role)
 	if !m.exists {
 		return change.ErrNoRole(kind, string(name), role)
@@ -150,6 +155,7 @@ func (g guardedTable) changeAll(
 		}
 		return nil
 	}
+
 	err = change.Guard(ctx, sh.rules, permit, func(ctx context.Context) error {
 		applied, err := sh.cfg.Table.ChangeAll(ctx, permitted)
 		results = append(results, applied...)
@@ -183,9 +189,11 @@ func (g guardedTable) checkCommit(ctx context.Context, writes []change.Pair, add
 			Hint:    "Use raftable(key, value) after COMMIT.",
 		}
 	}
+
 	if err := table.CheckCommit(ctx, writes); err != nil {
 		return err
 	}
+
 	rules, err := sh.rules() // they are current after CheckCommit
 	if err != nil {
 		return err
@@ -247,6 +255,7 @@ func (s *Server) HasRole(ctx context.Context, role string) (exists, known bool) 
 		if !asked {
 			continue
 		}
+
 		select {
 		case q := <-answer:
 			if q.failed == nil {

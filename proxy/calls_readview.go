@@ -32,16 +32,19 @@ func (c *calls) picture() (p Picture, from generation, err error) {
 		}
 		return *held, src.from, nil
 	}
+
 	table := c.s.shared.cfg.Table
 	from.number, from.bytes, _ = table.Memory()
 	pictures, ok := table.(Pictures)
 	if !ok {
 		return nil, from, nil
 	}
+
 	p, err = pictures.Picture()
 	if err != nil {
 		return nil, from, tableError(err)
 	}
+
 	if c.moment.begun {
 		c.moment.source = &source{from: from}
 		c.s.holdPicture(c.moment.source, p)

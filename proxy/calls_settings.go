@@ -55,6 +55,7 @@ func (c *callSettings) shown(name string) []byte {
 		}
 		return []byte("local")
 	}
+
 	if c.texts[1] != "" {
 		return []byte(c.texts[1])
 	}

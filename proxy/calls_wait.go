@@ -58,6 +58,7 @@ func (w *wait) begin() {
 	w.keepaliveAt = now.Add(firstCheck)
 	w.timeoutQueried = false
 	w.serverBusy = false
+
 	w.running, w.cause = true, nil
 	if w.s.pending.closed {
 		w.cause = errTerminated
@@ -153,9 +154,11 @@ func (w *wait) onTimer() {
 	if !w.waiting || w.checking {
 		return
 	}
+
 	w.checking = true
 	err := w.checkWait()
 	w.checking = false
+
 	switch {
 	case err == context.DeadlineExceeded:
 		w.end(err) // ends only the wait: if that has just succeeded, the statement continues
@@ -180,17 +183,20 @@ func (w *wait) checkWait() (err error) {
 	case now.Before(w.keepaliveAt):
 		return nil
 	}
+
 	w.keepaliveAt = now.Add(keepaliveInterval)
 	if w.needsClient && w.s.Client.HungUp() {
 		w.s.abort()
 		return errTerminated
 	}
+
 	if w.s.tx.writes.applying { // as in PostgreSQL, statement_timeout does not apply after the commit
 		return w.up.keepAliveUnread()
 	}
 	if w.serverBusy {
 		return nil
 	}
+
 	if !w.timeoutQueried && !w.s.pending.keepalivePending() {
 		w.timeoutQueried = true
 		return w.queryTimeout()
@@ -206,9 +212,11 @@ func (w *wait) scheduleCheck() {
 			next = end
 		}
 	}
+
 	if !w.timerAt.IsZero() && !next.Before(w.timerAt) {
 		return // the timer fires earlier, and onTimer then sets it again
 	}
+
 	w.timerAt = next
 	if w.timer == nil {
 		w.timer = time.AfterFunc(time.Until(next), func() { w.s.Do(w.onTimer) })
@@ -231,6 +239,7 @@ func (w *wait) queryTimeout() error {
 	if w.s.txFailed() {
 		return nil
 	}
+
 	rows, began := w.up.queueStatementTimeout(), w.statementBegan
 	rows.received = func() {
 		if w.statementBegan != began {
@@ -245,6 +254,7 @@ func (w *wait) queryTimeout() error {
 			w.scheduleCheck()
 		}
 	}
+
 	if w.up.unsynced || w.s.pending.open {
 		w.up.pass(flushMessage) // no Sync follows that would make the server respond
 	}

@@ -46,6 +46,7 @@ func (r result) value(of sqlrewrite.Result, format int16) []byte {
 	default:
 		text = strconv.AppendUint(text, r.number, 10)
 	}
+
 	oid, _ := of.Type(r.op)
 	return inFormat(text, oid, format)
 }
@@ -88,6 +89,7 @@ func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, limit time.Dura
 	if op != sqlrewrite.OpCompareAndSetAll && args[0] == nil {
 		return c, 0, arguments.NullKey
 	}
+
 	c.Key = args[0]
 	var last [][]byte // the time limit, if the function has one
 	switch op {
@@ -116,6 +118,7 @@ func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, limit time.Dura
 		sqlrewrite.OpKey, sqlrewrite.OpValue:
 		e = errIntercept("this call makes no change")
 	}
+
 	if e != nil {
 		return c, 0, e
 	}

@@ -48,9 +48,11 @@ func (fp *fastPath) runStatements(statements []statement) (last *tableQuery, row
 		if last != nil {
 			fp.down.putBuffer(last.appendComplete(fp.down.takeBuffer(), rows))
 		}
+
 		if t.refusal != nil {
 			return nil, 0, t.refusal
 		}
+
 		fp.down.putBuffer(t.query.appendRowDesc(fp.down.takeBuffer(), nil, fp.up.settings))
 		fp.cursor.reset(t.query)
 		if len(ahead) == 0 {
@@ -59,6 +61,7 @@ func (fp *fastPath) runStatements(statements []statement) (last *tableQuery, row
 		if len(ahead) > 0 {
 			fp.cursor.outcome, ahead = ahead[0], ahead[1:]
 		}
+
 		rows, _, err = fp.run(&fp.cursor, 0)
 		if err != nil {
 			return nil, 0, err
@@ -88,6 +91,7 @@ func (fp *fastPath) run(c *cursor, limit int) (rows int, suspended bool, err err
 			return 0, false, err
 		}
 	}
+
 	if !c.started {
 		c.started = true
 		c.done = true // an error below ends the cursor
@@ -104,6 +108,7 @@ func (fp *fastPath) run(c *cursor, limit int) (rows int, suspended bool, err err
 		}
 		c.done = false
 	}
+
 	rows, suspended, err = fp.listSome(c, limit)
 	if !suspended || err != nil {
 		c.done = true
@@ -119,6 +124,7 @@ func (fp *fastPath) start(c *cursor) error {
 	if c.outcome.known {
 		return fp.addRow(func(dst []byte) ([]byte, error) { return fp.row(dst, c) })
 	}
+
 	if err := fp.calls.refreshSettings(); err != nil {
 		return err
 	}
@@ -128,12 +134,14 @@ func (fp *fastPath) start(c *cursor) error {
 		}
 		defer fp.calls.forgetPermissions()
 	}
+
 	linearizable := (c.query.reads > 0 && fp.calls.settings.linearizable) || c.query.limits != nil
 	if c.query.sets || linearizable {
 		fp.s.LeaveLoop() // the settings may have changed since run checked them
 		fp.calls.wait.begin()
 		defer fp.calls.wait.ended()
 	}
+
 	if linearizable {
 		var limits [][]byte
 		for _, a := range c.query.limits {
@@ -143,10 +151,12 @@ func (fp *fastPath) start(c *cursor) error {
 			return e
 		}
 	}
+
 	if c.query.reads > 1 && !c.query.From {
 		fp.calls.beginMoment()
 		defer fp.calls.endMoment()
 	}
+
 	switch {
 	case c.query.From:
 		return fp.addList(c)
@@ -178,10 +188,12 @@ func (fp *fastPath) warnAboutTimeouts(c *cursor) error {
 		if args[0].parts != nil { // the server may evaluate a joined key, too, and sends no notice
 			continue
 		}
+
 		key, limit := c.operand(args[0]), c.operand(args[1])
 		if ms, e := parseInt4(limit); key == nil || limit == nil || e != nil || ms >= likelyNumber {
 			continue
 		}
+
 		_, found, err := fp.calls.get(nil, key)
 		if err != nil {
 			return err
@@ -250,6 +262,7 @@ func (fp *fastPath) startCells(c *cursor) error {
 			}
 			continue
 		}
+
 		value, err := fp.column(nil, c, i)
 		if err != nil {
 			return err
@@ -268,10 +281,12 @@ func (fp *fastPath) column(dst []byte, c *cursor, i int) ([]byte, error) {
 	if c.query.hasResults {
 		return fp.change(dst, c, i)
 	}
+
 	col, format := &c.query.Columns[i], pgwire.FormatOf(c.formats, i)
 	if col.Op == sqlrewrite.OpSet {
 		return appendResult(dst, result{op: col.Op}, col.Result, format), nil
 	}
+
 	var key []byte
 	if args := c.query.consts[i]; len(args) > 0 {
 		key = c.operand(args[0])
@@ -279,6 +294,7 @@ func (fp *fastPath) column(dst []byte, c *cursor, i int) ([]byte, error) {
 			return pgwire.AppendNull(dst), nil
 		}
 	}
+
 	at := len(dst)
 	dst, found, err := fp.calls.read(append(dst, 0, 0, 0, 0), col.Op, key)
 	switch {
@@ -287,6 +303,7 @@ func (fp *fastPath) column(dst []byte, c *cursor, i int) ([]byte, error) {
 	case !found:
 		return pgwire.AppendNull(dst[:at]), nil
 	}
+
 	if oid, _ := col.Result.Type(col.Op); oid != oidText {
 		return pgwire.AppendValue(dst[:at], inFormat(dst[at+4:], oid, format)), nil
 	}
@@ -306,6 +323,7 @@ func (fp *fastPath) convertCell(dst []byte, at int) ([]byte, error) {
 		}
 		dst = append(dst[:at+4], value...)
 	}
+
 	binary.BigEndian.PutUint32(dst[at:], uint32(len(dst)-at-4))
 	return dst, nil
 }
@@ -347,6 +365,7 @@ func (c *cursor) operand(a operand) []byte {
 	if a.parts == nil {
 		return a.value
 	}
+
 	joined := make([]byte, 0, 64) // not nil, which is NULL
 	for _, p := range a.parts {
 		v := c.operand(p)
@@ -376,16 +395,19 @@ func (c *cursor) bind(m *pgwire.BindMessage, p *prepared) *sqlstate.Error {
 	if e := checkFormats(m.Formats); e != nil {
 		return e
 	}
+
 	size := 0
 	for _, v := range m.Values {
 		size += max(len(v), maxInteger)
 	}
 	c.store = slices.Grow(c.store, size)
+
 	for i, v := range m.Values {
 		if v == nil {
 			c.params = append(c.params, nil)
 			continue
 		}
+
 		from := len(c.store)
 		switch {
 		case p.isInterval(i):
@@ -409,6 +431,7 @@ func (c *cursor) bind(m *pgwire.BindMessage, p *prepared) *sqlstate.Error {
 			}
 			c.store = append(c.store, v...)
 		}
+
 		c.params = append(c.params, c.store[from:len(c.store):len(c.store)])
 	}
 	return nil

@@ -22,16 +22,19 @@ func (fp *fastPath) addList(c *cursor) error {
 	if !fp.names.memory.room(own) {
 		return errNoMemory
 	}
+
 	l := list{source: new(source)}
 	if err := s.holdTable(l.source, true); err != nil {
 		return err
 	}
+
 	l.next = l.source.read
 	l.advance()
 	if !l.ok && l.source.cutOff() {
 		s.shared.memory.old.leave(l.source)
 		return errSlowList
 	}
+
 	c.lists = append(c.lists, l)
 	c.keep(&fp.names.memory, own)
 	return nil
@@ -50,12 +53,14 @@ func (fp *fastPath) listSome(c *cursor, limit int) (rows int, suspended bool, er
 		if !more {
 			return rows, false, nil
 		}
+
 		if err := fp.addRow(func(dst []byte) ([]byte, error) { return fp.listRow(dst, c) }); err != nil {
 			return rows, false, err
 		}
 		if err := fp.down.flushLong(); err != nil {
 			return rows, false, err
 		}
+
 		rows++
 		for i := range c.lists {
 			if l := &c.lists[i]; l.ok {
@@ -108,17 +113,20 @@ func (fp *fastPath) appendRecord(dst []byte, l *list, format int16) (_ []byte, e
 		// The quotes precede the conversion: in some encodings, the byte of a quote may be part of another character.
 		return fp.convertCell(appendRecordText(dst, l.key, l.value), at)
 	}
+
 	dst = append(dst, 0, 0, 0, 0, 0, 0, 0, 2) // the length, and the number of fields
 	dst = binary.BigEndian.AppendUint32(dst, oidVarchar)
 	dst, err = fp.convertCell(pgwire.AppendValue(dst, l.key), len(dst))
 	if err != nil {
 		return dst, err
 	}
+
 	dst = binary.BigEndian.AppendUint32(dst, oidText)
 	dst, err = fp.convertCell(pgwire.AppendValue(dst, l.value), len(dst))
 	if err != nil {
 		return dst, err
 	}
+
 	binary.BigEndian.PutUint32(dst[at:], uint32(len(dst)-at-4))
 	return dst, nil
 }
@@ -139,6 +147,7 @@ func appendRecordField(dst, v []byte) []byte {
 	if !needsQuotes(v) {
 		return append(dst, v...)
 	}
+
 	dst = append(dst, '"')
 	for _, c := range v {
 		if c == '"' || c == '\\' {

@@ -68,6 +68,7 @@ func (fp *fastPath) try(b []byte) (decision, error) {
 	if fp.s.shared.cfg.NoShortcut {
 		return forwarded, nil
 	}
+
 	sc := scan{fp: fp, midGroup: fp.up.unsynced || fp.up.hasUnsent() || !fp.up.atRest()}
 	if sc.midGroup {
 		if ok, err := fp.awaitForSets(b); !ok {
@@ -75,6 +76,7 @@ func (fp *fastPath) try(b []byte) (decision, error) {
 		}
 		sc.midGroup = fp.up.unsynced || fp.s.pending.open
 	}
+
 	sc.read(b)
 	defer func() { clear(fp.steps) }() // the steps refer to the received data
 	fp.s.Work(messageWork * len(fp.steps))
@@ -115,6 +117,7 @@ func (fp *fastPath) answerGroups(steps []step) (decision, error) {
 		local, err := fp.answerSteps(steps)
 		last := slices.IndexFunc(steps, func(s step) bool { return s.typ == pgwire.Sync })
 		answered := decision{consumed: steps[last].end}
+
 		if err != nil {
 			e, fatal := asPgError(err)
 			if fatal != nil {
@@ -125,12 +128,14 @@ func (fp *fastPath) answerGroups(steps []step) (decision, error) {
 			}
 			fp.down.addError(e)
 		}
+
 		status := fp.s.tx.Reported()
 		if status == pgwire.Idle {
 			fp.names.removeLocalPortal()
 		} else if local.stmt != nil {
 			fp.names.keepPortal(local, fp.s.tx.Epoch())
 		}
+
 		steps = steps[last+1:]
 		if len(steps) == 0 || status == pgwire.Failed {
 			return answered, fp.down.finishQuery()
@@ -191,6 +196,7 @@ func (fp *fastPath) answerSteps(steps []step) (local localPortal, err error) {
 		}
 		err = fp.message(&steps[i], &local)
 	}
+
 	fp.cursor.close(&fp.names.memory)
 	fp.cursor.shrink()
 	fp.s.tally.answered++
@@ -239,6 +245,7 @@ func (fp *fastPath) bind(c *cursor, m *pgwire.BindMessage, s *step) error {
 	if !m.Decode(s.body) {
 		return errMalformed()
 	}
+
 	p := s.stmt
 	if err := fp.convertParameters(p, m); err != nil {
 		return err
@@ -247,6 +254,7 @@ func (fp *fastPath) bind(c *cursor, m *pgwire.BindMessage, s *step) error {
 		return &sqlstate.Error{State: sqlstate.ProtocolViolation, Message: "bind message has " + itoa(n) +
 			" result formats but query has " + itoa(len(p.query.Columns)) + " columns"}
 	}
+
 	c.reset(p.query)
 	c.formats = m.ResultFormats
 	if e := c.bind(m, p); e != nil {
@@ -260,6 +268,7 @@ func (fp *fastPath) convertParameters(p *prepared, m *pgwire.BindMessage) error 
 	if fp.up.settings.foreignEncoding == "" && !fp.up.settingsStale {
 		return nil
 	}
+
 	for i, v := range m.Values {
 		if v == nil || i >= len(p.types) || integerBytes[p.types[i]] > 0 || p.isInterval(i) {
 			continue
@@ -282,10 +291,12 @@ func (fp *fastPath) executeHere(limit int) error {
 	if e := checkFormats(fp.cursor.formats); e != nil {
 		return e
 	}
+
 	rows, suspended, err := fp.run(&fp.cursor, max(int(int32(limit)), 0))
 	if err != nil {
 		return err
 	}
+
 	if suspended {
 		fp.down.add(pgwire.PortalSuspended, nil)
 	} else {
@@ -300,9 +311,11 @@ func newPrepared(prog *program, declared []uint32, conforming bool) *prepared {
 	if !prog.fromTable || len(prog.statements) != 1 || prog.statements[0].query == nil {
 		return p
 	}
+
 	st := prog.statements[0].query
 	var ok bool
 	p.types, ok = st.ResolveParams(declared)
+
 	for i, oid := range p.types {
 		unchecked := onlyServerReads(oid) && !slices.Contains(st.intervals, i+1)
 		if unchecked && (prog.joins || st.intervals != nil) {

@@ -262,11 +262,13 @@ func hasPlainIntegers(body []byte, types []uint32) bool {
 	if !m.Decode(body) || checkParameters(&m, len(types)) != nil {
 		return false
 	}
+
 	for i, v := range m.Values {
 		size := integerBytes[types[i]]
 		if v == nil || size == 0 {
 			continue
 		}
+
 		valid := len(v) == size
 		if pgwire.FormatOf(m.Formats, i) == 0 {
 			_, err := strconv.ParseInt(string(v), 10, 8*size)

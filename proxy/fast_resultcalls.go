@@ -111,10 +111,12 @@ func (fp *fastPath) tryCall(c *cursor, op sqlrewrite.Op, operands []operand) (re
 		}
 		return lockResult(op, tokens[0]), nil
 	}
+
 	one, limit, e := changeOf(op, args)
 	if e != nil {
 		return result{}, e
 	}
+
 	var results []change.Result
 	e = fp.calls.wait.limited(cmp.Or(limit, fp.calls.settings.timeout), func(ctx context.Context) (e *sqlstate.Error) {
 		results, e = fp.calls.changeAll(ctx, []change.Change{one}, 1)
@@ -123,6 +125,7 @@ func (fp *fastPath) tryCall(c *cursor, op sqlrewrite.Op, operands []operand) (re
 	if e != nil {
 		return result{}, e
 	}
+
 	c.keptKey = c.keptKey || fp.calls.ignoresTTL(&one)
 	return resultOf(op, results[0]), nil
 }

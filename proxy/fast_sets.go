@@ -33,6 +33,7 @@ func (fp *fastPath) runSets(c *cursor) error {
 	if c.outcome.known {
 		return c.outcome.err
 	}
+
 	fp.calls.endMoment()
 	sets, limit, invalid := c.appendSets(nil, fp.calls.settings.timeout)
 	applied, err := fp.applySets(sets, limit)
@@ -63,6 +64,7 @@ func (fp *fastPath) applySets(sets []change.Change, limit time.Duration) (applie
 			}
 			return e
 		})
+
 		if e == nil {
 			break
 		}
@@ -90,6 +92,7 @@ func (b *setBatch) add(c *cursor, usual time.Duration) bool {
 	if !c.query.batches || checkFormats(c.formats) != nil {
 		return false
 	}
+
 	sets, limit, invalid := c.appendSets(b.sets, usual)
 	bytes := b.bytes
 	for _, one := range sets[len(b.sets):] {
@@ -115,11 +118,13 @@ func (fp *fastPath) applyAhead(statements func(yield func(*cursor) bool)) []setO
 	if err := fp.calls.refreshSettings(); err != nil {
 		return []setOutcome{{known: true, err: err}}
 	}
+
 	var b setBatch
 	statements(func(c *cursor) bool { return b.add(c, fp.calls.settings.timeout) })
 	if len(b.ends) < 2 {
 		return nil
 	}
+
 	if err := fp.calls.checkPermissions(); err != nil {
 		return []setOutcome{{known: true, err: err}}
 	}
@@ -139,6 +144,8 @@ func (b *setBatch) outcomes(results []change.Result, err error) []setOutcome {
 		}
 		all, begin = append(all, setOutcome{known: true, results: results[begin:end]}), end
 	}
+
+	// The error belongs to the first statement without an outcome, whose sets start at begin.
 	e, _ := asPgError(err)
 	switch {
 	case err == nil:
@@ -185,11 +192,13 @@ func (fp *fastPath) stepsAhead(steps []step) {
 	if steps[0].outcome.known || fp.cursor.started || !fp.cursor.query.batches || len(steps) < 3 {
 		return
 	}
+
 	executes := []*step{&steps[0]}
 	outcomes := fp.applyAhead(func(yield func(*cursor) bool) {
 		if !yield(&fp.cursor) {
 			return
 		}
+
 		var c *cursor
 		for i := 1; i < len(steps); i++ {
 			switch s := &steps[i]; {
@@ -207,6 +216,7 @@ func (fp *fastPath) stepsAhead(steps []step) {
 			}
 		}
 	})
+
 	for i, outcome := range outcomes {
 		executes[i].outcome = outcome
 	}

@@ -46,6 +46,8 @@ func (r *interceptRun) encodeCopyRow(row []byte, number int) *sqlstate.Error {
 func (r *interceptRun) encodeCopyText(row []byte, number int) *sqlstate.Error {
 	c := r.columns.rw.Copy
 	mark, quote := []byte(c.Mark), []byte(c.Quote)
+
+	// The cells of hidden columns are at the end of the row, and are cut off.
 	for range r.columns.unseen {
 		at := bytes.LastIndex(row, mark)
 		if at < 1 {
@@ -60,22 +62,27 @@ func (r *interceptRun) encodeCopyText(row []byte, number int) *sqlstate.Error {
 		}
 		row = append(row[:max(len(row)-1, 0)], '\n') // replaces the delimiter before the cell
 	}
+
+	// The other cells are replaced by their results.
 	for {
 		before, behind, found := bytes.Cut(row, mark)
 		r.out = append(r.out, before...)
 		if !found {
 			return nil
 		}
+
 		cell := digits(behind)
 		row = behind[len(cell):]
 		if len(cell) <= sqlrewrite.CellNumber { // no cell: a value contains the statement's text
 			r.out = append(append(r.out, mark...), cell...)
 			continue
 		}
+
 		which, e := r.readCell(cell, number)
 		if e != nil {
 			return e
 		}
+
 		value := r.result(which).value(r.columns.rw.Intercepted[which].Result, 0)
 		switch {
 		case value == nil && c.CSV && bytes.HasSuffix(before, quote):
@@ -101,10 +108,12 @@ func (r *interceptRun) readCell(digits []byte, number int) (which int, e *sqlsta
 	if len(digits) < sqlrewrite.CellNumber {
 		return 0, errNoCell
 	}
+
 	n, err := strconv.ParseUint(string(digits[:sqlrewrite.CellNumber]), 16, 16)
 	if err != nil || int(n) >= len(r.args) {
 		return 0, errNoCell
 	}
+
 	array, err := hex.AppendDecode(nil, digits[sqlrewrite.CellNumber:])
 	if err != nil {
 		return 0, errNoCell
@@ -125,6 +134,7 @@ func (r *interceptRun) encodeCopyBinary(row []byte, number int) *sqlstate.Error 
 		r.out = append(r.out, row[:min(head, len(row))]...)
 		row = row[min(head, len(row)):]
 	}
+
 	if len(row) < 2 {
 		return errNoCell
 	}
@@ -133,6 +143,7 @@ func (r *interceptRun) encodeCopyBinary(row []byte, number int) *sqlstate.Error 
 		r.out = append(r.out, row...)
 		return nil
 	}
+
 	r.out = binary.BigEndian.AppendUint16(r.out, uint16(n-r.columns.unseen))
 	for rest := row[2:]; n > 0; n-- {
 		field, more, ok := cutField(rest)
@@ -140,11 +151,13 @@ func (r *interceptRun) encodeCopyBinary(row []byte, number int) *sqlstate.Error 
 			return errNoCell
 		}
 		rest = more
+
 		cell, ok := bytes.CutPrefix(field[4:], []byte(r.columns.rw.Copy.Mark))
 		if !ok {
 			r.out = append(r.out, field...)
 			continue
 		}
+
 		which, e := r.readCell(cell, number)
 		if e != nil {
 			return e

@@ -74,6 +74,7 @@ func (u *upstream) askCatalog(
 			tables = append(tables, i)
 		}
 	}
+
 	row, err := u.query("SELECT " + strings.Join(columns, ", "))
 	if err != nil || len(row) != len(columns) {
 		return nil, false, err
@@ -125,6 +126,7 @@ func (n usage) check() string {
 	for _, name := range distinct(n.types) {
 		found = append(found, `pg_catalog.to_regtype('"`+name+`"')::pg_catalog.oid`)
 	}
+
 	for kind, names := range [][]string{n.functions, n.operators} {
 		for _, name := range distinct(names) {
 			for types := range strings.FieldsSeq(cmp.Or(signatures[name], signatures[""])) {
@@ -133,6 +135,7 @@ func (n usage) check() string {
 			}
 		}
 	}
+
 	if len(n.functions) > 0 {
 		found = append(found, "(SELECT oid FROM pg_catalog.pg_proc WHERE proname OPERATOR(pg_catalog.=) ANY ('{"+
 			strings.Join(distinct(n.functions), ",")+"}') AND pg_catalog.oidge(oid, '16384') LIMIT 1)")
@@ -140,6 +143,7 @@ func (n usage) check() string {
 	if n.casts {
 		found = append(found, userCast)
 	}
+
 	return "pg_catalog.oidlt(GREATEST(" + strings.Join(found, ", ") +
 		", CASE WHEN pg_catalog.textne(pg_catalog.current_setting('transaction_isolation'), 'read committed') " +
 		"THEN GREATEST(" + strings.Join(recent, ", ") + ") END), '16384')"

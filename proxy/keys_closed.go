@@ -271,6 +271,7 @@ func (q closedQuery) constants(all []*sqlrewrite.Closed) (constants []*sqlrewrit
 	if len(all) == 0 {
 		return nil, nil
 	}
+
 	columns := make([]string, len(all))
 	for i, c := range all {
 		columns[i] = "pg_catalog.num_nulls(" + c.SQL() + ")" // for a constant, the plan has only a digit

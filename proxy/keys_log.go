@@ -26,6 +26,7 @@ func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selection, ranges []sqlrewri
 	if !large && !v.Grows {
 		return
 	}
+
 	statement := ""
 	for i := range s.of.rw.Values {
 		statement += s.of.rw.Values[i].Near

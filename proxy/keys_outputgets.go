@@ -123,6 +123,7 @@ func (l *lateGets) fields(
 	if len(body) < 2 {
 		return errNoRoomForRow
 	}
+
 	n, rest := int(binary.BigEndian.Uint16(body)), body[2:]
 	for i := range n {
 		field, more, ok := cutField(rest)
@@ -130,10 +131,13 @@ func (l *lateGets) fields(
 			return errNoRoomForRow
 		}
 		rest = more
+
 		value, found := field[4:], int32(binary.BigEndian.Uint32(field)) >= 0
+		// A negative column counts from the end of the row.
 		if found && (slices.Contains(l.columns, i) || slices.Contains(l.columns, i-n)) {
 			value, found, e = getEncoded(p, g, value) // text is the same in both formats
 		}
+
 		if e != nil {
 			return &sqlstate.Error{
 				State:   e.State,
@@ -142,6 +146,7 @@ func (l *lateGets) fields(
 				Hint:    "Reconnect, and run the statement again without changing client_encoding between Bind and Execute.",
 			}
 		}
+
 		yield(value, !found)
 	}
 	return nil
@@ -168,9 +173,11 @@ func (r *responses) completeRow(l *lateGets) {
 		r.fail(errSlowRows)
 		return
 	}
+
 	if picture != nil && r.s.OnLoop() { // all changes since the picture may be versions of a key in this row
 		r.s.Work(versionWork * int(min(r.s.shared.cfg.Table.Revision()-l.revision, netloop.TurnWork)))
 	}
+
 	size := pgwire.HeaderSize + 2
 	e := l.fields(picture, &r.settings, r.body, func(value []byte, _ bool) { size += 4 + len(value) })
 	if e != nil || size > math.MaxInt32 {
@@ -178,6 +185,8 @@ func (r *responses) completeRow(l *lateGets) {
 		return
 	}
 	r.s.Work(valueWork*len(l.columns) + size)
+
+	// A row that fits neither in a buffer nor in the budget is built in a temporary file.
 	var row []byte
 	memory := reserved{of: &r.s.shared.memory}
 	defer memory.set(0)
@@ -200,6 +209,7 @@ func (r *responses) completeRow(l *lateGets) {
 		defer func() { _ = unix.Munmap(mapped) }() // it fails only for an invalid mapping
 		row = mapped
 	}
+
 	row = append(binary.BigEndian.AppendUint32(append(row[:0], pgwire.DataRow), uint32(size-1)), r.body[:2]...)
 	_ = l.fields(picture, &r.settings, r.body, func(value []byte, null bool) { // the first pass has found no error
 		if null {
@@ -208,6 +218,7 @@ func (r *responses) completeRow(l *lateGets) {
 			row = pgwire.AppendValue(row, value)
 		}
 	})
+
 	runtime.KeepAlive(picture)
 	r.s.tally.gets += uint32(len(l.columns))
 	r.stream(row)
@@ -247,11 +258,13 @@ func mapTemporary(dir string, size int) ([]byte, error) {
 	if err != nil || disk.Bavail*uint64(disk.Bsize) < uint64(size)+diskReserve {
 		return nil, cmp.Or[error](err, unix.ENOSPC)
 	}
+
 	f, err := os.CreateTemp(dir, "row")
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
+
 	// Without its blocks, a write to the mapping would crash the process if the disk is full.
 	if err := errors.Join(os.Remove(f.Name()), unix.Fallocate(int(f.Fd()), 0, 0, int64(size))); err != nil {
 		return nil, err

@@ -71,6 +71,7 @@ func (ts *terms) sum(of [2]*sqlrewrite.Term) (sum int64) {
 	if of[0] == nil {
 		return math.MaxInt64
 	}
+
 	for _, t := range of {
 		if t == nil {
 			continue
@@ -118,9 +119,11 @@ func (ts *terms) parameter(t *sqlrewrite.Term) (value []byte, ok bool) {
 	if ts.m == nil || n > len(ts.m.Values) {
 		return nil, false
 	}
+
 	if n <= len(ts.declared) && ts.declared[n-1] != 0 && ts.declared[n-1] != 705 { // unknown
 		oid = ts.declared[n-1]
 	}
+
 	isText := func(oid uint32) bool { return oid == oidText || oid == oidVarchar }
 	value, format := argument(&t.Arg, ts.m)
 	switch {

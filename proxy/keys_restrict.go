@@ -48,6 +48,7 @@ func (c *calls) selectKeys(values []sqlrewrite.Value, late bool, s *selection) e
 	if c.s.shared.cfg.Table.Bytes() <= smallTable {
 		return nil
 	}
+
 	s.collectAll(values, late)
 
 	// Terms such as current_user may make the keys few. Without them, the server is usually asked only once.
@@ -100,9 +101,11 @@ func (c *calls) askServer(s *selection) error {
 	if !s.computes && !s.compares {
 		return nil
 	}
+
 	if len(s.asked) > 2*maxAsked { // a query has a limited number of columns
 		return nil
 	}
+
 	c.s.LeaveLoop()
 	results, builtIn, err := c.up.askCatalog(&c.catalog, s.usage, s.asked)
 	switch db := &c.catalog; {
@@ -133,15 +136,18 @@ func (s *selection) collect(k *sqlrewrite.Keys, compared bool) {
 	for _, of := range k.Of {
 		s.collect(of, compared)
 	}
+
 	if k.Closed != nil && !s.evaluates {
 		return
 	}
+
 	if k.Closed != nil {
 		s.computes, s.collations = true, s.collations || compared
 	}
 	if k.CollateC || (k.Page != nil && k.Page.CollateC) {
 		s.collateC = true
 	}
+
 	if k.Page != nil && k.Page.Sorted {
 		s.compares, s.operators, s.types = true, append(s.operators, "<"), append(s.types, "text", "varchar")
 	}
@@ -151,6 +157,7 @@ func (s *selection) collect(k *sqlrewrite.Keys, compared bool) {
 			s.functions = append(s.functions, "starts_with")
 		}
 	}
+
 	if t := k.Template; t != nil {
 		s.computes, s.collations, s.types = true, s.collations || compared, append(s.types, t.Types...)
 		for _, name := range t.Functions {
@@ -180,10 +187,12 @@ func (c *calls) rowsNeeded(v *sqlrewrite.Value, s *selection) int64 {
 	if v.Keys == nil || v.Keys.Page == nil || s.catalog == nil {
 		return s.sum(v.First)
 	}
+
 	page, sorted := v.Keys.Page, s.catalog.ordered
 	if page.CollateC {
 		sorted = s.hasBuiltInC()
 	}
+
 	if (page.Sorted && !sorted) ||
 		!v.Keys.Exact(s.catalog.ordered, func(k *sqlrewrite.Keys) ([]string, bool) { return c.textsOf(k, s) }) {
 		return math.MaxInt64
@@ -235,6 +244,7 @@ func (c *calls) comparedWith(k *sqlrewrite.Keys, m *pgwire.BindMessage, types []
 		if m == nil || n > len(m.Values) {
 			return nil, false
 		}
+
 		declared := uint32(0)
 		if n <= len(types) {
 			declared = types[n-1]
@@ -247,11 +257,13 @@ func (c *calls) comparedWith(k *sqlrewrite.Keys, m *pgwire.BindMessage, types []
 		case oidTextArray, oidVarcharArray:
 			ok = k.Array
 		}
+
 		mayBeForeign := c.up.settings.foreignEncoding != "" || c.up.settingsStale
 		if !ok || (mayBeForeign && !charset.IsASCII(value)) {
 			return nil, false
 		}
 	}
+
 	if value == nil {
 		return nil, true
 	}

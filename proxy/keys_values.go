@@ -48,6 +48,7 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 	if m != nil {
 		params, types = m.Values, ex.of.types
 	}
+
 	var keys *selection // nil if the statement only has single values
 	if !onlySingleValues(rw) {
 		keys = &selection{terms: terms{m: m, declared: types}, of: ex.of, statement: ex.statement}
@@ -55,14 +56,17 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 			return nil, err
 		}
 	}
+
 	changes, err := c.awaitChanges(rw.Values, m, types)
 	if err != nil {
 		return nil, err
 	}
+
 	if len(rw.Values) > 1 {
 		c.beginMoment()
 		defer c.endMoment()
 	}
+
 	out, store, size := slices.Grow(c.values.values[:0], len(rw.Values)), c.values.store[:0], 0
 	for i := range rw.Values {
 		var one []byte
@@ -81,6 +85,7 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 			c.s.LeaveLoop()
 			one, err = c.tableRows(v, keys, !rw.Procedure)
 		}
+
 		if err != nil {
 			return nil, err
 		}
@@ -93,6 +98,7 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 		}
 		out = append(out, one)
 	}
+
 	c.values = (valueMemory{out, store})
 	if max(size, cap(store)) > storeKept || cap(out) > valuesKept {
 		c.values = valueMemory{}
@@ -110,10 +116,12 @@ func (c *calls) awaitChanges(
 		if values[i].Kind != sqlrewrite.ValueChanges {
 			continue
 		}
+
 		one, err := c.changesSince(&values[i].Args, m, types)
 		if err != nil {
 			return nil, err
 		}
+
 		size += len(one)
 		if size > maxWholeTable {
 			return nil, errWholeTable("")
@@ -141,11 +149,13 @@ func (c *calls) prepareSelection(values []sqlrewrite.Value, late bool, s *select
 			restricted, s.casts = true, s.casts || hasTemplate(v.Keys)
 		}
 	}
+
 	if restricted && c.s.shared.cfg.Table.Bytes() > smallTable {
 		if err := c.up.askSettings(); err != nil {
 			return err
 		}
 	}
+
 	s.ascii = c.up.settings.foreignEncoding != "" || c.up.settingsStale
 	return c.selectKeys(values, late, s)
 }
@@ -209,6 +219,7 @@ func (c *calls) valueOf(
 			return nil, store, e
 		}
 	}
+
 	at := len(store)
 	store, found, err := c.read(store, v.Op, key)
 	if err != nil {
@@ -217,10 +228,12 @@ func (c *calls) valueOf(
 	if !found {
 		return nil, store, nil
 	}
+
 	value = store[at:len(store):len(store)]
 	if value == nil {
 		value = []byte{}
 	}
+
 	if err := c.up.settingsFor(value); err != nil {
 		return nil, store, err
 	}
@@ -238,11 +251,13 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 	if v.Kind == sqlrewrite.ValueRows {
 		open, shut = '[', ']'
 	}
+
 	out, ranges, keys := []byte{open}, c.rangesFor(v.Keys, s), int64(0)
 	l, err := c.listRanges(ranges)
 	if err != nil {
 		return nil, err
 	}
+
 	for most := c.rowsNeeded(v, s); l.ok && keys < most; l.advance() {
 		keys++
 		if len(out) > 1 {
@@ -256,6 +271,7 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 			out = jsonline.AppendText(out, l.key, ascii)
 			out = jsonline.AppendText(append(out, ':'), l.value, ascii)
 		}
+
 		if len(out) > maxWholeTable {
 			c.logManyKeys(v, s, ranges, len(out))
 			return nil, errWholeTable(s.reason(v, ranges))
@@ -264,6 +280,7 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 			return nil, errNoMemory
 		}
 	}
+
 	c.s.shared.counters.tableBytes.Add(uint64(len(out)))
 	c.logManyKeys(v, s, ranges, len(out))
 	if len(out) > manyKeys && mayAsk {

@@ -42,6 +42,7 @@ func (s *session) holdTable(src *source, asList bool) error {
 	if err != nil {
 		return err
 	}
+
 	if asList {
 		var next func() (key, value []byte, ok bool)
 		if p != nil {
@@ -54,6 +55,7 @@ func (s *session) holdTable(src *source, asList bool) error {
 		}
 		src.next.Store(&next)
 	}
+
 	src.from = from
 	s.holdPicture(src, p)
 	return nil
@@ -113,19 +115,24 @@ type oldTables struct {
 	memory  reserved
 }
 
+// enter adds a source to the budget, and cuts off the sources of the oldest generations until the rest fits.
 func (o *oldTables) enter(s *source) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	if s.from.number >= o.newest.number && s.from != o.newest {
 		if len(o.sources[o.newest]) == 0 {
 			delete(o.sources, o.newest)
 		}
 		o.newest = s.from
 	}
+
 	if o.sources[s.from] == nil {
 		o.sources[s.from] = map[*source]struct{}{}
 	}
 	o.sources[s.from][s] = struct{}{}
+
+	// Each round removes an old generation. Without any, the size is 0, which always fits.
 	for !o.memory.reserve(o.size()) {
 		oldest := o.newest
 		for g := range o.sources {

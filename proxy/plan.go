@@ -35,17 +35,20 @@ func (pl *planner) program(text []byte) *program {
 		p.text.Raw() == string(text) {
 		return p
 	}
+
 	encoding := ""
 	if foreign {
 		encoding = pl.up.settings.foreignEncoding
 	}
 	p := pl.cached(text, encoding, o)
+
 	if p.setting {
 		pl.calls.useSettings()
 	}
 	if p.leavesOnCommit {
 		pl.s.tx.writes.expectCall()
 	}
+
 	if !foreign && !p.setting && len(text) <= shortText { // short, because every session keeps one
 		pl.last = p
 	}
@@ -68,6 +71,7 @@ func (pl *planner) cached(text []byte, encoding string, o sqlrewrite.Options) *p
 	if p := sh.plans.find(text, encoding, &o); p != nil {
 		return p
 	}
+
 	pl.s.LeaveLoop() // the conversion may take long
 	p := pl.create(querytext.New(string(text), encoding), o)
 	if !p.interrupted {
@@ -99,6 +103,7 @@ func (pl *planner) declaredProgram(text []byte, declared []uint32) *program {
 	if len(prog.limits) == 0 {
 		return prog
 	}
+
 	o := prog.options
 	o.Integers = integersAmong(prog.limits, declared)
 	if o.Integers == nil {
@@ -126,6 +131,7 @@ func (pl *planner) onServer(p *program) *program {
 	if q := p.server.Load(); q != nil {
 		return q
 	}
+
 	o := p.options
 	o.OnServer = true
 	q := pl.create(p.text, o)
@@ -176,12 +182,14 @@ func (pl *planner) plan(text querytext.Text, o sqlrewrite.Options) (plan *sqlrew
 		plan, _ := text.Parse(context.Background(), parse, o)
 		return plan, nil
 	}
+
 	pl.s.LeaveLoop()
 	w := pl.calls.wait
 	w.begin()
 	defer w.ended()
 	w.needsClient = true
 	defer func() { w.needsClient = false }()
+
 	ctx := w.context()
 	planned := make(chan func() *sqlrewrite.Plan, 1)
 	go func() {
@@ -195,6 +203,7 @@ func (pl *planner) plan(text querytext.Text, o sqlrewrite.Options) (plan *sqlrew
 		plan, _ := text.Parse(ctx, parse, o)
 		planned <- func() *sqlrewrite.Plan { return plan }
 	}()
+
 	e = w.limited(pl.s.shared.planLimit, func(ctx context.Context) *sqlstate.Error {
 		select {
 		case get := <-planned:
@@ -264,6 +273,7 @@ func (c *planCache) find(text []byte, encoding string, o *sqlrewrite.Options) *p
 	c.mu.RLock()
 	e := c.entries[planKey{string(text), encoding, o.StandardConformingStrings, o.ServerVersion, integers}]
 	c.mu.RUnlock()
+
 	if e == nil {
 		return nil
 	}
@@ -281,11 +291,13 @@ func (c *planCache) put(p *program) {
 	if e.cost > c.limit/4 {
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if _, ok := c.entries[key]; ok {
 		return
 	}
+
 	for c.bytes+e.cost > c.limit {
 		c.evict()
 	}

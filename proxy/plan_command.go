@@ -43,6 +43,7 @@ func (sh *shared) compileCommand(t *statement, c *sqlrewrite.Command) {
 		}
 		return
 	}
+
 	m := pgproto3.NoticeResponse{
 		Severity: "NOTICE", SeverityUnlocalized: "NOTICE", Code: "00000",
 		Message: `extension "raftable" is not needed: raftproxy answers the calls of raftable()`,

@@ -185,6 +185,7 @@ func compile(text querytext.Text, plan *sqlrewrite.Plan, o sqlrewrite.Options, s
 		st := &plan.Statements[i]
 		t := statement{Statement: *st}
 		p.parameters = p.parameters || st.FirstParam > 0
+
 		switch st.Class {
 		case sqlrewrite.ClassNone, sqlrewrite.ClassStored:
 			p.fromTable = false
@@ -218,11 +219,13 @@ func compile(text querytext.Text, plan *sqlrewrite.Plan, o sqlrewrite.Options, s
 			serverMayRun := st.Refusal.State == sqlstate.FeatureNotSupported && st.End > st.Start
 			p.fromTable = p.fromTable && !serverMayRun
 		}
+
 		if st.Class != sqlrewrite.ClassNone && st.Class != sqlrewrite.ClassStored {
 			p.forward = false
 		}
 		p.statements = append(p.statements, t)
 	}
+
 	if p.forward {
 		p.setting = true // if it mentions raftable without a call, it may change a setting
 	}
@@ -234,6 +237,7 @@ func compile(text querytext.Text, plan *sqlrewrite.Plan, o sqlrewrite.Options, s
 				"Call raftable() in a separate statement, and pass the result to this statement as a parameter.",
 		}
 	}
+
 	p.newer = plan.Newer
 	p.leavesOnCommit = p.mayLeaveOnCommit()
 	return p
@@ -289,6 +293,7 @@ func (st *tableQuery) appendRowDesc(dst []byte, formats []int16, g *textSettings
 	if g.foreignEncoding != "" {
 		desc, offsets = st.describe(g)
 	}
+
 	at := len(dst)
 	dst = append(dst, desc...)
 	for i, off := range offsets {

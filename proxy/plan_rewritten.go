@@ -38,14 +38,17 @@ func newRewritten(text querytext.Text, t *statement, declared []uint32) *rewritt
 		params:    max(t.MaxParam, len(declared)),
 		types:     declared,
 	}
+
 	r.first = r.params + 1
 	if r.params+len(r.rw.Values) > maxValues {
 		r.rw = r.rw.WithLiterals()
 	}
+
 	r.prepares = r.rw.Prepares != ""
 	if r.prepares {
 		r.params, r.first = len(declared), t.MaxParam+1
 	}
+
 	if len(r.rw.Intercepted) > 0 && r.rw.Declares == "" {
 		r.columns = &columns{rw: r.rw, unseen: r.unseen()}
 	} else if !r.rw.Literals {
@@ -103,6 +106,7 @@ func (r *rewritten) parseMessage(name string, g *textSettings) ([]byte, *sqlstat
 	if e != nil {
 		return nil, e
 	}
+
 	types := r.types
 	if r.bound() && len(r.rw.Values) > 0 {
 		types = append(append([]uint32{}, types...), make([]uint32, r.params-len(types))...)
@@ -138,6 +142,7 @@ func (r *rewritten) mapError(body []byte) []byte {
 	code, position := e.State, e.Position
 	detail, message := r.withoutValues(r.countArguments(code, e.Detail)), r.countColumns(code, e.Message)
 	message, position = r.text.MapError(r.rw, r.values(), code, message, position)
+
 	out := make([]byte, 0, len(body))
 	for _, f := range pgwire.Fields(body) {
 		switch f[0] {

@@ -225,6 +225,7 @@ func (ns *names) putPortal(name string, made portal, size int) {
 		ns.portals = map[string]portal{}
 	}
 	ns.portals[name] = made
+
 	if name == "" {
 		ns.dropUnnamedPortal(false)
 	} else if made.counted {

@@ -116,6 +116,7 @@ func (ex *extended) nameStatement(name string, p *prepared) error {
 		ex.names.putUnconfirmed(name, p)
 		return nil
 	}
+
 	state, err := ex.up.awaitResponses()
 	if err == nil && state == serverIdle && p.confirmed {
 		ex.names.putStatement(name, p)

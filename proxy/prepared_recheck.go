@@ -27,14 +27,17 @@ func (pl *planner) recheckIfDue(byProtocol bool) error {
 	if r.checks != singleChecks+1 {
 		return nil
 	}
+
 	digests, err := pl.up.preparedDigests()
 	if err != nil || len(digests) == 0 {
 		return err
 	}
+
 	r.renamed = byProtocol && digests[internalName] == ""
 	if r.renamed {
 		return nil
 	}
+
 	for name, digest := range digests {
 		p := pl.names.stmts[name]
 		if p == nil || p.rewritten == nil {

@@ -76,10 +76,12 @@ func (pl *planner) resolve(prog *program, t *statement) (*statement, error) {
 	if t.Fetches != "" {
 		return pl.resolveFetch(t), nil
 	}
+
 	e := prog.executionAt(t.Start)
 	if e == nil {
 		return t, nil
 	}
+
 	p := pl.names.stmts[e.Name]
 	// If p.execution is prog, the statement executes itself, which PostgreSQL reports as an error.
 	if p == nil || p.rewritten == nil || p.execution == prog {
@@ -88,6 +90,7 @@ func (pl *planner) resolve(prog *program, t *statement) (*statement, error) {
 	if who, err := pl.sqlOwner(e.Name, p, false); who != ownerProxy || err != nil {
 		return t, err
 	}
+
 	c := *t
 	switch rw := p.rewritten.rw; {
 	case len(rw.Intercepted) > 0 && (e.Into || e.Analyze):
@@ -154,10 +157,12 @@ func (pl *planner) resolveFetch(t *statement) *statement {
 	if e != nil {
 		return t
 	}
+
 	o := pl.names.portal(name)
 	if o.rewritten == nil || !o.rewritten.intercepts() {
 		return t
 	}
+
 	c := *t
 	c.Rewrite = sqlrewrite.Unchanged(t.Start, t.End)
 	c.Rewrite.Intercepted = o.rewritten.rw.Intercepted
@@ -182,6 +187,7 @@ func (pl *planner) findFetches() error {
 	if err != nil {
 		return err
 	}
+
 	for ; len(found) > 1; found = found[2:] {
 		name := nameOf(found[0])
 		prog := pl.program(found[1])
@@ -192,6 +198,7 @@ func (pl *planner) findFetches() error {
 		if pl.names.stmts[name] != nil || len(prog.statements) != 1 || prog.statements[0].Fetches == "" {
 			continue
 		}
+
 		t := prog.statements[0]
 		t.Rewrite = sqlrewrite.Unchanged(0, prog.text.Len())
 		pl.names.putStatement(name, &prepared{
@@ -209,6 +216,7 @@ func (pl *planner) mayBeFetch(typ byte, body []byte) bool {
 	if pl.names.fetchesKnown {
 		return false
 	}
+
 	name, ok := []byte(nil), false
 	switch typ {
 	case pgwire.Bind:
@@ -232,6 +240,7 @@ func (pl *planner) blockReads(text []byte) bool {
 	if !containsFold(text, "do") {
 		return false
 	}
+
 	setting := pl.names.interceptedPortals()
 	for i, name := range setting {
 		if utf, e := pl.up.settings.toUTF8([]byte(name)); e == nil {
@@ -282,13 +291,16 @@ func (pl *planner) sqlOwner(name string, p *prepared, byProtocol bool) (owner, e
 	if pl.s.txFailed() {
 		return ownerProxy, nil // the failed transaction accepts neither queries nor the statement
 	}
+
 	drops := pl.s.pending.drops
 	if err := pl.recheckIfDue(byProtocol); err != nil || p.drops == drops {
 		return ownerProxy, err
 	}
+
 	if byProtocol && pl.recheck.renamed {
 		return ownerUnknown, nil
 	}
+
 	texts, err := pl.up.preparedText(name, byProtocol)
 	switch {
 	case err != nil:
@@ -296,12 +308,14 @@ func (pl *planner) sqlOwner(name string, p *prepared, byProtocol bool) (owner, e
 	case len(texts) == 0:
 		return ownerUnknown, nil
 	}
+
 	// The server may return other bytes for the same character.
 	utf, e := pl.up.settings.toUTF8(texts[0])
 	if (e == nil && p.rewritten.hasText(utf, "")) || p.rewritten.hasText(texts[0], pl.up.settings.foreignEncoding) {
 		p.drops = drops
 		return ownerProxy, nil
 	}
+
 	pl.names.dropStatement(name)
 	return ownerServer, nil
 }
@@ -316,6 +330,7 @@ func (pl *planner) protocolOwner(raw []byte, p *prepared) (owner, error) {
 	if who != ownerUnknown || err != nil {
 		return who, err
 	}
+
 	drops := pl.s.pending.drops
 	pl.up.queue(pgwire.NewDescribe(pgwire.Statement, string(raw)), pgwire.Describe|quietAnswer, nil)
 	state, err := pl.up.awaitResponses()
@@ -323,6 +338,7 @@ func (pl *planner) protocolOwner(raw []byte, p *prepared) (owner, error) {
 		pl.names.dropStatement(name)
 		return ownerUnknown, err
 	}
+
 	p.drops = drops
 	return ownerProxy, nil
 }
@@ -362,6 +378,7 @@ func (pl *planner) rememberCursor(r *rewritten) {
 	if e != nil {
 		return // the server cannot have accepted this name
 	}
+
 	made, rw := *r, *r.rw
 	rw.Declares = ""
 	made.rw, made.columns, made.plain = &rw, &columns{rw: &rw}, nil

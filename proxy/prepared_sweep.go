@@ -71,6 +71,7 @@ func (pl *planner) reserveName(n int) error {
 	if x.memory.room(n) {
 		return nil
 	}
+
 	if x.namedBytes > 0 {
 		if err := pl.sweep(); err != nil {
 			return err
@@ -88,9 +89,11 @@ func (pl *planner) sweep() error {
 	if state, err := pl.up.awaitResponses(); err != nil || state != serverIdle || pl.s.txFailed() {
 		return err
 	}
+
 	// If the query fails, later statements must not fail in the same way.
 	defer func() { x.swept = sweepMark{bytes: x.namedBytes, drops: pl.s.pending.drops} }()
 	statements, portals, err := pl.up.missingNames(sendableNames(x.stmts, pl.up), sendableNames(x.portals, pl.up))
+
 	for _, name := range statements {
 		x.dropStatement(name)
 	}

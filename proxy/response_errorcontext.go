@@ -24,11 +24,13 @@ func (r *rewritten) withoutValues(said string) string {
 	if !r.bound() || len(r.rw.Values) == 0 {
 		return said
 	}
+
 	list := parameterValue.FindAllStringIndex(said, -1)
 	ours := len(list) - len(r.rw.Values)
 	if ours < r.first-1 || !strings.HasPrefix(said[list[ours][0]:], "$"+itoa(r.first)+" ") {
 		return said
 	}
+
 	switch end := said[list[len(list)-1][1]:]; {
 	case strings.Contains(end, "\n"):
 		return said

@@ -27,6 +27,7 @@ func (pool *serverPool) searchFor(st *startup.Packet, otherwise Target) (*search
 	replicates, _ := st.Replication()
 	q := &search{target: otherwise, steady: replicates || st.Parameter("application_name") == "pg_dump"}
 	text := st.Setting(targetSetting)
+
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	switch {
@@ -80,10 +81,12 @@ func (pool *serverPool) choose(q *search) *startup.Upstream {
 	const standby, primary, avoided, ranks = 0, 1, 2, 3
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
+
 	start, now := pool.next, time.Now()
 	if q.steady {
 		start = 0
 	}
+
 	best, bestRank := -1, 0
 	for n := range pool.all {
 		i := (start + n) % len(pool.all)
@@ -91,6 +94,7 @@ func (pool *serverPool) choose(q *search) *startup.Upstream {
 		if !q.suits(address, pool.roles) {
 			continue
 		}
+
 		rank := standby
 		if pool.roles.Servers[address] == RolePrimary {
 			rank = primary
@@ -102,6 +106,7 @@ func (pool *serverPool) choose(q *search) *startup.Upstream {
 			best, bestRank = i, rank
 		}
 	}
+
 	if best < 0 {
 		return nil
 	}

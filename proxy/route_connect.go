@@ -36,6 +36,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 	if u := s.servers.single(); u != nil {
 		return s.connectSingle(st, u, deadline)
 	}
+
 	var failed error
 	for {
 		roles, changed := s.servers.current()
@@ -49,6 +50,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 				c.Close()
 				c, refusal, err = s.attempt(st, q, u, deadline)
 			}
+
 			roles, _ = s.servers.current()
 			switch {
 			case errors.Is(err, startup.ErrLeft):
@@ -64,6 +66,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 			default:
 				return c, pinned(u, c), nil // the login forwards the error
 			}
+
 			q.fail(u)
 			if !errors.Is(err, errUnsuited) && time.Now().Before(deadline) {
 				s.servers.avoid(u)
@@ -72,6 +75,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 				wait = 0
 			}
 		}
+
 		left := time.Until(deadline)
 		if left <= 0 || (roles.CutOff && wait > 0) {
 			return nil, nil, errNoServer(q, roles, failed)
@@ -79,6 +83,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 		if hungUp(st) {
 			return nil, nil, startup.ErrLeft
 		}
+
 		select {
 		case <-changed:
 		case <-s.ctx.Done():
@@ -110,6 +115,7 @@ func (s *Server) connectSingle(
 func (s *Server) attempt(
 	st *startup.Packet, q *search, u *startup.Upstream, deadline time.Time,
 ) (c net.Conn, refusal *sqlstate.Error, err error) {
+	// The watcher cancels ctx if the attempt must be abandoned. Its reason then replaces the error of the connection.
 	ctx, cancel := context.WithCancelCause(s.ctx)
 	watched := make(chan struct{})
 	go func() {
@@ -123,17 +129,20 @@ func (s *Server) attempt(
 		cancel(nil)
 		<-watched
 	}()
+
 	to := *u
 	to.Context = ctx
 	server, err := to.Dial(s.access.Load(), deadline)
 	if err != nil || st == nil {
 		return server, nil, err
 	}
+
 	stop := context.AfterFunc(ctx, func() { server.Close() })
 	err = st.Send(server, deadline)
 	if err == nil {
 		refusal, err = st.AwaitAnswer(server)
 	}
+
 	if !stop() {
 		err = ctx.Err()
 	}
@@ -152,6 +161,7 @@ func (s *Server) watchAttempt(ctx context.Context, st *startup.Packet, q *search
 	defer check.Stop()
 	for {
 		roles, changed := s.servers.current()
+
 		at := roles.Checked[u.Address]
 		moved := u.At != "" && at != "" && at != u.At
 		if !q.suits(u.Address, roles) || moved {
@@ -160,6 +170,7 @@ func (s *Server) watchAttempt(ctx context.Context, st *startup.Packet, q *search
 		if time.Since(began) >= s.servers.patience && q.hasUntried(u, roles) {
 			return errSilent
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil

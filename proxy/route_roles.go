@@ -104,6 +104,7 @@ func newServerPool(upstream string, template startup.Upstream) (*serverPool, err
 		template: template, patience: answerPatience, avoidFor: avoidTime,
 		roles: Roles{Reason: "No server has responded yet."}, avoided: map[string]time.Time{}, changed: make(chan struct{}),
 	}
+
 	for address := range strings.SplitSeq(upstream, ",") {
 		u, err := v.newServer(strings.TrimSpace(address), "")
 		if err != nil {
@@ -158,6 +159,7 @@ func (pool *serverPool) roleOf(server *startup.Upstream) (role Role, moved bool)
 		(server.Started != 0 && server.Started == pool.roles.Started[server.Address]) {
 		return role, false
 	}
+
 	for _, u := range pool.all {
 		if u.At == server.At {
 			return pool.roles.Servers[u.Address], false
@@ -184,10 +186,12 @@ func (pool *serverPool) mustEnd(sess *session) *ending {
 	if len(pool.all) == 1 && pool.all[0].Address == sess.server.Address {
 		return nil
 	}
+
 	role, moved := pool.roleOf(sess.server)
 	hasPrimary := slices.ContainsFunc(pool.all, func(u *startup.Upstream) bool {
 		return pool.roles.Servers[u.Address] == RolePrimary
 	})
+
 	var because, hint string
 	switch wantsPrimary := sess.target == TargetPrimary; {
 	case wantsPrimary && role != RolePrimary && hasPrimary:
@@ -226,6 +230,7 @@ func (s *Server) SetRoles(r Roles) {
 			all = append(all, u)
 		}
 	}
+
 	wasDraining := v.roles.Draining
 	v.all, v.roles = all, r
 	close(v.changed)
@@ -288,17 +293,20 @@ func (s *session) leaveServer(why *ending) {
 	if why.hint != "" {
 		e.Hint = "Reconnect. " + why.hint
 	}
+
 	if !s.pending.drained() {
 		e.Detail = "A statement was running. It may or may not have taken effect."
 		if s.target == TargetPrimary {
 			e.Detail = "A statement was running. " +
 				"If it was a COMMIT, the transaction may have been committed on the old primary only."
 		}
+
 		s.tx.abandon(why.because) // the new primary may lack the transaction
 		if why.mayReach {
 			s.cancel.stop(why.because)
 		}
 	}
+
 	s.shared.observeError(e)
 	s.down.end(e)
 	s.abort()

@@ -35,6 +35,7 @@ const listWait = 2 * time.Second
 func (s *Server) ListSessions() []SessionStatus {
 	all := s.allSessions()
 	slices.SortFunc(all, func(a, b *session) int { return cmp.Compare(a.began, b.began) })
+
 	type details struct {
 		index       int
 		application string
@@ -45,6 +46,7 @@ func (s *Server) ListSessions() []SessionStatus {
 		list[i] = sess.status()
 		go sess.Do(func() { answers <- details{i, sess.application, sess.backendPID()} })
 	}
+
 	deadline := time.After(listWait)
 	for range all {
 		select {
@@ -110,6 +112,7 @@ func withAddress(name, address string) string {
 	if name == "" {
 		return address
 	}
+
 	suffix := " - " + address
 	room := maxName - len(suffix)
 	for i := range len(name) {

@@ -68,14 +68,17 @@ func (sh *shared) unreachable(err error, log *zerolog.Logger) *sqlstate.Error {
 		sh.logLimiter.Pass("unreachable", log.Error()).Str("detail", e.Detail).Msg(e.Message)
 		return e
 	}
+
 	sh.logLimiter.Pass("unreachable", log.Error()).Err(err).Str("upstream", sh.cfg.Upstream).
 		Msg("cannot connect to PostgreSQL")
+
 	e := &sqlstate.Error{
 		State:   sqlstate.CannotConnectNow,
 		Message: "raftproxy could not connect to PostgreSQL at " + sh.cfg.Upstream,
 		Detail:  err.Error(),
 		Hint:    "Check that this PostgreSQL server is running, and that raftproxy's upstream setting is correct.",
 	}
+
 	var failed *startup.TLSError
 	if errors.As(err, &failed) {
 		e.Hint = "Check the SSL settings of this PostgreSQL server and the upstream-tls settings of raftproxy."

@@ -60,6 +60,7 @@ func (sh *shared) cancelRequest(req *startup.Packet) {
 		_ = req.Conn.SetReadDeadline(time.Unix(1, 0))
 		<-gone
 	}()
+
 	if sess := sh.cancels.find(req.CancelKey); sess != nil {
 		sh.cancelSession(ctx, sess, req.Raw)
 		return
@@ -68,6 +69,7 @@ func (sh *shared) cancelRequest(req *startup.Packet) {
 	if relay := sh.cfg.RelayCancel; relay != nil && relay(sh.ctx, req.CancelKey) {
 		return
 	}
+
 	var all sync.WaitGroup
 	for _, u := range sh.servers.answering() { // only the server that has issued the key executes the request
 		all.Go(func() { sh.forwardCancel(ctx, u, req.Raw) })
@@ -114,12 +116,15 @@ func (r *cancelRegistry) send(ctx context.Context, to *startup.Upstream, raw []b
 		return true, err
 	}
 	defer server.Close()
+
 	if err := server.SetDeadline(deadline); err != nil {
 		return true, err
 	}
 	if _, err := server.Write(raw); err != nil {
 		return true, err
 	}
+
+	// The server closes the connection when it has executed the request. From here on, it may still do so after an error.
 	if err := server.SetDeadline(time.Time{}); err != nil {
 		return false, err
 	}

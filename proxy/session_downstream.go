@@ -31,6 +31,7 @@ func (d *downstream) forward(b []byte, whole bool) error {
 		d.acquire()
 		d.half = true
 	}
+
 	err := d.s.Client.Write(b)
 	if err != nil && d.s.requests.busy && int(d.undelivered)+len(b) < serverBuffer {
 		d.undelivered, err = d.undelivered+int32(len(b)), nil
@@ -41,6 +42,7 @@ func (d *downstream) forward(b []byte, whole bool) error {
 			d.s.abort()
 		}
 	}
+
 	if err == nil && whole {
 		d.forwarded()
 	}

@@ -133,6 +133,7 @@ func (ts *textSettings) withHint(body []byte, unseen string) []byte {
 	if !slices.ContainsFunc(fields, func(f string) bool { return f[0] == pgwire.FieldHint }) {
 		fields = append(fields, "H") // PostgreSQL 19 sends none for an unknown name
 	}
+
 	var out []byte
 	for _, f := range fields {
 		if f[0] == pgwire.FieldHint {

@@ -24,6 +24,7 @@ func (st *Packet) RemoveSetting(name string) bool {
 	if st.Setting(name) == "" {
 		return false
 	}
+
 	raw := slices.Clone(st.Raw[:8])
 	for key, value := range st.parameters {
 		if key == "options" {
@@ -37,6 +38,7 @@ func (st *Packet) RemoveSetting(name string) bool {
 			raw = append(raw, key+"\x00"+value+"\x00"...)
 		}
 	}
+
 	st.Raw = append(raw, 0)
 	binary.BigEndian.PutUint32(st.Raw, uint32(len(st.Raw)))
 	return true
@@ -69,6 +71,7 @@ func cutSetting(words []string, name string) (last string, others []string) {
 			i++
 			word = words[i]
 		}
+
 		if key, value, _ := strings.Cut(word, "="); ok && strings.EqualFold(strings.ReplaceAll(key, "-", "_"), name) {
 			last = value
 		} else {

@@ -65,6 +65,7 @@ func ToUTF8(name string, b []byte) ([]byte, *sqlstate.Error) {
 	if e == nil {
 		return nil, errUnknown(name)
 	}
+
 	if out, ok := decodeText(name, e, b); ok {
 		return out, nil
 	}
@@ -82,6 +83,7 @@ func decodeText(name string, e encoding.Encoding, b []byte) (out []byte, ok bool
 		}
 		return out, !bytes.ContainsRune(out, utf8.RuneError)
 	}
+
 	if !supportsAll(name, b) {
 		return nil, false
 	}
@@ -102,6 +104,7 @@ func encodeText(name string, e encoding.Encoding, b []byte) (out []byte, ok bool
 		}
 		return out, true
 	}
+
 	if hasUnsupportedRunes(b) {
 		return nil, false
 	}
@@ -122,6 +125,7 @@ func FromUTF8(name string, b []byte) ([]byte, *sqlstate.Error) {
 	if e == nil {
 		return nil, errUnknown(name)
 	}
+
 	if out, ok := encodeText(name, e, b); ok {
 		return out, nil
 	}
@@ -149,6 +153,7 @@ func errNoEquivalent(name string, e encoding.Encoding, b []byte) *sqlstate.Error
 		}
 		b = b[n:]
 	}
+
 	message := "character with byte sequence"
 	for _, c := range bad {
 		message += fmt.Sprintf(" 0x%02x", c)

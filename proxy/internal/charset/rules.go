@@ -96,6 +96,7 @@ func supportsAll(name string, b []byte) bool {
 	if mismatches[name] == nil && name != "EUC_KR" {
 		return true
 	}
+
 	for len(b) > 0 {
 		n := min(characterLength(name, b), len(b))
 		if b[0] >= 0x80 && (n > 1 && !fitsEncoding(name, b[0], b[1]) || mismatches[name][string(b[:n])]) {

@@ -101,9 +101,11 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 	if what&unix.EPOLLPRI != 0 {
 		e.urgent = true
 	}
+
 	if e.feeding {
 		return p.release()
 	}
+
 	e.feeding = true
 	for full := 0; e.unread || e.woken; {
 		var n int
@@ -111,6 +113,7 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 		if e.woken {
 			e.woken = false
 			err = e.feeder.Feed(nil)
+
 		} else {
 			e.unread = false
 			var errno syscall.Errno
@@ -118,12 +121,14 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 			if n <= 0 {
 				n, err = 0, e.noData(errno)
 			}
+
 			if e.urgent {
 				// Linux skips the urgent byte, but first ends a read before it. If a signal is pending, that read even
 				// returns EAGAIN. So let epoll report the remaining data.
 				e.urgent = false
 				_ = e.updateEvents()
 			}
+
 			switch {
 			case e.filter != nil && (err == nil || err == io.EOF):
 				err = e.feedTLS(buf[:n], err)
@@ -131,25 +136,29 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 				err = e.feeder.Feed(buf[:n])
 			}
 		}
+
 		if err != nil {
 			p.LeaveLoop()
 			e.end(err)
 			return p.release()
 		}
+
 		// After a short read the socket is empty. Later data causes a new event, and so does the end of the stream, unless
 		// the loop has already reported it: then the end must be read now.
-		if n == len(buf) || n > 0 && e.peerClosed {
+		if n == len(buf) || (n > 0 && e.peerClosed) {
 			full++
 			if full > maxFullReads {
 				p.LeaveLoop()
 			}
 			e.unread = true
 		}
+
 		if p.loop == nil { // let the other end acquire the pair
 			p.mu.Unlock()
 			p.lock(nil)
 		}
 	}
+
 	e.feeding = false
 	return p.release()
 }
@@ -203,11 +212,13 @@ func (e *End) end(err error) {
 	if p.ended < 2 {
 		return // the other end may still use both sockets
 	}
+
 	for _, e := range []*End{&p.Client, &p.Server} {
 		e.loop.forget(&e.sock)
 		e.close()
 		e.blocked = false // the loop will not wake the writer any more
 	}
+
 	p.Changed()
 	if p.closed != nil {
 		p.closed()
@@ -252,6 +263,7 @@ func (e *End) Write(b []byte) error {
 	case e.filter != nil:
 		return e.writeTLS(b)
 	}
+
 	for len(b) > 0 {
 		n, errno := e.sendTo(b)
 		if errno == 0 {
@@ -275,6 +287,7 @@ func (e *End) writeTLS(b []byte) error {
 				return err
 			}
 		}
+
 		if len(b) == 0 {
 			return nil
 		}
@@ -296,6 +309,7 @@ func (e *End) awaitWritable(errno syscall.Errno) error {
 	default:
 		return os.NewSyscallError("sendto", errno)
 	}
+
 	e.blocked = true
 	if err := e.watchWritable(); err != nil {
 		return err
@@ -376,6 +390,7 @@ func (e *End) CloseWrite() error {
 	default:
 		return errors.ErrUnsupported
 	}
+
 	if e.filter != nil {
 		err := errors.Join(e.filter.tls.CloseWrite(), e.flushTLS())
 		if err != nil || len(e.filter.out) > 0 {

@@ -89,6 +89,7 @@ func (l *Loop) poll(timeout int) int {
 	if errno != 0 {
 		return -1 // EINTR is the only possible error
 	}
+
 	l.mu.Lock()
 	for _, p := range l.polled[:n] {
 		if p.Fd == wakeSlot {

@@ -87,6 +87,7 @@ func Start(turn func(time.Duration)) (*Loop, error) {
 	if runtime.GOMAXPROCS(0) == 1 {
 		runtime.GOMAXPROCS(2) // a busy loop occupies a processor even while it waits
 	}
+
 	l := &Loop{turn: turn, lastClock: clock(), epoll: -1, wake: -1, done: make(chan struct{})}
 	err := l.open()
 	if err != nil {
@@ -146,6 +147,7 @@ func (l *Loop) add(e *End) error {
 	l.slots[i].end = e
 	e.loop, e.token = l, token{i, l.slots[i].generation}
 	l.mu.Unlock()
+
 	if err := l.control(unix.EPOLL_CTL_ADD, &e.sock, readable); err != nil {
 		l.forget(&e.sock)
 		return err
@@ -199,6 +201,7 @@ func (l *Loop) run() {
 			l.retires = true
 			time.AfterFunc(idleWait, l.retire)
 		}
+
 		l.mu.Unlock()
 		if _, again := <-turn; !again {
 			return
@@ -260,6 +263,7 @@ func (l *Loop) handleEvents(buf *Buffer) (runsLoop bool) {
 		what := l.events[l.at].what
 		l.events[l.at].end = nil
 		l.at++
+
 		p := e.pair
 		if !p.mu.TryLock() {
 			e.postpone(what, l)
@@ -276,12 +280,14 @@ func (l *Loop) handleEvents(buf *Buffer) (runsLoop bool) {
 // wait waits for events, and reports whether the loop has been stopped.
 func (l *Loop) wait() (stopped bool) {
 	l.endTurn()
+
 	if l.wokeOthers {
 		l.preferParking()
 		// The other goroutine may be waiting for this very processor, which the system call would keep.
 		runtime.Gosched()
 		l.wokeOthers = false
 	}
+
 	l.at, l.n = 0, 0
 	if l.parks == 0 {
 		if l.parker.attached { // the loop may have slept since its last waitInSyscall
@@ -291,6 +297,7 @@ func (l *Loop) wait() (stopped bool) {
 		l.lastClock = clock()
 		return l.stopping
 	}
+
 	l.parks--
 	l.waitParked()
 	now := clock()

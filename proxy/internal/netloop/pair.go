@@ -166,6 +166,7 @@ func (p *Pair) Attach(l *Loop, welcome []byte, closed func()) error {
 			conns[i], _ = e.conn.(net.Conn)
 		}
 	})
+
 	for i, e := range ends {
 		if err := e.watch(l, conns[i]); err != nil {
 			for _, e := range ends[:i] {
@@ -174,6 +175,7 @@ func (p *Pair) Attach(l *Loop, welcome []byte, closed func()) error {
 			return err
 		}
 	}
+
 	_, err := conns[1].Write(welcome)
 	p.Do(func() {
 		if p.Client.isShutdown && err == nil {
@@ -187,12 +189,14 @@ func (p *Pair) Attach(l *Loop, welcome []byte, closed func()) error {
 			e.useSocket()
 		}
 	})
+
 	if err != nil {
 		for _, e := range ends {
 			e.unwatch()
 		}
 		return errors.Join(ErrGone, err)
 	}
+
 	// Feed the data that has already arrived. For the client this may take long, so another goroutine does it.
 	go p.Client.start()
 	p.Server.start()

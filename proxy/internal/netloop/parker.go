@@ -32,6 +32,7 @@ func newParker() (*parker, error) {
 		unix.Close(fd)
 		return nil, os.NewSyscallError("fcntl", err)
 	}
+
 	r := &parker{file: os.NewFile(uintptr(fd), "epoll"), fd: fd}
 	r.raw, err = r.file.SyscallConn()
 	if err != nil {

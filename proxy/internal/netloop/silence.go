@@ -41,16 +41,19 @@ func (l *Loop) limitSilence(slot int, timeout time.Duration) bool {
 	if e == nil {
 		return true
 	}
+
 	// The socket is open, because it leaves its slot before it is closed.
 	unacknowledged, err := unix.IoctlGetInt(e.fd, unix.SIOCOUTQ)
-	if err != nil || unacknowledged == 0 && e.unlimited {
+	if err != nil || (unacknowledged == 0 && e.unlimited) {
 		return true // most sockets are idle
 	}
+
 	info, err := unix.GetsockoptTCPInfo(e.fd, unix.IPPROTO_TCP, unix.TCP_INFO)
 	if err != nil { // a unix socket
 		e.unlimited = true
 		return true
 	}
+
 	e.unlimited = !isSilent(info)
 	if e.unlimited {
 		timeout = 0

@@ -124,6 +124,7 @@ func (f *tlsFilter) receive(b []byte, end error, feed func([]byte) error) error 
 	if end == nil {
 		f.end = errWouldBlock
 	}
+
 	for {
 		var n int
 		var err error
@@ -132,11 +133,13 @@ func (f *tlsFilter) receive(b []byte, end error, feed func([]byte) error) error 
 			m, err = f.tls.Read(buf[n:])
 			n += m
 		}
+
 		if n > 0 {
 			if err := feed(buf[:n]); err != nil {
 				return err
 			}
 		}
+
 		switch err {
 		case nil:
 		case errWouldBlock:
