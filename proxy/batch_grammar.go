@@ -36,8 +36,9 @@ func (b *batch) checkWhole() error {
 // query string that the server has accepted once is not checked again.
 func (b *batch) checkSyntax() {
 	version := b.h.up.settings.serverVersion
-	if version == 0 || version >= sqlrewrite.GrammarVersion || b.h.up.replicates || len(b.prog.statements) == 1 ||
-		b.prog.syntaxChecked.Load() || b.h.s.txFailed() {
+	olderGrammar := version != 0 && version < sqlrewrite.GrammarVersion
+	needsCheck := olderGrammar && len(b.prog.statements) != 1 && !b.prog.syntaxChecked.Load()
+	if !needsCheck || b.h.up.replicates || b.h.s.txFailed() {
 		return
 	}
 
@@ -105,9 +106,12 @@ func (b *batch) checkSplit() error {
 // parserAccepts reports whether the proxy's parser can quickly vouch for a split query string. Statements that control
 // transactions have the same grammar in all versions.
 func (b *batch) parserAccepts() bool {
-	text, o := b.prog.text, b.h.plans.options()
-	sameGrammar := o.ServerVersion >= sqlrewrite.GrammarVersion ||
-		!slices.ContainsFunc(b.prog.statements, func(t statement) bool { return t.part != oneStatement })
+	text := b.prog.text
+	o := b.h.plans.options()
+	onlyTransactionControl := !slices.ContainsFunc(b.prog.statements, func(t statement) bool {
+		return t.part != oneStatement
+	})
+	sameGrammar := o.ServerVersion >= sqlrewrite.GrammarVersion || onlyTransactionControl
 	if !sameGrammar || b.prog.newer || text.Len() > shortText || !isPlain([]byte(text.Raw())) {
 		return false
 	}
@@ -120,7 +124,9 @@ func (b *batch) parserAccepts() bool {
 
 // queueParseOnly queues a Parse for each statement that controls transactions, and one for all text between them.
 func (b *batch) queueParseOnly() *internalQuery {
-	text, up, r := b.prog.text, b.h.up, &reply{rows: &internalQuery{}, dropNotice: true}
+	text := b.prog.text
+	up := b.h.up
+	r := &reply{rows: &internalQuery{}, dropNotice: true}
 	others := sqlrewrite.ParseOnly(func(yield func(start, end int) bool) {
 		at := 0
 		text.Split(b.reading.conforming, func(start, end int, c sqlrewrite.Control) {

@@ -24,11 +24,16 @@ func (q *queryMessages) build(g *textSettings, formats []int16) (e *sqlstate.Err
 
 	variant := func(holdComplete, dropNoData bool) *reply {
 		r := q.m.reply(formats)
-		r.query, r.holdComplete, r.dropNoData = true, holdComplete, dropNoData
+		r.query = true
+		r.holdComplete = holdComplete
+		r.dropNoData = dropNoData
 		return r
 	}
 
-	q.reply, q.describe, q.run, q.last = q.m.reply(nil), variant(false, true), variant(false, false), variant(true, false)
+	q.reply = q.m.reply(nil)
+	q.describe = variant(false, true)
+	q.run = variant(false, false)
+	q.last = variant(true, false)
 	return nil
 }
 
@@ -64,9 +69,10 @@ func (b *batch) rejectParameters(t *statement, rw *sqlrewrite.Rewrite) error {
 		return e
 	}
 
-	msg, r := pgwire.NewQuery(sql), m.reply(nil)
+	msg := pgwire.NewQuery(sql)
+	r := m.reply(nil)
 	if !b.ownBlock {
-		b.h.up.queue(msg, 'Q', r)
+		b.h.up.queue(msg, pgwire.Query, r)
 		return errAnswered
 	}
 

@@ -20,7 +20,8 @@ import (
 // there are no changes yet and the call has a time limit, changesSince waits for a change. If the wait ends without a
 // change on a stale node, changesSince fails, so that the client can try another node.
 func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, types []uint32) ([]byte, error) {
-	since, limit := integerArgument(&args[0], m), integerArgument(&args[2], m)
+	since := integerArgument(&args[0], m)
+	limit := integerArgument(&args[2], m)
 	prefix, _ := argument(&args[1], m)
 	prefix = asText(prefix, args[1].Param, types)
 

@@ -98,7 +98,8 @@ func (c *calls) permit(ctx context.Context, rules change.Writers, kind string, n
 		if err != nil {
 			return err
 		}
-		m.member, m.unconfirmed = member, nil
+		m.member = member
+		m.unconfirmed = nil
 		c.permissions[role] = m
 	}
 
@@ -250,7 +251,8 @@ func (s *Server) LackedRole(role string) bool {
 // no response before ctx ends.
 func (s *Server) HasRole(ctx context.Context, role string) (exists, known bool) {
 	for _, sess := range s.allSessions() {
-		asked, answer := false, make(chan *internalQuery, 2) // the row and an error
+		asked := false
+		answer := make(chan *internalQuery, 2) // the row and an error
 		sess.Do(func() { asked = sess.askForRole(role, answer) })
 		if !asked {
 			continue

@@ -2,30 +2,30 @@ package proxy
 
 import "runtime"
 
-// moment makes all gets and lists of a statement read the same version of the table. A statement with a single read
+// readView makes all gets and lists of a statement read the same version of the table. A statement with a single read
 // does not use it, because holding a version costs more than a get.
-type moment struct {
+type readView struct {
 	begun  bool
 	source *source // holds the version from the first read on; nil before that
 }
 
-// beginMoment is called before the first read of a statement, and endMoment after the last one has started. The
+// beginReadView is called before the first read of a statement, and endReadView after the last one has started. The
 // statement must not wait for the group in between, because the version would then be out of date.
-func (c *calls) beginMoment() {
-	_, c.moment.begun = c.s.shared.cfg.Table.(Pictures)
+func (c *calls) beginReadView() {
+	_, c.readView.begun = c.s.shared.cfg.Table.(Pictures)
 }
 
-func (c *calls) endMoment() {
-	if src := c.moment.source; src != nil {
+func (c *calls) endReadView() {
+	if src := c.readView.source; src != nil {
 		c.s.shared.memory.old.leave(src)
 	}
-	c.moment = moment{}
+	c.readView = readView{}
 }
 
 // picture returns the version of the table that the running statement reads, and the memory that it is in. The picture
 // is nil if the table does not implement Pictures. The caller must not block while it has the picture; see source.
 func (c *calls) picture() (p Picture, from generation, err error) {
-	if src := c.moment.source; src != nil {
+	if src := c.readView.source; src != nil {
 		held := src.picture.Load()
 		if held == nil {
 			return nil, from, errNoMemory
@@ -45,15 +45,15 @@ func (c *calls) picture() (p Picture, from generation, err error) {
 		return nil, from, tableError(err)
 	}
 
-	if c.moment.begun {
-		c.moment.source = &source{from: from}
-		c.s.holdPicture(c.moment.source, p)
+	if c.readView.begun {
+		c.readView.source = &source{from: from}
+		c.s.holdPicture(c.readView.source, p)
 	}
 	return p, from, nil
 }
 
-// getAtMoment is like Table.Get, but reads the version of the running statement.
-func (c *calls) getAtMoment(dst, key []byte) (out []byte, found bool, err error) {
+// getFromReadView is like Table.Get, but reads the version of the running statement.
+func (c *calls) getFromReadView(dst, key []byte) (out []byte, found bool, err error) {
 	p, _, err := c.picture()
 	if err != nil {
 		return nil, false, err

@@ -59,7 +59,8 @@ func (w *wait) begin() {
 	w.timeoutQueried = false
 	w.serverBusy = false
 
-	w.running, w.cause = true, nil
+	w.running = true
+	w.cause = nil
 	if w.s.pending.closed {
 		w.cause = errTerminated
 	}
@@ -102,7 +103,8 @@ func (w *wait) close() {
 // statement_timeout has elapsed. In the first case, its cause is context.DeadlineExceeded.
 func (w *wait) limited(limit time.Duration, do func(ctx context.Context) *sqlstate.Error) (e *sqlstate.Error) {
 	ctx := w.context()
-	w.waiting, w.waitEnds = true, time.Now().Add(limit)
+	w.waiting = true
+	w.waitEnds = time.Now().Add(limit)
 	defer func() { w.waiting = false }() // also after a panic
 	w.scheduleCheck()
 	w.s.Unlocked(func() { e = do(ctx) })
@@ -143,7 +145,8 @@ func withCause(ctx context.Context, e *sqlstate.Error) *sqlstate.Error {
 		return e
 	}
 	c := *e // the detail stays: it describes the effect of the statement
-	c.State, c.Message = why.State, why.Message
+	c.State = why.State
+	c.Message = why.Message
 	return &c
 }
 
@@ -240,7 +243,8 @@ func (w *wait) queryTimeout() error {
 		return nil
 	}
 
-	rows, began := w.up.queueStatementTimeout(), w.statementBegan
+	rows := w.up.queueStatementTimeout()
+	began := w.statementBegan
 	rows.received = func() {
 		if w.statementBegan != began {
 			return
@@ -259,7 +263,7 @@ func (w *wait) queryTimeout() error {
 		w.up.pass(flushMessage) // no Sync follows that would make the server respond
 	}
 	err := w.up.flush()
-	if err == nil && (w.s.txOpen() || w.up.unsynced || w.s.pending.open) {
+	if inTransaction := w.s.txOpen() || w.up.unsynced || w.s.pending.open; err == nil && inTransaction {
 		w.inTransaction = rows
 	}
 	return err

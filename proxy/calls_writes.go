@@ -107,12 +107,15 @@ func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, limit time.Dura
 		c, e = arguments.CompareAndSetAll(args[0], args[1])
 		last = args[2:]
 	case sqlrewrite.OpCompareAndSet:
-		c.Kind, c.Expected, c.Value = change.CompareAndSet, args[1], args[2]
+		c.Kind = change.CompareAndSet
+		c.Expected = args[1]
+		c.Value = args[2]
 		if hasTTL := len(args) == 4; hasTTL {
 			c.TTL, e = arguments.Expiry(args[3])
 		}
 	case sqlrewrite.OpLease:
-		c.Kind, c.Value = change.Lease, args[1]
+		c.Kind = change.Lease
+		c.Value = args[1]
 		c.TTL, c.Token = arguments.Lease(args[2], args[3])
 	case sqlrewrite.OpGet, sqlrewrite.OpLock, sqlrewrite.OpTryLock, sqlrewrite.OpChanges, sqlrewrite.OpListRecord,
 		sqlrewrite.OpKey, sqlrewrite.OpValue:

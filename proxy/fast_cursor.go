@@ -59,7 +59,8 @@ func (fp *fastPath) runStatements(statements []statement) (last *tableQuery, row
 			ahead = fp.statementsAhead(statements[i:])
 		}
 		if len(ahead) > 0 {
-			fp.cursor.outcome, ahead = ahead[0], ahead[1:]
+			fp.cursor.outcome = ahead[0]
+			ahead = ahead[1:]
 		}
 
 		rows, _, err = fp.run(&fp.cursor, 0)
@@ -83,8 +84,9 @@ func (fp *fastPath) run(c *cursor, limit int) (rows int, suspended bool, err err
 	if c.done {
 		return 0, false, nil
 	}
-	if c.query.list || c.query.sets || fp.calls.settings.linearizable || c.query.limits != nil {
-		fp.s.LeaveLoop() // the statement may wait, or take a long time
+	mayWait := c.query.sets || fp.calls.settings.linearizable || c.query.limits != nil
+	if mayWait || c.query.list { // a list may take a long time
+		fp.s.LeaveLoop()
 	}
 	if c.query.list {
 		if err := fp.up.askSettings(); err != nil {
@@ -153,8 +155,8 @@ func (fp *fastPath) start(c *cursor) error {
 	}
 
 	if c.query.reads > 1 && !c.query.From {
-		fp.calls.beginMoment()
-		defer fp.calls.endMoment()
+		fp.calls.beginReadView()
+		defer fp.calls.endReadView()
 	}
 
 	switch {
@@ -182,15 +184,21 @@ func numberHint(number string) string {
 func (fp *fastPath) warnAboutTimeouts(c *cursor) error {
 	for i := range c.query.Columns {
 		args := c.query.consts[i]
-		if c.query.Columns[i].Op != sqlrewrite.OpGet || len(args) < 2 || c.query.Columns[i].Args[1].Named {
+		if isGetWithLimit := c.query.Columns[i].Op == sqlrewrite.OpGet && len(args) > 1; !isGetWithLimit {
+			continue
+		}
+		if c.query.Columns[i].Args[1].Named {
 			continue
 		}
 		if args[0].parts != nil { // the server may evaluate a joined key, too, and sends no notice
 			continue
 		}
 
-		key, limit := c.operand(args[0]), c.operand(args[1])
-		if ms, e := parseInt4(limit); key == nil || limit == nil || e != nil || ms >= likelyNumber {
+		key := c.operand(args[0])
+		limit := c.operand(args[1])
+		ms, e := parseInt4(limit)
+		likelyValue := limit != nil && e == nil && ms < likelyNumber
+		if key == nil || !likelyValue {
 			continue
 		}
 
@@ -282,7 +290,8 @@ func (fp *fastPath) column(dst []byte, c *cursor, i int) ([]byte, error) {
 		return fp.change(dst, c, i)
 	}
 
-	col, format := &c.query.Columns[i], pgwire.FormatOf(c.formats, i)
+	col := &c.query.Columns[i]
+	format := pgwire.FormatOf(c.formats, i)
 	if col.Op == sqlrewrite.OpSet {
 		return appendResult(dst, result{op: col.Op}, col.Result, format), nil
 	}
@@ -355,7 +364,8 @@ func (c *cursor) close(k *retained) {
 		k.of.old.leave(c.lists[i].source)
 	}
 	c.keep(k, -c.bytes)
-	c.lists, c.cells = nil, nil
+	c.lists = nil
+	c.cells = nil
 }
 
 func (c *cursor) operand(a operand) []byte {
@@ -451,7 +461,8 @@ func (c *cursor) appendSets(
 		if e != nil {
 			return sets, limit, e
 		}
-		sets, limit = append(sets, one), max(limit, cmp.Or(own, usual))
+		sets = append(sets, one)
+		limit = max(limit, cmp.Or(own, usual))
 	}
 	return sets, limit, nil
 }

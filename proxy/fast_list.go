@@ -79,7 +79,8 @@ func (fp *fastPath) listRow(dst []byte, c *cursor) (_ []byte, err error) {
 	dst = pgwire.AppendRowStart(dst, len(c.query.Columns))
 	record := 0
 	for i, col := range c.query.Columns {
-		l, at := &c.lists[record], len(dst)
+		l := &c.lists[record]
+		at := len(dst)
 		switch {
 		case col.Op == sqlrewrite.OpKey:
 			dst, err = fp.convertCell(pgwire.AppendValue(dst, l.key), at)

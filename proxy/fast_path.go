@@ -13,7 +13,7 @@ import (
 // up to their Sync. All messages must have arrived, and no response may be pending. The fast path checks all of
 // them before it runs anything. If in doubt, it forwards them: the server can run every such statement, too, because
 // the proxy inserts the values from the table. With Config.NoShortcut, the server runs all of them, and a client sees
-// no difference. Consecutive statements that only set keys are also answered in the middle of a group; see fast_sets.go.
+// no difference. Consecutive statements that only set keys are also answered within a group; see fast_sets.go.
 //
 // After an extended query, only the fast path has the client's unnamed statement and, in a transaction, its unnamed
 // portal. The server gets them when a message needs them: see extended.sendUnnamed.
@@ -270,7 +270,7 @@ func (fp *fastPath) convertParameters(p *prepared, m *pgwire.BindMessage) error 
 	}
 
 	for i, v := range m.Values {
-		if v == nil || i >= len(p.types) || integerBytes[p.types[i]] > 0 || p.isInterval(i) {
+		if isText := i < len(p.types) && integerBytes[p.types[i]] == 0 && !p.isInterval(i); v == nil || !isText {
 			continue
 		}
 		if err := fp.up.settingsFor(v); err != nil {
@@ -323,7 +323,8 @@ func newPrepared(prog *program, declared []uint32, conforming bool) *prepared {
 		}
 	}
 	if ok && !slices.Contains(p.types, 0) {
-		p.query, p.printsIntegers = st, st.printsIntegers(p.types)
+		p.query = st
+		p.printsIntegers = st.printsIntegers(p.types)
 	}
 	return p
 }

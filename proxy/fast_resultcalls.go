@@ -28,7 +28,8 @@ func (fp *fastPath) change(dst []byte, c *cursor, i int) ([]byte, error) {
 	case i < len(c.outcome.results):
 		applied, _, _ := changeOf(col.Op, c.operands(c.query.consts[i]))
 		c.keptKey = c.keptKey || fp.calls.ignoresTTL(&applied)
-		r, err = resultOf(col.Op, c.outcome.results[i]), nil
+		r = resultOf(col.Op, c.outcome.results[i])
+		err = nil
 	case err == nil:
 		r, err = fp.call(c, col.Op, c.query.consts[i])
 	}

@@ -34,7 +34,7 @@ func (fp *fastPath) runSets(c *cursor) error {
 		return c.outcome.err
 	}
 
-	fp.calls.endMoment()
+	fp.calls.endReadView()
 	sets, limit, invalid := c.appendSets(nil, fp.calls.settings.timeout)
 	applied, err := fp.applySets(sets, limit)
 	if err == nil && invalid == nil {
@@ -137,12 +137,14 @@ func (fp *fastPath) applyAhead(statements func(yield func(*cursor) bool)) []setO
 // outcomes returns the outcomes of the first statements, given the result of applySets.
 func (b *setBatch) outcomes(results []change.Result, err error) []setOutcome {
 	all := make([]setOutcome, 0, len(b.ends))
-	begin, applied := 0, len(results)
+	applied := len(results)
+	begin := 0
 	for _, end := range b.ends {
 		if end > applied {
 			break
 		}
-		all, begin = append(all, setOutcome{known: true, results: results[begin:end]}), end
+		all = append(all, setOutcome{known: true, results: results[begin:end]})
+		begin = end
 	}
 
 	// The error belongs to the first statement without an outcome, whose sets start at begin.

@@ -45,7 +45,8 @@ func (r *interceptRun) encodeCopyRow(row []byte, number int) *sqlstate.Error {
 
 func (r *interceptRun) encodeCopyText(row []byte, number int) *sqlstate.Error {
 	c := r.columns.rw.Copy
-	mark, quote := []byte(c.Mark), []byte(c.Quote)
+	mark := []byte(c.Mark)
+	quote := []byte(c.Quote)
 
 	// The cells of hidden columns are at the end of the row, and are cut off.
 	for range r.columns.unseen {
@@ -87,7 +88,8 @@ func (r *interceptRun) encodeCopyText(row []byte, number int) *sqlstate.Error {
 		switch {
 		case value == nil && c.CSV && bytes.HasSuffix(before, quote):
 			value = []byte(c.Null) // never quoted, even if FORCE_QUOTE applies to other values
-			r.out, row = bytes.TrimSuffix(r.out, quote), bytes.TrimPrefix(row, quote)
+			r.out = bytes.TrimSuffix(r.out, quote)
+			row = bytes.TrimPrefix(row, quote)
 		case value == nil:
 			value = []byte(c.Null)
 		case c.CSV && string(value) == c.Null && !bytes.HasSuffix(before, quote):

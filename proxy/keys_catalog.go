@@ -122,7 +122,8 @@ var signatures = map[string]string{
 // Under REPEATABLE READ, queries on the catalog miss objects that are newer than the snapshot, although the statement
 // would use them. Look-ups by name find them, but need the types of the arguments.
 func (n usage) check() string {
-	found, recent := []string{"'0'"}, []string{"'0'::pg_catalog.oid"}
+	found := []string{"'0'"}
+	recent := []string{"'0'::pg_catalog.oid"}
 	for _, name := range distinct(n.types) {
 		found = append(found, `pg_catalog.to_regtype('"`+name+`"')::pg_catalog.oid`)
 	}

@@ -33,7 +33,10 @@ type closedResult struct {
 func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *selection) []*sqlrewrite.Keys {
 	// raftable_changes() may wait, and must not keep a transaction open meanwhile.
 	waits := slices.ContainsFunc(values, func(v sqlrewrite.Value) bool { return v.Kind == sqlrewrite.ValueChanges })
-	if waits || s.ascii || s.why != "" || c.up.replicates || c.s.pending.skipping || !s.hasAllParameters() {
+	if waits || s.ascii || s.why != "" {
+		return nil
+	}
+	if c.up.replicates || c.s.pending.skipping || !s.hasAllParameters() {
 		return nil
 	}
 
@@ -334,7 +337,8 @@ func (q closedQuery) run(sql string, all []*sqlrewrite.Closed) ([][]byte, error)
 		}
 	}
 
-	u, name := q.up, []byte(internalName)
+	u := q.up
+	name := []byte(internalName)
 	query := &internalQuery{along: true}
 	r := &reply{rows: query, dropNotice: true}
 	serverUnnamed := u.serverUnnamed

@@ -71,7 +71,8 @@ func (c *calls) lateObject(l *lateGets, v *sqlrewrite.Value, s *selection) ([]by
 // been called.
 func (ed *responseEditor) openLate(l *lateGets) error {
 	ed.dropOpened()
-	ed.opened, l.revision = l, ed.s.shared.cfg.Table.Revision()
+	ed.opened = l
+	l.revision = ed.s.shared.cfg.Table.Revision()
 	return ed.s.holdTable(&l.source, false)
 }
 
@@ -97,7 +98,8 @@ func (ed *responseEditor) trackLate(l *lateGets) {
 		ed.endLate(old) // if it was cut off, it is still registered with the writer
 		return true
 	})
-	ed.late, ed.opened = append(ed.late, l), nil
+	ed.late = append(ed.late, l)
+	ed.opened = nil
 }
 
 // endOldLate ends all lateGets, unless a message for the server may still need them.
@@ -124,7 +126,8 @@ func (l *lateGets) fields(
 		return errNoRoomForRow
 	}
 
-	n, rest := int(binary.BigEndian.Uint16(body)), body[2:]
+	n := int(binary.BigEndian.Uint16(body))
+	rest := body[2:]
 	for i := range n {
 		field, more, ok := cutField(rest)
 		if !ok {
@@ -132,7 +135,8 @@ func (l *lateGets) fields(
 		}
 		rest = more
 
-		value, found := field[4:], int32(binary.BigEndian.Uint32(field)) >= 0
+		value := field[4:]
+		found := int32(binary.BigEndian.Uint32(field)) >= 0
 		// A negative column counts from the end of the row.
 		if found && (slices.Contains(l.columns, i) || slices.Contains(l.columns, i-n)) {
 			value, found, e = getEncoded(p, g, value) // text is the same in both formats

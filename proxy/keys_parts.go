@@ -15,7 +15,10 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-const oidUUID = 2950
+const (
+	oidUnknown = 705
+	oidUUID    = 2950
+)
 
 // The maximum length of a term in bytes, and the maximum number of terms that the server evaluates. Others count as
 // unknown.
@@ -106,8 +109,9 @@ func (ts *terms) text(t *sqlrewrite.Term) (value []byte, ok bool) {
 		value = []byte(t.Arg.Value)
 		ok = t.Cast == 0 || t.Cast == oidText || t.Cast == oidVarchar || canonical.Match(value)
 	}
-	return value, ok && len(value) <= maxTerm && utf8.Valid(value) && !slices.Contains(value, 0) &&
-		(!ts.ascii || charset.IsASCII(value))
+	isSafe := len(value) <= maxTerm && utf8.Valid(value) && !slices.Contains(value, 0)
+	keepsMeaning := !ts.ascii || charset.IsASCII(value)
+	return value, ok && isSafe && keepsMeaning
 }
 
 // canonical matches integers and UUIDs as PostgreSQL prints them.
@@ -115,12 +119,13 @@ var canonical = regexp.MustCompile(`^(0|-?[1-9][0-9]{0,18}|[0-9a-f]{8}(-[0-9a-f]
 
 // parameter returns a parameter as PostgreSQL converts it to text. ok is false if that is not certain.
 func (ts *terms) parameter(t *sqlrewrite.Term) (value []byte, ok bool) {
-	n, oid := t.Arg.Param, t.Inferred
+	n := t.Arg.Param
+	oid := t.Inferred
 	if ts.m == nil || n > len(ts.m.Values) {
 		return nil, false
 	}
 
-	if n <= len(ts.declared) && ts.declared[n-1] != 0 && ts.declared[n-1] != 705 { // unknown
+	if n <= len(ts.declared) && ts.declared[n-1] != 0 && ts.declared[n-1] != oidUnknown {
 		oid = ts.declared[n-1]
 	}
 

@@ -126,7 +126,8 @@ func (c *calls) askServer(s *selection) error {
 		s.why = "raftproxy must send all keys, because a nondeterministic collation could make other keys match."
 	default:
 		known := *db // a later query may change the session's catalog
-		s.catalog, s.results = &known, results
+		s.catalog = &known
+		s.results = results
 	}
 	return nil
 }
@@ -142,24 +143,31 @@ func (s *selection) collect(k *sqlrewrite.Keys, compared bool) {
 	}
 
 	if k.Closed != nil {
-		s.computes, s.collations = true, s.collations || compared
+		s.computes = true
+		s.collations = s.collations || compared
 	}
 	if k.CollateC || (k.Page != nil && k.Page.CollateC) {
 		s.collateC = true
 	}
 
 	if k.Page != nil && k.Page.Sorted {
-		s.compares, s.operators, s.types = true, append(s.operators, "<"), append(s.types, "text", "varchar")
+		s.compares = true
+		s.operators = append(s.operators, "<")
+		s.types = append(s.types, "text", "varchar")
 	}
 	if compared && k.Of == nil && k.Page == nil {
-		s.compares, s.operators, s.types = true, append(s.operators, k.Op), append(s.types, "text", "varchar")
+		s.compares = true
+		s.operators = append(s.operators, k.Op)
+		s.types = append(s.types, "text", "varchar")
 		if k.Op == "^@" {
 			s.functions = append(s.functions, "starts_with")
 		}
 	}
 
 	if t := k.Template; t != nil {
-		s.computes, s.collations, s.types = true, s.collations || compared, append(s.types, t.Types...)
+		s.computes = true
+		s.collations = s.collations || compared
+		s.types = append(s.types, t.Types...)
 		for _, name := range t.Functions {
 			if name == "||" {
 				s.operators = append(s.operators, name)
@@ -188,13 +196,14 @@ func (c *calls) rowsNeeded(v *sqlrewrite.Value, s *selection) int64 {
 		return s.sum(v.First)
 	}
 
-	page, sorted := v.Keys.Page, s.catalog.ordered
+	page := v.Keys.Page
+	sorted := s.catalog.ordered
 	if page.CollateC {
 		sorted = s.hasBuiltInC()
 	}
 
-	if (page.Sorted && !sorted) ||
-		!v.Keys.Exact(s.catalog.ordered, func(k *sqlrewrite.Keys) ([]string, bool) { return c.textsOf(k, s) }) {
+	texts := func(k *sqlrewrite.Keys) ([]string, bool) { return c.textsOf(k, s) }
+	if (page.Sorted && !sorted) || !v.Keys.Exact(s.catalog.ordered, texts) {
 		return math.MaxInt64
 	}
 	return s.sum(page.First)
@@ -250,7 +259,7 @@ func (c *calls) comparedWith(k *sqlrewrite.Keys, m *pgwire.BindMessage, types []
 			declared = types[n-1]
 		}
 		switch declared {
-		case 0, 705: // unknown
+		case 0, oidUnknown:
 			ok = k.Alone
 		case oidText, oidVarchar:
 			ok = !k.Array

@@ -42,11 +42,13 @@ type execution struct {
 // evaluate returns the current values for a rewritten statement, in the client's encoding; nil for NULL. The result is
 // valid until the next call. If late is not nil, it gets the table for lookups, and the server does not.
 func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
-	rw, m := ex.of.rw, ex.m
+	rw := ex.of.rw
+	m := ex.m
 	var params [][]byte
 	var types []uint32
 	if m != nil {
-		params, types = m.Values, ex.of.types
+		params = m.Values
+		types = ex.of.types
 	}
 
 	var keys *selection // nil if the statement only has single values
@@ -63,18 +65,21 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 	}
 
 	if len(rw.Values) > 1 {
-		c.beginMoment()
-		defer c.endMoment()
+		c.beginReadView()
+		defer c.endReadView()
 	}
 
-	out, store, size := slices.Grow(c.values.values[:0], len(rw.Values)), c.values.store[:0], 0
+	out := slices.Grow(c.values.values[:0], len(rw.Values))
+	store := c.values.store[:0]
+	size := 0
 	for i := range rw.Values {
 		var one []byte
 		switch v := &rw.Values[i]; {
 		case v.Kind == sqlrewrite.ValueCall:
 			one, store, err = c.valueOf(store, v, params, types)
 		case v.Kind == sqlrewrite.ValueChanges:
-			one, changes = changes[0], changes[1:]
+			one = changes[0]
+			changes = changes[1:]
 		case v.Kind == sqlrewrite.ValueState:
 			one, _ = keys.result(v.State)
 		case v.Kind == sqlrewrite.ValueClosed:
@@ -99,7 +104,7 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 		out = append(out, one)
 	}
 
-	c.values = (valueMemory{out, store})
+	c.values = valueMemory{out, store}
 	if max(size, cap(store)) > storeKept || cap(out) > valuesKept {
 		c.values = valueMemory{}
 	}
@@ -146,7 +151,8 @@ func (c *calls) prepareSelection(values []sqlrewrite.Value, late bool, s *select
 	restricted := false
 	for i := range values {
 		if v := &values[i]; restricts(v, late) {
-			restricted, s.casts = true, s.casts || hasTemplate(v.Keys)
+			restricted = true
+			s.casts = s.casts || hasTemplate(v.Keys)
 		}
 	}
 
@@ -247,12 +253,16 @@ func (c *calls) valueOf(
 // tableRows returns JSON with the rows that a statement needs for a value, all as of one applied index. If the client's
 // encoding might not be UTF-8, the result has only ASCII characters. mayAsk is set if an internal query may run.
 func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byte, error) {
-	ascii, open, shut := s.ascii, byte('{'), byte('}')
+	ascii := s.ascii
+	open := byte('{')
+	shut := byte('}')
 	if v.Kind == sqlrewrite.ValueRows {
 		open, shut = '[', ']'
 	}
 
-	out, ranges, keys := []byte{open}, c.rangesFor(v.Keys, s), int64(0)
+	out := []byte{open}
+	ranges := c.rangesFor(v.Keys, s)
+	keys := int64(0)
 	l, err := c.listRanges(ranges)
 	if err != nil {
 		return nil, err

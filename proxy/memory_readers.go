@@ -66,7 +66,9 @@ func (s *session) holdPicture(src *source, p Picture) {
 	if p != nil {
 		src.picture.Store(&p)
 	}
-	src.session, src.application, src.backendPID = s, s.application, s.backendPID()
+	src.session = s
+	src.application = s.application
+	src.backendPID = s.backendPID()
 	if p, ok := p.(evictable); ok {
 		src.stop = p.OnShortage(src.evict)
 	}
@@ -84,7 +86,8 @@ func (s *source) cutOff() bool { return s.next.Load() == nil }
 
 // drop removes the references to the table, and reports whether there were any.
 func (s *source) drop() (held bool) {
-	picture, next := s.picture.Swap(nil), s.next.Swap(nil)
+	picture := s.picture.Swap(nil)
+	next := s.next.Swap(nil)
 	return picture != nil || next != nil
 }
 

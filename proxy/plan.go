@@ -31,9 +31,11 @@ type planner struct {
 func (pl *planner) program(text []byte) *program {
 	o := pl.options()
 	foreign := pl.up.settings.foreignEncoding != "" && !charset.IsASCII(text)
-	if p := pl.last; p != nil && p.options.StandardConformingStrings == o.StandardConformingStrings && !foreign &&
-		p.text.Raw() == string(text) {
-		return p
+	if p := pl.last; p != nil && !foreign {
+		sameOptions := p.options.StandardConformingStrings == o.StandardConformingStrings
+		if sameOptions && p.text.Raw() == string(text) {
+			return p
+		}
 	}
 
 	encoding := ""
@@ -308,7 +310,8 @@ func (c *planCache) put(p *program) {
 // evict removes an entry that was not used recently. If it finds none in a few tries, it removes a random entry: Go
 // iterates over maps in random order.
 func (c *planCache) evict() {
-	victim, tries := planKey{}, 0
+	victim := planKey{}
+	tries := 0
 	for key, e := range c.entries {
 		victim = key
 		tries++

@@ -24,13 +24,16 @@ func (a *standIn) plain() bool { return a != nil && !a.rows }
 func (sh *shared) compileCommand(t *statement, c *sqlrewrite.Command) {
 	switch {
 	case c.Op == sqlrewrite.CommandShow: // SHOW would fail if the setting was never set
-		t.Rewrite, t.standIn = sqlrewrite.Replacement(sh.showQuery(c.Setting)), &standIn{tag: "SHOW", rows: true}
+		t.Rewrite = sqlrewrite.Replacement(sh.showQuery(c.Setting))
+		t.standIn = &standIn{tag: "SHOW", rows: true}
 		return
 	case c.Op == sqlrewrite.CommandUnlisten && c.Channel == "": // UNLISTEN * also applies to the server's own channels
-		t.Rewrite, t.standIn = sqlrewrite.Unchanged(t.Start, t.End), &standIn{tag: "UNLISTEN", channels: c}
+		t.Rewrite = sqlrewrite.Unchanged(t.Start, t.End)
+		t.standIn = &standIn{tag: "UNLISTEN", channels: c}
 		return
 	case c.Op == sqlrewrite.CommandListen, c.Op == sqlrewrite.CommandUnlisten:
-		t.Rewrite, t.standIn = sqlrewrite.Replacement("SELECT WHERE false"), &standIn{tag: "LISTEN", channels: c}
+		t.Rewrite = sqlrewrite.Replacement("SELECT WHERE false")
+		t.standIn = &standIn{tag: "LISTEN", channels: c}
 		if c.Op == sqlrewrite.CommandUnlisten {
 			t.standIn.tag = "UNLISTEN"
 		}
@@ -49,7 +52,8 @@ func (sh *shared) compileCommand(t *statement, c *sqlrewrite.Command) {
 		Message: `extension "raftable" is not needed: raftproxy answers the calls of raftable()`,
 	}
 	notice, _ := m.Encode(nil) // fails only for messages over 1 GiB
-	t.Rewrite, t.standIn = sqlrewrite.Replacement("SELECT WHERE false"), &standIn{tag: "CREATE EXTENSION", notice: notice}
+	t.Rewrite = sqlrewrite.Replacement("SELECT WHERE false")
+	t.standIn = &standIn{tag: "CREATE EXTENSION", notice: notice}
 	if c.Op == sqlrewrite.CommandDropExtension {
 		t.standIn.tag = "DROP EXTENSION"
 	}

@@ -59,8 +59,8 @@ type program struct {
 // and does not depend on where a transaction begins or ends.
 func (p *program) plainAt(next int) (n int) {
 	for _, t := range p.statements[next:] {
-		if t.Class != sqlrewrite.ClassNone || t.Control != sqlrewrite.ControlNone || t.Fetches != "" || t.FirstParam > 0 ||
-			p.executesAt(t.Start) {
+		ordinary := t.Class == sqlrewrite.ClassNone && t.Control == sqlrewrite.ControlNone && t.FirstParam <= 0
+		if !ordinary || t.Fetches != "" || p.executesAt(t.Start) {
 			break
 		}
 		n++
@@ -198,9 +198,8 @@ func compile(text querytext.Text, plan *sqlrewrite.Plan, o sqlrewrite.Options, s
 				p.fromTable = false
 			}
 			// raftable_on_commit() needs the server's transaction.
-			if slices.ContainsFunc(st.Local.Columns, func(c sqlrewrite.Column) bool {
-				return c.Op == sqlrewrite.OpSetOnCommit
-			}) {
+			atCommit := func(c sqlrewrite.Column) bool { return c.Op == sqlrewrite.OpSetOnCommit }
+			if slices.ContainsFunc(st.Local.Columns, atCommit) {
 				p.fromTable = false
 			}
 		case sqlrewrite.ClassCommand:
@@ -256,7 +255,8 @@ func newTableQuery(l *sqlrewrite.Local) *tableQuery {
 			st.hasResults = st.hasResults || c.Op.HasResult()
 			st.locks = st.locks || c.Op.Locks()
 		case c.Op == sqlrewrite.OpListRecord:
-			st.list, st.reads = true, st.reads+1
+			st.list = true
+			st.reads = st.reads + 1
 		default:
 			st.reads++
 			if len(args) > 1 {
@@ -317,7 +317,10 @@ func parseInt4(b []byte) (int32, *sqlstate.Error) {
 		return int32(n), nil
 	}
 	if e, ok := err.(*strconv.NumError); ok && e.Err == strconv.ErrRange {
-		return 0, &sqlstate.Error{State: "22003", Message: `value "` + string(b) + `" is out of range for type integer`}
+		return 0, &sqlstate.Error{
+			State:   sqlstate.NumericValueOutOfRange,
+			Message: `value "` + string(b) + `" is out of range for type integer`,
+		}
 	}
 	return 0, &sqlstate.Error{
 		State:   sqlstate.InvalidTextRepresentation,

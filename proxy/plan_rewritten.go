@@ -46,7 +46,8 @@ func newRewritten(text querytext.Text, t *statement, declared []uint32) *rewritt
 
 	r.prepares = r.rw.Prepares != ""
 	if r.prepares {
-		r.params, r.first = len(declared), t.MaxParam+1
+		r.params = len(declared)
+		r.first = t.MaxParam + 1
 	}
 
 	if len(r.rw.Intercepted) > 0 && r.rw.Declares == "" {
@@ -139,8 +140,10 @@ func (r *rewritten) long() bool {
 // the client's query string.
 func (r *rewritten) mapError(body []byte) []byte {
 	e := pgwire.ReadError(body)
-	code, position := e.State, e.Position
-	detail, message := r.withoutValues(r.countArguments(code, e.Detail)), r.countColumns(code, e.Message)
+	code := e.State
+	position := e.Position
+	detail := r.withoutValues(r.countArguments(code, e.Detail))
+	message := r.countColumns(code, e.Message)
 	message, position = r.text.MapError(r.rw, r.values(), code, message, position)
 
 	out := make([]byte, 0, len(body))

@@ -157,18 +157,22 @@ func (ns *names) lookUp(typ byte, body []byte) (name []byte, p *prepared, o port
 	case pgwire.Bind:
 		if _, rest, ok := bytes.Cut(body, []byte{0}); ok {
 			if raw, _, ok := bytes.Cut(rest, []byte{0}); ok {
-				name, p = raw, ns.stmt(raw)
+				name = raw
+				p = ns.stmt(raw)
 			}
 		}
 	case pgwire.Describe:
 		if kind, raw, ok := pgwire.Target(body); ok && kind == pgwire.Statement {
-			name, p = raw, ns.stmt(raw)
+			name = raw
+			p = ns.stmt(raw)
 		} else if ok {
-			name, o = raw, ns.portal(raw)
+			name = raw
+			o = ns.portal(raw)
 		}
 	case pgwire.Execute:
 		if raw, rest, ok := bytes.Cut(body, []byte{0}); ok && len(rest) == 4 {
-			name, o = raw, ns.portal(raw)
+			name = raw
+			o = ns.portal(raw)
 		}
 	}
 	return name, p, o
@@ -220,7 +224,8 @@ func (ns *names) account(name string, n int) {
 func (ns *names) putPortal(name string, made portal, size int) {
 	ns.dropPortal(name)
 	ns.account(name, size)
-	made.bytes, made.counted = size, name != "" && made.rewritten.intercepts()
+	made.bytes = size
+	made.counted = name != "" && made.rewritten.intercepts()
 	if ns.portals == nil {
 		ns.portals = map[string]portal{}
 	}
@@ -282,8 +287,12 @@ func (ns *names) knowFetches()   { ns.fetchesKnown = true }
 func (ns *names) forgetFetches() { ns.fetchesKnown = false }
 
 // queueBind records that the Bind of a portal was queued. flushed records that all queued messages were sent.
-func (ns *names) queueBind(name string) { ns.queued, ns.isQueued = name, true }
-func (ns *names) flushed()              { ns.isQueued = false }
+func (ns *names) queueBind(name string) {
+	ns.queued = name
+	ns.isQueued = true
+}
+
+func (ns *names) flushed() { ns.isQueued = false }
 
 // bindQueued reports whether the Bind of a portal was queued last and is not yet sent. raw is the
 // name as it appears in a message.
@@ -301,7 +310,10 @@ func (ns *names) putUnnamed(p *prepared, stale bool) {
 
 // dropUnnamedPortal forgets the portal that the fast path has left. stale is set if the server may
 // still have another one.
-func (ns *names) dropUnnamedPortal(stale bool) { ns.localPortal, ns.stalePortal = nil, stale }
+func (ns *names) dropUnnamedPortal(stale bool) {
+	ns.localPortal = nil
+	ns.stalePortal = stale
+}
 
 // keepPortal stores the unnamed portal that the fast path has created in a transaction.
 // removeLocalPortal removes and returns it.
@@ -319,7 +331,10 @@ func (ns *names) removeLocalPortal() *localPortal {
 func (ns *names) clearStaleStatement() { ns.staleStmt = false }
 
 // markStale records that the server may have an unnamed statement and portal that the client no longer has.
-func (ns *names) markStale() { ns.staleStmt, ns.stalePortal = true, true }
+func (ns *names) markStale() {
+	ns.staleStmt = true
+	ns.stalePortal = true
+}
 
 // putUnconfirmed registers a statement that the server has not confirmed yet.
 func (ns *names) putUnconfirmed(name string, p *prepared) {

@@ -217,7 +217,8 @@ func (pl *planner) mayBeFetch(typ byte, body []byte) bool {
 		return false
 	}
 
-	name, ok := []byte(nil), false
+	var name []byte
+	ok := false
 	switch typ {
 	case pgwire.Bind:
 		_, body, _ = bytes.Cut(body, []byte{0})
@@ -241,13 +242,13 @@ func (pl *planner) blockReads(text []byte) bool {
 		return false
 	}
 
-	setting := pl.names.interceptedPortals()
-	for i, name := range setting {
+	cursors := pl.names.interceptedPortals()
+	for i, name := range cursors {
 		if utf, e := pl.up.settings.toUTF8([]byte(name)); e == nil {
-			setting[i] = string(utf)
+			cursors[i] = string(utf)
 		}
 	}
-	return querytext.New(string(text), pl.up.settings.foreignEncoding).BlockReads(setting, pl.options())
+	return querytext.New(string(text), pl.up.settings.foreignEncoding).BlockReads(cursors, pl.options())
 }
 
 var errBlockReads = &sqlstate.Error{
@@ -367,8 +368,10 @@ func (pl *planner) remember(r *rewritten) {
 // rememberPrepared registers the statement that a PREPARE has created.
 func (pl *planner) rememberPrepared(r *rewritten) {
 	made := *r
-	made.prepares, made.types = false, nil
-	made.params, made.plain = r.first-1, nil
+	made.prepares = false
+	made.types = nil
+	made.params = r.first - 1
+	made.plain = nil
 	pl.names.putStatement(r.rw.Prepares, &prepared{rewritten: &made, drops: pl.s.pending.drops})
 }
 
@@ -379,8 +382,11 @@ func (pl *planner) rememberCursor(r *rewritten) {
 		return // the server cannot have accepted this name
 	}
 
-	made, rw := *r, *r.rw
+	made := *r
+	rw := *r.rw
 	rw.Declares = ""
-	made.rw, made.columns, made.plain = &rw, &columns{rw: &rw}, nil
+	made.rw = &rw
+	made.columns = &columns{rw: &rw}
+	made.plain = nil
 	pl.names.putPortal(nameOf(name), portal{rewritten: &made, epoch: pl.s.tx.Epoch()}, portalSize+r.text.Len())
 }

@@ -28,8 +28,9 @@ const (
 
 // sweepDue reports whether many of the named statements and portals may no longer exist on the server.
 func (ns *names) sweepDue(drops uint64, growth int) bool {
-	return ns.namedBytes > sweepFloor &&
-		(ns.namedBytes > growth*ns.swept.bytes || drops-ns.swept.drops > uint64(max(len(ns.stmts)/2, minDrops)))
+	grown := ns.namedBytes > growth*ns.swept.bytes
+	manyDrops := drops-ns.swept.drops > uint64(max(len(ns.stmts)/2, minDrops))
+	return ns.namedBytes > sweepFloor && (grown || manyDrops)
 }
 
 // minDrops keeps a session with a few large statements from being swept after each DEALLOCATE of other statements.

@@ -35,7 +35,8 @@ func (pool *serverPool) searchFor(st *startup.Packet, otherwise Target) (*search
 	case slices.Contains(targets, Target(text)):
 		q.target = Target(text)
 	case slices.ContainsFunc(pool.all, func(u *startup.Upstream) bool { return u.Address == text }):
-		q.target, q.named = TargetAny, text
+		q.target = TargetAny
+		q.named = text
 	default:
 		e := errSetting(targetSetting, text,
 			"Use primary, standby, prefer-standby, any, or an address as it is written in raftproxy's upstream setting.")
@@ -82,12 +83,14 @@ func (pool *serverPool) choose(q *search) *startup.Upstream {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 
-	start, now := pool.next, time.Now()
+	start := pool.next
+	now := time.Now()
 	if q.steady {
 		start = 0
 	}
 
-	best, bestRank := -1, 0
+	best := -1
+	bestRank := 0
 	for n := range pool.all {
 		i := (start + n) % len(pool.all)
 		address := pool.all[i].Address
@@ -103,7 +106,8 @@ func (pool *serverPool) choose(q *search) *startup.Upstream {
 		}
 		rank += ranks * q.failures[address]
 		if best < 0 || rank < bestRank {
-			best, bestRank = i, rank
+			best = i
+			bestRank = rank
 		}
 	}
 

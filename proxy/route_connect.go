@@ -56,13 +56,15 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 			case errors.Is(err, startup.ErrLeft):
 				return nil, nil, err
 			case err != nil:
-				failed, wait = fmt.Errorf("%s: %w", u.Address, err), redialInterval
+				failed = fmt.Errorf("%s: %w", u.Address, err)
+				wait = redialInterval
 			case refusal == nil:
 				return c, pinned(u, c), nil
-			case refusal.State == sqlstate.CannotConnectNow, refusal.State == sqlstate.TooManyConnections &&
-				q.hasUntried(u, roles):
+			case refusal.State == sqlstate.CannotConnectNow,
+				refusal.State == sqlstate.TooManyConnections && q.hasUntried(u, roles):
 				c.Close()
-				failed, wait = fmt.Errorf("%s: %s", u.Address, refusal.Message), refusedInterval
+				failed = fmt.Errorf("%s: %s", u.Address, refusal.Message)
+				wait = refusedInterval
 			default:
 				return c, pinned(u, c), nil // the login forwards the error
 			}

@@ -89,9 +89,11 @@ type serverPool struct {
 // newServer returns a server for an address in Config.Upstream. at is its IP address and port, or empty.
 func (pool *serverPool) newServer(address, at string) (*startup.Upstream, error) {
 	u := pool.template
-	u.Network, u.Address = "unix", address
+	u.Network = "unix"
+	u.Address = address
 	if !filepath.IsAbs(address) {
-		u.Network, u.At = "tcp", at
+		u.Network = "tcp"
+		u.At = at
 		if _, _, err := net.SplitHostPort(address); err != nil {
 			return nil, fmt.Errorf("proxy: upstream %q is neither host:port nor the absolute path of a unix socket", address)
 		}
@@ -155,8 +157,9 @@ func (pool *serverPool) current() (Roles, <-chan struct{}) {
 // set if the server's name leads to another machine, and no name to this one. The caller must hold mu.
 func (pool *serverPool) roleOf(server *startup.Upstream) (role Role, moved bool) {
 	role = pool.roles.Servers[server.Address]
-	if server.At == "" || server.At == pool.roles.Checked[server.Address] ||
-		(server.Started != 0 && server.Started == pool.roles.Started[server.Address]) {
+	sameAddress := server.At == "" || server.At == pool.roles.Checked[server.Address]
+	sameProcess := server.Started != 0 && server.Started == pool.roles.Started[server.Address]
+	if sameAddress || sameProcess {
 		return role, false
 	}
 
@@ -197,7 +200,8 @@ func (pool *serverPool) mustEnd(sess *session) *ending {
 	case wantsPrimary && role != RolePrimary && hasPrimary:
 		because = "another server has become the primary"
 	case wantsPrimary && role == RoleOutdated && pool.roles.Unconfirmed:
-		because, hint = "Patroni no longer confirms that its server is the primary", pool.roles.Hint
+		because = "Patroni no longer confirms that its server is the primary"
+		hint = pool.roles.Hint
 	case wantsPrimary && role == RoleOutdated:
 		because = "its server is no longer the primary"
 	case wantsPrimary && (role == RoleStandby || role == RoleBehind):
@@ -232,7 +236,8 @@ func (s *Server) SetRoles(r Roles) {
 	}
 
 	wasDraining := v.roles.Draining
-	v.all, v.roles = all, r
+	v.all = all
+	v.roles = r
 	close(v.changed)
 	v.changed = make(chan struct{})
 	v.mu.Unlock()

@@ -41,7 +41,8 @@ func (s *Server) ListSessions() []SessionStatus {
 		application string
 		pid         uint32
 	}
-	list, answers := make([]SessionStatus, len(all)), make(chan details, len(all))
+	list := make([]SessionStatus, len(all))
+	answers := make(chan details, len(all))
 	for i, sess := range all {
 		list[i] = sess.status()
 		go sess.Do(func() { answers <- details{i, sess.application, sess.backendPID()} })
@@ -51,7 +52,8 @@ func (s *Server) ListSessions() []SessionStatus {
 	for range all {
 		select {
 		case d := <-answers:
-			list[d.index].Application, list[d.index].BackendPID = d.application, d.pid
+			list[d.index].Application = d.application
+			list[d.index].BackendPID = d.pid
 		case <-deadline:
 			return list
 		}

@@ -39,14 +39,16 @@ type shared struct {
 func (sh *shared) init(
 	ctx context.Context, cfg *Config, dial func(to *startup.Upstream, deadline time.Time) (net.Conn, error),
 ) {
-	sh.cfg, sh.ctx = *cfg, ctx
+	sh.cfg = *cfg
+	sh.ctx = ctx
 	sh.mark = strings.ToLower(rand.Text()) // random, so that no value in a table can contain it
 	sh.plans = &planCache{limit: cfg.PlanCache, entries: make(map[planKey]*cacheEntry)}
 	sh.memory.limit = cfg.Memory
 	sh.memory.old = oldTables{sources: map[generation]map[*source]struct{}{}, memory: reserved{of: &sh.memory}}
 	sh.logLimiter = repeats.Filter{Lines: 10}
 	sh.cancels = cancelRegistry{dial: dial, wait: min(cancelWait, cfg.StartupTimeout)}
-	sh.planLimit, sh.parse = planLimit, sqlrewrite.Parse
+	sh.planLimit = planLimit
+	sh.parse = sqlrewrite.Parse
 }
 
 // logFor returns a logger for messages about one client.

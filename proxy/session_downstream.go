@@ -34,7 +34,8 @@ func (d *downstream) forward(b []byte, whole bool) error {
 
 	err := d.s.Client.Write(b)
 	if err != nil && d.s.requests.busy && int(d.undelivered)+len(b) < serverBuffer {
-		d.undelivered, err = d.undelivered+int32(len(b)), nil
+		d.undelivered = d.undelivered + int32(len(b))
+		err = nil
 	}
 	if err != nil && d.s.tx.writes.running() { // later responses show whether the transaction has committed
 		err = nil
@@ -157,7 +158,8 @@ func (d *downstream) drop() {
 	if d.buf != nil {
 		netloop.Return(d.buf)
 	}
-	d.out, d.buf = nil, nil
+	d.out = nil
+	d.buf = nil
 }
 
 // close tells the client that no more data follows, unless a message is incomplete. Without this notice, a client with

@@ -39,7 +39,8 @@ func (ts *textSettings) set(name, value []byte) {
 	case "server_encoding":
 		ts.serverEncoding = string(value)
 	case "client_encoding":
-		ts.foreignEncoding, ts.rawClient = "", false
+		ts.foreignEncoding = ""
+		ts.rawClient = false
 		// PostgreSQL reports an encoding by its standard name. The only exception is the alias UNICODE, which old
 		// drivers expect unchanged.
 		switch name := strings.ToUpper(string(value)); name {

@@ -108,7 +108,8 @@ func splitOptions(options string) (words []string) {
 		switch {
 		case i == len(options) || strings.IndexByte(optionSpace, options[i]) >= 0:
 			if len(word) > 0 {
-				words, word = append(words, string(word)), nil
+				words = append(words, string(word))
+				word = nil
 			}
 		case options[i] != '\\':
 			word = append(word, options[i])

@@ -57,14 +57,20 @@ func (v variant) EncodeRune(r rune) (b byte, ok bool) {
 func fitsEncoding(name string, lead, trail byte) bool {
 	switch name {
 	case "EUC_KR", "EUC_CN":
-		gbk := name == "EUC_CN" &&
-			(lead == 0xa2 && trail <= 0xb0 || lead == 0xa6 && trail > 0xd8 || lead == 0xa8 && trail >= 0xbb && trail <= 0xc4)
-		return lead >= 0xa1 && trail >= 0xa1 && !gbk
+		isGBKOnly := (lead == 0xa2 && trail <= 0xb0) ||
+			(lead == 0xa6 && trail > 0xd8) ||
+			(lead == 0xa8 && trail >= 0xbb && trail <= 0xc4)
+		if name == "EUC_CN" && isGBKOnly {
+			return false
+		}
+		return lead >= 0xa1 && trail >= 0xa1
 	case "EUC_JP":
 		return lead < 0xf5
 	case "BIG5":
-		return lead >= 0xa1 && lead <= 0xf9 && (lead != 0xf9 || trail < 0xd6) && (lead != 0xa3 || trail < 0xc0) &&
-			(lead < 0xc6 || lead > 0xc8 || lead == 0xc6 && trail < 0xa1)
+		inRange := lead >= 0xa1 && lead <= 0xf9
+		endOfRow := (lead == 0xf9 && trail >= 0xd6) || (lead == 0xa3 && trail >= 0xc0)
+		betweenLevels := (lead == 0xc6 && trail >= 0xa1) || lead == 0xc7 || lead == 0xc8
+		return inRange && !endOfRow && !betweenLevels
 	case "GBK":
 		return !(lead == 0xa9 && trail >= 0x89 && trail <= 0x95) && !(lead == 0xfe && trail >= 0x50 && trail < 0xa1)
 	}
@@ -99,8 +105,11 @@ func supportsAll(name string, b []byte) bool {
 
 	for len(b) > 0 {
 		n := min(characterLength(name, b), len(b))
-		if b[0] >= 0x80 && (n > 1 && !fitsEncoding(name, b[0], b[1]) || mismatches[name][string(b[:n])]) {
-			return false
+		if b[0] >= 0x80 {
+			outOfRange := n > 1 && !fitsEncoding(name, b[0], b[1])
+			if outOfRange || mismatches[name][string(b[:n])] {
+				return false
+			}
 		}
 		b = b[n:]
 	}
@@ -158,7 +167,9 @@ func preferIBM(b []byte) {
 func hasUnsupportedRunes(b []byte) bool {
 	for len(b) > 0 {
 		r, n := utf8.DecodeRune(b)
-		if r >= 0x80 && r < 0xa0 || r >= 0xe000 && r <= 0xf8ff {
+		isControl := r >= 0x80 && r < 0xa0
+		isPrivate := r >= 0xe000 && r <= 0xf8ff
+		if isControl || isPrivate {
 			return true
 		}
 		b = b[n:]

@@ -3,7 +3,8 @@ package charset
 // Width returns the length in bytes of the character with which text begins, in an encoding other than UTF-8. In some
 // encodings, the later bytes of a character may look like ASCII, but never like a quote or a space.
 func Width(name, text string) int {
-	n, whole := 1, min(width(name, text), len(text))
+	n := 1
+	whole := min(width(name, text), len(text))
 	for n < whole && text[n] >= '0' {
 		n++
 	}

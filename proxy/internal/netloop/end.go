@@ -119,7 +119,8 @@ func (e *End) handle(what uint32, buf *Buffer) (runsLoop bool) {
 			var errno syscall.Errno
 			n, errno = e.receive(buf)
 			if n <= 0 {
-				n, err = 0, e.noData(errno)
+				n = 0
+				err = e.noData(errno)
 			}
 
 			if e.urgent {

@@ -145,7 +145,8 @@ func (l *Loop) add(e *End) error {
 	i := l.free[len(l.free)-1]
 	l.free = l.free[:len(l.free)-1]
 	l.slots[i].end = e
-	e.loop, e.token = l, token{i, l.slots[i].generation}
+	e.loop = l
+	e.token = token{i, l.slots[i].generation}
 	l.mu.Unlock()
 
 	if err := l.control(unix.EPOLL_CTL_ADD, &e.sock, readable); err != nil {
@@ -181,7 +182,8 @@ func (l *Loop) handOff() {
 		return
 	}
 	l.spares[last] <- struct{}{}
-	l.spares, l.needed = l.spares[:last], true
+	l.spares = l.spares[:last]
+	l.needed = true
 }
 
 // maxSpares limits the memory for the stacks of spare goroutines.
@@ -269,7 +271,8 @@ func (l *Loop) handleEvents(buf *Buffer) (runsLoop bool) {
 			e.postpone(what, l)
 			continue
 		}
-		p.loop, p.worked = l, 0
+		p.loop = l
+		p.worked = 0
 		if !e.handle(what, buf) {
 			return false
 		}
@@ -288,7 +291,8 @@ func (l *Loop) wait() (stopped bool) {
 		l.wokeOthers = false
 	}
 
-	l.at, l.n = 0, 0
+	l.at = 0
+	l.n = 0
 	if l.parks == 0 {
 		if l.parker.attached { // the loop may have slept since its last waitInSyscall
 			l.leaveParker()

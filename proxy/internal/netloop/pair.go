@@ -51,8 +51,12 @@ const maxFullReads = 4
 func (p *Pair) Init(client, server Conn, ofClient, ofServer Feeder, failed func(panicked any) error) {
 	p.failed = failed
 	p.changed.L = &p.mu
-	p.Client.pair, p.Client.conn, p.Client.feeder = p, client, ofClient
-	p.Server.pair, p.Server.conn, p.Server.feeder = p, server, ofServer
+	p.Client.pair = p
+	p.Client.conn = client
+	p.Client.feeder = ofClient
+	p.Server.pair = p
+	p.Server.conn = server
+	p.Server.feeder = ofServer
 }
 
 // Do acquires the pair, calls do, and releases the pair. The caller must not own it already.
@@ -65,7 +69,8 @@ func (p *Pair) Do(do func()) {
 // lock acquires the pair. l is the loop that the caller runs, or nil.
 func (p *Pair) lock(l *Loop) {
 	p.mu.Lock()
-	p.loop, p.worked = l, 0
+	p.loop = l
+	p.worked = 0
 }
 
 // release releases the pair, and reports whether the caller runs the loop.

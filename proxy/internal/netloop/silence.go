@@ -64,7 +64,8 @@ func (l *Loop) limitSilence(slot int, timeout time.Duration) bool {
 
 // isSilent reports whether the peer has not answered data, or two window probes.
 func isSilent(info *unix.TCPInfo) bool {
-	return info.Retransmits > 0 || info.Probes > 1 && info.Notsent_bytes > 0
+	windowProbesLost := info.Probes > 1 && info.Notsent_bytes > 0
+	return info.Retransmits > 0 || windowProbesLost
 }
 
 // SetUserTimeout sets TCP_USER_TIMEOUT of a socket; 0 is the system's default.

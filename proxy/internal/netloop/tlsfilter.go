@@ -108,19 +108,24 @@ func (f *tlsFilter) SetWriteDeadline(t time.Time) error {
 func (f *tlsFilter) releaseBuffer() {
 	if f.outBuf != nil {
 		Return(f.outBuf)
-		f.out, f.outBuf = nil, nil
+		f.out = nil
+		f.outBuf = nil
 	}
 }
 
 // attach switches the filter to memory: from now on, k receives and sends the records.
-func (f *tlsFilter) attach(k *sock) { f.Conn, f.sock = nil, k }
+func (f *tlsFilter) attach(k *sock) {
+	f.Conn = nil
+	f.sock = k
+}
 
 // receive decrypts b, the next bytes received, and passes the result to feed. end is the error that follows b, or
 // nil if it is not known yet.
 func (f *tlsFilter) receive(b []byte, end error, feed func([]byte) error) error {
 	buf := Borrow()
 	defer Return(buf)
-	f.in, f.end = b, end
+	f.in = b
+	f.end = end
 	if end == nil {
 		f.end = errWouldBlock
 	}
