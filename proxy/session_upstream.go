@@ -210,6 +210,9 @@ func (u *upstream) hasUnsent() bool { return len(u.passed)+len(u.noted) > 0 }
 
 // queue adds a message that the proxy has created, after all messages passed so far. The next flush sends it. r
 // describes how to change the response; nil means that the response stays as it is.
+//
+// The message must have a response. Send a Flush with pass: it has no entry, so noteQueued would overwrite the entry of
+// the previous message.
 func (u *upstream) queue(msg []byte, e entry, r *reply) {
 	u.queued = append(append(u.queued, u.passed...), msg...)
 	u.noteQueued(e, r)
