@@ -154,7 +154,8 @@ func (c *Client) Readiness(ctx context.Context, exclude ...string) (Readiness, e
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusServiceUnavailable {
 		return r, c.nodeError(failureOf(resp))
 	}
-	return r, c.nodeError(json.NewDecoder(resp.Body).Decode(&r))
+	err = json.NewDecoder(resp.Body).Decode(&r)
+	return r, c.nodeError(err)
 }
 
 // do sends a request. It returns the body of a successful response, which the caller must close.
