@@ -110,7 +110,7 @@ func (t *Table) roundTrip(
 		}
 	})
 	answer, err := receive(c)
-	held := len(answer) > 0 && answer[0] == 1
+	held := len(answer) > 0 && answer[0] == local.RowsHeld
 	if stopped := stop(); err != nil || !stopped {
 		_ = c.Close()
 	} else {
@@ -123,7 +123,7 @@ func (t *Table) roundTrip(
 	switch {
 	case held: // the lock was acquired after the context had ended
 		return nil, nil, contextError(ctx.Err())
-	case err == nil && len(answer) > 0 && answer[0] != 0:
+	case err == nil && len(answer) > 0 && answer[0] != local.Rows:
 		return nil, nil, parseError(answer)
 	case err == nil:
 		return answer, nil, nil

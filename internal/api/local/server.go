@@ -47,6 +47,12 @@ const (
 	Call   = 4
 )
 
+// The first byte of a response with rows. Any other value begins an error.
+const (
+	Rows     = 0
+	RowsHeld = 1 // the call has acquired a lock
+)
+
 const (
 	headSize = 4 * 4
 	maxKey   = 1<<16 - 1
