@@ -53,7 +53,12 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 		room:   t.fsm.Limits().Quota - command.Usage(uint64(now.Len()), now.Bytes()),
 	}
 
-	for len(p.outcomes) < len(changes) && p.add(&changes[len(p.outcomes)]) {
+	for i := range changes {
+		conditions := len(p.If)
+		if !p.add(&changes[i]) {
+			p.If = p.If[:conditions] // a condition for the omitted change could only cause a retry
+			break
+		}
 		if len(p.If) == 0 {
 			p.certain++
 		}
@@ -91,8 +96,8 @@ func (k *predictedKey) size() int64 {
 	return command.Usage(1, uint64(len(k.key)+len(k.Value)))
 }
 
-// add adds a change of one key. It returns false, and adds nothing, if the change is refused or its outcome cannot be
-// predicted.
+// add adds a change of one key. It returns false if the change is refused or its outcome cannot be predicted. It may
+// then have added a condition, but no operation, and must not be called again.
 func (p *prediction) add(c *change.Change) bool {
 	k := p.key(c.Key)
 	if p.counts && c.Kind == change.Add {
