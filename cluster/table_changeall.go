@@ -67,10 +67,10 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 		if refused != nil {
 			return results, errAfter(refused, len(results), changes)
 		}
-		some, p, err := t.predict(rest[:size])
-		if err != nil {
+		some, p, refused := t.predict(rest[:size])
+		if refused != nil {
 			t.releaseCounters(taken)
-			return results, err
+			return results, errAfter(refused, len(results), changes)
 		}
 
 		// Only one command is in flight at a time. Otherwise the first one could be lost with a leader, and proposed

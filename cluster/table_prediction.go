@@ -1,12 +1,12 @@
 package cluster
 
 import (
-	"fmt"
 	"math"
 	"slices"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -32,7 +32,7 @@ type prediction struct {
 
 // predict returns the changes that the next command applies, which are as many as possible, beginning with the first.
 // It also returns a prediction for them, or nil if none of them has a condition or if there is only one.
-func (t *table) predict(changes []change.Change) (some []change.Change, _ *prediction, err error) {
+func (t *table) predict(changes []change.Change) (some []change.Change, _ *prediction, _ *Error) {
 	counts := t.canCount()
 	conditional := func(c change.Change) bool {
 		counted := c.Kind == change.Add && counts
@@ -44,7 +44,13 @@ func (t *table) predict(changes []change.Change) (some []change.Change, _ *predi
 
 	now, err := t.reader.Picture()
 	if err != nil {
-		return nil, nil, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
+		return nil, nil, &Error{
+			State:   sqlstate.InternalError,
+			Message: "raftable: the shared-memory segment cannot be read: " + err.Error(),
+			Detail:  notApplied,
+			Hint:    "Check the log of the node, and try another node.",
+			Err:     err,
+		}
 	}
 	p := &prediction{
 		counts: counts,

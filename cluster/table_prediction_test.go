@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -24,6 +25,24 @@ func TestRefusedChangeLeavesNoCondition(t *testing.T) {
 		}
 		if len(p.If) != 0 {
 			t.Errorf("the two sets have the conditions %+v, want none", p.If)
+		}
+	})
+}
+
+// TestUnreadableSegmentInBatch checks that the error of a prediction says which changes were applied before it.
+func TestUnreadableSegmentInBatch(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		n := startGroup(t, 1, nil).nodes[1]
+		_ = n.reader.Close()
+
+		swap := change.Change{Kind: change.CompareAndSet, Key: []byte("k"), Value: []byte("v")}
+		ownCommand := change.Change{Kind: change.CompareAndSetAll, Writes: []change.Pair{{Key: []byte("a")}}}
+		_, err := n.ChangeAll(patient(t), []change.Change{ownCommand, swap, swap})
+
+		const want = "The first of 3 changes was applied. The others were not."
+		if e := (*Error)(nil); !errors.As(err, &e) || e.Detail != want {
+			t.Errorf("the batch fails with %#v, want the detail %q", err, want)
 		}
 	})
 }
