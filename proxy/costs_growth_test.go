@@ -126,7 +126,7 @@ func TestManyLocks(t *testing.T) {
 	table := &pausedUnlock{wiretest.NewTable(), make(chan struct{}, 1), make(chan struct{})}
 	defer close(table.resume)
 	relay := startRecorder(t, pgtest.New(t, pgtest.Options{}).Addr())
-	_, addr := startProxy(t, Config{Upstream: relay.addr, Table: table})
+	_, addr := startProxy(t, Config{Upstream: relay.addr(), Table: table})
 	w := dialWire(t, addr)
 
 	const locks = "SELECT raftable_lock('l' || g) FROM generate_series(1, 1000) g"

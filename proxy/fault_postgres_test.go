@@ -2,12 +2,9 @@ package proxy
 
 import (
 	"bytes"
-	"encoding/binary"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"net"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -20,79 +17,22 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
-// faultRelay forwards connections between the proxy and a real server, and injects the server faults of the
-// runs.
-type faultRelay struct {
-	l        net.Listener
-	upstream string
-	runs     sync.Map // maps the number of a run to its *faultRun
-	wg       sync.WaitGroup
-}
-
-func newFaultRelay(t *testing.T, upstream string) *faultRelay {
-	t.Helper()
-	dir, err := os.MkdirTemp("", "fault")
-	if err != nil {
-		t.Fatal(err)
-	}
-	l, err := net.Listen("unix", filepath.Join(dir, "s"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	r := &faultRelay{l: l, upstream: upstream}
-	r.wg.Go(func() {
-		for {
-			c, err := l.Accept()
-			if err != nil {
-				return
-			}
-			r.wg.Go(func() { r.serve(c) })
+// withServerFault returns a hook for a relay that injects the server fault of each run. runs maps the number of a run
+// to its *faultRun.
+func withServerFault(runs *sync.Map) func(proxy net.Conn, startup []byte) net.Conn {
+	return func(proxy net.Conn, startup []byte) net.Conn {
+		var number int
+		if _, after, ok := bytes.Cut(startup, []byte("application_name\x00")); ok {
+			_, _ = fmt.Sscanf(string(after), "%d", &number)
 		}
-	})
-	t.Cleanup(func() {
-		l.Close()
-		r.wg.Wait()
-		os.RemoveAll(dir)
-	})
-	return r
-}
 
-func (r *faultRelay) serve(c net.Conn) {
-	defer c.Close()
-	body, err := readStartupBytes(c)
-	if err != nil {
-		return
+		c := &faultyConn{Conn: proxy, rnd: rand.New(rand.NewPCG(uint64(number), 7)), piece: 500, stall: func() {}}
+		if run, ok := runs.Load(number); ok {
+			c.kind = run.(*faultRun).server
+			c.at = run.(*faultRun).serverAt
+		}
+		return c
 	}
-	server, err := net.Dial("unix", r.upstream)
-	if err != nil {
-		return
-	}
-	defer server.Close()
-	raw := append(binary.BigEndian.AppendUint32(nil, uint32(len(body)+4)), body...)
-	if _, err := server.Write(raw); err != nil {
-		return
-	}
-	var number int
-	if _, after, ok := bytes.Cut(body, []byte("application_name\x00")); ok {
-		_, _ = fmt.Sscanf(string(after), "%d", &number)
-	}
-	w := &faultyConn{Conn: c, rnd: rand.New(rand.NewPCG(uint64(number), 7)), piece: 500}
-	if run, ok := r.runs.Load(number); ok {
-		w.kind, w.at = run.(*faultRun).server, run.(*faultRun).serverAt
-		w.stall = func() {}
-	}
-	up := make(chan struct{})
-	go func() {
-		defer close(up)
-		_, _ = io.Copy(server, c)
-		_ = closeWrite(server)
-	}()
-	_, err = io.Copy(w, server)
-	if err == nil || w.kind != faultShut {
-		c.Close()
-	}
-	server.Close()
-	<-up
 }
 
 // forgetfulOracle makes the oracle's sets store nothing, so that concurrent sessions do not see each other's
@@ -130,12 +70,19 @@ func TestFaultsPostgres(t *testing.T) {
 			"'v')) r(n, k, bad, v)")
 	}
 
-	relay := newFaultRelay(t, behind.Socket())
-	srv, addr := startProxy(t, Config{Upstream: relay.l.Addr().String(), Table: wiretest.NewTable()})
+	l, err := net.Listen("unix", filepath.Join(t.TempDir(), "s"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var runs sync.Map
+	faulty := &relay{wrap: withServerFault(&runs)}
+	faulty.start(t, l, behind.Socket())
+
+	srv, addr := startProxy(t, Config{Upstream: faulty.addr(), Table: wiretest.NewTable()})
 	playFaults(t, n, func(number int) error {
 		run := newFaultRun(t, seed, number)
-		relay.runs.Store(number, run)
-		defer relay.runs.Delete(number)
+		runs.Store(number, run)
+		defer runs.Delete(number)
 
 		want, err := run.direct(plain.Addr(), len(run.send))
 		if err != nil {

@@ -1,11 +1,8 @@
 package proxy
 
 import (
-	"bufio"
 	"bytes"
-	"context"
 	"fmt"
-	"io"
 	"net"
 	"strings"
 	"sync"
@@ -15,7 +12,6 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
-	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
 // stepFault is what happens at one message from the proxy to the server.
@@ -39,14 +35,14 @@ func canFail(types string, copies bool) bool {
 	return works || timerRuns || expiresAsExecuteEnds
 }
 
-// stepRelay is between the proxy and the server, and causes at most one fault.
+// stepRelay is a relay that causes at most one fault.
 type stepRelay struct {
-	fault   stepFault
-	at      int  // number of the message, from 1; 0 for no fault
-	copies  bool // see canFail
-	client  atomic.Pointer[net.TCPConn]
-	fired   atomic.Bool // the fault has happened
-	running sync.WaitGroup
+	relay
+	fault  stepFault
+	at     int  // number of the message, from 1; 0 for no fault
+	copies bool // see canFail
+	client atomic.Pointer[net.TCPConn]
+	fired  atomic.Bool // the fault has happened
 
 	mu    sync.Mutex
 	types string // of the messages so far
@@ -98,81 +94,33 @@ func failingLike(typ byte) []byte {
 	return executeOf(injected)
 }
 
-// listen relays connections to a server until the listener is closed.
-func (r *stepRelay) listen(t *testing.T, network, address string) net.Listener {
-	l := listenLoopback(t)
-	r.running.Go(func() {
-		for {
-			proxy, err := l.Accept()
-			if err != nil {
-				return
-			}
-			server, err := net.Dial(network, address)
-			if err != nil {
-				proxy.Close()
-				continue
-			}
-			context.AfterFunc(t.Context(), func() { server.Close() })
-			r.running.Go(func() { r.serve(proxy, server) })
-		}
-	})
-	return l
+// start accepts connections for a server, and injects the fault.
+func (r *stepRelay) start(t *testing.T, upstream string) {
+	r.onRequest = r.inject
+	r.onResponse = reportAsCanceled
+	r.relay.start(t, listenLoopback(t), upstream)
 }
 
-// serve returns when the server has closed the connection, which PostgreSQL does after releasing its locks.
-func (r *stepRelay) serve(proxy, server net.Conn) {
-	defer server.Close()
-	defer proxy.Close()
-	packet, err := readStartupBytes(proxy)
-	if err != nil {
-		return
+// inject causes the fault if msg is its message.
+func (r *stepRelay) inject(s *relayStream, msg []byte) []byte {
+	switch r.note(msg[0], msg[pgwire.HeaderSize:]) {
+	case serverFails:
+		return failingLike(msg[0])
+	case serverEnds: // the server gets the message, but its response is lost
+		s.cut()
+	case clientLeaves:
+		s.flush()
+		_ = r.client.Load().SetLinger(r.at%2 - 1) // in turn with a reset and in order
+		r.client.Load().Close()
+		time.Sleep(2 * time.Millisecond) // usually, the proxy notices it first
 	}
-	_, _ = server.Write(sized(uint32(len(packet)+4), packet))
-	if packet[0] != 0 { // a cancel request
-		_, _ = io.Copy(io.Discard, server)
-		return
-	}
-	r.running.Go(func() { r.forward(proxy, server) })
-	for in, out := bufio.NewReader(server), bufio.NewWriter(proxy); ; {
-		typ, body, err := wiretest.Read(in)
-		if err != nil {
-			return
-		}
-		msg := pgwire.New(typ, body)
-		if typ == 'E' && bytes.Contains(body, []byte(injected)) {
-			msg = pgwire.AppendError(nil, &sqlstate.Error{State: sqlstate.QueryCanceled, Message: injected}, "ERROR")
-		}
-		_, _ = out.Write(msg)
-		if in.Buffered() == 0 {
-			_ = out.Flush()
-		}
-	}
+	return msg
 }
 
-// forward passes the proxy's messages to the server, and causes the fault.
-func (r *stepRelay) forward(proxy, server net.Conn) {
-	defer func() { _ = closeWrite(server) }()
-	for in, out := bufio.NewReader(proxy), bufio.NewWriter(server); ; {
-		typ, body, err := wiretest.Read(in)
-		if err != nil {
-			return
-		}
-		msg := pgwire.New(typ, body)
-		switch r.note(typ, body) {
-		case serverFails:
-			msg = failingLike(typ)
-		case serverEnds: // the server gets the message, but its response is lost
-			proxy.Close()
-			in.Reset(proxy)
-		case clientLeaves:
-			_ = out.Flush()
-			_ = r.client.Load().SetLinger(r.at%2 - 1) // in turn with a reset and in order
-			r.client.Load().Close()
-			time.Sleep(2 * time.Millisecond) // usually, the proxy notices it first
-		}
-		_, _ = out.Write(msg)
-		if in.Buffered() == 0 {
-			_ = out.Flush()
-		}
+// reportAsCanceled turns the error of a replaced message into 57014.
+func reportAsCanceled(_ *relayStream, msg []byte) []byte {
+	if msg[0] == pgwire.ErrorResponse && bytes.Contains(msg, []byte(injected)) {
+		return pgwire.AppendError(nil, &sqlstate.Error{State: sqlstate.QueryCanceled, Message: injected}, "ERROR")
 	}
+	return msg
 }

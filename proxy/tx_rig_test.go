@@ -1,12 +1,9 @@
 package proxy
 
 import (
-	"bufio"
 	"context"
 	"fmt"
-	"io"
 	"maps"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -28,79 +25,6 @@ var (
 	tooDeep  = "SELECT 0" + strings.Repeat("+1", 1500)
 	tooLarge = "SELECT length('" + strings.Repeat("x", rigInspectLimit) + "')"
 )
-
-// recorder is a relay that records the messages that a server receives.
-type recorder struct {
-	addr     string
-	mu       sync.Mutex
-	messages []string
-}
-
-func startRecorder(t *testing.T, upstream string) *recorder {
-	l := listenLoopback(t)
-	r := &recorder{addr: l.Addr().String()}
-	var running sync.WaitGroup
-	running.Go(func() {
-		for {
-			client, err := l.Accept()
-			if err != nil {
-				return
-			}
-			server, err := net.Dial("tcp", upstream)
-			if err != nil {
-				t.Error(err)
-				client.Close()
-				return
-			}
-			context.AfterFunc(t.Context(), func() { server.Close() })
-			running.Go(func() {
-				defer client.Close()
-				_, _ = io.Copy(client, server)
-			})
-			running.Go(func() {
-				r.forward(server, client)
-				_ = server.(*net.TCPConn).CloseWrite()
-			})
-		}
-	})
-	t.Cleanup(func() {
-		l.Close()
-		running.Wait()
-	})
-	return r
-}
-
-func (r *recorder) forward(server, client net.Conn) {
-	for {
-		packet, err := readStartupBytes(client)
-		if err != nil {
-			return
-		}
-		_, _ = server.Write(sized(uint32(len(packet)+4), packet))
-		if len(packet) > 4 { // otherwise it requests TLS, which the server declines
-			break
-		}
-	}
-	for in := bufio.NewReader(client); ; {
-		typ, body, err := wiretest.Read(in)
-		if err != nil {
-			return
-		}
-		msg := rawMessage(typ, string(body))
-		r.mu.Lock()
-		r.messages = append(r.messages, string(msg))
-		r.mu.Unlock()
-		_, _ = server.Write(msg)
-	}
-}
-
-// take returns the messages since the last call.
-func (r *recorder) take() (messages []string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	messages, r.messages = r.messages, nil
-	return messages
-}
 
 // lockTable remembers the requests for locks. All its tokens are 1.
 type lockTable struct {
@@ -157,7 +81,7 @@ func newTxRig(t *testing.T) *txRig {
 	}
 	r.relay = startRecorder(t, r.pg.Addr())
 	_, r.addr = startProxy(t,
-		Config{Upstream: r.relay.addr, Table: r.table, InspectLimit: rigInspectLimit, SetTimeout: wireTimeout})
+		Config{Upstream: r.relay.addr(), Table: r.table, InspectLimit: rigInspectLimit, SetTimeout: wireTimeout})
 	r.install(t, "postgres")
 	return r
 }

@@ -236,7 +236,7 @@ func expectKeepalives(t *testing.T, upstream string, c txCommit) {
 	relay := startRecorder(t, upstream)
 	table := stalledTable{wiretest.NewTable(), make(chan struct{}, 1), make(chan error)}
 	defer close(table.ends)
-	_, addr := startProxy(t, Config{Upstream: relay.addr, Table: table, SetTimeout: time.Hour})
+	_, addr := startProxy(t, Config{Upstream: relay.addr(), Table: table, SetTimeout: time.Hour})
 	w := dialWire(t, addr)
 
 	w.succeed(c.before.messages)
