@@ -55,86 +55,97 @@ func wantState(t *testing.T, err error, state string) {
 
 func TestConditionalCalls(t *testing.T) {
 	for name, c := range connectEach(t, wiretest.NewTable()) {
-		t.Run(name, func(t *testing.T) {
-			ctx := t.Context()
-
-			var set bool
-			for i, q := range []struct {
-				expected, value any
-				set             bool
-			}{{nil, "a", true}, {nil, "b", false}, {"a", "b", true}, {"b", nil, true}} {
-				err := c.QueryRow(ctx, "SELECT raftable_cas($1, $2, $3)", "k", q.expected, q.value).Scan(&set)
-				if err != nil || set != q.set {
-					t.Errorf("swap %d, from %v to %v: got %v, %v; want %v, nil", i, q.expected, q.value, set, err, q.set)
-				}
-			}
-
-			lease := func(sql string, args ...any) *int64 {
-				t.Helper()
-				var token *int64
-				if err := c.QueryRow(ctx, sql, args...).Scan(&token); err != nil {
-					t.Fatal(err)
-				}
-				return token
-			}
-
-			token := lease("SELECT raftable_lease('leader', 'me', '10s')")
-			if token == nil || lease("SELECT raftable_lease('leader', 'you')") != nil {
-				t.Fatal("two holders ask for a free lease: want a token for the first, and NULL for the second")
-			}
-
-			again := lease("SELECT raftable_lease('leader', 'me', interval '1 minute', $1)", *token)
-			if again == nil || *again != *token {
-				t.Errorf("renewal: got another token or NULL, want %d", *token)
-			}
-
-			var leads bool
-			var text string
-			err := c.QueryRow(ctx, "SELECT raftable_lease('leader', 'me', token => $1) IS NOT NULL, raftable_cas('x', 'y', "+
-				"'z')::text", *token).Scan(&leads, &text)
-			if err != nil || !leads || text != "false" {
-				t.Errorf("a renewal and a failing swap in expressions: got %v, %q, %v; want true, false, nil", leads, text, err)
-			}
-
-			if lease("SELECT raftable_lease('leader', NULL, token => $1)", *token+1) != nil ||
-				lease("SELECT raftable_lease('leader', NULL, token => $1)", *token) == nil {
-				t.Error("release: want NULL for another token, and a result for the holder's token")
-			}
-
-			rows, err := c.Query(ctx,
-				"SELECT n, raftable_cas('row', nullif(n - 1, 0)::text, n::text) FROM generate_series(1, 700) n ORDER BY n")
-			if err != nil {
-				t.Fatal(err)
-			}
-			all, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (won bool, err error) {
-				var n int
-				return won, row.Scan(&n, &won)
-			})
-			if err != nil || len(all) != 700 || !all[0] || !all[699] {
-				t.Errorf("a chain of swaps: got %d rows, %v; want 700 rows with true at both ends", len(all), err)
-			}
-
-			if _, err := c.Exec(ctx, "SELECT raftable('row', NULL)"); err != nil {
-				t.Error(err)
-			}
-
-			_, err = c.Exec(ctx, "SELECT raftable_cas('row', 'x', 'y'), raftable_lease('row/' || n, nullif(n, 3)::text) "+
-				"FROM generate_series(1, 3) n")
-			var e *pgconn.PgError
-			want := "The calls in the first 2 rows, and earlier ones in row 3, have taken effect. The others have not."
-			if !errors.As(err, &e) || e.Detail != want {
-				t.Errorf("an error in row 3: got %v, %+v; want the detail %q", err, e, want)
-			}
-
-			if _, err := c.Exec(ctx, "SELECT raftable('row/' || n, NULL) FROM generate_series(1, 2) n"); err != nil {
-				t.Error(err)
-			}
-
-			_, err = c.Exec(ctx, "SELECT raftable_cas('k', 1, 2)")
+		t.Run(name+"/swaps", func(t *testing.T) { checkSwaps(t, c) })
+		t.Run(name+"/a lease", func(t *testing.T) { checkLease(t, c) })
+		t.Run(name+"/a swap in each row", func(t *testing.T) { checkSwapsInRows(t, c) })
+		t.Run(name+"/an error in a later row", func(t *testing.T) { checkErrorInLaterRow(t, c) })
+		t.Run(name+"/invalid arguments", func(t *testing.T) {
+			_, err := c.Exec(t.Context(), "SELECT raftable_cas('k', 1, 2)")
 			wantState(t, err, "42883")
-			_, err = c.Exec(ctx, "SELECT raftable_cas(NULL, 'a', 'b')")
+			_, err = c.Exec(t.Context(), "SELECT raftable_cas(NULL, 'a', 'b')")
 			wantState(t, err, "22004")
 		})
+	}
+}
+
+func checkSwaps(t *testing.T, c *pgx.Conn) {
+	var set bool
+	for i, q := range []struct {
+		expected, value any
+		set             bool
+	}{{nil, "a", true}, {nil, "b", false}, {"a", "b", true}, {"b", nil, true}} {
+		err := c.QueryRow(t.Context(), "SELECT raftable_cas($1, $2, $3)", "k", q.expected, q.value).Scan(&set)
+		if err != nil || set != q.set {
+			t.Errorf("swap %d, from %v to %v: got %v, %v; want %v, nil", i, q.expected, q.value, set, err, q.set)
+		}
+	}
+}
+
+func checkLease(t *testing.T, c *pgx.Conn) {
+	lease := func(sql string, args ...any) *int64 {
+		t.Helper()
+		var token *int64
+		if err := c.QueryRow(t.Context(), sql, args...).Scan(&token); err != nil {
+			t.Fatal(err)
+		}
+		return token
+	}
+
+	token := lease("SELECT raftable_lease('leader', 'me', '10s')")
+	if token == nil || lease("SELECT raftable_lease('leader', 'you')") != nil {
+		t.Fatal("two holders ask for a free lease: want a token for the first, and NULL for the second")
+	}
+
+	again := lease("SELECT raftable_lease('leader', 'me', interval '1 minute', $1)", *token)
+	if again == nil || *again != *token {
+		t.Errorf("renewal: got another token or NULL, want %d", *token)
+	}
+
+	var leads bool
+	var text string
+	err := c.QueryRow(t.Context(), "SELECT raftable_lease('leader', 'me', token => $1) IS NOT NULL, "+
+		"raftable_cas('x', 'y', 'z')::text", *token).Scan(&leads, &text)
+	if err != nil || !leads || text != "false" {
+		t.Errorf("a renewal and a failing swap in expressions: got %v, %q, %v; want true, false, nil", leads, text, err)
+	}
+
+	if lease("SELECT raftable_lease('leader', NULL, token => $1)", *token+1) != nil ||
+		lease("SELECT raftable_lease('leader', NULL, token => $1)", *token) == nil {
+		t.Error("release: want NULL for another token, and a result for the holder's token")
+	}
+}
+
+func checkSwapsInRows(t *testing.T, c *pgx.Conn) {
+	rows, err := c.Query(t.Context(),
+		"SELECT n, raftable_cas('row', nullif(n - 1, 0)::text, n::text) FROM generate_series(1, 700) n ORDER BY n")
+	if err != nil {
+		t.Fatal(err)
+	}
+	all, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (won bool, err error) {
+		var n int
+		err = row.Scan(&n, &won)
+		return won, err
+	})
+	if err != nil || len(all) != 700 || !all[0] || !all[699] {
+		t.Errorf("a chain of swaps: got %d rows, %v; want 700 rows with true at both ends", len(all), err)
+	}
+
+	if _, err := c.Exec(t.Context(), "SELECT raftable('row', NULL)"); err != nil {
+		t.Error(err)
+	}
+}
+
+func checkErrorInLaterRow(t *testing.T, c *pgx.Conn) {
+	_, err := c.Exec(t.Context(), "SELECT raftable_cas('row', 'x', 'y'), raftable_lease('row/' || n, nullif(n, 3)::text) "+
+		"FROM generate_series(1, 3) n")
+	var e *pgconn.PgError
+	want := "The calls in the first 2 rows, and earlier ones in row 3, have taken effect. The others have not."
+	if !errors.As(err, &e) || e.Detail != want {
+		t.Errorf("an error in row 3: got %v, %+v; want the detail %q", err, e, want)
+	}
+
+	if _, err := c.Exec(t.Context(), "SELECT raftable('row/' || n, NULL) FROM generate_series(1, 2) n"); err != nil {
+		t.Error(err)
 	}
 }
 
@@ -143,95 +154,107 @@ func TestLockCalls(t *testing.T) {
 	conns := connectEach(t, table)
 	other := connectEach(t, table)["extended"]
 	for name, c := range conns {
-		t.Run(name, func(t *testing.T) {
-			ctx := t.Context()
-			lock := func(c *pgx.Conn, ms int) (token int64, err error) {
-				return token, c.QueryRow(ctx, "SELECT raftable_lock('migrate', $1)", ms).Scan(&token)
-			}
-
-			_, err := lock(c, 0)
+		t.Run(name+"/outside a block", func(t *testing.T) {
+			_, err := lockMigrate(t, c, 0)
 			wantState(t, err, "25P01")
+		})
+		for _, end := range []string{"COMMIT", "ROLLBACK"} {
+			t.Run(name+"/until "+end, func(t *testing.T) { checkLockUntil(t, c, other, end) })
+		}
+		t.Run(name+"/a busy lock", func(t *testing.T) { checkBusyLock(t, c, other) })
+		t.Run(name+"/in one request", func(t *testing.T) { checkLockInOneRequest(t, c, other) })
+	}
+}
 
-			for _, end := range []string{"COMMIT", "ROLLBACK"} {
-				if _, err := c.Exec(ctx, "BEGIN"); err != nil {
-					t.Fatal(err)
-				}
-				first, err := lock(c, 0)
-				if again, e := lock(c, 1000); err != nil || e != nil || again != first {
-					t.Fatalf("the same lock twice: got %d, %v and %d, %v; want the same token", first, err, again, e)
-				}
+// lockMigrate acquires the lock "migrate" with a time limit in milliseconds.
+func lockMigrate(t *testing.T, c *pgx.Conn, ms int) (token int64, err error) {
+	err = c.QueryRow(t.Context(), "SELECT raftable_lock('migrate', $1)", ms).Scan(&token)
+	return token, err
+}
 
-				if _, err := other.Exec(ctx, "BEGIN"); err != nil {
-					t.Fatal(err)
-				}
-				_, err = lock(other, 0)
-				wantState(t, err, "55P03")
+// checkLockUntil checks that another transaction waits for a lock until the holder runs the statement end.
+func checkLockUntil(t *testing.T, c, other *pgx.Conn, end string) {
+	if _, err := c.Exec(t.Context(), "BEGIN"); err != nil {
+		t.Fatal(err)
+	}
+	first, err := lockMigrate(t, c, 0)
+	if again, e := lockMigrate(t, c, 1000); err != nil || e != nil || again != first {
+		t.Fatalf("the same lock twice: got %d, %v and %d, %v; want the same token", first, err, again, e)
+	}
 
-				if _, err := other.Exec(ctx, "ROLLBACK; BEGIN"); err != nil {
-					t.Fatal(err)
-				}
-				got := make(chan int64)
-				go func() {
-					token, err := lock(other, 60_000)
-					if err != nil {
-						t.Error(err)
-					}
-					got <- token
-				}()
-				select {
-				case <-got:
-					t.Error("two transactions hold the lock")
-				case <-time.After(50 * time.Millisecond):
-				}
+	if _, err := other.Exec(t.Context(), "BEGIN"); err != nil {
+		t.Fatal(err)
+	}
+	_, err = lockMigrate(t, other, 0)
+	wantState(t, err, "55P03")
 
-				if _, err := c.Exec(ctx, end); err != nil {
-					t.Fatal(err)
-				}
-				if token := <-got; token <= first {
-					t.Errorf("the next holder has token %d, want more than %d", token, first)
-				}
-				if _, err := other.Exec(ctx, "COMMIT"); err != nil {
-					t.Fatal(err)
-				}
-			}
+	if _, err := other.Exec(t.Context(), "ROLLBACK; BEGIN"); err != nil {
+		t.Fatal(err)
+	}
+	got := make(chan int64)
+	go func() {
+		token, err := lockMigrate(t, other, 60_000)
+		if err != nil {
+			t.Error(err)
+		}
+		got <- token
+	}()
+	select {
+	case <-got:
+		t.Error("two transactions hold the lock")
+	case <-time.After(50 * time.Millisecond):
+	}
 
-			// A transaction that does not get a lock can return to a savepoint, continue, and set keys.
-			for _, sql := range []string{
-				"BEGIN; SAVEPOINT s", "ROLLBACK TO s", "SELECT raftable('behind', 'savepoint')", "COMMIT",
-			} {
-				if _, err := c.Exec(ctx, sql); err != nil {
-					t.Errorf("%s fails: %v", sql, err)
-				}
-				if sql == "BEGIN; SAVEPOINT s" {
-					if _, err := other.Exec(ctx, "BEGIN; SELECT raftable_lock('taken', 0)"); err != nil {
-						t.Fatal(err)
-					}
-					_, err := c.Exec(ctx, "SELECT raftable_lock('taken', 0)")
-					wantState(t, err, "55P03")
-				}
-			}
-			if _, err := other.Exec(ctx, "COMMIT"); err != nil {
+	if _, err := c.Exec(t.Context(), end); err != nil {
+		t.Fatal(err)
+	}
+	if token := <-got; token <= first {
+		t.Errorf("the next holder has token %d, want more than %d", token, first)
+	}
+	if _, err := other.Exec(t.Context(), "COMMIT"); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// checkBusyLock checks that a transaction that does not get a lock can return to a savepoint, continue, and set keys.
+func checkBusyLock(t *testing.T, c, other *pgx.Conn) {
+	for _, sql := range []string{
+		"BEGIN; SAVEPOINT s", "ROLLBACK TO s", "SELECT raftable('behind', 'savepoint')", "COMMIT",
+	} {
+		if _, err := c.Exec(t.Context(), sql); err != nil {
+			t.Errorf("%s fails: %v", sql, err)
+		}
+		if sql == "BEGIN; SAVEPOINT s" {
+			if _, err := other.Exec(t.Context(), "BEGIN; SELECT raftable_lock('taken', 0)"); err != nil {
 				t.Fatal(err)
 			}
+			_, err := c.Exec(t.Context(), "SELECT raftable_lock('taken', 0)")
+			wantState(t, err, "55P03")
+		}
+	}
+	if _, err := other.Exec(t.Context(), "COMMIT"); err != nil {
+		t.Fatal(err)
+	}
+}
 
-			// The implicit transaction of a query string, and a transaction that begins and ends in a pipeline.
-			if _, err := c.PgConn().Exec(ctx, "SELECT raftable_lock('migrate', 0); SELECT 1").ReadAll(); err != nil {
-				t.Error(err)
-			}
+// checkLockInOneRequest acquires a lock in the implicit transaction of a query string, and in a transaction that begins
+// and ends in a pipeline.
+func checkLockInOneRequest(t *testing.T, c, other *pgx.Conn) {
+	if _, err := c.PgConn().Exec(t.Context(), "SELECT raftable_lock('migrate', 0); SELECT 1").ReadAll(); err != nil {
+		t.Error(err)
+	}
 
-			b := &pgx.Batch{}
-			b.Queue("BEGIN")
-			b.Queue("SELECT raftable_lock('migrate', 0)")
-			b.Queue("COMMIT")
-			b.Queue("SELECT 1")
-			if err := c.SendBatch(ctx, b).Close(); err != nil {
-				t.Error(err)
-			}
+	b := &pgx.Batch{}
+	b.Queue("BEGIN")
+	b.Queue("SELECT raftable_lock('migrate', 0)")
+	b.Queue("COMMIT")
+	b.Queue("SELECT 1")
+	if err := c.SendBatch(t.Context(), b).Close(); err != nil {
+		t.Error(err)
+	}
 
-			if _, err := lock(other, 0); err == nil {
-				t.Error("no error outside of a transaction block")
-			}
-		})
+	if _, err := lockMigrate(t, other, 0); err == nil {
+		t.Error("no error outside of a transaction block")
 	}
 }
 

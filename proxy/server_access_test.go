@@ -23,48 +23,54 @@ func networks(t testing.TB, texts ...string) (all []netip.Prefix) {
 // TestNetworks connects clients from addresses inside and outside of the allowed networks.
 func TestNetworks(t *testing.T) {
 	pg := pgtest.New(t, pgtest.Options{Auth: "md5"})
-	reached := make(chan struct{}, 8)
-	nobody := fakeUpstream(t, func(net.Conn) { reached <- struct{}{} })
 	only := Access{ClientNetworks: networks(t, "192.0.2.0/24", "2001:db8::/32")}
 
-	for _, from := range []string{"192.0.2.1", "2001:db8::1"} {
-		_, addr := farProxy(t, pg.Addr(), from, only)
-		if out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1"); out != "1" {
-			t.Errorf("from %s: psql prints %q, want 1", from, out)
+	t.Run("inside", func(t *testing.T) {
+		for _, from := range []string{"192.0.2.1", "2001:db8::1"} {
+			_, addr := farProxy(t, pg.Addr(), from, only)
+			if out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1"); out != "1" {
+				t.Errorf("from %s: psql prints %q, want 1", from, out)
+			}
 		}
-	}
+	})
 
-	for _, from := range []string{"192.0.3.1", "127.0.0.1"} {
-		_, addr := farProxy(t, nobody, from, only)
-		out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1")
-		if !strings.Contains(out, "FATAL:  raftproxy does not accept connections from "+from) ||
-			!strings.Contains(out, "client-cidrs") {
-			t.Errorf("from %s: psql prints %q, want a refusal that names client-cidrs", from, out)
+	t.Run("outside", func(t *testing.T) {
+		reached := make(chan struct{}, 8)
+		nobody := fakeUpstream(t, func(net.Conn) { reached <- struct{}{} })
+		for _, from := range []string{"192.0.3.1", "127.0.0.1"} {
+			_, addr := farProxy(t, nobody, from, only)
+			out := runPsql(t, conninfo(addr, pg.Password()), "SELECT 1")
+			if !strings.Contains(out, "FATAL:  raftproxy does not accept connections from "+from) ||
+				!strings.Contains(out, "client-cidrs") {
+				t.Errorf("from %s: psql prints %q, want a refusal that names client-cidrs", from, out)
+			}
+
+			c := dialRaw(t, addr)
+			converse(t, c, startupPacket(3<<16), "E")
+			readRefusal(t, c, "C28000\x00")
+			converse(t, dialRaw(t, addr),
+				append(binary.BigEndian.AppendUint32([]byte{0, 0, 0, 16}, pgwire.CodeCancelRequest), "12345678"...), "")
 		}
 
-		c := dialRaw(t, addr)
-		converse(t, c, startupPacket(3<<16), "E")
-		readRefusal(t, c, "C28000\x00")
-		converse(t, dialRaw(t, addr),
-			append(binary.BigEndian.AppendUint32([]byte{0, 0, 0, 16}, pgwire.CodeCancelRequest), "12345678"...), "")
-	}
+		select {
+		case <-reached:
+			t.Error("a client that may not connect has reached the server")
+		default:
+		}
+	})
 
-	select {
-	case <-reached:
-		t.Error("a client that may not connect has reached the server")
-	default:
-	}
-
-	dir := t.TempDir()
-	l, err := net.Listen("unix", filepath.Join(dir, ".s.PGSQL.5432"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	serveProxy(t, Config{Upstream: pg.Addr(), Access: only}, l)
-	out := runPsql(t, "host="+dir+" user=postgres dbname=postgres password='"+pg.Password()+"'", "SELECT 1")
-	if out != "1" {
-		t.Errorf("through a unix socket: psql prints %q, want 1", out)
-	}
+	t.Run("unix socket", func(t *testing.T) {
+		dir := t.TempDir()
+		l, err := net.Listen("unix", filepath.Join(dir, ".s.PGSQL.5432"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		serveProxy(t, Config{Upstream: pg.Addr(), Access: only}, l)
+		out := runPsql(t, "host="+dir+" user=postgres dbname=postgres password='"+pg.Password()+"'", "SELECT 1")
+		if out != "1" {
+			t.Errorf("through a unix socket: psql prints %q, want 1", out)
+		}
+	})
 }
 
 // TestNetworksReload changes the allowed networks while the proxy runs. An open session continues.

@@ -175,33 +175,48 @@ func TestFailedCallOnReplicationConnection(t *testing.T) {
 
 func TestOnCommitRefusals(t *testing.T) {
 	table, addr := startTable(t, Config{InspectLimit: 64 << 10})
-	w := dialWire(t, addr)
-
-	// A key that is too long, too many writes, and too many bytes.
-	w.expect("SELECT raftable_on_commit('k', 'v'); SELECT raftable_on_commit(repeat('k', 65), 'v')", "22001")
-	w.expect("SELECT raftable_on_commit('k' || g, 'v') FROM generate_series(1, 10001) g", "54000")
-	w.expect("SELECT raftable_on_commit('a', repeat('v', 600000)); SELECT raftable_on_commit('b', repeat('v', 600000))",
-		"54000")
-
-	// ROLLBACK TO drops the write, even in query strings that the proxy does not parse.
-	w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
-	w.expect("ROLLBACK TO a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
-	w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
-	w.expect("ROLLBACK TO b; ROLLBACK TO a; SELECT '; commit'"+strings.Repeat(" ", 64<<10), "Z T")
-	w.expect("COMMIT", "C COMMIT")
-	w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v')", "Z T")
-	w.expect("SAVEPOINT b; ROLLBACK TO a; COMMIT; SELECT "+strings.Repeat("(", 1000)+"1"+strings.Repeat(")", 1000),
-		"C COMMIT")
-
-	w.expect("ROLLBACK; BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
-	w.expect("PREPARE TRANSACTION 'x'", "cannot PREPARE a transaction that has called raftable_on_commit()")
-	if rows := table.Rows(); len(rows) > 0 {
-		t.Errorf("the table has %d keys, want none", len(rows))
+	expectNoKeys := func(t *testing.T) {
+		t.Helper()
+		if rows := table.Rows(); len(rows) > 0 {
+			t.Errorf("the table has %d keys, want none", len(rows))
+		}
 	}
 
-	w.expect("BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
-	w.expect("SAVEPOINT a; RELEASE a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
-	if got := table.Rows()["k"]; got != "v" {
-		t.Errorf("after a large query string with COMMIT, k is %q, want v", got)
-	}
+	t.Run("limits of keys and writes", func(t *testing.T) {
+		w := dialWire(t, addr)
+		w.expect("SELECT raftable_on_commit('k', 'v'); SELECT raftable_on_commit(repeat('k', 65), 'v')", "22001")
+		w.expect("SELECT raftable_on_commit('k' || g, 'v') FROM generate_series(1, 10001) g", "54000")
+		w.expect("SELECT raftable_on_commit('a', repeat('v', 600000)); SELECT raftable_on_commit('b', repeat('v', 600000))",
+			"54000")
+		expectNoKeys(t)
+	})
+
+	t.Run("ROLLBACK TO in an unparsed query string", func(t *testing.T) {
+		w := dialWire(t, addr)
+		w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
+		w.expect("ROLLBACK TO a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
+		w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
+		w.expect("ROLLBACK TO b; ROLLBACK TO a; SELECT '; commit'"+strings.Repeat(" ", 64<<10), "Z T")
+		w.expect("COMMIT", "C COMMIT")
+		w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v')", "Z T")
+		w.expect("SAVEPOINT b; ROLLBACK TO a; COMMIT; SELECT "+strings.Repeat("(", 1000)+"1"+strings.Repeat(")", 1000),
+			"C COMMIT")
+		expectNoKeys(t)
+	})
+
+	t.Run("PREPARE TRANSACTION", func(t *testing.T) {
+		w := dialWire(t, addr)
+		w.expect("BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
+		w.expect("PREPARE TRANSACTION 'x'", "cannot PREPARE a transaction that has called raftable_on_commit()")
+		expectNoKeys(t)
+	})
+
+	t.Run("COMMIT in an unparsed query string", func(t *testing.T) {
+		w := dialWire(t, addr)
+		w.expect("BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
+		w.expect("SAVEPOINT a; RELEASE a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
+		if got := table.Rows()["k"]; got != "v" {
+			t.Errorf("after a large query string with COMMIT, k is %q, want v", got)
+		}
+	})
 }

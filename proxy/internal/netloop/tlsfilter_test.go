@@ -57,28 +57,33 @@ func TestTLSInPieces(t *testing.T) {
 
 // TestTLSCutOff ends a stream in the middle of a record, and after a close_notify alert.
 func TestTLSCutOff(t *testing.T) {
-	var got string
-	feed := func(b []byte) error { got += string(b); return nil }
+	t.Run("in a record", func(t *testing.T) {
+		var got string
+		feed := func(b []byte) error { got += string(b); return nil }
+		f, peer, sentRecords := memoryTLS(t)
+		if _, err := peer.Write([]byte("hello")); err != nil {
+			t.Fatal(err)
+		}
+		records := sentRecords()
+		if err := f.receive(records[:len(records)-1], io.EOF, feed); err != io.ErrUnexpectedEOF || got != "" {
+			t.Errorf("incomplete record: got %q, %v; want no data and io.ErrUnexpectedEOF", got, err)
+		}
+	})
 
-	f, peer, sentRecords := memoryTLS(t)
-	if _, err := peer.Write([]byte("hello")); err != nil {
-		t.Fatal(err)
-	}
-	records := sentRecords()
-	if err := f.receive(records[:len(records)-1], io.EOF, feed); err != io.ErrUnexpectedEOF || got != "" {
-		t.Errorf("incomplete record: got %q, %v; want no data and io.ErrUnexpectedEOF", got, err)
-	}
-
-	f, peer, sentRecords = memoryTLS(t)
-	if _, err := peer.Write([]byte("hello")); err != nil {
-		t.Fatal(err)
-	}
-	if err := peer.CloseWrite(); err != nil {
-		t.Fatal(err)
-	}
-	if err := f.receive(sentRecords(), nil, feed); err != io.EOF || got != "hello" {
-		t.Errorf("complete stream: got %q, %v; want hello and io.EOF", got, err)
-	}
+	t.Run("after close_notify", func(t *testing.T) {
+		var got string
+		feed := func(b []byte) error { got += string(b); return nil }
+		f, peer, sentRecords := memoryTLS(t)
+		if _, err := peer.Write([]byte("hello")); err != nil {
+			t.Fatal(err)
+		}
+		if err := peer.CloseWrite(); err != nil {
+			t.Fatal(err)
+		}
+		if err := f.receive(sentRecords(), nil, feed); err != io.EOF || got != "hello" {
+			t.Errorf("complete stream: got %q, %v; want hello and io.EOF", got, err)
+		}
+	})
 }
 
 // TestTLSFlood checks that responses of TLS to a peer that does not read are not buffered without limit.
