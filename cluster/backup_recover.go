@@ -36,6 +36,7 @@ func Inspect(ctx context.Context, cfg Config) (r Remains, err error) {
 		return r, err
 	}
 	defer func() { err = errors.Join(err, n.Close()) }()
+
 	r, err = n.remains()
 	if err != nil || len(r.Others) == 0 {
 		return r, err
@@ -50,6 +51,7 @@ func (n *Node) running(ctx context.Context) (names []string, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	n.peers.net = transport.New(transport.Config{
 		Number:  n.cfg.Number,
 		ID:      uint64(n.id),
@@ -59,10 +61,12 @@ func (n *Node) running(ctx context.Context) (names []string, err error) {
 		Network: n.cfg.Network,
 	})
 	n.peers.connect()
+
 	ctx, cancel := context.WithTimeout(ctx, askGrace)
 	defer cancel()
-	for n.peers.await(ctx) == nil {
+	for n.peers.await(ctx) == nil { // collects status messages until the time is up
 	}
+
 	for _, m := range n.peers.members().Members {
 		if peer, ok := n.peers.inGroup(m.ID); ok && m.ID != n.id {
 			names = append(names, fmt.Sprintf("%d (%s)", m.Number, peer.Address))
@@ -76,6 +80,7 @@ func prepareStopped(cfg Config) (*Node, error) {
 	if _, err := os.Stat(filepath.Join(cfg.DataDir, datadir.IdentityFile)); err != nil {
 		return nil, fmt.Errorf("%s is not the data directory of a member: %w", cfg.DataDir, err)
 	}
+
 	n, err := prepare(cfg)
 	if err != nil {
 		return nil, err
@@ -90,10 +95,12 @@ func (n *Node) remains() (r Remains, err error) {
 	if n.data.Identity().Seed != "" {
 		return r, errors.New("this data directory has already been recovered: start its member to create the new group")
 	}
+
 	log, open := n.raft.LogState()
 	if !open {
 		return r, errors.New("this data directory does not belong to a started group: there is nothing to recover")
 	}
+
 	r = Remains{Group: shortName(n.data.Identity().Group), Term: log.Last.Term, Index: log.Last.Index}
 	for _, m := range n.peers.members().Members {
 		if m.ID != n.id {
@@ -113,10 +120,12 @@ func Recover(ctx context.Context, cfg Config) (r Remains, err error) {
 		return r, err
 	}
 	defer func() { err = errors.Join(err, n.Close()) }()
+
 	r, err = n.remains()
 	if err != nil {
 		return r, err
 	}
+
 	n.raft.Recover()
 	n.peers.net = transport.New(transport.Config{
 		Number:  n.cfg.Number,
@@ -128,6 +137,7 @@ func Recover(ctx context.Context, cfg Config) (r Remains, err error) {
 	if err := n.startRaft(); err != nil {
 		return r, err
 	}
+
 	for log, _ := n.raft.LogState(); log.Applied < r.Index; log, _ = n.raft.LogState() {
 		select {
 		case <-time.After(n.proposer.retryPause()):
@@ -137,11 +147,13 @@ func Recover(ctx context.Context, cfg Config) (r Remains, err error) {
 			return r, ctx.Err()
 		}
 	}
+
 	picture, err := n.reader.Picture()
 	if err != nil {
 		return r, err
 	}
 	r.Keys, r.Applied = uint64(picture.Len()), picture.Index()
+
 	stats := n.writer.Stats()
 	limits := n.fsm.Limits().Holding(command.Usage(uint64(stats.Keys), stats.Bytes), n.fsm.KVSize().Keys)
 	return r, n.beginGroup(limits, func(f *os.File) error {

@@ -23,15 +23,18 @@ func RestoreDirectory(cfg Config, from string) (info BackupInfo, err error) {
 	if err := cfg.complete(); err != nil {
 		return info, err
 	}
+
 	old, err := datadir.OpenFirstFormat(from)
 	if err != nil {
 		return info, err
 	}
+
 	source, err := datadir.Lock(from)
 	if err != nil {
 		return info, fmt.Errorf("data directory %s: %w", from, err)
 	}
 	defer func() { err = errors.Join(err, source.Close()) }()
+
 	data, err := targetDir(&cfg, old, source)
 	if err != nil {
 		return info, err
@@ -39,20 +42,24 @@ func RestoreDirectory(cfg Config, from string) (info BackupInfo, err error) {
 	if data != source {
 		defer func() { err = errors.Join(err, data.Close()) }()
 	}
+
 	work := filepath.Join(data.Path(), workDir)
 	if err := errors.Join(os.RemoveAll(work), os.Mkdir(work, 0o700)); err != nil {
 		return info, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(work)) }()
+
 	w, err := shm.Create(shm.Options{Path: filepath.Join(work, "table")})
 	if err != nil {
 		return info, err
 	}
 	defer func() { err = errors.Join(err, w.Close()) }()
+
 	if err := old.Read(work, w, cfg.Logger); err != nil {
 		why := strings.ReplaceAll(strings.TrimSpace(err.Error()), "\n", "; ") // errors of the library may have several lines
 		return info, fmt.Errorf("data directory %s is damaged, and nothing was restored: %s", from, why)
 	}
+
 	stats := w.Stats()
 	limits := command.Limits{Quota: cfg.Quota}.Holding(command.Usage(uint64(stats.Keys), stats.Bytes), 0)
 	info = BackupInfo{Keys: uint64(stats.Keys), Revision: stats.Revision, limits: limits}
@@ -68,6 +75,7 @@ func targetDir(cfg *Config, old *datadir.FirstFormat, source *datadir.Dir) (*dat
 	if err != nil {
 		return nil, err
 	}
+
 	if to, err := os.Stat(cfg.DataDir); err == nil && os.SameFile(from, to) {
 		if old.Number() != cfg.Number {
 			return nil, &ConfigError{"DataDir", fmt.Errorf("%s belongs to member %d, not to member %d",
@@ -75,6 +83,7 @@ func targetDir(cfg *Config, old *datadir.FirstFormat, source *datadir.Dir) (*dat
 		}
 		return source, nil
 	}
+
 	d, err := openDataDir(cfg)
 	if err != nil {
 		return nil, err

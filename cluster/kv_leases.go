@@ -69,6 +69,7 @@ func (kv *KV) Renew(ctx context.Context, id uint64) (ttl time.Duration, err erro
 	if ttl, _ := kv.askLeader(ctx, askRenew, id); ttl != 0 {
 		return ttl, nil
 	}
+
 	renew := command.Operation{Op: command.OpGrant, Space: command.SpaceBytes, Lease: id}
 	r, err := kv.Commit(ctx, Txn{If: []Condition{LeaseExists(id)}, Then: []Operation{{renew}}})
 	if err != nil || !r.Succeeded(0) {
@@ -96,6 +97,7 @@ func (kv *KV) lease(
 	if err := kv.Barrier(ctx); err != nil {
 		return nil, err
 	}
+
 	l := read(command.SpaceBytes, id)
 	if l != nil {
 		if ttl, left := kv.askLeader(ctx, askLeft, id); ttl != 0 {
@@ -120,12 +122,14 @@ func (kv *KV) askLeader(ctx context.Context, what byte, id uint64) (ttl, left ti
 	if kv.fsm.Level() < command.LevelHistory {
 		return 0, 0 // earlier versions do not know the question
 	}
+
 	limited, cancel := context.WithTimeout(ctx, leaseAskLimit)
 	defer cancel()
 	answer, err := kv.proposer.raft.AskLeader(limited, binary.BigEndian.AppendUint64([]byte{what}, id))
 	if err != nil || len(answer.Text) != 16 {
 		return 0, 0
 	}
+
 	ttl = time.Duration(binary.BigEndian.Uint64(answer.Text)) * time.Millisecond
 	left = time.Duration(binary.BigEndian.Uint64(answer.Text[8:])) * time.Millisecond
 	if ttl != 0 && !answer.Current && kv.Barrier(limited) != nil {
@@ -140,11 +144,13 @@ func (n *Node) answerLease(question []byte) []byte {
 	if len(question) != 9 {
 		return answer
 	}
+
 	now := time.Now()
 	var mayRenew func(logged uint64) bool
 	if question[0] == askRenew {
 		mayRenew = func(logged uint64) bool { return now.Sub(n.raft.AddedAfter(logged)) <= unloggedRenewals }
 	}
+
 	ttl, left := n.fsm.LeaseTime(binary.BigEndian.Uint64(question[1:]), now, mayRenew)
 	binary.BigEndian.PutUint64(answer, ttl)
 	binary.BigEndian.PutUint64(answer[8:], left)

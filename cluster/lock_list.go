@@ -98,6 +98,7 @@ func (n *Node) busiestLocks(limit int) (LockList, iter.Seq2[LeaseStatus, error],
 	if err := n.ready.readable(); err != nil {
 		return LockList{}, nil, err
 	}
+
 	leader, _ := n.knownLeader()
 	list := LockList{Leases: []LeaseStatus{}, MayBeOutdated: leader == 0}
 	list.Locks, list.OmittedLocks = firstOf(listLocks(n.fsm), limit)
@@ -148,11 +149,13 @@ func firstOf[T any](all []T, limit int) (first []T, omitted int) {
 func listLocks(fsm *state.Machine) []LockStatus {
 	keys, now := fsm.Range(command.SpaceLocks, nil, []byte(command.NoEnd)), time.Now()
 	slices.SortFunc(keys, func(a, b *state.KeyValue) int { return cmp.Compare(a.CreateRevision(), b.CreateRevision()) })
+
 	queues := make(map[string][]LockRequest)
 	for _, key := range keys {
 		name, _ := ownerOf(key.Key())
 		queues[name] = append(queues[name], requestOf(name, key, now))
 	}
+
 	locks := make([]LockStatus, 0, len(queues))
 	for name, queue := range queues {
 		locks = append(locks, LockStatus{Name: name, LockRequest: queue[0], Waiters: queue[1:]})
@@ -171,6 +174,7 @@ func requestOf(name string, key *state.KeyValue, now time.Time) LockRequest {
 	if _, _, lease := leasedPlace(name, r.Holder); lease == key.Lease() {
 		return r // the client has chosen the whole description
 	}
+
 	if i := strings.LastIndex(r.Holder, throughMember); i >= 0 {
 		r.Node, _ = strconv.ParseUint(r.Holder[i+len(throughMember):], 10, 64)
 		r.Holder, r.BackendPID = holder.CutBackend(r.Holder[:i])

@@ -17,6 +17,7 @@ func (a *memberAdmin) cancelPending(number uint64) (bool, error) {
 	}) {
 		return false, nil
 	}
+
 	a.adding.Lock()
 	defer a.adding.Unlock()
 	return true, a.data.ForgetPending(number)
@@ -45,11 +46,13 @@ func (a *memberAdmin) addOnePending(ctx context.Context, p datadir.PendingMember
 	case !due:
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, askLimit)
 	defer cancel()
 	if err := a.add(ctx, p.Number, p.Address, p.Learner); err != nil {
 		return err
 	}
+
 	if p.Old == 0 {
 		return a.data.ForgetPending(p.Number)
 	}

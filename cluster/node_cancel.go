@@ -27,7 +27,9 @@ func (n *Node) RelayCancel(ctx context.Context, key []byte) bool { return n.canc
 // newCancelRelay returns the relay for the cancel requests of this member.
 func (n *Node) newCancelRelay() *cancels.Relay {
 	return cancels.New(cancels.Config{
-		Clients: n.cfg.Canceler, Uptime: n.cfg.uptime, Closing: n.closing,
+		Clients: n.cfg.Canceler,
+		Uptime:  n.cfg.uptime,
+		Closing: n.closing,
 		Others: func() (ids []uint64) {
 			if members := n.peers.members(); members != nil {
 				for _, m := range members.Members {

@@ -11,6 +11,7 @@ func (n *Node) watch(ctx context.Context) {
 	defer tick.Stop()
 	full, judged := false, int64(0)
 	var log readinessLog
+
 	for {
 		n.writer.Heartbeat(time.Now())
 		log.update(n.log, n.Ready())
@@ -22,6 +23,7 @@ func (n *Node) watch(ctx context.Context) {
 		n.catchUp.checkCaughtUp()
 		n.capacity.updateLeast()
 		judged = n.capacity.warnSmall(judged)
+
 		if room := n.space.poll(); room == full {
 			full = !room
 			if full {
@@ -31,6 +33,7 @@ func (n *Node) watch(ctx context.Context) {
 				n.log.Info().Msg("the disk has free space again")
 			}
 		}
+
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -80,6 +83,7 @@ func (n *Node) restoreSegment(ctx context.Context) {
 	if !removed {
 		return
 	}
+
 	n.log.Warn().AnErr("before", err).Str("path", n.cfg.ShmPath).
 		Msg("the shared-memory segment was removed: creating it again")
 	n.proposer.proposeNothing(ctx)

@@ -63,6 +63,7 @@ func (p *peers) receiveStatus(from transport.Greeting, asked bool) peer {
 	if peer.Group == visitorGroup { // it has no directory, and would hide the member with its number
 		return peer
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	before := p.all[peer.id]
@@ -70,10 +71,12 @@ func (p *peers) receiveStatus(from transport.Greeting, asked bool) peer {
 	if asked && !before.answer.newerThan(peer.statusMessage) {
 		peer.answer = peer.statusMessage
 	}
+
 	stored := peer
 	if before.newerThan(peer.statusMessage) {
 		stored.statusMessage = before.statusMessage
 	}
+
 	if len(p.all) >= maxPeers {
 		oldest := peer.id
 		for id, o := range p.all {
@@ -83,6 +86,7 @@ func (p *peers) receiveStatus(from transport.Greeting, asked bool) peer {
 		}
 		delete(p.all, oldest)
 	}
+
 	p.all[peer.id] = stored
 	p.wake()
 	return peer
@@ -149,6 +153,7 @@ func (p *peers) members() *command.Membership {
 	if id.Group == "" {
 		return nil
 	}
+
 	newest := p.fsm.Members()
 	if len(newest.Members) == 0 {
 		newest = command.NewMembership(id.First)
@@ -156,6 +161,7 @@ func (p *peers) members() *command.Membership {
 	if r := id.Members; r != nil && r.At > newest.At {
 		newest = r
 	}
+
 	for _, peer := range p.list() {
 		if r := peer.Members; peer.Group == id.Group && r != nil && r.At > newest.At {
 			newest = r
@@ -226,6 +232,7 @@ func (p *peers) earlier(members *command.Membership, level int) *command.Member 
 		} else if fromStart {
 			known = level
 		}
+
 		if m.ID != p.id && known < level {
 			return m
 		}

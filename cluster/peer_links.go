@@ -32,6 +32,7 @@ func (p *peers) connect() {
 			if peer, ok := p.inGroup(m.ID); ok {
 				heard = peer.Address
 			}
+
 			moved, _ := p.moved.Load(m.Number)
 			told, _ := moved.(string)
 			for _, address := range []string{heard, told, m.Address, p.cfg.Members[m.Number]} {
@@ -46,6 +47,7 @@ func (p *peers) connect() {
 			peers[number] = transport.Peer{Addresses: addresses}
 		}
 	}
+
 	delete(peers, p.cfg.Number)
 	p.net.Connect(peers)
 }
@@ -69,9 +71,11 @@ func (p *peers) addresses() map[uint64][]string {
 			break // the newest answer counts
 		}
 	}
+
 	if len(all) == 0 && len(p.cfg.Join) > 0 {
 		all[0] = p.cfg.Join
 	}
+
 	for number, address := range p.cfg.Members {
 		if !slices.Contains(all[number], address) {
 			all[number] = append(all[number], address)
@@ -105,6 +109,7 @@ func (p *peers) unreachable() []string {
 		}
 		delete(known, 0)
 	}
+
 	delete(known, p.cfg.Number)
 	var names []string
 	for _, number := range slices.Sorted(maps.Keys(known)) {
@@ -134,6 +139,7 @@ func (p *peers) slowDiskHint() string {
 	if members == nil {
 		return ""
 	}
+
 	timeout := time.Duration(p.cfg.ElectionRTT) * p.cfg.RTT
 	var slow []string
 	for _, m := range members.Members {
@@ -141,6 +147,7 @@ func (p *peers) slowDiskHint() string {
 			slow = append(slow, fmt.Sprint(m.Number))
 		}
 	}
+
 	if len(slow) == 0 {
 		return ""
 	}

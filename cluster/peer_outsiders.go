@@ -27,17 +27,20 @@ func (p *peers) outsiders() (all []Outsider) {
 	if members == nil {
 		return nil
 	}
+
 	addresses := make(map[uint64]string)
 	maps.Copy(addresses, p.cfg.Members)
 	for _, m := range members.Members {
 		addresses[m.Number] = m.Address
 	}
+
 	own := shortName(p.data.Identity().Group)
 	for _, number := range slices.Sorted(maps.Keys(addresses)) {
 		peer, ok := p.latest(number)
 		if !ok || number == p.cfg.Number || time.Since(peer.at) >= askLimit || p.net.Connected(number) {
 			continue
 		}
+
 		group := ""
 		switch {
 		case peer.Refusal != nil:
@@ -45,6 +48,7 @@ func (p *peers) outsiders() (all []Outsider) {
 		case peer.Address == addresses[number]:
 			group = shortName(peer.Group)
 		}
+
 		if group != "" && group != own {
 			all = append(all, Outsider{Number: number, Address: addresses[number], Group: group})
 		}
@@ -64,6 +68,7 @@ func FindOutsiders(ctx context.Context, cfg Config) ([]Outsider, error) {
 	if len(addresses) == 0 {
 		return nil, nil
 	}
+
 	credentials, err := cfg.loadCredentials(cfg.Logger)
 	if err != nil {
 		return nil, err
@@ -76,6 +81,7 @@ func FindOutsiders(ctx context.Context, cfg Config) ([]Outsider, error) {
 		Logger:  zerolog.Nop(),
 		Network: cfg.Network,
 	}
+
 	found := make([]Outsider, len(addresses))
 	var tasks sync.WaitGroup
 	for i, address := range addresses {

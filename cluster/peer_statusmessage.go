@@ -144,8 +144,10 @@ func (n *Node) statusMessage() statusMessage {
 		Room:       n.capacity.room(),
 		Stop:       n.stopStage(),
 	}
+
 	standing := n.placement.standing()
 	g.Process, g.Sequence, g.Standing, g.Cancels, g.Deltas = n.peers.process, sequence, &standing, true, true
+
 	if !id.Begun {
 		g.Peers = slices.Sorted(maps.Keys(n.cfg.Members))
 	}
@@ -169,6 +171,8 @@ func (h host) Answer(from transport.Greeting) (text []byte, member bool) {
 	if g.Group == "" || caller.Group == g.Group || g.knows(caller.id) && datadir.IDOf(caller.Secret) == caller.id {
 		return g.text(), g.Group != "" && caller.Group == g.Group && !g.hasOtherNumber(caller.id, caller.number)
 	}
+
+	// Any other process must not learn the id of the group.
 	last := time.Time{}
 	if m := g.Members.ByNumber(caller.number); m != nil {
 		peer, _ := n.peers.get(m.ID)
@@ -199,14 +203,14 @@ func (g statusMessage) refusalFor(number uint64, heard time.Time) joinRefusal {
 // knows reports whether a directory is one of the first or present members.
 func (g statusMessage) knows(id raft.ID) bool {
 	return slices.ContainsFunc(g.First, func(m command.Member) bool { return m.ID == id }) ||
-		g.Members != nil && g.Members.ByID(id) != nil
+		(g.Members != nil && g.Members.ByID(id) != nil)
 }
 
 // hasOtherNumber reports whether a member has a different number than its process claims. Certificates are issued for
 // numbers, so without this check, a member could use its certificate with the id of another member.
 func (g statusMessage) hasOtherNumber(id raft.ID, number uint64) bool {
 	other := func(m command.Member) bool { return m.ID == id && m.Number != number }
-	return slices.ContainsFunc(g.First, other) || g.Members != nil && slices.ContainsFunc(g.Members.Members, other)
+	return slices.ContainsFunc(g.First, other) || (g.Members != nil && slices.ContainsFunc(g.Members.Members, other))
 }
 
 // Answered implements transport.Host.

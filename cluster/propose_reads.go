@@ -38,6 +38,7 @@ func (s *sharedReads) join(ask func(context.Context) *Error) *sharedRead {
 		s.next = &sharedRead{done: make(chan struct{})}
 		s.next.ctx, s.next.cancel = context.WithCancel(context.Background())
 	}
+
 	s.next.readers++
 	if !s.asking {
 		s.asking = true
@@ -57,6 +58,7 @@ func (s *sharedReads) run(ask func(context.Context) *Error) {
 		if r == nil {
 			return
 		}
+
 		r.err = ask(r.ctx)
 		close(r.done)
 	}
@@ -99,12 +101,14 @@ func (p *proposer) readIndex(ctx context.Context, hopeless func() bool) *Error {
 	if err := p.ready.fault(); err != nil {
 		return asReadError(p.ready.errAtFault(err))
 	}
+
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
 		if hopeless() {
 			return p.errNoRead(nil)
 		}
+
 		leader := p.raft.Leader()
 		var answer <-chan raft.Result
 		wait := p.answerTimeout()
@@ -119,6 +123,7 @@ func (p *proposer) readIndex(ctx context.Context, hopeless func() bool) *Error {
 				wait = p.retryPause()
 			}
 		}
+
 		timer.Reset(wait)
 		if done, err := p.awaitRead(ctx, leader, answer, timer); done {
 			return err
@@ -141,6 +146,7 @@ func (p *proposer) awaitRead(ctx context.Context, leader *raft.Leadership, answe
 				return true, nil
 			}
 			timer.Reset(p.retryPause())
+
 		case <-leader.Changed():
 			return false, nil
 		case <-timer.C:

@@ -135,6 +135,7 @@ func (g *spaceGuard) checkSets(size int64) *Error {
 func (g *spaceGuard) admit(size uint64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	short := g.now() < g.snapshot()+freeForEntries+g.admitted+size
 	if short && g.fitsSnapshot() && (g.admitted > 0 || g.oldLog() > 0 && !g.failed.Load()) {
 		if g.admitted == 0 {
@@ -142,6 +143,7 @@ func (g *spaceGuard) admit(size uint64) bool {
 		}
 		return false
 	}
+
 	g.admitted += size
 	return true
 }
@@ -164,11 +166,13 @@ const refusalDelay = 5 * time.Second
 func (n *Node) admitSnapshot(size uint64) error {
 	g := n.space
 	g.check()
+
 	if g.checkIncoming(size) != nil {
 		n.raft.RemovePartialSnapshots()
 		n.raft.RemoveSpareFile()
 		g.wanted.Store(true)
 	}
+
 	for begin := time.Now(); ; {
 		g.check()
 		err := g.checkIncoming(size)
@@ -176,6 +180,7 @@ func (n *Node) admitSnapshot(size uint64) error {
 			g.refused.Store(0)
 			return nil
 		}
+
 		g.refused.Store(size)
 		if time.Since(begin) >= refusalDelay {
 			return err
@@ -193,6 +198,7 @@ func (g *spaceGuard) beforeWrite() {
 	g.mu.Lock()
 	g.writing = g.admitted
 	g.mu.Unlock()
+
 	for !g.removal.Swap(false) && g.now() < freeForLog {
 		select {
 		case <-time.After(10 * time.Millisecond):
@@ -230,10 +236,12 @@ func (n *Node) freeLog(ctx context.Context) bool {
 			n.advanceLog(ctx)
 		}
 	}
+
 	wanted := g.wanted.Swap(false) && g.oldLog() > 0
 	if !wanted && g.oldLog() <= g.headroom() || !g.fitsSnapshot() {
 		return false
 	}
+
 	saved := n.raft.SnapshotAndWait(ctx, g.headroom() > headroomForTail)
 	g.failed.Store(!saved)
 	g.removal.Store(saved)

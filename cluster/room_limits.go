@@ -87,25 +87,30 @@ func (t *table) SetLimit(ctx context.Context, name string, value int64, force bo
 	case name == command.LimitMaxValueSize && t.peers.earlier(t.fsm.Members(), 3) != nil:
 		return errEarlier("this limit")
 	}
+
 	// Another node may have acknowledged sets that this one has not applied.
 	if err := t.Barrier(ctx); err != nil {
 		return t.proposer.errNotChanged(err)
 	}
+
 	if used := t.used(name); value < used && !force {
 		return fmt.Errorf("%s: %d bytes are in use, so a quota of %d would block all writes until keys are deleted. "+
 			"Choose a higher quota, such as 300MiB, or use --yes to set it anyway. Nothing was changed", name, used, value)
 	}
+
 	if name == command.LimitKVQuota {
 		if err := t.proposer.begin(ctx, command.LevelHistory, 0); err != nil {
 			return err
 		}
 	}
+
 	change := command.Txn{Then: []command.Operation{{Op: command.OpLimit, Key: []byte(name), Number: uint64(value)}}}
 	if t.fsm.Level() >= command.LevelTransaction {
 		// A transaction takes effect only once, so a repetition cannot undo a later change.
 		_, err := t.transact(ctx, &change)
 		return asError(err)
 	}
+
 	for {
 		now := t.fsm.Limits()
 		if next, _ := now.With(name, uint64(value)); next == now {

@@ -128,13 +128,16 @@ var batchExcess = shm.Cost(manyOperations, manyBytes)
 func (c *capacity) updateLeast() {
 	least := leastRoom{number: c.cfg.Number, room: c.ownRoom(), ownShared: c.sharedRoom()}
 	if members := c.peers.members(); members != nil {
+
 		live := slices.DeleteFunc(slices.Clone(members.Members), c.deadLearner)
 		least.dead = len(members.Members) - len(live)
+
 		taken := uint64(0)
 		if u := c.fsm.Segment(); u != nil {
 			taken = shm.Cost(uint64(u.Keys), u.Bytes) + uint64(c.fsm.KVSize().Total())
 		}
 		taken -= min(taken, batchExcess*uint64(len(live)))
+
 		for _, m := range live {
 			peer, ok := c.peers.get(m.ID)
 			if ok && m.ID != c.id && peer.Room > 0 && peer.Room < least.room && peer.Room >= taken {
@@ -142,6 +145,7 @@ func (c *capacity) updateLeast() {
 			}
 		}
 	}
+
 	c.least.Store(&least)
 	if c.ready.serving() {
 		c.leastKV.Store(min(c.leastKV.Load(), c.fsm.KVSize().Live()))
@@ -170,15 +174,19 @@ func (c *capacity) checkBeside(key, value []byte, pending int64) *Error {
 	if u := c.fsm.Segment(); u != nil {
 		used = command.Usage(uint64(u.Keys), u.Bytes)
 	}
+
 	size := int64(len(key) + len(value))
 	after, quota := command.Usage(1, uint64(size)), c.fsm.Limits().Quota
 	overQuota, noSegment, noMemory := used+after > quota, c.segmentFull(pending+size), c.checkMemory(size, pending)
 	if !overQuota && !noSegment && noMemory == nil {
 		return nil
 	}
+
+	// The set may still fit, if it replaces a value.
 	if old, ok := c.reader.Get(nil, key); ok {
 		before = command.Usage(1, uint64(len(key)+len(old)))
 	}
+
 	switch {
 	case after <= before: // the table does not grow
 		return nil
@@ -207,16 +215,19 @@ func (c *capacity) checkAllBeside(writes []change.Pair, pending int64) *Error {
 	if size := int64(change.Size(writes)); size > manyBytes && !c.accepts(size) {
 		return errValueNeedsMemory(size, c.least.Load())
 	}
+
 	growth := c.growth(writes)
 	if growth == 0 {
 		return nil
 	}
+
 	if err := c.checkMemory(0, pending+growth); err != nil {
 		return err
 	}
 	if c.segmentFull(pending + growth) {
 		return errNoSharedMemory()
 	}
+
 	u, quota := c.fsm.Segment(), c.fsm.Limits().Quota
 	if u != nil && command.Usage(uint64(u.Keys), u.Bytes)+growth > quota {
 		return errQuota(quota)
@@ -229,6 +240,7 @@ func (c *capacity) growth(writes []change.Pair) (most int64) {
 	usage := make(map[string]int64, len(writes)) // usage of each key after the writes so far
 	var more int64
 	var old []byte
+
 	for _, w := range writes {
 		before, seen := usage[string(w.Key)]
 		if !seen {
@@ -238,10 +250,12 @@ func (c *capacity) growth(writes []change.Pair) (most int64) {
 				before = command.Usage(1, uint64(len(w.Key)+len(old)))
 			}
 		}
+
 		var after int64
 		if w.Value != nil {
 			after = command.Usage(1, uint64(len(w.Key)+len(w.Value)))
 		}
+
 		usage[string(w.Key)] = after
 		more += after - before
 		most = max(most, more)
@@ -265,15 +279,18 @@ func (c *capacity) checkKV(cost state.KVCost, size int64, urgent bool) *Error {
 	if cost.Leases > 0 && used.Keys+leases > quota && (!urgent || leases > quota+reserveBytes) {
 		return errKVQuota(quota)
 	}
+
 	more := cost.Keys + cost.Leases
 	if more == 0 && c.accepts(size) {
 		return nil
 	}
+
 	_, pending := c.sess.load()
 	err := c.checkMemory(max(size, more), pending)
 	if err == nil || !urgent {
 		return err
 	}
+
 	// The history does not count, since it grows with urgent writes and has a limit of its own. After a restart with less
 	// memory, the keys may exceed the room. The reserve then begins at their size.
 	u, room := c.fsm.Segment(), c.least.Load().room
@@ -291,6 +308,7 @@ func (c *capacity) checkMemory(size, pending int64) *Error {
 	if u == nil || least == nil {
 		return nil
 	}
+
 	// Each of the other members may accept writes of the same size at the same time.
 	together := uint64(size+pending) * uint64(max(1, len(c.fsm.Members().Members)-least.dead))
 	switch {
@@ -317,6 +335,7 @@ func (c *capacity) segmentFull(size int64) bool {
 	if u == nil {
 		return false
 	}
+
 	need := shm.Cost(uint64(u.Keys)+1, u.Bytes+uint64(size)) + shmReserve
 	if c.writer.HasRoom(need, u.Used) {
 		return false
@@ -333,6 +352,7 @@ func (c *capacity) warnSmall(checked int64) int64 {
 	if quota == checked || !c.ready.serving() { // the group's quota is not known before calls are answered
 		return checked
 	}
+
 	most := quota
 	if room := tableMemory(c.cfg.Memory); c.cfg.Memory > 0 && room < quota {
 		c.log.Warn().Int64("memory_mib", c.cfg.Memory>>20).Int64("wanted_mib", (4*quota+processOverhead)>>20).
@@ -340,6 +360,7 @@ func (c *capacity) warnSmall(checked int64) int64 {
 			Msg("the memory limit is too low for the quota: writes will be refused before the table reaches its quota")
 		most = room
 	}
+
 	if room := c.writer.Room(); room < uint64(most) {
 		c.log.Warn().Str("path", c.cfg.ShmPath).Uint64("free_mib", shm.Free(filepath.Dir(c.cfg.ShmPath))>>20).
 			Int64("wanted_mib", 2*most>>20).

@@ -26,6 +26,7 @@ func (n *Node) compactLog(ctx context.Context) {
 		if n.freeLog(ctx) || n.logIsLong() && !n.raft.SnapshotAndWait(ctx, true) {
 			sleep(ctx, snapshotPause)
 		}
+
 		select {
 		case <-tick.C:
 		case <-n.longLog:
@@ -38,7 +39,7 @@ func (n *Node) compactLog(ctx context.Context) {
 func (n *Node) logIsLong() bool {
 	log, _ := n.raft.LogState()
 	entries := log.Applied - min(log.Applied, n.raft.SnapshotIndex())
-	return entries > n.cfg.SnapshotEntries || log.SinceSnapshot > n.cfg.SnapshotBytes && n.ready.serving()
+	return entries > n.cfg.SnapshotEntries || (log.SinceSnapshot > n.cfg.SnapshotBytes && n.ready.serving())
 }
 
 // noteLogWrite wakes compactLog if the log has become long.

@@ -46,6 +46,7 @@ func (b *bootstrap) join(ctx context.Context) error {
 		if b.data.Identity().Begun {
 			return nil
 		}
+
 		b.ready.setReason(waits)
 		if err := b.peers.await(ctx); err != nil {
 			return err
@@ -56,6 +57,8 @@ func (b *bootstrap) join(ctx context.Context) error {
 // step takes the next step towards a group. If no step is possible yet, waits tells the operator why.
 func (b *bootstrap) step() (waits string, err error) {
 	id := b.data.Identity()
+
+	// If a group has begun already, this directory either belongs to it, or must wait until it is added.
 	for _, peer := range b.peers.list() {
 		if id.Group == "" {
 			if peer.Begun && !peer.answer.Begun {
@@ -63,8 +66,9 @@ func (b *bootstrap) step() (waits string, err error) {
 			}
 			peer.statusMessage = peer.answer
 		}
+
 		switch {
-		case !peer.Begun || peer.id == id.ID:
+		case !peer.Begun || peer.id == id.ID: // it has no group to offer
 		case id.Group == "" && !peer.knows(id.ID):
 			if s := peer.Refusal; s != nil {
 				waits = whyNoMember(id, *s) // another peer may know this directory
@@ -82,12 +86,15 @@ func (b *bootstrap) step() (waits string, err error) {
 	if waits != "" {
 		return waits, nil
 	}
+
+	// No group has begun, as far as this node knows.
 	if other := b.conflictingPeers(); other != "" {
 		return other, nil
 	}
 	if id.Group != "" {
 		return b.begin(id)
 	}
+
 	if len(b.cfg.Join) > 0 {
 		if why := b.peers.net.Trouble(0); why != nil {
 			return "waiting for a member of the group: " + why.Error(), nil
@@ -124,7 +131,8 @@ func (b *bootstrap) adoptGroup(peer peer) error {
 				id.AsLearner = me != nil && me.Role != command.Voter
 			}
 		}
-		if id.Members == nil || peer.Members != nil && peer.Members.At > id.Members.At {
+
+		if id.Members == nil || (peer.Members != nil && peer.Members.At > id.Members.At) {
 			id.Members = peer.Members
 		}
 		id.Begun = true
@@ -143,6 +151,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 		b.peers.net.Greet()
 		return "waiting for the other members to store the initial membership", err
 	}
+
 	first := []command.Member{{Number: id.Number, ID: id.ID, Address: b.cfg.RaftAddress}}
 	level := command.KnownLevel
 	var missing []string
@@ -150,6 +159,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 		if number == id.Number {
 			continue
 		}
+
 		peer, ok := b.peers.latest(number)
 		if !ok {
 			missing = append(missing, b.peers.describe(number, b.cfg.Members[number]))
@@ -161,9 +171,11 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 		if peer.Group != "" && number != numbers[0] {
 			return changedSince(id.Number), nil
 		}
+
 		first = append(first, command.Member{Number: number, ID: peer.id, Address: b.cfg.Members[number]})
 		level = min(level, peer.Level)
 	}
+
 	if len(missing) > 0 {
 		return fmt.Sprintf("waiting for member %s: a new group starts only after all members in --peers have been started",
 			strings.Join(missing, ", ")), nil
@@ -171,6 +183,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 	if id.Number != numbers[0] {
 		return fmt.Sprintf("waiting for member %d to create the initial membership", numbers[0]), nil
 	}
+
 	group := datadir.NewGroupID()
 	err = b.data.Change(func(id *datadir.Identity) {
 		id.Group = group
@@ -191,14 +204,17 @@ func (b *bootstrap) begin(id datadir.Identity) (waits string, err error) {
 		if _, ok := b.peers.inGroup(m.ID); ok {
 			continue
 		}
+
 		if peer, ok := b.peers.latest(m.Number); ok && peer.id != m.ID && peer.Group == "" {
 			return changedSince(m.Number), nil
 		}
 		waits = fmt.Sprintf("waiting for member %d (%s) to store the initial membership", m.Number, m.Address)
 	}
+
 	if waits != "" {
 		return waits, nil
 	}
+
 	err = b.data.Change(func(id *datadir.Identity) { id.Begun = true })
 	b.peers.net.Greet()
 	return "", err
@@ -231,6 +247,7 @@ func (n *Node) warnOtherPeers() {
 	if len(n.cfg.Members) == 0 || members == nil {
 		return
 	}
+
 	var now []uint64
 	for _, m := range members.Members {
 		now = append(now, m.Number)

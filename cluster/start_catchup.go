@@ -35,6 +35,7 @@ func (r *catchUp) run(ctx context.Context) error {
 		if err := r.peers.replaced(); err != nil {
 			return err
 		}
+
 		p, answers, silent := r.collect(r.data.Identity().Position, time.Time{})
 		trusted := !r.data.Copied() || r.cfg.TrustDirectory
 		if since.IsZero() && (answers.conclusive() || trusted && answers.majority()) {
@@ -47,6 +48,7 @@ func (r *catchUp) run(ctx context.Context) error {
 			}
 			return r.require(p)
 		}
+
 		if time.Since(begin) > askGrace {
 			r.ready.setReason(r.reason(silent))
 		}
@@ -85,6 +87,7 @@ func (r *catchUp) collect(p raft.Position, since time.Time) (_ raft.Position, _ 
 		if m.Role == command.Voter {
 			voters.members++
 		}
+
 		peer, ok := r.peers.inGroup(m.ID)
 		switch {
 		case m.ID == r.id:
@@ -121,6 +124,7 @@ func (r *catchUp) require(p raft.Position) error {
 			return err
 		}
 	}
+
 	if r.raft.Require(p).CaughtUp() {
 		if err := r.data.ClearCopied(); err != nil {
 			return err
@@ -143,21 +147,25 @@ func (r *catchUp) checkCaughtUp() {
 	if guard == nil {
 		return
 	}
+
 	if guard.CaughtUp() {
 		if err := r.data.ClearCopied(); err != nil {
 			r.log.Error().Err(err).Msg("cannot record that this data directory has caught up")
 		}
 		return
 	}
+
 	by, _ := r.peers.get(guard.Position.By)
 	if time.Since(by.at) < askLimit || time.Since(guard.Since) < askLimit {
 		return
 	}
+
 	p, _, silent := r.collect(raft.Position{Term: guard.Position.Term}, time.Now().Add(-askLimit))
 	if r.data.Copied() && !r.cfg.TrustDirectory {
 		r.ready.setReason(r.reason(silent))
 		return
 	}
+
 	r.log.Warn().Strs("silent", silent).Uint64("required", guard.Position.Index).Uint64("now", p.Index).
 		Msg("the member with the longest log is unreachable: continuing without it")
 	if err := r.require(p); err != nil {

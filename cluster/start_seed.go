@@ -22,6 +22,7 @@ func (n *Node) loadSeed(ctx context.Context) error {
 	if name == "" {
 		return nil
 	}
+
 	path := filepath.Join(n.data.Path(), name)
 	f, err := os.Open(path)
 	if err != nil {
@@ -32,17 +33,22 @@ func (n *Node) loadSeed(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
+
 	level := from.Level()
 	n.ready.setReason(fmt.Sprintf("setting the %d initial keys of the group", from.Keys))
 	if err := n.proposer.begin(ctx, level, from.Revision); err != nil { // there are no other members yet
 		return err
 	}
+
+	// The leases come first, since a key can only be attached to a lease that exists.
 	to := &seeder{n: n, ctx: ctx}
 	to.add(from.Grants()...)
 	if _, err := f.Seek(0, io.SeekStart); err != nil {
 		return err
 	}
 	_, err = state.ReadBackup(f, func(e shm.Entry) error {
+		// A backup copies the leases before the table, so it may have a key whose lease was granted in between. Such a
+		// key is dropped: without its lease, it would never expire.
 		if e.Token == 0 || from.HasLease(e.Token) {
 			to.add(command.Operation{
 				Op:     command.OpSet,
@@ -57,9 +63,11 @@ func (n *Node) loadSeed(ctx context.Context) error {
 	if err != nil && to.err == nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
+
 	to.add(from.OtherKeys()...)
 	to.add(from.Grants()...) // all leases start again with their full duration
 	to.flush()
+
 	if to.err == nil && level >= command.LevelHistory {
 		// Clients of a KV that followed an earlier group cannot continue from a revision of that group, since they would
 		// miss the keys that were deleted in between.
@@ -69,6 +77,7 @@ func (n *Node) loadSeed(ctx context.Context) error {
 	if to.err != nil {
 		return to.err
 	}
+
 	if err := n.data.Change(func(id *datadir.Identity) { id.Seed = "" }); err != nil {
 		return err
 	}

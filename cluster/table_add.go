@@ -56,10 +56,12 @@ func (t *table) addAll(
 			ops = appendWrite(ops, c)
 		}
 	}
+
 	out, err := t.transact(ctx, &command.Txn{Then: ops})
 	if err != nil {
 		return results, err
 	}
+
 	for i := range changes {
 		var r change.Result
 		if changes[i].Kind == change.Add {
@@ -76,6 +78,7 @@ func addTransaction(c *change.Change) command.Txn {
 	if c.TTL == 0 {
 		return command.Txn{Then: []command.Operation{add}}
 	}
+
 	grant := command.Operation{Op: command.OpGrant, Number: uint64(c.TTL.Milliseconds())}
 	create := command.SetSum(c.Key, c.Amount)
 	create.Options = command.WithGranted
@@ -87,10 +90,12 @@ func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Erro
 	if err := t.proposer.begin(ctx, command.LevelAdd, 0); err != nil {
 		return change.Result{}, err
 	}
+
 	txn, counts := addTransaction(c), t.canCount()
 	if counts {
 		txn = command.Txn{Then: []command.Operation{countOperation(c)}}
 	}
+
 	for {
 		out, err := t.transact(ctx, &txn)
 		if err == nil && counts {
@@ -102,6 +107,7 @@ func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Erro
 		if err != errNoSum {
 			return change.Result{}, err
 		}
+
 		// The message needs the value, which the outcome lacks. This replica has applied the refused command, so it has
 		// that value or a later one. If a later one allows the addition, it is safe to try again.
 		value, exists := t.reader.Get(nil, c.Key)
@@ -131,11 +137,13 @@ func errSum(value []byte, cause error) *Error {
 		quoted = strings.ToValidUTF8(quoted, "") + "..."
 	}
 	quoted += `"`
+
 	e := &Error{
 		State:  sqlstate.NumericValueOutOfRange,
 		Detail: notApplied,
 		Hint:   "Set the key to an integer in the range of bigint, or delete it.",
 	}
+
 	switch {
 	case errors.Is(cause, command.ErrOverflow):
 		e.Message, e.Hint = "bigint out of range", "Add a smaller amount, or reset the key."

@@ -24,10 +24,12 @@ func (c *comparison) compare(peer peer, f *state.Machine, log zerolog.Logger) {
 		if !ok {
 			continue
 		}
+
 		differs := uint64(0)
 		if hash != theirs.Hash {
 			differs = theirs.Index
 		}
+
 		c.mu.Lock()
 		if c.all == nil {
 			c.all = make(map[raft.ID]uint64)
@@ -35,6 +37,7 @@ func (c *comparison) compare(peer peer, f *state.Machine, log zerolog.Logger) {
 		before := c.all[peer.id]
 		c.all[peer.id] = differs
 		c.mu.Unlock()
+
 		switch {
 		case differs != 0 && before == 0:
 			log.Error().Uint64("other", peer.number).Uint64("index", theirs.Index).

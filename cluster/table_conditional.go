@@ -169,11 +169,13 @@ func changeResult(c *change.Change, out command.Outcome) (r change.Result, _ *Er
 	case change.Set:
 	case change.CompareAndSet, change.CompareAndSetAll:
 		r.Set = out.Holds(0)
+
 	case change.Add:
 		r.Sum = out.Sum
 		if createdKey := c.TTL != 0 && out.Holds(0); createdKey {
 			r.Sum = c.Amount
 		}
+
 	case change.Lease:
 		switch {
 		case out.Holds(0):

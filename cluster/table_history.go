@@ -27,6 +27,7 @@ func (t *table) History(
 	if err != nil {
 		return nil, 0, fmt.Errorf("the shared-memory segment cannot be read: %w", err)
 	}
+
 	if since == nil {
 		entries := picture.Latest(prefix)
 		return func() (history.Change, bool) {
@@ -34,9 +35,11 @@ func (t *table) History(
 			return changeOf(e), ok
 		}, picture.Revision(), nil
 	}
+
 	// The picture may have replaced a large value. The result omits that value, so it must include the later change.
 	t.fsm.PublishChanges(picture.Revision())
 	until = min(picture.Revision(), t.Revision()) // the picture and the buffered changes both cover this revision
+
 	var found []history.Change
 	_, whole := t.Changes(*since, func(c *history.Change) bool {
 		if c.Revision > until {
@@ -45,6 +48,7 @@ func (t *table) History(
 		if string(c.Key[:min(len(c.Key), len(prefix))]) != string(prefix) {
 			return true
 		}
+
 		one := *c
 		if c.Large {
 			e, _ := picture.Entry(c.Key)
@@ -53,6 +57,7 @@ func (t *table) History(
 			}
 			one = changeOf(e)
 		}
+
 		one.Key, one.Value, one.Later = slices.Clone(one.Key), slices.Clone(one.Value), nil
 		found = append(found, one)
 		return true
@@ -60,6 +65,7 @@ func (t *table) History(
 	if !whole {
 		return nil, 0, errForgotten(*since)
 	}
+
 	return func() (c history.Change, ok bool) {
 		if len(found) == 0 {
 			return c, false

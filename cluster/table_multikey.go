@@ -27,11 +27,13 @@ func (t *table) checkCompareAndSetAll(c *change.Change) *Error {
 	if !change.Fit(c.Writes) {
 		return errTooManyPairs("changes", c.Writes)
 	}
+
 	for _, expected := range c.Conditions {
 		if err := t.cfg.checkKey(expected.Key); err != nil {
 			return err
 		}
 	}
+
 	if err := t.checkWrites(c.Writes); err != nil {
 		return err
 	}

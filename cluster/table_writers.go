@@ -43,12 +43,14 @@ func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 		return &Error{State: sqlstate.InvalidParameterValue, Message: fmt.Sprintf("the role name has %d bytes", len(role)),
 			Detail: notApplied, Hint: fmt.Sprintf("PostgreSQL role names can be at most %d bytes long.", maxRoleName)}
 	}
+
 	if err := n.ready.available(); err != nil {
 		return err
 	}
 	if err := n.proposer.barrier(ctx); err != nil { // this node may lag, too
 		return errNoRuleChanged(err)
 	}
+
 	first := !n.fsm.Any(command.SpaceRecords, writersBegin, writersEnd)
 	op := command.Operation{
 		Op:    command.OpSet,
@@ -66,6 +68,7 @@ func (n *Node) SetWriters(ctx context.Context, prefix, role string) error {
 			return errNoRuleChanged(err)
 		}
 	}
+
 	if _, err := n.proposer.transact(ctx, command.SpaceRecords, &command.Txn{Then: []command.Operation{op}}); err != nil {
 		return err
 	}
@@ -79,11 +82,13 @@ func (n *Node) RemoveRule(ctx context.Context, prefix string) error {
 	if err := n.ready.available(); err != nil {
 		return err
 	}
+
 	key := []byte(writersPath + prefix)
 	for {
 		if err := n.proposer.barrier(ctx); err != nil { // this node may lag, too
 			return errNoRuleChanged(err)
 		}
+
 		txn, found := n.ruleRemoval(key)
 		if !found {
 			return &Error{
@@ -93,6 +98,7 @@ func (n *Node) RemoveRule(ctx context.Context, prefix string) error {
 				Hint:    "Run raftproxy writers to list the rules.",
 			}
 		}
+
 		out, err := n.proposer.transact(ctx, command.SpaceRecords, &txn)
 		if err != nil {
 			return err
@@ -130,6 +136,7 @@ func (n *Node) ruleRemoval(key []byte) (txn command.Txn, found bool) {
 			})
 		}
 	}
+
 	txn.If = append(txn.If, command.Condition{Target: command.ModRevision, Relation: command.Less, Number: newest + 1,
 		Space: command.SpaceRecords, Key: writersBegin, End: writersEnd})
 	return txn, found
@@ -162,6 +169,7 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 	if err := t.proposer.barrier(ctx); err != nil { // the level is visible before the index of its entry
 		return err
 	}
+
 	index := t.fsm.Segment().Applied
 	for {
 		var behind []string
@@ -174,6 +182,7 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 		if len(behind) == 0 {
 			return nil
 		}
+
 		sleep(ctx, joinPoll)
 		if ctx.Err() != nil {
 			return &Error{State: CodeUnavailable, Err: whyEnded(ctx),
@@ -190,10 +199,12 @@ func (t *table) transactUnderRules(ctx context.Context, txn *command.Txn) (comma
 	if !checked || !t.guardsWrites() {
 		return t.proposer.transact(ctx, command.SpaceTable, txn)
 	}
+
 	guarded, nested := command.Txn{Then: txn.Then}, len(txn.If) > 0
 	if nested {
 		guarded.Then = []command.Operation{{Op: command.OpTransaction, Inner: txn}}
 	}
+
 	for { // a rule may have been set again with the same role
 		revision, same := t.revisionOfRules(rules)
 		if !same {
@@ -201,12 +212,13 @@ func (t *table) transactUnderRules(ctx context.Context, txn *command.Txn) (comma
 		}
 		guarded.If = []command.Condition{{Target: command.ModRevision, Relation: command.Less, Number: revision + 1,
 			Space: command.SpaceRecords, Key: writersBegin, End: writersEnd}}
+
 		out, err := t.proposer.transact(ctx, command.SpaceTable, &guarded)
 		if err == nil && !out.Holds(0) {
 			continue
 		}
 		if nested {
-			out.Held >>= 1
+			out.Held >>= 1 // the lowest bit belongs to guarded
 		}
 		return out, err
 	}

@@ -32,6 +32,7 @@ func (r *Replica) AskLeader(ctx context.Context, question []byte) (Answer, error
 	if leader.ID == r.cfg.ID {
 		return Answer{Text: r.cfg.Answer(question)}, nil
 	}
+
 	answer, id := make(chan Answer, 1), rand.Uint64()
 	r.asking.mu.Lock()
 	if r.asking.waiting == nil {
@@ -44,11 +45,13 @@ func (r *Replica) AskLeader(ctx context.Context, question []byte) (Answer, error
 		delete(r.asking.waiting, id)
 		r.asking.mu.Unlock()
 	}()
+
 	if leader.ID == 0 || !r.enqueue(pb.Message{
 		Type: pb.ReadIndex, From: uint64(r.cfg.ID), To: uint64(leader.ID), Hint: id, Entries: []pb.Entry{{Cmd: question}},
 	}) {
 		return Answer{}, ErrNotSent
 	}
+
 	select {
 	case a := <-answer:
 		return a, nil
@@ -65,10 +68,12 @@ func (r *Replica) answer(m *pb.Message) {
 	if !r.Leads() {
 		return
 	}
+
 	term, current := max(r.log.Load().term.Load(), r.guard.Load().Position.Term), uint64(0)
 	if r.reads.majority(term, r.cfg.ID, ID(m.From), r.log.Load().applied.Load(), r.Voters) {
 		current = 1
 	}
+
 	text := r.cfg.Answer(m.Entries[0].Cmd)
 	go r.enqueue(pb.Message{ // the goroutine that has received the question must continue to read
 		Type:     pb.ReadIndexResp,
@@ -86,6 +91,7 @@ func (r *Replica) answered(m *pb.Message) {
 	if m.Term < r.log.Load().term.Load() {
 		return // this member may have voted for a later leader
 	}
+
 	r.asking.mu.Lock()
 	defer r.asking.mu.Unlock()
 	if answer := r.asking.waiting[m.Hint]; answer != nil {
@@ -126,6 +132,7 @@ func (t *logTimes) add(last pb.Entry, at time.Time) {
 	if n := len(t.points); n > 0 && at.Sub(t.points[n-1].at) < timesInterval {
 		return
 	}
+
 	if len(t.points) == timesKept {
 		t.points = t.points[:copy(t.points, t.points[1:])]
 	}

@@ -29,6 +29,7 @@ type entryCache struct {
 func (c *entryCache) add(entries []pb.Entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	kept := uint64(0)
 	if len(c.entries) > 0 {
 		kept = entries[0].Index - c.entries[0].Index
@@ -37,6 +38,7 @@ func (c *entryCache) add(entries []pb.Entry) {
 		kept = 0
 	}
 	c.remove(int(kept), len(c.entries))
+
 	for i := range entries {
 		c.entries = append(c.entries, entries[i])
 		c.size += uint64(entries[i].SizeUpperLimit())
@@ -67,6 +69,7 @@ func (c *entryCache) read(to []pb.Entry, size, low, high, maxSize uint64) (_ []p
 	if len(c.entries) == 0 || low < c.entries[0].Index || high > c.entries[0].Index+uint64(len(c.entries)) || low >= high {
 		return to, size, false
 	}
+
 	for _, e := range c.entries[low-c.entries[0].Index:][:high-low] {
 		to = append(to, e)
 		size += uint64(e.SizeUpperLimit())

@@ -140,19 +140,23 @@ func (r *Replica) extendCampaigns() {
 		select {
 		case <-r.elections.begun:
 			until = time.Now().Add(r.extension())
+
 		case <-r.elections.written:
 			for _, vote := range r.elections.takeDelayed() {
 				r.Inject(vote)
 			}
 			continue
+
 		case <-repeat:
 			if !r.repeatRequest(until) {
 				repeat = nil
 				continue
 			}
+
 		case <-r.cfg.Closing:
 			return
 		}
+
 		repeat = time.After(r.electionTimeout() / 2)
 	}
 }

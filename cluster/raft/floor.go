@@ -64,6 +64,7 @@ func ReadFloor(dir string) (index, term uint64, err error) {
 		return 0, 0, err
 	}
 	defer f.Close()
+
 	fl := &floor{f: f}
 	if err := fl.read(); err != nil {
 		return 0, 0, fmt.Errorf("%s: %w", name, err)
@@ -79,6 +80,7 @@ func (fl *floor) read() error {
 		if err != nil && err != io.EOF {
 			return err
 		}
+
 		if n < floorRecord || raw == [floorRecord]byte{} {
 			continue
 		}
@@ -88,6 +90,7 @@ func (fl *floor) read() error {
 			valid, fl.turn, fl.index, fl.term = true, turn, index, term
 		}
 	}
+
 	if written && !valid {
 		return errFloorDamaged
 	}
@@ -103,6 +106,7 @@ func (fl *floor) raise(index, term uint64, interval time.Duration) {
 	if index <= fl.index && term <= fl.term || now.Sub(fl.writtenAt) < interval {
 		return
 	}
+
 	fl.writtenAt = now
 	index, term = max(index, fl.index), max(term, fl.term)
 	if _, err := fl.f.WriteAt(encodeFloor(fl.turn+1, index, term), int64((fl.turn+1)%2)*floorSlot); err == nil {

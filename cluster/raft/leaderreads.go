@@ -38,6 +38,7 @@ func (l *leaderReads) sent(m *pb.Message) {
 	if m.Type != pb.Replicate && m.Type != pb.Heartbeat {
 		return
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
@@ -46,10 +47,12 @@ func (l *leaderReads) sent(m *pb.Message) {
 	case m.Term > l.term:
 		l.term, l.first, l.commit, l.configChange, l.voters = m.Term, 0, 0, 0, nil
 	}
+
 	if m.Type == pb.Heartbeat {
 		l.heartbeatAt = time.Now()
 	}
 	l.commit = max(l.commit, m.Commit)
+
 	for i := range m.Entries {
 		e := &m.Entries[i]
 		if l.first == 0 && e.Term == m.Term {
@@ -77,6 +80,7 @@ func (l *leaderReads) majority(term uint64, self, other ID, applied uint64, look
 	l.mu.Lock()
 	voters, since := l.voters, max(l.first, l.configChange)
 	l.mu.Unlock()
+
 	if voters == nil {
 		if applied < since {
 			return false
@@ -86,6 +90,7 @@ func (l *leaderReads) majority(term uint64, self, other ID, applied uint64, look
 	if !voters[self] || !voters[other] {
 		return false
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.term != term || l.first == 0 || max(l.first, l.configChange) != since {
@@ -117,11 +122,13 @@ func (r *Replica) answerRead(m *pb.Message) bool {
 	if !r.reads.majority(term, self, from, log.applied.Load(), r.Voters) {
 		return false
 	}
+
 	alive := time.Now().Add(-heartbeatsMissed * time.Duration(r.cfg.HeartbeatRTT) * r.cfg.RTT)
 	index := r.reads.index(term, r.cfg.Visible(), alive)
 	if index == 0 {
 		return false
 	}
+
 	go r.enqueue(pb.Message{ // the goroutine that has received the request must continue to read
 		Type:     pb.ReadIndexResp,
 		From:     uint64(self),

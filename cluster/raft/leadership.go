@@ -67,17 +67,20 @@ func (e *events) LeaderUpdated(info raftio.LeaderInfo) {
 	if old.ID == ID(info.LeaderID) && old.Term == info.Term {
 		return
 	}
+
 	next := &Leadership{ID: ID(info.LeaderID), Term: info.Term, Since: time.Now(), changed: make(chan struct{})}
 	if old.ID == next.ID {
 		next.Since = old.Since
 	}
 	e.leader.Store(next)
+
 	if next.ID != 0 && next.Term > e.elected { // in the same term it is the same leader, which was unknown for a while
 		if e.elected != 0 {
 			e.changes.Add(1)
 		}
 		e.elected = next.Term
 	}
+
 	close(old.changed)
 	e.onChange(next)
 }

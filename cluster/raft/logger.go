@@ -80,6 +80,7 @@ func (l *raftLogger) Panicf(format string, args ...any) {
 		l.target().Error().Str("package", l.pkg).Msg(message)
 		panic(&raftPanic{message: message})
 	}
+
 	first, _, _ := strings.Cut(message, "\n") // the rest is a stack trace
 	(*broken)(first)
 	l.target().Debug().Str("package", l.pkg).Msg(message)

@@ -98,6 +98,7 @@ func (c *messageConnection) SendMessageBatch(batch pb.MessageBatch) error {
 			c.add(&batch, *m)
 			continue
 		}
+
 		for len(m.Entries) > 0 {
 			connection, _ := c.t.UpSince(m.To)
 			part, marker := c.r.followers.take(m, connection)
@@ -117,6 +118,7 @@ func (c *messageConnection) SendMessageBatch(batch pb.MessageBatch) error {
 			}
 		}
 	}
+
 	c.flush(&batch)
 	return nil
 }
@@ -153,6 +155,7 @@ func superseded(m *pb.Message, later []pb.Message) bool {
 	if m.Reject || m.Type != pb.ReplicateResp && (m.Type != pb.Replicate || len(m.Entries) > 0) {
 		return false
 	}
+
 	for i := range later {
 		if l := &later[i]; l.Type == m.Type {
 			return !l.Reject && l.Term == m.Term && l.LogIndex >= m.LogIndex && l.Commit >= m.Commit
@@ -171,6 +174,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 	if err := to.UnmarshalText([]byte(target)); err != nil {
 		return nil, err
 	}
+
 	done := make(chan struct{})
 	if running, found := n.transfers.LoadOrStore(to, done); found {
 		select {
@@ -179,6 +183,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		}
 		return nil, errors.New("another snapshot was being sent to this member")
 	}
+
 	sent, err := n.r.holdLog(ctx, to)
 	end := sync.OnceFunc(func() {
 		sent()
@@ -189,6 +194,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		end()
 		return nil, err
 	}
+
 	followers := &n.r.followers
 	followers.snapshotBegun(to)
 	stream, err := n.t.OpenStream(ctx, uint64(to))
@@ -196,6 +202,7 @@ func (n *network) GetSnapshotConnection(ctx context.Context, target string) (raf
 		end()
 		return nil, err
 	}
+
 	followers.streamOpened(to)
 	if !stream.OnReceipt(func() { followers.snapshotDelivers(to) }) {
 		followers.snapshotDelivers(to) // an earlier version of the program sends no receipts
@@ -227,6 +234,7 @@ func (n *network) Messages(from uint64, payload []byte) (count int, err error) {
 	if err := NoPanic(func() error { return batch.Unmarshal(payload) }); err != nil {
 		return 0, err
 	}
+
 	count = len(batch.Requests)
 	taken := batch.Requests[:0]
 	for i := range batch.Requests {
@@ -240,6 +248,7 @@ func (n *network) Messages(from uint64, payload []byte) (count int, err error) {
 			taken = append(taken, *m)
 		}
 	}
+
 	if len(taken) > 0 {
 		n.deliver(ID(from), taken)
 	}
@@ -267,11 +276,13 @@ func (n *network) Chunk(from uint64, payload []byte) error {
 			return fmt.Errorf("invalid snapshot from member %v (claimed sender %v, recipient %v)",
 				ID(from), ID(c.From), ID(c.ReplicaID))
 		}
+
 		if admit := n.r.cfg.AdmitSnapshot; c.ChunkId == 0 && admit != nil {
 			if err := admit(c.FileSize); err != nil {
 				return err
 			}
 		}
+
 		if !n.chunks(c) {
 			return errors.New("the Raft library rejected the snapshot")
 		}
@@ -290,6 +301,7 @@ func wellFormed(m *pb.Message) bool {
 	if m.Term > highestTerm {
 		return false
 	}
+
 	switch m.Type {
 	case pb.Propose, pb.ReadIndex, pb.SnapshotReceived, pb.RequestPreVoteResp, pb.NoOP:
 		return true
@@ -357,6 +369,7 @@ func (r *Replica) mayPropose(m *pb.Message) bool {
 			}
 			continue
 		}
+
 		// Members neither compress entries nor use the library's sessions.
 		if e.Type != pb.EncodedEntry || e.ClientID == client.NotSessionManagedClientID || e.SeriesID != client.NoOPSeriesID ||
 			len(e.Cmd) == 0 || e.Cmd[0] != 0 || !r.cfg.MayPropose(ID(m.From), e.Cmd[1:]) {
@@ -385,12 +398,14 @@ func (r *Replica) maySend(m *pb.Message) bool {
 	if guard := r.guard.Load(); guard == nil || !guard.send(m) || r.withheld(m) {
 		return false
 	}
+
 	if m.Type == pb.RequestVoteResp && m.To == m.From {
 		return false // the response to a repeated request for votes
 	}
 	if m.Type == pb.Heartbeat && !r.followers.needsHeartbeat(m, r.electionTimeout()/2) {
 		return false
 	}
+
 	if m.Type == pb.TimeoutNow {
 		r.transferredAt.store(time.Now())
 	}

@@ -225,6 +225,7 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	if err != nil {
 		return err
 	}
+
 	log := r.log.Load()
 	hostConfig.Expert.TransportFactory = networkFactory{r, t}
 	hostConfig.Expert.LogDBFactory, hostConfig.Expert.FS = logFactory{log}, log.files
@@ -239,6 +240,7 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 		CompactionOverhead: r.cfg.CompactionOverhead,
 		MaxInMemLogSize:    r.cfg.PendingBytes, // the library rejects proposals above this limit
 	}
+
 	if start.Learner {
 		// The member may have become a voter since. The library learns that from the entries of the log,
 		// but not from a snapshot, so the snapshot is checked here.
@@ -248,10 +250,12 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 		}
 		raftConfig.IsNonVoting = saved.Membership.Addresses[uint64(r.cfg.ID)] == ""
 	}
+
 	first := make(map[uint64]string)
 	for _, id := range start.First {
 		first[uint64(id)] = id.String()
 	}
+
 	var host *dragonboat.NodeHost
 	err = NoPanic(func() (err error) {
 		host, err = dragonboat.NewNodeHost(hostConfig)
@@ -263,12 +267,14 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	if err != nil {
 		return fmt.Errorf("starting Raft: %w", err)
 	}
+
 	err = NoPanic(func() error {
 		return host.StartConcurrentReplica(first, start.Joins, newApplier(r.cfg.StateMachine), raftConfig)
 	})
 	if err != nil {
 		return errors.Join(fmt.Errorf("starting Raft: %w", err), closeHost(host))
 	}
+
 	r.mu.Lock()
 	r.noop = host.GetNoOPSession(shardID)
 	r.host = host
@@ -276,6 +282,7 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 	if hook := r.cfg.Test.Host; hook != nil {
 		hook(host)
 	}
+
 	// The node must not start in an earlier term than the one in which it may have voted.
 	r.Inject(pb.Message{Type: pb.NoOP, To: uint64(r.cfg.ID), Term: start.Term})
 	r.tasks.Go(r.watchLeadership)
@@ -290,12 +297,14 @@ func (r *Replica) Close() error {
 	host := r.host
 	r.host = nil
 	r.mu.Unlock()
+
 	if host == nil {
 		if log := r.log.Load(); log != nil {
 			return log.Close()
 		}
 		return nil
 	}
+
 	closed := make(chan error, 1)
 	go func() { closed <- closeHost(host) }()
 	select {

@@ -69,6 +69,7 @@ func (d *snapshotDir) Create(name string) (vfs.File, error) {
 	if err != nil {
 		return nil, d.abortOn(errors.Join(err, f.Close()))
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	dir := filepath.Dir(name)
@@ -83,12 +84,15 @@ func (d *snapshotDir) Rename(from, to string) error {
 	if err == nil && d.verify != nil {
 		err = d.verifyFiles(from)
 	}
+
 	if err == nil {
 		err = d.IFS.Rename(from, to)
 	}
+	// The new name is durable only when all directories up to the root are synced.
 	for dir := to; err == nil && dir != d.root && dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
 		err = d.syncDir(filepath.Dir(dir))
 	}
+
 	if err != nil {
 		_ = d.IFS.Rename(to, from) // the library removes it there
 	}
@@ -112,6 +116,7 @@ func (d *snapshotDir) verifyFile(name string) error {
 		return err
 	}
 	defer f.Close()
+
 	verified := false
 	err = readSnapshot(f, func(content io.Reader) error {
 		verified = true
@@ -226,10 +231,12 @@ func (d *snapshotDir) check(name string) (size uint64, err error) {
 	if known {
 		return size, nil
 	}
+
 	size, err = checkSnapshotFile(d.IFS, name)
 	if err != nil {
 		return 0, err
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.checked[name] = size

@@ -31,6 +31,7 @@ func checkSnapshotFile(files config.IFS, name string) (size uint64, err error) {
 		return 0, err
 	}
 	defer f.Close()
+
 	content, err := readSnapshotFile(f)
 	if err != nil {
 		return 0, err
@@ -56,6 +57,7 @@ func readSnapshot(f fs.File, read func(io.Reader) error) error {
 	if err != nil {
 		return err
 	}
+
 	var sessions [16]byte // client sessions of the library, which are not used
 	if _, err := io.ReadFull(content, sessions[:]); err != nil || binary.LittleEndian.Uint64(sessions[8:]) != 0 {
 		return errors.Join(errors.New("the beginning of the content is damaged"), err)
@@ -78,10 +80,12 @@ func readSnapshotFile(f fs.File) (*snapshotContent, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// The library's parser may panic if the header is damaged.
 	if err := NoPanic(func() error { return checkSnapshotHeader(f) }); err != nil {
 		return nil, fmt.Errorf("%s: %w", info.Name(), err)
 	}
+
 	left := info.Size() - fileHeader - fileTail
 	if left < 0 {
 		return nil, fmt.Errorf("%s has only %d bytes", info.Name(), info.Size())
@@ -110,6 +114,7 @@ func (c *snapshotContent) Read(p []byte) (int, error) {
 		c.left -= int64(len(b))
 		c.rest = b[:end]
 	}
+
 	n := copy(p, c.rest)
 	c.rest = c.rest[n:]
 	return n, nil
@@ -120,10 +125,12 @@ func checkSnapshotHeader(r io.Reader) error {
 	if _, err := io.ReadFull(r, raw); err != nil {
 		return err
 	}
+
 	size := binary.LittleEndian.Uint64(raw)
 	if size > fileHeader-8 {
 		return fmt.Errorf("the header has %d bytes", size)
 	}
+
 	var h pb.SnapshotHeader
 	if err := h.Unmarshal(raw[8 : 8+size]); err != nil {
 		return err
@@ -131,6 +138,7 @@ func checkSnapshotHeader(r io.Reader) error {
 	if h.Version != fileVersion || h.ChecksumType != pb.CRC32IEEE {
 		return fmt.Errorf("the header has version %d and checksums of type %d", h.Version, h.ChecksumType)
 	}
+
 	sum := h.HeaderChecksum
 	h.HeaderChecksum = nil
 	bare, err := h.Marshal()

@@ -37,16 +37,19 @@ func (s *logStore) convertTan(host config.NodeHostConfig) error {
 	if _, err := os.Stat(old); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	part := own + ".part"
 	if err := errors.Join(os.RemoveAll(part), os.Mkdir(part, 0o700)); err != nil {
 		return err
 	}
+
 	if err := trimTan(old); err != nil {
 		return err
 	}
 	if err := s.copyTan(host, part); err != nil {
 		return errors.Join(err, os.RemoveAll(part), trimTan(old)) // each attempt enlarges a file
 	}
+
 	if err := errors.Join(s.cfg.Directory.UseFormat(), durable.SyncDir(part)); err != nil {
 		return err
 	}
@@ -63,6 +66,7 @@ func (s *logStore) copyTan(host config.NodeHostConfig, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	host.Expert.FS = s.files.IFS
 	err = openTan(host, s.dir, uint64(s.cfg.ID), func(from *TanLog) error { return from.copyTo(to) })
 	switch {
@@ -160,6 +164,7 @@ func (l *TanLog) copyTo(to raftio.ILogDB) error {
 	if err := to.SaveBootstrapInfo(shardID, l.replica, bootstrap); err != nil {
 		return err
 	}
+
 	if err := l.load(); err != nil {
 		return err
 	}
@@ -167,6 +172,7 @@ func (l *TanLog) copyTo(to raftio.ILogDB) error {
 	if err := to.SaveRaftState([]pb.Update{u}, 1); err != nil {
 		return err
 	}
+
 	u.Snapshot = pb.Snapshot{}
 	return l.entries(func(entries []pb.Entry) error {
 		u.EntriesToSave = entries
@@ -185,6 +191,7 @@ func (l *TanLog) entries(use func([]pb.Entry) error) error {
 		if err != nil {
 			return fmt.Errorf("log entry %d: %w", next, err)
 		}
+
 		if next == l.ss.Index+1 && entries[0].Term < l.ss.Term {
 			return nil // a snapshot from another member has replaced these entries, but Tan still returns them
 		}

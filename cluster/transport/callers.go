@@ -56,6 +56,7 @@ func (s *callers) enforceLimit(id uint64) {
 	if id == 0 {
 		limit = maxStrangers
 	}
+
 	for i, c := range slices.Backward(s.all) {
 		if c.id != id {
 			continue
@@ -105,11 +106,13 @@ func (s *callers) remove(which func(*caller) bool) {
 func (t *Transport) serve(caller *caller) error {
 	stop := context.AfterFunc(t.ctx, func() { _ = caller.Close() })
 	defer stop()
+
 	counted := &meter{Conn: caller, traffic: new(traffic)}
 	c := net.Conn(counted)
 	if err := c.SetDeadline(time.Now().Add(handshakeLimit)); err != nil {
 		return err
 	}
+
 	var certified *tls.Conn
 	if t.cfg.TLS != nil {
 		certified = tls.Server(c, t.cfg.TLS.config())
@@ -118,6 +121,7 @@ func (t *Transport) serve(caller *caller) error {
 		}
 		c = certified
 	}
+
 	s := &served{t: t, caller: caller, conn: c, certified: certified, meter: counted}
 	r := bufio.NewReaderSize(s, 64<<10)
 	var begin [len(preamble)]byte
@@ -127,6 +131,7 @@ func (t *Transport) serve(caller *caller) error {
 	if string(begin[:]) != preamble {
 		return errors.New("the caller is not a raftproxy member, or its version is incompatible")
 	}
+
 	later := []frameKind{frameGreeting, frameDelta, frameMessages, frameChunk, frameNote}
 	for kinds := []frameKind{frameGreeting}; ; kinds = later {
 		kind, payload, buf, err := readFrame(r, s.buf, kinds...)
@@ -137,6 +142,7 @@ func (t *Transport) serve(caller *caller) error {
 		if err != nil {
 			return err
 		}
+
 		if cap(s.buf) > trustedLength {
 			s.buf = nil // large frames are rare
 		}
@@ -165,12 +171,14 @@ func (s *served) Read(b []byte) (int, error) {
 	if s.repliedAt.IsZero() {
 		return s.conn.Read(b)
 	}
+
 	now := time.Now()
 	if s.deltas && now.Sub(s.repliedAt) > receiptInterval {
 		if err := s.reply(frameReceipt, nil); err != nil {
 			return 0, err
 		}
 	}
+
 	if err := s.conn.SetReadDeadline(now.Add(silenceLimit)); err != nil {
 		return 0, err
 	}
@@ -200,9 +208,11 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 		}
 		return nil // a new member may send a note before its first greeting as a member
 	}
+
 	if !s.member {
 		return errors.New("only members may send Raft messages and snapshots")
 	}
+
 	receiver := *s.t.receiver.Load()
 	switch {
 	case kind == frameChunk && receiver == nil:
@@ -217,6 +227,7 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 	case receiver == nil:
 		return nil
 	}
+
 	count, err := receiver.Messages(s.from.ID, payload)
 	s.traffic.receivedMessages.Add(uint64(count))
 	return err
@@ -232,6 +243,7 @@ func (s *served) handleGreeting(payload []byte) (err error) {
 			return fmt.Errorf("it claims to be member %d: %w", s.from.Number, err)
 		}
 	}
+
 	text, member := s.t.cfg.Host.Answer(s.from)
 	s.member = member && s.from.ID != 0
 	if s.member {
@@ -244,6 +256,7 @@ func (s *served) handleGreeting(payload []byte) (err error) {
 	} else {
 		s.t.callers.identify(s.caller, 0, s.from.ID)
 	}
+
 	kind := frameAnswer
 	if s.deltas {
 		kind = frameDelta

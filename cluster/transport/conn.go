@@ -58,6 +58,7 @@ func (t *Transport) dial(ctx context.Context, number, id uint64, address string,
 	if err != nil {
 		return nil, err
 	}
+
 	traffic := t.trafficWith(number)
 	c := &conn{
 		t:       t,
@@ -66,6 +67,7 @@ func (t *Transport) dial(ctx context.Context, number, id uint64, address string,
 		traffic: traffic,
 		writing: make(chan struct{}, 1),
 	}
+
 	stop := context.AfterFunc(ctx, c.close)
 	defer stop()
 	if err := c.handshake(number, id); err != nil {
@@ -78,10 +80,12 @@ func (t *Transport) dial(ctx context.Context, number, id uint64, address string,
 	return c, nil
 }
 
+// handshake sends the first greeting, and checks that the process that answers is the expected one: see dial.
 func (c *conn) handshake(number, id uint64) error {
 	if err := c.tcp.SetDeadline(time.Now().Add(answerLimit)); err != nil {
 		return err
 	}
+
 	if c.t.cfg.TLS != nil {
 		secure := tls.Client(c.conn, c.t.cfg.TLS.clientConfig(number))
 		if err := secure.Handshake(); err != nil {
@@ -94,6 +98,7 @@ func (c *conn) handshake(number, id uint64) error {
 		}
 		c.conn = secure
 	}
+
 	c.reader = bufio.NewReaderSize(c.conn, 4<<10)
 	if _, err := c.conn.Write([]byte(preamble)); err != nil {
 		return err
@@ -105,6 +110,7 @@ func (c *conn) handshake(number, id uint64) error {
 	if err != nil {
 		return err
 	}
+
 	if number != 0 && peer.Number != number {
 		return fmt.Errorf("it is member %d, not member %d", peer.Number, number)
 	}
@@ -113,10 +119,12 @@ func (c *conn) handshake(number, id uint64) error {
 			return fmt.Errorf("it claims to be member %d: %w", peer.Number, err)
 		}
 	}
+
 	c.t.cfg.Host.Answered(peer)
 	if !(Peer{ID: id}).matches(peer.ID) {
 		return errors.New("it has a different data directory")
 	}
+
 	c.peer, c.since = peer, time.Now()
 	if knows := c.t.cfg.KnowsDeltas; knows == nil || !knows(peer) {
 		c.legacy = new(allowance)
@@ -140,12 +148,14 @@ func (c *conn) read(kinds ...frameKind) (peer Greeting, isAnswer bool, err error
 	if err != nil || kind == frameReceipt {
 		return Greeting{}, false, err
 	}
+
 	c.mu.Lock()
 	if len(c.unanswered) > 0 {
 		c.traffic.addRoundTrip(time.Since(c.unanswered[0]))
 		c.unanswered = c.unanswered[1:]
 	}
 	c.mu.Unlock()
+
 	peer, err = c.answers.decode(payload, kind == frameDelta)
 	return peer, true, err
 }
@@ -162,6 +172,7 @@ func (c *conn) readAnswers(limit time.Duration, answered func(Greeting)) error {
 		if err := c.conn.SetReadDeadline(deadline); err != nil {
 			return err
 		}
+
 		peer, isAnswer, err := c.read(frameAnswer, frameDelta, frameReceipt)
 		switch {
 		case err != nil:
@@ -191,6 +202,7 @@ func (c *conn) sendGreeting() error {
 		kind = frameDelta
 	}
 	payload := c.greetings.encode(c.t.greeting(c.t.cfg.Host.Greeting()), kind == frameDelta)
+
 	c.mu.Lock()
 	c.unanswered = append(c.unanswered, time.Now())
 	c.mu.Unlock()
@@ -210,10 +222,12 @@ func (c *conn) sendMessages(batch Payload, messages int) error {
 func (c *conn) send(kind frameKind, payload Payload) error {
 	c.writing <- struct{}{}
 	defer func() { <-c.writing }()
+
 	size := payload.Size
 	if size > kind.limit() {
 		return fmt.Errorf("a frame of kind %q would have %d bytes, %d are allowed", byte(kind), size, kind.limit())
 	}
+
 	if cap(c.out) < frameHeader+size {
 		c.out = make([]byte, frameHeader+size)
 	}
@@ -224,9 +238,11 @@ func (c *conn) send(kind frameKind, payload Payload) error {
 	}
 	b = b[:frameHeader+n]
 	putHeader(b, kind)
+
 	if cap(c.out) > trustedLength {
 		c.out = nil
 	}
+
 	if c.legacy != nil {
 		if err := c.legacy.extend(c.conn, len(b)); err != nil {
 			return err

@@ -18,12 +18,14 @@ const (
 func (t *Transport) connect(ctx context.Context, address string, limit time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	type result struct {
 		conn net.Conn
 		err  error
 	}
 	first, done := make(chan result), make(chan struct{})
 	defer close(done)
+
 	attempt := func() {
 		conn, err := t.cfg.network().Dial(ctx, address)
 		select {
@@ -34,6 +36,7 @@ func (t *Transport) connect(ctx context.Context, address string, limit time.Dura
 			}
 		}
 	}
+
 	for left := limit; ; left -= dialInterval {
 		if left > 0 {
 			go attempt()

@@ -84,6 +84,7 @@ func readFrame(r io.Reader, buf []byte, kinds ...frameKind) (kind frameKind, pay
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return 0, nil, buf, err
 	}
+
 	kind = frameKind(head[0])
 	if !slices.Contains(kinds, kind) {
 		return 0, nil, buf, fmt.Errorf("a frame of kind %q is not expected here", byte(kind))
@@ -92,6 +93,7 @@ func readFrame(r io.Reader, buf []byte, kinds ...frameKind) (kind frameKind, pay
 	if limit := kind.limit(); uint64(length) > uint64(limit) {
 		return 0, nil, buf, fmt.Errorf("a frame of kind %q claims %d bytes, %d are allowed", byte(kind), length, limit)
 	}
+
 	payload, err = readPayload(r, buf[:0], int(length))
 	if err != nil {
 		return 0, nil, payload, err
@@ -110,6 +112,7 @@ func readPayload(r io.Reader, buf []byte, length int) ([]byte, error) {
 			copy(larger, buf)
 			buf = larger
 		}
+
 		from := len(buf)
 		buf = buf[:min(length, cap(buf))]
 		if _, err := io.ReadFull(r, buf[from:]); err != nil {

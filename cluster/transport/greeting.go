@@ -50,6 +50,7 @@ func (s *greetings) encode(g Greeting, delta bool) []byte {
 	if !delta {
 		return next
 	}
+
 	prefix, suffix, shorter := 0, 0, min(len(old), len(next))
 	for prefix < shorter && old[prefix] == next[prefix] {
 		prefix++
@@ -57,6 +58,7 @@ func (s *greetings) encode(g Greeting, delta bool) []byte {
 	for prefix+suffix < shorter && old[len(old)-1-suffix] == next[len(next)-1-suffix] {
 		suffix++
 	}
+
 	b := binary.AppendUvarint(binary.AppendUvarint(nil, uint64(prefix)), uint64(suffix))
 	return append(b, next[prefix:len(next)-suffix]...)
 }
@@ -69,6 +71,7 @@ func (s *greetings) decode(payload []byte, delta bool) (Greeting, error) {
 		s.previous = slices.Clone(payload)
 		return decodeGreeting(payload)
 	}
+
 	old := s.previous
 	var shared [2]int // prefix and suffix
 	for i := range shared {
@@ -78,6 +81,7 @@ func (s *greetings) decode(payload []byte, delta bool) (Greeting, error) {
 		}
 		shared[i], payload = int(length), payload[size:]
 	}
+
 	if shared[0]+len(payload)+shared[1] > maxGreeting {
 		return Greeting{}, errBadDelta
 	}

@@ -27,6 +27,7 @@ func (a *allowance) extend(c net.Conn, size int) error {
 	a.until = time.Now().Add(backlog + transferTime(size))
 	until := a.until
 	a.mu.Unlock()
+
 	if time.Until(until) > greetInterval { // the goroutine that waits for an answer needs more time
 		if err := c.SetReadDeadline(until.Add(expressGreetInterval + stallLimit)); err != nil {
 			return err

@@ -25,6 +25,7 @@ func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Stream{&stream{c: c, stop: context.AfterFunc(t.ctx, c.close)}}
 	if c.legacy == nil {
 		s.answers = make(chan struct{}, streamAnswers)

@@ -93,10 +93,12 @@ func (r *Relay) Relay(ctx context.Context, key []byte) bool {
 	if !r.admit() {
 		return false
 	}
+
 	claim, _ := r.ask(ctx, FindLimit, note{kind: noteFind, key: key}, r.cfg.Others()...)
 	if claim.kind != noteYes {
 		return false
 	}
+
 	// Without a reply, the member may have executed the request. It does not do so after this time limit.
 	_, refused := r.ask(ctx, ClaimLimit+executeLimit,
 		note{kind: noteExecute, claimed: claim.claimed, key: key}, claim.from)
@@ -107,6 +109,7 @@ func (r *Relay) Relay(ctx context.Context, key []byte) bool {
 func (r *Relay) admit() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	now := time.Now()
 	backlog := max(0, r.idleAt.Sub(now)) + Interval
 	if backlog > Burst*Interval {
@@ -129,12 +132,14 @@ func (r *Relay) ask(ctx context.Context, limit time.Duration, m note, to ...uint
 		defer r.mu.Unlock()
 		delete(r.waiting, m.request)
 	}()
+
 	sent := 0
 	for _, id := range to {
 		if r.send(id, m) {
 			sent++
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for range sent {
@@ -162,10 +167,12 @@ func (r *Relay) Receive(from uint64, raw []byte) {
 	if len(raw) < noteHeader {
 		return
 	}
+
 	m := note{
 		kind: raw[0], request: binary.BigEndian.Uint64(raw[1:]), claimed: time.Duration(binary.BigEndian.Uint64(raw[9:])),
 		key: bytes.Clone(raw[noteHeader:]), from: from,
 	}
+
 	switch m.kind {
 	case noteFind:
 		if r.cfg.Clients != nil && r.cfg.Clients.HasCancelKey(m.key) {
@@ -196,11 +203,13 @@ func (r *Relay) execute(m note) (started bool) {
 	if r.cfg.Clients == nil || r.cfg.Uptime()-m.claimed > ClaimLimit {
 		return false
 	}
+
 	select {
 	case r.executing <- struct{}{}:
 	default:
 		return false
 	}
+
 	go func() {
 		ctx, cancel := context.WithTimeout(context.Background(), executeLimit)
 		defer cancel()

@@ -164,6 +164,7 @@ func Append(dst []byte, c *Command) []byte {
 		dst = binary.BigEndian.AppendUint64(dst, c.Origin)
 		dst = binary.BigEndian.AppendUint64(dst, c.Replaces)
 		return AppendBytes(dst, c.Member.Address)
+
 	case KindSetMember, KindAddMember:
 		dst = binary.AppendUvarint(dst, c.Member.Number)
 		dst = binary.BigEndian.AppendUint64(dst, uint64(c.Member.ID))
@@ -173,17 +174,22 @@ func Append(dst []byte, c *Command) []byte {
 			dst = append(dst, byte(c.Member.Role))
 		}
 		return dst
+
 	case KindSetRole:
 		return append(binary.BigEndian.AppendUint64(dst, uint64(c.Member.ID)), byte(c.Member.Role))
+
 	case KindRemoveMember:
 		return binary.BigEndian.AppendUint64(dst, uint64(c.Member.ID))
+
 	case KindLimit:
 		limit := &c.Txn.Then[0]
 		return binary.AppendUvarint(AppendBytes(dst, limit.Key), limit.Number)
+
 	case KindLevel:
 		return binary.AppendUvarint(binary.AppendUvarint(dst, c.Level), c.Revision)
 	case KindWrite, KindTransaction:
 	}
+
 	dst = binary.BigEndian.AppendUint64(dst, c.Origin)
 	dst = binary.AppendUvarint(dst, c.Seq)
 	dst = binary.AppendUvarint(dst, c.Low)
@@ -191,6 +197,7 @@ func Append(dst []byte, c *Command) []byte {
 	if c.Kind == KindTransaction {
 		return c.Txn.append(binary.AppendUvarint(dst, uint64(c.Space)))
 	}
+
 	dst = append(dst, 0) // conditions
 	dst = binary.AppendUvarint(dst, uint64(len(c.Txn.Then)))
 	for i := range c.Txn.Then {
@@ -226,6 +233,7 @@ func (c *Command) Decode(b []byte) error {
 	if b[0] != FormatVersion {
 		return &VersionError{What: "command format", Got: uint64(b[0]), Want: FormatVersion}
 	}
+
 	c.Kind = Kind(b[1])
 	d := Decoder{Rest: b[2:]}
 	switch c.Kind {
@@ -239,33 +247,41 @@ func (c *Command) Decode(b []byte) error {
 		left := maxInner
 		c.Space = d.Space()
 		d.transaction(&c.Txn, 1, &left)
+
 	case KindRegister:
 		c.Member.ID, c.Origin, c.Replaces = raft.ID(d.fixed()), d.fixed(), d.fixed()
 		c.Member.Address = string(d.Bytes(MaxAddress))
+
 	case KindSetMember, KindAddMember:
 		c.Member.Number, c.Member.ID, c.Member.Added = d.Number(), raft.ID(d.fixed()), int64(d.Number())
 		c.Member.Address = string(d.Bytes(MaxAddress))
 		if c.Kind == KindAddMember {
 			c.Member.Role = d.role()
 		}
+
 	case KindSetRole:
 		c.Member.ID, c.Member.Role = raft.ID(d.fixed()), d.role()
+
 	case KindRemoveMember:
 		c.Member.ID = raft.ID(d.fixed())
+
 	case KindLimit:
 		limit := Operation{Op: OpLimit, Key: d.Bytes(MaxAddress), Number: d.Number()}
 		c.Txn.Then = append(c.Txn.Then, limit)
 		if !d.Failed {
 			d.limit(string(limit.Key), limit.Number)
 		}
+
 	case KindLevel:
 		c.Level, c.Revision = d.Number(), d.Number()
 		if c.Level > KnownLevel {
 			d.Unknown = &VersionError{What: "level", Got: c.Level, Want: KnownLevel}
 		}
+
 	default:
 		return &VersionError{What: "kind of command", Got: uint64(b[1]), Want: uint64(KindTransaction)}
 	}
+
 	switch {
 	case d.Unknown != nil:
 		return d.Unknown
@@ -307,6 +323,7 @@ func (c *Command) decodeWrite(d *Decoder) {
 		d.Unknown = &VersionError{What: "number of conditions", Got: conditions}
 		return
 	}
+
 	count := d.count(leastOperation)
 	d.Failed = d.Failed || count == 0
 	for range count {
@@ -319,6 +336,7 @@ func (c *Command) decodeWrite(d *Decoder) {
 			d.Unknown = &VersionError{What: "key space", Got: space}
 			return
 		}
+
 		o.Key = d.Bytes(MaxKey)
 		if o.Op == OpSet {
 			o.Value, o.Options = d.Bytes(MaxValue), KeepLease

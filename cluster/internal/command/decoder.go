@@ -22,7 +22,7 @@ func (e *VersionError) Error() string {
 		e.What, e.Got, e.Want)
 }
 
-// Decoder reads fields from the front of rest. After a failure it returns zeros.
+// Decoder reads fields from the front of Rest. After a failure it returns zeros.
 type Decoder struct {
 	Rest    []byte
 	Failed  bool

@@ -9,7 +9,7 @@ import (
 // Limits are the limits of the whole group. Entries of the log set them, and members check them when they apply
 // commands. So a set is refused on all members or on none.
 type Limits struct {
-	// Quota limits the bytes that all keys take together: see usage.
+	// Quota limits the bytes that all keys take together: see Usage.
 	Quota int64 `json:"quota"`
 	// MaxValueSize is the size of the largest value, in bytes. 0 means that the group has no such limit, and each node
 	// uses its own setting.

@@ -136,6 +136,7 @@ func (ms *Membership) After(index uint64, c *Command) *Membership {
 			m.Since, m.Added, m.Role = old.Since, old.Added, old.Role // only the address changes
 		}
 		return ms.With(index, m)
+
 	case KindSetRole:
 		if old == nil || old.Role == Voter || c.Member.Role == Joining && ms.OtherJoining(old.ID) != nil {
 			return ms
@@ -143,6 +144,7 @@ func (ms *Membership) After(index uint64, c *Command) *Membership {
 		m := *old
 		m.Role = c.Member.Role
 		return ms.With(index, m)
+
 	case KindRemoveMember:
 		return ms.Without(index, c.Member.ID)
 	case KindWrite, KindRegister, KindLimit, KindLevel, KindTransaction:

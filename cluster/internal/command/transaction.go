@@ -108,6 +108,7 @@ func (t *Txn) append(dst []byte) []byte {
 		dst = appendRange(dst, c.Space, c.Key, c.End)
 		dst = binary.AppendUvarint(AppendBytes(dst, c.Value), c.Number)
 	}
+
 	for _, branch := range [][]Operation{t.Then, t.Else} {
 		dst = binary.AppendUvarint(dst, uint64(len(branch)))
 		for i := range branch {
@@ -138,6 +139,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		d.Failed = true
 		return
 	}
+
 	if n := d.count(leastPart); n > 0 {
 		t.If = slices.Grow(t.If, int(n))[:n]
 	}
@@ -150,6 +152,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		d.Failed = d.Failed || c.Target == 0 || c.Relation == 0 ||
 			c.Space == SpaceTable && (len(c.End) > 0 || c.Target == CreateRevision || c.Target == Version)
 	}
+
 	for _, branch := range []*[]Operation{&t.Then, &t.Else} {
 		if n := d.count(leastPart); n > 0 {
 			*branch = slices.Grow(*branch, int(n))[:n]
@@ -159,6 +162,7 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 			o.Op, o.Options = Opcode(d.known("operation", uint64(OpCount))), Options(d.known("option", uint64(allOptions)))
 			o.Space, o.Key, o.End = d.between()
 			o.Value, o.Lease, o.Renewal, o.Number = d.Bytes(MaxValue), d.Number(), d.Number(), d.Number()
+
 			switch o.Op {
 			case OpTransaction:
 				o.Inner = new(Txn)
@@ -249,12 +253,14 @@ func (t *Txn) Choose(holds func(*Condition) bool, chosen []*Operation, out *Outc
 	for i := range t.If {
 		held = held && holds(&t.If[i])
 	}
+
 	branch := t.Else
 	if held {
 		out.Held |= 1 << *looked
 		branch = t.Then
 	}
 	*looked++
+
 	for i := range branch {
 		if branch[i].Op == OpTransaction {
 			chosen = branch[i].Inner.Choose(holds, chosen, out, looked)
@@ -305,6 +311,7 @@ func (t *Txn) Length() (n int64) {
 	if t == nil {
 		return 0
 	}
+
 	for i := range t.If {
 		n += int64(partMemory + len(t.If[i].Key) + len(t.If[i].End) + len(t.If[i].Value))
 	}
@@ -319,7 +326,7 @@ func (t *Txn) Length() (n int64) {
 
 // Sets reports whether any branch of the transaction sets a key.
 func (t *Txn) Sets() bool {
-	sets := func(o Operation) bool { return o.Op == OpSet || o.Op == OpTransaction && o.Inner.Sets() }
+	sets := func(o Operation) bool { return o.Op == OpSet || (o.Op == OpTransaction && o.Inner.Sets()) }
 	return t != nil && (slices.ContainsFunc(t.Then, sets) || slices.ContainsFunc(t.Else, sets))
 }
 

@@ -71,6 +71,7 @@ func Open(path string, number uint64) (d *Dir, err error) {
 		}
 		return nil, &PathError{fmt.Errorf("%s cannot be used (%w)", path, err), RemedyFor(err, path)}
 	}
+
 	if err := d.identify(number); err != nil {
 		_ = d.Close()
 		if NoSpace(err) {
@@ -127,6 +128,7 @@ func Lock(path string) (*Dir, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if err == nil {
 		return &Dir{path: path, lock: f}, nil

@@ -41,6 +41,7 @@ func OpenFirstFormat(dir string) (*FirstFormat, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f := &FirstFormat{dir: dir}
 	switch err := json.Unmarshal(raw, &f.id); {
 	case err != nil:
@@ -80,6 +81,7 @@ func (f *FirstFormat) Read(work string, w *shm.Writer, logger zerolog.Logger) er
 	if len(logs) != 1 {
 		return fmt.Errorf("found %d Raft logs in %s, expected 1", len(logs), filepath.Join(f.dir, LogsDir))
 	}
+
 	if err := os.CopyFS(filepath.Join(work, "tandb"), os.DirFS(logs[0])); err != nil {
 		return err
 	}
@@ -87,10 +89,12 @@ func (f *FirstFormat) Read(work string, w *shm.Writer, logger zerolog.Logger) er
 	if err != nil && (f.id.Started || !errors.Is(err, fs.ErrNotExist)) {
 		return err
 	}
+
 	err = raft.ReadTan(work, f.id.Number, logger, func(log *raft.TanLog) error {
 		if err := log.Reaches(index, term); err != nil {
 			return err
 		}
+
 		old := state.NewFirstFormat(w)
 		if snapshot := log.Snapshot(); snapshot != "" {
 			name := filepath.Join(filepath.Dir(logs[0]), snapshot) // the directory may have been moved
@@ -100,6 +104,7 @@ func (f *FirstFormat) Read(work string, w *shm.Writer, logger zerolog.Logger) er
 		}
 		return log.Commands(old.Apply)
 	})
+
 	if errors.Is(err, raft.ErrNoLog) && !f.id.Started {
 		return nil
 	}

@@ -72,6 +72,7 @@ func OwnerOf(path string) (number uint64, address string) {
 	if err != nil || json.Unmarshal(raw, &id) != nil {
 		return 0, ""
 	}
+
 	known := command.NewMembership(id.First)
 	if id.Members != nil {
 		known = id.Members
@@ -92,6 +93,7 @@ func (d *Dir) identify(number uint64) error {
 	if err != nil {
 		return err
 	}
+
 	// The format is read first, since other formats may have other fields.
 	var format struct {
 		Version int `json:"format_version"`
@@ -107,6 +109,7 @@ func (d *Dir) identify(number uint64) error {
 			"start the version of raftproxy that wrote it",
 			d.path, format.Version, identityFormat)
 	}
+
 	var id Identity
 	if err := json.Unmarshal(raw, &id); err != nil || id.ID == 0 || id.ID != IDOf(id.Secret) || id.Number == 0 {
 		return permanent("%s is damaged (%v): restore it, or empty the directory, start the member, "+
@@ -117,6 +120,7 @@ func (d *Dir) identify(number uint64) error {
 		return &PathError{fmt.Errorf("%s belongs to member %d, not to member %d", d.path, id.Number, number),
 			"start this member with its own directory, or use an empty directory for a new member"}
 	}
+
 	d.id.Store(&id)
 	// Write it again, since the previous process may not have synced it. On a full disk, a sync has to suffice.
 	if err := d.Change(func(*Identity) {}); !NoSpace(err) {
@@ -140,6 +144,7 @@ func (d *Dir) create(number uint64) error {
 			"or empty the directory, start the member, and run raftproxy members replace %d on another member",
 			d.path, IdentityFile, number)
 	}
+
 	inode, err := d.inode()
 	if err != nil {
 		return err
@@ -163,6 +168,7 @@ func (d *Dir) Identity() Identity {
 func (d *Dir) Change(f func(*Identity)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	next := d.Identity()
 	f(&next)
 	raw, err := json.MarshalIndent(&next, "", "  ")

@@ -24,6 +24,7 @@ func (d *Dir) BeginGroup(number uint64, address string, write func(*os.File) (co
 	if err != nil {
 		return err
 	}
+
 	inode, err := d.inode()
 	if err != nil {
 		return err

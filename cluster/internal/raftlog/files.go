@@ -58,6 +58,7 @@ func (l *Log) nextFile() (File, int64, error) {
 			return s.f, s.size, nil
 		}
 	}
+
 	f, err := makeZeros(l.disk, firstFileSize)
 	return f, firstFileSize, err
 }
@@ -68,12 +69,14 @@ func makeZeros(disk Disk, size int64) (File, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for at := int64(0); at < size && err == nil; at += int64(len(zeros)) {
 		_, err = f.WriteAt(zeros[:min(int64(len(zeros)), size-at)], at)
 		if err == nil {
 			err = f.Sync()
 		}
 	}
+
 	if err != nil {
 		discard(disk, f)
 		return nil, err
@@ -169,6 +172,7 @@ func (l *Log) closeFiles() {
 		_ = l.next.f.Close()
 	}
 	l.next = nil
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, f := range l.files {

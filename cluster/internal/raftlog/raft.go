@@ -172,6 +172,7 @@ func (l *Log) read(s *span) ([]pb.Entry, error) {
 	if _, err := l.files[i].ReadAt(data, s.at); err != nil && err != io.EOF {
 		return nil, err
 	}
+
 	raw, ok := s.gather(data)
 	if !ok {
 		return nil, damaged("%s, record %d", nameOf(s.file), s.record)

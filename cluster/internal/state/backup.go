@@ -32,6 +32,7 @@ func (m *Machine) backupSpaces() *spaces {
 	if m.level.Load() == 0 {
 		return nil
 	}
+
 	all := m.spaces.clone()
 	for r := range all.keys[command.SpaceLocks].records.Scan {
 		all.subtract(command.SpaceLocks, r)
@@ -44,6 +45,7 @@ func (m *Machine) backupSpaces() *spaces {
 }
 
 func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spaces, interrupted func() error) error {
+	// The backup gets the lowest level that can represent its content.
 	group := groupState{members: command.NewMembership(nil), limits: limits, spaces: leases}
 	if leases != nil {
 		group.level = command.LevelTransaction
@@ -57,6 +59,7 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 			group.level = command.LevelCounters
 		}
 	}
+
 	r, copied := io.Pipe()
 	verified := make(chan error)
 	go func() {
@@ -67,12 +70,14 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 		_ = r.CloseWithError(err)
 		verified <- err
 	}()
+
 	// The checksum at the end is only written after the verification, so that a damaged backup is also incomplete.
 	checksum, err := writeContent(io.MultiWriter(w, copied), headOf(p), p.Entries(), group, interrupted)
 	if err == nil {
 		_, err = copied.Write(checksum)
 	}
 	_ = copied.CloseWithError(err)
+
 	if err := cmp.Or(err, <-verified); err != nil {
 		return err
 	}
@@ -99,6 +104,7 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 			return each(e)
 		})
 	}
+
 	if in.version >= ' ' {
 		// Text files begin with a byte of at least ' ', which is higher than any format version.
 		return nil, errors.New("it is not a backup")
@@ -106,12 +112,14 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	b := &Backup{Keys: head.count, Revision: head.revision, spaces: in.group.spaces}
 	if b.spaces == nil {
 		b.spaces = newSpaces() // the backup has no level
 	}
 	b.Limits = in.group.limits.Holding(used, b.spaces.keys[command.SpaceBytes].usage)
-	// See WriteBackup.
+
+	// WriteBackup copies the leases before the table, so the key of a lease may have been deleted in between.
 	for _, id := range b.spaces.leases[command.SpaceTable].ids() {
 		if !leased[id] {
 			b.spaces.end(command.SpaceTable, id)

@@ -60,10 +60,12 @@ func (r *feedReader) lastWith(prefix []byte) int {
 	if !r.order.covers(r) {
 		r.order, r.last = r.sortCommand(), map[string]int{}
 	}
+
 	last, known := r.last[string(prefix)]
 	if known {
 		return last
 	}
+
 	found := r.order.changes
 	key := func(i int) []byte { return r.key(int(found[i])) }
 	found = found[sort.Search(len(found), func(i int) bool { return bytes.Compare(key(i), prefix) >= 0 }):]
@@ -71,6 +73,7 @@ func (r *feedReader) lastWith(prefix []byte) int {
 	if len(found) > 0 {
 		last = int(slices.Max(found))
 	}
+
 	r.last[string(prefix)] = last
 	return last
 }

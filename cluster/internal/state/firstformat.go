@@ -46,6 +46,7 @@ func (s *FirstFormat) Apply(e raft.Entry) error {
 	if len(cmd) < 2 || cmd[0] != 1 && cmd[0] != 2 || (cmd[0] == 2) != (cmd[1] == many) {
 		return command.ErrDamaged
 	}
+
 	d := command.Decoder{Rest: cmd[2:]}
 	origin, epoch, seq, low := d.Number(), d.Number(), d.Number(), d.Number()
 	ops := []command.Operation{{Op: command.Opcode(cmd[1])}}
@@ -56,6 +57,7 @@ func (s *FirstFormat) Apply(e raft.Entry) error {
 		}
 		ops = make([]command.Operation, count)
 	}
+
 	for i := range ops {
 		o := &ops[i]
 		if cmd[1] == many && len(d.Rest) > 0 {
@@ -65,12 +67,14 @@ func (s *FirstFormat) Apply(e raft.Entry) error {
 		if o.Op == command.OpSet {
 			o.Value = d.Bytes(command.MaxValue)
 		}
-		d.Failed = d.Failed || o.Op != command.OpSet && o.Op != command.OpDelete
+		d.Failed = d.Failed || (o.Op != command.OpSet && o.Op != command.OpDelete)
 	}
+
 	if d.Failed || len(d.Rest) > 0 || origin == 0 || epoch == 0 || low == 0 || low > seq ||
 		seq-low >= command.WindowSize || seq > command.MaxSequence {
 		return command.ErrDamaged
 	}
+
 	if s.admit(origin, epoch, seq, low) {
 		for _, o := range ops {
 			if err := s.execute(e.Index, o); err != nil {
@@ -115,6 +119,7 @@ func (s *FirstFormat) Restore(r io.Reader) error {
 	if in.err != nil {
 		return in.err
 	}
+
 	read := uint64(0)
 	return s.w.Replace(applied, count, 0, 0, nil, func() (e shm.Entry, err error) {
 		if read == count {

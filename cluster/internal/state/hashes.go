@@ -45,9 +45,11 @@ func (s *states) record(index, hash uint64) {
 	at := stateBefore(index)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if n := len(s.all); at == 0 || n > 0 && s.all[n-1].Index >= at {
 		return
 	}
+
 	if len(s.all) == statesKept {
 		s.all = slices.Delete(s.all, 0, 1)
 	}

@@ -47,6 +47,7 @@ func (k *keyspace) list(key, end []byte) (all []*KeyValue) {
 		}
 		return all
 	}
+
 	for r := range k.between(key, end) {
 		if len(all) == FewKeys { // otherwise append would allocate five times the final size
 			all = slices.Grow(all, k.count(key, end)-len(all))

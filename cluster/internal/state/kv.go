@@ -39,17 +39,20 @@ func (s *spaces) visit(keys int, read func()) {
 
 // KVRead executes a transaction that changes nothing. found has the keys in the range of each operation.
 func (m *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyValue) {
+
 	s, leases := m.spaces, make(map[*command.Condition]bool)
 	s.txn.RLock()
 	k := s.copyKV()
 	m.checkLeases(t, leases)
 	s.txn.RUnlock()
+
 	holds := func(c *command.Condition) bool {
 		if c.Target == command.TargetGranted {
 			return leases[c]
 		}
 		return k.holds(c)
 	}
+
 	var cost KVCost
 	cost.addTxn(k, t)
 	s.visit(cost.Covered, func() {
@@ -58,6 +61,7 @@ func (m *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyVal
 			found = append(found, k.list(o.Key, o.End))
 		}
 	})
+
 	out.Revision = k.revision
 	return out, found
 }
@@ -88,6 +92,7 @@ func (m *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revisi
 	}
 	k, floor, later := s.copyKV(), s.history.floor(), s.history.since(at+1)
 	s.txn.RUnlock()
+
 	switch {
 	case at == 0 || at == k.revision:
 		later = nil
@@ -96,6 +101,7 @@ func (m *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revisi
 	case at < floor:
 		return nil, k.revision, ErrCompacted
 	}
+
 	var cost KVCost
 	cost.addRange(k, key, end)
 	s.visit(cost.Covered+len(later), func() {
@@ -124,6 +130,7 @@ func (m *Machine) KVChanges(
 	s := m.spaces
 	s.txn.Lock()
 	defer s.txn.Unlock()
+
 	first := s.history.floor()
 	if withCompacted {
 		first = s.history.first

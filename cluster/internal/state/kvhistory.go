@@ -34,12 +34,14 @@ func (h *kvHistory) add(e Event) {
 	if e.KV.revision < h.first { // the earlier events of this transaction are forgotten already
 		return
 	}
+
 	h.events = append(h.events, e)
 	h.size += e.size()
 	limit := cmp.Or(h.limit, maxHistory)
 	if h.size < limit {
 		return
 	}
+
 	i, left := 0, h.size
 	for ; left > limit/2; i++ {
 		left -= h.events[i].size()
@@ -76,10 +78,12 @@ func rewind(found []*KeyValue, key, end []byte, events []Event) []*KeyValue {
 			before[string(e.KV.key)] = e.Prev
 		}
 	}
+
 	found = slices.DeleteFunc(found, func(r *KeyValue) bool {
 		_, changed := before[string(r.key)]
 		return changed
 	})
+
 	for _, r := range before {
 		if r != nil {
 			found = append(found, r)

@@ -32,7 +32,7 @@ type leaseSet struct {
 	logged map[uint64]instant
 }
 
-func endsBefore(a, b *lease) bool { return a.ends < b.ends || a.ends == b.ends && a.id < b.id }
+func endsBefore(a, b *lease) bool { return a.ends < b.ends || (a.ends == b.ends && a.id < b.id) }
 
 func newLeaseSet() *leaseSet {
 	return &leaseSet{
@@ -86,6 +86,7 @@ func (s *leaseSet) set(l *lease) *lease {
 			s.queue(old.counter).Delete(old)
 		}
 	}
+
 	s.queue(l.counter).Set(l)
 	s.countKey(l, 1)
 	return old
@@ -151,6 +152,7 @@ func (s *leaseSet) detach(l *lease, key []byte) (empty bool) {
 		l = &next
 		s.set(l)
 	}
+
 	delete(s.moreKeys[l.id], string(key))
 	if len(s.moreKeys[l.id]) > 0 {
 		return false

@@ -22,20 +22,24 @@ func ReviseBackup(f *os.File, revise func(kv, records map[string][]byte)) (usage
 	if err != nil {
 		return 0, err
 	}
+
 	// These keys follow the table, so only the end of the file changes.
 	tail, sum := int64(in.size), *in.sum
 	if _, err := in.next(); err != io.EOF {
 		return 0, err
 	}
+
 	all := in.group.spaces
 	if all == nil {
 		return 0, nil // the backup has no level
 	}
+
 	kv, records := all.values(command.SpaceBytes), all.values(command.SpaceRecords)
 	revise(kv, records)
 	if all.replaceValues(command.SpaceBytes, kv)+all.replaceValues(command.SpaceRecords, records) == 0 {
 		return all.keys[command.SpaceBytes].usage, nil
 	}
+
 	if err := f.Truncate(tail); err != nil {
 		return 0, err
 	}

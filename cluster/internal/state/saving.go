@@ -58,6 +58,7 @@ func (m *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 			return nil
 		}
 	}
+
 	if m.halted.Load() != nil {
 		// The snapshot would lack entries that the library counts as applied.
 		return raft.ErrSnapshotAborted
@@ -68,6 +69,7 @@ func (m *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 			Msg("cannot save a snapshot: not enough disk space")
 		return raft.ErrSnapshotAborted
 	}
+
 	begin := time.Now()
 	head := headOf(s.picture)
 	switch err := writeSnapshot(w, head, s.picture.Entries(), s.group, interrupted); {
@@ -77,6 +79,7 @@ func (m *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 		m.log.Error().Err(err).Msg("cannot save a snapshot")
 		return raft.ErrSnapshotAborted
 	}
+
 	m.unverified.Store(&TableState{head.applied, head.hash + s.group.hash()})
 	report(m.saved, begin)
 	m.log.Info().Uint64("applied", head.applied).Uint64("keys", head.count).
@@ -106,6 +109,7 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 	if err != nil {
 		return err
 	}
+
 	begin, stopped := time.Now(), false
 	again := func(err error) bool {
 		if !lacksMemory(err) {
@@ -114,6 +118,7 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		stopped = !m.stall(err, stop)
 		return !stopped
 	}
+
 	size, leased := m.size(), []leasedKey(nil)
 	err = m.w.Replace(head.applied, head.revision, min(head.count, size), size, again, func() (shm.Entry, error) {
 		select {
@@ -133,12 +138,14 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 	case err != nil:
 		return err
 	}
+
 	m.resumed()
 	stats := m.w.Stats()
 	if stats.StateHash != head.hash || uint64(stats.Keys) != head.count {
 		return fmt.Errorf("%w: its header has state hash %016x and %d keys, but the content has %016x and %d",
 			errSnapshotDamaged, head.hash, head.count, stats.StateHash, stats.Keys)
 	}
+
 	m.sessions = in.group.sessions
 	m.limits.Store(&in.group.limits)
 	m.level.Store(in.group.level)
@@ -147,12 +154,14 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 	}
 	m.spaces.replace(in.group.spaces, leased)
 	m.setMembers(in.group.members)
+
 	m.noteSegment()
 	m.changes.begin(stats.Revision)
 	m.states.begin(TableState{head.applied, m.hash()})
 	report(m.restored, begin)
 	m.log.Info().Uint64("applied", head.applied).Uint64("keys", head.count).
 		Dur("took", time.Since(begin)).Msg("snapshot restored")
+
 	m.answerRestored()
 	return nil
 }
@@ -167,8 +176,10 @@ func (m *Machine) answerRestored() {
 		}
 		return
 	}
+
 	m.own = s
 	m.noteRegistered()
+
 	var applied []uint64
 	for _, seq := range m.calls.Outstanding() {
 		if s.has(seq) {

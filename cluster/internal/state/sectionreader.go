@@ -12,6 +12,7 @@ func (s *snapshotReader) sections(g *groupState) {
 	for count := s.uvarint(); count > 0 && s.err == nil; count-- {
 		number, length := s.uvarint(), s.uvarint()
 		start := s.size
+
 		switch number {
 		case sectionLevel:
 			g.level = s.uvarint()
@@ -38,6 +39,7 @@ func (s *snapshotReader) sections(g *groupState) {
 		default:
 			s.fail(&command.VersionError{What: "section of a snapshot", Got: number, Want: sectionCounts})
 		}
+
 		s.check(s.size-start == length, "section %d has %d bytes instead of %d", number, s.size-start, length)
 	}
 	s.require(g.level > 0, "it has no level")
@@ -124,6 +126,7 @@ func (s *snapshotReader) keys(into *spaces) {
 	s.require(k.revision == 0, "a key space has two sections of keys")
 	k.revision = s.uvarint()
 	s.require(k.revision > 0, "a key space has no revision")
+
 	var last *KeyValue
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
 		r := &KeyValue{key: s.field(command.MaxKey), value: s.field(command.MaxValue)}
@@ -140,6 +143,7 @@ func (s *snapshotReader) keys(into *spaces) {
 func (s *snapshotReader) history(h *kvHistory) {
 	s.require(h.first == 0 && len(h.events) == 0, "it has two histories")
 	h.first = s.uvarint()
+
 	latest := make(map[string]*KeyValue) // keys after the events so far
 	var last uint64
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
@@ -149,12 +153,14 @@ func (s *snapshotReader) history(h *kvHistory) {
 		if !seen {
 			prev = s.keyVersion(key)
 		}
+
 		s.require(e.KV.revision >= last, "the history is not in order")
 		last = e.KV.revision
 		if s.onlyHash {
 			latest[string(key)] = nil
 			continue
 		}
+
 		latest[string(key)] = e.KV
 		if prev.changes > 0 {
 			e.Prev = prev

@@ -53,6 +53,7 @@ func (s *snapshotWriter) sections(g groupState) {
 	count := uint64(0)
 	g.eachSection(func(uint64, func(*snapshotWriter)) { count++ })
 	s.uvarint(count)
+
 	g.eachSection(func(number uint64, write func(*snapshotWriter)) {
 		measured := &snapshotWriter{w: bufio.NewWriter(io.Discard)}
 		write(measured)
@@ -64,6 +65,7 @@ func (s *snapshotWriter) sections(g groupState) {
 // eachSection calls add for each section, with a function that writes its content.
 func (g groupState) eachSection(add func(number uint64, write func(*snapshotWriter))) {
 	add(sectionLevel, func(out *snapshotWriter) { out.uvarint(g.level) })
+
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
 		if seqs := one.sorted(func(o command.Outcome) bool {
@@ -78,6 +80,7 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 			})
 		}
 	}
+
 	for space := range command.SpaceCount {
 		if leases := g.spaces.leases[space]; leases.len() > 0 {
 			add(sectionLeases, func(out *snapshotWriter) {
@@ -98,6 +101,7 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 			})
 		}
 	}
+
 	if g.level >= command.LevelHistory {
 		g.laterSections(add)
 	}
@@ -155,6 +159,7 @@ func (g groupState) laterSections(add func(number uint64, write func(*snapshotWr
 			}
 		})
 	}
+
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
 		if seqs := one.sorted(func(o command.Outcome) bool {

@@ -100,12 +100,14 @@ func writeContent(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
 	group groupState, interrupted func() error) (checksum []byte, err error) {
 	sum := xxhash.New()
 	out := &snapshotWriter{w: bufio.NewWriterSize(io.MultiWriter(w, sum), 64<<10)}
+
 	version := group.version()
 	out.fixed([]byte{version})
 	out.u64(head.applied)
 	out.u64(head.revision)
 	out.u64(head.count)
 	out.u64(head.hash)
+
 	const stride = 1024
 	written := uint64(0)
 	for e := range records {
@@ -129,6 +131,7 @@ func writeContent(w io.Writer, head snapshotHead, records iter.Seq[shm.Entry],
 	if written != head.count {
 		return nil, fmt.Errorf("snapshot has %d keys, expected %d", written, head.count)
 	}
+
 	out.group(group, version)
 	if err := out.flush(); err != nil {
 		return nil, err
@@ -186,16 +189,19 @@ func (s *snapshotWriter) group(g groupState, version byte) {
 		s.uvarints(m.Since, uint64(m.Added))
 		s.bytes([]byte(m.Address))
 	}
+
 	if learning := g.members.NonVoters(); version >= snapshotRoles {
 		s.uvarint(uint64(len(learning)))
 		for _, m := range learning {
 			s.uvarints(m.Number, uint64(m.Role))
 		}
 	}
+
 	s.uvarint(uint64(g.limits.Quota))
 	if version >= snapshotLimits {
 		s.uvarint(uint64(g.limits.MaxValueSize))
 	}
+
 	s.uvarint(uint64(len(g.sessions)))
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
@@ -206,12 +212,14 @@ func (s *snapshotWriter) group(g groupState, version byte) {
 		for _, w := range words {
 			s.u64(w)
 		}
+
 		refused := one.sorted(func(o command.Outcome) bool { return o.Refused != command.NotRefused })
 		s.uvarint(uint64(len(refused)))
 		for _, seq := range refused {
 			s.uvarint(seq - one.low)
 		}
 	}
+
 	if version >= SnapshotLevel {
 		s.sections(g)
 	}
@@ -251,6 +259,7 @@ func newSnapshotReader(r io.Reader) (*snapshotReader, snapshotHead, error) {
 	if s.version < snapshotVersion || s.version > SnapshotLevel {
 		s.fail(&command.VersionError{What: "snapshot format", Got: uint64(s.version), Want: SnapshotLevel})
 	}
+
 	head := snapshotHead{applied: s.u64(), revision: s.u64(), count: s.u64(), hash: s.u64()}
 	s.left = head.count
 	return s, head, s.err
@@ -264,6 +273,7 @@ func (s *snapshotReader) next() (shm.Entry, error) {
 		s.tail()
 		return *e, cmp.Or(s.err, io.EOF)
 	}
+
 	s.left--
 	e.Key = s.bytes(e.Key[:0], command.MaxKey)
 	e.Value = s.bytes(e.Value[:0], command.MaxValue)
@@ -310,6 +320,7 @@ func (s *snapshotReader) members() *command.Membership {
 		s.check(m.ID != 0 && r.ByID(m.ID) == nil && r.ByNumber(m.Number) == nil, "member %d has id %v", m.Number, m.ID)
 		r.Members = append(r.Members, m)
 	}
+
 	if s.version >= snapshotRoles {
 		s.roles(r)
 	}

@@ -100,14 +100,17 @@ func (s *spaces) replace(with *spaces, keys []leasedKey) {
 	for _, k := range keys {
 		with.leases[command.SpaceTable].attach(k.lease, k.key)
 	}
+
 	s.txn.Lock()
 	defer s.txn.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.history.more.raise()
 	with.history.limit = s.history.limit
 	s.history = with.history
 	s.leases, s.keys, s.sum = with.leases, with.keys, with.sum
+
 	for _, gone := range s.gone {
 		close(gone)
 	}
@@ -123,6 +126,7 @@ func (s *spaces) replace(with *spaces, keys []leasedKey) {
 func (s *spaces) set(index uint64, o *command.Operation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	k := s.modify(index, o.Space)
 	r := &KeyValue{
 		key:      bytes.Clone(o.Key),
@@ -133,6 +137,7 @@ func (s *spaces) set(index uint64, o *command.Operation) {
 		lease:    o.Lease,
 		changed:  o.Changed,
 	}
+
 	old, _ := k.records.Set(r)
 	if old != nil {
 		r.made, r.changes = old.made, old.changes+1
@@ -144,11 +149,13 @@ func (s *spaces) set(index uint64, o *command.Operation) {
 		}
 		s.subtract(o.Space, old)
 	}
+
 	s.add(o.Space, r)
 	s.leases[o.Space].attach(r.lease, r.key)
 	if old != nil && old.lease != r.lease {
 		s.detach(o.Space, old.lease, old.key)
 	}
+
 	if o.Space == command.SpaceBytes {
 		s.history.add(Event{KV: r, Prev: old})
 	}
@@ -158,10 +165,12 @@ func (s *spaces) set(index uint64, o *command.Operation) {
 func (s *spaces) delete(index uint64, o *command.Operation) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	all := s.keys[o.Space].list(o.Key, o.End)
 	if len(all) == 0 {
 		return
 	}
+
 	k := s.modify(index, o.Space)
 	for _, r := range all {
 		k.records.Delete(r)
@@ -210,6 +219,7 @@ func (s *spaces) raise(before, level, revision uint64) {
 	defer s.txn.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for i := command.SpaceTable + 1; i < command.SpaceCount; i++ {
 		if since := i.Level(); before < since && since <= level {
 			s.keys[i].revision = max(s.keys[i].revision, revision)
@@ -223,6 +233,7 @@ func (s *spaces) clone() *spaces {
 	defer s.txn.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	c := newSpaces()
 	c.keys, c.sum = s.keys, s.sum
 	c.history.first, c.history.events = s.history.floor(), s.history.since(s.history.floor())

@@ -20,6 +20,7 @@ func (m *Machine) VerifySnapshot(r io.Reader) error {
 	if saved != nil && saved.Index == got.Index && m.unverified.CompareAndSwap(saved, nil) && err == nil {
 		err = got.mustHave(saved.Hash)
 	}
+
 	if err != nil {
 		m.damaged.Store(&err)
 		return fmt.Errorf("verification failed, so this node keeps its previous snapshot and its log: %w", err)
