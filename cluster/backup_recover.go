@@ -152,7 +152,8 @@ func Recover(ctx context.Context, cfg Config) (r Remains, err error) {
 	if err != nil {
 		return r, err
 	}
-	r.Keys, r.Applied = uint64(picture.Len()), picture.Index()
+	r.Keys = uint64(picture.Len())
+	r.Applied = picture.Index()
 
 	stats := n.writer.Stats()
 	limits := n.fsm.Limits().Holding(command.Usage(uint64(stats.Keys), stats.Bytes), n.fsm.KVSize().Keys)

@@ -327,10 +327,12 @@ func (l *nodeLocks) conditions(ctx context.Context) (_ []command.Condition, sett
 	return held, func() { h.unsettled.Add(-1) }, nil
 }
 
-// insist repeats a transaction until it succeeds, since errors may be transient, such as too many calls in flight. It
-// returns when the last attempt was sent. It gives up, and ok is false, when ctx or the session of this process ends,
-// or when the node is closed.
-func (l *nodeLocks) insist(ctx context.Context, t *command.Txn) (sent time.Duration, out command.Outcome, ok bool) {
+// transactWithRetry repeats a transaction until it succeeds, since errors may be transient, such as too many calls in
+// flight. It returns the time at which the last attempt was sent. It gives up, and ok is false, when ctx or the session
+// of this process ends, or when the node is closed.
+func (l *nodeLocks) transactWithRetry(
+	ctx context.Context, t *command.Txn,
+) (sent time.Duration, out command.Outcome, ok bool) {
 	for ctx.Err() == nil && l.proposer.sess.ended() == nil {
 		sent = l.cfg.uptime()
 		limited, cancel := context.WithTimeout(ctx, lockLease)
@@ -404,7 +406,7 @@ func (l *nodeLocks) renew() {
 		}},
 		Then: []command.Operation{grantLock(id, lockLease)},
 	}
-	if sent, out, ok := l.insist(ctx, &t); ok && out.Holds(0) {
+	if sent, out, ok := l.transactWithRetry(ctx, &t); ok && out.Holds(0) {
 		l.update(sent)
 	}
 }

@@ -147,7 +147,8 @@ func firstOf[T any](all []T, limit int) (first []T, omitted int) {
 }
 
 func listLocks(fsm *state.Machine) []LockStatus {
-	keys, now := fsm.Range(command.SpaceLocks, nil, []byte(command.NoEnd)), time.Now()
+	keys := fsm.Range(command.SpaceLocks, nil, []byte(command.NoEnd))
+	now := time.Now()
 	slices.SortFunc(keys, func(a, b *state.KeyValue) int { return cmp.Compare(a.CreateRevision(), b.CreateRevision()) })
 
 	queues := make(map[string][]LockRequest)

@@ -109,7 +109,7 @@ func (l *nodeLocks) sendRelease() {
 
 	go func() {
 		for some := range slices.Chunk(r.deletes, manyOperations) {
-			l.insist(context.Background(), &command.Txn{Then: some})
+			l.transactWithRetry(context.Background(), &command.Txn{Then: some})
 		}
 		for some := range slices.Chunk(r.deletes, locksPerTurn) {
 			l.departed(some)

@@ -12,9 +12,8 @@ import (
 // cancelPending removes a pending member and reports whether there was one. It waits for a running
 // addPending, so that the pending member does not become a member afterwards.
 func (a *memberAdmin) cancelPending(number uint64) (bool, error) {
-	if !slices.ContainsFunc(a.data.Identity().Pending(), func(p datadir.PendingMember) bool {
-		return p.Number == number
-	}) {
+	hasNumber := func(p datadir.PendingMember) bool { return p.Number == number }
+	if !slices.ContainsFunc(a.data.Identity().Pending(), hasNumber) {
 		return false, nil
 	}
 
@@ -29,7 +28,9 @@ func (a *memberAdmin) addPending(ctx context.Context) {
 	a.adding.Lock()
 	defer a.adding.Unlock()
 	for _, p := range a.data.Identity().Pending() {
-		if err := a.addOnePending(ctx, p); err != nil && err.Error() != a.warned[p.Number] && ctx.Err() == nil {
+		err := a.addOnePending(ctx, p)
+		newReason := err != nil && err.Error() != a.warned[p.Number]
+		if newReason && ctx.Err() == nil {
 			a.warned[p.Number] = err.Error()
 			a.log.Warn().Err(err).Uint64("number", p.Number).Msg("cannot add a new member yet")
 		}
@@ -60,8 +61,8 @@ func (a *memberAdmin) addOnePending(ctx context.Context, p datadir.PendingMember
 	return a.data.NotePending(p)
 }
 
-// rememberFor is how long a finished replacement is kept. Until then, repeating the same command succeeds.
-const rememberFor = time.Hour
+// replacementRetention is how long a finished replacement is kept. Until then, repeating the same command succeeds.
+const replacementRetention = time.Hour
 
 // isDue reports whether a pending member can be added now, and whether it is still wanted. It is no longer
 // wanted if an operator has assigned its number to another data directory, or has removed the member.
@@ -84,7 +85,7 @@ func (a *memberAdmin) isDue(p datadir.PendingMember) (due, wanted bool, err erro
 	case !p.Matches(now):
 		return false, false, nil
 	case p.Done:
-		return false, time.Since(time.Unix(now.Added, 0)) < rememberFor, nil
+		return false, time.Since(time.Unix(now.Added, 0)) < replacementRetention, nil
 	}
 	return true, true, nil // it may not be a voter yet
 }

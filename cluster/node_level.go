@@ -57,8 +57,8 @@ func (p *proposer) begin(ctx context.Context, level, last uint64) *Error {
 // and repeat the revisions of earlier groups. If a member runs an earlier version of the program, the group starts
 // without a level.
 func (n *Node) beginLevel(ctx context.Context) error {
-	if n.fsm.Level() > 0 || n.reader.Header().Revision > 0 ||
-		n.peers.earlier(n.fsm.Members(), command.LevelTransaction) != nil {
+	hasRevisions := n.fsm.Level() > 0 || n.reader.Header().Revision > 0
+	if hasRevisions || n.peers.earlier(n.fsm.Members(), command.LevelTransaction) != nil {
 		return nil
 	}
 	return asError(n.proposer.begin(ctx, command.LevelTransaction, 0))

@@ -104,9 +104,11 @@ func (t *readinessLog) update(log zerolog.Logger, ready error) {
 		}
 		*t = readinessLog{}
 	case ready.Error() != t.why:
-		t.why, t.since = ready.Error(), time.Now()
+		t.why = ready.Error()
+		t.since = time.Now()
 	case !t.since.IsZero() && time.Since(t.since) > askGrace:
-		t.since, t.warned = time.Time{}, true
+		t.since = time.Time{}
+		t.warned = true
 		log.Warn().Str("reason", t.why).Msg("the table is not available")
 	}
 }

@@ -9,7 +9,8 @@ import (
 func (n *Node) watch(ctx context.Context) {
 	tick := time.NewTicker(watchInterval)
 	defer tick.Stop()
-	full, judged := false, int64(0)
+	full := false
+	checkedQuota := int64(0)
 	var log readinessLog
 
 	for {
@@ -22,10 +23,10 @@ func (n *Node) watch(ctx context.Context) {
 		n.placement.measureDistance()
 		n.catchUp.checkCaughtUp()
 		n.capacity.updateLeast()
-		judged = n.capacity.warnSmall(judged)
+		checkedQuota = n.capacity.warnSmall(checkedQuota)
 
-		if room := n.space.poll(); room == full {
-			full = !room
+		if nowFull := !n.space.poll(); nowFull != full {
+			full = nowFull
 			if full {
 				n.log.Error().Uint64("free_mib", n.space.now()>>20).
 					Msg("disk full: writes to the Raft log are paused until space is freed")

@@ -133,9 +133,9 @@ func (p *peers) latest(number uint64) (peer, bool) {
 	return peer{}, false
 }
 
-// await waits for the next status message, for at most joinPoll, so that the caller can also check its timeouts.
+// await waits for the next status message, for at most peerPollInterval, so that the caller can check its timeouts.
 func (p *peers) await(ctx context.Context) error {
-	timer := time.NewTimer(joinPoll)
+	timer := time.NewTimer(peerPollInterval)
 	defer timer.Stop()
 	select {
 	case <-p.news:
@@ -198,8 +198,9 @@ func (e *errReplaced) Error() string {
 // process must have that address.
 func (p *peers) newcomer(number uint64, address string) (peer, bool) {
 	for _, peer := range p.list() {
-		if peer.number == number && (address == "" || peer.Address == address) && peer.Group == "" &&
-			p.fsm.Members().ByID(peer.id) == nil && p.runs(peer.id) {
+		matches := peer.number == number && (address == "" || peer.Address == address)
+		isNew := peer.Group == "" && p.fsm.Members().ByID(peer.id) == nil
+		if matches && isNew && p.runs(peer.id) {
 			return peer, true
 		}
 	}

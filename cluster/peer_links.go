@@ -120,16 +120,17 @@ func (p *peers) unreachable() []string {
 	return names
 }
 
-const startThem = "Start them, or repair the network: more than half of the voters must be up."
+const hintStartVoters = "Start them, or repair the network: more than half of the voters must be up."
 
 // unreachableHint names the members that may keep the group from electing a leader or from committing, and the remedy.
 func (p *peers) unreachableHint() string {
-	names, slow := p.unreachable(), p.slowDiskHint()
+	names := p.unreachable()
+	slow := p.slowDiskHint()
 	if len(names) == 0 {
 		return cmp.Or(slow, "A leader needs more than half of the voters to be running and connected.")
 	}
 	return strings.TrimSpace("Unreachable members: " + strings.Join(names, ", ") + "." +
-		cmp.Or(p.otherGroupHint(), " "+startThem) + " " + slow)
+		cmp.Or(p.otherGroupHint(), " "+hintStartVoters) + " " + slow)
 }
 
 // slowDiskHint returns a hint about other voters whose disks delay elections, or "". A member writes its vote to disk
@@ -164,7 +165,9 @@ func (p *peers) otherGroupHint() string {
 		return ""
 	}
 	for _, m := range members.Members {
-		if peer, ok := p.latest(m.Number); ok && peer.id != m.ID && peer.Refusal != nil && time.Since(peer.at) < askLimit {
+		peer, ok := p.latest(m.Number)
+		recent := ok && time.Since(peer.at) < askLimit
+		if recent && peer.id != m.ID && peer.Refusal != nil {
 			return fmt.Sprintf(" The address of member %d now belongs to another group, %s. "+
 				"If that group was recovered or restored to replace this group, empty this data directory, start this member, "+
 				"and run raftproxy members add %d in the new group. Writes that only this group has are then lost.",

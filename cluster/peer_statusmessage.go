@@ -146,7 +146,11 @@ func (n *Node) statusMessage() statusMessage {
 	}
 
 	standing := n.placement.standing()
-	g.Process, g.Sequence, g.Standing, g.Cancels, g.Deltas = n.peers.process, sequence, &standing, true, true
+	g.Process = n.peers.process
+	g.Sequence = sequence
+	g.Standing = &standing
+	g.Cancels = true
+	g.Deltas = true
 
 	if !id.Begun {
 		g.Peers = slices.Sorted(maps.Keys(n.cfg.Members))
@@ -168,8 +172,12 @@ func (h host) Answer(from transport.Greeting) (text []byte, member bool) {
 	n := h.n
 	caller := n.receiveStatus(from, false)
 	g := n.statusMessage()
-	if g.Group == "" || caller.Group == g.Group || g.knows(caller.id) && datadir.IDOf(caller.Secret) == caller.id {
-		return g.text(), g.Group != "" && caller.Group == g.Group && !g.hasOtherNumber(caller.id, caller.number)
+
+	sameGroup := g.Group != "" && caller.Group == g.Group
+	// A new member does not know the id of the group yet: see statusMessage.Secret.
+	newMember := !sameGroup && g.knows(caller.id) && datadir.IDOf(caller.Secret) == caller.id
+	if g.Group == "" || sameGroup || newMember {
+		return g.text(), sameGroup && !g.hasOtherNumber(caller.id, caller.number)
 	}
 
 	// Any other process must not learn the id of the group.

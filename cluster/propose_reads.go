@@ -53,7 +53,8 @@ func (s *sharedReads) run(ask func(context.Context) *Error) {
 		runtime.Gosched() // lets the reads that have already arrived join this request
 		s.mu.Lock()
 		r := s.next
-		s.asking, s.next = r != nil, nil
+		s.asking = r != nil
+		s.next = nil
 		s.mu.Unlock()
 		if r == nil {
 			return
@@ -92,9 +93,9 @@ func (s *sharedReads) leave(r *sharedRead) {
 // barrier asks the leader for its commit index and waits until this node has applied the log up to that index.
 func (p *proposer) barrier(ctx context.Context) *Error { return p.readIndex(ctx, p.leaderless) }
 
-// readIndex is like barrier, but fails as soon as hopeless returns true. The library may lose the request or the
+// readIndex is like barrier, but fails as soon as giveUp returns true. The library may lose the request or the
 // answer, so readIndex repeats the request, which does no harm.
-func (p *proposer) readIndex(ctx context.Context, hopeless func() bool) *Error {
+func (p *proposer) readIndex(ctx context.Context, giveUp func() bool) *Error {
 	if err := whyEnded(ctx); err != nil {
 		return p.errNoRead(err)
 	}
@@ -105,7 +106,7 @@ func (p *proposer) readIndex(ctx context.Context, hopeless func() bool) *Error {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
-		if hopeless() {
+		if giveUp() {
 			return p.errNoRead(nil)
 		}
 

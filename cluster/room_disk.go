@@ -137,7 +137,7 @@ func (g *spaceGuard) admit(size uint64) bool {
 	defer g.mu.Unlock()
 
 	short := g.now() < g.snapshot()+freeForEntries+g.admitted+size
-	if short && g.fitsSnapshot() && (g.admitted > 0 || g.oldLog() > 0 && !g.failed.Load()) {
+	if short && g.fitsSnapshot() && g.waitingMayHelp() {
 		if g.admitted == 0 {
 			g.wanted.Store(true)
 		}
@@ -146,6 +146,12 @@ func (g *spaceGuard) admit(size uint64) bool {
 
 	g.admitted += size
 	return true
+}
+
+// waitingMayHelp reports whether admitted entries are still on their way to the log, or a snapshot could free a part of
+// the log. The caller holds mu.
+func (g *spaceGuard) waitingMayHelp() bool {
+	return g.admitted > 0 || (g.oldLog() > 0 && !g.failed.Load())
 }
 
 // checkIncoming returns an error if a snapshot of this size from another member would leave no space for the log.
@@ -218,7 +224,8 @@ func (g *spaceGuard) afterWrite() {
 		g.check()
 	}
 	g.mu.Lock()
-	g.admitted, g.writing = g.admitted-g.writing, 0
+	g.admitted -= g.writing
+	g.writing = 0
 	g.mu.Unlock()
 }
 
@@ -238,7 +245,8 @@ func (n *Node) freeLog(ctx context.Context) bool {
 	}
 
 	wanted := g.wanted.Swap(false) && g.oldLog() > 0
-	if !wanted && g.oldLog() <= g.headroom() || !g.fitsSnapshot() {
+	worthwhile := wanted || g.oldLog() > g.headroom()
+	if !worthwhile || !g.fitsSnapshot() {
 		return false
 	}
 

@@ -140,8 +140,11 @@ func (c *capacity) updateLeast() {
 
 		for _, m := range live {
 			peer, ok := c.peers.get(m.ID)
-			if ok && m.ID != c.id && peer.Room > 0 && peer.Room < least.room && peer.Room >= taken {
-				least.number, least.room = m.Number, peer.Room
+			hasLess := peer.Room > 0 && peer.Room < least.room
+			keepsUp := peer.Room >= taken
+			if ok && m.ID != c.id && hasLess && keepsUp {
+				least.number = m.Number
+				least.room = peer.Room
 			}
 		}
 	}
@@ -165,19 +168,22 @@ func (c *capacity) deadLearner(m command.Member) bool {
 // checks the quota again when it applies the set.
 func (c *capacity) check(key, value []byte) *Error {
 	_, pending := c.sess.load()
-	return c.checkBeside(key, value, pending)
+	return c.checkWithPending(key, value, pending)
 }
 
-// checkBeside is like check, while sets of pending bytes are in flight.
-func (c *capacity) checkBeside(key, value []byte, pending int64) *Error {
+// checkWithPending is like check, while sets of pending bytes are in flight.
+func (c *capacity) checkWithPending(key, value []byte, pending int64) *Error {
 	var used, before int64
 	if u := c.fsm.Segment(); u != nil {
 		used = command.Usage(uint64(u.Keys), u.Bytes)
 	}
 
 	size := int64(len(key) + len(value))
-	after, quota := command.Usage(1, uint64(size)), c.fsm.Limits().Quota
-	overQuota, noSegment, noMemory := used+after > quota, c.segmentFull(pending+size), c.checkMemory(size, pending)
+	after := command.Usage(1, uint64(size))
+	quota := c.fsm.Limits().Quota
+	overQuota := used+after > quota
+	noSegment := c.segmentFull(pending + size)
+	noMemory := c.checkMemory(size, pending)
 	if !overQuota && !noSegment && noMemory == nil {
 		return nil
 	}
@@ -204,13 +210,13 @@ func (c *capacity) checkBeside(key, value []byte, pending int64) *Error {
 // the ones before it.
 func (c *capacity) checkAll(writes []change.Pair) *Error {
 	_, pending := c.sess.load()
-	return c.checkAllBeside(writes, pending)
+	return c.checkAllWithPending(writes, pending)
 }
 
-// checkAllBeside is like checkAll, while sets of pending bytes are in flight.
-func (c *capacity) checkAllBeside(writes []change.Pair, pending int64) *Error {
+// checkAllWithPending is like checkAll, while sets of pending bytes are in flight.
+func (c *capacity) checkAllWithPending(writes []change.Pair, pending int64) *Error {
 	if len(writes) == 1 && writes[0].Value != nil {
-		return c.checkBeside(writes[0].Key, writes[0].Value, pending)
+		return c.checkWithPending(writes[0].Key, writes[0].Value, pending)
 	}
 	if size := int64(change.Size(writes)); size > manyBytes && !c.accepts(size) {
 		return errValueNeedsMemory(size, c.least.Load())
@@ -228,7 +234,8 @@ func (c *capacity) checkAllBeside(writes []change.Pair, pending int64) *Error {
 		return errNoSharedMemory()
 	}
 
-	u, quota := c.fsm.Segment(), c.fsm.Limits().Quota
+	u := c.fsm.Segment()
+	quota := c.fsm.Limits().Quota
 	if u != nil && command.Usage(uint64(u.Keys), u.Bytes)+growth > quota {
 		return errQuota(quota)
 	}
@@ -274,9 +281,11 @@ func (c *capacity) hasMemory(keys int, size int64) bool {
 // checkKV refuses a transaction of a KV if a member lacks the memory for it, or if the quota has no room for its lease.
 // size is the size of its keys and values. The state machine checks the quota for keys.
 func (c *capacity) checkKV(cost state.KVCost, size int64, urgent bool) *Error {
-	used, quota := c.fsm.KVSize(), c.fsm.Limits().EffectiveKVQuota()
+	used := c.fsm.KVSize()
+	quota := c.fsm.Limits().EffectiveKVQuota()
 	leases := used.Leases + cost.Leases
-	if cost.Leases > 0 && used.Keys+leases > quota && (!urgent || leases > quota+reserveBytes) {
+	mayUseReserve := urgent && leases <= quota+reserveBytes
+	if cost.Leases > 0 && used.Keys+leases > quota && !mayUseReserve {
 		return errKVQuota(quota)
 	}
 
@@ -293,7 +302,8 @@ func (c *capacity) checkKV(cost state.KVCost, size int64, urgent bool) *Error {
 
 	// The history does not count, since it grows with urgent writes and has a limit of its own. After a restart with less
 	// memory, the keys may exceed the room. The reserve then begins at their size.
-	u, room := c.fsm.Segment(), c.least.Load().room
+	u := c.fsm.Segment()
+	room := c.least.Load().room
 	left := room - min(room, shm.Cost(uint64(u.Keys), u.Bytes))
 	if used.Live()+more > max(int64(left), c.leastKV.Load())+reserveBytes {
 		return err
@@ -304,15 +314,19 @@ func (c *capacity) checkKV(cost state.KVCost, size int64, urgent bool) *Error {
 // checkMemory refuses a set of size bytes if a member lacks the memory for it. pending is the size of this node's sets
 // in flight.
 func (c *capacity) checkMemory(size, pending int64) *Error {
-	u, least := c.fsm.Segment(), c.least.Load()
+	u := c.fsm.Segment()
+	least := c.least.Load()
 	if u == nil || least == nil {
 		return nil
 	}
 
 	// Each of the other members may accept writes of the same size at the same time.
 	together := uint64(size+pending) * uint64(max(1, len(c.fsm.Members().Members)-least.dead))
+	table := shm.Cost(uint64(u.Keys)+1, u.Bytes+together)
+	heap := uint64(c.fsm.KVSize().Total() + c.fsm.LeaseMemory())
+
 	switch {
-	case shm.Cost(uint64(u.Keys)+1, u.Bytes+together)+uint64(c.fsm.KVSize().Total()+c.fsm.LeaseMemory()) > least.room:
+	case table+heap > least.room:
 		return errNoMemory(least)
 	case !c.accepts(size):
 		return errValueNeedsMemory(size, least)

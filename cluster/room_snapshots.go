@@ -23,7 +23,9 @@ func (n *Node) compactLog(ctx context.Context) {
 			n.space.failed.Store(true)
 			sleep(ctx, damagedPause)
 		}
-		if n.freeLog(ctx) || n.logIsLong() && !n.raft.SnapshotAndWait(ctx, true) {
+		forSpace := n.freeLog(ctx)
+		failed := !forSpace && n.logIsLong() && !n.raft.SnapshotAndWait(ctx, true)
+		if forSpace || failed {
 			sleep(ctx, snapshotPause)
 		}
 

@@ -23,9 +23,9 @@ import (
 
 // Timeouts for answers of other members.
 const (
-	askLimit = 10 * time.Second       // time to wait for a member before continuing without it, where that is safe
-	askGrace = time.Second            // time to wait for more answers when there are enough
-	joinPoll = 200 * time.Millisecond // longest time between two checks of a waiting process
+	askLimit         = 10 * time.Second       // time to wait for a member before continuing without it, where that is safe
+	askGrace         = time.Second            // time to wait for more answers when there are enough
+	peerPollInterval = 200 * time.Millisecond // longest time between two checks of a waiting process
 )
 
 // bootstrap makes the data directory a member of a group.
@@ -67,6 +67,7 @@ func (b *bootstrap) step() (waits string, err error) {
 			peer.statusMessage = peer.answer
 		}
 
+		otherGroup := id.Group != "" && peer.Group != id.Group
 		switch {
 		case !peer.Begun || peer.id == id.ID: // it has no group to offer
 		case id.Group == "" && !peer.knows(id.ID):
@@ -75,7 +76,7 @@ func (b *bootstrap) step() (waits string, err error) {
 			} else if waits == "" {
 				waits = whyNoMember(id, peer.refusalFor(id.Number, time.Time{}))
 			}
-		case peer.Refusal != nil || id.Group != "" && peer.Group != id.Group:
+		case peer.Refusal != nil || otherGroup:
 			return fmt.Sprintf("this data directory was initialized for group %s, which never started, but member %d belongs "+
 				"to another group: empty this directory, and run raftproxy members replace %d on another member",
 				shortName(id.Group), peer.number, id.Number), nil
@@ -124,7 +125,10 @@ func whyNoMember(id datadir.Identity, s joinRefusal) string {
 func (b *bootstrap) adoptGroup(peer peer) error {
 	return b.data.Change(func(id *datadir.Identity) {
 		if id.Group == "" {
-			id.Group, id.First, id.FirstLevel, id.Limits = peer.Group, peer.First, peer.FirstLevel, peer.Limits
+			id.Group = peer.Group
+			id.First = peer.First
+			id.FirstLevel = peer.FirstLevel
+			id.Limits = peer.Limits
 			id.Joined = !slices.ContainsFunc(peer.First, func(m command.Member) bool { return m.ID == id.ID })
 			if id.Joined && peer.Members != nil {
 				me := peer.Members.ByID(id.ID)
@@ -146,7 +150,10 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 	lowest, _ := b.peers.latest(numbers[0])
 	if lowest.Group != "" && lowest.knows(id.ID) {
 		err := b.data.Change(func(id *datadir.Identity) {
-			id.Group, id.First, id.FirstLevel, id.Limits = lowest.Group, lowest.First, lowest.FirstLevel, lowest.Limits
+			id.Group = lowest.Group
+			id.First = lowest.First
+			id.FirstLevel = lowest.FirstLevel
+			id.Limits = lowest.Limits
 		})
 		b.peers.net.Greet()
 		return "waiting for the other members to store the initial membership", err
@@ -232,7 +239,9 @@ func (b *bootstrap) conflictingPeers() string {
 	mine := slices.Sorted(maps.Keys(b.cfg.Members))
 	for _, number := range mine {
 		peer, ok := b.peers.latest(number)
-		if theirs := peer.Peers; ok && time.Since(peer.at) < askLimit && len(theirs) > 0 && !slices.Equal(theirs, mine) {
+		theirs := peer.Peers
+		recent := ok && time.Since(peer.at) < askLimit
+		if recent && len(theirs) > 0 && !slices.Equal(theirs, mine) {
 			return fmt.Sprintf("member %d lists the members %v in --peers, but this member lists %v: "+
 				"configure the same list on all members", peer.number, theirs, mine)
 		}

@@ -30,7 +30,8 @@ type catchUp struct {
 // If the directory is not a copy, or if Config.TrustDirectory is set, it is enough that these members form a majority
 // with this one, since the group may have no leader without it. Without a majority, run then waits for askLimit.
 func (r *catchUp) run(ctx context.Context) error {
-	begin, since := time.Now(), time.Time{} // since when there are enough answers
+	begin := time.Now()
+	var enoughSince time.Time // zero until enough members have answered
 	for {
 		if err := r.peers.replaced(); err != nil {
 			return err
@@ -38,11 +39,16 @@ func (r *catchUp) run(ctx context.Context) error {
 
 		p, answers, silent := r.collect(r.data.Identity().Position, time.Time{})
 		trusted := !r.data.Copied() || r.cfg.TrustDirectory
-		if since.IsZero() && (answers.conclusive() || trusted && answers.majority()) {
-			since = time.Now()
+		enough := answers.conclusive() || (trusted && answers.majority())
+		if enough && enoughSince.IsZero() {
+			enoughSince = time.Now()
 		}
-		if len(silent) == 0 || !since.IsZero() && time.Since(since) > askGrace || trusted && time.Since(begin) > askLimit {
-			if len(silent) > 0 && !answers.conclusive() {
+
+		allAnswered := len(silent) == 0
+		graceOver := !enoughSince.IsZero() && time.Since(enoughSince) > askGrace
+		givesUp := trusted && time.Since(begin) > askLimit // for example, all other members are down
+		if allAnswered || graceOver || givesUp {
+			if !allAnswered && !answers.conclusive() {
 				r.log.Warn().Strs("silent", silent).
 					Msg("too few members have responded: starting anyway, assuming that this data directory is up to date")
 			}
@@ -92,9 +98,9 @@ func (r *catchUp) collect(p raft.Position, since time.Time) (_ raft.Position, _ 
 		switch {
 		case m.ID == r.id:
 		case ok && peer.Log != nil && peer.Log.Valid() && peer.at.After(since):
-			said := *peer.Log
-			said.By = m.ID
-			p = p.Max(said)
+			reported := *peer.Log
+			reported.By = m.ID
+			p = p.Max(reported)
 			all.answers++
 			if m.Role == command.Voter {
 				voters.answers++
@@ -114,7 +120,7 @@ func (r *catchUp) reason(silent []string) string {
 			strings.Join(silent, ", ")) + r.peers.otherGroupHint()
 	}
 	return "checking that this data directory is up to date: no response yet from member " +
-		strings.Join(silent, ", ") + ". " + startThem
+		strings.Join(silent, ", ") + ". " + hintStartVoters
 }
 
 // require stores the position, and makes the member vote in accordance with it from now on.

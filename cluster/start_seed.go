@@ -111,5 +111,6 @@ func (s *seeder) flush() {
 			s.err = err
 		}
 	}
-	s.ops, s.size = nil, 0
+	s.ops = nil
+	s.size = 0
 }

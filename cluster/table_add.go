@@ -91,7 +91,8 @@ func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Erro
 		return change.Result{}, err
 	}
 
-	txn, counts := addTransaction(c), t.canCount()
+	txn := addTransaction(c)
+	counts := t.canCount()
 	if counts {
 		txn = command.Txn{Then: []command.Operation{countOperation(c)}}
 	}
@@ -146,11 +147,13 @@ func errSum(value []byte, cause error) *Error {
 
 	switch {
 	case errors.Is(cause, command.ErrOverflow):
-		e.Message, e.Hint = "bigint out of range", "Add a smaller amount, or reset the key."
+		e.Message = "bigint out of range"
+		e.Hint = "Add a smaller amount, or reset the key."
 	case errors.Is(cause, strconv.ErrRange):
 		e.Message = "value " + quoted + " is out of range for type bigint"
 	default:
-		e.State, e.Message = sqlstate.InvalidTextRepresentation, "invalid input syntax for type bigint: "+quoted
+		e.State = sqlstate.InvalidTextRepresentation
+		e.Message = "invalid input syntax for type bigint: " + quoted
 	}
 	return e
 }

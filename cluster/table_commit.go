@@ -131,7 +131,7 @@ func (cs *commits) apply(writes []change.Pair, holderID uint64) *Error {
 func (cs *commits) awaitRoom(writes []change.Pair) *Error {
 	c := cs.table.capacity
 	for c.checkAll(writes) != nil {
-		if err := c.checkAllBeside(writes, 0); err != nil {
+		if err := c.checkAllWithPending(writes, 0); err != nil {
 			return err
 		}
 		if err := cs.pause(); err != nil {

@@ -58,7 +58,9 @@ func (t *table) History(
 			one = changeOf(e)
 		}
 
-		one.Key, one.Value, one.Later = slices.Clone(one.Key), slices.Clone(one.Value), nil
+		one.Key = slices.Clone(one.Key)
+		one.Value = slices.Clone(one.Value)
+		one.Later = nil
 		found = append(found, one)
 		return true
 	})

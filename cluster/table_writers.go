@@ -175,7 +175,9 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 		var behind []string
 		for _, m := range t.fsm.Members().Members {
 			peer, _ := t.peers.inGroup(m.ID)
-			if last := len(peer.States) - 1; m.ID != t.peers.id && (last < 0 || peer.States[last].Index < index) {
+			last := len(peer.States) - 1
+			applied := last >= 0 && peer.States[last].Index >= index
+			if m.ID != t.peers.id && !applied {
 				behind = append(behind, fmt.Sprint("member ", m.Number))
 			}
 		}
@@ -183,7 +185,7 @@ func (t *table) awaitGuards(ctx context.Context) *Error {
 			return nil
 		}
 
-		sleep(ctx, joinPoll)
+		sleep(ctx, peerPollInterval)
 		if ctx.Err() != nil {
 			return &Error{State: CodeUnavailable, Err: whyEnded(ctx),
 				Message: "cannot create the first access rule until these members have caught up: " + strings.Join(behind, ", "),
@@ -200,7 +202,8 @@ func (t *table) transactUnderRules(ctx context.Context, txn *command.Txn) (comma
 		return t.proposer.transact(ctx, command.SpaceTable, txn)
 	}
 
-	guarded, nested := command.Txn{Then: txn.Then}, len(txn.If) > 0
+	guarded := command.Txn{Then: txn.Then}
+	nested := len(txn.If) > 0
 	if nested {
 		guarded.Then = []command.Operation{{Op: command.OpTransaction, Inner: txn}}
 	}

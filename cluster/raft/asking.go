@@ -33,7 +33,8 @@ func (r *Replica) AskLeader(ctx context.Context, question []byte) (Answer, error
 		return Answer{Text: r.cfg.Answer(question)}, nil
 	}
 
-	answer, id := make(chan Answer, 1), rand.Uint64()
+	answer := make(chan Answer, 1)
+	id := rand.Uint64()
 	r.asking.mu.Lock()
 	if r.asking.waiting == nil {
 		r.asking.waiting = make(map[uint64]chan Answer)
@@ -46,9 +47,14 @@ func (r *Replica) AskLeader(ctx context.Context, question []byte) (Answer, error
 		r.asking.mu.Unlock()
 	}()
 
-	if leader.ID == 0 || !r.enqueue(pb.Message{
-		Type: pb.ReadIndex, From: uint64(r.cfg.ID), To: uint64(leader.ID), Hint: id, Entries: []pb.Entry{{Cmd: question}},
-	}) {
+	request := pb.Message{
+		Type:    pb.ReadIndex,
+		From:    uint64(r.cfg.ID),
+		To:      uint64(leader.ID),
+		Hint:    id,
+		Entries: []pb.Entry{{Cmd: question}},
+	}
+	if leader.ID == 0 || !r.enqueue(request) {
 		return Answer{}, ErrNotSent
 	}
 
@@ -69,7 +75,8 @@ func (r *Replica) answer(m *pb.Message) {
 		return
 	}
 
-	term, current := max(r.log.Load().term.Load(), r.guard.Load().Position.Term), uint64(0)
+	term := max(r.log.Load().term.Load(), r.guard.Load().Position.Term)
+	current := uint64(0)
 	if r.reads.majority(term, r.cfg.ID, ID(m.From), r.log.Load().applied.Load(), r.Voters) {
 		current = 1
 	}
@@ -127,7 +134,8 @@ func (t *logTimes) add(last pb.Entry, at time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if last.Term != t.term {
-		t.term, t.points = last.Term, t.points[:0]
+		t.term = last.Term
+		t.points = t.points[:0]
 	}
 	if n := len(t.points); n > 0 && at.Sub(t.points[n-1].at) < timesInterval {
 		return

@@ -59,7 +59,8 @@ func (c *entryCache) remove(from, to int) {
 func (c *entryCache) clear() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.entries, c.size = nil, 0
+	c.entries = nil
+	c.size = 0
 }
 
 // read implements logStore.IterateEntries for cached entries. ok is false unless all of them are cached.

@@ -73,7 +73,8 @@ func ReadFloor(dir string) (index, term uint64, err error) {
 }
 
 func (fl *floor) read() error {
-	valid, written := false, false
+	valid := false
+	written := false
 	for slot := range int64(2) {
 		var raw [floorRecord]byte
 		n, err := fl.f.ReadAt(raw[:], slot*floorSlot)
@@ -87,7 +88,10 @@ func (fl *floor) read() error {
 		written = true
 		turn, index, term, ok := decodeFloor(raw[:])
 		if ok && turn >= fl.turn {
-			valid, fl.turn, fl.index, fl.term = true, turn, index, term
+			valid = true
+			fl.turn = turn
+			fl.index = index
+			fl.term = term
 		}
 	}
 
@@ -103,14 +107,18 @@ func (fl *floor) raise(index, term uint64, interval time.Duration) {
 	fl.mu.Lock()
 	defer fl.mu.Unlock()
 	now := time.Now()
-	if index <= fl.index && term <= fl.term || now.Sub(fl.writtenAt) < interval {
+	advanced := index > fl.index || term > fl.term
+	if !advanced || now.Sub(fl.writtenAt) < interval {
 		return
 	}
 
 	fl.writtenAt = now
-	index, term = max(index, fl.index), max(term, fl.term)
+	index = max(index, fl.index)
+	term = max(term, fl.term)
 	if _, err := fl.f.WriteAt(encodeFloor(fl.turn+1, index, term), int64((fl.turn+1)%2)*floorSlot); err == nil {
-		fl.turn, fl.index, fl.term = fl.turn+1, index, term
+		fl.turn++
+		fl.index = index
+		fl.term = term
 	}
 }
 

@@ -17,20 +17,20 @@ type followers struct {
 
 // follower describes the messages that the libraries of the leader and of another member have exchanged.
 type follower struct {
-	sent, acked uint64 // highest index that the library has sent, and that was acknowledged
-	owed        uint64 // until owedUntil, acknowledgments below this index do not count as progress
-	owedUntil   time.Time
-	sentAt      time.Time     // when entries were last sent
-	took        time.Duration // from sentAt until the last acknowledgment of new entries
-	heardAt     time.Time     // when the last response arrived
-	keptAliveAt time.Time     // when the last response to a keepalive arrived
-	progressAt  time.Time     // when the member last acknowledged new entries, or responded without lacking any
-	heartbeatAt time.Time     // when the last heartbeat was sent
-	snapshotAt  time.Time     // since when attempts to send a snapshot have made no progress; zero if none
-	streams     int           // number of snapshot streams since the last acknowledgment
-	allowance   int           // bytes that remain of oldPortion since the last response to a heartbeat
-	nextPortion time.Time     // when the last request of sentPortion is due
-	run         run
+	sent, acked      uint64 // highest index that the library has sent, and that was acknowledged
+	minProgress      uint64 // until minProgressUntil, lower acknowledgments do not count as progress
+	minProgressUntil time.Time
+	sentAt           time.Time     // when entries were last sent
+	took             time.Duration // from sentAt until the last acknowledgment of new entries
+	heardAt          time.Time     // when the last response arrived
+	keptAliveAt      time.Time     // when the last response to a keepalive arrived
+	progressAt       time.Time     // when the member last acknowledged new entries, or responded without lacking any
+	heartbeatAt      time.Time     // when the last heartbeat was sent
+	snapshotAt       time.Time     // since when attempts to send a snapshot have made no progress; zero if none
+	streams          int           // number of snapshot streams since the last acknowledgment
+	allowance        int           // bytes that remain of oldPortion since the last response to a heartbeat
+	nextPortion      time.Time     // when the last request of sentPortion is due
+	run              run
 }
 
 // upToDate reports whether the member has acknowledged all entries that were sent to it.
@@ -193,7 +193,7 @@ func (s *followers) received(m *pb.Message) {
 		f.took = now.Sub(f.sentAt)
 		f.snapshotAt = time.Time{}
 		f.streams = 0
-		if f.acked >= f.owed || now.After(f.owedUntil) {
+		if f.acked >= f.minProgress || now.After(f.minProgressUntil) {
 			f.progressAt = now
 		}
 		f.run.end = max(f.run.end, f.acked)
@@ -216,8 +216,8 @@ func (s *followers) reconnected(id ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f := s.all[id]; f != nil && time.Since(f.progressAt) >= minProgressLimit {
-		f.owed = f.sent
-		f.owedUntil = time.Now().Add(minProgressLimit)
+		f.minProgress = f.sent
+		f.minProgressUntil = time.Now().Add(minProgressLimit)
 	}
 }
 

@@ -45,7 +45,11 @@ func (l *leaderReads) sent(m *pb.Message) {
 	case m.Term < l.term:
 		return // the message is from an earlier term
 	case m.Term > l.term:
-		l.term, l.first, l.commit, l.configChange, l.voters = m.Term, 0, 0, 0, nil
+		l.term = m.Term
+		l.first = 0
+		l.commit = 0
+		l.configChange = 0
+		l.voters = nil
 	}
 
 	if m.Type == pb.Heartbeat {
@@ -59,7 +63,8 @@ func (l *leaderReads) sent(m *pb.Message) {
 			l.first = e.Index
 		}
 		if e.Type == pb.ConfigChangeEntry && e.Index > l.configChange {
-			l.configChange, l.voters = e.Index, nil
+			l.configChange = e.Index
+			l.voters = nil
 		}
 	}
 }
@@ -78,7 +83,8 @@ func (l *leaderReads) commitIn(term uint64) uint64 {
 // the index that this member has applied. lookUp returns the voters as of that index or a later one.
 func (l *leaderReads) majority(term uint64, self, other ID, applied uint64, lookUp func() map[ID]bool) bool {
 	l.mu.Lock()
-	voters, since := l.voters, max(l.first, l.configChange)
+	voters := l.voters
+	since := max(l.first, l.configChange)
 	l.mu.Unlock()
 
 	if voters == nil {
@@ -106,7 +112,8 @@ func (l *leaderReads) index(term, seen uint64, alive time.Time) uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	index := max(l.commit, seen)
-	if term != l.term || l.first == 0 || index < l.first || l.voters == nil || l.heartbeatAt.Before(alive) {
+	knowsCommit := term == l.term && l.first != 0 && index >= l.first // see the field first
+	if !knowsCommit || l.voters == nil || l.heartbeatAt.Before(alive) {
 		return 0
 	}
 	return max(index, l.configChange) // this member has applied the change, since it knows the voters
@@ -117,7 +124,9 @@ const heartbeatsMissed = 3
 
 // answerRead answers a ReadIndex request and reports whether it could.
 func (r *Replica) answerRead(m *pb.Message) bool {
-	log, self, from := r.log.Load(), r.cfg.ID, ID(m.From)
+	log := r.log.Load()
+	self := r.cfg.ID
+	from := ID(m.From)
 	term := max(log.term.Load(), r.guard.Load().Position.Term) // this member has not voted in a later term
 	if !r.reads.majority(term, self, from, log.applied.Load(), r.Voters) {
 		return false

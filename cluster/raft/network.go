@@ -142,7 +142,8 @@ func (c *messageConnection) flush(batch *pb.MessageBatch) {
 	frame := pb.MessageBatch{Requests: c.frame, DeploymentId: batch.DeploymentId, BinVer: batch.BinVer}
 	c.t.Send(uint64(c.to), payloadOf(&frame), len(c.frame))
 	clear(c.frame)
-	c.frame, c.size = c.frame[:0], 0
+	c.frame = c.frame[:0]
+	c.size = 0
 }
 
 func payloadOf(batch *pb.MessageBatch) transport.Payload {
@@ -152,7 +153,8 @@ func payloadOf(batch *pb.MessageBatch) transport.Payload {
 // superseded reports whether a later message of the batch makes m unnecessary: both report the commit index or the
 // stored index of a log, and the later index is not lower. Dropping m also saves an answer.
 func superseded(m *pb.Message, later []pb.Message) bool {
-	if m.Reject || m.Type != pb.ReplicateResp && (m.Type != pb.Replicate || len(m.Entries) > 0) {
+	onlyReportsIndex := m.Type == pb.ReplicateResp || (m.Type == pb.Replicate && len(m.Entries) == 0)
+	if m.Reject || !onlyReportsIndex {
 		return false
 	}
 
@@ -344,7 +346,7 @@ func (r *Replica) mayReceive(m *pb.Message) bool {
 	case m.Type == pb.RequestPreVote, m.Type == pb.RequestVote, m.Type == pb.RequestVoteResp:
 		return r.receivedInElection(m)
 	case m.Type == pb.LeaderTransfer:
-		r.urge(ID(m.Hint))
+		r.repeatTransfer(ID(m.Hint))
 	case m.Type == pb.Propose:
 		return r.mayPropose(m)
 	case m.Type == pb.ReadIndex && len(m.Entries) > 0:
@@ -371,8 +373,9 @@ func (r *Replica) mayPropose(m *pb.Message) bool {
 		}
 
 		// Members neither compress entries nor use the library's sessions.
-		if e.Type != pb.EncodedEntry || e.ClientID == client.NotSessionManagedClientID || e.SeriesID != client.NoOPSeriesID ||
-			len(e.Cmd) == 0 || e.Cmd[0] != 0 || !r.cfg.MayPropose(ID(m.From), e.Cmd[1:]) {
+		uncompressed := e.Type == pb.EncodedEntry && len(e.Cmd) > 0 && e.Cmd[0] == 0
+		noOpSession := e.ClientID != client.NotSessionManagedClientID && e.SeriesID == client.NoOPSeriesID
+		if !uncompressed || !noOpSession || !r.cfg.MayPropose(ID(m.From), e.Cmd[1:]) {
 			return false
 		}
 	}
@@ -386,8 +389,9 @@ func changesMember(entry []byte) bool {
 	if NoPanic(func() error { return c.Unmarshal(entry) }) != nil || c.Initialize {
 		return false
 	}
-	return c.Type == pb.RemoveNode ||
-		(c.Type == pb.AddNode || c.Type == pb.AddNonVoting) && c.Address == ID(c.ReplicaID).String()
+
+	adds := c.Type == pb.AddNode || c.Type == pb.AddNonVoting
+	return c.Type == pb.RemoveNode || (adds && c.Address == ID(c.ReplicaID).String())
 }
 
 // maySend reports whether a message of the library is sent.

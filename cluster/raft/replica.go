@@ -206,7 +206,8 @@ func (r *Replica) OpenLog(group uint64) error {
 	if err != nil {
 		return err
 	}
-	log.syncing, log.synced = r.requestVotes, func() { r.elections.setWriting(false) }
+	log.syncing = r.requestVotes
+	log.synced = func() { r.elections.setWriting(false) }
 	r.log.Store(log)
 	return nil
 }
@@ -228,7 +229,8 @@ func (r *Replica) Start(t *transport.Transport, start Start) error {
 
 	log := r.log.Load()
 	hostConfig.Expert.TransportFactory = networkFactory{r, t}
-	hostConfig.Expert.LogDBFactory, hostConfig.Expert.FS = logFactory{log}, log.files
+	hostConfig.Expert.LogDBFactory = logFactory{log}
+	hostConfig.Expert.FS = log.files
 	raftConfig := config.Config{
 		ReplicaID:          uint64(r.cfg.ID),
 		ShardID:            shardID,

@@ -9,7 +9,8 @@ import (
 // hasSpace reports whether the log may take the entries of a message from another member. Dropping the message leaves
 // the library free to take a snapshot, which it could not do while a write waits for space.
 func (r *Replica) hasSpace(m *pb.Message) bool {
-	if m.Type != pb.Replicate && m.Type != pb.Propose || len(m.Entries) == 0 || r.cfg.HasSpace == nil {
+	forLog := m.Type == pb.Replicate || m.Type == pb.Propose
+	if !forLog || len(m.Entries) == 0 || r.cfg.HasSpace == nil {
 		return true
 	}
 	return r.cfg.HasSpace(uint64(diskSpace(m.Entries)))

@@ -30,7 +30,8 @@ const tanDir = "tandb"
 // copy becomes valid only when it gets its final name. Before that step, UseFormat prevents earlier versions of the
 // program from using the directory.
 func (s *logStore) convertTan(host config.NodeHostConfig) error {
-	old, own := filepath.Join(s.dir, tanDir), filepath.Join(s.dir, logDir)
+	old := filepath.Join(s.dir, tanDir)
+	own := filepath.Join(s.dir, logDir)
 	if _, err := os.Stat(own); err == nil {
 		return os.RemoveAll(old)
 	}
@@ -151,7 +152,8 @@ func (l *TanLog) load() (err error) {
 		return err
 	}
 	rs, err := l.log.ReadRaftState(shardID, l.replica, l.ss.Index)
-	l.state, l.last = rs.State, l.ss.Index+rs.EntryCount
+	l.state = rs.State
+	l.last = l.ss.Index + rs.EntryCount
 	return err
 }
 

@@ -75,7 +75,8 @@ func (s *callers) enforceLimit(id uint64) {
 func (s *callers) identify(c *caller, id, claimed uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.id, c.claimedID = id, claimed
+	c.id = id
+	c.claimedID = claimed
 	s.enforceLimit(id)
 }
 

@@ -125,7 +125,8 @@ func (c *conn) handshake(number, id uint64) error {
 		return errors.New("it has a different data directory")
 	}
 
-	c.peer, c.since = peer, time.Now()
+	c.peer = peer
+	c.since = time.Now()
 	if knows := c.t.cfg.KnowsDeltas; knows == nil || !knows(peer) {
 		c.legacy = new(allowance)
 		return nil

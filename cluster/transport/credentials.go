@@ -42,7 +42,10 @@ func (c *Credentials) load(files certs.Files) error {
 	stamp, _ := certs.Stamp(files.Cert, files.Key, files.CA)
 	cert, ca, err := files.Load(c.number)
 	if err == nil {
-		c.files, c.stamp, c.cert, c.ca = files, stamp, cert, ca
+		c.files = files
+		c.stamp = stamp
+		c.cert = cert
+		c.ca = ca
 	}
 	return err
 }

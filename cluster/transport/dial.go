@@ -23,7 +23,8 @@ func (t *Transport) connect(ctx context.Context, address string, limit time.Dura
 		conn net.Conn
 		err  error
 	}
-	first, done := make(chan result), make(chan struct{})
+	first := make(chan result)
+	done := make(chan struct{})
 	defer close(done)
 
 	attempt := func() {

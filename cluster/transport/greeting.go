@@ -45,13 +45,16 @@ type greetings struct {
 
 // encode returns the payload of the next frame: a delta, or the whole greeting.
 func (s *greetings) encode(g Greeting, delta bool) []byte {
-	old, next := s.previous, appendGreeting(nil, g)
+	old := s.previous
+	next := appendGreeting(nil, g)
 	s.previous = next
 	if !delta {
 		return next
 	}
 
-	prefix, suffix, shorter := 0, 0, min(len(old), len(next))
+	prefix := 0
+	suffix := 0
+	shorter := min(len(old), len(next))
 	for prefix < shorter && old[prefix] == next[prefix] {
 		prefix++
 	}
@@ -79,7 +82,8 @@ func (s *greetings) decode(payload []byte, delta bool) (Greeting, error) {
 		if size <= 0 || length > uint64(len(old)-shared[0]) {
 			return Greeting{}, errBadDelta
 		}
-		shared[i], payload = int(length), payload[size:]
+		shared[i] = int(length)
+		payload = payload[size:]
 	}
 
 	if shared[0]+len(payload)+shared[1] > maxGreeting {

@@ -239,7 +239,9 @@ func (c *Command) Decode(b []byte) error {
 	switch c.Kind {
 	case KindWrite, KindTransaction:
 		c.Origin = d.fixed()
-		c.Seq, c.Low, c.Time = d.Number(), d.Number(), d.Number()
+		c.Seq = d.Number()
+		c.Low = d.Number()
+		c.Time = d.Number()
 		if c.Kind == KindWrite {
 			c.decodeWrite(&d)
 			break
@@ -249,18 +251,23 @@ func (c *Command) Decode(b []byte) error {
 		d.transaction(&c.Txn, 1, &left)
 
 	case KindRegister:
-		c.Member.ID, c.Origin, c.Replaces = raft.ID(d.fixed()), d.fixed(), d.fixed()
+		c.Member.ID = raft.ID(d.fixed())
+		c.Origin = d.fixed()
+		c.Replaces = d.fixed()
 		c.Member.Address = string(d.Bytes(MaxAddress))
 
 	case KindSetMember, KindAddMember:
-		c.Member.Number, c.Member.ID, c.Member.Added = d.Number(), raft.ID(d.fixed()), int64(d.Number())
+		c.Member.Number = d.Number()
+		c.Member.ID = raft.ID(d.fixed())
+		c.Member.Added = int64(d.Number())
 		c.Member.Address = string(d.Bytes(MaxAddress))
 		if c.Kind == KindAddMember {
 			c.Member.Role = d.role()
 		}
 
 	case KindSetRole:
-		c.Member.ID, c.Member.Role = raft.ID(d.fixed()), d.role()
+		c.Member.ID = raft.ID(d.fixed())
+		c.Member.Role = d.role()
 
 	case KindRemoveMember:
 		c.Member.ID = raft.ID(d.fixed())
@@ -273,7 +280,8 @@ func (c *Command) Decode(b []byte) error {
 		}
 
 	case KindLevel:
-		c.Level, c.Revision = d.Number(), d.Number()
+		c.Level = d.Number()
+		c.Revision = d.Number()
 		if c.Level > KnownLevel {
 			d.Unknown = &VersionError{What: "level", Got: c.Level, Want: KnownLevel}
 		}
@@ -295,7 +303,8 @@ func (c *Command) Decode(b []byte) error {
 func (c *Command) check() error {
 	switch c.Kind {
 	case KindWrite, KindTransaction:
-		if c.Origin == 0 || c.Low == 0 || c.Low > c.Seq || c.Seq-c.Low >= WindowSize || c.Seq > MaxSequence {
+		inWindow := c.Low != 0 && c.Low <= c.Seq && c.Seq-c.Low < WindowSize && c.Seq <= MaxSequence
+		if c.Origin == 0 || !inWindow {
 			return fmt.Errorf("%w: origin %016x, sequence %d, low %d", ErrDamaged, c.Origin, c.Seq, c.Low)
 		}
 	case KindLevel:
@@ -339,7 +348,8 @@ func (c *Command) decodeWrite(d *Decoder) {
 
 		o.Key = d.Bytes(MaxKey)
 		if o.Op == OpSet {
-			o.Value, o.Options = d.Bytes(MaxValue), KeepLease
+			o.Value = d.Bytes(MaxValue)
+			o.Options = KeepLease
 		}
 		c.Txn.Then = append(c.Txn.Then, o)
 	}

@@ -133,12 +133,18 @@ func (ms *Membership) After(index uint64, c *Command) *Membership {
 		m := c.Member
 		m.Since = index
 		if old != nil {
-			m.Since, m.Added, m.Role = old.Since, old.Added, old.Role // only the address changes
+			// Only the address changes.
+			m.Since = old.Since
+			m.Added = old.Added
+			m.Role = old.Role
 		}
 		return ms.With(index, m)
 
 	case KindSetRole:
-		if old == nil || old.Role == Voter || c.Member.Role == Joining && ms.OtherJoining(old.ID) != nil {
+		if old == nil || old.Role == Voter { // a voter is never demoted
+			return ms
+		}
+		if c.Member.Role == Joining && ms.OtherJoining(old.ID) != nil { // only one member joins at a time
 			return ms
 		}
 		m := *old

@@ -148,9 +148,9 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		c.Target = Target(d.known("condition", uint64(TargetGranted)))
 		c.Relation = Relation(d.known("relation", uint64(Greater)))
 		c.Space, c.Key, c.End = d.between()
-		c.Value, c.Number = d.Bytes(MaxValue), d.Number()
-		d.Failed = d.Failed || c.Target == 0 || c.Relation == 0 ||
-			c.Space == SpaceTable && (len(c.End) > 0 || c.Target == CreateRevision || c.Target == Version)
+		c.Value = d.Bytes(MaxValue)
+		c.Number = d.Number()
+		d.Failed = d.Failed || !c.valid()
 	}
 
 	for _, branch := range []*[]Operation{&t.Then, &t.Else} {
@@ -159,9 +159,13 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 		}
 		for i := range *branch {
 			o := &(*branch)[i]
-			o.Op, o.Options = Opcode(d.known("operation", uint64(OpCount))), Options(d.known("option", uint64(allOptions)))
+			o.Op = Opcode(d.known("operation", uint64(OpCount)))
+			o.Options = Options(d.known("option", uint64(allOptions)))
 			o.Space, o.Key, o.End = d.between()
-			o.Value, o.Lease, o.Renewal, o.Number = d.Bytes(MaxValue), d.Number(), d.Number(), d.Number()
+			o.Value = d.Bytes(MaxValue)
+			o.Lease = d.Number()
+			o.Renewal = d.Number()
+			o.Number = d.Number()
 
 			switch o.Op {
 			case OpTransaction:
@@ -176,13 +180,35 @@ func (d *Decoder) transaction(t *Txn, depth int, left *int) {
 				d.Failed = d.Failed || o.Space != SpaceTable
 			case OpSet, OpDelete, OpRead, OpGrant, OpRevoke, OpCheckpoint, OpCompact:
 			}
-			d.Failed = d.Failed || o.Op == 0 || len(o.End) > 0 && (o.Op == OpSet || o.Space == SpaceTable) ||
-				o.Space == SpaceTable && o.Options&KeepValue != 0 || o.Space != SpaceTable && o.Options&Counter != 0
+
+			d.Failed = d.Failed || !o.valid()
 			if d.Failed || d.Unknown != nil {
 				return
 			}
 		}
 	}
+}
+
+// valid reports whether the format allows a condition. The table has no ranges, and lacks two of the attributes.
+func (c *Condition) valid() bool {
+	notForTable := len(c.End) > 0 || c.Target == CreateRevision || c.Target == Version
+	if c.Space == SpaceTable && notForTable {
+		return false
+	}
+	return c.Target != 0 && c.Relation != 0
+}
+
+// valid reports whether the format allows the range and the options of an operation in its key space.
+func (o *Operation) valid() bool {
+	hasRange := len(o.End) > 0
+	if o.Op == 0 || (o.Op == OpSet && hasRange) {
+		return false
+	}
+
+	if o.Space == SpaceTable {
+		return !hasRange && o.Options&KeepValue == 0
+	}
+	return o.Options&Counter == 0
 }
 
 // Refusal is the reason why a command has changed nothing. Snapshots contain it.

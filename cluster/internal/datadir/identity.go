@@ -104,7 +104,8 @@ func (d *Dir) identify(number uint64) error {
 			d.path, end, d.path)
 	}
 	err = json.Unmarshal(raw, &format)
-	if err == nil && format.Version != 0 && format.Version != identityFormat && format.Version != formatTan {
+	known := format.Version == identityFormat || format.Version == formatTan
+	if err == nil && format.Version != 0 && !known {
 		return permanent("data directory %s has format version %d, but this program supports version %d: "+
 			"start the version of raftproxy that wrote it",
 			d.path, format.Version, identityFormat)

@@ -40,7 +40,8 @@ func (m *Machine) backupSpaces() *spaces {
 	for _, id := range all.leases[command.SpaceLocks].ids() {
 		all.end(command.SpaceLocks, id)
 	}
-	all.keys[command.SpaceLocks], all.history = newKeyspace(), kvHistory{}
+	all.keys[command.SpaceLocks] = newKeyspace()
+	all.history = kvHistory{}
 	return all
 }
 
@@ -96,7 +97,8 @@ type Backup struct {
 // each returns. The backup may be damaged unless ReadBackup returns nil.
 func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 	in, head, err := newSnapshotReader(r)
-	used, leased := int64(0), make(map[uint64]bool)
+	used := int64(0)
+	leased := make(map[uint64]bool)
 	if err == nil {
 		err = in.each(head, func(e shm.Entry) error {
 			used += command.Usage(1, uint64(len(e.Key)+len(e.Value)))

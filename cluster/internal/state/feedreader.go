@@ -58,7 +58,8 @@ func (r *feedReader) key(i int) []byte {
 // lastWith returns the index of the last change of the current command whose key has a prefix, or 0 if none has.
 func (r *feedReader) lastWith(prefix []byte) int {
 	if !r.order.covers(r) {
-		r.order, r.last = r.sortCommand(), map[string]int{}
+		r.order = r.sortCommand()
+		r.last = map[string]int{}
 	}
 
 	last, known := r.last[string(prefix)]

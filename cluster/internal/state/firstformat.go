@@ -43,12 +43,20 @@ type firstOrigin struct {
 func (s *FirstFormat) Apply(e raft.Entry) error {
 	cmd := e.Cmd
 	const many = 3
-	if len(cmd) < 2 || cmd[0] != 1 && cmd[0] != 2 || (cmd[0] == 2) != (cmd[1] == many) {
+	if len(cmd) < 2 {
+		return command.ErrDamaged
+	}
+	knownVersion := cmd[0] == 1 || cmd[0] == 2
+	opFitsVersion := (cmd[0] == 2) == (cmd[1] == many)
+	if !knownVersion || !opFitsVersion {
 		return command.ErrDamaged
 	}
 
 	d := command.Decoder{Rest: cmd[2:]}
-	origin, epoch, seq, low := d.Number(), d.Number(), d.Number(), d.Number()
+	origin := d.Number()
+	epoch := d.Number()
+	seq := d.Number()
+	low := d.Number()
 	ops := []command.Operation{{Op: command.Opcode(cmd[1])}}
 	if cmd[1] == many {
 		count := d.Number()
@@ -61,7 +69,8 @@ func (s *FirstFormat) Apply(e raft.Entry) error {
 	for i := range ops {
 		o := &ops[i]
 		if cmd[1] == many && len(d.Rest) > 0 {
-			o.Op, d.Rest = command.Opcode(d.Rest[0]), d.Rest[1:]
+			o.Op = command.Opcode(d.Rest[0])
+			d.Rest = d.Rest[1:]
 		}
 		o.Key = d.Bytes(command.MaxKey)
 		if o.Op == command.OpSet {
@@ -70,8 +79,10 @@ func (s *FirstFormat) Apply(e raft.Entry) error {
 		d.Failed = d.Failed || (o.Op != command.OpSet && o.Op != command.OpDelete)
 	}
 
-	if d.Failed || len(d.Rest) > 0 || origin == 0 || epoch == 0 || low == 0 || low > seq ||
-		seq-low >= command.WindowSize || seq > command.MaxSequence {
+	complete := !d.Failed && len(d.Rest) == 0
+	hasSession := origin != 0 && epoch != 0
+	inWindow := low != 0 && low <= seq && seq-low < command.WindowSize && seq <= command.MaxSequence
+	if !complete || !hasSession || !inWindow {
 		return command.ErrDamaged
 	}
 
@@ -114,7 +125,8 @@ func (s *FirstFormat) Restore(r io.Reader) error {
 	in := &snapshotReader{in: bufio.NewReader(r), sum: xxhash.New()}
 	in.fixed(in.one[:])
 	in.check(in.one[0] == 1, "version %d", in.one[0])
-	applied, count := in.u64(), in.u64()
+	applied := in.u64()
+	count := in.u64()
 	in.u64() // the hash is not needed, since there is a checksum
 	if in.err != nil {
 		return in.err

@@ -46,7 +46,8 @@ func (s *states) record(index, hash uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if n := len(s.all); at == 0 || n > 0 && s.all[n-1].Index >= at {
+	recorded := len(s.all) > 0 && s.all[len(s.all)-1].Index >= at
+	if at == 0 || recorded {
 		return
 	}
 

@@ -66,7 +66,12 @@ func (k *keyspace) holds(c *command.Condition) bool {
 			return false
 		}
 	}
-	return !empty || c.Target != command.Value && c.Compare(command.Attributes{})
+	if !empty {
+		return true
+	}
+
+	// A missing key has no value to compare, and its other attributes are 0.
+	return c.Target != command.Value && c.Compare(command.Attributes{})
 }
 
 // count returns the number of keys from key up to end, which must not be empty. It does not visit these keys.

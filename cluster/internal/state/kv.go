@@ -40,7 +40,8 @@ func (s *spaces) visit(keys int, read func()) {
 // KVRead executes a transaction that changes nothing. found has the keys in the range of each operation.
 func (m *Machine) KVRead(t *command.Txn) (out command.Outcome, found [][]*KeyValue) {
 
-	s, leases := m.spaces, make(map[*command.Condition]bool)
+	s := m.spaces
+	leases := make(map[*command.Condition]bool)
 	s.txn.RLock()
 	k := s.copyKV()
 	m.checkLeases(t, leases)
@@ -90,7 +91,9 @@ func (m *Machine) KVRange(key, end []byte, at uint64) (found []*KeyValue, revisi
 		defer s.txn.RUnlock()
 		return s.keys[command.SpaceBytes].list(key, nil), s.revision(command.SpaceBytes), nil
 	}
-	k, floor, later := s.copyKV(), s.history.floor(), s.history.since(at+1)
+	k := s.copyKV()
+	floor := s.history.floor()
+	later := s.history.since(at + 1)
 	s.txn.RUnlock()
 
 	switch {

@@ -42,7 +42,8 @@ func (h *kvHistory) add(e Event) {
 		return
 	}
 
-	i, left := 0, h.size
+	i := 0
+	left := h.size
 	for ; left > limit/2; i++ {
 		left -= h.events[i].size()
 	}
@@ -58,7 +59,8 @@ func (e *Event) size() int64 { return command.Usage(2, uint64(len(e.KV.key)+len(
 // forget removes the events before a revision.
 func (h *kvHistory) forget(before uint64) {
 	h.events = slices.Clone(h.since(before)) // the old array may be in use
-	h.first, h.size = max(h.first, before), 0
+	h.first = max(h.first, before)
+	h.size = 0
 	for i := range h.events {
 		h.size += h.events[i].size()
 	}

@@ -139,7 +139,8 @@ func (s *leaseSet) attach(id uint64, key []byte) {
 		s.moreKeys[id] = map[string]struct{}{string(key): {}}
 	default:
 		next := *l
-		next.key, next.hasKey = string(key), true
+		next.key = string(key)
+		next.hasKey = true
 		s.set(&next)
 	}
 }
@@ -148,7 +149,8 @@ func (s *leaseSet) attach(id uint64, key []byte) {
 func (s *leaseSet) detach(l *lease, key []byte) (empty bool) {
 	if l.hasKey && l.key == string(key) {
 		next := *l
-		next.key, next.hasKey = "", false
+		next.key = ""
+		next.hasKey = false
 		l = &next
 		s.set(l)
 	}

@@ -24,7 +24,8 @@ func ReviseBackup(f *os.File, revise func(kv, records map[string][]byte)) (usage
 	}
 
 	// These keys follow the table, so only the end of the file changes.
-	tail, sum := int64(in.size), *in.sum
+	tail := int64(in.size)
+	sum := *in.sum
 	if _, err := in.next(); err != io.EOF {
 		return 0, err
 	}
@@ -34,7 +35,8 @@ func ReviseBackup(f *os.File, revise func(kv, records map[string][]byte)) (usage
 		return 0, nil // the backup has no level
 	}
 
-	kv, records := all.values(command.SpaceBytes), all.values(command.SpaceRecords)
+	kv := all.values(command.SpaceBytes)
+	records := all.values(command.SpaceRecords)
 	revise(kv, records)
 	if all.replaceValues(command.SpaceBytes, kv)+all.replaceValues(command.SpaceRecords, records) == 0 {
 		return all.keys[command.SpaceBytes].usage, nil

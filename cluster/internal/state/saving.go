@@ -63,7 +63,8 @@ func (m *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 		// The snapshot would lack entries that the library counts as applied.
 		return raft.ErrSnapshotAborted
 	}
-	need, free := m.SnapshotSpace(), m.free()
+	need := m.SnapshotSpace()
+	free := m.free()
 	if free < need {
 		m.log.Error().Uint64("free_mib", free>>20).Uint64("needed_mib", need>>20).
 			Msg("cannot save a snapshot: not enough disk space")
@@ -110,7 +111,8 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		return err
 	}
 
-	begin, stopped := time.Now(), false
+	begin := time.Now()
+	stopped := false
 	again := func(err error) bool {
 		if !lacksMemory(err) {
 			return false
@@ -119,7 +121,8 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		return !stopped
 	}
 
-	size, leased := m.size(), []leasedKey(nil)
+	size := m.size()
+	var leased []leasedKey
 	err = m.w.Replace(head.applied, head.revision, min(head.count, size), size, again, func() (shm.Entry, error) {
 		select {
 		case <-stop:

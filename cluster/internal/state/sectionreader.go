@@ -10,7 +10,8 @@ import (
 func (s *snapshotReader) sections(g *groupState) {
 	g.spaces = newSpaces()
 	for count := s.uvarint(); count > 0 && s.err == nil; count-- {
-		number, length := s.uvarint(), s.uvarint()
+		number := s.uvarint()
+		length := s.uvarint()
 		start := s.size
 
 		switch number {
@@ -71,7 +72,9 @@ func (s *snapshotReader) outcomes(of map[uint64]*sessionState) {
 	one := of[s.uvarint()]
 	s.require(one != nil, "outcomes have no session")
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
-		seq, held, revision := one.low+s.uvarint(), s.uvarint(), s.uvarint()
+		seq := one.low + s.uvarint()
+		held := s.uvarint()
+		revision := s.uvarint()
 		before, ok := one.outcomes[seq]
 		s.require(ok && before == command.Outcome{}, "an outcome is not in the window")
 		one.outcomes[seq] = command.Outcome{Held: held, Revision: revision}
@@ -82,7 +85,8 @@ func (s *snapshotReader) sums(of map[uint64]*sessionState) {
 	one := of[s.uvarint()]
 	s.require(one != nil, "sums have no session")
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
-		seq, sum := one.low+s.uvarint(), int64(s.uvarint())
+		seq := one.low + s.uvarint()
+		sum := int64(s.uvarint())
 		out, ok := one.outcomes[seq]
 		s.require(ok && out.Refused == command.NotRefused && out.Sum == 0 && sum != 0, "a sum is not valid")
 		out.Sum = sum
@@ -94,7 +98,8 @@ func (s *snapshotReader) counts(of map[uint64]*sessionState) {
 	one := of[s.uvarint()]
 	s.require(one != nil, "counts have no session")
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
-		seq, counts := one.low+s.uvarint(), command.Counts(s.field(command.MaxValue))
+		seq := one.low + s.uvarint()
+		counts := command.Counts(s.field(command.MaxValue))
 		out, ok := one.outcomes[seq]
 		s.require(ok && out.Refused == command.NotRefused && out.Counts == "" && counts != "", "counts are not valid")
 		out.Counts = counts
@@ -109,7 +114,8 @@ func (s *snapshotReader) leases(into *spaces) {
 		id := s.uvarint()
 		l := &lease{id: id, ttl: s.uvarint(), renewal: s.uvarint(), remaining: s.uvarint()}
 		flags := s.uvarint()
-		l.stays, l.counter = flags&flagStays != 0, flags&flagCounter != 0
+		l.stays = flags&flagStays != 0
+		l.counter = flags&flagCounter != 0
 		s.require(flags == l.flags() && (!l.counter || space == command.SpaceTable), "a lease has invalid flags")
 		s.require(id != 0 && !into.granted(space, id), "a lease has no ID, or occurs twice")
 		if s.onlyHash {
@@ -130,7 +136,11 @@ func (s *snapshotReader) keys(into *spaces) {
 	var last *KeyValue
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
 		r := &KeyValue{key: s.field(command.MaxKey), value: s.field(command.MaxValue)}
-		r.revision, r.made, r.changes, r.lease, r.changed = s.uvarint(), s.uvarint(), s.uvarint(), s.uvarint(), s.uvarint()
+		r.revision = s.uvarint()
+		r.made = s.uvarint()
+		r.changes = s.uvarint()
+		r.lease = s.uvarint()
+		r.changed = s.uvarint()
 		s.require(last == nil || bytes.Compare(last.key, r.key) < 0, "keys are not in order")
 		last = r
 		if !s.onlyHash {
@@ -176,7 +186,9 @@ func (s *snapshotReader) history(h *kvHistory) {
 func (s *snapshotReader) keyVersion(key []byte) *KeyValue {
 	r := &KeyValue{key: key, revision: s.uvarint(), changes: s.uvarint()}
 	if r.changes > 0 {
-		r.value, r.made, r.lease = s.field(command.MaxValue), s.uvarint(), s.uvarint()
+		r.value = s.field(command.MaxValue)
+		r.made = s.uvarint()
+		r.lease = s.uvarint()
 	}
 	return r
 }
@@ -185,9 +197,11 @@ func (s *snapshotReader) refusals(of map[uint64]*sessionState) {
 	one := of[s.uvarint()]
 	s.require(one != nil, "refusals have no session")
 	for n := s.uvarint(); n > 0 && s.err == nil; n-- {
-		seq, reason, space := one.low+s.uvarint(), command.Refusal(s.uvarint()), s.space()
-		s.require(one.outcomes[seq].Refused == command.ExceedsQuota && reason != command.NotRefused &&
-			reason < command.UnknownRefusal, "a refusal is not valid")
+		seq := one.low + s.uvarint()
+		reason := command.Refusal(s.uvarint())
+		space := s.space()
+		known := reason != command.NotRefused && reason < command.UnknownRefusal
+		s.require(one.outcomes[seq].Refused == command.ExceedsQuota && known, "a refusal is not valid")
 		one.outcomes[seq] = command.Outcome{Refused: reason, Space: space}
 	}
 }

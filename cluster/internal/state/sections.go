@@ -68,9 +68,8 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
-		if seqs := one.sorted(func(o command.Outcome) bool {
-			return o.Refused == command.NotRefused && o != command.Outcome{}
-		}); len(seqs) > 0 {
+		executed := func(o command.Outcome) bool { return o.Refused == command.NotRefused && o != command.Outcome{} }
+		if seqs := one.sorted(executed); len(seqs) > 0 {
 			add(sectionOutcomes, func(out *snapshotWriter) {
 				out.uvarint(origin)
 				out.uvarint(uint64(len(seqs)))
@@ -103,7 +102,7 @@ func (g groupState) eachSection(add func(number uint64, write func(*snapshotWrit
 	}
 
 	if g.level >= command.LevelHistory {
-		g.laterSections(add)
+		g.historySections(add)
 	}
 	if g.limits.KVQuota > 0 { // a restored group can have this limit before level 6
 		add(sectionLimits, func(out *snapshotWriter) { out.uvarint(uint64(g.limits.KVQuota)) })
@@ -143,8 +142,8 @@ func (s *snapshotWriter) keyVersion(r *KeyValue) {
 	}
 }
 
-// laterSections adds the sections that level 6 has introduced.
-func (g groupState) laterSections(add func(number uint64, write func(*snapshotWriter))) {
+// historySections adds the sections that level 6 has introduced.
+func (g groupState) historySections(add func(number uint64, write func(*snapshotWriter))) {
 	if h := &g.spaces.history; h.first > 0 || len(h.events) > 0 {
 		add(sectionHistory, func(out *snapshotWriter) {
 			out.uvarints(h.first, uint64(len(h.events)))
@@ -162,9 +161,10 @@ func (g groupState) laterSections(add func(number uint64, write func(*snapshotWr
 
 	for _, origin := range slices.Sorted(maps.Keys(g.sessions)) {
 		one := g.sessions[origin]
-		if seqs := one.sorted(func(o command.Outcome) bool {
+		notTableQuota := func(o command.Outcome) bool {
 			return o.Refused > command.ExceedsQuota || o.Space != command.SpaceTable
-		}); len(seqs) > 0 {
+		}
+		if seqs := one.sorted(notTableQuota); len(seqs) > 0 {
 			add(sectionRefusals, func(out *snapshotWriter) {
 				out.uvarints(origin, uint64(len(seqs)))
 				for _, seq := range seqs {

@@ -279,7 +279,8 @@ func (s *snapshotReader) next() (shm.Entry, error) {
 	e.Value = s.bytes(e.Value[:0], command.MaxValue)
 	e.Revision = s.uvarint()
 	if s.version >= SnapshotLevel {
-		e.Changed, e.Token = s.uvarint(), s.uvarint()
+		e.Changed = s.uvarint()
+		e.Token = s.uvarint()
 	}
 	return *e, s.err
 }
@@ -329,11 +330,12 @@ func (s *snapshotReader) members() *command.Membership {
 
 func (s *snapshotReader) roles(r *command.Membership) {
 	for n := min(s.uvarint(), command.MaxMembers); n > 0 && s.err == nil; n-- {
-		number, as := s.uvarint(), s.uvarint()
+		number := s.uvarint()
+		role := s.uvarint()
 		m := r.ByNumber(number)
-		if s.check(m != nil && m.Role == command.Voter && as != 0 && as <= uint64(command.Learner), "member %d has role %d",
-			number, as) {
-			m.Role = command.Role(as)
+		nonVoter := role != 0 && role <= uint64(command.Learner)
+		if s.check(m != nil && m.Role == command.Voter && nonVoter, "member %d has role %d", number, role) {
+			m.Role = command.Role(role)
 		}
 	}
 }
@@ -343,7 +345,8 @@ func (s *snapshotReader) sessions(members *command.Membership) map[uint64]*sessi
 	s.check(count <= uint64(len(members.Members)), "%d sessions of %d members", count, len(members.Members))
 	all := make(map[uint64]*sessionState)
 	for ; count > 0 && s.err == nil; count-- {
-		id, origin := raft.ID(s.u64()), s.u64()
+		id := raft.ID(s.u64())
+		origin := s.u64()
 		one := newSessionState(id)
 		s.window(one)
 		s.refused(one)

@@ -36,7 +36,8 @@ type spaces struct {
 func newSpaces() *spaces {
 	s := &spaces{gone: make(map[string]chan struct{}), held: make(map[string]heldKey)}
 	for i := range s.leases {
-		s.leases[i], s.keys[i] = newLeaseSet(), newKeyspace()
+		s.leases[i] = newLeaseSet()
+		s.keys[i] = newKeyspace()
 	}
 	return s
 }
@@ -109,7 +110,9 @@ func (s *spaces) replace(with *spaces, keys []leasedKey) {
 	s.history.more.raise()
 	with.history.limit = s.history.limit
 	s.history = with.history
-	s.leases, s.keys, s.sum = with.leases, with.keys, with.sum
+	s.leases = with.leases
+	s.keys = with.keys
+	s.sum = with.sum
 
 	for _, gone := range s.gone {
 		close(gone)
@@ -140,7 +143,8 @@ func (s *spaces) set(index uint64, o *command.Operation) {
 
 	old, _ := k.records.Set(r)
 	if old != nil {
-		r.made, r.changes = old.made, old.changes+1
+		r.made = old.made
+		r.changes = old.changes + 1
 		if o.Options&command.KeepLease != 0 {
 			r.lease = old.lease
 		}
@@ -192,7 +196,8 @@ func (s *spaces) delete(index uint64, o *command.Operation) {
 func (s *spaces) modify(index uint64, space command.Space) *keyspace {
 	k := &s.keys[space]
 	if k.index != index {
-		k.index, k.revision = index, k.revision+1
+		k.index = index
+		k.revision++
 	}
 	if space == command.SpaceRecords {
 		s.recorded.raise()
@@ -235,8 +240,10 @@ func (s *spaces) clone() *spaces {
 	defer s.mu.Unlock()
 
 	c := newSpaces()
-	c.keys, c.sum = s.keys, s.sum
-	c.history.first, c.history.events = s.history.floor(), s.history.since(s.history.floor())
+	c.keys = s.keys
+	c.sum = s.sum
+	c.history.first = s.history.floor()
+	c.history.events = s.history.since(s.history.floor())
 	for i := range s.keys {
 		c.keys[i].records = s.keys[i].records.Copy()
 		c.leases[i] = s.leases[i].clone()
