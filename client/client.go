@@ -89,6 +89,7 @@ func (t *Table) roundTrip(
 	if err := ctx.Err(); err != nil {
 		return nil, nil, contextError(err)
 	}
+
 	limit := int64(0) // 0: the node's own limit applies
 	if until, ok := ctx.Deadline(); ok {
 		limit = max(1, time.Until(until).Milliseconds())
@@ -101,6 +102,8 @@ func (t *Table) roundTrip(
 			Detail:  "Nothing was set.",
 		}
 	}
+
+	// Canceling the context interrupts the read with a deadline in the past.
 	if limit > 0 {
 		_ = c.SetReadDeadline(time.Now().Add(time.Duration(limit)*time.Millisecond + grace))
 	}
@@ -109,6 +112,8 @@ func (t *Table) roundTrip(
 			_ = c.SetReadDeadline(time.Unix(1, 0))
 		}
 	})
+
+	// The connection is only reused if nothing can change its deadline any more.
 	answer, err := receive(c)
 	held := len(answer) > 0 && answer[0] == local.RowsHeld
 	if stopped := stop(); err != nil || !stopped {
@@ -120,6 +125,7 @@ func (t *Table) roundTrip(
 		}
 		t.putIdle(c)
 	}
+
 	switch {
 	case held: // the lock was acquired after the context had ended
 		return nil, nil, contextError(ctx.Err())
@@ -172,6 +178,7 @@ func (t *Table) send(request []byte) (net.Conn, error) {
 			continue
 		default:
 		}
+
 		socket := t.Header().Socket
 		if socket == "" {
 			return nil, errors.New("it has no local socket")
@@ -188,17 +195,20 @@ func (t *Table) send(request []byte) (net.Conn, error) {
 }
 
 // write sends a request. If it returns an error, the request is incomplete, and the node ignores it.
+// The time limit grows by a second for each 10 MB.
 func write(c net.Conn, request []byte) error {
 	_ = c.SetWriteDeadline(time.Now().Add(sendTimeout + time.Duration(len(request))*time.Microsecond/10))
 	_, err := c.Write(request)
 	return err
 }
 
+// receive reads a response, which follows its length.
 func receive(c net.Conn) ([]byte, error) {
 	var size [4]byte
 	if _, err := io.ReadFull(c, size[:]); err != nil {
 		return nil, err
 	}
+
 	n := binary.LittleEndian.Uint32(size[:])
 	if n > maxResponse {
 		return nil, fmt.Errorf("a response of %d bytes is too large", n)

@@ -29,6 +29,7 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 	for _, a := range args {
 		request = local.AppendText(request, a)
 	}
+
 	answer, lock, err := t.roundTrip(ctx, local.Call, []byte(name), request)
 	if e := (*Error)(nil); errors.As(err, &e) && e.State == sqlstate.UndefinedFunction {
 		return nil, nil, &Error{
@@ -41,6 +42,8 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// The response has a byte for its kind, the number of columns, the names of the columns, and then the values.
 	const head = 1 + 4
 	if len(answer) >= head {
 		columns := int(binary.LittleEndian.Uint32(answer[1:]))
@@ -49,6 +52,7 @@ func (t *Table) function(ctx context.Context, name string, args ...[]byte) (valu
 			return values[columns:], lock, nil
 		}
 	}
+
 	if lock != nil {
 		_ = lock.Close()
 	}
@@ -101,6 +105,7 @@ func (t *Table) CompareAndSetAll(ctx context.Context, expected, changes map[stri
 	if err != nil {
 		return false, err
 	}
+
 	values, _, err := t.function(ctx, "raftable_cas_all", conditions, writes)
 	return err == nil && string(values[0]) == "t", err
 }
@@ -117,6 +122,7 @@ func object(pairs map[string][]byte) ([]byte, error) {
 			texts[key] = string(value)
 		}
 	}
+
 	var out bytes.Buffer
 	encoder := json.NewEncoder(&out)
 	encoder.SetEscapeHTML(false)
@@ -184,6 +190,7 @@ func (t *Table) Lock(ctx context.Context, name string) (*Lock, error) {
 	if c == nil {
 		return nil, errors.New("the node did not return a lock")
 	}
+
 	l := &Lock{Token: parseNumber(values[0]), c: c, lost: make(chan struct{})}
 	go l.watch(t, heartbeats)
 	return l, nil
@@ -245,7 +252,8 @@ func (t *Table) Changes(
 	if err != nil {
 		return nil, 0, err
 	}
-	for ; len(values) >= 5; values = values[5:] {
+
+	for ; len(values) >= 5; values = values[5:] { // revision, key, value, changed_at, token
 		one := Change{Revision: parseNumber(values[0]), Key: values[1], Value: values[2], Token: parseNumber(values[4])}
 		if one.Key == nil { // the last row
 			return all, one.Revision, nil

@@ -35,12 +35,14 @@ func createFile(name, target string, size int64, mode os.FileMode, group int) (_
 	if err != nil {
 		return nil, noSpace(err)
 	}
+
 	mem := &file{f: f, name: name, target: target, limit: new(memoryLimit)}
 	defer func() {
 		if err != nil {
 			mem.release()
 		}
 	}()
+
 	if group != 0 {
 		if err := f.Chown(-1, group); err != nil {
 			return nil, err
@@ -50,6 +52,7 @@ func createFile(name, target string, size int64, mode os.FileMode, group int) (_
 	if err := f.Chmod(mode); err != nil {
 		return nil, err
 	}
+
 	if err := f.Truncate(size); err != nil {
 		return nil, noSpace(err)
 	}

@@ -72,6 +72,7 @@ func (l *memoryLimit) addFile(path string) int64 {
 	if unix.Stat(path, &st) != nil {
 		return 0
 	}
+
 	n := st.Blocks * 512
 	if l.bytes > 0 {
 		n = min(n, max(0, l.bytes-4*allocStep))

@@ -31,6 +31,7 @@ func (w *Writer) HasRoom(need, used uint64) bool {
 	if l := w.free.Load(); l != nil && need+cachedFreeMin <= (l.bytes+used)/2 && time.Since(l.at) < cachedFreeAge {
 		return true
 	}
+
 	l := &freeBytes{Free(filepath.Dir(w.o.Path)), time.Now()}
 	w.free.Store(l)
 	return need <= (l.bytes+used)/2

@@ -19,12 +19,14 @@ func (p *Picture) OnShortage(drop func()) (stop func()) {
 	}
 	h := &holder{p.m.hdr.generation, drop}
 	runtime.KeepAlive(p)
+
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if all.set == nil {
 		all.set = map[*holder]struct{}{}
 	}
 	all.set[h] = struct{}{}
+
 	return func() {
 		all.mu.Lock()
 		defer all.mu.Unlock()
@@ -51,6 +53,7 @@ type holders struct {
 func (all *holders) evictOldest() bool {
 	var evicted []*holder
 	oldest := all.current
+
 	all.mu.Lock()
 	for h := range all.set {
 		oldest = min(oldest, h.generation)
@@ -62,6 +65,7 @@ func (all *holders) evictOldest() bool {
 		}
 	}
 	all.mu.Unlock()
+
 	for _, h := range evicted {
 		h.drop()
 	}

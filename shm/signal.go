@@ -55,6 +55,7 @@ func (r *Reader) Wait(ctx context.Context, revision uint64) error {
 		if m == nil {
 			return ErrClosed
 		}
+
 		was := m.hdr.signal.Load()
 		if next, err := r.newest(); err != nil || next != m {
 			continue
@@ -63,6 +64,7 @@ func (r *Reader) Wait(ctx context.Context, revision uint64) error {
 		if m.hdr.revision.Load() > revision {
 			return nil
 		}
+
 		if err := ctx.Err(); err != nil {
 			return err
 		}

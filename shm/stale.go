@@ -33,6 +33,7 @@ func openStale(path string) (*stale, error) {
 		return nil, err
 	}
 	defer f.Close()
+
 	info, err := f.Stat()
 	if err != nil {
 		return nil, err
@@ -40,6 +41,7 @@ func openStale(path string) (*stale, error) {
 	if !info.Mode().IsRegular() {
 		return nil, fmt.Errorf("%s: %w", path, ErrNotSegment)
 	}
+
 	start := make([]byte, min(info.Size(), 8))
 	if _, err := f.ReadAt(start, 0); err != nil {
 		return nil, err
@@ -50,6 +52,7 @@ func openStale(path string) (*stale, error) {
 	if info.Size() < headerSize {
 		return nil, fmt.Errorf("%s: %w", path, ErrNotSegment)
 	}
+
 	data, err := unix.Mmap(int(f.Fd()), 0, headerSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, &os.PathError{Op: "mmap", Path: path, Err: err}
@@ -92,6 +95,7 @@ func makeDir(dir string, group int) error {
 	if err != nil {
 		return err
 	}
+
 	if group == 0 {
 		group = os.Getegid()
 	}
@@ -99,6 +103,7 @@ func makeDir(dir string, group int) error {
 	if is.Uid != 0 && int(is.Uid) != os.Geteuid() {
 		return fmt.Errorf("%s: %w: uid %d", dir, ErrDir, is.Uid)
 	}
+
 	forGroup := mode.Perm()&0o011 == 0o010 && mode&fs.ModeSetgid == 0 // otherwise the group does not matter
 	if !forGroup || int(is.Uid) != os.Geteuid() || int(is.Gid) == group {
 		return nil

@@ -28,10 +28,12 @@ func (w *assignedWatch) add(text string, t token) (more span, ok bool) {
 		}
 		return more, false
 	}
+
 	top := &w.open[len(w.open)-1]
 	more, w.more = w.more, span{}
 	began := w.next
-	w.next = set || t.kind == kComma && top.sets
+	w.next = set || (t.kind == kComma && top.sets)
+
 	switch t.kind {
 	case kIdent:
 		top.sets = top.sets || set

@@ -18,6 +18,7 @@ func (w *rewriter) place(t *target, array []part) {
 			end = text(") AS " + t.functionName())
 		}
 		w.edit(t, t.at, w.end(t), append(append([]part{text("(SELECT ")}, array...), name, end)...)
+
 		if len(f.Alias.GetColnames()) > 0 { // the sub-select already has this column name
 			open := t.close + 1
 			for w.tokens[open].kind != kOpen {
@@ -27,11 +28,13 @@ func (w *rewriter) place(t *target, array []part) {
 		}
 		return
 	}
+
 	if o.arm {
 		arm := w.armOf(t)
 		w.edit(t, arm.start, arm.end, append([]part{w.apart(arm.start)}, array...)...)
 		return
 	}
+
 	at := int(o.column.Location)
 	w.edit(t, at, w.targetEnd(at), append(append([]part{w.apart(at)}, array...), name)...)
 }
@@ -43,6 +46,7 @@ func (w *rewriter) carry(o *output) {
 		at := int(o.column.Location)
 		w.edit(t, w.caseEnd(at), w.targetEnd(at), text(" AS "+w.ownName(o)))
 	}
+
 	for i, y := range o.enclosing {
 		switch {
 		case i >= o.hidden && !y.star:
@@ -55,6 +59,7 @@ func (w *rewriter) carry(o *output) {
 				text(" AS "+quoteName(o.arrays)))
 		}
 	}
+
 	if w.intercept {
 		w.out.Intercepted = append(w.out.Intercepted, InterceptedColumn{
 			Op:       t.function.op,

@@ -20,10 +20,12 @@ func (w *rewriter) classifyChanges(t *target) *sqlstate.Error {
 		return &sqlstate.Error{State: sqlstate.FeatureNotSupported, Message: "raftable_changes() can only be used in FROM",
 			Hint: "Use SELECT ... FROM raftable_changes(...) AS c.", Position: pos}
 	}
+
 	if len(definitions(f, item)) > 0 {
 		t.form = formList // PostgreSQL rejects the column definitions
 		return nil
 	}
+
 	t.changes = [3]Arg{{Null: true}, {Null: true}, {Null: true}}
 	for i, n := range t.fn.Args {
 		a, ok := w.plainArgument(n)
@@ -45,6 +47,7 @@ func (w *rewriter) classifyChanges(t *target) *sqlstate.Error {
 		}
 		t.changes[slices.Index(t.function.params, t.args[i].slot)] = a
 	}
+
 	t.form = formChanges
 	return nil
 }
@@ -75,6 +78,7 @@ func (w *rewriter) replaceChanges(t *target, f *pg_query.RangeFunction, item *pg
 	if f.IsRowsfrom {
 		open, end = sqlRowsOpen, sqlChanges
 	}
+
 	parts, before := []part{text(open)}, " OR pg_catalog.booleq(NULL, "
 	if len(t.args) > 0 {
 		parts = append(append(parts, text("CASE WHEN ")), w.usedTwice(t)...)
@@ -84,11 +88,13 @@ func (w *rewriter) replaceChanges(t *target, f *pg_query.RangeFunction, item *pg
 		parts = append(parts, text(before+of.open), client(t.args[i].span), text(of.end+" IS NULL"))
 		before = " OR "
 	}
+
 	if len(t.args) > 0 {
 		parts = append(parts, text(") IS NOT NULL THEN NULL ELSE "), w.use(v), text("::pg_catalog.json END"))
 	} else {
 		parts = append(parts, w.use(v))
 	}
+
 	w.edit(t, t.at, w.end(t), append(parts, text(end))...)
 	if f.Alias == nil && item == f.Functions[0].GetList() {
 		w.nameItem(t, f)

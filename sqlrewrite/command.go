@@ -39,10 +39,12 @@ func (a *commandWatch) add(text string, t token) bool {
 	if listens := a.listen; listens && len(s) >= len(word) && foldsTo(s[:len(word)], word) || foldsTo(s, "unlisten") {
 		return true
 	}
+
 	a.listen = foldsTo(s, "listen")
 	was := a.word
 	a.word = foldsTo(s, word)
 	a.extension = a.extension || foldsTo(s, "extension")
+
 	switch len(s) {
 	case len("timeout"), len("consistency"):
 		return was && (foldsTo(s, "timeout") || foldsTo(s, "consistency"))
@@ -125,6 +127,7 @@ func CheckSetting(setting, value string) *sqlstate.Error {
 		r.Hint = "Available values: local, linearizable."
 		return r
 	}
+
 	ms, refusal := parseTimeout(value)
 	switch {
 	case refusal != nil:
@@ -170,6 +173,7 @@ func parseTimeout(value string) (ms int, refusal *sqlstate.Error) {
 	const blanks = " \t\n\v\f\r"
 	s := strings.TrimLeft(value, blanks)
 	number := timeNumber.FindString(s)
+
 	n, err := strconv.ParseFloat(number, 64)
 	if i, e := strconv.ParseInt(number, 0, 64); e == nil {
 		n, err = float64(i), nil
@@ -177,16 +181,19 @@ func parseTimeout(value string) (ms int, refusal *sqlstate.Error) {
 	if err != nil {
 		return 0, invalidSetting(settingTimeout, value)
 	}
+
 	unit, known := timeUnits[strings.Trim(s[len(number):], blanks)]
 	if !known || brokenOctal.MatchString(number) {
 		r := invalidSetting(settingTimeout, value)
 		r.Hint = `Valid units for this parameter are "us", "ms", "s", "min", "h", and "d".`
 		return 0, r
 	}
+
 	n *= unit.ms
 	if unit.step > 0 {
 		n = math.RoundToEven(n/unit.step) * unit.step
 	}
+
 	n = math.RoundToEven(n)
 	if n > math.MaxInt32 || n < math.MinInt32 {
 		r := invalidSetting(settingTimeout, value)

@@ -63,6 +63,7 @@ func (w *rewriter) copyOf() *Copy {
 			c.Null, null = value, true
 		}
 	}
+
 	if !null && !c.CSV {
 		c.Null = `\N`
 	}
@@ -87,6 +88,7 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 	if w.copies == nil {
 		return nil
 	}
+
 	csv := w.copyOf().CSV
 	for _, o := range w.copies.Options {
 		d := o.GetDefElem()
@@ -100,6 +102,7 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 				return t.refuseSetIn("in COPY with these options", "Do not use a hyphen as DELIMITER, QUOTE or ESCAPE.")
 			}
 		}
+
 		if changes {
 			r := t.refuseSetIn("in COPY with these options",
 				"Use FORMAT text, csv or binary, and do not use a lower-case letter or a digit as DELIMITER, QUOTE or ESCAPE.")

@@ -66,6 +66,7 @@ func (m *depthMeter) add(text string, t token) {
 	wasDot := m.dot
 	m.dot = t.kind == kDot
 	m.top().segment += max(t.count, 1)
+
 	switch t.kind {
 	case kOpen:
 		m.push(false)
@@ -139,10 +140,12 @@ func (m *depthMeter) deepest() int {
 	return max(m.deep, l.chain+l.deepest)
 }
 
+// keyword processes a word that may be a keyword. Its length and its first letter rule out most words quickly.
 func (m *depthMeter) keyword(s string) {
 	if len(s) < 2 || len(s) > 9 {
 		return
 	}
+
 	switch s[0] | 0x20 {
 	case 'a', 'o':
 		switch {
@@ -189,6 +192,7 @@ func (m *depthMeter) keyword(s string) {
 	}
 }
 
+// andOr processes AND or OR.
 func (m *depthMeter) andOr(and bool) {
 	l := m.top()
 	if and && l.betweens > 0 {
@@ -198,6 +202,7 @@ func (m *depthMeter) andOr(and bool) {
 	l.separate()
 }
 
+// arm processes WHEN, THEN or ELSE.
 func (m *depthMeter) arm() {
 	if m.top().isCase {
 		m.top().separate()

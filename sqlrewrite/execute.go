@@ -42,6 +42,7 @@ func (an *analyzer) executions(stmts []*pg_query.RawStmt) []Execution {
 				Analyze:   c.analyze,
 				Into:      c.keeps,
 			}
+
 			for _, arg := range n.Params {
 				e.Limits = append(e.Limits, an.limitOf(arg))
 			}
@@ -60,6 +61,7 @@ func (an *analyzer) placeArguments(e *Execution) bool {
 		if an.tokens[k].up >= 0 || !an.is(k, "execute") || e.Into && !an.is(k-1, "as") || k+1 == len(an.tokens) {
 			continue
 		}
+
 		name := k + 1
 		if open := name + 1; open < len(an.tokens) && an.tokens[open].kind == kOpen {
 			closing := int(an.tokens[open].match)

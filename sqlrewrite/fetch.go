@@ -15,6 +15,7 @@ func BlockReads(text string, names []string, o Options) bool {
 	if len(text) > maxText || !mentionsFetch(text) || !utf8.ValidString(text) || strings.IndexByte(text, 0) >= 0 {
 		return false
 	}
+
 	s := scan(text, o)
 	if !s.ok {
 		return false
@@ -23,6 +24,7 @@ func BlockReads(text string, names []string, o Options) bool {
 	if err != nil {
 		return false
 	}
+
 	for _, raw := range tree.Stmts {
 		if do := raw.Stmt.GetDoStmt(); do != nil {
 			body := strings.ToLower(bodyOf(do))

@@ -37,6 +37,8 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 	if e.Kind != pg_query.A_Expr_Kind_AEXPR_OP || len(e.Name) != 1 {
 		return 0, nil
 	}
+
+	// Without a left operand, -y is computed as 0 - y.
 	left, x := uint32(0), new(int64)
 	if e.Lexpr != nil {
 		left, x = an.integer(e.Lexpr)
@@ -44,10 +46,12 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 			return 0, nil
 		}
 	}
+
 	right, y := an.integer(e.Rexpr)
 	if right == 0 {
 		return 0, nil
 	}
+
 	op := e.Name[0].GetString_().GetSval()
 	oid = max(left, right)
 	switch {
@@ -56,6 +60,7 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 	case x == nil || y == nil || *y == 0 && (op == "/" || op == "%"):
 		return oid, nil
 	}
+
 	v := *x
 	switch op {
 	case "+":
@@ -74,7 +79,7 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 
 // within32 returns v if the type can represent it. Otherwise it returns nil, since PostgreSQL may report an error.
 func within32(oid uint32, v *int64) *int64 {
-	if v == nil || oid == oidInt2 && *v != int64(int16(*v)) || *v < math.MinInt32 || *v > math.MaxInt32 {
+	if v == nil || (oid == oidInt2 && *v != int64(int16(*v))) || *v < math.MinInt32 || *v > math.MaxInt32 {
 		return nil
 	}
 	return v

@@ -43,6 +43,7 @@ func (t *Term) Render(constant func(*Term) (sql string, ok bool)) (sql string, o
 	if t.SQL == "" {
 		return constant(t)
 	}
+
 	var args []string
 	for i := range t.Of {
 		sql, ok = t.Of[i].Render(constant)
@@ -51,6 +52,7 @@ func (t *Term) Render(constant func(*Term) (sql string, ok bool)) (sql string, o
 		}
 		args = append(args, sql)
 	}
+
 	if args == nil {
 		return t.SQL, true
 	}
@@ -67,10 +69,12 @@ func (t *Template) ranges(op string, texts []string) []KeyRange {
 		r, _ := rangeOf(op, text)
 		return []KeyRange{r}
 	}
+
 	loose := t.Loose && len(texts) == 1
-	if (loose || t.Cast) && op != "=" || loose && !plainPrefix.MatchString(text) {
+	if ((loose || t.Cast) && op != "=") || (loose && !plainPrefix.MatchString(text)) {
 		return allKeys
 	}
+
 	if op == "~~" {
 		text, _ = patternPrefix(text)
 	}
@@ -99,10 +103,12 @@ func (w *rewriter) template(op string, n *pg_query.Node) *Keys {
 	if !w.mayRestrict() {
 		return nil
 	}
+
 	r := templateReader{rewriter: w, sessions: !w.drifts() && !w.traits.uncommon}
 	if w.traits.groups && anyNode(n.ProtoReflect(), isColumn) {
 		r.sessions = false
 	}
+
 	for ; concatenation(n.GetTypeCast().GetArg()) != nil && isText(r.cast(n)); n = n.GetTypeCast().Arg {
 		r.Cast = true
 	}
@@ -114,9 +120,11 @@ func (w *rewriter) template(op string, n *pg_query.Node) *Keys {
 		}
 		r.Terms = append(r.Terms, t)
 	}
+
 	if r.Terms == nil {
 		return nil
 	}
+
 	r.Whole = len(r.Terms) == len(operands)
 	r.Loose = chain && r.Terms[0].SQL == "" && operands[0].GetTypeCast() == nil &&
 		(r.Cast || slices.ContainsFunc(operands[2:], func(n *pg_query.Node) bool { return n.GetAConst().GetSval() == nil }))
@@ -155,6 +163,7 @@ func (r *templateReader) operands(n *pg_query.Node) (operands []*pg_query.Node, 
 		r.Functions = append(r.Functions, "||")
 		return append(operands, e.Rexpr), true
 	}
+
 	switch name, args := r.function(n); {
 	case name == "concat":
 		return args, false
@@ -254,16 +263,17 @@ func (r *templateReader) term(n *pg_query.Node) (t Term, ok bool) {
 	case name == "current_setting": // other settings than those of applications may need privileges
 		setting := args[0].GetAConst().GetSval().GetSval()
 		if !applicationSetting.MatchString(setting) || len(args) > 2 ||
-			len(args) == 2 && args[1].GetAConst().GetBoolval() == nil {
+			(len(args) == 2 && args[1].GetAConst().GetBoolval() == nil) {
 			return t, false
 		}
 		return r.fix(n, n.GetFuncCall().Location, "pg_catalog.current_setting("+Quote(&setting)+", true)", "")
 	case concatenation(n) != nil:
 		r.Functions = append(r.Functions, "||")
 		name, args = "textcat", []*pg_query.Node{n.GetAExpr().Lexpr, n.GetAExpr().Rexpr}
-	case name != "lower" && name != "upper" || len(args) != 1:
+	case (name != "lower" && name != "upper") || len(args) != 1:
 		return t, false
 	}
+
 	t.SQL, t.Of = "pg_catalog."+name, make([]Term, len(args))
 	for i := range args {
 		t.Of[i], ok = r.term(args[i])
@@ -381,12 +391,14 @@ func (r *templateReader) fix(n *pg_query.Node, location int32, sql, cast string)
 			r.fixed = map[*pg_query.Node]bool{}
 		}
 		r.fixed[n] = true
+
 		first := r.tokens.at(int(location))
 		at, end := int(r.tokens[first].start), int(r.tokens[first].end)
 		value := part{kind: PieceValue, value: r.value(Value{Kind: ValueState, State: sql})}
 		parts := []part{
 			text(" COALESCE("), value, text(sqlText + cast + ", "), {kind: PieceClient, span: span{at, end}, token: true},
 		}
+
 		if n.GetFuncCall() == nil {
 			r.edit(r.current, at, end, append(parts, text(")"))...)
 		} else {

@@ -86,10 +86,12 @@ func (l *lexer) next() token {
 	if !l.skipBlanks() {
 		return token{kind: kBad, start: l.at, end: len(l.text)}
 	}
+
 	start := l.at
 	if start >= len(l.text) {
 		return token{kind: kEnd, start: start, end: start}
 	}
+
 	var k kind
 	count := 0
 	switch c := l.text[start]; classes[c] {
@@ -104,6 +106,7 @@ func (l *lexer) next() token {
 	default:
 		k = l.special(c)
 	}
+
 	if k == kBad {
 		l.at = len(l.text)
 	}
@@ -207,6 +210,7 @@ func (l *lexer) word() kind {
 		}
 		return kEscaped
 	}
+
 	l.at = identEnd(l.text, l.at)
 	return kIdent
 }
@@ -241,6 +245,7 @@ func (l *lexer) operators() (count int) {
 	}
 	run := l.text[l.at:end]
 	l.at = end
+
 	core := strings.TrimRight(run[1:], "+-")
 	if trimmed := len(run) - 1 - len(core); trimmed > 0 && !strings.ContainsAny(run[:len(run)-1], "~!@#^&|`?%") {
 		return 1 + trimmed
@@ -249,7 +254,7 @@ func (l *lexer) operators() (count int) {
 }
 
 func startsComment(s string) bool {
-	return len(s) > 1 && (s[0] == '-' && s[1] == '-' || s[0] == '/' && s[1] == '*')
+	return len(s) > 1 && ((s[0] == '-' && s[1] == '-') || (s[0] == '/' && s[1] == '*'))
 }
 
 // special reads a token that begins with a special character.
@@ -262,6 +267,7 @@ func (l *lexer) special(c byte) kind {
 	case '$':
 		return l.dollar()
 	}
+
 	l.at++
 	switch c {
 	case '(', '[':
@@ -315,12 +321,14 @@ func (l *lexer) quotedString(q quoting) kind {
 		if !ok {
 			return kBad
 		}
-		if !l.skims && (quote || escaped && q == qPlain) {
+
+		if !l.skims && (quote || (escaped && q == qPlain)) {
 			l.escapes = append(l.escapes, inside)
 		}
 		if escaped && q == qPlain {
 			l.replace(inside, l.at-1, 'x')
 		}
+
 		next, ok := continuation(l.text, l.at)
 		if !ok {
 			return kString
@@ -332,7 +340,7 @@ func (l *lexer) quotedString(q quoting) kind {
 // toQuote moves past the quote that ends a constant. escaped reports whether the constant has a backslash escape, and
 // quote whether it has an escaped quote. ok is false if the constant does not end.
 func (l *lexer) toQuote(q quoting) (escaped, quote, ok bool) {
-	backslashes := q == qEscape || q == qPlain && l.backslashes
+	backslashes := q == qEscape || (q == qPlain && l.backslashes)
 	for l.at < len(l.text) {
 		c := l.text[l.at]
 		l.at++
@@ -392,6 +400,7 @@ func (l *lexer) dollar() kind {
 		}
 		return kParam
 	}
+
 	for l.at < len(l.text) && (classes[l.text[l.at]] == cIdent || classes[l.text[l.at]] == cDigit) {
 		l.at++
 	}
@@ -399,6 +408,7 @@ func (l *lexer) dollar() kind {
 		l.at = start + 1
 		return kOther
 	}
+
 	l.at++
 	tag := l.text[start:l.at]
 	n := strings.Index(l.text[l.at:], tag)

@@ -22,6 +22,7 @@ func (w *rewriter) lateColumns() (columns []int) {
 	if t := w.traitsOf(); t.configures || t.rollsUp { // client_encoding may change, and grouping sets may have positions
 		return nil
 	}
+
 	for i := range w.targets {
 		t := &w.targets[i]
 		if t.form != formLookup && (t.form != formGet || !w.lookups || !t.key().isParam) {
@@ -41,6 +42,7 @@ func (w *rewriter) lateColumn(t *target) (column int, ok bool) {
 	if !t.direct || anyNode(t.fn.ProtoReflect(), isList) {
 		return 0, false
 	}
+
 	own, _ := in[*pg_query.ResTarget](t.site, 0, "val")
 	var all []*pg_query.Node
 	switch s := w.inner.Interface().(type) {
@@ -53,12 +55,15 @@ func (w *rewriter) lateColumn(t *target) (column int, ok bool) {
 	if column < 0 {
 		return 0, false
 	}
+
 	if slices.ContainsFunc(all[:column], isStar) { // only PostgreSQL knows for how many columns a star stands
 		if slices.ContainsFunc(all[column:], isStar) {
 			return 0, false
 		}
 		column -= len(all)
 	}
+
+	// DISTINCT, GROUP BY and ORDER BY would compare the keys instead of the values.
 	sel, _ := w.inner.Interface().(*pg_query.SelectStmt)
 	refers := func(m protoreflect.Message) (found, skip bool) {
 		switch n := m.Interface().(type) {
@@ -71,6 +76,7 @@ func (w *rewriter) lateColumn(t *target) (column int, ok bool) {
 		}
 		return false, false
 	}
+
 	for _, n := range slices.Concat(sel.GetDistinctClause(), sel.GetGroupClause(), sel.GetSortClause()) {
 		if n.GetNode() == nil || anyNode(n.ProtoReflect(), refers) { // the first is DISTINCT without ON
 			return 0, false

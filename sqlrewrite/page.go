@@ -28,9 +28,10 @@ func (w *rewriter) first(t *target, f *pg_query.RangeFunction) [2]*Term {
 // paged adds a Page to the condition for the WHERE clause of a SELECT, if the SELECT has one. where may be nil.
 func (w *rewriter) paged(sel *pg_query.SelectStmt, list *relation, where *Keys) *Keys {
 	page := Page{First: w.rowCounts(sel, list), Sorted: sel.SortClause != nil}
-	if page.First[0] == nil || sel.WhereClause == nil && !page.Sorted || !w.isComplete(sel.WhereClause, list) {
+	if page.First[0] == nil || (sel.WhereClause == nil && !page.Sorted) || !w.isComplete(sel.WhereClause, list) {
 		return where
 	}
+
 	if page.Sorted {
 		var byKey bool
 		byKey, page.CollateC = list.sortsByKey(sel)
@@ -38,6 +39,7 @@ func (w *rewriter) paged(sel *pg_query.SelectStmt, list *relation, where *Keys) 
 			return where
 		}
 	}
+
 	k := &Keys{Op: "AND", Page: &page}
 	if where != nil {
 		k.Of = []*Keys{where}
@@ -53,6 +55,7 @@ func (w *rewriter) rowCounts(sel *pg_query.SelectStmt, list *relation) (terms [2
 			"limit_option", "op") {
 		return [2]*Term{}
 	}
+
 	r := templateReader{rewriter: w}
 	for i, n := range []*pg_query.Node{sel.LimitCount, sel.LimitOffset} {
 		switch p := n.GetParamRef(); {
@@ -77,5 +80,5 @@ func (w *rewriter) isComplete(where *pg_query.Node, list *relation) bool {
 	if e := where.GetBoolExpr(); e.GetBoolop() == pg_query.BoolExprType_AND_EXPR {
 		return !slices.ContainsFunc(e.Args, func(n *pg_query.Node) bool { return !w.isComplete(n, list) })
 	}
-	return where == nil || where.GetBoolExpr() == nil && w.condition(where, list) != nil
+	return where == nil || (where.GetBoolExpr() == nil && w.condition(where, list) != nil)
 }

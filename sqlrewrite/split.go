@@ -11,6 +11,7 @@ func Split(text string, standardConformingStrings bool, found func(start, end in
 	l := lexer{text: text, backslashes: !standardConformingStrings, skims: true}
 	var head words // the first tokens of the innermost statement
 	start, parentheses, bodies, previous := 0, 0, 0, ""
+
 	for {
 		t := l.next()
 		word := text[t.start:t.end]
@@ -39,6 +40,7 @@ func Split(text string, standardConformingStrings bool, found func(start, end in
 		case bodies > 0 && len(head) == 0 && foldsTo(word, "end"): // the END of a CASE never begins a statement
 			bodies, word = bodies-1, ""
 		}
+
 		if len(head) < 4 {
 			head = append(head, word)
 		}
@@ -58,11 +60,13 @@ func (w words) createRoutine() bool {
 	return w.are(0, "create") && (w.are(1, "function", "procedure") || w.are(1, "or") && w.are(3, "function", "procedure"))
 }
 
+// control returns the effect on transactions of a statement that begins with these tokens.
 func (w words) control() Control {
 	next := 1
 	if w.are(1, "work", "transaction") {
 		next++
 	}
+
 	switch {
 	case w.are(0, "begin", "start"):
 		return ControlBegin

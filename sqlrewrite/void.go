@@ -14,6 +14,7 @@ func WithoutVoid(text string, declared []uint32) string {
 		}
 		tokens = append(tokens, t)
 	}
+
 	var void []span
 	inside := []bool{} // for each open parenthesis: whether it belongs to a call
 	for i, t := range tokens {
@@ -29,6 +30,7 @@ func WithoutVoid(text string, declared []uint32) string {
 				declaredType(declared, paramNumber(text[t.start:t.end])) != oidVoid || i+1 == len(tokens) {
 				continue
 			}
+
 			before, behind := tokens[i-1], tokens[i+1]
 			switch {
 			case before.kind != kOpen && before.kind != kComma: // part of an expression

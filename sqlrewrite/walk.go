@@ -66,10 +66,12 @@ func (w *walker) message(m protoreflect.Message) {
 		w.sites = append(w.sites, site{call, slices.Clone(w.path)})
 		w.total += len(w.path)
 	}
+
 	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		if field.Message() == nil {
 			return true
 		}
+
 		// A Node only wraps one other node, so it is not an ancestor.
 		_, wrapper := m.Interface().(*pg_query.Node)
 		if !wrapper {

@@ -20,6 +20,7 @@ func NextWord(text []byte) (word, rest []byte) {
 		}
 		text = text[n:]
 	}
+
 	n := 0
 	for n < len(text) && (classes[text[n]] == cIdent || classes[text[n]] == cDigit || text[n] == '$') {
 		n++
@@ -40,6 +41,7 @@ func blankLength(text []byte) int {
 	case !bytes.HasPrefix(text, []byte("/*")):
 		return 0
 	}
+
 	for at, depth := 2, 1; at+1 < len(text); at++ {
 		switch string(text[at : at+2]) {
 		case "/*":
