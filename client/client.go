@@ -126,6 +126,7 @@ func (t *Table) roundTrip(
 		t.putIdle(c)
 	}
 
+	readOnlyCall := operation == local.Call && !changes(key)
 	switch {
 	case held: // the lock was acquired after the context had ended
 		return nil, nil, contextError(ctx.Err())
@@ -133,9 +134,9 @@ func (t *Table) roundTrip(
 		return nil, nil, parseError(answer)
 	case err == nil:
 		return answer, nil, nil
-	case operation == local.Call && !changes(key) && errors.Is(ctx.Err(), context.Canceled):
+	case readOnlyCall && errors.Is(ctx.Err(), context.Canceled):
 		return nil, nil, contextError(ctx.Err())
-	case operation == local.Sync || operation == local.Call && !changes(key):
+	case operation == local.Sync || readOnlyCall:
 		return nil, nil, &Error{
 			State:   sqlstate.ObjectNotInPrerequisiteState,
 			Message: "the node did not respond: " + err.Error(),

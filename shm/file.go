@@ -110,7 +110,8 @@ func (m *file) removed() bool {
 }
 
 func (m *file) keepFor(mapped *mapping) {
-	m.kept, mapped.holders = true, &m.limit.holders
+	m.kept = true
+	mapped.holders = &m.limit.holders
 	runtime.AddCleanup(mapped, (*file).free, m)
 }
 

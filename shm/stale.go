@@ -99,7 +99,8 @@ func makeDir(dir string, group int) error {
 	if group == 0 {
 		group = os.Getegid()
 	}
-	is, mode := info.Sys().(*syscall.Stat_t), info.Mode()
+	is := info.Sys().(*syscall.Stat_t)
+	mode := info.Mode()
 	if is.Uid != 0 && int(is.Uid) != os.Geteuid() {
 		return fmt.Errorf("%s: %w: uid %d", dir, ErrDir, is.Uid)
 	}

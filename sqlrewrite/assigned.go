@@ -24,13 +24,15 @@ func (w *assignedWatch) add(text string, t token) (more span, ok bool) {
 	set := t.kind == kIdent && foldsTo(text[t.start:t.end], "set")
 	if len(w.open) == 0 {
 		if set {
-			w.open, w.next = append(w.open, openList{sets: true}), true
+			w.open = append(w.open, openList{sets: true})
+			w.next = true
 		}
 		return more, false
 	}
 
 	top := &w.open[len(w.open)-1]
-	more, w.more = w.more, span{}
+	more = w.more
+	w.more = span{}
 	began := w.next
 	w.next = set || (t.kind == kComma && top.sets)
 

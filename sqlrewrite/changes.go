@@ -74,12 +74,15 @@ func (w *rewriter) plainArgument(n *pg_query.Node) (Arg, bool) {
 // so that PostgreSQL determines their types.
 func (w *rewriter) replaceChanges(t *target, f *pg_query.RangeFunction, item *pg_query.List) {
 	v := Value{Kind: ValueChanges, Args: t.changes}
-	open, end := sqlRecords, sqlChanges+")"
+	open := sqlRecords
+	end := sqlChanges + ")"
 	if f.IsRowsfrom {
-		open, end = sqlRowsOpen, sqlChanges
+		open = sqlRowsOpen
+		end = sqlChanges
 	}
 
-	parts, before := []part{text(open)}, " OR pg_catalog.booleq(NULL, "
+	parts := []part{text(open)}
+	before := " OR pg_catalog.booleq(NULL, "
 	if len(t.args) > 0 {
 		parts = append(append(parts, text("CASE WHEN ")), w.usedTwice(t)...)
 	}

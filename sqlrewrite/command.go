@@ -36,7 +36,8 @@ func (a *commandWatch) add(text string, t token) bool {
 	if t.kind == kQuoted {
 		s = s[1 : len(s)-1]
 	}
-	if listens := a.listen; listens && len(s) >= len(word) && foldsTo(s[:len(word)], word) || foldsTo(s, "unlisten") {
+	listensToTable := a.listen && len(s) >= len(word) && foldsTo(s[:len(word)], word)
+	if listensToTable || foldsTo(s, "unlisten") {
 		return true
 	}
 
@@ -176,7 +177,8 @@ func parseTimeout(value string) (ms int, refusal *sqlstate.Error) {
 
 	n, err := strconv.ParseFloat(number, 64)
 	if i, e := strconv.ParseInt(number, 0, 64); e == nil {
-		n, err = float64(i), nil
+		n = float64(i)
+		err = nil
 	}
 	if err != nil {
 		return 0, invalidSetting(settingTimeout, value)
@@ -260,8 +262,9 @@ func controlOf(n *pg_query.Node) Control {
 			return ControlNeedsBlock
 		}
 	case *pg_query.Node_VariableSetStmt:
-		if s.VariableSetStmt.IsLocal ||
-			s.VariableSetStmt.Kind == pg_query.VariableSetKind_VAR_SET_MULTI && s.VariableSetStmt.Name == "TRANSACTION" {
+		set := s.VariableSetStmt
+		setsTransaction := set.Kind == pg_query.VariableSetKind_VAR_SET_MULTI && set.Name == "TRANSACTION"
+		if set.IsLocal || setsTransaction {
 			return ControlNeedsBlock
 		}
 	case *pg_query.Node_LockStmt, *pg_query.Node_ConstraintsSetStmt, *pg_query.Node_CallStmt, *pg_query.Node_DoStmt:

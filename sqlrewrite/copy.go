@@ -49,18 +49,21 @@ func (w *rewriter) hiddenColumn(o *output) string {
 
 // copyOf reads the options that determine the format of the rows. PostgreSQL rejects invalid ones.
 func (w *rewriter) copyOf() *Copy {
-	c, null := &Copy{Mark: w.mark, Quote: `"`}, false
+	c := &Copy{Mark: w.mark, Quote: `"`}
+	null := false
 	for _, o := range w.copies.Options {
 		d := o.GetDefElem()
 		switch value := optionText(d.Arg); d.Defname {
 		case "format":
-			c.Binary, c.CSV = value == "binary", value == "csv"
+			c.Binary = value == "binary"
+			c.CSV = value == "csv"
 		case "header":
 			c.Header = d.Arg == nil || value == "1" || strings.EqualFold(value, "true") || strings.EqualFold(value, "on")
 		case "quote":
 			c.Quote = value
 		case "null":
-			c.Null, null = value, true
+			c.Null = value
+			null = true
 		}
 	}
 
@@ -92,7 +95,8 @@ func (w *rewriter) checkCopy(t *target) *sqlstate.Error {
 	csv := w.copyOf().CSV
 	for _, o := range w.copies.Options {
 		d := o.GetDefElem()
-		value, changes := optionText(d.Arg), false
+		value := optionText(d.Arg)
+		changes := false
 		switch d.Defname {
 		case "format":
 			changes = value != "text" && value != "csv" && value != "binary"

@@ -56,7 +56,9 @@ func (m *depthMeter) reset() {
 
 func (l *level) separate() {
 	l.deepest = max(l.deepest, l.segment+l.nested)
-	l.segment, l.nested, l.betweens = 0, 0, 0
+	l.segment = 0
+	l.nested = 0
+	l.betweens = 0
 }
 
 func (m *depthMeter) top() *level { return &m.levels[len(m.levels)-1] }
@@ -94,13 +96,14 @@ func (m *depthMeter) push(isCase bool) {
 func (m *depthMeter) pop() {
 	l := m.top()
 	l.separate()
-	cost, depth := parenCost, l.chain+l.deepest
-	if l.isCase {
-		cost = caseCost
-	}
+	depth := l.chain + l.deepest
+
+	cost := caseCost
 	if !l.isCase {
+		cost = parenCost
 		m.parens = l.outer
 	}
+
 	m.levels = m.levels[:len(m.levels)-1]
 	m.top().nested = max(m.top().nested, depth+cost)
 }

@@ -58,14 +58,16 @@ func (an *analyzer) executions(stmts []*pg_query.RawStmt) []Execution {
 // placeArguments sets the offsets of the arguments. It returns false if the EXECUTE is not found.
 func (an *analyzer) placeArguments(e *Execution) bool {
 	for k := range an.tokens {
-		if an.tokens[k].up >= 0 || !an.is(k, "execute") || e.Into && !an.is(k-1, "as") || k+1 == len(an.tokens) {
+		isExecute := an.tokens[k].up < 0 && an.is(k, "execute") && (!e.Into || an.is(k-1, "as"))
+		if !isExecute || k+1 == len(an.tokens) {
 			continue
 		}
 
 		name := k + 1
 		if open := name + 1; open < len(an.tokens) && an.tokens[open].kind == kOpen {
 			closing := int(an.tokens[open].match)
-			e.Open, e.At = int(an.tokens[open].end), int(an.tokens[closing-1].end)
+			e.Open = int(an.tokens[open].end)
+			e.At = int(an.tokens[closing-1].end)
 			return e.Args > 0
 		}
 		e.At = int(an.tokens[name].end)

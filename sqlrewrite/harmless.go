@@ -30,7 +30,8 @@ func (r *closedReader) harmless(n *pg_query.Node) harmlessType {
 	case n.GetCoalesceExpr() != nil:
 		return r.allText(n.GetCoalesceExpr().Args...)
 	case n.GetSqlvalueFunction().GetOp() == pg_query.SQLValueFunctionOp_SVFOP_CURRENT_DATE:
-		r.Stable, r.readsClock = true, true
+		r.Stable = true
+		r.readsClock = true
 		return plainText
 	case n.GetFuncCall() != nil:
 		return r.harmlessCall(builtinName(n.GetFuncCall()), n.GetFuncCall().Args)
@@ -83,7 +84,8 @@ func (r *closedReader) harmlessCall(name string, args []*pg_query.Node) harmless
 			return plainText
 		}
 	case "to_char":
-		r.Stable, r.readsClock = true, true
+		r.Stable = true
+		r.readsClock = true
 		if len(args) == 2 && option != nil && isNow(args[0]) {
 			return plainText
 		}

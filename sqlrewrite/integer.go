@@ -39,7 +39,8 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 	}
 
 	// Without a left operand, -y is computed as 0 - y.
-	left, x := uint32(0), new(int64)
+	left := uint32(0)
+	x := new(int64)
 	if e.Lexpr != nil {
 		left, x = an.integer(e.Lexpr)
 		if left == 0 {
@@ -54,10 +55,13 @@ func (an *analyzer) arithmetic(e *pg_query.A_Expr) (oid uint32, value *int64) {
 
 	op := e.Name[0].GetString_().GetSval()
 	oid = max(left, right)
+	isSign := op == "+" || op == "-"
+	divides := op == "/" || op == "%"
+	supported := isSign || (e.Lexpr != nil && (op == "*" || divides))
 	switch {
-	case op != "+" && op != "-" && (e.Lexpr == nil || op != "*" && op != "/" && op != "%"):
+	case !supported:
 		return 0, nil
-	case x == nil || y == nil || *y == 0 && (op == "/" || op == "%"):
+	case x == nil || y == nil || (*y == 0 && divides):
 		return oid, nil
 	}
 
@@ -88,9 +92,11 @@ func within32(oid uint32, v *int64) *int64 {
 // computed reads an argument that is an integer expression. ok is false unless the expression consists of constants.
 func (an *analyzer) computed(n *pg_query.Node, a *argument) (ok bool) {
 	oid, value := an.integer(n)
-	a.casts, a.oid = nil, oid
+	a.casts = nil
+	a.oid = oid
 	if value != nil {
-		a.value, a.pos = strconv.FormatInt(*value, 10), an.position.of(nodeStart(n))
+		a.value = strconv.FormatInt(*value, 10)
+		a.pos = an.position.of(nodeStart(n))
 	}
 	return value != nil
 }

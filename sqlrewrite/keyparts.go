@@ -238,7 +238,10 @@ var sessionValues = map[pg_query.SQLValueFunctionOp]string{
 // term reads an expression. ok is false if it is not a Term.
 func (r *templateReader) term(n *pg_query.Node) (t Term, ok bool) {
 	name, args := r.function(n)
-	switch c, value := n.GetAConst(), sessionValues[n.GetSqlvalueFunction().GetOp()]; {
+	c := n.GetAConst()
+	value := sessionValues[n.GetSqlvalueFunction().GetOp()]
+
+	switch {
 	case c.GetSval() != nil || c.GetIval() != nil:
 		var a argument
 		ok = r.readConstant(&a, c)
@@ -246,7 +249,8 @@ func (r *templateReader) term(n *pg_query.Node) (t Term, ok bool) {
 	case n.GetParamRef() != nil:
 		return r.parameter(n.GetParamRef(), 0)
 	case n.GetTypeCast() != nil:
-		to, arg := r.cast(n), n.GetTypeCast().Arg
+		to := r.cast(n)
+		arg := n.GetTypeCast().Arg
 		if arg.GetParamRef() != nil && to != 0 {
 			return r.parameter(arg.GetParamRef(), to)
 		}
@@ -269,12 +273,14 @@ func (r *templateReader) term(n *pg_query.Node) (t Term, ok bool) {
 		return r.fix(n, n.GetFuncCall().Location, "pg_catalog.current_setting("+Quote(&setting)+", true)", "")
 	case concatenation(n) != nil:
 		r.Functions = append(r.Functions, "||")
-		name, args = "textcat", []*pg_query.Node{n.GetAExpr().Lexpr, n.GetAExpr().Rexpr}
+		name = "textcat"
+		args = []*pg_query.Node{n.GetAExpr().Lexpr, n.GetAExpr().Rexpr}
 	case (name != "lower" && name != "upper") || len(args) != 1:
 		return t, false
 	}
 
-	t.SQL, t.Of = "pg_catalog."+name, make([]Term, len(args))
+	t.SQL = "pg_catalog." + name
+	t.Of = make([]Term, len(args))
 	for i := range args {
 		t.Of[i], ok = r.term(args[i])
 		if !ok {

@@ -185,7 +185,8 @@ func (l *lexer) replace(start, end int, by byte) {
 
 // word reads a token that begins with a letter: an identifier, or a constant with a prefix.
 func (l *lexer) word() kind {
-	c, rest := l.text[l.at], l.text[l.at+1:]
+	c := l.text[l.at]
+	rest := l.text[l.at+1:]
 	switch {
 	case strings.HasPrefix(rest, "'"):
 		switch c {

@@ -16,7 +16,8 @@ import (
 
 // lateColumns returns Rewrite.Late. All lookups of a statement share one value, so either all are late or none is.
 func (w *rewriter) lateColumns() (columns []int) {
-	if w.explain || w.literals || w.keeps || w.declares != "" || len(w.outputs) > 0 || len(w.targets) > maxRestricted {
+	sendsRows := !w.explain && !w.keeps && w.declares == ""
+	if !sendsRows || w.literals || len(w.outputs) > 0 || len(w.targets) > maxRestricted {
 		return nil
 	}
 	if t := w.traitsOf(); t.configures || t.rollsUp { // client_encoding may change, and grouping sets may have positions
@@ -25,7 +26,8 @@ func (w *rewriter) lateColumns() (columns []int) {
 
 	for i := range w.targets {
 		t := &w.targets[i]
-		if t.form != formLookup && (t.form != formGet || !w.lookups || !t.key().isParam) {
+		isLookup := t.form == formLookup || (t.form == formGet && w.lookups && t.key().isParam)
+		if !isLookup {
 			continue
 		}
 		column, ok := w.lateColumn(t)

@@ -10,7 +10,10 @@ import (
 func Split(text string, standardConformingStrings bool, found func(start, end int, c Control)) bool {
 	l := lexer{text: text, backslashes: !standardConformingStrings, skims: true}
 	var head words // the first tokens of the innermost statement
-	start, parentheses, bodies, previous := 0, 0, 0, ""
+	start := 0
+	parentheses := 0
+	bodies := 0
+	previous := ""
 
 	for {
 		t := l.next()
@@ -35,10 +38,12 @@ func Split(text string, standardConformingStrings bool, found func(start, end in
 		case t.kind == kClose:
 			parentheses--
 		case parentheses == 0 && foldsTo(word, "atomic") && foldsTo(previous, "begin") && head.createRoutine():
-			bodies, head = bodies+1, head[:0]
+			bodies++
+			head = head[:0]
 			continue
 		case bodies > 0 && len(head) == 0 && foldsTo(word, "end"): // the END of a CASE never begins a statement
-			bodies, word = bodies-1, ""
+			bodies--
+			word = ""
 		}
 
 		if len(head) < 4 {
@@ -57,7 +62,8 @@ func (w words) are(i int, keywords ...string) bool {
 }
 
 func (w words) createRoutine() bool {
-	return w.are(0, "create") && (w.are(1, "function", "procedure") || w.are(1, "or") && w.are(3, "function", "procedure"))
+	orReplace := w.are(1, "or") && w.are(3, "function", "procedure")
+	return w.are(0, "create") && (w.are(1, "function", "procedure") || orReplace)
 }
 
 // control returns the effect on transactions of a statement that begins with these tokens.

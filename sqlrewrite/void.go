@@ -26,8 +26,8 @@ func WithoutVoid(text string, declared []uint32) string {
 		case kClose:
 			inside = inside[:max(0, len(inside)-1)]
 		case kParam:
-			if len(inside) == 0 || !inside[len(inside)-1] ||
-				declaredType(declared, paramNumber(text[t.start:t.end])) != oidVoid || i+1 == len(tokens) {
+			inCall := len(inside) > 0 && inside[len(inside)-1]
+			if !inCall || declaredType(declared, paramNumber(text[t.start:t.end])) != oidVoid || i+1 == len(tokens) {
 				continue
 			}
 

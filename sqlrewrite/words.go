@@ -45,12 +45,14 @@ func blankLength(text []byte) int {
 	for at, depth := 2, 1; at+1 < len(text); at++ {
 		switch string(text[at : at+2]) {
 		case "/*":
-			at, depth = at+1, depth+1
+			at++
+			depth++
 		case "*/":
 			if depth == 1 {
 				return at + 2
 			}
-			at, depth = at+1, depth-1
+			at++
+			depth--
 		}
 	}
 	return 0 // the comment does not end
@@ -62,7 +64,8 @@ func blankLength(text []byte) int {
 // Deprecated: The proxy does not use this function, and it has no replacement.
 func CommitsAfterRollback(text string, standardConformingStrings bool) bool {
 	l := lexer{text: text, backslashes: !standardConformingStrings}
-	rolledBack, first := false, true
+	rolledBack := false
+	first := true
 	for t := l.next(); t.kind != kEnd && t.kind != kBad; t = l.next() {
 		if word := text[t.start:t.end]; first && t.kind == kIdent {
 			if rolledBack && (foldsTo(word, "commit") || foldsTo(word, "end")) {
