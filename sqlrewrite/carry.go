@@ -31,12 +31,12 @@ func (w *rewriter) place(t *target, array []part) {
 
 	if o.arm {
 		arm := w.armOf(t)
-		w.edit(t, arm.start, arm.end, append([]part{w.apart(arm.start)}, array...)...)
+		w.edit(t, arm.start, arm.end, append([]part{w.spaceBefore(arm.start)}, array...)...)
 		return
 	}
 
 	at := int(o.column.Location)
-	w.edit(t, at, w.targetEnd(at), append(append([]part{w.apart(at)}, array...), name)...)
+	w.edit(t, at, w.targetEnd(at), append(append([]part{w.spaceBefore(at)}, array...), name)...)
 }
 
 // carry passes the arrays of a column up to the statement's output columns.
@@ -64,7 +64,7 @@ func (w *rewriter) carry(o *output) {
 		w.out.Intercepted = append(w.out.Intercepted, InterceptedColumn{
 			Op:       t.function.op,
 			Args:     len(t.function.params),
-			Name:     cut(o.name),
+			Name:     truncateIdent(o.name),
 			Column:   o.arrays,
 			Result:   o.result,
 			Position: t.pos,
@@ -93,9 +93,9 @@ func (w *rewriter) referenceEnd(at, names int) int {
 	return int(w.tokens[k+2*(names-1)].end)
 }
 
-// apart returns the text that must precede SQL inserted at an offset: a space if a word ends there, as in
+// spaceBefore returns the text that must precede SQL inserted at an offset: a space if a word ends there, as in
 // SELECT(raftable('k', 'v')).
-func (w *rewriter) apart(at int) part {
+func (w *rewriter) spaceBefore(at int) part {
 	if at > 0 && classes[w.text[at-1]] == cIdent {
 		return text(" ")
 	}

@@ -67,7 +67,7 @@ func (w *rewriter) closedGet(t *target, key []part) (*Keys, []part) {
 	// A key that reads the clock or a setting may have another result a moment later, so the statement must use the
 	// first result. That would make equal calls differ, and is not worth it if there are better ways to avoid the keys.
 	// Even a cast can change a setting, through the constraint of a domain.
-	mayReplace := !w.traits.comparesExpressions && !w.traits.foreignCast && !w.drifts() && w.out.Late == nil &&
+	mayReplace := !w.traits.comparesExpressions && !w.traits.foreignCast && !w.sessionMayChange() && w.out.Late == nil &&
 		!known.whole()
 	r.Harmless = r.Harmless && (!r.readsClock || mayReplace)
 	r.Certain = r.Certain && !r.Harmless && mayReplace
@@ -127,7 +127,7 @@ func (w *rewriter) readClosed(n *pg_query.Node, reached reach, known *Keys) *clo
 
 	// In a statement with two calls of statement_timestamp(), both must return the same time.
 	splitsClock := slices.Contains(r.Functions, "statement_timestamp") && w.traits.functions["statement_timestamp"] > 1
-	configures := w.traits.configures || w.traits.runsQueries || w.fields // (x).f may call any function
+	configures := w.traits.configures || w.traits.runsQueries || w.selectsField // (x).f may call any function
 	r.Planned = reached >= reachPlanned && !r.mayHaveTime
 	r.Certain = reached == reachCertain && !r.mayHaveTime && !configures && !splitsClock
 	r.Harmless = r.harmless(n) == plainText && (!r.Stable || !configures)

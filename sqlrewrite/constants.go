@@ -5,7 +5,7 @@ import "strings"
 // StringContents calls found with the range between the quotes of each string constant whose contents do not matter to
 // the syntax of the query string. It needs no parser, and takes linear time.
 func StringContents(text string, standardConformingStrings bool, found func(start, end int)) {
-	l := lexer{text: text, backslashes: !standardConformingStrings, skims: true}
+	l := lexer{text: text, backslashes: !standardConformingStrings, noParser: true}
 	previous := ""
 	for t := l.next(); t.kind != kEnd; t = l.next() {
 		word := text[t.start:t.end]

@@ -40,7 +40,7 @@ func (an *analyzer) executions(stmts []*pg_query.RawStmt) []Execution {
 				Args:      len(n.Params),
 				Explain:   c.explain,
 				Analyze:   c.analyze,
-				Into:      c.keeps,
+				Into:      c.storesRows,
 			}
 
 			for _, arg := range n.Params {

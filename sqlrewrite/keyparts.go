@@ -104,7 +104,7 @@ func (w *rewriter) template(op string, n *pg_query.Node) *Keys {
 		return nil
 	}
 
-	r := templateReader{rewriter: w, sessions: !w.drifts() && !w.traits.uncommon}
+	r := templateReader{rewriter: w, sessions: !w.sessionMayChange() && !w.traits.uncommon}
 	if w.traits.groups && anyNode(n.ProtoReflect(), isColumn) {
 		r.sessions = false
 	}
@@ -133,15 +133,15 @@ func (w *rewriter) template(op string, n *pg_query.Node) *Keys {
 
 // mayRestrict reports whether expressions may select the keys for the statement.
 func (w *rewriter) mayRestrict() bool {
-	return !w.calls() && !w.plans() && len(w.targets) <= maxRestricted && w.faithful(0, len(w.text)) &&
+	return !w.isCall() && !w.onlyPlans() && len(w.targets) <= maxRestricted && w.drawsNoNotice(0, len(w.text)) &&
 		!w.traitsOf().rollsUp
 }
 
-// drifts reports whether the state of the session may change before the current call: between the rows of a cursor, in
-// the arguments of an EXECUTE, or in a trigger before RETURNING.
-func (w *rewriter) drifts() bool {
+// sessionMayChange reports whether the state of the session may change before the current call: between the rows
+// of a cursor, in the arguments of an EXECUTE, or in a trigger before RETURNING.
+func (w *rewriter) sessionMayChange() bool {
 	returned := slices.ContainsFunc(w.current.ancestors, func(a ancestor) bool { return a.field == "returning_list" })
-	return w.declares != "" || w.prepares != "" || w.keeps || returned
+	return w.declares != "" || w.prepares != "" || w.storesRows || returned
 }
 
 // whole reports whether a condition is a template without an unknown rest. k may be nil.
@@ -263,14 +263,14 @@ func (r *templateReader) term(n *pg_query.Node) (t Term, ok bool) {
 	case c.GetFval() != nil: // an integer beyond int4, or another number
 		return Term{Arg: Arg{Value: c.GetFval().Fval}, Cast: oidInt8}, true
 	case value != "":
-		return r.fix(n, n.GetSqlvalueFunction().Location, value+sqlText, "::pg_catalog.name")
+		return r.pin(n, n.GetSqlvalueFunction().Location, value+sqlText, "::pg_catalog.name")
 	case name == "current_setting": // other settings than those of applications may need privileges
 		setting := args[0].GetAConst().GetSval().GetSval()
 		if !applicationSetting.MatchString(setting) || len(args) > 2 ||
 			(len(args) == 2 && args[1].GetAConst().GetBoolval() == nil) {
 			return t, false
 		}
-		return r.fix(n, n.GetFuncCall().Location, "pg_catalog.current_setting("+Quote(&setting)+", true)", "")
+		return r.pin(n, n.GetFuncCall().Location, "pg_catalog.current_setting("+Quote(&setting)+", true)", "")
 	case concatenation(n) != nil:
 		r.Functions = append(r.Functions, "||")
 		name = "textcat"
@@ -388,15 +388,15 @@ func (w *rewriter) traitsOf() *traits {
 	return w.traits
 }
 
-// fix returns the term for an expression that depends on the state of the session, and makes the statement use the
+// pin returns the term for an expression that depends on the state of the session, and makes the statement use the
 // proxy's result for it. A stable expression may be evaluated once for a statement. Otherwise a view or a trigger could
 // change it, and the statement would look for a key that it has not received.
-func (r *templateReader) fix(n *pg_query.Node, location int32, sql, cast string) (t Term, ok bool) {
-	if r.sessions && !r.fixed[n] {
-		if r.fixed == nil {
-			r.fixed = map[*pg_query.Node]bool{}
+func (r *templateReader) pin(n *pg_query.Node, location int32, sql, cast string) (t Term, ok bool) {
+	if r.sessions && !r.pinned[n] {
+		if r.pinned == nil {
+			r.pinned = map[*pg_query.Node]bool{}
 		}
-		r.fixed[n] = true
+		r.pinned[n] = true
 
 		first := r.tokens.at(int(location))
 		at, end := int(r.tokens[first].start), int(r.tokens[first].end)

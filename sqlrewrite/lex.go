@@ -43,8 +43,8 @@ type lexer struct {
 	// clean is the text for the parser, with all offsets unchanged: comments are replaced by spaces, and the contents of
 	// ordinary constants with escapes by x. It is nil if nothing was replaced.
 	clean []byte
-	// skims is set if no parser follows, so that escapes and clean are not needed.
-	skims bool
+	// noParser is set if no parser follows, so that escapes and clean are not needed.
+	noParser bool
 }
 
 // quoting determines how the contents of a quoted constant are read.
@@ -172,7 +172,7 @@ func (l *lexer) blockComment() bool {
 
 // replace overwrites a part of the text for the parser.
 func (l *lexer) replace(start, end int, by byte) {
-	if l.skims {
+	if l.noParser {
 		return
 	}
 	if l.clean == nil {
@@ -230,7 +230,7 @@ func (l *lexer) number() {
 		switch c := l.text[l.at]; {
 		case c == '.' && !point && !strings.HasPrefix(l.text[l.at:], ".."):
 			point = true
-		case classes[c] != cDigit && (classes[c] != cIdent || l.skims): // before PostgreSQL 15, a letter begins a word
+		case classes[c] != cDigit && (classes[c] != cIdent || l.noParser): // before PostgreSQL 15, a letter begins a word
 			return
 		}
 	}
@@ -323,7 +323,7 @@ func (l *lexer) quotedString(q quoting) kind {
 			return kBad
 		}
 
-		if !l.skims && (quote || (escaped && q == qPlain)) {
+		if !l.noParser && (quote || (escaped && q == qPlain)) {
 			l.escapes = append(l.escapes, inside)
 		}
 		if escaped && q == qPlain {

@@ -43,7 +43,7 @@ func (an *analyzer) near(t *target) string {
 		if token.kind == kString || token.kind == kNumber {
 			b.WriteByte('?')
 		} else {
-			b.WriteString(cut(an.text[token.start:token.end]))
+			b.WriteString(truncateIdent(an.text[token.start:token.end]))
 		}
 	}
 	return b.String()

@@ -16,7 +16,7 @@ import (
 
 // lateColumns returns Rewrite.Late. All lookups of a statement share one value, so either all are late or none is.
 func (w *rewriter) lateColumns() (columns []int) {
-	sendsRows := !w.explain && !w.keeps && w.declares == ""
+	sendsRows := !w.explain && !w.storesRows && w.declares == ""
 	if !sendsRows || w.literals || len(w.outputs) > 0 || len(w.targets) > maxRestricted {
 		return nil
 	}
@@ -41,7 +41,7 @@ func (w *rewriter) lateColumns() (columns []int) {
 
 // lateColumn returns the index of the output column of a get, if the get can be late.
 func (w *rewriter) lateColumn(t *target) (column int, ok bool) {
-	if !t.direct || anyNode(t.fn.ProtoReflect(), isList) {
+	if !t.isOutput || anyNode(t.fn.ProtoReflect(), isList) {
 		return 0, false
 	}
 

@@ -31,7 +31,7 @@ func (w *rewriter) reachOf(t *target) reach {
 	switch {
 	case hasOneRow:
 		reached = reachCertain
-	case w.keeps: // CREATE TABLE AS … WITH NO DATA plans nothing
+	case w.storesRows: // CREATE TABLE AS … WITH NO DATA plans nothing
 		reached = reachPossible
 	}
 

@@ -8,7 +8,7 @@ import (
 // linear time. A statement that does not control transactions has ControlNeedsBlock. If Split returns false, PostgreSQL
 // rejects the whole string.
 func Split(text string, standardConformingStrings bool, found func(start, end int, c Control)) bool {
-	l := lexer{text: text, backslashes: !standardConformingStrings, skims: true}
+	l := lexer{text: text, backslashes: !standardConformingStrings, noParser: true}
 	var head words // the first tokens of the innermost statement
 	start := 0
 	parentheses := 0
