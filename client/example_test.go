@@ -15,6 +15,7 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer func() { _ = table.Close() }()
+
 	if err := table.Set(context.Background(), []byte("mode"), []byte("dark")); err != nil {
 		log.Fatal(err)
 	}
@@ -29,6 +30,7 @@ func ExampleTable_Add() {
 		log.Fatal(err)
 	}
 	defer func() { _ = table.Close() }()
+
 	for range 3 { // allow two requests an hour
 		requests, err := table.Add(context.Background(), []byte("rate/ann"), 1, time.Hour)
 		if err != nil {
@@ -67,6 +69,7 @@ func ExampleTable_Lock() {
 		log.Fatal(err)
 	}
 	defer func() { _ = table.Close() }()
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	lock, err := table.Lock(ctx, "report")
@@ -74,6 +77,7 @@ func ExampleTable_Lock() {
 		log.Fatal(err)
 	}
 	defer lock.Unlock()
+
 	select {
 	case <-lock.Lost():
 		fmt.Println("stop: another program may hold the lock")

@@ -21,12 +21,15 @@ func TestOldNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	options := shm.Options{Path: filepath.Join(dir, "table"), Socket: filepath.Join(dir, "socket")}
 	w, err := shm.Create(options)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer w.Close()
+
+	// The node answers any request with "undefined function".
 	l, err := net.Listen("unix", options.Socket)
 	if err != nil {
 		t.Fatal(err)
@@ -42,11 +45,13 @@ func TestOldNode(t *testing.T) {
 		_, _ = c.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(response))), response...))
 		_, _ = io.Copy(io.Discard, c)
 	}()
+
 	table, err := client.Open(options.Path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = table.Close() }()
+
 	_, err = table.Add(t.Context(), []byte("k"), 1, 0)
 	var e *client.Error
 	if !errors.As(err, &e) || e.State != "42883" || e.Hint != "Upgrade the node." {

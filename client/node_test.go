@@ -34,6 +34,7 @@ var segmentPath = sync.OnceValue(func() string {
 		_ = node.Wait()
 		_ = os.RemoveAll(dir)
 	}
+
 	must(bufio.NewReader(out).ReadString('\n'))
 	return must(filepath.Glob(dir + "/*/table"))[0]
 })

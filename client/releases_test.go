@@ -18,6 +18,7 @@ func TestReleases(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer w.Close()
+
 	for i, key := range []string{"b", "a", "c"} {
 		if err := w.Put(uint64(i+1), []byte(key), []byte("value "+key), shm.Note{Changed: 5, Token: uint64(i)}); err != nil {
 			t.Fatal(err)
@@ -25,12 +26,14 @@ func TestReleases(t *testing.T) {
 	}
 	w.Commit(3)
 	w.Heartbeat(time.Unix(1, 0))
+
 	programs := t.TempDir()
 	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", programs, "./testdata/release1.0",
 		"./testdata/release1.1").CombinedOutput()
 	if err != nil {
 		t.Fatalf("a program of an earlier release no longer compiles: %v\n%s", err, out)
 	}
+
 	for name, want := range map[string]string{
 		"release1.0": `value b true 7 3
 [3 3 3 24] -1 true 1 true

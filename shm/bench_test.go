@@ -94,6 +94,7 @@ func BenchmarkGetMiss(b *testing.B) {
 func BenchmarkGetParallelWithWriter(b *testing.B) {
 	w, keys := filled(b, benchKeys)
 	r := open(b, w.o.Path)
+
 	value := make([]byte, 100)
 	var stop atomic.Bool
 	done := make(chan uint64)
@@ -109,6 +110,7 @@ func BenchmarkGetParallelWithWriter(b *testing.B) {
 		}
 		done <- index
 	}()
+
 	b.ReportAllocs()
 	b.ResetTimer()
 	b.RunParallel(func(pb *testing.PB) {
@@ -122,6 +124,7 @@ func BenchmarkGetParallelWithWriter(b *testing.B) {
 			}
 		}
 	})
+
 	b.StopTimer()
 	stop.Store(true)
 	sets := <-done

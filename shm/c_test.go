@@ -33,6 +33,7 @@ func compileC(t *testing.T, flags ...string) string {
 			t.Fatal(err)
 		}
 	}
+
 	program := filepath.Join(t.TempDir(), "creader")
 	args := append([]string{"-std=c11", "-O2", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-I../capi", "-o", program},
 		flags...)
@@ -64,12 +65,14 @@ func expectedDump(path string) string {
 		return err.Error()
 	}
 	defer r.Close()
+
 	m := r.m.Load()
 	// A C string ends at the first zero.
 	text := func(off uint64) []byte {
 		b, _, _ := bytes.Cut(m.data[off:], []byte{0})
 		return b
 	}
+
 	var b strings.Builder
 	fmt.Fprintf(&b, "revision %d\n", m.hdr.revision.Load())
 	applied := m.hdr.applied.Load()
@@ -147,6 +150,7 @@ func checkBankInC(t *testing.T, flags ...string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), *bankTime+5*time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, program, "bank", w.o.Path, fmt.Sprint(360+int(bankTime.Seconds())))
@@ -156,6 +160,7 @@ func checkBankInC(t *testing.T, flags ...string) {
 		t.Fatal(err)
 	}
 	poll.Until(t, "the C reader has started", func() bool { return out.String() != "" })
+
 	if err := b.work(5000); err != nil {
 		t.Error(err)
 	}
@@ -188,10 +193,12 @@ func (b *lockedBuffer) String() string {
 func TestCDamagedSegments(t *testing.T) {
 	need.CI(t)
 	program := compileC(t, "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
+
 	segments := readCorpus(t)
 	if len(segments) < 10 {
 		t.Errorf("only %d segments in the corpus", len(segments))
 	}
+
 	rng := rand.New(rand.NewPCG(5, 6))
 	for i := range 1500 {
 		data := damaged(golden(t), rng)
@@ -200,6 +207,7 @@ func TestCDamagedSegments(t *testing.T) {
 		}
 		segments = append(segments, data)
 	}
+
 	dir, args := t.TempDir(), []string{"dump"}
 	var want strings.Builder
 	for i, data := range segments {
@@ -210,6 +218,7 @@ func TestCDamagedSegments(t *testing.T) {
 		args = append(args, path)
 		fmt.Fprintln(&want, expectedDump(path))
 	}
+
 	got, expected := strings.Split(runC(t, program, args...), "\n"), strings.Split(want.String(), "\n")
 	for i := range min(len(got), len(expected)) {
 		if !strings.EqualFold(got[i], expected[i]) { // strerror and Go differ in capitalization
@@ -219,6 +228,7 @@ func TestCDamagedSegments(t *testing.T) {
 	if len(got) != len(expected) {
 		t.Errorf("C prints %d lines, Go %d", len(got), len(expected))
 	}
+
 	for _, sign := range []string{"revision", "open:"} {
 		if !strings.Contains(want.String(), sign) {
 			t.Errorf("no segment shows %q", sign)

@@ -106,9 +106,11 @@ func (b *bank) transfer() error {
 		b.amount[to] += move
 		touched[from], touched[to] = true, true
 	}
+
 	if b.rng.IntN(200) == 0 {
 		return b.replace()
 	}
+
 	for i := range touched {
 		var err error
 		if b.amount[i] == 0 {
@@ -155,6 +157,7 @@ func checkBank(r *Reader, least uint64) (uint64, error) {
 	if _, err := parseBalance(dst); ok && err != nil {
 		return 0, err
 	}
+
 	p, err := r.Picture()
 	if err != nil {
 		return 0, err
@@ -165,6 +168,7 @@ func checkBank(r *Reader, least uint64) (uint64, error) {
 	if err := checkBankPicture(p); err != nil {
 		return 0, err
 	}
+
 	if h := r.Header(); h.Applied < p.Index() || h.Applied == p.Index() && h.StateHash != p.StateHash() {
 		return 0, fmt.Errorf("header %+v after index %d, hash %x", h, p.Index(), p.StateHash())
 	}
@@ -182,6 +186,7 @@ func checkBankPicture(p *Picture) error {
 		n++
 		content[string(k)] = string(v)
 	}
+
 	if hash, size := stateHash(content); hash != p.StateHash() || size != p.Bytes() || n != p.Len() {
 		return fmt.Errorf("index %d: %d keys, %d bytes, hash %x; the picture returns %d, %d, %x",
 			p.Index(), n, size, hash, p.Len(), p.Bytes(), p.StateHash())
@@ -200,6 +205,7 @@ func TestReadersSeeOneIndex(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var wg sync.WaitGroup
 		stop := make(chan struct{})
 		for range 3 {
@@ -228,6 +234,7 @@ func TestReadersSeeOneIndex(t *testing.T) {
 				}
 			})
 		}
+
 		if err := b.work(4000); err != nil {
 			t.Fatal(err)
 		}
@@ -260,6 +267,7 @@ func TestCommitIsVisible(t *testing.T) {
 				}
 			})
 		}
+
 		for index := range uint64(10_000) {
 			mustSet(t, w, index+1, "key", fmt.Sprint(index+1))
 			w.Commit(index + 1)
@@ -280,6 +288,7 @@ func TestCloseWhileReading(t *testing.T) {
 		mustSet(t, w, 1, "key", "value")
 		w.Commit(1)
 		r := open(t, w.o.Path)
+
 		var wg sync.WaitGroup
 		for range 2 {
 			wg.Go(func() {
@@ -299,6 +308,7 @@ func TestCloseWhileReading(t *testing.T) {
 				}
 			})
 		}
+
 		p, err := r.Picture()
 		if err != nil {
 			t.Fatal(err)

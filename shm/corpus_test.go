@@ -69,6 +69,7 @@ func corpusSegment(t *testing.T, damage func(*mapping, *uint64, *record)) []byte
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, set := range []struct {
 		index      uint64
 		key, value string
@@ -83,6 +84,7 @@ func corpusSegment(t *testing.T, damage func(*mapping, *uint64, *record)) []byte
 		table.commit(set.index - 1)
 	}
 	table.commit(2)
+
 	m := table.m
 	i, off, _, _ := m.find([]byte("key"))
 	slot := m.slots[i].Load()

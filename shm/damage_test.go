@@ -32,12 +32,14 @@ func exercise(t testing.TB, data []byte) error {
 	if err != nil {
 		return err
 	}
+
 	r := new(Reader)
 	r.m.Store(m)
 	for _, key := range []string{"", "key", "gone", "app/config/3", "ключ", "no such key"} {
 		r.Get(nil, []byte(key))
 	}
 	r.Header()
+
 	p, err := r.Picture()
 	if err != nil {
 		if !errors.Is(err, ErrCorrupt) {
@@ -48,6 +50,7 @@ func exercise(t testing.TB, data []byte) error {
 	if p.Len() < 0 || p.Len() > len(m.slots) {
 		t.Errorf("Len is %d with %d slots", p.Len(), len(m.slots))
 	}
+
 	n := 0
 	for k := range p.All() {
 		p.Get(k)
@@ -100,6 +103,7 @@ func TestDamagedHeader(t *testing.T) {
 			t.Errorf("%s: %v, want %v", c.name, err, c.want)
 		}
 	}
+
 	data := golden(t)
 	binary.LittleEndian.PutUint64(data[72:], 1000) // an applied index without counters
 	path := filepath.Join(t.TempDir(), "table")
@@ -178,6 +182,7 @@ func TestCycles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	first := m.arena
 	r := m.record(first)
 	r.index = 1000 // never visible, so that readers look for its predecessor
@@ -187,6 +192,7 @@ func TestCycles(t *testing.T) {
 			t.Errorf("prev %d leads to %d", prev, off)
 		}
 	}
+
 	for i := range m.slots {
 		m.slots[i].Store(^uint64(0))
 	}

@@ -40,6 +40,7 @@ func TestPermissions(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer w.Close()
+
 			for _, generation := range []uint64{1, 3} {
 				for w.Stats().Generation < generation {
 					mustSet(t, w, 1, "key", "value")
@@ -73,6 +74,7 @@ func TestGroup(t *testing.T) {
 		if err := w.Publish(); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, path := range []string{o.Path, filepath.Dir(o.Path)} {
 			info, err := os.Stat(path)
 			if err != nil {
@@ -132,6 +134,7 @@ func TestCreateExisting(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer old.Close()
+
 			w, err := Create(Options{Path: path})
 			if !errors.Is(err, c.want) {
 				t.Fatalf("%v, want %v", err, c.want)
@@ -142,6 +145,7 @@ func TestCreateExisting(t *testing.T) {
 				}
 				return
 			}
+
 			defer w.Close()
 			if got, _ := os.ReadFile(path); c.generation > 1 && !bytes.Equal(got, c.content) {
 				t.Error("the file was changed before it was replaced")
@@ -152,6 +156,7 @@ func TestCreateExisting(t *testing.T) {
 			if g := w.Stats().Generation; g != c.generation {
 				t.Errorf("generation %d, want %d", g, c.generation)
 			}
+
 			var flag [8]byte
 			if c.generation > 1 {
 				if _, err := old.ReadAt(flag[:], 64); err != nil || flag[0] != 1 {
@@ -184,11 +189,13 @@ func TestGenerationsAreUnmapped(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i := uint64(2); w.Stats().Generation < 50; i++ {
 		mustSet(t, w, i, "key", fmt.Sprint(i))
 		w.Commit(i)
 		r.Get(nil, []byte("key"))
 	}
+
 	unmapped := func(n int) func() bool {
 		return func() bool {
 			runtime.GC()
@@ -200,6 +207,7 @@ func TestGenerationsAreUnmapped(t *testing.T) {
 	if v, ok := p.Get([]byte("key")); !ok || string(v) != "old" {
 		t.Errorf("the picture returns %q", v)
 	}
+
 	key, value, _ := p.Rows(nil)()
 	runtime.KeepAlive(p)
 	p = nil
@@ -207,6 +215,7 @@ func TestGenerationsAreUnmapped(t *testing.T) {
 	if string(key) != "key" || string(value) != "old" {
 		t.Errorf("copies from the picture: %q, %q", key, value)
 	}
+
 	r.Close()
 	poll.Until(t, "one mapping left", unmapped(1))
 	runtime.KeepAlive(w)

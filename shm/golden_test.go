@@ -31,6 +31,7 @@ func writeGolden(t *testing.T) *Writer {
 		mustSet(t, w, 2, fmt.Sprint("app/config/", i), "more than eight slots take")
 	}
 	w.Commit(3)
+
 	mustSet(t, w, 4, "key", "second")
 	mustDelete(t, w, 4, "gone", true)
 	mustSet(t, w, 5, "ключ", "значение")
@@ -39,6 +40,7 @@ func writeGolden(t *testing.T) *Writer {
 	}
 	mustSet(t, w, 5, "zeros", "\x00\x00")
 	w.Commit(5)
+
 	mustSet(t, w, 6, "key", "not committed")
 	w.Heartbeat(time.Unix(1700000000, 0))
 	return w
@@ -58,6 +60,7 @@ func TestGolden(t *testing.T) {
 		t.Fatal(err)
 	}
 	clear(got[unsafe.Offsetof(header{}.writerPID):][:8]) // the only part that varies
+
 	want, err := os.ReadFile(goldenPath())
 	if os.IsNotExist(err) && *update {
 		want, err = got, os.WriteFile(goldenPath(), got, 0o644)
@@ -65,6 +68,7 @@ func TestGolden(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if len(got) != len(want) {
 		t.Fatalf("%d bytes, the golden file has %d", len(got), len(want))
 	}
@@ -89,11 +93,13 @@ func readGolden(t *testing.T, r *Reader, ofEmpty Note) {
 		t.Fatal(err)
 	}
 	want(t, p, 5, goldenContent)
+
 	for e := range p.Entries() {
 		if want := map[bool]Note{true: ofEmpty}[string(e.Key) == "empty"]; e.Note != want {
 			t.Errorf("%q has the note %+v, want %+v", e.Key, e.Note, want)
 		}
 	}
+
 	h := r.Header()
 	if h.Generation != 2 || h.Slots != 16 || h.WriterPID != 0 || h.Heartbeat.Unix() != 1700000000 {
 		t.Errorf("%+v", h)

@@ -25,12 +25,14 @@ func TestMemory(t *testing.T) {
 		}
 		return err
 	}
+
 	for i := range 300 { // about a hundred generations
 		poll.Until(t, fmt.Sprint("set ", i), func() bool { return set(i%12) == nil })
 	}
 	if room := w.Room(); room != uint64(o.Memory/2) {
 		t.Errorf("Room returns %d", room)
 	}
+
 	old := w.Picture()
 	var err error
 	for i := 0; i < 100 && err == nil; i++ {
@@ -42,6 +44,7 @@ func TestMemory(t *testing.T) {
 	if v, ok := old.Get([]byte("0")); !ok || len(v) != len(value) {
 		t.Error("the old generation is no longer readable")
 	}
+
 	old = nil
 	poll.Until(t, "a set after the old picture was dropped", func() bool { return set(0) == nil })
 	if err := w.Close(); err != nil {

@@ -59,6 +59,7 @@ func checkPicture(t *testing.T, p *Picture, v version) {
 		t.Fatalf("index %d, %d keys, %d bytes, hash %x; want %d, %d, %d, %x",
 			p.Index(), p.Len(), p.Bytes(), p.StateHash(), v.index, len(v.table), size, hash)
 	}
+
 	got := map[string]string{}
 	var order []string
 	for k, value := range p.All() {
@@ -71,6 +72,7 @@ func checkPicture(t *testing.T, p *Picture, v version) {
 	if !slices.IsSorted(order) {
 		t.Fatalf("index %d: not in order: %q", v.index, order)
 	}
+
 	next := p.Rows(nil)
 	for _, want := range order {
 		if k, value, ok := next(); !ok || string(k) != want || string(value) != got[want] {
@@ -80,6 +82,7 @@ func checkPicture(t *testing.T, p *Picture, v version) {
 	if k, _, ok := next(); ok {
 		t.Fatalf("index %d: Rows returns %q after the last row", v.index, k)
 	}
+
 	clear(got)
 	for e := range p.Entries() {
 		got[string(e.Key)] = string(e.Value)
@@ -121,6 +124,7 @@ func randomAgainstModel(t *testing.T, rng *rand.Rand) {
 	}
 	var pictures []held
 	next := uint64(1)
+
 	for range 4000 {
 		key := randomKey(rng)
 		switch what := rng.IntN(1000); {
@@ -164,12 +168,14 @@ func randomAgainstModel(t *testing.T, rng *rand.Rand) {
 		checkLatest(t, w, m, key)
 		checkReaders(t, w, r, m, key)
 	}
+
 	if g := w.Stats().Generation; g < 20 {
 		t.Errorf("only %d generations", g)
 	}
 	for _, h := range pictures {
 		checkPicture(t, h.p, h.v)
 	}
+
 	w.Commit(next)
 	m.commit(next)
 	checkPicture(t, w.Picture(), m.committed())
@@ -304,6 +310,7 @@ func TestLimits(t *testing.T) {
 	if existed, err := w.Delete(1, long); existed || err != nil {
 		t.Errorf("Delete of it: %v, %v", existed, err)
 	}
+
 	// A record that is much larger than the arena, and a value in the generation that the set replaces.
 	if err := w.Set(1, long[1:], make([]byte, 10<<20)); err != nil {
 		t.Fatal(err)
@@ -314,6 +321,7 @@ func TestLimits(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	w.Commit(1)
 	for i := range 5 {
 		if v, ok := w.Reader().Get(nil, fmt.Append(nil, i)); !ok || len(v) != 10<<20 {

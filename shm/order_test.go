@@ -17,12 +17,14 @@ func TestRange(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer w.Close()
+
 	all := func(next func() (key, value []byte, ok bool)) (rows []string) {
 		for key, value, ok := next(); ok; key, value, ok = next() {
 			rows = append(rows, string(key)+"="+string(value))
 		}
 		return rows
 	}
+
 	r := rand.New(rand.NewPCG(1, 2))
 	key := func() string { return fmt.Sprintf("%x", r.IntN(400+int(w.Reader().Header().Applied)*8))[r.IntN(2):] }
 	var readers sync.WaitGroup
@@ -38,6 +40,7 @@ func TestRange(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.Commit(index)
+
 		now, err := w.Reader().Picture()
 		if err != nil {
 			t.Fatal(err)

@@ -131,6 +131,7 @@ func TestKilledWriters(t *testing.T) {
 	rng := rand.New(rand.NewPCG(3, 4))
 	var r *Reader
 	generation := uint64(0)
+
 	for range 15 {
 		c := startChild(t, "bank", path)
 		if r == nil {
@@ -141,6 +142,7 @@ func TestKilledWriters(t *testing.T) {
 			})
 		}
 		poll.Until(t, "the new writer", func() bool { return r.Header().WriterPID == c.Process.Pid })
+
 		last, target := uint64(0), rng.Uint64N(1000)
 		for last <= target {
 			var err error
@@ -149,16 +151,19 @@ func TestKilledWriters(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if h := r.Header(); h.Generation < generation {
 			t.Fatalf("generation %d after %d", h.Generation, generation)
 		} else {
 			generation = h.Generation
 		}
+
 		c.kill()
 		if _, err := checkBank(r, last); err != nil {
 			t.Fatal("after the kill: ", err)
 		}
 	}
+
 	w := create(t, Options{Path: path})
 	if _, ok := r.Get(nil, account(0)); ok || w.Stats().Generation <= generation {
 		t.Errorf("generation %d after %d, not empty", w.Stats().Generation, generation)
@@ -213,6 +218,7 @@ func childHalf(path string) error {
 		}
 	}
 	w.Commit(1)
+
 	for i := range 100 {
 		if err := w.Set(2, fmt.Append(nil, i), []byte("not committed")); err != nil {
 			return err
@@ -233,9 +239,11 @@ func TestKilledBeforeCommit(t *testing.T) {
 	if r.Header().Generation < 2 {
 		t.Fatal("there must be a second generation")
 	}
+
 	if _, err := Create(Options{Path: path}); !errors.Is(err, ErrLocked) {
 		t.Errorf("a second writer: %v", err)
 	}
+
 	c.kill()
 	for _, r := range []*Reader{r, open(t, path)} {
 		p, err := r.Picture()
@@ -244,6 +252,7 @@ func TestKilledBeforeCommit(t *testing.T) {
 		}
 		want(t, p, 1, "0=committed 1=committed 2=committed ")
 	}
+
 	w := create(t, Options{Path: path})
 	if got := get(r, "0"); got != "-" {
 		t.Errorf("in the new writer's segment: %q", got)
@@ -300,12 +309,14 @@ func TestKilledInSwitch(t *testing.T) {
 				t.Fatal(got)
 			}
 			c.Wait()
+
 			r := open(t, path+".old")
 			r.path = path // as if the reader had been open before the switch
 			h := r.Header()
 			if h.Generation != generation || h.Applied == 0 || get(r, "key") != fmt.Sprint(h.Applied) {
 				t.Fatalf("%+v, key is %q", h, get(r, "key"))
 			}
+
 			os.Remove(path + ".old")
 			w := create(t, Options{Path: path})
 			mustSet(t, w, 1, "key", "new")
@@ -327,6 +338,7 @@ func TestFileMoved(t *testing.T) {
 	for w.Stats().Generation < 2 {
 		mustSet(t, w, 2, "key", "2")
 	}
+
 	if err := os.Rename(w.o.Path, w.o.Path+".away"); err != nil {
 		t.Fatal(err)
 	}
@@ -334,6 +346,7 @@ func TestFileMoved(t *testing.T) {
 	if got := get(r, "key"); got != "1" {
 		t.Errorf("without a new file: %q", got)
 	}
+
 	if err := os.Rename(w.o.Path+".away", w.o.Path); err != nil {
 		t.Fatal(err)
 	}
@@ -351,6 +364,7 @@ func TestRemoved(t *testing.T) {
 	mustSet(t, w, 1, "key", "1")
 	w.Commit(1)
 	r := open(t, o.Path)
+
 	for index := uint64(2); index < 5; index++ {
 		if removed, err := w.Removed(); removed || err != nil {
 			t.Errorf("the file exists: %v", err)
@@ -361,6 +375,7 @@ func TestRemoved(t *testing.T) {
 		if removed, err := w.Removed(); !removed || err != nil {
 			t.Errorf("the file was removed: %v", err)
 		}
+
 		if index%2 == 0 {
 			mustSet(t, w, index, "key", fmt.Sprint(index))
 		}
@@ -372,6 +387,7 @@ func TestRemoved(t *testing.T) {
 		if got := get(open(t, o.Path), "key"); got != want {
 			t.Errorf("new reader: %q, want %q", got, want)
 		}
+
 		if _, err := Create(o); !errors.Is(err, ErrLocked) {
 			t.Errorf("another writer: %v", err)
 		}

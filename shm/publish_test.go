@@ -41,6 +41,7 @@ func TestPublish(t *testing.T) {
 	if got := get(w.Reader(), "key"); got != "new 199" {
 		t.Errorf("in the writer's process: %q", got)
 	}
+
 	for range 2 {
 		if err := w.Publish(); err != nil {
 			t.Fatal(err)
@@ -62,11 +63,13 @@ func TestPublishForRoom(t *testing.T) {
 	if err := first.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	path := o.Path
 	o.newMemory = func(generation, size uint64) (memory, error) {
 		mem, err := createFile(nextName(path, generation), path, int64(size), defaultMode, 0)
 		return &limitedMemory{memory: mem, room: &room}, err
 	}
+
 	w, err := Create(o)
 	if err != nil {
 		t.Fatal(err)
@@ -117,6 +120,7 @@ func TestWait(t *testing.T) {
 		}
 		close(woken)
 	}()
+
 	index := uint64(0)
 	for i := range uint64(100) {
 		index++
@@ -131,11 +135,13 @@ func TestWait(t *testing.T) {
 	if _, ok := <-woken; ok || w.Stats().Generation < 3 {
 		t.Errorf("generation %d", w.Stats().Generation)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	time.AfterFunc(10*time.Millisecond, cancel)
 	if err := r.Wait(ctx, 100); !errors.Is(err, context.Canceled) {
 		t.Errorf("%v", err)
 	}
+
 	r.Close()
 	if err := r.Wait(t.Context(), 0); err != ErrClosed {
 		t.Errorf("after Close: %v", err)
@@ -154,6 +160,7 @@ func TestCompact(t *testing.T) {
 			t.Fatalf("%d keys with %d bytes use %d", s.Keys, s.Bytes, s.Used)
 		}
 	}
+
 	for i := range 5000 {
 		set(fmt.Sprint(i), 1000)
 	}
@@ -166,6 +173,7 @@ func TestCompact(t *testing.T) {
 	for i := range 5000 {
 		set(fmt.Sprint(4990+i%10), 1000)
 	}
+
 	if s := w.Stats(); s.Keys != 11 || s.Used > 2*spare {
 		t.Errorf("%+v", s)
 	}

@@ -27,6 +27,7 @@ func TestShortage(t *testing.T) {
 	for index < 24 {
 		nextGeneration()
 	}
+
 	w.Picture().OnShortage(func() { t.Error("a reader was evicted after it had stopped") })()
 	var held [8]atomic.Pointer[Picture]
 	var evicted []int
@@ -41,6 +42,7 @@ func TestShortage(t *testing.T) {
 			t.Fatal("a reader was evicted although there was enough memory")
 		}
 	}
+
 	want := []int{0, 1, 2, 3, 4, 5, 6}
 	if len(evicted) < 4 || len(evicted) > len(want) || !slices.Equal(evicted, want[:len(evicted)]) {
 		t.Fatalf("the readers %v were evicted", evicted)

@@ -80,6 +80,7 @@ func TestNoSpaceInjected(t *testing.T) {
 	if err := checkFull(w, n, err); err != nil {
 		t.Fatal(err)
 	}
+
 	i := 0
 	err = w.Replace(5, 5, 0, 0, nil, func() (Entry, error) {
 		i++
@@ -110,7 +111,9 @@ func TestReplaceRetries(t *testing.T) {
 		left = 2
 		return createFile(nextName(path, generation), path, int64(size), defaultMode, 0)
 	}
+
 	w := create(t, o)
+
 	i, asked := 0, 0
 	err := w.Replace(5, 5, 0, 0, func(err error) bool { asked++; return err == unix.EMFILE }, func() (Entry, error) {
 		i++
@@ -143,9 +146,11 @@ func TestPublishFails(t *testing.T) {
 		}
 		return mem, err
 	}
+
 	w := create(t, o)
 	mustSet(t, w, 1, "key", "value")
 	w.Commit(1)
+
 	stuck = true
 	if err := w.Set(2, []byte("large"), make([]byte, 5000)); err != errStuck {
 		t.Errorf("Set: %v", err)
@@ -158,6 +163,7 @@ func TestPublishFails(t *testing.T) {
 	}
 	onlyFiles(t, path)
 	want(t, w.Picture(), 1, "key=value ")
+
 	stuck = false
 	mustSet(t, w, 2, "large", string(make([]byte, 5000)))
 	w.Commit(2)
@@ -173,10 +179,12 @@ func childTmpfs(path string) error {
 		fmt.Println("cannot mount: ", err)
 		return nil
 	}
+
 	ballast := filepath.Join(dir, "ballast")
 	if err := os.WriteFile(ballast, make([]byte, 3<<20), 0o600); err != nil {
 		return err
 	}
+
 	w, err := Create(Options{Path: path})
 	if err != nil {
 		return err
@@ -185,10 +193,12 @@ func childTmpfs(path string) error {
 	if err := checkFull(w, n, err); err != nil {
 		return err
 	}
+
 	large := func() (Entry, error) { return Entry{Value: make([]byte, 8<<20)}, nil }
 	if err := w.Replace(3, 3, 0, 0, nil, large); !errors.Is(err, unix.ENOSPC) {
 		return fmt.Errorf("Replace: %v", err)
 	}
+
 	if err := os.Remove(ballast); err != nil {
 		return err
 	}
@@ -201,6 +211,7 @@ func childTmpfs(path string) error {
 	if err := overwrite(w); err != nil {
 		return err
 	}
+
 	entries, err := os.ReadDir(dir)
 	if len(entries) != 2 {
 		return fmt.Errorf("files left: %v, %v", entries, err)

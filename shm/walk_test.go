@@ -23,9 +23,11 @@ func TestPictureWalksOnce(t *testing.T) {
 		}
 		return w.Picture()
 	}
+
 	empty, old := w.Picture(), set("old", 1)
 	set("new", 1)
 	_, _, oldest, _ := old.m.find(key)
+
 	for round := range 2 {
 		if set("new", 2*shortWalk).m != old.m {
 			t.Fatal("the writer has begun a new generation")

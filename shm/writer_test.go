@@ -77,6 +77,7 @@ func TestSetCommitGet(t *testing.T) {
 			t.Errorf("in an empty table: %q", got)
 		}
 	}
+
 	mustSet(t, w, 1, "a", "1")
 	mustSet(t, w, 1, "", "empty key")
 	mustSet(t, w, 1, "empty value", "")
@@ -88,6 +89,7 @@ func TestSetCommitGet(t *testing.T) {
 	if v, ok := w.Get([]byte("a")); !ok || string(v.Value) != "1" {
 		t.Errorf("Writer.Get: %q, %v", v.Value, ok)
 	}
+
 	w.Commit(1)
 	mustSet(t, w, 2, "a", "2")
 	for _, r := range []*Reader{open(t, w.o.Path), w.Reader()} {
@@ -112,6 +114,7 @@ func TestPictureStays(t *testing.T) {
 	mustSet(t, w, 1, "c", "1")
 	w.Commit(1)
 	p := w.Picture()
+
 	mustSet(t, w, 2, "a", "2")
 	mustDelete(t, w, 2, "b", true)
 	mustDelete(t, w, 2, "b", false)
@@ -119,6 +122,7 @@ func TestPictureStays(t *testing.T) {
 	w.Commit(2)
 	want(t, p, 1, "a=1 b=1 c=1 ")
 	want(t, w.Picture(), 2, "a=2 c=1 d=2 ")
+
 	for i := range 1000 {
 		mustSet(t, w, 3, fmt.Sprint(i), "3")
 	}
@@ -161,6 +165,7 @@ func TestReplace(t *testing.T) {
 			return Entry{Key: []byte(fmt.Sprint("key", i)), Value: []byte("value"), Revision: uint64(i)}, nil
 		}
 	}
+
 	if err := w.Replace(10, 600, 0, 0, nil, next(broken)); err != broken {
 		t.Fatal(err)
 	}
@@ -170,6 +175,7 @@ func TestReplace(t *testing.T) {
 	if v, _ := w.Get([]byte("old")); string(v.Value) != "2" {
 		t.Errorf("the uncommitted change was lost: %q", v.Value)
 	}
+
 	if err := w.Replace(10, 600, 0, 0, nil, next(io.EOF)); err != nil {
 		t.Fatal(err)
 	}
@@ -179,6 +185,7 @@ func TestReplace(t *testing.T) {
 	if h := r.Header(); h.Keys != 500 || h.Applied != 10 || h.Revision != 600 {
 		t.Errorf("%+v", h)
 	}
+
 	mustSet(t, w, 11, "new", "11")
 	w.Commit(11)
 	if get(r, "new") != "11" {
@@ -218,6 +225,7 @@ func TestLock(t *testing.T) {
 	if _, err := Create(o); !errors.Is(err, ErrLocked) {
 		t.Fatalf("second writer: %v", err)
 	}
+
 	mustSet(t, w, 1, "a", "1")
 	w.Commit(1)
 	r := open(t, o.Path)
@@ -226,6 +234,7 @@ func TestLock(t *testing.T) {
 	if h := r.Header(); h.WriterPID != os.Getpid() || !h.Heartbeat.Equal(now) {
 		t.Errorf("%+v", h)
 	}
+
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}

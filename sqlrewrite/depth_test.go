@@ -137,16 +137,19 @@ func towering(t *testing.T) {
 		_, err := parseTree(context.Background(), &seen)
 		t.Logf("%s: depth %d, %d bytes, %v", name, seen.depth, len(s), err)
 	}
+
 	parsed, randomTowers, rnd := 0, 80, rand.New(rand.NewSource(1))
 	if need.Race {
 		randomTowers = 15
 	}
+
 	for range randomTowers {
 		s, leaf := "select %", "x"
 		mix := make([]string, 1+rnd.Intn(3))
 		for i := range mix {
 			mix[i] = steps[rnd.Intn(len(steps))]
 		}
+
 		for {
 			deeper := strings.Replace(s, "%", mix[rnd.Intn(len(mix))], 1)
 			if len(deeper) > 1<<15 || !scan(strings.Replace(deeper, "%", leaf, 1), standard).ok {
@@ -159,6 +162,7 @@ func towering(t *testing.T) {
 			parsed++
 		}
 	}
+
 	t.Logf("parsed %d of %d random towers", parsed, randomTowers)
 	if parsed < randomTowers/2 {
 		t.Errorf("only %d of %d random towers are SQL", parsed, randomTowers)
@@ -204,16 +208,19 @@ func TestLimits(t *testing.T) {
 		"long strings": repeat("select raftable('a'), '", "((((;;;; union", "'")(1_000_000),
 		"concat":       repeat("select raftable('a') || 'a'", " || 'a'", "")(700),
 	}
+
 	for name, text := range flat {
 		if s := scan(text, standard); depthLimit == maxDepth && !s.ok {
 			t.Errorf("%s is not let through: depth %d, %d tokens", name, s.depth, s.tokens)
 		}
 	}
+
 	for name, text := range towers {
 		if scan(text(1<<17), standard).ok {
 			t.Errorf("%s is let through", name)
 		}
 	}
+
 	for name, text := range map[string]string{
 		"a large constant under many operators": "select " +
 			strings.Repeat("- ", 1000) + "'" + strings.Repeat("a", 16<<20) + "'",
@@ -260,6 +267,7 @@ func FuzzDepth(f *testing.F) {
 			f.Add(c.text)
 		}
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if !utf8.ValidString(text) || strings.Contains(text, "\x00") {
 			return

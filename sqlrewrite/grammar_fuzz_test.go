@@ -38,6 +38,7 @@ func TestGrammar(t *testing.T) {
 	if need.BelowNight() {
 		step = 40
 	}
+
 	for i := 0; i < len(statements); i += step {
 		func() {
 			defer func() {
@@ -51,6 +52,7 @@ func TestGrammar(t *testing.T) {
 			planWithCalls(statements[i], func(n int, _ place) bool { return (n+i)%2 == 0 })
 		}()
 	}
+
 	if planned*step*10 < len(statements) { // most statements are not queries
 		t.Errorf("only %d of %d statements have a plan with calls", planned, len(statements)/step)
 	}
@@ -97,6 +99,7 @@ func planWithCalls(statement string, chosen func(int, place) bool) bool {
 	if err != nil {
 		return false
 	}
+
 	var places []place
 	add := func(at int32, text *regexp.Regexp, with string, table bool) {
 		if at < 0 || int(at) >= len(statement) {
@@ -118,6 +121,7 @@ func planWithCalls(statement string, chosen func(int, place) bool) bool {
 		}
 		return false, false
 	})
+
 	slices.SortFunc(places, func(a, b place) int { return a.at - b.at })
 	var b strings.Builder
 	end := 0

@@ -59,6 +59,7 @@ func TestParse(t *testing.T) {
 	if p, err := Parse(ctx, "SELECT raftable('k')", standard); err != nil || p.Class != ClassLocal {
 		t.Fatalf("%+v, %v", p, err)
 	}
+
 	bigTexts <- struct{}{} // another large query string is being parsed
 	defer func() { <-bigTexts }()
 	ended := make(chan error)

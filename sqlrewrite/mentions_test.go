@@ -60,6 +60,7 @@ func BenchmarkMentions(b *testing.B) {
 	for i := range mixed {
 		mixed[i] = word[rnd.Intn(len(word))]
 	}
+
 	for _, c := range []struct{ name, text string }{
 		{"worst-mixed-letters", string(mixed)},
 		{"short", "SELECT abalance FROM pgbench_accounts WHERE aid = 42"},

@@ -18,6 +18,7 @@ func oracleTexts(t testing.TB) (texts []string) {
 	if err != nil || len(paths) < 20 {
 		t.Fatalf("found %d files of cases: %v", len(paths), err)
 	}
+
 	for _, path := range paths {
 		b, err := os.ReadFile(path)
 		if err != nil {

@@ -82,6 +82,7 @@ func TestOracle(t *testing.T) {
 			if len(p.Statements) != 1 {
 				continue
 			}
+
 			t.Run(filepath.Base(f.path)+"/"+c.title, func(t *testing.T) {
 				set := "on"
 				if !c.options.StandardConformingStrings {
@@ -106,6 +107,7 @@ func TestOracleAtRandom(t *testing.T) {
 	conn, p := oracle(t), newPair(t)
 	p.mistakes = true
 	seen := map[Class]int{}
+
 	for seed := range int64(4000) {
 		c := sqlCase{text: randomStatement(rand.New(rand.NewSource(seed))), options: standard}
 		c.text = inSyntaxOf(majorVersion(t, conn), c.text)
@@ -121,6 +123,7 @@ func TestOracleAtRandom(t *testing.T) {
 			t.Fatalf("seed %d", seed)
 		}
 	}
+
 	t.Log(seen)
 	if seen[ClassLocal] < 300 || seen[ClassRewritten] < 300 || seen[ClassIntercepted] < 50 || seen[ClassNone] > 2000 {
 		t.Errorf("statements are not mixed well: %v", seen)
@@ -135,6 +138,7 @@ func randomStatement(r *rand.Rand) string {
 		s = pick("", "", "", "", "", "", "", "", "", "key => ", "value => ", "timeout_ms := ", "\"key\" => ", "Key=>") + s
 		return s + pick("", "", "", "", "", "::text", "::varchar", "::int", "::text::varchar")
 	}
+
 	call := func() string {
 		var args []string
 		for range []int{0, 1, 1, 1, 2, 2, 2, 3, 3, 4}[r.Intn(10)] {
@@ -145,6 +149,7 @@ func randomStatement(r *rand.Rand) string {
 			"(" + pick("", "", "", "", "", "", "", "", "", "ALL ", "DISTINCT ") + strings.Join(args, ","+blank) + ")" +
 			pick("", "", "", "", "", "", "", "", "", "", "", " OVER ()")
 	}
+
 	var columns []string
 	if r.Intn(2) == 0 {
 		for range 1 + r.Intn(3) {
@@ -152,6 +157,7 @@ func randomStatement(r *rand.Rand) string {
 		}
 		return "SELECT " + strings.Join(columns, ", ")
 	}
+
 	from := pick("raftable()", "raftable()", "raftable('a')", "public.raftable ( )", call()) +
 		pick("", "", " r", " AS r", " r(k)", " r(k, v)", " AS r(value, key)", " r(k, k)", " k", " key",
 			" r(kex, vale)", " r(x, y, z)")
@@ -186,6 +192,7 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	if !ok {
 		return // PostgreSQL runs it
 	}
+
 	if i := slices.Index(types, 0); i >= 0 {
 		_, err := prepare(conn, c.text, c.declared)
 		if got := refusalOf(err); got == nil || got.State != "42P18" ||
@@ -194,6 +201,7 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 		}
 		return
 	}
+
 	d, err := prepare(conn, c.text, c.declared)
 	if err != nil {
 		t.Errorf("%s: %v", c.text, err)
@@ -202,6 +210,7 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	if diff := cmp.Diff(slices.Concat([]uint32{}, d.ParamOIDs), slices.Concat([]uint32{}, types)); diff != "" {
 		t.Errorf("%s: parameter types of PostgreSQL (-) and ours (+) differ:\n%s", c.text, diff)
 	}
+
 	oids := map[Op]uint32{OpGet: 25, OpListRecord: 2249, OpKey: 1043, OpValue: 25}
 	var got, want []string
 	for _, f := range d.Fields {
@@ -217,6 +226,7 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("%s: columns of PostgreSQL (-) and ours (+) differ:\n%s", c.text, diff)
 	}
+
 	if len(types) == 0 {
 		compareRows(t, conn, c, l)
 	}
@@ -226,10 +236,11 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 func compareRows(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	table := map[string]string{"a": "1", "b": "", "A": "x y", "k": "v", "ключ": "(,\"\\"}
 	if slices.ContainsFunc(l.Columns, func(col Column) bool {
-		return col.Op == OpSet && col.Args[0].Null || col.Op == OpLease || col.Op == OpAdd
+		return (col.Op == OpSet && col.Args[0].Null) || col.Op == OpLease || col.Op == OpAdd
 	}) {
 		return // the reference functions do not support a NULL key, and the map has no tokens or sums
 	}
+
 	results, err := conn.Exec(context.Background(), fillSQL(table)).ReadAll()
 	if err == nil {
 		results, err = conn.Exec(context.Background(), c.text).ReadAll()
@@ -238,6 +249,7 @@ func compareRows(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 		t.Errorf("%s: %v", c.text, err)
 		return
 	}
+
 	var want []string
 	for _, row := range results[len(results)-1].Rows {
 		want = append(want, showRow(row))
@@ -245,6 +257,7 @@ func compareRows(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 	if diff := cmp.Diff(want, evaluate(l, table)); diff != "" {
 		t.Errorf("%s: rows of PostgreSQL (-) and ours (+) differ:\n%s", c.text, diff)
 	}
+
 	results, err = conn.Exec(context.Background(), "SELECT key, value FROM harness.rows").ReadAll()
 	if err != nil {
 		t.Fatal(err)
@@ -293,6 +306,7 @@ func evaluate(l *Local, table map[string]string) (rows []string) {
 		}
 		return rows
 	}
+
 	lists := make([][]string, len(l.Columns))
 	before := maps.Clone(table) // within a statement, the result of a get does not change
 	for n := 0; ; n++ {
@@ -332,6 +346,7 @@ func evaluate(l *Local, table map[string]string) (rows []string) {
 			}
 			row = append(row, v)
 		}
+
 		hasLists := slices.ContainsFunc(l.Columns, func(c Column) bool { return c.Op == OpListRecord })
 		if hasLists && !more {
 			return rows

@@ -37,11 +37,13 @@ func TestExecutions(t *testing.T) {
 		"EXECUTE '\xff'": nil,
 		"PREPARE p AS SELECT 1; CREATE TRIGGER x BEFORE INSERT ON t EXECUTE FUNCTION f()": nil,
 	} {
+
 		got := parse(text, standard).Executions
 		if len(got) != len(wants) {
 			t.Errorf("%s: %+v", text, got)
 			continue
 		}
+
 		for i, w := range wants {
 			w.At = len(w.before)
 			if !strings.HasPrefix(text, w.before) {
@@ -68,6 +70,7 @@ func TestWithArguments(t *testing.T) {
 	e := parse(text, standard).Executions[0]
 	prepared := parse("PREPARE p AS SELECT $1::text, raftable('c') || $2", standard).Statements[0].Rewrite
 	r = e.WithArguments(r, prepared, false)
+
 	more := "more"
 	values := []*string{nil, &text, &more}
 	want := " EXECUTE p(" + guarded.open + "NULL::pg_catalog.text" + guarded.end(0) + " || 'é' , " +
@@ -75,6 +78,7 @@ func TestWithArguments(t *testing.T) {
 	if got := r.Literal(text, values); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
+
 	for part, origin := range map[string]int{"|| 'é'": 35, "'more'": 57, "EXEC": 11} {
 		pos := utf8.RuneCountInString(want[:strings.Index(want, part)]) + 1
 		if got, call := r.OriginLiteral(text, values, pos); got != origin || call >= 0 {
@@ -103,7 +107,7 @@ func TestTimeoutOf(t *testing.T) {
 		"2147483647": 2147483647, "": 0, "0": 0, "-1": 0, "x": 0, "1 week": 0, "2147483648": 0, "1us": 0, "s": 0,
 		".": 0, "1 s s": 0, "0x": 0,
 	} {
-		if got, ok := TimeoutOf(value); ok != (want > 0) || ok && got != want {
+		if got, ok := TimeoutOf(value); ok != (want > 0) || (ok && got != want) {
 			t.Errorf("%q: %d, %t", value, got, ok)
 		}
 	}

@@ -32,6 +32,7 @@ func (s *sentences) key() string {
 	if s.Intn(30) == 0 {
 		return s.pick("1", "n", "k::name", "true", "ARRAY['a']", "nope", "t.*", "-n", "max(k)", "x.y", "(raftable()).key")
 	}
+
 	switch s.Intn(16) {
 	case 0, 1, 2, 3:
 		return s.pick("'a'", "'b'", "'ключ'", "$$a$$", "E'\\x61'", "NULL", "'c'::text", "'a'::varchar", "'zz'")
@@ -76,6 +77,7 @@ func (s *sentences) set() string {
 	if s.Intn(20) == 0 {
 		key, value = s.pick("n", key), s.pick("n::bigint", value) // an int4 column would be a time limit
 	}
+
 	switch s.Intn(5) {
 	case 0:
 		return s.name() + "(" + key + ", " + value + ", " + s.pick("n", "5", "'7'", "n::smallint", "NULL", "n + 1") + ")"
@@ -104,6 +106,7 @@ func (s *sentences) expression() string {
 	if s.depth > 3 {
 		return get
 	}
+
 	switch s.Intn(24) {
 	case 0:
 		return get + "::" + s.pick("text", "varchar", "char(2)", "name", "text")
@@ -262,12 +265,14 @@ func TestRewrittenAtRandom(t *testing.T) {
 	p := newPair(t)
 	p.unordered, p.mistakes = true, true
 	seen := map[string]int{}
+
 	for seed := range int64(*sentenceCount) {
 		s := &sentences{Rand: rand.New(rand.NewSource(seed))}
 		c := sqlCase{text: s.statement(), options: standard}
 		if strings.HasPrefix(c.text, "COPY") {
 			c.text += ") TO STDOUT"
 		}
+
 		plan := parse(c.text, c.options)
 		if len(plan.Statements) == 1 {
 			st := plan.Statements[0]
@@ -282,11 +287,13 @@ func TestRewrittenAtRandom(t *testing.T) {
 		} else {
 			seen["none"]++
 		}
+
 		p.compare(t, c, plan)
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
 		}
 	}
+
 	for _, kind := range []string{"rewritten", "rewritten, error", "intercepted", "intercepted, error", "refused"} {
 		if least := *sentenceCount / 50; seen[kind] < least {
 			t.Errorf("%d statements are %s, want at least %d; all counts: %v", seen[kind], kind, least, seen)

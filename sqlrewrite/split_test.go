@@ -21,6 +21,7 @@ func TestSplit(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", text, err)
 		}
+
 		var got, want []Control
 		for _, raw := range tree.Stmts {
 			c := controlOf(raw.Stmt)

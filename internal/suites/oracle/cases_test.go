@@ -28,6 +28,7 @@ var changing = regexp.MustCompile(`(?i)\b(insert|update|delete|merge|create|into
 func TestCases(t *testing.T) {
 	runs := sampled(need.BelowCI(t), 15, 0)
 	w := sharedWorld(t)
+
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
 			continue
@@ -35,6 +36,7 @@ func TestCases(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
+
 		for i, c := range f.casesFor(w.version) {
 			if !runs(i) {
 				continue
@@ -46,6 +48,7 @@ func TestCases(t *testing.T) {
 				}
 			})
 		}
+
 		if *rewrite && w.version == f.written() {
 			if err := f.write(); err != nil {
 				t.Fatal(err)
@@ -74,6 +77,7 @@ func TestCasesInOtherModes(t *testing.T) {
 	need.CI(t)
 	runs := sampled(need.BelowNight(), 5, 1)
 	w := sharedWorld(t)
+
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
 			continue
@@ -81,6 +85,7 @@ func TestCasesInOtherModes(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
+
 		for i, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			_, modes := splitModes(c)
@@ -115,6 +120,7 @@ func TestCasesOnServer(t *testing.T) {
 	if *self || *rewrite {
 		t.Skip("there is no proxy")
 	}
+
 	w := sharedWorld(t)
 	addr, stop, err := serve(proxy.Config{Upstream: w.server.Socket(), Table: w.table, NoShortcut: true})
 	if err != nil {
@@ -123,6 +129,7 @@ func TestCasesOnServer(t *testing.T) {
 	defer stop()
 	defer func(before string) { w.behind.addr = before }(w.behind.addr)
 	w.behind.addr = addr
+
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
 			continue
@@ -130,6 +137,7 @@ func TestCasesOnServer(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatalf("%s: setup: %v", f.name, err)
 		}
+
 		for i, c := range f.casesFor(w.version) {
 			name := f.name + "/" + c.title
 			if !runs(i) || slices.Contains(fastPathOnly, name) {
@@ -196,6 +204,7 @@ func (w *world) runWith(f *caseFile, c *testCase, mode string, normal normalizer
 	if err := both((*side).connect, w.plain, w.behind); err != nil {
 		return nil, err
 	}
+
 	p := &play{w: w, c: c, mode: mode, normal: normal}
 	for _, text := range p.before() {
 		for _, s := range []*side{w.plain, w.behind} {
@@ -204,6 +213,7 @@ func (w *world) runWith(f *caseFile, c *testCase, mode string, normal normalizer
 			}
 		}
 	}
+
 	if mode == modePipeline {
 		p.pipeline()
 	} else {
@@ -211,6 +221,7 @@ func (w *world) runWith(f *caseFile, c *testCase, mode string, normal normalizer
 			p.step(s, f.table)
 		}
 	}
+
 	p.compareTables()
 	if err := w.restore(f.setup, c); err != nil {
 		return nil, errors.Join(p.wrong, err)
@@ -271,10 +282,12 @@ func (p *play) step(s *step, table map[string]string) {
 		p.addError(err)
 		return
 	}
+
 	mode := p.mode
 	if (s.refused || s.ours) && mode != modeSimple {
 		mode = modeText
 	}
+
 	switch {
 	case *self && (s.ours || s.refused):
 		if s.refused {
@@ -304,6 +317,7 @@ func (p *play) step(s *step, table map[string]string) {
 		}
 		return
 	}
+
 	var between func() error
 	if len(p.c.steps) == 1 && mode == modePrepared {
 		between = rendezvous(func() error { return p.w.fill(changed(table), p.c.stall) })
@@ -383,6 +397,7 @@ func (p *play) encode(s *step) (*step, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	e.params = nil
 	for _, v := range s.params {
 		if v != nil {
@@ -415,6 +430,7 @@ func (p *play) compare(want, said []string) {
 	if p.wrong != nil || p.diverged {
 		return // responses after a difference are not comparable
 	}
+
 	if p.normal != nil {
 		want, said = p.normal(want, said)
 	}
@@ -422,6 +438,7 @@ func (p *play) compare(want, said []string) {
 	if slices.Equal(want, said) {
 		return
 	}
+
 	if p.normal != nil && differsByValueError(want, said) {
 		p.w.planned++
 		p.diverged = true
@@ -519,17 +536,20 @@ func (p *play) compareTables() {
 	if *self {
 		return
 	}
+
 	rows := p.w.table.Rows()
 	for i := 0; i+1 < len(p.c.then); i += 2 {
 		key, want := p.c.then[i], p.c.then[i+1]
-		if got, ok := rows[*key]; ok != (want != nil) || ok && got != *want {
+		if got, ok := rows[*key]; ok != (want != nil) || (ok && got != *want) {
 			p.addError(fmt.Errorf("the table has %q for %q", got, *key))
 		}
 	}
+
 	special := func(s *step) bool { return s.ours || s.refused || rollbackWord.MatchString(s.text) }
 	if p.failed || p.wrong != nil || slices.ContainsFunc(p.c.steps, special) {
 		return
 	}
+
 	want, err := p.w.plain.rows()
 	if err != nil {
 		p.addError(err)

@@ -28,6 +28,7 @@ func TestCatalogue(t *testing.T) {
 	if err := w.build(grammarSetup); err != nil {
 		t.Fatal(err)
 	}
+
 	texts := foundTexts(t, w)
 	r := rand.New(rand.NewPCG(1, 2))
 	var all []*variant
@@ -37,6 +38,7 @@ func TestCatalogue(t *testing.T) {
 	if len(texts) < 200 || len(all) < 1500 {
 		t.Fatalf("only %d statements with %d variants", len(texts), len(all))
 	}
+
 	r.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	checked := min(len(all), max(100, *randomCount/15))
 	var differences []error
@@ -60,6 +62,7 @@ func TestCatalogue(t *testing.T) {
 			}
 		}
 	}
+
 	t.Logf("%d of %d variants of %d statements; %d of them do not accept a call", checked, len(all), len(texts), unfit)
 	if unfit*2 > checked {
 		t.Error("most variants do not accept a call")
@@ -98,6 +101,7 @@ func foundTexts(t *testing.T, w *world) (texts []string) {
 			texts = append(texts, strings.TrimSuffix(strings.TrimSpace(row[0]), ";"))
 		}
 	}
+
 	texts = append(texts, psqlTexts(t, w)...)
 	slices.Sort(texts)
 	return slices.Compact(texts)
@@ -136,6 +140,7 @@ func psqlTexts(t *testing.T, w *world) (texts []string) {
 	} {
 		args = append(args, "-c", command)
 	}
+
 	cmd, err := pgtest.Psql(ctx, strings.Replace(w.server.URL(), "/postgres?", "/plain?", 1), args...)
 	if err != nil {
 		t.Fatal(err)
@@ -143,6 +148,7 @@ func psqlTexts(t *testing.T, w *world) (texts []string) {
 	var out bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &out
 	err = cmd.Run() // fails if a command finds nothing, which does not matter
+
 	for _, m := range psqlQuery.FindAllStringSubmatch(out.String(), -1) {
 		if !hasOwnOID(m[1]) {
 			texts = append(texts, m[1])
@@ -199,6 +205,7 @@ func variantsOf(text string) (list []*variant) {
 			table[keys[c.value]] = c.value
 		}
 	}
+
 	put := func(which func(int) bool) {
 		var b strings.Builder
 		end := 0
@@ -211,6 +218,7 @@ func variantsOf(text string) (list []*variant) {
 		b.WriteString(text[end:])
 		list = append(list, &variant{original: text, text: b.String(), table: table, params: parameterSign.MatchString(text)})
 	}
+
 	for i := range constants {
 		put(func(j int) bool { return i == j })
 	}
@@ -239,6 +247,7 @@ func (w *world) compareVariant(v *variant, mode string) (fit bool, diff string, 
 	if err := both((*side).connect, w.plain, w.behind); err != nil {
 		return false, "", err
 	}
+
 	run := func(s *side, text string) (shape, rows []string) {
 		st := &step{text: text}
 		if v.params {
@@ -257,6 +266,7 @@ func (w *world) compareVariant(v *variant, mode string) (fit bool, diff string, 
 		slices.Sort(rows)
 		return shape, rows
 	}
+
 	changes := changingView.MatchString(v.original) || mode == modeLimited
 	wantShape, rows := run(w.plain, v.text)
 	_, originalRows := run(w.plain, v.original)

@@ -27,7 +27,7 @@ func (f *caseFile) written() int { return max(f.since, 15) }
 // casesFor returns the cases that apply to a version of PostgreSQL.
 func (f *caseFile) casesFor(version int) []*testCase {
 	return slices.DeleteFunc(slices.Clone(f.cases), func(c *testCase) bool {
-		return version < c.since || c.until != 0 && version > c.until
+		return version < c.since || (c.until != 0 && version > c.until)
 	})
 }
 
@@ -81,10 +81,12 @@ func readCaseFile(path string) (*caseFile, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f := &caseFile{path: path, name: strings.TrimSuffix(filepath.Base(path), ".txt"), table: map[string]string{}}
 	titles := map[string]bool{}
 	sections := strings.Split("\n"+string(b), "\n== ")
 	f.head = strings.TrimLeft(sections[0], "\n")
+
 	for _, section := range sections[1:] {
 		title, body, _ := strings.Cut(section, "\n")
 		switch {
@@ -153,6 +155,7 @@ func (c *testCase) read(body string) error {
 			s.text += line
 		}
 	}
+
 	if len(c.steps) == 0 {
 		return fmt.Errorf("no statement")
 	}

@@ -108,10 +108,12 @@ func (g *grammar) computed() string {
 		}
 		return g.pick("'p/'", "'a'", "'b'", "''", "'/'")
 	}
+
 	first, second := g.pick("'p/'", "'p/'", "'p/'::text", "''", ""), term()
 	if first == "" {
 		first = term()
 	}
+
 	switch g.r.IntN(6) {
 	case 0:
 		return "concat(" + first + ", " + second + ")"
@@ -165,6 +167,7 @@ func (g *grammar) text(depth int) string {
 		}
 		return g.get(0)
 	}
+
 	d := depth - 1
 	switch g.r.IntN(14) {
 	case 0:
@@ -217,6 +220,7 @@ func (g *grammar) int(depth int) string {
 		}
 		return g.pick("0", "1", "2", "7")
 	}
+
 	switch g.r.IntN(6) {
 	case 0:
 		return "length(" + g.text(depth-1) + ")"
@@ -343,6 +347,7 @@ func (g *grammar) source(depth int) string {
 			g.ints = append(g.ints, a+"."+c)
 		}
 	}
+
 	switch g.r.IntN(14) {
 	case 0, 1, 2:
 		see([]string{"k", "name", "flag"}, []string{"id", "n"})
@@ -422,6 +427,7 @@ func (g *grammar) query(depth int) (text string, ordered bool) {
 	if depth > 0 && g.oneIn(4) {
 		return g.shape(depth - 1)
 	}
+
 	var with string
 	if depth > 0 && g.oneIn(5) {
 		with = "WITH q AS " + g.pick("", "MATERIALIZED ", "NOT MATERIALIZED ") + "(SELECT " + g.text(depth-1) + " AS c" + ") "
@@ -430,6 +436,7 @@ func (g *grammar) query(depth int) (text string, ordered bool) {
 		text, ordered = g.union(depth)
 		return with + text, ordered
 	}
+
 	from := g.from(depth)
 	if with != "" && from != "" {
 		from += ", q"
@@ -439,6 +446,7 @@ func (g *grammar) query(depth int) (text string, ordered bool) {
 		text, ordered = g.grouped(depth, from)
 		return with + text, ordered
 	}
+
 	n := 1 + g.r.IntN(3)
 	var columns []string
 	for range n {
@@ -477,10 +485,12 @@ func (g *grammar) grouped(depth int, from string) (text string, ordered bool) {
 	if g.oneIn(3) {
 		text += " WHERE " + g.bool(depth-1)
 	}
+
 	text += " GROUP BY " + g.pick(by, by, "1")
 	if g.oneIn(3) {
 		text += " HAVING length(max(" + g.text(0) + ")) >= " + g.pick("1", "raftable('n')::int")
 	}
+
 	order, ordered := g.order(3)
 	return text + order, ordered
 }
@@ -506,6 +516,7 @@ func (g *grammar) set(columns bool) string {
 		value = g.pick(g.constant(), g.pick(g.texts...), g.pick(g.texts...)+" || 'x'",
 			"upper("+g.pick(g.texts...)+")", "NULL", "id::text")
 	}
+
 	switch g.r.IntN(7) {
 	case 5:
 		return g.function("_expiring") + "(" + key + ", " + value + ", " + g.ttl() + g.pick("", ", 1000") + ")"
@@ -536,6 +547,7 @@ func (g *grammar) conditional(columns bool) string {
 		return g.pick("'{}'", `'{"c/1": null}'`, `'{"c/1": "x", "c/2": ""}'::jsonb`,
 			"jsonb_build_object('c/"+end+", ("+text()+")::text)")
 	}
+
 	var call string
 	switch g.r.IntN(10) {
 	case 9:
@@ -562,6 +574,7 @@ func (g *grammar) conditional(columns bool) string {
 		call = g.function("_lease") + "('l/" + end + ", " + text() + ", token => " +
 			g.pick("1", "2", "'3'", "4::bigint", "5::smallint") + ")"
 	}
+
 	switch g.r.IntN(8) {
 	case 0:
 		return call + "::text"
@@ -613,6 +626,7 @@ func (g *grammar) write() string {
 		return g.pick("UPDATE t SET flag = raftable('f')", "DELETE FROM t") + g.where() + " RETURNING " +
 			g.pick(set, "id, "+set, set+", raftable('a'), flag")
 	}
+
 	g.texts, g.ints = nil, nil
 	returning := func(columns ...string) string {
 		g.texts, g.ints = columns, []string{"id"}
@@ -626,6 +640,7 @@ func (g *grammar) write() string {
 		}
 		return ""
 	}
+
 	switch g.r.IntN(5) {
 	case 0:
 		return "INSERT INTO w VALUES (" + g.int(1) + ", " + g.text(1) + ")" + returning("v")
@@ -643,6 +658,7 @@ func (g *grammar) write() string {
 		g.texts, g.ints = []string{"k", "name", "flag"}, []string{"id", "n"}
 		return "DELETE FROM t WHERE " + g.bool(2) + returning("k", "flag")
 	}
+
 	s := "INSERT INTO t (id, k) VALUES (1, " +
 		g.text(1) + ") ON CONFLICT (id) DO UPDATE SET k = excluded.k || " + g.text(1)
 	return s + returning("k", "flag")
@@ -692,6 +708,7 @@ func (g *grammar) conversation() (steps []string, ordered bool) {
 	case 13:
 		return g.rareKeys(), false
 	}
+
 	g.noParams, g.prepared = kind == 6, kind == 7 || kind == 8
 	query, ordered := g.query(g.r.IntN(4))
 	switch kind {

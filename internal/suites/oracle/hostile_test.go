@@ -34,6 +34,7 @@ func TestHostileSchema(t *testing.T) {
 	need.CI(t)
 	w := sharedWorld(t)
 	w.makeHostile(t)
+
 	cases, used := 0, 0
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
@@ -42,6 +43,7 @@ func TestHostileSchema(t *testing.T) {
 		if err := w.build(f.setup); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, c := range f.casesFor(w.version) {
 			mode := modesOf(c)[0]
 			if cases%2 == 1 { // the proxy's SQL has parameters in this mode, and constants in the others
@@ -60,6 +62,7 @@ func TestHostileSchema(t *testing.T) {
 			}
 		}
 	}
+
 	t.Logf("%d of %d runs used something of the hostile schema", used, cases)
 	if used < cases/10 {
 		t.Error("the hostile schema is not first in the search path")
@@ -92,6 +95,7 @@ func (w *world) runHostile(f *caseFile, c *testCase, mode string) (plain, behind
 	if err := both((*side).connect, w.plain, w.behind); err != nil {
 		return nil, nil, err
 	}
+
 	p := &play{w: w, c: c, mode: mode}
 	run := func(talk func(*conn) []string) {
 		a, b := w.onBoth(talk)
@@ -100,6 +104,7 @@ func (w *world) runHostile(f *caseFile, c *testCase, mode string) (plain, behind
 		}
 		plain, behind = append(plain, hostileNames(a)...), append(behind, hostileNames(b)...)
 	}
+
 	for _, text := range append(p.before(), hostilePath) {
 		run(func(c *conn) []string { return c.query(text) })
 	}

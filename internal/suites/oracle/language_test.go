@@ -20,6 +20,7 @@ const language = "de_DE.UTF-8"
 // TestLanguage runs the cases with errors or notices on a server that translates its messages.
 func TestLanguage(t *testing.T) {
 	need.CI(t)
+
 	// For messages only the name of a locale matters, not its contents, so any other locale can be used under
 	// this name.
 	const source = "/usr/lib/locale/C.utf8"
@@ -34,11 +35,13 @@ func TestLanguage(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("LOCPATH", places)
+
 	w, err := newWorld()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer w.end()
+
 	for _, s := range []*side{w.plain, w.behind} {
 		if _, err := s.ask("ALTER DATABASE " + s.database + " SET lc_messages = '" + language + "'"); err != nil {
 			t.Fatal(err)
@@ -48,9 +51,11 @@ func TestLanguage(t *testing.T) {
 	if !strings.Contains(err.Error(), "Division durch Null") {
 		need.Installed(t, fmt.Errorf("PostgreSQL has no messages for %s: %w", language, err))
 	}
+
 	says := func(s *step) bool {
 		return !s.ours && slices.ContainsFunc(s.want, func(line string) bool { return line[0] == 'E' || line[0] == 'N' })
 	}
+
 	for _, f := range readCaseFiles(t) {
 		if w.version < f.since {
 			continue

@@ -81,6 +81,7 @@ func TestPlans(t *testing.T) {
 	if err := w.behind.connect(); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range plans {
 		constant := callOfKey.ReplaceAllStringFunc(c.text, func(call string) string {
 			return literal(plansTable[callOfKey.FindStringSubmatch(call)[1]]) + "::text" // the type of a get
@@ -89,6 +90,7 @@ func TestPlans(t *testing.T) {
 		if !strings.Contains(want, c.uses) || c.not != "" && strings.Contains(want, c.not) {
 			t.Errorf("%s: the plan with constants is not as expected:\n%s", c.text, want)
 		}
+
 		for _, mode := range []string{modeSimple, modeText, modePrepared} {
 			if diff := cmp.Diff(want, w.behind.planOf(c.text, mode)); diff != "" {
 				t.Errorf("%s, %s: the plans differ (-constants +calls):\n%s", c.text, mode, diff)
@@ -124,6 +126,7 @@ func TestPlansHideTheTable(t *testing.T) {
 	if err := w.behind.connect(); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, text := range []string{
 		`EXPLAIN SELECT * FROM t WHERE flag = raftable(k)`,
 		`EXPLAIN SELECT * FROM t WHERE flag = raftable('a' || '')`,

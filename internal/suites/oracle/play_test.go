@@ -28,6 +28,7 @@ func modesOf(c *testCase) []string {
 	if slices.ContainsFunc(c.steps, func(s *step) bool { return s.plan }) {
 		counted = 0 // the number of rows of a query plan may differ
 	}
+
 	switch {
 	case c.modes != nil:
 		return c.modes
@@ -85,6 +86,7 @@ func (w *conn) sendBind(portal, name string, s *step, mode string) {
 	parts := []any{portal, name}
 	var formats, params []any
 	anyBinary := false
+
 	for i, p := range s.params {
 		format, value := int16(0), []byte(nil)
 		if p != nil {
@@ -97,6 +99,7 @@ func (w *conn) sendBind(portal, name string, s *step, mode string) {
 				format, value = 1, b
 			}
 		}
+
 		anyBinary = anyBinary || format == 1
 		formats = append(formats, format)
 		if p == nil {
@@ -105,11 +108,13 @@ func (w *conn) sendBind(portal, name string, s *step, mode string) {
 			params = append(params, int32(len(value)), value)
 		}
 	}
+
 	if !anyBinary {
 		formats = nil
 	}
 	parts = append(append(parts, int16(len(formats))), formats...)
 	parts = append(append(parts, int16(len(s.params))), params...)
+
 	if mode == modeBinary {
 		parts = append(parts, int16(1), int16(1))
 	} else {
@@ -141,6 +146,7 @@ func (w *conn) playStep(s *step, mode string, between func() error) (said []stri
 	if s.plan && mode == modeLimited {
 		mode = modeText // the number of rows of a query plan does not matter
 	}
+
 	switch mode {
 	case modeSimple:
 		said = w.query(s.text)
@@ -159,6 +165,7 @@ func (w *conn) playStep(s *step, mode string, between func() error) (said []stri
 	default:
 		panic("no such mode: " + mode)
 	}
+
 	if s.plan {
 		said = withoutRows(said)
 	}
@@ -170,6 +177,7 @@ func (w *conn) playPrepared(s *step, between func() error) (said []string) {
 	w.message('D', byte('S'), "s")
 	w.message('S')
 	said = w.until('Z')
+
 	for n := range 2 {
 		if n == 1 {
 			if between == nil {
@@ -184,6 +192,7 @@ func (w *conn) playPrepared(s *step, between func() error) (said []string) {
 		w.message('S')
 		said = append(said, w.until('Z')...)
 	}
+
 	w.message('C', byte('S'), "s")
 	w.message('S')
 	return append(said, w.until('Z')...)

@@ -34,10 +34,12 @@ func TestRandom(t *testing.T) {
 		n = min(n, 300)
 	}
 	t.Logf("-oracle.seed %d", seed)
+
 	w := sharedWorld(t)
 	if err := w.build(grammarSetup); err != nil {
 		t.Fatal(err)
 	}
+
 	f := &caseFile{setup: grammarSetup, table: grammarTable}
 	codes := map[string]int{}
 	var differences []error
@@ -61,6 +63,7 @@ func TestRandom(t *testing.T) {
 			}
 		}
 	}
+
 	t.Logf("results of the oracle: %v; %d responses differ by an error in a value that the other side did not evaluate",
 		codes, w.planned)
 	if w.planned*200 > n+1000 {
@@ -78,6 +81,7 @@ func randomCase(r *rand.Rand) (c *testCase, mode string, ordered bool) {
 	g := &grammar{r: r}
 	texts, ordered := g.conversation()
 	c = &testCase{rebuild: strings.HasPrefix(texts[0], "CREATE TABLE m ")}
+
 	for _, text := range texts {
 		s := &step{text: text, plan: strings.HasPrefix(text, "EXPLAIN")}
 		for i := range g.params {
@@ -87,6 +91,7 @@ func randomCase(r *rand.Rand) (c *testCase, mode string, ordered bool) {
 		}
 		c.steps = append(c.steps, s)
 	}
+
 	modes := allModes[:5]
 	if !ordered {
 		modes = allModes[:4]

@@ -50,6 +50,7 @@ func TestRegress(t *testing.T) {
 	if need.BelowNight() {
 		names, count = []string{"text", "case", "union", "subselect", "with"}, 200
 	}
+
 	w, err := newWorld()
 	if err != nil {
 		t.Fatal(err)
@@ -58,15 +59,18 @@ func TestRegress(t *testing.T) {
 	if err := w.build(""); err != nil {
 		t.Fatal(err)
 	}
+
 	r := regress{w: w, rand: rand.New(rand.NewPCG(1, 2)), vars: map[string]string{}, srcdir: readable(t, *regressDir)}
 	if err := r.file("test_setup"); err != nil {
 		t.Fatal(err)
 	}
+
 	total := 0
 	for _, name := range names {
 		total += len(r.variants(name))
 	}
 	r.share = float64(count) / float64(max(total, 1))
+
 	var differences []error
 	for _, name := range names {
 		if err := r.file(name); err != nil {
@@ -80,6 +84,7 @@ func TestRegress(t *testing.T) {
 			break
 		}
 	}
+
 	t.Logf("%d of about %d statements with calls compared, %d of them succeeded; "+
 		"%d original queries differ between the sides",
 		r.compared, total, r.fit, r.unstable)
@@ -167,6 +172,7 @@ func (r *regress) commands(name string) (list []command, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var sql strings.Builder
 	add := func() {
 		text := sql.String()
@@ -179,6 +185,7 @@ func (r *regress) commands(name string) (list []command, err error) {
 			list = append(list, command{text: r.expand(text)})
 		}
 	}
+
 	for lines := strings.Split(string(b), "\n"); len(lines) > 0; lines = lines[1:] {
 		line := lines[0]
 		if words := strings.Fields(line); strings.HasPrefix(line, `\`) && len(words) > 0 {
@@ -186,10 +193,12 @@ func (r *regress) commands(name string) (list []command, err error) {
 			r.meta(words)
 			continue
 		}
+
 		if at := strings.Index(line, `\g`); at >= 0 {
 			line = line[:at] + ";"
 		}
 		sql.WriteString(line + "\n")
+
 		if copyStdin.MatchString(lastStatement(sql.String())) && strings.HasSuffix(strings.TrimSpace(line), ";") {
 			add()
 			end := slices.Index(lines, `\.`)
@@ -200,6 +209,7 @@ func (r *regress) commands(name string) (list []command, err error) {
 			lines = lines[end:]
 		}
 	}
+
 	add()
 	return list, nil
 }
@@ -259,12 +269,14 @@ func (r *regress) file(name string) error {
 	if err != nil {
 		return err
 	}
+
 	r.w.plain.disconnect()
 	r.w.behind.disconnect()
 	for _, c := range list {
 		if r.w.version < 14 && crashes13.MatchString(c.text) {
 			continue
 		}
+
 		plain, behind, err := r.both(c.text, c.data)
 		if err != nil {
 			return err
@@ -276,6 +288,7 @@ func (r *regress) file(name string) error {
 			r.unstable++
 			continue
 		}
+
 		for _, v := range variantsOf(c.text) {
 			if r.rand.Float64() >= r.share || r.w.plain.session.status == 'E' {
 				continue
@@ -301,6 +314,7 @@ func (r *regress) both(text, data string) (plain, behind []string, err error) {
 				"SET extra_float_digits = 0; SET datestyle = 'Postgres, MDY'; " +
 				"SET timezone = 'PST8PDT'; SET intervalstyle = 'postgres_verbose'")
 		}
+
 		s.names.seen = map[uint32]string{}
 		s.session.message('Q', text)
 		if data != "" {
@@ -347,6 +361,7 @@ func (r *regress) compare(v *variant) error {
 	if err := r.w.fill(v.table, false); err != nil {
 		return err
 	}
+
 	begin, undo := "BEGIN", "ROLLBACK"
 	if r.w.plain.session.status == 'T' {
 		begin, undo = "SAVEPOINT raftproxy", "ROLLBACK TO raftproxy; RELEASE raftproxy"
@@ -354,6 +369,7 @@ func (r *regress) compare(v *variant) error {
 	if _, _, err := r.both(begin, ""); err != nil {
 		return err
 	}
+
 	mode := []string{modeSimple, modeText, modeBinary, modePrepared}[r.rand.IntN(4)]
 	if mode == modeBinary {
 		a, b := r.play(v.original, mode)
@@ -367,6 +383,7 @@ func (r *regress) compare(v *variant) error {
 			return err
 		}
 	}
+
 	plain, behind := r.play(v.text, mode)
 	if err := checkAnswered(v.text, plain, behind); err != nil {
 		return fmt.Errorf("%s: %w", mode, err)
@@ -375,6 +392,7 @@ func (r *regress) compare(v *variant) error {
 		_, _, err := r.both(undo, "")
 		return err
 	}
+
 	r.compared++
 	if codeOf(plain) == "ok" {
 		r.fit++

@@ -58,6 +58,7 @@ func TestSentRows(t *testing.T) {
 		{"WHERE key LIKE 'a%2' ORDER BY key LIMIT 1", "", 3, 3},
 		{"WHERE key > $1 AND value = '6' ORDER BY key LIMIT 1", "A", 5, 7},
 	}
+
 	var some, unordered, all, shadowed []int
 	for _, test := range tests {
 		some, unordered, all = append(some, test.ordered), append(unordered, test.unordered), append(all, 7)
@@ -66,6 +67,7 @@ func TestSentRows(t *testing.T) {
 			shadowed[len(shadowed)-1] = 7
 		}
 	}
+
 	//nolint:lll // raw string
 	const ownType = `CREATE TYPE own; CREATE FUNCTION own_in(cstring) RETURNS own LANGUAGE internal IMMUTABLE STRICT AS 'textin';
 		CREATE FUNCTION own_out(own) RETURNS cstring LANGUAGE internal IMMUTABLE STRICT AS 'textout'; CREATE TYPE own (INPUT = own_in, OUTPUT = own_out, LIKE = text);
@@ -86,6 +88,7 @@ func TestSentRows(t *testing.T) {
 			ownType + "; CREATE CAST (varchar AS own) WITHOUT FUNCTION AS IMPLICIT", all},
 	} {
 		t.Run(test.name, func(t *testing.T) {
+
 			if _, err := w.behind.ask("CREATE DATABASE sent TEMPLATE template0 " + test.database); err != nil {
 				t.Fatal(err)
 			}
@@ -99,6 +102,7 @@ func TestSentRows(t *testing.T) {
 					t.Error(err)
 				}
 			}()
+
 			if said := c.query(test.before); strings.HasPrefix(said[0], "E") {
 				t.Fatal(said)
 			}
@@ -119,6 +123,7 @@ func sentRows(t *testing.T, c *conn, rest, param string) int {
 	if strings.Contains(rest, "$1") {
 		s.params, mode = []*string{&param}, modeText
 	}
+
 	said := c.playStep(s, mode, nil)
 	row := slices.IndexFunc(said, func(line string) bool { return strings.HasPrefix(line, "D ") })
 	if row < 0 {
@@ -128,6 +133,7 @@ func sentRows(t *testing.T, c *conn, rest, param string) int {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	type node struct {
 		Rows    float64 `json:"Actual Rows"`
 		Removed float64 `json:"Rows Removed by Filter"`
@@ -137,6 +143,7 @@ func sentRows(t *testing.T, c *conn, rest, param string) int {
 	if err := json.Unmarshal([]byte(text), &plans); err != nil {
 		t.Fatal(err)
 	}
+
 	scan := plans[0].Plan
 	for len(scan.Plans) > 0 {
 		scan = scan.Plans[0]
@@ -159,6 +166,7 @@ func TestRestrictions(t *testing.T) {
 	if err := w.build(restrictionFile.setup); err != nil {
 		t.Fatal(err)
 	}
+
 	compare := func(s *step, mode string) (succeeded bool) {
 		c := &testCase{steps: []*step{s}}
 		said, err := w.runRandom(restrictionFile, c, mode, true)
@@ -167,6 +175,7 @@ func TestRestrictions(t *testing.T) {
 		}
 		return codeOf(said[0]) == "ok"
 	}
+
 	for _, text := range []string{
 		"SELECT * FROM raftable() FETCH FIRST ROW ONLY",
 		"SELECT * FROM (SELECT key FROM raftable() OFFSET 2 FETCH NEXT ROW ONLY) r",
@@ -182,6 +191,8 @@ func TestRestrictions(t *testing.T) {
 			}
 		}
 	}
+
+	// Random queries.
 	seed, n, succeeded := cmp.Or(*randomSeed, rand.Uint64()), *randomCount, 0
 	if need.BelowCI(t) {
 		n = min(n, 300)
@@ -197,6 +208,7 @@ func TestRestrictions(t *testing.T) {
 			succeeded++
 		}
 	}
+
 	if succeeded*3 < n*2 {
 		t.Errorf("only %d of %d queries succeed", succeeded, n)
 	}
@@ -212,6 +224,7 @@ func (g *grammar) restrictedList() string {
 		}
 		return literal(v)
 	}
+
 	text := func() string { return value("", "A", "a", "a/", "a/1", "b", "é", strings.Repeat("x", 64)) }
 	collate := func() string { return g.pick("", "", "", ` COLLATE "C"`, ` COLLATE pg_catalog."C"`) }
 	key := func() string { return g.pick("r.key", "key", "key::text") + collate() }
@@ -223,6 +236,7 @@ func (g *grammar) restrictedList() string {
 		return g.pick("current_user", "lower('A')", "'a/' || 1", "NULL", "reverse('1/a')", "btrim('a ')::name",
 			"'a'::char(3)", "left('a/10', 3)::varchar", "'a/' || 10 / 5")
 	}
+
 	condition := func() string {
 		switch g.r.IntN(10) {
 		case 0:
@@ -244,6 +258,7 @@ func (g *grammar) restrictedList() string {
 		}
 		return key() + g.pick(" > ", " > ", " >= ", " < ", " <= ", " = ") + text() + collate()
 	}
+
 	var rest string
 	for i := range g.r.IntN(3) {
 		rest += []string{" WHERE ", g.pick(" AND ", " AND ", " OR ")}[i] + condition()
@@ -259,5 +274,6 @@ func (g *grammar) restrictedList() string {
 	default:
 		rest += " LIMIT " + g.pick("1", "2", "3", "ALL") + g.pick("", "", " OFFSET 2")
 	}
+
 	return "SELECT " + g.pick("r.*", "key", "value, key", "value AS key, key AS value", "key AS k") + from + rest
 }

@@ -71,6 +71,7 @@ func (g *grammar) pair(depth int) string {
 	if g.oneIn(3) {
 		from += " WHERE " + g.bool(depth)
 	}
+
 	text, number := g.text(depth), g.int(0)
 	both := text + " AS c1, " + number + " AS c2"
 	switch g.r.IntN(7) {

@@ -95,6 +95,7 @@ func (w *conn) until(types ...byte) (said []string) {
 	if w.err != nil {
 		return nil
 	}
+
 	_ = w.c.SetDeadline(time.Now().Add(*timeout))
 	_, w.err = w.c.Write(w.out)
 	if w.err != nil {
@@ -102,6 +103,7 @@ func (w *conn) until(types ...byte) (said []string) {
 	}
 	w.out = nil
 	defer func() { w.synced = false }()
+
 	for {
 		typ, body, err := wiretest.Read(w.r)
 		if err != nil {
@@ -114,6 +116,7 @@ func (w *conn) until(types ...byte) (said []string) {
 			}
 			return append(said, "end: connection closed")
 		}
+
 		if typ == 'Z' {
 			w.status = body[0]
 		}
@@ -122,6 +125,7 @@ func (w *conn) until(types ...byte) (said []string) {
 		if typ != 'K' && typ != 'R' && !ownWarning {
 			said = append(said, w.names.transcribe(typ, body))
 		}
+
 		if typ == 'G' {
 			w.message('f', "no data")
 			if w.synced {

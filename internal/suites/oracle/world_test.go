@@ -95,6 +95,7 @@ func newWorld() (*world, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	w := &world{server: server, table: wiretest.NewTable()}
 	w.table.Revision() // makes the table record its changes
 	w.end = func() { _ = server.Close() }
@@ -106,12 +107,14 @@ func newWorld() (*world, error) {
 			return nil, err
 		}
 	}
+
 	addr, stop, err := serve(proxy.Config{Upstream: upstream, Table: w.table, EvaluateKeysFirst: true})
 	if err != nil {
 		w.end()
 		return nil, err
 	}
 	w.atEnd(stop)
+
 	w.plain = &side{database: "plain", network: "unix", addr: server.Socket(), functions: functionsSQL}
 	w.behind = &side{database: "behind", network: "unix", addr: addr}
 	if *self {
@@ -123,6 +126,7 @@ func newWorld() (*world, error) {
 			return nil, err
 		}
 	}
+
 	rows, err := w.plain.ask("SHOW server_version_num")
 	if err != nil {
 		w.end()
@@ -159,6 +163,7 @@ func serve(cfg proxy.Config) (addr string, stop func(), err error) {
 	if err != nil {
 		return "", nil, err
 	}
+
 	dir, err := os.MkdirTemp("", "oracle")
 	if err != nil {
 		return "", nil, err
@@ -168,6 +173,7 @@ func serve(cfg proxy.Config) (addr string, stop func(), err error) {
 	if err != nil {
 		return "", nil, err
 	}
+
 	done := make(chan error, 1)
 	go func() { done <- srv.Serve(l) }()
 	return addr, func() {
@@ -187,6 +193,7 @@ func (s *side) create(server *pgtest.Server) error {
 		return err
 	}
 	defer c.Close(ctx)
+
 	texts := []string{"CREATE DATABASE " + s.database}
 	if s.functions != "" {
 		// For the server, the proxy's settings are custom placeholders.
@@ -199,6 +206,7 @@ func (s *side) create(server *pgtest.Server) error {
 			return err
 		}
 	}
+
 	s.control, err = pgconn.Connect(ctx, strings.Replace(server.URL(), "/postgres?", "/"+s.database+"?", 1))
 	return err
 }
@@ -228,6 +236,7 @@ func (s *side) build(setup string) error {
 	if err != nil {
 		return err
 	}
+
 	text := "SET client_min_messages = error;"
 	for _, row := range rows {
 		text += row[0] + ";"
@@ -341,9 +350,10 @@ func (s *side) fill(rows map[string]string) error {
 		return err
 	}
 	counted, err := s.ask("SELECT r.last_value + t.last_value FROM harness.revision r, harness.turns t")
-	if err != nil || maps.Equal(now, rows) && counted[0][0] == "0" {
+	if err != nil || (maps.Equal(now, rows) && counted[0][0] == "0") {
 		return err
 	}
+
 	var keys, values []string
 	for k, v := range rows {
 		keys, values = append(keys, literal(k)), append(values, literal(v))
