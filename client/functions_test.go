@@ -55,7 +55,7 @@ func TestOldNode(t *testing.T) {
 	_, err = table.Add(t.Context(), []byte("k"), 1, 0)
 	var e *client.Error
 	if !errors.As(err, &e) || e.State != "42883" || e.Hint != "Upgrade the node." {
-		t.Errorf("%+v", err)
+		t.Errorf("Add on an old node: got %+v, want 42883 with the hint to upgrade", err)
 	}
 }
 

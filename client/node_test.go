@@ -26,7 +26,8 @@ var segmentPath = sync.OnceValue(func() string {
 	must(0, program.DependOnSources())
 	binary := must(program.Install(dir))
 	node := exec.Command(binary, "serve", "--temporary", "--set-timeout", "1m", "--upstream", dir+"/.s.PGSQL.5432")
-	node.Env, node.SysProcAttr = []string{"TMPDIR=" + dir}, &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
+	node.Env = []string{"TMPDIR=" + dir}
+	node.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	out := must(node.StdoutPipe())
 	must(0, node.Start())
 	stopNode = func() {

@@ -178,7 +178,7 @@ func BenchmarkPictureAll(b *testing.B) {
 			n++
 		}
 		if n != benchKeys {
-			b.Fatal(n)
+			b.Fatalf("All yields %d keys, want %d", n, benchKeys)
 		}
 	}
 }
@@ -192,7 +192,7 @@ func BenchmarkPictureEntries(b *testing.B) {
 			n++
 		}
 		if n != benchKeys {
-			b.Fatal(n)
+			b.Fatalf("Entries yields %d keys, want %d", n, benchKeys)
 		}
 	}
 }

@@ -48,7 +48,7 @@ func runC(t *testing.T, program string, args ...string) string {
 	t.Helper()
 	out, err := exec.Command(program, args...).CombinedOutput()
 	if err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("running %s: %v\n%s", program, err, out)
 	}
 	return string(out)
 }
@@ -155,7 +155,8 @@ func checkBankInC(t *testing.T, flags ...string) {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, program, "bank", w.o.Path, fmt.Sprint(360+int(bankTime.Seconds())))
 	var out lockedBuffer
-	cmd.Stdout, cmd.Stderr = &out, &out
+	cmd.Stdout = &out
+	cmd.Stderr = &out
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -167,7 +168,7 @@ func checkBankInC(t *testing.T, flags ...string) {
 	mustSet(t, w, b.index+1, "end", string(balance(0, b.rng)))
 	w.Commit(b.index + 1)
 	if err := cmd.Wait(); err != nil {
-		t.Errorf("%v: %s", err, out.String())
+		t.Errorf("the C reader failed: %v: %s", err, out.String())
 	}
 }
 
@@ -208,7 +209,8 @@ func TestCDamagedSegments(t *testing.T) {
 		segments = append(segments, data)
 	}
 
-	dir, args := t.TempDir(), []string{"dump"}
+	dir := t.TempDir()
+	args := []string{"dump"}
 	var want strings.Builder
 	for i, data := range segments {
 		path := filepath.Join(dir, fmt.Sprint(i))
@@ -219,7 +221,8 @@ func TestCDamagedSegments(t *testing.T) {
 		fmt.Fprintln(&want, expectedDump(path))
 	}
 
-	got, expected := strings.Split(runC(t, program, args...), "\n"), strings.Split(want.String(), "\n")
+	got := strings.Split(runC(t, program, args...), "\n")
+	expected := strings.Split(want.String(), "\n")
 	for i := range min(len(got), len(expected)) {
 		if !strings.EqualFold(got[i], expected[i]) { // strerror and Go differ in capitalization
 			t.Fatalf("C reads\n%s\nGo reads\n%s", got[i], expected[i])

@@ -104,7 +104,8 @@ func (b *bank) transfer() error {
 		}
 		b.amount[from] -= move
 		b.amount[to] += move
-		touched[from], touched[to] = true, true
+		touched[from] = true
+		touched[to] = true
 	}
 
 	if b.rng.IntN(200) == 0 {
@@ -169,14 +170,18 @@ func checkBank(r *Reader, least uint64) (uint64, error) {
 		return 0, err
 	}
 
-	if h := r.Header(); h.Applied < p.Index() || h.Applied == p.Index() && h.StateHash != p.StateHash() {
+	h := r.Header()
+	otherContent := h.Applied == p.Index() && h.StateHash != p.StateHash()
+	if h.Applied < p.Index() || otherContent {
 		return 0, fmt.Errorf("header %+v after index %d, hash %x", h, p.Index(), p.StateHash())
 	}
 	return p.Index(), nil
 }
 
 func checkBankPicture(p *Picture) error {
-	sum, n, content := 0, 0, map[string]string{}
+	sum := 0
+	n := 0
+	content := map[string]string{}
 	for k, v := range p.All() {
 		amount, err := parseBalance(v)
 		if err != nil {
@@ -241,7 +246,7 @@ func TestReadersSeeOneIndex(t *testing.T) {
 		close(stop)
 		wg.Wait()
 		if g := w.Stats().Generation; g < 100 {
-			t.Errorf("only %d generations", g)
+			t.Errorf("the writer created %d generations, want at least 100", g)
 		}
 	})
 }
@@ -296,15 +301,15 @@ func TestCloseWhileReading(t *testing.T) {
 					if got := get(r, "key"); got == "-" {
 						break
 					} else if got != "value" {
-						t.Errorf("%q", got)
+						t.Errorf("Get during Close: got %q, want \"value\" or no key", got)
 						break
 					}
 				}
 				if _, err := r.Picture(); err != ErrClosed {
-					t.Errorf("Picture after Close: %v", err)
+					t.Errorf("Picture after Close: got %v, want ErrClosed", err)
 				}
 				if h := r.Header(); h != (Header{}) {
-					t.Errorf("Header after Close: %+v", h)
+					t.Errorf("Header after Close: got %+v, want the zero value", h)
 				}
 			})
 		}

@@ -126,7 +126,7 @@ func readCorpus(t *testing.T) (segments [][]byte) {
 		literal := strings.TrimSuffix(strings.TrimPrefix(string(text), "go test fuzz v1\n[]byte("), ")\n")
 		data, err := strconv.Unquote(literal)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("decoding %s: %v", name, err)
 		}
 		segments = append(segments, []byte(data))
 	}

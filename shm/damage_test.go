@@ -43,7 +43,7 @@ func exercise(t testing.TB, data []byte) error {
 	p, err := r.Picture()
 	if err != nil {
 		if !errors.Is(err, ErrCorrupt) {
-			t.Errorf("Picture: %v", err)
+			t.Errorf("Picture: got %v, want nil or ErrCorrupt", err)
 		}
 		p = &Picture{m: m, c: counters{applied: m.hdr.applied.Load()}}
 	}
@@ -111,7 +111,7 @@ func TestDamagedHeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := open(t, path).Picture(); !errors.Is(err, ErrCorrupt) {
-		t.Errorf("no counters for the applied index: %v", err)
+		t.Errorf("no counters for the applied index: got %v, want ErrCorrupt", err)
 	}
 }
 
@@ -123,7 +123,7 @@ func TestTruncated(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := Open(path); !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrNotSegment) {
-			t.Fatalf("%d of %d bytes: %v", n, len(data), err)
+			t.Fatalf("Open with %d of %d bytes: got %v, want ErrCorrupt or ErrNotSegment", n, len(data), err)
 		}
 	}
 }
@@ -131,7 +131,7 @@ func TestTruncated(t *testing.T) {
 func TestNotASegment(t *testing.T) {
 	dir := t.TempDir()
 	if _, err := Open(filepath.Join(dir, "nothing")); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("no file: %v", err)
+		t.Errorf("Open without a file: got %v, want ErrNotExist", err)
 	}
 	if _, err := Open(dir); err == nil {
 		t.Error("a directory was opened")
@@ -140,7 +140,7 @@ func TestNotASegment(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := Open(filepath.Join(dir, "text")); !errors.Is(err, ErrNotSegment) {
-		t.Errorf("zeros: %v", err)
+		t.Errorf("Open of zeros: got %v, want ErrNotSegment", err)
 	}
 }
 

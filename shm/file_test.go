@@ -102,7 +102,7 @@ func TestForeignDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := Create(o); !errors.Is(err, ErrDir) {
-		t.Errorf("in another user's directory: %v", err)
+		t.Errorf("Create in another user's directory: got %v, want ErrDir", err)
 	}
 }
 
@@ -137,7 +137,7 @@ func TestCreateExisting(t *testing.T) {
 
 			w, err := Create(Options{Path: path})
 			if !errors.Is(err, c.want) {
-				t.Fatalf("%v, want %v", err, c.want)
+				t.Fatalf("Create: got %v, want %v", err, c.want)
 			}
 			if err != nil {
 				if got, _ := os.ReadFile(path); !bytes.Equal(got, c.content) {
@@ -205,7 +205,7 @@ func TestGenerationsAreUnmapped(t *testing.T) {
 	// These belong to the writer, to the reader, and to the picture of the reader's first generation.
 	poll.Until(t, "three mappings left", unmapped(3))
 	if v, ok := p.Get([]byte("key")); !ok || string(v) != "old" {
-		t.Errorf("the picture returns %q", v)
+		t.Errorf("the picture returns %q, want \"old\"", v)
 	}
 
 	key, value, _ := p.Rows(nil)()
@@ -213,7 +213,7 @@ func TestGenerationsAreUnmapped(t *testing.T) {
 	p = nil
 	poll.Until(t, "two mappings left", unmapped(2))
 	if string(key) != "key" || string(value) != "old" {
-		t.Errorf("copies from the picture: %q, %q", key, value)
+		t.Errorf("copies from the picture: got %q and %q, want \"key\" and \"old\"", key, value)
 	}
 
 	r.Close()

@@ -63,7 +63,8 @@ func TestGolden(t *testing.T) {
 
 	want, err := os.ReadFile(goldenPath())
 	if os.IsNotExist(err) && *update {
-		want, err = got, os.WriteFile(goldenPath(), got, 0o644)
+		want = got
+		err = os.WriteFile(goldenPath(), got, 0o644)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -102,7 +103,7 @@ func readGolden(t *testing.T, r *Reader, ofEmpty Note) {
 
 	h := r.Header()
 	if h.Generation != 2 || h.Slots != 16 || h.WriterPID != 0 || h.Heartbeat.Unix() != 1700000000 {
-		t.Errorf("%+v", h)
+		t.Errorf("header: got %+v, want generation 2, 16 slots, no writer and the heartbeat 1700000000", h)
 	}
 	for key, want := range map[string]string{"key": "second", "gone": "-", "": "the empty key", "empty": ""} {
 		if got := get(r, key); got != want {

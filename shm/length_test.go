@@ -20,6 +20,6 @@ func TestLength(t *testing.T) {
 	}
 	w.Commit(1)
 	if got, none := w.Reader().Length([]byte("k")), w.Reader().Length([]byte("none")); got != 5 || none != 0 {
-		t.Errorf("the lengths are %d and %d", got, none)
+		t.Errorf("the lengths of a value and a missing key are %d and %d, want 5 and 0", got, none)
 	}
 }

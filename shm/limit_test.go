@@ -30,7 +30,7 @@ func TestMemory(t *testing.T) {
 		poll.Until(t, fmt.Sprint("set ", i), func() bool { return set(i%12) == nil })
 	}
 	if room := w.Room(); room != uint64(o.Memory/2) {
-		t.Errorf("Room returns %d", room)
+		t.Errorf("Room returns %d, want %d", room, o.Memory/2)
 	}
 
 	old := w.Picture()
@@ -39,7 +39,7 @@ func TestMemory(t *testing.T) {
 		err = set(i % 12)
 	}
 	if !errors.Is(err, ErrNoSpace) {
-		t.Errorf("with an old generation in use: %v", err)
+		t.Errorf("sets with an old generation in use: got %v, want ErrNoSpace", err)
 	}
 	if v, ok := old.Get([]byte("0")); !ok || len(v) != len(value) {
 		t.Error("the old generation is no longer readable")

@@ -170,7 +170,7 @@ func randomAgainstModel(t *testing.T, rng *rand.Rand) {
 	}
 
 	if g := w.Stats().Generation; g < 20 {
-		t.Errorf("only %d generations", g)
+		t.Errorf("the writer created %d generations, want at least 20", g)
 	}
 	for _, h := range pictures {
 		checkPicture(t, h.p, h.v)
@@ -290,10 +290,10 @@ func TestIndexOrder(t *testing.T) {
 	mustSet(t, w, 8, "a", "8")
 	for _, index := range []uint64{0, 5, 7} {
 		if err := w.Set(index, []byte("a"), nil); !errors.Is(err, ErrIndex) {
-			t.Errorf("Set at %d after 5 committed and 8 set: %v", index, err)
+			t.Errorf("Set at %d after 5 committed and 8 set: got %v, want ErrIndex", index, err)
 		}
 		if _, err := w.Delete(index, []byte("nothing")); !errors.Is(err, ErrIndex) {
-			t.Errorf("Delete at %d: %v", index, err)
+			t.Errorf("Delete at %d: got %v, want ErrIndex", index, err)
 		}
 	}
 	w.Commit(9)
@@ -305,10 +305,10 @@ func TestLimits(t *testing.T) {
 	w := create(t, smallOptions(t))
 	long := make([]byte, MaxKeyBytes+1)
 	if err := w.Set(1, long, nil); !errors.Is(err, ErrTooLarge) {
-		t.Errorf("key of %d bytes: %v", len(long), err)
+		t.Errorf("Set of a key of %d bytes: got %v, want ErrTooLarge", len(long), err)
 	}
 	if existed, err := w.Delete(1, long); existed || err != nil {
-		t.Errorf("Delete of it: %v, %v", existed, err)
+		t.Errorf("Delete of the same key: got %v, %v; want false, nil", existed, err)
 	}
 
 	// A record that is much larger than the arena, and a value in the generation that the set replaces.
@@ -325,7 +325,7 @@ func TestLimits(t *testing.T) {
 	w.Commit(1)
 	for i := range 5 {
 		if v, ok := w.Reader().Get(nil, fmt.Append(nil, i)); !ok || len(v) != 10<<20 {
-			t.Errorf("%d: %d bytes, %v", i, len(v), ok)
+			t.Errorf("Get of key %d: got %d bytes, %v; want 10 MiB, true", i, len(v), ok)
 		}
 	}
 }

@@ -46,7 +46,8 @@ func TestRange(t *testing.T) {
 			t.Fatal(err)
 		}
 		pictures = append(pictures, now)
-		p, from, to := pictures[max(0, len(pictures)-1-r.IntN(2)*r.IntN(100))], key(), key()
+		p := pictures[max(0, len(pictures)-1-r.IntN(2)*r.IntN(100))]
+		from, to := key(), key()
 		readers.Go(func() {
 			want := all(p.Rows(func(k []byte) bool { return string(k) >= from && (to == "" || string(k) < to) }))
 			if got := all(p.Range(from, to)); !slices.Equal(got, want) {

@@ -96,7 +96,7 @@ func (c *child) line(t *testing.T) string {
 	s, err := c.out.ReadString('\n')
 	if err != nil {
 		c.kill()
-		t.Fatalf("%s: %v: %s", c.Args, err, c.err.String())
+		t.Fatalf("reading a line from the child %s: %v: %s", c.Args, err, c.err.String())
 	}
 	return strings.TrimSpace(s)
 }
@@ -105,7 +105,7 @@ func (c *child) line(t *testing.T) string {
 func (c *child) wait(t *testing.T) {
 	t.Helper()
 	if err := c.Wait(); err != nil {
-		t.Fatalf("%s: %v: %s", c.Args, err, c.err.String())
+		t.Fatalf("the child %s failed: %v: %s", c.Args, err, c.err.String())
 	}
 }
 
@@ -143,7 +143,8 @@ func TestKilledWriters(t *testing.T) {
 		}
 		poll.Until(t, "the new writer", func() bool { return r.Header().WriterPID == c.Process.Pid })
 
-		last, target := uint64(0), rng.Uint64N(1000)
+		last := uint64(0)
+		target := rng.Uint64N(1000)
 		for last <= target {
 			var err error
 			last, err = checkBank(r, last)
@@ -241,7 +242,7 @@ func TestKilledBeforeCommit(t *testing.T) {
 	}
 
 	if _, err := Create(Options{Path: path}); !errors.Is(err, ErrLocked) {
-		t.Errorf("a second writer: %v", err)
+		t.Errorf("a second writer: got %v, want ErrLocked", err)
 	}
 
 	c.kill()
@@ -255,7 +256,7 @@ func TestKilledBeforeCommit(t *testing.T) {
 
 	w := create(t, Options{Path: path})
 	if got := get(r, "0"); got != "-" {
-		t.Errorf("in the new writer's segment: %q", got)
+		t.Errorf("in the new writer's segment: got %q, want no key", got)
 	}
 	mustSet(t, w, 1, "0", "new")
 	w.Commit(1)
@@ -306,7 +307,7 @@ func TestKilledInSwitch(t *testing.T) {
 			path := filepath.Join(t.TempDir(), "table")
 			c := startChild(t, role, path)
 			if got := c.line(t); got != "dead  <nil>" {
-				t.Fatal(got)
+				t.Fatalf("the child printed %q, want that it dies without an error", got)
 			}
 			c.Wait()
 
@@ -314,7 +315,7 @@ func TestKilledInSwitch(t *testing.T) {
 			r.path = path // as if the reader had been open before the switch
 			h := r.Header()
 			if h.Generation != generation || h.Applied == 0 || get(r, "key") != fmt.Sprint(h.Applied) {
-				t.Fatalf("%+v, key is %q", h, get(r, "key"))
+				t.Fatalf("got %+v and the value %q, want generation %d and the applied index", h, get(r, "key"), generation)
 			}
 
 			os.Remove(path + ".old")
@@ -344,14 +345,14 @@ func TestFileMoved(t *testing.T) {
 	}
 	w.Commit(2)
 	if got := get(r, "key"); got != "1" {
-		t.Errorf("without a new file: %q", got)
+		t.Errorf("without a new file: got %q, want \"1\"", got)
 	}
 
 	if err := os.Rename(w.o.Path+".away", w.o.Path); err != nil {
 		t.Fatal(err)
 	}
 	if got := get(r, "key"); got != "2" {
-		t.Errorf("with the file back: %q", got)
+		t.Errorf("with the file back: got %q, want \"2\"", got)
 	}
 }
 
@@ -367,13 +368,13 @@ func TestRemoved(t *testing.T) {
 
 	for index := uint64(2); index < 5; index++ {
 		if removed, err := w.Removed(); removed || err != nil {
-			t.Errorf("the file exists: %v", err)
+			t.Errorf("Removed while the file exists: got %v, %v; want false, nil", removed, err)
 		}
 		if err := os.RemoveAll(filepath.Dir(o.Path)); err != nil {
 			t.Fatal(err)
 		}
 		if removed, err := w.Removed(); !removed || err != nil {
-			t.Errorf("the file was removed: %v", err)
+			t.Errorf("Removed without the file: got %v, %v; want true, nil", removed, err)
 		}
 
 		if index%2 == 0 {
@@ -389,7 +390,7 @@ func TestRemoved(t *testing.T) {
 		}
 
 		if _, err := Create(o); !errors.Is(err, ErrLocked) {
-			t.Errorf("another writer: %v", err)
+			t.Errorf("another writer: got %v, want ErrLocked", err)
 		}
 	}
 }

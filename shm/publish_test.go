@@ -32,14 +32,14 @@ func TestPublish(t *testing.T) {
 		mustSet(t, w, i+1, "key", fmt.Sprint("new ", i))
 		w.Commit(i + 1)
 		if got := get(r, "key"); got != "old" {
-			t.Fatalf("before it was published: %q", got)
+			t.Fatalf("before it was published: got %q, want \"old\"", got)
 		}
 	}
 	if got := get(open(t, o.Path), "key"); got != "old" {
-		t.Errorf("a new reader: %q", got)
+		t.Errorf("a new reader: got %q, want \"old\"", got)
 	}
 	if got := get(w.Reader(), "key"); got != "new 199" {
-		t.Errorf("in the writer's process: %q", got)
+		t.Errorf("in the writer's process: got %q, want \"new 199\"", got)
 	}
 
 	for range 2 {
@@ -48,7 +48,7 @@ func TestPublish(t *testing.T) {
 		}
 	}
 	if got := get(r, "key"); got != "new 199" {
-		t.Errorf("after it was published: %q", got)
+		t.Errorf("after it was published: got %q, want \"new 199\"", got)
 	}
 	if err := <-changed; err != nil {
 		t.Errorf("a waiting reader was not woken: %v", err)
@@ -58,7 +58,8 @@ func TestPublish(t *testing.T) {
 
 // TestPublishForRoom checks that the old table is freed immediately if there is no space for both.
 func TestPublishForRoom(t *testing.T) {
-	o, room := smallOptions(t), 100_000
+	o := smallOptions(t)
+	room := 100_000
 	first := create(t, o)
 	if err := first.Close(); err != nil {
 		t.Fatal(err)
@@ -76,7 +77,7 @@ func TestPublishForRoom(t *testing.T) {
 	}
 	defer w.Close()
 	if n, err := fill(w); !errors.Is(err, ErrNoSpace) || n == 0 || !w.published {
-		t.Errorf("%d sets, %v, published: %v", n, err, w.published)
+		t.Errorf("got %d sets, %v, published: %v; want some sets, ErrNoSpace and true", n, err, w.published)
 	}
 }
 
@@ -133,18 +134,18 @@ func TestWait(t *testing.T) {
 		}
 	}
 	if _, ok := <-woken; ok || w.Stats().Generation < 3 {
-		t.Errorf("generation %d", w.Stats().Generation)
+		t.Errorf("woken again: %v, in generation %d; want false, and at least 3", ok, w.Stats().Generation)
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())
 	time.AfterFunc(10*time.Millisecond, cancel)
 	if err := r.Wait(ctx, 100); !errors.Is(err, context.Canceled) {
-		t.Errorf("%v", err)
+		t.Errorf("Wait with a canceled context: got %v, want context.Canceled", err)
 	}
 
 	r.Close()
 	if err := r.Wait(t.Context(), 0); err != ErrClosed {
-		t.Errorf("after Close: %v", err)
+		t.Errorf("Wait after Close: got %v, want ErrClosed", err)
 	}
 }
 
@@ -175,6 +176,6 @@ func TestCompact(t *testing.T) {
 	}
 
 	if s := w.Stats(); s.Keys != 11 || s.Used > 2*spare {
-		t.Errorf("%+v", s)
+		t.Errorf("at the end: got %+v, want 11 keys in at most %d bytes", s, 2*spare)
 	}
 }

@@ -13,7 +13,8 @@ func TestShortage(t *testing.T) {
 	o := smallOptions(t)
 	o.Memory = 24 << 20
 	w := create(t, o)
-	value, index := make([]byte, 250_000), uint64(0)
+	value := make([]byte, 250_000)
+	index := uint64(0)
 	nextGeneration := func() {
 		t.Helper()
 		for from := w.Stats().Generation; w.Stats().Generation == from; {
@@ -45,7 +46,7 @@ func TestShortage(t *testing.T) {
 
 	want := []int{0, 1, 2, 3, 4, 5, 6}
 	if len(evicted) < 4 || len(evicted) > len(want) || !slices.Equal(evicted, want[:len(evicted)]) {
-		t.Fatalf("the readers %v were evicted", evicted)
+		t.Fatalf("the readers %v were evicted, want the oldest 4 to 7 in order", evicted)
 	}
 	if v, _ := held[len(held)-1].Load().Get([]byte("0")); len(v) != len(value) {
 		t.Error("the newest picture is not readable")

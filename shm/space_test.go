@@ -65,7 +65,8 @@ func (m *limitedMemory) allocate(end uint64) error {
 }
 
 func TestNoSpaceInjected(t *testing.T) {
-	o, room := smallOptions(t), 100_000
+	o := smallOptions(t)
+	room := 100_000
 	path := o.Path
 	o.newMemory = func(generation, size uint64) (memory, error) {
 		mem, err := createFile(nextName(path, generation), path, int64(size), defaultMode, 0)
@@ -102,7 +103,8 @@ func TestNoSpaceInjected(t *testing.T) {
 // TestReplaceRetries checks that Replace succeeds when the process temporarily cannot open files.
 func TestReplaceRetries(t *testing.T) {
 	o := smallOptions(t)
-	path, left := o.Path, 0 // number of errors before each new generation
+	path := o.Path
+	left := 0 // number of errors before each new generation
 	o.newMemory = func(generation, size uint64) (memory, error) {
 		left--
 		if left >= 0 {
@@ -123,7 +125,7 @@ func TestReplaceRetries(t *testing.T) {
 		return Entry{Key: fmt.Append(nil, i), Value: make([]byte, 1000)}, nil
 	})
 	if err != nil || w.Stats().Keys != 100 || asked < 6 || asked%2 != 0 {
-		t.Errorf("%d keys after %d refusals: %v", w.Stats().Keys, asked, err)
+		t.Errorf("got %d keys, %d refusals, %v; want 100, an even number from 6, nil", w.Stats().Keys, asked, err)
 	}
 	onlyFiles(t, path)
 }
@@ -137,7 +139,8 @@ func (stuckMemory) publish() error { return errStuck }
 
 // TestPublishFails checks that the table is unchanged if a new generation cannot be published.
 func TestPublishFails(t *testing.T) {
-	o, stuck := smallOptions(t), false
+	o := smallOptions(t)
+	stuck := false
 	path := o.Path
 	o.newMemory = func(generation, size uint64) (memory, error) {
 		mem, err := createFile(nextName(path, generation), path, int64(size), defaultMode, 0)
@@ -153,10 +156,10 @@ func TestPublishFails(t *testing.T) {
 
 	stuck = true
 	if err := w.Set(2, []byte("large"), make([]byte, 5000)); err != errStuck {
-		t.Errorf("Set: %v", err)
+		t.Errorf("Set: got %v, want %v", err, errStuck)
 	}
 	if err := w.Replace(2, 2, 0, 0, nil, func() (Entry, error) { return Entry{}, io.EOF }); err != errStuck {
-		t.Errorf("Replace: %v", err)
+		t.Errorf("Replace: got %v, want %v", err, errStuck)
 	}
 	if w.t.m.hdr.superseded.Load() != 0 {
 		t.Error("the current generation is marked as superseded")
@@ -168,7 +171,7 @@ func TestPublishFails(t *testing.T) {
 	mustSet(t, w, 2, "large", string(make([]byte, 5000)))
 	w.Commit(2)
 	if got := get(open(t, path), "key"); got != "value" {
-		t.Errorf("after the failures: %q", got)
+		t.Errorf("after the failures: got %q, want \"value\"", got)
 	}
 }
 
@@ -226,7 +229,8 @@ func childTmpfs(path string) error {
 func overwrite(w *Writer) error {
 	const sets = 100
 	debug.SetGCPercent(-1)
-	first, value := w.Stats().Generation, make([]byte, 100_000)
+	first := w.Stats().Generation
+	value := make([]byte, 100_000)
 	for i := range sets {
 		index, key := w.Applied()+5, fmt.Append(nil, i%28)
 		err := w.Set(index, key, value)
@@ -259,7 +263,7 @@ func TestNoSpaceOnTmpfs(t *testing.T) {
 		t.Skipf("no mount in this sandbox: %v %s", err, out)
 	}
 	if err != nil || string(out) != "done\n" {
-		t.Errorf("%s%v: %s", out, err, &c.err)
+		t.Errorf("the child printed %q and ended with %v, want \"done\" and nil: %s", out, err, &c.err)
 	}
 }
 

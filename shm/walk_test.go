@@ -12,7 +12,8 @@ func TestPictureWalksOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer w.Close()
-	key, index := []byte("k"), uint64(0)
+	key := []byte("k")
+	index := uint64(0)
 	set := func(value string, times int) *Picture {
 		for range times {
 			index++

@@ -74,7 +74,7 @@ func TestSetCommitGet(t *testing.T) {
 	w := create(t, smallOptions(t))
 	for _, r := range []*Reader{open(t, w.o.Path), w.Reader()} {
 		if got := get(r, "a"); got != "-" {
-			t.Errorf("in an empty table: %q", got)
+			t.Errorf("in an empty table: got %q, want no key", got)
 		}
 	}
 
@@ -83,11 +83,11 @@ func TestSetCommitGet(t *testing.T) {
 	mustSet(t, w, 1, "empty value", "")
 	for _, r := range []*Reader{open(t, w.o.Path), w.Reader()} {
 		if got := get(r, "a"); got != "-" {
-			t.Errorf("before the commit: %q", got)
+			t.Errorf("before the commit: got %q, want no key", got)
 		}
 	}
 	if v, ok := w.Get([]byte("a")); !ok || string(v.Value) != "1" {
-		t.Errorf("Writer.Get: %q, %v", v.Value, ok)
+		t.Errorf("Writer.Get: got %q, %v; want \"1\", true", v.Value, ok)
 	}
 
 	w.Commit(1)
@@ -103,7 +103,7 @@ func TestSetCommitGet(t *testing.T) {
 		}
 	}
 	if w.Applied() != 1 {
-		t.Errorf("applied %d", w.Applied())
+		t.Errorf("the applied index is %d, want 1", w.Applied())
 	}
 }
 
@@ -167,10 +167,10 @@ func TestReplace(t *testing.T) {
 	}
 
 	if err := w.Replace(10, 600, 0, 0, nil, next(broken)); err != broken {
-		t.Fatal(err)
+		t.Fatalf("Replace from a broken stream: got %v, want %v", err, broken)
 	}
 	if got := get(r, "old"); got != "1" || w.Applied() != 1 || get(r, "key1") != "-" {
-		t.Errorf("after a failed Replace: %q at %d", got, w.Applied())
+		t.Errorf("after a failed Replace: got %q at index %d, want \"1\" at 1, and no new key", got, w.Applied())
 	}
 	if v, _ := w.Get([]byte("old")); string(v.Value) != "2" {
 		t.Errorf("the uncommitted change was lost: %q", v.Value)
@@ -183,7 +183,7 @@ func TestReplace(t *testing.T) {
 		t.Error("the content was not replaced")
 	}
 	if h := r.Header(); h.Keys != 500 || h.Applied != 10 || h.Revision != 600 {
-		t.Errorf("%+v", h)
+		t.Errorf("header after Replace: got %+v, want 500 keys at index 10 and revision 600", h)
 	}
 
 	mustSet(t, w, 11, "new", "11")
@@ -199,7 +199,7 @@ func onlyFiles(t *testing.T, path string) {
 	t.Helper()
 	names, _ := filepath.Glob(filepath.Dir(path) + "/*")
 	if len(names) != 2 || names[0] != path || names[1] != path+".lock" {
-		t.Errorf("files: %q", names)
+		t.Errorf("the directory has %q, want only the segment and its lock file", names)
 	}
 }
 
@@ -223,7 +223,7 @@ func TestLock(t *testing.T) {
 	o := smallOptions(t)
 	w := create(t, o)
 	if _, err := Create(o); !errors.Is(err, ErrLocked) {
-		t.Fatalf("second writer: %v", err)
+		t.Fatalf("second writer: got %v, want ErrLocked", err)
 	}
 
 	mustSet(t, w, 1, "a", "1")
@@ -232,17 +232,17 @@ func TestLock(t *testing.T) {
 	now := time.Unix(1700000000, 5)
 	w.Heartbeat(now)
 	if h := r.Header(); h.WriterPID != os.Getpid() || !h.Heartbeat.Equal(now) {
-		t.Errorf("%+v", h)
+		t.Errorf("header: got %+v, want this process and the heartbeat %v", h, now)
 	}
 
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if h := r.Header(); h.WriterPID != 0 || get(r, "a") != "1" || get(w.Reader(), "a") != "1" {
-		t.Errorf("after Close: %+v", h)
+		t.Errorf("after Close: got %+v, want no writer and a readable table", h)
 	}
 	if err := w.Set(2, nil, nil); err != ErrClosed {
-		t.Errorf("Set after Close: %v", err)
+		t.Errorf("Set after Close: got %v, want ErrClosed", err)
 	}
 
 	w2 := create(t, o)
@@ -250,6 +250,6 @@ func TestLock(t *testing.T) {
 		t.Error("the reader did not follow to the new segment")
 	}
 	if g := r.Header().Generation; g != w2.Stats().Generation || g <= 1 {
-		t.Errorf("generation %d", g)
+		t.Errorf("the reader has generation %d, want the new writer's %d, above 1", g, w2.Stats().Generation)
 	}
 }

@@ -138,13 +138,16 @@ func towering(t *testing.T) {
 		t.Logf("%s: depth %d, %d bytes, %v", name, seen.depth, len(s), err)
 	}
 
-	parsed, randomTowers, rnd := 0, 80, rand.New(rand.NewSource(1))
+	parsed := 0
+	randomTowers := 80
+	rnd := rand.New(rand.NewSource(1))
 	if need.Race {
 		randomTowers = 15
 	}
 
 	for range randomTowers {
-		s, leaf := "select %", "x"
+		s := "select %"
+		leaf := "x"
 		mix := make([]string, 1+rnd.Intn(3))
 		for i := range mix {
 			mix[i] = steps[rnd.Intn(len(steps))]
@@ -186,7 +189,7 @@ func TestDepth(t *testing.T) {
 			cmd.Env = append(os.Environ(), "SQLREWRITE_TOWERS=1")
 			out, err := cmd.CombinedOutput()
 			if err != nil {
-				t.Fatalf("%v\n%s", err, out[:min(len(out), 4000)])
+				t.Fatalf("the process that parses the towers failed: %v\n%s", err, out[:min(len(out), 4000)])
 			}
 			t.Logf("%s", out)
 		})

@@ -15,7 +15,7 @@ func TestBlockReads(t *testing.T) {
 		"DO $$BEGIN FETCH p '\xff'; END$$":                                       false,
 	} {
 		if got := BlockReads(text, []string{"other", "p"}, standard); got != want {
-			t.Errorf("%s: %v", text, got)
+			t.Errorf("BlockReads(%q) = %v, want %v", text, got, want)
 		}
 	}
 }

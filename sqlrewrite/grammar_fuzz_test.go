@@ -34,7 +34,9 @@ func FuzzGrammar(f *testing.F) {
 // TestGrammar plans the statements of PostgreSQL's regression tests with lists in place of their tables, and with gets
 // in place of other parts.
 func TestGrammar(t *testing.T) {
-	statements, step, planned := regressStatements(t), 1, 0
+	statements := regressStatements(t)
+	step := 1
+	planned := 0
 	if need.BelowNight() {
 		step = 40
 	}
@@ -43,7 +45,7 @@ func TestGrammar(t *testing.T) {
 		func() {
 			defer func() {
 				if r := recover(); r != nil {
-					t.Errorf("%s: %v", statements[i], r)
+					t.Errorf("planning %s panics: %v", statements[i], r)
 				}
 			}()
 			if planWithCalls(statements[i], func(_ int, p place) bool { return p.table || p.with == "key" }) {

@@ -12,7 +12,8 @@ import (
 // TestTooManyCalls checks which statements are refused, and the error position.
 func TestTooManyCalls(t *testing.T) {
 	need.CI(t)
-	height, wide := depthLimit/2, 2*maxAncestors/depthLimit
+	height := depthLimit / 2
+	wide := 2 * maxAncestors / depthLimit
 	for name, text := range map[string]string{
 		"many": "SELECT 1 IN (raftable('a')" + strings.Repeat(",raftable('a')", maxCalls) + ")",
 		"many and deep": "SELECT " + strings.Repeat("- ", height) + "f(raftable('a')" +
@@ -20,10 +21,10 @@ func TestTooManyCalls(t *testing.T) {
 	} {
 		s := parse("SELECT raftable('b') FROM t; "+text, standard).Statements
 		if len(s) != 2 || s[0].Class != ClassRewritten || s[1].Class != ClassRefused || s[1].Refusal.State != "54001" {
-			t.Fatalf("%s: %+v", name, s)
+			t.Fatalf("%s: got %+v, want a rewritten statement and a refusal with 54001", name, s)
 		}
 		if at := s[1].Refusal.Position; !strings.HasPrefix(("SELECT raftable('b') FROM t; " + text)[at-1:], "raftable('a')") {
-			t.Errorf("%s: position %d", name, at)
+			t.Errorf("%s: the error is at position %d, want the position of a call", name, at)
 		}
 	}
 }
@@ -57,7 +58,7 @@ func TestAssignedLists(t *testing.T) {
 func TestParse(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	if p, err := Parse(ctx, "SELECT raftable('k')", standard); err != nil || p.Class != ClassLocal {
-		t.Fatalf("%+v, %v", p, err)
+		t.Fatalf("Parse before the cancellation: got %+v, %v; want a local plan", p, err)
 	}
 
 	bigTexts <- struct{}{} // another large query string is being parsed
@@ -70,6 +71,6 @@ func TestParse(t *testing.T) {
 	gone := errors.New("nobody waits")
 	cancel(gone)
 	if err := <-ended; !errors.Is(err, gone) {
-		t.Fatal(err)
+		t.Fatalf("Parse after the cancellation: got %v, want %v", err, gone)
 	}
 }

@@ -34,7 +34,7 @@ func TestMentionsAtEveryPlace(t *testing.T) {
 func TestMentionsAllocatesNothing(t *testing.T) {
 	b := []byte(strings.Repeat("select raft able ", 100) + "raftable")
 	if n := testing.AllocsPerRun(100, func() { Mentions(b) }); n != 0 {
-		t.Fatalf("%v allocations", n)
+		t.Fatalf("Mentions allocates %v times, want 0", n)
 	}
 }
 
@@ -56,7 +56,8 @@ func FuzzMentions(f *testing.F) {
 func BenchmarkMentions(b *testing.B) {
 	prose := "SELECT a.id, a.created_at, b.label FROM accounts AS a LEFT JOIN labels b ON b.id = a.label_id " +
 		"WHERE a.tenant = $1 AND a.state IN ('late', 'after', 'table') ORDER BY a.created_at DESC LIMIT 50; "
-	mixed, rnd := make([]byte, 16384), rand.New(rand.NewSource(1))
+	mixed := make([]byte, 16384)
+	rnd := rand.New(rand.NewSource(1))
 	for i := range mixed {
 		mixed[i] = word[rnd.Intn(len(word))]
 	}

@@ -104,7 +104,8 @@ func TestOracle(t *testing.T) {
 // rewritten form of all of them, and must report the same as for the original.
 func TestOracleAtRandom(t *testing.T) {
 	need.CI(t)
-	conn, p := oracle(t), newPair(t)
+	conn := oracle(t)
+	p := newPair(t)
 	p.mistakes = true
 	seen := map[Class]int{}
 
@@ -204,7 +205,7 @@ func compareLocal(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 
 	d, err := prepare(conn, c.text, c.declared)
 	if err != nil {
-		t.Errorf("%s: %v", c.text, err)
+		t.Errorf("preparing %s in PostgreSQL: %v", c.text, err)
 		return
 	}
 	if diff := cmp.Diff(slices.Concat([]uint32{}, d.ParamOIDs), slices.Concat([]uint32{}, types)); diff != "" {
@@ -246,7 +247,7 @@ func compareRows(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 		results, err = conn.Exec(context.Background(), c.text).ReadAll()
 	}
 	if err != nil {
-		t.Errorf("%s: %v", c.text, err)
+		t.Errorf("running %s in PostgreSQL: %v", c.text, err)
 		return
 	}
 
@@ -275,7 +276,8 @@ func compareRows(t *testing.T, conn *pgconn.PgConn, c sqlCase, l *Local) {
 func fillSQL(table map[string]string) string {
 	var keys, values []string
 	for k, v := range table {
-		keys, values = append(keys, Quote(&k)), append(values, Quote(&v))
+		keys = append(keys, Quote(&k))
+		values = append(values, Quote(&v))
 	}
 	return fmt.Sprintf("SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])",
 		strings.Join(keys, ", "), strings.Join(values, ", "))
@@ -320,7 +322,8 @@ func evaluate(l *Local, table map[string]string) (rows []string) {
 					lists[i] = records(before)
 				}
 				if n < len(lists[i]) {
-					v, more = []byte(lists[i][n]), true
+					v = []byte(lists[i][n])
+					more = true
 				}
 			case OpGet:
 				key = col.Args[0].Value
@@ -328,7 +331,8 @@ func evaluate(l *Local, table map[string]string) (rows []string) {
 					v = []byte(value)
 				}
 			case OpSet:
-				key, v = col.Args[0].Value, []byte{}
+				key = col.Args[0].Value
+				v = []byte{}
 				table[key] = col.Args[1].Value
 				if col.Args[1].Null {
 					delete(table, key)

@@ -40,7 +40,7 @@ func TestExecutions(t *testing.T) {
 
 		got := parse(text, standard).Executions
 		if len(got) != len(wants) {
-			t.Errorf("%s: %+v", text, got)
+			t.Errorf("%s: got the executions %+v, want %d", text, got, len(wants))
 			continue
 		}
 
@@ -51,12 +51,14 @@ func TestExecutions(t *testing.T) {
 			}
 			e := got[i]
 			if e.Start > e.At || e.End < e.At {
-				t.Errorf("%s: %+v", text, e)
+				t.Errorf("%s: got %+v, want At between Start and End", text, e)
 			}
 			if e.Args > 0 && text[e.Open-1] != '(' {
 				t.Errorf("%s: the parenthesis is not in front of %d", text, e.Open)
 			}
-			e.Start, e.End, e.Open = 0, 0, 0
+			e.Start = 0
+			e.End = 0
+			e.Open = 0
 			if diff := cmp.Diff(w.Execution, e); diff != "" {
 				t.Errorf("%s: (-want +got)\n%s", text, diff)
 			}
@@ -92,11 +94,11 @@ func TestQuote(t *testing.T) {
 		"": "''", "a": "'a'", "it's": "'it''s'", `a\b`: `E'a\\b'`, `\'`: `E'\\'''`,
 	} {
 		if got := Quote(&value); got != want {
-			t.Errorf("%q: %s", value, got)
+			t.Errorf("Quote(%q) = %s, want %s", value, got, want)
 		}
 	}
 	if got := Quote(nil); got != "NULL" {
-		t.Error(got)
+		t.Errorf("Quote(nil) = %s, want NULL", got)
 	}
 }
 
@@ -108,7 +110,7 @@ func TestTimeoutOf(t *testing.T) {
 		".": 0, "1 s s": 0, "0x": 0,
 	} {
 		if got, ok := TimeoutOf(value); ok != (want > 0) || (ok && got != want) {
-			t.Errorf("%q: %d, %t", value, got, ok)
+			t.Errorf("TimeoutOf(%q) = %d, %t; want %d, %t", value, got, ok, want, want > 0)
 		}
 	}
 }
@@ -132,7 +134,7 @@ func TestTakes(t *testing.T) {
 		"raftable_add(text, integer, interval)": true, "raftable_add(text, text)": false,
 	} {
 		if got := AcceptsCall(signature); got != want {
-			t.Errorf("%s: %v", signature, got)
+			t.Errorf("AcceptsCall(%q) = %v, want %v", signature, got, want)
 		}
 	}
 }

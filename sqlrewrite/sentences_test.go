@@ -65,7 +65,8 @@ func (s *sentences) get() string {
 	named := s.pick("", "", "", "", "", "", "key => ", "key:=", "\"key\" =>", "ALL ")
 	clause := ""
 	if s.Intn(50) == 0 {
-		named, clause = s.pick("", "foo => ", "DISTINCT "), s.pick("", " OVER ()", " FILTER (WHERE true)")
+		named = s.pick("", "foo => ", "DISTINCT ")
+		clause = s.pick("", " OVER ()", " FILTER (WHERE true)")
 	}
 	return s.name() + "(" + s.blank() + named + s.key() + s.blank() + ")" + clause
 }
@@ -75,7 +76,8 @@ func (s *sentences) set() string {
 	value := s.pick("v", "'x'", "k || v", "NULL", "n::text", "upper(v)", "''", "(SELECT max(k) FROM t)", "raftable('zz')")
 	key := s.pick("k", "'p'", "'q'", "k || 'x'", "v", "k")
 	if s.Intn(20) == 0 {
-		key, value = s.pick("n", key), s.pick("n::bigint", value) // an int4 column would be a time limit
+		key = s.pick("n", key)
+		value = s.pick("n::bigint", value) // an int4 column would be a time limit
 	}
 
 	switch s.Intn(5) {
@@ -263,7 +265,8 @@ func (s *sentences) statement() string {
 func TestRewrittenAtRandom(t *testing.T) {
 	need.CI(t)
 	p := newPair(t)
-	p.unordered, p.mistakes = true, true
+	p.unordered = true
+	p.mistakes = true
 	seen := map[string]int{}
 
 	for seed := range int64(*sentenceCount) {

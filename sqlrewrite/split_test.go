@@ -19,7 +19,7 @@ func TestSplit(t *testing.T) {
 	} {
 		tree, err := pg_query.Parse(text)
 		if err != nil {
-			t.Fatalf("%s: %v", text, err)
+			t.Fatalf("parsing %s: %v", text, err)
 		}
 
 		var got, want []Control

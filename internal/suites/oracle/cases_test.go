@@ -95,7 +95,7 @@ func TestCasesInOtherModes(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				for _, mode := range modes {
 					if _, err := w.runMode(f, c, mode); err != nil {
-						t.Errorf("%s: %v", mode, err)
+						t.Errorf("in mode %s: %v", mode, err)
 					}
 				}
 			})
@@ -146,7 +146,7 @@ func TestCasesOnServer(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				for _, mode := range modesOf(c)[:min(2, len(modesOf(c)))] {
 					if _, err := w.runWith(f, c, mode, each(withoutDescriptions)); err != nil {
-						t.Errorf("%s: %v", mode, err)
+						t.Errorf("in mode %s: %v", mode, err)
 					}
 				}
 			})
@@ -434,7 +434,8 @@ func (p *play) compare(want, said []string) {
 	if p.normal != nil {
 		want, said = p.normal(want, said)
 	}
-	want, said = p.withoutWording(withoutBind(want)), p.withoutWording(withoutBind(said))
+	want = p.withoutWording(withoutBind(want))
+	said = p.withoutWording(withoutBind(said))
 	if slices.Equal(want, said) {
 		return
 	}
@@ -539,7 +540,8 @@ func (p *play) compareTables() {
 
 	rows := p.w.table.Rows()
 	for i := 0; i+1 < len(p.c.then); i += 2 {
-		key, want := p.c.then[i], p.c.then[i+1]
+		key := p.c.then[i]
+		want := p.c.then[i+1]
 		if got, ok := rows[*key]; ok != (want != nil) || (ok && got != *want) {
 			p.addError(fmt.Errorf("the table has %q for %q", got, *key))
 		}

@@ -36,7 +36,7 @@ func TestCatalogue(t *testing.T) {
 		all = append(all, variantsOf(text)...)
 	}
 	if len(texts) < 200 || len(all) < 1500 {
-		t.Fatalf("only %d statements with %d variants", len(texts), len(all))
+		t.Fatalf("found %d statements with %d variants, want at least 200 with 1500", len(texts), len(all))
 	}
 
 	r.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
@@ -146,7 +146,8 @@ func psqlTexts(t *testing.T, w *world) (texts []string) {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &out
+	cmd.Stdout = &out
+	cmd.Stderr = &out
 	err = cmd.Run() // fails if a command finds nothing, which does not matter
 
 	for _, m := range psqlQuery.FindAllStringSubmatch(out.String(), -1) {
@@ -198,7 +199,8 @@ var parameterSign = regexp.MustCompile(`\$\d`)
 // Quoted numbers are not replaced: they are OIDs, and a cast from text would look them up by name.
 func variantsOf(text string) (list []*variant) {
 	constants := slices.DeleteFunc(constantsOf(text), func(c constant) bool { return number.MatchString(c.value) })
-	keys, table := map[string]string{}, map[string]string{}
+	keys := map[string]string{}
+	table := map[string]string{}
 	for _, c := range constants {
 		if keys[c.value] == "" {
 			keys[c.value] = fmt.Sprintf("c%d", len(keys)+1)

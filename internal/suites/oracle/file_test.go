@@ -69,7 +69,7 @@ func readCaseFiles(t *testing.T) (files []*caseFile) {
 	for _, path := range paths {
 		f, err := readCaseFile(path)
 		if err != nil {
-			t.Fatalf("%s: %v", path, err)
+			t.Fatalf("reading %s: %v", path, err)
 		}
 		files = append(files, f)
 	}
@@ -213,14 +213,16 @@ func (c *testCase) directive(s *step, name string, words []string, rest string) 
 func values(line string) (list []*string, err error) {
 	for line = strings.TrimSpace(line); line != ""; line = strings.TrimSpace(line) {
 		if word, rest, _ := strings.Cut(line, " "); word == "NULL" {
-			list, line = append(list, nil), rest
+			list = append(list, nil)
+			line = rest
 			continue
 		}
 		word, rest, err := firstWord(line)
 		if err != nil {
 			return nil, err
 		}
-		list, line = append(list, &word), rest
+		list = append(list, &word)
+		line = rest
 	}
 	return list, nil
 }

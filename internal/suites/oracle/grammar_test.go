@@ -510,7 +510,8 @@ func (g *grammar) order(n int) (text string, ordered bool) {
 // set returns a call that sets a key that nothing reads. Its arguments and the other columns contain no gets,
 // because the sets of the preceding rows might change their results.
 func (g *grammar) set(columns bool) string {
-	key, value := "'h/1'", g.constant()
+	key := "'h/1'"
+	value := g.constant()
 	if columns {
 		key = "'h/' || id"
 		value = g.pick(g.constant(), g.pick(g.texts...), g.pick(g.texts...)+" || 'x'",
@@ -537,9 +538,11 @@ func (g *grammar) ttl() string {
 
 // conditional returns a call that sets a key under a condition, with keys like those of set.
 func (g *grammar) conditional(columns bool) string {
-	end, text := "1'", g.constant
+	end := "1'"
+	text := g.constant
 	if columns {
-		end, text = g.pick("1'", "' || id", "' || id"), func() string {
+		end = g.pick("1'", "' || id", "' || id")
+		text = func() string {
 			return g.pick(g.constant(), g.pick(g.texts...), "upper("+g.pick(g.texts...)+")", "NULL")
 		}
 	}
@@ -709,7 +712,8 @@ func (g *grammar) conversation() (steps []string, ordered bool) {
 		return g.rareKeys(), false
 	}
 
-	g.noParams, g.prepared = kind == 6, kind == 7 || kind == 8
+	g.noParams = kind == 6
+	g.prepared = kind == 7 || kind == 8
 	query, ordered := g.query(g.r.IntN(4))
 	switch kind {
 	case 6:

@@ -51,7 +51,7 @@ func TestHostileSchema(t *testing.T) {
 			}
 			plain, behind, err := w.runHostile(f, c, mode)
 			if err != nil {
-				t.Fatalf("%s/%s: %v", f.name, c.title, err)
+				t.Fatalf("running %s/%s: %v", f.name, c.title, err)
 			}
 			cases++
 			used += min(len(behind), 1)
@@ -102,7 +102,8 @@ func (w *world) runHostile(f *caseFile, c *testCase, mode string) (plain, behind
 		if slices.Contains(a, "end: timeout") || slices.Contains(b, "end: timeout") { // the lists would be incomplete
 			err = fmt.Errorf("a response did not arrive in time\ndirectly: %q\nthrough the proxy: %q", a, b)
 		}
-		plain, behind = append(plain, hostileNames(a)...), append(behind, hostileNames(b)...)
+		plain = append(plain, hostileNames(a)...)
+		behind = append(behind, hostileNames(b)...)
 	}
 
 	for _, text := range append(p.before(), hostilePath) {

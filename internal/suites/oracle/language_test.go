@@ -70,7 +70,7 @@ func TestLanguage(t *testing.T) {
 			t.Run(f.name+"/"+c.title, func(t *testing.T) {
 				for _, mode := range modesOf(c)[:min(2, len(modesOf(c)))] {
 					if _, err := w.runWith(f, c, mode, inLanguage); err != nil {
-						t.Errorf("%s: %v", mode, err)
+						t.Errorf("in mode %s: %v", mode, err)
 					}
 				}
 			})

@@ -87,8 +87,9 @@ func TestPlans(t *testing.T) {
 			return literal(plansTable[callOfKey.FindStringSubmatch(call)[1]]) + "::text" // the type of a get
 		})
 		want := w.behind.planOf(constant, modeSimple)
-		if !strings.Contains(want, c.uses) || c.not != "" && strings.Contains(want, c.not) {
-			t.Errorf("%s: the plan with constants is not as expected:\n%s", c.text, want)
+		usesUnwanted := c.not != "" && strings.Contains(want, c.not)
+		if !strings.Contains(want, c.uses) || usesUnwanted {
+			t.Errorf("%s: the plan with constants must use %q, and not %q:\n%s", c.text, c.uses, c.not, want)
 		}
 
 		for _, mode := range []string{modeSimple, modeText, modePrepared} {
@@ -106,7 +107,8 @@ var detail = regexp.MustCompile(`^D " *[A-Z][\w ]*: `)
 func (s *side) planOf(text, mode string) string {
 	var nodes []string
 	for _, line := range s.session.playStep(&step{text: "EXPLAIN (COSTS OFF) " + text}, mode, nil) {
-		if strings.HasPrefix(line, "D ") && !detail.MatchString(line) || strings.HasPrefix(line, "E ") {
+		isNode := strings.HasPrefix(line, "D ") && !detail.MatchString(line)
+		if isNode || strings.HasPrefix(line, "E ") {
 			nodes = append(nodes, line)
 		}
 	}
@@ -142,7 +144,7 @@ func TestPlansHideTheTable(t *testing.T) {
 			}
 			plan := strings.Join(w.behind.session.playStep(&step{text: text}, mode, nil), "\n")
 			if !strings.Contains(plan, "cost=") || strings.Contains(plan, value) {
-				t.Errorf("%s, %s:\n%s", text, mode, plan)
+				t.Errorf("%s, in mode %s: want a plan without %q, got\n%s", text, mode, value, plan)
 			}
 		}
 	}

@@ -88,7 +88,8 @@ func (w *conn) sendBind(portal, name string, s *step, mode string) {
 	anyBinary := false
 
 	for i, p := range s.params {
-		format, value := int16(0), []byte(nil)
+		format := int16(0)
+		value := []byte(nil)
 		if p != nil {
 			value = []byte(*p)
 		}
@@ -96,7 +97,8 @@ func (w *conn) sendBind(portal, name string, s *step, mode string) {
 			format = 1
 		} else if mode == modeBinary && i < len(s.declared) {
 			if b, ok := binaryValue(s.declared[i], value); ok {
-				format, value = 1, b
+				format = 1
+				value = b
 			}
 		}
 

@@ -46,9 +46,11 @@ var unfitFiles = []string{
 // OID, is skipped, unless only PostgreSQL answers it.
 func TestRegress(t *testing.T) {
 	need.CI(t)
-	names, count := regressTests(t), *regressCount
+	names := regressTests(t)
+	count := *regressCount
 	if need.BelowNight() {
-		names, count = []string{"text", "case", "union", "subselect", "with"}, 200
+		names = []string{"text", "case", "union", "subselect", "with"}
+		count = 200
 	}
 
 	w, err := newWorld()
@@ -74,7 +76,7 @@ func TestRegress(t *testing.T) {
 	var differences []error
 	for _, name := range names {
 		if err := r.file(name); err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("regression test %s: %v", name, err)
 		}
 		for _, diff := range r.differences {
 			differences = append(differences, fmt.Errorf("%s: %w", name, diff))
@@ -338,7 +340,8 @@ func checkAnswered(text string, plain, behind []string) error {
 // timedOut reports whether a response is incomplete, or has the error of statement_timeout.
 func timedOut(said []string) bool {
 	return slices.ContainsFunc(said, func(line string) bool {
-		return line == "end: timeout" || strings.HasPrefix(line, "E ") && strings.Contains(line, "due to statement timeout")
+		canceled := strings.HasPrefix(line, "E ") && strings.Contains(line, "due to statement timeout")
+		return line == "end: timeout" || canceled
 	})
 }
 
@@ -362,9 +365,11 @@ func (r *regress) compare(v *variant) error {
 		return err
 	}
 
-	begin, undo := "BEGIN", "ROLLBACK"
+	begin := "BEGIN"
+	undo := "ROLLBACK"
 	if r.w.plain.session.status == 'T' {
-		begin, undo = "SAVEPOINT raftproxy", "ROLLBACK TO raftproxy; RELEASE raftproxy"
+		begin = "SAVEPOINT raftproxy"
+		undo = "ROLLBACK TO raftproxy; RELEASE raftproxy"
 	}
 	if _, _, err := r.both(begin, ""); err != nil {
 		return err

@@ -61,7 +61,9 @@ func TestSentRows(t *testing.T) {
 
 	var some, unordered, all, shadowed []int
 	for _, test := range tests {
-		some, unordered, all = append(some, test.ordered), append(unordered, test.unordered), append(all, 7)
+		some = append(some, test.ordered)
+		unordered = append(unordered, test.unordered)
+		all = append(all, 7)
 		shadowed = append(shadowed, test.unordered)
 		if strings.Contains(test.rest, `"C"`) {
 			shadowed[len(shadowed)-1] = 7
@@ -104,7 +106,7 @@ func TestSentRows(t *testing.T) {
 			}()
 
 			if said := c.query(test.before); strings.HasPrefix(said[0], "E") {
-				t.Fatal(said)
+				t.Fatalf("preparing the session: got %q, want no error", said)
 			}
 			for i, one := range tests {
 				if got := sentRows(t, c, one.rest, one.param); got != test.want[i] {
@@ -119,15 +121,17 @@ func TestSentRows(t *testing.T) {
 // have a parameter.
 func sentRows(t *testing.T, c *conn, rest, param string) int {
 	t.Helper()
-	s, mode := &step{text: "EXPLAIN (ANALYZE, FORMAT JSON) SELECT * FROM raftable() r " + rest}, modeSimple
+	s := &step{text: "EXPLAIN (ANALYZE, FORMAT JSON) SELECT * FROM raftable() r " + rest}
+	mode := modeSimple
 	if strings.Contains(rest, "$1") {
-		s.params, mode = []*string{&param}, modeText
+		s.params = []*string{&param}
+		mode = modeText
 	}
 
 	said := c.playStep(s, mode, nil)
 	row := slices.IndexFunc(said, func(line string) bool { return strings.HasPrefix(line, "D ") })
 	if row < 0 {
-		t.Fatal(said)
+		t.Fatalf("EXPLAIN of %s: got %q, want a row with the plan", rest, said)
 	}
 	text, err := strconv.Unquote(said[row][len("D "):])
 	if err != nil {
@@ -171,7 +175,7 @@ func TestRestrictions(t *testing.T) {
 		c := &testCase{steps: []*step{s}}
 		said, err := w.runRandom(restrictionFile, c, mode, true)
 		if err != nil {
-			t.Fatalf("%s:\n%s\n%v", mode, showSteps(c), err)
+			t.Fatalf("comparing in mode %s:\n%s\n%v", mode, showSteps(c), err)
 		}
 		return codeOf(said[0]) == "ok"
 	}
@@ -187,22 +191,26 @@ func TestRestrictions(t *testing.T) {
 	} {
 		for _, mode := range []string{modeSimple, modeText} {
 			if !compare(&step{text: text}, mode) {
-				t.Errorf("%s fails", text)
+				t.Errorf("%s fails in mode %s, want rows", text, mode)
 			}
 		}
 	}
 
 	// Random queries.
-	seed, n, succeeded := cmp.Or(*randomSeed, rand.Uint64()), *randomCount, 0
+	seed := cmp.Or(*randomSeed, rand.Uint64())
+	n := *randomCount
+	succeeded := 0
 	if need.BelowCI(t) {
 		n = min(n, 300)
 	}
 	t.Logf("-oracle.seed %d", seed)
 	for i := range n {
 		g := &grammar{r: rand.New(rand.NewPCG(seed, uint64(i)))}
-		s, modes := &step{text: g.restrictedList()}, allModes[:4]
+		s := &step{text: g.restrictedList()}
+		modes := allModes[:4]
 		for i := range g.params {
-			s.params, modes = append(s.params, &g.params[i]), allModes[1:4]
+			s.params = append(s.params, &g.params[i])
+			modes = allModes[1:4]
 		}
 		if compare(s, g.pick(modes...)) {
 			succeeded++

@@ -118,7 +118,8 @@ func newWorld() (*world, error) {
 	w.plain = &side{database: "plain", network: "unix", addr: server.Socket(), functions: functionsSQL}
 	w.behind = &side{database: "behind", network: "unix", addr: addr}
 	if *self {
-		w.behind.addr, w.behind.functions = server.Socket(), functionsSQL
+		w.behind.addr = server.Socket()
+		w.behind.functions = functionsSQL
 	}
 	for _, s := range []*side{w.plain, w.behind} {
 		if err := s.create(server); err != nil {
@@ -356,7 +357,8 @@ func (s *side) fill(rows map[string]string) error {
 
 	var keys, values []string
 	for k, v := range rows {
-		keys, values = append(keys, literal(k)), append(values, literal(v))
+		keys = append(keys, literal(k))
+		values = append(values, literal(v))
 	}
 	_, err = s.ask(fmt.Sprintf("SET lock_timeout = '1min'; SELECT harness.fill(ARRAY[%s]::text[], ARRAY[%s]::text[])",
 		strings.Join(keys, ","), strings.Join(values, ",")))
