@@ -31,9 +31,11 @@ func (c *sessionsCmd) Run(s streams) error {
 		if err := a.Sessions(ctx, &list); err != nil {
 			return err
 		}
+
 		if c.JSON {
 			return writePrintableJSON(s.out, list)
 		}
+
 		rows := [][]string{{"CLIENT", "USER", "DATABASE", "APPLICATION", "SERVER", "PID", "AGE"}}
 		for _, one := range list.Sessions {
 			rows = append(rows, []string{
@@ -58,10 +60,12 @@ func (c *locksCmd) Run(s streams) error {
 		if err != nil {
 			return err
 		}
+
 		if list.MayBeOutdated {
 			_, _ = fmt.Fprintln(s.err,
 				"raftproxy: warning: this list may be outdated, because the node knows no leader. Run raftproxy status.")
 		}
+
 		if c.JSON {
 			return writePrintableJSON(s.out, list)
 		}
@@ -108,13 +112,16 @@ func writeLocks(w io.Writer, list cluster.LockList) error {
 			})
 		}
 	}
+
 	rows = append(rows, nil, []string{"LEASE", "REMAINING", "TTL", "HOLDER"})
 	for _, l := range list.Leases {
 		rows = append(rows, []string{l.Key, secondsCell(l.RemainingSeconds), secondsCell(l.TTLSeconds), l.Holder})
 	}
+
 	if n := list.OmittedCounters; n > 0 {
 		rows = append(rows, nil, []string{fmt.Sprintf("Expiring values: %d. To list them, use --json or a pipe.", n)})
 	}
+
 	return writeRows(w, rows)
 }
 

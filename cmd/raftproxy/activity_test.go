@@ -58,6 +58,7 @@ func TestLocksSummarizesCounters(t *testing.T) {
 	if err != nil || len(list.Leases) != leases {
 		t.Fatalf("%d leases, %v", len(list.Leases), err)
 	}
+
 	var got strings.Builder
 	if err := writeLocks(&got, list); err != nil || !strings.Contains(got.String(), "Expiring values: 1000000.") {
 		t.Errorf("the summary is wrong: %d counters, %v", list.OmittedCounters, err)

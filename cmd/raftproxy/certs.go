@@ -29,10 +29,12 @@ func (c *certsInitCmd) Run(s streams) error {
 	if err := checkDays(c.Days); err != nil {
 		return err
 	}
+
 	end, err := certs.Init(c.Dir, c.Days, c.Force)
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
+
 	_, err = fmt.Fprintf(s.out,
 		"created a certificate authority in %s, valid until %s; anyone who has its ca.key can add members\n",
 		c.Dir, end.Format(time.DateOnly))
@@ -58,10 +60,12 @@ func (c *certsIssueCmd) Run(s streams) error {
 	if c.Out == "" {
 		c.Out = c.Dir
 	}
+
 	end, err := certs.Issue(c.Dir, c.Out, c.Node, c.Days, c.Force)
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
+
 	_, err = fmt.Fprintf(s.out, "created %s, valid until %s\n",
 		certs.FilesIn(c.Out, c.Node).Cert, end.Format(time.DateOnly))
 	return err
@@ -77,6 +81,7 @@ func (c *certsEnsureCmd) Run(s streams) error {
 	if c.Nodes < 1 {
 		return usage("nodes: a group has at least one member. Use 1 or more")
 	}
+
 	made, err := certs.Ensure(c.Dir, c.Nodes)
 	for _, node := range made {
 		_, _ = fmt.Fprintf(s.out, "created the certificate of member %d in %s\n", node, certs.Folder(c.Dir, node))
@@ -84,6 +89,7 @@ func (c *certsEnsureCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("certs: %w", err)
 	}
+
 	if len(made) == 0 {
 		_, err = fmt.Fprintln(s.out, "all certificates already exist")
 	}

@@ -47,6 +47,7 @@ func interruptible(ctx context.Context) (context.Context, context.CancelFunc) {
 	if !signal.Ignored(unix.SIGINT) {
 		signal.Notify(pressed, unix.SIGINT)
 	}
+
 	go func() {
 		select {
 		case <-pressed:
@@ -54,6 +55,7 @@ func interruptible(ctx context.Context) (context.Context, context.CancelFunc) {
 		case <-ctx.Done():
 		}
 	}()
+
 	return ctx, func() {
 		signal.Stop(pressed)
 		cancel(nil)
@@ -65,16 +67,19 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 	if err := e.check(); err != nil {
 		return err
 	}
+
 	c := admin.NewClient(e.Admin)
 	defer c.Close()
 	ctx, stop := interruptible(ctx)
 	defer stop()
 	limited, cancel := context.WithTimeout(ctx, e.Timeout)
 	defer cancel()
+
 	err := do(limited, c)
 	if err == nil || ctx.Err() == nil {
 		return e.explain(err)
 	}
+
 	why := errInterrupted
 	if !errors.Is(context.Cause(ctx), errInterrupted) {
 		why = errors.New("interrupted") // another signal has canceled ctx
@@ -137,9 +142,11 @@ func (c *getCmd) Run(s streams) error {
 		if !found {
 			return fmt.Errorf("there is no key %q", c.Key)
 		}
+
 		if c.JSON {
 			return writeJSON(s.out, admin.Entry{Key: c.Key, Value: string(value)})
 		}
+
 		if !c.Raw && !isNewFile(s.out) {
 			value = append(value, '\n')
 		}
@@ -154,10 +161,12 @@ func isNewFile(w io.Writer) bool {
 	if !ok {
 		return false
 	}
+
 	info, err := f.Stat()
 	if err != nil || !info.Mode().IsRegular() || info.Size() > 0 {
 		return false
 	}
+
 	flags, err := unix.FcntlInt(f.Fd(), unix.F_GETFL, 0)
 	return err == nil && flags&unix.O_APPEND == 0
 }
@@ -218,6 +227,7 @@ func (c *listCmd) Run(s streams) error {
 		}
 		return c.fromShm(s.out)
 	}
+
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
 		var failed error
 		found := false
@@ -230,9 +240,11 @@ func (c *listCmd) Run(s streams) error {
 				return nil
 			})
 		})
+
 		if err == nil {
 			err = failed
 		}
+
 		if err == nil && !found && terminal.Is(s.err) { // not for scripts
 			report(s.err, fmt.Sprintf("there is no key that begins with %q", c.Prefix))
 		}
@@ -246,10 +258,12 @@ func (c *listCmd) fromShm(w io.Writer) error {
 		return fmt.Errorf("list: %s: %w", c.Shm, err)
 	}
 	defer func() { _ = r.Close() }()
+
 	p, err := r.Picture()
 	if err != nil {
 		return fmt.Errorf("list: %s: %w", c.Shm, err)
 	}
+
 	return c.write(w, func(yield func(key, value []byte) bool) {
 		for key, value := range p.All() {
 			if strings.HasPrefix(string(key), c.Prefix) && !yield(key, value) {
@@ -268,6 +282,7 @@ func (c *listCmd) write(w io.Writer, all func(yield func(key, value []byte) bool
 	if c.JSON {
 		return admin.WriteList(w, all)
 	}
+
 	out := bufio.NewWriter(w)
 	var err error
 	all(func(key, value []byte) bool {
@@ -277,6 +292,7 @@ func (c *listCmd) write(w io.Writer, all func(yield func(key, value []byte) bool
 	if err != nil {
 		return err
 	}
+
 	return out.Flush()
 }
 
@@ -295,16 +311,19 @@ func (c *statusCmd) Run(s streams) error {
 	if c.Stopping && !c.Spare {
 		return usage("stopping: this flag needs --spare. Use raftproxy status --spare --stopping")
 	}
+
 	if c.Spare {
 		return c.awaitSpare()
 	}
 	if c.Wait > 0 {
 		return c.await(s)
 	}
+
 	return c.withClient(func(ctx context.Context, a *admin.Client) error {
 		if c.Ready {
 			return c.checkReady(ctx, a, s.out)
 		}
+
 		var r admin.Readiness
 		if !c.JSON {
 			var err error
@@ -313,10 +332,12 @@ func (c *statusCmd) Run(s streams) error {
 				return err
 			}
 		}
+
 		st, err := statusOf(ctx, a)
 		if err != nil {
 			return err
 		}
+
 		if c.JSON {
 			return writeJSON(s.out, st)
 		}
@@ -331,16 +352,19 @@ const pollInterval = 200 * time.Millisecond
 func (c *statusCmd) await(s streams) error {
 	ctx, stop := interruptible(context.Background())
 	defer stop()
+
 	var last error
 	for end := time.Now().Add(c.Wait); ; time.Sleep(pollInterval) {
 		var out bytes.Buffer
 		err := c.withClientContext(ctx, func(ctx context.Context, a *admin.Client) error {
 			return c.checkReady(ctx, a, &out)
 		})
+
 		if errors.Is(err, errInterrupted) && last != nil {
 			return fmt.Errorf("%w: %w", err, last)
 		}
 		last = err
+
 		var invalid *node.SettingsError
 		if err == nil || errors.As(err, &invalid) || time.Now().After(end) {
 			_, _ = out.WriteTo(s.out)
@@ -355,15 +379,18 @@ func (c *statusCmd) checkReady(ctx context.Context, a *admin.Client, out io.Writ
 	if err != nil {
 		return err
 	}
+
 	if c.JSON {
 		if err := writeJSON(out, r); err != nil || r.Ready {
 			return err
 		}
 	}
+
 	if r.Ready {
 		_, err = fmt.Fprintln(out, "ready")
 		return err
 	}
+
 	var missing []string
 	for _, c := range r.Checks {
 		if !c.OK {
@@ -385,8 +412,10 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	if s.CommitLag != nil {
 		lag = fmt.Sprintf(" (%d behind)", *s.CommitLag)
 	}
+
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(t, "node\t%d, raftproxy %s\n", s.Number, s.Version)
+
 	ready, postgres := "yes", "up"
 	for _, c := range r.Checks {
 		switch {
@@ -402,9 +431,11 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	}
 	_, _ = fmt.Fprintf(t, "ready\t%s\n", ready)
 	_, _ = fmt.Fprintf(t, "postgres\t%s\n", postgres)
+
 	for _, one := range s.Servers {
 		_, _ = fmt.Fprintf(t, "server %s\t%s\n", one.Address, describeServer(one))
 	}
+
 	_, _ = fmt.Fprintf(t, "table\t%s\n", state)
 	_, _ = fmt.Fprintf(t, "leader\t%s, term %d\n", leader, s.Term)
 	_, _ = fmt.Fprintf(t, "applied\t%d%s\n", s.AppliedIndex, lag)
@@ -415,9 +446,11 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	}
 	_, _ = fmt.Fprintf(t, "state hash\t%s\n", s.StateHash)
 	_, _ = fmt.Fprintf(t, "segment\t%s, %d KiB, generation %d\n", s.ShmPath, s.ShmBytes>>10, s.Generation)
+
 	_, _ = fmt.Fprintf(t, "disk\t%d MiB free\n", s.DiskFree>>20)
 	_, _ = fmt.Fprintf(t, "in flight\t%d writes\n", s.InFlight)
 	_, _ = fmt.Fprintf(t, "sessions\t%d\n", s.Sessions)
+
 	for _, m := range s.Members {
 		_, _ = fmt.Fprintf(t, "member %d\t%s, %s, %s\n", m.Number, m.Address, roleOf(m), describeMember(m, s))
 	}

@@ -35,6 +35,7 @@ func reorderArguments(root *kong.Node, args []string) []string {
 		}
 		args = args[1:]
 	}
+
 	if number || len(args) > 0 {
 		rest = slices.Concat([]string{"--"}, rest, args[min(1, len(args)):])
 	}
@@ -47,6 +48,7 @@ func takesValue(node *kong.Node, flag string) bool {
 	if !ok || strings.Contains(name, "=") {
 		return false
 	}
+
 	for _, f := range node.Flags {
 		if f.Name == name {
 			return !f.IsBool() && !f.IsCounter()

@@ -30,6 +30,7 @@ func (c *companionCmd) Run(s streams) error {
 	if !plainName.MatchString(c.Role) {
 		return usage("role: %s is not a plain name. Use lower-case letters, digits and _", c.Role)
 	}
+
 	return template.Must(template.New("").Parse(companionScript)).Execute(s.out, map[string]string{
 		"Host": host, "Port": port, "Role": c.Role, "Password": rand.Text(),
 	})

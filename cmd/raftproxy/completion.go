@@ -51,10 +51,12 @@ func (c *completeCmd) Run(s streams, ctx *kong.Context) error {
 	return nil
 }
 
+// candidates returns the commands or flags that complete the last word.
 func candidates(at *kong.Node, words []string) (all []string) {
 	if len(words) == 0 {
 		return nil
 	}
+
 	before, last := words[:len(words)-1], words[len(words)-1]
 	for i := 0; i < len(before); i++ {
 		if strings.HasPrefix(before[i], "-") {
@@ -69,11 +71,13 @@ func candidates(at *kong.Node, words []string) (all []string) {
 			at = at.Children[child]
 		}
 	}
+
 	for _, child := range at.Children {
 		if !child.Hidden {
 			all = append(all, child.Name)
 		}
 	}
+
 	if strings.HasPrefix(last, "-") {
 		all = nil
 		for _, flags := range at.AllFlags(true) {
@@ -82,5 +86,6 @@ func candidates(at *kong.Node, words []string) (all []string) {
 			}
 		}
 	}
+
 	return slices.DeleteFunc(all, func(word string) bool { return !strings.HasPrefix(word, last) })
 }

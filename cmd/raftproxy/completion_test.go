@@ -50,6 +50,7 @@ func TestCompletion(t *testing.T) {
 	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "init issue\n" {
 		t.Errorf("%s, %v", out, err)
 	}
+
 	for shell := range completions {
 		t.Run(shell, func(t *testing.T) {
 			check := exec.CommandContext(t.Context(), need.Program(t, shell), "-n")
@@ -59,6 +60,7 @@ func TestCompletion(t *testing.T) {
 			}
 		})
 	}
+
 	if got := e2e.Run(t, nil, "completion", "csh"); got.Code != exitUsage {
 		t.Errorf("for an unknown shell: %+v", got)
 	}

@@ -23,10 +23,12 @@ func (c *demoCmd) Run(s streams) error {
 	if (c.Replicas || c.Patroni) && c.Nodes < 2 {
 		return usage("nodes: a standby needs a second node. Use --nodes 2 to 9")
 	}
+
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
 	defer stop()
 	return demo.Run(ctx, demo.Options{Binary: self, Nodes: c.Nodes, Replicas: c.Replicas, Patroni: c.Patroni, Out: s.out})

@@ -15,12 +15,14 @@ func firstFormat(s *config.Settings, args arguments) error {
 	if !ok {
 		return nil
 	}
+
 	command := []string{"raftproxy", "restore", quoted(s.DataDir)}
 	for i, arg := range args {
 		if i > 0 { // the first argument is the name of the command
 			command = append(command, quoted(arg))
 		}
 	}
+
 	return usage("data-dir: %s was written by an earlier version, and its log ends at %s. "+
 		"Create a new group from the member with the highest term, or the highest index if the terms are equal, "+
 		"and add the others with empty directories: %s", s.DataDir, end, strings.Join(command, " "))

@@ -32,6 +32,7 @@ func (c *groupConfigGetCmd) Run(s streams) error {
 		if c.Name != "" {
 			limits = map[string]int64{c.Name: limits[c.Name]}
 		}
+
 		if c.JSON {
 			return writeJSON(s.out, limits)
 		}
@@ -39,6 +40,7 @@ func (c *groupConfigGetCmd) Run(s streams) error {
 			_, err = fmt.Fprintln(s.out, config.Size(limits[c.Name]))
 			return err
 		}
+
 		t := tabwriter.NewWriter(s.out, 0, 0, 2, ' ', 0)
 		for _, name := range slices.Sorted(maps.Keys(limits)) {
 			_, _ = fmt.Fprintf(t, "%s\t%v\n", name, config.Size(limits[name]))
@@ -62,6 +64,7 @@ func (c *groupConfigSetCmd) Run(s streams) error {
 	if err != nil {
 		return err
 	}
+
 	unit := ""
 	if c.Value.String() == fmt.Sprint(int64(c.Value)) {
 		unit = " bytes"

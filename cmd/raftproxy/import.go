@@ -70,6 +70,7 @@ func (c *importCmd) Run(s streams) error {
 	if err := o.Check(); err != nil {
 		return usage("--separator: %v", err)
 	}
+
 	in, name := s.in, "the standard input"
 	if c.File != "-" {
 		f, err := os.Open(c.File)
@@ -129,6 +130,7 @@ func (c *importCmd) printEntries(s streams, file *tablefile.File) error {
 			skipped++
 			return nil
 		}
+
 		line, err := admin.PrintableJSON(e.Change)
 		if err == nil {
 			_, err = fmt.Fprintf(out, "%s\n", line)
@@ -143,6 +145,7 @@ func (c *importCmd) printEntries(s streams, file *tablefile.File) error {
 	return nil
 }
 
+// recognise detects the format of a file, and checks its entries.
 func recognise(in io.Reader, o tablefile.Options) (*tablefile.File, error) {
 	src, err := tablefile.Open(in)
 	if err != nil {
@@ -155,6 +158,7 @@ func recognise(in io.Reader, o tablefile.Options) (*tablefile.File, error) {
 func (i *imported) setAll(
 	ctx context.Context, a *admin.Client, file *tablefile.File, keepLeased bool, p *progress,
 ) error {
+
 	if most := file.Largest; most.Value != nil {
 		limits, err := a.Limits(ctx)
 		if err != nil {
@@ -165,6 +169,7 @@ func (i *imported) setAll(
 				"raise it with raftproxy config set max-value-size, to at most 64MiB", most.Key, len(*most.Value), limit)
 		}
 	}
+
 	var some []admin.Change
 	var numbers []int // position of each change in the file
 	size, number := 0, 0
@@ -178,30 +183,36 @@ func (i *imported) setAll(
 				i.Set++
 			}
 		}
+
 		if err != nil {
 			var f *admin.Failure
 			i.Unknown = !errors.As(err, &f) || f.State == sqlstate.StatementCompletionUnknown
 			return fmt.Errorf("entry %d of the file: %w", numbers[min(n, len(numbers)-1)], err)
 		}
+
 		some, numbers, size = some[:0], numbers[:0], 0
 		return nil
 	}
+
 	err := file.Each(func(e tablefile.Entry) error {
 		number++
 		if e.Leased && !keepLeased {
 			i.Skipped++
 			return nil
 		}
+
 		some, numbers = append(some, e.Change), append(numbers, number)
 		size += len(e.Key)
 		if e.Value != nil {
 			size += len(*e.Value)
 		}
+
 		if len(some) == importCount || size >= importBytes {
 			return send()
 		}
 		return nil
 	})
+
 	if err != nil || len(some) == 0 {
 		return err
 	}

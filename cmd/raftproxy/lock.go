@@ -25,6 +25,7 @@ const minLockTTL = 2 * time.Second
 
 // Run waits for the lock, and runs the command while a supervisor holds it.
 func (c *lockCmd) Run(s streams) error {
+	// In "lock -- sleep 1", the parser takes the first word of the command for the name.
 	if i := slices.Index(os.Args, "--"); c.Name == "" || i > 0 && len(os.Args)-i-1 > len(c.Command) {
 		return usage("lock: the name is missing. Use raftproxy lock NAME -- COMMAND")
 	}
@@ -34,6 +35,7 @@ func (c *lockCmd) Run(s streams) error {
 	if _, err := exec.LookPath(c.Command[0]); err != nil {
 		return usage("lock: %v", err)
 	}
+
 	if all := strings.Join(c.Admin, ","); config.MayHavePassword(all) { // a comma may have split the password
 		return endpoint{Admin: all}.check()
 	}
@@ -42,6 +44,7 @@ func (c *lockCmd) Run(s streams) error {
 			return err
 		}
 	}
+
 	return runlock.Run(runlock.Lock{Name: c.Name, TTL: c.TTL, Timeout: c.Timeout, Nodes: c.Admin},
 		c.Command, lockConsole(s))
 }

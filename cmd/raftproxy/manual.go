@@ -21,10 +21,12 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 	roff(page, ".SH SYNOPSIS\n.B raftproxy\n%s", "COMMAND [flags]")
 	roff(page, ".SH DESCRIPTION\n%s", app.Help)
 	roff(page, "The complete documentation is at https://github.com/raftproxy/raftproxy.\n.SH COMMANDS")
+
 	settings := map[string]bool{}
 	for _, setting := range config.All() {
 		settings[setting.Name] = true
 	}
+
 	for _, command := range app.Leaves(true) {
 		roff(page, ".SS raftproxy %s\n%s", command.Summary(), command.Help)
 		// True if the command embeds config.Settings.
@@ -38,6 +40,7 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 			}
 		}
 	}
+
 	roff(page, ".SH SETTINGS\n%s", "A flag overrides the environment variable, which overrides the file that "+
 		"--config names, which overrides the default. The file is YAML. Its keys are the names of the flags without dashes.")
 	for _, setting := range config.All() {
@@ -46,6 +49,7 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 			roff(page, "Default: %s.", setting.Default)
 		}
 	}
+
 	roff(page, ".SH FILES\n.TP\n.I %s\nThe settings of the service.", "/etc/raftproxy/raftproxy.yaml")
 	_, err := io.WriteString(s.out, page.String())
 	return err

@@ -15,16 +15,19 @@ func TestManual(t *testing.T) {
 	t.Parallel()
 	page := e2e.Run(t, nil, "manual")
 	page.Check(t, 0, page.Out, "")
+
 	for _, s := range config.All() {
 		if want := "--" + s.Name + ` ", " ` + s.Env; !strings.Contains(strings.ReplaceAll(page.Out, `\-`, "-"), want) {
 			t.Errorf("it lacks %s", want)
 		}
 	}
+
 	for _, command := range candidates(commandLine(t), []string{""}) {
 		if !strings.Contains(page.Out, ".SS raftproxy "+strings.ReplaceAll(command, "-", `\-`)) {
 			t.Errorf("it lacks the command %s", command)
 		}
 	}
+
 	need.Program(t, "groff")
 	groff := exec.CommandContext(t.Context(), "groff", "-man", "-ww", "-z", "-Kutf8")
 	groff.Stdin = strings.NewReader(page.Out)

@@ -37,9 +37,11 @@ func (c *membersListCmd) Run(s streams) error {
 		if err != nil {
 			return err
 		}
+
 		if c.JSON {
 			return writeJSON(s.out, st.Members)
 		}
+
 		t := tabwriter.NewWriter(s.out, 0, 0, 2, ' ', 0)
 		_, _ = fmt.Fprintln(t, "NUMBER\tADDRESS\tDIRECTORY\tROLE\tVERSION\tAPPLIED\tLAG\tHASH\tSTATE")
 		for _, m := range st.Members {
@@ -75,6 +77,7 @@ func describeMember(m cluster.MemberStatus, st node.Status) string {
 	case m.Reachable:
 		words[0] = "reachable"
 	}
+
 	if m.Leads {
 		words = append(words, "leads")
 	}
@@ -84,6 +87,7 @@ func describeMember(m cluster.MemberStatus, st node.Status) string {
 			words = append(words, fmt.Sprintf("%d of %d KiB of a snapshot received", c.ReceivedBytes>>10, c.SnapshotBytes>>10))
 		}
 	}
+
 	if slices.Contains(st.Differs, m.Number) {
 		words = append(words, "ITS TABLE DIFFERS")
 	}
@@ -105,8 +109,10 @@ func (c memberFlags) change(s streams, action string, parameters url.Values, don
 			return a.ChangeMember(ctx, c.Number, action, parameters)
 		})
 	}()
+
 	p, tick := newProgress(s.err, "seconds"), time.NewTicker(time.Second)
 	defer tick.Stop()
+
 	var err error
 	for waits := true; waits; {
 		select {
@@ -118,6 +124,7 @@ func (c memberFlags) change(s streams, action string, parameters url.Values, don
 		}
 	}
 	p.end()
+
 	if err != nil {
 		return err
 	}

@@ -75,6 +75,7 @@ func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member
 			"Then start the other members with empty directories, and add each of them: raftproxy members add N\n",
 			member, keys)
 	}
+
 	for _, prefix := range c.paused {
 		report(s.err, fmt.Sprintf(pausedAdvice, sqlstate.Printable(prefix)))
 	}
@@ -114,20 +115,24 @@ func (c *restoreCmd) Run(s streams) error {
 	if opened == nil {
 		defer func() { _ = f.Close() }()
 	}
+
 	cfg, err := offline(s, &c.Settings)
 	err = cmp.Or(err, opened)
 	if err != nil {
 		return err
 	}
+
 	what, err := f.Stat()
 	if err != nil {
 		return err
 	}
+
 	if !c.Force {
 		if err := checkMembersStopped(s, cfg); err != nil {
 			return err
 		}
 	}
+
 	cfg.Revise = c.pausePatroni
 	var info cluster.BackupInfo
 	if what.IsDir() {
@@ -142,6 +147,7 @@ func (c *restoreCmd) Run(s streams) error {
 	if err != nil {
 		return fmt.Errorf("restore: %w", err)
 	}
+
 	return c.printNewGroup(s, c.JSON, info, c.NodeID, info.Keys)
 }
 
@@ -155,6 +161,7 @@ func checkMembersStopped(s streams, cfg cluster.Config) error {
 	if len(running) == 0 {
 		return nil
 	}
+
 	var names []string
 	for _, o := range running {
 		names = append(names, fmt.Sprintf("%d (%s)", o.Number, o.Address))
@@ -193,16 +200,19 @@ func (c *recoverCmd) Run(s streams) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), recoverLimit)
 	defer cancel()
 	r, err := cluster.Inspect(ctx, cfg)
 	if err != nil {
 		return fmt.Errorf("recover: %w", err)
 	}
+
 	if !c.JSON {
 		_, _ = fmt.Fprintf(s.out, "group %s: the log of member %d ends with entry %d of term %d\n",
 			r.Group, c.NodeID, r.Index, r.Term)
 	}
+
 	switch {
 	case !c.Force && c.JSON:
 		return writeJSON(s.out, r)
@@ -221,6 +231,7 @@ func (c *recoverCmd) Run(s streams) error {
 			"The new group has only this member, and data that exists only on other members is lost. "+
 			"Stop members %s, empty their directories, and use --yes", strings.Join(r.Others, ", "))
 	}
+
 	cfg.Revise = c.pausePatroni
 	r, err = cluster.Recover(ctx, cfg)
 	if err != nil {

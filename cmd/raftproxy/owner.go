@@ -19,6 +19,7 @@ func becomeOwner(dir string) error {
 	if owner.Uid == 0 {
 		return nil
 	}
+
 	groups := []int{int(owner.Gid)}
 	if u, err := user.LookupId(strconv.FormatUint(uint64(owner.Uid), 10)); err == nil {
 		ids, _ := u.GroupIds()
@@ -28,6 +29,7 @@ func becomeOwner(dir string) error {
 			}
 		}
 	}
+
 	err = syscall.Setgroups(groups)
 	if err == nil {
 		err = syscall.Setgid(int(owner.Gid))

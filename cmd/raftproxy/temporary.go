@@ -38,6 +38,7 @@ func hideRealNode(args []string) {
 	if args[0] != "serve" || !slices.ContainsFunc(args, temporary) {
 		return
 	}
+
 	for _, setting := range config.All() {
 		if setting.Name == "config" || slices.Contains(identitySettings, setting.Name) {
 			_ = os.Unsetenv(setting.Env) // the name is valid
@@ -71,6 +72,7 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	given := givenSettings(parsed)
 	for _, name := range identitySettings {
 		if given[name] {
@@ -79,6 +81,7 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 			}}
 		}
 	}
+
 	s.NodeID, s.Peers = 1, config.Peers{1: "127.0.0.1:" + strconv.Itoa(t.raftPort)}
 	s.DataDir, s.ShmPath = filepath.Join(t.dir, "data"), filepath.Join(t.dir, "table")
 	if !given["listen"] {
@@ -90,6 +93,7 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 	if !given["drain-timeout"] { // a failed test may leave a transaction open
 		s.DrainTimeout = time.Second
 	}
+
 	return s, node.Check(s)
 }
 
@@ -98,6 +102,7 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 func stopSignals() <-chan os.Signal {
 	stop, hangup := make(chan os.Signal, 8), make(chan os.Signal, 1)
 	signal.Notify(stop, syscall.SIGTERM, syscall.SIGINT)
+
 	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores it
 		signal.Notify(hangup, syscall.SIGHUP)
 		go func() {
@@ -115,10 +120,12 @@ func serveTemporary(s streams, args arguments) (err error) {
 	if err != nil {
 		return err
 	}
+
 	parent, err := filepath.Abs(os.TempDir())
 	if err != nil {
 		return err
 	}
+
 	dir, err := scratch.New(parent)
 	if err != nil {
 		return fmt.Errorf("cannot create the node's directory: %w; set TMPDIR to a writable directory", err)
@@ -128,6 +135,7 @@ func serveTemporary(s streams, args arguments) (err error) {
 			err = errors.Join(err, left)
 		}
 	}()
+
 	t := temporaryNode{dir: dir.Path, raftPort: port}
 	settings, err := t.settings(args)
 	if err != nil {

@@ -29,12 +29,15 @@ const watchPause = time.Second
 func (c *watchCmd) Run(s streams) error {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
+
 	node := endpoint{Admin: c.Admin}
 	if err := node.check(); err != nil {
 		return err
 	}
+
 	client := admin.NewClient(c.Admin)
 	defer client.Close()
+
 	var at *uint64 // the revision to continue from; nil before the first line
 	told := false
 	for {
@@ -46,10 +49,12 @@ func (c *watchCmd) Run(s streams) error {
 				Lost     bool
 				Stale    bool
 			}
+
 			if err := json.Unmarshal(line, &e); err != nil {
 				return err
 			}
 			at, told = &e.Revision, false
+
 			if e.Stale { // no change is lost: the node sends the missing changes when it has a leader again
 				report(s.err, fmt.Sprintf(
 					"warning: the node at %s has lost contact with the leader, so changes after revision %d may be missing; "+
@@ -59,8 +64,10 @@ func (c *watchCmd) Run(s streams) error {
 			if e.Key == nil && !e.Lost { // the first line only has the revision at which the watch begins
 				return nil
 			}
+
 			return c.deliver(ctx, s, line)
 		})
+
 		switch {
 		case ctx.Err() != nil:
 			return nil
@@ -70,6 +77,7 @@ func (c *watchCmd) Run(s streams) error {
 			told = true
 			report(s.err, err.Error()+"; trying again")
 		}
+
 		select {
 		case <-time.After(watchPause):
 		case <-ctx.Done():
@@ -89,6 +97,7 @@ func (c *watchCmd) deliver(ctx context.Context, s streams, line []byte) error {
 		}
 		return nil
 	}
+
 	cmd := exec.CommandContext(ctx, "sh", "-c", c.Exec)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(line), s.out, s.err

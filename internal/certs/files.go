@@ -49,9 +49,11 @@ func missingAuthority(from, to string, force bool) ([]file, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if theirs, err := os.ReadFile(to); err == nil && bytes.Contains(theirs, ours) {
 		return nil, nil
 	}
+
 	ca := []file{{to, public, ours}}
 	if err := checkAbsent(ca, force); err != nil {
 		return nil, fmt.Errorf("%w and belongs to another authority: choose another --out, or replace it with --force", err)

@@ -23,6 +23,7 @@ func Environment() (unknown []string) {
 			_ = os.Unsetenv(name) // fails if the name is not valid
 			continue
 		}
+
 		if name != LockToken && !isServiceVariable(name) &&
 			!slices.ContainsFunc(All(), func(s Setting) bool { return s.Env == name }) {
 			hint := ""
@@ -33,6 +34,7 @@ func Environment() (unknown []string) {
 			unknown = append(unknown, fmt.Sprintf("%s is not a setting, and is ignored%s", name, hint))
 		}
 	}
+
 	slices.Sort(unknown)
 	return unknown
 }

@@ -19,6 +19,7 @@ func TestEnvironment(t *testing.T) {
 	} {
 		t.Setenv(name, value)
 	}
+
 	unknown := Environment()
 	if len(unknown) != 2 || !slices.ContainsFunc(unknown, func(line string) bool {
 		return strings.HasPrefix(line, "RAFTPROXY_ADMIN_PORT is not a setting")

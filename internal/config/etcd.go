@@ -18,6 +18,7 @@ func (s *Settings) checkEtcd(p *problems) {
 		}
 		return
 	}
+
 	secure := p.allOrNone("set all three files, or none", files...)
 	_, port, _ := splitAddress(s.EtcdListen)
 	problem := checkListenAddress(s.EtcdListen)
@@ -31,9 +32,11 @@ func (s *Settings) checkEtcd(p *problems) {
 			"etcd-tls-key and etcd-tls-ca, so that clients need a certificate",
 			"%s is not a loopback address, and there are no certificates", s.EtcdListen)
 	}
+
 	if s.EtcdURL == "" {
 		return
 	}
+
 	u, err := url.Parse(s.EtcdURL)
 	scheme := s.etcdScheme()
 	switch {

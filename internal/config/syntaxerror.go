@@ -31,10 +31,12 @@ func explainNoBreakSpaces(text string, errs []lineError) []lineError {
 	if len(errs) == 0 || !strings.Contains(text, noBreak) {
 		return errs
 	}
+
 	remaining, _ := checkKeys([]byte(strings.ReplaceAll(text, noBreak, " ")))
 	if slices.Equal(remaining, errs) {
 		return errs
 	}
+
 	for i, line := range strings.Split(text, "\n") {
 		if code, _, _ := strings.Cut(line, "#"); strings.Contains(code, noBreak) {
 			remaining = append(remaining,
@@ -61,11 +63,13 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		if strings.HasPrefix(strings.TrimLeft(line, " "), "#") {
 			continue
 		}
+
 		value := yamlValue.FindStringSubmatch(line)[1]
 		ipv6 := bareIPv6.FindStringSubmatch(value)
 		namesPassword := strings.Contains(strings.ToLower(name+line), "password") || nearest(name) == passwordSetting
 		secret := namesPassword || MayHavePassword(value)
 		needsQuotes := ipv6 != nil || blankColon.MatchString(value) || (value != "" && yamlOpeners[value[0]] != "")
+
 		switch {
 		case strings.HasPrefix(strings.TrimLeft(line, " "), "\t"):
 			f.text = "YAML does not allow tabs at the beginning of a line. Use spaces"
@@ -87,6 +91,7 @@ func findSyntaxError(text string) (f lineError, found bool) {
 		default:
 			continue
 		}
+
 		f.text = strings.TrimPrefix(f.text, ": ") // the line precedes the first setting
 		return f, true
 	}

@@ -31,6 +31,7 @@ func (s *Size) UnmarshalText(text []byte) error {
 		if !ok {
 			continue
 		}
+
 		n, err := strconv.ParseUint(strings.TrimSpace(digits), 10, 63)
 		if err != nil {
 			break
@@ -79,6 +80,7 @@ func decodeNumber(ctx *kong.DecodeContext, target reflect.Value) (err error) {
 	if err := ctx.Scan.PopValueInto("number", &text); err != nil {
 		return err
 	}
+
 	digits, bits := zeros.ReplaceAllString(text, "$1$2"), target.Type().Bits()
 	if target.CanUint() {
 		var n uint64
@@ -107,6 +109,7 @@ func (switchMapper) Decode(ctx *kong.DecodeContext, target reflect.Value) error 
 	if ctx.Scan.Peek().Type == kong.FlagValueToken {
 		text = fmt.Sprint(ctx.Scan.Pop().Value)
 	}
+
 	switch strings.ToLower(text) {
 	case "on", "true", "yes", "1":
 		target.SetBool(true)
@@ -124,6 +127,7 @@ func decodeList(ctx *kong.DecodeContext, target reflect.Value) error {
 	if err := ctx.Scan.PopValueInto("list", &text); err != nil {
 		return err
 	}
+
 	for item := range strings.SplitSeq(text, ",") {
 		item = strings.TrimSpace(item)
 		if item != "" {
@@ -149,11 +153,13 @@ func (p *Peers) add(text string) error {
 	if *p == nil {
 		*p = Peers{}
 	}
+
 	for member := range strings.SplitSeq(text, ",") {
 		member = strings.TrimSpace(member)
 		if member == "" {
 			continue
 		}
+
 		id, address, ok := strings.Cut(member, "=")
 		n, err := strconv.ParseUint(strings.TrimSpace(id), 10, 64)
 		if !ok || err != nil {
@@ -162,6 +168,7 @@ func (p *Peers) add(text string) error {
 			}
 			return fmt.Errorf("%s is not a member. Use the form 1=10.0.0.1:7001", Quote(member))
 		}
+
 		if _, twice := (*p)[n]; twice {
 			return fmt.Errorf("member %d is listed twice", n)
 		}

@@ -30,13 +30,16 @@ func (f *File) Load(r io.Reader) (kong.Resolver, error) {
 	if named, ok := r.(interface{ Name() string }); ok {
 		f.name = named.Name()
 	}
+
 	text, err := io.ReadAll(r)
 	if err != nil {
 		return nil, err
 	}
+
 	var settings map[string]setting
 	f.errors, settings = checkKeys(text)
 	f.errors = explainNoBreakSpaces(string(text), f.errors)
+
 	return kong.ResolverFunc(func(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (any, error) {
 		value, ok := settings[flag.Name]
 		if !ok || inEnvironment(flag) {
@@ -53,12 +56,14 @@ func (f *File) Errors(problems []Problem) (all []string) {
 	if len(f.errors) == 0 {
 		return nil
 	}
+
 	errs := slices.Clone(f.errors)
 	for _, p := range problems {
 		if line := f.lines[p.Setting]; line > 0 {
 			errs = append(errs, lineError{line, p.String()})
 		}
 	}
+
 	slices.SortStableFunc(errs, func(a, b lineError) int { return cmp.Compare(a.line, b.line) })
 	for _, e := range errs {
 		all = append(all, f.position(e.line)+e.text)
@@ -110,6 +115,7 @@ func checkValue(name, text string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, flag := range parser.Model.Flags {
 		flag.Envs, flag.Tag.Envs = nil, nil // ignore the environment
 	}
@@ -128,6 +134,7 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		}
 		return []lineError{{0, oneLine(err).Error()}}, nil
 	}
+
 	switch err := documents.Decode(&second); {
 	case errors.Is(err, io.EOF):
 	case err != nil:
@@ -136,6 +143,7 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		return []lineError{{second.Line,
 			"there is a second document, which would be ignored. Remove the line \"---\" before it"}}, nil
 	}
+
 	if len(doc.Content) == 0 {
 		return nil, nil // empty, or comments only
 	}
@@ -143,9 +151,11 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 	if root.Kind != yaml.MappingNode {
 		return []lineError{{root.Line, "expected settings like \"node-id: 1\""}}, nil
 	}
+
 	fault := func(line int, what string, args ...any) {
 		all = append(all, lineError{line, fmt.Sprintf(what, args...)})
 	}
+
 	seen, good := map[string]int{}, map[string]setting{}
 	for i := 0; i+1 < len(root.Content); i += 2 {
 		key, value := root.Content[i], root.Content[i+1]
@@ -209,6 +219,7 @@ func Plain(err error) string {
 		}
 		return badValue.ReplaceAllString(text, "$1 looks like a flag. If it is the value, write it with =")
 	}
+
 	text = unmarshal.ReplaceAllString(text, "")
 	value := "$1"
 	if got := badTime.FindStringSubmatch(text); got != nil && MayHavePassword(got[1]) {
@@ -231,6 +242,7 @@ func asText(n *yaml.Node, pairs bool) (string, error) {
 		return "", errors.New("expected text or a number, but YAML reads a key with a value here. " +
 			"Remove the space after the colon, or write it in quotes")
 	}
+
 	var items []string
 	for _, item := range n.Content {
 		text, err := asText(item, pairs)
@@ -239,6 +251,7 @@ func asText(n *yaml.Node, pairs bool) (string, error) {
 		}
 		items = append(items, text)
 	}
+
 	if n.Kind == yaml.MappingNode {
 		for i := 0; i < len(items); i += 2 {
 			items[i/2] = items[i] + "=" + items[i+1]
@@ -286,6 +299,7 @@ func editDistance(a, b string) int {
 	for j := range row {
 		row[j] = j
 	}
+
 	for i := range len(a) {
 		diagonal := row[0]
 		row[0] = i + 1

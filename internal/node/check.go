@@ -36,6 +36,7 @@ func Check(s *config.Settings) error {
 	if len(s.Peers)+len(s.Join) == 0 && s.RaftAddr == "" {
 		s.RaftAddr = address // a member of an existing group needs neither peers nor join
 	}
+
 	e, wrong := &SettingsError{Transient: true}, map[string]bool{}
 	addTransient := func(setting, text string) { // for problems that depend on the state of the machine
 		p := s.Conceal(config.Problem{Setting: setting, Text: text})
@@ -46,10 +47,12 @@ func Check(s *config.Settings) error {
 		e.Transient = false
 		addTransient(setting, text)
 	}
+
 	problems := s.Check()
 	if lines := s.File.Errors(problems); len(lines) > 0 {
 		return &SettingsError{Lines: lines}
 	}
+
 	for _, p := range problems {
 		if p.Setting == "data-dir" && owner != 0 { // an earlier version may have created a directory with this literal name
 			place, _ := filepath.Abs(s.DataDir)
@@ -58,6 +61,7 @@ func Check(s *config.Settings) error {
 		e.Lines = append(e.Lines, s.File.Position(p.Setting)+p.String())
 		e.Transient, wrong[p.Setting] = false, true
 	}
+
 	good := func(part string) bool { // reports whether there is no problem with a setting whose name contains part
 		for setting := range wrong {
 			if strings.Contains(setting, part) {
@@ -71,11 +75,13 @@ func Check(s *config.Settings) error {
 			addTransient(fileSetting(err, prefix, files), err.Error()+". Correct the file, or choose another file")
 		}
 	}
+
 	rules := accessRules(s) // their errors name the connection first, which the setting already shows
 	checkFiles("client-tls", certs.Files{Cert: s.ClientTLSCert, Key: s.ClientTLSKey, CA: s.ClientTLSCA},
 		unwrapped(proxy.Access{ClientTLS: rules.ClientTLS}.Check()))
 	checkFiles("upstream-tls", certs.Files{Cert: s.UpstreamTLSCert, Key: s.UpstreamTLSKey, CA: s.UpstreamTLSCA},
 		unwrapped(proxy.Access{UpstreamTLS: rules.UpstreamTLS}.Check()))
+
 	if s.PatroniTLSCA != "" {
 		if _, err := primary.ReadAuthorities(s.PatroniTLSCA); err != nil {
 			addTransient("patroni-tls-ca", err.Error()+". Correct the file, or choose another file")
@@ -83,11 +89,13 @@ func Check(s *config.Settings) error {
 	}
 	_, err := etcdTLS(s)
 	checkFiles("etcd-tls", etcdFiles(s), err)
+
 	if files := memberTLS(s); files.Cert != "" && good("raft-tls") && good("node-id") {
 		if err := files.Check(s.NodeID); err != nil {
 			addTransient(fileSetting(err, "raft-tls", files), err.Error())
 		}
 	}
+
 	for _, upstream := range s.Upstreams() {
 		if info, err := os.Stat(upstream); err == nil && info.IsDir() {
 			add("upstream", upstream+" is a directory. Use the socket in it, such as "+filepath.Join(upstream, ".s.PGSQL.5432"))
@@ -96,23 +104,27 @@ func Check(s *config.Settings) error {
 				own+". Set the address of PostgreSQL, or choose another port for "+own)
 		}
 	}
+
 	if info, err := os.Stat(s.DataDir); err == nil && !info.IsDir() {
 		add("data-dir", s.DataDir+" is a file. Specify a directory")
 	} else if owner != 0 && owner != s.NodeID && good("node-id") {
 		add("data-dir", fmt.Sprintf("%s belongs to member %d, not to member %d. "+
 			"Start this member with its own directory, or with an empty directory if it is new", s.DataDir, owner, s.NodeID))
 	}
+
 	_, err = os.ReadDir(s.DataDir)
 	if len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
 		addTransient("peers", "is not set, and data-dir does not belong to a group yet. "+
 			"List all members, including this one, or set join to a member of an existing group")
 	}
+
 	if _, err := shmGroup(s); err != nil {
 		addTransient("shm-group", err.Error()+". Use a group that exists on this machine")
 	}
 	if _, err := localUsers(s); err != nil {
 		addTransient("local-users", err.Error()+". Use users that exist on this machine")
 	}
+
 	if len(e.Lines) > 0 {
 		return e
 	}
@@ -135,6 +147,7 @@ func Warnings(s *config.Settings) []config.Problem {
 			})
 		}
 	}
+
 	all = append(all, warnOfOptionalTLS(s)...)
 	return append(all, warnOfEtcdName(s)...)
 }
@@ -146,6 +159,7 @@ func ownSetting(s *config.Settings, upstream string) string {
 	if err != nil {
 		return ""
 	}
+
 	here := map[string]bool{"localhost": true}
 	addresses, _ := net.InterfaceAddrs()
 	for _, a := range addresses {
@@ -156,6 +170,7 @@ func ownSetting(s *config.Settings, upstream string) string {
 	if ip := net.ParseIP(host); !here[host] && (ip == nil || !ip.IsLoopback()) {
 		return ""
 	}
+
 	all := s.Addresses()
 	for _, address := range s.ListenStandby {
 		all = append(all, config.Address{Setting: "listen-standby", Address: address})

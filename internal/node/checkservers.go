@@ -24,10 +24,12 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 	if !s.SeveralServers() && !bothEncrypted {
 		return nil, nil
 	}
+
 	rules, err := accessRules(s).Rules(s.Upstreams()[0])
 	if err != nil {
 		return nil, nil // Check has reported it
 	}
+
 	var certificates sync.Map
 	dial := func(address, ip string, deadline time.Time) (net.Conn, error) {
 		server := startup.Upstream{
@@ -43,6 +45,7 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		}
 		return conn, err
 	}
+
 	if !s.SeveralServers() {
 		conn, err := dial(s.Upstreams()[0], "", time.Now().Add(offerTimeout))
 		if failed := (*startup.TLSError)(nil); errors.As(err, &failed) {
@@ -98,6 +101,7 @@ func certificateWarning(s *config.Settings, certificates *sync.Map) []config.Pro
 	if err != nil {
 		return nil // clients have no TLS
 	}
+
 	var others []string
 	for _, address := range s.Upstreams() {
 		if presented, ok := certificates.Load(address); ok && presented != string(own.Certificate[0]) {
@@ -107,6 +111,7 @@ func certificateWarning(s *config.Settings, certificates *sync.Map) []config.Pro
 	if len(others) == 0 {
 		return nil
 	}
+
 	outcome := "cannot log in there"
 	if s.ClientTLS == "allow" {
 		outcome = "silently fall back to plain text, or fail if they require TLS"

@@ -25,11 +25,13 @@ func TLSWarnings(s *config.Settings) (warnings []config.Problem, checked bool) {
 	matters := func(address string) bool {
 		return pgprobe.Network(address) == "tcp" && (s.ClientTLS == "off" || unencrypted(address))
 	}
+
 	servers := slices.DeleteFunc(s.Upstreams(), func(address string) bool { return !matters(address) })
 	offering, responded := offeringTLS(servers)
 	if len(offering) == 0 {
 		return nil, responded || len(servers) == 0
 	}
+
 	offers := "PostgreSQL offers TLS at " + strings.Join(offering, ", ")
 	if s.ClientTLS == "off" {
 		warnings = append(warnings, config.Problem{
@@ -74,12 +76,14 @@ func encryptsUpstream(s *config.Settings) bool {
 func offeringTLS(servers []string) (offering []string, responded bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), offerTimeout)
 	defer cancel()
+
 	offers, errs := make([]bool, len(servers)), make([]error, len(servers))
 	var asking sync.WaitGroup
 	for i, address := range servers {
 		asking.Go(func() { offers[i], errs[i] = pgprobe.OffersTLS(ctx, address) })
 	}
 	asking.Wait()
+
 	for i, address := range servers {
 		if offers[i] {
 			offering = append(offering, address)

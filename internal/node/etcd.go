@@ -26,6 +26,7 @@ func etcdTLS(s *config.Settings) (*tls.Config, error) {
 	if files == (certs.Files{}) {
 		return nil, nil
 	}
+
 	pair, err := certs.Pair(files.Cert, files.Key)
 	if err != nil {
 		return nil, err
@@ -34,6 +35,7 @@ func etcdTLS(s *config.Settings) (*tls.Config, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return &tls.Config{
 		MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{pair}, NextProtos: []string{"h2", "http/1.1"},
 		ClientCAs: authorities, ClientAuth: tls.RequireAndVerifyClientCert,
@@ -103,6 +105,7 @@ func (n *node) etcdStatus() *etcdStatus {
 	if table == nil || n.settings.EtcdListen == "" {
 		return nil
 	}
+
 	used, quota := table.KV().Usage()
 	s := &etcdStatus{URL: n.settings.EtcdClientURL(), Usage: used, Quota: quota}
 	if err := table.KV().Writable(); err != nil {
@@ -152,10 +155,12 @@ func (n *node) serveEtcd() error {
 	if n.settings.EtcdListen == "" || n.etcd != nil || !table.KV().HasLeader() {
 		return nil
 	}
+
 	l, err := n.listenForEtcd()
 	if err != nil {
 		return err
 	}
+
 	var secure *tls.Config
 	if n.etcdTLS.Load() != nil {
 		secure = &tls.Config{
@@ -163,6 +168,7 @@ func (n *node) serveEtcd() error {
 			GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return n.etcdTLS.Load(), nil },
 		}
 	}
+
 	n.etcd = etcd.New(table.KV(), secure, etcdLimits(n.settings), n.parts.With().Str("part", "etcd").Logger())
 	n.log.Info().Str("address", l.Addr().String()).Str("url", n.settings.EtcdClientURL()).
 		Msg("listening for clients of the etcd API")

@@ -54,6 +54,7 @@ func clientFiles(s *config.Settings, limit func() uint64) func() int {
 	if s.EtcdListen != "" {
 		etcdFiles = etcdLimits(s).Connections
 	}
+
 	reserved := reservedFiles(s)
 	return func() int {
 		all := int(limit())

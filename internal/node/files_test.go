@@ -17,18 +17,21 @@ func TestClientFiles(t *testing.T) {
 			t.Errorf("%d of %d files, not %d", got, limit, want)
 		}
 	}
+
 	withEtcd := *s
 	withEtcd.EtcdListen = "127.0.0.1:2379"
 	got, want := clientFiles(&withEtcd, func() uint64 { return 1024 })(), 1024-ownFiles-minEtcdConnections
 	if got != want {
 		t.Errorf("%d files next to etcd's API, not %d", got, want)
 	}
+
 	for _, withEtcd.MaxClients = range []int{1, 150, 1000, 10_000} {
 		limit, need := wantedFiles(&withEtcd), neededFiles(&withEtcd)
 		if limit-max(etcdOpenFiles(limit, need), minEtcdConnections) < need {
 			t.Errorf("%d files are too few for %d clients and etcd's API", limit, withEtcd.MaxClients)
 		}
 	}
+
 	if files := proxyConfig(s, nil, zerolog.Nop()).OpenFiles; files == nil || uint64(files()) >= fileLimit() {
 		t.Error("the proxy may use all files")
 	}

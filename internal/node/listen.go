@@ -31,6 +31,7 @@ func listenUnix(address string, group int, mode os.FileMode) (net.Listener, erro
 	if err != nil {
 		return nil, err
 	}
+
 	if group != 0 {
 		err = os.Chown(address, -1, group)
 	}

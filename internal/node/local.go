@@ -51,6 +51,7 @@ func localUsers(s *config.Settings) ([]uint32, error) {
 	if len(s.LocalUsers) == 0 {
 		return []uint32{0, uint32(os.Geteuid())}, nil
 	}
+
 	var all []uint32
 	for _, name := range s.LocalUsers {
 		if u, err := user.Lookup(name); err == nil {
@@ -75,10 +76,12 @@ func (n *node) serveLocal() error {
 	if path == "" {
 		return nil
 	}
+
 	group, err := shmGroup(n.settings)
 	if err != nil {
 		return err
 	}
+
 	l, err := listenUnix(path, group, 0o660) // only users who may read the table may connect
 	if err != nil {
 		return localSocketError(path, err)
@@ -87,6 +90,7 @@ func (n *node) serveLocal() error {
 	if err != nil {
 		return err
 	}
+
 	table := n.table.Load()
 	n.local = local.New(local.Options{
 		Table:         table,

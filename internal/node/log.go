@@ -16,11 +16,12 @@ import (
 func NewLogger(w io.Writer, s *config.Settings) zerolog.Logger {
 	setLevel(s.LogLevel)
 	zerolog.TimeFieldFormat = time.RFC3339Nano
+
 	to := w
 	if b, ok := w.(*backlog); ok {
 		to = b.to
 	}
-	if s.LogFormat == "console" || s.LogFormat == "auto" && terminal.Is(to) {
+	if s.LogFormat == "console" || (s.LogFormat == "auto" && terminal.Is(to)) {
 		w = zerolog.ConsoleWriter{Out: w, TimeFormat: "2006-01-02 15:04:05.000", NoColor: !terminal.Interactive(to)}
 	}
 	return zerolog.New(zerolog.SyncWriter(w)).With().Timestamp().Logger()
@@ -49,6 +50,7 @@ type backlog struct {
 func newBacklog(w io.Writer, s *config.Settings) *backlog {
 	b := &backlog{to: w, lines: make(chan []byte, backlogLines), done: make(chan struct{})}
 	own := NewLogger(w, s)
+
 	go func() {
 		defer close(b.done)
 		for line := range b.lines {

@@ -16,6 +16,7 @@ func TestBacklog(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = r.Close() }()
+
 	b := newBacklog(w, s)
 	line := []byte(strings.Repeat("x", 1000) + "\n")
 	for range 3 * backlogLines {
@@ -23,10 +24,12 @@ func TestBacklog(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	lost := b.lost.Load()
 	if lost < backlogLines {
 		t.Errorf("%d lines were lost", lost)
 	}
+
 	read := make(chan string)
 	go func() {
 		var all strings.Builder
@@ -40,10 +43,12 @@ func TestBacklog(t *testing.T) {
 			}
 		}
 	}()
+
 	b.end()
 	<-b.done // end waits only for a second
 	_ = w.Close()
 	all := <-read
+
 	got := int64(strings.Count(all, "x\n"))
 	if got != 3*backlogLines-lost || !strings.Contains(all, "log lines were dropped") {
 		t.Errorf("%d lines came, %d were lost: %.300s", got, lost, all[len(all)-300:])

@@ -48,11 +48,13 @@ func availableMemory(root string) config.Size {
 			}
 		}
 	}
+
 	lower := func(file string) {
 		if n, err := strconv.ParseInt(strings.TrimSpace(readFile(root, file)), 10, 64); err == nil && n > 0 {
 			limit = min(limit, config.Size(n))
 		}
 	}
+
 	for line := range strings.Lines(readFile(root, "proc/self/cgroup")) {
 		f := strings.SplitN(strings.TrimSpace(line), ":", 3)
 		if len(f) < 3 {

@@ -53,6 +53,7 @@ type Options struct {
 func Run(s *config.Settings, o Options) error {
 	setHeapLimit(s)
 	ignoreLibpqVariables()
+
 	signals := o.Signals
 	if signals == nil {
 		caught := make(chan os.Signal, 8)
@@ -66,6 +67,7 @@ func Run(s *config.Settings, o Options) error {
 	defer log.end()
 	n := newNode(s, o.Version, NewLogger(log, s))
 	n.reload, n.finishLoad = o.Reload, o.FinishLoad
+
 	err := n.start(signals)
 	for err == nil && o.Ready != nil {
 		if n.table.Load().KV().HasLeader() {
@@ -77,6 +79,7 @@ func Run(s *config.Settings, o Options) error {
 	if err == nil {
 		err = n.run(signals)
 	}
+
 	lasting := cluster.Lasting(err)
 	if errors.Is(err, errStopped) {
 		err = nil
@@ -86,6 +89,7 @@ func Run(s *config.Settings, o Options) error {
 		n.log.Info().Msg("stopped")
 		return nil
 	}
+
 	line := strings.ReplaceAll(err.Error(), "\n", "; ")
 	if lasting {
 		return &SettingsError{Lines: []string{line}}
@@ -132,6 +136,7 @@ func newNode(s *config.Settings, version string, log zerolog.Logger) *node {
 		parts:    log,
 		failed:   make(chan error, len(s.Listen)+len(s.ListenStandby)+4),
 	}
+
 	n.upstream.probe = n.checkPostgres
 	n.metrics = metrics.New(version, n.state)
 	n.load = func() (*cluster.Node, error) {
@@ -160,6 +165,7 @@ func (n *node) state() metrics.State {
 	if table == nil {
 		return metrics.State{}
 	}
+
 	status, counts := table.Status(), n.proxy.Counts()
 	s := metrics.State{
 		PostgresUp:   n.upstream.known() == nil,
@@ -167,6 +173,7 @@ func (n *node) state() metrics.State {
 		Proxy:        &counts,
 		Certificates: n.certificates(),
 	}
+
 	if f := n.finder.Load(); f != nil {
 		s.Servers = f.Status()
 	}
@@ -185,6 +192,7 @@ func (n *node) certificates() map[string]time.Time {
 			ends[file] = end
 		}
 	}
+
 	add(n.table.Load().Certificate())
 	if secure := n.etcdTLS.Load(); secure != nil {
 		add(n.settings.EtcdCert, secure.Certificates[0].Leaf.NotAfter)
@@ -217,6 +225,7 @@ func (n *node) start(signals <-chan os.Signal) error {
 	if err := n.bind(); err != nil {
 		return err
 	}
+
 	type started struct {
 		table *cluster.Node
 		err   error
@@ -226,6 +235,7 @@ func (n *node) start(signals <-chan os.Signal) error {
 		table, err := n.load()
 		result <- started{table, err}
 	}()
+
 	// Loading the table cannot be interrupted. If a signal stops the node, the process exits immediately, and no
 	// acknowledged write is lost.
 	interrupts := signals
@@ -242,6 +252,7 @@ func (n *node) start(signals <-chan os.Signal) error {
 	if r.err != nil {
 		return withSetting(n.settings, r.err)
 	}
+
 	cfg := proxyConfig(n.settings, r.table, n.parts.With().Str("part", "proxy").Logger())
 	cfg.Observer, cfg.Writers, cfg.ConfirmMember = n.metrics, r.table.Writers, n.confirmMember
 	cfg.RelayCancel = r.table.RelayCancel
@@ -250,6 +261,7 @@ func (n *node) start(signals <-chan os.Signal) error {
 	if err != nil {
 		return errors.Join(err, r.table.Close())
 	}
+
 	n.table.Store(r.table) // from now on, the admin endpoint uses the proxy and the table
 	if err := n.loadEtcdTLS(); err != nil {
 		return err
@@ -316,6 +328,7 @@ func (n *node) run(signals <-chan os.Signal) error {
 	if n.finder.Load() == nil { // SIGHUP may have started it already, with another list
 		n.findPrimary(n.settings)
 	}
+
 	for i, l := range n.clients {
 		target := proxy.TargetPrimary
 		if i >= len(n.settings.Listen) {
@@ -324,18 +337,22 @@ func (n *node) run(signals <-chan os.Signal) error {
 		n.log.Info().Str("address", l.Addr().String()).Str("upstream", n.settings.Upstream).Msg("listening for clients")
 		n.serve("listen: "+l.Addr().String(), func() error { return n.proxy.ServeTarget(l, target) })
 	}
+
 	n.logWarnings(Warnings(n.settings))
 	go n.warnAtStart()
 	go n.warnOfServers(*n.settings)
 	go n.warnOfTLS(*n.settings)
 	notify("READY=1")
+
 	look := time.NewTicker(lookInterval)
 	defer look.Stop()
 	n.log.Info().Uint64("node_id", n.settings.NodeID).Str("version", n.version).Int("pid", os.Getpid()).Msg("started")
+
 	for {
 		if err := n.serveEtcd(); err != nil {
 			return err
 		}
+
 		next := look.C
 		if n.settings.EtcdListen != "" && n.etcd == nil {
 			next = time.After(etcdPoll)
@@ -350,6 +367,7 @@ func (n *node) run(signals <-chan os.Signal) error {
 				Dur("drain_timeout_ms", n.settings.DrainTimeout).Msg("draining")
 			n.drain(signals)
 		}
+
 		if err != nil {
 			return err
 		}
@@ -384,12 +402,14 @@ func (n *node) handOver() {
 func (n *node) drain(signals <-chan os.Signal) {
 	ctx, cancel := context.WithTimeout(context.Background(), n.settings.DrainTimeout)
 	defer cancel()
+
 	done := make(chan error, 1)
 	go func() {
 		err := n.proxy.Shutdown(ctx)
 		n.drainCommits(ctx)
 		done <- err
 	}()
+
 	for {
 		select {
 		case sig := <-signals:
@@ -413,6 +433,7 @@ func (n *node) drainCommits(ctx context.Context) {
 	if pending := table.Status().PendingCommits; pending > 0 {
 		n.log.Info().Int("commits", pending).Msg("waiting for the writes of committed transactions")
 	}
+
 	table.AwaitCommits(ctx)
 	if n.local != nil {
 		n.local.Close()
@@ -430,6 +451,7 @@ func (n *node) closeAll() error {
 	for _, l := range n.clients {
 		_ = l.Close() // the proxy has already closed the listeners that it has served
 	}
+
 	if n.local != nil {
 		n.local.Close()
 	}
@@ -444,6 +466,7 @@ func (n *node) closeAll() error {
 		defer cancel()
 		_ = n.admin.Shutdown(ctx)
 	}
+
 	if f := n.finder.Load(); f != nil {
 		f.Stop()
 	}
@@ -460,6 +483,7 @@ func (n *node) hangup() {
 		n.log.Error().Err(err).Msg("settings were not reloaded")
 		return
 	}
+
 	if table := n.table.Load(); table != nil {
 		n.accessFiles, _ = accessStamp(s)
 		// SetAccess reads the files again. The rules apply to new clients.
@@ -471,12 +495,14 @@ func (n *node) hangup() {
 			n.log.Warn().Err(err).Msg("cannot reload the member certificate: keeping the old certificate")
 		}
 	}
+
 	several := n.findPrimary(s)
 	for _, name := range config.Changed(n.settings, s) {
 		if name != "upstream" || !several {
 			n.log.Warn().Str("setting", name).Msg("changed, but " + config.InEffect(name))
 		}
 	}
+
 	n.settings.Reload(s)
 	setLevel(s.LogLevel)
 	n.log.Info().Str("log_level", s.LogLevel).Msg("settings were reloaded")

@@ -12,6 +12,7 @@ func TestNotify(t *testing.T) {
 	notify("READY=1") // NOTIFY_SOCKET is not set
 	t.Setenv("NOTIFY_SOCKET", filepath.Join(t.TempDir(), "notify"))
 	notify("READY=1") // nothing listens on the socket
+
 	manager, err := net.ListenPacket("unixgram", os.Getenv("NOTIFY_SOCKET"))
 	if err != nil {
 		t.Fatal(err)

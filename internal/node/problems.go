@@ -43,6 +43,7 @@ const (
 func Problems(s *Status, down error) []string {
 	all := []string{}
 	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }
+
 	if !s.Ready {
 		all = append(all, tableProblem(s))
 	}
@@ -57,6 +58,7 @@ func Problems(s *Status, down error) []string {
 	if down != nil {
 		all = append(all, upstreamProblem(s, down))
 	}
+
 	if slices.Contains(s.Obstacles, MaxClients) {
 		add("This node has reached max-clients: new clients get the error 57P03. " +
 			"Close unused sessions, or raise max-clients. raftproxy sessions lists them.")
@@ -66,6 +68,7 @@ func Problems(s *Status, down error) []string {
 			"Close unused sessions, or raise the limit. raftproxy sessions lists them.")
 	}
 	all = append(all, serverProblems(s)...)
+
 	outside := make(map[uint64]bool)
 	var outsiders []string
 	for _, o := range s.Outsiders {
@@ -78,6 +81,7 @@ func Problems(s *Status, down error) []string {
 			"Then empty their data directories, which discards that group's writes, start them, and follow their status.",
 			strings.Join(outsiders, ", "))
 	}
+
 	for _, m := range s.Members {
 		switch {
 		case outside[m.Number] || m.Reachable || m.Expected:
@@ -90,6 +94,7 @@ func Problems(s *Status, down error) []string {
 				"its own status. The table accepts writes only while more than half of the voters are up.", m.Number, m.Address)
 		}
 	}
+
 	for _, number := range s.Differs {
 		add("The table of member %d differs from the table of this node: empty the data directory of the member that is "+
 			"not ready, and run raftproxy members replace on another member.", number)
@@ -101,6 +106,7 @@ func Problems(s *Status, down error) []string {
 		add("The group does not have member %d, which is in the setting peers. This setting only applies to a new group: "+
 			"to add the member, run raftproxy members add %d.", number, number)
 	}
+
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {
 		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.",
 			100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
@@ -117,6 +123,7 @@ func Problems(s *Status, down error) []string {
 		add("%s. New keys are refused: delete keys, or add memory to that member.%s",
 			capitalized(s.MemoryFault), blockedIf(s.Ready && blockedByMemory(s)))
 	}
+
 	if s.DiskFree < littleDisk+uint64(s.Usage) && !s.NotReady.DiskFull {
 		add("The disk that holds the Raft log has only %d MiB free: free some space. "+
 			"Writes through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
@@ -169,6 +176,7 @@ func tableProblem(s *Status) string {
 	if lacksMajority(s) && s.NotReady.NoLeader && !s.NotReady.OtherGroup {
 		more += " Do not restart this node: it still serves reads, but after a restart it would need a majority to do so."
 	}
+
 	more += blockedIf(s.Etcd != nil && s.Etcd.Blocked != "")
 	if more == "" {
 		return text // it may end with a command, which a full stop would spoil
@@ -190,6 +198,7 @@ func serverProblems(s *Status) (all []string) {
 	var address string   // of the primary
 	var missing []string // problems of the servers that commits may wait for
 	stalled, leaderless := slices.Contains(s.Obstacles, SynchronousStandby), !s.Ready && s.Leader == 0
+
 	for _, one := range s.Servers {
 		if one.Role == primary.Primary {
 			address = one.Address
@@ -205,12 +214,14 @@ func serverProblems(s *Status) (all []string) {
 			}
 		}
 	}
+
 	if stalled {
 		remedy := cmp.Or(strings.Join(missing, " "),
 			"Start the standbys that synchronous_standby_names lists, or correct this setting.")
 		all = slices.Insert(all, 0, "Commits on the primary "+address+
 			" wait, because too few synchronous standbys are connected. "+remedy)
 	}
+
 	if slices.Contains(s.Obstacles, DiskFull) {
 		all = slices.Insert(all, 0, "PostgreSQL at "+cmp.Or(address, s.Upstream)+
 			" has reported a full disk (error 53100) within the last minute: writes that need more space fail. "+
@@ -243,6 +254,7 @@ func upstreamProblem(s *Status, err error) string {
 	if len(s.Servers) > 0 {
 		return capitalized(strings.TrimSuffix(err.Error(), ".")) + clientsWait
 	}
+
 	remedy := "If this continues, check its log, and the settings upstream and upstream-tls."
 	var dial *net.OpError
 	if errors.As(err, &dial) && dial.Op == "dial" {
@@ -252,6 +264,7 @@ func upstreamProblem(s *Status, err error) string {
 			err = errors.New("there is no response from this address")
 		}
 	}
+
 	text := fmt.Sprintf("PostgreSQL at %s is not accepting connections from this node: %v. "+
 		"%s Until then, new clients of this node get the error 57P03.", s.Upstream, err, remedy)
 	switch {

@@ -28,6 +28,7 @@ func TestProblems(t *testing.T) {
 			},
 		}
 	}
+
 	for _, c := range []struct {
 		what  string
 		wrong func(s *Status)

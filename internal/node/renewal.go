@@ -26,6 +26,7 @@ func (n *node) reloadCertificates() {
 	if stamp == n.accessFiles {
 		return
 	}
+
 	err := cmp.Or(n.proxy.SetAccess(accessRules(n.settings)), n.loadEtcdTLS())
 	switch {
 	case err == nil:

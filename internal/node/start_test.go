@@ -26,9 +26,11 @@ func TestSlowLoading(t *testing.T) {
 			close(loading)
 			return nil, <-loaded
 		}
+
 		signals, ended := make(chan os.Signal, 1), make(chan error, 1)
 		go func() { ended <- n.start(signals) }()
 		<-loading
+
 		client := admin.NewClient(n.adminL.Addr().String())
 		defer client.Close()
 		r, err := client.Readiness(t.Context())
@@ -36,11 +38,13 @@ func TestSlowLoading(t *testing.T) {
 			!r.Checks[2].OK {
 			t.Errorf("readiness: %+v, %v", r, err)
 		}
+
 		err = client.Status(t.Context(), new(Status))
 		var f *admin.Failure
 		if !errors.As(err, &f) || f.State != "55000" || f.Message != errStarting.Error() {
 			t.Errorf("status: %v", err)
 		}
+
 		want := errStopped
 		if sig != nil {
 			signals <- sig
@@ -56,6 +60,7 @@ func TestSlowLoading(t *testing.T) {
 		case <-time.After(time.Minute):
 			t.Fatal("start does not end")
 		}
+
 		if err := n.closeAll(); err != nil {
 			t.Error(err)
 		}
@@ -76,12 +81,14 @@ func TestListenIPv4AndIPv6(t *testing.T) {
 		t.Skipf("there is no IPv6: %v", err)
 	}
 	_ = loopback.Close()
+
 	free, err := net.Listen("tcp", ":0") // the port must be free on all addresses
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, port, _ := net.SplitHostPort(free.Addr().String())
 	_ = free.Close()
+
 	for _, listen := range [][]string{
 		{"0.0.0.0:" + port, "[::]:" + port},
 		{"[::]:" + port, "127.0.0.1:" + port},

@@ -42,14 +42,17 @@ func (c *upstreamCheck) known() error {
 	c.mu.Lock()
 	last := c.last
 	c.mu.Unlock()
+
 	if last != nil && time.Since(last.ended) < probeFresh {
 		return last.err
 	}
+
 	p, last := c.start()
 	if last == nil || last.err == nil || time.Since(last.ended) > probeRecent {
 		<-p.done
 		return p.err
 	}
+
 	select {
 	case <-p.done:
 		return p.err
@@ -74,6 +77,7 @@ func (c *upstreamCheck) run(p *upstreamProbe) {
 	defer cancel()
 	p.err = c.probe(ctx)
 	p.ended = time.Now()
+
 	c.mu.Lock()
 	c.running, c.last = nil, p
 	c.mu.Unlock()

@@ -21,6 +21,7 @@ func TestUpstreamCheckShares(t *testing.T) {
 			time.Sleep(time.Millisecond)
 			return down
 		}}
+
 		var wg sync.WaitGroup
 		for _, ask := range []func() error{c.now, c.known, c.now, c.known} {
 			wg.Go(func() {
@@ -30,13 +31,16 @@ func TestUpstreamCheckShares(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		if err := c.known(); !errors.Is(err, down) || probes.Load() != 1 {
 			t.Errorf("%v after %d probes", err, probes.Load())
 		}
+
 		down = nil
 		if err := c.now(); err != nil {
 			t.Errorf("a readiness check returns an old result: %v", err)
 		}
+
 		down = errors.New("connection refused")
 		time.Sleep(probeFresh)
 		if err := c.known(); !errors.Is(err, down) || probes.Load() != 3 {
@@ -61,6 +65,7 @@ func TestUpstreamCheckTimeout(t *testing.T) {
 		if err := c.known(); err != nil {
 			t.Fatal(err)
 		}
+
 		answers.Store(false)
 		time.Sleep(probeFresh)
 		for i := range 10 {
@@ -73,6 +78,7 @@ func TestUpstreamCheckTimeout(t *testing.T) {
 			}
 			time.Sleep(2 * time.Second)
 		}
+
 		answers.Store(true)
 		time.Sleep(2 * probeLimit)
 		if err := c.known(); err != nil {

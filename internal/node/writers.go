@@ -37,6 +37,7 @@ func (n *node) setWriters(ctx context.Context, prefix, role string) (checked boo
 func (n *node) roleProblems(rules change.Writers) (problems []string) {
 	ctx, cancel := context.WithTimeout(context.Background(), roleLimit)
 	defer cancel()
+
 	for _, role := range slices.Sorted(slices.Values(rules.Roles())) {
 		if !n.proxy.LackedRole(role) {
 			continue

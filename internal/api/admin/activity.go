@@ -25,6 +25,7 @@ func (s *Server) locks(ctx context.Context, r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	write, long := list.(LongJSON)
 	if !long {
 		return PrintableJSON(list)

@@ -18,6 +18,7 @@ func TestLocksAndSessions(t *testing.T) {
 		Locks:        func(int) (any, error) { return list, nil },
 		Sessions:     func() any { return list },
 	})
+
 	for _, path := range []string{"/v1/locks", "/v1/sessions"} {
 		const want = `["é\u001b\u007f\u009b\u202e\udb40\udc41\ufffd"]` + "\n"
 		status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
@@ -35,6 +36,7 @@ func TestLocksAndSessions(t *testing.T) {
 			}
 		}
 	}
+
 	raw(t, address, "GET /v1/locks?consistency=linearizable HTTP/1.0\r\nHost: localhost\r\n\r\n")
 	table.mu.Lock()
 	defer table.mu.Unlock()

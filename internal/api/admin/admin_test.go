@@ -217,6 +217,7 @@ func serveOn(t *testing.T, l net.Listener, o Options) {
 	if o.Timeout == 0 {
 		o.Timeout = 20 * time.Second
 	}
+
 	s := New(o)
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
@@ -234,12 +235,14 @@ func simulate(t *testing.T, test func(*testing.T, net.Listener, *Client)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(time.Minute) }) // for goroutines that wait for the end of a connection
+
 		network := simnet.New()
 		host := network.Host("node")
 		l, err := host.Listen(network.NewAddress())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c := NewClient(l.Addr().String())
 		defer c.Close()
 		c.http.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, address string) (net.Conn, error) {
@@ -268,16 +271,19 @@ func raw(t *testing.T, address, request string) (status int, header http.Header,
 	if _, err := io.WriteString(conn, request); err != nil {
 		t.Fatal(err)
 	}
+
 	b, err := io.ReadAll(conn)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	head, body, _ := strings.Cut(string(b), "\r\n\r\n")
 	lines := strings.Split(head, "\r\n")
 	var minor int
 	if _, err := fmt.Sscanf(lines[0], "HTTP/1.%d %d", &minor, &status); err != nil {
 		t.Fatalf("answer %q", b)
 	}
+
 	header = http.Header{}
 	for _, line := range lines[1:] {
 		name, value, _ := strings.Cut(line, ": ")
@@ -304,6 +310,7 @@ func TestAnyKey(t *testing.T) {
 	table := newTable()
 	c := NewClient(serve(t, Options{Open: open(table)}))
 	defer c.Close()
+
 	for _, key := range []string{
 		"k", "", "/", "//", "a/b", "a//b", "/a/", ".", "..", "../..", "a/../b", "%", "%2F", "%zz",
 		"a b", "a+b", "?", "a?b=c", "#", ";", "ключ", "é", "\t\n", `"`, `\`, "keys", strings.Repeat("k", 64),
@@ -316,10 +323,12 @@ func TestAnyKey(t *testing.T) {
 		if table.m[key] != value {
 			t.Errorf("set %q: the table has %q", key, table.m)
 		}
+
 		got, found, err := c.Get(t.Context(), key, "")
 		if err != nil || !found || string(got) != value {
 			t.Errorf("get %q: %q %v %v", key, got, found, err)
 		}
+
 		if err := c.Delete(t.Context(), key); err != nil || len(table.m) != 0 {
 			t.Errorf("delete %q: %v, left %q", key, err, table.m)
 		}
@@ -334,6 +343,7 @@ func TestValues(t *testing.T) {
 	table.maxValue = 100
 	c := NewClient(serve(t, Options{Open: open(table)}))
 	defer c.Close()
+
 	for _, tc := range []struct {
 		value, state string
 	}{
@@ -353,6 +363,7 @@ func TestValues(t *testing.T) {
 			t.Errorf("set %.10q: %v", tc.value, err)
 			continue
 		}
+
 		var listed []Entry
 		err = c.List(t.Context(), "", "", func(e Entry) error { listed = append(listed, e); return nil })
 		if want := []Entry{{"k", tc.value}}; err != nil || !slices.Equal(listed, want) {
@@ -364,12 +375,14 @@ func TestValues(t *testing.T) {
 func TestList(t *testing.T) {
 	table := newTable("b", "2", "a", "1", "", "0")
 	address := serve(t, Options{Open: open(table)})
+
 	status, header, body := raw(t, address, "GET /v1/keys HTTP/1.0\r\nHost: localhost\r\n\r\n")
 	want := "{\"keys\":[\n{\"key\":\"\",\"value\":\"0\"}\n,{\"key\":\"a\",\"value\":\"1\"}\n" +
 		",{\"key\":\"b\",\"value\":\"2\"}\n]}\n"
 	if status != 200 || header.Get("Content-Type") != "application/json" || body != want {
 		t.Fatalf("%d %v %s", status, header, body)
 	}
+
 	c := NewClient(address)
 	defer c.Close()
 	enough := errors.New("enough")
@@ -377,6 +390,7 @@ func TestList(t *testing.T) {
 	if err := c.List(t.Context(), "", "", func(Entry) error { n++; return enough }); !errors.Is(err, enough) || n != 1 {
 		t.Fatalf("after %d entries: %v", n, err)
 	}
+
 	table.mu.Lock()
 	table.m = map[string]string{}
 	table.mu.Unlock()
@@ -393,6 +407,7 @@ func TestListCutOff(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
+
 	for n := range whole.Len() - 2 { // the list is complete even without the closing brace and the newline
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -402,6 +417,7 @@ func TestListCutOff(t *testing.T) {
 			Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(whole.Bytes()[:n]) }),
 		}
 		go func() { _ = srv.Serve(l) }()
+
 		c := NewClient(l.Addr().String())
 		if err := c.List(t.Context(), "", "", func(Entry) error { return nil }); err == nil {
 			t.Errorf("%q was accepted as a complete list", whole.Bytes()[:n])
@@ -446,6 +462,7 @@ func TestTableErrors(t *testing.T) {
 			table.err = errors.New("broken")
 			want = Failure{State: "XX000", Message: "broken", Detail: "Keys may or may not have been set."}
 		}
+
 		unread := newTable("k", "v")
 		unread.readErr = table.err
 		address, unreadable := serve(t, Options{Open: open(table)}), serve(t, Options{Open: open(unread)})
@@ -466,6 +483,7 @@ func TestTableErrors(t *testing.T) {
 			if state == sqlstate.StringDataRightTruncation && strings.Contains(request, "/keys/") {
 				f.Message = strings.TrimPrefix(f.Message, `the key "k" is too long: `)
 			}
+
 			if err != nil || got != status || f != want {
 				t.Errorf("%s, %.20s: %d %s, want %d", state, request, got, body, status)
 			}
@@ -490,6 +508,7 @@ func TestTimeLimit(t *testing.T) {
 func TestRequests(t *testing.T) {
 	address := serve(t, Options{Open: open(newTable("k", "v")), Status: func() any { return nil }})
 	const host = " HTTP/1.0\r\nHost: localhost\r\n\r\n"
+
 	for _, tc := range []struct {
 		request string
 		status  int
@@ -549,6 +568,7 @@ func TestReadiness(t *testing.T) {
 			for _, name := range slices.Sorted(maps.Keys(tc.errs)) {
 				checks = append(checks, Check{name, func(context.Context) error { return tc.errs[name] }})
 			}
+
 			address := serve(t, Options{Checks: checks})
 			status, _, _ := raw(t, address, "GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n")
 			c := NewClient(address)
@@ -599,6 +619,7 @@ func testClientOfSomethingElse(t *testing.T, l net.Listener, c *Client) {
 	if _, err := c.Readiness(t.Context()); err == nil {
 		t.Error("readiness of something else")
 	}
+
 	_ = srv.Close()
 	c.Close()
 	err := c.Set(t.Context(), "k", nil)
@@ -633,6 +654,7 @@ func TestBeforeTheTable(t *testing.T) {
 		}
 		return table, nil
 	}})
+
 	const host = " HTTP/1.0\r\nHost: localhost\r\n\r\n"
 	for request, want := range map[string]int{
 		"GET /healthz": 200, "GET /readyz": 200, "GET /v1/status": 503, "GET /v1/keys": 503, "GET /v1/keys/k": 503,
@@ -668,6 +690,7 @@ func TestNoAnswer(t *testing.T) {
 				go func() { _ = srv.Serve(l) }()
 				defer srv.Close()
 			}
+
 			for what, do := range map[string]func(context.Context) error{
 				"set":      func(ctx context.Context) error { return c.Set(ctx, "k", nil) },
 				"set many": func(ctx context.Context) error { _, err := c.SetAll(ctx, []Change{{Key: "k"}}); return err },

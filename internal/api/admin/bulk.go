@@ -38,6 +38,7 @@ func (c *Change) UnmarshalJSON(b []byte) error {
 	if !Exact(b) {
 		return errors.New("it is not UTF-8")
 	}
+
 	c.Key, c.Value = *key, value
 	return nil
 }
@@ -55,6 +56,7 @@ func hasLoneSurrogate(b []byte) bool {
 		u, _ := strconv.ParseUint(string(b[2:6]), 16, 16)
 		return rune(u)
 	}
+
 	for i := 0; i < len(b); i++ {
 		if b[i] != '\\' {
 			continue
@@ -63,9 +65,9 @@ func hasLoneSurrogate(b []byte) bool {
 			if utf16.DecodeRune(u, unit(b[i+6:])) == utf8.RuneError {
 				return true
 			}
-			i += 10
+			i += 10 // with the steps below, this skips both escapes of the pair
 		}
-		i++
+		i++ // the escaped character may be a backslash
 	}
 	return false
 }
@@ -81,6 +83,7 @@ func (s *Server) setAll(_ context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	var changes []change.Change
 	for d := json.NewDecoder(http.MaxBytesReader(r.w, r.Body, bulkLimit)); ; {
 		var c Change
@@ -95,12 +98,14 @@ func (s *Server) setAll(_ context.Context, r *request) (any, error) {
 				Detail:  "Nothing was set.",
 			}
 		}
+
 		one := change.Change{Key: []byte(c.Key)}
 		if c.Value != nil {
 			one.Value = append([]byte{}, *c.Value...)
 		}
 		changes = append(changes, one)
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), responseTimeout)
 	defer cancel()
 	results, err := r.table.ChangeAll(ctx, changes)
@@ -127,15 +132,18 @@ func (c *Client) SetAll(ctx context.Context, changes []Change) (int, error) {
 			return 0, err
 		}
 	}
+
 	resp, err := c.send(ctx, http.MethodPost, "/v1/keys", b.Bytes())
 	if err != nil {
 		return 0, err
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxFailure))
 	if err != nil {
 		return 0, c.nodeError(fmt.Errorf("%w: %w", err, ErrUnknown))
 	}
+
 	var a applied
 	err = json.Unmarshal(body, &a)
 	switch {
@@ -152,13 +160,16 @@ func (s *Server) backup(ctx context.Context, r *request) (any, error) {
 	if err := r.catchUpAll(ctx, true); err != nil {
 		return nil, err
 	}
+
 	r.w.Header().Set("Content-Type", "application/octet-stream")
 	stream, done := s.streamTable(r)
 	defer done()
+
 	err := r.table.Backup(r.Context(), stream)
 	if err != nil {
 		s.o.Logger.Warn().Err(err).Msg("a backup was aborted")
 	}
+
 	if stream.begun {
 		return responded{}, nil
 	}
@@ -173,6 +184,7 @@ func (c *Client) Backup(ctx context.Context, how Consistency, w io.Writer) error
 		return err
 	}
 	defer func() { _ = body.Close() }()
+
 	_, err = io.Copy(w, body)
 	if file := (&fs.PathError{}); errors.As(err, &file) { // an error of w
 		return err

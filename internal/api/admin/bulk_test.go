@@ -24,6 +24,7 @@ func TestChange(t *testing.T) {
 			t.Errorf("%s was accepted as %+v", line, c)
 		}
 	}
+
 	var c Change
 	err := json.Unmarshal([]byte(`{"key":"\\ud83d","value":"\ud83d\udc4d\ufffd�\n"}`), &c)
 	if err != nil || c.Key != `\ud83d` || *c.Value != "👍��\n" {
@@ -40,6 +41,7 @@ func TestBulk(t *testing.T) {
 	address := serve(t, Options{Open: open(table), Failed: func(state string) { failed = append(failed, state) }})
 	c := NewClient(address)
 	defer c.Close()
+
 	value := func(s string) *string { return &s }
 	n, err := c.SetAll(t.Context(), []Change{{"a", value("1")}, {"<b>", value("")}, {"a", nil}, {"c", value("ключ")}})
 	if err != nil || n != 4 || !maps.Equal(table.m, map[string]string{"<b>": "", "c": "ключ"}) {
@@ -50,6 +52,8 @@ func TestBulk(t *testing.T) {
 	if n != 1 || !errors.As(err, &f) || f.State != "53400" {
 		t.Errorf("%d, %v", n, err)
 	}
+
+	// Each failed request is counted once, with its SQLSTATE.
 	for _, test := range []struct {
 		request, lines string
 		status         int
@@ -71,10 +75,13 @@ func TestBulk(t *testing.T) {
 			t.Errorf("%s %s: %d %s, counted %q", test.request, test.lines, status, body, failed)
 		}
 	}
+
 	var b bytes.Buffer
 	if err := c.Backup(t.Context(), "", &b); err != nil || b.String() != "a backup" || table.barriers != 1 {
 		t.Errorf("%q, %v, %d barriers", b.String(), err, table.barriers)
 	}
+
+	// The group has no leader.
 	table.err = stateError("55000")
 	status, _, body := raw(t, address, "POST /v1/keys HTTP/1.0\r\nHost: localhost\r\n\r\n")
 	if status != 503 || !strings.Contains(body, "55000") {
@@ -87,6 +94,7 @@ func TestBulk(t *testing.T) {
 	if err := c.Backup(t.Context(), Local, &b); err != nil || b.String() != "a backup" {
 		t.Errorf("without a leader, of this member: %q, %v", b.String(), err)
 	}
+
 	table.readErr = stateError("55000")
 	err = c.Backup(t.Context(), "", &b)
 	if !errors.As(err, &f) || f.State != "55000" || !strings.Contains(f.Hint, "raftproxy recover") {

@@ -58,6 +58,7 @@ func (c *Client) Get(ctx context.Context, key string, how Consistency) (value []
 		return nil, false, err
 	}
 	defer func() { _ = body.Close() }()
+
 	value, err = io.ReadAll(body)
 	return value, err == nil, c.nodeError(err)
 }
@@ -97,11 +98,13 @@ func (c *Client) List(ctx context.Context, prefix string, how Consistency, yield
 	if how != "" {
 		query.Set("consistency", string(how))
 	}
+
 	body, err := c.do(ctx, http.MethodGet, "/v1/keys?"+query.Encode(), nil)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = body.Close() }()
+
 	d := json.NewDecoder(body)
 	for _, want := range []string{"{", "keys", "["} {
 		token, err := d.Token()
@@ -112,6 +115,7 @@ func (c *Client) List(ctx context.Context, prefix string, how Consistency, yield
 			return c.nodeError(fmt.Errorf("the response is not a list of keys: it has %q instead of %q", got, want))
 		}
 	}
+
 	for d.More() {
 		var e Entry
 		if err := d.Decode(&e); err != nil {
@@ -121,6 +125,7 @@ func (c *Client) List(ctx context.Context, prefix string, how Consistency, yield
 			return err
 		}
 	}
+
 	_, err = d.Token() // without the end of the list, the response is incomplete
 	return c.nodeError(unexpectedEnd(err))
 }
@@ -146,11 +151,13 @@ func (c *Client) Readiness(ctx context.Context, exclude ...string) (Readiness, e
 	if len(exclude) > 0 {
 		path += "?" + url.Values{"exclude": exclude}.Encode()
 	}
+
 	resp, err := c.send(ctx, http.MethodGet, path, nil)
 	if err != nil {
 		return r, err
 	}
 	defer func() { _ = resp.Body.Close() }()
+
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusServiceUnavailable {
 		return r, c.nodeError(failureOf(resp))
 	}
@@ -191,14 +198,17 @@ func (c *Client) send(ctx context.Context, method, path string, body []byte) (*h
 	if err != nil {
 		return nil, err
 	}
+
 	resp, err := c.http.Do(req)
 	if err == nil {
 		return resp, nil
 	}
+
 	var u *url.Error
 	if errors.As(err, &u) {
 		err = u.Err // without the method and the URL
 	}
+
 	writes := method != http.MethodGet
 	switch {
 	case strings.Contains(err.Error(), "malformed HTTP"), errors.Is(err, io.EOF) && !writes:
@@ -208,6 +218,7 @@ func (c *Client) send(ctx context.Context, method, path string, body []byte) (*h
 	case errors.Is(err, context.DeadlineExceeded):
 		err = errors.New("timed out waiting for a response")
 	}
+
 	if connected && writes {
 		err = fmt.Errorf("%w: %w", err, ErrUnknown)
 	}

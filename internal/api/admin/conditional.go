@@ -23,6 +23,7 @@ func (s *Server) lease(ctx context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	value, err := r.value()
 	if err != nil {
 		return nil, err

@@ -28,6 +28,7 @@ func TestConditions(t *testing.T) {
 	if empty == "" || v == "" || empty == v {
 		t.Fatalf("tags %s and %s", empty, v)
 	}
+
 	for _, c := range []struct {
 		request, header string
 		status          int
@@ -46,6 +47,7 @@ func TestConditions(t *testing.T) {
 			t.Errorf("%s with %s: %d %s, and the value is %q", c.request, c.header, status, body, table.m["k"])
 		}
 	}
+
 	_, tag, _ := ask(t, address, "GET /v1/keys/k", "", "")
 	status, _, body := ask(t, address, "DELETE /v1/keys/k", "If-Match: "+tag+"\r\n", "")
 	if status != 204 || len(table.m) != 1 {
@@ -84,6 +86,7 @@ func TestLeases(t *testing.T) {
 			t.Errorf("%s: %d %s for %v", c.request, status, body, table.ttl)
 		}
 	}
+
 	if len(table.m) != 1 {
 		t.Errorf("left: %q", table.m)
 	}
@@ -94,6 +97,7 @@ func TestLocks(t *testing.T) {
 	address := serve(t, Options{Open: open(table)})
 	c := NewClient(address)
 	defer c.Close()
+
 	const name, ttl = "a/../b", 20 * time.Second
 	lock := func(holder string, wait time.Duration, token uint64) (uint64, error) {
 		return c.Lock(t.Context(), name, holder, ttl, wait, token)
@@ -104,18 +108,21 @@ func TestLocks(t *testing.T) {
 	if token, err := lock("me", 0, 7); err != nil || token != 7 {
 		t.Errorf("renewed: %d, %v", token, err)
 	}
+
 	for _, wait := range []time.Duration{0, 50 * time.Millisecond} {
 		var f *Failure
 		if _, err := lock("you", wait, 0); !errors.As(err, &f) || f.State != "55P03" || f.status() != 409 {
 			t.Errorf("somebody else: %v", err)
 		}
 	}
+
 	if err := c.Unlock(t.Context(), name, "you"); err != nil || len(table.m) != 1 {
 		t.Errorf("another holder released the lock: %v, %q", err, table.m)
 	}
 	if err := c.Unlock(t.Context(), name, "me"); err != nil || len(table.m) != 0 {
 		t.Errorf("the lock was not released: %v, %q", err, table.m)
 	}
+
 	for request, want := range map[string]string{
 		"PUT /v1/locks/a": "the holder is missing", "DELETE /v1/locks/a?holder=": "the holder is missing",
 		"PUT /v1/locks/a?holder=%ff":                "is not text",
@@ -136,11 +143,13 @@ func TestShutdownEndsWaits(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := New(Options{Open: open(table), Logger: zerolog.Nop()})
 	served, answered := make(chan error, 1), make(chan error, 1)
 	go func() { served <- s.Serve(l) }()
 	c := NewClient(l.Addr().String())
 	defer c.Close()
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	go func() {
@@ -148,6 +157,7 @@ func TestShutdownEndsWaits(t *testing.T) {
 		answered <- err
 	}()
 	<-table.waits
+
 	if err := errors.Join(s.Shutdown(ctx), <-served); err != nil {
 		t.Error(err)
 	}

@@ -45,6 +45,7 @@ func withKey(err error, key []byte) error {
 	if f.State != sqlstate.StringDataRightTruncation {
 		return err
 	}
+
 	named := *f
 	named.Message = fmt.Sprintf("the key %q is too long: %s", key, f.Message)
 	return &named
@@ -54,6 +55,7 @@ func (s *Server) get(ctx context.Context, r *request) (any, error) {
 	if err := r.catchUp(ctx, s.o.Linearizable); err != nil {
 		return nil, err
 	}
+
 	value, found, err := r.table.Get(nil, r.name)
 	if err != nil {
 		return nil, err
@@ -61,6 +63,7 @@ func (s *Server) get(ctx context.Context, r *request) (any, error) {
 	if !found {
 		return nil, &Failure{State: sqlstate.NoData, Message: fmt.Sprintf("there is no key %q", r.name)}
 	}
+
 	r.w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	r.w.Header().Set("ETag", entityTag(value))
 	_, _ = r.w.Write(value)
@@ -94,12 +97,14 @@ func (s *Server) list(ctx context.Context, r *request) (any, error) {
 	if err := r.catchUpAll(ctx, s.o.Linearizable); err != nil {
 		return nil, err
 	}
+
 	stream, done := s.streamTable(r)
 	defer done()
 	next, err := r.table.List(nil)
 	if err != nil {
 		return nil, err
 	}
+
 	r.w.Header().Set("Content-Type", "application/json")
 	// The client detects an incomplete response by the missing end of the JSON.
 	_ = writeList(stream, truncate, func(yield func(key, value []byte) bool) {
@@ -142,9 +147,11 @@ func truncated(key, value []byte, limit int) listed {
 func writeList(w io.Writer, truncate int, all func(yield func(key, value []byte) bool)) error {
 	out := bufio.NewWriterSize(w, 64<<10)
 	_, err := out.WriteString("{\"keys\":[")
+
 	var line bytes.Buffer
 	e := json.NewEncoder(&line)
 	e.SetEscapeHTML(false)
+
 	sep := "\n"
 	all(func(key, value []byte) bool {
 		line.Reset()
@@ -157,6 +164,7 @@ func writeList(w io.Writer, truncate int, all func(yield func(key, value []byte)
 		}
 		return err == nil
 	})
+
 	if err != nil {
 		return err
 	}

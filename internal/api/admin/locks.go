@@ -21,13 +21,16 @@ func (s *Server) lock(_ context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	limit := s.o.Timeout + wait
 	_ = http.NewResponseController(r.w).SetWriteDeadline(time.Now().Add(limit + responseTimeout))
+
 	ctx, end := context.WithCancelCause(r.Context())
 	defer end(nil)
 	defer context.AfterFunc(s.ending, func() { end(context.DeadlineExceeded) })()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	token, err := r.table.LeaseLock(ctx, string(r.name), holder, ttl, wait, token)
 	return held{token}, err
 }
@@ -53,6 +56,7 @@ func (c *Client) Lock(ctx context.Context, name, holder string, ttl, wait time.D
 	if token != 0 {
 		q.Set("token", strconv.FormatUint(token, 10))
 	}
+
 	var got held
 	err := c.decode(ctx, http.MethodPut, lockPath(name, q), &got)
 	return got.Token, err

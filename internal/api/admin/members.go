@@ -38,6 +38,7 @@ func (s *Server) limits(_ context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	all, err := r.table.NamedLimits()
 	if name := string(r.name); err == nil && name != "" {
 		value, known := all[name]
@@ -56,6 +57,7 @@ func (s *Server) setLimit(ctx context.Context, r *request) (any, error) {
 	if err != nil {
 		r.refuse(fmt.Sprintf("value %q is not a number of bytes", text), "")
 	}
+
 	force := r.flag("force")
 	if err := r.check(); err != nil {
 		return nil, err
@@ -82,6 +84,7 @@ func (s *Server) changeMember(_ context.Context, r *request) (any, error) {
 	if err != nil || n == 0 {
 		return nil, &httpError{http.StatusNotFound, &Failure{Message: fmt.Sprintf("%q is not a member number", number)}}
 	}
+
 	patience := r.milliseconds("timeout_ms", responseTimeout)
 	var do func(context.Context) error
 	switch action {
@@ -107,9 +110,11 @@ func (s *Server) changeMember(_ context.Context, r *request) (any, error) {
 	default:
 		return nil, errNoPath(r.URL.Path)
 	}
+
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	_ = http.NewResponseController(r.w).SetWriteDeadline(time.Now().Add(patience + responseTimeout))
 	ctx, cancel := context.WithTimeout(r.Context(), patience)
 	defer cancel()
@@ -125,6 +130,7 @@ func (c *Client) ChangeMember(ctx context.Context, number uint64, action string,
 		left := time.Until(end)
 		q.Set("timeout_ms", strconv.FormatInt((left-min(left/4, time.Second)).Milliseconds(), 10))
 	}
+
 	path := fmt.Sprintf("/v1/members/%d/%s?%s", number, action, q.Encode())
 	return c.discard(c.do(ctx, http.MethodPost, path, nil))
 }

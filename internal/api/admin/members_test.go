@@ -64,6 +64,7 @@ func TestMembers(t *testing.T) {
 	address := serve(t, Options{Open: open(table)})
 	c := NewClient(address)
 	defer c.Close()
+
 	for _, err := range []error{
 		c.ChangeMember(t.Context(), 4, "add", url.Values{"learner": {"true"}}),
 		c.ChangeMember(t.Context(), 4, "add", url.Values{"learner": {"true"}, "address": {"node4:7001"}}),
@@ -84,15 +85,19 @@ func TestMembers(t *testing.T) {
 	if !slices.Equal(members.asked, want) {
 		t.Errorf("asked for %q, want %q", members.asked, want)
 	}
+
 	if limits, err := c.Limits(t.Context()); err != nil || len(limits) != 2 || limits["quota"] != 1<<30 {
 		t.Errorf("limits: %v, %v", limits, err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	err := c.ChangeMember(ctx, 6, "lead", nil)
 	if err != nil || time.Until(members.until) < 50*time.Minute || time.Until(members.until) > time.Hour {
 		t.Errorf("%v, with a deadline in %v", err, time.Until(members.until))
 	}
+
+	// Invalid parameters change nothing.
 	members.asked = nil
 	for request, words := range map[string]string{
 		"POST /v1/members/4/add?learner=1":                `learner \"1\" is neither true nor false`,
@@ -112,6 +117,7 @@ func TestMembers(t *testing.T) {
 			t.Errorf("%s: %d %s, asked for %q", request, status, body, members.asked)
 		}
 	}
+
 	for path, want := range map[string]string{
 		"/v1/limits": `{"max-value-size":1048576,"quota":1073741824}`, "/v1/limits/quota": `{"quota":1073741824}`,
 	} {
@@ -120,11 +126,13 @@ func TestMembers(t *testing.T) {
 			t.Errorf("%s: %d %s", path, status, body)
 		}
 	}
+
 	members.err = errors.New("no new process is waiting")
 	var f *Failure
 	if err := c.ChangeMember(t.Context(), 4, "add", nil); !errors.As(err, &f) || f.Message != "no new process is waiting" {
 		t.Errorf("refused: %v", err)
 	}
+
 	for request, status := range map[string]int{
 		"GET /v1/members/2/replace": 405, "POST /v1/members/0/replace": 404, "POST /v1/members/x/add": 404,
 		"POST /v1/members/2":           404,

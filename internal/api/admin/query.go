@@ -150,6 +150,7 @@ func (q *query) check() error {
 	if len(q.known) > 0 {
 		hint = "The parameters are: " + strings.Join(q.known, ", ") + "."
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(q.unused)) {
 		q.refuse(fmt.Sprintf("unknown parameter %q for this request", name), hint)
 	}

@@ -64,9 +64,11 @@ func (r *request) catchUpAll(ctx context.Context, linearizable bool) error {
 		hint = "To get the data of this member without the others, use raftproxy backup --local or raftproxy export --local."
 		err = r.catchUp(ctx, linearizable)
 	}
+
 	if err == nil || asFailure(err).State != sqlstate.ObjectNotInPrerequisiteState {
 		return err
 	}
+
 	f := *asFailure(err)
 	f.Hint = strings.TrimSpace(f.Hint + " " + hint)
 	return &f
@@ -107,6 +109,7 @@ func (r *request) set(ctx context.Context, value []byte, ttl time.Duration) erro
 		}
 		c.Kind, c.Expected, met = change.CompareAndSet, now, found && strings.Contains(match, entityTag(now))
 	}
+
 	if met {
 		result, err := r.change(ctx, c)
 		if err != nil {
@@ -117,6 +120,7 @@ func (r *request) set(ctx context.Context, value []byte, ttl time.Duration) erro
 	if met {
 		return nil
 	}
+
 	return &httpError{http.StatusPreconditionFailed, &Failure{
 		Message: fmt.Sprintf("the key %q does not meet the condition", r.name),
 		Detail:  "Nothing was set.",

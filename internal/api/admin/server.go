@@ -126,6 +126,7 @@ func (s *Server) Serve(l net.Listener) error {
 		MaxHeaderBytes:    maxHeader,
 		ErrorLog:          log.New(s.o.Logger, "", 0),
 	}
+
 	s.mu.Lock()
 	down := s.down
 	s.http = append(s.http, srv)
@@ -133,6 +134,7 @@ func (s *Server) Serve(l net.Listener) error {
 	if down {
 		return l.Close()
 	}
+
 	if err := srv.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
@@ -142,10 +144,12 @@ func (s *Server) Serve(l net.Listener) error {
 // Shutdown stops listening and waits until the running requests have ended. When ctx ends, it closes their connections.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.end()
+
 	s.mu.Lock()
 	s.down = true
 	servers := s.http
 	s.mu.Unlock()
+
 	var err error
 	for _, srv := range servers {
 		if e := srv.Shutdown(ctx); e != nil {
@@ -201,10 +205,12 @@ func (s *Server) handler(loopback bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Cache-Control", "no-store")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
+
 		answer, err := any(nil), checkOrigin(r, loopback)
 		if err == nil {
 			answer, err = s.serve(&request{Request: r, query: queryOf(r), w: w})
 		}
+
 		switch {
 		case err != nil:
 			s.fail(w, r, err)
@@ -245,6 +251,8 @@ func (s *Server) serve(r *request) (answer any, err error) {
 			}}
 		}
 	}
+
+	// A path such as /v1/keys/a/b consists of the route /v1/keys/ and the name a/b.
 	methods, name := paths[path], ""
 	if parts := strings.SplitAfterN(path, "/", 4); methods == nil && len(parts) == 4 {
 		methods, name = paths[strings.Join(parts[:3], "")], parts[3]
@@ -252,11 +260,13 @@ func (s *Server) serve(r *request) (answer any, err error) {
 	if methods == nil {
 		return nil, errNoPath(path)
 	}
+
 	name, err = url.PathUnescape(name)
 	if err != nil {
 		return nil, &httpError{http.StatusBadRequest, &Failure{Message: "the key is not percent-encoded: " + err.Error()}}
 	}
 	r.name = []byte(name)
+
 	var allowed []string
 	for _, m := range methods {
 		allowed = append(allowed, m.name)
@@ -266,14 +276,17 @@ func (s *Server) serve(r *request) (answer any, err error) {
 		if !slices.Contains(allowed, r.Method) {
 			continue
 		}
+
 		if err := badText("key", r.name); err != nil {
 			return nil, err
 		}
+
 		ctx, cancel := context.WithTimeout(r.Context(), s.o.Timeout)
 		defer cancel()
 		answer, err = m.handle(s, ctx, r)
 		return answer, withKey(err, r.name)
 	}
+
 	all := strings.Join(allowed, ", ")
 	r.w.Header().Set("Allow", all)
 	return nil, &httpError{http.StatusMethodNotAllowed, &Failure{

@@ -49,6 +49,7 @@ func (s *Server) streamTable(r *request) (stream *streamWriter, done func()) {
 			})
 		}
 	}
+
 	return stream, func() {
 		stop()
 		stream.mu.Lock()
@@ -73,9 +74,11 @@ func (s *streamWriter) Write(b []byte) (int, error) {
 		_ = http.NewResponseController(s.ResponseWriter).SetWriteDeadline(time.Now().Add(responseTimeout))
 	}
 	s.mu.Unlock()
+
 	if err != nil {
 		return 0, err
 	}
+
 	s.begun = true
 	return s.ResponseWriter.Write(b)
 }

@@ -23,21 +23,25 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	if err := table.Reach(limited, at); err != nil {
 		lost = asFailure(err).State == sqlstate.SnapshotTooOld
-		if !lost { // the revision is from another group
+		if !lost { // only a revision from another group lets the watch continue
 			return nil, err
 		}
 	}
+
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	defer context.AfterFunc(s.ending, cancel)()
+
 	r.w.Header().Set("Content-Type", "application/jsonl")
 	out := []byte(`{"revision":` + strconv.FormatUint(at, 10) + "}\n") // revision at which the watch begins
 	if lost {
 		at = table.Revision()
 		out = appendLost(out, at)
 	}
+
 	stream := &streamWriter{ResponseWriter: r.w}
 	var warned *history.Contact // last stale period that was reported
 	for {
@@ -45,6 +49,7 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 		if contact.Stale && contact != warned && at >= table.Revision() {
 			out, warned = append(history.AppendStale(out, at), '\n'), contact
 		}
+
 		// Changes are collected first and written afterwards, so that a slow client does not block the table.
 		if len(out) > 0 {
 			if _, err := stream.Write(out); err != nil || http.NewResponseController(r.w).Flush() != nil {
@@ -54,6 +59,7 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 		} else if contact.Await(ctx, func(ctx context.Context) { _ = table.Changed(ctx, at) }) != nil {
 			return responded{}, nil
 		}
+
 		until, whole := table.Changes(at, func(c *history.Change) bool {
 			if bytes.HasPrefix(c.Key, prefix) {
 				out = append(jsonline.AppendChange(out, c, prefix), '\n')
@@ -82,11 +88,13 @@ func (c *Client) Watch(ctx context.Context, prefix string, since *uint64, yield 
 	if since != nil {
 		query.Set("since", strconv.FormatUint(*since, 10))
 	}
+
 	body, err := c.do(ctx, http.MethodGet, "/v1/watch?"+query.Encode(), nil)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = body.Close() }()
+
 	lines := bufio.NewReader(body)
 	for {
 		line, err := lines.ReadBytes('\n')

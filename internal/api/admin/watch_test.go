@@ -18,6 +18,7 @@ func TestWatchFromElsewhere(t *testing.T) {
 	table := newTable()
 	c := NewClient(serve(t, Options{Open: open(table)}))
 	defer c.Close()
+
 	since, enough := uint64(7), errors.New("enough")
 	table.err = stateError(sqlstate.SnapshotTooOld)
 	var lines []string
@@ -32,6 +33,7 @@ func TestWatchFromElsewhere(t *testing.T) {
 	if !errors.Is(err, enough) || !slices.Equal(lines, want) {
 		t.Errorf("%q, %v", lines, err)
 	}
+
 	table.err = stateError(sqlstate.ObjectNotInPrerequisiteState)
 	err = c.Watch(t.Context(), "", &since, func(line []byte) error { return errors.New(string(line)) })
 	if f := (*Failure)(nil); !errors.As(err, &f) || f.State != sqlstate.ObjectNotInPrerequisiteState {
@@ -65,6 +67,7 @@ func TestWatchOnStaleNode(t *testing.T) {
 	feed.SetStale(true)
 	c := NewClient(serve(t, Options{Open: open(followedTable{newTable(), feed})}))
 	defer c.Close()
+
 	steps := []struct {
 		line string
 		then func()
@@ -76,6 +79,7 @@ func TestWatchOnStaleNode(t *testing.T) {
 		{`{"revision":2,"lost":true,"stale":true}`, func() { feed.Put("a", "3") }},
 		{`{"revision":3,"key":"a","value":"3"}`, func() {}},
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	err := c.Watch(ctx, "", &since, func(line []byte) error {

@@ -36,10 +36,12 @@ func (s *Server) setWriters(ctx context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	checked, err := s.o.SetWriters(ctx, prefix, role)
 	if err != nil {
 		return nil, err
 	}
+
 	all, _ := r.table.Writers() // the rule is set, even if the node has just stopped answering
 	return writersAnswer{checked, all.OpenBelow(prefix)}, nil
 }
@@ -51,6 +53,7 @@ func (s *Server) openWriters(ctx context.Context, r *request) (any, error) {
 	if err := r.check(); err != nil {
 		return nil, err
 	}
+
 	if remove {
 		return nil, r.table.RemoveRule(ctx, prefix)
 	}

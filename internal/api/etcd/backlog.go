@@ -51,6 +51,7 @@ func (c *call) history(ctx context.Context, b *backlog) ([]cluster.Event, error)
 	if err != nil {
 		return nil, err
 	}
+
 	changes = changes[:startOf(changes, b.until+1)]
 	if b.searches && len(changes) > largeScan {
 		return changes, c.beginScan(ctx)
@@ -101,19 +102,23 @@ func (b *backlog) nextBatch(changes []cluster.Event) (selected batch) {
 	q, last := b.watch.request, uint64(0)
 	noPuts := slices.Contains(q.Filters, pb.WatchCreateRequest_NOPUT)
 	noDeletes := slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE)
+
 	for i := range b.matches(changes) {
 		kv := changes[i].KV
-		if deleted := kv.Version() == 0; deleted && noDeletes || !deleted && noPuts {
+		if deleted := kv.Version() == 0; (deleted && noDeletes) || (!deleted && noPuts) {
 			continue
 		}
+
 		more := weight(kv, true)
 		if prev := b.previous(changes, i); prev != nil {
 			more += weight(prev, true)
 		}
+
 		if selected.weight > 0 && selected.weight+more > batchSize && (q.Fragment || kv.ModRevision() != last) {
 			selected.next = i
 			break
 		}
+
 		selected.indexes, selected.weight, last = append(selected.indexes, i), selected.weight+more, kv.ModRevision()
 	}
 	return selected
@@ -132,10 +137,12 @@ func (b *backlog) take(changes []cluster.Event, selected batch) (r *pb.WatchResp
 		}
 		r.Events[n], revision = e, changes[i].KV.ModRevision()
 	}
+
 	if selected.next == 0 {
 		b.positions = nil
 		return r, b.until
 	}
+
 	next := position{revision: changes[selected.next].KV.ModRevision()}
 	next.index = selected.next - startOf(changes, next.revision)
 	for len(b.positions) > 1 && b.positions[0].before(next) {
@@ -154,6 +161,7 @@ func (b *backlog) previous(changes []cluster.Event, i int) *cluster.KeyValue {
 	if !repeated(changes[i]) {
 		return changes[i].Prev
 	}
+
 	if revision := changes[i].KV.ModRevision(); revision != b.originalsAt {
 		b.originals, b.originalsAt = make(map[string]*cluster.KeyValue), revision
 		for _, change := range slices.Backward(changes[startOf(changes, revision):startOf(changes, revision+1)]) {

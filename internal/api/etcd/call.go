@@ -51,6 +51,7 @@ type call struct {
 // begin returns the call of a request. The caller must set its client, and close it.
 func (s *Server) begin(w http.ResponseWriter, r *http.Request) *call {
 	conn := connOf(r.Context())
+
 	s.conns.use(conn, 1)
 	empty := charge{account: &conn.account}
 	return &call{Server: s, conn: conn, w: w, body: body{reader: r.Body, memory: empty}, response: empty}
@@ -74,6 +75,7 @@ func (c *call) serve(ctx context.Context, m *method, hasLeader string) {
 	default:
 		err = m.serve(c, ctx)
 	}
+
 	c.endScan()
 	switch {
 	case err == nil:
@@ -94,6 +96,7 @@ func (c *call) send(response proto.Message) error {
 	if err != nil {
 		return err
 	}
+
 	if len(text) > largeResponse {
 		control := http.NewResponseController(c.w)
 		if err := control.SetWriteDeadline(time.Now().Add(responseTimeout)); err != nil {
@@ -101,9 +104,11 @@ func (c *call) send(response proto.Message) error {
 		}
 		defer func() { _ = control.SetWriteDeadline(time.Time{}) }() // fails only if the connection is closed
 	}
+
 	if err := c.client.write(text); err != nil {
 		return err
 	}
+
 	c.conns.use(c.conn, 0)
 	c.weight = 0
 	return c.response.set(0)
@@ -121,6 +126,7 @@ func (c *call) reserve(ctx context.Context, weight int64) error {
 			return err
 		}
 	}
+
 	err := c.response.set(c.cost(c.weight))
 	if err == nil || !c.committed {
 		return err

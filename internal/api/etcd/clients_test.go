@@ -35,6 +35,7 @@ func TestEtcdctl(t *testing.T) {
 		}
 		return strings.TrimSpace(output.String())
 	}
+
 	for _, test := range []struct {
 		args        []string
 		input, want string
@@ -54,10 +55,11 @@ func TestEtcdctl(t *testing.T) {
 		{[]string{"lease", "list"}, "", "found 2 leases"}, // the lock had one, too
 		{[]string{"del", "k"}, "", "1"},
 	} {
-		if got := run(test.input, test.args...); !strings.Contains(got, test.want) || test.want == "" && got != "" {
+		if got := run(test.input, test.args...); !strings.Contains(got, test.want) || (test.want == "" && got != "") {
 			t.Errorf("etcdctl %q: %q, not %q", test.args, got, test.want)
 		}
 	}
+
 	// A leader prints its value, and remains until it is interrupted.
 	cmd := exec.CommandContext(t.Context(), program, "--endpoints", url, "elect", "e", "me")
 	cmd.Env = append(os.Environ(), "ETCDCTL_API=3")
@@ -73,10 +75,12 @@ func TestEtcdctl(t *testing.T) {
 			t.Fatalf("etcdctl is not elected: %v", cmd.Wait())
 		}
 	}
+
 	r := must[pb.LeaderResponse](t, c, "v3electionpb.Election/Leader", &pb.LeaderRequest{Name: []byte("e")})
 	if string(r.Kv.Value) != "me" {
 		t.Errorf("the leader is %v", r)
 	}
+
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Error(err)
 	}
@@ -106,6 +110,7 @@ func TestPython(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			ctx, cancel := context.WithTimeout(t.Context(), 2*limit)
 			defer cancel()
 			output, err := exec.CommandContext(ctx, python, "-B", program, port).CombinedOutput()

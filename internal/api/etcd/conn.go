@@ -43,6 +43,7 @@ func (c *conn) Read(p []byte) (int, error) { return c.in.Read(p) }
 func (c *conn) Write(p []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for rest := p; len(rest) > 0; {
 		for len(c.out) == maxUnwritten && c.err == nil {
 			c.written.Wait()
@@ -50,6 +51,7 @@ func (c *conn) Write(p []byte) (int, error) {
 		if c.err != nil {
 			return len(p) - len(rest), c.err
 		}
+
 		n := min(len(rest), maxUnwritten-len(c.out))
 		c.out, rest = append(c.out, rest[:n]...), rest[n:]
 		if !c.writing {
@@ -63,6 +65,7 @@ func (c *conn) Write(p []byte) (int, error) {
 // write writes until there is no more data.
 func (c *conn) write() {
 	runtime.Gosched() // the next frames of the response usually follow immediately
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for len(c.out) > 0 && c.err == nil {
@@ -73,6 +76,7 @@ func (c *conn) write() {
 		c.mu.Lock()
 		c.err = err
 	}
+
 	c.writing = false
 	c.written.Broadcast()
 }
@@ -81,10 +85,12 @@ func (c *conn) write() {
 func (c *conn) Close() error {
 	defer c.all.remove(c)
 	deadlineErr := c.SetWriteDeadline(time.Now().Add(lingerTimeout))
+
 	c.mu.Lock()
 	for c.writing && deadlineErr == nil && !c.all.abort.Load() {
 		c.written.Wait()
 	}
 	c.mu.Unlock()
+
 	return errors.Join(deadlineErr, c.Conn.Close())
 }

@@ -17,9 +17,11 @@ func checkIntervals(branch []*pb.RequestOp) (puts map[string]bool, deletes []*pb
 			}
 		}
 	}
+
 	for _, op := range branch {
 		addDeletes(op.GetRequestDeleteRange())
 	}
+
 	puts = make(map[string]bool)
 	add := func(key string) error {
 		for range deleted.containing([]byte(key)) {
@@ -31,11 +33,13 @@ func checkIntervals(branch []*pb.RequestOp) (puts map[string]bool, deletes []*pb
 		puts[key] = true
 		return nil
 	}
+
 	for _, op := range branch {
 		nested := op.GetRequestTxn()
 		if nested == nil {
 			continue
 		}
+
 		putsThen, deletesThen, err := checkIntervals(nested.Success)
 		if err != nil {
 			return nil, nil, err
@@ -44,6 +48,7 @@ func checkIntervals(branch []*pb.RequestOp) (puts map[string]bool, deletes []*pb
 		if err != nil {
 			return nil, nil, err
 		}
+
 		for key := range putsThen {
 			if err := add(key); err != nil {
 				return nil, nil, err
@@ -57,9 +62,11 @@ func checkIntervals(branch []*pb.RequestOp) (puts map[string]bool, deletes []*pb
 				return nil, nil, err
 			}
 		}
+
 		addDeletes(deletesThen...)
 		addDeletes(deletesElse...)
 	}
+
 	for _, op := range branch {
 		if p := op.GetRequestPut(); p != nil {
 			if err := add(string(p.Key)); err != nil {

@@ -66,10 +66,12 @@ func (c *call) queue(
 		}
 		lease = granted.ID
 	}
+
 	key := fmt.Appendf(nil, "%s/%x", name, lease)
 	if _, err := c.put(ctx, &pb.PutRequest{Key: key, Value: value, Lease: lease}); err != nil {
 		return nil, nil, err
 	}
+
 	own, header, err := c.awaitTurn(ctx, name, key)
 	if err != nil {
 		cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
@@ -91,12 +93,14 @@ func (c *call) awaitTurn(ctx context.Context, name, key []byte) (*cluster.KeyVal
 		if i < 0 {
 			return nil, nil, errSessionExpired
 		}
+
 		var ahead *cluster.KeyValue
 		for _, kv := range queue {
 			if byAge(kv, queue[i]) < 0 && (ahead == nil || byAge(ahead, kv) < 0) {
 				ahead = kv
 			}
 		}
+
 		if ahead == nil {
 			return queue[i], c.header(revision), nil
 		}
@@ -110,10 +114,12 @@ func (c *call) awaitTurn(ctx context.Context, name, key []byte) (*cluster.KeyVal
 func (c *call) readQueue(ctx context.Context, name []byte) (queue []*cluster.KeyValue, revision uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	c.endScan()
 	if err := c.kv.Barrier(ctx); err != nil {
 		return nil, 0, err
 	}
+
 	prefix, end := queueOf(name)
 	return c.read(ctx, prefix, end, 0)
 }
@@ -132,6 +138,7 @@ func (c *call) awaitChange(ctx context.Context, after uint64, watches ...*watch)
 		c.feed.add(w)
 		defer c.feed.remove(w)
 	}
+
 	for {
 		c.endScan()
 		select {
@@ -141,6 +148,7 @@ func (c *call) awaitChange(ctx context.Context, after uint64, watches ...*watch)
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
+
 		backlogs, _ := c.feed.take(changes)
 		for _, b := range backlogs {
 			history, err := c.history(ctx, b)
@@ -162,6 +170,7 @@ func (c *call) proclaim(ctx context.Context, q *pb.ProclaimRequest) (*pb.Proclai
 			RequestPut: &pb.PutRequest{Key: q.Leader.GetKey(), Value: q.Value, Lease: q.Leader.GetLease()},
 		},
 	}
+
 	r, err := c.asLeader(ctx, q.Leader, put)
 	switch {
 	case err != nil:
@@ -210,12 +219,14 @@ func (c *call) observe(ctx context.Context) error {
 	if err := c.client.receive(q); err != nil {
 		return err
 	}
+
 	prefix, end := queueOf(q.Name)
 	for sent := (*cluster.KeyValue)(nil); ; {
 		leader, revision, err := c.elected(ctx, q.Name)
 		if err == nil && leader == nil {
 			leader, err = c.awaitChange(ctx, revision, &watch{key: prefix, end: end})
 		}
+
 		for err == nil && leader != nil && leader.Version() > 0 {
 			revision = max(revision, leader.ModRevision())
 			// If the history lacks changes, the same value may have been read again.

@@ -55,6 +55,7 @@ func testLock(t *testing.T, network *simnet.Network) {
 	c, name := group[0].grpc(t), []byte("l")
 	lease := grant(t, c)
 	first := must[pb.LockResponse](t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name})
+
 	second, third := &pb.LockResponse{}, &pb.LockResponse{}
 	secondDone := enqueue(t, group[1].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: lease}, second)
 	thirdDone := enqueue(t, group[2].grpc(t), "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name}, third)
@@ -63,9 +64,11 @@ func testLock(t *testing.T, network *simnet.Network) {
 	if n != 3 {
 		t.Errorf("the queue has %d keys", n)
 	}
+
 	must[pb.UnlockResponse](t, c, "v3lockpb.Lock/Unlock", &pb.UnlockRequest{Key: first.Key})
 	wantTurn(t, secondDone)
 	wantWaiting(t, thirdDone)
+
 	must[pb.LeaseRevokeResponse](t, c, "etcdserverpb.Lease/LeaseRevoke", &pb.LeaseRevokeRequest{ID: lease})
 	wantTurn(t, thirdDone)
 	if string(second.Key) == string(first.Key) || string(third.Key) == string(second.Key) {
@@ -83,11 +86,13 @@ func testLockExpiry(t *testing.T, network *simnet.Network) {
 	c, name := startMember(t, network).grpc(t), []byte("l")
 	began := time.Now()
 	must[pb.LockResponse](t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name})
+
 	expiring := enqueue(t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: grant(t, c)}, &pb.LockResponse{})
 	if err := <-expiring; err == nil || err.Error() != errSessionExpired.text {
 		t.Errorf("the waiter gets %v", err)
 	}
 	wantElapsed(t, "the waiter has failed", began, leaseTTL, expirySlack)
+
 	if err := <-enqueue(t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name}, &pb.LockResponse{}); err != nil {
 		t.Error(err)
 	}
@@ -104,13 +109,16 @@ func TestElectionHandOver(t *testing.T) {
 func testElectionHandOver(t *testing.T, network *simnet.Network) {
 	group := startGroup(t, network, 3, nil)
 	one, two, name := group[0].grpc(t), group[1].grpc(t), []byte("e")
+
 	granted := time.Now()
 	first := must[pb.CampaignResponse](t, one, "v3electionpb.Election/Campaign",
 		&pb.CampaignRequest{Name: name, Value: []byte("one"), Lease: grant(t, one)}).Leader
 	observer := group[2].grpc(t).open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
 	observer.wantLeader("one")
+
 	elected := enqueue(t, two, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: name, Value: []byte("two")},
 		&pb.CampaignResponse{})
+
 	time.Sleep(leaseTTL / 3)
 	group[0].isolate()
 	if err := <-elected; err != nil {
@@ -119,6 +127,7 @@ func testElectionHandOver(t *testing.T, network *simnet.Network) {
 	wantElapsed(t, "the second candidate is elected", granted, leaseTTL+leaseExtension, expirySlack)
 	observer.wantLeader("two")
 	wantElapsed(t, "the observer is notified", granted, leaseTTL+leaseExtension, expirySlack)
+
 	network.Cut(nil)
 	time.Sleep(startTime)
 	err := one.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first},
@@ -141,12 +150,14 @@ func testObserveAllValues(t *testing.T, network *simnet.Network) {
 		&pb.CampaignRequest{Name: name, Value: []byte("first")}).Leader
 	observer := group[1].grpc(t).open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
 	observer.wantLeader("first")
+
 	group[1].isolate()
 	for i := range 10 {
 		must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim",
 			&pb.ProclaimRequest{Leader: key, Value: fmt.Append(nil, i)})
 	}
 	must[pb.ResignResponse](t, c, "v3electionpb.Election/Resign", &pb.ResignRequest{Leader: key})
+
 	network.Cut(nil)
 	for i := range 10 {
 		observer.wantLeader(fmt.Sprint(i))
@@ -176,19 +187,24 @@ func testElection(t *testing.T, network *simnet.Network) {
 	if err == nil || err.Error() != errNoElected.text {
 		t.Errorf("before the election: %v", err)
 	}
+
 	campaign := func(value string) *pb.LeaderKey {
 		return must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign",
 			&pb.CampaignRequest{Name: name, Value: []byte(value)}).Leader
 	}
+
 	first := campaign("one")
 	observer := c.open(t, "v3electionpb.Election/Observe", &pb.LeaderRequest{Name: name})
 	observer.wantLeader("one")
+
 	must[pb.ProclaimResponse](t, c, "v3electionpb.Election/Proclaim",
 		&pb.ProclaimRequest{Leader: first, Value: []byte("uno")})
 	observer.wantLeader("uno")
+
 	must[pb.ResignResponse](t, c, "v3electionpb.Election/Resign", &pb.ResignRequest{Leader: first})
 	campaign("two")
 	observer.wantLeader("two")
+
 	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first},
 		&pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {

@@ -97,6 +97,7 @@ func asStatus(err error) *statusError {
 	if status := (*statusError)(nil); errors.As(err, &status) {
 		return status
 	}
+
 	switch {
 	case errors.Is(err, cluster.ErrLeaseNotFound):
 		return errLeaseNotFound
@@ -109,6 +110,7 @@ func asStatus(err error) *statusError {
 	case errors.Is(err, cluster.ErrTooManyKeys):
 		return errTooManyKeys
 	}
+
 	if e := (*cluster.Error)(nil); errors.As(err, &e) {
 		switch e.State {
 		case cluster.CodeQuota, cluster.CodeNoMemory, cluster.CodeDiskFull:
@@ -123,6 +125,7 @@ func asStatus(err error) *statusError {
 		}
 		return errNoLeader
 	}
+
 	if errors.Is(err, context.Canceled) {
 		return errCanceled
 	}

@@ -64,6 +64,7 @@ func (f *feed) run(ctx context.Context) {
 func (f *feed) advance() (more <-chan struct{}) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	for {
 		changes, now, more, err := f.kv.Follow(f.revision + 1)
 		if err == nil {
@@ -71,6 +72,7 @@ func (f *feed) advance() (more <-chan struct{}) {
 			f.revision = max(f.revision, now)
 			return more
 		}
+
 		// The history begins later, for example because this node has received a snapshot. All watches may have missed
 		// changes, and find that out when they read them.
 		f.current.clear(func(w *watch) {
@@ -90,6 +92,7 @@ func (f *feed) assign(changes []cluster.Event) {
 		if change.KV.ModRevision() != at.revision {
 			at = position{revision: change.KV.ModRevision()}
 		}
+
 		matching = slices.AppendSeq(matching[:0], f.current.containing(change.KV.Key()))
 		for _, w := range matching {
 			if at.revision < w.start {
@@ -109,6 +112,7 @@ func (w *watch) notify(at position) {
 	if len(w.positions) > 1 {
 		return
 	}
+
 	w.subscriber.ready = append(w.subscriber.ready, w)
 	select {
 	case w.subscriber.wake <- struct{}{}:
@@ -151,6 +155,7 @@ func (f *feed) remove(w *watch) {
 func (f *feed) take(s *subscriber) (backlogs []*backlog, revision uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	for _, w := range s.ready {
 		if w.removed {
 			continue
@@ -166,6 +171,7 @@ func (f *feed) take(s *subscriber) (backlogs []*backlog, revision uint64) {
 			w.interval = f.current.add(w.key, w.end, w)
 		}
 	}
+
 	clear(s.ready)
 	s.ready = s.ready[:0]
 	return backlogs, f.revision

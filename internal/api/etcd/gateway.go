@@ -23,10 +23,12 @@ func (c *call) serveGateway(w http.ResponseWriter, r *http.Request) {
 		c.serveInfo(w, r)
 		return
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	m := find(func(m *method) bool { return m.path == path })
 	client := &jsonStream{w: w, body: &c.body, limited: io.LimitedReader{R: &c.body}, streams: m != nil && m.streams}
 	c.client, client.decoder = client, json.NewDecoder(&client.limited)
+
 	switch {
 	case m == nil:
 		client.end(&statusError{notFound, "Not Found"})
@@ -40,6 +42,7 @@ func (c *call) serveGateway(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	c.serve(r.Context(), m, r.Header.Get("Grpc-Metadata-Hasleader"))
 }
 
@@ -51,6 +54,7 @@ func (c *call) prepareStream(w http.ResponseWriter, r *http.Request) error {
 		w.Header().Set("Connection", "close")
 		return http.NewResponseController(w).EnableFullDuplex()
 	}
+
 	requests, err := io.ReadAll(r.Body)
 	c.body.reader = bytes.NewReader(requests)
 	c.whole = true
@@ -83,9 +87,11 @@ func (j *jsonStream) receive(request proto.Message) error {
 	case err != nil:
 		return &statusError{invalidArgument, err.Error()}
 	}
+
 	if err := j.body.reserve(bytes.Count(text, []byte("{"))); err != nil {
 		return err
 	}
+
 	err := (protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxNesting}).Unmarshal(text, request)
 	if err != nil {
 		return &statusError{invalidArgument, err.Error()}
@@ -122,10 +128,12 @@ func (j *jsonStream) end(err *statusError) {
 	if err == nil {
 		return
 	}
+
 	status := err.code.httpStatus()
 	if !j.sent {
 		j.w.WriteHeader(status)
 	}
+
 	fields := map[string]any{"code": err.code, "message": err.text}
 	if j.streams {
 		fields["grpc_code"], fields["http_code"], fields["http_status"] = err.code, status, http.StatusText(status)
@@ -133,6 +141,7 @@ func (j *jsonStream) end(err *statusError) {
 		_ = j.sendLine("error", text)   // the client may have closed the connection
 		return
 	}
+
 	fields["error"] = err.text
 	_ = json.NewEncoder(j.w).Encode(fields)
 }

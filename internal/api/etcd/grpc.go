@@ -28,6 +28,7 @@ func (c *call) serveGRPC(w http.ResponseWriter, r *http.Request) {
 	name := strings.TrimPrefix(r.URL.EscapedPath(), "/")
 	m := find(func(m *method) bool { return m.name == name })
 	c.client = &grpcStream{w: w, body: &c.body, streams: m != nil && m.streams}
+
 	if m == nil {
 		c.client.end(errUnknownMethod(name))
 		return
@@ -37,6 +38,7 @@ func (c *call) serveGRPC(w http.ResponseWriter, r *http.Request) {
 			fmt.Sprintf("grpc: Decompressor is not installed for grpc-encoding %q", encoding)})
 		return
 	}
+
 	ctx := r.Context()
 	if limit, ok := parseTimeout(r.Header.Get("Grpc-Timeout")); ok {
 		var cancel context.CancelFunc
@@ -89,6 +91,7 @@ func (g *grpcStream) receive(request proto.Message) error {
 	} else if err != nil {
 		return err
 	}
+
 	size := binary.BigEndian.Uint32(head[1:])
 	switch {
 	case head[0] != 0:
@@ -97,12 +100,14 @@ func (g *grpcStream) receive(request proto.Message) error {
 		return &statusError{resourceExhausted, fmt.Sprintf("grpc: received message larger than max (%d vs. %d)",
 			size, maxMessage)}
 	}
+
 	var text bytes.Buffer // grows with the data that arrives, whatever size the client has announced
 	if _, err := io.CopyN(&text, g.body, int64(size)); errors.Is(err, io.EOF) {
 		return errIncomplete
 	} else if err != nil {
 		return err
 	}
+
 	if err := g.body.reserve(countMessages(request.ProtoReflect().Descriptor(), text.Bytes(), maxNesting)); err != nil {
 		return err
 	}

@@ -18,6 +18,7 @@ func (s *Server) serveInfo(w http.ResponseWriter, r *http.Request) {
 		"/livez":   s.serveCheck(true),
 		"/readyz":  s.serveCheck(false),
 	}[r.URL.Path]
+
 	switch {
 	case !ok:
 		http.NotFound(w, r)
@@ -41,6 +42,7 @@ func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 		Health string `json:"health"`
 		Reason string `json:"reason"`
 	}{Health: "true"}
+
 	query := r.URL.Query()
 	serializable := query.Get("serializable") == "true"
 	switch blocked := s.kv.Writable(); {
@@ -53,6 +55,7 @@ func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 			health.Health, health.Reason = "false", "RANGE ERROR:"+err.Error()
 		}
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	if health.Health != "true" {
 		w.WriteHeader(http.StatusServiceUnavailable)
@@ -74,6 +77,7 @@ func (s *Server) serveCheck(serializable bool) http.HandlerFunc {
 func (s *Server) check(ctx context.Context, serializable bool) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	if !serializable {
 		if err := s.kv.Barrier(ctx); err != nil {
 			return asStatus(err)

@@ -15,6 +15,7 @@ func TestIntervals(t *testing.T) {
 	key := func() []byte { return []byte(pick(r, "a", "b", "c", "d", "e", "f") + pick(r, "", "", "\x00", "a")) }
 	var tree intervals[int]
 	var all []*interval[int]
+
 	for step := range 20_000 {
 		if i := r.IntN(20); i < len(all) {
 			tree.remove(all[i])
@@ -22,6 +23,7 @@ func TestIntervals(t *testing.T) {
 		} else {
 			all = append(all, tree.add(key(), pick(r, nil, nil, key(), key(), key(), []byte{0}), step))
 		}
+
 		sought := key()
 		var want []int
 		for _, n := range all {

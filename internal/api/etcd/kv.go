@@ -34,11 +34,13 @@ func (c *call) rangeKeys(ctx context.Context, q *pb.RangeRequest) (*pb.RangeResp
 	if err := checkRange(q); err != nil {
 		return nil, err
 	}
+
 	if !q.Serializable {
 		if err := c.kv.Barrier(ctx); err != nil {
 			return nil, err
 		}
 	}
+
 	found, revision, err := c.read(ctx, q.Key, q.RangeEnd, q.Revision)
 	if err != nil {
 		return nil, err
@@ -87,10 +89,12 @@ func (c *call) rangeResponse(
 	if q.CountOnly {
 		return r, nil
 	}
+
 	filtered := q.MinModRevision != 0 || q.MaxModRevision != 0 || q.MinCreateRevision != 0 || q.MaxCreateRevision != 0
 	if q.Limit > 0 && q.Limit < int64(len(found)) && !filtered && q.SortOrder == pb.RangeRequest_NONE {
 		found = found[:q.Limit+1] // without an explicit order, etcd sorts only the first keys
 	}
+
 	if filtered {
 		found = slices.DeleteFunc(found, func(kv *cluster.KeyValue) bool {
 			modified, created := int64(kv.ModRevision()), int64(kv.CreateRevision())
@@ -98,6 +102,7 @@ func (c *call) rangeResponse(
 				created < q.MinCreateRevision || q.MaxCreateRevision != 0 && created > q.MaxCreateRevision
 		})
 	}
+
 	if q.SortTarget != pb.RangeRequest_KEY || q.SortOrder == pb.RangeRequest_DESCEND {
 		slices.SortStableFunc(found, func(a, b *cluster.KeyValue) int {
 			if q.SortOrder == pb.RangeRequest_DESCEND {
@@ -106,9 +111,11 @@ func (c *call) rangeResponse(
 			return compareBy(q.SortTarget, a, b)
 		})
 	}
+
 	if q.Limit > 0 && int64(len(found)) > q.Limit {
 		found, r.More = found[:q.Limit], true
 	}
+
 	r.Kvs, err = c.keyValues(ctx, found, !q.KeysOnly)
 	return r, err
 }
@@ -140,9 +147,11 @@ func (c *call) keyValues(ctx context.Context, found []*cluster.KeyValue, withVal
 	for _, kv := range found {
 		total += weight(kv, withValues)
 	}
+
 	if err := c.reserve(ctx, total); err != nil {
 		return nil, err
 	}
+
 	all := make([]*pb.KeyValue, len(found))
 	for i, kv := range found {
 		all[i] = keyValue(kv)
@@ -158,6 +167,7 @@ func (c *call) put(ctx context.Context, q *pb.PutRequest) (*pb.PutResponse, erro
 	if err != nil {
 		return nil, err
 	}
+
 	done, err := c.commit(ctx, q, cluster.Txn{Then: []cluster.Operation{operation}})
 	if errors.Is(err, cluster.ErrKeyNotFound) && q.Lease != 0 { // etcd first looks for the lease, but not in transactions
 		if lease, leaseErr := c.kv.LeaseWithoutKeys(ctx, uint64(q.Lease)); leaseErr == nil && lease == nil {

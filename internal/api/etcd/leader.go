@@ -30,16 +30,19 @@ func newLeaderMonitor() *leaderMonitor {
 func (m *leaderMonitor) run(ctx context.Context, kv *cluster.KV) {
 	ticker := time.NewTicker(kv.ElectionTimeout())
 	defer ticker.Stop()
+
 	for missed := 0; ; {
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():
 			return
 		}
+
 		missed++
 		if kv.HasLeader() {
 			missed = 0
 		}
+
 		if missed >= leaderPatience {
 			m.mu.Lock()
 			m.cancel()
@@ -65,10 +68,12 @@ func (c *call) serveWithLeader(ctx context.Context, m *method) error {
 	if !m.streams {
 		return m.serve(c, ctx)
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	stop := c.monitor.afterLoss(func() { cancel(errNoLeader) })
 	defer stop()
+
 	err := m.serve(c, ctx)
 	if err != nil && errors.Is(context.Cause(ctx), errNoLeader) {
 		return errNoLeader

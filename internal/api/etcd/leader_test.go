@@ -48,6 +48,7 @@ func testRequireLeader(t *testing.T, network *simnet.Network) {
 	m := startGroup(t, network, 3, nil)[1]
 	plain := m.grpc(t)
 	c, gateway := plain.requiringLeader(), m.json(t).requiringLeader()
+
 	must[pb.CampaignResponse](t, c, "v3electionpb.Election/Campaign", &pb.CampaignRequest{Name: []byte("e")})
 	key := &pb.WatchCreateRequest{Key: []byte("k")}
 	survivor, watch := plain.watch(t, key), c.watch(t, key)
@@ -65,12 +66,14 @@ func testRequireLeader(t *testing.T, network *simnet.Network) {
 		time.Sleep(moment)
 	}
 	lost := time.Now()
+
 	local := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
 	must[pb.RangeResponse](t, plain, "etcdserverpb.KV/Range", local)
 	for _, one := range []client{c, gateway} {
 		wantError(t, one, "etcdserverpb.KV/Range", local, errNoLeader)
 	}
 	wantError(t, c, "etcdserverpb.Watch/Watch", create(key), errNoLeader)
+
 	for s, response := range map[*openStream]proto.Message{
 		watch:     &pb.WatchResponse{},
 		keepAlive: &pb.LeaseKeepAliveResponse{},

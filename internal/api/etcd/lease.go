@@ -16,16 +16,18 @@ const maxTTL = 9_000_000_000
 
 func seconds(d time.Duration) int64 { return int64(d / time.Second) }
 
-// leaseGrant creates a lease. The response has its duration, which may differ from that in the request.
+// leaseGrant creates a lease. The response has its duration, which may differ from the requested duration.
 func (s *Server) leaseGrant(ctx context.Context, q *pb.LeaseGrantRequest) (*pb.LeaseGrantResponse, error) {
 	if q.TTL > maxTTL {
 		return nil, errLeaseTTL
 	}
+
 	ttl := time.Duration(min(max(q.TTL, seconds(cluster.MinLease)), seconds(cluster.MaxLease))) * time.Second
 	id := q.ID
 	for id == 0 {
 		id = rand.Int64()
 	}
+
 	granted, revision, err := s.kv.Grant(ctx, uint64(id), ttl)
 	switch {
 	case err != nil:
@@ -82,6 +84,7 @@ func (c *call) leaseKeepAlive(ctx context.Context) error {
 func (c *call) renew(ctx context.Context, id int64) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	revision := c.kv.Revision() // at which the lease existed, if it was renewed
 	ttl, err := c.kv.Renew(ctx, uint64(id))
 	if err != nil {
@@ -99,16 +102,20 @@ func (c *call) leaseTimeToLive(ctx context.Context, q *pb.LeaseTimeToLiveRequest
 		}
 		read = c.kv.Lease
 	}
+
 	lease, err := read(ctx, uint64(q.ID))
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.LeaseTimeToLiveResponse{Header: c.header(c.kv.Revision()), ID: q.ID, TTL: -1}
 	if lease == nil {
 		return r, nil
 	}
+
 	r.GrantedTTL = seconds(lease.TTL)
 	r.TTL = min(max(0, seconds(lease.Left)), r.GrantedTTL) // the cluster may keep a lease slightly longer than promised
+
 	size := 0
 	for _, key := range lease.Keys {
 		size += entryCost + len(key)
@@ -121,13 +128,16 @@ func (c *call) leaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.L
 	if err := c.beginScan(ctx); err != nil { // the IDs are copied before their number is known
 		return nil, err
 	}
+
 	ids, err := c.kv.Leases(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := c.reserve(ctx, entryCost*int64(len(ids))); err != nil {
 		return nil, err
 	}
+
 	r := &pb.LeaseLeasesResponse{Header: c.header(c.kv.Revision())}
 	for _, id := range ids {
 		r.Leases = append(r.Leases, &pb.LeaseStatus{ID: int64(id)})

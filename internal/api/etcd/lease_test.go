@@ -68,14 +68,17 @@ func testLeaseExpiry(t *testing.T, network *simnet.Network) {
 			}
 		}
 	}
+
 	granted := time.Now()
 	must[pb.LeaseGrantResponse](t, owner, "etcdserverpb.Lease/LeaseGrant",
 		&pb.LeaseGrantRequest{ID: 7, TTL: seconds(leaseTTL)})
 	awaitDeletion := leaseKey(t, owner, group[2].grpc(t), 7)
+
 	time.Sleep(leaseTTL - 19500*time.Millisecond)
 	wantLeft(19)
 	awaitDeletion()
 	wantElapsed(t, "the lease has ended", granted, leaseTTL, expirySlack)
+
 	wantLeft(-1)
 	r := must[pb.LeaseKeepAliveResponse](t, owner, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: 7})
 	if r.TTL != 0 {
@@ -95,10 +98,12 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	leader, owner := group[0], group[0].grpc(t)
 	lease := grant(t, owner)
 	awaitDeletion := leaseKey(t, owner, group[1].grpc(t), lease)
+
 	for range 4 {
 		time.Sleep(leaseTTL / 3)
 		renew(t, owner, lease)
 	}
+
 	// The leader estimates the age of a renewal from the preceding log entry. So only the third renewal in a short time
 	// stays out of the log.
 	time.Sleep(leaseExtension / 10)
@@ -109,6 +114,7 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	if leader.node.KV().Applied() != applied {
 		t.Error("the last renewal is in the log")
 	}
+
 	leader.isolate()
 	time.Sleep(electionTimeout) // from now on, there may be another leader
 	r := &pb.LeaseKeepAliveResponse{}
@@ -117,6 +123,7 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	if !hasCode(err, unavailable) {
 		t.Errorf("a leader that is cut off answers %v, %v", r, err)
 	}
+
 	awaitDeletion()
 	wantElapsed(t, "the lease has ended", logged, leaseTTL+leaseExtension, expirySlack)
 }
@@ -147,6 +154,7 @@ func testKeepAliveAcrossLeaderChange(t *testing.T, network *simnet.Network, depo
 	request := &pb.LeaseKeepAliveRequest{ID: grant(t, owner)}
 	awaitDeletion := leaseKey(t, owner, group[2].grpc(t), request.ID)
 	stream := owner.open(t, "etcdserverpb.Lease/LeaseKeepAlive", request)
+
 	wantRenewal := func() {
 		t.Helper()
 		r := &pb.LeaseKeepAliveResponse{}
@@ -154,6 +162,7 @@ func testKeepAliveAcrossLeaderChange(t *testing.T, network *simnet.Network, depo
 			t.Fatalf("renewal: %v, %v", r, err)
 		}
 	}
+
 	wantRenewal()
 	oldLeader := group[1].node.Status().Leader
 	var renewed time.Time
@@ -166,6 +175,7 @@ func testKeepAliveAcrossLeaderChange(t *testing.T, network *simnet.Network, depo
 		stream.send(request)
 		wantRenewal()
 	}
+
 	if leader := group[1].node.Status().Leader; leader == oldLeader {
 		t.Errorf("member %d is still the leader", leader)
 	}

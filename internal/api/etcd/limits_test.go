@@ -104,10 +104,12 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 	m := startSmallMember(t, network)
 	c := m.grpc(t)
 	few, many := fill(t, c, "few", 2, 50_000), fill(t, c, "many", 20, 50_000)
+
 	repeated := &pb.TxnRequest{}
 	for range 64 {
 		repeated.Success = append(repeated.Success, rangeOp(few))
 	}
+
 	for _, one := range []client{c, m.json(t)} {
 		must[pb.RangeResponse](t, one, "etcdserverpb.KV/Range", few)
 		must[pb.RangeResponse](t, one, "etcdserverpb.KV/Range",
@@ -115,11 +117,13 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 		wantError(t, one, "etcdserverpb.KV/Range", many, errResponseTooLarge)
 		wantError(t, one, "etcdserverpb.KV/Txn", repeated, errResponseTooLarge)
 	}
+
 	repeated.Success = append(repeated.Success, putOp("applied", ""))
 	wantError(t, c, "etcdserverpb.KV/Txn", repeated, errResponseLost)
 	if must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("applied")}).Count != 1 {
 		t.Error("the transaction was not applied")
 	}
+
 	s := c.watch(t, &pb.WatchCreateRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true})
 	wantError(t, c, "etcdserverpb.KV/DeleteRange",
 		&pb.DeleteRangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true}, errResponseLost)
@@ -127,6 +131,7 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 	if !r.Canceled || r.CompactRevision != r.Header.Revision+1 || r.CancelReason != errResponseTooLarge.text {
 		t.Errorf("the watch of the deleted keys gets %.200v", r)
 	}
+
 	if used := m.usedBudget(); used != 0 {
 		t.Errorf("%d bytes remain in use", used)
 	}
@@ -166,19 +171,23 @@ func testStuckClients(t *testing.T, network *simnet.Network) {
 	large := fill(t, c, "large", 8, 50_000)
 	remove := &pb.DeleteRangeRequest{Key: large.Key, RangeEnd: large.RangeEnd, PrevKv: true}
 	deletes := &pb.WatchCreateRequest{Key: large.Key, RangeEnd: large.RangeEnd, PrevKv: true}
+
 	for range 10 {
 		m.stuckClient(t).watch(t, deletes)
 	}
 	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
 		&pb.DeleteRangeRequest{Key: large.Key, RangeEnd: large.RangeEnd})
+
 	began := time.Now()
 	if used := m.usedBudget(); used < 1<<19 || used > 1<<20 {
 		t.Errorf("the clients use %d bytes", used)
 	}
+
 	fill(t, c, "large", 8, 10) // further changes take no memory
 	for i := range 8 {
 		put(t, c, fmt.Sprintf("large/%06d", i), strings.Repeat("x", 45_000))
 	}
+
 	refused := time.Now()
 	wantError(t, c, "etcdserverpb.KV/Range", large, errBusy)
 	wantElapsed(t, "the read is refused", refused, 0, moment)
@@ -227,6 +236,7 @@ func TestManyWatches(t *testing.T) {
 func testManyWatches(t *testing.T, network *simnet.Network) {
 	m := startSmallMember(t, network)
 	c, key := m.grpc(t), &pb.WatchCreateRequest{Key: []byte("k")}
+
 	streams := []*openStream{c.watch(t, key)}
 	for n := 0; ; n++ {
 		streams[0].send(create(key))
@@ -236,6 +246,7 @@ func testManyWatches(t *testing.T, network *simnet.Network) {
 			t.Fatalf("watch %d: %v", n, r)
 		}
 	}
+
 	for {
 		s, r := c.open(t, "etcdserverpb.Watch/Watch", create(key)), &pb.WatchResponse{}
 		streams = append(streams, s)
@@ -245,6 +256,7 @@ func testManyWatches(t *testing.T, network *simnet.Network) {
 			t.Fatalf("stream %d: %v", len(streams), err)
 		}
 	}
+
 	m.actAsPatroni(t)
 	for _, s := range streams {
 		s.response.Body.Close()
@@ -279,17 +291,20 @@ func testManyConnections(t *testing.T, network *simnet.Network) {
 	m, most := startMember(t, network), testLimits.Connections()
 	s := m.grpc(t).watch(t, &pb.WatchCreateRequest{Key: []byte("k")})
 	var idle, busy []net.Conn
+
 	for range 2 * most {
 		idle = append(idle, m.rawRequest(t, "/v3/maintenance/status", "{}"))
 	}
 	if old, recent := countOpen(t, idle[:most+1]), countOpen(t, idle[most+1:]); old != 0 || recent != most-1 {
 		t.Errorf("%d old and %d recent connections are open", old, recent)
 	}
+
 	m.actAsPatroni(t)
 	put(t, m.grpc(t), "k", "v")
 	if r := s.next(); keysOf(r.Events) != "PUT k " {
 		t.Errorf("the watch on the oldest connection gets %v", r)
 	}
+
 	for range 2 * most {
 		busy = append(busy, m.rawRequest(t, "/v3/watch", `{"create_request":{"key":"aw=="}}`))
 	}
@@ -311,10 +326,12 @@ func testScans(t *testing.T, network *simnet.Network) {
 	before := put(t, c, "k", "v")
 	large := fill(t, c, "large", largeScan+1, 1)
 	lease := grant(t, c)
-	m.server.scans <- struct{}{}
+
+	m.server.scans <- struct{}{} // as if another scan were running
 	m.actAsPatroni(t)
 	must[pb.LeaseTimeToLiveResponse](t, c, "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: lease})
 	wantError(t, c, "etcdserverpb.KV/Range", large, errTooMany)
+
 	waiting := []<-chan error{
 		enqueue(t, c, "etcdserverpb.KV/Range", large, &pb.RangeResponse{}),
 		enqueue(t, c, "etcdserverpb.KV/Range", &pb.RangeRequest{Key: []byte("k"), Revision: before}, &pb.RangeResponse{}),
@@ -324,10 +341,12 @@ func testScans(t *testing.T, network *simnet.Network) {
 		enqueue(t, c, "etcdserverpb.Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: lease, Keys: true},
 			&pb.LeaseTimeToLiveResponse{}),
 	}
+
 	<-m.server.scans
 	for _, done := range waiting {
 		wantTurn(t, done)
 	}
+
 	stuck, err := m.stuckClient(t).begin(t.Context(), "etcdserverpb.KV/Range", bytes.NewReader(frame(large)))
 	if err != nil {
 		t.Fatal(err)

@@ -38,9 +38,11 @@ func (l listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all := l.conns
 	c := &conn{Conn: accepted, in: bufio.NewReader(accepted), all: all, account: account{budget: all.budget}}
 	c.written.L = &c.mu
+
 	limit := all.limit()
 	for _, old := range all.add(c, limit) {
 		all.lines.Pass("", all.log.Warn()).Int("limit", limit).Stringer("client", old.RemoteAddr()).
@@ -54,6 +56,7 @@ func (l listener) Accept() (net.Conn, error) {
 func (all *connections) add(c *conn, limit int) (evicted []*conn) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
+
 	for all.idle.Len()+all.busy.Len() >= max(limit, 1) {
 		// If only a few connections are idle, they are probably new, or between two calls.
 		from := &all.busy
@@ -63,6 +66,7 @@ func (all *connections) add(c *conn, limit int) (evicted []*conn) {
 		old := from.Remove(from.Front()).(*conn)
 		old.element, evicted = nil, append(evicted, old)
 	}
+
 	c.element = all.idle.PushBack(c)
 	return evicted
 }
@@ -74,6 +78,7 @@ func (all *connections) use(c *conn, calls int) {
 	if c.element == nil {
 		return
 	}
+
 	from := all.listOf(c)
 	c.calls += calls
 	if to := all.listOf(c); to == from {

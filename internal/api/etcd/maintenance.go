@@ -23,6 +23,7 @@ func (s *Server) memberList(context.Context, *pb.MemberListRequest) (*pb.MemberL
 	r := &pb.MemberListResponse{Header: s.header(s.kv.Revision())}
 	_, self, _ := s.kv.Self()
 	_, all := s.kv.Members()
+
 	for _, m := range all {
 		member := &pb.Member{ID: m.ID, Name: m.Name, PeerURLs: []string{"http://" + m.Address}, IsLearner: m.Learner}
 		if m.URL != "" && (m.ID == self || !onlyLocal(m)) {
@@ -52,8 +53,9 @@ func (s *Server) status(context.Context, *pb.StatusRequest) (*pb.StatusResponse,
 		Leader: leader, RaftTerm: header.RaftTerm, RaftIndex: s.kv.Applied(), RaftAppliedIndex: s.kv.Applied(),
 	}
 	for _, m := range members {
-		r.IsLearner = r.IsLearner || m.ID == header.MemberId && m.Learner
+		r.IsLearner = r.IsLearner || (m.ID == header.MemberId && m.Learner)
 	}
+
 	if leader == 0 {
 		r.Errors = append(r.Errors, errNoLeader.text)
 	}
@@ -63,6 +65,7 @@ func (s *Server) status(context.Context, *pb.StatusRequest) (*pb.StatusResponse,
 		}
 		r.Errors = append(r.Errors, describeBlocked(blocked))
 	}
+
 	return r, nil
 }
 
@@ -101,6 +104,7 @@ func (c *call) hashKV(ctx context.Context, q *pb.HashKVRequest) (*pb.HashKVRespo
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.HashKVResponse{
 		Header:          c.header(revision),
 		HashRevision:    q.Revision,
@@ -109,6 +113,7 @@ func (c *call) hashKV(ctx context.Context, q *pb.HashKVRequest) (*pb.HashKVRespo
 	if q.Revision <= 0 {
 		r.HashRevision = int64(revision)
 	}
+
 	hash := crc32.New(crc32.MakeTable(crc32.Castagnoli))
 	var numbers []byte
 	for _, kv := range all {
@@ -122,6 +127,7 @@ func (c *call) hashKV(ctx context.Context, q *pb.HashKVRequest) (*pb.HashKVRespo
 			_, _ = hash.Write(part) // never fails
 		}
 	}
+
 	r.Hash = hash.Sum32()
 	return r, nil
 }

@@ -68,9 +68,11 @@ func (c *charge) set(size int64) error {
 	if size == c.size {
 		return nil
 	}
+
 	b := c.account.budget
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	limit := b.size
 	if size > largeCharge {
 		limit -= b.size / 4
@@ -83,6 +85,7 @@ func (c *charge) set(size int64) error {
 	case more > 0 && b.used+more > limit:
 		return errBusy
 	}
+
 	c.account.add(size - c.size)
 	c.size = size
 	return nil
@@ -97,6 +100,7 @@ func (c *charge) await(ctx context.Context, size int64) error {
 	case <-ctx.Done():
 		return errBusy
 	}
+
 	for {
 		if err := c.set(size); err != errBusy {
 			return err

@@ -80,6 +80,7 @@ func waiting[Q, R any, PQ message[Q], PR message[R]](
 		if err := c.client.receive(request); err != nil && !errors.Is(err, io.EOF) { // no request is an empty request
 			return err
 		}
+
 		response, err := execute(c, ctx, request)
 		if err != nil {
 			return err

@@ -52,8 +52,10 @@ func TestRandom(t *testing.T) {
 		n = min(n, 500)
 	}
 	t.Logf("-etcd.seed %d", seed)
+
 	theirs := startEtcd(t)
 	c := newComparison(t, rand.New(rand.NewPCG(seed, 0)), theirs, startRealServer(t))
+
 	for i := range n {
 		var err error
 		switch kind := c.r.IntN(500); {
@@ -74,6 +76,7 @@ func TestRandom(t *testing.T) {
 			break
 		}
 	}
+
 	t.Logf("results: %v", c.results)
 	if c.differences == 0 && n >= 500 && c.results["ok"]*2 < n {
 		t.Error("too few calls succeed")
@@ -90,6 +93,7 @@ func startEtcd(t *testing.T) string {
 	cmd.Env = append(os.Environ(), "ETCD_UNSUPPORTED_ARCH="+runtime.GOARCH)
 	var output bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &output, &output
+
 	process, err := child.Start(cmd, syscall.SIGKILL)
 	if err != nil {
 		t.Fatal(err)
@@ -102,6 +106,7 @@ func startEtcd(t *testing.T) string {
 			t.Error(err)
 		}
 	})
+
 	poll.Until(t, "etcd is ready", func() bool {
 		if !process.Running() {
 			t.Fatalf("etcd has ended: %s", output.Bytes())
@@ -138,6 +143,7 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 			t.Fatal(err)
 		}
 		revisions[i] = response.Header.Revision
+
 		for id := range int64(3) {
 			grant := &pb.LeaseGrantRequest{ID: id + 1, TTL: 3000}
 			err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseGrant"), grant, &pb.LeaseGrantResponse{})
@@ -146,6 +152,7 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 			}
 		}
 	}
+
 	c.recent = must[pb.StatusResponse](t, c.grpc[0], "etcdserverpb.Maintenance/Status",
 		&pb.StatusRequest{}).Version >= "3.6"
 	c.first, c.now, c.distance = revisions[0], revisions[0], revisions[1]-revisions[0]
@@ -205,6 +212,7 @@ func (c *comparison) compareCall() error {
 	if c.r.IntN(5) == 0 {
 		clients = c.json
 	}
+
 	if c.chance(20) { // a single etcd server always has a leader
 		for i, one := range clients {
 			if gateway, ok := one.(jsonClient); ok {
@@ -214,6 +222,7 @@ func (c *comparison) compareCall() error {
 			}
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(c.t.Context(), limit)
 	defer cancel()
 	var texts [2]string
@@ -230,6 +239,7 @@ func (c *comparison) compareCall() error {
 		} else if err != nil {
 			return fmt.Errorf("%s: server %d: %w", m.name, i, err)
 		}
+
 		normalize(r)
 		if i == 0 {
 			c.results["ok"]++
@@ -450,6 +460,7 @@ func avoidCrash(q *pb.TxnRequest) {
 			}
 		}
 	}
+
 	visit(q)
 	for _, put := range puts {
 		put.IgnoreValue, put.IgnoreLease = put.IgnoreValue && !unbounded, put.IgnoreLease && !unbounded

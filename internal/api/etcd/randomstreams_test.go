@@ -28,6 +28,7 @@ type side struct {
 func (c *comparison) compareSides(name string, request proto.Message, steps func(*side) error) error {
 	ctx, cancel := context.WithTimeout(c.t.Context(), limit)
 	defer cancel()
+
 	var sides [2]side
 	requireLeader := c.chance(50)
 	for i := range sides {
@@ -40,6 +41,7 @@ func (c *comparison) compareSides(name string, request proto.Message, steps func
 			return fmt.Errorf("%s %v: server %d: %w", name, request, i, err)
 		}
 	}
+
 	c.now = max(c.now, sides[0].now)
 	c.results[name]++
 	return difference(name, request, sides[0].text.String(), sides[1].text.String())
@@ -129,6 +131,7 @@ func (s *sideStream) recordEvents(until int64) (canceled bool, err error) {
 		case len(r.Events) == 0 || (r.Events[0].Kv.ModRevision == last) != fragment || proto.Size(r) > maxMessage:
 			return false, fmt.Errorf("after revision %d with fragment %v: %d bytes: %.300v", last, fragment, proto.Size(r), r)
 		}
+
 		for _, e := range r.Events {
 			if e.PrevKv != nil && len(e.PrevKv.Value) > 100 {
 				e.PrevKv.Value = fmt.Append(nil, len(e.PrevKv.Value))
@@ -147,6 +150,7 @@ func (c *comparison) compareWatch() error {
 	if q.StartRevision == c.compacted { // etcd has lost some details of these changes
 		q.StartRevision++
 	}
+
 	q.Key, q.RangeEnd = c.key(), []byte(pick(c.r, "", "\x00", "\xff"))
 	last := []byte("~")
 	if len(q.RangeEnd) == 0 || string(q.Key) > "~" {
@@ -155,16 +159,19 @@ func (c *comparison) compareWatch() error {
 	if c.chance(30) {
 		q.Filters = []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_FilterType(c.r.IntN(2))}
 	}
+
 	mark := []proto.Message{&pb.PutRequest{Key: last}, &pb.DeleteRangeRequest{Key: last}}
 	lag := int64(0) // from the last event of the mark to its end
 	if slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE) {
 		lag = 1
 	}
+
 	compacts, future := c.chance(30), c.recent && c.chance(50)
 	return c.compareSides("watch", q, func(s *side) error {
 		if err := s.call(mark...); err != nil {
 			return err
 		}
+
 		stream, err := s.watch(q)
 		if err != nil {
 			return err
@@ -175,6 +182,7 @@ func (c *comparison) compareWatch() error {
 		if err := stream.recordProgress(future); err != nil || !compacts {
 			return err
 		}
+
 		if err := s.call(&pb.PutRequest{Key: []byte("A")}, &pb.DeleteRangeRequest{Key: []byte("A")}); err != nil {
 			return err
 		}
@@ -196,6 +204,7 @@ func (s *sideStream) recordProgress(future bool) error {
 	if err := s.recordNext(); err != nil || !future {
 		return err
 	}
+
 	cancel := &pb.WatchRequest{
 		RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 1}},
 	}
@@ -213,6 +222,7 @@ func (c *comparison) compareFragments() error {
 	for i := range 4 + c.r.IntN(3) {
 		puts = append(puts, &pb.PutRequest{Key: fmt.Append(nil, "F/", i), Value: make([]byte, 550_000+c.r.IntN(100_000))})
 	}
+
 	return c.compareSides("fragments", q, func(s *side) error {
 		if err := s.call(puts...); err != nil {
 			return err
@@ -221,6 +231,7 @@ func (c *comparison) compareFragments() error {
 		if err != nil {
 			return err
 		}
+
 		if err := s.call(&pb.DeleteRangeRequest{Key: q.Key, RangeEnd: q.RangeEnd}); err != nil {
 			return err
 		}
@@ -244,16 +255,19 @@ func (c *comparison) compareObserve() error {
 				&pb.PutRequest{Key: key(leader + c.r.IntN(len(terms)-leader)), Value: c.value()})
 		}
 	}
+
 	return c.compareSides("observe", q, func(s *side) error {
 		for candidate := range terms {
 			if err := s.call(&pb.PutRequest{Key: key(candidate)}); err != nil {
 				return err
 			}
 		}
+
 		stream, err := s.open("v3electionpb.Election/Observe", q)
 		if err != nil {
 			return err
 		}
+
 		for leader, puts := range terms {
 			if err := stream.recordLeaders(1); err != nil {
 				return err

@@ -28,11 +28,13 @@ func BenchmarkWatches(b *testing.B) {
 				}
 				requests = append(requests, frame(create(q))...)
 			}
+
 			s, err := c.begin(b.Context(), "etcdserverpb.Watch/Watch", bytes.NewReader(requests))
 			if err != nil {
 				b.Fatal(err)
 			}
 			defer s.Body.Close()
+
 			receive := func() {
 				for range keys {
 					if r := new(pb.WatchResponse); next(s, r) != nil || r.Canceled {
@@ -40,6 +42,7 @@ func BenchmarkWatches(b *testing.B) {
 					}
 				}
 			}
+
 			receive()
 			for b.Loop() {
 				b.StopTimer()

@@ -91,10 +91,12 @@ func New(kv *cluster.KV, certificates *tls.Config, limits Limits, logger zerolog
 		lines:  repeats.Filter{Lines: 1},
 	}
 	s.ending, s.end = context.WithCancel(context.Background())
+
 	protocols := &http.Protocols{}
 	protocols.SetHTTP1(true)
 	protocols.SetHTTP2(true)
 	protocols.SetUnencryptedHTTP2(true)
+
 	s.http = &http.Server{
 		Handler:           http.HandlerFunc(s.serveHTTP),
 		Protocols:         protocols,
@@ -115,6 +117,7 @@ func New(kv *cluster.KV, certificates *tls.Config, limits Limits, logger zerolog
 func (s *Server) Serve(l net.Listener) error {
 	go s.feed.run(s.ending)
 	go s.monitor.run(s.ending, s.kv)
+
 	l = listener{l, s.conns}
 	var err error
 	if s.http.TLSConfig != nil {
@@ -122,6 +125,7 @@ func (s *Server) Serve(l net.Listener) error {
 	} else {
 		err = s.http.Serve(l)
 	}
+
 	if errors.Is(err, http.ErrServerClosed) {
 		return nil
 	}
@@ -160,6 +164,7 @@ func (s *Server) serveHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "requests from web pages are not allowed", http.StatusForbidden)
 		return
 	}
+
 	c := s.begin(w, r)
 	defer c.close()
 	if isGRPC(r) {

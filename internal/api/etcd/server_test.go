@@ -54,6 +54,7 @@ func testGRPC(t *testing.T, network *simnet.Network) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got := "<nil>"
 		if err, status := next(r, &pb.RangeResponse{}), (*statusError)(nil); errors.As(err, &status) {
 			got = fmt.Sprint(int(status.code), " ", status.text)
@@ -135,10 +136,12 @@ func testGateway(t *testing.T, network *simnet.Network) {
 		if test.origin != "" {
 			r.Header.Set("Origin", test.origin)
 		}
+
 		response, err := c.http.Do(r)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		text, err := io.ReadAll(response.Body)
 		got := strings.Join(strings.Fields(string(text)), "")
 		if err != nil || response.StatusCode != test.status || !strings.Contains(got, test.want) {
@@ -165,11 +168,13 @@ func testTransactionLimits(t *testing.T, network *simnet.Network) {
 		}
 		return q
 	}
+
 	wide := &pb.TxnRequest{}
 	for range maxTransactions {
 		wide.Success = append(wide.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}})
 	}
 	long := make([]byte, maxKey+1)
+
 	for _, test := range []struct {
 		request *pb.TxnRequest
 		want    *statusError
@@ -272,6 +277,7 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 		t.Fatal(err)
 	}
 	c, gateway := m.grpc(t), m.json(t)
+
 	check := func(when string, full bool) {
 		t.Helper()
 		alarms := must[pb.AlarmResponse](t, c, "etcdserverpb.Maintenance/Alarm", &pb.AlarmRequest{}).Alarms
@@ -282,8 +288,10 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 			t.Errorf("%s: alarms %v, status %q, health %v, %q", when, alarms, status, healthy, reason)
 		}
 	}
+
 	wantError(t, c, "etcdserverpb.KV/Put", &pb.PutRequest{Key: []byte("large"), Value: make([]byte, 200_000)}, errNoSpace)
 	check("after a large put was refused", false)
+
 	for i := 0; ; i++ {
 		err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"),
 			&pb.PutRequest{Key: fmt.Append(nil, i), Value: make([]byte, 900)}, &pb.PutResponse{})
@@ -293,11 +301,13 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 			t.Fatalf("put %d: %v", i, err)
 		}
 	}
+
 	must[pb.AlarmResponse](t, c, "etcdserverpb.Maintenance/Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE})
 	check("after a small put was refused", true)
 	if healthy, reason := gateway.health(t, "?exclude=NOSPACE"); !healthy {
 		t.Errorf("without the alarm: %s", reason)
 	}
+
 	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
 		&pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	check("after a delete", false)
@@ -315,11 +325,13 @@ func testUnreadBody(t *testing.T, network *simnet.Network) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var lines bytes.Buffer
 	s := New(m.node.KV(), nil, testLimits, zerolog.New(&lines))
 	go func() { _ = s.Serve(l) }()
 	c := m.json(t)
 	c.url = "http://" + l.Addr().String()
+
 	for _, size := range []int{2000, 2000, 20_000, 20_000} {
 		text, err := io.ReadAll(c.post(t, "/v3/watch", strings.Repeat("x", size)))
 		if err != nil || !bytes.Contains(text, []byte("invalid character")) {
@@ -350,6 +362,7 @@ func testMembers(t *testing.T, network *simnet.Network) {
 		status.Header.ClusterId == 0 {
 		t.Errorf("status: %v", status)
 	}
+
 	for _, test := range []struct {
 		url, address string
 		want         bool
@@ -380,17 +393,20 @@ func testTLS(t *testing.T, network *simnet.Network) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := startGroup(t, network, 1, &tls.Config{
 		Certificates: []tls.Certificate{pair},
 		ClientCAs:    authorities,
 		ClientAuth:   tls.RequireAndVerifyClientCert,
 	})[0]
+
 	for _, certificates := range [][]tls.Certificate{{pair}, nil} {
 		c := m.grpc(t)
 		c.url = "https://" + m.address
 		c.transport().TLSClientConfig = &tls.Config{
 			Certificates: certificates, RootCAs: authorities, ServerName: certs.Name(1),
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
 		defer cancel()
 		err := c.call(ctx, methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("k")}, &pb.PutResponse{})
@@ -400,6 +416,7 @@ func testTLS(t *testing.T, network *simnet.Network) {
 		if certificates == nil {
 			continue
 		}
+
 		r, err := c.http.Post(c.url+"/v3/kv/range", "application/json", strings.NewReader(`{"key":"aw=="}`))
 		if err != nil {
 			t.Fatal(err)
@@ -443,6 +460,7 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	put(t, c, "k", "1")
 	group[0].isolate()
 	time.Sleep(electionTimeout) // from now on, there may be another leader
+
 	get := &pb.RangeRequest{Key: []byte("k")}
 	began := time.Now()
 	err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Range"), get, &pb.RangeResponse{})
@@ -450,12 +468,14 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 		t.Errorf("get: %v", err)
 	}
 	wantElapsed(t, "the get has ended", began, 0, 7*time.Second+moment)
+
 	began = time.Now()
 	err = c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("other")}, &pb.PutResponse{})
 	if !hasCode(err, unavailable) {
 		t.Errorf("put: %v", err)
 	}
 	wantElapsed(t, "the put has ended", began, 0, 7*time.Second+moment)
+
 	local := rangeOp(&pb.RangeRequest{Key: []byte("k"), Serializable: true})
 	must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{Success: []*pb.RequestOp{local}})
 	mixed := &pb.TxnRequest{Success: []*pb.RequestOp{local}, Failure: []*pb.RequestOp{rangeOp(get)}}
@@ -463,12 +483,14 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	if !hasCode(err, unavailable) {
 		t.Errorf("transaction with a linearizable read: %v", err)
 	}
+
 	if healthy, reason := group[0].json(t).health(t, ""); healthy || !strings.Contains(reason, "cannot fail over") {
 		t.Errorf("health: %v, %q", healthy, reason)
 	}
 	if healthy, reason := group[0].json(t).health(t, "?serializable=true"); !healthy {
 		t.Errorf("health of the member itself: %q", reason)
 	}
+
 	time.Sleep(startTime)
 	put(t, group[1].grpc(t), "k", "2")
 	network.Cut(nil)
@@ -493,6 +515,7 @@ func testClose(t *testing.T, network *simnet.Network) {
 	for range 20 {                                                        // more than the buffers of the socket
 		put(t, c, "large", string(make([]byte, 1<<20)))
 	}
+
 	began := time.Now()
 	if err := m.server.Close(); err != nil {
 		t.Error(err)
@@ -501,6 +524,7 @@ func testClose(t *testing.T, network *simnet.Network) {
 	if err := next(w.response, &pb.WatchResponse{}); err == nil || err.Error() != errStopped.text {
 		t.Errorf("the watch ends with %v", err)
 	}
+
 	if connection, err := m.dial(t.Context(), "tcp", m.address); err == nil {
 		connection.Close()
 		t.Error("the server still listens")

@@ -56,10 +56,12 @@ func startGroup(t *testing.T, network *simnet.Network, size int, certificates *t
 	for i := range group {
 		addresses[uint64(i+1)] = network.NewAddress()
 	}
+
 	for i := range group {
 		m := &member{network: network, host: fmt.Sprint(i + 1), address: network.NewAddress()}
 		m.node, group[i] = startNode(t, uint64(i+1), addresses, network.Host(m.host)), m
 	}
+
 	time.Sleep(startTime)
 	for _, m := range group {
 		if err := m.node.Ready(); err != nil {
@@ -71,6 +73,7 @@ func startGroup(t *testing.T, network *simnet.Network, size int, certificates *t
 		}
 		m.server = serve(t, m.node, l, certificates)
 	}
+
 	leader := group[0].node.Status().Leader - 1
 	group[0], group[leader] = group[leader], group[0]
 	return group

@@ -44,6 +44,7 @@ func (t *translator) txn(q *pb.TxnRequest, limit, depth int) (out cluster.Txn, e
 	if t.count > maxTransactions || depth > maxDepth {
 		return out, errTooManyOps
 	}
+
 	for _, c := range q.Compare {
 		if len(c.Key) == 0 {
 			return out, errEmptyKey
@@ -57,6 +58,7 @@ func (t *translator) txn(q *pb.TxnRequest, limit, depth int) (out cluster.Txn, e
 			out.If = append(out.If, condition)
 		}
 	}
+
 	out.Then, err = t.branch(q.Success, limit-most, depth)
 	if err == nil {
 		out.Else, err = t.branch(q.Failure, limit-most, depth)
@@ -75,7 +77,7 @@ func (t *translator) cover(key, end []byte) {
 func (t *translator) branch(branch []*pb.RequestOp, limit, depth int) ([]cluster.Operation, error) {
 	all := make([]cluster.Operation, len(branch))
 	for i, op := range branch {
-		err := error(errKeyNotFound)
+		err := error(errKeyNotFound) // for an operation without a request
 		switch o := op.Request.(type) {
 		case *pb.RequestOp_RequestRange:
 			err = t.rangeOperation(o.RequestRange, &all[i])
@@ -91,6 +93,7 @@ func (t *translator) branch(branch []*pb.RequestOp, limit, depth int) ([]cluster
 			nested, err = t.txn(o.RequestTxn, limit, depth+1)
 			all[i] = cluster.Nested(nested)
 		}
+
 		if err != nil {
 			return nil, err
 		}
@@ -149,9 +152,11 @@ func condition(c *pb.Compare) (translated cluster.Condition, always bool, err er
 	if !known { // etcd ignores them, too
 		return translated, true, nil
 	}
+
 	if err := checkSize(c.Key, c.RangeEnd); err != nil {
 		return translated, false, err
 	}
+
 	var target cluster.Target
 	var number int64
 	switch c.Target {
@@ -168,9 +173,11 @@ func condition(c *pb.Compare) (translated cluster.Condition, always bool, err er
 	default:
 		return translated, false, &statusError{invalidArgument, "etcdserver: unknown comparison " + c.Target.String()}
 	}
+
 	if number >= 0 {
 		return cluster.Compare(target, relation, c.Key, c.RangeEnd, nil, uint64(number)), false, nil
 	}
+
 	// The cluster has no negative numbers. All attributes are greater than them.
 	if relation == cluster.Greater || relation == cluster.NotEqual {
 		return translated, true, nil

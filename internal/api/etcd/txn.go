@@ -20,6 +20,7 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 	if err != nil {
 		return nil, err
 	}
+
 	for _, branch := range [][]*pb.RequestOp{q.Success, q.Failure} {
 		if _, _, err := checkIntervals(branch); err != nil {
 			return nil, err
@@ -28,6 +29,7 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 	if t.late != nil {
 		return nil, t.late
 	}
+
 	// Before a write, the barrier ensures that this node knows the revisions that the transaction reads.
 	if t.writes && len(t.past) > 0 || !t.writes && !serializable(q) {
 		if err := c.kv.Barrier(ctx); err != nil {
@@ -37,11 +39,13 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 	if err := c.examine(ctx, c.txnEffort(&t)); err != nil {
 		return nil, err
 	}
+
 	a := assembler{call: c}
 	a.past, err = c.readPast(ctx, t.past)
 	if err != nil {
 		return nil, err
 	}
+
 	if t.writes {
 		a.done, err = c.commitWithPast(ctx, q, translated, t.past, a.past)
 	} else {
@@ -50,6 +54,7 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := a.txn(ctx, q)
 	if err != nil {
 		return nil, err
@@ -111,6 +116,7 @@ func (c *call) commitWithPast(
 			*p.operation, unreadable = cluster.Put(nil, nil, 0, true, false), cmp.Or(unreadable, err)
 		}
 	}
+
 	done, err := c.commit(ctx, q, t)
 	if unreadable != nil && errors.Is(err, cluster.ErrKeyNotFound) {
 		return nil, unreadable
@@ -136,6 +142,7 @@ func (a *assembler) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse,
 	if r.Succeeded {
 		branch = q.Success
 	}
+
 	for _, op := range branch {
 		response, err := a.operation(ctx, op)
 		if err != nil {
@@ -151,6 +158,7 @@ func (a *assembler) operation(ctx context.Context, op *pb.RequestOp) (*pb.Respon
 		r, err := a.txn(ctx, nested)
 		return &pb.ResponseOp{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: r}}, err
 	}
+
 	found := a.done.Found[a.operations]
 	a.operations++
 	switch o := op.Request.(type) {
@@ -161,6 +169,7 @@ func (a *assembler) operation(ctx context.Context, op *pb.RequestOp) (*pb.Respon
 		r, err := a.call.deleteResponse(ctx, o.RequestDeleteRange, found, a.header(len(found) > 0))
 		return &pb.ResponseOp{Response: &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: r}}, err
 	}
+
 	q := op.GetRequestRange()
 	if past, ok := a.past[q]; ok {
 		if past.err != nil {

@@ -44,11 +44,13 @@ func (c *call) watch(ctx context.Context) error {
 			w.remove(one)
 		}
 	}()
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	requests, failed := receiveAll[pb.WatchRequest](ctx, c.client)
 	ticker := time.NewTicker(progressInterval)
 	defer ticker.Stop()
+
 	// Patroni 3.0 ignores that its watch was canceled. It reads the keys again only if the stream ends.
 	for endsIfEmpty := false; !endsIfEmpty || len(w.watches) > 0; {
 		var err error
@@ -94,6 +96,7 @@ func (w *watcher) create(ctx context.Context, q *pb.WatchCreateRequest) error {
 	if len(q.Key) == 0 {
 		q.Key = []byte{0}
 	}
+
 	header := w.header(w.kv.Revision())
 	if reason := w.admit(q); reason != "" {
 		return w.send(&pb.WatchResponse{
@@ -104,6 +107,7 @@ func (w *watcher) create(ctx context.Context, q *pb.WatchCreateRequest) error {
 			CancelReason: reason,
 		})
 	}
+
 	one := &watch{
 		id:         q.WatchId,
 		request:    q,
@@ -119,6 +123,7 @@ func (w *watcher) create(ctx context.Context, q *pb.WatchCreateRequest) error {
 		one.id = w.next
 		w.next++
 	}
+
 	w.watches[one.id] = one
 	first := uint64(0)
 	if one.start == 0 {
@@ -126,9 +131,11 @@ func (w *watcher) create(ctx context.Context, q *pb.WatchCreateRequest) error {
 	} else {
 		first = w.firstRevision()
 	}
+
 	if err := w.send(&pb.WatchResponse{Header: header, WatchId: one.id, Created: true}); err != nil {
 		return err
 	}
+
 	if one.start < first {
 		return w.abandon(ctx, one, first, "")
 	}
@@ -179,6 +186,7 @@ func (w *watcher) cancel(one *watch, first uint64, reason string) error {
 // that cannot be sent, it fails in the same way until the next change. So such a watch first waits for a change.
 func (w *watcher) abandon(ctx context.Context, one *watch, first uint64, reason string) error {
 	if _, inJSON := w.client.(*jsonStream); inJSON && len(w.watches) == 1 && uint64(one.request.StartRevision)+1 == first {
+
 		w.endScan()
 		if _, now, more, err := w.kv.Follow(first); err == nil && now < first {
 			select {
@@ -216,16 +224,19 @@ func (w *watcher) sendBatch(ctx context.Context, b *backlog) error {
 	} else if err != nil {
 		return err
 	}
+
 	selected := b.nextBatch(changes)
 	if len(selected.indexes) == 0 {
 		b.positions = nil
 		return nil
 	}
+
 	if err := w.response.set(w.cost(selected.weight)); errors.Is(err, errBusy) {
 		return w.awaitMemory(ctx, selected.weight)
 	} else if err != nil { // clients read the keys again after a compaction, and so they get past this transaction
 		return w.abandon(ctx, b.watch, changes[selected.indexes[len(selected.indexes)-1]].KV.ModRevision()+1, err.Error())
 	}
+
 	r, revision := b.take(changes, selected)
 	r.Header, b.watch.active = w.header(revision), true
 	return w.send(r)
@@ -244,6 +255,7 @@ func (w *watcher) reportProgress(ctx context.Context) error {
 	if err != nil || len(w.watches) == 0 {
 		return err
 	}
+
 	for _, one := range w.watches {
 		if !one.started(revision) {
 			return nil
@@ -258,6 +270,7 @@ func (w *watcher) notifyIdle(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for id, one := range w.watches {
 		if one.request.ProgressNotify && !one.active && one.started(revision) {
 			if err := w.send(&pb.WatchResponse{Header: w.header(revision), WatchId: id}); err != nil {

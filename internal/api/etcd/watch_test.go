@@ -35,6 +35,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	c := startMember(t, network).grpc(t)
 	before := put(t, c, "a", "1")
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), RangeEnd: []byte("c")})
+
 	for _, test := range []struct {
 		request *pb.WatchCreateRequest
 		id      int64
@@ -56,6 +57,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	if r := s.next(); r.WatchId != 1 || keysOf(r.Events) != "PUT a " || r.Events[0].PrevKv != nil {
 		t.Errorf("the past change: %v", r)
 	}
+
 	last := put(t, c, "b", "1")
 	got := make(map[int64]string)
 	for range 2 {
@@ -68,6 +70,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	if len(got) != 2 || got[0] != "PUT b " || got[7] != "PUT b " {
 		t.Errorf("events by watch: %v", got)
 	}
+
 	for _, id := range []int64{7, 7, 0} { // the second one does not exist any more, and gets no response
 		s.send(&pb.WatchRequest{
 			RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}},
@@ -78,6 +81,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 			t.Errorf("canceling %d: %v", id, r)
 		}
 	}
+
 	put(t, c, "b", "2")
 	last = put(t, c, "c", "1")
 	s.send(progressRequest)
@@ -99,11 +103,13 @@ func testProgressNotification(t *testing.T, network *simnet.Network) {
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a")})
 	s.send(create(&pb.WatchCreateRequest{Key: []byte("a"), ProgressNotify: true}))
 	id := s.next().WatchId
+
 	last := put(t, c, "b", "1")
 	if r := s.next(); r.WatchId != id || len(r.Events) > 0 || r.Header.Revision != last {
 		t.Errorf("progress after %d: %v", last, r)
 	}
 	wantElapsed(t, "the notification has arrived", began, 10*time.Minute, moment)
+
 	put(t, c, "a", "1")
 	if r := s.next(); keysOf(r.Events) != "PUT a " {
 		t.Errorf("after the notification: %v", r)
@@ -174,14 +180,17 @@ func testBatches(t *testing.T, network *simnet.Network) {
 				Key: all.Key, RangeEnd: all.RangeEnd, PrevKv: true, Fragment: fragment,
 			})
 		}
+
 		last := fmt.Sprintf("k/%06d", keys-1)
 		must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", &pb.TxnRequest{
 			Success: []*pb.RequestOp{putOp("a", ""), putOp(last, "new"), deleteOp("k", "\x00")},
 		})
+
 		want := "PUT " + last + " "
 		for i := range keys {
 			want += fmt.Sprintf("DELETE k/%06d ", i)
 		}
+
 		for fragment, s := range streams {
 			var events []*pb.Event
 			for more := true; more; {
@@ -212,15 +221,18 @@ func testCompactedWatch(t *testing.T, network *simnet.Network) {
 	first := put(t, c, "a", "1")
 	last := put(t, c, "a", "2")
 	must[pb.CompactionResponse](t, c, "etcdserverpb.KV/Compact", &pb.CompactionRequest{Revision: last})
+
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: first})
 	if r := s.next(); !r.Canceled || r.CompactRevision != last || r.CancelReason != "" {
 		t.Errorf("%v", r)
 	}
+
 	compacted := fmt.Sprintf(`{"create_request":{"key":"YQ==","start_revision":%d}}`, first)
 	text, err := io.ReadAll(m.json(t).post(t, "/v3/watch", compacted))
 	if err != nil || !bytes.Contains(text, []byte("compact_revision")) {
 		t.Errorf("JSON: %s, %v", text, err)
 	}
+
 	lines := m.json(t).post(t, "/v3/watch", compacted+`{"create_request":{"key":"YQ=="}}`)
 	time.Sleep(moment)
 	put(t, c, "a", "3")
@@ -247,6 +259,7 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 	from, last := f.revision+1, int64(0)
 	f.add(&watch{key: []byte("a"), subscriber: s, start: from})
 	f.add(&watch{key: []byte("b"), end: []byte("c"), subscriber: s, start: from})
+
 	for value := string(make([]byte, 1<<20)); m.server.firstRevision() <= from; {
 		last = put(t, c, "x", value)
 	}
@@ -256,6 +269,7 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 		revision != uint64(last) {
 		t.Errorf("%+v up to %d, not 2 watches from %d to %d", ready, revision, from, last)
 	}
+
 	put(t, c, "b", "1")
 	f.advance()
 	if ready, _ := f.take(s); len(ready) != 1 || string(ready[0].watch.key) != "b" {
@@ -279,6 +293,7 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 	for range 100 {
 		last = put(t, other, "a", value)
 	}
+
 	events := 0
 	for {
 		r := s.next()
@@ -293,11 +308,13 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 			t.Fatal("the server has stored all changes for the client")
 		}
 	}
+
 	// A large history is sent in several responses.
 	s.send(create(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: last - 9}))
 	if r := s.next(); !r.Created {
 		t.Fatalf("%v", r)
 	}
+
 	for events = 0; events < 10; {
 		r := s.next()
 		events += len(r.Events)
@@ -321,6 +338,7 @@ func testRewatch(t *testing.T, network *simnet.Network) {
 	current := must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
 		&pb.DeleteRangeRequest{Key: all.Key, RangeEnd: all.RangeEnd}).Header.Revision
 	request := fmt.Sprintf(`{"create_request":{"key":"aw==","range_end":"bA==","start_revision":%d}}`, current)
+
 	for _, want := range []time.Duration{rewatchPause, 0} {
 		began := time.Now()
 		lines := m.json(t).post(t, "/v3/watch", request)

@@ -149,6 +149,7 @@ func next(r *http.Response, response proto.Message) error {
 	} else if err != nil {
 		return err
 	}
+
 	text := make([]byte, binary.BigEndian.Uint32(head[1:]))
 	if _, err := io.ReadFull(r.Body, text); err != nil {
 		return err
@@ -176,15 +177,18 @@ func (c jsonClient) call(ctx context.Context, m *method, request, response proto
 	if err != nil {
 		return err
 	}
+
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, c.url+m.path, bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
+
 	answer, err := c.http.Do(r)
 	if err != nil {
 		return err
 	}
 	defer answer.Body.Close()
+
 	var body json.RawMessage
 	if err := json.NewDecoder(answer.Body).Decode(&body); err != nil {
 		return fmt.Errorf("%s: %w", answer.Status, err)
@@ -199,6 +203,7 @@ func (c jsonClient) call(ctx context.Context, m *method, request, response proto
 		}
 		return &statusError{code(e.Code), e.Message}
 	}
+
 	if m.streams {
 		var line struct{ Result json.RawMessage }
 		if err := json.Unmarshal(body, &line); err != nil {

@@ -25,6 +25,7 @@ func (s *Server) checkWrite(ctx context.Context, _ *peer, r request, args [][]by
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, r.limit)
 	defer cancel()
 	err = s.guard(ctx, r.user, slices.Values(args[:1]), func(ctx context.Context) error {
@@ -33,6 +34,7 @@ func (s *Server) checkWrite(ctx context.Context, _ *peer, r request, args [][]by
 		}
 		return s.o.Committer.CheckCommit(ctx, writes) // returns the table's error
 	})
+
 	return row("timeout_ms", strconv.AppendInt(nil, r.limit.Milliseconds(), 10)), err
 }
 
@@ -54,14 +56,17 @@ func (s *Server) commit(ctx context.Context, c *peer, r request, args [][]byte) 
 	if err != nil {
 		return nil, err
 	}
+
 	id := c.holder
 	c.holder = 0
 	clear(c.locks)
+
 	ctx, cancel := context.WithTimeout(ctx, r.limit)
 	defer cancel()
 	// After a cancel, the extension disconnects. The writes then count as overdue, so that its next ones wait for them.
 	ctx, stop := s.whileConnected(ctx, c)
 	defer stop()
+
 	err = s.o.Committer.Commit(ctx, writes, id)
 	if e := (*sqlstate.Error)(nil); errors.As(err, &e) {
 		return nil, change.CommitWarning(e)
@@ -74,6 +79,7 @@ func writesOf(args [][]byte) ([]change.Pair, error) {
 	if len(args)%2 != 0 {
 		return nil, refuse(sqlstate.ProtocolViolation, "the last key has no value")
 	}
+
 	writes := make([]change.Pair, 0, len(args)/2)
 	for pair := range slices.Chunk(args, 2) {
 		if pair[0] == nil {

@@ -43,6 +43,7 @@ func TestCommitKeepsLocks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	table, committer := wiretest.NewTable(), &overdue{}
 	s := New(Options{
 		Table: table, Committer: committer, Users: []uint32{uint32(os.Geteuid())}, MaxValueSize: func() int64 { return 1000 },
@@ -50,10 +51,12 @@ func TestCommitKeepsLocks(t *testing.T) {
 	})
 	go func() { _ = s.Serve(l) }()
 	defer s.Close()
+
 	conn, err := net.Dial("unix", l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	call := func(function string, args []byte) string {
 		var size uint32
 		_, err := conn.Write(AppendRequest(nil, Call, 0, []byte(function), args))
@@ -64,6 +67,7 @@ func TestCommitKeepsLocks(t *testing.T) {
 		}
 		return string(response)
 	}
+
 	call("raftable_lock", AppendText(nil, []byte("lock")))
 	writes := []change.Pair{{Key: []byte("deleted")}}
 	for range 500 {
@@ -73,14 +77,17 @@ func TestCommitKeepsLocks(t *testing.T) {
 	for _, w := range writes {
 		args = AppendText(AppendText(args, w.Key), w.Value)
 	}
+
 	if got := call("raftable_commit", args); !strings.HasPrefix(got, "C01000\x00M"+change.ErrOverdue.Message) {
 		t.Errorf("the response is %q", got)
 	}
+
 	_ = conn.Close()
 	s.Close()
 	if !reflect.DeepEqual(committer.writes, writes) {
 		t.Errorf("Commit got %d other writes", len(committer.writes))
 	}
+
 	next := holder.Request{ID: committer.holder + 1, Names: []string{"lock"}}
 	if _, err := table.Lock(t.Context(), next); err == nil {
 		t.Error("the lock was released before the writes")

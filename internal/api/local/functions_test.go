@@ -36,6 +36,7 @@ func TestCompareAndSetAndLease(t *testing.T) {
 			t.Errorf("step %d: %v, %v", i, set, err)
 		}
 	}
+
 	lease := func(value []byte, token uint64) uint64 {
 		t.Helper()
 		held, err := c.Lease(t.Context(), []byte("leader"), value, 10*time.Second, token)
@@ -44,6 +45,7 @@ func TestCompareAndSetAndLease(t *testing.T) {
 		}
 		return held
 	}
+
 	token := lease([]byte("me"), 0)
 	if token == 0 || lease([]byte("you"), 0) != 0 || lease([]byte("you"), token+1) != 0 ||
 		lease([]byte("me"), token) != token {
@@ -58,6 +60,7 @@ func TestCompareAndSetAllAndAdd(t *testing.T) {
 	n := startNode(t, me())
 	c := open(t, n)
 	type pairs = map[string][]byte
+
 	for i, step := range []struct {
 		expected, changes pairs
 		set               bool
@@ -74,17 +77,20 @@ func TestCompareAndSetAllAndAdd(t *testing.T) {
 			t.Errorf("step %d: %v, %v", i, set, err)
 		}
 	}
+
 	for _, want := range []int64{-3, -6} {
 		if sum, err := c.Add(t.Context(), []byte("n"), -3, 0); sum != want || err != nil {
 			t.Errorf("%d, %v, want %d", sum, err, want)
 		}
 	}
+
 	if _, err := c.Add(t.Context(), []byte("a"), 1, 0); state(err) != "22P02" {
 		t.Error(err)
 	}
 	if _, err := c.Add(t.Context(), []byte("n"), 1, -time.Second); state(err) != "22023" {
 		t.Error(err)
 	}
+
 	if got := n.functions.Rows(); !maps.Equal(got, map[string]string{"a": "\"<é\n", "b": "", "n": "-6"}) {
 		t.Errorf("the table has %q", got)
 	}
@@ -97,14 +103,17 @@ func TestChanges(t *testing.T) {
 	n.functions.Revision() // from now on, the table keeps changes
 	n.functions.Put("app/a", "1")
 	n.functions.Put("other", "2")
+
 	all, until, err := c.Changes(t.Context(), 0, []byte("app/"), 0)
 	if err != nil || len(all) != 1 || string(all[0].Key) != "app/a" || string(all[0].Value) != "1" || until != 2 {
 		t.Fatalf("%+v, %d, %v", all, until, err)
 	}
+
 	if all, again, err := c.Changes(t.Context(), until, nil, time.Millisecond); err != nil ||
 		len(all) != 0 || again != until {
 		t.Errorf("%+v, %d, %v", all, again, err)
 	}
+
 	type answer struct {
 		all   []client.Change
 		until uint64
@@ -122,6 +131,7 @@ func TestChanges(t *testing.T) {
 	if a := <-got; a.err != nil || len(a.all) != 1 || a.all[0].Value != nil || a.all[0].Revision != 4 || a.until != 4 {
 		t.Errorf("%+v", a)
 	}
+
 	n.functions.Forget()
 	if _, _, err := c.Changes(t.Context(), 1, nil, 0); state(err) != "72000" {
 		t.Error(err)
@@ -129,6 +139,7 @@ func TestChanges(t *testing.T) {
 	if _, _, err := c.Changes(t.Context(), 5, nil, time.Hour); state(err) != "72000" {
 		t.Error(err)
 	}
+
 	for range 300 { // more calls than may wait at the same time
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Millisecond, cancel)
@@ -149,10 +160,12 @@ func TestLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	<-n.waits
+
 	if _, err := c.Lock(timeLimit{t.Context(), time.Millisecond}, "slow"); state(err) != "55P03" {
 		t.Fatal(err)
 	}
 	<-n.waits
+
 	canceled, cancel := context.WithCancel(t.Context())
 	go func() {
 		<-n.waits
@@ -161,6 +174,7 @@ func TestLock(t *testing.T) {
 	if _, err := c.Lock(canceled, "slow"); state(err) != "57014" {
 		t.Error(err)
 	}
+
 	next := make(chan *client.Lock)
 	go func() {
 		l, err := c.Lock(t.Context(), "slow")
@@ -176,14 +190,17 @@ func TestLock(t *testing.T) {
 		t.Fatal("the lock is lost")
 	case <-n.waits:
 	}
+
 	lock.Unlock()
 	second := <-next
 	if second == nil || second.Token <= lock.Token {
 		t.Fatalf("%+v after %+v", second, lock)
 	}
+
 	n.stop()
 	isLost(t, second)
 	n.start(t)
+
 	third, err := c.Lock(t.Context(), "slow")
 	if err != nil {
 		t.Fatal(err)
@@ -210,6 +227,7 @@ func TestLockTimes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	table := &lockRequests{wiretest.NewTable(), make(chan holder.Request, 1)}
 	s := local.New(local.Options{
 		Table: table, Users: []uint32{me()}, MaxValueSize: func() int64 { return 1 << 20 }, Timeout: 5 * time.Second,
@@ -217,11 +235,13 @@ func TestLockTimes(t *testing.T) {
 	})
 	go func() { _ = s.Serve(l) }()
 	t.Cleanup(s.Close)
+
 	c, err := net.Dial("unix", l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = c.Close() }()
+
 	for _, tc := range []struct {
 		timeout      string // argument of the function
 		call         int32  // time limit of the call in ms; 0 has none
@@ -242,6 +262,7 @@ func TestLockTimes(t *testing.T) {
 		if r.Limit != tc.limit || r.Reach != tc.reach {
 			t.Errorf("%s ms in a call of %d ms: limit %v, reach %v", tc.timeout, tc.call, r.Limit, r.Reach)
 		}
+
 		size := make([]byte, 4)
 		if _, err := io.ReadFull(c, size); err != nil {
 			t.Fatal(err)
@@ -271,6 +292,7 @@ func TestCalls(t *testing.T) {
 	if _, err := c.Lock(t.Context(), "zero\x00"); state(err) != "22021" {
 		t.Error(err)
 	}
+
 	if _, err := stranger.Lock(t.Context(), "k"); state(err) != "42501" {
 		t.Error(err)
 	}
@@ -294,6 +316,7 @@ func TestFunctionsInC(t *testing.T) {
 	dir := library(t)
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/functions.c", dir+"/libraftable.a",
 		"-o", dir+"/functions")
+
 	n := startNode(t, me())
 	cmd := exec.Command(dir+"/functions", n.segment)
 	out, err := cmd.StdoutPipe()
@@ -303,6 +326,7 @@ func TestFunctionsInC(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	lines := bufio.NewScanner(out)
 	for _, want := range []string{"stop the node", "done"} {
 		lines.Scan()

@@ -23,6 +23,7 @@ func FuzzRead(f *testing.F) {
 			if r.refused != nil {
 				return
 			}
+
 			most := 2000 + maxKey
 			if hasManyKeys(bufio.NewReader(bytes.NewReader(r.key)), int64(len(r.key))) {
 				most = 2000 + maxBatch
@@ -30,6 +31,7 @@ func FuzzRead(f *testing.F) {
 			if len(r.key) > maxKey || len(r.value) > 1000 && r.operation != Call || len(r.value) > most || r.limit <= 0 {
 				t.Fatalf("%+v", r)
 			}
+
 			limit := int32(0)
 			if len(again)+12 <= len(data) {
 				limit = int32(uint32(data[len(again)+8]) | uint32(data[len(again)+9])<<8 | uint32(data[len(again)+10])<<16 |

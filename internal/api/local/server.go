@@ -137,6 +137,7 @@ func (s *Server) Serve(l net.Listener) error {
 	s.mu.Lock()
 	s.l = l
 	s.mu.Unlock()
+
 	for {
 		c, err := l.Accept()
 		switch {
@@ -162,12 +163,14 @@ func (s *Server) Serve(l net.Listener) error {
 // accept starts to serve a client. It closes the connection if there are too many active clients.
 func (s *Server) accept(conn net.Conn) {
 	pid, may, err := s.credentials(conn)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil || s.ctx.Err() != nil || !s.makeRoom(may) {
 		_ = conn.Close()
 		return
 	}
+
 	c := &peer{Conn: conn, in: bufio.NewReader(conn), pid: pid, maySet: may, idle: time.Now(), locks: map[string]bool{}}
 	s.clients[c] = struct{}{}
 	s.running.Go(func() {
@@ -194,6 +197,7 @@ func (s *Server) makeRoom(may bool) bool {
 	if !may {
 		limit = maxReaders
 	}
+
 	var oldest *peer
 	for c := range s.clients {
 		if may || !c.maySet {
@@ -203,12 +207,14 @@ func (s *Server) makeRoom(may bool) bool {
 			}
 		}
 	}
+
 	if count < limit {
 		return true
 	}
 	if oldest == nil {
 		return false
 	}
+
 	delete(s.clients, oldest)
 	_ = oldest.Conn.(*net.UnixConn).CloseRead() // a request that has just arrived still gets a response
 	return true
@@ -224,6 +230,7 @@ func (s *Server) setIdle(c *peer, since time.Time) {
 // Close cancels all calls, and returns when they have ended.
 func (s *Server) Close() {
 	s.stop()
+
 	s.mu.Lock()
 	if s.l != nil {
 		_ = s.l.Close()
@@ -242,11 +249,13 @@ func (s *Server) serve(c *peer) error {
 		if err != nil {
 			return err
 		}
+
 		s.setIdle(c, time.Time{})
 		rows, err := s.execute(c, r)
 		if err != nil {
 			rows = s.failure(err)
 		}
+
 		err = send(c, rows)
 		s.reserve(c, 0)
 		if err != nil {
@@ -264,6 +273,7 @@ func (s *Server) credentials(c net.Conn) (pid int32, may bool, err error) {
 	if err != nil {
 		return 0, false, err
 	}
+
 	var peer *unix.Ucred
 	var failed error
 	if err := raw.Control(func(fd uintptr) {
@@ -303,10 +313,12 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	if _, err := io.ReadFull(in, head[:]); err != nil {
 		return request{}, err
 	}
+
 	size, key := int64(binary.LittleEndian.Uint32(head[:]))-(headSize-4), int64(binary.LittleEndian.Uint32(head[12:]))
 	if size < key || key > maxKey {
 		return request{}, fmt.Errorf("invalid request of %d bytes with a key of %d bytes", size, key)
 	}
+
 	r := request{operation: binary.LittleEndian.Uint32(head[4:]), limit: s.o.Timeout}
 	if ms := int32(binary.LittleEndian.Uint32(head[8:])); ms > 0 {
 		r.limit, r.limited = time.Duration(ms)*time.Millisecond, true
@@ -314,6 +326,7 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 	if r.operation == Sync && size > 0 {
 		return r, errors.New("a sync request must not have a key or a value")
 	}
+
 	switch limit := s.o.MaxValueSize(); {
 	case !maySet && r.operation != Sync && (r.operation != Call || size > maxKey):
 		r.refused = errMayNotSet
@@ -325,10 +338,12 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 		r.refused = refuse(sqlstate.ProgramLimitExceeded,
 			fmt.Sprintf("the arguments have %d bytes, but the limit for a value is %d", size-key, limit))
 	}
+
 	if r.refused != nil {
 		_, err := io.CopyN(io.Discard, in, size)
 		return r, err
 	}
+
 	body := make([]byte, size)
 	_, err := io.ReadFull(in, body)
 	r.key, r.value = body[:key], body[key:]
@@ -363,6 +378,7 @@ func (s *Server) execute(c *peer, r request) (rows []byte, err error) {
 	if r.refused == nil && r.operation == Call {
 		return s.call(ctx, c, r)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, r.limit)
 	defer cancel()
 	switch {
@@ -386,12 +402,14 @@ func (s *Server) failure(err error) (out []byte) {
 			out = append(append(append(out, letter), text...), 0)
 		}
 	}
+
 	var e *sqlstate.Error
 	if !errors.As(err, &e) {
 		e = &sqlstate.Error{State: sqlstate.InternalError, Message: err.Error()}
 	} else if s.o.Failed != nil {
 		s.o.Failed(e.State)
 	}
+
 	field('C', e.State)
 	field('M', e.Message)
 	field('D', e.Detail)

@@ -63,6 +63,7 @@ func (t *table) change(ctx context.Context, key []byte, f func(index uint64) err
 		<-ctx.Done()
 		return refused("40003", "outcome of raftable write is unknown")
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	index := t.w.Applied() + 1
@@ -101,6 +102,7 @@ func startNode(t *testing.T, users ...uint32) *node {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+
 	n := &node{
 		segment:   filepath.Join(dir, "table"),
 		socket:    filepath.Join(dir, "socket"),
@@ -114,6 +116,7 @@ func startNode(t *testing.T, users ...uint32) *node {
 	}
 	n.w.Heartbeat(time.Now())
 	t.Cleanup(func() { _ = n.w.Close() })
+
 	lives, end := context.WithCancel(context.Background())
 	var beats sync.WaitGroup
 	beats.Go(func() {
@@ -127,6 +130,7 @@ func startNode(t *testing.T, users ...uint32) *node {
 	})
 	n.die = func() { end(); beats.Wait() }
 	t.Cleanup(n.die)
+
 	n.start(t)
 	return n
 }
@@ -137,6 +141,7 @@ func (n *node) start(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := local.New(local.Options{
 		Table:        &table{Table: n.functions, w: n.w, waits: n.waits},
 		Users:        n.users,
@@ -144,6 +149,7 @@ func (n *node) start(t *testing.T) {
 		Timeout:      time.Minute,
 		Logger:       zerolog.Nop(),
 	})
+
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	n.stop = sync.OnceFunc(func() {
@@ -189,6 +195,7 @@ func (c timeLimit) Deadline() (time.Time, bool) { return time.Now().Add(c.limit)
 func TestClient(t *testing.T) {
 	n := startNode(t, me())
 	c := open(t, n)
+
 	var running sync.WaitGroup
 	for i := range 10 {
 		running.Go(func() {
@@ -205,10 +212,12 @@ func TestClient(t *testing.T) {
 		})
 	}
 	running.Wait()
+
 	n.stop()
 	if err := c.Set(t.Context(), []byte("k"), nil); state(err) != "55000" {
 		t.Errorf("without a node: %v", err)
 	}
+
 	n.start(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -221,6 +230,7 @@ func TestClient(t *testing.T) {
 	if err := <-changed; err != nil {
 		t.Error(err)
 	}
+
 	if _, ok := c.Get(nil, []byte("key 1")); ok || c.Revision() != revision+1 {
 		t.Errorf("revision %d after %d", c.Revision(), revision)
 	}
@@ -250,10 +260,12 @@ func TestErrors(t *testing.T) {
 			t.Errorf("%s: %#v", tc.key, err)
 		}
 	}
+
 	_, err := c.CompareAndSet(t.Context(), []byte("large"), nil, make([]byte, 3<<20))
 	if state(err) != "54000" || !strings.Contains(err.Error(), "1048576") {
 		t.Errorf("the error of a function does not name the limit: %v", err)
 	}
+
 	stranger := startNode(t, me()+1)
 	c = open(t, stranger)
 	if err := c.Set(t.Context(), []byte("k"), nil); state(err) != "42501" {
@@ -390,6 +402,7 @@ func checkExample(t *testing.T, n *node, env, program []string) {
 			t.Fatalf("%.30s: %.300q, want %.300q", step.args, got, step.want)
 		}
 	}
+
 	cmd := exec.Command(program[0], append(program[1:], "watch")...)
 	cmd.Env = append(os.Environ(), env...)
 	out, err := cmd.StdoutPipe()
@@ -399,6 +412,7 @@ func checkExample(t *testing.T, n *node, env, program []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	lines := bufio.NewScanner(out)
 	lines.Scan()
 	if err := open(t, n).Set(t.Context(), []byte("k"), []byte("v")); err != nil {
@@ -420,6 +434,7 @@ func TestPrintedProgram(t *testing.T) {
 	}
 	_, program, _ := strings.Cut(string(text), "```c\n")
 	program, _, _ = strings.Cut(program, "```")
+
 	dir := library(t)
 	if err := os.WriteFile(dir+"/program.c", []byte(program), 0o600); err != nil {
 		t.Fatal(err)

@@ -35,6 +35,7 @@ func cutUser(name string, args [][]byte) (string, [][]byte, *user) {
 	if !checked || len(args) < 4 {
 		return name, args, nil
 	}
+
 	u := &user{name: string(args[0]), roles: []string{string(args[1])}, sessionID: args[2], currentID: args[3]}
 	args = args[4:]
 	if plain == "raftable_cas_all" && len(args) > 2 {
@@ -101,10 +102,12 @@ func (s *Server) permit(ctx context.Context, rules change.Writers, u *user, kind
 	case u.currentID == nil:
 		return nil
 	}
+
 	member, err := s.o.ConfirmMember(ctx, change.ParseMembership(u.sessionID, u.currentID, role))
 	if member || err != nil {
 		return err
 	}
+
 	s.o.Denied(u.name, kind, string(name), role)
 	return change.ErrDenied(kind, string(name), role)
 }
@@ -115,6 +118,7 @@ func (s *Server) writer(_ context.Context, _ *peer, _ request, args [][]byte) ([
 	if args[0] == nil {
 		return nil, arguments.NullKey
 	}
+
 	rules, err := s.o.Writers()
 	var value []byte
 	if role, restricted := rules.Role(args[0]); restricted {
@@ -129,6 +133,7 @@ func (s *Server) writers(_ context.Context, _ *peer, _ request, args [][]byte) (
 	if e != nil {
 		return nil, e
 	}
+
 	rules, err := s.o.Writers()
 	out := columns("key", "role")
 	for key, role := range requiredRoles(rules, all.Keys()) {
@@ -144,6 +149,7 @@ func (s *Server) deny(_ context.Context, args [][]byte) ([]byte, error) {
 	if kind != "lock" {
 		kind = "key"
 	}
+
 	s.o.Denied(user, kind, name, role)
 	if string(args[3]) == "f" {
 		return nil, change.ErrNoRole(kind, name, role)

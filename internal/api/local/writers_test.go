@@ -54,6 +54,7 @@ func TestCheckedCalls(t *testing.T) {
 				}
 				return nil
 			}
+
 			s := New(Options{
 				Table: replicated{table}, Writers: func() (change.Writers, error) { return known, nil },
 				Denied: func(_, _, _, _ string) {},
@@ -61,6 +62,7 @@ func TestCheckedCalls(t *testing.T) {
 					return m == change.Membership{SessionUser: 10, CurrentUser: 10, Role: "flags"}, nil
 				},
 			})
+
 			var value []byte
 			for _, a := range append([]string{"alice", tc.role, tc.standbyUser, tc.standbyUser}, args...) {
 				if a == "" {
@@ -69,6 +71,7 @@ func TestCheckedCalls(t *testing.T) {
 					value = AppendText(value, []byte(a))
 				}
 			}
+
 			conn, other := net.Pipe()
 			c := &peer{Conn: conn, in: bufio.NewReader(conn), maySet: true, locks: map[string]bool{}}
 			_, err := s.execute(c, request{
@@ -100,6 +103,7 @@ func TestRolesOfManyKeys(t *testing.T) {
 		table := wiretest.NewTable()
 		s := New(Options{Table: table, Writers: func() (change.Writers, error) { return rules, nil }})
 		names := strings.Fields(roles)
+
 		args := AppendText(AppendText(AppendText(AppendText(nil, nil), []byte(names[0])), nil), nil)
 		for _, a := range append([]string{`{"c": null}`, `{"a": "1", "b": "2", "free": "3"}`}, names[1:]...) {
 			args = AppendText(args, []byte(a))
@@ -108,6 +112,7 @@ func TestRolesOfManyKeys(t *testing.T) {
 			operation: Call, limit: time.Minute, key: []byte("raftable_cas_all_checked"), value: args,
 		})
 		s.Close()
+
 		e := &sqlstate.Error{}
 		_ = errors.As(err, &e)
 		if e.State != want || (len(table.Rows()) == 3) != (want == "") {

@@ -60,8 +60,10 @@ func New(version string, state func() State) *Metrics {
 			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 18),
 		}, []string{"what"}),
 	}
+
 	m.registry.MustRegister(m.calls, m.failures, &m.turns, m.log, collector{version, state},
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+
 	// All series start at 0. In a series that starts with its first event, increase() and rate() do not see that event.
 	for _, state := range sqlstate.All {
 		m.failures.WithLabelValues(state)
@@ -120,9 +122,11 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		}
 		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("raftproxy_"+name, help, nil, pairs), kind, value)
 	}
+
 	now := c.state()
 	put("info", "The program's version.", 1, "version", c.version)
 	put("postgres_up", "1 if PostgreSQL is up, even if it has reached its connection limit.", boolValue(now.PostgresUp))
+
 	for _, s := range now.Servers {
 		for _, role := range primary.AllRoles {
 			put("server_role", "1 if the PostgreSQL server has this role. Only reported if upstream names several servers.",
@@ -137,11 +141,13 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 			put("server_lag_bytes", "WAL that the standby has not replayed yet.", float64(*s.Lag), "server", s.Address)
 		}
 	}
+
 	for file, end := range now.Certificates {
 		put("certificate_expires_seconds",
 			"Expiry time of the certificate in use that was loaded from the file, as Unix time.",
 			float64(end.Unix()), "file", file)
 	}
+
 	if p := now.Proxy; p != nil {
 		put("sessions", "Client sessions.", float64(p.Sessions))
 		put("sessions_unencrypted", "Client sessions over TCP without TLS.", float64(p.Encryption.Unencrypted))
@@ -153,6 +159,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 			"Keys and values that PostgreSQL has received with statements, for lists and for gets with computed keys.",
 			float64(p.TableBytes))
 		put("session_memory_bytes", "Memory that sessions use for large messages, rows and values.", float64(p.Memory))
+
 		for class, count := range map[string]uint64{
 			"forwarded": p.Forwarded,
 			"rewritten": p.Rewritten,
@@ -162,15 +169,18 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 				"Client statements: forwarded unchanged, rewritten with values from the table, or answered without PostgreSQL.",
 				float64(count), "class", class)
 		}
+
 		put("gets_total", "Gets in SQL from the local replica.", float64(p.Gets))
 		put("plans_total", "Query strings with calls that were parsed because they were not in the cache.", float64(p.Plans))
 		put("denied_changes_total", "Changes and locks that an access rule has denied.", float64(p.Denied))
 	}
+
 	s := now.Table
 	put("ready", "1 if the table accepts reads and writes.", boolValue(s != nil && s.Ready))
 	if s == nil {
 		return
 	}
+
 	put("leader", "1 if this member is the leader.", boolValue(s.Leader == s.Number))
 	put("leader_number", "Number of the leader, 0 if none is known.", float64(s.Leader))
 	put("term", "Current Raft term.", float64(s.Term))
@@ -179,11 +189,13 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		put("commit_lag", "Committed log entries that this replica has not applied, as far as this member knows.",
 			float64(*s.CommitLag))
 	}
+
 	put("revision", "Number of changes to the table so far.", float64(s.Revision))
 	put("keys", "Keys in the table.", float64(s.Keys))
 	put("quota_used_bytes", "Used part of the quota.", float64(s.Usage))
 	put("quota_bytes", "The quota of the group.", float64(s.Quota))
 	put("table_memory_used_ratio", "Used fraction of the memory for keys, on the member that has the least.", s.MemoryUsed)
+
 	if now.EtcdQuota != 0 {
 		put("etcd_quota_used_bytes", "Amount of the etcd API's quota that is in use, if the API is enabled.",
 			float64(now.EtcdUsage))
@@ -191,12 +203,14 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		put("etcd_writable", "1 if the etcd API of this node accepts small writes, which Patroni needs for a failover.",
 			boolValue(!now.EtcdBlocked))
 	}
+
 	put("sets_in_flight", "Writes on this node that are waiting for the group.", float64(s.InFlight))
 	put("commits_pending", "Committed transactions whose raftable_on_commit() writes this node is trying to apply.",
 		float64(s.PendingCommits))
 	put("commits_overdue", "Pending commits whose clients have stopped waiting.", float64(s.OverdueCommits))
 	put("commits_lost_total", "Committed transactions whose raftable_on_commit() writes have failed permanently.",
 		float64(s.LostCommits))
+
 	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))
@@ -205,10 +219,12 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("snapshot_damaged", "1 if the last new snapshot has failed its verification.", boolValue(s.SnapshotFault != ""))
 	put("leader_changes_total", "Leader changes that this member has seen since its first leader.",
 		float64(s.LeaderChanges))
+
 	for _, m := range s.Members {
 		if m.Self || m.Expected {
 			continue
 		}
+
 		number := strconv.FormatUint(m.Number, 10)
 		put("member_reachable", "1 if this node has a connection to the member.", boolValue(m.Reachable), "member", number)
 		put("member_round_trip_seconds", "Round-trip time to the member.", m.Traffic.RoundTrip.Seconds(), "member", number)

@@ -25,6 +25,7 @@ var turnDesc = prometheus.NewDesc("raftproxy_turn_seconds",
 	"Time that an event loop was busy while all of its sessions waited.", nil, nil)
 
 func (t *turns) add(took time.Duration) {
+	// Each bucket covers a factor of four, which is two bits.
 	i := (bits.Len64(uint64(max(took-1, 0)/shortest)) + 1) / 2
 	t.counts[min(i, turnBuckets)].Add(1)
 	t.sum.Add(int64(took))

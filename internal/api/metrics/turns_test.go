@@ -15,12 +15,14 @@ func TestTurnsCount(t *testing.T) {
 		Name:    "x",
 		Buckets: prometheus.ExponentialBuckets(0.00001, 4, turnBuckets),
 	})
+
 	for _, took := range []time.Duration{
 		0, 1, 9999, 10_000, 10_001, 40_000, 40_001, 160_000, time.Millisecond, 655_360_000, 655_360_001, time.Minute,
 	} {
 		ours.add(took)
 		theirs.Observe(took.Seconds())
 	}
+
 	out := make(chan prometheus.Metric, 2)
 	ours.Collect(out)
 	theirs.Collect(out)
@@ -31,6 +33,7 @@ func TestTurnsCount(t *testing.T) {
 	if err := (<-out).Write(&want); err != nil {
 		t.Fatal(err)
 	}
+
 	if got.Histogram.GetSampleCount() != want.Histogram.GetSampleCount() {
 		t.Errorf("%d turns, not %d", got.Histogram.GetSampleCount(), want.Histogram.GetSampleCount())
 	}

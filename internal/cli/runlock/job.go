@@ -31,16 +31,19 @@ func startJob(parent int, command []string, c Console, variable string) (*job, e
 	if err != nil || os.Getppid() != parent {
 		return nil, errKilled
 	}
+
 	cmd := exec.Command(command[0], command[1:]...)
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = c.In, c.Out, c.Err
 	cmd.Env = append(os.Environ(), variable)
 	runtime.LockOSThread() // the kernel sends the death signal when this thread ends
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: unix.SIGKILL}
+
 	err = cmd.Start()
 	signal.Ignore(unix.SIGTTOU) // this process is in the background of the terminal
 	if err != nil {
 		return nil, fmt.Errorf("start %s: %w", cmd.Path, err)
 	}
+
 	j := &job{pid: cmd.Process.Pid, parent: parent, home: home}
 	j.terminal, err = os.OpenFile("/dev/tty", os.O_RDWR, 0)
 	if err != nil {
@@ -122,6 +125,7 @@ func (j *job) suspend() {
 	if j.terminal == nil || os.Getppid() != j.parent {
 		return
 	}
+
 	j.takeBack()
 	if j.orphaned() {
 		j.lend()

@@ -19,7 +19,7 @@ const leaseParts = 6
 // retryDelay is the pause after a request has failed.
 const retryDelay = 200 * time.Millisecond
 
-// nodePatience is the timeout for a node's answer, unless a part of the TTL is shorter.
+// nodePatience is the timeout for a node's response, unless the renewal interval is shorter.
 const nodePatience = 5 * time.Second
 
 // heldLock is a lock that this process waits for or holds. The exported fields are passed to the supervisor.
@@ -46,6 +46,7 @@ func (l *heldLock) request(ctx context.Context, wait time.Duration) error {
 	node := l.Nodes[0]
 	ctx, cancel := context.WithTimeout(ctx, wait+min(l.part(), nodePatience))
 	defer cancel()
+
 	sent := uptime.Now()
 	token, err := node.Lock(ctx, l.Name, l.Holder, l.TTL, wait, l.Token)
 	switch {
@@ -89,8 +90,10 @@ func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
 			left := max(0, *timeout-time.Since(began)).Truncate(time.Millisecond)
 			wait, over = min(wait, left), left == 0
 		}
+
 		err := l.request(ctx, wait)
 		there = there || isLocked(err) || errors.Is(err, admin.ErrUnknown)
+
 		switch all := tries >= len(l.Nodes); {
 		case err == nil || ctx.Err() != nil:
 			return err
@@ -114,6 +117,7 @@ func (l *heldLock) release() {
 	if l.Token != 0 && uptime.Now()-l.Renewed > 4*l.part() {
 		return
 	}
+
 	for _, node := range l.Nodes {
 		ctx, cancel := context.WithTimeout(context.Background(), min(l.part(), nodePatience))
 		err := node.Unlock(ctx, l.Name, l.Holder)

@@ -56,6 +56,7 @@ type Console struct {
 // with SupervisorCommand. An ExitError has the exit code for this process.
 func Run(lock Lock, command []string, c Console) error {
 	signals := commandSignals()
+
 	host, _ := os.Hostname()
 	l := &heldLock{
 		Name:    lock.Name,
@@ -63,9 +64,11 @@ func Run(lock Lock, command []string, c Console) error {
 		TTL:     lock.TTL,
 		console: c,
 	}
+
 	for _, address := range lock.Nodes {
 		l.Nodes = append(l.Nodes, lockNode{address, admin.NewClient(address)})
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	taken := make(chan error, 1)
@@ -77,6 +80,7 @@ func Run(lock Lock, command []string, c Console) error {
 		cancel()
 		err = errors.Join(signalled(sig), <-taken)
 	}
+
 	if err != nil {
 		l.release() // the place in the queue
 		return err

@@ -50,6 +50,7 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 	if err != nil {
 		return err
 	}
+
 	program := "/proc/self/exe" // the same version, even during an upgrade
 	if _, err := os.Stat(program); err != nil {
 		program = os.Args[0]
@@ -58,16 +59,19 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 	cmd := exec.Command(program, append(args, command...)...)
 	cmd.Args[0] = os.Args[0]
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = l.console.In, l.console.Out, l.console.Err
+
 	// The kernel sends SIGCONT to the supervisor when this thread ends. The supervisor then checks whether its parent
 	// still exists.
 	runtime.LockOSThread()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: unix.SIGCONT}
+
 	// If a shell has replaced itself with this program (exec), this process still has the shell's children, which do not
 	// belong to the command.
 	alone := !new(job).reap()
 	if alone {
 		adoptOrphans()
 	}
+
 	signal.Notify(signals, unix.SIGCONT)
 	ready := make(chan os.Signal, 1)
 	signal.Notify(ready, unix.SIGCONT) // the supervisor sends SIGCONT when it is ready for signals
@@ -75,12 +79,14 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 		l.release()
 		return err
 	}
+
 	go func() {
 		<-ready
 		for sig := range signals {
 			_ = cmd.Process.Signal(sig)
 		}
 	}()
+
 	switch status, err := await(cmd.Process.Pid); {
 	case err != nil:
 		return err
@@ -93,7 +99,9 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 	case !alone:
 		return errKilled
 	}
-	// Renews the lock, because the supervisor's last renewal may be long ago.
+
+	// The supervisor was killed, so this process ends the command. It first renews the lock, because the supervisor's
+	// last renewal may be long ago.
 	_ = l.acquire(context.Background(), new(time.Duration))
 	err = l.hold(&job{parent: -1}, nil)
 	l.release()
@@ -123,6 +131,7 @@ func Supervise(parent int, state string, command []string, c Console) error {
 	_ = os.WriteFile("/proc/self/comm", []byte(SupervisorName), 0)
 	adoptOrphans()
 	_ = unix.Kill(parent, unix.SIGCONT) // from now on, the parent can forward signals
+
 	l := &heldLock{console: c}
 	if err := json.Unmarshal([]byte(state), l); err != nil {
 		return err
@@ -130,19 +139,23 @@ func Supervise(parent int, state string, command []string, c Console) error {
 	for i, node := range l.Nodes {
 		l.Nodes[i].Client = admin.NewClient(node.Admin)
 	}
+
 	if uptime.Now()-l.Renewed > l.part() { // 'raftproxy lock' was stopped after it had acquired the lock
 		if err := l.acquire(context.Background(), new(time.Duration)); err != nil {
 			return err
 		}
 	}
+
 	j, err := startJob(parent, command, c, config.LockToken+"="+strconv.FormatUint(l.Token, 10))
 	if err != nil {
 		l.release()
 		return err
 	}
+
 	err = l.hold(j, signals)
 	j.takeBack()
 	l.release()
+
 	switch {
 	case err != nil:
 		return err
@@ -169,15 +182,17 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 		for range renewals { // until renew has returned
 		}
 	}()
+
 	look := time.NewTicker(l.part() / 4)
 	defer look.Stop()
 	var ending time.Duration // uptime.Now() when the processes got SIGTERM
 	for due, reported := true, false; ; {
 		left, now := j.reap(), uptime.Now()
 		age := now - renewed
-		if !left || ending == 0 && j.endedByItself() { // its background processes may continue
+		if !left || (ending == 0 && j.endedByItself()) { // its background processes may continue
 			return why
 		}
+
 		if ending == 0 {
 			switch {
 			case age > 4*l.part():
@@ -192,9 +207,11 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 				j.end(unix.SIGCONT) // a stopped process only ends when it continues
 			}
 		}
+
 		if due && ending != 0 && (now-ending > l.part() || age > 5*l.part()) {
 			j.end(unix.SIGKILL)
 		}
+
 		if stuck := ending != 0 && now-ending > 2*l.part(); stuck && age > l.TTL {
 			l.reportLeft("may keep running while another client holds lock %q: kill it")
 			return &ExitError{ExitLost, fmt.Sprintf("lock %q was lost: no node renewed the lock in time", l.Name)}
@@ -202,6 +219,7 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 			reported = true
 			l.reportLeft("cannot be terminated. Lock %q is kept until it exits")
 		}
+
 		due = false
 		select {
 		case sig := <-signals:
@@ -223,6 +241,7 @@ func (l *heldLock) renew(ctx context.Context, renewals chan<- time.Duration) {
 			return
 		case <-time.After(l.Renewed + l.part() - uptime.Now()):
 		}
+
 		err := l.request(ctx, 0)
 		lost = isLocked(err)
 		switch {
@@ -248,6 +267,7 @@ func (l *heldLock) reportLeft(what string) {
 			lines = append(lines, fmt.Sprintf("process %d (%s) %s", pid, command, what))
 		}
 	}
+
 	if lines == nil { // proc(5) can hide processes of other users
 		lines = []string{"a process of another user " + what}
 	}

@@ -16,6 +16,7 @@ import (
 func choose(raw Source, o Options) (*File, error) {
 	var src Source
 	src, o.converted = raw.text()
+
 	// The first key in the output of list may look like the beginning of any format.
 	listed := o.Format == "" && readText(src, o).ordered()
 	const asList = "--format text reads it as the output of raftproxy list"
@@ -23,10 +24,12 @@ func choose(raw Source, o Options) (*File, error) {
 		c.offer(listed, asList)
 		return &c.File, c.err
 	}
+
 	format, first := o.Format, raw.start(1)
-	if found := jsonFormat(src.start(4096)); format == "" || format == JSON && found == list {
+	if found := jsonFormat(src.start(4096)); format == "" || (format == JSON && found == list) {
 		format = found
 	}
+
 	switch {
 	case format == Backup || o.Format == "" && !listed && first > "\x00" && first < "\t": // the version of a backup
 		f := &File{Format: Backup, What: "a backup", Each: backup(raw)}
@@ -45,7 +48,7 @@ func choose(raw Source, o Options) (*File, error) {
 	case format == empty && !listed:
 		return &File{Format: Lines, What: "the file is empty", Each: jsonEntries(src, Lines)}, nil
 	case jsonNames[format] != "":
-		if f, err := jsonFile(src, format, o); !listed || f.valid && f.count > 0 {
+		if f, err := jsonFile(src, format, o); !listed || (f.valid && f.count > 0) {
 			f.offer(listed, asList)
 			return f, err
 		}
@@ -60,7 +63,7 @@ func (o Options) wantsColumns() bool {
 
 // exported returns the file if it has exactly the form in which export writes CSV. Otherwise it returns nil.
 func exported(src Source, o Options) *columns {
-	if o.wantsColumns() || o.Comments == "yes" || o.Format != "" && o.Format != CSV {
+	if o.wantsColumns() || o.Comments == "yes" || (o.Format != "" && o.Format != CSV) {
 		return nil
 	}
 	if c := read(src, separator{sign: ','}, Options{Header: "no"}); c.ordered() && c.spaced == 0 {
@@ -85,6 +88,7 @@ func table(src Source, o Options) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var all []*columns
 	var best *columns
 	for _, sep := range seps {
@@ -94,6 +98,7 @@ func table(src Source, o Options) (*File, error) {
 			best = c
 		}
 	}
+
 	if o.Format == "" {
 		if best.sign == '=' && best.key == 0 && o.Header != "yes" {
 			return assignments(src, best, o)
@@ -103,6 +108,7 @@ func table(src Source, o Options) (*File, error) {
 				best = escaped
 			}
 		}
+
 		start := src.start(4096)
 		isSettings := startsWithSetting.MatchString(start) || javaDate.MatchString(start) ||
 			(!best.valid || best.count == 0 && best.header == 0) && !startsWithRow.MatchString(start)
@@ -110,12 +116,14 @@ func table(src Source, o Options) (*File, error) {
 			return settings(src, named, o)
 		}
 	}
+
 	switch tabs := all[len(all)-1]; {
 	case !best.valid:
 		return nil, best.explain(src, o)
 	case o.Format == "" && tabs.tooWide && !best.escaped && strings.Contains(best.first.Key, "\t"):
 		return nil, fmt.Errorf("%w. If the tabs are part of the keys, use --separator '%c'", tabs.err, best.sign)
 	}
+
 	problems := append(best.ambiguities(src, o), agree(src, &best.File, best.rivals(src, all, o)...), best.err)
 	return &best.File, errors.Join(problems...)
 }
@@ -129,9 +137,11 @@ func (c *columns) rivals(src Source, all []*columns, o Options) (rivals []*File)
 			rivals = append(rivals, &other.File)
 		}
 	}
+
 	if o.Format != "" || o.Separator != "" || o.Header == "yes" {
 		return rivals
 	}
+
 	if c.skipped > 0 { // only in the output of list can a row that names the columns be an entry
 		if text := readText(src, o); text.ordered() && !o.converted && o.KeyColumn != 2 && o.Comments != "yes" {
 			rivals = append(rivals, &text.File)
@@ -142,9 +152,11 @@ func (c *columns) rivals(src Source, all []*columns, o Options) (rivals []*File)
 		}
 		return rivals
 	}
+
 	if text := read(src, escapedTabs, o); text.valid {
 		rivals = append(rivals, &text.File)
 	}
+
 	format := namedFormat(o.Name)
 	assigns := func(key string) bool { return strings.Contains(key, "=") && !padded(key) }
 	if format == "" && c.sign != '\t' && c.hasKey(assigns) {
@@ -205,13 +217,15 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 	if javaDate.MatchString(text) && javaEscapes.MatchString(text) && namedFormat(o.Name) != Env {
 		return settings(src, Properties, o)
 	}
+
 	if o.Comments == "yes" || o.Comments == "no" {
 		text = hashLines.ReplaceAllString(text, "")
 	}
-	if c.header == 0 || o.Separator == "=" && strings.HasPrefix(strings.TrimSpace(text), "NAME=") {
+	if c.header == 0 || (o.Separator == "=" && strings.HasPrefix(strings.TrimSpace(text), "NAME=")) {
 		o.Header = "no"
 		c = read(src, c.separator, o)
 	}
+
 	unquoted, format := quotedField.ReplaceAllString(text, `$1""`), namedFormat(o.Name)
 	java := javaSyntax.MatchString(unquoted) && javaEscapes.MatchString(text)
 	plain := c.valid && !notColumns.MatchString(unquoted)
@@ -224,6 +238,7 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 	default:
 		plain = plain && !shellSyntax.MatchString(unquoted)
 	}
+
 	if plain && c.err == nil && len(c.ambiguities(src, o)) == 0 {
 		if format == "" && (envComment.MatchString(unquoted) || envEscape.MatchString(text)) {
 			c.offer(true, "--format env interprets its comments and escapes")
@@ -235,13 +250,14 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 		}
 		return &c.File, nil
 	}
+
 	f, err := settings(src, cmp.Or(format, Env), o)
 	switch {
 	case err != nil:
 		return nil, err
 	case plain:
 		return f, agree(src, f, &c.File)
-	case format == "" && (java || hashWord.MatchString(unquoted) && !shellSyntax.MatchString(unquoted)):
+	case format == "" && (java || (hashWord.MatchString(unquoted) && !shellSyntax.MatchString(unquoted))):
 		if other, err := settings(src, Properties, o); err == nil {
 			return f, agree(src, f, other)
 		}
@@ -268,8 +284,9 @@ func agree(src Source, f *File, rivals ...*File) error {
 		if first == nil {
 			continue
 		}
+
 		line, text := src.findLine(func(line int, text string) bool {
-			return line == first.Line || first.Line == 0 && strings.HasPrefix(text, first.Key)
+			return line == first.Line || (first.Line == 0 && strings.HasPrefix(text, first.Key))
 		})
 		first.Line = cmp.Or(first.Line, line)
 		return first.located(fmt.Errorf("%.60q can be read in two ways: use %s (%s), or %s (%s)",

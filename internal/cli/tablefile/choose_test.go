@@ -23,6 +23,7 @@ func writeFormats(rows [][]string) map[string]string {
 			files[fmt.Sprintf("%q%v.csv", sign, header)] = text.String()
 		}
 	}
+
 	escape := func(text, more string) string {
 		pairs := []string{`\`, `\\`, "\t", `\t`, "\n", `\n`}
 		for _, c := range more {
@@ -34,6 +35,7 @@ func writeFormats(rows [][]string) map[string]string {
 		b, _ := json.Marshal(v) // strings and bytes are always valid
 		return string(b)
 	}
+
 	var object, array, consul, etcd []string
 	for _, row := range rows {
 		key, value := row[0], row[1]
@@ -49,6 +51,7 @@ func writeFormats(rows [][]string) map[string]string {
 		consul = append(consul, encode(map[string]any{"key": key, "flags": 0, "value": []byte(value)}))
 		etcd = append(etcd, encode(map[string]any{"key": []byte(key), "value": []byte(value)}))
 	}
+
 	files["env.conf"] = files[".env"]
 	files["jsonl"] = strings.Join(array, "\n")
 	files["object"] = "{" + strings.Join(object, ",") + "}"
@@ -65,6 +68,7 @@ func TestSameTableOrRefusal(t *testing.T) {
 	orders := [][]int{{0}, {0, 1}, {1, 0}, {0, 1, 2}, {0, 2, 1}, {1, 0, 2}, {1, 2, 0}, {2, 0, 1}, {2, 1, 0}}
 	random := rand.New(rand.NewPCG(3, 4))
 	const tables = 40
+
 	accepted := map[string]int{}
 	for range tables {
 		var all [][]string
@@ -75,12 +79,14 @@ func TestSameTableOrRefusal(t *testing.T) {
 			}
 			all = append(all, row)
 		}
+
 		for _, order := range orders {
 			var rows [][]string
 			want := map[string]string{}
 			for _, i := range order {
 				rows, want[all[i][0]] = append(rows, all[i]), all[i][1]
 			}
+
 			for name, text := range writeFormats(rows) {
 				f, err := recognise([]byte(text), Options{Name: name})
 				if err != nil {
@@ -94,6 +100,7 @@ func TestSameTableOrRefusal(t *testing.T) {
 			}
 		}
 	}
+
 	for name := range writeFormats([][]string{{"a", "1"}}) {
 		if name != "env.conf" && accepted[name] < tables*len(orders)/4 { // env.conf needs a flag
 			t.Errorf("%s: only %d files were accepted", name, accepted[name])
@@ -122,6 +129,7 @@ func TestHashInValue(t *testing.T) {
 			t.Errorf("%q in a .env file: %v", text, err)
 		}
 	}
+
 	for _, text := range []string{"# shop\na=1 # a comment\n", "export a=1 #comment\n", "# shop\ncolor = #fff\n"} {
 		if _, err := recognise([]byte(text), Options{Separator: "="}); err != nil {
 			t.Errorf("%q: %v", text, err)

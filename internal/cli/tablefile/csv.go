@@ -29,11 +29,13 @@ func (o Options) separators() ([]separator, error) {
 	if o.Separator == "" {
 		return []separator{{sign: ','}, {sign: ';'}, {sign: '\t'}}, nil
 	}
+
 	sign, after := strings.CutSuffix(o.Separator, " ")
 	sign, before := strings.CutPrefix(sign, " ")
 	if sign == "tab" {
 		sign = "\t"
 	}
+
 	if len(sign) != 1 || strings.Contains("\"\r\n", sign) || sign[0] >= utf8.RuneSelf {
 		return nil, fmt.Errorf("%q is not a valid separator: use one character, or tab", o.Separator)
 	}
@@ -71,7 +73,9 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 	var fields []string
 	var field []byte
 	state, line, start, last := bare, 1, 1, byte('\n')
+
 	for {
+		// The first switch normalizes line ends, and collects the facts for the detection of the format.
 		b, err := in.ReadByte()
 		switch {
 		case err == io.EOF && state == quoted:
@@ -101,6 +105,8 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 		case b != '"' && last == c.sign:
 			c.tight++
 		}
+
+		// The second switch parses the byte.
 		switch {
 		case state == quoted && b == '"':
 			state = closed
@@ -111,7 +117,7 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 				return err
 			}
 			fields, field, state, start = nil, field[:0], bare, line+1
-		case state == ignored, b == ' ' && (c.after && last == c.sign || c.before && follows(in, c.sign)):
+		case state == ignored, b == ' ' && ((c.after && last == c.sign) || (c.before && follows(in, c.sign))):
 		case b == c.sign:
 			fields, field, state = append(fields, string(field)), field[:0], bare
 		case state == closed && b == '"':
@@ -127,6 +133,7 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 			return fmt.Errorf(`line %d: there is a quote in the middle of a field: put the whole field in quotes, and `+
 				`write "" for each quote in it, or use --separator '%c ' if a space follows each separator`, line, c.sign)
 		}
+
 		if b == '\n' {
 			line++
 		}

@@ -70,10 +70,12 @@ func jsonFormat(beginning string) string {
 func jsonFile(src Source, format string, o Options) (*File, error) {
 	f := &File{Format: format, What: jsonNames[format], Usual: format == Lines, Each: jsonEntries(src, format)}
 	err := f.scan(o)
+
 	if err == nil && o.Format == "" && format == Etcd && f.Largest.Value != nil && *f.Largest.Value == "" {
 		err = errors.New("no key in it has a value, as in an export with etcdctl --keys-only: " +
 			"export it without this flag, or use --format etcd if all values are empty")
 	}
+
 	if err == nil && o.Format == "" && format == JSON && f.Largest.Value != nil && *f.Largest.Value != "" {
 		decodes := jsonEntries(src, Consul)(func(Entry) error { return nil }) == nil
 		f.offer(decodes, "--format consul decodes its values from base64")
@@ -98,6 +100,7 @@ func jsonEntries(src Source, format string) reading {
 			}
 			return line
 		}
+
 		var ended error // an error of an entry, or of do
 		value := func(name any) error {
 			var raw json.RawMessage
@@ -112,6 +115,8 @@ func jsonEntries(src Source, format string) reading {
 			}
 			return ended
 		}
+
+		// each reads the entries of an object or a list. If list is not "", they are in the member with that name.
 		var each func(list string) error
 		each = func(list string) error {
 			open, err := d.Token()
@@ -142,6 +147,7 @@ func jsonEntries(src Source, format string) reading {
 			}
 			return err
 		}
+
 		var err error
 		if format == Lines {
 			for err == nil {
@@ -153,6 +159,7 @@ func jsonEntries(src Source, format string) reading {
 		} else {
 			err = each(jsonLists[format])
 		}
+
 		if err == nil {
 			_, err = d.Token()
 			if err == io.EOF {
@@ -163,6 +170,7 @@ func jsonEntries(src Source, format string) reading {
 		if err == ended {
 			return err
 		}
+
 		rest, _ := io.ReadAll(d.Buffered())
 		e := Entry{Line: lineAt(d.InputOffset() + int64(len(rest)-len(bytes.TrimLeft(rest, " \t\r\n,"))))}
 		if isTruncated(err) {
@@ -204,6 +212,7 @@ func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 			return errors.New("it is not in the format of " +
 				map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + ", with base64 encoding")
 		}
+
 		key, text, c.Leased = *pair.Key, string(pair.Value), pair.Lease != "" && pair.Lease != "0"
 		if !utf8.ValidString(key) || !utf8.ValidString(text) {
 			return fmt.Errorf("key %q has a value that is not UTF-8, and the table only stores text", key)

@@ -38,6 +38,7 @@ func settings(src Source, format string, o Options) (*File, error) {
 	if format == Properties {
 		what, parse = "Java properties", readProperties
 	}
+
 	text, err := io.ReadAll(src())
 	if err != nil {
 		return nil, err
@@ -45,11 +46,13 @@ func settings(src Source, format string, o Options) (*File, error) {
 	if !utf8.Valid(text) {
 		return nil, errNotUTF8
 	}
+
 	values, err := parse(text)
 	if err != nil {
 		return nil,
 			fmt.Errorf("%w: correct the line, begin it with # if it is a comment, or use --format csv for plain columns", err)
 	}
+
 	f := &File{Format: format, What: what, flags: "--format " + format, Each: func(do func(Entry) error) error {
 		for _, key := range slices.Sorted(maps.Keys(values)) {
 			if err := do(Entry{Change: admin.Change{Key: key, Value: new(values[key])}}); err != nil {
@@ -75,6 +78,7 @@ func readProperties(text []byte) (map[string]string, error) {
 	if !utf8.Valid(text) {
 		return nil, errors.New(`a \u escape is half of a surrogate pair`)
 	}
+
 	all, err := (&properties.Loader{Encoding: properties.UTF8, DisableExpansion: true}).LoadBytes(append(text, '\n'))
 	if err != nil {
 		return nil, err
@@ -105,6 +109,7 @@ func readEnv(file []byte, o Options) (map[string]string, error) {
 	if o.Comments == "no" {
 		text = leadingHash.ReplaceAllString(text, "${1}ǂ7")
 	}
+
 	var stray error
 	hidden, err := dotenv.UnmarshalWithLookup(emptyComment.ReplaceAllString(text, "${1}${3}ǂ0${2}${4}"),
 		func(word string) (string, bool) {
@@ -115,6 +120,7 @@ func readEnv(file []byte, o Options) (map[string]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%.120s", reveal.Replace(lastLine.ReplaceAllString(err.Error(), "$1")))
 	}
+
 	for key, value := range hidden {
 		key = reveal.Replace(key)
 		if strings.HasPrefix(key, "//") || strings.Contains(key, "\t") {
@@ -122,6 +128,7 @@ func readEnv(file []byte, o Options) (map[string]string, error) {
 		}
 		values[key] = reveal.Replace(value)
 	}
+
 	if values[""] == "" { // a row without text, as spreadsheets write it
 		delete(values, "")
 	}

@@ -47,6 +47,7 @@ func (c *columns) find(src Source, o Options) {
 			c.skipped = line
 			return nil
 		}
+
 		at := map[string][]int{}
 		for column, name := range fields {
 			name = strings.ToLower(strings.TrimSpace(name))
@@ -56,6 +57,7 @@ func (c *columns) find(src Source, o Options) {
 		if keys == nil {
 			keys = at["name"]
 		}
+
 		found := len(keys) == 1 && len(at["value"]) == 1
 		if o.Header != "no" && (found || o.Header == "yes" && texts(fields) > 1) {
 			c.skipped, c.header = line, line
@@ -68,6 +70,7 @@ func (c *columns) find(src Source, o Options) {
 		}
 		return nil
 	})
+
 	if o.KeyColumn > 0 {
 		c.key, c.value = o.KeyColumn-1, 2-o.KeyColumn
 	}
@@ -106,10 +109,11 @@ func (c *columns) entries(src Source) reading {
 				return fmt.Errorf("line %d: it has %d columns, expected %d: put quotes around a value that contains %q, "+
 					"or name the columns key and value in a header", line, n, c.width, c.sign)
 			}
+
 			e := Entry{Line: line}
 			e.Key, e.Value = fields[c.key], &fields[c.value]
 			if c.escaped {
-				if row := e.Key + "\t" + *e.Value; !escapes.MatchString(row) || !c.named && strings.Contains(row, "\r") {
+				if row := e.Key + "\t" + *e.Value; !escapes.MatchString(row) || (!c.named && strings.Contains(row, "\r")) {
 					return e.located(errors.New(`it has an invalid \ or a carriage return: write them as \\ and \r`))
 				}
 				e.Key, *e.Value = unescape.Replace(e.Key), unescape.Replace(*e.Value)
@@ -123,6 +127,7 @@ func (c *columns) entries(src Source) reading {
 func read(src Source, sep separator, o Options) *columns {
 	c := &columns{separator: sep, skipComments: o.Comments == "yes", named: o.Format == Text}
 	c.find(src, o)
+
 	what := "CSV with " +
 		cmp.Or(map[byte]string{',': "commas", ';': "semicolons", '\t': "tabs"}[c.sign], fmt.Sprintf("%q", c.sign))
 	switch c.header {
@@ -133,17 +138,20 @@ func read(src Source, sep separator, o Options) *columns {
 	default:
 		what += fmt.Sprintf(" and a header in line %d", c.header)
 	}
+
 	c.File = File{Format: CSV, What: what, Usual: c.sign == ',' && c.skipped == 0 && c.key == 0, Each: c.entries(src)}
 	if c.key != 0 || c.value != 1 {
 		c.What += fmt.Sprintf(", keys in column %d, and values in column %d", c.key+1, c.value+1)
 	}
 	c.flags = "--format csv --separator " + strings.Replace("'"+cmp.Or(o.Separator, string(c.sign))+"'", "'\t'", "tab", 1)
+
 	if c.escaped {
 		c.Format, c.What, c.flags = Text, "lines with a tab, and escapes as in PostgreSQL's COPY", "--format text"
 		if c.header > 0 {
 			c.What, c.flags = c.What+"; the header is skipped", "--format text --header yes"
 		}
 	}
+
 	c.err = c.scan(o)
 	return c
 }
@@ -167,8 +175,9 @@ var (
 
 // ambiguities returns an error for each ambiguity of the file, with the flag that resolves it.
 func (c *columns) ambiguities(src Source, o Options) (all []error) {
-	sorted := c.ordered() || o.KeyColumn == 2 && read(src, c.separator, Options{}).ordered()
-	own := sorted && !o.converted && (c.sign == ',' || c.sign == '\t')
+	sorted := c.ordered() || (o.KeyColumn == 2 && read(src, c.separator, Options{}).ordered())
+	own := sorted && !o.converted && (c.sign == ',' || c.sign == '\t') // export or list may have written the file
+
 	// In a sorted file, a line with # that follows another entry is an entry itself.
 	if c.comment > 0 && o.Comments != "yes" && o.Comments != "no" && (!own || c.comment <= c.first.Line) {
 		if !o.explicit() {
@@ -179,6 +188,7 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 		c.offer(true, fmt.Sprintf("line %d begins with # and is read as an entry (--comments yes skips such lines)",
 			c.comment))
 	}
+
 	one, second := c.first, 0 // the first entry, and the line of the second
 	if one.Value == nil {
 		return all
@@ -187,6 +197,7 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 		all = append(all, fmt.Errorf("each separator is followed by a space: "+
 			"use --separator '%c' to keep the space in the value, or --separator '%[1]c ' to drop it", c.sign))
 	}
+
 	names := columnName.MatchString(one.Key) && columnName.MatchString(*one.Value) && !plainWord.MatchString(*one.Value)
 	styles := map[style]bool{} // styles of the keys that have a value
 	// Capitals sort first, so the order of the keys says nothing about a row that is the only one with capitals.
@@ -201,9 +212,11 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 		}
 		return nil
 	})
+
 	if names && c.header == 0 && o.Header != "no" && (!own || heading || keyName.MatchString(one.Key)) {
 		all = append(all, fmt.Errorf("line %d: this may be a header or an entry: use --header yes or --header no", one.Line))
 	}
+
 	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
 		return *e.Value == "" && !o.AllRows && (apart || !own && len(styles) > 0 && !styles[styleOf(e.Key)])
 	}
@@ -236,6 +249,7 @@ func (c *columns) explain(src Source, o Options) (err error) {
 	default:
 		return c.err
 	}
+
 	if _, next := table(src, o); next != nil && !strings.Contains(err.Error(), next.Error()) {
 		return errors.Join(err, next)
 	}
@@ -250,5 +264,5 @@ func (c *columns) better(other *columns) bool {
 	if c.valid || other.valid {
 		return c.valid && (!other.valid || len(c.first.Key) < len(other.first.Key)) // it comes first in the row
 	}
-	return c.last.Line > other.last.Line || c.last.Line == other.last.Line && c.tooWide
+	return c.last.Line > other.last.Line || (c.last.Line == other.last.Line && c.tooWide)
 }

@@ -104,6 +104,7 @@ func Recognise(src Source, o Options) (*File, error) {
 	if o.Format == "auto" {
 		o.Format = ""
 	}
+
 	f, err := choose(src, o)
 	if err != nil {
 		if line, _ := src.findLine(func(_ int, text string) bool { return text == FailedExport }); line > 0 {
@@ -135,6 +136,7 @@ func (f *File) scan(o Options) error {
 	var repeated, tooLong error
 	var long Entry // the first key that is too long
 	count := 0
+
 	err := f.Each(func(e Entry) error {
 		value := uint64(0)
 		text := ""
@@ -144,6 +146,7 @@ func (f *File) scan(o Options) error {
 				f.Largest = e
 			}
 		}
+
 		switch {
 		case f.Format == Backup: // its entries were valid in the table
 			return nil
@@ -154,14 +157,17 @@ func (f *File) scan(o Options) error {
 		case utf8.RuneCountInString(e.Key) > cluster.DefaultMaxKeyLength:
 			long, count = cmp.Or(long, e), count+1
 		}
-		f.unsorted = f.unsorted || f.last.Value != nil && e.Key <= f.last.Key
+
+		f.unsorted = f.unsorted || (f.last.Value != nil && e.Key <= f.last.Key)
 		f.first, f.last, f.count = cmp.Or(f.first, e), e, f.count+1
 		if !e.Leased && (f.example.Value == nil || e.Key == f.example.Key) {
 			f.example = e
 		}
+
 		if f.Format == Lines || o.AllRows || o.KeyColumn == 1 {
 			return nil // keys may occur more than once: lines of JSON, for example, are changes that are applied in order
 		}
+
 		key := maphash.String(seed, e.Key)
 		if before, found := values[key]; found && before != value && repeated == nil {
 			columns := ""
@@ -174,11 +180,13 @@ func (f *File) scan(o Options) error {
 		values[key] = value
 		return nil
 	})
+
 	if count > 0 {
 		tooLong = long.located(fmt.Errorf("the key %.20q… has %d characters, but the limit is %d: "+
 			"shorten all keys that are too long (%d in this file)",
 			long.Key, utf8.RuneCountInString(long.Key), cluster.DefaultMaxKeyLength, count))
 	}
+
 	f.valid = err == nil
 	return errors.Join(err, repeated, tooLong)
 }

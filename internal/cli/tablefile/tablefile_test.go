@@ -152,6 +152,7 @@ func TestSamples(t *testing.T) {
 		{"etcd-keys-only.json", Options{}, "no key in it has a value, as in an export with etcdctl --keys-only", ""},
 		{"etcd-keys-only.json", Options{Format: Etcd}, "an etcd export", "app/limit= | app/motto= | app/pem="},
 	}
+
 	used := map[string]bool{}
 	for _, tc := range tests {
 		used[tc.file] = true
@@ -165,6 +166,7 @@ func TestSamples(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got, err := Recognise(src, tc.o)
 			if err != nil {
 				if tc.content != "" || !strings.Contains(err.Error(), tc.what) {
@@ -177,6 +179,7 @@ func TestSamples(t *testing.T) {
 			}
 		})
 	}
+
 	all, err := os.ReadDir("testdata/samples")
 	if err != nil {
 		t.Fatal(err)
@@ -354,6 +357,7 @@ func TestCommentsAndSettings(t *testing.T) {
 			t.Errorf("%q with %+v: %s, want %s", tc.file, tc.o, contentOf(t, f), tc.want)
 		}
 	}
+
 	if f, err := recognise([]byte("#fff,white\n"), Options{Header: "no"}); err != nil || f.Usual ||
 		!strings.Contains(f.What, "line 1 begins with #") {
 		t.Errorf("a line with # is not reported: %+v, %v", f, err)
@@ -391,6 +395,7 @@ func TestOtherReadings(t *testing.T) {
 		} else if err != nil || f.Usual || !strings.Contains(f.What, tc.flag) || contentOf(t, f) != tc.content {
 			t.Errorf("%q: %+v, %v, want %s and the flag %s", tc.file, f, err, tc.content, tc.flag)
 		}
+
 		f, err = recognise([]byte(tc.file), tc.o)
 		if err != nil || contentOf(t, f) != tc.other {
 			t.Errorf("%q with %s: %+v, %v, want %s", tc.file, tc.flag, f, err, tc.other)
@@ -433,6 +438,7 @@ func TestLines(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got []int
 		if err := f.Each(func(e Entry) error { got = append(got, e.Line); return nil }); err != nil {
 			t.Fatal(err)
@@ -458,6 +464,7 @@ func FuzzRecognise(f *testing.F) {
 	if err != nil || len(samples) == 0 {
 		f.Fatal("there are no samples")
 	}
+
 	for _, name := range samples {
 		b, err := os.ReadFile(name)
 		if err != nil {
@@ -465,6 +472,7 @@ func FuzzRecognise(f *testing.F) {
 		}
 		f.Add(b)
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		for _, format := range []string{"", Lines, JSON, CSV, Text, Env, Properties, Consul, Etcd, Backup} {
 			file, err := recognise(b, Options{Format: format})
@@ -490,6 +498,7 @@ func TestRandomTables(t *testing.T) {
 		"a", "b", "Z", "1", "key", "value", "name", "sep=", "#", ",", ";", "=", ": ", " ", "\t", "\n", "\r", `"`, "'", `\`,
 		"{", "[", "]", "\x01", "ü", "PK\x03\x04",
 	}
+
 	random := rand.New(rand.NewPCG(1, 2))
 	text := func() (s string) {
 		for range random.IntN(4) {
@@ -498,12 +507,14 @@ func TestRandomTables(t *testing.T) {
 		return s
 	}
 	escape := strings.NewReplacer(`\`, `\\`, "\t", `\t`, "\n", `\n`, "\r", `\r`)
+
 	for range 3000 {
 		table := map[string]string{}
 		for range 1 + random.IntN(3) {
 			table[text()] = text()
 		}
 		keys := slices.Sorted(maps.Keys(table))
+
 		var commas, lines, tabs, object bytes.Buffer
 		err := admin.WriteList(&object, func(yield func(key, value []byte) bool) {
 			for _, key := range keys {
@@ -521,6 +532,7 @@ func TestRandomTables(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, written := range []*bytes.Buffer{&commas, &lines, &tabs, &object} {
 			got := map[string]string{}
 			file, err := recognise(written.Bytes(), Options{})
@@ -553,6 +565,7 @@ func FuzzExported(f *testing.F) {
 			max(utf8.RuneCountInString(key1), utf8.RuneCountInString(key2)) > cluster.DefaultMaxKeyLength {
 			return
 		}
+
 		var commas, lines, tabs bytes.Buffer
 		w, e := csv.NewWriter(&commas), json.NewEncoder(&lines)
 		commas.WriteString(FirstRow(key1, value1))
@@ -567,6 +580,7 @@ func FuzzExported(f *testing.F) {
 			fmt.Fprintf(&tabs, "%s\t%s\n", escape.Replace(entry.Key), escape.Replace(*entry.Value))
 		}
 		w.Flush()
+
 		for _, file := range []struct {
 			text   *bytes.Buffer
 			format string
@@ -582,6 +596,7 @@ func FuzzExported(f *testing.F) {
 				}
 				continue
 			}
+
 			i := 0
 			err = got.Each(func(e Entry) error {
 				if i == 2 || e.Key != table[i].Key || *e.Value != *table[i].Value {
