@@ -402,7 +402,9 @@ func (c *statusCmd) checkReady(ctx context.Context, a *admin.Client, out io.Writ
 
 // writeStatus writes a status as text.
 func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
-	state, leader, lag := "ready", "none known", ""
+	state := "ready"
+	leader := "none known"
+	lag := ""
 	if !s.Ready {
 		state = "not ready" // the first problem has the reason
 	}
@@ -416,12 +418,14 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(t, "node\t%d, raftproxy %s\n", s.Number, s.Version)
 
-	ready, postgres := "yes", "up"
+	ready := "yes"
+	postgres := "up"
 	for _, c := range r.Checks {
 		switch {
 		case c.OK:
 		case c.Name == "postgres":
-			ready, postgres = "no", "not accepting connections: "+c.Reason
+			ready = "no"
+			postgres = "not accepting connections: " + c.Reason
 		default:
 			ready = "no"
 			if c.Name != "table" || s.Ready { // the problems already include a table that is not ready

@@ -15,15 +15,18 @@ var negative = regexp.MustCompile(`^-\.?[0-9]`)
 // and the other arguments. Users can therefore write flags before the command, and negative numbers as arguments.
 func reorderArguments(root *kong.Node, args []string) []string {
 	var names, flags, rest []string
-	node, number := root, false
+	node := root
+	number := false
 	for len(args) > 0 && args[0] != "--" {
 		arg := args[0]
 		next := slices.IndexFunc(node.Children, func(c *kong.Node) bool { return c.Name == arg && len(rest) == 0 })
 		switch {
 		case next >= 0:
-			node, names = node.Children[next], append(names, arg)
+			node = node.Children[next]
+			names = append(names, arg)
 		case negative.MatchString(arg):
-			number, rest = true, append(rest, arg)
+			number = true
+			rest = append(rest, arg)
 		case !strings.HasPrefix(arg, "-") || arg == "-":
 			rest = append(rest, arg)
 		default:

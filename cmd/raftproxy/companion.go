@@ -23,8 +23,10 @@ var plainName = regexp.MustCompile(`^[a-z_][a-z0-9_]{0,62}$`)
 // Run prints the script with a new password.
 func (c *companionCmd) Run(s streams) error {
 	host, port, err := net.SplitHostPort(c.Proxy)
-	if err != nil || !regexp.MustCompile(`^[A-Za-z0-9.:_-]+$`).MatchString(host) ||
-		!regexp.MustCompile(`^[0-9]+$`).MatchString(port) {
+	valid := err == nil &&
+		regexp.MustCompile(`^[A-Za-z0-9.:_-]+$`).MatchString(host) &&
+		regexp.MustCompile(`^[0-9]+$`).MatchString(port)
+	if !valid {
 		return usage("proxy: %s is not an address. Use the form 127.0.0.1:6432", config.Quote(c.Proxy))
 	}
 	if !plainName.MatchString(c.Role) {

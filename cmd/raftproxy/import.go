@@ -71,14 +71,16 @@ func (c *importCmd) Run(s streams) error {
 		return usage("--separator: %v", err)
 	}
 
-	in, name := s.in, "the standard input"
+	in := s.in
+	name := "the standard input"
 	if c.File != "-" {
 		f, err := os.Open(c.File)
 		if err != nil {
 			return err
 		}
 		defer func() { _ = f.Close() }()
-		in, name = f, c.File
+		in = f
+		name = c.File
 	}
 
 	file, err := recognise(in, o)
@@ -172,7 +174,8 @@ func (i *imported) setAll(
 
 	var some []admin.Change
 	var numbers []int // position of each change in the file
-	size, number := 0, 0
+	size := 0
+	number := 0
 	send := func() error {
 		n, err := a.SetAll(ctx, some)
 		p.add(n)
@@ -190,7 +193,9 @@ func (i *imported) setAll(
 			return fmt.Errorf("entry %d of the file: %w", numbers[min(n, len(numbers)-1)], err)
 		}
 
-		some, numbers, size = some[:0], numbers[:0], 0
+		some = some[:0]
+		numbers = numbers[:0]
+		size = 0
 		return nil
 	}
 
@@ -201,7 +206,8 @@ func (i *imported) setAll(
 			return nil
 		}
 
-		some, numbers = append(some, e.Change), append(numbers, number)
+		some = append(some, e.Change)
+		numbers = append(numbers, number)
 		size += len(e.Key)
 		if e.Value != nil {
 			size += len(*e.Value)

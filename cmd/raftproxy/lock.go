@@ -26,7 +26,9 @@ const minLockTTL = 2 * time.Second
 // Run waits for the lock, and runs the command while a supervisor holds it.
 func (c *lockCmd) Run(s streams) error {
 	// In "lock -- sleep 1", the parser takes the first word of the command for the name.
-	if i := slices.Index(os.Args, "--"); c.Name == "" || i > 0 && len(os.Args)-i-1 > len(c.Command) {
+	dashes := slices.Index(os.Args, "--")
+	nameIsFromCommand := dashes > 0 && len(os.Args)-dashes-1 > len(c.Command)
+	if c.Name == "" || nameIsFromCommand {
 		return usage("lock: the name is missing. Use raftproxy lock NAME -- COMMAND")
 	}
 	if c.TTL < minLockTTL {

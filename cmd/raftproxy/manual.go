@@ -35,7 +35,8 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 			roff(page, "All settings are also flags of this command.")
 		}
 		for _, flag := range command.Flags {
-			if !flag.Hidden && !(node && settings[flag.Name]) {
+			isSetting := node && settings[flag.Name]
+			if !flag.Hidden && !isSetting {
 				roff(page, ".TP\n.B %s\n%s", flag, flag.Help)
 			}
 		}

@@ -47,7 +47,8 @@ func (c *membersListCmd) Run(s streams) error {
 		for _, m := range st.Members {
 			applied, lag := "?", "?"
 			if m.Lag != nil { // the member has reported its position
-				applied, lag = strconv.FormatUint(m.AppliedIndex, 10), strconv.FormatUint(*m.Lag, 10)
+				applied = strconv.FormatUint(m.AppliedIndex, 10)
+				lag = strconv.FormatUint(*m.Lag, 10)
 			}
 			_, _ = fmt.Fprintf(t, "%d\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n",
 				m.Number, m.Address, cmp.Or(m.ID, "?"), roleOf(m), cmp.Or(m.Version, "?"),
@@ -110,7 +111,8 @@ func (c memberFlags) change(s streams, action string, parameters url.Values, don
 		})
 	}()
 
-	p, tick := newProgress(s.err, "seconds"), time.NewTicker(time.Second)
+	p := newProgress(s.err, "seconds")
+	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 
 	var err error

@@ -82,8 +82,10 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 		}
 	}
 
-	s.NodeID, s.Peers = 1, config.Peers{1: "127.0.0.1:" + strconv.Itoa(t.raftPort)}
-	s.DataDir, s.ShmPath = filepath.Join(t.dir, "data"), filepath.Join(t.dir, "table")
+	s.NodeID = 1
+	s.Peers = config.Peers{1: "127.0.0.1:" + strconv.Itoa(t.raftPort)}
+	s.DataDir = filepath.Join(t.dir, "data")
+	s.ShmPath = filepath.Join(t.dir, "table")
 	if !given["listen"] {
 		s.Listen = []string{"127.0.0.1:0"}
 	}
@@ -100,7 +102,8 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 // stopSignals catches the signals that end a temporary node. SIGHUP counts as SIGTERM, so that the node does not
 // outlive its terminal.
 func stopSignals() <-chan os.Signal {
-	stop, hangup := make(chan os.Signal, 8), make(chan os.Signal, 1)
+	stop := make(chan os.Signal, 8)
+	hangup := make(chan os.Signal, 1)
 	signal.Notify(stop, syscall.SIGTERM, syscall.SIGINT)
 
 	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores it

@@ -53,7 +53,8 @@ func (c *watchCmd) Run(s streams) error {
 			if err := json.Unmarshal(line, &e); err != nil {
 				return err
 			}
-			at, told = &e.Revision, false
+			at = &e.Revision
+			told = false
 
 			if e.Stale { // no change is lost: the node sends the missing changes when it has a leader again
 				report(s.err, fmt.Sprintf(
@@ -100,7 +101,9 @@ func (c *watchCmd) deliver(ctx context.Context, s streams, line []byte) error {
 
 	cmd := exec.CommandContext(ctx, "sh", "-c", c.Exec)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(line), s.out, s.err
+	cmd.Stdin = bytes.NewReader(line)
+	cmd.Stdout = s.out
+	cmd.Stderr = s.err
 	if err := cmd.Run(); err != nil && ctx.Err() == nil {
 		return &commandError{fmt.Errorf("%s: %w", c.Exec, err)}
 	}

@@ -157,9 +157,11 @@ func sign(template *x509.Certificate, authority *tls.Certificate) (cert, key []b
 		return nil, nil, err
 	}
 
-	parent, signer := template, any(private)
+	parent := template
+	signer := any(private)
 	if authority != nil {
-		parent, signer = authority.Leaf, authority.PrivateKey
+		parent = authority.Leaf
+		signer = authority.PrivateKey
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, parent, private.Public(), signer)
 	if err != nil {

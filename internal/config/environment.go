@@ -24,8 +24,9 @@ func Environment() (unknown []string) {
 			continue
 		}
 
-		if name != LockToken && !isServiceVariable(name) &&
-			!slices.ContainsFunc(All(), func(s Setting) bool { return s.Env == name }) {
+		known := name == LockToken || isServiceVariable(name) ||
+			slices.ContainsFunc(All(), func(s Setting) bool { return s.Env == name })
+		if !known {
 			hint := ""
 			near := nearest(strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(name, "RAFTPROXY_")), "_", "-"))
 			if near != "" {

@@ -64,7 +64,7 @@ func (s *Settings) EtcdClientURL() string {
 		return s.EtcdURL
 	}
 	host, port, _ := net.SplitHostPort(s.EtcdListen)
-	if ip := net.ParseIP(host); host == "" || ip != nil && ip.IsUnspecified() {
+	if isWildcard(host) {
 		host, _, _ = net.SplitHostPort(s.RaftAddr)
 	}
 	return s.etcdScheme() + "://" + net.JoinHostPort(host, port)

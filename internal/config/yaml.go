@@ -26,7 +26,8 @@ type File struct {
 // Load loads the file. It is used as a kong.ConfigurationLoader. The file is a flat mapping whose keys are the names of
 // the flags. Load ignores settings with errors, so that Errors can return all errors together.
 func (f *File) Load(r io.Reader) (kong.Resolver, error) {
-	f.name, f.lines = "config", map[string]int{}
+	f.name = "config"
+	f.lines = map[string]int{}
 	if named, ok := r.(interface{ Name() string }); ok {
 		f.name = named.Name()
 	}
@@ -117,7 +118,9 @@ func checkValue(name, text string) error {
 	}
 
 	for _, flag := range parser.Model.Flags {
-		flag.Envs, flag.Tag.Envs = nil, nil // ignore the environment
+		// Ignore the environment.
+		flag.Envs = nil
+		flag.Tag.Envs = nil
 	}
 	_, err = parser.Parse([]string{"--" + name + "=" + text})
 	return err
@@ -156,7 +159,8 @@ func checkKeys(text []byte) (all []lineError, settings map[string]setting) {
 		all = append(all, lineError{line, fmt.Sprintf(what, args...)})
 	}
 
-	seen, good := map[string]int{}, map[string]setting{}
+	seen := map[string]int{}
+	good := map[string]setting{}
 	for i := 0; i+1 < len(root.Content); i += 2 {
 		key, value := root.Content[i], root.Content[i+1]
 		switch {
@@ -284,10 +288,12 @@ func suggestion(name string) string {
 }
 
 func nearest(name string) string {
-	best, distance := "", 4
+	best := ""
+	distance := 4
 	for _, s := range All() {
 		if d := editDistance(name, s.Name); d < distance && validKey(s.Name) {
-			best, distance = s.Name, d
+			best = s.Name
+			distance = d
 		}
 	}
 	return best

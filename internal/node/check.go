@@ -37,7 +37,8 @@ func Check(s *config.Settings) error {
 		s.RaftAddr = address // a member of an existing group needs neither peers nor join
 	}
 
-	e, wrong := &SettingsError{Transient: true}, map[string]bool{}
+	e := &SettingsError{Transient: true}
+	wrong := map[string]bool{}
 	addTransient := func(setting, text string) { // for problems that depend on the state of the machine
 		p := s.Conceal(config.Problem{Setting: setting, Text: text})
 		e.Lines = append(e.Lines, s.File.Position(setting)+p.String())
@@ -59,7 +60,8 @@ func Check(s *config.Settings) error {
 			p.Remedy += fmt.Sprintf(". Member %d has its table in %q, so move this directory to the new path", owner, place)
 		}
 		e.Lines = append(e.Lines, s.File.Position(p.Setting)+p.String())
-		e.Transient, wrong[p.Setting] = false, true
+		e.Transient = false
+		wrong[p.Setting] = true
 	}
 
 	good := func(part string) bool { // reports whether there is no problem with a setting whose name contains part
@@ -113,7 +115,8 @@ func Check(s *config.Settings) error {
 	}
 
 	_, err = os.ReadDir(s.DataDir)
-	if len(s.Peers)+len(s.Join) == 0 && address == "" && good("") && !errors.Is(err, fs.ErrPermission) {
+	hasNoGroup := len(s.Peers)+len(s.Join) == 0 && address == ""
+	if hasNoGroup && good("") && !errors.Is(err, fs.ErrPermission) {
 		addTransient("peers", "is not set, and data-dir does not belong to a group yet. "+
 			"List all members, including this one, or set join to a member of an existing group")
 	}

@@ -77,7 +77,8 @@ func offeringTLS(servers []string) (offering []string, responded bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), offerTimeout)
 	defer cancel()
 
-	offers, errs := make([]bool, len(servers)), make([]error, len(servers))
+	offers := make([]bool, len(servers))
+	errs := make([]error, len(servers))
 	var asking sync.WaitGroup
 	for i, address := range servers {
 		asking.Go(func() { offers[i], errs[i] = pgprobe.OffersTLS(ctx, address) })

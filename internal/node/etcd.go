@@ -48,9 +48,13 @@ func etcdTLS(s *config.Settings) (*tls.Config, error) {
 func warnOfEtcdName(s *config.Settings) []config.Problem {
 	secure, err := etcdTLS(s)
 	u, _ := url.Parse(s.EtcdClientURL())
-	if err != nil || secure == nil || u == nil || secure.Certificates[0].Leaf.VerifyHostname(u.Hostname()) == nil {
+	if err != nil || secure == nil || u == nil {
 		return nil
 	}
+	if secure.Certificates[0].Leaf.VerifyHostname(u.Hostname()) == nil {
+		return nil
+	}
+
 	return []config.Problem{{
 		Setting: "etcd-tls-cert",
 		Text:    fmt.Sprintf("the certificate is not valid for %s, so clients of the etcd API reject it", u.Hostname()),
@@ -111,7 +115,8 @@ func (n *node) etcdStatus() *etcdStatus {
 	if err := table.KV().Writable(); err != nil {
 		s.Blocked = err.Error()
 		if e := (*cluster.Error)(nil); errors.As(err, &e) {
-			s.state, s.remedy = e.State, e.Hint
+			s.state = e.State
+			s.remedy = e.Hint
 		}
 	}
 	return s
@@ -132,7 +137,8 @@ const memoryPerEtcdConnection = 2 << 20
 
 // etcdLimits returns the resources that SQL sessions leave to clients of etcd's API.
 func etcdLimits(s *config.Settings) etcd.Limits {
-	memory, needed := int64(memoryLimit(s)), neededFiles(s)
+	memory := int64(memoryLimit(s))
+	needed := neededFiles(s)
 	connections := func() int {
 		most := min(uint64(memory/memoryPerEtcdConnection), etcdOpenFiles(fileLimit(), needed))
 		return int(max(most, minEtcdConnections))

@@ -66,7 +66,8 @@ func Run(s *config.Settings, o Options) error {
 	log := newBacklog(o.Log, s)
 	defer log.end()
 	n := newNode(s, o.Version, NewLogger(log, s))
-	n.reload, n.finishLoad = o.Reload, o.FinishLoad
+	n.reload = o.Reload
+	n.finishLoad = o.FinishLoad
 
 	err := n.start(signals)
 	for err == nil && o.Ready != nil {
@@ -141,7 +142,8 @@ func newNode(s *config.Settings, version string, log zerolog.Logger) *node {
 	n.metrics = metrics.New(version, n.state)
 	n.load = func() (*cluster.Node, error) {
 		cfg := ClusterConfig(s, version, log.With().Str("part", "cluster").Logger())
-		cfg.Observe, cfg.Canceler = n.metrics.Took, n
+		cfg.Observe = n.metrics.Took
+		cfg.Canceler = n
 		return cluster.Start(cfg)
 	}
 	return n
@@ -178,7 +180,9 @@ func (n *node) state() metrics.State {
 		s.Servers = f.Status()
 	}
 	if e := n.etcdStatus(); e != nil {
-		s.EtcdUsage, s.EtcdQuota, s.EtcdBlocked = e.Usage, e.Quota, e.Blocked != ""
+		s.EtcdUsage = e.Usage
+		s.EtcdQuota = e.Quota
+		s.EtcdBlocked = e.Blocked != ""
 	}
 	return s
 }
@@ -254,7 +258,9 @@ func (n *node) start(signals <-chan os.Signal) error {
 	}
 
 	cfg := proxyConfig(n.settings, r.table, n.parts.With().Str("part", "proxy").Logger())
-	cfg.Observer, cfg.Writers, cfg.ConfirmMember = n.metrics, r.table.Writers, n.confirmMember
+	cfg.Observer = n.metrics
+	cfg.Writers = r.table.Writers
+	cfg.ConfirmMember = n.confirmMember
 	cfg.RelayCancel = r.table.RelayCancel
 	n.accessFiles, _ = accessStamp(n.settings)
 	n.proxy, err = proxy.New(cfg)

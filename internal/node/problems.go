@@ -197,7 +197,8 @@ func etcdProblem(s *Status) string {
 func serverProblems(s *Status) (all []string) {
 	var address string   // of the primary
 	var missing []string // problems of the servers that commits may wait for
-	stalled, leaderless := slices.Contains(s.Obstacles, SynchronousStandby), !s.Ready && s.Leader == 0
+	stalled := slices.Contains(s.Obstacles, SynchronousStandby)
+	leaderless := !s.Ready && s.Leader == 0
 
 	for _, one := range s.Servers {
 		if one.Role == primary.Primary {

@@ -79,7 +79,8 @@ func (c *upstreamCheck) run(p *upstreamProbe) {
 	p.ended = time.Now()
 
 	c.mu.Lock()
-	c.running, c.last = nil, p
+	c.running = nil
+	c.last = p
 	c.mu.Unlock()
 	close(p.done)
 }

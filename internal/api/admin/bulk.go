@@ -32,14 +32,17 @@ func (c *Change) UnmarshalJSON(b []byte) error {
 	var fields map[string]*string
 	err := json.Unmarshal(b, &fields)
 	key, value := fields["key"], fields["value"]
-	if _, given := fields["value"]; err != nil || key == nil || !given || len(fields) != 2 {
+	_, hasValue := fields["value"]
+	wellFormed := err == nil && key != nil && hasValue && len(fields) == 2
+	if !wellFormed {
 		return errors.New(`expected an object such as {"key":"a","value":"1"}, or null as the value to delete the key`)
 	}
 	if !Exact(b) {
 		return errors.New("it is not UTF-8")
 	}
 
-	c.Key, c.Value = *key, value
+	c.Key = *key
+	c.Value = value
 	return nil
 }
 

@@ -19,7 +19,8 @@ type held struct {
 
 // lease serves PUT /v1/leases/KEY, which acquires a lease on a key, or renews it if there is a token.
 func (s *Server) lease(ctx context.Context, r *request) (any, error) {
-	ttl, token := r.milliseconds("ttl_ms", arguments.DefaultLease), r.token()
+	ttl := r.milliseconds("ttl_ms", arguments.DefaultLease)
+	token := r.token()
 	if err := r.check(); err != nil {
 		return nil, err
 	}

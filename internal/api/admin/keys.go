@@ -93,7 +93,8 @@ func (s *Server) delete(ctx context.Context, r *request) (any, error) {
 // of entries, and the maximum length of the values.
 func (s *Server) list(ctx context.Context, r *request) (any, error) {
 	prefix, _ := r.text("prefix")
-	limit, truncate := r.count("limit"), r.count("truncate")
+	limit := r.count("limit")
+	truncate := r.count("truncate")
 	if err := r.catchUpAll(ctx, s.o.Linearizable); err != nil {
 		return nil, err
 	}

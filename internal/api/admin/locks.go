@@ -12,7 +12,9 @@ import (
 
 // lock serves PUT /v1/locks/NAME, which acquires a lock, or renews it if there is a token.
 func (s *Server) lock(_ context.Context, r *request) (any, error) {
-	holder, ttl, token := r.holder(), r.milliseconds("ttl_ms", arguments.DefaultLease), r.token()
+	holder := r.holder()
+	ttl := r.milliseconds("ttl_ms", arguments.DefaultLease)
+	token := r.token()
 	wait := r.milliseconds("timeout_ms", 0)
 	if wait > ttl/2 {
 		r.refuse("timeout_ms must not exceed half of ttl_ms",

@@ -87,10 +87,13 @@ func (r *request) change(ctx context.Context, c change.Change) (result change.Re
 // set sets the key of a request, or deletes it if value is nil. If the headers have a condition, it must be met.
 // If ttl is 0, the key keeps its expiry.
 func (r *request) set(ctx context.Context, value []byte, ttl time.Duration) error {
-	match, none := r.Header.Get("If-Match"), r.Header.Get("If-None-Match")
-	c, met := change.Change{Value: value, TTL: ttl}, true
+	match := r.Header.Get("If-Match")
+	none := r.Header.Get("If-None-Match")
+	c := change.Change{Value: value, TTL: ttl}
+	met := true
+	unsupported := match == "*" || (none != "" && none != "*") || (none != "" && match != "")
 	switch {
-	case match == "*" || none != "" && (none != "*" || match != ""):
+	case unsupported:
 		return &Failure{
 			State:   sqlstate.InvalidParameterValue,
 			Message: "this condition is not supported",
@@ -107,7 +110,9 @@ func (r *request) set(ctx context.Context, value []byte, ttl time.Duration) erro
 		if err != nil {
 			return err
 		}
-		c.Kind, c.Expected, met = change.CompareAndSet, now, found && strings.Contains(match, entityTag(now))
+		c.Kind = change.CompareAndSet
+		c.Expected = now
+		met = found && strings.Contains(match, entityTag(now))
 	}
 
 	if met {

@@ -206,7 +206,8 @@ func (s *Server) handler(loopback bool) http.Handler {
 		w.Header().Set("Cache-Control", "no-store")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
 
-		answer, err := any(nil), checkOrigin(r, loopback)
+		var answer any
+		err := checkOrigin(r, loopback)
 		if err == nil {
 			answer, err = s.serve(&request{Request: r, query: queryOf(r), w: w})
 		}

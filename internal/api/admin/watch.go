@@ -18,7 +18,8 @@ import (
 func (s *Server) watch(limited context.Context, r *request) (any, error) {
 	text, _ := r.text("prefix")
 	prefix := []byte(text)
-	table, lost := r.table, false
+	table := r.table
+	lost := false
 	at := r.number("since", "a revision", 64, table.Revision())
 	if err := r.check(); err != nil {
 		return nil, err
@@ -47,7 +48,8 @@ func (s *Server) watch(limited context.Context, r *request) (any, error) {
 	for {
 		contact := table.Contact()
 		if contact.Stale && contact != warned && at >= table.Revision() {
-			out, warned = append(history.AppendStale(out, at), '\n'), contact
+			out = append(history.AppendStale(out, at), '\n')
+			warned = contact
 		}
 
 		// Changes are collected first and written afterwards, so that a slow client does not block the table.

@@ -99,7 +99,8 @@ type batch struct {
 
 // nextBatch selects the next changes of a client's watch.
 func (b *backlog) nextBatch(changes []cluster.Event) (selected batch) {
-	q, last := b.watch.request, uint64(0)
+	q := b.watch.request
+	last := uint64(0)
 	noPuts := slices.Contains(q.Filters, pb.WatchCreateRequest_NOPUT)
 	noDeletes := slices.Contains(q.Filters, pb.WatchCreateRequest_NODELETE)
 
@@ -114,12 +115,16 @@ func (b *backlog) nextBatch(changes []cluster.Event) (selected batch) {
 			more += weight(prev, true)
 		}
 
-		if selected.weight > 0 && selected.weight+more > batchSize && (q.Fragment || kv.ModRevision() != last) {
+		full := selected.weight > 0 && selected.weight+more > batchSize
+		maySplit := q.Fragment || kv.ModRevision() != last
+		if full && maySplit {
 			selected.next = i
 			break
 		}
 
-		selected.indexes, selected.weight, last = append(selected.indexes, i), selected.weight+more, kv.ModRevision()
+		selected.indexes = append(selected.indexes, i)
+		selected.weight += more
+		last = kv.ModRevision()
 	}
 	return selected
 }
@@ -135,7 +140,8 @@ func (b *backlog) take(changes []cluster.Event, selected batch) (r *pb.WatchResp
 		if prev := b.previous(changes, i); prev != nil {
 			e.PrevKv = keyValue(prev)
 		}
-		r.Events[n], revision = e, changes[i].KV.ModRevision()
+		r.Events[n] = e
+		revision = changes[i].KV.ModRevision()
 	}
 
 	if selected.next == 0 {
@@ -148,7 +154,8 @@ func (b *backlog) take(changes []cluster.Event, selected batch) (r *pb.WatchResp
 	for len(b.positions) > 1 && b.positions[0].before(next) {
 		b.positions = b.positions[1:]
 	}
-	b.positions[0], r.Fragment = next, next.revision == revision
+	b.positions[0] = next
+	r.Fragment = next.revision == revision
 	return r, revision
 }
 
@@ -163,7 +170,8 @@ func (b *backlog) previous(changes []cluster.Event, i int) *cluster.KeyValue {
 	}
 
 	if revision := changes[i].KV.ModRevision(); revision != b.originalsAt {
-		b.originals, b.originalsAt = make(map[string]*cluster.KeyValue), revision
+		b.originals = make(map[string]*cluster.KeyValue)
+		b.originalsAt = revision
 		for _, change := range slices.Backward(changes[startOf(changes, revision):startOf(changes, revision+1)]) {
 			if _, changedLater := b.originals[string(change.KV.Key())]; changedLater || repeated(change) {
 				b.originals[string(change.KV.Key())] = change.Prev

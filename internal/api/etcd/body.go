@@ -39,7 +39,8 @@ func (b *body) reserve(messages int) error {
 // receiveAll receives the requests of a stream until ctx ends, so that the caller can also wait for other events. After
 // the last request, failed receives an error, which is io.EOF if the client sends no more.
 func receiveAll[Q any, PQ message[Q]](ctx context.Context, client stream) (requests <-chan PQ, failed <-chan error) {
-	received, last := make(chan PQ), make(chan error, 1)
+	received := make(chan PQ)
+	last := make(chan error, 1)
 	go func() {
 		for {
 			q := PQ(new(Q))

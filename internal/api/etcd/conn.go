@@ -53,7 +53,8 @@ func (c *conn) Write(p []byte) (int, error) {
 		}
 
 		n := min(len(rest), maxUnwritten-len(c.out))
-		c.out, rest = append(c.out, rest[:n]...), rest[n:]
+		c.out = append(c.out, rest[:n]...)
+		rest = rest[n:]
 		if !c.writing {
 			c.writing = true
 			go c.write()

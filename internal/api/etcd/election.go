@@ -134,7 +134,8 @@ func byAge(a, b *cluster.KeyValue) int {
 func (c *call) awaitChange(ctx context.Context, after uint64, watches ...*watch) (*cluster.KeyValue, error) {
 	changes := newSubscriber()
 	for _, w := range watches {
-		w.start, w.subscriber = after+1, changes
+		w.start = after + 1
+		w.subscriber = changes
 		c.feed.add(w)
 		defer c.feed.remove(w)
 	}
@@ -230,7 +231,8 @@ func (c *call) observe(ctx context.Context) error {
 		for err == nil && leader != nil && leader.Version() > 0 {
 			revision = max(revision, leader.ModRevision())
 			// If the history lacks changes, the same value may have been read again.
-			if sent == nil || byAge(leader, sent) != 0 || leader.ModRevision() != sent.ModRevision() {
+			isNew := sent == nil || byAge(leader, sent) != 0 || leader.ModRevision() != sent.ModRevision()
+			if isNew {
 				if err := c.sendLeader(ctx, leader, revision); err != nil {
 					return err
 				}

@@ -27,7 +27,8 @@ func (c *call) serveGateway(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/json")
 	m := find(func(m *method) bool { return m.path == path })
 	client := &jsonStream{w: w, body: &c.body, limited: io.LimitedReader{R: &c.body}, streams: m != nil && m.streams}
-	c.client, client.decoder = client, json.NewDecoder(&client.limited)
+	c.client = client
+	client.decoder = json.NewDecoder(&client.limited)
 
 	switch {
 	case m == nil:
@@ -76,7 +77,8 @@ type jsonStream struct {
 }
 
 func (j *jsonStream) receive(request proto.Message) error {
-	j.limited.N, j.body.size = maxJSON, 0
+	j.limited.N = maxJSON
+	j.body.size = 0
 	var text json.RawMessage
 	var refusal *statusError
 	switch err := j.decoder.Decode(&text); {
@@ -136,7 +138,9 @@ func (j *jsonStream) end(err *statusError) {
 
 	fields := map[string]any{"code": err.code, "message": err.text}
 	if j.streams {
-		fields["grpc_code"], fields["http_code"], fields["http_status"] = err.code, status, http.StatusText(status)
+		fields["grpc_code"] = err.code
+		fields["http_code"] = status
+		fields["http_status"] = http.StatusText(status)
 		text, _ := json.Marshal(fields) // numbers and strings only
 		_ = j.sendLine("error", text)   // the client may have closed the connection
 		return

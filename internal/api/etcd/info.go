@@ -47,12 +47,15 @@ func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
 	serializable := query.Get("serializable") == "true"
 	switch blocked := s.kv.Writable(); {
 	case lacksSpace(blocked) && !slices.Contains(query["exclude"], pb.AlarmType_NOSPACE.String()):
-		health.Health, health.Reason = "false", "ALARM NOSPACE: "+describeBlocked(blocked)
+		health.Health = "false"
+		health.Reason = "ALARM NOSPACE: " + describeBlocked(blocked)
 	case blocked != nil && !lacksSpace(blocked) && !serializable:
-		health.Health, health.Reason = "false", describeBlocked(blocked)
+		health.Health = "false"
+		health.Reason = describeBlocked(blocked)
 	default:
 		if err := s.check(r.Context(), serializable); err != nil {
-			health.Health, health.Reason = "false", "RANGE ERROR:"+err.Error()
+			health.Health = "false"
+			health.Reason = "RANGE ERROR:" + err.Error()
 		}
 	}
 

@@ -98,8 +98,9 @@ func (c *call) rangeResponse(
 	if filtered {
 		found = slices.DeleteFunc(found, func(kv *cluster.KeyValue) bool {
 			modified, created := int64(kv.ModRevision()), int64(kv.CreateRevision())
-			return modified < q.MinModRevision || q.MaxModRevision != 0 && modified > q.MaxModRevision ||
-				created < q.MinCreateRevision || q.MaxCreateRevision != 0 && created > q.MaxCreateRevision
+			modifiedOutside := modified < q.MinModRevision || (q.MaxModRevision != 0 && modified > q.MaxModRevision)
+			createdOutside := created < q.MinCreateRevision || (q.MaxCreateRevision != 0 && created > q.MaxCreateRevision)
+			return modifiedOutside || createdOutside
 		})
 	}
 
@@ -113,7 +114,8 @@ func (c *call) rangeResponse(
 	}
 
 	if q.Limit > 0 && int64(len(found)) > q.Limit {
-		found, r.More = found[:q.Limit], true
+		found = found[:q.Limit]
+		r.More = true
 	}
 
 	r.Kvs, err = c.keyValues(ctx, found, !q.KeysOnly)

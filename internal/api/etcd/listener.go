@@ -64,7 +64,8 @@ func (all *connections) add(c *conn, limit int) (evicted []*conn) {
 			from = &all.idle
 		}
 		old := from.Remove(from.Front()).(*conn)
-		old.element, evicted = nil, append(evicted, old)
+		old.element = nil
+		evicted = append(evicted, old)
 	}
 
 	c.element = all.idle.PushBack(c)

@@ -163,11 +163,14 @@ func condition(c *pb.Compare) (translated cluster.Condition, always bool, err er
 	case pb.Compare_VALUE:
 		return cluster.Compare(cluster.Value, relation, c.Key, c.RangeEnd, c.GetValue(), 0), false, nil
 	case pb.Compare_VERSION:
-		target, number = cluster.Version, c.GetVersion()
+		target = cluster.Version
+		number = c.GetVersion()
 	case pb.Compare_CREATE:
-		target, number = cluster.CreateRevision, c.GetCreateRevision()
+		target = cluster.CreateRevision
+		number = c.GetCreateRevision()
 	case pb.Compare_MOD:
-		target, number = cluster.ModRevision, c.GetModRevision()
+		target = cluster.ModRevision
+		number = c.GetModRevision()
 	case pb.Compare_LEASE:
 		return cluster.Compare(cluster.LeaseID, relation, c.Key, c.RangeEnd, nil, uint64(c.GetLease())), false, nil
 	default:

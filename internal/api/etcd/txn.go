@@ -31,7 +31,9 @@ func (c *call) txn(ctx context.Context, q *pb.TxnRequest) (*pb.TxnResponse, erro
 	}
 
 	// Before a write, the barrier ensures that this node knows the revisions that the transaction reads.
-	if t.writes && len(t.past) > 0 || !t.writes && !serializable(q) {
+	writesAfterPastRead := t.writes && len(t.past) > 0
+	linearizableRead := !t.writes && !serializable(q)
+	if writesAfterPastRead || linearizableRead {
 		if err := c.kv.Barrier(ctx); err != nil {
 			return nil, err
 		}
@@ -89,7 +91,8 @@ type pastResult struct {
 }
 
 func (c *call) readPast(ctx context.Context, ranges []pastRange) (map[*pb.RangeRequest]pastResult, error) {
-	results, keys := make(map[*pb.RangeRequest]pastResult), 0
+	results := make(map[*pb.RangeRequest]pastResult)
+	keys := 0
 	for _, p := range ranges {
 		found, _, err := c.kv.Range(p.request.Key, p.request.RangeEnd, uint64(p.request.Revision))
 		results[p.request] = pastResult{found, err}
@@ -113,7 +116,8 @@ func (c *call) commitWithPast(
 	var unreadable error
 	for _, p := range ranges {
 		if err := results[p.request].err; err != nil {
-			*p.operation, unreadable = cluster.Put(nil, nil, 0, true, false), cmp.Or(unreadable, err)
+			*p.operation = cluster.Put(nil, nil, 0, true, false)
+			unreadable = cmp.Or(unreadable, err)
 		}
 	}
 

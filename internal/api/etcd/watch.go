@@ -185,7 +185,9 @@ func (w *watcher) cancel(one *watch, first uint64, reason string) error {
 // Patroni then reads its keys and watches from the revision of that read, without a pause. If this revision is the one
 // that cannot be sent, it fails in the same way until the next change. So such a watch first waits for a change.
 func (w *watcher) abandon(ctx context.Context, one *watch, first uint64, reason string) error {
-	if _, inJSON := w.client.(*jsonStream); inJSON && len(w.watches) == 1 && uint64(one.request.StartRevision)+1 == first {
+	_, inJSON := w.client.(*jsonStream)
+	mayRepeat := inJSON && len(w.watches) == 1 && uint64(one.request.StartRevision)+1 == first
+	if mayRepeat {
 
 		w.endScan()
 		if _, now, more, err := w.kv.Follow(first); err == nil && now < first {
@@ -238,7 +240,8 @@ func (w *watcher) sendBatch(ctx context.Context, b *backlog) error {
 	}
 
 	r, revision := b.take(changes, selected)
-	r.Header, b.watch.active = w.header(revision), true
+	r.Header = w.header(revision)
+	b.watch.active = true
 	return w.send(r)
 }
 

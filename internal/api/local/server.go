@@ -193,7 +193,8 @@ func (s *Server) accept(conn net.Conn) {
 // disconnects the client that has been idle for the longest time, which reconnects when it needs to. The caller must
 // hold mu.
 func (s *Server) makeRoom(may bool) bool {
-	count, limit := 0, maxClients
+	count := 0
+	limit := maxClients
 	if !may {
 		limit = maxReaders
 	}
@@ -314,21 +315,24 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 		return request{}, err
 	}
 
-	size, key := int64(binary.LittleEndian.Uint32(head[:]))-(headSize-4), int64(binary.LittleEndian.Uint32(head[12:]))
+	size := int64(binary.LittleEndian.Uint32(head[:])) - (headSize - 4)
+	key := int64(binary.LittleEndian.Uint32(head[12:]))
 	if size < key || key > maxKey {
 		return request{}, fmt.Errorf("invalid request of %d bytes with a key of %d bytes", size, key)
 	}
 
 	r := request{operation: binary.LittleEndian.Uint32(head[4:]), limit: s.o.Timeout}
 	if ms := int32(binary.LittleEndian.Uint32(head[8:])); ms > 0 {
-		r.limit, r.limited = time.Duration(ms)*time.Millisecond, true
+		r.limit = time.Duration(ms) * time.Millisecond
+		r.limited = true
 	}
 	if r.operation == Sync && size > 0 {
 		return r, errors.New("a sync request must not have a key or a value")
 	}
 
+	readOnly := r.operation == Sync || (r.operation == Call && size <= maxKey) // call checks the function's name
 	switch limit := s.o.MaxValueSize(); {
-	case !maySet && r.operation != Sync && (r.operation != Call || size > maxKey):
+	case !maySet && !readOnly:
 		r.refused = errMayNotSet
 	case r.operation != Call && size-key > limit:
 		r.refused = refuse(sqlstate.ProgramLimitExceeded, fmt.Sprintf("the value has %d bytes, but the limit is %d",
@@ -346,7 +350,8 @@ func (s *Server) read(in *bufio.Reader, maySet bool) (request, error) {
 
 	body := make([]byte, size)
 	_, err := io.ReadFull(in, body)
-	r.key, r.value = body[:key], body[key:]
+	r.key = body[:key]
+	r.value = body[key:]
 	return r, err
 }
 

@@ -113,7 +113,8 @@ func (collector) Describe(chan<- *prometheus.Desc) {}
 func (c collector) Collect(out chan<- prometheus.Metric) {
 	// The names of counters end with _total. labels has names and values in turn.
 	put := func(name, help string, value float64, labels ...string) {
-		kind, pairs := prometheus.GaugeValue, prometheus.Labels{}
+		kind := prometheus.GaugeValue
+		pairs := prometheus.Labels{}
 		if strings.HasSuffix(name, "_total") {
 			kind = prometheus.CounterValue
 		}

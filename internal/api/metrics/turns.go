@@ -36,7 +36,8 @@ func (t *turns) Describe(out chan<- *prometheus.Desc) { out <- turnDesc }
 
 // Collect implements prometheus.Collector.
 func (t *turns) Collect(out chan<- prometheus.Metric) {
-	buckets, count := map[float64]uint64{}, uint64(0)
+	buckets := map[float64]uint64{}
+	count := uint64(0)
 	for i, limit := 0, shortest; i < turnBuckets; i, limit = i+1, 4*limit {
 		count += t.counts[i].Load()
 		buckets[limit.Seconds()] = count

@@ -33,7 +33,9 @@ func startJob(parent int, command []string, c Console, variable string) (*job, e
 	}
 
 	cmd := exec.Command(command[0], command[1:]...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = c.In, c.Out, c.Err
+	cmd.Stdin = c.In
+	cmd.Stdout = c.Out
+	cmd.Stderr = c.Err
 	cmd.Env = append(os.Environ(), variable)
 	runtime.LockOSThread() // the kernel sends the death signal when this thread ends
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: unix.SIGKILL}
@@ -49,19 +51,19 @@ func startJob(parent int, command []string, c Console, variable string) (*job, e
 	if err != nil {
 		j.terminal = nil
 	}
-	j.lend()
+	j.giveTerminal()
 	return j, nil
 }
 
-// pass forwards a signal for 'raftproxy lock' to the command and its process group.
-func (j *job) pass(sig syscall.Signal) {
+// forward sends a signal for 'raftproxy lock' to the command and its process group.
+func (j *job) forward(sig syscall.Signal) {
 	switch {
 	case j.ended: // another process may have the same pid now
 	case sig == unix.SIGCHLD:
 	case sig == unix.SIGCONT && j.foreground() == j.pid:
 		// The command runs already. The signal may be from the start, and would undo a Ctrl-Z that reap has not seen yet.
 	case sig == unix.SIGCONT:
-		j.lend()
+		j.giveTerminal()
 	default:
 		j.terminated = j.terminated || sig == unix.SIGTERM
 		_ = unix.Kill(-j.pid, sig)
@@ -87,14 +89,14 @@ func (j *job) moveTerminal(from, to int) {
 	}
 }
 
-// lend makes the command the foreground job of the terminal.
-func (j *job) lend() {
+// giveTerminal makes the command the foreground job of the terminal.
+func (j *job) giveTerminal() {
 	j.moveTerminal(j.home, j.pid)
 	_ = unix.Kill(-j.pid, unix.SIGCONT) // if the command has already tried to read from the terminal, it was stopped
 }
 
-// takeBack returns the terminal to 'raftproxy lock'.
-func (j *job) takeBack() { j.moveTerminal(j.pid, j.home) }
+// returnTerminal returns the terminal to 'raftproxy lock'.
+func (j *job) returnTerminal() { j.moveTerminal(j.pid, j.home) }
 
 // reap collects the exit status of ended children, and reports whether any are left. Orphans become children of this
 // process, so if none are left, all processes that the command has started have ended.
@@ -111,7 +113,8 @@ func (j *job) reap() (left bool) {
 		case pid == j.pid && status.Stopped():
 			j.suspend()
 		case pid == j.pid:
-			j.status, j.ended = status, true
+			j.status = status
+			j.ended = true
 		}
 	}
 }
@@ -126,9 +129,9 @@ func (j *job) suspend() {
 		return
 	}
 
-	j.takeBack()
+	j.returnTerminal()
 	if j.orphaned() {
-		j.lend()
+		j.giveTerminal()
 		return
 	}
 	_ = unix.Kill(-j.home, unix.SIGTSTP)

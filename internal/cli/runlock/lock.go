@@ -11,10 +11,10 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sys/uptime"
 )
 
-// leaseParts is the number of parts into which the TTL of a lock is divided. The lock is renewed after the first
-// part. If this has not succeeded by the end of the fourth part, the command gets SIGTERM, and at the end of the
-// fifth part SIGKILL. At the end of the last part, the lock expires.
-const leaseParts = 6
+// renewalsPerTTL divides the TTL of a lock into renewal intervals. The lock is renewed after the first interval. If
+// this has not succeeded by the end of the fourth interval, the command gets SIGTERM, and at the end of the fifth
+// interval SIGKILL. At the end of the last interval, the lock expires.
+const renewalsPerTTL = 6
 
 // retryDelay is the pause after a request has failed.
 const retryDelay = 200 * time.Millisecond
@@ -38,20 +38,22 @@ type lockNode struct {
 	*admin.Client `json:"-"`
 }
 
-// part returns the length of a part of the TTL: see leaseParts.
-func (l *heldLock) part() time.Duration { return l.TTL / leaseParts }
+// renewalInterval returns the time between two renewals: see renewalsPerTTL.
+func (l *heldLock) renewalInterval() time.Duration { return l.TTL / renewalsPerTTL }
 
 // request acquires or renews the lock. If the node fails, the next request goes to the next node.
 func (l *heldLock) request(ctx context.Context, wait time.Duration) error {
 	node := l.Nodes[0]
-	ctx, cancel := context.WithTimeout(ctx, wait+min(l.part(), nodePatience))
+	ctx, cancel := context.WithTimeout(ctx, wait+min(l.renewalInterval(), nodePatience))
 	defer cancel()
 
 	sent := uptime.Now()
 	token, err := node.Lock(ctx, l.Name, l.Holder, l.TTL, wait, l.Token)
 	switch {
 	case err == nil:
-		l.Token, l.Renewed, l.reported = token, sent, false
+		l.Token = token
+		l.Renewed = sent
+		l.reported = false
 	case !isLocked(err):
 		l.Nodes = append(l.Nodes[1:], node)
 	}
@@ -67,8 +69,11 @@ func isLocked(err error) bool {
 // isTransient reports whether an error may be temporary, for example because a node is down or cannot reach the others.
 func isTransient(err error) bool {
 	var f *admin.Failure
-	return !errors.As(err, &f) || f.State == sqlstate.StatementCompletionUnknown ||
-		strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
+	if !errors.As(err, &f) {
+		return true
+	}
+	overloadedOrDown := strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
+	return overloadedOrDown || f.State == sqlstate.StatementCompletionUnknown
 }
 
 // retryLater reports the error, unless the previous request has also failed, and waits before the next request.
@@ -83,18 +88,20 @@ func (l *heldLock) retryLater(err error) {
 // acquire waits for the lock. It sends many short requests instead of a long one, to distinguish a node that does not
 // answer from a lock that is not free.
 func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
-	there := false // there reports whether a node has answered
+	reached := false // a node has responded, or may have received a request
 	for began, tries := time.Now(), 1; ; tries++ {
-		wait, over := min(time.Duration(tries)*time.Second, 2*l.part(), 2*nodePatience), false
+		wait := min(time.Duration(tries)*time.Second, 2*l.renewalInterval(), 2*nodePatience)
+		over := false
 		if timeout != nil {
 			left := max(0, *timeout-time.Since(began)).Truncate(time.Millisecond)
-			wait, over = min(wait, left), left == 0
+			wait = min(wait, left)
+			over = left == 0
 		}
 
 		err := l.request(ctx, wait)
-		there = there || isLocked(err) || errors.Is(err, admin.ErrUnknown)
+		reached = reached || isLocked(err) || errors.Is(err, admin.ErrUnknown)
 
-		switch all := tries >= len(l.Nodes); {
+		switch triedAll := tries >= len(l.Nodes); {
 		case err == nil || ctx.Err() != nil:
 			return err
 		case isLocked(err) && over:
@@ -103,7 +110,7 @@ func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
 			var f *admin.Failure
 			errors.As(err, &f)
 			l.console.Waiting(f.Detail)
-		case !isTransient(err), all && (over || !there):
+		case !isTransient(err), triedAll && (over || !reached):
 			return err
 		default:
 			l.retryLater(err)
@@ -111,15 +118,21 @@ func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
 	}
 }
 
+// acquireNow is like acquire, but does not wait if another client has the lock.
+func (l *heldLock) acquireNow() error {
+	var noWait time.Duration
+	return l.acquire(context.Background(), &noWait)
+}
+
 // release releases the lock, or leaves the queue. If the lock was not renewed for a long time, it
 // expires without a request.
 func (l *heldLock) release() {
-	if l.Token != 0 && uptime.Now()-l.Renewed > 4*l.part() {
+	if l.Token != 0 && uptime.Now()-l.Renewed > 4*l.renewalInterval() {
 		return
 	}
 
 	for _, node := range l.Nodes {
-		ctx, cancel := context.WithTimeout(context.Background(), min(l.part(), nodePatience))
+		ctx, cancel := context.WithTimeout(context.Background(), min(l.renewalInterval(), nodePatience))
 		err := node.Unlock(ctx, l.Name, l.Holder)
 		cancel()
 		if err == nil {

@@ -58,7 +58,9 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 	args := []string{SupervisorCommand, "--", strconv.Itoa(os.Getpid()), string(state)}
 	cmd := exec.Command(program, append(args, command...)...)
 	cmd.Args[0] = os.Args[0]
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = l.console.In, l.console.Out, l.console.Err
+	cmd.Stdin = l.console.In
+	cmd.Stdout = l.console.Out
+	cmd.Stderr = l.console.Err
 
 	// The kernel sends SIGCONT to the supervisor when this thread ends. The supervisor then checks whether its parent
 	// still exists.
@@ -102,7 +104,7 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 
 	// The supervisor was killed, so this process ends the command. It first renews the lock, because the supervisor's
 	// last renewal may be long ago.
-	_ = l.acquire(context.Background(), new(time.Duration))
+	_ = l.acquireNow()
 	err = l.hold(&job{parent: -1}, nil)
 	l.release()
 	return cmp.Or(err, error(errKilled))
@@ -140,8 +142,8 @@ func Supervise(parent int, state string, command []string, c Console) error {
 		l.Nodes[i].Client = admin.NewClient(node.Admin)
 	}
 
-	if uptime.Now()-l.Renewed > l.part() { // 'raftproxy lock' was stopped after it had acquired the lock
-		if err := l.acquire(context.Background(), new(time.Duration)); err != nil {
+	if uptime.Now()-l.Renewed > l.renewalInterval() { // 'raftproxy lock' was stopped after it had acquired the lock
+		if err := l.acquireNow(); err != nil {
 			return err
 		}
 	}
@@ -153,7 +155,7 @@ func Supervise(parent int, state string, command []string, c Console) error {
 	}
 
 	err = l.hold(j, signals)
-	j.takeBack()
+	j.returnTerminal()
 	l.release()
 
 	switch {
@@ -183,11 +185,12 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 		}
 	}()
 
-	look := time.NewTicker(l.part() / 4)
+	look := time.NewTicker(l.renewalInterval() / 4)
 	defer look.Stop()
 	var ending time.Duration // uptime.Now() when the processes got SIGTERM
 	for due, reported := true, false; ; {
-		left, now := j.reap(), uptime.Now()
+		left := j.reap()
+		now := uptime.Now()
 		age := now - renewed
 		if !left || (ending == 0 && j.endedByItself()) { // its background processes may continue
 			return why
@@ -195,24 +198,26 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 
 		if ending == 0 {
 			switch {
-			case age > 4*l.part():
+			case age > 4*l.renewalInterval():
 				why = &ExitError{ExitLost,
 					fmt.Sprintf("lock %q was lost, and the command was terminated: no node renewed the lock in time", l.Name)}
 			case os.Getppid() != j.parent:
 				why = errKilled
 			}
 			if why != nil || j.ended {
-				ending, due = now, true
+				ending = now
+				due = true
 				j.end(unix.SIGTERM)
 				j.end(unix.SIGCONT) // a stopped process only ends when it continues
 			}
 		}
 
-		if due && ending != 0 && (now-ending > l.part() || age > 5*l.part()) {
+		graceIsOver := ending != 0 && (now-ending > l.renewalInterval() || age > 5*l.renewalInterval())
+		if due && graceIsOver {
 			j.end(unix.SIGKILL)
 		}
 
-		if stuck := ending != 0 && now-ending > 2*l.part(); stuck && age > l.TTL {
+		if stuck := ending != 0 && now-ending > 2*l.renewalInterval(); stuck && age > l.TTL {
 			l.reportLeft("may keep running while another client holds lock %q: kill it")
 			return &ExitError{ExitLost, fmt.Sprintf("lock %q was lost: no node renewed the lock in time", l.Name)}
 		} else if stuck && !reported {
@@ -223,7 +228,7 @@ func (l *heldLock) hold(j *job, signals <-chan os.Signal) (why error) {
 		due = false
 		select {
 		case sig := <-signals:
-			j.pass(sig.(syscall.Signal))
+			j.forward(sig.(syscall.Signal))
 		case renewed = <-renewals:
 		case <-look.C:
 			due = true
@@ -239,7 +244,7 @@ func (l *heldLock) renew(ctx context.Context, renewals chan<- time.Duration) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(l.Renewed + l.part() - uptime.Now()):
+		case <-time.After(l.Renewed + l.renewalInterval() - uptime.Now()):
 		}
 
 		err := l.request(ctx, 0)

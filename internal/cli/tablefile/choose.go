@@ -25,13 +25,15 @@ func choose(raw Source, o Options) (*File, error) {
 		return &c.File, c.err
 	}
 
-	format, first := o.Format, raw.start(1)
+	format := o.Format
+	first := raw.start(1)
 	if found := jsonFormat(src.start(4096)); format == "" || (format == JSON && found == list) {
 		format = found
 	}
 
+	looksLikeBackup := !listed && first > "\x00" && first < "\t" // a backup begins with its version
 	switch {
-	case format == Backup || o.Format == "" && !listed && first > "\x00" && first < "\t": // the version of a backup
+	case format == Backup || (o.Format == "" && looksLikeBackup):
 		f := &File{Format: Backup, What: "a backup", Each: backup(raw)}
 		return f, f.scan(o)
 	case strings.Contains(src.start(32), "\x00"):
@@ -110,8 +112,9 @@ func table(src Source, o Options) (*File, error) {
 		}
 
 		start := src.start(4096)
+		noColumns := !best.valid || (best.count == 0 && best.header == 0)
 		isSettings := startsWithSetting.MatchString(start) || javaDate.MatchString(start) ||
-			(!best.valid || best.count == 0 && best.header == 0) && !startsWithRow.MatchString(start)
+			(noColumns && !startsWithRow.MatchString(start))
 		if named := namedFormat(o.Name); named != "" && !o.wantsColumns() && isSettings {
 			return settings(src, named, o)
 		}
@@ -226,7 +229,8 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 		c = read(src, c.separator, o)
 	}
 
-	unquoted, format := quotedField.ReplaceAllString(text, `$1""`), namedFormat(o.Name)
+	unquoted := quotedField.ReplaceAllString(text, `$1""`)
+	format := namedFormat(o.Name)
 	java := javaSyntax.MatchString(unquoted) && javaEscapes.MatchString(text)
 	plain := c.valid && !notColumns.MatchString(unquoted)
 	switch format {
@@ -269,11 +273,13 @@ func assignments(src Source, c *columns, o Options) (*File, error) {
 // agree returns an error if a rival reading sets other keys or values than f. It shows the first line that differs.
 func agree(src Source, f *File, rivals ...*File) error {
 	for _, rival := range rivals {
-		ours, theirs := f.hashes(), rival.hashes()
+		ours := f.hashes()
+		theirs := rival.hashes()
 		var first *Entry
 		compare := func(e Entry) error {
 			key := maphash.String(seed, e.Key)
-			if ours[key] != theirs[key] && (first == nil || e.Line > 0 && (first.Line == 0 || e.Line < first.Line)) {
+			isEarliest := first == nil || (e.Line > 0 && (first.Line == 0 || e.Line < first.Line))
+			if ours[key] != theirs[key] && isEarliest {
 				first = &e
 			}
 			return nil

@@ -72,7 +72,10 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 	in := bufio.NewReader(src())
 	var fields []string
 	var field []byte
-	state, line, start, last := bare, 1, 1, byte('\n')
+	state := bare
+	line := 1
+	start := 1
+	last := byte('\n')
 
 	for {
 		// The first switch normalizes line ends, and collects the facts for the detection of the format.
@@ -88,7 +91,8 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 			return fmt.Errorf("line %d: %w", line, err)
 		case state == quoted:
 		case b == '\r' && (!c.escaped || follows(in, '\n') || in.Buffered() == 0): // Text has no Mac line ends
-			c.returns, b = true, '\n'
+			c.returns = true
+			b = '\n'
 			if follows(in, '\n') {
 				continue
 			}
@@ -116,12 +120,18 @@ func (c *columns) rows(src Source, do func(fields []string, line int) error) err
 			if err := do(append(fields, string(field)), start); err != nil {
 				return err
 			}
-			fields, field, state, start = nil, field[:0], bare, line+1
+			fields = nil
+			field = field[:0]
+			state = bare
+			start = line + 1
 		case state == ignored, b == ' ' && ((c.after && last == c.sign) || (c.before && follows(in, c.sign))):
 		case b == c.sign:
-			fields, field, state = append(fields, string(field)), field[:0], bare
+			fields = append(fields, string(field))
+			field = field[:0]
+			state = bare
 		case state == closed && b == '"':
-			field, state = append(field, b), quoted
+			field = append(field, b)
+			state = quoted
 		case state == closed:
 			return fmt.Errorf(`line %d: there is text after the quote that closes a field: `+
 				`write "" for a quote in a value`, line)

@@ -90,8 +90,10 @@ func jsonFile(src Source, format string, o Options) (*File, error) {
 // parallel, to count the lines.
 func jsonEntries(src Source, format string) reading {
 	return func(do func(Entry) error) error {
-		d, again := json.NewDecoder(src()), bufio.NewReader(src())
-		line, at := 1, int64(0)
+		d := json.NewDecoder(src())
+		again := bufio.NewReader(src())
+		line := 1
+		at := int64(0)
 		lineAt := func(offset int64) int {
 			for ; at < offset; at++ {
 				if c, _ := again.ReadByte(); c == '\n' {
@@ -213,7 +215,9 @@ func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 				map[string]string{Consul: "consul kv export", Etcd: "etcdctl get -w json"}[format] + ", with base64 encoding")
 		}
 
-		key, text, c.Leased = *pair.Key, string(pair.Value), pair.Lease != "" && pair.Lease != "0"
+		key = *pair.Key
+		text = string(pair.Value)
+		c.Leased = pair.Lease != "" && pair.Lease != "0"
 		if !utf8.ValidString(key) || !utf8.ValidString(text) {
 			return fmt.Errorf("key %q has a value that is not UTF-8, and the table only stores text", key)
 		}
@@ -228,6 +232,7 @@ func decode(name any, raw json.RawMessage, format string, c *Entry) error {
 	case raw[0] == '"':
 		_ = json.Unmarshal(raw, &text) // it is valid
 	}
-	c.Key, c.Value = key, &text
+	c.Key = key
+	c.Value = &text
 	return nil
 }

@@ -34,9 +34,11 @@ func namedFormat(name string) string {
 
 // settings reads a file in the format Env or Properties. It does not expand variables.
 func settings(src Source, format string, o Options) (*File, error) {
-	what, parse := "a .env file", func(text []byte) (map[string]string, error) { return readEnv(text, o) }
+	what := "a .env file"
+	parse := func(text []byte) (map[string]string, error) { return readEnv(text, o) }
 	if format == Properties {
-		what, parse = "Java properties", readProperties
+		what = "Java properties"
+		parse = readProperties
 	}
 
 	text, err := io.ReadAll(src())
@@ -69,7 +71,8 @@ func settings(src Source, format string, o Options) (*File, error) {
 func readProperties(text []byte) (map[string]string, error) {
 	// The library neither joins surrogate pairs nor continues a line that ends with CRLF.
 	text = surrogates.ReplaceAllFunc(lineEnds.ReplaceAll(text, []byte("\n")), func(escapes []byte) []byte {
-		quoted, decoded := fmt.Appendf(nil, `"%s"`, escapes), ""
+		quoted := fmt.Appendf(nil, `"%s"`, escapes)
+		decoded := ""
 		if !admin.Exact(quoted) || json.Unmarshal(quoted, &decoded) != nil {
 			return []byte{0xff} // not UTF-8
 		}
@@ -101,7 +104,8 @@ var (
 
 // readEnv returns the values in a .env file.
 func readEnv(file []byte, o Options) (map[string]string, error) {
-	text, values := string(file), map[string]string{}
+	text := string(file)
+	values := map[string]string{}
 	if !strings.Contains(text, "\n") {
 		text = strings.ReplaceAll(text, "\r", "\n")
 	}

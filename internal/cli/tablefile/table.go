@@ -40,7 +40,8 @@ var errEnough = errors.New("no more is needed")
 
 // find looks for a header in the first rows. It ignores errors, because they occur again when the entries are read.
 func (c *columns) find(src Source, o Options) {
-	c.value, c.width = 1, 2
+	c.value = 1
+	c.width = 2
 	probe := columns{separator: c.separator, skipComments: c.skipComments}
 	_ = probe.rows(src, func(fields []string, line int) error {
 		if line == 1 && slices.Equal(fields, []string{"sep=", ""}) && o.Header != "no" { // Excel's row with the separator
@@ -59,10 +60,14 @@ func (c *columns) find(src Source, o Options) {
 		}
 
 		found := len(keys) == 1 && len(at["value"]) == 1
-		if o.Header != "no" && (found || o.Header == "yes" && texts(fields) > 1) {
-			c.skipped, c.header = line, line
+		forced := o.Header == "yes" && texts(fields) > 1
+		if o.Header != "no" && (found || forced) {
+			c.skipped = line
+			c.header = line
 			if found {
-				c.key, c.value, c.width = keys[0], at["value"][0], len(fields)
+				c.key = keys[0]
+				c.value = at["value"][0]
+				c.width = len(fields)
 			}
 		}
 		if c.header > 0 || texts(fields) > 1 {
@@ -72,7 +77,8 @@ func (c *columns) find(src Source, o Options) {
 	})
 
 	if o.KeyColumn > 0 {
-		c.key, c.value = o.KeyColumn-1, 2-o.KeyColumn
+		c.key = o.KeyColumn - 1
+		c.value = 2 - o.KeyColumn
 	}
 }
 
@@ -97,8 +103,9 @@ func (c *columns) entries(src Source) reading {
 	return func(do func(Entry) error) error {
 		return c.rows(src, func(fields []string, line int) error {
 			n := len(fields)
+			blank := texts(fields) == 0 && !c.escaped && (line > 1 || !emptyEntry)
 			switch {
-			case line <= c.skipped || texts(fields) == 0 && !c.escaped && (line > 1 || !emptyEntry):
+			case line <= c.skipped || blank:
 				return nil
 			case n == 1:
 				return fmt.Errorf("line %d: %.40q is not a key-value pair: correct or remove the line", line, fields[0])
@@ -111,12 +118,14 @@ func (c *columns) entries(src Source) reading {
 			}
 
 			e := Entry{Line: line}
-			e.Key, e.Value = fields[c.key], &fields[c.value]
+			e.Key = fields[c.key]
+			e.Value = &fields[c.value]
 			if c.escaped {
 				if row := e.Key + "\t" + *e.Value; !escapes.MatchString(row) || (!c.named && strings.Contains(row, "\r")) {
 					return e.located(errors.New(`it has an invalid \ or a carriage return: write them as \\ and \r`))
 				}
-				e.Key, *e.Value = unescape.Replace(e.Key), unescape.Replace(*e.Value)
+				e.Key = unescape.Replace(e.Key)
+				*e.Value = unescape.Replace(*e.Value)
 			}
 			return do(e)
 		})
@@ -146,9 +155,12 @@ func read(src Source, sep separator, o Options) *columns {
 	c.flags = "--format csv --separator " + strings.Replace("'"+cmp.Or(o.Separator, string(c.sign))+"'", "'\t'", "tab", 1)
 
 	if c.escaped {
-		c.Format, c.What, c.flags = Text, "lines with a tab, and escapes as in PostgreSQL's COPY", "--format text"
+		c.Format = Text
+		c.What = "lines with a tab, and escapes as in PostgreSQL's COPY"
+		c.flags = "--format text"
 		if c.header > 0 {
-			c.What, c.flags = c.What+"; the header is skipped", "--format text --header yes"
+			c.What += "; the header is skipped"
+			c.flags = "--format text --header yes"
 		}
 	}
 
@@ -189,7 +201,8 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 			c.comment))
 	}
 
-	one, second := c.first, 0 // the first entry, and the line of the second
+	one := c.first
+	second := 0 // line of the second entry
 	if one.Value == nil {
 		return all
 	}
@@ -205,7 +218,8 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 	_ = c.Each(func(e Entry) error {
 		if e.Line > one.Line {
 			heading = heading && !styleOf(e.Key).capital
-			names, second = names && e.Key != one.Key && *e.Value != *one.Value, cmp.Or(second, e.Line)
+			names = names && e.Key != one.Key && *e.Value != *one.Value
+			second = cmp.Or(second, e.Line)
 		}
 		if *e.Value != "" {
 			styles[styleOf(e.Key)] = true
@@ -218,7 +232,8 @@ func (c *columns) ambiguities(src Source, o Options) (all []error) {
 	}
 
 	note := func(e Entry, apart bool) bool { // reports whether an entry looks like a title or a total
-		return *e.Value == "" && !o.AllRows && (apart || !own && len(styles) > 0 && !styles[styleOf(e.Key)])
+		unusual := !own && len(styles) > 0 && !styles[styleOf(e.Key)]
+		return *e.Value == "" && !o.AllRows && (apart || unusual)
 	}
 	if o.Header == "no" || !note(one, second > one.Line+1) {
 		one = c.last
@@ -245,7 +260,8 @@ func (c *columns) explain(src Source, o Options) (err error) {
 		}
 		err = fmt.Errorf("%w. If lines like %.40q are entries, use %s", c.err, other[0], flags)
 	case c.comment > 0 && o.Comments != "yes" && o.Comments != "no":
-		o.Comments, err = "yes", fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", c.err)
+		o.Comments = "yes"
+		err = fmt.Errorf("%w. If lines that begin with # are comments, use --comments yes", c.err)
 	default:
 		return c.err
 	}

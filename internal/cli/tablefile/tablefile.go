@@ -80,7 +80,8 @@ type File struct {
 // offer adds another reading of the file to its description, if that reading is possible.
 func (f *File) offer(possible bool, reading string) {
 	if possible {
-		f.What, f.Usual = f.What+"; "+reading, false
+		f.What += "; " + reading
+		f.Usual = false
 	}
 }
 
@@ -141,7 +142,8 @@ func (f *File) scan(o Options) error {
 		value := uint64(0)
 		text := ""
 		if e.Value != nil {
-			text, value = *e.Value, maphash.String(seed, *e.Value)
+			text = *e.Value
+			value = maphash.String(seed, *e.Value)
 			if f.Largest.Value == nil || len(text) > len(*f.Largest.Value) {
 				f.Largest = e
 			}
@@ -155,11 +157,14 @@ func (f *File) scan(o Options) error {
 		case strings.Contains(e.Key+text, "\x00"):
 			return e.located(errors.New("it has a zero byte, which PostgreSQL does not allow in text"))
 		case utf8.RuneCountInString(e.Key) > cluster.DefaultMaxKeyLength:
-			long, count = cmp.Or(long, e), count+1
+			long = cmp.Or(long, e)
+			count++
 		}
 
 		f.unsorted = f.unsorted || (f.last.Value != nil && e.Key <= f.last.Key)
-		f.first, f.last, f.count = cmp.Or(f.first, e), e, f.count+1
+		f.first = cmp.Or(f.first, e)
+		f.last = e
+		f.count++
 		if !e.Leased && (f.example.Value == nil || e.Key == f.example.Key) {
 			f.example = e
 		}
