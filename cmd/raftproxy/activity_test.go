@@ -56,7 +56,7 @@ func TestLocksSummarizesCounters(t *testing.T) {
 
 	list, err := new(locksCmd).fetch(t.Context(), client, true)
 	if err != nil || len(list.Leases) != leases {
-		t.Fatalf("%d leases, %v", len(list.Leases), err)
+		t.Fatalf("fetch: got %d leases, %v; want %d, nil", len(list.Leases), err, leases)
 	}
 
 	var got strings.Builder

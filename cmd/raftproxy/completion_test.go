@@ -48,7 +48,7 @@ func TestCompletion(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), "bash", "-ec", script)
 	cmd.Env = append(os.Environ(), e2e.PathVariable())
 	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "init issue\n" {
-		t.Errorf("%s, %v", out, err)
+		t.Errorf("completion of \"certs i\" in bash: got %q, %v; want init and issue", out, err)
 	}
 
 	for shell := range completions {
@@ -56,12 +56,12 @@ func TestCompletion(t *testing.T) {
 			check := exec.CommandContext(t.Context(), need.Program(t, shell), "-n")
 			check.Stdin = strings.NewReader(completions[shell])
 			if out, err := check.CombinedOutput(); err != nil || len(out) > 0 {
-				t.Errorf("%s: %v: %s", shell, err, out)
+				t.Errorf("syntax check of the script: got %q, %v; want no output", out, err)
 			}
 		})
 	}
 
 	if got := e2e.Run(t, nil, "completion", "csh"); got.Code != exitUsage {
-		t.Errorf("for an unknown shell: %+v", got)
+		t.Errorf("an unknown shell: got %+v, want exit code %d", got, exitUsage)
 	}
 }

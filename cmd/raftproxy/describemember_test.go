@@ -16,7 +16,7 @@ func TestDescribeCatchingUp(t *testing.T) {
 		},
 	} {
 		if got := describeMember(cluster.MemberStatus{Reachable: true, CatchingUp: c}, node.Status{}); got != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("the description is %q, want %q", got, want)
 		}
 	}
 }

@@ -18,13 +18,13 @@ func TestManual(t *testing.T) {
 
 	for _, s := range config.All() {
 		if want := "--" + s.Name + ` ", " ` + s.Env; !strings.Contains(strings.ReplaceAll(page.Out, `\-`, "-"), want) {
-			t.Errorf("it lacks %s", want)
+			t.Errorf("the manual page lacks %s", want)
 		}
 	}
 
 	for _, command := range candidates(commandLine(t), []string{""}) {
 		if !strings.Contains(page.Out, ".SS raftproxy "+strings.ReplaceAll(command, "-", `\-`)) {
-			t.Errorf("it lacks the command %s", command)
+			t.Errorf("the manual page lacks the command %s", command)
 		}
 	}
 

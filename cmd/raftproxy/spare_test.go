@@ -17,7 +17,7 @@ import (
 func TestSpareWithoutNode(t *testing.T) {
 	r := e2e.Run(t, nil, "status", "--spare", "--wait", "100h", "--admin", pgtest.FreeAddress(t))
 	if r.Code == 0 || !strings.Contains(r.ErrOut, "cannot connect to raftproxy") {
-		t.Errorf("%+v", r)
+		t.Errorf("status --spare without a node: got %+v, want a failure to connect", r)
 	}
 }
 

@@ -21,12 +21,13 @@ func TestEnvironment(t *testing.T) {
 	}
 
 	unknown := Environment()
-	if len(unknown) != 2 || !slices.ContainsFunc(unknown, func(line string) bool {
+	namesUnknown := slices.ContainsFunc(unknown, func(line string) bool {
 		return strings.HasPrefix(line, "RAFTPROXY_ADMIN_PORT is not a setting")
-	}) ||
-		!slices.ContainsFunc(unknown, func(line string) bool {
-			return strings.HasSuffix(line, "did you mean RAFTPROXY_NODE_ID?")
-		}) {
-		t.Errorf("unknown are %q", unknown)
+	})
+	suggests := slices.ContainsFunc(unknown, func(line string) bool {
+		return strings.HasSuffix(line, "did you mean RAFTPROXY_NODE_ID?")
+	})
+	if len(unknown) != 2 || !namesUnknown || !suggests {
+		t.Errorf("the warnings are %q, want one for RAFTPROXY_ADMIN_PORT, and one that suggests RAFTPROXY_NODE_ID", unknown)
 	}
 }

@@ -48,7 +48,8 @@ func TestEtcdLimits(t *testing.T) {
 	for memory, want := range map[config.Size]int{32 << 20: minEtcdConnections, 256 << 20: 128} {
 		limits := etcdLimits(&config.Settings{MemoryLimit: memory})
 		if limits.Connections() != want || limits.Memory != max(int64(memory)/8, minEtcdMemory) {
-			t.Errorf("with %v: %d connections and %d bytes", memory, limits.Connections(), limits.Memory)
+			t.Errorf("with %v: got %d connections and %d bytes, want %d and an eighth of the memory, or the minimum",
+				memory, limits.Connections(), limits.Memory, want)
 		}
 	}
 }

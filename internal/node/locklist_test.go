@@ -31,12 +31,12 @@ func TestLockListIsStreamed(t *testing.T) {
 			t.Errorf("%d leases: got %v and %.300s, want %.300s", count, err, &got, want)
 		}
 		if kept := got.Len() - early; kept > 100_000 {
-			t.Errorf("%d bytes were kept in memory", kept)
+			t.Errorf("%d bytes were kept in memory, want at most 100,000", kept)
 		}
 	}
 
 	err := writeLockList(io.Discard, empty, func(yield func(cluster.LeaseStatus, error) bool) { yield(lease, io.EOF) })
 	if !errors.Is(err, io.EOF) {
-		t.Errorf("a failed read returns %v", err)
+		t.Errorf("a failed read returns %v, want io.EOF", err)
 	}
 }

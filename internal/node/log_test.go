@@ -27,7 +27,7 @@ func TestBacklog(t *testing.T) {
 
 	lost := b.lost.Load()
 	if lost < backlogLines {
-		t.Errorf("%d lines were lost", lost)
+		t.Errorf("%d lines were lost, want at least %d", lost, backlogLines)
 	}
 
 	read := make(chan string)
@@ -51,6 +51,7 @@ func TestBacklog(t *testing.T) {
 
 	got := int64(strings.Count(all, "x\n"))
 	if got != 3*backlogLines-lost || !strings.Contains(all, "log lines were dropped") {
-		t.Errorf("%d lines came, %d were lost: %.300s", got, lost, all[len(all)-300:])
+		t.Errorf("%d lines arrived and %d were lost, want %d in all and a warning at the end: %.300s",
+			got, lost, 3*backlogLines, all[len(all)-300:])
 	}
 }

@@ -21,6 +21,6 @@ func TestNotify(t *testing.T) {
 	notify("READY=1")
 	b := make([]byte, 100)
 	if n, _, err := manager.ReadFrom(b); err != nil || string(b[:n]) != "READY=1" {
-		t.Errorf("%q %v", b[:n], err)
+		t.Errorf("the manager receives %q, %v; want READY=1", b[:n], err)
 	}
 }

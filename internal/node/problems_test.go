@@ -62,11 +62,16 @@ func TestProblems(t *testing.T) {
 		{"failover", func(s *Status) { s.Etcd = &etcdStatus{Quota: 100, Blocked: "the disk is full"} },
 			[]string{"The disk is full. Failover is blocked: Patroni cannot write through this node."}},
 		{"memory and a snapshot", func(s *Status) {
-			s.MemoryFault, s.SnapshotFault = "member 2 is out of memory", "it is damaged"
+			s.MemoryFault = "member 2 is out of memory"
+			s.SnapshotFault = "it is damaged"
 		}, []string{"Member 2 is out of memory. New keys are refused", "it is damaged"}},
 		{"a majority is away, with Patroni", func(s *Status) {
-			s.Members[0].Votes, s.Members[1].Votes, s.Members[1].Reachable = true, true, false
-			s.Ready, s.Leader, s.ReadyReason = false, 0, "no leader is known. Unreachable members: 2 (b:7001). Start them."
+			s.Members[0].Votes = true
+			s.Members[1].Votes = true
+			s.Members[1].Reachable = false
+			s.Ready = false
+			s.Leader = 0
+			s.ReadyReason = "no leader is known. Unreachable members: 2 (b:7001). Start them."
 			s.NotReady = cluster.NotReady{NoLeader: true, AwaitsVoters: true}
 			s.Etcd = &etcdStatus{Quota: 100, Blocked: "raftable has no leader"}
 			s.Servers = []primary.Status{{
@@ -79,19 +84,23 @@ func TestProblems(t *testing.T) {
 				"it still serves reads, but after a restart it would need a majority to do so. Failover is blocked",
 		}},
 		{"the disk is full", func(s *Status) {
-			s.Ready, s.ReadyReason, s.DiskFree = false, "the disk that holds the raftable log is full", 90<<20
+			s.Ready = false
+			s.ReadyReason = "the disk that holds the raftable log is full"
+			s.DiskFree = 90 << 20
 			s.NotReady.DiskFull = true
 		}, []string{"is full. It has only 90 MiB free"}},
 		{"the quota blocks a failover", func(s *Status) {
 			s.Etcd = &etcdStatus{Usage: 100, Quota: 100, Blocked: "used up", state: cluster.CodeQuota, remedy: "Delete keys."}
 		}, []string{"through this node. Delete keys."}},
 		{"memory blocks a failover", func(s *Status) {
-			s.MemoryFault, s.Etcd = "out of memory", &etcdStatus{Quota: 100, Blocked: "full", state: cluster.CodeNoMemory}
+			s.MemoryFault = "out of memory"
+			s.Etcd = &etcdStatus{Quota: 100, Blocked: "full", state: cluster.CodeNoMemory}
 		}, []string{"to that member. Failover is blocked"}},
 		{"max-clients", func(s *Status) { s.Obstacles = []Obstacle{MaxClients} }, []string{"raise max-clients"}},
 		{"open files", func(s *Status) { s.Obstacles = []Obstacle{OpenFiles} }, []string{"open file limit"}},
 		{"read-only", func(s *Status) {
-			s.Obstacles, s.Servers = []Obstacle{ReadOnly}, []primary.Status{{Address: "a:5432", Role: primary.Primary}}
+			s.Obstacles = []Obstacle{ReadOnly}
+			s.Servers = []primary.Status{{Address: "a:5432", Role: primary.Primary}}
 		}, []string{"The primary a:5432 is read-only"}},
 		{"an unknown synchronous standby", func(s *Status) { s.Obstacles = []Obstacle{SynchronousStandby} },
 			[]string{"synchronous_standby_names"}},
@@ -110,7 +119,7 @@ func TestProblems(t *testing.T) {
 		c.wrong(s)
 		got := Problems(s, nil)
 		if len(got) != len(c.said) {
-			t.Errorf("%s: %q", c.what, got)
+			t.Errorf("%s: the problems are %q, want %q in them", c.what, got, c.said)
 			continue
 		}
 		for i, want := range c.said {
@@ -128,7 +137,7 @@ func TestNoPrimaryProblem(t *testing.T) {
 	const want = "There is no primary. New clients of this node wait, and get the error 57P03 after startup-timeout. " +
 		"a:5432 is a standby. Start the primary."
 	if got != want {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("the problem is %q, want %q", got, want)
 	}
 }
 
@@ -152,11 +161,12 @@ func TestUpstreamProblems(t *testing.T) {
 			"the database system is starting up. If this continues, check its log, and the settings upstream and upstream-tls." +
 				clients},
 	} {
-		c.s.Quota, c.s.DiskFree = 100, 1<<40
+		c.s.Quota = 100
+		c.s.DiskFree = 1 << 40
 		got := Problems(&Status{Upstream: "db:5432", Status: c.s}, c.down)
 		want := "PostgreSQL at db:5432 is not accepting connections from this node: " + c.want
 		if len(got) == 0 || got[len(got)-1] != want {
-			t.Errorf("%q, want %q", got, want)
+			t.Errorf("the problems are %q, want %q as the last one", got, want)
 		}
 	}
 }

@@ -36,13 +36,13 @@ func TestSlowLoading(t *testing.T) {
 		r, err := client.Readiness(t.Context())
 		if err != nil || r.Ready || r.Checks[1].Name != "table" || r.Checks[1].Reason != errStarting.Error() ||
 			!r.Checks[2].OK {
-			t.Errorf("readiness: %+v, %v", r, err)
+			t.Errorf("readiness: got %+v, %v; want not ready, because the table is not loaded", r, err)
 		}
 
 		err = client.Status(t.Context(), new(Status))
 		var f *admin.Failure
 		if !errors.As(err, &f) || f.State != "55000" || f.Message != errStarting.Error() {
-			t.Errorf("status: %v", err)
+			t.Errorf("Status returns %v, want SQLSTATE 55000 with %q", err, errStarting)
 		}
 
 		want := errStopped
@@ -97,12 +97,12 @@ func TestListenIPv4AndIPv6(t *testing.T) {
 	} {
 		n := newNode(&config.Settings{Listen: listen, Admin: config.Off}, "test", zerolog.Nop())
 		if err := n.bind(); err != nil {
-			t.Errorf("%v: %v", listen, err)
+			t.Errorf("cannot listen on %v: %v", listen, err)
 		}
 		for _, host := range []string{"127.0.0.1", "::1"} {
 			conn, err := net.Dial("tcp", net.JoinHostPort(host, port))
 			if err != nil {
-				t.Errorf("%v: %v", listen, err)
+				t.Errorf("cannot connect to a node that listens on %v: %v", listen, err)
 				continue
 			}
 			_ = conn.Close()

@@ -26,14 +26,14 @@ func TestUpstreamCheckShares(t *testing.T) {
 		for _, ask := range []func() error{c.now, c.known, c.now, c.known} {
 			wg.Go(func() {
 				if err := ask(); !errors.Is(err, down) {
-					t.Error(err)
+					t.Errorf("a concurrent request returns %v, want %v", err, down)
 				}
 			})
 		}
 		wg.Wait()
 
 		if err := c.known(); !errors.Is(err, down) || probes.Load() != 1 {
-			t.Errorf("%v after %d probes", err, probes.Load())
+			t.Errorf("a fresh result: got %v after %d probes, want %v after 1", err, probes.Load(), down)
 		}
 
 		down = nil
@@ -44,7 +44,7 @@ func TestUpstreamCheckShares(t *testing.T) {
 		down = errors.New("connection refused")
 		time.Sleep(probeFresh)
 		if err := c.known(); !errors.Is(err, down) || probes.Load() != 3 {
-			t.Errorf("%v after %d probes", err, probes.Load())
+			t.Errorf("an old result: got %v after %d probes, want %v after 3", err, probes.Load(), down)
 		}
 	})
 }
@@ -71,10 +71,10 @@ func TestUpstreamCheckTimeout(t *testing.T) {
 		for i := range 10 {
 			began := time.Now()
 			if err := c.known(); err == nil {
-				t.Errorf("status %d: PostgreSQL is up", i)
+				t.Errorf("status %d reports that PostgreSQL is up, want an error", i)
 			}
-			if took := time.Since(began); i > 0 && took > probeInstant || took > probeLimit {
-				t.Errorf("status %d took %v", i, took)
+			if took := time.Since(began); (i > 0 && took > probeInstant) || took > probeLimit {
+				t.Errorf("status %d took %v, want at most %v for the first, and %v later", i, took, probeLimit, probeInstant)
 			}
 			time.Sleep(2 * time.Second)
 		}
@@ -82,7 +82,7 @@ func TestUpstreamCheckTimeout(t *testing.T) {
 		answers.Store(true)
 		time.Sleep(2 * probeLimit)
 		if err := c.known(); err != nil {
-			t.Errorf("PostgreSQL answers again: %v", err)
+			t.Errorf("after PostgreSQL responds again, the status is %v, want nil", err)
 		}
 	})
 }

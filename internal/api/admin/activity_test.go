@@ -69,6 +69,6 @@ func TestLocksOfAnEarlierVersion(t *testing.T) {
 	c := NewClient(node.Listener.Addr().String())
 	defer c.Close()
 	if err := c.Locks(t.Context(), true, new(any)); err == nil || !strings.Contains(err.Error(), "earlier version") {
-		t.Errorf("got %v", err)
+		t.Errorf("Locks returns %v, want an error that names an earlier version", err)
 	}
 }

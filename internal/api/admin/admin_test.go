@@ -281,7 +281,7 @@ func raw(t *testing.T, address, request string) (status int, header http.Header,
 	lines := strings.Split(head, "\r\n")
 	var minor int
 	if _, err := fmt.Sscanf(lines[0], "HTTP/1.%d %d", &minor, &status); err != nil {
-		t.Fatalf("answer %q", b)
+		t.Fatalf("the response is %q, want a status line of HTTP/1", b)
 	}
 
 	header = http.Header{}
@@ -321,19 +321,19 @@ func TestAnyKey(t *testing.T) {
 			continue
 		}
 		if table.m[key] != value {
-			t.Errorf("set %q: the table has %q", key, table.m)
+			t.Errorf("set %q: the table has %q, want the value %q", key, table.m, value)
 		}
 
 		got, found, err := c.Get(t.Context(), key, "")
 		if err != nil || !found || string(got) != value {
-			t.Errorf("get %q: %q %v %v", key, got, found, err)
+			t.Errorf("get %q: got %q, %v, %v; want %q, true, nil", key, got, found, err, value)
 		}
 
 		if err := c.Delete(t.Context(), key); err != nil || len(table.m) != 0 {
-			t.Errorf("delete %q: %v, left %q", key, err, table.m)
+			t.Errorf("delete %q: got %v, and the table has %q; want an empty table", key, err, table.m)
 		}
 		if got, found, err := c.Get(t.Context(), key, ""); err != nil || found {
-			t.Errorf("get of deleted %q: %q %v %v", key, got, found, err)
+			t.Errorf("get of deleted %q: got %q, %v, %v; want no value", key, got, found, err)
 		}
 	}
 }
@@ -355,7 +355,7 @@ func TestValues(t *testing.T) {
 		var f *Failure
 		if tc.state != "" {
 			if !errors.As(err, &f) || f.State != tc.state || len(table.m) != 0 {
-				t.Errorf("set %.10q: %v, table %q", tc.value, err, table.m)
+				t.Errorf("set %.10q: got %v and the table %q, want SQLSTATE %s and no change", tc.value, err, table.m, tc.state)
 			}
 			continue
 		}
@@ -380,7 +380,7 @@ func TestList(t *testing.T) {
 	want := "{\"keys\":[\n{\"key\":\"\",\"value\":\"0\"}\n,{\"key\":\"a\",\"value\":\"1\"}\n" +
 		",{\"key\":\"b\",\"value\":\"2\"}\n]}\n"
 	if status != 200 || header.Get("Content-Type") != "application/json" || body != want {
-		t.Fatalf("%d %v %s", status, header, body)
+		t.Fatalf("the list: got %d, %v, %q; want 200 and the JSON %q", status, header, body, want)
 	}
 
 	c := NewClient(address)
@@ -388,14 +388,14 @@ func TestList(t *testing.T) {
 	enough := errors.New("enough")
 	n := 0
 	if err := c.List(t.Context(), "", "", func(Entry) error { n++; return enough }); !errors.Is(err, enough) || n != 1 {
-		t.Fatalf("after %d entries: %v", n, err)
+		t.Fatalf("List returns %v after %d entries, want the error of yield after the first", err, n)
 	}
 
 	table.mu.Lock()
 	table.m = map[string]string{}
 	table.mu.Unlock()
 	if err := c.List(t.Context(), "", "", func(Entry) error { return enough }); err != nil {
-		t.Fatalf("empty: %v", err)
+		t.Fatalf("List of an empty table returns %v, want nil", err)
 	}
 }
 
@@ -443,8 +443,8 @@ func TestConsistency(t *testing.T) {
 			address := serve(t, Options{Open: open(table), Linearizable: tc.linearizable})
 			status, _, body := raw(t, address, "GET "+path+tc.query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 			if status != tc.status || table.barriers != tc.barriers {
-				t.Errorf("default linearizable=%v, %s: %d with %d barriers: %s",
-					tc.linearizable, path+tc.query, status, table.barriers, body)
+				t.Errorf("default linearizable=%v, %s: got %d with %d barriers, want %d with %d: %s",
+					tc.linearizable, path+tc.query, status, table.barriers, tc.status, tc.barriers, body)
 			}
 		}
 	}
@@ -499,7 +499,7 @@ func TestTimeLimit(t *testing.T) {
 		began := time.Now()
 		err := c.Set(t.Context(), "k", nil)
 		if err == nil || !strings.Contains(err.Error(), context.DeadlineExceeded.Error()) {
-			t.Fatalf("set: %v", err)
+			t.Fatalf("a blocked set returns %v, want an exceeded deadline", err)
 		}
 		wantElapsed(t, began, 5*time.Minute)
 	})
@@ -541,7 +541,8 @@ func TestRequests(t *testing.T) {
 	} {
 		status, header, body := raw(t, address, tc.request)
 		if status != tc.status || header.Get("Allow") != tc.allow || !strings.Contains(body, tc.body) {
-			t.Errorf("%.60q: %d %v %s", tc.request, status, header, body)
+			t.Errorf("%.60q: got %d, Allow %q and %q; want %d, Allow %q and %q in the body",
+				tc.request, status, header.Get("Allow"), body, tc.status, tc.allow, tc.body)
 		}
 		if status != 431 && status != 400 && header.Get("Cache-Control") != "no-store" {
 			t.Errorf("%.60q may be cached: %v", tc.request, header)
@@ -575,10 +576,10 @@ func TestReadiness(t *testing.T) {
 			defer c.Close()
 			got, err := c.Readiness(t.Context())
 			if err != nil || status != tc.status {
-				t.Fatalf("%d, %v", status, err)
+				t.Fatalf("readiness: got status %d, %v; want %d, nil", status, err, tc.status)
 			}
 			if diff := cmp.Diff(tc.want, got); diff != "" {
-				t.Fatal(diff)
+				t.Fatalf("readiness (-want +got):\n%s", diff)
 			}
 		})
 	}
@@ -590,7 +591,7 @@ func TestReadinessOfASlowCheck(t *testing.T) {
 		began := time.Now()
 		r, err := c.Readiness(t.Context())
 		if err != nil || r.Ready || r.Checks[0].Reason != context.DeadlineExceeded.Error() {
-			t.Fatalf("%+v, %v", r, err)
+			t.Fatalf("readiness: got %+v, %v; want not ready because of the deadline", r, err)
 		}
 		wantElapsed(t, began, 2*time.Second)
 	})
@@ -604,7 +605,7 @@ func TestStatusThereAndBack(t *testing.T) {
 	var some struct{ Ready bool }
 	err := errors.Join(c.Status(t.Context(), &all), c.Status(t.Context(), &some))
 	if err != nil || !all.Ready || !all.Other || !some.Ready {
-		t.Errorf("%+v and %+v, %v", all, some, err)
+		t.Errorf("the status and a part of it: got %+v and %+v, %v; want all fields true", all, some, err)
 	}
 }
 
@@ -614,17 +615,17 @@ func testClientOfSomethingElse(t *testing.T, l net.Listener, c *Client) {
 	srv := &http.Server{Handler: http.NotFoundHandler()}
 	go func() { _ = srv.Serve(l) }()
 	if _, _, err := c.Get(t.Context(), "k", ""); err == nil || !strings.Contains(err.Error(), "404") {
-		t.Errorf("get: %v", err)
+		t.Errorf("get from another server returns %v, want an error with 404", err)
 	}
 	if _, err := c.Readiness(t.Context()); err == nil {
-		t.Error("readiness of something else")
+		t.Error("the readiness of another server was accepted, want an error")
 	}
 
 	_ = srv.Close()
 	c.Close()
 	err := c.Set(t.Context(), "k", nil)
 	if err == nil || strings.Contains(err.Error(), "http://") || !strings.Contains(err.Error(), "connection refused") {
-		t.Errorf("set without a server: %v", err)
+		t.Errorf("set without a server returns %v, want \"connection refused\" without the URL", err)
 	}
 }
 
@@ -641,7 +642,7 @@ func TestShutdownBeforeServe(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := l.Accept(); err == nil {
-		t.Fatal("the listener is open")
+		t.Fatal("the listener is still open after Serve, want it closed")
 	}
 }
 
@@ -661,8 +662,8 @@ func TestBeforeTheTable(t *testing.T) {
 		"DELETE /v1/keys/k": 503,
 	} {
 		status, _, body := raw(t, address, request+host)
-		if status != want || want == 503 && !strings.Contains(body, `"not yet"`) {
-			t.Errorf("%s: %d %s", request, status, body)
+		if status != want || (want == 503 && !strings.Contains(body, `"not yet"`)) {
+			t.Errorf("%s: got %d %s, want %d, and the reason if that is 503", request, status, body, want)
 		}
 	}
 }
@@ -699,9 +700,11 @@ func TestNoAnswer(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				err := do(ctx)
 				cancel()
-				if err == nil || what != "get" && !strings.Contains(err.Error(), test.words) ||
-					strings.Contains(err.Error(), "outcome is unknown") != (test.unknown && what != "get") {
-					t.Errorf("%s: %v; want %q", what, err, test.words)
+
+				writes := what != "get"
+				if err == nil || (writes && !strings.Contains(err.Error(), test.words)) ||
+					strings.Contains(err.Error(), "outcome is unknown") != (test.unknown && writes) {
+					t.Errorf("%s: got %v; want %q, and an unknown outcome: %v", what, err, test.words, test.unknown && writes)
 				}
 			}
 		})

@@ -28,10 +28,10 @@ func TestChange(t *testing.T) {
 	var c Change
 	err := json.Unmarshal([]byte(`{"key":"\\ud83d","value":"\ud83d\udc4d\ufffd�\n"}`), &c)
 	if err != nil || c.Key != `\ud83d` || *c.Value != "👍��\n" {
-		t.Errorf("%+v, %v", c, err)
+		t.Errorf("a change with escapes: got %+v, %v; want its exact key and value", c, err)
 	}
 	if err := json.Unmarshal([]byte(`{"value":null,"key":"a"}`), &c); err != nil || c.Key != "a" || c.Value != nil {
-		t.Errorf("%+v, %v", c, err)
+		t.Errorf("a change to null: got %+v, %v; want a deletion of a", c, err)
 	}
 }
 
@@ -45,12 +45,12 @@ func TestBulk(t *testing.T) {
 	value := func(s string) *string { return &s }
 	n, err := c.SetAll(t.Context(), []Change{{"a", value("1")}, {"<b>", value("")}, {"a", nil}, {"c", value("ключ")}})
 	if err != nil || n != 4 || !maps.Equal(table.m, map[string]string{"<b>": "", "c": "ключ"}) {
-		t.Errorf("%d, %v: %q", n, err, table.m)
+		t.Errorf("SetAll: got %d, %v and the table %q; want 4, nil and the keys <b> and c", n, err, table.m)
 	}
 	n, err = c.SetAll(t.Context(), []Change{{"d", value("1")}, {"refused", value("")}, {"e", nil}})
 	var f *Failure
 	if n != 1 || !errors.As(err, &f) || f.State != "53400" {
-		t.Errorf("%d, %v", n, err)
+		t.Errorf("SetAll with a refused change: got %d, %v; want 1 and SQLSTATE 53400", n, err)
 	}
 
 	// Each failed request is counted once, with its SQLSTATE.
@@ -72,32 +72,33 @@ func TestBulk(t *testing.T) {
 		status, _, body := raw(t, address, request)
 		if status != test.status || !strings.Contains(body, test.body) || len(failed) != 1 ||
 			!strings.Contains(body, failed[0]) {
-			t.Errorf("%s %s: %d %s, counted %q", test.request, test.lines, status, body, failed)
+			t.Errorf("%s %s: got %d %s and counted %q; want %d with %s, counted once",
+				test.request, test.lines, status, body, failed, test.status, test.body)
 		}
 	}
 
 	var b bytes.Buffer
 	if err := c.Backup(t.Context(), "", &b); err != nil || b.String() != "a backup" || table.barriers != 1 {
-		t.Errorf("%q, %v, %d barriers", b.String(), err, table.barriers)
+		t.Errorf("Backup: got %q, %v after %d barriers; want the backup after 1", b.String(), err, table.barriers)
 	}
 
 	// The group has no leader.
 	table.err = stateError("55000")
 	status, _, body := raw(t, address, "POST /v1/keys HTTP/1.0\r\nHost: localhost\r\n\r\n")
 	if status != 503 || !strings.Contains(body, "55000") {
-		t.Errorf("no changes, without a leader: %d %s", status, body)
+		t.Errorf("no changes, without a leader: got %d %s, want 503 with SQLSTATE 55000", status, body)
 	}
 	if err := c.Backup(t.Context(), Linearizable, &b); !errors.As(err, &f) || !strings.Contains(f.Hint, "backup --local") {
-		t.Errorf("without a leader: %v", err)
+		t.Errorf("Backup without a leader returns %v, want the hint to use --local", err)
 	}
 	b.Reset()
 	if err := c.Backup(t.Context(), Local, &b); err != nil || b.String() != "a backup" {
-		t.Errorf("without a leader, of this member: %q, %v", b.String(), err)
+		t.Errorf("a local Backup without a leader: got %q, %v; want the backup", b.String(), err)
 	}
 
 	table.readErr = stateError("55000")
 	err = c.Backup(t.Context(), "", &b)
 	if !errors.As(err, &f) || f.State != "55000" || !strings.Contains(f.Hint, "raftproxy recover") {
-		t.Error(err)
+		t.Errorf("Backup of an unreadable table returns %v, want SQLSTATE 55000 with the hint to recover", err)
 	}
 }

@@ -26,7 +26,7 @@ func TestConditions(t *testing.T) {
 	_, empty, _ := ask(t, address, "GET /v1/keys/k", "", "")
 	_, v, _ := ask(t, address, "HEAD /v1/keys/other", "", "")
 	if empty == "" || v == "" || empty == v {
-		t.Fatalf("tags %s and %s", empty, v)
+		t.Fatalf("the ETags of two values are %q and %q, want different ones", empty, v)
 	}
 
 	for _, c := range []struct {
@@ -44,21 +44,22 @@ func TestConditions(t *testing.T) {
 	} {
 		status, _, body := ask(t, address, c.request+" /v1/keys/k", c.header+"\r\n", "new")
 		if status != c.status || table.m["k"] != c.after {
-			t.Errorf("%s with %s: %d %s, and the value is %q", c.request, c.header, status, body, table.m["k"])
+			t.Errorf("%s with %s: got %d %s and the value %q, want %d and %q",
+				c.request, c.header, status, body, table.m["k"], c.status, c.after)
 		}
 	}
 
 	_, tag, _ := ask(t, address, "GET /v1/keys/k", "", "")
 	status, _, body := ask(t, address, "DELETE /v1/keys/k", "If-Match: "+tag+"\r\n", "")
 	if status != 204 || len(table.m) != 1 {
-		t.Errorf("delete: %d %s", status, body)
+		t.Errorf("delete with the current ETag: got %d %s, want 204 and the key deleted", status, body)
 	}
 	if status, _, _ := ask(t, address, "PUT /v1/keys/k", "If-Match: "+tag+"\r\n", "x"); status != 412 {
-		t.Errorf("a key that is not there is set: %d", status)
+		t.Errorf("If-Match for a missing key: got %d, want 412", status)
 	}
 	if status, _, _ := ask(t, address, "PUT /v1/keys/k", "If-None-Match: *\r\n", "made"); status != 204 ||
 		table.m["k"] != "made" {
-		t.Errorf("a key that is not there is not made: %d", status)
+		t.Errorf("If-None-Match for a missing key: got %d and %q, want 204 and the new value", status, table.m["k"])
 	}
 }
 
@@ -83,12 +84,13 @@ func TestLeases(t *testing.T) {
 	} {
 		status, _, body := ask(t, address, c.request, "", "me")
 		if status != c.status || !strings.Contains(body, c.answer) || table.ttl != c.ttl {
-			t.Errorf("%s: %d %s for %v", c.request, status, body, table.ttl)
+			t.Errorf("%s: got %d %s for %v, want %d with %q for %v",
+				c.request, status, body, table.ttl, c.status, c.answer, c.ttl)
 		}
 	}
 
 	if len(table.m) != 1 {
-		t.Errorf("left: %q", table.m)
+		t.Errorf("after the release, the table has %q, want only the other key", table.m)
 	}
 }
 
@@ -103,16 +105,16 @@ func TestLocks(t *testing.T) {
 		return c.Lock(t.Context(), name, holder, ttl, wait, token)
 	}
 	if token, err := lock("me", 0, 0); err != nil || token != 7 || table.m[name] != "me" || table.ttl != ttl {
-		t.Fatalf("%d, %v, %q", token, err, table.m)
+		t.Fatalf("a free lock: got %d, %v and the table %q; want the token 7 and the holder me", token, err, table.m)
 	}
 	if token, err := lock("me", 0, 7); err != nil || token != 7 {
-		t.Errorf("renewed: %d, %v", token, err)
+		t.Errorf("a renewal: got %d, %v; want 7, nil", token, err)
 	}
 
 	for _, wait := range []time.Duration{0, 50 * time.Millisecond} {
 		var f *Failure
 		if _, err := lock("you", wait, 0); !errors.As(err, &f) || f.State != "55P03" || f.status() != 409 {
-			t.Errorf("somebody else: %v", err)
+			t.Errorf("another holder gets %v, want SQLSTATE 55P03 with status 409", err)
 		}
 	}
 
@@ -129,7 +131,7 @@ func TestLocks(t *testing.T) {
 		"PUT /v1/locks/a?holder=me&timeout_ms=5001": "must not exceed half of ttl_ms",
 	} {
 		if status, _, body := ask(t, address, request, "", ""); status != 400 || !strings.Contains(body, want) {
-			t.Errorf("%s: %d %s", request, status, body)
+			t.Errorf("%s: got %d %s, want 400 with %q", request, status, body, want)
 		}
 	}
 }
@@ -163,6 +165,6 @@ func TestShutdownEndsWaits(t *testing.T) {
 	}
 	var f *Failure
 	if err := <-answered; !errors.As(err, &f) || f.State != "55P03" {
-		t.Errorf("the waiting client got %v", err)
+		t.Errorf("the waiting client got %v, want SQLSTATE 55P03", err)
 	}
 }

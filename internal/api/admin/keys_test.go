@@ -26,7 +26,7 @@ func TestTruncatedValues(t *testing.T) {
 		status, _, body := raw(t, address, "GET /v1/keys"+tc.query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 		body = strings.ReplaceAll(body, "\n", "")
 		if status != tc.status || body != tc.body {
-			t.Errorf("%s: %d %.300s", tc.query, status, body)
+			t.Errorf("list%s: got %d %.300s, want %d %.300s", tc.query, status, body, tc.status, tc.body)
 		}
 	}
 }

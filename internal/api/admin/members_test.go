@@ -87,14 +87,14 @@ func TestMembers(t *testing.T) {
 	}
 
 	if limits, err := c.Limits(t.Context()); err != nil || len(limits) != 2 || limits["quota"] != 1<<30 {
-		t.Errorf("limits: %v, %v", limits, err)
+		t.Errorf("Limits: got %v, %v; want two limits, with a quota of 1 GiB", limits, err)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	err := c.ChangeMember(ctx, 6, "lead", nil)
 	if err != nil || time.Until(members.until) < 50*time.Minute || time.Until(members.until) > time.Hour {
-		t.Errorf("%v, with a deadline in %v", err, time.Until(members.until))
+		t.Errorf("got %v, with a deadline in %v; want nil, and nearly the client's hour", err, time.Until(members.until))
 	}
 
 	// Invalid parameters change nothing.
@@ -114,7 +114,8 @@ func TestMembers(t *testing.T) {
 		status, _, body := raw(t, address, request+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 		if status != 400 || !strings.Contains(body, words) || !strings.Contains(body, "Nothing was changed.") ||
 			len(members.asked) > 0 {
-			t.Errorf("%s: %d %s, asked for %q", request, status, body, members.asked)
+			t.Errorf("%s: got %d %s and the calls %q; want 400 with %s, and no call",
+				request, status, body, members.asked, words)
 		}
 	}
 
@@ -123,14 +124,14 @@ func TestMembers(t *testing.T) {
 	} {
 		status, _, body := raw(t, address, "GET "+path+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 		if status != 200 || strings.TrimSpace(body) != want {
-			t.Errorf("%s: %d %s", path, status, body)
+			t.Errorf("GET %s: got %d %s, want 200 %s", path, status, body, want)
 		}
 	}
 
 	members.err = errors.New("no new process is waiting")
 	var f *Failure
 	if err := c.ChangeMember(t.Context(), 4, "add", nil); !errors.As(err, &f) || f.Message != "no new process is waiting" {
-		t.Errorf("refused: %v", err)
+		t.Errorf("a refused change returns %v, want the message of the group", err)
 	}
 
 	for request, status := range map[string]int{
@@ -139,7 +140,7 @@ func TestMembers(t *testing.T) {
 		"POST /v1/members/2/elsewhere": 404, "POST /v1/limits/quota?value=1": 405, "PUT /v1/limits": 405,
 	} {
 		if got, _, body := raw(t, address, request+" HTTP/1.0\r\nHost: localhost\r\n\r\n"); got != status {
-			t.Errorf("%s: %d %s", request, got, body)
+			t.Errorf("%s: got %d %s, want %d", request, got, body, status)
 		}
 	}
 }

@@ -31,13 +31,13 @@ func TestWatchFromElsewhere(t *testing.T) {
 	})
 	want := []string{"{\"revision\":7}\n", "{\"revision\":0,\"lost\":true}\n"}
 	if !errors.Is(err, enough) || !slices.Equal(lines, want) {
-		t.Errorf("%q, %v", lines, err)
+		t.Errorf("a watch from another group: got %q, %v; want %q", lines, err, want)
 	}
 
 	table.err = stateError(sqlstate.ObjectNotInPrerequisiteState)
 	err = c.Watch(t.Context(), "", &since, func(line []byte) error { return errors.New(string(line)) })
 	if f := (*Failure)(nil); !errors.As(err, &f) || f.State != sqlstate.ObjectNotInPrerequisiteState {
-		t.Errorf("without a leader: %v", err)
+		t.Errorf("a watch without a leader returns %v, want SQLSTATE 55000", err)
 	}
 }
 

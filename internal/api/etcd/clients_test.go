@@ -29,7 +29,8 @@ func TestEtcdctl(t *testing.T) {
 		cmd.Env = append(os.Environ(), "ETCDCTL_API=3")
 		cmd.Stdin = strings.NewReader(input)
 		var output bytes.Buffer
-		cmd.Stdout, cmd.Stderr = &output, &output
+		cmd.Stdout = &output
+		cmd.Stderr = &output
 		if err := cmd.Run(); err != nil {
 			t.Errorf("etcdctl %q: %v: %s", args, err, output.Bytes())
 		}
@@ -78,7 +79,7 @@ func TestEtcdctl(t *testing.T) {
 
 	r := must[pb.LeaderResponse](t, c, "v3electionpb.Election/Leader", &pb.LeaderRequest{Name: []byte("e")})
 	if string(r.Kv.Value) != "me" {
-		t.Errorf("the leader is %v", r)
+		t.Errorf("the leader is %v, want the value me", r)
 	}
 
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
@@ -115,7 +116,7 @@ func TestPython(t *testing.T) {
 			defer cancel()
 			output, err := exec.CommandContext(ctx, python, "-B", program, port).CombinedOutput()
 			if err != nil || strings.TrimSpace(string(output)) != "ok" {
-				t.Errorf("%v: %s", err, output)
+				t.Errorf("%s: got %v and %s, want the output ok", program, err, output)
 			}
 		})
 	}

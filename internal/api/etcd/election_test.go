@@ -62,7 +62,7 @@ func testLock(t *testing.T, network *simnet.Network) {
 	n := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range",
 		&pb.RangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0")}).Count
 	if n != 3 {
-		t.Errorf("the queue has %d keys", n)
+		t.Errorf("the queue has %d keys, want 3", n)
 	}
 
 	must[pb.UnlockResponse](t, c, "v3lockpb.Lock/Unlock", &pb.UnlockRequest{Key: first.Key})
@@ -72,7 +72,7 @@ func testLock(t *testing.T, network *simnet.Network) {
 	must[pb.LeaseRevokeResponse](t, c, "etcdserverpb.Lease/LeaseRevoke", &pb.LeaseRevokeRequest{ID: lease})
 	wantTurn(t, thirdDone)
 	if string(second.Key) == string(first.Key) || string(third.Key) == string(second.Key) {
-		t.Errorf("owners: %s, %s, %s", first.Key, second.Key, third.Key)
+		t.Errorf("the owners have the keys %s, %s and %s, want different ones", first.Key, second.Key, third.Key)
 	}
 }
 
@@ -89,7 +89,7 @@ func testLockExpiry(t *testing.T, network *simnet.Network) {
 
 	expiring := enqueue(t, c, "v3lockpb.Lock/Lock", &pb.LockRequest{Name: name, Lease: grant(t, c)}, &pb.LockResponse{})
 	if err := <-expiring; err == nil || err.Error() != errSessionExpired.text {
-		t.Errorf("the waiter gets %v", err)
+		t.Errorf("the waiter gets %v, want %v", err, errSessionExpired)
 	}
 	wantElapsed(t, "the waiter has failed", began, leaseTTL, expirySlack)
 
@@ -133,7 +133,7 @@ func testElectionHandOver(t *testing.T, network *simnet.Network) {
 	err := one.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first},
 		&pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {
-		t.Errorf("a former leader proclaims a value: %v", err)
+		t.Errorf("a former leader proclaims a value: got %v, want %v", err, errNotLeader)
 	}
 }
 
@@ -185,7 +185,7 @@ func testElection(t *testing.T, network *simnet.Network) {
 	err := c.call(t.Context(), methodNamed("v3electionpb.Election/Leader"), &pb.LeaderRequest{Name: name},
 		&pb.LeaderResponse{})
 	if err == nil || err.Error() != errNoElected.text {
-		t.Errorf("before the election: %v", err)
+		t.Errorf("the leader before the election: got %v, want %v", err, errNoElected)
 	}
 
 	campaign := func(value string) *pb.LeaderKey {
@@ -208,6 +208,6 @@ func testElection(t *testing.T, network *simnet.Network) {
 	err = c.call(t.Context(), methodNamed("v3electionpb.Election/Proclaim"), &pb.ProclaimRequest{Leader: first},
 		&pb.ProclaimResponse{})
 	if err == nil || err.Error() != errNotLeader.text {
-		t.Errorf("a former leader proclaims a value: %v", err)
+		t.Errorf("a former leader proclaims a value: got %v, want %v", err, errNotLeader)
 	}
 }

@@ -80,12 +80,12 @@ func testRequireLeader(t *testing.T, network *simnet.Network) {
 		observer:  &pb.LeaderResponse{},
 	} {
 		if err := next(s.response, response); !isError(err, errNoLeader) {
-			t.Errorf("the stream of %T ends with %v", response, err)
+			t.Errorf("the stream of %T ends with %v, want %v", response, err, errNoLeader)
 		}
 		wantElapsed(t, "a stream has ended", lost, 2*electionTimeout-moment, electionTimeout+2*moment)
 	}
 	if text, err := io.ReadAll(lines); err != nil || !strings.Contains(string(text), errNoLeader.text) {
-		t.Errorf("the JSON stream ends with %s, %v", text, err)
+		t.Errorf("the JSON stream ends with %s, %v; want %v", text, err, errNoLeader)
 	}
 
 	network.Cut(nil)
@@ -95,7 +95,7 @@ func testRequireLeader(t *testing.T, network *simnet.Network) {
 	put(t, c, "k", "v")
 	for _, s := range []*openStream{survivor, watch} {
 		if r := s.next(); keysOf(r.Events) != "PUT k " {
-			t.Errorf("after the partition: %v", r)
+			t.Errorf("after the partition, a watch gets %v, want the put of k", r)
 		}
 	}
 }

@@ -30,7 +30,7 @@ func renew(t *testing.T, c client, lease int64) time.Time {
 	began := time.Now()
 	r := must[pb.LeaseKeepAliveResponse](t, c, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: lease})
 	if r.TTL != seconds(leaseTTL) {
-		t.Fatalf("the lease is renewed for %d s", r.TTL)
+		t.Fatalf("the lease is renewed for %d s, want %v", r.TTL, leaseTTL)
 	}
 	return began
 }
@@ -44,7 +44,7 @@ func leaseKey(t *testing.T, owner, observer *grpcClient, lease int64) (awaitDele
 	return func() {
 		t.Helper()
 		if events := keysOf(watch.next().Events); events != "DELETE leader " {
-			t.Fatalf("events: %s", events)
+			t.Fatalf("the events are %q, want the deletion of the key", events)
 		}
 	}
 }
@@ -82,7 +82,7 @@ func testLeaseExpiry(t *testing.T, network *simnet.Network) {
 	wantLeft(-1)
 	r := must[pb.LeaseKeepAliveResponse](t, owner, "etcdserverpb.Lease/LeaseKeepAlive", &pb.LeaseKeepAliveRequest{ID: 7})
 	if r.TTL != 0 {
-		t.Errorf("an expired lease is renewed for %d s", r.TTL)
+		t.Errorf("an expired lease is renewed for %d s, want 0", r.TTL)
 	}
 }
 
@@ -121,7 +121,7 @@ func testLeaseAcrossPartition(t *testing.T, network *simnet.Network) {
 	err := owner.call(t.Context(), methodNamed("etcdserverpb.Lease/LeaseKeepAlive"),
 		&pb.LeaseKeepAliveRequest{ID: lease}, r)
 	if !hasCode(err, unavailable) {
-		t.Errorf("a leader that is cut off answers %v, %v", r, err)
+		t.Errorf("a leader that is cut off answers %v, %v; want the code unavailable", r, err)
 	}
 
 	awaitDeletion()
@@ -159,7 +159,7 @@ func testKeepAliveAcrossLeaderChange(t *testing.T, network *simnet.Network, depo
 		t.Helper()
 		r := &pb.LeaseKeepAliveResponse{}
 		if err := next(stream.response, r); err != nil || r.TTL != seconds(leaseTTL) {
-			t.Fatalf("renewal: %v, %v", r, err)
+			t.Fatalf("renewal: got %v, %v; want a TTL of %v", r, err, leaseTTL)
 		}
 	}
 

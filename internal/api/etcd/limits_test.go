@@ -129,11 +129,11 @@ func testLargeResponses(t *testing.T, network *simnet.Network) {
 		&pb.DeleteRangeRequest{Key: many.Key, RangeEnd: many.RangeEnd, PrevKv: true}, errResponseLost)
 	r := s.next()
 	if !r.Canceled || r.CompactRevision != r.Header.Revision+1 || r.CancelReason != errResponseTooLarge.text {
-		t.Errorf("the watch of the deleted keys gets %.200v", r)
+		t.Errorf("the watch of the deleted keys gets %.200v, want a cancellation because of its size", r)
 	}
 
 	if used := m.usedBudget(); used != 0 {
-		t.Errorf("%d bytes remain in use", used)
+		t.Errorf("%d bytes remain in use, want 0", used)
 	}
 }
 
@@ -154,7 +154,7 @@ func testLargeRequests(t *testing.T, network *simnet.Network) {
 		wantError(t, c, "etcdserverpb.KV/Put", &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 200_000)}, errTooLarge)
 	}
 	if used := m.usedBudget(); used != 0 {
-		t.Errorf("%d bytes remain in use", used)
+		t.Errorf("%d bytes remain in use, want 0", used)
 	}
 }
 
@@ -180,7 +180,7 @@ func testStuckClients(t *testing.T, network *simnet.Network) {
 
 	began := time.Now()
 	if used := m.usedBudget(); used < 1<<19 || used > 1<<20 {
-		t.Errorf("the clients use %d bytes", used)
+		t.Errorf("the clients use %d bytes, want 512 KiB to 1 MiB", used)
 	}
 
 	fill(t, c, "large", 8, 10) // further changes take no memory
@@ -196,14 +196,14 @@ func testStuckClients(t *testing.T, network *simnet.Network) {
 	time.Sleep(responseTimeout - time.Since(began) - time.Second)
 	reader := m.grpc(t).watch(t, deletes)
 	if r := must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange", remove); len(r.PrevKvs) != 8 {
-		t.Errorf("the delete returns %d keys", len(r.PrevKvs))
+		t.Errorf("the delete returns %d keys, want 8", len(r.PrevKvs))
 	}
 	if r := reader.next(); len(r.Events) != 8 {
-		t.Errorf("the watch gets %d events", len(r.Events))
+		t.Errorf("the watch gets %d events, want 8", len(r.Events))
 	}
 	wantElapsed(t, "the memory is free", began, responseTimeout-moment, 10*moment)
 	if used := m.usedBudget(); used != 0 {
-		t.Errorf("%d bytes remain in use", used)
+		t.Errorf("%d bytes remain in use, want 0", used)
 	}
 }
 
@@ -243,7 +243,7 @@ func testManyWatches(t *testing.T, network *simnet.Network) {
 		if r := streams[0].next(); r.Canceled && r.CancelReason == errBusy.text && n > 100 {
 			break
 		} else if r.Canceled || n > (1<<20)/watchCost {
-			t.Fatalf("watch %d: %v", n, r)
+			t.Fatalf("watch %d gets %v, want a refusal for lack of memory, after at least 100 watches", n, r)
 		}
 	}
 
@@ -253,7 +253,7 @@ func testManyWatches(t *testing.T, network *simnet.Network) {
 		if err := next(s.response, r); isError(err, errBusy) {
 			break
 		} else if err != nil || len(streams) > (1<<20)/callCost {
-			t.Fatalf("stream %d: %v", len(streams), err)
+			t.Fatalf("stream %d gets %v, want a refusal for lack of memory within the budget", len(streams), err)
 		}
 	}
 
@@ -262,7 +262,7 @@ func testManyWatches(t *testing.T, network *simnet.Network) {
 		s.response.Body.Close()
 	}
 	if used := m.usedBudget(); used != 0 {
-		t.Errorf("%d bytes remain in use", used)
+		t.Errorf("%d bytes remain in use, want 0", used)
 	}
 }
 
@@ -296,20 +296,20 @@ func testManyConnections(t *testing.T, network *simnet.Network) {
 		idle = append(idle, m.rawRequest(t, "/v3/maintenance/status", "{}"))
 	}
 	if old, recent := countOpen(t, idle[:most+1]), countOpen(t, idle[most+1:]); old != 0 || recent != most-1 {
-		t.Errorf("%d old and %d recent connections are open", old, recent)
+		t.Errorf("%d old and %d recent connections are open, want 0 and %d", old, recent, most-1)
 	}
 
 	m.actAsPatroni(t)
 	put(t, m.grpc(t), "k", "v")
 	if r := s.next(); keysOf(r.Events) != "PUT k " {
-		t.Errorf("the watch on the oldest connection gets %v", r)
+		t.Errorf("the watch on the oldest connection gets %v, want the put of k", r)
 	}
 
 	for range 2 * most {
 		busy = append(busy, m.rawRequest(t, "/v3/watch", `{"create_request":{"key":"aw=="}}`))
 	}
 	if open := countOpen(t, append(idle, busy...)); open > most {
-		t.Errorf("%d connections are open", open)
+		t.Errorf("%d connections are open, want at most %d", open, most)
 	}
 	m.actAsPatroni(t)
 }
@@ -365,7 +365,7 @@ func TestOverloadIsRetried(t *testing.T) {
 	stalled := &cluster.Error{State: cluster.CodeDiskFull, Err: errors.New("the table is waiting for shared memory")}
 	for _, err := range []error{&cluster.Error{State: cluster.CodeTooMuchInFlight}, stalled, errTooMany, errBusy} {
 		if got := asStatus(err); got.code != unavailable {
-			t.Errorf("%v has the code %d", got, got.code)
+			t.Errorf("%v has the code %d, want %d", got, got.code, unavailable)
 		}
 	}
 }

@@ -79,7 +79,7 @@ func TestRandom(t *testing.T) {
 
 	t.Logf("results: %v", c.results)
 	if c.differences == 0 && n >= 500 && c.results["ok"]*2 < n {
-		t.Error("too few calls succeed")
+		t.Errorf("%d of %d calls succeed, want at least half", c.results["ok"], n)
 	}
 }
 
@@ -92,7 +92,8 @@ func startEtcd(t *testing.T) string {
 		"--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", "default="+peers)
 	cmd.Env = append(os.Environ(), "ETCD_UNSUPPORTED_ARCH="+runtime.GOARCH)
 	var output bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &output, &output
+	cmd.Stdout = &output
+	cmd.Stderr = &output
 
 	process, err := child.Start(cmd, syscall.SIGKILL)
 	if err != nil {
@@ -136,7 +137,8 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 	c := &comparison{t: t, r: r, results: make(map[string]int)}
 	revisions := [2]int64{}
 	for i, url := range []string{theirs, ours} {
-		c.grpc[i], c.json[i] = newGRPCClient(t, url), jsonClient{url, http.DefaultClient}
+		c.grpc[i] = newGRPCClient(t, url)
+		c.json[i] = jsonClient{url, http.DefaultClient}
 		response := &pb.PutResponse{}
 		err := c.grpc[i].call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("first")}, response)
 		if err != nil {
@@ -155,7 +157,9 @@ func newComparison(t *testing.T, r *rand.Rand, theirs, ours string) *comparison 
 
 	c.recent = must[pb.StatusResponse](t, c.grpc[0], "etcdserverpb.Maintenance/Status",
 		&pb.StatusRequest{}).Version >= "3.6"
-	c.first, c.now, c.distance = revisions[0], revisions[0], revisions[1]-revisions[0]
+	c.first = revisions[0]
+	c.now = revisions[0]
+	c.distance = revisions[1] - revisions[0]
 	return c
 }
 
@@ -191,7 +195,9 @@ func (c *comparison) shifted(request proto.Message) proto.Message {
 // normalize removes the differences between two equal responses.
 func normalize(m proto.Message) {
 	if h, ok := m.(interface{ GetHeader() *pb.ResponseHeader }); ok && h.GetHeader() != nil {
-		h.GetHeader().ClusterId, h.GetHeader().MemberId, h.GetHeader().RaftTerm = 0, 0, 0
+		h.GetHeader().ClusterId = 0
+		h.GetHeader().MemberId = 0
+		h.GetHeader().RaftTerm = 0
 	}
 	switch r := m.(type) {
 	case *pb.LeaseTimeToLiveResponse:
@@ -463,7 +469,8 @@ func avoidCrash(q *pb.TxnRequest) {
 
 	visit(q)
 	for _, put := range puts {
-		put.IgnoreValue, put.IgnoreLease = put.IgnoreValue && !unbounded, put.IgnoreLease && !unbounded
+		put.IgnoreValue = put.IgnoreValue && !unbounded
+		put.IgnoreLease = put.IgnoreLease && !unbounded
 	}
 }
 

@@ -33,7 +33,9 @@ func (c *comparison) compareSides(name string, request proto.Message, steps func
 	requireLeader := c.chance(50)
 	for i := range sides {
 		s := &sides[i]
-		s.ctx, s.client, s.distance = ctx, c.grpc[i].(*grpcClient), int64(i)*c.distance
+		s.ctx = ctx
+		s.client = c.grpc[i].(*grpcClient)
+		s.distance = int64(i) * c.distance
 		if requireLeader {
 			s.client = s.client.requiringLeader()
 		}
@@ -138,7 +140,8 @@ func (s *sideStream) recordEvents(until int64) (canceled bool, err error) {
 			}
 			s.record(e)
 		}
-		last, fragment = r.Events[len(r.Events)-1].Kv.ModRevision, r.Fragment
+		last = r.Events[len(r.Events)-1].Kv.ModRevision
+		fragment = r.Fragment
 	}
 	return false, nil
 }
@@ -151,10 +154,12 @@ func (c *comparison) compareWatch() error {
 		q.StartRevision++
 	}
 
-	q.Key, q.RangeEnd = c.key(), []byte(pick(c.r, "", "\x00", "\xff"))
+	q.Key = c.key()
+	q.RangeEnd = []byte(pick(c.r, "", "\x00", "\xff"))
 	last := []byte("~")
 	if len(q.RangeEnd) == 0 || string(q.Key) > "~" {
-		q.RangeEnd, last = nil, q.Key
+		q.RangeEnd = nil
+		last = q.Key
 	}
 	if c.chance(30) {
 		q.Filters = []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_FilterType(c.r.IntN(2))}

@@ -38,7 +38,7 @@ func BenchmarkWatches(b *testing.B) {
 			receive := func() {
 				for range keys {
 					if r := new(pb.WatchResponse); next(s, r) != nil || r.Canceled {
-						b.Fatal(r)
+						b.Fatalf("a watch gets %v, want a response that does not cancel it", r)
 					}
 				}
 			}

@@ -59,7 +59,7 @@ func testGRPC(t *testing.T, network *simnet.Network) {
 		if err, status := next(r, &pb.RangeResponse{}), (*statusError)(nil); errors.As(err, &status) {
 			got = fmt.Sprint(int(status.code), " ", status.text)
 		} else if err != nil {
-			t.Errorf("%s: %v", test.name, err)
+			t.Errorf("%s returns %v, want a status of gRPC", test.name, err)
 		}
 		if got != test.want {
 			t.Errorf("%s with %x and %q: %s, not %s", test.name, test.body, test.header, got, test.want)
@@ -192,8 +192,7 @@ func testTransactionLimits(t *testing.T, network *simnet.Network) {
 		{&pb.TxnRequest{Failure: []*pb.RequestOp{{}}}, errKeyNotFound},
 	} {
 		err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Txn"), test.request, &pb.TxnResponse{})
-		if status := (*statusError)(nil); test.want == nil && err != nil ||
-			test.want != nil && (!errors.As(err, &status) || *status != *test.want) {
+		if (test.want == nil && err != nil) || (test.want != nil && !isError(err, test.want)) {
 			t.Errorf("%.200v: %v, not %v", test.request, err, test.want)
 		}
 	}
@@ -260,7 +259,7 @@ func (c jsonClient) health(t *testing.T, query string) (healthy bool, reason str
 	var body struct{ Health, Reason string }
 	err = json.NewDecoder(r.Body).Decode(&body)
 	if err != nil || body.Health != fmt.Sprint(r.StatusCode == http.StatusOK) {
-		t.Fatalf("%s: %v, %v", r.Status, body, err)
+		t.Fatalf("/health returns %s with %v, %v; want a body that agrees with the status", r.Status, body, err)
 	}
 	return r.StatusCode == http.StatusOK, body.Reason
 }
@@ -285,7 +284,8 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 		healthy, reason := gateway.health(t, "")
 		if (len(alarms) > 0) != full || strings.Contains(fmt.Sprint(status), "cannot fail over") != full || healthy == full ||
 			strings.Contains(reason, "cannot fail over") != full {
-			t.Errorf("%s: alarms %v, status %q, health %v, %q", when, alarms, status, healthy, reason)
+			t.Errorf("%s: alarms %v, status %q, health %v, %q; want all to report a full quota: %v",
+				when, alarms, status, healthy, reason, full)
 		}
 	}
 
@@ -298,14 +298,14 @@ func testNoSpace(t *testing.T, network *simnet.Network) {
 		if isError(err, errNoSpace) {
 			break
 		} else if err != nil || i > 1000 {
-			t.Fatalf("put %d: %v", i, err)
+			t.Fatalf("put %d returns %v, want %v before 1000 puts", i, err, errNoSpace)
 		}
 	}
 
 	must[pb.AlarmResponse](t, c, "etcdserverpb.Maintenance/Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE})
 	check("after a small put was refused", true)
 	if healthy, reason := gateway.health(t, "?exclude=NOSPACE"); !healthy {
-		t.Errorf("without the alarm: %s", reason)
+		t.Errorf("/health without the alarm reports %q, want a healthy member", reason)
 	}
 
 	must[pb.DeleteRangeResponse](t, c, "etcdserverpb.KV/DeleteRange",
@@ -335,12 +335,12 @@ func testUnreadBody(t *testing.T, network *simnet.Network) {
 	for _, size := range []int{2000, 2000, 20_000, 20_000} {
 		text, err := io.ReadAll(c.post(t, "/v3/watch", strings.Repeat("x", size)))
 		if err != nil || !bytes.Contains(text, []byte("invalid character")) {
-			t.Errorf("%d bytes: %s, %v", size, text, err)
+			t.Errorf("an invalid body of %d bytes: got %s, %v; want \"invalid character\"", size, text, err)
 		}
 		time.Sleep(moment)
 	}
 	if err := s.Close(); err != nil || lines.Len() > 0 {
-		t.Errorf("%v, log: %s", err, &lines)
+		t.Errorf("Close returns %v, and the log has %q; want nil and an empty log", err, &lines)
 	}
 }
 
@@ -356,11 +356,11 @@ func testMembers(t *testing.T, network *simnet.Network) {
 	status := must[pb.StatusResponse](t, c, "etcdserverpb.Maintenance/Status", &pb.StatusRequest{})
 	if len(list.Members) != 1 || len(list.Members[0].ClientURLs) != 1 || list.Members[0].ClientURLs[0] != clientURL ||
 		list.Members[0].ID != list.Header.MemberId {
-		t.Errorf("members: %v", list)
+		t.Errorf("the members are %v, want only this member, with the URL %s", list, clientURL)
 	}
 	if status.Leader != list.Members[0].ID || status.RaftTerm == 0 || status.RaftIndex == 0 || len(status.Errors) > 0 ||
 		status.Header.ClusterId == 0 {
-		t.Errorf("status: %v", status)
+		t.Errorf("the status is %v, want this member as the leader, a term, an index, a cluster ID and no errors", status)
 	}
 
 	for _, test := range []struct {
@@ -373,7 +373,7 @@ func testMembers(t *testing.T, network *simnet.Network) {
 		{"https://db1:2379", "10.0.0.1:7000", false},
 	} {
 		if got := onlyLocal(cluster.KVMember{URL: test.url, Address: test.address}); got != test.want {
-			t.Errorf("%v: %v", test, got)
+			t.Errorf("onlyLocal for %s at %s: got %v, want %v", test.url, test.address, got, test.want)
 		}
 	}
 }
@@ -411,7 +411,7 @@ func testTLS(t *testing.T, network *simnet.Network) {
 		defer cancel()
 		err := c.call(ctx, methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("k")}, &pb.PutResponse{})
 		if (err == nil) != (certificates != nil) {
-			t.Errorf("with %d certificates: %v", len(certificates), err)
+			t.Errorf("a put with %d certificates returns %v, want success only with a certificate", len(certificates), err)
 		}
 		if certificates == nil {
 			continue
@@ -422,7 +422,7 @@ func testTLS(t *testing.T, network *simnet.Network) {
 			t.Fatal(err)
 		}
 		if text, err := io.ReadAll(r.Body); err != nil || !strings.Contains(string(text), `"count":"1"`) {
-			t.Errorf("JSON with TLS: %s, %v", text, err)
+			t.Errorf("JSON with TLS: got %s, %v; want one key", text, err)
 		}
 		r.Body.Close()
 	}
@@ -442,7 +442,7 @@ func testErrorLog(t *testing.T, network *simnet.Network) {
 	}
 	const want = `{"level":"warn","message":"http: TLS handshake error"}` + "\n"
 	if got := lines.String(); got != strings.Repeat(want, maxErrorLines) {
-		t.Errorf("log: %s", got)
+		t.Errorf("the log is %q, want %d times %q", got, maxErrorLines, want)
 	}
 }
 
@@ -465,14 +465,14 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	began := time.Now()
 	err := c.call(t.Context(), methodNamed("etcdserverpb.KV/Range"), get, &pb.RangeResponse{})
 	if !hasCode(err, unavailable) {
-		t.Errorf("get: %v", err)
+		t.Errorf("a get returns %v, want the code unavailable", err)
 	}
 	wantElapsed(t, "the get has ended", began, 0, 7*time.Second+moment)
 
 	began = time.Now()
 	err = c.call(t.Context(), methodNamed("etcdserverpb.KV/Put"), &pb.PutRequest{Key: []byte("other")}, &pb.PutResponse{})
 	if !hasCode(err, unavailable) {
-		t.Errorf("put: %v", err)
+		t.Errorf("a put returns %v, want the code unavailable", err)
 	}
 	wantElapsed(t, "the put has ended", began, 0, 7*time.Second+moment)
 
@@ -481,14 +481,14 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	mixed := &pb.TxnRequest{Success: []*pb.RequestOp{local}, Failure: []*pb.RequestOp{rangeOp(get)}}
 	err = c.call(t.Context(), methodNamed("etcdserverpb.KV/Txn"), mixed, &pb.TxnResponse{})
 	if !hasCode(err, unavailable) {
-		t.Errorf("transaction with a linearizable read: %v", err)
+		t.Errorf("a transaction with a linearizable read returns %v, want the code unavailable", err)
 	}
 
 	if healthy, reason := group[0].json(t).health(t, ""); healthy || !strings.Contains(reason, "cannot fail over") {
-		t.Errorf("health: %v, %q", healthy, reason)
+		t.Errorf("health: got %v, %q; want false, because Patroni cannot fail over", healthy, reason)
 	}
 	if healthy, reason := group[0].json(t).health(t, "?serializable=true"); !healthy {
-		t.Errorf("health of the member itself: %q", reason)
+		t.Errorf("the health of the member itself is %q, want a healthy member", reason)
 	}
 
 	time.Sleep(startTime)
@@ -496,7 +496,7 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	network.Cut(nil)
 	time.Sleep(startTime)
 	if r := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", get); len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "2" {
-		t.Errorf("after the partition: %v", r)
+		t.Errorf("a get after the partition returns %v, want the value 2", r)
 	}
 }
 
@@ -522,7 +522,7 @@ func testClose(t *testing.T, network *simnet.Network) {
 	}
 	wantElapsed(t, "Close has returned", began, time.Second, 0)
 	if err := next(w.response, &pb.WatchResponse{}); err == nil || err.Error() != errStopped.text {
-		t.Errorf("the watch ends with %v", err)
+		t.Errorf("the watch ends with %v, want %v", err, errStopped)
 	}
 
 	if connection, err := m.dial(t.Context(), "tcp", m.address); err == nil {

@@ -51,11 +51,11 @@ func testWatches(t *testing.T, network *simnet.Network) {
 		s.send(create(test.request))
 		r := s.next()
 		if !r.Created || r.WatchId != test.id || r.Canceled != (test.refusal != "") || r.CancelReason != test.refusal {
-			t.Errorf("%v: %v", test.request, r)
+			t.Errorf("creating %v: got %v, want the ID %d and the refusal %q", test.request, r, test.id, test.refusal)
 		}
 	}
 	if r := s.next(); r.WatchId != 1 || keysOf(r.Events) != "PUT a " || r.Events[0].PrevKv != nil {
-		t.Errorf("the past change: %v", r)
+		t.Errorf("the past change: got %v, want the put of a for watch 1, without a previous value", r)
 	}
 
 	last := put(t, c, "b", "1")
@@ -68,7 +68,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 		}
 	}
 	if len(got) != 2 || got[0] != "PUT b " || got[7] != "PUT b " {
-		t.Errorf("events by watch: %v", got)
+		t.Errorf("the events by watch are %v, want the put of b for the watches 0 and 7", got)
 	}
 
 	for _, id := range []int64{7, 7, 0} { // the second one does not exist any more, and gets no response
@@ -78,7 +78,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	}
 	for _, id := range []int64{7, 0} {
 		if r := s.next(); r.WatchId != id || !r.Canceled || r.CancelReason != "" {
-			t.Errorf("canceling %d: %v", id, r)
+			t.Errorf("canceling %d: got %v, want its cancellation without a reason", id, r)
 		}
 	}
 
@@ -86,7 +86,7 @@ func testWatches(t *testing.T, network *simnet.Network) {
 	last = put(t, c, "c", "1")
 	s.send(progressRequest)
 	if r := s.next(); r.WatchId != noWatch || len(r.Events) > 0 || r.Header.Revision != last {
-		t.Errorf("progress after %d: %v", last, r)
+		t.Errorf("progress: got %v, want the revision %d for all watches", r, last)
 	}
 }
 
@@ -106,13 +106,13 @@ func testProgressNotification(t *testing.T, network *simnet.Network) {
 
 	last := put(t, c, "b", "1")
 	if r := s.next(); r.WatchId != id || len(r.Events) > 0 || r.Header.Revision != last {
-		t.Errorf("progress after %d: %v", last, r)
+		t.Errorf("progress: got %v, want the revision %d for watch %d", r, last, id)
 	}
 	wantElapsed(t, "the notification has arrived", began, 10*time.Minute, moment)
 
 	put(t, c, "a", "1")
 	if r := s.next(); keysOf(r.Events) != "PUT a " {
-		t.Errorf("after the notification: %v", r)
+		t.Errorf("after the notification: got %v, want the put of a", r)
 	}
 	s.next() // the same change, for the other watch
 	s.next()
@@ -136,7 +136,7 @@ func testProgressBeforeStart(t *testing.T, network *simnet.Network) {
 	put(t, c, "b", "2")
 	s.send(progressRequest)
 	if r := s.next(); r.WatchId != noWatch || r.Header.Revision != start {
-		t.Errorf("the first response to a watch from %d on: %v", start, r)
+		t.Errorf("the first response is %v, want progress at the start revision %d", r, start)
 	}
 }
 
@@ -158,7 +158,7 @@ func testCompactionKeepsWatches(t *testing.T, network *simnet.Network) {
 		network.Cut(nil)
 		put(t, c, "quiet", "1")
 		if got := keysOf(busy.next().Events) + keysOf(quiet.next().Events); got != "PUT busy PUT quiet " {
-			t.Fatalf("events: %s", got)
+			t.Fatalf("the events are %q, want the puts of busy and quiet", got)
 		}
 	}
 }
@@ -195,14 +195,17 @@ func testBatches(t *testing.T, network *simnet.Network) {
 			var events []*pb.Event
 			for more := true; more; {
 				r := s.next()
-				if fragment && proto.Size(r) > batchSize || !fragment && r.Fragment {
-					t.Errorf("a response has %d bytes, and fragment is %v", proto.Size(r), r.Fragment)
+				if (fragment && proto.Size(r) > batchSize) || (!fragment && r.Fragment) {
+					t.Errorf("a response has %d bytes, and fragment is %v; want small fragments only on request: %v",
+						proto.Size(r), r.Fragment, fragment)
 				}
-				events, more = append(events, r.Events...), r.Fragment
+				events = append(events, r.Events...)
+				more = r.Fragment
 			}
 			if keysOf(events) != want ||
 				slices.ContainsFunc(events, func(e *pb.Event) bool { return len(e.PrevKv.GetValue()) != 2000 }) {
-				t.Errorf("%d keys, fragment %v: %.500v", keys, fragment, events)
+				t.Errorf("%d keys, fragment %v: got %.500v, want a put and all deletes, with the old values",
+					keys, fragment, events)
 			}
 			s.response.Body.Close()
 		}
@@ -224,13 +227,13 @@ func testCompactedWatch(t *testing.T, network *simnet.Network) {
 
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a"), StartRevision: first})
 	if r := s.next(); !r.Canceled || r.CompactRevision != last || r.CancelReason != "" {
-		t.Errorf("%v", r)
+		t.Errorf("a watch before the history gets %v, want a cancellation with the compact revision %d", r, last)
 	}
 
 	compacted := fmt.Sprintf(`{"create_request":{"key":"YQ==","start_revision":%d}}`, first)
 	text, err := io.ReadAll(m.json(t).post(t, "/v3/watch", compacted))
 	if err != nil || !bytes.Contains(text, []byte("compact_revision")) {
-		t.Errorf("JSON: %s, %v", text, err)
+		t.Errorf("a JSON watch before the history gets %s, %v; want a compact revision", text, err)
 	}
 
 	lines := m.json(t).post(t, "/v3/watch", compacted+`{"create_request":{"key":"YQ=="}}`)
@@ -256,7 +259,8 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 	c := m.grpc(t)
 	put(t, c, "a", "1")
 	f, s := newFeed(m.node.KV()), newSubscriber() // not running
-	from, last := f.revision+1, int64(0)
+	from := f.revision + 1
+	last := int64(0)
 	f.add(&watch{key: []byte("a"), subscriber: s, start: from})
 	f.add(&watch{key: []byte("b"), end: []byte("c"), subscriber: s, start: from})
 
@@ -273,7 +277,7 @@ func testFeedGap(t *testing.T, network *simnet.Network) {
 	put(t, c, "b", "1")
 	f.advance()
 	if ready, _ := f.take(s); len(ready) != 1 || string(ready[0].watch.key) != "b" {
-		t.Errorf("%+v after a change", ready)
+		t.Errorf("after a change, %+v are pending, want only the watch of b", ready)
 	}
 }
 
@@ -289,7 +293,8 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 	m := startMember(t, network)
 	c, other := m.grpc(t), m.grpc(t) // the slow client does not block the other connection
 	s := c.watch(t, &pb.WatchCreateRequest{Key: []byte("a")})
-	last, value := int64(0), string(make([]byte, 1<<20))
+	last := int64(0)
+	value := string(make([]byte, 1<<20))
 	for range 100 {
 		last = put(t, other, "a", value)
 	}
@@ -299,7 +304,7 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 		r := s.next()
 		if r.Canceled {
 			if r.CompactRevision == 0 || r.CompactRevision > last {
-				t.Errorf("%v", r)
+				t.Errorf("the slow watch ends with %v, want a compact revision from 1 to %d", r, last)
 			}
 			break
 		}
@@ -312,14 +317,14 @@ func testSlowWatch(t *testing.T, network *simnet.Network) {
 	// A large history is sent in several responses.
 	s.send(create(&pb.WatchCreateRequest{Key: []byte("a"), StartRevision: last - 9}))
 	if r := s.next(); !r.Created {
-		t.Fatalf("%v", r)
+		t.Fatalf("a new watch gets %v, want its creation", r)
 	}
 
 	for events = 0; events < 10; {
 		r := s.next()
 		events += len(r.Events)
 		if len(r.Events) == 0 || len(r.Events) > 3 {
-			t.Fatalf("%d events of 1 MiB in a response", len(r.Events))
+			t.Fatalf("a response has %d events of 1 MiB, want 1 to 3", len(r.Events))
 		}
 	}
 }
@@ -349,7 +354,7 @@ func testRewatch(t *testing.T, network *simnet.Network) {
 			put(t, c, "other", "")
 		}
 		if text, err := io.ReadAll(lines); err != nil || !bytes.Contains(text, []byte("compact_revision")) {
-			t.Fatalf("%.200s, %v", text, err)
+			t.Fatalf("the watch gets %.200s, %v; want a compact revision", text, err)
 		}
 		wantElapsed(t, "the watch is canceled", began, want, 3*moment)
 	}

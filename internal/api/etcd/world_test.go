@@ -260,7 +260,7 @@ func must[R any, PR message[R]](t testing.TB, c client, name string, request pro
 	defer cancel()
 	response := PR(new(R))
 	if err := c.call(ctx, methodNamed(name), request, response); err != nil {
-		t.Fatalf("%s %v: %v", name, request, err)
+		t.Fatalf("%s with %v returns %v, want a response", name, request, err)
 	}
 	return response
 }

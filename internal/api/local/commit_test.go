@@ -27,7 +27,8 @@ type overdue struct {
 func (*overdue) CheckCommit(context.Context, []change.Pair) error { return nil }
 
 func (o *overdue) Commit(_ context.Context, writes []change.Pair, holder uint64) error {
-	o.writes, o.holder = writes, holder
+	o.writes = writes
+	o.holder = holder
 	return change.ErrOverdue
 }
 
@@ -63,7 +64,7 @@ func TestCommitKeepsLocks(t *testing.T) {
 		err = errors.Join(err, binary.Read(conn, binary.LittleEndian, &size))
 		response := make([]byte, size)
 		if _, failed := io.ReadFull(conn, response); err != nil || failed != nil {
-			t.Fatal(err, failed)
+			t.Fatalf("cannot call %s: %v", function, errors.Join(err, failed))
 		}
 		return string(response)
 	}
@@ -79,7 +80,7 @@ func TestCommitKeepsLocks(t *testing.T) {
 	}
 
 	if got := call("raftable_commit", args); !strings.HasPrefix(got, "C01000\x00M"+change.ErrOverdue.Message) {
-		t.Errorf("the response is %q", got)
+		t.Errorf("the response is %q, want the warning that the writes are overdue", got)
 	}
 
 	_ = conn.Close()

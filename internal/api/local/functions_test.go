@@ -33,7 +33,7 @@ func TestCompareAndSetAndLease(t *testing.T) {
 		{[]byte(""), nil, false},
 	} {
 		if set, err := c.CompareAndSet(t.Context(), []byte("k"), step.expected, step.value); err != nil || set != step.set {
-			t.Errorf("step %d: %v, %v", i, set, err)
+			t.Errorf("CompareAndSet in step %d: got %v, %v; want %v, nil", i, set, err, step.set)
 		}
 	}
 
@@ -49,7 +49,7 @@ func TestCompareAndSetAndLease(t *testing.T) {
 	token := lease([]byte("me"), 0)
 	if token == 0 || lease([]byte("you"), 0) != 0 || lease([]byte("you"), token+1) != 0 ||
 		lease([]byte("me"), token) != token {
-		t.Errorf("token %d", token)
+		t.Errorf("the lease has the token %d, want one that is not 0, excludes others and can be renewed", token)
 	}
 	if lease(nil, token) != token || lease([]byte("you"), 0) <= token {
 		t.Error("the lease was not released, or a token was used twice")
@@ -73,26 +73,26 @@ func TestCompareAndSetAllAndAdd(t *testing.T) {
 		{pairs{"\xff": nil}, pairs{"a": nil}, false, "22021"},
 	} {
 		set, err := c.CompareAndSetAll(t.Context(), step.expected, step.changes)
-		if set != step.set || (err == nil) != (step.state == "") || err != nil && state(err) != step.state {
-			t.Errorf("step %d: %v, %v", i, set, err)
+		if set != step.set || (err == nil) != (step.state == "") || (err != nil && state(err) != step.state) {
+			t.Errorf("CompareAndSetAll in step %d: got %v, %v; want %v, SQLSTATE %q", i, set, err, step.set, step.state)
 		}
 	}
 
 	for _, want := range []int64{-3, -6} {
 		if sum, err := c.Add(t.Context(), []byte("n"), -3, 0); sum != want || err != nil {
-			t.Errorf("%d, %v, want %d", sum, err, want)
+			t.Errorf("Add: got %d, %v; want %d, nil", sum, err, want)
 		}
 	}
 
 	if _, err := c.Add(t.Context(), []byte("a"), 1, 0); state(err) != "22P02" {
-		t.Error(err)
+		t.Errorf("Add to a text returns %v, want SQLSTATE 22P02", err)
 	}
 	if _, err := c.Add(t.Context(), []byte("n"), 1, -time.Second); state(err) != "22023" {
-		t.Error(err)
+		t.Errorf("Add with a negative ttl returns %v, want SQLSTATE 22023", err)
 	}
 
 	if got := n.functions.Rows(); !maps.Equal(got, map[string]string{"a": "\"<é\n", "b": "", "n": "-6"}) {
-		t.Errorf("the table has %q", got)
+		t.Errorf("the table has %q, want the first values of a and b, and n = -6", got)
 	}
 }
 
@@ -106,12 +106,12 @@ func TestChanges(t *testing.T) {
 
 	all, until, err := c.Changes(t.Context(), 0, []byte("app/"), 0)
 	if err != nil || len(all) != 1 || string(all[0].Key) != "app/a" || string(all[0].Value) != "1" || until != 2 {
-		t.Fatalf("%+v, %d, %v", all, until, err)
+		t.Fatalf("the changes in app/: got %+v until %d, %v; want app/a = 1 until 2", all, until, err)
 	}
 
 	if all, again, err := c.Changes(t.Context(), until, nil, time.Millisecond); err != nil ||
 		len(all) != 0 || again != until {
-		t.Errorf("%+v, %d, %v", all, again, err)
+		t.Errorf("a wait without changes: got %+v until %d, %v; want none until %d", all, again, err, until)
 	}
 
 	type answer struct {
@@ -129,22 +129,22 @@ func TestChanges(t *testing.T) {
 		t.Fatal(err)
 	}
 	if a := <-got; a.err != nil || len(a.all) != 1 || a.all[0].Value != nil || a.all[0].Revision != 4 || a.until != 4 {
-		t.Errorf("%+v", a)
+		t.Errorf("the waiting call gets %+v, want only the deletion at revision 4", a)
 	}
 
 	n.functions.Forget()
 	if _, _, err := c.Changes(t.Context(), 1, nil, 0); state(err) != "72000" {
-		t.Error(err)
+		t.Errorf("changes before the history: got %v, want SQLSTATE 72000", err)
 	}
 	if _, _, err := c.Changes(t.Context(), 5, nil, time.Hour); state(err) != "72000" {
-		t.Error(err)
+		t.Errorf("changes after a future revision: got %v, want SQLSTATE 72000", err)
 	}
 
 	for range 300 { // more calls than may wait at the same time
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Millisecond, cancel)
 		if _, _, err := c.Changes(ctx, 4, nil, time.Hour); state(err) != "57014" || !errors.Is(err, context.Canceled) {
-			t.Fatal(err)
+			t.Fatalf("a canceled wait returns %v, want SQLSTATE 57014 and context.Canceled", err)
 		}
 	}
 }
@@ -162,7 +162,7 @@ func TestLock(t *testing.T) {
 	<-n.waits
 
 	if _, err := c.Lock(timeLimit{t.Context(), time.Millisecond}, "slow"); state(err) != "55P03" {
-		t.Fatal(err)
+		t.Fatalf("a wait with a time limit returns %v, want SQLSTATE 55P03", err)
 	}
 	<-n.waits
 
@@ -172,7 +172,7 @@ func TestLock(t *testing.T) {
 		cancel()
 	}()
 	if _, err := c.Lock(canceled, "slow"); state(err) != "57014" {
-		t.Error(err)
+		t.Errorf("a canceled wait returns %v, want SQLSTATE 57014", err)
 	}
 
 	next := make(chan *client.Lock)
@@ -185,7 +185,7 @@ func TestLock(t *testing.T) {
 	}()
 	select {
 	case <-next:
-		t.Fatal("two have the lock")
+		t.Fatal("a second client has acquired the lock, want it to wait")
 	case <-lock.Lost():
 		t.Fatal("the lock is lost")
 	case <-n.waits:
@@ -194,7 +194,7 @@ func TestLock(t *testing.T) {
 	lock.Unlock()
 	second := <-next
 	if second == nil || second.Token <= lock.Token {
-		t.Fatalf("%+v after %+v", second, lock)
+		t.Fatalf("the next lock is %+v after %+v, want a higher token", second, lock)
 	}
 
 	n.stop()
@@ -260,7 +260,8 @@ func TestLockTimes(t *testing.T) {
 		}
 		r := <-table.asked
 		if r.Limit != tc.limit || r.Reach != tc.reach {
-			t.Errorf("%s ms in a call of %d ms: limit %v, reach %v", tc.timeout, tc.call, r.Limit, r.Reach)
+			t.Errorf("%s ms in a call of %d ms: got limit %v and reach %v, want %v and %v",
+				tc.timeout, tc.call, r.Limit, r.Reach, tc.limit, tc.reach)
 		}
 
 		size := make([]byte, 4)
@@ -287,20 +288,20 @@ func TestCalls(t *testing.T) {
 	c, stranger := open(t, startNode(t, me())), open(t, startNode(t, me()+1))
 	long := fmt.Sprintf("%065d", 0)
 	if _, err := c.Lock(t.Context(), long); state(err) != "22001" {
-		t.Error(err)
+		t.Errorf("a lock with a long name: got %v, want SQLSTATE 22001", err)
 	}
 	if _, err := c.Lock(t.Context(), "zero\x00"); state(err) != "22021" {
-		t.Error(err)
+		t.Errorf("a lock with a zero byte: got %v, want SQLSTATE 22021", err)
 	}
 
 	if _, err := stranger.Lock(t.Context(), "k"); state(err) != "42501" {
-		t.Error(err)
+		t.Errorf("Lock without permission: got %v, want SQLSTATE 42501", err)
 	}
 	if _, err := stranger.CompareAndSet(t.Context(), []byte("k"), nil, make([]byte, 1<<20)); state(err) != "42501" {
-		t.Error(err)
+		t.Errorf("CompareAndSet without permission: got %v, want SQLSTATE 42501", err)
 	}
 	if _, err := stranger.Lease(t.Context(), []byte("k"), nil, time.Minute, 0); state(err) != "42501" {
-		t.Error(err)
+		t.Errorf("Lease without permission: got %v, want SQLSTATE 42501", err)
 	}
 }
 
@@ -331,7 +332,7 @@ func TestFunctionsInC(t *testing.T) {
 	for _, want := range []string{"stop the node", "done"} {
 		lines.Scan()
 		if lines.Text() != want {
-			t.Errorf("%q", lines.Text())
+			t.Errorf("the program prints %q, want %q", lines.Text(), want)
 		}
 		n.stop()
 	}

@@ -28,8 +28,9 @@ func FuzzRead(f *testing.F) {
 			if hasManyKeys(bufio.NewReader(bytes.NewReader(r.key)), int64(len(r.key))) {
 				most = 2000 + maxBatch
 			}
-			if len(r.key) > maxKey || len(r.value) > 1000 && r.operation != Call || len(r.value) > most || r.limit <= 0 {
-				t.Fatalf("%+v", r)
+			valueTooLarge := len(r.value) > most || (len(r.value) > 1000 && r.operation != Call)
+			if len(r.key) > maxKey || valueTooLarge || r.limit <= 0 {
+				t.Fatalf("read accepts %+v, want sizes within the limits and a positive time limit", r)
 			}
 
 			limit := int32(0)

@@ -215,7 +215,7 @@ func TestClient(t *testing.T) {
 
 	n.stop()
 	if err := c.Set(t.Context(), []byte("k"), nil); state(err) != "55000" {
-		t.Errorf("without a node: %v", err)
+		t.Errorf("Set without a node returns %v, want SQLSTATE 55000", err)
 	}
 
 	n.start(t)
@@ -232,7 +232,7 @@ func TestClient(t *testing.T) {
 	}
 
 	if _, ok := c.Get(nil, []byte("key 1")); ok || c.Revision() != revision+1 {
-		t.Errorf("revision %d after %d", c.Revision(), revision)
+		t.Errorf("after a delete: key found: %v, revision %d; want false, %d", ok, c.Revision(), revision+1)
 	}
 	if err := c.Sync(ctx); err != nil {
 		t.Error(err)
@@ -256,8 +256,9 @@ func TestErrors(t *testing.T) {
 	} {
 		err := c.Set(timeLimit{t.Context(), tc.limit}, []byte(tc.key), tc.value)
 		var e *client.Error
-		if state(err) != tc.state || errors.As(err, &e) && (e.Unknown() != tc.unknown || e.Message == "" || e.Detail == "") {
-			t.Errorf("%s: %#v", tc.key, err)
+		wrongFields := errors.As(err, &e) && (e.Unknown() != tc.unknown || e.Message == "" || e.Detail == "")
+		if state(err) != tc.state || wrongFields {
+			t.Errorf("set %s: got %#v, want %s with message and detail, outcome unknown: %v", tc.key, err, tc.state, tc.unknown)
 		}
 	}
 
@@ -269,10 +270,10 @@ func TestErrors(t *testing.T) {
 	stranger := startNode(t, me()+1)
 	c = open(t, stranger)
 	if err := c.Set(t.Context(), []byte("k"), nil); state(err) != "42501" {
-		t.Errorf("another user: %v", err)
+		t.Errorf("Set by another user returns %v, want SQLSTATE 42501", err)
 	}
 	if err := c.Sync(t.Context()); err != nil {
-		t.Errorf("a user who may only read: %v", err)
+		t.Errorf("Sync by a user who may only read returns %v, want nil", err)
 	}
 }
 
@@ -286,7 +287,7 @@ func TestLeaveACall(t *testing.T) {
 		cancel()
 	}()
 	if err := c.Set(ctx, []byte("slow"), nil); state(err) != "40003" {
-		t.Error(err)
+		t.Errorf("a canceled Set returns %v, want SQLSTATE 40003", err)
 	}
 }
 
@@ -304,7 +305,7 @@ func run(t *testing.T, env []string, args ...string) string {
 	cmd.Env = append(os.Environ(), env...)
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%q: %v\n%s", args, err, out)
+		t.Fatalf("the command %q has failed: %v\n%s", args, err, out)
 	}
 	return string(out)
 }
@@ -350,7 +351,7 @@ func TestTroubleInC(t *testing.T) {
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", "testdata/trouble.c", dir+"/libraftable.a",
 		"-o", dir+"/trouble")
 	if out := run(t, nil, dir+"/trouble", startNode(t, me()).segment); out != "0\n" {
-		t.Errorf("%q", out)
+		t.Errorf("the program prints %q, want 0", out)
 	}
 }
 
@@ -421,7 +422,7 @@ func checkExample(t *testing.T, n *node, env, program []string) {
 	first := lines.Text()
 	lines.Scan()
 	if err := cmd.Wait(); err != nil || first != "revision 4" || lines.Text() != "revision 5" {
-		t.Errorf("watch: %v, %q, %q", err, first, lines.Text())
+		t.Errorf("watch: got %q and %q, %v; want the revisions 4 and 5", first, lines.Text(), err)
 	}
 }
 
@@ -442,6 +443,6 @@ func TestPrintedProgram(t *testing.T) {
 	run(t, nil, "gcc", "-Wall", "-Wextra", "-Werror", "-I../../../capi", dir+"/program.c", "-L"+dir,
 		"-lraftable", "-o", dir+"/program")
 	if out := run(t, []string{"LD_LIBRARY_PATH=" + dir}, dir+"/program", startNode(t, me()).segment); out != "on\n" {
-		t.Errorf("%q", out)
+		t.Errorf("the program prints %q, want on", out)
 	}
 }

@@ -83,11 +83,12 @@ func TestCheckedCalls(t *testing.T) {
 			e := &sqlstate.Error{}
 			errors.As(err, &e)
 			if e.State != tc.want || (err == nil) != (tc.want == "") {
-				t.Errorf("%s, %+v: %v", function, tc, err)
+				t.Errorf("%s with %+v returns %v, want SQLSTATE %q", function, tc, err, tc.want)
 			}
 			_, locked := table.Lock(t.Context(), holder.Request{ID: 1, Names: []string{"k"}})
 			if changed := locked != nil || !maps.Equal(table.Rows(), map[string]string{"k": "old"}); changed != (tc.want == "") {
-				t.Errorf("%s, %+v: the table has %v, and the lock returns %v", function, tc, table.Rows(), locked)
+				t.Errorf("%s with %+v: the table has %v, and the lock returns %v; want a change only after success",
+					function, tc, table.Rows(), locked)
 			}
 		}
 	}
@@ -116,7 +117,7 @@ func TestRolesOfManyKeys(t *testing.T) {
 		e := &sqlstate.Error{}
 		_ = errors.As(err, &e)
 		if e.State != want || (len(table.Rows()) == 3) != (want == "") {
-			t.Errorf("%s: %v, and the table has %v", roles, err, table.Rows())
+			t.Errorf("roles %s: got %v and the table %v; want SQLSTATE %q, or three keys", roles, err, table.Rows(), want)
 		}
 	}
 }

@@ -40,7 +40,7 @@ func TestTurnsCount(t *testing.T) {
 	for i, b := range want.Histogram.Bucket {
 		g := got.Histogram.Bucket[i]
 		if g.GetCumulativeCount() != b.GetCumulativeCount() || g.GetUpperBound()/b.GetUpperBound()-1 > 1e-9 {
-			t.Errorf("%v, not %v", g, b)
+			t.Errorf("bucket %d is %v, want %v", i, g, b)
 		}
 	}
 }

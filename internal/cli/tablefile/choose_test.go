@@ -84,7 +84,8 @@ func TestSameTableOrRefusal(t *testing.T) {
 			var rows [][]string
 			want := map[string]string{}
 			for _, i := range order {
-				rows, want[all[i][0]] = append(rows, all[i]), all[i][1]
+				rows = append(rows, all[i])
+				want[all[i][0]] = all[i][1]
 			}
 
 			for name, text := range writeFormats(rows) {
@@ -95,7 +96,7 @@ func TestSameTableOrRefusal(t *testing.T) {
 				accepted[name]++
 				got := map[string]string{}
 				if err := f.Each(func(e Entry) error { got[e.Key] = *e.Value; return nil }); err != nil || !maps.Equal(got, want) {
-					t.Errorf("%s: %q was read as %s: %q, %v", name, text, f.What, got, err)
+					t.Errorf("%s: %q was read as %s: got %q, %v; want %q", name, text, f.What, got, err, want)
 				}
 			}
 		}
@@ -132,7 +133,7 @@ func TestHashInValue(t *testing.T) {
 
 	for _, text := range []string{"# shop\na=1 # a comment\n", "export a=1 #comment\n", "# shop\ncolor = #fff\n"} {
 		if _, err := recognise([]byte(text), Options{Separator: "="}); err != nil {
-			t.Errorf("%q: %v", text, err)
+			t.Errorf("%q is refused with %v, want it accepted", text, err)
 		}
 	}
 }

@@ -25,9 +25,9 @@ func TestNoticeShowsAffectedEntry(t *testing.T) {
 	} {
 		f, err := recognise([]byte(c.text), c.o)
 		if err != nil {
-			t.Errorf("%q: %v", c.text, err)
+			t.Errorf("%q is refused with %v, want it accepted", c.text, err)
 		} else if !strings.HasSuffix(f.Notice(), c.want) {
-			t.Errorf("%q: the notice is %s", c.text, f.Notice())
+			t.Errorf("%q: the notice is %q, want it to end with %q", c.text, f.Notice(), c.want)
 		}
 	}
 }
@@ -35,7 +35,7 @@ func TestNoticeShowsAffectedEntry(t *testing.T) {
 func TestTruncatedJSON(t *testing.T) {
 	for _, text := range []string{`[{"key":"a","value":"1"}`, `[{"key":"a","value":"1"},`, `{"a":"1"`, `{"a":"1","b`} {
 		if _, err := recognise([]byte(text), Options{}); err == nil || !strings.Contains(err.Error(), "truncated") {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("%s: got %v, want an error that the JSON is truncated", text, err)
 		}
 	}
 }

@@ -444,7 +444,7 @@ func TestLines(t *testing.T) {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(want, got); diff != "" {
-			t.Errorf("%s: %s", file, diff)
+			t.Errorf("the lines in %s (-want +got):\n%s", file, diff)
 		}
 	}
 }
@@ -543,7 +543,7 @@ func TestRandomTables(t *testing.T) {
 				err = file.Each(func(e Entry) error { got[e.Key] = *e.Value; return nil })
 			}
 			if err != nil || !maps.Equal(got, table) {
-				t.Errorf("%q was read as %q: %v", written, got, err)
+				t.Errorf("%q was read as %q, %v; want %q", written, got, err, table)
 			}
 		}
 	}
@@ -592,7 +592,7 @@ func FuzzExported(f *testing.F) {
 			got, err := recognise(file.text.Bytes(), file.o)
 			if err != nil {
 				if file.format != "" {
-					t.Fatalf("%q: %v", file.text, err)
+					t.Fatalf("%q is refused with %v, want it read as %s", file.text, err, file.format)
 				}
 				continue
 			}
@@ -606,7 +606,7 @@ func FuzzExported(f *testing.F) {
 				return nil
 			})
 			if err != nil || i != 2 {
-				t.Fatalf("%q was read as %s: %d entries, %v", file.text, got.What, i, err)
+				t.Fatalf("%q was read as %s: got %d entries, %v; want the 2 entries", file.text, got.What, i, err)
 			}
 		}
 	})
