@@ -23,8 +23,10 @@ func startUnapplied(t *testing.T) *group {
 			c.test.written = func(v []byte) []byte { time.Sleep(time.Duration(delay.Load())); return v }
 		}
 	})
+
 	t.Cleanup(func() { delay.Store(0) })
 	g.chooseLeader(1, 1)
+
 	delay.Store(int64(100 * time.Millisecond))
 	for range 500 {
 		mustSet(t, g.nodes[3], "k", "v")
@@ -77,6 +79,7 @@ func TestShortBacklog(t *testing.T) {
 			}
 		})
 		g.chooseLeader(1, 1)
+
 		for range 3 {
 			mustSet(t, g.nodes[1], "k", "v")
 		}
@@ -97,9 +100,11 @@ func TestRepeatsOnSlowLink(t *testing.T) {
 	for _, size := range []int{4500, 3500} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
+
 				g := startGroup(t, 3, nil)
 				g.chooseLeader(1, 1)
 				s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Rate: 125_000, Delay: 5 * time.Millisecond} })
+
 				stop := startSetters(60, 50*time.Millisecond, size, g.nodes[1])
 				s.pass(30 * time.Second)
 				r := stop()
@@ -123,6 +128,7 @@ func TestLostWriteOnSlowDisks(t *testing.T) {
 			disks.attach(c)
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !lose.Swap(false) }
 		})
+
 		g.chooseLeader(1, 1)
 		disks.setAll(500 * time.Millisecond)
 		defer startSetters(2, 100*time.Millisecond, 1, g.nodes[1])()
@@ -157,6 +163,7 @@ func TestLeaderReadsLogOnce(t *testing.T) {
 				g.chooseLeader(1, 1)
 				leader := g.nodes[1]
 				g.stop(3)
+
 				for range c.small {
 					mustSet(t, leader, "k", "v")
 				}
@@ -201,6 +208,7 @@ func testCatchingUpInIdleGroup(t *testing.T, s *simulation, roundTrip time.Durat
 	g := startGroup(t, 3, nil)
 	g.chooseLeader(1, 1)
 	leader := g.nodes[1]
+
 	g.stop(3)
 	first := leader.visibleIndex()
 	for range 6000 {

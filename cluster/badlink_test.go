@@ -30,6 +30,7 @@ func wantWrites(t *testing.T, nodes ...*Node) {
 	for _, n := range nodes {
 		go func() { errs <- n.Set(ctx, []byte("k"), []byte("v")) }()
 	}
+
 	for range nodes {
 		if err := <-errs; err != nil {
 			t.Errorf("a set failed after %v: %s", time.Since(began), describe(err))
@@ -64,6 +65,7 @@ func TestOneConnectionFails(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				g := startGroup(t, 3, nil)
 				s.distances(func(_, _ uint64) time.Duration { return 80 * time.Millisecond })
+
 				for from := uint64(1); from <= 3; from++ {
 					for _, to := range g.followersOf(from) {
 						pair := s.dialed(from, to.cfg.Number)
@@ -95,6 +97,7 @@ func TestLeaderLosesConnections(t *testing.T) {
 						g := startGroup(t, 3, nil)
 						leader := g.leader()
 						s.DropNew(func(from, to string) bool { return from == fmt.Sprint(leader) || to == fmt.Sprint(leader) })
+
 						for i, n := range g.followersOf(leader) {
 							pair := s.dialed(leader, n.cfg.Number)
 							if direction == "to" {
@@ -121,6 +124,7 @@ func TestLeaderThatCannotSendEntries(t *testing.T) {
 				g := startGroup(t, 3, nil)
 				leader := g.leader()
 				s.Host(fmt.Sprint(leader)).LoseAbove(1400)
+
 				wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), bytes.Repeat([]byte("x"), size)),
 					CodeOutcomeUnknown)
 				wantWrites(t, g.followersOf(leader)...)
@@ -161,6 +165,7 @@ func TestLeaderWithoutProgress(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) { c.Network = resetNetwork{c.Network, &active[c.Number]} })
 		leader := g.leader()
 		active[leader].Store(true)
+
 		wantCode(t, g.nodes[leader].Set(within(t, DefaultRTT), []byte("large"), bytes.Repeat([]byte("x"), 3000)),
 			CodeOutcomeUnknown)
 		wantWrites(t, g.followersOf(leader)...)
@@ -204,21 +209,25 @@ func TestCatchUpOnSlowLink(t *testing.T) {
 				leader := g.nodes[g.leader()]
 				late := leader.cfg.Number%3 + 1
 				g.stop(late)
+
 				for i := range tc.keys {
 					mustSet(t, leader, fmt.Sprint(i), strings.Repeat("x", tc.size))
 				}
+
 				s.SetLinks(func(from, to string) simnet.Link {
 					if from == fmt.Sprint(late) || to == fmt.Sprint(late) {
 						return tc.link
 					}
 					return simnet.Link{}
 				})
+
 				kept, stop := g.keepsLeader(), g.smallSets()
 				needed := time.Duration(tc.keys*tc.size) * time.Second / time.Duration(tc.link.Rate)
 				began, n := time.Now(), g.start(late)
 				for n.Ready() != nil && time.Since(began) < 2*needed {
 					time.Sleep(100 * time.Millisecond)
 				}
+
 				if took := time.Since(began); took > needed*3/2 {
 					t.Errorf("after %v, the member reports %v; the link needs %v", took, n.Ready(), needed)
 				}
@@ -255,6 +264,7 @@ func TestBothLinksStall(t *testing.T) {
 				g := startGroup(t, 3, nil)
 				n := g.followersOf(g.leader())[0]
 				time.Sleep(time.Duration(age) * time.Second)
+
 				for _, c := range s.Host(fmt.Sprint(n.cfg.Number)).Connections() {
 					c.Stall()
 				}

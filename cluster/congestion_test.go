@@ -28,6 +28,7 @@ func (g *group) keepsLeader() (check func()) {
 	for id, n := range g.nodes {
 		changed[id] = n.raft.Leader().Changed()
 	}
+
 	return func() {
 		g.t.Helper()
 		for id, c := range changed {
@@ -46,6 +47,7 @@ func (g *group) smallSets() (stop func() time.Duration) {
 	var wg sync.WaitGroup
 	var mu sync.Mutex
 	var slowest time.Duration
+
 	for id, n := range g.nodes {
 		wg.Go(func() {
 			for ; ctx.Err() == nil; rest(g.t) {
@@ -60,6 +62,7 @@ func (g *group) smallSets() (stop func() time.Duration) {
 			}
 		})
 	}
+
 	stop = func() time.Duration {
 		cancel()
 		wg.Wait()
@@ -98,6 +101,7 @@ func testLargeWrites(t *testing.T, s *simulation, through func(leader, i uint64)
 	g := startGroup(t, 3, nil)
 	s.slowNetwork()
 	leader, kept, stop := g.leader(), g.keepsLeader(), g.smallSets()
+
 	value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 	var wg sync.WaitGroup
 	for i := range uint64(count) {
@@ -108,6 +112,7 @@ func testLargeWrites(t *testing.T, s *simulation, through func(leader, i uint64)
 		})
 	}
 	wg.Wait()
+
 	if slowest := stop(); slowest > 3*time.Second { // the leader needs 2 s for the full windows of three members
 		t.Errorf("a small set has taken %v", slowest)
 	}
@@ -129,6 +134,7 @@ func TestTooManyLargeWrites(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		s.slowNetwork()
 		n, kept, stop := g.nodes[g.leader()%3+1], g.keepsLeader(), g.smallSets()
+
 		value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 		var refused sync.Map
 		var wg sync.WaitGroup
@@ -137,7 +143,7 @@ func TestTooManyLargeWrites(t *testing.T) {
 				for i := range 30 {
 					key := fmt.Sprint(client, "/", i)
 					err := n.Set(within(t, 100*time.Millisecond), []byte(key), value)
-					if e, _ := err.(*Error); e == nil || e.State != CodeUnavailable && e.State != CodeOutcomeUnknown {
+					if e, _ := err.(*Error); e == nil || (e.State != CodeUnavailable && e.State != CodeOutcomeUnknown) {
 						t.Errorf("setting %s: %s", key, describe(err))
 					} else if e.State == CodeUnavailable {
 						refused.Store(key, true)
@@ -146,9 +152,11 @@ func TestTooManyLargeWrites(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		if slowest := stop(); slowest > 1500*time.Millisecond {
 			t.Errorf("a small set has taken %v", slowest)
 		}
+
 		if err := n.Set(within(t, 2*time.Second), []byte("last"), value); err != nil {
 			t.Errorf("after the load: %s", describe(err))
 		}
@@ -174,11 +182,13 @@ func TestLargestValue(t *testing.T) {
 		})
 		s.slowNetwork()
 		disks.setAll(time.Second)
+
 		leader, kept := g.leader(), g.keepsLeader()
 		value := bytes.Repeat([]byte("0123456789abcdef"), int(HardMaxValueSize)/16)
 		if err := g.nodes[leader%3+1].Set(patient(t), []byte("large"), value); err != nil {
 			t.Fatal(describe(err))
 		}
+
 		for _, n := range g.nodes {
 			if err := n.Barrier(patient(t)); err != nil {
 				t.Fatal(describe(err))
@@ -187,6 +197,7 @@ func TestLargestValue(t *testing.T) {
 				t.Fatalf("got %d bytes, set %d", len(got), len(value))
 			}
 		}
+
 		kept()
 		if total := sent(g.nodes[leader]); total > 3*uint64(len(value)) {
 			t.Errorf("the leader has sent %d MiB to two members, so it has sent the value again", total>>20)
@@ -209,6 +220,7 @@ func TestLargeWritesAreSentOnce(t *testing.T) {
 				g := startGroup(t, int(tc.members), nil)
 				s.Shape(200*time.Microsecond, int(tc.mbits)*1_000_000/8)
 				leader, kept := g.leader(), g.keepsLeader()
+
 				value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 				var wg sync.WaitGroup
 				for i := range tc.count {
@@ -219,6 +231,7 @@ func TestLargeWritesAreSentOnce(t *testing.T) {
 					})
 				}
 				wg.Wait()
+
 				mustSet(t, g.nodes[leader], "last", "v") // waits for all copies
 				kept()
 				if mib, needed := sent(g.nodes[leader])>>20, tc.count*(tc.members-1); mib > needed {
@@ -237,6 +250,7 @@ func TestLostLargeWrite(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) {
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || lose.Add(-1) < 0 }
 		})
+
 		n, kept := g.nodes[g.leader()%3+1], g.keepsLeader()
 		lose.Store(2)
 		if err := n.Set(within(t, 5*time.Second), []byte("k"), bytes.Repeat([]byte("x"), 2*smallCommand)); err != nil {
@@ -252,6 +266,7 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.MaxValueSize = windowBytes })
 		s.slowNetwork()
+
 		n, value := g.nodes[g.leader()], bytes.Repeat([]byte("x"), windowBytes)
 		wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("first"), value), CodeOutcomeUnknown)
 		err := wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("second"), value), CodeUnavailable)
@@ -270,6 +285,7 @@ func TestAbandonedLargeWrites(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		s.Shape(200*time.Microsecond, 10_000_000/8)
 		leader, kept := g.leader(), g.keepsLeader()
+
 		value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 		var wg sync.WaitGroup
 		for _, n := range g.nodes {
@@ -280,6 +296,7 @@ func TestAbandonedLargeWrites(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		// The leader needs 20 s for the full windows of three members.
 		if err := g.nodes[leader].Set(within(t, 25*time.Second), []byte("small"), []byte("v")); err != nil {
 			t.Error(describe(err))
@@ -301,12 +318,14 @@ func TestSnapshotsInARow(t *testing.T) {
 		for i := range 24 {
 			mustSet(t, leader, fmt.Sprint(i), strings.Repeat("x", int(DefaultMaxValueSize)))
 		}
+
 		s.slowNetwork()
 		stop := g.smallSets()
 		n := g.start(follower)
 		time.Sleep(8 * time.Second)
 		stop()
 		time.Sleep(10 * time.Second)
+
 		if got, want := n.Status().AppliedIndex, leader.Status().AppliedIndex; got != want {
 			t.Errorf("the follower has applied %d of %d entries, after the leader has sent %d MiB", got, want, sent(leader)>>20)
 		}

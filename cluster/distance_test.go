@@ -78,21 +78,25 @@ func TestCrashAtDistance(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				s.distances(func(_, _ uint64) time.Duration { return tc.roundTrip })
 				g := startGroup(t, tc.size, nil)
+
 				var pauses []time.Duration
 				for range 7 {
 					time.Sleep(distanceDelay + 2*time.Second)
 					leader := g.leader()
 					n := g.nodes[leader%uint64(tc.size)+1]
 					term, began := n.Status().Term, time.Now()
+
 					g.stop(leader)
 					mustSet(t, n, "k", "v")
 					pauses = append(pauses, time.Since(began))
 					if terms := n.Status().Term - term; terms != 1 {
 						t.Errorf("the group needed %d elections, want 1", terms)
 					}
+
 					g.start(leader)
 					g.awaitReady()
 				}
+
 				slices.Sort(pauses)
 				if median := pauses[len(pauses)/2]; median > 6*tc.roundTrip {
 					t.Errorf("writes paused for %v, want a median of at most %v", pauses, 6*tc.roundTrip)
@@ -115,6 +119,7 @@ func TestLeaderStaysNear(t *testing.T) {
 				g := startGroup(t, 3, nil)
 				g.moveLeader(far)
 				g.awaitLeader(far%3+1, (far+1)%3+1)
+
 				for _, handOver := range []bool{true, false} {
 					leader := g.leader()
 					if handOver {
@@ -124,6 +129,7 @@ func TestLeaderStaysNear(t *testing.T) {
 					if g.leader() == far {
 						t.Errorf("the distant member leads; handover: %v", handOver)
 					}
+
 					g.start(leader)
 					kept := g.keepsLeader()
 					time.Sleep(2 * settleTime)
@@ -142,6 +148,7 @@ func TestChosenLeaderHolds(t *testing.T) {
 		s.farAway(1)
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(2, 1)
+
 		g.stop(2) // the member that ran the command need not remember it
 		g.start(2)
 		kept := g.keepsLeader()
@@ -162,6 +169,7 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
 	short := need.BelowNight()
+
 	// Member 1 reaches 2 and 3 within 2 ms. All other pairs are 40 ms apart.
 	star := func(a, b uint64) time.Duration {
 		if min(a, b) == 1 && max(a, b) <= 3 {
@@ -169,6 +177,7 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 		}
 		return 40 * time.Millisecond
 	}
+
 	type world struct {
 		*simulation
 		g     *group
@@ -182,6 +191,7 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 		time.Sleep(5 * time.Second) // until the average is low again
 		stop()
 	}
+
 	for name, fault := range map[string]func(world){
 		"slow disk": slowDisk,
 		"slow disk and restart": func(w world) {
@@ -207,6 +217,7 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 		if short && name != "lost link" {
 			continue
 		}
+
 		t.Run(name, func(t *testing.T) {
 			probation := 90 * time.Second
 			if name == "lost link" && !short { // only one case waits for the real time, which is expensive
@@ -225,8 +236,10 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 						disks.attach(c)
 					}
 				})
+
 				g.awaitLeader(1)
 				fault(world{s, g, &disks})
+
 				g.awaitLeader(2, 3, 4)
 				kept := g.keepsLeader()
 				s.pass(probation - 30*time.Second)
@@ -251,6 +264,7 @@ func TestRoundTrips(t *testing.T) {
 			return toMajority
 		})
 		leader, follower, ctx := g.nodes[1], g.nodes[3], patient(t)
+
 		for _, tc := range []struct {
 			name string
 			want time.Duration
@@ -289,6 +303,7 @@ func TestLostLeaderAtDistance(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		s.distances(func(_, _ uint64) time.Duration { return 150 * time.Millisecond })
 		g := startGroup(t, 3, nil)
+
 		const rounds = 20
 		first := g.nodes[g.leader()].Status().Term
 		for range rounds {
@@ -299,6 +314,7 @@ func TestLostLeaderAtDistance(t *testing.T) {
 			s.Cut(nil)
 			g.agree()
 		}
+
 		if terms := g.nodes[g.leader()].Status().Term - first; terms > rounds+1 {
 			t.Errorf("the group needed %d elections for %d faults", terms, rounds)
 		}
@@ -322,6 +338,7 @@ func TestIdleTraffic(t *testing.T) {
 				c.Members, c.Join = nil, []string{c.Members[1]}
 			}
 		})
+
 		for id := uint64(1); id <= size; id++ {
 			g.start(id)
 			if id == 3 {
@@ -331,6 +348,7 @@ func TestIdleTraffic(t *testing.T) {
 			}
 		}
 		g.awaitReady()
+
 		total := func() (sent, received uint64) {
 			for _, n := range g.nodes {
 				for _, m := range n.Status().Members {
@@ -339,11 +357,13 @@ func TestIdleTraffic(t *testing.T) {
 			}
 			return sent, received
 		}
+
 		time.Sleep(2 * distanceDelay)
 		sentBefore, receivedBefore := total()
 		time.Sleep(seconds * time.Second)
 		sent, received := total()
 		sent, received = (sent-sentBefore)/seconds, (received-receivedBefore)/seconds
+
 		if sent > limit || max(sent, received) > min(sent, received)*21/20 {
 			t.Errorf("the group sends %d and receives %d bytes per second, want the same, and at most %d", sent, received, limit)
 		}
@@ -358,6 +378,7 @@ func TestRollingRestartStaysNear(t *testing.T) {
 		s.farAway(1)
 		g := startGroup(t, 3, nil)
 		g.moveLeader(2)
+
 		g.restart(1)
 		g.awaitReady()
 		time.Sleep(distanceDelay * 2 / 3)

@@ -42,17 +42,20 @@ func testRestoreFirstFormat(t *testing.T) {
 					t.Errorf("the refusal does not name %q: %v", want, err)
 				}
 			}
+
 			g.configs[1] = cfg
 			info, err := RestoreDirectory(cfg, old)
 			if err != nil || info.Keys != 3 {
 				t.Fatalf("%s, in place: %v: %+v, %v", how, inPlace, info, err)
 			}
+
 			g.startAll()
 			content := g.agree()
 			if len(content) != 3 || content["before"] != "the snapshot" || content["after"] != "the snapshot" ||
 				content["counter"] != "30" {
 				t.Errorf("%s, in place: %v: the content is %v", how, inPlace, content)
 			}
+
 			g.stopAll()
 			if left, err := os.ReadDir(filepath.Join(cfg.DataDir, datadir.LogsDir)); err != nil || len(left) != 1 {
 				t.Errorf("%s, in place: %v: the Raft directories are %v, %v", how, inPlace, left, err)
@@ -80,6 +83,7 @@ func testRestoreDamagedFirstFormat(t *testing.T) {
 			if err != nil || len(whole) == 0 {
 				return err
 			}
+
 			flipped := append([]byte(nil), whole...)
 			flipped[len(flipped)/2] ^= 0xff
 			for what, text := range map[string][]byte{"flipped": flipped, "cut": whole[:len(whole)/2], "gone": nil} {
@@ -91,6 +95,7 @@ func testRestoreDamagedFirstFormat(t *testing.T) {
 				if err != nil {
 					return err
 				}
+
 				cfg := newGroup(t, 1, nil).configs[1]
 				info, err := RestoreDirectory(cfg, old)
 				if err == nil && info.Keys != 3 {
@@ -105,6 +110,7 @@ func testRestoreDamagedFirstFormat(t *testing.T) {
 						t.Errorf("%s, %s %s: it wrote something in spite of the error", how, filepath.Base(name), what)
 					}
 				}
+
 				if err := os.WriteFile(name, whole, 0o600); err != nil {
 					return err
 				}
@@ -115,6 +121,7 @@ func testRestoreDamagedFirstFormat(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if count < 20 {
 		t.Errorf("only %d cases of damage were found", count)
 	}
@@ -133,10 +140,12 @@ func testRestoreDirectoryInUse(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer lock.Close()
+
 	_, err = RestoreDirectory(newGroup(t, 1, nil).configs[1], old)
 	if err == nil || !strings.Contains(err.Error(), datadir.ErrInUse.Error()) {
 		t.Errorf("a directory in use: %v", err)
 	}
+
 	g := startGroup(t, 1, nil)
 	mustSet(t, g.nodes[1], "k", "v")
 	g.stopAll()

@@ -57,6 +57,7 @@ func (c *clients) startTransactions(seed uint64) *tripleHistory {
 		newest = max(newest, revision)
 		return newest
 	}
+
 	for id := range 2 {
 		rnd := rand.New(rand.NewPCG(seed, uint64(300+id)))
 		c.wg.Go(func() {
@@ -81,6 +82,7 @@ func (c *clients) startTransactions(seed uint64) *tripleHistory {
 func (c *clients) holdLeases(rnd *rand.Rand) {
 	for id := uint64(1); c.ctx.Err() == nil; id++ {
 		ttl, key := time.Duration(3+rnd.IntN(4))*time.Second, fmt.Append(nil, "lease/", id)
+
 		until := time.Now().Add(ttl)
 		ctx, cancel := context.WithTimeout(c.ctx, 2*time.Second)
 		_, _, err := c.pick(rnd).KV().Grant(ctx, id, ttl)
@@ -92,6 +94,7 @@ func (c *clients) holdLeases(rnd *rand.Rand) {
 			rest(c.t)
 			continue
 		}
+
 		stop := time.Now().Add(time.Duration(rnd.IntN(6000)) * time.Millisecond)
 		for ; c.ctx.Err() == nil && time.Now().Before(stop); rest(c.t) {
 			ctx, cancel := context.WithTimeout(c.ctx, 500*time.Millisecond)
@@ -104,6 +107,7 @@ func (c *clients) holdLeases(rnd *rand.Rand) {
 				c.t.Errorf("lease %d of %v cannot be renewed %v before its end", id, ttl, time.Until(until))
 			}
 		}
+
 		rnd := rand.New(rand.NewPCG(rnd.Uint64(), 0))
 		c.wg.Go(func() { c.wantKeyUntil(key, until, rnd) })
 	}
@@ -132,6 +136,7 @@ func (c *clients) watch(rnd *rand.Rand) {
 		if err != nil {
 			continue // the member is not ready, or its history begins later
 		}
+
 		texts := make(map[uint64]string)
 		for i, e := range events {
 			revision := e.KV.ModRevision()
@@ -140,6 +145,7 @@ func (c *clients) watch(rnd *rand.Rand) {
 			}
 			texts[revision] += fmt.Sprintf("%s=%s/%d/%v ", e.KV.Key(), e.KV.Value(), e.KV.Version(), e.Prev != nil)
 		}
+
 		for revision, text := range texts {
 			if old, found := known[revision]; found && old != text {
 				c.t.Errorf("revision %d has the events %q and %q", revision, old, text)

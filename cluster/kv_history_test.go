@@ -32,12 +32,14 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 						Then: []Operation{Put(fmt.Appendf(nil, "job/%09000d", i), []byte("v"), lease, false, false)},
 					})
 				}
+
 				remove(t, n.KV())
 				removed := n.KV().Revision()
 				putKV(t, n.KV(), "leader", "db1")
 				if _, first, _, err := n.KV().Changes(removed); !errors.Is(err, ErrCompacted) || first != removed+1 {
 					t.Errorf("the history begins at %d, and the keys were removed at %d: %v", first, removed, err)
 				}
+
 				n.raft.Snapshot()
 				poll(t, "a snapshot", func() error {
 					if path, _ := n.raft.SnapshotFile(); path == "" {
@@ -45,6 +47,7 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 					}
 					return nil
 				})
+
 				g.stopAll()
 				g.startAll()
 				found, _, err := g.nodes[1].KV().Range([]byte("a"), []byte("z"), 0)
@@ -66,15 +69,18 @@ func TestFollowPastCompaction(t *testing.T) {
 		putKV(t, kv, "k", "2")
 		putKV(t, kv, "k", "3")
 		must(t, "compacting", func(ctx context.Context) error { return kv.Compact(ctx, from+2) })
+
 		_, _, rangeErr := kv.Range([]byte("k"), nil, from)
 		_, first, _, err := kv.Changes(from)
 		if !errors.Is(err, ErrCompacted) || !errors.Is(rangeErr, ErrCompacted) || first != from+2 {
 			t.Errorf("the first revision is %d: %v, %v", first, err, rangeErr)
 		}
+
 		time.Sleep(compactedGrace - time.Millisecond)
 		if events, _, _, err := kv.Follow(from); len(events) != 3 || err != nil {
 			t.Errorf("%d events: %v", len(events), err)
 		}
+
 		time.Sleep(2 * compactedGrace)
 		if _, _, _, err := kv.Follow(from); !errors.Is(err, ErrCompacted) {
 			t.Errorf("the events are not freed: %v", err)

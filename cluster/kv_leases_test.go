@@ -19,6 +19,7 @@ func TestOutageIsNoRenewal(t *testing.T) {
 		if _, _, err := kv.Grant(patient(t), id, ttl); err != nil {
 			t.Fatal(err)
 		}
+
 		read := func() *LeaseInfo {
 			l, err := kv.LeaseWithoutKeys(patient(t), id)
 			if l == nil || err != nil {
@@ -27,6 +28,7 @@ func TestOutageIsNoRenewal(t *testing.T) {
 			return l
 		}
 		granted := read()
+
 		world.Cut(func(from, to string) bool { return from != to })
 		time.Sleep(20 * time.Second)
 		world.Cut(nil)
@@ -35,6 +37,7 @@ func TestOutageIsNoRenewal(t *testing.T) {
 		if l := read(); l.Left < ttl/2 || l.Renewal != granted.Renewal {
 			t.Errorf("after the outage, the lease is %+v, want more time and the renewal %d", l, granted.Renewal)
 		}
+
 		if _, err := kv.Renew(patient(t), id); err != nil {
 			t.Fatal(err)
 		}
@@ -59,6 +62,7 @@ func TestRenewalsOutliveLeader(t *testing.T) {
 				if _, _, err := kv.Grant(patient(t), id, ttl); err != nil {
 					t.Fatal(err)
 				}
+
 				var last time.Time
 				for range renewals {
 					time.Sleep(interval)
@@ -67,6 +71,7 @@ func TestRenewalsOutliveLeader(t *testing.T) {
 						t.Fatalf("renewed for %v: %v", got, err)
 					}
 				}
+
 				g.stop(leader)
 				poll(t, "the lease ends", func() error {
 					if kv.fsm.LeaseWithoutKeys(command.SpaceBytes, id) != nil {

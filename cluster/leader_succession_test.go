@@ -11,11 +11,13 @@ func TestChooseSuccessor(t *testing.T) {
 		c.index, c.Distance, c.sync = 1, time.Duration(distance)*time.Millisecond, time.Duration(sync)*time.Millisecond
 		return c
 	}
+
 	near, far, slow := v(0, 1), v(80, 1), v(0, 600)
 	lagging, loading, avoided, unable := near, near, near, near
 	lagging.age, loading.SnapshotBytes, avoided.Probation, unable.Unable = currentWithin, 1, true, true
 	applying := near
 	applying.table.Age = currentWithin
+
 	type voters = []candidate // the leader is first, and has number 1
 	for name, tc := range map[string]struct {
 		s      situation

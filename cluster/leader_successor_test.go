@@ -34,6 +34,7 @@ func startSetters(each int, pause time.Duration, size int, nodes ...*Node) (stop
 				begin := time.Now()
 				err := nodes[i%len(nodes)].Set(limited, []byte("k"), []byte(strings.Repeat("x", size)))
 				cancel()
+
 				mu.Lock()
 				r.Calls, r.Longest = r.Calls+1, max(r.Longest, time.Since(begin).Round(time.Millisecond))
 				if err != nil {
@@ -43,6 +44,7 @@ func startSetters(each int, pause time.Duration, size int, nodes ...*Node) (stop
 			}
 		})
 	}
+
 	return func() setResults { cancel(); wg.Wait(); return r }
 }
 
@@ -137,6 +139,7 @@ func TestNegligibleGain(t *testing.T) {
 			}
 			return 3800 * time.Microsecond
 		})
+
 		g := startGroup(t, 3, nil)
 		if g.leader() != 1 {
 			g.moveLeader(1)
@@ -157,6 +160,7 @@ func TestSuccessorsWin(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) {
 			c.test.raft.Sync = func() { time.Sleep(time.Duration(10e6 * math.Exp(0.7*rand.NormFloat64()))) }
 		})
+
 		lost, longest := 0, time.Duration(0)
 		for range 100 {
 			leader, stop := g.leader(), startSetters(3, 20*time.Millisecond, 1, g.nodes[1], g.nodes[2], g.nodes[3])
@@ -169,6 +173,7 @@ func TestSuccessorsWin(t *testing.T) {
 			}
 			time.Sleep(600 * time.Millisecond)
 		}
+
 		t.Logf("%d of 100 successors lost their election; the slowest write took %v", lost, longest)
 		if lost > 0 {
 			t.Error("want one election for each transfer")
@@ -186,6 +191,7 @@ func TestSuccessorWithFullDisk(t *testing.T) {
 			c.test.freeSpace = func() uint64 { return 1<<40 - used[c.Number].Load() }
 		})
 		g.chooseLeader(1, 1)
+
 		used[2].Store(1<<40 - 3<<20)
 		time.Sleep(3 * time.Second)
 		t.Log("member 2:", g.nodes[2].Ready())

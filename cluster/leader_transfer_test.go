@@ -70,11 +70,13 @@ func timedWriter(n *Node) (stop func() (longest time.Duration, failed int)) {
 func startWithLaggard(t *testing.T, s *simulation, member uint64) *group {
 	g := startGroup(t, 3, nil)
 	g.chooseLeader(1, 1)
+
 	s.isolate(member)
 	writeMegabytes(t, g.nodes[1], 4)
 	time.Sleep(8 * time.Second)
 	g.nodes[1].raft.SnapshotAndWait(t.Context(), false)
 	mustSet(t, g.nodes[1], "k", "v")
+
 	limitLinksOf(s, member, 50_000)
 	s.Cut(nil)
 	time.Sleep(5 * time.Second)
@@ -122,12 +124,14 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				n := startWithLaggard(t, s, 2).nodes[tc.by]
 				held, end := holdLockOn(t, n), timedWriter(n)
+
 				err := tc.run(n, within(t, tc.limit), tc.number)
 				time.Sleep(3 * time.Second)
 				if longest, failed := end(); failed > 0 || longest > 2*time.Second {
 					t.Errorf("%d writes failed, and the longest pause was %v", failed, longest)
 				}
 				held()
+
 				if tc.refused {
 					wantWords(t, err, "member 2 is still", "entries behind")
 				} else if err != nil {
@@ -274,6 +278,7 @@ func TestLeadToSlowDisk(t *testing.T) {
 		g := startGroup(t, 3, disks.attach)
 		g.chooseLeader(1, 1)
 		n, kept := g.nodes[1], g.keepsLeader()
+
 		disks[3].Store(int64(700 * time.Millisecond))
 		defer runClients(1, 20*time.Millisecond, func(ctx context.Context) { _ = n.Set(ctx, []byte("k"), []byte("v")) })()
 		time.Sleep(3 * time.Second)
@@ -291,6 +296,7 @@ func TestIgnoredRequestToCampaign(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) {
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.TimeoutNow || ignored.Add(-1) < 0 }
 		})
+
 		for by, n := range g.nodes {
 			g.chooseLeader(1, 1)
 			ignored.Store(3)
@@ -314,10 +320,12 @@ func TestAbandonedTransfer(t *testing.T) {
 				})
 				g.chooseLeader(1, 1)
 				s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Delay: 20 * time.Millisecond} })
+
 				n, kept := g.nodes[1], g.keepsLeader()
 				defer runClients(1, 60*time.Millisecond, func(ctx context.Context) {
 					_ = n.Set(ctx, []byte("k"), []byte("v"))
 				})()
+
 				deaf.Store(true)
 				g.nodes[3].raft.TransferLeadership(g.nodes[2].id)
 				time.Sleep(n.kv.ElectionTimeout() * 7 / 10)
@@ -325,6 +333,7 @@ func TestAbandonedTransfer(t *testing.T) {
 					g.nodes[3].raft.TransferLeadership(g.nodes[2].id)
 				}
 				time.Sleep(n.kv.ElectionTimeout() / 2)
+
 				deaf.Store(false)
 				time.Sleep(2 * time.Second)
 				kept()
@@ -342,6 +351,7 @@ func TestProbationNeedsFault(t *testing.T) {
 		s.distances(func(a, b uint64) time.Duration { return (place[a] - place[b]).Abs() * time.Millisecond })
 		g := startGroup(t, 5, nil)
 		g.awaitLeader(1)
+
 		for _, next := range []uint64{2, 3} {
 			g.moveLeader(next)
 			g.awaitLeader(1)
@@ -349,6 +359,7 @@ func TestProbationNeedsFault(t *testing.T) {
 				t.Errorf("member %d had no fault, but its standing is %+v", next, got)
 			}
 		}
+
 		s.isolate(1)
 		time.Sleep(3 * time.Second)
 		s.Cut(nil)
@@ -373,11 +384,13 @@ func TestTwoSlowDisks(t *testing.T) {
 					c.test.probation = 45 * time.Second
 				})
 				g.chooseLeader(1, 1)
+
 				n := g.nodes[3]
 				if probation {
 					n.placement.beginProbation(n.id)
 				}
 				before := n.Status().LeaderChanges
+
 				disks.setAll(600 * time.Millisecond)
 				disks[3].Store(int64(120 * time.Millisecond))
 				defer g.smallSets()()
@@ -399,17 +412,20 @@ func TestLaggingNodeIsStale(t *testing.T) {
 		g.chooseLeader(1, 1)
 		n, slow := g.nodes[1], g.nodes[3]
 		limitLinksOf(s, 3, 250_000)
+
 		fresh := slow.Contact()
 		writeMegabytes(t, n, 1)
 		if took := periodLength(t, fresh, 10*time.Second); fresh.Stale || took < 10*time.Second {
 			t.Fatalf("the node is stale %v after a short burst", took)
 		}
+
 		writeMegabytes(t, n, 6)
 		mustSet(t, n, "flag", "new")
 		periodLength(t, fresh, minStaleAfter+3*time.Second)
 		if !slow.Contact().Stale || slow.Ready() == nil {
 			t.Fatal("the lagging node is not stale, or is ready")
 		}
+
 		periodLength(t, slow.Contact(), time.Minute)
 		wantValue(t, slow, "flag", "new")
 		if slow.Contact().Stale {
@@ -425,10 +441,12 @@ func TestStaleUntilCaughtUp(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(1, 1)
 		n, slow := g.nodes[1], g.nodes[3]
+
 		s.isolate(3)
 		writeMegabytes(t, n, 3)
 		mustSet(t, n, "flag", "new")
 		time.Sleep(2 * minStaleAfter)
+
 		limitLinksOf(s, 3, 250_000)
 		s.Cut(nil)
 		stale := slow.Contact()
@@ -451,6 +469,7 @@ func TestRemovalAfterRestart(t *testing.T) {
 		g.stop(3)
 		mustSet(t, g.nodes[1], "k", "v")
 		time.Sleep(3 * time.Second)
+
 		s.SetLinks(func(from, to string) simnet.Link {
 			if from == "1" && (to == "4" || to == "5") {
 				return simnet.Link{Rate: 50_000}
@@ -470,6 +489,7 @@ func TestFormerLeaderLags(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(2, 2)
+
 		s.isolate(2)
 		var clients sync.WaitGroup
 		for range 500 {
@@ -478,14 +498,17 @@ func TestFormerLeaderLags(t *testing.T) {
 		}
 		clients.Wait()
 		time.Sleep(8 * time.Second)
+
 		g.chooseLeader(1, 1)
 		n := g.nodes[1]
 		writeMegabytes(t, n, 2)
 		n.raft.SnapshotAndWait(t.Context(), false)
 		mustSet(t, n, "k", "v")
+
 		limitLinksOf(s, 2, 50_000)
 		s.Cut(nil)
 		time.Sleep(5 * time.Second)
+
 		end := timedWriter(n)
 		err := n.RemoveMember(within(t, 8*time.Second), 3)
 		if longest, failed := end(); failed > 0 {
@@ -504,6 +527,7 @@ func TestRemovalWhileDiskIsFull(t *testing.T) {
 			c.test.freeSpace = func() uint64 { return 1<<40 - used[c.Number].Load() }
 		})
 		g.chooseLeader(1, 1)
+
 		time.Sleep(2 * time.Second)
 		used[2].Store(1 << 40)
 		time.Sleep(3 * time.Second)

@@ -26,6 +26,7 @@ func testLocksUnderFaults(t *testing.T) {
 		newest atomic.Uint64
 	}
 	var turns, together, deadlocks atomic.Int32
+
 	for id := range uint64(8) {
 		rnd := rand.New(rand.NewPCG(id, testSeed()))
 		c.wg.Go(func() {
@@ -36,6 +37,7 @@ func testLocksUnderFaults(t *testing.T) {
 				which, tokens := rnd.Perm(len(all)), []uint64{0}
 				var err error
 				began, name := time.Now(), fmt.Sprint("client ", owner)
+
 				leased := rnd.IntN(2) == 0
 				if leased {
 					which = which[:1]
@@ -53,6 +55,7 @@ func testLocksUnderFaults(t *testing.T) {
 					tokens, err = n.Lock(ctx, r)
 				}
 				cancel()
+
 				release := func() {
 					if !leased {
 						n.Unlock(owner)
@@ -62,6 +65,7 @@ func testLocksUnderFaults(t *testing.T) {
 					defer cancel()
 					_ = c.pick(rnd).ReleaseLock(ctx, fmt.Sprint(which[0]), name) // if that fails, the lock expires
 				}
+
 				if e, isOurs := err.(*Error); isOurs && e.State == CodeDeadlock {
 					deadlocks.Add(1)
 				}
@@ -70,6 +74,7 @@ func testLocksUnderFaults(t *testing.T) {
 					time.Sleep(10 * time.Millisecond)
 					continue
 				}
+
 				for i, lock := range which {
 					if now := all[lock].inside.Add(1); now > 1 {
 						t.Errorf("%d clients hold lock %d", now, lock)
@@ -78,6 +83,7 @@ func testLocksUnderFaults(t *testing.T) {
 						t.Errorf("lock %d: token %d after %d", lock, tokens[i], before)
 					}
 				}
+
 				for end := time.Now().Add(time.Duration(rnd.IntN(50)) * time.Millisecond); time.Now().Before(end) && !lost.Load(); {
 					time.Sleep(time.Millisecond)
 				}
@@ -85,6 +91,7 @@ func testLocksUnderFaults(t *testing.T) {
 				if len(which) > 1 {
 					together.Add(1)
 				}
+
 				for _, lock := range which {
 					all[lock].inside.Add(-1)
 				}
@@ -92,6 +99,7 @@ func testLocksUnderFaults(t *testing.T) {
 			}
 		})
 	}
+
 	for range 3 {
 		bounceLeaderAfter(t, g, &c.mu, 100)
 	}
@@ -101,6 +109,7 @@ func testLocksUnderFaults(t *testing.T) {
 		}
 		return nil
 	})
+
 	checkHistory(t, c.end())
 	t.Logf("%d turns, %d with several locks, %d deadlocks", turns.Load(), together.Load(), deadlocks.Load())
 	g.agree()

@@ -22,6 +22,7 @@ func testLockList(t *testing.T) {
 	if text, _ := json.Marshal(empty); err != nil || string(text) != `{"locks":[],"leases":[]}` {
 		t.Errorf("the empty list is %s, %v", text, err)
 	}
+
 	start := time.Now()
 	// await waits until member 3 has the expected list, apart from the times.
 	await := func(want ...string) (list LockList) {
@@ -31,6 +32,7 @@ func testLockList(t *testing.T) {
 			if err != nil {
 				return err
 			}
+
 			var got []string
 			for _, l := range list.Locks {
 				for _, r := range append([]LockRequest{l.LockRequest}, l.Waiters...) {
@@ -47,6 +49,7 @@ func testLockList(t *testing.T) {
 		})
 		return list
 	}
+
 	if _, err := lockOne(patient(t), one, 9, "job", "first", true, func() {}); err != nil {
 		t.Fatal(err)
 	}
@@ -94,6 +97,7 @@ func testLockList(t *testing.T) {
 		t.Fatal(err)
 	}
 	await(own, "job: second on 2", lease)
+
 	g.stop(1)
 	g.stop(2)
 	await(own, "job: second on 2", lease) // without a majority

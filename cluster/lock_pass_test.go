@@ -37,6 +37,7 @@ func simulatePass(t *testing.T, test func(*passTest)) {
 			c.test.applied = func([]byte) { p.commands.Add(1) }
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !p.losesProposals.Load() }
 		})
+
 		p.leader, p.n = g.nodes[g.leader()], g.nodes[g.leader()%3+1]
 		s.distances(func(_, _ uint64) time.Duration { return 2 * passDelay })
 		p.token = <-p.wait(p.n, 1)
@@ -98,6 +99,7 @@ func TestPassLock(t *testing.T) {
 		if err := p.n.Set(holder.With(patient(p.T), 1), []byte("k"), []byte("1")); err != nil {
 			p.Fatal(err)
 		}
+
 		began := time.Now()
 		p.n.Unlock(1)
 		p.wantTurn(second)
@@ -107,6 +109,7 @@ func TestPassLock(t *testing.T) {
 			p.Errorf("passing the lock twice took %v", took)
 		}
 		wantCode(p.T, p.n.Set(holder.With(patient(p.T), 1), []byte("k"), []byte("late")), CodeUnavailable)
+
 		p.wantWaiting(remote, last)
 		p.n.Unlock(3)
 		p.wantTurn(remote)
@@ -161,6 +164,7 @@ func TestNoPassToLeasedLock(t *testing.T) {
 		}()
 		id, _, _ := leasedPlace("a", "web")
 		p.awaitQueued(id)
+
 		p.deafen()
 		p.n.Unlock(1)
 		p.wantWaiting(turn)
@@ -194,6 +198,7 @@ func TestLockDuringRelease(t *testing.T) {
 			}
 			return time.Since(began)
 		}
+
 		free := lock(100, "free")
 		for id := uint64(1); id < 10; id++ {
 			p.n.Unlock(id)
@@ -221,6 +226,7 @@ func TestContendedLockRate(t *testing.T) {
 		began := time.Now()
 		mustSet(p.T, p.n, "k", "1")
 		commit := time.Since(began)
+
 		var wg sync.WaitGroup
 		for client := range uint64(clients) {
 			wg.Go(func() {
@@ -234,6 +240,7 @@ func TestContendedLockRate(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		if took := time.Since(began); took > clients*turns*commit/4 {
 			p.Errorf("%d turns took %v, and a commit %v", clients*turns, took, commit)
 		}
@@ -249,6 +256,7 @@ func TestReleasesShareCommand(t *testing.T) {
 			turns = append(turns, p.wait(p.n, id))
 		}
 		remote := p.wait(p.leader, 6)
+
 		before := p.commands.Load()
 		for i, turn := range turns[:3] {
 			p.n.Unlock(uint64(i + 1))
@@ -259,6 +267,7 @@ func TestReleasesShareCommand(t *testing.T) {
 		if commands != 1 || keys != 3 {
 			p.Errorf("three releases took %d commands, and left %d keys", commands, keys)
 		}
+
 		p.n.Unlock(4)
 		p.wantTurn(turns[3])
 		p.n.Unlock(5)

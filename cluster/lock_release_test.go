@@ -12,12 +12,14 @@ func TestReleaseInTurns(t *testing.T) {
 	defer other.Wait()
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	served := false
 	other.Go(func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		served = true
 	})
+
 	names := make([]string, 40_000)
 	for round := 0; !served; round++ {
 		total, most := 0, 0

@@ -58,6 +58,7 @@ func testLocks(t *testing.T) {
 	lock := func(n *Node, id uint64, name string, wait bool) (uint64, error) {
 		return lockOne(patient(t), n, id, name, fmt.Sprint("client ", id), wait, lost)
 	}
+
 	first, err := lock(one, 1, "a", true)
 	if err != nil {
 		t.Fatal(err)
@@ -65,6 +66,7 @@ func testLocks(t *testing.T) {
 	if again, err := lock(one, 1, "a", false); err != nil || again != first {
 		t.Errorf("acquiring it again returns %d, %v", again, err)
 	}
+
 	_, err = lock(two, 2, "a", false)
 	if e := wantCode(t, err, CodeLocked); e != nil && e.Detail != "It is held by client 1, through member 1." {
 		t.Error(e.Detail)
@@ -97,6 +99,7 @@ func testLocks(t *testing.T) {
 			n.Unlock(10 + id)
 		})
 	}
+
 	one.Unlock(1)
 	wg.Wait()
 	for i := range tokens[1:] {
@@ -107,6 +110,7 @@ func testLocks(t *testing.T) {
 	for _, n := range g.nodes { // Unlock returns before the other nodes know of it
 		n.nodeLocks.drain(patient(t))
 	}
+
 	// A holder can release the lock and acquire it again at once.
 	for range 20 {
 		if _, err := lock(one, 1, "a", false); err != nil {
@@ -127,6 +131,7 @@ func testLocks(t *testing.T) {
 	if set, err := one.CompareAndSet(ctx, []byte("k"), []byte("no"), []byte("x")); err != nil || set {
 		t.Errorf("%v, %v", set, err)
 	}
+
 	taken.Store(true)
 	if _, err := one.proposer.transact(ctx, command.SpaceLocks, &command.Txn{
 		Then: []command.Operation{{Op: command.OpDelete, Space: command.SpaceLocks, Key: []byte(keyIn("a", 1))}},
@@ -172,12 +177,14 @@ func testManyLocks(t *testing.T) {
 	var commands atomic.Int64
 	g := startGroup(t, 3, func(c *Config) { c.test.applied = func([]byte) { commands.Add(1) } })
 	one, two := g.nodes[1], g.nodes[2]
+
 	var names []string
 	for i := range 2 * manyOperations {
 		names = append(names, fmt.Sprint("name ", i))
 	}
 	names = append(names, names[0])
 	told := make(chan struct{})
+
 	request := func(id uint64, limit time.Duration, names ...string) holder.Request {
 		return holder.Request{
 			ID: id, Names: names, Who: fmt.Sprint("client ", id), Limit: limit, Reach: time.Hour, Lost: func() { close(told) },
@@ -191,6 +198,7 @@ func testManyLocks(t *testing.T) {
 		}
 		return tokens
 	}
+
 	first := lock(one, request(1, 0, names...))
 	if again := lock(one, request(1, time.Minute, names...)); !slices.Equal(again, first) || !one.Holds(1) {
 		t.Error("acquiring them again returns other tokens")
@@ -198,6 +206,7 @@ func testManyLocks(t *testing.T) {
 	if got := commands.Load(); got > 2 && simulationOf(t) != nil { // in real time, the lease may be renewed meanwhile
 		t.Errorf("%d locks took %d commands", len(names), got)
 	}
+
 	one.Unlock(1)
 	second := lock(one, request(1, 0, names...))
 	for i := range names {
@@ -220,6 +229,7 @@ func testManyLocks(t *testing.T) {
 	if len(tokens) != 700 || !one.Holds(1) {
 		t.Errorf("%d are acquired before the one that is not free", len(tokens))
 	}
+
 	turn := make(chan []uint64)
 	go func() {
 		tokens, err := one.Lock(patient(t), request(1, time.Minute, names...))
@@ -234,6 +244,7 @@ func testManyLocks(t *testing.T) {
 		}
 		return nil
 	})
+
 	lock(two, request(3, 0, names[701:len(names)-1]...)) // the waiting client is not in the queues of later names
 	two.Unlock(3)
 	two.Unlock(2)
@@ -259,6 +270,7 @@ func testManyLocks(t *testing.T) {
 	case <-patient(t).Done():
 		t.Error("the holder is not notified")
 	}
+
 	_, err = one.Lock(patient(t), request(1, 0, "another"))
 	wantCode(t, err, CodeUnavailable)
 	if left := len(allKeys(one, command.SpaceLocks)); left != len(names)-2 {
@@ -285,6 +297,8 @@ func testLockLimits(t *testing.T, _ *simulation) {
 	request := func(id uint64, name string, limit, reach time.Duration) holder.Request {
 		return holder.Request{ID: id, Names: []string{name}, Who: "a client", Limit: limit, Reach: reach, Lost: func() {}}
 	}
+
+	// A free lock is acquired with any limit.
 	for i, limit := range []time.Duration{0, 1, time.Millisecond} {
 		for range 5 {
 			if _, err := n.Lock(patient(t), request(1, "free", limit, time.Minute)); err != nil {
@@ -299,6 +313,8 @@ func testLockLimits(t *testing.T, _ *simulation) {
 			}
 		}
 	}
+
+	// A request for a held lock fails at its limit, and leaves the queue.
 	if _, err := leader.Lock(patient(t), request(2, "held", 0, time.Minute)); err != nil {
 		t.Fatal(err)
 	}
@@ -309,12 +325,13 @@ func testLockLimits(t *testing.T, _ *simulation) {
 			t.Error("it is still in the queue")
 		}
 	}
+
 	const limit = 2 * time.Second
 	waits := make(chan error)
 	queued := func(want bool) {
 		t.Helper()
 		poll(t, fmt.Sprintf("it is in the queue: %v", want), func() error {
-			if _, made, _, _ := n.nodeLocks.first("held", 1); made != 0 != want {
+			if _, made, _, _ := n.nodeLocks.first("held", 1); (made != 0) != want {
 				return errors.New("it is not")
 			}
 			return nil
@@ -330,6 +347,8 @@ func testLockLimits(t *testing.T, _ *simulation) {
 		queued(true)
 		cut[n.cfg.Number].Store(true)
 	}
+
+	// The node is cut off.
 	wait(electionTimeout) // the call ends before the node has been without a leader for so long that it refuses calls
 	_, free := n.Lock(patient(t), request(3, "free", 0, 100*time.Millisecond))
 	_, waiting := n.Lock(patient(t), request(3, "free", time.Minute, 100*time.Millisecond))
@@ -339,6 +358,7 @@ func testLockLimits(t *testing.T, _ *simulation) {
 			t.Errorf("%s, detail %q, hint %q", e.Message, e.Detail, e.Hint)
 		}
 	}
+
 	cut[n.cfg.Number].Store(false)
 	if _, err := leader.Lock(patient(t), request(4, "free", time.Minute, time.Minute)); err != nil {
 		t.Errorf("the call that has failed leaves the lock held: %s", describe(err))
@@ -373,6 +393,7 @@ func testLeasedLocks(t *testing.T) {
 	lease := func(n *Node, holder string, token uint64, wait time.Duration) (uint64, error) {
 		return n.LeaseLock(patient(t), "a", holder, ttl, wait, token)
 	}
+
 	first, err := lease(one, "web1", 0, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -382,6 +403,7 @@ func testLeasedLocks(t *testing.T) {
 			t.Errorf("acquiring it again at another node returns %d, %v", again, err)
 		}
 	}
+
 	_, err = lease(two, "web1", first+1, 0)
 	wantCode(t, err, CodeLocked)
 	_, err = lease(two, "web2", 0, 0)
@@ -405,6 +427,7 @@ func testLeasedLocks(t *testing.T) {
 		}
 		return nil
 	})
+
 	if err := three.ReleaseLock(patient(t), "a", "web1"); err != nil {
 		t.Fatal(err)
 	}
@@ -459,6 +482,7 @@ func testThousandsOfWaiters(t *testing.T) {
 	me := command.Member{Number: 1, ID: 1}
 	m := state.New(state.Config{Segment: w, Self: me.ID, Origin: 1, Calls: newSession(1, 1, maxInFlightBytes)},
 		command.NewMembership([]command.Member{me}), command.Limits{Quota: 1})
+
 	index := uint64(0)
 	feed := func(c command.Command) {
 		index++
@@ -466,6 +490,7 @@ func testThousandsOfWaiters(t *testing.T) {
 	}
 	feed(command.Command{Kind: command.KindRegister, Origin: 1, Member: me})
 	feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+
 	seq := uint64(0)
 	transact := func(ops ...command.Operation) {
 		seq++
@@ -473,6 +498,7 @@ func testThousandsOfWaiters(t *testing.T) {
 			Kind: command.KindTransaction, Origin: 1, Seq: seq, Low: seq, Space: command.SpaceLocks, Txn: command.Txn{Then: ops},
 		})
 	}
+
 	l := &nodeLocks{fsm: m, proposer: &proposer{}}
 	turns := make(chan uint64)
 	for id := range uint64(many) {
@@ -483,6 +509,7 @@ func testThousandsOfWaiters(t *testing.T) {
 			}
 		}()
 	}
+
 	for id := range uint64(many) {
 		select {
 		case got := <-turns:
@@ -511,6 +538,7 @@ func testLockLeaseExpired(t *testing.T) {
 	if err != nil || !one.Holds(1) || one.Holds(2) {
 		t.Fatalf("%v", err)
 	}
+
 	one.nodeLocks.mu.Lock()
 	one.nodeLocks.renewed -= lockLease
 	safe := one.safe()
@@ -521,6 +549,7 @@ func testLockLeaseExpired(t *testing.T) {
 	if safe || refused != nil {
 		t.Fatalf("%v, %v", safe, refused)
 	}
+
 	next, err := lockOne(patient(t), one, 2, "a", "client 2", true, func() { t.Error("the next holder has lost it") })
 	if err != nil || next <= token || one.Holds(1) || !one.Holds(2) {
 		t.Errorf("%d after %d, %v", next, token, err)
@@ -544,6 +573,7 @@ func testDeadlock(t *testing.T) {
 	var deadlocks, held atomic.Int32
 	var ready, done sync.WaitGroup
 	ready.Add(size)
+
 	for id := range uint64(size) {
 		done.Go(func() {
 			n := g.nodes[id%3+1]
@@ -552,6 +582,7 @@ func testDeadlock(t *testing.T) {
 				_, err := lockOne(patient(t), n, id+1, fmt.Sprint("name ", name%size), "somebody", true, func() {})
 				return err
 			}
+
 			if err := lock(id); err != nil {
 				t.Error(err)
 			}
@@ -564,6 +595,7 @@ func testDeadlock(t *testing.T) {
 			}
 		})
 	}
+
 	done.Wait()
 	if deadlocks.Load() != 1 || held.Load() != size-1 {
 		t.Errorf("%d get a deadlock error, %d get their lock", deadlocks.Load(), held.Load())

@@ -21,6 +21,7 @@ var powerFaults = slices.Concat(electing([]fault{
 		majority := s.from(leader, s.size()/2+1)
 		passes := func(_, to uint64) bool { return slices.Contains(majority, to) }
 		s.passes.Store(&passes)
+
 		off := s.cutPower(majority...)
 		s.passes.Store(nil)
 		s.whileOff(off[:1], func() {
@@ -58,6 +59,7 @@ func (s *storm) cutPower(ids ...uint64) (off []unpowered) {
 		defer s.slow.Delete(id)
 	}
 	s.sleep(50, 150)
+
 	for _, id := range ids {
 		off = append(off, unpowered{id, s.power.cut(s.disks, id)})
 	}
@@ -132,6 +134,7 @@ func (s *storm) breakSome(how func(simnet.Connection)) {
 	block := []func(func(from, to string) bool){s.world().RefuseNew, s.world().DropNew}[s.rnd.IntN(2)]
 	block(func(from, _ string) bool { return from == host })
 	defer block(nil)
+
 	for _, c := range s.host(id).Connections() {
 		if c.From == host && s.rnd.IntN(2) == 0 {
 			how(c)

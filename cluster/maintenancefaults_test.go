@@ -27,6 +27,7 @@ var maintenanceFaults = []fault{
 		m, id := s.beginMaintenance(), s.any()
 		remove := func(ctx context.Context, by *Node) error { return by.RemoveMember(ctx, id) }
 		by, removed := m.run(id, remove)
+
 		if !removed {
 			must(s.clients.t, "repeating the removal", func(ctx context.Context) error {
 				if err := remove(ctx, by); by.fsm.Members().ByNumber(id) != nil {
@@ -35,6 +36,7 @@ var maintenanceFaults = []fault{
 				return nil // either attempt has taken effect
 			})
 		}
+
 		s.whileStopped(id, func() { s.empty(id) })
 		s.despite(func() { s.add(by.cfg.Number, id, false) }, append(m.lagging, id)...)()
 		s.ready(id)
@@ -54,10 +56,12 @@ func (s *storm) beginMaintenance() maintenance {
 	followers := all[1:]
 	s.rnd.Shuffle(len(followers), func(i, j int) { followers[i], followers[j] = followers[j], followers[i] })
 	m := maintenance{s, all[:s.size()/2+1], all[s.size()/2+1:]}
+
 	for _, id := range all {
 		s.awaitLinks(id)
 	}
 	s.wantWrites(s.except()) // no member lags because of an earlier fault
+
 	s.world().SetLinks(func(from, to string) (link simnet.Link) {
 		if s.links != nil {
 			link = s.links(from, to)
@@ -67,6 +71,7 @@ func (s *storm) beginMaintenance() maintenance {
 		}
 		return link
 	})
+
 	t, leader := s.clients.t, s.member(all[0])
 	mustSet(t, leader, "large", strings.Repeat("v", 15*rate))
 	ttl := time.Duration(2+s.rnd.IntN(3)) * time.Second
@@ -84,6 +89,7 @@ func (m maintenance) run(leaving uint64, command func(context.Context, *Node) er
 	defer m.world().SetLinks(m.links)
 	staying := m.except(append(m.lagging, leaving)...)
 	by = staying[m.rnd.IntN(len(staying))]
+
 	m.probeDuring(func() {
 		err := command(within(m.clients.t, resumeLimit+2*time.Second), by)
 		m.clients.t.Logf("current %v, lagging %v, leaving %d: member %d returned %v",

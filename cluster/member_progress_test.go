@@ -47,11 +47,15 @@ func TestCommitsStalled(t *testing.T) {
 				var broken atomic.Bool
 				g := startGroup(t, 3, func(c *Config) {
 					// Leadership transfers are lost too, so the leader stays.
-					c.test.raft.Receive = func(m *pb.Message) bool { return !broken.Load() || !lost(m) && m.Type != pb.TimeoutNow }
+					c.test.raft.Receive = func(m *pb.Message) bool {
+						return !broken.Load() || (!lost(m) && m.Type != pb.TimeoutNow)
+					}
 				})
+
 				n := g.nodes[g.leader()%3+1]
 				wantProgress(t, g, 2*stalledAfter, func() {})
 				wantProgress(t, g, 2*stalledAfter, func() { mustSet(t, n, "k", "1") })
+
 				broken.Store(true)
 				began := time.Now()
 				wantCode(t, n.Set(within(t, time.Second), []byte("k"), []byte("2")), CodeOutcomeUnknown)
@@ -64,6 +68,7 @@ func TestCommitsStalled(t *testing.T) {
 				if took := time.Since(began); took > 2*stalledAfter {
 					t.Errorf("reported after %v", took)
 				}
+
 				broken.Store(false)
 				mustSet(t, n, "k", "3")
 				time.Sleep(3 * time.Second)
@@ -85,11 +90,13 @@ func TestCatchingUp(t *testing.T) {
 		leader := g.nodes[g.leader()]
 		time.Sleep(time.Second)
 		slow.Store(g.leader()%3 + 1)
+
 		const missed = 20
 		for range missed {
 			mustSet(t, leader, "k", "1")
 		}
 		time.Sleep(2 * stalledAfter)
+
 		for _, n := range g.nodes {
 			s := n.Status()
 			for _, m := range s.Members {
@@ -99,6 +106,7 @@ func TestCatchingUp(t *testing.T) {
 				}
 			}
 		}
+
 		slow.Store(0)
 		g.agree()
 		time.Sleep(3 * time.Second)
@@ -114,6 +122,7 @@ func TestCatchingUpBySnapshot(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 20, 2 })
 		leader, late := g.nodes[g.leader()], g.leader()%3+1
 		g.stop(late)
+
 		var value strings.Builder
 		for value.Len() < 500_000 {
 			fmt.Fprintf(&value, "%x", rand.Uint64())
@@ -124,6 +133,7 @@ func TestCatchingUpBySnapshot(t *testing.T) {
 		for range 40 {
 			mustSet(t, leader, "small", "1")
 		}
+
 		time.Sleep(2 * time.Second)
 		s.Shape(time.Millisecond, 500_000)
 		g.start(late)
@@ -136,6 +146,7 @@ func TestCatchingUpBySnapshot(t *testing.T) {
 				return nil
 			})
 		}
+
 		s.Shape(time.Millisecond, 1<<30)
 		g.awaitReady()
 		time.Sleep(3 * time.Second)

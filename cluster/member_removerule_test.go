@@ -18,12 +18,14 @@ func TestRemoveRule(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		mustSetWriters(t, g.nodes[1], "", "flags")
 		mustSetWriters(t, g.nodes[1], "app/", "app")
 		mustSetWriters(t, g.nodes[1], "tmp/", "")
 		for _, n := range g.nodes {
 			must(t, "catching up", n.Barrier)
 		}
+
 		err := whileBehind(g, s, func(leader *Node) { remove(leader, "tmp/") },
 			func(late *Node) error {
 				return late.Set(change.Checked(patient(t), rulesOf(t, late)), []byte("tmp/k"), []byte("v"))
@@ -31,6 +33,7 @@ func TestRemoveRule(t *testing.T) {
 		if content := g.agree(); !change.RulesChanged(err) || len(content) != 0 {
 			t.Errorf("the set returns %v, and the table has %v: want changed rules and no key", err, content)
 		}
+
 		wantWords(t, g.nodes[1].RemoveRule(patient(t), "tmp/"), "there is no access rule")
 		remove(g.nodes[2], "")
 		if got, want := rulesOf(t, g.nodes[2]), (change.Writers{"app/": "app"}); !maps.Equal(got, want) {

@@ -47,6 +47,7 @@ func TestReplacedWhileItRuns(t *testing.T) {
 func testReplacedWhileItRuns(t *testing.T) {
 	g := startGroup(t, 3, nil)
 	mustSet(t, g.nodes[1], "k", "1")
+
 	by := g.leader()
 	id := by%3 + 1
 	old := g.nodes[id]
@@ -54,12 +55,14 @@ func testReplacedWhileItRuns(t *testing.T) {
 	defer old.Close()
 	g.useNewDirectory(id)
 	g.start(id)
+
 	wantWords(t, g.nodes[by].ReplaceMember(patient(t), id, false), "is still running with its old data directory", "--yes")
 	third := 6 - by - id
 	g.stop(third)
 	wantWords(t, g.nodes[by].ReplaceMember(patient(t), id, true), "only 1 of 2 members would be reachable")
 	g.start(third)
 	poll(t, "the third member is back", g.nodes[third].Ready)
+
 	must(t, "replacing the member", func(ctx context.Context) error { return g.nodes[by].ReplaceMember(ctx, id, true) })
 	mustSet(t, g.nodes[by], "k", "2")
 	awaitReason(t, old, "this data directory belongs to member", "delete the directory")
@@ -67,6 +70,7 @@ func testReplacedWhileItRuns(t *testing.T) {
 		t.Error("a get succeeds")
 	}
 	wantCode(t, old.Set(within(t, time.Second), []byte("k"), []byte("3")), CodeUnavailable)
+
 	g.awaitReady()
 	mustSet(t, g.nodes[id], "k", "4")
 	if got := g.agree()["k"]; got != "4" {
@@ -84,6 +88,7 @@ func TestLongestLogUnavailable(t *testing.T) {
 func testLongestLogUnavailable(t *testing.T) {
 	g := startGroup(t, 3, nil)
 	mustSet(t, g.nodes[1], "k", "v")
+
 	owner := g.leader()
 	one, other := owner%3+1, (owner+1)%3+1
 	g.stop(one)
@@ -93,6 +98,7 @@ func testLongestLogUnavailable(t *testing.T) {
 	if err := g.nodes[owner].Set(ctx, []byte("k"), []byte("never acknowledged")); err == nil {
 		t.Fatal("a member alone acknowledges a set")
 	}
+
 	n := g.start(one)
 	poll(t, "the member knows the other one's log", func() error {
 		if peer, ok := n.peers.get(g.nodes[owner].id); !ok || peer.Log == nil {
@@ -100,10 +106,12 @@ func testLongestLogUnavailable(t *testing.T) {
 		}
 		return nil
 	})
+
 	g.stop(owner)
 	g.start(other)
 	g.awaitReady()
 	mustSet(t, n, "k", "w")
+
 	g.start(owner)
 	g.awaitReady()
 	if got := g.agree()["k"]; got != "w" {
@@ -120,6 +128,7 @@ func TestOtherAddress(t *testing.T) {
 func testOtherAddress(t *testing.T) {
 	g := startGroup(t, 3, nil)
 	id := g.leader()%3 + 1
+
 	g.stop(id)
 	cfg := g.configs[id]
 	cfg.RaftAddress = freeAddress(t)
@@ -127,6 +136,7 @@ func testOtherAddress(t *testing.T) {
 	n := g.start(id)
 	g.awaitReady()
 	mustSet(t, n, "k", "v")
+
 	wantWords(t, n.MoveMember(patient(t), id, g.configs[id%3+1].RaftAddress), "is the address of member")
 	poll(t, "all members know the address", func() error {
 		for _, n := range g.nodes {
@@ -147,12 +157,14 @@ func TestOlderThanAReplacement(t *testing.T) {
 		one, other := leader%3+1, (leader+1)%3+1
 		d.set(one, 20)
 		old := d.copyOf(one)
+
 		d.stop(other)
 		d.empty(other)
 		d.start(other)
 		d.replace(leader, other)
 		d.awaitReady()
 		d.set(one, 20)
+
 		d.stop(one)
 		d.putBack(one, old)
 		d.start(one)
@@ -170,6 +182,7 @@ func TestAddAfterMissingDirectory(t *testing.T) {
 func testAddAfterMissingDirectory(t *testing.T) {
 	g := startGroup(t, 1, nil)
 	mustSet(t, g.nodes[1], "k", "v")
+
 	cfg := g.configs[1]
 	cfg.Number, cfg.RaftAddress = 2, freeAddress(t)
 	cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-2", cfg.ShmPath+"-2"
@@ -180,6 +193,7 @@ func testAddAfterMissingDirectory(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	wantWords(t, g.nodes[1].AddMember(patient(t), 2, false), "no new process is waiting")
 	g.configs[2] = cfg
 	g.start(2)
@@ -202,11 +216,13 @@ func testReplaceAgain(t *testing.T) {
 	if err := n.changes.remove(patient(t), *n.fsm.Members().ByNumber(3)); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := n.ReplaceMember(patient(t), 3, false); err == nil || !strings.Contains(err.Error(), "members add 3") {
 		t.Errorf("replace: %v", err)
 	}
 	g.start(3) // its volume is back
 	awaitReason(t, g.nodes[3], "which was removed from the group", "delete the directory")
+
 	g.stop(3)
 	g.useNewDirectory(3)
 	g.start(3)
@@ -229,6 +245,7 @@ func testConcurrentAdds(t *testing.T) {
 	if err := n.changes.remove(patient(t), *n.fsm.Members().ByNumber(3)); err != nil {
 		t.Fatal(err)
 	}
+
 	done := make(chan error, 2)
 	for _, by := range []uint64{1, 2} {
 		newcomer := command.Member{Number: 3, ID: datadir.IDOf(datadir.NewSecret()), Address: freeAddress(t)}
@@ -237,6 +254,7 @@ func testConcurrentAdds(t *testing.T) {
 	if a, b := <-done, <-done; (a == nil) == (b == nil) {
 		t.Errorf("%v, %v", a, b)
 	}
+
 	holder := n.fsm.Members().ByNumber(3).ID
 	forgetMember(t, n, holder)
 	if _, voters, err := n.changes.current(patient(t)); err != nil || len(voters) != 2 {
@@ -256,6 +274,7 @@ func testRecoveredTableIsSetFirst(t *testing.T) {
 		mustSet(t, g.nodes[1], fmt.Sprint("k", i), "v")
 	}
 	g.stopAll()
+
 	for range 2 { // the second time, there is nothing to do, and nothing is lost
 		_, err := Recover(patient(t), g.configs[1])
 		_, again := Inspect(t.Context(), g.configs[1])
@@ -263,6 +282,7 @@ func testRecoveredTableIsSetFirst(t *testing.T) {
 			t.Fatalf("%v, then %v", err, again)
 		}
 	}
+
 	first, resume := make(chan bool), make(chan bool)
 	var stopped atomic.Bool
 	cfg := g.configs[1]
@@ -273,6 +293,7 @@ func testRecoveredTableIsSetFirst(t *testing.T) {
 		}
 	}
 	g.configs[1] = cfg
+
 	n := g.start(1)
 	<-first
 	wantCode(t, n.AddMember(within(t, 20*time.Second), 2, false), CodeUnavailable)
@@ -297,11 +318,13 @@ func testStartsWhenDiskHasRoom(t *testing.T) {
 	if _, err := Recover(patient(t), g.configs[1]); err != nil {
 		t.Fatal(err)
 	}
+
 	var free atomic.Uint64
 	free.Store(freeForLog + 1)
 	cfg := g.configs[1]
 	cfg.test.freeSpace = func() uint64 { return free.Load() }
 	g.configs[1] = cfg
+
 	n := g.start(1)
 	awaitReason(t, n, "full")
 	free.Store(1 << 40)
@@ -324,6 +347,7 @@ func testInspectFindsRunningMembers(t *testing.T) {
 	if want := []string{fmt.Sprintf("3 (%s)", g.configs[3].RaftAddress)}; err != nil || !slices.Equal(r.Running, want) {
 		t.Errorf("running: %q, want %q: %v", r.Running, want, err)
 	}
+
 	g.start(1)
 	g.start(2)
 	g.awaitReady()
@@ -361,6 +385,7 @@ func testNoSecondGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer n.Close()
+
 	for number := range uint64(2) {
 		text := statusMessage{Begun: true, Refusal: &joinRefusal{Group: "4f1c0000", InUse: true}}.text()
 		n.peers.receiveStatus(transport.Greeting{Number: number + 2, ID: number + 2, Text: text}, true)
@@ -384,6 +409,7 @@ func TestJoin(t *testing.T) {
 						g.configs[number] = cfg
 					}
 				}
+
 				cfg := g.configs[1]
 				cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
 				cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
@@ -392,6 +418,7 @@ func TestJoin(t *testing.T) {
 					cfg.TLS = certificateOf(t, filepath.Dir(cfg.TLS.CA), 3)
 				}
 				g.configs[3] = cfg
+
 				n := g.start(3)
 				awaitReason(t, n, "waiting for a member of the group at "+cfg.Join[0])
 				g.start(1)
@@ -399,9 +426,11 @@ func TestJoin(t *testing.T) {
 				poll(t, "the group", g.nodes[1].Ready)
 				mustSet(t, g.nodes[1], "k", "v")
 				awaitReason(t, n, "has no member 3", "raftproxy members add 3")
+
 				g.add(2, 3, false)
 				g.awaitReady()
 				wantValue(t, n, "k", "v")
+
 				g.stop(3)
 				g.start(3) // the setting join has no effect any more
 				g.awaitReady()
@@ -425,6 +454,7 @@ func TestLearner(t *testing.T) {
 					}
 				})
 				g.startAll()
+
 				some := func(n *Node) {
 					t.Helper()
 					for i := range 25 {
@@ -432,11 +462,13 @@ func TestLearner(t *testing.T) {
 					}
 				}
 				some(g.nodes[1])
+
 				cfg := g.configs[1]
 				cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
 				cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
 				cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
 				g.configs[3] = cfg
+
 				restart := func() {
 					t.Helper()
 					g.stop(3)
@@ -444,6 +476,8 @@ func TestLearner(t *testing.T) {
 					g.awaitReady()
 					some(g.nodes[3])
 				}
+
+				// The learner sets keys, but cannot lead.
 				g.start(3)
 				g.add(2, 3, true)
 				g.awaitReady()
@@ -460,6 +494,8 @@ func TestLearner(t *testing.T) {
 				if err := g.nodes[1].Lead(patient(t), 3); err == nil || !strings.Contains(err.Error(), "is not a voter") {
 					t.Errorf("a learner leads: %v", err)
 				}
+
+				// After its promotion, it leads and votes.
 				began := time.Now()
 				g.add(3, 3, false) // through the learner itself
 				if took := time.Since(began); took > newcomerLimit+4*electionTimeout && simulationOf(t) != nil {
@@ -474,6 +510,7 @@ func TestLearner(t *testing.T) {
 				if m := g.nodes[3].Status().Members[2]; m.Learner || !m.Votes {
 					t.Errorf("%+v", m)
 				}
+
 				g.stop(1) // the two others are a majority
 				some(g.nodes[3])
 				if got := len(g.agree()); got != 25 {
@@ -494,6 +531,7 @@ func TestInterruptedAdd(t *testing.T) {
 func testInterruptedAdd(t *testing.T) {
 	g := startGroup(t, 2, nil)
 	mustSet(t, g.nodes[1], "k", "v")
+
 	join := func(number uint64) *Node {
 		t.Helper()
 		cfg := g.configs[1]
@@ -503,6 +541,7 @@ func testInterruptedAdd(t *testing.T) {
 		g.configs[number] = cfg
 		return g.start(number)
 	}
+
 	give := func(n *Node, as command.Role) {
 		t.Helper()
 		poll(t, "member 1 knows it", func() error {
@@ -516,6 +555,7 @@ func testInterruptedAdd(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	votes := func(n *Node) {
 		t.Helper()
 		poll(t, "it votes", func() error {
@@ -525,8 +565,10 @@ func testInterruptedAdd(t *testing.T) {
 			return nil
 		})
 	}
+
 	give(join(3), command.Joining)
 	votes(g.nodes[3]) // the leader finishes the addition
+
 	give(join(4), command.Learner)
 	poll(t, "member 2 knows it, too", func() error {
 		if !g.nodes[2].peers.runs(g.nodes[4].id) {
@@ -534,6 +576,7 @@ func testInterruptedAdd(t *testing.T) {
 		}
 		return nil
 	})
+
 	replace := func(ctx context.Context) error { return g.nodes[2].ReplaceMember(ctx, 4, false) }
 	add := func(learner bool) func(context.Context) error {
 		return func(ctx context.Context) error { return g.nodes[2].AddMember(ctx, 4, learner) }
@@ -546,6 +589,7 @@ func testInterruptedAdd(t *testing.T) {
 	if err := inTime(t, replace); err == nil || !strings.Contains(err.Error(), done) {
 		t.Errorf("a learner is replaced by itself: %v", err)
 	}
+
 	if err := inTime(t, add(true)); err != nil {
 		t.Error(err)
 	}
@@ -559,6 +603,7 @@ func testInterruptedAdd(t *testing.T) {
 	if err := inTime(t, add(true)); err == nil {
 		t.Error("a voter became a learner")
 	}
+
 	// A member has a vote from the start, as with an earlier version, and then the command of this version runs.
 	n := join(5)
 	give(n, command.Voter)
@@ -568,6 +613,7 @@ func testInterruptedAdd(t *testing.T) {
 		t.Fatal(err)
 	}
 	votes(n)
+
 	// A command has removed the member from the state machine, but not from Raft.
 	g.stop(5)
 	forgetMember(t, g.nodes[1], n.id)
@@ -577,6 +623,7 @@ func testInterruptedAdd(t *testing.T) {
 	if roles, err := g.nodes[1].changes.raftRoles(patient(t)); err != nil || len(roles) != 4 {
 		t.Errorf("%v, %v", roles, err)
 	}
+
 	for id := range uint64(4) {
 		g.stop(id + 1)
 		g.start(id + 1)
@@ -595,6 +642,7 @@ func TestExpectedMember(t *testing.T) {
 func testExpectedMember(t *testing.T) {
 	g := startGroup(t, 2, nil)
 	mustSet(t, g.nodes[1], "k", "v")
+
 	cfg := g.configs[1]
 	cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
 	cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
@@ -602,6 +650,7 @@ func testExpectedMember(t *testing.T) {
 	expect := func(number uint64, address string) error {
 		return g.nodes[2].ExpectMember(patient(t), number, address, false)
 	}
+
 	wantWords(t, expect(3, g.configs[1].RaftAddress), "is the address of member 1")
 	wantWords(t, expect(1, cfg.RaftAddress), "member 1 already exists")
 	wantWords(t, expect(1, g.configs[1].RaftAddress), "member 1 already exists")
@@ -610,12 +659,14 @@ func testExpectedMember(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	g.stop(2)
 	g.start(2)
 	g.awaitReady()
 	if m := g.nodes[2].Status().Members; len(m) != 3 || !m[2].Expected || m[2].Address != cfg.RaftAddress {
 		t.Errorf("%+v", m)
 	}
+
 	// A process with the expected number and another address is not added. An expected member that never starts does
 	// not keep others from being added.
 	if err := expect(2+3, "no..host:1"); err != nil {
@@ -633,6 +684,7 @@ func testExpectedMember(t *testing.T) {
 	})
 	delete(g.nodes, 3)
 	defer wrong.Close()
+
 	g.configs[3] = cfg
 	n := g.start(3)
 	g.awaitReady()
@@ -645,6 +697,7 @@ func testExpectedMember(t *testing.T) {
 		}
 		return nil
 	})
+
 	g.remove(2, 5)
 	mustSet(t, n, "k", "w")
 	poll(t, "it votes, and is no longer expected", func() error {
@@ -693,6 +746,7 @@ func testEnoughAnswers(t *testing.T) {
 			{Number: 1, ID: n.id}, {Number: 2, ID: 2}, {Number: 3, ID: 3}, {Number: 4, ID: 4, Role: command.Joining},
 			{Number: 5, ID: 5, Role: command.Learner}},
 	})
+
 	for _, step := range []struct {
 		id     raft.ID
 		enough bool
@@ -717,6 +771,7 @@ func testUnsolicitedStatusIgnored(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer n.Close()
+
 	text := statusMessage{
 		Begun:   true,
 		Group:   datadir.NewGroupID(),
@@ -740,13 +795,15 @@ func testLevel(t *testing.T) {
 	if err := n.data.Change(func(id *datadir.Identity) { id.FirstLevel = 0 }); err != nil { // the group was upgraded
 		t.Fatal(err)
 	}
+
 	for _, c := range []struct {
 		role        command.Role
 		heard, want int
 	}{
 		{command.Voter, -1, 1}, {command.Learner, -1, 2}, // was not heard of since this process was started
-		{command.Voter, 0, 1}, {command.Voter, 2, 2}, {command.Learner, 2, 2}, {command.Joining, 2, 2}, {command.Learner,
-			command.KnownLevel, command.KnownLevel}, {command.Voter, command.KnownLevel + 1, command.KnownLevel},
+		{command.Voter, 0, 1}, {command.Voter, 2, 2}, {command.Learner, 2, 2}, {command.Joining, 2, 2},
+		{command.Learner, command.KnownLevel, command.KnownLevel},
+		{command.Voter, command.KnownLevel + 1, command.KnownLevel},
 	} {
 		other := command.Member{Number: 2, ID: 77, Role: c.role}
 		n.peers.mu.Lock()
@@ -759,6 +816,7 @@ func testLevel(t *testing.T) {
 			}
 		}
 		n.peers.mu.Unlock()
+
 		members := n.fsm.Members().With(1, other)
 		if n.peers.earlier(members, c.want) != nil ||
 			c.want < command.KnownLevel && n.peers.earlier(members, c.want+1) == nil {
@@ -779,6 +837,7 @@ func testInterruptedReplace(t *testing.T) {
 	g.stop(3)
 	g.useNewDirectory(3)
 	g.start(3)
+
 	n, old := g.nodes[1], *g.nodes[1].fsm.Members().ByNumber(3)
 	if err := n.data.NotePending(datadir.PendingMember{Number: 3, Old: old.ID, New: g.nodes[3].id}); err != nil {
 		t.Fatal(err)
@@ -786,6 +845,7 @@ func testInterruptedReplace(t *testing.T) {
 	if err := n.changes.remove(patient(t), old); err != nil {
 		t.Fatal(err)
 	}
+
 	poll(t, "the replacement is finished", func() error {
 		if r := n.data.Identity().Replacement; r == nil || r.Number != 3 || !r.Done {
 			return fmt.Errorf("%+v", r)
@@ -794,6 +854,7 @@ func testInterruptedReplace(t *testing.T) {
 	})
 	g.awaitReady()
 	mustSet(t, g.nodes[3], "k", "v")
+
 	if err := n.ReplaceMember(patient(t), 3, false); err != nil {
 		t.Error(err)
 	}
@@ -813,12 +874,14 @@ func testAllAddressesChanged(t *testing.T) {
 	for id := range g.nodes {
 		g.stop(id)
 	}
+
 	for _, id := range []uint64{1, 2, 3} {
 		cfg := g.configs[id]
 		cfg.RaftAddress, cfg.Members = freeAddress(t), nil
 		g.configs[id] = cfg
 		g.start(id)
 	}
+
 	for _, id := range []uint64{2, 3} {
 		must(t, fmt.Sprint("moving member ", id), func(ctx context.Context) error {
 			return g.nodes[1].MoveMember(ctx, id, g.configs[id].RaftAddress)

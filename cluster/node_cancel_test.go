@@ -71,6 +71,7 @@ func TestRelayCancel(t *testing.T) {
 		client := &oneClient{key: "key", takes: 2 * cancels.FindLimit}
 		g := startWithClient(t, client)
 		applied := g.nodes[1].Status().AppliedIndex
+
 		wantRelay(t, g, "key", true, client.takes, client.takes+soon)
 		client.wantCanceled(t, 1)
 		wantRelay(t, g, "unknown", false, 0, soon)
@@ -100,6 +101,7 @@ func TestLateCancel(t *testing.T) {
 			}
 		}}
 		g := startWithClient(t, client)
+
 		s.isolate(2)
 		wantRelay(t, g, "key", false, cancels.FindLimit, cancels.FindLimit)
 		s.Cut(nil)
@@ -132,6 +134,7 @@ func TestCancelFlood(t *testing.T) {
 					})
 				}
 			}
+
 			all.Wait()
 			if relayed.Load() != cancels.Burst {
 				t.Errorf("%d requests were passed on, want %d", relayed.Load(), cancels.Burst)
@@ -140,6 +143,7 @@ func TestCancelFlood(t *testing.T) {
 			client.canceled.Store(0)
 			time.Sleep(cancels.Burst * cancels.Interval)
 		}
+
 		flood(1)
 		client.takes = time.Second
 		flood(1, 3)
@@ -176,6 +180,7 @@ func TestCancelWithEarlierVersion(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		client := &oneClient{key: "key"}
 		g := startWithClient(t, client)
+
 		cfg, id, status := g.configs[3], uint64(g.nodes[3].id), g.nodes[3].statusMessage()
 		status.Cancels = false
 		g.stop(3)
@@ -186,6 +191,7 @@ func TestCancelWithEarlierVersion(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer func() { _ = old.Close() }()
+
 		time.Sleep(2 * time.Second)
 		if net := g.nodes[1].peers.net; !net.Connected(3) || net.SendNote(id, nil) {
 			t.Error("the member is not connected, or gets notes")

@@ -36,7 +36,7 @@ func TestStale(t *testing.T) {
 				g := startGroup(t, 3, func(c *Config) {
 					number := c.Number
 					c.test.raft.Receive = func(m *pb.Message) bool {
-						return deaf.Load() != number || m.Type == pb.Heartbeat && m.Commit == 0
+						return deaf.Load() != number || (m.Type == pb.Heartbeat && m.Commit == 0)
 					}
 					c.test.raft.Sync = func() {
 						time.Sleep(syncTime)
@@ -46,6 +46,7 @@ func TestStale(t *testing.T) {
 					}
 				})
 				defer hangs.Store(0)
+
 				id := g.leader()%3 + 1
 				switch fault {
 				case "isolated leader":
@@ -56,10 +57,13 @@ func TestStale(t *testing.T) {
 					g.add(1, id, true)
 					g.awaitReady()
 				}
+
+				// The member with the fault is n. The other one belongs to the majority.
 				n, other := g.nodes[id], g.nodes[id%3+1]
 				mustSet(t, n, "flag", "on")
 				time.Sleep(2 * time.Second)
 				before, others := n.Contact(), other.Contact()
+
 				switch fault {
 				case "only heartbeats arrive":
 					deaf.Store(id)
@@ -75,6 +79,7 @@ func TestStale(t *testing.T) {
 				if before.Stale || took < 4900*time.Millisecond || took > 6500*time.Millisecond {
 					t.Fatalf("the member is stale after %v (before the fault: %v)", took, before.Stale)
 				}
+
 				stale := n.Contact()
 				mustSet(t, other, "flag", "off")
 				took = periodLength(t, stale, 20*time.Second)
@@ -117,6 +122,7 @@ func TestElectionIsNotStale(t *testing.T) {
 				for id, n := range g.nodes {
 					contacts[id] = n.Contact()
 				}
+
 				for range 3 {
 					old := g.leader()
 					s.isolate(old)
@@ -128,6 +134,7 @@ func TestElectionIsNotStale(t *testing.T) {
 					})
 					s.Cut(nil)
 					time.Sleep(14 * electionTimeout)
+
 					contacts[old] = g.nodes[old].Contact() // it was cut off, and may have needed time to reconnect
 					for id, n := range g.nodes {
 						if contacts[id].Stale || n.Contact() != contacts[id] {
@@ -151,6 +158,7 @@ func TestStartsStale(t *testing.T) {
 		if took != minStaleAfter || !n.Contact().Stale {
 			t.Fatalf("after %v, stale is %v", took, n.Contact().Stale)
 		}
+
 		g.startAll()
 		time.Sleep(2 * time.Second)
 		if n.Contact().Stale {
@@ -167,6 +175,7 @@ func TestHistoryEndsWithLargeValue(t *testing.T) {
 	n := startGroup(t, 1, nil).nodes[1]
 	large := strings.Repeat("x", state.LargeValue)
 	mustSet(t, n, "k", large)
+
 	ctx, done := context.WithCancel(t.Context())
 	var reader sync.WaitGroup
 	defer reader.Wait()
@@ -188,6 +197,7 @@ func TestHistoryEndsWithLargeValue(t *testing.T) {
 			}
 		}
 	})
+
 	for i := 0; i < 500 && !t.Failed(); i++ {
 		mustSet(t, n, "k", large)
 	}

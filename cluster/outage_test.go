@@ -19,6 +19,7 @@ func TestRestartWhileMemberIsDead(t *testing.T) {
 		putKV(t, g.nodes[1].KV(), "leader", "db1")
 		s.isolate(3)
 		g.stop(3)
+
 		for i := range uint64(6) {
 			time.Sleep(8 * time.Second)
 			id := 1 + i%2
@@ -55,11 +56,13 @@ func TestLeaseSurvivesOutage(t *testing.T) {
 						return err
 					})
 				}
+
 				time.Sleep(c.before)
 				s.Cut(func(from, to string) bool { return from != to })
 				time.Sleep(c.outage)
 				s.Cut(nil)
 				poll(t, "the group works", func() error { return kv.Barrier(within(t, 100*time.Millisecond)) })
+
 				time.Sleep(c.pause) // until the next attempt of the holder
 				if got, err := kv.Renew(patient(t), alive); got != ttl || err != nil {
 					t.Fatalf("the lease is renewed for %v: %v", got, err)
@@ -90,12 +93,14 @@ func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
 						c.RTT = ttl / DefaultElectionRTT
 					}
 				})
+
 				leader := g.leader()
 				kv := g.nodes[1+leader%3].KV()
 				must(t, "granting a lease", func(ctx context.Context) error {
 					_, _, err := kv.Grant(ctx, 1, ttl)
 					return err
 				})
+
 				switch cause {
 				case "hanging disks":
 					disks.setAll(outage)
@@ -110,6 +115,7 @@ func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
 				default:
 					s.isolate(leader)
 				}
+
 				poll(t, "the group works", func() error { return kv.Barrier(within(t, 100*time.Millisecond)) })
 				time.Sleep(ttl / 2) // until the next attempt of the holder
 				if got, err := kv.Renew(patient(t), 1); got != ttl || err != nil {

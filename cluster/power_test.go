@@ -46,6 +46,7 @@ func (p *power) cut(d *disks, id uint64) (restore func()) {
 	open := world.Host(host).Connections()
 	each(open, simnet.Connection.Stall)
 	disk := d.copyOf(id)
+
 	return func() {
 		// With its old lock file, the directory does not count as a copy.
 		if err := os.Rename(filepath.Join(cfg.DataDir, datadir.LockFile), filepath.Join(disk, datadir.LockFile)); err != nil {
@@ -83,10 +84,12 @@ func TestNoAcknowledgmentBeforeSync(t *testing.T) {
 		world.isolate(syncing%3 + 1)
 		slow[syncing].Store(int64(electionTimeout))
 		err := d.nodes[leader].Set(within(t, electionTimeout/2), []byte("k"), []byte("new"))
+
 		p.cut(d, leader)
 		restore := p.cut(d, syncing)
 		d.stop(leader)
 		d.stop(syncing)
+
 		restore()
 		slow.setAll(0)
 		world.Cut(nil)

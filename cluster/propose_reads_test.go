@@ -25,6 +25,7 @@ func testReadsDoNotKeepLeader(t *testing.T) {
 		}
 	})
 	mustSet(t, g.nodes[1], "k", "v")
+
 	leader := g.leader()
 	reader, reads := g.nodes[leader%3+1], make(chan struct{})
 	ctx, stop := context.WithCancel(t.Context())
@@ -42,6 +43,7 @@ func testReadsDoNotKeepLeader(t *testing.T) {
 		}
 	}()
 	<-reads
+
 	full.Store(leader)
 	g.nodes[leader].space.check()
 	mustSet(t, g.nodes[(leader+1)%3+1], "k", "new")

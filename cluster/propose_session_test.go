@@ -26,12 +26,14 @@ func TestSessionLowMark(t *testing.T) {
 			<-w.done
 			sess.end(w)
 		}
+
 		if len(waiting) > 0 && r.IntN(2) == 0 {
 			i := r.IntN(len(waiting))
 			sess.end(waiting[i])
 			waiting = append(waiting[:i], waiting[i+1:]...)
 		}
 	}
+
 	if n, size := sess.load(); n != len(waiting) || size != int64(n) {
 		t.Errorf("%d outstanding with %d bytes, want %d", n, size, len(waiting))
 	}
@@ -43,11 +45,12 @@ func TestSessionBounds(t *testing.T) {
 	begin := func(size int64) *proposal {
 		t.Helper()
 		w, err := sess.begin(commandOfSize(size))
-		if (w == nil) != (err != nil) || err != nil && err.State != CodeTooMuchInFlight {
+		if (w == nil) != (err != nil) || (err != nil && err.State != CodeTooMuchInFlight) {
 			t.Fatalf("%v, %v", w, err)
 		}
 		return w
 	}
+
 	first := begin(bytes + 1)
 	if first == nil {
 		t.Fatal("a single command must be accepted, whatever its size")
@@ -56,6 +59,7 @@ func TestSessionBounds(t *testing.T) {
 		t.Error("more bytes than the bound")
 	}
 	sess.end(first)
+
 	var all []*proposal
 	for range 3 {
 		all = append(all, begin(10))
@@ -66,6 +70,7 @@ func TestSessionBounds(t *testing.T) {
 	for _, w := range all[1:] {
 		sess.end(w)
 	}
+
 	// While one command stays outstanding, later ones must not exceed the window.
 	for i := 0; ; i++ {
 		w := begin(1)
@@ -77,11 +82,13 @@ func TestSessionBounds(t *testing.T) {
 		}
 		sess.end(w)
 	}
+
 	sess.end(all[0])
 	w := begin(1)
 	if w == nil || w.low != w.seq {
 		t.Fatal("the session accepts no commands again")
 	}
+
 	sess.finish(errSuperseded(), errSuperseded())
 	<-w.done
 	if w.err == nil {

@@ -41,12 +41,14 @@ func TestLeasesAfterRollingRestart(t *testing.T) {
 		const ttl = 30 * time.Second
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(1, 1)
+
 		n, granted := g.nodes[3], time.Now()
 		if _, _, err := n.kv.Grant(t.Context(), 7, ttl); err != nil {
 			t.Fatal(err)
 		}
 		counter := manyChanges(change.Add, "rate", 1, ttl)
 		mustChangeAll(t, n, counter)
+
 		wantAt := func(at time.Time, want bool) {
 			t.Helper()
 			time.Sleep(time.Until(at))
@@ -55,6 +57,7 @@ func TestLeasesAfterRollingRestart(t *testing.T) {
 				t.Errorf("after %v: lease exists: %v, counter exists: %v, want %v", time.Since(granted), leased, counted, want)
 			}
 		}
+
 		time.Sleep(ttl - 5*time.Second)
 		g.stop(2)
 		g.startAll()

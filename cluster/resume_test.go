@@ -29,6 +29,7 @@ func (s *storm) probeDuring(wait, probe func()) {
 		wait()
 		return
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var prober sync.WaitGroup
 	defer prober.Wait()
@@ -65,6 +66,7 @@ func (s *storm) wantAnyWrite(through []*Node) {
 	ctx, cancel := context.WithTimeout(context.Background(), resumeLimit)
 	defer cancel()
 	begin, failures := time.Now(), make([]string, len(through))
+
 	var writers sync.WaitGroup
 	for i, n := range through {
 		writers.Go(func() {
@@ -78,6 +80,7 @@ func (s *storm) wantAnyWrite(through []*Node) {
 		})
 	}
 	writers.Wait()
+
 	if ctx.Err() == context.DeadlineExceeded {
 		for i, n := range through {
 			status := n.Status()

@@ -92,6 +92,7 @@ func TestFreesOwnLog(t *testing.T) {
 				g, disk := startWithSmallDisk(t)
 				overwrite(t, g.nodes[2], tc.log)
 				time.Sleep(time.Second)
+
 				disk.leave(tc.free)
 				g.nodes[1].space.check()
 				for range tc.writes {
@@ -103,6 +104,7 @@ func TestFreesOwnLog(t *testing.T) {
 					}
 					return g.nodes[1].Ready()
 				})
+
 				g.restart(1)
 				mustSet(t, g.nodes[1], "small", "2")
 				g.agree()
@@ -126,6 +128,7 @@ func TestLogLargerThanDisk(t *testing.T) {
 				if err := g.nodes[2].Lead(patient(t), leader); err != nil {
 					t.Fatal(err)
 				}
+
 				if role == "restarted" {
 					g.stop(1)
 				}
@@ -135,6 +138,7 @@ func TestLogLargerThanDisk(t *testing.T) {
 				if role == "restarted" {
 					g.start(1)
 				}
+
 				g.awaitReady()
 				g.agree()
 			})
@@ -153,10 +157,12 @@ func TestReserveFollowsTable(t *testing.T) {
 			disk.attach(c)
 			c.test.raft.Files = func(files vfs.FS) vfs.FS { slow.FS = files; return &slow }
 		}).nodes[1]
+
 		for i := range 8 {
 			mustSet(t, n, fmt.Sprint(i), strings.Repeat("v", 1<<20))
 		}
 		time.Sleep(time.Second)
+
 		slow.pause.Store(int64(time.Minute / 2))
 		disk.leave(26 << 20)
 		poll(t, "a snapshot has taken its space", func() error {
@@ -173,6 +179,7 @@ func TestReserveFollowsTable(t *testing.T) {
 		n.space.check()
 		mustSet(t, n, "k", "small")
 		wantCode(t, n.Set(patient(t), []byte("k"), bytes.Repeat([]byte("v"), 1<<20)), CodeDiskFull)
+
 		disk.leave(20 << 20)
 		n.space.check()
 		wantCode(t, n.Set(patient(t), []byte("k"), nil), CodeDiskFull)
@@ -224,6 +231,7 @@ func TestFreesLogForLargeEntry(t *testing.T) {
 			}
 		})
 		g.chooseLeader(2, 2)
+
 		overwrite(t, g.nodes[2], 2)
 		time.Sleep(time.Second)
 		disk.leave(18 << 20)
@@ -231,6 +239,7 @@ func TestFreesLogForLargeEntry(t *testing.T) {
 		if space := g.nodes[1].space; space.oldLog() == 0 {
 			t.Fatalf("the member has already freed its log; its headroom is %d bytes", space.headroom())
 		}
+
 		mustSet(t, g.nodes[2], "large", strings.Repeat("x", 10<<20))
 		if err := g.nodes[1].Barrier(within(t, 5*time.Second)); err != nil {
 			t.Errorf("the member does not catch up: %s", describe(err))

@@ -24,6 +24,7 @@ func flood(t *testing.T, g *group, clients int, code string, batch func(prefix s
 		})
 	}
 	wg.Wait()
+
 	for _, err := range errs {
 		wantCode(t, err, code)
 		if !strings.Contains(err.Error(), "their share") {

@@ -19,6 +19,7 @@ func failOver(t *testing.T, n *Node) {
 	if err := kv.Writable(); err != nil {
 		t.Fatalf("writes are blocked: %s", describe(err))
 	}
+
 	for _, lease := range []uint64{1, 2} {
 		must(t, "granting a lease", func(ctx context.Context) error {
 			_, _, err := kv.Grant(ctx, lease, 5*time.Second)
@@ -28,6 +29,7 @@ func failOver(t *testing.T, n *Node) {
 		if ttl, err := kv.Renew(patient(t), lease); ttl == 0 || err != nil {
 			t.Fatalf("renewing a lease: %v, %s", ttl, describe(err))
 		}
+
 		acquire := Txn{
 			If:   []Condition{Compare(CreateRevision, Equal, key, nil, nil, 0)},
 			Then: []Operation{Put(key, []byte("db"), lease, false, false)},
@@ -35,16 +37,19 @@ func failOver(t *testing.T, n *Node) {
 		if !commit(t, kv, acquire).Succeeded(0) {
 			t.Fatal("the leader key exists")
 		}
+
 		for i := range 5 {
 			commit(t, kv, Txn{
 				Then: []Operation{Put(fmt.Append(nil, "/service/main/members/", lease), make([]byte, 500+i), lease, false, false)},
 			})
 		}
+
 		time.Sleep(6 * time.Second)
 		if found, _, err := kv.Range(key, nil, 0); len(found) > 0 || err != nil {
 			t.Fatalf("the lease has not expired: %v", err)
 		}
 	}
+
 	changed, err := n.ChangeRecords(patient(t), Record{Key: fmt.Sprint("primary", kv.Revision()), Value: []byte("db")})
 	if !changed || err != nil {
 		t.Fatalf("recording the primary: %v, %s", changed, describe(err))
@@ -71,6 +76,7 @@ func TestReserveOfMemory(t *testing.T) {
 						size /= 10
 					}
 				}
+
 				wantWords(t, errors.New(n.Status().MemoryFault), "member 1 is out of memory")
 				failOver(t, n)
 				wantCode(t, bulkPut(t, n.KV(), "bulk"), CodeNoMemory)
@@ -82,6 +88,7 @@ func TestReserveOfMemory(t *testing.T) {
 						Then: []Operation{Put(fmt.Append(nil, "small", i), make([]byte, 8000), 0, false, false)},
 					})
 				}
+
 				for i := 0; n.KV().Writable() == nil && i < 10; i++ {
 					commit(t, n.KV(), Txn{Then: []Operation{Put(fmt.Append(nil, "tiny", i), make([]byte, 900), 0, false, false)}})
 				}
@@ -102,17 +109,20 @@ func TestReserveOfDisk(t *testing.T) {
 		for id := range g.configs {
 			g.start(id)
 		}
+
 		n := g.nodes[2]
 		poll(t, "the KV is writable", n.KV().Writable)
 		wantCode(t, n.Set(patient(t), []byte("k"), []byte("v")), CodeDiskFull)
 		wantCode(t, bulkPut(t, n.KV(), "bulk"), CodeDiskFull)
 		failOver(t, n)
+
 		free.Store(freeForLog - 1)
 		time.Sleep(2 * watchInterval)
 		wantCode(t, n.KV().Writable(), CodeDiskFull)
 		if n.KV().HasLeader() {
 			t.Error("a member whose log has stopped claims to have a leader")
 		}
+
 		free.Store(freeForSets)
 		poll(t, "the KV is writable again", n.KV().Writable)
 	})
@@ -128,6 +138,7 @@ func TestReserveInFlight(t *testing.T) {
 					c.MaxInFlight = 2
 					c.test.raft.Sync = func() { time.Sleep(50 * time.Millisecond) }
 				}).nodes[1]
+
 				var refused atomic.Int64
 				var clients sync.WaitGroup
 				ctx, stop := context.WithCancel(t.Context())
@@ -151,6 +162,7 @@ func TestReserveInFlight(t *testing.T) {
 						}
 					})
 				}
+
 				failOver(t, n)
 				for i := 0; withKV && i < 10; i++ {
 					mustSet(t, n, "k", "the KV does not lock SQL out")
@@ -174,6 +186,7 @@ func TestReserveOfLeases(t *testing.T) {
 		for id := uint64(100); err == nil && id < 1000; id++ {
 			_, _, err = n.KV().Grant(patient(t), id, 24*time.Hour)
 		}
+
 		wantCode(t, err, CodeQuota)
 		if used, _ := n.KV().Usage(); used > quota || used < quota*9/10 {
 			t.Errorf("the leases take %d bytes", used)
@@ -189,6 +202,7 @@ func TestReserveAfterSmallKeys(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const memory, perKey = 48 << 20, 180 // a key with a lease takes about that much of the heap
 		g := startSingle(t, func(c *Config) { c.Memory = memory })
+
 		keys := 0
 		for {
 			var txn Txn
@@ -201,6 +215,7 @@ func TestReserveAfterSmallKeys(t *testing.T) {
 			}
 			keys += len(txn.Then)
 		}
+
 		if most := int(tableMemory(memory)) / perKey; keys > most || keys < most/2 {
 			t.Errorf("%d keys were accepted, and there is room for %d", keys, most)
 		}

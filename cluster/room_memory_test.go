@@ -30,6 +30,7 @@ func testSmallestMemoryLimitsGroup(t *testing.T) {
 		}
 		g.configs[number] = cfg
 	}
+
 	g.startAll()
 	for _, n := range g.nodes {
 		poll(t, "each member knows the smallest memory limit", func() error {
@@ -39,6 +40,7 @@ func testSmallestMemoryLimitsGroup(t *testing.T) {
 			return nil
 		})
 	}
+
 	value := make([]byte, 500_000)
 	for i := range value {
 		value[i] = 'x'
@@ -56,6 +58,7 @@ func testSmallestMemoryLimitsGroup(t *testing.T) {
 	if count < 14 || count > 20 {
 		t.Errorf("%d sets of 500 kB in 8 MiB, of which each member has refused one", count)
 	}
+
 	for i := range 2 {
 		if err := g.nodes[1].Delete(patient(t), []byte(strconv.Itoa(i))); err != nil {
 			t.Errorf("a delete: %v", err)
@@ -64,6 +67,7 @@ func testSmallestMemoryLimitsGroup(t *testing.T) {
 	if err := g.nodes[3].Set(patient(t), []byte("0"), value[:100_000]); err != nil {
 		t.Errorf("a set after the deletes: %v", err)
 	}
+
 	if err := g.nodes[3].Set(patient(t), []byte("large"), append(value, value...)[:1<<20]); err == nil {
 		t.Error("a value that needs an eighth of the memory was accepted")
 	}
@@ -76,6 +80,7 @@ func TestLeasesNeedMemory(t *testing.T) {
 		const memory = processOverhead + 32<<20
 		g := startGroup(t, 1, func(c *Config) { c.Memory = memory })
 		n, changes := g.nodes[1], make([]change.Change, manyOperations)
+
 		var err error
 		for count := 0; err == nil; count += len(changes) {
 			for i := range changes {
@@ -85,11 +90,13 @@ func TestLeasesNeedMemory(t *testing.T) {
 			}
 			_, err = n.ChangeAll(patient(t), changes)
 		}
+
 		wantCode(t, err, CodeNoMemory)
 		const leastPerLease = 150 // bytes: see TestCountersAreCheap in package state
 		if leases := len(n.fsm.Leases(command.SpaceTable)); int64(leases)*leastPerLease > HeapMemory(memory)/2 {
 			t.Errorf("%d leases take more than half of the heap", leases)
 		}
+
 		if sum := mustAdd(t, n, "rate/0", 1); sum != 2 {
 			t.Errorf("an existing key counts %d", sum)
 		}
@@ -116,6 +123,7 @@ func TestBatchesObeySmallestMemory(t *testing.T) {
 			}
 		})
 		changes, value := make([]change.Change, manyOperations), bytes.Repeat([]byte("x"), 400)
+
 		for batch := range 64 {
 			time.Sleep(5 * time.Second) // for status messages
 			for i := range changes {
@@ -144,6 +152,7 @@ func startWithSmallLearner(t *testing.T) *group {
 	if s := simulationOf(t); s != nil {
 		s.configure(&cfg)
 	}
+
 	g.configs[2] = cfg
 	g.start(2)
 	g.add(1, 2, true)
@@ -163,17 +172,20 @@ func TestDeadLearner(t *testing.T) {
 			time.Sleep(d)
 			wantCode(t, n.Set(patient(t), []byte("large"), []byte(value)), CodeNoMemory)
 		}
+
 		wantLimitAfter(2 * learnerTimeout)
 		g.stop(2)
 		wantLimitAfter(learnerTimeout / 2)
 		if hint := n.peers.unreachableHint(); strings.Contains(hint, g.configs[2].RaftAddress) {
 			t.Errorf("the learner is needed for a majority: %s", hint)
 		}
+
 		time.Sleep(learnerTimeout)
 		if err := n.capacity.checkMemory(0, int64(n.capacity.ownRoom())*3/4); err != nil {
 			t.Errorf("room is reserved for writes through the learner: %v", err)
 		}
 		mustSet(t, n, "accepted", value)
+
 		g.start(2)
 		wantLimitAfter(10 * time.Second)
 	})
@@ -191,6 +203,7 @@ func TestLearnerReturnsToLargeTable(t *testing.T) {
 	for i := range 14 {
 		mustSet(t, n, fmt.Sprint(i), value)
 	}
+
 	awaitReason(t, g.start(2), "waiting for shared memory")
 	poll(t, "the voter knows the learner's room", func() error {
 		if peer, _ := n.peers.get(g.nodes[2].id); peer.Room == 0 {

@@ -92,10 +92,12 @@ func TestOneSnapshotSuffices(t *testing.T) {
 						return pausedSnapshots{files, func() { time.Sleep(time.Duration(delay.Swap(0))) }}
 					}
 				})
+
 				a.fill(2)
 				a.write(10, 1)
 				delay.Store(int64(saving))
 				a.nodes[1].raft.Snapshot()
+
 				a.comeBack(100_000)
 				a.write(400, 5000)
 				behind := a.nodes[1].visibleIndex() - a.nodes[3].visibleIndex()
@@ -126,6 +128,7 @@ func TestHeldLogIsReleased(t *testing.T) {
 						disk.attach(c)
 					}
 				})
+
 				a.fill(1)
 				a.comeBack(10_000)
 				time.Sleep(3 * time.Second)
@@ -134,6 +137,7 @@ func TestHeldLogIsReleased(t *testing.T) {
 				if a.nodes[1].space.oldLog() < 3<<20 {
 					t.Fatal("the leader has not kept its log")
 				}
+
 				event(a, &disk)
 				a.write(50, 1)
 				if oldestLogFile(t, disk.dir) == oldest {
@@ -164,10 +168,12 @@ func TestLogOverhead(t *testing.T) {
 				a := startAbsence(t, s, func(c *Config) {
 					c.SnapshotEntries, c.CompactionOverhead, c.SnapshotBytes = 1_000_000, overhead, 20<<20
 				})
+
 				a.write(18, 500_000)
 				for a.nodes[1].raft.SnapshotIndex() == 0 {
 					mustSet(t, a.nodes[1], "k", "v")
 				}
+
 				time.Sleep(8 * time.Second)
 				a.startAll()
 				if got := a.restored.Load(); got != want {
@@ -205,6 +211,7 @@ func TestSnapshotThatDoesNotFit(t *testing.T) {
 		if got := n.peers.net.Traffic(1).Received; got > 12<<20 {
 			t.Errorf("the member has received %d bytes", got)
 		}
+
 		disk.leave(100 << 20)
 		a.awaitReady()
 	})
@@ -224,6 +231,7 @@ func TestBrokenTransferFreesItsSpace(t *testing.T) {
 			}
 			return nil
 		})
+
 		for _, c := range s.dialed(1, 3) {
 			c.Reset()
 		}

@@ -62,6 +62,7 @@ func testOlderCopyDoesNotVote(t *testing.T, _ *simulation) {
 	d.stop(restored)
 	d.putBack(restored, old)
 	filter.drop(func(m *pb.Message) bool { return m.From == uint64(leader.id) || m.To == uint64(leader.id) })
+
 	n := d.start(restored)
 	time.Sleep(20 * electionTimeout)
 	wantNoStaleRead(t, lags, time.Second)
@@ -93,11 +94,13 @@ func testDeposedLeaderAnswersNoRead(t *testing.T, s *simulation, size uint64) {
 	mustSet(t, old, "k", "old")
 	g.agree()
 	time.Sleep(2 * time.Second) // the followers of a new group may accept each other only after the next status message
+
 	minority, id := make(map[string]*Node), old.cfg.Number
 	for ; uint64(len(minority)) < size/2; id = id%size + 1 {
 		minority[fmt.Sprint(id)] = g.nodes[id]
 	}
 	s.Cut(func(from, to string) bool { return (minority[from] == nil) != (minority[to] == nil) })
+
 	// An ordinary election takes about as long as the old leader needs to step down.
 	next := g.nodes[id]
 	next.raft.Inject(pb.Message{Type: pb.TimeoutNow, From: uint64(old.id), To: uint64(next.id), Term: next.Status().Term})
@@ -129,6 +132,7 @@ func testLaggingFollowerAnswersNoRead(t *testing.T) {
 	mustSet(t, leader, "k", "old")
 	g.agree()
 	time.Sleep(2 * DefaultRTT) // the leader answers reads itself only after a heartbeat
+
 	filter.drop(func(m *pb.Message) bool { return m.Type == pb.Replicate && m.To == uint64(lags.id) })
 	mustSet(t, leader, "k", "new")
 	wantNoStaleRead(t, lags, time.Second)

@@ -38,6 +38,7 @@ func TestSlowDisks(t *testing.T) {
 				var disks slowDisks
 				g := startGroup(t, 3, disks.attach)
 				kept := g.keepsLeader()
+
 				disks.setAll(sync)
 				stop := g.smallSets()
 				time.Sleep(time.Minute)
@@ -92,6 +93,7 @@ func testElectionWaitsForSlowDisks(t *testing.T, slow string, sync time.Duration
 		disks.attach(c)
 		c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Replicate || deaf.Load() != c.Number }
 	})
+
 	leader := g.leader()
 	candidate, voter := leader%3+1, (leader+1)%3+1
 	deaf.Store(voter)
@@ -101,6 +103,7 @@ func testElectionWaitsForSlowDisks(t *testing.T, slow string, sync time.Duration
 			disks[number].Store(int64(sync))
 		}
 	}
+
 	g.stop(leader)
 	stopped := time.Now()
 	time.Sleep(time.Millisecond) // for the last messages of the leader
@@ -142,6 +145,7 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 				leader := g.leader()
 				other := g.nodes[leader%3+1]
 				lost := other.raft.Leader().Changed()
+
 				disks.setAll(tc.others)
 				disks[leader].Store(int64(20 * time.Second))
 				began := time.Now()
@@ -149,6 +153,7 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 				go func() { set <- other.Set(patient(t), []byte("k"), []byte("v")) }()
 				time.Sleep(DefaultRTT) // each member has begun its write
 				disks.setAll(0)
+
 				<-lost
 				if took := time.Since(began); took < tc.limit || took > tc.limit+2*electionTimeout+3*DefaultRTT {
 					t.Errorf("a follower gives up on the leader after %v", took)
@@ -173,6 +178,7 @@ func TestEntryReachesSlowDisksLate(t *testing.T) {
 				g := startGroup(t, 3, disks.attach)
 				leader, kept := g.leader(), g.keepsLeader()
 				time.Sleep(2*time.Second + phase)
+
 				s.Shape(200*time.Microsecond, 400_000)
 				disks.setAll(time.Second)
 				mustSet(t, g.nodes[leader], "large", strings.Repeat("x", 1_000_000))

@@ -36,6 +36,7 @@ func startLagging(t *testing.T, size int) *lagging {
 		c.Network = breakingNetwork{pausingNetwork{c.Network, &l.slow, &l.slowHandshake}, &l.breaking[c.Number]}
 		c.test.raft.Receive = func(*pb.Message) bool { return !l.deaf[c.Number].Load() }
 	})
+
 	l.first = l.leader()
 	l.behind = l.first%3 + 1
 	l.other = l.behind%3 + 1
@@ -125,12 +126,14 @@ func TestSlowSnapshotKeepsLeader(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, _ *simulation) {
 				l := startLagging(t, 500_000)
 				term := l.nodes[l.first].raft.Leader().Term
+
 				l.slow.Store(true)
 				if restart {
 					l.stop(l.behind)
 					l.deaf[l.behind].Store(false)
 					l.start(l.behind)
 				}
+
 				l.sendSnapshot()
 				l.deaf[l.other].Store(true)
 				if took := l.timeToWrite(l.first); took < 4*time.Second {

@@ -48,6 +48,7 @@ func testAdd(t *testing.T) {
 	if sum := mustAdd(t, n, "k", -7); sum != -7 {
 		t.Errorf("a missing key plus -7 is %d", sum)
 	}
+
 	long := strings.Repeat("x", maxQuoted-1)
 	for _, tc := range []struct {
 		value  string
@@ -76,10 +77,12 @@ func testAdd(t *testing.T) {
 		}
 		wantValue(t, n, "k", after)
 	}
+
 	_, err := n.changeOne(holder.With(patient(t), 9), addition("locked", 1))
 	wantWords(t, err, "lock was lost")
 	_, err = n.changeOne(patient(t), change.Change{Kind: 99, Key: []byte("unknown"), Value: []byte("v")})
 	wantWords(t, err, "unknown kind")
+
 	if got := g.agree(); len(got) != 1 {
 		t.Errorf("refused changes have set keys: %d exist", len(got))
 	}
@@ -93,6 +96,7 @@ func TestAddWithTTL(t *testing.T) {
 		add := func(key string, ttl time.Duration) int64 {
 			return mustChange(t, n, change.Change{Kind: change.Add, Key: []byte(key), Amount: 2, TTL: ttl}).Sum
 		}
+
 		sums := []int64{add("window", 4*time.Second), add("lasting", 0), add("lasting", MinLease)}
 		time.Sleep(3 * time.Second)
 		sums = append(sums, add("window", time.Hour), add("window", 0))
@@ -101,6 +105,7 @@ func TestAddWithTTL(t *testing.T) {
 		if got := fmt.Sprint(sums); got != "[2 2 4 4 6 2 6]" {
 			t.Errorf("the sums are %s", got)
 		}
+
 		for _, ttl := range []time.Duration{-time.Hour, MinLease - 1, MaxLease + 1} {
 			_, err := n.changeOne(patient(t), change.Change{Kind: change.Add, Key: []byte("k"), TTL: ttl})
 			wantCode(t, err, CodeInvalidValue)
@@ -124,9 +129,11 @@ func TestAddIsFair(t *testing.T) {
 				}
 			}
 		})
+
 		slow.Store(g.leader()%3 + 1)
 		mustAdd(t, g.nodes[1], "counter", 0)
 		var sums sync.Map
+
 		run := func(c change.Change) (calls [16]int) {
 			var wg sync.WaitGroup
 			ctx, end := patient(t), time.Now().Add(time.Second)
@@ -134,7 +141,7 @@ func TestAddIsFair(t *testing.T) {
 				wg.Go(func() {
 					for ; time.Now().Before(end); calls[i]++ {
 						r, err := g.nodes[uint64(i%3+1)].changeOne(ctx, c)
-						if _, twice := sums.LoadOrStore(r.Sum, true); err != nil || twice && c.Kind == change.Add {
+						if _, twice := sums.LoadOrStore(r.Sum, true); err != nil || (twice && c.Kind == change.Add) {
 							t.Errorf("sum %d: %s", r.Sum, describe(err))
 							return
 						}
@@ -144,6 +151,7 @@ func TestAddIsFair(t *testing.T) {
 			wg.Wait()
 			return calls
 		}
+
 		sets, adds := run(change.Change{Key: []byte("k"), Value: []byte("v")}), run(addition("counter", 1))
 		total := 0
 		for i := range adds {
@@ -152,6 +160,7 @@ func TestAddIsFair(t *testing.T) {
 				t.Errorf("client %d has made %d additions, but %d sets", i, adds[i], sets[i])
 			}
 		}
+
 		if got := g.agree()["counter"]; got != fmt.Sprint(total) {
 			t.Errorf("the counter is %s after %d additions", got, total)
 		}
@@ -164,6 +173,7 @@ func TestAddInBatches(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		mustAdd(t, g.nodes[1], "k", 0)
+
 		ctx, batch := patient(t), slices.Repeat([]change.Change{addition("k", 1)}, 50)
 		var wg sync.WaitGroup
 		var sums sync.Map
@@ -181,6 +191,7 @@ func TestAddInBatches(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		if got := g.agree()["k"]; got != "300" {
 			t.Errorf("the sum is %s", got)
 		}
@@ -197,11 +208,13 @@ func TestAddNeedsAllMembers(t *testing.T) {
 		n, id := g.nodes[g.leader()], g.nodes[old].id
 		g.stop(old)
 		time.Sleep(time.Second) // its last status message arrives
+
 		n.peers.receiveStatus(transport.Greeting{
 			Number: old,
 			ID:     uint64(id),
 			Text:   statusMessage{Group: n.data.Identity().Group, Level: command.LevelHistory}.text(),
 		}, true)
+
 		results, err := n.ChangeAll(patient(t), []change.Change{
 			{Kind: change.CompareAndSetAll, Writes: writesOf("a", "1")},
 			{Key: []byte("b")},
@@ -225,13 +238,16 @@ func TestFirstAddWhileMemberIsDown(t *testing.T) {
 		if err := g.nodes[1].data.Change(func(id *datadir.Identity) { id.FirstLevel = command.LevelHistory }); err != nil {
 			t.Fatal(err)
 		}
+
 		g.stopAll()
 		g.start(1)
 		g.start(2)
 		g.awaitReady()
+
 		_, err := g.nodes[1].changeOne(patient(t), addition("k", 1))
 		wantWords(t, err, "requires a newer version", "member 3")
 		mustAdd(t, g.nodes[2], "k", 1)
+
 		g.start(3)
 		g.awaitReady()
 		if got := g.agree()["k"]; got != "1" {

@@ -62,6 +62,7 @@ var triples = porcupine.Model{
 			sum += in.amount
 			return out.unknown || out.sum == sum, triple{strconv.FormatInt(sum, 10)}
 		}
+
 		for i, value := range in.expected {
 			if values[i] != value {
 				return out.unknown || !out.set, values
@@ -127,6 +128,7 @@ func (h *tripleHistory) end(t *testing.T, call int64, in tripleInput, out triple
 	defer h.mu.Unlock()
 	h.clock++
 	op := porcupine.Operation{Input: in, Call: call, Output: out, Return: h.clock}
+
 	e, isOurs := err.(*Error)
 	switch {
 	case err == nil:
@@ -146,11 +148,13 @@ func chooseTriple(rnd *rand.Rand, kinds string, generation int, value string, se
 	if in.op == 'g' && rnd.IntN(4) == 0 { // changes with an unknown outcome may take effect late
 		generation = max(0, generation-1)
 	}
+
 	in.prefix = fmt.Sprint("triple", generation, "/")
 	if in.op == 'a' || in.op == 'g' && strings.Contains(kinds, "a") && rnd.IntN(3) == 0 {
 		in.prefix, in.amount = fmt.Sprint("counter", generation, "/"), rnd.Int64N(2000)-1000
 		return in
 	}
+
 	for _, i := range rnd.Perm(3)[:2+rnd.IntN(2)] {
 		in.writes[i] = []string{value, value, value, ""}[rnd.IntN(4)]
 	}
@@ -195,6 +199,7 @@ func (in tripleInput) run(n *Node) (out tripleOutput, _ error) {
 		r, err := n.changeOne(ctx, change.Change{Kind: change.Add, Key: in.key(0), Amount: in.amount})
 		return tripleOutput{sum: r.Sum}, err
 	}
+
 	if err := n.Barrier(ctx); err != nil {
 		return out, err
 	}
@@ -228,6 +233,7 @@ func TestTripleModelDetectsErrors(t *testing.T) {
 	both := map[int]string{0: "x", 1: "x"}
 	get, set, add := tripleInput{op: 'g'}, tripleInput{op: 's', writes: both}, tripleInput{op: 'a', amount: 1}
 	swap := tripleInput{op: 'c', expected: map[int]string{1: "", 2: ""}, writes: both}
+
 	for name, tc := range map[string]struct {
 		legal   bool
 		history []porcupine.Operation

@@ -28,11 +28,13 @@ func randomChange(rnd *rand.Rand, tokens map[string]uint64) change.Change {
 		}
 		return []byte(strings.Repeat("v", 100*(rnd.IntN(8)/6)*rnd.IntN(3)))
 	}
+
 	c := change.Change{Kind: change.Kind(rnd.IntN(3)), Key: fmt.Append(nil, "k", rnd.IntN(4)), Value: value()}
 	if rnd.IntN(10) > 0 { // most keys are only created by leases
 		c.Kind = change.Kind(1 + rnd.IntN(2))
 		c.Key = fmt.Append(nil, "l", rnd.IntN(6))
 	}
+
 	switch rnd.IntN(12) {
 	case 0, 1:
 		return change.Change{
@@ -55,6 +57,8 @@ func randomChange(rnd *rand.Rand, tokens map[string]uint64) change.Change {
 		c.Key = fmt.Append(nil, "n", rnd.IntN(2))
 		c.Value = []byte("7")
 	}
+
+	// A few changes are invalid.
 	switch rnd.IntN(200) {
 	case 0:
 		c.Key = []byte("too long a key")
@@ -63,6 +67,7 @@ func randomChange(rnd *rand.Rand, tokens map[string]uint64) change.Change {
 	case 2:
 		c.Value = []byte(strings.Repeat("v", 301))
 	}
+
 	if expires := rnd.IntN(4) == 0; expires {
 		c.TTL = time.Duration(2+rnd.IntN(3)) * time.Hour
 	}
@@ -99,6 +104,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		c.test.applied = func([]byte) { commands.Add(1) }
 	}).nodes[1]
 	single := startGroup(t, 1, settings).nodes[1]
+
 	ctx := patient(t)
 	base := make(map[*Node]uint64)
 	for _, n := range []*Node{together, single} {
@@ -110,6 +116,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		}
 		base[n] = n.Revision()
 	}
+
 	code := func(err error) string {
 		var e *Error
 		if errors.As(err, &e) {
@@ -117,6 +124,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		}
 		return fmt.Sprint(err)
 	}
+
 	rnd := rand.New(rand.NewPCG(testSeed(), 1))
 	seen, applied := make(map[string]int), 0
 	tokens, last := make(map[string]uint64), uint64(0) // relative to base
@@ -126,6 +134,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		if round == 3000 {
 			t.Fatalf("no change failed with %s", unseen)
 		}
+
 		changes := make([]change.Change, 1+rnd.IntN(30))
 		for i := range changes {
 			changes[i] = randomChange(rnd, tokens)
@@ -134,6 +143,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		if rnd.IntN(3) == 0 {
 			in = holder.With(ctx, 7)
 		}
+
 		of := func(n *Node) []change.Change {
 			own := slices.Clone(changes)
 			for i := range own {
@@ -149,10 +159,12 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 			}
 			return r
 		}
+
 		got, err := together.ChangeAll(in, of(together))
 		for i := range got {
 			got[i] = relative(together, got[i])
 		}
+
 		var want []change.Result
 		var wantErr error
 		for _, c := range of(single) {
@@ -163,6 +175,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 			}
 			want = append(want, relative(single, r[0]))
 		}
+
 		if !slices.Equal(got, want) || code(err) != code(wantErr) || !maps.Equal(listed(together), listed(single)) ||
 			together.Revision()-base[together] != single.Revision()-base[single] {
 			for i, c := range changes {
@@ -171,6 +184,8 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 			}
 			t.Fatalf("round %d: results %v, %s\nwant %v, %s", round, got, code(err), want, code(wantErr))
 		}
+
+		// Note the new tokens, and the kinds of results that have occurred.
 		for i, r := range got {
 			if r.Token != 0 && changes[i].Token == 0 {
 				if r.Token <= last {
@@ -180,6 +195,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 			}
 			seen[fmt.Sprintf("%d %v %v", changes[i].Kind, r.Set || r.Token != 0, changes[i].Token != 0)]++
 		}
+
 		applied += len(got)
 		if err != nil {
 			seen[code(err)[:5]]++
@@ -190,6 +206,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 			}
 		}
 	}
+
 	a, b := together.fsm.Leases(command.SpaceTable), single.fsm.Leases(command.SpaceTable)
 	for _, token := range a {
 		l := together.fsm.Lease(command.SpaceTable, token)
@@ -214,6 +231,7 @@ func testBatchCommandCount(t *testing.T) {
 	var commands atomic.Int64
 	g := startGroup(t, 3, func(c *Config) { c.test.applied = func([]byte) { commands.Add(1) } })
 	n := g.nodes[g.leader()%3+1]
+
 	changes := make([]change.Change, 2*manyOperations)
 	for i := range changes { // each key six times
 		changes[i] = change.Change{Key: fmt.Append(nil, "k", i/6), Value: fmt.Append(nil, i), TTL: time.Hour}
@@ -224,6 +242,7 @@ func testBatchCommandCount(t *testing.T) {
 			changes[i].Kind, changes[i].Expected = change.CompareAndSet, changes[i-1].Value
 		}
 	}
+
 	results, err := n.ChangeAll(patient(t), changes)
 	if err != nil {
 		t.Fatal(describe(err))
@@ -236,6 +255,7 @@ func testBatchCommandCount(t *testing.T) {
 	if got := commands.Load(); got != 2 {
 		t.Errorf("%d changes took %d commands", len(changes), got)
 	}
+
 	// Members of an earlier version can only apply sets.
 	g = newGroup(t, 1, nil)
 	g.startAll()
@@ -263,6 +283,7 @@ func testConcurrentBatches(t *testing.T) {
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	var mu sync.Mutex
 	owners, batches, failed := make(map[uint64]string), 0, 0
+
 	for i := range 5 {
 		rnd := rand.New(rand.NewPCG(uint64(i), testSeed()))
 		c.wg.Go(func() {
@@ -281,9 +302,11 @@ func testConcurrentBatches(t *testing.T) {
 						}
 					}
 				}
+
 				ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 				results, err := n.ChangeAll(ctx, changes)
 				cancel()
+
 				mu.Lock()
 				batches++
 				if err != nil {
@@ -303,12 +326,14 @@ func testConcurrentBatches(t *testing.T) {
 			}
 		})
 	}
+
 	for range 3 {
 		bounceLeaderAfter(t, g, &c.mu, 60)
 	}
 	c.cancel()
 	c.wg.Wait()
 	g.agree()
+
 	last := make(map[string]uint64)
 	for token, key := range owners {
 		if strings.HasPrefix(key, "own/") {
@@ -318,6 +343,7 @@ func testConcurrentBatches(t *testing.T) {
 		}
 		last[key] = max(last[key], token)
 	}
+
 	t.Logf("%d batches, %d failed, %d leases", batches, failed, len(owners))
 	if len(owners) < 100 {
 		t.Error("too few leases for a meaningful test")
@@ -340,10 +366,12 @@ func testLeasesExpireDuringRenewal(t *testing.T) {
 			all[i].TTL = time.Hour
 		}
 	}
+
 	acquired, err := n.ChangeAll(patient(t), all)
 	if err != nil {
 		t.Fatal(describe(err))
 	}
+
 	for i := range all {
 		all[i].Token, all[i].TTL = acquired[i].Token, time.Hour
 	}
@@ -355,6 +383,7 @@ func testLeasesExpireDuringRenewal(t *testing.T) {
 	if err != nil {
 		t.Fatal(describe(err))
 	}
+
 	poll(t, "the others have expired", func() error {
 		for _, id := range n.fsm.Leases(command.SpaceTable) {
 			if l := n.fsm.Lease(command.SpaceTable, id); l != nil && l.Left <= time.Minute {
@@ -363,6 +392,7 @@ func testLeasesExpireDuringRenewal(t *testing.T) {
 		}
 		return nil
 	})
+
 	lost := 0
 	for i, r := range renewed {
 		_, there, _ := n.Get(nil, all[i].Key)
@@ -373,6 +403,7 @@ func testLeasesExpireDuringRenewal(t *testing.T) {
 			lost++
 		}
 	}
+
 	t.Logf("%d have expired", lost)
 	if lost == 0 {
 		t.Error("none has expired")

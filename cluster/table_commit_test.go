@@ -104,6 +104,7 @@ func TestCommitBeforeUnlock(t *testing.T) {
 		c.setFree(freeForSets - 1) // locks still work
 		wantCode(c.T, c.n.CheckCommit(patient(c.T), twoWrites), CodeDiskFull)
 		c.commitOverdue(7)
+
 		time.AfterFunc(2*time.Second, func() { c.setFree(1 << 40) })
 		c.lock(8)
 		wantValue(c.T, c.n, "b", "2")
@@ -187,12 +188,14 @@ func TestCommitAfterLockHasExpired(t *testing.T) {
 				leader := c.nodes[c.leader()]
 				c.world.isolate(c.n.cfg.Number)
 				time.Sleep(delay)
+
 				result := make(chan error, 1)
 				go func() { result <- c.n.Commit(context.Background(), twoWrites, 7) }()
 				if _, err := lockOne(patient(c.T), leader, 8, "lock", "the next client", true, func() {}); err != nil {
 					c.Fatal(err)
 				}
 				mustSet(c.T, leader, "a", "next")
+
 				c.world.Cut(nil)
 				wantWords(c.T, <-result, "lock was lost")
 				c.wantEnd(1, 1)
@@ -212,12 +215,14 @@ func TestCommitIntoFullTable(t *testing.T) {
 		if err := c.n.CheckCommit(patient(c.T), writesOf("a", value, "b", value, "a", value)); err != nil {
 			c.Fatal(describe(err))
 		}
+
 		c.lock(7)
 		mustSet(c.T, c.nodes[c.leader()], "other", value)
 		for range 2 { // this node has the other key at the second attempt, if not before
 			wantCode(c.T, c.n.Commit(patient(c.T), two, 0), CodeQuota)
 		}
 		wantCode(c.T, c.n.Commit(patient(c.T), two, 7), CodeQuota)
+
 		c.lock(8)
 		if err := c.n.Commit(patient(c.T), append(writesOf("other", "-"), two...), 8); err != nil {
 			c.Fatal(describe(err))
@@ -272,6 +277,7 @@ func TestCommitWaitsForMemory(t *testing.T) {
 		if err := n.CheckCommit(patient(t), twoWrites); err != nil {
 			t.Fatal(describe(err))
 		}
+
 		world.Cut(func(from, to string) bool { return from != to })
 		var wg sync.WaitGroup
 		defer wg.Wait()

@@ -31,6 +31,7 @@ func testTableDiffers(t *testing.T) {
 			mustSet(t, g.nodes[1], fmt.Sprint(i), "the same")
 		}
 	}
+
 	since := time.Now()
 	for _, n := range g.nodes {
 		for _, other := range g.nodes {
@@ -47,6 +48,7 @@ func testTableDiffers(t *testing.T) {
 			t.Fatalf("member %d reports that its table differs from those of %v", s.Number, s.Differs)
 		}
 	}
+
 	mustSet(t, g.nodes[1], "k", "right")
 	want := map[uint64][]uint64{1: {3}, 2: {3}, 3: {1, 2}}
 	for number, n := range g.nodes {
@@ -68,6 +70,7 @@ func TestTransferAndRemove(t *testing.T) {
 func testTransferAndRemove(t *testing.T) {
 	g := startGroup(t, 3, nil)
 	mustSet(t, g.nodes[1], "k", "v")
+
 	for _, target := range []uint64{2, 3, 1} {
 		if err := g.nodes[2].Lead(patient(t), target); err != nil {
 			t.Fatal(err)
@@ -79,12 +82,14 @@ func testTransferAndRemove(t *testing.T) {
 	if err := g.nodes[1].Lead(within(t, time.Second), 7); err == nil {
 		t.Error("the leadership was transferred to a member that does not exist")
 	}
+
 	g.stop(3)
 	wantWords(t, g.nodes[1].RemoveMember(patient(t), 2), "without member 2", "1 of 2")
 	if err := g.nodes[2].RemoveMember(patient(t), 3); err != nil {
 		t.Fatal(err)
 	}
 	mustSet(t, g.nodes[1], "k", "w")
+
 	if err := g.nodes[2].RemoveMember(patient(t), 1); err != nil { // the leader
 		t.Fatal(err)
 	}
@@ -118,6 +123,7 @@ func testSharedReads(t *testing.T) {
 			return errNotReady(errors.New("given up"))
 		}
 	}
+
 	join := func() *sharedRead { return s.join(ask) }
 	first := join()
 	<-asked
@@ -125,6 +131,7 @@ func testSharedReads(t *testing.T) {
 	if second == first || second != third {
 		t.Fatal("a read shares a request that was sent before it")
 	}
+
 	s.leave(first)
 	<-first.done // canceled, since no read waits for it
 	two := <-asked
@@ -134,6 +141,7 @@ func testSharedReads(t *testing.T) {
 	if fifth == fourth {
 		t.Fatal("a read shares a canceled request")
 	}
+
 	two <- nil
 	<-second.done
 	(<-asked) <- errNotReady(errors.New("no"))
@@ -141,6 +149,7 @@ func testSharedReads(t *testing.T) {
 	if second.err != nil || fifth.err == nil {
 		t.Errorf("%v, %v", second.err, fifth.err)
 	}
+
 	for _, r := range []*sharedRead{second, third, fifth} {
 		s.leave(r)
 	}

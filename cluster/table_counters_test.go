@@ -55,12 +55,14 @@ func TestCountersDoNotDelayLeases(t *testing.T) {
 				g := startGroup(t, 3, nil)
 				g.chooseLeader(1, 1)
 				s.pass(time.Second) // a new leader extends the leases that it finds
+
 				n := g.nodes[1]
 				mustChangeAll(t, n, manyChanges(tc.kind, "rate/", 2*expiryBatch, tc.ttl))
 				token := mustChangeAll(t, n, manyChanges(change.Lease, "leader", 1, tc.lease))[0].Token
 				if _, _, err := n.kv.Grant(within(t, patienceOf(t)), 7, tc.lease); err != nil {
 					t.Fatal(err)
 				}
+
 				s.distances(func(_, _ uint64) time.Duration { return trip })
 				s.pass(tc.lease + time.Second + 2*trip)
 				if a, b := n.fsm.Lease(command.SpaceTable, token), n.fsm.Lease(command.SpaceBytes, 7); a != nil || b != nil {
@@ -88,6 +90,7 @@ func TestCountersExpireInSmallCommands(t *testing.T) {
 				}
 			}
 		}).nodes[1]
+
 		mustChangeAll(t, n, manyChanges(change.Add, "a", 4*counterBatch, 5*time.Second))
 		s.pass(6 * time.Second)
 		if left := n.fsm.Counters(); left > 0 || commands.Load() < 4 {
@@ -114,11 +117,13 @@ func TestNewLeaderContinuesCheckpoints(t *testing.T) {
 				}
 			}
 		})
+
 		mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "a", counters, time.Hour))
 		g.stopAll()
 		g.startAll()
 		g.chooseLeader(1, 1)
 		s.pass(9*time.Minute + 30*time.Second)
+
 		notes.Store(0)
 		g.chooseLeader(1, 2)
 		s.pass(55 * time.Second)
@@ -155,6 +160,7 @@ func TestCounterCheckpoints(t *testing.T) {
 				}
 			}
 		})
+
 		mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "a", counters, time.Hour))
 		token := mustChangeAll(t, g.nodes[1], manyChanges(change.Lease, "z", leases, time.Hour))[0].Token
 		mu.Lock()
@@ -162,6 +168,7 @@ func TestCounterCheckpoints(t *testing.T) {
 		mu.Unlock()
 		s.pass(10*time.Minute + 30*time.Second)
 		g.stopAll()
+
 		perCounter, perLease := float64(counterBytes)/counters, float64(leaseBytes)/leases
 		t.Logf("checkpoints take %.1f bytes for a counter, and %.1f for a lease", perCounter, perLease)
 		if perCounter > perLease/5 {
@@ -170,11 +177,13 @@ func TestCounterCheckpoints(t *testing.T) {
 		if busiestSecond > manyOperations {
 			t.Errorf("%d counters had a checkpoint within one second", busiestSecond)
 		}
+
 		g.startAll()
 		all, err := g.nodes[1].Locks()
 		if err != nil || len(all.Leases) != counters+leases {
 			t.Fatalf("%d leases, %v", len(all.Leases), err)
 		}
+
 		for _, l := range all.Leases {
 			gained, most := time.Duration(l.RemainingSeconds)*time.Second-49*time.Minute-30*time.Second, time.Minute
 			if l.Counter {
@@ -184,6 +193,7 @@ func TestCounterCheckpoints(t *testing.T) {
 				t.Fatalf("after the restart: %+v", l)
 			}
 		}
+
 		top, err := g.nodes[1].BusiestLocks(leases + 1)
 		if err != nil || top.Leases[1].Key != "z0" || top.OmittedCounters != counters-1 || top.OmittedLeases != counters-1 {
 			t.Errorf("with a limit: %+v, %v", top, err)
@@ -199,6 +209,7 @@ func TestAdditionsIgnoreContention(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(1, 1)
 		adds := manyChanges(change.Add, "hits", 50, time.Hour)
+
 		timed := func(changes []change.Change) time.Duration {
 			begin := time.Now()
 			mustChangeAll(t, g.nodes[3], changes)
@@ -206,6 +217,7 @@ func TestAdditionsIgnoreContention(t *testing.T) {
 		}
 		timed(adds) // begins the level
 		alone, ctx := timed(adds), patient(t)
+
 		var stop atomic.Bool
 		var other sync.WaitGroup
 		defer other.Wait()
@@ -217,6 +229,7 @@ func TestAdditionsIgnoreContention(t *testing.T) {
 				}
 			}
 		})
+
 		for name, changes := range map[string][]change.Change{
 			"many keys":     adds,
 			"one key":       slices.Repeat(adds[:1], manyOperations),
@@ -276,11 +289,13 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 		n, id := g.nodes[g.leader()], g.nodes[old].id
 		g.stop(old)
 		time.Sleep(time.Second) // its last status message arrives
+
 		n.peers.receiveStatus(transport.Greeting{
 			Number: old,
 			ID:     uint64(id),
 			Text:   statusMessage{Group: n.data.Identity().Group, Level: command.LevelAdd}.text(),
 		}, true)
+
 		mustChangeAll(t, n, manyChanges(change.Add, "k", 1, time.Hour))
 		ctx := patient(t)
 		var clients sync.WaitGroup
@@ -295,6 +310,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 		if level := n.fsm.Level(); level != command.LevelAdd {
 			t.Fatalf("the level is %d", level)
 		}
+
 		g.start(old)
 		g.awaitReady()
 		poll(t, "its status message", func() error {
@@ -303,6 +319,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 			}
 			return nil
 		})
+
 		sums := mustChangeAll(t, n, manyChanges(change.Add, "k", 2, time.Hour))
 		list, err := n.Locks()
 		if err != nil || sums[0].Sum != 42 || sums[1].Sum != 1 || list.Leases[0].Counter || !list.Leases[1].Counter {
@@ -347,6 +364,7 @@ func TestMassExpiryKeepsWatches(t *testing.T) {
 		n := startSingle(t, func(c *Config) { c.Memory = 64 << 20 }).nodes[1]
 		putKV(t, n.kv, "first", "begins the level")
 		s.pass(time.Second) // a new leader extends the leases that it finds
+
 		to := &seeder{n: n, ctx: patient(t)}
 		for id := uint64(1); id <= expiryBatch; id++ {
 			to.add(
@@ -357,6 +375,7 @@ func TestMassExpiryKeepsWatches(t *testing.T) {
 		if to.err != nil {
 			t.Fatal(to.err)
 		}
+
 		n.fsm.RestartLeases() // as after an outage
 		s.pass(ttl + time.Second)
 		if left := len(n.fsm.Leases(command.SpaceBytes)); left > 0 {

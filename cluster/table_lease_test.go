@@ -43,6 +43,7 @@ func testCompareAndSet(t *testing.T) {
 			t.Errorf("%d: it is %q", i, got)
 		}
 	}
+
 	_, err := n.CompareAndSet(patient(t), []byte("k"), nil, bytes.Repeat([]byte{'v'}, int(DefaultMaxValueSize)+1))
 	wantCode(t, err, CodeValueTooLarge)
 
@@ -51,6 +52,7 @@ func testCompareAndSet(t *testing.T) {
 	if err != nil || set {
 		t.Errorf("%v, %v", set, err)
 	}
+
 	_, refused := n.proposer.transact(patient(t), command.SpaceTable,
 		&command.Txn{Then: []command.Operation{{Op: command.OpCount + 1}}})
 	if refused == nil || n.fsm.Fault() != nil {
@@ -79,11 +81,14 @@ func testLease(t *testing.T) {
 		}
 		return held
 	}
+
 	first := lease("a", 0)
 	if first < uint64(time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC).UnixMicro()) || lease("b", 0) != 0 ||
 		lease("b", first+1) != 0 {
 		t.Fatalf("the token is %d, or another client gets the lease, too", first)
 	}
+
+	// The holder can renew the lease, also after a set by another client.
 	revision := n.Revision()
 	if lease("a", first) != first || n.Revision() != revision {
 		t.Error("a renewal fails or changes the revision")
@@ -96,12 +101,14 @@ func testLease(t *testing.T) {
 	if lease("a", first) != first {
 		t.Error("a set has ended the lease")
 	}
+
 	if lease("", first+1) != 0 || lease("", first) != first {
 		t.Error("the lease must be released by its own token, and by no other")
 	}
 	if _, found, _ := n.Get(nil, key); found {
 		t.Error("the key is still there after the release")
 	}
+
 	second := lease("b", 0)
 	if second <= first || lease("a", first) != 0 {
 		t.Errorf("token %d after %d", second, first)
@@ -109,6 +116,7 @@ func testLease(t *testing.T) {
 	if err := n.Delete(patient(t), key); err != nil || lease("b", second) != 0 {
 		t.Errorf("a delete leaves the lease: %v", err)
 	}
+
 	mustSet(t, n, "leader", "no lease")
 	_, err := n.Lease(patient(t), key, []byte("c"), MinLease, 0)
 	wantCode(t, err, CodeNoLease)
@@ -127,6 +135,7 @@ func testLease(t *testing.T) {
 	if got := n.fsm.Lease(command.SpaceTable, token); got == nil || len(got.Keys) != 1 {
 		t.Errorf("after a restart it is %+v", got)
 	}
+
 	poll(t, "the lease has expired", func() error {
 		if _, found, err := n.Get(nil, key); found || err != nil {
 			return fmt.Errorf("%v, %v", found, err)
@@ -154,6 +163,7 @@ func testLeasesExpireWithFaultyLeader(t *testing.T) {
 	g := startGroup(t, 3, func(c *Config) { c.test.freeSpace = free.Load })
 	leader := g.nodes[g.leader()]
 	other := g.nodes[leader.cfg.Number%3+1]
+
 	lease := func(key string) {
 		t.Helper()
 		if held, err := other.Lease(patient(t), []byte(key), []byte("x"), MinLease, 0); err != nil || held == 0 {
@@ -169,6 +179,7 @@ func testLeasesExpireWithFaultyLeader(t *testing.T) {
 			return nil
 		})
 	}
+
 	lease("a")
 	free.Store(freeForSets - 1)
 	ends("a")
@@ -181,6 +192,7 @@ func testLeasesExpireWithFaultyLeader(t *testing.T) {
 		}
 		return nil
 	})
+
 	if !leader.raft.Leads() {
 		t.Fatal("the leader has changed")
 	}
@@ -204,6 +216,7 @@ func TestConcurrentLeases(t *testing.T) {
 func testConcurrentLeases(t *testing.T) {
 	g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead, c.test.proposeMore = 200, 20, 1 })
 	c := startClients(t, g, testSeed(), 4)
+
 	type hold struct {
 		key                string
 		token              uint64
@@ -212,6 +225,7 @@ func testConcurrentLeases(t *testing.T) {
 	}
 	var mu sync.Mutex
 	var holds []*hold
+
 	for i := range 6 {
 		rnd := rand.New(rand.NewPCG(uint64(i), testSeed()))
 		c.wg.Go(func() {
@@ -229,6 +243,7 @@ func testConcurrentLeases(t *testing.T) {
 				if h != nil {
 					token = h.token
 				}
+
 				began := time.Now()
 				ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 				held, err := n.Lease(ctx, []byte(key), value, MinLease, token)
@@ -246,6 +261,7 @@ func testConcurrentLeases(t *testing.T) {
 				default:
 					h.renewed = began
 				}
+
 				if h != nil && rnd.IntN(30) == 0 {
 					delete(mine, key) // as if the client had died
 				}
@@ -253,6 +269,7 @@ func testConcurrentLeases(t *testing.T) {
 			}
 		})
 	}
+
 	for range 4 {
 		bounceLeaderAfter(t, g, &c.mu, 150)
 		time.Sleep(MinLease)
@@ -265,8 +282,10 @@ func testConcurrentLeases(t *testing.T) {
 		}
 		return nil
 	})
+
 	checkHistory(t, c.end())
 	g.agree()
+
 	slices.SortFunc(holds, func(a, b *hold) int { return int(a.token) - int(b.token) })
 	last := map[string]*hold{}
 	for _, h := range holds {
@@ -304,6 +323,7 @@ func testRestoreKeepsAll(t *testing.T) {
 	if _, err := lockOne(ctx, n, 1, "lock", "somebody", true, func() {}); err != nil {
 		t.Fatal(err)
 	}
+
 	tx := command.Txn{
 		Then: []command.Operation{{
 			Op: command.OpGrant, Space: command.SpaceBytes, Lease: 7, Number: uint64(MaxLease.Milliseconds()),
@@ -319,12 +339,14 @@ func testRestoreKeepsAll(t *testing.T) {
 	if _, err := n.proposer.transact(ctx, command.SpaceBytes, &tx); err != nil {
 		t.Fatal(err)
 	}
+
 	var backup bytes.Buffer
 	if err := n.Backup(ctx, &backup); err != nil {
 		t.Fatal(err)
 	}
 	revision, entry, records := n.Revision(), entryOf(t, n, "k"), allKeys(n, command.SpaceBytes)
 	g.stopAll()
+
 	cfg := g.configs[1]
 	cfg.DataDir, cfg.ShmPath = tempDir(t)+"/restored", cfg.ShmPath+"-restored"
 	g.configs[1] = cfg
@@ -334,12 +356,14 @@ func testRestoreKeepsAll(t *testing.T) {
 	g.startAll()
 	g.agree()
 	n = g.nodes[1]
+
 	if got := entryOf(t, n, "k"); got.Changed != entry.Changed || got.Revision <= revision {
 		t.Errorf("%+v, before it was %+v", got, entry)
 	}
 	if held, err := n.Lease(patient(t), []byte("leader"), []byte("a"), MaxLease, token); err != nil || held != token {
 		t.Errorf("the lease %d is renewed as %d, %v", token, held, err)
 	}
+
 	after := allKeys(n, command.SpaceBytes)
 	for i, r := range after {
 		if old := records[i]; !bytes.Equal(r.Key(), old.Key()) || !bytes.Equal(r.Value(), old.Value()) ||
@@ -350,6 +374,7 @@ func testRestoreKeepsAll(t *testing.T) {
 	if l := n.fsm.Lease(command.SpaceBytes, 7); len(after) != 5 || l == nil || len(allKeys(n, command.SpaceLocks)) != 0 {
 		t.Errorf("%d keys, the lease is %+v", len(after), l)
 	}
+
 	_, err = n.kv.Commit(patient(t), Txn{Then: []Operation{Delete([]byte("b"), []byte("c"))}})
 	if err != nil || n.fsm.Lease(command.SpaceBytes, 7) == nil {
 		t.Errorf("the lease has ended with its last key: %v", err)

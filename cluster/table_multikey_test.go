@@ -56,6 +56,7 @@ func testCompareAndSetAll(t *testing.T) {
 	if _, err := lockOne(patient(t), n, 7, "lock", "a client", true, func() {}); err != nil {
 		t.Fatal(err)
 	}
+
 	// The conditions on the lock and on the access rules must not be confused with those of the change.
 	for _, ctx := range []context.Context{
 		patient(t),
@@ -94,6 +95,7 @@ func testCompareAndSetAll(t *testing.T) {
 			}
 		}
 	}
+
 	before := listed(n)
 	if err := n.SetWriters(patient(t), "", "admin"); err != nil {
 		t.Fatal(err)
@@ -121,6 +123,7 @@ func TestLargestChange(t *testing.T) {
 			t.Fatal(err)
 		}
 		ctx := change.Checked(holder.With(patient(t), 7), nil)
+
 		const size = change.MaxBytes / change.MaxWrites
 		first, second := manyWrites(change.MaxWrites, size, "1"), manyWrites(change.MaxWrites, size, "2")
 		for _, changes := range [][]change.Change{setsOf(first), {swapAll(first, second)}} {
@@ -129,6 +132,7 @@ func TestLargestChange(t *testing.T) {
 			if _, err := n.ChangeAll(ctx, changes); err != nil || commands.Load() != 1 {
 				t.Fatalf("%d commands: %s", commands.Load(), describe(err))
 			}
+
 			next, until, err := n.History(&since, nil)
 			if err != nil {
 				t.Fatal(err)
@@ -160,6 +164,7 @@ func TestFullDiskDoesNotSplitSets(t *testing.T) {
 				}
 			}
 		}).nodes[1]
+
 		free.Store(freeForSets - 1)
 		n.space.check()
 		_, err := n.ChangeAll(patient(t), setsOf(manyWrites(4, 10, "v")))

@@ -22,6 +22,7 @@ func TestFirstRevision(t *testing.T) {
 	if first := firstRevision(day(2026), 0); first <= earlier {
 		t.Errorf("a new group begins at %d, an earlier one at %d", first, earlier)
 	}
+
 	for _, tc := range []struct{ began, now int }{{2026, 2026}, {2026, 2027}, {2026, 1970}, {2040, 2026}, {2100, 2026}} {
 		// The first group begins in the year tc.began. The others begin in the year tc.now with a backup of any earlier
 		// group. Each makes a thousand changes.
@@ -48,6 +49,7 @@ func TestRevisionOfNewGroup(t *testing.T) {
 				for id := range g.configs {
 					g.start(id)
 				}
+
 				other := g.nodes[id%3+1]
 				poll(t, "the group begins", func() error { // the others can begin if one of them has
 					if !other.data.Identity().Begun {
@@ -58,9 +60,11 @@ func TestRevisionOfNewGroup(t *testing.T) {
 				g.stop(id)
 				poll(t, "the other member is ready", other.Ready)
 				mustSet(t, other, "k", "v")
+
 				if r := other.Revision(); r < clockLead {
 					t.Errorf("the first key has revision %d", r)
 				}
+
 				// A member that has not heard from the stopped one knows its version all the same, but only until the level begins.
 				other.peers.mu.Lock()
 				clear(other.peers.all)
@@ -109,6 +113,7 @@ func (h *histories) startAndCheck(how string) {
 			h.t.Fatalf("%s: a lease has the token %d, after %d and revision %d: %v", how, token, h.token, h.table, err)
 		}
 		h.token = token
+
 		id := uint64(round + 1)
 		held, err := lockOne(ctx, n, id, "lock", "somebody", true, func() {})
 		if err != nil || held <= h.lock {
@@ -116,6 +121,7 @@ func (h *histories) startAndCheck(how string) {
 		}
 		h.lock = held
 		n.Unlock(id)
+
 		mustSet(h.t, n, "k", fmt.Sprint(round))
 		next, until, err := n.History(nil, []byte("k"))
 		if err != nil {
@@ -150,6 +156,7 @@ func testRevisionsAreUsedOnce(t *testing.T, round int) {
 	h := &histories{group: newGroup(t, 1, nil)}
 	h.startAndCheck("the first group")
 	h.backup()
+
 	r := rand.New(rand.NewPCG(testSeed(), uint64(round)))
 	for _, step := range r.Perm(9) {
 		before := h.table
@@ -171,6 +178,7 @@ func testRevisionsAreUsedOnce(t *testing.T, round int) {
 				t.Fatal(err)
 			}
 		}
+
 		h.startAndCheck(how)
 		n := h.nodes[1]
 		for _, since := range []uint64{1, before, h.table + 1, h.table + 1<<45} {
@@ -200,6 +208,7 @@ func testRecoveredTwice(t *testing.T) {
 		mustSet(t, g.nodes[3], "k", "not on member 1")
 	}
 	g.stopAll()
+
 	last, token := uint64(0), uint64(0)
 	for _, id := range []uint64{1, 3} {
 		if _, err := Recover(patient(t), g.configs[id]); err != nil {
@@ -211,6 +220,7 @@ func testRecoveredTwice(t *testing.T) {
 		if err != nil || held <= max(token, last) {
 			t.Errorf("member %d: token %d after %d, %v", id, held, token, err)
 		}
+
 		for i := range 20 {
 			mustSet(t, n, "k", fmt.Sprint(i))
 		}
@@ -248,6 +258,7 @@ func testReach(t *testing.T) {
 			}
 		}
 	})
+
 	t.Cleanup(release) // before the members are stopped
 	from, lags := g.nodes[1], g.nodes[3]
 	if g.leader() == 3 {
@@ -255,6 +266,7 @@ func testReach(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	mustSet(t, from, "k", "later")
 	since := from.Revision()
 	if now := lags.Revision(); now >= since {
@@ -266,6 +278,7 @@ func testReach(t *testing.T) {
 	} else if _, ok := next(); ok {
 		t.Error("it knows a change after a revision that it has not reached")
 	}
+
 	reached := make(chan error)
 	go func() { reached <- lags.Reach(patient(t), since) }()
 	release()
@@ -273,6 +286,7 @@ func testReach(t *testing.T) {
 		t.Error(describe(err))
 	}
 	wantCode(t, lags.Reach(patient(t), since+1), CodeForgotten)
+
 	mustSet(t, from, "k", "latest")
 	if err := lags.Changed(patient(t), since); err != nil {
 		t.Fatal(err)

@@ -48,6 +48,7 @@ func testSetAll(t *testing.T) {
 			t.Errorf("%d pairs took %d commands, want %d", len(keys), got, wantCommands)
 		}
 	}
+
 	setAll(0, nil, nil)
 	keys, values := pairs("k", 2*change.MaxWrites+1)
 	setAll(3, keys, values)
@@ -56,6 +57,7 @@ func testSetAll(t *testing.T) {
 		want[string(key)] = string(values[i])
 		wantValue(t, n, string(key), string(values[i])) // at once, on the node itself
 	}
+
 	// The order matters, and nil deletes a key, unlike an empty value.
 	setAll(1,
 		[][]byte{
@@ -65,6 +67,7 @@ func testSetAll(t *testing.T) {
 		[][]byte{[]byte("old"), []byte("newer"), nil, []byte("v"), nil, {}, nil, []byte("back")})
 	want["k/0"], want["empty"], want["k/2"] = "newer", "", "back"
 	delete(want, "k/1")
+
 	// Large values need more commands. One that is above the limit of a command has a command of its own.
 	large := bytes.Repeat([]byte("x"), change.MaxBytes/2-10)
 	huge := bytes.Repeat([]byte("y"), change.MaxBytes) // with its key, it exceeds the limit
@@ -75,6 +78,7 @@ func testSetAll(t *testing.T) {
 		want[key] = string(large)
 	}
 	want["h3"] = string(huge)
+
 	if got := g.agree(); !maps.Equal(got, want) {
 		t.Errorf("the content has %d keys, want %d", len(got), len(want))
 	}
@@ -93,6 +97,7 @@ func TestSetAllEqualsSingleSets(t *testing.T) {
 func testSetAllEqualsSingleSets(t *testing.T) {
 	settings := func(c *Config) { c.MaxValueSize, c.Quota, c.MaxKeyLength = 300, 1300, 8 }
 	one, other := startGroup(t, 1, settings).nodes[1], startGroup(t, 1, settings).nodes[1]
+
 	rnd := rand.New(rand.NewPCG(testSeed(), 1))
 	ctx := patient(t)
 	refusals := make(map[string]int)
@@ -115,6 +120,7 @@ func testSetAllEqualsSingleSets(t *testing.T) {
 				values[len(values)-1] = nil
 			}
 		}
+
 		applied, err := one.SetAll(ctx, keys, values)
 		var want error
 		i := 0
@@ -128,6 +134,7 @@ func testSetAllEqualsSingleSets(t *testing.T) {
 		if want != nil {
 			i--
 		}
+
 		code := func(err error) string {
 			var e *Error
 			if errors.As(err, &e) {
@@ -143,6 +150,7 @@ func testSetAllEqualsSingleSets(t *testing.T) {
 			checkDetail(t, err.(*Error), applied, len(keys))
 		}
 	}
+
 	t.Logf("refused: %v", refusals)
 	for _, code := range []string{CodeQuota, CodeKeyTooLong, CodeInvalidEncoding, CodeValueTooLarge} {
 		if refusals[code] == 0 {
@@ -209,6 +217,7 @@ func TestSetAllInterrupted(t *testing.T) {
 					c.test.freeSpace = func() uint64 { return free.Load() }
 					c.test.applied = func([]byte) { tc.end(n, cancel, &free) }
 				})
+
 				n = g.nodes[1]
 				keys, values := pairs("k", 2*change.MaxWrites)
 				applied, err := n.SetAll(ctx, keys, values)
@@ -272,6 +281,7 @@ func testSetAllOutcomeUnknown(t *testing.T, _ *simulation) {
 		lose()
 		whenProposed(t, n, cancel)
 	}
+
 	keys, values := pairs("k", 2*change.MaxWrites+1)
 	applied, err := n.SetAll(ctx, keys, values)
 	e := wantCode(t, err, CodeOutcomeUnknown)
@@ -282,10 +292,12 @@ func testSetAllOutcomeUnknown(t *testing.T, _ *simulation) {
 	if applied != change.MaxWrites || e.Detail != want {
 		t.Errorf("%d applied, detail %q", applied, e.Detail)
 	}
+
 	applied, err = n.SetAll(untilProposed(t, n, context.DeadlineExceeded), keys[:1], values[:1])
 	if e := wantCode(t, err, CodeOutcomeUnknown); applied != 0 || !strings.HasPrefix(e.Detail, "It was sent") {
 		t.Errorf("%d applied, detail %q", applied, e.Detail)
 	}
+
 	// One of two sets, in a command of its own.
 	large := bytes.Repeat([]byte("v"), change.MaxBytes)
 	applied, err = n.SetAll(untilProposed(t, n, context.DeadlineExceeded), keys[:2], [][]byte{large, large})
@@ -317,6 +329,7 @@ func (r *setAllRun) check(content map[string]string) error {
 			return fmt.Errorf("%s: %d is there (%q), %d is not", r.prefix, i, v, there)
 		}
 	}
+
 	allowed := []int{r.applied}
 	if r.unknown {
 		allowed = append(allowed, min(r.applied+change.MaxWrites, r.size))
@@ -340,6 +353,7 @@ func testSetAllWhileLeadersStop(t *testing.T) {
 		c.SnapshotEntries, c.CompactionOverhead = 60, 10
 		c.test.proposeMore = 1
 	})
+
 	var mu sync.Mutex // guards g.nodes and runs
 	var runs []*setAllRun
 	ctx, cancel := context.WithCancel(context.Background())
@@ -355,6 +369,7 @@ func testSetAllWhileLeadersStop(t *testing.T) {
 					time.Sleep(time.Millisecond)
 					continue
 				}
+
 				r := &setAllRun{prefix: fmt.Sprint(w, "/", i), size: 1 + rnd.IntN(1500)}
 				if w == 0 && i == 2 { // one call needs two commands
 					r.size += change.MaxWrites
@@ -363,6 +378,7 @@ func testSetAllWhileLeadersStop(t *testing.T) {
 				if rnd.IntN(2) == 0 {
 					limit = time.Duration(rnd.IntN(40)) * time.Millisecond
 				}
+
 				runOnce(t, n, r, limit)
 				mu.Lock()
 				runs = append(runs, r)
@@ -370,11 +386,13 @@ func testSetAllWhileLeadersStop(t *testing.T) {
 			}
 		})
 	}
+
 	for range 2 {
 		bounceLeaderAfter(t, g, &mu, 25)
 	}
 	cancel()
 	wg.Wait()
+
 	content := g.agree()
 	var all, part, unknown int
 	for _, r := range runs {
@@ -407,7 +425,7 @@ func runOnce(t *testing.T, n *Node, r *setAllRun, limit time.Duration) {
 		return
 	}
 	var e *Error
-	if !errors.As(err, &e) || e.State != CodeOutcomeUnknown && e.State != CodeUnavailable {
+	if !errors.As(err, &e) || (e.State != CodeOutcomeUnknown && e.State != CodeUnavailable) {
 		t.Errorf("%s: %s", r.prefix, describe(err))
 		return
 	}

@@ -30,6 +30,7 @@ func testWriters(t *testing.T) {
 	if all, err := one.Writers(); len(all) != 0 || err != nil {
 		t.Errorf("a new group has rules: %v, %v", all, err)
 	}
+
 	for _, rule := range [][2]string{
 		{"", "flags"}, {"billing/", "old"}, {"billing/", "billing"}, {"ключ", "größe \"x\""}, {"open/", ""},
 		{"billing/open", ""}, {"", "flags"},
@@ -45,6 +46,7 @@ func testWriters(t *testing.T) {
 		}
 		return nil
 	})
+
 	for key, role := range map[string]string{
 		"a":            "flags",
 		"billing":      "flags",
@@ -57,14 +59,17 @@ func testWriters(t *testing.T) {
 			t.Errorf("%s belongs to %q", key, got)
 		}
 	}
+
 	var backup bytes.Buffer
 	if err := one.Backup(patient(t), &backup); err != nil || !bytes.Contains(backup.Bytes(), []byte("billing/")) {
 		t.Errorf("the backup lacks the rules: %v", err)
 	}
+
 	mustSetWriters(t, one, "", "")
 	if all, err := one.Writers(); len(all) != 0 || err != nil {
 		t.Errorf("there are still rules: %v, %v", all, err)
 	}
+
 	wantCode(t, one.SetWriters(patient(t), strings.Repeat("x", 65), "flags"), CodeKeyTooLong)
 	wantCode(t, one.SetWriters(patient(t), "", strings.Repeat("x", 64)), CodeInvalidValue)
 	wantCode(t, one.SetWriters(patient(t), "", "x\x00"), "22021")
@@ -84,6 +89,7 @@ func testWritersNeedAllMembers(t *testing.T) {
 	members := n.fsm.Members()
 	n.fsm.ForceMembers(members.With(1, command.Member{Number: 2, ID: 77, Role: command.Learner, Address: "127.0.0.1:1"}))
 	defer n.fsm.ForceMembers(members)
+
 	err := n.SetWriters(patient(t), "", "flags")
 	if e := wantCode(t, err, CodeUnavailable); !strings.Contains(e.Message, "member 2 runs an earlier version") {
 		t.Error(e)
@@ -144,6 +150,7 @@ func TestRuleOnNodeThatIsBehind(t *testing.T) {
 			return func(ctx context.Context, n *Node) error { _, err := n.ChangeAll(ctx, changes); return err }
 		}
 		set := func(ctx context.Context, n *Node) error { return n.Set(ctx, key, value) }
+
 		for _, n := range g.nodes {
 			_, err := n.Lock(patient(t), holder.Request{
 				ID: 1, Names: []string{fmt.Sprint(n.cfg.Number)}, Reach: time.Minute, Lost: func() {},
@@ -152,6 +159,7 @@ func TestRuleOnNodeThatIsBehind(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		for i, call := range []func(context.Context, *Node) error{
 			set,
 			func(ctx context.Context, n *Node) error { return set(holder.With(ctx, 1), n) },
@@ -213,12 +221,14 @@ func TestFirstRuleOfUpgradedGroup(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		leader, late := g.nodes[g.leader()], g.leader()%3+1
 		mustSetWriters(t, leader, "", "")
 		if err := leader.Set(change.Checked(patient(t), nil), []byte("k"), []byte("before")); err != nil ||
 			leader.fsm.Level() >= command.LevelRecords {
 			t.Fatalf("the group has level %d without a rule: %v", leader.fsm.Level(), err)
 		}
+
 		s.isolate(late)
 		for range 2 { // the level has begun at the second attempt
 			err := leader.SetWriters(within(t, 3*time.Second), "", "flags")
@@ -227,6 +237,7 @@ func TestFirstRuleOfUpgradedGroup(t *testing.T) {
 				t.Fatal("there is a rule")
 			}
 		}
+
 		s.Cut(nil)
 		mustSetWriters(t, leader, "other/", "flags")
 		g.agree()

@@ -42,11 +42,13 @@ func tear(t *testing.T, dataDir string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	entry := pb.Entry{Index: state.EntryCount + 1, Term: state.State.Term, Cmd: bytes.Repeat([]byte("torn"), 10_000)}
 	err = errors.Join(log.SaveRaftState([]pb.Update{{ShardID: 1, EntriesToSave: []pb.Entry{entry}}}, 1), log.Close())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	files, err := filepath.Glob(filepath.Join(dirs[0], "*.log"))
 	if err != nil || len(files) == 0 {
 		t.Fatalf("%q, %v", files, err)
@@ -56,6 +58,7 @@ func tear(t *testing.T, dataDir string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const page = 4096
 	first := bytes.Index(raw, []byte("torntorn")) / page * page
 	if first <= 0 {

@@ -18,6 +18,7 @@ func TestLogTimes(t *testing.T) {
 		last := pb.Entry{Index: 10 + 2*i, Term: term}
 		added[last.Index-1], added[last.Index] = at, at
 		times.add(last, start.Add(at))
+
 		for index, when := range added {
 			from := times.before(index)
 			if from.IsZero() {

@@ -25,11 +25,13 @@ func TestEntryCache(t *testing.T) {
 				next += 7
 			}
 		}
+
 		entries := make([]pb.Entry, 1+rand.IntN(30))
 		for i := range entries {
 			entries[i] = pb.Entry{Index: next, Term: uint64(round), Cmd: make([]byte, rand.IntN(2000))}
 			next++
 		}
+
 		if first := entries[0].Index; len(log) > 0 && first > log[0].Index && first <= log[len(log)-1].Index+1 {
 			log = log[:first-log[0].Index]
 		} else {
@@ -42,6 +44,7 @@ func TestEntryCache(t *testing.T) {
 		if count > uint64(len(log)) || len(log) <= 1000 && count < uint64(len(log)) {
 			t.Fatalf("%d entries of %d", count, len(log))
 		}
+
 		have := log[uint64(len(log))-count:]
 		got, size, ok := r.read(nil, 0, have[0].Index, next, 0)
 		want := 0
@@ -52,6 +55,7 @@ func TestEntryCache(t *testing.T) {
 		if !ok || !slices.EqualFunc(got, have, same) || size != uint64(want) || r.size != size || size > cacheBytes {
 			t.Fatalf("round %d: read %d entries and %d bytes of %d and %d, %t", round, len(got), size, len(have), want, ok)
 		}
+
 		for _, ask := range [][2]uint64{{have[0].Index - 1, next}, {have[0].Index, next + 1}, {next, next}} {
 			if _, _, ok := r.read(nil, 0, ask[0], ask[1], 0); ok {
 				t.Fatalf("entries %d to %d are not there", ask[0], ask[1])

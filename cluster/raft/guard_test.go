@@ -91,6 +91,7 @@ func TestGuardCommitIndex(t *testing.T) {
 			t.Errorf("term %d, commit index %d: passes %v with %d, want %d", term, commit, passes, m.Commit, want)
 		}
 	}
+
 	heartbeat(5, 40, 0)
 	acknowledge(5, 100, true)
 	heartbeat(5, 100, 0)

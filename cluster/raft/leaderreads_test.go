@@ -21,6 +21,7 @@ func TestLeaderReads(t *testing.T) {
 		return pb.Message{Type: pb.Heartbeat, Term: term, Commit: commit}
 	}
 	three, begin := []ID{1, 2, 3}, time.Now()
+
 	for _, c := range []struct {
 		name          string
 		said          []pb.Message
@@ -57,6 +58,7 @@ func TestLeaderReads(t *testing.T) {
 				l.sent(&c.said[i])
 			}
 			l.heartbeatAt = time.Now()
+
 			voters := map[ID]bool{}
 			for _, id := range c.voters {
 				voters[id] = true
@@ -68,11 +70,13 @@ func TestLeaderReads(t *testing.T) {
 			if got != c.want {
 				t.Errorf("got index %d, want %d", got, c.want)
 			}
+
 			if got := l.index(c.term, c.seen, time.Now().Add(time.Hour)); got != 0 {
 				t.Errorf("got index %d without heartbeats", got)
 			}
 		})
 	}
+
 	t.Run("the voters change while they are looked up", func(t *testing.T) {
 		var l leaderReads
 		first := entries(5, 8, entry(8, 5))

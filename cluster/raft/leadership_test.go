@@ -13,6 +13,7 @@ func TestLeadershipChange(t *testing.T) {
 	if r.Leader() != first {
 		t.Error("the leadership was replaced although it has not changed")
 	}
+
 	e.LeaderUpdated(raftio.LeaderInfo{LeaderID: 1, Term: 2})
 	<-first.Changed()
 	second := r.Leader()
@@ -21,6 +22,7 @@ func TestLeadershipChange(t *testing.T) {
 	if l := r.Leader(); l.ID != 1 || l.Term != 3 {
 		t.Errorf("leader %d in term %d", l.ID, l.Term)
 	}
+
 	// The leader is lost and found again, then replaced.
 	for _, info := range []raftio.LeaderInfo{
 		{Term: 3}, {LeaderID: 1, Term: 3}, {Term: 3}, {Term: 4}, {LeaderID: 2, Term: 4},

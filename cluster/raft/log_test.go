@@ -68,6 +68,7 @@ func tanHost(t *testing.T, cfg *Config) (host config.NodeHostConfig, dir string)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	name, err := os.Hostname()
 	if err != nil {
 		t.Fatal(err)
@@ -91,9 +92,11 @@ func TestSaveWaitsForSpace(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
+
 	if err := db.SaveRaftState(update(pb.State{}), 1); err != nil {
 		t.Fatal(err)
 	}
+
 	saved := make(chan error, 1)
 	go func() { saved <- db.SaveRaftState(update(pb.State{Term: 1}, entry(1, 1, 10)), 1) }()
 	<-asked
@@ -102,6 +105,7 @@ func TestSaveWaitsForSpace(t *testing.T) {
 		t.Fatalf("saved on a full disk (%v)", err)
 	default:
 	}
+
 	close(room)
 	if err := <-saved; err != nil {
 		t.Fatal(err)
@@ -116,6 +120,7 @@ func TestAdoptsTan(t *testing.T) {
 		entries = append(entries, entry(i+1, 2, 3000))
 	}
 	others := pb.Snapshot{ShardID: shardID, Index: 90, Term: 3}
+
 	for name, c := range map[string]struct {
 		updates []pb.Update
 		want    []pb.Entry
@@ -139,6 +144,7 @@ func TestAdoptsTan(t *testing.T) {
 				if err := old.SaveBootstrapInfo(shardID, 1, pb.Bootstrap{Join: true}); err != nil {
 					t.Fatal(err)
 				}
+
 				for _, u := range c.updates {
 					if ss := &u.Snapshot; ss.Index > 0 {
 						file := filepath.Join(dir, "part", "replica", "snapshot", "file")
@@ -152,6 +158,7 @@ func TestAdoptsTan(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
+
 				if !killed {
 					if err := old.Close(); err != nil {
 						t.Fatal(err)
@@ -167,6 +174,7 @@ func TestAdoptsTan(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
+
 				for range 2 { // the second time, the log is converted already
 					s, err := openStore(cfg)
 					if err != nil {
@@ -184,11 +192,13 @@ func TestAdoptsTan(t *testing.T) {
 					if b, err := s.GetBootstrapInfo(shardID, 1); err != nil || !b.Join {
 						t.Errorf("%+v, %v", b, err)
 					}
+
 					err = errors.Join(s.Close(), os.MkdirAll(filepath.Join(dir, tanDir, "what was not removed yet"), 0o700))
 					if err != nil {
 						t.Fatal(err)
 					}
 				}
+
 				if s, err := openStore(cfg); err != nil || s.Close() != nil {
 					t.Fatal(err)
 				}
@@ -233,6 +243,7 @@ func TestFloor(t *testing.T) {
 		}
 		return f
 	}
+
 	f := reopen()
 	for i := uint64(1); i < 10; i++ {
 		f.raise(i*10, i, 0)
@@ -244,6 +255,7 @@ func TestFloor(t *testing.T) {
 			t.Fatalf("index %d, term %d after %d", f.index, f.term, i)
 		}
 	}
+
 	newest, older := int64(f.turn%2)*floorSlot, int64((f.turn+1)%2)*floorSlot
 	if _, err := f.f.WriteAt([]byte("torn"), newest+20); err != nil {
 		t.Fatal(err)
@@ -253,6 +265,7 @@ func TestFloor(t *testing.T) {
 	if f.index != 80 || f.term != 8 {
 		t.Errorf("with the newest record torn: index %d, term %d", f.index, f.term)
 	}
+
 	f.f.WriteAt([]byte("torn"), older+20)
 	f.close()
 	if _, err := openFloor(name); err == nil {

@@ -13,6 +13,7 @@ func TestRaftLogger(t *testing.T) {
 	var out bytes.Buffer
 	target := zerolog.New(&out).Level(zerolog.InfoLevel)
 	l := &raftLogger{pkg: "raft", target: func() *zerolog.Logger { return &target }, errors: repeats.Filter{Lines: 1}}
+
 	l.Debugf("debug %d", 1)
 	l.Infof("info %d", 1)
 	l.Warningf("warning %d", 1)
@@ -26,6 +27,7 @@ func TestRaftLogger(t *testing.T) {
 	if err == nil || err.Error() != "panic 1" {
 		t.Errorf("panicked with %v", err)
 	}
+
 	want := `{"level":"warn","package":"raft","message":"error 1"}
 {"level":"warn","package":"raft","message":"other error 1"}
 {"level":"error","package":"raft","message":"panic 1"}

@@ -21,6 +21,7 @@ func TestSuperseded(t *testing.T) {
 	lacks.Reject = true
 	newer.Term = 3
 	heartbeat := pb.Message{Type: pb.Heartbeat, Term: 2, Commit: 9}
+
 	for _, c := range []struct {
 		name  string
 		first pb.Message

@@ -34,6 +34,7 @@ func tanLog(t *testing.T, opened int) (dir string, start func() error, cfg *Conf
 			t.Fatal(err)
 		}
 	}
+
 	return dir, func() error {
 		s, err := openStore(cfg)
 		if err == nil {
@@ -54,11 +55,13 @@ func TestRefusedTakeover(t *testing.T) {
 	if err := fl.close(); err != nil {
 		t.Fatal(err)
 	}
+
 	for range 3 {
 		if err := start(); err == nil || !strings.Contains(err.Error(), "had reached index 50") {
 			t.Fatal(err)
 		}
 	}
+
 	var size int64
 	err = filepath.WalkDir(dir, func(path string, _ os.DirEntry, err error) error {
 		var st unix.Stat_t
@@ -85,6 +88,7 @@ func TestDamageThatPanics(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	result := make(chan error, 1)
 	go func() {
 		defer close(result)

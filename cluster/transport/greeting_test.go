@@ -15,6 +15,7 @@ func FuzzDelta(f *testing.F) {
 		if max(len(first), len(second)) > maxGreeting/2 {
 			return
 		}
+
 		var sender, receiver greetings
 		for i, text := range [][]byte{first, second, second, first} {
 			payload := sender.encode(Greeting{Number: 1, ID: 2, Text: text}, i > 0)

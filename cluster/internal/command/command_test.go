@@ -89,6 +89,7 @@ func TestCommandBytes(t *testing.T) {
 		if got, err := decodeCommand(want); err != nil || !reflect.DeepEqual(got, tc.c) {
 			t.Errorf("% x: %+v (%v), want %+v", want, got, err, tc.c)
 		}
+
 		for n := range want {
 			if _, err := decodeCommand(want[:n]); err == nil {
 				t.Errorf("% x: no error", want[:n])
@@ -123,6 +124,7 @@ func TestCommandRefused(t *testing.T) {
 			t.Errorf("%s: %+v, %v", name, c, err)
 		}
 	}
+
 	// Formats of later versions are not reported as damage.
 	for name, h := range map[string]string{
 		"format":     "02 01 0000000000000001 01 01 00 00 01 02 00 00",
@@ -148,6 +150,7 @@ func TestCountIsBounded(t *testing.T) {
 	if _, err := decodeCommand(Append(nil, &c)); err != nil {
 		t.Error(err)
 	}
+
 	c.Txn.Then = append(c.Txn.Then, del(""))
 	if _, err := decodeCommand(Append(nil, &c)); !errors.Is(err, ErrDamaged) {
 		t.Errorf("one too many: %v", err)
@@ -158,11 +161,13 @@ func FuzzCommand(f *testing.F) {
 	for _, tc := range commands {
 		f.Add(Append(nil, &tc.c))
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		c, err := decodeCommand(b)
 		if err != nil {
 			return
 		}
+
 		// Encoding and decoding the command again must not change it.
 		again, err := decodeCommand(Append(nil, &c))
 		if err != nil || !reflect.DeepEqual(c, again) {

@@ -19,6 +19,7 @@ func TestPendingOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer d.Close()
+
 	for _, p := range []PendingMember{
 		{Number: 4, Old: 40, New: 41}, {Number: 3, Address: "a:1"}, {Number: 5, Address: "b:1"},
 		// These replace the first one for 3, and the replacement of 4.
@@ -31,6 +32,7 @@ func TestPendingOnDisk(t *testing.T) {
 	if err := d.ForgetPending(5); err != nil {
 		t.Fatal(err)
 	}
+
 	raw, err := os.ReadFile(filepath.Join(d.path, IdentityFile))
 	if err != nil {
 		t.Fatal(err)
@@ -46,6 +48,7 @@ func TestPendingOnDisk(t *testing.T) {
 		compact(file.Replacement) != `{"number":2,"old":"0000000000000014","new":"0000000000000015","done":true}` {
 		t.Errorf("%v: %s", err, raw)
 	}
+
 	var again Identity
 	if err := json.Unmarshal(raw, &again); err != nil || !reflect.DeepEqual(again, d.Identity()) {
 		t.Errorf("%v: read back as %+v, was %+v", err, again, d.Identity())
@@ -60,11 +63,14 @@ func TestCloseWhileForking(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
+	// A duplicate of the descriptor stands for that of a child process between fork and exec.
 	inherited, err := unix.FcntlInt(d.lock.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer unix.Close(inherited)
+
 	if err := d.Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -27,6 +27,7 @@ func BenchmarkSave(b *testing.B) {
 			if err != nil {
 				b.Fatal(err)
 			}
+
 			logs := map[string]raftio.ILogDB{"ours": ours, "theirs": theirs}
 			took := make(map[string][]time.Duration)
 			for index := uint64(1); b.Loop(); index += 10 {
@@ -40,6 +41,7 @@ func BenchmarkSave(b *testing.B) {
 					}
 				}
 			}
+
 			b.ReportMetric(0, "ns/op")
 			for name, all := range took {
 				slices.Sort(all)

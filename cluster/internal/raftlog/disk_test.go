@@ -43,6 +43,7 @@ func (d *disk) fail() bool {
 	if d.failIn > 0 {
 		return false
 	}
+
 	d.failed++
 	d.fails--
 	if d.fails > 0 {
@@ -100,11 +101,13 @@ func (d *disk) Rename(from, to string) error {
 	if d.fail() {
 		return errDisk
 	}
+
 	n := d.names[from]
 	d.change(func(m map[string]*inode) { delete(m, from); m[to] = n })
 	if d.fail() {
 		return errDisk
 	}
+
 	for _, f := range d.later {
 		f(d.durable)
 	}
@@ -126,11 +129,13 @@ func (d *disk) Remove(name string) error {
 func (d *disk) cutPower() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	for _, f := range d.later[:d.r.IntN(len(d.later)+1)] {
 		f(d.durable)
 	}
 	d.later = nil
 	d.names = map[string]*inode{}
+
 	grain := []int{1, page / sector, page / sector, 1 << 20}[d.r.IntN(4)]
 	for _, name := range sorted(d.durable) {
 		n := d.durable[name]
@@ -153,6 +158,7 @@ func (n *inode) writeBack(r *rand.Rand, grain, quarters int) {
 			n.store(s)
 		}
 	}
+
 	if len(n.dirty) > 0 && r.IntN(2) == 0 && len(n.disk) < len(n.cache) {
 		n.disk = append(n.disk, make([]byte, len(n.cache)-len(n.disk))...) // the new size was written first
 	}
@@ -199,6 +205,7 @@ func (h *handle) Sync() error {
 func (h *handle) WriteAt(p []byte, off int64) (int, error) {
 	h.d.mu.Lock()
 	defer h.d.mu.Unlock()
+
 	var err error
 	if h.d.fail() {
 		p, err = p[:h.d.r.IntN(len(p)/page+1)*page], errDisk
@@ -206,11 +213,13 @@ func (h *handle) WriteAt(p []byte, off int64) (int, error) {
 	if len(p) == 0 {
 		return 0, err
 	}
+
 	n, end := h.n, int(off)+len(p)
 	if len(n.cache) < end {
 		n.cache = append(n.cache, make([]byte, end-len(n.cache))...)
 	}
 	copy(n.cache[off:], p)
+
 	for s := int(off) / sector; s*sector < end; s++ {
 		n.dirty[s] = true
 	}
@@ -226,6 +235,7 @@ func (h *handle) ReadAt(p []byte, off int64) (int, error) {
 	if off >= int64(len(h.n.cache)) {
 		return 0, io.EOF
 	}
+
 	n := copy(p, h.n.cache[off:])
 	if n < len(p) {
 		return n, io.EOF

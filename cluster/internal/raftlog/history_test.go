@@ -54,6 +54,7 @@ func read(l *Log) (c content, err error) {
 	if err != nil {
 		return c, err
 	}
+
 	b, err := l.GetBootstrapInfo(1, 7)
 	c = content{State: rs.State, Snapshot: ss.Index, Join: b.Join}
 	for low, end := ss.Index+1, ss.Index+1+rs.EntryCount; low < end && err == nil; {
@@ -83,6 +84,7 @@ func step(r *rand.Rand, l *Log, c content) (content, error) {
 			u.EntriesToSave = append(u.EntriesToSave, e)
 		}
 	}
+
 	switch r.IntN(12) {
 	case 0: // an election
 		c.State.Term++
@@ -121,6 +123,7 @@ func step(r *rand.Rand, l *Log, c content) (content, error) {
 	default:
 		add(1 + r.IntN(4))
 	}
+
 	u.State = c.State
 	return c, l.SaveRaftState([]pb.Update{u}, 1)
 }
@@ -132,6 +135,7 @@ func newLog(t *testing.T, d *disk, retry func(error) bool) (*Log, content) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := content{State: pb.State{Term: 1, Vote: 1}, Join: true}
 	first := []pb.Update{{ShardID: 1, ReplicaID: 7, State: c.State}}
 	if err := errors.Join(l.SaveBootstrapInfo(1, 7, pb.Bootstrap{Join: true}), l.SaveRaftState(first, 1)); err != nil {
@@ -159,6 +163,7 @@ func TestHistories(t *testing.T) {
 		d := newDisk(r)
 		patient := false
 		retry := func(error) bool { return patient }
+
 		open := func() *Log {
 			for {
 				l, err := Open(d, retry, nil)
@@ -173,12 +178,14 @@ func TestHistories(t *testing.T) {
 				}
 			}
 		}
+
 		l, have := newLog(t, d, retry)
 		for range 60 {
 			steps++
 			if r.IntN(6) == 0 {
 				d.failIn, d.fails = 1+r.IntN(8), 1+r.IntN(3)
 			}
+
 			patient = r.IntN(3) == 0
 			before := d.failed
 			next, err := step(r, l, have)
@@ -194,6 +201,8 @@ func TestHistories(t *testing.T) {
 					continue
 				}
 			}
+
+			// Restart after each failed step, and after some of the others.
 			patient = false
 			switch r.IntN(3) {
 			case 0:
@@ -203,12 +212,14 @@ func TestHistories(t *testing.T) {
 				d.cutPower()
 				cuts++
 			}
+
 			if r.IntN(3) > 0 {
 				d.failIn = 0
 			}
 			l = open()
 			opens++
 			d.failIn = 0
+
 			got, rerr := read(l)
 			if rerr != nil {
 				t.Fatalf("history %d: %v", i, rerr)
@@ -224,6 +235,7 @@ func TestHistories(t *testing.T) {
 		}
 		most = max(most, len(d.names))
 	}
+
 	if most > 30 {
 		t.Errorf("a log has %d files", most)
 	}
@@ -240,6 +252,7 @@ func TestDamage(t *testing.T) {
 		r := rand.New(rand.NewPCG(*seed, uint64(i)))
 		d := newDisk(r)
 		l, have := newLog(t, d, never)
+
 		var err error
 		for range 1 + r.IntN(40) {
 			have, err = step(r, l, have)
@@ -253,11 +266,13 @@ func TestDamage(t *testing.T) {
 				}
 			}
 		}
+
 		have, err = read(l)
 		if err != nil {
 			t.Fatal(err)
 		}
 		_ = l.Close()
+
 		for _, name := range sorted(d.names) {
 			n := d.names[name]
 			for range 20 {
@@ -265,6 +280,7 @@ func TestDamage(t *testing.T) {
 				if isZero(n.cache[at/sector*sector : at/sector*sector+sector]) {
 					continue
 				}
+
 				old, names := n.cache[at], make(map[string]*inode)
 				for k, v := range d.names {
 					names[k] = v

@@ -48,6 +48,7 @@ func TestSyncs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	save := func(what string, syncs int64, state pb.State, entries ...pb.Entry) {
 		t.Helper()
 		before := c.syncs.Load()
@@ -59,6 +60,7 @@ func TestSyncs(t *testing.T) {
 			t.Errorf("%s: %d syncs, want %d", what, got, syncs)
 		}
 	}
+
 	save("a vote", 1, pb.State{Term: 1, Vote: 1})
 	save("nothing", 0, pb.State{})
 	save("entries alone", 1, pb.State{}, pb.Entry{Index: 1, Term: 1})
@@ -68,6 +70,7 @@ func TestSyncs(t *testing.T) {
 	save("a vote in a known term", 1, pb.State{Term: 2, Vote: 3, Commit: 1})
 	save("entries and a state", 1, pb.State{Term: 2, Vote: 3, Commit: 1}, pb.Entry{Index: 4, Term: 2})
 	save("a commit index", 0, pb.State{Term: 2, Vote: 3, Commit: 4})
+
 	d.cutPower()
 	l, err = Open(d, never, nil)
 	if err != nil {
@@ -90,6 +93,7 @@ func TestCommitIndexAtClose(t *testing.T) {
 		if rs, _ := l.ReadRaftState(1, 7, 0); rs.State.Commit != commit-1 {
 			t.Errorf("%+v", rs)
 		}
+
 		commits := []pb.Update{{ShardID: 1, ReplicaID: 7, State: pb.State{Term: 1, Commit: commit}}}
 		if err := errors.Join(l.SaveRaftState(saves(1, commit, 10), 1), l.SaveRaftState(commits, 1), l.Close()); err != nil {
 			t.Fatal(err)
@@ -107,6 +111,7 @@ func TestConcurrentReaders(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	command := func(index uint64) []byte {
 		size := 100 + 30_000*int(index%2)
 		if index%100 == 51 {
@@ -114,16 +119,18 @@ func TestConcurrentReaders(t *testing.T) {
 		}
 		return bytes.Repeat([]byte{byte(index)}, size)
 	}
+
 	var saved atomic.Uint64
 	// read reads the last third of the log. Only the first third is removed.
 	read := func() error {
 		last := saved.Load()
 		low := last*2/3 + 1
 		entries, _, err := l.IterateEntries(nil, 0, 1, 7, low, last+1, 20000)
-		if err != nil || len(entries) == 0 && saved.Load()/3 < low {
+		if err != nil || (len(entries) == 0 && saved.Load()/3 < low) {
 			return fmt.Errorf("reading entries %d to %d returned %d entries and the error %v, want at least one entry",
 				low, last, len(entries), err)
 		}
+
 		for i, e := range entries {
 			if want := low + uint64(i); e.Index != want || !bytes.Equal(e.Cmd, command(want)) {
 				return fmt.Errorf("got entry %d with %d bytes, want entry %d with its own command", e.Index, len(e.Cmd), want)
@@ -131,6 +138,7 @@ func TestConcurrentReaders(t *testing.T) {
 		}
 		return nil
 	}
+
 	var readers sync.WaitGroup
 	done := make(chan struct{})
 	reader := func() {
@@ -146,6 +154,7 @@ func TestConcurrentReaders(t *testing.T) {
 			}
 		}
 	}
+
 	for i := range uint64(300) {
 		update := saves(1, i+1, 0)
 		update[0].EntriesToSave[0].Cmd = command(i + 1)
@@ -167,6 +176,7 @@ func TestConcurrentReaders(t *testing.T) {
 			})
 		}
 	}
+
 	close(done)
 	readers.Wait()
 	if err := l.Close(); err != nil {
@@ -191,6 +201,7 @@ func TestOpenErrors(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		spoil(d, d.names[nameOf(l.end.file)])
 		if _, err := Open(d, never, nil); !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %q", err, want)
@@ -211,6 +222,7 @@ func TestRestartsAddNoFiles(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if len(d.names) > 5 {
 		t.Errorf("%d files", len(d.names))
 	}

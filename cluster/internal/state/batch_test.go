@@ -36,15 +36,18 @@ func TestBatchEqualsSingleOperations(t *testing.T) {
 		del("never there"), del("old"), put("old", large), del("older"), put("back", "1"), del("back"),
 		put("back", large), put("", ""),
 	}
+
 	together, apart := newMachine(t, 9, 1), newMachine(t, 9, 1)
 	for _, m := range []*machine{together, apart} {
 		m.feed(set(2, 1, 1, "old", "before"), set(2, 1, 2, "older", "before"))
 	}
+
 	before := together.w.Picture()
 	together.feed(writeCommand(1, 1, 1, operations...))
 	for i, o := range operations {
 		apart.feed(writeCommand(1, 1, uint64(i+1), o))
 	}
+
 	want := map[string]string{"twice": "second", "stays": "1", "old": large, "back": large, "": ""}
 	for _, m := range []*machine{together, apart} {
 		m.wantContent(want)
@@ -56,6 +59,7 @@ func TestBatchEqualsSingleOperations(t *testing.T) {
 	if a.Applied != together.index {
 		t.Errorf("applied index %d, want %d", a.Applied, together.index)
 	}
+
 	// A picture of the table from before the batch has not changed.
 	content := make(map[string]string)
 	for k, v := range before.All() {
@@ -77,6 +81,7 @@ func TestBatchTakesEffectOnce(t *testing.T) {
 	if w.err != nil {
 		t.Fatal(w.err)
 	}
+
 	restored := newMachine(t, 8, 1)
 	if err := restored.RestoreSnapshot(bytes.NewReader(m.snapshot()), nil); err != nil {
 		t.Fatal(err)
@@ -86,6 +91,7 @@ func TestBatchTakesEffectOnce(t *testing.T) {
 		replica.feed(batch)
 		replica.wantContent(map[string]string{"a": "2", "b": "2", "c": "1"})
 	}
+
 	// No part of a damaged command is applied.
 	index := m.index
 	broken := command.Append(nil, &command.Command{
@@ -111,6 +117,7 @@ func TestBatchIsAtomic(t *testing.T) {
 		m.wantContent(map[string]string{"k": "before"})
 		return err
 	}
+
 	m.feed(writeCommand(1, 1, 2, put("a", "1"), del("k"), put("b", "1")))
 	if calls != 3 {
 		t.Errorf("%d writes", calls)
@@ -132,11 +139,14 @@ func TestBatchWaitsForSharedMemory(t *testing.T) {
 		written = append(written, string(o.Key))
 		return inner(index, o)
 	}
+
 	m.feed(writeCommand(1, 1, 1, put("a", "1"), put("b", "1"), put("c", "1")))
 	if got := strings.Join(written, ""); got != "abc" {
 		t.Errorf("written: %s", got)
 	}
 	m.wantContent(map[string]string{"a": "1", "b": "1", "c": "1"})
+
+	// The member stops while the shared memory is still full.
 	full = 1 << 30
 	close(m.stop)
 	m.feed(writeCommand(1, 1, 2, del("a"), put("b", "2"), put("c", "2")))

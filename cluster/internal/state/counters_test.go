@@ -31,6 +31,7 @@ func withCounters(t *testing.T, prefix string, count int) *machine {
 func TestCountersAreCheap(t *testing.T) {
 	const count = 20_000
 	m := withCounters(t, "rate/198.51.100/", count)
+
 	allocations := testing.AllocsPerRun(1, func() {
 		m.PrepareSnapshot()
 		m.ExpiringKeys(20)
@@ -42,6 +43,7 @@ func TestCountersAreCheap(t *testing.T) {
 	if allocations > 500 {
 		t.Errorf("%v allocations", allocations)
 	}
+
 	heap := func() int64 {
 		var stats runtime.MemStats
 		runtime.GC()
@@ -49,6 +51,7 @@ func TestCountersAreCheap(t *testing.T) {
 		runtime.ReadMemStats(&stats)
 		return int64(stats.HeapAlloc)
 	}
+
 	with := heap()
 	m.spaces.leases[command.SpaceTable] = newLeaseSet()
 	each := (with - heap()) / count
@@ -63,6 +66,7 @@ func TestExpiredInBatches(t *testing.T) {
 	if m.Due(counterQueue, time.Now()) || m.Due(Queue{}, later) || len(m.Expired(counterQueue, time.Now(), 9)) > 0 {
 		t.Error("a lease has expired too early, or in the wrong queue")
 	}
+
 	ids := m.Leases(command.SpaceTable)
 	for _, limit := range []int{2, 99, 100, 101, 200, 1000} {
 		ends, seen := m.Expired(counterQueue, later, limit), make(map[uint64]bool)
@@ -73,6 +77,7 @@ func TestExpiredInBatches(t *testing.T) {
 			t.Errorf("limit %d: %d operations end %v", limit, len(ends), seen)
 		}
 	}
+
 	long := withCounters(t, strings.Repeat("k", 9*shortKey), 100)
 	if ends := long.Expired(counterQueue, later, 100); len(ends) != 10 {
 		t.Errorf("a batch has %d long keys", len(ends))

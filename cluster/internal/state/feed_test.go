@@ -17,6 +17,7 @@ func TestChanges(t *testing.T) {
 	c := &Feed{}
 	c.size = 2 << 20
 	c.begin(100)
+
 	r := rand.New(rand.NewPCG(1, 2))
 	type change struct {
 		key, value []byte
@@ -25,6 +26,7 @@ func TestChanges(t *testing.T) {
 	var all []change // from revision 101 on
 	revision := func() uint64 { return 100 + uint64(len(all)) }
 	forgotten := uint64(100)
+
 	for index := range uint64(3000) {
 		for range 1 + r.IntN(4) { // a batch, which is invisible until it is published
 			one := change{key: fmt.Appendf(nil, "key %d", r.IntN(100))}
@@ -44,11 +46,13 @@ func TestChanges(t *testing.T) {
 				})
 			}
 		}
+
 		seen := uint64(0)
 		c.Changes(c.Revision(), func(c *history.Change) bool { seen = c.Revision; return true })
 		if seen != 0 {
 			t.Fatalf("change %d is seen before it is published", seen)
 		}
+
 		c.publish(revision())
 		since := 100 + r.Uint64N(uint64(len(all))+1)
 		next := since
@@ -62,6 +66,7 @@ func TestChanges(t *testing.T) {
 			}
 			return r.IntN(1000) > 0
 		})
+
 		if whole && until != next {
 			t.Fatalf("after change %d, the next read starts from %d", next, until)
 		}
@@ -71,14 +76,17 @@ func TestChanges(t *testing.T) {
 			t.Fatalf("changes since %d are available again", since)
 		}
 	}
+
 	if forgotten == 100 || revision()-forgotten < 200 {
 		t.Errorf("of %d changes, those up to %d are forgotten", len(all), forgotten)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
 	if err := c.Changed(ctx, revision()); err == nil {
 		t.Error("Changed returns without a change")
 	}
+
 	c.begin(5000000) // as after a snapshot
 	_, before := c.Changes(revision(), nil)
 	if _, now := c.Changes(5000000, nil); before || !now || c.Changed(t.Context(), revision()) != nil {
@@ -92,6 +100,7 @@ func TestFeedKeepsCommandsWhole(t *testing.T) {
 	const size = 10_000
 	c := &Feed{size: 4 << 10}
 	c.begin(0)
+
 	for index := range uint64(5) {
 		for i := range uint64(size) {
 			c.add(index+1, index*size+i+1, &command.Operation{
@@ -99,6 +108,7 @@ func TestFeedKeepsCommandsWhole(t *testing.T) {
 			})
 		}
 		c.publish((index + 1) * size)
+
 		since := (max(index, 1) - 1) * size
 		count := uint64(0)
 		until, whole := c.Changes(since, func(c *history.Change) bool {
@@ -113,6 +123,7 @@ func TestFeedKeepsCommandsWhole(t *testing.T) {
 		if !whole || until != c.Revision() || count != until-since {
 			t.Fatalf("%d changes from %d to %d, complete: %v", count, since, until, whole)
 		}
+
 		if since > 0 {
 			if _, whole := c.Changes(since-1, func(*history.Change) bool { return true }); whole {
 				t.Errorf("a part of the command before revision %d is left", since)

@@ -33,6 +33,7 @@ func TestManyPrefixesCost(t *testing.T) {
 		}
 		return keys
 	}
+
 	if few, many := cost(500), cost(5000); many > 15*few {
 		t.Errorf("%d keys are read for 500 prefixes, and %d for 5,000", few, many)
 	}
@@ -46,6 +47,7 @@ func TestReadersShareOrders(t *testing.T) {
 	for range 3 {
 		addTwoRounds(c, "u", keys)
 	}
+
 	for offset := latest; offset >= 0; offset -= 100 {
 		for _, number := range []int{2, 0, 1} {
 			r := feedReader{buffer: c.buffers[1], at: number*2*keys + offset}
@@ -68,6 +70,7 @@ func TestFeedContinuesDuringRead(t *testing.T) {
 			t.Fatal("the reader blocks the state machine")
 		}
 		c.mu.Unlock()
+
 		addTwoRounds(c, "new", 5)
 		if want := fmt.Sprintf("old%d/", (one.Revision-1)%5); string(one.Key) != want {
 			t.Errorf("the key is %q, want %q", one.Key, want)

@@ -23,6 +23,7 @@ func TestStatesOfBusyMembers(t *testing.T) {
 		}
 		return i
 	}
+
 	first := newMachine(t, 1, 1)
 	last := apply(first, 0, 1500, 10)
 	restored := newMachine(t, 1, 1)
@@ -31,10 +32,12 @@ func TestStatesOfBusyMembers(t *testing.T) {
 	}
 	restored.index, restored.runs = first.index, first.runs
 	apply(restored, last, 5*StateStride+70, 100)
+
 	all := []*machine{restored, newMachine(t, 1, 1), newMachine(t, 1, 1), newMachine(t, 1, 1)}
 	apply(all[1], 0, 5*StateStride+200, 100)
 	apply(all[2], 0, 5*StateStride+9, 7, 301, 64)
 	apply(all[3], 0, 5*StateStride, 64) // this one stops at a multiple of StateStride
+
 	for i, one := range all {
 		for j, other := range all[:i] {
 			met := 0

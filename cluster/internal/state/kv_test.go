@@ -20,17 +20,20 @@ func TestLargeReadsDoNotBlockApply(t *testing.T) {
 			Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Txn: command.Txn{Then: ops},
 		})
 	}
+
 	var sets []command.Operation
 	for i := range keys {
 		sets = append(sets, command.Operation{Op: command.OpSet, Space: command.SpaceBytes, Key: fmt.Append(nil, i)})
 	}
 	apply(sets...)
 	_, filled := m.KVRevisions()
+
 	check := func(found []*KeyValue, revision uint64) {
 		if want := keys - int(revision-filled); len(found) != want {
 			t.Errorf("%d keys at revision %d, want %d", len(found), revision, want)
 		}
 	}
+
 	all := command.Operation{Op: command.OpRead, Space: command.SpaceBytes, Key: []byte{0}, End: []byte(command.NoEnd)}
 	var reads sync.WaitGroup
 	defer reads.Wait()
@@ -50,6 +53,7 @@ func TestLargeReadsDoNotBlockApply(t *testing.T) {
 			<-begun
 			apply(command.Operation{Op: command.OpDelete, Space: command.SpaceBytes, Key: sets[i].Key})
 		}
+
 		if found, _, _ := m.KVRange([]byte("999"), []byte("999a"), 0); len(found) != 1 {
 			t.Errorf("a small read finds %d keys", len(found))
 		}

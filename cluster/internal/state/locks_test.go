@@ -22,12 +22,14 @@ func TestPlace(t *testing.T) {
 			Txn:    command.Txn{Then: []command.Operation{{Op: op, Space: command.SpaceLocks, Key: []byte(key)}}},
 		})
 	}
+
 	change(command.OpSet, "b")
 	change(command.OpSet, "a")
 	first, made, ahead, own := m.Place([]byte("a"), []byte("a"), []byte("c"))
 	if string(first.key) != "b" || made != 1002 {
 		t.Fatalf("%q is first, and a was made at %d", first.key, made)
 	}
+
 	change(command.OpDelete, "b")
 	<-ahead
 	change(command.OpDelete, "a")
@@ -55,6 +57,7 @@ func TestWritesVisibleBeforeRelease(t *testing.T) {
 			Txn: command.Txn{Then: []command.Operation{{Op: op, Space: space, Key: []byte("a")}}}}
 	}
 	m.feed(change(1, command.OpSet, command.SpaceLocks))
+
 	written, visible := m.index+1, uint64(0)
 	m.calls = spy{m.calls, func() { visible = m.w.Applied() }}
 	m.feed(change(2, command.OpSet, command.SpaceTable), change(3, command.OpDelete, command.SpaceLocks),

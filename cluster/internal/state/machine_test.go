@@ -124,6 +124,7 @@ func newMachine(t testing.TB, self, run uint64) *machine {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { w.Close() })
+
 	f, sess := bareMachine(w, self, run)
 	m := &machine{Machine: f, sess: sess, t: t, runs: make(map[uint64]uint64)}
 	m.startProcess(self, run)
@@ -162,6 +163,7 @@ func (m *machine) feed(commands ...command.Command) {
 			m.startProcess(c.Origin>>32, c.Origin&0xffffffff)
 		}
 	}
+
 	var entries []raft.Entry
 	for i := range commands {
 		m.index++
@@ -213,11 +215,13 @@ func TestDuplicateTakesEffectOnce(t *testing.T) {
 	if got := m.w.Applied(); got != m.index {
 		t.Errorf("applied index %d, want %d", got, m.index)
 	}
+
 	// An abandoned command has no effect after a later one.
 	m.feed(set(1, 1, 5, "x", "1"))
 	late := set(1, 1, 4, "x", "late")
 	m.feed(withLowMark(set(1, 1, 6, "x", "2")), late)
 	m.wantContent(map[string]string{"x": "2"})
+
 	// Commands of a process that has ended, or of an unknown process, have no effect either.
 	m.feed(set(1, 2, 1, "x", "3"), set(1, 1, 7, "x", "of the dead"))
 	stranger := set(1, 2, 2, "x", "of a stranger")
@@ -231,16 +235,19 @@ func TestDedupSurvivesSnapshot(t *testing.T) {
 	a := newMachine(t, 8, 1)
 	first, second := set(1, 1, 1, "k", "first"), set(1, 1, 3, "k", "second")
 	a.feed(first, second, set(2, 5, 4, "other", "value"))
+
 	b := newMachine(t, 9, 1)
 	b.feed(set(1, 1, 1, "gone", "after restoring"))
 	if err := b.RestoreSnapshot(bytes.NewReader(a.snapshot()), nil); err != nil {
 		t.Fatal(err)
 	}
 	b.index, b.runs = a.index, maps.Clone(a.runs)
+
 	for _, m := range []*machine{a, b} {
 		m.feed(first, set(1, 1, 2, "late", "but not given up"), set(2, 4, 9, "k", "old epoch"))
 		m.wantContent(map[string]string{"k": "second", "other": "value", "late": "but not given up"})
 	}
+
 	const head = 1 + 4*8 // bytes before the records
 	if !bytes.Equal(a.snapshot()[:head], b.snapshot()[:head]) {
 		t.Error("index, count or hash differ")
@@ -256,12 +263,14 @@ func TestWaiters(t *testing.T) {
 		t.Fatal("woken before it is applied")
 	default:
 	}
+
 	m.feed(set(2, 5, w.seq, "k", "of another"), set(1, 4, w.seq, "k", "of the one before"))
 	select {
 	case <-w.done:
 		t.Fatal("woken by a command of another process")
 	default:
 	}
+
 	m.feed(mine)
 	<-w.done
 	if got, _ := m.w.Reader().Get(nil, []byte("k")); w.err != nil || string(got) != "v" {
@@ -311,10 +320,12 @@ func TestVisibleBeforeWoken(t *testing.T) {
 		}
 		return m
 	}
+
 	m := fresh()
 	w := m.sess.begin()
 	mine := set(1, 1, w.seq, "k", "v")
 	m.feed(mine)
+
 	other := newMachine(t, 2, 1)
 	other.feed(mine)
 	m = fresh()
@@ -322,6 +333,7 @@ func TestVisibleBeforeWoken(t *testing.T) {
 	if err := m.RestoreSnapshot(bytes.NewReader(other.snapshot()), nil); err != nil {
 		t.Fatal(err)
 	}
+
 	if calls != 2 {
 		t.Errorf("woken %d times", calls)
 	}
@@ -337,14 +349,17 @@ func TestHaltOnUnknownCommand(t *testing.T) {
 		m.Apply([]raft.Entry{
 			{Index: 2, Cmd: command.Append(nil, &good)}, {Index: 3, Cmd: raw}, {Index: 4, Cmd: command.Append(nil, &next)},
 		})
+
 		<-w.done
 		m.wantContent(map[string]string{"k": "v"})
 		if err := m.Fault(); err == nil || !strings.Contains(err.Error(), "log entry 3") {
 			t.Errorf("%s: fault %v", name, err)
 		}
+
 		m.index = 4
 		m.feed(next)
 		m.wantContent(map[string]string{"k": "v"})
+
 		state := m.PrepareSnapshot()
 		if err := m.SaveSnapshot(state, io.Discard, nil); err != raft.ErrSnapshotAborted {
 			t.Errorf("%s: a halted state machine saved a snapshot (%v)", name, err)
@@ -359,6 +374,7 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 	wrongHash := bytes.Clone(good[:len(good)-8])
 	wrongHash[17]++
 	wrongHash = appendChecksum(wrongHash)
+
 	for name, raw := range map[string][]byte{
 		"cut":     good[:len(good)-3],
 		"flipped": append(append([]byte{}, good[:30]...), append([]byte{good[30] ^ 1}, good[31:]...)...),
@@ -366,6 +382,7 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 	} {
 		m := newMachine(t, 1, 1)
 		m.feed(set(1, 1, 1, "old", "content"))
+
 		stop := make(chan struct{})
 		ended := make(chan error)
 		go func() { ended <- m.RestoreSnapshot(bytes.NewReader(raw), stop) }()
@@ -375,10 +392,12 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 			t.Errorf("%s: did not wait to be closed (%v)", name, err)
 		default:
 		}
+
 		close(stop)
 		if err := <-ended; err != raft.ErrSnapshotStopped {
 			t.Errorf("%s: got %v", name, err)
 		}
+
 		if name != "hash" { // detected only after the snapshot is loaded
 			m.wantContent(map[string]string{"old": "content"})
 		}
@@ -399,19 +418,23 @@ func TestSetsDuringSnapshot(t *testing.T) {
 		batch = append(batch, set(2, 1, i+1, key, "before"))
 	}
 	m.feed(batch...)
+
 	state := m.PrepareSnapshot()
 	r, w := io.Pipe()
 	go func() { w.CloseWithError(m.SaveSnapshot(state, w, nil)) }()
 	one := make([]byte, 1)
 	io.ReadFull(r, one) // the snapshot is being written
+
 	for i := range uint64(3000) {
 		m.feed(set(2, 1, 5000+i, fmt.Sprint("k", i%100), "meanwhile"))
 	}
 	m.feed(writeCommand(2, 1, 9000, del("k2000")))
+
 	rest, err := io.ReadAll(r)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	head, content, group, err := decode(append(one, rest...))
 	if err != nil || head.applied != 3002 || !maps.Equal(content, want) {
 		t.Errorf("head %+v, %d keys, %v", head, len(content), err)
@@ -427,6 +450,7 @@ func TestRevisions(t *testing.T) {
 	m := newMachine(t, 1, 1)
 	m.feed(set(2, 1, 1, "a", "1"), set(2, 1, 2, "b", "2"), writeCommand(2, 1, 3, del("missing")),
 		writeCommand(2, 1, 4, put("a", "3"), put("c", "4"), del("b")))
+
 	other := newMachine(t, 3, 1)
 	state := m.PrepareSnapshot()
 	var b bytes.Buffer
@@ -436,6 +460,7 @@ func TestRevisions(t *testing.T) {
 	if err := other.RestoreSnapshot(&b, nil); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, m := range []*machine{m, other} {
 		got := map[string]uint64{}
 		for e := range m.w.Picture().Entries() {
@@ -459,6 +484,7 @@ func TestSnapshotThatCannotBeWritten(t *testing.T) {
 	if err := m.SaveSnapshot(state, failingWriter{errors.New("disk full")}, nil); err != raft.ErrSnapshotAborted {
 		t.Errorf("got %v", err)
 	}
+
 	stop := make(chan struct{})
 	close(stop)
 	if err := m.SaveSnapshot(state, io.Discard, stop); err != raft.ErrSnapshotStopped {
@@ -491,6 +517,7 @@ func testWaitsForSharedMemory(t *testing.T, reason error) {
 		}
 		return inner(index, o)
 	}
+
 	w := m.sess.begin()
 	ended := make(chan struct{})
 	feed := func(c command.Command) { m.feed(c); ended <- struct{}{} }
@@ -500,6 +527,7 @@ func testWaitsForSharedMemory(t *testing.T, reason error) {
 			t.Fatal("no fault")
 		}
 	}
+
 	full.Store(false)
 	<-ended
 	<-w.done
@@ -507,6 +535,8 @@ func testWaitsForSharedMemory(t *testing.T, reason error) {
 	if err := m.Fault(); err != nil {
 		t.Errorf("the fault remains: %v", err)
 	}
+
+	// If the member stops while it waits, it applies nothing more.
 	full.Store(true)
 	go feed(set(1, 1, 2, "k", "never applied here"))
 	close(m.stop)
@@ -514,6 +544,7 @@ func testWaitsForSharedMemory(t *testing.T, reason error) {
 	full.Store(false)
 	m.feed(set(1, 1, 3, "k", "nor what comes after"))
 	m.wantContent(map[string]string{"k": "v"})
+
 	state := m.PrepareSnapshot()
 	if err := m.SaveSnapshot(state, io.Discard, nil); err == nil {
 		t.Error("an incomplete snapshot was saved")
@@ -529,10 +560,12 @@ func BenchmarkUpdate(b *testing.B) {
 	defer w.Close()
 	m, _ := bareMachine(w, 9, 1)
 	m.sessions[originOf(1, 1)] = newSessionState(1)
+
 	const batch = 64
 	entries := make([]raft.Entry, batch)
 	index := uint64(0)
 	value := make([]byte, 100)
+
 	b.ReportAllocs()
 	begin := time.Now()
 	for b.Loop() {
@@ -576,16 +609,19 @@ func TestMemberNumbers(t *testing.T) {
 			t.Errorf("%d is %v, want %v", number, m, id)
 		}
 	}
+
 	assign(2, 10)
 	assign(2, 11) // the number is taken
 	want(2, 10)
 	assign(3, 10) // a directory cannot change its number
 	want(3, 0)
+
 	apply(command.Command{Kind: command.KindRemoveMember, Member: command.Member{ID: 10}})
 	want(2, 0)
 	assign(2, 11)
 	assign(2, 10) // too late
 	want(2, 11)
+
 	for i := range uint64(100) {
 		assign(100+i, raft.ID(100+i))
 	}

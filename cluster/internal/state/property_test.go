@@ -29,12 +29,14 @@ func TestEveryStateIsSaved(t *testing.T) {
 		for _, one := range []*machine{m, loaded, follower} {
 			one.spaces.history.limit = 3000 >> (run % 2)
 		}
+
 		for range 400 {
 			m.index++
 			entry := []raft.Entry{{Index: m.index, Cmd: log.next()}}
 			before := m.spaces.history.first
 			m.Apply(entry)
 			follower.Apply(entry)
+
 			snapshot := m.snapshot()
 			if err := m.VerifySnapshot(bytes.NewReader(snapshot)); err != nil {
 				t.Fatalf("run %d, entry %d: %v", run, m.index, err)
@@ -48,6 +50,7 @@ func TestEveryStateIsSaved(t *testing.T) {
 			if diff := diffMachines(m, follower, false); diff != "" {
 				t.Fatalf("run %d, entry %d: on the follower, %s", run, m.index, diff)
 			}
+
 			if log.IntN(20) == 0 {
 				checkBackup(t, m)
 				if err := follower.restore(bytes.NewReader(snapshot), nil); err != nil {
@@ -60,6 +63,8 @@ func TestEveryStateIsSaved(t *testing.T) {
 			}
 		}
 	}
+
+	// The logs must have reached the rare states, or the test would prove little.
 	for _, want := range []string{
 		"refusal 1 in space 0", "refusal 1 in space 2", "refusal 2 in space 0", "refusal 3 in space 0",
 		"refusal 4 in space 0", "negative sum", "trimmed", "forgot the running transaction", "compacted", "learner",
@@ -81,6 +86,7 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 			}
 		}
 	}
+
 	h := &m.spaces.history
 	for name, is := range map[string]bool{
 		"trimmed":                        h.first > first && len(h.events) > 0,
@@ -106,6 +112,7 @@ func checkBackup(t *testing.T, m *machine) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	content := make(map[string]string)
 	b, err := ReadBackup(&raw, func(e shm.Entry) error {
 		content[string(e.Key)] = string(e.Value)
@@ -114,6 +121,7 @@ func checkBackup(t *testing.T, m *machine) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.wantContent(content)
 	for _, space := range []command.Space{command.SpaceBytes, command.SpaceRecords} {
 		if got, want := b.spaces.keys[space].records.Items(), m.spaces.keys[space].records.Items(); !sameKeys(got, want) {
@@ -137,6 +145,7 @@ func TestSnapshotIgnoresLaterCommands(t *testing.T) {
 			later = append(later, raft.Entry{Index: m.index, Cmd: log.next()})
 			m.Apply(later[len(later)-1:])
 		}
+
 		var saved bytes.Buffer
 		if err := m.SaveSnapshot(prepared, &saved, nil); err != nil {
 			t.Fatal(err)
@@ -144,6 +153,7 @@ func TestSnapshotIgnoresLaterCommands(t *testing.T) {
 		if err := loaded.restore(&saved, nil); err != nil {
 			t.Fatalf("entry %d: %v", m.index, err)
 		}
+
 		if diff := diffMachines(before, loaded, true); diff != "" {
 			t.Fatalf("entry %d: %s", m.index, diff)
 		}
@@ -176,6 +186,7 @@ func (l *randomLog) command() command.Command {
 		Role:    command.Role(l.IntN(int(command.Learner) + 1)),
 	}
 	member.ID = raft.ID(member.Number)
+
 	switch n := l.IntN(100); {
 	case n < 8 && level < command.KnownLevel:
 		return command.Command{
@@ -196,11 +207,13 @@ func (l *randomLog) command() command.Command {
 	case n < 22:
 		return command.Command{Kind: command.KindLimit, Txn: command.Txn{Then: []command.Operation{l.limit()}}}
 	}
+
 	l.seq++
 	c := command.Command{
 		Kind: command.KindWrite, Origin: pick(l, slices.Sorted(maps.Keys(l.of.sessions))...), Seq: l.seq,
 		Low: max(9, l.seq) - 8, Time: l.seq,
 	}
+
 	if level == 0 || l.IntN(5) == 0 {
 		for range 1 + l.IntN(3) {
 			c.Txn.Then = append(c.Txn.Then, command.Operation{
@@ -211,6 +224,7 @@ func (l *randomLog) command() command.Command {
 		}
 		return c
 	}
+
 	c.Kind, c.Txn = command.KindTransaction, *l.txn(1)
 	if level >= command.LevelHistory { // snapshots of lower levels do not store the space of a refusal
 		c.Space = l.space()
@@ -307,6 +321,7 @@ func diffMachines(a, b *machine, withHistory bool) string {
 	if err := cmp.Or(a.Fault(), b.Fault()); err != nil {
 		return err.Error()
 	}
+
 	entries := func(m *machine) map[string]string {
 		all := make(map[string]string)
 		for e := range m.w.Picture().Entries() {
@@ -317,6 +332,7 @@ func diffMachines(a, b *machine, withHistory bool) string {
 	if a.hash() != b.hash() || a.w.Stats().Revision != b.w.Stats().Revision || !maps.Equal(entries(a), entries(b)) {
 		return "the tables differ"
 	}
+
 	for space := range command.SpaceCount {
 		x, y := a.spaces.leases[space], b.spaces.leases[space]
 		if x.plain.Len()+x.counters.Len() != x.len() {
@@ -329,9 +345,11 @@ func diffMachines(a, b *machine, withHistory bool) string {
 			return fmt.Sprintf("the keys of the leases of space %d differ", space)
 		}
 	}
+
 	if x, y := a.KVSize(), b.KVSize(); x.Keys != y.Keys || x.Leases != y.Leases {
 		return fmt.Sprintf("the sizes are %+v and %+v", x, y)
 	}
+
 	x, y := a.PrepareSnapshot().(*savedState).group, b.PrepareSnapshot().(*savedState).group
 	if !withHistory && x.spaces != nil && y.spaces != nil {
 		x.spaces.history, y.spaces.history = kvHistory{}, kvHistory{}
@@ -349,6 +367,7 @@ func diffGroups(a, b groupState) string {
 	if x == nil {
 		return ""
 	}
+
 	for space := range command.SpaceCount {
 		k, l := &x.keys[space], &y.keys[space]
 		if k.revision != l.revision || k.usage != l.usage || !sameKeys(k.records.Items(), l.records.Items()) {
@@ -359,6 +378,7 @@ func diffGroups(a, b groupState) string {
 			return fmt.Sprintf("the leases of space %d differ", space)
 		}
 	}
+
 	sameEvent := func(p, q Event) bool { return sameVersion(p.KV, q.KV) && sameVersion(p.Prev, q.Prev) }
 	if x.sum != y.sum || x.history.first != y.history.first ||
 		!slices.EqualFunc(x.history.events, y.history.events, sameEvent) {

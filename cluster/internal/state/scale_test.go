@@ -29,6 +29,7 @@ func BenchmarkScale(b *testing.B) {
 			})
 		}
 	}
+
 	for name, times := range best {
 		ratio := float64(times[1]) / float64(times[0])
 		b.ReportMetric(ratio, name+"-ratio")
@@ -64,6 +65,7 @@ func measureOperations(b *testing.B, keys int, measure func(name string, run fun
 		}
 		want(keys)
 	}
+
 	first, all := []byte{0}, []byte(command.NoEnd)
 	measure("put", fill)
 	measure("range", func() { m.KVRange(first, all, 0) })
@@ -75,16 +77,19 @@ func measureOperations(b *testing.B, keys int, measure func(name string, run fun
 			}},
 		})
 	})
+
 	var snapshot []byte
 	measure("save", func() { snapshot = m.snapshot() })
 	measure("verify", func() { m.VerifySnapshot(bytes.NewReader(snapshot)) })
 	measure("load", func() { m.restore(bytes.NewReader(snapshot), nil) })
 	want(keys)
+
 	measure("delete", func() { do(command.Operation{Op: command.OpDelete, Key: first, End: all}) })
 	want(0)
 	fill()
 	measure("revoke", func() { do(command.Operation{Op: command.OpRevoke, Lease: 1}) })
 	want(0)
+
 	measure("grant", func() {
 		for i := range keys {
 			do(command.Operation{Op: command.OpGrant, Lease: uint64(1 + i), Number: 1, Options: command.StaysEmpty})

@@ -53,6 +53,7 @@ func TestWindowAgainstModel(t *testing.T) {
 	next := uint64(1)
 	var wire []command.Command
 	low := uint64(0)
+
 	for range 200_000 {
 		switch r.IntN(4) {
 		case 0:
@@ -73,12 +74,14 @@ func TestWindowAgainstModel(t *testing.T) {
 			if len(wire) == 0 {
 				continue
 			}
+
 			i := r.IntN(len(wire))
 			c := wire[i]
 			if r.IntN(2) == 0 {
 				wire[i] = wire[len(wire)-1]
 				wire = wire[:len(wire)-1]
 			}
+
 			low = max(low, c.Low)
 			want := admitNew
 			if c.Seq < low {
@@ -89,6 +92,7 @@ func TestWindowAgainstModel(t *testing.T) {
 			if got := table.admit(c.Seq, c.Low); got != want {
 				t.Fatalf("seed %d: sequence %d with low %d: admission %d, want %d", seed, c.Seq, c.Low, got, want)
 			}
+
 			applied[c.Seq] = applied[c.Seq] || want == admitNew
 			if table.has(c.Seq) != (c.Seq >= low && applied[c.Seq]) {
 				t.Fatalf("seed %d: has(%d) is wrong", seed, c.Seq)
@@ -98,6 +102,7 @@ func TestWindowAgainstModel(t *testing.T) {
 			}
 		}
 	}
+
 	if len(applied) < 10_000 {
 		t.Fatalf("only %d sequences were tried", len(applied))
 	}

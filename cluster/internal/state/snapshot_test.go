@@ -31,6 +31,7 @@ func encode(t testing.TB, content map[string]string, group groupState) []byte {
 			}
 		}
 	}
+
 	var b bytes.Buffer
 	head := snapshotHead{applied: 77, revision: 70, count: uint64(len(content)), hash: 0x1234}
 	if err := writeSnapshot(&b, head, records, group, func() error { return nil }); err != nil {
@@ -45,6 +46,7 @@ func decode(b []byte) (head snapshotHead, content map[string]string, group group
 	if err != nil {
 		return head, nil, group, err
 	}
+
 	content = make(map[string]string)
 	for {
 		e, err := s.next()
@@ -66,6 +68,7 @@ func sampleGroup() groupState {
 	g := groupState{members: nineMembers(), limits: highLimits, sessions: map[uint64]*sessionState{}}
 	g.members = g.members.Without(11, 2).
 		With(12, command.Member{Number: 2, ID: 77, Address: "host:7001", Since: 12, Added: 1e9})
+
 	for _, c := range []struct{ member, seq, low uint64 }{
 		{1, 1, 1}, {1, 3, 1}, {77, 70_000, 70_000}, {77, 70_000 + command.WindowSize - 1, 70_000}, {3, 5, 5}, {3, 9, 9},
 	} {
@@ -85,16 +88,19 @@ func spacesGroup() groupState {
 	g := sampleGroup()
 	g.level, g.spaces = command.KnownLevel, newSpaces()
 	g.sessions[originOf(1, 1)].outcomes[1] = command.Outcome{Held: 5, Revision: 9}
+
 	for id := range uint64(3) {
 		g.spaces.put(command.SpaceLocks, &lease{id: id + 1, ttl: 10, renewal: 20, remaining: id, stays: id == 1})
 		g.spaces.put(command.SpaceTable, &lease{id: id + 1, ttl: 11, renewal: 21, remaining: id, counter: id == 1})
 	}
+
 	for i, key := range []string{"a", "b", "c\x00"} {
 		g.spaces.set(uint64(i+1), &command.Operation{
 			Op: command.OpSet, Space: command.SpaceLocks, Key: []byte(key), Value: []byte("v"), Lease: uint64(i), Changed: 7,
 		})
 	}
 	g.spaces.keys[command.SpaceLocks].index = 0
+
 	for i, o := range []command.Operation{
 		{Key: []byte("a")}, {Key: []byte("a")}, {Key: []byte("b"), Lease: 3}, {Key: []byte("a")},
 		{Op: command.OpDelete, Key: []byte("a")}, {Key: []byte("a")},
@@ -108,6 +114,7 @@ func spacesGroup() groupState {
 	}
 	g.spaces.keys[command.SpaceBytes].index = 0
 	g.spaces.history.forget(3) // so that two keys have a version before their first event
+
 	g.limits.KVQuota = 5
 	g.sessions[originOf(77, 1)].outcomes[70_000] = command.Outcome{
 		Refused: command.LeaseNotFound,
@@ -172,11 +179,13 @@ func TestSnapshotDamage(t *testing.T) {
 	}
 	group.sessions[9].admit(70, 3)
 	raw := encode(t, map[string]string{"a": "1", "b": "22", "c": "333"}, group)
+
 	for n := range raw {
 		if _, _, _, err := decode(raw[:n]); !errors.Is(err, errSnapshotDamaged) {
 			t.Fatalf("cut to %d of %d bytes: %v", n, len(raw), err)
 		}
 	}
+
 	for i := range raw {
 		for bit := range 8 {
 			bad := bytes.Clone(raw)
@@ -187,6 +196,7 @@ func TestSnapshotDamage(t *testing.T) {
 			}
 		}
 	}
+
 	if _, _, _, err := decode(append(bytes.Clone(raw), 0)); !errors.Is(err, errSnapshotDamaged) {
 		t.Errorf("with a byte too many: %v", err)
 	}
@@ -200,6 +210,7 @@ func TestSnapshotInterrupted(t *testing.T) {
 	if err != stop {
 		t.Errorf("got %v", err)
 	}
+
 	err = writeSnapshot(&b, snapshotHead{count: 2}, records, noGroup(), func() error { return nil })
 	if err == nil {
 		t.Error("a snapshot with a wrong count was written")
@@ -213,15 +224,18 @@ func FuzzSnapshot(f *testing.F) {
 	for _, group := range groups {
 		f.Add(encode(f, map[string]string{"a": "1", "": "x"}, group))
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b) >= 8 {
 			body := b[:len(b)-8]
 			b = appendChecksum(bytes.Clone(body))
 		}
+
 		head, content, group, err := decode(b)
 		if err != nil || uint64(len(content)) != head.count { // the input has a key twice, which Replace handles
 			return
 		}
+
 		_, again, group2, err := decode(encode(t, content, group))
 		if err != nil || !maps.Equal(content, again) || diffGroups(group, group2) != "" {
 			t.Fatalf("encoding it again has changed it (%v)", err)
@@ -245,6 +259,7 @@ func BenchmarkSnapshot(b *testing.B) {
 		m, _ := bareMachine(w, 9, 1)
 		return m
 	}
+
 	dir := b.TempDir()
 	m := fill(filepath.Join(dir, "a"))
 	value := bytes.Repeat([]byte("v"), 100)
@@ -254,6 +269,7 @@ func BenchmarkSnapshot(b *testing.B) {
 		}
 	}
 	m.w.Commit(keys)
+
 	var raw bytes.Buffer
 	b.Run("save", func(b *testing.B) {
 		b.ReportAllocs()
@@ -266,6 +282,7 @@ func BenchmarkSnapshot(b *testing.B) {
 		}
 		b.SetBytes(int64(raw.Len()))
 	})
+
 	b.Run("restore", func(b *testing.B) {
 		into := fill(filepath.Join(dir, "b"))
 		b.ReportAllocs()

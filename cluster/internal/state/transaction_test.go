@@ -24,6 +24,7 @@ func TestTransactions(t *testing.T) {
 		return m.sessions[originOf(1, 1)].outcomes[seq]
 	}
 	key := func(s string) []byte { return []byte(s) }
+
 	for _, space := range []command.Space{command.SpaceLocks, command.SpaceBytes} {
 		out := transact(space, command.Txn{
 			Then: []command.Operation{
@@ -36,6 +37,7 @@ func TestTransactions(t *testing.T) {
 		if out.Revision != 1001 || !out.Holds(0) {
 			t.Fatalf("%+v", out)
 		}
+
 		for i, c := range []struct {
 			command.Condition
 			holds bool
@@ -66,6 +68,7 @@ func TestTransactions(t *testing.T) {
 				t.Errorf("condition %d: %v", i, !c.holds)
 			}
 		}
+
 		// The conditions of an inner transaction are checked first, and its operations run in its place.
 		inner := command.Txn{
 			If: []command.Condition{{
@@ -87,6 +90,7 @@ func TestTransactions(t *testing.T) {
 		if out.Held != 2 || out.Revision != 1002 {
 			t.Errorf("%+v", out)
 		}
+
 		a := m.spaces.keys[space].list(key("a"), nil)[0]
 		if string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
 			t.Errorf("%+v", a)
@@ -94,6 +98,8 @@ func TestTransactions(t *testing.T) {
 		if b := m.spaces.keys[space].list(key("b"), nil)[0]; string(b.value) != "2" || b.changes != 2 {
 			t.Errorf("%+v", b)
 		}
+
+		// Revoking a lease deletes its keys, unless the operation names another renewal.
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7, Renewal: 1}}})
 		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 3 {
 			t.Errorf("revoking another renewal leaves %d keys", len(all))
@@ -102,9 +108,12 @@ func TestTransactions(t *testing.T) {
 		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 1 || string(all[0].key) != "b" {
 			t.Errorf("revoking the lease leaves %d keys", len(all))
 		}
+
 		transact(space, command.Txn{
 			Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("a"), End: key(command.NoEnd)}},
 		})
+
+		// Each space has a quota.
 		large := command.Operation{
 			Op: command.OpSet, Space: space, Key: key("large"), Value: make([]byte, command.SpaceQuota/2),
 		}
@@ -119,6 +128,7 @@ func TestTransactions(t *testing.T) {
 		}
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpDelete, Space: space, Key: key("large")}}})
 	}
+
 	if m.spaces.hash() != 0 {
 		t.Errorf("hash %x of empty spaces", m.spaces.hash())
 	}
@@ -133,6 +143,7 @@ func TestTransactionBeforeSessionEnd(t *testing.T) {
 		If:   []command.Condition{{Target: command.ModRevision, Relation: command.Equal, Key: []byte("k")}},
 		Then: []command.Operation{{Op: command.OpSet, Key: []byte("k"), Value: []byte("v")}},
 	}
+
 	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000},
 		command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: w.seq, Low: 1, Txn: set},
 		command.Command{Kind: command.KindRemoveMember, Member: memberWithID(1)})
@@ -151,6 +162,7 @@ func TestLevelBeginsOnce(t *testing.T) {
 	if err := m.apply(&raft.Entry{Index: m.index, Cmd: command.Append(nil, &level)}); err != nil || m.changes.last != 0 {
 		t.Errorf("listeners are told of revision %d before they can read it: %v", m.changes.last, err)
 	}
+
 	m.feed(set(1, 1, 1, "k", "v"))
 	level.Revision = 2000
 	m.feed(level)

@@ -42,11 +42,13 @@ func TestVerification(t *testing.T) {
 				}},
 			}
 			m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel}, set(1, 1, 1, "k", "v"), kv)
+
 			repair := damage(m)
 			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); !errors.Is(err, errSnapshotDamaged) ||
 				m.SnapshotFault() == nil {
 				t.Errorf("the snapshot: %v", err)
 			}
+
 			var backup bytes.Buffer
 			err := m.WriteBackup(&backup, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error {
 				return nil
@@ -57,6 +59,7 @@ func TestVerification(t *testing.T) {
 			if _, err := ReadBackup(&backup, func(shm.Entry) error { return nil }); err == nil {
 				t.Error("the output of the failed backup can be restored")
 			}
+
 			repair()
 			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); err != nil || m.SnapshotFault() != nil {
 				t.Errorf("after the repair: %v, %v", err, m.SnapshotFault())
