@@ -45,7 +45,8 @@ func TestUnappliedLog(t *testing.T) {
 		slow := g.nodes[2]
 		for range 8 {
 			if slow.Ready() == nil || !slow.Contact().Stale || slow.commitsStalled() {
-				t.Fatalf("ready: %v, stale: %t, commits stalled: %t", slow.Ready(), slow.Contact().Stale, slow.commitsStalled())
+				t.Fatalf("ready: %v, stale: %t, commits stalled: %t; want an error, true and false",
+					slow.Ready(), slow.Contact().Stale, slow.commitsStalled())
 			}
 			s.pass(time.Second)
 		}
@@ -53,11 +54,12 @@ func TestUnappliedLog(t *testing.T) {
 		stop := startSetters(2, 200*time.Millisecond, 1, g.nodes[3])
 		err := g.nodes[3].Lead(within(t, 4*time.Second), 2)
 		if r := stop(); !strings.Contains(fmt.Sprint(err), "entries behind") || r.Longest > 400*time.Millisecond {
-			t.Errorf("the transfer returns %v, and a write took %v", err, r.Longest)
+			t.Errorf("a transfer to the slow member returned %v, and a write took %v; want a refusal and at most 400ms",
+				err, r.Longest)
 		}
 		g.nodes[1].HandOver(within(t, time.Second))
 		if g.leader() != 3 {
-			t.Errorf("after the hand-over, member %d leads", g.leader())
+			t.Errorf("after the hand-over, member %d leads, want 3", g.leader())
 		}
 
 		periodLength(t, slow.Contact(), time.Minute)
@@ -87,7 +89,7 @@ func TestShortBacklog(t *testing.T) {
 		for range 20 {
 			s.pass(watchInterval)
 			if n := g.nodes[2]; n.Ready() != nil || n.Contact().Stale {
-				t.Fatalf("ready: %v, stale: %t", n.Ready(), n.Contact().Stale)
+				t.Fatalf("during the burst, ready: %v, stale: %t; want nil and false", n.Ready(), n.Contact().Stale)
 			}
 		}
 	})
@@ -110,7 +112,7 @@ func TestRepeatsOnSlowLink(t *testing.T) {
 				r := stop()
 				t.Logf("values of %d bytes: %+v", size, r)
 				if r.Failed > 0 {
-					t.Error("the link needs only about two seconds for the values of all clients")
+					t.Errorf("%d sets failed, although the link needs only about two seconds for the values of all clients", r.Failed)
 				}
 			})
 		})
@@ -243,16 +245,19 @@ func TestPromotionWaitsForTable(t *testing.T) {
 		written := leader.visibleIndex()
 
 		cfg := g.configs[1]
-		cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
-		cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
-		cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+		cfg.Number = 3
+		cfg.RaftAddress = freeAddress(t)
+		cfg.DataDir = cfg.DataDir + "-3"
+		cfg.ShmPath = cfg.ShmPath + "-3"
+		cfg.Members = nil
+		cfg.Join = []string{g.configs[1].RaftAddress}
 		cfg.test.written = func(v []byte) []byte { time.Sleep(time.Second); return v }
 		g.configs[3] = cfg
 		added := g.start(3)
 		must(t, "adding the member", func(ctx context.Context) error { return leader.AddMember(ctx, 3, false) })
 
 		if !leader.raft.Voters()[added.id] || added.visibleIndex() < written {
-			t.Errorf("it has applied %d of %d entries, and the voters are %v",
+			t.Errorf("the new member has applied %d of %d entries, and the voters are %v; want a voter that has all",
 				added.visibleIndex(), written, leader.raft.Voters())
 		}
 	})

@@ -39,11 +39,6 @@ func wantWrites(t *testing.T, nodes ...*Node) {
 	t.Logf("writes resumed after %v", time.Since(began))
 }
 
-// followersOf returns the two other members of a group of three.
-func (g *group) followersOf(leader uint64) []*Node {
-	return []*Node{g.nodes[leader%3+1], g.nodes[(leader+1)%3+1]}
-}
-
 // dialed returns the main and the express link from one member to another, in any order.
 func (s *simulation) dialed(from, to uint64) []simnet.Connection {
 	return slices.DeleteFunc(s.Host(fmt.Sprint(from)).Connections(), func(c simnet.Connection) bool {
@@ -207,7 +202,7 @@ func TestCatchUpOnSlowLink(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				g := startGroup(t, 3, tc.change)
 				leader := g.nodes[g.leader()]
-				late := leader.cfg.Number%3 + 1
+				late := nextMember(leader.cfg.Number)
 				g.stop(late)
 
 				for i := range tc.keys {
@@ -221,9 +216,11 @@ func TestCatchUpOnSlowLink(t *testing.T) {
 					return simnet.Link{}
 				})
 
-				kept, stop := g.keepsLeader(), g.smallSets()
+				kept := g.keepsLeader()
+				stop := g.smallSets()
 				needed := time.Duration(tc.keys*tc.size) * time.Second / time.Duration(tc.link.Rate)
-				began, n := time.Now(), g.start(late)
+				began := time.Now()
+				n := g.start(late)
 				for n.Ready() != nil && time.Since(began) < 2*needed {
 					time.Sleep(100 * time.Millisecond)
 				}
@@ -245,7 +242,8 @@ func TestMajorityOnSlowLinks(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
 		s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Delay: 50 * time.Millisecond, Rate: 60_000} })
-		leader, kept := g.nodes[g.leader()], g.keepsLeader()
+		leader := g.nodes[g.leader()]
+		kept := g.keepsLeader()
 		if err := leader.Set(patient(t), []byte("k"), bytes.Repeat([]byte("x"), 1<<20)); err != nil {
 			t.Error(describe(err))
 		}

@@ -86,8 +86,8 @@ func TestLargeWrites(t *testing.T) {
 	need.CI(t)
 	for name, through := range map[string]func(leader, i uint64) uint64{
 		"the leader":  func(leader, _ uint64) uint64 { return leader },
-		"a follower":  func(leader, _ uint64) uint64 { return leader%3 + 1 },
-		"all members": func(_, i uint64) uint64 { return i%3 + 1 },
+		"a follower":  func(leader, _ uint64) uint64 { return nextMember(leader) },
+		"all members": func(_, i uint64) uint64 { return memberInTurn(i) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -100,7 +100,9 @@ func testLargeWrites(t *testing.T, s *simulation, through func(leader, i uint64)
 	const count = 32
 	g := startGroup(t, 3, nil)
 	s.slowNetwork()
-	leader, kept, stop := g.leader(), g.keepsLeader(), g.smallSets()
+	leader := g.leader()
+	kept := g.keepsLeader()
+	stop := g.smallSets()
 
 	value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 	var wg sync.WaitGroup
@@ -114,10 +116,10 @@ func testLargeWrites(t *testing.T, s *simulation, through func(leader, i uint64)
 	wg.Wait()
 
 	if slowest := stop(); slowest > 3*time.Second { // the leader needs 2 s for the full windows of three members
-		t.Errorf("a small set has taken %v", slowest)
+		t.Errorf("a small set took %v, want at most 3s", slowest)
 	}
 	if content := g.agree(); len(content) != count+1 {
-		t.Errorf("the table has %d keys", len(content))
+		t.Errorf("the table has %d keys, want %d", len(content), count+1)
 	}
 	kept()
 	if mib := sent(g.nodes[leader]) >> 20; mib > 2*count {
@@ -133,7 +135,9 @@ func TestTooManyLargeWrites(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
 		s.slowNetwork()
-		n, kept, stop := g.nodes[g.leader()%3+1], g.keepsLeader(), g.smallSets()
+		n := g.nodes[g.follower()]
+		kept := g.keepsLeader()
+		stop := g.smallSets()
 
 		value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 		var refused sync.Map
@@ -144,7 +148,7 @@ func TestTooManyLargeWrites(t *testing.T) {
 					key := fmt.Sprint(client, "/", i)
 					err := n.Set(within(t, 100*time.Millisecond), []byte(key), value)
 					if e, _ := err.(*Error); e == nil || (e.State != CodeUnavailable && e.State != CodeOutcomeUnknown) {
-						t.Errorf("setting %s: %s", key, describe(err))
+						t.Errorf("setting %s: got %s, want a timeout", key, describe(err))
 					} else if e.State == CodeUnavailable {
 						refused.Store(key, true)
 					}
@@ -154,7 +158,7 @@ func TestTooManyLargeWrites(t *testing.T) {
 		wg.Wait()
 
 		if slowest := stop(); slowest > 1500*time.Millisecond {
-			t.Errorf("a small set has taken %v", slowest)
+			t.Errorf("a small set took %v, want at most 1.5s", slowest)
 		}
 
 		if err := n.Set(within(t, 2*time.Second), []byte("last"), value); err != nil {
@@ -183,9 +187,10 @@ func TestLargestValue(t *testing.T) {
 		s.slowNetwork()
 		disks.setAll(time.Second)
 
-		leader, kept := g.leader(), g.keepsLeader()
+		leader := g.leader()
+		kept := g.keepsLeader()
 		value := bytes.Repeat([]byte("0123456789abcdef"), int(HardMaxValueSize)/16)
-		if err := g.nodes[leader%3+1].Set(patient(t), []byte("large"), value); err != nil {
+		if err := g.nodes[nextMember(leader)].Set(patient(t), []byte("large"), value); err != nil {
 			t.Fatal(describe(err))
 		}
 
@@ -194,7 +199,7 @@ func TestLargestValue(t *testing.T) {
 				t.Fatal(describe(err))
 			}
 			if got, _, _ := n.Get(nil, []byte("large")); !bytes.Equal(got, value) {
-				t.Fatalf("got %d bytes, set %d", len(got), len(value))
+				t.Fatalf("member %d has another value than was set: %d bytes, want %d", n.cfg.Number, len(got), len(value))
 			}
 		}
 
@@ -219,7 +224,8 @@ func TestLargeWritesAreSentOnce(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				g := startGroup(t, int(tc.members), nil)
 				s.Shape(200*time.Microsecond, int(tc.mbits)*1_000_000/8)
-				leader, kept := g.leader(), g.keepsLeader()
+				leader := g.leader()
+				kept := g.keepsLeader()
 
 				value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 				var wg sync.WaitGroup
@@ -251,7 +257,8 @@ func TestLostLargeWrite(t *testing.T) {
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || lose.Add(-1) < 0 }
 		})
 
-		n, kept := g.nodes[g.leader()%3+1], g.keepsLeader()
+		n := g.nodes[g.follower()]
+		kept := g.keepsLeader()
 		lose.Store(2)
 		if err := n.Set(within(t, 5*time.Second), []byte("k"), bytes.Repeat([]byte("x"), 2*smallCommand)); err != nil {
 			t.Error(describe(err))
@@ -267,11 +274,12 @@ func TestTimeoutBehindLargeWrites(t *testing.T) {
 		g := startGroup(t, 3, func(c *Config) { c.MaxValueSize = windowBytes })
 		s.slowNetwork()
 
-		n, value := g.nodes[g.leader()], bytes.Repeat([]byte("x"), windowBytes)
+		n := g.nodes[g.leader()]
+		value := bytes.Repeat([]byte("x"), windowBytes)
 		wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("first"), value), CodeOutcomeUnknown)
 		err := wantCode(t, n.Set(within(t, 50*time.Millisecond), []byte("second"), value), CodeUnavailable)
 		if !strings.Contains(err.Hint, "Large values") {
-			t.Error(describe(err))
+			t.Errorf("the second set: got %s, want a hint about large values", describe(err))
 		}
 	})
 }
@@ -284,7 +292,8 @@ func TestAbandonedLargeWrites(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
 		s.Shape(200*time.Microsecond, 10_000_000/8)
-		leader, kept := g.leader(), g.keepsLeader()
+		leader := g.leader()
+		kept := g.keepsLeader()
 
 		value := bytes.Repeat([]byte("x"), int(DefaultMaxValueSize))
 		var wg sync.WaitGroup
@@ -313,7 +322,7 @@ func TestSnapshotsInARow(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 10, 2 })
 		leader := g.nodes[g.leader()]
-		follower := g.leader()%3 + 1
+		follower := g.follower()
 		g.stop(follower)
 		for i := range 24 {
 			mustSet(t, leader, fmt.Sprint(i), strings.Repeat("x", int(DefaultMaxValueSize)))

@@ -84,7 +84,8 @@ func TestCrashAtDistance(t *testing.T) {
 					time.Sleep(distanceDelay + 2*time.Second)
 					leader := g.leader()
 					n := g.nodes[leader%uint64(tc.size)+1]
-					term, began := n.Status().Term, time.Now()
+					term := n.Status().Term
+					began := time.Now()
 
 					g.stop(leader)
 					mustSet(t, n, "k", "v")
@@ -118,7 +119,7 @@ func TestLeaderStaysNear(t *testing.T) {
 				s.farAway(far)
 				g := startGroup(t, 3, nil)
 				g.moveLeader(far)
-				g.awaitLeader(far%3+1, (far+1)%3+1)
+				g.awaitLeader(otherMembers(far))
 
 				for _, handOver := range []bool{true, false} {
 					leader := g.leader()
@@ -228,7 +229,8 @@ func TestLeadershipDoesNotFlap(t *testing.T) {
 				var disks slowDisks
 				s.distances(star)
 				g := startGroup(t, 4, func(c *Config) {
-					c.RTT, c.ElectionRTT = 4*DefaultRTT, DefaultElectionRTT/2 // fewer heartbeats make the wait cheaper
+					c.RTT = 4 * DefaultRTT // fewer heartbeats make the wait cheaper
+					c.ElectionRTT = DefaultElectionRTT / 2
 					if probation < 10*time.Minute {
 						c.test.probation = probation
 					}
@@ -263,7 +265,8 @@ func TestRoundTrips(t *testing.T) {
 			}
 			return toMajority
 		})
-		leader, follower, ctx := g.nodes[1], g.nodes[3], patient(t)
+		leader, follower := g.nodes[1], g.nodes[3]
+		ctx := patient(t)
 
 		for _, tc := range []struct {
 			name string
@@ -287,7 +290,7 @@ func TestRoundTrips(t *testing.T) {
 			time.Sleep(time.Second)
 			began := time.Now()
 			if err := tc.call(); err != nil {
-				t.Fatalf("%s: %s", tc.name, describe(err))
+				t.Fatalf("%s failed: %s", tc.name, describe(err))
 			}
 			if took := time.Since(began); took < tc.want || took > tc.want+toMajority/2 {
 				t.Errorf("%s took %v, want %v", tc.name, took, tc.want)
@@ -310,7 +313,7 @@ func TestLostLeaderAtDistance(t *testing.T) {
 			time.Sleep(time.Second)
 			leader := g.leader()
 			s.isolate(leader)
-			mustSet(t, g.nodes[leader%3+1], "k", "v")
+			mustSet(t, g.nodes[nextMember(leader)], "k", "v")
 			s.Cut(nil)
 			g.agree()
 		}
@@ -352,7 +355,8 @@ func TestIdleTraffic(t *testing.T) {
 		total := func() (sent, received uint64) {
 			for _, n := range g.nodes {
 				for _, m := range n.Status().Members {
-					sent, received = sent+m.Traffic.Sent, received+m.Traffic.Received
+					sent += m.Traffic.Sent
+					received += m.Traffic.Received
 				}
 			}
 			return sent, received
@@ -362,7 +366,8 @@ func TestIdleTraffic(t *testing.T) {
 		sentBefore, receivedBefore := total()
 		time.Sleep(seconds * time.Second)
 		sent, received := total()
-		sent, received = (sent-sentBefore)/seconds, (received-receivedBefore)/seconds
+		sent = (sent - sentBefore) / seconds
+		received = (received - receivedBefore) / seconds
 
 		if sent > limit || max(sent, received) > min(sent, received)*21/20 {
 			t.Errorf("the group sends %d and receives %d bytes per second, want the same, and at most %d", sent, received, limit)

@@ -18,7 +18,7 @@ func firstFormatDirs(t *testing.T) map[string]string {
 	t.Helper()
 	dir := tempDir(t)
 	if out, err := exec.Command("tar", "-xzf", "testdata/first-format.tar.gz", "-C", dir).CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("unpacking the directories: %v\n%s", err, out)
 	}
 	return map[string]string{"closed": filepath.Join(dir, "closed"), "killed": filepath.Join(dir, "killed")}
 }
@@ -37,7 +37,7 @@ func testRestoreFirstFormat(t *testing.T) {
 			if inPlace {
 				cfg.DataDir = old
 				if n, err := Start(cfg); err == nil {
-					t.Error("a member started with it", n.Close())
+					t.Error("a member started with a directory in the first format; closing it returned", n.Close())
 				} else if want := "raftproxy restore " + old; !strings.Contains(err.Error(), want) {
 					t.Errorf("the refusal does not name %q: %v", want, err)
 				}
@@ -46,19 +46,19 @@ func testRestoreFirstFormat(t *testing.T) {
 			g.configs[1] = cfg
 			info, err := RestoreDirectory(cfg, old)
 			if err != nil || info.Keys != 3 {
-				t.Fatalf("%s, in place: %v: %+v, %v", how, inPlace, info, err)
+				t.Fatalf("restoring the %s directory, in place: %v: got %+v, %v; want 3 keys", how, inPlace, info, err)
 			}
 
 			g.startAll()
 			content := g.agree()
 			if len(content) != 3 || content["before"] != "the snapshot" || content["after"] != "the snapshot" ||
 				content["counter"] != "30" {
-				t.Errorf("%s, in place: %v: the content is %v", how, inPlace, content)
+				t.Errorf("%s, in place: %v: the table has %v, want before, after and counter=30", how, inPlace, content)
 			}
 
 			g.stopAll()
 			if left, err := os.ReadDir(filepath.Join(cfg.DataDir, datadir.LogsDir)); err != nil || len(left) != 1 {
-				t.Errorf("%s, in place: %v: the Raft directories are %v, %v", how, inPlace, left, err)
+				t.Errorf("%s, in place: %v: the Raft directories are %v, %v; want only one", how, inPlace, left, err)
 			}
 		}
 	}
@@ -123,7 +123,7 @@ func testRestoreDamagedFirstFormat(t *testing.T) {
 	}
 
 	if count < 20 {
-		t.Errorf("only %d cases of damage were found", count)
+		t.Errorf("only %d cases of damage were found, want at least 20", count)
 	}
 }
 
@@ -143,7 +143,7 @@ func testRestoreDirectoryInUse(t *testing.T) {
 
 	_, err = RestoreDirectory(newGroup(t, 1, nil).configs[1], old)
 	if err == nil || !strings.Contains(err.Error(), datadir.ErrInUse.Error()) {
-		t.Errorf("a directory in use: %v", err)
+		t.Errorf("restoring a directory in use: got %v, want %q", err, datadir.ErrInUse)
 	}
 
 	g := startGroup(t, 1, nil)
@@ -151,6 +151,6 @@ func testRestoreDirectoryInUse(t *testing.T) {
 	g.stopAll()
 	_, err = RestoreDirectory(newGroup(t, 1, nil).configs[1], g.configs[1].DataDir)
 	if err == nil || !strings.Contains(err.Error(), "not a backup") {
-		t.Errorf("a directory in the current format: %v", err)
+		t.Errorf("restoring a directory in the current format: got %v, want \"not a backup\"", err)
 	}
 }

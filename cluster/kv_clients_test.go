@@ -81,7 +81,8 @@ func (c *clients) startTransactions(seed uint64) *tripleHistory {
 // expire. The key must exist until the duration of the lease has passed since the last renewal was sent.
 func (c *clients) holdLeases(rnd *rand.Rand) {
 	for id := uint64(1); c.ctx.Err() == nil; id++ {
-		ttl, key := time.Duration(3+rnd.IntN(4))*time.Second, fmt.Append(nil, "lease/", id)
+		ttl := time.Duration(3+rnd.IntN(4)) * time.Second
+		key := fmt.Append(nil, "lease/", id)
 
 		until := time.Now().Add(ttl)
 		ctx, cancel := context.WithTimeout(c.ctx, 2*time.Second)

@@ -37,7 +37,7 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 				removed := n.KV().Revision()
 				putKV(t, n.KV(), "leader", "db1")
 				if _, first, _, err := n.KV().Changes(removed); !errors.Is(err, ErrCompacted) || first != removed+1 {
-					t.Errorf("the history begins at %d, and the keys were removed at %d: %v", first, removed, err)
+					t.Errorf("the history begins at %d (%v), want ErrCompacted and %d, after the removal", first, err, removed+1)
 				}
 
 				n.raft.Snapshot()
@@ -52,7 +52,7 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 				g.startAll()
 				found, _, err := g.nodes[1].KV().Range([]byte("a"), []byte("z"), 0)
 				if err != nil || text(found) != "leader=db1/1 " {
-					t.Errorf("the keys are %s: %v", text(found), err)
+					t.Errorf("the keys after the restart: got %s, %v; want only leader=db1/1", text(found), err)
 				}
 			})
 		})
@@ -73,17 +73,17 @@ func TestFollowPastCompaction(t *testing.T) {
 		_, _, rangeErr := kv.Range([]byte("k"), nil, from)
 		_, first, _, err := kv.Changes(from)
 		if !errors.Is(err, ErrCompacted) || !errors.Is(rangeErr, ErrCompacted) || first != from+2 {
-			t.Errorf("the first revision is %d: %v, %v", first, err, rangeErr)
+			t.Errorf("Changes: got %d, %v; Range: got %v; want %d, and ErrCompacted twice", first, err, rangeErr, from+2)
 		}
 
 		time.Sleep(compactedGrace - time.Millisecond)
 		if events, _, _, err := kv.Follow(from); len(events) != 3 || err != nil {
-			t.Errorf("%d events: %v", len(events), err)
+			t.Errorf("Follow within the grace period: got %d events, %v; want 3", len(events), err)
 		}
 
 		time.Sleep(2 * compactedGrace)
 		if _, _, _, err := kv.Follow(from); !errors.Is(err, ErrCompacted) {
-			t.Errorf("the events are not freed: %v", err)
+			t.Errorf("Follow after the grace period: got %v, want ErrCompacted", err)
 		}
 	})
 }

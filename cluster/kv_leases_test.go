@@ -23,7 +23,7 @@ func TestOutageIsNoRenewal(t *testing.T) {
 		read := func() *LeaseInfo {
 			l, err := kv.LeaseWithoutKeys(patient(t), id)
 			if l == nil || err != nil {
-				t.Fatalf("the lease is %+v: %v", l, err)
+				t.Fatalf("reading the lease: got %+v, %v; want it to exist", l, err)
 			}
 			return l
 		}
@@ -58,7 +58,7 @@ func TestRenewalsOutliveLeader(t *testing.T) {
 				g := startGroup(t, 3, nil)
 				time.Sleep(2 * time.Second) // all links are up
 				leader := g.leader()
-				kv := g.nodes[leader%3+1].KV()
+				kv := g.nodes[nextMember(leader)].KV()
 				if _, _, err := kv.Grant(patient(t), id, ttl); err != nil {
 					t.Fatal(err)
 				}
@@ -68,7 +68,7 @@ func TestRenewalsOutliveLeader(t *testing.T) {
 					time.Sleep(interval)
 					last = time.Now()
 					if got, err := kv.Renew(patient(t), id); got != ttl || err != nil {
-						t.Fatalf("renewed for %v: %v", got, err)
+						t.Fatalf("renewing the lease: got %v, %v; want %v", got, err, ttl)
 					}
 				}
 

@@ -8,13 +8,18 @@ import (
 func TestChooseSuccessor(t *testing.T) {
 	t.Parallel()
 	v := func(distance, sync int) (c candidate) { // in milliseconds
-		c.index, c.Distance, c.sync = 1, time.Duration(distance)*time.Millisecond, time.Duration(sync)*time.Millisecond
+		c.index = 1
+		c.Distance = time.Duration(distance) * time.Millisecond
+		c.sync = time.Duration(sync) * time.Millisecond
 		return c
 	}
 
 	near, far, slow := v(0, 1), v(80, 1), v(0, 600)
 	lagging, loading, avoided, unable := near, near, near, near
-	lagging.age, loading.SnapshotBytes, avoided.Probation, unable.Unable = currentWithin, 1, true, true
+	lagging.age = currentWithin
+	loading.SnapshotBytes = 1
+	avoided.Probation = true
+	unable.Unable = true
 	applying := near
 	applying.table.Age = currentWithin
 
@@ -60,7 +65,9 @@ func TestChooseSuccessor(t *testing.T) {
 		for i := range tc.voters {
 			tc.voters[i].number = uint64(i + 1)
 		}
-		tc.s.leader, tc.s.others, tc.s.voters = tc.voters[0], tc.voters[1:], len(tc.voters)
+		tc.s.leader = tc.voters[0]
+		tc.s.others = tc.voters[1:]
+		tc.s.voters = len(tc.voters)
 		if to, why := chooseSuccessor(tc.s); to.number != tc.to || why != tc.why {
 			t.Errorf("%s: got member %d (%q), want %d (%q)", name, to.number, moveReasons[why].message,
 				tc.to, moveReasons[tc.why].message)

@@ -36,7 +36,8 @@ func startSetters(each int, pause time.Duration, size int, nodes ...*Node) (stop
 				cancel()
 
 				mu.Lock()
-				r.Calls, r.Longest = r.Calls+1, max(r.Longest, time.Since(begin).Round(time.Millisecond))
+				r.Calls++
+				r.Longest = max(r.Longest, time.Since(begin).Round(time.Millisecond))
 				if err != nil {
 					r.Failed++
 				}
@@ -161,12 +162,14 @@ func TestSuccessorsWin(t *testing.T) {
 			c.test.raft.Sync = func() { time.Sleep(time.Duration(10e6 * math.Exp(0.7*rand.NormFloat64()))) }
 		})
 
-		lost, longest := 0, time.Duration(0)
+		lost := 0
+		longest := time.Duration(0)
 		for range 100 {
-			leader, stop := g.leader(), startSetters(3, 20*time.Millisecond, 1, g.nodes[1], g.nodes[2], g.nodes[3])
+			leader := g.leader()
+			stop := startSetters(3, 20*time.Millisecond, 1, g.nodes[1], g.nodes[2], g.nodes[3])
 			time.Sleep(100*time.Millisecond + rand.N(100*time.Millisecond))
 			term := g.nodes[leader].Status().Term
-			g.chooseLeader(leader, leader%3+1)
+			g.chooseLeader(leader, nextMember(leader))
 			longest = max(longest, stop().Longest)
 			if g.nodes[g.leader()].Status().Term != term+1 {
 				lost++
@@ -176,7 +179,7 @@ func TestSuccessorsWin(t *testing.T) {
 
 		t.Logf("%d of 100 successors lost their election; the slowest write took %v", lost, longest)
 		if lost > 0 {
-			t.Error("want one election for each transfer")
+			t.Errorf("%d successors lost their election, want one election for each transfer", lost)
 		}
 	})
 }
@@ -214,7 +217,7 @@ func TestCongestedLeaderNamesNoSuccessor(t *testing.T) {
 
 		p.transfer(t.Context(), candidate{id: g.nodes[2].id, number: 2}, moveCongested)
 		if got := log.String(); !strings.Contains(got, "too slowly") || strings.Contains(got, "successor") {
-			t.Errorf("the log has %s", got)
+			t.Errorf("the log has %s, want \"too slowly\" and no successor", got)
 		}
 	})
 }

@@ -51,7 +51,9 @@ func limitLinksOf(s *simulation, member uint64, bytesPerSecond int) {
 
 // timedWriter sets a key ten times a second, with the default time limit of SQL.
 func timedWriter(n *Node) (stop func() (longest time.Duration, failed int)) {
-	last, longest, failed := time.Now(), time.Duration(0), 0
+	last := time.Now()
+	longest := time.Duration(0)
+	failed := 0
 	end := runClients(1, 100*time.Millisecond, func(ctx context.Context) {
 		limited, cancel := context.WithTimeout(ctx, 5*time.Second)
 		defer cancel()
@@ -123,12 +125,13 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 			t.Parallel()
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				n := startWithLaggard(t, s, 2).nodes[tc.by]
-				held, end := holdLockOn(t, n), timedWriter(n)
+				held := holdLockOn(t, n)
+				end := timedWriter(n)
 
 				err := tc.run(n, within(t, tc.limit), tc.number)
 				time.Sleep(3 * time.Second)
 				if longest, failed := end(); failed > 0 || longest > 2*time.Second {
-					t.Errorf("%d writes failed, and the longest pause was %v", failed, longest)
+					t.Errorf("%d writes failed, and the longest pause was %v; want none, and at most 2s", failed, longest)
 				}
 				held()
 
@@ -187,7 +190,8 @@ func TestThrottledLeader(t *testing.T) {
 				s.pass(30 * time.Second)
 
 				longest, failed := stop()
-				leader, holds := n.Status().Leader, g.nodes[3].Holds(lock.ID)
+				leader := n.Status().Leader
+				holds := g.nodes[3].Holds(lock.ID)
 				t.Logf("member %d leads; the lock is held: %v; the longest pause was %v", leader, holds, longest)
 				if mustMove := tc.mustMove || failed > 0; failed > 1 || (mustMove && leader == 1) {
 					t.Errorf("member %d leads after %d failed writes, want at most one failure and a move", leader, failed)
@@ -277,7 +281,8 @@ func TestLeadToSlowDisk(t *testing.T) {
 		var disks slowDisks
 		g := startGroup(t, 3, disks.attach)
 		g.chooseLeader(1, 1)
-		n, kept := g.nodes[1], g.keepsLeader()
+		n := g.nodes[1]
+		kept := g.keepsLeader()
 
 		disks[3].Store(int64(700 * time.Millisecond))
 		defer runClients(1, 20*time.Millisecond, func(ctx context.Context) { _ = n.Set(ctx, []byte("k"), []byte("v")) })()
@@ -321,7 +326,8 @@ func TestAbandonedTransfer(t *testing.T) {
 				g.chooseLeader(1, 1)
 				s.SetLinks(func(_, _ string) simnet.Link { return simnet.Link{Delay: 20 * time.Millisecond} })
 
-				n, kept := g.nodes[1], g.keepsLeader()
+				n := g.nodes[1]
+				kept := g.keepsLeader()
 				defer runClients(1, 60*time.Millisecond, func(ctx context.Context) {
 					_ = n.Set(ctx, []byte("k"), []byte("v"))
 				})()
@@ -452,7 +458,8 @@ func TestStaleUntilCaughtUp(t *testing.T) {
 		stale := slow.Contact()
 		periodLength(t, stale, time.Minute)
 		if !stale.Stale || slow.Contact().Stale {
-			t.Fatalf("stale is %v before the link returns, and %v afterwards", stale.Stale, slow.Contact().Stale)
+			t.Fatalf("stale is %v before the link returns, and %v afterwards; want true and false",
+				stale.Stale, slow.Contact().Stale)
 		}
 		if value, _, _ := slow.Get(nil, []byte("flag")); string(value) != "new" {
 			t.Error("the node is no longer stale, but lacks the last write")
@@ -512,7 +519,7 @@ func TestFormerLeaderLags(t *testing.T) {
 		end := timedWriter(n)
 		err := n.RemoveMember(within(t, 8*time.Second), 3)
 		if longest, failed := end(); failed > 0 {
-			t.Errorf("%d writes failed, and the longest pause was %v", failed, longest)
+			t.Errorf("%d writes failed, want none; the longest pause was %v", failed, longest)
 		}
 		wantWords(t, err, "member 2 is still")
 	})

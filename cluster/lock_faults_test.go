@@ -34,9 +34,11 @@ func testLocksUnderFaults(t *testing.T) {
 				n := c.pick(rnd)
 				ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 				var lost atomic.Bool
-				which, tokens := rnd.Perm(len(all)), []uint64{0}
+				which := rnd.Perm(len(all))
+				tokens := []uint64{0}
 				var err error
-				began, name := time.Now(), fmt.Sprint("client ", owner)
+				began := time.Now()
+				name := fmt.Sprint("client ", owner)
 
 				leased := rnd.IntN(2) == 0
 				if leased {
@@ -69,7 +71,8 @@ func testLocksUnderFaults(t *testing.T) {
 				if e, isOurs := err.(*Error); isOurs && e.State == CodeDeadlock {
 					deadlocks.Add(1)
 				}
-				if err != nil || leased && time.Since(began) > lockLease-lockMargin {
+				mayHaveExpired := leased && time.Since(began) > lockLease-lockMargin
+				if err != nil || mayHaveExpired {
 					release()
 					time.Sleep(10 * time.Millisecond)
 					continue
@@ -80,7 +83,7 @@ func testLocksUnderFaults(t *testing.T) {
 						t.Errorf("%d clients hold lock %d", now, lock)
 					}
 					if before := all[lock].newest.Swap(tokens[i]); before >= tokens[i] {
-						t.Errorf("lock %d: token %d after %d", lock, tokens[i], before)
+						t.Errorf("lock %d: token %d follows %d, want a higher one", lock, tokens[i], before)
 					}
 				}
 

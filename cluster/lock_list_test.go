@@ -20,7 +20,7 @@ func testLockList(t *testing.T) {
 	one, two, three := g.nodes[1], g.nodes[2], g.nodes[3]
 	empty, err := three.Locks()
 	if text, _ := json.Marshal(empty); err != nil || string(text) != `{"locks":[],"leases":[]}` {
-		t.Errorf("the empty list is %s, %v", text, err)
+		t.Errorf("the empty list: got %s, %v; want two empty arrays", text, err)
 	}
 
 	start := time.Now()
@@ -85,11 +85,11 @@ func testLockList(t *testing.T) {
 	}
 
 	if list.Leases[0].Holder != "a" || list.MayBeOutdated {
-		t.Errorf("the list is %+v", list)
+		t.Errorf("the list is %+v, want it current and with the holder a", list)
 	}
 	top, err := three.BusiestLocks(1)
 	if err != nil || len(top.Locks) != 1 || top.Locks[0].Name != "job" || top.OmittedLocks != 1 || top.OmittedLeases != 0 {
-		t.Errorf("the busiest lock: %+v, %v", top, err)
+		t.Errorf("the busiest lock: got %+v, %v; want job, and one omitted lock", top, err)
 	}
 
 	one.Unlock(9)

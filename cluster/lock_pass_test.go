@@ -38,7 +38,8 @@ func simulatePass(t *testing.T, test func(*passTest)) {
 			c.test.raft.Receive = func(m *pb.Message) bool { return m.Type != pb.Propose || !p.losesProposals.Load() }
 		})
 
-		p.leader, p.n = g.nodes[g.leader()], g.nodes[g.leader()%3+1]
+		p.leader = g.nodes[g.leader()]
+		p.n = g.nodes[g.follower()]
 		s.distances(func(_, _ uint64) time.Duration { return 2 * passDelay })
 		p.token = <-p.wait(p.n, 1)
 		test(p)
@@ -87,7 +88,7 @@ func (p *passTest) wantTurn(turn <-chan uint64) {
 	p.Helper()
 	token := <-turn
 	if token <= p.token {
-		p.Fatalf("token %d after %d", token, p.token)
+		p.Fatalf("token %d follows %d, want a higher one", token, p.token)
 	}
 	p.token = token
 }
@@ -95,7 +96,10 @@ func (p *passTest) wantTurn(turn <-chan uint64) {
 // TestPassLock checks that waiters on the holder's node acquire the lock without delay, but only in their turn.
 func TestPassLock(t *testing.T) {
 	simulatePass(t, func(p *passTest) {
-		second, third, remote, last := p.wait(p.n, 2), p.wait(p.n, 3), p.wait(p.leader, 4), p.wait(p.n, 5)
+		second := p.wait(p.n, 2)
+		third := p.wait(p.n, 3)
+		remote := p.wait(p.leader, 4)
+		last := p.wait(p.n, 5)
 		if err := p.n.Set(holder.With(patient(p.T), 1), []byte("k"), []byte("1")); err != nil {
 			p.Fatal(err)
 		}
@@ -106,7 +110,7 @@ func TestPassLock(t *testing.T) {
 		p.n.Unlock(2)
 		p.wantTurn(third)
 		if took := time.Since(began); took > 0 {
-			p.Errorf("passing the lock twice took %v", took)
+			p.Errorf("passing the lock twice took %v, want no delay", took)
 		}
 		wantCode(p.T, p.n.Set(holder.With(patient(p.T), 1), []byte("k"), []byte("late")), CodeUnavailable)
 
@@ -203,7 +207,7 @@ func TestLockDuringRelease(t *testing.T) {
 		for id := uint64(1); id < 10; id++ {
 			p.n.Unlock(id)
 			if took := lock(id+1, "a"); took > free*3/2 {
-				p.Errorf("the request took %v, and %v for a free lock", took, free)
+				p.Errorf("the request took %v, want about the %v for a free lock", took, free)
 			}
 		}
 
@@ -242,7 +246,7 @@ func TestContendedLockRate(t *testing.T) {
 		wg.Wait()
 
 		if took := time.Since(began); took > clients*turns*commit/4 {
-			p.Errorf("%d turns took %v, and a commit %v", clients*turns, took, commit)
+			p.Errorf("%d turns took %v, and a commit %v; want at least four turns per commit", clients*turns, took, commit)
 		}
 	})
 }
@@ -263,9 +267,10 @@ func TestReleasesShareCommand(t *testing.T) {
 			p.wantTurn(turn)
 		}
 		p.wantWaiting(remote)
-		commands, keys := p.commands.Load()-before, len(allKeys(p.leader, command.SpaceLocks))
+		commands := p.commands.Load() - before
+		keys := len(allKeys(p.leader, command.SpaceLocks))
 		if commands != 1 || keys != 3 {
-			p.Errorf("three releases took %d commands, and left %d keys", commands, keys)
+			p.Errorf("three releases took %d commands, and left %d keys; want 1 and 3", commands, keys)
 		}
 
 		p.n.Unlock(4)

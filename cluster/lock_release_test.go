@@ -23,7 +23,10 @@ func TestReleaseInTurns(t *testing.T) {
 	names := make([]string, 40_000)
 	for round := 0; !served; round++ {
 		total, most := 0, 0
-		l.inTurns(names, func(some []string) { total, most = total+len(some), max(most, len(some)) })
+		l.inTurns(names, func(some []string) {
+			total += len(some)
+			most = max(most, len(some))
+		})
 		if total != len(names) || most > locksPerTurn || round == 1_000_000 {
 			t.Fatalf("round %d: %d locks, up to %d in a turn; the other holder was served: %v", round, total, most, served)
 		}

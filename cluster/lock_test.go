@@ -64,12 +64,12 @@ func testLocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	if again, err := lock(one, 1, "a", false); err != nil || again != first {
-		t.Errorf("acquiring it again returns %d, %v", again, err)
+		t.Errorf("acquiring it again: got %d, %v; want the same token %d", again, err, first)
 	}
 
 	_, err = lock(two, 2, "a", false)
 	if e := wantCode(t, err, CodeLocked); e != nil && e.Detail != "It is held by client 1, through member 1." {
-		t.Error(e.Detail)
+		t.Errorf("the detail is %q, want it to name client 1 and member 1", e.Detail)
 	}
 	_, err = two.Lock(patient(t), holder.Request{
 		ID: 2, Names: []string{"a"}, Who: "client 2", Limit: 300 * time.Millisecond, Reach: time.Hour, Lost: lost,
@@ -87,7 +87,7 @@ func testLocks(t *testing.T) {
 	tokens := []uint64{first}
 	for id := range uint64(6) {
 		wg.Go(func() {
-			n := g.nodes[id%3+1]
+			n := g.nodes[memberInTurn(id)]
 			token, err := lock(n, 10+id, "a", true)
 			if err != nil {
 				t.Error(err)
@@ -104,7 +104,7 @@ func testLocks(t *testing.T) {
 	wg.Wait()
 	for i := range tokens[1:] {
 		if tokens[i+1] <= tokens[i] {
-			t.Errorf("tokens %v", tokens)
+			t.Errorf("the tokens are %v, want them to grow", tokens)
 		}
 	}
 	for _, n := range g.nodes { // Unlock returns before the other nodes know of it
@@ -129,7 +129,7 @@ func testLocks(t *testing.T) {
 		t.Error(err)
 	}
 	if set, err := one.CompareAndSet(ctx, []byte("k"), []byte("no"), []byte("x")); err != nil || set {
-		t.Errorf("%v, %v", set, err)
+		t.Errorf("a holder's swap with a wrong expected value: got %v, %v; want false, nil", set, err)
 	}
 
 	taken.Store(true)
@@ -194,7 +194,7 @@ func testManyLocks(t *testing.T) {
 		t.Helper()
 		tokens, err := n.Lock(patient(t), r)
 		if err != nil || len(tokens) != len(r.Names) || slices.Contains(tokens, 0) {
-			t.Fatalf("%d tokens for %d names: %v", len(tokens), len(r.Names), err)
+			t.Fatalf("got %d tokens for %d names, %v; want a token for each", len(tokens), len(r.Names), err)
 		}
 		return tokens
 	}
@@ -204,14 +204,14 @@ func testManyLocks(t *testing.T) {
 		t.Error("acquiring them again returns other tokens")
 	}
 	if got := commands.Load(); got > 2 && simulationOf(t) != nil { // in real time, the lease may be renewed meanwhile
-		t.Errorf("%d locks took %d commands", len(names), got)
+		t.Errorf("%d locks took %d commands, want at most 2", len(names), got)
 	}
 
 	one.Unlock(1)
 	second := lock(one, request(1, 0, names...))
 	for i := range names {
 		if second[i] <= first[i] {
-			t.Fatalf("token %d after %d", second[i], first[i])
+			t.Fatalf("token %d follows %d, want a higher one", second[i], first[i])
 		}
 	}
 	one.Unlock(1)
@@ -227,7 +227,7 @@ func testManyLocks(t *testing.T) {
 	tokens, err := one.Lock(patient(t), request(1, 0, names...))
 	wantCode(t, err, CodeLocked)
 	if len(tokens) != 700 || !one.Holds(1) {
-		t.Errorf("%d are acquired before the one that is not free", len(tokens))
+		t.Errorf("%d locks are acquired before the one that is not free, want 700", len(tokens))
 	}
 
 	turn := make(chan []uint64)
@@ -249,7 +249,7 @@ func testManyLocks(t *testing.T) {
 	two.Unlock(3)
 	two.Unlock(2)
 	if all := <-turn; len(all) != len(names) || !slices.Equal(all[:700], tokens) {
-		t.Errorf("%d are acquired in the end", len(all))
+		t.Errorf("%d locks are acquired in the end, want %d, the first 700 with their old tokens", len(all), len(names))
 	}
 
 	// A holder is not valid if one of its locks is lost.
@@ -274,7 +274,7 @@ func testManyLocks(t *testing.T) {
 	_, err = one.Lock(patient(t), request(1, 0, "another"))
 	wantCode(t, err, CodeUnavailable)
 	if left := len(allKeys(one, command.SpaceLocks)); left != len(names)-2 {
-		t.Errorf("%d keys are left before its transaction has ended", left)
+		t.Errorf("%d keys are left before its transaction has ended, want %d", left, len(names)-2)
 	}
 	one.Unlock(1)
 }
@@ -293,13 +293,13 @@ func testLockLimits(t *testing.T, _ *simulation) {
 		c.test.raft.Receive = func(*pb.Message) bool { return !cut[number].Load() }
 	})
 	leader := g.nodes[g.leader()]
-	n := g.nodes[leader.cfg.Number%3+1]
+	n := g.nodes[nextMember(leader.cfg.Number)]
 	request := func(id uint64, name string, limit, reach time.Duration) holder.Request {
 		return holder.Request{ID: id, Names: []string{name}, Who: "a client", Limit: limit, Reach: reach, Lost: func() {}}
 	}
 
 	// A free lock is acquired with any limit.
-	for i, limit := range []time.Duration{0, 1, time.Millisecond} {
+	for _, limit := range []time.Duration{0, 1, time.Millisecond} {
 		for range 5 {
 			if _, err := n.Lock(patient(t), request(1, "free", limit, time.Minute)); err != nil {
 				t.Errorf("with a limit of %v: %s", limit, describe(err))
@@ -309,7 +309,7 @@ func testLockLimits(t *testing.T, _ *simulation) {
 				t.Errorf("a lease with a limit of %v: %s", limit, describe(err))
 			}
 			if err := n.ReleaseLock(patient(t), "free", "web"); err != nil {
-				t.Error(i, err)
+				t.Errorf("releasing the lease with a limit of %v: %v", limit, err)
 			}
 		}
 	}
@@ -355,7 +355,8 @@ func testLockLimits(t *testing.T, _ *simulation) {
 	for _, err := range []error{free, waiting, <-waits} {
 		e := wantCode(t, err, CodeUnavailable)
 		if e != nil && (e.Detail != "You do not hold the lock." || !strings.HasPrefix(e.Hint, "Try again. ")) {
-			t.Errorf("%s, detail %q, hint %q", e.Message, e.Detail, e.Hint)
+			t.Errorf("%s: got the detail %q and the hint %q; want \"You do not hold the lock.\" and \"Try again\"",
+				e.Message, e.Detail, e.Hint)
 		}
 	}
 
@@ -400,7 +401,7 @@ func testLeasedLocks(t *testing.T) {
 	}
 	for _, token := range []uint64{0, first} {
 		if again, err := lease(two, "web1", token, 0); err != nil || again != first {
-			t.Errorf("acquiring it again at another node returns %d, %v", again, err)
+			t.Errorf("acquiring it again at another node: got %d, %v; want the same token %d", again, err, first)
 		}
 	}
 
@@ -408,7 +409,7 @@ func testLeasedLocks(t *testing.T) {
 	wantCode(t, err, CodeLocked)
 	_, err = lease(two, "web2", 0, 0)
 	if e := wantCode(t, err, CodeLocked); e != nil && e.Detail != "It is held by web1." {
-		t.Error(e.Detail)
+		t.Errorf("the detail is %q, want it to name web1", e.Detail)
 	}
 	_, err = lockOne(patient(t), two, 1, "a", "a transaction", false, nil)
 	wantCode(t, err, CodeLocked)
@@ -433,7 +434,7 @@ func testLeasedLocks(t *testing.T) {
 	}
 	second, err := lease(three, "web2", 0, time.Minute)
 	if err != nil || second <= first {
-		t.Fatalf("the next one gets %d after %d, %v", second, first, err)
+		t.Fatalf("the next holder: got %d, %v; want a token above %d", second, err, first)
 	}
 	_, err = lease(one, "web1", first, 0)
 	wantCode(t, err, CodeLocked)
@@ -514,7 +515,7 @@ func testThousandsOfWaiters(t *testing.T) {
 		select {
 		case got := <-turns:
 			if got != id {
-				t.Fatalf("%d has the lock of %d", got, id)
+				t.Fatalf("waiter %d has the lock, want waiter %d", got, id)
 			}
 		case <-time.After(patienceOf(t)):
 			t.Fatalf("%d does not get the lock", id)
@@ -536,7 +537,7 @@ func testLockLeaseExpired(t *testing.T) {
 	lost := make(chan struct{})
 	token, err := lockOne(patient(t), one, 1, "a", "client 1", true, func() { close(lost) })
 	if err != nil || !one.Holds(1) || one.Holds(2) {
-		t.Fatalf("%v", err)
+		t.Fatalf("acquiring a free lock: got %v, want only holder 1 to hold it", err)
 	}
 
 	one.nodeLocks.mu.Lock()
@@ -547,12 +548,12 @@ func testLockLeaseExpired(t *testing.T) {
 		Then: []command.Operation{{Op: command.OpRevoke, Space: command.SpaceLocks, Lease: one.proposer.sess.origin}},
 	})
 	if safe || refused != nil {
-		t.Fatalf("%v, %v", safe, refused)
+		t.Fatalf("ending the lease: got safe = %v, %v; want false, nil", safe, refused)
 	}
 
 	next, err := lockOne(patient(t), one, 2, "a", "client 2", true, func() { t.Error("the next holder has lost it") })
 	if err != nil || next <= token || one.Holds(1) || !one.Holds(2) {
-		t.Errorf("%d after %d, %v", next, token, err)
+		t.Errorf("the next holder: got %d, %v; want it to be the only holder, with a token above %d", next, err, token)
 	}
 	select {
 	case <-lost:
@@ -576,7 +577,7 @@ func testDeadlock(t *testing.T) {
 
 	for id := range uint64(size) {
 		done.Go(func() {
-			n := g.nodes[id%3+1]
+			n := g.nodes[memberInTurn(id)]
 			defer n.Unlock(id + 1)
 			lock := func(name uint64) error {
 				_, err := lockOne(patient(t), n, id+1, fmt.Sprint("name ", name%size), "somebody", true, func() {})
@@ -598,6 +599,6 @@ func testDeadlock(t *testing.T) {
 
 	done.Wait()
 	if deadlocks.Load() != 1 || held.Load() != size-1 {
-		t.Errorf("%d get a deadlock error, %d get their lock", deadlocks.Load(), held.Load())
+		t.Errorf("%d get a deadlock error, %d get their lock; want 1 and %d", deadlocks.Load(), held.Load(), size-1)
 	}
 }

@@ -92,7 +92,9 @@ var linkFaults = []fault{
 		id := s.victim()
 		s.host(id).LoseAbove(4000) // status messages still arrive
 		defer s.host(id).LoseAbove(0)
-		n, ctx, value := s.member(id), within(s.clients.t, time.Second), bytes.Repeat([]byte("v"), 5000<<s.rnd.IntN(8))
+		n := s.member(id)
+		ctx := within(s.clients.t, time.Second)
+		value := bytes.Repeat([]byte("v"), 5000<<s.rnd.IntN(8))
 		s.wg.Go(func() { _ = n.Set(ctx, []byte("large"), value) })
 		s.despite(s.pause, id)()
 	}},
@@ -159,7 +161,8 @@ func (s *storm) distances(longest time.Duration) links {
 	for a := 1; a <= s.size(); a++ {
 		for b := 1; b < a; b++ {
 			delay := 1 + time.Duration(s.rnd.Int64N(int64(longest)))
-			delays[[2]string{fmt.Sprint(a), fmt.Sprint(b)}], delays[[2]string{fmt.Sprint(b), fmt.Sprint(a)}] = delay, delay
+			delays[[2]string{fmt.Sprint(a), fmt.Sprint(b)}] = delay
+			delays[[2]string{fmt.Sprint(b), fmt.Sprint(a)}] = delay
 		}
 	}
 	return func(from, to string) simnet.Link { return simnet.Link{Delay: delays[[2]string{from, to}]} }

@@ -24,7 +24,8 @@ var maintenanceFaults = []fault{
 		m.run(0, func(ctx context.Context, by *Node) error { return by.Lead(ctx, next) })
 	}},
 	{"maintenance: a member is removed while members lag", func(s *storm) {
-		m, id := s.beginMaintenance(), s.any()
+		m := s.beginMaintenance()
+		id := s.any()
 		remove := func(ctx context.Context, by *Node) error { return by.RemoveMember(ctx, id) }
 		by, removed := m.run(id, remove)
 
@@ -72,7 +73,8 @@ func (s *storm) beginMaintenance() maintenance {
 		return link
 	})
 
-	t, leader := s.clients.t, s.member(all[0])
+	t := s.clients.t
+	leader := s.member(all[0])
 	mustSet(t, leader, "large", strings.Repeat("v", 15*rate))
 	ttl := time.Duration(2+s.rnd.IntN(3)) * time.Second
 	mustChangeAll(t, s.member(all[1]), manyChanges(change.Add, "rate", counters, ttl))

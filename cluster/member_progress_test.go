@@ -52,7 +52,7 @@ func TestCommitsStalled(t *testing.T) {
 					}
 				})
 
-				n := g.nodes[g.leader()%3+1]
+				n := g.nodes[g.follower()]
 				wantProgress(t, g, 2*stalledAfter, func() {})
 				wantProgress(t, g, 2*stalledAfter, func() { mustSet(t, n, "k", "1") })
 
@@ -66,7 +66,7 @@ func TestCommitsStalled(t *testing.T) {
 					return nil
 				})
 				if took := time.Since(began); took > 2*stalledAfter {
-					t.Errorf("reported after %v", took)
+					t.Errorf("the stalled commits are reported after %v, want at most %v", took, 2*stalledAfter)
 				}
 
 				broken.Store(false)
@@ -89,7 +89,7 @@ func TestCatchingUp(t *testing.T) {
 		})
 		leader := g.nodes[g.leader()]
 		time.Sleep(time.Second)
-		slow.Store(g.leader()%3 + 1)
+		slow.Store(g.follower())
 
 		const missed = 20
 		for range missed {
@@ -101,8 +101,11 @@ func TestCatchingUp(t *testing.T) {
 			s := n.Status()
 			for _, m := range s.Members {
 				c := m.CatchingUp
-				if s.CommitsStalled || (c != nil) != (m.Number == slow.Load()) || c != nil && *c != (CatchingUp{Entries: missed}) {
-					t.Errorf("member %d reports member %d as %+v, and stalled commits: %v", s.Number, m.Number, c, s.CommitsStalled)
+				onlySlowLags := (c != nil) == (m.Number == slow.Load())
+				rightCount := c == nil || *c == (CatchingUp{Entries: missed})
+				if s.CommitsStalled || !onlySlowLags || !rightCount {
+					t.Errorf("member %d reports member %d as %+v, and stalled commits: %v; want only member %d to lack %d entries",
+						s.Number, m.Number, c, s.CommitsStalled, slow.Load(), missed)
 				}
 			}
 		}
@@ -120,7 +123,8 @@ func TestCatchingUpBySnapshot(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 20, 2 })
-		leader, late := g.nodes[g.leader()], g.leader()%3+1
+		leader := g.nodes[g.leader()]
+		late := g.follower()
 		g.stop(late)
 
 		var value strings.Builder

@@ -49,7 +49,7 @@ func testReplacedWhileItRuns(t *testing.T) {
 	mustSet(t, g.nodes[1], "k", "1")
 
 	by := g.leader()
-	id := by%3 + 1
+	id, third := otherMembers(by)
 	old := g.nodes[id]
 	delete(g.nodes, id)
 	defer old.Close()
@@ -57,7 +57,6 @@ func testReplacedWhileItRuns(t *testing.T) {
 	g.start(id)
 
 	wantWords(t, g.nodes[by].ReplaceMember(patient(t), id, false), "is still running with its old data directory", "--yes")
-	third := 6 - by - id
 	g.stop(third)
 	wantWords(t, g.nodes[by].ReplaceMember(patient(t), id, true), "only 1 of 2 members would be reachable")
 	g.start(third)
@@ -67,14 +66,14 @@ func testReplacedWhileItRuns(t *testing.T) {
 	mustSet(t, g.nodes[by], "k", "2")
 	awaitReason(t, old, "this data directory belongs to member", "delete the directory")
 	if _, _, err := old.Get(nil, []byte("k")); err == nil {
-		t.Error("a get succeeds")
+		t.Error("a get from the replaced process succeeds")
 	}
 	wantCode(t, old.Set(within(t, time.Second), []byte("k"), []byte("3")), CodeUnavailable)
 
 	g.awaitReady()
 	mustSet(t, g.nodes[id], "k", "4")
 	if got := g.agree()["k"]; got != "4" {
-		t.Errorf("k is %q", got)
+		t.Errorf("k is %q, want 4", got)
 	}
 }
 
@@ -90,7 +89,7 @@ func testLongestLogUnavailable(t *testing.T) {
 	mustSet(t, g.nodes[1], "k", "v")
 
 	owner := g.leader()
-	one, other := owner%3+1, (owner+1)%3+1
+	one, other := otherMembers(owner)
 	g.stop(one)
 	g.stop(other)
 	ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
@@ -115,7 +114,7 @@ func testLongestLogUnavailable(t *testing.T) {
 	g.start(owner)
 	g.awaitReady()
 	if got := g.agree()["k"]; got != "w" {
-		t.Errorf("k is %q", got)
+		t.Errorf("k is %q, want w", got)
 	}
 }
 
@@ -127,7 +126,7 @@ func TestOtherAddress(t *testing.T) {
 
 func testOtherAddress(t *testing.T) {
 	g := startGroup(t, 3, nil)
-	id := g.leader()%3 + 1
+	id := g.follower()
 
 	g.stop(id)
 	cfg := g.configs[id]
@@ -137,7 +136,7 @@ func testOtherAddress(t *testing.T) {
 	g.awaitReady()
 	mustSet(t, n, "k", "v")
 
-	wantWords(t, n.MoveMember(patient(t), id, g.configs[id%3+1].RaftAddress), "is the address of member")
+	wantWords(t, n.MoveMember(patient(t), id, g.configs[nextMember(id)].RaftAddress), "is the address of member")
 	poll(t, "all members know the address", func() error {
 		for _, n := range g.nodes {
 			if now := n.fsm.Members().ByNumber(id).Address; now != cfg.RaftAddress {
@@ -154,7 +153,7 @@ func TestOlderThanAReplacement(t *testing.T) {
 	t.Parallel()
 	eachRound(t, func(_ *testing.T, d *disks) {
 		leader := d.leader()
-		one, other := leader%3+1, (leader+1)%3+1
+		one, other := otherMembers(leader)
 		d.set(one, 20)
 		old := d.copyOf(one)
 
@@ -184,8 +183,10 @@ func testAddAfterMissingDirectory(t *testing.T) {
 	mustSet(t, g.nodes[1], "k", "v")
 
 	cfg := g.configs[1]
-	cfg.Number, cfg.RaftAddress = 2, freeAddress(t)
-	cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-2", cfg.ShmPath+"-2"
+	cfg.Number = 2
+	cfg.RaftAddress = freeAddress(t)
+	cfg.DataDir = cfg.DataDir + "-2"
+	cfg.ShmPath = cfg.ShmPath + "-2"
 	cfg.Members = map[uint64]string{1: g.configs[1].RaftAddress, 2: cfg.RaftAddress}
 	err := g.nodes[1].changes.setMember(patient(t), command.Member{
 		Number: 2, ID: datadir.IDOf(datadir.NewSecret()), Address: cfg.RaftAddress,
@@ -218,7 +219,7 @@ func testReplaceAgain(t *testing.T) {
 	}
 
 	if err := n.ReplaceMember(patient(t), 3, false); err == nil || !strings.Contains(err.Error(), "members add 3") {
-		t.Errorf("replace: %v", err)
+		t.Errorf("repeating the replacement: got %v, want an error that names \"members add 3\"", err)
 	}
 	g.start(3) // its volume is back
 	awaitReason(t, g.nodes[3], "which was removed from the group", "delete the directory")
@@ -252,13 +253,13 @@ func testConcurrentAdds(t *testing.T) {
 		go func() { done <- g.nodes[by].changes.add(patient(t), newcomer, command.Joining) }()
 	}
 	if a, b := <-done, <-done; (a == nil) == (b == nil) {
-		t.Errorf("%v, %v", a, b)
+		t.Errorf("two additions with the same number returned %v and %v, want exactly one to succeed", a, b)
 	}
 
 	holder := n.fsm.Members().ByNumber(3).ID
 	forgetMember(t, n, holder)
 	if _, voters, err := n.changes.current(patient(t)); err != nil || len(voters) != 2 {
-		t.Errorf("voters %v, %v", voters, err)
+		t.Errorf("the voters: got %v, %v; want only the two members", voters, err)
 	}
 }
 
@@ -279,7 +280,7 @@ func testRecoveredTableIsSetFirst(t *testing.T) {
 		_, err := Recover(patient(t), g.configs[1])
 		_, again := Inspect(t.Context(), g.configs[1])
 		if again == nil || !strings.Contains(again.Error(), "has already been recovered") {
-			t.Fatalf("%v, then %v", err, again)
+			t.Fatalf("Recover returned %v, and then Inspect %v; want \"has already been recovered\"", err, again)
 		}
 	}
 
@@ -301,7 +302,7 @@ func testRecoveredTableIsSetFirst(t *testing.T) {
 	close(resume)
 	g.awaitReady()
 	if got := len(g.agree()); got != 100 {
-		t.Errorf("%d of 100 keys", got)
+		t.Errorf("the recovered group has %d keys, want 100", got)
 	}
 }
 
@@ -365,7 +366,7 @@ func testNoDirectory(t *testing.T) {
 	cfg.DataDir = filepath.Join(t.TempDir(), "mistyped")
 	_, err := Inspect(t.Context(), cfg)
 	if err == nil || !strings.Contains(err.Error(), "is not the data directory of a member") {
-		t.Error(err)
+		t.Errorf("inspecting a missing directory: got %v, want \"is not the data directory of a member\"", err)
 	}
 	if _, err := os.Stat(cfg.DataDir); err == nil {
 		t.Error("the directory was created")
@@ -391,7 +392,7 @@ func testNoSecondGroup(t *testing.T) {
 		n.peers.receiveStatus(transport.Greeting{Number: number + 2, ID: number + 2, Text: text}, true)
 	}
 	if _, err := n.bootstrap.formGroup(n.data.Identity()); err != nil || n.data.Identity().Group != "" {
-		t.Errorf("it has formed group %q, %v", n.data.Identity().Group, err)
+		t.Errorf("it has formed the group %q (%v), want none", n.data.Identity().Group, err)
 	}
 }
 
@@ -411,9 +412,12 @@ func TestJoin(t *testing.T) {
 				}
 
 				cfg := g.configs[1]
-				cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
-				cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
-				cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+				cfg.Number = 3
+				cfg.RaftAddress = freeAddress(t)
+				cfg.DataDir = cfg.DataDir + "-3"
+				cfg.ShmPath = cfg.ShmPath + "-3"
+				cfg.Members = nil
+				cfg.Join = []string{g.configs[1].RaftAddress}
 				if secure {
 					cfg.TLS = certificateOf(t, filepath.Dir(cfg.TLS.CA), 3)
 				}
@@ -464,9 +468,12 @@ func TestLearner(t *testing.T) {
 				some(g.nodes[1])
 
 				cfg := g.configs[1]
-				cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
-				cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
-				cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+				cfg.Number = 3
+				cfg.RaftAddress = freeAddress(t)
+				cfg.DataDir = cfg.DataDir + "-3"
+				cfg.ShmPath = cfg.ShmPath + "-3"
+				cfg.Members = nil
+				cfg.Join = []string{g.configs[1].RaftAddress}
 				g.configs[3] = cfg
 
 				restart := func() {
@@ -492,14 +499,14 @@ func TestLearner(t *testing.T) {
 					})
 				}
 				if err := g.nodes[1].Lead(patient(t), 3); err == nil || !strings.Contains(err.Error(), "is not a voter") {
-					t.Errorf("a learner leads: %v", err)
+					t.Errorf("asking a learner to lead: got %v, want \"is not a voter\"", err)
 				}
 
 				// After its promotion, it leads and votes.
 				began := time.Now()
 				g.add(3, 3, false) // through the learner itself
 				if took := time.Since(began); took > newcomerLimit+4*electionTimeout && simulationOf(t) != nil {
-					t.Errorf("the promotion took %v", took)
+					t.Errorf("the promotion took %v, want at most %v", took, newcomerLimit+4*electionTimeout)
 				}
 				for range 2 {
 					if err := g.nodes[1].Lead(patient(t), 3); err != nil {
@@ -508,13 +515,13 @@ func TestLearner(t *testing.T) {
 					restart()
 				}
 				if m := g.nodes[3].Status().Members[2]; m.Learner || !m.Votes {
-					t.Errorf("%+v", m)
+					t.Errorf("the promoted member is %+v, want a voter", m)
 				}
 
 				g.stop(1) // the two others are a majority
 				some(g.nodes[3])
 				if got := len(g.agree()); got != 25 {
-					t.Errorf("%d keys", got)
+					t.Errorf("the table has %d keys, want 25", got)
 				}
 			})
 		})
@@ -535,9 +542,12 @@ func testInterruptedAdd(t *testing.T) {
 	join := func(number uint64) *Node {
 		t.Helper()
 		cfg := g.configs[1]
-		cfg.Number, cfg.RaftAddress = number, freeAddress(t)
-		cfg.DataDir, cfg.ShmPath = fmt.Sprint(cfg.DataDir, "-", number), fmt.Sprint(cfg.ShmPath, "-", number)
-		cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+		cfg.Number = number
+		cfg.RaftAddress = freeAddress(t)
+		cfg.DataDir = fmt.Sprint(cfg.DataDir, "-", number)
+		cfg.ShmPath = fmt.Sprint(cfg.ShmPath, "-", number)
+		cfg.Members = nil
+		cfg.Join = []string{g.configs[1].RaftAddress}
 		g.configs[number] = cfg
 		return g.start(number)
 	}
@@ -587,7 +597,7 @@ func testInterruptedAdd(t *testing.T) {
 		t.Error(err)
 	}
 	if err := inTime(t, replace); err == nil || !strings.Contains(err.Error(), done) {
-		t.Errorf("a learner is replaced by itself: %v", err)
+		t.Errorf("replacing the learner by itself: got %v, want %q", err, done)
 	}
 
 	if err := inTime(t, add(true)); err != nil {
@@ -598,7 +608,7 @@ func testInterruptedAdd(t *testing.T) {
 	}
 	votes(g.nodes[4])
 	if err := inTime(t, add(false)); err != nil {
-		t.Errorf("repeated: %v", err)
+		t.Errorf("repeating the promotion: %v", err)
 	}
 	if err := inTime(t, add(true)); err == nil {
 		t.Error("a voter became a learner")
@@ -621,7 +631,7 @@ func testInterruptedAdd(t *testing.T) {
 		t.Fatal(err)
 	}
 	if roles, err := g.nodes[1].changes.raftRoles(patient(t)); err != nil || len(roles) != 4 {
-		t.Errorf("%v, %v", roles, err)
+		t.Errorf("the members in Raft: got %v, %v; want 4", roles, err)
 	}
 
 	for id := range uint64(4) {
@@ -644,9 +654,12 @@ func testExpectedMember(t *testing.T) {
 	mustSet(t, g.nodes[1], "k", "v")
 
 	cfg := g.configs[1]
-	cfg.Number, cfg.RaftAddress = 3, freeAddress(t)
-	cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-3", cfg.ShmPath+"-3"
-	cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+	cfg.Number = 3
+	cfg.RaftAddress = freeAddress(t)
+	cfg.DataDir = cfg.DataDir + "-3"
+	cfg.ShmPath = cfg.ShmPath + "-3"
+	cfg.Members = nil
+	cfg.Join = []string{g.configs[1].RaftAddress}
 	expect := func(number uint64, address string) error {
 		return g.nodes[2].ExpectMember(patient(t), number, address, false)
 	}
@@ -664,16 +677,18 @@ func testExpectedMember(t *testing.T) {
 	g.start(2)
 	g.awaitReady()
 	if m := g.nodes[2].Status().Members; len(m) != 3 || !m[2].Expected || m[2].Address != cfg.RaftAddress {
-		t.Errorf("%+v", m)
+		t.Errorf("the members after the restart are %+v, want member 3 expected at %s", m, cfg.RaftAddress)
 	}
 
 	// A process with the expected number and another address is not added. An expected member that never starts does
 	// not keep others from being added.
-	if err := expect(2+3, "no..host:1"); err != nil {
+	if err := expect(5, "no..host:1"); err != nil {
 		t.Fatal(err)
 	}
 	other := cfg
-	other.RaftAddress, other.DataDir, other.ShmPath = freeAddress(t), cfg.DataDir+"-other", cfg.ShmPath+"-other"
+	other.RaftAddress = freeAddress(t)
+	other.DataDir = cfg.DataDir + "-other"
+	other.ShmPath = cfg.ShmPath + "-other"
 	g.configs[3] = other
 	wrong := g.start(3)
 	poll(t, "member 2 knows the wrong process", func() error {
@@ -689,7 +704,7 @@ func testExpectedMember(t *testing.T) {
 	n := g.start(3)
 	g.awaitReady()
 	if m := g.nodes[2].fsm.Members().ByNumber(3); m == nil || m.Address != cfg.RaftAddress {
-		t.Errorf("%+v", m)
+		t.Errorf("member 3 is %+v, want the process at %s", m, cfg.RaftAddress)
 	}
 	poll(t, "the addition is complete", func() error { // until then, RemoveMember waits for a mutex
 		if left := g.nodes[2].data.Identity().Pending(); len(left) != 1 {
@@ -753,7 +768,8 @@ func testEnoughAnswers(t *testing.T) {
 	}{{5, false}, {4, false}, {3, false}, {2, true}} {
 		answer(step.id)
 		if _, enough, silent := n.catchUp.collect(raft.Position{}, time.Time{}); enough.conclusive() != step.enough {
-			t.Errorf("after %d: %v, silent %v", step.id, enough, silent)
+			t.Errorf("after the answer of member %d: got %v, silent %v; want conclusive = %t",
+				step.id, enough, silent, step.enough)
 		}
 	}
 }
@@ -779,7 +795,7 @@ func testUnsolicitedStatusIgnored(t *testing.T) {
 	}.text()
 	n.peers.receiveStatus(transport.Greeting{Number: 2, ID: 2, Text: text}, false)
 	if _, err := n.bootstrap.step(); err != nil || n.data.Identity().Group != "" {
-		t.Errorf("it is in group %q, %v", n.data.Identity().Group, err)
+		t.Errorf("it is in the group %q (%v), want none", n.data.Identity().Group, err)
 	}
 }
 
@@ -818,8 +834,9 @@ func testLevel(t *testing.T) {
 		n.peers.mu.Unlock()
 
 		members := n.fsm.Members().With(1, other)
-		if n.peers.earlier(members, c.want) != nil ||
-			c.want < command.KnownLevel && n.peers.earlier(members, c.want+1) == nil {
+		tooLow := n.peers.earlier(members, c.want) != nil
+		tooHigh := c.want < command.KnownLevel && n.peers.earlier(members, c.want+1) == nil
+		if tooLow || tooHigh {
 			t.Errorf("%v of level %d: the level of the group is not %d", c.role, c.heard, c.want)
 		}
 	}
@@ -838,7 +855,8 @@ func testInterruptedReplace(t *testing.T) {
 	g.useNewDirectory(3)
 	g.start(3)
 
-	n, old := g.nodes[1], *g.nodes[1].fsm.Members().ByNumber(3)
+	n := g.nodes[1]
+	old := *g.nodes[1].fsm.Members().ByNumber(3)
 	if err := n.data.NotePending(datadir.PendingMember{Number: 3, Old: old.ID, New: g.nodes[3].id}); err != nil {
 		t.Fatal(err)
 	}
@@ -859,7 +877,7 @@ func testInterruptedReplace(t *testing.T) {
 		t.Error(err)
 	}
 	if left := n.data.Identity().Pending(); len(left) > 0 {
-		t.Errorf("still noted: %+v", left)
+		t.Errorf("after the replacement, %+v is still pending; want nothing", left)
 	}
 }
 
@@ -877,7 +895,8 @@ func testAllAddressesChanged(t *testing.T) {
 
 	for _, id := range []uint64{1, 2, 3} {
 		cfg := g.configs[id]
-		cfg.RaftAddress, cfg.Members = freeAddress(t), nil
+		cfg.RaftAddress = freeAddress(t)
+		cfg.Members = nil
 		g.configs[id] = cfg
 		g.start(id)
 	}
@@ -899,9 +918,12 @@ func TestReplaceLearnerBesideUnknownVoter(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		startNewcomer := func(suffix string) {
 			cfg := g.configs[1]
-			cfg.Number, cfg.RaftAddress = 4, freeAddress(t)
-			cfg.DataDir, cfg.ShmPath = cfg.DataDir+suffix, cfg.ShmPath+suffix
-			cfg.Members, cfg.Join = nil, []string{g.configs[1].RaftAddress}
+			cfg.Number = 4
+			cfg.RaftAddress = freeAddress(t)
+			cfg.DataDir = cfg.DataDir + suffix
+			cfg.ShmPath = cfg.ShmPath + suffix
+			cfg.Members = nil
+			cfg.Join = []string{g.configs[1].RaftAddress}
 			g.configs[4] = cfg
 			g.start(4)
 		}

@@ -51,7 +51,7 @@ func wantRelay(t *testing.T, g *group, key string, want bool, atLeast, atMost ti
 	began := time.Now()
 	got := g.nodes[1].RelayCancel(t.Context(), []byte(key))
 	if took := time.Since(began); got != want || took < atLeast || took > atMost {
-		t.Errorf("%q: %v after %v, want %v after %v to %v", key, got, took, want, atLeast, atMost)
+		t.Errorf("relaying the key %q: got %v after %v, want %v after %v to %v", key, got, took, want, atLeast, atMost)
 	}
 }
 

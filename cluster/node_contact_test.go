@@ -47,7 +47,7 @@ func TestStale(t *testing.T) {
 				})
 				defer hangs.Store(0)
 
-				id := g.leader()%3 + 1
+				id := g.follower()
 				switch fault {
 				case "isolated leader":
 					id = g.leader()
@@ -59,7 +59,7 @@ func TestStale(t *testing.T) {
 				}
 
 				// The member with the fault is n. The other one belongs to the majority.
-				n, other := g.nodes[id], g.nodes[id%3+1]
+				n, other := g.nodes[id], g.nodes[nextMember(id)]
 				mustSet(t, n, "flag", "on")
 				time.Sleep(2 * time.Second)
 				before, others := n.Contact(), other.Contact()
@@ -77,14 +77,14 @@ func TestStale(t *testing.T) {
 				}
 				took := periodLength(t, before, time.Minute)
 				if before.Stale || took < 4900*time.Millisecond || took > 6500*time.Millisecond {
-					t.Fatalf("the member is stale after %v (before the fault: %v)", took, before.Stale)
+					t.Fatalf("the member is stale after %v (before the fault: %v), want about 5s", took, before.Stale)
 				}
 
 				stale := n.Contact()
 				mustSet(t, other, "flag", "off")
 				took = periodLength(t, stale, 20*time.Second)
 				if !stale.Stale || took < 20*time.Second {
-					t.Fatalf("stale is %v for %v", stale.Stale, took)
+					t.Fatalf("during the fault, stale is %v for %v; want true for 20s", stale.Stale, took)
 				}
 				wantValue(t, n, "flag", "on")
 				if _, _, err := n.History(nil, nil); err != nil {
@@ -127,7 +127,7 @@ func TestElectionIsNotStale(t *testing.T) {
 					old := g.leader()
 					s.isolate(old)
 					poll(t, "another member leads", func() error {
-						if l := g.nodes[old%3+1].Status().Leader; l == 0 || l == old {
+						if l := g.nodes[nextMember(old)].Status().Leader; l == 0 || l == old {
 							return fmt.Errorf("the leader is %d", l)
 						}
 						return nil
@@ -156,7 +156,7 @@ func TestStartsStale(t *testing.T) {
 		n := g.start(1)
 		took := periodLength(t, n.Contact(), time.Minute)
 		if took != minStaleAfter || !n.Contact().Stale {
-			t.Fatalf("after %v, stale is %v", took, n.Contact().Stale)
+			t.Fatalf("after %v, stale is %v; want true after %v", took, n.Contact().Stale, minStaleAfter)
 		}
 
 		g.startAll()
@@ -182,7 +182,8 @@ func TestHistoryEndsWithLargeValue(t *testing.T) {
 	defer done()
 	reader.Go(func() {
 		for ctx.Err() == nil {
-			since, last := n.Revision()-1, uint64(0)
+			since := n.Revision() - 1
+			last := uint64(0)
 			next, until, err := n.History(&since, nil)
 			if err != nil {
 				t.Error(err)

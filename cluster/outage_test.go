@@ -29,7 +29,7 @@ func TestRestartWhileMemberIsDead(t *testing.T) {
 			poll(t, "the member is ready", n.Ready)
 			putKV(t, n.KV(), "leader", fmt.Sprint(i))
 			if took := time.Since(begin); took > 2500*time.Millisecond {
-				t.Errorf("member %d has served after %v", id, took)
+				t.Errorf("member %d has served a write after %v, want at most 2.5s", id, took)
 			}
 		}
 	})
@@ -65,11 +65,11 @@ func TestLeaseSurvivesOutage(t *testing.T) {
 
 				time.Sleep(c.pause) // until the next attempt of the holder
 				if got, err := kv.Renew(patient(t), alive); got != ttl || err != nil {
-					t.Fatalf("the lease is renewed for %v: %v", got, err)
+					t.Fatalf("renewing the lease after the outage: got %v, %v; want %v", got, err, ttl)
 				}
 				time.Sleep(ttl + time.Second - c.pause)
 				if l, err := kv.Lease(patient(t), dead); l != nil || err != nil {
-					t.Errorf("the lease of the dead holder is %+v: %v", l, err)
+					t.Errorf("the lease of the dead holder: got %+v, %v; want none", l, err)
 				}
 			})
 		})
@@ -95,7 +95,7 @@ func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
 				})
 
 				leader := g.leader()
-				kv := g.nodes[1+leader%3].KV()
+				kv := g.nodes[nextMember(leader)].KV()
 				must(t, "granting a lease", func(ctx context.Context) error {
 					_, _, err := kv.Grant(ctx, 1, ttl)
 					return err
@@ -119,7 +119,7 @@ func TestLeaseSurvivesUnnoticedOutage(t *testing.T) {
 				poll(t, "the group works", func() error { return kv.Barrier(within(t, 100*time.Millisecond)) })
 				time.Sleep(ttl / 2) // until the next attempt of the holder
 				if got, err := kv.Renew(patient(t), 1); got != ttl || err != nil {
-					t.Fatalf("the lease is renewed for %v: %v", got, err)
+					t.Fatalf("renewing the lease after the outage: got %v, %v; want %v", got, err, ttl)
 				}
 			})
 		})

@@ -39,7 +39,9 @@ func (p *power) isOff(host string) bool {
 // cut ends all effects of a member: it sends nothing, not even a reset, and completes no sync. The caller must then
 // close the member, and call restore before it starts the member again.
 func (p *power) cut(d *disks, id uint64) (restore func()) {
-	world, host, cfg := simulationOf(d.t), fmt.Sprint(id), d.configs[id]
+	world := simulationOf(d.t)
+	host := fmt.Sprint(id)
+	cfg := d.configs[id]
 	synctest.Wait()
 	p.off.Store(host, d.nodes[id])
 	world.DropNew(func(from, to string) bool { return p.isOff(from) || p.isOff(to) })
@@ -76,12 +78,12 @@ func TestNoAcknowledgmentBeforeSync(t *testing.T) {
 		var p power
 		d := &disks{group: startGroup(t, 3, func(c *Config) { slow.attach(c); p.attach(c) })}
 		leader := d.leader()
-		syncing := leader%3 + 1
+		syncing := nextMember(leader)
 		mustSet(t, d.nodes[leader], "k", "old")
 		d.agree()
 		time.Sleep(2 * time.Second) // all links are up
 
-		world.isolate(syncing%3 + 1)
+		world.isolate(nextMember(syncing))
 		slow[syncing].Store(int64(electionTimeout))
 		err := d.nodes[leader].Set(within(t, electionTimeout/2), []byte("k"), []byte("new"))
 

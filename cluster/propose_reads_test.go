@@ -27,7 +27,8 @@ func testReadsDoNotKeepLeader(t *testing.T) {
 	mustSet(t, g.nodes[1], "k", "v")
 
 	leader := g.leader()
-	reader, reads := g.nodes[leader%3+1], make(chan struct{})
+	reader := g.nodes[nextMember(leader)]
+	reads := make(chan struct{})
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan struct{})
 	t.Cleanup(func() { stop(); <-done })
@@ -46,5 +47,5 @@ func testReadsDoNotKeepLeader(t *testing.T) {
 
 	full.Store(leader)
 	g.nodes[leader].space.check()
-	mustSet(t, g.nodes[(leader+1)%3+1], "k", "new")
+	mustSet(t, g.followersOf(leader)[1], "k", "new")
 }

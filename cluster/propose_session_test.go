@@ -46,7 +46,7 @@ func TestSessionBounds(t *testing.T) {
 		t.Helper()
 		w, err := sess.begin(commandOfSize(size))
 		if (w == nil) != (err != nil) || (err != nil && err.State != CodeTooMuchInFlight) {
-			t.Fatalf("%v, %v", w, err)
+			t.Fatalf("beginning a command: got %v, %v; want either a proposal or the code %s", w, err, CodeTooMuchInFlight)
 		}
 		return w
 	}
@@ -56,7 +56,7 @@ func TestSessionBounds(t *testing.T) {
 		t.Fatal("a single command must be accepted, whatever its size")
 	}
 	if begin(0) != nil {
-		t.Error("more bytes than the bound")
+		t.Error("a command is accepted although the bytes in flight exceed the bound")
 	}
 	sess.end(first)
 
@@ -76,7 +76,7 @@ func TestSessionBounds(t *testing.T) {
 		w := begin(1)
 		if w == nil {
 			if limit := command.WindowSize - reserveCommands; i < limit-10 || i > limit {
-				t.Errorf("stopped after %d", i)
+				t.Errorf("the session refuses commands after %d, want about %d", i, limit)
 			}
 			break
 		}
@@ -98,7 +98,7 @@ func TestSessionBounds(t *testing.T) {
 	sess.answer(1<<40, command.Outcome{}, nil)
 	sess.end(w)
 	if _, err := sess.begin(commandOfSize(1)); err == nil || err.State != CodeUnavailable {
-		t.Errorf("after the end: %v", err)
+		t.Errorf("a command after the end of the session: got %v, want the code %s", err, CodeUnavailable)
 	}
 }
 
@@ -117,7 +117,7 @@ func TestSessionTerminated(t *testing.T) {
 		sess.Terminated(c.removed, c.inDoubt)
 		<-w.done
 		if w.err.State != c.waiting || sess.ended().Message != c.later {
-			t.Errorf("%+v: %v, and then %v", c, w.err, sess.ended())
+			t.Errorf("%+v: the waiting call got %v, and later ones %v", c, w.err, sess.ended())
 		}
 	}
 }

@@ -42,7 +42,8 @@ func TestLeasesAfterRollingRestart(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		g.chooseLeader(1, 1)
 
-		n, granted := g.nodes[3], time.Now()
+		n := g.nodes[3]
+		granted := time.Now()
 		if _, _, err := n.kv.Grant(t.Context(), 7, ttl); err != nil {
 			t.Fatal(err)
 		}
@@ -52,7 +53,8 @@ func TestLeasesAfterRollingRestart(t *testing.T) {
 		wantAt := func(at time.Time, want bool) {
 			t.Helper()
 			time.Sleep(time.Until(at))
-			leased, counted := n.fsm.LeaseWithoutKeys(command.SpaceBytes, 7) != nil, n.Length(counter[0].Key) > 0
+			leased := n.fsm.LeaseWithoutKeys(command.SpaceBytes, 7) != nil
+			counted := n.Length(counter[0].Key) > 0
 			if leased != want || counted != want {
 				t.Errorf("after %v: lease exists: %v, counter exists: %v, want %v", time.Since(granted), leased, counted, want)
 			}

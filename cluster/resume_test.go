@@ -65,7 +65,8 @@ func (s *storm) wantWrites(through []*Node) {
 func (s *storm) wantAnyWrite(through []*Node) {
 	ctx, cancel := context.WithTimeout(context.Background(), resumeLimit)
 	defer cancel()
-	begin, failures := time.Now(), make([]string, len(through))
+	begin := time.Now()
+	failures := make([]string, len(through))
 
 	var writers sync.WaitGroup
 	for i, n := range through {

@@ -24,7 +24,8 @@ type smallDisk struct {
 }
 
 func (d *smallDisk) attach(c *Config) {
-	d.dir, c.test.freeSpace = c.DataDir, d.free
+	d.dir = c.DataDir
+	c.test.freeSpace = d.free
 	d.size.Store(1 << 40)
 }
 
@@ -213,7 +214,7 @@ func TestUnopenedLogHasNoPosition(t *testing.T) {
 		}
 		defer n.Close()
 		if p := n.statusMessage().Log; p != nil {
-			t.Errorf("position %+v", *p)
+			t.Errorf("the member reports the position %+v, want none", *p)
 		}
 	})
 }

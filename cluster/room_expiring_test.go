@@ -28,7 +28,7 @@ func flood(t *testing.T, g *group, clients int, code string, batch func(prefix s
 	for _, err := range errs {
 		wantCode(t, err, code)
 		if !strings.Contains(err.Error(), "their share") {
-			t.Fatal(describe(err))
+			t.Fatalf("the refusal is %s, want it to mention \"their share\"", describe(err))
 		}
 	}
 }
@@ -82,7 +82,7 @@ func TestCountersLeaveRoom(t *testing.T) {
 
 				s.pass(15 * time.Second)
 				if counters, keyBytes := n.fsm.CounterSize(); counters != 1 || keyBytes != int64(len(existing.Key)) {
-					t.Errorf("%d counters with %d bytes remain", counters, keyBytes)
+					t.Errorf("%d counters with %d bytes remain, want only %s", counters, keyBytes, existing.Key)
 				}
 				mustChangeAll(t, n, visitor)
 			})

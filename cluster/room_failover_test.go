@@ -15,7 +15,8 @@ import (
 // its own lease, acquires the leader key and updates its other keys. The nodes then record the new primary.
 func failOver(t *testing.T, n *Node) {
 	t.Helper()
-	kv, key := n.KV(), []byte("/service/main/leader")
+	kv := n.KV()
+	key := []byte("/service/main/leader")
 	if err := kv.Writable(); err != nil {
 		t.Fatalf("writes are blocked: %s", describe(err))
 	}
@@ -189,7 +190,7 @@ func TestReserveOfLeases(t *testing.T) {
 
 		wantCode(t, err, CodeQuota)
 		if used, _ := n.KV().Usage(); used > quota || used < quota*9/10 {
-			t.Errorf("the leases take %d bytes", used)
+			t.Errorf("the leases take %d bytes, want at least nine tenths of the quota of %d, and no more", used, quota)
 		}
 		failOver(t, n)
 	})

@@ -52,11 +52,11 @@ func testSmallestMemoryLimitsGroup(t *testing.T) {
 			err = n.Set(patient(t), []byte(strconv.Itoa(count)), value)
 		}
 		if refused := (*Error)(nil); !errors.As(err, &refused) || refused.State != CodeNoMemory {
-			t.Fatalf("after %d values: %v", count, err)
+			t.Fatalf("after %d values: got %v, want the code %s", count, err, CodeNoMemory)
 		}
 	}
 	if count < 14 || count > 20 {
-		t.Errorf("%d sets of 500 kB in 8 MiB, of which each member has refused one", count)
+		t.Errorf("%d sets of 500 kB in 8 MiB, of which each member has refused one; want 14 to 20", count)
 	}
 
 	for i := range 2 {
@@ -79,7 +79,8 @@ func TestLeasesNeedMemory(t *testing.T) {
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		const memory = processOverhead + 32<<20
 		g := startGroup(t, 1, func(c *Config) { c.Memory = memory })
-		n, changes := g.nodes[1], make([]change.Change, manyOperations)
+		n := g.nodes[1]
+		changes := make([]change.Change, manyOperations)
 
 		var err error
 		for count := 0; err == nil; count += len(changes) {
@@ -98,7 +99,7 @@ func TestLeasesNeedMemory(t *testing.T) {
 		}
 
 		if sum := mustAdd(t, n, "rate/0", 1); sum != 2 {
-			t.Errorf("an existing key counts %d", sum)
+			t.Errorf("adding to an existing key returns %d, want 2", sum)
 		}
 		for i := range changes {
 			changes[i] = change.Change{Key: []byte("rate/" + strconv.Itoa(i))}
@@ -122,7 +123,8 @@ func TestBatchesObeySmallestMemory(t *testing.T) {
 				c.Memory = processOverhead + 32<<20 // 8 MiB for the table
 			}
 		})
-		changes, value := make([]change.Change, manyOperations), bytes.Repeat([]byte("x"), 400)
+		changes := make([]change.Change, manyOperations)
+		value := bytes.Repeat([]byte("x"), 400)
 
 		for batch := range 64 {
 			time.Sleep(5 * time.Second) // for status messages
@@ -137,7 +139,7 @@ func TestBatchesObeySmallestMemory(t *testing.T) {
 				return
 			}
 		}
-		t.Errorf("the table has grown to %d bytes", g.nodes[1].Bytes())
+		t.Errorf("the table has grown to %d bytes, want a refusal before that", g.nodes[1].Bytes())
 	})
 }
 
@@ -146,9 +148,13 @@ func startWithSmallLearner(t *testing.T) *group {
 	t.Helper()
 	g := startGroup(t, 1, func(c *Config) { c.Memory = 1 << 30 })
 	cfg := g.configs[1]
-	cfg.Members, cfg.Join = nil, []string{cfg.RaftAddress}
-	cfg.Number, cfg.RaftAddress, cfg.Memory = 2, freeAddress(t), processOverhead+8<<20
-	cfg.DataDir, cfg.ShmPath = cfg.DataDir+"-2", cfg.ShmPath+"-2"
+	cfg.Members = nil
+	cfg.Join = []string{cfg.RaftAddress}
+	cfg.Number = 2
+	cfg.RaftAddress = freeAddress(t)
+	cfg.Memory = processOverhead + 8<<20
+	cfg.DataDir = cfg.DataDir + "-2"
+	cfg.ShmPath = cfg.ShmPath + "-2"
 	if s := simulationOf(t); s != nil {
 		s.configure(&cfg)
 	}
@@ -166,7 +172,8 @@ func TestDeadLearner(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, _ *simulation) {
 		g := startWithSmallLearner(t)
-		n, value := g.nodes[1], strings.Repeat("x", 500_000)
+		n := g.nodes[1]
+		value := strings.Repeat("x", 500_000)
 		wantLimitAfter := func(d time.Duration) {
 			t.Helper()
 			time.Sleep(d)
@@ -198,7 +205,8 @@ func TestLearnerReturnsToLargeTable(t *testing.T) {
 	t.Parallel()
 	g := startWithSmallLearner(t)
 	g.stopAll()
-	n, value := g.start(1), strings.Repeat("x", 500_000) // the new process has never heard from the learner
+	n := g.start(1) // the new process has never heard from the learner
+	value := strings.Repeat("x", 500_000)
 	g.awaitReady()
 	for i := range 14 {
 		mustSet(t, n, fmt.Sprint(i), value)

@@ -102,7 +102,7 @@ func TestOneSnapshotSuffices(t *testing.T) {
 				a.write(400, 5000)
 				behind := a.nodes[1].visibleIndex() - a.nodes[3].visibleIndex()
 				if got := a.restored.Load(); got != 1 || behind > 10 {
-					t.Errorf("the member has loaded %d snapshots, and is %d entries behind", got, behind)
+					t.Errorf("the member has loaded %d snapshots, and is %d entries behind; want 1, and at most 10", got, behind)
 				}
 			})
 		})
@@ -166,7 +166,8 @@ func TestLogOverhead(t *testing.T) {
 		t.Run(fmt.Sprint(overhead), func(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				a := startAbsence(t, s, func(c *Config) {
-					c.SnapshotEntries, c.CompactionOverhead, c.SnapshotBytes = 1_000_000, overhead, 20<<20
+					c.SnapshotEntries, c.CompactionOverhead = 1_000_000, overhead
+					c.SnapshotBytes = 20 << 20
 				})
 
 				a.write(18, 500_000)
@@ -209,7 +210,7 @@ func TestSnapshotThatDoesNotFit(t *testing.T) {
 			t.Error("the member has stored a part of the snapshot")
 		}
 		if got := n.peers.net.Traffic(1).Received; got > 12<<20 {
-			t.Errorf("the member has received %d bytes", got)
+			t.Errorf("the member has received %d bytes, want at most 12 MiB", got)
 		}
 
 		disk.leave(100 << 20)
@@ -237,7 +238,7 @@ func TestBrokenTransferFreesItsSpace(t *testing.T) {
 		}
 		time.Sleep(15 * time.Second)
 		if a.restored.Load() != 1 || disk.exceeded.Load() {
-			t.Errorf("%d snapshots were loaded: %v", a.restored.Load(), a.nodes[3].Ready())
+			t.Errorf("%d snapshots were loaded, want 1 without exceeding the disk: %v", a.restored.Load(), a.nodes[3].Ready())
 		}
 	})
 }

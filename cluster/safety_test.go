@@ -51,8 +51,8 @@ func testOlderCopyDoesNotVote(t *testing.T, _ *simulation) {
 	var filter messageFilter
 	d := &disks{group: startGroup(t, 3, filter.configure)}
 	leader := d.nodes[d.leader()]
-	restored := leader.cfg.Number%3 + 1
-	lags := d.nodes[restored%3+1]
+	restored := nextMember(leader.cfg.Number)
+	lags := d.nodes[nextMember(restored)]
 	mustSet(t, leader, "k", "old")
 	d.agree()
 	old := d.copyOf(restored)
@@ -73,7 +73,7 @@ func testOlderCopyDoesNotVote(t *testing.T, _ *simulation) {
 	filter.heal()
 	d.awaitReady()
 	if got := d.agree()["k"]; got != "new" {
-		t.Errorf("k is %q", got)
+		t.Errorf("k is %q, want new", got)
 	}
 }
 
@@ -95,7 +95,8 @@ func testDeposedLeaderAnswersNoRead(t *testing.T, s *simulation, size uint64) {
 	g.agree()
 	time.Sleep(2 * time.Second) // the followers of a new group may accept each other only after the next status message
 
-	minority, id := make(map[string]*Node), old.cfg.Number
+	minority := make(map[string]*Node)
+	id := old.cfg.Number
 	for ; uint64(len(minority)) < size/2; id = id%size + 1 {
 		minority[fmt.Sprint(id)] = g.nodes[id]
 	}
@@ -114,7 +115,7 @@ func testDeposedLeaderAnswersNoRead(t *testing.T, s *simulation, size uint64) {
 
 	s.Cut(nil)
 	if got := g.agree()["k"]; got != "new" {
-		t.Errorf("k is %q", got)
+		t.Errorf("k is %q, want new", got)
 	}
 }
 
@@ -128,7 +129,7 @@ func testLaggingFollowerAnswersNoRead(t *testing.T) {
 	var filter messageFilter
 	g := startGroup(t, 3, filter.configure)
 	leader := g.nodes[g.leader()]
-	lags := g.nodes[leader.cfg.Number%3+1]
+	lags := g.nodes[nextMember(leader.cfg.Number)]
 	mustSet(t, leader, "k", "old")
 	g.agree()
 	time.Sleep(2 * DefaultRTT) // the leader answers reads itself only after a heartbeat

@@ -95,7 +95,7 @@ func testElectionWaitsForSlowDisks(t *testing.T, slow string, sync time.Duration
 	})
 
 	leader := g.leader()
-	candidate, voter := leader%3+1, (leader+1)%3+1
+	candidate, voter := otherMembers(leader)
 	deaf.Store(voter)
 	mustSet(t, g.nodes[candidate], "k", "v")
 	for role, number := range map[string]uint64{"candidate": candidate, "voter": voter} {
@@ -123,7 +123,8 @@ func TestSlowVoterIsNamed(t *testing.T) {
 		var disks slowDisks
 		g := startGroup(t, 3, disks.attach)
 		leader := g.leader()
-		slow, other := leader%3+1, g.nodes[(leader+1)%3+1]
+		slow, last := otherMembers(leader)
+		other := g.nodes[last]
 		disks[slow].Store(int64(3 * DefaultDiskTimeout))
 		g.stop(leader)
 		awaitReason(t, other, fmt.Sprint("slow disks: ", slow), "raft-disk-timeout")
@@ -143,7 +144,7 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 				var disks slowDisks
 				g := startGroup(t, 3, disks.attach)
 				leader := g.leader()
-				other := g.nodes[leader%3+1]
+				other := g.nodes[nextMember(leader)]
 				lost := other.raft.Leader().Changed()
 
 				disks.setAll(tc.others)
@@ -156,10 +157,11 @@ func TestLeaderWithHangingDisk(t *testing.T) {
 
 				<-lost
 				if took := time.Since(began); took < tc.limit || took > tc.limit+2*electionTimeout+3*DefaultRTT {
-					t.Errorf("a follower gives up on the leader after %v", took)
+					t.Errorf("a follower gives up on the leader after %v, want shortly after %v", took, tc.limit)
 				}
 				if err := <-set; err != nil || other.Status().Leader == leader {
-					t.Errorf("member %d leads: %s", other.Status().Leader, describe(err))
+					t.Errorf("member %d leads, and the set returns %s; want a new leader and success",
+						other.Status().Leader, describe(err))
 				}
 			})
 		})
@@ -176,7 +178,8 @@ func TestEntryReachesSlowDisksLate(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				var disks slowDisks
 				g := startGroup(t, 3, disks.attach)
-				leader, kept := g.leader(), g.keepsLeader()
+				leader := g.leader()
+				kept := g.keepsLeader()
 				time.Sleep(2*time.Second + phase)
 
 				s.Shape(200*time.Microsecond, 400_000)

@@ -38,8 +38,7 @@ func startLagging(t *testing.T, size int) *lagging {
 	})
 
 	l.first = l.leader()
-	l.behind = l.first%3 + 1
-	l.other = l.behind%3 + 1
+	l.behind, l.other = otherMembers(l.first)
 	l.deaf[l.behind].Store(true)
 	for i := range 20 {
 		mustSet(t, l.nodes[l.first], fmt.Sprint(i), strings.Repeat("x", size))

@@ -44,9 +44,10 @@ func TestAdd(t *testing.T) {
 
 func testAdd(t *testing.T) {
 	g := startGroup(t, 3, func(c *Config) { c.test.proposeMore = 1 })
-	n, other := g.nodes[g.leader()%3+1], g.nodes[g.leader()]
+	n := g.nodes[g.follower()]
+	other := g.nodes[g.leader()]
 	if sum := mustAdd(t, n, "k", -7); sum != -7 {
-		t.Errorf("a missing key plus -7 is %d", sum)
+		t.Errorf("a missing key plus -7 is %d, want -7", sum)
 	}
 
 	long := strings.Repeat("x", maxQuoted-1)
@@ -68,9 +69,11 @@ func testAdd(t *testing.T) {
 	} {
 		mustSet(t, other, "k", tc.value) // n does not have this value yet
 		r, err := n.changeOne(patient(t), addition("k", tc.amount))
-		got, after := fmt.Sprint(r.Sum), fmt.Sprint(r.Sum)
+		got := fmt.Sprint(r.Sum)
+		after := fmt.Sprint(r.Sum)
 		if err != nil {
-			got, after = err.(*Error).State+" "+err.Error(), tc.value
+			got = err.(*Error).State + " " + err.Error()
+			after = tc.value
 		}
 		if got != tc.want {
 			t.Errorf("%q plus %d: %s, want %s", tc.value, tc.amount, got, tc.want)
@@ -103,7 +106,7 @@ func TestAddWithTTL(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		sums = append(sums, add("window", time.Hour), add("lasting", 0))
 		if got := fmt.Sprint(sums); got != "[2 2 4 4 6 2 6]" {
-			t.Errorf("the sums are %s", got)
+			t.Errorf("the sums are %s, want [2 2 4 4 6 2 6]", got)
 		}
 
 		for _, ttl := range []time.Duration{-time.Hour, MinLease - 1, MaxLease + 1} {
@@ -130,19 +133,20 @@ func TestAddIsFair(t *testing.T) {
 			}
 		})
 
-		slow.Store(g.leader()%3 + 1)
+		slow.Store(g.follower())
 		mustAdd(t, g.nodes[1], "counter", 0)
 		var sums sync.Map
 
 		run := func(c change.Change) (calls [16]int) {
 			var wg sync.WaitGroup
-			ctx, end := patient(t), time.Now().Add(time.Second)
+			ctx := patient(t)
+			end := time.Now().Add(time.Second)
 			for i := range calls {
 				wg.Go(func() {
 					for ; time.Now().Before(end); calls[i]++ {
-						r, err := g.nodes[uint64(i%3+1)].changeOne(ctx, c)
+						r, err := g.nodes[memberInTurn(i)].changeOne(ctx, c)
 						if _, twice := sums.LoadOrStore(r.Sum, true); err != nil || (twice && c.Kind == change.Add) {
-							t.Errorf("sum %d: %s", r.Sum, describe(err))
+							t.Errorf("a change returns the sum %d and %s, want a new sum and no error", r.Sum, describe(err))
 							return
 						}
 					}
@@ -152,12 +156,13 @@ func TestAddIsFair(t *testing.T) {
 			return calls
 		}
 
-		sets, adds := run(change.Change{Key: []byte("k"), Value: []byte("v")}), run(addition("counter", 1))
+		sets := run(change.Change{Key: []byte("k"), Value: []byte("v")})
+		adds := run(addition("counter", 1))
 		total := 0
 		for i := range adds {
 			total += adds[i]
 			if 2*adds[i] < sets[i] {
-				t.Errorf("client %d has made %d additions, but %d sets", i, adds[i], sets[i])
+				t.Errorf("client %d has made %d additions and %d sets, want at least half as many", i, adds[i], sets[i])
 			}
 		}
 
@@ -174,12 +179,13 @@ func TestAddInBatches(t *testing.T) {
 		g := startGroup(t, 3, nil)
 		mustAdd(t, g.nodes[1], "k", 0)
 
-		ctx, batch := patient(t), slices.Repeat([]change.Change{addition("k", 1)}, 50)
+		ctx := patient(t)
+		batch := slices.Repeat([]change.Change{addition("k", 1)}, 50)
 		var wg sync.WaitGroup
 		var sums sync.Map
 		for i := range uint64(6) {
 			wg.Go(func() {
-				results, err := g.nodes[i%3+1].ChangeAll(ctx, batch)
+				results, err := g.nodes[memberInTurn(i)].ChangeAll(ctx, batch)
 				if err != nil {
 					t.Error(describe(err))
 				}
@@ -193,7 +199,7 @@ func TestAddInBatches(t *testing.T) {
 		wg.Wait()
 
 		if got := g.agree()["k"]; got != "300" {
-			t.Errorf("the sum is %s", got)
+			t.Errorf("the sum is %s, want 300", got)
 		}
 	})
 }
@@ -204,8 +210,9 @@ func TestAddNeedsAllMembers(t *testing.T) {
 	t.Parallel()
 	simulate(t, func(t *testing.T) {
 		g := startGroup(t, 3, nil)
-		old := g.leader()%3 + 1
-		n, id := g.nodes[g.leader()], g.nodes[old].id
+		old := g.follower()
+		n := g.nodes[g.leader()]
+		id := g.nodes[old].id
 		g.stop(old)
 		time.Sleep(time.Second) // its last status message arrives
 
@@ -223,7 +230,8 @@ func TestAddNeedsAllMembers(t *testing.T) {
 		})
 		wantWords(t, err, "requires a newer version", fmt.Sprint("member ", old))
 		if len(results) != 2 || n.fsm.Level() != command.LevelTransaction {
-			t.Errorf("%d changes were applied, and the level is %d", len(results), n.fsm.Level())
+			t.Errorf("%d changes were applied, at level %d; want 2 and %d",
+				len(results), n.fsm.Level(), command.LevelTransaction)
 		}
 		wantValue(t, n, "a", "1")
 	})
@@ -251,7 +259,7 @@ func TestFirstAddWhileMemberIsDown(t *testing.T) {
 		g.start(3)
 		g.awaitReady()
 		if got := g.agree()["k"]; got != "1" {
-			t.Errorf("the sum is %s", got)
+			t.Errorf("the sum is %s, want 1", got)
 		}
 	})
 }

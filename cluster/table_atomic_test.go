@@ -134,11 +134,12 @@ func (h *tripleHistory) end(t *testing.T, call int64, in tripleInput, out triple
 	case err == nil:
 	case isOurs && (e.Unknown() || e == change.ErrOverdue):
 		h.unknown++
-		op.Output, op.Return = tripleOutput{unknown: true}, math.MaxInt64
+		op.Output = tripleOutput{unknown: true}
+		op.Return = math.MaxInt64
 	case isOurs && (e.State == CodeUnavailable || e.State == CodeDiskFull):
 		return
 	default:
-		t.Errorf("%+v: %s", in, describe(err))
+		t.Errorf("%+v: got %s, want success, an unknown outcome, or an unavailable or full member", in, describe(err))
 	}
 	h.ops = append(h.ops, op)
 }
@@ -150,8 +151,10 @@ func chooseTriple(rnd *rand.Rand, kinds string, generation int, value string, se
 	}
 
 	in.prefix = fmt.Sprint("triple", generation, "/")
-	if in.op == 'a' || in.op == 'g' && strings.Contains(kinds, "a") && rnd.IntN(3) == 0 {
-		in.prefix, in.amount = fmt.Sprint("counter", generation, "/"), rnd.Int64N(2000)-1000
+	onCounter := in.op == 'a' || (in.op == 'g' && strings.Contains(kinds, "a") && rnd.IntN(3) == 0)
+	if onCounter {
+		in.prefix = fmt.Sprint("counter", generation, "/")
+		in.amount = rnd.Int64N(2000) - 1000
 		return in
 	}
 
@@ -231,7 +234,9 @@ func TestTripleModelDetectsErrors(t *testing.T) {
 		return porcupine.Operation{Input: in, Call: call, Output: out, Return: end}
 	}
 	both := map[int]string{0: "x", 1: "x"}
-	get, set, add := tripleInput{op: 'g'}, tripleInput{op: 's', writes: both}, tripleInput{op: 'a', amount: 1}
+	get := tripleInput{op: 'g'}
+	set := tripleInput{op: 's', writes: both}
+	add := tripleInput{op: 'a', amount: 1}
 	swap := tripleInput{op: 'c', expected: map[int]string{1: "", 2: ""}, writes: both}
 
 	for name, tc := range map[string]struct {
@@ -269,7 +274,7 @@ func TestTripleModelDetectsErrors(t *testing.T) {
 		}},
 	} {
 		if got := porcupine.CheckOperations(triples, tc.history); got != tc.legal {
-			t.Errorf("%s: %v", name, got)
+			t.Errorf("the history %q is accepted: %v, want %v", name, got, tc.legal)
 		}
 	}
 }

@@ -126,8 +126,10 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 	}
 
 	rnd := rand.New(rand.NewPCG(testSeed(), 1))
-	seen, applied := make(map[string]int), 0
-	tokens, last := make(map[string]uint64), uint64(0) // relative to base
+	seen := make(map[string]int)
+	applied := 0
+	tokens := make(map[string]uint64) // relative to base, like last
+	last := uint64(0)
 	unseen := []string{CodeQuota, CodeKeyTooLong, CodeInvalidEncoding, CodeValueTooLarge, CodeInvalidValue, CodeNoLease,
 		sqlstate.InvalidTextRepresentation, sqlstate.NumericValueOutOfRange}
 	for round := 0; round < 300 || len(unseen) > 0; round++ {
@@ -189,9 +191,10 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		for i, r := range got {
 			if r.Token != 0 && changes[i].Token == 0 {
 				if r.Token <= last {
-					t.Fatalf("token %d after %d", r.Token, last)
+					t.Fatalf("token %d follows %d, want a higher one", r.Token, last)
 				}
-				last, tokens[string(changes[i].Key)] = r.Token, r.Token
+				last = r.Token
+				tokens[string(changes[i].Key)] = r.Token
 			}
 			seen[fmt.Sprintf("%d %v %v", changes[i].Kind, r.Set || r.Token != 0, changes[i].Token != 0)]++
 		}
@@ -230,7 +233,7 @@ func TestBatchCommandCount(t *testing.T) {
 func testBatchCommandCount(t *testing.T) {
 	var commands atomic.Int64
 	g := startGroup(t, 3, func(c *Config) { c.test.applied = func([]byte) { commands.Add(1) } })
-	n := g.nodes[g.leader()%3+1]
+	n := g.nodes[g.follower()]
 
 	changes := make([]change.Change, 2*manyOperations)
 	for i := range changes { // each key six times
@@ -239,7 +242,8 @@ func testBatchCommandCount(t *testing.T) {
 		case i%6 == 0:
 			changes[i].Kind = change.Lease
 		case i%2 == 1:
-			changes[i].Kind, changes[i].Expected = change.CompareAndSet, changes[i-1].Value
+			changes[i].Kind = change.CompareAndSet
+			changes[i].Expected = changes[i-1].Value
 		}
 	}
 
@@ -248,12 +252,14 @@ func testBatchCommandCount(t *testing.T) {
 		t.Fatal(describe(err))
 	}
 	for i, r := range results {
-		if i%6 == 0 && r.Token == 0 || i%2 == 1 && !r.Set {
-			t.Errorf("change %d: %+v", i, r)
+		noLease := i%6 == 0 && r.Token == 0
+		notSet := i%2 == 1 && !r.Set
+		if noLease || notSet {
+			t.Errorf("change %d had no effect: %+v", i, r)
 		}
 	}
 	if got := commands.Load(); got != 2 {
-		t.Errorf("%d changes took %d commands", len(changes), got)
+		t.Errorf("%d changes took %d commands, want 2", len(changes), got)
 	}
 
 	// Members of an earlier version can only apply sets.
@@ -265,7 +271,7 @@ func testBatchCommandCount(t *testing.T) {
 	size, refused := n.fitting([]change.Change{{Key: []byte("a")}, {Key: []byte("b")}, changes[0], {Key: []byte("c")}},
 		false)
 	if size != 2 || refused != nil || err != nil || f == nil || len(some) != 3 {
-		t.Errorf("%d changes at level 0, %v, %v", size, refused, err)
+		t.Errorf("at level 0, %d changes fit (%v) and %d are predicted (%v); want 2 and 3", size, refused, len(some), err)
 	}
 }
 
@@ -278,11 +284,16 @@ func TestConcurrentBatches(t *testing.T) {
 }
 
 func testConcurrentBatches(t *testing.T) {
-	g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead, c.test.proposeMore = 200, 20, 1 })
+	g := startGroup(t, 3, func(c *Config) {
+		c.SnapshotEntries, c.CompactionOverhead = 200, 20
+		c.test.proposeMore = 1
+	})
 	c := clients{t: t, g: g}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	var mu sync.Mutex
-	owners, batches, failed := make(map[uint64]string), 0, 0
+	owners := make(map[uint64]string)
+	batches := 0
+	failed := 0
 
 	for i := range 5 {
 		rnd := rand.New(rand.NewPCG(uint64(i), testSeed()))
@@ -358,7 +369,7 @@ func TestLeasesExpireDuringRenewal(t *testing.T) {
 
 func testLeasesExpireDuringRenewal(t *testing.T) {
 	g := startGroup(t, 3, nil)
-	n := g.nodes[g.leader()%3+1]
+	n := g.nodes[g.follower()]
 	all := make([]change.Change, 3000)
 	for i := range all {
 		all[i] = change.Change{Kind: change.Lease, Key: fmt.Append(nil, "k", i), Value: []byte("v"), TTL: MinLease}
@@ -373,7 +384,8 @@ func testLeasesExpireDuringRenewal(t *testing.T) {
 	}
 
 	for i := range all {
-		all[i].Token, all[i].TTL = acquired[i].Token, time.Hour
+		all[i].Token = acquired[i].Token
+		all[i].TTL = time.Hour
 	}
 	leases := func() int { return len(n.fsm.Leases(command.SpaceTable)) }
 	for leases() == len(all) && t.Context().Err() == nil {
@@ -396,7 +408,9 @@ func testLeasesExpireDuringRenewal(t *testing.T) {
 	lost := 0
 	for i, r := range renewed {
 		_, there, _ := n.Get(nil, all[i].Key)
-		if there != (r.Token != 0) || r.Token != 0 && r.Token != all[i].Token || r.Token == 0 && i%10 > 0 {
+		kept := there && r.Token != 0 && r.Token == all[i].Token
+		expired := !there && r.Token == 0 && i%10 == 0
+		if !kept && !expired {
 			t.Errorf("lease %d of key %d: its renewal returns %d, the key is there: %v", all[i].Token, i, r.Token, there)
 		}
 		if r.Token == 0 {

@@ -40,10 +40,12 @@ func simulateCommit(t *testing.T, test func(*commitTest)) {
 		c := &commitTest{T: t, world: world}
 		c.free.Store(1 << 40)
 		c.group = startGroup(t, 3, func(cfg *Config) {
-			cfg.Logger, cfg.Quota, cfg.MaxInFlight = zerolog.New(c), 1000, 2
+			cfg.Logger = zerolog.New(c)
+			cfg.Quota = 1000
+			cfg.MaxInFlight = 2
 			cfg.test.freeSpace = c.free.Load
 		})
-		c.n = c.nodes[c.leader()%3+1]
+		c.n = c.nodes[c.follower()]
 		c.before = c.n.Revision()
 		test(c)
 	})
@@ -56,10 +58,10 @@ var twoWrites = writesOf("a", "1", "b", "2")
 func (c *commitTest) commitOverdue(holder uint64) {
 	c.Helper()
 	if err := c.n.Commit(within(c.T, time.Second), twoWrites, holder); err != change.ErrOverdue {
-		c.Fatalf("Commit returns %s", describe(err))
+		c.Fatalf("Commit returns %s, want ErrOverdue", describe(err))
 	}
 	if s := c.n.Status(); s.PendingCommits != 1 || s.OverdueCommits != 1 {
-		c.Errorf("%d commits are pending, and %d overdue", s.PendingCommits, s.OverdueCommits)
+		c.Errorf("%d commits are pending, and %d overdue; want 1 and 1", s.PendingCommits, s.OverdueCommits)
 	}
 	c.wantLog("are overdue")
 }
@@ -80,8 +82,8 @@ func (c *commitTest) wantEnd(lost, changes uint64) {
 	time.Sleep(2 * maxTimeout) // for copies of the command
 	content := c.agree()
 	if s := c.n.Status(); s.PendingCommits != 0 || s.LostCommits != lost || s.Revision-c.before != changes {
-		c.Errorf("%d commits are pending and %d lost, after %d changes: %v",
-			s.PendingCommits, s.LostCommits, s.Revision-c.before, content)
+		c.Errorf("%d commits are pending and %d lost, after %d changes; want 0, %d and %d; the table has %v",
+			s.PendingCommits, s.LostCommits, s.Revision-c.before, lost, changes, content)
 	}
 }
 
@@ -270,7 +272,8 @@ func TestCommitWaitsForMemory(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, world *simulation) {
 		g := startGroup(t, 3, func(c *Config) { c.Memory = processOverhead + 32<<20 }) // 8 MiB for the table
-		n, value := g.nodes[g.leader()%3+1], strings.Repeat("x", 900_000)
+		n := g.nodes[g.follower()]
+		value := strings.Repeat("x", 900_000)
 		for i := range 7 {
 			mustSet(t, n, fmt.Sprint(i), value)
 		}

@@ -99,7 +99,7 @@ func testTransferAndRemove(t *testing.T) {
 		t.Error("the last one was removed")
 	}
 	if s := g.nodes[2].Status(); len(s.Members) != 1 {
-		t.Errorf("%+v", s.Members)
+		t.Errorf("the members are %+v, want only member 2", s.Members)
 	}
 }
 
@@ -147,7 +147,7 @@ func testSharedReads(t *testing.T) {
 	(<-asked) <- errNotReady(errors.New("no"))
 	<-fifth.done
 	if second.err != nil || fifth.err == nil {
-		t.Errorf("%v, %v", second.err, fifth.err)
+		t.Errorf("the two requests returned %v and %v, want nil and an error", second.err, fifth.err)
 	}
 
 	for _, r := range []*sharedRead{second, third, fifth} {

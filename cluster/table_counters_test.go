@@ -69,7 +69,7 @@ func TestCountersDoNotDelayLeases(t *testing.T) {
 					t.Errorf("leases have not ended: %+v, %+v", a, b)
 				}
 				if left := len(n.fsm.Leases(command.SpaceTable)); tc.ttl == tc.lease && left > 0 {
-					t.Errorf("%d counters are left", left)
+					t.Errorf("%d counters are left, want none", left)
 				}
 			})
 		})
@@ -94,7 +94,7 @@ func TestCountersExpireInSmallCommands(t *testing.T) {
 		mustChangeAll(t, n, manyChanges(change.Add, "a", 4*counterBatch, 5*time.Second))
 		s.pass(6 * time.Second)
 		if left := n.fsm.Counters(); left > 0 || commands.Load() < 4 {
-			t.Errorf("%d counters are left after %d commands", left, commands.Load())
+			t.Errorf("%d counters are left after %d commands, want none after at least 4", left, commands.Load())
 		}
 	})
 }
@@ -128,7 +128,7 @@ func TestNewLeaderContinuesCheckpoints(t *testing.T) {
 		g.chooseLeader(1, 2)
 		s.pass(55 * time.Second)
 		if got := notes.Load(); got == 0 || got > counters/4 {
-			t.Errorf("%d of %d counters had a checkpoint in the first minute", got, counters)
+			t.Errorf("%d of %d counters had a checkpoint in the first minute, want some, and at most a quarter", got, counters)
 		}
 	})
 }
@@ -172,31 +172,32 @@ func TestCounterCheckpoints(t *testing.T) {
 		perCounter, perLease := float64(counterBytes)/counters, float64(leaseBytes)/leases
 		t.Logf("checkpoints take %.1f bytes for a counter, and %.1f for a lease", perCounter, perLease)
 		if perCounter > perLease/5 {
-			t.Error("that is more than a fifth")
+			t.Errorf("checkpoints take %.1f bytes for a counter, want at most a fifth of a lease's %.1f", perCounter, perLease)
 		}
 		if busiestSecond > manyOperations {
-			t.Errorf("%d counters had a checkpoint within one second", busiestSecond)
+			t.Errorf("%d counters had a checkpoint within one second, want at most %d", busiestSecond, manyOperations)
 		}
 
 		g.startAll()
 		all, err := g.nodes[1].Locks()
 		if err != nil || len(all.Leases) != counters+leases {
-			t.Fatalf("%d leases, %v", len(all.Leases), err)
+			t.Fatalf("after the restart: got %d leases, %v; want %d", len(all.Leases), err, counters+leases)
 		}
 
 		for _, l := range all.Leases {
-			gained, most := time.Duration(l.RemainingSeconds)*time.Second-49*time.Minute-30*time.Second, time.Minute
+			gained := time.Duration(l.RemainingSeconds)*time.Second - 49*time.Minute - 30*time.Second
+			most := time.Minute
 			if l.Counter {
 				most = 10 * time.Minute
 			}
 			if gained < 0 || gained > most || l.Counter != (l.Key[0] == 'a') {
-				t.Fatalf("after the restart: %+v", l)
+				t.Fatalf("after the restart, %+v has gained %v; want 0 to %v, and its mark unchanged", l, gained, most)
 			}
 		}
 
 		top, err := g.nodes[1].BusiestLocks(leases + 1)
 		if err != nil || top.Leases[1].Key != "z0" || top.OmittedCounters != counters-1 || top.OmittedLeases != counters-1 {
-			t.Errorf("with a limit: %+v, %v", top, err)
+			t.Errorf("the list with a limit: got %+v, %v; want the leases, and all counters but one omitted", top, err)
 		}
 	})
 }
@@ -216,7 +217,8 @@ func TestAdditionsIgnoreContention(t *testing.T) {
 			return time.Since(begin)
 		}
 		timed(adds) // begins the level
-		alone, ctx := timed(adds), patient(t)
+		alone := timed(adds)
+		ctx := patient(t)
 
 		var stop atomic.Bool
 		var other sync.WaitGroup
@@ -266,12 +268,12 @@ func TestAdditionsAndSwapsShareCommands(t *testing.T) {
 		commands.Store(0)
 		results := mustChangeAll(t, n, changes)
 		if got := commands.Load(); got != 4 {
-			t.Errorf("%d changes took %d commands", len(changes), got)
+			t.Errorf("%d changes took %d commands, want 4", len(changes), got)
 		}
 		for i := range keys {
 			existed := i < keys/2
 			if sum, deleted := results[2*i].Sum, results[2*i+1].Set; (sum == 0) != existed || deleted != existed {
-				t.Fatalf("key %d: the sum is %d, deleted: %v", i, sum, deleted)
+				t.Fatalf("key %d: the sum is %d, deleted: %v; want 0 and true only if it existed", i, sum, deleted)
 			}
 		}
 		if got := n.fsm.Counters(); got != keys/2 {
@@ -285,8 +287,9 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 	t.Parallel()
 	simulate(t, func(t *testing.T) {
 		g := startGroup(t, 3, nil)
-		old := g.leader()%3 + 1
-		n, id := g.nodes[g.leader()], g.nodes[old].id
+		old := g.follower()
+		n := g.nodes[g.leader()]
+		id := g.nodes[old].id
 		g.stop(old)
 		time.Sleep(time.Second) // its last status message arrives
 
@@ -308,7 +311,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 		}
 		clients.Wait()
 		if level := n.fsm.Level(); level != command.LevelAdd {
-			t.Fatalf("the level is %d", level)
+			t.Fatalf("the level is %d, want %d", level, command.LevelAdd)
 		}
 
 		g.start(old)
@@ -323,7 +326,8 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 		sums := mustChangeAll(t, n, manyChanges(change.Add, "k", 2, time.Hour))
 		list, err := n.Locks()
 		if err != nil || sums[0].Sum != 42 || sums[1].Sum != 1 || list.Leases[0].Counter || !list.Leases[1].Counter {
-			t.Errorf("sums %v, leases %+v, %v", sums, list.Leases, err)
+			t.Errorf("got the sums %v and the leases %+v, %v; want 42 and 1, and only the new key marked",
+				sums, list.Leases, err)
 		}
 		g.agree()
 	})
@@ -379,10 +383,10 @@ func TestMassExpiryKeepsWatches(t *testing.T) {
 		n.fsm.RestartLeases() // as after an outage
 		s.pass(ttl + time.Second)
 		if left := len(n.fsm.Leases(command.SpaceBytes)); left > 0 {
-			t.Errorf("%d leases are left", left)
+			t.Errorf("%d leases are left, want none", left)
 		}
 		if events, _, _, err := n.kv.Follow(n.kv.Revision()); len(events) == 0 || err != nil {
-			t.Errorf("the last revision has %d events: %v", len(events), err)
+			t.Errorf("following the last revision: got %d events, %v; want some", len(events), err)
 		}
 	})
 }

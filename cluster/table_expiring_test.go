@@ -196,7 +196,7 @@ func TestExpiringValueAfterElection(t *testing.T) {
 		const ttl = 10 * time.Second
 		g := startGroup(t, 3, nil)
 		leader := g.leader()
-		n := g.nodes[leader%3+1]
+		n := g.nodes[nextMember(leader)]
 		mustChange(t, n, expiringValue("k", "old", MinLease))
 		began := time.Now()
 		mustChange(t, n, expiringValue("k", "new", ttl))
@@ -408,8 +408,9 @@ func TestExpiringValuesBeforeLevel8(t *testing.T) {
 	t.Parallel()
 	simulate(t, func(t *testing.T) {
 		g := startGroup(t, 3, nil)
-		old := g.leader()%3 + 1
-		n, id := g.nodes[g.leader()], g.nodes[old].id
+		old := g.follower()
+		n := g.nodes[g.leader()]
+		id := g.nodes[old].id
 		g.stop(old)
 		time.Sleep(time.Second) // its last status message arrives
 		n.peers.receiveStatus(transport.Greeting{

@@ -37,10 +37,10 @@ func testCompareAndSet(t *testing.T) {
 		{nil, nil, true, ""}, {nil, []byte{}, true, ""}, {[]byte{}, []byte("y"), true, "y"},
 	} {
 		if set, err := n.CompareAndSet(patient(t), []byte("k"), c.expected, c.value); err != nil || set != c.set {
-			t.Errorf("%d: %v, %v", i, set, err)
+			t.Errorf("swap %d: got %v, %v; want %v, nil", i, set, err, c.set)
 		}
 		if got, _, _ := n.Get(nil, []byte("k")); string(got) != c.after {
-			t.Errorf("%d: it is %q", i, got)
+			t.Errorf("after swap %d, the value is %q; want %q", i, got, c.after)
 		}
 	}
 
@@ -50,13 +50,13 @@ func testCompareAndSet(t *testing.T) {
 	// A value that is longer than any value in the table must not get into the log, where it would halt all members.
 	set, err := n.CompareAndSet(patient(t), []byte("k"), make([]byte, HardMaxValueSize+1), []byte("v"))
 	if err != nil || set {
-		t.Errorf("%v, %v", set, err)
+		t.Errorf("a swap with an oversized expected value: got %v, %v; want false, nil", set, err)
 	}
 
 	_, refused := n.proposer.transact(patient(t), command.SpaceTable,
 		&command.Txn{Then: []command.Operation{{Op: command.OpCount + 1}}})
 	if refused == nil || n.fsm.Fault() != nil {
-		t.Errorf("%v, then %v", refused, n.fsm.Fault())
+		t.Errorf("an unknown operation: got %v and the fault %v; want a refusal and no fault", refused, n.fsm.Fault())
 	}
 }
 
@@ -111,7 +111,7 @@ func testLease(t *testing.T) {
 
 	second := lease("b", 0)
 	if second <= first || lease("a", first) != 0 {
-		t.Errorf("token %d after %d", second, first)
+		t.Errorf("the next lease has token %d; want it above %d, and that token invalid", second, first)
 	}
 	if err := n.Delete(patient(t), key); err != nil || lease("b", second) != 0 {
 		t.Errorf("a delete leaves the lease: %v", err)
@@ -133,20 +133,20 @@ func testLease(t *testing.T) {
 	g.startAll()
 	n = g.nodes[1]
 	if got := n.fsm.Lease(command.SpaceTable, token); got == nil || len(got.Keys) != 1 {
-		t.Errorf("after a restart it is %+v", got)
+		t.Errorf("after a restart, the lease is %+v; want it with one key", got)
 	}
 
 	poll(t, "the lease has expired", func() error {
 		if _, found, err := n.Get(nil, key); found || err != nil {
-			return fmt.Errorf("%v, %v", found, err)
+			return fmt.Errorf("found: %v, error: %v", found, err)
 		}
 		return nil
 	})
 	if took := time.Since(began); took < MinLease {
-		t.Errorf("it has expired after %v", took)
+		t.Errorf("the lease has expired after %v, want at least %v", took, MinLease)
 	}
 	if left := len(n.fsm.Leases(command.SpaceTable)); left != 0 {
-		t.Errorf("%d leases are left", left)
+		t.Errorf("%d leases are left, want none", left)
 	}
 }
 
@@ -162,19 +162,19 @@ func testLeasesExpireWithFaultyLeader(t *testing.T) {
 	free.Store(1 << 40)
 	g := startGroup(t, 3, func(c *Config) { c.test.freeSpace = free.Load })
 	leader := g.nodes[g.leader()]
-	other := g.nodes[leader.cfg.Number%3+1]
+	other := g.nodes[nextMember(leader.cfg.Number)]
 
 	lease := func(key string) {
 		t.Helper()
 		if held, err := other.Lease(patient(t), []byte(key), []byte("x"), MinLease, 0); err != nil || held == 0 {
-			t.Fatal(held, err)
+			t.Fatalf("leasing %s: got %d, %v; want a token", key, held, err)
 		}
 	}
 	ends := func(key string) {
 		t.Helper()
 		poll(t, "the lease expires", func() error {
 			if _, found, err := other.Get(nil, []byte(key)); found || err != nil {
-				return fmt.Errorf("%v, %v", found, err)
+				return fmt.Errorf("found: %v, error: %v", found, err)
 			}
 			return nil
 		})
@@ -214,7 +214,10 @@ func TestConcurrentLeases(t *testing.T) {
 }
 
 func testConcurrentLeases(t *testing.T) {
-	g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead, c.test.proposeMore = 200, 20, 1 })
+	g := startGroup(t, 3, func(c *Config) {
+		c.SnapshotEntries, c.CompactionOverhead = 200, 20
+		c.test.proposeMore = 1
+	})
 	c := startClients(t, g, testSeed(), 4)
 
 	type hold struct {
@@ -231,9 +234,11 @@ func testConcurrentLeases(t *testing.T) {
 		c.wg.Go(func() {
 			mine := map[string]*hold{}
 			for c.ctx.Err() == nil {
-				key, n := fmt.Sprint("lease", rnd.IntN(2)), c.pick(rnd)
+				key := fmt.Sprint("lease", rnd.IntN(2))
+				n := c.pick(rnd)
 				h := mine[key]
-				token, value := uint64(0), []byte("same for all")
+				token := uint64(0)
+				value := []byte("same for all")
 				if h != nil && rnd.IntN(20) == 0 {
 					value = nil
 					if h.released.IsZero() { // an earlier release that has failed may have taken effect
@@ -344,11 +349,14 @@ func testRestoreKeepsAll(t *testing.T) {
 	if err := n.Backup(ctx, &backup); err != nil {
 		t.Fatal(err)
 	}
-	revision, entry, records := n.Revision(), entryOf(t, n, "k"), allKeys(n, command.SpaceBytes)
+	revision := n.Revision()
+	entry := entryOf(t, n, "k")
+	records := allKeys(n, command.SpaceBytes)
 	g.stopAll()
 
 	cfg := g.configs[1]
-	cfg.DataDir, cfg.ShmPath = tempDir(t)+"/restored", cfg.ShmPath+"-restored"
+	cfg.DataDir = tempDir(t) + "/restored"
+	cfg.ShmPath = cfg.ShmPath + "-restored"
 	g.configs[1] = cfg
 	if _, err := Restore(cfg, "backup", func() io.Reader { return bytes.NewReader(backup.Bytes()) }); err != nil {
 		t.Fatal(err)
@@ -358,21 +366,21 @@ func testRestoreKeepsAll(t *testing.T) {
 	n = g.nodes[1]
 
 	if got := entryOf(t, n, "k"); got.Changed != entry.Changed || got.Revision <= revision {
-		t.Errorf("%+v, before it was %+v", got, entry)
+		t.Errorf("the restored entry is %+v; want the change time of %+v, and a later revision", got, entry)
 	}
 	if held, err := n.Lease(patient(t), []byte("leader"), []byte("a"), MaxLease, token); err != nil || held != token {
-		t.Errorf("the lease %d is renewed as %d, %v", token, held, err)
+		t.Errorf("renewing the lease %d: got %d, %v; want the same token", token, held, err)
 	}
 
 	after := allKeys(n, command.SpaceBytes)
 	for i, r := range after {
 		if old := records[i]; !bytes.Equal(r.Key(), old.Key()) || !bytes.Equal(r.Value(), old.Value()) ||
 			r.Lease() != old.Lease() || state.ChangeTime(r) != state.ChangeTime(old) || r.ModRevision() <= old.ModRevision() {
-			t.Errorf("%+v, before it was %+v", r, old)
+			t.Errorf("the restored key is %+v; want %+v with a later revision", r, old)
 		}
 	}
 	if l := n.fsm.Lease(command.SpaceBytes, 7); len(after) != 5 || l == nil || len(allKeys(n, command.SpaceLocks)) != 0 {
-		t.Errorf("%d keys, the lease is %+v", len(after), l)
+		t.Errorf("the KV has %d keys and the lease %+v; want 5 keys, the lease, and no locks", len(after), l)
 	}
 
 	_, err = n.kv.Commit(patient(t), Txn{Then: []Operation{Delete([]byte("b"), []byte("c"))}})

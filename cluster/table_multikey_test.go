@@ -52,7 +52,8 @@ func TestCompareAndSetAll(t *testing.T) {
 
 func testCompareAndSetAll(t *testing.T) {
 	g := startGroup(t, 1, func(c *Config) { c.MaxValueSize, c.Quota, c.MaxKeyLength = 300, 700, 8 })
-	n, large := g.nodes[1], strings.Repeat("v", 300)
+	n := g.nodes[1]
+	large := strings.Repeat("v", 300)
 	if _, err := lockOne(patient(t), n, 7, "lock", "a client", true, func() {}); err != nil {
 		t.Fatal(err)
 	}
@@ -102,7 +103,7 @@ func testCompareAndSetAll(t *testing.T) {
 	}
 	for _, c := range []change.Change{swapAll(nil, writesOf("c", "4")), addition("c", 1)} {
 		if _, err := n.changeOne(change.Checked(patient(t), nil), c); err != change.ErrRulesChanged {
-			t.Errorf("kind %d under outdated access rules: %s", c.Kind, describe(err))
+			t.Errorf("kind %d under outdated access rules: got %s, want ErrRulesChanged", c.Kind, describe(err))
 		}
 		_, err := n.changeOne(holder.With(patient(t), 8), c)
 		wantWords(t, err, "lock was lost")
@@ -130,7 +131,7 @@ func TestLargestChange(t *testing.T) {
 			commands.Store(0)
 			since := n.Revision()
 			if _, err := n.ChangeAll(ctx, changes); err != nil || commands.Load() != 1 {
-				t.Fatalf("%d commands: %s", commands.Load(), describe(err))
+				t.Fatalf("the largest call: got %d commands and %s, want one and no error", commands.Load(), describe(err))
 			}
 
 			next, until, err := n.History(&since, nil)
@@ -142,7 +143,7 @@ func TestLargestChange(t *testing.T) {
 				count++
 			}
 			if count != change.MaxWrites || until != since+change.MaxWrites {
-				t.Errorf("the history has %d changes in %d revisions", count, until-since)
+				t.Errorf("the history has %d changes in %d revisions, want %d", count, until-since, change.MaxWrites)
 			}
 		}
 	})
@@ -170,7 +171,7 @@ func TestFullDiskDoesNotSplitSets(t *testing.T) {
 		_, err := n.ChangeAll(patient(t), setsOf(manyWrites(4, 10, "v")))
 		wantCode(t, err, CodeDiskFull)
 		if got := listed(n); len(got) != 0 {
-			t.Errorf("the table has %v", got)
+			t.Errorf("the table has %v, want nothing", got)
 		}
 	})
 }

@@ -29,7 +29,8 @@ func TestFirstRevision(t *testing.T) {
 		all := []uint64{firstRevision(day(tc.began), 0) + 1000}
 		r := rand.New(rand.NewPCG(3, uint64(tc.now)))
 		for now := day(tc.now); len(all) < 500; now = now.Add(time.Second + time.Duration(r.Int64N(int64(time.Minute)))) {
-			first, last := firstRevision(now, all[r.IntN(len(all))]), all[len(all)-1]
+			first := firstRevision(now, all[r.IntN(len(all))])
+			last := all[len(all)-1]
 			if first <= last || first > 1<<53 {
 				t.Fatalf("%+v: group %d begins at %d, the one before ended at %d", tc, len(all), first, last)
 			}
@@ -50,7 +51,7 @@ func TestRevisionOfNewGroup(t *testing.T) {
 					g.start(id)
 				}
 
-				other := g.nodes[id%3+1]
+				other := g.nodes[nextMember(id)]
 				poll(t, "the group begins", func() error { // the others can begin if one of them has
 					if !other.data.Identity().Begun {
 						return errors.New("the member has not begun")
@@ -62,7 +63,7 @@ func TestRevisionOfNewGroup(t *testing.T) {
 				mustSet(t, other, "k", "v")
 
 				if r := other.Revision(); r < clockLead {
-					t.Errorf("the first key has revision %d", r)
+					t.Errorf("the first key has revision %d, want one that is derived from the clock", r)
 				}
 
 				// A member that has not heard from the stopped one knows its version all the same, but only until the level begins.
@@ -97,7 +98,8 @@ func (h *histories) newDirectory() {
 	h.directories++
 	cfg := h.configs[1]
 	dir := tempDir(h.t)
-	cfg.DataDir, cfg.ShmPath = dir, filepath.Join(filepath.Dir(cfg.ShmPath), fmt.Sprint("table", h.directories))
+	cfg.DataDir = dir
+	cfg.ShmPath = filepath.Join(filepath.Dir(cfg.ShmPath), fmt.Sprint("table", h.directories))
 	h.configs[1] = cfg
 }
 
@@ -187,7 +189,7 @@ func testRevisionsAreUsedOnce(t *testing.T, round int) {
 				_, _, err = n.History(&since, nil)
 			}
 			if e := wantCode(t, err, CodeForgotten); e.Hint == "" {
-				t.Errorf("%+v", e)
+				t.Errorf("the history since revision %d: got %+v, want an error with a hint", since, e)
 			}
 		}
 		h.backup()
@@ -218,7 +220,7 @@ func testRecoveredTwice(t *testing.T) {
 		g.awaitReady()
 		held, err := n.Lease(patient(t), []byte("leader"), []byte("x"), MaxLease, 0)
 		if err != nil || held <= max(token, last) {
-			t.Errorf("member %d: token %d after %d, %v", id, held, token, err)
+			t.Errorf("member %d: got the token %d, %v; want one above %d", id, held, err, max(token, last))
 		}
 
 		for i := range 20 {
@@ -228,7 +230,8 @@ func testRecoveredTwice(t *testing.T) {
 			_, _, err := n.History(&last, nil)
 			wantCode(t, err, CodeForgotten)
 		}
-		last, token = n.Revision(), held
+		last = n.Revision()
+		token = held
 		g.stop(id)
 	}
 }
@@ -274,7 +277,7 @@ func testReach(t *testing.T) {
 	}
 	wantCode(t, lags.Reach(within(t, 50*time.Millisecond), since), CodeUnavailable)
 	if next, until, err := lags.History(&since, nil); err != nil || until != since {
-		t.Errorf("until %d, %v", until, err)
+		t.Errorf("the history of the lagging member: got the end %d, %v; want %d", until, err, since)
 	} else if _, ok := next(); ok {
 		t.Error("it knows a change after a revision that it has not reached")
 	}
@@ -293,7 +296,7 @@ func testReach(t *testing.T) {
 	}
 	if _, whole := lags.Changes(since, func(c *history.Change) bool {
 		if string(c.Value) != "latest" {
-			t.Errorf("change %+v", c)
+			t.Errorf("the change after revision %d is %+v, want the value latest", since, c)
 		}
 		return true
 	}); !whole {

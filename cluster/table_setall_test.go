@@ -37,7 +37,7 @@ func TestSetAll(t *testing.T) {
 func testSetAll(t *testing.T) {
 	var commands atomic.Int64
 	g := startGroup(t, 3, func(c *Config) { c.test.applied = func([]byte) { commands.Add(1) } })
-	n := g.nodes[g.leader()%3+1]
+	n := g.nodes[g.follower()]
 	setAll := func(wantCommands int64, keys, values [][]byte) {
 		t.Helper()
 		commands.Store(0)
@@ -65,7 +65,9 @@ func testSetAll(t *testing.T) {
 			[]byte("k/2"), []byte("k/2"),
 		},
 		[][]byte{[]byte("old"), []byte("newer"), nil, []byte("v"), nil, {}, nil, []byte("back")})
-	want["k/0"], want["empty"], want["k/2"] = "newer", "", "back"
+	want["k/0"] = "newer"
+	want["empty"] = ""
+	want["k/2"] = "back"
 	delete(want, "k/1")
 
 	// Large values need more commands. One that is above the limit of a command has a command of its own.
@@ -104,7 +106,8 @@ func testSetAllEqualsSingleSets(t *testing.T) {
 	for range 200 {
 		var keys, values [][]byte
 		for range 1 + rnd.IntN(12) {
-			key, value := fmt.Sprint("k", rnd.IntN(6)), strings.Repeat("v", rnd.IntN(300))
+			key := fmt.Sprint("k", rnd.IntN(6))
+			value := strings.Repeat("v", rnd.IntN(300))
 			switch rnd.IntN(60) {
 			case 0:
 				key = "too long a key"
@@ -115,7 +118,8 @@ func testSetAllEqualsSingleSets(t *testing.T) {
 			case 3:
 				value = strings.Repeat("v", 301)
 			}
-			keys, values = append(keys, []byte(key)), append(values, []byte(value))
+			keys = append(keys, []byte(key))
+			values = append(values, []byte(value))
 			if rnd.IntN(5) == 0 {
 				values[len(values)-1] = nil
 			}
@@ -173,7 +177,7 @@ func checkDetail(t *testing.T, e *Error, applied, total int) {
 	switch applied {
 	case 0:
 		if e.Detail != "" && e.Detail != notApplied {
-			t.Errorf("none applied, detail %q", e.Detail)
+			t.Errorf("no set was applied, but the detail is %q", e.Detail)
 		}
 		return
 	case 1:
@@ -223,11 +227,11 @@ func TestSetAllInterrupted(t *testing.T) {
 				applied, err := n.SetAll(ctx, keys, values)
 				e := wantCode(t, err, tc.code)
 				if applied != change.MaxWrites {
-					t.Errorf("%d applied", applied)
+					t.Errorf("%d sets are reported as applied, want %d", applied, change.MaxWrites)
 				}
 				checkDetail(t, e, change.MaxWrites, 2*change.MaxWrites)
 				if got := len(listed(n)); got != change.MaxWrites {
-					t.Errorf("%d keys are there", got)
+					t.Errorf("the table has %d keys, want %d", got, change.MaxWrites)
 				}
 			})
 		})
@@ -290,12 +294,13 @@ func testSetAllOutcomeUnknown(t *testing.T, _ *simulation) {
 		"The whole batch may have been applied, or may be applied later. Earlier changes that were applied: 10000. " +
 		"Later changes that were not sent: 1."
 	if applied != change.MaxWrites || e.Detail != want {
-		t.Errorf("%d applied, detail %q", applied, e.Detail)
+		t.Errorf("three commands: got %d applied and the detail %q; want %d and %q",
+			applied, e.Detail, change.MaxWrites, want)
 	}
 
 	applied, err = n.SetAll(untilProposed(t, n, context.DeadlineExceeded), keys[:1], values[:1])
 	if e := wantCode(t, err, CodeOutcomeUnknown); applied != 0 || !strings.HasPrefix(e.Detail, "It was sent") {
-		t.Errorf("%d applied, detail %q", applied, e.Detail)
+		t.Errorf("one set: got %d applied and the detail %q; want 0 and \"It was sent\"", applied, e.Detail)
 	}
 
 	// One of two sets, in a command of its own.
@@ -306,7 +311,7 @@ func testSetAllOutcomeUnknown(t *testing.T, _ *simulation) {
 		"It may have been applied, or may be applied later. " +
 		"Earlier changes that were applied: 0. Later changes that were not sent: 1."
 	if applied != 0 || e.Detail != want {
-		t.Errorf("%d applied, detail %q", applied, e.Detail)
+		t.Errorf("two large sets: got %d applied and the detail %q; want 0 and %q", applied, e.Detail, want)
 	}
 }
 
@@ -411,7 +416,7 @@ func testSetAllWhileLeadersStop(t *testing.T) {
 	t.Logf("%d runs: %d applied, %d in part or not at all, %d unknown; %d keys",
 		len(runs), all, part, unknown, len(content))
 	if all == 0 || unknown == 0 {
-		t.Error("some result did not occur")
+		t.Errorf("%d calls were applied and %d had an unknown outcome, want some of each", all, unknown)
 	}
 }
 
@@ -426,7 +431,7 @@ func runOnce(t *testing.T, n *Node, r *setAllRun, limit time.Duration) {
 	}
 	var e *Error
 	if !errors.As(err, &e) || (e.State != CodeOutcomeUnknown && e.State != CodeUnavailable) {
-		t.Errorf("%s: %s", r.prefix, describe(err))
+		t.Errorf("setting %s: got %s, want an unknown outcome or an unavailable member", r.prefix, describe(err))
 		return
 	}
 	r.unknown = e.State == CodeOutcomeUnknown

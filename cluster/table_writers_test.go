@@ -56,7 +56,7 @@ func testWriters(t *testing.T) {
 		"billing/open": "",
 	} {
 		if got, ok := want.Role([]byte(key)); got != role || ok != (role != "") {
-			t.Errorf("%s belongs to %q", key, got)
+			t.Errorf("the key %s belongs to %q, want %q", key, got, role)
 		}
 	}
 
@@ -92,7 +92,7 @@ func testWritersNeedAllMembers(t *testing.T) {
 
 	err := n.SetWriters(patient(t), "", "flags")
 	if e := wantCode(t, err, CodeUnavailable); !strings.Contains(e.Message, "member 2 runs an earlier version") {
-		t.Error(e)
+		t.Errorf("the first rule: got %v, want \"member 2 runs an earlier version\"", e)
 	}
 	if all, err := n.Writers(); len(all) != 0 || err != nil {
 		t.Errorf("there is a rule: %v, %v", all, err)
@@ -121,7 +121,7 @@ func TestOpenPrefixFirst(t *testing.T) {
 		mustSetWriters(t, n, "tmp/", "")
 		mustSetWriters(t, n, "", "flags")
 		if role, restricted := rulesOf(t, n).Role([]byte("tmp/k")); restricted {
-			t.Errorf("the key belongs to %q", role)
+			t.Errorf("the key belongs to %q, want it open to everybody", role)
 		}
 	})
 }
@@ -130,7 +130,7 @@ func TestOpenPrefixFirst(t *testing.T) {
 // up. It returns the result of call.
 func whileBehind(g *group, s *simulation, meanwhile func(leader *Node), call func(late *Node) error) error {
 	leader := g.leader()
-	late := leader%3 + 1
+	late := nextMember(leader)
 	s.isolate(late)
 	meanwhile(g.nodes[leader])
 	heal := time.AfterFunc(DefaultRTT, func() { s.Cut(nil) })
@@ -173,7 +173,7 @@ func TestRuleOnNodeThatIsBehind(t *testing.T) {
 			err := whileBehind(g, s, func(leader *Node) { mustSetWriters(t, leader, "", fmt.Sprint("role", i)) },
 				func(late *Node) error { return call(change.Checked(patient(t), rulesOf(t, late)), late) })
 			if content := g.agree(); !change.RulesChanged(err) || len(content) != 1 || content["k"] != "before" {
-				t.Fatalf("call %d returns %v, and the table has %v", i, err, content)
+				t.Fatalf("call %d returns %v, and the table has %v; want changed rules and only k=before", i, err, content)
 			}
 		}
 
@@ -185,11 +185,11 @@ func TestRuleOnNodeThatIsBehind(t *testing.T) {
 				return err
 			})
 		if err != nil || !slices.Equal(results, []change.Result{{Set: true}, {}}) {
-			t.Errorf("%v, %v", results, err)
+			t.Errorf("the same swap twice: got %v, %v; want only the first to succeed", results, err)
 		}
 		if set, err := g.nodes[1].CompareAndSet(change.Checked(patient(t), rulesOf(t, g.nodes[1])), key, cas.Expected,
 			value); set || err != nil {
-			t.Errorf("%v, %v", set, err)
+			t.Errorf("a swap with an outdated expected value: got %v, %v; want false, nil", set, err)
 		}
 	})
 }
@@ -222,7 +222,8 @@ func TestFirstRuleOfUpgradedGroup(t *testing.T) {
 			}
 		}
 
-		leader, late := g.nodes[g.leader()], g.leader()%3+1
+		leader := g.nodes[g.leader()]
+		late := g.follower()
 		mustSetWriters(t, leader, "", "")
 		if err := leader.Set(change.Checked(patient(t), nil), []byte("k"), []byte("before")); err != nil ||
 			leader.fsm.Level() >= command.LevelRecords {
@@ -246,7 +247,7 @@ func TestFirstRuleOfUpgradedGroup(t *testing.T) {
 				return late.Set(change.Checked(patient(t), rulesOf(t, late)), []byte("k"), []byte("after"))
 			})
 		if !change.RulesChanged(err) {
-			t.Errorf("the set returns %v", err)
+			t.Errorf("the set through the lagging node returns %v, want changed rules", err)
 		}
 	})
 }

@@ -32,7 +32,7 @@ func tear(t *testing.T, dataDir string) {
 	t.Helper()
 	dirs, err := filepath.Glob(filepath.Join(dataDir, "raft", "*", "*", "*", "log"))
 	if err != nil || len(dirs) != 1 {
-		t.Fatalf("%q, %v", dirs, err)
+		t.Fatalf("the log directories: got %q, %v; want one", dirs, err)
 	}
 	log, err := raftlog.Open(raftlog.Dir(dirs[0]), func(error) bool { return false }, nil)
 	if err != nil {
@@ -51,7 +51,7 @@ func tear(t *testing.T, dataDir string) {
 
 	files, err := filepath.Glob(filepath.Join(dirs[0], "*.log"))
 	if err != nil || len(files) == 0 {
-		t.Fatalf("%q, %v", files, err)
+		t.Fatalf("the log files: got %q, %v; want at least one", files, err)
 	}
 	newest := slices.Max(files)
 	raw, err := os.ReadFile(newest)

@@ -11,12 +11,14 @@ import (
 func TestLogTimes(t *testing.T) {
 	var times logTimes
 	start := time.Now()
-	added, at := make(map[uint64]time.Duration), time.Duration(0)
+	added := make(map[uint64]time.Duration)
+	at := time.Duration(0)
 	for i := range uint64(1000) {
 		at += time.Duration(i*i%97) * time.Millisecond
 		term := 1 + i/500
 		last := pb.Entry{Index: 10 + 2*i, Term: term}
-		added[last.Index-1], added[last.Index] = at, at
+		added[last.Index-1] = at
+		added[last.Index] = at
 		times.add(last, start.Add(at))
 
 		for index, when := range added {

@@ -41,8 +41,9 @@ func TestEntryCache(t *testing.T) {
 		r.add(entries)
 
 		count := uint64(max(1, len(r.entries)))
-		if count > uint64(len(log)) || len(log) <= 1000 && count < uint64(len(log)) {
-			t.Fatalf("%d entries of %d", count, len(log))
+		lacksRecent := len(log) <= 1000 && count < uint64(len(log))
+		if count > uint64(len(log)) || lacksRecent {
+			t.Fatalf("the cache has %d of the log's %d entries, want no more, and all of a short log", count, len(log))
 		}
 
 		have := log[uint64(len(log))-count:]
@@ -58,7 +59,7 @@ func TestEntryCache(t *testing.T) {
 
 		for _, ask := range [][2]uint64{{have[0].Index - 1, next}, {have[0].Index, next + 1}, {next, next}} {
 			if _, _, ok := r.read(nil, 0, ask[0], ask[1], 0); ok {
-				t.Fatalf("entries %d to %d are not there", ask[0], ask[1])
+				t.Fatalf("the cache returns entries %d to %d, although it lacks some", ask[0], ask[1])
 			}
 		}
 	}

@@ -11,7 +11,8 @@ var earlier = Position{Term: 5, LastEntry: LastEntry{Term: 4, Index: 100}}
 
 // guarded returns a replica whose log ends at last, and that has no guard yet.
 func guarded(last LastEntry) *Replica {
-	r, log := &Replica{cfg: Config{Overloaded: func() bool { return false }}}, &logStore{}
+	r := &Replica{cfg: Config{Overloaded: func() bool { return false }}}
+	log := &logStore{}
 	log.last.Store(&last)
 	r.log.Store(log)
 	return r

@@ -20,7 +20,8 @@ func TestLeaderReads(t *testing.T) {
 	heartbeat := func(term, commit uint64) pb.Message {
 		return pb.Message{Type: pb.Heartbeat, Term: term, Commit: commit}
 	}
-	three, begin := []ID{1, 2, 3}, time.Now()
+	three := []ID{1, 2, 3}
+	begin := time.Now()
 
 	for _, c := range []struct {
 		name          string

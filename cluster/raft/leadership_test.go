@@ -8,7 +8,8 @@ import (
 
 func TestLeadershipChange(t *testing.T) {
 	r := New(*testConfig(t))
-	e, first := &r.events, r.Leader()
+	e := &r.events
+	first := r.Leader()
 	e.LeaderUpdated(raftio.LeaderInfo{})
 	if r.Leader() != first {
 		t.Error("the leadership was replaced although it has not changed")
@@ -20,7 +21,7 @@ func TestLeadershipChange(t *testing.T) {
 	e.LeaderUpdated(raftio.LeaderInfo{LeaderID: 1, Term: 3}) // the same leader, but its log may have been truncated
 	<-second.Changed()
 	if l := r.Leader(); l.ID != 1 || l.Term != 3 {
-		t.Errorf("leader %d in term %d", l.ID, l.Term)
+		t.Errorf("member %d leads in term %d, want 1 and 3", l.ID, l.Term)
 	}
 
 	// The leader is lost and found again, then replaced.

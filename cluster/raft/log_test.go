@@ -152,7 +152,8 @@ func TestAdoptsTan(t *testing.T) {
 						if err != nil {
 							t.Fatal(err)
 						}
-						ss.Filepath, ss.FileSize = "/another/place/part/replica/snapshot/file", uint64(len(emptySnapshotFile()))
+						ss.Filepath = "/another/place/part/replica/snapshot/file"
+						ss.FileSize = uint64(len(emptySnapshotFile()))
 					}
 					if err := old.SaveRaftState([]pb.Update{u}, 1); err != nil {
 						t.Fatal(err)
@@ -183,14 +184,14 @@ func TestAdoptsTan(t *testing.T) {
 					ss, _ := s.GetSnapshot(shardID, 1)
 					rs, err := s.ReadRaftState(shardID, 1, ss.Index)
 					if err != nil || rs.State.Commit != c.commit || rs.EntryCount != uint64(len(c.want)) {
-						t.Errorf("%+v, %v", rs, err)
+						t.Errorf("the state: got %+v, %v; want the commit index %d and %d entries", rs, err, c.commit, len(c.want))
 					}
 					got, _, err := s.Log.IterateEntries(nil, 0, shardID, 1, rs.FirstIndex, rs.FirstIndex+rs.EntryCount, 0)
 					if err != nil || !reflect.DeepEqual(got, c.want) {
-						t.Errorf("%d entries, %v", len(got), err)
+						t.Errorf("the entries: got %d, %v; want the %d that were saved", len(got), err, len(c.want))
 					}
 					if b, err := s.GetBootstrapInfo(shardID, 1); err != nil || !b.Join {
-						t.Errorf("%+v, %v", b, err)
+						t.Errorf("the bootstrap record: got %+v, %v; want Join", b, err)
 					}
 
 					err = errors.Join(s.Close(), os.MkdirAll(filepath.Join(dir, tanDir, "what was not removed yet"), 0o700))
@@ -203,7 +204,7 @@ func TestAdoptsTan(t *testing.T) {
 					t.Fatal(err)
 				}
 				if _, err := os.Stat(filepath.Join(dir, tanDir)); !os.IsNotExist(err) || cfg.Directory.(*directory).format != 3 {
-					t.Errorf("the old log: %v, format %d", err, cfg.Directory.(*directory).format)
+					t.Errorf("the old log: got %v and format %d, want it removed and 3", err, cfg.Directory.(*directory).format)
 				}
 			})
 		}
@@ -228,7 +229,7 @@ func TestLastElements(t *testing.T) {
 		"/a/old/7/part/rep/snap/file": "part/rep/snap/file", "part/rep/snap/file": "part/rep/snap/file", "file": "file",
 	} {
 		if got := lastElements(path, snapshotDepth); got != want {
-			t.Errorf("%s: %s, want %s", path, got, want)
+			t.Errorf("lastElements(%q) = %q, want %q", path, got, want)
 		}
 	}
 }
@@ -252,7 +253,7 @@ func TestFloor(t *testing.T) {
 		f.close()
 		f = reopen()
 		if f.index != i*10 || f.term != i {
-			t.Fatalf("index %d, term %d after %d", f.index, f.term, i)
+			t.Fatalf("after reopening: got index %d and term %d, want %d and %d", f.index, f.term, i*10, i)
 		}
 	}
 
@@ -263,7 +264,7 @@ func TestFloor(t *testing.T) {
 	f.close()
 	f = reopen()
 	if f.index != 80 || f.term != 8 {
-		t.Errorf("with the newest record torn: index %d, term %d", f.index, f.term)
+		t.Errorf("with the newest record torn: got index %d and term %d, want 80 and 8", f.index, f.term)
 	}
 
 	f.f.WriteAt([]byte("torn"), older+20)
@@ -296,6 +297,6 @@ func TestLogEndsBeforeCommitIndex(t *testing.T) {
 	}
 
 	if _, err := openStore(cfg); err == nil || !strings.Contains(err.Error(), "had reached index 2 and term 1") {
-		t.Errorf("opening the log returns %v", err)
+		t.Errorf("opening the log: got %v, want \"had reached index 2 and term 1\"", err)
 	}
 }

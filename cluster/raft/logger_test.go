@@ -25,7 +25,7 @@ func TestRaftLogger(t *testing.T) {
 		return nil
 	})
 	if err == nil || err.Error() != "panic 1" {
-		t.Errorf("panicked with %v", err)
+		t.Errorf("Panicf: got %v, want a panic with \"panic 1\"", err)
 	}
 
 	want := `{"level":"warn","package":"raft","message":"error 1"}
@@ -33,6 +33,6 @@ func TestRaftLogger(t *testing.T) {
 {"level":"error","package":"raft","message":"panic 1"}
 `
 	if out.String() != want {
-		t.Errorf("got\n%swant\n%s", &out, want)
+		t.Errorf("the log has\n%swant\n%s", &out, want)
 	}
 }

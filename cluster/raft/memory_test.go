@@ -9,7 +9,7 @@ func TestLibraryLimitsAreSet(t *testing.T) {
 		t.Fatal(errMemoryLimits)
 	}
 	if collectApplied != 1 || readAhead != 8 {
-		t.Errorf("the limits are %d and %d", collectApplied, readAhead)
+		t.Errorf("the limits are %d and %d, want 1 and 8", collectApplied, readAhead)
 	}
 }
 
@@ -19,7 +19,7 @@ func TestUnknownMemoryLimit(t *testing.T) {
 	for _, found := range []uint64{0, 50} {
 		limit := found
 		if err := setLimit("name", &limit, 100, 1); err == nil || limit != found {
-			t.Errorf("a limit of %d became %d: %v", found, limit, err)
+			t.Errorf("a limit of %d became %d (%v), want it unchanged and an error", found, limit, err)
 		}
 	}
 }

@@ -38,7 +38,7 @@ func TestSuperseded(t *testing.T) {
 		{"entries", entries(8), []pb.Message{committed(9)}, false},
 	} {
 		if got := superseded(&c.first, c.later); got != c.want {
-			t.Errorf("%s: %v", c.name, got)
+			t.Errorf("%s: superseded is %v, want %v", c.name, got, c.want)
 		}
 	}
 }

@@ -58,7 +58,7 @@ func TestRefusedTakeover(t *testing.T) {
 
 	for range 3 {
 		if err := start(); err == nil || !strings.Contains(err.Error(), "had reached index 50") {
-			t.Fatal(err)
+			t.Fatalf("starting: got %v, want \"had reached index 50\"", err)
 		}
 	}
 
@@ -72,7 +72,7 @@ func TestRefusedTakeover(t *testing.T) {
 		return err
 	})
 	if err != nil || size > 1<<20 {
-		t.Errorf("the directory has %d bytes, %v", size, err)
+		t.Errorf("after the refused starts, the directory has %d bytes (%v); want at most 1 MiB", size, err)
 	}
 }
 
@@ -95,6 +95,6 @@ func TestDamageThatPanics(t *testing.T) {
 		result <- start()
 	}()
 	if err := <-result; err == nil || !strings.Contains(err.Error(), "is damaged") {
-		t.Errorf("%v", err)
+		t.Errorf("starting without the index files: got %v, want \"is damaged\"", err)
 	}
 }

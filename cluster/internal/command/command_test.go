@@ -84,19 +84,19 @@ func TestCommandBytes(t *testing.T) {
 	for _, tc := range commands {
 		want := unhex(t, tc.hex)
 		if got := Append(nil, &tc.c); !bytes.Equal(got, want) {
-			t.Errorf("%+v: % x, want % x", tc.c, got, want)
+			t.Errorf("encoding %+v: got % x, want % x", tc.c, got, want)
 		}
 		if got, err := decodeCommand(want); err != nil || !reflect.DeepEqual(got, tc.c) {
-			t.Errorf("% x: %+v (%v), want %+v", want, got, err, tc.c)
+			t.Errorf("decoding % x: got %+v, %v; want %+v", want, got, err, tc.c)
 		}
 
 		for n := range want {
 			if _, err := decodeCommand(want[:n]); err == nil {
-				t.Errorf("% x: no error", want[:n])
+				t.Errorf("decoding the truncated command % x: got no error", want[:n])
 			}
 		}
 		if _, err := decodeCommand(append(bytes.Clone(want), 0)); !errors.Is(err, ErrDamaged) {
-			t.Errorf("with an extra byte: %v", err)
+			t.Errorf("decoding with an extra byte: got %v, want ErrDamaged", err)
 		}
 	}
 }
@@ -121,7 +121,7 @@ func TestCommandRefused(t *testing.T) {
 		"member without number":         "01 03 00 0000000000000001 00 00",
 	} {
 		if c, err := decodeCommand(unhex(t, h)); !errors.Is(err, ErrDamaged) {
-			t.Errorf("%s: %+v, %v", name, c, err)
+			t.Errorf("%s: got %+v, %v; want ErrDamaged", name, c, err)
 		}
 	}
 
@@ -135,7 +135,7 @@ func TestCommandRefused(t *testing.T) {
 	} {
 		var version *VersionError
 		if c, err := decodeCommand(unhex(t, h)); !errors.As(err, &version) || !strings.Contains(err.Error(), name) {
-			t.Errorf("%s: %+v, %v", name, c, err)
+			t.Errorf("an unknown %s: got %+v, %v; want a VersionError that names it", name, c, err)
 		}
 	}
 }
@@ -153,7 +153,7 @@ func TestCountIsBounded(t *testing.T) {
 
 	c.Txn.Then = append(c.Txn.Then, del(""))
 	if _, err := decodeCommand(Append(nil, &c)); !errors.Is(err, ErrDamaged) {
-		t.Errorf("one too many: %v", err)
+		t.Errorf("one operation too many: got %v, want ErrDamaged", err)
 	}
 }
 

@@ -46,12 +46,12 @@ func TestPendingOnDisk(t *testing.T) {
 	if err := json.Unmarshal(raw, &file); err != nil || file.Number != 1 || len(file.Expected) != 1 ||
 		compact(file.Expected[0]) != `{"number":3,"address":"c:1","learner":true}` ||
 		compact(file.Replacement) != `{"number":2,"old":"0000000000000014","new":"0000000000000015","done":true}` {
-		t.Errorf("%v: %s", err, raw)
+		t.Errorf("the identity file: got %s, %v; want only the latest expected member 3 and replacement of 2", raw, err)
 	}
 
 	var again Identity
 	if err := json.Unmarshal(raw, &again); err != nil || !reflect.DeepEqual(again, d.Identity()) {
-		t.Errorf("%v: read back as %+v, was %+v", err, again, d.Identity())
+		t.Errorf("reading the identity back: got %+v, %v; want %+v", again, err, d.Identity())
 	}
 }
 

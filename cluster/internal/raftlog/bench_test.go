@@ -15,7 +15,8 @@ import (
 // because the speed of a disk varies.
 func BenchmarkSave(b *testing.B) {
 	c := config.GetTinyMemLogDBConfig()
-	c.Shards, c.KVWriteBufferSize = 1, 256<<10
+	c.Shards = 1
+	c.KVWriteBufferSize = 256 << 10
 	for name, size := range map[string]int{"200 bytes": 200, "20 kB": 20_000, "1 MB": 1_000_000} {
 		b.Run(name, func(b *testing.B) {
 			theirs, err := tan.Factory.Create(config.NodeHostConfig{Expert: config.ExpertConfig{FS: vfs.Default, LogDB: c}}, nil,

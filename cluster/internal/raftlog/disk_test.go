@@ -208,13 +208,15 @@ func (h *handle) WriteAt(p []byte, off int64) (int, error) {
 
 	var err error
 	if h.d.fail() {
-		p, err = p[:h.d.r.IntN(len(p)/page+1)*page], errDisk
+		p = p[:h.d.r.IntN(len(p)/page+1)*page]
+		err = errDisk
 	}
 	if len(p) == 0 {
 		return 0, err
 	}
 
-	n, end := h.n, int(off)+len(p)
+	n := h.n
+	end := int(off) + len(p)
 	if len(n.cache) < end {
 		n.cache = append(n.cache, make([]byte, end-len(n.cache))...)
 	}

@@ -22,8 +22,15 @@ var (
 // result.
 func smallFiles(t *testing.T) {
 	first, most, old := firstFileSize, maxFileSize, background
-	t.Cleanup(func() { firstFileSize, maxFileSize, background = first, most, old })
-	firstFileSize, maxFileSize, background = 4*page, 32*page, func(f func()) { f() }
+	t.Cleanup(func() {
+		firstFileSize = first
+		maxFileSize = most
+		background = old
+	})
+
+	firstFileSize = 4 * page
+	maxFileSize = 32 * page
+	background = func(f func()) { f() }
 }
 
 // content is what a Raft node reads from its log at a start.
@@ -102,7 +109,8 @@ func step(r *rand.Rand, l *Log, c content) (content, error) {
 			return c, nil
 		}
 		at := c.Snapshot + 1 + r.Uint64N(c.State.Commit-c.Snapshot)
-		c.Entries, c.Snapshot = c.Entries[at-c.Snapshot:], at
+		c.Entries = c.Entries[at-c.Snapshot:]
+		c.Snapshot = at
 		u.Snapshot = pb.Snapshot{
 			ShardID: 1, Index: at, Term: 1, Filepath: "x", Membership: pb.Membership{Addresses: map[uint64]string{7: "a"}},
 		}
@@ -117,7 +125,8 @@ func step(r *rand.Rand, l *Log, c content) (content, error) {
 		at := c.State.Commit + 1 + r.Uint64N(30)
 		c.State.Term++
 		c.State.Commit = at
-		c.Entries, c.Snapshot = nil, at
+		c.Entries = nil
+		c.Snapshot = at
 		u.Snapshot = pb.Snapshot{ShardID: 1, Index: at, Term: c.State.Term, Filepath: "y"}
 		add(r.IntN(2))
 	default:
@@ -183,7 +192,8 @@ func TestHistories(t *testing.T) {
 		for range 60 {
 			steps++
 			if r.IntN(6) == 0 {
-				d.failIn, d.fails = 1+r.IntN(8), 1+r.IntN(3)
+				d.failIn = 1 + r.IntN(8)
+				d.fails = 1 + r.IntN(3)
 			}
 
 			patient = r.IntN(3) == 0
@@ -229,7 +239,7 @@ func TestHistories(t *testing.T) {
 			case err != nil && same(got, withCommit(next, got.State.Commit)):
 				more++
 			default:
-				t.Fatalf("history %d: %v, want %v, or after %v %v", i, got, have, err, next)
+				t.Fatalf("history %d: after the restart, got %v; want %v, or after the error %v also %v", i, got, have, err, next)
 			}
 			have = got
 		}
@@ -237,7 +247,7 @@ func TestHistories(t *testing.T) {
 	}
 
 	if most > 30 {
-		t.Errorf("a log has %d files", most)
+		t.Errorf("a log has %d files, want at most 30", most)
 	}
 	t.Logf("%d steps, %d failed, %d succeeded after a retry; "+
 		"%d starts, %d of them after a power failure, %d with an unacknowledged record; at most %d files",
@@ -281,7 +291,8 @@ func TestDamage(t *testing.T) {
 					continue
 				}
 
-				old, names := n.cache[at], make(map[string]*inode)
+				old := n.cache[at]
+				names := make(map[string]*inode)
 				for k, v := range d.names {
 					names[k] = v
 				}
@@ -295,7 +306,8 @@ func TestDamage(t *testing.T) {
 				} else {
 					harmless++
 				}
-				n.cache[at], d.names = old, names
+				n.cache[at] = old
+				d.names = names
 			}
 		}
 	}

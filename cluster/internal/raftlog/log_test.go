@@ -78,7 +78,7 @@ func TestSyncs(t *testing.T) {
 	}
 	rs, err := l.ReadRaftState(1, 7, 0)
 	if err != nil || rs.State != (pb.State{Term: 2, Vote: 3, Commit: 1}) || rs.EntryCount != 4 {
-		t.Errorf("after a power failure: %+v, %v", rs, err)
+		t.Errorf("after a power failure: got %+v, %v; want term 2, vote 3, commit index 1 and 4 entries", rs, err)
 	}
 }
 
@@ -91,7 +91,7 @@ func TestCommitIndexAtClose(t *testing.T) {
 			t.Fatal(err)
 		}
 		if rs, _ := l.ReadRaftState(1, 7, 0); rs.State.Commit != commit-1 {
-			t.Errorf("%+v", rs)
+			t.Errorf("after reopening the log: got %+v, want the commit index %d", rs, commit-1)
 		}
 
 		commits := []pb.Update{{ShardID: 1, ReplicaID: 7, State: pb.State{Term: 1, Commit: commit}}}
@@ -204,7 +204,7 @@ func TestOpenErrors(t *testing.T) {
 
 		spoil(d, d.names[nameOf(l.end.file)])
 		if _, err := Open(d, never, nil); !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q", err, want)
+			t.Errorf("opening a damaged log: got %v, want ErrDamaged with %q", err, want)
 		}
 	}
 }
@@ -224,6 +224,6 @@ func TestRestartsAddNoFiles(t *testing.T) {
 	}
 
 	if len(d.names) > 5 {
-		t.Errorf("%d files", len(d.names))
+		t.Errorf("after 50 restarts, the log has %d files, want at most 5", len(d.names))
 	}
 }

@@ -54,7 +54,7 @@ func TestBatchEqualsSingleOperations(t *testing.T) {
 	}
 	a, b := together.w.Stats(), apart.w.Stats()
 	if a.StateHash != b.StateHash || a.Keys != b.Keys || a.Bytes != b.Bytes || together.segment.Load().Bytes != b.Bytes {
-		t.Errorf("together %+v, apart %+v", a, b)
+		t.Errorf("the table after one batch is %+v, want the same as after single operations: %+v", a, b)
 	}
 	if a.Applied != together.index {
 		t.Errorf("applied index %d, want %d", a.Applied, together.index)
@@ -109,7 +109,8 @@ func TestBatchTakesEffectOnce(t *testing.T) {
 func TestBatchIsAtomic(t *testing.T) {
 	m := newMachine(t, 9, 1)
 	m.feed(set(1, 1, 1, "k", "before"))
-	inner, calls := m.put, 0
+	inner := m.put
+	calls := 0
 	m.put = func(index uint64, o *command.Operation) error {
 		calls++
 		m.wantContent(map[string]string{"k": "before"})
@@ -120,7 +121,7 @@ func TestBatchIsAtomic(t *testing.T) {
 
 	m.feed(writeCommand(1, 1, 2, put("a", "1"), del("k"), put("b", "1")))
 	if calls != 3 {
-		t.Errorf("%d writes", calls)
+		t.Errorf("the batch made %d writes, want 3", calls)
 	}
 	m.wantContent(map[string]string{"a": "1", "b": "1"})
 }
@@ -129,7 +130,8 @@ func TestBatchIsAtomic(t *testing.T) {
 // and readers must not see a part of a command that could not be finished.
 func TestBatchWaitsForSharedMemory(t *testing.T) {
 	m := newMachine(t, 9, 1)
-	inner, full := m.put, 1
+	inner := m.put
+	full := 1
 	var written []string
 	m.put = func(index uint64, o *command.Operation) error {
 		if string(o.Key) == "b" && full > 0 {
@@ -142,7 +144,7 @@ func TestBatchWaitsForSharedMemory(t *testing.T) {
 
 	m.feed(writeCommand(1, 1, 1, put("a", "1"), put("b", "1"), put("c", "1")))
 	if got := strings.Join(written, ""); got != "abc" {
-		t.Errorf("written: %s", got)
+		t.Errorf("the keys were written in the order %q, want abc", got)
 	}
 	m.wantContent(map[string]string{"a": "1", "b": "1", "c": "1"})
 
@@ -152,6 +154,6 @@ func TestBatchWaitsForSharedMemory(t *testing.T) {
 	m.feed(writeCommand(1, 1, 2, del("a"), put("b", "2"), put("c", "2")))
 	m.wantContent(map[string]string{"a": "1", "b": "1", "c": "1"})
 	if h := m.halted.Load(); h == nil || !errors.Is(h, errReleased) {
-		t.Errorf("halted: %v", h)
+		t.Errorf("the state machine halted with %v, want %v", h, errReleased)
 	}
 }

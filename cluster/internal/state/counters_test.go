@@ -41,7 +41,7 @@ func TestCountersAreCheap(t *testing.T) {
 		}
 	})
 	if allocations > 500 {
-		t.Errorf("%v allocations", allocations)
+		t.Errorf("routine work made %v allocations, want at most 500", allocations)
 	}
 
 	heap := func() int64 {
@@ -57,29 +57,32 @@ func TestCountersAreCheap(t *testing.T) {
 	each := (with - heap()) / count
 	t.Logf("a counter takes %d bytes of the heap", each)
 	if charged := m.LeaseMemory() / count; each > min(150, charged) {
-		t.Errorf("that is too much; it counts as %d", charged)
+		t.Errorf("a counter takes %d bytes, want at most 150, and at most the %d that it counts as", each, charged)
 	}
 }
 
 func TestExpiredInBatches(t *testing.T) {
-	m, later := withCounters(t, "k", 100), time.Now().Add(2*time.Hour)
+	m := withCounters(t, "k", 100)
+	later := time.Now().Add(2 * time.Hour)
 	if m.Due(counterQueue, time.Now()) || m.Due(Queue{}, later) || len(m.Expired(counterQueue, time.Now(), 9)) > 0 {
 		t.Error("a lease has expired too early, or in the wrong queue")
 	}
 
 	ids := m.Leases(command.SpaceTable)
 	for _, limit := range []int{2, 99, 100, 101, 200, 1000} {
-		ends, seen := m.Expired(counterQueue, later, limit), make(map[uint64]bool)
+		ends := m.Expired(counterQueue, later, limit)
+		seen := make(map[uint64]bool)
 		for _, o := range ends {
 			seen[o.Lease] = true
 		}
 		if len(ends) != min(limit, 100) || len(seen) != len(ends) || !seen[ids[0]] || !seen[ids[99]] {
-			t.Errorf("limit %d: %d operations end %v", limit, len(ends), seen)
+			t.Errorf("limit %d: %d operations end the leases %v; want %d distinct ones, with the first and the last",
+				limit, len(ends), seen, min(limit, 100))
 		}
 	}
 
 	long := withCounters(t, strings.Repeat("k", 9*shortKey), 100)
 	if ends := long.Expired(counterQueue, later, 100); len(ends) != 10 {
-		t.Errorf("a batch has %d long keys", len(ends))
+		t.Errorf("a batch has %d long keys, want 10", len(ends))
 	}
 }

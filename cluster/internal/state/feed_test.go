@@ -59,10 +59,11 @@ func TestChanges(t *testing.T) {
 		until, whole := c.Changes(since, func(c *history.Change) bool {
 			next++
 			want := all[next-101]
-			if c.Revision != next || !bytes.Equal(c.Key, want.key) || !bytes.Equal(c.Value, want.value) ||
-				(c.Value == nil) != (want.value == nil) || c.Large != want.large ||
-				want.value != nil && (c.Changed != next || c.Token != 7) {
-				t.Fatalf("change %d is %+v", next, c)
+			sameChange := c.Revision == next && bytes.Equal(c.Key, want.key) && c.Large == want.large
+			sameValue := bytes.Equal(c.Value, want.value) && (c.Value == nil) == (want.value == nil)
+			sameMetadata := want.value == nil || (c.Changed == next && c.Token == 7)
+			if !sameChange || !sameValue || !sameMetadata {
+				t.Fatalf("change %d is %+v, want %+v", next, c, want)
 			}
 			return r.IntN(1000) > 0
 		})
@@ -78,7 +79,7 @@ func TestChanges(t *testing.T) {
 	}
 
 	if forgotten == 100 || revision()-forgotten < 200 {
-		t.Errorf("of %d changes, those up to %d are forgotten", len(all), forgotten)
+		t.Errorf("of %d changes, those up to %d are forgotten; want some forgotten, and 200 kept", len(all), forgotten)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -121,7 +122,7 @@ func TestFeedKeepsCommandsWhole(t *testing.T) {
 			return true
 		})
 		if !whole || until != c.Revision() || count != until-since {
-			t.Fatalf("%d changes from %d to %d, complete: %v", count, since, until, whole)
+			t.Fatalf("got %d changes from %d to %d, complete: %v; want all up to %d", count, since, until, whole, c.Revision())
 		}
 
 		if since > 0 {

@@ -26,7 +26,7 @@ func TestManyPrefixesCost(t *testing.T) {
 			r := feedReader{buffer: c.buffers[1], at: first}
 			for ; r.at < first+100; r.at++ {
 				if more := r.later(r.key(r.at)); more != (r.at < n) {
-					t.Fatalf("change %d of %d has more: %v", r.at, 2*n, more)
+					t.Fatalf("change %d of %d has more: %v; want true only in the first round", r.at, 2*n, more)
 				}
 			}
 			keys += r.keysRead
@@ -35,7 +35,7 @@ func TestManyPrefixesCost(t *testing.T) {
 	}
 
 	if few, many := cost(500), cost(5000); many > 15*few {
-		t.Errorf("%d keys are read for 500 prefixes, and %d for 5,000", few, many)
+		t.Errorf("%d keys are read for 500 prefixes, and %d for 5,000; want at most 15 times as many", few, many)
 	}
 }
 
@@ -52,10 +52,10 @@ func TestReadersShareOrders(t *testing.T) {
 		for _, number := range []int{2, 0, 1} {
 			r := feedReader{buffer: c.buffers[1], at: number*2*keys + offset}
 			if more := r.later(r.key(r.at)); more != (offset < keys) {
-				t.Errorf("change %d has more: %v", r.at, more)
+				t.Errorf("change %d has more: %v; want true only in the first round", r.at, more)
 			}
 			if offset != latest && r.keysRead > 100 {
-				t.Errorf("the reader at change %d has read %d keys", r.at, r.keysRead)
+				t.Errorf("the reader at change %d has read %d keys, want at most 100", r.at, r.keysRead)
 			}
 		}
 	}

@@ -30,7 +30,8 @@ func TestStatesOfBusyMembers(t *testing.T) {
 	if err := restored.RestoreSnapshot(bytes.NewReader(first.snapshot()), nil); err != nil {
 		t.Fatal(err)
 	}
-	restored.index, restored.runs = first.index, first.runs
+	restored.index = first.index
+	restored.runs = first.runs
 	apply(restored, last, 5*StateStride+70, 100)
 
 	all := []*machine{restored, newMachine(t, 1, 1), newMachine(t, 1, 1), newMachine(t, 1, 1)}
@@ -45,12 +46,12 @@ func TestStatesOfBusyMembers(t *testing.T) {
 				if hash, ok := other.StateAt(s.Index); ok {
 					met++
 					if hash != s.Hash {
-						t.Errorf("%d and %d, index %d: %x and %x", i, j, s.Index, s.Hash, hash)
+						t.Errorf("members %d and %d at index %d: got the hashes %x and %x, want the same", i, j, s.Index, s.Hash, hash)
 					}
 				}
 			}
 			if met < 4 {
-				t.Errorf("%d and %d met %d times", i, j, met)
+				t.Errorf("members %d and %d can compare their tables at %d indexes, want at least 4", i, j, met)
 			}
 		}
 	}

@@ -12,7 +12,8 @@ import (
 // keys of its revision.
 func TestLargeReadsDoNotBlockApply(t *testing.T) {
 	const keys, deletes = 2 * FewKeys, 20
-	m, seq := newMachine(t, 1, 1), uint64(0)
+	m := newMachine(t, 1, 1)
+	seq := uint64(0)
 	m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel})
 	apply := func(ops ...command.Operation) {
 		seq++
@@ -55,7 +56,7 @@ func TestLargeReadsDoNotBlockApply(t *testing.T) {
 		}
 
 		if found, _, _ := m.KVRange([]byte("999"), []byte("999a"), 0); len(found) != 1 {
-			t.Errorf("a small read finds %d keys", len(found))
+			t.Errorf("a small read finds %d keys, want 1", len(found))
 		}
 	})
 }

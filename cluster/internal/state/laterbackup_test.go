@@ -33,7 +33,7 @@ func checkLaterBackup(t *testing.T, level uint64) {
 	}
 	keys, revision, err := CheckComplete(iotest.OneByteReader(bytes.NewReader(whole)))
 	if keys != 1 || revision != 7 || err != nil {
-		t.Errorf("level %d: got %d keys, revision %d, and the error %v", level, keys, revision, err)
+		t.Errorf("level %d: got %d keys, revision %d, %v; want 1 key and revision 7", level, keys, revision, err)
 	}
 
 	for at := range whole {

@@ -27,7 +27,7 @@ func TestPlace(t *testing.T) {
 	change(command.OpSet, "a")
 	first, made, ahead, own := m.Place([]byte("a"), []byte("a"), []byte("c"))
 	if string(first.key) != "b" || made != 1002 {
-		t.Fatalf("%q is first, and a was made at %d", first.key, made)
+		t.Fatalf("%q is first, and a was created at %d; want b and 1002", first.key, made)
 	}
 
 	change(command.OpDelete, "b")
@@ -35,7 +35,7 @@ func TestPlace(t *testing.T) {
 	change(command.OpDelete, "a")
 	<-own
 	if left := len(m.spaces.gone); left != 0 {
-		t.Errorf("%d channels are left", left)
+		t.Errorf("%d channels are left, want none", left)
 	}
 }
 
@@ -58,7 +58,8 @@ func TestWritesVisibleBeforeRelease(t *testing.T) {
 	}
 	m.feed(change(1, command.OpSet, command.SpaceLocks))
 
-	written, visible := m.index+1, uint64(0)
+	written := m.index + 1
+	visible := uint64(0)
 	m.calls = spy{m.calls, func() { visible = m.w.Applied() }}
 	m.feed(change(2, command.OpSet, command.SpaceTable), change(3, command.OpDelete, command.SpaceLocks),
 		change(4, command.OpSet, command.SpaceBytes))

@@ -89,7 +89,8 @@ func (ws *waiters) begin() *waiter {
 
 func (ws *waiters) end(seq uint64, out command.Outcome, err error) {
 	if w := ws.all[seq]; w != nil {
-		w.out, w.err = out, err
+		w.out = out
+		w.err = err
 		delete(ws.all, seq)
 		close(w.done)
 	}
@@ -241,7 +242,8 @@ func TestDedupSurvivesSnapshot(t *testing.T) {
 	if err := b.RestoreSnapshot(bytes.NewReader(a.snapshot()), nil); err != nil {
 		t.Fatal(err)
 	}
-	b.index, b.runs = a.index, maps.Clone(a.runs)
+	b.index = a.index
+	b.runs = maps.Clone(a.runs)
 
 	for _, m := range []*machine{a, b} {
 		m.feed(first, set(1, 1, 2, "late", "but not given up"), set(2, 4, 9, "k", "old epoch"))
@@ -260,21 +262,21 @@ func TestWaiters(t *testing.T) {
 	mine := set(1, 5, w.seq, "k", "v")
 	select {
 	case <-w.done:
-		t.Fatal("woken before it is applied")
+		t.Fatal("the call is woken before its command is applied")
 	default:
 	}
 
 	m.feed(set(2, 5, w.seq, "k", "of another"), set(1, 4, w.seq, "k", "of the one before"))
 	select {
 	case <-w.done:
-		t.Fatal("woken by a command of another process")
+		t.Fatal("the call is woken by a command of another process")
 	default:
 	}
 
 	m.feed(mine)
 	<-w.done
 	if got, _ := m.w.Reader().Get(nil, []byte("k")); w.err != nil || string(got) != "v" {
-		t.Fatalf("woken with %v, reads %q", w.err, got)
+		t.Fatalf("the call is woken with %v and reads %q, want nil and v", w.err, got)
 	}
 	m.feed(mine) // nothing waits for the duplicate
 
@@ -293,7 +295,7 @@ func TestWaiters(t *testing.T) {
 	}
 	select {
 	case <-open.done:
-		t.Fatal("woken by a snapshot without the command")
+		t.Fatal("the call is woken by a snapshot without its command")
 	default:
 	}
 
@@ -302,7 +304,7 @@ func TestWaiters(t *testing.T) {
 	m.feed(set(1, 6, 1, "k", "of the next one"), set(1, 5, open.seq, "k", "of this one"))
 	<-open.done
 	if open.err != errOtherProcess {
-		t.Fatalf("superseded: %v", open.err)
+		t.Fatalf("the call of the superseded process: got %v, want %v", open.err, errOtherProcess)
 	}
 	m.wantContent(map[string]string{"k": "of the next one"})
 }
@@ -315,7 +317,7 @@ func TestVisibleBeforeWoken(t *testing.T) {
 		m.wake = func(seqs []uint64) {
 			calls++
 			if got, _ := m.w.Reader().Get(nil, []byte("k")); len(seqs) != 1 || string(got) != "v" {
-				t.Errorf("%v are woken when k is %q", seqs, got)
+				t.Errorf("the calls %v are woken when k is %q, want one call and v", seqs, got)
 			}
 		}
 		return m
@@ -335,7 +337,7 @@ func TestVisibleBeforeWoken(t *testing.T) {
 	}
 
 	if calls != 2 {
-		t.Errorf("woken %d times", calls)
+		t.Errorf("calls were woken %d times, want once by the command and once by the snapshot", calls)
 	}
 }
 
@@ -353,7 +355,7 @@ func TestHaltOnUnknownCommand(t *testing.T) {
 		<-w.done
 		m.wantContent(map[string]string{"k": "v"})
 		if err := m.Fault(); err == nil || !strings.Contains(err.Error(), "log entry 3") {
-			t.Errorf("%s: fault %v", name, err)
+			t.Errorf("%s: the fault is %v, want one that names log entry 3", name, err)
 		}
 
 		m.index = 4
@@ -395,7 +397,7 @@ func TestDamagedSnapshotIsNotLoaded(t *testing.T) {
 
 		close(stop)
 		if err := <-ended; err != raft.ErrSnapshotStopped {
-			t.Errorf("%s: got %v", name, err)
+			t.Errorf("%s: the restore returned %v, want ErrSnapshotStopped", name, err)
 		}
 
 		if name != "hash" { // detected only after the snapshot is loaded
@@ -437,7 +439,7 @@ func TestSetsDuringSnapshot(t *testing.T) {
 
 	head, content, group, err := decode(append(one, rest...))
 	if err != nil || head.applied != 3002 || !maps.Equal(content, want) {
-		t.Errorf("head %+v, %d keys, %v", head, len(content), err)
+		t.Errorf("the snapshot: got %+v, %d keys, %v; want the 3000 keys as at index 3002", head, len(content), err)
 	}
 	if w := group.sessions[originOf(2, 1)]; !w.has(3000) || w.has(5000) {
 		t.Error("the window is from another time than the content")
@@ -467,7 +469,7 @@ func TestRevisions(t *testing.T) {
 			got[string(e.Key)] = e.Revision
 		}
 		if revision := m.w.Stats().Revision; revision != 5 || !maps.Equal(got, map[string]uint64{"a": 3, "c": 4}) {
-			t.Errorf("revision %d, revisions of the keys %v", revision, got)
+			t.Errorf("the revision is %d, and the keys have %v; want 5, a at 3 and c at 4", revision, got)
 		}
 	}
 }
@@ -482,13 +484,13 @@ func TestSnapshotThatCannotBeWritten(t *testing.T) {
 	m.feed(set(2, 1, 1, "k", "v"))
 	state := m.PrepareSnapshot()
 	if err := m.SaveSnapshot(state, failingWriter{errors.New("disk full")}, nil); err != raft.ErrSnapshotAborted {
-		t.Errorf("got %v", err)
+		t.Errorf("saving to a full disk: got %v, want ErrSnapshotAborted", err)
 	}
 
 	stop := make(chan struct{})
 	close(stop)
 	if err := m.SaveSnapshot(state, io.Discard, stop); err != raft.ErrSnapshotStopped {
-		t.Errorf("stopped: got %v", err)
+		t.Errorf("saving after a stop: got %v, want ErrSnapshotStopped", err)
 	}
 	if m.Fault() != nil {
 		t.Error("the state machine has halted")
@@ -524,7 +526,7 @@ func testWaitsForSharedMemory(t *testing.T, reason error) {
 	go feed(set(1, 1, w.seq, "k", "v"))
 	for deadline := time.Now().Add(time.Minute); m.Fault() == nil; time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatal("no fault")
+			t.Fatal("the state machine reports no fault while it cannot write")
 		}
 	}
 
@@ -605,8 +607,9 @@ func TestMemberNumbers(t *testing.T) {
 	}
 	want := func(number uint64, id raft.ID) {
 		t.Helper()
-		if m := f.members.Load().ByNumber(number); m == nil && id != 0 || m != nil && m.ID != id {
-			t.Errorf("%d is %v, want %v", number, m, id)
+		m := f.members.Load().ByNumber(number)
+		if (m == nil && id != 0) || (m != nil && m.ID != id) {
+			t.Errorf("member %d is %v, want the ID %v", number, m, id)
 		}
 	}
 
@@ -626,7 +629,7 @@ func TestMemberNumbers(t *testing.T) {
 		assign(100+i, raft.ID(100+i))
 	}
 	if got := len(f.members.Load().Members); got != command.MaxMembers {
-		t.Errorf("%d members", got)
+		t.Errorf("the group has %d members, want the limit of %d", got, command.MaxMembers)
 	}
 }
 

@@ -22,7 +22,8 @@ var runsFlag = flag.Int("state.runs", 4, "number of logs that TestEveryStateIsSa
 // state must pass the verification, and be the same after it is saved and loaded. A member that has loaded an earlier
 // snapshot and applied the rest of the log must have that state, too.
 func TestEveryStateIsSaved(t *testing.T) {
-	seed, reached := testSeed(t), make(map[string]bool)
+	seed := testSeed(t)
+	reached := make(map[string]bool)
 	for run := range *runsFlag {
 		log := &randomLog{Rand: rand.New(rand.NewPCG(seed, uint64(run))), of: newMachine(t, 1, 1)}
 		m, loaded, follower := log.of, newMachine(t, 1, 1), newMachine(t, 1, 1)
@@ -39,10 +40,10 @@ func TestEveryStateIsSaved(t *testing.T) {
 
 			snapshot := m.snapshot()
 			if err := m.VerifySnapshot(bytes.NewReader(snapshot)); err != nil {
-				t.Fatalf("run %d, entry %d: %v", run, m.index, err)
+				t.Fatalf("run %d, entry %d: verifying the snapshot: %v", run, m.index, err)
 			}
 			if err := loaded.restore(bytes.NewReader(snapshot), nil); err != nil {
-				t.Fatalf("run %d, entry %d: %v", run, m.index, err)
+				t.Fatalf("run %d, entry %d: loading the snapshot: %v", run, m.index, err)
 			}
 			if diff := diffMachines(m, loaded, true); diff != "" {
 				t.Fatalf("run %d, entry %d: after loading, %s", run, m.index, diff)
@@ -225,7 +226,8 @@ func (l *randomLog) command() command.Command {
 		return c
 	}
 
-	c.Kind, c.Txn = command.KindTransaction, *l.txn(1)
+	c.Kind = command.KindTransaction
+	c.Txn = *l.txn(1)
 	if level >= command.LevelHistory { // snapshots of lower levels do not store the space of a refusal
 		c.Space = l.space()
 	}
@@ -275,7 +277,8 @@ func (l *randomLog) txn(depth int) *command.Txn {
 		c := command.Condition{
 			Space: l.space(), Relation: command.Relation(1 + l.IntN(4)), Key: l.key(), Value: l.value(), Number: l.Uint64N(4),
 		}
-		c.End, c.Target = l.end(c.Space), pick(l, command.Value, command.ModRevision, command.LeaseID, command.TargetGranted)
+		c.End = l.end(c.Space)
+		c.Target = pick(l, command.Value, command.ModRevision, command.LeaseID, command.TargetGranted)
 		if c.Space != command.SpaceTable && l.IntN(3) == 0 {
 			c.Target = pick(l, command.CreateRevision, command.Version)
 		}
@@ -295,20 +298,26 @@ func (l *randomLog) operations(depth int) (all []command.Operation) {
 				Op: command.OpCount, Key: pick(l, l.key(), []byte("counter")), Number: 1, TTL: 1000 * l.Uint64N(3),
 			}
 		case n < 24:
-			o.Value, o.Options = l.value(), pick(l, 0, 0, command.KeepLease, command.WithGranted)
+			o.Value = l.value()
+			o.Options = pick(l, 0, 0, command.KeepLease, command.WithGranted)
 			if o.Space == command.SpaceBytes && l.IntN(8) == 0 {
 				o.Options = command.MustExist | pick(l, 0, command.KeepLease, command.KeepValue)
 			}
 		case n < 30:
-			o.Op, o.End = pick(l, command.OpDelete, command.OpDelete, command.OpRead), l.end(o.Space)
+			o.Op = pick(l, command.OpDelete, command.OpDelete, command.OpRead)
+			o.End = l.end(o.Space)
 		case n < 37:
-			o.Op, o.Number = pick(l, command.OpGrant, command.OpGrant, command.OpRevoke, command.OpCheckpoint), 1000*l.Uint64N(4)
-			o.Options, o.Renewal = pick(l, 0, command.StaysEmpty), pick(l, 0, l.of.index-1)
+			o.Op = pick(l, command.OpGrant, command.OpGrant, command.OpRevoke, command.OpCheckpoint)
+			o.Number = 1000 * l.Uint64N(4)
+			o.Options = pick(l, 0, command.StaysEmpty)
+			o.Renewal = pick(l, 0, l.of.index-1)
 		case n < 38 && o.Space == command.SpaceBytes:
 			now := l.of.spaces.revision(o.Space)
-			o.Op, o.Number = command.OpCompact, now-min(now, l.Uint64N(5))
+			o.Op = command.OpCompact
+			o.Number = now - min(now, l.Uint64N(5))
 		case depth < 3:
-			o.Op, o.Inner = command.OpTransaction, l.txn(depth+1)
+			o.Op = command.OpTransaction
+			o.Inner = l.txn(depth + 1)
 		}
 		all = append(all, o)
 	}
@@ -352,7 +361,8 @@ func diffMachines(a, b *machine, withHistory bool) string {
 
 	x, y := a.PrepareSnapshot().(*savedState).group, b.PrepareSnapshot().(*savedState).group
 	if !withHistory && x.spaces != nil && y.spaces != nil {
-		x.spaces.history, y.spaces.history = kvHistory{}, kvHistory{}
+		x.spaces.history = kvHistory{}
+		y.spaces.history = kvHistory{}
 	}
 	return diffGroups(x, y)
 }

@@ -41,7 +41,8 @@ func BenchmarkScale(b *testing.B) {
 }
 
 func measureOperations(b *testing.B, keys int, measure func(name string, run func())) {
-	m, seq := newMachine(b, 1, 1), uint64(0)
+	m := newMachine(b, 1, 1)
+	seq := uint64(0)
 	m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel})
 	apply := func(t command.Txn) {
 		seq++

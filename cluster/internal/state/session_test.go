@@ -48,7 +48,8 @@ func TestWindow(t *testing.T) {
 func TestWindowAgainstModel(t *testing.T) {
 	seed := testSeed(t)
 	r := rand.New(rand.NewPCG(seed, 1))
-	table, applied := newSessionState(1), make(map[uint64]bool)
+	table := newSessionState(1)
+	applied := make(map[uint64]bool)
 	var waiting []uint64
 	next := uint64(1)
 	var wire []command.Command
@@ -95,7 +96,7 @@ func TestWindowAgainstModel(t *testing.T) {
 
 			applied[c.Seq] = applied[c.Seq] || want == admitNew
 			if table.has(c.Seq) != (c.Seq >= low && applied[c.Seq]) {
-				t.Fatalf("seed %d: has(%d) is wrong", seed, c.Seq)
+				t.Fatalf("seed %d: has(%d) is %t, but the model says the opposite", seed, c.Seq, table.has(c.Seq))
 			}
 			if len(wire) > 1000 {
 				wire = wire[500:]
@@ -104,6 +105,6 @@ func TestWindowAgainstModel(t *testing.T) {
 	}
 
 	if len(applied) < 10_000 {
-		t.Fatalf("only %d sequences were tried", len(applied))
+		t.Fatalf("only %d sequences were tried, want at least 10,000", len(applied))
 	}
 }

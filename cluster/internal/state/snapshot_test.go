@@ -86,7 +86,8 @@ func sampleGroup() groupState {
 // spacesGroup returns a state that has everything that level 4 and later levels have added.
 func spacesGroup() groupState {
 	g := sampleGroup()
-	g.level, g.spaces = command.KnownLevel, newSpaces()
+	g.level = command.KnownLevel
+	g.spaces = newSpaces()
 	g.sessions[originOf(1, 1)].outcomes[1] = command.Outcome{Held: 5, Revision: 9}
 
 	for id := range uint64(3) {
@@ -105,7 +106,9 @@ func spacesGroup() groupState {
 		{Key: []byte("a")}, {Key: []byte("a")}, {Key: []byte("b"), Lease: 3}, {Key: []byte("a")},
 		{Op: command.OpDelete, Key: []byte("a")}, {Key: []byte("a")},
 	} {
-		o.Op, o.Space, o.Value = max(o.Op, command.OpSet), command.SpaceBytes, []byte{byte(i)}
+		o.Op = max(o.Op, command.OpSet)
+		o.Space = command.SpaceBytes
+		o.Value = []byte{byte(i)}
 		if o.Op == command.OpSet {
 			g.spaces.set(uint64(i+1), &o)
 		} else {
@@ -129,7 +132,8 @@ func versionGroups() (groups []groupState, versions []byte) {
 	for _, g := range []groupState{roles, both} {
 		g.members.Members[0].Role = command.Learner
 	}
-	limits.limits.MaxValueSize, both.limits.MaxValueSize = 1, command.MaxValue
+	limits.limits.MaxValueSize = 1
+	both.limits.MaxValueSize = command.MaxValue
 	return []groupState{sampleGroup(), roles, limits, both, spacesGroup()},
 		[]byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, SnapshotLevel}
 }
@@ -148,11 +152,11 @@ func TestSnapshotRoundTrip(t *testing.T) {
 		raw := encode(t, content, sampleGroup())
 		head, got, group, err := decode(raw)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("decoding the %s snapshot: %v", name, err)
 		}
 		if head != (snapshotHead{applied: 77, revision: 70, count: uint64(len(content)), hash: 0x1234}) ||
 			!maps.Equal(got, content) {
-			t.Errorf("%s: head %+v, %d keys", name, head, len(got))
+			t.Errorf("the %s snapshot: got %+v and %d keys, want the head and the keys that were written", name, head, len(got))
 		}
 		if !reflect.DeepEqual(group, sampleGroup()) {
 			t.Errorf("%s: the group's state changed", name)
@@ -166,7 +170,7 @@ func TestSnapshotVersions(t *testing.T) {
 		raw := encode(t, nil, group)
 		_, _, got, err := decode(raw)
 		if err != nil || raw[0] != versions[i] || diffGroups(got, group) != "" {
-			t.Errorf("version %d was written as %d: %v", versions[i], raw[0], err)
+			t.Errorf("a state that needs version %d: got version %d, %v; want it read back unchanged", versions[i], raw[0], err)
 		}
 	}
 }
@@ -182,7 +186,7 @@ func TestSnapshotDamage(t *testing.T) {
 
 	for n := range raw {
 		if _, _, _, err := decode(raw[:n]); !errors.Is(err, errSnapshotDamaged) {
-			t.Fatalf("cut to %d of %d bytes: %v", n, len(raw), err)
+			t.Fatalf("cut to %d of %d bytes: got %v, want errSnapshotDamaged", n, len(raw), err)
 		}
 	}
 
@@ -192,13 +196,13 @@ func TestSnapshotDamage(t *testing.T) {
 			bad[i] ^= 1 << bit
 			var version *command.VersionError
 			if _, _, _, err := decode(bad); !errors.Is(err, errSnapshotDamaged) && !(i == 0 && errors.As(err, &version)) {
-				t.Fatalf("bit %d of byte %d: %v", bit, i, err)
+				t.Fatalf("bit %d of byte %d flipped: got %v, want errSnapshotDamaged", bit, i, err)
 			}
 		}
 	}
 
 	if _, _, _, err := decode(append(bytes.Clone(raw), 0)); !errors.Is(err, errSnapshotDamaged) {
-		t.Errorf("with a byte too many: %v", err)
+		t.Errorf("with a byte too many: got %v, want errSnapshotDamaged", err)
 	}
 }
 
@@ -208,7 +212,7 @@ func TestSnapshotInterrupted(t *testing.T) {
 	records := func(yield func(shm.Entry) bool) { yield(shm.Entry{Key: []byte("k")}) }
 	err := writeSnapshot(&b, snapshotHead{count: 1}, records, noGroup(), func() error { return stop })
 	if err != stop {
-		t.Errorf("got %v", err)
+		t.Errorf("an interrupted snapshot: got %v, want %v", err, stop)
 	}
 
 	err = writeSnapshot(&b, snapshotHead{count: 2}, records, noGroup(), func() error { return nil })

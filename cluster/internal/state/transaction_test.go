@@ -35,7 +35,7 @@ func TestTransactions(t *testing.T) {
 			},
 		})
 		if out.Revision != 1001 || !out.Holds(0) {
-			t.Fatalf("%+v", out)
+			t.Fatalf("a grant and three sets: got %+v, want success at revision 1001", out)
 		}
 
 		for i, c := range []struct {
@@ -65,7 +65,7 @@ func TestTransactions(t *testing.T) {
 		} {
 			c.Condition.Space = space
 			if out := transact(space, command.Txn{If: []command.Condition{c.Condition}}); out.Holds(0) != c.holds {
-				t.Errorf("condition %d: %v", i, !c.holds)
+				t.Errorf("condition %d in space %d holds: %v, want %v", i, space, !c.holds, c.holds)
 			}
 		}
 
@@ -88,25 +88,25 @@ func TestTransactions(t *testing.T) {
 			},
 		})
 		if out.Held != 2 || out.Revision != 1002 {
-			t.Errorf("%+v", out)
+			t.Errorf("nested transactions: got %+v, want only the inner conditions to hold, and revision 1002", out)
 		}
 
 		a := m.spaces.keys[space].list(key("a"), nil)[0]
 		if string(a.value) != "3" || a.changes != 3 || a.made != 1001 || a.revision != 1002 || a.lease != 7 {
-			t.Errorf("%+v", a)
+			t.Errorf("key a: got %+v, want the value 3 in version 3, created at 1001, changed at 1002, with lease 7", a)
 		}
 		if b := m.spaces.keys[space].list(key("b"), nil)[0]; string(b.value) != "2" || b.changes != 2 {
-			t.Errorf("%+v", b)
+			t.Errorf("key b: got %+v, want the value 2 in version 2", b)
 		}
 
 		// Revoking a lease deletes its keys, unless the operation names another renewal.
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7, Renewal: 1}}})
 		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 3 {
-			t.Errorf("revoking another renewal leaves %d keys", len(all))
+			t.Errorf("revoking another renewal leaves %d keys, want 3", len(all))
 		}
 		transact(space, command.Txn{Then: []command.Operation{{Op: command.OpRevoke, Space: space, Lease: 7}}})
 		if all := m.spaces.keys[space].list(key("a"), key("z")); len(all) != 1 || string(all[0].key) != "b" {
-			t.Errorf("revoking the lease leaves %d keys", len(all))
+			t.Errorf("revoking the lease leaves %d keys, want only b", len(all))
 		}
 
 		transact(space, command.Txn{
@@ -130,7 +130,7 @@ func TestTransactions(t *testing.T) {
 	}
 
 	if m.spaces.hash() != 0 {
-		t.Errorf("hash %x of empty spaces", m.spaces.hash())
+		t.Errorf("the hash of empty spaces is %x, want 0", m.spaces.hash())
 	}
 }
 
@@ -149,7 +149,7 @@ func TestTransactionBeforeSessionEnd(t *testing.T) {
 		command.Command{Kind: command.KindRemoveMember, Member: memberWithID(1)})
 	<-w.done
 	if w.err != nil || !w.out.Holds(0) {
-		t.Errorf("%+v, %v", w.out, w.err)
+		t.Errorf("the caller got %+v, %v; want a transaction that succeeded", w.out, w.err)
 	}
 }
 
@@ -168,6 +168,6 @@ func TestLevelBeginsOnce(t *testing.T) {
 	m.feed(level)
 	at := m.w.Stats().Revision
 	if at != 1001 || m.changes.buffers[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
-		t.Errorf("the revision is %d, changes are known from %d on", at, m.changes.buffers[0].since)
+		t.Errorf("the revision is %d, changes are known from %d on; want 1001 and 1000", at, m.changes.buffers[0].since)
 	}
 }

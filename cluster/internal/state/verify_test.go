@@ -46,7 +46,7 @@ func TestVerification(t *testing.T) {
 			repair := damage(m)
 			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); !errors.Is(err, errSnapshotDamaged) ||
 				m.SnapshotFault() == nil {
-				t.Errorf("the snapshot: %v", err)
+				t.Errorf("verifying the snapshot: got %v, want errSnapshotDamaged and a fault", err)
 			}
 
 			var backup bytes.Buffer
@@ -54,7 +54,7 @@ func TestVerification(t *testing.T) {
 				return nil
 			})
 			if !errors.Is(err, errSnapshotDamaged) {
-				t.Errorf("the backup: %v", err)
+				t.Errorf("writing the backup: got %v, want errSnapshotDamaged", err)
 			}
 			if _, err := ReadBackup(&backup, func(shm.Entry) error { return nil }); err == nil {
 				t.Error("the output of the failed backup can be restored")
@@ -62,7 +62,7 @@ func TestVerification(t *testing.T) {
 
 			repair()
 			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); err != nil || m.SnapshotFault() != nil {
-				t.Errorf("after the repair: %v, %v", err, m.SnapshotFault())
+				t.Errorf("after the repair: got %v and the fault %v, want neither", err, m.SnapshotFault())
 			}
 		})
 	}
