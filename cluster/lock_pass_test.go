@@ -129,6 +129,7 @@ func TestPassAfterWrites(t *testing.T) {
 	set := func(p *passTest, ctx context.Context) error {
 		return p.n.Set(holder.With(ctx, 1), []byte("b"), []byte("2"))
 	}
+
 	for name, write := range map[string]func(*passTest){
 		"in progress": func(p *passTest) {
 			go func() { _ = set(p, p.Context()) }()

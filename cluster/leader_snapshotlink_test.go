@@ -75,6 +75,7 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 			wantWrites(t, l.nodes[l.other])
 		})
 	})
+
 	t.Run("new connections fail", func(t *testing.T) {
 		onlySimulated(t, func(t *testing.T, s *simulation) {
 			l := startLagging(t, 5000)
@@ -88,6 +89,7 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 			}
 		})
 	})
+
 	t.Run("the transfer stalls later", func(t *testing.T) {
 		onlySimulated(t, func(t *testing.T, s *simulation) {
 			l := startLagging(t, 500_000)
@@ -102,6 +104,7 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 			}
 		})
 	})
+
 	t.Run("each transfer breaks", func(t *testing.T) {
 		onlySimulated(t, func(t *testing.T, s *simulation) {
 			l := startLagging(t, 500_000)
