@@ -247,8 +247,8 @@ func TestPromotionWaitsForTable(t *testing.T) {
 		cfg := g.configs[1]
 		cfg.Number = 3
 		cfg.RaftAddress = freeAddress(t)
-		cfg.DataDir = cfg.DataDir + "-3"
-		cfg.ShmPath = cfg.ShmPath + "-3"
+		cfg.DataDir += "-3"
+		cfg.ShmPath += "-3"
 		cfg.Members = nil
 		cfg.Join = []string{g.configs[1].RaftAddress}
 		cfg.test.written = func(v []byte) []byte { time.Sleep(time.Second); return v }

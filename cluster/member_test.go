@@ -185,8 +185,8 @@ func testAddAfterMissingDirectory(t *testing.T) {
 	cfg := g.configs[1]
 	cfg.Number = 2
 	cfg.RaftAddress = freeAddress(t)
-	cfg.DataDir = cfg.DataDir + "-2"
-	cfg.ShmPath = cfg.ShmPath + "-2"
+	cfg.DataDir += "-2"
+	cfg.ShmPath += "-2"
 	cfg.Members = map[uint64]string{1: g.configs[1].RaftAddress, 2: cfg.RaftAddress}
 	err := g.nodes[1].changes.setMember(patient(t), command.Member{
 		Number: 2, ID: datadir.IDOf(datadir.NewSecret()), Address: cfg.RaftAddress,
@@ -414,8 +414,8 @@ func TestJoin(t *testing.T) {
 				cfg := g.configs[1]
 				cfg.Number = 3
 				cfg.RaftAddress = freeAddress(t)
-				cfg.DataDir = cfg.DataDir + "-3"
-				cfg.ShmPath = cfg.ShmPath + "-3"
+				cfg.DataDir += "-3"
+				cfg.ShmPath += "-3"
 				cfg.Members = nil
 				cfg.Join = []string{g.configs[1].RaftAddress}
 				if secure {
@@ -470,8 +470,8 @@ func TestLearner(t *testing.T) {
 				cfg := g.configs[1]
 				cfg.Number = 3
 				cfg.RaftAddress = freeAddress(t)
-				cfg.DataDir = cfg.DataDir + "-3"
-				cfg.ShmPath = cfg.ShmPath + "-3"
+				cfg.DataDir += "-3"
+				cfg.ShmPath += "-3"
 				cfg.Members = nil
 				cfg.Join = []string{g.configs[1].RaftAddress}
 				g.configs[3] = cfg
@@ -656,8 +656,8 @@ func testExpectedMember(t *testing.T) {
 	cfg := g.configs[1]
 	cfg.Number = 3
 	cfg.RaftAddress = freeAddress(t)
-	cfg.DataDir = cfg.DataDir + "-3"
-	cfg.ShmPath = cfg.ShmPath + "-3"
+	cfg.DataDir += "-3"
+	cfg.ShmPath += "-3"
 	cfg.Members = nil
 	cfg.Join = []string{g.configs[1].RaftAddress}
 	expect := func(number uint64, address string) error {
@@ -920,8 +920,8 @@ func TestReplaceLearnerBesideUnknownVoter(t *testing.T) {
 			cfg := g.configs[1]
 			cfg.Number = 4
 			cfg.RaftAddress = freeAddress(t)
-			cfg.DataDir = cfg.DataDir + suffix
-			cfg.ShmPath = cfg.ShmPath + suffix
+			cfg.DataDir += suffix
+			cfg.ShmPath += suffix
 			cfg.Members = nil
 			cfg.Join = []string{g.configs[1].RaftAddress}
 			g.configs[4] = cfg

@@ -153,8 +153,8 @@ func startWithSmallLearner(t *testing.T) *group {
 	cfg.Number = 2
 	cfg.RaftAddress = freeAddress(t)
 	cfg.Memory = processOverhead + 8<<20
-	cfg.DataDir = cfg.DataDir + "-2"
-	cfg.ShmPath = cfg.ShmPath + "-2"
+	cfg.DataDir += "-2"
+	cfg.ShmPath += "-2"
 	if s := simulationOf(t); s != nil {
 		s.configure(&cfg)
 	}

@@ -71,7 +71,7 @@ func testReadEarlierFormat(t *testing.T, archive string) {
 	g.stopAll()
 
 	cfg.DataDir = filepath.Join(written, "restored")
-	cfg.ShmPath = cfg.ShmPath + "-restored"
+	cfg.ShmPath += "-restored"
 	g.configs[1] = cfg
 
 	backup, err := os.ReadFile(filepath.Join(written, "backup"))

@@ -356,7 +356,7 @@ func testRestoreKeepsAll(t *testing.T) {
 
 	cfg := g.configs[1]
 	cfg.DataDir = tempDir(t) + "/restored"
-	cfg.ShmPath = cfg.ShmPath + "-restored"
+	cfg.ShmPath += "-restored"
 	g.configs[1] = cfg
 	if _, err := Restore(cfg, "backup", func() io.Reader { return bytes.NewReader(backup.Bytes()) }); err != nil {
 		t.Fatal(err)
