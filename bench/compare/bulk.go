@@ -30,6 +30,7 @@ func connectBulk(ctx context.Context, to candidate) (*bulkClient, error) {
 	if to.tls {
 		tls = "require"
 	}
+
 	conn, err := pgconn.Connect(ctx, fmt.Sprintf("host=127.0.0.1 port=%d user=postgres dbname=postgres sslmode=%s",
 		to.port, tls))
 	if err != nil {
@@ -38,6 +39,7 @@ func connectBulk(ctx context.Context, to candidate) (*bulkClient, error) {
 	if err := conn.SyncConn(ctx); err != nil { // after a slow write, pgconn still reads in the background
 		return nil, err
 	}
+
 	raw, err := conn.Hijack()
 	if err != nil {
 		return nil, err
@@ -63,11 +65,13 @@ func (c *bulkClient) ready() (total int, err error) {
 		if err != nil {
 			return total, err
 		}
+
 		total += n
 		b := c.buf[:n]
 		if b[0] == 'E' && total == n {
 			return total, fmt.Errorf("the server returns %q", b)
 		}
+
 		// The end may be split between two reads.
 		tail = append(tail, b[max(0, n-len(readyForQuery)):]...)
 		tail = tail[max(0, len(tail)-len(readyForQuery)):]
@@ -94,6 +98,7 @@ func (c *bulkClient) copyRows(messages []byte) error {
 	if _, err := c.Write(encode(&pgproto3.Query{String: "COPY bulk FROM STDIN"})); err != nil {
 		return err
 	}
+
 	response, err := pgproto3.NewFrontend(c, c).Receive()
 	if err != nil {
 		return err
@@ -101,6 +106,7 @@ func (c *bulkClient) copyRows(messages []byte) error {
 	if _, ok := response.(*pgproto3.CopyInResponse); !ok {
 		return fmt.Errorf("the response to COPY is %+v", response)
 	}
+
 	if _, err := c.Write(messages); err != nil {
 		return err
 	}
@@ -139,10 +145,12 @@ func (b *bench) measureBulk(all []candidate, prepare string, do func(c *bulkClie
 					return nil, nil, err
 				}
 			}
+
 			client, err := connectBulk(b.ctx, c)
 			if err != nil {
 				return nil, nil, fmt.Errorf("%s: %w", c.name, err)
 			}
+
 			cpu, began := cpuTime(c.pid), time.Now()
 			err = do(client)
 			took[i] = append(took[i], time.Since(began).Seconds())
@@ -153,6 +161,7 @@ func (b *bench) measureBulk(all []candidate, prepare string, do func(c *bulkClie
 			}
 		}
 	}
+
 	var cells []string
 	var ours, pgbouncer []float64
 	for i, c := range all {
@@ -168,6 +177,7 @@ func (b *bench) measureBulk(all []candidate, prepare string, do func(c *bulkClie
 		}
 		cells = append(cells, cell)
 	}
+
 	var ratio bar
 	if pgbouncer != nil {
 		ratio = atMost(1, ours, pgbouncer)

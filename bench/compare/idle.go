@@ -39,6 +39,7 @@ func (b *bench) idleSessions(kind string, tls bool, statement string, most float
 	}
 	defer func() { _ = l.Close() }()
 	go simulateServer(l)
+
 	port, err := pgtest.FreePort()
 	if err != nil {
 		return err
@@ -52,6 +53,7 @@ func (b *bench) idleSessions(kind string, tls bool, statement string, most float
 		return err
 	}
 	defer func() { _ = p.Kill() }()
+
 	before := resident(p.Pid())
 	for range idleCount {
 		c, err := connectBulk(b.ctx, candidate{port: port, tls: tls})
@@ -66,6 +68,7 @@ func (b *bench) idleSessions(kind string, tls bool, statement string, most float
 		}
 		c.buf = nil // this process has little memory for each session
 	}
+
 	size := float64(resident(p.Pid())-before) / idleCount
 	text := fmt.Sprintf("%.1f KiB", size)
 	if size > most {
@@ -94,10 +97,12 @@ func answer(client *pgproto3.Backend) {
 	if _, err := client.ReceiveStartupMessage(); err != nil {
 		return
 	}
+
 	ready, complete := &pgproto3.ReadyForQuery{TxStatus: 'I'}, &pgproto3.CommandComplete{CommandTag: []byte("SELECT 0")}
 	client.Send(&pgproto3.AuthenticationOk{})
 	client.Send(&pgproto3.BackendKeyData{ProcessID: 1, SecretKey: []byte{0, 0, 0, 1}})
 	client.Send(ready)
+
 	for client.Flush() == nil {
 		m, err := client.Receive()
 		if err != nil {

@@ -19,6 +19,7 @@ func TestOwnTime(t *testing.T) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	const enough = 200 * time.Millisecond
 	for deadline := time.Now().Add(time.Minute); ownTime()-before < enough && time.Now().Before(deadline); {
 		time.Sleep(10 * time.Millisecond) // polling interval
@@ -26,9 +27,11 @@ func TestOwnTime(t *testing.T) {
 	running := ownTime() - before
 	_ = in.Close()
 	_ = cmd.Wait()
+
 	if ended := ownTime() - before; running < enough || ended < running {
 		t.Errorf("%v while the process was running, %v after its end", running, ended)
 	}
+
 	now := usageNow()
 	if total := now.machine - began.machine; total < enough {
 		t.Errorf("the machine has used only %v of CPU time", total)

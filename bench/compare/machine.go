@@ -38,6 +38,7 @@ func versions() (out []string) {
 	if err != nil {
 		server = "postgres"
 	}
+
 	for _, v := range []struct {
 		program, arg, name string
 	}{{server, "--version", postgresName}, {*bouncer, "--version", pgbouncerName}, {"haproxy", "-v", haproxyName}} {

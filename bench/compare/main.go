@@ -111,11 +111,13 @@ func run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if *into != "" {
 		if err := awaitQuiet(ctx); err != nil {
 			return err
 		}
 	}
+
 	b := &bench{ctx: ctx}
 	b.printf("%s", machine())
 	defer func() {
@@ -123,15 +125,18 @@ func run(ctx context.Context) error {
 			end()
 		}
 	}()
+
 	if err := b.start(); err != nil {
 		return err
 	}
+
 	for _, s := range todo {
 		b.printf("\n### %s\n\n", s.title)
 		if err := s.run(b); err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
 	}
+
 	if *into == "" {
 		return nil
 	}
@@ -147,6 +152,7 @@ func (b *bench) start() error {
 		return err
 	}
 	b.ends = append(b.ends, func() { _ = pg.Close() })
+
 	b.dir, err = os.MkdirTemp("", "compare")
 	if err != nil {
 		return err
@@ -155,9 +161,11 @@ func (b *bench) start() error {
 	if err := errors.Join(os.Chmod(b.dir, 0o755), prepare(b.ctx, pg)); err != nil {
 		return err
 	}
+
 	if err := b.startProxies(pg); err != nil {
 		return err
 	}
+
 	// Copy the first keys of the table kv to the replicated table.
 	var sets []string
 	for i := range keys {
@@ -227,6 +235,7 @@ func (b *bench) row(names []string, measure func() (rates []string, ratios []bar
 			return err
 		}
 		others := before.others(usageNow())
+
 		var cells []string
 		for _, r := range ratios {
 			cells = append(cells, r.String())

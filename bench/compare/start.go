@@ -36,6 +36,7 @@ func otherName(command string) string {
 // startProxies starts the proxies, and skips those that are not installed.
 func (b *bench) startProxies(pg *pgtest.Server) error {
 	b.all = []candidate{{name: postgresName, port: pg.Port()}}
+
 	type starter struct {
 		name    string
 		command func(pg *pgtest.Server, dir string, port int) (*exec.Cmd, error)
@@ -50,12 +51,14 @@ func (b *bench) startProxies(pg *pgtest.Server) error {
 	for _, command := range others {
 		starters = append(starters, starter{otherName(command), raftproxy(command), true})
 	}
+
 	if _, err := certs.Ensure(b.dir, 1); err != nil {
 		return err
 	}
 	if err := sameTLS(b.dir); err != nil {
 		return err
 	}
+
 	for _, s := range starters {
 		port, err := pgtest.FreePort()
 		if err != nil {
@@ -66,6 +69,7 @@ func (b *bench) startProxies(pg *pgtest.Server) error {
 			fmt.Fprintf(os.Stderr, "skipping %s: %v\n", s.name, err)
 			continue
 		}
+
 		var p *child.Process
 		if err == nil {
 			p, err = b.launch(cmd, port)
@@ -73,6 +77,7 @@ func (b *bench) startProxies(pg *pgtest.Server) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
+
 		b.ends = append(b.ends, func() { _ = p.Kill() })
 		b.all = append(b.all, candidate{name: s.name, port: port, pid: p.Pid(), other: s.other})
 	}
@@ -143,6 +148,7 @@ func node(command, dir string, port int, upstream string) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	raft, err := pgtest.FreePort()
 	if err != nil {
 		return nil, err
@@ -151,6 +157,7 @@ func node(command, dir string, port int, upstream string) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	words := strings.Fields(command)
 	args := []string{"serve", "--node-id", "1", "--listen", fmt.Sprintf("127.0.0.1:%d", port),
 		"--upstream", upstream, "--raft-address", fmt.Sprintf("127.0.0.1:%d", raft),
@@ -165,6 +172,7 @@ func pgbouncer(pg *pgtest.Server, dir string, port int) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	conf := fmt.Sprintf(`[databases]
 * = host=%s port=%d user=postgres
 [pgbouncer]
@@ -182,10 +190,12 @@ client_tls_sslmode = allow
 client_tls_cert_file = %s
 client_tls_key_file = %s
 `, pg.SocketDir(), pg.Port(), port, filepath.Join(dir, "pgbouncer.txt"), certificate(dir).Cert, certificate(dir).Key)
+
 	file := filepath.Join(dir, "pgbouncer.ini")
 	if err := os.WriteFile(file, []byte(conf), 0o644); err != nil {
 		return nil, err
 	}
+
 	if os.Geteuid() != 0 {
 		return exec.Command(path, "-q", file), nil
 	}
@@ -204,6 +214,7 @@ func haproxy(pg *pgtest.Server, dir string, port int) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	conf := fmt.Sprintf(`global
   maxconn 2000
 defaults
@@ -217,6 +228,7 @@ frontend f
 backend b
   server s unix@%s
 `, port, pg.Socket())
+
 	file := filepath.Join(dir, "haproxy.cfg")
 	if err := os.WriteFile(file, []byte(conf), 0o644); err != nil {
 		return nil, err

@@ -21,10 +21,12 @@ func (b *bench) encrypted() error {
 			all = append(all, c)
 		}
 	}
+
 	b.printf("`PGSSLMODE=require pgbench -S`:\n\n")
 	if err := b.forwarding(all, "simple,extended,prepared", "1,8,32"); err != nil {
 		return err
 	}
+
 	b.printf("\nThe same with a new connection for each transaction (`pgbench -C`):\n\n")
 	logins := slices.Clone(all)
 	for i := range logins {
@@ -33,6 +35,7 @@ func (b *bench) encrypted() error {
 	if err := b.forwarding(logins, "simple", "1,8"); err != nil {
 		return err
 	}
+
 	b.printf("\nBulk transfers with TLS:\n\n")
 	b.bulkHead(all)
 	if err := b.copyRows(all); err != nil {
@@ -41,6 +44,7 @@ func (b *bench) encrypted() error {
 	if err := b.readRows(all, "SELECT * FROM bulk"); err != nil {
 		return err
 	}
+
 	b.printf("\n")
 	return b.idleSessions("with TLS", true, "", 18)
 }
@@ -88,6 +92,7 @@ func (b *bench) local() error {
 	if err != nil {
 		return err
 	}
+
 	b.printf("`SELECT raftable(…)` through raftproxy, and `SELECT value FROM kv " +
 		"WHERE key = …` in PostgreSQL without a proxy:\n\n")
 	bars := map[string]float64{"simple": 5, "extended": 3.5, "prepared": 3.5}
@@ -142,6 +147,7 @@ func (b *bench) rewrite() error {
 			return err
 		}
 	}
+
 	b.printf("`SELECT key FROM kv WHERE value = raftable('7')` and the same with `'value 7'`, both through raftproxy:\n\n")
 	return b.table(all, "simple,prepared", "8,32", []string{"time of the call, constant = 1"},
 		func(_ string, r []result) []bar {
@@ -166,6 +172,7 @@ func (b *bench) lock() error {
 		default:
 			continue
 		}
+
 		file := filepath.Join(b.dir, fmt.Sprintf("lock-%d.sql", i))
 		if err := os.WriteFile(file, []byte("BEGIN;\nSELECT "+call+";\nCOMMIT;\n"), 0o644); err != nil {
 			return err
@@ -173,6 +180,7 @@ func (b *bench) lock() error {
 		c.scripts = func(string) []string { return []string{file} }
 		all = append(all, c)
 	}
+
 	b.printf("`BEGIN`, `SELECT raftable_lock(…)` and `COMMIT` through raftproxy, " +
 		"and the same with `pg_advisory_xact_lock` without a proxy:\n\n")
 	return b.table(all, "simple", "1,8", headings, func(_ string, r []result) (bars []bar) {
@@ -197,6 +205,7 @@ func (b *bench) scripts(name, text, parameter string) (func(mode string) []strin
 			return nil, err
 		}
 	}
+
 	if parameter != "" {
 		file := filepath.Join(b.dir, name+".sql")
 		script := fmt.Sprintf("\\set key random(1, %d)\n%s;\n", keys, parameter)
@@ -205,6 +214,7 @@ func (b *bench) scripts(name, text, parameter string) (func(mode string) []strin
 		}
 		parameters = []string{file}
 	}
+
 	return func(mode string) []string {
 		if mode == "simple" || parameters == nil {
 			return constants

@@ -60,6 +60,7 @@ func (b *bench) work(all []candidate, mode, clients string, runs int) ([]*worker
 			w.kill()
 		}
 	}()
+
 	for _, c := range all {
 		w, err := startWorker(b.ctx, c, mode, clients)
 		if err != nil {
@@ -67,6 +68,7 @@ func (b *bench) work(all []candidate, mode, clients string, runs int) ([]*worker
 		}
 		workers = append(workers, w)
 	}
+
 	for enough := false; !enough; {
 		enough = true
 		for _, i := range rand.Perm(len(workers)) { // change the order, because candidates may affect the next one
@@ -125,10 +127,12 @@ func startWorker(ctx context.Context, c candidate, mode, clients string) (*worke
 	if err != nil {
 		return nil, err
 	}
+
+	// The run time is a day, because the worker is killed after enough runs.
 	args := []string{
 		"-h", "127.0.0.1", "-p", strconv.Itoa(c.port), "-U", "postgres", "-n", "-M", mode, "-c", clients, "-j", "1",
 		"-P", "1", "--progress-timestamp", "-T", "86400",
-	} // killed after enough runs
+	}
 	if c.scripts == nil {
 		args = append(args, "-S")
 	} else {
@@ -139,12 +143,14 @@ func startWorker(ctx context.Context, c candidate, mode, clients string) (*worke
 	if c.logins {
 		args = append(args, "-C")
 	}
+
 	w := &worker{c: c, cmd: exec.CommandContext(ctx, path, append(args, "postgres")...), told: make(chan struct{})}
 	mode = "disable"
 	if c.tls {
 		mode = "require"
 	}
 	w.cmd.Env = append(os.Environ(), "PGSSLMODE="+mode)
+
 	said, err := w.cmd.StderrPipe()
 	if err != nil {
 		return nil, err
@@ -152,6 +158,7 @@ func startWorker(ctx context.Context, c candidate, mode, clients string) (*worke
 	if err := w.cmd.Start(); err != nil {
 		return nil, err
 	}
+
 	go w.listen(said)
 	if err := w.cmd.Process.Signal(syscall.SIGSTOP); err != nil {
 		w.kill()
@@ -166,9 +173,11 @@ func (w *worker) work(d time.Duration) error {
 	w.usedBefore = cpuTime(w.c.pid)
 	w.since = time.Now()
 	w.mu.Unlock()
+
 	if err := w.cmd.Process.Signal(syscall.SIGCONT); err != nil {
 		return err
 	}
+
 	over := time.NewTimer(d)
 	defer over.Stop()
 	select {
@@ -178,6 +187,7 @@ func (w *worker) work(d time.Duration) error {
 		defer w.mu.Unlock()
 		return fmt.Errorf("pgbench has ended: %s", strings.Join(w.other, "; "))
 	}
+
 	err := w.cmd.Process.Signal(syscall.SIGSTOP)
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -211,6 +221,7 @@ func (w *worker) progress(at, rate string) {
 		w.count += tps * (now - w.at)
 	}
 	w.at = now
+
 	switch m := w.now(); {
 	case m.worked < duration(*warmUp) || w.marks == nil:
 		w.marks = []moment{m}

@@ -14,6 +14,7 @@ func TestWorkerCounts(t *testing.T) {
 		w.worked, w.told = worked, make(chan struct{})
 		w.listen(strings.NewReader(line))
 	}
+
 	warm := time.Duration(*warmUp) * time.Second
 	tell(0, "progress: 1700000000.000 s, 10.0 tps, lat 0.1 ms stddev 0.01, 0 failed\n")       // before the first turn
 	tell(warm/2, "progress: 1700000002.000 s, 100.0 tps, lat 0.1 ms stddev 0.01, 0 failed\n") // in the warm-up
@@ -22,6 +23,7 @@ func TestWorkerCounts(t *testing.T) {
 	if w.enough(1) {
 		t.Error("the warm-up counts")
 	}
+
 	run := duration(*seconds)
 	tell(warm+run/2, "progress: 1700000005.500 s, 400.0 tps, lat 0.1 ms stddev 0.01, 0 failed\n")
 	if w.enough(1) {
@@ -32,6 +34,7 @@ func TestWorkerCounts(t *testing.T) {
 	if !w.enough(2) || w.enough(3) {
 		t.Errorf("not two runs: %v", w.marks)
 	}
+
 	for i, count := range []float64{1500, 600} {
 		tps, cpu := w.result(i)
 		if want := count / (w.marks[i+1].worked - w.marks[i].worked).Seconds(); tps != want || cpu != 0 {

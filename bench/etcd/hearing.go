@@ -65,6 +65,7 @@ func hearing(ctx context.Context, contenders []contender) error {
 			times[i] = append(times[i], heard...)
 		}
 	}
+
 	fmt.Print("\n| heard through | median | 95 of 100 |\n|---|---|---|\n")
 	for i, c := range contenders {
 		slices.Sort(times[i])
@@ -78,11 +79,13 @@ func hearing(ctx context.Context, contenders []contender) error {
 func (c contender) hear(ctx context.Context, first int) (times []time.Duration, err error) {
 	ctx, cancel := context.WithTimeout(ctx, *each+time.Minute)
 	defer cancel()
+
 	sets, err := c.connect(ctx, first%nodes)
 	if err != nil {
 		return nil, err
 	}
 	defer sets.close()
+
 	hears, err := c.connect(ctx, (first+1)%nodes)
 	if err != nil {
 		return nil, err
@@ -92,6 +95,7 @@ func (c contender) hear(ctx context.Context, first int) (times []time.Duration, 
 	if err != nil {
 		return nil, err
 	}
+
 	begin := time.Now()
 	for n := 0; time.Since(begin) < *each; n++ {
 		sent, set := time.Now(), make(chan error, 1)

@@ -92,16 +92,19 @@ func run(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 	g, inSQL, err := startGroup(ctx, "raftproxy", *program)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, g.Close()) }()
+
 	endpoints, pids, stop, err := startEtcd(dir)
 	defer stop()
 	if err != nil {
 		return err
 	}
+
 	connect := func(url string) (client, error) {
 		c, err := clientv3.New(clientv3.Config{Endpoints: []string{url}, DialTimeout: 10 * time.Second})
 		return etcdClient{c}, err
@@ -118,6 +121,7 @@ func run(ctx context.Context) (err error) {
 		defer func() { err = errors.Join(err, other.Close()) }()
 		contenders = append(contenders, c)
 	}
+
 	calls, counts := []string{"set", "linearizable get"}, []int{1, 8, 64, 256}
 	switch coordinating := []string{"conditional set", "renewal of a lease"}; {
 	case *api:
@@ -132,6 +136,7 @@ func run(ctx context.Context) (err error) {
 	if *clientCount > 0 {
 		counts = []int{*clientCount}
 	}
+
 	fmt.Print("| clients | call | group | rate | raftproxy's, as a multiple | CPU time | raftproxy's, as a multiple |\n",
 		"|---|---|---|---|---|---|---|\n")
 	for _, what := range calls {
@@ -141,6 +146,7 @@ func run(ctx context.Context) (err error) {
 			}
 		}
 	}
+
 	switch {
 	case *api:
 		return hearing(ctx, contenders[:2])
@@ -162,6 +168,7 @@ func startGroup(ctx context.Context, name, binary string) (*group.Group, contend
 	if err != nil {
 		return nil, contender{}, err
 	}
+
 	c := contender{name: name, connect: func(ctx context.Context, node int) (client, error) {
 		conn, err := pgx.Connect(ctx, g.Nodes()[node].URL())
 		return sqlClient{conn}, err
@@ -184,6 +191,7 @@ func compare(ctx context.Context, contenders []contender, what string, count int
 			rates[i], costs[i] = append(rates[i], rate), append(costs[i], cost)
 		}
 	}
+
 	median := func(all []float64) float64 { slices.Sort(all); return all[len(all)/2] }
 	for i, c := range contenders {
 		rate, cost := median(rates[i]), median(costs[i])
@@ -208,6 +216,7 @@ func (c contender) cpuTime() (sum time.Duration) {
 func (c contender) measure(ctx context.Context, what string, count, first int) (rate, cost float64, _ error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	clients, calls := make([]client, count), make([]func(n int) error, count)
 	for i := range clients {
 		var err error
@@ -221,6 +230,7 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 			return 0, 0, err
 		}
 	}
+
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	var all sync.WaitGroup
@@ -237,6 +247,7 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 		})
 	}
 	all.Wait()
+
 	if err := failed.Load(); err != nil {
 		return 0, 0, *err
 	}
@@ -379,10 +390,12 @@ func startEtcd(dir string) (endpoints []string, pids []int, stop func(), err err
 			_ = p.Kill()
 		}
 	}
+
 	binary := filepath.Join(dir, "etcd")
 	if out, err := exec.Command("go", "build", "-o", binary, "./server").CombinedOutput(); err != nil {
 		return nil, nil, stop, fmt.Errorf("run this in bench/etcd: %w\n%s", err, out)
 	}
+
 	var members []string // names with the URLs for other members
 	for i := range nodes {
 		var urls [2]string
@@ -395,6 +408,7 @@ func startEtcd(dir string) (endpoints []string, pids []int, stop func(), err err
 		}
 		endpoints, members = append(endpoints, urls[0]), append(members, fmt.Sprintf("n%d=%s", i, urls[1]))
 	}
+
 	for i, client := range endpoints {
 		name, peer, _ := strings.Cut(members[i], "=")
 		cmd := exec.Command(binary, "--name", name, "--data-dir", filepath.Join(dir, name), "--log-level", "fatal",

@@ -30,6 +30,7 @@ func main() {
 	postgres := flag.String("postgres", "",
 		"URL of a server with the extension; compare only gets in PL/pgSQL with lookups by primary key")
 	flag.Parse()
+
 	err := error(nil)
 	if *postgres != "" {
 		err = inPostgres(*postgres, *rounds)
@@ -51,6 +52,7 @@ func inPostgres(url string, rounds int) error {
 		return err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
 	loop := func(name, get string) string {
 		return "CREATE FUNCTION pg_temp." + name +
 			"() RETURNS float8 LANGUAGE plpgsql AS $$ DECLARE got text; begun timestamptz := clock_timestamp(); BEGIN " +
@@ -65,6 +67,7 @@ func inPostgres(url string, rounds int) error {
 	if err != nil {
 		return err
 	}
+
 	for range rounds {
 		var ours, theirs float64
 		if err := conn.QueryRow(ctx, "SELECT pg_temp.ours(), pg_temp.theirs()").Scan(&ours, &theirs); err != nil {
@@ -89,12 +92,14 @@ func run(each time.Duration, rounds int) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	program := filepath.Join(dir, "gets")
 	build := exec.Command("gcc", "-O2", "-Icapi", "bench/gets/c/gets.c", "capi/segment.c", "capi/calls.c", "-llmdb",
 		"-lpthread", "-o", program)
 	if out, err := build.CombinedOutput(); err != nil {
 		return fmt.Errorf("run this at the top of the repository, with liblmdb-dev installed: %w\n%s", err, out)
 	}
+
 	fmt.Print("| keys | readers | sets/s | C | Go | Go map | with RWMutex | sync.Map | LMDB |\n" +
 		"|---|---|---|---|---|---|---|---|---|\n")
 	for _, keys := range []int{1000, 100_000, 1_000_000} {
@@ -137,12 +142,14 @@ func newContest(dir, program string, keys int) (*contest, error) {
 		locked:  map[string][]byte{},
 		shared:  &sync.Map{},
 	}
+
 	if err := os.Mkdir(c.dir, 0o700); err != nil {
 		return nil, err
 	}
 	if out, err := exec.Command(program, "load", c.dir, strconv.Itoa(keys)).CombinedOutput(); err != nil {
 		return nil, fmt.Errorf("%w: %s", err, out)
 	}
+
 	var err error
 	c.w, err = shm.Create(shm.Options{Path: c.segment})
 	if err != nil {
@@ -157,6 +164,7 @@ func newContest(dir, program string, keys int) (*contest, error) {
 		c.plain[key], c.locked[key] = value, value
 		c.shared.Store(key, value)
 	}
+
 	c.w.Commit(c.index)
 	if err := c.w.Publish(); err != nil {
 		return nil, err
@@ -177,6 +185,7 @@ func (c *contest) row(s setting, each time.Duration, rounds int) error {
 		_ = c.w.Set(c.index, fmt.Appendf(nil, "k%d", i), fmt.Appendf(nil, "value-%010d", i))
 		c.w.Commit(c.index)
 	}
+
 	inC := func(kind, path string, set func(int)) func() (float64, error) {
 		return func() (float64, error) {
 			defer beside(s, set)()
@@ -192,12 +201,14 @@ func (c *contest) row(s setting, each time.Duration, rounds int) error {
 			return strconv.ParseFloat(strings.TrimSpace(string(out)), 64)
 		}
 	}
+
 	inGo := func(get func(dst []byte, key string, raw []byte) []byte, set func(int)) func() (float64, error) {
 		return func() (float64, error) {
 			defer beside(s, set)()
 			return read(s, each, get), nil
 		}
 	}
+
 	value := func(i int) []byte { return fmt.Appendf(nil, "value-%010d", i) }
 	contenders := []func() (float64, error){
 		inC("raftable", c.segment, store),
@@ -218,6 +229,7 @@ func (c *contest) row(s setting, each time.Duration, rounds int) error {
 		}, func(i int) { c.shared.Store("k"+strconv.Itoa(i), value(i)) }),
 		inC("lmdb", c.dir, nil),
 	}
+
 	took := make([][]float64, len(contenders))
 	for range rounds {
 		for i, contender := range contenders {
@@ -228,6 +240,7 @@ func (c *contest) row(s setting, each time.Duration, rounds int) error {
 			took[i] = append(took[i], ns)
 		}
 	}
+
 	readers := strconv.Itoa(s.readers)
 	if s.waits {
 		readers += ", waits"
@@ -246,6 +259,7 @@ func beside(s setting, set func(int)) (end func()) {
 	if set == nil || s.sets == 0 {
 		return func() {}
 	}
+
 	stop, stopped := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(stopped)
@@ -273,6 +287,7 @@ func read(s setting, each time.Duration, get func(dst []byte, key string, raw []
 	var total atomic.Int64
 	var ready, ended sync.WaitGroup
 	start := make(chan struct{})
+
 	for i := range s.readers {
 		ready.Add(1)
 		ended.Go(func() {
@@ -280,6 +295,7 @@ func read(s setting, each time.Duration, get func(dst []byte, key string, raw []
 			var where unix.CPUSet
 			where.Set(runtime.NumCPU() - 1 - i%runtime.NumCPU())
 			_ = unix.SchedSetaffinity(0, &where)
+
 			raw, keys := make([]byte, 0, s.keys*stride), make([]string, s.keys)
 			for i, n := range rand.Perm(s.keys) {
 				from := len(raw)
@@ -287,10 +303,12 @@ func read(s setting, each time.Duration, get func(dst []byte, key string, raw []
 				keys[i] = string(raw[from:])
 				raw = raw[:from+stride]
 			}
+
 			buf := make([]byte, 0, 64)
 			for i, key := range keys { // map all pages, as in a long-running program
 				buf = get(buf[:0], key, raw[i*stride:i*stride+len(key)])
 			}
+
 			ready.Done()
 			<-start
 			gets, at := 0, 0
@@ -310,6 +328,7 @@ func read(s setting, each time.Duration, get func(dst []byte, key string, raw []
 			total.Add(int64(gets))
 		})
 	}
+
 	ready.Wait()
 	begin := time.Now()
 	close(start)

@@ -51,6 +51,7 @@ func run(ctx context.Context) error {
 	}
 	fmt.Printf("| work | usual size | CPU time, ms | growth | memory, MiB | growth | longest wait, ms |\n"+
 		"|---|---|---|---|---|---|---|\n| none | | | | | | %.0f |\n", idle.wait)
+
 	var problems []error
 	for _, w := range works {
 		if !strings.Contains(w.name, *only) {
@@ -62,6 +63,7 @@ func run(ctx context.Context) error {
 			problems = append(problems, fmt.Errorf("%s: %w", w.name, err))
 			continue
 		}
+
 		cpu, memory := large.cpu/usual.cpu, large.memory/usual.memory
 		fmt.Printf("| %s | %d | %.0f | %.1f | %.0f | %.1f | %.0f |\n",
 			w.name, w.size, usual.cpu, cpu, usual.memory, memory, large.wait)
@@ -95,6 +97,7 @@ func measure(ctx context.Context, w work, size int) (c cost, err error) {
 		return c, err
 	}
 	defer func() { err = errors.Join(err, g.Close()) }()
+
 	ctx, end := context.WithTimeout(ctx, 3*time.Minute)
 	defer end()
 	t := &trial{ctx: ctx, node: g.Nodes()[0], size: size}
@@ -102,16 +105,19 @@ func measure(ctx context.Context, w work, size int) (c cost, err error) {
 	t.conn = t.connect()
 	t.exec("SELECT raftable('first', 'call')")
 	unix.Sync() // otherwise the bystander's writes could wait for the files of the new server, or of an earlier trial
+
 	before, err := usage(t.node.Pid())
 	if err != nil || t.err != nil {
 		return c, errors.Join(err, t.err)
 	}
+
 	var watching errgroup.Group
 	done := make(chan struct{})
 	watching.Go(func() (err error) {
 		c.wait, err = longestWait(ctx, bystander, done)
 		return err
 	})
+
 	w.run(t)
 	close(done)
 	t.fail(watching.Wait())

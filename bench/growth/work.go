@@ -192,6 +192,7 @@ func watches(t *trial) {
 		messages := json.NewDecoder(resp.Body)
 		return func() { t.fail(messages.Decode(&object{})) }
 	}
+
 	streams := make([]func(), t.size)
 	for i := range streams {
 		streams[i] = post("/v3/watch", object{"create_request": object{"key": fmt.Append(nil, i)}})

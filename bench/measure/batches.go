@@ -61,15 +61,18 @@ func batches(ctx context.Context, t *trial) error {
 	if err != nil {
 		return err
 	}
+
 	conn, err := pgx.Connect(ctx, g.Nodes()[0].URL())
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
 	keys, value := make([]string, sets), strings.Repeat("v", valueSize)
 	for i := range keys {
 		keys[i] = fmt.Sprint("key/", i)
 	}
+
 	ms, err := takeTurns(t.rounds, len(forms), func(i int) error {
 		if err := forms[i].run(ctx, conn, keys, value); err != nil {
 			return fmt.Errorf("%s: %w", forms[i].name, err)
@@ -79,6 +82,7 @@ func batches(ctx context.Context, t *trial) error {
 	if err != nil {
 		return err
 	}
+
 	t.row("FORM\tMEDIAN IN MS\tONE STATEMENT = 1")
 	for i, f := range forms {
 		t.row("%s\t%.2f\t%.1f", f.name, ms[i], ms[i]/ms[0])

@@ -17,6 +17,7 @@ func failover(ctx context.Context, t *trial) error {
 	if err != nil {
 		return err
 	}
+
 	t.row("SETS STOP FOR\tMEDIAN\t95TH PERCENTILE\tWORST OF %d", t.rounds)
 	for _, way := range []struct {
 		name string
@@ -44,12 +45,14 @@ func endLeader(ctx context.Context, g *group.Group, end func(*group.Node) error)
 	if err != nil {
 		return 0, err
 	}
+
 	c := &outage.Client{URL: g.Nodes()[leader.ID%uint64(len(g.Nodes()))].URL()}
 	stop := repeat(ctx, c, set)
 	defer stop()
 	if _, err := outage.Await(ctx, []*outage.Client{c}, time.Now()); err != nil {
 		return 0, err
 	}
+
 	time.Sleep(settles)
 	began := time.Now()
 	if err := end(leader); err != nil {
@@ -58,6 +61,7 @@ func endLeader(ctx context.Context, g *group.Group, end func(*group.Node) error)
 	if _, err := outage.Await(ctx, []*outage.Client{c}, time.Now()); err != nil {
 		return 0, err
 	}
+
 	time.Sleep(settles)
 	stop()
 	return outage.Longest([]*outage.Client{c}, began), errors.Join(leader.Start(ctx), leader.WaitReady(ctx))

@@ -43,6 +43,7 @@ func computedKeys(ctx context.Context, t *trial) error {
 			return err
 		}
 		defer func() { _ = one.Close(ctx) }()
+
 		other, err := connect(ctx, n.Postgres.URL()+"&dbname=plain", functions,
 			"INSERT INTO kv SELECT * FROM unnest($1::text[], $2::text[])", keys)
 		if err != nil {
@@ -51,6 +52,7 @@ func computedKeys(ctx context.Context, t *trial) error {
 		defer func() { _ = other.Close(ctx) }()
 		proxied, direct = append(proxied, one), append(direct, other)
 	}
+
 	conns := slices.Concat(proxied, direct)
 	t.row("MEDIAN IN MS\t100 KEYS\t10,000\t100,000\tRATIO\tTABLE: 100\t10,000\t100,000")
 	for _, s := range computed.Statements {
@@ -75,10 +77,12 @@ func connect(ctx context.Context, url, setup, insert string, keys map[string]str
 	if err != nil {
 		return nil, err
 	}
+
 	names, values := slices.Sorted(maps.Keys(keys)), []string{}
 	for _, name := range names {
 		values = append(values, keys[name])
 	}
+
 	for _, sql := range []string{setup, computed.Setup, insert, "ANALYZE", computed.Session, before} {
 		var args []any
 		if sql == insert {

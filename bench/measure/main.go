@@ -48,6 +48,7 @@ func main() {
 		}
 		os.Exit(2)
 	}
+
 	b, t := benchmarks[i], &trial{out: tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)}
 	flags := flag.NewFlagSet(b.name, flag.ExitOnError)
 	flags.StringVar(&t.program, "raftproxy", "bin/raftproxy", "the binary to measure")
@@ -59,6 +60,7 @@ func main() {
 	if t.rounds < 1 {
 		log.Fatal("-rounds must be at least 1")
 	}
+
 	err := errors.Join(b.run(context.Background(), t), t.out.Flush())
 	for _, g := range t.groups {
 		err = errors.Join(err, g.Close())

@@ -50,6 +50,7 @@ func primary(ctx context.Context, t *trial) error {
 	if err := g.FollowNodes(ctx); err != nil {
 		return err
 	}
+
 	ways := []*way{{name: "raftproxy"}}
 	for _, n := range g.Nodes() {
 		ways[0].urls = append(ways[0].urls, n.URL())
@@ -68,6 +69,7 @@ func primary(ctx context.Context, t *trial) error {
 		defer stop()
 		ways = append(ways, &way{name: h.name + ": " + h.checks, urls: []string{url}})
 	}
+
 	if err := pgtest.Execute(ctx, ways[0].urls[0], "CREATE TABLE writes (n int)"); err != nil {
 		return err
 	}
@@ -77,6 +79,7 @@ func primary(ctx context.Context, t *trial) error {
 			return fmt.Errorf("round %d: %w", round, err)
 		}
 	}
+
 	t.row("ACCESS\tFASTEST\tMEDIAN\tSLOWEST\tERRORS PER CLIENT AND FAILOVER")
 	for _, w := range ways {
 		var all []string
@@ -100,10 +103,12 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 		return errors.New("there is no primary")
 	}
 	next := g.Nodes()[old.ID%uint64(len(g.Nodes()))]
+
 	writing, stop := context.WithCancel(ctx)
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer stop()
+
 	current := make([][]*outage.Client, len(ways))
 	for i, w := range ways {
 		for n := range writers {
@@ -118,14 +123,17 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 		}
 		w.clients = append(w.clients, current[i]...)
 	}
+
 	if _, err := outage.Await(ctx, slices.Concat(current...), time.Now()); err != nil {
 		return err
 	}
+
 	time.Sleep(2 * time.Second) // the standbys catch up, and checks settle
 	if err := old.Postgres.Kill(); err != nil {
 		return err
 	}
 	killed := time.Now()
+
 	promoted := make(chan error, 1)
 	go func() { promoted <- next.Postgres.Promote() }()
 	for pgtest.Execute(ctx, next.Postgres.URL(), "INSERT INTO writes VALUES (2)") != nil {
@@ -135,6 +143,7 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 	if err := <-promoted; err != nil {
 		return err
 	}
+
 	for i, w := range ways {
 		ended, err := outage.Await(ctx, current[i], killed)
 		if err != nil {
@@ -144,6 +153,7 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 			w.delays = append(w.delays, max(0, at.Sub(began)))
 		}
 	}
+
 	stop()
 	working.Wait()
 	return old.Rejoin(ctx, next)
@@ -155,6 +165,7 @@ func startHAProxy(g *group.Group, checks string, retries int) (url string, stop 
 	if err != nil {
 		return "", nil, err
 	}
+
 	var servers []outage.Server
 	for _, n := range g.Nodes() {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -164,10 +175,12 @@ func startHAProxy(g *group.Group, checks string, retries int) (url string, stop 
 		go func() { _ = http.Serve(l, patroni(n)) }()
 		servers = append(servers, outage.Server{Address: n.Postgres.Addr(), Check: l.Addr().(*net.TCPAddr).Port})
 	}
+
 	file, listen := filepath.Join(g.Dir(), fmt.Sprintf("haproxy-%d.cfg", port)), fmt.Sprintf("127.0.0.1:%d", port)
 	if err := outage.ConfigureHAProxy(file, listen, checks, retries, servers); err != nil {
 		return "", nil, err
 	}
+
 	cmd := exec.Command("haproxy", "-db", "-q", "-f", file)
 	cmd.Stderr = os.Stderr
 	p, err := child.Start(cmd, syscall.SIGKILL)

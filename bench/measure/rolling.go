@@ -18,6 +18,7 @@ func rolling(ctx context.Context, t *trial) error {
 	if err != nil {
 		return err
 	}
+
 	statements := []string{set, get}
 	clients, stops := make([][]*outage.Client, len(statements)), make([][]func(), len(g.Nodes()))
 	startClients := func(node int) {
@@ -31,6 +32,7 @@ func rolling(ctx context.Context, t *trial) error {
 		}
 		stops[node] = nil
 	}
+
 	for node, n := range g.Nodes() {
 		for i := range statements {
 			clients[i] = append(clients[i], &outage.Client{URL: n.URL()})
@@ -38,6 +40,7 @@ func rolling(ctx context.Context, t *trial) error {
 		startClients(node)
 		defer stopClients(node)
 	}
+
 	time.Sleep(time.Second)
 	restarts := []time.Time{time.Now()}
 	for range t.rounds {
@@ -50,6 +53,7 @@ func rolling(ctx context.Context, t *trial) error {
 			restarts = append(restarts, time.Now())
 		}
 	}
+
 	t.row("%d ROLLING RESTARTS\tCALLS\tFAILED\tSLOWEST OF A RESTART: MEDIAN\tWORST", t.rounds)
 	t.row("sets\t%s", summary(clients[0], restarts))
 	t.row("local gets\t%s", summary(clients[1], restarts))

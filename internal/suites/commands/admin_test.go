@@ -33,6 +33,7 @@ func TestCommandsAndSQLAgree(t *testing.T) {
 		t.Helper()
 		return e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, args...)
 	}
+
 	ask("list").Check(t, 0, "", "")
 	ask("list", "--json").Check(t, 0, "{\"keys\":[]}\n", "")
 	ask("set", "by/command", "a b").Check(t, 0, "", "")
@@ -42,6 +43,7 @@ func TestCommandsAndSQLAgree(t *testing.T) {
 	if out := e2e.MustPsql(t, n.URL(), "select raftable('by/command'), raftable('..')"); out != "a b|é" {
 		t.Errorf("SQL sees %q", out)
 	}
+
 	ask("get", "by/command").Check(t, 0, "a b\n", "")
 	ask("get", "..").Check(t, 0, "é\n", "")
 	ask("get", "by SQL").Check(t, 0, "tab\there\nline \\ end\n", "")
@@ -55,6 +57,7 @@ func TestCommandsAndSQLAgree(t *testing.T) {
 ,{"key":"by/command","value":"a b"}
 ]}
 `
+
 	ask("list").Check(t, 0, lines, "")
 	ask("list", "--json").Check(t, 0, asJSON, "")
 	ask("list", "--linearizable").Check(t, 0, lines, "")
@@ -66,6 +69,7 @@ func TestCommandsAndSQLAgree(t *testing.T) {
 	ask("list", "--shm", n.ShmPath()).Check(t, 0, "..\té\nby SQL\ttab\\there\\nline \\\\ end\n", "")
 	ask("set", strings.Repeat("k", 65), "v").Check(t, 1, "", "SQLSTATE 22001")
 	ask("set", "k", strings.Repeat("v", 100_000)).Check(t, 0, "", "")
+
 	checkStdinSet(t, n)
 	checkStatus(t, g)
 }
@@ -101,6 +105,7 @@ func checkStatus(t *testing.T, g *group.Group) {
 		if err != nil {
 			return err
 		}
+
 		var all []node.Status
 		for _, n := range g.Nodes() {
 			r := e2e.Run(t, nil, "status", "--json", "--admin", n.Admin)
@@ -116,12 +121,14 @@ func checkStatus(t *testing.T, g *group.Group) {
 			}
 			all = append(all, s)
 		}
+
 		for _, s := range all {
 			if s.AppliedIndex != all[0].AppliedIndex || s.StateHash != all[0].StateHash || s.Keys != all[0].Keys ||
 				s.Bytes != all[0].Bytes {
 				return fmt.Errorf("%+v", all)
 			}
 		}
+
 		r := e2e.Run(t, nil, "status", "--admin", leader.Admin)
 		for _, want := range []string{
 			fmt.Sprintf("node        %d, ", leader.ID), "table       ready\n",
@@ -143,6 +150,7 @@ func TestHealthAndReadiness(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	n := g.Nodes()[0]
+
 	get := func(path string) (int, string) {
 		t.Helper()
 		resp, err := http.Get("http://" + n.Admin + path)
@@ -156,6 +164,7 @@ func TestHealthAndReadiness(t *testing.T) {
 		}
 		return resp.StatusCode, string(bytes.TrimSpace(b))
 	}
+
 	wait := func(status int, parts ...string) {
 		t.Helper()
 		poll.For(t, "readiness", func() error {
@@ -171,9 +180,12 @@ func TestHealthAndReadiness(t *testing.T) {
 			t.Errorf("health: %d %s", got, body)
 		}
 	}
+
 	const itsTable, serving = `{"name":"table","ok":true}`, `{"name":"serving","ok":true}`
 	wait(200, `"ready":true`, `{"name":"postgres","ok":true}`, itsTable, serving)
 	e2e.Run(t, nil, "status", "--ready", "--wait=1m", "--admin", n.Admin).Check(t, 0, "ready\n", "")
+
+	// Without PostgreSQL, the node is alive but not ready.
 	if err := n.Postgres.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -187,8 +199,10 @@ func TestHealthAndReadiness(t *testing.T) {
 			t.Errorf("status without %q: %+v", part, r)
 		}
 	}
+
 	// The table needs no PostgreSQL.
 	e2e.Run(t, nil, "set", "k", "v", "--admin", n.Admin).Check(t, 0, "", "")
+
 	if err := n.Postgres.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -201,6 +215,8 @@ func TestHealthAndReadiness(t *testing.T) {
 		}
 		return err
 	})
+
+	// Without a quorum, only local reads work.
 	for _, other := range g.Nodes()[1:] {
 		if err := other.Kill(); err != nil {
 			t.Fatal(err)
@@ -212,6 +228,7 @@ func TestHealthAndReadiness(t *testing.T) {
 		t.Errorf("set without a quorum: %+v", r)
 	}
 	checkWithoutQuorum(t, n)
+
 	file := filepath.Join(t.TempDir(), "backup")
 	for command, out := range map[string]string{"backup " + file: "", "export": tablefile.FailedExport} {
 		e2e.Run(t, nil, append(strings.Fields(command), "--admin", n.Admin)...).
@@ -222,6 +239,7 @@ func TestHealthAndReadiness(t *testing.T) {
 		t.Errorf("a local backup: %+v", r)
 	}
 	e2e.Run(t, nil, "export", "--local", "--admin", n.Admin).Check(t, 0, "{\"key\":\"k\",\"value\":\"v\"}\n", "")
+
 	for _, other := range g.Nodes()[1:] {
 		if err := other.Start(t.Context()); err != nil {
 			t.Fatal(err)
@@ -239,11 +257,13 @@ func checkWithoutQuorum(t *testing.T, n *group.Node) {
 		t.Fatal(err)
 	}
 	defer func() { _ = conn.Close(t.Context()) }()
+
 	_, err = conn.Exec(t.Context(), "select raftable('k', 'w')")
 	var pg *pgconn.PgError
-	if !errors.As(err, &pg) || pg.Code != "55000" && pg.Code != "40003" {
+	if !errors.As(err, &pg) || (pg.Code != "55000" && pg.Code != "40003") {
 		t.Errorf("set without a quorum: %v", err)
 	}
+
 	for sql, want := range map[string]string{"select raftable('k')": "v", "select 'postgres'": "postgres"} {
 		var got string
 		if err := conn.QueryRow(t.Context(), sql).Scan(&got); err != nil || got != want {

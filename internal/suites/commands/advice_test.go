@@ -36,16 +36,19 @@ func TestPrimaryUseNamesLoss(t *testing.T) {
 		_, _ = w.Write([]byte(body))
 	}))
 	defer node.Close()
+
 	const loss = "clients lose all writes that exist only on b:1"
 	use := func(args ...string) []string {
 		return append([]string{"primary", "use", "--admin", node.Listener.Addr().String()}, args...)
 	}
+
 	if r := e2e.Run(t, nil, use("b:1")...); r.Code != 0 || r.ErrOut != "" {
 		t.Errorf("the current primary: %+v", r)
 	}
 	if r := e2e.Run(t, nil, use("a:1")...); r.Code != 0 || !strings.Contains(r.ErrOut, loss) || choices.Load() != 2 {
 		t.Errorf("in a script: %+v", r)
 	}
+
 	for _, c := range []struct {
 		flag, answer, want string
 		chooses            bool
@@ -79,6 +82,7 @@ func TestTLSWarning(t *testing.T) {
 	certtest.Loopback(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+
 	check := func(warns bool, flags ...string) {
 		t.Helper()
 		poll.For(t, "the result of check-config", func() error { // a busy server may respond too late
@@ -89,12 +93,14 @@ func TestTLSWarning(t *testing.T) {
 			return nil
 		})
 	}
+
 	check(false)
 	if err := errors.Join(n.Stop(), n.Postgres.UseTLS(t.Context(), cert, key)); err != nil {
 		t.Fatal(err)
 	}
 	check(true)
 	check(false, "--client-tls=allow", "--client-tls-cert="+cert, "--client-tls-key="+key)
+
 	if err := errors.Join(n.Postgres.Stop(), n.Start(t.Context()), n.Postgres.Restart(t.Context())); err != nil {
 		t.Fatal(err)
 	}
@@ -115,6 +121,7 @@ func TestRestoreBesideGroup(t *testing.T) {
 	if r := e2e.Run(t, nil, "backup", file, "--admin", first.Admin); r.Code != 0 {
 		t.Fatalf("%+v", r)
 	}
+
 	if err := errors.Join(first.Stop(), os.RemoveAll(first.DataDir())); err != nil {
 		t.Fatal(err)
 	}
@@ -123,9 +130,11 @@ func TestRestoreBesideGroup(t *testing.T) {
 	if r.Code != 1 || !strings.Contains(r.ErrOut, "nothing was changed, because members of a group are running") {
 		t.Fatalf("%+v", r)
 	}
+
 	if r := e2e.Run(t, nil, append(restore, "--force")...); r.Code != 0 {
 		t.Fatalf("%+v", r)
 	}
+
 	if err := first.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -28,15 +28,18 @@ func TestNotificationsOfOneChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = c.Close(context.Background()) }()
+
 	var since uint64
 	_, err = c.Exec(ctx, `LISTEN "raftable:a/"; LISTEN raftable`)
 	err = errors.Join(err, c.QueryRow(ctx, "SELECT max(revision) FROM raftable_changes(NULL)").Scan(&since))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	e2e.MustPsql(t, n.URL(),
 		"SELECT raftable('a/1', 'v'), raftable('b', repeat('v', 9000)), raftable('a/1', NULL), raftable('c', 'v')")
 	e2e.MustPsql(t, n.URL(), "SELECT raftable('a/2', 'v')")
+
 	withoutRevision := func(line string) string { return line[strings.IndexByte(line, ',')+1:] }
 	got := make(map[string]string)
 	for range 8 {
@@ -46,6 +49,7 @@ func TestNotificationsOfOneChange(t *testing.T) {
 		}
 		got[one.Channel] += withoutRevision(one.Payload)
 	}
+
 	err = n.Client().Watch(ctx, "a/", &since, func(line []byte) error {
 		if strings.Contains(string(line), `"key"`) {
 			got["watch"] += strings.TrimSpace(withoutRevision(string(line)))
@@ -58,6 +62,7 @@ func TestNotificationsOfOneChange(t *testing.T) {
 	if !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}
+
 	const withPrefix = `"key":"a/1","value":"v","more":true}"key":"a/1","value":null}"key":"a/2","value":"v"}`
 	for name, want := range map[string]string{
 		"raftable:a/": withPrefix,
@@ -85,12 +90,14 @@ func TestDrainWaitsForOverdueWrites(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	run := func(sql string) {
 		t.Helper()
 		if _, err := c.Exec(t.Context(), sql); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	run("BEGIN")
 	run("SELECT raftable_on_commit('k', 'v')")
 	run("SET raftable.timeout = 100")
@@ -99,10 +106,12 @@ func TestDrainWaitsForOverdueWrites(t *testing.T) {
 	}
 	run("COMMIT")
 	e2e.WaitForLog(t, n, "are overdue")
+
 	if err := errors.Join(c.Close(t.Context()), n.Signal(syscall.SIGTERM)); err != nil {
 		t.Fatal(err)
 	}
 	e2e.WaitForLog(t, n, "waiting for the writes of committed transactions")
+
 	if err := errors.Join(others[0].Start(t.Context()), others[1].Start(t.Context())); err != nil {
 		t.Fatal(err)
 	}

@@ -29,6 +29,7 @@ func TestBackup(t *testing.T) {
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	old := g.Nodes()[0]
 	dir := t.TempDir()
+
 	lines := filepath.Join(dir, "lines")
 	var b strings.Builder
 	for i := range 12000 {
@@ -38,6 +39,7 @@ func TestBackup(t *testing.T) {
 	if err := os.WriteFile(lines, []byte(b.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	file := filepath.Join(dir, "backup")
 	for _, step := range [][]string{
 		{"import " + lines + " --admin " + old.Admin, "12000 keys were set, and 1 deleted\n"},
@@ -49,6 +51,7 @@ func TestBackup(t *testing.T) {
 			t.Fatalf("%s: %+v", step[0], r)
 		}
 	}
+
 	r := e2e.Run(t, nil, "backup", "-", "--admin", old.Admin)
 	if r.Code != 0 || !strings.HasPrefix(r.ErrOut, "the backup has 12000 keys") {
 		t.Errorf("%d: %s", r.Code, r.ErrOut)
@@ -68,6 +71,7 @@ func TestBackup(t *testing.T) {
 		!strings.Contains(r.ErrOut, "belongs to a group") {
 		t.Errorf("a backup was restored into a directory in use: %+v", r)
 	}
+
 	if err := os.RemoveAll(old.DataDir()); err != nil {
 		t.Fatal(err)
 	}
@@ -84,10 +88,12 @@ func TestBackup(t *testing.T) {
 		!strings.Contains(r.ErrOut, "damaged") {
 		t.Errorf("a damaged backup: %+v", r)
 	}
+
 	if r := e2e.Run(t, nil, append([]string{"restore", file, "--json"}, old.Args()[1:]...)...); r.Code != 0 ||
 		!strings.HasPrefix(r.Out, "{\n  \"keys\": 11999,\n  \"revision\": ") {
 		t.Fatalf("%+v", r)
 	}
+
 	if err := old.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -97,6 +103,7 @@ func TestBackup(t *testing.T) {
 	if got != "t\n" {
 		t.Errorf("what was set after the backup: %q", got)
 	}
+
 	if r := e2e.Run(t, nil, "import", filepath.Join(dir, "csv"), "--format", "csv", "--json",
 		"--admin", old.Admin); r.Code != 0 || r.Out != "{\n  \"set\": 11999,\n  \"deleted\": 0\n}\n" {
 		t.Errorf("%+v", r)
@@ -113,6 +120,7 @@ func TestBackupInterrupted(t *testing.T) {
 		<-r.Context().Done()
 	}))
 	defer node.Close()
+
 	for _, command := range []string{"backup", "export"} {
 		dir := t.TempDir()
 		cmd := exec.Command(e2e.Program(), command, filepath.Join(dir, "file"), "--admin", node.Listener.Addr().String())
@@ -121,12 +129,14 @@ func TestBackupInterrupted(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
+
 		poll.For(t, "the file exists", func() error {
 			_, err := os.Stat(filepath.Join(dir, "file.part"))
 			return err
 		})
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait()
+
 		left, err := os.ReadDir(dir)
 		if err != nil || len(left) > 0 || cmd.ProcessState.ExitCode() != 1 ||
 			said.String() != "raftproxy: interrupted\n" {
@@ -145,6 +155,7 @@ func TestCtrlC(t *testing.T) {
 		<-r.Context().Done()
 	}))
 	defer node.Close()
+
 	for command, want := range map[string]string{
 		"set k v": "raftproxy: interrupted: the outcome is unknown, and it is safe to try again\n",
 		"get k":   "raftproxy: interrupted\n",
@@ -155,6 +166,7 @@ func TestCtrlC(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
+
 		<-asked
 		_ = cmd.Process.Signal(syscall.SIGINT)
 		_ = cmd.Wait()
@@ -169,6 +181,7 @@ func TestRestorePausesPatroni(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	n, file := e2e.NewGroup(t, group.Options{Nodes: 1, Etcd: true}).Nodes()[0], filepath.Join(t.TempDir(), "backup")
+
 	call := func(method, key, value string) (found struct{ Kvs []struct{ Value []byte } }) {
 		poll.For(t, method+" "+key, func() error {
 			body, _ := json.Marshal(map[string][]byte{"key": []byte("/db/main/" + key), "value": []byte(value)})
@@ -184,11 +197,13 @@ func TestRestorePausesPatroni(t *testing.T) {
 		})
 		return found
 	}
+
 	call("put", "initialize", "7300000000000000001")
 	call("put", "config", `{"ttl":30}`)
 	if r := e2e.Run(t, nil, "backup", file, "--admin", n.Admin); r.Code != 0 {
 		t.Fatalf("%+v", r)
 	}
+
 	for flag, want := range map[string]string{"--json": `{"pause":true,"ttl":30}`, "--exact": `{"ttl":30}`} {
 		if err := errors.Join(n.Stop(), os.RemoveAll(n.DataDir())); err != nil {
 			t.Fatal(err)
@@ -200,6 +215,7 @@ func TestRestorePausesPatroni(t *testing.T) {
 		if r.Code != 0 || advises == (flag == "--exact") {
 			t.Fatalf("%s: %+v", flag, r)
 		}
+
 		if err := n.Start(t.Context()); err != nil {
 			t.Fatal(err)
 		}

@@ -71,6 +71,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	if err := errors.Join(os.Chmod(tmp, 0o711), os.Chown(tmp, uid, -1)); err != nil {
 		t.Fatal(err)
 	}
+
 	d := &demoRun{
 		cmd:  exec.Command(e2e.Program(), append([]string{"demo", "--nodes", strconv.Itoa(nodes)}, args...)...),
 		out:  &safeBuffer{},
@@ -83,11 +84,13 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	if uid != os.Geteuid() {
 		d.cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(uid)}}
 	}
+
 	if err := d.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	go func() { d.done <- d.cmd.Wait() }()
 	t.Cleanup(func() { _ = d.cmd.Process.Kill() })
+
 	poll.For(t, "the demo", func() error {
 		select {
 		case err := <-d.done:
@@ -99,6 +102,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 		}
 		return nil
 	})
+
 	for _, m := range psqlLine.FindAllStringSubmatch(d.out.String(), -1) {
 		d.urls = append(d.urls, pgtest.URL(m[1]+":"+m[2], pgtest.DefaultPassword))
 	}
@@ -109,6 +113,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 			d.shm = append(d.shm, filepath.Dir(string(m[1])))
 		}
 	}
+
 	if len(d.urls) != nodes || len(d.shm) != nodes || len(d.pids) < 2*nodes {
 		t.Fatalf("%d psql lines, segments %q, processes %d\n%s", len(d.urls), d.shm, d.pids, d.out)
 	}
@@ -136,6 +141,7 @@ func descendants(pid int) []int {
 			}
 		}
 	}
+
 	var all []int
 	for id := range parents {
 		for p := parents[id]; p > 1; p = parents[p] {
@@ -207,6 +213,7 @@ func TestDemo(t *testing.T) {
 			if !strings.Contains(out, "Ready: 3 nodes. Node ") || !strings.Contains(out, "raftable('greeting', 'hello')") {
 				t.Errorf("it says:\n%s", out)
 			}
+
 			e2e.MustPsql(t, d.urls[0], "select raftable('greeting', 'hello')")
 			for _, url := range d.urls {
 				e2e.WaitForOutput(t, url, "select raftable('greeting')", "hello")
@@ -217,6 +224,7 @@ func TestDemo(t *testing.T) {
 			if err := d.says(`(?s)demo --replicas .*demo --patroni `); err != nil {
 				t.Errorf("the demo does not name the failover demos:\n%v", err)
 			}
+
 			if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
 				t.Fatal(err)
 			}
@@ -294,6 +302,7 @@ func TestDemoInstructions(t *testing.T) {
 	d := startDemo(t, 3, os.Geteuid())
 	need.Program(t, "kill")
 	e2e.MustPsql(t, d.urls[0], "select raftable('greeting', 'hello')")
+
 	var node *exec.Cmd
 	for line := range strings.Lines(d.out.String()) {
 		words := strings.Fields(line)
@@ -320,9 +329,11 @@ func TestDemoInstructions(t *testing.T) {
 			})
 		}
 	}
+
 	if node == nil {
 		t.Fatalf("the demo does not say how to add a node:\n%s", d.out)
 	}
+
 	// In this order, as the demo says.
 	if err := errors.Join(node.Process.Kill(), d.cmd.Process.Signal(syscall.SIGINT)); err != nil {
 		t.Fatal(err)
@@ -366,6 +377,7 @@ func TestDemoReplicas(t *testing.T) {
 	e2e.MustPsql(t, d.urls[0], "CREATE TABLE t (n int)")
 	e2e.WaitForOutput(t, d.urls[0],
 		"SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()", "2")
+
 	for line := range strings.Lines(d.out.String()) {
 		if strings.HasPrefix(line, "  kill ") || strings.Contains(line, "pg_promote") {
 			promote := exec.Command("bash", "-c", strings.Replace(line, "psql", "\"$PSQL\"", 1))
@@ -379,12 +391,14 @@ func TestDemoReplicas(t *testing.T) {
 			}
 		}
 	}
+
 	for i, url := range d.urls {
 		e2e.MustPsql(t, url, fmt.Sprintf("INSERT INTO t VALUES (%d)", i))
 	}
 	poll.For(t, "the old primary returns", func() error { return d.says("The server of node 1 is back as a standby") })
 	// The query counts the standbys that have followed the new primary.
 	e2e.WaitForOutput(t, d.urls[2], "SELECT count(*) FROM pg_stat_replication", "2")
+
 	if err := d.cmd.Process.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)
 	}
@@ -402,6 +416,7 @@ func TestDemoPatroni(t *testing.T) {
 	need.Installed(t, pgtest.HasPatroni())
 	d := startDemo(t, 3, os.Geteuid(), "--patroni")
 	e2e.MustPsql(t, d.urls[0], "CREATE TABLE t (n int PRIMARY KEY)")
+
 	rows := 0
 	insert := func() { // each node must know the new primary
 		t.Helper()
@@ -414,6 +429,7 @@ func TestDemoPatroni(t *testing.T) {
 		}
 		e2e.WaitForOutput(t, d.urls[0], "SELECT count(*) FROM t", strconv.Itoa(rows))
 	}
+
 	command := func(pattern string) {
 		t.Helper()
 		poll.For(t, pattern, func() error { return d.says(pattern) })
@@ -432,6 +448,7 @@ func TestDemoPatroni(t *testing.T) {
 			return nil
 		})
 	}
+
 	command(`Switch over to another server:\n  (patronictl .*)\n`)
 	command(`Kill it, too:\n  (kill .*)\n`)
 	insert()

@@ -127,10 +127,12 @@ func TestSeveralServersRequireTLS(t *testing.T) {
 	for _, n := range nodes {
 		requireTLS(t, n.Postgres, newCertificate(t))
 	}
+
 	n := nodes[0]
 	if err := errors.Join(n.Stop(), n.Start(t.Context())); err != nil {
 		t.Fatal(err)
 	}
+
 	poll.For(t, "the client's error", func() error {
 		_, err := e2e.Psql(t.Context(), n.URL(), "SELECT 1")
 		if text := fmt.Sprint(err); !strings.Contains(text, "upstream-tls") {

@@ -32,6 +32,7 @@ func TestEtcdCertificates(t *testing.T) {
 	n := e2e.NewGroup(t, group.Options{Nodes: 1, Etcd: true, Args: func(*group.Node) []string {
 		return []string{"--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key, "--etcd-tls-ca=" + cert}
 	}}).Nodes()[0]
+
 	client := func(certified bool) *http.Client { // with the files that exist now
 		pair, err := tls.LoadX509KeyPair(cert, key)
 		if err != nil {
@@ -44,6 +45,7 @@ func TestEtcdCertificates(t *testing.T) {
 		}
 		return &http.Client{Transport: &http.Transport{TLSClientConfig: c, DisableKeepAlives: true}}
 	}
+
 	status := func(c *http.Client) error {
 		r, err := c.Post("https://"+n.Etcd+"/v3/maintenance/status", "application/json", strings.NewReader("{}"))
 		if err != nil {
@@ -55,17 +57,21 @@ func TestEtcdCertificates(t *testing.T) {
 		}
 		return nil
 	}
+
 	first := client(true)
 	poll.For(t, "etcd's API", func() error { return status(first) })
 	if err := status(client(false)); err == nil || !strings.Contains(err.Error(), "certificate required") {
 		t.Errorf("without a certificate: %v", err)
 	}
+
+	// The node notices new files by itself.
 	ends := certtest.Loopback(t, dir, 2*time.Hour)
 	second := client(true)
 	poll.For(t, "the new certificate", func() error { return status(second) })
 	if status(first) == nil {
 		t.Error("the old certificate is still in use")
 	}
+
 	_, metrics := e2e.HTTPGet(t, n, "/metrics")
 	if !strings.Contains(metrics, fmt.Sprintf("raftproxy_certificate_expires_seconds{file=%q} %v\n",
 		cert, float64(ends.Unix()))) {
@@ -84,6 +90,7 @@ func TestEtcdSettings(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = l.Close() }()
+
 	dir := t.TempDir()
 	certtest.Loopback(t, dir, time.Hour)
 	cert, key := filepath.Join(dir, "crt"), filepath.Join(dir, "key")
@@ -91,12 +98,14 @@ func TestEtcdSettings(t *testing.T) {
 		"--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir=" + filepath.Join(dir, "data"), "--admin=off",
 		"--listen=" + filepath.Join(dir, "s"),
 	}
+
 	e2e.Run(t, nil, append([]string{"serve", "--etcd-listen=" + l.Addr().String()}, args...)...).Check(t, 1, "",
 		"etcd-listen: cannot listen on "+
 			l.Addr().String()+" (address already in use). Stop the program that uses it, or choose another address")
 	if _, err := os.Stat(filepath.Join(dir, "data")); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the node has created its data directory in spite of the error: %v", err)
 	}
+
 	args = append([]string{"check-config", "--etcd-listen=:2379", "--etcd-tls-cert=" + cert, "--etcd-tls-key=" + key},
 		args...)
 	e2e.Run(t, nil, append(args, "--etcd-tls-ca="+key)...).

@@ -45,6 +45,7 @@ func TestRoundTrips(t *testing.T) {
 			t.Fatalf("%q: %v", key, err)
 		}
 	}
+
 	run := func(script string) {
 		t.Helper()
 		cmd := exec.CommandContext(t.Context(), "bash", "-ec", "set -o pipefail; "+script)
@@ -54,6 +55,7 @@ func TestRoundTrips(t *testing.T) {
 			t.Errorf("%s: %v\n%s", script, err, out)
 		}
 	}
+
 	content := func() map[string]string {
 		got := map[string]string{}
 		err := client.List(t.Context(), "", "", func(e admin.Entry) error { got[e.Key] = e.Value; return nil })
@@ -62,6 +64,7 @@ func TestRoundTrips(t *testing.T) {
 		}
 		return got
 	}
+
 	for _, write := range []string{
 		"export file", "export --format csv file", "export --format csv | gzip >file", "list >file", "list --json >file",
 		"backup file", "backup - | gzip >file",
@@ -83,6 +86,7 @@ func TestRoundTrips(t *testing.T) {
 			t.Errorf("%s: %d keys, want %d", write, len(got), len(trickyRows))
 		}
 	}
+
 	for _, key := range []string{"newline", "newlines", "windows", "empty", "blanks", "number"} {
 		run("raftproxy get " + key + " >value; raftproxy set " + key + " - <value; raftproxy get --raw " + key +
 			" | raftproxy set " + key + " -")
@@ -100,6 +104,7 @@ func TestRoundTrips(t *testing.T) {
 	if err := os.RemoveAll(node.DataDir()); err != nil {
 		t.Fatal(err)
 	}
+
 	r := e2e.Run(t, nil, append([]string{"restore", filepath.Join(dir, "backup.gz")}, node.Args()[1:]...)...)
 	if r.Code != 0 {
 		t.Fatalf("%+v", r)
@@ -142,6 +147,7 @@ func TestAmbiguousImport(t *testing.T) {
 			t.Errorf("%q with %s: %+v, want %q", tc.content, tc.flag, r, tc.set)
 		}
 	}
+
 	r := e2e.Run(t, nil, "import", os.DevNull, "--admin", node.Admin)
 	if r.Code != 0 || r.Out != "0 keys were set\n" || !strings.Contains(r.ErrOut, "the file is empty") {
 		t.Errorf("an empty file: %+v", r)
@@ -175,6 +181,7 @@ func TestExportAndImport(t *testing.T) {
 	t.Parallel()
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	env, dir := []string{"RAFTPROXY_ADMIN=" + node.Admin}, t.TempDir()
+
 	expect := func(out, warning string, args ...string) {
 		t.Helper()
 		r := e2e.Run(t, env, args...)
@@ -196,6 +203,7 @@ func TestExportAndImport(t *testing.T) {
 			t.Fatal("the key leader is not free")
 		}
 	}
+
 	lease()
 	expect("", "", "set", "#note", "=1+1")
 	expect("", "", "set", "number", "-5")

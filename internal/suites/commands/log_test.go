@@ -29,6 +29,7 @@ func TestLogNotRead(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			r, w, err := os.Pipe()
 			if err != nil {
 				t.Fatal(err)
@@ -39,6 +40,7 @@ func TestLogNotRead(t *testing.T) {
 			} else {
 				fill(t, w)
 			}
+
 			cmd := exec.Command(e2e.Program(), n.Args()...)
 			cmd.Stderr = w
 			if err := cmd.Start(); err != nil {
@@ -48,6 +50,7 @@ func TestLogNotRead(t *testing.T) {
 			ended := make(chan error, 1)
 			go func() { ended <- cmd.Wait() }()
 			defer func() { _ = cmd.Process.Kill() }()
+
 			poll.For(t, "a set", func() error { return n.Client().Set(t.Context(), "k", []byte(name)) })
 			for range 5 {
 				if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
@@ -55,6 +58,7 @@ func TestLogNotRead(t *testing.T) {
 				}
 				e2e.WaitForOutput(t, n.URL(), "SELECT raftable('k')", name)
 			}
+
 			if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
 				t.Fatal(err)
 			}
@@ -82,6 +86,7 @@ func TestErrorNotRead(t *testing.T) {
 	}
 	defer func() { _ = r.Close() }()
 	fill(t, w)
+
 	ctx, cancel := context.WithTimeout(t.Context(), poll.Limit)
 	defer cancel()
 	second := exec.CommandContext(ctx, e2e.Program(), n.Args()...) // its directory and ports are in use

@@ -34,6 +34,7 @@ func TestAlerts(t *testing.T) {
 			t.Errorf("promtool %s: %v\n%s", strings.Join(args, " "), err, out)
 		}
 	}
+
 	rules, err := os.ReadFile("../../../deploy/prometheus/alerts.yaml")
 	if err != nil {
 		t.Fatal(err)
@@ -54,10 +55,12 @@ func TestDashboard(t *testing.T) {
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Etcd: true, Args: func(n *group.Node) []string {
 		return []string{"--metrics-listen", addresses[n.ID-1]}
 	}})
+
 	var targets []string
 	for _, address := range addresses {
 		targets = append(targets, "'"+address+"'")
 	}
+
 	port, err := pgtest.FreePort()
 	if err != nil {
 		t.Fatal(err)
@@ -76,6 +79,7 @@ func TestDashboard(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = server.Kill() })
+
 	n := g.Nodes()[0]
 	work := func() { // some calls of each kind
 		e2e.MustPsql(t, n.URL(), "select raftable('k', 'v'); select 1 where raftable('k') = 'v'")
@@ -83,6 +87,7 @@ func TestDashboard(t *testing.T) {
 		e2e.MustPsql(t, n.URL(), "select 1")
 		_, _ = e2e.Psql(t.Context(), n.URL(), "select 1 where raftable('k', 'v') is null")
 	}
+
 	dashboard, err := os.ReadFile("../../../deploy/grafana/dashboard.json")
 	if err != nil {
 		t.Fatal(err)
@@ -96,6 +101,7 @@ func TestDashboard(t *testing.T) {
 	if err := json.Unmarshal(dashboard, &d); err != nil {
 		t.Fatal(err)
 	}
+
 	asked := 0
 	for _, p := range d.Panels {
 		for _, target := range p.Targets {
@@ -139,6 +145,7 @@ func TestCallMetrics(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+
 	states, err := os.ReadFile("../../../internal/sqlstate/sqlstate.go")
 	if err != nil {
 		t.Fatal(err)
@@ -153,12 +160,14 @@ func TestCallMetrics(t *testing.T) {
 			t.Errorf("%s does not begin with 0", s)
 		}
 	}
+
 	count := func(call string) (count int) {
 		_, metrics := e2e.HTTPGet(t, n, "/metrics")
 		_, line, _ := strings.Cut(metrics, "\nraftproxy_call_seconds_count{call=\""+call+"\"} ")
 		_, _ = fmt.Sscan(line, &count)
 		return count
 	}
+
 	e2e.MustPsql(t, n.URL(), "select raftable('k', 'v')")
 	synced := count("sync")
 	for _, args := range []string{"set k w", "get k --linearizable"} {
@@ -166,6 +175,7 @@ func TestCallMetrics(t *testing.T) {
 			t.Fatalf("%s: %+v", args, r)
 		}
 	}
+
 	if r := e2e.Run(t, nil, "set", strings.Repeat("long", 20), "v", "--admin", n.Admin); r.Code == 0 {
 		t.Errorf("a long key: %+v", r)
 	}

@@ -71,6 +71,7 @@ func TestFullServerDisk(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	e2e.MustPsql(t, n.URL(), "CREATE TABLESPACE small LOCATION '"+dir+"'")
 	e2e.MustPsql(t, n.URL(), "CREATE TABLE t (n int) TABLESPACE small")
 	failWith(t, n.URL(), "22P02", "INSERT INTO t VALUES ('C53100')")

@@ -25,6 +25,7 @@ func TestRecoverAsRoot(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can run a node as another user")
 	}
+
 	const nobody = 65534
 	dir := t.TempDir()
 	data := filepath.Join(dir, "data")
@@ -33,6 +34,7 @@ func TestRecoverAsRoot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	addresses := []string{pgtest.FreeAddress(t), pgtest.FreeAddress(t), pgtest.FreeAddress(t)}
 	settings := []string{
 		"--node-id=1", "--peers=1=" + addresses[0], "--listen=" + addresses[1], "--admin=" + addresses[2],
@@ -40,6 +42,7 @@ func TestRecoverAsRoot(t *testing.T) {
 	}
 	client := admin.NewClient(addresses[2])
 	defer client.Close()
+
 	run := func(then func()) {
 		t.Helper()
 		cmd := exec.Command(e2e.Program(), append([]string{"serve"}, settings...)...)
@@ -65,23 +68,27 @@ func TestRecoverAsRoot(t *testing.T) {
 		})
 		then()
 	}
+
 	root := func(words ...string) {
 		t.Helper()
 		if r := e2e.Run(t, nil, words...); r.Code != 0 {
 			t.Fatalf("%s: %+v", words[0], r)
 		}
 	}
+
 	backup := filepath.Join(dir, "backup")
 	run(func() {
 		root("set", "k", "v", "--admin", addresses[2])
 		root("backup", backup, "--admin", addresses[2])
 	})
+
 	peers := settings[1]
 	settings[1] = "--log-level=info" // a member of a group needs no peers
 	root(append([]string{"recover"}, settings...)...)
 	run(func() {})
 	root(append([]string{"recover", "--force-new-cluster", "--yes"}, settings...)...)
 	run(func() {})
+
 	if err := errors.Join(os.RemoveAll(data), os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody)); err != nil {
 		t.Fatal(err)
 	}

@@ -33,6 +33,7 @@ func TestStatusPage(t *testing.T) {
 	t.Parallel()
 	program, err := browser.Program()
 	need.Installed(t, err)
+
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	n, lost := g.Nodes()[0], g.Nodes()[2]
 	const script = `<img src=x onerror="document.title='run'">`
@@ -41,11 +42,13 @@ func TestStatusPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	p, err := browser.Open(t.Context(), program, "http://"+n.Admin+"/")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = p.Close() }()
+
 	shows := func(what string, good func(page string) bool) {
 		t.Helper()
 		poll.For(t, "the page shows "+what, func() error {
@@ -69,11 +72,13 @@ func TestStatusPage(t *testing.T) {
 			return true
 		}
 	}
+
 	if _, err := n.Client().SetWriters(t.Context(), "billing/", "accountants"); err != nil {
 		t.Fatal(err)
 	}
 	shows("an access rule", has("billing/", "accountants", "(everybody)"))
 	shows("members, leader and keys", has("Ready.", "leads", n.Raft, lost.Raft, "3 keys", "app/<b>", script, "other"))
+
 	if err := p.Click("#prefix"); err != nil {
 		t.Fatal(err)
 	}
@@ -86,10 +91,12 @@ func TestStatusPage(t *testing.T) {
 	if title, err := p.Text("document.title"); err != nil || title != "raftproxy, node 1" {
 		t.Errorf("the title is %q, %v", title, err)
 	}
+
 	if err := lost.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	shows("the lost member, and what to do", has("Member 3 at "+lost.Raft+" is not reachable from this node: start it"))
+
 	if err := n.Postgres.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -103,6 +110,7 @@ func TestStatusPage(t *testing.T) {
 		return has("Ready.", "Can clients reach PostgreSQL?", n.Postgres.Addr()+" accepts clients")(page) &&
 			!strings.Contains(page, "not accepting connections")
 	})
+
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -145,10 +153,12 @@ func pageStates() []pageState {
 		s.Problems = node.Problems(&s, down)
 		return s
 	}
+
 	first := primary.Status{Address: a, Role: primary.Primary, Timeline: 2}
 	healthy := state(nil, first,
 		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(0))},
 		primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2, Lag: new(uint64(48 << 10))})
+
 	noPrimary := state(primary.NoPrimaryError{Details: a + " refuses connections; " + b +
 		" is a standby; " + c + " is a standby. " +
 		"Start the primary. If it is lost, make sure that it stays down, and promote a standby."},
@@ -163,6 +173,7 @@ func pageStates() []pageState {
 		},
 		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2},
 		primary.Status{Address: c, Role: primary.StandbyRole, Timeline: 2})
+
 	noLeader := state(nil, first,
 		primary.Status{Address: b, Role: primary.Behind, Timeline: 2, Lag: new(uint64(900 << 20))},
 		primary.Status{
@@ -176,6 +187,7 @@ func pageStates() []pageState {
 	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
 	noLeader.NotReady = cluster.NotReady{NoLeader: true}
 	noLeader.Problems = node.Problems(&noLeader, nil)
+
 	troubled := healthy
 	troubled.Listen, troubled.Problems = []string{"10.0.0.1:6432", "[::]:6433"}, []string{"Member 3 is not reachable."}
 	full := healthy
@@ -260,6 +272,7 @@ func servePage(t *testing.T, page http.Handler, state pageState) string {
 		}
 		_, _ = io.WriteString(w, cmp.Or(state.locks, `{"sqlstate":"55000","message":"no leader is known"}`))
 	})
+
 	server := httptest.NewServer(mux)
 	t.Cleanup(server.Close)
 	return server.URL
@@ -273,6 +286,7 @@ func checkPageStates(t *testing.T, p *browser.Page, address string) {
 		if _, err := p.Text(fmt.Sprintf("setTimeout(() => location = %q)", servePage(t, page, state))); err != nil {
 			t.Fatal(err)
 		}
+
 		poll.For(t, "the page for "+state.name, func() error {
 			text, err := p.Text("document.body?.innerText")
 			if err != nil {
@@ -317,6 +331,7 @@ func checkLayout(t *testing.T, p *browser.Page) {
 			if err := p.Emulate(width, dark); err != nil {
 				t.Fatal(err)
 			}
+
 			right, err := p.Text(`Math.max(document.documentElement.scrollWidth, ...Array.from(document.querySelectorAll('th, ` +
 				`td'), c => c.getBoundingClientRect().right))`)
 			if err != nil {
@@ -328,6 +343,7 @@ func checkLayout(t *testing.T, p *browser.Page) {
 			if broken, err := p.Text(brokenWords); err != nil || broken != "" {
 				t.Errorf("width %d: broken words %q, %v", width, broken, err)
 			}
+
 			lowest, err := p.Text(lowestContrast)
 			if err != nil {
 				t.Fatal(err)
@@ -376,11 +392,13 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 	need.Installed(t, err)
 	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	e2e.MustPsql(t, n.URL(), "select raftable('large/' || i, repeat('v', 200000)) from generate_series(1, 101) i")
+
 	p, err := browser.Open(t.Context(), program, "http://"+slowLine(t, n.Admin, 100_000)+"/")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = p.Close() }()
+
 	poll.For(t, "the page shows truncated values", func() error {
 		page, err := p.Text("document.body?.innerText")
 		if err != nil {
@@ -392,6 +410,7 @@ func TestStatusPageOnSlowLine(t *testing.T) {
 		}
 		return nil
 	})
+
 	checkLayout(t, p)
 	if err := p.Click("#keys a"); err != nil {
 		t.Fatal(err)
@@ -412,6 +431,7 @@ func slowLine(t *testing.T, to string, rate int) (address string) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = l.Close() })
+
 	var line sync.Mutex
 	forward := func(client net.Conn) {
 		defer func() { _ = client.Close() }()
@@ -438,6 +458,7 @@ func slowLine(t *testing.T, to string, rate int) (address string) {
 			}
 		}
 	}
+
 	go func() {
 		for {
 			client, err := l.Accept()

@@ -45,6 +45,7 @@ func TestAuthThroughTheProxy(t *testing.T) {
 					return args
 				},
 			})
+
 			n := g.Nodes()[0]
 			// libpq finds a socket by its directory and the port in its name.
 			bySocket := fmt.Sprintf("host=%s port=%s user=postgres dbname=postgres password='%s'",
@@ -59,9 +60,10 @@ func TestAuthThroughTheProxy(t *testing.T) {
 					t.Errorf("logged in as %q", out)
 				}
 			}
+
 			_, err := e2e.Psql(t.Context(), pgtest.URL(n.Listen, "wrong"), "select 1")
 			wrong := auth != "trust"
-			if (err != nil) != wrong || wrong && !strings.Contains(err.Error(), "password authentication failed") {
+			if (err != nil) != wrong || (wrong && !strings.Contains(err.Error(), "password authentication failed")) {
 				t.Errorf("with a wrong password: %v", err)
 			}
 		})
@@ -83,12 +85,14 @@ func TestStaleSocket(t *testing.T) {
 		Args:  func(n *group.Node) []string { return []string{"--listen", socket(n)} },
 	})
 	n := g.Nodes()[0]
+
 	if err := n.Kill(); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(socket(n)); err != nil {
 		t.Fatalf("a killed node must leave its socket: %v", err)
 	}
+
 	if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)
 	}
@@ -97,6 +101,7 @@ func TestStaleSocket(t *testing.T) {
 	}
 	e2e.Run(t, nil, "serve", "--node-id=1", "--peers=1=127.0.0.1:1", "--data-dir="+t.TempDir(), "--listen="+socket(n)).
 		Check(t, 1, "", "cannot listen on "+socket(n)+" (address already in use)")
+
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -113,10 +118,12 @@ func TestStartErrors(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = taken.Close() }()
+
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, tc := range []struct {
 		name, flag, complaint string
 	}{
@@ -155,6 +162,7 @@ func TestIdentity(t *testing.T) {
 	if err := errors.Join(one.Stop(), two.Stop()); err != nil {
 		t.Fatal(err)
 	}
+
 	args := append(one.Args(), "--data-dir", two.DataDir(), "--log-level=error")
 	r := e2e.Run(t, nil, args...)
 	if r.Code != e2e.ExitSettings || strings.Count(r.ErrOut, "\n") != 1 || !strings.HasPrefix(r.ErrOut, "raftproxy: ") {
@@ -162,6 +170,7 @@ func TestIdentity(t *testing.T) {
 	} else {
 		t.Log(r.ErrOut)
 	}
+
 	err := errors.Join(one.Start(t.Context()), two.Start(t.Context()), one.WaitReady(t.Context()),
 		two.WaitReady(t.Context()))
 	if err != nil {
@@ -177,6 +186,7 @@ func TestStopsInOrder(t *testing.T) {
 		t.Run(sig.String(), func(t *testing.T) {
 			g := e2e.NewGroup(t, group.Options{Nodes: 1})
 			n := g.Nodes()[0]
+
 			idle, err := pgx.Connect(t.Context(), n.URL())
 			if err != nil {
 				t.Fatal(err)
@@ -187,6 +197,7 @@ func TestStopsInOrder(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer func() { _ = busy.Close(t.Context()) }()
+
 			holder, err := pgx.Connect(t.Context(), n.Postgres.URL()) // of a lock that the statement waits for
 			if err != nil {
 				t.Fatal(err)
@@ -194,6 +205,7 @@ func TestStopsInOrder(t *testing.T) {
 			if _, err := holder.Exec(t.Context(), "select pg_advisory_lock(7)"); err != nil {
 				t.Fatal(err)
 			}
+
 			answer := make(chan error, 1)
 			go func() {
 				var got int
@@ -205,6 +217,7 @@ func TestStopsInOrder(t *testing.T) {
 			}()
 			e2e.WaitForOutput(t, n.Postgres.URL(),
 				"select count(*) from pg_locks where locktype = 'advisory' and not granted", "1")
+
 			if err := n.Signal(sig); err != nil {
 				t.Fatal(err)
 			}
@@ -214,6 +227,7 @@ func TestStopsInOrder(t *testing.T) {
 				}
 				return nil
 			})
+
 			if err := holder.Close(t.Context()); err != nil {
 				t.Fatal(err)
 			}
@@ -244,6 +258,7 @@ func TestForcedStop(t *testing.T) {
 				Args:  func(*group.Node) []string { return []string{"--drain-timeout", tc.timeout} },
 			})
 			n := g.Nodes()[0]
+
 			conn, err := pgx.Connect(t.Context(), n.URL())
 			if err != nil {
 				t.Fatal(err)
@@ -252,6 +267,7 @@ func TestForcedStop(t *testing.T) {
 			if _, err := conn.Exec(t.Context(), "begin"); err != nil {
 				t.Fatal(err)
 			}
+
 			if err := n.Signal(syscall.SIGTERM); err != nil {
 				t.Fatal(err)
 			}
@@ -269,6 +285,7 @@ func TestForcedStop(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			select {
 			case <-n.Done():
 			case <-time.After(poll.Limit):
@@ -292,6 +309,7 @@ func TestReload(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	g := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(n *group.Node) []string {
 		if file == "" {
 			file = filepath.Join(n.Dir(), "node.yaml")
@@ -300,6 +318,7 @@ func TestReload(t *testing.T) {
 		return []string{"--config", file}
 	}})
 	n := g.Nodes()[0]
+
 	hangup := func(want string) {
 		t.Helper()
 		if err := n.Signal(syscall.SIGHUP); err != nil {
@@ -312,6 +331,7 @@ func TestReload(t *testing.T) {
 			return nil
 		})
 	}
+
 	write("log-level: error\nmax-clients: 10\nno-such-setting: 1\n")
 	hangup(`settings were not reloaded`)
 	write("log-level: debug\nmax-clients: 20\n")
@@ -319,6 +339,7 @@ func TestReload(t *testing.T) {
 	if !strings.Contains(n.Log(), `"setting":"max-clients"`) {
 		t.Error("the log does not say that max-clients needs a restart")
 	}
+
 	// A failed admin request is logged at level debug only.
 	if _, found, err := n.Client().Get(t.Context(), "nothing", ""); found || err != nil {
 		t.Fatal(found, err)
@@ -329,6 +350,7 @@ func TestReload(t *testing.T) {
 		}
 		return nil
 	})
+
 	// Every line is JSON with a level, a time and a message.
 	lines := bufio.NewScanner(strings.NewReader(n.Log()))
 	for lines.Scan() {

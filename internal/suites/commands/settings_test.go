@@ -27,6 +27,7 @@ func TestLimits(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = conn.Close(t.Context()) }()
+
 	padding := "/*" + strings.Repeat(" ", 1000) + "*/"
 	for _, tc := range []struct {
 		name, sql, code string
@@ -41,10 +42,11 @@ func TestLimits(t *testing.T) {
 	} {
 		_, err := conn.Exec(t.Context(), tc.sql, pgx.QueryExecModeSimpleProtocol)
 		var pg *pgconn.PgError
-		if tc.code == "" && err != nil || tc.code != "" && (!errors.As(err, &pg) || pg.Code != tc.code) {
+		if (tc.code == "" && err != nil) || (tc.code != "" && (!errors.As(err, &pg) || pg.Code != tc.code)) {
 			t.Errorf("%s: %v, want code %q", tc.name, err, tc.code)
 		}
 	}
+
 	second, err := pgx.Connect(t.Context(), n.URL())
 	if err != nil {
 		t.Fatal(err)
@@ -86,6 +88,7 @@ func TestLinearizableReads(t *testing.T) {
 		Nodes: 3,
 		Args:  func(*group.Node) []string { return []string{"--consistency=linearizable"} },
 	})
+
 	var conns []*pgx.Conn
 	for _, n := range g.Nodes() {
 		conn, err := pgx.Connect(t.Context(), n.URL())
@@ -95,6 +98,7 @@ func TestLinearizableReads(t *testing.T) {
 		defer func() { _ = conn.Close(t.Context()) }()
 		conns = append(conns, conn)
 	}
+
 	for i := range 100 {
 		want := strconv.Itoa(i)
 		if _, err := conns[i%3].Exec(t.Context(), "select raftable('k', $1)", want); err != nil {

@@ -23,6 +23,7 @@ func TestTemporary(t *testing.T) {
 	t.Parallel()
 	e2e.Admit(t)
 	pg, dir := pgtest.New(t, pgtest.Options{}), t.TempDir()
+
 	command := func(args ...string) *exec.Cmd {
 		cmd := exec.CommandContext(t.Context(), e2e.Program(), append([]string{"serve", "--temporary"}, args...)...)
 		cmd.Env = []string{
@@ -31,6 +32,7 @@ func TestTemporary(t *testing.T) {
 		}
 		return cmd
 	}
+
 	nodes := []*exec.Cmd{command(), command()}
 	for _, node := range nodes {
 		out, _ := node.StdoutPipe()
@@ -46,12 +48,14 @@ func TestTemporary(t *testing.T) {
 			t.Errorf("the counter of a new node is %q", got)
 		}
 	}
+
 	for _, node := range nodes {
 		_ = node.Process.Signal(syscall.SIGTERM)
 		if err := node.Wait(); err != nil {
 			t.Error(err)
 		}
 	}
+
 	file := filepath.Join(t.TempDir(), "real.yaml")
 	if err := os.WriteFile(file, []byte("data-dir: "+dir), 0o600); err != nil {
 		t.Fatal(err)
@@ -63,6 +67,7 @@ func TestTemporary(t *testing.T) {
 			t.Errorf("%s: %v: %s", flag, cmd.ProcessState, out)
 		}
 	}
+
 	if left, _ := os.ReadDir(dir); len(left) > 0 {
 		t.Errorf("the nodes have left %v", left)
 	}
@@ -77,6 +82,7 @@ func TestTemporarySignals(t *testing.T) {
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	empty := func() bool { left, _ := os.ReadDir(dir); return len(left) == 0 }
 	for _, sig := range []os.Signal{syscall.SIGTERM, syscall.SIGHUP} {
 		if signal.Ignored(sig) {

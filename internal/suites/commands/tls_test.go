@@ -117,12 +117,14 @@ func TestClientNetworks(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	write("client-cidrs: [192.0.2.0/24, 2001:db8::/32]\n")
 	g := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string { return []string{"--config", file} }})
 	n := g.Nodes()[0]
 	if _, err := e2e.Psql(t.Context(), n.URL(), "select 1"); err == nil || !strings.Contains(err.Error(), "client-cidrs") {
 		t.Errorf("from a network that is not listed: %v", err)
 	}
+
 	write("client-cidrs: [192.0.2.0/24, 127.0.0.1]\n")
 	if err := n.Signal(syscall.SIGHUP); err != nil {
 		t.Fatal(err)

@@ -23,10 +23,12 @@ func TestWatch(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.PatientSets})
 	from, at := g.Nodes()[0], g.Nodes()[1]
+
 	set := func(key string, value any) {
 		t.Helper()
 		e2e.MustPsql(t, from.URL(), fmt.Sprintf("SELECT raftable('%s', '%v')", key, value))
 	}
+
 	ctx, stop := context.WithTimeout(t.Context(), poll.Limit)
 	defer stop()
 	c, err := pgx.Connect(ctx, at.URL())
@@ -37,17 +39,20 @@ func TestWatch(t *testing.T) {
 	if _, err := c.Exec(ctx, `LISTEN "raftable:app/"`); err != nil {
 		t.Fatal(err)
 	}
+
 	file := filepath.Join(t.TempDir(), "changes")
 	lines, end := e2e.Watch(ctx, t, "--admin", at.Admin, "app/")
 	defer end()
 	_, endExec := e2e.Watch(ctx, t, "--admin", at.Admin, "app/", "--exec", "cat >> "+file)
 	defer endExec()
+
 	hears := func(key string, value any) {
 		t.Helper()
 		if want, line := fmt.Sprintf(`"key":"%s","value":"%v"}`, key, value), <-lines; !strings.Contains(line, want) {
 			t.Fatalf("watch says %q, not %s", line, want)
 		}
 	}
+
 	// A watch receives only changes that are made after it has reached the node.
 	poll.For(t, "both watch", func() error {
 		set("app/begins", 0)
@@ -56,6 +61,7 @@ func TestWatch(t *testing.T) {
 		}
 		return nil
 	})
+
 	set("other", 0)
 	set("app/a", "first")
 	for line := range lines {
@@ -75,6 +81,8 @@ func TestWatch(t *testing.T) {
 			break
 		}
 	}
+
+	// The watch continues where it was when its node returns.
 	if err := at.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -89,6 +97,7 @@ func TestWatch(t *testing.T) {
 	for i := range 20 {
 		hears("app/n", i)
 	}
+
 	poll.For(t, "the commands have run", func() error {
 		b, err := os.ReadFile(file)
 		if err != nil || !strings.Contains(string(b), `"key":"app/n","value":"19"}`) || strings.Contains(string(b), "other") {

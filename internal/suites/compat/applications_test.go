@@ -34,11 +34,13 @@ func TestApplications(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	block := func(language string) string {
 		_, rest, _ := strings.Cut(string(page), "```"+language+"\n")
 		code, _, _ := strings.Cut(rest, "```")
 		return code
 	}
+
 	w, asApp := newManualWorld(t)
 	node := []string{"env", nodePath, "node"}
 	for _, p := range []struct {
@@ -59,11 +61,13 @@ func TestApplications(t *testing.T) {
 			if err := os.WriteFile(file, fmt.Appendf(nil, p.frame, block(p.language)), 0o600); err != nil {
 				t.Fatal(err)
 			}
+
 			cmd := exec.CommandContext(t.Context(), p.run[0], append(p.run[1:], file)...)
 			cmd.Dir, cmd.Env, cmd.Stderr = "testdata", slices.Concat(asApp, toolVariables(p.language)), t.Output()
 			if out, err := cmd.Output(); err != nil || string(out) != "5\n" || w.rows(t)["retries"] != "5" {
 				t.Errorf("the program prints %q, and leaves %v: %v", out, w.rows(t), err)
 			}
+
 			url := "postgresql://app:secret@" + w.host + ":" + w.port + "/postgres"
 			if err := pgtest.Execute(t.Context(), url, block("sql")); err != nil {
 				t.Fatal(err)

@@ -28,6 +28,7 @@ func TestAddAndCompareAndSetAll(t *testing.T) {
 			pgxDeposedLeader(t, db)
 		})
 	}
+
 	t.Run("binary objects", func(t *testing.T) {
 		db := w.pgxConnect(t, pgx.QueryExecModeCacheStatement)
 		same(t, one[bool](t, db, "SELECT raftable_cas_all($1, $2)", object{"none": nil}, object{unicodeKey: unicodeValue}),
@@ -41,6 +42,7 @@ func TestAddAndCompareAndSetAll(t *testing.T) {
 		same(t, string(r.Rows[0][0]), "\x01")
 		same(t, w.rows(t)["b"], "x")
 	})
+
 	t.Run("expiry", func(t *testing.T) {
 		db := w.pgxConnect(t, pgx.QueryExecModeCacheStatement)
 		same(t, one[int64](t, db, "SELECT raftable_add($1, $2, $3)", "rate", 1, 2*time.Second), 1)
@@ -49,6 +51,7 @@ func TestAddAndCompareAndSetAll(t *testing.T) {
 			return one[int64](t, db, "SELECT raftable_add('rate', 1, '1 hour')") == 1
 		})
 	})
+
 	t.Run("access rules", w.testRulesForEveryKey)
 }
 
@@ -96,12 +99,14 @@ func (w *world) testRulesForEveryKey(t *testing.T) {
 	if err := w.table.SetWriters(t.Context(), "m/", "flags"); err != nil {
 		t.Fatal(err)
 	}
+
 	_, _, port := w.serve(t, proxy.Config{Upstream: w.pg.Addr(), Writers: w.table.Writers})
 	db, err := pgx.Connect(t.Context(), w.dsn()+" user=bob port="+port)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer db.Close(t.Context())
+
 	for _, changes := range []object{{"m/k": "v", "z": "v"}, {"a": "v", "m/k": "v", "z": "v"}, {"a": "v", "m/k": nil}} {
 		fails(t, db, "42501", "SELECT raftable_cas_all('{}', $1)", changes)
 		fails(t, db, "42501", `SELECT raftable_cas_all('{"a": "no"}', $1)`, changes)
@@ -109,6 +114,7 @@ func (w *world) testRulesForEveryKey(t *testing.T) {
 	fails(t, db, "42501", "SELECT raftable_add('m/k', 1)")
 	fails(t, db, "42501", "SELECT raftable_add('m/k', 1) WHERE true")
 	same(t, len(w.rows(t)), 0)
+
 	same(t, one[bool](t, db, "SELECT raftable_cas_all($1, $2)", object{"m/k": nil}, object{"a": "1"}), true)
 	same(t, one[int64](t, db, "SELECT raftable_add('a', 1)"), 2)
 }

@@ -46,10 +46,12 @@ func TestOnCommit(t *testing.T) {
 	need.CI(t)
 	zerolog.SetGlobalLevel(zerolog.WarnLevel)
 	logger := zerolog.New(zerolog.NewTestWriter(t))
+
 	pg := pgtest.New(t, pgtest.Options{Config: []string{"max_prepared_transactions = 20"}})
 	if err := pgtest.Execute(t.Context(), pg.URL(), commitSchema); err != nil {
 		t.Fatal(err)
 	}
+
 	table := &recordedTable{Node: startTable(t, logger), commands: map[string][]string{}}
 	serve := func(t *testing.T, upstream string) string {
 		_, host, port := serveTable(t, proxy.Config{Upstream: upstream, Table: table, Logger: logger})
@@ -60,6 +62,7 @@ func TestOnCommit(t *testing.T) {
 		host, port, _ := net.SplitHostPort(addr)
 		return "127.0.0.1:" + startPgBouncer(t, host, port, pgtest.Superuser)
 	}
+
 	t.Run("primary", func(t *testing.T) { judge(t, pg, table, route{addr: serve(t, pg.Addr())}) })
 	t.Run("standby", func(t *testing.T) {
 		standby, err := pg.Standby(t.Context(), "", "")
@@ -124,8 +127,10 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 		}
 		defer func() { _ = listener.Close(context.Background()) }()
 		run(t, listener, "LISTEN "+name)
+
 		direct := dialTalker(t, pg.Addr(), name, listener)
 		r := rand.New(rand.NewPCG(*commitSeed, uint64(i)+uint64(len(t.Name()))<<8))
+
 		all.Go(func() {
 			var proxied *talker
 			for n := 0; n < *commitRuns && !t.Failed(); n++ {
@@ -141,6 +146,7 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 				if err != nil {
 					t.Errorf("%v\nin the conversation\n%s", err, c)
 				}
+
 				mu.Lock()
 				for _, what := range said {
 					counts[what]++
@@ -150,6 +156,7 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 		})
 	}
 	all.Wait()
+
 	for _, what := range slices.Sorted(maps.Keys(counts)) {
 		t.Logf("%7d %s", counts[what], what)
 	}
@@ -164,11 +171,13 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 func compareCommits(c commitConversation, direct, proxied *talker, table *recordedTable, both bool) ([]string, error) {
 	const notify = "pg_notify('CLIENT', pg_current_xact_id() || ' CLIENT/' || $1)"
 	const keep = "raftable_on_commit('CLIENT/' || $1, 'v')"
+
 	wantSaid, err := direct.talk(c, notify)
 	want, err2 := direct.finish(wantSaid)
 	if err != nil || err2 != nil {
 		return nil, fmt.Errorf("without the proxy: %v, %v", err, err2)
 	}
+
 	calls := keep
 	if both {
 		calls += ", " + notify
@@ -179,6 +188,7 @@ func compareCommits(c commitConversation, direct, proxied *talker, table *record
 	if late := table.take(proxied.name); err != nil || err2 != nil || late != nil {
 		return nil, fmt.Errorf("%v, %v, and the late commands %q after %q", err, err2, late, said)
 	}
+
 	if diff := cmp.Diff(delivered, applied); both && diff != "" {
 		return nil, fmt.Errorf("-delivered +applied:\n%s%q", diff, said)
 	}
@@ -256,14 +266,17 @@ func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
 			statements = append(statements, strings.Split(s, "\n")...)
 		}
 	}
+
 	if len(savepoints) > 0 && r.IntN(2) == 0 {
 		statements = append(statements, "ROLLBACK TO "+one(savepoints...))
 	}
+
 	for statements = append(statements, one("COMMIT", "COMMIT", "COMMIT", "SELECT 1")); len(statements) > 0; {
 		n, form := min(len(statements), 1+r.IntN(3)*r.IntN(5)), one("string", "pipeline")
 		if call := slices.IndexFunc(statements[:n], callsPattern.MatchString); call >= 0 && r.IntN(2) == 0 {
 			n = call + 1 // otherwise few rounds would have no calls
 		}
+
 		if !to.pooled {
 			form = one(form, form, "queries", "synced", "named", "named")
 		}
@@ -304,6 +317,7 @@ func (k *talker) talk(c commitConversation, calls string) (said []string, err er
 	expand := func(s string) string {
 		return strings.ReplaceAll(callsPattern.ReplaceAllString(s, calls), "CLIENT", k.name)
 	}
+
 	for _, r := range c {
 		for _, s := range r.statements {
 			if n := slices.Index(namedStatements, s); n >= 0 && r.form == "named" && !k.prepared[s] {
@@ -316,6 +330,7 @@ func (k *talker) talk(c commitConversation, calls string) (said []string, err er
 	if _, err := k.read(nil, 1); err != nil {
 		return nil, err
 	}
+
 	for _, r := range c {
 		statements, groups := r.statements, 0
 		if r.form == "string" {
@@ -327,6 +342,7 @@ func (k *talker) talk(c commitConversation, calls string) (said []string, err er
 				groups++
 				continue
 			}
+
 			bind := &pgproto3.Bind{}
 			if n := slices.Index(namedStatements, s); n >= 0 && r.form == "named" {
 				bind.PreparedStatement = strconv.Itoa(n)
@@ -340,6 +356,7 @@ func (k *talker) talk(c commitConversation, calls string) (said []string, err er
 				groups++
 			}
 		}
+
 		said, err = k.read(said, groups)
 		if err != nil {
 			return said, err
@@ -386,6 +403,7 @@ func appendSaid(said []string, what string) []string {
 func (k *talker) finish(said []string) (delivered []string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), runLimit)
 	defer cancel()
+
 	k.wire.Send(&pgproto3.Query{String: "ROLLBACK"})
 	_, err = k.read(nil, 1)
 	if err == nil && slices.Contains(said, "PREPARE TRANSACTION") {
@@ -394,6 +412,7 @@ func (k *talker) finish(said []string) (delivered []string, err error) {
 	if err == nil {
 		_, err = k.listener.Exec(ctx, "NOTIFY "+k.name)
 	}
+
 	for last := ""; err == nil; {
 		var n *pgconn.Notification
 		n, err = k.listener.WaitForNotification(ctx)

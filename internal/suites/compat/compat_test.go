@@ -14,6 +14,7 @@ import (
 func TestClients(t *testing.T) {
 	need.CI(t)
 	w := newWorld(t, true)
+
 	for _, p := range []struct {
 		name string // as in docs/compatibility.md
 		f    func(*testing.T)
@@ -34,6 +35,7 @@ func TestClients(t *testing.T) {
 			w.idle(t)
 		})
 	}
+
 	for _, d := range drivers {
 		t.Run(d.name, func(t *testing.T) {
 			documented(t, d.name)

@@ -143,6 +143,7 @@ const (
 func (w *world) testDriver(t *testing.T, d driver) {
 	needDriver(t, d.packages, d.probe...)
 	w.clear(t)
+
 	dir := t.TempDir()
 	in := func(args []string) (out []string) {
 		for _, a := range args {
@@ -150,10 +151,12 @@ func (w *world) testDriver(t *testing.T, d driver) {
 		}
 		return out
 	}
+
 	if d.build != nil {
 		w.program(t, nil, in(d.build)...)
 	}
 	out := w.program(t, w.through(), in(d.run)...)
+
 	var got []string
 	for line := range strings.Lines(out) {
 		if name, ok := strings.CutPrefix(line, "ok "); ok {
@@ -166,6 +169,7 @@ func (w *world) testDriver(t *testing.T, d driver) {
 		slices.Sorted(slices.Values(want))) {
 		t.Errorf("successful checks:\n%q\nwant\n%q\noutput:\n%s", got, want, out)
 	}
+
 	want := everyRows()
 	if d.bmpOnly {
 		want = toBMP(want)
@@ -212,6 +216,7 @@ func (w *world) attempt(t *testing.T, env []string, stdin string, args ...string
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Dir, cmd.Env, cmd.Stdin = "testdata", env, strings.NewReader(stdin)
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+
 	if err := cmd.Start(); err != nil {
 		return "", "", err
 	}

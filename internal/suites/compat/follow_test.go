@@ -23,12 +23,14 @@ import (
 func TestFollow(t *testing.T) {
 	need.CI(t)
 	w := newWorld(t, false)
+
 	logger := zerolog.New(zerolog.NewTestWriter(t))
 	var ports []string
 	for _, w.table = range startTables(t, logger, 3) {
 		_, _, port := w.serve(t, proxy.Config{Upstream: w.pg.Addr(), Logger: logger})
 		ports = append(ports, port)
 	}
+
 	t.Run("pgx", func(t *testing.T) {
 		w.follow(t, func() map[string]string { return w.followPgx(t, ports) })
 	})
@@ -56,11 +58,13 @@ func TestFollow(t *testing.T) {
 // follow changes the table until the client has opened its fifth connection, and checks the client's copy.
 func (w *world) follow(t *testing.T, client func() map[string]string) {
 	w.clear(t)
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var changing sync.WaitGroup
 	defer changing.Wait()
 	defer cancel()
+
 	changing.Go(func() {
 		connections := 0
 		for i := 0; connections < 5 && ctx.Err() == nil; i++ {
@@ -79,6 +83,7 @@ func (w *world) follow(t *testing.T, client func() map[string]string) {
 		}
 		_ = w.table.Set(ctx, []byte("end"), []byte("here"))
 	})
+
 	copied := client()
 	changing.Wait()
 	if rows := w.rows(t); !maps.Equal(copied, rows) {

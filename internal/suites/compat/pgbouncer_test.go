@@ -29,12 +29,14 @@ func TestPgBouncer(t *testing.T) {
 	needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 	documented(t, "PgBouncer")
 	w := newWorld(t, false)
+
 	// With shared connections, clients can only use parameters in these ways, and have no session state of their
 	// own.
 	modes := []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeExec}
 	if renamesStatements(t) {
 		modes = append(modes, pgx.QueryExecModeCacheStatement)
 	}
+
 	t.Run("before the proxy", func(t *testing.T) {
 		port := startPgBouncer(t, w.host, w.port, pgtest.Superuser)
 		listens, err := pgx.Connect(t.Context(), fmt.Sprintf("host=127.0.0.1 port=%s user=%s dbname=postgres sslmode=disable",
@@ -45,12 +47,14 @@ func TestPgBouncer(t *testing.T) {
 		defer func() { _ = listens.Close(context.Background()) }()
 		run(t, listens, "LISTEN raftable") // the connection is shared: notifications must not disturb other clients
 		w.pooled(t, port, modes)
+
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 		if n, err := listens.WaitForNotification(ctx); err == nil {
 			t.Errorf("docs/sql.md says that nothing arrives: %+v", n)
 		}
 	})
+
 	t.Run("after the proxy", func(t *testing.T) {
 		bouncer := startPgBouncer(t, "127.0.0.1", strconv.Itoa(w.pg.Port()), pgtest.Superuser)
 		logger := zerolog.New(zerolog.NewTestWriter(t))
@@ -99,6 +103,7 @@ func startPgBouncer(t *testing.T, host, port, user string) (own string) {
 // pooled runs more clients than there are connections. Each uses its own keys.
 func (w *world) pooled(t *testing.T, port string, modes []pgx.QueryExecMode) {
 	w.clear(t)
+
 	const each = 30
 	var running sync.WaitGroup
 	for i, mode := range modes {
@@ -112,9 +117,11 @@ func (w *world) pooled(t *testing.T, port string, modes []pgx.QueryExecMode) {
 		}
 	}
 	running.Wait()
+
 	if got, want := len(w.rows(t)), len(modes)*2*pooledConnections*2; got != want {
 		t.Errorf("%d rows, want %d", got, want)
 	}
+
 	for _, mode := range modes {
 		w.clear(t)
 		w.pooledCounters(t, port, mode)
@@ -134,6 +141,7 @@ func (w *world) pooledClient(t *testing.T, port string, mode pgx.QueryExecMode, 
 		return err
 	}
 	defer db.Close(t.Context())
+
 	for i := range times {
 		want := fmt.Sprint(name, " ", i)
 		if _, err := db.Exec(t.Context(), "SELECT raftable($1, $2)", name, want); err != nil {
@@ -170,6 +178,7 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 	ways := []func(context.Context, *pgx.Conn) error{addByComparing, addUnderLease, addUnderLock, addUnderTriedLock}
 	node := *w
 	node.port = port
+
 	var running sync.WaitGroup
 	defer running.Wait()
 	for range clients {
@@ -185,6 +194,7 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 			}
 		})
 	}
+
 	db, seen := node.pgxConnect(t, mode), tableCopy{rows: map[string]string{}}
 	all := strconv.Itoa(clients * each)
 	poll.For(t, "all increments are seen", func() error {

@@ -102,6 +102,7 @@ func pgxValues(t *testing.T, db *pgx.Conn) {
 		same(t, one[string](t, db, "SELECT raftable($1)", key), value)
 		same(t, one[string](t, db, "SELECT $1::text || 'x'", value), value+"x")
 	}
+
 	run(t, db, "SELECT raftable($1, CAST($2 AS text))", "timed", "500") // by default, pgx refuses an int for text
 	for _, limit := range []any{30000, nil} {
 		same(t, one[string](t, db, "SELECT raftable($1, timeout_ms => $2)", "timed", limit), "500")
@@ -110,6 +111,7 @@ func pgxValues(t *testing.T, db *pgx.Conn) {
 	same(t, one[*string](t, db, "SELECT raftable($1)", "missing"), nil)
 	run(t, db, "SELECT raftable($1, $2)", "timed", nil)
 	same(t, one[*string](t, db, "SELECT raftable($1)", "timed"), nil)
+
 	for _, format := range []int16{pgx.TextFormatCode, pgx.BinaryFormatCode} {
 		rows, err := db.Query(t.Context(), "SELECT raftable($1) AS a, raftable('missing') AS b",
 			pgx.QueryResultFormats{format}, "simple")
@@ -172,6 +174,7 @@ func pgxElsewhere(t *testing.T, db *pgx.Conn) {
 		"SELECT count(*) FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL"), 2)
 	same(t, one[string](t, db, "SELECT r.value FROM raftable() AS r JOIN (VALUES ('n03')) AS t(k) ON r.key = t.k"),
 		"value 03")
+
 	for i := range 10 {
 		for _, format := range []int16{pgx.TextFormatCode, pgx.BinaryFormatCode} {
 			rows, err := db.Query(t.Context(),
@@ -192,6 +195,7 @@ func pgxElsewhere(t *testing.T, db *pgx.Conn) {
 		}
 		run(t, db, "SELECT k, raftable(k, upper($1)) FROM (VALUES ('row 1'), ('row 2')) AS t(k) ORDER BY k", "set")
 	}
+
 	same(t, one[string](t, db, "SELECT raftable('row 1') || raftable('row 2')"), "SETSET")
 	fails(t, db, "0A000", "SELECT 1 WHERE raftable('row 1', 'x') IS NULL")
 	fails(t, db, "42883", "SELECT raftable($1::int), 1", 1)
@@ -218,6 +222,7 @@ func pgxBatch(t *testing.T, db *pgx.Conn) {
 		t.Fatal(err)
 	}
 	same(t, one[int](t, db, "SELECT count(*) FROM compat_pgx WHERE note LIKE '%SET'"), 20)
+
 	b = &pgx.Batch{}
 	b.Queue("SELECT raftable($1)", "simple")
 	b.Queue("DELETE FROM compat_pgx")
@@ -237,6 +242,7 @@ func pgxCopyCancelNotify(t *testing.T, db, other *pgx.Conn) {
 		pgx.CopyFromRows(lines)); err != nil || n != 100 {
 		t.Fatal(n, err)
 	}
+
 	pid := one[int](t, db, "SELECT pg_backend_pid()")
 	canceled := make(chan error, 1)
 	go func() {
@@ -251,11 +257,13 @@ func pgxCopyCancelNotify(t *testing.T, db, other *pgx.Conn) {
 			return db.PgConn().CancelRequest(t.Context())
 		}()
 	}()
+
 	fails(t, db, "57014", "SELECT pg_sleep(600)")
 	if err := <-canceled; err != nil {
 		t.Fatal(err)
 	}
 	same(t, one[string](t, db, "SELECT raftable($1)", "kept"), "rollback or not")
+
 	run(t, db, "LISTEN compat_pgx")
 	run(t, other, "SELECT pg_notify($1, $2)", "compat_pgx", "другой")
 	n, err := db.WaitForNotification(t.Context())
@@ -287,10 +295,12 @@ func pgxCoordination(t *testing.T, db, other *pgx.Conn) {
 	same(t, one[bool](t, db, "SELECT raftable_cas($1, $2, $3)", "owner", nil, "me"), true)
 	same(t, one[bool](t, db, "SELECT raftable_cas($1, $2, $3)", "owner", nil, "you"), false)
 	same(t, one[bool](t, db, "SELECT raftable_cas($1, $2, $3)", "owner", "me", nil), true)
+
 	token := one[int64](t, db, "SELECT raftable_lease($1, $2, $3)", "leader", "me", time.Minute)
 	same(t, one[*int64](t, db, "SELECT raftable_lease($1, $2)", "leader", "you"), nil)
 	same(t, one[int64](t, db, "SELECT raftable_lease($1, $2, $3, $4)", "leader", "me", time.Minute, token), token)
 	same(t, one[int64](t, db, "SELECT raftable_lease($1, $2, token => $3)", "leader", nil, token), token)
+
 	fails(t, db, "25P01", "SELECT raftable_lock($1)", "name")
 	first := int64(0)
 	for range 2 {

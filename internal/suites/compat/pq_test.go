@@ -24,6 +24,7 @@ func (w *world) testPq(t *testing.T) {
 			}
 			defer db.Close()
 			db.SetMaxOpenConns(1) // all statements must use the same session
+
 			pqValues(t, db)
 			pqTransaction(t, db)
 			pqErrors(t, db)
@@ -68,6 +69,7 @@ func pqValues(t *testing.T, db *sql.DB) {
 		same(t, pqOne(t, db, "SELECT raftable($1, timeout_ms => $2)", "number", limit).String, "500")
 	}
 	pqExec(t, db, "SELECT raftable($1, $2)", "number", nil)
+
 	set, err := db.Prepare("SELECT raftable($1, $2)")
 	if err != nil {
 		t.Fatal(err)
@@ -78,6 +80,7 @@ func pqValues(t *testing.T, db *sql.DB) {
 		t.Fatal(err)
 	}
 	defer get.Close()
+
 	for key, value := range everyRows() {
 		if _, err := set.Exec(key, value); err != nil {
 			t.Fatal(err)
@@ -89,11 +92,13 @@ func pqValues(t *testing.T, db *sql.DB) {
 		same(t, pqOne(t, db, "SELECT raftable($1)", key).String, value)
 		same(t, pqOne(t, db, "SELECT $1::text || 'x'", value).String, value+"x")
 	}
+
 	pqExec(t, db, "SELECT raftable($1, $2)", "gone", "here")
 	pqExec(t, db, "SELECT raftable($1, $2)", "gone", nil)
 	same(t, pqOne(t, db, "SELECT raftable($1)", "gone").Valid, false)
 	pqExec(t, db, "SELECT raftable('simple', 'of two'); SELECT raftable('simple', $$it's \\o/$$)")
 	same(t, pqOne(t, db, "SELECT raftable('simple')").String, `it's \o/`)
+
 	rows, err := db.Query("SELECT key, value FROM raftable()")
 	if err != nil {
 		t.Fatal(err)
@@ -135,6 +140,7 @@ func pqErrors(t *testing.T, db *sql.DB) {
 	_, err = db.Exec("SELECT raftable(1)")
 	pqFails(t, "42883", err)
 	same(t, pqOne(t, db, "SELECT 1").String, "1")
+
 	tx, err := db.Begin()
 	if err != nil {
 		t.Fatal(err)
@@ -156,6 +162,7 @@ func pqElsewhere(t *testing.T, db *sql.DB) {
 		"SELECT count(*) FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL").String, "2")
 	same(t, pqOne(t, db, "SELECT r.value FROM raftable() AS r JOIN (VALUES ('n03')) AS t(k) ON r.key = t.k").String,
 		"value 03")
+
 	some, err := db.Prepare("SELECT raftable($1) || i FROM generate_series(1, 2) AS i WHERE raftable($2) = $3")
 	if err != nil {
 		t.Fatal(err)
@@ -169,6 +176,7 @@ func pqElsewhere(t *testing.T, db *sql.DB) {
 		}
 		pqExec(t, db, "SELECT k, raftable(k, upper($1)) FROM (VALUES ('row 1'), ('row 2')) AS t(k) ORDER BY k", "set")
 	}
+
 	pqExec(t, db, "SELECT 1; SELECT raftable('row 1'), 2; SELECT raftable('row 2', 'SET')")
 	same(t, pqOne(t, db, "SELECT raftable('row 1') || raftable('row 2')").String, "SETSET")
 	_, err = db.Exec("SELECT 1 WHERE raftable('row 1', 'x') IS NULL")
@@ -184,6 +192,7 @@ func pqCopy(t *testing.T, db *sql.DB) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range 100 {
 		if _, err := copyIn.Exec(i, "raftable('k')"); err != nil {
 			t.Fatal(err)
@@ -192,6 +201,7 @@ func pqCopy(t *testing.T, db *sql.DB) {
 	if err := errors.Join(copyIn.Close(), tx.Commit()); err != nil {
 		t.Fatal(err)
 	}
+
 	same(t, pqOne(t, db, "SELECT count(*) FROM compat_pq").String, "100")
 	same(t, pqOne(t, db, "SELECT raftable('kept')").String, "set in a transaction")
 }
@@ -203,6 +213,7 @@ func (w *world) pqCancel(t *testing.T, db *sql.DB) {
 		t.Fatal(err)
 	}
 	defer other.Close()
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	go func() {
@@ -214,6 +225,7 @@ func (w *world) pqCancel(t *testing.T, db *sql.DB) {
 			}
 		}
 	}()
+
 	if _, err := db.ExecContext(ctx, "SELECT pg_sleep(601)"); err == nil {
 		t.Error("pg_sleep was not canceled")
 	}
@@ -244,11 +256,13 @@ func (w *world) pqListen(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
+
 	l := pq.NewListener(w.dsn(), time.Second, time.Minute, nil)
 	defer l.Close()
 	if err := l.Listen("raftable:heard"); err != nil {
 		t.Fatal(err)
 	}
+
 	pqExec(t, db, "SELECT raftable($1, $2)", "heard", "now")
 	select {
 	case n := <-l.Notify:
@@ -258,6 +272,7 @@ func (w *world) pqListen(t *testing.T) {
 	case <-time.After(endLimit):
 		t.Error("no notification")
 	}
+
 	if err := l.Unlisten("raftable:heard"); err != nil {
 		t.Fatal(err)
 	}

@@ -48,11 +48,13 @@ func (w *world) testPsql(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	script := func(env []string, file string) string {
 		// Both outputs go to one stream, to preserve the order of errors and notices.
 		out := w.program(t, env, "sh", "-c", `exec "$0" -X -a -f "$1" 2>&1`, psql, file)
 		return changing.ReplaceAllString(out, "…")
 	}
+
 	direct, through := script(w.direct(), "psql/ordinary.sql"), script(w.through(), "psql/ordinary.sql")
 	if direct != through {
 		t.Errorf("psql prints\n%s\nand through the proxy\n%s", direct, through)
@@ -60,6 +62,7 @@ func (w *world) testPsql(t *testing.T) {
 	if !strings.Contains(direct, "-- the end") || strings.Count(direct, "\n") < 100 {
 		t.Errorf("the script did not run:\n%s", direct)
 	}
+
 	w.clear(t)
 	want, err := os.ReadFile("testdata/psql/raftable.want")
 	if err != nil {
@@ -72,6 +75,7 @@ func (w *world) testPsql(t *testing.T) {
 	if k := w.rows(t)["k"]; k != "set in a transaction" {
 		t.Errorf("k is %q", k)
 	}
+
 	if _, _, err := w.attempt(t, append(w.through(), "PGPASSWORD=wrong"), "", psql, "-c", "SELECT 1"); err == nil {
 		t.Error("a wrong password was accepted")
 	}
@@ -83,6 +87,7 @@ func (w *world) testPgbench(t *testing.T) {
 	w.clear(t)
 	const clients = 4
 	w.postgres(t, w.through(), "pgbench", "-i", "-q", "-s", "1")
+
 	scripts := map[string][]string{
 		"tpc-b":    {"simple", "extended", "prepared"},
 		"mixed":    {"simple", "extended", "prepared"},
@@ -100,6 +105,7 @@ func (w *world) testPgbench(t *testing.T) {
 			}
 		}
 	}
+
 	if got := w.sql(t, "postgres", "SELECT count(*) FROM pgbench_history"); got != fmt.Sprint(8*200) {
 		t.Errorf("%s transactions have inserted a row, want %d", got, 8*200)
 	}
@@ -114,16 +120,19 @@ func (w *world) testDump(t *testing.T) {
 	dir := t.TempDir()
 	w.sql(t, "postgres", "CREATE DATABASE dumped")
 	w.postgres(t, w.through(), "psql", "-Xq", "-v", "ON_ERROR_STOP=1", "-d", "dumped", "-f", "psql/dumped.sql")
+
 	plain := filepath.Join(dir, "plain.sql")
 	w.postgres(t, w.through(), "pg_dump", "-f", plain, "dumped")
 	direct, through := w.postgres(t, w.direct(), "pg_dump", "dumped"), read(t, plain)
 	if restricted(direct) != restricted(through) {
 		t.Errorf("pg_dump prints\n%.2000s\nand through the proxy\n%.2000s", direct, through)
 	}
+
 	want := w.sql(t, "dumped", contents)
 	if !strings.Contains(want, "20000|") {
 		t.Fatalf("the database to dump contains %s", want)
 	}
+
 	restore := map[string]func(name string){
 		"plain": func(name string) {
 			w.postgres(t, w.through(), "psql", "-Xq", "-v", "ON_ERROR_STOP=1", "-d", name, "-f", plain)
@@ -137,6 +146,7 @@ func (w *world) testDump(t *testing.T) {
 			w.postgres(t, w.through(), "pg_restore", "--exit-on-error", "-j", "2", "-d", name, filepath.Join(dir, "directory"))
 		},
 	}
+
 	for name, f := range restore {
 		w.sql(t, "postgres", "CREATE DATABASE "+name)
 		f(name)
@@ -144,6 +154,7 @@ func (w *world) testDump(t *testing.T) {
 			t.Errorf("%s: restored\n%s\nwant\n%s", name, got, want)
 		}
 	}
+
 	if out := w.postgres(t, w.through(), "pg_dumpall", "--globals-only"); !strings.Contains(out, "CREATE ROLE postgres") {
 		t.Errorf("pg_dumpall prints\n%s", out)
 	}
@@ -191,6 +202,7 @@ func (w *world) testSmall(t *testing.T) {
 			t.Errorf("%q prints\n%s", c[1:], out)
 		}
 	}
+
 	got := w.sql(t, "postgres", "SELECT count(*) FROM pg_database WHERE datname = 'small'",
 		"SELECT count(*) FROM pg_roles WHERE rolname = 'a user'")
 	if got != "0\n0" {

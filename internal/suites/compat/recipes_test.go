@@ -16,6 +16,7 @@ func TestRecipes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w, asApp := newManualWorld(t)
 	standby, err := w.pg.Standby(t.Context(), "", "")
 	if err != nil {
@@ -26,6 +27,7 @@ func TestRecipes(t *testing.T) {
 			t.Error(err)
 		}
 	})
+
 	_, _, port := w.serve(t, proxy.Config{Upstream: standby.Addr()})
 	w.program(t, asApp, python, "-B", "python/recipes.py", page, port)
 }

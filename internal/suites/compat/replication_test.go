@@ -26,12 +26,14 @@ func (w *world) testReceivewal(t *testing.T) {
 	w.sql(t, "postgres", "SELECT pg_create_physical_replication_slot('compat', true)")
 	w.postgres(t, w.through(), "pg_receivewal", "--slot", "compat", "--create-slot", "--if-not-exists")
 	t.Cleanup(func() { w.postgres(t, w.through(), "pg_receivewal", "--slot", "compat", "--drop-slot") })
+
 	// The rows of the table are in a single WAL file.
 	w.sql(t, "postgres", "SELECT pg_switch_wal()",
 		"CREATE TABLE compat_wal AS SELECT i, repeat('x', 100) FROM generate_series(1, 10000) i")
 	end := w.sql(t, "postgres", "SELECT pg_switch_wal()")
 	file := w.sql(t, "postgres", "SELECT pg_walfile_name('"+end+"')")
 	w.sql(t, "postgres", "DROP TABLE compat_wal")
+
 	w.postgres(t, w.through(), "pg_receivewal", "-D", dir, "--slot", "compat", "--endpos", end, "--no-loop", "--no-sync")
 	got, err := os.ReadFile(filepath.Join(dir, file))
 	if os.IsNotExist(err) {
@@ -40,6 +42,7 @@ func (w *world) testReceivewal(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want, err := os.ReadFile(filepath.Join(w.pg.DataDir(), "pg_wal", file))
 	if err != nil {
 		t.Fatal(err)

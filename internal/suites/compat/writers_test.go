@@ -20,6 +20,7 @@ func TestWritersWithPgBouncer(t *testing.T) {
 	need.CI(t)
 	needDriver(t, "pgbouncer", pgbouncer.Program(), "--version")
 	w := newWorld(t, false)
+
 	quoted := "'" + strings.ReplaceAll(password, "'", "''") + "'"
 	admin := w.pgxConnect(t, pgx.QueryExecModeSimpleProtocol)
 	run(t, admin, "CREATE ROLE flags; CREATE ROLE other; CREATE ROLE alice LOGIN PASSWORD "+quoted+
@@ -27,10 +28,12 @@ func TestWritersWithPgBouncer(t *testing.T) {
 	if err := w.table.SetWriters(t.Context(), "", "flags"); err != nil {
 		t.Fatal(err)
 	}
+
 	modes := []pgx.QueryExecMode{pgx.QueryExecModeSimpleProtocol, pgx.QueryExecModeExec}
 	if renamesStatements(t) {
 		modes = append(modes, pgx.QueryExecModeCacheStatement)
 	}
+
 	for _, user := range []string{"alice", "bob"} {
 		_, host, port := w.serve(t, proxy.Config{Upstream: w.pg.Addr(), Writers: w.table.Writers})
 		inFront := startPgBouncer(t, host, port, user)
@@ -50,6 +53,7 @@ func TestWritersWithPgBouncer(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				for range 2 * pooledConnections {
 					for _, sql := range []string{
 						"SELECT raftable($1, 'v')", "SELECT raftable($1 || i, 'v') FROM generate_series(1, 2) i",

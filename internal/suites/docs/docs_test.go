@@ -37,6 +37,7 @@ func TestDocs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	d := &reader{node: g.Nodes()[0], dir: t.TempDir()}
 	//nolint:lll // raw string
@@ -45,6 +46,7 @@ func TestDocs(t *testing.T) {
 		CREATE TABLE t (id serial, k text, flag text); INSERT INTO t (k) VALUES ('x');
 		CREATE TABLE accounts (id int, balance int); CREATE TABLE users (id int, name text); CREATE TABLE schema_version (version int);
 		CREATE ROLE flags; CREATE ROLE billing; CREATE TABLE cfg (name text, val text); INSERT INTO cfg VALUES ('a', '1'), ('b', '2')`)
+
 	for _, page := range append(pages, "../../../README.md") {
 		text, err := os.ReadFile(page)
 		if err != nil {
@@ -111,6 +113,7 @@ func newConsole(t *testing.T, node *group.Node) *console {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -120,6 +123,7 @@ func newConsole(t *testing.T, node *group.Node) *console {
 		t.Fatal(err)
 	}
 	cmd.Stderr = cmd.Stdout
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -159,6 +163,7 @@ func (p *console) statement(t *testing.T, line string) {
 	if commented && strings.Contains(sql, `\gset`) {
 		t.Errorf("%s: psql takes the comment for arguments of \\gset", line)
 	}
+
 	sql = strings.TrimSpace(sql)
 	if sql == "" {
 		return
@@ -166,6 +171,7 @@ func (p *console) statement(t *testing.T, line string) {
 	if strings.HasPrefix(sql, "DECLARE") {
 		sql = "BEGIN; " + sql + " COMMIT;"
 	}
+
 	got, state := p.query(t, strings.ReplaceAll(sql, "; ", `\; `)) // psql sends this as one query string
 	want, _, _ := strings.Cut(strings.TrimSpace(comment), ",")
 	code := regexp.MustCompile(`^[0-9A-Z]{5}\b`).FindString(want)
@@ -191,6 +197,7 @@ func (d *reader) terminals(t *testing.T, text string) {
 	if len(sides) != 2 {
 		t.Fatalf("not two terminals: %s", first)
 	}
+
 	type side struct {
 		*console
 		printed []string
@@ -201,6 +208,7 @@ func (d *reader) terminals(t *testing.T, text string) {
 		both[i] = &side{console: newConsole(t, d.node)}
 		defer both[i].close()
 	}
+
 	for line := range strings.Lines(text) {
 		at := min(sides[1][0], len(line))
 		for i, cell := range [...]string{line[:at], line[at:]} {
@@ -229,6 +237,7 @@ func (d *reader) terminals(t *testing.T, text string) {
 				lines, end := e2e.Watch(t.Context(), t, "--admin", d.node.Admin, prefix)
 				defer end()
 				s.watched = lines
+
 				poll.For(t, "it watches", func() error {
 					e2e.MustPsql(t, d.node.URL(), "SELECT raftable('"+prefix+"', 'begins')")
 					if len(lines) == 0 {

@@ -24,6 +24,7 @@ func TestErrors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := newMachines(t, 1)[0]
 	//nolint:lll // raw string
 	m.run(t, `
@@ -48,10 +49,12 @@ LOG
 chmod +x /usr/local/bin/sql /usr/local/bin/log
 runuser -u postgres -- psql -qc "ALTER ROLE postgres PASSWORD 'secret'" -c "CREATE TABLE t (v text)"
 runuser -u postgres -- psql -qc "ALTER SYSTEM SET ssl = off" -c "SELECT pg_reload_conf()" # otherwise each node warns that it has no TLS`)
+
 	const flags = "--log-level error --node-id 1 --peers 1=127.0.0.1:"
 	m.run(t, "cat >/tmp/env <<'E'\ngood='"+flags+"7001 --data-dir /tmp/data --shm-path /tmp/table'\n"+
 		"other='"+strings.Replace(flags, "error", "warn", 1)+
 		"7002 --max-clients 50 --data-dir /tmp/other --admin 127.0.0.1:8002 --listen 127.0.0.1:6433'\nE")
+
 	var got strings.Builder
 	lines := slices.Collect(strings.Lines(string(want)))
 	for i, line := range lines {
@@ -67,6 +70,7 @@ runuser -u postgres -- psql -qc "ALTER SYSTEM SET ssl = off" -c "SELECT pg_reloa
 				}
 				expected += text
 			}
+
 			if strings.Contains(command, "log raftproxy ") {
 				m.run(t, "cat >/tmp/want <<'E'\n"+expected+"E")
 			}
@@ -79,6 +83,7 @@ runuser -u postgres -- psql -qc "ALTER SYSTEM SET ssl = off" -c "SELECT pg_reloa
 			got.WriteString(line)
 		}
 	}
+
 	if *update {
 		if err := os.WriteFile(file, []byte(got.String()), 0o600); err != nil {
 			t.Fatal(err)

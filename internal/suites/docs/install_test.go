@@ -49,6 +49,7 @@ func TestGoInstall(t *testing.T) {
 	need.Program(t, "git")
 	dir := t.TempDir()
 	repository, user := filepath.Join(dir, "repository"), filepath.Join(dir, "program")
+
 	run := func(in, script string, env ...string) string {
 		t.Helper()
 		cmd := exec.Command("bash", "-ec", script)
@@ -65,6 +66,7 @@ func TestGoInstall(t *testing.T) {
 		}
 		return string(out)
 	}
+
 	// The version is part of the path of the sources, so Go would compile all packages again for a new one. Instead, the
 	// test removes the release from the module cache, and disables Go's index of that cache, which assumes that a version
 	// never changes.
@@ -74,6 +76,7 @@ func TestGoInstall(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(unlock)
+
 	removeRelease := func() {
 		//nolint:lll // raw string
 		run(dir, `cd "$(go env GOMODCACHE)"; rm -rf github.com/raftproxy/raftproxy@$VERSION cache/download/github.com/raftproxy/raftproxy/@v/$VERSION.*
@@ -81,6 +84,7 @@ func TestGoInstall(t *testing.T) {
 	}
 	removeRelease()
 	t.Cleanup(removeRelease)
+
 	run("../../..", `mkdir "$TO"; git ls-files -co --exclude-standard | while read -r file; `+
 		`do [ ! -e "$file" ] || echo "$file"; done | tar -cT - | tar -xC "$TO"`, "TO="+repository)
 	run(repository, "git init -q; git add -A; git -c user.name=t -c user.email=t@localhost commit -qm release; git tag "+

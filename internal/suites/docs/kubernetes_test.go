@@ -131,12 +131,14 @@ func TestKubernetes(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	need.Program(t, "curl")
+
 	all := readManifests(t)
 	set := all["StatefulSet/raftproxy"].Spec
 	if service := all["Service/"+set.ServiceName].Spec; service.ClusterIP != "None" {
 		t.Errorf("the pods have no DNS names: %+v", service)
 	}
 	c := set.Template.Spec.Containers[0]
+
 	machines, names := newMachines(t, set.Replicas), ""
 	for i := range machines {
 		name := fmt.Sprintf("raftproxy-%d", set.Ordinals.Start+i)
@@ -147,17 +149,20 @@ func TestKubernetes(t *testing.T) {
 	}
 	machines[0].run(t, "raftproxy() { bin/raftproxy \"$@\"; }; "+
 		certificates(t)+"\nfor n in 1 2 3; do mkdir -p /mnt/db$n/certs; cp members/* /mnt/db$n/certs; done")
+
 	pod := func(i int, command string) string { // as the user of the image
 		quoted := "'" + strings.Join(c.environment(t, set.Ordinals.Start+i), "' '") + "'"
 		return "env -i PATH=/opt/raftproxy/bin " + quoted +
 			" /usr/bin/setpriv --reuid 65532 --regid 65532 --clear-groups --bounding-set -all --no-new-privs " + command
 	}
+
 	for i, m := range machines {
 		m.run(t, fmt.Sprintf("cat >>/etc/hosts <<'END'\n%s127.0.0.1 postgres\nEND\n"+
 			"ln -s /etc/raftproxy/certs /certs; chgrp 65532 /certs/*; chmod 440 /certs/*\n", names)+
 			"install -d -o 65532 /var/lib/raftproxy\n"+pod(i, "raftproxy "+strings.Join(c.Args, " "))+
 			" >/var/log/raftproxy.log 2>&1 &\necho $! >/run/raftproxy.pid")
 	}
+
 	for i, m := range machines {
 		for _, p := range []probe{c.StartupProbe, c.ReadinessProbe, c.LivenessProbe} {
 			request := c.request(t, p, fmt.Sprintf("10.0.0.%d", i+1))
@@ -167,6 +172,7 @@ func TestKubernetes(t *testing.T) {
 			}
 		}
 	}
+
 	const client = "PGPASSWORD=secret psql -h raftproxy-%d -p 6432 -U app postgres -Atc " +
 		"\"SELECT raftable('k'%s)\""
 	for _, m := range machines {
@@ -176,6 +182,7 @@ func TestKubernetes(t *testing.T) {
 	if said := machines[1].run(t, fmt.Sprintf(client, 3, ", 60000")); strings.TrimSpace(said) != "v" {
 		t.Errorf("another pod has %s", said)
 	}
+
 	// A pod may stop while the others are up. Otherwise it waits.
 	stop := strings.Join(c.Lifecycle.PreStop.Exec.Command, " ")
 	machines[1].run(t, pod(1, stop))
@@ -185,6 +192,7 @@ func TestKubernetes(t *testing.T) {
 	if !strings.Contains(said, "the group needs this node") {
 		t.Errorf("a pod that the group needs may stop: %s", said)
 	}
+
 	// Without a majority PostgreSQL is still served.
 	machines[1].run(t, "kill -KILL $(cat /run/raftproxy.pid)")
 	last := machines[2]

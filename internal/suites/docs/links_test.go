@@ -97,6 +97,7 @@ func TestLinks(t *testing.T) {
 	t.Parallel()
 	link := regexp.MustCompile(`\]\(([^):#]*)(?:#([^)]*))?\)`)
 	mention := regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+
 	checked := 0
 	for path, text := range sources(t, ".md", ".go", ".c", ".h", ".sh", ".sql", ".yaml", ".yml") {
 		check := func(target, anchor string) {
@@ -107,6 +108,7 @@ func TestLinks(t *testing.T) {
 				t.Errorf("%s: %s has no heading for #%s", path, target, anchor)
 			}
 		}
+
 		for _, m := range mention.FindAllStringSubmatch(text, -1) {
 			check("../../../"+m[1], m[2])
 		}
@@ -117,6 +119,7 @@ func TestLinks(t *testing.T) {
 			check(filepath.Join(filepath.Dir(path), cmp.Or(m[1], filepath.Base(path))), m[2])
 		}
 	}
+
 	if checked < 100 {
 		t.Errorf("only %d links were found", checked)
 	}
@@ -130,6 +133,7 @@ func TestDocumentedMessages(t *testing.T) {
 		before := code[:match[0]]
 		return strings.LastIndexByte(before, '"') > strings.LastIndexByte(before, '\n')
 	}
+
 	rows := regexp.MustCompile("(?m)^\\| `(.*?)` \\|").
 		FindAllStringSubmatch(sections(t, "errors.md", "Why a node is not ready", "The log"), -1)
 	if len(rows) < 20 {

@@ -117,6 +117,7 @@ echo "host all all 10.0.0.0/24 scram-sha-256" >>"/etc/postgresql/$version/raftpr
 echo "listen_addresses = '*'" >>"/etc/postgresql/$version/raftproxy/postgresql.conf"
 pg_ctlcluster "$version" raftproxy restart
 `
+
 	all[0].run(t, startPostgres+`
 serve 1
 serve 2`)
@@ -127,6 +128,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 	all[0].run(t, "bin/raftproxy status --admin 127.0.0.1:8001 --wait 1m")
 	all[2].run(t, functions+
 		`psql -h 10.0.0.1 -p 6001 -c "BEGIN; SELECT raftable_lock('client')" -c '\! sleep 1000' >/tmp/client 2>&1 &`)
+
 	// In another database, only the lease keeps transactions apart.
 	lock := func(name string, ms int) string {
 		//nolint:lll // raw string
@@ -134,6 +136,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 			fmt.Sprintf(`psql -h 127.0.0.1 -p 6001 -d template1 -qAtX -c BEGIN -c "SELECT 'token', raftable_lock('%s', %d)" \
 	-c "SELECT count(*), 'statements' FROM pg_stat_activity WHERE query LIKE '%%pg_sleep(1000)%%' AND query NOT LIKE '%%pg_stat_activity%%'" 2>&1 || true`, name, ms))
 	}
+
 	poll.For(t, "both hold a lock", func() error {
 		for _, name := range []string{"node", "client"} {
 			if got := lock(name, 0); !strings.Contains(got, "It is held by") {
@@ -142,6 +145,7 @@ psql -h 127.0.0.1 -p 6003 -c "BEGIN; SELECT raftable_lock('node'); SELECT pg_sle
 		}
 		return nil
 	})
+
 	//nolint:lll // raw string
 	all[0].run(t, functions+`
 bin/raftproxy serve --node-id 1 --peers 1=127.0.0.1:7004 --data-dir /var/lib/raftproxy4 --listen 127.0.0.1:6004 --admin 127.0.0.1:8004 --upstream 10.0.0.2:5432 \
@@ -150,6 +154,7 @@ bin/raftproxy status --admin 127.0.0.1:8004 --wait 1m
 psql -h 127.0.0.1 -p 6004 -c "SELECT 'before'" -c "SELECT pg_sleep(1000)" >/tmp/running 2>&1 &
 psql -h 127.0.0.1 -p 6004 -c "SELECT 'before'" -c '\! while [ ! -e /tmp/lost ]; do sleep 0.1; done' -c "SELECT 1" >/tmp/next 2>&1 &
 until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
+
 	for _, m := range all[1:] {
 		m.run(t, "ip link set net0 down")
 	}
@@ -202,16 +207,19 @@ func TestUnit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	unit := filepath.Join(t.TempDir(), "raftproxy.service")
 	text = []byte(strings.Replace(string(text), "/usr/local/bin/raftproxy", e2e.Program(), 1))
 	if err := os.WriteFile(unit, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	out, err := exec.CommandContext(t.Context(), "systemd-analyze", "verify", "--man=no",
 		"--recursive-errors=no", unit).CombinedOutput()
 	if err != nil || len(out) > 0 {
 		t.Errorf("%v: %s", err, out)
 	}
+
 	if out, err := exec.CommandContext(t.Context(), "systemd-analyze", "security", "--offline=yes",
 		"--threshold=20", unit).CombinedOutput(); err != nil {
 		t.Errorf("%v: %s", err, out)
@@ -271,11 +279,13 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 	for _, name := range []string{"pg_createcluster", "unshare", "ip", "kill"} {
 		need.Program(t, name)
 	}
+
 	out, err := exec.CommandContext(t.Context(), "unshare", "--mount", "--net", "--pid", "--uts",
 		"--fork", "true").CombinedOutput()
 	if err != nil {
 		t.Skipf("no machines can be created here: %v: %s", err, out)
 	}
+
 	dir := t.TempDir()
 	for i := range n {
 		m := startMachine(t, dir, i+1)
@@ -284,6 +294,7 @@ func newMachines(t *testing.T, n int) (all []*machine) {
 cd /opt/raftproxy
 version=$(ls /usr/lib/postgresql | sort -n | tail -n 1)
 pg_createcluster --port 5432 --start "$version" raftproxy`)
+
 		first := []string{"nsenter", "--target", all[0].pid, "--net"}
 		for _, link := range [][]string{
 			{"link", "add", "net0", "type", "bridge"},
@@ -300,6 +311,7 @@ pg_createcluster --port 5432 --start "$version" raftproxy`)
 				t.Fatalf("%v: %v: %s", link, err, out)
 			}
 		}
+
 		if i > 0 {
 			m.run(t, "ip address add 10.0.0.$n/24 dev net0; ip link set net0 up")
 		}
@@ -313,6 +325,7 @@ func startMachine(t *testing.T, dir string, n int) *machine {
 		"--kill-child", "bash", "testdata/machine.sh", dir, fmt.Sprint(n), e2e.Program(), *machineFiles)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stderr = os.Stderr
+
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -321,6 +334,7 @@ func startMachine(t *testing.T, dir string, n int) *machine {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -328,6 +342,7 @@ func startMachine(t *testing.T, dir string, n int) *machine {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	})
+
 	m := &machine{out: bufio.NewScanner(out), in: func(script string) error {
 		_, err := in.Write([]byte(script))
 		return err
@@ -353,6 +368,7 @@ func (m *machine) run(t *testing.T, script string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	said := ""
 	for m.out.Scan() {
 		if code, ok := strings.CutPrefix(m.out.Text(), "ended with "); ok {

@@ -57,6 +57,7 @@ func startDebian(t *testing.T, folders ...string) *debian {
 	if files == "/" {
 		files = debianFiles(t, "systemd")
 	}
+
 	args := []string{
 		"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network",
 	}
@@ -64,6 +65,7 @@ func startDebian(t *testing.T, folders ...string) *debian {
 	if err != nil {
 		t.Skipf("no container can be started here: %v: %s", err, out)
 	}
+
 	args = append(args, "--boot")
 	for _, folder := range folders {
 		args = append(args, "--bind-ro="+folder)
@@ -78,6 +80,7 @@ func startDebian(t *testing.T, folders ...string) *debian {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
 	t.Cleanup(func() {
@@ -88,6 +91,7 @@ func startDebian(t *testing.T, folders ...string) *debian {
 			_ = cmd.Process.Kill()
 		}
 	})
+
 	d := &debian{}
 	poll.For(t, "systemd", func() error {
 		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", cmd.Process.Pid))
@@ -134,11 +138,13 @@ func TestPackages(t *testing.T) {
 		need.Installed(t,
 			errors.New("there is no package of the extension, because the headers of PostgreSQL are not installed"))
 	}
+
 	before, err := buildPackages("1.0.99", "deb")
 	if err != nil {
 		t.Fatal(err)
 	}
 	d := startDebian(t, before+":/root/before", now+":/root/bin")
+
 	sql := func(statement string) string {
 		t.Helper()
 		return d.run(t, "PGPASSWORD=secret psql -h 127.0.0.1 -p 6432 -U app postgres -Atc \""+statement+"\"")
@@ -169,6 +175,7 @@ func TestPackages(t *testing.T) {
 	if err == nil || !strings.Contains(said, "shm-group: the user that runs raftproxy is not in this Unix group") {
 		t.Errorf("a node that cannot let the server read says %s, %v", said, err)
 	}
+
 	page := shellBlocks(t, "../../../docs/extension.md")[0]
 	major := d.run(t, "ls /usr/lib/postgresql")
 	d.run(t, "cd /root\n"+strings.Replace(page, "postgresql-15-", "postgresql-"+major+"-", 1)+ready)
@@ -179,6 +186,7 @@ func TestPackages(t *testing.T) {
 	_, statements, _ := strings.Cut(string(text), "```sql\n")
 	statements, _, _ = strings.Cut(statements, "```")
 	d.run(t, "runuser -u postgres -- psql --set=ON_ERROR_STOP=1 <<'END'\n"+statements+"END")
+
 	got := d.run(t, `runuser -u postgres -- psql -Atc "SELECT raftable('k')" -c "SELECT raftable('k', 'of the server')"`)
 	if got != "v" {
 		t.Errorf("the server finds %q", got)
@@ -194,6 +202,7 @@ func TestPackages(t *testing.T) {
 	if got := sql("SELECT raftable('k')"); got != "of the server" {
 		t.Errorf("after another installation the table has %q", got)
 	}
+
 	sum := d.run(t, "sha256sum </usr/bin/raftproxy")
 	d.run(t, "apt-get purge -y raftproxy; test ! -e /etc/raftproxy; "+
 		"test ! -e /etc/systemd/system/multi-user.target.wants/raftproxy.service; ls /var/lib/raftproxy/*")
@@ -203,6 +212,7 @@ func TestPackages(t *testing.T) {
 		"sha256sum </usr/local/bin/raftproxy"); got != sum {
 		t.Errorf("the archive has another program: %s, not %s", got, sum)
 	}
+
 	need.Program(t, "rpm")
 	root := t.TempDir()
 	install := exec.CommandContext(t.Context(), "bash", "-ec", `rpm --install --root "$0" --nodeps --noscripts `+
@@ -221,6 +231,7 @@ func TestPackageWithoutSystemd(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	root := filepath.Join(t.TempDir(), "debian")
 	for _, command := range []string{
 		`cp -a "$2" "$0"`,

@@ -25,11 +25,13 @@ func TestPatroniMachines(t *testing.T) {
 			t.Log(all[0].run(t, "tail -n 30 /var/log/raftproxy.log /var/log/patroni.log || true"))
 		}
 	}()
+
 	for _, m := range all {
 		m.run(t, `
 pg_dropcluster --stop "$(ls /usr/lib/postgresql | sort -n | tail -n 1)" raftproxy
 echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these machines cannot reach Debian's servers
 	}
+
 	tutorial := sections(t, "install.md", "Install raftproxy", "With Patroni") +
 		sections(t, "patroni.md", "Rebuild a machine")
 	said := ""
@@ -52,12 +54,16 @@ echo 'APT::Get::Upgrade "false";' >/etc/apt/apt.conf.d/99offline`) // these mach
 		}
 		runBlock(t, all, block, func(_, _, out string) { said += out })
 	}
+
 	for _, want := range []string{"| Leader ", " primary ", "Successfully switched over", "INSERT 0 1"} {
 		if !strings.Contains(said, want) {
 			t.Errorf("the commands do not print %q: %s", want, said)
 		}
 	}
+
 	strayPromotion(t, all)
+
+	// Move the state to etcd and back, while a client writes.
 	need.Program(t, "etcd")
 	for _, m := range all {
 		//nolint:lll // raw string
@@ -66,11 +72,13 @@ u=http://10.0.0.$n
 etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 --initial-advertise-peer-urls $u:2380 --listen-client-urls $u:2389 --advertise-client-urls $u:2389 \
 	--initial-cluster db1=http://10.0.0.1:2380,db2=http://10.0.0.2:2380,db3=http://10.0.0.3:2380 >/var/log/etcd.log 2>&1 &`)
 	}
+
 	//nolint:lll // raw string
 	all[2].run(t, `
 export PGPASSWORD=secret
 PATH=/usr/lib/postgresql/$(ls /usr/lib/postgresql | sort -n | tail -n 1)/bin:$PATH # the other psql is a slow Perl script
 while [ ! -e /tmp/enough ]; do psql -h 10.0.0.3 -p 6432 -U app postgres -c 'INSERT INTO t VALUES (3)' || echo failed; sleep 0.05; done >/var/log/writes 2>&1 &`)
+
 	migration := sections(t, "patroni.md", "Replace etcd")
 	const cert, key = "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
 	for _, to := range []struct{ section, old string }{
@@ -87,6 +95,7 @@ echo '`+to.section+`' >>"$1"
 E
 chmod 755 /usr/local/bin/editor`)
 		}
+
 		steps := strings.NewReplacer("--endpoints 10.0.0.1:2379", "--endpoints "+to.old,
 			"# on db2, db1, db3", "# on "+restartOrder(t, all)).Replace(migration)
 		for _, block := range blocksIn(steps) {
@@ -101,6 +110,7 @@ chmod 755 /usr/local/bin/editor`)
 			})
 		}
 	}
+
 	out := all[2].run(t, "touch /tmp/enough; cat /var/log/writes")
 	if strings.Contains(out, "failed") || !strings.Contains(out, "INSERT 0 1") {
 		t.Errorf("a client could not write: %s", out)
@@ -133,6 +143,7 @@ func strayPromotion(t *testing.T, all []*machine) {
 		return strings.TrimSpace(all[0].run(t, "PGPASSWORD=password-2 psql -h "+host+" -p "+
 			port+` -U postgres -Atc "`+query+`"`))
 	}
+
 	const where = "SELECT host(inet_server_addr())"
 	const async = "SELECT host(client_addr) FROM pg_stat_replication " +
 		"WHERE state = 'streaming' AND sync_state = 'async' AND application_name LIKE 'db_'"
@@ -144,6 +155,7 @@ func strayPromotion(t *testing.T, all []*machine) {
 		}
 		return nil
 	})
+
 	leader := sql("10.0.0.1", "6432", where)
 	sql(stray, "5432", "SELECT pg_promote(false)")
 	promoted := false

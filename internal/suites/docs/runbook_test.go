@@ -84,7 +84,7 @@ var runbooks = []runbook{
 		after: func(t *testing.T, r *site) {
 			poll.For(t, "two members are left, and the second leads", func() error {
 				s, err := e2e.StatusOf(t.Context(), r.nodes[0].Client())
-				if err != nil || len(s.Members) == 2 && s.Leader == 2 {
+				if err != nil || (len(s.Members) == 2 && s.Leader == 2) {
 					return err
 				}
 				return fmt.Errorf("the group has %d members, and member %d leads", len(s.Members), s.Leader)
@@ -192,6 +192,7 @@ func differ(id int) func(*testing.T, *site) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		hash := byteorder.NativeEndian.AppendUint64(nil,
 			xxhash.Sum64(append(byteorder.NativeEndian.AppendUint32(nil, 1), "k\x00v"...)))
 		at := bytes.LastIndex(whole, hash) // the first match is the hash of the whole table, which has only this key
@@ -201,6 +202,7 @@ func differ(id int) func(*testing.T, *site) {
 		if _, err := memory.WriteAt([]byte{hash[0] ^ 1}, int64(at)); err != nil {
 			t.Fatal(err)
 		}
+
 		e2e.MustPsql(t, r.nodes[0].URL(), "select raftable('k', 'v')")
 		poll.For(t, "its table differs", func() error {
 			s, err := e2e.StatusOf(t.Context(), n.Client())
@@ -226,6 +228,7 @@ func moveAll(t *testing.T, r *site) {
 			t.Fatal(err)
 		}
 	}
+
 	first, third := r.nodes[0].Raft, r.nodes[2].Raft
 	r.nodes[0].Raft, r.nodes[2].Raft = olds[0], olds[2]
 	if err := r.nodes[1].Start(t.Context()); err != nil {
@@ -267,15 +270,18 @@ func TestRunbooks(t *testing.T) {
 					return nil
 				}
 			}
+
 			r.group = e2e.NewGroup(t, o)
 			r.nodes = r.group.Nodes()
 			e2e.MustPsql(t, r.nodes[0].URL(), "select raftable('k', 'v')")
+
 			b.before(t, r)
 			r.commands(t, b.heading)
 			if b.after != nil {
 				b.after(t, r)
 				return
 			}
+
 			for _, n := range r.nodes {
 				e2e.WaitForOutput(t, n.URL(), "select raftable('k')", "v")
 				e2e.WaitForOutput(t, n.URL(), "select raftable('k', 'v')", "")
@@ -334,6 +340,7 @@ func (r *site) commands(t *testing.T, heading string) {
 	if !ok {
 		t.Fatalf("there are no commands below %q", heading)
 	}
+
 	var n *group.Node
 	for line := range strings.Lines(block) {
 		line = strings.TrimSpace(line)
@@ -369,6 +376,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	case "chown raftproxy: /etc/raftproxy/*":
 		return nil // all files have the same owner
 	}
+
 	if strings.HasPrefix(line, "scp certs/") {
 		return nil // the nodes read the files where they were created
 	}
@@ -376,6 +384,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	if !ok {
 		return errors.New("the test does not support this command")
 	}
+
 	replace := []string{
 		"--dir certs", "--dir " + filepath.Dir(certDir(n)), "/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir(),
 	}
@@ -384,6 +393,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		replace = append(replace, fmt.Sprintf("db%d:7001", i+1), other.Raft)
 	}
 	words := strings.Fields(strings.NewReplacer(replace...).Replace(args))
+
 	if i := slices.Index(words, "--config"); i >= 0 {
 		words = append(append(words[:i:i], n.Args()[1:]...), words[i+2:]...)
 		result := e2e.Run(t, nil, words...)
@@ -392,6 +402,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		}
 		return nil
 	}
+
 	poll.For(t, line, func() error { // it can be repeated
 		if result := e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, words...); result.Code != 0 {
 			return errors.New(result.ErrOut)

@@ -31,6 +31,7 @@ func sharedCases() []sharedCase {
 		{"SELECT raftable_expiring('k', '2', '1h', 0)", ""},
 		{"SELECT raftable_cas('k', '1', '2', '2 years')", ""},
 	}
+
 	const key, value, limit, ttl = "'k'::varchar", "'2'::text", "60000::int", "'1h'::interval"
 	for _, call := range [][]string{
 		{"raftable(%s)", key},
@@ -98,11 +99,13 @@ func TestImplementationsAgree(t *testing.T) {
 	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	extended, managed := n.Postgres.URL()+"&dbname=extended", n.Postgres.URL()+"&dbname=managed"
 	ask(t, n.Postgres.URL(), "CREATE DATABASE extended")
 	ask(t, n.Postgres.URL(), "CREATE DATABASE managed")
 	ask(t, extended, "ALTER DATABASE extended SET raftable.segment = '"+n.ShmPath()+"'; CREATE EXTENSION raftable")
 	ask(t, managed, `\i `+script)
+
 	open := func(url string) *pgconn.PgConn {
 		c, err := pgconn.Connect(t.Context(), url)
 		if err != nil {
@@ -113,6 +116,7 @@ func TestImplementationsAgree(t *testing.T) {
 	}
 	proxy, extension, companion := open(n.URL()), open(extended), open(managed)
 	send := func(c *pgconn.PgConn, sql string) string { return sharedCase{sql: sql}.outcome(t, c) }
+
 	for _, s := range sharedCases() {
 		on := func(c *pgconn.PgConn) string {
 			send(proxy, "SELECT raftable('k', NULL), raftable('new', NULL), raftable('a longer key', NULL)")
@@ -120,6 +124,7 @@ func TestImplementationsAgree(t *testing.T) {
 			send(c, "BEGIN")
 			return s.outcome(t, c) + send(c, "COMMIT") + send(proxy, "SELECT * FROM raftable()") + expiries(t, n)
 		}
+
 		want := on(proxy)
 		if got := on(extension); got != want {
 			t.Errorf("%s: extension %s, proxy %s", s.sql, got, want)
@@ -168,6 +173,7 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 	if !strings.Contains(run(t, "", "pg_dump", extended), "REVOKE ALL ON FUNCTION public.raftable_add") {
 		t.Error("a dump loses the restriction")
 	}
+
 	printed := func(args ...string) string {
 		out := run(t, "", append([]string{n.Binary, "writers", "--admin", n.Admin}, args...)...)
 		_, sql, _ := strings.Cut(out, "run this SQL there:\n")
@@ -176,6 +182,7 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 	ask(t, managed, "DROP FUNCTION raftable_on_commit, "+laterWrites)
 	ask(t, managed, printed("flags"))
 	ask(t, managed, `\i `+script)
+
 	privileges := "SELECT DISTINCT has_function_privilege('public', oid, 'EXECUTE'), " +
 		"has_function_privilege('flags', oid, 'EXECUTE') FROM pg_proc " +
 		"WHERE proname ~ '^(" + strings.Join(writes(), "|") + ")$' " +
@@ -185,15 +192,18 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 			t.Errorf("%s: PUBLIC and the role may write: %s", url, got)
 		}
 	}
+
 	ask(t, extended, "GRANT EXECUTE ON FUNCTION raftable_on_commit, "+laterWrites+" TO PUBLIC")
 	ask(t, extended, strings.ReplaceAll(documentedRepair(t, "REVOKE"), "writers", "flags"))
 	if got := ask(t, extended, privileges); got != "f|t" {
 		t.Errorf("after the documented repair, PUBLIC and the role may write: %s", got)
 	}
+
 	ask(t, managed, printed("--everybody"))
 	if got := ask(t, managed, privileges); got != "t|t" {
 		t.Errorf("without rules, PUBLIC and the role may write: %s", got)
 	}
+
 	ask(t, managed, printed("flags"))
 	if got := ask(t, managed, privileges); got != "f|t" {
 		t.Errorf("with a new rule, PUBLIC and the role may write: %s, want f|t", got)

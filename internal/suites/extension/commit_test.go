@@ -98,6 +98,7 @@ func TestOnCommit(t *testing.T) {
 	n := g.Nodes()[0]
 	ask(t, n.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+n.ShmPath()+"'")
 	ask(t, n.Postgres.URL(), "CREATE EXTENSION raftable VERSION '1.1'; ALTER EXTENSION raftable UPDATE")
+
 	t.Run("like pg_notify", func(t *testing.T) { testLikeNotify(t, n) })
 	t.Run("limits", func(t *testing.T) { testCommitLimits(t, n) })
 	t.Run("documented trigger", func(t *testing.T) { testDocumentedTrigger(t, n) })
@@ -149,6 +150,7 @@ func testLikeNotify(t *testing.T, n *group.Node) {
 	s, reader := newSession(t, n), connect(t, n)
 	do(t, s.Conn, notifySchema)
 	do(t, s.Conn, "SET raftable.timeout = '1min'")
+
 	random, number, want := rand.New(rand.NewPCG(1, 2)), 0, map[string]string{}
 	var history []string
 	for range 1500 {
@@ -160,6 +162,7 @@ func testLikeNotify(t *testing.T, n *group.Node) {
 		for ; strings.Contains(sql, "#"); number += 4 {
 			sql = strings.Replace(sql, "#", fmt.Sprint(number), 1)
 		}
+
 		_, err := s.Exec(t.Context(), sql)
 		history = append(history, fmt.Sprintf("%s -- %v", sql, err))
 		if s.IsClosed() {
@@ -168,11 +171,13 @@ func testLikeNotify(t *testing.T, n *group.Node) {
 		if s.PgConn().TxStatus() != 'I' && strings.Contains(sql, "COMMIT") {
 			do(t, s.Conn, "ROLLBACK") // PostgreSQL only delivers notifications outside of transactions
 		}
+
 		for _, payload := range s.notified {
 			key, text, _ := strings.Cut(payload, "=")
 			want[key] = text
 		}
 		s.notified = nil
+
 		var got map[string]string
 		err = reader.QueryRow(t.Context(), "SELECT coalesce(json_object_agg(key, value), '{}') FROM raftable()").Scan(&got)
 		if err != nil {
@@ -182,6 +187,7 @@ func testLikeNotify(t *testing.T, n *group.Node) {
 			t.Fatalf("the table has %v, want %v, after\n%s", got, want, strings.Join(history[max(0, len(history)-20):], "\n"))
 		}
 	}
+
 	if len(want) < 100 || slices.ContainsFunc(s.warnings, func(w string) bool { return strings.Contains(w, "raftable") }) {
 		t.Errorf("%d keys, with the warnings %q", len(want), s.warnings)
 	}
@@ -228,6 +234,7 @@ func testDocumentedTrigger(t *testing.T, n *group.Node) {
 	_, block, _ := strings.Cut(string(text), "### Writes at commit")
 	_, block, _ = strings.Cut(block, "```sql\n")
 	block, _, _ = strings.Cut(block, "```")
+
 	c := connect(t, n)
 	do(t, c, "SET raftable.timeout = '1min'; CREATE TABLE prices (cents int);"+block)
 	do(t, c, "BEGIN; INSERT INTO prices VALUES (1)")
@@ -263,6 +270,7 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 		"BEGIN; INSERT INTO committed VALUES ('canceled'); SELECT raftable_on_commit('wait/canceled', 'v', 600000)")
 	do(t, terminated.Conn,
 		"BEGIN; INSERT INTO committed VALUES ('terminated'); SELECT raftable_on_commit('wait/terminated', 'v', 600000)")
+
 	for ms := 200; ; ms *= 2 { // the limit also applies to the call, which may need longer on a busy machine
 		_, err := late.Exec(t.Context(),
 			fmt.Sprintf("BEGIN; SET LOCAL raftable.timeout = %d; SELECT raftable_on_commit('wait/late', 'v')", ms))
@@ -274,11 +282,13 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 		}
 		do(t, late.Conn, "ROLLBACK")
 	}
+
 	if err := other.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = other.Signal(syscall.SIGCONT) }()
 	awaitStop(t, other)
+
 	interrupt := func(s *session, name, function string) error {
 		done := make(chan error, 1)
 		go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
@@ -290,14 +300,17 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 	if err := interrupt(canceled, "canceled", "pg_cancel_backend"); err != nil {
 		t.Error(err)
 	}
+
 	canceled.wantWarning(t, "canceling the wait")
 	do(t, canceled.Conn, "SELECT 1")
 	_ = interrupt(terminated, "terminated", "pg_terminate_backend") // COMMIT may return before the session ends
+
 	do(t, late.Conn, "COMMIT")
 	late.wantWarning(t, "canceling the wait")
 	wantFailure(t, c, "SELECT raftable_on_commit('wait/refused', 'v', 100)", "55000")
 	const keys = "SELECT string_agg(key, ' ') FROM raftable() WHERE key LIKE 'wait/%'"
 	wantValue(t, c, keys, "")
+
 	if err := other.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}
@@ -336,13 +349,16 @@ func testCommitToFullTable(t *testing.T, n *group.Node) {
 			t.Fatal(err)
 		}
 	}
+
 	do(t, c, "SELECT raftable('full/old', 'v', 60000)")
 	do(t, s.Conn, `BEGIN; SELECT raftable_lock('full', 60000); CREATE TABLE despite_quota ();
 		SELECT raftable_on_commit('full/old', NULL, 60000), raftable_on_commit('full/new', repeat('v', 1000), 60000)`)
+
 	setQuota(1)
 	defer setQuota(256 << 20)
 	do(t, s.Conn, "COMMIT")
 	s.wantWarning(t, "have failed")
+
 	wantValue(t, c, "SELECT count(*) FROM despite_quota", "0")
 	wantValue(t, c, "SELECT string_agg(key, ' ') FROM raftable() WHERE key LIKE 'full/%'", "full/old")
 	wantFailure(t, c, "SELECT raftable_on_commit('full/new', 'v', 60000)", "53400")
@@ -357,6 +373,7 @@ func testWritesBeforeUnlock(t *testing.T, n *group.Node) {
 	const increment = `BEGIN; SET LOCAL raftable.timeout = '1min'; SELECT raftable_lock('turns', 60000);
 		SELECT raftable_on_commit('turns', (coalesce(raftable('turns'), '0')::int + 1)::text), raftable_on_commit('ballast', repeat('v', 500000));
 		COMMIT`
+
 	done := make(chan error, sessions)
 	for range sessions {
 		c := connect(t, n)
@@ -368,6 +385,7 @@ func testWritesBeforeUnlock(t *testing.T, n *group.Node) {
 			done <- err
 		}()
 	}
+
 	for range sessions {
 		if err := <-done; err != nil {
 			t.Error(err)
@@ -383,11 +401,13 @@ func testLockOfCanceledCommit(t *testing.T, n, other *group.Node) {
 	do(t, c, "CREATE TABLE handed_over ()")
 	do(t, s.Conn, "BEGIN; SELECT raftable_lock('over', 60000); INSERT INTO handed_over DEFAULT VALUES; "+
 		"SELECT raftable_on_commit('over', 'v', 600000)")
+
 	if err := other.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = other.Signal(syscall.SIGCONT) }()
 	awaitStop(t, other)
+
 	done := make(chan error, 1)
 	go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
 	awaitValue(t, c, "SELECT count(*) FROM handed_over", "1")
@@ -396,6 +416,7 @@ func testLockOfCanceledCommit(t *testing.T, n, other *group.Node) {
 		t.Error(err)
 	}
 	s.wantWarning(t, "canceling the wait")
+
 	if err := other.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}
@@ -420,11 +441,13 @@ func testCanceledStandbyWait(t *testing.T, n *group.Node) {
 			"; SET log_min_messages = "+one.log)
 		do(t, s.Conn, "BEGIN; SELECT raftable_lock('standby', 60000); INSERT INTO replicated DEFAULT VALUES; "+
 			`SELECT raftable_on_commit('"' || i, 'v', 60000) FROM generate_series(1, 500) i; `+write)
+
 		done := make(chan error, 1)
 		go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
 		awaitValue(t, c, fmt.Sprint("SELECT wait_event FROM pg_stat_activity WHERE pid = ", pid), "SyncRep")
 		do(t, c, fmt.Sprintf("SELECT %s(%d)", one.function, pid))
 		err := <-done
+
 		do(t, c, "BEGIN; SELECT raftable_lock('standby', 60000); COMMIT") // any writes precede the release of the lock
 		wantValue(t, c, "raftable('"+key+"', 60000)", "")
 		if log := n.Postgres.LogTail(); !strings.Contains(log, `"\x22500", "`+key+`"`) {
@@ -433,6 +456,7 @@ func testCanceledStandbyWait(t *testing.T, n *group.Node) {
 		if one.function == "pg_terminate_backend" {
 			continue
 		}
+
 		warned := strings.Contains(fmt.Sprint(s.warnings), "raftable_on_commit() have failed")
 		if err != nil || warned != (one.client == "notice") {
 			t.Errorf("%v: %v, with the warnings %q", one, err, s.warnings)

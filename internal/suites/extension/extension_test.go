@@ -50,9 +50,11 @@ func copyServer(t *testing.T) (programs string) {
 	if *server != "" {
 		return *server
 	}
+
 	config := need.Program(t, "pg_config")
 	_, err := os.Stat(filepath.Join(strings.TrimSpace(run(t, "", config, "--includedir-server")), "postgres.h"))
 	need.Installed(t, err) // pg_config may be installed without the headers
+
 	root, err := os.MkdirTemp("", "server")
 	if err != nil {
 		t.Fatal(err)
@@ -61,11 +63,13 @@ func copyServer(t *testing.T) (programs string) {
 	if err := os.Chmod(root, 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, what := range []string{"--bindir", "--pkglibdir", "--sharedir"} {
 		dir := strings.TrimSpace(run(t, "", config, what))
 		run(t, "", "mkdir", "-p", root+dir)
 		run(t, "", "cp", "-aL", dir+"/.", root+dir)
 	}
+
 	packages := t.TempDir()
 	run(t, "../../..", "env", "ARCH="+runtime.GOARCH, "deploy/packages.sh", packages, "library")
 	for _, name := range []string{
@@ -79,6 +83,7 @@ func copyServer(t *testing.T) (programs string) {
 		}
 		run(t, "", "dpkg", "-x", files[0], root)
 	}
+
 	library(t, root)
 	run(t, "", "gcc", "-shared", "-fPIC", "-I"+strings.TrimSpace(run(t, "", config, "--includedir-server")),
 		"-o", root+strings.TrimSpace(run(t, "", config, "--pkglibdir"))+"/other.so", "testdata/other.c")
@@ -110,6 +115,7 @@ func start(t *testing.T, o pgtest.Options) *group.Group {
 	if os.Geteuid() != 0 {
 		user, users = fmt.Sprint(os.Geteuid()), fmt.Sprint(os.Getegid())
 	}
+
 	g, err := group.Start(t.Context(), group.Options{
 		Binary: e2e.Program(), Nodes: 2, Postgres: o,
 		Args: func(*group.Node) []string { return []string{"--local-users", user, "--shm-group", users} },
@@ -117,6 +123,7 @@ func start(t *testing.T, o pgtest.Options) *group.Group {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		for _, n := range g.Nodes() {
 			if t.Failed() {
@@ -143,12 +150,14 @@ func psql(t *testing.T, url, script string) {
 	}
 	said, _ := cmd.CombinedOutput()
 	got := changing.ReplaceAllString(string(said), "LOCATION: …")
+
 	file := filepath.Join("testdata", script+".want")
 	if *rewrite {
 		if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
@@ -182,6 +191,7 @@ func TestExtension(t *testing.T) {
 	if got := ask(t, second.Postgres.URL(), "SELECT raftable('kept', 60000)"); got != "by all" {
 		t.Errorf("the other server returns %q", got)
 	}
+
 	psql(t, second.URL(), "through")
 	testDump(t, second)
 	testSavepoints(t, second)
@@ -191,6 +201,7 @@ func TestExtension(t *testing.T) {
 	testOrphan(t, second)
 	testAccessRules(t, first)
 	testRuleDuringCall(t, first)
+
 	createLatin1(t, first)
 	testStandby(t, first)
 	testDeadlock(t, first)
@@ -208,6 +219,7 @@ func testDocumentedCommands(t *testing.T, n *group.Node) {
 	_, block, _ := strings.Cut(string(text), "```sql\n")
 	block, _, _ = strings.Cut(block, "```")
 	block = regexp.MustCompile(`'/dev/shm/[^']*'`).ReplaceAllString(block, "'"+n.ShmPath()+"'")
+
 	args := []string{"--set=ON_ERROR_STOP=1"}
 	for line := range strings.Lines(block) {
 		args = append(args, "-c", line)
@@ -219,6 +231,7 @@ func testDocumentedCommands(t *testing.T, n *group.Node) {
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+
 	// The server reloads its settings asynchronously.
 	for ask(t, n.Postgres.URL(), "SHOW raftable.segment") != n.ShmPath() {
 		if t.Context().Err() != nil {
@@ -267,6 +280,7 @@ func TestCompanion(t *testing.T) {
 	} {
 		ask(t, n.Postgres.URL(), sql)
 	}
+
 	script := run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)
 	if again := run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen); again == script {
 		t.Error("the password is always the same")
@@ -275,6 +289,7 @@ func TestCompanion(t *testing.T) {
 	if err := os.WriteFile(file, []byte(script), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	admin := strings.Replace(n.Postgres.URL(), "postgres:secret@", "admin:admin@", 1)
 	install := func() (string, error) {
 		cmd, err := pgtest.Psql(t.Context(), admin, "-f", file)
@@ -284,6 +299,7 @@ func TestCompanion(t *testing.T) {
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
+
 	if out, err := install(); err == nil || !strings.Contains(out, "all users can open connections with dblink") {
 		t.Errorf("although every user can use dblink: %v\n%s", err, out)
 	}
@@ -293,6 +309,7 @@ func TestCompanion(t *testing.T) {
 			t.Fatalf("%v\n%s", err, out)
 		}
 	}
+
 	psql(t, admin, "companion")
 	through := strings.Replace(n.URL(), "postgres:secret@", "admin:admin@", 1)
 	got := ask(t, through, "SELECT count(*) FROM generate_series(1, 3) AS i WHERE raftable('where ' || i, 'set') IS NULL")
@@ -313,6 +330,7 @@ func testDump(t *testing.T, n *group.Node) {
 	} {
 		ask(t, url, sql)
 	}
+
 	program := func(name string) string {
 		path, err := pgtest.Program(name)
 		if err != nil {
@@ -320,6 +338,7 @@ func testDump(t *testing.T, n *group.Node) {
 		}
 		return path
 	}
+
 	file := filepath.Join(t.TempDir(), "dump")
 	run(t, "", program("pg_dump"), "-Fc", "-f", file, url)
 	restored := strings.Replace(url, "/postgres?", "/restored?", 1)
@@ -393,6 +412,7 @@ func testDeadlock(t *testing.T, n *group.Node) {
 	a, b := connect(t, n), connect(t, n)
 	do(t, a, "BEGIN")
 	do(t, b, "BEGIN")
+
 	first, err := lock(t, a, "turn", 0)
 	if err != nil {
 		t.Fatal(err)
@@ -403,6 +423,7 @@ func testDeadlock(t *testing.T, n *group.Node) {
 	if _, err := lock(t, b, "other", 0); err != nil {
 		t.Fatal(err)
 	}
+
 	type answer struct {
 		token int64
 		err   error
@@ -417,11 +438,14 @@ func testDeadlock(t *testing.T, n *group.Node) {
 		t.Errorf("the call did not wait: %+v", a)
 	case <-time.After(50 * time.Millisecond):
 	}
+
+	// This request closes the cycle.
 	_, err = lock(t, a, "other", 60_000)
 	if err != nil { // the transaction that was last to wait gets the error
 		wantState(t, err, "40P01")
 		do(t, a, "ROLLBACK")
 	}
+
 	second := <-got
 	if err == nil {
 		wantState(t, second.err, "40P01")
@@ -443,11 +467,13 @@ func holdLocks(t *testing.T, n *group.Node) (lost func()) {
 		}
 	}
 	do(t, rests, "SAVEPOINT locked")
+
 	ended := make(chan error)
 	go func() {
 		_, err := works.Exec(t.Context(), "SELECT pg_sleep(300)")
 		ended <- err
 	}()
+
 	return func() {
 		wantState(t, <-ended, "57014")
 		// The node ends the other transaction's locks at about the same time, which cancels any statement that runs

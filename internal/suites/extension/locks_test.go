@@ -58,6 +58,7 @@ func lockLater(t *testing.T, c, other *pgx.Conn, name string) <-chan error {
 		_, err := lock(t, c, name, 600_000)
 		got <- err
 	}()
+
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	for holder := regexp.MustCompile(fmt.Sprintf(`\bprocess %d\b`, c.PgConn().PID())); ; {
@@ -91,6 +92,7 @@ func testSavepoints(t *testing.T, n *group.Node) {
 	if _, err := lock(t, a, "savepoint", 0); err != nil {
 		t.Fatal(err)
 	}
+
 	do(t, a, "ROLLBACK TO s")
 	do(t, a,
 		"DO $$ BEGIN PERFORM raftable_lock('exception', 0); PERFORM 1 / 0; EXCEPTION WHEN division_by_zero THEN END $$")
@@ -102,6 +104,7 @@ func testSavepoints(t *testing.T, n *group.Node) {
 		wantState(t, err, "55P03")
 		do(t, b, "ROLLBACK")
 	}
+
 	do(t, a, "COMMIT")
 	for _, name := range []string{"savepoint", "exception"} {
 		if got := holders(t, b, name); got != "" {
@@ -119,6 +122,7 @@ func testProxyAndExtension(t *testing.T, n *group.Node) {
 	}
 	defer func() { _ = through.Close(context.Background()) }()
 	direct := connect(t, n)
+
 	for _, c := range [][2]*pgx.Conn{{through, direct}, {direct, through}} {
 		first, second := c[0], c[1]
 		do(t, first, "BEGIN")
@@ -126,6 +130,7 @@ func testProxyAndExtension(t *testing.T, n *group.Node) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var pid string
 		if err := first.QueryRow(t.Context(), "SELECT pg_backend_pid()::text").Scan(&pid); err != nil {
 			t.Fatal(err)
@@ -133,10 +138,12 @@ func testProxyAndExtension(t *testing.T, n *group.Node) {
 		if got := holders(t, second, "shared"); got != pid {
 			t.Errorf("the advisory lock is held by %q, want %s", got, pid)
 		}
+
 		do(t, second, "BEGIN")
 		_, err = lock(t, second, "shared", 0)
 		wantState(t, err, "55P03")
 		do(t, second, "ROLLBACK")
+
 		do(t, second, "BEGIN")
 		do(t, first, "COMMIT")
 		if next, err := lock(t, second, "shared", 60_000); err != nil || next <= token {
@@ -248,16 +255,20 @@ func testOrphan(t *testing.T, n *group.Node) {
 	if _, err := lock(t, orphan, "orphan", 0); err != nil {
 		t.Fatal(err)
 	}
+
 	blocker, blocked := connect(t, n), connect(t, n)
 	beginOrphan(t, blocker, "blocked")
 	waits := lockLater(t, blocked, b, "blocked")
+
 	if err := errors.Join(n.Kill(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	wantState(t, <-waits, "55000") // the call has lost the group's lock while it waited for PostgreSQL's
+
 	got := lockLater(t, a, b, "orphan")
 	wantHolder(t, b, "orphan", orphan)
 	stillWaits(t, got)
+
 	_, err := orphan.Exec(t.Context(), "COMMIT")
 	wantState(t, err, "55000")
 	if err := <-got; err != nil {

@@ -19,6 +19,7 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 		other  = "SELECT raftable_on_commit('#z', 'other')"
 		lock   = "SELECT raftable_lock('order')"
 	)
+
 	c, number := connect(t, n), 0
 	do(t, c, `CREATE TABLE ordered (key text); CREATE FUNCTION ordered() RETURNS trigger LANGUAGE plpgsql AS
 		$$ BEGIN PERFORM raftable_on_commit(NEW.key, 'trigger'); RETURN NULL; END $$;
@@ -27,6 +28,7 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 	if value(t, c, "current_setting('server_version_num')::int >= 160000") == "true" {
 		unparsed = second // system_user is reserved, as it is for the proxy's parser
 	}
+
 	for _, one := range []struct {
 		want       string
 		statements []string
@@ -55,6 +57,7 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 			do(t, s.Conn, "SET raftable.timeout = '1min'; SET client_min_messages = error")
 			sql := strings.ReplaceAll(strings.Join(one.statements, ";"), "#", prefix)
 			sendAs(t, s, mode, sql)
+
 			got := value(t, c, `SELECT string_agg(value, ' ' ORDER BY key COLLATE "C" DESC) FROM raftable() `+
 				"WHERE key LIKE '"+prefix+"%'")
 			if got != one.want || len(s.warnings) > 0 {
@@ -73,6 +76,7 @@ func sendAs(t *testing.T, s *session, mode, sql string) {
 		do(t, s.Conn, sql)
 		return
 	}
+
 	var batch pgconn.Batch
 	for i, text := range strings.Split(sql, ";") {
 		switch mode {
@@ -87,6 +91,7 @@ func sendAs(t *testing.T, s *session, mode, sql string) {
 			batch.ExecPrepared(fmt.Sprint(i), nil, nil, nil)
 		}
 	}
+
 	if err := s.PgConn().ExecBatch(t.Context(), &batch).Close(); err != nil {
 		t.Fatalf("%s: %s: %v", mode, sql, err)
 	}

@@ -22,6 +22,7 @@ func TestStaleNode(t *testing.T) {
 	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	ask(t, n.Postgres.URL(), "CREATE DATABASE managed")
 	managed := n.Postgres.URL() + "&dbname=managed"
 	ask(t, managed, `\i `+script)
@@ -30,11 +31,13 @@ func TestStaleNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = companion.Close(t.Context()) }()
+
 	ask(t, n.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+n.ShmPath()+"'")
 	ask(t, n.Postgres.URL(), "CREATE EXTENSION raftable")
 	if err := g.Nodes()[1].Kill(); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range []*pgx.Conn{connect(t, n), companion} {
 		var err error
 		for deadline := time.Now().Add(2 * time.Minute); err == nil && time.Now().Before(deadline); {

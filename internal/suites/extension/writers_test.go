@@ -30,11 +30,13 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			t.Error(err)
 		}
 	}()
+
 	through, err := pgx.Connect(t.Context(), n.URL())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = through.Close(t.Context()) }()
+
 	for _, c := range []*pgx.Conn{connect(t, n), through} {
 		as := func(role, state string, statements ...string) {
 			t.Helper()
@@ -49,6 +51,7 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			}
 			do(t, c, "ROLLBACK")
 		}
+
 		for _, statements := range [][]string{
 			{"DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable('guarded/k', NULL); END $$"},
@@ -71,6 +74,7 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			as("bob", "42501", statements...)
 			as("alice", "", statements...)
 		}
+
 		as("bob", "", "DO $$ BEGIN PERFORM raftable('free', raftable('guarded/k')); END $$")
 		as("alice", "", "CREATE OR REPLACE FUNCTION on_behalf() RETURNS void LANGUAGE plpgsql SECURITY DEFINER AS $$ "+
 			"BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
@@ -88,6 +92,7 @@ func testAccessRules(t *testing.T, n *group.Node) {
 		}
 		do(t, c, "ROLLBACK; RESET ROLE")
 	}
+
 	do(t, through, "SET ROLE bob")
 	_, err = through.Exec(t.Context(), "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
 	if err == nil || !strings.Contains(err.Error(), `permission denied for raftable key "guarded/k"`) {
@@ -111,6 +116,7 @@ func testRuleDuringCall(t *testing.T, n *group.Node) {
 		//nolint:lll // raw string
 		do(t, holder, `DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Extension' AND query LIKE '%raftable_lock($1%')
 			LOOP PERFORM pg_sleep(0.01), pg_stat_clear_snapshot(); END LOOP; END $$`)
+
 		setWriters(t, n, "late/"+user, "flags")
 		do(t, holder, "COMMIT")
 		if err := <-done; user == "bob" {
@@ -133,10 +139,12 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 	if !found {
 		t.Fatal("the command prints no SQL")
 	}
+
 	const set = "DO $$ BEGIN PERFORM raftable('restricted', 'v'); END $$"
 	c := connect(t, n)
 	_, err := c.Exec(t.Context(), set)
 	wantState(t, err, "42501") // raftable_companion is no member yet
+
 	ask(t, n.Postgres.URL(), sql)
 	do(t, c, "SET ROLE alice")
 	do(t, c, set)

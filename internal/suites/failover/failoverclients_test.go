@@ -38,6 +38,7 @@ func TestClientsOverFailovers(t *testing.T) {
 	}
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	e2e.MustPsql(t, one.URL(), "CREATE TABLE writes (n int)")
+
 	clients := map[string]<-chan string{"pgx": writeByPgx(t, two.URL())}
 	noPsycopg := exec.Command("/usr/bin/python3", "-c", "import psycopg").Run()
 	if noPsycopg == nil {
@@ -50,8 +51,10 @@ func TestClientsOverFailovers(t *testing.T) {
 		clients["HikariCP"] = writeBy(t, two, "java", "-XX:TieredStopAtLevel=1", untested,
 			"-cp", javaPath, "testdata/Writes.java")
 	}
+
 	t.Run("psycopg is installed", func(t *testing.T) { need.Installed(t, noPsycopg) })
 	t.Run("HikariCP is installed", func(t *testing.T) { need.Installed(t, noHikari) })
+
 	wantLines := func(want ...string) {
 		t.Helper()
 		for name, lines := range clients {
@@ -73,17 +76,21 @@ func TestClientsOverFailovers(t *testing.T) {
 		t.Helper()
 		e2e.WaitForOutput(t, url, "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'", "1")
 	}
+
 	wantLines("wrote")
 	waitForStandby(one.URL())
 	e2e.WaitForOutput(t, two.Postgres.URL(), "SELECT to_regclass('writes')", "writes")
+
 	if err := errors.Join(one.Postgres.Kill(), two.Postgres.Promote()); err != nil {
 		t.Fatal(err)
 	}
 	wantLines("error", "wrote")
+
 	if err := one.Rejoin(t.Context(), two); err != nil {
 		t.Fatal(err)
 	}
 	waitForStandby(one.URL())
+
 	if err := one.Postgres.Promote(); err != nil {
 		t.Fatal(err)
 	}
@@ -102,11 +109,13 @@ func writeBy(t *testing.T, n *group.Node, name string, args ...string) <-chan st
 	host, port, _ := net.SplitHostPort(n.Listen)
 	cmd.Env = append(os.Environ(), "PGHOST="+host, "PGPORT="+port, "PGUSER="+pgtest.Superuser,
 		"PGPASSWORD="+n.Postgres.Password(), "PGDATABASE="+pgtest.DefaultDatabase)
+
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	cmd.Stderr = log
+
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -115,9 +124,11 @@ func writeBy(t *testing.T, n *group.Node, name string, args ...string) <-chan st
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	lines := make(chan string, 1000)
 	go func() {
 		defer close(lines)
@@ -125,6 +136,7 @@ func writeBy(t *testing.T, n *group.Node, name string, args ...string) <-chan st
 			lines <- s.Text()
 		}
 	}()
+
 	t.Cleanup(func() {
 		defer kill()
 		_, _ = io.WriteString(in, "\n")

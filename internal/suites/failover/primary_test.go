@@ -34,6 +34,7 @@ func TestFailover(t *testing.T) {
 	}})
 	nodes := g.Nodes()
 	old, next := nodes[0].Postgres, nodes[1].Postgres
+
 	var open []*pgx.Conn
 	for _, n := range nodes {
 		e2e.WantServer(t, n.URL(), old.Port())
@@ -43,6 +44,7 @@ func TestFailover(t *testing.T) {
 		}
 		open = append(open, conn)
 	}
+
 	if err := old.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -57,6 +59,7 @@ func TestFailover(t *testing.T) {
 			arrived <- err
 		}()
 	}
+
 	if err := next.Promote(); err != nil {
 		t.Fatal(err)
 	}
@@ -66,6 +69,7 @@ func TestFailover(t *testing.T) {
 		}
 	}
 	t.Log("all nodes lead to the new primary after", time.Since(began))
+
 	poll.For(t, "the node has noticed each change, so that it queries faster in between", func() error {
 		if log := nodes[0].Log(); strings.Count(log, "found the primary") < 2 {
 			return errors.New(log)
@@ -96,6 +100,7 @@ func TestSwitchover(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true})
 	nodes := g.Nodes()
+
 	var open []*pgx.Conn
 	for _, n := range nodes {
 		conn, err := pgx.Connect(t.Context(), n.URL())
@@ -110,6 +115,7 @@ func TestSwitchover(t *testing.T) {
 	if _, err := open[0].Exec(t.Context(), "SELECT raftable_lock('job')"); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := nodes[2].Postgres.Promote(); err != nil {
 		t.Fatal(err)
 	}
@@ -120,9 +126,11 @@ func TestSwitchover(t *testing.T) {
 		return nil
 	})
 	e2e.WantServer(t, nodes[0].URL(), nodes[0].Postgres.Port())
+
 	if r := e2e.Run(t, nil, "primary", "use", nodes[2].Postgres.Addr(), "--admin", nodes[0].Admin); r.Code != 0 {
 		t.Fatalf("%+v", r)
 	}
+
 	for i, conn := range open {
 		var err error
 		poll.For(t, "the session ends", func() error {
@@ -138,6 +146,7 @@ func TestSwitchover(t *testing.T) {
 		}
 		e2e.WantServer(t, nodes[i].URL(), nodes[2].Postgres.Port())
 	}
+
 	poll.For(t, "the lock is free", func() error {
 		_, err := e2e.Psql(t.Context(), nodes[1].URL(), "BEGIN; SELECT raftable_lock('job', 0); COMMIT")
 		return err
@@ -152,12 +161,14 @@ func TestIsolatedNode(t *testing.T) {
 	g := e2e.NewGroup(t, group.Options{Nodes: 3, Replicas: true})
 	nodes := g.Nodes()
 	alone, old, next := nodes[0], nodes[0].Postgres, nodes[1].Postgres
+
 	for _, n := range nodes[1:] {
 		if err := n.Kill(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	e2e.WantServer(t, alone.URL(), old.Port())
+
 	if err := errors.Join(old.Kill(), next.Promote()); err != nil {
 		t.Fatal(err)
 	}
@@ -169,6 +180,7 @@ func TestIsolatedNode(t *testing.T) {
 		}
 		return err
 	})
+
 	if err := errors.Join(alone.Kill(), next.Kill(), old.Restart(t.Context()), alone.Start(t.Context())); err != nil {
 		t.Fatal(err)
 	}
@@ -186,6 +198,7 @@ func TestIsolatedNode(t *testing.T) {
 		}
 		return nil
 	})
+
 	if err := next.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -201,6 +214,7 @@ func TestForget(t *testing.T) {
 		Replicas: true,
 		Args:     func(*group.Node) []string { return []string{"--startup-timeout=2s"} },
 	})
+
 	nodes := g.Nodes()
 	old := nodes[0].Postgres
 	e2e.WaitForServer(t, nodes[1].URL(), old.Port())
@@ -208,6 +222,7 @@ func TestForget(t *testing.T) {
 		t.Fatal(err)
 	}
 	e2e.WaitForServer(t, nodes[2].URL(), nodes[1].Postgres.Port())
+
 	if err := errors.Join(nodes[1].Postgres.Kill(), nodes[2].Postgres.Kill(), old.Restart(t.Context())); err != nil {
 		t.Fatal(err)
 	}
@@ -223,6 +238,7 @@ func TestForget(t *testing.T) {
 		}
 		return nil
 	})
+
 	poll.For(t, "the node is not ready", func() error {
 		r := e2e.Run(t, nil, "status", "--ready", "--admin", nodes[0].Admin)
 		if r.Code == 0 || !strings.Contains(r.ErrOut, "postgres: there is no primary") {
@@ -234,6 +250,7 @@ func TestForget(t *testing.T) {
 		"--admin", nodes[0].Admin); r.Code != 0 {
 		t.Errorf("%+v", r)
 	}
+
 	if r := e2e.Run(t, nil, "primary", "forget", "--admin", nodes[0].Admin); r.Code != 0 ||
 		!strings.Contains(r.Out, nodes[1].Postgres.Addr()) {
 		t.Fatalf("%+v", r)
@@ -260,6 +277,7 @@ func TestTargets(t *testing.T) {
 	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true, Args: func(n *group.Node) []string {
 		return []string{"--listen-standby", fmt.Sprintf("127.0.0.1:%d", ports[n.ID])}
 	}})
+
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	standbys := pgtest.URL(fmt.Sprintf("127.0.0.1:%d", ports[1]), one.Postgres.Password())
 	const withTarget = "&options=-c%20raftable.target%3D"
@@ -280,6 +298,7 @@ func TestTargets(t *testing.T) {
 			e2e.WaitForServer(t, url, two.Postgres.Port())
 		}
 	}
+
 	_, err := e2e.ServerPort(t.Context(), one.URL()+withTarget+"master")
 	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || e.Code != "22023" ||
 		!strings.Contains(e.Hint, "prefer-standby") {
@@ -295,6 +314,7 @@ func TestTargets(t *testing.T) {
 	go func() { _, err := conn.Exec(t.Context(), "SELECT pg_sleep(600)"); done <- err }()
 	e2e.WaitForOutput(t, two.Postgres.URL(),
 		"SELECT count(*) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(600)' AND state = 'active'", "1")
+
 	secret := conn.PgConn().SecretKey()
 	request := wire.BigEndian.AppendUint32(nil, uint32(12+len(secret)))
 	request = wire.BigEndian.AppendUint32(request, 80877102) // CancelRequest
@@ -337,6 +357,7 @@ func TestServerList(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = second.Close() }()
+
 	dir := t.TempDir()
 	ports := [4]int{}
 	for i := range ports {
@@ -345,6 +366,7 @@ func TestServerList(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	file, admin := filepath.Join(dir, "node.yaml"), fmt.Sprintf("127.0.0.1:%d", ports[2])
 	write := func(password string, servers ...string) {
 		t.Helper()
@@ -355,6 +377,7 @@ func TestServerList(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	nobody := fmt.Sprintf("127.0.0.1:%d", ports[3])
 	check := func(code int, want ...string) {
 		t.Helper()
@@ -368,6 +391,7 @@ func TestServerList(t *testing.T) {
 			return nil
 		})
 	}
+
 	write("secret", first.Addr(), nobody)
 	check(2, "warning: upstream: "+nobody+" cannot be reached: connection refused",
 		"upstream-password: "+first.Addr(), "CREATE ROLE raftproxy")
@@ -394,6 +418,7 @@ func TestServerList(t *testing.T) {
 		}
 		return err
 	})
+
 	session, err := pgx.Connect(t.Context(), url)
 	if err != nil {
 		t.Fatal(err)
@@ -412,6 +437,7 @@ func TestServerList(t *testing.T) {
 	if _, err := session.Exec(t.Context(), "SELECT 1"); err != nil {
 		t.Errorf("a session does not survive a reload: %v", err)
 	}
+
 	if err := errors.Join(first.Kill(), second.Promote()); err != nil {
 		t.Fatal(err)
 	}
@@ -432,6 +458,7 @@ func TestFailoverWithTLS(t *testing.T) {
 	dir := t.TempDir()
 	certtest.Loopback(t, dir, time.Hour)
 	cert, key, mode := filepath.Join(dir, "crt"), filepath.Join(dir, "key"), "prefer" // until the servers have TLS
+
 	g := e2e.NewGroup(t, group.Options{
 		Nodes:    2,
 		Replicas: true,
@@ -444,6 +471,7 @@ func TestFailoverWithTLS(t *testing.T) {
 		},
 	})
 	one, two := g.Nodes()[0], g.Nodes()[1]
+
 	for _, n := range g.Nodes() {
 		if err := n.Postgres.UseTLS(t.Context(), cert, key); err != nil {
 			t.Fatal(err)
@@ -455,11 +483,13 @@ func TestFailoverWithTLS(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	secure := func(n *group.Node, mode string) string {
 		return strings.Replace(n.URL(), "sslmode=disable", "sslmode="+mode+"&channel_binding=require&sslrootcert="+cert, 1)
 	}
 	e2e.WaitForOutput(t, secure(one, "verify-ca"), "SELECT current_setting('port')", fmt.Sprint(one.Postgres.Port()))
 	e2e.WantServer(t, secure(two, "verify-full"), one.Postgres.Port())
+
 	if err := errors.Join(one.Postgres.Kill(), two.Postgres.Promote()); err != nil {
 		t.Fatal(err)
 	}

@@ -22,6 +22,7 @@ func TestOutOfFileDescriptors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	few := unix.Rlimit{Cur: 60, Max: 400}
 	if err := unix.Prlimit(leader.Pid(), unix.RLIMIT_NOFILE, &few, nil); err != nil {
 		t.Fatal(err)
@@ -33,6 +34,7 @@ func TestOutOfFileDescriptors(t *testing.T) {
 		}
 		defer func() { _ = c.Close() }()
 	}
+
 	other := g.Nodes()[leader.ID%3]
 	e2e.MustPsql(t, other.URL(), "select raftable('k', 'v')")
 	if err := errors.Join(other.Kill(), other.Start(t.Context()), other.WaitReady(t.Context())); err != nil {

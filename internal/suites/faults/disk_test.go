@@ -118,16 +118,19 @@ func (d *disks) check() {
 			d.Fatal(err)
 		}
 	}
+
 	for _, n := range d.Nodes() {
 		poll.For(d.T, fmt.Sprintf("node %d has what the others have", n.ID), func() error {
 			rows, err := e2e.Table(d.Context(), n.URL())
 			if err != nil {
 				return err
 			}
+
 			found := map[string]string{}
 			for _, kv := range rows {
 				found[kv[0]] = kv[1]
 			}
+
 			missing := 0
 			for key, value := range d.acknowledged {
 				if found[key] != value {
@@ -229,6 +232,7 @@ func (d *disks) putBack(n *group.Node, then, before func()) {
 		names, _ := filepath.Glob(filepath.Join(n.DataDir(), "raft", "*", "*", "*", "snapshot-part-*", "*", "*"))
 		return names
 	}
+
 	// cp fails if files disappear while it copies them; then the copy is repeated. The copied log must not refer to a
 	// snapshot that was not copied.
 	poll.For(d.T, "a copy", func() error {
@@ -245,6 +249,7 @@ func (d *disks) putBack(n *group.Node, then, before func()) {
 		}
 		return nil
 	})
+
 	then()
 	d.kill(n)
 	d.empty(n)
@@ -268,6 +273,7 @@ func TestDisks(t *testing.T) {
 			g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
 				return append(e2e.PatientSets(n), args...)
 			}})
+
 			d := &disks{T: t, acknowledged: map[string]string{}, Group: g}
 			for round := range *diskRounds {
 				for i, fate := range diskFaults {

@@ -36,11 +36,13 @@ func TestSetHereReadThere(t *testing.T) {
 			e2e.WaitForOutput(t, to.URL(), "select raftable('"+key+"')", "v"+key)
 		}
 	}
+
 	for _, n := range g.Nodes() {
 		if out := e2e.MustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
 			t.Errorf("PostgreSQL says %q", out)
 		}
 	}
+
 	e2e.MustPsql(t, g.Nodes()[0].URL(), "select raftable('from-1', null)")
 	for _, n := range g.Nodes() {
 		e2e.WaitForOutput(t, n.URL(), "select count(*) from (select 1) x", "1")
@@ -84,6 +86,7 @@ func TestAcknowledgedSetsSurvive(t *testing.T) {
 	acks := &e2e.Acknowledged{}
 	stop := e2e.StartWriters(t, g, acks)
 	defer stop()
+
 	more := func(what string, n int) {
 		t.Helper()
 		goal := acks.Count() + n
@@ -95,6 +98,7 @@ func TestAcknowledgedSetsSurvive(t *testing.T) {
 		})
 	}
 	more("the first sets", 200)
+
 	leader, err := g.Leader(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -110,10 +114,12 @@ func TestAcknowledgedSetsSurvive(t *testing.T) {
 	if next == leader {
 		t.Fatal("a killed node leads")
 	}
+
 	if err := errors.Join(leader.Start(t.Context()), leader.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	more("sets with the old leader back", 200)
+
 	for _, n := range g.Nodes() { // all signals before any wait
 		if err := n.Signal(syscall.SIGKILL); err != nil {
 			t.Fatal(err)
@@ -125,6 +131,7 @@ func TestAcknowledgedSetsSurvive(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for _, n := range g.Nodes() {
 		if err := n.Start(t.Context()); err != nil {
 			t.Fatal(err)
@@ -145,6 +152,7 @@ func TestNodeCatchesUp(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	want := map[string]string{}
+
 	set := func(n *group.Node, when string) {
 		t.Helper()
 		for _, size := range []int{1, 100, 1000, 3000} {
@@ -154,10 +162,12 @@ func TestNodeCatchesUp(t *testing.T) {
 			want[key] = value
 		}
 	}
+
 	for _, away := range g.Nodes() {
 		for _, n := range g.Nodes() {
 			set(n, fmt.Sprintf("before-%d", away.ID))
 		}
+
 		if err := away.Stop(); err != nil {
 			t.Fatal(err)
 		}
@@ -171,10 +181,12 @@ func TestNodeCatchesUp(t *testing.T) {
 				set(n, fmt.Sprintf("without-%d", away.ID))
 			}
 		}
+
 		if err := errors.Join(away.Start(t.Context()), away.WaitReady(t.Context())); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want["ping"] = "x"
 	for _, n := range g.Nodes() {
 		conn, err := pgx.Connect(t.Context(), n.URL())
@@ -196,6 +208,7 @@ func TestNodeCatchesUp(t *testing.T) {
 		if err := conn.Close(t.Context()); err != nil {
 			t.Error(err)
 		}
+
 		var list []string
 		for _, key := range slices.Sorted(maps.Keys(want)) {
 			list = append(list, "("+key+","+want[key]+")")

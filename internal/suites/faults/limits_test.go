@@ -28,12 +28,14 @@ func confined(t *testing.T, binary string, mib int) string {
 	if _, err := os.Stat(root); err != nil {
 		root, file = "/sys/fs/cgroup", "memory.max"
 	}
+
 	outer := filepath.Join(root, fmt.Sprintf("raftproxy-test-%d-%s",
 		os.Getpid(), filepath.Base(t.TempDir())+strconv.Itoa(mib)))
 	inner := filepath.Join(outer, "process")
 	remove := func() error {
 		return errors.Join(os.Remove(inner), os.Remove(outer))
 	}
+
 	err := os.Mkdir(outer, 0o755)
 	if err == nil && file == "memory.max" {
 		// Otherwise the file memory.max does not exist.
@@ -47,6 +49,7 @@ func confined(t *testing.T, binary string, mib int) string {
 		t.Skipf("cannot create a cgroup: %v", err)
 	}
 	t.Cleanup(func() { poll.For(t, "the cgroup to be empty", remove) })
+
 	script := filepath.Join(t.TempDir(), "confined")
 	text := fmt.Sprintf("#!/bin/sh\necho $$ >%s/cgroup.procs && exec %s \"$@\"\n", inner, binary)
 	if err := os.WriteFile(script, []byte(text), 0o755); err != nil {
@@ -129,12 +132,14 @@ func TestMemoryLimits(t *testing.T) {
 			t.Fatalf("%v\n%s", err, out)
 		}
 	}
+
 	for _, mib := range []int{128, 256, 512} {
 		t.Run(strconv.Itoa(mib)+" MiB", func(t *testing.T) {
 			scripts := map[uint64]string{}
 			for id := range uint64(3) {
 				scripts[id+1] = confined(t, binary, mib)
 			}
+
 			f := &filling{
 				T: t,
 				Group: e2e.NewGroup(t, group.Options{
@@ -143,6 +148,7 @@ func TestMemoryLimits(t *testing.T) {
 					Args:   func(*group.Node) []string { return []string{"--set-timeout=1m"} },
 				}),
 			}
+
 			for _, n := range f.Nodes() {
 				n.Binary = scripts[n.ID]
 			}
@@ -153,15 +159,18 @@ func TestMemoryLimits(t *testing.T) {
 				}
 				return nil
 			})
+
 			f.fill()
 			if least := mib / 8; f.keys < least {
 				t.Errorf("%d values of 900 kB were set, want %d at least", f.keys, least)
 			}
+
 			for _, n := range f.Nodes() {
 				f.restart((*group.Node).Stop, n)
 			}
 			f.restart((*group.Node).Kill, f.Nodes()...)
 			f.fill()
+
 			for i, n := range f.Nodes() {
 				if err := n.Client().Delete(t.Context(), "k"+strconv.Itoa(i)); err != nil {
 					t.Errorf("a delete through node %d: %v", n.ID, err)

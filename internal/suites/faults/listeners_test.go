@@ -62,12 +62,14 @@ func (l *listenerCopy) apply(ctx context.Context, line []byte) error {
 	if err := json.Unmarshal(line, &e); err != nil {
 		return fmt.Errorf("%q: %w", line, err)
 	}
+
 	if e.Lost {
 		l.mu.Lock()
 		l.lost++
 		l.mu.Unlock()
 		return l.readAll(ctx)
 	}
+
 	if e.Large {
 		conn, err := pgx.Connect(ctx, l.node.URL())
 		if err != nil {
@@ -78,6 +80,7 @@ func (l *listenerCopy) apply(ctx context.Context, line []byte) error {
 			return err
 		}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.heard++
@@ -99,6 +102,7 @@ func (l *listenerCopy) listen(ctx context.Context, r *rand.Rand) {
 				return err
 			}
 			defer func() { _ = conn.Close(context.Background()) }()
+
 			if _, err := conn.Exec(ctx, "LISTEN raftable"); err != nil {
 				return err
 			}
@@ -108,6 +112,7 @@ func (l *listenerCopy) listen(ctx context.Context, r *rand.Rand) {
 			l.mu.Lock()
 			l.connected++
 			l.mu.Unlock()
+
 			for {
 				n, err := conn.WaitForNotification(ctx)
 				if err != nil {
@@ -136,6 +141,7 @@ func (l *listenerCopy) watch(ctx context.Context, t *testing.T) {
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	var complaints bytes.Buffer
 	cmd.Stderr = &complaints
+
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -144,6 +150,7 @@ func (l *listenerCopy) watch(ctx context.Context, t *testing.T) {
 		t.Error(err)
 		return
 	}
+
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		for l.apply(ctx, lines.Bytes()) != nil && ctx.Err() == nil { // it fails while the node is down
 			time.Sleep(20 * time.Millisecond)
@@ -172,11 +179,13 @@ func TestListeners(t *testing.T) {
 		// With these settings, a node that was down gets a snapshot.
 		return []string{"--raft-snapshot-entries=2000", "--raft-log-overhead=500"}
 	}})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	var all []*listenerCopy
 	var listening, changing sync.WaitGroup
 	defer listening.Wait()
 	defer cancel()
+
 	for i, n := range g.Nodes() {
 		for j := range 3 {
 			l := &listenerCopy{name: fmt.Sprintf("LISTEN %d on node %d", j, n.ID), node: n, rows: map[string]string{}}
@@ -187,6 +196,7 @@ func TestListeners(t *testing.T) {
 		all = append(all, l)
 		listening.Go(func() { l.watch(ctx, t) })
 	}
+
 	poll.For(t, "all listen", func() error {
 		e2e.MustPsql(t, g.Nodes()[0].URL(), "select raftable('begins', clock_timestamp()::text)")
 		for _, l := range all {
@@ -199,6 +209,7 @@ func TestListeners(t *testing.T) {
 		}
 		return nil
 	})
+
 	writing, stop := context.WithCancel(ctx)
 	defer changing.Wait()
 	defer stop()
@@ -224,6 +235,7 @@ func TestListeners(t *testing.T) {
 			}
 		})
 	}
+
 	more := func() {
 		goal := changes.Load() + 1000*int64(*listenersLoad)
 		poll.For(t, "more changes", func() error {
@@ -233,6 +245,7 @@ func TestListeners(t *testing.T) {
 			return nil
 		})
 	}
+
 	for round := range 6 {
 		more()
 		n := g.Nodes()[round%3]
@@ -244,9 +257,11 @@ func TestListeners(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	more()
 	stop()
 	changing.Wait()
+
 	for _, l := range all {
 		poll.For(t, l.name+" has the table", func() error {
 			rows, err := e2e.Table(ctx, l.node.URL())

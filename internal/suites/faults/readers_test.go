@@ -68,6 +68,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const lateGets = "SELECT raftable('big/' || g % 28) FROM generate_series(1, 200) g"
 	fetchOne := func(sql string) []pgproto3.FrontendMessage {
 		return []pgproto3.FrontendMessage{
@@ -79,6 +80,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 		return []pgproto3.FrontendMessage{&pgproto3.Query{String: sql}}
 	}
 	fetchRest := []pgproto3.FrontendMessage{&pgproto3.Execute{}, &pgproto3.Sync{}}
+
 	readers := []struct {
 		name        string
 		begin, rest []pgproto3.FrontendMessage
@@ -89,6 +91,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 		{name: "unread gets", begin: query(lateGets)},
 		{name: "unread list", begin: query("SELECT raftable(), raftable(), raftable()")},
 	}
+
 	send := func(c *pgconn.PgConn, messages []pgproto3.FrontendMessage) {
 		for _, m := range messages {
 			c.Frontend().Send(m)
@@ -97,6 +100,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), poll.Limit)
 	defer cancel()
 	for i := range readers {
@@ -122,6 +126,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 	if err := holder.Exec(ctx, "COMMIT").Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, r := range readers {
 		send(r.conn, r.rest)
 		var err error
@@ -163,6 +168,7 @@ func TestDownloadsDoNotStopWrites(t *testing.T) {
 			t.Fatalf("%s: %s", path, response.Status)
 		}
 	}
+
 	n.fill(t, 3)
 	for path, body := range bodies {
 		e2e.WaitForLog(t, n.Node, fmt.Sprintf(`"path":%q`, path))

@@ -31,6 +31,7 @@ func TestProgramsOutliveNodes(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	n := g.Nodes()[0]
+
 	table, err := client.Open(n.ShmPath())
 	if err != nil {
 		t.Fatal(err)
@@ -39,18 +40,21 @@ func TestProgramsOutliveNodes(t *testing.T) {
 	if info, err := os.Stat(table.Header().Socket); err != nil || info.Mode().Perm() != 0o660 {
 		t.Errorf("the socket must have the mode 0660: %v, %v", info, err)
 	}
+
 	program := filepath.Join(t.TempDir(), "reader")
 	build := exec.CommandContext(t.Context(), "gcc", "-std=c11", "-O2", "-I../../../capi",
 		"../../../shm/testdata/creader.c", "../../../capi/segment.c", "../../../capi/calls.c", "-o", program)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+
 	reader := exec.CommandContext(t.Context(), program, "count", n.ShmPath(), strconv.Itoa(60+30**kills))
 	said := &bytes.Buffer{}
 	reader.Stdout, reader.Stderr = said, said
 	if err := reader.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	count, unknown := 0, 0
 	for range *kills {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -68,6 +72,7 @@ func TestProgramsOutliveNodes(t *testing.T) {
 				}
 			}
 		}()
+
 		time.Sleep(time.Duration(rand.IntN(100)) * time.Millisecond) // kill the node at a random moment
 		if err := n.Kill(); err != nil {
 			t.Fatal(err)
@@ -77,6 +82,7 @@ func TestProgramsOutliveNodes(t *testing.T) {
 		if got, _ := table.Get(nil, []byte("count")); !between(got, count, count+unknown) {
 			t.Fatalf("without a node: %s, %d sets were acknowledged", got, count)
 		}
+
 		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 			t.Fatal(err)
 		}
@@ -88,6 +94,7 @@ func TestProgramsOutliveNodes(t *testing.T) {
 		count, _ = strconv.Atoi(string(got))
 		unknown = 0
 	}
+
 	if err := table.Set(t.Context(), []byte("end"), nil); err != nil {
 		t.Fatal(err)
 	}
@@ -109,6 +116,7 @@ func TestProgramsTakeTurns(t *testing.T) {
 	t.Parallel()
 	const workers, turns = 3, 20
 	g := e2e.NewGroup(t, group.Options{Nodes: 2})
+
 	var running sync.WaitGroup
 	var last uint64 // the last token; the lock guards it
 	for _, n := range g.Nodes() {
@@ -125,10 +133,12 @@ func TestProgramsTakeTurns(t *testing.T) {
 						t.Error(err)
 						return
 					}
+
 					if lock.Token <= last {
 						t.Errorf("token %d after %d", lock.Token, last)
 					}
 					last = lock.Token
+
 					text, _ := table.Get(nil, []byte("turns"))
 					count, _ := strconv.Atoi(string(text))
 					if err := table.Set(t.Context(), []byte("turns"), strconv.AppendInt(nil, int64(count+1), 10)); err != nil {
@@ -139,6 +149,7 @@ func TestProgramsTakeTurns(t *testing.T) {
 			})
 		}
 	}
+
 	running.Wait()
 	got := e2e.MustPsql(t, g.Nodes()[0].URL(), "select raftable('turns', 60000)")
 	if got != strconv.Itoa(2*workers*turns) {

@@ -27,11 +27,13 @@ func TestStaleNode(t *testing.T) {
 	watchPrints := e2e.WatchKey(t, e2e.Program(), n)
 	ctx, cancel := context.WithTimeout(t.Context(), poll.Limit)
 	defer cancel()
+
 	c, err := pgx.Connect(ctx, n.URL())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = c.Close(context.Background()) }()
+
 	local, err := client.Open(n.ShmPath())
 	if err != nil {
 		t.Fatal(err)
@@ -40,6 +42,7 @@ func TestStaleNode(t *testing.T) {
 	if _, err := c.Exec(ctx, "LISTEN raftable"); err != nil {
 		t.Fatal(err)
 	}
+
 	hears := func(want string) {
 		t.Helper()
 		if got, err := c.WaitForNotification(ctx); err != nil || !strings.Contains(got.Payload, want) {

@@ -40,6 +40,7 @@ func TestThePoolIsFull(t *testing.T) {
 				}
 				return nil
 			})
+
 			session, err := pgx.Connect(t.Context(), three.URL())
 			if err != nil {
 				t.Fatal(err)
@@ -52,6 +53,7 @@ func TestThePoolIsFull(t *testing.T) {
 					t.Errorf("a session through the node: %d, %v", answer, err)
 				}
 			}
+
 			if err := two.Kill(); err != nil {
 				t.Fatal(err)
 			}
@@ -69,6 +71,7 @@ func TestThePoolIsFull(t *testing.T) {
 				t.Errorf("the set has ended: %v", err)
 			default:
 			}
+
 			if killed {
 				if err := three.Kill(); err != nil {
 					t.Fatal(err)
@@ -80,6 +83,7 @@ func TestThePoolIsFull(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			if err := <-set; err != nil {
 				t.Fatal(err)
 			}

@@ -35,11 +35,13 @@ func TestTableFull(t *testing.T) {
 			g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: func(n *group.Node) []string {
 				return []string{"--shm-path", filepath.Join(shm[n.ID], "table"), "--quota", "16MiB", "--set-timeout", "1m"}
 			}})
+
 			n := g.Nodes()[0]
 			_, err := e2e.Psql(t.Context(), n.URL(), fill)
 			if err == nil || !strings.Contains(err.Error(), "raftable quota of 16777216 bytes exceeded") {
 				t.Fatalf("filling the table: %.300v", err)
 			}
+
 			for range 2 {
 				e2e.WantSameTable(t, g)
 				for _, n := range g.Nodes() {
@@ -53,6 +55,7 @@ func TestTableFull(t *testing.T) {
 					e2e.MustPsql(t, n.URL(), fmt.Sprintf("select raftable('%s', null)", key))
 					e2e.MustPsql(t, n.URL(), fmt.Sprintf("select raftable('%s', '')", key))
 				}
+
 				for _, n := range g.Nodes() {
 					if err := errors.Join(n.Kill(), n.Start(t.Context())); err != nil {
 						t.Fatal(err)
@@ -99,10 +102,12 @@ func TestDiskFull(t *testing.T) {
 		}
 		return e2e.PatientSets(n)
 	}})
+
 	n, other := g.Nodes()[0], g.Nodes()[1]
 	full := fillDisk(t, disk, 1<<20)
 	e2e.WantAtFault(t, n, "holds the raftable log is full")
 	e2e.MustPsql(t, other.URL(), "select raftable('k', 'v')")
+
 	if err := os.Remove(full); err != nil {
 		t.Fatal(err)
 	}
@@ -135,8 +140,10 @@ func TestStartOnFullDisk(t *testing.T) {
 		}
 		return nil
 	}})
+
 	old, next, n := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
 	e2e.WantServer(t, n.URL(), old.Postgres.Port())
+
 	if err := n.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -147,10 +154,12 @@ func TestStartOnFullDisk(t *testing.T) {
 	e2e.WaitForServer(t, n.URL(), old.Postgres.Port())
 	e2e.WantAtFault(t, n, "holds the raftable log is full")
 	e2e.MustPsql(t, next.URL(), "select raftable('k', 'v')")
+
 	if err := errors.Join(old.Postgres.Kill(), next.Postgres.Promote()); err != nil {
 		t.Fatal(err)
 	}
 	e2e.WaitForServer(t, n.URL(), next.Postgres.Port())
+
 	if err := os.Remove(full); err != nil {
 		t.Fatal(err)
 	}

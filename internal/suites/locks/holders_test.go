@@ -93,10 +93,12 @@ func TestOneHolder(t *testing.T) {
 			want:  "committed",
 		},
 	} {
+
 		t.Run(tc.name, func(t *testing.T) {
 			server := e2e.Session{T: t, Conn: server.Conn}
 			server.AlterSystem("client_connection_check_interval", cmp.Or(tc.checks, "0"))
 			server.Run("SELECT pg_advisory_lock(" + gate + ")")
+
 			a, b := e2e.ConnectTo(t, at.URL()), e2e.ConnectTo(t, other.URL())
 			if tc.begin == "" {
 				tc.begin = "BEGIN; SELECT raftable_lock('job', 60000)"
@@ -131,6 +133,7 @@ func TestOneHolder(t *testing.T) {
 				}
 				return errors.New("it waits")
 			})
+
 			if got := b.Run("SELECT pg_xact_status('" + id + "')"); got == "in progress" || tc.want != "" && got != tc.want {
 				t.Errorf("the previous transaction is %s, want %s", got, tc.want)
 			}
@@ -183,6 +186,7 @@ func TestLockRelease(t *testing.T) {
 			e2e.ConnectTo(t, other.URL()).Run("BEGIN; SELECT raftable_lock('job', 60000); COMMIT")
 		})
 	}
+
 	t.Run("PREPARE TRANSACTION", func(t *testing.T) {
 		a, b := e2e.ConnectTo(t, at.URL()), e2e.ConnectTo(t, other.URL())
 		a.Run("BEGIN; SELECT raftable_lock('job', 60000)")
@@ -200,6 +204,7 @@ func TestLockRelease(t *testing.T) {
 			}
 			return nil
 		})
+
 		b.Run("BEGIN")
 		acquired := b.Start("SELECT raftable_lock('job', 80000)")
 		e2e.WaitForOutput(t, at.Postgres.URL(), blocked("false"), "1")
@@ -212,6 +217,7 @@ func TestLockRelease(t *testing.T) {
 		}
 		b.Run("COMMIT")
 	})
+
 	t.Run("another code than 55P03 if nobody holds the lock", func(t *testing.T) {
 		for i := range 50 {
 			_, err := e2e.ConnectTo(t, at.URL()).Try("BEGIN; SELECT raftable_lock('free/" + strconv.Itoa(i) + "', 1)")
@@ -221,6 +227,7 @@ func TestLockRelease(t *testing.T) {
 			}
 		}
 	})
+
 	t.Run("no snapshot", func(t *testing.T) {
 		a, b := e2e.ConnectTo(t, at.URL()), e2e.ConnectTo(t, other.URL())
 		a.Run("BEGIN")
@@ -250,6 +257,7 @@ func TestWaitForLock(t *testing.T) {
 	holder.Run("BEGIN; SELECT raftable_lock('job', 0)")
 	const idle = "SELECT query = 'SELECT pg_backend_pid()' FROM pg_stat_activity WHERE pid = "
 	const gone = "SELECT count(*) FROM pg_stat_activity WHERE pid = "
+
 	for _, tc := range []struct{ name, setting, value, limit, code string }{
 		{name: "the server ends the session", limit: "600000", code: "57P01"},
 		{name: "the client disconnects", setting: "client_connection_check_interval", value: "700ms", limit: "600000"},
@@ -268,6 +276,7 @@ func TestWaitForLock(t *testing.T) {
 				}
 				a.Run("SET " + tc.setting + " = '" + tc.value + "'")
 			}
+
 			a.Run("BEGIN")
 			pid := a.Run("SELECT pg_backend_pid()")
 			call := "SELECT raftable_lock('job', " + tc.limit + ")"
@@ -283,6 +292,7 @@ func TestWaitForLock(t *testing.T) {
 				e2e.WaitForOutput(t, at.Postgres.URL(), gone+pid, "0")
 				return
 			}
+
 			waits := a.Start(call)
 			if tc.setting == "" {
 				e2e.WaitForOutput(t, at.Postgres.URL(), idle+pid, "f")
@@ -291,6 +301,7 @@ func TestWaitForLock(t *testing.T) {
 			e2e.WantCode(t, <-waits, tc.code)
 		})
 	}
+
 	t.Run("a cancel request reaches another node", func(t *testing.T) {
 		a := e2e.ConnectTo(t, at.URL())
 		a.Run("BEGIN")
@@ -314,6 +325,7 @@ func TestLostInCommit(t *testing.T) {
 	id := a.Run("INSERT INTO jobs VALUES ('a'); SELECT pg_current_xact_id()")
 	committed := a.Start("COMMIT")
 	e2e.WaitForOutput(t, at.Postgres.URL(), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'", "1")
+
 	for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGCONT} {
 		for _, n := range g.Nodes()[1:] {
 			if err := n.Signal(sig); err != nil {

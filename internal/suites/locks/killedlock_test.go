@@ -34,6 +34,7 @@ func TestKilledWithLock(t *testing.T) {
 	at, other := g.Nodes()[0], g.Nodes()[1]
 	server := pgtest.URL(at.Postgres.Addr(), at.Postgres.Password())
 	e2e.MustPsql(t, server, "CREATE TABLE turns (n int)")
+
 	go func() {
 		_, _ = e2e.Psql(t.Context(), at.URL(),
 			"BEGIN; SELECT raftable_lock('turn'); SELECT pg_sleep(600); INSERT INTO turns VALUES (1); COMMIT")
@@ -42,10 +43,12 @@ func TestKilledWithLock(t *testing.T) {
 	const running = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_sleep(600)%' " +
 		"AND query NOT LIKE '%pg_stat_activity%'"
 	e2e.WaitForOutput(t, server, running, "1")
+
 	_, err := e2e.Psql(t.Context(), other.URL(), "BEGIN; SELECT raftable_lock('turn', 0)")
 	if err == nil || !strings.Contains(err.Error(), "It is held by a client at 127.0.0.1") {
 		t.Fatalf("the lock is not held: %v", err)
 	}
+
 	if err := at.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -148,6 +151,7 @@ func TestLockCommandEnds(t *testing.T) {
 			})
 		}
 	})
+
 	tu := startTurns(t, "the node is killed", one, two, daemon+"sleep 1000")
 	if err := one.Kill(); err != nil {
 		t.Fatal(err)
@@ -168,6 +172,7 @@ func TestLockStopped(t *testing.T) {
 				t.Parallel()
 				tu := startTurns(t, t.Name(), node, node,
 					`echo first >>"$0"; while [ ! -e "$0.end" ]; do sleep 0.1; done; echo first >>"$0"; exit 7`)
+
 				pid := tu.first.Process.Pid
 				if supervisor {
 					pid = tu.supervisor
@@ -175,6 +180,7 @@ func TestLockStopped(t *testing.T) {
 				send(t, pid, unix.SIGSTOP)
 				staysLocked(t, t.Name(), node)
 				send(t, pid, unix.SIGCONT)
+
 				if err := os.WriteFile(tu.file+".end", nil, 0o600); err != nil {
 					t.Fatal(err)
 				}
@@ -204,6 +210,7 @@ func TestLockLeavesDaemon(t *testing.T) {
 		`do sleep 0.01; done; exit 3`
 	startLocked(t, "a", "--admin", g.Nodes()[0].Admin, "--", "sh", "-c", script, file).wantExit(t, 3, "")
 	e2e.Run(t, nil, "lock", "a", "--admin", g.Nodes()[0].Admin, "--timeout=0", "--", "true").Check(t, 0, "", "")
+
 	b, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
@@ -212,6 +219,7 @@ func TestLockLeavesDaemon(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	poll.For(t, "the daemon runs its command", func() error {
 		if got := child.Command(pid); got != "sleep 1000" {
 			return fmt.Errorf("it runs %q", got)
@@ -229,10 +237,12 @@ func TestLockSudo(t *testing.T) {
 	if os.Getuid() != 0 {
 		t.Skip("only root can make a set-user-ID program")
 	}
+
 	account, err := user.Lookup("postgres")
 	need.Installed(t, err)
 	uid, _ := strconv.Atoi(account.Uid)
 	gid, _ := strconv.Atoi(account.Gid)
+
 	dir, err := os.MkdirTemp("", "raftproxy-sudo")
 	if err != nil {
 		t.Fatal(err)
@@ -248,12 +258,14 @@ func TestLockSudo(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ordinary := &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 	try := exec.CommandContext(t.Context(), sudo, "--ruid=0", "true")
 	try.SysProcAttr = &syscall.SysProcAttr{Credential: ordinary}
 	if out, err := try.CombinedOutput(); err != nil {
 		t.Skipf("set-user-ID programs have no effect in %s: %v: %s", dir, err, out)
 	}
+
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	file := filepath.Join(dir, "turns")

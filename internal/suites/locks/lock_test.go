@@ -96,6 +96,7 @@ func TestLock(t *testing.T) {
 	if err := os.WriteFile(file, []byte("0"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	const turns = 3
 	var wg sync.WaitGroup
 	for _, n := range g.Nodes() {
@@ -129,6 +130,7 @@ func TestLock(t *testing.T) {
 			}
 		})
 	}
+
 	wg.Wait()
 	if b, err := os.ReadFile(file); err != nil || string(b) != strconv.Itoa(2*3*turns) {
 		t.Errorf("counted %s turns, want %d (%v)", b, 2*3*turns, err)
@@ -140,6 +142,7 @@ func TestLock(t *testing.T) {
 	holder := startLocked(t, "busy", "--admin", one.Admin, "--", "sh",
 		"-c", `trap 'exit 3' USR1; echo $RAFTPROXY_LOCK_TOKEN >"$0"; while :; do sleep 0.1; done`, begun)
 	waitForFile(t, begun)
+
 	e2e.Run(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=0", "--", "true").
 		Check(t, runlock.ExitLocked, "", fmt.Sprintf("process %d", holder.Process.Pid))
 	e2e.Run(t, nil, "lock", "busy", "--admin", two.Admin, "--timeout=300ms", "--", "true").
@@ -148,6 +151,7 @@ func TestLock(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "could not obtain") {
 		t.Errorf("a transaction has the lock, too: %v", err)
 	}
+
 	c, err := pgx.Connect(t.Context(), two.URL())
 	if err != nil {
 		t.Fatal(err)
@@ -170,6 +174,7 @@ func TestLock(t *testing.T) {
 			t.Errorf("%s: %+v, want %s", command, r, want)
 		}
 	}
+
 	if err := c.Close(t.Context()); err != nil {
 		t.Error(err)
 	}
@@ -179,6 +184,7 @@ func TestLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	waiter.wantExit(t, 128+int(syscall.SIGTERM), "")
+
 	if err := holder.Process.Signal(syscall.SIGUSR1); err != nil {
 		t.Fatal(err)
 	}
@@ -195,11 +201,13 @@ func TestLockSurvivesRestarts(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
+
 	begun := filepath.Join(t.TempDir(), "begun")
 	const ttl = 20 * time.Second
 	holder := startLocked(t, "a", "--admin", one.Admin, "--admin", two.Admin, "--ttl", ttl.String(), "--", "sh",
 		"-c", `echo >"$0"; while [ -e "$0" ]; do sleep 0.1; done; exit 7`, begun)
 	waitForFile(t, begun)
+
 	began := time.Now()
 	for _, n := range []*group.Node{one, two} {
 		if err := n.Kill(); err != nil {
@@ -212,6 +220,7 @@ func TestLockSurvivesRestarts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for time.Since(began) < ttl+ttl/4 { // it is renewed
 		e2e.Run(t, nil, "lock", "a", "--admin", three.Admin, "--timeout=1s", "--", "true").
 			Check(t, runlock.ExitLocked, "", "It is held by")
@@ -230,12 +239,14 @@ func TestLockLost(t *testing.T) {
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	file := filepath.Join(t.TempDir(), "turns")
 	const ttl = 12 * time.Second
+
 	write := func(n *group.Node, who, script string) *lockRun {
 		return startLocked(t, "a", "--admin", n.Admin, "--ttl", ttl.String(), "--", "sh", "-c", script, file, who)
 	}
 	first := write(g.Nodes()[0], "first", `trap '' TERM; (while :; do echo $1 >>"$0"; sleep 0.01; done) & wait`)
 	waitForFile(t, file)
 	second := write(g.Nodes()[1], "second", `echo $1 >>"$0"; sleep 1`)
+
 	for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGCONT} {
 		for _, n := range g.Nodes() {
 			if err := n.Signal(sig); err != nil {
@@ -246,6 +257,7 @@ func TestLockLost(t *testing.T) {
 			time.Sleep(ttl + time.Second)
 		}
 	}
+
 	second.wantExit(t, 0, "")
 	first.wantExit(t, runlock.ExitLost, `lock "a" was lost`)
 	b, err := os.ReadFile(file)
@@ -268,6 +280,7 @@ func TestLockAtATerminal(t *testing.T) {
 	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin,
 		"RAFTPROXY="+e2e.Program(), "SCRIPT="+readLines)
 	s := e2e.StartAtTerminal(t, shell)
+
 	s.TypeText(t, fmt.Sprintf("$RAFTPROXY lock a --ttl %v -- sh -c '%s'\n", lockTTL, readLines), "begun")
 	s.TypeText(t, "one\n", "it reads <one>")
 	s.TypeText(t, "\x1a", "Stopped")
@@ -277,6 +290,7 @@ func TestLockAtATerminal(t *testing.T) {
 	s.TypeText(t, "two\n", "it reads <two>")
 	s.TypeText(t, "\x03", "ready:")
 	s.TypeText(t, "echo code $?\n", "code 130")
+
 	s.TypeText(t, `bash -c '$RAFTPROXY lock a -- sh -c "$SCRIPT"; sleep 1000'`+"\n", "begun")
 	s.TypeText(t, "three\n", "it reads <three>")
 	s.TypeText(t, "\x03", "ready:") // that ends the script, too

@@ -29,16 +29,19 @@ func TestFenceAfterRestore(t *testing.T) {
 	steps := []string{"", "restore", "restore", "new", "recover", "recover", "restore"}
 	ctx, stop := context.WithTimeout(t.Context(), time.Duration(len(steps))*poll.Limit)
 	defer stop()
+
 	run := func(args ...string) {
 		t.Helper()
 		if r := e2e.Run(t, nil, args...); r.Code != 0 {
 			t.Fatalf("%q: %+v", args, r)
 		}
 	}
+
 	file := filepath.Join(t.TempDir(), "backup")
 	run("set", "app/a", "backup", "--admin", n.Admin)
 	run("backup", file, "--admin", n.Admin)
 	e2e.MustPsql(t, n.URL(), "CREATE TABLE fence (name text PRIMARY KEY, token bigint NOT NULL)")
+
 	lines, end := e2e.Watch(ctx, t, "--admin", n.Admin)
 	defer end()
 	poll.For(t, "it watches", func() error {
@@ -48,6 +51,7 @@ func TestFenceAfterRestore(t *testing.T) {
 		}
 		return nil
 	})
+
 	hears := func(part string) {
 		t.Helper()
 		for line := range lines {
@@ -57,6 +61,7 @@ func TestFenceAfterRestore(t *testing.T) {
 		}
 		t.Fatalf("the watch has ended without %s", part)
 	}
+
 	var tokens []int64
 	since, lastLock := int64(1), int64(0)
 	for i, how := range steps {
@@ -80,6 +85,7 @@ func TestFenceAfterRestore(t *testing.T) {
 			}
 			hears(`"lost":true`)
 		}
+
 		c, err := pgx.Connect(ctx, n.URL())
 		if err != nil {
 			t.Fatal(err)
@@ -90,6 +96,7 @@ func TestFenceAfterRestore(t *testing.T) {
 				"WHEN fence.token <= excluded.token THEN excluded.token END", token)
 			return err
 		}
+
 		leader := fmt.Sprint("leader ", i)
 		if err := c.QueryRow(ctx, "SELECT raftable_lease($1, 'host')", leader).Scan(&token); err != nil {
 			t.Fatal(err)
@@ -98,12 +105,14 @@ func TestFenceAfterRestore(t *testing.T) {
 		if err := fenced(token); err != nil {
 			t.Errorf("step %d, %s: the new leader is refused: %v", i, how, err)
 		}
+
 		for _, old := range tokens {
 			if fenced(old) == nil {
 				t.Errorf("step %d, %s: the token %d of an earlier leader is accepted", i, how, old)
 			}
 		}
 		tokens = append(tokens, token)
+
 		for _, from := range []int64{since, token + 1<<40} { // from an earlier group, and from one that is ahead
 			var e *pgconn.PgError
 			_, err := c.Exec(ctx, "SELECT * FROM raftable_changes($1, NULL, 60000)", from)
@@ -111,6 +120,7 @@ func TestFenceAfterRestore(t *testing.T) {
 				t.Errorf("step %d, %s: changes since %d: %v", i, how, from, err)
 			}
 		}
+
 		err = pgx.BeginFunc(ctx, c, func(tx pgx.Tx) error {
 			return tx.QueryRow(ctx, "SELECT raftable_lock('billing')").Scan(&lock)
 		})
@@ -121,6 +131,7 @@ func TestFenceAfterRestore(t *testing.T) {
 			t.Fatalf("step %d, %s: lock %d after %d, revision %d after %d, %v", i, how, lock, lastLock, since, token, err)
 		}
 		lastLock = lock
+
 		if err := c.Close(ctx); err != nil {
 			t.Fatal(err)
 		}

@@ -45,6 +45,7 @@ var errOvertaken = errors.New("a client with a larger token has accessed the fil
 func (f *fencedFile) access(token int64, change func(number int) int) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	b, err := os.ReadFile(f.path)
 	if err != nil && !os.IsNotExist(err) {
 		return err
@@ -56,6 +57,7 @@ func (f *fencedFile) access(token int64, change func(number int) int) error {
 			return err
 		}
 	}
+
 	if token < newest {
 		return errOvertaken
 	}
@@ -121,12 +123,14 @@ func (w ending) end(ctx context.Context, r *rand.Rand, conn *pgconn.PgConn, work
 			time.Sleep(time.Duration(r.IntN(250)) * time.Millisecond) // before, during or after the work
 			return errors.Join(errReset, client.SetLinger(0), client.Close())
 		}
+
 		if !w.pipeline {
 			if _, err := conn.Exec(ctx, sql).ReadAll(); err != nil {
 				return err
 			}
 			continue
 		}
+
 		batch := &pgconn.Batch{}
 		for statement := range strings.SplitSeq(sql, ";") {
 			batch.ExecParams(statement, nil, nil, nil, nil)
@@ -151,6 +155,7 @@ func underLock(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, c
 	if _, err := conn.PgConn().Exec(ctx, begin).ReadAll(); err != nil {
 		return err
 	}
+
 	var token, number int64
 	var began string
 	if err := conn.QueryRow(ctx, "SELECT raftable_lock('number', 60000)").Scan(&token); err != nil {
@@ -160,6 +165,7 @@ func underLock(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, c
 	if err := conn.QueryRow(ctx, "SELECT n, clock_timestamp()::text FROM number").Scan(&number, &began); err != nil {
 		return err
 	}
+
 	added := f.add(token)
 	// PostgreSQL locks the row only in the last statement, so a second holder of the lock would overwrite this turn.
 	err := w.end(ctx, r, conn.PgConn(),
@@ -178,6 +184,7 @@ func commitPrepared(ctx context.Context, t *testing.T, url string) {
 		return
 	}
 	defer func() { _ = conn.Close(context.Background()) }()
+
 	for ctx.Err() == nil {
 		rows, _ := conn.Query(ctx, "SELECT gid FROM pg_prepared_xacts")
 		all, err := pgx.CollectRows(rows, pgx.RowTo[string])
@@ -214,6 +221,7 @@ func underLease(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, 
 		time.Sleep(20 * time.Millisecond) // the pace of clients without the lease
 		return err
 	}
+
 	for range 1 + r.IntN(20) {
 		added := f.add(*token)
 		var again *int64
@@ -227,6 +235,7 @@ func underLease(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, 
 			return added
 		}
 	}
+
 	if r.IntN(2) == 0 {
 		return nil
 	}
@@ -247,6 +256,7 @@ func TestTurns(t *testing.T) {
 			return []string{"--raft-listen", w.ListenAddress(n), "--drain-timeout", "100ms"}
 		},
 	})
+
 	server := g.Nodes()[0].Postgres.URL()
 	for _, sql := range []string{
 		"CREATE TABLE number AS SELECT 0 AS n", "CREATE TABLE turns (began timestamptz, ended timestamptz)",
@@ -254,17 +264,20 @@ func TestTurns(t *testing.T) {
 	} {
 		e2e.MustPsql(t, server, sql)
 	}
+
 	seed := *turnsSeed
 	if seed == 0 {
 		seed = rand.Uint64()
 	}
 	t.Logf("-turnsseed %d", seed)
+
 	locked := &fencedFile{path: filepath.Join(t.TempDir(), "locked")}
 	leased := &fencedFile{path: filepath.Join(t.TempDir(), "leased")}
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
+
 	for i := range 20 {
 		f, turn := locked, underLock
 		if i >= 15 {
@@ -273,6 +286,7 @@ func TestTurns(t *testing.T) {
 		running.Go(func() { takeTurns(ctx, t, rand.New(rand.NewPCG(seed, uint64(i))), g.Nodes()[i%3], f, turn) })
 	}
 	running.Go(func() { commitPrepared(ctx, t, server) })
+
 	more := func() {
 		t.Helper()
 		for _, f := range []*fencedFile{locked, leased} {
@@ -286,6 +300,7 @@ func TestTurns(t *testing.T) {
 		}
 		checkTurns(t, server)
 	}
+
 	nothing := func(*group.Node) error { return nil }
 	faults := []struct {
 		name       string
@@ -301,11 +316,13 @@ func TestTurns(t *testing.T) {
 		}},
 		{"terminated", func(n *group.Node) error { return errors.Join(n.Stop(), n.Start(ctx)) }, nothing},
 	}
+
 	more()
 	backup := filepath.Join(t.TempDir(), "backup")
 	if b := e2e.Run(t, nil, "backup", backup, "--admin", g.Nodes()[0].Admin); b.Code != 0 {
 		t.Fatal(b.ErrOut)
 	}
+
 	r := rand.New(rand.NewPCG(seed, 1<<32))
 	for i := 0; i < len(faults) || locked.added.Load() < int64(*turnsGoal); i++ {
 		at, fault := r.IntN(3), faults[i%len(faults)]
@@ -317,6 +334,7 @@ func TestTurns(t *testing.T) {
 			more()
 		}
 	}
+
 	stop()
 	running.Wait()
 	locked.check(t, "under a lock")
@@ -356,12 +374,14 @@ func replaceGroup(t *testing.T, g *group.Group, first int, backup string, restor
 			t.Fatal(err)
 		}
 	}
+
 	run := func(args ...string) {
 		t.Helper()
 		if r := e2e.Run(t, nil, args...); r.Code != 0 {
 			t.Fatalf("%s: %s", args[0], r.ErrOut)
 		}
 	}
+
 	n := g.Nodes()[first]
 	if restore {
 		if err := os.RemoveAll(n.DataDir()); err != nil {
@@ -374,6 +394,7 @@ func replaceGroup(t *testing.T, g *group.Group, first int, backup string, restor
 	if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, other := range g.Nodes() {
 		if other == n {
 			continue
@@ -404,14 +425,16 @@ func loseLock(t *testing.T, n, other *group.Node, begin, end func(*group.Node) e
 		s := e2e.ConnectTo(t, url)
 		return s, s.Run("BEGIN; SELECT raftable_lock('fault', 80000)")
 	}
+
 	a, first := lock(strings.Replace(n.URL(), "/postgres?", "/elsewhere?", 1))
 	if err := begin(n); err != nil {
 		t.Fatal(err)
 	}
 	b, second := lock(other.URL())
-	if len(first) > len(second) || len(first) == len(second) && first >= second {
+	if len(first) > len(second) || (len(first) == len(second) && first >= second) {
 		t.Errorf("token %s after %s", second, first)
 	}
+
 	committed := a.Start("COMMIT")
 	time.Sleep(10 * time.Millisecond) // so that a suspended node reads it first
 	if err := end(n); err != nil {
@@ -420,6 +443,7 @@ func loseLock(t *testing.T, n, other *group.Node, begin, end func(*group.Node) e
 	if <-committed == nil {
 		t.Error("a transaction was committed that had lost its lock")
 	}
+
 	b.Run("COMMIT")
 	if err := n.WaitReady(t.Context()); err != nil {
 		t.Fatal(err)

@@ -61,6 +61,7 @@ func (c *cluster) issue(expiry time.Time) error {
 	if err != nil {
 		return err
 	}
+
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "patroni"}, IPAddresses: authority.Leaf.IPAddresses,
 		NotBefore: authority.Leaf.NotBefore, NotAfter: expiry,
@@ -68,6 +69,7 @@ func (c *cluster) issue(expiry time.Time) error {
 	if c.nameless {
 		template.IPAddresses = nil
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, authority.Leaf, authority.Leaf.PublicKey,
 		authority.PrivateKey)
 	if err != nil {

@@ -39,6 +39,7 @@ func (r *reigns) probe(ctx context.Context, m *machine) {
 		Pause: 50 * time.Millisecond,
 		Retry: 50 * time.Millisecond,
 	}
+
 	c.Run(ctx, func(ctx context.Context, conn *pgx.Conn) error {
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
@@ -66,6 +67,7 @@ func (r *reigns) record(server string, timeline int, at time.Time) {
 			return
 		}
 	}
+
 	log.Printf("%s accepts writes, on timeline %d", server, timeline)
 	r.all = append(r.all, &reign{server, timeline, at, at})
 }
@@ -153,6 +155,7 @@ func (c *client) rowsFrom(server *machine, since time.Time) []row {
 func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, c.patience)
 	defer cancel()
+
 	r := row{client: c.id, n: c.next}
 	c.next++
 	// inet_server_addr would return 127.0.0.1 behind a pooler on the server's machine.
@@ -163,6 +166,7 @@ func (c *client) write(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return err
 	}
+
 	r.at = time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -175,6 +179,7 @@ func (c *client) missing(ctx context.Context, conn *pgx.Conn) (lost []row, err e
 	c.mu.Lock()
 	acked := slices.Clone(c.acked)
 	c.mu.Unlock()
+
 	rows, err := conn.Query(ctx, "SELECT n FROM numbers WHERE client = $1", c.id)
 	if err != nil {
 		return nil, err
@@ -183,6 +188,7 @@ func (c *client) missing(ctx context.Context, conn *pgx.Conn) (lost []row, err e
 	if err != nil {
 		return nil, err
 	}
+
 	exists := make(map[int]bool, len(found))
 	for _, n := range found {
 		exists[n] = true

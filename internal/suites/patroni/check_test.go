@@ -11,6 +11,7 @@ func TestOverlaps(t *testing.T) {
 	at := func(second int, server string, timeline int) {
 		r.record(server, timeline, time.Unix(int64(second), 0))
 	}
+
 	at(1, "m1", 1)
 	at(2, "m1", 1)
 	at(3, "m2", 2)
@@ -19,6 +20,7 @@ func TestOverlaps(t *testing.T) {
 	if got := r.overlaps(); len(got) > 0 {
 		t.Errorf("successive primaries: %q", got)
 	}
+
 	at(6, "m2", 2) // it still accepts writes after the next promotion
 	if got := r.overlaps(); len(got) != 1 {
 		t.Errorf("an old primary: %q", got)
@@ -26,6 +28,7 @@ func TestOverlaps(t *testing.T) {
 	if got := r.overlaps(); len(got) > 0 {
 		t.Errorf("reported again: %q", got)
 	}
+
 	at(7, "m3", 3) // promoted at the same time as m1
 	at(8, "m1", 3)
 	if got := r.overlaps(); len(got) != 1 {

@@ -74,11 +74,13 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 	if err != nil {
 		return nil, err
 	}
+
 	defer func() {
 		if err != nil {
 			c.close()
 		}
 	}()
+
 	for _, command := range [][]string{
 		{"ip", "link", "add", bridge(o.subnet), "type", "bridge"},
 		{"ip", "address", "add", fmt.Sprintf("10.77.%d.254/24", o.subnet), "dev", bridge(o.subnet)},
@@ -88,6 +90,7 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 			return nil, err
 		}
 	}
+
 	for i := range machines {
 		m, err := newMachine(c.dir, o.subnet, i+1)
 		if err != nil {
@@ -100,6 +103,7 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 		m.https = o.https
 		c.machines = append(c.machines, m)
 	}
+
 	if err := c.createCertificates(binary); err != nil {
 		return nil, err
 	}
@@ -295,12 +299,14 @@ func (c *cluster) incomplete(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var roles []string
 	for _, m := range all {
 		if m.State == "running" || m.State == "streaming" {
 			roles = append(roles, m.Role)
 		}
 	}
+
 	want := []string{"leader", "replica", "replica"}
 	if c.synchronous {
 		want[2] = "sync_standby"

@@ -112,6 +112,7 @@ func (t *test) restartNode(ctx context.Context, m *machine, meanwhile func() err
 	s.hold()
 	defer s.release()
 	s.signal(syscall.SIGTERM)
+
 	err := retry(ctx, func() error {
 		if s.running() {
 			return errors.New("the node does not stop")
@@ -134,6 +135,7 @@ func (t *test) rejoin(ctx context.Context, action string, m *machine) error {
 	if err != nil {
 		return err
 	}
+
 	if err := t.restartNode(ctx, m, func() error { return os.RemoveAll(m.raftDir()) }); err != nil {
 		return err
 	}

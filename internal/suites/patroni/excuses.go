@@ -52,11 +52,12 @@ func excuseFor(events []event, primary, standby *machine) (x excuse) {
 		if e.hits&pooler != 0 {
 			x.poolers = append(x.poolers, e.on)
 		}
+
 		hitsServer := e.hits&database != 0
 		losesPrimary, losesMajority := hitsServer && e.on == primary, len(x.nodes) > machines/2
 		x.anything = x.anything || e.hits&others != 0 || losesPrimary || losesMajority
 		x.readers = x.readers || hitsServer
-		x.commits = x.commits || hitsServer && e.on == standby
+		x.commits = x.commits || (hitsServer && e.on == standby)
 		x.delays = x.delays || e.hits&node != 0
 	}
 	return x
@@ -81,12 +82,12 @@ func (x excuse) ends(c *client) bool {
 }
 
 // pauses reports whether the writes of a client may pause for longer than pauseLimit.
-func (x excuse) pauses(c *client) bool { return x.ends(c) || x.commits && c.name == rowsWork }
+func (x excuse) pauses(c *client) bool { return x.ends(c) || (x.commits && c.name == rowsWork) }
 
 // timesOut reports whether a call of a client may time out.
 func (x excuse) timesOut(c *client) bool {
 	waitsForStandby := x.commits && slices.Contains([]string{rowsWork, ordersWork, lockWork, leaseWork}, c.name)
-	return x.pauses(c) || waitsForStandby || x.delays && c.name != rowsWork
+	return x.pauses(c) || waitsForStandby || (x.delays && c.name != rowsWork)
 }
 
 // excuses has the excuses of a run. It is safe for concurrent use.

@@ -16,6 +16,7 @@ func TestExcuses(t *testing.T) {
 		{name: keysWork, through: spare, port: poolerPort},
 		{name: "reader", through: primary, port: standbyPort},
 	}
+
 	for name, tc := range map[string]struct {
 		events []event
 		want   string // for each client: its session may end, its writes may pause, a call may time out, or nothing
@@ -44,6 +45,7 @@ func TestExcuses(t *testing.T) {
 				got = append(got, "-")
 			}
 		}
+
 		if strings.Join(got, " ") != tc.want {
 			t.Errorf("%s: %v, want %s", name, got, tc.want)
 		}

@@ -45,8 +45,10 @@ func measureFailovers(ctx context.Context, binary string) error {
 		defer c.close()
 		clusters = append(clusters, c)
 	}
+
 	t := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintln(t, "TTL\tSTORE AND PROXY\tNEW PRIMARY\tFIRST CLIENT\tLAST CLIENT")
+
 	for _, setting := range timings {
 		results := make([][]delays, len(clusters))
 		for round := range *rounds {
@@ -69,6 +71,7 @@ func measureFailovers(ctx context.Context, binary string) error {
 				return err
 			}
 		}
+
 		for i, c := range clusters {
 			_, _ = fmt.Fprintf(t, "%d s\t%s\t%s\t%s\t%s\n",
 				setting.TTL, c.name, summary(results[i], func(d delays) time.Duration { return d.direct }),
@@ -95,6 +98,7 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 	if err := c.awaitRecovery(ctx, nil); err != nil {
 		return d, err
 	}
+
 	old, err := c.withRole(ctx, "leader")
 	if err != nil {
 		return d, err
@@ -109,6 +113,7 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer stop()
+
 	write := func(url string) *outage.Client {
 		one := &outage.Client{URL: url, Pause: 10 * time.Millisecond, Retry: 10 * time.Millisecond}
 		working.Go(func() {
@@ -119,6 +124,7 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 		})
 		return one
 	}
+
 	var clients []*outage.Client
 	for _, m := range c.machines {
 		if !*power || m != old {
@@ -135,6 +141,7 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 	}
 	defer restore()
 	killed := time.Now()
+
 	direct := make(chan time.Time, machines)
 	for _, m := range c.others(old) {
 		one := write(m.direct())
@@ -144,6 +151,7 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 			}
 		})
 	}
+
 	ended, err := outage.Await(ctx, clients, killed)
 	if err != nil {
 		return d, err

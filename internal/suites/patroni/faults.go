@@ -72,10 +72,12 @@ func loseCommits(ctx context.Context, c *cluster, _ *machine, _ time.Duration) (
 	if err != nil {
 		return nil // another fault has been faster
 	}
+
 	for _, standby := range c.others(primary) {
 		err = errors.Join(err, primary.replicate(standby, false))
 		defer func() { err = errors.Join(err, primary.replicate(standby, true)) }()
 	}
+
 	failover := time.Duration(c.TTL+2*c.LoopWait) * time.Second
 	return errors.Join(err, endService("patroni", syscall.SIGKILL)(ctx, c, primary, failover))
 }

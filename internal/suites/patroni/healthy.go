@@ -47,6 +47,7 @@ func (t *trial) moveStore(toEtcd bool) {
 	t.do("find the standby", t.findRoles)
 	t.run(t.primary, "cp", t.primary.patroniConfig(), "previous.yaml")
 	t.patronictl("pause", "--wait")
+
 	for _, m := range []*machine{t.standby, t.primary, t.spare} {
 		t.editPatroni(m, func(config object) { config["etcd3"] = t.store(m, toEtcd) })
 		t.stop("patroni", syscall.SIGTERM, m)
@@ -57,6 +58,7 @@ func (t *trial) moveStore(toEtcd bool) {
 		}
 		t.await(path+" returns 200", stepLimit, func() error { return m.call(t.ctx, http.MethodGet, path, nil, nil) })
 	}
+
 	t.awaitOutput(t.primary, "Maintenance mode: on", true,
 		"patronictl", "-c", t.primary.patroniConfig(), "list")
 	t.patronictl("resume", "--wait")
@@ -92,6 +94,7 @@ func announceHostNames(t *trial) {
 		}
 		return os.WriteFile(filepath.Join(*dir, "hosts"), []byte(hosts), 0o644)
 	})
+
 	for _, m := range t.machines {
 		t.editPatroni(m, func(config object) {
 			for name, port := range map[string]string{"postgresql": ":5432", "restapi": ":8008"} {
@@ -101,6 +104,7 @@ func announceHostNames(t *trial) {
 		m.services["patroni"].signal(syscall.SIGHUP)
 		t.awaitMember(m, "announces its name", func(one member) bool { return one.Host == m.hostName() })
 	}
+
 	t.restartNodes(func(m *machine) []string {
 		t.run(m, "rm", filepath.Join(m.raftDir(), "primary.json"))
 		return t.usualSettings(m)
@@ -121,10 +125,12 @@ func restartWithSlowLogins(t *trial) {
 	t.await("log_hostname is on", stepLimit, func() error {
 		return pgtest.Execute(t.ctx, m.direct(), "DO $$ BEGIN ASSERT current_setting('log_hostname')::bool; END $$")
 	})
+
 	t.do("drop the packets to the name server", func() error {
 		return errors.Join(execute("ip", "-n", m.network(), "route", "add", nameServer, "dev", "eth0"),
 			execute("ip", "-n", m.network(), "neighbor", "add", nameServer, "lladdr", nowhere, "dev", "eth0"))
 	})
+
 	t.patronictl("restart", scope, m.String(), "--force")
 	t.expectServed(m, t.clients)
 	t.do("check that logins are slow", func() error {

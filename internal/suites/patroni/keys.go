@@ -33,8 +33,10 @@ func (k *keys) start(ctx context.Context) {
 			if _, err := conn.Exec(ctx, "SELECT raftable($1, CAST($2 AS text))", key, value); err != nil {
 				return err
 			}
+
 			var before string // usually from another node
 			locked(&k.mu, func() { k.acked[key], before, k.newest = value, k.newest, key })
+
 			var own, other *string
 			if err := conn.QueryRow(ctx, "SELECT raftable($1)", key).Scan(&own); err != nil {
 				return err
@@ -42,6 +44,7 @@ func (k *keys) start(ctx context.Context) {
 			if own == nil || *own != value {
 				k.violate("a node reads its own writes", "%v has not read %s", c, key)
 			}
+
 			if before == "" {
 				return nil
 			}
@@ -68,6 +71,7 @@ func (k *keys) check(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return err
 	}
+
 	for key, value := range acked {
 		if table[key] != value {
 			k.violate("acknowledged keys exist", "%s is %q instead of %q", key, table[key], value)
@@ -101,6 +105,7 @@ func (r *relatedKeys) start(ctx context.Context) {
 			if host != nil {
 				r.reads.Add(1)
 			}
+
 			c.next++
 			_, err := conn.Exec(ctx, fmt.Sprintf([]string{
 				`SELECT raftable('db/host', '%[1]s'), raftable('db/port', '%[1]s')`,
@@ -139,6 +144,7 @@ func (s *counters) start(ctx context.Context) {
 			n := 1 + rand.Int64N(9)
 			least := s.acked.Load() + n
 			s.attempted.Add(n)
+
 			var visits, quota, rate int64
 			err := conn.QueryRow(ctx, `SELECT raftable_add('visits', $1), raftable_add('quota', $1, '1 day'),
 				raftable_add('rate/' || floor(extract(epoch FROM statement_timestamp())), 1, '2s')`, n).
@@ -146,6 +152,7 @@ func (s *counters) start(ctx context.Context) {
 			if err != nil {
 				return err
 			}
+
 			s.acked.Add(n)
 			s.compare(least, visits, quota)
 			if _, twice := s.returned.LoadOrStore(visits, true); twice {
@@ -172,6 +179,7 @@ func (s *counters) check(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	s.compare(least, visits, quota)
+
 	// An election or a restart extends a counter by up to its ttl, and the cluster has been calm for longer than that.
 	overdue, err := pairs(ctx, conn, `SELECT key, value FROM raftable()
 		WHERE key LIKE 'rate/%' AND key < 'rate/' || floor(extract(epoch FROM now())) - 30`)
@@ -202,6 +210,7 @@ func (s *idleCounters) create(ctx context.Context, count int) error {
 		return err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
 	began := time.Now()
 	for s.created < count {
 		end := min(count, s.created+2000)
@@ -242,6 +251,7 @@ func (s *swaps) start(ctx context.Context) {
 				s.violate("compare-and-swap has one winner", "%v was the second to win %s", c, prize)
 			}
 		}
+
 		return func(ctx context.Context, conn *pgx.Conn) error {
 			var old *string
 			var swapped bool
@@ -253,6 +263,7 @@ func (s *swaps) start(ctx context.Context) {
 			if swapped {
 				win("the value "+text(old), &s.swaps)
 			}
+
 			var day string
 			err = conn.QueryRow(ctx, `SELECT day, raftable_cas('job/report', raftable('job/report'), day || ' host')
 				FROM CAST(floor(extract(epoch FROM statement_timestamp())) AS text) AS day

@@ -52,6 +52,7 @@ const nowhere = "02:00:00:00:00:ff"
 func newMachine(dir string, subnet, number int) (*machine, error) {
 	m := &machine{subnet: subnet, number: number, services: make(map[string]*service)}
 	m.dir = filepath.Join(dir, m.String())
+
 	port, network := fmt.Sprintf("to%d-%d", subnet, number), m.network()
 	for _, command := range [][]string{
 		{"install", "--directory", "--owner=postgres", m.dir},
@@ -135,6 +136,7 @@ func (m *machine) serve(ctx context.Context, name string, args ...string) error 
 	if err != nil {
 		return err
 	}
+
 	go func() {
 		for ctx.Err() == nil {
 			cmd := s.start(func(args []string) *exec.Cmd {
@@ -147,6 +149,7 @@ func (m *machine) serve(ctx context.Context, name string, args ...string) error 
 				time.Sleep(10 * time.Millisecond)
 				continue
 			}
+
 			err := cmd.Wait()
 			s.mu.Lock()
 			s.run = nil
@@ -283,10 +286,12 @@ func (m *machine) call(ctx context.Context, method, path string, body, result an
 	if err != nil {
 		return err
 	}
+
 	req, err := http.NewRequestWithContext(ctx, method, m.api()+path, bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
+
 	resp, err := apiClient.Do(req)
 	if err != nil {
 		return err
@@ -296,6 +301,7 @@ func (m *machine) call(ctx context.Context, method, path string, body, result an
 	if err != nil {
 		return err
 	}
+
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusAccepted {
 		return fmt.Errorf("%s %s on %v: %s: %s", method, path, m, resp.Status, said)
 	}

@@ -60,6 +60,7 @@ func main() {
 	if err := enter(); err != nil {
 		log.Fatal("patroni: ", err)
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
 	if err := run(ctx); err != nil {
@@ -78,10 +79,12 @@ func enter() error {
 	if os.Getenv(entered) != "" {
 		return nil
 	}
+
 	path, err := exec.LookPath("unshare")
 	if err != nil {
 		return err
 	}
+
 	args := []string{
 		"unshare", "--mount", "--net", "--pid", "--ipc", "--fork", "--kill-child", "--mount-proc",
 		"nice", "-n", "-10", "bash", "-c",
@@ -104,6 +107,7 @@ func run(ctx context.Context) error {
 	if !ok {
 		return errors.New("usage: patroni [flags] faults|scenarios|failovers|stalls")
 	}
+
 	var err error
 	if *patroni != "" {
 		*patroni, err = filepath.Abs(*patroni)
@@ -111,6 +115,7 @@ func run(ctx context.Context) error {
 			return errors.Join(err, missing)
 		}
 	}
+
 	if *dir == "" {
 		*dir, err = os.MkdirTemp("", "raftproxy-patroni")
 		if err != nil {
@@ -123,6 +128,7 @@ func run(ctx context.Context) error {
 	if err := replaceNameService(); err != nil {
 		return err
 	}
+
 	for name, binary := range map[string]*string{"program": tested, "earlier": earlier} {
 		if *binary != "" { // the machines' user may not be able to read the original
 			copied := filepath.Join(*dir, name)
@@ -132,6 +138,7 @@ func run(ctx context.Context) error {
 			*binary = copied
 		}
 	}
+
 	if err := command(ctx, *tested); err != nil {
 		return fmt.Errorf("%w\nthe machines' files are in %s", err, *dir)
 	}

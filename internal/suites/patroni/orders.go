@@ -76,6 +76,7 @@ func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 	if t.inCalls {
 		one.value, value = t.text, t.bytes
 	}
+
 	announce := []string{
 		fmt.Sprintf("SELECT raftable_on_commit('%s%s', '%s')", orderPrefix, id, value),
 		fmt.Sprintf("SAVEPOINT s; SELECT raftable_on_commit('%s%s/undone', ''); ROLLBACK TO s", orderPrefix, id),
@@ -83,6 +84,7 @@ func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 	if c.through.outdated.Load() { // after this call, earlier versions change the text, and announce lost commits
 		announce = nil
 	}
+
 	locked(&o.mu, func() { o.all[id] = one })
 	var xid string
 	const commit = "SELECT pg_current_xact_id(); COMMIT"
@@ -101,6 +103,7 @@ func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 			xid = string(rows[0][0])
 		}
 	}
+
 	one.hasRow, one.hasKey = c.replicated(), announce != nil && len(c.warnings) == 0
 	one.inDoubt = !one.hasRow
 	locked(&o.mu, func() {
@@ -122,6 +125,7 @@ func (o *orders) readFromStandby(ctx context.Context, conn *pgx.Conn) error {
 	if id == "" {
 		return conn.Ping(ctx)
 	}
+
 	var replayed, exists bool
 	began := time.Now()
 	err := conn.QueryRow(ctx, `SELECT CASE WHEN $1::text::xid8 >= pg_snapshot_xmax(pg_current_snapshot()) THEN false
@@ -129,6 +133,7 @@ func (o *orders) readFromStandby(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil || !replayed {
 		return err
 	}
+
 	if err := conn.QueryRow(ctx, "SELECT EXISTS (SELECT FROM orders WHERE id = $1)", id).Scan(&exists); err != nil {
 		return err
 	}
@@ -150,6 +155,7 @@ func (o *orders) check(ctx context.Context, conn *pgx.Conn) error {
 			o.violate("a fault explains each warning", "%v at %s: %s", w.client, clock(w.ended), w.message)
 		}
 	}
+
 	// The keys come first, because each must follow its row.
 	announced, err := pairs(ctx, conn, fmt.Sprintf("SELECT substr(key, %d), value FROM raftable() WHERE key LIKE '%s%%'",
 		len(orderPrefix)+1, orderPrefix))
@@ -161,6 +167,7 @@ func (o *orders) check(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	locked(&o.mu, func() { after = maps.Clone(o.all) })
+
 	for id, value := range announced {
 		if _, ok := stored[id]; !ok {
 			o.violate("no key from raftable_on_commit lacks its row", "order %s", id)
@@ -173,6 +180,7 @@ func (o *orders) check(ctx context.Context, conn *pgx.Conn) error {
 			o.violate("rows have their exact bytes", "order %s has %q instead of %q", id, note, after[id].note)
 		}
 	}
+
 	var lost int64
 	for id, one := range before {
 		if _, ok := stored[id]; one.hasRow && !ok {

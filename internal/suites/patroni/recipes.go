@@ -73,6 +73,7 @@ func (t *test) addClient(ctx context.Context, name string, m *machine, port int,
 	}
 	c.Pause, c.Retry = workPause/2+rand.N(workPause), workPause
 	c.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) { c.warnings = append(c.warnings, n) }
+
 	t.clients = append(t.clients, c)
 	step := prepare(c)
 	t.working.Go(func() {

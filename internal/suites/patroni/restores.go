@@ -190,11 +190,13 @@ func restoreOldWALLevel(t *trial) {
 func (t *trial) outdateStore(save func()) (former *machine, unblock func()) {
 	former = t.primary
 	t.tag(former, "nosync")
+
 	t.signalPatroni(syscall.SIGSTOP) // it would carry the request out
 	t.storeRequest(t.standby, fmt.Sprintf(`{"member":%q}`, former))
 	save()
 	t.storeRequest(t.standby, "{}")
 	t.signalPatroni(syscall.SIGCONT)
+
 	t.changePrimary()
 	t.await("the cluster is complete", stepLimit, func() error { return t.incomplete(t.ctx) })
 	unblock = t.blockReplication(former)
@@ -217,6 +219,7 @@ func (t *trial) storeRequest(m *machine, value string) {
 		if err != nil {
 			return err
 		}
+
 		secure := &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{own}}
 		client := http.Client{Transport: &http.Transport{TLSClientConfig: secure}, Timeout: serveLimit}
 		url := fmt.Sprintf("https://%s:%d/v3/kv/put", m.address(), storePort)

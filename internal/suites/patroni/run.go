@@ -66,6 +66,7 @@ func testFaults(ctx context.Context, binary string) error {
 	if err != nil {
 		return err
 	}
+
 	t := &test{
 		binary: binary,
 		random: rand.New(rand.NewPCG(*seed, 0)),
@@ -80,6 +81,7 @@ func testFaults(ctx context.Context, binary string) error {
 	if len(t.faults.all)+len(t.commands.all) == 0 {
 		return errors.New("-only matches no fault or command")
 	}
+
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	t.cluster, err = startCluster(ctx, cmp.Or(*earlier, binary), options{
@@ -93,8 +95,10 @@ func testFaults(ctx context.Context, binary string) error {
 		return err
 	}
 	defer t.close()
+
 	defer t.working.Wait()
 	defer stop()
+
 	if err := t.startClients(ctx); err != nil {
 		return err
 	}
@@ -111,10 +115,12 @@ func (t *test) startClients(ctx context.Context) error {
 	if err := pgtest.Execute(limited, t.machines[0].proxied(), schema, "CREATE DATABASE "+otherDatabase); err != nil {
 		return err
 	}
+
 	for _, m := range t.machines {
 		m.outdated.Store(*earlier != "")
 		t.working.Go(func() { t.reigns.probe(ctx, m) })
 	}
+
 	probe, err := os.Create(filepath.Join(t.dir, "probe"))
 	if err != nil {
 		return err
@@ -123,6 +129,7 @@ func (t *test) startClients(ctx context.Context) error {
 		defer probe.Close()
 		t.excuses.watchHost(ctx, probe)
 	})
+
 	t.recipes = allRecipes(t)
 	for _, r := range t.recipes {
 		r.start(ctx)
@@ -149,11 +156,13 @@ func (t *test) rounds(ctx context.Context) error {
 			return err
 		}
 	}
+
 	counters := &idleCounters{test: t}
 	if err := counters.create(ctx, *idle); err != nil {
 		return err
 	}
 	t.recipes = append(t.recipes, counters)
+
 	losing := slices.IndexFunc(t.faults.all, func(f fault) bool { return f.name == lostCommits })
 	for first := true; ; first = false {
 		// Even the shortest run has a failover that loses commits. The time that the host excuses does not count.
@@ -167,6 +176,7 @@ func (t *test) rounds(ctx context.Context) error {
 		case untested:
 			t.faults.left = slices.Insert(t.faults.left, 0, t.faults.all[losing])
 		}
+
 		var events []event
 		kind := t.random.IntN(5)
 		if len(t.commands.all) > 0 && (kind < 3 || len(t.faults.all) == 0) {
@@ -220,11 +230,13 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 	if err != nil {
 		return err
 	}
+
 	if faulty {
 		for range 1 + t.random.IntN(10)/7 {
 			events = append(events, t.nextFault(primary))
 		}
 	}
+
 	began, x := time.Now(), excuseFor(events, primary, standby)
 	recovered := t.excuses.begin(x)
 	var running errgroup.Group
@@ -243,19 +255,23 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 	if err := running.Wait(); err != nil {
 		return err
 	}
+
 	ended := time.Now()
 	if err := t.awaitCalm(ctx); err != nil {
 		return err
 	}
 	recovered()
-	slow := !faulty && ended.Sub(began) > commandLimit || time.Since(ended) > x.recoveryLimit()
+
+	slow := (!faulty && ended.Sub(began) > commandLimit) || time.Since(ended) > x.recoveryLimit()
 	if slow && !t.excuses.stalledSince(began) {
 		t.violate("commands complete, and the cluster recovers, in time", "the events took from %s to %s, the recovery %v",
 			clock(began), clock(ended), time.Since(ended).Round(time.Second))
 	}
+
 	log.Printf("calm %.1fs after the end; longest time without a new row: %.1fs, without a new key: %.1fs",
 		time.Since(ended).Seconds(), outage.Longest(t.doing(rowsWork), began).Seconds(),
 		outage.Longest(t.doing(keysWork), began).Seconds())
+
 	return retry(ctx, func() error {
 		began := time.Now()
 		err := t.check(ctx)
@@ -283,6 +299,7 @@ func (t *test) awaitCalm(ctx context.Context) error {
 		if err := t.awaitRecovery(ctx, t.clients); err != nil {
 			return err
 		}
+
 		since := time.Now()
 		err := t.unhealthy(ctx)
 		outage.Sleep(ctx, time.Duration(t.LoopWait+1)*time.Second)
@@ -323,6 +340,7 @@ func (t *test) check(ctx context.Context) error {
 			t.violate("a fault explains each error and each pause", "%v: %s", c, problem)
 		}
 	}
+
 	for _, m := range t.machines {
 		if err := t.checkThrough(ctx, m); err != nil {
 			return fmt.Errorf("through %v: %w", m, err)
@@ -340,6 +358,7 @@ func (t *test) checkThrough(ctx context.Context, m *machine) error {
 		return err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
 	if _, err := conn.Exec(ctx, "SET raftable.consistency = linearizable; SET raftable.timeout = '1min'"); err != nil {
 		return err
 	}
@@ -376,6 +395,7 @@ func (t *test) summarize() error {
 	fmt.Printf("%7d  promotions\n", t.reigns.promotions())
 	fmt.Printf("%7d  lost commits\n", t.orders.lost.Load())
 	fmt.Printf("%7.0f  seconds that stalls of the host have excused\n", t.excuses.stalled().Seconds())
+
 	for _, r := range t.recipes {
 		results := r.results()
 		for _, name := range slices.Sorted(maps.Keys(results)) {
@@ -385,11 +405,13 @@ func (t *test) summarize() error {
 			}
 		}
 	}
+
 	var all []*outage.Client
 	for _, c := range t.clients {
 		all = append(all, c.Client)
 	}
 	fmt.Printf("errors: %v\n", outage.Errors(all))
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var lines []string

@@ -27,6 +27,7 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 	if ctx.Err() != nil {
 		return result{err: ctx.Err()}
 	}
+
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	c, err := startCluster(ctx, binary, s.options)
@@ -34,12 +35,14 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 		return result{err: err}
 	}
 	defer c.close()
+
 	t := &trial{cluster: c, ctx: ctx, binary: binary}
 	defer t.writing.Wait()
 	defer stop()
 	for _, m := range c.machines {
 		t.addClient(m, "")
 	}
+
 	t.do("wait for the cluster", func() error { return c.awaitRecovery(ctx, t.clients) })
 	t.do("find the primary", t.findRoles)
 	t.await("both standbys stream", stepLimit, func() error { // Patroni may not have created their slots yet
@@ -49,6 +52,7 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 	if t.failed != nil {
 		return result{err: t.failed}
 	}
+
 	began := time.Now()
 	s.run(t)
 	t.do("wait for the recovery", func() error { return c.awaitRecovery(ctx, t.clients) })
@@ -57,6 +61,7 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 		if len(lost) > 0 && !t.lossy {
 			t.violate("%d acknowledged rows are lost, such as %v", len(lost), lost[0])
 		}
+
 		var writers []*outage.Client
 		for _, one := range t.clients {
 			writers = append(writers, one.Client)
@@ -110,10 +115,12 @@ const (
 func inspectBackup(t *trial) {
 	t.backUp()
 	t.stopCluster()
+
 	t.discarded = time.Now()
 	t.restore()
 	t.observe(exposure)
 	t.expectClosed(t.primary, t.discarded)
+
 	t.restoreAgain()
 	t.expectServed(t.primary, t.clients)
 }
@@ -132,6 +139,7 @@ func loseDirectory(t *trial) {
 	m := t.primary
 	t.backUp()
 	t.stopCluster()
+
 	t.discarded = time.Now()
 	t.stop("raftproxy", syscall.SIGKILL, m)
 	t.run(m, "rm", "-r", m.raftDir())
@@ -140,9 +148,11 @@ func loseDirectory(t *trial) {
 	t.start("raftproxy", m)
 	t.awaitResponse(t.clients[m.number-1])
 	t.observe(exposure)
+
 	t.reconnect(m)
 	t.observe(exposure)
 	t.expectClosed(m, t.discarded)
+
 	t.run(t.standby, t.binary, "members", "replace", strconv.Itoa(m.number))
 	t.restoreAgain()
 	t.expectServed(m, t.clients)
@@ -154,11 +164,13 @@ func promoteCopy(t *trial) {
 	m, began := t.spare, time.Now()
 	t.stop("patroni", syscall.SIGTERM, m)
 	t.isolate(m)
+
 	t.pgCtl(m, "start", "-o", noStandby)
 	t.pgCtl(m, "promote")
 	t.observe(2 * exposure) // the client on that machine first waits for its old connection
 	t.expectClosed(m, began)
 	t.expectKept(began, t.clientsExcept(m))
+
 	t.pgCtl(m, "stop")
 	t.run(m, "rm", "-r", m.dataDir())
 	t.reconnect(m)
@@ -170,12 +182,14 @@ func isolatePrimary(t *trial) {
 	t.stop("patroni", syscall.SIGKILL, t.primary)
 	t.isolate(t.primary)
 	killed := time.Now()
+
 	t.awaitLeader(t.standby)
 	t.expectServed(t.standby, t.clientsExcept(t.primary))
 	// The old primary would acknowledge this client's commits, as it does after a cancelled wait for the standby.
 	t.addClient(t.primary, "&synchronous_commit=local")
 	t.observe(time.Until(killed.Add(longExposure)))
 	t.expectClosed(t.primary, killed.Add(closeLimit))
+
 	t.reconnect(t.primary)
 	t.start("patroni", t.primary)
 }
@@ -256,12 +270,14 @@ func closeAfterExpiry(t *trial) {
 func upgrade(t *trial) {
 	m, programs := t.primary, filepath.Dir(t.program("pg_upgrade"))
 	t.stopCluster()
+
 	t.run(m, t.program("initdb"), "--no-sync", "--data-checksums", "--encoding=UTF8", "-D", "new")
 	t.run(m, t.program("pg_upgrade"), "--link", "-b", programs, "-B", programs, "-d", m.dataDir(), "-D", "new",
 		"-o", noStandby, "-O", "-c fsync=off")
 	t.run(m, "cp", filepath.Join(m.dataDir(), "patroni.dynamic.json"), filepath.Join(m.dataDir(), "pg_hba.conf"), "new")
 	t.run(m, "rm", "-r", m.dataDir())
 	t.run(m, "mv", "new", m.dataDir())
+
 	t.recreateCluster()
 	t.expectServed(m, t.clients)
 }
@@ -275,12 +291,14 @@ func restartWithoutLogin(t *trial) {
 		rules, _ = section(settings, "bootstrap", "dcs", "postgresql")["pg_hba"].([]any)
 		return err
 	})
+
 	rules = slices.Insert(rules, 0, "host all raftproxy all gss")
 	t.configure(t.primary, map[string]any{"postgresql": map[string]any{"pg_hba": rules}})
 	t.await("pg_hba.conf has the rule", stepLimit, func() error {
 		return pgtest.Execute(t.ctx, t.primary.direct(),
 			"DO $$ BEGIN ASSERT EXISTS (SELECT FROM pg_hba_file_rules WHERE auth_method = 'gss'); END $$")
 	})
+
 	t.do("restart the primary", func() error {
 		return t.primary.call(t.ctx, http.MethodPost, "/restart", struct{}{}, nil)
 	})

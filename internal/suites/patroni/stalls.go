@@ -81,6 +81,7 @@ func (t *trial) awaitRenewal() {
 func (t *trial) stallBriefly(signal func(*machine, syscall.Signal)) {
 	t.awaitRenewal()
 	t.observe(7 * time.Second)
+
 	began := time.Now()
 	signal(t.primary, syscall.SIGSTOP)
 	t.observe(shortStall)
@@ -94,15 +95,18 @@ func (t *trial) stallBriefly(signal func(*machine, syscall.Signal)) {
 func (t *trial) stallUntilFailover(isolated bool) {
 	patroni := t.primary.services["patroni"]
 	t.awaitRenewal()
+
 	began := time.Now()
 	patroni.signal(syscall.SIGSTOP)
 	t.lossy = isolated
 	if isolated {
 		t.isolate(t.primary)
 	}
+
 	t.awaitLeader(t.standby, t.spare)
 	t.observe(time.Until(began.Add(longStall)))
 	t.expectClosed(t.primary, began.Add(hangingLimit))
+
 	if isolated {
 		t.reconnect(t.primary)
 	}
@@ -114,6 +118,7 @@ func (t *trial) stallUntilFailover(isolated bool) {
 func killUnreplicated(t *trial) {
 	t.awaitRenewal()
 	unblock := t.blockReplication(t.standby, t.spare)
+
 	began := time.Now()
 	t.lossy = true
 	t.stop("patroni", syscall.SIGKILL, t.primary)

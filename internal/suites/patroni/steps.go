@@ -192,6 +192,7 @@ func (t *trial) replaceCertificate(life time.Duration) time.Time {
 		}
 		return nil
 	})
+
 	t.await("all members use it", stepLimit, func() error {
 		for _, m := range t.machines {
 			got, err := m.expiry()

@@ -62,6 +62,7 @@ func runScenarios(ctx context.Context, binary string, scenarios []scenario) erro
 	if len(selected) == 0 {
 		return errors.New("-scenarios matches no scenario")
 	}
+
 	results := make([]result, len(selected))
 	var running errgroup.Group
 	running.SetLimit(max(*parallel, 1))
@@ -73,6 +74,7 @@ func runScenarios(ctx context.Context, binary string, scenarios []scenario) erro
 		})
 	}
 	err = running.Wait()
+
 	table := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintln(table, "SCENARIO\tWITHOUT WRITES\tCLIENTS WITH ERRORS\tROWS LOST\tRESULT")
 	for i, r := range results {
@@ -126,6 +128,7 @@ func (t *trial) lostRows() (lost []row, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(t.ctx, stepLimit)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, leader.direct())
@@ -133,6 +136,7 @@ func (t *trial) lostRows() (lost []row, err error) {
 		return nil, err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
 	for _, one := range t.clients {
 		rows, err := one.missing(ctx, conn)
 		if err != nil {

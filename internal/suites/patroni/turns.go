@@ -133,10 +133,12 @@ func (s *migrations) compete(ctx context.Context, conn *pgx.Conn) error {
 	if _, err := conn.Exec(ctx, "BEGIN"); err != nil {
 		return err
 	}
+
 	held, requested := turn{name: "the lock"}, time.Now()
 	if err := conn.QueryRow(ctx, "SELECT raftable_lock('migrate', 8000)").Scan(&held.token); err != nil {
 		return err
 	}
+
 	held.from = time.Now()
 	outage.Sleep(ctx, workPause/4)
 	held.until = time.Now()
@@ -157,10 +159,12 @@ func (s *migrations) migrate(ctx context.Context, conn *pgx.Conn, c *client) err
 	if _, err := conn.Exec(ctx, "BEGIN; SET TRANSACTION ISOLATION LEVEL READ COMMITTED"); err != nil {
 		return err
 	}
+
 	held, written, requested := turn{name: "the lock"}, s.last.Load(), time.Now()
 	if err := conn.QueryRow(ctx, "SELECT raftable_lock('migrate', 8000)").Scan(&held.token); err != nil {
 		return err
 	}
+
 	held.from = time.Now()
 	var version, seen int64
 	err := conn.QueryRow(ctx, `INSERT INTO schema_version SELECT coalesce(max(version), 0) + 1, $1 FROM schema_version
@@ -172,6 +176,7 @@ func (s *migrations) migrate(ctx context.Context, conn *pgx.Conn, c *client) err
 	if seen != written {
 		s.violate("the holder of a lock sees the keys of earlier holders", "%v has not read version %d", c, written)
 	}
+
 	if _, err := conn.Exec(ctx, fmt.Sprintf("SELECT raftable('version/%d', '%[1]d')", version)); err != nil {
 		return err
 	}
@@ -179,6 +184,7 @@ func (s *migrations) migrate(ctx context.Context, conn *pgx.Conn, c *client) err
 	if _, err := conn.Exec(ctx, "COMMIT"); err != nil || !c.replicated() {
 		return err
 	}
+
 	s.last.Store(version)
 	s.committed.add(held)
 	s.addIfBrief(held, requested)
@@ -189,6 +195,7 @@ func (s *migrations) check(ctx context.Context, conn *pgx.Conn) error {
 	for _, conflict := range slices.Concat(s.committed.conflicts(), s.brief.conflicts()) {
 		s.violate("locks exclude each other", "%s", conflict)
 	}
+
 	wrong, err := pairs(ctx, conn, `SELECT version::text, token::text FROM (
 		SELECT *, lag(version) OVER (ORDER BY token) AS before FROM schema_version) AS v WHERE version <> before + 1`)
 	for version, token := range wrong {
@@ -241,6 +248,7 @@ func (c *candidate) step(ctx context.Context, conn *pgx.Conn) error {
 	if c.renewals < 0 {
 		return c.leave(ctx, conn)
 	}
+
 	sent := time.Now()
 	var token *int64
 	err := conn.QueryRow(ctx, "SELECT raftable_lease($1, $2, '3s', $3)", c.held.name, c.value(), c.held.token).Scan(&token)
@@ -251,6 +259,7 @@ func (c *candidate) step(ctx context.Context, conn *pgx.Conn) error {
 		c.lost("its renewal has failed")
 		return nil
 	}
+
 	c.held.until = sent.Add(leaseTTL)
 	if c.held.name == "leader" {
 		return c.lead(ctx, conn)
@@ -280,6 +289,7 @@ func (c *candidate) acquire(ctx context.Context, conn *pgx.Conn) error {
 // lead writes a key and a row, each guarded by the lease.
 func (c *candidate) lead(ctx context.Context, conn *pgx.Conn) error {
 	deposed := c.highest.Load() > c.held.token
+
 	var leads bool
 	guarded := fmt.Sprintf(`SELECT raftable_cas_all('{"leader": "%s"}', '{"cursor": "%[1]s"}')`, c.value())
 	err := conn.QueryRow(ctx, guarded).Scan(&leads)
@@ -292,6 +302,7 @@ func (c *candidate) lead(ctx context.Context, conn *pgx.Conn) error {
 	case deposed:
 		c.violate("leases exclude each other", "%v has written a key under %v, after its successor", c.client, c.held)
 	}
+
 	_, err = conn.Exec(ctx, `INSERT INTO fence VALUES ('leader', $1) ON CONFLICT (name)
 		DO UPDATE SET token = CASE WHEN fence.token <= excluded.token THEN excluded.token END`, c.held.token)
 	if code(err) == failedFencing {

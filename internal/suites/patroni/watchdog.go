@@ -35,6 +35,7 @@ func newWatchdog(ctx context.Context, m *machine) (*watchdog, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	w.timer = time.AfterFunc(w.timeout, func() {
 		if ctx.Err() == nil {
 			log.Printf("%v: the watchdog resets the machine", m)
@@ -54,6 +55,7 @@ func (w *watchdog) read(r *bufio.Reader) {
 		if err != nil {
 			return
 		}
+
 		switch b {
 		case 'C':
 			command, _ := r.ReadString('\n')

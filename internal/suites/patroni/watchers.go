@@ -85,6 +85,7 @@ func (s *watchers) poll(ctx context.Context, conn *pgx.Conn) error {
 	if w == nil {
 		return s.begin(ctx, conn, by)
 	}
+
 	found, _ := conn.Query(ctx, "SELECT revision, key FROM raftable_changes($1, '"+watchedPrefix+"', 1000)", since)
 	changes, err := pgx.CollectRows(found, pgx.RowToStructByPos[struct {
 		Revision int64
@@ -93,11 +94,13 @@ func (s *watchers) poll(ctx context.Context, conn *pgx.Conn) error {
 	if code(err) == tooOld {
 		return s.begin(ctx, conn, by)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil || w.upTo != since {
 		return err
 	}
+
 	for _, c := range changes {
 		if c.Key != nil {
 			s.receive(w, c.Revision, *c.Key)
@@ -120,6 +123,7 @@ func (s *watchers) listen(ctx context.Context, conn *pgx.Conn, by string) error 
 		if err != nil {
 			return err
 		}
+
 		var change struct {
 			Revision   int64
 			Key        string
@@ -131,6 +135,7 @@ func (s *watchers) listen(ctx context.Context, conn *pgx.Conn, by string) error 
 		if change.Lost {
 			return s.begin(ctx, conn, by)
 		}
+
 		locked(&s.mu, func() {
 			if w := s.current[by]; change.Revision > w.since { // earlier changes arrive while the watch begins
 				s.receive(w, change.Revision, change.Key)
@@ -156,12 +161,14 @@ func (s *watchers) check(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return err
 	}
+
 	for end := time.Now().Add(time.Minute); s.behind(newest) != nil; outage.Sleep(ctx, workPause) {
 		if time.Now().After(end) {
 			s.violate(rule, "%v", s.behind(newest))
 			break
 		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.all {

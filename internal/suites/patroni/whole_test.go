@@ -35,17 +35,20 @@ func TestWholeProduct(t *testing.T) {
 	for _, name := range []string{"ip", "patroni", "pgbouncer", "unshare"} {
 		need.Program(t, name)
 	}
+
 	_, err := os.Stat(filepath.Join(*patroni, "patroni"))
 	need.Installed(t, err)
 	baseline, err := os.ReadFile("../upgrade/testdata/release")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	from := program.Earlier(t, strings.TrimSpace(string(baseline)))
 	binary, err := program.Install(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-raftproxy", binary, "-from", from, "-patroni", *patroni,
 		"-duration", duration.String(), "-seed", fmt.Sprint(*seed), "faults")
 	cmd.Env = append(os.Environ(), asCommand+"=1")

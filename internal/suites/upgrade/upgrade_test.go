@@ -60,6 +60,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	acks := &e2e.Acknowledged{}
 	stop := e2e.StartWriters(t, g, acks)
 	defer stop()
+
 	more := func() {
 		t.Helper()
 		goal := acks.Count() + 200
@@ -70,12 +71,14 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 			return nil
 		})
 	}
+
 	start := func(n *group.Node) {
 		t.Helper()
 		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	upgrade := func(n *group.Node) {
 		t.Helper()
 		if err := n.Stop(); err != nil {
@@ -85,6 +88,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 		start(n)
 		more()
 	}
+
 	members := func(what string, n, by *group.Node) {
 		t.Helper()
 		poll.For(t, what, func() error {
@@ -95,6 +99,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 			return nil
 		})
 	}
+
 	lose := func(n, leader *group.Node) {
 		t.Helper()
 		members("lead", leader, leader)
@@ -110,6 +115,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 		}
 		more()
 	}
+
 	more()
 	one, two, three := g.Nodes()[0], g.Nodes()[1], g.Nodes()[2]
 	upgrade(one)
@@ -119,6 +125,7 @@ func upgradeAll(t *testing.T, g *group.Group, mixed, upgraded func()) {
 	mixed()
 	upgrade(three)
 	upgraded()
+
 	more()
 	stop()
 	e2e.CheckAcknowledged(t, g, acks)
@@ -147,6 +154,7 @@ func TestUpgradeToAdditions(t *testing.T) {
 
 func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 	g := newOldGroup(t, old, true)
+
 	call := func(n *group.Node, method string, request, response any) error {
 		body, _ := json.Marshal(request)
 		r, err := http.Post("http://"+n.Etcd+"/v3/kv/"+method, "application/json", bytes.NewReader(body))
@@ -159,6 +167,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		}
 		return json.NewDecoder(r.Body).Decode(response)
 	}
+
 	var stored []string
 	var client sync.WaitGroup
 	ctx, stop := context.WithCancel(t.Context())
@@ -173,6 +182,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 			time.Sleep(20 * time.Millisecond)
 		}
 	})
+
 	upgradeAll(t, g, func() {
 		// Each node has its own server, so only the node with the session can cancel the statement. Node 3 is old.
 		c := e2e.ConnectTo(t, g.Nodes()[0].URL())
@@ -180,6 +190,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		e2e.MustPsql(t, g.Nodes()[0].URL(),
 			`SELECT raftable_cas_all('{"n": null}', '{"n": "1", "m": "1"}'), raftable_on_commit('m', '2')`)
 		e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('n') || raftable('m')", "12")
+
 		if oldCanAdd {
 			wantSum(t, g.Nodes()[0], "m", "3")
 			e2e.WaitForOutput(t, g.Nodes()[2].URL(), "SELECT raftable('m')", "3")
@@ -195,6 +206,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		wantSum(t, g.Nodes()[0], "n", "2")
 		e2e.MustPsql(t, g.Nodes()[0].URL(), "SELECT raftable('n', NULL), raftable('m', NULL)")
 	})
+
 	stop()
 	client.Wait()
 	for _, n := range g.Nodes() {
@@ -202,6 +214,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		poll.For(t, "the keys", func() error {
 			return call(n, "range", map[string][]byte{"key": {0}, "range_end": {0}}, &found)
 		})
+
 		values := make(map[string]string)
 		for _, kv := range found.Kvs {
 			values[string(kv.Key)] = string(kv.Value)
@@ -210,6 +223,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		if lost >= 0 || len(stored) == 0 {
 			t.Errorf("node %d lacks number %d of %d acknowledged keys", n.ID, lost, len(stored))
 		}
+
 		var s struct {
 			Differs       []uint64
 			SnapshotFault string `json:"snapshot_fault"`
@@ -238,6 +252,7 @@ func testUpgrade(t *testing.T, old string) {
 	if err := one.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	said, err := os.Create(filepath.Join(t.TempDir(), "log"))
 	if err != nil {
 		t.Fatal(err)
@@ -247,6 +262,7 @@ func testUpgrade(t *testing.T, old string) {
 	if err := errors.Join(back.Start(), said.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	poll.For(t, "the earlier version says why it cannot go on", func() error {
 		log, err := os.ReadFile(said.Name())
 		for _, why := range []string{"has format version 3, this program knows version 2", "is not known to this program"} {
@@ -256,6 +272,7 @@ func testUpgrade(t *testing.T, old string) {
 		}
 		return errors.Join(err, fmt.Errorf("it says %s", log))
 	})
+
 	_ = back.Process.Kill()
 	_ = back.Wait()
 	if err := errors.Join(one.Start(t.Context()), one.WaitReady(t.Context())); err != nil {
@@ -293,6 +310,7 @@ func TestRestartOneByOne(t *testing.T) {
 				})
 			}
 		}
+
 		if err := errors.Join(n.Stop(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
 			t.Error(err)
 		}
@@ -316,6 +334,7 @@ func TestUpgradeToRecords(t *testing.T) {
 	}})
 	first := g.Nodes()[0]
 	e2e.MustPsql(t, first.Postgres.URL(), "CREATE ROLE raftproxy LOGIN")
+
 	upgrade := func(n *group.Node) {
 		t.Helper()
 		if err := n.Stop(); err != nil {
@@ -326,6 +345,7 @@ func TestUpgradeToRecords(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	sets := func() { // enough for a snapshot
 		t.Helper()
 		for _, n := range g.Nodes() {
@@ -336,6 +356,7 @@ func TestUpgradeToRecords(t *testing.T) {
 			}
 		}
 	}
+
 	upgrade(first)
 	poll.For(t, "it says why it decides on its own", func() error {
 		r := e2e.Run(t, nil, "status", "--admin", first.Admin) // the log has only the first reason
@@ -345,11 +366,13 @@ func TestUpgradeToRecords(t *testing.T) {
 		}
 		return nil
 	})
+
 	e2e.WantServer(t, first.URL(), first.Postgres.Port())
 	sets()
 	upgrade(g.Nodes()[1])
 	sets()
 	upgrade(g.Nodes()[2])
+
 	poll.For(t, "the group has a record", func() error {
 		var s struct{ Differs []uint64 }
 		if err := first.Client().Status(t.Context(), &s); err != nil || len(s.Differs) > 0 {

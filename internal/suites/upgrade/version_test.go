@@ -29,6 +29,7 @@ func laterVersion(t *testing.T) (binary string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	text := string(b)
 	for old, later := range map[string]string{
 		"const FormatVersion = 1\n":  "const FormatVersion = 2\n",
@@ -41,6 +42,7 @@ func laterVersion(t *testing.T) (binary string) {
 		}
 		text = strings.Replace(text, old, later, 1)
 	}
+
 	dir := t.TempDir()
 	changed, overlay := filepath.Join(dir, "command.go"), filepath.Join(dir, "overlay.json")
 	replace, err := json.Marshal(map[string]any{"Replace": map[string]string{source: changed}})
@@ -52,6 +54,7 @@ func laterVersion(t *testing.T) (binary string) {
 			t.Fatal(err)
 		}
 	}
+
 	binary = filepath.Join(dir, "raftproxy")
 	out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(program.Race()),
 		"-ldflags=-s -w", "-overlay", overlay, "-o", binary, program.Package).CombinedOutput()
@@ -71,12 +74,14 @@ func TestLaterVersion(t *testing.T) {
 	nodes := g.Nodes()
 	n, others := nodes[0], nodes[1:]
 	e2e.MustPsql(t, n.URL(), "select raftable('k', 'first')")
+
 	restart := func(n *group.Node) {
 		t.Helper()
 		if err := errors.Join(n.Stop(), n.Start(t.Context())); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	n.Binary = later
 	restart(n)
 	if err := n.WaitReady(t.Context()); err != nil {
@@ -91,6 +96,7 @@ func TestLaterVersion(t *testing.T) {
 		_, err := e2e.Psql(t.Context(), n.URL(), "select raftable('k', 'later')")
 		return err
 	})
+
 	const words = "unknown command format 2"
 	if err := errors.Join(others[0].Kill(), others[0].Start(t.Context())); err != nil { // a restart does not help
 		t.Fatal(err)
@@ -106,6 +112,7 @@ func TestLaterVersion(t *testing.T) {
 		})
 		e2e.WaitForLog(t, other, "the table has stopped: this node no longer applies changes")
 	}
+
 	for _, other := range others {
 		other.Binary = later
 		restart(other)
@@ -127,6 +134,7 @@ func TestStaleNodeWithEarlierWatch(t *testing.T) {
 	g, w := e2e.NewGroupOnNetwork(t)
 	n, other := e2e.LeaderAndOther(t, g)
 	watchPrints := e2e.WatchKey(t, old, n)
+
 	w.Isolated.Store(n.ID)
 	e2e.SetSoon(t, other, "off")
 	watchPrints("lost")
