@@ -134,7 +134,8 @@ func (b *bench) bulk(all []candidate, what, prepare string, do func(c *bulkClien
 
 // measureBulk measures an operation with each candidate in turn.
 func (b *bench) measureBulk(all []candidate, prepare string, do func(c *bulkClient) error) ([]string, []bar, error) {
-	took, used := make([][]float64, len(all)), make([][]float64, len(all))
+	took := make([][]float64, len(all))
+	used := make([][]float64, len(all))
 	for range *rounds {
 		for i, c := range all {
 			if err := b.ctx.Err(); err != nil {
@@ -151,7 +152,8 @@ func (b *bench) measureBulk(all []candidate, prepare string, do func(c *bulkClie
 				return nil, nil, fmt.Errorf("%s: %w", c.name, err)
 			}
 
-			cpu, began := cpuTime(c.pid), time.Now()
+			cpu := cpuTime(c.pid)
+			began := time.Now()
 			err = do(client)
 			took[i] = append(took[i], time.Since(began).Seconds())
 			used[i] = append(used[i], float64((cpuTime(c.pid)-cpu).Microseconds())/1000)

@@ -27,9 +27,9 @@ func TestCPUTime(t *testing.T) {
 	}
 
 	if used := cpuTime(0); used != 0 {
-		t.Errorf("without a process, cpuTime is %v", used)
+		t.Errorf("without a process, cpuTime is %v, want 0", used)
 	}
 	if used := cpuTime(os.Getpid()); used <= 0 {
-		t.Errorf("for this process, cpuTime is %v", used)
+		t.Errorf("for this process, cpuTime is %v, want more than 0", used)
 	}
 }

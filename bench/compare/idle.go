@@ -98,7 +98,8 @@ func answer(client *pgproto3.Backend) {
 		return
 	}
 
-	ready, complete := &pgproto3.ReadyForQuery{TxStatus: 'I'}, &pgproto3.CommandComplete{CommandTag: []byte("SELECT 0")}
+	ready := &pgproto3.ReadyForQuery{TxStatus: 'I'}
+	complete := &pgproto3.CommandComplete{CommandTag: []byte("SELECT 0")}
 	client.Send(&pgproto3.AuthenticationOk{})
 	client.Send(&pgproto3.BackendKeyData{ProcessID: 1, SecretKey: []byte{0, 0, 0, 1}})
 	client.Send(ready)

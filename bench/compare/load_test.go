@@ -10,7 +10,8 @@ import (
 
 // TestOwnTime checks that the CPU time of a grandchild is included while it runs, and after it has ended.
 func TestOwnTime(t *testing.T) {
-	before, began := ownTime(), usageNow()
+	before := ownTime()
+	began := usageNow()
 	cmd := exec.Command("sh", "-c", "sh -c 'while :; do :; done' & read line; kill $!; wait")
 	in, err := cmd.StdinPipe()
 	if err != nil {
@@ -40,7 +41,7 @@ func TestOwnTime(t *testing.T) {
 		t.Errorf("all processes have used %v of CPU time, want at least %v", now.processes, running)
 	}
 	if share := began.others(now); share < 0 || share > 1.1 {
-		t.Errorf("the fraction of other programs is %.2f", share)
+		t.Errorf("the fraction of other programs is %.2f, want 0 to 1.1", share)
 	}
 }
 

@@ -91,7 +91,8 @@ func (b *bench) launch(cmd *exec.Cmd, port int) (*child.Process, error) {
 		return nil, err
 	}
 	defer func() { _ = log.Close() }()
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Stdout = log
+	cmd.Stderr = log
 	p, err := child.Start(cmd, syscall.SIGKILL)
 	if err != nil {
 		return nil, err

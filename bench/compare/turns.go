@@ -44,7 +44,8 @@ func (b *bench) measure(all []candidate, mode, clients string) ([]result, error)
 		for i, w := range workers {
 			for run := range runs {
 				tps, cpu := w.result(run)
-				out[i].tps, out[i].cpu = append(out[i].tps, tps), append(out[i].cpu, cpu)
+				out[i].tps = append(out[i].tps, tps)
+				out[i].cpu = append(out[i].cpu, cpu)
 			}
 		}
 		done += runs
@@ -145,11 +146,11 @@ func startWorker(ctx context.Context, c candidate, mode, clients string) (*worke
 	}
 
 	w := &worker{c: c, cmd: exec.CommandContext(ctx, path, append(args, "postgres")...), told: make(chan struct{})}
-	mode = "disable"
+	sslMode := "disable"
 	if c.tls {
-		mode = "require"
+		sslMode = "require"
 	}
-	w.cmd.Env = append(os.Environ(), "PGSSLMODE="+mode)
+	w.cmd.Env = append(os.Environ(), "PGSSLMODE="+sslMode)
 
 	said, err := w.cmd.StderrPipe()
 	if err != nil {
@@ -192,7 +193,9 @@ func (w *worker) work(d time.Duration) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	now := w.now()
-	w.worked, w.used, w.since = now.worked, now.used, time.Time{}
+	w.worked = now.worked
+	w.used = now.used
+	w.since = time.Time{}
 	return err
 }
 

@@ -11,7 +11,8 @@ import (
 func TestWorkerCounts(t *testing.T) {
 	w := &worker{}
 	tell := func(worked time.Duration, line string) {
-		w.worked, w.told = worked, make(chan struct{})
+		w.worked = worked
+		w.told = make(chan struct{})
 		w.listen(strings.NewReader(line))
 	}
 
@@ -42,6 +43,6 @@ func TestWorkerCounts(t *testing.T) {
 		}
 	}
 	if len(w.other) != 1 || w.other[0] != "pgbench (15.18)" {
-		t.Errorf("other lines: %q", w.other)
+		t.Errorf("the other lines are %q, want only the version", w.other)
 	}
 }

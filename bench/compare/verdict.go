@@ -47,7 +47,9 @@ func spread(runs []float64) (low, high float64) {
 	runs = slices.Sorted(slices.Values(runs))
 	// Each run is below the median with a probability of 50 %. The run with index i is above the median if
 	// at most i runs are below it.
-	i, ways, below := 0, 1.0, 1.0
+	i := 0
+	ways := 1.0  // in which exactly i runs can be below the median
+	below := 1.0 // the same for at most i runs
 	for all := math.Exp2(float64(len(runs))); i < len(runs)/2; i++ {
 		ways *= float64(len(runs)-i) / float64(i+1)
 		below += ways

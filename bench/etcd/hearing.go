@@ -98,7 +98,8 @@ func (c contender) hear(ctx context.Context, first int) (times []time.Duration, 
 
 	begin := time.Now()
 	for n := 0; time.Since(begin) < *each; n++ {
-		sent, set := time.Now(), make(chan error, 1)
+		sent := time.Now()
+		set := make(chan error, 1)
 		go func() { set <- sets.set(ctx, "heard", strconv.Itoa(n)) }()
 		if err := next(); err != nil {
 			return nil, err

@@ -122,15 +122,18 @@ func run(ctx context.Context) (err error) {
 		contenders = append(contenders, c)
 	}
 
-	calls, counts := []string{"set", "linearizable get"}, []int{1, 8, 64, 256}
+	calls := []string{"set", "linearizable get"}
+	counts := []int{1, 8, 64, 256}
 	switch coordinating := []string{"conditional set", "renewal of a lease"}; {
 	case *api:
 		contenders[0].connect = func(_ context.Context, node int) (client, error) {
 			return connect("http://" + g.Nodes()[node].Etcd)
 		}
-		calls, counts = append(calls, coordinating...), []int{1, 8, 64}
+		calls = append(calls, coordinating...)
+		counts = []int{1, 8, 64}
 	case *coord:
-		calls, counts = append(coordinating, ownLease, sharedLease), []int{1, 8, 64}
+		calls = append(coordinating, ownLease, sharedLease)
+		counts = []int{1, 8, 64}
 	}
 	calls = slices.DeleteFunc(calls, func(call string) bool { return !strings.Contains(call, *only) })
 	if *clientCount > 0 {
@@ -181,14 +184,16 @@ func startGroup(ctx context.Context, name, binary string) (*group.Group, contend
 
 // compare lets the contenders take turns, and prints their medians.
 func compare(ctx context.Context, contenders []contender, what string, count int) error {
-	rates, costs := make([][]float64, len(contenders)), make([][]float64, len(contenders))
+	rates := make([][]float64, len(contenders))
+	costs := make([][]float64, len(contenders))
 	for round := range *rounds {
 		for i, c := range contenders {
 			rate, cost, err := c.measure(ctx, what, count, round)
 			if err != nil {
 				return fmt.Errorf("%s, %s, %d clients: %w", c.name, what, count, err)
 			}
-			rates[i], costs[i] = append(rates[i], rate), append(costs[i], cost)
+			rates[i] = append(rates[i], rate)
+			costs[i] = append(costs[i], cost)
 		}
 	}
 
@@ -217,7 +222,8 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	clients, calls := make([]client, count), make([]func(n int) error, count)
+	clients := make([]client, count)
+	calls := make([]func(n int) error, count)
 	for i := range clients {
 		var err error
 		clients[i], err = c.connect(ctx, (first+i)%nodes)
@@ -234,7 +240,8 @@ func (c contender) measure(ctx context.Context, what string, count, first int) (
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	var all sync.WaitGroup
-	begin, used := time.Now(), c.cpuTime()
+	begin := time.Now()
+	used := c.cpuTime()
 	for i, call := range calls {
 		all.Go(func() {
 			for n := i; time.Since(begin) < *each; n++ {
@@ -406,7 +413,8 @@ func startEtcd(dir string) (endpoints []string, pids []int, stop func(), err err
 			}
 			urls[j] = fmt.Sprintf("http://127.0.0.1:%d", port)
 		}
-		endpoints, members = append(endpoints, urls[0]), append(members, fmt.Sprintf("n%d=%s", i, urls[1]))
+		endpoints = append(endpoints, urls[0])
+		members = append(members, fmt.Sprintf("n%d=%s", i, urls[1]))
 	}
 
 	for i, client := range endpoints {
@@ -419,7 +427,8 @@ func startEtcd(dir string) (endpoints []string, pids []int, stop func(), err err
 		if err != nil {
 			return nil, nil, stop, err
 		}
-		started, pids = append(started, p), append(pids, cmd.Process.Pid)
+		started = append(started, p)
+		pids = append(pids, cmd.Process.Pid)
 	}
 	return endpoints, pids, stop, nil
 }

@@ -31,7 +31,7 @@ func main() {
 		"URL of a server with the extension; compare only gets in PL/pgSQL with lookups by primary key")
 	flag.Parse()
 
-	err := error(nil)
+	var err error
 	if *postgres != "" {
 		err = inPostgres(*postgres, *rounds)
 	} else {
@@ -156,12 +156,14 @@ func newContest(dir, program string, keys int) (*contest, error) {
 		return nil, err
 	}
 	for i := range keys {
-		key, value := "k"+strconv.Itoa(i), fmt.Appendf(nil, "value-%010d", i)
+		key := "k" + strconv.Itoa(i)
+		value := fmt.Appendf(nil, "value-%010d", i)
 		c.index++
 		if err := c.w.Set(c.index, []byte(key), value); err != nil {
 			return nil, err
 		}
-		c.plain[key], c.locked[key] = value, value
+		c.plain[key] = value
+		c.locked[key] = value
 		c.shared.Store(key, value)
 	}
 
@@ -296,7 +298,8 @@ func read(s setting, each time.Duration, get func(dst []byte, key string, raw []
 			where.Set(runtime.NumCPU() - 1 - i%runtime.NumCPU())
 			_ = unix.SchedSetaffinity(0, &where)
 
-			raw, keys := make([]byte, 0, s.keys*stride), make([]string, s.keys)
+			raw := make([]byte, 0, s.keys*stride)
+			keys := make([]string, s.keys)
 			for i, n := range rand.Perm(s.keys) {
 				from := len(raw)
 				raw = fmt.Appendf(raw, "k%d", n)

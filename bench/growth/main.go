@@ -64,7 +64,8 @@ func run(ctx context.Context) error {
 			continue
 		}
 
-		cpu, memory := large.cpu/usual.cpu, large.memory/usual.memory
+		cpu := large.cpu / usual.cpu
+		memory := large.memory / usual.memory
 		fmt.Printf("| %s | %d | %.0f | %.1f | %.0f | %.1f | %.0f |\n",
 			w.name, w.size, usual.cpu, cpu, usual.memory, memory, large.wait)
 		if max(cpu, memory) > maxGrowth || large.wait > idle.wait+maxDelay {
@@ -81,7 +82,9 @@ func medianCost(ctx context.Context, w work, size int) (cost, error) {
 		if err != nil {
 			return cost{}, err
 		}
-		cpu, memory, wait = append(cpu, c.cpu), append(memory, c.memory), append(wait, c.wait)
+		cpu = append(cpu, c.cpu)
+		memory = append(memory, c.memory)
+		wait = append(wait, c.wait)
 	}
 	median := func(all []float64) float64 { slices.Sort(all); return all[len(all)/2] }
 	return cost{median(cpu), median(memory), median(wait)}, nil
@@ -122,7 +125,8 @@ func measure(ctx context.Context, w work, size int) (c cost, err error) {
 	close(done)
 	t.fail(watching.Wait())
 	after, err := usage(t.node.Pid())
-	c.cpu, c.memory = after.cpu-before.cpu, max(after.memory-before.memory, 1)
+	c.cpu = after.cpu - before.cpu
+	c.memory = max(after.memory-before.memory, 1)
 	return c, errors.Join(t.err, err)
 }
 

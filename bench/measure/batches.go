@@ -68,7 +68,8 @@ func batches(ctx context.Context, t *trial) error {
 	}
 	defer func() { _ = conn.Close(ctx) }()
 
-	keys, value := make([]string, sets), strings.Repeat("v", valueSize)
+	keys := make([]string, sets)
+	value := strings.Repeat("v", valueSize)
 	for i := range keys {
 		keys[i] = fmt.Sprint("key/", i)
 	}

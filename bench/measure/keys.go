@@ -36,7 +36,8 @@ func computedKeys(ctx context.Context, t *trial) error {
 		if err != nil {
 			return err
 		}
-		n, keys := g.Nodes()[0], computed.Keys(size-90)
+		n := g.Nodes()[0]
+		keys := computed.Keys(size - 90)
 		one, err := connect(ctx, n.URL(), "CREATE DATABASE plain",
 			"SELECT raftable(k, v) FROM unnest($1::text[], $2::text[]) t (k, v)", keys)
 		if err != nil {
@@ -50,7 +51,8 @@ func computedKeys(ctx context.Context, t *trial) error {
 			return err
 		}
 		defer func() { _ = other.Close(ctx) }()
-		proxied, direct = append(proxied, one), append(direct, other)
+		proxied = append(proxied, one)
+		direct = append(direct, other)
 	}
 
 	conns := slices.Concat(proxied, direct)
@@ -78,7 +80,8 @@ func connect(ctx context.Context, url, setup, insert string, keys map[string]str
 		return nil, err
 	}
 
-	names, values := slices.Sorted(maps.Keys(keys)), []string{}
+	names := slices.Sorted(maps.Keys(keys))
+	values := []string{}
 	for _, name := range names {
 		values = append(values, keys[name])
 	}

@@ -49,7 +49,8 @@ func main() {
 		os.Exit(2)
 	}
 
-	b, t := benchmarks[i], &trial{out: tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)}
+	b := benchmarks[i]
+	t := &trial{out: tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)}
 	flags := flag.NewFlagSet(b.name, flag.ExitOnError)
 	flags.StringVar(&t.program, "raftproxy", "bin/raftproxy", "the binary to measure")
 	flags.IntVar(&t.rounds, "rounds", b.rounds, "how often to repeat each measurement")
@@ -66,7 +67,7 @@ func main() {
 		err = errors.Join(err, g.Close())
 	}
 	if err != nil {
-		log.Fatalf("%s: %v", b.name, err)
+		log.Fatalf("the benchmark %s failed: %v", b.name, err)
 	}
 }
 

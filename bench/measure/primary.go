@@ -176,7 +176,8 @@ func startHAProxy(g *group.Group, checks string, retries int) (url string, stop 
 		servers = append(servers, outage.Server{Address: n.Postgres.Addr(), Check: l.Addr().(*net.TCPAddr).Port})
 	}
 
-	file, listen := filepath.Join(g.Dir(), fmt.Sprintf("haproxy-%d.cfg", port)), fmt.Sprintf("127.0.0.1:%d", port)
+	file := filepath.Join(g.Dir(), fmt.Sprintf("haproxy-%d.cfg", port))
+	listen := fmt.Sprintf("127.0.0.1:%d", port)
 	if err := outage.ConfigureHAProxy(file, listen, checks, retries, servers); err != nil {
 		return "", nil, err
 	}

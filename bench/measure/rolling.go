@@ -20,7 +20,8 @@ func rolling(ctx context.Context, t *trial) error {
 	}
 
 	statements := []string{set, get}
-	clients, stops := make([][]*outage.Client, len(statements)), make([][]func(), len(g.Nodes()))
+	clients := make([][]*outage.Client, len(statements))
+	stops := make([][]func(), len(g.Nodes()))
 	startClients := func(node int) {
 		for i, sql := range statements {
 			stops[node] = append(stops[node], repeat(ctx, clients[i][node], sql))
@@ -63,7 +64,8 @@ func rolling(ctx context.Context, t *trial) error {
 // summary describes the errors, and the delays that the restarts have caused. restarts has the times at which the first
 // restart began, and each one ended.
 func summary(clients []*outage.Client, restarts []time.Time) string {
-	count, slowest := 0, make([]time.Duration, len(restarts)+1)
+	count := 0
+	slowest := make([]time.Duration, len(restarts)+1)
 	for _, c := range clients {
 		for _, one := range c.Since(time.Time{}) {
 			count++

@@ -17,10 +17,10 @@ func TestInvalidURL(t *testing.T) {
 
 		calls := c.Since(time.Time{})
 		if len(calls) != 3 {
-			t.Fatalf("calls: %v", calls)
+			t.Fatalf("got the calls %v, want 3", calls)
 		}
 		if got := Errors([]*Client{c}); got[calls[0].Error] != 3 {
-			t.Errorf("errors: %v", got)
+			t.Errorf("got the errors %v, want 3 of the same kind", got)
 		}
 	})
 }

@@ -41,7 +41,7 @@ func TestCommandsAndSQLAgree(t *testing.T) {
 	ask("set", "..", "é").Check(t, 0, "", "")
 
 	if out := e2e.MustPsql(t, n.URL(), "select raftable('by/command'), raftable('..')"); out != "a b|é" {
-		t.Errorf("SQL sees %q", out)
+		t.Errorf("SQL sees %q, want the two values that the command has set", out)
 	}
 
 	ask("get", "by/command").Check(t, 0, "a b\n", "")
@@ -86,11 +86,11 @@ func checkStdinSet(t *testing.T, n *group.Node) {
 		cmd.Stdin = strings.NewReader(value)
 		out, err := cmd.CombinedOutput()
 		if (err != nil) != (tc.state != "") || !strings.Contains(string(out), tc.state) {
-			t.Errorf("set of %d bytes: %v %s", tc.size, err, out)
+			t.Errorf("set of %d bytes: got %v and %q, want SQLSTATE %q", tc.size, err, out, tc.state)
 		}
 		if tc.state == "" {
 			if got := e2e.MustPsql(t, n.URL(), "select raftable('long')"); got != value {
-				t.Errorf("got %d bytes of %d", len(got), tc.size)
+				t.Errorf("the stored value differs: got %d bytes, want %d", len(got), tc.size)
 			}
 		}
 	}
@@ -113,10 +113,13 @@ func checkStatus(t *testing.T, g *group.Group) {
 			d := json.NewDecoder(strings.NewReader(r.Out))
 			d.DisallowUnknownFields()
 			if err := d.Decode(&s); err != nil || r.Code != 0 {
-				t.Fatalf("%+v: %v", r, err)
+				t.Fatalf("status --json: got %+v, %v; want exit code 0 and only known fields", r, err)
 			}
-			if s.Number != n.ID || len(s.Members) != 3 || !s.Members[n.ID-1].Self || s.Members[n.ID-1].Address != n.Raft ||
-				!s.Ready || s.Leader != leader.ID || s.Term == 0 || s.ShmPath != n.ShmPath() || len(s.StateHash) != 16 {
+
+			listsItself := len(s.Members) == 3 && s.Members[n.ID-1].Self && s.Members[n.ID-1].Address == n.Raft
+			knowsLeader := s.Leader == leader.ID && s.Term != 0
+			hasTable := s.Ready && s.ShmPath == n.ShmPath() && len(s.StateHash) == 16
+			if s.Number != n.ID || !listsItself || !knowsLeader || !hasTable {
 				return fmt.Errorf("status of node %d: %s", n.ID, r.Out)
 			}
 			all = append(all, s)
@@ -177,7 +180,7 @@ func TestHealthAndReadiness(t *testing.T) {
 			return nil
 		})
 		if got, body := get("/healthz"); got != 200 || body != `{"alive":true}` {
-			t.Errorf("health: %d %s", got, body)
+			t.Errorf("GET /healthz: got %d %s, want 200 and alive", got, body)
 		}
 	}
 
@@ -224,8 +227,9 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	wait(503, `"ready":false`, `{"name":"postgres","ok":true}`, `{"name":"table","ok":false,"reason":"`, serving)
 	r := e2e.Run(t, nil, "set", "k", "v", "--admin", n.Admin)
-	if r.Code != 1 || !strings.Contains(r.ErrOut, "SQLSTATE 55000") && !strings.Contains(r.ErrOut, "SQLSTATE 40003") {
-		t.Errorf("set without a quorum: %+v", r)
+	noQuorum := strings.Contains(r.ErrOut, "SQLSTATE 55000") || strings.Contains(r.ErrOut, "SQLSTATE 40003")
+	if r.Code != 1 || !noQuorum {
+		t.Errorf("set without a quorum: got %+v, want exit code 1 and SQLSTATE 55000 or 40003", r)
 	}
 	checkWithoutQuorum(t, n)
 
@@ -236,7 +240,7 @@ func TestHealthAndReadiness(t *testing.T) {
 	}
 	if r := e2e.Run(t, nil, "backup", file, "--local", "--admin", n.Admin); r.Code != 0 ||
 		!strings.HasPrefix(r.Out, file+" has 1 keys, as of revision ") {
-		t.Errorf("a local backup: %+v", r)
+		t.Errorf("a local backup: got %+v, want exit code 0 and 1 key", r)
 	}
 	e2e.Run(t, nil, "export", "--local", "--admin", n.Admin).Check(t, 0, "{\"key\":\"k\",\"value\":\"v\"}\n", "")
 
@@ -261,13 +265,13 @@ func checkWithoutQuorum(t *testing.T, n *group.Node) {
 	_, err = conn.Exec(t.Context(), "select raftable('k', 'w')")
 	var pg *pgconn.PgError
 	if !errors.As(err, &pg) || (pg.Code != "55000" && pg.Code != "40003") {
-		t.Errorf("set without a quorum: %v", err)
+		t.Errorf("set without a quorum: got %v, want SQLSTATE 55000 or 40003", err)
 	}
 
 	for sql, want := range map[string]string{"select raftable('k')": "v", "select 'postgres'": "postgres"} {
 		var got string
 		if err := conn.QueryRow(t.Context(), sql).Scan(&got); err != nil || got != want {
-			t.Errorf("%s without a quorum: %q, %v", sql, got, err)
+			t.Errorf("%s without a quorum: got %q, %v; want %q", sql, got, err, want)
 		}
 	}
 }

@@ -43,10 +43,10 @@ func TestPrimaryUseNamesLoss(t *testing.T) {
 	}
 
 	if r := e2e.Run(t, nil, use("b:1")...); r.Code != 0 || r.ErrOut != "" {
-		t.Errorf("the current primary: %+v", r)
+		t.Errorf("choosing the current primary: got %+v, want success without a warning", r)
 	}
 	if r := e2e.Run(t, nil, use("a:1")...); r.Code != 0 || !strings.Contains(r.ErrOut, loss) || choices.Load() != 2 {
-		t.Errorf("in a script: %+v", r)
+		t.Errorf("in a script: got %+v, want success with a warning", r)
 	}
 
 	for _, c := range []struct {
@@ -68,7 +68,7 @@ func TestPrimaryUseNamesLoss(t *testing.T) {
 			s.TypeText(t, c.answer, c.want)
 		}
 		if err := cmd.Wait(); (err == nil) != c.chooses || (choices.Load() == 1) != c.chooses {
-			t.Errorf("%+v: %v, %d requests", c, err, choices.Load())
+			t.Errorf("%+v: got %v and %d requests, want success and one request only if it chooses", c, err, choices.Load())
 		}
 	}
 }
@@ -117,9 +117,10 @@ func TestRestoreBesideGroup(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	nodes := e2e.NewGroup(t, group.Options{Nodes: 3, OneServer: true}).Nodes()
-	first, file := nodes[0], filepath.Join(t.TempDir(), "backup")
+	first := nodes[0]
+	file := filepath.Join(t.TempDir(), "backup")
 	if r := e2e.Run(t, nil, "backup", file, "--admin", first.Admin); r.Code != 0 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("backup: got %+v, want exit code 0", r)
 	}
 
 	if err := errors.Join(first.Stop(), os.RemoveAll(first.DataDir())); err != nil {
@@ -128,11 +129,11 @@ func TestRestoreBesideGroup(t *testing.T) {
 	restore := append([]string{"restore", file}, first.Args()[1:]...)
 	r := e2e.Run(t, nil, restore...)
 	if r.Code != 1 || !strings.Contains(r.ErrOut, "nothing was changed, because members of a group are running") {
-		t.Fatalf("%+v", r)
+		t.Fatalf("restore beside running members: got %+v, want a refusal with exit code 1", r)
 	}
 
 	if r := e2e.Run(t, nil, append(restore, "--force")...); r.Code != 0 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("restore --force: got %+v, want exit code 0", r)
 	}
 
 	if err := first.Start(t.Context()); err != nil {

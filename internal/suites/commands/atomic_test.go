@@ -85,7 +85,8 @@ func TestDrainWaitsForOverdueWrites(t *testing.T) {
 		Nodes: 3,
 		Args:  func(*group.Node) []string { return []string{"--drain-timeout", fmt.Sprint(poll.Limit)} },
 	})
-	n, others := g.Nodes()[0], g.Nodes()[1:]
+	n := g.Nodes()[0]
+	others := g.Nodes()[1:]
 	c, err := pgx.Connect(t.Context(), n.URL())
 	if err != nil {
 		t.Fatal(err)
@@ -117,7 +118,7 @@ func TestDrainWaitsForOverdueWrites(t *testing.T) {
 	}
 	e2e.WaitForLog(t, n, "were applied")
 	if code := n.ExitCode(); code != 0 {
-		t.Errorf("the exit code is %d", code)
+		t.Errorf("the exit code is %d, want 0", code)
 	}
 	e2e.WaitForOutput(t, others[0].URL(), "SELECT raftable('k')", "v")
 }

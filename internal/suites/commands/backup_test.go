@@ -48,15 +48,15 @@ func TestBackup(t *testing.T) {
 		{"export " + filepath.Join(dir, "csv") + " --format csv --prefix app/ --admin " + old.Admin, ""},
 	} {
 		if r := e2e.Run(t, nil, strings.Fields(step[0])...); r.Code != 0 || !strings.HasPrefix(r.Out, step[1]) {
-			t.Fatalf("%s: %+v", step[0], r)
+			t.Fatalf("%s: got %+v, want exit code 0 and output that begins with %q", step[0], r, step[1])
 		}
 	}
 
 	r := e2e.Run(t, nil, "backup", "-", "--admin", old.Admin)
 	if r.Code != 0 || !strings.HasPrefix(r.ErrOut, "the backup has 12000 keys") {
-		t.Errorf("%d: %s", r.Code, r.ErrOut)
+		t.Errorf("backup to standard output: got exit code %d and %q, want 0 and 12000 keys", r.Code, r.ErrOut)
 	} else if info, err := cluster.CheckBackup(strings.NewReader(r.Out)); err != nil || info.Keys != 12000 {
-		t.Errorf("%+v, %v", info, err)
+		t.Errorf("check of the backup: got %+v, %v; want 12000 keys", info, err)
 	}
 	content := e2e.MustPsql(t, old.URL(),
 		"select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'")
@@ -86,12 +86,12 @@ func TestBackup(t *testing.T) {
 	}
 	if r := e2e.Run(t, nil, append([]string{"restore", damaged}, old.Args()[1:]...)...); r.Code == 0 ||
 		!strings.Contains(r.ErrOut, "damaged") {
-		t.Errorf("a damaged backup: %+v", r)
+		t.Errorf("restore of a damaged backup: got %+v, want a refusal", r)
 	}
 
 	if r := e2e.Run(t, nil, append([]string{"restore", file, "--json"}, old.Args()[1:]...)...); r.Code != 0 ||
 		!strings.HasPrefix(r.Out, "{\n  \"keys\": 11999,\n  \"revision\": ") {
-		t.Fatalf("%+v", r)
+		t.Fatalf("restore --json: got %+v, want exit code 0 and 11999 keys", r)
 	}
 
 	if err := old.Start(t.Context()); err != nil {
@@ -101,12 +101,12 @@ func TestBackup(t *testing.T) {
 		"select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
 	got := e2e.MustPsql(t, old.URL(), "select raftable('after') is null; select raftable('app/00001', null)")
 	if got != "t\n" {
-		t.Errorf("what was set after the backup: %q", got)
+		t.Errorf("a key that was set after the backup: IS NULL returns %q, want t", got)
 	}
 
 	if r := e2e.Run(t, nil, "import", filepath.Join(dir, "csv"), "--format", "csv", "--json",
 		"--admin", old.Admin); r.Code != 0 || r.Out != "{\n  \"set\": 11999,\n  \"deleted\": 0\n}\n" {
-		t.Errorf("%+v", r)
+		t.Errorf("import of the CSV file: got %+v, want 11999 keys set and none deleted", r)
 	}
 	e2e.WaitForOutput(t, old.URL(),
 		"select count(*), md5(string_agg(key || value, '|')) from raftable() where key like 'app/%'", content)
@@ -140,7 +140,8 @@ func TestBackupInterrupted(t *testing.T) {
 		left, err := os.ReadDir(dir)
 		if err != nil || len(left) > 0 || cmd.ProcessState.ExitCode() != 1 ||
 			said.String() != "raftproxy: interrupted\n" {
-			t.Errorf("%s: %v, %v, %v: %s", command, left, err, cmd.ProcessState, &said)
+			t.Errorf("interrupted %s: got files %v (%v), %v and %q; want no files, exit code 1 and \"interrupted\"",
+				command, left, err, cmd.ProcessState, &said)
 		}
 	}
 }
@@ -171,7 +172,7 @@ func TestCtrlC(t *testing.T) {
 		_ = cmd.Process.Signal(syscall.SIGINT)
 		_ = cmd.Wait()
 		if how := cmd.ProcessState.Sys().(syscall.WaitStatus); how.Signal() != syscall.SIGINT || said.String() != want {
-			t.Errorf("%s: %v: %s", command, cmd.ProcessState, &said)
+			t.Errorf("%s: got %v and %q, want SIGINT and %q", command, cmd.ProcessState, &said, want)
 		}
 	}
 }
@@ -180,7 +181,8 @@ func TestCtrlC(t *testing.T) {
 func TestRestorePausesPatroni(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	n, file := e2e.NewGroup(t, group.Options{Nodes: 1, Etcd: true}).Nodes()[0], filepath.Join(t.TempDir(), "backup")
+	n := e2e.NewGroup(t, group.Options{Nodes: 1, Etcd: true}).Nodes()[0]
+	file := filepath.Join(t.TempDir(), "backup")
 
 	call := func(method, key, value string) (found struct{ Kvs []struct{ Value []byte } }) {
 		poll.For(t, method+" "+key, func() error {
@@ -201,7 +203,7 @@ func TestRestorePausesPatroni(t *testing.T) {
 	call("put", "initialize", "7300000000000000001")
 	call("put", "config", `{"ttl":30}`)
 	if r := e2e.Run(t, nil, "backup", file, "--admin", n.Admin); r.Code != 0 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("backup: got %+v, want exit code 0", r)
 	}
 
 	for flag, want := range map[string]string{"--json": `{"pause":true,"ttl":30}`, "--exact": `{"ttl":30}`} {
@@ -213,7 +215,7 @@ func TestRestorePausesPatroni(t *testing.T) {
 			strings.Contains(r.ErrOut, "patroni.dynamic.json") && strings.Contains(r.ErrOut, "pg_last_wal_replay_lsn") &&
 			strings.Contains(r.ErrOut, "pg_wal/*.history")
 		if r.Code != 0 || advises == (flag == "--exact") {
-			t.Fatalf("%s: %+v", flag, r)
+			t.Fatalf("restore %s: got %+v, want exit code 0, and advice on the pause unless it is exact", flag, r)
 		}
 
 		if err := n.Start(t.Context()); err != nil {

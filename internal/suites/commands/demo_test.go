@@ -80,7 +80,8 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	}
 	d.cmd.Env = append(os.Environ(), "TMPDIR="+tmp)
 	d.cmd.Dir = "/"
-	d.cmd.Stdout, d.cmd.Stderr = d.out, d.out
+	d.cmd.Stdout = d.out
+	d.cmd.Stderr = d.out
 	if uid != os.Geteuid() {
 		d.cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(uid)}}
 	}
@@ -115,7 +116,8 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	}
 
 	if len(d.urls) != nodes || len(d.shm) != nodes || len(d.pids) < 2*nodes {
-		t.Fatalf("%d psql lines, segments %q, processes %d\n%s", len(d.urls), d.shm, d.pids, d.out)
+		t.Fatalf("got %d psql lines, segments %q, processes %d; want them for each node\n%s",
+			len(d.urls), d.shm, d.pids, d.out)
 	}
 	return d
 }
@@ -211,7 +213,7 @@ func TestDemo(t *testing.T) {
 			d := startDemo(t, 3, uid)
 			out := d.out.String()
 			if !strings.Contains(out, "Ready: 3 nodes. Node ") || !strings.Contains(out, "raftable('greeting', 'hello')") {
-				t.Errorf("it says:\n%s", out)
+				t.Errorf("the demo does not report 3 nodes and an example:\n%s", out)
 			}
 
 			e2e.MustPsql(t, d.urls[0], "select raftable('greeting', 'hello')")
@@ -229,7 +231,7 @@ func TestDemo(t *testing.T) {
 				t.Fatal(err)
 			}
 			if code := d.end(t); code != 0 {
-				t.Errorf("exit code %d\n%s", code, d.out)
+				t.Errorf("the exit code is %d, want 0\n%s", code, d.out)
 			}
 			d.nothingLeft(t)
 		})
@@ -259,11 +261,11 @@ func (d *demoRun) openStatusPage(t *testing.T) {
 	req.Header.Set("Accept", "text/html")
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
-		t.Fatalf("%v\n%s", err, d.out)
+		t.Fatalf("cannot load the status page: %v\n%s", err, d.out)
 	}
 	defer resp.Body.Close()
 	if kind := resp.Header.Get("Content-Type"); resp.StatusCode != http.StatusOK || !strings.HasPrefix(kind, "text/html") {
-		t.Errorf("%s: %s, %s", url, resp.Status, kind)
+		t.Errorf("GET %s: got %s with type %s, want 200 with text/html", url, resp.Status, kind)
 	}
 }
 
@@ -289,7 +291,7 @@ func TestDemoEndsWithItsServers(t *testing.T) {
 		t.Fatal(err)
 	}
 	if code := d.end(t); code != 1 || !strings.Contains(d.out.String(), "server of node 1 has exited") {
-		t.Errorf("exit code %d\n%s", code, d.out)
+		t.Errorf("the exit code is %d, want 1 and a message that the server has exited\n%s", code, d.out)
 	}
 	d.noProcessLeft(t)
 	d.nothingLeft(t)
@@ -309,7 +311,7 @@ func TestDemoInstructions(t *testing.T) {
 		switch {
 		case strings.HasPrefix(line, "  kill "):
 			if out, err := exec.Command(words[0], words[1:]...).CombinedOutput(); err != nil {
-				t.Fatalf("%v\n%s", err, out)
+				t.Fatalf("the demo's kill command failed: %v\n%s", err, out)
 			}
 			poll.For(t, "another node leads", func() error { return d.says(`Node \d .* has exited. .* node \d leads`) })
 			poll.For(t, "the node is back", func() error { return d.says(`Node \d is back, .* leads`) })
@@ -322,7 +324,8 @@ func TestDemoInstructions(t *testing.T) {
 		case strings.Contains(line, " members "):
 			poll.For(t, line, func() error {
 				out, err := exec.Command(words[0], words[1:]...).CombinedOutput()
-				if err != nil || !strings.Contains(string(out), "member 4 is") && strings.Count(string(out), "reachable") != 3 {
+				succeeded := strings.Contains(string(out), "member 4 is") || strings.Count(string(out), "reachable") == 3
+				if err != nil || !succeeded {
 					return fmt.Errorf("%v: %s", err, out)
 				}
 				return nil
@@ -339,7 +342,7 @@ func TestDemoInstructions(t *testing.T) {
 		t.Fatal(err)
 	}
 	if code := d.end(t); code != 0 {
-		t.Errorf("exit code %d\n%s", code, d.out)
+		t.Errorf("the exit code is %d, want 0\n%s", code, d.out)
 	}
 }
 
@@ -387,7 +390,7 @@ func TestDemoReplicas(t *testing.T) {
 			}
 			promote.Env = append(os.Environ(), "PSQL="+path, "PGPASSWORD="+pgtest.DefaultPassword)
 			if out, err := promote.CombinedOutput(); err != nil {
-				t.Fatalf("%s: %v\n%s", line, err, out)
+				t.Fatalf("the demo's command %q failed: %v\n%s", line, err, out)
 			}
 		}
 	}
@@ -403,7 +406,7 @@ func TestDemoReplicas(t *testing.T) {
 		t.Fatal(err)
 	}
 	if code := d.end(t); code != 0 {
-		t.Errorf("exit code %d\n%s", code, d.out)
+		t.Errorf("the exit code is %d, want 0\n%s", code, d.out)
 	}
 	d.noProcessLeft(t)
 	d.nothingLeft(t)
@@ -438,7 +441,7 @@ func TestDemoPatroni(t *testing.T) {
 		poll.For(t, line, func() error {
 			out, err := exec.Command("bash", "-c", line).CombinedOutput()
 			if err != nil {
-				t.Fatalf("%s: %v\n%s", line, err, out)
+				t.Fatalf("the demo's command %q failed: %v\n%s", line, err, out)
 			}
 			t.Logf("%s:\n%s", line, out)
 			// Patroni refuses if the candidate needs more than two seconds to answer. patronictl then exits with 0.
@@ -469,7 +472,7 @@ func TestDemoPatroni(t *testing.T) {
 		t.Fatal(err)
 	}
 	if code := d.end(t); code != 0 {
-		t.Errorf("exit code %d\n%s", code, d.out)
+		t.Errorf("the exit code is %d, want 0\n%s", code, d.out)
 	}
 	d.noProcessLeft(t)
 	d.nothingLeft(t)

@@ -75,7 +75,7 @@ func TestFallbackIsReported(t *testing.T) {
 	requireTLS(t, n.Postgres, newCertificate(t))
 	_, err := e2e.ServerPort(t.Context(), n.URL())
 	if e2e.StateOf(err) != "28000" || !strings.Contains(err.Error(), "upstream-tls") {
-		t.Errorf("without upstream-tls: %v", err)
+		t.Errorf("without upstream-tls: got %v, want SQLSTATE 28000 that names the setting", err)
 	}
 	awaitMention(t, n, "/v1/status", "Set upstream-tls", true)
 

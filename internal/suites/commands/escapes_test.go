@@ -25,7 +25,7 @@ func TestTextStaysText(t *testing.T) {
 		cmd.Env = append(os.Environ(), env...)
 		e2e.StartAtTerminal(t, cmd).WaitForText(t, `\u001b[2K\u009b\u202eend`)
 		if err := cmd.Wait(); err != nil {
-			t.Errorf("%s: %v", args, err)
+			t.Errorf("%s on a terminal failed: %v", args, err)
 		}
 	}
 }

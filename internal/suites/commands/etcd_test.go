@@ -61,7 +61,7 @@ func TestEtcdCertificates(t *testing.T) {
 	first := client(true)
 	poll.For(t, "etcd's API", func() error { return status(first) })
 	if err := status(client(false)); err == nil || !strings.Contains(err.Error(), "certificate required") {
-		t.Errorf("without a certificate: %v", err)
+		t.Errorf("without a certificate: got %v, want an error that requires one", err)
 	}
 
 	// The node notices new files by itself.

@@ -39,10 +39,11 @@ func TestRoundTrips(t *testing.T) {
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	node := g.Nodes()[0]
-	client, dir := node.Client(), t.TempDir()
+	client := node.Client()
+	dir := t.TempDir()
 	for key, value := range trickyRows {
 		if err := client.Set(t.Context(), key, []byte(value)); err != nil {
-			t.Fatalf("%q: %v", key, err)
+			t.Fatalf("cannot set the key %q: %v", key, err)
 		}
 	}
 
@@ -52,7 +53,7 @@ func TestRoundTrips(t *testing.T) {
 		cmd.Dir = dir
 		cmd.Env = append(os.Environ(), e2e.PathVariable(), "RAFTPROXY_ADMIN="+node.Admin)
 		if out, err := cmd.CombinedOutput(); err != nil {
-			t.Errorf("%s: %v\n%s", script, err, out)
+			t.Errorf("the script %q failed: %v\n%s", script, err, out)
 		}
 	}
 
@@ -107,7 +108,7 @@ func TestRoundTrips(t *testing.T) {
 
 	r := e2e.Run(t, nil, append([]string{"restore", filepath.Join(dir, "backup.gz")}, node.Args()[1:]...)...)
 	if r.Code != 0 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("restore of a compressed backup: got %+v, want exit code 0", r)
 	}
 	if err := node.Start(t.Context()); err != nil {
 		t.Fatal(err)
@@ -150,7 +151,7 @@ func TestAmbiguousImport(t *testing.T) {
 
 	r := e2e.Run(t, nil, "import", os.DevNull, "--admin", node.Admin)
 	if r.Code != 0 || r.Out != "0 keys were set\n" || !strings.Contains(r.ErrOut, "the file is empty") {
-		t.Errorf("an empty file: %+v", r)
+		t.Errorf("an empty file: got %+v, want success with no keys and a warning", r)
 	}
 }
 
@@ -162,11 +163,12 @@ func TestFailedExport(t *testing.T) {
 		_, _ = io.WriteString(w, `{"keys":[{"key":"a","value":"1"},{"key":"b","value":"2"},{"key":"c","val`)
 	}))
 	defer node.Close()
-	env, file := []string{"RAFTPROXY_ADMIN=" + node.Listener.Addr().String()}, filepath.Join(t.TempDir(), "file")
+	env := []string{"RAFTPROXY_ADMIN=" + node.Listener.Addr().String()}
+	file := filepath.Join(t.TempDir(), "file")
 	for format, last := range map[string]string{"jsonl": `{"key":"b","value":"2"}`, "csv": "b,2"} {
 		r := e2e.Run(t, env, "export", "--format", format)
 		if r.Code != 1 || !strings.HasSuffix(r.Out, last+"\n"+tablefile.FailedExport) {
-			t.Errorf("%s: %+v", format, r)
+			t.Errorf("export as %s: got %+v, want exit code 1 and the failure mark after %s", format, r, last)
 		}
 		if err := os.WriteFile(file, []byte(r.Out), 0o600); err != nil {
 			t.Fatal(err)
@@ -180,7 +182,8 @@ func TestExportAndImport(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
-	env, dir := []string{"RAFTPROXY_ADMIN=" + node.Admin}, t.TempDir()
+	env := []string{"RAFTPROXY_ADMIN=" + node.Admin}
+	dir := t.TempDir()
 
 	expect := func(out, warning string, args ...string) {
 		t.Helper()

@@ -93,7 +93,7 @@ func TestErrorNotRead(t *testing.T) {
 	second.Stderr = w
 	defer func() { _ = w.Close() }()
 	if err := second.Run(); second.ProcessState.ExitCode() != 1 {
-		t.Errorf("it ended with %v", err)
+		t.Errorf("the second node ended with %v, want exit code 1", err)
 	}
 }
 

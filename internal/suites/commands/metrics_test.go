@@ -172,21 +172,21 @@ func TestCallMetrics(t *testing.T) {
 	synced := count("sync")
 	for _, args := range []string{"set k w", "get k --linearizable"} {
 		if r := e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, strings.Fields(args)...); r.Code != 0 {
-			t.Fatalf("%s: %+v", args, r)
+			t.Fatalf("%s: got %+v, want exit code 0", args, r)
 		}
 	}
 
 	if r := e2e.Run(t, nil, "set", strings.Repeat("long", 20), "v", "--admin", n.Admin); r.Code == 0 {
-		t.Errorf("a long key: %+v", r)
+		t.Errorf("set of a long key: got %+v, want a refusal", r)
 	}
 	_, exported := e2e.HTTPGet(t, n, "/metrics")
 	if !strings.Contains(exported, `raftproxy_errors_total{sqlstate="22001"} 1`) {
 		t.Error("the refused set is not counted")
 	}
 	if got := count("set"); got != 2 {
-		t.Errorf("%d sets", got)
+		t.Errorf("the metrics count %d sets, want 2", got)
 	}
 	if got := count("sync"); got <= synced {
-		t.Errorf("%d linearizable gets, and %d before", got, synced)
+		t.Errorf("the metrics count %d linearizable gets, want more than %d", got, synced)
 	}
 }

@@ -72,7 +72,7 @@ func TestRecoverAsRoot(t *testing.T) {
 	root := func(words ...string) {
 		t.Helper()
 		if r := e2e.Run(t, nil, words...); r.Code != 0 {
-			t.Fatalf("%s: %+v", words[0], r)
+			t.Fatalf("%s as root: got %+v, want exit code 0", words[0], r)
 		}
 	}
 
@@ -96,7 +96,7 @@ func TestRecoverAsRoot(t *testing.T) {
 	root(append([]string{"restore", backup}, settings...)...)
 	run(func() {
 		if r := e2e.Run(t, nil, "get", "k", "--admin", addresses[2]); r.Out != "v\n" {
-			t.Errorf("%+v", r)
+			t.Errorf("get after the restore: got %+v, want v", r)
 		}
 	})
 }

@@ -89,7 +89,7 @@ func TestStatusPage(t *testing.T) {
 		return has("app/<b>", script)(page) && !strings.Contains(page, "other")
 	})
 	if title, err := p.Text("document.title"); err != nil || title != "raftproxy, node 1" {
-		t.Errorf("the title is %q, %v", title, err)
+		t.Errorf("the title is %q (%v), want it unchanged by the script in a value", title, err)
 	}
 
 	if err := lost.Kill(); err != nil {
@@ -183,13 +183,18 @@ func pageStates() []pageState {
 			Reason:   "accepts writes on timeline 1, but timeline 2 has started on " + a,
 		},
 		primary.Status{Address: "[2001:db8::4]:5432", Role: primary.Foreign, Reason: "belongs to another cluster"})
-	noLeader.Ready, noLeader.Leader, noLeader.ReadyReason = false, 0, "no leader is known"
-	noLeader.Members[1].Leads, noLeader.Members[1].Reachable, noLeader.Members[2].Reachable = false, false, false
+	noLeader.Ready = false
+	noLeader.Leader = 0
+	noLeader.ReadyReason = "no leader is known"
+	noLeader.Members[1].Leads = false
+	noLeader.Members[1].Reachable = false
+	noLeader.Members[2].Reachable = false
 	noLeader.NotReady = cluster.NotReady{NoLeader: true}
 	noLeader.Problems = node.Problems(&noLeader, nil)
 
 	troubled := healthy
-	troubled.Listen, troubled.Problems = []string{"10.0.0.1:6432", "[::]:6433"}, []string{"Member 3 is not reachable."}
+	troubled.Listen = []string{"10.0.0.1:6432", "[::]:6433"}
+	troubled.Problems = []string{"Member 3 is not reachable."}
 	full := healthy
 	full.MemoryFault = "member 2 is out of memory"
 	blocked := func(obstacle node.Obstacle) node.Status {
@@ -265,7 +270,7 @@ func servePage(t *testing.T, page http.Handler, state pageState) string {
 	})
 	mux.HandleFunc("/v1/locks", func(w http.ResponseWriter, r *http.Request) {
 		if r.FormValue("limit") != "20" {
-			t.Errorf("the page requests %s", r.URL)
+			t.Errorf("the page requests %s, want limit=20", r.URL)
 		}
 		if state.locks == "" {
 			w.WriteHeader(http.StatusServiceUnavailable)
@@ -350,7 +355,7 @@ func checkLayout(t *testing.T, p *browser.Page) {
 			}
 			ratio, text, _ := strings.Cut(lowest, " ")
 			if contrast, err := strconv.ParseFloat(ratio, 64); err != nil || contrast < 4.5 {
-				t.Errorf("width %d, dark %v: contrast %s of %q", width, dark, ratio, text)
+				t.Errorf("width %d, dark %v: contrast %s of %q, want at least 4.5", width, dark, ratio, text)
 			}
 		}
 	}

@@ -54,17 +54,17 @@ func TestAuthThroughTheProxy(t *testing.T) {
 				key := strconv.Itoa(i)
 				e2e.MustPsql(t, url, "select raftable('"+key+"', 'v')")
 				if out := e2e.MustPsql(t, url, "select raftable('"+key+"')"); out != "v" {
-					t.Errorf("get: %q", out)
+					t.Errorf("get after set: got %q, want v", out)
 				}
 				if out := e2e.MustPsql(t, url, "select current_user"); out != "postgres" {
-					t.Errorf("logged in as %q", out)
+					t.Errorf("logged in as %q, want postgres", out)
 				}
 			}
 
 			_, err := e2e.Psql(t.Context(), pgtest.URL(n.Listen, "wrong"), "select 1")
 			wrong := auth != "trust"
 			if (err != nil) != wrong || (wrong && !strings.Contains(err.Error(), "password authentication failed")) {
-				t.Errorf("with a wrong password: %v", err)
+				t.Errorf("with a wrong password: got %v, want a refusal unless the method is trust", err)
 			}
 		})
 	}
@@ -138,7 +138,8 @@ func TestStartErrors(t *testing.T) {
 		{"listen on a file", "--listen=" + file, "address already in use"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			raft, dir := pgtest.FreeAddress(t), t.TempDir()
+			raft := pgtest.FreeAddress(t)
+			dir := t.TempDir()
 			args := []string{
 				"serve", "--node-id=1", "--peers=1=" + raft, "--data-dir=" + dir,
 				"--shm-path=" + filepath.Join(dir, "shm", "table"),
@@ -166,7 +167,7 @@ func TestIdentity(t *testing.T) {
 	args := append(one.Args(), "--data-dir", two.DataDir(), "--log-level=error")
 	r := e2e.Run(t, nil, args...)
 	if r.Code != e2e.ExitSettings || strings.Count(r.ErrOut, "\n") != 1 || !strings.HasPrefix(r.ErrOut, "raftproxy: ") {
-		t.Errorf("on the disk of another member: %+v", r)
+		t.Errorf("on the disk of another member: got %+v, want a settings error in one line", r)
 	} else {
 		t.Log(r.ErrOut)
 	}
@@ -232,10 +233,10 @@ func TestStopsInOrder(t *testing.T) {
 				t.Fatal(err)
 			}
 			if err := <-answer; err != nil {
-				t.Errorf("the statement under way: %v", err)
+				t.Errorf("the running statement failed: %v", err)
 			}
 			if code := n.ExitCode(); code != 0 {
-				t.Errorf("exit code %d\n%s", code, n.LogTail())
+				t.Errorf("the exit code is %d, want 0\n%s", code, n.LogTail())
 			}
 			e2e.WaitForOutput(t, n.Postgres.URL(),
 				"select count(*) from pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid()", "0")
@@ -279,7 +280,7 @@ func TestForcedStop(t *testing.T) {
 					return nil
 				})
 				if _, err := conn.Exec(t.Context(), "select 1"); err != nil {
-					t.Errorf("in a transaction while draining: %v", err)
+					t.Errorf("a statement in an open transaction failed during the drain: %v", err)
 				}
 				if err := n.Signal(syscall.SIGTERM); err != nil {
 					t.Fatal(err)
@@ -292,7 +293,7 @@ func TestForcedStop(t *testing.T) {
 				t.Fatal("the node does not end")
 			}
 			if code := n.ExitCode(); code != 0 {
-				t.Errorf("exit code %d\n%s", code, n.LogTail())
+				t.Errorf("the exit code is %d, want 0\n%s", code, n.LogTail())
 			}
 		})
 	}
@@ -342,7 +343,7 @@ func TestReload(t *testing.T) {
 
 	// A failed admin request is logged at level debug only.
 	if _, found, err := n.Client().Get(t.Context(), "nothing", ""); found || err != nil {
-		t.Fatal(found, err)
+		t.Fatalf("get of a missing key: got %v, %v; want false, nil", found, err)
 	}
 	poll.For(t, "a line of level debug", func() error {
 		if !strings.Contains(n.Log(), `"level":"debug"`) {
@@ -357,7 +358,7 @@ func TestReload(t *testing.T) {
 		var line struct{ Level, Time, Message string }
 		err := json.Unmarshal(lines.Bytes(), &line)
 		if err != nil || line.Level == "" || line.Time == "" || line.Message == "" {
-			t.Errorf("log line %q: %v", lines.Text(), err)
+			t.Errorf("log line %q: got %v, want JSON with a level, a time and a message", lines.Text(), err)
 		}
 	}
 }
@@ -372,6 +373,6 @@ func TestRunsAsOrdinaryUser(t *testing.T) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 	cmd.Dir = "/"
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.HasPrefix(string(out), "raftproxy ") {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("version as an ordinary user: got %q, %v; want the version", out, err)
 	}
 }

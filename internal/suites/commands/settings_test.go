@@ -55,7 +55,7 @@ func TestLimits(t *testing.T) {
 	_, err = pgx.Connect(t.Context(), n.URL())
 	var pg *pgconn.PgError
 	if !errors.As(err, &pg) || pg.Code != "57P03" {
-		t.Errorf("one client too many: %v", err)
+		t.Errorf("one client too many: got %v, want SQLSTATE 57P03", err)
 	}
 }
 
@@ -72,11 +72,11 @@ func TestSetTimeout(t *testing.T) {
 	}
 	_, err := e2e.Psql(t.Context(), n.URL(), "select raftable('k', 'v')")
 	if err == nil || strings.Contains(err.Error(), "canceling") {
-		t.Errorf("a set without the other member: %v", err)
+		t.Errorf("a set without the other member: got %v, want a failure that is no cancellation", err)
 	}
 	r := e2e.Run(t, nil, "set", "k", "v", "--admin", n.Admin, "--timeout=1m")
 	if r.Code != 1 || strings.Contains(r.ErrOut, "deadline exceeded") {
-		t.Errorf("a set through the admin endpoint: %+v", r)
+		t.Errorf("a set through the admin endpoint: got %+v, want the node's own error", r)
 	}
 }
 

@@ -22,7 +22,8 @@ func TestTemporary(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	e2e.Admit(t)
-	pg, dir := pgtest.New(t, pgtest.Options{}), t.TempDir()
+	pg := pgtest.New(t, pgtest.Options{})
+	dir := t.TempDir()
 
 	command := func(args ...string) *exec.Cmd {
 		cmd := exec.CommandContext(t.Context(), e2e.Program(), append([]string{"serve", "--temporary"}, args...)...)
@@ -41,11 +42,11 @@ func TestTemporary(t *testing.T) {
 		}
 		address, err := bufio.NewReader(out).ReadString('\n')
 		if err != nil || !strings.HasPrefix(address, "127.0.0.1:") {
-			t.Fatalf("the node prints %q: %v", address, err)
+			t.Fatalf("the node prints %q (%v), want its address", address, err)
 		}
 		url := pgtest.URL(strings.TrimSpace(address), pg.Password())
 		if got := strings.TrimSpace(e2e.MustPsql(t, url, "SELECT raftable_add('n', 1)")); got != "1" {
-			t.Errorf("the counter of a new node is %q", got)
+			t.Errorf("the counter of a new node is %q, want 1", got)
 		}
 	}
 
@@ -64,7 +65,7 @@ func TestTemporary(t *testing.T) {
 		cmd := command(flag)
 		out, _ := cmd.CombinedOutput()
 		if cmd.ProcessState.ExitCode() != 78 || !strings.Contains(string(out), "remove this setting") {
-			t.Errorf("%s: %v: %s", flag, cmd.ProcessState, out)
+			t.Errorf("%s: got %v and %q, want exit code 78 and the advice to remove the setting", flag, cmd.ProcessState, out)
 		}
 	}
 
@@ -98,7 +99,7 @@ func TestTemporarySignals(t *testing.T) {
 		}
 		_ = cmd.Process.Signal(sig)
 		if err := cmd.Wait(); err != nil || !empty() {
-			t.Fatalf("%v: %v, files removed: %t", sig, err, empty())
+			t.Fatalf("after %v: got %v, files removed: %t; want nil, true", sig, err, empty())
 		}
 	}
 }

@@ -61,7 +61,7 @@ func TestCertificateRenewal(t *testing.T) {
 	}
 	_, err := e2e.Psql(t.Context(), n.URL(), "select 1")
 	if err == nil || !strings.Contains(err.Error(), "only TLS connections") {
-		t.Errorf("without TLS: %v", err)
+		t.Errorf("without TLS: got %v, want a refusal", err)
 	}
 	old := trusting()
 	open, err := pgx.Connect(t.Context(), old)
@@ -89,7 +89,7 @@ func TestCertificateRenewal(t *testing.T) {
 	e2e.MustPsql(t, renewed, "select raftable('k')")
 	var v string
 	if err := open.QueryRow(t.Context(), "select raftable('k')").Scan(&v); err != nil || v != "v" {
-		t.Errorf("the session that was open all the time: %q, %v", v, err)
+		t.Errorf("a get in the session that was open all the time: got %q, %v; want v", v, err)
 	}
 	// The metric is about the certificate in use, not about the one in the file.
 	r, err := http.Get("http://" + n.Admin + "/metrics")

@@ -69,7 +69,7 @@ func TestWatch(t *testing.T) {
 			break
 		}
 		if !strings.Contains(line, "app/begins") {
-			t.Fatal(line)
+			t.Fatalf("watch prints %q, want only changes of app/begins before that of app/a", line)
 		}
 	}
 	for {

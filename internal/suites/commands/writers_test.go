@@ -36,7 +36,7 @@ func TestWriters(t *testing.T) {
 	writers("--prefix", "x").Check(t, 2, "", "--prefix requires a role or --everybody")
 	writers("--prefix", strings.Repeat("x", 65), "flags").Check(t, 1, "", "22001")
 	if r := writers("flgas"); r.Code != 0 || !strings.Contains(r.ErrOut, "could not check that PostgreSQL has the role") {
-		t.Errorf("without a client: %+v", r)
+		t.Errorf("without a client: got %+v, want success with a warning that the role was not checked", r)
 	}
 	for _, n := range []*group.Node{one, two} {
 		e2e.MustPsql(t, n.URL(), `CREATE ROLE flags; CREATE ROLE "a b"; CREATE ROLE bob`)
@@ -62,8 +62,9 @@ func TestWriters(t *testing.T) {
 			return nil
 		})
 		reportsOpen := strings.Contains(r.ErrOut, `everybody may still change the keys that begin with ["open/"]`)
-		if want := slices.Equal(args, []string{"flags"}); r.Code != 0 || reportsOpen != want || !want && r.ErrOut != "" {
-			t.Errorf("%q: %+v", args, r)
+		wantOpen := slices.Equal(args, []string{"flags"})
+		if r.Code != 0 || reportsOpen != wantOpen || (!wantOpen && r.ErrOut != "") {
+			t.Errorf("writers %q: got %+v, want exit code 0 (warning about open/: %v)", args, r, wantOpen)
 		}
 		return r
 	}
@@ -77,7 +78,7 @@ func TestWriters(t *testing.T) {
 	want := "PREFIX   ROLE\n\"\"       flags\n\"app/\"   a b\n\"open/\"  (everybody)\n"
 	if !strings.HasPrefix(r.Out, want) ||
 		!strings.Contains(r.Out, `raftproxy.writers = E'"a b", "flags"';`) || !strings.Contains(r.Out, "FROM PUBLIC;") {
-		t.Errorf("%+v", r)
+		t.Errorf("writers flags: got %+v, want %q and the SQL that restricts the extension", r, want)
 	}
 	writers("--json").Check(t, 0, "{\n  \"\": \"flags\",\n  \"app/\": \"a b\",\n  \"open/\": \"\"\n}\n", "")
 
@@ -121,9 +122,9 @@ func TestWriters(t *testing.T) {
 	if exported, err := os.ReadFile(file); err != nil || strings.Contains(string(exported), "flags") {
 		t.Errorf("export has the rules: %s, %v", exported, err)
 	}
+	// This removes all rules.
 	if r := change("--everybody"); !strings.HasPrefix(r.Out, everybody+"\n") || !strings.Contains(r.Out, "TO PUBLIC;") {
-		// Removes all.
-		t.Errorf("it prints %s", r.Out)
+		t.Errorf("writers --everybody prints %q, want no rules and a grant to PUBLIC", r.Out)
 	}
 	writers().Check(t, 0, everybody, "")
 	writers("").Check(t, 2, "", "the role must not be empty")

@@ -63,9 +63,11 @@ func TestApplications(t *testing.T) {
 			}
 
 			cmd := exec.CommandContext(t.Context(), p.run[0], append(p.run[1:], file)...)
-			cmd.Dir, cmd.Env, cmd.Stderr = "testdata", slices.Concat(asApp, toolVariables(p.language)), t.Output()
+			cmd.Dir = "testdata"
+			cmd.Env = slices.Concat(asApp, toolVariables(p.language))
+			cmd.Stderr = t.Output()
 			if out, err := cmd.Output(); err != nil || string(out) != "5\n" || w.rows(t)["retries"] != "5" {
-				t.Errorf("the program prints %q, and leaves %v: %v", out, w.rows(t), err)
+				t.Errorf("the program prints %q and leaves %v (%v), want 5 in both", out, w.rows(t), err)
 			}
 
 			url := "postgresql://app:secret@" + w.host + ":" + w.port + "/postgres"

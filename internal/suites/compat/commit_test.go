@@ -230,7 +230,8 @@ func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
 	one := func(of ...string) string { return of[r.IntN(len(of))] }
 	var statements, savepoints []string
 	for i := range 2 + r.IntN(16) {
-		key, s := "'"+strconv.Itoa(i)+"'", ""
+		key := "'" + strconv.Itoa(i) + "'"
+		s := ""
 		switch n := r.IntN(100); {
 		case i == 0 && n < 70, n < 3:
 			s = "BEGIN"
@@ -262,7 +263,8 @@ func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
 		default:
 			s = one("SELECT 1", "RESET ALL", "RESET ALL")
 		}
-		if !to.standby || !strings.HasPrefix(s, "INSERT") && !strings.HasPrefix(s, "PREPARE") {
+		writes := strings.HasPrefix(s, "INSERT") || strings.HasPrefix(s, "PREPARE")
+		if !to.standby || !writes {
 			statements = append(statements, strings.Split(s, "\n")...)
 		}
 	}
@@ -272,7 +274,8 @@ func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
 	}
 
 	for statements = append(statements, one("COMMIT", "COMMIT", "COMMIT", "SELECT 1")); len(statements) > 0; {
-		n, form := min(len(statements), 1+r.IntN(3)*r.IntN(5)), one("string", "pipeline")
+		n := min(len(statements), 1+r.IntN(3)*r.IntN(5))
+		form := one("string", "pipeline")
 		if call := slices.IndexFunc(statements[:n], callsPattern.MatchString); call >= 0 && r.IntN(2) == 0 {
 			n = call + 1 // otherwise few rounds would have no calls
 		}
@@ -280,7 +283,8 @@ func newCommitConversation(r *rand.Rand, to route) (c commitConversation) {
 		if !to.pooled {
 			form = one(form, form, "queries", "synced", "named", "named")
 		}
-		c, statements = append(c, round{form, statements[:n]}), statements[n:]
+		c = append(c, round{form, statements[:n]})
+		statements = statements[n:]
 	}
 	return c
 }
@@ -332,7 +336,8 @@ func (k *talker) talk(c commitConversation, calls string) (said []string, err er
 	}
 
 	for _, r := range c {
-		statements, groups := r.statements, 0
+		statements := r.statements
+		groups := 0
 		if r.form == "string" {
 			statements = []string{strings.Join(statements, "; ")}
 		}
@@ -383,7 +388,8 @@ func (k *talker) read(said []string, groups int) ([]string, error) {
 				said = append(said, refusedInPipeline)
 			}
 		case *pgproto3.ReadyForQuery:
-			said, groups = append(said, "ready "+string(m.TxStatus)), groups-1
+			said = append(said, "ready "+string(m.TxStatus))
+			groups--
 		}
 	}
 	return said, err
@@ -423,7 +429,8 @@ func (k *talker) finish(said []string) (delivered []string, err error) {
 		if xid == last {
 			delivered[len(delivered)-1] += " " + key
 		} else {
-			delivered, last = append(delivered, key), xid
+			delivered = append(delivered, key)
+			last = xid
 		}
 	}
 	return delivered, err

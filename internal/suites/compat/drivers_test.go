@@ -204,7 +204,7 @@ func (w *world) program(t *testing.T, env []string, args ...string) string {
 	t.Helper()
 	out, errs, err := w.attempt(t, env, "", args...)
 	if err != nil {
-		t.Fatalf("%q: %v\n%s\n%s", args, err, out, errs)
+		t.Fatalf("%q failed: %v\n%s\n%s", args, err, out, errs)
 	}
 	return out
 }
@@ -214,8 +214,11 @@ func (w *world) attempt(t *testing.T, env []string, stdin string, args ...string
 	t.Helper()
 	var stdout, stderr strings.Builder
 	cmd := exec.Command(args[0], args[1:]...)
-	cmd.Dir, cmd.Env, cmd.Stdin = "testdata", env, strings.NewReader(stdin)
-	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+	cmd.Dir = "testdata"
+	cmd.Env = env
+	cmd.Stdin = strings.NewReader(stdin)
+	cmd.Stdout = &stdout
+	cmd.Stderr = &stderr
 
 	if err := cmd.Start(); err != nil {
 		return "", "", err

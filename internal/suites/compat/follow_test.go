@@ -47,7 +47,7 @@ func TestFollow(t *testing.T) {
 			w.follow(t, func() (copied map[string]string) {
 				said := w.program(t, append(w.through(), "NODES="+strings.Join(ports, " ")), args...)
 				if err := json.Unmarshal([]byte(said), &copied); err != nil {
-					t.Fatalf("%v: %s", err, said)
+					t.Fatalf("the program prints no valid JSON: %v: %s", err, said)
 				}
 				return copied
 			})
@@ -136,6 +136,7 @@ func (c *tableCopy) follow(t *testing.T, db *pgx.Conn) {
 	})
 	if err != nil {
 		same(t, pgCode(err), "72000")
-		c.rows, c.since = map[string]string{}, nil
+		c.rows = map[string]string{}
+		c.since = nil
 	}
 }

@@ -74,7 +74,7 @@ func renamesStatements(t *testing.T) bool {
 	said, err := exec.Command(pgbouncer.Program(), "--version").Output()
 	var minor int
 	if _, scanned := fmt.Sscanf(string(said), "PgBouncer 1.%d", &minor); err != nil || scanned != nil {
-		t.Fatalf("%q, %v, %v", said, err, scanned)
+		t.Fatalf("cannot read the version of PgBouncer from %q: %v, %v", said, err, scanned)
 	}
 	return minor >= 21
 }
@@ -111,7 +111,7 @@ func (w *world) pooled(t *testing.T, port string, modes []pgx.QueryExecMode) {
 			name := fmt.Sprintf("%d.%d", i, n)
 			running.Go(func() {
 				if err := w.pooledClient(t, port, mode, name, each); err != nil {
-					t.Errorf("%v: %v", mode, err)
+					t.Errorf("a client in mode %v failed: %v", mode, err)
 				}
 			})
 		}
@@ -187,7 +187,7 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 			for range each {
 				for _, add := range ways {
 					if err := add(t.Context(), db); err != nil {
-						t.Errorf("%v: %v", mode, err)
+						t.Errorf("an increment in mode %v failed: %v", mode, err)
 						return
 					}
 				}
@@ -195,7 +195,8 @@ func (w *world) pooledCounters(t *testing.T, port string, mode pgx.QueryExecMode
 		})
 	}
 
-	db, seen := node.pgxConnect(t, mode), tableCopy{rows: map[string]string{}}
+	db := node.pgxConnect(t, mode)
+	seen := tableCopy{rows: map[string]string{}}
 	all := strconv.Itoa(clients * each)
 	poll.For(t, "all increments are seen", func() error {
 		seen.follow(t, db)

@@ -63,7 +63,7 @@ func (w *world) testPgx(t *testing.T) {
 func one[T any](t *testing.T, db *pgx.Conn, sql string, args ...any) (v T) {
 	t.Helper()
 	if err := db.QueryRow(t.Context(), sql, args...).Scan(&v); err != nil {
-		t.Fatalf("%s: %v", sql, err)
+		t.Fatalf("%s failed: %v", sql, err)
 	}
 	return v
 }
@@ -71,7 +71,7 @@ func one[T any](t *testing.T, db *pgx.Conn, sql string, args ...any) (v T) {
 func run(t *testing.T, db *pgx.Conn, sql string, args ...any) {
 	t.Helper()
 	if _, err := db.Exec(t.Context(), sql, args...); err != nil {
-		t.Fatalf("%s: %v", sql, err)
+		t.Fatalf("%s failed: %v", sql, err)
 	}
 }
 
@@ -121,7 +121,7 @@ func pgxValues(t *testing.T, db *pgx.Conn) {
 		d := rows.FieldDescriptions()
 		values, err := pgx.CollectOneRow(rows, func(row pgx.CollectableRow) ([]any, error) { return row.Values() })
 		if err != nil || fmt.Sprint(values) != `[it's \o/ <nil>]` || d[0].Name != "a" || d[1].DataTypeOID != 25 {
-			t.Fatalf("%q, %v, %v", values, d, err)
+			t.Fatalf("got values %q, columns %v, %v; want the text columns a and b, with a value and NULL", values, d, err)
 		}
 	}
 }
@@ -161,10 +161,10 @@ func pgxList(t *testing.T, db *pgx.Conn) {
 	type row struct{ Key, Value string }
 	list, err := pgx.CollectRows(rows, pgx.RowToStructByName[row])
 	if err != nil || len(list) != len(everyRows()) {
-		t.Fatalf("%v, %v", list, err)
+		t.Fatalf("raftable(): got %v, %v; want %d rows", list, err, len(everyRows()))
 	}
 	if !slices.IsSortedFunc(list, func(a, b row) int { return strings.Compare(a.Key, b.Key) }) {
-		t.Error("not in key order")
+		t.Error("the rows of raftable() are not in key order")
 	}
 }
 
@@ -190,7 +190,7 @@ func pgxElsewhere(t *testing.T, db *pgx.Conn) {
 			got, err := pgx.CollectRows(rows, pgx.RowToStructByName[row])
 			value := fmt.Sprintf("value %02d", i)
 			if err != nil || !slices.Equal(got, []row{{2, value}, {3, value}}) {
-				t.Fatalf("%v, %v", got, err)
+				t.Fatalf("calls in a query with FROM: got %v, %v; want rows 2 and 3 with %q", got, err, value)
 			}
 		}
 		run(t, db, "SELECT k, raftable(k, upper($1)) FROM (VALUES ('row 1'), ('row 2')) AS t(k) ORDER BY k", "set")
@@ -240,7 +240,7 @@ func pgxCopyCancelNotify(t *testing.T, db, other *pgx.Conn) {
 	}
 	if n, err := db.CopyFrom(t.Context(), pgx.Identifier{"compat_pgx"}, []string{"id", "note"},
 		pgx.CopyFromRows(lines)); err != nil || n != 100 {
-		t.Fatal(n, err)
+		t.Fatalf("COPY: got %d rows, %v; want 100", n, err)
 	}
 
 	pid := one[int](t, db, "SELECT pg_backend_pid()")
@@ -268,7 +268,7 @@ func pgxCopyCancelNotify(t *testing.T, db, other *pgx.Conn) {
 	run(t, other, "SELECT pg_notify($1, $2)", "compat_pgx", "другой")
 	n, err := db.WaitForNotification(t.Context())
 	if err != nil || n.Channel != "compat_pgx" || n.Payload != "другой" {
-		t.Fatalf("%+v, %v", n, err)
+		t.Fatalf("notification: got %+v, %v; want the payload of pg_notify on compat_pgx", n, err)
 	}
 }
 
@@ -278,14 +278,14 @@ func pgxListen(t *testing.T, db, other *pgx.Conn) {
 	run(t, other, "SELECT raftable($1, $2)", "heard", "now")
 	n, err := db.WaitForNotification(t.Context())
 	if err != nil || n.Channel != "raftable:heard" || !strings.HasSuffix(n.Payload, `,"key":"heard","value":"now"}`) {
-		t.Fatalf("%+v, %v", n, err)
+		t.Fatalf("notification: got %+v, %v; want the change of the key heard", n, err)
 	}
 	run(t, db, `UNLISTEN "raftable:heard"`)
 	run(t, other, "SELECT raftable($1, $2)", "heard", nil)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	if n, err := db.WaitForNotification(ctx); err == nil {
-		t.Errorf("after UNLISTEN: %+v", n)
+		t.Errorf("after UNLISTEN: got %+v, want no notification", n)
 	}
 }
 

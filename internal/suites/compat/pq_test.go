@@ -42,7 +42,7 @@ func pqExec(t *testing.T, db interface {
 }, query string, args ...any) {
 	t.Helper()
 	if _, err := db.Exec(query, args...); err != nil {
-		t.Fatalf("%s: %v", query, err)
+		t.Fatalf("%s failed: %v", query, err)
 	}
 }
 
@@ -50,7 +50,7 @@ func pqOne(t *testing.T, db *sql.DB, query string, args ...any) sql.NullString {
 	t.Helper()
 	var v sql.NullString
 	if err := db.QueryRow(query, args...).Scan(&v); err != nil {
-		t.Fatalf("%s: %v", query, err)
+		t.Fatalf("%s failed: %v", query, err)
 	}
 	return v
 }
@@ -87,7 +87,7 @@ func pqValues(t *testing.T, db *sql.DB) {
 		}
 		var got string
 		if err := get.QueryRow(key).Scan(&got); err != nil || got != value {
-			t.Fatalf("%q, %v", got, err)
+			t.Fatalf("prepared get of %q: got %q, %v; want %q", key, got, err, value)
 		}
 		same(t, pqOne(t, db, "SELECT raftable($1)", key).String, value)
 		same(t, pqOne(t, db, "SELECT $1::text || 'x'", value).String, value+"x")
@@ -108,7 +108,7 @@ func pqValues(t *testing.T, db *sql.DB) {
 	for rows.Next() {
 		var key, value string
 		if err := rows.Scan(&key, &value); err != nil || want[key] != value {
-			t.Errorf("%q: %q, %v", key, value, err)
+			t.Errorf("listed value of %q: got %q, %v; want %q", key, value, err, want[key])
 		}
 		delete(want, key)
 	}
@@ -172,7 +172,7 @@ func pqElsewhere(t *testing.T, db *sql.DB) {
 		var got string
 		err := some.QueryRow(fmt.Sprintf("n%02d", i), "simple", `it's \o/`).Scan(&got)
 		if err != nil || got != fmt.Sprintf("value %02d1", i) {
-			t.Fatalf("%q, %v", got, err)
+			t.Fatalf("calls in a query with FROM: got %q, %v; want \"value %02d1\"", got, err, i)
 		}
 		pqExec(t, db, "SELECT k, raftable(k, upper($1)) FROM (VALUES ('row 1'), ('row 2')) AS t(k) ORDER BY k", "set")
 	}
@@ -242,10 +242,10 @@ func (w *world) pqNotify(t *testing.T) {
 	select {
 	case n := <-l.Notify:
 		if n.Extra != "другой" {
-			t.Errorf("%+v", n)
+			t.Errorf("notification: got %+v, want the payload of NOTIFY", n)
 		}
 	case <-time.After(endLimit):
-		t.Error("no notification")
+		t.Error("no notification has arrived in time")
 	}
 }
 
@@ -267,10 +267,10 @@ func (w *world) pqListen(t *testing.T) {
 	select {
 	case n := <-l.Notify:
 		if n.Channel != "raftable:heard" || !strings.HasSuffix(n.Extra, `,"key":"heard","value":"now"}`) {
-			t.Errorf("%+v", n)
+			t.Errorf("notification: got %+v, want the change of the key heard", n)
 		}
 	case <-time.After(endLimit):
-		t.Error("no notification")
+		t.Error("no notification has arrived in time")
 	}
 
 	if err := l.Unlisten("raftable:heard"); err != nil {
@@ -279,7 +279,7 @@ func (w *world) pqListen(t *testing.T) {
 	pqExec(t, db, "SELECT raftable($1, $2)", "heard", nil)
 	select {
 	case n := <-l.Notify:
-		t.Errorf("after UNLISTEN: %+v", n)
+		t.Errorf("after UNLISTEN: got %+v, want no notification", n)
 	case <-time.After(100 * time.Millisecond):
 	}
 }

@@ -73,7 +73,7 @@ func (w *world) testPsql(t *testing.T) {
 		t.Errorf("psql prints\n%s\nwant\n%s", got, want)
 	}
 	if k := w.rows(t)["k"]; k != "set in a transaction" {
-		t.Errorf("k is %q", k)
+		t.Errorf("k is %q, want the value that the transaction has set", k)
 	}
 
 	if _, _, err := w.attempt(t, append(w.through(), "PGPASSWORD=wrong"), "", psql, "-c", "SELECT 1"); err == nil {
@@ -101,7 +101,7 @@ func (w *world) testPgbench(t *testing.T) {
 			}
 			out := w.postgres(t, w.through(), "pgbench", args...)
 			if !processed.MatchString(out) || !strings.Contains(out, "number of failed transactions: 0 ") {
-				t.Errorf("%s, %s:\n%s", script, mode, out)
+				t.Errorf("pgbench with %s in mode %s: want 200 transactions and no failure, got\n%s", script, mode, out)
 			}
 		}
 	}
@@ -111,7 +111,7 @@ func (w *world) testPgbench(t *testing.T) {
 	}
 	if rows := w.rows(t); len(rows) != 2*clients+1 || rows["client 3"] != "done" || rows["'client 3'"] != "done" ||
 		rows["pipeline"] != "done" {
-		t.Errorf("the table contains %q", rows)
+		t.Errorf("the table contains %q, want the keys of all pgbench scripts", rows)
 	}
 }
 
@@ -156,7 +156,7 @@ func (w *world) testDump(t *testing.T) {
 	}
 
 	if out := w.postgres(t, w.through(), "pg_dumpall", "--globals-only"); !strings.Contains(out, "CREATE ROLE postgres") {
-		t.Errorf("pg_dumpall prints\n%s", out)
+		t.Errorf("pg_dumpall does not print the role postgres:\n%s", out)
 	}
 }
 
@@ -199,13 +199,13 @@ func (w *world) testSmall(t *testing.T) {
 		{"", "dropdb", "--force", "small"},
 	} {
 		if out := w.postgres(t, w.through(), c[1], c[2:]...); !strings.Contains(out, c[0]) {
-			t.Errorf("%q prints\n%s", c[1:], out)
+			t.Errorf("%q prints %q, want %q", c[1:], out, c[0])
 		}
 	}
 
 	got := w.sql(t, "postgres", "SELECT count(*) FROM pg_database WHERE datname = 'small'",
 		"SELECT count(*) FROM pg_roles WHERE rolname = 'a user'")
 	if got != "0\n0" {
-		t.Errorf("remaining databases and roles: %q", got)
+		t.Errorf("remaining databases and roles: %q, want none", got)
 	}
 }

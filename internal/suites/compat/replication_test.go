@@ -16,7 +16,7 @@ func (w *world) testBasebackup(t *testing.T) {
 	tar := t.TempDir()
 	w.postgres(t, w.through(), "pg_basebackup", "-D", tar, "-Ft", "-z", "-X", "fetch", "-c", "fast", "--no-sync")
 	if info, err := os.Stat(filepath.Join(tar, "base.tar.gz")); err != nil || info.Size() < 1<<20 {
-		t.Errorf("the archive: %v, %v", info, err)
+		t.Errorf("the archive: got %v, %v; want at least 1 MiB", info, err)
 	}
 }
 
@@ -69,6 +69,6 @@ func (w *world) testRecvlogical(t *testing.T) {
 	n := strings.Count(out, insert)
 	if n != 100 || !strings.Contains(out, insert+"7 note[text]:'SELECT raftable(''k'')'") ||
 		!strings.Contains(out, "table public.compat_logical: DELETE: id[integer]:7\n") {
-		t.Errorf("%d inserts in\n%s", n, out)
+		t.Errorf("got %d inserts, want 100 and a delete in\n%s", n, out)
 	}
 }

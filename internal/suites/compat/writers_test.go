@@ -80,8 +80,8 @@ func checkPermission(t *testing.T, c *pgx.Conn, what string, allowed bool, setRo
 		_, err := tx.Exec(t.Context(), sql, "k")
 		return err
 	})
-	if allowed && err != nil ||
-		!allowed && (err == nil || !strings.Contains(err.Error(), "permission denied for raftable")) {
-		t.Errorf("%s: %v", what, err)
+	denied := err != nil && strings.Contains(err.Error(), "permission denied for raftable")
+	if (allowed && err != nil) || (!allowed && !denied) {
+		t.Errorf("%s: got %v, want permission: %v", what, err, allowed)
 	}
 }

@@ -140,12 +140,12 @@ func (p *console) query(t *testing.T, line string) (printed, state string) {
 	t.Helper()
 	const end = "= end of what is printed: "
 	if _, err := io.WriteString(p.in, line+"\n\\echo '"+end+"' :SQLSTATE\n"); err != nil {
-		t.Fatalf("%s: %v", line, err)
+		t.Fatalf("cannot send %q to psql: %v", line, err)
 	}
 	for {
 		one, err := p.out.ReadString('\n')
 		if err != nil {
-			t.Fatalf("%s: %s%s: %v", line, printed, one, err)
+			t.Fatalf("psql has ended during %q, after printing %q: %v", line, printed+one, err)
 		}
 		before, state, ended := strings.Cut(one, end)
 		printed += before
@@ -175,12 +175,13 @@ func (p *console) statement(t *testing.T, line string) {
 	got, state := p.query(t, strings.ReplaceAll(sql, "; ", `\; `)) // psql sends this as one query string
 	want, _, _ := strings.Cut(strings.TrimSpace(comment), ",")
 	code := regexp.MustCompile(`^[0-9A-Z]{5}\b`).FindString(want)
+	gotOneValue := got != "" && !strings.ContainsAny(got, "|\n")
+	wantsOneWord := code == "" && want != "" && !strings.Contains(want, " ")
 	switch {
 	case code == "" && state != "00000", code != "" && state != code:
-		t.Errorf("%s: %s %s", line, state, got)
-	case code == "" && got != "" && !strings.ContainsAny(got, "|\n") && want != "" &&
-		!strings.Contains(want, " ") && got != want:
-		t.Errorf("%s: got %q", line, got)
+		t.Errorf("%s: got SQLSTATE %s and %q, want the outcome in the comment, or success", line, state, got)
+	case gotOneValue && wantsOneWord && got != want:
+		t.Errorf("%s: got %q, want %q", line, got, want)
 	}
 }
 
@@ -260,7 +261,7 @@ func (d *reader) run(t *testing.T, script string) {
 	cmd.Dir = d.dir
 	cmd.Env = append(os.Environ(), e2e.PathVariable(), "RAFTPROXY_ADMIN="+d.node.Admin)
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Errorf("%s\n%v: %s", script, err, out)
+		t.Errorf("this script failed:\n%s\n%v: %s", script, err, out)
 	}
 }
 
@@ -293,6 +294,6 @@ func TestTemporaryInScript(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), "bash", "-c", script+"\nwait $node")
 	cmd.Env = append(os.Environ(), "PGUSER=postgres", "PGPASSWORD="+pg.Password())
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "\n dark\n") {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("the script ends with %v, want no error and the value dark in its output:\n%s", err, out)
 	}
 }

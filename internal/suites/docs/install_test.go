@@ -62,7 +62,7 @@ func TestGoInstall(t *testing.T) {
 		cmd.Env = append(cmd.Env, env...)
 		out, err := cmd.CombinedOutput()
 		if err != nil {
-			t.Fatalf("%s\n%v: %s", script, err, out)
+			t.Fatalf("this script failed:\n%s\n%v: %s", script, err, out)
 		}
 		return string(out)
 	}
@@ -96,7 +96,7 @@ func TestGoInstall(t *testing.T) {
 	run(dir, "go install github.com/raftproxy/raftproxy/cmd/raftproxy@"+version)
 	installed := filepath.Join(dir, "raftproxy")
 	if got := run(dir, installed+" --version"); !strings.HasPrefix(got, "raftproxy "+version[1:]+" ") {
-		t.Errorf("%s installs %s", version, got)
+		t.Errorf("go install of %s installs another version: %s", version, got)
 	}
 	n := e2e.NewGroup(t, group.Options{Nodes: 1, Binary: installed}).Nodes()[0]
 	e2e.MustPsql(t, n.URL(), "SELECT raftable('k', 'v')")
@@ -109,6 +109,6 @@ func TestGoInstall(t *testing.T) {
 	}
 	run(user, "go mod init example.com/outside; go get github.com/raftproxy/raftproxy@"+version+"; go mod tidy")
 	if got := run(user, "go run . "+n.ShmPath()); got != "v v\n" {
-		t.Errorf("a program of another module finds %q", got)
+		t.Errorf("a program of another module finds %q, want v twice", got)
 	}
 }

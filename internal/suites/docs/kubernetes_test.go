@@ -25,7 +25,7 @@ func TestManifests(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../../internal/tools/manifests", ".",
 		manifests).CombinedOutput() // the path fits both directories
 	if err != nil {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("the check of the manifests failed: %v: %s", err, out)
 	}
 }
 
@@ -139,7 +139,8 @@ func TestKubernetes(t *testing.T) {
 	}
 	c := set.Template.Spec.Containers[0]
 
-	machines, names := newMachines(t, set.Replicas), ""
+	machines := newMachines(t, set.Replicas)
+	names := ""
 	for i := range machines {
 		name := fmt.Sprintf("raftproxy-%d", set.Ordinals.Start+i)
 		if _, found := all["Service/"+name]; !found {
@@ -180,7 +181,7 @@ func TestKubernetes(t *testing.T) {
 	}
 	machines[0].run(t, fmt.Sprintf(client, 2, ", 'v'"))
 	if said := machines[1].run(t, fmt.Sprintf(client, 3, ", 60000")); strings.TrimSpace(said) != "v" {
-		t.Errorf("another pod has %s", said)
+		t.Errorf("another pod has %q, want v", said)
 	}
 
 	// A pod may stop while the others are up. Otherwise it waits.

@@ -103,7 +103,7 @@ func TestLinks(t *testing.T) {
 		check := func(target, anchor string) {
 			checked++
 			if page, err := os.ReadFile(target); err != nil {
-				t.Errorf("%s: %v", path, err)
+				t.Errorf("%s has a broken link: %v", path, err)
 			} else if anchor != "" && !hasAnchor(string(page), anchor) {
 				t.Errorf("%s: %s has no heading for #%s", path, target, anchor)
 			}

@@ -36,7 +36,7 @@ func TestFirstGroup(t *testing.T) {
 		runBlock(t, all, block, func(name, script, said string) {
 			if strings.Contains(script, "SELECT raftable('maintenance', timeout_ms => 5000)") &&
 				!strings.Contains(said, "\n on\n") {
-				t.Errorf("%s: %s", name, said)
+				t.Errorf("the get on %s prints %q, want the value on", name, said)
 			}
 		})
 	}
@@ -56,7 +56,7 @@ func copyPackages(t *testing.T, all []*machine) {
 		out, err := exec.CommandContext(t.Context(), "cp", "-r", dir+"/.",
 			"/proc/"+m.pid+"/root/opt/raftproxy/bin").CombinedOutput()
 		if err != nil {
-			t.Fatalf("%v: %s", err, out)
+			t.Fatalf("cannot copy the packages: %v: %s", err, out)
 		}
 	}
 }
@@ -85,7 +85,7 @@ func TestReadme(t *testing.T) {
 		}
 		done = true
 		if said := m.run(t, block+"\nkill $(jobs -p)\nwait"); !strings.Contains(said, "\n on\n") {
-			t.Error(said)
+			t.Errorf("the block prints %q, want the value on", said)
 		}
 	}
 	if !done {
@@ -164,7 +164,7 @@ until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
 		for _, statement := range []string{"running", "next"} {
 			for said := ""; !strings.Contains(said, "its host is not responding"); said = all[0].run(t, "cat /tmp/"+statement) {
 				if time.Since(began) > 40*time.Second { // the default settings need a minute
-					t.Fatalf("%s statement: %s", statement, said)
+					t.Fatalf("the %s statement has not noticed the lost server in time: %s", statement, said)
 				}
 				time.Sleep(100 * time.Millisecond) // the pace of the polling
 			}
@@ -173,14 +173,14 @@ until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
 	})
 	t.Run("node", func(t *testing.T) {
 		if got := lock("node", 80000); !strings.Contains(got, "token|") || !strings.Contains(got, "0|statements") {
-			t.Errorf("the next transaction: %s", got)
+			t.Errorf("the next transaction has not acquired the lock alone: %s", got)
 		}
 		t.Logf("the lock is free after %v", time.Since(began))
 	})
 	t.Run("client", func(t *testing.T) {
 		for got := ""; !strings.Contains(got, "token|"); got = lock("client", 30000) {
 			if time.Since(began) > 2*time.Minute { // docs/operations.md promises about one
-				t.Fatalf("the next transaction: %s", got)
+				t.Fatalf("the next transaction has not acquired the lock alone: %s", got)
 			}
 		}
 		t.Logf("the lock is free after %v", time.Since(began))
@@ -217,12 +217,12 @@ func TestUnit(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "systemd-analyze", "verify", "--man=no",
 		"--recursive-errors=no", unit).CombinedOutput()
 	if err != nil || len(out) > 0 {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("systemd-analyze verify: got %q, %v; want no output", out, err)
 	}
 
 	if out, err := exec.CommandContext(t.Context(), "systemd-analyze", "security", "--offline=yes",
 		"--threshold=20", unit).CombinedOutput(); err != nil {
-		t.Errorf("%v: %s", err, out)
+		t.Errorf("systemd-analyze security rejects the unit: %v: %s", err, out)
 	}
 }
 
@@ -308,7 +308,7 @@ pg_createcluster --port 5432 --start "$version" raftproxy`)
 			}
 			out, err := exec.CommandContext(t.Context(), first[0], append(append(first[1:], "ip"), link...)...).CombinedOutput()
 			if err != nil {
-				t.Fatalf("%v: %v: %s", link, err, out)
+				t.Fatalf("ip %v failed: %v: %s", link, err, out)
 			}
 		}
 

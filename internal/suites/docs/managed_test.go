@@ -32,7 +32,7 @@ func TestManagedServer(t *testing.T) {
 			s := newManagedSite(t, pooled)
 			said := s.run(t, "Connect", "Servers that pause", "Calls in triggers and views")
 			if !strings.Contains(said, "\n on\n") || strings.Contains(said, "ERROR") {
-				t.Errorf("the commands print:\n%s", said)
+				t.Errorf("want the value on and no error, but the commands print:\n%s", said)
 			}
 
 			s.runExamples(t)
@@ -126,7 +126,7 @@ func (s *managedSite) run(t *testing.T, headings ...string) string {
 	cmd.Env = []string{e2e.PathVariable(), "RAFTPROXY_ADMIN=" + s.nodes[0].Admin}
 	said, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%s\n%v: %s", script, err, said)
+		t.Fatalf("this script failed:\n%s\n%v: %s", script, err, said)
 	}
 	return string(said)
 }

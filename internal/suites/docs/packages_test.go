@@ -76,7 +76,8 @@ func startDebian(t *testing.T, folders ...string) *debian {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd.Stdout, cmd.Stderr = said, said
+	cmd.Stdout = said
+	cmd.Stderr = said
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -121,7 +122,7 @@ func (d *debian) run(t *testing.T, script string) string {
 	out, err := d.try(script)
 	if err != nil {
 		journal, _ := d.try("journalctl --no-pager --output cat --unit raftproxy --lines 30")
-		t.Fatalf("%s\n%v: %s\n%s", script, err, out, journal)
+		t.Fatalf("this script failed:\n%s\n%v: %s\n%s", script, err, out, journal)
 	}
 	return strings.TrimSpace(out)
 }
@@ -154,7 +155,7 @@ func TestPackages(t *testing.T) {
 
 	d.run(t, "apt-get install -y /root/before/raftproxy_*.deb")
 	if state, _ := d.try("systemctl is-enabled raftproxy; systemctl is-active raftproxy"); state != "enabled\ninactive\n" {
-		t.Errorf("before there are settings the service is %s", state)
+		t.Errorf("without settings, the service is %q, want enabled and inactive", state)
 	}
 	d.run(t, "sed -i 's/^#node-id/node-id/; s/^#peers/peers/' /etc/raftproxy/raftproxy.yaml; systemctl start raftproxy; "+
 		ready)
@@ -162,9 +163,10 @@ func TestPackages(t *testing.T) {
 
 	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; "+ready)
 	if got := sql("SELECT raftable('k')"); got != "v" {
-		t.Errorf("after an upgrade the table has %q", got)
+		t.Errorf("after an upgrade the table has %q, want v", got)
 	}
-	status, version := d.run(t, "raftproxy status"), strings.Fields(d.run(t, "raftproxy --version"))[1]
+	status := d.run(t, "raftproxy status")
+	version := strings.Fields(d.run(t, "raftproxy --version"))[1]
 	if version == "1.0.99" || !strings.Contains(status, version) {
 		t.Errorf("after an upgrade to %s, the status is %s", version, status)
 	}
@@ -189,10 +191,10 @@ func TestPackages(t *testing.T) {
 
 	got := d.run(t, `runuser -u postgres -- psql -Atc "SELECT raftable('k')" -c "SELECT raftable('k', 'of the server')"`)
 	if got != "v" {
-		t.Errorf("the server finds %q", got)
+		t.Errorf("the server finds %q, want v", got)
 	}
 	if got := sql("SELECT raftable('k')"); got != "of the server" {
-		t.Errorf("what the server has set is %q", got)
+		t.Errorf("the proxy reads %q, want the value that the server has set", got)
 	}
 
 	d.run(t, "apt-get remove -y raftproxy; test -z \"$(pidof raftproxy)\"; test ! -e /usr/bin/raftproxy; "+
@@ -200,7 +202,7 @@ func TestPackages(t *testing.T) {
 	d.run(t, "apt-get install -y /root/bin/raftproxy_*.deb; systemctl is-enabled raftproxy; systemctl start raftproxy; "+
 		ready)
 	if got := sql("SELECT raftable('k')"); got != "of the server" {
-		t.Errorf("after another installation the table has %q", got)
+		t.Errorf("after another installation the table has %q, want the last value", got)
 	}
 
 	sum := d.run(t, "sha256sum </usr/bin/raftproxy")
@@ -244,7 +246,7 @@ func TestPackageWithoutSystemd(t *testing.T) {
 	} {
 		out, err := exec.CommandContext(t.Context(), "bash", "-ec", command, root, dir, files).CombinedOutput()
 		if err != nil {
-			t.Fatalf("%s\n%v: %s", command, err, out)
+			t.Fatalf("this command failed:\n%s\n%v: %s", command, err, out)
 		}
 	}
 }

@@ -116,7 +116,7 @@ func shell(t *testing.T, dir, script string) {
 	cmd := exec.CommandContext(t.Context(), "bash", "-ec", script)
 	cmd.Dir = dir
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%s\n%v: %s", script, err, out)
+		t.Fatalf("this script failed:\n%s\n%v: %s", script, err, out)
 	}
 }
 

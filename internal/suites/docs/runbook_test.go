@@ -58,7 +58,7 @@ var runbooks = []runbook{
 			out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../../cluster/testdata/first-format.tar.gz",
 				"-C", r.dir).CombinedOutput()
 			if err != nil {
-				t.Fatalf("%v\n%s", err, out)
+				t.Fatalf("cannot unpack the old directory: %v\n%s", err, out)
 			}
 			n := r.nodes[0]
 			if err := os.Rename(filepath.Join(r.dir, "killed"), n.DataDir()); err != nil {
@@ -103,7 +103,8 @@ var runbooks = []runbook{
 		}
 	}},
 	{heading: "A volume was restored from a copy", before: func(t *testing.T, r *site) {
-		n, old := r.nodes[1], filepath.Join(r.dir, "copy")
+		n := r.nodes[1]
+		old := filepath.Join(r.dir, "copy")
 		kill(2)(t, r)
 		if err := os.CopyFS(old, os.DirFS(n.DataDir())); err != nil {
 			t.Fatal(err)
@@ -230,11 +231,13 @@ func moveAll(t *testing.T, r *site) {
 	}
 
 	first, third := r.nodes[0].Raft, r.nodes[2].Raft
-	r.nodes[0].Raft, r.nodes[2].Raft = olds[0], olds[2]
+	r.nodes[0].Raft = olds[0]
+	r.nodes[2].Raft = olds[2]
 	if err := r.nodes[1].Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	r.nodes[0].Raft, r.nodes[2].Raft = first, third
+	r.nodes[0].Raft = first
+	r.nodes[2].Raft = third
 }
 
 // expire replaces a member's certificate by one that expired yesterday, so that the member cannot start again.
@@ -349,7 +352,7 @@ func (r *site) commands(t *testing.T, heading string) {
 			continue
 		}
 		if err := r.command(t, n, line); err != nil {
-			t.Fatalf("%s: %v", line, err)
+			t.Fatalf("the command %q failed: %v", line, err)
 		}
 	}
 }

@@ -66,7 +66,8 @@ func (s sharedCase) outcome(t *testing.T, c *pgconn.PgConn) string {
 	var values [][]byte
 	var types []uint32
 	if s.param != "" {
-		values, types = [][]byte{[]byte(s.param)}, []uint32{25}
+		values = [][]byte{[]byte(s.param)}
+		types = []uint32{25}
 	}
 	r := c.ExecParams(t.Context(), s.sql, values, types, nil, nil).Read()
 	if e := new(pgconn.PgError); errors.As(r.Err, &e) {
@@ -100,7 +101,8 @@ func TestImplementationsAgree(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	extended, managed := n.Postgres.URL()+"&dbname=extended", n.Postgres.URL()+"&dbname=managed"
+	extended := n.Postgres.URL() + "&dbname=extended"
+	managed := n.Postgres.URL() + "&dbname=managed"
 	ask(t, n.Postgres.URL(), "CREATE DATABASE extended")
 	ask(t, n.Postgres.URL(), "CREATE DATABASE managed")
 	ask(t, extended, "ALTER DATABASE extended SET raftable.segment = '"+n.ShmPath()+"'; CREATE EXTENSION raftable")
@@ -189,19 +191,19 @@ func testUpgradesKeepRestrictions(t *testing.T, n *group.Node, extended, managed
 		"AND (proname <> 'raftable' OR prorettype = 'void'::regtype)"
 	for _, url := range []string{extended, managed} {
 		if got := ask(t, url, privileges); got != "f|t" {
-			t.Errorf("%s: PUBLIC and the role may write: %s", url, got)
+			t.Errorf("%s: PUBLIC and the role may write: %s, want f|t", url, got)
 		}
 	}
 
 	ask(t, extended, "GRANT EXECUTE ON FUNCTION raftable_on_commit, "+laterWrites+" TO PUBLIC")
 	ask(t, extended, strings.ReplaceAll(documentedRepair(t, "REVOKE"), "writers", "flags"))
 	if got := ask(t, extended, privileges); got != "f|t" {
-		t.Errorf("after the documented repair, PUBLIC and the role may write: %s", got)
+		t.Errorf("after the documented repair, PUBLIC and the role may write: %s, want f|t", got)
 	}
 
 	ask(t, managed, printed("--everybody"))
 	if got := ask(t, managed, privileges); got != "t|t" {
-		t.Errorf("without rules, PUBLIC and the role may write: %s", got)
+		t.Errorf("without rules, PUBLIC and the role may write: %s, want t|t", got)
 	}
 
 	ask(t, managed, printed("flags"))

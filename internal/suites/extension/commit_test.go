@@ -61,7 +61,7 @@ func (s *session) wantWarning(t *testing.T, text string) {
 func value(t *testing.T, c *pgx.Conn, sql string) (text string) {
 	t.Helper()
 	if err := c.QueryRow(t.Context(), "SELECT coalesce(("+sql+")::text, '')").Scan(&text); err != nil {
-		t.Fatalf("%s: %v", sql, err)
+		t.Fatalf("%s failed: %v", sql, err)
 	}
 	return text
 }
@@ -147,11 +147,14 @@ var notifyStatements = []string{
 
 // testLikeNotify runs random statements. After each one, the table must have exactly the notified values.
 func testLikeNotify(t *testing.T, n *group.Node) {
-	s, reader := newSession(t, n), connect(t, n)
+	s := newSession(t, n)
+	reader := connect(t, n)
 	do(t, s.Conn, notifySchema)
 	do(t, s.Conn, "SET raftable.timeout = '1min'")
 
-	random, number, want := rand.New(rand.NewPCG(1, 2)), 0, map[string]string{}
+	random := rand.New(rand.NewPCG(1, 2))
+	number := 0
+	want := map[string]string{}
 	var history []string
 	for range 1500 {
 		var parts []string
@@ -189,7 +192,7 @@ func testLikeNotify(t *testing.T, n *group.Node) {
 	}
 
 	if len(want) < 100 || slices.ContainsFunc(s.warnings, func(w string) bool { return strings.Contains(w, "raftable") }) {
-		t.Errorf("%d keys, with the warnings %q", len(want), s.warnings)
+		t.Errorf("got %d keys and the warnings %q, want at least 100 keys and no warning of raftable", len(want), s.warnings)
 	}
 }
 
@@ -343,7 +346,8 @@ func testCommitWithoutNode(t *testing.T, n *group.Node) {
 // testCommitToFullTable fills the table between the call and the commit. None of the writes may be applied, not even
 // the one that fits, and the lock must be released.
 func testCommitToFullTable(t *testing.T, n *group.Node) {
-	s, c := newSession(t, n), connect(t, n)
+	s := newSession(t, n)
+	c := connect(t, n)
 	setQuota := func(bytes int64) {
 		if err := n.Client().SetLimit(t.Context(), "quota", bytes, true); err != nil {
 			t.Fatal(err)
@@ -435,8 +439,10 @@ func testCanceledStandbyWait(t *testing.T, n *group.Node) {
 		{"pg_cancel_backend", "error", "panic"},
 		{"pg_terminate_backend", "error", "error"},
 	} {
-		s, key := newSession(t, n), "standby/"+one.log
-		write, pid := "SELECT raftable_on_commit('"+key+"', 'v', 60000)", s.PgConn().PID()
+		s := newSession(t, n)
+		key := "standby/" + one.log
+		write := "SELECT raftable_on_commit('" + key + "', 'v', 60000)"
+		pid := s.PgConn().PID()
 		do(t, s.Conn, "SET synchronous_commit = on; SET client_min_messages = "+one.client+
 			"; SET log_min_messages = "+one.log)
 		do(t, s.Conn, "BEGIN; SELECT raftable_lock('standby', 60000); INSERT INTO replicated DEFAULT VALUES; "+
@@ -459,7 +465,7 @@ func testCanceledStandbyWait(t *testing.T, n *group.Node) {
 
 		warned := strings.Contains(fmt.Sprint(s.warnings), "raftable_on_commit() have failed")
 		if err != nil || warned != (one.client == "notice") {
-			t.Errorf("%v: %v, with the warnings %q", one, err, s.warnings)
+			t.Errorf("%v: got %v and the warnings %q, want success, and a warning only at level notice", one, err, s.warnings)
 		}
 		wantValue(t, s.Conn, "current_setting('log_min_messages')", one.log)
 		do(t, s.Conn, "INSERT INTO unreplicated DEFAULT VALUES; "+write) // this commit does not need the standby

@@ -38,7 +38,7 @@ func run(t *testing.T, dir string, args ...string) string {
 	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%q: %v\n%s", args, err, out)
+		t.Fatalf("%q failed: %v\n%s", args, err, out)
 	}
 	return string(out)
 }
@@ -79,7 +79,7 @@ func copyServer(t *testing.T) (programs string) {
 	} {
 		files, _ := filepath.Glob(filepath.Join(packages, name+"_*.deb"))
 		if len(files) != 1 {
-			t.Fatalf("%d packages with the name %s", len(files), name)
+			t.Fatalf("got %d packages with the name %s, want 1", len(files), name)
 		}
 		run(t, "", "dpkg", "-x", files[0], root)
 	}
@@ -104,7 +104,7 @@ func library(t *testing.T, root string) {
 	cmd := exec.Command(program, "/nowhere", "list")
 	cmd.Env = []string{"LD_LIBRARY_PATH=" + lib}
 	if out, err := cmd.CombinedOutput(); err == nil || string(out) != "/nowhere: No such file or directory\n" {
-		t.Errorf("the program prints %s, %v", out, err)
+		t.Errorf("the program prints %q (%v), want an error about the missing file", out, err)
 	}
 }
 
@@ -175,7 +175,7 @@ func ask(t *testing.T, url, sql string) string {
 	}
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		t.Fatalf("%s: %v\n%s", sql, err, out)
+		t.Fatalf("%s failed: %v\n%s", sql, err, out)
 	}
 	return strings.TrimSpace(string(out))
 }
@@ -189,7 +189,7 @@ func TestExtension(t *testing.T) {
 	psql(t, first.Postgres.URL(), "extension")
 	testDocumentedCommands(t, second)
 	if got := ask(t, second.Postgres.URL(), "SELECT raftable('kept', 60000)"); got != "by all" {
-		t.Errorf("the other server returns %q", got)
+		t.Errorf("the other server returns %q, want the value that the script has set", got)
 	}
 
 	psql(t, second.URL(), "through")
@@ -229,7 +229,7 @@ func testDocumentedCommands(t *testing.T, n *group.Node) {
 		t.Fatal(err)
 	}
 	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("the documented statements failed: %v\n%s", err, out)
 	}
 
 	// The server reloads its settings asynchronously.
@@ -260,7 +260,7 @@ func testStatementTimeout(t *testing.T, g *group.Group) {
 			return
 		}
 		if !canceled || ms > 10_000 {
-			t.Errorf("psql prints\n%s", out)
+			t.Errorf("want SQLSTATE 57014 for a set that may have been applied, but psql prints\n%s", out)
 			return
 		}
 	}
@@ -301,12 +301,12 @@ func TestCompanion(t *testing.T) {
 	}
 
 	if out, err := install(); err == nil || !strings.Contains(out, "all users can open connections with dblink") {
-		t.Errorf("although every user can use dblink: %v\n%s", err, out)
+		t.Errorf("every user can use dblink: got %v, want a refusal\n%s", err, out)
 	}
 	ask(t, n.Postgres.URL(), "ALTER EXTENSION dblink SET SCHEMA raftable_companion") // the solution in the hint
 	for range 2 {
 		if out, err := install(); err != nil {
-			t.Fatalf("%v\n%s", err, out)
+			t.Fatalf("the installation of the companion failed: %v\n%s", err, out)
 		}
 	}
 
@@ -344,7 +344,7 @@ func testDump(t *testing.T, n *group.Node) {
 	restored := strings.Replace(url, "/postgres?", "/restored?", 1)
 	run(t, "", program("pg_restore"), "--exit-on-error", "-d", restored, file)
 	if got := ask(t, restored, "SELECT value, label FROM kept, dumped"); got != "by all|by all" {
-		t.Errorf("restored: %q", got)
+		t.Errorf("the restored view and column have %q, want the value of the key in both", got)
 	}
 }
 
@@ -373,7 +373,7 @@ func testStandby(t *testing.T, n *group.Node) {
 	}
 	got := ask(t, n.Postgres.URL(), "SELECT pg_is_in_recovery(), raftable('standby'), raftable('standby/commit')")
 	if got != "t|set here|too" {
-		t.Errorf("the standby returns %q", got)
+		t.Errorf("the standby returns %q, want recovery and both values", got)
 	}
 }
 
@@ -395,7 +395,7 @@ func lock(t *testing.T, c *pgx.Conn, name string, ms int) (token int64, err erro
 func do(t *testing.T, c *pgx.Conn, sql string) {
 	t.Helper()
 	if _, err := c.Exec(t.Context(), sql); err != nil {
-		t.Fatalf("%s: %v", sql, err)
+		t.Fatalf("%s failed: %v", sql, err)
 	}
 }
 
@@ -451,7 +451,7 @@ func testDeadlock(t *testing.T, n *group.Node) {
 		wantState(t, second.err, "40P01")
 		do(t, a, "COMMIT")
 	} else if second.err != nil || second.token <= first {
-		t.Errorf("%+v after token %d", second, first)
+		t.Errorf("the waiter gets %+v, want a token above %d", second, first)
 	}
 	do(t, b, "ROLLBACK")
 }

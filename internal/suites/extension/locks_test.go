@@ -147,7 +147,7 @@ func testProxyAndExtension(t *testing.T, n *group.Node) {
 		do(t, second, "BEGIN")
 		do(t, first, "COMMIT")
 		if next, err := lock(t, second, "shared", 60_000); err != nil || next <= token {
-			t.Errorf("token %d after %d, %v", next, token, err)
+			t.Errorf("got the token %d, want one above %d (%v)", next, token, err)
 		}
 		do(t, second, "COMMIT")
 	}
@@ -223,7 +223,7 @@ func testFencing(t *testing.T, n *group.Node) {
 	defer func() { _ = elsewhere.Close(context.Background()) }()
 	do(t, elsewhere, "BEGIN")
 	if _, err := lock(t, elsewhere, name, 600_000); err != nil {
-		t.Errorf("in another database: %v", err)
+		t.Errorf("the lock cannot be acquired in another database: %v", err)
 	}
 	wantHolder(t, elsewhere, name, elsewhere)
 	wantHolder(t, a, name, orphan)

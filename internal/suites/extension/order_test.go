@@ -20,7 +20,8 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 		lock   = "SELECT raftable_lock('order')"
 	)
 
-	c, number := connect(t, n), 0
+	c := connect(t, n)
+	number := 0
 	do(t, c, `CREATE TABLE ordered (key text); CREATE FUNCTION ordered() RETURNS trigger LANGUAGE plpgsql AS
 		$$ BEGIN PERFORM raftable_on_commit(NEW.key, 'trigger'); RETURN NULL; END $$;
 		CREATE TRIGGER ordered AFTER INSERT ON ordered FOR EACH ROW EXECUTE FUNCTION ordered()`)
@@ -53,7 +54,8 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 	} {
 		for _, mode := range []string{"one by one", "one string", "pipeline", "prepared"} {
 			number++
-			s, prefix := sessionAt(t, n.URL()), fmt.Sprintf("order/%d/", number)
+			s := sessionAt(t, n.URL())
+			prefix := fmt.Sprintf("order/%d/", number)
 			do(t, s.Conn, "SET raftable.timeout = '1min'; SET client_min_messages = error")
 			sql := strings.ReplaceAll(strings.Join(one.statements, ";"), "#", prefix)
 			sendAs(t, s, mode, sql)
@@ -93,6 +95,6 @@ func sendAs(t *testing.T, s *session, mode, sql string) {
 	}
 
 	if err := s.PgConn().ExecBatch(t.Context(), &batch).Close(); err != nil {
-		t.Fatalf("%s: %s: %v", mode, sql, err)
+		t.Fatalf("%s, sent as %s, failed: %v", sql, mode, err)
 	}
 }

@@ -96,7 +96,7 @@ func testAccessRules(t *testing.T, n *group.Node) {
 	do(t, through, "SET ROLE bob")
 	_, err = through.Exec(t.Context(), "DO $$ BEGIN PERFORM raftable('guarded/k', 'v'); END $$")
 	if err == nil || !strings.Contains(err.Error(), `permission denied for raftable key "guarded/k"`) {
-		t.Error(err)
+		t.Errorf("a write by bob through the proxy: got %v, want a refusal that names the key", err)
 	}
 	if log := n.Log(); !strings.Contains(log, `"user":"postgres","key":"guarded/k","role":"flags"`) ||
 		!strings.Contains(log, `"lock":"guarded/l"`) {
@@ -171,7 +171,7 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 		ask(t, n.Postgres.URL(),
 			"DROP FUNCTION raftable_add, raftable_cas_all, raftable_expiring, raftable_cas(varchar, text, text, interval)")
 		if out, err := install(); err != nil {
-			t.Fatalf("%v\n%s", err, out)
+			t.Fatalf("the installation of the companion failed: %v\n%s", err, out)
 		}
 	}
 }

@@ -166,7 +166,8 @@ func writeByPgx(t *testing.T, url string) <-chan string {
 			}
 			if err != nil && t.Context().Err() == nil {
 				lines <- "error " + e2e.StateOf(err)
-				conn, wrote = nil, false
+				conn = nil
+				wrote = false
 			}
 			if err == nil && !wrote {
 				lines <- "wrote"

@@ -128,7 +128,7 @@ func TestSwitchover(t *testing.T) {
 	e2e.WantServer(t, nodes[0].URL(), nodes[0].Postgres.Port())
 
 	if r := e2e.Run(t, nil, "primary", "use", nodes[2].Postgres.Addr(), "--admin", nodes[0].Admin); r.Code != 0 {
-		t.Fatalf("%+v", r)
+		t.Fatalf("primary use: got %+v, want exit code 0", r)
 	}
 
 	for i, conn := range open {
@@ -142,7 +142,7 @@ func TestSwitchover(t *testing.T) {
 		})
 		var e *pgconn.PgError
 		if !errors.As(err, &e) || e.Code != "57P01" || !strings.Contains(e.Message, "another server") {
-			t.Errorf("node %d: %v", i+1, err)
+			t.Errorf("the session on node %d ends with %v, want 57P01 because of another server", i+1, err)
 		}
 		e2e.WantServer(t, nodes[i].URL(), nodes[2].Postgres.Port())
 	}
@@ -248,17 +248,17 @@ func TestForget(t *testing.T) {
 	})
 	if r := e2e.Run(t, nil, "status", "--ready", "--wait=1m", "--exclude", "postgres",
 		"--admin", nodes[0].Admin); r.Code != 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("status --ready without PostgreSQL: got %+v, want exit code 0", r)
 	}
 
 	if r := e2e.Run(t, nil, "primary", "forget", "--admin", nodes[0].Admin); r.Code != 0 ||
 		!strings.Contains(r.Out, nodes[1].Postgres.Addr()) {
-		t.Fatalf("%+v", r)
+		t.Fatalf("primary forget: got %+v, want exit code 0 and the forgotten server", r)
 	}
 	e2e.WaitForServer(t, nodes[2].URL(), old.Port())
 	e2e.WaitForServer(t, nodes[0].URL(), old.Port())
 	if r := e2e.Run(t, nil, "primary", "--admin", nodes[0].Admin); r.Code != 0 || !strings.Contains(r.Out, "primary") {
-		t.Errorf("%+v", r)
+		t.Errorf("primary: got %+v, want exit code 0 and a primary", r)
 	}
 }
 
@@ -367,7 +367,8 @@ func TestServerList(t *testing.T) {
 		}
 	}
 
-	file, admin := filepath.Join(dir, "node.yaml"), fmt.Sprintf("127.0.0.1:%d", ports[2])
+	file := filepath.Join(dir, "node.yaml")
+	admin := fmt.Sprintf("127.0.0.1:%d", ports[2])
 	write := func(password string, servers ...string) {
 		t.Helper()
 		text := fmt.Sprintf("node-id: 1\npeers: {1: '127.0.0.1:%d'}\ndata-dir: %s/raft\nshm-path: %s/table\n"+
@@ -457,7 +458,9 @@ func TestFailoverWithTLS(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	certtest.Loopback(t, dir, time.Hour)
-	cert, key, mode := filepath.Join(dir, "crt"), filepath.Join(dir, "key"), "prefer" // until the servers have TLS
+	cert := filepath.Join(dir, "crt")
+	key := filepath.Join(dir, "key")
+	mode := "prefer" // until the servers have TLS
 
 	g := e2e.NewGroup(t, group.Options{
 		Nodes:    2,

@@ -38,7 +38,7 @@ func TestBadDisk(t *testing.T) {
 		for deadline := time.Now().Add(poll.Limit); !strings.Contains(n.Log(), "transferring the leadership"); {
 			_, _ = e2e.Psql(t.Context(), other.URL(), "select raftable('k', 'slow')")
 			if time.Now().After(deadline) {
-				t.Error("it does not give way")
+				t.Error("the leader with the slow disk does not transfer the leadership")
 				return
 			}
 		}
@@ -72,7 +72,7 @@ func TestBadDisk(t *testing.T) {
 		}
 		e2e.WantSameTable(t, g)
 		if out := e2e.MustPsql(t, n.URL(), "select raftable('k')"); out != words {
-			t.Errorf("the node has %q", out)
+			t.Errorf("the node has %q, want %q", out, words)
 		}
 	}
 }

@@ -88,12 +88,12 @@ func (d *disks) wantWaiting(n *group.Node, words string) {
 		return err
 	})
 	if out := e2e.MustPsql(d.T, n.URL(), "select 6 * 7"); out != "42" {
-		d.Errorf("PostgreSQL says %q", out)
+		d.Errorf("ordinary SQL returns %q, want 42", out)
 	}
 	for _, call := range []string{"select raftable('k1')", "select * from raftable()", "select raftable('k1', 'lost')"} {
 		_, err := e2e.Psql(d.Context(), n.URL(), call)
 		if err == nil || !strings.Contains(err.Error(), "raftable is not available on this node yet") {
-			d.Errorf("%s: %v", call, err)
+			d.Errorf("%s: got %v, want an error that the table is not available yet", call, err)
 		}
 	}
 }
@@ -286,7 +286,7 @@ func TestDisks(t *testing.T) {
 					fate.do(d, at(0), at(1), at(2))
 					d.check()
 					if t.Failed() {
-						t.Fatalf("round %d: %s", round+1, fate.name)
+						t.Fatalf("round %d failed after the fault %q", round+1, fate.name)
 					}
 				}
 			}

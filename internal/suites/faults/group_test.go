@@ -27,7 +27,7 @@ func TestSetHereReadThere(t *testing.T) {
 	for _, from := range g.Nodes() {
 		key := fmt.Sprintf("from-%d", from.ID)
 		if out := e2e.MustPsql(t, from.URL(), "select raftable('"+key+"', 'v"+key+"')"); out != "" {
-			t.Errorf("a set printed %q", out)
+			t.Errorf("a set printed %q, want nothing", out)
 		}
 		if out := e2e.MustPsql(t, from.URL(), "select raftable('"+key+"')"); out != "v"+key {
 			t.Errorf("node %d does not see its own set: %q", from.ID, out)
@@ -39,7 +39,7 @@ func TestSetHereReadThere(t *testing.T) {
 
 	for _, n := range g.Nodes() {
 		if out := e2e.MustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
-			t.Errorf("PostgreSQL says %q", out)
+			t.Errorf("ordinary SQL returns %q, want 42", out)
 		}
 	}
 

@@ -129,7 +129,7 @@ func TestMemoryLimits(t *testing.T) {
 		binary = filepath.Join(t.TempDir(), "raftproxy")
 		out, err := exec.CommandContext(t.Context(), "go", "build", "-o", binary, program.Package).CombinedOutput()
 		if err != nil {
-			t.Fatalf("%v\n%s", err, out)
+			t.Fatalf("cannot build the program without the race detector: %v\n%s", err, out)
 		}
 	}
 
@@ -173,11 +173,11 @@ func TestMemoryLimits(t *testing.T) {
 
 			for i, n := range f.Nodes() {
 				if err := n.Client().Delete(t.Context(), "k"+strconv.Itoa(i)); err != nil {
-					t.Errorf("a delete through node %d: %v", n.ID, err)
+					t.Errorf("a delete through node %d failed: %v", n.ID, err)
 				}
 			}
 			if err := f.Nodes()[0].Client().Set(t.Context(), "k0", []byte("again")); err != nil {
-				t.Errorf("a set after the deletes: %v", err)
+				t.Errorf("a set after the deletes failed: %v", err)
 			}
 			f.wantAlive()
 		})

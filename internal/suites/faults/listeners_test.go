@@ -157,7 +157,7 @@ func (l *listenerCopy) watch(ctx context.Context, t *testing.T) {
 		}
 	}
 	if err := cmd.Wait(); err != nil && ctx.Err() == nil {
-		t.Errorf("%s: %v, %s", l.name, err, complaints.String())
+		t.Errorf("%s has ended early: %v, %s", l.name, err, complaints.String())
 	}
 }
 

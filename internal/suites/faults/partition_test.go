@@ -23,7 +23,7 @@ func TestPartition(t *testing.T) {
 	e2e.SetSoon(t, other, "meanwhile")
 	e2e.WantAtFault(t, former, "leader")
 	if out := e2e.MustPsql(t, former.URL(), "select raftable('k')"); out != "before" {
-		t.Errorf("a local get finds %q", out)
+		t.Errorf("a local get finds %q, want the value from before the partition", out)
 	}
 
 	w.Isolated.Store(0)

@@ -51,7 +51,7 @@ func (n crowdedNode) fill(t *testing.T, times int) {
 	for i := range 28 * times {
 		err := c.Exec(t.Context(), fmt.Sprintf("SELECT raftable('big/%d', repeat('x', 500000))", i%28)).Close()
 		if err != nil {
-			t.Fatalf("write %d: %v", i, err)
+			t.Fatalf("write %d failed: %v", i, err)
 		}
 	}
 }
@@ -110,7 +110,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 		for begun := r.name == "row lock"; !begun; {
 			m, err := r.conn.ReceiveMessage(ctx)
 			if _, failed := m.(*pgproto3.ErrorResponse); err != nil || failed {
-				t.Fatalf("%s: %+v, %v", r.name, m, err)
+				t.Fatalf("%s: got %+v, %v; want a first row", r.name, m, err)
 			}
 			_, begun = m.(*pgproto3.DataRow)
 		}
@@ -141,7 +141,7 @@ func TestReadersDoNotStopWrites(t *testing.T) {
 			}
 		}
 		if !strings.Contains(err.Error(), "SQLSTATE 53200") {
-			t.Errorf("%s: %v", r.name, err)
+			t.Errorf("%s: got %v, want SQLSTATE 53200", r.name, err)
 		}
 	}
 }
@@ -165,7 +165,7 @@ func TestDownloadsDoNotStopWrites(t *testing.T) {
 		defer response.Body.Close()
 		bodies[path] = response.Body
 		if response.StatusCode != http.StatusOK {
-			t.Fatalf("%s: %s", path, response.Status)
+			t.Fatalf("GET %s: got %s, want 200", path, response.Status)
 		}
 	}
 

@@ -45,12 +45,13 @@ func TestProgramsOutliveNodes(t *testing.T) {
 	build := exec.CommandContext(t.Context(), "gcc", "-std=c11", "-O2", "-I../../../capi",
 		"../../../shm/testdata/creader.c", "../../../capi/segment.c", "../../../capi/calls.c", "-o", program)
 	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("cannot compile the C program: %v\n%s", err, out)
 	}
 
 	reader := exec.CommandContext(t.Context(), program, "count", n.ShmPath(), strconv.Itoa(60+30**kills))
 	said := &bytes.Buffer{}
-	reader.Stdout, reader.Stderr = said, said
+	reader.Stdout = said
+	reader.Stderr = said
 	if err := reader.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -66,7 +67,8 @@ func TestProgramsOutliveNodes(t *testing.T) {
 				var e *client.Error
 				switch {
 				case err == nil:
-					count, unknown = count+unknown+1, 0
+					count += unknown + 1
+					unknown = 0
 				case errors.As(err, &e) && e.Unknown():
 					unknown++
 				}
@@ -99,7 +101,7 @@ func TestProgramsOutliveNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := reader.Wait(); err != nil {
-		t.Errorf("the program in C: %v\n%s", err, said)
+		t.Errorf("the C program failed: %v\n%s", err, said)
 	}
 	t.Logf("%d kills, %d sets", *kills, count)
 }
@@ -135,7 +137,7 @@ func TestProgramsTakeTurns(t *testing.T) {
 					}
 
 					if lock.Token <= last {
-						t.Errorf("token %d after %d", lock.Token, last)
+						t.Errorf("got the token %d, want one above %d", lock.Token, last)
 					}
 					last = lock.Token
 
@@ -153,6 +155,6 @@ func TestProgramsTakeTurns(t *testing.T) {
 	running.Wait()
 	got := e2e.MustPsql(t, g.Nodes()[0].URL(), "select raftable('turns', 60000)")
 	if got != strconv.Itoa(2*workers*turns) {
-		t.Errorf("%s turns", got)
+		t.Errorf("the programs have counted %s turns, want %d", got, 2*workers*turns)
 	}
 }

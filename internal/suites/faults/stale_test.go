@@ -61,12 +61,12 @@ func TestStaleNode(t *testing.T) {
 	watchPrints("has lost contact with the leader")
 	var sqlError *pgconn.PgError
 	if _, err := changes(100); !errors.As(err, &sqlError) || sqlError.Code != "55000" {
-		t.Errorf("a call that waits: %v", err)
+		t.Errorf("a call that waits: got %v, want SQLSTATE 55000", err)
 	}
 	var localError *client.Error
 	_, _, err = local.Changes(ctx, since, nil, 100*time.Millisecond)
 	if !errors.As(err, &localError) || localError.State != "55000" {
-		t.Errorf("a local call that waits: %v", err)
+		t.Errorf("a local call that waits: got %v, want SQLSTATE 55000", err)
 	}
 	if count, err := changes(0); count != 0 || err != nil {
 		t.Errorf("a call that does not wait: %d, %v", count, err)
@@ -75,7 +75,7 @@ func TestStaleNode(t *testing.T) {
 		t.Errorf("a local call that does not wait: %+v, %v", all, err)
 	}
 	if got := e2e.MustPsql(t, n.URL(), "SELECT raftable('k') || ' ' || value FROM raftable()"); got != "on on" {
-		t.Errorf("a get and a list find %q", got)
+		t.Errorf("a get and a list find %q, want the old value in both", got)
 	}
 
 	w.Isolated.Store(0)
@@ -84,6 +84,6 @@ func TestStaleNode(t *testing.T) {
 		t.Errorf("watch has run the command for the warning:\n%s", out)
 	}
 	if count, err := changes(100); count == 0 || err != nil {
-		t.Errorf("after the partition: %d, %v", count, err)
+		t.Errorf("after the partition: got %d changes, %v; want some", count, err)
 	}
 }

@@ -50,7 +50,7 @@ func TestThePoolIsFull(t *testing.T) {
 				t.Helper()
 				var answer int
 				if err := session.QueryRow(t.Context(), "select 6 * 7").Scan(&answer); err != nil || answer != 42 {
-					t.Errorf("a session through the node: %d, %v", answer, err)
+					t.Errorf("a session through the node: got %d, %v; want 42", answer, err)
 				}
 			}
 
@@ -68,7 +68,7 @@ func TestThePoolIsFull(t *testing.T) {
 			goesOn()
 			select {
 			case err := <-set:
-				t.Errorf("the set has ended: %v", err)
+				t.Errorf("the set has ended with %v, want it to wait for the disk", err)
 			default:
 			}
 

@@ -39,14 +39,14 @@ func TestTableFull(t *testing.T) {
 			n := g.Nodes()[0]
 			_, err := e2e.Psql(t.Context(), n.URL(), fill)
 			if err == nil || !strings.Contains(err.Error(), "raftable quota of 16777216 bytes exceeded") {
-				t.Fatalf("filling the table: %.300v", err)
+				t.Fatalf("filling the table: got %.300v, want an error about the quota", err)
 			}
 
 			for range 2 {
 				e2e.WantSameTable(t, g)
 				for _, n := range g.Nodes() {
 					if out := e2e.MustPsql(t, n.URL(), "select 6 * 7"); out != "42" {
-						t.Errorf("PostgreSQL says %q", out)
+						t.Errorf("ordinary SQL returns %q, want 42", out)
 					}
 					key := strconv.FormatUint(n.ID, 16)
 					if _, err := e2e.Psql(t.Context(), n.URL(), "select raftable('one more', repeat('v', 200000))"); err == nil {
@@ -86,7 +86,7 @@ func TestSmallDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	if out := e2e.MustPsql(t, n.URL(), "select length(raftable('k'))"); out != "1000000" {
-		t.Errorf("%s bytes", out)
+		t.Errorf("after the restart, the value has %s bytes, want 1000000", out)
 	}
 }
 

@@ -134,7 +134,8 @@ func TestOneHolder(t *testing.T) {
 				return errors.New("it waits")
 			})
 
-			if got := b.Run("SELECT pg_xact_status('" + id + "')"); got == "in progress" || tc.want != "" && got != tc.want {
+			got := b.Run("SELECT pg_xact_status('" + id + "')")
+			if got == "in progress" || (tc.want != "" && got != tc.want) {
 				t.Errorf("the previous transaction is %s, want %s", got, tc.want)
 			}
 			b.Run("COMMIT")
@@ -213,7 +214,7 @@ func TestLockRelease(t *testing.T) {
 			t.Fatal(err)
 		}
 		if n := b.Run("SELECT count(*) FROM jobs WHERE who = 'prepared'"); n != "1" {
-			t.Errorf("%s rows of the previous transaction", n)
+			t.Errorf("got %s rows of the previous transaction, want 1", n)
 		}
 		b.Run("COMMIT")
 	})
@@ -223,7 +224,7 @@ func TestLockRelease(t *testing.T) {
 			_, err := e2e.ConnectTo(t, at.URL()).Try("BEGIN; SELECT raftable_lock('free/" + strconv.Itoa(i) + "', 1)")
 			var e *pgconn.PgError
 			if errors.As(err, &e) && e.Code == "55P03" {
-				t.Fatalf("%v: %s", err, e.Detail)
+				t.Fatalf("a free lock: got %v (%s), want no 55P03", err, e.Detail)
 			}
 		}
 	})

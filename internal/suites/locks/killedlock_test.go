@@ -53,7 +53,7 @@ func TestKilledWithLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	if out := e2e.MustPsql(t, other.URL(), "BEGIN; SELECT raftable_lock('turn', 90000); COMMIT"); out == "" {
-		t.Error("no token")
+		t.Error("the next client gets no token")
 	}
 	if got := e2e.MustPsql(t, server, running) + e2e.MustPsql(t, server, "SELECT count(*) FROM turns"); got != "00" {
 		t.Errorf("while the next client holds the lock, there are %s running transactions and rows of the previous one", got)
@@ -90,7 +90,7 @@ func (tu *turns) check(t *testing.T) {
 	tu.second.wantExit(t, 0, "")
 	b, err := os.ReadFile(tu.file)
 	if err != nil || !regexp.MustCompile(`^(first\n)+second\n$`).Match(b) {
-		t.Errorf("%v, and the end is %q", err, b[max(0, len(b)-50):])
+		t.Errorf("the file ends with %q (%v), want the commands one after the other", b[max(0, len(b)-50):], err)
 	}
 }
 

@@ -160,7 +160,8 @@ func TestLock(t *testing.T) {
 	if _, err := c.Exec(t.Context(), "BEGIN; SELECT raftable_lock('listed', 90000)"); err != nil {
 		t.Fatal(err)
 	}
-	address, pid := regexp.QuoteMeta(c.PgConn().Conn().LocalAddr().String()), c.PgConn().PID()
+	address := regexp.QuoteMeta(c.PgConn().Conn().LocalAddr().String())
+	pid := c.PgConn().PID()
 	for command, want := range map[string]string{
 		"locks": `busy +holds +raftproxy lock on .*\n(.*\n)*listed +holds +a client at ` +
 			address + fmt.Sprintf(` +2 +%d `, pid),
@@ -262,7 +263,7 @@ func TestLockLost(t *testing.T) {
 	first.wantExit(t, runlock.ExitLost, `lock "a" was lost`)
 	b, err := os.ReadFile(file)
 	if err != nil || !regexp.MustCompile(`^(first\n)+second\n$`).Match(b) {
-		t.Errorf("%v, and the end is %q", err, b[max(0, len(b)-50):])
+		t.Errorf("the file ends with %q (%v), want the commands one after the other", b[max(0, len(b)-50):], err)
 	}
 }
 
@@ -315,6 +316,6 @@ func TestLockWithoutAShell(t *testing.T) {
 	s.TypeText(t, "\x03", "^C")
 	_ = cmd.Wait()
 	if status := cmd.ProcessState.Sys().(syscall.WaitStatus); status.Signal() != unix.SIGINT {
-		t.Errorf("it ends with %v", cmd.ProcessState)
+		t.Errorf("the command ends with %v, want SIGINT", cmd.ProcessState)
 	}
 }

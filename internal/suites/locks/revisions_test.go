@@ -33,7 +33,7 @@ func TestFenceAfterRestore(t *testing.T) {
 	run := func(args ...string) {
 		t.Helper()
 		if r := e2e.Run(t, nil, args...); r.Code != 0 {
-			t.Fatalf("%q: %+v", args, r)
+			t.Fatalf("%q: got %+v, want exit code 0", args, r)
 		}
 	}
 
@@ -117,7 +117,7 @@ func TestFenceAfterRestore(t *testing.T) {
 			var e *pgconn.PgError
 			_, err := c.Exec(ctx, "SELECT * FROM raftable_changes($1, NULL, 60000)", from)
 			if !errors.As(err, &e) || e.Code != "72000" || e.Hint == "" {
-				t.Errorf("step %d, %s: changes since %d: %v", i, how, from, err)
+				t.Errorf("step %d, %s: changes since %d: got %v, want 72000 with a hint", i, how, from, err)
 			}
 		}
 

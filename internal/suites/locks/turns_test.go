@@ -85,7 +85,7 @@ func (f *fencedFile) check(t *testing.T, what string) {
 	t.Helper()
 	number, err := f.read(1<<63 - 1)
 	if err != nil || int64(number) != f.added.Load() {
-		t.Errorf("%s: %d after %d turns, %v", what, number, f.added.Load(), err)
+		t.Errorf("%s: the number is %d, want %d, one for each turn (%v)", what, number, f.added.Load(), err)
 	}
 	t.Logf("%s: %d turns", what, number)
 }
@@ -325,7 +325,8 @@ func TestTurns(t *testing.T) {
 
 	r := rand.New(rand.NewPCG(seed, 1<<32))
 	for i := 0; i < len(faults) || locked.added.Load() < int64(*turnsGoal); i++ {
-		at, fault := r.IntN(3), faults[i%len(faults)]
+		at := r.IntN(3)
+		fault := faults[i%len(faults)]
 		t.Logf("node %d is %s after %d turns", at+1, fault.name, locked.added.Load())
 		loseLock(t, g.Nodes()[at], g.Nodes()[(at+1)%3], fault.begin, fault.end)
 		more()
@@ -357,7 +358,7 @@ func takeTurns(
 			err := turn(ctx, t, r, f, conn)
 			if err != nil && ctx.Err() == nil && e2e.WrongError(err) != "" &&
 				!strings.Contains(err.Error(), "(SQLSTATE 55P03)") {
-				t.Errorf("through node %d: %v", n.ID, err)
+				t.Errorf("a turn through node %d got an unexpected error: %v", n.ID, err)
 			}
 		}
 		_ = conn.Close(context.Background())
@@ -378,7 +379,7 @@ func replaceGroup(t *testing.T, g *group.Group, first int, backup string, restor
 	run := func(args ...string) {
 		t.Helper()
 		if r := e2e.Run(t, nil, args...); r.Code != 0 {
-			t.Fatalf("%s: %s", args[0], r.ErrOut)
+			t.Fatalf("%s failed: %s", args[0], r.ErrOut)
 		}
 	}
 
@@ -432,7 +433,7 @@ func loseLock(t *testing.T, n, other *group.Node, begin, end func(*group.Node) e
 	}
 	b, second := lock(other.URL())
 	if len(first) > len(second) || (len(first) == len(second) && first >= second) {
-		t.Errorf("token %s after %s", second, first)
+		t.Errorf("the second holder has the token %s, want one above %s", second, first)
 	}
 
 	committed := a.Start("COMMIT")

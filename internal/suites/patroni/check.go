@@ -78,7 +78,8 @@ func (r *reigns) overlaps() (all []string) {
 	defer r.mu.Unlock()
 	for i, a := range r.all {
 		for _, b := range r.all[:i] {
-			if a.server != b.server && !a.first.After(b.last) && !b.first.After(a.last) && !r.reported[[2]*reign{a, b}] {
+			concurrent := !a.first.After(b.last) && !b.first.After(a.last)
+			if a.server != b.server && concurrent && !r.reported[[2]*reign{a, b}] {
 				r.reported[[2]*reign{a, b}] = true
 				all = append(all, fmt.Sprintf("two primaries: %v; %v", b, a))
 			}

@@ -18,20 +18,20 @@ func TestOverlaps(t *testing.T) {
 	at(4, "m2", 2)
 	at(5, "m1", 3)
 	if got := r.overlaps(); len(got) > 0 {
-		t.Errorf("successive primaries: %q", got)
+		t.Errorf("successive primaries: got %q, want no overlap", got)
 	}
 
 	at(6, "m2", 2) // it still accepts writes after the next promotion
 	if got := r.overlaps(); len(got) != 1 {
-		t.Errorf("an old primary: %q", got)
+		t.Errorf("an old primary: got %q, want one overlap", got)
 	}
 	if got := r.overlaps(); len(got) > 0 {
-		t.Errorf("reported again: %q", got)
+		t.Errorf("a second call: got %q, want no overlap", got)
 	}
 
 	at(7, "m3", 3) // promoted at the same time as m1
 	at(8, "m1", 3)
 	if got := r.overlaps(); len(got) != 1 {
-		t.Errorf("two primaries on one timeline: %q", got)
+		t.Errorf("two primaries on one timeline: got %q, want one overlap", got)
 	}
 }

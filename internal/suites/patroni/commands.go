@@ -163,7 +163,8 @@ func removeAndAdd(ctx context.Context, t *test, m *machine) error {
 // backUpTable checks that a backup contains the last key that any node has acknowledged.
 func backUpTable(ctx context.Context, t *test, m *machine) error {
 	return retry(ctx, func() error {
-		key, file := t.keys.last(), filepath.Join(m.dir, "raftproxy.backup")
+		key := t.keys.last()
+		file := filepath.Join(m.dir, "raftproxy.backup")
 		if err := t.operate(ctx, m, "backup", file); err != nil {
 			return err
 		}

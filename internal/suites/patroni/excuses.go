@@ -54,7 +54,8 @@ func excuseFor(events []event, primary, standby *machine) (x excuse) {
 		}
 
 		hitsServer := e.hits&database != 0
-		losesPrimary, losesMajority := hitsServer && e.on == primary, len(x.nodes) > machines/2
+		losesPrimary := hitsServer && e.on == primary
+		losesMajority := len(x.nodes) > machines/2
 		x.anything = x.anything || e.hits&others != 0 || losesPrimary || losesMajority
 		x.readers = x.readers || hitsServer
 		x.commits = x.commits || (hitsServer && e.on == standby)
@@ -187,7 +188,8 @@ func isEnd(err error) bool {
 
 // unexplained describes the errors and pauses of a client that no excuse covers.
 func (s *excuses) unexplained(c *client, since time.Time) (all []string) {
-	steady, succeeded := c.name == rowsWork || c.name == keysWork, since
+	steady := c.name == rowsWork || c.name == keysWork
+	succeeded := since
 	for _, call := range c.Since(since) {
 		var explained bool
 		switch {

@@ -61,7 +61,7 @@ func TestStalled(t *testing.T) {
 			{from: at(90), to: at(130), host: true}, {from: at(95), to: at(135), host: true},
 		}}
 		if got := s.stalled(); got != 40*time.Second {
-			t.Errorf("the stalls have excused %v", got)
+			t.Errorf("the stalls have excused %v, want 40s", got)
 		}
 	})
 }
@@ -84,7 +84,7 @@ func TestConflicts(t *testing.T) {
 	} {
 		s := turns{all: []turn{at("a", 5, 10, 20), tc.second}}
 		if got := s.conflicts(); len(got) != tc.want {
-			t.Errorf("%s: %q", name, got)
+			t.Errorf("%s: got the conflicts %q, want %d", name, got, tc.want)
 		}
 	}
 }

@@ -35,7 +35,11 @@ func (k *keys) start(ctx context.Context) {
 			}
 
 			var before string // usually from another node
-			locked(&k.mu, func() { k.acked[key], before, k.newest = value, k.newest, key })
+			locked(&k.mu, func() {
+				k.acked[key] = value
+				before = k.newest
+				k.newest = key
+			})
 
 			var own, other *string
 			if err := conn.QueryRow(ctx, "SELECT raftable($1)", key).Scan(&own); err != nil {

@@ -53,7 +53,8 @@ func newMachine(dir string, subnet, number int) (*machine, error) {
 	m := &machine{subnet: subnet, number: number, services: make(map[string]*service)}
 	m.dir = filepath.Join(dir, m.String())
 
-	port, network := fmt.Sprintf("to%d-%d", subnet, number), m.network()
+	port := fmt.Sprintf("to%d-%d", subnet, number)
+	network := m.network()
 	for _, command := range [][]string{
 		{"install", "--directory", "--owner=postgres", m.dir},
 		{"ip", "netns", "add", network},
@@ -141,7 +142,8 @@ func (m *machine) serve(ctx context.Context, name string, args ...string) error 
 		for ctx.Err() == nil {
 			cmd := s.start(func(args []string) *exec.Cmd {
 				cmd := m.command(context.WithoutCancel(ctx), args...)
-				cmd.Stdout, cmd.Stderr = output, output
+				cmd.Stdout = output
+				cmd.Stderr = output
 				cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C only ends the program
 				return cmd
 			})

@@ -71,10 +71,13 @@ func (o *orders) start(ctx context.Context) {
 
 func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 	c.next++
-	id, t := fmt.Sprint(c.id, "/", c.next), texts[rand.IntN(len(texts))]
-	one, value := order{note: t.text, value: id}, id
+	id := fmt.Sprint(c.id, "/", c.next)
+	t := texts[rand.IntN(len(texts))]
+	one := order{note: t.text, value: id}
+	value := id
 	if t.inCalls {
-		one.value, value = t.text, t.bytes
+		one.value = t.text
+		value = t.bytes
 	}
 
 	announce := []string{
@@ -104,7 +107,8 @@ func (o *orders) place(ctx context.Context, conn *pgx.Conn, c *client) error {
 		}
 	}
 
-	one.hasRow, one.hasKey = c.replicated(), announce != nil && len(c.warnings) == 0
+	one.hasRow = c.replicated()
+	one.hasKey = announce != nil && len(c.warnings) == 0
 	one.inDoubt = !one.hasRow
 	locked(&o.mu, func() {
 		o.all[id] = one
@@ -149,7 +153,10 @@ func (o *orders) readFromStandby(ctx context.Context, conn *pgx.Conn) error {
 func (o *orders) check(ctx context.Context, conn *pgx.Conn) error {
 	var before, after map[string]order
 	var warned []warning
-	locked(&o.mu, func() { before, warned = maps.Clone(o.all), slices.Clone(o.warned) })
+	locked(&o.mu, func() {
+		before = maps.Clone(o.all)
+		warned = slices.Clone(o.warned)
+	})
 	for _, w := range warned {
 		if !o.excuses.during(w.began, w.ended, func(x excuse) bool { return x.timesOut(w.client) }) {
 			o.violate("a fault explains each warning", "%v at %s: %s", w.client, clock(w.ended), w.message)

@@ -67,11 +67,14 @@ func (t *test) addClients(ctx context.Context, name string, pooled bool, prepare
 
 func (t *test) addClient(ctx context.Context, name string, m *machine, port int, prepare func(*client) work) {
 	c := newClient(len(t.clients), m)
-	c.name, c.port, c.URL = name, port, m.url(port)+"&connect_timeout=10"
+	c.name = name
+	c.port = port
+	c.URL = m.url(port) + "&connect_timeout=10"
 	if port == poolerPort {
 		c.URL += unnamedStatements
 	}
-	c.Pause, c.Retry = workPause/2+rand.N(workPause), workPause
+	c.Pause = workPause/2 + rand.N(workPause)
+	c.Retry = workPause
 	c.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) { c.warnings = append(c.warnings, n) }
 
 	t.clients = append(t.clients, c)

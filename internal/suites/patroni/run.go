@@ -150,7 +150,8 @@ func (t *test) rounds(ctx context.Context) error {
 		due := int(time.Since(t.began)*10 / *duration) + len(outdated) - machines + 1
 		var events []event
 		if due > 0 {
-			events, outdated = append(events, t.commandOn(outdated[0], upgradeNode)), outdated[1:]
+			events = append(events, t.commandOn(outdated[0], upgradeNode))
+			outdated = outdated[1:]
 		}
 		if err := t.round(ctx, events, due <= 1 && len(t.faults.all) > 0); err != nil {
 			return err
@@ -182,7 +183,8 @@ func (t *test) rounds(ctx context.Context) error {
 		if len(t.commands.all) > 0 && (kind < 3 || len(t.faults.all) == 0) {
 			events = append(events, t.commandOn(t.anyMachine(), t.commands.draw(t.random)))
 		}
-		if err := t.round(ctx, events, len(t.faults.all) > 0 && (untested || kind > 0 || events == nil)); err != nil {
+		faulty := len(t.faults.all) > 0 && (untested || kind > 0 || events == nil)
+		if err := t.round(ctx, events, faulty); err != nil {
 			return err
 		}
 	}
@@ -207,7 +209,9 @@ func (t *test) commandOn(m *machine, c command) event {
 
 // nextFault returns a fault, half of the time on the primary.
 func (t *test) nextFault(primary *machine) event {
-	f, m, d := t.faults.draw(t.random), t.anyMachine(), t.upTo(min(maxFault, *duration/5))
+	f := t.faults.draw(t.random)
+	m := t.anyMachine()
+	d := t.upTo(min(maxFault, *duration/5))
 	if t.random.IntN(4) == 0 {
 		m = primary
 	}
@@ -237,7 +241,8 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 		}
 	}
 
-	began, x := time.Now(), excuseFor(events, primary, standby)
+	began := time.Now()
+	x := excuseFor(events, primary, standby)
 	recovered := t.excuses.begin(x)
 	var running errgroup.Group
 	for _, e := range events {
@@ -262,8 +267,9 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 	}
 	recovered()
 
-	slow := (!faulty && ended.Sub(began) > commandLimit) || time.Since(ended) > x.recoveryLimit()
-	if slow && !t.excuses.stalledSince(began) {
+	slowCommand := !faulty && ended.Sub(began) > commandLimit
+	slowRecovery := time.Since(ended) > x.recoveryLimit()
+	if (slowCommand || slowRecovery) && !t.excuses.stalledSince(began) {
 		t.violate("commands complete, and the cluster recovers, in time", "the events took from %s to %s, the recovery %v",
 			clock(began), clock(ended), time.Since(ended).Round(time.Second))
 	}

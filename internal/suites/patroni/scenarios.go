@@ -69,7 +69,9 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 				r.errors++
 			}
 		}
-		r.measured, r.gap, r.lost = err == nil, outage.Longest(writers, began), len(lost)
+		r.measured = err == nil
+		r.gap = outage.Longest(writers, began)
+		r.lost = len(lost)
 		return err
 	})
 	r.err = errors.Join(append(t.found, t.failed)...)
@@ -161,7 +163,8 @@ func loseDirectory(t *trial) {
 // promoteCopy takes a standby out of the cluster, and promotes it by hand, for example to recover a dropped table. The
 // copy must get no clients, not even from the node on its own machine, and the primary must keep its clients.
 func promoteCopy(t *trial) {
-	m, began := t.spare, time.Now()
+	m := t.spare
+	began := time.Now()
 	t.stop("patroni", syscall.SIGTERM, m)
 	t.isolate(m)
 
@@ -268,7 +271,8 @@ func closeAfterExpiry(t *trial) {
 // upgrade runs pg_upgrade, which changes the system identifier even if the version stays the same. The server must get
 // the clients as soon as Patroni runs, without a command to raftproxy.
 func upgrade(t *trial) {
-	m, programs := t.primary, filepath.Dir(t.program("pg_upgrade"))
+	m := t.primary
+	programs := filepath.Dir(t.program("pg_upgrade"))
 	t.stopCluster()
 
 	t.run(m, t.program("initdb"), "--no-sync", "--data-checksums", "--encoding=UTF8", "-D", "new")

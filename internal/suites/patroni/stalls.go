@@ -34,7 +34,9 @@ const (
 func stallsWith(setup options) []scenario {
 	with := func(name string) options {
 		o := setup
-		o.name, o.timing, o.patience = name+"-"+setup.name, timing{TTL: 30, LoopWait: 10, RetryTimeout: 10}, longStall
+		o.name = name + "-" + setup.name
+		o.timing = timing{TTL: 30, LoopWait: 10, RetryTimeout: 10}
+		o.patience = longStall
 		return o
 	}
 	signalPatroni := func(m *machine, sig syscall.Signal) { m.services["patroni"].signal(sig) }

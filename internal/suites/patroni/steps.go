@@ -130,7 +130,8 @@ func (t *trial) recreateCluster() {
 func (t *trial) awaitLeader(candidates ...*machine) (leader *machine) {
 	t.await(fmt.Sprintf("one of %v leads", candidates), stepLimit, func() (err error) {
 		for _, m := range candidates {
-			leader, err = m, m.call(t.ctx, http.MethodGet, "/primary", nil, nil)
+			leader = m
+			err = m.call(t.ctx, http.MethodGet, "/primary", nil, nil)
 			if err == nil {
 				break
 			}

@@ -78,12 +78,14 @@ func runScenarios(ctx context.Context, binary string, scenarios []scenario) erro
 	table := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintln(table, "SCENARIO\tWITHOUT WRITES\tCLIENTS WITH ERRORS\tROWS LOST\tRESULT")
 	for i, r := range results {
-		figures, verdict := "-\t-\t-", "passed"
+		figures := "-\t-\t-"
+		verdict := "passed"
 		if r.measured {
 			figures = fmt.Sprintf("%.1f s\t%d\t%d", r.gap.Seconds(), r.errors, r.lost)
 		}
 		if r.err != nil {
-			verdict, err = "FAILED", errors.Join(err, fmt.Errorf("%s: %w", selected[i].name, r.err))
+			verdict = "FAILED"
+			err = errors.Join(err, fmt.Errorf("%s: %w", selected[i].name, r.err))
 		}
 		_, _ = fmt.Fprintf(table, "%s\t%s\t%s\n", selected[i].name, figures, verdict)
 	}

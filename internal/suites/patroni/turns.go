@@ -134,7 +134,8 @@ func (s *migrations) compete(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 
-	held, requested := turn{name: "the lock"}, time.Now()
+	held := turn{name: "the lock"}
+	requested := time.Now()
 	if err := conn.QueryRow(ctx, "SELECT raftable_lock('migrate', 8000)").Scan(&held.token); err != nil {
 		return err
 	}
@@ -160,7 +161,9 @@ func (s *migrations) migrate(ctx context.Context, conn *pgx.Conn, c *client) err
 		return err
 	}
 
-	held, written, requested := turn{name: "the lock"}, s.last.Load(), time.Now()
+	held := turn{name: "the lock"}
+	written := s.last.Load()
+	requested := time.Now()
 	if err := conn.QueryRow(ctx, "SELECT raftable_lock('migrate', 8000)").Scan(&held.token); err != nil {
 		return err
 	}
@@ -274,11 +277,13 @@ func (c *candidate) step(ctx context.Context, conn *pgx.Conn) error {
 func (c *candidate) value() string { return fmt.Sprint("client ", c.client.id) }
 
 func (c *candidate) acquire(ctx context.Context, conn *pgx.Conn) error {
-	name, sent := c.keys[rand.IntN(len(c.keys))], time.Now()
+	name := c.keys[rand.IntN(len(c.keys))]
+	sent := time.Now()
 	var token *int64
 	err := conn.QueryRow(ctx, "SELECT raftable_lease($1, $2, '3s')", name, c.value()).Scan(&token)
 	if err == nil && token != nil {
-		c.held, c.renewals = turn{name, *token, time.Now(), sent.Add(leaseTTL)}, rand.IntN(6)
+		c.held = turn{name, *token, time.Now(), sent.Add(leaseTTL)}
+		c.renewals = rand.IntN(6)
 		if name == "leader" && *token > c.highest.Load() {
 			c.highest.Store(*token)
 		}

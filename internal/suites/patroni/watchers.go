@@ -59,7 +59,10 @@ func (s *watchers) begin(ctx context.Context, conn *pgx.Conn, by string) error {
 		return err
 	}
 	w.upTo = w.since
-	locked(&s.mu, func() { s.all, s.current[by] = append(s.all, w), w })
+	locked(&s.mu, func() {
+		s.all = append(s.all, w)
+		s.current[by] = w
+	})
 	return nil
 }
 
@@ -155,7 +158,8 @@ func (s *watchers) check(ctx context.Context, conn *pgx.Conn) error {
 	var key string
 	var revision, newest int64
 	_, err := pgx.ForEachRow(found, []any{&key, &revision}, func() error {
-		table[key], newest = revision, max(newest, revision)
+		table[key] = revision
+		newest = max(newest, revision)
 		return nil
 	})
 	if err != nil {

@@ -53,7 +53,8 @@ func TestWholeProduct(t *testing.T) {
 		"-duration", duration.String(), "-seed", fmt.Sprint(*seed), "faults")
 	cmd.Env = append(os.Environ(), asCommand+"=1")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	cmd.Stdout, cmd.Stderr = t.Output(), t.Output()
+	cmd.Stdout = t.Output()
+	cmd.Stderr = t.Output()
 	if err := cmd.Run(); err != nil {
 		t.Error(err)
 	}

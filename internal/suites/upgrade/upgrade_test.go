@@ -200,7 +200,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 		}
 		out, err := e2e.Psql(t.Context(), g.Nodes()[0].URL(), "SELECT raftable_add('n', 1)")
 		if !strings.Contains(fmt.Sprint(out, err), "requires a newer version") {
-			t.Errorf("an addition in the mixed group: %s, %v", out, err)
+			t.Errorf("an addition in the mixed group: got %q, %v; want an error that asks for a newer version", out, err)
 		}
 	}, func() {
 		wantSum(t, g.Nodes()[0], "n", "2")
@@ -229,7 +229,7 @@ func testUpgradeWithEtcd(t *testing.T, old string, oldCanAdd bool) {
 			SnapshotFault string `json:"snapshot_fault"`
 		}
 		if err := n.Client().Status(t.Context(), &s); err != nil || len(s.Differs) > 0 || s.SnapshotFault != "" {
-			t.Errorf("node %d: %+v, %v", n.ID, s, err)
+			t.Errorf("status of node %d: got %+v, %v; want no differing table and no snapshot fault", n.ID, s, err)
 		}
 	}
 }
@@ -241,7 +241,7 @@ func testUpgrade(t *testing.T, old string) {
 	upgradeAll(t, g, func() {
 		_, err := e2e.Psql(t.Context(), one.URL(), lease)
 		if err == nil || !strings.Contains(err.Error(), "member 3 runs an earlier version") {
-			t.Errorf("with a member that does not know leases: %v", err)
+			t.Errorf("a lease in the mixed group: got %v, want an error that names member 3", err)
 		}
 	}, func() {
 		e2e.WaitForOutput(t, one.URL(), lease, "t")
@@ -258,7 +258,8 @@ func testUpgrade(t *testing.T, old string) {
 		t.Fatal(err)
 	}
 	back := exec.Command(old, one.Args()...)
-	back.Stdout, back.Stderr = said, said
+	back.Stdout = said
+	back.Stderr = said
 	if err := errors.Join(back.Start(), said.Close()); err != nil {
 		t.Fatal(err)
 	}

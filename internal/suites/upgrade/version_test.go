@@ -44,7 +44,8 @@ func laterVersion(t *testing.T) (binary string) {
 	}
 
 	dir := t.TempDir()
-	changed, overlay := filepath.Join(dir, "command.go"), filepath.Join(dir, "overlay.json")
+	changed := filepath.Join(dir, "command.go")
+	overlay := filepath.Join(dir, "overlay.json")
 	replace, err := json.Marshal(map[string]any{"Replace": map[string]string{source: changed}})
 	if err != nil {
 		t.Fatal(err)
@@ -72,7 +73,8 @@ func TestLaterVersion(t *testing.T) {
 	later := laterVersion(t)
 	g := e2e.NewGroup(t, group.Options{Nodes: 3})
 	nodes := g.Nodes()
-	n, others := nodes[0], nodes[1:]
+	n := nodes[0]
+	others := nodes[1:]
 	e2e.MustPsql(t, n.URL(), "select raftable('k', 'first')")
 
 	restart := func(n *group.Node) {
@@ -120,7 +122,7 @@ func TestLaterVersion(t *testing.T) {
 	e2e.WantSameTable(t, g)
 	for _, n := range nodes {
 		if out := e2e.MustPsql(t, n.URL(), "select raftable('k')"); out != "later" {
-			t.Errorf("node %d has %q", n.ID, out)
+			t.Errorf("after the upgrade, node %d has %q, want later", n.ID, out)
 		}
 	}
 }
