@@ -267,11 +267,12 @@ func testBatchCommandCount(t *testing.T) {
 	g.startAll()
 	n = g.nodes[1]
 	n.fsm.ForceLevel(0)
-	some, f, err := n.predict(changes[:3])
+	some, f, failed := n.predict(changes[:3])
 	size, refused := n.fitting([]change.Change{{Key: []byte("a")}, {Key: []byte("b")}, changes[0], {Key: []byte("c")}},
 		false)
-	if size != 2 || refused != nil || err != nil || f == nil || len(some) != 3 {
-		t.Errorf("at level 0, %d changes fit (%v) and %d are predicted (%v); want 2 and 3", size, refused, len(some), err)
+	if size != 2 || refused != nil || failed != nil || f == nil || len(some) != 3 {
+		t.Errorf("at level 0, %d changes fit (%v) and %d are predicted (%v); want 2 and 3",
+			size, refused, len(some), failed)
 	}
 }
 
