@@ -62,7 +62,7 @@ func (n *Node) running(ctx context.Context) (names []string, err error) {
 	})
 	n.peers.connect()
 
-	ctx, cancel := context.WithTimeout(ctx, askGrace)
+	ctx, cancel := context.WithTimeout(ctx, peerGrace)
 	defer cancel()
 	for n.peers.await(ctx) == nil { // collects status messages until the time is up
 	}

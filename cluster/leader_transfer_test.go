@@ -543,3 +543,45 @@ func TestRemovalWhileDiskIsFull(t *testing.T) {
 		g.remove(1, 2)
 	})
 }
+
+// TestTransferAndRemove transfers the leadership, and removes members until one is left.
+func TestTransferAndRemove(t *testing.T) {
+	t.Parallel()
+	simulate(t, testTransferAndRemove)
+}
+
+func testTransferAndRemove(t *testing.T) {
+	g := startGroup(t, 3, nil)
+	mustSet(t, g.nodes[1], "k", "v")
+
+	for _, target := range []uint64{2, 3, 1} {
+		if err := g.nodes[2].Lead(patient(t), target); err != nil {
+			t.Fatal(err)
+		}
+		if leader := g.leader(); leader != target {
+			t.Errorf("%d leads instead of %d", leader, target)
+		}
+	}
+	if err := g.nodes[1].Lead(within(t, time.Second), 7); err == nil {
+		t.Error("the leadership was transferred to a member that does not exist")
+	}
+
+	g.stop(3)
+	wantWords(t, g.nodes[1].RemoveMember(patient(t), 2), "without member 2", "1 of 2")
+	if err := g.nodes[2].RemoveMember(patient(t), 3); err != nil {
+		t.Fatal(err)
+	}
+	mustSet(t, g.nodes[1], "k", "w")
+
+	if err := g.nodes[2].RemoveMember(patient(t), 1); err != nil { // the leader
+		t.Fatal(err)
+	}
+	awaitReason(t, g.nodes[1], "which was removed from the group")
+	mustSet(t, g.nodes[2], "k", "x")
+	if err := g.nodes[2].RemoveMember(patient(t), 2); err == nil {
+		t.Error("the last one was removed")
+	}
+	if s := g.nodes[2].Status(); len(s.Members) != 1 {
+		t.Errorf("the members are %+v, want only member 2", s.Members)
+	}
+}

@@ -96,9 +96,9 @@ func (t *table) ReleaseLock(ctx context.Context, name, holder string) error {
 		// A command may still be applied after its call was cancelled. Then it must not delete a key that the holder
 		// has added since, so its condition is the revision at which the present key was made. If this replica does not
 		// know that revision yet, the command changes nothing, and the loop repeats it with the right one.
-		_, made, _, _ := t.locks.first(name, id)
+		_, created, _, _ := t.locks.first(name, id)
 		out, err := t.proposer.transact(ctx, command.SpaceLocks, &command.Txn{
-			If:   enteredAt([]byte(key), made),
+			If:   enteredAt([]byte(key), created),
 			Then: []command.Operation{{Op: command.OpDelete, Space: command.SpaceLocks, Key: []byte(key)}},
 		})
 		switch {

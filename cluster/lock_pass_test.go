@@ -59,7 +59,7 @@ func (p *passTest) wait(n *Node, id uint64) <-chan uint64 {
 
 func (p *passTest) awaitQueued(id uint64) {
 	poll(p.T, "the holder is in the queue", func() error {
-		if _, made, _, _ := p.n.nodeLocks.first("a", id); made == 0 {
+		if _, created, _, _ := p.n.nodeLocks.first("a", id); created == 0 {
 			return errors.New("it is not")
 		}
 		return nil

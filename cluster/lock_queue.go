@@ -116,19 +116,19 @@ func (l *nodeLocks) awaitTurn(
 	defer limitReached.Stop()
 
 	for {
-		first, made, aheadDeleted, ownDeleted := place(key, from, end)
-		switch made {
+		first, created, aheadDeleted, ownDeleted := place(key, from, end)
+		switch created {
 		case 0: // the key is gone, for example because its lease has expired during the wait
 			return 0, errLockLost(name)
 		case first.CreateRevision():
-			return made, nil
+			return created, nil
 		}
 
 		select {
 		case <-aheadDeleted:
 		case <-ownDeleted:
 		case <-deadlockCheck.C:
-			if l.inCycle(id, made) {
+			if l.inCycle(id, created) {
 				return 0, errDeadlock(name, string(first.Value()))
 			}
 		case <-limitReached.C:
@@ -177,7 +177,7 @@ func (l *nodeLocks) giveUp(
 // first returns the first key in the queue of a name, and the revision at which the key of a holder was made, or 0 if
 // it has none there. The channel ahead is closed when the key before the holder's key is deleted, and the channel own
 // when the holder's key is deleted.
-func (l *nodeLocks) first(name string, id uint64) (first state.KeyValue, made uint64, ahead, own <-chan struct{}) {
+func (l *nodeLocks) first(name string, id uint64) (first state.KeyValue, created uint64, ahead, own <-chan struct{}) {
 	from, end := queueOf(name)
 	return l.fsm.Place([]byte(keyIn(name, id)), from, end)
 }

@@ -239,7 +239,7 @@ func testManyLocks(t *testing.T) {
 		turn <- tokens
 	}()
 	poll(t, "the first holder waits", func() error {
-		if _, made, _, _ := two.nodeLocks.first(names[700], 1); made == 0 {
+		if _, created, _, _ := two.nodeLocks.first(names[700], 1); created == 0 {
 			return errors.New("it does not")
 		}
 		return nil
@@ -321,7 +321,7 @@ func testLockLimits(t *testing.T, _ *simulation) {
 	for _, limit := range []time.Duration{0, time.Millisecond} {
 		_, err := n.Lock(patient(t), request(1, "held", limit, time.Minute))
 		wantCode(t, err, CodeLocked)
-		if _, made, _, _ := n.nodeLocks.first("held", 1); made != 0 {
+		if _, created, _, _ := n.nodeLocks.first("held", 1); created != 0 {
 			t.Error("it is still in the queue")
 		}
 	}
@@ -331,7 +331,7 @@ func testLockLimits(t *testing.T, _ *simulation) {
 	queued := func(want bool) {
 		t.Helper()
 		poll(t, fmt.Sprintf("it is in the queue: %v", want), func() error {
-			if _, made, _, _ := n.nodeLocks.first("held", 1); (made != 0) != want {
+			if _, created, _, _ := n.nodeLocks.first("held", 1); (created != 0) != want {
 				return errors.New("it is not")
 			}
 			return nil
@@ -423,7 +423,7 @@ func testLeasedLocks(t *testing.T) {
 		turn <- err
 	}()
 	poll(t, "the transaction waits", func() error {
-		if _, made, _, _ := three.nodeLocks.first("a", 1); made == 0 {
+		if _, created, _, _ := three.nodeLocks.first("a", 1); created == 0 {
 			return errors.New("it does not")
 		}
 		return nil

@@ -53,7 +53,7 @@ func (a *memberAdmin) add(ctx context.Context, number uint64, address string, wa
 
 	a.awaitNewcomer(ctx, number, address)
 	existing := members.ByNumber(number)
-	if wantLearner && a.peers.earlier(members, levelRoles) != nil {
+	if wantLearner && a.peers.memberBelow(members, levelRoles) != nil {
 		return errEarlier("learners")
 	}
 
@@ -98,7 +98,7 @@ func (a *memberAdmin) ExpectMember(ctx context.Context, number uint64, address s
 			number, existing.Address, number)
 	case existing != nil:
 		return a.AddMember(ctx, number, wantLearner)
-	case wantLearner && a.peers.earlier(members, levelRoles) != nil:
+	case wantLearner && a.peers.memberBelow(members, levelRoles) != nil:
 		return errEarlier("learners")
 	}
 

@@ -201,7 +201,7 @@ func (c *memberChanges) roleFor(peer peer, old *command.Member, as command.Role)
 	// A member without a vote proves that the group has roles. For example, a learner can be replaced although a voter
 	// has been down since this node started, so that the voter's version is unknown.
 	replacesNonVoter := old != nil && old.Role != command.Voter
-	groupHasRoles := c.peers.earlier(members, levelRoles) == nil || replacesNonVoter
+	groupHasRoles := c.peers.memberBelow(members, levelRoles) == nil || replacesNonVoter
 	other := members.OtherJoining(peer.id)
 
 	switch {

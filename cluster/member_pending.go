@@ -48,7 +48,7 @@ func (a *memberAdmin) addOnePending(ctx context.Context, p datadir.PendingMember
 		return nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, askLimit)
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	if err := a.add(ctx, p.Number, p.Address, p.Learner); err != nil {
 		return err
@@ -97,7 +97,7 @@ func (a *memberAdmin) promoteJoining(ctx context.Context) {
 	if m == nil || !a.raft.Leads() || !a.peers.runs(m.ID) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, askLimit)
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	if a.changes.promote(ctx, m.ID) == nil {
 		a.log.Info().Uint64("number", m.Number).Msg("a new member has caught up and is now a voter")

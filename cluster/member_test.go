@@ -834,8 +834,8 @@ func testLevel(t *testing.T) {
 		n.peers.mu.Unlock()
 
 		members := n.fsm.Members().With(1, other)
-		tooLow := n.peers.earlier(members, c.want) != nil
-		tooHigh := c.want < command.KnownLevel && n.peers.earlier(members, c.want+1) == nil
+		tooLow := n.peers.memberBelow(members, c.want) != nil
+		tooHigh := c.want < command.KnownLevel && n.peers.memberBelow(members, c.want+1) == nil
 		if tooLow || tooHigh {
 			t.Errorf("%v of level %d: the level of the group is not %d", c.role, c.heard, c.want)
 		}

@@ -39,7 +39,7 @@ func firstRevision(now time.Time, last uint64) uint64 {
 // has begun. For last, see firstRevision.
 func (p *proposer) begin(ctx context.Context, level, last uint64) *Error {
 	for p.fsm.Level() < level {
-		if m := p.peers.earlier(p.fsm.Members(), int(level)); m != nil {
+		if m := p.peers.memberBelow(p.fsm.Members(), int(level)); m != nil {
 			return errEarlierMember(m)
 		}
 		c := command.Command{Kind: command.KindLevel, Level: level, Revision: firstRevision(time.Now(), last)}
@@ -58,7 +58,7 @@ func (p *proposer) begin(ctx context.Context, level, last uint64) *Error {
 // without a level.
 func (n *Node) beginLevel(ctx context.Context) error {
 	hasRevisions := n.fsm.Level() > 0 || n.reader.Header().Revision > 0
-	if hasRevisions || n.peers.earlier(n.fsm.Members(), command.LevelTransaction) != nil {
+	if hasRevisions || n.peers.memberBelow(n.fsm.Members(), command.LevelTransaction) != nil {
 		return nil
 	}
 	return asError(n.proposer.begin(ctx, command.LevelTransaction, 0))

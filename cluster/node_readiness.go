@@ -88,7 +88,7 @@ func (r *readiness) errAtFault(err error) *Error {
 	return e
 }
 
-// readinessLog logs when the node has not been ready for longer than askGrace, and when it is ready again.
+// readinessLog logs when the node has not been ready for longer than peerGrace, and when it is ready again.
 // Shorter interruptions are not logged.
 type readinessLog struct {
 	why    string
@@ -106,7 +106,7 @@ func (t *readinessLog) update(log zerolog.Logger, ready error) {
 	case ready.Error() != t.why:
 		t.why = ready.Error()
 		t.since = time.Now()
-	case !t.since.IsZero() && time.Since(t.since) > askGrace:
+	case !t.since.IsZero() && time.Since(t.since) > peerGrace:
 		t.since = time.Time{}
 		t.warned = true
 		log.Warn().Str("reason", t.why).Msg("the table is not available")

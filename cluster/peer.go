@@ -217,10 +217,10 @@ func (p *peers) checkAddressFree(members *command.Membership, address string, nu
 	return nil
 }
 
-// earlier returns a member that prevents the group from using a level, because it runs an earlier version of the
+// memberBelow returns a member that prevents the group from using a level, because it runs an earlier version of the
 // program or has sent no status message yet: see KnownLevel. A group whose first members all knew the level needs no
 // status messages to begin it, since it accepts no new member of an earlier version.
-func (p *peers) earlier(members *command.Membership, level int) *command.Member {
+func (p *peers) memberBelow(members *command.Membership, level int) *command.Member {
 	fromStart := p.fsm.Level() < uint64(level) && p.data.Identity().FirstLevel >= level
 	for i := range members.Members {
 		m := &members.Members[i]

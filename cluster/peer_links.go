@@ -64,7 +64,7 @@ func (p *peers) tryAddress(number uint64, address string) (done func()) {
 func (p *peers) addresses() map[uint64][]string {
 	all := make(map[uint64][]string)
 	for _, peer := range p.list() {
-		if told := peer.answer.Refusal; told != nil && time.Since(peer.at) < askLimit {
+		if told := peer.answer.Refusal; told != nil && time.Since(peer.at) < peerTimeout {
 			for number, address := range told.Members {
 				all[number] = []string{address}
 			}
@@ -166,7 +166,7 @@ func (p *peers) otherGroupHint() string {
 	}
 	for _, m := range members.Members {
 		peer, ok := p.latest(m.Number)
-		recent := ok && time.Since(peer.at) < askLimit
+		recent := ok && time.Since(peer.at) < peerTimeout
 		if recent && peer.id != m.ID && peer.Refusal != nil {
 			return fmt.Sprintf(" The address of member %d now belongs to another group, %s. "+
 				"If that group was recovered or restored to replace this group, empty this data directory, start this member, "+

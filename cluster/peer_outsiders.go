@@ -37,7 +37,7 @@ func (p *peers) outsiders() (all []Outsider) {
 	own := shortName(p.data.Identity().Group)
 	for _, number := range slices.Sorted(maps.Keys(addresses)) {
 		peer, ok := p.latest(number)
-		if !ok || number == p.cfg.Number || time.Since(peer.at) >= askLimit || p.net.Connected(number) {
+		if !ok || number == p.cfg.Number || time.Since(peer.at) >= peerTimeout || p.net.Connected(number) {
 			continue
 		}
 

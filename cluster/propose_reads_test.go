@@ -2,8 +2,10 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 )
 
 // TestReadsDoNotKeepLeader runs linearizable reads on a member, so that it hears from its leader all the time. When
@@ -48,4 +50,60 @@ func testReadsDoNotKeepLeader(t *testing.T) {
 	full.Store(leader)
 	g.nodes[leader].space.check()
 	mustSet(t, g.followersOf(leader)[1], "k", "new")
+}
+
+// TestSharedReads checks that reads that begin while a request to the leader is under way do not use its response.
+// They share the next request.
+func TestSharedReads(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, testSharedReads)
+}
+
+func testSharedReads(t *testing.T) {
+	var s sharedReads
+	asked := make(chan chan *Error, 10)
+	ask := func(ctx context.Context) *Error {
+		answer := make(chan *Error)
+		asked <- answer
+		select {
+		case err := <-answer:
+			return err
+		case <-ctx.Done():
+			return errNotReady(errors.New("given up"))
+		}
+	}
+
+	join := func() *sharedRead { return s.join(ask) }
+	first := join()
+	<-asked
+	second, third := join(), join()
+	if second == first || second != third {
+		t.Fatal("a read shares a request that was sent before it")
+	}
+
+	s.leave(first)
+	<-first.done // canceled, since no read waits for it
+	two := <-asked
+	fourth := join()
+	s.leave(fourth) // before its request is sent
+	fifth := join()
+	if fifth == fourth {
+		t.Fatal("a read shares a canceled request")
+	}
+
+	two <- nil
+	<-second.done
+	(<-asked) <- errNotReady(errors.New("no"))
+	<-fifth.done
+	if second.err != nil || fifth.err == nil {
+		t.Errorf("the two requests returned %v and %v, want nil and an error", second.err, fifth.err)
+	}
+
+	for _, r := range []*sharedRead{second, third, fifth} {
+		s.leave(r)
+	}
+	synctest.Wait()
+	if s.asking || s.next != nil {
+		t.Error("a request is left")
+	}
 }

@@ -109,7 +109,7 @@ func (n *Node) withSpace(ctx context.Context, step func() error) error {
 			return err
 		}
 		n.ready.setReason(fmt.Sprintf("%v (%v)", errLogPaused, plainError(err)))
-		sleep(ctx, askGrace)
+		sleep(ctx, peerGrace)
 	}
 }
 

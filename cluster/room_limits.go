@@ -84,7 +84,7 @@ func (t *table) SetLimit(ctx context.Context, name string, value int64, force bo
 		return fmt.Errorf("%s: %d is out of range. Use 1 to %d bytes", name, value, HardMaxValueSize)
 	case !ok:
 		return fmt.Errorf("%s: must be more than 0 bytes, not %d", name, value)
-	case name == command.LimitMaxValueSize && t.peers.earlier(t.fsm.Members(), 3) != nil:
+	case name == command.LimitMaxValueSize && t.peers.memberBelow(t.fsm.Members(), 3) != nil:
 		return errEarlier("this limit")
 	}
 

@@ -23,8 +23,8 @@ import (
 
 // Timeouts for answers of other members.
 const (
-	askLimit         = 10 * time.Second       // time to wait for a member before continuing without it, where that is safe
-	askGrace         = time.Second            // time to wait for more answers when there are enough
+	peerTimeout      = 10 * time.Second       // time to wait for a member before continuing without it, where that is safe
+	peerGrace        = time.Second            // time to wait for more answers when there are enough
 	peerPollInterval = 200 * time.Millisecond // longest time between two checks of a waiting process
 )
 
@@ -240,7 +240,7 @@ func (b *bootstrap) conflictingPeers() string {
 	for _, number := range mine {
 		peer, ok := b.peers.latest(number)
 		theirs := peer.Peers
-		recent := ok && time.Since(peer.at) < askLimit
+		recent := ok && time.Since(peer.at) < peerTimeout
 		if recent && len(theirs) > 0 && !slices.Equal(theirs, mine) {
 			return fmt.Sprintf("member %d lists the members %v in --peers, but this member lists %v: "+
 				"configure the same list on all members", peer.number, theirs, mine)

@@ -25,10 +25,10 @@ type catchUp struct {
 	ready *readiness
 }
 
-// run waits until enough members have answered, and then for askGrace, in case the others answer too.
+// run waits until enough members have answered, and then for peerGrace, in case the others answer too.
 //
 // If the directory is not a copy, or if Config.TrustDirectory is set, it is enough that these members form a majority
-// with this one, since the group may have no leader without it. Without a majority, run then waits for askLimit.
+// with this one, since the group may have no leader without it. Without a majority, run then waits for peerTimeout.
 func (r *catchUp) run(ctx context.Context) error {
 	begin := time.Now()
 	var enoughSince time.Time // zero until enough members have answered
@@ -45,8 +45,8 @@ func (r *catchUp) run(ctx context.Context) error {
 		}
 
 		allAnswered := len(silent) == 0
-		graceOver := !enoughSince.IsZero() && time.Since(enoughSince) > askGrace
-		givesUp := trusted && time.Since(begin) > askLimit // for example, all other members are down
+		graceOver := !enoughSince.IsZero() && time.Since(enoughSince) > peerGrace
+		givesUp := trusted && time.Since(begin) > peerTimeout // for example, all other members are down
 		if allAnswered || graceOver || givesUp {
 			if !allAnswered && !answers.conclusive() {
 				r.log.Warn().Strs("silent", silent).
@@ -55,7 +55,7 @@ func (r *catchUp) run(ctx context.Context) error {
 			return r.require(p)
 		}
 
-		if time.Since(begin) > askGrace {
+		if time.Since(begin) > peerGrace {
 			r.ready.setReason(r.reason(silent))
 		}
 		if err := r.peers.await(ctx); err != nil {
@@ -162,11 +162,11 @@ func (r *catchUp) checkCaughtUp() {
 	}
 
 	by, _ := r.peers.get(guard.Position.By)
-	if time.Since(by.at) < askLimit || time.Since(guard.Since) < askLimit {
+	if time.Since(by.at) < peerTimeout || time.Since(guard.Since) < peerTimeout {
 		return
 	}
 
-	p, _, silent := r.collect(raft.Position{Term: guard.Position.Term}, time.Now().Add(-askLimit))
+	p, _, silent := r.collect(raft.Position{Term: guard.Position.Term}, time.Now().Add(-peerTimeout))
 	if r.data.Copied() && !r.cfg.TrustDirectory {
 		r.ready.setReason(r.reason(silent))
 		return

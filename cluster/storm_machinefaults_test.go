@@ -26,7 +26,7 @@ var powerFaults = slices.Concat(electing([]fault{
 		s.passes.Store(nil)
 		s.whileOff(off[:1], func() {
 			s.whileOff(off[1:], func() {})
-			time.Sleep(askGrace) // they wait for the leader's answer
+			time.Sleep(peerGrace) // they wait for the leader's answer
 			s.despite(s.pause, leader)()
 		})
 	}},

@@ -30,7 +30,7 @@ func (t *table) beginCounters(ctx context.Context, changes []change.Change) *Err
 		return nil
 	}
 	err := t.proposer.begin(ctx, command.LevelCounters, 0)
-	if mixed := t.proposer.peers.earlier(t.fsm.Members(), command.LevelCounters) != nil; mixed {
+	if mixed := t.proposer.peers.memberBelow(t.fsm.Members(), command.LevelCounters) != nil; mixed {
 		return nil // the additions use the formats of level 7
 	}
 	return err

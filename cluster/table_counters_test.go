@@ -47,7 +47,7 @@ func TestCountersDoNotDelayLeases(t *testing.T) {
 	}{
 		{"expiring", change.Add, 5 * time.Second, 5 * time.Second},
 		{"expiring unmarked", change.Lease, 5 * time.Second, 5 * time.Second},
-		{"idle unmarked", change.Lease, time.Hour, noteInterval},
+		{"idle unmarked", change.Lease, time.Hour, checkpointInterval},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			onlySimulated(t, func(t *testing.T, s *simulation) {
@@ -317,7 +317,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 		g.start(old)
 		g.awaitReady()
 		poll(t, "its status message", func() error {
-			if m := n.peers.earlier(n.fsm.Members(), command.LevelCounters); m != nil {
+			if m := n.peers.memberBelow(n.fsm.Members(), command.LevelCounters); m != nil {
 				return errEarlierMember(m)
 			}
 			return nil
@@ -333,7 +333,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 	})
 }
 
-// TestCountersExpireDespiteRestarts restarts each member more often than every counterNoteInterval.
+// TestCountersExpireDespiteRestarts restarts each member more often than every counterCheckpointInterval.
 func TestCountersExpireDespiteRestarts(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()

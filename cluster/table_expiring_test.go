@@ -440,7 +440,7 @@ func TestIdleExpiringValues(t *testing.T) {
 			n := startGroup(t, 1, func(c *Config) { c.test.applied = func([]byte) { commands.Add(1) } }).nodes[1]
 			mustChangeAll(t, n, changes)
 			commands.Store(0)
-			s.pass(3 * noteInterval)
+			s.pass(3 * checkpointInterval)
 			count = commands.Load()
 		})
 		return count

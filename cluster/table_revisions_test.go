@@ -71,11 +71,11 @@ func TestRevisionOfNewGroup(t *testing.T) {
 				clear(other.peers.all)
 				other.peers.mu.Unlock()
 				members := other.fsm.Members()
-				if m := other.peers.earlier(members, command.LevelTransaction); m == nil {
+				if m := other.peers.memberBelow(members, command.LevelTransaction); m == nil {
 					t.Error("the version of a member that has sent no status message counts as known")
 				}
 				level := other.fsm.ForceLevel(0)
-				if m := other.peers.earlier(members, command.LevelTransaction); m != nil {
+				if m := other.peers.memberBelow(members, command.LevelTransaction); m != nil {
 					t.Errorf("member %d prevents the level of a new group", m.Number)
 				}
 				other.fsm.ForceLevel(level)

@@ -9,10 +9,10 @@ import (
 	pb "github.com/lni/dragonboat/v4/raftpb"
 )
 
-// asking sends questions to the leader. Package cluster defines their meaning. A question is the only entry of a
-// ReadIndex message, and the answer is the only entry of a ReadIndexResp message. The library never receives these
+// leaderQuestions sends questions to the leader. Package cluster defines their meaning. A question is the only entry of
+// a ReadIndex message, and the answer is the only entry of a ReadIndexResp message. The library never receives these
 // messages. Earlier versions of the program do not know them, so they must not be sent to such members.
-type asking struct {
+type leaderQuestions struct {
 	mu      sync.Mutex
 	waiting map[uint64]chan Answer // by Hint of the message
 }
@@ -35,16 +35,16 @@ func (r *Replica) AskLeader(ctx context.Context, question []byte) (Answer, error
 
 	answer := make(chan Answer, 1)
 	id := rand.Uint64()
-	r.asking.mu.Lock()
-	if r.asking.waiting == nil {
-		r.asking.waiting = make(map[uint64]chan Answer)
+	r.questions.mu.Lock()
+	if r.questions.waiting == nil {
+		r.questions.waiting = make(map[uint64]chan Answer)
 	}
-	r.asking.waiting[id] = answer
-	r.asking.mu.Unlock()
+	r.questions.waiting[id] = answer
+	r.questions.mu.Unlock()
 	defer func() {
-		r.asking.mu.Lock()
-		delete(r.asking.waiting, id)
-		r.asking.mu.Unlock()
+		r.questions.mu.Lock()
+		delete(r.questions.waiting, id)
+		r.questions.mu.Unlock()
 	}()
 
 	request := pb.Message{
@@ -99,10 +99,10 @@ func (r *Replica) answered(m *pb.Message) {
 		return // this member may have voted for a later leader
 	}
 
-	r.asking.mu.Lock()
-	defer r.asking.mu.Unlock()
-	if answer := r.asking.waiting[m.Hint]; answer != nil {
-		delete(r.asking.waiting, m.Hint)
+	r.questions.mu.Lock()
+	defer r.questions.mu.Unlock()
+	if answer := r.questions.waiting[m.Hint]; answer != nil {
+		delete(r.questions.waiting, m.Hint)
 		answer <- Answer{Text: m.Entries[0].Cmd, Current: m.HintHigh == 1}
 	}
 }

@@ -101,7 +101,7 @@ type Replica struct {
 	guard     atomic.Pointer[VoteGuard] // nil before Require
 	net       atomic.Pointer[network]   // nil while no Raft node runs
 	reads     leaderReads
-	asking    asking
+	questions leaderQuestions
 	followers followers
 	elections elections
 	events    events
