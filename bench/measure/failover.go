@@ -46,7 +46,7 @@ func endLeader(ctx context.Context, g *group.Group, end func(*group.Node) error)
 		return 0, err
 	}
 
-	c := &outage.Client{URL: g.Nodes()[leader.ID%uint64(len(g.Nodes()))].URL()}
+	c := &outage.Client{URL: g.After(leader).URL()}
 	stop := repeat(ctx, c, set)
 	defer stop()
 	if _, err := outage.Await(ctx, []*outage.Client{c}, time.Now()); err != nil {

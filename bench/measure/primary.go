@@ -102,7 +102,7 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 	if old == nil {
 		return errors.New("there is no primary")
 	}
-	next := g.Nodes()[old.ID%uint64(len(g.Nodes()))]
+	next := g.After(old)
 
 	writing, stop := context.WithCancel(ctx)
 	var working sync.WaitGroup

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -156,6 +157,9 @@ func (g *Group) Newcomer() (*Node, error) {
 
 // Nodes returns the nodes in the order of their ids. The first one has id 1.
 func (g *Group) Nodes() []*Node { return g.nodes }
+
+// After returns the node that follows n in Nodes. The first node follows the last.
+func (g *Group) After(n *Node) *Node { return g.nodes[(slices.Index(g.nodes, n)+1)%len(g.nodes)] }
 
 // Dir returns the group's directory, which Close removes.
 func (g *Group) Dir() string { return g.dir }

@@ -22,6 +22,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 var (
@@ -233,11 +234,9 @@ func testDocumentedCommands(t *testing.T, n *group.Node) {
 	}
 
 	// The server reloads its settings asynchronously.
-	for ask(t, n.Postgres.URL(), "SHOW raftable.segment") != n.ShmPath() {
-		if t.Context().Err() != nil {
-			t.Fatal("the setting has no effect")
-		}
-	}
+	poll.Until(t, "the setting takes effect", func() bool {
+		return ask(t, n.Postgres.URL(), "SHOW raftable.segment") == n.ShmPath()
+	})
 }
 
 // testStatementTimeout runs a set in a group without a majority until statement_timeout expires.
@@ -389,7 +388,8 @@ func connect(t *testing.T, n *group.Node) *pgx.Conn {
 
 // lock acquires a lock for the current transaction.
 func lock(t *testing.T, c *pgx.Conn, name string, ms int) (token int64, err error) {
-	return token, c.QueryRow(t.Context(), "SELECT raftable_lock($1, $2)", name, ms).Scan(&token)
+	err = c.QueryRow(t.Context(), "SELECT raftable_lock($1, $2)", name, ms).Scan(&token)
+	return token, err
 }
 
 func do(t *testing.T, c *pgx.Conn, sql string) {

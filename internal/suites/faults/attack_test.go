@@ -35,7 +35,7 @@ func TestOutOfFileDescriptors(t *testing.T) {
 		defer func() { _ = c.Close() }()
 	}
 
-	other := g.Nodes()[leader.ID%3]
+	other := g.After(leader)
 	e2e.MustPsql(t, other.URL(), "select raftable('k', 'v')")
 	if err := errors.Join(other.Kill(), other.Start(t.Context()), other.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)

@@ -65,7 +65,8 @@ func (f *fencedFile) access(token int64, change func(number int) int) error {
 }
 
 func (f *fencedFile) read(token int64) (number int, err error) {
-	return number, f.access(token, func(n int) int { number = n; return n })
+	err = f.access(token, func(n int) int { number = n; return n })
+	return number, err
 }
 
 // add increments the number in two accesses. Between them, only the lock or the fence keeps other clients out.
@@ -325,10 +326,10 @@ func TestTurns(t *testing.T) {
 
 	r := rand.New(rand.NewPCG(seed, 1<<32))
 	for i := 0; i < len(faults) || locked.added.Load() < int64(*turnsGoal); i++ {
-		at := r.IntN(3)
+		victim := g.Nodes()[r.IntN(3)]
 		fault := faults[i%len(faults)]
-		t.Logf("node %d is %s after %d turns", at+1, fault.name, locked.added.Load())
-		loseLock(t, g.Nodes()[at], g.Nodes()[(at+1)%3], fault.begin, fault.end)
+		t.Logf("node %d is %s after %d turns", victim.ID, fault.name, locked.added.Load())
+		loseLock(t, victim, g.After(victim), fault.begin, fault.end)
 		more()
 		if i%len(faults) == len(faults)-1 {
 			replaceGroup(t, g, r.IntN(3), backup, i/len(faults)%2 == 0)

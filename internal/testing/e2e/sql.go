@@ -73,7 +73,8 @@ func Table(ctx context.Context, url string) ([][2]string, error) {
 		return nil, err
 	}
 	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (kv [2]string, err error) {
-		return kv, row.Scan(&kv[0], &kv[1])
+		err = row.Scan(&kv[0], &kv[1])
+		return kv, err
 	})
 }
 
@@ -213,7 +214,9 @@ func ServerPort(ctx context.Context, url string) (port int, err error) {
 		return 0, err
 	}
 	defer func() { _ = conn.Close(ctx) }()
-	return port, conn.QueryRow(ctx, "SELECT current_setting('port')::int").Scan(&port)
+
+	err = conn.QueryRow(ctx, "SELECT current_setting('port')::int").Scan(&port)
+	return port, err
 }
 
 // WantServer checks that url leads to the PostgreSQL server with this port.
