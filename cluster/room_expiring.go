@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"strconv"
@@ -114,19 +115,23 @@ type newCounters struct {
 }
 
 // createsCounter reports whether a change would create an expiring value in this node's replica, or enlarge a value
-// and give it a ttl.
-func (t *table) createsCounter(c *change.Change) bool {
-	switch {
-	case c.Kind == change.Add:
+// and give it a ttl. first is set for the first change of a command.
+func (t *table) createsCounter(c *change.Change, first bool) bool {
+	if c.Kind == change.Add {
 		return c.TTL != 0 && t.Length(c.Key) == 0
-	case !c.Expires():
-		return false
-	case c.Kind == change.CompareAndSet && c.Expected != nil: // it can only replace the expected value
-		return len(c.Value) > len(c.Expected)
-	case c.Kind == change.CompareAndSet:
-		return !t.exists(c.Key)
 	}
-	return len(c.Value) > t.Length(c.Key) || !t.exists(c.Key)
+	if !c.Expires() {
+		return false
+	}
+
+	grows := len(c.Value) > t.Length(c.Key) || !t.exists(c.Key)
+	// A swap that fails needs no room: for example, it renews a session that has expired. The condition of a later
+	// swap may depend on the changes before it.
+	if grows && first && c.Kind == change.CompareAndSet {
+		value, found := t.reader.Get(nil, c.Key)
+		return found == (c.Expected != nil) && bytes.Equal(value, c.Expected)
+	}
+	return grows
 }
 
 // needsNoRoom reports whether a change deletes its key, or replaces a value of at least the same length.
@@ -152,7 +157,7 @@ func (t *table) exists(key []byte) bool {
 func (t *table) admitCounters(ctx context.Context, changes []change.Change) (size int, taken footprint, err *Error) {
 	creates := false
 	for i := 0; i < len(changes) && !creates; i++ {
-		creates = t.createsCounter(&changes[i])
+		creates = t.createsCounter(&changes[i], i == 0)
 	}
 	if !creates {
 		return len(changes), taken, nil
@@ -212,7 +217,7 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 		}
 		one := footprintOf(&changes[i])
 		growth = growth.plus(one)
-		if !t.createsCounter(&changes[i]) {
+		if !t.createsCounter(&changes[i], i == 0) {
 			continue
 		}
 

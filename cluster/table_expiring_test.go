@@ -322,7 +322,7 @@ func TestExpiringValuesLeaveRoom(t *testing.T) {
 					expiringValue("ann", value, time.Hour),
 					expiringValue("ann", "shorter", time.Hour),
 					expiringValue("empty", "", time.Hour),
-					expiringSwap("expired", value, value, time.Hour),
+					expiringSwap("expired", value, value+"longer", time.Hour),
 					expiringSwap("ann", "", value, time.Hour),
 				})
 				if results[6].Set || results[7].Set {
@@ -331,6 +331,13 @@ func TestExpiringValuesLeaveRoom(t *testing.T) {
 				if results[0].Token == 0 || !results[2].Set {
 					t.Errorf("the results in the full table are %+v, want a token and a successful swap", results)
 				}
+
+				// The second swap succeeds only because of the first.
+				_, err := n.ChangeAll(patient(t), []change.Change{
+					{Kind: change.CompareAndSet, Key: []byte("ann"), Expected: []byte("shorter")},
+					expiringSwap("ann", "", value+value, time.Hour),
+				})
+				wantCode(t, err, tc.code)
 			})
 		})
 	}
