@@ -23,6 +23,7 @@ func TestHints(t *testing.T) {
 		"SELECT raftable_add('n', 1)::int":                       "Write CAST(raftable_add(...) AS text)",
 		"SELECT raftable_add('n', 1)::text || 'x'":               "Run SELECT raftable_add(...) by itself",
 		"SELECT 1 WHERE raftable_add('n', 1)::int > 0":           "Run SELECT raftable_add(...) by itself",
+		"SELECT 1 WHERE 1 = (SELECT raftable_add('n', 1)::int)":  "Run SELECT raftable_add(...) by itself",
 		"BEGIN; SELECT raftable_lock('busy', 0)":                 "raise raftable.timeout",
 	} {
 		w.expect(sql, want)
