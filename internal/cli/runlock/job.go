@@ -60,8 +60,6 @@ func (j *job) forward(sig syscall.Signal) {
 	switch {
 	case j.ended: // another process may have the same pid now
 	case sig == unix.SIGCHLD:
-	case sig == unix.SIGCONT && j.foreground() == j.pid:
-		// The command runs already. The signal may be from the start, and would undo a Ctrl-Z that reap has not seen yet.
 	case sig == unix.SIGCONT:
 		j.giveTerminal()
 	default:

@@ -74,7 +74,6 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 		adoptOrphans()
 	}
 
-	signal.Notify(signals, unix.SIGCONT)
 	ready := make(chan os.Signal, 1)
 	signal.Notify(ready, unix.SIGCONT) // the supervisor sends SIGCONT when it is ready for signals
 	if err := cmd.Start(); err != nil {
@@ -84,6 +83,8 @@ func (l *heldLock) supervised(command []string, signals chan os.Signal) error {
 
 	go func() {
 		<-ready
+		// Not earlier: the supervisor would get its own SIGCONT back, and that could undo a Ctrl-Z.
+		signal.Notify(signals, unix.SIGCONT)
 		for sig := range signals {
 			_ = cmd.Process.Signal(sig)
 		}
