@@ -49,8 +49,8 @@ func (c *faultyConn) Write(b []byte) (n int, err error) {
 		}
 
 		w, err := c.Conn.Write(b[n : n+size])
-		n = n + w
-		c.at = c.at - w
+		n += w
+		c.at -= w
 		if err != nil {
 			return n, err
 		}

@@ -109,9 +109,13 @@ func (ts *terms) text(t *sqlrewrite.Term) (value []byte, ok bool) {
 		value = []byte(t.Arg.Value)
 		ok = t.Cast == 0 || t.Cast == oidText || t.Cast == oidVarchar || canonical.Match(value)
 	}
-	isSafe := len(value) <= maxTerm && utf8.Valid(value) && !slices.Contains(value, 0)
+	if !ok || len(value) > maxTerm {
+		return value, false
+	}
+
+	isSafe := utf8.Valid(value) && !slices.Contains(value, 0)
 	keepsMeaning := !ts.ascii || charset.IsASCII(value)
-	return value, ok && isSafe && keepsMeaning
+	return value, isSafe && keepsMeaning
 }
 
 // canonical matches integers and UUIDs as PostgreSQL prints them.

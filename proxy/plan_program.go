@@ -256,7 +256,7 @@ func newTableQuery(l *sqlrewrite.Local) *tableQuery {
 			st.locks = st.locks || c.Op.Locks()
 		case c.Op == sqlrewrite.OpListRecord:
 			st.list = true
-			st.reads = st.reads + 1
+			st.reads++
 		default:
 			st.reads++
 			if len(args) > 1 {

@@ -34,7 +34,7 @@ func (d *downstream) forward(b []byte, whole bool) error {
 
 	err := d.s.Client.Write(b)
 	if err != nil && d.s.requests.busy && int(d.undelivered)+len(b) < serverBuffer {
-		d.undelivered = d.undelivered + int32(len(b))
+		d.undelivered += int32(len(b))
 		err = nil
 	}
 	if err != nil && d.s.tx.writes.running() { // later responses show whether the transaction has committed

@@ -195,7 +195,6 @@ func (m *depthMeter) keyword(s string) {
 	}
 }
 
-// andOr processes AND or OR.
 func (m *depthMeter) andOr(and bool) {
 	l := m.top()
 	if and && l.betweens > 0 {

@@ -188,7 +188,6 @@ func (w *watcher) abandon(ctx context.Context, one *watch, first uint64, reason 
 	_, inJSON := w.client.(*jsonStream)
 	mayRepeat := inJSON && len(w.watches) == 1 && uint64(one.request.StartRevision)+1 == first
 	if mayRepeat {
-
 		w.endScan()
 		if _, now, more, err := w.kv.Follow(first); err == nil && now < first {
 			select {

@@ -72,8 +72,8 @@ func isTransient(err error) bool {
 	if !errors.As(err, &f) {
 		return true
 	}
-	overloadedOrDown := strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
-	return overloadedOrDown || f.State == sqlstate.StatementCompletionUnknown
+	busyOrDown := strings.HasPrefix(f.State, "5") && f.State != sqlstate.ProgramLimitExceeded
+	return busyOrDown || f.State == sqlstate.StatementCompletionUnknown
 }
 
 // retryLater reports the error, unless the previous request has also failed, and waits before the next request.

@@ -47,7 +47,7 @@ func (b ballot) count(members []Member) (t tally) {
 		present := m.Self || m.Reachable
 		lost := slices.Contains(b.Down, m.Number)
 		if m.Self {
-			// The caller has lost the primary, even if the ballot does not say so yet.
+			// The majority only matters if this node has lost the primary, whether or not the ballot says so yet.
 			t.cast = lost
 			lost = true
 		} else if present && slices.Contains(b.Up, m.Number) {

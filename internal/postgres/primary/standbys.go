@@ -125,5 +125,4 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	return "", ""
 }
 
-// exceedsMaxLag reports whether the last known lag of a standby exceeds standby-max-lag.
 func (v *view) exceedsMaxLag(i int) bool { return v.maxLag > 0 && v.past[i].lag > v.maxLag }

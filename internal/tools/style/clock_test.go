@@ -12,13 +12,13 @@ import (
 
 // wallClockFiles convert a time to a number, because the time leaves the process.
 var wallClockFiles = []string{
-	"client/heartbeat.go",                     // compares with the heartbeat in shared memory
-	"cluster/node_level.go",                   // the first revision of a group
-	"cluster/peer_statusmessage.go",           // the time at which a member was added
-	"cluster/propose.go",                      // the time of a change
-	"internal/api/metrics/metrics.go",         // the expiry of certificates
+	"client/heartbeat.go",                      // compares with the heartbeat in shared memory
+	"cluster/node_level.go",                    // the first revision of a group
+	"cluster/peer_statusmessage.go",            // the time at which a member was added
+	"cluster/propose.go",                       // the time of a change
+	"internal/api/metrics/metrics.go",          // the expiry of certificates
 	"internal/postgres/primary/patroni_api.go", // the start of a server
-	"shm/writer.go",                           // the heartbeat
+	"shm/writer.go",                            // the heartbeat
 }
 
 // TestDurationsIgnoreWallClock checks that the program stores no other time as a number. A number has no reading of the

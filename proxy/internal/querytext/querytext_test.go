@@ -20,7 +20,7 @@ func FuzzOwnBytes(f *testing.F) {
 			if e != nil {
 				t.Fatal(e)
 			}
-			sent = sent + string(sql)
+			sent += string(sql)
 			at = end
 			if rest := raw[len(sent):]; rest != "" && rest[0] != ';' {
 				t.Errorf("a statement ends before %q", rest)
