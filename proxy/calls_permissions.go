@@ -138,6 +138,8 @@ func (g guardedTable) set(ctx context.Context, key, value []byte) error {
 
 // changeAll applies changes in order. They count in groups of step changes: if one is not permitted, only the groups
 // before it are applied. If the rules change meanwhile, this holds for the remaining changes.
+//
+// step is the size of the batches that the caller has gathered, so gathering does not change which writes take effect.
 func (g guardedTable) changeAll(
 	ctx context.Context, changes []change.Change, step int,
 ) (results []change.Result, err error) {

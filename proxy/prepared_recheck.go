@@ -8,9 +8,9 @@ import (
 // recheck counts the statements that were checked since a command may have deallocated them. The server lists all its
 // statements to find a single one. So after a few single checks, the proxy checks all statements with one query.
 type recheck struct {
-	drops   uint64 // responseQueue.drops
-	checks  int
-	renamed bool // a pooler renames the statements; see upstream.preparedText
+	drops         uint64 // responseQueue.drops
+	checks        int
+	poolerRenames bool // see upstream.preparedText
 }
 
 // singleChecks is the number of single checks that cost about as much as a check of all statements.
@@ -33,8 +33,8 @@ func (pl *planner) recheckIfDue(byProtocol bool) error {
 		return err
 	}
 
-	r.renamed = byProtocol && digests[internalName] == ""
-	if r.renamed {
+	r.poolerRenames = byProtocol && digests[internalName] == ""
+	if r.poolerRenames {
 		return nil
 	}
 

@@ -298,7 +298,7 @@ func (pl *planner) sqlOwner(name string, p *prepared, byProtocol bool) (owner, e
 		return ownerProxy, err
 	}
 
-	if byProtocol && pl.recheck.renamed {
+	if byProtocol && pl.recheck.poolerRenames {
 		return ownerUnknown, nil
 	}
 

@@ -22,7 +22,7 @@ func (w *rewriter) classifyChanges(t *target) *sqlstate.Error {
 	}
 
 	if len(definitions(f, item)) > 0 {
-		t.form = formList // PostgreSQL rejects the column definitions
+		t.form = formList // like raftable(), so that PostgreSQL itself rejects the column definitions
 		return nil
 	}
 

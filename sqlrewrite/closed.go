@@ -105,14 +105,15 @@ type closedReader struct {
 	*Closed
 	node *pg_query.Node
 
-	readsClock  bool // see closedReader.harmless
-	mayHaveTime bool // a constant matches timeConstant
+	readsClock          bool // see closedReader.harmless
+	hasUnstableConstant bool // a constant matches timeConstant
 }
 
-// readClosed returns nil if n is not closed, or must stay with the statement. known is its condition from a template.
+// readClosed describes an expression that the server can evaluate before the statement: see Closed. It returns nil if n
+// is not closed, or must stay with the statement. known is its condition from a template.
 func (w *rewriter) readClosed(n *pg_query.Node, reached reach, known *Keys) *closedReader {
-	hasParameters := !w.literals && w.prepares == ""
-	if reached == reachConditional || !hasParameters || !w.mayRestrict() || w.closed >= maxRestricted {
+	acceptsParameters := !w.literals && w.prepares == ""
+	if reached == reachConditional || !acceptsParameters || !w.mayRestrict() || w.closed >= maxRestricted {
 		return nil
 	}
 
@@ -128,8 +129,8 @@ func (w *rewriter) readClosed(n *pg_query.Node, reached reach, known *Keys) *clo
 	// In a statement with two calls of statement_timestamp(), both must return the same time.
 	splitsClock := slices.Contains(r.Functions, "statement_timestamp") && w.traits.functions["statement_timestamp"] > 1
 	configures := w.traits.configures || w.traits.runsQueries || w.selectsField // (x).f may call any function
-	r.Planned = reached >= reachPlanned && !r.mayHaveTime
-	r.Certain = reached == reachCertain && !r.mayHaveTime && !configures && !splitsClock
+	r.Planned = reached >= reachPlanned && !r.hasUnstableConstant
+	r.Certain = reached == reachCertain && !r.hasUnstableConstant && !configures && !splitsClock
 	r.Harmless = r.harmless(n) == plainText && (!r.Stable || !configures)
 	for name := range w.traits.functions {
 		if !slices.Contains(r.Functions, name) {
@@ -171,7 +172,7 @@ var closedTypes = strings.Fields(`text varchar bpchar name bytea bool int2 int4 
 func (r *closedReader) read(m protoreflect.Message, depth int) (closed bool) {
 	switch n := m.Interface().(type) {
 	case *pg_query.A_Const:
-		r.mayHaveTime = r.mayHaveTime || timeConstant.MatchString(n.GetSval().GetSval())
+		r.hasUnstableConstant = r.hasUnstableConstant || timeConstant.MatchString(n.GetSval().GetSval())
 		return true
 	case *pg_query.TypeName:
 		return r.readType(n)

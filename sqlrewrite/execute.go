@@ -30,7 +30,7 @@ func (an *analyzer) executions(stmts []*pg_query.RawStmt) []Execution {
 	var found []Execution
 	for i, raw := range stmts {
 		start, end := an.rangeOf(raw)
-		c := open(raw)
+		c := containerOf(raw)
 		if n, ok := c.inner.Interface().(*pg_query.ExecuteStmt); ok {
 			e := Execution{
 				Statement: i,

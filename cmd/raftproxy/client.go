@@ -82,7 +82,7 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 
 	why := errInterrupted
 	if !errors.Is(context.Cause(ctx), errInterrupted) {
-		why = errors.New("interrupted") // another signal has canceled ctx
+		why = errors.New("interrupted") // another signal, which must not get the exit status of Ctrl-C
 	}
 	if errors.Is(err, admin.ErrUnknown) {
 		return fmt.Errorf("%w: %w", why, admin.ErrUnknown)

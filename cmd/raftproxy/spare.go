@@ -119,7 +119,8 @@ func (w *spareWait) spare(st *cluster.Status) error {
 	}
 
 	need := voters/2 + 1
-	if voters <= 2 || others >= need {
+	waitingIsUseless := voters <= 2 // such a group can never spare a voter
+	if waitingIsUseless || others >= need {
 		return nil
 	}
 

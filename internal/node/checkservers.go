@@ -18,14 +18,15 @@ import (
 
 // CheckServers logs in to each server if upstream names several. A server that refuses the login is a problem, because
 // the node could not detect that it is the primary. An unreachable server is only a warning, since it may be down.
-// With TLS on both sides, it also compares the certificates, even if there is only one server.
+// With TLS on both sides, it also compares each server's certificate with the node's, because channel binding needs
+// the same one. It does so even if there is only one server.
 func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 	bothEncrypted := s.ClientTLS != "off" && encryptsUpstream(s)
 	if !s.SeveralServers() && !bothEncrypted {
 		return nil, nil
 	}
 
-	rules, err := accessRules(s).Rules(s.Upstreams()[0])
+	rules, err := accessRules(s).Rules(s.Upstreams()[0]) // Dial uses the name of each server
 	if err != nil {
 		return nil, nil // Check has reported it
 	}

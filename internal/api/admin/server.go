@@ -85,7 +85,7 @@ type Options struct {
 	// fails if PostgreSQL does not have the role. checked is false if it could not check that.
 	SetWriters func(ctx context.Context, prefix, role string) (checked bool, err error)
 	// ForgetPrimary makes the group forget which PostgreSQL server is the primary, and returns its address. It is nil if
-	// upstream names one server.
+	// upstream names one server, and only called when there is a table.
 	ForgetPrimary func(ctx context.Context) (server string, err error)
 	// UsePrimary makes a server the primary, and returns the address of the previous one. It is nil like ForgetPrimary.
 	UsePrimary   func(ctx context.Context, address string) (previous string, err error)

@@ -141,7 +141,7 @@ func (c *call) awaitChange(ctx context.Context, after uint64, watches ...*watch)
 	}
 
 	for {
-		c.endScan()
+		c.endScan() // other calls may scan while this one waits
 		select {
 		case <-changes.wake:
 		case <-c.ending.Done():

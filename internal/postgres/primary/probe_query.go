@@ -287,7 +287,7 @@ func reasonFor(err error) string {
 		return errno.Error()
 	case timedOut(err):
 		return "does not respond in time"
-	case errors.As(err, &login): // its text names a user and a host, which would only confuse
+	case errors.As(err, &login): // its text names a user and the placeholder host, which would only confuse
 		_, text, _ := strings.Cut(login.Unwrap().Error(), "(localhost): ")
 		return cmp.Or(text, login.Unwrap().Error())
 	}
