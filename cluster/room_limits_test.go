@@ -101,7 +101,8 @@ func testAtTheQuota(t *testing.T) {
 	t.Logf("%d sets, %d refused, %d deletes; at most %.3f of the quota",
 		sets.Load(), refused.Load(), deletes.Load(), float64(most.Load())/quota)
 	if most.Load() > quota || most.Load() < quota*9/10 || refused.Load() == 0 {
-		t.Errorf("at most %d bytes were used; want at least nine tenths of the quota of %d, and no more", most.Load(), quota)
+		t.Errorf("at most %d bytes were used, and %d sets were refused; want 90 to 100 %% of %d, and some refusals",
+			most.Load(), refused.Load(), quota)
 	}
 }
 

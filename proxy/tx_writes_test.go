@@ -175,6 +175,7 @@ func TestFailedCallOnReplicationConnection(t *testing.T) {
 
 func TestOnCommitRefusals(t *testing.T) {
 	table, addr := startTable(t, Config{InspectLimit: 64 << 10})
+	w := dialWire(t, addr) // one session, so that each commit also shows that the refusals before it left no writes
 	expectNoKeys := func(t *testing.T) {
 		t.Helper()
 		if rows := table.Rows(); len(rows) > 0 {
@@ -183,7 +184,7 @@ func TestOnCommitRefusals(t *testing.T) {
 	}
 
 	t.Run("limits of keys and writes", func(t *testing.T) {
-		w := dialWire(t, addr)
+		w.t = t
 		w.expect("SELECT raftable_on_commit('k', 'v'); SELECT raftable_on_commit(repeat('k', 65), 'v')", "22001")
 		w.expect("SELECT raftable_on_commit('k' || g, 'v') FROM generate_series(1, 10001) g", "54000")
 		w.expect("SELECT raftable_on_commit('a', repeat('v', 600000)); SELECT raftable_on_commit('b', repeat('v', 600000))",
@@ -192,7 +193,7 @@ func TestOnCommitRefusals(t *testing.T) {
 	})
 
 	t.Run("ROLLBACK TO in an unparsed query string", func(t *testing.T) {
-		w := dialWire(t, addr)
+		w.t = t
 		w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
 		w.expect("ROLLBACK TO a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
 		w.expect("BEGIN; SAVEPOINT a; SELECT raftable_on_commit('k', 'v'); SAVEPOINT b", "Z T")
@@ -205,14 +206,14 @@ func TestOnCommitRefusals(t *testing.T) {
 	})
 
 	t.Run("PREPARE TRANSACTION", func(t *testing.T) {
-		w := dialWire(t, addr)
-		w.expect("BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
+		w.t = t
+		w.expect("ROLLBACK; BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
 		w.expect("PREPARE TRANSACTION 'x'", "cannot PREPARE a transaction that has called raftable_on_commit()")
 		expectNoKeys(t)
 	})
 
 	t.Run("COMMIT in an unparsed query string", func(t *testing.T) {
-		w := dialWire(t, addr)
+		w.t = t
 		w.expect("BEGIN; SELECT raftable_on_commit('k', 'v')", "Z T")
 		w.expect("SAVEPOINT a; RELEASE a; COMMIT"+strings.Repeat(" ", 64<<10), "C COMMIT")
 		if got := table.Rows()["k"]; got != "v" {

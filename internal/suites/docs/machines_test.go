@@ -180,7 +180,7 @@ until grep before /tmp/running && grep before /tmp/next; do sleep 0.1; done`)
 	t.Run("client", func(t *testing.T) {
 		for got := ""; !strings.Contains(got, "token|"); got = lock("client", 30000) {
 			if time.Since(began) > 2*time.Minute { // docs/operations.md promises about one
-				t.Fatalf("the next transaction has not acquired the lock alone: %s", got)
+				t.Fatalf("the next transaction has not acquired the lock in time: %s", got)
 			}
 		}
 		t.Logf("the lock is free after %v", time.Since(began))
