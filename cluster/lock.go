@@ -328,7 +328,7 @@ func (l *nodeLocks) conditions(ctx context.Context) (_ []command.Condition, sett
 }
 
 // transactWithRetry repeats a transaction until it succeeds, since errors may be transient, such as too many calls in
-// flight. It returns the time at which the last attempt was sent. It gives up, and ok is false, when ctx or the session
+// flight. It returns the time at which the last attempt was sent. It stops, and ok is false, when ctx or the session
 // of this process ends, or when the node is closed.
 func (l *nodeLocks) transactWithRetry(
 	ctx context.Context, t *command.Txn,

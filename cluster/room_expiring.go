@@ -115,7 +115,7 @@ type newCounters struct {
 }
 
 // createsCounter reports whether a change would create an expiring value in this node's replica, or enlarge a value
-// and give it a ttl. first is set for the first change of a command.
+// and set its ttl. first is set for the first change of a command.
 func (t *table) createsCounter(c *change.Change, first bool) bool {
 	if c.Kind == change.Add {
 		return c.TTL != 0 && t.Length(c.Key) == 0
