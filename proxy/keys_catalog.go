@@ -49,19 +49,23 @@ func fingerprint(oids []byte) uint64 {
 	return maphash.Bytes(fingerprintSeed, oids) | 1
 }
 
-// askCatalog updates c as far as the names depend on it, and evaluates expressions. builtIn reports whether the
+// askCatalog updates c as far as the names depend on it, and evaluates the terms. builtIn reports whether the
 // functions, types and casts are the built-in ones. The first two queries are cheap, and the third one only runs if the
 // catalog has changed. If the server skips the queries after an earlier error, the results are empty.
 func (u *upstream) askCatalog(
-	c *catalog, names usage, expressions []string,
+	c *catalog, names usage, ts *terms,
 ) (results [][]byte, builtIn bool, err error) {
 	may, err := u.query(privilegeQuery)
 	if err != nil || len(may) != 1 || string(may[0]) != "t" {
 		*c = catalog{}
 		return nil, false, err
 	}
-	if !u.settings.sendsAnyText() {
-		expressions = nil // their results might cause an error, and such a database gets all keys anyway
+
+	// In another database, their results might cause an error, and it gets all keys anyway.
+	p := u.newParams()
+	var expressions []string
+	if u.settings.sendsAnyText() {
+		expressions = ts.expressions(&p)
 	}
 
 	columns := append([]string{names.check()}, expressions...)
@@ -75,7 +79,7 @@ func (u *upstream) askCatalog(
 		}
 	}
 
-	row, err := u.query("SELECT " + strings.Join(columns, ", "))
+	row, err := u.queryWith(p.bind("SELECT " + strings.Join(columns, ", ")))
 	if err != nil || len(row) != len(columns) {
 		return nil, false, err
 	}

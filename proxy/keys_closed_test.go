@@ -6,6 +6,9 @@ import (
 	_ "embed"
 	"encoding/base64"
 	"fmt"
+	"os"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -20,11 +23,11 @@ const spellingSetup = `CREATE TABLE users AS SELECT * FROM (VALUES (1, 'ann', tr
 CREATE FUNCTION rate_key(text) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$BEGIN RETURN 'rate/' || md5($1); END$$;
 CREATE FUNCTION volatile_key(text) RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN 'rate/' || md5($1); END$$;
 CREATE FUNCTION tenant() RETURNS text LANGUAGE sql STABLE AS $$SELECT current_setting('app.tenant')$$;
+CREATE OPERATOR <|> (LEFTARG = text, RIGHTARG = text, FUNCTION = regexp_split_to_table);
 SET app.tenant = 'ann'`
 
-// newSpellingSession returns a session beside a table with a few named keys, and further keys under rate/.
-func newSpellingSession(t *testing.T, cfg Config, further int) *computedSession {
-	t.Helper()
+// newSpellingTable returns a table with a few named keys, and further keys under rate/.
+func newSpellingTable(further int) *wiretest.Table {
 	hash := sha256.Sum256([]byte("ann"))
 	keys := map[string]string{
 		"current": "ann", "rate/ann": "7", "rate/bob": "3", "rate/postgres": "5", "rate/42": "4", "rate/10.1.2.0": "6",
@@ -35,10 +38,17 @@ func newSpellingSession(t *testing.T, cfg Config, further int) *computedSession 
 		keys[fmt.Sprintf("rate/%032d", i)] = "1"
 	}
 
-	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table := wiretest.NewTable()
 	table.Fill(keys, nil)
+	return table
+}
+
+// newSpellingSession returns a session beside the table of newSpellingTable.
+func newSpellingSession(t *testing.T, cfg Config, further int) *computedSession {
+	t.Helper()
+	pg := pgtest.New(t, pgtest.Options{})
 	cfg.Upstream = pg.Addr()
-	cfg.Table = table
+	cfg.Table = newSpellingTable(further)
 	srv, addr := startProxy(t, cfg)
 	conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
 	if err != nil {
@@ -51,8 +61,8 @@ func newSpellingSession(t *testing.T, cfg Config, further int) *computedSession 
 	return s
 }
 
-// sent runs a statement, and returns its first value and the bytes of the table that PostgreSQL has received. params
-// are separated by spaces, and each may end in ::type.
+// sent runs a statement, and returns its first value and the bytes of the table that PostgreSQL has received. See
+// spelledParams for params.
 func (s *computedSession) sent(sql, params string) (value string, bytes uint64) {
 	s.t.Helper()
 	before := s.srv.Counts().TableBytes
@@ -61,13 +71,7 @@ func (s *computedSession) sent(sql, params string) (value string, bytes uint64) 
 		return value, s.srv.Counts().TableBytes - before
 	}
 
-	var values [][]byte
-	var types []uint32
-	for param := range strings.FieldsSeq(params) {
-		text, typ, _ := strings.Cut(param, "::")
-		types = append(types, map[string]uint32{"varchar": oidVarchar, "int4": oidInt4, "numeric": oidNumeric}[typ])
-		values = append(values, map[bool][]byte{false: []byte(text)}[text == "NULL"])
-	}
+	values, types := spelledParams(params)
 	r := s.ExecParams(s.t.Context(), sql, values, types, nil, nil).Read()
 	if r.Err != nil || len(r.Rows) == 0 {
 		s.t.Fatalf("%s returns %d rows and the error %v, want a row", sql, len(r.Rows), r.Err)
@@ -75,16 +79,24 @@ func (s *computedSession) sent(sql, params string) (value string, bytes uint64) 
 	return string(r.Rows[0][0]), s.srv.Counts().TableBytes - before
 }
 
+// spelledParams parses parameters that are separated by spaces. Each may end in ::type.
+func spelledParams(params string) (values [][]byte, types []uint32) {
+	for param := range strings.FieldsSeq(params) {
+		text, typ, _ := strings.Cut(param, "::")
+		types = append(types, map[string]uint32{"varchar": oidVarchar, "int4": oidInt4, "numeric": oidNumeric}[typ])
+		values = append(values, map[bool][]byte{false: []byte(text)}[text == "NULL"])
+	}
+	return values, types
+}
+
 //go:embed testdata/spellings.txt
-var spellings string
+var spellingsFile string
 
-const volatileTimezone = "SELECT bool_or(provolatile = 'v') FROM pg_proc WHERE proname = 'timezone'"
+// spelling is a line of testdata/spellings.txt.
+type spelling struct{ bytes, value, params, sql string }
 
-// TestSpellings pins the bytes that the statements in testdata/spellings.txt send to PostgreSQL.
-func TestSpellings(t *testing.T) {
-	t.Parallel()
-	s := newSpellingSession(t, Config{}, 2000)
-	for line := range strings.Lines(spellings) {
+func readSpellings() (all []spelling) {
+	for line := range strings.Lines(spellingsFile) {
 		fields := strings.SplitN(line, ";", 4)
 		if strings.HasPrefix(line, "#") || len(fields) < 4 {
 			continue
@@ -92,19 +104,56 @@ func TestSpellings(t *testing.T) {
 		for i := range fields {
 			fields[i] = strings.TrimSpace(fields[i])
 		}
+		all = append(all, spelling{bytes: fields[0], value: fields[1], params: fields[2], sql: fields[3]})
+	}
+	return all
+}
 
+const volatileTimezone = "SELECT bool_or(provolatile = 'v') FROM pg_proc WHERE proname = 'timezone'"
+
+// TestSpellings pins the bytes that the statements in testdata/spellings.txt send to PostgreSQL.
+func TestSpellings(t *testing.T) {
+	t.Parallel()
+	s := newSpellingSession(t, Config{}, 2000)
+	for _, want := range readSpellings() {
 		// In PostgreSQL 13, one of the functions named timezone is volatile.
-		if strings.Contains(fields[3], "AT TIME ZONE") && s.run(volatileTimezone) == "t" {
-			fields[0] = "many"
+		if strings.Contains(want.sql, "AT TIME ZONE") && s.run(volatileTimezone) == "t" {
+			want.bytes = "many"
 		}
 
-		value, bytes := s.sent(fields[3], fields[2])
+		value, bytes := s.sent(want.sql, want.params)
 		size := fmt.Sprint(bytes)
 		if bytes > manyKeys {
 			size = "many"
 		}
-		if size != fields[0] || value != fields[1] {
-			t.Errorf("%s sends %s bytes and returns %q, want %s and %q", fields[3], size, value, fields[0], fields[1])
+		if size != want.bytes || value != want.value {
+			t.Errorf("%s sends %s bytes and returns %q, want %s and %q", want.sql, size, value, want.bytes, want.value)
+		}
+	}
+}
+
+// TestSpellingsInManual checks that TestSpellings runs each example of the manual, and that only the examples under the
+// heading for expensive statements send many keys.
+func TestSpellingsInManual(t *testing.T) {
+	t.Parallel()
+	page, err := os.ReadFile("../docs/computed-keys.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	cheap, expensive, _ := strings.Cut(string(page), "\n## Expensive statements\n")
+
+	all := readSpellings()
+	example := regexp.MustCompile("`(SELECT [^`]*raftable[^`]*)`")
+	for text, wantMany := range map[string]bool{cheap: false, expensive: true} {
+		examples := example.FindAllStringSubmatch(text, -1)
+		if len(examples) == 0 {
+			t.Errorf("the manual has no examples with many keys = %v", wantMany)
+		}
+		for _, match := range examples {
+			sql := strings.ReplaceAll(match[1], `\|`, "|")
+			if !slices.ContainsFunc(all, func(s spelling) bool { return s.sql == sql && (s.bytes == "many") == wantMany }) {
+				t.Errorf("testdata/spellings.txt lacks this statement with many keys = %v: %s", wantMany, sql)
+			}
 		}
 	}
 }

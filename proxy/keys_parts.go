@@ -33,24 +33,61 @@ type terms struct {
 	declared []uint32 // types of the parameters
 	ascii    bool     // the client's encoding may not be UTF-8
 
-	asked   []string // the expressions that the server must evaluate
-	results [][]byte // their results; nil if they must not be used
+	asked   []question
+	results [][]byte // the answers; nil if they must not be used
+}
+
+// question is an expression that the server must evaluate.
+type question struct {
+	sql  string           // it identifies the question, and so has the values of the term as constants
+	term *sqlrewrite.Term // nil if the expression has no values
 }
 
 // ask notes the terms that the server must evaluate, unless their results may not exist in the client's encoding.
 func (ts *terms) ask(all []sqlrewrite.Term) {
 	for i := range all {
 		if t := &all[i]; t.SQL != "" && len(ts.asked) < maxAsked && !ts.ascii {
-			if sql, ok := t.Render(ts.constant); ok && !slices.Contains(ts.asked, sql) {
-				ts.asked = append(ts.asked, sql)
+			if sql, ok := t.Render(ts.constant); ok {
+				ts.askFor(sql, t)
 			}
 		}
 	}
 }
 
+// askFor notes an expression that the server must evaluate, once. A copy of ts keeps its own questions.
+func (ts *terms) askFor(sql string, term *sqlrewrite.Term) {
+	if ts.indexOf(sql) < 0 {
+		ts.asked = append(slices.Clip(ts.asked), question{sql: sql, term: term})
+	}
+}
+
+func (ts *terms) indexOf(sql string) int {
+	return slices.IndexFunc(ts.asked, func(q question) bool { return q.sql == sql })
+}
+
+// expressions returns the SQL for the questions, with their values as parameters.
+func (ts *terms) expressions(p *queryParams) []string {
+	parameter := func(t *sqlrewrite.Term) (sql string, ok bool) {
+		if len(p.values) == maxValues {
+			return ts.constant(t)
+		}
+		value, ok := ts.text(t)
+		return p.add(value, "text"), ok
+	}
+
+	all := make([]string, len(ts.asked))
+	for i, q := range ts.asked {
+		all[i] = q.sql
+		if q.term != nil {
+			all[i], _ = q.term.Render(parameter) // ask has checked that its values are known
+		}
+	}
+	return all
+}
+
 // result returns the server's result for an expression. ok is false if it was not asked.
 func (ts *terms) result(sql string) (value []byte, ok bool) {
-	if i := slices.Index(ts.asked, sql); i >= 0 && i < len(ts.results) {
+	if i := ts.indexOf(sql); i >= 0 && i < len(ts.results) {
 		return ts.results[i], true
 	}
 	return nil, false

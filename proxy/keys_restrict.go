@@ -86,12 +86,12 @@ func (s *selection) collectAll(values []sqlrewrite.Value, late bool) {
 	}
 
 	for i := range values {
-		if values[i].Kind == sqlrewrite.ValueState && !s.ascii && !slices.Contains(s.asked, values[i].State) {
-			s.asked = append(s.asked, values[i].State)
+		if values[i].Kind == sqlrewrite.ValueState && !s.ascii {
+			s.askFor(values[i].State, nil)
 		}
 	}
-	if s.collateC && !slices.Contains(s.asked, builtInC) {
-		s.asked = append(s.asked, builtInC)
+	if s.collateC {
+		s.askFor(builtInC, nil)
 	}
 }
 
@@ -107,7 +107,7 @@ func (c *calls) askServer(s *selection) error {
 	}
 
 	c.s.LeaveLoop()
-	results, builtIn, err := c.up.askCatalog(&c.catalog, s.usage, s.asked)
+	results, builtIn, err := c.up.askCatalog(&c.catalog, s.usage, &s.terms)
 	switch db := &c.catalog; {
 	case err != nil || c.s.pending.skipping:
 		return err

@@ -20,6 +20,9 @@ import (
 // not change the state of the session, unless that is their purpose. They read no table or view without checking the
 // privilege first, because a denied query aborts the transaction.
 //
+// A pooler keeps the text and the plan of each query, and shares them among its clients. So values that vary must be
+// parameters; see queryParams. docs/dev/internal-statements.md lists the queries.
+//
 // A cancel request or statement_timeout may interrupt an internal query at any point.
 
 // internalQuery is the result of a query that the proxy runs.
@@ -37,34 +40,85 @@ type internalQuery struct {
 // internalName is the name of the prepared statement and the portal for internal queries.
 const internalName = "raftproxy: a question"
 
-// query runs internal queries in one request group, and returns the values of all their rows. No response may be
-// pending.
+// internalSQL is the text of an internal query, with the values of its parameters.
+type internalSQL struct {
+	text   string
+	params [][]byte
+}
+
+// queryParams collects the parameters of an internal query while its text is built.
+type queryParams struct {
+	inline bool // a replication connection has no parameters, and no pooler shares it
+	values [][]byte
+}
+
+func (u *upstream) newParams() queryParams { return queryParams{inline: u.replicates} }
+
+// add returns the SQL for a value of a type in pg_catalog. nil is NULL.
+func (p *queryParams) add(value []byte, typ string) string {
+	if p.inline {
+		return sqlrewrite.Quote(literalsOf([][]byte{value})[0]) + "::pg_catalog." + typ
+	}
+	p.values = append(p.values, value)
+	return "$" + itoa(len(p.values)) + "::pg_catalog." + typ
+}
+
+// text is like add, for a text that is not NULL.
+func (p *queryParams) text(value string) string { return p.add([]byte(value), "text") }
+
+// texts is like add, for an array of texts.
+func (p *queryParams) texts(values []string) string {
+	elements := make([]string, len(values))
+	for i, value := range values {
+		elements[i] = `"` + arrayEscapes.Replace(value) + `"`
+	}
+	return p.add([]byte("{"+strings.Join(elements, ",")+"}"), "text[]")
+}
+
+var arrayEscapes = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
+
+// bind returns the query whose text was built with p.
+func (p *queryParams) bind(text string) internalSQL { return internalSQL{text: text, params: p.values} }
+
+// query runs internal queries without parameters in one request group, and returns the values of all their rows. No
+// response may be pending.
 func (u *upstream) query(texts ...string) ([][]byte, error) {
-	return u.valuesOf(u.queueQueries(texts...))
+	all := make([]internalSQL, len(texts))
+	for i, text := range texts {
+		all[i].text = text
+	}
+	return u.valuesOf(u.queueQueries(all...))
+}
+
+// queryWith is like query, for one query with parameters.
+func (u *upstream) queryWith(sql internalSQL) ([][]byte, error) {
+	return u.valuesOf(u.queueQueries(sql))
 }
 
 // queueQuery queues an internal query. The result arrives after the responses to all messages before it.
-func (u *upstream) queueQuery(sql string) *internalQuery { return u.queueQueries(sql)[0] }
+func (u *upstream) queueQuery(text string) *internalQuery {
+	return u.queueQueries(internalSQL{text: text})[0]
+}
 
 // queueAlong queues an internal query just before an Execute of the client, in its open request group, so that it needs
 // no round trip. If the query fails, the server skips the Execute, and the client gets the error in its place.
 // Otherwise queueAlong passes the query's value to received, before any response to the Execute arrives.
-func (u *upstream) queueAlong(sql string, received func(value []byte)) {
-	q := u.queueQuery(sql)
+func (u *upstream) queueAlong(sql internalSQL, received func(value []byte)) {
+	q := u.queueQueries(sql)[0]
 	q.along = true
 	q.received = func() { received(q.values[0]) }
 }
 
 // queueQueries queues internal queries as one request group, or as part of the client's request group if one is open.
-func (u *upstream) queueQueries(texts ...string) []*internalQuery {
-	queries := make([]*internalQuery, len(texts))
+func (u *upstream) queueQueries(all ...internalSQL) []*internalQuery {
+	queries := make([]*internalQuery, len(all))
 	for i := range queries {
 		queries[i] = &internalQuery{}
 	}
 
 	if u.replicates {
-		for i, sql := range texts {
-			u.queue(pgwire.NewQuery(sql), pgwire.Query|quiet|private, &reply{rows: queries[i]})
+		for i, sql := range all {
+			u.queue(pgwire.NewQuery(sql.text), pgwire.Query|quiet|private, &reply{rows: queries[i]})
 		}
 		return queries
 	}
@@ -72,10 +126,10 @@ func (u *upstream) queueQueries(texts ...string) []*internalQuery {
 	inClientGroup := u.inGroup()
 	unsynced := u.unsynced
 	serverUnnamed := u.serverUnnamed
-	for i, sql := range texts {
+	for i, sql := range all {
 		r := &reply{rows: queries[i]}
 		u.queueClose(r) // left over from an interrupted query
-		u.queueStatement(internalName, sql, quiet, r)
+		u.queueExtended(internalName, sql, quiet, r)
 		u.queueClose(r)
 	}
 	if !inClientGroup { // otherwise, a Sync would commit the client's implicit transaction
@@ -88,14 +142,20 @@ func (u *upstream) queueQueries(texts ...string) []*internalQuery {
 	return queries
 }
 
-// queueStatement queues a statement that the proxy has created. hidden selects the responses to hide from the client.
-func (u *upstream) queueStatement(name, sql string, hidden entry, r *reply) {
+// queueStatement queues a statement that the proxy has created, without a name. hidden selects the responses to hide
+// from the client.
+func (u *upstream) queueStatement(sql string, hidden entry, r *reply) {
 	if u.replicates {
 		u.queue(pgwire.NewQuery(sql), pgwire.Query|hidden|quietReady, r)
 		return
 	}
-	u.queue(pgwire.NewParse(name, sql), pgwire.Parse|hidden, r)
-	u.queueBind([]byte(name), []byte(name), &pgwire.BindMessage{}, nil, pgwire.Bind|hidden, r)
+	u.queueExtended("", internalSQL{text: sql}, hidden, r)
+}
+
+// queueExtended queues the messages that prepare and run a statement. Its portal has the same name.
+func (u *upstream) queueExtended(name string, sql internalSQL, hidden entry, r *reply) {
+	u.queue(pgwire.NewParse(name, sql.text), pgwire.Parse|hidden, r)
+	u.queueBind([]byte(name), []byte(name), &pgwire.BindMessage{}, sql.params, pgwire.Bind|hidden, r)
 	u.queue(pgwire.NewExecute(name), pgwire.Execute|hidden, r)
 }
 
@@ -231,7 +291,7 @@ func (u *upstream) askSettingsAlong() {
 		return
 	}
 	for _, name := range textSettingNames {
-		u.queueAlong("SHOW "+name, func(value []byte) { u.s.responses.learn([]byte(name), value) })
+		u.queueAlong(internalSQL{text: "SHOW " + name}, func(value []byte) { u.s.responses.learn([]byte(name), value) })
 	}
 }
 
@@ -262,13 +322,23 @@ func (u *upstream) queueStatementTimeout() *internalQuery {
 
 // cursorIsBinary reports whether a cursor returns its rows in binary format.
 func (u *upstream) cursorIsBinary(name string) (bool, error) {
-	sql, e := u.settings.fromUTF8([]byte("SELECT is_binary FROM pg_catalog.pg_cursor() " +
-		"WHERE name OPERATOR(pg_catalog.=) " + sqlrewrite.Quote(&name)))
+	p := u.newParams()
+	text := "SELECT is_binary FROM pg_catalog.pg_cursor() WHERE name OPERATOR(pg_catalog.=) " + p.text(name)
+	sql, e := u.settings.queryFromUTF8(p.bind(text))
 	if e != nil {
 		return false, e
 	}
-	rows, err := u.query(string(sql))
+	rows, err := u.queryWith(sql)
 	return len(rows) == 1 && string(rows[0]) == "t", err
+}
+
+// queryFromUTF8 converts an internal query to the client's encoding.
+func (g *textSettings) queryFromUTF8(sql internalSQL) (internalSQL, *sqlstate.Error) {
+	text, e := g.fromUTF8([]byte(sql.text))
+	for i := 0; e == nil && i < len(sql.params); i++ {
+		sql.params[i], e = g.fromUTF8(sql.params[i])
+	}
+	return internalSQL{text: string(text), params: sql.params}, e
 }
 
 // preparedFetches returns the names and query strings of the statements that the client has prepared through the
@@ -282,25 +352,23 @@ func (u *upstream) preparedFetches() ([][]byte, error) {
 // If byProtocol is set, it also returns nothing if a pooler renames the statements that are prepared through the
 // protocol. The query detects this because the view then does not list the query's own statement as internalName.
 func (u *upstream) preparedText(name string, byProtocol bool) ([][]byte, error) {
-	named := func(name string) string { return " name OPERATOR(pg_catalog.=) " + sqlrewrite.Quote(&name) }
+	p := u.newParams()
+	named := func(name string) string { return " name OPERATOR(pg_catalog.=) " + p.text(name) }
 	sql := "SELECT statement FROM pg_catalog.pg_prepared_statement() WHERE" + named(name)
 	if byProtocol {
 		sql += " AND EXISTS (SELECT FROM pg_catalog.pg_prepared_statement() WHERE" + named(internalName) + ")"
 	}
-	return u.query(sql)
+	return u.queryWith(p.bind(sql))
 }
 
 // missingNames returns the prepared statements and the portals among the given ones that the server does not have. It
 // returns no statements if a pooler renames them; see preparedText. Unlike their views, the functions in the query need
 // no privilege on a relation.
 func (u *upstream) missingNames(statements, portals []string) (missingStatements, missingPortals []string, err error) {
+	p := u.newParams()
 	missing := func(kind byte, names []string, function string) string {
-		quoted := make([]string, len(names))
-		for i := range names {
-			quoted[i] = sqlrewrite.Quote(&names[i])
-		}
-		return "SELECT '" + string(kind) + "', name FROM (SELECT pg_catalog.unnest(ARRAY[" + strings.Join(quoted, ", ") +
-			"]::pg_catalog.text[]) EXCEPT SELECT name FROM " + function + ") AS missing (name)"
+		return "SELECT '" + string(kind) + "', name FROM (SELECT pg_catalog.unnest(" + p.texts(names) +
+			") EXCEPT SELECT name FROM " + function + ") AS missing (name)"
 	}
 
 	const prepared = "pg_catalog.pg_prepared_statement()"
@@ -310,7 +378,7 @@ func (u *upstream) missingNames(statements, portals []string) (missingStatements
 		sql += " WHERE EXISTS (SELECT FROM " + prepared + " WHERE name OPERATOR(pg_catalog.=) '" + internalName + "')"
 	}
 
-	values, err := u.query(sql)
+	values, err := u.queryWith(p.bind(sql))
 	for ; len(values) > 1; values = values[2:] {
 		if string(values[0]) == string(pgwire.Portal) {
 			missingPortals = append(missingPortals, string(values[1]))

@@ -379,7 +379,7 @@ func (u *upstream) failTransaction() error {
 
 	provoked := &reply{rows: &internalQuery{}}
 	if u.replicates {
-		u.queueStatement("", refusedText, quiet, provoked)
+		u.queueStatement(refusedText, quiet, provoked)
 	} else {
 		u.queue(executeNoPortal, pgwire.Execute|quiet, provoked)
 	}

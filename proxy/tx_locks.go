@@ -180,7 +180,7 @@ func (l *txLocks) acquireInServer(names []string, left time.Duration, tries bool
 // restore would miss the next lock after a ROLLBACK TO.
 func (l *txLocks) busyInServer() error {
 	if l.s.tx.MayHaveSavepoints() {
-		if _, err := l.s.up.query("SELECT " + markLocks(len(l.names))); err != nil {
+		if _, err := l.s.up.queryWith(l.s.up.markLocks(len(l.names))); err != nil {
 			return err
 		}
 	}

@@ -41,7 +41,7 @@ func (u *upstream) ensureBlock() (wasOpen bool, err error) {
 	}
 
 	begin := &internalQuery{}
-	u.queueStatement("", "BEGIN", quiet, &reply{rows: begin, dropNotice: true})
+	u.queueStatement("BEGIN", quiet, &reply{rows: begin, dropNotice: true})
 	restoreLevel := u.queueQuery("SELECT " + fmt.Sprintf(setLevel, level[0]))
 	_, err = u.valuesOf([]*internalQuery{begin, restoreLevel})
 	return begin.warned, err
@@ -51,8 +51,17 @@ func (u *upstream) ensureBlock() (wasOpen bool, err error) {
 const writesSetting = "raftproxy.on_commit"
 
 // markWrites returns a query that stores the number of the transaction's writes. ROLLBACK TO reverts the setting.
-func markWrites(n int) string {
-	return "SELECT pg_catalog.set_config('" + writesSetting + "', '" + itoa(n) + "', true)"
+func (u *upstream) markWrites(n int) internalSQL { return u.storeNumber(writesSetting, n) }
+
+// storeNumber returns a query that stores a number in a setting, until the transaction ends.
+func (u *upstream) storeNumber(setting string, n int) internalSQL {
+	p := u.newParams()
+	return p.bind("SELECT " + setNumber(&p, setting, n))
+}
+
+// setNumber returns the expression in the query of storeNumber.
+func setNumber(p *queryParams, setting string, n int) string {
+	return "pg_catalog.set_config('" + setting + "', " + p.text(itoa(n)) + ", true)"
 }
 
 // countWrites returns the number that markWrites has stored, or 0 in another transaction.
@@ -67,7 +76,7 @@ func (u *upstream) countWrites() (int, error) {
 
 // markEarlierWrites tells the extension the number of the transaction's writes; see writeOrder.
 func (u *upstream) markEarlierWrites(n int) error {
-	_, err := u.query("SELECT pg_catalog.set_config('raftproxy.earlier_writes', '" + itoa(n) + "', true)")
+	_, err := u.queryWith(u.storeNumber("raftproxy.earlier_writes", n))
 	return err
 }
 
@@ -125,7 +134,7 @@ func (u *upstream) checkClient() string {
 // returns transactionTime and applies checkClient.
 func (u *upstream) tryLocks(keys []int64, held int) (granted []bool, began string, err error) {
 	open := u.inGroup()
-	var space [3]string
+	var space [3]internalSQL
 	queries := u.queueQueries(u.lockQueries(space[:], keys, held)...)
 	if open {
 		// In a transaction block, an additional Sync does no harm. After it, the proxy can answer the client's own Sync
@@ -162,48 +171,55 @@ func (u *upstream) tryLocks(keys []int64, held int) (granted []bool, began strin
 
 // lockQueries returns the queries of tryLocks. Their values begin with a boolean for each key. If held is 0,
 // transactionTime and checkInterval follow. The result uses the memory of space.
-func (u *upstream) lockQueries(space []string, keys []int64, held int) []string {
+func (u *upstream) lockQueries(space []internalSQL, keys []int64, held int) []internalSQL {
 	oneRow := len(keys) == 1
-	sql := "SELECT pg_catalog.pg_try_advisory_xact_lock(" + strconv.FormatInt(keys[0], 10) + ")"
-	if !oneRow {
-		sql = "SELECT pg_catalog.pg_try_advisory_xact_lock(key) FROM pg_catalog.unnest(" + int8Array(keys) + ") AS key"
+	p := u.newParams()
+	var text string
+	if oneRow {
+		text = "SELECT pg_catalog.pg_try_advisory_xact_lock(" + int8Param(&p, keys[0]) + ")"
+	} else {
+		text = "SELECT pg_catalog.pg_try_advisory_xact_lock(key) " +
+			"FROM pg_catalog.unnest(" + int8ArrayParam(&p, keys) + ") AS key"
 	}
-	texts := append(space[:0], sql)
+	all := append(space[:0], p.bind(text))
 
 	if held == 0 {
 		state := transactionTime + ", " + checkInterval + ", " + u.checkClient()
 		if oneRow {
-			texts[0] += ", " + state
+			all[0].text += ", " + state
 		} else {
-			texts = append(texts, "SELECT "+state)
+			all = append(all, internalSQL{text: "SELECT " + state})
 		}
 	}
 
 	if u.s.tx.MayHaveSavepoints() {
-		texts = append(texts, "SELECT "+markLocks(held+len(keys)))
+		all = append(all, u.markLocks(held+len(keys)))
 	}
-	return texts
+	return all
 }
 
-func int8Array(keys []int64) string {
-	return "'{" + strings.Trim(strings.ReplaceAll(fmt.Sprint(keys), " ", ","), "[]") + "}'::pg_catalog.int8[]"
+// int8Param returns the SQL for the key of an advisory lock, and int8ArrayParam for an array of keys.
+func int8Param(p *queryParams, key int64) string {
+	return p.add(strconv.AppendInt(nil, key, 10), "int8")
+}
+
+func int8ArrayParam(p *queryParams, keys []int64) string {
+	return p.add([]byte("{"+strings.Trim(strings.ReplaceAll(fmt.Sprint(keys), " ", ","), "[]")+"}"), "int8[]")
 }
 
 // lockHolder returns the process ID of the server process that holds an advisory lock, or "" if a prepared
 // transaction holds it. held is false if the lock is free.
 func (u *upstream) lockHolder(key int64) (pid string, held bool, err error) {
 	// PostgreSQL lists the two halves of a key separately.
-	high := uint32(uint64(key) >> 32)
-	low := uint32(uint64(key))
+	p := u.newParams()
+	high := p.add(fmt.Append(nil, uint32(uint64(key)>>32)), "oid")
+	low := p.add(fmt.Append(nil, uint32(uint64(key))), "oid")
 
-	values, err := u.query(
-		fmt.Sprintf("SELECT pid FROM pg_catalog.pg_lock_status() "+
-			"WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND granted "+
-			"AND objsubid OPERATOR(pg_catalog.=) 1 AND classid OPERATOR(pg_catalog.=) '%d' "+
-			"AND objid OPERATOR(pg_catalog.=) '%d' "+
-			"AND database OPERATOR(pg_catalog.=) (SELECT d.objid FROM pg_catalog.pg_get_object_address('database', "+
-			"ARRAY[pg_catalog.current_database()::pg_catalog.text], '{}') AS d)",
-			high, low))
+	values, err := u.queryWith(p.bind("SELECT pid FROM pg_catalog.pg_lock_status() " +
+		"WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND granted AND objsubid OPERATOR(pg_catalog.=) 1 " +
+		"AND classid OPERATOR(pg_catalog.=) " + high + " AND objid OPERATOR(pg_catalog.=) " + low +
+		" AND database OPERATOR(pg_catalog.=) (SELECT d.objid FROM pg_catalog.pg_get_object_address('database', " +
+		"ARRAY[pg_catalog.current_database()::pg_catalog.text], '{}') AS d)"))
 	if err != nil || len(values) == 0 {
 		return "", false, err
 	}
@@ -212,10 +228,13 @@ func (u *upstream) lockHolder(key int64) (pid string, held bool, err error) {
 
 // awaitLock acquires an advisory lock, and waits for it up to limit.
 func (u *upstream) awaitLock(key int64, limit time.Duration) error {
-	_, err := u.query(fmt.Sprintf("SELECT pg_catalog.set_config('lock_timeout', before, true) "+
-		"FROM (SELECT pg_catalog.current_setting('lock_timeout') AS before, "+
-		"pg_catalog.set_config('lock_timeout', '%d', true), pg_catalog.pg_advisory_xact_lock(%d) OFFSET 0) AS s",
-		max(1, limit.Milliseconds()), key))
+	p := u.newParams()
+	setLimit := setNumber(&p, "lock_timeout", int(max(1, limit.Milliseconds())))
+	acquire := "pg_catalog.pg_advisory_xact_lock(" + int8Param(&p, key) + ")"
+
+	_, err := u.queryWith(p.bind("SELECT pg_catalog.set_config('lock_timeout', before, true) " +
+		"FROM (SELECT pg_catalog.current_setting('lock_timeout') AS before, " + setLimit + ", " + acquire +
+		" OFFSET 0) AS s"))
 	return err
 }
 
@@ -223,10 +242,8 @@ func (u *upstream) awaitLock(key int64, limit time.Duration) error {
 // it together with the locks. After RESET ALL the number is too low, which only costs time.
 const locksSetting = "raftproxy.locks"
 
-// markLocks returns an SQL expression that stores the number of the transaction's locks.
-func markLocks(n int) string {
-	return "pg_catalog.set_config('" + locksSetting + "', '" + itoa(n) + "', true)"
-}
+// markLocks returns a query that stores the number of the transaction's locks.
+func (u *upstream) markLocks(n int) internalSQL { return u.storeNumber(locksSetting, n) }
 
 // countLocks returns the number that markLocks has stored, and transactionTime.
 func (u *upstream) countLocks() (n int, began string, err error) {
@@ -247,8 +264,10 @@ const relockRefused = "22012"
 // relock acquires advisory locks again after ROLLBACK TO has released them, and applies checkClient. held is the number
 // of the other locks. If a lock is not free, the query fails, and with it the transaction.
 func (u *upstream) relock(keys []int64, held int) error {
-	_, err := u.query("SELECT pg_catalog.int4div(1, pg_catalog.int4(pg_catalog.bool_and(" +
-		"pg_catalog.pg_try_advisory_xact_lock(key)))), " + u.checkClient() + ", " + markLocks(held+len(keys)) +
-		" FROM pg_catalog.unnest(" + int8Array(keys) + ") AS key")
+	p := u.newParams()
+	mark := setNumber(&p, locksSetting, held+len(keys))
+	_, err := u.queryWith(p.bind("SELECT pg_catalog.int4div(1, pg_catalog.int4(pg_catalog.bool_and(" +
+		"pg_catalog.pg_try_advisory_xact_lock(key)))), " + u.checkClient() + ", " + mark +
+		" FROM pg_catalog.unnest(" + int8ArrayParam(&p, keys) + ") AS key"))
 	return err
 }

@@ -146,7 +146,7 @@ func (w *txWrites) prepareFor(effects txn.Effects, typ byte) error {
 	// PgBouncer forgets the query's statement if it then sees the response to an earlier DEALLOCATE ALL.
 	savesInGroup := effects == txn.Saves && typ == pgwire.Execute && w.s.up.unsynced
 	if savesInGroup && !w.s.up.statementUnanswered() {
-		w.s.up.queueAlong(markWrites(len(w.writes)), func([]byte) { w.marked = true })
+		w.s.up.queueAlong(w.s.up.markWrites(len(w.writes)), func([]byte) { w.marked = true })
 		return nil
 	}
 
@@ -159,7 +159,7 @@ func (w *txWrites) prepareFor(effects txn.Effects, typ byte) error {
 		}
 	}
 	if effects.Any(txn.Saves) {
-		if _, err := w.s.up.query(markWrites(len(w.writes))); err != nil {
+		if _, err := w.s.up.queryWith(w.s.up.markWrites(len(w.writes))); err != nil {
 			return err
 		}
 		w.marked = true

@@ -1,0 +1,286 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// sendMode is a way in which drivers send a statement.
+type sendMode string
+
+const (
+	sendSimple  sendMode = "simple" // the parameters are constants in a query string
+	sendUnnamed sendMode = "unnamed"
+	sendNamed   sendMode = "named"
+)
+
+var sendModes = []sendMode{sendSimple, sendUnnamed, sendNamed}
+
+// pooledClient is a client of a proxy whose sessions share one server connection through PgBouncer.
+type pooledClient struct {
+	*computedSession
+	prepared map[string]string // the names of its statements, by text
+}
+
+// newPooledClients returns two clients beside the table of newSpellingTable, and a direct session of the server.
+func newPooledClients(t *testing.T) (clients [2]*pooledClient, direct *computedSession) {
+	t.Helper()
+	need.CI(t)
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{Config: []string{"shared_preload_libraries = pg_stat_statements"}})
+	pooler := pgbouncer.New(t, pgbouncer.Options{
+		Program: pgbouncer.Recent(), Upstream: pg.Addr(),
+		Settings: []string{"pool_mode = transaction", "default_pool_size = 1", "max_prepared_statements = 5000"},
+	})
+	srv, addr := startProxy(t, Config{Upstream: pooler, Table: newSpellingTable(1000)})
+
+	connect := func(addr string) *computedSession {
+		conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = conn.Conn().Close() })
+		return &computedSession{PgConn: conn, t: t, srv: srv}
+	}
+	for i := range clients {
+		clients[i] = &pooledClient{computedSession: connect(addr), prepared: map[string]string{}}
+	}
+	clients[0].run(spellingSetup)
+	return clients, connect(pg.Addr())
+}
+
+// try runs a statement, and returns its first value, which is "" without rows. See spelledParams for params.
+func (c *pooledClient) try(ctx context.Context, mode sendMode, sql, params string) (string, error) {
+	values, types := spelledParams(params)
+	var r *pgconn.Result
+	switch mode {
+	case sendSimple:
+		results, err := c.Exec(ctx, withConstants(sql, values)).ReadAll()
+		if err != nil {
+			return "", err
+		}
+		r = results[0]
+	case sendUnnamed:
+		r = c.ExecParams(ctx, sql, values, types, nil, nil).Read()
+	case sendNamed:
+		key := fmt.Sprint(sql, types)
+		if c.prepared[key] == "" {
+			c.prepared[key] = "s" + itoa(len(c.prepared))
+			if _, err := c.Prepare(ctx, c.prepared[key], sql, types); err != nil {
+				return "", err
+			}
+		}
+		r = c.ExecPrepared(ctx, c.prepared[key], values, nil, nil).Read()
+	}
+
+	if r.Err != nil || len(r.Rows) == 0 {
+		return "", r.Err
+	}
+	return string(r.Rows[0][0]), nil
+}
+
+// get is like try, for a statement that must succeed.
+func (c *pooledClient) get(mode sendMode, sql, params string) string {
+	c.t.Helper()
+	value, err := c.try(c.t.Context(), mode, sql, params)
+	if err != nil {
+		c.t.Fatalf("%s with %q fails as a %s statement: %v", sql, params, mode, err)
+	}
+	return value
+}
+
+func withConstants(sql string, values [][]byte) string {
+	for i, value := range literalsOf(values) {
+		sql = strings.ReplaceAll(sql, "$"+itoa(i+1), sqlrewrite.Quote(value))
+	}
+	return sql
+}
+
+// TestTenantsBehindPooler reads the tenant from a setting, in a function that is wrongly declared immutable.
+func TestTenantsBehindPooler(t *testing.T) {
+	clients, direct := newPooledClients(t)
+	direct.run(`CREATE FUNCTION fixed_tenant() RETURNS text LANGUAGE sql IMMUTABLE
+		AS $$SELECT current_setting('app.tenant')$$;
+		CREATE ROLE restricted; GRANT SELECT ON users TO restricted;
+		REVOKE EXECUTE ON FUNCTION set_config FROM PUBLIC`)
+
+	// Clients that prepare the same text share its plan, even without raftproxy. So each tenant adds a comment.
+	statements := map[string]string{
+		"SELECT raftable('rate/' || fixed_tenant())::int":                                 "",
+		"SELECT raftable($1 || fixed_tenant())::int":                                      "rate/",
+		"SELECT raftable('rate/' || fixed_tenant())::int FROM users":                      "",
+		"SELECT raftable($1 || fixed_tenant())::int FROM users":                           "rate/",
+		"SELECT value FROM raftable() WHERE key = 'rate/' || fixed_tenant()":              "",
+		"SELECT raftable('rate/' || lower(fixed_tenant()))::int FROM users WHERE id = $1": "1",
+	}
+	tenants := [2]struct{ name, value string }{{"ann", "7"}, {"bob", "3"}}
+
+	for _, setting := range []string{"plan_cache_mode = auto", "plan_cache_mode = force_generic_plan", "ROLE restricted"} {
+		for _, mode := range sendModes {
+			for sql, params := range statements {
+				for round := range 14 { // PostgreSQL considers a generic plan after five executions
+					c, tenant := clients[round%2], tenants[round%2]
+					c.run("BEGIN; SET LOCAL app.tenant = " + tenant.name + "; SET LOCAL " + setting)
+					before := c.srv.Counts().TableBytes
+					value := c.get(mode, sql+" -- "+tenant.name, params)
+					sent := c.srv.Counts().TableBytes - before
+					c.run("COMMIT")
+
+					if value != tenant.value || sent > 100 {
+						t.Fatalf("with %s, the %s statement %s returns %q to %s and sends %d bytes, want %s and one key",
+							setting, mode, sql, value, tenant.name, sent, tenant.value)
+					}
+				}
+			}
+		}
+	}
+}
+
+// TestPlanModeIsRestored checks plan_cache_mode in and after a key that the server evaluates first.
+func TestPlanModeIsRestored(t *testing.T) {
+	clients, direct := newPooledClients(t)
+	c, next := clients[0], clients[1]
+	direct.run(`CREATE FUNCTION slow_key(text) RETURNS text LANGUAGE plpgsql IMMUTABLE
+		AS $$BEGIN PERFORM pg_sleep(600); RETURN $1; END$$`)
+	expectMode := func(c *pooledClient, when, want string) {
+		t.Helper()
+		if mode := c.run("SHOW plan_cache_mode"); mode != want {
+			t.Errorf("%s, plan_cache_mode is %s, want %s", when, mode, want)
+		}
+	}
+
+	const ownMode = "SELECT raftable(replace(current_setting('plan_cache_mode'), $1, 'rate/ann'))::int"
+	if value, sent := c.sent(ownMode, "auto"); value != "7" || sent > 100 {
+		t.Errorf("a key with plan_cache_mode yields %q and sends %d bytes, want 7 and one key", value, sent)
+	}
+
+	for name, run := range map[string]func() (ok bool){
+		"a success": func() bool {
+			return c.get(sendUnnamed, "SELECT raftable(rate_key($1))::int FROM users", "ann") == "8"
+		},
+		"an error": func() bool {
+			_, err := c.try(t.Context(), sendUnnamed, "SELECT raftable('rate/' || 1 / $1)::int FROM users", "0::int4")
+			return failedWith(err, "22012")
+		},
+		"a cancel request": func() bool {
+			done := make(chan error, 1)
+			go func() {
+				_, err := c.try(t.Context(), sendUnnamed, "SELECT raftable(slow_key($1))::int FROM users", "a")
+				done <- err
+			}()
+			eventually(t, "the key is being evaluated", func() bool {
+				return direct.run("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "1"
+			})
+			return c.CancelRequest(t.Context()) == nil && failedWith(<-done, "57014")
+		},
+	} {
+		if !run() {
+			t.Fatalf("the statement does not end with %s", name)
+		}
+		expectMode(next, "for the next client after "+name, "auto")
+
+		c.run("BEGIN; SET LOCAL plan_cache_mode = force_generic_plan; SAVEPOINT s")
+		if !run() {
+			t.Fatalf("in a transaction, the statement does not end with %s", name)
+		}
+		if c.TxStatus() == 'E' {
+			c.run("ROLLBACK TO s")
+		}
+		expectMode(c, "in the transaction after "+name, "force_generic_plan")
+		c.run("COMMIT")
+		expectMode(next, "for the next client after a transaction with "+name, "auto")
+	}
+}
+
+func failedWith(err error, state string) bool {
+	e, ok := errors.AsType[*pgconn.PgError](err)
+	return ok && e.Code == state
+}
+
+// TestNoLitterBehindPooler runs the spellings, and the calls that need other queries of the proxy, with new values in
+// each round. Only the first round may add prepared statements, or entries of pg_stat_statements.
+func TestNoLitterBehindPooler(t *testing.T) {
+	clients, direct := newPooledClients(t)
+	direct.run("CREATE EXTENSION pg_stat_statements")
+	const marker = "zz" // it is in each new value
+
+	play := func(round int) {
+		c := clients[round%2]
+		word := marker + strings.Repeat("x", round)
+		changing := strings.NewReplacer("ann", word, "ANN", word, "bob", word+"b", "team", word, "42", itoa(50+round),
+			"10.1.2.3", "10.1.2."+itoa(round))
+
+		for _, mode := range sendModes {
+			for _, s := range readSpellings() {
+				if mode == sendSimple {
+					s.sql = strings.ReplaceAll(s.sql, "'ann'", "'"+word+"'")
+				}
+				c.get(mode, s.sql, changing.Replace(s.params))
+			}
+			playTransaction(c, mode, word, round)
+		}
+	}
+	entries := func() []string {
+		prepared := clients[0].column("SELECT 'prepared: ' || statement FROM pg_prepared_statements")
+		return append(prepared, direct.column("SELECT 'counted: ' || query FROM pg_stat_statements")...)
+	}
+
+	// Each client of the proxy has its own first queries.
+	play(0)
+	play(1)
+	entries()
+	before := entries()
+	for round := 2; round < 8; round++ {
+		play(round)
+	}
+
+	for _, entry := range entries() {
+		if i := slices.Index(before, entry); i >= 0 {
+			before = slices.Delete(before, i, i+1)
+		} else {
+			t.Errorf("a later round has added this entry: %s", entry)
+		}
+		if strings.Contains(entry, marker) {
+			t.Errorf("this entry shows a value: %s", entry)
+		}
+	}
+}
+
+// playTransaction uses locks, writes at commit and savepoints. Their names and numbers depend on the round.
+func playTransaction(c *pooledClient, mode sendMode, word string, round int) {
+	c.run("BEGIN")
+	c.get(mode, "SELECT raftable_lock($1)", word)
+	c.get(mode, "SELECT raftable_lock(name) FROM (VALUES ($1), ($2)) AS v (name)", word+"/a "+word+"/b")
+	for i := range 1 + round {
+		c.get(mode, "SELECT raftable_on_commit($1, 'v')", word+itoa(i))
+		c.get(mode, "SAVEPOINT s", "")
+		c.get(mode, "SELECT raftable_try_lock($1)", word+itoa(i))
+	}
+	c.run("ROLLBACK TO s")
+	c.run("SELECT 1")
+	c.run("COMMIT")
+}
+
+// column runs a simple query, and returns the first value of each row.
+func (s *computedSession) column(sql string) (values []string) {
+	s.t.Helper()
+	results, err := s.Exec(s.t.Context(), sql).ReadAll()
+	if err != nil {
+		s.t.Fatalf("%s fails: %v", sql, err)
+	}
+	for _, row := range results[0].Rows {
+		values = append(values, string(row[0]))
+	}
+	return values
+}
