@@ -1,0 +1,112 @@
+package proxy
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// This file tests the guards of early key evaluation that do not fit the cases in testdata/sql/oracle/closed.txt.
+
+// connectTo returns a session on the proxy at url.
+func connectTo(t *testing.T, url string) *computedSession {
+	t.Helper()
+	conn, err := pgconn.Connect(t.Context(), url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = conn.Conn().Close() })
+	return &computedSession{PgConn: conn, t: t}
+}
+
+// numberedTable returns a table in which n/0 to n/9999 have their numbers as values.
+func numberedTable() *wiretest.Table {
+	keys := map[string]string{}
+	for i := range 10000 {
+		keys["n/"+itoa(i)] = itoa(i)
+	}
+	table := wiretest.NewTable()
+	table.Fill(keys, nil)
+	return table
+}
+
+// TestClosedKeyHasTimeOfStatement checks that statement_timestamp() is the same inside and outside a key.
+func TestClosedKeyHasTimeOfStatement(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: numberedTable()})
+	s := connectTo(t, pgtest.URL(addr, pg.Password()))
+
+	const micros = "extract(microseconds FROM statement_timestamp())::int % 10000"
+	results, err := s.Exec(t.Context(), "SELECT raftable('n/' || "+micros+")::int, "+micros).ReadAll()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if row := results[0].Rows[0]; !bytes.Equal(row[0], row[1]) {
+		t.Errorf("the time ends in %s inside the key, and in %s outside", row[0], row[1])
+	}
+}
+
+// awaitedTable records that a session has begun to wait for changes.
+type awaitedTable struct {
+	*wiretest.Table
+	awaited atomic.Bool
+}
+
+func (a *awaitedTable) Changed(ctx context.Context, since uint64) error {
+	a.awaited.Store(true)
+	return a.Table.Changed(ctx, since)
+}
+
+// TestClosedKeyBesideWait checks that a statement has no transaction while it waits for changes. Its snapshot would
+// hold back vacuum, and its locks would block changes of the schema.
+func TestClosedKeyBesideWait(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	table := &awaitedTable{Table: numberedTable()}
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	s := connectTo(t, pgtest.URL(addr, pg.Password()))
+	other := connectTo(t, pgtest.URL(addr, pg.Password()))
+
+	pid := s.run("SELECT pg_backend_pid()")
+	changes := fmt.Sprintf("raftable_changes(%d, 'done', 600000)", table.Revision())
+	response := s.Exec(t.Context(), "SELECT raftable('n/' || btrim(' 7 '))::int FROM "+changes+" WHERE key = 'done'")
+	eventually(t, "the statement waits", table.awaited.Load)
+	if other.run("SELECT xact_start IS NULL FROM pg_stat_activity WHERE pid = "+pid) != "t" {
+		t.Error("the statement waits in a transaction")
+	}
+
+	other.run("SELECT raftable('done', 'yes')")
+	results, err := response.ReadAll()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if rows := results[0].Rows; len(rows) != 1 || string(rows[0][0]) != "7" {
+		t.Errorf("the statement returns %q, want 7", rows)
+	}
+}
+
+// TestClosedKeyOnReplicationConnection checks that a connection without the extended protocol can use a closed key.
+func TestClosedKeyOnReplicationConnection(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: numberedTable()})
+	s := connectTo(t, pgtest.URL(addr, pg.Password())+"&replication=database")
+
+	const sql = "SELECT raftable('n/' || btrim(' 7 '))::int"
+	err := s.ExecParams(t.Context(), sql, nil, nil, nil, nil).Read().Err
+	if e := (*pgconn.PgError)(nil); !errors.As(err, &e) || e.Code != "08P01" {
+		t.Errorf("the extended protocol returns the error %v, want PostgreSQL's refusal", err)
+	}
+	if value := s.run(sql); value != "7" {
+		t.Errorf("a simple query returns %q, want 7", value)
+	}
+}
