@@ -36,7 +36,7 @@ func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *select
 	if waits || s.ascii || s.why != "" {
 		return nil
 	}
-	if c.up.replicates || c.s.pending.skipping || !s.hasAllParameters() {
+	if c.s.pending.skipping || !s.hasAllParameters() {
 		return nil
 	}
 
