@@ -79,8 +79,8 @@ func fieldValue(field []byte) []byte {
 	return field[fieldLengthSize:]
 }
 
-// readArguments extracts the arguments of a call from an array. If there is one more element, it is the
-// value of statement_timeout.
+// readArguments extracts the arguments of a call from an array. If the array is longer than the shortest form of the
+// call, its last element is the value of statement_timeout.
 func (r *interceptRun) readArguments(which int, array []byte, format int16, number int) *sqlstate.Error {
 	if r.resultRow > 0 {
 		return nil
@@ -90,13 +90,14 @@ func (r *interceptRun) readArguments(which int, array []byte, format int16, numb
 		return r.failed(e, number, 0)
 	}
 
-	n := r.columns.rw.Intercepted[which].Args
-	if !ok || len(args) < n || len(args) > n+1 {
+	column := &r.columns.rw.Intercepted[which]
+	if !ok || len(args) < column.Args || len(args) > column.Args+column.ExtraArgs+1 {
 		return errIntercept("the server sent no array of arguments")
 	}
-	if len(args) > n {
-		r.timeout = append(r.timeout[:0], args[n]...)
-		args = args[:n]
+	if len(args) > column.Args {
+		last := len(args) - 1
+		r.timeout = append(r.timeout[:0], args[last]...)
+		args = args[:last]
 	}
 	r.args[which] = args
 	return nil

@@ -62,12 +62,13 @@ func (w *rewriter) carry(o *output) {
 
 	if w.intercept {
 		w.out.Intercepted = append(w.out.Intercepted, InterceptedColumn{
-			Op:       t.function.op,
-			Args:     len(t.function.params),
-			Name:     truncateIdent(o.name),
-			Column:   o.arrays,
-			Result:   o.result,
-			Position: t.pos,
+			Op:        t.function.op,
+			Args:      o.minParams,
+			ExtraArgs: o.maxParams - o.minParams,
+			Name:      truncateIdent(o.name),
+			Column:    o.arrays,
+			Result:    o.result,
+			Position:  t.pos,
 		})
 	}
 }

@@ -78,6 +78,33 @@ func TestExpiringValues(t *testing.T) {
 	}
 }
 
+// TestExpiryInCase mixes calls with and without a ttl in a CASE. Only the keys with a ttl may expire.
+func TestExpiryInCase(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	url := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0].URL()
+
+	const keep, expire = "raftable_cas(k, NULL, '')", "raftable_cas(k, NULL, '', '2s')"
+	var permanent []string
+	for i, columns := range []string{
+		"CASE n WHEN 1 THEN " + keep + " ELSE " + expire + " END",
+		"CASE n WHEN 2 THEN " + expire + " ELSE " + keep + " END",
+		"raftable('none', NULL), CASE n WHEN 1 THEN " + keep + " ELSE " + expire + " END",
+	} {
+		// The proxy must not take statement_timeout for a ttl.
+		e2e.MustPsql(t, url, fmt.Sprintf("SET statement_timeout = '1h'; "+
+			"SELECT %s FROM generate_series(1, 2) AS n, concat('%d/', n) AS k", columns, i))
+		permanent = append(permanent, fmt.Sprintf("%d/1", i))
+	}
+
+	want := strings.Join(permanent, " ")
+	e2e.WaitForOutput(t, url, "SELECT string_agg(key, ' ' ORDER BY key) FROM raftable()", want)
+	const withoutTTL = "SELECT string_agg(key, ' ' ORDER BY key) FROM raftable_changes() WHERE token IS NULL"
+	if got := e2e.MustPsql(t, url, withoutTTL); got != want {
+		t.Errorf("the keys without a ttl are %q, want %q", got, want)
+	}
+}
+
 // TestTTLOnOldNode uses --ttl with a server that responds like a version without expiring values.
 func TestTTLOnOldNode(t *testing.T) {
 	t.Parallel()
