@@ -90,6 +90,7 @@ func TestExpiryInCase(t *testing.T) {
 		"CASE n WHEN 1 THEN " + keep + " ELSE " + expire + " END",
 		"CASE n WHEN 2 THEN " + expire + " ELSE " + keep + " END",
 		"raftable('none', NULL), CASE n WHEN 1 THEN " + keep + " ELSE " + expire + " END",
+		"CASE n WHEN 1 THEN raftable(k, '', 60000) ELSE raftable_expiring(k, '', '2s') END",
 	} {
 		// The proxy must not take statement_timeout for a ttl.
 		e2e.MustPsql(t, url, fmt.Sprintf("SET statement_timeout = '1h'; "+
