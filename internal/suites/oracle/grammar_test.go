@@ -518,6 +518,14 @@ func (g *grammar) set(columns bool) string {
 			"upper("+g.pick(g.texts...)+")", "NULL", "id::text")
 	}
 
+	if columns && g.oneIn(5) {
+		return g.arms(func() string { return g.setCall(key, value) })
+	}
+	return g.setCall(key, value)
+}
+
+// setCall returns one of the forms of a set.
+func (g *grammar) setCall(key, value string) string {
 	switch g.r.IntN(7) {
 	case 5:
 		return g.function("_expiring") + "(" + key + ", " + value + ", " + g.ttl() + g.pick("", ", 1000") + ")"
@@ -529,6 +537,19 @@ func (g *grammar) set(columns bool) string {
 		return g.name() + "(" + key + ", " + value + ", 1000)"
 	}
 	return g.name() + "(" + key + ", " + value + ")"
+}
+
+// arms returns a CASE over the rows of t with a call in each arm. The last arm may be another CASE.
+func (g *grammar) arms(call func() string) string {
+	s := "CASE"
+	for range 1 + g.r.IntN(2) {
+		s += " WHEN " + g.pick("id = 1", "id % 2 = 0", "id > 3", "flag = raftable('f')") + " THEN " + call()
+	}
+
+	if g.oneIn(4) {
+		return s + " ELSE " + g.arms(call) + " END"
+	}
+	return s + g.pick("", " ELSE NULL", " ELSE "+call(), " ELSE "+call()) + " END"
 }
 
 // ttl returns a valid ttl, which the proxy can read itself, or must leave to PostgreSQL.
@@ -551,44 +572,56 @@ func (g *grammar) conditional(columns bool) string {
 			"jsonb_build_object('c/"+end+", ("+text()+")::text)")
 	}
 
-	var call string
-	switch g.r.IntN(10) {
-	case 9:
-		call = g.function("_cas") + "('c/" + end + ", " + g.pick("NULL", text()) + ", " + text() + ", " +
-			g.pick("", "ttl => ") + g.ttl() + ")"
-	case 5:
-		call = g.function("_cas_all") + "(" + object() + ", " + object() + g.pick("", ", 1000") + ")"
-	case 6:
-		call = g.function("_cas_all") + "(changes => " + object() + ", expected => " + object() + ")"
-	case 7:
-		call = g.function("_add") + "('n/" + end + ", " + g.pick("1", "-7", "'3'", "-5000000000", "2::smallint") +
-			g.pick("", "", ", '10s'", ", NULL, 1000") + ")"
-	case 8:
-		call = g.function("_add") + "(n => -coalesce(length(" + text() + "), 1), key => 'n/" + end +
-			g.pick("", ", ttl => interval '1 min'") + ")"
-	case 0:
-		call = g.function("_cas") + "(value => " + text() + ", key => 'c/" + end + ", expected => " + text() + ")"
-	case 1, 2:
-		call = g.function("_cas") + "('c/" + end + ", " + g.pick("NULL", text()) + ", " + text() + ")"
-	case 3:
-		call = g.function("_lease") + "('l/" + end + ", coalesce(" + text() + ", '')" +
-			g.pick("", ", '10s'", ", interval '1 min', NULL", ", NULL, NULL") + ")"
-	default:
-		call = g.function("_lease") + "('l/" + end + ", " + text() + ", token => " +
-			g.pick("1", "2", "'3'", "4::bigint", "5::smallint") + ")"
+	form := g.pickForms(end, text, object)
+	if columns && g.oneIn(3) {
+		conversion := g.pick("", "", "::text", " IS NULL")
+		return g.arms(func() string { return form() + conversion })
 	}
 
 	switch g.r.IntN(8) {
 	case 0:
-		return call + "::text"
+		return form() + "::text"
 	case 1:
-		return call + g.pick(" IS NULL", " IS NOT NULL") + g.pick("", " AS held")
-	case 2:
-		if columns {
-			return "CASE WHEN " + g.pick("id > 2", "flag = raftable('f')") + " THEN " + call + g.pick("", " ELSE NULL") + " END"
-		}
+		return form() + g.pick(" IS NULL", " IS NOT NULL") + g.pick("", " AS held")
 	}
-	return call + g.pick("", "", " AS c")
+	return form() + g.pick("", "", " AS c")
+}
+
+// pickForms chooses a function for conditional, and returns a generator of its forms. end is the end of the key.
+func (g *grammar) pickForms(end string, text, object func() string) func() string {
+	cas := func() string {
+		ttl := g.pick("", "", ", "+g.ttl(), ", ttl => "+g.ttl())
+		if g.oneIn(4) {
+			return g.function("_cas") + "(value => " + text() + ", key => 'c/" + end + ", expected => " + text() +
+				g.pick("", ", ttl => "+g.ttl()) + ")"
+		}
+		return g.function("_cas") + "('c/" + end + ", " + g.pick("NULL", text()) + ", " + text() + ttl + ")"
+	}
+	casAll := func() string {
+		if g.oneIn(2) {
+			return g.function("_cas_all") + "(changes => " + object() + ", expected => " + object() + ")"
+		}
+		return g.function("_cas_all") + "(" + object() + ", " + object() + g.pick("", ", 1000") + ")"
+	}
+	add := func() string {
+		if g.oneIn(2) {
+			return g.function("_add") + "(n => -coalesce(length(" + text() + "), 1), key => 'n/" + end +
+				g.pick("", ", ttl => interval '1 min'") + ")"
+		}
+		return g.function("_add") + "('n/" + end + ", " + g.pick("1", "-7", "'3'", "-5000000000", "2::smallint") +
+			g.pick("", "", ", '10s'", ", NULL, 1000") + ")"
+	}
+	lease := func() string {
+		if g.oneIn(2) {
+			return g.function("_lease") + "('l/" + end + ", " + text() + ", token => " +
+				g.pick("1", "2", "'3'", "4::bigint", "5::smallint") + ")"
+		}
+		return g.function("_lease") + "('l/" + end + ", coalesce(" + text() + ", '')" +
+			g.pick("", ", '10s'", ", interval '1 min', NULL", ", NULL, NULL") + ")"
+	}
+
+	functions := []func() string{cas, cas, casAll, add, lease}
+	return functions[g.r.IntN(len(functions))]
 }
 
 // lock returns a statement that acquires a lock.
