@@ -131,6 +131,27 @@ func testRuleDuringCall(t *testing.T, n *group.Node) {
 	setWriters(t, n, "standby", "flags") // for testStandby
 }
 
+// otherFunctions creates two functions that a later version of companion-sql might add, and three of an application.
+const otherFunctions = `SET ROLE admin;
+CREATE FUNCTION raftable_future() RETURNS text SECURITY DEFINER LANGUAGE sql AS
+	$$ SELECT v FROM raftable_companion.ask('SELECT NULL, raftable_add(''future'', 1)') AS t(k text, v text) $$;
+CREATE FUNCTION raftable(boolean) RETURNS text SECURITY DEFINER LANGUAGE sql AS
+	$$ SELECT v FROM raftable_companion.ask('SELECT NULL, raftable_add(''future'', 1)') AS t(k text, v text) $$;
+CREATE FUNCTION touch() RETURNS text SECURITY DEFINER LANGUAGE sql AS
+	$$ SELECT v FROM raftable_companion.ask('SELECT NULL, raftable_add(''touched'', 1)') AS t(k text, v text) $$;
+CREATE FUNCTION raftable_touch() RETURNS bigint SECURITY DEFINER LANGUAGE sql AS
+	$$ SELECT raftable_add('touched', 1) $$;
+CREATE FUNCTION raftable_audit() RETURNS bigint SECURITY DEFINER LANGUAGE sql AS
+	$$ SELECT count(*) FROM pg_stat_activity WHERE usename = 'raftable_companion' $$`
+
+// executableBy returns the signatures of the functions with SECURITY DEFINER that a role may execute.
+func executableBy(t *testing.T, n *group.Node, role string) string {
+	t.Helper()
+	return ask(t, n.Postgres.URL(), `SELECT string_agg(f, ' ' ORDER BY f COLLATE "C") `+
+		"FROM pg_proc, CAST(oid::regprocedure AS text) AS f "+
+		"WHERE prosecdef AND proname !~ '^dblink' AND has_function_privilege('"+role+"', oid, 'EXECUTE')")
+}
+
 // testCompanionRules runs the SQL for the companion functions that "raftproxy writers" prints.
 func testCompanionRules(t *testing.T, n *group.Node, install func() (string, error)) {
 	ask(t, n.Postgres.URL(), "CREATE ROLE flags; CREATE ROLE alice IN ROLE flags; CREATE ROLE bob")
@@ -145,9 +166,20 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 	_, err := c.Exec(t.Context(), set)
 	wantState(t, err, "42501") // raftable_companion is no member yet
 
+	ask(t, n.Postgres.URL(), otherFunctions)
 	ask(t, n.Postgres.URL(), sql)
+	const open = "raftable() raftable(character varying) raftable(character varying,integer) " +
+		"raftable_audit() raftable_changes(bigint,text,integer) raftable_touch() touch()"
+	if got := executableBy(t, n, "bob"); got != open {
+		t.Errorf("a user outside the role may execute %s, want %s", got, open)
+	}
+	if got := executableBy(t, n, "alice"); strings.Contains(got, "ask(") {
+		t.Errorf("a member of the role may execute the private helper: %s", got)
+	}
+
 	do(t, c, "SET ROLE alice")
 	do(t, c, set)
+	do(t, c, "SELECT raftable_future(), raftable(true)")
 	do(t, c, "SET ROLE bob")
 	_, err = c.Exec(t.Context(), set)
 	wantState(t, err, "42501")
