@@ -59,7 +59,8 @@ func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *select
 	return all
 }
 
-// hasAllParameters reports whether the statement is sent with parameters, and the client has supplied its own.
+// hasAllParameters reports whether the statement is sent with parameters, and the client has supplied its own. That is
+// never the case on a replication connection.
 func (s *selection) hasAllParameters() bool {
 	return s.of.bound() && (s.m != nil || s.of.params == 0)
 }
