@@ -15,7 +15,8 @@ import (
 )
 
 // Reader reads the table at a path. It is safe for concurrent use. A generation that has been replaced stays mapped
-// until the garbage collector finds that no Get and no Picture uses it.
+// until the garbage collector finds that no Get and no Picture uses it. The reader starts a collection for that when it
+// moves to a newer generation, and when it is closed.
 type Reader struct {
 	m    atomic.Pointer[mapping]
 	path string     // empty in the writer's own reader, for which the writer replaces m
@@ -134,7 +135,10 @@ func (r *Reader) Header() Header {
 func (r *Reader) Close() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.m.Store(nil)
+	old := r.m.Swap(nil)
+	if ownedByWriter := r.path == ""; old != nil && !ownedByWriter {
+		processReleaser.release(old)
+	}
 	return nil
 }
 
@@ -189,7 +193,7 @@ func (r *Reader) follow() (*mapping, error) {
 
 	if next != old {
 		r.m.Store(next)
-		retire(old)
+		processReleaser.release(old)
 	}
 	return next, nil
 }

@@ -1,0 +1,80 @@
+package shm
+
+import (
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+	"weak"
+)
+
+// A replaced file occupies the file system until every process has unmapped it, and the writer cannot ask another
+// process to do that. Only the garbage collector knows when no Get and no Picture uses a mapping, but a program that
+// allocates little may not run it for minutes. So the process runs it until the mappings that its readers have left are
+// gone.
+
+const (
+	// A round is followed by a pause of at least minPause, and of pauseFactor times its last collection. So the
+	// collections take at most a tenth of the time, whatever the size of the heap is.
+	minPause    = 50 * time.Millisecond
+	pauseFactor = 9
+	// maxSkips limits the number of rounds without a collection while a Picture keeps its mapping.
+	maxSkips = 64
+)
+
+// releaser runs the garbage collector in rounds. Each round starts a timer for the next, so at most one goroutine runs.
+type releaser struct {
+	mu      sync.Mutex
+	left    []weak.Pointer[mapping] // the mappings that no Reader uses, but that may still exist
+	running bool                    // a round is running, or its timer
+	skips   int                     // the number of rounds between the last collection and the next one
+	skipped int                     // how many of them have passed
+}
+
+var processReleaser releaser
+
+// release unmaps m soon after its last use.
+func (r *releaser) release(m *mapping) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.left = append(r.left, weak.Make(m))
+	r.skips = 0
+	if !r.running {
+		r.running = true
+		time.AfterFunc(0, func() { r.round(minPause) })
+	}
+}
+
+// round collects garbage if that is due, and schedules the next round. pause is the pause before this round.
+func (r *releaser) round(pause time.Duration) {
+	finished, due := r.beginRound()
+	if finished {
+		return
+	}
+
+	if due {
+		began := time.Now()
+		runtime.GC()
+		pause = max(minPause, pauseFactor*time.Since(began))
+	}
+	time.AfterFunc(pause, func() { r.round(pause) })
+}
+
+// beginRound reports whether all mappings are gone, and otherwise whether this round must collect garbage.
+func (r *releaser) beginRound() (finished, due bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.left = slices.DeleteFunc(r.left, func(m weak.Pointer[mapping]) bool { return m.Value() == nil })
+	if len(r.left) == 0 {
+		r.running = false
+		return true, false
+	}
+
+	if r.skipped < r.skips {
+		r.skipped++
+		return false, false
+	}
+	r.skips = min(2*r.skips+1, maxSkips)
+	r.skipped = 0
+	return false, true
+}

@@ -1,0 +1,91 @@
+package shm
+
+import (
+	"fmt"
+	"runtime"
+	"runtime/debug"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestReaderReleasesFiles checks that a program which never collects garbage by itself unmaps a file after its last
+// use. The writer belongs to the same process, but its files are too small to start a collection.
+func TestReaderReleasesFiles(t *testing.T) {
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	w := create(t, smallOptions(t))
+	r := open(t, w.o.Path)
+	retired.Store(0)
+	awaitMappings := func(when string, want int) {
+		t.Helper()
+		poll.Until(t, fmt.Sprintf("%d mappings are left %s", want, when), func() bool { return mappings(t, w.o.Path) == want })
+	}
+
+	mustSet(t, w, 1, "key", "old")
+	w.Commit(1)
+	p, err := r.Picture()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := uint64(2); w.Stats().Generation < 20; i++ {
+		mustSet(t, w, i, "key", fmt.Sprint(i))
+		w.Commit(i)
+		r.Get(nil, []byte("key"))
+	}
+
+	awaitMappings("for the writer, the reader and the picture", 3)
+	if v, ok := p.Get([]byte("key")); !ok || string(v) != "old" {
+		t.Errorf("the picture returns %q, want \"old\"", v)
+	}
+	runtime.KeepAlive(p)
+	awaitMappings("after the picture's last use", 2)
+
+	_ = r.Close()
+	awaitMappings("after Close", 1)
+	runtime.KeepAlive(w)
+}
+
+// TestReleaserLimitsItsRate counts the collections in simulated time, in which they take no time.
+func TestReleaserLimitsItsRate(t *testing.T) {
+	poll.Until(t, "the readers of earlier tests are released", func() bool {
+		processReleaser.mu.Lock()
+		defer processReleaser.mu.Unlock()
+		return !processReleaser.running
+	})
+	collections := func(during func()) uint32 {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		during()
+		synctest.Wait()
+		runtime.ReadMemStats(&after)
+		return after.NumForcedGC - before.NumForcedGC
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		var r releaser
+		held := new(mapping)
+
+		const duration = 2 * time.Second
+		busy := collections(func() {
+			for end := time.Now().Add(duration); time.Now().Before(end); time.Sleep(time.Millisecond) {
+				r.release(new(mapping))
+			}
+		})
+		if most := uint32(duration/minPause) + 1; busy > most {
+			t.Errorf("2,000 files in %v cause %d collections, want at most %d", duration, busy, most)
+		}
+
+		r.release(held)
+		if n := collections(func() { time.Sleep(time.Minute) }); n > 30 {
+			t.Errorf("a picture that is held for a minute causes %d collections, want at most 30", n)
+		}
+		runtime.KeepAlive(held)
+
+		time.Sleep((maxSkips + 2) * minPause)
+		if n := collections(func() { time.Sleep(time.Hour) }); n > 0 || r.running {
+			t.Errorf("after the last use, there are %d more collections, and running is %v", n, r.running)
+		}
+	})
+}
