@@ -2,9 +2,7 @@ package proxy
 
 import (
 	"bytes"
-	"crypto/rand"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
@@ -107,8 +105,8 @@ func (c *calls) evaluateFirst(
 	for _, k := range all {
 		checks[k.Closed] = wider.collectClosed(k.Closed)
 	}
-	if s.m != nil {
-		wider.askFor(changeablePlanMode, nil)
+	if s.m != nil && slices.ContainsFunc(all, func(k *sqlrewrite.Keys) bool { return !k.Closed.Harmless }) {
+		wider.askFor(changeablePlanMode, nil) // this saves closedQuery.planMode a round trip
 	}
 
 	description := c.up.describeAlong(s)
@@ -116,8 +114,7 @@ func (c *calls) evaluateFirst(
 		return false, err
 	}
 
-	q := closedQuery{up: c.up, types: description.types[:s.of.params], m: s.m}
-	q.planMode, _ = wider.result(changeablePlanMode)
+	q := closedQuery{up: c.up, types: description.types[:s.of.params], m: s.m, known: &wider.terms}
 	var safe, unsure []*sqlrewrite.Closed
 	for _, k := range all {
 		passed, _ := wider.result(checks[k.Closed])
@@ -133,12 +130,7 @@ func (c *calls) evaluateFirst(
 	if !c.memory.reserve(valueCopies * (q.parameterBytes() + maxClosed)) {
 		return false, nil // the statement may still fit
 	}
-	constants, err := q.constants(unsure)
-	if err != nil {
-		return false, err
-	}
-	mayCallUsers := len(constants) > 0 || slices.ContainsFunc(safe, func(c *sqlrewrite.Closed) bool { return !c.Harmless })
-	wider.closed, err = q.results(append(safe, constants...), mayCallUsers)
+	wider.closed, err = q.results(safe, unsure)
 	*s = wider
 	return true, err
 }
@@ -181,8 +173,8 @@ func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
 var (
 	notUsersVolatile   = qualifyOperators("(NOT oid {>=} '16384' OR provolatile {<>} 'v')")
 	builtInOrImmutable = qualifyOperators("(NOT oid {>=} '16384' OR provolatile {=} 'i' AND proargdefaults IS NULL)")
-	isPlainFunction    = qualifyOperators("prokind {=} 'f' AND NOT proretset")
-	hasOneResult       = isPlainFunction + qualifyOperators(" AND provolatile {<>} 'v' AND ") + builtInOrImmutable
+	hasOneResult       = qualifyOperators("prokind {=} 'f' AND NOT proretset AND provolatile {<>} 'v' AND ") +
+		builtInOrImmutable
 )
 
 // appendEachFunction appends the condition that all functions with the given names meet a condition, in any schema.
@@ -231,20 +223,6 @@ func (u *upstream) describeAlong(s *selection) *internalQuery {
 	return q
 }
 
-// closedQuery runs the queries that contain closed expressions.
-type closedQuery struct {
-	up    *upstream
-	types []uint32            // the types of the client's parameters
-	m     *pgwire.BindMessage // nil for a query string
-
-	planMode []byte // the result of changeablePlanMode
-}
-
-// changeablePlanMode is the session's plan_cache_mode, or NULL if the user may not call set_config.
-const changeablePlanMode = "CASE WHEN pg_catalog.has_function_privilege(" +
-	"'pg_catalog.set_config(pg_catalog.text, pg_catalog.text, boolean)', 'EXECUTE') " +
-	"THEN pg_catalog.current_setting('plan_cache_mode') END"
-
 const (
 	oidNumeric   = 1700
 	firstUserOID = 16384
@@ -267,138 +245,6 @@ func (q closedQuery) typesAllow(c *sqlrewrite.Closed) bool {
 		}
 	}
 	return c.Harmless || c.Certain
-}
-
-func (q closedQuery) parameterBytes() (n int) {
-	if q.m != nil {
-		for _, value := range q.m.Values {
-			n += len(value)
-		}
-	}
-	return n
-}
-
-// constants returns those expressions that the planner reduces to a constant. It calls only immutable functions for
-// that, and knows their overloads, defaults, casts and operators.
-func (q closedQuery) constants(all []*sqlrewrite.Closed) (constants []*sqlrewrite.Closed, err error) {
-	if len(all) == 0 {
-		return nil, nil
-	}
-
-	columns := make([]string, len(all))
-	for i, c := range all {
-		columns[i] = "CASE WHEN " + isScalar(c) + " THEN " + isConstant(c) + " END"
-	}
-	row, err := q.run("SELECT "+strings.Join(columns, ", "), all, true)
-	if err != nil || len(row) != len(all) {
-		return nil, err
-	}
-
-	for i, c := range all {
-		if string(row[i]) == "t" {
-			constants = append(constants, c)
-		}
-	}
-	return constants, nil
-}
-
-// isConstant returns a condition that is true if the planner reduces an expression to a constant. Otherwise the server
-// does not evaluate the expression. EXPLAIN would be simpler, but before PostgreSQL 16, pg_stat_statements stores each
-// text of an EXPLAIN, with its constants.
-//
-// The subquery adds a number to each row of an empty set. If the expression is a constant, the planner finds that the
-// number is NULL, because an empty array has no length. It then replaces the sum by NULL, which is one row.
-func isConstant(c *sqlrewrite.Closed) string {
-	number := "pg_catalog.array_length('{}'::pg_catalog.int4[], pg_catalog.num_nulls(" + c.SQL() + "))"
-	return "EXISTS (SELECT pg_catalog.int4pl(pg_catalog.generate_series(1, 0), " + number + "))"
-}
-
-// isScalar returns the condition that an expression has no aggregate and returns no set. isConstant would run those.
-func isScalar(c *sqlrewrite.Closed) string {
-	operators := qualifyOperators("NOT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proretset AND oid {=} ANY (ARRAY("+
-		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (") +
-		nameArray(c.Operators) + "))))"
-	return strings.Join(appendEachFunction([]string{operators}, c.Functions, isPlainFunction), " AND ")
-}
-
-// results evaluates expressions. It omits the results that are too long. See run for newPlan.
-func (q closedQuery) results(all []*sqlrewrite.Closed, newPlan bool) (map[*sqlrewrite.Closed]closedResult, error) {
-	if len(all) == 0 {
-		return nil, nil
-	}
-
-	longest := maxClosed / len(all) / 4 // in characters of up to 4 bytes
-	var columns, expressions []string
-	for i, c := range all {
-		name := "v" + itoa(i)
-		expressions = append(expressions, c.SQL()+" AS "+name)
-		columns = append(columns, "pg_catalog.pg_typeof("+name+")::pg_catalog.oid",
-			"CASE WHEN "+name+" IS NOT NULL THEN pg_catalog.left(pg_catalog.concat("+name+"), "+itoa(longest)+") END")
-	}
-	row, err := q.run("SELECT "+strings.Join(columns, ", ")+
-		" FROM (SELECT "+strings.Join(expressions, ", ")+" OFFSET 0) AS closed", all, newPlan)
-	if err != nil || len(row) != len(columns) {
-		return nil, err
-	}
-
-	results := map[*sqlrewrite.Closed]closedResult{}
-	for i, c := range all {
-		oid, _ := strconv.Atoi(string(row[2*i]))
-		if text := row[2*i+1]; len(text) < longest {
-			results[c] = closedResult{oid: oid, text: text}
-		}
-	}
-	return results, nil
-}
-
-// run runs a query with the parameters that the expressions use. The others are NULL. sql has no WHERE.
-//
-// A cached plan contains the results of immutable functions, and a function that reads the tenant from a setting may be
-// declared immutable. If newPlan is set, the query is planned for this execution, with its parameters.
-func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) ([][]byte, error) {
-	types := slices.Repeat([]uint32{oidText}, len(q.types))
-	bind := pgwire.BindMessage{Values: make([][]byte, len(q.types))}
-	for _, c := range all {
-		for _, param := range c.Params {
-			types[param-1] = q.types[param-1]
-			bind.Values[param-1] = q.m.Values[param-1]
-			bind.Formats = q.m.Formats
-		}
-	}
-
-	// A query string destroys the unnamed statement anyway, but at a Bind the client may still need it. The query then
-	// has a name, so a pooler keeps its plan, and shares it with all clients that send the same text.
-	u := q.up
-	name := internalName
-	var added [][]byte
-	switch {
-	case q.m == nil:
-		name = ""
-	case newPlan && q.planMode == nil:
-		sql += " /* " + rand.Text() + " */"
-	case newPlan:
-		// The query restores the setting before it evaluates its columns, and after an error the rollback does that.
-		// PostgreSQL ignores the setting for a query without parameters, so the old value must be a parameter.
-		u.queueQuery("SELECT " + setPlanMode("'force_custom_plan'")).along = true
-		types = append(types, oidText)
-		added = [][]byte{q.planMode}
-		sql += " WHERE (SELECT " + setPlanMode("$"+itoa(len(types))) + ") IS NOT NULL"
-	}
-
-	query := &internalQuery{along: true}
-	r := &reply{rows: query, dropNotice: true}
-	serverUnnamed := u.serverUnnamed
-	u.queue(pgwire.NewParse(name, sql, types...), pgwire.Parse|quiet, r)
-	u.queueBind([]byte(internalName), []byte(name), &bind, added, pgwire.Bind|quiet, r)
-	u.queue(pgwire.NewExecute(internalName), pgwire.Execute|quiet, r)
-	u.queueClose(r)
-	u.serverUnnamed = serverUnnamed // for a query string, describeAlong has set it
-	return u.valuesOf([]*internalQuery{query})
-}
-
-// setPlanMode returns an expression that sets plan_cache_mode until the transaction ends.
-func setPlanMode(mode string) string {
-	return "pg_catalog.set_config('plan_cache_mode', " + mode + ", true)"
 }
 
 // closedTexts returns the texts for a comparison with a closed expression; see sqlrewrite.Keys.Ranges. A result of

@@ -23,6 +23,8 @@ const spellingSetup = `CREATE TABLE users AS SELECT * FROM (VALUES (1, 'ann', tr
 CREATE FUNCTION rate_key(text) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$BEGIN RETURN 'rate/' || md5($1); END$$;
 CREATE FUNCTION volatile_key(text) RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN 'rate/' || md5($1); END$$;
 CREATE FUNCTION tenant() RETURNS text LANGUAGE sql STABLE AS $$SELECT current_setting('app.tenant')$$;
+CREATE PROCEDURE rate_key() LANGUAGE sql AS 'SELECT 1';
+CREATE DOMAIN slug AS text;
 CREATE OPERATOR <|> (LEFTARG = text, RIGHTARG = text, FUNCTION = regexp_split_to_table);
 SET app.tenant = 'ann'`
 
@@ -81,9 +83,10 @@ func (s *computedSession) sent(sql, params string) (value string, bytes uint64) 
 
 // spelledParams parses parameters that are separated by spaces. Each may end in ::type.
 func spelledParams(params string) (values [][]byte, types []uint32) {
+	oids := map[string]uint32{"varchar": oidVarchar, "int4": oidInt4, "numeric": oidNumeric, "name": 19}
 	for param := range strings.FieldsSeq(params) {
 		text, typ, _ := strings.Cut(param, "::")
-		types = append(types, map[string]uint32{"varchar": oidVarchar, "int4": oidInt4, "numeric": oidNumeric}[typ])
+		types = append(types, oids[typ])
 		values = append(values, map[bool][]byte{false: []byte(text)}[text == "NULL"])
 	}
 	return values, types

@@ -124,6 +124,14 @@ func TestTenantsBehindPooler(t *testing.T) {
 		"SELECT value FROM raftable() WHERE key = 'rate/' || fixed_tenant()":              "",
 		"SELECT raftable('rate/' || lower(fixed_tenant()))::int FROM users WHERE id = $1": "1",
 	}
+	// This key is harmless, but its parameter has an unusual type. Only a new plan shows that it is constant.
+	const unusual = "SELECT raftable('rate/' || btrim($1))::int FROM users"
+	for range 8 {
+		if value, sent := clients[0].sent(unusual, "ann::name"); value != "7" || sent > 100 {
+			t.Fatalf("%s returns %q and sends %d bytes, want 7 and one key", unusual, value, sent)
+		}
+	}
+
 	tenants := [2]struct{ name, value string }{{"ann", "7"}, {"bob", "3"}}
 
 	for _, setting := range []string{"plan_cache_mode = auto", "plan_cache_mode = force_generic_plan", "ROLE restricted"} {

@@ -1,0 +1,186 @@
+package proxy
+
+import (
+	"bytes"
+	"crypto/rand"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// closedQuery is the query that evaluates the closed expressions of a statement; see keys_closed.go.
+type closedQuery struct {
+	up    *upstream
+	types []uint32            // the types of the client's parameters
+	m     *pgwire.BindMessage // nil for a query string
+	known *terms              // the server's earlier answers for the statement
+}
+
+func (q closedQuery) parameterBytes() (n int) {
+	if q.m != nil {
+		for _, value := range q.m.Values {
+			n += len(value)
+		}
+	}
+	return n
+}
+
+// results evaluates the safe expressions, and those unsure ones that the planner reduces to a constant. It calls only
+// immutable functions for that, and knows their overloads, defaults, casts and operators. Results that are too long are
+// omitted.
+func (q closedQuery) results(safe, unsure []*sqlrewrite.Closed) (map[*sqlrewrite.Closed]closedResult, error) {
+	all := slices.Concat(safe, unsure)
+	if len(all) == 0 {
+		return nil, nil
+	}
+
+	longest := maxClosed / len(all) / 4 // in characters of up to 4 bytes
+	var columns, expressions []string
+	for i, c := range safe {
+		name := "v" + itoa(i)
+		expressions = append(expressions, c.SQL()+" AS "+name)
+		columns = append(columns, typeAndText(name, longest))
+	}
+	for _, c := range unsure { // with LIMIT 0, the server does not evaluate the expression
+		rows := "CASE WHEN " + mayBeSet(c) + " THEN 0 WHEN " + isConstant(c) + " THEN 1 ELSE 0 END"
+		columns = append(columns,
+			"(SELECT "+typeAndText("v", longest)+" FROM (SELECT "+c.SQL()+" AS v LIMIT "+rows+") AS constant)")
+	}
+
+	sql := "SELECT " + strings.Join(columns, ", ") +
+		" FROM (SELECT " + strings.Join(expressions, ", ") + " OFFSET 0) AS closed"
+	onlyHarmless := len(unsure) == 0 && !slices.ContainsFunc(safe, func(c *sqlrewrite.Closed) bool { return !c.Harmless })
+	row, err := q.run(sql, all, !onlyHarmless)
+	if err != nil || len(row) != len(all) {
+		return nil, err
+	}
+
+	results := map[*sqlrewrite.Closed]closedResult{}
+	for i, c := range all {
+		typ, text, _ := bytes.Cut(row[i], []byte(" "))
+		if oid, err := strconv.Atoi(string(typ)); err == nil && len(text) < longest {
+			results[c] = closedResult{oid: oid, text: text}
+		}
+	}
+	return results, nil
+}
+
+// typeAndText returns an expression for the OID of a column's type. Unless the value is NULL, a space and the
+// beginning of its text follow, as in "25 rate/ann".
+func typeAndText(column string, longest int) string {
+	return "pg_catalog.concat_ws(' ', pg_catalog.pg_typeof(" + column + ")::pg_catalog.oid, CASE WHEN " + column +
+		" IS NOT NULL THEN pg_catalog.left(pg_catalog.concat(" + column + "), " + itoa(longest) + ") END)"
+}
+
+// isConstant returns a condition that is true if the planner reduces an expression to a constant. Otherwise the server
+// does not evaluate the expression. EXPLAIN would be simpler, but before PostgreSQL 16, pg_stat_statements stores each
+// text of an EXPLAIN, with its constants.
+//
+// The subquery adds a number to each row of an empty set. If the expression is a constant, the planner finds that the
+// number is NULL, because an empty array has no length. It then replaces the sum by NULL, which is one row.
+func isConstant(c *sqlrewrite.Closed) string {
+	number := "pg_catalog.array_length('{}'::pg_catalog.int4[], pg_catalog.num_nulls(" + c.SQL() + "))"
+	return "EXISTS (SELECT pg_catalog.int4pl(pg_catalog.generate_series(1, 0), " + number + "))"
+}
+
+// mayBeSet returns the condition that a name in an expression may refer to an aggregate, or to a function or operator
+// that returns a set. isConstant would run those.
+func mayBeSet(c *sqlrewrite.Closed) string {
+	conditions := []string{"false"}
+	if len(c.Functions) > 0 {
+		conditions = append(conditions, setFunctions+nameArray(c.Functions)+"))")
+	}
+	if len(c.Operators) > 0 {
+		conditions = append(conditions, setOperators+nameArray(c.Operators)+"))))")
+	}
+	return strings.Join(conditions, " OR ")
+}
+
+// The beginnings of the conditions in mayBeSet. No built-in operator returns a set.
+var (
+	setFunctions = qualifyOperators(
+		"EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (proretset OR prokind {=} 'a') AND proname {=} ANY (")
+	setOperators = qualifyOperators("EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proretset AND oid {=} ANY (ARRAY(" +
+		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (")
+)
+
+// run runs a query with the parameters that the expressions use. The others are NULL. sql has no WHERE.
+//
+// A cached plan contains the results of immutable functions, and a function that reads the tenant from a setting may be
+// declared immutable. If newPlan is set, the query is planned for this execution, with its parameters.
+func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (row [][]byte, err error) {
+	types := slices.Repeat([]uint32{oidText}, len(q.types))
+	bind := pgwire.BindMessage{Values: make([][]byte, len(q.types))}
+	for _, c := range all {
+		for _, param := range c.Params {
+			types[param-1] = q.types[param-1]
+			bind.Values[param-1] = q.m.Values[param-1]
+			bind.Formats = q.m.Formats
+		}
+	}
+
+	// A query string destroys the unnamed statement anyway, but at a Bind the client may still need it. The query then
+	// has a name, so a pooler keeps its plan, and shares it with all clients that send the same text.
+	name := internalName
+	var added [][]byte
+	switch {
+	case q.m == nil:
+		name = ""
+	case newPlan:
+		sql, added, err = q.forceNewPlan(sql)
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	u := q.up
+	query := &internalQuery{along: true}
+	r := &reply{rows: query, dropNotice: true}
+	serverUnnamed := u.serverUnnamed
+	u.queue(pgwire.NewParse(name, sql, types...), pgwire.Parse|quiet, r)
+	u.queueBind([]byte(internalName), []byte(name), &bind, added, pgwire.Bind|quiet, r)
+	u.queue(pgwire.NewExecute(internalName), pgwire.Execute|quiet, r)
+	u.queueClose(r)
+	u.serverUnnamed = serverUnnamed // for a query string, describeAlong has set it
+	return u.valuesOf([]*internalQuery{query})
+}
+
+// forceNewPlan makes the server plan the next query, even if a pooler has prepared it before. It returns the text for
+// that query, and the parameters that follow the client's.
+func (q closedQuery) forceNewPlan(sql string) (text string, added [][]byte, err error) {
+	mode, err := q.planMode()
+	if mode == nil {
+		return sql + " /* " + rand.Text() + " */", nil, err
+	}
+
+	// The query restores the setting before it evaluates its columns, and after an error the rollback does that.
+	// PostgreSQL ignores the setting for a query without parameters, so the old value must be a parameter.
+	q.up.queueQuery("SELECT " + setPlanMode("'force_custom_plan'")).along = true
+	restore := setPlanMode("$" + itoa(len(q.types)+1))
+	return sql + " WHERE (SELECT " + restore + ") IS NOT NULL", [][]byte{mode}, nil
+}
+
+// changeablePlanMode is the session's plan_cache_mode, or NULL if the user may not call set_config.
+const changeablePlanMode = "CASE WHEN pg_catalog.has_function_privilege(" +
+	"'pg_catalog.set_config(pg_catalog.text, pg_catalog.text, boolean)', 'EXECUTE') " +
+	"THEN pg_catalog.current_setting('plan_cache_mode') END"
+
+// planMode returns the result of changeablePlanMode.
+func (q closedQuery) planMode() ([]byte, error) {
+	if mode, ok := q.known.result(changeablePlanMode); ok {
+		return mode, nil
+	}
+	row, err := q.up.query("SELECT " + changeablePlanMode)
+	if len(row) != 1 {
+		return nil, err
+	}
+	return row[0], nil
+}
+
+// setPlanMode returns an expression that sets plan_cache_mode until the transaction ends.
+func setPlanMode(mode string) string {
+	return "pg_catalog.set_config('plan_cache_mode', " + mode + ", true)"
+}
