@@ -206,4 +206,11 @@ func testCompanionRules(t *testing.T, n *group.Node, install func() (string, err
 			t.Fatalf("the installation of the companion failed: %v\n%s", err, out)
 		}
 	}
+
+	// An unknown function may be an application's private one, so it stays restricted.
+	_, sql, _ = strings.Cut(run(t, "", n.Binary, "writers", "--everybody", "--admin", n.Admin), "run this SQL there:\n")
+	ask(t, n.Postgres.URL(), sql)
+	if got := executableBy(t, n, "bob"); !strings.Contains(got, "raftable_add(") || strings.Contains(got, "future") {
+		t.Errorf("without rules, every user may execute %s, want raftable_add, but not raftable_future", got)
+	}
 }
