@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"runtime"
 	"runtime/debug"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -88,4 +89,48 @@ func TestReleaserLimitsItsRate(t *testing.T) {
 			t.Errorf("after the last use, there are %d more collections, and running is %v", n, r.running)
 		}
 	})
+}
+
+// BenchmarkRelease measures the cost of releasing files for a program with a heap of 1 GiB, in objects of 64 bytes.
+// The writer replaces the file ten times a second, which is more often than the reader may collect garbage.
+func BenchmarkRelease(b *testing.B) {
+	type object struct {
+		next *object
+		_    [56]byte
+	}
+	heap := make([]*object, 1<<14)
+	for i := range 1 << 24 {
+		heap[i%len(heap)] = &object{next: heap[i%len(heap)]}
+	}
+	runtime.GC()
+
+	w := create(b, smallOptions(b))
+	r := open(b, w.o.Path)
+	processorTime := func() time.Duration {
+		var u syscall.Rusage
+		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
+		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	began := processorTime()
+
+	index := uint64(0)
+	for b.Loop() {
+		for generation := w.Stats().Generation; w.Stats().Generation == generation; {
+			index++
+			mustSet(b, w, index, "key", fmt.Sprint(index))
+			w.Commit(index)
+		}
+		r.Get(nil, []byte("key"))
+		time.Sleep(100 * time.Millisecond)
+	}
+
+	used := processorTime() - began
+	runtime.ReadMemStats(&after)
+	collections := float64(after.NumGC - before.NumGC)
+	b.ReportMetric(used.Seconds()/b.Elapsed().Seconds(), "cores")
+	b.ReportMetric(used.Seconds()/collections, "cpu-s/collection")
+	b.ReportMetric(b.Elapsed().Seconds()/collections, "s/collection")
+	runtime.KeepAlive(heap)
 }
