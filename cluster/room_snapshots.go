@@ -41,7 +41,22 @@ func (n *Node) compactLog(ctx context.Context) {
 func (n *Node) logIsLong() bool {
 	log, _ := n.raft.LogState()
 	entries := log.Applied - min(log.Applied, n.raft.SnapshotIndex())
-	return entries > n.cfg.SnapshotEntries || (log.SinceSnapshot > n.cfg.SnapshotBytes && n.ready.serving())
+	if entries > n.cfg.SnapshotEntries {
+		return true
+	}
+	return (log.SinceSnapshot > n.cfg.SnapshotBytes || n.startIsSlow()) && n.ready.serving()
+}
+
+// startIsSlow reports whether a start would spend much more time on the log than on the snapshot. Neither the entries
+// nor the bytes show that, because one entry has hundreds of small checkpoints, and an idle group keeps logging them.
+func (n *Node) startIsSlow() bool {
+	const bytesPerOperation = 1 << 10 // loading these takes about as long as applying one operation
+
+	size := uint64(0)
+	if table := n.fsm.Segment(); table != nil {
+		size = uint64(table.Keys) + table.Bytes/bytesPerOperation
+	}
+	return n.fsm.UnsavedOperations()/2 > max(size, n.cfg.SnapshotEntries)
 }
 
 // noteLogWrite wakes compactLog if the log has become long.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/lni/vfs"
 
+	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
@@ -239,6 +240,37 @@ func TestBrokenTransferFreesItsSpace(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		if a.restored.Load() != 1 || disk.exceeded.Load() {
 			t.Errorf("%d snapshots were loaded, want 1 without exceeding the disk: %v", a.restored.Load(), a.nodes[3].Ready())
+		}
+	})
+}
+
+// TestIdleValuesAndStarts lets expiring values rest. Their checkpoints take few entries and bytes, but a start must not
+// have to replay more and more of them.
+func TestIdleValuesAndStarts(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		const keys = 1000
+		var snapshots atomic.Int32
+		g := startGroup(t, 1, func(c *Config) {
+			c.RTT = 500 * time.Millisecond // there are fewer ticks to simulate
+			c.SnapshotEntries = 200
+			c.Observe = func(what Observed, _ time.Duration) {
+				if what == SnapshotSave {
+					snapshots.Add(1)
+				}
+			}
+		})
+		mustChangeAll(t, g.nodes[1], manyChanges(change.Add, "session/", keys, 14*24*time.Hour))
+
+		// Each key gets a checkpoint every eight minutes.
+		s.pass(time.Hour)
+		g.stop(1)
+		g.startAll()
+		if replayed := g.nodes[1].fsm.UnsavedOperations(); replayed > 3*keys {
+			t.Errorf("a start replays %d operations for %d keys, want at most %d", replayed, keys, 3*keys)
+		}
+		if n := snapshots.Load(); n < 2 || n > 5 {
+			t.Errorf("there were %d snapshots in an hour, want one for every second round of checkpoints", n)
 		}
 	})
 }

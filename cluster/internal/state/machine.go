@@ -90,7 +90,11 @@ type Machine struct {
 	counters    atomic.Int64              // like leases, only for counters
 	counterKeys atomic.Int64              // like leasedBytes, only for counters
 	changes     Feed
-	states      states
+	// operations counts the changes of keys and the checkpoints that this process has applied. savedOperations is the
+	// part that the newest snapshot contains.
+	operations, savedOperations atomic.Uint64
+
+	states states
 	// unverified is the state in the snapshot that was saved last, until VerifySnapshot has read it.
 	unverified atomic.Pointer[TableState]
 	damaged    atomic.Pointer[error] // result of VerifySnapshot

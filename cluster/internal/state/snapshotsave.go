@@ -16,6 +16,8 @@ import (
 type savedState struct {
 	picture *shm.Picture
 	group   groupState
+
+	operations uint64 // see Machine.operations
 }
 
 // PrepareSnapshot captures the state at the applied index. The time that this takes does not depend on the size
@@ -30,7 +32,7 @@ func (m *Machine) PrepareSnapshot() any {
 	if group.level > 0 {
 		group.spaces = m.spaces.clone()
 	}
-	return &savedState{picture: m.w.Picture(), group: group}
+	return &savedState{picture: m.w.Picture(), group: group, operations: m.operations.Load()}
 }
 
 // SnapshotReserve is the disk space that must be free in addition to the size of the keys in a snapshot. A snapshot
@@ -82,6 +84,7 @@ func (m *Machine) SaveSnapshot(state any, w io.Writer, stop <-chan struct{}) err
 	}
 
 	m.unverified.Store(&TableState{head.applied, head.hash + s.group.hash()})
+	m.savedOperations.Store(s.operations)
 	report(m.saved, begin)
 	m.log.Info().Uint64("applied", head.applied).Uint64("keys", head.count).
 		Dur("took", time.Since(begin)).Msg("snapshot saved")
@@ -102,7 +105,15 @@ func (m *Machine) RestoreSnapshot(r io.Reader, stop <-chan struct{}) error {
 		}
 		return raft.ErrSnapshotStopped
 	}
+	m.savedOperations.Store(m.operations.Load())
 	return nil
+}
+
+// UnsavedOperations returns the number of changes of keys and of checkpoints since the newest snapshot. A start must
+// apply them again. It never blocks.
+func (m *Machine) UnsavedOperations() uint64 {
+	saved := m.savedOperations.Load() // first, so that the difference is not negative
+	return m.operations.Load() - saved
 }
 
 func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {

@@ -129,6 +129,7 @@ func (m *Machine) execute(index uint64, o *command.Operation, leaseID uint64) er
 			}
 		}
 	case command.OpCheckpoint:
+		m.operations.Add(1)
 		m.spaces.checkpoint(o)
 	case command.OpCompact:
 		m.spaces.history.compacted = max(m.spaces.history.compacted, o.Number)
@@ -179,6 +180,7 @@ func (m *Machine) missing(chosen []*command.Operation) command.Refusal {
 
 // change changes keys in any key space.
 func (m *Machine) change(index uint64, o *command.Operation) error {
+	m.operations.Add(1)
 	switch {
 	case o.Space == command.SpaceTable:
 		return m.write(index, o)

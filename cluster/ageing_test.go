@@ -1,0 +1,291 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/history"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// The life of a group in TestAgeing has eras. Each era has days, and ends with a rolling restart. A day has a busy and
+// an idle part. The first era fills the table and all buffers.
+const (
+	eras       = 3
+	daysPerEra = 4
+)
+
+// ageingPlan is the size of TestAgeing.
+type ageingPlan struct {
+	busy, idle time.Duration
+	logins     int // new sessions in each busy second
+	configure  func(*Config)
+}
+
+var (
+	smallAgeing = ageingPlan{busy: 4 * time.Minute, idle: 26 * time.Minute, logins: 12, configure: func(c *Config) {
+		c.SnapshotEntries = 2000
+		c.CompactionOverhead = 100
+		c.SnapshotBytes = 4 << 20
+		c.Memory = 128 << 20 // it limits the history and the caches
+	}}
+	fullAgeing = ageingPlan{busy: time.Hour, idle: 5 * time.Hour, logins: 12, configure: func(*Config) {}}
+)
+
+// resources has the amounts that a group uses, by name.
+type resources map[string]int64
+
+// raise raises each figure to that of other, if it is higher.
+func (f resources) raise(other resources) {
+	for name, value := range other {
+		f[name] = max(f[name], value)
+	}
+}
+
+// ageingSlack has the growth of each resource that does not count: one buffer, one file or a few goroutines.
+var ageingSlack = resources{
+	"heap": 4 << 20, "disk": 3 * 16 << 20, "shared memory": 8 << 20, "mapped files": 2, "descriptors": 3,
+	"goroutines": 10, "operations to replay": 1000,
+}
+
+// ageing is a group of three with the clients of a web application.
+type ageing struct {
+	*group
+	plan      ageingPlan
+	world     *simulation
+	random    *rand.Rand
+	reader    *shm.Reader // it reads the table of member 1, as another program would
+	sessions  int         // the number of logins so far
+	lease     uint64
+	watchers  [4]context.CancelFunc // by member
+	watched   atomic.Int64          // the number of changes that watchers have received
+	snapshots atomic.Int64          // of member 1
+}
+
+// TestAgeing checks that the resources of a group level off: between restarts, and across them. It does not run in
+// parallel, because it measures the whole process.
+func TestAgeing(t *testing.T) {
+	need.CI(t)
+	plan := fullAgeing
+	if need.BelowNight() {
+		plan = smallAgeing
+	}
+
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		a := startAgeing(t, s, plan)
+		var days [eras][daysPerEra]resources
+		for era := range eras {
+			for day := range daysPerEra {
+				days[era][day] = a.liveDay()
+				t.Logf("era %d, day %d: %d keys, %d snapshots, %v",
+					era+1, day+1, a.nodes[1].Status().Keys, a.snapshots.Load(), days[era][day])
+			}
+			a.restartAll()
+		}
+
+		last := days[eras-1]
+		expectLevel(t, "within the last era", last[:daysPerEra/2], last[daysPerEra/2:])
+		expectLevel(t, "from one era to the next", days[eras-2][:], last[:])
+		if a.snapshots.Load() < 3 || a.watched.Load() < int64(a.sessions) {
+			t.Errorf("there were %d snapshots and %d watched changes, want at least 3 and %d",
+				a.snapshots.Load(), a.watched.Load(), a.sessions)
+		}
+	})
+}
+
+// expectLevel checks that no peak of the later days is more than a tenth above that of the earlier days.
+func expectLevel(t *testing.T, when string, earlier, later []resources) {
+	t.Helper()
+	before, after := resources{}, resources{}
+	for i := range earlier {
+		before.raise(earlier[i])
+		after.raise(later[i])
+	}
+	for name, slack := range ageingSlack {
+		if after[name] > before[name]+before[name]/10+slack {
+			t.Errorf("%s: the peak grows from %d to %d %s", name, before[name], after[name], when)
+		}
+	}
+}
+
+func startAgeing(t *testing.T, s *simulation, plan ageingPlan) *ageing {
+	a := &ageing{plan: plan, world: s, random: rand.New(rand.NewPCG(testSeed(), 0))}
+	a.group = startGroup(t, 3, func(c *Config) {
+		c.RTT = 500 * time.Millisecond // there are fewer ticks to simulate
+		c.Observe = func(what Observed, _ time.Duration) {
+			if what == SnapshotSave && c.Number == 1 {
+				a.snapshots.Add(1)
+			}
+		}
+		plan.configure(c)
+	})
+	for _, n := range a.nodes {
+		a.watch(n)
+	}
+
+	mustSet(t, a.nodes[1], "flag/dark", "0")
+	var err error
+	a.reader, err = shm.Open(a.configs[1].ShmPath)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = a.reader.Close() })
+	return a
+}
+
+// watch follows the changes of a member, in place of the watcher of its previous process.
+func (a *ageing) watch(n *Node) {
+	if stop := a.watchers[n.cfg.Number]; stop != nil {
+		stop()
+	}
+	ctx, cancel := context.WithCancel(a.t.Context())
+	a.watchers[n.cfg.Number] = cancel
+
+	feed := n.fsm.Feed()
+	go func() {
+		for since := feed.Revision(); feed.Changed(ctx, since) == nil; {
+			var whole bool
+			since, whole = feed.Changes(since, func(*history.Change) bool { return a.watched.Add(1) > 0 })
+			if !whole {
+				since = feed.Revision()
+			}
+		}
+	}()
+}
+
+// liveDay lets a day pass, and returns the peaks of its resources.
+func (a *ageing) liveDay() resources {
+	const samples = 4 // in each part of the day
+	peak := resources{}
+	for range samples {
+		for range a.plan.busy / samples / time.Second {
+			a.serveSecond()
+		}
+		peak.raise(a.measure())
+	}
+
+	for range samples {
+		a.world.pass(a.plan.idle / samples)
+		peak.raise(a.measure())
+	}
+	return peak
+}
+
+// serveSecond serves the requests of a busy second. A session outlasts the idle hours of one day.
+func (a *ageing) serveSecond() {
+	end := time.Now().Add(time.Second)
+	n := a.nodes[memberInTurn(a.random.IntN(3))]
+	ttl := (a.plan.busy + a.plan.idle) * 3 / 2
+	session := func(id int) []byte { return fmt.Appendf(nil, "session/%032d", id) }
+	recent := func() []byte { return session(a.sessions - a.random.IntN(min(a.sessions, 1000))) }
+	data := func() []byte { return bytes.Repeat([]byte("x"), 200+a.random.IntN(600)) }
+
+	var logins, requests []change.Change
+	for range a.plan.logins {
+		a.sessions++
+		logins = append(logins, change.Change{Kind: change.CompareAndSet, Key: session(a.sessions), Value: data(), TTL: ttl})
+		counter := fmt.Appendf(nil, "rate/%d/%d", time.Now().Unix()/60, a.random.IntN(100))
+		requests = append(requests,
+			change.Change{Kind: change.Set, Key: recent(), Value: data(), TTL: ttl},
+			change.Change{Kind: change.Add, Key: counter, Amount: 1, TTL: time.Minute})
+	}
+	a.apply(n, logins...)
+	a.apply(n, requests...)
+
+	flag := fmt.Append(nil, a.sessions)
+	results := a.apply(n,
+		change.Change{Kind: change.Lease, Key: []byte("leader"), Value: []byte("web"), TTL: 30 * time.Second, Token: a.lease},
+		change.Change{Kind: change.Set, Key: recent()}, // a logout
+		change.Change{Kind: change.Set, Key: []byte("flag/dark"), Value: flag})
+	a.lease = results[0].Token
+
+	a.world.pass(time.Until(end))
+	if got, _ := a.reader.Get(nil, []byte("flag/dark")); !bytes.Equal(got, flag) {
+		a.t.Fatalf("the reader finds the flag %q, want %q", got, flag)
+	}
+}
+
+func (a *ageing) apply(n *Node, changes ...change.Change) (results []change.Result) {
+	must(a.t, "a request", func(ctx context.Context) (err error) {
+		results, err = n.ChangeAll(ctx, changes)
+		return err
+	})
+	return results
+}
+
+// restartAll restarts one member after the other.
+func (a *ageing) restartAll() {
+	for number := uint64(1); number <= 3; number++ {
+		a.stop(number)
+		a.startAll()
+		a.watch(a.nodes[number])
+		a.checkReplay(a.nodes[number])
+		a.world.pass(10 * time.Second)
+	}
+	a.agree()
+}
+
+// checkReplay returns the operations that a start of n replays, and checks that the size of the table limits them.
+func (a *ageing) checkReplay(n *Node) int64 {
+	st := n.Status()
+	operations := n.fsm.UnsavedOperations()
+	// A command may be applied between two checks of compactLog.
+	if limit := 2*max(st.Keys+st.Bytes>>10, n.cfg.SnapshotEntries) + counterBatch; operations > limit {
+		a.t.Fatalf("a start of member %d replays %d operations for %d keys with %d bytes, want at most %d",
+			st.Number, operations, st.Keys, st.Bytes, limit)
+	}
+	return int64(operations)
+}
+
+// measure returns the resources that are in use.
+func (a *ageing) measure() resources {
+	f := resources{"goroutines": int64(runtime.NumGoroutine())}
+	for _, n := range a.nodes {
+		f["operations to replay"] = max(f["operations to replay"], a.checkReplay(n))
+		f["disk"] += sizeOfFiles(n.cfg.DataDir)
+		f["shared memory"] += int64(n.Status().ShmBytes)
+	}
+
+	// The second collection begins after the cleanups of the first have been queued.
+	runtime.GC()
+	runtime.GC()
+	var memory runtime.MemStats
+	runtime.ReadMemStats(&memory)
+	f["heap"] = int64(memory.HeapAlloc)
+
+	maps, err := os.ReadFile("/proc/self/maps")
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	f["mapped files"] = int64(strings.Count(string(maps), filepath.Dir(filepath.Dir(a.configs[1].ShmPath))))
+
+	descriptors, err := os.ReadDir("/proc/self/fd")
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	f["descriptors"] = int64(len(descriptors))
+	return f
+}
+
+// sizeOfFiles returns the total size of the files under a directory. It skips files that are deleted meanwhile.
+func sizeOfFiles(dir string) (size int64) {
+	_ = filepath.WalkDir(dir, func(path string, _ fs.DirEntry, _ error) error {
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+			size += info.Size()
+		}
+		return nil
+	})
+	return size
+}
