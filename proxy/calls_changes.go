@@ -39,7 +39,7 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 	}
 
 	c.s.LeaveLoop()
-	if from != nil && *from > c.s.shared.cfg.Table.Revision() {
+	if from != nil && *from > c.s.table().Revision() {
 		if e := c.reach(*from); e != nil {
 			return nil, e
 		}
@@ -55,7 +55,7 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 	over := false
 	for end := time.Now().Add(longest); !some && !over; {
 		e := c.wait.limited(time.Until(end), func(ctx context.Context) *sqlstate.Error {
-			if c.s.shared.cfg.Table.Changed(ctx, until) == nil {
+			if c.s.table().Changed(ctx, until) == nil {
 				return nil
 			}
 			over = errors.Is(context.Cause(ctx), context.DeadlineExceeded)
@@ -73,7 +73,7 @@ func (c *calls) changesSince(args *[3]sqlrewrite.Arg, m *pgwire.BindMessage, typ
 		}
 	}
 
-	if !some && contactOf(c.s.shared.cfg.Table).Stale {
+	if !some && contactOf(c.s.table()).Stale {
 		return nil, history.StaleError()
 	}
 	return out, nil
@@ -86,7 +86,7 @@ func (c *calls) reach(revision uint64) *sqlstate.Error {
 	c.wait.begin()
 	defer c.wait.ended()
 	e := c.wait.limited(c.settings.timeout, func(ctx context.Context) *sqlstate.Error {
-		return tableError(c.s.shared.cfg.Table.Reach(ctx, revision))
+		return tableError(c.s.table().Reach(ctx, revision))
 	})
 	if e != nil && e.State == sqlstate.ObjectNotInPrerequisiteState {
 		return nil
@@ -99,7 +99,7 @@ var errWaitEnded = &sqlstate.Error{State: sqlstate.QueryCanceled, Message: "canc
 // changeRows returns the changes since a revision as JSON. The result some reports whether there are any changes, and
 // the result until is the revision from which to continue.
 func (c *calls) changeRows(since *uint64, prefix []byte) (out []byte, some bool, until uint64, err error) {
-	next, until, err := c.s.shared.cfg.Table.History(since, prefix)
+	next, until, err := c.s.table().History(since, prefix)
 	if err != nil {
 		return nil, false, 0, tableError(err)
 	}

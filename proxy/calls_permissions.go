@@ -34,9 +34,13 @@ func (c *calls) prepareIntercept() error {
 }
 
 // checkPermissions determines the permissions for the next statement. It must be called before each statement that can
-// change the table or acquire locks. No response may be pending. If there are no rules, it sends no query.
+// change the table or acquire locks. No response may be pending. Without rules, it only calls admit.
 func (c *calls) checkPermissions() error {
 	c.permissions = nil
+	if err := c.admit(); err != nil {
+		return err
+	}
+
 	rules, _ := c.s.shared.rules() // guardedTable reports the error if a call runs
 	roles := rules.Roles()
 	switch {
@@ -130,9 +134,9 @@ func (g guardedTable) set(ctx context.Context, key, value []byte) error {
 	permit := func(rules change.Writers) error { return g.c.permit(ctx, rules, "key", key) }
 	return change.Guard(ctx, sh.rules, permit, func(ctx context.Context) error {
 		if value == nil {
-			return sh.cfg.Table.Delete(ctx, key)
+			return g.c.s.table().Delete(ctx, key)
 		}
-		return sh.cfg.Table.Set(ctx, key, value)
+		return g.c.s.table().Set(ctx, key, value)
 	})
 }
 
@@ -160,7 +164,7 @@ func (g guardedTable) changeAll(
 	}
 
 	err = change.Guard(ctx, sh.rules, permit, func(ctx context.Context) error {
-		applied, err := sh.cfg.Table.ChangeAll(ctx, permitted)
+		applied, err := g.c.s.table().ChangeAll(ctx, permitted)
 		results = append(results, applied...)
 		return err
 	})
@@ -183,7 +187,7 @@ func (g guardedTable) permitChanges(ctx context.Context, rules change.Writers, c
 // are not permitted. The others were permitted when their statements ran.
 func (g guardedTable) checkCommit(ctx context.Context, writes []change.Pair, added int) error {
 	sh := g.c.s.shared
-	table, ok := sh.cfg.Table.(change.Committer)
+	table, ok := g.c.s.table().(change.Committer)
 	if !ok {
 		return &sqlstate.Error{
 			State:   sqlstate.FeatureNotSupported,
@@ -208,7 +212,7 @@ func (g guardedTable) checkCommit(ctx context.Context, writes []change.Pair, add
 
 // commit applies writes that checkCommit has accepted.
 func (g guardedTable) commit(ctx context.Context, writes []change.Pair, holder uint64) error {
-	return g.c.s.shared.cfg.Table.(change.Committer).Commit(ctx, writes, holder)
+	return g.c.s.table().(change.Committer).Commit(ctx, writes, holder)
 }
 
 // lock checks the rules again when the locks are acquired, since the local replica then has all rules that precede the
@@ -217,7 +221,7 @@ func (g guardedTable) lock(ctx context.Context, r holder.Request) (tokens []uint
 	if err := g.permitLocks(ctx, r.Names); err != nil {
 		return nil, err
 	}
-	tokens, err = g.c.s.shared.cfg.Table.Lock(ctx, r)
+	tokens, err = g.c.s.table().Lock(ctx, r)
 	if err != nil {
 		return tokens, err
 	}

@@ -306,7 +306,8 @@ func TestMissingRole(t *testing.T) {
 	}
 }
 
-// TestChangesAreGuarded checks that no code in this package changes the table without guardedTable.
+// TestChangesAreGuarded checks that no code in this package changes the table without guardedTable, or reaches it
+// without session.table.
 func TestChangesAreGuarded(t *testing.T) {
 	names, err := filepath.Glob("*.go")
 	if err != nil {
@@ -329,17 +330,24 @@ func TestChangesAreGuarded(t *testing.T) {
 	// Table is declared in this package, so its methods are found although the imports fail.
 	info := gotypes.Info{Uses: make(map[*ast.Ident]gotypes.Object)}
 	pkg, _ := (&gotypes.Config{Error: func(error) {}}).Check("proxy", positions, files, &info)
-	for _, name := range []string{"Set", "Delete", "ChangeAll", "Lock"} {
-		method, _, _ := gotypes.LookupFieldOrMethod(pkg.Scope().Lookup("Table").Type(), false, pkg, name)
-		var users []string
+	usersOf := func(typ, name string) (files []string) {
+		member, _, _ := gotypes.LookupFieldOrMethod(pkg.Scope().Lookup(typ).Type(), false, pkg, name)
 		for use, object := range info.Uses {
-			if object == method {
-				users = append(users, positions.Position(use.Pos()).Filename)
+			if object == member {
+				files = append(files, positions.Position(use.Pos()).Filename)
 			}
 		}
-		if !slices.Equal(users, []string{"calls_permissions.go"}) {
+		slices.Sort(files)
+		return files
+	}
+
+	for _, name := range []string{"Set", "Delete", "ChangeAll", "Lock"} {
+		if users := usersOf("Table", name); !slices.Equal(users, []string{"calls_permissions.go"}) {
 			t.Errorf("Table.%s is used in %q, want only the use by guardedTable in calls_permissions.go", name, users)
 		}
+	}
+	if users := usersOf("Config", "Table"); !slices.Equal(users, []string{"calls_admission.go", "server.go"}) {
+		t.Errorf("Config.Table is used in %q, want only the use by session.table, and the check in New", users)
 	}
 }
 

@@ -12,7 +12,7 @@ type readView struct {
 // beginReadView is called before the first read of a statement, and endReadView after the last one has started. The
 // statement must not wait for the group in between, because the version would then be out of date.
 func (c *calls) beginReadView() {
-	_, c.readView.begun = c.s.shared.cfg.Table.(Pictures)
+	_, c.readView.begun = c.s.table().(Pictures)
 }
 
 func (c *calls) endReadView() {
@@ -33,7 +33,7 @@ func (c *calls) picture() (p Picture, from generation, err error) {
 		return *held, src.from, nil
 	}
 
-	table := c.s.shared.cfg.Table
+	table := c.s.table()
 	from.number, from.bytes, _ = table.Memory()
 	pictures, ok := table.(Pictures)
 	if !ok {

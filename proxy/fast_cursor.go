@@ -127,6 +127,9 @@ func (fp *fastPath) start(c *cursor) error {
 		return fp.addRow(func(dst []byte) ([]byte, error) { return fp.row(dst, c) })
 	}
 
+	if err := fp.calls.admit(); err != nil {
+		return err
+	}
 	if err := fp.calls.refreshSettings(); err != nil {
 		return err
 	}

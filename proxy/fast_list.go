@@ -18,7 +18,7 @@ type list struct {
 // addList starts a list of all rows for a cursor. The client may take as long as it wants to read them.
 func (fp *fastPath) addList(c *cursor) error {
 	s := fp.calls.s
-	_, _, own := s.shared.cfg.Table.Memory()
+	_, _, own := s.table().Memory()
 	if !fp.names.memory.room(own) {
 		return errNoMemory
 	}

@@ -30,7 +30,7 @@ const versionWork = 20
 
 // lateGetsFor returns the lateGets for an execution in the unnamed portal, or nil if PostgreSQL must look up the keys.
 func (c *calls) lateGetsFor(rw *sqlrewrite.Rewrite) (*lateGets, error) {
-	if _, ok := c.s.shared.cfg.Table.(Pictures); !ok || rw.Late == nil || c.up.replicates {
+	if _, ok := c.s.table().(Pictures); !ok || rw.Late == nil || c.up.replicates {
 		return nil, nil
 	}
 	if err := c.up.askSettings(); err != nil || c.up.settings.foreignEncoding != "" || c.up.settingsStale {
@@ -53,7 +53,7 @@ func (u *upstream) executeLate(msg []byte, o portal) error {
 // If the database may have keys that the server cannot send to the client, the server gets the whole table instead, and
 // looks them up itself. If that is not possible either, the gets remain late, and only such a key causes an error.
 func (c *calls) lateObject(l *lateGets, v *sqlrewrite.Value, s *selection) ([]byte, error) {
-	if !c.up.settings.sendsAnyText() && c.s.shared.cfg.Table.Bytes() <= maxWholeTable {
+	if !c.up.settings.sendsAnyText() && c.s.table().Bytes() <= maxWholeTable {
 		c.s.LeaveLoop()
 		all, err := c.tableRows(v, s, true)
 		if _, fatal := asPgError(err); fatal != nil {
@@ -72,7 +72,7 @@ func (c *calls) lateObject(l *lateGets, v *sqlrewrite.Value, s *selection) ([]by
 func (ed *responseEditor) openLate(l *lateGets) error {
 	ed.dropOpened()
 	ed.opened = l
-	l.revision = ed.s.shared.cfg.Table.Revision()
+	l.revision = ed.s.table().Revision()
 	return ed.s.holdTable(&l.source, false)
 }
 
@@ -179,7 +179,7 @@ func (r *responses) completeRow(l *lateGets) {
 	}
 
 	if picture != nil && r.s.OnLoop() { // all changes since the picture may be versions of a key in this row
-		r.s.Work(versionWork * int(min(r.s.shared.cfg.Table.Revision()-l.revision, netloop.TurnWork)))
+		r.s.Work(versionWork * int(min(r.s.table().Revision()-l.revision, netloop.TurnWork)))
 	}
 
 	size := pgwire.HeaderSize + 2

@@ -45,7 +45,7 @@ type selection struct {
 // selectKeys asks the server whether a statement can do without some keys. The same query evaluates the terms that only
 // the server knows.
 func (c *calls) selectKeys(values []sqlrewrite.Value, late bool, s *selection) error {
-	if c.s.shared.cfg.Table.Bytes() <= smallTable {
+	if c.s.table().Bytes() <= smallTable {
 		return nil
 	}
 
@@ -309,7 +309,7 @@ func (c *calls) listRanges(ranges []sqlrewrite.KeyRange) (l list, err error) {
 	if p != nil {
 		l.next = rowsIn(p, ranges)
 	} else if err == nil {
-		l.next, err = c.s.shared.cfg.Table.List(func(key []byte) bool { return sqlrewrite.InRanges(ranges, key) })
+		l.next, err = c.s.table().List(func(key []byte) bool { return sqlrewrite.InRanges(ranges, key) })
 	}
 	if err != nil {
 		return l, tableError(err)

@@ -156,7 +156,7 @@ func (c *calls) prepareSelection(values []sqlrewrite.Value, late bool, s *select
 		}
 	}
 
-	if restricted && c.s.shared.cfg.Table.Bytes() > smallTable {
+	if restricted && c.s.table().Bytes() > smallTable {
 		if err := c.up.askSettings(); err != nil {
 			return err
 		}
@@ -172,9 +172,9 @@ func hasTemplate(k *sqlrewrite.Keys) bool {
 
 // literalsForParse sets the constants with which a statement is first prepared. Bind prepares it again if they have
 // changed. So a statement that needs rows of the table gets NULLs: the queries that select the rows would take a
-// snapshot, after which the client could not set the isolation level.
+// snapshot, after which the client could not set the isolation level. The same holds for the query of admit.
 func (c *calls) literalsForParse(r *rewritten) error {
-	if r.prepares || onlySingleValues(r.rw) {
+	if r.prepares || (onlySingleValues(r.rw) && c.s.admitted()) {
 		return c.renewLiterals(r, nil)
 	}
 	r.literals = make([]*string, len(r.rw.Values))

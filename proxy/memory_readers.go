@@ -48,7 +48,7 @@ func (s *session) holdTable(src *source, asList bool) error {
 		if p != nil {
 			next = p.Range("", "")
 		} else {
-			next, err = s.shared.cfg.Table.List(nil)
+			next, err = s.table().List(nil)
 			if err != nil {
 				return tableError(err)
 			}

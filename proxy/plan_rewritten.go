@@ -86,6 +86,15 @@ func (r *rewritten) definesName() bool { return r.prepares || r.rw.Declares != "
 // messages must see the change.
 func (r *rewritten) listens() bool { return r.standIn != nil && r.standIn.channels != nil }
 
+// usesTable reports whether the statement runs calls, or begins to listen to changes. The calls in a PREPARE run at its
+// EXECUTE.
+func (r *rewritten) usesTable() bool {
+	if r.listens() {
+		return r.standIn.channels.Op == sqlrewrite.CommandListen
+	}
+	return !r.prepares && (len(r.rw.Values) > 0 || r.intercepts())
+}
+
 // sql returns the text for the server in an encoding, which is "" for UTF-8.
 func (r *rewritten) sql(encoding string) ([]byte, *sqlstate.Error) {
 	return r.text.SQL(r.rw, r.values(), encoding)

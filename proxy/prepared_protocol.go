@@ -216,7 +216,8 @@ func (ex *extended) rewrittenMessage(typ byte, msg, name []byte, p *prepared, po
 	// Parse fails, and s is another statement.
 	stateKnown := ex.up.tryRefreshState()
 	runsCalls := typ == pgwire.Execute && port.rewritten.intercepts()
-	if !stateKnown || ex.mayBeDeallocated(name, p) || (runsCalls && !ex.joinsBind(name)) {
+	mayQuery := !ex.s.admitted() || ex.mayBeDeallocated(name, p) || (runsCalls && !ex.joinsBind(name))
+	if !stateKnown || mayQuery {
 		if state, err := ex.up.awaitResponses(); err != nil || state != serverIdle {
 			return false, err
 		}
@@ -439,6 +440,12 @@ func (ex *extended) bindRewritten(body, statement []byte, p *prepared, hidden en
 	}
 
 	r := ex.plans.resolvePrepared(p.rewritten)
+	if r.usesTable() {
+		if err := ex.calls.admit(); err != nil {
+			return err
+		}
+	}
+
 	if formatPerColumn := len(m.ResultFormats) > 1; formatPerColumn {
 		for _, h := range r.rw.Intercepted {
 			if h.Name == "" { // a column that the client does not see

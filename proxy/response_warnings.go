@@ -51,6 +51,6 @@ func (c *calls) ignoresTTL(applied *change.Change) bool {
 	if applied.Kind != change.Add || applied.TTL == 0 {
 		return false
 	}
-	table, ok := c.s.shared.cfg.Table.(change.Lifetimes)
+	table, ok := c.s.table().(change.Lifetimes)
 	return ok && table.Permanent(applied.Key)
 }

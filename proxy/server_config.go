@@ -57,6 +57,8 @@ type Config struct {
 	ApplicationNameAddHost bool
 	// Access configures who may connect and how; see also Server.SetAccess.
 	Access Access
+	// TableRole is the PostgreSQL role whose members may use the table. Superusers may, too. If it is empty, all may.
+	TableRole string
 	// Writers returns the access rules for the table. If it is nil, all clients may change all keys.
 	Writers func() (change.Writers, error)
 	// ConfirmMember asks the primary whether a membership that a standby has reported still exists. It is called

@@ -483,6 +483,27 @@ func (u *upstream) memberships(roles []string) (permissions, error) {
 	return all, nil
 }
 
+// loginMembership queries whether session_user has the privileges of a role. SET ROLE does not count, because the
+// answer lasts for the session, which a pool passes to other clients. The query works like membershipQuery.
+func (u *upstream) loginMembership(role string) (membership, error) {
+	row, err := u.query("SELECT pg_catalog.pg_has_role(SESSION_USER, COALESCE(id, '0'), 'USAGE'), id IS NOT NULL, " +
+		"CASE WHEN pg_catalog.pg_is_in_recovery() THEN " + roleID("SESSION_USER") + " END " +
+		"FROM (SELECT " + roleID(roleName(role)) + " AS id WHERE pg_catalog.pg_relation_size('1', 'main') IS NULL) AS role")
+	if err != nil {
+		return membership{}, err
+	}
+	if len(row) != 3 {
+		return membership{}, errFailedTransaction // the server has not run the query
+	}
+
+	m := membership{member: string(row[0]) == "t", exists: string(row[1]) == "t"}
+	if m.member && row[2] != nil {
+		claim := change.ParseMembership(row[2], row[2], role)
+		m.unconfirmed = &claim
+	}
+	return m, nil
+}
+
 // queueHasRole queries whether the server has a role, without waiting for the result.
 func (u *upstream) queueHasRole(role string) *internalQuery {
 	return u.queueQuery("SELECT " + roleID(roleName(role)) + " IS NOT NULL")

@@ -73,7 +73,7 @@ func (l *txLocks) acquire(names []string, limit time.Duration, tries bool) (toke
 		return tableError(err)
 	})
 	if l.id != request.ID { // the session has ended in the meantime
-		s.shared.cfg.Table.Unlock(request.ID)
+		s.table().Unlock(request.ID)
 		return nil, errTerminated
 	}
 
@@ -118,7 +118,7 @@ func (l *txLocks) releaseAdded(added []string) {
 	case len(l.names) == 0:
 		l.release()
 	case len(added) > 0 && l.id != 0: // without names, Unlock would release all locks
-		l.s.shared.cfg.Table.Unlock(l.id, added...)
+		l.s.table().Unlock(l.id, added...)
 	}
 }
 
@@ -287,7 +287,7 @@ func (l *txLocks) restore() error {
 // checkLease ends the session if its locks may have expired, for example because this process was suspended. A COMMIT
 // must then not reach the server.
 func (l *txLocks) checkLease() error {
-	if l.heldAs.Load() == 0 || l.s.shared.cfg.Table.Holds(l.id) {
+	if l.heldAs.Load() == 0 || l.s.table().Holds(l.id) {
 		return nil
 	}
 	l.terminate(unreached)
@@ -301,7 +301,7 @@ const unlockWork = 3000
 func (l *txLocks) release() {
 	if l.id != 0 {
 		l.s.Work(unlockWork * len(l.names))
-		l.s.shared.cfg.Table.Unlock(l.handOver())
+		l.s.table().Unlock(l.handOver())
 	}
 }
 
@@ -380,7 +380,7 @@ func (l *txLocks) serverEnded(expected bool) {
 	}
 
 	id := l.id
-	table := l.s.shared.cfg.Table
+	table := l.s.table()
 	l.id = 0
 	l.heldAs.Store(0)
 	time.AfterFunc(lockGrace, func() { table.Unlock(id) })

@@ -130,6 +130,22 @@ func ErrDenied(kind, name, role string) *sqlstate.Error {
 	}
 }
 
+// ErrOutsider returns the error for a user who may not use the table at all. role is the setting table-role, and exists
+// is set if the PostgreSQL server has that role.
+func ErrOutsider(role string, exists bool) *sqlstate.Error {
+	e := &sqlstate.Error{
+		State:   sqlstate.InsufficientPrivilege,
+		Message: "permission denied for raftable",
+		Detail:  fmt.Sprintf("Only members of the role %q may use the table. This call changed nothing.", role),
+		Hint:    "Ask an administrator to grant the role to the user with which you log in.",
+	}
+	if !exists {
+		e.Detail += fmt.Sprintf(" This PostgreSQL server has no role %q.", role)
+		e.Hint = "Create the role and grant it, or correct the setting table-role."
+	}
+	return e
+}
+
 // ErrNoRole is like ErrDenied, for a PostgreSQL server that does not have the role.
 func ErrNoRole(kind, name, role string) *sqlstate.Error {
 	e := ErrDenied(kind, name, role)

@@ -79,6 +79,7 @@ func proxyConfig(s *config.Settings, table proxy.Table, log zerolog.Logger) prox
 		NoShortcut:   s.Shortcut == "off",
 		Linearizable: s.Consistency == "linearizable",
 		Access:       accessRules(s),
+		TableRole:    s.TableRole,
 
 		ApplicationNameAddHost: s.ApplicationNameAddHost,
 	}

@@ -1,0 +1,111 @@
+package proxy
+
+import (
+	"context"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/history"
+	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
+
+// With Config.TableRole, a session must be admitted before it can use the table. It reaches the table only through
+// session.table, which returns a closedTable until then. So a path that forgets to call admit refuses members, too,
+// instead of serving outsiders. TestChangesAreGuarded checks that no other code uses Config.Table.
+
+// table returns the table as the session may use it.
+func (s *session) table() Table {
+	if s.admitted() {
+		return s.shared.cfg.Table
+	}
+	return closedTable{change.ErrOutsider(s.shared.cfg.TableRole, true)}
+}
+
+// admitted reports whether the session may use the table.
+func (s *session) admitted() bool { return s.isMember || s.shared.cfg.TableRole == "" }
+
+// admit returns an error unless the session may use the table. It asks the server until the answer is yes, so GRANT
+// applies to open sessions, and REVOKE does not. The query takes the snapshot of the transaction, as the call would on
+// the server. No response may be pending.
+func (c *calls) admit() error {
+	if c.s.admitted() {
+		return nil
+	}
+	if c.s.txFailed() {
+		return errFailedTransaction
+	}
+
+	sh := c.s.shared
+	role := sh.cfg.TableRole
+	m, err := c.up.loginMembership(role)
+	if err != nil {
+		return explainMembershipError(err)
+	}
+	sh.noteRole(role, m.exists)
+
+	if m.unconfirmed != nil && sh.cfg.ConfirmMember != nil {
+		var e *sqlstate.Error
+		m.member, e = c.askPrimary(*m.unconfirmed)
+		if e != nil {
+			return e
+		}
+	}
+
+	if !m.member {
+		sh.counters.denied.Add(1)
+		sh.logLimiter.Pass("outsider", c.s.log().Warn()).Str("user", sqlstate.Printable(c.s.user)).Str("role", role).
+			Msg("call denied: the user is not a member of table-role")
+		return change.ErrOutsider(role, m.exists)
+	}
+	c.s.isMember = true
+	return nil
+}
+
+// askPrimary reports whether the primary confirms a membership that a standby has reported.
+func (c *calls) askPrimary(claim change.Membership) (member bool, e *sqlstate.Error) {
+	c.s.LeaveLoop()
+	c.wait.begin()
+	defer c.wait.ended()
+
+	e = c.wait.limited(c.settings.timeout, func(ctx context.Context) *sqlstate.Error {
+		var err error
+		member, err = c.s.shared.cfg.ConfirmMember(ctx, claim)
+		return tableError(err)
+	})
+	return member, e
+}
+
+// closedTable is the table of a session that is not admitted. It has no data, and refuses all that it can refuse.
+type closedTable struct{ refusal error }
+
+func (t closedTable) Get(_, _ []byte) ([]byte, bool, error) { return nil, false, t.refusal }
+func (closedTable) Length([]byte) int                       { return 0 }
+func (closedTable) Memory() (uint64, int, int)              { return 0, 0, 0 }
+func (closedTable) Bytes() int                              { return 0 }
+func (closedTable) Revision() uint64                        { return 0 }
+func (closedTable) Unlock(uint64, ...string)                {}
+func (closedTable) Holds(uint64) bool                       { return false }
+
+func (t closedTable) Set(_ context.Context, _, _ []byte) error { return t.refusal }
+func (t closedTable) Delete(context.Context, []byte) error     { return t.refusal }
+func (t closedTable) Reach(context.Context, uint64) error      { return t.refusal }
+func (t closedTable) Changed(context.Context, uint64) error    { return t.refusal }
+func (t closedTable) Barrier(context.Context) error            { return t.refusal }
+
+func (t closedTable) List(func([]byte) bool) (func() (_, _ []byte, _ bool), error) {
+	return nil, t.refusal
+}
+
+func (t closedTable) ChangeAll(context.Context, []change.Change) ([]change.Result, error) {
+	return nil, t.refusal
+}
+
+func (t closedTable) Lock(context.Context, holder.Request) ([]uint64, error) { return nil, t.refusal }
+
+func (t closedTable) History(*uint64, []byte) (func() (history.Change, bool), uint64, error) {
+	return nil, 0, t.refusal
+}
+
+func (closedTable) Changes(since uint64, _ func(*history.Change) bool) (until uint64, whole bool) {
+	return since, true
+}
