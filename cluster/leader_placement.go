@@ -42,6 +42,21 @@ type standing struct {
 	Chosen    uint64        `json:"chosen,omitempty"`    // the last term whose leader was chosen by an operator
 }
 
+// writeFault returns the reason for MemberStatus.WriteFault. s is nil for a member of an earlier version.
+//
+// A member with a full disk may still store entries, but only until its last few megabytes are used.
+func (s *standing) writeFault() string {
+	switch {
+	case s == nil:
+		return ""
+	case s.DiskFull:
+		return "its disk is full"
+	case s.Unable:
+		return "it is starting, stopping or has a fault"
+	}
+	return ""
+}
+
 const (
 	// distanceDelay is the time for which a new distance must last before it is published. So the distances do not
 	// change between the end of a leader and the election.

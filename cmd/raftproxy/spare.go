@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster"
@@ -104,16 +105,19 @@ func (w *spareWait) spare(st *cluster.Status) error {
 	}
 
 	voters, others := 0, 0
+	var missing []string
 	for _, m := range st.Members {
 		if !m.Votes {
 			continue
 		}
 		voters++
+		if m.Self {
+			continue
+		}
 
-		caughtUp := m.Reachable && m.Lag != nil && *m.Lag < spareLag
-		// If two members wait, the member with the higher number leaves first, as in a StatefulSet.
-		leavesFirst := m.Stop == cluster.StopBegun || (m.Stop == cluster.StopAnnounced && m.Number > st.Number)
-		if !m.Self && caughtUp && (!w.stopping || !leavesFirst) {
+		if reason := w.whyNotCounted(m, st.Number); reason != "" {
+			missing = append(missing, fmt.Sprintf("Member %d %s.", m.Number, reason))
+		} else {
 			others++
 		}
 	}
@@ -123,10 +127,24 @@ func (w *spareWait) spare(st *cluster.Status) error {
 	if waitingIsUseless || others >= need {
 		return nil
 	}
+	return fmt.Errorf("%w: it requires %d other voters that can store writes, but has %d. %s "+
+		"Keep this node running, and check raftproxy status on the named members",
+		errNeeded, need, others, strings.Join(missing, " "))
+}
 
-	condition := "are up and have caught up"
-	if w.stopping {
-		condition = "are up, have caught up and do not stop first"
+// whyNotCounted returns the reason why another voter cannot stand in for the member with the number self, or "".
+func (w *spareWait) whyNotCounted(m cluster.MemberStatus, self uint64) string {
+	// If two members wait, the member with the higher number leaves first, as in a StatefulSet.
+	leavesFirst := m.Stop == cluster.StopBegun || (m.Stop == cluster.StopAnnounced && m.Number > self)
+	switch {
+	case !m.Reachable:
+		return "is not reachable"
+	case m.WriteFault != "":
+		return "cannot store writes, because " + m.WriteFault
+	case m.Lag == nil || *m.Lag >= spareLag:
+		return "has not caught up"
+	case w.stopping && leavesFirst:
+		return "stops first"
 	}
-	return fmt.Errorf("%w: %d other members %s, but %d are required", errNeeded, others, condition, need)
+	return ""
 }

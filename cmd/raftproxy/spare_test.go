@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -18,6 +19,34 @@ func TestSpareWithoutNode(t *testing.T) {
 	r := e2e.Run(t, nil, "status", "--spare", "--wait", "100h", "--admin", pgtest.FreeAddress(t))
 	if r.Code == 0 || !strings.Contains(r.ErrOut, "cannot connect to raftproxy") {
 		t.Errorf("status --spare without a node: got %+v, want a failure to connect", r)
+	}
+}
+
+// TestSpareNamesMembers checks which voters count, and that the error names each of the others with its reason.
+func TestSpareNamesMembers(t *testing.T) {
+	for want, impair := range map[string]func(*cluster.MemberStatus){
+		"is not reachable":  func(m *cluster.MemberStatus) { m.Reachable = false },
+		"has not caught up": func(m *cluster.MemberStatus) { m.Lag = new(uint64(spareLag)) },
+		"stops first":       func(m *cluster.MemberStatus) { m.Stop = cluster.StopAnnounced },
+
+		"cannot store writes, because its disk is full": func(m *cluster.MemberStatus) { m.WriteFault = "its disk is full" },
+	} {
+		st := cluster.Status{Number: 1, Leader: 1}
+		for i := range uint64(3) {
+			st.Members = append(st.Members,
+				cluster.MemberStatus{Number: i + 1, Self: i == 0, Votes: true, Reachable: true, Lag: new(uint64)})
+		}
+
+		impair(&st.Members[0])
+		if err := newSpareWait(true).spare(&st); err != nil {
+			t.Errorf("the node itself %s: got %v, want no error", want, err)
+		}
+
+		impair(&st.Members[2])
+		err := newSpareWait(true).spare(&st)
+		if !errors.Is(err, errNeeded) || !strings.Contains(err.Error(), "but has 1. Member 3 "+want+". Keep") {
+			t.Errorf("member 3 %s: got %v, want an error that says only this", want, err)
+		}
 	}
 }
 
