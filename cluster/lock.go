@@ -70,6 +70,7 @@ func (h *lockHolder) knownLost() bool { return h.lost || h.keyLost.Load() }
 // Lock acquires many free locks with one command. While the holder waits for a lock, it is not yet in the queues of the
 // locks after it.
 func (l *nodeLocks) Lock(ctx context.Context, r holder.Request) (tokens []uint64, err error) {
+	defer func() { l.proposer.refusals.note(err) }()
 	if err := l.proposer.ready.available(); err != nil {
 		return nil, err
 	}

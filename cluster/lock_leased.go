@@ -67,6 +67,7 @@ func (t *table) LeaseLock(
 	case refused != nil && refused.Unknown():
 		return 0, errLockUnknown(name, refused)
 	case refused != nil:
+		t.proposer.refusals.note(refused)
 		return 0, refused
 	case renews && wasInQueue:
 		return token, nil

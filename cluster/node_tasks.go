@@ -24,6 +24,7 @@ func (n *Node) watch(ctx context.Context) {
 		n.catchUp.checkCaughtUp()
 		n.capacity.updateLeast()
 		checkedQuota = n.capacity.warnSmall(checkedQuota)
+		n.proposer.refusals.report(n.log)
 
 		if nowFull := !n.space.poll(); nowFull != full {
 			full = nowFull

@@ -41,6 +41,7 @@ func (t *table) SetAll(ctx context.Context, keys, values [][]byte) (applied int,
 // if a set is refused, if the quota or the memory has no room for all of them, or if new expiring values would take
 // more than this member's part of the last tenth (see room_expiring.go).
 func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results []change.Result, err error) {
+	defer func() { t.proposer.refusals.note(err) }()
 	if err := t.ready.available(); err != nil {
 		return nil, err
 	}

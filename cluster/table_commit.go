@@ -37,8 +37,9 @@ type pendingCommit struct {
 // CheckCommit returns an *Error if Commit would not apply writes promptly now. It first waits for the overdue writes of
 // earlier calls of Commit, so that a client's transactions write in order. If it returns nil, this node's replica is up
 // to date, as after Barrier. It changes nothing.
-func (cs *commits) CheckCommit(ctx context.Context, writes []change.Pair) error {
+func (cs *commits) CheckCommit(ctx context.Context, writes []change.Pair) (err error) {
 	t := cs.table
+	defer func() { t.proposer.refusals.note(err) }()
 	if err := cs.checkValid(writes); err != nil {
 		return err
 	}
@@ -91,6 +92,7 @@ func (cs *commits) Commit(ctx context.Context, writes []change.Pair, holderID ui
 		if holderID != 0 {
 			cs.table.locks.Unlock(holderID)
 		}
+		cs.table.proposer.refusals.note(asError(err))
 		cs.finish(c, err)
 	}()
 

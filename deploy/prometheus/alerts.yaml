@@ -74,6 +74,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost the raftable writes of committed transactions"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-at-commit-are-overdue-or-lost
+      - alert: RaftproxyWritesRefused
+        expr: increase(raftproxy_refused_writes_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has refused writes for lack of room"
+          description: "Delete keys, or add the quota, memory or disk space that raftproxy status and the log of this node name."
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-are-refused-for-lack-of-room
       - alert: RaftproxyQuotaNearlyUsed
         expr: raftproxy_quota_used_bytes / raftproxy_quota_bytes > 0.8
         for: 5m

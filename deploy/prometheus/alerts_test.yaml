@@ -26,6 +26,8 @@ tests:
         values: 1x4 0x10
       - series: raftproxy_commits_lost_total{instance="a"}
         values: 0x4 1x10
+      - series: raftproxy_refused_writes_total{instance="a"}
+        values: 0x4 27x20
       - series: raftproxy_quota_used_bytes{instance="a"}
         values: 50x4 90x20
       - series: raftproxy_table_memory_used_ratio{instance="a"}
@@ -114,6 +116,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations: {summary: the table uses 90% of its quota, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota}
+      - {eval_time: 2m, alertname: RaftproxyWritesRefused, exp_alerts: []}
+      - eval_time: 3m
+        alertname: RaftproxyWritesRefused
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: a has refused writes for lack of room
+              description: Delete keys, or add the quota, memory or disk space that raftproxy status and the log of this node name.
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-are-refused-for-lack-of-room
+      - {eval_time: 8m, alertname: RaftproxyWritesRefused, exp_alerts: []}
       - {eval_time: 2m, alertname: RaftproxyMemoryNearlyUsed, exp_alerts: []}
       - eval_time: 3m
         alertname: RaftproxyMemoryNearlyUsed

@@ -107,6 +107,10 @@ func Problems(s *Status, down error) []string {
 			"to add the member, run raftproxy members add %d.", number, number)
 	}
 
+	if e := s.LastRefusal; e != nil && s.Ready { // otherwise the first problem says why writes fail now
+		add("This node has refused writes for lack of room within the last minute (error %s): %s. %s",
+			e.State, e.Message, e.Hint)
+	}
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {
 		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.",
 			100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))

@@ -55,6 +55,9 @@ func TestProblems(t *testing.T) {
 			s.Ready = false
 			s.ReadyReason = "the disk that holds the raftable log has not responded for 9s"
 		}, []string{"has not responded", "Member 2 at b:7001"}},
+		{"refused writes", func(s *Status) {
+			s.LastRefusal = &cluster.Error{State: "53400", Message: "the quota is exceeded", Hint: "Delete keys."}
+		}, []string{"refused writes for lack of room within the last minute (error 53400): the quota is exceeded. Delete"}},
 		{"little memory", func(s *Status) { s.MemoryUsed = 0.81 }, []string{"81 % of the memory"}},
 		{"full", func(s *Status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
 		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} },

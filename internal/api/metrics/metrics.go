@@ -211,6 +211,8 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("commits_overdue", "Pending commits whose clients have stopped waiting.", float64(s.OverdueCommits))
 	put("commits_lost_total", "Committed transactions whose raftable_on_commit() writes have failed permanently.",
 		float64(s.LostCommits))
+	put("refused_writes_total", "Calls that this node has refused for lack of quota, memory or disk space, "+
+		"over all interfaces.", float64(s.RefusedWrites))
 
 	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))

@@ -118,3 +118,21 @@ func TestTTLOnOldNode(t *testing.T) {
 	env := []string{"RAFTPROXY_ADMIN=" + old.Listener.Addr().String()}
 	e2e.Run(t, env, "set", "--ttl", "1h", "session", "v").Check(t, 1, "", "Upgrade the node.")
 }
+
+// TestRefusalsAreReported checks that the status, the log and the metrics report a value that has found no room.
+func TestRefusalsAreReported(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	node := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
+		return []string{"--quota=64KiB"}
+	}}).Nodes()[0]
+	env := []string{"RAFTPROXY_ADMIN=" + node.Admin}
+
+	const reason = "have used up their share of the quota"
+	e2e.Run(t, env, "set", "--ttl", "1h", "session", strings.Repeat("x", 62_000)).Check(t, 1, "", reason)
+	if r := e2e.Run(t, env, "status"); !strings.Contains(r.Out, reason) || !strings.Contains(r.Out, "config set quota") {
+		t.Errorf("the status lacks the refusal or its remedy: %+v", r)
+	}
+	e2e.WaitForLog(t, node, "writes were refused for lack of room")
+	awaitMention(t, node, "/metrics", "raftproxy_refused_writes_total 1\n", true)
+}

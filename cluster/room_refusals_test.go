@@ -1,0 +1,102 @@
+package cluster
+
+import (
+	"bytes"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/holder"
+)
+
+// TestRefusalsAreCounted makes each kind of write fail for lack of room. Each call must count once, and other errors
+// must not count.
+func TestRefusalsAreCounted(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var free atomic.Uint64
+		free.Store(1 << 40)
+		n := startGroup(t, 1, func(c *Config) {
+			c.Quota = 10_000
+			c.Memory = processOverhead + 8<<20
+			c.test.freeSpace = free.Load
+		}).nodes[1]
+
+		var count uint64
+		wantRefusal := func(what, code string, err error) {
+			t.Helper()
+			e := wantCode(t, err, code)
+			count++
+			s := n.Status()
+			if s.RefusedWrites != count || s.LastRefusal == nil || s.LastRefusal.Message != e.Message {
+				t.Fatalf("%s: the status has %d refusals and %v, want %d and %v", what, s.RefusedWrites, s.LastRefusal, count, e)
+			}
+		}
+		errOf := func(_ any, err error) error { return err }
+
+		key := []byte("k")
+		wantCode(t, n.Set(patient(t), bytes.Repeat(key, 1000), key), CodeKeyTooLong)
+		large := []change.Pair{{Key: key, Value: bytes.Repeat(key, 20_000)}}
+		wantRefusal("a set", CodeQuota, n.Set(patient(t), key, large[0].Value))
+		wantRefusal("a large set", CodeNoMemory, n.Set(patient(t), key, bytes.Repeat(key, 500_000)))
+		wantRefusal("the check of a commit", CodeQuota, n.CheckCommit(patient(t), large))
+		wantRefusal("a commit", CodeQuota, n.Commit(patient(t), large, 0))
+
+		session := change.Change{Key: key, Value: bytes.Repeat(key, 9500), TTL: time.Hour}
+		wantRefusal("an expiring value", CodeQuota, errOf(n.ChangeAll(patient(t), []change.Change{session})))
+		half := bytes.Repeat(key, 6000)
+		wantRefusal("a command that is split", CodeQuota,
+			errOf(n.SetAll(patient(t), [][]byte{[]byte("a"), []byte("b")}, [][]byte{half, half})))
+
+		// The locks have a limit of their own, which long descriptions of their holders reach soon.
+		who := strings.Repeat("x", 500_000)
+		var err error
+		for i := 0; err == nil; i++ {
+			_, err = n.LeaseLock(patient(t), strconv.Itoa(i), who, time.Hour, 0, 0)
+		}
+		wantRefusal("a leased lock", CodeQuota, err)
+		request := holder.Request{ID: 1, Names: []string{"job"}, Who: who, Reach: time.Minute}
+		wantRefusal("a lock", CodeQuota, errOf(n.Lock(patient(t), request)))
+
+		free.Store(freeForSets)
+		n.space.check()
+		wantRefusal("a full disk", CodeDiskFull, n.Set(patient(t), key, key))
+		txn := Txn{Then: []Operation{{put("k", strings.Repeat("x", 100_000))}}}
+		wantRefusal("the KV", CodeDiskFull, errOf(n.KV().Commit(patient(t), txn)))
+	})
+}
+
+// TestRefusalsAreLogged checks that the log reports the first refusal at once, and all others in a line per minute.
+// The status has the last one for a minute.
+func TestRefusalsAreLogged(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var r refusals
+		var log strings.Builder
+		for second := range 300 {
+			if second < 90 {
+				r.note(errQuota(100))
+			}
+			r.report(zerolog.New(&log))
+			if _, recent := r.status(); (recent != nil) != (second < 149) {
+				t.Errorf("at second %d, the status has the refusal %v", second, recent)
+			}
+			time.Sleep(time.Second)
+		}
+
+		var want string
+		for _, count := range []string{"1", "60", "29"} {
+			want += `{"level":"warn","refused":` + count + `,"sqlstate":"53400","reason":"` + errQuota(100).Message +
+				`","remedy":"` + errQuota(100).Hint + `","message":"writes were refused for lack of room"}` + "\n"
+		}
+		if log.String() != want {
+			t.Errorf("the log has:\n%swant:\n%s", log.String(), want)
+		}
+	})
+}
