@@ -107,6 +107,21 @@ func Problems(s *Status, down error) []string {
 			"to add the member, run raftproxy members add %d.", number, number)
 	}
 
+	all = append(all, roomProblems(s)...)
+	if s.SnapshotFault != "" {
+		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. "+
+			"Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)
+	}
+	return all
+}
+
+// roomProblems returns the problems with the quotas, the memory and the disk.
+func roomProblems(s *Status) (all []string) {
+	add := func(format string, args ...any) { all = append(all, fmt.Sprintf(format, args...)) }
+
+	if problem := shmProblem(s); problem != "" { // it comes first, since deleting keys would not help
+		all = append(all, problem)
+	}
 	if e := s.LastRefusal; e != nil && s.Ready { // otherwise the first problem says why writes fail now
 		add("This node has refused writes for lack of room within the last minute (error %s): %s. %s",
 			e.State, e.Message, e.Hint)
@@ -131,10 +146,6 @@ func Problems(s *Status, down error) []string {
 	if s.DiskFree < littleDisk+uint64(s.Usage) && !s.NotReady.DiskFull {
 		add("The disk that holds the Raft log has only %d MiB free: free some space. "+
 			"Writes through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
-	}
-	if s.SnapshotFault != "" {
-		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. "+
-			"Check the disk, make a backup through another node, and restart this node.", s.SnapshotFault)
 	}
 	return all
 }

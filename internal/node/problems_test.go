@@ -58,6 +58,21 @@ func TestProblems(t *testing.T) {
 		{"refused writes", func(s *Status) {
 			s.LastRefusal = &cluster.Error{State: "53400", Message: "the quota is exceeded", Hint: "Delete keys."}
 		}, []string{"refused writes for lack of room within the last minute (error 53400): the quota is exceeded. Delete"}},
+		{"readers fill the shared memory", func(s *Status) {
+			s.ShmPath = "/dev/shm/t"
+			s.Bytes = 5 << 20
+			s.MemoryUsed = 1.35
+			s.shm = shmSpace{size: 64 << 20, table: 9 << 20}
+		}, []string{"grep -lF '/dev/shm/t (deleted)' /proc/*/maps", "135 % of the memory"}},
+		{"the table fills the shared memory", func(s *Status) {
+			s.Bytes = 30 << 20
+			s.MemoryUsed = 0.97
+			s.shm = shmSpace{size: 64 << 20, free: 23 << 20, table: 40 << 20}
+		}, []string{"97 % of the memory"}},
+		{"other files leave enough shared memory", func(s *Status) {
+			s.Bytes = 5 << 20
+			s.shm = shmSpace{size: 64 << 20, free: 20 << 20, table: 9 << 20}
+		}, nil},
 		{"little memory", func(s *Status) { s.MemoryUsed = 0.81 }, []string{"81 % of the memory"}},
 		{"full", func(s *Status) { s.Usage, s.DiskFree = 81, 300<<20 }, []string{"81 % of its quota", "300 MiB free"}},
 		{"keys of etcd's API", func(s *Status) { s.Etcd = &etcdStatus{Usage: 81, Quota: 100} },
