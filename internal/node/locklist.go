@@ -7,13 +7,15 @@ import (
 	"io"
 	"iter"
 	"math"
+	"slices"
+	"strings"
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
-// locks returns the response to GET /v1/locks.
-func (n *node) locks(limit int) (any, error) {
+// locks returns the response to GET /v1/locks. Prefixes only apply if there is no limit.
+func (n *node) locks(limit int, prefixes []string) (any, error) {
 	if limit < math.MaxInt {
 		return n.table.Load().BusiestLocks(limit)
 	}
@@ -21,11 +23,33 @@ func (n *node) locks(limit int) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if len(prefixes) > 0 {
+		list, leases = withPrefix(list, leases, prefixes)
+	}
 	return admin.LongJSON(func(w io.Writer) error { return writeLockList(w, list, leases) }), nil
 }
 
+// leaseSeq yields leases, and ends after an error.
+type leaseSeq = iter.Seq2[cluster.LeaseStatus, error]
+
+// withPrefix returns the locks and leases whose names begin with one of the prefixes.
+func withPrefix(list cluster.LockList, leases leaseSeq, prefixes []string) (cluster.LockList, leaseSeq) {
+	wanted := func(name string) bool {
+		return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
+	}
+
+	list.Locks = slices.DeleteFunc(list.Locks, func(l cluster.LockStatus) bool { return !wanted(l.Name) })
+	return list, func(yield func(cluster.LeaseStatus, error) bool) {
+		for lease, err := range leases {
+			if (err != nil || wanted(lease.Key)) && !yield(lease, err) {
+				return
+			}
+		}
+	}
+}
+
 // writeLockList writes list as printable JSON, and inserts the leases one by one into its empty array of leases.
-func writeLockList(w io.Writer, list cluster.LockList, leases iter.Seq2[cluster.LeaseStatus, error]) error {
+func writeLockList(w io.Writer, list cluster.LockList, leases leaseSeq) error {
 	const opening = `"leases":[` // cannot occur within a string, whose quotes are escaped
 	frame, err := admin.PrintableJSON(list)
 	if err != nil {

@@ -6,7 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
+	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode/utf16"
@@ -18,10 +21,14 @@ import (
 // locks serves GET /v1/locks. By default, it needs no leader, whatever the node's default consistency is.
 func (s *Server) locks(ctx context.Context, r *request) (any, error) {
 	limit := r.count("limit")
+	prefixes := r.texts("prefix")
+	if len(prefixes) > 0 && limit < math.MaxInt {
+		r.refuse("limit cannot be used with prefix", "Omit one of them.")
+	}
 	if err := r.catchUp(ctx, false); err != nil {
 		return nil, err
 	}
-	list, err := s.o.Locks(limit)
+	list, err := s.o.Locks(limit, prefixes)
 	if err != nil {
 		return nil, err
 	}
@@ -82,11 +89,24 @@ func (c *Client) Locks(ctx context.Context, linearizable bool, into any) error {
 // BusiestLocks is like Locks, but gets at most limit locks, waiters of each lock, and leases. A node of an earlier
 // version, which rejects the limit, returns all.
 func (c *Client) BusiestLocks(ctx context.Context, linearizable bool, limit int, into any) error {
-	path := "/v1/locks?limit=" + strconv.Itoa(limit)
-	if linearizable {
-		path += "&consistency=" + string(Linearizable)
+	return c.someLocks(ctx, linearizable, url.Values{"limit": {strconv.Itoa(limit)}}, into)
+}
+
+// LocksWithPrefix is like Locks, but gets only the locks and leases whose names begin with one of the prefixes. A node
+// of an earlier version, which rejects them, returns all.
+func (c *Client) LocksWithPrefix(ctx context.Context, linearizable bool, prefixes []string, into any) error {
+	if len(prefixes) == 0 || slices.Contains(prefixes, "") {
+		return c.Locks(ctx, linearizable, into)
 	}
-	err := c.decodeList(ctx, path, into)
+	return c.someLocks(ctx, linearizable, url.Values{"prefix": prefixes}, into)
+}
+
+// someLocks gets the locks and leases that a query selects, or all of them if the node rejects the query.
+func (c *Client) someLocks(ctx context.Context, linearizable bool, query url.Values, into any) error {
+	if linearizable {
+		query.Set("consistency", string(Linearizable))
+	}
+	err := c.decodeList(ctx, "/v1/locks?"+query.Encode(), into)
 	if f, ok := errors.AsType[*Failure](err); ok && f.State == sqlstate.InvalidParameterValue {
 		return c.Locks(ctx, linearizable, into)
 	}

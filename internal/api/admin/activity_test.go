@@ -15,7 +15,7 @@ func TestLocksAndSessions(t *testing.T) {
 	address := serve(t, Options{
 		Open:         open(table),
 		Linearizable: true,
-		Locks:        func(int) (any, error) { return list, nil },
+		Locks:        func(int, []string) (any, error) { return list, nil },
 		Sessions:     func() any { return list },
 	})
 
@@ -47,11 +47,15 @@ func TestLocksAndSessions(t *testing.T) {
 
 func TestLimitOfLocks(t *testing.T) {
 	t.Parallel()
-	address := serve(t, Options{Open: open(newTable()), Locks: func(limit int) (any, error) { return limit, nil }})
+	locks := func(limit int, prefixes []string) (any, error) { return []any{limit, prefixes}, nil }
+	address := serve(t, Options{Open: open(newTable()), Locks: locks})
 	for query, want := range map[string]string{
 		"":          strconv.Itoa(math.MaxInt),
 		"?limit=20": "20",
 		"?limit=-1": "is not a number",
+
+		"?prefix=a&prefix=b%2F": `["a","b/"]`,
+		"?prefix=a&limit=20":    "cannot be used with",
 	} {
 		_, _, body := raw(t, address, "GET /v1/locks"+query+" HTTP/1.0\r\nHost: localhost\r\n\r\n")
 		if !strings.Contains(body, want) {

@@ -67,6 +67,13 @@ func (q *query) text(name string) (value string, given bool) {
 	return value, given
 }
 
+// texts returns all values of a parameter that may be repeated.
+func (q *query) texts(name string) []string {
+	values := q.unused[name]
+	q.text(name)
+	return values
+}
+
 // flag returns a parameter that is true or false. The default is false.
 func (q *query) flag(name string) bool {
 	value, given := q.text(name)

@@ -79,7 +79,7 @@ type Options struct {
 	Status func() any            // returns the response to GET /v1/status; only called when there is a table
 	// Locks and Sessions return the responses to GET /v1/locks and /v1/sessions. They are only called when there is a
 	// table. limit is math.MaxInt if the request has none.
-	Locks    func(limit int) (any, error)
+	Locks    func(limit int, prefixes []string) (any, error)
 	Sessions func() any
 	// SetWriters allows only members of role to change keys with a prefix, or allows it to everybody if role is "". It
 	// fails if PostgreSQL does not have the role. checked is false if it could not check that.
