@@ -1,6 +1,9 @@
 package upgrade
 
 import (
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
@@ -19,4 +22,12 @@ func TestCommandsWithRelease(t *testing.T) {
 	e2e.MustPsql(t, n.URL(), "SELECT raftable_lease('flag/a', 'on', '1h'), raftable_lease('other', 'x', '1h')")
 
 	e2e.Run(t, env, "export", "--prefix", "flag/").Check(t, 0, `{"key":"flag/a","\u0076alue":"on"}`+"\n", "")
+
+	file := filepath.Join(t.TempDir(), "keys.jsonl")
+	if err := os.WriteFile(file, []byte(`{"key":"flag/a","value":"off"}`), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if r := e2e.Run(t, env, "import", file); r.Code != 0 || !strings.Contains(r.ErrOut, `"flag/a" will still expire`) {
+		t.Errorf("import: got %+v, want a warning for flag/a", r)
+	}
 }

@@ -1,0 +1,92 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
+)
+
+// expiryCheck finds the keys of an import that will still expire, because a plain write keeps the expiry of an existing
+// key.
+type expiryCheck struct {
+	remaining map[string]float64 // seconds for each key that expires now
+	kept      map[string]bool    // the keys in remaining that the import has set
+}
+
+// load gets the keys that expire now, and that the file may contain.
+func (x *expiryCheck) load(ctx context.Context, a *admin.Client, file *tablefile.File) error {
+	prefixes, err := keyPrefixes(file)
+	if err != nil || len(prefixes) == 0 {
+		return err
+	}
+
+	var list cluster.LockList
+	if err := a.LocksWithPrefix(ctx, true, prefixes, &list); err != nil {
+		return err
+	}
+
+	x.remaining = make(map[string]float64, len(list.Leases))
+	x.kept = map[string]bool{}
+	for _, lease := range list.Leases {
+		x.remaining[lease.Key] = lease.RemainingSeconds
+	}
+	return nil
+}
+
+// note records a change of the import.
+func (x *expiryCheck) note(c admin.Change) {
+	if c.Value == nil { // a delete removes the expiry, even if a later entry sets the key again
+		delete(x.remaining, c.Key)
+		delete(x.kept, c.Key)
+	} else if _, expires := x.remaining[c.Key]; expires {
+		x.kept[c.Key] = true
+	}
+}
+
+// warn names the keys that will still expire.
+func (x *expiryCheck) warn(w io.Writer) {
+	for _, key := range slices.Sorted(maps.Keys(x.kept)) {
+		left := time.Duration(x.remaining[key]) * time.Second
+		report(w, fmt.Sprintf("warning: key %q will still expire, in about %v", key, left))
+	}
+	if len(x.kept) > 0 {
+		report(w, "An import keeps the expiry or lease of an existing key. To make such a key permanent, "+
+			"run raftproxy delete KEY, which also ends its lease, and then import the file")
+	}
+}
+
+// maxPrefixBytes limits the total length of the prefixes, so that they fit into a URL even if each byte is escaped.
+const maxPrefixBytes = 4000
+
+// keyPrefixes returns prefixes that cover the keys of a file: the longest common one for each first byte. For example,
+// an import of flag/a, flag/b and theme then does not fetch the leases of all sessions.
+func keyPrefixes(file *tablefile.File) ([]string, error) {
+	common := map[string]string{} // by first byte, or "" for the empty key
+	err := file.Each(func(e tablefile.Entry) error {
+		first := e.Key[:min(1, len(e.Key))]
+		prefix, seen := common[first]
+		if !seen {
+			prefix = e.Key
+		}
+
+		n := 0
+		for n < min(len(prefix), len(e.Key)) && prefix[n] == e.Key[n] {
+			n++
+		}
+		common[first] = prefix[:n]
+		return nil
+	})
+
+	prefixes := slices.Sorted(maps.Values(common))
+	for i, prefix := range prefixes {
+		prefixes[i] = prefix[:min(len(prefix), maxPrefixBytes/len(prefixes))]
+	}
+	return prefixes, err
+}
