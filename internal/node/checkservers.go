@@ -3,9 +3,11 @@ package node
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -18,11 +20,10 @@ import (
 
 // CheckServers logs in to each server if upstream names several. A server that refuses the login is a problem, because
 // the node could not detect that it is the primary. An unreachable server is only a warning, since it may be down.
-// With TLS on both sides, it also compares each server's certificate with the node's, because channel binding needs
-// the same one. It does so even if there is only one server.
+// Even if there is only one server, it tries TLS as upstream-tls demands, and compares the server's certificate with
+// the node's, because channel binding needs the same one.
 func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
-	bothEncrypted := s.ClientTLS != "off" && encryptsUpstream(s)
-	if !s.SeveralServers() && !bothEncrypted {
+	if !s.SeveralServers() && !encryptsUpstream(s) {
 		return nil, nil
 	}
 
@@ -31,7 +32,7 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		return nil, nil // Check has reported it
 	}
 
-	var certificates sync.Map
+	var certificates, tlsFailures sync.Map // by address
 	dial := func(address, ip string, deadline time.Time) (net.Conn, error) {
 		server := startup.Upstream{
 			Network:     pgprobe.Network(address),
@@ -44,28 +45,32 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		if secure, ok := conn.(*tls.Conn); ok && err == nil {
 			certificates.Store(address, string(secure.ConnectionState().PeerCertificates[0].Raw))
 		}
+		if failed, ok := errors.AsType[*startup.TLSError](err); ok {
+			tlsFailures.Store(address, failed)
+		}
 		return conn, err
 	}
 
-	if !s.SeveralServers() {
-		conn, err := dial(s.Upstreams()[0], "", time.Now().Add(offerTimeout))
-		if failed := (*startup.TLSError)(nil); errors.As(err, &failed) {
-			return nil, []config.Problem{{
-				Setting: "upstream-tls",
-				Text:    fmt.Sprintf("cannot connect to %s (%v)", s.Upstreams()[0], failed),
-				Remedy:  "check the host name in upstream, upstream-tls-ca, and the TLS settings of the server",
-			}}
-		}
-		if err == nil {
-			_ = conn.Close()
-		}
-		return nil, certificateWarning(s, &certificates)
+	var findings []primary.Finding
+	if s.SeveralServers() {
+		ignoreLibpqVariables()
+		c := finderSettings(s)
+		c.Dial = dial
+		findings = primary.Check(context.Background(), c)
+	} else if conn, err := dial(s.Upstreams()[0], "", time.Now().Add(offerTimeout)); err == nil {
+		_ = conn.Close()
 	}
 
-	ignoreLibpqVariables()
-	c := finderSettings(s)
-	c.Dial = dial
-	for _, f := range primary.Check(context.Background(), c) {
+	for _, address := range s.Upstreams() {
+		if failed, ok := tlsFailures.Load(address); ok {
+			warnings = append(warnings, tlsFailureWarning(address, failed.(error)))
+			findings = slices.DeleteFunc(findings, func(f primary.Finding) bool { // the advice to start the server
+				return !f.Fatal && f.Setting == "upstream" && strings.HasPrefix(f.Text, address+" ")
+			})
+		}
+	}
+
+	for _, f := range findings {
 		if p := (config.Problem{Setting: f.Setting, Text: f.Text, Remedy: f.Remedy}); f.Fatal {
 			problems = append(problems, p)
 		} else {
@@ -73,6 +78,27 @@ func CheckServers(s *config.Settings) (problems, warnings []config.Problem) {
 		}
 	}
 	return problems, append(warnings, certificateWarning(s, &certificates)...)
+}
+
+// tlsFailureWarning returns the warning for a server that responds, but to which a TLS connection has failed with err.
+func tlsFailureWarning(address string, err error) config.Problem {
+	remedy := "check the host name in upstream, upstream-tls-ca, and the TLS settings and the log of the server"
+	switch {
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		remedy = "set upstream-tls-ca to the authority that has issued the server's certificate"
+	case errors.As(err, new(x509.HostnameError)):
+		remedy = "use a host name in upstream that the server's certificate lists, or set upstream-tls to verify-ca"
+	default:
+		if offering, responded := offeringTLS([]string{address}); responded && len(offering) == 0 {
+			remedy = "turn on ssl in PostgreSQL, or set upstream-tls to disable if the network to it is trusted"
+		}
+	}
+
+	return config.Problem{
+		Setting: "upstream-tls",
+		Text:    fmt.Sprintf("cannot connect to %s (%v), so no client can use this server", address, err),
+		Remedy:  remedy,
+	}
 }
 
 // ReachWarning returns a warning if upstream names one server, and that server does not respond as PostgreSQL does. It
@@ -99,7 +125,7 @@ func ReachWarning(s *config.Settings) []config.Problem {
 // binding cannot log in to such a server, because their login is bound to the certificate that raftproxy presents.
 func certificateWarning(s *config.Settings, certificates *sync.Map) []config.Problem {
 	own, err := tls.LoadX509KeyPair(s.ClientTLSCert, s.ClientTLSKey)
-	if err != nil {
+	if err != nil || s.ClientTLS == "off" {
 		return nil // clients have no TLS
 	}
 

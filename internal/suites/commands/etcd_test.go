@@ -112,6 +112,6 @@ func TestEtcdSettings(t *testing.T) {
 		Check(t, 2, "", "etcd-tls-ca: cannot use authority "+key+
 			" (it has no certificate). Correct the file, or choose another file")
 	e2e.Run(t, nil, append(args, "--etcd-tls-ca="+cert, "--etcd-url=https://db1:2379", "--upstream="+e2e.StandIn(t))...).
-		Check(t, 0, "the settings are valid\n",
+		Check(t, 0, "the settings are valid, but there is 1 warning\n",
 			"etcd-tls-cert: the certificate is not valid for db1, so clients of the etcd API reject it")
 }

@@ -82,6 +82,7 @@ func TestCheckConfigReachesServer(t *testing.T) {
 	upstreams := []string{pgtest.FreeAddress(t), web.Listener.Addr().String(), t.TempDir() + "/.s.PGSQL.5432"}
 	for _, upstream := range upstreams {
 		e2e.Run(t, nil, "check-config", "--node-id=1", "--peers=1=127.0.0.1:7001", "--data-dir="+t.TempDir(),
-			"--upstream="+upstream).Check(t, 0, "the settings are valid\n", "warning: upstream: cannot connect to "+upstream)
+			"--upstream="+upstream).
+			Check(t, 0, "the settings are valid, but there is 1 warning\n", "warning: upstream: cannot connect to "+upstream)
 	}
 }
