@@ -34,6 +34,7 @@ func TestPastedPasswords(t *testing.T) {
 		"postgresql://app:hush1,hush2@db.invalid:5432/shop",
 		"host=db.invalid password='hush1 hush2'",
 		"1=jdbc:postgresql://db.invalid/shop?password=hush1,hush2",
+		"127.0.0.1:5432:shop:app:hush1,hush2",
 	} {
 		for _, setting := range config.All() {
 			wantNoPassword(t, append(valid, "--"+setting.Name+"="+value)...)
@@ -80,6 +81,13 @@ func TestMistypedPasswords(t *testing.T) {
 		"upstream: db1:5432\n upstream-password:hush",
 		"upstream: host=db password=hush1: hush2",
 		"upstream: postgresql://app:hush@[::1]:5432/shop",
+		"upstream: db1:5432:shop:app:hush",
+		"upstream: *:*:shop:app:hush",
+		"upstream: db1:5432,db2:5432:my shop:app:hush",
+		"upstream: /run/postgresql:5432:shop:app:hush",
+		"upstream: ::1:5432:shop:app:hush",
+		"upstream: '[::1]:5432:shop:app:hush'",
+		"db1:5432:shop:app:hush",
 		"patroni-api: [http://admin:hush@db1:8008/cluster]",
 	} {
 		if err := os.WriteFile(file, []byte("node-id: 1\n"+text+"\n"), 0o600); err != nil {

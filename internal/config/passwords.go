@@ -2,6 +2,7 @@ package config
 
 import (
 	"fmt"
+	"net/netip"
 	"regexp"
 	"slices"
 	"strconv"
@@ -14,8 +15,32 @@ const passwordSetting = "upstream-password"
 // postgresql://app:secret@db/shop, or host=db password=secret.
 var credentials = regexp.MustCompile(`(?is):.*@|(password|pwd)\s*[=:]`)
 
+var (
+	// pgpassLine matches the colons in a line of .pgpass, such as db1:5432:shop:app:secret. After a port, the database
+	// and the user may contain spaces and commas, which otherwise separate addresses.
+	pgpassLine = regexp.MustCompile(`(:[^\s,:]*){4}|:(\d+|\*):[^:]*:[^:]*:`)
+	// addressWord matches a word that may be an IPv6 address.
+	addressWord = regexp.MustCompile(`[^\s,=\[\]]+`)
+	// portSuffix matches the port at the end of an address.
+	portSuffix = regexp.MustCompile(`:\d+$`)
+)
+
 // MayHavePassword reports whether a message must not repeat a text.
-func MayHavePassword(text string) bool { return credentials.MatchString(text) }
+func MayHavePassword(text string) bool { return credentials.MatchString(text) || hasPgpassLine(text) }
+
+// hasPgpassLine reports whether a text has the colons of a line of .pgpass, apart from those in IPv6 addresses.
+func hasPgpassLine(text string) bool {
+	isIP := func(word string) bool {
+		_, err := netip.ParseAddr(word)
+		return err == nil
+	}
+	return pgpassLine.MatchString(addressWord.ReplaceAllStringFunc(text, func(word string) string {
+		if isIP(word) || isIP(portSuffix.ReplaceAllString(word, "")) {
+			return ""
+		}
+		return word
+	}))
+}
 
 // Quote returns a value in quotes for a message, or "the value" if it may contain a password.
 func Quote(value string) string {
