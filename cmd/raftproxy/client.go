@@ -441,6 +441,9 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	}
 
 	_, _ = fmt.Fprintf(t, "table\t%s\n", state)
+	if s.FeatureVersion != 0 {
+		_, _ = fmt.Fprintf(t, "group\tfeature version %d\n", s.FeatureVersion)
+	}
 	_, _ = fmt.Fprintf(t, "leader\t%s, term %d\n", leader, s.Term)
 	_, _ = fmt.Fprintf(t, "applied\t%d%s\n", s.AppliedIndex, lag)
 	_, _ = fmt.Fprintf(t, "content\t%d keys, %d bytes of %v, revision %d\n",

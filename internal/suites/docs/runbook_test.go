@@ -72,6 +72,7 @@ var runbooks = []runbook{
 			}
 		},
 	},
+	{heading: "Going back", before: prepareGoingBack, after: wantRelease},
 	{heading: "A member's disk is lost", before: damageLog(2)},
 	{heading: "A table differs", before: differ(3)},
 	{heading: "A member has another address", before: moveAll},
@@ -333,6 +334,8 @@ type site struct {
 	nodes []*group.Node
 	dir   string
 	disk  string // directory of the node that has a small disk
+
+	earlier string // the program in /root/earlier
 }
 
 // commands runs the commands below a heading.
@@ -344,15 +347,15 @@ func (r *site) commands(t *testing.T, heading string) {
 		t.Fatalf("there are no commands below %q", heading)
 	}
 
-	var n *group.Node
-	for line := range strings.Lines(block) {
-		line = strings.TrimSpace(line)
-		if on, ok := strings.CutPrefix(line, "# on db"); ok {
-			n = r.nodes[on[0]-'1']
-			continue
-		}
-		if err := r.command(t, n, line); err != nil {
-			t.Fatalf("the command %q failed: %v", line, err)
+	for _, step := range strings.Split(block, "# on ")[1:] {
+		where, script, _ := strings.Cut(step, "\n")
+		for _, name := range regexp.MustCompile(`db\d`).FindAllString(where, -1) {
+			for line := range strings.Lines(script) {
+				line = strings.TrimSpace(line)
+				if err := r.command(t, r.nodes[name[2]-'1'], line); err != nil {
+					t.Fatalf("the command %q failed on %s: %v", line, name, err)
+				}
+			}
 		}
 	}
 }
@@ -378,12 +381,22 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		return os.Remove(filepath.Join(r.disk, "old.tar"))
 	case "chown raftproxy: /etc/raftproxy/*":
 		return nil // all files have the same owner
+	case "apt-get install -y --allow-downgrades /root/earlier/raftproxy_*_amd64.deb":
+		if err := n.Stop(); err != nil {
+			return err
+		}
+		n.Binary = r.earlier
+		return n.Start(t.Context())
 	}
 
 	if strings.HasPrefix(line, "scp certs/") {
 		return nil // the nodes read the files where they were created
 	}
-	args, ok := strings.CutPrefix(line, "raftproxy ")
+	binary := n.Binary
+	if rest, ok := strings.CutPrefix(line, "/root/earlier/"); ok {
+		binary, line = r.earlier, rest
+	}
+	args, ok := strings.CutPrefix(strings.TrimSuffix(line, " >/dev/null"), "raftproxy ")
 	if !ok {
 		return errors.New("the test does not support this command")
 	}
@@ -397,20 +410,17 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	}
 	words := strings.Fields(strings.NewReplacer(replace...).Replace(args))
 
-	if i := slices.Index(words, "--config"); i >= 0 {
-		words = append(append(words[:i:i], n.Args()[1:]...), words[i+2:]...)
-		result := e2e.Run(t, nil, words...)
-		if result.Code != 0 {
+	run := func(env ...string) error {
+		if result := e2e.RunBinary(t, binary, env, words...); result.Code != 0 {
 			return errors.New(result.ErrOut)
 		}
 		return nil
 	}
 
-	poll.For(t, line, func() error { // it can be repeated
-		if result := e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, words...); result.Code != 0 {
-			return errors.New(result.ErrOut)
-		}
-		return nil
-	})
+	if i := slices.Index(words, "--config"); i >= 0 {
+		words = append(append(words[:i:i], n.Args()[1:]...), words[i+2:]...)
+		return run()
+	}
+	poll.For(t, line, func() error { return run("RAFTPROXY_ADMIN=" + n.Admin) }) // it can be repeated
 	return nil
 }

@@ -48,9 +48,15 @@ func (r Result) Check(t *testing.T, code int, out, complaint string) {
 // Run runs the program to its end, without any RAFTPROXY_ variables except those in env.
 func Run(t *testing.T, env []string, args ...string) Result {
 	t.Helper()
+	return RunBinary(t, Program(), env, args...)
+}
+
+// RunBinary is like Run, for another version of the program.
+func RunBinary(t *testing.T, binary string, env []string, args ...string) Result {
+	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), poll.Limit)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, Program(), args...)
+	cmd := exec.CommandContext(ctx, binary, args...)
 	for _, kv := range os.Environ() {
 		if !strings.HasPrefix(kv, "RAFTPROXY_") {
 			cmd.Env = append(cmd.Env, kv)
