@@ -37,22 +37,42 @@ func (v *view) drainReason(i int, now time.Time) string {
 	}
 
 	// For example, two standbys catch up together after a bulk load. The node measures one of them first, but that
-	// standby is not better.
-	steady := func(other past) bool { return other.usable.reached(drainTime, now) }
-	// For example, two standbys lag in turns of 15 s. Without probation, all readers would move at each turn.
-	reliable := func(other past) bool { return steady(other) && now.Sub(other.drained) >= probationTime }
-
-	switch tagged := v.servers[i].NoReaders; {
-	case tagged && slices.ContainsFunc(v.past, steady):
-		return drainForTag
-	case !tagged && slices.ContainsFunc(v.past, reliable):
-		return drainForLag
+	// standby is not better. It is better if it catches up again and again, while this standby never does.
+	usableFor := drainTime
+	if v.past[i].avoidable >= drainTime {
+		usableFor = 0
 	}
-	return ""
+
+	switch {
+	case !v.hasAlternative(i, usableFor, now):
+		return ""
+	case v.servers[i].NoReaders:
+		return drainForTag
+	}
+	return drainForLag
 }
 
-// trackDrains records which standbys are usable, and which are draining because of their lag.
-func (v *view) trackDrains(now time.Time) {
+// hasAlternative reports whether the readers of a standby could move to one that has been usable for at least d.
+func (v *view) hasAlternative(i int, d time.Duration, now time.Time) bool {
+	return slices.ContainsFunc(v.past, func(other past) bool {
+		// For example, two standbys lag in turns of 15 s. Without probation, all readers would move at each turn.
+		onProbation := !v.servers[i].NoReaders && now.Sub(other.drained) < probationTime
+		return other.usable.reached(d, now) && !onProbation
+	})
+}
+
+// trackDrains records which standbys are usable, and which are draining because of their lag. elapsed is the time since
+// the previous call.
+func (v *view) trackDrains(now time.Time, elapsed time.Duration) {
+	for i := range v.past {
+		switch p := &v.past[i]; {
+		case !p.unwanted.reached(drainTime, now):
+			p.avoidable = 0
+		case v.hasAlternative(i, 0, now):
+			p.avoidable += elapsed
+		}
+	}
+
 	for i := range v.past {
 		v.past[i].usable.runIf(v.role(i, now) == StandbyRole, now)
 	}

@@ -221,3 +221,114 @@ func TestUnusableStandbyIsNotBetter(t *testing.T) {
 		t.Errorf("sessions end in the seconds %v, want none to end", l.moves)
 	}
 }
+
+// burstyStandby alternates between random periods within the limit and beyond it. The former are too short to move
+// readers by themselves.
+type burstyStandby struct {
+	lags   bool
+	left   int // seconds until the next period
+	usable int // total seconds within the limit
+}
+
+// tick lets a second pass.
+func (b *burstyStandby) tick(rnd *rand.Rand, longestBurst int) {
+	if b.left == 0 {
+		b.lags = !b.lags
+		b.left = 1 + rnd.IntN(8)
+		if b.lags {
+			b.left = 1 + rnd.IntN(longestBurst)
+		}
+	}
+	b.left--
+	if !b.lags {
+		b.usable++
+	}
+}
+
+// TestReadersLeaveStuckStandby: b replays nothing or has noloadbalance, and the other standbys are only usable from
+// time to time. The readers leave b before each of those has been usable for much more than drainTime in total.
+func TestReadersLeaveStuckStandby(t *testing.T) {
+	for seed := range uint64(300) {
+		standbys := []string{"b", "c", "d"}[:2+seed%2]
+		l := newLagTrial(seed, standbys...)
+		tagged := l.rnd.IntN(4) == 0
+		longestBurst := []int{3, 15, 120}[l.rnd.IntN(3)]
+
+		grace := 11 // seconds until b is due
+		if l.rnd.IntN(2) == 0 {
+			l.run(15, "c") // c loses its readers, and is on probation
+			grace += 60
+		}
+
+		others := make([]burstyStandby, len(standbys)-1)
+		for second := 0; l.readers["b"] > 0; second++ {
+			for i := range others {
+				if second <= grace {
+					others[i].usable = 0
+				}
+				others[i].tick(l.rnd, longestBurst)
+			}
+			if !slices.ContainsFunc(others, func(o burstyStandby) bool { return o.usable <= 12 }) {
+				t.Fatalf("seed %d: b still has readers after %d s, want them to move to one of %+v", seed, second, others)
+			}
+
+			l.runWith(1, func(s *Server) {
+				switch i := slices.Index(standbys, s.Address); {
+				case i == 0 && tagged:
+					s.NoReaders = true
+				case i == 0:
+					s.Position = 900_000
+				case others[i-1].lags:
+					s.Position -= 3 * trialMaxLag
+				}
+			})
+		}
+	}
+}
+
+// TestReadersStayWhileAllCatchUp: in each burst, all standbys exceed the limit and catch up again, up to 7 s apart. No
+// session ends, even if the same standby is always the last, so that its delays add up to much more than drainTime.
+func TestReadersStayWhileAllCatchUp(t *testing.T) {
+	for seed := range uint64(100) {
+		standbys := []string{"b", "c", "d"}[:2+seed%2]
+		l := newLagTrial(seed, standbys...)
+		bIsLast := l.rnd.IntN(2) == 0
+
+		for range 15 {
+			length := 8 + l.rnd.IntN(90)
+			from, until := map[string]int{}, map[string]int{}
+			for _, address := range standbys {
+				from[address] = l.rnd.IntN(8)
+				until[address] = length + l.rnd.IntN(8)
+			}
+			if bIsLast {
+				until["b"] = length + 7
+			}
+
+			for second := range length + 9 + l.rnd.IntN(20) {
+				l.runWith(1, func(s *Server) {
+					if second >= from[s.Address] && second < until[s.Address] {
+						s.Position -= 3 * trialMaxLag
+					}
+				})
+			}
+		}
+		if len(l.moves) > 0 {
+			t.Fatalf("seed %d: sessions end in the seconds %v, want none to end", seed, l.moves)
+		}
+	}
+}
+
+// TestProbationDoesNotCount: b is usable for a while, but on probation. Then b and c catch up together, after the
+// probation. That moves no readers back to b.
+func TestProbationDoesNotCount(t *testing.T) {
+	l := newLagTrial(0, "b", "c")
+	l.run(13, "b")
+	l.run(30, "c")
+	l.run(60, "b", "c")
+	l.run(2, "c")
+	l.run(5)
+	if len(l.moves) != 1 {
+		t.Errorf("sessions end in the seconds %v, want that to happen once", l.moves)
+	}
+}
