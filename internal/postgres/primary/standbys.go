@@ -108,12 +108,14 @@ func (v *view) unfit(i int) (reason, remedy string) {
 	const noReaders = "raftproxy does not route new clients to it. "
 	s := v.servers[i]
 	p := v.past[i].progress
+	// For example, a former primary returns as a standby, without pg_rewind, while the new primary is down.
+	mayHaveDiverged := v.past[i].wroteOn != 0 && v.past[i].wroteOn < v.record().Timeline
 
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
 		return "is a standby that does not follow the primary",
 			noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
-	case p.of != 0 && !p.follows:
+	case !p.follows && (p.of != 0 || mayHaveDiverged):
 		return "is a standby whose replication is not confirmed yet",
 			noReaders + "If this continues for more than a few seconds, check its log."
 	case v.exceedsMaxLag(i):
