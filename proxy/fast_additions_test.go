@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"encoding/binary"
+	"fmt"
 	"math/rand/v2"
 	"strconv"
 	"strings"
@@ -114,17 +115,61 @@ func TestTTLSpellings(t *testing.T) {
 	}
 }
 
+// All of PostgreSQL's names of the two units.
+var (
+	secondUnits      = []string{"s", "sec", "secs", "second", "seconds"}
+	millisecondUnits = []string{"ms", "msec", "msecs", "msecond", "mseconds", "millisecon", "millisecond", "milliseconds"}
+)
+
+// TestTTLInSeconds checks that each valid ttl in seconds or milliseconds stays on the fast path. If PostgreSQL rejects
+// the text, as it does with 25 days in milliseconds before version 15, the client must get that error.
+func TestTTLInSeconds(t *testing.T) {
+	t.Parallel()
+	p := newPathPair(t)
+
+	var all []string
+	for _, n := range []string{"2", "1209600", "1209600.5", "31622399.999999", "31622400"} {
+		all = append(all, n, "PT"+n+"S", n+"s", n+" SECONDS")
+	}
+	for _, n := range []string{"2000", "900000.125", "2147483647.999", "2147483648", "31622400000"} {
+		all = append(all, n+"ms", n+" Milliseconds")
+	}
+	for _, unit := range secondUnits {
+		all = append(all, "31622400 "+unit)
+	}
+	for _, unit := range millisecondUnits {
+		all = append(all, "1209600000 "+unit)
+	}
+
+	for _, ttl := range all {
+		p.slow.deadline()
+		p.slow.send(query("SELECT interval '" + ttl + "'"))
+		commands := 1
+		if said := fmt.Sprint(p.slow.begin()); strings.Contains(said, "22015") { // interval_field_overflow
+			commands = 0
+		}
+
+		for _, constant := range []string{"'" + ttl + "'", "interval '" + ttl + "'"} {
+			call := "SELECT raftable_expiring('a', 'v', " + constant + ");"
+			p.compare(t, commands, query(call+call))
+			p.compare(t, commands, join(pgwire.NewParse("", call), runWith(), runWith(), syncMessage))
+		}
+		p.compare(t, commands,
+			join(pgwire.NewParse("", "SELECT raftable_add('a', 1, $1)"), runWith(ttl), runWith(ttl), syncMessage))
+	}
+}
+
 // randomInterval returns a text that often has one of the forms that drivers send, and often is nearly such a form.
 func randomInterval(rnd *rand.Rand) string {
 	pick := func(from ...string) string { return from[rnd.IntN(len(from))] }
 	number := func() string {
-		return pick("0", "1", "05", "59", "60", "100", "999999", "1000000", itoa(rnd.IntN(400)))
+		return pick("0", "1", "05", "59", "60", "100", "999999", "1000000", "99999999", "100000000", itoa(rnd.IntN(400)))
 	}
 	fraction := func() string { return pick("", "", "", ".5", ".000001", ".999999", ".1234567", ".") }
 	field := func(units ...string) string { return pick("", number()+pick(" ", " ", "")+pick(units...)+" ") }
 
 	var text string
-	switch rnd.IntN(4) {
+	switch rnd.IntN(5) {
 	case 0:
 		text = pick("", "", "0 years 0 mons ", "0 mons ", "1 mons ", "-") + field("d", "day", "days") +
 			field("h", "hour", "hours") + field("m", "min", "mins", "minute", "minutes") +
@@ -134,10 +179,13 @@ func randomInterval(rnd *rand.Rand) string {
 	case 2:
 		text = "P" + pick("", number()+"D") + pick("T", "T", "") + pick("", number()+"H") + pick("", number()+"M") +
 			pick("", number()+fraction()+"S")
+	case 3:
+		text = pick(number(), "2147483647", "2147483648", "99999999999") + pick(fraction(), "", ".001", ".999", ".0005") +
+			pick(" ", "") + pick(pick(millisecondUnits...), pick(millisecondUnits...), "millis", "mſ", "ſ")
 	default:
 		text = number() + fraction()
 	}
-	return strings.TrimSpace(text)
+	return strings.TrimSpace(pick(text, text, text, strings.ToUpper(text), strings.ToLower(text)))
 }
 
 // TestIntervalsLikePostgres lets PostgreSQL compute each interval that the fast path accepts.
@@ -148,6 +196,11 @@ func TestIntervalsLikePostgres(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close(t.Context())
+
+	var version int
+	if _, err := fmt.Sscanf(conn.ParameterStatus("server_version"), "%d", &version); err != nil {
+		t.Fatal(err)
+	}
 
 	rnd := rand.New(rand.NewPCG(1, 2))
 	accepted := 0
@@ -166,7 +219,7 @@ func TestIntervalsLikePostgres(t *testing.T) {
 			value = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(5)/4))
 			format = 1
 		}
-		seconds, ok := intervalSeconds(value, oidInterval, format)
+		seconds, ok := intervalSeconds(value, oidInterval, format, version)
 		if !ok {
 			continue
 		}

@@ -424,7 +424,7 @@ func (c *cursor) bind(m *pgwire.BindMessage, p *prepared) *sqlstate.Error {
 		from := len(c.store)
 		switch {
 		case p.isInterval(i):
-			seconds, _ := intervalSeconds(v, p.types[i], pgwire.FormatOf(m.Formats, i)) // see hasPlainIntervals
+			seconds, _ := p.ttlSeconds(m, i) // see hasPlainIntervals
 			c.store = strconv.AppendFloat(c.store, seconds, 'f', -1, 64)
 		case isInteger(p.types[i]):
 			n, e := integer(v, p.types[i], pgwire.FormatOf(m.Formats, i), i+1)

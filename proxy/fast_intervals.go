@@ -1,8 +1,10 @@
 package proxy
 
 import (
+	"bytes"
 	"encoding/binary"
 	"slices"
+	"strconv"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
@@ -22,16 +24,24 @@ func (p *prepared) hasPlainIntervals(body []byte) bool {
 
 	for _, param := range p.query.intervals {
 		i := param - 1
-		if _, ok := intervalSeconds(m.Values[i], p.types[i], pgwire.FormatOf(m.Formats, i)); !ok && m.Values[i] != nil {
+		if _, ok := p.ttlSeconds(&m, i); !ok && m.Values[i] != nil {
 			return false
 		}
 	}
 	return true
 }
 
+// ttlSeconds returns the result of intervalSeconds for the parameter with index i.
+func (p *prepared) ttlSeconds(m *pgwire.BindMessage, i int) (seconds float64, ok bool) {
+	return intervalSeconds(m.Values[i], p.types[i], pgwire.FormatOf(m.Formats, i), p.prog.options.ServerVersion)
+}
+
 // intervalSeconds returns the length of an interval in a parameter. ok is false if only PostgreSQL can tell.
-func intervalSeconds(value []byte, oid uint32, format int16) (seconds float64, ok bool) {
+func intervalSeconds(value []byte, oid uint32, format int16, serverVersion int) (seconds float64, ok bool) {
 	if format == 0 || oid != oidInterval {
+		if serverVersion < 15 && exceedsInt32(value) { // the server rejects '2592000000 ms'
+			return 0, false
+		}
 		return sqlrewrite.IntervalSeconds(string(value))
 	}
 	if len(value) != 16 {
@@ -42,4 +52,14 @@ func intervalSeconds(value []byte, oid uint32, format int16) (seconds float64, o
 	days := int32(binary.BigEndian.Uint32(value[8:]))
 	months := binary.BigEndian.Uint32(value[12:]) // infinity has months, too
 	return float64(microseconds)/1e6 + float64(int64(days)*24*3600), months == 0
+}
+
+// exceedsInt32 reports whether a text begins with a number that does not fit into an int32.
+func exceedsInt32(text []byte) bool {
+	digits := len(text) - len(bytes.TrimLeft(text, "0123456789"))
+	if digits == 0 {
+		return false
+	}
+	_, err := strconv.ParseInt(string(text[:digits]), 10, 32)
+	return err != nil
 }

@@ -2,9 +2,12 @@ package sqlrewrite
 
 import (
 	"cmp"
+	"fmt"
+	"math"
 	"regexp"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	pg_query "github.com/pganalyze/pg_query_go/v6"
 )
@@ -13,49 +16,71 @@ import (
 // on no setting and no version of PostgreSQL. The groups are days, hours, minutes, seconds and a fraction of a second.
 var plainIntervals = []*regexp.Regexp{
 	// 1 day, 90 min, and as drivers write them: 0 years 0 mons 0 days 0 hours 1 mins 0.0 secs
-	regexp.MustCompile(`^(?:0 years )?(?:0 mons )?(?:` + digits + ` ?(?:d|days?) )?(?:` + digits + ` ?(?:h|hours?) )?` +
-		`(?:` + digits + ` ?(?:m|mins?|minutes?) )?(?:` + digits + fraction + ` ?(?:s|secs?|seconds?) )?$`),
+	regexp.MustCompile(`(?i)^(?:0 years )?(?:0 mons )?(?:` + digits + ` ?(?:d|days?) )?` +
+		`(?:` + digits + ` ?(?:h|hours?) )?(?:` + digits + ` ?(?:m|mins?|minutes?) )?` +
+		`(?:` + secondDigits + fraction + ` ?(?:s|secs?|seconds?) )?$`),
 	// 1 day 00:01:30
 	regexp.MustCompile(`^(?:` + digits + ` days? )?` + digits + `:([0-5][0-9]):([0-5][0-9])` + fraction + ` $`),
 	// PT1M30S
-	regexp.MustCompile(`^P(?:` + digits + `D)?(?:T(?:` + digits + `H)?(?:` + digits + `M)?(?:` + digits + `S)?)?() $`),
+	regexp.MustCompile(`^P(?:` + digits + `D)?(?:T(?:` + digits + `H)?(?:` + digits + `M)?` +
+		`(?:` + secondDigits + fraction + `S)?)? $`),
 	// 90
-	regexp.MustCompile(`^()()()` + digits + `() $`),
+	regexp.MustCompile(`^()()()` + secondDigits + fraction + ` $`),
 }
 
+// plainMilliseconds matches a number of milliseconds, such as 1500 ms. The groups are that number and its fraction.
+var plainMilliseconds = regexp.MustCompile(
+	`(?i)^([0-9]{1,11})(?:\.([0-9]{1,3}))? ?(?:ms|msecs?|mseconds?|millisecon(?:ds?)?)$`)
+
+// Seconds and milliseconds have enough digits for the longest ttl, 366 days. Fractions end at microseconds, because the
+// versions of PostgreSQL round differently.
 const (
-	digits   = `([0-9]{1,6})`
-	fraction = `(?:\.([0-9]{1,6}))?`
+	digits       = `([0-9]{1,6})`
+	secondDigits = `([0-9]{1,8})`
+	fraction     = `(?:\.([0-9]{1,6}))?`
 )
 
 // IntervalSeconds returns the length of an interval in seconds, as PostgreSQL's date_part('epoch', …) does. ok is false
 // unless the interval has one of the usual spellings. Only PostgreSQL can parse all of them.
+//
+// Before version 15, PostgreSQL rejects 2147483648 or more milliseconds. The caller must check for that.
 func IntervalSeconds(interval string) (seconds float64, ok bool) {
 	const longest = 100
-	if len(interval) > longest || !strings.ContainsAny(interval, "0123456789") {
+	isASCII := utf8.RuneCountInString(interval) == len(interval) // otherwise (?i) would match "ſ" as "s"
+	if len(interval) > longest || !isASCII || !strings.ContainsAny(interval, "0123456789") {
 		return 0, false
 	}
 
+	number := func(digits string) int64 {
+		n, _ := strconv.ParseInt(digits, 10, 64) // an omitted field is 0
+		return n
+	}
 	for _, pattern := range plainIntervals {
 		fields := pattern.FindStringSubmatch(interval + " ") // so that a space follows each field
 		if fields == nil {
 			continue
 		}
 
-		number := func(digits string) int64 {
-			n, _ := strconv.ParseInt(digits, 10, 64) // an omitted field is 0
-			return n
-		}
 		whole := number(fields[2])*3600 + number(fields[3])*60 + number(fields[4])
 		microseconds := whole*1e6 + number((fields[5] + "000000")[:6])
 		return float64(microseconds)/1e6 + float64(number(fields[1])*24*3600), true
 	}
+
+	if fields := plainMilliseconds.FindStringSubmatch(interval); fields != nil {
+		return float64(number(fields[1])*1000+number((fields[2] + "000")[:3])) / 1e6, true
+	}
 	return 0, false
 }
 
-// toSeconds converts a constant that IntervalSeconds accepts to seconds. It returns false for other constants.
-func (a *argument) toSeconds() bool {
+// toSeconds converts a constant that IntervalSeconds and the server accept to seconds. It returns false for other
+// constants. serverVersion is as in Options.
+func (a *argument) toSeconds(serverVersion int) bool {
 	seconds, ok := IntervalSeconds(a.value)
+	if ok && serverVersion < 15 {
+		var first int64
+		_, _ = fmt.Sscanf(a.value, "%d", &first)
+		ok = first <= math.MaxInt32
+	}
 	if ok {
 		a.value = strconv.FormatFloat(seconds, 'f', -1, 64)
 	}
@@ -74,7 +99,7 @@ func (an *analyzer) readIntervals(c *call, fn *pg_query.FuncCall) {
 
 		a := an.readArgument(cast.Arg)
 		untyped := a.known && a.textType() == oidUnresolved
-		if untyped && (a.isParam || a.toSeconds()) {
+		if untyped && (a.isParam || a.toSeconds(an.survey.serverVersion)) {
 			a.name = c.args[i].name
 			a.casts = []uint32{oidInterval}
 			c.args[i] = a
