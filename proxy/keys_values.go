@@ -32,6 +32,11 @@ const fewerKeysHint = "Use each raftable(key) as an output column, or begin its 
 	"If you list keys with FROM raftable(), add a WHERE condition on the key. " +
 	"A plain SELECT * FROM raftable() sends nothing to PostgreSQL."
 
+const fewerRowsHint = "Restrict raftable() with a narrower WHERE condition on the key. " +
+	"A plain SELECT * FROM raftable() sends nothing to PostgreSQL. " +
+	"To delete all keys with a prefix, repeat this until it returns no rows: SELECT key, raftable(key, NULL) " +
+	"FROM (SELECT key FROM raftable() WHERE starts_with(key, 'PREFIX') LIMIT 10000) AS page"
+
 // execution is one execution of a rewritten statement.
 type execution struct {
 	of        *rewritten
@@ -275,7 +280,9 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 		}
 		if v.Kind == sqlrewrite.ValueRows {
 			out = jsonline.AppendText(append(out, `{"key":`...), l.key, ascii)
-			out = jsonline.AppendText(append(out, `,"value":`...), l.value, ascii)
+			if v.Op != sqlrewrite.OpKey {
+				out = jsonline.AppendText(append(out, `,"value":`...), l.value, ascii)
+			}
 			out = append(out, '}')
 		} else {
 			out = jsonline.AppendText(out, l.key, ascii)
@@ -284,7 +291,11 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 
 		if len(out) > maxWholeTable {
 			c.logManyKeys(v, s, ranges, len(out))
-			return nil, errWholeTable(s.reason(v, ranges))
+			e := errWholeTable(s.reason(v, ranges))
+			if v.Kind == sqlrewrite.ValueRows {
+				e.Hint = fewerRowsHint
+			}
+			return nil, e
 		}
 		if !c.memory.reserve(valueCopies * len(out)) {
 			return nil, errNoMemory

@@ -155,7 +155,7 @@ def webhooks():
 
 def delete_by_prefix():
     other.execute("SELECT raftable('tmp/a', '1'), raftable('tmp/b', '2'), raftable('tmp2', '3')")
-    Client().run("Delete by prefix")
+    same([len(Client().run("Delete by prefix")[0]) for _ in range(2)], [2, 0])
     same([get("tmp/a"), get("tmp/b"), get("tmp2")], [None, None, "3"])
 
 
