@@ -10,6 +10,7 @@ import (
 	"math"
 	"net"
 	"os"
+	"slices"
 	"strconv"
 	"time"
 
@@ -20,7 +21,7 @@ import (
 
 // changes reports whether a function changes the table.
 func changes(function []byte) bool {
-	return !bytes.Equal(function, []byte("raftable_lock")) && !bytes.Equal(function, []byte("raftable_changes"))
+	return !slices.Contains([]string{"raftable_lock", "raftable_try_lock", "raftable_changes"}, string(function))
 }
 
 // function calls an SQL function of raftproxy and returns the values row by row. A nil argument or value is NULL.
@@ -181,19 +182,31 @@ type Lock struct {
 
 // Lock acquires a lock. It waits until the lock is free or ctx ends. Lock names are independent of keys.
 func (t *Table) Lock(ctx context.Context, name string) (*Lock, error) {
-	stopWatching := t.watchHeartbeats()
-	values, c, err := t.function(ctx, "raftable_lock", notNull([]byte(name)), number(math.MaxInt32))
-	heartbeats := stopWatching()
-	if err != nil {
-		return nil, err
-	}
-	if c == nil {
+	lock, acquired, err := t.acquire(ctx, "raftable_lock", notNull([]byte(name)), number(math.MaxInt32))
+	if err == nil && !acquired {
 		return nil, errors.New("the node did not return a lock")
 	}
+	return lock, err
+}
 
-	l := &Lock{Token: parseNumber(values[0]), c: c, lost: make(chan struct{})}
-	go l.watch(t, heartbeats)
-	return l, nil
+// TryLock is like Lock, but does not wait for another holder, which may be this program. It reports whether it acquired
+// the lock. If not, lock is nil. For a few milliseconds after Unlock, the lock may still count as held.
+func (t *Table) TryLock(ctx context.Context, name string) (lock *Lock, acquired bool, err error) {
+	return t.acquire(ctx, "raftable_try_lock", notNull([]byte(name)))
+}
+
+// acquire calls a function that may acquire a lock.
+func (t *Table) acquire(ctx context.Context, function string, args ...[]byte) (lock *Lock, acquired bool, err error) {
+	stopWatching := t.watchHeartbeats()
+	values, c, err := t.function(ctx, function, args...)
+	heartbeats := stopWatching()
+	if err != nil || c == nil {
+		return nil, false, err
+	}
+
+	lock = &Lock{Token: parseNumber(values[0]), c: c, lost: make(chan struct{})}
+	go lock.watch(t, heartbeats)
+	return lock, true, nil
 }
 
 // A node that cannot renew its locks closes the connection 3.3 s before others can acquire them. A suspended node

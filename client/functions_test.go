@@ -14,45 +14,58 @@ import (
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-// TestOldNode calls a function on a node that responds like a version without it.
-func TestOldNode(t *testing.T) {
+// fakeNode returns the table of a node that handles each connection with serve.
+func fakeNode(t *testing.T, serve func(net.Conn)) *client.Table {
+	t.Helper()
 	dir, err := os.MkdirTemp("", "client") // short enough for a socket
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = os.RemoveAll(dir) }()
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 
 	options := shm.Options{Path: filepath.Join(dir, "table"), Socket: filepath.Join(dir, "socket")}
 	w, err := shm.Create(options)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer w.Close()
+	t.Cleanup(func() { w.Close() })
 
-	// The node answers any request with "undefined function".
 	l, err := net.Listen("unix", options.Socket)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = l.Close() }()
+	t.Cleanup(func() { _ = l.Close() })
 	go func() {
-		c, err := l.Accept()
-		if err != nil {
-			return
+		for {
+			c, err := l.Accept()
+			if err != nil {
+				return
+			}
+			serve(c)
+			_ = c.Close()
 		}
-		defer func() { _ = c.Close() }()
-		const response = "C42883\x00Mthere is no function \"raftable_add\" with 3 arguments\x00"
-		_, _ = c.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(response))), response...))
-		_, _ = io.Copy(io.Discard, c)
 	}()
 
 	table, err := client.Open(options.Path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = table.Close() }()
+	t.Cleanup(func() { _ = table.Close() })
+	return table
+}
 
-	_, err = table.Add(t.Context(), []byte("k"), 1, 0)
+// dropRequest closes a connection after a request has arrived.
+func dropRequest(c net.Conn) { _, _ = c.Read(make([]byte, 1024)) }
+
+// TestOldNode calls a function on a node that responds like a version without it.
+func TestOldNode(t *testing.T) {
+	table := fakeNode(t, func(c net.Conn) {
+		const response = "C42883\x00Mthere is no function \"raftable_add\" with 3 arguments\x00"
+		_, _ = c.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(response))), response...))
+		_, _ = io.Copy(io.Discard, c)
+	})
+
+	_, err := table.Add(t.Context(), []byte("k"), 1, 0)
 	var e *client.Error
 	if !errors.As(err, &e) || e.State != "42883" || e.Hint != "Upgrade the node." {
 		t.Errorf("Add on an old node: got %+v, want 42883 with the hint to upgrade", err)
@@ -87,5 +100,32 @@ func TestExpiry(t *testing.T) {
 		if err := table.Delete(ctx, []byte(key)); err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+func TestTryLock(t *testing.T) {
+	table := must(client.Open(segmentPath()))
+	defer func() { _ = table.Close() }()
+	ctx := t.Context()
+
+	first, acquired, err := table.TryLock(ctx, "try")
+	if err != nil || !acquired {
+		t.Fatalf("a free lock: got %v and %v, want true", acquired, err)
+	}
+	if lock, acquired, err := table.TryLock(ctx, "try"); lock != nil || acquired || err != nil {
+		t.Errorf("a held lock: got %v, %v and %v; want nil, false and no error", lock, acquired, err)
+	}
+
+	first.Unlock()
+	next := must(table.Lock(ctx, "try"))
+	defer next.Unlock()
+	if first.Token == 0 || next.Token <= first.Token {
+		t.Errorf("the tokens are %d and %d, want them to rise", first.Token, next.Token)
+	}
+
+	// Without a response, the program holds no lock, so the outcome is known.
+	var e *client.Error
+	if _, acquired, err := fakeNode(t, dropRequest).TryLock(ctx, "try"); acquired || !errors.As(err, &e) || e.Unknown() {
+		t.Errorf("without a response: got %v and %v, want false and an error other than 40003", acquired, err)
 	}
 }
