@@ -146,8 +146,23 @@ func (t *Table) roundTrip(
 		State:   sqlstate.StatementCompletionUnknown,
 		Message: "the node did not respond: " + err.Error(),
 		Detail:  "The write may have been applied, or may be applied later.",
-		Hint:    "Read the key to check, or set it again.",
+		Hint:    unknownHint(operation, key),
 	}
+}
+
+// unknownHint returns the hint for a write without a response. In a call, key is the name of the function.
+func unknownHint(operation uint32, key []byte) string {
+	if operation == local.Call {
+		switch string(key) {
+		case "raftable_cas", "raftable_cas_all":
+			return sqlstate.UnknownSwapHint
+		case "raftable_add":
+			return sqlstate.UnknownAddHint
+		case "raftable_lease":
+			return sqlstate.UnknownLeaseHint
+		}
+	}
+	return sqlstate.UnknownSetHint
 }
 
 func contextError(err error) *Error {

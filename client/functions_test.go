@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/client"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -127,5 +128,30 @@ func TestTryLock(t *testing.T) {
 	var e *client.Error
 	if _, acquired, err := fakeNode(t, dropRequest).TryLock(ctx, "try"); acquired || !errors.As(err, &e) || e.Unknown() {
 		t.Errorf("without a response: got %v and %v, want false and an error other than 40003", acquired, err)
+	}
+}
+
+// TestHintsWithoutResponse checks that only plain writes get the advice to repeat them.
+func TestHintsWithoutResponse(t *testing.T) {
+	table := fakeNode(t, dropRequest)
+	ctx, k := t.Context(), []byte("raftable_add") // a key must not be taken for a function
+	errorOf := func(_ any, err error) error { return err }
+
+	for i, c := range []struct {
+		err  error
+		hint string
+	}{
+		{table.Set(ctx, k, k), sqlstate.UnknownSetHint},
+		{table.SetExpiring(ctx, k, k, time.Hour), sqlstate.UnknownSetHint},
+		{errorOf(table.CompareAndSet(ctx, k, nil, k)), sqlstate.UnknownSwapHint},
+		{errorOf(table.CompareAndSetExpiring(ctx, k, nil, k, time.Hour)), sqlstate.UnknownSwapHint},
+		{errorOf(table.CompareAndSetAll(ctx, nil, nil)), sqlstate.UnknownSwapHint},
+		{errorOf(table.Add(ctx, k, 1, 0)), sqlstate.UnknownAddHint},
+		{errorOf(table.Lease(ctx, k, k, time.Hour, 0)), sqlstate.UnknownLeaseHint},
+	} {
+		var e *client.Error
+		if !errors.As(c.err, &e) || !e.Unknown() || e.Hint != c.hint {
+			t.Errorf("call %d: got %#v, want 40003 with the hint %q", i+1, c.err, c.hint)
+		}
 	}
 }

@@ -151,7 +151,7 @@ func errOutcomeUnknown(cause error) *Error {
 		Message: "outcome of the raftable write is unknown",
 		Detail: "It was sent to the group, but " +
 			whyNoAnswer(cause) + ". It may have been applied, or may be applied later.",
-		Hint: "Read the key to check, or set it again.",
+		Hint: sqlstate.UnknownSetHint,
 		Err:  cause,
 	}
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
 // Limits for commands whose changes need not take effect together. Larger log entries would delay other commands, and
@@ -263,6 +264,35 @@ func errAfter(err *Error, applied int, changes []change.Change) *Error {
 	return &e
 }
 
+// unknownHint returns the hint for changes with an unknown outcome. It only advises repeating them if all are sets.
+func unknownHint(changes []change.Change) string {
+	var hints []string
+	for i := range changes {
+		var hint string
+		switch changes[i].Kind {
+		case change.Set:
+			continue
+		case change.CompareAndSet, change.CompareAndSetAll:
+			hint = sqlstate.UnknownSwapHint
+		case change.Add:
+			hint = sqlstate.UnknownAddHint
+		case change.Lease:
+			hint = sqlstate.UnknownLeaseHint
+		}
+		if !slices.Contains(hints, hint) {
+			hints = append(hints, hint)
+		}
+	}
+
+	switch {
+	case len(hints) > 0:
+		return strings.Join(hints, " ")
+	case len(changes) > 1:
+		return "Read the keys to check, or set them again."
+	}
+	return sqlstate.UnknownSetHint
+}
+
 // errUnknownAmong adds to err which changes have an unknown outcome. These changes were proposed together,
 // after the applied ones.
 func errUnknownAmong(err *Error, applied, together int, changes []change.Change) *Error {
@@ -270,12 +300,7 @@ func errUnknownAmong(err *Error, applied, together int, changes []change.Change)
 	inDoubt := changes[applied : applied+together]
 
 	e := *err
-	if together > 1 {
-		e.Hint = "Read the keys to check, or set them again."
-	}
-	if slices.ContainsFunc(inDoubt, func(c change.Change) bool { return c.Kind == change.Add }) {
-		e.Hint = "If you repeat the addition, it may count twice."
-	}
+	e.Hint = unknownHint(inDoubt)
 	if total == 1 {
 		return &e
 	}

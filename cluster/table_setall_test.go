@@ -315,6 +315,44 @@ func testSetAllOutcomeUnknown(t *testing.T, _ *simulation) {
 	}
 }
 
+// TestHintsOfUnknownOutcomes checks that only plain writes get the advice to repeat them.
+func TestHintsOfUnknownOutcomes(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, testHintsOfUnknownOutcomes)
+}
+
+func testHintsOfUnknownOutcomes(t *testing.T, _ *simulation) {
+	n, lose := startLeader(t, nil)
+	k, v := []byte("k"), []byte("1")
+	// This activates the feature version that the other changes need.
+	if _, err := n.ChangeAll(t.Context(), []change.Change{{Key: []byte("first"), Value: v, TTL: time.Hour}}); err != nil {
+		t.Fatal(err)
+	}
+	lose()
+
+	set := change.Change{Kind: change.Set, Key: []byte("other"), Value: v}
+	swap := change.Change{Kind: change.CompareAndSet, Key: k, Value: v}
+	swapAll := change.Change{Kind: change.CompareAndSetAll, Writes: []change.Pair{{Key: k, Value: v}}}
+	for _, c := range []struct {
+		changes []change.Change
+		hint    string
+	}{
+		{[]change.Change{set}, "set it again"},
+		{[]change.Change{set, set}, "set them again"},
+		{[]change.Change{swap}, "repeated compare-and-swap"},
+		{[]change.Change{set, swap}, "repeated compare-and-swap"},
+		{[]change.Change{swapAll}, "repeated compare-and-swap"},
+		{[]change.Change{{Kind: change.Add, Key: k, Amount: 1}}, "count twice"},
+		{[]change.Change{{Kind: change.Lease, Key: k, Value: v, TTL: time.Minute}}, "Do not rely on the lease"},
+	} {
+		_, err := n.ChangeAll(untilProposed(t, n, context.DeadlineExceeded), c.changes)
+		hint := wantCode(t, err, CodeOutcomeUnknown).Hint
+		if !strings.Contains(hint, c.hint) || strings.Contains(hint, "again") != strings.Contains(c.hint, "again") {
+			t.Errorf("%+v: the hint is %q, want %q", c.changes, hint, c.hint)
+		}
+	}
+}
+
 // setAllRun describes a call of SetAll and its result.
 type setAllRun struct {
 	prefix  string
