@@ -278,8 +278,22 @@ def counters():
     same(client.run(heading, 3), [[(1,)]])
     [[(count, retry_after)]] = client.run(heading, 4)
     assert count == 1 and 1 <= retry_after <= 60, (count, retry_after)
-    same([client.run(heading, 5) for _ in range(2)], [[[(1,)]], [[(2,)]]])
+    same([client.run(heading, 6) for _ in range(2)], [[[(1,)]], [[(2,)]]])
     client.db.commit()
+
+
+def late_refund():
+    """The counter expires before the refund, which must not reach the counter of the next window."""
+    heading = "Counters and rate limits"
+    late = Client()
+    steps = late.steps(heading, 5)
+    next(steps), next(steps)
+    expire(late.variables["charged"])
+    BLOCKS[heading, 5][0] = BLOCKS[heading, 5][0].replace("statement_timestamp()", "statement_timestamp() + '1 min'")
+    following = Client().steps(heading, 5)
+    next(following)
+    same(next(steps), [(-1,)])
+    same(list(following), [[(1,)], [(0,)]])
 
 
 def workers():
@@ -317,6 +331,6 @@ exclusive("Leader election")
 exclusive("Semaphore")
 for check in fencing, daily_job, migration, flags, related_keys, cache, cache_on_standby, counters, workers, compare_and_swap:
     check()
-for check in sessions, login_codes, webhooks, delete_by_prefix, running_job:
+for check in sessions, login_codes, webhooks, delete_by_prefix, running_job, late_refund:
     check()
 assert not unused, f"blocks without a check: {unused}"
