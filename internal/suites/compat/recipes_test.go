@@ -1,9 +1,12 @@
 package compat
 
 import (
+	"os"
 	"path/filepath"
+	"regexp"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/proxy"
 )
@@ -29,5 +32,27 @@ func TestRecipes(t *testing.T) {
 	})
 
 	_, _, port := w.serve(t, proxy.Config{Upstream: standby.Addr()})
-	w.program(t, asApp, python, "-B", "python/recipes.py", page, port)
+	ruled, closed := protectAsPrinted(t, w, page)
+	w.program(t, asApp, python, "-B", "python/recipes.py", page, port, ruled, closed)
+}
+
+// protectAsPrinted sets the access rules of the page, and creates the user outsider. It returns the ports of a proxy
+// that applies the rules, and of one that also has table-role.
+func protectAsPrinted(t *testing.T, w *world, page string) (ruled, closed string) {
+	text, err := os.ReadFile(page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, rule := range regexp.MustCompile(`(?m)^raftproxy writers (\w+) --prefix (\S+)$`).FindAllSubmatch(text, -1) {
+		if err := w.table.SetWriters(t.Context(), string(rule[2]), string(rule[1])); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := pgtest.Execute(t.Context(), w.pg.URL(), "CREATE ROLE outsider LOGIN PASSWORD 'secret'"); err != nil {
+		t.Fatal(err)
+	}
+
+	_, _, ruled = w.serve(t, proxy.Config{Upstream: w.pg.Addr()})
+	_, _, closed = w.serve(t, proxy.Config{Upstream: w.pg.Addr(), TableRole: "app"})
+	return ruled, closed
 }

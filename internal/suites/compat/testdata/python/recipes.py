@@ -1,6 +1,7 @@
 """Runs the SQL of docs/recipes.md with psycopg in its default mode, without autocommit, and checks the outcomes.
 
-The arguments are the page, and the port of a proxy for a standby.
+The arguments are the page, and the ports of three proxies: for a standby, with the page's access rules, and with these
+rules and table-role.
 """
 import concurrent.futures
 import re
@@ -9,7 +10,7 @@ import time
 
 import psycopg
 
-PAGE, STANDBY = sys.argv[1:]
+PAGE, STANDBY, RULED, CLOSED = sys.argv[1:]
 
 
 def read_blocks():
@@ -121,10 +122,24 @@ def expires(key):
     return ask(f"SELECT token IS NOT NULL FROM raftable_changes() WHERE key = '{key}'")
 
 
+def outsider_fails(heading, key):
+    """Checks that the page's rule keeps another user from changing a key, and that table-role also hides it."""
+    before = get(key)
+    for port in RULED, CLOSED:
+        fails("42501", lambda: Client(port=port, user="outsider").run(heading))
+        with psycopg.connect(port=port, user="outsider", autocommit=True) as db:
+            fails("42501", lambda: db.execute("SELECT raftable(%s, NULL)", [key]))
+    with psycopg.connect(port=CLOSED, user="outsider", autocommit=True) as db:
+        fails("42501", lambda: db.execute("SELECT raftable(%s)", [key]))
+        fails("42501", lambda: db.execute("SELECT * FROM raftable()"))
+    same(get(key), before)
+
+
 def sessions():
     heading = "Sessions"
-    client = Client()
+    client = Client(port=CLOSED)
     same(client.run(heading)[-1], [("ann",)])
+    outsider_fails(heading, "session/4f2a")
     same(expires("session/4f2a"), True)
     same(client.run(heading, 1), [[(True,)]])
     same(expires("session/4f2a"), True)
@@ -135,10 +150,12 @@ def sessions():
 
 def login_codes():
     heading = "Login codes"
-    Client().run(heading)
+    Client(port=CLOSED).run(heading)
+    outsider_fails(heading, "code/ann")
+    outsider_fails(heading, "code/ann/attempts")
     same(expires("code/ann"), True)
     code, deadline = get("code/ann").split()
-    same(Client().run(heading, 1), [[(True,)]])
+    same(Client(port=CLOSED).run(heading, 1), [[(True,)]])
     same(Client().run(heading, 1), [[]])
     for refused in f"{code} {int(deadline) - 301}", f"another {deadline}":  # the key has outlived its deadline; a wrong code
         other.execute("SELECT raftable_expiring('code/ann', %s, '5 min')", [refused])
