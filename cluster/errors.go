@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
@@ -69,6 +70,14 @@ func errKVQuota(quota int64) *Error {
 	e.Message = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota)
 	e.Hint = "Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
 	return e
+}
+
+// errTooManyLocks is like errQuota, for the locks. No setting changes their limit.
+func errTooManyLocks() *Error {
+	return &Error{State: CodeQuota,
+		Message: fmt.Sprintf("raftable locks have reached their fixed limit of %d bytes", command.SpaceQuota),
+		Detail:  notApplied,
+		Hint:    "Release locks, or hold fewer at a time. To find their holders, run raftproxy locks."}
 }
 
 // errNotFound returns the error for a transaction that was refused because a key or a lease does not exist.

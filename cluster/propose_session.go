@@ -176,6 +176,8 @@ func (s *raftSession) Applied(seq uint64, out command.Outcome, limits command.Li
 	switch {
 	case out.Refused == command.ExceedsQuota && out.Space == command.SpaceBytes:
 		err = errKVQuota(limits.EffectiveKVQuota())
+	case out.Refused == command.ExceedsQuota && out.Space == command.SpaceLocks:
+		err = errTooManyLocks()
 	case out.Refused == command.ExceedsQuota:
 		err = errQuota(limits.Quota)
 	case out.Refused == command.LeaseNotFound:

@@ -63,6 +63,9 @@ func TestRefusalsAreCounted(t *testing.T) {
 		wantRefusal("a leased lock", CodeQuota, err)
 		request := holder.Request{ID: 1, Names: []string{"job"}, Who: who, Reach: time.Minute}
 		wantRefusal("a lock", CodeQuota, errOf(n.Lock(patient(t), request)))
+		if e := n.Status().LastRefusal; !strings.Contains(e.Message, "locks") || strings.Contains(e.Hint, "quota") {
+			t.Errorf("got %q with the hint %q, want the limit of the locks, which no quota raises", e.Message, e.Hint)
+		}
 
 		free.Store(freeForSets)
 		n.space.check()
