@@ -53,10 +53,11 @@ func (f *fakeTable) Get(dst, key []byte) ([]byte, bool, error) {
 	return append(dst, v...), ok, f.readErr
 }
 
-func (f *fakeTable) List(func(key []byte) bool) (next func() (key, value []byte, ok bool), err error) {
+func (f *fakeTable) List(wanted func(key []byte) bool) (next func() (key, value []byte, ok bool), err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	rows := maps.Clone(f.m)
+	maps.DeleteFunc(rows, func(key, _ string) bool { return wanted != nil && !wanted([]byte(key)) })
 	keys := slices.Sorted(maps.Keys(rows))
 	return func() (key, value []byte, ok bool) {
 		if len(keys) == 0 {

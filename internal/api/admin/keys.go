@@ -101,7 +101,7 @@ func (s *Server) list(ctx context.Context, r *request) (any, error) {
 
 	stream, done := s.streamTable(r)
 	defer done()
-	next, err := r.table.List(nil)
+	next, err := rowsFrom(r.table, prefix)
 	if err != nil {
 		return nil, err
 	}
@@ -110,16 +110,27 @@ func (s *Server) list(ctx context.Context, r *request) (any, error) {
 	// The client detects an incomplete response by the missing end of the JSON.
 	_ = writeList(stream, truncate, func(yield func(key, value []byte) bool) {
 		for key, value, ok := next(); ok && limit > 0; key, value, ok = next() {
-			if !bytes.HasPrefix(key, []byte(prefix)) {
-				continue
-			}
 			limit--
-			if !yield(key, value) {
+			if !bytes.HasPrefix(key, []byte(prefix)) || !yield(key, value) {
 				return
 			}
 		}
 	})
 	return responded{}, nil
+}
+
+// rowsFrom is like Table.List for the keys that are not less than from. If possible, it does not read the others.
+func rowsFrom(table Table, from string) (next func() (key, value []byte, ok bool), err error) {
+	source, ok := table.(pictures)
+	if !ok {
+		return table.List(func(key []byte) bool { return string(key) >= from })
+	}
+
+	picture, err := source.Picture()
+	if err != nil {
+		return nil, err
+	}
+	return picture.Range(from, ""), nil
 }
 
 // WriteList writes the entries that all yields, in the JSON format of GET /v1/keys. It stops at the first error of w.
