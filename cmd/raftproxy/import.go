@@ -112,7 +112,7 @@ func (c *importCmd) Run(s streams) error {
 		var unchecked error
 		p := newProgress(s.err, "keys")
 		err = c.withClientContext(context.Background(), func(ctx context.Context, a *admin.Client) error {
-			unchecked = done.expiry.load(ctx, a, file)
+			unchecked = done.expiry.load(ctx, a, file.Prefixes(c.KeepLeased))
 			return done.setAll(ctx, a, file, c.KeepLeased, p)
 		})
 		p.end()
@@ -142,7 +142,9 @@ func (c *importCmd) guessed(file *tablefile.File) bool {
 func (c *importCmd) printEntries(s streams, file *tablefile.File) error {
 	var expiry expiryCheck
 	node := endpoint{Admin: c.Admin, Timeout: min(c.Timeout, dryRunTimeout)}
-	unchecked := node.withClient(func(ctx context.Context, a *admin.Client) error { return expiry.load(ctx, a, file) })
+	unchecked := node.withClient(func(ctx context.Context, a *admin.Client) error {
+		return expiry.load(ctx, a, file.Prefixes(c.KeepLeased))
+	})
 	if errors.Is(unchecked, errInterrupted) {
 		return unchecked
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/api/admin"
-	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 )
 
 // expiryCheck finds the keys of an import that will still expire, because a plain write keeps the expiry of an existing
@@ -20,11 +19,10 @@ type expiryCheck struct {
 	kept      map[string]bool    // the keys in remaining that the import has set
 }
 
-// load gets the keys that expire now, and that the file may contain.
-func (x *expiryCheck) load(ctx context.Context, a *admin.Client, file *tablefile.File) error {
-	prefixes, err := keyPrefixes(file)
-	if err != nil || len(prefixes) == 0 {
-		return err
+// load gets the keys that expire now, and that begin with one of the prefixes.
+func (x *expiryCheck) load(ctx context.Context, a *admin.Client, prefixes []string) error {
+	if len(prefixes) == 0 {
+		return nil
 	}
 
 	var list cluster.LockList
@@ -60,33 +58,4 @@ func (x *expiryCheck) warn(w io.Writer) {
 		report(w, "An import keeps the expiry or lease of an existing key. To make such a key permanent, "+
 			"run raftproxy delete KEY, which also ends its lease, and then import the file")
 	}
-}
-
-// maxPrefixBytes limits the total length of the prefixes, so that they fit into a URL even if each byte is escaped.
-const maxPrefixBytes = 4000
-
-// keyPrefixes returns prefixes that cover the keys of a file: the longest common one for each first byte. For example,
-// an import of flag/a, flag/b and theme then does not fetch the leases of all sessions.
-func keyPrefixes(file *tablefile.File) ([]string, error) {
-	common := map[string]string{} // by first byte, or "" for the empty key
-	err := file.Each(func(e tablefile.Entry) error {
-		first := e.Key[:min(1, len(e.Key))]
-		prefix, seen := common[first]
-		if !seen {
-			prefix = e.Key
-		}
-
-		n := 0
-		for n < min(len(prefix), len(e.Key)) && prefix[n] == e.Key[n] {
-			n++
-		}
-		common[first] = prefix[:n]
-		return nil
-	})
-
-	prefixes := slices.Sorted(maps.Values(common))
-	for i, prefix := range prefixes {
-		prefixes[i] = prefix[:min(len(prefix), maxPrefixBytes/len(prefixes))]
-	}
-	return prefixes, err
 }

@@ -75,6 +75,8 @@ type File struct {
 	certain     bool  // its name states the format, as in app.env, so the notice need not reveal a value
 	valid       bool  // all entries could be read, although keys may be repeated or too long
 	unsorted    bool  // the keys are not in the order of export and list
+
+	allKeys, unleasedKeys keyGroups // see Prefixes
 }
 
 // offer adds another reading of the file to its description, if that reading is possible.
@@ -139,6 +141,11 @@ func (f *File) scan(o Options) error {
 	count := 0
 
 	err := f.Each(func(e Entry) error {
+		f.allKeys.add(e.Key)
+		if !e.Leased {
+			f.unleasedKeys.add(e.Key)
+		}
+
 		value := uint64(0)
 		text := ""
 		if e.Value != nil {

@@ -70,6 +70,7 @@ func TestImportNamesExpiringKeys(t *testing.T) {
 {"key":"flag/recreated","value":"on"}
 {"key":"leader","value":"me"}
 {"key":"settings","value":"on"}
+{"key":"shop","value":null}
 `
 	if err := os.WriteFile(file, []byte(entries), 0o600); err != nil {
 		t.Fatal(err)
