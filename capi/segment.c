@@ -683,3 +683,42 @@ void rtable__socket(struct rtable *t, char path[SOCKET_SIZE + 1])
 	memcpy(path, r.view->header->socket, SOCKET_SIZE);
 	end(t, r);
 }
+
+/* How often copy_role reads a role that is being changed. A change only takes long if its writer was killed. */
+#define ROLE_ATTEMPTS 1000
+
+/* It is not inlined, so that rtable__role needs no stack frame. */
+__attribute__((noinline)) static int copy_role(struct rtable *t, char role[ROLE_SIZE])
+{
+	struct reading r = begin(t);
+	if (r.view == NULL)
+		return -1;
+
+	const struct header *h = r.view->header;
+	bool whole = false;
+	for (int attempt = 0; !whole && attempt < ROLE_ATTEMPTS; attempt++) {
+		if (attempt > 0)
+			sched_yield();
+		uint32_t version = atomic_load(&h->role_version);
+		for (int i = 0; i < ROLE_SIZE / 8; i++) {
+			uint64_t word = atomic_load(&h->role[i]);
+			memcpy(role + 8 * i, &word, 8);
+		}
+		whole = version % 2 == 0 && version == atomic_load(&h->role_version);
+	}
+	end(t, r);
+
+	role[ROLE_SIZE - 1] = 0;
+	if (!whole)
+		errno = EAGAIN;
+	return whole ? 0 : -1;
+}
+
+int rtable__role(struct rtable *t, char role[ROLE_SIZE])
+{
+	const struct header *h = atomic_load(&t->current)->header; /* only this thread could unmap it */
+	if (atomic_load(&h->role_version) != 0 || atomic_load(&h->superseded) != 0)
+		return copy_role(t, role);
+	role[0] = 0;
+	return 0;
+}

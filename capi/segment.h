@@ -1,4 +1,4 @@
-/* The layout of a segment, which shm/layout.go describes, and what segment.c provides for calls.c. */
+/* The layout of a segment, which shm/layout.go describes, and what segment.c provides for calls.c and the extension. */
 #ifndef RAFTABLE_SEGMENT_H
 #define RAFTABLE_SEGMENT_H
 
@@ -16,6 +16,7 @@
 #define OFFSET_BITS 48
 #define TOMBSTONE UINT32_C(0x80000000) /* in value_len: the key is deleted */
 #define SOCKET_SIZE 108
+#define ROLE_SIZE 64
 
 struct state {
 	uint64_t applied, revision, hash, keys, bytes, unused[3];
@@ -33,7 +34,9 @@ struct header {
 	uint64_t unused3[6];
 	struct state states[2];
 	char socket[SOCKET_SIZE];
-	char unused4[84];
+	_Atomic uint32_t role_version;
+	_Atomic uint64_t role[ROLE_SIZE / 8];
+	char unused4[16];
 };
 
 struct record {
@@ -58,6 +61,8 @@ static_assert(offsetof(struct header, writer_pid) == 128, "");
 static_assert(offsetof(struct header, heartbeat) == 136, "");
 static_assert(offsetof(struct header, states) == 192, "");
 static_assert(offsetof(struct header, socket) == 320, "");
+static_assert(offsetof(struct header, role_version) == 428, "");
+static_assert(offsetof(struct header, role) == 432, "");
 
 static_assert(sizeof(struct state) == 64, "");
 static_assert(offsetof(struct state, applied) == 0, "");
@@ -88,6 +93,12 @@ void rtable__close_connections(struct connections *);
 
 /* Copies the path of the node's socket, or an empty string if the node has none. */
 void rtable__socket(struct rtable *, char path[SOCKET_SIZE + 1]);
+
+/*
+ * Copies the node's setting table-role, or an empty string if it has none. Returns 0, or -1 with errno set. The handle
+ * must not be a picture, and no other thread may use it.
+ */
+int rtable__role(struct rtable *, char role[ROLE_SIZE]);
 
 /* Returns the node's last heartbeat in Unix nanoseconds, 0 if it is unknown, or -1 if the node was shut down. */
 int64_t rtable__heartbeat(struct rtable *);

@@ -70,6 +70,7 @@ const (
 	minSlots    = 8
 	stateCopies = 2
 	socketSize  = 108 // size of the path in a unix socket address
+	roleSize    = 64  // size of a name in PostgreSQL, with its terminating zero
 )
 
 // Limits for a single record. The layers on top allow much less.
@@ -109,7 +110,29 @@ type header struct {
 	states [stateCopies]state
 
 	socket [socketSize]byte // path of the writer's local socket, padded with zeros; empty if there is none
-	_      [84]byte
+
+	// The next writer changes the role in place, so roleVersion is a sequence lock: it is odd during a change. It is 0 if
+	// the file has never had a role.
+	roleVersion atomic.Uint32
+	role        [roleSize / 8]atomic.Uint64 // Options.TableRole, padded with zeros
+	_           [16]byte
+}
+
+// setRole stores the name of a role, unless the header has it already. It also completes a change that a killed writer
+// has begun.
+func (h *header) setRole(role string) {
+	var name [roleSize]byte
+	copy(name[:roleSize-1], role)
+
+	for i := range h.role {
+		if word := binary.LittleEndian.Uint64(name[8*i:]); h.role[i].Load() != word {
+			h.roleVersion.Or(1)
+			h.role[i].Store(word)
+		}
+	}
+	if h.roleVersion.Load()%2 == 1 {
+		h.roleVersion.Add(1)
+	}
 }
 
 // state contains the counters that belong to one applied index.
@@ -154,6 +177,8 @@ var (
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.heartbeat)-136]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.states)-192]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.socket)-320]
+	_ = [1]struct{}{}[unsafe.Offsetof(header{}.roleVersion)-428]
+	_ = [1]struct{}{}[unsafe.Offsetof(header{}.role)-432]
 
 	_ = [1]struct{}{}[unsafe.Sizeof(state{})-64]
 	_ = [1]struct{}{}[unsafe.Offsetof(state{}.applied)-0]

@@ -2,8 +2,11 @@ package shm
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"runtime"
+	"strings"
 	"testing"
 	"time"
 )
@@ -177,5 +180,44 @@ func TestCompact(t *testing.T) {
 
 	if s := w.Stats(); s.Keys != 11 || s.Used > 2*spare {
 		t.Errorf("at the end: got %+v, want 11 keys in at most %d bytes", s, 2*spare)
+	}
+}
+
+// TestTableRole checks that each writer's role reaches the table that readers have, before and after Publish.
+func TestTableRole(t *testing.T) {
+	o := smallOptions(t)
+	if err := create(t, o).Close(); err != nil {
+		t.Fatal(err)
+	}
+	r := open(t, o.Path)
+
+	for _, role := range []string{"readers", strings.Repeat("r", roleSize-1), "other", ""} {
+		check := func(when string) {
+			t.Helper()
+			m := r.current()
+			defer runtime.KeepAlive(m)
+			var name []byte
+			for i := range m.hdr.role {
+				name = binary.LittleEndian.AppendUint64(name, m.hdr.role[i].Load())
+			}
+			got, version := strings.TrimRight(string(name), "\x00"), m.hdr.roleVersion.Load()
+			if got != role || version%2 == 1 || (role != "" && version == 0) {
+				t.Errorf("%s: got the role %q with the version %d, want %q", when, got, version, role)
+			}
+		}
+
+		o.TableRole = role
+		w := create(t, o)
+		check("before Publish")
+		if err := errors.Join(w.Publish(), w.rewrite(0)); err != nil {
+			t.Fatal(err)
+		}
+		check("in a later generation")
+
+		w.t.m.hdr.roleVersion.Or(1) // as if a writer was killed during a change
+		if err := errors.Join(w.Close(), create(t, o).Close()); err != nil {
+			t.Fatal(err)
+		}
+		check("after an incomplete change")
 	}
 }

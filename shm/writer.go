@@ -39,6 +39,7 @@ type Options struct {
 	Mode       fs.FileMode // permissions of the file; 0: 0640
 	Group      int         // group of the file; 0: the default for new files
 	Socket     string      // socket on which the writer accepts calls, for readers to find; empty: none
+	TableRole  string      // PostgreSQL role that the extension requires, of at most 63 bytes; empty: none
 	Memory     int64       // limit for all generations together, in bytes; 0: limited by the file system
 
 	seed      uint64                                        // seed of the key hash; 0: random
@@ -67,7 +68,7 @@ type Writer struct {
 
 // Create creates an empty table. If there is no segment at o.Path, readers in other processes find the new table
 // immediately. If a dead or closed writer has left a segment there, it stays until Publish is called, so that its
-// readers never lose data that they have already seen.
+// readers never lose data that they have already seen. It gets o.TableRole immediately.
 //
 // Create returns ErrLocked if another writer has the segment open, ErrNotSegment if there is another file at
 // o.Path, ErrDir if a user other than root could replace the file, and ErrNoSpace if there is no space for the table.
@@ -130,6 +131,9 @@ func (w *Writer) start() error {
 		return err
 	}
 	defer unmap(stale.data)
+	if stale.hdr.layout == LayoutVersion {
+		stale.hdr.setRole(w.o.TableRole) // without a majority, readers may keep the old table indefinitely
+	}
 	w.gen = stale.hdr.generation
 	w.staleBytes = w.o.limit.addFile(w.o.Path)
 
@@ -223,6 +227,7 @@ func (w *Writer) build(slots, carried uint64) (*table, error) {
 	}
 
 	copy(t.m.hdr.socket[:], w.o.Socket)
+	t.m.hdr.setRole(w.o.TableRole)
 	t.m.hdr.writerPID.Store(uint64(os.Getpid()))
 	if w.t != nil {
 		t.m.hdr.heartbeat.Store(w.t.m.hdr.heartbeat.Load())

@@ -29,6 +29,7 @@ func ClusterConfig(s *config.Settings, version string, log zerolog.Logger) clust
 		ShmPath:            shmPath(s),
 		ShmGroup:           group,
 		LocalSocket:        localSocket(s),
+		TableRole:          s.TableRole,
 		MaxValueSize:       int64(s.MaxValueSize),
 		Quota:              int64(s.Quota),
 		Memory:             int64(memoryLimit(s)),
