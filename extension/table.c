@@ -1,15 +1,19 @@
-/* The session's handle of the table, and the picture of it that each statement sees. */
+/* The session's handle of the table, who may use it, and the picture of it that each statement sees. */
 #include "postgres.h"
 
 #include <errno.h>
 #include <sys/stat.h>
 
 #include "executor/executor.h"
+#include "miscadmin.h"
+#include "utils/acl.h"
 #include "utils/guc.h"
+#include "utils/inval.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
 #include "extension.h"
+#include "segment.h"
 
 static char *segment; /* the setting raftable.segment */
 static char *opened;  /* the path of table */
@@ -90,12 +94,42 @@ unreadable(void)
 }
 
 /*
+ * Raises an error unless the current user has the privileges of role, the node's setting table-role in UTF-8. The error
+ * has the words of change.ErrOutsider. The result is not cached, because the user can change between any two calls.
+ */
+static void
+require_role(const char *role)
+{
+	Oid oid;
+
+	if (!IsTransactionState())
+		return; /* the caller is C code, such as a background worker, which has no user and cannot read the catalog */
+
+	AcceptInvalidationMessages();	/* of a GRANT or REVOKE during this transaction */
+	oid = get_role_oid(role, true); /* names are stored without regard to the encoding of a database */
+	if (OidIsValid(oid) ? has_privs_of_role(GetUserId(), oid) : superuser())
+		return;
+
+	role = from_table(role);
+	ereport(ERROR,
+			(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE), errmsg("permission denied for raftable"),
+			 errdetail("Only members of the role \"%s\" may use the table. This call changed nothing.%s", role,
+					   OidIsValid(oid) ? "" : psprintf(" This PostgreSQL server has no role \"%s\".", role)),
+			 OidIsValid(oid) ? errhint("Ask an administrator to grant the role to the user with which you log in.")
+							 : errhint("Create the role and grant it, or correct the setting table-role.")));
+}
+
+/*
  * Returns the table, and opens it if necessary. SET raftable.segment has no effect while a statement reads the old
  * table, or if keep is set.
+ *
+ * Every call gets the table here, so this is the only place that checks table-role.
  */
 rtable_t *
 open_table(bool keep)
 {
+	char role[ROLE_SIZE];
+
 	used = true;
 	ended = false;
 	if (opened != NULL && strcmp(opened, segment) != 0 && statements == NULL && !keep)
@@ -109,10 +143,18 @@ open_table(bool keep)
 					 errhint("Set raftable.segment to the path that \"raftproxy status\" prints, and allow the user that runs PostgreSQL to read it.")));
 		opened = strdup(segment);
 	}
+
+	if (rtable__role(table, role) != 0)
+		unreadable();
+	if (role[0] != 0)
+		require_role(role);
 	return table;
 }
 
-/* Returns the table if it is open, or NULL. It raises no error, so it may be called after a commit. */
+/*
+ * Returns the table if it is open, or NULL. It raises no error, so it may be called after a commit. It does not check
+ * table-role, so it is only for completing the calls that open_table has admitted.
+ */
 rtable_t *
 table_if_open(void)
 {
