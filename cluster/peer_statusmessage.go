@@ -35,6 +35,8 @@ type statusMessage struct {
 	Version string   `json:"version,omitempty"` // version of the program
 	// KVURL is the URL at which clients of KV reach the process.
 	KVURL string `json:"kv_url,omitempty"`
+	// TableRole is Config.TableRole. Earlier versions do not send it, and let all users use the table.
+	TableRole string `json:"table_role,omitempty"`
 	// Level is the KnownLevel of the program. 0 means 1, since the first version did not send it.
 	Level int `json:"level,omitempty"`
 	// Cancels is true if the process accepts the notes of package cancels.
@@ -140,6 +142,7 @@ func (n *Node) statusMessage() statusMessage {
 		Members:    n.peers.members(),
 		Version:    n.cfg.Version,
 		KVURL:      n.cfg.KVURL,
+		TableRole:  n.cfg.TableRole,
 		Level:      command.KnownLevel,
 		Room:       n.capacity.room(),
 		Stop:       n.stopStage(),

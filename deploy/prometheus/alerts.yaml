@@ -116,6 +116,21 @@ groups:
         annotations:
           summary: "writes to the log of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-slow
+      # The delay leaves time to restart the nodes one by one.
+      - alert: RaftproxyTableRoleDiffers
+        expr: raftproxy_table_role_differs > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "table-role of {{ $labels.instance }} differs from that of {{ $value }} other members"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#table-role-differs
+      - alert: RaftproxyTableRoleMissing
+        expr: raftproxy_table_role_missing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "PostgreSQL behind {{ $labels.instance }} lacks the role in table-role"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#the-table-role-is-missing
       - alert: RaftproxyClientsFellBack
         expr: raftproxy_sessions_fallen_back > 0
         labels: {severity: warning}

@@ -217,3 +217,25 @@ tests:
             exp_annotations:
               summary: clients of a have fallen back to plain text
               runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+  # Node a keeps another table-role than two members, and its PostgreSQL lacks the role. Node b sees a rolling restart.
+  - interval: 1m
+    input_series:
+      - {series: 'raftproxy_table_role_differs{instance="a"}', values: 2x15}
+      - {series: 'raftproxy_table_role_missing{instance="a"}', values: 1x15}
+      - {series: 'raftproxy_table_role_differs{instance="b"}', values: 0x8 1x4 0x2}
+      - {series: 'raftproxy_table_role_missing{instance="b"}', values: 0x15}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: RaftproxyTableRoleDiffers
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: table-role of a differs from that of 2 other members
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#table-role-differs
+      - eval_time: 2m
+        alertname: RaftproxyTableRoleMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: PostgreSQL behind a lacks the role in table-role
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#the-table-role-is-missing

@@ -124,8 +124,9 @@ type node struct {
 	failed      chan error // errors that have stopped a listener
 	signal      os.Signal  // the signal that stops the node
 	draining    atomic.Bool
-	accessFiles string // result of accessStamp when the proxy last read the files
-	finishLoad  bool   // see Options
+	roleFound   atomic.Bool // PostgreSQL had table-role when lacksTableRole last asked
+	accessFiles string      // result of accessStamp when the proxy last read the files
+	finishLoad  bool        // see Options
 	reload      func() (*config.Settings, error)
 }
 
@@ -175,6 +176,9 @@ func (n *node) state() metrics.State {
 		Proxy:        &counts,
 		Certificates: n.certificates(),
 	}
+
+	s.TableRoleDiffers = len(withOtherRole(status.Members, n.settings.TableRole))
+	s.TableRoleMissing = n.lacksTableRole(s.PostgresUp)
 
 	if f := n.finder.Load(); f != nil {
 		s.Servers = f.Status()

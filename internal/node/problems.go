@@ -107,6 +107,7 @@ func Problems(s *Status, down error) []string {
 			"to add the member, run raftproxy members add %d.", number, number)
 	}
 
+	all = append(all, tableRoleProblems(s)...)
 	all = append(all, roomProblems(s)...)
 	if s.SnapshotFault != "" {
 		add("A new snapshot has failed its verification, so the log keeps growing: %s. No data is lost. "+

@@ -42,6 +42,11 @@ func TestProblems(t *testing.T) {
 				"Writes do not depend on it. Start it, or repair the network. " +
 					"If it is permanently lost, run raftproxy members remove 2.",
 			}},
+		{"a member lacks table-role", func(s *Status) { s.TableRole, s.Members[1].Version = "readers", "1.0.0" },
+			[]string{`this node has "readers", but member 2 has none. A node`}},
+		{"this node lacks table-role", func(s *Status) { s.Members[1].TableRole, s.Members[1].Version = "readers", "2" },
+			[]string{`this node has none, but member 2 has "readers". A node`}},
+		{"the members have sent no table-role yet", func(s *Status) { s.TableRole = "readers" }, nil},
 		{"no commits", func(s *Status) { s.CommitsStalled = true },
 			[]string{"commits nothing, although member 1 is the leader"}},
 		{"a majority is away", func(s *Status) {

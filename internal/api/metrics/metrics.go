@@ -27,6 +27,9 @@ type State struct {
 	EtcdUsage    int64                // size of the keys of etcd's API
 	EtcdQuota    int64                // quota for these keys; 0 if the API is off
 	EtcdBlocked  bool                 // even small writes of that API fail
+
+	TableRoleDiffers int  // number of members whose table-role differs from this node's
+	TableRoleMissing bool // PostgreSQL lacks the role in table-role
 }
 
 // Metrics holds the metrics of one node. It is the Observer of the node's proxy.
@@ -219,6 +222,9 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))
 	put("table_differs", "Members whose table differed from the table of this member at the same index. "+
 		"Any value but 0 is an error.", float64(len(s.Differs)))
+	put("table_role_differs", "Members whose setting table-role differs from this node's.", float64(now.TableRoleDiffers))
+	put("table_role_missing", "1 if PostgreSQL lacked the role in table-role at the last check.",
+		boolValue(now.TableRoleMissing))
 	put("snapshot_damaged", "1 if the last new snapshot has failed its verification.", boolValue(s.SnapshotFault != ""))
 	put("leader_changes_total", "Leader changes that this member has seen since its first leader.",
 		float64(s.LeaderChanges))

@@ -23,6 +23,9 @@ const memberQuery = `SELECT pg_catalog.pg_has_role($1::pg_catalog.oid, $2::pg_ca
 		CASE WHEN pg_catalog.int4ge(pg_catalog.current_setting('server_version_num')::pg_catalog.int4, 160000) THEN 'SET' ELSE 'MEMBER' END) AND
 	pg_catalog.pg_has_role($2::pg_catalog.oid, COALESCE(pg_catalog.to_regrole(pg_catalog.quote_ident($3))::pg_catalog.oid, '0'), 'USAGE')`
 
+// roleQuery reports whether there is a role with the name $1.
+const roleQuery = `SELECT pg_catalog.to_regrole(pg_catalog.quote_ident($1)) IS NOT NULL`
+
 // Members asks the primary for the members of roles. It opens one connection when it is needed, and runs one query at a
 // time. It closes the connection after loginInterval, because a smart shutdown and DROP DATABASE wait for it. Its
 // methods are safe for concurrent use.
@@ -76,6 +79,17 @@ func (m *Members) Confirm(ctx context.Context, address, ip string, claim change.
 }
 
 func (m *Members) confirm(ctx context.Context, address, ip string, claim change.Membership) (member bool, err error) {
+	oid := func(n uint32) []byte { return strconv.AppendUint(nil, uint64(n), 10) }
+	return m.ask(ctx, address, ip, memberQuery, oid(claim.SessionUser), oid(claim.CurrentUser), []byte(claim.Role))
+}
+
+// HasRole reports whether the primary has a role. The address and the ip are passed to Dial. ctx must have a deadline.
+func (m *Members) HasRole(ctx context.Context, address, ip, role string) (bool, error) {
+	return m.ask(ctx, address, ip, roleQuery, []byte(role))
+}
+
+// ask runs a query that returns one boolean.
+func (m *Members) ask(ctx context.Context, address, ip, sql string, params ...[]byte) (bool, error) {
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
@@ -85,9 +99,9 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 
 	if m.conn != nil && m.address == address && m.ip == ip {
 		// The server may have ended the connection while it was idle.
-		member, err = m.query(ctx, claim)
+		result, err := m.query(ctx, sql, params)
 		if err == nil || ctx.Err() != nil {
-			return member, err
+			return result, err
 		}
 	}
 
@@ -110,13 +124,11 @@ func (m *Members) confirm(ctx context.Context, address, ip string, claim change.
 			m.disconnect()
 		}
 	})
-	return m.query(ctx, claim)
+	return m.query(ctx, sql, params)
 }
 
-func (m *Members) query(ctx context.Context, claim change.Membership) (member bool, err error) {
-	oid := func(n uint32) []byte { return strconv.AppendUint(nil, uint64(n), 10) }
-	r := m.conn.ExecParams(ctx, memberQuery, [][]byte{oid(claim.SessionUser), oid(claim.CurrentUser), []byte(claim.Role)},
-		nil, nil, nil).Read()
+func (m *Members) query(ctx context.Context, sql string, params [][]byte) (bool, error) {
+	r := m.conn.ExecParams(ctx, sql, params, nil, nil, nil).Read()
 	return r.Err == nil && len(r.Rows) == 1 && string(r.Rows[0][0]) == "t", r.Err
 }
 

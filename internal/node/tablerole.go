@@ -1,0 +1,78 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/cluster"
+)
+
+// tableRoleProblems returns the problems with the setting table-role.
+func tableRoleProblems(s *Status) (all []string) {
+	describe := func(role string) string {
+		if role == "" {
+			return "none"
+		}
+		return fmt.Sprintf("%q", role)
+	}
+
+	var others []string
+	for _, m := range withOtherRole(s.Members, s.TableRole) {
+		others = append(others, fmt.Sprintf("member %d has %s", m.Number, describe(m.TableRole)))
+	}
+	if len(others) > 0 {
+		all = append(all, fmt.Sprintf("The setting table-role differs: this node has %s, but %s. "+
+			"A node without it lets every PostgreSQL user use the table. Set the same role on all nodes, and restart them. "+
+			"Upgrade those that do not know the setting.", describe(s.TableRole), strings.Join(others, ", ")))
+	}
+
+	if s.roleIsMissing {
+		all = append(all, fmt.Sprintf("At the last check, PostgreSQL had no role %q, so only superusers can use the table: "+
+			"create the role and grant it, or correct the setting table-role.", s.TableRole))
+	}
+	return all
+}
+
+// withOtherRole returns the members whose table-role is not role. It omits those that have sent no status message.
+func withOtherRole(members []cluster.MemberStatus, role string) (others []cluster.MemberStatus) {
+	for _, m := range members {
+		if m.Version != "" && m.TableRole != role {
+			others = append(others, m)
+		}
+	}
+	return others
+}
+
+// lacksTableRole reports whether PostgreSQL is known to lack the role in table-role. It asks until it has found the
+// role, and again if a session's first call has not found it. It does not always ask, because each query needs a login
+// or restarts the idle timeout of a client's session.
+func (n *node) lacksTableRole(postgresUp bool) bool {
+	role := n.settings.TableRole
+	lacked := role != "" && n.proxy.LackedRole(role)
+	if role == "" || !postgresUp || (n.roleFound.Load() && !lacked) {
+		return lacked
+	}
+
+	exists, known := n.hasRole(role)
+	if !known {
+		return lacked
+	}
+	n.roleFound.Store(exists)
+	return !exists
+}
+
+// hasRole reports whether PostgreSQL has a role. It asks the primary if the node has its own login, and otherwise uses
+// the session of an idle client.
+func (n *node) hasRole(role string) (exists, known bool) {
+	ctx, cancel := context.WithTimeout(context.Background(), roleLimit)
+	defer cancel()
+
+	if f := n.finder.Load(); f != nil {
+		if address, ip := f.Primary(); address != "" {
+			exists, err := f.members.HasRole(ctx, address, ip, role)
+			return exists, err == nil
+		}
+	}
+	return n.proxy.HasRole(ctx, role)
+}
