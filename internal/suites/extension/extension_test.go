@@ -109,8 +109,9 @@ func library(t *testing.T, root string) {
 	}
 }
 
-// start starts a group whose PostgreSQL servers may read and change the local table.
-func start(t *testing.T, o pgtest.Options) *group.Group {
+// start starts a group whose PostgreSQL servers may read and change the local table. more returns further
+// arguments of a node, at each start.
+func start(t *testing.T, o pgtest.Options, more ...func(*group.Node) []string) *group.Group {
 	t.Helper()
 	user, users := "postgres", "postgres" // the user and group of the server that pgtest starts
 	if os.Geteuid() != 0 {
@@ -119,7 +120,13 @@ func start(t *testing.T, o pgtest.Options) *group.Group {
 
 	g, err := group.Start(t.Context(), group.Options{
 		Binary: e2e.Program(), Nodes: 2, Postgres: o,
-		Args: func(*group.Node) []string { return []string{"--local-users", user, "--shm-group", users} },
+		Args: func(n *group.Node) []string {
+			args := []string{"--local-users", user, "--shm-group", users}
+			for _, f := range more {
+				args = append(args, f(n)...)
+			}
+			return args
+		},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -378,7 +385,12 @@ func testStandby(t *testing.T, n *group.Node) {
 
 func connect(t *testing.T, n *group.Node) *pgx.Conn {
 	t.Helper()
-	c, err := pgx.Connect(t.Context(), n.Postgres.URL())
+	return connectTo(t, n.Postgres.URL())
+}
+
+func connectTo(t *testing.T, url string) *pgx.Conn {
+	t.Helper()
+	c, err := pgx.Connect(t.Context(), url)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,0 +1,115 @@
+package commands
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// awaitReport waits until a node's metric has a value, and its status has a problem unless that value is 0.
+func awaitReport(t *testing.T, n *group.Node, metric string, value int, problem string) {
+	t.Helper()
+	want := fmt.Sprintf("\nraftproxy_%s %d\n", metric, value)
+	poll.For(t, fmt.Sprintf("node %d reports %q", n.ID, want), func() error {
+		if _, metrics := e2e.HTTPGet(t, n, "/metrics"); !strings.Contains(metrics, want) {
+			return errors.New("the metric has another value")
+		}
+		if r := e2e.Run(t, nil, "status", "--admin", n.Admin); strings.Contains(r.Out, problem) != (value != 0) {
+			return errors.New(r.Out)
+		}
+		return nil
+	})
+}
+
+// TestTableRoleStatus checks the reports of a node without table-role, and of a role that does not exist.
+func TestTableRoleStatus(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	roles := map[uint64]string{1: "readers"}
+	g := e2e.NewGroup(t, group.Options{Nodes: 2, OneServer: true, Args: func(n *group.Node) []string {
+		return []string{"--table-role=" + roles[n.ID]}
+	}})
+	closed, open := g.Nodes()[0], g.Nodes()[1]
+	awaitReport(t, closed, "table_role_differs", 1, `this node has "readers", but member 2 has none`)
+	awaitReport(t, open, "table_role_differs", 1, `this node has none, but member 1 has "readers"`)
+	r := e2e.Run(t, nil, "writers", "--everybody", "--admin", open.Admin)
+	if !strings.Contains(r.Out, "table_role = E'readers'") || strings.Contains(r.Out, "TO PUBLIC") {
+		t.Errorf("the open node prints %+v, want SQL that restricts the companion to readers", r)
+	}
+
+	const missing = `PostgreSQL had no role "readers"`
+	idle := e2e.ConnectTo(t, closed.URL())
+	awaitReport(t, closed, "table_role_missing", 1, missing)
+	idle.Run("CREATE ROLE readers")
+	awaitReport(t, closed, "table_role_missing", 0, missing)
+	idle.Run("DROP ROLE readers")
+	e2e.MustPsql(t, closed.URL(), "SELECT raftable('k')")
+	awaitReport(t, closed, "table_role_missing", 1, missing)
+
+	roles[open.ID] = "readers"
+	if err := errors.Join(open.Stop(), open.Start(t.Context()), open.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range g.Nodes() {
+		awaitReport(t, n, "table_role_differs", 0, "table-role differs")
+	}
+}
+
+// TestTableRoleOnStandby reads through a standby that has not replayed a REVOKE.
+func TestTableRoleOnStandby(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true, Args: func(*group.Node) []string {
+		return []string{"--table-role=readers"}
+	}})
+	n, primary, standby := g.Nodes()[1], g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
+
+	const missing = `PostgreSQL had no role "readers"`
+	awaitReport(t, n, "table_role_missing", 1, missing) // there is no session, so the node uses its own login
+	e2e.MustPsql(t, primary.URL(), "CREATE ROLE readers; CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE readers; "+
+		"CREATE ROLE carol LOGIN PASSWORD 'secret' IN ROLE readers; CREATE ROLE bob LOGIN PASSWORD 'secret'")
+	awaitReport(t, n, "table_role_missing", 0, missing)
+	e2e.WaitForOutput(t, standby.URL(), "SELECT count(*) FROM pg_roles WHERE rolname = 'bob'", "1")
+	e2e.SetSoon(t, n, "value")
+
+	const get = "SELECT count(*) FROM raftable()"
+	url := func(user string) string {
+		return n.URL() + "&options=-c%20raftable.target%3Dstandby&password=secret&user=" + user
+	}
+	e2e.WaitForOutput(t, url("app"), "SELECT pg_is_in_recovery()", "t")
+	earlier := e2e.ConnectTo(t, url("app"))
+	earlier.Run(get)
+
+	e2e.MustPsql(t, standby.URL(), "SELECT pg_wal_replay_pause()")
+	e2e.MustPsql(t, primary.URL(), "REVOKE readers FROM app")
+	for _, user := range []string{"app", "bob"} {
+		c := e2e.ConnectTo(t, url(user))
+		_, err := c.Try(get)
+		e2e.WantCode(t, err, "42501")
+		if got, want := c.Run("SELECT pg_has_role('readers', 'USAGE')::text"), fmt.Sprint(user == "app"); got != want {
+			t.Errorf("the standby reports the membership of %s as %s, want %s", user, got, want)
+		}
+	}
+	e2e.WaitForLog(t, n, "call denied: the user is not a member of table-role")
+	e2e.WaitForOutput(t, url("carol"), get, "1")
+	earlier.Run(get)
+
+	page, err := os.ReadFile("../../../docs/security.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	e2e.MustPsql(t, standby.URL(), regexp.MustCompile(`SELECT pg_terminate_backend.* usename = 'app';`).
+		FindString(string(page)))
+	poll.Until(t, "the documented statement ends the earlier session", func() bool {
+		_, err := earlier.Try(get)
+		return err != nil
+	})
+}

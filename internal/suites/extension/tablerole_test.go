@@ -1,0 +1,297 @@
+package extension
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+const (
+	tableRole = "raftable_users" // as in docs/security.md
+	getSecret = "SELECT raftable('secret')"
+)
+
+// closedSite is a group of two nodes. The first one's server has the extension in the database postgres, and the
+// companion in the database managed. The user app is a member of tableRole, and bob is not.
+type closedSite struct {
+	first, second *group.Node
+	dir           string
+	steps         []string // the code blocks of the steps in docs/security.md
+}
+
+// TestTableRole turns table-role on with the steps in docs/security.md, while sessions use the extension.
+func TestTableRole(t *testing.T) {
+	t.Parallel()
+	need.CI(t)
+	s := newClosedSite(t)
+	n := s.first
+	attached := connect(t, n)
+	do(t, attached, "SELECT raftable('secret', 'value'); SET ROLE bob; "+getSecret)
+
+	ask(t, n.Postgres.URL(), s.steps[0])
+	ask(t, s.second.Postgres.URL(), "CREATE ROLE app; "+s.steps[0])
+	_, onEachNode, _ := strings.Cut(s.steps[1], "\n")
+	onEachNode, onOneNode, _ := strings.Cut(onEachNode, "# on db1")
+	for _, n := range []*group.Node{s.first, s.second} {
+		before, after, _ := strings.Cut(onEachNode, "systemctl restart raftproxy\n")
+		s.shell(t, n, before)
+		restart(t, n)
+		s.shell(t, n, after)
+	}
+	applyToCompanion := func() string { return s.shell(t, n, "#"+onOneNode) }
+	applyToCompanion()
+
+	wantOutsider(t, attached, getSecret, tableRole, true)
+	testEveryFunction(t, connect(t, n))
+	testEveryFunction(t, connectTo(t, s.managed()))
+	testCurrentUser(t, n)
+	s.testCompanion(t, applyToCompanion)
+	s.testRestarts(t, attached)
+}
+
+func newClosedSite(t *testing.T) *closedSite {
+	s := &closedSite{dir: t.TempDir()}
+	page, err := os.ReadFile("../../../docs/security.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, _ := strings.Cut(string(page), "## Who may use the table\n")
+	for _, block := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(section, 2) {
+		s.steps = append(s.steps, block[1])
+	}
+
+	for id := range uint64(2) {
+		s.configure(t, id+1, "")
+	}
+	g := start(t, pgtest.Options{Programs: copyServer(t)}, func(n *group.Node) []string {
+		return []string{"--config", s.settings(n.ID)}
+	})
+	s.first, s.second = g.Nodes()[0], g.Nodes()[1]
+
+	url := s.first.Postgres.URL()
+	ask(t, url, "CREATE ROLE app; CREATE ROLE bob; CREATE EXTENSION raftable; GRANT ALL ON SCHEMA public TO PUBLIC")
+	ask(t, url, "ALTER DATABASE postgres SET raftable.segment = '"+s.first.ShmPath()+"'")
+	ask(t, url, "CREATE DATABASE managed")
+	s.installCompanion(t)
+	return s
+}
+
+func (s *closedSite) managed() string { return s.first.Postgres.URL() + "&dbname=managed" }
+
+func (s *closedSite) settings(id uint64) string { return filepath.Join(s.dir, fmt.Sprint(id, ".yaml")) }
+
+// configure replaces the settings file of a node.
+func (s *closedSite) configure(t *testing.T, id uint64, text string) {
+	t.Helper()
+	if err := os.WriteFile(s.settings(id), []byte("set-timeout: 1m\n"+text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func (s *closedSite) installCompanion(t *testing.T) {
+	t.Helper()
+	s.shell(t, s.first, "raftproxy companion-sql --proxy "+s.first.Listen+" | psql "+managedInDocs)
+}
+
+// managedInDocs has the arguments with which the docs connect psql to a managed server.
+const managedInDocs = "-h my-managed-server -U admin mydatabase"
+
+// shell runs commands of the docs for a node, and returns their output.
+func (s *closedSite) shell(t *testing.T, n *group.Node, script string) string {
+	t.Helper()
+	psql, err := pgtest.Program("psql")
+	if err != nil {
+		t.Fatal(err)
+	}
+	script = strings.NewReplacer(
+		"/etc/raftproxy/raftproxy.yaml", s.settings(n.ID),
+		"psql "+managedInDocs, psql+" -X -v ON_ERROR_STOP=1 '"+s.managed()+"'",
+	).Replace(script)
+	return run(t, "", "env", e2e.PathVariable(), "RAFTPROXY_ADMIN="+n.Admin, "bash", "-e", "-o", "pipefail", "-c", script)
+}
+
+func restart(t *testing.T, n *group.Node) {
+	t.Helper()
+	if err := errors.Join(n.Stop(), n.Start(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// wantOutsider checks that a statement fails with the error of the proxy.
+func wantOutsider(t *testing.T, c *pgx.Conn, sql, role string, exists bool) {
+	t.Helper()
+	_, err := c.Exec(t.Context(), sql)
+	want := change.ErrOutsider(role, exists)
+	e, _ := errors.AsType[*pgconn.PgError](err)
+	if e == nil || e.Code != want.State || e.Message != want.Message || e.Detail != want.Detail || e.Hint != want.Hint {
+		t.Errorf("%s: got %#v, want %#v", sql, err, want)
+	}
+}
+
+// everyCall returns a call of each function of the extension or the companion. Each call has its own key.
+const everyCall = `SELECT format('SELECT %s(%s)', proname, (
+		SELECT string_agg(format('%L::%s', CASE
+			WHEN type = 'varchar'::regtype THEN 'key ' || p.oid WHEN type = 'jsonb'::regtype THEN '{}'
+			WHEN type = 'interval'::regtype THEN '1h' WHEN type = 'int'::regtype THEN '60000'
+			WHEN proname <> 'raftable_changes' THEN '1' END, type::regtype), ', ' ORDER BY position)
+		FROM unnest(proargtypes::oid[]) WITH ORDINALITY AS a(type, position)
+		WHERE proname <> 'raftable_changes' OR type <> 'int'::regtype))
+	FROM pg_proc p WHERE proname ~ '^raftable'`
+
+// testEveryFunction calls each function in the catalog as an outsider and as a member.
+func testEveryFunction(t *testing.T, c *pgx.Conn) {
+	rows, _ := c.Query(t.Context(), everyCall)
+	calls, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil || len(calls) < 12 {
+		t.Fatalf("got the calls %q (%v), want at least 12", calls, err)
+	}
+	do(t, c, `DO $$ BEGIN ASSERT NOT EXISTS (SELECT FROM pg_proc WHERE proname ~ '^raftable' AND provolatile = 'i'),
+		'a plan could keep the value of an immutable function'; END $$`)
+
+	for _, call := range calls {
+		do(t, c, "BEGIN; SET LOCAL ROLE bob")
+		wantFailure(t, c, call, "42501")
+		do(t, c, "ROLLBACK; BEGIN; SET LOCAL ROLE app; "+call+"; ROLLBACK")
+	}
+}
+
+// testCurrentUser changes the user within a session, which must not pass a member's value to an outsider.
+func testCurrentUser(t *testing.T, n *group.Node) {
+	c := connect(t, n)
+	do(t, c, `SET ROLE app; SET plan_cache_mode = force_generic_plan;
+		CREATE VIEW secret AS SELECT raftable('secret');
+		CREATE FUNCTION inlined() RETURNS text STABLE LANGUAGE sql AS $$ SELECT raftable('secret') $$;
+		CREATE FUNCTION simple() RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN raftable('secret'); END $$;
+		CREATE FUNCTION shared() RETURNS text SECURITY DEFINER LANGUAGE plpgsql AS
+			$$ BEGIN PERFORM raftable_on_commit('shared', 'yes'); RETURN raftable('secret'); END $$;
+		CREATE TABLE parts (v text) PARTITION BY LIST (v);
+		CREATE TABLE part PARTITION OF parts FOR VALUES IN ('value');
+		CREATE TABLE other_part PARTITION OF parts DEFAULT;
+		GRANT SELECT ON secret, parts TO bob;
+		PREPARE get AS SELECT raftable('secret');
+		PREPARE list AS SELECT * FROM raftable();
+		PREPARE pruned AS SELECT * FROM parts WHERE v = raftable('secret')`)
+	for _, sql := range []string{
+		"EXECUTE get", "EXECUTE list", "EXECUTE pruned", "EXPLAIN EXECUTE pruned", "TABLE secret", "SELECT inlined()",
+		"SELECT simple()",
+	} {
+		do(t, c, "BEGIN; "+sql+"; "+sql+"; SET LOCAL ROLE bob")
+		wantOutsider(t, c, sql, tableRole, true)
+		do(t, c, "ROLLBACK")
+	}
+
+	do(t, c, "BEGIN; DECLARE c CURSOR FOR "+getSecret+" FROM generate_series(1, 2); FETCH c; SET LOCAL ROLE bob")
+	wantOutsider(t, c, "FETCH c", tableRole, true)
+	do(t, c, "ROLLBACK; SET ROLE bob; SELECT shared()")
+	if got := ask(t, n.Postgres.URL(), "SELECT raftable('shared')"); got != "yes" {
+		t.Errorf("the write at commit of a SECURITY DEFINER function: got %q, want yes", got)
+	}
+
+	ask(t, n.Postgres.URL(), "GRANT "+tableRole+" TO bob")
+	do(t, c, "BEGIN; SELECT simple()")
+	ask(t, n.Postgres.URL(), "REVOKE "+tableRole+" FROM bob")
+	wantOutsider(t, c, "SELECT simple()", tableRole, true)
+}
+
+// testCompanion combines table-role with access rules. apply runs the SQL that "raftproxy writers" prints.
+func (s *closedSite) testCompanion(t *testing.T, apply func() string) {
+	const set = "SELECT raftable('k', 'v')"
+	c := connectTo(t, s.managed())
+	want := func(user string, reads, writes bool) {
+		t.Helper()
+		do(t, c, "SET ROLE "+user)
+		for sql, allowed := range map[string]bool{getSecret: reads, "SELECT raftable_changes()": reads, set: writes} {
+			if allowed {
+				do(t, c, sql)
+			} else {
+				wantFailure(t, c, sql, "42501")
+			}
+		}
+	}
+
+	const flags = `"it's $$ \ ""flags"""`
+	ask(t, s.managed(), "CREATE ROLE "+flags+"; CREATE ROLE alice IN ROLE "+flags)
+	setWriters(t, s.first, "", `it's $$ \ "flags"`)
+	if out := apply(); !strings.Contains(out, "that role is not in table-role") {
+		t.Errorf("the SQL prints no warning about the rule's role:\n%s", out)
+	}
+	want("alice", false, false)
+	want("app", true, false)
+
+	ask(t, s.managed(), "GRANT "+tableRole+" TO "+flags)
+	apply()
+	ask(t, s.managed(), "DROP FUNCTION raftable_changes") // as in the script of an earlier version
+	s.installCompanion(t)
+	want("alice", true, true)
+	want("app", true, false)
+	want("bob", false, false)
+
+	ask(t, s.managed(), "CREATE ROLE staff ROLE bob, "+tableRole)
+	setWriters(t, s.first, "", "staff")
+	apply()
+	want("app", true, true)
+	want("bob", false, false)
+
+	out := s.shell(t, s.first, "raftproxy writers --everybody")
+	if strings.Contains(out, "TO PUBLIC") {
+		t.Errorf("the SQL reopens the functions:\n%s", out)
+	}
+}
+
+// testRestarts changes the setting while a session of bob has the table open.
+func (s *closedSite) testRestarts(t *testing.T, c *pgx.Conn) {
+	n := s.first
+	if err := errors.Join(s.second.Stop(), n.Stop()); err != nil {
+		t.Fatal(err)
+	}
+	wantOutsider(t, c, getSecret, tableRole, true)
+
+	// Without a majority, the node never replaces the table of the previous process.
+	startWith := func(settings string) {
+		t.Helper()
+		s.configure(t, n.ID, settings)
+		if err := n.Start(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		e2e.WaitForLog(t, n, "listening for clients")
+	}
+	startWith("")
+	do(t, c, getSecret)
+
+	if err := n.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	startWith("table-role: Größe\n")
+	wantOutsider(t, c, getSecret, "Größe", false)
+	if got := ask(t, n.Postgres.URL(), getSecret); got != "value" {
+		t.Errorf("a superuser gets %q from the old table, want value", got)
+	}
+
+	// The session is idle while its file is replaced, so the last role never reaches that file.
+	if err := errors.Join(s.second.Start(t.Context()), n.Kill()); err != nil {
+		t.Fatal(err)
+	}
+	for i, settings := range []string{"", "", "table-role: " + tableRole + "\n"} {
+		startWith(settings)
+		if err := errors.Join(n.WaitReady(t.Context()), n.Stop()); err != nil {
+			t.Fatal(err)
+		}
+		if i == 0 {
+			do(t, c, getSecret)
+		}
+	}
+	wantOutsider(t, c, getSecret, tableRole, true)
+}

@@ -1,0 +1,109 @@
+package upgrade
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+// TestTableRoleWithRelease upgrades one of two nodes and sets table-role there, while programs in Go and C that were
+// built with the last release use its shared memory.
+func TestTableRoleWithRelease(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	need.Program(t, "gcc")
+	old := program.Earlier(t, earlierVersions(t, "release")[0])
+	g := e2e.NewGroup(t, group.Options{Nodes: 2, OneServer: true, Binary: old, Args: func(n *group.Node) []string {
+		if n.Binary == old {
+			return nil
+		}
+		return []string{"--table-role=readers"}
+	}})
+	n := g.Nodes()[0]
+
+	programs := buildFollowers(t, filepath.Dir(old))
+	var followers []func(want string)
+	check := func(value string) {
+		t.Helper()
+		for _, path := range programs {
+			followers = append(followers, startFollower(t, path, n.ShmPath()))
+		}
+		poll.For(t, "a set", func() error {
+			_, err := e2e.Psql(t.Context(), n.URL(), "SELECT raftable('k', '"+value+"')")
+			return err
+		})
+		for _, await := range followers {
+			await(value)
+		}
+	}
+	check("before")
+
+	n.Binary = e2e.Program()
+	if err := errors.Join(n.Stop(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	check("after")
+
+	const problem = `this node has "readers", but member 2 has none`
+	if r := e2e.Run(t, nil, "status", "--admin", n.Admin); !strings.Contains(r.Out, problem) {
+		t.Errorf("the status does not report the older node as open: %+v", r)
+	}
+}
+
+// buildFollowers builds the programs in testdata with the libraries in a directory of sources.
+func buildFollowers(t *testing.T, sources string) (programs []string) {
+	t.Helper()
+	testdata, err := filepath.Abs("testdata")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	programs = []string{filepath.Join(t.TempDir(), "go"), filepath.Join(t.TempDir(), "c")}
+	for _, build := range []*exec.Cmd{
+		exec.Command("go", "build", "-o", programs[0], testdata+"/follower/main.go"),
+		exec.Command("gcc", "-Icapi", "-o", programs[1], testdata+"/follower.c", "capi/segment.c", "capi/calls.c"),
+	} {
+		build.Dir = sources
+		if out, err := build.CombinedOutput(); err != nil {
+			t.Fatalf("%s failed: %v\n%s", build, err, out)
+		}
+	}
+	return programs
+}
+
+// startFollower starts a program of buildFollowers. await returns when the program reads a value, and can set a key.
+func startFollower(t *testing.T, path, segment string) (await func(value string)) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), path, segment)
+	cmd.Stderr = t.Output()
+	in, inErr := cmd.StdinPipe()
+	out, outErr := cmd.StdoutPipe()
+	if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = cmd.Wait() })
+
+	lines := bufio.NewScanner(out)
+	return func(value string) {
+		t.Helper()
+		poll.For(t, path+" reads "+value, func() error {
+			if _, err := fmt.Fprintln(in); err != nil || !lines.Scan() {
+				t.Fatalf("%s has ended", path)
+			}
+			if lines.Text() != value+" true" {
+				return errors.New(lines.Text())
+			}
+			return nil
+		})
+	}
+}
