@@ -190,6 +190,14 @@ func TestTableRole(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := open(t, o.Path)
+	start := func() *Writer { // unlike create, it does not publish the table
+		t.Helper()
+		w, err := Create(o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return w
+	}
 
 	for _, role := range []string{"readers", strings.Repeat("r", roleSize-1), "other", ""} {
 		check := func(when string) {
@@ -207,7 +215,7 @@ func TestTableRole(t *testing.T) {
 		}
 
 		o.TableRole = role
-		w := create(t, o)
+		w := start()
 		check("before Publish")
 		if err := errors.Join(w.Publish(), w.rewrite(0)); err != nil {
 			t.Fatal(err)
@@ -215,7 +223,7 @@ func TestTableRole(t *testing.T) {
 		check("in a later generation")
 
 		w.t.m.hdr.roleVersion.Or(1) // as if a writer was killed during a change
-		if err := errors.Join(w.Close(), create(t, o).Close()); err != nil {
+		if err := errors.Join(w.Close(), start().Close()); err != nil {
 			t.Fatal(err)
 		}
 		check("after an incomplete change")
