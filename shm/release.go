@@ -14,9 +14,10 @@ import (
 // gone.
 
 const (
-	// A round is followed by a pause of at least minPause, and of pauseFactor times its last collection. So the
-	// collections take at most a tenth of the time, whatever the size of the heap is.
-	minPause    = 50 * time.Millisecond
+	// minPause is the shortest pause after a round.
+	minPause = 50 * time.Millisecond
+	// pauseFactor relates the pause to the time of the last collection. So the collections take at most a tenth of the
+	// time, whatever the size of the heap is.
 	pauseFactor = 9
 	// maxSkips limits the number of rounds without a collection while a Picture keeps its mapping.
 	maxSkips = 64

@@ -21,7 +21,8 @@ func TestReaderReleasesFiles(t *testing.T) {
 	retired.Store(0)
 	awaitMappings := func(when string, want int) {
 		t.Helper()
-		poll.Until(t, fmt.Sprintf("%d mappings are left %s", want, when), func() bool { return mappings(t, w.o.Path) == want })
+		what := fmt.Sprintf("%d mappings are left %s", want, when)
+		poll.Until(t, what, func() bool { return mappings(t, w.o.Path) == want })
 	}
 
 	mustSet(t, w, 1, "key", "old")
