@@ -1,11 +1,16 @@
 package node
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"net"
 	"os"
+	"strings"
 	"syscall"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/internal/config"
 )
@@ -18,15 +23,23 @@ func listen(network, address string) (net.Listener, error) {
 	return net.Listen(network, address)
 }
 
+// listenAdmin listens on host:port, or on a unix socket that only root and the node's user can open.
+func listenAdmin(address string) (net.Listener, error) {
+	if strings.HasPrefix(address, "/") {
+		return listenUnix(address, 0, 0o600)
+	}
+	return net.Listen("tcp", address)
+}
+
 // listenUnix listens on a unix socket with the given group and permissions. Group 0 means the default group. It
 // replaces the stale socket of a killed process.
 func listenUnix(address string, group int, mode os.FileMode) (net.Listener, error) {
-	l, err := net.Listen("unix", address)
+	l, err := listenPrivate(address)
 	if errors.Is(err, syscall.EADDRINUSE) && abandoned(address) {
 		if err := os.Remove(address); err != nil {
 			return nil, err
 		}
-		l, err = net.Listen("unix", address)
+		l, err = listenPrivate(address)
 	}
 	if err != nil {
 		return nil, err
@@ -39,6 +52,17 @@ func listenUnix(address string, group int, mode os.FileMode) (net.Listener, erro
 		return nil, errors.Join(err, l.Close())
 	}
 	return l, nil
+}
+
+// listenPrivate listens on a unix socket that is closed to other users from the start. A later chmod would not end the
+// connections that they have already opened. Linux creates the file with the mode of the descriptor, less the umask.
+func listenPrivate(path string) (net.Listener, error) {
+	c := net.ListenConfig{Control: func(_, _ string, conn syscall.RawConn) error {
+		var chmodErr error
+		err := conn.Control(func(fd uintptr) { chmodErr = syscall.Fchmod(int(fd), 0o600) })
+		return errors.Join(err, chmodErr)
+	}}
+	return c.Listen(context.Background(), "unix", path)
 }
 
 // abandoned reports whether path is a socket on which no process listens.
@@ -57,7 +81,23 @@ func abandoned(path string) bool {
 // listenError describes an error of listen for the address in a setting.
 func listenError(setting, address string, err error) error {
 	text := fmt.Sprintf("cannot listen on %s (%v)", address, cause(err))
-	return &settingError{config.Problem{Setting: setting, Text: text, Remedy: remedyFor(err)}, err}
+	remedy := remedyFor(err)
+	if strings.HasPrefix(address, "/") && errors.Is(err, syscall.EADDRINUSE) {
+		remedy = cmp.Or(remedyForFile(address), remedy)
+	}
+	return &settingError{config.Problem{Setting: setting, Text: text, Remedy: remedy}, err}
+}
+
+// remedyForFile returns the remedy if the path of a socket is taken, although no program may be using it, or "".
+func remedyForFile(path string) string {
+	info, err := os.Lstat(path)
+	switch {
+	case err == nil && info.Mode().Type() != os.ModeSocket:
+		return "choose another path, or move the existing file, which is not a socket"
+	case errors.Is(unix.Access(path, unix.W_OK), unix.EACCES): // so abandoned cannot test it
+		return "choose another path, or remove the socket, which belongs to another user, if no program uses it"
+	}
+	return ""
 }
 
 // remedyFor returns the remedy for an error of listen.

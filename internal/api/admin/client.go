@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
@@ -27,13 +28,22 @@ const maxFailure = 64 << 10 // maximum number of bytes to read of an error respo
 // Client calls the admin endpoint of a node. It is safe for concurrent use.
 type Client struct {
 	address string
+	host    string // in URLs
 	http    *http.Client
 }
 
-// NewClient returns a client of the endpoint at address (host:port). It ignores HTTP proxies that are set in the
-// environment.
+// NewClient returns a client of the endpoint at address (host:port, or the absolute path of a unix socket). It ignores
+// HTTP proxies that are set in the environment.
 func NewClient(address string) *Client {
-	return &Client{address: address, http: &http.Client{Transport: &http.Transport{IdleConnTimeout: 10 * time.Second}}}
+	host := address
+	transport := &http.Transport{IdleConnTimeout: 10 * time.Second}
+	if strings.HasPrefix(address, "/") {
+		host = "localhost"
+		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", address)
+		}
+	}
+	return &Client{address: address, host: host, http: &http.Client{Transport: transport}}
 }
 
 // nodeError adds the address of the node to an error.
@@ -193,7 +203,7 @@ func (c *Client) decode(ctx context.Context, method, path string, into any) erro
 func (c *Client) send(ctx context.Context, method, path string, body []byte) (*http.Response, error) {
 	connected := false
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected = true }}
-	req, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), method, "http://"+c.address+path,
+	req, err := http.NewRequestWithContext(httptrace.WithClientTrace(ctx, trace), method, "http://"+c.host+path,
 		bytes.NewReader(body))
 	if err != nil {
 		return nil, err

@@ -118,7 +118,7 @@ func New(o Options) *Server {
 // Serve serves requests from l until Shutdown, and then returns nil. It closes l.
 func (s *Server) Serve(l net.Listener) error {
 	srv := &http.Server{
-		Handler:           s.handler(isLoopback(l.Addr())),
+		Handler:           s.handler(isLocal(l.Addr())),
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       bodyTimeout,
 		WriteTimeout:      s.o.Timeout + responseTimeout,
@@ -159,9 +159,11 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	return err
 }
 
-func isLoopback(a net.Addr) bool {
+// isLocal reports whether an address is on loopback or a unix socket. Browsers reach a socket through a port on
+// loopback, as with ssh -L, so it needs the same checks.
+func isLocal(a net.Addr) bool {
 	tcp, ok := a.(*net.TCPAddr)
-	return ok && tcp.IP.IsLoopback()
+	return (ok && tcp.IP.IsLoopback()) || a.Network() == "unix"
 }
 
 // method is a method of a path. Its handler returns a value for a response in JSON, nil for a response without content,
@@ -201,13 +203,13 @@ var paths = map[string][]method{
 }
 
 // handler returns the handler for all requests.
-func (s *Server) handler(loopback bool) http.Handler {
+func (s *Server) handler(local bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Cache-Control", "no-store")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
 
 		var answer any
-		err := checkOrigin(r, loopback)
+		err := checkOrigin(r, local)
 		if err == nil {
 			answer, err = s.serve(&request{Request: r, query: queryOf(r), w: w})
 		}
@@ -224,8 +226,8 @@ func (s *Server) handler(loopback bool) http.Handler {
 }
 
 // checkOrigin returns an error if a web page may have sent the request.
-func checkOrigin(r *http.Request, loopback bool) error {
-	if loopback && !localHost(r.Host) {
+func checkOrigin(r *http.Request, local bool) error {
+	if local && !localHost(r.Host) {
 		// Otherwise a web page could reach the endpoint with a host name that resolves to 127.0.0.1 (DNS rebinding).
 		return &httpError{http.StatusForbidden, &Failure{
 			Message: "host " + r.Host + " is not allowed",
