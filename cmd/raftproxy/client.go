@@ -7,11 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"os/signal"
 	"strings"
-	"syscall"
 	"text/tabwriter"
 	"time"
 
@@ -27,7 +25,7 @@ import (
 
 // endpoint has the flags with which a command connects to a node.
 type endpoint struct {
-	Admin   string        `name:"admin" env:"RAFTPROXY_ADMIN" default:"127.0.0.1:8001" placeholder:"HOST:PORT" help:"Admin endpoint of the node."`
+	Admin   *string       `name:"admin" env:"RAFTPROXY_ADMIN" placeholder:"ADDRESS" help:"Admin endpoint of the node: ${admin_forms}. Default: ${admin_default}."`
 	Timeout time.Duration `name:"timeout" default:"${timeout}" help:"Time limit for the whole command."`
 }
 
@@ -64,11 +62,12 @@ func interruptible(ctx context.Context) (context.Context, context.CancelFunc) {
 
 // withClientContext is like withClient, but cancels the requests when ctx ends.
 func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Context, c *admin.Client) error) error {
-	if err := e.check(); err != nil {
+	address := adminAddress(e.Admin)
+	if err := checkAdmin(address); err != nil {
 		return err
 	}
 
-	c := admin.NewClient(e.Admin)
+	c := admin.NewClient(address)
 	defer c.Close()
 	ctx, stop := interruptible(ctx)
 	defer stop()
@@ -77,7 +76,7 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 
 	err := do(limited, c)
 	if err == nil || ctx.Err() == nil {
-		return e.explain(err)
+		return explainAdmin(address, err)
 	}
 
 	why := errInterrupted
@@ -88,27 +87,6 @@ func (e endpoint) withClientContext(ctx context.Context, do func(ctx context.Con
 		return fmt.Errorf("%w: %w", why, admin.ErrUnknown)
 	}
 	return why
-}
-
-func (e endpoint) check() error {
-	if _, _, err := net.SplitHostPort(e.Admin); err != nil || config.MayHavePassword(e.Admin) {
-		return usage("admin: %s is not host:port. Specify the admin endpoint of a node, such as 127.0.0.1:8001",
-			config.Quote(e.Admin))
-	}
-	return nil
-}
-
-// explain adds a remedy to the error if no node answers.
-func (e endpoint) explain(err error) error {
-	switch {
-	case errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("cannot connect to raftproxy at %s: start it, or specify its admin endpoint with "+
-			"--admin or RAFTPROXY_ADMIN", e.Admin)
-	case errors.Is(err, admin.ErrNoEndpoint):
-		return fmt.Errorf("the server at %s is not an admin endpoint: specify the endpoint with --admin or RAFTPROXY_ADMIN",
-			e.Admin)
-	}
-	return err
 }
 
 // readFlags has the flags of commands that read keys.
@@ -366,7 +344,8 @@ func (c *statusCmd) await(s streams) error {
 		last = err
 
 		var invalid *node.SettingsError
-		if err == nil || errors.As(err, &invalid) || time.Now().After(end) {
+		waitingIsUseless := errors.As(err, &invalid) || errors.Is(err, errDenied)
+		if err == nil || waitingIsUseless || time.Now().After(end) {
 			_, _ = out.WriteTo(s.out)
 			return err
 		}

@@ -13,7 +13,7 @@ import (
 )
 
 type lockCmd struct {
-	Admin   []string       `name:"admin" env:"RAFTPROXY_ADMIN" default:"127.0.0.1:8001" placeholder:"HOST:PORT" help:"Admin endpoint of a node. May be repeated: if a node does not respond, the next node is used."`
+	Admin   []string       `name:"admin" env:"RAFTPROXY_ADMIN" placeholder:"ADDRESS" help:"Admin endpoint of a node: ${admin_forms}. May be repeated: if a node does not respond, the next node is used. Default: ${admin_default}."`
 	Timeout *time.Duration `name:"timeout" placeholder:"TIME" help:"Maximum time to wait for the lock. With 0, lock fails immediately if the lock is not free. Default: no limit."`
 	TTL     time.Duration  `name:"ttl" default:"30s" help:"Time after which the lock expires if it cannot be renewed. If no node responds, the command is terminated before the lock expires."`
 	Name    string         `arg:"" help:"Name of the lock, as in raftable_lock()."`
@@ -38,11 +38,14 @@ func (c *lockCmd) Run(s streams) error {
 		return usage("lock: %v", err)
 	}
 
-	if all := strings.Join(c.Admin, ","); config.MayHavePassword(all) { // a comma may have split the password
-		return endpoint{Admin: all}.check()
+	if c.Admin == nil {
+		c.Admin = []string{adminAddress(nil)}
+	}
+	if all := strings.Join(c.Admin, ","); all == "" || config.MayHavePassword(all) { // a comma may split a password
+		return checkAdmin(all)
 	}
 	for _, address := range c.Admin {
-		if err := (endpoint{Admin: address}).check(); err != nil {
+		if err := checkAdmin(address); err != nil {
 			return err
 		}
 	}
@@ -57,7 +60,7 @@ func lockConsole(s streams) runlock.Console {
 		In: s.in, Out: s.out, Err: s.err,
 		Report:  func(lines ...string) { terminal.UnlessBlocked(func() { report(s.err, lines...) }) },
 		Waiting: newProgress(s.err, "").setReason,
-		Explain: func(address string, err error) error { return endpoint{Admin: address}.explain(err) },
+		Explain: explainAdmin,
 	}
 }
 

@@ -97,7 +97,7 @@ func describeMember(m cluster.MemberStatus, st node.Status) string {
 
 // memberFlags has the flags of commands that change the members.
 type memberFlags struct {
-	Admin   string        `name:"admin" env:"RAFTPROXY_ADMIN" default:"127.0.0.1:8001" placeholder:"HOST:PORT" help:"Admin endpoint of any other member."`
+	Admin   *string       `name:"admin" env:"RAFTPROXY_ADMIN" placeholder:"ADDRESS" help:"Admin endpoint of any other member: ${admin_forms}. Default: ${admin_default}."`
 	Timeout time.Duration `name:"timeout" default:"60s" help:"Time limit for the whole command. The command can be repeated."`
 	Number  uint64        `arg:"" help:"Number of the member."`
 }
@@ -136,7 +136,7 @@ func (c memberFlags) change(s streams, action string, parameters url.Values, don
 
 // status returns the status of the node, or an empty status if it does not respond. The command itself reports errors.
 func (c memberFlags) status() (s cluster.Status) {
-	a := admin.NewClient(c.Admin)
+	a := admin.NewClient(adminAddress(c.Admin))
 	defer a.Close()
 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)

@@ -16,9 +16,9 @@ import (
 )
 
 type watchCmd struct {
-	Admin  string `name:"admin" env:"RAFTPROXY_ADMIN" default:"127.0.0.1:8001" placeholder:"HOST:PORT" help:"Admin endpoint of the node."`
-	Exec   string `name:"exec" placeholder:"COMMAND" help:"Shell command to run for each change, one at a time. It receives the line on its standard input, instead of watch printing it."`
-	Prefix string `arg:"" optional:"" help:"Only watch keys that begin with this prefix."`
+	Admin  *string `name:"admin" env:"RAFTPROXY_ADMIN" placeholder:"ADDRESS" help:"Admin endpoint of the node: ${admin_forms}. Default: ${admin_default}."`
+	Exec   string  `name:"exec" placeholder:"COMMAND" help:"Shell command to run for each change, one at a time. It receives the line on its standard input, instead of watch printing it."`
+	Prefix string  `arg:"" optional:"" help:"Only watch keys that begin with this prefix."`
 }
 
 // watchPause is the time that watch waits before it reconnects.
@@ -30,12 +30,12 @@ func (c *watchCmd) Run(s streams) error {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
 
-	node := endpoint{Admin: c.Admin}
-	if err := node.check(); err != nil {
+	address := adminAddress(c.Admin) // only once, so that a restart of the node does not lead to another one
+	if err := checkAdmin(address); err != nil {
 		return err
 	}
 
-	client := admin.NewClient(c.Admin)
+	client := admin.NewClient(address)
 	defer client.Close()
 
 	var at *uint64 // the revision to continue from; nil before the first line
@@ -59,7 +59,7 @@ func (c *watchCmd) Run(s streams) error {
 			if e.Stale { // no change is lost: the node sends the missing changes when it has a leader again
 				report(s.err, fmt.Sprintf(
 					"warning: the node at %s has lost contact with the leader, so changes after revision %d may be missing; "+
-						"still watching, but another node may be up to date", c.Admin, e.Revision))
+						"still watching, but another node may be up to date", address, e.Revision))
 				return nil
 			}
 			if e.Key == nil && !e.Lost { // the first line only has the revision at which the watch begins
@@ -73,7 +73,7 @@ func (c *watchCmd) Run(s streams) error {
 		case ctx.Err() != nil:
 			return nil
 		case errors.As(err, &failed), at == nil: // if at is nil, the watch has never worked
-			return node.explain(err)
+			return explainAdmin(address, err)
 		case !told:
 			told = true
 			report(s.err, err.Error()+"; trying again")

@@ -1,0 +1,76 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"syscall"
+
+	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/config"
+)
+
+// defaultAdmin is the default of the setting admin.
+const defaultAdmin = "127.0.0.1:8001"
+
+// errDenied means that this user may not open the socket of the admin endpoint.
+var errDenied = errors.New("permission denied")
+
+// adminAddress returns the address in --admin, or the default if given is nil. The default is the usual socket, unless
+// it is missing or a killed node has left it behind. After other errors, such as a denied permission, the socket may
+// be in use, and the port may belong to another node.
+func adminAddress(given *string) string {
+	if given != nil {
+		return *given
+	}
+
+	conn, err := net.Dial("unix", config.AdminSocket)
+	if err == nil {
+		_ = conn.Close()
+	}
+	// A service that may not use unix sockets at all, because of RestrictAddressFamilies, gets EAFNOSUPPORT.
+	if isUnusedSocket(err) || errors.Is(err, syscall.EAFNOSUPPORT) {
+		return defaultAdmin
+	}
+	return config.AdminSocket
+}
+
+// isUnusedSocket reports whether an error of Dial means that no process listens on the path.
+func isUnusedSocket(err error) bool {
+	return errors.Is(err, syscall.ENOENT) || errors.Is(err, syscall.ENOTDIR) || errors.Is(err, syscall.ECONNREFUSED)
+}
+
+// checkAdmin returns an error if an address cannot be an admin endpoint.
+func checkAdmin(address string) error {
+	const remedy = "Specify the admin endpoint of a node, such as " + defaultAdmin + " or " + config.AdminSocket
+	isSocket := strings.HasPrefix(address, "/")
+	_, _, err := net.SplitHostPort(address)
+	switch {
+	case (err != nil && !isSocket) || config.MayHavePassword(address):
+		return usage("admin: %s is not host:port. %s", config.Quote(address), remedy)
+	case isSocket && len(address) > config.MaxSocketPath:
+		return usage("admin: %q is longer than %d bytes, the limit for the path of a socket. %s",
+			address, config.MaxSocketPath, remedy)
+	}
+	return nil
+}
+
+// explainAdmin adds a remedy to the error if no node answers at the address.
+func explainAdmin(address string, err error) error {
+	var op *net.OpError // the command's own files may also be missing or closed to the user
+	socketFailed := errors.As(err, &op) && op.Op == "dial" && op.Net == "unix"
+	switch {
+	case socketFailed && errors.Is(op, syscall.EACCES):
+		return fmt.Errorf("cannot connect to raftproxy at %s: %w. Only root and the node's user may connect. "+
+			"Nothing was changed. Run the command as one of them, or specify another admin endpoint with --admin or "+
+			"RAFTPROXY_ADMIN", address, errDenied)
+	case errors.Is(err, syscall.ECONNREFUSED), socketFailed && isUnusedSocket(op):
+		return fmt.Errorf("cannot connect to raftproxy at %s: start it, or specify its admin endpoint with "+
+			"--admin or RAFTPROXY_ADMIN", address)
+	case errors.Is(err, admin.ErrNoEndpoint):
+		return fmt.Errorf("the server at %s is not an admin endpoint: specify the endpoint with --admin or RAFTPROXY_ADMIN",
+			address)
+	}
+	return err
+}

@@ -1,0 +1,289 @@
+package commands
+
+import (
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// socketNode returns the arguments of a group with one member and without PostgreSQL, whose files are in dir.
+func socketNode(t *testing.T, dir string, more ...string) []string {
+	t.Helper()
+	return append([]string{
+		"serve", "--node-id=1", "--peers=1=" + pgtest.FreeAddress(t), "--listen=127.0.0.1:0", "--upstream=" + dir + "/none",
+		"--data-dir=" + dir + "/data", "--shm-path=" + dir + "/table",
+	}, more...)
+}
+
+// background starts a program from the calling thread, so that it inherits the thread's namespaces. The program ends
+// with the test.
+func background(t *testing.T, program string, args ...string) *exec.Cmd {
+	t.Helper()
+	runtime.LockOSThread() // Pdeathsig is sent when the thread ends
+	var log strings.Builder
+	cmd := exec.Command(program, args...)
+	cmd.Env = []string{e2e.PathVariable()}
+	cmd.Stderr = &log
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+
+	t.Cleanup(func() {
+		endWith(cmd, syscall.SIGKILL)
+		if t.Failed() {
+			t.Logf("%v: %s", args, log.String())
+		}
+	})
+	return cmd
+}
+
+// endWith sends a signal to a process, and waits for its end.
+func endWith(cmd *exec.Cmd, sig syscall.Signal) {
+	_ = cmd.Process.Signal(sig)
+	_ = cmd.Wait()
+}
+
+// awaitNode has the arguments of a command that waits for a socketNode.
+var awaitNode = []string{"status", "--exclude=postgres", "--wait=" + poll.Limit.String()}
+
+// TestAdminSocket runs the commands and HTTP on a socket, and starts nodes on paths that are taken.
+func TestAdminSocket(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	curl := need.Program(t, "curl")
+	dir := t.TempDir()
+	socket := filepath.Join(dir, "admin")
+	run := func(args ...string) e2e.Result { return e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + socket}, args...) }
+
+	run("get", "k").Check(t, 1, "", "cannot connect to raftproxy at "+socket+": start it")
+	settings := socketNode(t, dir, "--admin="+socket)
+	node := background(t, e2e.Program(), settings...)
+	run(awaitNode...).Check(t, 0, "ready\n", "")
+	if info, err := os.Stat(socket); err != nil || info.Mode() != os.ModeSocket|0o600 {
+		t.Fatalf("got %v, %v; want a socket with the mode 0600", info, err)
+	}
+
+	for _, command := range []string{
+		"set k v", "list", "status", "sessions", "locks", "members", "members lead 1", "config get", "writers",
+		"backup " + dir + "/backup", "export " + dir + "/export", "import " + dir + "/export", "delete other",
+		"lock job -- true", "lock --admin " + dir + "/none," + socket + " job -- true",
+	} {
+		if r := run(strings.Fields(command)...); r.Code != 0 {
+			t.Errorf("%s: got %+v, want exit code 0", command, r)
+		}
+	}
+	e2e.RunBinary(t, curl, nil, "-fsS", "--noproxy", "*", "--unix-socket", socket, "http://localhost/v1/keys/k").
+		Check(t, 0, "v", "")
+	checkTunnel(t, socket)
+
+	background(t, e2e.Program(), "watch", "seen", "--admin", socket, "--exec", "touch "+dir+"/seen")
+	changes := 0
+	poll.For(t, "the command of watch", func() error {
+		changes++
+		run("set", "seen", strconv.Itoa(changes)).Check(t, 0, "", "")
+		_, err := os.Stat(dir + "/seen")
+		return err
+	})
+
+	// A second node takes neither a socket in use nor a file.
+	for path, want := range map[string]string{
+		socket:              "top the program that uses it",
+		dir + "/backup":     "which is not a socket",
+		dir + "/none/admin": "reate the directory of the socket",
+	} {
+		r := e2e.Run(t, nil, socketNode(t, t.TempDir(), "--admin="+path)...)
+		if r.Code == 0 || !strings.Contains(r.ErrOut, want) {
+			t.Errorf("a node on %s: got %+v, want a failure with %q", path, r, want)
+		}
+	}
+	if info, err := os.Stat(dir + "/backup"); err != nil || !info.Mode().IsRegular() {
+		t.Errorf("got %v, %v; want the file to remain", info, err)
+	}
+	run("get", "k").Check(t, 0, "v\n", "")
+
+	endWith(node, syscall.SIGKILL)
+	if _, err := os.Stat(socket); err != nil {
+		t.Fatalf("the killed node has left no socket: %v", err)
+	}
+	run("get", "k").Check(t, 1, "", "cannot connect to raftproxy at "+socket+": start it")
+	node = background(t, e2e.Program(), settings...)
+	run(awaitNode...).Check(t, 0, "ready\n", "")
+	run("get", "k", "--linearizable").Check(t, 0, "v\n", "")
+
+	endWith(node, syscall.SIGTERM)
+	if _, err := os.Stat(socket); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("the socket is left after a stop: %v", err)
+	}
+}
+
+// checkTunnel sends the requests of a browser to a port that leads to the socket, as with ssh -L.
+func checkTunnel(t *testing.T, socket string) {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = l.Close() }()
+	go func() {
+		for browser, err := l.Accept(); err == nil; browser, err = l.Accept() {
+			if node, err := net.Dial("unix", socket); err == nil {
+				go func() { _, _ = io.Copy(node, browser) }()
+				_, _ = io.Copy(browser, node)
+				_ = node.Close()
+			}
+			_ = browser.Close()
+		}
+	}()
+
+	own := l.Addr().String()
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: poll.Limit}
+	for _, c := range []struct {
+		method, path, host, origin string
+		want                       int
+	}{
+		{"GET", "/", own, "", 200},
+		{"GET", "/v1/status", "localhost:8001", "", 200},
+		{"PUT", "/v1/keys/page", own, "http://" + own, 204},
+		{"GET", "/", "other.example:8001", "", 403},
+		{"GET", "/v1/keys", "other.example:8001", "", 403},
+		{"PUT", "/v1/keys/k", own, "http://other.example", 403},
+	} {
+		req, err := http.NewRequestWithContext(t.Context(), c.method, "http://"+own+c.path, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		req.Host = c.host
+		if c.origin != "" {
+			req.Header.Set("Origin", c.origin)
+		}
+
+		resp, err := client.Do(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = resp.Body.Close()
+		if resp.StatusCode != c.want {
+			t.Errorf("%+v: got status %d", c, resp.StatusCode)
+		}
+	}
+}
+
+// isolate gives the test's thread, and the processes that it starts, their own loopback and an empty /run. The thread
+// ends with the test.
+func isolate(t *testing.T) {
+	t.Helper()
+	ip := need.Program(t, "ip")
+	runtime.LockOSThread()
+	if err := syscall.Unshare(syscall.CLONE_NEWNS | syscall.CLONE_NEWNET); err != nil {
+		t.Skipf("only root can create namespaces: %v", err)
+	}
+
+	if err := syscall.Mount("", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""); err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Mount("tmpfs", "/run", "tmpfs", 0, "mode=0755"); err != nil {
+		t.Fatal(err)
+	}
+	e2e.RunBinary(t, ip, nil, "link", "set", "lo", "up").Check(t, 0, "", "")
+}
+
+// TestDefaultAdmin checks which node the commands choose without an address, and who may use the socket.
+func TestDefaultAdmin(t *testing.T) {
+	t.Parallel()
+	program := e2e.Program()
+	runuser := need.Program(t, "runuser")
+	isolate(t)
+
+	const nobody = 65534
+	home := filepath.Dir(config.AdminSocket)
+	if err := errors.Join(os.Mkdir(home, 0o755), os.Chmod(home, 0o755), os.Chown(home, nobody, nobody)); err != nil {
+		t.Fatal(err)
+	}
+	run := func(args ...string) e2e.Result { return e2e.Run(t, nil, args...) }
+	asNobody := func(args ...string) e2e.Result {
+		return e2e.RunBinary(t, runuser, nil, append([]string{"-u", "nobody", "--", program}, args...)...)
+	}
+
+	// --wait begins with the port, and finds the socket when it appears.
+	port, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 8001})
+	if err != nil {
+		t.Fatal(err)
+	}
+	waiting := background(t, program, awaitNode...)
+	_ = port.SetDeadline(time.Now().Add(poll.Limit))
+	attempt, err := port.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	_ = attempt.Close()
+	_ = port.Close()
+	onSocket := background(t, program, socketNode(t, t.TempDir(), "--admin="+config.AdminSocket)...)
+	if err := waiting.Wait(); err != nil {
+		t.Fatalf("status --wait: %v", err)
+	}
+
+	// The socket comes before a node with the default setting.
+	background(t, program, socketNode(t, t.TempDir())...)
+	run(slices.Concat(awaitNode, []string{"--admin=127.0.0.1:8001"})...).Check(t, 0, "ready\n", "")
+	asNobody("set", "k", "port", "--admin=127.0.0.1:8001").Check(t, 0, "", "")
+	run("set", "k", "socket").Check(t, 0, "", "")
+	run("get", "k", "--admin", config.AdminSocket).Check(t, 0, "socket\n", "")
+	run("lock", "job", "--", runuser, "-u", "nobody", "--", "sh", "-c", `[ "$RAFTPROXY_LOCK_TOKEN" ] && id -un`).
+		Check(t, 0, "nobody\n", "")
+
+	// Other users are denied, and do not fall back to the port.
+	const denied = config.AdminSocket + ": permission denied. Only root and the node's user may connect"
+	for _, command := range []string{
+		"set k other", "status --wait=1h", "status --spare", "watch", "lock job -- echo ran", "members remove 2", "export",
+	} {
+		if r := asNobody(strings.Fields(command)...); r.Code != 1 || !strings.Contains(r.ErrOut, denied) {
+			t.Errorf("%s as nobody: got %+v, want exit code 1 and %q", command, r, denied)
+		}
+	}
+
+	// A closed directory may hide a socket.
+	if err := os.Chmod(home, 0); err != nil {
+		t.Fatal(err)
+	}
+	asNobody("get", "k").Check(t, 1, "", denied)
+	if err := os.Chmod(home, 0o755); err != nil {
+		t.Fatal(err)
+	}
+
+	// The socket of a killed node does not hide the port. Only its owner and root can tell that it is unused.
+	endWith(onSocket, syscall.SIGKILL)
+	run("get", "k").Check(t, 0, "port\n", "")
+	settings := socketNode(t, home, "--admin="+config.AdminSocket)
+	if r := asNobody(settings...); r.Code == 0 || !strings.Contains(r.ErrOut, "which belongs to another user") {
+		t.Errorf("a node on the socket of another user: got %+v, want a failure that says so", r)
+	}
+	if err := os.Remove(config.AdminSocket); err != nil {
+		t.Fatal(err)
+	}
+	asNobody("get", "k").Check(t, 0, "port\n", "")
+
+	// The node's user and root may connect.
+	setpriv := []string{"--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig=KILL", program}
+	background(t, need.Program(t, "setpriv"), append(setpriv, settings...)...)
+	run(slices.Concat(awaitNode, []string{"--admin", config.AdminSocket})...).Check(t, 0, "ready\n", "")
+	asNobody("set", "k", "own").Check(t, 0, "", "")
+	run("get", "k").Check(t, 0, "own\n", "")
+}
