@@ -210,6 +210,7 @@ func TestDefaultAdmin(t *testing.T) {
 	t.Parallel()
 	program := e2e.Program()
 	runuser := need.Program(t, "runuser")
+	setpriv := need.Program(t, "setpriv")
 	isolate(t)
 
 	const nobody = 65534
@@ -218,8 +219,10 @@ func TestDefaultAdmin(t *testing.T) {
 		t.Fatal(err)
 	}
 	run := func(args ...string) e2e.Result { return e2e.Run(t, nil, args...) }
+	// Unlike runuser, setpriv does not fork, so a timeout ends the program itself.
+	switchUser := []string{"--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig=KILL", program}
 	asNobody := func(args ...string) e2e.Result {
-		return e2e.RunBinary(t, runuser, nil, append([]string{"-u", "nobody", "--", program}, args...)...)
+		return e2e.RunBinary(t, setpriv, nil, slices.Concat(switchUser, args)...)
 	}
 
 	// --wait begins with the port, and finds the socket when it appears.
@@ -255,7 +258,7 @@ func TestDefaultAdmin(t *testing.T) {
 		"set k other", "status --wait=1h", "status --spare", "watch", "lock job -- echo ran", "members remove 2", "export",
 	} {
 		if r := asNobody(strings.Fields(command)...); r.Code != 1 || !strings.Contains(r.ErrOut, denied) {
-			t.Errorf("%s as nobody: got %+v, want exit code 1 and %q", command, r, denied)
+			t.Fatalf("%s as nobody: got %+v, want exit code 1 and %q", command, r, denied)
 		}
 	}
 
@@ -281,8 +284,7 @@ func TestDefaultAdmin(t *testing.T) {
 	asNobody("get", "k").Check(t, 0, "port\n", "")
 
 	// The node's user and root may connect.
-	setpriv := []string{"--reuid=65534", "--regid=65534", "--clear-groups", "--pdeathsig=KILL", program}
-	background(t, need.Program(t, "setpriv"), append(setpriv, settings...)...)
+	background(t, setpriv, slices.Concat(switchUser, settings)...)
 	run(slices.Concat(awaitNode, []string{"--admin", config.AdminSocket})...).Check(t, 0, "ready\n", "")
 	asNobody("set", "k", "own").Check(t, 0, "", "")
 	run("get", "k").Check(t, 0, "own\n", "")
