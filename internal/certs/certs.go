@@ -8,7 +8,6 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -58,13 +57,10 @@ func authorityFiles(dir string) (cert, key string) {
 // Init creates an authority in a directory and returns its expiry time. It only replaces an existing authority if force
 // is set.
 func Init(dir string, days int, force bool) (time.Time, error) {
-	template := &x509.Certificate{
-		Subject:   pkix.Name{CommonName: "raftproxy authority"},
-		NotBefore: time.Now().Add(-skew), NotAfter: time.Now().AddDate(0, 0, days),
-		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, MaxPathLenZero: true,
-		// If the authority is trusted elsewhere, it can still only issue certificates for this domain.
-		PermittedDNSDomains: []string{domain}, PermittedDNSDomainsCritical: true,
-	}
+	template := authorityTemplate("raftproxy authority", days)
+	// If the authority is trusted elsewhere, it can still only issue certificates for this domain.
+	template.PermittedDNSDomains = []string{domain}
+	template.PermittedDNSDomainsCritical = true
 	cert, key, err := sign(template, nil)
 	if err != nil {
 		return time.Time{}, err
@@ -90,15 +86,10 @@ func Issue(dir, out string, node uint64, days int, force bool) (time.Time, error
 			"Set its directory with --dir, or create one with raftproxy certs init", dir, err)
 	}
 
-	template := &x509.Certificate{
-		Subject: pkix.Name{CommonName: Name(node)}, DNSNames: []string{Name(node)},
-		NotBefore: time.Now().Add(-skew), NotAfter: time.Now().AddDate(0, 0, days),
-		KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	}
-	if end := authority.Leaf.NotAfter; template.NotAfter.After(end) {
-		template.NotAfter = end
-	}
+	template := leafTemplate(Name(node), days, authority.Leaf)
+	template.DNSNames = []string{Name(node)}
+	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
+
 	cert, key, err := sign(template, &authority)
 	if err != nil {
 		return time.Time{}, err

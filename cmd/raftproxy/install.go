@@ -1,0 +1,165 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/install"
+)
+
+type initCmd struct {
+	Machines    []string `arg:"" optional:"" sep:"none" name:"name=address" help:"A machine, such as db1=10.0.0.1. Without Patroni, the address may be a host name. A later run adds machines."`
+	Dir         string   `name:"dir" default:"group" help:"Folder for the list of machines, the secrets and the bundles."`
+	Patroni     bool     `name:"patroni" help:"Also write the settings of Patroni and PostgreSQL, for a new cluster."`
+	ServerNames []string `name:"server-name" placeholder:"NAME" help:"Further name or address in the certificate that clients see, such as that of a load balancer or a future machine. May be repeated."`
+	Renew       []string `name:"renew" placeholder:"KIND" help:"Replace the certificates of a kind: members, etcd or server. The folder keeps the old ones."`
+}
+
+// manualPage returns the address of a page of the manual.
+func manualPage(page string) string {
+	return "https://github.com/raftproxy/raftproxy/blob/main/docs/" + page
+}
+
+// Run writes the folder, and prints the next steps.
+func (c *initCmd) Run(s streams) error {
+	r, err := install.Init(install.Request{
+		Dir: c.Dir, Patroni: c.Patroni, Machines: c.Machines, ServerNames: c.ServerNames, Renew: c.Renew,
+	})
+	if err != nil {
+		return installError("init", err)
+	}
+	if !r.Changed {
+		_, err = fmt.Fprintf(s.out, "the bundles in %s are up to date\n", c.Dir)
+		return err
+	}
+
+	var out strings.Builder
+	for _, m := range r.Machines {
+		fmt.Fprintf(&out, "wrote %s for node %d at %s\n", install.BundlePath(c.Dir, m), m.Number, m.Address)
+	}
+	fmt.Fprintf(&out, "\nBack up the folder %s, and keep it secret. Renewals, rebuilds and new machines need it.\n", c.Dir)
+	if r.Patroni {
+		fmt.Fprintf(&out, "The passwords are in %s/passwords.\n", c.Dir)
+	}
+	for _, step := range c.nextSteps(r) {
+		out.WriteString("\n" + step + "\n")
+	}
+	_, err = fmt.Fprint(s.out, out.String())
+	return err
+}
+
+// nextSteps returns the paragraphs that say what to do with new bundles.
+func (c *initCmd) nextSteps(r install.Result) (steps []string) {
+	if slices.Contains(c.Renew, install.Server) {
+		steps = append(steps, "Until all machines have the new server.crt, logins with channel binding fail on some nodes.\n"+
+			"First set channel_binding=disable in all clients. Then unpack each bundle, and reload PostgreSQL: see\n"+
+			manualPage("security.md#renew-a-shared-certificate"))
+	}
+
+	switch {
+	case len(r.Added) == 0:
+		return append(steps, "Copy each bundle to its machine, and run there as root: raftproxy unpack NAME.tar")
+	case !r.Patroni:
+		return append(steps, "Copy the new machine's bundle to it, and continue as in\n"+
+			manualPage("operations.md#a-new-member"))
+	}
+
+	var lines []string
+	for _, m := range r.Added {
+		lines = append(lines, m.AccessLines()...)
+	}
+	return append(steps,
+		"Add these lines to pg_hba with \"patronictl edit-config\":\n  - "+strings.Join(lines, "\n  - "),
+		"Unpack the new bundles on the other machines before Patroni starts on the new one: see\n"+
+			manualPage("patroni.md#add-a-machine"))
+}
+
+type unpackCmd struct {
+	Bundle string `arg:"" help:"The bundle of this machine, such as db1.tar."`
+	Force  bool   `name:"force" help:"Replace edited files of which the bundle has a new version. A copy of each file is kept."`
+}
+
+// Run installs the bundle, and prints the changes and the next steps.
+func (c *unpackCmd) Run(s streams) error {
+	if os.Geteuid() != 0 {
+		return errors.New("unpack: only root can install a bundle. Nothing was changed. Run the command with sudo")
+	}
+	host, err := install.ThisHost()
+	if err != nil {
+		return installError("unpack", err)
+	}
+	r, err := install.Unpack(c.Bundle, host, c.Force)
+	if err != nil {
+		return installError("unpack", err)
+	}
+	_, err = fmt.Fprint(s.out, describeUnpacked(r))
+	return err
+}
+
+func describeUnpacked(r install.Unpacked) string {
+	var out strings.Builder
+	var written []string
+	for _, c := range r.Changes {
+		switch c.Action {
+		case install.Created:
+			fmt.Fprintf(&out, "created %s\n", c.Path)
+			written = append(written, c.Path)
+		case install.Replaced:
+			fmt.Fprintf(&out, "replaced %s, and kept the old file as %s\n", c.Path, c.Copy)
+			written = append(written, c.Path)
+		case install.Kept:
+			fmt.Fprintf(&out, "kept %s, which you have edited\n", c.Path)
+		case install.Unchanged:
+		}
+	}
+	if len(written) == 0 {
+		return out.String() + "this machine already has the files of the bundle\n"
+	}
+	return out.String() + "\n" + stepsAfterUnpack(r, written)
+}
+
+// stepsAfterUnpack says how the written files take effect.
+func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
+	switch {
+	case r.First && r.Machine.Added:
+		return "Start the node with \"systemctl enable --now raftproxy\". Then run on a member: " +
+			fmt.Sprintf("raftproxy members add %d\n", r.Machine.Number)
+	case r.First && r.Patroni:
+		return "Start the services with: systemctl enable --now raftproxy patroni\n" + rebuildStep(r)
+	case r.First:
+		return "Start the node with: systemctl enable --now raftproxy\n" + rebuildStep(r)
+	}
+
+	wrote := func(suffix string) bool {
+		return slices.ContainsFunc(written, func(path string) bool { return strings.HasSuffix(path, suffix) })
+	}
+	if wrote(".crt") {
+		steps += "The node and Patroni's client for etcd load new certificates by themselves.\n"
+	}
+	if wrote(install.NodeSettings) {
+		steps += "Apply the node's settings with: systemctl reload raftproxy\n"
+	}
+	if wrote(install.PatroniSettings) || wrote("patroni/server.crt") {
+		steps += "Reload Patroni and PostgreSQL with: systemctl reload patroni\n"
+	}
+	return steps
+}
+
+func rebuildStep(r install.Unpacked) string {
+	return fmt.Sprintf("If this machine replaces a lost one, then run on another: raftproxy members replace %d\n",
+		r.Machine.Number)
+}
+
+// installError adds to an error whether anything was changed.
+func installError(command string, err error) error {
+	if _, refused := errors.AsType[install.Refusal](err); refused {
+		return fmt.Errorf("%s: %w. Nothing was changed", command, err)
+	}
+	if _, conflicts := errors.AsType[install.Conflict](err); conflicts {
+		return fmt.Errorf("%s: %w", command, err)
+	}
+	return fmt.Errorf("%s: %w. Some files may have been written: correct the cause, and repeat the command", command, err)
+}

@@ -1,0 +1,167 @@
+package install
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+
+	"github.com/raftproxy/raftproxy/internal/certs"
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
+)
+
+// Each kind of certificate has its own authority, in a directory of this name. The etcd API accepts any certificate of
+// its authority, so a shared authority would let the holder of one key use the others' ports.
+const (
+	Members = "members"
+	Etcd    = "etcd"
+	Server  = "server"
+)
+
+// passwordsDir has a file for each name in passwordNames. "patroni" is the user of Patroni's REST API, and the others
+// are roles of PostgreSQL.
+const passwordsDir = "passwords"
+
+var passwordNames = []string{"raftproxy", "postgres", "replicator", "rewind", "patroni"}
+
+// folder is the directory of a group, as a path.
+type folder string
+
+func (f folder) path(names ...string) string {
+	return filepath.Join(append([]string{string(f)}, names...)...)
+}
+
+// authority returns the certificate of an authority, and its key.
+func (f folder) authority(kind string) (cert, key string) {
+	return f.path(kind, "ca.crt"), f.path(kind, "ca.key")
+}
+
+// certificate returns the files of a machine for a kind of certificate. All machines share those of Server.
+func (f folder) certificate(kind string, m Machine) certs.Files {
+	ca, _ := f.authority(kind)
+	base := f.path(Server, "server")
+	switch kind {
+	case Members:
+		base = filepath.Join(certs.Folder(f.path(Members), m.Number), fmt.Sprint("member-", m.Number))
+	case Etcd:
+		base = f.path(Etcd, m.Name, "etcd")
+	}
+	return certs.Files{Cert: base + ".crt", Key: base + ".key", CA: ca}
+}
+
+// kinds returns the kinds of certificates that the group uses.
+func (g *group) kinds() []string {
+	if g.Patroni {
+		return []string{Members, Etcd, Server}
+	}
+	return []string{Members}
+}
+
+// createSecrets creates the authorities, the passwords and the shared certificate of a new group.
+func (f folder) createSecrets(g *group) error {
+	if _, err := certs.Init(f.path(Members), certs.AuthorityDays, false); err != nil || !g.Patroni {
+		return err
+	}
+
+	for _, kind := range []string{Etcd, Server} {
+		if err := certs.InitForHosts(f.path(kind), "raftproxy "+kind+" authority"); err != nil {
+			return err
+		}
+	}
+	if err := durable.MkdirAll(string(f), f.path(passwordsDir)); err != nil {
+		return err
+	}
+	for _, name := range passwordNames {
+		if err := durable.WriteFile(f.path(passwordsDir, name), []byte(rand.Text()+"\n"), secretMode); err != nil {
+			return err
+		}
+	}
+	return f.issue(g, Server, Machine{})
+}
+
+// issue creates a certificate and its key. It keeps copies of the files that it replaces.
+func (f folder) issue(g *group, kind string, m Machine) error {
+	files := f.certificate(kind, m)
+	for _, name := range []string{files.Key, files.Cert} {
+		if _, err := keepCopy(name); err != nil {
+			return err
+		}
+	}
+
+	switch kind {
+	case Members:
+		_, err := certs.Issue(f.path(Members), filepath.Dir(files.Cert), m.Number, certs.MemberDays, true)
+		return err
+	case Etcd: // the node serves with it, and Patroni connects with it
+		return certs.IssueForHosts(f.path(Etcd), files, []string{m.Name, m.Address}, true)
+	}
+
+	var hosts []string
+	for _, one := range g.Machines {
+		hosts = append(hosts, one.Name, one.Address)
+	}
+	return certs.IssueForHosts(f.path(Server), files, slices.Concat(g.ServerNames, hosts), false)
+}
+
+// checkSecrets returns an error unless the folder has the secrets of the group, and of the given machines. A new secret
+// in place of a lost one would disconnect the machines from each other.
+func (f folder) checkSecrets(g *group, machines []Machine) error {
+	for _, kind := range g.kinds() {
+		if _, err := certs.Pair(f.authority(kind)); err != nil {
+			return errLost(err)
+		}
+		for _, m := range machines {
+			files := f.certificate(kind, m)
+			if _, err := certs.Pair(files.Cert, files.Key); err != nil {
+				return errLost(err)
+			}
+		}
+	}
+	_, err := f.passwords(g)
+	return err
+}
+
+func errLost(cause error) error { return fmt.Errorf("%w. Restore the folder from its backup", cause) }
+
+// passwordLine matches a file with a password. PostgreSQL and libpq may treat other characters differently.
+var passwordLine = regexp.MustCompile(`^([ -~]+)\r?\n?$`)
+
+// passwords returns the passwords by name. A group without Patroni has none.
+func (f folder) passwords(g *group) (map[string]string, error) {
+	all := map[string]string{}
+	if !g.Patroni {
+		return all, nil
+	}
+
+	for _, name := range passwordNames {
+		file := f.path(passwordsDir, name)
+		text, err := os.ReadFile(file)
+		if err != nil {
+			return nil, errLost(err)
+		}
+		line := passwordLine.FindSubmatch(text)
+		if line == nil {
+			return nil, errLost(fmt.Errorf("%s does not consist of one line of ASCII characters", file))
+		}
+		all[name] = string(line[1])
+	}
+	return all, nil
+}
+
+// keepCopy gives a file a second name, such as etcd.key.old1, and returns it. The file must then be replaced by a
+// rename, and not be overwritten. The result is "" if the file does not exist.
+func keepCopy(name string) (string, error) {
+	for i := 1; ; i++ {
+		kept := fmt.Sprint(name, ".old", i)
+		switch err := os.Link(name, kept); {
+		case errors.Is(err, fs.ErrNotExist):
+			return "", nil
+		case !errors.Is(err, fs.ErrExist):
+			return kept, err
+		}
+	}
+}

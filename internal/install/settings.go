@@ -1,0 +1,134 @@
+package install
+
+import (
+	"bytes"
+	"embed"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"strconv"
+	"strings"
+	"text/template"
+
+	"github.com/alecthomas/kong"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+)
+
+// The directories of the files in a bundle, and the files that have settings.
+const (
+	nodeDir    = "etc/raftproxy/"
+	patroniDir = "etc/patroni/"
+
+	NodeSettings    = nodeDir + "raftproxy.yaml"
+	PatroniSettings = patroniDir + "config.yml"
+	bootstrapScript = patroniDir + "bootstrap.sql"
+)
+
+// TableRole is the role that a group with Patroni creates, and uses as table-role.
+const TableRole = "raftable"
+
+// BinDirMark stands for PostgreSQL's programs in a bundle's PatroniSettings. Unpack replaces it.
+const BinDirMark = "@BIN_DIR@"
+
+// secretFiles returns the certificates and keys of a machine: the source of each, by its name in the bundle.
+func (f folder) secretFiles(patroni bool, m Machine) map[string]string {
+	member := f.certificate(Members, m)
+	base := fmt.Sprint(nodeDir, "member-", m.Number)
+	all := map[string]string{base + ".crt": member.Cert, base + ".key": member.Key, nodeDir + "ca.crt": member.CA}
+	if !patroni {
+		return all
+	}
+
+	// The user postgres gets its own copies, and never the member's key.
+	for _, dir := range []string{nodeDir, patroniDir} {
+		for _, kind := range []string{Etcd, Server} {
+			files := f.certificate(kind, m)
+			all[dir+kind+".crt"] = files.Cert
+			all[dir+kind+".key"] = files.Key
+			all[dir+kind+"-ca.crt"] = files.CA
+		}
+	}
+	return all
+}
+
+// settingsFiles returns the names of the files that have a template.
+func settingsFiles(patroni bool) []string {
+	if patroni {
+		return []string{NodeSettings, PatroniSettings, bootstrapScript}
+	}
+	return []string{NodeSettings}
+}
+
+//go:embed templates
+var templateFiles embed.FS
+
+// templates quote each value, because YAML would read 012345 as a number, and no as a boolean.
+var templates = template.Must(template.New("").Option("missingkey=error").Funcs(template.FuncMap{
+	"yaml": strconv.Quote, // all values are ASCII
+	"sql":  func(text string) string { return "'" + strings.ReplaceAll(text, "'", "''") + "'" },
+}).ParseFS(templateFiles, "templates/*"))
+
+// filesOf returns the files of a machine's bundle, by name.
+func (f folder) filesOf(g *group, m Machine) (map[string][]byte, error) {
+	passwords, err := f.passwords(g)
+	if err != nil {
+		return nil, err
+	}
+	data := map[string]any{
+		"Self": m, "Machines": g.Machines, "Patroni": g.Patroni, "Passwords": passwords, "TableRole": TableRole,
+		"BinDir": BinDirMark,
+	}
+
+	files := map[string][]byte{}
+	for _, name := range settingsFiles(g.Patroni) {
+		var text bytes.Buffer
+		if err := templates.ExecuteTemplate(&text, path.Base(name), data); err != nil {
+			return nil, err
+		}
+		files[name] = text.Bytes()
+	}
+	for name, source := range f.secretFiles(g.Patroni, m) {
+		files[name], err = os.ReadFile(source)
+		if err != nil {
+			return nil, err
+		}
+	}
+	return files, nil
+}
+
+// AccessLines returns the lines of pg_hba that a machine needs.
+func (m Machine) AccessLines() []string {
+	return []string{
+		"host all all " + m.Network() + " scram-sha-256",
+		"host replication replicator " + m.Network() + " scram-sha-256",
+	}
+}
+
+// checkNodeSettings returns an error if this version of raftproxy would refuse the settings.
+func checkNodeSettings(text []byte) error {
+	var file config.File
+	resolver, err := file.Load(bytes.NewReader(text))
+	if err != nil {
+		return err
+	}
+
+	var settings config.Settings
+	parser, err := kong.New(&settings, kong.Resolvers(resolver), config.Values)
+	if err != nil {
+		return err
+	}
+	if _, err := parser.Parse(nil); err != nil {
+		return errors.New(config.Plain(err))
+	}
+
+	lines := file.Errors(nil)
+	for _, problem := range settings.Check() {
+		lines = append(lines, settings.Conceal(problem).String())
+	}
+	if len(lines) > 0 {
+		return errors.New(strings.Join(lines, "; "))
+	}
+	return nil
+}
