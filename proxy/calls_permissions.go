@@ -68,8 +68,8 @@ func explainMembershipError(err error) error {
 		return err
 	}
 	return &sqlstate.Error{State: e.State, Message: e.Message,
-		Detail: "raftproxy needs this privilege to check the raftable access rules. This statement changed nothing.",
-		Hint:   "Grant the privilege to all users who change keys or acquire locks."}
+		Detail: "raftproxy needs this privilege to check table-role and the access rules. This statement changed nothing.",
+		Hint:   "Grant the privilege to the users of the table."}
 }
 
 // rules returns the access rules as the local replica has them.
