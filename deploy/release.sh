@@ -14,6 +14,8 @@ VERSION=${VERSION:-$(internal/tools/version.sh)}
 export VERSION
 rm -rf "$out"
 GOFLAGS="${GOFLAGS:-} -trimpath" deploy/packages.sh "$out" tar deb rpm library
+internal/tools/stores.sh
+deploy/stores.sh "$out" django node
 parts=$out/raftproxy_$VERSION.cdx.json
 GOFLAGS='' go run "$cyclonedx" app -json -licenses -std -main cmd/raftproxy -output "$parts" .
 own=$(sed -n 's|.*"pkg:golang/github.com/raftproxy/raftproxy@\([^?"]*\).*|\1|; T; p; q' "$parts") # the version that Go uses for a commit without a tag

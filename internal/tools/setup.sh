@@ -131,6 +131,7 @@ if [ "$purpose" = drivers ]; then
 	modules || note 'could not download all Go modules'
 	internal/tools/regress.sh
 	[ "$(id -u)" != 0 ] || internal/tools/recent.sh || note 'could not download a recent Patroni and PgBouncer'
+	[ "$(id -u)" != 0 ] || internal/tools/stores.sh || note 'could not download the tools for the stores of Django and Node'
 	wait $!
 fi
 if [ "$purpose" = kubernetes ]; then

@@ -1,0 +1,11 @@
+"""A cache backend and a session engine that use raftproxy's replicated table.
+
+CACHES = {"default": {"BACKEND": "raftproxy_django.Cache", "LOCATION": "postgres://app@db1:6432,db2:6432/app"}}
+SESSION_ENGINE = "raftproxy_django"
+"""
+
+from .cache import Cache
+from .errors import Error, NoRoom, OutcomeUnknown
+from .sessions import SessionStore
+
+__all__ = ["Cache", "Error", "NoRoom", "OutcomeUnknown", "SessionStore"]

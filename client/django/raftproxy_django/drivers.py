@@ -1,0 +1,200 @@
+"""One connection to a node, with psycopg 3 or psycopg 2.
+
+A suspended node accepts data and never answers, and the drivers' usual calls have no time limit. So these classes use
+the drivers' asynchronous interfaces, and wait for the socket themselves.
+"""
+
+import functools
+import importlib.util
+import itertools
+import re
+import select
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+from django.core.exceptions import ImproperlyConfigured
+
+from .errors import Error
+
+Address = dict[str, str]  # libpq's options
+Row = Sequence[str | None]
+
+
+class ConnectionLost(Exception):
+    """The connection has failed, or the node has not answered in time."""
+
+
+def wait_for(socket: int, event: int, end: float) -> None:
+    """Waits until a socket is ready for select.POLLIN or POLLOUT. end is a time of time.monotonic()."""
+    poll = select.poll()
+    poll.register(socket, event)
+    if not poll.poll(max(0, 1000 * (end - time.monotonic()))):
+        raise ConnectionLost("the node did not answer in time")
+
+
+def server_error(sqlstate: str | None, severity: str | None, texts: Sequence[str | None]) -> Exception:
+    """Returns the exception for an error message, given its primary text, its detail and its hint."""
+    message = " ".join(text.strip().rstrip(".") + "." for text in texts if text)
+    if not sqlstate or severity != "ERROR":
+        return ConnectionLost(message)
+    return Error(sqlstate, message)
+
+
+class Connection(ABC):
+    """A connection without a transaction. Both drivers leave it open when a forked process drops its copy."""
+
+    @staticmethod
+    @abstractmethod
+    def parse(location: str) -> Address:
+        """Parses a URL or a connection string, or raises ValueError."""
+
+    @abstractmethod
+    def __init__(self, address: Address, end: float) -> None:
+        """Connects, or raises ConnectionLost."""
+
+    @abstractmethod
+    def query(self, sql: str, values: Row, end: float) -> list[Row]:
+        """Runs a statement with a %s for each value. It raises Error or ConnectionLost."""
+
+    @abstractmethod
+    def socket(self) -> int: ...
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def has_ended(self) -> bool:
+        """Reports whether an idle connection has received anything. That is its end, or a message before it."""
+        try:
+            wait_for(self.socket(), select.POLLIN, 0)
+        except ConnectionLost:
+            return False
+        return True
+
+
+@functools.lru_cache(maxsize=256)
+def with_numbered_parameters(sql: str) -> bytes:
+    numbers = itertools.count(1)
+    return re.sub("%s", lambda _: f"${next(numbers)}", sql).encode()
+
+
+def text_of(data: bytes | None) -> str | None:
+    return None if data is None else data.decode(errors="replace")
+
+
+class Psycopg3(Connection):
+    """It sends unnamed statements, which work through any PgBouncer."""
+
+    @staticmethod
+    def parse(location: str) -> Address:
+        import psycopg
+
+        try:
+            return {name: str(value) for name, value in psycopg.conninfo.conninfo_to_dict(location).items()}
+        except psycopg.Error as error:
+            raise ValueError from error
+
+    def __init__(self, address: Address, end: float) -> None:
+        import psycopg
+        from psycopg.pq import PollingStatus
+
+        self._psycopg = psycopg
+        self._pq = psycopg.pq.PGconn.connect_start(psycopg.conninfo.make_conninfo("", **address).encode())
+        try:
+            status: int = PollingStatus.WRITING
+            while status in (PollingStatus.READING, PollingStatus.WRITING):
+                wait_for(self._pq.socket, select.POLLIN if status == PollingStatus.READING else select.POLLOUT, end)
+                status = self._pq.connect_poll()
+            if status != PollingStatus.OK:
+                raise psycopg.OperationalError
+            self._pq.nonblocking = 1
+        except psycopg.Error:
+            raise ConnectionLost(text_of(self._pq.error_message.strip())) from None
+
+    def query(self, sql: str, values: Row, end: float) -> list[Row]:
+        pq = self._pq
+        results = []
+        try:
+            pq.send_query_params(with_numbered_parameters(sql), [None if v is None else v.encode() for v in values])
+            while pq.flush():
+                wait_for(pq.socket, select.POLLIN | select.POLLOUT, end)
+                pq.consume_input()
+
+            while True:
+                while pq.is_busy():
+                    wait_for(pq.socket, select.POLLIN, end)
+                    pq.consume_input()
+                if (result := pq.get_result()) is None:
+                    break
+                results.append(result)
+        except self._psycopg.Error as error:
+            raise ConnectionLost(str(error).strip()) from None
+
+        for result in results:
+            if result.status != self._psycopg.pq.ExecStatus.TUPLES_OK:
+                sqlstate, severity, *texts = (text_of(result.error_field(ord(code))) for code in "CVMDH")
+                raise server_error(sqlstate, severity, texts)
+        rows = results[0]
+        return [[text_of(rows.get_value(i, j)) for j in range(rows.nfields)] for i in range(rows.ntuples)]
+
+    def socket(self) -> int:
+        return self._pq.socket
+
+    def close(self) -> None:
+        self._pq.finish()
+
+
+class Psycopg2(Connection):
+    """It puts the values into the text of a statement, as psycopg 2 always does."""
+
+    @staticmethod
+    def parse(location: str) -> Address:
+        import psycopg2.extensions
+
+        try:
+            return dict(psycopg2.extensions.parse_dsn(location))
+        except psycopg2.Error as error:
+            raise ValueError from error
+
+    def __init__(self, address: Address, end: float) -> None:
+        import psycopg2.extensions
+
+        self._psycopg2 = psycopg2
+        try:
+            self._connection = psycopg2.connect(psycopg2.extensions.make_dsn("", **address), async_=True)
+            self._complete(end)
+        except psycopg2.Error as error:
+            raise ConnectionLost(str(error).strip()) from None
+
+    def _complete(self, end: float) -> None:
+        states = self._psycopg2.extensions
+        while (state := self._connection.poll()) != states.POLL_OK:
+            wait_for(self.socket(), select.POLLIN if state == states.POLL_READ else select.POLLOUT, end)
+
+    def query(self, sql: str, values: Row, end: float) -> list[Row]:
+        try:
+            cursor = self._connection.cursor()
+            cursor.execute(sql, values)
+            self._complete(end)
+            rows = cursor.fetchall()
+        except self._psycopg2.Error as error:
+            d = error.diag
+            texts = d.message_primary or str(error), d.message_detail, d.message_hint
+            raise server_error(error.pgcode, d.severity_nonlocalized, texts) from None
+        return [[("t" if v else "f") if isinstance(v, bool) else v for v in row] for row in rows]
+
+    def socket(self) -> int:
+        return self._connection.fileno()
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+@functools.cache
+def installed_driver() -> type[Connection]:
+    """Returns the driver that Django would choose."""
+    if importlib.util.find_spec("psycopg"):
+        return Psycopg3
+    if importlib.util.find_spec("psycopg2"):
+        return Psycopg2
+    raise ImproperlyConfigured("raftproxy_django needs a driver for PostgreSQL. Install psycopg or psycopg2.")

@@ -1,0 +1,70 @@
+"""The format of keys and values in the table. Later versions must still read it.
+
+A key is a prefix and 32 characters of a SHA-256 hash. It does not depend on the secret, so a rotation cannot leave a
+second copy of a session behind. A value is "v1 SIGNATURE DEADLINE DATA". The signature covers the key, so that other
+users of the table can neither move a value nor make the application unpickle their own.
+"""
+
+import base64
+import hashlib
+import hmac
+import math
+import pickle
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+VERSION = "v1"
+SHORTEST_TTL = 2  # seconds
+LONGEST_TTL = 366 * 86400
+
+
+class Entry(NamedTuple):
+    deadline: int  # milliseconds since 1970. Expiry can be late, so the ttl of a key only cleans up.
+    data: str  # a pickle in base64
+
+    @property
+    def value(self) -> Any:
+        return pickle.loads(base64.b64decode(self.data))
+
+
+def now() -> int:
+    return int(time.time() * 1000)
+
+
+def encode(value: object) -> str:
+    # With the padding, a counter does not grow, so it can still count in a full table.
+    return base64.b64encode(pickle.dumps(value, 4).ljust(24)).decode()
+
+
+def shorten(digest: bytes) -> str:
+    return base64.urlsafe_b64encode(digest[:24]).decode()
+
+
+def hash_key(salt: str, name: str) -> str:
+    return shorten(hashlib.sha256(f"{len(salt)} {salt}{name}".encode(errors="surrogatepass")).digest())
+
+
+def signature(secret: bytes, key: str, body: str) -> str:
+    return shorten(hmac.digest(secret, f"raftproxy django {VERSION} {key} {body}".encode(), "sha256"))
+
+
+def seal(secret: bytes, key: str, entry: Entry) -> tuple[str | None, str]:
+    """Returns the text and the ttl to store. After the deadline, the text is None, which deletes the key."""
+    left = (entry.deadline - now()) / 1000
+    body = f"{entry.deadline} {entry.data}"
+    text = f"{VERSION} {signature(secret, key, body)} {body}" if left > 0 else None
+    return text, f"{min(max(math.ceil(left), SHORTEST_TTL), LONGEST_TTL)} s"
+
+
+def unseal(secrets: Sequence[bytes], key: str, text: str | None) -> Entry | None:
+    """Returns None for a text that is missing, is past its deadline, or has no signature of one of the secrets."""
+    parts = (text or "").split(" ", 2)
+    if len(parts) != 3 or parts[0] != VERSION:
+        return None
+    _, found, body = parts
+    if not any(hmac.compare_digest(found.encode(), signature(secret, key, body).encode()) for secret in secrets):
+        return None
+
+    deadline, data = body.split(" ")
+    return Entry(int(deadline), data) if int(deadline) > now() else None

@@ -1,0 +1,21 @@
+"""The errors of the cache and the session engine."""
+
+
+class Error(Exception):
+    """A call has failed. Unless a subclass says otherwise, its last statement changed nothing."""
+
+    def __init__(self, sqlstate: str, message: str) -> None:
+        super().__init__(sqlstate, message)
+        self.sqlstate = sqlstate
+        self.message = message
+
+    def __str__(self) -> str:
+        return f"{self.message} (SQLSTATE {self.sqlstate})"
+
+
+class NoRoom(Error):
+    """The table is full, or the value is too large for it."""
+
+
+class OutcomeUnknown(Error):
+    """A write has received no answer. It may have taken effect, or may still take effect."""

@@ -1,0 +1,185 @@
+"""The connections of a process to the nodes of a group.
+
+They are not Django's connections, so neither side can fail the other's transaction.
+"""
+
+import enum
+import os
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from django.core.exceptions import ImproperlyConfigured
+
+from . import drivers
+from .drivers import Address, Connection, ConnectionLost, Row
+from .errors import Error, NoRoom, OutcomeUnknown
+
+NOT_READY = "55000"
+NO_FUNCTION = "42883"
+PAUSE = 0.1  # seconds after each node has failed once
+
+
+class Kind(enum.Enum):
+    """The effect of a statement that a node has received, but not answered."""
+
+    READ = enum.auto()
+    REPEATABLE_WRITE = enum.auto()  # it does no harm if it takes effect twice, or much later
+    WRITE = enum.auto()
+
+
+def addresses_in(location: str) -> list[Address]:
+    """Returns an address for each host in a URL. libpq would wait for the first host without limit."""
+    try:
+        options = {"fallback_application_name": "raftproxy_django", **drivers.installed_driver().parse(location)}
+    except ValueError:  # its text may contain the password
+        raise ImproperlyConfigured(
+            "LOCATION is not valid. Use the form postgres://user:password@db1:6432,db2:6432/database."
+        ) from None
+
+    lists = {name: options[name].split(",") for name in ("host", "hostaddr", "port") if name in options}
+    count = max(map(len, lists.values()), default=1)
+    if any(len(values) not in (1, count) for values in lists.values()):
+        raise ImproperlyConfigured("LOCATION has different numbers of hosts and ports. Give each host a port.")
+    return [options | {name: values[i % len(values)] for name, values in lists.items()} for i in range(count)]
+
+
+def explained(error: Error) -> Error:
+    """Adds the cause to the errors that an operator must correct."""
+    if error.sqlstate in ("53100", "53200", "53400"):
+        return NoRoom(error.sqlstate, f"raftproxy's table is full: {error.message}")
+    if error.sqlstate == "54000":
+        return NoRoom(error.sqlstate, f"the value is too large for raftproxy's table: {error.message}")
+    if error.sqlstate == "42501":
+        return Error(error.sqlstate, f"the user in LOCATION lacks a role that raftproxy requires: {error.message}")
+    if error.sqlstate in ("40003", "57014"):
+        return OutcomeUnknown(error.sqlstate, error.message)
+    return error
+
+
+class Nodes:
+    """A pool of connections. All calls use one node until it fails, and then the next."""
+
+    def __init__(self, locations: Sequence[str], max_connections: int, time_limit: float) -> None:
+        self._addresses = [address for location in locations for address in addresses_in(location)]
+        self._time_limit = time_limit
+        # A node that is silent for this time counts as failed, which leaves time for two more.
+        self._silence = 0.4 * time_limit
+        self.read_limit_ms = max(1, int(750 * self._silence))  # the node reports its own problem before that
+
+        self._permits = threading.BoundedSemaphore(max_connections)
+        self._lock = threading.Lock()  # for the following fields
+        self._current = 0
+        self._idle: list[Connection] = []  # all lead to the current node
+
+    def deadline(self) -> float:
+        """Returns the time by which a call that begins now must end."""
+        return time.monotonic() + self._time_limit
+
+    def query(self, sql: str, values: Row, end: float, kind: Kind) -> list[Row]:
+        """Runs a statement. If its node fails, the next one gets it, unless a WRITE might then run twice."""
+        if not self._permits.acquire(timeout=max(0, end - time.monotonic())):
+            raise Error("53300", "all connections to raftproxy are busy. Check the nodes, or raise MAX_CONNECTIONS.")
+        try:
+            return self._try_nodes(sql, values, end, kind)
+        finally:
+            self._permits.release()
+
+    def _try_nodes(self, sql: str, values: Row, end: float, kind: Kind) -> list[Row]:
+        failures = 0
+        was_sent = False
+        while True:
+            node = self._current
+            connected = False
+            try:
+                with self._connection(node, end) as connection:
+                    connected = True
+                    return self._run(connection, sql, values, end if kind is Kind.WRITE else self._next_limit(end))
+            except ConnectionLost as lost:
+                was_sent = was_sent or connected
+                cause = Error("08006", str(lost))
+            except Error as error:
+                if error.sqlstate != NOT_READY:
+                    raise explained(error) from None
+                cause = error
+
+            self._leave(node)
+            failures += 1
+            if failures % len(self._addresses) == 0:
+                time.sleep(max(0, min(PAUSE, end - time.monotonic())))
+
+            if time.monotonic() >= end or (was_sent and kind is Kind.WRITE):
+                break
+
+        advice = f"Check LOCATION, and run raftproxy status. The last node reported: {cause.message}"
+        if was_sent and kind is not Kind.READ:
+            raise OutcomeUnknown(cause.sqlstate, f"raftproxy did not answer, so the write may take effect. {advice}")
+        raise Error(cause.sqlstate, f"no node of raftproxy is available, so nothing was changed. {advice}")
+
+    def _next_limit(self, end: float) -> float:
+        return min(end, time.monotonic() + self._silence)
+
+    def _run(self, connection: Connection, sql: str, values: Row, end: float) -> list[Row]:
+        try:
+            return connection.query(sql, values, end)
+        except Error as error:
+            if error.sqlstate != NO_FUNCTION:
+                raise
+
+        try:
+            connection.query("SELECT raftable('')", [], end)  # every version has this call
+        except Error as error:
+            if error.sqlstate == NO_FUNCTION:
+                problem = "LOCATION leads to PostgreSQL itself. Use the port of raftproxy, which is 6432 by default."
+                raise Error(NO_FUNCTION, problem) from None
+        raise Error(NO_FUNCTION, "the node of raftproxy is too old. Upgrade all nodes to version 1.1.0 or later.")
+
+    @contextmanager
+    def _connection(self, node: int, end: float) -> Iterator[Connection]:
+        connection = self._idle_connection(node)
+        if connection is None:
+            connection = drivers.installed_driver()(self._addresses[node], self._next_limit(end))
+
+        try:
+            yield connection
+        except Error:
+            self._keep(node, connection)
+            raise
+        except BaseException:  # a statement may still be running
+            connection.close()
+            raise
+        self._keep(node, connection)
+
+    def _idle_connection(self, node: int) -> Connection | None:
+        with self._lock:
+            while node == self._current and self._idle:
+                connection = self._idle.pop()
+                if not connection.has_ended():
+                    return connection
+                connection.close()
+        return None
+
+    def _keep(self, node: int, connection: Connection) -> None:
+        with self._lock:
+            if node == self._current:
+                self._idle.append(connection)
+            else:
+                connection.close()
+
+    def _leave(self, node: int) -> None:
+        """Moves to the node after a failed one, unless another thread has already done so."""
+        with self._lock:
+            if node == self._current:
+                self._current = (node + 1) % len(self._addresses)
+                while self._idle:
+                    self._idle.pop().close()
+
+
+_pools: dict[tuple[int, tuple[str, ...], int, float], Nodes] = {}
+
+
+def shared_nodes(locations: tuple[str, ...], max_connections: int, time_limit: float) -> Nodes:
+    """Returns the pool that all threads of this process share. After a fork, the child gets a new one."""
+    key = os.getpid(), locations, max_connections, time_limit
+    return _pools.get(key) or _pools.setdefault(key, Nodes(locations, max_connections, time_limit))

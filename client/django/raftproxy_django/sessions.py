@@ -1,0 +1,93 @@
+"""The session engine."""
+
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends.base import CreateError, UpdateError
+from django.core.exceptions import ImproperlyConfigured
+
+from . import entries
+from .cache import Cache
+from .entries import Entry
+from .errors import OutcomeUnknown
+from .nodes import Kind
+
+
+class SessionStore(cache_sessions.SessionStore):
+    """Unlike with Django's cache sessions, an outage is no logout, and a save cannot undo a logout."""
+
+    _cache: Any
+    _session_key: str | None
+
+    # The key and the text that this object has last read or written. They save a read before the next swap.
+    _stored: tuple[str, str | None] = ("", None)
+
+    @property
+    def _table(self) -> Cache:
+        if not isinstance(self._cache, Cache):
+            raise ImproperlyConfigured("SESSION_CACHE_ALIAS must name a cache whose BACKEND is raftproxy_django.Cache.")
+        return self._cache
+
+    def load(self) -> dict[str, Any]:
+        table = self._table
+        key = table._key(self.cache_key)
+        text = table._read(key, table._nodes.deadline())
+        entry = table._unseal(key, text)
+        if entry is None:
+            self._session_key = None
+            return {}
+
+        self._stored = key, text
+        data: dict[str, Any] = entry.value
+        return data
+
+    def create(self) -> None:
+        """Stores the session under a new key.
+
+        If the node fails meanwhile, the next node gets another key. A suspended node may still store the first one
+        after a logout, but no client has it.
+        """
+        try:
+            super().create()
+        except OutcomeUnknown:
+            super().create()
+
+    def save(self, must_create: bool = False) -> None:
+        if self.session_key is None:
+            self.create()
+        elif not must_create:
+            self._replace()
+        elif not self._cache.add(self.cache_key, self._get_session(no_load=True), self.get_expiry_age()):
+            raise CreateError
+
+    def _replace(self) -> None:
+        """Stores the session only if it still exists. As with Django's other engines, the last save wins."""
+        data = self._get_session()
+        if self.session_key is None:  # loading has just shown that the session has ended
+            raise UpdateError
+
+        table = self._table
+        key = table._key(self.cache_key)
+        entry = Entry(table._deadline(self.get_expiry_age()), entries.encode(data))
+        end = table._nodes.deadline()
+
+        known_key, old = self._stored
+        new = table._seal(key, entry)
+        if known_key == key and table._unseal(key, old) and table._swap(key, old, new, end, Kind.REPEATABLE_WRITE):
+            self._stored = key, new[0]
+            return
+
+        stored = table._update(key, lambda current: entry if current else None, end, Kind.REPEATABLE_WRITE)
+        if not stored:
+            raise UpdateError
+        self._stored = key, stored[1]
+
+    async def aload(self) -> dict[str, Any]:
+        return await sync_to_async(self.load)()
+
+    async def acreate(self) -> None:
+        await sync_to_async(self.create)()
+
+    async def asave(self, must_create: bool = False) -> None:
+        await sync_to_async(self.save)(must_create)

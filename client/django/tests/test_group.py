@@ -1,0 +1,255 @@
+"""Tests with real nodes. internal/suites/stores starts them, and describes the environment variables."""
+
+import contextlib
+import os
+import signal
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import django
+from choose_driver import PATIENT
+from django.conf import settings
+from django.contrib.sessions.backends.base import UpdateError
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+
+from raftproxy_django import Cache, Error, NoRoom, OutcomeUnknown, SessionStore, entries
+from raftproxy_django.nodes import Kind
+
+settings.configure(SECRET_KEY="test", CACHES={"default": {"BACKEND": "raftproxy_django.Cache"}})
+django.setup()
+
+URLS = os.environ["NODE_URLS"].split()
+PIDS = [int(pid) for pid in os.environ["NODE_PIDS"].split()]
+
+
+def cache_at(location, **options):
+    return Cache(location, {"OPTIONS": PATIENT | options})
+
+
+a, b, c = NODES = [cache_at(url) for url in URLS]
+
+
+def sql(cache, text, *values):
+    return cache._nodes.query(text, values, cache._nodes.deadline(), Kind.WRITE)
+
+
+def session(cache, key=None):
+    store = SessionStore(key)
+    store._cache = cache
+    return store
+
+
+def log_in(cache):
+    store = session(cache)
+    store["user"] = "ann"
+    store.save()
+    return store
+
+
+def user_of(cache, login):
+    return session(cache, login if isinstance(login, str) else login.session_key).get("user")
+
+
+@contextlib.contextmanager
+def suspended(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+class Base(unittest.TestCase):
+    def setUp(self):
+        a.clear()
+
+
+class Races(Base):
+    def test_logout_wins_over_a_save(self):
+        with ThreadPoolExecutor(2) as pool:
+            for _ in range(100):
+                login = log_in(a)
+                request = session(b, login.session_key)
+                request["user"] += "!"
+                save, logout = pool.submit(request.save), pool.submit(login.delete)
+                logout.result()
+                self.assertIsInstance(save.exception(), (UpdateError, type(None)))
+                self.assertIsNone(user_of(c, login))
+
+    def test_last_save_wins(self):
+        login = log_in(a)
+        requests = [session(node, login.session_key) for node in NODES]
+        for i, request in enumerate(requests):
+            request["user"] = i
+        for request in requests:
+            request.save()
+        self.assertEqual(user_of(a, login), 2)
+
+    def test_delete_wins_over_touch_and_incr(self):
+        with ThreadPoolExecutor(3) as pool:
+            for _ in range(50):
+                a.set("k", 1)
+                for call in [pool.submit(method, "k") for method in (b.touch, c.incr, a.delete)]:
+                    self.assertIsInstance(call.exception(), (ValueError, type(None)))
+                self.assertIsNone(b.get("k"))
+
+    def test_add_and_incr_are_atomic(self):
+        with ThreadPoolExecutor(6) as pool:
+            self.assertEqual(sum(pool.map(lambda node: node.add("n", 0), NODES * 2)), 1)
+            self.assertEqual(sorted(pool.map(lambda node: node.incr("n"), NODES * 20)), list(range(1, 61)))
+
+
+class Values(Base):
+    def test_format(self):
+        """Later versions must read this key and this value."""
+        key = "cache/IQg0VFrupRIp-_VE0FPLau8_vS7LdI6W"
+        text = "v1 0aZta-sBZz4SvEF83N5mCS0SxFVnUsXM 99999999999999 gARLKi4gICAgICAgICAgICAgICAgICAg"
+        sql(a, "SELECT raftable(%s, %s)", key, text)
+        self.assertEqual(cache_at(URLS[1], SALT="salt").get("answer"), 42)
+
+    def test_deadline_counts_although_the_key_exists(self):
+        a.set("n", 1, 3600)
+        self.assertEqual(b.incr("n"), 2)
+        with mock.patch.object(entries, "now", return_value=entries.now() + 3600_000):
+            self.assertRaises(ValueError, c.incr, "n")
+            self.assertFalse(c.touch("n"))
+            self.assertTrue(c.add("n", 0))
+
+    def test_any_key_and_value(self):
+        a.set("ü" * 200, bytes(range(256)))
+        self.assertEqual(b.get("ü" * 200), bytes(range(256)))
+
+    def test_foreign_values_are_misses(self):
+        a.set("other", 1)
+        [[moved]] = sql(a, "SELECT raftable(%s)", a._key("other"))
+        a.set("k", 1)
+        [[own]] = sql(a, "SELECT raftable(%s)", a._key("k"))
+        for text in "", "ü", "v1 ü ü", moved, own.replace("v1", "v2", 1), own + "A":
+            sql(a, "SELECT raftable(%s, %s)", a._key("k"), text)
+            self.assertIsNone(b.get("k"), text)
+
+    def test_clear_ends_no_session(self):
+        login = log_in(a)
+        a.set_many({f"k{i}": i for i in range(120)})
+        with mock.patch("raftproxy_django.cache.PAGE", 50):
+            b.clear()
+        self.assertEqual(sql(b, "SELECT key FROM raftable() WHERE starts_with(key, 'cache/')"), [])
+        self.assertEqual(user_of(c, login), "ann")
+
+    def test_rotation(self):
+        kept, saved, ended = log_in(a), log_in(a), log_in(a)
+        with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=["test"]):
+            self.assertEqual(user_of(b, kept), "ann")
+            session(b, saved.session_key).save()
+            session(b, ended.session_key).delete()
+        self.assertIsNone(user_of(c, ended))  # in a process that still has the old secret
+        with override_settings(SECRET_KEY="new"):
+            self.assertEqual([user_of(c, login) for login in (kept, saved, ended)], [None, "ann", None])
+
+    def test_through_pgbouncer(self):
+        pooled = cache_at(os.environ["POOLED_URL"])
+        with ThreadPoolExecutor(4) as pool:
+            self.assertEqual(set(pool.map(lambda _: user_of(pooled, log_in(pooled)), range(20))), {"ann"})
+
+
+class Errors(Base):
+    def test_causes(self):
+        for variable, words in {
+            "POSTGRES_URL": "PostgreSQL itself",
+            "OLD_URL": "too old",
+            "OUTSIDER_URL": 'lacks a role.*"raftable"',
+        }.items():
+            with self.assertRaisesRegex(Error, words):
+                cache_at(os.environ[variable]).set("k", 1)
+
+    def test_outage_is_no_logout(self):
+        request = session(cache_at("host=127.0.0.1 port=1", TIME_LIMIT=0.3), log_in(a).session_key)
+        with self.assertRaisesRegex(Error, "no node of raftproxy is available"):
+            request.load()
+        self.assertIsNotNone(request.session_key)
+
+    def test_settings(self):
+        for options in {"PREFIX": "a"}, {"PREFIX": "session/"}, {"TIME_LIMIT": 0}, {"MAX_ENTRIES": 5}:
+            self.assertRaises(ImproperlyConfigured, cache_at, URLS[0], **options)
+        with self.assertRaises(ImproperlyConfigured) as raised:
+            cache_at("postgres://app:tangerine@[db1").get("k")
+        self.assertNotIn("tangerine", str(raised.exception))
+
+    def test_full_table(self):
+        small = cache_at(os.environ["SMALL_URL"])
+        self.addCleanup(small.clear)
+        login = log_in(small)
+        small.set_many({"n": 1, "old": 1})
+        for size in 100_000, 1000, 1:
+            with self.assertRaisesRegex(NoRoom, "table is full"):
+                for i in range(1000):
+                    small.add(f"{size}/{i}", bytes(size))
+
+        self.assertRaises(NoRoom, log_in, small)
+        self.assertEqual(small.incr("n"), 2)
+        session(small, login.session_key).save()
+        with self.assertLogs("raftproxy_django"):
+            self.assertEqual(small.get_or_set("new", 5), 5)
+            small.set("old", bytes(10_000))
+        self.assertIsNone(small.get("old"))
+        login.delete()
+
+        small.clear()
+        log_in(small).delete()
+
+
+class Connections(Base):
+    def test_suspended_node(self):
+        several = cache_at(URLS, TIME_LIMIT=10, MAX_CONNECTIONS=2)
+        login = log_in(several)
+        request = session(several, login.session_key)
+        request["user"] = "bob"
+        with suspended(PIDS[0]):
+            request.save()
+            self.assertEqual(user_of(several, login), "bob")
+            login.delete()
+        self.assertIsNone(user_of(a, login))
+
+    def test_write_to_a_suspended_node_is_not_repeated(self):
+        several = cache_at(URLS, TIME_LIMIT=3)
+        several._nodes.query("SELECT raftable('k')", [], time.monotonic() + 120, Kind.WRITE)  # it connects
+        with suspended(PIDS[several._nodes._current]):
+            self.assertRaises(OutcomeUnknown, several.set, "late", 1)
+
+    def test_hosts_in_one_url(self):
+        self.assertTrue(cache_at(URLS[0].replace("@", "@127.0.0.1:1,")).add("k", 1))
+
+    def test_limit(self):
+        limited = cache_at(URLS[0] + "&application_name=limited", MAX_CONNECTIONS=3)
+        with ThreadPoolExecutor(12) as pool:
+            list(pool.map(limited.set, range(200), range(200)))
+        count = "SELECT count(*)::text FROM pg_stat_activity WHERE application_name = 'limited'"
+        self.assertIn(sql(a, count), ([["1"]], [["2"]], [["3"]]))
+
+    def test_ended_connection_is_replaced(self):
+        [[pid]] = sql(b, "SELECT pg_backend_pid()::text")
+        connection = b._nodes._idle[-1]
+        sql(a, "SELECT pg_terminate_backend(%s::int)", pid)
+        while not connection.has_ended():
+            time.sleep(0.01)
+        b.set("k", 1)
+
+    def test_fork(self):
+        backend = "SELECT pg_backend_pid()::text"
+        parents = sql(a, backend)
+        child = os.fork()
+        if child == 0:
+            status = 1
+            try:
+                status = int(sql(a, backend) == parents or not a.add("child", 1))
+            finally:
+                os._exit(status)
+        self.assertEqual(os.waitpid(child, 0)[1], 0)
+        self.assertEqual(sql(a, backend), parents)
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Builds the packages of the stores in a directory: stores.sh DIR [django] [node]. internal/tools/stores.sh downloads the
+# tools. VERSION overrides the version of this commit.
+set -euo pipefail
+
+mkdir -p "$1"
+out=$(realpath "$1")
+shift
+cd "$(dirname "$0")/.."
+version=${VERSION:-$(internal/tools/version.sh)}
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+django() {
+	mkdir "$work/django"
+	cp -r LICENSE client/django/{README.md,pyproject.toml,raftproxy_django} "$work/django"
+	# Python writes 1.1.0-dev.7.g1a2b as 1.1.0.dev7+g1a2b.
+	sed -i "s/^version = .*/version = \"$(sed 's/-dev\.\?/.dev/; s/\.g/+g/' <<<"$version")\"/" "$work/django/pyproject.toml"
+	/var/cache/raftproxy-stores/python/bin/python -m build --no-isolation --outdir "$out" "$work/django" >"$work/log" 2>&1 ||
+		{ cat "$work/log" >&2; exit 1; }
+}
+
+for package; do
+	case $package in
+	django) django ;;
+	*) echo "stores: there is no package $package" >&2; exit 2 ;;
+	esac
+done

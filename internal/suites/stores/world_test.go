@@ -1,0 +1,139 @@
+package stores
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/program"
+)
+
+func TestMain(m *testing.M) { e2e.Main(m) }
+
+// tools is the directory that internal/tools/stores.sh fills.
+const tools = "/var/cache/raftproxy-stores"
+
+// tool returns the path of a file in tools.
+func tool(t *testing.T, name string) string {
+	t.Helper()
+	path := filepath.Join(tools, name)
+	_, err := os.Stat(path)
+	need.Installed(t, err)
+	return path
+}
+
+// inCheckout returns the absolute path of a file of the repository.
+func inCheckout(t *testing.T, name string) string {
+	t.Helper()
+	path, err := filepath.Abs(filepath.Join("../../..", name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+// run runs a program in a directory, with further environment variables. It must succeed.
+func run(t *testing.T, dir string, env []string, program string, args ...string) string {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*poll.Limit)
+	defer cancel()
+
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.Dir = dir
+	cmd.Env = append(os.Environ(), env...)
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%s %q has failed: %v\n%s", program, args, err, out)
+	}
+	return string(out)
+}
+
+// buildPackage builds the package of a store as a release does, and returns the file that matches a pattern.
+func buildPackage(t *testing.T, store, pattern string) string {
+	t.Helper()
+	dir := t.TempDir()
+	run(t, dir, nil, inCheckout(t, "deploy/stores.sh"), dir, store)
+	files, _ := filepath.Glob(filepath.Join(dir, pattern))
+	if len(files) != 1 {
+		t.Fatalf("the build has written the files %q, want one that matches %s", files, pattern)
+	}
+	return files[0]
+}
+
+const createRoles = "CREATE ROLE raftable; CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE raftable; " +
+	"CREATE ROLE outsider LOGIN PASSWORD 'secret'"
+
+func withTableRole(*group.Node) []string { return []string{"--table-role=raftable"} }
+
+// urlOf returns the URL with which a user reaches one or more addresses.
+func urlOf(user string, addresses ...string) string {
+	return "postgres://" + user + ":secret@" + strings.Join(addresses, ",") + "/postgres?sslmode=disable"
+}
+
+// newWorld starts the servers for the tests of a store, and returns environment variables that describe them:
+//
+//	NODE_URLS     three nodes with table-role, separated by spaces
+//	NODE_PIDS     their processes, which a test may suspend
+//	POOLED_URL    PgBouncer in transaction mode, in front of the first node
+//	OUTSIDER_URL  the first node, for a user without the role
+//	POSTGRES_URL  PostgreSQL itself
+//	SMALL_URL     a node of another group, whose table has 2 MiB
+//	OLD_URL       a node of a version without expiring values
+func newWorld(t *testing.T) []string {
+	t.Helper()
+	commit, err := os.ReadFile("../upgrade/testdata/before-counters")
+	if err != nil {
+		t.Fatal(err)
+	}
+	earlier := program.Earlier(t, strings.TrimSpace(string(commit)))
+
+	start := func(o group.Options) []*group.Node {
+		o.OneServer = true
+		o.Postgres = pgtest.Options{Auth: "scram-sha-256"}
+		nodes := e2e.NewGroup(t, o).Nodes()
+		e2e.MustPsql(t, nodes[0].Postgres.URL(), createRoles)
+		return nodes
+	}
+	nodes := start(group.Options{Nodes: 3, Args: withTableRole})
+	small := start(group.Options{Nodes: 1, Args: func(*group.Node) []string { return []string{"--quota=2MiB"} }})
+	old := start(group.Options{Nodes: 1, Binary: earlier})
+	pooler := pgbouncer.New(t, pgbouncer.Options{
+		Upstream: nodes[0].Listen, User: "app", Password: "secret",
+		Settings: []string{"pool_mode = transaction", "default_pool_size = 2"},
+	})
+
+	var urls, pids []string
+	for _, n := range nodes {
+		urls = append(urls, urlOf("app", n.Listen))
+		pids = append(pids, fmt.Sprint(n.Pid()))
+	}
+	return []string{
+		"NODE_URLS=" + strings.Join(urls, " "),
+		"NODE_PIDS=" + strings.Join(pids, " "),
+		"POOLED_URL=" + urlOf("app", pooler),
+		"OUTSIDER_URL=" + urlOf("outsider", nodes[0].Listen),
+		"POSTGRES_URL=" + urlOf("app", nodes[0].Postgres.Addr()),
+		"SMALL_URL=" + urlOf("app", small[0].Listen),
+		"OLD_URL=" + urlOf("app", old[0].Listen),
+	}
+}
+
+// variable returns the first word of a variable from newWorld.
+func variable(world []string, name string) string {
+	for _, one := range world {
+		if value, ok := strings.CutPrefix(one, name+"="); ok {
+			return strings.Fields(value)[0]
+		}
+	}
+	return ""
+}
