@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 
@@ -18,11 +20,14 @@ const defaultAdmin = "127.0.0.1:8001"
 var errDenied = errors.New("permission denied")
 
 // adminAddress returns the address in --admin, or the default if given is nil. The default is the usual socket, unless
-// it is missing or a killed node has left it behind. After other errors, such as a denied permission, the socket may
-// be in use, and the port may belong to another node.
+// it is not known to exist, or a killed node has left it behind. After other errors of Dial, such as a denied
+// permission, the socket may be in use, and the port may belong to another node.
 func adminAddress(given *string) string {
 	if given != nil {
 		return *given
+	}
+	if _, err := os.Stat(config.AdminSocket); err != nil {
+		return defaultAdmin
 	}
 
 	conn, err := net.Dial("unix", config.AdminSocket)
@@ -39,6 +44,12 @@ func adminAddress(given *string) string {
 // isUnusedSocket reports whether an error of Dial means that no process listens on the path.
 func isUnusedSocket(err error) bool {
 	return errors.Is(err, syscall.ENOENT) || errors.Is(err, syscall.ENOTDIR) || errors.Is(err, syscall.ECONNREFUSED)
+}
+
+// socketMayBeHidden reports whether this user may not search the directory of the usual socket.
+func socketMayBeHidden() bool {
+	_, err := os.Stat(config.AdminSocket)
+	return errors.Is(err, syscall.EACCES)
 }
 
 // checkAdmin returns an error if an address cannot be an admin endpoint.
@@ -65,6 +76,10 @@ func explainAdmin(address string, err error) error {
 		return fmt.Errorf("cannot connect to raftproxy at %s: %w. Only root and the node's user may connect. "+
 			"Nothing was changed. Run the command as one of them, or specify another admin endpoint with --admin or "+
 			"RAFTPROXY_ADMIN", address, errDenied)
+	case errors.Is(err, syscall.ECONNREFUSED) && address == defaultAdmin && socketMayBeHidden():
+		return fmt.Errorf("cannot connect to raftproxy at %s, and this user may not search %s for its socket: start it, "+
+			"run the command as root or the node's user, or specify its admin endpoint with --admin or RAFTPROXY_ADMIN",
+			address, filepath.Dir(config.AdminSocket))
 	case errors.Is(err, syscall.ECONNREFUSED), socketFailed && isUnusedSocket(op):
 		return fmt.Errorf("cannot connect to raftproxy at %s: start it, or specify its admin endpoint with "+
 			"--admin or RAFTPROXY_ADMIN", address)

@@ -225,6 +225,21 @@ func TestDefaultAdmin(t *testing.T) {
 		return e2e.RunBinary(t, setpriv, nil, slices.Concat(switchUser, args)...)
 	}
 
+	// If no node has the port, the error mentions a directory that may hide a socket.
+	closeHome := func() (reopen func()) {
+		chmod := func(mode os.FileMode) {
+			if err := os.Chmod(home, mode); err != nil {
+				t.Fatal(err)
+			}
+		}
+		chmod(0)
+		return func() { chmod(0o755) }
+	}
+	reopen := closeHome()
+	asNobody("get", "k").Check(t, 1, "", "at 127.0.0.1:8001, and this user may not search "+home)
+	reopen()
+	asNobody("get", "k").Check(t, 1, "", "at 127.0.0.1:8001: start it")
+
 	// --wait begins with the port, and finds the socket when it appears.
 	port, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 8001})
 	if err != nil {
@@ -262,14 +277,11 @@ func TestDefaultAdmin(t *testing.T) {
 		}
 	}
 
-	// A closed directory may hide a socket.
-	if err := os.Chmod(home, 0); err != nil {
-		t.Fatal(err)
-	}
-	asNobody("get", "k").Check(t, 1, "", denied)
-	if err := os.Chmod(home, 0o755); err != nil {
-		t.Fatal(err)
-	}
+	// A closed directory does not hide the port: it may hold only other files, such as the node's local socket.
+	reopen = closeHome()
+	asNobody("get", "k").Check(t, 0, "port\n", "")
+	asNobody("get", "k", "--admin", config.AdminSocket).Check(t, 1, "", denied)
+	reopen()
 
 	// The socket of a killed node does not hide the port. Only its owner and root can tell that it is unused.
 	endWith(onSocket, syscall.SIGKILL)
