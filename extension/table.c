@@ -119,6 +119,29 @@ require_role(const char *role)
 							 : errhint("Create the role and grant it, or correct the setting table-role.")));
 }
 
+/* A running node writes a heartbeat more often than this, in milliseconds. */
+#define MAX_HEARTBEAT_AGE 1000
+
+/*
+ * Reports whether the path may have a new file, which the caller must then open. If the open file is removed while the
+ * node is stopped, the next node cannot mark it as superseded, or write its table-role to it. While the file gets
+ * heartbeats, this needs no system call.
+ */
+static bool
+needs_reopening(void)
+{
+	static ino_t reported;			 /* the last file for which the result was true */
+	int64_t age = rtable_age(table); /* -1 after a shutdown */
+	struct stat file;
+
+	if (age >= 0 && age <= MAX_HEARTBEAT_AGE)
+		return false;
+	if (stat(opened, &file) != 0 || file.st_ino == reported)
+		return false;
+	reported = file.st_ino;
+	return true;
+}
+
 /*
  * Returns the table, and opens it if necessary. SET raftable.segment has no effect while a statement reads the old
  * table, or if keep is set.
@@ -129,11 +152,12 @@ rtable_t *
 open_table(bool keep)
 {
 	char role[ROLE_SIZE];
+	bool may_reopen = opened != NULL && statements == NULL && !keep;
 
+	if (may_reopen && (strcmp(opened, segment) != 0 || (!used && needs_reopening())))
+		close_table();
 	used = true;
 	ended = false;
-	if (opened != NULL && strcmp(opened, segment) != 0 && statements == NULL && !keep)
-		close_table();
 	if (table == NULL)
 	{
 		if ((table = rtable_open(segment)) == NULL)

@@ -60,6 +60,7 @@ func TestTableRole(t *testing.T) {
 	testCurrentUser(t, n)
 	s.testCompanion(t, applyToCompanion)
 	s.testRestarts(t, attached)
+	s.testRemovedFile(t, attached)
 }
 
 func newClosedSite(t *testing.T) *closedSite {
@@ -293,5 +294,27 @@ func (s *closedSite) testRestarts(t *testing.T, c *pgx.Conn) {
 			do(t, c, getSecret)
 		}
 	}
+	wantOutsider(t, c, getSecret, tableRole, true)
+}
+
+// testRemovedFile turns the setting on while the node is stopped and its file is removed, so that the node cannot write
+// the role to the file that a session of bob has open.
+func (s *closedSite) testRemovedFile(t *testing.T, c *pgx.Conn) {
+	n := s.first
+	startWith := func(settings string) {
+		t.Helper()
+		s.configure(t, n.ID, settings)
+		if err := errors.Join(n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	startWith("")
+	do(t, c, getSecret)
+	if err := errors.Join(n.Stop(), os.Remove(n.ShmPath())); err != nil {
+		t.Fatal(err)
+	}
+	startWith("table-role: " + tableRole + "\n")
+	wantOutsider(t, c, "SELECT raftable('secret', 'changed by bob')", tableRole, true)
 	wantOutsider(t, c, getSecret, tableRole, true)
 }
