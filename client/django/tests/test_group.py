@@ -6,6 +6,7 @@ import signal
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from unittest import mock
 
 import django
@@ -57,6 +58,8 @@ def user_of(cache, login):
 def suspended(pid):
     os.kill(pid, signal.SIGSTOP)
     try:
+        while not all(") T " in stat.read_text() for stat in Path(f"/proc/{pid}/task").glob("*/stat")):
+            time.sleep(0.01)
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
