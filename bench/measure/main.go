@@ -35,7 +35,9 @@ var benchmarks = []benchmark{
 	{"failover", "how long sets fail after the leader's process has ended", 20, nil, failover},
 	{"keys", "computed keys, beside a table with a primary key", 200, keyFlags, computedKeys},
 	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
+	{"redis", "plain calls, beside a Redis with two replicas that syncs each write", 5, turnFlags, besideRedis},
 	{"rolling", "sets and local gets while all nodes restart one after the other", 20, nil, rolling},
+	{"stores", "sessions of Express and Django, beside Redis and a table; run it in a checkout", 5, storeFlags, stores},
 }
 
 func main() {
@@ -63,8 +65,8 @@ func main() {
 	}
 
 	err := errors.Join(b.run(context.Background(), t), t.out.Flush())
-	for _, g := range t.groups {
-		err = errors.Join(err, g.Close())
+	for _, cleanup := range slices.Backward(t.cleanups) {
+		err = errors.Join(err, cleanup())
 	}
 	if err != nil {
 		log.Fatalf("the benchmark %s failed: %v", b.name, err)
@@ -73,10 +75,10 @@ func main() {
 
 // trial is a run of a benchmark.
 type trial struct {
-	program string
-	rounds  int
-	out     *tabwriter.Writer
-	groups  []*group.Group
+	program  string
+	rounds   int
+	out      *tabwriter.Writer
+	cleanups []func() error
 }
 
 // start starts a group, which runs until the benchmark has ended.
@@ -84,7 +86,7 @@ func (t *trial) start(ctx context.Context, options group.Options) (*group.Group,
 	options.Binary = t.program
 	g, err := group.Start(ctx, options)
 	if err == nil {
-		t.groups = append(t.groups, g)
+		t.cleanups = append(t.cleanups, g.Close)
 	}
 	return g, err
 }
