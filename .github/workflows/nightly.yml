@@ -35,7 +35,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
-      - if: startsWith(matrix.check, 'postgres')
+      - if: startsWith(matrix.check, 'postgres') || matrix.check == 'long'
         uses: mamba-org/setup-micromamba@v2
       - if: startsWith(matrix.check, 'patroni')
         run: git clone --quiet --depth 1 --branch v4.1.4 https://github.com/patroni/patroni /tmp/patroni

@@ -31,6 +31,7 @@ jobs:
           go-version: '1.26'
           check-latest: true
           cache: false
+      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores
       - run: ${{ matrix.script }}
 
   build:
@@ -47,6 +48,7 @@ jobs:
           go-version: '1.26'
           check-latest: true
           cache: false
+      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores
       - run: |
           git config --global safe.directory "$PWD"
           apt-get update -qq
