@@ -1,0 +1,63 @@
+import type { Row } from './connection'
+
+// The limits of one statement. A larger call goes alone.
+const MAX_CALLS = 50
+const MAX_BYTES = 256 * 1024
+
+// Calls wait at most so many milliseconds for the preceding statement, so a silent node does not use up their time.
+const MAX_WAIT = 20
+
+export interface Call<Result> {
+  values: Row
+  /** The time of performance.now() by which the call must end. */
+  end: number
+  resolve(result: Result | Promise<Result>): void
+  reject(error: unknown): void
+}
+
+/** Collects calls while a statement is running. A call never joins a statement that has been sent. */
+export class Batcher<Result> {
+  readonly #send: (calls: Call<Result>[]) => Promise<void>
+  #waiting: Call<Result>[] = []
+  #bytes = 0
+  #running = 0
+  #timer?: NodeJS.Timeout
+
+  /** `send` resolves each call. If it throws, all its calls fail. */
+  constructor(send: (calls: Call<Result>[]) => Promise<void>) {
+    this.#send = send
+  }
+
+  add(values: Row, end: number): Promise<Result> {
+    const bytes = values.reduce((sum, value) => sum + Buffer.byteLength(value ?? ''), 0)
+    if (this.#waiting.length === MAX_CALLS || this.#bytes + bytes > MAX_BYTES) this.#flush()
+
+    if (this.#waiting.length === 0) {
+      if (this.#running === 0) this.#flushSoon()
+      else this.#timer = setTimeout(() => this.#flush(), MAX_WAIT)
+    }
+    this.#bytes += bytes
+    return new Promise((resolve, reject) => this.#waiting.push({ values, end, resolve, reject }))
+  }
+
+  /** Lets the other events of this turn of the event loop add their calls first. */
+  #flushSoon(): void {
+    setImmediate(() => this.#flush())
+  }
+
+  #flush(): void {
+    const calls = this.#waiting
+    if (calls.length === 0) return
+    this.#waiting = []
+    this.#bytes = 0
+    clearTimeout(this.#timer)
+
+    this.#running++
+    this.#send(calls)
+      .catch((error) => calls.forEach((call) => call.reject(error)))
+      .finally(() => {
+        this.#running--
+        if (this.#waiting.length > 0) this.#flushSoon()
+      })
+  }
+}

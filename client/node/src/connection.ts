@@ -1,0 +1,112 @@
+// One connection to a node. A suspended node accepts data and never answers, so each wait has a time limit.
+
+import { Client, type ClientConfig, DatabaseError } from 'pg'
+import { explained } from './errors'
+
+export type Row = (string | null)[]
+
+/** The connection has failed, or the node has not answered in time. */
+export class ConnectionLost extends Error {}
+
+// The application may have changed the driver's global parsers.
+const AS_TEXT = { getTypeParser: () => (text: string) => text } as ClientConfig['types']
+
+/** Returns a URL for each host in a URL such as postgres://app@db1:6432,db2:6432/app, which the driver rejects. */
+export function splitHosts(url: string): string[] {
+  const match = /^(postgres(?:ql)?:\/\/(?:[^/?]*@)?)([^/?]*)(.*)$/s.exec(url)
+  if (!match) return [url]
+
+  const [, start, hosts, rest] = match
+  return hosts.split(',').map((host) => start + host + rest)
+}
+
+/** Throws if the driver rejects a configuration, for example because a certificate is missing. */
+export function checkConfig(config: ClientConfig): void {
+  try {
+    new Client(config)
+  } catch (error) {
+    if (!(error instanceof TypeError || error instanceof URIError)) throw error
+    // The driver's error may contain the password.
+    throw new TypeError('url is not valid. Use the form postgres://user:password@db1:6432,db2:6432/database.')
+  }
+}
+
+function lost(error: unknown): ConnectionLost {
+  const { message, code } = error as NodeJS.ErrnoException
+  return new ConnectionLost(message || code) // a failure of several addresses has no message
+}
+
+/** Reports whether an error has ended only its statement. The severity may be translated, so the code counts too. */
+function isRefusal(error: unknown): error is DatabaseError & { code: string } {
+  return error instanceof DatabaseError && error.severity !== 'FATAL' && !/^(08|57P|XX)/.test(error.code ?? 'XX')
+}
+
+async function until<T>(end: number, work: Promise<T>): Promise<T> {
+  let timer: NodeJS.Timeout | undefined
+  const timeout = new Promise<never>((_, reject) => {
+    timer = setTimeout(() => reject(new Error('the node did not answer in time')), Math.max(0, end - performance.now()))
+  })
+  try {
+    return await Promise.race([work, timeout])
+  } finally {
+    clearTimeout(timer)
+  }
+}
+
+/** A connection without a transaction. Each `end` is a time of performance.now(). */
+export class Connection {
+  readonly #client: Client
+  #ended = false
+
+  private constructor(config: ClientConfig) {
+    this.#client = new Client({ fallback_application_name: 'raftproxy-stores', ...config, types: AS_TEXT })
+    // The listener is never removed: an 'error' event without one would end the process.
+    this.#client.on('error', () => this.close())
+  }
+
+  /** Connects, or throws ConnectionLost. */
+  static async open(config: ClientConfig, end: number): Promise<Connection> {
+    let connection: Connection | undefined
+    try {
+      connection = new Connection(config)
+      await until(end, connection.#client.connect())
+    } catch (error) {
+      connection?.close()
+      throw lost(error)
+    }
+
+    // An idle connection must not keep the process alive. During a statement, the timer does.
+    const client = connection.#client as Client & { unref(): void }
+    client.unref()
+    return connection
+  }
+
+  get ended(): boolean {
+    return this.#ended
+  }
+
+  /** Runs an unnamed statement, which works through any PgBouncer. It throws TableError or ConnectionLost. */
+  async query(text: string, values: Row, end: number): Promise<Row[]> {
+    try {
+      return (await until(end, this.#client.query<Row>({ text, values, rowMode: 'array' }))).rows
+    } catch (error) {
+      if (isRefusal(error)) {
+        throw explained(error.code, [error.message, error.detail, error.hint].filter(Boolean).map(sentence).join(' '))
+      }
+      this.close()
+      throw lost(error)
+    }
+  }
+
+  /** Closes the socket without waiting for the node. */
+  close(): void {
+    if (this.#ended) return
+    this.#ended = true
+    this.#client.end(() => {})
+    this.#client.connection.stream.destroy()
+  }
+}
+
+function sentence(text = ''): string {
+  return text.endsWith('.') ? text : `${text}.`
+}

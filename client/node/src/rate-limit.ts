@@ -1,0 +1,68 @@
+import { LONGEST_TTL, ttlUntil } from './entries'
+import { checkInteger, checkNoOthers } from './options'
+import type { Table } from './table'
+
+const CLOCK_MARGIN = 2000 // a counter outlives its window, for hosts whose clock is behind
+
+export interface RateLimitStoreOptions {
+  table: Table
+  /** The beginning of the keys, by default `rate/`. Each limiter needs its own. */
+  prefix?: string
+}
+
+export interface Hits {
+  totalHits: number
+  resetTime: Date
+}
+
+/** A store for express-rate-limit. Windows follow the clock and are part of the key, so late expiry blocks nobody. */
+export class RateLimitStore {
+  readonly localKeys = false
+  readonly prefix: string
+  readonly #table: Table
+  #windowMs = 60_000
+
+  constructor({ table, prefix = 'rate/', ...others }: RateLimitStoreOptions) {
+    checkNoOthers(others)
+    this.#table = table
+    this.prefix = table.claim(prefix, 'RateLimitStore')
+  }
+
+  init({ windowMs }: { windowMs: number }): void {
+    this.#windowMs = checkInteger('windowMs', windowMs, 1, LONGEST_TTL)
+  }
+
+  async get(client: string): Promise<Hits | undefined> {
+    const { key, resetTime } = this.#window(client)
+    const text = await this.#table.statements.get(key, this.#table.callEnd())
+    return text === null ? undefined : { totalHits: Math.max(0, Number(text)), resetTime }
+  }
+
+  async increment(client: string): Promise<Hits> {
+    const { key, ttl, resetTime } = this.#window(client)
+    const sum = await this.#table.statements.add(key, 1, ttl, this.#table.callEnd())
+    return { totalHits: Math.max(1, sum), resetTime }
+  }
+
+  /** Refunds a hit of the current window. express-rate-limit omits the call if the request's window has ended. */
+  async decrement(client: string): Promise<void> {
+    const { key, ttl } = this.#window(client)
+    const end = this.#table.callEnd()
+    const sum = await this.#table.statements.add(key, -1, ttl, end)
+    if (sum < 0) await this.#table.statements.add(key, 1, ttl, end) // the counter had been reset
+  }
+
+  async resetKey(client: string): Promise<void> {
+    await this.#table.statements.delete(this.#window(client).key, this.#table.callEnd())
+  }
+
+  resetAll(): Promise<void> {
+    return this.#table.clear(this.prefix)
+  }
+
+  #window(client: string): { key: string; ttl: string; resetTime: Date } {
+    const reset = (Math.floor(Date.now() / this.#windowMs) + 1) * this.#windowMs
+    const key = this.prefix + this.#table.hash(`${this.#windowMs} ${reset} ${client}`)
+    return { key, ttl: ttlUntil(reset + CLOCK_MARGIN), resetTime: new Date(reset) }
+  }
+}
