@@ -20,9 +20,20 @@ django() {
 		{ cat "$work/log" >&2; exit 1; }
 }
 
+node() {
+	local modules=/var/cache/raftproxy-stores/node/node_modules
+	mkdir "$work/node"
+	cp -r LICENSE client/node/{README.md,package.json,tsconfig.json,src} "$work/node"
+	ln -s $modules "$work/node"
+	sed -i "s/^  \"version\": .*/  \"version\": \"$version\",/" "$work/node/package.json"
+	(cd "$work/node" && $modules/.bin/tsc && npm pack --offline --pack-destination "$out") >"$work/log" 2>&1 ||
+		{ cat "$work/log" >&2; exit 1; }
+}
+
 for package; do
 	case $package in
 	django) django ;;
+	node) node ;;
 	*) echo "stores: there is no package $package" >&2; exit 2 ;;
 	esac
 done
