@@ -1,0 +1,7 @@
+// Runs our tests in one process, one after another, because one of them suspends a node.
+
+import './session.mjs'
+import './values.mjs'
+import './rate-limit.mjs'
+import './sharing.mjs'
+import './connections.mjs'

@@ -1,0 +1,44 @@
+import assert from 'node:assert/strict'
+import { test } from 'node:test'
+import { rateLimit } from 'express-rate-limit'
+import { RateLimitStore } from 'raftproxy-stores/rate-limit'
+import { newPrefix, tables, times, watchStatements } from './world.mjs'
+
+const HOUR = 3_600_000
+
+/** Returns a store on each node, and a clock that stands still. */
+function setUp(t) {
+  const clock = { now: Date.now() }
+  t.mock.method(Date, 'now', () => clock.now)
+  const prefix = newPrefix()
+  const stores = tables.map((table) => new RateLimitStore({ table, prefix }))
+  for (const store of stores) store.init({ windowMs: HOUR })
+  return { clock, stores }
+}
+
+test('the hosts share a limit, and each addition goes alone', async (t) => {
+  const statements = watchStatements(t)
+  const options = { windowMs: HOUR, limit: 10, keyGenerator: () => 'ann', legacyHeaders: false }
+  const limiters = setUp(t).stores.map((store) => rateLimit({ ...options, store, handler: (q, r, next) => next(429) }))
+
+  const results = await times(30, (i) => new Promise((resolve) => limiters[i % 3]({}, {}, resolve)))
+  assert.deepEqual(results.filter(Boolean), Array(20).fill(429))
+  assert.deepEqual(statements, Array(30).fill('SELECT raftable_add($1, $2, $3)'))
+})
+
+test('refunds, resets and new windows lower the count', async (t) => {
+  const { clock, stores: [a, b, c] } = setUp(t)
+  await times(3, () => a.increment('ann'))
+  await b.decrement('ann')
+  assert.equal((await c.get('ann')).totalHits, 2)
+
+  await a.resetKey('ann')
+  assert.equal(await b.get('ann'), undefined)
+  await b.decrement('ann')
+  await c.increment('ann')
+  const { totalHits, resetTime } = await c.increment('ann')
+  assert.equal(totalHits, 2)
+
+  clock.now = resetTime.getTime()
+  assert.deepEqual(await a.increment('ann'), { totalHits: 1, resetTime: new Date(clock.now + HOUR) })
+})

@@ -1,0 +1,88 @@
+package stores
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// nodeModules returns the directory of the modules in package-lock.json.
+func nodeModules(t *testing.T) string {
+	t.Helper()
+	need.Program(t, "node")
+	need.Program(t, "npm")
+	tool(t, "node/complete")
+	return tool(t, "node/node_modules")
+}
+
+// linkModules lets the programs in a directory and below it find the frameworks and the tools.
+func linkModules(t *testing.T, dir string) {
+	t.Helper()
+	if err := os.Symlink(nodeModules(t), filepath.Join(dir, "node_modules")); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// installNodeStores builds the package, and installs it in a new directory with a copy of the tests, which it returns.
+// It checks that the package loads with node-postgres alone, before it adds the frameworks.
+func installNodeStores(t *testing.T) (site string) {
+	driver := filepath.Join(nodeModules(t), "pg")
+	site = filepath.Join(t.TempDir(), "site")
+	if err := os.CopyFS(site, os.DirFS(inCheckout(t, "client/node/test"))); err != nil {
+		t.Fatal(err)
+	}
+
+	run(t, site, nil, "npm", "install", "--prefix", site, "--offline", "--ignore-scripts", "--no-audit", "--no-fund",
+		"--install-links=false", driver, buildPackage(t, "node", "*.tgz"))
+	run(t, site, []string{"NODE_PATH="}, "node", "--eval",
+		`for (const entry of ['', '/keyv', '/rate-limit']) require('raftproxy-stores' + entry)`)
+	linkModules(t, filepath.Dir(site))
+	return site
+}
+
+// TestNodeSource runs the linter. Each build of the package checks the types of its source.
+func TestNodeSource(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	dir := t.TempDir()
+	linkModules(t, dir)
+	source := inCheckout(t, "client/node")
+	run(t, source, nil, "cp", "-r", "eslint.config.mjs", "src", "test", dir)
+	run(t, dir, nil, "node_modules/.bin/eslint", "--max-warnings=0")
+}
+
+// TestNode tests the installed package.
+func TestNode(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	site := installNodeStores(t)
+	programs := filepath.Join(nodeModules(t), ".bin")
+
+	t.Run("types", func(t *testing.T) {
+		t.Parallel()
+		run(t, site, nil, programs+"/tsc", "--strict", "--module", "node16", "--skipLibCheck", "--types", "node",
+			"consumer.mts", "consumer.cts")
+		run(t, site, nil, "node", "consumer.cjs")
+	})
+
+	t.Run("stores", func(t *testing.T) {
+		t.Parallel()
+		world := newWorld(t)
+		// Some of Keyv's tests read a value that expires after a second, which a busy machine can miss.
+		t.Log(run(t, site, world, programs+"/vitest", "run", "--no-cache", "--testTimeout=60000", "--retry=3", "keyv.spec"))
+		t.Log(run(t, site, world, "node", "all.mjs"))
+	})
+
+	t.Run("faults", func(t *testing.T) {
+		t.Parallel()
+		testFaults(t, func(listen, store string) *exec.Cmd {
+			cmd := exec.Command("node", "application.mjs", listen)
+			cmd.Dir = site
+			cmd.Env = append(os.Environ(), "ENGINE=raftproxy", "STORE="+store)
+			return cmd
+		})
+	})
+}
