@@ -21,14 +21,35 @@ func storeFlags(flags *flag.FlagSet) {
 	flags.StringVar(&frameworks, "frameworks", "express,django", "the frameworks to measure")
 }
 
-// applications has the commands of the applications that internal/suites/stores tests. Each is one process.
-var applications = map[string]func(port string) *exec.Cmd{
-	"django": func(port string) *exec.Cmd {
-		cmd := exec.Command(storeTools+"/python/bin/python", "-m", "gunicorn", "--bind", "127.0.0.1:"+port,
-			"--threads", "8", "--keep-alive", "600", "--no-control-socket", "--log-level", "warning", "application")
-		cmd.Env = []string{"PYTHONPATH=client/django:client/django/tests", "PYTHONDONTWRITEBYTECODE=1"}
-		return cmd
-	},
+// application returns the command of an application that internal/suites/stores tests. It is one process.
+type application func(port string) *exec.Cmd
+
+func django(port string) *exec.Cmd {
+	cmd := exec.Command(storeTools+"/python/bin/python", "-m", "gunicorn", "--bind", "127.0.0.1:"+port,
+		"--threads", "8", "--keep-alive", "600", "--no-control-socket", "--log-level", "warning", "application")
+	cmd.Env = []string{"PYTHONPATH=client/django:client/django/tests", "PYTHONDONTWRITEBYTECODE=1"}
+	return cmd
+}
+
+// express builds the package for Node, and installs it in a temporary directory.
+func (t *trial) express() (application, error) {
+	dir, err := os.MkdirTemp("", "express")
+	if err != nil {
+		return nil, err
+	}
+	t.cleanups = append(t.cleanups, func() error { return os.RemoveAll(dir) })
+
+	const script = `deploy/stores.sh "$1" node
+		mkdir -p "$1/site/node_modules/raftproxy-stores"
+		tar -xf "$1"/*.tgz -C "$1/site/node_modules/raftproxy-stores" --strip-components=1
+		cp client/node/test/application.mjs "$1/site"
+		ln -s "$2/node/node_modules" "$1"`
+	if out, err := exec.Command("sh", "-ec", script, "sh", dir, storeTools).CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("%w: %s", err, out)
+	}
+	return func(port string) *exec.Cmd {
+		return exec.Command("node", dir+"/site/application.mjs", "127.0.0.1:"+port)
+	}, nil
 }
 
 // site is a running application, with a session for each client.
@@ -59,9 +80,9 @@ func (s *site) get(page, cookie string) (newCookie string, err error) {
 }
 
 // startSite starts an application with a store, and logs the clients in.
-func (t *trial) startSite(framework, engine, store string, clients int) (*site, error) {
+func (t *trial) startSite(app application, engine, store string, clients int) (*site, error) {
 	address, err := t.startServer(func(port string) *exec.Cmd {
-		cmd := applications[framework](port)
+		cmd := app(port)
 		cmd.Env = append(append(os.Environ(), cmd.Env...), "ENGINE="+engine, "STORE="+store)
 		return cmd
 	})
@@ -104,12 +125,19 @@ func stores(ctx context.Context, t *trial) error {
 
 	t.row("FRAMEWORK\tPAGE\tCLIENTS\tRAFTPROXY\tREDIS\tTABLE\tREDIS = 1\tTABLE = 1")
 	for framework := range strings.SplitSeq(frameworks, ",") {
-		if applications[framework] == nil {
-			return fmt.Errorf("there is no framework %q", framework)
+		app := django
+		if framework == "express" {
+			app, err = t.express()
+		} else if framework != "django" {
+			err = fmt.Errorf("there is no framework %q", framework)
 		}
+		if err != nil {
+			return err
+		}
+
 		var sites []*site
 		for _, e := range engines {
-			s, err := t.startSite(framework, e[0], e[1], mostClients)
+			s, err := t.startSite(app, e[0], e[1], mostClients)
 			if err != nil {
 				return fmt.Errorf("%s with %s: %w", framework, e[0], err)
 			}
