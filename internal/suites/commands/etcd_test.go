@@ -81,6 +81,9 @@ func TestEtcdCertificates(t *testing.T) {
 	if !strings.Contains(r.Out, "https://"+n.Etcd+", 0 bytes of 64MiB\n") {
 		t.Errorf("the status does not describe etcd's API: %+v", r)
 	}
+	if !strings.Contains(r.Out, "The certificate "+cert+" expires on ") {
+		t.Errorf("the status does not warn that the certificate expires: %+v", r)
+	}
 }
 
 // TestEtcdSettings checks the errors that depend on the state of the machine.
