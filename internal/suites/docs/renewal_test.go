@@ -3,14 +3,15 @@ package docs
 import (
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/install"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
@@ -19,14 +20,13 @@ import (
 )
 
 // TestRollingRenewal follows "Renew a shared certificate" in docs/security.md, on a primary and two standbys with the
-// certificate and the settings of "With Patroni" in docs/install.md. The third node begins with one file for its
-// certificate and its authority, and splits it.
+// certificates and the settings that "raftproxy init --patroni" writes. The new certificate has another authority, so
+// that each step is needed. The third node begins with one file for its certificate and its authority, and splits it.
 //
-// Patroni is left out, and with it patroni-api and etcd-…. These connections do not use the renewed certificate.
+// The nodes get only the settings for TLS to clients and to PostgreSQL. No other connection uses this certificate.
 func TestRollingRenewal(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	need.Program(t, "openssl")
 	r := newRenewal(t)
 	r.check(t, "before the renewal", true, true, true)
 
@@ -41,7 +41,7 @@ func TestRollingRenewal(t *testing.T) {
 	must(t, unsplit.Signal(syscall.SIGHUP))
 
 	for _, n := range r.nodes {
-		shell(t, n.Dir(), "cat "+r.renewed+`/server.crt >>"$(sed -n 's/^upstream-tls-ca: //p' raftproxy.yaml)"`)
+		shell(t, n.Dir(), "cat "+r.renewed+`/server-ca.crt >>"$(sed -n 's/^upstream-tls-ca: //p' raftproxy.yaml)"`)
 	}
 
 	// The primary is last, so the renewed nodes must still trust its old certificate.
@@ -60,15 +60,14 @@ func TestRollingRenewal(t *testing.T) {
 // renewal is a group whose first node runs beside the primary. Each node's directory stands for /etc/raftproxy.
 type renewal struct {
 	nodes       []*group.Node
-	renewed     string // directory with the new server.crt and server.key
-	authorities string // the clients' file, with the old and the new certificate
+	renewed     string // directory with the new server.crt, server.key and server-ca.crt
+	authorities string // the clients' file, with the old and the new authority
 }
 
 func newRenewal(t *testing.T) *renewal {
-	installation := sections(t, "install.md", "With Patroni")
-	old := newServerCertificate(t, installation)
-	r := &renewal{renewed: newServerCertificate(t, installation), authorities: filepath.Join(t.TempDir(), "root.crt")}
-	shell(t, old, "cat server.crt "+r.renewed+"/server.crt >"+r.authorities)
+	old := newInstallation(t)
+	r := &renewal{renewed: newInstallation(t), authorities: filepath.Join(t.TempDir(), "root.crt")}
+	shell(t, old, "cat server-ca.crt "+r.renewed+"/server-ca.crt >"+r.authorities)
 
 	installed := false // the servers start without TLS
 	r.nodes = e2e.NewGroup(t, group.Options{
@@ -81,15 +80,14 @@ func newRenewal(t *testing.T) *renewal {
 		},
 	}).Nodes()
 
-	// The group's flags override the addresses and the password in the page's settings.
-	writeSettings, _, _ := strings.Cut(blocksIn(installation)[1], "\nchown ")
-	writeSettings = regexp.MustCompile(`(?m)^(patroni|etcd)-.*\n`).ReplaceAllString(writeSettings, "")
 	for _, n := range r.nodes {
 		must(t, n.Stop())
-		shell(t, n.Dir(), "cp "+old+"/server.* .\n"+strings.ReplaceAll(writeSettings, "/etc/raftproxy", n.Dir()))
+		shell(t, n.Dir(), "cp "+old+"/server* .\n"+
+			"grep -E '^(client|upstream)-tls' "+old+"/raftproxy.yaml | sed 's|/etc/raftproxy|"+n.Dir()+"|' >raftproxy.yaml")
 		must(t, n.Postgres.UseTLS(t.Context(), old+"/server.crt", old+"/server.key"))
 	}
-	shell(t, r.nodes[2].Dir(), "rm -f server-ca.crt; sed -i s/server-ca.crt/server.crt/ raftproxy.yaml")
+	shell(t, r.nodes[2].Dir(),
+		"cat server-ca.crt >>server.crt; rm server-ca.crt; sed -i s/server-ca.crt/server.crt/ raftproxy.yaml")
 
 	installed = true
 	for _, n := range r.nodes {
@@ -101,13 +99,25 @@ func newRenewal(t *testing.T) *renewal {
 	return r
 }
 
-// newServerCertificate runs the installation's openssl command, and returns the directory of server.crt and server.key.
-func newServerCertificate(t *testing.T, installation string) string {
+// newInstallation runs init for a new group, and returns a directory with the files of a machine's /etc/raftproxy.
+func newInstallation(t *testing.T) string {
 	t.Helper()
-	command := regexp.MustCompile(`openssl req .*`).FindString(installation)
+	folder := filepath.Join(t.TempDir(), "group")
+	result, err := install.Init(install.Request{
+		Dir: folder, Patroni: true, Machines: []string{"db1=10.0.0.1", "db2=10.0.0.2", "db3=10.0.0.3"},
+		ServerNames: []string{"127.0.0.1"}, // where the nodes and servers of the test listen
+	})
+	must(t, err)
+	bundle, err := install.ReadBundle(install.BundlePath(folder, result.Machines[0]))
+	must(t, err)
+
 	dir := t.TempDir()
-	shell(t, dir, "mkdir certs; name=server\n"+strings.ReplaceAll(command, "IP:10.0.0.", "IP:127.0.0."))
-	return filepath.Join(dir, "certs")
+	for path, content := range bundle.Files {
+		if name, ok := strings.CutPrefix(path, "etc/raftproxy/"); ok {
+			must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
+		}
+	}
+	return dir
 }
 
 // shell runs a script in a directory. It must succeed.
@@ -136,7 +146,7 @@ func (r *renewal) renew(t *testing.T, n *group.Node) {
 	shell(t, r.renewed, "cp server.* "+n.Dir()+"; cp server.* "+n.Postgres.DataDir())
 	must(t, pgtest.Execute(t.Context(), n.Postgres.URL(), "SELECT pg_reload_conf()"))
 
-	onlyRenewed := "sslmode=verify-full&channel_binding=disable&sslrootcert=" + r.renewed + "/server.crt"
+	onlyRenewed := "sslmode=verify-full&channel_binding=disable&sslrootcert=" + r.renewed + "/server-ca.crt"
 	poll.For(t, fmt.Sprintf("node %d accepts a login with its new certificate", n.ID), func() error {
 		_, err := e2e.Psql(t.Context(), r.url(n, onlyRenewed), "SELECT 1")
 		return err
