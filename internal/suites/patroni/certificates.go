@@ -6,68 +6,39 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
+	"net"
 	"os"
 	"path/filepath"
-	"strconv"
-	"strings"
 	"time"
+
+	"github.com/raftproxy/raftproxy/internal/install"
 )
 
 // certificateLife is the validity of a certificate that must not expire during a test.
 const certificateLife = 29 * 24 * time.Hour
 
-// certs returns the name of a file in the folder with all certificates and keys.
-func (c *cluster) certs(name string) string { return filepath.Join(c.dir, "certs", name) }
-
-// certificate and key return the names of the files with which raftproxy and Patroni authenticate to each other.
-func (c *cluster) certificate() string { return c.certs("etcd.crt") }
-func (c *cluster) key() string         { return c.certs("etcd.key") }
-
-// createCertificates creates the certificates of docs/install.md, and another for the REST API.
-func (c *cluster) createCertificates(binary string) error {
-	var names []string
-	for _, m := range c.machines {
-		names = append(names, "IP:"+m.address())
-	}
-	selfSigned := func(name string) []string {
-		return []string{
-			"openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "3650", "-subj", "/CN=" + name,
-			"-addext", "subjectAltName=" + strings.Join(names, ","),
-			"-out", c.certs(name + ".crt"), "-keyout", c.certs(name + ".key"),
-		}
-	}
-
-	for _, command := range [][]string{
-		{"env", "--chdir", c.dir, binary, "certs", "ensure", "--nodes", strconv.Itoa(machines)},
-		{"env", "--chdir", c.certs(""), "sh", "-c", "cp member-*/member-* ."},
-		selfSigned("etcd"),
-		selfSigned("server"),
-		{"cp", c.certs("server.crt"), c.certs("server-ca.crt")},
-		{"chown", "-R", "postgres:", c.certs("")},
-	} {
-		if err := execute(command...); err != nil {
-			return err
-		}
-	}
-	return c.issue(time.Now().Add(certificateLife))
-}
+// apiAuthority and apiKey return the files of the authority that issues the certificate of Patroni's REST API. init
+// creates none for this purpose, so the suite borrows that of the etcd API.
+func (c *cluster) apiAuthority() string { return c.group(install.Etcd, "ca.crt") }
+func (c *cluster) apiKey() string       { return c.group(install.Etcd, "ca.key") }
 
 // apiCertificate returns the name of the file with the certificate of Patroni's REST API.
 func (c *cluster) apiCertificate() string { return filepath.Join(c.dir, "api.crt") }
 
-// issue replaces the certificate of the REST API. It has the same key and addresses as its authority.
+// issue replaces the certificate of the REST API. It has the same key as its authority.
 func (c *cluster) issue(expiry time.Time) error {
-	authority, err := tls.LoadX509KeyPair(c.certificate(), c.key())
+	authority, err := tls.LoadX509KeyPair(c.apiAuthority(), c.apiKey())
 	if err != nil {
 		return err
 	}
 
 	template := &x509.Certificate{
-		Subject: pkix.Name{CommonName: "patroni"}, IPAddresses: authority.Leaf.IPAddresses,
-		NotBefore: authority.Leaf.NotBefore, NotAfter: expiry,
+		Subject: pkix.Name{CommonName: "patroni"}, NotBefore: authority.Leaf.NotBefore, NotAfter: expiry,
 	}
-	if c.nameless {
-		template.IPAddresses = nil
+	if !c.nameless {
+		for _, m := range c.machines {
+			template.IPAddresses = append(template.IPAddresses, net.ParseIP(m.address()))
+		}
 	}
 
 	der, err := x509.CreateCertificate(rand.Reader, template, authority.Leaf, authority.Leaf.PublicKey,

@@ -21,7 +21,7 @@ import (
 const (
 	machines     = 3
 	scope        = "main"          // name of Patroni's cluster
-	password     = "secret"        // password of all roles
+	password     = "secret"        // password of all roles, and of Patroni's REST API
 	startLimit   = 3 * time.Minute // until the first primary accepts writes
 	recoverLimit = 5 * time.Minute // until a cluster is complete again
 )
@@ -70,11 +70,6 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 		dir:     filepath.Join(*dir, strings.ReplaceAll(o.name, " ", "-")),
 		lost:    make(map[[2]*machine]int),
 	}
-	c.manual, err = readManual()
-	if err != nil {
-		return nil, err
-	}
-
 	defer func() {
 		if err != nil {
 			c.close()
@@ -104,7 +99,10 @@ func startCluster(ctx context.Context, binary string, o options) (_ *cluster, er
 		c.machines = append(c.machines, m)
 	}
 
-	if err := c.createCertificates(binary); err != nil {
+	if err := c.install(); err != nil {
+		return nil, err
+	}
+	if err := c.issue(time.Now().Add(certificateLife)); err != nil {
 		return nil, err
 	}
 	for _, m := range c.machines {
@@ -164,7 +162,11 @@ func (c *cluster) others(m *machine) []*machine {
 }
 
 func (c *cluster) startRaftproxy(ctx context.Context, m *machine, binary string) error {
-	return m.serve(ctx, "raftproxy", append([]string{binary, "serve"}, c.settings(m, c.machines)...)...)
+	args := c.settings(m, c.machines)
+	if binary == *earlier { // it lacks this setting, so each node gets it with its upgrade
+		args = without(args, "--table-role")
+	}
+	return m.serve(ctx, "raftproxy", append([]string{binary, "serve"}, args...)...)
 }
 
 func (c *cluster) startEtcd(ctx context.Context, m *machine) error {

@@ -293,6 +293,7 @@ func (m *machine) call(ctx context.Context, method, path string, body, result an
 	if err != nil {
 		return err
 	}
+	req.SetBasicAuth("patroni", password)
 
 	resp, err := apiClient.Do(req)
 	if err != nil {

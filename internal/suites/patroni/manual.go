@@ -6,47 +6,89 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/raftproxy/raftproxy/internal/install"
 )
 
-// manual has the settings that the manual prints.
+// manual has the settings of an installation that follows the manual.
 type manual struct {
-	node    string // raftproxy.yaml in docs/install.md
-	patroni string // config.yml in docs/install.md
-	pooler  string // pgbouncer.ini in docs/patroni.md
+	bundles map[*machine]*install.Bundle // written by "raftproxy init --patroni"
+	pooler  string                       // pgbouncer.ini in docs/patroni.md
 }
 
-// readManual reads the settings from the checkout that contains the working directory.
-func readManual() (manual, error) {
-	const (
-		nodeFile    = `cat >>? /etc/raftproxy/raftproxy.yaml <<END\n(.*?\n)END\n`
-		patroniFile = `cat > /etc/patroni/config.yml <<END\n(.*?\n)END\n`
-	)
-	var failed error
-	block := func(page, heading, pattern string) string {
-		text, err := readBlock(page, heading, pattern)
-		failed = errors.Join(failed, err)
-		return text
+// group returns the name of a file in the folder that init writes.
+func (c *cluster) group(names ...string) string {
+	return filepath.Join(c.dir, "group", filepath.Join(names...))
+}
+
+// installed returns the file that stands for a path in the bundle of a machine.
+func (c *cluster) installed(m *machine, path string) string {
+	return filepath.Join(c.dir, "installed", m.String(), path)
+}
+
+// install runs init, and unpacks each machine's bundle. It reads the pooler's settings from the checkout that contains
+// the working directory.
+func (c *cluster) install() (err error) {
+	c.manual.pooler, err = readBlock("patroni.md", "PgBouncer", "```ini\n(.*?)```")
+	if err != nil {
+		return err
+	}
+	group, err := c.initGroup()
+	if err != nil {
+		return err
 	}
 
-	found := manual{
-		node:    block("install.md", "Install raftproxy", nodeFile) + block("install.md", "With Patroni", nodeFile),
-		patroni: block("install.md", "With Patroni", patroniFile),
-		pooler:  block("patroni.md", "PgBouncer", "```ini\n(.*?)```"),
-	}
-	if failed != nil {
-		return manual{}, failed
-	}
-
-	for _, text := range []string{found.node, found.patroni} {
-		if err := yaml.Unmarshal([]byte(text), new(object)); err != nil {
-			return manual{}, fmt.Errorf("the settings in docs/install.md are not valid: %w\n%s", err, text)
+	c.manual.bundles = make(map[*machine]*install.Bundle)
+	for i, m := range c.machines {
+		c.manual.bundles[m], err = install.ReadBundle(install.BundlePath(c.group(), group.Machines[i]))
+		if err != nil {
+			return err
+		}
+		if err := c.unpack(m); err != nil {
+			return err
 		}
 	}
-	return found, nil
+	return execute("chown", "-R", "postgres:", c.group(), filepath.Join(c.dir, "installed"))
+}
+
+// initGroup runs init, and then again with the suite's password in place of the random ones.
+func (c *cluster) initGroup() (install.Result, error) {
+	request := install.Request{Dir: c.group(), Patroni: true}
+	for _, m := range c.machines {
+		request.Machines = append(request.Machines, m.String()+"="+m.address())
+	}
+	if _, err := install.Init(request); err != nil {
+		return install.Result{}, err
+	}
+
+	files, err := os.ReadDir(c.group("passwords"))
+	for _, file := range files {
+		err = errors.Join(err, os.WriteFile(c.group("passwords", file.Name()), []byte(password), 0o600))
+	}
+	if err != nil {
+		return install.Result{}, err
+	}
+	return install.Init(request)
+}
+
+// unpack writes the files of a machine's bundle, and checks that parse can read its settings.
+func (c *cluster) unpack(m *machine) error {
+	for name, content := range c.manual.bundles[m].Files {
+		if name == install.NodeSettings || name == install.PatroniSettings {
+			if err := yaml.Unmarshal(content, new(object)); err != nil {
+				return fmt.Errorf("init has written an invalid %s: %w\n%s", name, err, content)
+			}
+		}
+
+		file := c.installed(m, name)
+		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, content, 0o600)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // readBlock returns the submatch of a pattern, which must occur once in a section of a page.
@@ -84,31 +126,26 @@ func findCheckout() (string, error) {
 	return "", errors.New("cannot read the manual's settings: run this program in a checkout")
 }
 
-// localize adapts the addresses, paths and passwords in a block of the manual to a machine.
-func (c *cluster) localize(m *machine, block string) string {
+// localize adapts the paths and the store's port in a file of settings to a machine.
+func (c *cluster) localize(m *machine, text string) string {
 	return strings.NewReplacer(
-		"$n", strconv.Itoa(m.number),
-		"10.0.0.", fmt.Sprintf("10.77.%d.", c.subnet),
 		":2379", fmt.Sprint(":", storePort),
-		"/etc/raftproxy", c.certs(""),
-		"/etc/patroni", c.certs(""),
+		"/etc/raftproxy", c.installed(m, "etc/raftproxy"),
+		"/etc/patroni", c.installed(m, "etc/patroni"),
 		"/etc/pgbouncer", m.dir,
 		"/run/postgresql", m.dir,
 		"/var/lib/raftproxy", m.raftDir(),
 		"/var/lib/postgresql/patroni", m.dataDir(),
-		"password-1", password,
-		"password-2", password,
-		"password-3", password,
-		"password-4", password,
-	).Replace(block)
+	).Replace(text)
 }
 
 // object is an object in JSON or YAML.
 type object = map[string]any
 
-// parse returns the settings in a block of YAML, for a machine.
-func (c *cluster) parse(m *machine, block string) (settings object) {
-	_ = yaml.Unmarshal([]byte(c.localize(m, block)), &settings) // readManual has checked it
+// parse returns the settings in a file of a machine's bundle.
+func (c *cluster) parse(m *machine, name string) (settings object) {
+	text := c.localize(m, string(c.manual.bundles[m].Files[name]))
+	_ = yaml.Unmarshal([]byte(text), &settings) // unpack has checked it
 	return settings
 }
 

@@ -215,7 +215,7 @@ func (t *trial) storeRequest(m *machine, value string) {
 	t.do("store the request "+value, func() error {
 		key := filepath.Join(cmp.Or(t.namespace, "/service"), scope, "failover")
 		body, _ := json.Marshal(map[string][]byte{"key": []byte(key), "value": []byte(value)}) // it cannot fail
-		own, err := tls.LoadX509KeyPair(t.certificate(), t.key())
+		own, err := tls.LoadX509KeyPair(t.installed(m, "etc/patroni/etcd.crt"), t.installed(m, "etc/patroni/etcd.key"))
 		if err != nil {
 			return err
 		}

@@ -7,16 +7,21 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/raftproxy/raftproxy/internal/install"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
-// This file has all differences from the manual's settings, except for the addresses, paths and passwords in localize.
+// This file has all differences from the manual's settings, which init writes, except for the paths in localize and the
+// passwords in initGroup.
 // A setting that is better than the manual's could hide a fault, so each difference says why it cannot.
 
 // settings returns the flags of the node on a machine, which routes clients to the given servers. Flags and the keys
 // of the manual's file are the same settings.
 func (c *cluster) settings(m *machine, servers []*machine) []string {
-	settings := c.parse(m, c.manual.node)
+	settings := c.parse(m, install.NodeSettings)
+
+	// The machines share /run, and the earlier binary has no admin socket. The same endpoint listens on loopback instead.
+	delete(settings, "admin")
 
 	// These are the manual's lists, unless a scenario omits a server or uses HTTPS.
 	var upstream, apis []any
@@ -32,7 +37,7 @@ func (c *cluster) settings(m *machine, servers []*machine) []string {
 
 	// "Replace HAProxy" in docs/patroni.md has these two.
 	if c.https {
-		settings["patroni-tls-ca"] = c.certificate()
+		settings["patroni-tls-ca"] = c.apiAuthority()
 	}
 	if c.nameless {
 		settings["patroni-tls"] = "verify-ca"
@@ -59,7 +64,7 @@ func (c *cluster) storeSettings(m *machine) []string {
 	if *local { // another setup, which only runs on request
 		return []string{"--etcd-listen", fmt.Sprint("127.0.0.1:", storePort)}
 	}
-	settings := c.parse(m, c.manual.node)
+	settings := c.parse(m, install.NodeSettings)
 	maps.DeleteFunc(settings, func(name string, _ any) bool { return !strings.HasPrefix(name, "etcd-") })
 	return flags(settings)
 }
@@ -104,7 +109,7 @@ func (c *cluster) store(m *machine, etcd bool) object {
 	case *local:
 		return object{"host": fmt.Sprint("127.0.0.1:", storePort)}
 	}
-	return section(c.parse(m, c.manual.patroni), "etcd3")
+	return section(c.parse(m, install.PatroniSettings), "etcd3")
 }
 
 // patroniSettings returns the configuration of the Patroni on a machine.
@@ -113,7 +118,7 @@ func (c *cluster) patroniSettings(m *machine) (object, error) {
 	if err != nil {
 		return nil, err
 	}
-	settings := c.parse(m, c.manual.patroni)
+	settings := c.parse(m, install.PatroniSettings)
 	server := section(settings, "postgresql")
 	dynamic := section(settings, "bootstrap", "dcs")
 
@@ -122,6 +127,11 @@ func (c *cluster) patroniSettings(m *machine) (object, error) {
 	settings["name"] = m.String()
 	server["bin_dir"] = filepath.Dir(program)
 
+	// The program inspects the servers directly, from the bridge. The machines still depend on their own lines.
+	shared := section(dynamic, "postgresql")
+	rules, _ := shared["pg_hba"].([]any)
+	shared["pg_hba"] = append(rules, fmt.Sprintf("host all all 10.77.%d.254/32 scram-sha-256", c.subnet))
+
 	// A scenario changes these to test another setup.
 	settings["etcd3"] = c.store(m, c.etcd)
 	if c.namespace != "" {
@@ -129,7 +139,7 @@ func (c *cluster) patroniSettings(m *machine) (object, error) {
 	}
 	if c.https {
 		maps.Copy(section(settings, "restapi"),
-			object{"certfile": c.apiCertificate(), "keyfile": c.key(), "cafile": c.certificate()})
+			object{"certfile": c.apiCertificate(), "keyfile": c.apiKey(), "cafile": c.apiAuthority()})
 	}
 
 	// The installation ends with the advice to set up a watchdog. The scenarios have none, so they do not depend on it,
