@@ -11,12 +11,15 @@ import (
 )
 
 type initCmd struct {
-	Machines    []string `arg:"" optional:"" sep:"none" name:"name=address" help:"A machine, such as db1=10.0.0.1. Without Patroni, the address may be a host name. A later run adds machines."`
+	Machines    wordList `arg:"" optional:"" sep:"none" name:"name=address" help:"A machine, such as db1=10.0.0.1. Without Patroni, the address may be a host name. A later run adds machines."`
 	Dir         string   `name:"dir" default:"group" help:"Folder for the list of machines, the secrets and the bundles."`
 	Patroni     bool     `name:"patroni" help:"Also write the settings of Patroni and PostgreSQL, for a new cluster."`
 	ServerNames []string `name:"server-name" placeholder:"NAME" help:"Further name or address in the certificate that clients see, such as that of a load balancer or a future machine. May be repeated."`
 	Renew       []string `name:"renew" placeholder:"KIND" help:"Replace the certificates of a kind: members, etcd or server. The folder keeps the old ones."`
 }
+
+// wordList takes all remaining arguments. A plain []string would take only one, which config.Values splits at commas.
+type wordList []string
 
 // manualPage returns the address of a page of the manual.
 func manualPage(page string) string {
