@@ -18,7 +18,8 @@ func (o *orderedTable) List(wanted func(key []byte) bool) (next func() (key, val
 	return func() (key, value []byte, ok bool) {
 		for {
 			o.rows.Add(1)
-			if key, value, ok = all(); !ok || wanted == nil || wanted(key) {
+			key, value, ok = all()
+			if !ok || wanted == nil || wanted(key) {
 				return key, value, ok
 			}
 		}
