@@ -7,7 +7,7 @@
 #     (none)     run servers and tests: these, and the server and client programs of PostgreSQL
 #     kubernetes pack the images for the test on Kubernetes: these, Prometheus and OpenSSL
 #     drivers    run all tests: these, the headers of PostgreSQL, drivers of other languages, other programs and Go modules
-#                that tests run, two small Debian systems, and the regression tests of PostgreSQL. Whatever cannot be
+#                that tests run, three small Debian systems, and the regression tests of PostgreSQL. Whatever cannot be
 #                installed is no failure here: its tests are skipped, or fail in CI.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
