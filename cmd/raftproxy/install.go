@@ -40,6 +40,9 @@ func (c *initCmd) Run(s streams) error {
 	}
 
 	var out strings.Builder
+	if r.Created { // an operator who wants to add a machine may be in the wrong directory
+		fmt.Fprintf(&out, "created a new group in the folder %s\n", c.Dir)
+	}
 	for _, m := range r.Machines {
 		fmt.Fprintf(&out, "wrote %s for node %d at %s\n", install.BundlePath(c.Dir, m), m.Number, m.Address)
 	}
@@ -128,8 +131,7 @@ func describeUnpacked(r install.Unpacked) string {
 func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 	switch {
 	case r.First && r.Machine.Added:
-		return "Start the node with \"systemctl enable --now raftproxy\". Then run on a member: " +
-			fmt.Sprintf("raftproxy members add %d\n", r.Machine.Number)
+		return stepsToJoin(r)
 	case r.First && r.Patroni:
 		return "Start the services with: systemctl enable --now raftproxy patroni\n" + rebuildStep(r)
 	case r.First:
@@ -147,6 +149,21 @@ func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 	}
 	if wrote(install.PatroniSettings) || wrote("patroni/server.crt") {
 		steps += "Reload Patroni and PostgreSQL with: systemctl reload patroni\n"
+	}
+	return steps
+}
+
+// stepsToJoin returns the steps on a machine that is not one of the first members.
+func stepsToJoin(r install.Unpacked) string {
+	steps := "Repeat any edits of the other machines' settings, such as table-role.\n"
+	if r.Patroni {
+		steps = "Unpack the other machines' bundles, repeat any edits of the settings, and reload these machines.\n"
+	}
+	steps += "Start the node with: systemctl enable --now raftproxy\n" +
+		fmt.Sprintf("Then run on a member: raftproxy members add %d\n", r.Machine.Number) +
+		fmt.Sprintf("If this machine replaces a lost one, run instead: raftproxy members replace %d\n", r.Machine.Number)
+	if r.Patroni {
+		steps += "When the node is ready, start Patroni with: systemctl enable --now patroni\n"
 	}
 	return steps
 }
