@@ -29,12 +29,12 @@ func TestInstallOutput(t *testing.T) {
 			rest = after
 		}
 	}
-	initialize := func(c initCmd) string {
+	initialize := func(args string) string {
 		t.Helper()
 		var out strings.Builder
-		c.Dir = dir
-		if err := c.Run(streams{out: &out, err: &out}); err != nil {
-			t.Fatal(err)
+		words := append([]string{"init", "--dir", dir}, strings.Fields(args)...)
+		if code := run(words, streams{out: &out, err: &out}, func(int) {}); code != 0 {
+			t.Fatalf("init %s ends with %d: %s", args, code, &out)
 		}
 		return out.String()
 	}
@@ -48,19 +48,19 @@ func TestInstallOutput(t *testing.T) {
 	}
 	db1, db4 := hostAt(t, "10.0.0.1"), hostAt(t, "10.0.1.4")
 
-	expect(initialize(initCmd{Patroni: true, Machines: []string{"db1=10.0.0.1", "db2=10.0.0.2", "db3=10.0.0.3"}}),
+	expect(initialize("--patroni db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3"),
 		"created a new group", "db3.tar for node 3", "Back up the folder", "group/passwords", "raftproxy unpack")
 	expect(unpack("db1", db1), "systemctl enable --now raftproxy patroni", "raftproxy members replace 1")
-	expect(initialize(initCmd{}), "up to date")
+	expect(initialize(""), "up to date")
 	expect(unpack("db1", db1), "already has the files")
 
-	expect(initialize(initCmd{Renew: []string{install.Members, install.Etcd}}), "Back up the folder", "raftproxy unpack")
+	expect(initialize("--renew members --renew etcd"), "Back up the folder", "raftproxy unpack")
 	expect(unpack("db1", db1), "etcd.key.old1", "load new certificates by themselves")
-	expect(initialize(initCmd{Renew: []string{install.Server}}),
+	expect(initialize("--renew server"),
 		"channel_binding=disable", "security.md#renew-a-shared-certificate")
 	expect(unpack("db1", db1), "systemctl reload patroni")
 
-	expect(initialize(initCmd{Machines: []string{"db4=10.0.1.4"}}), "patronictl edit-config",
+	expect(initialize("db4=10.0.1.4"), "patronictl edit-config",
 		"host all all 10.0.1.4/32", "host replication replicator 10.0.1.4/32", "patroni.md#add-a-machine")
 	expect(unpack("db1", db1), "systemctl reload raftproxy", "systemctl reload patroni")
 	expect(unpack("db4", db4), "other machines' bundles", "systemctl enable --now raftproxy\n",
@@ -72,9 +72,9 @@ func TestInstallOutput(t *testing.T) {
 	}
 
 	dir = filepath.Join(t.TempDir(), "group") // without Patroni
-	expect(initialize(initCmd{Machines: []string{"db1=10.0.0.1"}}), "created a new group", "raftproxy unpack")
+	expect(initialize("db1=10.0.0.1"), "created a new group", "raftproxy unpack")
 	expect(unpack("db1", hostAt(t, "10.0.0.1")), "systemctl enable --now raftproxy\n")
-	expect(initialize(initCmd{Machines: []string{"db4=10.0.1.4"}}), "operations.md#a-new-member")
+	expect(initialize("db4=10.0.1.4"), "operations.md#a-new-member")
 	expect(unpack("db4", hostAt(t, "10.0.1.4")), "table-role", "systemctl enable --now raftproxy\n", "members add 2")
 }
 
