@@ -80,7 +80,7 @@ func archive(files map[string][]byte) ([]byte, error) {
 func ReadBundle(name string) (*Bundle, error) {
 	file, err := os.Open(name)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w. Copy this machine's bundle from the group's folder", err)
 	}
 	defer func() { _ = file.Close() }()
 

@@ -116,7 +116,7 @@ func (g *group) apply(r Request, created bool) (added []Machine, err error) {
 		return nil, fmt.Errorf("the group in %s was created without --patroni. Choose another --dir for a new group", r.Dir)
 	}
 	if created && len(r.Renew) > 0 {
-		return nil, fmt.Errorf("%s has no group whose certificates could be renewed. Name its folder with --dir", r.Dir)
+		return nil, fmt.Errorf("the folder %s has no group to renew. Name the group's folder with --dir", r.Dir)
 	}
 	for _, kind := range r.Renew {
 		if !slices.Contains(g.kinds(), kind) {
