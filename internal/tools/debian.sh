@@ -41,9 +41,10 @@ readonly offline='
 		dpkg-deb --field "$file"
 		printf "Filename: ./%s\nSize: %s\nSHA256: %.64s\n\n" "$file" "$(stat -c %s "$file")" "$(sha256sum "$file")"
 	done >Packages
-	dpkg --purge $packages
+	dpkg --purge $packages >/dev/null 2>&1
 	rm -rf /etc/postgresql /var/lib/postgresql /etc/apt/sources.list.d/*
 	userdel postgres
+	systemctl --quiet disable etcd
 	echo "deb [trusted=yes] file:/srv/packages ./" >/etc/apt/sources.list'
 
 install -d -m 700 "$into" # the systems have set-user-ID programs, and get no updates

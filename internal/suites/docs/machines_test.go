@@ -22,29 +22,6 @@ import (
 var machineFiles = flag.String("machine.files", "/",
 	"root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
 
-// TestFirstGroup runs the commands in docs/install.md for existing servers, and the upgrade in docs/upgrading.md, as
-// they are written, on three machines. Their systemctl starts the unit's command as the unit's user, but without its
-// sandbox. TestPackages covers that with the same paths, under a real systemd.
-func TestFirstGroup(t *testing.T) {
-	need.CI(t)
-	t.Parallel()
-	all := newMachines(t, 3)
-	copyPackages(t, all)
-	steps := sections(t, "install.md", "Install raftproxy", "With your own PostgreSQL") +
-		sections(t, "upgrading.md", "Upgrade a group")
-	for _, block := range blocksIn(steps) {
-		runBlock(t, all, block, func(name, script, said string) {
-			if strings.Contains(script, "SELECT raftable('maintenance', timeout_ms => 5000)") &&
-				!strings.Contains(said, "\n on\n") {
-				t.Errorf("the get on %s prints %q, want the value on", name, said)
-			}
-		})
-	}
-	if t.Failed() {
-		t.Log(all[0].run(t, "tail -n 50 /var/log/raftproxy.log"))
-	}
-}
-
 // copyPackages copies the packages to bin on each machine.
 func copyPackages(t *testing.T, all []*machine) {
 	t.Helper()

@@ -7,8 +7,10 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -47,30 +49,47 @@ func debianFiles(t *testing.T, name string) string {
 	return root
 }
 
-// debian is a Debian in a container, started by systemd, in which only PostgreSQL is installed.
+// debian is a Debian in a container, started by systemd. Its network has only the loopback interface.
 type debian struct{ pid string }
 
+// startDebian starts a Debian in which only PostgreSQL is installed. It can read the folders, given as FROM:TO.
 func startDebian(t *testing.T, folders ...string) *debian {
 	t.Helper()
-	need.Program(t, "systemd-nspawn")
-	files := *machineFiles
-	if files == "/" {
-		files = debianFiles(t, "systemd")
+	var options []string
+	for _, folder := range folders {
+		options = append(options, "--bind-ro="+folder)
 	}
+	return bootDebian(t, debianWithPostgres(t), options...)
+}
+
+func debianWithPostgres(t *testing.T) string {
+	t.Helper()
+	if *machineFiles != "/" {
+		return *machineFiles
+	}
+	return debianFiles(t, "systemd")
+}
+
+// containers counts the containers, so that each has its own name.
+var containers atomic.Int32
+
+// bootDebian starts a copy of the system in files, with further options for systemd-nspawn.
+func bootDebian(t *testing.T, files string, options ...string) *debian {
+	t.Helper()
+	need.Program(t, "systemd-nspawn")
+	name := fmt.Sprintf("raftproxy-test-%d-%d", os.Getpid(), containers.Add(1))
+	enter := ownCgroup(t, name) + `exec systemd-nspawn "$@"`
 
 	args := []string{
-		"--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit", "--private-network",
+		"-ec", enter, "sh", "--quiet", "--directory", files, "--volatile=overlay", "--register=no", "--keep-unit",
+		"--private-network", "--machine", name,
 	}
-	out, err := exec.CommandContext(t.Context(), "systemd-nspawn", append(args, "/bin/true")...).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "sh", append(args, "/bin/true")...).CombinedOutput()
 	if err != nil {
 		t.Skipf("no container can be started here: %v: %s", err, out)
 	}
 
-	args = append(args, "--boot")
-	for _, folder := range folders {
-		args = append(args, "--bind-ro="+folder)
-	}
-	cmd := exec.Command("systemd-nspawn", args...)
+	cmd := exec.Command("sh", slices.Concat(args, options, []string{"--boot"})...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGTERM}
 	said, err := os.Create(filepath.Join(t.TempDir(), "console"))
 	if err != nil {
@@ -110,6 +129,26 @@ func startDebian(t *testing.T, folders ...string) *debian {
 	return d
 }
 
+// ownCgroup creates a cgroup, and returns the commands with which a shell enters it. In a shared cgroup, the systemd of
+// one container would take the services of another for its own.
+func ownCgroup(t *testing.T, name string) (commands string) {
+	t.Helper()
+	for _, root := range []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"} {
+		if _, err := os.Stat(filepath.Join(root, "cgroup.procs")); err != nil {
+			continue
+		}
+		dir := filepath.Join(root, name)
+		if err := os.Mkdir(dir, 0o755); err != nil {
+			t.Skipf("cannot create a cgroup: %v", err)
+		}
+		t.Cleanup(func() {
+			poll.For(t, "the cgroup is empty", func() error { return exec.Command("find", dir, "-type", "d", "-delete").Run() })
+		})
+		commands += "echo $$ >" + dir + "/cgroup.procs; "
+	}
+	return commands
+}
+
 func (d *debian) try(script string) (string, error) {
 	cmd := exec.Command("timeout", fmt.Sprint(poll.Limit.Seconds()), "nsenter", "--target", d.pid, "--all", "--root",
 		"--wd", "env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "bash", "-ec", script)
@@ -121,7 +160,7 @@ func (d *debian) run(t *testing.T, script string) string {
 	t.Helper()
 	out, err := d.try(script)
 	if err != nil {
-		journal, _ := d.try("journalctl --no-pager --output cat --unit raftproxy --lines 30")
+		journal, _ := d.try("journalctl --no-pager --output cat --unit raftproxy --unit patroni --lines 30")
 		t.Fatalf("this script failed:\n%s\n%v: %s\n%s", script, err, out, journal)
 	}
 	return strings.TrimSpace(out)

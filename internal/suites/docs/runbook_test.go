@@ -92,17 +92,6 @@ var runbooks = []runbook{
 			})
 		},
 	},
-	{heading: "A new member", before: func(t *testing.T, r *site) {
-		n, err := r.group.Newcomer()
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = n.Kill() })
-		r.nodes = append(slices.Clone(r.nodes), n)
-		if err := os.RemoveAll(certDir(n)); err != nil {
-			t.Fatal(err)
-		}
-	}},
 	{heading: "A volume was restored from a copy", before: func(t *testing.T, r *site) {
 		n := r.nodes[1]
 		old := filepath.Join(r.dir, "copy")
@@ -253,9 +242,9 @@ func expire(id int) func(*testing.T, *site) {
 	}
 }
 
-// TestRunbooks runs the runbooks on nodes with the settings of "Install raftproxy" in docs/install.md, apart from paths
+// TestRunbooks runs the runbooks on nodes with the settings that "raftproxy init" writes, apart from paths
 // and addresses. The nodes have no TLS to clients and share a server without passwords, but the commands only use the
-// admin endpoint and the node's files. TestPatroniMachines rebuilds a machine with all settings of the installation,
+// admin endpoint and the node's files. TestPatroniMaintenance rebuilds a machine of the real installation,
 // and TestRecoverAsRoot covers a node that runs as another user than the commands.
 func TestRunbooks(t *testing.T) {
 	need.CI(t)
@@ -320,7 +309,7 @@ func runbookSections(t *testing.T) map[string]string {
 func TestEveryRunbook(t *testing.T) {
 	for heading, body := range runbookSections(t) {
 		known := heading == "Backup" ||
-			heading == "Upgrade a group" || // TestFirstGroup runs it
+			heading == "Upgrade a group" || heading == "A new member" || // TestFirstGroup runs them
 			slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
 		if strings.Contains(body, "```sh\n# on db") && !known {
 			t.Errorf("the commands below %q are run by no test", heading)
@@ -360,6 +349,15 @@ func (r *site) commands(t *testing.T, heading string) {
 	}
 }
 
+func (r *site) renewMembers() error {
+	for _, n := range r.nodes {
+		if _, err := certs.Issue(filepath.Dir(certDir(n)), certDir(n), n.ID, certs.MemberDays, true); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	t.Helper()
 	switch line {
@@ -379,8 +377,8 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		return errors.Join(os.RemoveAll(n.DataDir()), os.Mkdir(n.DataDir(), 0o700))
 	case "rm /var/lib/raftproxy/old.tar":
 		return os.Remove(filepath.Join(r.disk, "old.tar"))
-	case "chown raftproxy: /etc/raftproxy/*":
-		return nil // all files have the same owner
+	case "raftproxy init --renew members": // these nodes have no folder "group". TestFirstGroup runs the real command
+		return r.renewMembers()
 	case "apt-get install -y --allow-downgrades /root/earlier/raftproxy_*_amd64.deb":
 		if err := n.Stop(); err != nil {
 			return err
@@ -389,7 +387,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		return n.Start(t.Context())
 	}
 
-	if strings.HasPrefix(line, "scp certs/") {
+	if strings.HasPrefix(line, "scp group/") || strings.HasPrefix(line, "raftproxy unpack ") {
 		return nil // the nodes read the files where they were created
 	}
 	binary := n.Binary
@@ -401,11 +399,8 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		return errors.New("the test does not support this command")
 	}
 
-	replace := []string{
-		"--dir certs", "--dir " + filepath.Dir(certDir(n)), "/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir(),
-	}
+	replace := []string{"/root/", r.dir + "/", "/var/lib/raftproxy", n.DataDir()}
 	for i, other := range r.nodes {
-		replace = append(replace, fmt.Sprintf("--out certs/member-%d", i+1), "--out "+certDir(other))
 		replace = append(replace, fmt.Sprintf("db%d:7001", i+1), other.Raft)
 	}
 	words := strings.Fields(strings.NewReplacer(replace...).Replace(args))

@@ -1,0 +1,133 @@
+package docs
+
+import (
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestFirstGroup follows docs/install.md for existing servers. It then upgrades the group, renews its certificates, and
+// adds a member in another subnet.
+func TestFirstGroup(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	n := newNetwork(t, debianWithPostgres(t))
+	install := stepsIn(sections(t, "install.md", "Install raftproxy"))
+	n.follow(t, install...)
+	for _, s := range stepsIn(sections(t, "install.md", "With your own PostgreSQL")) {
+		said := n.follow(t, s)
+		if strings.Contains(s.script, "SELECT raftable('maintenance', timeout_ms => 5000)") &&
+			!strings.Contains(said, "\n on\n") {
+			t.Errorf("the get on %v prints %q, want the value on", s.machines, said)
+		}
+	}
+	n.follow(t, stepsIn(sections(t, "upgrading.md", "Upgrade a group"))...)
+	n.renew(t, sections(t, "runbooks.md", "Certificates expire"), "members", "7001")
+
+	n.boot(t, "db4")
+	n.follow(t, only("db4", install)...)
+	n.run(t, "db4", `cd /; runuser -u postgres -- psql -c "CREATE ROLE raftable"`)
+	n.follow(t, stepsIn(sections(t, "operations.md", "A new member"))...)
+	for name := range n.machines {
+		n.run(t, name, "grep -x 'table-role: raftable' /etc/raftproxy/raftproxy.yaml")
+		if got := n.run(t, name, "raftproxy get maintenance"); got != "on" {
+			t.Errorf("%s reads %q, want on", name, got)
+		}
+	}
+}
+
+// patroniGuide returns the steps from the package to the first write after the switchover.
+func patroniGuide(t *testing.T) []step {
+	t.Helper()
+	return stepsIn(sections(t, "install.md", "Install raftproxy", "With Patroni"))
+}
+
+// TestGuideIsShort counts the commands of the guide with Patroni. Each part of a chain counts.
+func TestGuideIsShort(t *testing.T) {
+	quoted := regexp.MustCompile(`'[^']*'|"[^"]*"|\$\(<[^)]*\)`) // the last only reads a file
+	separator := regexp.MustCompile("[\n;&|`]+|\\$\\(")
+	var commands []string
+	for _, s := range patroniGuide(t) {
+		if regexp.MustCompile(`\b(openssl|editor)\b|<<`).MatchString(s.script) {
+			t.Errorf("the guide needs openssl, an editor or a here-document: %s", s.script)
+		}
+		commands = append(commands, separator.Split(quoted.ReplaceAllString(strings.TrimSpace(s.script), "…"), -1)...)
+	}
+	if len(commands) != 15 {
+		t.Errorf("the guide has %d commands, want 15:\n%s", len(commands), strings.Join(commands, "\n"))
+	}
+}
+
+// TestPatroniGuide follows docs/install.md for Patroni, and checks that the result is closed to strangers.
+func TestPatroniGuide(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	installPatroni(t).checkClosed(t)
+}
+
+// installPatroni follows the guide with Patroni on new machines.
+func installPatroni(t *testing.T) *network {
+	t.Helper()
+	n := newNetwork(t, debianFiles(t, "guide"))
+	said := ""
+	for _, s := range patroniGuide(t) {
+		if strings.Contains(s.script, "switchover") { // the page says that "list" must be repeated
+			n.waitForRoles(t, "db1", "Leader", "Sync Standby")
+		}
+		said += n.follow(t, s)
+	}
+
+	for _, want := range []string{"| Leader ", "Successfully switched over", "INSERT 0 1"} {
+		if !strings.Contains(said, want) {
+			t.Errorf("the commands do not print %q: %s", want, said)
+		}
+	}
+	n.checkNoSecret(t, "the output of the guide", said)
+	n.waitForCluster(t)
+	return n
+}
+
+const patronictl = "patronictl -c /etc/patroni/config.yml "
+
+// waitForRoles waits until the Patroni of a machine lists different running machines with the roles, and returns them.
+func (n *network) waitForRoles(t *testing.T, on string, roles ...string) (names []string) {
+	t.Helper()
+	member := regexp.MustCompile(`(db\d)\t\S+\t([^\t]+)\t(?:running|streaming)`)
+	poll.For(t, "Patroni lists "+strings.Join(roles, ", "), func() error {
+		out, _ := n.machines[on].try(patronictl + "list -f tsv")
+		members := member.FindAllStringSubmatch(out, -1)
+		names = nil
+		for _, role := range roles {
+			i := slices.IndexFunc(members, func(m []string) bool {
+				return m[2] == role && n.machines[m[1]] != nil && !slices.Contains(names, m[1])
+			})
+			if i < 0 {
+				return errors.New(out)
+			}
+			names = append(names, members[i][1])
+		}
+		return nil
+	})
+	return names
+}
+
+// waitForCluster waits until all machines replicate. It returns the primary, the synchronous standby, and the others.
+func (n *network) waitForCluster(t *testing.T) []string {
+	t.Helper()
+	roles := append([]string{"Leader", "Sync Standby"}, slices.Repeat([]string{"Replica"}, len(n.machines)-2)...)
+	names := n.waitForRoles(t, "db2", roles...)
+	poll.For(t, "the standbys replicate", func() error {
+		out, _ := n.machines[names[0]].try(`cd /; runuser -u postgres -- psql -Atc "SELECT application_name ` +
+			`FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn IS NOT NULL"`)
+		if strings.Count(out, "db") != len(names)-1 {
+			return errors.New(out)
+		}
+		return nil
+	})
+	return names
+}

@@ -1,0 +1,174 @@
+package docs
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestPatroniMaintenance follows the manual while clients write with channel binding: it rebuilds db1, renews the
+// certificates, and adds a machine in another subnet. Then the primary dies, and the new machine takes over.
+func TestPatroniMaintenance(t *testing.T) {
+	need.Night(t, "it waits for two failovers, and installs five machines")
+	t.Parallel()
+	n := installPatroni(t)
+	backup := t.TempDir()
+	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	w := n.startWriters(t, "db1", "db2", "db3")
+
+	n.destroy(t, "db1")
+	n.waitForRoles(t, "db2", "Leader", "Sync Standby") // db1 may have had one of these roles
+	w.undisturbed(t, "the rebuild", []string{"db2", "db3"}, func() {
+		n.bootWithPackages(t, "db1")
+		n.client.configure(t, "cp -a "+backup+"/group "+n.home("db1"))
+		n.follow(t, stepsIn(sections(t, "patroni.md", "Rebuild a machine"))...)
+		n.waitForCluster(t)
+	})
+
+	three := []string{"db1", "db2", "db3"}
+	w.undisturbed(t, "the renewals", three, func() {
+		runbook := sections(t, "runbooks.md", "Certificates expire")
+		n.checkNoSecret(t, "the output of the renewals",
+			n.renew(t, runbook, "members", "7001")+n.renew(t, runbook, "etcd", "2379"))
+		n.waitForCluster(t)
+	})
+
+	// This renewal breaks channel binding for a moment, as the page says.
+	n.renew(t, sections(t, "security.md", "Renew a shared certificate"), "server",
+		"5432 -starttls postgres", "6432 -starttls postgres")
+
+	w.undisturbed(t, "the addition of db4", three, func() { n.addMachine(t) })
+	n.startWriters(t, "db4")
+	n.checkClosed(t)
+
+	n.failOverTo(t, "db4")
+	for name := range n.machines {
+		w.waitForWrite(t, name)
+	}
+	w.checkNothingLost(t, "db4")
+}
+
+// bootWithPackages starts a new machine, and runs the steps of the guide that install packages.
+func (n *network) bootWithPackages(t *testing.T, name string) {
+	t.Helper()
+	n.boot(t, name)
+	steps := slices.DeleteFunc(patroniGuide(t), func(s step) bool { return !strings.Contains(s.script, "apt-get") })
+	n.follow(t, only(name, steps)...)
+}
+
+// addMachine adds db4. The editor adds the lines that init has printed to pg_hba, and the operator confirms the change.
+func (n *network) addMachine(t *testing.T) {
+	t.Helper()
+	n.bootWithPackages(t, "db4")
+	n.run(t, "db1", `cat >/usr/bin/editor <<'E'
+#!/bin/sh
+grep '^  - host ' /root/printed | sed -i '/^  pg_hba:/r /dev/stdin' "$1"
+E
+chmod 755 /usr/bin/editor`)
+
+	steps := stepsIn(sections(t, "patroni.md", "Add a machine"))
+	steps[0].script = "{\n" + steps[0].script + "} <<<y >printed; cat printed"
+	n.checkNoSecret(t, "the output of the addition", n.follow(t, steps...))
+	n.waitForCluster(t)
+}
+
+// failOverTo makes a machine the synchronous standby, and destroys the primary.
+func (n *network) failOverTo(t *testing.T, name string) {
+	t.Helper()
+	roles := n.waitForCluster(t)
+	others := slices.DeleteFunc(roles[1:], func(other string) bool { return other == name })
+	n.follow(t, step{others, "systemctl stop patroni"})
+	poll.Until(t, name+" is synchronous", func() bool { return n.waitForRoles(t, name, "Sync Standby")[0] == name })
+	n.follow(t, step{others, "systemctl start patroni"})
+	n.waitForCluster(t)
+
+	n.destroy(t, roles[0])
+	if leader := n.waitForRoles(t, name, "Leader", "Sync Standby", "Replica")[0]; leader != name {
+		t.Fatalf("%s is the new primary, want %s", leader, name)
+	}
+}
+
+// writers are the loops on the client that each write through one machine, with a new login for each write.
+type writers struct{ client *debian }
+
+// writerScript inserts a number, and sets a key for it. It logs one line for each attempt.
+const writerScript = `
+export PGPASSWORD=secret PGUSER=app PGDATABASE=postgres PGPORT=6432 PGCHANNELBINDING=require PGCONNECT_TIMEOUT=60
+psql=$(echo /usr/lib/postgresql/*/bin/psql) # the other psql is a slow Perl script
+for ((i = ${1#db} * 1000000; ; i++)); do
+	if said=$($psql -h $2 -c "INSERT INTO t VALUES ($i)" -c "SELECT raftable('written/$i', 'yes')" \
+		-v ON_ERROR_STOP=1 2>&1); then echo "wrote $i"; else echo failed $said; fi >>/root/writes-$1
+	sleep 0.2
+done`
+
+func (n *network) startWriters(t *testing.T, through ...string) writers {
+	t.Helper()
+	w := writers{n.client}
+	for _, name := range through {
+		w.client.run(t, fmt.Sprintf("cat >/root/write-%[1]s <<'E'\n%[3]s\nE\ntouch /root/writes-%[1]s\n"+
+			"systemd-run --unit write-%[1]s bash /root/write-%[1]s %[1]s %[2]s", name, addresses[name], writerScript))
+		w.waitForWrite(t, name)
+	}
+	return w
+}
+
+func (w writers) log(t *testing.T, name string) string {
+	t.Helper()
+	text, err := os.ReadFile("/proc/" + w.client.pid + "/root/root/writes-" + name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
+}
+
+// waitForWrite waits for a write through a machine that begins after the call, and returns the length of its log.
+func (w writers) waitForWrite(t *testing.T, name string) (length int) {
+	t.Helper()
+	begin := len(w.log(t, name))
+	poll.For(t, "a client writes through "+name, func() error {
+		log := w.log(t, name)
+		length = len(log)
+		if !strings.Contains(log[begin:], "\nwrote ") {
+			return errors.New(log[begin:])
+		}
+		return nil
+	})
+	return length
+}
+
+// undisturbed checks that no login or write through the machines fails during some work.
+func (w writers) undisturbed(t *testing.T, what string, through []string, work func()) {
+	t.Helper()
+	begin := map[string]int{}
+	for _, name := range through {
+		begin[name] = w.waitForWrite(t, name)
+	}
+	work()
+	for _, name := range through {
+		w.waitForWrite(t, name)
+		if failures := regexp.MustCompile(`failed.*`).FindAllString(w.log(t, name)[begin[name]:], 5); failures != nil {
+			t.Errorf("during %s, writes through %s failed:\n%s", what, name, strings.Join(failures, "\n"))
+		}
+	}
+}
+
+// checkNothingLost reads each acknowledged row and key through a machine.
+func (w writers) checkNothingLost(t *testing.T, through string) {
+	t.Helper()
+	acknowledged := strings.Fields(w.client.run(t, "sed -n 's/^wrote //p' /root/writes-*"))
+	w.waitForWrite(t, through) // so this node has applied the earlier writes
+	sql := "PGPASSWORD=secret psql -h " + addresses[through] + " -p 6432 -U app postgres -At"
+	found := strings.Fields(w.client.run(t,
+		sql+` -c "SELECT n FROM t" | sed "s|.*|SELECT & WHERE raftable('written/&') = 'yes';|" | `+sql))
+	t.Logf("%d writes were acknowledged", len(acknowledged))
+	if lost := slices.DeleteFunc(acknowledged, func(i string) bool { return slices.Contains(found, i) }); len(lost) > 0 {
+		t.Errorf("these acknowledged writes are lost: %v", lost)
+	}
+}
