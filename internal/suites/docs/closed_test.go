@@ -62,11 +62,12 @@ var localAttempts = []attempt{
 
 // localRequest returns a command that sends a request to the node's local socket, and prints the response.
 func localRequest(operation uint32, key, value string) string {
+	request := local.AppendRequest(nil, operation, 0, []byte(key), []byte(value))
 	return fmt.Sprintf(`python3 -c "import socket, sys
 s = socket.socket(socket.AF_UNIX)
 s.connect(sys.argv[1])
 s.sendall(bytes.fromhex('%x'))
-print(s.recv(4096))" /dev/shm/raftproxy-*/table.socket`, local.AppendRequest(nil, operation, 0, []byte(key), []byte(value)))
+print(s.recv(4096))" /dev/shm/raftproxy-*/table.socket`, request)
 }
 
 // publicPages need no credentials.

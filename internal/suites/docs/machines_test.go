@@ -22,22 +22,6 @@ import (
 var machineFiles = flag.String("machine.files", "/",
 	"root directory of the machines on which the docs are tested, such as a new Debian that debootstrap has created")
 
-// copyPackages copies the packages to bin on each machine.
-func copyPackages(t *testing.T, all []*machine) {
-	t.Helper()
-	dir, err := packages()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, m := range all {
-		out, err := exec.CommandContext(t.Context(), "cp", "-r", dir+"/.",
-			"/proc/"+m.pid+"/root/opt/raftproxy/bin").CombinedOutput()
-		if err != nil {
-			t.Fatalf("cannot copy the packages: %v: %s", err, out)
-		}
-	}
-}
-
 // runBlock runs each script in a block on the machines that the comment before it names, and passes the output to
 // check.
 func runBlock(t *testing.T, all []*machine, block string, check func(name, script, said string)) {

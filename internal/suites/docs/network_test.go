@@ -69,6 +69,11 @@ func (n *network) boot(t *testing.T, name string) {
 	}
 	d := bootDebian(t, n.files, "--bind="+n.homes+":/mnt", "--bind="+n.home(name)+":/root", "--bind-ro="+bin+":/root/bin")
 	n.machines[name] = d
+	t.Cleanup(func() { // an orderly shutdown of the last machines would wait for the others
+		if n.machines[name] == d {
+			_ = exec.Command("kill", "-9", d.pid).Run()
+		}
+	})
 	d.run(t, "hostname "+name+`
 echo '#!/bin/sh
 exec cp "$1" "/mnt/${2%:}/"' >/usr/bin/scp
