@@ -40,7 +40,7 @@ func (f folder) authority(kind string) (cert, key string) {
 	return f.path(kind, "ca.crt"), f.path(kind, "ca.key")
 }
 
-// certificate returns the files of a machine for a kind of certificate. All machines share those of Server.
+// certificate returns the files of a machine for a kind of certificate. All machines share the files of Server.
 func (f folder) certificate(kind string, m Machine) certs.Files {
 	ca, _ := f.authority(kind)
 	base := f.path(Server, "server")
@@ -152,7 +152,7 @@ func (f folder) passwords(g *group) (map[string]string, error) {
 	return all, nil
 }
 
-// keepCopy gives a file a second name, such as etcd.key.old1, and returns it. The file must then be replaced by a
+// keepCopy links a file to a new name, such as etcd.key.old1, and returns it. The file must then be replaced by a
 // rename, and not be overwritten. The result is "" if the file does not exist.
 func keepCopy(name string) (string, error) {
 	for i := 1; ; i++ {
