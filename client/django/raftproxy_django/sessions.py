@@ -3,8 +3,10 @@
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.contrib import auth
 from django.contrib.sessions.backends import cache as cache_sessions
 from django.contrib.sessions.backends.base import CreateError, UpdateError
+from django.contrib.sessions.exceptions import SessionInterrupted
 from django.core.exceptions import ImproperlyConfigured
 
 from . import entries
@@ -53,6 +55,15 @@ class SessionStore(cache_sessions.SessionStore):
         except OutcomeUnknown:
             super().create()
 
+    def cycle_key(self) -> None:
+        """Refuses to copy a login that has ended since it was loaded.
+
+        An anonymous session may have ended, so that a login form that is sent twice still works.
+        """
+        if auth.SESSION_KEY in self and self.session_key and not self.exists(self.session_key):
+            raise SessionInterrupted("The session has ended during the request. The user may have logged out.")
+        super().cycle_key()
+
     def save(self, must_create: bool = False) -> None:
         if self.session_key is None:
             self.create()
@@ -88,6 +99,9 @@ class SessionStore(cache_sessions.SessionStore):
 
     async def acreate(self) -> None:
         await sync_to_async(self.create)()
+
+    async def acycle_key(self) -> None:
+        await sync_to_async(self.cycle_key)()
 
     async def asave(self, must_create: bool = False) -> None:
         await sync_to_async(self.save)(must_create)

@@ -1,5 +1,6 @@
 """Tests with real nodes. internal/suites/stores starts them, and describes the environment variables."""
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -12,7 +13,9 @@ from unittest import mock
 import django
 from choose_driver import PATIENT
 from django.conf import settings
+from django.contrib import auth
 from django.contrib.sessions.backends.base import UpdateError
+from django.contrib.sessions.exceptions import SessionInterrupted
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
@@ -81,6 +84,15 @@ class Races(Base):
                 logout.result()
                 self.assertIsInstance(save.exception(), (UpdateError, type(None)))
                 self.assertIsNone(user_of(c, login))
+
+    def test_logout_wins_over_a_new_key(self):
+        request = log_in(a)
+        request[auth.SESSION_KEY] = "1"
+        request.cycle_key()
+        session(b, request.session_key).flush()
+        self.assertRaises(SessionInterrupted, request.cycle_key)
+        self.assertRaises(SessionInterrupted, asyncio.run, request.acycle_key())
+        self.assertIsNone(user_of(c, request))
 
     def test_last_save_wins(self):
         login = log_in(a)
