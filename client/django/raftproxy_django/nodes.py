@@ -89,6 +89,7 @@ class Nodes:
     def _try_nodes(self, sql: str, values: Row, end: float, kind: Kind) -> list[Row]:
         failures = 0
         was_sent = False
+        reasons: dict[int, str] = {}
         while True:
             node = self._current
             connected = False
@@ -104,6 +105,8 @@ class Nodes:
                     raise explained(error) from None
                 cause = error
 
+            if node not in reasons or time.monotonic() < end:  # an attempt that was cut short hides the real reason
+                reasons[node] = f"Address {node + 1}: {cause.message}"
             self._leave(node)
             failures += 1
             if failures % len(self._addresses) == 0:
@@ -112,7 +115,7 @@ class Nodes:
             if time.monotonic() >= end or (was_sent and kind is Kind.WRITE):
                 break
 
-        advice = f"Check LOCATION, and run raftproxy status. The last node reported: {cause.message}"
+        advice = "\n".join(["Check LOCATION, and run raftproxy status.", *sorted(reasons.values())])
         if was_sent and kind is not Kind.READ:
             raise OutcomeUnknown(cause.sqlstate, f"raftproxy did not answer, so the write may take effect. {advice}")
         raise Error(cause.sqlstate, f"no node of raftproxy is available, so nothing was changed. {advice}")

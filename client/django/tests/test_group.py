@@ -19,7 +19,7 @@ from django.contrib.sessions.exceptions import SessionInterrupted
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
-from raftproxy_django import Cache, Error, NoRoom, OutcomeUnknown, SessionStore, entries
+from raftproxy_django import Cache, Error, NoRoom, OutcomeUnknown, SessionStore, drivers, entries
 from raftproxy_django.nodes import Kind
 
 settings.configure(SECRET_KEY="test", CACHES={"default": {"BACKEND": "raftproxy_django.Cache"}})
@@ -179,6 +179,24 @@ class Errors(Base):
         }.items():
             with self.assertRaisesRegex(Error, words):
                 cache_at(os.environ[variable]).set("k", 1)
+
+    def test_reason_of_each_node(self):
+        reasons = ["wrong password", "refused"]
+
+        def connect(address, end):
+            if reasons:
+                raise drivers.ConnectionLost(reasons.pop(0))
+            clock.monotonic.return_value = 1000
+            raise drivers.ConnectionLost("too late")
+
+        nodes = cache_at(URLS[:2])._nodes
+        with (
+            mock.patch("raftproxy_django.nodes.time") as clock,
+            mock.patch.object(drivers, "installed_driver", return_value=connect),
+            self.assertRaisesRegex(Error, "1: wrong password\n.*2: refused"),
+        ):
+            clock.monotonic.return_value = 0
+            nodes.query("SELECT 1", [], nodes.deadline(), Kind.READ)
 
     def test_outage_is_no_logout(self):
         request = session(cache_at("host=127.0.0.1 port=1", TIME_LIMIT=0.3), log_in(a).session_key)
