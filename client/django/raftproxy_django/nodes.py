@@ -5,6 +5,7 @@ They are not Django's connections, so neither side can fail the other's transact
 
 import enum
 import os
+import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -31,6 +32,10 @@ class Kind(enum.Enum):
 
 def addresses_in(location: str) -> list[Address]:
     """Returns an address for each host in a URL. libpq would wait for the first host without limit."""
+    # libpq would take a part of such a password for the host, the port or the database, and show it in errors.
+    if re.match(r"postgres(ql)?://[^@/]*[@/][^?]*@", location):
+        raise ImproperlyConfigured("LOCATION has a misplaced @. In a name or a password, write @ as %40 and / as %2F.")
+
     try:
         options = {"fallback_application_name": "raftproxy_django", **drivers.installed_driver().parse(location)}
     except ValueError:  # its text may contain the password

@@ -211,6 +211,12 @@ class Errors(Base):
             cache_at("postgres://app:tangerine@[db1").get("k")
         self.assertNotIn("tangerine", str(raised.exception))
 
+    def test_password_that_needs_escapes(self):
+        for password in "tangerine/x", "x@/tangerine":
+            with self.assertRaisesRegex(ImproperlyConfigured, "%40") as raised:
+                cache_at(f"postgres://localhost:{password}@127.0.0.1:1/postgres", TIME_LIMIT=0.3).get("k")
+            self.assertNotIn("tangerine", str(raised.exception))
+
     def test_full_table(self):
         small = cache_at(os.environ["SMALL_URL"])
         self.addCleanup(small.clear)
