@@ -19,6 +19,7 @@ from .errors import Error, NoRoom, OutcomeUnknown
 
 NOT_READY = "55000"
 NO_FUNCTION = "42883"
+LARGE = 1 << 16  # bytes of values in a statement
 PAUSE = 0.1  # seconds after each node has failed once
 
 
@@ -141,6 +142,14 @@ class Nodes:
             if error.sqlstate == NO_FUNCTION:
                 problem = "LOCATION leads to PostgreSQL itself. Use the port of raftproxy, which is 6432 by default."
                 raise Error(NO_FUNCTION, problem) from None
+
+        # psycopg 2 puts the values into the query string, which a node parses only up to inspect-limit.
+        if sum(len(value) for value in values if value) > LARGE:
+            try:
+                connection.query("SELECT raftable_expiring('', '', NULL)", [], end)  # without a ttl, it always fails
+            except Error as error:
+                if error.sqlstate != NO_FUNCTION:
+                    raise Error("54000", "the statement exceeds inspect-limit. Use a smaller value.") from None
         raise Error(NO_FUNCTION, "the node of raftproxy is too old. Upgrade all nodes to version 1.1.0 or later.")
 
     @contextmanager

@@ -217,6 +217,13 @@ class Errors(Base):
                 cache_at(f"postgres://localhost:{password}@127.0.0.1:1/postgres", TIME_LIMIT=0.3).get("k")
             self.assertNotIn("tangerine", str(raised.exception))
 
+    def test_value_beyond_inspect_limit(self):
+        a.set("k", 1)
+        with self.assertLogs("raftproxy_django") as logs:
+            a.set("k", bytes(13 << 20))
+        self.assertIn("too large", logs.output[0])
+        self.assertIsNone(a.get("k"))
+
     def test_full_table(self):
         small = cache_at(os.environ["SMALL_URL"])
         self.addCleanup(small.clear)
