@@ -6,9 +6,11 @@ They are not Django's connections, so neither side can fail the other's transact
 import enum
 import os
 import re
+import socket
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from concurrent import futures
 from contextlib import contextmanager
 
 from django.core.exceptions import ImproperlyConfigured
@@ -51,6 +53,20 @@ def addresses_in(location: str) -> list[Address]:
     return [options | {name: values[i % len(values)] for name, values in lists.items()} for i in range(count)]
 
 
+def look_up(host: str) -> futures.Future[list[str]]:
+    """Finds the IP addresses of a host in a new thread, because getaddrinfo has no time limit."""
+    result: futures.Future[list[str]] = futures.Future()
+
+    def run() -> None:
+        try:
+            result.set_result([str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)])
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return result
+
+
 def explained(error: Error) -> Error:
     """Adds the cause to the errors that an operator must correct."""
     if error.sqlstate in ("53100", "53200", "53400"):
@@ -78,6 +94,7 @@ class Nodes:
         self._lock = threading.Lock()  # for the following fields
         self._current = 0
         self._idle: list[Connection] = []  # all lead to the current node
+        self._lookups: dict[str, futures.Future[list[str]]] = {}  # the latest for each host
 
     def deadline(self) -> float:
         """Returns the time by which a call that begins now must end."""
@@ -156,7 +173,8 @@ class Nodes:
     def _connection(self, node: int, end: float) -> Iterator[Connection]:
         connection = self._idle_connection(node)
         if connection is None:
-            connection = drivers.installed_driver()(self._addresses[node], self._next_limit(end))
+            limit = self._next_limit(end)
+            connection = drivers.installed_driver()(self._resolved(self._addresses[node], limit), limit)
 
         try:
             yield connection
@@ -167,6 +185,24 @@ class Nodes:
             connection.close()
             raise
         self._keep(node, connection)
+
+    def _resolved(self, address: Address, end: float) -> Address:
+        """Adds hostaddr. If a driver resolved the name, it would block all threads of the process without limit."""
+        host = address.get("host", "")
+        if address.get("hostaddr") or re.fullmatch(r"[/@].*|[0-9.]*|.*:.*", host):  # a unix socket or an IP address
+            return address
+
+        with self._lock:
+            if host not in self._lookups or self._lookups[host].done():
+                self._lookups[host] = look_up(host)
+            lookup = self._lookups[host]
+        try:
+            found = lookup.result(max(0, end - time.monotonic()))
+        except futures.TimeoutError:
+            raise ConnectionLost(f'the host name "{host}" was not resolved in time') from None
+        except (OSError, UnicodeError) as error:
+            raise ConnectionLost(f'cannot resolve the host name "{host}": {error}') from None
+        return address | {"host": ",".join([host] * len(found)), "hostaddr": ",".join(found)}
 
     def _idle_connection(self, node: int) -> Connection | None:
         with self._lock:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import threading
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -267,6 +268,16 @@ class Connections(Base):
 
     def test_hosts_in_one_url(self):
         self.assertTrue(cache_at(URLS[0].replace("@", "@127.0.0.1:1,")).add("k", 1))
+
+    def test_host_name(self):
+        named = URLS[0].replace("127.0.0.1", "localhost")
+        self.assertTrue(cache_at(named).add("k", 1))
+
+        answer = threading.Event()
+        self.addCleanup(answer.set)
+        with mock.patch("socket.getaddrinfo", side_effect=lambda *_, **__: answer.wait()) as resolver:
+            self.assertRaisesRegex(Error, "not resolved in time", cache_at(named, TIME_LIMIT=1).get, "k")
+        self.assertLessEqual(resolver.call_count, 1)
 
     def test_limit(self):
         limited = cache_at(URLS[0] + "&application_name=limited", MAX_CONNECTIONS=3)
