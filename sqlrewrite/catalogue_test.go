@@ -13,8 +13,8 @@ var exampleArguments = [len(parameters)]string{
 	timeoutSlot: "5000",
 }
 
-// TestCallsFile checks that the file calls.txt has a call of each function in the catalogue. The tests of other packages
-// read it, so that they cover a new function without a change.
+// TestCallsFile checks that the file calls.txt has a call of each function in the catalogue. The tests of other
+// packages read it, so that they cover a new function without a change.
 func TestCallsFile(t *testing.T) {
 	const file = "testdata/calls.txt"
 	var want strings.Builder
