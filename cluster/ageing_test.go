@@ -121,7 +121,7 @@ func expectLevel(t *testing.T, when string, earlier, later []resources) {
 }
 
 func startAgeing(t *testing.T, s *simulation, plan ageingPlan) *ageing {
-	a := &ageing{plan: plan, world: s, random: rand.New(rand.NewPCG(testSeed(), 0))}
+	a := &ageing{plan: plan, world: s, random: rand.New(rand.NewPCG(need.Seed(t), 0))}
 	a.group = startGroup(t, 3, func(c *Config) {
 		c.RTT = 500 * time.Millisecond // there are fewer ticks to simulate
 		c.Observe = func(what Observed, _ time.Duration) {

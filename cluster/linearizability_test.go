@@ -312,8 +312,8 @@ func testLinearizable(t *testing.T) {
 		c.test.proposeMore = 1
 		c.test.applied = echoed.keep
 	})
-	c := startClients(t, g, testSeed(), 4)
-	together := c.startTriples(testSeed(), 4)
+	c := startClients(t, g, need.Seed(t), 4)
+	together := c.startTriples(need.Seed(t), 4)
 	c.wg.Go(func() { c.repeat(&echoed) })
 
 	for range 2 {
@@ -395,7 +395,7 @@ func (c *clients) whileStopped(id uint64, then func()) {
 
 // repeat proposes applied commands again.
 func (c *clients) repeat(e *echo) {
-	rnd := rand.New(rand.NewPCG(testSeed(), 1))
+	rnd := rand.New(rand.NewPCG(need.Seed(c.g.t), 1))
 	for tick := time.NewTicker(3 * time.Millisecond); c.ctx.Err() == nil; <-tick.C {
 		if command := e.last(); command != nil {
 			c.pick(rnd).raft.Propose(command, time.Second)
@@ -419,7 +419,7 @@ func TestLinearizableDisks(t *testing.T) {
 func testLinearizableDisks(t *testing.T) {
 	g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 200, 20 })
 	d := &disks{group: g}
-	c := startClients(t, g, testSeed(), 4)
+	c := startClients(t, g, need.Seed(t), 4)
 	for round := range uint64(3 * *rounds) {
 		leader := g.leader()
 		one := memberInTurn(leader + round)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/holder"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestLocksUnderFaults runs clients that acquire some of a few locks through all members, while leaders are stopped
@@ -20,7 +21,7 @@ func TestLocksUnderFaults(t *testing.T) {
 
 func testLocksUnderFaults(t *testing.T) {
 	g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries, c.CompactionOverhead = 200, 20 })
-	c := startClients(t, g, testSeed(), 4)
+	c := startClients(t, g, need.Seed(t), 4)
 	var all [5]struct {
 		inside atomic.Int32
 		newest atomic.Uint64
@@ -28,7 +29,7 @@ func testLocksUnderFaults(t *testing.T) {
 	var turns, together, deadlocks atomic.Int32
 
 	for id := range uint64(8) {
-		rnd := rand.New(rand.NewPCG(id, testSeed()))
+		rnd := rand.New(rand.NewPCG(id, need.Seed(t)))
 		c.wg.Go(func() {
 			for owner := id + 1; c.ctx.Err() == nil; owner += 100 {
 				n := c.pick(rnd)

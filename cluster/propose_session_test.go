@@ -5,12 +5,13 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestSessionLowMark checks that the low-water mark of a session never passes a command that a caller still waits
 // for.
 func TestSessionLowMark(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	r := rand.New(rand.NewPCG(need.Seed(t), 1))
 	sess := newSession(1, 50, maxInFlightBytes)
 	var waiting []*proposal
 	for range 100_000 {

@@ -39,7 +39,7 @@ func testAtTheQuota(t *testing.T) {
 	})
 
 	var sets, refused, deletes, most atomic.Int64
-	seeds := rand.New(rand.NewPCG(testSeed(), 1))
+	seeds := rand.New(rand.NewPCG(need.Seed(t), 1))
 	round := func(limit time.Duration) {
 		ctx, cancel := context.WithTimeout(context.Background(), limit)
 		defer cancel()

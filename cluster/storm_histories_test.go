@@ -156,8 +156,8 @@ func (l *turns) begin(t *testing.T, n *Node, id, token uint64) {
 // is chosen in turn, so each run has all of them. In every fourth group, round trips take up to 40 ms.
 //
 // A seed determines the faults, the operations and the delays of the network. It does not determine the order in which
-// goroutines run, or the election timeouts. So repeat a failed history with -cluster.seed, -cluster.histories 1 and
-// -count.
+// goroutines run, or the election timeouts. So repeat a failed history with its name as TEST_SEED,
+// -cluster.histories 1 and -count.
 func TestHistories(t *testing.T) {
 	t.Parallel()
 	drawn := selected(t, slices.Concat(faults, simulatedFaults))
@@ -168,7 +168,7 @@ func TestHistories(t *testing.T) {
 	}
 
 	for run := range uint64(count) {
-		seed := testSeed() + run
+		seed := need.Seed(t) + run
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			onlySimulated(t, func(t *testing.T, world *simulation) {

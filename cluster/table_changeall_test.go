@@ -125,7 +125,7 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 		return fmt.Sprint(err)
 	}
 
-	rnd := rand.New(rand.NewPCG(testSeed(), 1))
+	rnd := rand.New(rand.NewPCG(need.Seed(t), 1))
 	seen := make(map[string]int)
 	applied := 0
 	tokens := make(map[string]uint64) // relative to base, like last
@@ -297,7 +297,7 @@ func testConcurrentBatches(t *testing.T) {
 	failed := 0
 
 	for i := range 5 {
-		rnd := rand.New(rand.NewPCG(uint64(i), testSeed()))
+		rnd := rand.New(rand.NewPCG(uint64(i), need.Seed(t)))
 		c.wg.Go(func() {
 			for round := 0; c.ctx.Err() == nil; round++ {
 				n := c.pick(rnd)

@@ -218,7 +218,7 @@ func testConcurrentLeases(t *testing.T) {
 		c.SnapshotEntries, c.CompactionOverhead = 200, 20
 		c.test.proposeMore = 1
 	})
-	c := startClients(t, g, testSeed(), 4)
+	c := startClients(t, g, need.Seed(t), 4)
 
 	type hold struct {
 		key                string
@@ -230,7 +230,7 @@ func testConcurrentLeases(t *testing.T) {
 	var holds []*hold
 
 	for i := range 6 {
-		rnd := rand.New(rand.NewPCG(uint64(i), testSeed()))
+		rnd := rand.New(rand.NewPCG(uint64(i), need.Seed(t)))
 		c.wg.Go(func() {
 			mine := map[string]*hold{}
 			for c.ctx.Err() == nil {

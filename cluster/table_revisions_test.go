@@ -12,6 +12,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/history"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // TestFirstRevision begins groups with clocks that are right, behind and ahead.
@@ -159,7 +160,7 @@ func testRevisionsAreUsedOnce(t *testing.T, round int) {
 	h.startAndCheck("the first group")
 	h.backup()
 
-	r := rand.New(rand.NewPCG(testSeed(), uint64(round)))
+	r := rand.New(rand.NewPCG(need.Seed(t), uint64(round)))
 	for _, step := range r.Perm(9) {
 		before := h.table
 		h.stopAll()

@@ -100,7 +100,7 @@ func testSetAllEqualsSingleSets(t *testing.T) {
 	settings := func(c *Config) { c.MaxValueSize, c.Quota, c.MaxKeyLength = 300, 1300, 8 }
 	one, other := startGroup(t, 1, settings).nodes[1], startGroup(t, 1, settings).nodes[1]
 
-	rnd := rand.New(rand.NewPCG(testSeed(), 1))
+	rnd := rand.New(rand.NewPCG(need.Seed(t), 1))
 	ctx := patient(t)
 	refusals := make(map[string]int)
 	for range 200 {
@@ -402,7 +402,7 @@ func testSetAllWhileLeadersStop(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	for w := range 4 {
-		rnd := rand.New(rand.NewPCG(testSeed(), uint64(w)))
+		rnd := rand.New(rand.NewPCG(need.Seed(t), uint64(w)))
 		wg.Go(func() {
 			for i := 0; ctx.Err() == nil; i++ {
 				mu.Lock()

@@ -91,7 +91,7 @@ func TestQueryStrings(t *testing.T) {
 	if *faultRuns > 0 {
 		n = *faultRuns
 	}
-	seed := faultSeedOf(t, n)
+	seed := need.Seed(t)
 
 	options := pgtest.Options{Config: []string{"log_min_messages = panic", "max_prepared_transactions = 2"}}
 	plain, behind := pgtest.New(t, options), pgtest.New(t, options)

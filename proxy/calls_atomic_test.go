@@ -279,7 +279,7 @@ func TestPipelines(t *testing.T) {
 	if *faultRuns > 0 {
 		n = *faultRuns
 	}
-	seed := faultSeedOf(t, n)
+	seed := need.Seed(t)
 
 	pg := pgtest.New(t, pgtest.Options{Config: []string{"log_min_messages = panic"}})
 	slow, fast := wiretest.NewTable(), wiretest.NewTable()

@@ -57,7 +57,7 @@ func TestFaultsPostgres(t *testing.T) {
 		n = max(1, *faultRuns/20)
 	}
 
-	seed := faultSeedOf(t, n)
+	seed := need.Seed(t)
 	options := pgtest.Options{Config: []string{"max_connections = 60", "log_min_messages = fatal"}}
 	plain, behind := pgtest.New(t, options), pgtest.New(t, options)
 	dialWire(t, plain.Socket()).ask(oracle)

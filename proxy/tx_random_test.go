@@ -11,19 +11,15 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-var (
-	txRuns = flag.Int("txruns", 0, "number of sessions in TestRandomTransactions; 0 for the default")
-	txSeed = flag.Uint64("txseed", 1, "seed of TestRandomTransactions; 0 for a random seed")
-)
+var txRuns = flag.Int("txruns", 0, "number of sessions in TestRandomTransactions; 0 for the default")
 
 // TestRandomTransactions compares random sessions with and without the proxy. Each subtest can be repeated alone.
 func TestRandomTransactions(t *testing.T) {
 	runs := 33
-	seed := cmp.Or(*txSeed, rand.Uint64())
+	seed := need.Seed(t)
 	if need.BelowCI(t) {
 		runs = 11
 	}
-	t.Logf("seed %d", seed)
 
 	rig := newTxRig(t)
 	rig.addLegacyDatabase(t)

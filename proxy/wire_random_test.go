@@ -103,7 +103,7 @@ func TestConversationsPostgres(t *testing.T) {
 	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)
 	}
-	seed := faultSeedOf(t, n)
+	seed := need.Seed(t)
 
 	options := pgtest.Options{Config: []string{"log_min_messages = panic"}}
 	plain, behind := pgtest.New(t, options), pgtest.New(t, options)

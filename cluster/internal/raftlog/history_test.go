@@ -10,13 +10,12 @@ import (
 	"testing"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 // The extent of the random tests. With -raftlog.histories 30000 they are thorough.
-var (
-	histories = flag.Int("raftlog.histories", 60, "number of random histories of a log, with disk errors")
-	seed      = flag.Uint64("raftlog.seed", 1, "seed of the random histories")
-)
+var histories = flag.Int("raftlog.histories", 60, "number of random histories of a log, with disk errors")
 
 // smallFiles makes the files small, and runs background tasks synchronously, so that a seed always has the same
 // result.
@@ -168,7 +167,7 @@ func TestHistories(t *testing.T) {
 	smallFiles(t)
 	var steps, failures, healed, opens, cuts, more, most int
 	for i := range *histories {
-		r := rand.New(rand.NewPCG(*seed, uint64(i)))
+		r := rand.New(rand.NewPCG(need.Seed(t), uint64(i)))
 		d := newDisk(r)
 		patient := false
 		retry := func(error) bool { return patient }
@@ -259,7 +258,7 @@ func TestDamage(t *testing.T) {
 	smallFiles(t)
 	refused, harmless := 0, 0
 	for i := range *histories / 3 {
-		r := rand.New(rand.NewPCG(*seed, uint64(i)))
+		r := rand.New(rand.NewPCG(need.Seed(t), uint64(i)))
 		d := newDisk(r)
 		l, have := newLog(t, d, never)
 

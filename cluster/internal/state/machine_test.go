@@ -2,14 +2,11 @@ package state
 
 import (
 	"bytes"
-	"cmp"
 	"errors"
-	"flag"
 	"fmt"
 	"io"
 	"io/fs"
 	"maps"
-	"math/rand/v2"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -24,15 +21,6 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/shm"
 )
-
-var seedFlag = flag.Uint64("state.seed", 1, "seed of the random choices; 0 for a new one, which is logged")
-
-// testSeed returns the seed of a test's random choices.
-func testSeed(t testing.TB) uint64 {
-	seed := cmp.Or(*seedFlag, 1+rand.Uint64N(1<<48))
-	t.Logf("-state.seed %d", seed)
-	return seed
-}
 
 // machine is a state machine without Raft, which tests feed with log entries. Its group has members 1 to 9, whose
 // IDs are equal to their numbers.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -22,7 +23,7 @@ var runsFlag = flag.Int("state.runs", 4, "number of logs that TestEveryStateIsSa
 // state must pass the verification, and be the same after it is saved and loaded. A member that has loaded an earlier
 // snapshot and applied the rest of the log must have that state, too.
 func TestEveryStateIsSaved(t *testing.T) {
-	seed := testSeed(t)
+	seed := need.Seed(t)
 	reached := make(map[string]bool)
 	for run := range *runsFlag {
 		log := &randomLog{Rand: rand.New(rand.NewPCG(seed, uint64(run))), of: newMachine(t, 1, 1)}
@@ -137,7 +138,7 @@ func checkBackup(t *testing.T, m *machine) {
 // TestSnapshotIgnoresLaterCommands applies random commands between the preparation of a snapshot and its saving.
 func TestSnapshotIgnoresLaterCommands(t *testing.T) {
 	m, before, loaded := newMachine(t, 1, 1), newMachine(t, 1, 1), newMachine(t, 1, 1)
-	log := &randomLog{Rand: rand.New(rand.NewPCG(testSeed(t), 0)), of: m}
+	log := &randomLog{Rand: rand.New(rand.NewPCG(need.Seed(t), 0)), of: m}
 	for range 40 {
 		prepared := m.PrepareSnapshot()
 		var later []raft.Entry

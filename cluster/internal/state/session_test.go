@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 func TestWindow(t *testing.T) {
@@ -46,7 +47,7 @@ func TestWindow(t *testing.T) {
 // TestWindowAgainstModel runs a session as nodes do, with commands that arrive late, twice or never. It compares the
 // results with a model that forgets nothing.
 func TestWindowAgainstModel(t *testing.T) {
-	seed := testSeed(t)
+	seed := need.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 1))
 	table := newSessionState(1)
 	applied := make(map[uint64]bool)

@@ -31,7 +31,6 @@ import (
 
 var (
 	randomCount = flag.Int("etcd.n", 3000, "number of random calls")
-	randomSeed  = flag.Uint64("etcd.seed", 1, "seed of the random calls; 0 for a random seed")
 	etcdProgram = flag.String("etcd.program", "etcd", "the etcd server to compare with")
 )
 
@@ -43,15 +42,11 @@ const maxDifferences = 5
 func TestRandom(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	seed := *randomSeed
-	if seed == 0 {
-		seed = uint64(time.Now().UnixNano())
-	}
+	seed := need.Seed(t)
 	n := *randomCount
 	if need.BelowCI(t) {
 		n = min(n, 500)
 	}
-	t.Logf("-etcd.seed %d", seed)
 
 	theirs := startEtcd(t)
 	c := newComparison(t, rand.New(rand.NewPCG(seed, 0)), theirs, startRealServer(t))

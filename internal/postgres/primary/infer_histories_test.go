@@ -2,26 +2,18 @@ package primary
 
 import (
 	"flag"
-	"math/rand/v2"
 	"testing"
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-var (
-	histories     = flag.Int("histories", 100, "how many random histories each test runs")
-	historiesSeed = flag.Uint64("histories.seed", 1, "seed of the first one; 0: a new one")
-)
+var histories = flag.Int("histories", 100, "how many random histories each test runs")
 
 // runHistories runs a history in a new world for each seed.
 func runHistories(t *testing.T, history func(*world)) {
 	t.Helper()
-	seed := *historiesSeed
-	if seed == 0 {
-		seed = rand.Uint64()
-		t.Log("seed", seed)
-	}
+	seed := need.Seed(t)
 
 	count := *histories
 	if need.BelowCI(t) {
@@ -32,7 +24,7 @@ func runHistories(t *testing.T, history func(*world)) {
 		w := newWorld(seed + i)
 		history(w)
 		if w.err != nil {
-			t.Fatalf("-histories.seed %d: %v", seed+i, w.err)
+			t.Fatalf("TEST_SEED=%d with -histories 1: %v", seed+i, w.err)
 		}
 	}
 }

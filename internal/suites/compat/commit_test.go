@@ -29,10 +29,7 @@ import (
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
-var (
-	commitRuns = flag.Int("commitruns", 200, "number of conversations of each client in TestOnCommit")
-	commitSeed = flag.Uint64("commitseed", 1, "seed of TestOnCommit")
-)
+var commitRuns = flag.Int("commitruns", 200, "number of conversations of each client in TestOnCommit")
 
 const commitSchema = `CREATE TABLE parent (id int PRIMARY KEY);
 CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
@@ -129,7 +126,7 @@ func judge(t *testing.T, pg *pgtest.Server, table *recordedTable, to route) {
 		run(t, listener, "LISTEN "+name)
 
 		direct := dialTalker(t, pg.Addr(), name, listener)
-		r := rand.New(rand.NewPCG(*commitSeed, uint64(i)+uint64(len(t.Name()))<<8))
+		r := rand.New(rand.NewPCG(need.Seed(t), uint64(i)+uint64(len(t.Name()))<<8))
 
 		all.Go(func() {
 			var proxied *talker

@@ -27,7 +27,6 @@ import (
 )
 
 var (
-	turnsSeed = flag.Uint64("turnsseed", 1, "seed of the random choices in TestTurns; 0 for a new one")
 	turnsGoal = flag.Int("turns", 0,
 		"how many turns TestTurns takes under a lock, while it repeats the faults; 0 for each fault once")
 )
@@ -266,11 +265,7 @@ func TestTurns(t *testing.T) {
 		e2e.MustPsql(t, server, sql)
 	}
 
-	seed := *turnsSeed
-	if seed == 0 {
-		seed = rand.Uint64()
-	}
-	t.Logf("-turnsseed %d", seed)
+	seed := need.Seed(t)
 
 	locked := &fencedFile{path: filepath.Join(t.TempDir(), "locked")}
 	leased := &fencedFile{path: filepath.Join(t.TempDir(), "leased")}

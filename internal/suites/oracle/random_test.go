@@ -8,14 +8,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
 var (
 	randomCount = flag.Int("oracle.n", 1500, "number of random statements")
-	randomSeed  = flag.Uint64("oracle.seed", 1, "seed of the random statements; 0 for a random seed")
 	randomOnly  = flag.Int("oracle.only", -1, "run only the random statement with this number, and log it")
 )
 
@@ -25,15 +23,11 @@ const maxDifferences = 5
 // TestRandom compares random statements with calls in random places, in random modes.
 func TestRandom(t *testing.T) {
 	need.CI(t)
-	seed := *randomSeed
-	if seed == 0 {
-		seed = uint64(time.Now().UnixNano())
-	}
+	seed := need.Seed(t)
 	n := *randomCount
 	if need.BelowCI(t) {
 		n = min(n, 300)
 	}
-	t.Logf("-oracle.seed %d", seed)
 
 	w := sharedWorld(t)
 	if err := w.build(grammarSetup); err != nil {
@@ -56,8 +50,8 @@ func TestRandom(t *testing.T) {
 			t.Logf("%s:\n%s\n%q", mode, showSteps(c), said)
 		}
 		if err != nil {
-			differences = append(differences, fmt.Errorf("-oracle.seed %d -oracle.only %d, %s:\n%s\n%w",
-				seed, i, mode, showSteps(c), err))
+			differences = append(differences, fmt.Errorf("-oracle.only %d, %s:\n%s\n%w",
+				i, mode, showSteps(c), err))
 			if len(differences) == maxDifferences {
 				break
 			}

@@ -1,7 +1,6 @@
 package oracle
 
 import (
-	"cmp"
 	"encoding/json"
 	"math/rand/v2"
 	"slices"
@@ -197,13 +196,12 @@ func TestRestrictions(t *testing.T) {
 	}
 
 	// Random queries.
-	seed := cmp.Or(*randomSeed, rand.Uint64())
+	seed := need.Seed(t)
 	n := *randomCount
 	succeeded := 0
 	if need.BelowCI(t) {
 		n = min(n, 300)
 	}
-	t.Logf("-oracle.seed %d", seed)
 	for i := range n {
 		g := &grammar{r: rand.New(rand.NewPCG(seed, uint64(i)))}
 		s := &step{text: g.restrictedList()}

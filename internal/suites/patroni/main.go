@@ -51,7 +51,6 @@ var (
 	rounds = flag.Int("rounds", 10, "how often to measure each failover or stall")
 	power  = flag.Bool("power", false,
 		"measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")
-	seed = flag.Uint64("seed", 1, "seed of the random faults; 0 chooses a new one")
 )
 
 func main() {

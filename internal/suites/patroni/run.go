@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
@@ -60,8 +61,11 @@ func (d *deck[T]) draw(random *rand.Rand) T {
 
 // testFaults injects random faults until the time is up or ctx is done.
 func testFaults(ctx context.Context, binary string) error {
-	*seed = cmp.Or(*seed, uint64(rand.Uint32()))
-	log.Printf("seed %d, files in %s", *seed, *dir)
+	seed, err := need.RunSeed()
+	if err != nil {
+		return err
+	}
+	log.Printf("TEST_SEED=%d, files in %s", seed, *dir)
 	pattern, err := regexp.Compile(*only)
 	if err != nil {
 		return err
@@ -69,7 +73,7 @@ func testFaults(ctx context.Context, binary string) error {
 
 	t := &test{
 		binary: binary,
-		random: rand.New(rand.NewPCG(*seed, 0)),
+		random: rand.New(rand.NewPCG(seed, 0)),
 		count:  make(map[string]int),
 		reigns: reigns{reported: make(map[[2]*reign]bool)},
 		found:  make(map[string][]string),

@@ -25,8 +25,8 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// TestWholeProduct runs the command "faults", with an upgrade from the baseline. It passes on the flags -duration,
-// -seed and -patroni.
+// TestWholeProduct runs the command "faults", with an upgrade from the baseline. It passes on the flags -duration
+// and -patroni.
 func TestWholeProduct(t *testing.T) {
 	need.CI(t)
 	if os.Geteuid() != 0 {
@@ -50,8 +50,8 @@ func TestWholeProduct(t *testing.T) {
 	}
 
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-raftproxy", binary, "-from", from, "-patroni", *patroni,
-		"-duration", duration.String(), "-seed", fmt.Sprint(*seed), "faults")
-	cmd.Env = append(os.Environ(), asCommand+"=1")
+		"-duration", duration.String(), "faults")
+	cmd.Env = append(os.Environ(), asCommand+"=1", fmt.Sprint("TEST_SEED=", need.Seed(t)))
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	cmd.Stdout = t.Output()
 	cmd.Stderr = t.Output()
