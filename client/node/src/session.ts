@@ -45,6 +45,7 @@ export class SessionStore extends Store {
   readonly #ttl: number
   readonly #touchAfter: number
   readonly #states = new WeakMap<object, State>()
+  readonly #creations = new Map<string, Promise<unknown>>() // the running writes that may create a key
 
   constructor({ table, prefix = 'session/', ttl = 86_400_000, touchAfter = 60_000, ...others }: SessionStoreOptions) {
     super()
@@ -84,7 +85,10 @@ export class SessionStore extends Store {
 
   destroy(id: string, callback?: Callback): void {
     reply(async () => {
-      await this.#table.delete(this.#key(id), this.#table.callEnd())
+      const key = this.#key(id)
+      const end = this.#table.callEnd()
+      await this.#creations.get(key) // the deletion could overtake it on another connection
+      await this.#table.delete(key, end)
     }, callback)
   }
 
@@ -131,7 +135,15 @@ export class SessionStore extends Store {
     const start = () => write(state, end)
     const done = state.pending ? state.pending.then(start, start) : start()
     state.pending = done
+    if (state.isNew) this.#trackCreation(key, done)
     return done
+  }
+
+  #trackCreation(key: string, write: Promise<void>): void {
+    const all = Promise.allSettled([this.#creations.get(key), write]).then(() => {
+      if (this.#creations.get(key) === all) this.#creations.delete(key)
+    })
+    this.#creations.set(key, all)
   }
 
   async #update(state: State, change: (old: Entry) => Entry | undefined, end: number): Promise<void> {

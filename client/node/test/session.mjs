@@ -1,5 +1,7 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
+import { setTimeout as sleep } from 'node:timers/promises'
+import pg from 'pg'
 import { KeyvStore } from 'raftproxy-stores/keyv'
 import {
   call, env, load, logIn, newPrefix, newSession, sessionsIn, tableAt, tables, times, URLS, userOf, watchStatements,
@@ -14,6 +16,17 @@ test('a logout wins over a concurrent save', async () => {
     await Promise.all([call(request, 'save'), call(login, 'destroy')])
     assert.equal(await userOf(c, login), undefined)
   }
+})
+
+test('a logout does not overtake the creation of its session', async (t) => {
+  const { query } = pg.Client.prototype
+  t.mock.method(pg.Client.prototype, 'query', async function (config) {
+    if (config.text.includes('raftable_expiring')) await sleep(300)
+    return query.call(this, config)
+  })
+  const session = newSession(a)
+  await Promise.all([call(session, 'save'), call(session, 'destroy')])
+  assert.equal(await userOf(b, session), undefined)
 })
 
 test('no object of an ended session revives it', async () => {
