@@ -10,6 +10,7 @@ import { Permits } from './permits'
 const NOT_READY = '55000'
 const NO_FUNCTION = '42883'
 const PAUSE = 100 // milliseconds after each node has failed once
+const MAX_CAUSES = 10 // in one error message
 
 /**
  * The effect of a statement that a node has received, but not answered. A repeatable write does no harm if it takes
@@ -63,7 +64,8 @@ export class Nodes {
   }
 
   async #tryNodes(sql: string, values: Row, end: number, kind: Kind): Promise<Row[]> {
-    let cause = new TableError('08006', 'the time limit has passed')
+    const causes = new Set<string>() // the last one may be a mere timeout, or come from a dead node
+    let code = '08006'
     let mayTakeEffect = false
 
     for (let attempt = 1; performance.now() < end && !this.#closed; attempt++) {
@@ -75,9 +77,10 @@ export class Nodes {
       } catch (error) {
         if (error instanceof ConnectionLost) {
           mayTakeEffect ||= connection !== undefined && kind !== 'read'
-          cause = new TableError('08006', error.message)
+          causes.add(error.message)
         } else if (hasCode(error, NOT_READY)) {
-          cause = error
+          causes.add(error.message)
+          code = NOT_READY
         } else {
           throw mayTakeEffect ? outcomeUnknown(error as TableError) : error
         }
@@ -90,10 +93,11 @@ export class Nodes {
       if (attempt % this.#configs.length === 0) await sleep(Math.max(0, Math.min(PAUSE, end - performance.now())))
     }
 
-    const advice = `Check the URL, and run raftproxy status. The last error was: ${cause.message}`
-    if (mayTakeEffect) throw outcomeUnknown(new TableError(cause.code, `raftproxy did not answer. ${advice}`))
+    const errors = [...causes].slice(0, MAX_CAUSES).join('; ') || 'the time limit has passed'
+    const advice = `Check the URL, and run raftproxy status. The errors were: ${errors}`
+    if (mayTakeEffect) throw outcomeUnknown(new TableError(code, `raftproxy did not answer. ${advice}`))
     if (this.#closed) throw new TableError('08003', 'the table has been closed.')
-    throw new TableError(cause.code, `no node of raftproxy is available. ${advice}`)
+    throw new TableError(code, `no node of raftproxy is available. ${advice}`)
   }
 
   #nextLimit(end: number): number {

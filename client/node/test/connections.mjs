@@ -1,4 +1,5 @@
 import assert from 'node:assert/strict'
+import { performance } from 'node:perf_hooks'
 import { cwd } from 'node:process'
 import { test } from 'node:test'
 import { inspect } from 'node:util'
@@ -18,6 +19,19 @@ test('errors name the cause', async () => {
   await assert.rejects(cacheAt(env.POSTGRES_URL).get('k'), /PostgreSQL itself/)
   await assert.rejects(cacheAt(env.OLD_URL).set('k', 1), /too old/)
   await assert.rejects(cacheAt(env.OUTSIDER_URL).set('k', 1), /lacks a role.*"raftable"/)
+})
+
+test('a later failure does not hide a wrong password', async (t) => {
+  const cache = cacheAt(URLS[0].replace(':secret@', ':tangerine@'))
+  const { connect } = pg.Client.prototype
+  let attempts = 0
+  t.mock.method(pg.Client.prototype, 'connect', async function () {
+    if (attempts++ === 0) return connect.call(this)
+    t.mock.method(performance, 'now', () => Infinity)
+    throw new Error('the node is down')
+  })
+  await assert.rejects(cache.get('k'),
+    (error) => /password authentication failed/.test(error.message) && !inspect(error).includes('tangerine'))
 })
 
 test('Keyv reports a failed get, and needs no listener', async () => {
