@@ -5,6 +5,12 @@ export function checkNoOthers(others: object): void {
   if (name !== undefined) throw new TypeError(`raftproxy-stores has no option ${name} here.`)
 }
 
+/** The driver ignores these options beside a URL, even if the URL lacks them. */
+export function checkNoUrlParts(connection: Record<string, unknown>): void {
+  const name = ['host', 'port', 'user', 'password', 'database'].find((part) => connection[part] !== undefined)
+  if (name) throw new TypeError(`connection.${name} has no effect together with url. Put it into the URL.`)
+}
+
 export function checkInteger(name: string, value: number, min: number, max: number): number {
   if (!Number.isInteger(value) || value < min || value > max) {
     throw new TypeError(`${name} must be an integer from ${min} to ${max}.`)

@@ -3,13 +3,13 @@ import { checkConfig, splitHosts } from './connection'
 import { type Entry, hashKey, seal, type Sealed, ttlUntil, unseal } from './entries'
 import { outcomeUnknown, TableError } from './errors'
 import { Nodes } from './nodes'
-import { checkInteger, checkNoOthers, checkPrefix } from './options'
+import { checkInteger, checkNoOthers, checkNoUrlParts, checkPrefix } from './options'
 import { Statements } from './statements'
 
 export interface TableOptions {
   /** One or more URLs of nodes. A URL may have several hosts. By default, PGHOST and the related variables apply. */
   url?: string | readonly string[]
-  /** Further options of node-postgres for each connection, such as `ssl` or `password`. The URL overrides them. */
+  /** Further options of node-postgres for each connection, such as `ssl`. The URL overrides them. */
   connection?: object
   /** The secret that signs the values. In a list, the first one signs, and all are accepted. */
   secret: string | readonly string[]
@@ -42,6 +42,7 @@ export class Table {
 
     const urls = [url ?? ''].flat().flatMap(splitHosts)
     if (urls.length === 0) throw new TypeError('url must not be an empty list.')
+    if (urls.some(Boolean)) checkNoUrlParts({ ...connection })
     const configs = urls.map((one) => (one ? { ...connection, connectionString: one } : { ...connection }))
     configs.forEach(checkConfig)
 

@@ -48,6 +48,7 @@ test('bad options fail at the start', () => {
   for (const options of [{ secret: [] }, { secret: '' }, { timeLimit: 0 }, { maxConnections: '1' }, { max: 1 }]) {
     assert.throws(() => tableAt(URLS[0], options), new RegExp(Object.keys(options)[0]))
   }
+  assert.throws(() => tableAt(URLS[0], { connection: { password: 'secret' } }), /connection.password has no effect/)
   assert.throws(() => new KeyvStore({ table: tableAt(URLS[0]), prefix: 'a' }), /prefix must end/)
   assert.throws(() => tableAt('postgres://app:tangerine@[db1'),
     (error) => /url is not valid/.test(error.message) && !inspect(error).includes('tangerine'))
