@@ -1,8 +1,10 @@
 import assert from 'node:assert/strict'
+import { execFile } from 'node:child_process'
+import { readFileSync } from 'node:fs'
 import { performance } from 'node:perf_hooks'
-import { cwd } from 'node:process'
+import { cwd, execPath } from 'node:process'
 import { test } from 'node:test'
-import { inspect } from 'node:util'
+import { inspect, promisify } from 'node:util'
 import Keyv from 'keyv'
 import pg from 'pg'
 import { OutcomeUnknownError } from 'raftproxy-stores'
@@ -69,6 +71,28 @@ test('a URL may have several hosts', async () => {
 test('the options for TLS reach the driver', async () => {
   const cache = cacheAt(URLS[0].replace('?sslmode=disable', ''), { connection: { ssl: true }, timeLimit: 500 })
   await eventually(() => assert.rejects(cache.get('k'), /SSL|certificate/))
+})
+
+test('TLS works with several hosts, by address and by name', async () => {
+  for (const host of ['127.0.0.1', 'localhost']) {
+    const url = env.TLS_URL.replace(/@[^:]+/, `@${encodeURIComponent(`${cwd()}/missing`)}:1,${host}`)
+    await cacheAt(`${url}?sslmode=verify-full&sslrootcert=${env.TLS_CA}`).set('k', host)
+    assert.equal(await cacheAt(url, { connection: { ssl: { ca: readFileSync(env.TLS_CA) } } }).get('k'), host)
+  }
+
+  const distrustful = cacheAt(`${env.TLS_URL}?sslmode=verify-full`, { timeLimit: 300 })
+  await eventually(() => assert.rejects(distrustful.get('k'), /self.signed certificate/))
+})
+
+test('an idle connection does not keep the process alive', async () => {
+  const script = `
+    const { Table } = require('raftproxy-stores')
+    const { KeyvStore } = require('raftproxy-stores/keyv')
+    const table = new Table({ url: process.argv[1], secret: 'test', timeLimit: 60000 })
+    new KeyvStore({ table }).get('missing').then(() => console.log('done'))`
+  const url = `${env.TLS_URL}?sslmode=verify-full&sslrootcert=${env.TLS_CA}`
+  const { stdout } = await promisify(execFile)(execPath, ['--eval', script, url], { timeout: 60_000 })
+  assert.equal(stdout, 'done\n')
 })
 
 test('connections are bounded, and are replaced after their end', async (t) => {

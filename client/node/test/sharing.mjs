@@ -3,6 +3,7 @@ import { test } from 'node:test'
 import pg from 'pg'
 import { NoRoomError, OutcomeUnknownError } from 'raftproxy-stores'
 import { KeyvStore } from 'raftproxy-stores/keyv'
+import { RateLimitStore } from 'raftproxy-stores/rate-limit'
 import { call, env, logIn, sessionsIn, tableAt, tables, times, userOf, watchStatements } from './world.mjs'
 
 const [a, b] = tables.map((table) => sessionsIn(table))
@@ -58,6 +59,34 @@ test('a swap whose answer was lost takes effect once', async (t) => {
   for (const { reason } of await saveAll(logins, () => 'bob')) assert.ifError(reason)
   assert.deepEqual(callsOf('raftable_cas', statements), [3, 3]) // the second statement finds other texts
   assert.equal(await userOf(b, logins[2]), 'bob')
+})
+
+test('a write that could take effect twice is not repeated after a lost answer', async (t) => {
+  const table = tables[0]
+  const statements = watchStatements(t, () => {
+    if (statements.length <= 3) throw new Error('the connection has ended')
+  })
+  await assert.rejects(logIn(a), OutcomeUnknownError)
+  await assert.rejects(new KeyvStore({ table }).set('once', 1), OutcomeUnknownError)
+  await assert.rejects(new RateLimitStore({ table }).increment('once'), OutcomeUnknownError)
+  assert.equal(statements.length, 3)
+})
+
+test('a refusal after a lost answer leaves the outcome unknown', async (t) => {
+  const logins = await times(2, () => logIn(a))
+  const statements = watchStatements(t, () => {
+    if (statements.length === 1) throw new Error('the connection has ended')
+    throw Object.assign(new pg.DatabaseError('no room', 0, 'error'), { code: '53400' })
+  })
+  for (const { reason } of await saveAll(logins, () => 'bob')) assert.ok(reason instanceof OutcomeUnknownError)
+  assert.equal(statements.length, 2)
+})
+
+test('each get has a time limit, which makes it linearizable', async (t) => {
+  const login = await logIn(a)
+  const statements = watchStatements(t)
+  await userOf(b, login)
+  assert.match(statements[0], /^SELECT raftable\(\$1, timeout_ms => [1-9]\d*\)$/)
 })
 
 test('in a full table, only the calls that need room fail', async (t) => {

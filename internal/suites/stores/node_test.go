@@ -1,11 +1,19 @@
 package stores
 
 import (
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"time"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/certtest"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -43,6 +51,29 @@ func installNodeStores(t *testing.T) (site string) {
 	return site
 }
 
+// newTLSNode starts a node that requires TLS, and returns the variables TLS_URL and TLS_CA. The URL has no sslmode.
+func newTLSNode(t *testing.T) []string {
+	t.Helper()
+	dir := t.TempDir()
+	certtest.Write(t, dir, x509.Certificate{
+		Subject: pkix.Name{CommonName: "node"}, DNSNames: []string{"localhost"},
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		NotAfter:    time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true,
+	}, nil)
+	cert := filepath.Join(dir, "crt")
+	n := e2e.NewGroup(t, group.Options{
+		Nodes:    1,
+		Postgres: pgtest.Options{Auth: "scram-sha-256"},
+		Args: func(*group.Node) []string {
+			return []string{
+				"--client-tls=require", "--client-tls-cert=" + cert, "--client-tls-key=" + filepath.Join(dir, "key"),
+			}
+		},
+	}).Nodes()[0]
+	e2e.MustPsql(t, n.Postgres.URL(), createRoles)
+	return []string{"TLS_URL=postgres://app:secret@" + n.Listen + "/postgres", "TLS_CA=" + cert}
+}
+
 // TestNodeSource runs the linter. Each build of the package checks the types of its source.
 func TestNodeSource(t *testing.T) {
 	need.CI(t)
@@ -70,7 +101,7 @@ func TestNode(t *testing.T) {
 
 	t.Run("stores", func(t *testing.T) {
 		t.Parallel()
-		world := newWorld(t)
+		world := append(newWorld(t), newTLSNode(t)...)
 		// Some of Keyv's tests read a value that expires after a second, which a busy machine can miss.
 		t.Log(run(t, site, world, programs+"/vitest", "run", "--no-cache", "--testTimeout=60000", "--retry=3", "keyv.spec"))
 		t.Log(run(t, site, world, "node", "all.mjs"))
