@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Fails if the exported Go API outside internal is incompatible with the API of an earlier commit: api.sh [COMMIT].
+# Fails if the exported Go API outside internal is incompatible with the API of an earlier commit, or has new
+# names that api-additions.txt does not list: api.sh [COMMIT].
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -18,9 +19,18 @@ old=$(mktemp -d)
 trap 'rm -rf "$old"' EXIT
 git archive "$release" | tar -x -C "$old"
 (cd "$old" && "$apidiff" -m -w api "$module")
-changes=$("$apidiff" -m -incompatible "$old/api" "$module" 2>"$old/errors") || { cat "$old/errors" >&2; exit 1; }
-if [ -n "$changes" ]; then
-	printf 'api: these changes break programs that were written for %s:\n%s\n' "$release" "$changes" >&2
+changes() { "$apidiff" -m "$@" "$old/api" "$module" 2>"$old/errors" || { cat "$old/errors" >&2; return 1; }; }
+
+broken=$(changes -incompatible)
+if [ -n "$broken" ]; then
+	printf 'api: these changes break programs that were written for %s:\n%s\n' "$release" "$broken" >&2
+	exit 1
+fi
+
+readonly list=internal/tools/api-additions.txt
+added=$(changes | sed -n 's/^- \(.*\): added$/\1/p')
+if [ -n "$added" ] && unlisted=$(grep -vxFf $list <<<"$added"); then
+	printf 'api: these names are new. Move them under internal, or add them to %s:\n%s\n' $list "$unlisted" >&2
 	exit 1
 fi
 echo "api: compatible with $release"
