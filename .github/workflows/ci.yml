@@ -10,6 +10,10 @@ permissions:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lint, tests, product, race]
     runs-on: ubuntu-24.04
     # The tests create namespaces, cgroups and loop devices.
     container:
@@ -21,7 +25,7 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
       - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
 
   arm64:
     runs-on: ubuntu-24.04-arm
