@@ -5,6 +5,7 @@
 #     c          build the C library: a C compiler
 #     build      build raftproxy: Go and a C compiler
 #     (none)     run servers and tests: these, and the server and client programs of PostgreSQL
+#     regress    compare SQL with PostgreSQL: these, and its regression tests, which come with bzip2
 #     kubernetes pack the images for the test on Kubernetes: these, Prometheus and OpenSSL
 #     drivers    run all tests: these, the headers of PostgreSQL, drivers of other languages, other programs and Go modules
 #                that tests run, three small Debian systems, and the regression tests of PostgreSQL. Whatever cannot be
@@ -45,6 +46,9 @@ essentials() {
 	if [ "$purpose" != c ] && [ "$purpose" != build ]; then
 		server || packages+=(postgresql)
 		have psql || packages+=(postgresql-client)
+	fi
+	if [ "$purpose" = regress ]; then
+		have bzip2 || packages+=(bzip2)
 	fi
 	if [ "$purpose" = kubernetes ]; then
 		have prometheus || packages+=(prometheus)
@@ -133,6 +137,9 @@ if [ "$purpose" = drivers ]; then
 	[ "$(id -u)" != 0 ] || internal/tools/recent.sh || note 'could not download a recent Patroni and PgBouncer'
 	[ "$(id -u)" != 0 ] || internal/tools/stores.sh || note 'could not download the tools for the stores of Django and Node'
 	wait $!
+fi
+if [ "$purpose" = regress ]; then
+	internal/tools/regress.sh
 fi
 if [ "$purpose" = kubernetes ]; then
 	modules # the cluster has no route to a module proxy

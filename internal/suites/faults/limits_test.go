@@ -39,7 +39,7 @@ func confined(t *testing.T, binary string, mib int) string {
 	err := os.Mkdir(outer, 0o755)
 	if err == nil && file == "memory.max" {
 		// Otherwise the file memory.max does not exist.
-		_ = os.WriteFile(filepath.Join(root, "cgroup.subtree_control"), []byte("+memory"), 0)
+		err = os.WriteFile(filepath.Join(root, "cgroup.subtree_control"), []byte("+memory"), 0)
 	}
 	if err == nil {
 		err = errors.Join(os.WriteFile(filepath.Join(outer, file), []byte(strconv.Itoa(mib<<20)), 0), os.Mkdir(inner, 0o755))
