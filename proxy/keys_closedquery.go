@@ -138,6 +138,9 @@ func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (ro
 
 	u := q.up
 	query := &internalQuery{along: true}
+	if q.m != nil {
+		query.portal = string(q.m.Portal)
+	}
 	r := &reply{rows: query, dropNotice: true}
 	serverUnnamed := u.serverUnnamed
 	u.queue(pgwire.NewParse(name, sql, types...), pgwire.Parse|quiet, r)
