@@ -36,10 +36,10 @@ func (r result) value(of sqlrewrite.Result, format int16) []byte {
 		text = boolean(!r.null)
 	case r.null:
 		return nil
-	case own == oidVoid:
-	case own == oidBool && of == sqlrewrite.ResultText:
+	case own == pgwire.OIDVoid:
+	case own == pgwire.OIDBool && of == sqlrewrite.ResultText:
 		text = strconv.AppendBool(text, r.truth)
-	case own == oidBool:
+	case own == pgwire.OIDBool:
 		text = boolean(r.truth)
 	case r.op == sqlrewrite.OpAdd:
 		text = strconv.AppendInt(text, r.sum, 10)
@@ -64,11 +64,11 @@ func boolean(b bool) []byte {
 func inFormat(text []byte, oid uint32, format int16) []byte {
 	switch {
 	case format != 1:
-	case oid == oidBool && text[0] == 't':
+	case oid == pgwire.OIDBool && text[0] == 't':
 		return []byte{1}
-	case oid == oidBool:
+	case oid == pgwire.OIDBool:
 		return []byte{0}
-	case oid == oidInt8:
+	case oid == pgwire.OIDInt8:
 		number, _ := strconv.ParseInt(string(text), 10, 64) // sums and tokens are in the range of bigint
 		return binary.BigEndian.AppendUint64(nil, uint64(number))
 	}

@@ -106,7 +106,7 @@ func TestTTLSpellings(t *testing.T) {
 	for _, c := range []struct {
 		ttl string
 		oid uint32
-	}{{"$1", 0}, {"$1", oidInterval}, {"$1::interval", 0}, {"CAST($1 AS interval)", oidVarchar}} {
+	}{{"$1", 0}, {"$1", pgwire.OIDInterval}, {"$1::interval", 0}, {"CAST($1 AS interval)", pgwire.OIDVarchar}} {
 		start := join(pgwire.NewParse("", "SELECT raftable_add('a', 1, "+c.ttl+")", c.oid),
 			pgwire.NewDescribe(pgwire.Statement, ""))
 		for value, commands := range map[string]int{"0:01:00": 1, "PT1M": 1, "1 mon": 2, "soon": 0, "": 0} {
@@ -219,7 +219,7 @@ func TestIntervalsLikePostgres(t *testing.T) {
 			value = binary.BigEndian.AppendUint32(value, uint32(rnd.IntN(5)/4))
 			format = 1
 		}
-		seconds, ok := intervalSeconds(value, oidInterval, format, version)
+		seconds, ok := intervalSeconds(value, pgwire.OIDInterval, format, version)
 		if !ok {
 			continue
 		}

@@ -316,7 +316,7 @@ func (fp *fastPath) column(dst []byte, c *cursor, i int) ([]byte, error) {
 		return pgwire.AppendNull(dst[:at]), nil
 	}
 
-	if oid, _ := col.Result.Type(col.Op); oid != oidText {
+	if oid, _ := col.Result.Type(col.Op); oid != pgwire.OIDText {
 		return pgwire.AppendValue(dst[:at], inFormat(dst[at+4:], oid, format)), nil
 	}
 	return fp.convertCell(dst, at)
@@ -432,7 +432,7 @@ func (c *cursor) bind(m *pgwire.BindMessage, p *prepared) *sqlstate.Error {
 				return e
 			}
 			c.store = strconv.AppendInt(c.store, n, 10)
-		case p.types[i] == oidInt8:
+		case p.types[i] == pgwire.OIDInt8:
 			n, e := bigint(v, pgwire.FormatOf(m.Formats, i), i+1)
 			if e != nil {
 				return e

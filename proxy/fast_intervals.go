@@ -10,8 +10,6 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-const oidInterval = 1186
-
 // isInterval reports whether the parameter with index i is a ttl. Its type is interval, or text that is cast.
 func (p *prepared) isInterval(i int) bool { return slices.Contains(p.query.intervals, i+1) }
 
@@ -38,7 +36,7 @@ func (p *prepared) ttlSeconds(m *pgwire.BindMessage, i int) (seconds float64, ok
 
 // intervalSeconds returns the length of an interval in a parameter. ok is false if only PostgreSQL can tell.
 func intervalSeconds(value []byte, oid uint32, format int16, serverVersion int) (seconds float64, ok bool) {
-	if format == 0 || oid != oidInterval {
+	if format == 0 || oid != pgwire.OIDInterval {
 		if serverVersion < 15 && exceedsInt32(value) { // the server rejects '2592000000 ms'
 			return 0, false
 		}

@@ -116,13 +116,13 @@ func (fp *fastPath) appendRecord(dst []byte, l *list, format int16) (_ []byte, e
 	}
 
 	dst = append(dst, 0, 0, 0, 0, 0, 0, 0, 2) // the length, and the number of fields
-	dst = binary.BigEndian.AppendUint32(dst, oidVarchar)
+	dst = binary.BigEndian.AppendUint32(dst, pgwire.OIDVarchar)
 	dst, err = fp.convertCell(pgwire.AppendValue(dst, l.key), len(dst))
 	if err != nil {
 		return dst, err
 	}
 
-	dst = binary.BigEndian.AppendUint32(dst, oidText)
+	dst = binary.BigEndian.AppendUint32(dst, pgwire.OIDText)
 	dst, err = fp.convertCell(pgwire.AppendValue(dst, l.value), len(dst))
 	if err != nil {
 		return dst, err

@@ -331,7 +331,7 @@ func newPrepared(prog *program, declared []uint32, conforming bool) *prepared {
 
 // onlyServerReads reports whether the fast path cannot check the values of a type.
 func onlyServerReads(oid uint32) bool {
-	return oid != oidText && oid != oidVarchar && integerBytes[oid] == 0
+	return oid != pgwire.OIDText && oid != pgwire.OIDVarchar && integerBytes[oid] == 0
 }
 
 // checkParameters checks the number of values and formats in a Bind. params is the number of parameters in the
@@ -361,12 +361,7 @@ func checkFormats(formats []int16) *sqlstate.Error {
 	return nil
 }
 
-func isInteger(oid uint32) bool { return oid == oidInt4 || oid == oidInt2 }
-
-const (
-	oidInt2 = 21
-	oidInt8 = 20
-)
+func isInteger(oid uint32) bool { return oid == pgwire.OIDInt4 || oid == pgwire.OIDInt2 }
 
 // bigint parses a parameter of type bigint, with the same checks as PostgreSQL. number is the parameter's number, for
 // error messages.
@@ -396,11 +391,11 @@ func integer(v []byte, oid uint32, format int16, number int) (int64, *sqlstate.E
 	case format == 0:
 		n, e := parseInt4(v)
 		return int64(n), e
-	case oid == oidInt4 && len(v) == 4:
+	case oid == pgwire.OIDInt4 && len(v) == 4:
 		return int64(int32(binary.BigEndian.Uint32(v))), nil
-	case oid == oidInt2 && len(v) == 2:
+	case oid == pgwire.OIDInt2 && len(v) == 2:
 		return int64(int16(binary.BigEndian.Uint16(v))), nil
-	case len(v) < 4 && oid == oidInt4, len(v) < 2:
+	case len(v) < 4 && oid == pgwire.OIDInt4, len(v) < 2:
 		return 0, &sqlstate.Error{State: sqlstate.ProtocolViolation, Message: "insufficient data left in message"}
 	}
 	return 0, &sqlstate.Error{

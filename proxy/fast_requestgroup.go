@@ -238,14 +238,14 @@ func (fp *fastPath) parseUnnamed(body []byte) *prepared {
 }
 
 // integerBytes has the size of each integer type.
-var integerBytes = map[uint32]int{oidInt2: 2, oidInt4: 4, oidInt8: 8}
+var integerBytes = map[uint32]int{pgwire.OIDInt2: 2, pgwire.OIDInt4: 4, pgwire.OIDInt8: 8}
 
 // printsIntegers reports whether the statement casts an integer to text, if its parameters have the given types.
 func (st *tableQuery) printsIntegers(types []uint32) bool {
 	number := func(a sqlrewrite.Arg) bool { return a.Param > 0 && integerBytes[types[a.Param-1]] > 0 }
 	for i := range st.Columns {
 		for _, a := range st.Columns[i].Args {
-			castsNumber := (a.Type == oidText || a.Type == oidVarchar) && number(a)
+			castsNumber := (a.Type == pgwire.OIDText || a.Type == pgwire.OIDVarchar) && number(a)
 			joinsNumber := a.Joined != nil && slices.ContainsFunc(*a.Joined, number)
 			if castsNumber || joinsNumber {
 				return true

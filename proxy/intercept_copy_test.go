@@ -12,7 +12,7 @@ import (
 
 // arrayOf returns a text array in binary format.
 func arrayOf(values ...string) []byte {
-	b := []byte{0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, oidText, 0, 0, 0, byte(len(values)), 0, 0, 0, 1}
+	b := []byte{0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, pgwire.OIDText, 0, 0, 0, byte(len(values)), 0, 0, 0, 1}
 	for _, v := range values {
 		b = pgwire.AppendValue(b, []byte(v))
 	}

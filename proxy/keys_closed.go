@@ -223,13 +223,13 @@ func (u *upstream) describeAlong(s *selection) *internalQuery {
 	return q
 }
 
-const (
-	oidNumeric   = 1700
-	firstUserOID = 16384
-)
+const firstUserOID = 16384
 
 // plainTypes are the types whose text depends on no setting.
-var plainTypes = []uint32{oidText, oidVarchar, oidBpchar, oidInt2, oidInt4, oidInt8, oidNumeric, oidUUID, oidBool}
+var plainTypes = []uint32{
+	pgwire.OIDText, pgwire.OIDVarchar, pgwire.OIDBpchar, pgwire.OIDInt2, pgwire.OIDInt4, pgwire.OIDInt8,
+	pgwire.OIDNumeric, pgwire.OIDUUID, pgwire.OIDBool,
+}
 
 // lacks reports whether the statement has no parameter with this number.
 func (q closedQuery) lacks(param int) bool { return param < 1 || param > len(q.types) }
@@ -251,8 +251,8 @@ func (q closedQuery) typesAllow(c *sqlrewrite.Closed) bool {
 // another type, such as character or citext, would be compared in another way.
 func (s *selection) closedTexts(k *sqlrewrite.Keys) (texts []string, ok bool) {
 	r := s.closed[k.Closed]
-	isText := r.oid == oidText || r.oid == oidVarchar
-	isArray := r.oid == oidTextArray || r.oid == oidVarcharArray
+	isText := r.oid == pgwire.OIDText || r.oid == pgwire.OIDVarchar
+	isArray := r.oid == pgwire.OIDTextArray || r.oid == pgwire.OIDVarcharArray
 
 	switch {
 	case (k.Array && !isArray) || (!k.Array && !isText):

@@ -14,6 +14,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -83,7 +84,9 @@ func (s *computedSession) sent(sql, params string) (value string, bytes uint64) 
 
 // spelledParams parses parameters that are separated by spaces. Each may end in ::type.
 func spelledParams(params string) (values [][]byte, types []uint32) {
-	oids := map[string]uint32{"varchar": oidVarchar, "int4": oidInt4, "numeric": oidNumeric, "name": 19}
+	oids := map[string]uint32{
+		"varchar": pgwire.OIDVarchar, "int4": pgwire.OIDInt4, "numeric": pgwire.OIDNumeric, "name": 19,
+	}
 	for param := range strings.FieldsSeq(params) {
 		text, typ, _ := strings.Cut(param, "::")
 		types = append(types, oids[typ])

@@ -112,7 +112,7 @@ var (
 // A cached plan contains the results of immutable functions, and a function that reads the tenant from a setting may be
 // declared immutable. If newPlan is set, the query is planned for this execution, with its parameters.
 func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (row [][]byte, err error) {
-	types := slices.Repeat([]uint32{oidText}, len(q.types))
+	types := slices.Repeat([]uint32{pgwire.OIDText}, len(q.types))
 	bind := pgwire.BindMessage{Values: make([][]byte, len(q.types))}
 	for _, c := range all {
 		for _, param := range c.Params {

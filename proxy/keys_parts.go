@@ -15,11 +15,6 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-const (
-	oidUnknown = 705
-	oidUUID    = 2950
-)
-
 // The maximum length of a term in bytes, and the maximum number of terms that the server evaluates. Others count as
 // unknown.
 const (
@@ -144,7 +139,7 @@ func (ts *terms) text(t *sqlrewrite.Term) (value []byte, ok bool) {
 		value, ok = ts.parameter(t)
 	default:
 		value = []byte(t.Arg.Value)
-		ok = t.Cast == 0 || t.Cast == oidText || t.Cast == oidVarchar || canonical.Match(value)
+		ok = t.Cast == 0 || t.Cast == pgwire.OIDText || t.Cast == pgwire.OIDVarchar || canonical.Match(value)
 	}
 	if !ok || len(value) > maxTerm {
 		return value, false
@@ -166,19 +161,19 @@ func (ts *terms) parameter(t *sqlrewrite.Term) (value []byte, ok bool) {
 		return nil, false
 	}
 
-	if n <= len(ts.declared) && ts.declared[n-1] != 0 && ts.declared[n-1] != oidUnknown {
+	if n <= len(ts.declared) && ts.declared[n-1] != 0 && ts.declared[n-1] != pgwire.OIDUnknown {
 		oid = ts.declared[n-1]
 	}
 
-	isText := func(oid uint32) bool { return oid == oidText || oid == oidVarchar }
+	isText := func(oid uint32) bool { return oid == pgwire.OIDText || oid == pgwire.OIDVarchar }
 	value, format := argument(&t.Arg, ts.m)
 	switch {
-	case !isText(oid) && !isInteger(oid) && oid != oidInt8 && oid != oidUUID:
+	case !isText(oid) && !isInteger(oid) && oid != pgwire.OIDInt8 && oid != pgwire.OIDUUID:
 		return nil, false
 	case value == nil, isText(oid) && (t.Cast == 0 || isText(t.Cast)):
 		return value, true
 	case format == 0 || isText(oid):
-	case oid == oidUUID && len(value) == 16:
+	case oid == pgwire.OIDUUID && len(value) == 16:
 		value = fmt.Appendf(nil, "%x-%x-%x-%x-%x", value[:4], value[4:6], value[6:8], value[8:10], value[10:])
 	case len(value) == 2 || len(value) == 4 || len(value) == 8: // the server rejects a wrong length
 		wide := binary.BigEndian.Uint64(append(value[:len(value):len(value)], make([]byte, 6)...))

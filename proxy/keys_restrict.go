@@ -12,12 +12,6 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// Type OIDs of arrays with which keys are compared.
-const (
-	oidTextArray    = 1009
-	oidVarcharArray = 1015
-)
-
 // smallTable is the total size in bytes of all keys and values up to which the server gets the whole table. That costs
 // less than querying the server's operators.
 const smallTable = 16 << 10
@@ -259,11 +253,11 @@ func (c *calls) comparedWith(k *sqlrewrite.Keys, m *pgwire.BindMessage, types []
 			declared = types[n-1]
 		}
 		switch declared {
-		case 0, oidUnknown:
+		case 0, pgwire.OIDUnknown:
 			ok = k.Alone
-		case oidText, oidVarchar:
+		case pgwire.OIDText, pgwire.OIDVarchar:
 			ok = !k.Array
-		case oidTextArray, oidVarcharArray:
+		case pgwire.OIDTextArray, pgwire.OIDVarcharArray:
 			ok = k.Array
 		}
 

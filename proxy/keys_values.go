@@ -12,8 +12,6 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-const oidBpchar = 1042
-
 // maxWholeTable is the maximum size in bytes of all values for a statement. If the statement needs the whole table, the
 // table is one value, in JSON.
 const maxWholeTable = 64 << 20
@@ -197,7 +195,7 @@ const valuesKept = 16
 
 // asText returns a parameter as PostgreSQL converts it to text: a value of type character loses its trailing spaces.
 func asText(value []byte, param int, types []uint32) []byte {
-	if param > 0 && param <= len(types) && types[param-1] == oidBpchar {
+	if param > 0 && param <= len(types) && types[param-1] == pgwire.OIDBpchar {
 		return bytes.TrimRight(value, " ")
 	}
 	return value

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/proxy/internal/charset"
 	"github.com/raftproxy/raftproxy/proxy/internal/querytext"
@@ -98,7 +99,7 @@ func (pl *planner) create(text querytext.Text, o sqlrewrite.Options) *program {
 
 // declaredProgram returns the program for a query string that is prepared with the declared parameter types.
 func (pl *planner) declaredProgram(text []byte, declared []uint32) *program {
-	if slices.Contains(declared, oidVoid) {
+	if slices.Contains(declared, pgwire.OIDVoid) {
 		text = []byte(sqlrewrite.WithoutVoid(string(text), declared))
 	}
 	prog := pl.program(text)

@@ -12,15 +12,6 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// Type OIDs of the arguments and results of raftable().
-const (
-	oidBool    = 16
-	oidInt4    = 23
-	oidText    = 25
-	oidVarchar = 1043
-	oidVoid    = 2278
-)
-
 // program describes how to process a query string. It is created once for each query string. Apart
 // from its atomic fields, it does not change after that.
 type program struct {
