@@ -103,7 +103,7 @@ func (c *calls) changeRows(since *uint64, prefix []byte) (out []byte, some bool,
 	if err != nil {
 		return nil, false, 0, tableError(err)
 	}
-	ascii := c.up.settings.foreignEncoding != "" || c.up.settingsStale
+	ascii := c.up.mayBeForeign()
 	out = []byte{'['}
 
 	for one, ok := next(); ok; one, ok = next() {

@@ -49,23 +49,21 @@ func fingerprint(oids []byte) uint64 {
 	return maphash.Bytes(fingerprintSeed, oids) | 1
 }
 
-// askCatalog updates c as far as the names depend on it, and evaluates the terms. builtIn reports whether the
+// ask updates c as far as the names depend on it, and evaluates the terms. builtIn reports whether the
 // functions, types and casts are the built-in ones. The first two queries are cheap, and the third one only runs if the
 // catalog has changed. If the server skips the queries after an earlier error, the results are empty.
-func (u *upstream) askCatalog(
-	c *catalog, names usage, ts *terms,
-) (results [][]byte, builtIn bool, err error) {
-	may, err := u.query(privilegeQuery)
+func (c *catalog) ask(session kSession, names usage, ts *terms) (results [][]byte, builtIn bool, err error) {
+	may, err := session.Query(privilegeQuery, nil)
 	if err != nil || len(may) != 1 || string(may[0]) != "t" {
 		*c = catalog{}
 		return nil, false, err
 	}
 
 	// In another database, their results might cause an error, and it gets all keys anyway.
-	p := u.newParams()
 	var expressions []string
-	if u.settings.sendsAnyText() {
-		expressions = ts.expressions(&p)
+	var params [][]byte
+	if state := session.State(); state.SendsAnyText {
+		expressions, params = ts.expressions(state.Replicates)
 	}
 
 	columns := append([]string{names.check()}, expressions...)
@@ -79,7 +77,7 @@ func (u *upstream) askCatalog(
 		}
 	}
 
-	row, err := u.queryWith(p.bind("SELECT " + strings.Join(columns, ", ")))
+	row, err := session.Query("SELECT "+strings.Join(columns, ", "), params)
 	if err != nil || len(row) != len(columns) {
 		return nil, false, err
 	}
@@ -90,7 +88,7 @@ func (u *upstream) askCatalog(
 		c.known = c.known && c.fingerprints[i] == fingerprint(lists[at])
 	}
 	if !c.known {
-		all, err := u.query(catalogQuery)
+		all, err := session.Query(catalogQuery, nil)
 		if err != nil || len(all) != 9 {
 			return nil, false, err
 		}
@@ -162,7 +160,7 @@ var userCast = qualifyOperators(
 
 func distinct(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
-// privilegeQuery returns whether the current user may read the tables that askCatalog needs. It runs before each
+// privilegeQuery returns whether the current user may read the tables that catalog.ask needs. It runs before each
 // statement, because a privilege may be revoked at any time, and a denied query would abort the client's transaction.
 var privilegeQuery = func() string {
 	var checks []string

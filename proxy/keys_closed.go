@@ -28,13 +28,15 @@ type closedResult struct {
 }
 
 // closedToEvaluate returns the closed expressions of a statement if it would otherwise need many keys.
-func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *selection) []*sqlrewrite.Keys {
+func (s *selection) closedToEvaluate() []*sqlrewrite.Keys {
+	values := s.statement.Values
+
 	// raftable_changes() may wait, and must not keep a transaction open meanwhile.
 	waits := slices.ContainsFunc(values, func(v sqlrewrite.Value) bool { return v.Kind == sqlrewrite.ValueChanges })
 	if waits || s.ascii || s.why != "" {
 		return nil
 	}
-	if c.s.pending.skipping || !s.hasAllParameters() {
+	if s.session.State().Skipping || !s.hasAllParameters() {
 		return nil
 	}
 
@@ -42,16 +44,16 @@ func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *select
 	size := 0
 	for i := range values {
 		v := &values[i]
-		if !restricts(v, late) {
+		if !s.restricts(v) {
 			continue
 		}
 		if found := s.appendClosed(nil, v.Keys); found != nil {
 			all = append(all, found...)
-			size += c.estimate(v, *s)
+			size += s.estimate(v)
 		}
 	}
 
-	if size <= manyKeys && !c.s.shared.cfg.EvaluateKeysFirst {
+	if size <= manyKeys && !s.statement.EvaluateFirst {
 		return nil
 	}
 	return all
@@ -60,7 +62,7 @@ func (c *calls) closedToEvaluate(values []sqlrewrite.Value, late bool, s *select
 // hasAllParameters reports whether the statement is sent with parameters, and the client has supplied its own. That is
 // never the case on a replication connection.
 func (s *selection) hasAllParameters() bool {
-	return s.of.bound() && (s.m != nil || s.of.params == 0)
+	return s.statement.Bound && (s.m != nil || s.statement.Params == 0)
 }
 
 // appendClosed appends the comparisons with a closed expression whose template does not yield the whole text.
@@ -79,28 +81,33 @@ func (s *selection) appendClosed(dst []*sqlrewrite.Keys, k *sqlrewrite.Keys) []*
 }
 
 // estimate returns the size of the rows that a value needs without its closed expressions, up to just above manyKeys.
-func (c *calls) estimate(v *sqlrewrite.Value, s selection) (size int) {
+func (s *selection) estimate(v *sqlrewrite.Value) (size int) {
 	const punctuation = len(`"":"",`)
-	if s.catalog == nil { // the server has not been asked yet
-		s.catalog = &catalog{ordered: true, loose: true}
+	guess := *s
+	if guess.catalog == nil { // the server has not been asked yet
+		guess.catalog = &catalog{ordered: true, loose: true}
 	}
 
-	l, err := c.listRanges(c.rangesFor(v.Keys, &s))
-	for rows := c.rowsNeeded(v, &s); err == nil && l.ok && rows > 0 && size <= manyKeys; l.advance() {
-		size += len(l.key) + len(l.value) + punctuation
-		rows--
+	next, err := s.session.Rows(guess.Ranges(v.Keys))
+	if err != nil {
+		return 0 // the statement itself reports the error
+	}
+	for rows := guess.RowsNeeded(v); rows > 0 && size <= manyKeys; rows-- {
+		key, value, ok := next()
+		if !ok {
+			break
+		}
+		size += len(key) + len(value) + punctuation
 	}
 	return size
 }
 
 // evaluateFirst evaluates those closed expressions for which that is safe, and completes s. It returns false, and
 // leaves s unchanged, if the database has objects that could change their meaning.
-func (c *calls) evaluateFirst(
-	values []sqlrewrite.Value, late bool, all []*sqlrewrite.Keys, s *selection,
-) (done bool, err error) {
+func (s *selection) evaluateFirst(all []*sqlrewrite.Keys) (done bool, err error) {
 	wider := *s
 	wider.evaluates = true
-	wider.collectAll(values, late)
+	wider.collectAll()
 	checks := map[*sqlrewrite.Closed]string{}
 	for _, k := range all {
 		checks[k.Closed] = wider.collectClosed(k.Closed)
@@ -109,12 +116,12 @@ func (c *calls) evaluateFirst(
 		wider.askFor(changeablePlanMode, nil) // this saves closedQuery.planMode a round trip
 	}
 
-	description := c.up.describeAlong(s)
-	if err := c.askServer(&wider); err != nil || wider.catalog == nil || len(description.types) < s.of.params {
+	types := s.session.Describe()
+	if err := wider.askServer(); err != nil || wider.catalog == nil || len(types()) < s.statement.Params {
 		return false, err
 	}
 
-	q := closedQuery{up: c.up, types: description.types[:s.of.params], m: s.m, known: &wider.terms}
+	q := closedQuery{session: s.session, types: types()[:s.statement.Params], m: s.m, known: &wider.terms}
 	var safe, unsure []*sqlrewrite.Closed
 	for _, k := range all {
 		passed, _ := wider.result(checks[k.Closed])
@@ -127,7 +134,7 @@ func (c *calls) evaluateFirst(
 		}
 	}
 
-	if !c.memory.reserve(valueCopies * (q.parameterBytes() + maxClosed)) {
+	if !s.session.Reserve(q.parameterBytes() + maxClosed) {
 		return false, nil // the statement may still fit
 	}
 	wider.closed, err = q.results(safe, unsure)
@@ -204,23 +211,6 @@ func nameArray(names []string) string {
 		quoted[i] = sqlrewrite.Quote(&quoted[i])
 	}
 	return "ARRAY[" + strings.Join(quoted, ", ") + "]::pg_catalog.name[]"
-}
-
-// describeAlong queues the messages with which the server analyzes a statement, and returns the types of its
-// parameters. The whole statement determines them: after id = $1, the text of 007 is 7. This also lets errors in the
-// statement come first.
-func (u *upstream) describeAlong(s *selection) *internalQuery {
-	q := &internalQuery{along: true, of: s.of}
-	r := &reply{rows: q, dropNotice: true} // the client gets the notices with the statement itself
-	if s.m != nil {
-		u.queue(pgwire.NewDescribe(pgwire.Statement, string(s.statement)), pgwire.Describe|quiet, r)
-		return q
-	}
-
-	// The server has not seen this statement of a query string yet. If it had a name, a pooler would keep its text.
-	parse, _ := s.of.parseMessage("", u.settings) // it fails only in encodings other than UTF-8
-	u.queue(parse, pgwire.Parse|quiet, r)
-	return q
 }
 
 const firstUserOID = 16384

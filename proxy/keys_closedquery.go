@@ -13,10 +13,10 @@ import (
 
 // closedQuery is the query that evaluates the closed expressions of a statement; see keys_closed.go.
 type closedQuery struct {
-	up    *upstream
-	types []uint32            // the types of the client's parameters
-	m     *pgwire.BindMessage // nil for a query string
-	known *terms              // the server's earlier answers for the statement
+	session kSession
+	types   []uint32            // the types of the client's parameters
+	m       *pgwire.BindMessage // nil for a query string
+	known   *terms              // the server's earlier answers for the statement
 }
 
 func (q closedQuery) parameterBytes() (n int) {
@@ -112,58 +112,38 @@ var (
 // A cached plan contains the results of immutable functions, and a function that reads the tenant from a setting may be
 // declared immutable. If newPlan is set, the query is planned for this execution, with its parameters.
 func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (row [][]byte, err error) {
-	types := slices.Repeat([]uint32{pgwire.OIDText}, len(q.types))
-	bind := pgwire.BindMessage{Values: make([][]byte, len(q.types))}
+	e := kEvaluation{SQL: sql, Types: slices.Repeat([]uint32{pgwire.OIDText}, len(q.types))}
+	e.Bind.Values = make([][]byte, len(q.types))
 	for _, c := range all {
 		for _, param := range c.Params {
-			types[param-1] = q.types[param-1]
-			bind.Values[param-1] = q.m.Values[param-1]
-			bind.Formats = q.m.Formats
+			e.Types[param-1] = q.types[param-1]
+			e.Bind.Values[param-1] = q.m.Values[param-1]
+			e.Bind.Formats = q.m.Formats
 		}
 	}
 
-	// A query string destroys the unnamed statement anyway, but at a Bind the client may still need it. The query then
-	// has a name, so a pooler keeps its plan, and shares it with all clients that send the same text.
-	name := internalName
-	var added [][]byte
-	switch {
-	case q.m == nil:
-		name = ""
-	case newPlan:
-		sql, added, err = q.forceNewPlan(sql)
-		if err != nil {
+	if mayBeCached := q.m != nil; mayBeCached && newPlan { // see kSession.Evaluate
+		if err := q.forceNewPlan(&e); err != nil {
 			return nil, err
 		}
 	}
-
-	u := q.up
-	query := &internalQuery{along: true}
-	if q.m != nil {
-		query.portal = string(q.m.Portal)
-	}
-	r := &reply{rows: query, dropNotice: true}
-	serverUnnamed := u.serverUnnamed
-	u.queue(pgwire.NewParse(name, sql, types...), pgwire.Parse|quiet, r)
-	u.queueBind([]byte(internalName), []byte(name), &bind, added, pgwire.Bind|quiet, r)
-	u.queue(pgwire.NewExecute(internalName), pgwire.Execute|quiet, r)
-	u.queueClose(r)
-	u.serverUnnamed = serverUnnamed // for a query string, describeAlong has set it
-	return u.valuesOf([]*internalQuery{query})
+	return q.session.Evaluate(e)
 }
 
-// forceNewPlan makes the server plan the next query, even if a pooler has prepared it before. It returns the text for
-// that query, and the parameters that follow the client's.
-func (q closedQuery) forceNewPlan(sql string) (text string, added [][]byte, err error) {
+// forceNewPlan makes the server plan a query, even if a pooler has prepared it before.
+func (q closedQuery) forceNewPlan(e *kEvaluation) error {
 	mode, err := q.planMode()
 	if mode == nil {
-		return sql + " /* " + rand.Text() + " */", nil, err
+		e.SQL += " /* " + rand.Text() + " */"
+		return err
 	}
 
 	// The query restores the setting before it evaluates its columns, and after an error the rollback does that.
 	// PostgreSQL ignores the setting for a query without parameters, so the old value must be a parameter.
-	q.up.queueQuery("SELECT " + setPlanMode("'force_custom_plan'")).along = true
-	restore := setPlanMode("$" + itoa(len(q.types)+1))
-	return sql + " WHERE (SELECT " + restore + ") IS NOT NULL", [][]byte{mode}, nil
+	e.Before = "SELECT " + setPlanMode("'force_custom_plan'")
+	e.SQL += " WHERE (SELECT " + setPlanMode("$"+itoa(len(q.types)+1)) + ") IS NOT NULL"
+	e.Added = [][]byte{mode}
+	return nil
 }
 
 // changeablePlanMode is the session's plan_cache_mode, or NULL if the user may not call set_config.
@@ -176,7 +156,7 @@ func (q closedQuery) planMode() ([]byte, error) {
 	if mode, ok := q.known.result(changeablePlanMode); ok {
 		return mode, nil
 	}
-	row, err := q.up.query("SELECT " + changeablePlanMode)
+	row, err := q.session.Query("SELECT "+changeablePlanMode, nil)
 	if len(row) != 1 {
 		return nil, err
 	}

@@ -21,7 +21,7 @@ const manyKeysHelp = "https://github.com/raftproxy/raftproxy/blob/main/docs/comp
 
 // logManyKeys logs a statement once if it sends much of the table. If its text shows that it will do so when the table
 // has grown, it is logged at its first execution, so that a test with a few keys reveals it.
-func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selection, ranges []sqlrewrite.KeyRange, bytes int) {
+func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selected, ranges []sqlrewrite.KeyRange, bytes int) {
 	logged := &c.s.shared.loggedStatements
 	large := bytes > manyKeys
 	if !large && !v.Grows {
@@ -39,7 +39,7 @@ func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selection, ranges []sqlrewri
 	line := c.s.log().Info()
 	message := "a statement will send more keys to PostgreSQL as the table grows"
 	if large {
-		line = c.s.log().Warn().Str("reason", s.reason(v, ranges))
+		line = c.s.log().Warn().Str("reason", s.Reason(v, ranges))
 		message = "a statement sends many keys to PostgreSQL"
 	}
 

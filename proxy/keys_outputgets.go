@@ -33,7 +33,7 @@ func (c *calls) lateGetsFor(rw *sqlrewrite.Rewrite) (*lateGets, error) {
 	if _, ok := c.s.table().(Pictures); !ok || rw.Late == nil || c.up.replicates {
 		return nil, nil
 	}
-	if err := c.up.askSettings(); err != nil || c.up.settings.foreignEncoding != "" || c.up.settingsStale {
+	if err := c.up.askSettings(); err != nil || c.up.mayBeForeign() {
 		return nil, err
 	}
 	return &lateGets{columns: rw.Late}, nil
@@ -52,7 +52,7 @@ func (u *upstream) executeLate(msg []byte, o portal) error {
 //
 // If the database may have keys that the server cannot send to the client, the server gets the whole table instead, and
 // looks them up itself. If that is not possible either, the gets remain late, and only such a key causes an error.
-func (c *calls) lateObject(l *lateGets, v *sqlrewrite.Value, s *selection) ([]byte, error) {
+func (c *calls) lateObject(l *lateGets, v *sqlrewrite.Value, s *selected) ([]byte, error) {
 	if !c.up.settings.sendsAnyText() && c.s.table().Bytes() <= maxWholeTable {
 		c.s.LeaveLoop()
 		all, err := c.tableRows(v, s, true)

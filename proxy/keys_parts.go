@@ -60,24 +60,25 @@ func (ts *terms) indexOf(sql string) int {
 	return slices.IndexFunc(ts.asked, func(q question) bool { return q.sql == sql })
 }
 
-// expressions returns the SQL for the questions, with their values as parameters.
-func (ts *terms) expressions(p *queryParams) []string {
+// expressions returns the SQL for the questions, with their values as parameters, unless inline is set.
+func (ts *terms) expressions(inline bool) (all []string, params [][]byte) {
 	parameter := func(t *sqlrewrite.Term) (sql string, ok bool) {
-		if len(p.values) == maxValues {
+		if inline || len(params) == math.MaxUint16 {
 			return ts.constant(t)
 		}
 		value, ok := ts.text(t)
-		return p.add(value, "text"), ok
+		params = append(params, value)
+		return "$" + itoa(len(params)) + "::pg_catalog.text", ok
 	}
 
-	all := make([]string, len(ts.asked))
+	all = make([]string, len(ts.asked))
 	for i, q := range ts.asked {
 		all[i] = q.sql
 		if q.term != nil {
 			all[i], _ = q.term.Render(parameter) // ask has checked that its values are known
 		}
 	}
-	return all
+	return all, params
 }
 
 // result returns the server's result for an expression. ok is false if it was not asked.
@@ -124,7 +125,11 @@ func (ts *terms) sum(of [2]*sqlrewrite.Term) (sum int64) {
 // constant returns the SQL for a constant or a parameter.
 func (ts *terms) constant(t *sqlrewrite.Term) (sql string, ok bool) {
 	value, ok := ts.text(t)
-	return sqlrewrite.Quote(literalsOf([][]byte{value})[0]) + "::pg_catalog.text", ok
+	if value == nil {
+		return sqlrewrite.Quote(nil) + "::pg_catalog.text", ok
+	}
+	text := string(value)
+	return sqlrewrite.Quote(&text) + "::pg_catalog.text", ok
 }
 
 // text returns the text of a term; nil for NULL.
@@ -166,9 +171,10 @@ func (ts *terms) parameter(t *sqlrewrite.Term) (value []byte, ok bool) {
 	}
 
 	isText := func(oid uint32) bool { return oid == pgwire.OIDText || oid == pgwire.OIDVarchar }
-	value, format := argument(&t.Arg, ts.m)
+	isInteger := oid == pgwire.OIDInt2 || oid == pgwire.OIDInt4 || oid == pgwire.OIDInt8
+	value, format := ts.m.Values[n-1], pgwire.FormatOf(ts.m.Formats, n-1)
 	switch {
-	case !isText(oid) && !isInteger(oid) && oid != pgwire.OIDInt8 && oid != pgwire.OIDUUID:
+	case !isText(oid) && !isInteger && oid != pgwire.OIDUUID:
 		return nil, false
 	case value == nil, isText(oid) && (t.Cast == 0 || isText(t.Cast)):
 		return value, true

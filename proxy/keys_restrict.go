@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"math"
 	"regexp"
-	"runtime"
 	"slices"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
@@ -23,8 +22,9 @@ const builtInC = "pg_catalog.pg_collation_is_visible('950')"
 type selection struct {
 	terms
 	usage
-	of        *rewritten
-	statement []byte // see execution
+	session   kSession
+	statement kStatement
+	cached    *catalog // the session's knowledge from earlier statements
 
 	evaluates bool                                // the comparisons with closed expressions count
 	closed    map[*sqlrewrite.Closed]closedResult // their results, as far as they are known
@@ -36,42 +36,62 @@ type selection struct {
 	why     string   // in that case, the reason for it if it is not in the statement
 }
 
-// selectKeys asks the server whether a statement can do without some keys. The same query evaluates the terms that only
-// the server knows.
-func (c *calls) selectKeys(values []sqlrewrite.Value, late bool, s *selection) error {
-	if c.s.table().Bytes() <= smallTable {
-		return nil
-	}
+// newSelection returns a selection of all keys. cached is the session's catalog.
+func newSelection(session kSession, cached *catalog, statement kStatement) *selection {
+	s := &selection{session: session, statement: statement, cached: cached}
+	s.terms = terms{m: statement.Bind, declared: statement.Declared}
+	return s
+}
 
-	s.collectAll(values, late)
+// Restricted reports whether the statement has a condition on the keys that the server gets.
+func (s *selection) Restricted() bool {
+	return slices.ContainsFunc(s.statement.Values, func(v sqlrewrite.Value) bool { return s.restricts(&v) })
+}
+
+// Narrow asks the server whether the statement can do without some keys. The same query evaluates the terms that only
+// the server knows.
+func (s *selection) Narrow() error {
+	s.ascii = s.session.State().MayBeForeign
+	s.collectAll()
 
 	// Terms such as current_user may make the keys few. Without them, the server is usually asked only once.
 	asksFirst := len(s.asked) > 0
 	if asksFirst {
-		if err := c.askServer(s); err != nil {
+		if err := s.askServer(); err != nil {
 			return err
 		}
 	}
-	if closed := c.closedToEvaluate(values, late, s); closed != nil {
-		if done, err := c.evaluateFirst(values, late, closed, s); done || err != nil {
+	if closed := s.closedToEvaluate(); closed != nil {
+		if done, err := s.evaluateFirst(closed); done || err != nil {
 			return err
 		}
 	}
 	if asksFirst {
 		return nil
 	}
-	return c.askServer(s)
+	return s.askServer()
+}
+
+// Value returns the server's result for a ValueState or a ValueClosed, or nil if it is not known.
+func (s *selection) Value(v *sqlrewrite.Value) []byte {
+	if v.Kind == sqlrewrite.ValueClosed {
+		return s.closed[v.Closed].text
+	}
+	value, _ := s.result(v.State)
+	return value
 }
 
 // restricts reports whether a value has a condition on its keys, and the server gets the value.
-func restricts(v *sqlrewrite.Value, late bool) bool {
-	return v.Keys != nil && (v.Kind != sqlrewrite.ValueObject || !late)
+func (s *selection) restricts(v *sqlrewrite.Value) bool {
+	return v.Keys != nil && (v.Kind != sqlrewrite.ValueObject || !s.statement.Late)
 }
 
 // collectAll notes the names and the terms in the conditions of all values.
-func (s *selection) collectAll(values []sqlrewrite.Value, late bool) {
+func (s *selection) collectAll() {
+	values := s.statement.Values
 	for i := range values {
-		if v := &values[i]; restricts(v, late) {
+		if v := &values[i]; s.restricts(v) {
+			s.casts = s.casts || hasTemplate(v.Keys)
 			s.collect(v.Keys, v.Kind != sqlrewrite.ValueObject)
 		}
 	}
@@ -89,8 +109,12 @@ func (s *selection) collectAll(values []sqlrewrite.Value, late bool) {
 	}
 }
 
+func hasTemplate(k *sqlrewrite.Keys) bool {
+	return k.Template != nil || slices.ContainsFunc(k.Of, hasTemplate)
+}
+
 // askServer sets the catalog and the results of s, or else the reason why the statement needs all keys.
-func (c *calls) askServer(s *selection) error {
+func (s *selection) askServer() error {
 	s.catalog = nil
 	if !s.computes && !s.compares {
 		return nil
@@ -100,10 +124,9 @@ func (c *calls) askServer(s *selection) error {
 		return nil
 	}
 
-	c.s.LeaveLoop()
-	results, builtIn, err := c.up.askCatalog(&c.catalog, s.usage, &s.terms)
-	switch db := &c.catalog; {
-	case err != nil || c.s.pending.skipping:
+	results, builtIn, err := s.cached.ask(s.session, s.usage, &s.terms)
+	switch db := s.cached; {
+	case err != nil || s.session.State().Skipping:
 		return err
 	case !db.known:
 		s.why = "raftproxy must send all keys, because this user is not allowed to read PostgreSQL's catalog."
@@ -173,19 +196,19 @@ func (s *selection) collect(k *sqlrewrite.Keys, compared bool) {
 	}
 }
 
-// rangesFor returns the ranges of the keys that a statement needs for a condition, which may be nil.
-func (c *calls) rangesFor(k *sqlrewrite.Keys, s *selection) []sqlrewrite.KeyRange {
+// Ranges returns the ranges of the keys that a statement needs for a condition, which may be nil.
+func (s *selection) Ranges(k *sqlrewrite.Keys) []sqlrewrite.KeyRange {
 	switch {
-	case c.s.pending.skipping: // the server will not run the statement
+	case s.session.State().Skipping: // the server will not run the statement
 		return nil
 	case s.catalog == nil:
 		k = nil
 	}
-	return k.Ranges(k != nil && s.catalog.ordered, func(k *sqlrewrite.Keys) ([]string, bool) { return c.textsOf(k, s) })
+	return k.Ranges(k != nil && s.catalog.ordered, s.textsOf)
 }
 
-// rowsNeeded returns how many of the rows in the result of rangesFor a statement needs at most.
-func (c *calls) rowsNeeded(v *sqlrewrite.Value, s *selection) int64 {
+// RowsNeeded returns how many of the rows in the result of Ranges a statement needs at most.
+func (s *selection) RowsNeeded(v *sqlrewrite.Value) int64 {
 	if v.Keys == nil || v.Keys.Page == nil || s.catalog == nil {
 		return s.sum(v.First)
 	}
@@ -196,8 +219,7 @@ func (c *calls) rowsNeeded(v *sqlrewrite.Value, s *selection) int64 {
 		sorted = s.hasBuiltInC()
 	}
 
-	texts := func(k *sqlrewrite.Keys) ([]string, bool) { return c.textsOf(k, s) }
-	if (page.Sorted && !sorted) || !v.Keys.Exact(s.catalog.ordered, texts) {
+	if (page.Sorted && !sorted) || !v.Keys.Exact(s.catalog.ordered, s.textsOf) {
 		return math.MaxInt64
 	}
 	return s.sum(page.First)
@@ -208,8 +230,8 @@ func (s *selection) hasBuiltInC() bool {
 	return string(result) == "t"
 }
 
-// reason explains why a statement needs the keys in the ranges for a value.
-func (s *selection) reason(v *sqlrewrite.Value, ranges []sqlrewrite.KeyRange) string {
+// Reason explains why a statement needs the keys in the ranges for a value.
+func (s *selection) Reason(v *sqlrewrite.Value, ranges []sqlrewrite.KeyRange) string {
 	whole := len(ranges) == 1 && ranges[0] == sqlrewrite.KeyRange{}
 	switch get := v.Kind == sqlrewrite.ValueObject; {
 	case v.Keys != nil && s.why != "":
@@ -226,14 +248,14 @@ func (s *selection) reason(v *sqlrewrite.Value, ranges []sqlrewrite.KeyRange) st
 }
 
 // textsOf returns the texts for one comparison; see sqlrewrite.Keys.Ranges.
-func (c *calls) textsOf(k *sqlrewrite.Keys, s *selection) (texts []string, ok bool) {
+func (s *selection) textsOf(k *sqlrewrite.Keys) (texts []string, ok bool) {
 	switch {
 	case k.CollateC && !s.hasBuiltInC():
 		return nil, false
 	case k.Closed != nil:
 		return s.closedTexts(k)
 	case k.Template == nil:
-		return c.comparedWith(k, s.m, s.declared)
+		return s.comparedWith(k)
 	}
 	texts = s.texts(k.Template.Terms)
 	return texts, s.catalog.loose || !k.Template.Loose || len(texts) > 1
@@ -241,16 +263,22 @@ func (c *calls) textsOf(k *sqlrewrite.Keys, s *selection) (texts []string, ok bo
 
 // comparedWith returns the texts with which a statement compares the keys. ok is false if the texts are uncertain,
 // because the server may interpret the argument in another way.
-func (c *calls) comparedWith(k *sqlrewrite.Keys, m *pgwire.BindMessage, types []uint32) (texts []string, ok bool) {
-	value, format := argument(&k.Arg, m)
+func (s *selection) comparedWith(k *sqlrewrite.Keys) (texts []string, ok bool) {
+	var value []byte
+	var format int16
+	if !k.Arg.Null {
+		value = []byte(k.Arg.Value)
+	}
+
 	if n := k.Arg.Param; n > 0 {
-		if m == nil || n > len(m.Values) {
+		if s.m == nil || n > len(s.m.Values) {
 			return nil, false
 		}
+		value, format = s.m.Values[n-1], pgwire.FormatOf(s.m.Formats, n-1)
 
 		declared := uint32(0)
-		if n <= len(types) {
-			declared = types[n-1]
+		if n <= len(s.declared) {
+			declared = s.declared[n-1]
 		}
 		switch declared {
 		case 0, pgwire.OIDUnknown:
@@ -261,8 +289,7 @@ func (c *calls) comparedWith(k *sqlrewrite.Keys, m *pgwire.BindMessage, types []
 			ok = k.Array
 		}
 
-		mayBeForeign := c.up.settings.foreignEncoding != "" || c.up.settingsStale
-		if !ok || (mayBeForeign && !charset.IsASCII(value)) {
+		if !ok || (s.session.State().MayBeForeign && !charset.IsASCII(value)) {
 			return nil, false
 		}
 	}
@@ -296,37 +323,3 @@ func arrayTexts(array []byte, format int16) (texts []string, ok bool) {
 var plainArray = regexp.MustCompile(`^\{` + arrayElement + `(,` + arrayElement + `)*\}$`)
 
 const arrayElement = `("[^"\\]*"|[^][{}",\\\s\v]+)`
-
-// listRanges starts a list of the rows whose keys are in the ranges.
-func (c *calls) listRanges(ranges []sqlrewrite.KeyRange) (l list, err error) {
-	p, _, err := c.picture()
-	if p != nil {
-		l.next = rowsIn(p, ranges)
-	} else if err == nil {
-		l.next, err = c.s.table().List(func(key []byte) bool { return sqlrewrite.InRanges(ranges, key) })
-	}
-	if err != nil {
-		return l, tableError(err)
-	}
-	l.advance()
-	return l, nil
-}
-
-// rowsIn returns an iterator over the rows whose keys are in the ranges.
-func rowsIn(p Picture, ranges []sqlrewrite.KeyRange) func() (key, value []byte, ok bool) {
-	rows := func() (key, value []byte, ok bool) { return nil, nil, false }
-	return func() (key, value []byte, ok bool) {
-		defer runtime.KeepAlive(p)
-		for key, value, ok = rows(); !ok && len(ranges) > 0; ranges = ranges[1:] {
-			if only, single := ranges[0].Only(); single { // it needs no order of the keys
-				key = []byte(only)
-				value, ok = p.Get(key)
-				value = bytes.Clone(value)
-			} else {
-				rows = p.Range(ranges[0].From, ranges[0].To)
-				key, value, ok = rows()
-			}
-		}
-		return key, value, ok
-	}
-}

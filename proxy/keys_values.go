@@ -54,10 +54,10 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 		types = ex.of.types
 	}
 
-	var keys *selection // nil if the statement only has single values
+	var s *selected // nil if the statement only has single values
 	if !onlySingleValues(rw) {
-		keys = &selection{terms: terms{m: m, declared: types}, of: ex.of, statement: ex.statement}
-		if err := c.prepareSelection(rw.Values, late != nil, keys); err != nil {
+		var err error
+		if s, err = c.selectKeys(ex, types, late != nil); err != nil {
 			return nil, err
 		}
 	}
@@ -83,15 +83,13 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 		case v.Kind == sqlrewrite.ValueChanges:
 			one = changes[0]
 			changes = changes[1:]
-		case v.Kind == sqlrewrite.ValueState:
-			one, _ = keys.result(v.State)
-		case v.Kind == sqlrewrite.ValueClosed:
-			one = keys.closed[v.Closed].text
+		case v.Kind == sqlrewrite.ValueState, v.Kind == sqlrewrite.ValueClosed:
+			one = s.Value(v)
 		case v.Kind == sqlrewrite.ValueObject && late != nil:
-			one, err = c.lateObject(late, v, keys)
+			one, err = c.lateObject(late, v, s)
 		default:
 			c.s.LeaveLoop()
-			one, err = c.tableRows(v, keys, !rw.Procedure)
+			one, err = c.tableRows(v, s, !rw.Procedure)
 		}
 
 		if err != nil {
@@ -147,30 +145,40 @@ func onlySingleValues(rw *sqlrewrite.Rewrite) bool {
 	return !slices.ContainsFunc(rw.Values, func(v sqlrewrite.Value) bool { return v.Kind != sqlrewrite.ValueCall })
 }
 
-// prepareSelection completes s. If the statement may do without some keys, it first queries client_encoding, which an
-// earlier statement of the request group may have changed. Otherwise only constants and parameters in ASCII could
-// select keys.
-func (c *calls) prepareSelection(values []sqlrewrite.Value, late bool, s *selection) error {
-	restricted := false
-	for i := range values {
-		if v := &values[i]; restricts(v, late) {
-			restricted = true
-			s.casts = s.casts || hasTemplate(v.Keys)
-		}
-	}
+// selected has the keys that one execution of a statement needs.
+type selected struct {
+	*selection
 
-	if restricted && c.s.table().Bytes() > smallTable {
-		if err := c.up.askSettings(); err != nil {
-			return err
-		}
-	}
-
-	s.ascii = c.up.settings.foreignEncoding != "" || c.up.settingsStale
-	return c.selectKeys(values, late, s)
+	of    *rewritten
+	ascii bool // the client's encoding may not be UTF-8
 }
 
-func hasTemplate(k *sqlrewrite.Keys) bool {
-	return k.Template != nil || slices.ContainsFunc(k.Of, hasTemplate)
+// selectKeys determines the keys for a statement whose parameters have the given types. If the statement may do without
+// some keys, it first queries client_encoding, which an earlier statement of the request group may have changed.
+// Otherwise only constants and parameters in ASCII could select keys.
+func (c *calls) selectKeys(ex execution, types []uint32, late bool) (*selected, error) {
+	s := newSelection(&keySession{c: c, ex: ex}, &c.catalog, kStatement{
+		Values:        ex.of.rw.Values,
+		Late:          late,
+		Bound:         ex.of.bound(),
+		Params:        ex.of.params,
+		Bind:          ex.m,
+		Declared:      types,
+		EvaluateFirst: c.s.shared.cfg.EvaluateKeysFirst,
+	})
+
+	narrows := s.Restricted() && c.s.table().Bytes() > smallTable
+	if narrows {
+		if err := c.up.askSettings(); err != nil {
+			return nil, err
+		}
+	}
+
+	result := &selected{selection: s, of: ex.of, ascii: c.up.mayBeForeign()}
+	if !narrows {
+		return result, nil
+	}
+	return result, s.Narrow()
 }
 
 // literalsForParse sets the constants with which a statement is first prepared. Bind prepares it again if they have
@@ -255,7 +263,7 @@ func (c *calls) valueOf(
 
 // tableRows returns JSON with the rows that a statement needs for a value, all as of one applied index. If the client's
 // encoding might not be UTF-8, the result has only ASCII characters. mayAsk is set if an internal query may run.
-func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byte, error) {
+func (c *calls) tableRows(v *sqlrewrite.Value, s *selected, mayAsk bool) ([]byte, error) {
 	ascii := s.ascii
 	open := byte('{')
 	shut := byte('}')
@@ -264,15 +272,17 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 	}
 
 	out := []byte{open}
-	ranges := c.rangesFor(v.Keys, s)
-	keys := int64(0)
-	l, err := c.listRanges(ranges)
+	ranges := s.Ranges(v.Keys)
+	next, err := c.rowsOf(ranges)
 	if err != nil {
 		return nil, err
 	}
 
-	for most := c.rowsNeeded(v, s); l.ok && keys < most; l.advance() {
-		keys++
+	rows := int64(0)
+	l := list{next: next}
+	l.advance()
+	for most := s.RowsNeeded(v); l.ok && rows < most; l.advance() {
+		rows++
 		if len(out) > 1 {
 			out = append(out, ',')
 		}
@@ -289,7 +299,7 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 
 		if len(out) > maxWholeTable {
 			c.logManyKeys(v, s, ranges, len(out))
-			e := errWholeTable(s.reason(v, ranges))
+			e := errWholeTable(s.Reason(v, ranges))
 			if v.Kind == sqlrewrite.ValueRows {
 				e.Hint = fewerRowsHint
 			}
@@ -303,19 +313,19 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selection, mayAsk bool) ([]byt
 	c.s.shared.counters.tableBytes.Add(uint64(len(out)))
 	c.logManyKeys(v, s, ranges, len(out))
 	if len(out) > manyKeys && mayAsk {
-		err = c.noteKeys(keys, len(out), s.reason(v, ranges))
+		err = c.noteKeys(rows, len(out), s.Reason(v, ranges))
 	}
 	return append(out, shut), err
 }
 
 // noteKeys tells a client that has asked for debug messages how many keys the server receives, and why.
-func (c *calls) noteKeys(keys int64, bytes int, why string) error {
+func (c *calls) noteKeys(rows int64, bytes int, why string) error {
 	level, err := c.up.show("client_min_messages")
 	if err != nil || len(level) != 1 || !strings.HasPrefix(string(level[0]), "debug") {
 		return err
 	}
 	notice := pgwire.AppendError(nil, &sqlstate.Error{State: "00000", Detail: why, Hint: fewerKeysHint,
-		Message: fmt.Sprintf("raftproxy sends %d keys (%d bytes) to PostgreSQL with this statement", keys, bytes)}, "DEBUG")
+		Message: fmt.Sprintf("raftproxy sends %d keys (%d bytes) to PostgreSQL with this statement", rows, bytes)}, "DEBUG")
 	notice[0] = pgwire.NoticeResponse
 	return c.down.writeAsync(notice)
 }

@@ -34,7 +34,7 @@ type internalQuery struct {
 	along    bool            // the client gets the error; see queueAlong
 	portal   string          // the client's portal, if the query uses its parameters
 
-	of    *rewritten // the client's statement, if the query only describes it; see describeAlong
+	of    *rewritten // the client's statement, if the query only describes it; see keySession.Describe
 	types []uint32   // the types of its parameters
 }
 

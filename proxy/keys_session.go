@@ -1,0 +1,113 @@
+package proxy
+
+import (
+	"bytes"
+	"runtime"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// keySession implements kSession for one execution of a statement.
+type keySession struct {
+	c  *calls
+	ex execution
+}
+
+func (k *keySession) State() kState {
+	u := k.c.up
+	return kState{
+		Skipping:     k.c.s.pending.skipping,
+		MayBeForeign: u.mayBeForeign(),
+		SendsAnyText: u.settings.sendsAnyText(),
+		Replicates:   u.replicates,
+	}
+}
+
+// mayBeForeign reports whether the client's encoding may not be UTF-8.
+func (u *upstream) mayBeForeign() bool { return u.settings.foreignEncoding != "" || u.settingsStale }
+
+func (k *keySession) Query(sql string, params [][]byte) ([][]byte, error) {
+	k.c.s.LeaveLoop()
+	return k.c.up.queryWith(internalSQL{text: sql, params: params})
+}
+
+// Describe asks for the whole statement, which determines the types: after id = $1, the text of 007 is 7. This also
+// lets errors in the statement come first.
+func (k *keySession) Describe() (types func() []uint32) {
+	u := k.c.up
+	q := &internalQuery{along: true, of: k.ex.of}
+	r := &reply{rows: q, dropNotice: true} // the client gets the notices with the statement itself
+	if k.ex.m != nil {
+		u.queue(pgwire.NewDescribe(pgwire.Statement, string(k.ex.statement)), pgwire.Describe|quiet, r)
+	} else {
+		// The server has not seen this statement of a query string yet. If it had a name, a pooler would keep its text.
+		parse, _ := k.ex.of.parseMessage("", u.settings) // it fails only in encodings other than UTF-8
+		u.queue(parse, pgwire.Parse|quiet, r)
+	}
+	return func() []uint32 { return q.types }
+}
+
+func (k *keySession) Evaluate(e kEvaluation) ([][]byte, error) {
+	u := k.c.up
+	if e.Before != "" {
+		u.queueQuery(e.Before).along = true
+	}
+
+	// A query string destroys the unnamed statement anyway, but at a Bind the client may still need it. The query then
+	// has a name, so a pooler keeps its plan, and shares it with all clients that send the same text.
+	name := ""
+	query := &internalQuery{along: true}
+	if k.ex.m != nil {
+		name = internalName
+		query.portal = string(k.ex.m.Portal)
+	}
+
+	r := &reply{rows: query, dropNotice: true}
+	serverUnnamed := u.serverUnnamed
+	u.queue(pgwire.NewParse(name, e.SQL, e.Types...), pgwire.Parse|quiet, r)
+	u.queueBind([]byte(internalName), []byte(name), &e.Bind, e.Added, pgwire.Bind|quiet, r)
+	u.queue(pgwire.NewExecute(internalName), pgwire.Execute|quiet, r)
+	u.queueClose(r)
+	u.serverUnnamed = serverUnnamed // for a query string, Describe has set it
+	return u.valuesOf([]*internalQuery{query})
+}
+
+func (k *keySession) Reserve(bytes int) bool { return k.c.memory.reserve(valueCopies * bytes) }
+
+func (k *keySession) Rows(ranges []sqlrewrite.KeyRange) (func() (key, value []byte, ok bool), error) {
+	return k.c.rowsOf(ranges)
+}
+
+// rowsOf returns an iterator over the rows whose keys are in the ranges.
+func (c *calls) rowsOf(ranges []sqlrewrite.KeyRange) (next func() (key, value []byte, ok bool), err error) {
+	p, _, err := c.picture()
+	if p != nil {
+		next = rowsIn(p, ranges)
+	} else if err == nil {
+		next, err = c.s.table().List(func(key []byte) bool { return sqlrewrite.InRanges(ranges, key) })
+	}
+	if err != nil {
+		return nil, tableError(err)
+	}
+	return next, nil
+}
+
+// rowsIn is rowsOf for a Picture.
+func rowsIn(p Picture, ranges []sqlrewrite.KeyRange) func() (key, value []byte, ok bool) {
+	rows := func() (key, value []byte, ok bool) { return nil, nil, false }
+	return func() (key, value []byte, ok bool) {
+		defer runtime.KeepAlive(p)
+		for key, value, ok = rows(); !ok && len(ranges) > 0; ranges = ranges[1:] {
+			if only, single := ranges[0].Only(); single { // it needs no order of the keys
+				key = []byte(only)
+				value, ok = p.Get(key)
+				value = bytes.Clone(value)
+			} else {
+				rows = p.Range(ranges[0].From, ranges[0].To)
+				key, value, ok = rows()
+			}
+		}
+		return key, value, ok
+	}
+}
