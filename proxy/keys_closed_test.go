@@ -17,6 +17,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+	"github.com/raftproxy/raftproxy/proxy/internal/keys"
 )
 
 //nolint:lll // raw string
@@ -129,7 +130,7 @@ func TestSpellings(t *testing.T) {
 
 		value, bytes := s.sent(want.sql, want.params)
 		size := fmt.Sprint(bytes)
-		if bytes > manyKeys {
+		if bytes > keys.ManyKeys {
 			size = "many"
 		}
 		if size != want.bytes || value != want.value {
@@ -177,8 +178,8 @@ func TestFewKeysAreNotAvoided(t *testing.T) {
 // without them.
 func TestClosedKeysAndMemory(t *testing.T) {
 	t.Parallel()
-	s := newSpellingSession(t, Config{Memory: 2 * maxClosed}, 1000)
-	if value, bytes := s.sent("SELECT raftable('rate/' || md5($1))::int", "ann"); value != "8" || bytes < manyKeys {
+	s := newSpellingSession(t, Config{Memory: 2 * keys.MaxClosed}, 1000)
+	if value, bytes := s.sent("SELECT raftable('rate/' || md5($1))::int", "ann"); value != "8" || bytes < keys.ManyKeys {
 		t.Errorf("the statement returns %q and sends %d bytes, want 8 and all keys under rate/", value, bytes)
 	}
 	eventually(t, "all memory is released", func() bool { return s.srv.memory.used.Load() == 0 })

@@ -10,12 +10,13 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+	"github.com/raftproxy/raftproxy/proxy/internal/keys"
 )
 
 // mediumTable is too large to be sent with every statement, but small enough to be sent at all.
 type mediumTable struct{ *wiretest.Table }
 
-func (mediumTable) Bytes() int { return 2 * smallTable }
+func (mediumTable) Bytes() int { return 2 * keys.SmallTable }
 
 // sessionInEncoding creates a database with an encoding, and connects a client that uses UTF-8 to it.
 func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *computedSession {

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/internal/keys"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
@@ -23,7 +24,7 @@ const manyKeysHelp = "https://github.com/raftproxy/raftproxy/blob/main/docs/comp
 // has grown, it is logged at its first execution, so that a test with a few keys reveals it.
 func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selected, ranges []sqlrewrite.KeyRange, bytes int) {
 	logged := &c.s.shared.loggedStatements
-	large := bytes > manyKeys
+	large := bytes > keys.ManyKeys
 	if !large && !v.Grows {
 		return
 	}

@@ -5,18 +5,19 @@ import (
 	"runtime"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/proxy/internal/keys"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// keySession implements kSession for one execution of a statement.
+// keySession implements keys.Session for one execution of a statement.
 type keySession struct {
 	c  *calls
 	ex execution
 }
 
-func (k *keySession) State() kState {
+func (k *keySession) State() keys.State {
 	u := k.c.up
-	return kState{
+	return keys.State{
 		Skipping:     k.c.s.pending.skipping,
 		MayBeForeign: u.mayBeForeign(),
 		SendsAnyText: u.settings.sendsAnyText(),
@@ -48,7 +49,7 @@ func (k *keySession) Describe() (types func() []uint32) {
 	return func() []uint32 { return q.types }
 }
 
-func (k *keySession) Evaluate(e kEvaluation) ([][]byte, error) {
+func (k *keySession) Evaluate(e keys.Evaluation) ([][]byte, error) {
 	u := k.c.up
 	if e.Before != "" {
 		u.queueQuery(e.Before).along = true

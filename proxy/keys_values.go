@@ -9,6 +9,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change/jsonline"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/proxy/internal/keys"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
@@ -147,7 +148,7 @@ func onlySingleValues(rw *sqlrewrite.Rewrite) bool {
 
 // selected has the keys that one execution of a statement needs.
 type selected struct {
-	*selection
+	*keys.Selection
 
 	of    *rewritten
 	ascii bool // the client's encoding may not be UTF-8
@@ -157,7 +158,7 @@ type selected struct {
 // some keys, it first queries client_encoding, which an earlier statement of the request group may have changed.
 // Otherwise only constants and parameters in ASCII could select keys.
 func (c *calls) selectKeys(ex execution, types []uint32, late bool) (*selected, error) {
-	s := newSelection(&keySession{c: c, ex: ex}, &c.catalog, kStatement{
+	s := keys.NewSelection(&keySession{c: c, ex: ex}, &c.catalog, keys.Statement{
 		Values:        ex.of.rw.Values,
 		Late:          late,
 		Bound:         ex.of.bound(),
@@ -167,14 +168,14 @@ func (c *calls) selectKeys(ex execution, types []uint32, late bool) (*selected, 
 		EvaluateFirst: c.s.shared.cfg.EvaluateKeysFirst,
 	})
 
-	narrows := s.Restricted() && c.s.table().Bytes() > smallTable
+	narrows := s.Restricted() && c.s.table().Bytes() > keys.SmallTable
 	if narrows {
 		if err := c.up.askSettings(); err != nil {
 			return nil, err
 		}
 	}
 
-	result := &selected{selection: s, of: ex.of, ascii: c.up.mayBeForeign()}
+	result := &selected{Selection: s, of: ex.of, ascii: c.up.mayBeForeign()}
 	if !narrows {
 		return result, nil
 	}
@@ -312,7 +313,7 @@ func (c *calls) tableRows(v *sqlrewrite.Value, s *selected, mayAsk bool) ([]byte
 
 	c.s.shared.counters.tableBytes.Add(uint64(len(out)))
 	c.logManyKeys(v, s, ranges, len(out))
-	if len(out) > manyKeys && mayAsk {
+	if len(out) > keys.ManyKeys && mayAsk {
 		err = c.noteKeys(rows, len(out), s.Reason(v, ranges))
 	}
 	return append(out, shut), err

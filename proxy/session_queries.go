@@ -13,7 +13,7 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// Internal queries run on the server connection of a client. Most are in this file, tx_queries.go and keys_catalog.go.
+// Internal queries run on the server connection of a client. Most are in this file, tx_queries.go and internal/keys.
 // The client does not see their results, and the caller must report their errors, except with queueAlong.
 //
 // They must not depend on the client's search_path, so every function, operator and type is schema-qualified. They must

@@ -1,4 +1,4 @@
-package proxy
+package keys
 
 import (
 	"cmp"
@@ -18,8 +18,8 @@ type usage struct {
 	casts                       bool // the computation of a key may convert a value to or from text
 }
 
-// catalog describes the user-defined operators, casts and collations of the database.
-type catalog struct {
+// Catalog describes the user-defined operators, casts and collations of the database.
+type Catalog struct {
 	known        bool                       // the other fields are set
 	fingerprints [len(catalogTables)]uint64 // see fingerprint
 
@@ -31,7 +31,7 @@ type catalog struct {
 	loose         bool // this also holds for a sqlrewrite.Template that is Loose
 }
 
-// catalogTables are the tables that a catalog depends on.
+// catalogTables are the tables that a Catalog depends on.
 var catalogTables = [...]string{"pg_operator", "pg_cast", "pg_collation"}
 
 // listObjects returns an expression for the OIDs of the user-defined objects in a table.
@@ -52,10 +52,10 @@ func fingerprint(oids []byte) uint64 {
 // ask updates c as far as the names depend on it, and evaluates the terms. builtIn reports whether the
 // functions, types and casts are the built-in ones. The first two queries are cheap, and the third one only runs if the
 // catalog has changed. If the server skips the queries after an earlier error, the results are empty.
-func (c *catalog) ask(session kSession, names usage, ts *terms) (results [][]byte, builtIn bool, err error) {
+func (c *Catalog) ask(session Session, names usage, ts *terms) (results [][]byte, builtIn bool, err error) {
 	may, err := session.Query(privilegeQuery, nil)
 	if err != nil || len(may) != 1 || string(may[0]) != "t" {
-		*c = catalog{}
+		*c = Catalog{}
 		return nil, false, err
 	}
 
@@ -93,7 +93,7 @@ func (c *catalog) ask(session kSession, names usage, ts *terms) (results [][]byt
 			return nil, false, err
 		}
 		is := func(i int) bool { return string(all[3+i]) == "t" }
-		*c = catalog{
+		*c = Catalog{
 			known:         true,
 			fingerprints:  [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])},
 			utf8:          is(0),
@@ -160,7 +160,7 @@ var userCast = qualifyOperators(
 
 func distinct(names []string) []string { return slices.Compact(slices.Sorted(slices.Values(names))) }
 
-// privilegeQuery returns whether the current user may read the tables that catalog.ask needs. It runs before each
+// privilegeQuery returns whether the current user may read the tables that Catalog.ask needs. It runs before each
 // statement, because a privilege may be revoked at any time, and a denied query would abort the client's transaction.
 var privilegeQuery = func() string {
 	var checks []string
@@ -170,7 +170,7 @@ var privilegeQuery = func() string {
 	return "SELECT " + strings.Join(checks, " AND ")
 }()
 
-// catalogQuery returns the fields of a catalog.
+// catalogQuery returns the fields of a Catalog.
 //
 // A comparison is harmless unless it accepts a varchar, or on the left a type to which varchar is cast implicitly.
 //

@@ -1,4 +1,4 @@
-package proxy
+package keys
 
 import (
 	"encoding/binary"
@@ -68,7 +68,7 @@ func (ts *terms) expressions(inline bool) (all []string, params [][]byte) {
 		}
 		value, ok := ts.text(t)
 		params = append(params, value)
-		return "$" + itoa(len(params)) + "::pg_catalog.text", ok
+		return "$" + strconv.Itoa(len(params)) + "::pg_catalog.text", ok
 	}
 
 	all = make([]string, len(ts.asked))

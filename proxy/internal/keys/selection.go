@@ -1,4 +1,4 @@
-package proxy
+package keys
 
 import (
 	"bytes"
@@ -11,20 +11,20 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// smallTable is the total size in bytes of all keys and values up to which the server gets the whole table. That costs
+// SmallTable is the total size in bytes of all keys and values up to which the server gets the whole table. That costs
 // less than querying the server's operators.
-const smallTable = 16 << 10
+const SmallTable = 16 << 10
 
 // builtInC is an expression that is true if the name "C" refers to the built-in collation, which has the OID 950.
 const builtInC = "pg_catalog.pg_collation_is_visible('950')"
 
-// selection determines the keys that one execution of a statement needs.
-type selection struct {
+// Selection determines the keys that one execution of a statement needs.
+type Selection struct {
 	terms
 	usage
-	session   kSession
-	statement kStatement
-	cached    *catalog // the session's knowledge from earlier statements
+	session   Session
+	statement Statement
+	cached    *Catalog // the session's knowledge from earlier statements
 
 	evaluates bool                                // the comparisons with closed expressions count
 	closed    map[*sqlrewrite.Closed]closedResult // their results, as far as they are known
@@ -32,25 +32,25 @@ type selection struct {
 	computes, compares bool // it has templates; it has conditions on lists
 	collateC           bool // a condition or an order has COLLATE "C"
 
-	catalog *catalog // nil if the statement needs all keys
+	catalog *Catalog // nil if the statement needs all keys
 	why     string   // in that case, the reason for it if it is not in the statement
 }
 
-// newSelection returns a selection of all keys. cached is the session's catalog.
-func newSelection(session kSession, cached *catalog, statement kStatement) *selection {
-	s := &selection{session: session, statement: statement, cached: cached}
+// NewSelection returns a selection of all keys. cached is the session's catalog.
+func NewSelection(session Session, cached *Catalog, statement Statement) *Selection {
+	s := &Selection{session: session, statement: statement, cached: cached}
 	s.terms = terms{m: statement.Bind, declared: statement.Declared}
 	return s
 }
 
 // Restricted reports whether the statement has a condition on the keys that the server gets.
-func (s *selection) Restricted() bool {
+func (s *Selection) Restricted() bool {
 	return slices.ContainsFunc(s.statement.Values, func(v sqlrewrite.Value) bool { return s.restricts(&v) })
 }
 
 // Narrow asks the server whether the statement can do without some keys. The same query evaluates the terms that only
 // the server knows.
-func (s *selection) Narrow() error {
+func (s *Selection) Narrow() error {
 	s.ascii = s.session.State().MayBeForeign
 	s.collectAll()
 
@@ -73,7 +73,7 @@ func (s *selection) Narrow() error {
 }
 
 // Value returns the server's result for a ValueState or a ValueClosed, or nil if it is not known.
-func (s *selection) Value(v *sqlrewrite.Value) []byte {
+func (s *Selection) Value(v *sqlrewrite.Value) []byte {
 	if v.Kind == sqlrewrite.ValueClosed {
 		return s.closed[v.Closed].text
 	}
@@ -82,12 +82,12 @@ func (s *selection) Value(v *sqlrewrite.Value) []byte {
 }
 
 // restricts reports whether a value has a condition on its keys, and the server gets the value.
-func (s *selection) restricts(v *sqlrewrite.Value) bool {
+func (s *Selection) restricts(v *sqlrewrite.Value) bool {
 	return v.Keys != nil && (v.Kind != sqlrewrite.ValueObject || !s.statement.Late)
 }
 
 // collectAll notes the names and the terms in the conditions of all values.
-func (s *selection) collectAll() {
+func (s *Selection) collectAll() {
 	values := s.statement.Values
 	for i := range values {
 		if v := &values[i]; s.restricts(v) {
@@ -114,7 +114,7 @@ func hasTemplate(k *sqlrewrite.Keys) bool {
 }
 
 // askServer sets the catalog and the results of s, or else the reason why the statement needs all keys.
-func (s *selection) askServer() error {
+func (s *Selection) askServer() error {
 	s.catalog = nil
 	if !s.computes && !s.compares {
 		return nil
@@ -150,7 +150,7 @@ func (s *selection) askServer() error {
 }
 
 // collect notes the names and the terms in a condition. compared is set if PostgreSQL evaluates the condition itself.
-func (s *selection) collect(k *sqlrewrite.Keys, compared bool) {
+func (s *Selection) collect(k *sqlrewrite.Keys, compared bool) {
 	for _, of := range k.Of {
 		s.collect(of, compared)
 	}
@@ -197,7 +197,7 @@ func (s *selection) collect(k *sqlrewrite.Keys, compared bool) {
 }
 
 // Ranges returns the ranges of the keys that a statement needs for a condition, which may be nil.
-func (s *selection) Ranges(k *sqlrewrite.Keys) []sqlrewrite.KeyRange {
+func (s *Selection) Ranges(k *sqlrewrite.Keys) []sqlrewrite.KeyRange {
 	switch {
 	case s.session.State().Skipping: // the server will not run the statement
 		return nil
@@ -208,7 +208,7 @@ func (s *selection) Ranges(k *sqlrewrite.Keys) []sqlrewrite.KeyRange {
 }
 
 // RowsNeeded returns how many of the rows in the result of Ranges a statement needs at most.
-func (s *selection) RowsNeeded(v *sqlrewrite.Value) int64 {
+func (s *Selection) RowsNeeded(v *sqlrewrite.Value) int64 {
 	if v.Keys == nil || v.Keys.Page == nil || s.catalog == nil {
 		return s.sum(v.First)
 	}
@@ -225,13 +225,13 @@ func (s *selection) RowsNeeded(v *sqlrewrite.Value) int64 {
 	return s.sum(page.First)
 }
 
-func (s *selection) hasBuiltInC() bool {
+func (s *Selection) hasBuiltInC() bool {
 	result, _ := s.result(builtInC)
 	return string(result) == "t"
 }
 
 // Reason explains why a statement needs the keys in the ranges for a value.
-func (s *selection) Reason(v *sqlrewrite.Value, ranges []sqlrewrite.KeyRange) string {
+func (s *Selection) Reason(v *sqlrewrite.Value, ranges []sqlrewrite.KeyRange) string {
 	whole := len(ranges) == 1 && ranges[0] == sqlrewrite.KeyRange{}
 	switch get := v.Kind == sqlrewrite.ValueObject; {
 	case v.Keys != nil && s.why != "":
@@ -248,7 +248,7 @@ func (s *selection) Reason(v *sqlrewrite.Value, ranges []sqlrewrite.KeyRange) st
 }
 
 // textsOf returns the texts for one comparison; see sqlrewrite.Keys.Ranges.
-func (s *selection) textsOf(k *sqlrewrite.Keys) (texts []string, ok bool) {
+func (s *Selection) textsOf(k *sqlrewrite.Keys) (texts []string, ok bool) {
 	switch {
 	case k.CollateC && !s.hasBuiltInC():
 		return nil, false
@@ -263,7 +263,7 @@ func (s *selection) textsOf(k *sqlrewrite.Keys) (texts []string, ok bool) {
 
 // comparedWith returns the texts with which a statement compares the keys. ok is false if the texts are uncertain,
 // because the server may interpret the argument in another way.
-func (s *selection) comparedWith(k *sqlrewrite.Keys) (texts []string, ok bool) {
+func (s *Selection) comparedWith(k *sqlrewrite.Keys) (texts []string, ok bool) {
 	var value []byte
 	var format int16
 	if !k.Arg.Null {

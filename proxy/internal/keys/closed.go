@@ -1,4 +1,4 @@
-package proxy
+package keys
 
 import (
 	"bytes"
@@ -14,12 +14,12 @@ import (
 // All queries belong to the statement's request group, so they have its transaction, its now(), and behind a pooler its
 // server. If one of them fails, the statement would have failed in the same way, and the client gets the error.
 
-// manyKeys is the size in bytes from which the keys of a statement cost more than the queries that avoid them.
-const manyKeys = 2 * smallTable
+// ManyKeys is the size in bytes from which the keys of a statement cost more than the queries that avoid them.
+const ManyKeys = 2 * SmallTable
 
-// maxClosed is the number of bytes that the results of a statement's closed expressions share. Longer results count as
+// MaxClosed is the number of bytes that the results of a statement's closed expressions share. Longer results count as
 // unknown.
-const maxClosed = 256 << 10
+const MaxClosed = 256 << 10
 
 // closedResult is the result of a sqlrewrite.Closed.
 type closedResult struct {
@@ -28,7 +28,7 @@ type closedResult struct {
 }
 
 // closedToEvaluate returns the closed expressions of a statement if it would otherwise need many keys.
-func (s *selection) closedToEvaluate() []*sqlrewrite.Keys {
+func (s *Selection) closedToEvaluate() []*sqlrewrite.Keys {
 	values := s.statement.Values
 
 	// raftable_changes() may wait, and must not keep a transaction open meanwhile.
@@ -53,7 +53,7 @@ func (s *selection) closedToEvaluate() []*sqlrewrite.Keys {
 		}
 	}
 
-	if size <= manyKeys && !s.statement.EvaluateFirst {
+	if size <= ManyKeys && !s.statement.EvaluateFirst {
 		return nil
 	}
 	return all
@@ -61,12 +61,12 @@ func (s *selection) closedToEvaluate() []*sqlrewrite.Keys {
 
 // hasAllParameters reports whether the statement is sent with parameters, and the client has supplied its own. That is
 // never the case on a replication connection.
-func (s *selection) hasAllParameters() bool {
+func (s *Selection) hasAllParameters() bool {
 	return s.statement.Bound && (s.m != nil || s.statement.Params == 0)
 }
 
 // appendClosed appends the comparisons with a closed expression whose template does not yield the whole text.
-func (s *selection) appendClosed(dst []*sqlrewrite.Keys, k *sqlrewrite.Keys) []*sqlrewrite.Keys {
+func (s *Selection) appendClosed(dst []*sqlrewrite.Keys, k *sqlrewrite.Keys) []*sqlrewrite.Keys {
 	for _, of := range k.Of {
 		dst = s.appendClosed(dst, of)
 	}
@@ -80,19 +80,19 @@ func (s *selection) appendClosed(dst []*sqlrewrite.Keys, k *sqlrewrite.Keys) []*
 	return append(dst, k)
 }
 
-// estimate returns the size of the rows that a value needs without its closed expressions, up to just above manyKeys.
-func (s *selection) estimate(v *sqlrewrite.Value) (size int) {
+// estimate returns the size of the rows that a value needs without its closed expressions, up to just above ManyKeys.
+func (s *Selection) estimate(v *sqlrewrite.Value) (size int) {
 	const punctuation = len(`"":"",`)
 	guess := *s
 	if guess.catalog == nil { // the server has not been asked yet
-		guess.catalog = &catalog{ordered: true, loose: true}
+		guess.catalog = &Catalog{ordered: true, loose: true}
 	}
 
 	next, err := s.session.Rows(guess.Ranges(v.Keys))
 	if err != nil {
 		return 0 // the statement itself reports the error
 	}
-	for rows := guess.RowsNeeded(v); rows > 0 && size <= manyKeys; rows-- {
+	for rows := guess.RowsNeeded(v); rows > 0 && size <= ManyKeys; rows-- {
 		key, value, ok := next()
 		if !ok {
 			break
@@ -104,7 +104,7 @@ func (s *selection) estimate(v *sqlrewrite.Value) (size int) {
 
 // evaluateFirst evaluates those closed expressions for which that is safe, and completes s. It returns false, and
 // leaves s unchanged, if the database has objects that could change their meaning.
-func (s *selection) evaluateFirst(all []*sqlrewrite.Keys) (done bool, err error) {
+func (s *Selection) evaluateFirst(all []*sqlrewrite.Keys) (done bool, err error) {
 	wider := *s
 	wider.evaluates = true
 	wider.collectAll()
@@ -134,7 +134,7 @@ func (s *selection) evaluateFirst(all []*sqlrewrite.Keys) (done bool, err error)
 		}
 	}
 
-	if !s.session.Reserve(q.parameterBytes() + maxClosed) {
+	if !s.session.Reserve(q.parameterBytes() + MaxClosed) {
 		return false, nil // the statement may still fit
 	}
 	wider.closed, err = q.results(safe, unsure)
@@ -144,7 +144,7 @@ func (s *selection) evaluateFirst(all []*sqlrewrite.Keys) (done bool, err error)
 
 // collectClosed notes the names that a closed expression depends on. It returns the condition on the catalog under
 // which the expression is safe without a look at its plan, or "" if there is none.
-func (s *selection) collectClosed(c *sqlrewrite.Closed) (check string) {
+func (s *Selection) collectClosed(c *sqlrewrite.Closed) (check string) {
 	s.computes = true
 	s.casts = true
 	if c.Harmless || c.Certain {
@@ -239,7 +239,7 @@ func (q closedQuery) typesAllow(c *sqlrewrite.Closed) bool {
 
 // closedTexts returns the texts for a comparison with a closed expression; see sqlrewrite.Keys.Ranges. A result of
 // another type, such as character or citext, would be compared in another way.
-func (s *selection) closedTexts(k *sqlrewrite.Keys) (texts []string, ok bool) {
+func (s *Selection) closedTexts(k *sqlrewrite.Keys) (texts []string, ok bool) {
 	r := s.closed[k.Closed]
 	isText := r.oid == pgwire.OIDText || r.oid == pgwire.OIDVarchar
 	isArray := r.oid == pgwire.OIDTextArray || r.oid == pgwire.OIDVarcharArray

@@ -1,4 +1,4 @@
-package proxy
+package keys
 
 import (
 	"bytes"
@@ -11,9 +11,9 @@ import (
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 
-// closedQuery is the query that evaluates the closed expressions of a statement; see keys_closed.go.
+// closedQuery is the query that evaluates the closed expressions of a statement; see closed.go.
 type closedQuery struct {
-	session kSession
+	session Session
 	types   []uint32            // the types of the client's parameters
 	m       *pgwire.BindMessage // nil for a query string
 	known   *terms              // the server's earlier answers for the statement
@@ -37,10 +37,10 @@ func (q closedQuery) results(safe, unsure []*sqlrewrite.Closed) (map[*sqlrewrite
 		return nil, nil
 	}
 
-	longest := maxClosed / len(all) / 4 // in characters of up to 4 bytes
+	longest := MaxClosed / len(all) / 4 // in characters of up to 4 bytes
 	var columns, expressions []string
 	for i, c := range safe {
-		name := "v" + itoa(i)
+		name := "v" + strconv.Itoa(i)
 		expressions = append(expressions, c.SQL()+" AS "+name)
 		columns = append(columns, typeAndText(name, longest))
 	}
@@ -72,7 +72,7 @@ func (q closedQuery) results(safe, unsure []*sqlrewrite.Closed) (map[*sqlrewrite
 // beginning of its text follow, as in "25 rate/ann".
 func typeAndText(column string, longest int) string {
 	return "pg_catalog.concat_ws(' ', pg_catalog.pg_typeof(" + column + ")::pg_catalog.oid, CASE WHEN " + column +
-		" IS NOT NULL THEN pg_catalog.left(pg_catalog.concat(" + column + "), " + itoa(longest) + ") END)"
+		" IS NOT NULL THEN pg_catalog.left(pg_catalog.concat(" + column + "), " + strconv.Itoa(longest) + ") END)"
 }
 
 // isConstant returns a condition that is true if the planner reduces an expression to a constant. Otherwise the server
@@ -112,7 +112,7 @@ var (
 // A cached plan contains the results of immutable functions, and a function that reads the tenant from a setting may be
 // declared immutable. If newPlan is set, the query is planned for this execution, with its parameters.
 func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (row [][]byte, err error) {
-	e := kEvaluation{SQL: sql, Types: slices.Repeat([]uint32{pgwire.OIDText}, len(q.types))}
+	e := Evaluation{SQL: sql, Types: slices.Repeat([]uint32{pgwire.OIDText}, len(q.types))}
 	e.Bind.Values = make([][]byte, len(q.types))
 	for _, c := range all {
 		for _, param := range c.Params {
@@ -122,7 +122,7 @@ func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (ro
 		}
 	}
 
-	if mayBeCached := q.m != nil; mayBeCached && newPlan { // see kSession.Evaluate
+	if mayBeCached := q.m != nil; mayBeCached && newPlan { // see Session.Evaluate
 		if err := q.forceNewPlan(&e); err != nil {
 			return nil, err
 		}
@@ -131,7 +131,7 @@ func (q closedQuery) run(sql string, all []*sqlrewrite.Closed, newPlan bool) (ro
 }
 
 // forceNewPlan makes the server plan a query, even if a pooler has prepared it before.
-func (q closedQuery) forceNewPlan(e *kEvaluation) error {
+func (q closedQuery) forceNewPlan(e *Evaluation) error {
 	mode, err := q.planMode()
 	if mode == nil {
 		e.SQL += " /* " + rand.Text() + " */"
@@ -141,7 +141,7 @@ func (q closedQuery) forceNewPlan(e *kEvaluation) error {
 	// The query restores the setting before it evaluates its columns, and after an error the rollback does that.
 	// PostgreSQL ignores the setting for a query without parameters, so the old value must be a parameter.
 	e.Before = "SELECT " + setPlanMode("'force_custom_plan'")
-	e.SQL += " WHERE (SELECT " + setPlanMode("$"+itoa(len(q.types)+1)) + ") IS NOT NULL"
+	e.SQL += " WHERE (SELECT " + setPlanMode("$"+strconv.Itoa(len(q.types)+1)) + ") IS NOT NULL"
 	e.Added = [][]byte{mode}
 	return nil
 }
