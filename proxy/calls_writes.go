@@ -3,6 +3,7 @@ package proxy
 import (
 	"context"
 	"encoding/binary"
+	"math"
 	"strconv"
 	"time"
 
@@ -83,66 +84,42 @@ func appendResult(dst []byte, r result, of sqlrewrite.Result, format int16) []by
 	return pgwire.AppendNull(dst)
 }
 
+// actions has the action of each operation that writes. The others have none.
+var actions = [math.MaxUint8 + 1]arguments.Action{
+	sqlrewrite.OpSet:              arguments.Sets,
+	sqlrewrite.OpSetOnCommit:      arguments.SetsOnCommit,
+	sqlrewrite.OpCompareAndSet:    arguments.Swaps,
+	sqlrewrite.OpCompareAndSetAll: arguments.SwapsAll,
+	sqlrewrite.OpAdd:              arguments.Adds,
+	sqlrewrite.OpLease:            arguments.Leases,
+	sqlrewrite.OpLock:             arguments.Locks,
+	sqlrewrite.OpTryLock:          arguments.TriesLock,
+}
+
+var errNoSignature = errIntercept("no function that writes accepts these arguments")
+
 // changeOf returns the change that a call makes, and the call's own time limit, or 0 if it has none. args has the
 // arguments of the call in text format. The call must not acquire a lock.
 func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, limit time.Duration, e *sqlstate.Error) {
-	if op != sqlrewrite.OpCompareAndSetAll && args[0] == nil {
-		return c, 0, arguments.NullKey
+	call, found := arguments.ByAction(actions[op], args)
+	if !found {
+		return c, 0, errNoSignature
 	}
 
-	c.Key = args[0]
-	var last [][]byte // the time limit, if the function has one
-	switch op {
-	case sqlrewrite.OpSet, sqlrewrite.OpSetOnCommit:
-		c.Value = args[1]
-		last = args[2:]
-		if hasTTL := len(args) == 4; hasTTL {
-			c.TTL, e = arguments.Expiry(args[2])
-			last = args[3:]
-		}
-	case sqlrewrite.OpAdd:
-		c, e = arguments.Add(args[0], args[1], args[2])
-		last = args[3:]
-	case sqlrewrite.OpCompareAndSetAll:
-		c, e = arguments.CompareAndSetAll(args[0], args[1])
-		last = args[2:]
-	case sqlrewrite.OpCompareAndSet:
-		c.Kind = change.CompareAndSet
-		c.Expected = args[1]
-		c.Value = args[2]
-		if hasTTL := len(args) == 4; hasTTL {
-			c.TTL, e = arguments.Expiry(args[3])
-		}
-	case sqlrewrite.OpLease:
-		c.Kind = change.Lease
-		c.Value = args[1]
-		c.TTL, c.Token = arguments.Lease(args[2], args[3])
-	case sqlrewrite.OpGet, sqlrewrite.OpLock, sqlrewrite.OpTryLock, sqlrewrite.OpChanges, sqlrewrite.OpListRecord,
-		sqlrewrite.OpKey, sqlrewrite.OpValue:
-		e = errIntercept("this call makes no change")
+	c, e = call.Change()
+	if timeout := call.Arg(arguments.TimeoutSlot); e == nil && timeout != nil {
+		limit, e = callLimit(timeout)
 	}
-
-	if e != nil {
-		return c, 0, e
-	}
-	limit, e = optionalLimit(last)
 	return c, limit, e
-}
-
-// optionalLimit parses the last argument of a call, which is its time limit. It returns 0 if that is missing or NULL.
-func optionalLimit(last [][]byte) (time.Duration, *sqlstate.Error) {
-	if len(last) == 0 || last[0] == nil {
-		return 0, nil
-	}
-	return callLimit(last[0])
 }
 
 // lockLimit checks the arguments of a call that acquires a lock, and returns how long the call may wait.
 func lockLimit(op sqlrewrite.Op, args [][]byte, usual time.Duration) (time.Duration, *sqlstate.Error) {
-	if op == sqlrewrite.OpTryLock {
-		return arguments.Lock(args[0], nil, 0)
+	call, found := arguments.ByAction(actions[op], args)
+	if !found {
+		return 0, errNoSignature
 	}
-	return arguments.Lock(args[0], args[1], usual)
+	return call.Wait(usual)
 }
 
 // lockResult returns the result of a call that acquires a lock. token is 0 if the lock was not free.

@@ -144,7 +144,11 @@ func (s *Server) writers(_ context.Context, _ *peer, _ request, args [][]byte) (
 
 // deny returns the error for a user outside of the role. The arguments are the key or the name of the lock,
 // "key" or "lock", the role, whether PostgreSQL has the role, and the user.
-func (s *Server) deny(_ context.Context, args [][]byte) ([]byte, error) {
+func (s *Server) deny(_ context.Context, _ *peer, _ request, args [][]byte) ([]byte, error) {
+	if args[0] == nil {
+		return nil, arguments.NullKey
+	}
+
 	name, kind, role, user := string(args[0]), string(args[1]), string(args[2]), string(args[4])
 	if kind != "lock" {
 		kind = "key"

@@ -1,5 +1,5 @@
 // Package arguments parses the text arguments of the table's functions, including units, defaults and limits, in the
-// same way for all callers. nil is NULL. The package must not know the purpose of the functions.
+// same way for all callers. nil is NULL. Signatures lists the functions that write.
 package arguments
 
 import (
