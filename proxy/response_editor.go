@@ -215,8 +215,8 @@ func (ed *responseEditor) modifyError(r *reply, body []byte) []byte {
 		body = r.of.mapError(body)
 	case r.rows != nil && r.rows.of != nil:
 		body = r.rows.of.mapError(body)
-	case r.rows != nil && r.rows.portal != "": // an error in a parameter names the portal
-		body = bytes.Replace(body, []byte(internalName), []byte(r.rows.portal), 1)
+	case r.rows != nil && r.rows.portal != "":
+		body = withPortal(body, r.rows.portal)
 	}
 	return pgwire.New(pgwire.ErrorResponse, body)
 }

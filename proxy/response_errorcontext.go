@@ -4,6 +4,8 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 )
 
 // quotedValue matches a parameter value as PostgreSQL quotes it in messages.
@@ -51,4 +53,17 @@ func (r *rewritten) withoutValue(said string) string {
 		}
 	}
 	return said
+}
+
+// withPortal names the client's portal in the context of an error, if an internal query has failed on one of the
+// client's parameters.
+func withPortal(body []byte, portal string) []byte {
+	out := make([]byte, 0, len(body))
+	for _, f := range pgwire.Fields(body) {
+		if f[0] == pgwire.FieldContext {
+			f = strings.Replace(f, internalName, portal, 1)
+		}
+		out = append(append(out, f...), 0)
+	}
+	return append(out, 0)
 }

@@ -39,3 +39,11 @@ func TestWithoutValues(t *testing.T) {
 		}
 	}
 }
+
+func TestWithPortal(t *testing.T) {
+	const message = `Mprepared statement "` + internalName + `" already exists` + "\x00"
+	context := func(portal string) string { return `Wportal "` + portal + `" parameter $1` + "\x00\x00" }
+	if got, want := withPortal([]byte(message+context(internalName)), "p"), message+context("p"); string(got) != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
