@@ -45,7 +45,12 @@ func (fp *fastPath) changeTogether(c *cursor) setOutcome {
 	var changes []change.Change
 	var limit time.Duration
 	for i := range c.query.Columns {
-		one, own, e := changeOf(c.query.Columns[i].Op, c.operands(c.query.consts[i]))
+		op := c.query.Columns[i].Op
+		if op.Locks() {
+			break
+		}
+
+		one, own, e := changeOf(op, c.operands(c.query.consts[i]))
 		if e != nil || (i > 0 && own != limit) {
 			break
 		}

@@ -58,7 +58,8 @@ func (c *calls) evaluate(ex execution, late *lateGets) ([][]byte, error) {
 	var s *selected // nil if the statement only has single values
 	if !onlySingleValues(rw) {
 		var err error
-		if s, err = c.selectKeys(ex, types, late != nil); err != nil {
+		s, err = c.selectKeys(ex, types, late != nil)
+		if err != nil {
 			return nil, err
 		}
 	}
