@@ -35,14 +35,14 @@ type State struct {
 	Skipping     bool // the server skips all messages until the next Sync, after an error
 	MayBeForeign bool // the client's encoding may not be UTF-8
 	SendsAnyText bool // the server can convert each of its texts to the client's encoding
-	Replicates   bool // it is a replication connection, whose queries have no parameters
+	Replicates   bool // queries have no parameters, because this is a replication connection
 }
 
 // Evaluation is a query that uses the parameters of the client's statement.
 type Evaluation struct {
 	Before string // a query that must run first, or ""
 	SQL    string
-	Types  []uint32           // of the client's parameters
+	Types  []uint32           // the types of the client's parameters
 	Bind   pgwire.BindMessage // their values and formats
 	Added  [][]byte           // further parameters, in text format
 }
