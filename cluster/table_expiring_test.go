@@ -453,7 +453,9 @@ func TestIdleExpiringValues(t *testing.T) {
 		return count
 	}
 
-	const keys = 8 * manyOperations
+	// About an eighth of the keys is due in each pass. Their IDs vary, so that share must not be close to a whole number
+	// of commands: with 8*manyOperations keys, a pass would need one command or two by chance.
+	const keys = 12 * manyOperations
 	values := entries(manyValues("a", keys, 100))
 	counters := entries(manyChanges(change.Add, "a", keys, time.Hour))
 	t.Logf("%d entries for values, %d for counters", values, counters)
