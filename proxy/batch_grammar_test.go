@@ -9,6 +9,7 @@ import (
 // TestSyntaxCheckOfSplitString checks that the constants of a successful query string stay out of the server's log, and
 // that an error in a constant still stops the whole string.
 func TestSyntaxCheckOfSplitString(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	rig.addLegacyDatabase(t)
 

@@ -84,6 +84,7 @@ func outcomeOf(w *wireConn, texts []string) (said []string) {
 // TestQueryStrings mixes calls, errors and every kind of transaction control in random query strings. They must leave
 // the same rows and the same transaction state as in PostgreSQL.
 func TestQueryStrings(t *testing.T) {
+	t.Parallel()
 	n := 2000
 	if need.BelowCI(t) {
 		n = 200

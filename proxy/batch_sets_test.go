@@ -16,6 +16,7 @@ import (
 // TestJoinedSets counts the commands of batches, and expects the same responses and keys as without the fast path.
 func TestJoinedSets(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	slow, fast := wiretest.NewTable(), &commandTable{Table: wiretest.NewTable()}
 	_, slowAddr := startProxy(t, Config{Upstream: pg.Addr(), Table: slow, NoShortcut: true})

@@ -58,6 +58,7 @@ func (c *commandTable) ChangeAll(ctx context.Context, changes []change.Change) (
 // TestStatementIsOneCommand checks that the table gets all sets of a statement at once, in both protocols, and that the
 // sets before an error remain.
 func TestStatementIsOneCommand(t *testing.T) {
+	t.Parallel()
 	table := &commandTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
 	w := dialWire(t, addr)
@@ -153,6 +154,7 @@ func (c *changingTable) Picture() (Picture, error) {
 }
 
 func TestStatementSeesOneMoment(t *testing.T) {
+	t.Parallel()
 	table := &changingTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
 	w := dialWire(t, addr)
@@ -174,6 +176,7 @@ func TestStatementSeesOneMoment(t *testing.T) {
 
 // TestPipelineIsOneCommand sends 100 sets at once, in the ways of several drivers.
 func TestPipelineIsOneCommand(t *testing.T) {
+	t.Parallel()
 	table := &commandTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
 
@@ -211,6 +214,7 @@ func TestPipelineIsOneCommand(t *testing.T) {
 
 // TestPipelineWithUnknownOutcome: no set of a batch that may still be applied is sent again.
 func TestPipelineWithUnknownOutcome(t *testing.T) {
+	t.Parallel()
 	table := &commandTable{Table: wiretest.NewTable()}
 	table.Block = func(context.Context) error {
 		return &sqlstate.Error{State: sqlstate.StatementCompletionUnknown, Message: "unknown"}
@@ -272,6 +276,7 @@ func newPipeline(r *rand.Rand) []string {
 // by itself.
 func TestPipelines(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	n := 600
 	if need.BelowCI(t) {
 		n = 100

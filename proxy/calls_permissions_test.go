@@ -210,6 +210,7 @@ func TestWriters(t *testing.T) {
 
 // TestGrantTakesEffect changes memberships and rules while sessions and transactions are open.
 func TestGrantTakesEffect(t *testing.T) {
+	t.Parallel()
 	const denied = sqlstate.InsufficientPrivilege
 	g := startGuarded(t, Config{}, change.Writers{"": "flags"})
 	for _, sql := range []string{"SELECT raftable('k', 'v')", "SELECT raftable(k, 'v') FROM t"} {
@@ -257,6 +258,7 @@ func TestGrantTakesEffect(t *testing.T) {
 // TestPreparedMembershipQuery: the query notices a REVOKE in an open transaction even if it is parsed only once, as
 // behind a pooler that keeps prepared statements.
 func TestPreparedMembershipQuery(t *testing.T) {
+	t.Parallel()
 	g := startGuarded(t, Config{}, nil)
 	c := connectPgx(t, g.pg.URL())
 	stateOf(t, c, "SET ROLE alice", "BEGIN")
@@ -279,6 +281,7 @@ func TestPreparedMembershipQuery(t *testing.T) {
 // TestMissingRole: if PostgreSQL does not have the role in a rule, only superusers may change the keys. The error for
 // other users names the missing role.
 func TestMissingRole(t *testing.T) {
+	t.Parallel()
 	g := startGuarded(t, Config{}, change.Writers{"": "flgas"})
 	_, err := g.connect(t, "alice", pgx.QueryExecModeSimpleProtocol).Exec(t.Context(), "SELECT raftable('k', 'v')")
 	var e *pgconn.PgError
@@ -353,6 +356,7 @@ func TestChangesAreGuarded(t *testing.T) {
 
 // TestHasRole calls HasRole without a client, with a client in a transaction, and with an idle client.
 func TestHasRole(t *testing.T) {
+	t.Parallel()
 	g := startGuarded(t, Config{}, nil)
 	g.must(t, `CREATE ROLE "it's größe"`)
 	if _, known := g.srv.HasRole(t.Context(), "flags"); known {
@@ -413,6 +417,7 @@ func rawState(t *testing.T, c *pgx.Conn, extended bool, statements ...string) (s
 
 // TestHostileClients: nothing that a client can put into its session or schema makes it a member of a role.
 func TestHostileClients(t *testing.T) {
+	t.Parallel()
 	g := startGuarded(t, Config{}, change.Writers{"": "flags"})
 	for name, statements := range map[string][]string{
 		"its own objects come first": {
@@ -472,6 +477,7 @@ func TestHostileClients(t *testing.T) {
 
 // TestRolesInAnyEncoding looks for a role whose name is not ASCII in databases and sessions with other encodings.
 func TestRolesInAnyEncoding(t *testing.T) {
+	t.Parallel()
 	const role = "größe'\\"
 	g := startGuarded(t, Config{}, change.Writers{"": role})
 	g.must(t, `CREATE ROLE "größe'\"; GRANT "größe'\" TO alice`)
@@ -499,6 +505,7 @@ func TestRolesInAnyEncoding(t *testing.T) {
 
 // TestDeniedRows: a denied call does not undo the changes of earlier rows. Its error contains the number of these rows.
 func TestDeniedRows(t *testing.T) {
+	t.Parallel()
 	g := startGuarded(t, Config{}, change.Writers{"": "flags", "free/": ""})
 	c := g.connect(t, "bob", pgx.QueryExecModeSimpleProtocol)
 	denied := func(sql string) (detail string) {
@@ -540,6 +547,7 @@ func TestDeniedRows(t *testing.T) {
 // TestHiddenCatalogs: the check of memberships reads no table. If it lacks another privilege, the error explains why
 // the privilege is needed.
 func TestHiddenCatalogs(t *testing.T) {
+	t.Parallel()
 	g := startGuarded(t, Config{}, change.Writers{"flags/": "flags"})
 	g.must(t, "REVOKE SELECT ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC")
 

@@ -15,6 +15,7 @@ import (
 // transaction has ended in various ways. The statements are sent one by one, as a pipeline, and as one query
 // string.
 func TestScopeOfSettings(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{Config: []string{"max_prepared_transactions = 2"}})
 	table := wiretest.NewTable()
 	limits := make(chan time.Duration, 8)

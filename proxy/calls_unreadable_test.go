@@ -294,6 +294,7 @@ var unreadableScripts = []struct {
 // and its transaction must be the same as well.
 func TestUnreadableTable(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	control := dialWire(t, plain.Addr())
 	control.run(&script{lines: []string{"> query " + quote(oracle+behindOracle), "> wait"}})

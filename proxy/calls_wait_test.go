@@ -116,6 +116,7 @@ func TestStatementTimeoutEndsPlanning(t *testing.T) {
 // TestCancelDuringSuccessfulWait sends a cancel request during the first wait of a statement, which succeeds
 // although its time limit is exceeded. The next wait must not begin.
 func TestCancelDuringSuccessfulWait(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})

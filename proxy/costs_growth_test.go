@@ -28,6 +28,7 @@ func (c *checkedTable) CheckCommit(ctx context.Context, writes []change.Pair) er
 }
 
 func TestOnCommitCost(t *testing.T) {
+	t.Parallel()
 	const n = 500
 	table := &checkedTable{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
@@ -48,6 +49,7 @@ func TestOnCommitCost(t *testing.T) {
 
 // TestRecheckCost counts how often the server lists its prepared statements after a DO that replaces one of them.
 func TestRecheckCost(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	end := rawMessage('S', "")
 	w := dialWire(t, rig.addr)

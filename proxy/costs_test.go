@@ -53,6 +53,7 @@ var bulkConversations = []stepConversation{
 // in simulated time, which stands still during a conversation. So no timer adds a message or a command.
 func TestCosts(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := newStepRig(t).pg
 	got := costsHeader + fmt.Sprintf("%-24s", "conversation")
 	for _, d := range stepDrivers {

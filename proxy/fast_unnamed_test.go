@@ -11,6 +11,7 @@ import (
 // TestQueryDropsUnnamed checks that a simple query drops the unnamed statement and portal, as in PostgreSQL,
 // no matter whether the proxy or the server runs it, and whether it succeeds.
 func TestQueryDropsUnnamed(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)

@@ -52,6 +52,7 @@ END $$;
 // a server that has the functions in SQL, or a prefix of them.
 func TestFaultsPostgres(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	n := 400
 	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)

@@ -25,6 +25,7 @@ const endless = " FROM generate_series(1, 1000000) g, generate_series(1, 1000000
 // both cases PostgreSQL must be canceled, and the next statement must not be affected.
 func TestInterceptEndlessRows(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting := make(chan struct{}, 1)
@@ -61,6 +62,7 @@ func TestInterceptEndlessRows(t *testing.T) {
 // statement with intercepted rows is running, so that the proxy itself handles a cancel request for a waiting
 // set.
 func TestPrepareInterceptsNothing(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -99,6 +101,7 @@ func expectEnd(t *testing.T, w *wireConn, code string) {
 // TestTLSStreamsEnd ends sessions by the client and by the server. In both cases the client must receive a
 // close_notify alert, so that it can distinguish the end of the stream from a truncated one.
 func TestTLSStreamsEnd(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert := ca.issue("both", "127.0.0.1")
 	pg := pgtest.New(t, pgtest.Options{})
@@ -137,6 +140,7 @@ func TestTLSStreamsEnd(t *testing.T) {
 // its rows are not read ends without an error message.
 func TestServerEndsDuringIntercept(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, goOn := make(chan struct{}, 1), make(chan error)
@@ -204,6 +208,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 
 // TestExecuteOfProtocolStatement runs EXECUTE with statements that were prepared with Parse.
 func TestExecuteOfProtocolStatement(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	table.Put("k", "v")

@@ -8,6 +8,7 @@ import (
 
 // TestGatheredRowsInBinary requests binary columns from a statement with more rows than the proxy buffers.
 func TestGatheredRowsInBinary(t *testing.T) {
+	t.Parallel()
 	const text = `SELECT g, raftable_on_commit('k' || 1000 + g, repeat('"é', g % 3)), g::int8 ` +
 		"FROM generate_series(1, 1100) g"
 	s := newTxRig(t).twins(t, "postgres")

@@ -73,6 +73,7 @@ func blockAt(
 // TestInterceptCanceled cancels a statement with intercepted rows while a set waits. The error describes how
 // far the statement has come, and the client has received the preceding rows.
 func TestInterceptCanceled(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	for _, c := range []struct{ code, detail string }{
 		{"57014", `D="The writes in the first 700 rows have taken effect. The others have not."`},
@@ -115,6 +116,7 @@ func TestInterceptCanceled(t *testing.T) {
 // TestInterceptCanceledAtTheServer cancels a statement with intercepted rows while PostgreSQL evaluates a
 // row.
 func TestInterceptCanceledAtTheServer(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
@@ -152,6 +154,7 @@ func TestInterceptCanceledAtTheServer(t *testing.T) {
 // TestInterceptDrained shuts down the proxy while a set for an intercepted row waits. The session ends after
 // the statement.
 func TestInterceptDrained(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, release := blockAt(table, 700, func(ctx context.Context) error { return ctx.Err() })
@@ -188,6 +191,7 @@ func TestInterceptDrained(t *testing.T) {
 
 // TestInterceptCutOff shuts down the proxy while a set for an intercepted row waits for ever.
 func TestInterceptCutOff(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, _ := blockAt(table, 600, func(context.Context) error {
@@ -217,6 +221,7 @@ func TestInterceptCutOff(t *testing.T) {
 // TestInterceptServerDies kills the server while rows are intercepted.
 func TestInterceptServerDies(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, release := blockAt(table, 3000, func(ctx context.Context) error { return ctx.Err() })
@@ -332,6 +337,7 @@ func TestLargestStatementWithManyCalls(t *testing.T) {
 // TestManyCallsPostgres runs statements with many calls in PostgreSQL.
 func TestManyCallsPostgres(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})

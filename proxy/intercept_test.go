@@ -203,6 +203,7 @@ func TestInterceptDescribedBadly(t *testing.T) {
 // very many elements.
 func TestInterceptGiantArrays(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	large := strings.Repeat("x", 32<<20)
 	p := newScripted(t, interceptAnswers(description(columnOfCall(0), "n"), row("{k,"+large+"}", "1")))
 	feedAll(t, p.s, query(textSetAndColumn))
@@ -302,6 +303,7 @@ func TestInterceptFollowsSettings(t *testing.T) {
 
 // TestBlockReadsIntercepted runs a DO block that reads a portal whose rows set keys. This is an error.
 func TestBlockReadsIntercepted(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})

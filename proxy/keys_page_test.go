@@ -18,6 +18,7 @@ import (
 // hint. That must also be the recipe.
 func TestDeleteByPrefix(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	table.Put("a_/large", strings.Repeat("\x01", maxWholeTable/5)) // each byte takes six in JSON

@@ -73,6 +73,7 @@ func TestCheckParameters(t *testing.T) {
 // TestParseTimeoutAgainstPostgres expects the same results as from PostgreSQL's lock_timeout, except for
 // times that are not positive.
 func TestParseTimeoutAgainstPostgres(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	w := dialWire(t, pg.Addr())
 	for _, s := range []string{

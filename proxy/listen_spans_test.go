@@ -24,6 +24,7 @@ func (c *changesRead) Changes(since uint64, yield func(*history.Change) bool) (u
 }
 
 func TestListenersReadOnlyTheirChanges(t *testing.T) {
+	t.Parallel()
 	const listeners, keys = 10, 20
 	table := &changesRead{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})

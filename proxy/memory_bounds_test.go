@@ -59,6 +59,7 @@ func (t *watchedTable) Get(dst, key []byte) ([]byte, bool, error) {
 // TestManyBinds sends a pipeline of statements that PostgreSQL runs with a long value from the table. The
 // proxy holds only a bounded part of the messages for the server.
 func TestManyBinds(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	const size, n = 10_000, 100
 	var watched atomic.Pointer[session]
@@ -126,6 +127,7 @@ func TestManyDescriptions(t *testing.T) {
 // rows, unless there are too many to be held until the end of the statement.
 func TestHeldRows(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -198,6 +200,7 @@ func TestTotalSizeOfValues(t *testing.T) {
 // TestLargeBindInPieces sends Bind messages that are too large to be inspected, in two pieces: cut after the
 // header, in the middle of the statement name, and elsewhere.
 func TestLargeBindInPieces(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), InspectLimit: 1000})
@@ -381,6 +384,7 @@ var largeScripts = []struct{ name, lines string }{
 // against a proxy that inspects only small messages.
 func TestLargeMessagesAgainstPostgres(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	control := dialWire(t, plain.Addr())
 	control.run(&script{lines: []string{"> query " + quote(oracle), "> wait"}})

@@ -19,6 +19,7 @@ import (
 // have memory for the rest. Those without memory get an error and continue.
 func TestMemoryOfMessages(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: 20 << 20})
@@ -65,6 +66,7 @@ func TestMemoryOfMessages(t *testing.T) {
 // the proxy must hold.
 func TestMemoryOfResponses(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	for i := range 12 {
@@ -315,6 +317,7 @@ func TestMemoryOfProcess(t *testing.T) {
 // The memory is released when they are dropped.
 func TestMemoryOfNames(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	srv, addr := startProxy(t, Config{
 		Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t), Memory: 2 << 20,

@@ -304,6 +304,7 @@ func TestFullBuffers(t *testing.T) {
 // responses fit into the socket buffers, so it must also work with the proxy.
 func TestWriteAllThenRead(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)

@@ -44,6 +44,7 @@ var longGet = "SELECT raftable('k'), '" + strings.Repeat("x", shortText) + "'"
 // TestPlanningEnds ends the planning of a statement in several ways. Meanwhile other sessions of the same
 // event loop are not blocked.
 func TestPlanningEnds(t *testing.T) {
+	t.Parallel()
 	var slow atomic.Bool
 	slow.Store(true)
 	srv, addr, begun, ended := startSlow(t, time.Hour, &slow)

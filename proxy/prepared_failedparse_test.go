@@ -14,6 +14,7 @@ import (
 // PgBouncer must still learn the name, or it ends the session at the Bind.
 func TestFailedParseWithPgBouncer(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	const waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
 	large := `parse "large" "SELECT raftable('k'), now() /*` + strings.Repeat("x", 70_000) + `*/"`
 
@@ -67,6 +68,7 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 // try again with the same name.
 func TestRefusedParseWithPgBouncer(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	pooler := pgbouncer.New(t, pgbouncer.Options{
 		Program: pgbouncer.Recent(), Upstream: pg.Addr(),

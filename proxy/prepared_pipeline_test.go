@@ -12,6 +12,7 @@ import (
 // TestQueryInPipeline sends simple queries and function calls in the middle of pipelines. Since PostgreSQL
 // 18, the implicit transaction continues after them, so the proxy must forward the Sync.
 func TestQueryInPipeline(t *testing.T) {
+	t.Parallel()
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: behind.Addr(), Table: wiretest.NewTable()})
 	dialWire(t, plain.Addr()).ask(oracle)

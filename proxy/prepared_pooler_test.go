@@ -128,6 +128,7 @@ func keepParseComplete(client io.Writer, server *bufio.Reader) {
 // TestPoolerRenamesStatements uses prepared statements after a command that may have dropped them. Because of
 // the pooler, the server does not list them under the names that the proxy knows.
 func TestPoolerRenamesStatements(t *testing.T) {
+	t.Parallel()
 	plain, behind := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{})
 	dialWire(t, plain.Addr()).ask(oracle)
 	_, addr := startProxy(t, Config{
@@ -193,6 +194,7 @@ func TestPoolerRenamesStatements(t *testing.T) {
 
 // TestSavepointAfterDeallocate sends a SAVEPOINT, which needs an internal query, behind an unanswered DEALLOCATE ALL.
 func TestSavepointAfterDeallocate(t *testing.T) {
+	t.Parallel()
 	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
 	pooler := pgbouncer.New(t, pgbouncer.Options{
 		Program: pgbouncer.Recent(), Upstream: pg.Addr(),

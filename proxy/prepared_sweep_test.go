@@ -28,6 +28,7 @@ func retainedBytes(srv *Server) (n int) {
 // must stay flat, the names that still exist must keep working, and few statements may need an additional query.
 func TestForgottenNames(t *testing.T) {
 	need.CIWithRace(t)
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	dialWire(t, pg.Addr()).expect(`CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'`,
 		"CREATE")
@@ -119,6 +120,7 @@ func TestForgottenNames(t *testing.T) {
 
 // TestAllNamesDropped checks that the memory is free as soon as the server has dropped all statements, or most of them.
 func TestAllNamesDropped(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	for _, upstream := range []string{pg.Addr(), startPooler(t, pg.Addr())} {
 		srv, addr := startProxy(t, Config{Upstream: upstream, Table: wiretest.NewTable(), Logger: testLogger(t)})
@@ -158,6 +160,7 @@ func TestAllNamesDropped(t *testing.T) {
 // TestSweepTakesNoEarlySnapshot makes a sweep due at the beginning of a transaction that has yet to set its isolation
 // level.
 func TestSweepTakesNoEarlySnapshot(t *testing.T) {
+	t.Parallel()
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
 	w := dialWire(t, addr)
 	w.expect("BEGIN; PREPARE large AS SELECT raftable('k'), '"+strings.Repeat("x", sweepFloor)+"'; COMMIT; BEGIN", "Z T")
@@ -166,6 +169,7 @@ func TestSweepTakesNoEarlySnapshot(t *testing.T) {
 
 // TestDeallocateMakesRoom uses up the memory with statements, and deallocates too few of them to make a sweep due.
 func TestDeallocateMakesRoom(t *testing.T) {
+	t.Parallel()
 	_, addr := startProxy(t, Config{
 		Upstream: pgtest.New(t, pgtest.Options{}).Addr(),
 		Table:    wiretest.NewTable(),
@@ -195,6 +199,7 @@ func TestDeallocateMakesRoom(t *testing.T) {
 // TestFailedSweep checks that the client does not get the error of a sweep between transactions. In practice, the cause
 // is a short statement_timeout.
 func TestFailedSweep(t *testing.T) {
+	t.Parallel()
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
 	w := dialWire(t, addr)
 	w.expect("CREATE ROLE no_sweeps; REVOKE EXECUTE ON FUNCTION pg_cursor() FROM PUBLIC; SET ROLE no_sweeps", "C SET")
@@ -204,6 +209,7 @@ func TestFailedSweep(t *testing.T) {
 
 // TestSweepBeforeVacuum makes a sweep due in a request group whose first statement must run outside a transaction.
 func TestSweepBeforeVacuum(t *testing.T) {
+	t.Parallel()
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
 	said := dialWire(t, addr).run(&script{
 		lines: []string{

@@ -15,6 +15,7 @@ func (permanentTable) Permanent(key []byte) bool { return string(key) == "perman
 
 // TestLikelyMistakes checks the warnings and errors for calls that would not do what their authors expect.
 func TestLikelyMistakes(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: permanentTable{wiretest.NewTable()}})
 	w := dialWire(t, addr)
@@ -73,6 +74,7 @@ func TestLikelyMistakes(t *testing.T) {
 
 // TestRevokedCatalog runs the statements that need internal queries as a user who may not read the catalog.
 func TestRevokedCatalog(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()})
 	w := dialWire(t, addr)
@@ -91,6 +93,7 @@ func TestRevokedCatalog(t *testing.T) {
 
 // TestNamedLimitIsFast checks that the server gets no statement for a get with a time limit, in either notation.
 func TestNamedLimitIsFast(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	table.Put("k", "v")

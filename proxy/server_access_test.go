@@ -22,6 +22,7 @@ func networks(t testing.TB, texts ...string) (all []netip.Prefix) {
 
 // TestNetworks connects clients from addresses inside and outside of the allowed networks.
 func TestNetworks(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{Auth: "md5"})
 	only := Access{ClientNetworks: networks(t, "192.0.2.0/24", "2001:db8::/32")}
 
@@ -75,6 +76,7 @@ func TestNetworks(t *testing.T) {
 
 // TestNetworksReload changes the allowed networks while the proxy runs. An open session continues.
 func TestNetworksReload(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{Auth: "md5"})
 	srv, addr := farProxy(t, pg.Addr(), "192.0.2.1", Access{})
 	open := connectPgx(t, conninfo(addr, pg.Password(), "sslmode=disable"))
@@ -92,6 +94,7 @@ func TestNetworksReload(t *testing.T) {
 
 // TestTrust connects clients that PostgreSQL accepts without a password, and others that it authenticates.
 func TestTrust(t *testing.T) {
+	t.Parallel()
 	trusting, asking := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{Auth: "scram-sha-256"})
 	md5, cleartext := pgtest.New(t, pgtest.Options{Auth: "md5"}), pgtest.New(t, pgtest.Options{Auth: "password"})
 	ca := newAuthority(t)
@@ -157,6 +160,7 @@ func TestTrust(t *testing.T) {
 
 // TestClientsInStartupAreBounded opens connections that send nothing. They count toward the limit.
 func TestClientsInStartupAreBounded(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	l := listenLoopback(t)
 	srv := serveProxy(t, Config{Upstream: pg.Addr(), MaxClients: 3}, l)

@@ -42,6 +42,7 @@ func join(parts ...[]byte) []byte { return bytes.Join(parts, nil) }
 // TestEncryptionRequests sends valid and invalid requests for encryption to PostgreSQL and to the proxy, and
 // compares the responses.
 func TestEncryptionRequests(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert := ca.issue("both", "127.0.0.1")
 	plain := pgtest.New(t, pgtest.Options{})

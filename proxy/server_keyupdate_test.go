@@ -35,6 +35,7 @@ func (s *screen) count(text string) int {
 // TestKeyUpdates runs a TLS client that updates its keys, and requests the same of the proxy, between
 // messages that arrive byte by byte. It uses openssl because Go's TLS client cannot initiate a key update.
 func TestKeyUpdates(t *testing.T) {
+	t.Parallel()
 	openssl := need.Program(t, "openssl")
 	cert := newAuthority(t).issue("raftproxy", "127.0.0.1")
 	_, addr := startProxy(t, Config{

@@ -13,6 +13,7 @@ import (
 // TestDuplicateStartupParameters sends startup packets with duplicate parameters. raftproxy must use the same
 // value as PostgreSQL.
 func TestDuplicateStartupParameters(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	long := strings.Repeat("a", 70)
 	dialWire(t, pg.Addr()).expect("CREATE ROLE alice LOGIN; CREATE ROLE "+long+" LOGIN", "C CREATE ROLE")
@@ -59,6 +60,7 @@ func TestDuplicateStartupParameters(t *testing.T) {
 // TestCertificateForAnotherUser shows a certificate for one user, names two users in the startup packet, and
 // expects that only the effective user counts.
 func TestCertificateForAnotherUser(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	ca := newAuthority(t)
 	a := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)}

@@ -28,6 +28,7 @@ const seesTLS = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
 
 // TestChannelBinding checks the table in docs/security.md with psql and pgx.
 func TestChannelBinding(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	shared, other := ca.issue("postgres", "127.0.0.1"), ca.issue("raftproxy", "127.0.0.1")
 	pg := newTLSPostgres(t, shared, pgtest.Options{Auth: "scram-sha-256"})
@@ -86,6 +87,7 @@ func tryPgx(t *testing.T, conninfo string) error {
 
 // TestClientTLSModes connects with psql in all combinations of client-tls and sslmode.
 func TestClientTLSModes(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{Auth: "scram-sha-256"})
 	ca := newAuthority(t)
 	cert := ca.issue("raftproxy", "127.0.0.1")
@@ -145,6 +147,7 @@ func TestClientTLSModes(t *testing.T) {
 
 // TestTLSStartup tests all valid ways to begin TLS, and some invalid ones.
 func TestTLSStartup(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	ca := newAuthority(t)
 	on := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)}
@@ -280,6 +283,7 @@ func TestPlaintextInjection(t *testing.T) {
 // TestClientCertificates connects without a client certificate, with a valid one, and with one of an unknown
 // authority.
 func TestClientCertificates(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	ca := newAuthority(t)
 	access := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSRequire)}
@@ -304,6 +308,7 @@ func TestClientCertificates(t *testing.T) {
 
 // TestCertificateRenewal replaces the certificate while a session is open.
 func TestCertificateRenewal(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	before, after := newAuthority(t), newAuthority(t)
 	cert := before.issue("raftproxy", "127.0.0.1")
@@ -351,6 +356,7 @@ func TestCertificateRenewal(t *testing.T) {
 
 // TestUpstreamTLS connects to a server with TLS and to one without, in all modes.
 func TestUpstreamTLS(t *testing.T) {
+	t.Parallel()
 	ca, stranger := newAuthority(t), newAuthority(t)
 	named := newTLSPostgres(t, ca.issue("postgres", "127.0.0.1"), pgtest.Options{})
 	elsewhere := newTLSPostgres(t, ca.issue("postgres", "db.example"), pgtest.Options{})
@@ -415,6 +421,7 @@ func TestUpstreamTLS(t *testing.T) {
 
 // TestCancelOverTLS cancels a statement in a session with TLS on both sides.
 func TestCancelOverTLS(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert := ca.issue("both", "127.0.0.1")
 	pg := newTLSPostgres(t, cert, pgtest.Options{})
@@ -458,6 +465,7 @@ func TestCancelOverTLS(t *testing.T) {
 
 // TestCancelUpstreamTLS checks that the proxy also uses TLS to the server to forward a cancel request.
 func TestCancelUpstreamTLS(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert := ca.issue("postgres", "127.0.0.1")
 	key := []byte("a key of protocol 3.2 that has many bytes")
@@ -488,6 +496,7 @@ func TestCancelUpstreamTLS(t *testing.T) {
 // TestLargeValuesOverTLS sends values that are larger than every buffer through TLS on both sides, to the
 // table and to the server. At the end, the client closes only its own direction.
 func TestLargeValuesOverTLS(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert := ca.issue("both", "127.0.0.1")
 	pg := newTLSPostgres(t, cert, pgtest.Options{})
@@ -529,6 +538,7 @@ func TestLargeValuesOverTLS(t *testing.T) {
 
 // TestInvalidAccess checks access rules with invalid files and modes.
 func TestInvalidAccess(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert, other := ca.issue("raftproxy", "127.0.0.1"), ca.issue("raftproxy", "127.0.0.1")
 	empty := filepath.Join(t.TempDir(), "empty")

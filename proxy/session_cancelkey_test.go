@@ -71,6 +71,7 @@ func (k *keyServer) serve(c net.Conn) {
 // protocol 3.2. A request with the key cancels a waiting set. If no call waits, the server gets the request
 // with the complete key.
 func TestCancelKeysOfAllLengths(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t)
 	cert := ca.issue("both", "127.0.0.1")
 	for _, secure := range []bool{false, true} {
@@ -154,6 +155,7 @@ func (k *keyServer) cancels(t *testing.T, to wireTarget, access Access) {
 // TestInvalidCancelKeyLengths sends cancel requests with keys of invalid lengths. None of them may reach the
 // server.
 func TestInvalidCancelKeyLengths(t *testing.T) {
+	t.Parallel()
 	reached := make(chan struct{}, 9)
 	upstream := fakeUpstream(t, func(net.Conn) { reached <- struct{}{} })
 	_, addr := startProxy(t, Config{Upstream: upstream, Table: wiretest.NewTable()})
@@ -168,6 +170,7 @@ func TestInvalidCancelKeyLengths(t *testing.T) {
 // TestCancelThroughAnotherServer sends cancel requests to a proxy that does not have the session. Each request must
 // take effect in exactly one place.
 func TestCancelThroughAnotherServer(t *testing.T) {
+	t.Parallel()
 	start := func(cfg Config) (*keyServer, *Server, string) {
 		k := &keyServer{key: []byte("key!"), got: make(chan []byte, 4)}
 		l := listenLoopback(t)

@@ -16,6 +16,7 @@ import (
 // TestWaitBlocksNoOthers makes the set of one session wait. The other sessions of the event loop continue,
 // and messages that the waiting session receives are processed afterwards, in order.
 func TestWaitBlocksNoOthers(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, goOn := make(chan struct{}), make(chan struct{})
@@ -58,6 +59,7 @@ func (panicTable) Get(_, key []byte) ([]byte, bool, error) { return nil, []bool{
 // TestPanicOnLoop makes a session panic in the goroutine of the event loop, which must continue. The client must get an
 // error, and the log must have the message.
 func TestPanicOnLoop(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	log := make(logLines, 100)
 	_, addr := startProxy(t, Config{
@@ -96,6 +98,7 @@ func (l bareListener) Accept() (net.Conn, error) {
 // TestNoRoomForSession logs in a client whose connection no event loop can handle, as when there are no file
 // descriptors left. The client must get an error.
 func TestNoRoomForSession(t *testing.T) {
+	t.Parallel()
 	l := listenLoopback(t)
 	srv := serveProxy(t, Config{Upstream: newEcho(t)}, bareListener{l})
 	c := dialRaw(t, l.Addr().String())

@@ -58,6 +58,7 @@ func TestMalformedMessages(t *testing.T) {
 
 // TestDrainWhileSetWaits drains a session while a set waits, which must still succeed.
 func TestDrainWhileSetWaits(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	waiting, goOn := make(chan struct{}), make(chan struct{})
@@ -87,6 +88,7 @@ func TestDrainWhileSetWaits(t *testing.T) {
 // TestShutdownWhileWaitingForTheServer cuts off a session with a call that waits for a slow statement of the
 // server.
 func TestShutdownWhileWaitingForTheServer(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -111,6 +113,7 @@ func TestShutdownWhileWaitingForTheServer(t *testing.T) {
 
 // TestResetWithFullBuffers resets the client's connection while the buffers of both directions are full.
 func TestResetWithFullBuffers(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -209,6 +212,7 @@ func TestPortalsEndWithTransactions(t *testing.T) {
 
 // TestEncodings sends the same bytes in different client encodings.
 func TestEncodings(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})

@@ -51,6 +51,7 @@ func TestKeepalive(t *testing.T) {
 
 // TestKeepaliveWhileClientReads expects keepalives while a client slowly reads a long list.
 func TestKeepaliveWhileClientReads(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	value := strings.Repeat("x", 1<<16)

@@ -11,6 +11,7 @@ import (
 
 // TestOverloadIsNoStandIn checks that only the body of a function decides whether it is a stand-in.
 func TestOverloadIsNoStandIn(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	w, control := dialWire(t, rig.addr), rig.controls["postgres"]
 	control.succeed(query(`CREATE FUNCTION raftable(varchar, text) RETURNS void LANGUAGE sql AS '-- raftable_sql_set';
@@ -35,6 +36,7 @@ CREATE FUNCTION raftable_add(text, int8) RETURNS int8 LANGUAGE sql AS 'SELECT $2
 // TestSetsStopStatementTimer checks that statement_timeout does not cover a long pipeline of sets. The server's timer
 // runs from a Parse to the next Execute.
 func TestSetsStopStatementTimer(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	w := dialWire(t, rig.addr)
 	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), maxSteps)
@@ -48,6 +50,7 @@ func TestSetsStopStatementTimer(t *testing.T) {
 // TestVacuumAfterSets checks that the proxy adds no query to a short pipeline of sets. It tries again, because a slow
 // write makes the proxy query statement_timeout.
 func TestVacuumAfterSets(t *testing.T) {
+	t.Parallel()
 	w := dialWire(t, newTxRig(t).addr)
 	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), 5)
 	pipeline := join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, unsynced("VACUUM pg_am"), syncMessage)
@@ -59,6 +62,7 @@ func TestVacuumAfterSets(t *testing.T) {
 
 // TestBeginAfterNamedPortal checks that no query of the proxy takes a snapshot between COMMIT and a prepared BEGIN.
 func TestBeginAfterNamedPortal(t *testing.T) {
+	t.Parallel()
 	w := dialWire(t, newTxRig(t).addr)
 	w.succeed(join(pgwire.NewParse("begin", "BEGIN ISOLATION LEVEL SERIALIZABLE"), syncMessage))
 	w.succeed(join(unsynced("BEGIN"), pgwire.NewParse("", "SELECT raftable('k', 'v')"), bindTo("p", ""), executeOf("p"),

@@ -10,6 +10,7 @@ import (
 // TestInternalQueryFails makes the server fail the internal queries for the settings. The client must get
 // that error, not a result that is based on old settings, and the session continues.
 func TestInternalQueryFails(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
 	table.Put("k", "v")
@@ -42,6 +43,7 @@ func TestInternalQueryFails(t *testing.T) {
 // TestLockOnWindows acquires a lock on a server that claims to run on Windows. The proxy must leave
 // client_connection_check_interval at 0, since such a server rejects other values.
 func TestLockOnWindows(t *testing.T) {
+	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)

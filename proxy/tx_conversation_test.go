@@ -96,6 +96,7 @@ var txOpenings = []struct {
 
 // TestTransactionConversations ends transactions with locks and writes in many ways, with and without the proxy.
 func TestTransactionConversations(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	short := need.BelowCI(t)
 	count := 0
@@ -154,6 +155,7 @@ func TestTransactionConversations(t *testing.T) {
 
 // TestQueryAfterWriteInPipeline sends a query string while the tags leave open whether the write is in a block.
 func TestQueryAfterWriteInPipeline(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	for _, before := range [][]string{
 		{}, {"BEGIN", "COMMIT"}, {"BEGIN", "COMMIT AND CHAIN"}, {"BEGIN", "SAVEPOINT x", "ROLLBACK TO x"},
@@ -171,6 +173,7 @@ func TestQueryAfterWriteInPipeline(t *testing.T) {
 
 // TestSplitStringOfDepartedClient expects all statements to run, as they would without the proxy.
 func TestSplitStringOfDepartedClient(t *testing.T) {
+	t.Parallel()
 	_, addr := startTable(t, Config{})
 	w, other := dialWire(t, addr), dialWire(t, addr)
 	w.expect("CREATE TABLE t (v text); COMMIT; BEGIN; "+writeK, "Z T")
@@ -181,6 +184,7 @@ func TestSplitStringOfDepartedClient(t *testing.T) {
 
 // TestCancelBetweenParts cancels a query string while the server is idle.
 func TestCancelBetweenParts(t *testing.T) {
+	t.Parallel()
 	table := stalledTable{wiretest.NewTable(), make(chan struct{}), make(chan error, 1)}
 	defer close(table.ends)
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table, SetTimeout: time.Hour})
@@ -195,6 +199,7 @@ func TestCancelBetweenParts(t *testing.T) {
 
 // TestNoMemoryToSplit refuses a query string only if it must be split to keep the lock.
 func TestNoMemoryToSplit(t *testing.T) {
+	t.Parallel()
 	_, addr := startTable(t, Config{InspectLimit: 64 << 10, Memory: 4 << 20})
 	w := dialWire(t, addr)
 	for _, size := range []int{2 << 20, 8 << 20} {
@@ -217,6 +222,7 @@ func TestNoMemoryToSplit(t *testing.T) {
 
 // TestUnsplitStrings sends query strings that fit into the memory, but whose parts do not.
 func TestUnsplitStrings(t *testing.T) {
+	t.Parallel()
 	const writeL = "SELECT raftable_on_commit('l', 'v')"
 	table, addr := startTable(t, Config{InspectLimit: 64 << 10, Memory: 4 << 20})
 	w := dialWire(t, addr, "client_encoding", "SJIS")
@@ -250,6 +256,7 @@ func TestUnsplitStrings(t *testing.T) {
 
 // TestTransactionKeepsBytes inserts text in query strings that the proxy must split.
 func TestTransactionKeepsBytes(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	rig.addLegacyDatabase(t)
 	for _, f := range foreignTexts {
@@ -266,6 +273,7 @@ func TestTransactionKeepsBytes(t *testing.T) {
 
 // TestLockAfterUnparsedRollback checks that no statement runs without the advisory lock that ROLLBACK TO has released.
 func TestLockAfterUnparsedRollback(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	for name, statement := range map[string]string{
 		"deep": tooDeep, "large": tooLarge, "new syntax": "DELETE FROM t RETURNING WITH (OLD AS o) o.v",
@@ -280,6 +288,7 @@ func TestLockAfterUnparsedRollback(t *testing.T) {
 
 // TestUnparsedListen expects a warning for a LISTEN that the proxy cannot execute.
 func TestUnparsedListen(t *testing.T) {
+	t.Parallel()
 	_, addr := startTable(t, Config{InspectLimit: rigInspectLimit})
 	const listen = `LISTEN "raftable:app/"`
 	w := dialWire(t, addr)

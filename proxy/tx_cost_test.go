@@ -21,6 +21,7 @@ func (r *txRig) traffic(w *wireConn, messages []byte) []string {
 
 // TestPlainTransactionCost checks that single statements need no query of the proxy if there are no savepoints.
 func TestPlainTransactionCost(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	w := dialWire(t, rig.addr)
 	for _, encode := range bothProtocols {
@@ -41,6 +42,7 @@ func TestPlainTransactionCost(t *testing.T) {
 
 // TestBatchAfterOldSavepoints checks that the savepoints of earlier transactions add no messages for each statement.
 func TestBatchAfterOldSavepoints(t *testing.T) {
+	t.Parallel()
 	const size, slack = 200, 20
 	rig := newTxRig(t)
 	end := rawMessage('S', "")
@@ -76,6 +78,7 @@ func TestBatchAfterOldSavepoints(t *testing.T) {
 
 // TestRollbackCost checks that ROLLBACK TO does not acquire the locks again that precede its savepoint.
 func TestRollbackCost(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	for protocol, encode := range bothProtocols {
 		for _, begin := range []string{"BEGIN", "BEGIN; SAVEPOINT outermost"} {

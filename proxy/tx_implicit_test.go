@@ -11,6 +11,7 @@ import (
 // TestUnseenEndOfTransaction has a case for each branch of txWrites.checkImplicit. After a write at commit, the proxy
 // refuses CALL, DO and PREPARE TRANSACTION, unless they run in a transaction block.
 func TestUnseenEndOfTransaction(t *testing.T) {
+	t.Parallel()
 	const call = "CALL nothing()"
 	rig := newTxRig(t)
 	rig.controls["postgres"].succeed(query("CREATE PROCEDURE nothing() LANGUAGE sql AS ''"))

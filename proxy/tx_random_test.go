@@ -15,6 +15,7 @@ var txRuns = flag.Int("txruns", 0, "number of sessions in TestRandomTransactions
 
 // TestRandomTransactions compares random sessions with and without the proxy. Each subtest can be repeated alone.
 func TestRandomTransactions(t *testing.T) {
+	t.Parallel()
 	runs := 33
 	seed := need.Seed(t)
 	if need.BelowCI(t) {

@@ -182,6 +182,7 @@ func TestResetDuringWaitForStandby(t *testing.T) {
 
 // TestCommitBeforeSlowStatement checks that writes and locks follow a commit while the rest of its request still runs.
 func TestCommitBeforeSlowStatement(t *testing.T) {
+	t.Parallel()
 	const slow = "SELECT pg_advisory_xact_lock(1)"
 	rig := newTxRig(t)
 
@@ -258,6 +259,7 @@ func expectKeepalives(t *testing.T, upstream string, c txCommit) {
 
 // TestSplitStringWithPgBouncer checks that all statements of a request run on one server connection.
 func TestSplitStringWithPgBouncer(t *testing.T) {
+	t.Parallel()
 	const pid = "SELECT pg_backend_pid()"
 	pooler := startPgBouncer(t, pgtest.New(t, pgtest.Options{}), "server_round_robin = 1")
 	_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable()})
@@ -287,6 +289,7 @@ func TestSplitStringWithPgBouncer(t *testing.T) {
 // TestFailureWhileClientIsIdle makes the check of the locks after ROLLBACK TO fail. The client's next statement gets
 // the error, unless it rolls back.
 func TestFailureWhileClientIsIdle(t *testing.T) {
+	t.Parallel()
 	rig := newTxRig(t)
 	control, w := rig.controls["postgres"], dialWire(t, rig.addr)
 	control.succeed(query("CREATE ROLE weak; REVOKE ALL ON FUNCTION current_setting(text, bool) FROM public"))

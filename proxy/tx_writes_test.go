@@ -52,6 +52,7 @@ func (s stalledTable) Commit(ctx context.Context, writes []change.Pair, holder u
 // TestCommitWithoutGroup lets the group fail between the call and the commit. COMMIT must succeed with a warning, and
 // the lock must outlast the write.
 func TestCommitWithoutGroup(t *testing.T) {
+	t.Parallel()
 	table := stalledTable{wiretest.NewTable(), make(chan struct{}), make(chan error)}
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table, SetTimeout: time.Hour})
 	w, other := dialWire(t, addr), dialWire(t, addr)
@@ -93,6 +94,7 @@ func TestCommitWithoutGroup(t *testing.T) {
 // TestCommitOfLostClient ends the client's connection while PostgreSQL commits. A pooler drops the responses as soon as
 // its own client has left.
 func TestCommitOfLostClient(t *testing.T) {
+	t.Parallel()
 	server := pgtest.New(t, pgtest.Options{}).Addr()
 	other := dialWire(t, server)
 	//nolint:lll // raw string
@@ -158,6 +160,7 @@ CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW
 // TestFailedCallOnReplicationConnection checks that a call that fails also rolls back its statement if the server gets
 // that as a simple query.
 func TestFailedCallOnReplicationConnection(t *testing.T) {
+	t.Parallel()
 	table, addr := startTable(t, Config{})
 	w := dialWire(t, addr, "replication", "database")
 	w.expect("CREATE TABLE t (k text)", "C CREATE TABLE")
@@ -174,6 +177,7 @@ func TestFailedCallOnReplicationConnection(t *testing.T) {
 }
 
 func TestOnCommitRefusals(t *testing.T) {
+	t.Parallel()
 	table, addr := startTable(t, Config{InspectLimit: 64 << 10})
 	w := dialWire(t, addr) // one session, so that each commit also shows that the refusals before it left no writes
 	expectNoKeys := func(t *testing.T) {

@@ -99,6 +99,7 @@ func sayAll(t *testing.T, addr string, cut func([]byte) [][]byte, lines []string
 // the proxy.
 func TestConversationsPostgres(t *testing.T) {
 	need.CI(t)
+	t.Parallel()
 	n := 200
 	if *faultRuns > 0 {
 		n = max(1, *faultRuns/20)
@@ -123,6 +124,7 @@ func TestConversationsPostgres(t *testing.T) {
 // TestForgottenPortal lets a query string with calls fail early, so that the server keeps a suspended portal. The
 // client must not get the portal's keys in place of its values.
 func TestForgottenPortal(t *testing.T) {
+	t.Parallel()
 	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Socket(), Table: wiretest.NewTable()})
 	for _, text := range []string{"SELECT raftable($1)", "SELECT raftable(NULL, 'v')", "SELECT raftable('k'), nothing"} {
 		said := sayAll(t, addr, nil, []string{

@@ -165,6 +165,7 @@ var fastPathOnly = []string{"simple/a set beside records", "simple/a set beside 
 // TestWire plays the scripts in testdata/wire against a plain PostgreSQL server and through the proxy. The
 // responses must be equal.
 func TestWire(t *testing.T) {
+	t.Parallel()
 	files, err := filepath.Glob("../testdata/wire/*.txt")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
