@@ -156,7 +156,7 @@ func (c *changingTable) Picture() (Picture, error) {
 func TestStatementSeesOneMoment(t *testing.T) {
 	t.Parallel()
 	table := &changingTable{Table: wiretest.NewTable()}
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 	w := dialWire(t, addr)
 
 	for _, text := range []string{
@@ -178,7 +178,7 @@ func TestStatementSeesOneMoment(t *testing.T) {
 func TestPipelineIsOneCommand(t *testing.T) {
 	t.Parallel()
 	table := &commandTable{Table: wiretest.NewTable()}
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 
 	const set = `"SELECT raftable($1, $2)"`
 	run := func(sql string) []string { return []string{`parse "" "` + sql + `"`, `bind "" ""`, `execute ""`} }
@@ -219,7 +219,7 @@ func TestPipelineWithUnknownOutcome(t *testing.T) {
 	table.Block = func(context.Context) error {
 		return &sqlstate.Error{State: sqlstate.StatementCompletionUnknown, Message: "unknown"}
 	}
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 
 	var lines []string
 	for _, key := range []string{"a", "b", "c"} {

@@ -5,14 +5,13 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
 // TestChangesOnStaleNode checks that only a call that has waited in vain fails on a stale node.
 func TestChangesOnStaleNode(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
@@ -35,7 +34,7 @@ func TestChangesOnStaleNode(t *testing.T) {
 // TestListenOnStaleNode checks that each channel reports each stale period once, after the changes that the node has.
 func TestListenOnStaleNode(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)

@@ -117,7 +117,7 @@ func TestStatementTimeoutEndsPlanning(t *testing.T) {
 // although its time limit is exceeded. The next wait must not begin.
 func TestCancelDuringSuccessfulWait(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)

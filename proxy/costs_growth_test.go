@@ -31,7 +31,7 @@ func TestOnCommitCost(t *testing.T) {
 	t.Parallel()
 	const n = 500
 	table := &checkedTable{Table: wiretest.NewTable()}
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 	w := dialWire(t, addr)
 
 	w.expect("BEGIN;"+strings.Repeat(writeK+";", n)+"SAVEPOINT s", "Z T")

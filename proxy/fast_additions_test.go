@@ -191,7 +191,7 @@ func randomInterval(rnd *rand.Rand) string {
 // TestIntervalsLikePostgres lets PostgreSQL compute each interval that the fast path accepts.
 func TestIntervalsLikePostgres(t *testing.T) {
 	t.Parallel()
-	conn, err := pgconn.Connect(t.Context(), pgtest.New(t, pgtest.Options{}).URL())
+	conn, err := pgconn.Connect(t.Context(), sharedPostgres(t).URL())
 	if err != nil {
 		t.Fatal(err)
 	}

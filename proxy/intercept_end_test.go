@@ -26,7 +26,7 @@ const endless = " FROM generate_series(1, 1000000) g, generate_series(1, 1000000
 func TestInterceptEndlessRows(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	waiting := make(chan struct{}, 1)
 	table.Block = func(ctx context.Context) error {
@@ -63,7 +63,7 @@ func TestInterceptEndlessRows(t *testing.T) {
 // set.
 func TestPrepareInterceptsNothing(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.expect("PREPARE a AS SELECT raftable($1, $2)", "C PREPARE")
@@ -209,7 +209,7 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 // TestExecuteOfProtocolStatement runs EXECUTE with statements that were prepared with Parse.
 func TestExecuteOfProtocolStatement(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	table.Put("k", "v")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})

@@ -74,7 +74,7 @@ func blockAt(
 // far the statement has come, and the client has received the preceding rows.
 func TestInterceptCanceled(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	for _, c := range []struct{ code, detail string }{
 		{"57014", `D="The writes in the first 700 rows have taken effect. The others have not."`},
 		{"40003",
@@ -155,7 +155,7 @@ func TestInterceptCanceledAtTheServer(t *testing.T) {
 // the statement.
 func TestInterceptDrained(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	waiting, release := blockAt(table, 700, func(ctx context.Context) error { return ctx.Err() })
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), SetTimeout: time.Minute})
@@ -192,7 +192,7 @@ func TestInterceptDrained(t *testing.T) {
 // TestInterceptCutOff shuts down the proxy while a set for an intercepted row waits for ever.
 func TestInterceptCutOff(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	waiting, _ := blockAt(table, 600, func(context.Context) error {
 		return &sqlstate.Error{State: "57014", Message: "ended"}
@@ -338,7 +338,7 @@ func TestLargestStatementWithManyCalls(t *testing.T) {
 func TestManyCallsPostgres(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
 	for i := range 100 {
@@ -380,7 +380,7 @@ func TestTooManyValues(t *testing.T) {
 func TestWholeTable(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)

@@ -41,7 +41,7 @@ func numberedTable() *wiretest.Table {
 // TestClosedKeyHasTimeOfStatement checks that statement_timestamp() is the same inside and outside a key.
 func TestClosedKeyHasTimeOfStatement(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: numberedTable()})
 	s := connectTo(t, pgtest.URL(addr, pg.Password()))
 
@@ -97,7 +97,7 @@ func TestClosedKeyBesideWait(t *testing.T) {
 // TestClosedKeyOnReplicationConnection checks that a connection without the extended protocol can use a closed key.
 func TestClosedKeyOnReplicationConnection(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: numberedTable()})
 	s := connectTo(t, pgtest.URL(addr, pg.Password())+"&replication=database")
 

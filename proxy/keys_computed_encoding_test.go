@@ -105,7 +105,7 @@ func TestWholeTableNeedsNoPicture(t *testing.T) {
 // TestEncodingChangesAfterBind: the keys and values of late gets are in the encoding that the client has at Execute.
 func TestEncodingChangesAfterBind(t *testing.T) {
 	t.Parallel()
-	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	pg, table := sharedPostgres(t), wiretest.NewTable()
 	table.Fill(map[string]string{"é": "è", "a": "ж"}, nil)
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 

@@ -181,7 +181,7 @@ func TestNoteOnKeys(t *testing.T) {
 func TestLargeRowsWithLateGets(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	pg, table := sharedPostgres(t), wiretest.NewTable()
 	big := strings.Repeat("v", 1<<20)
 	table.Put("1", big)
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 1 << 20})
@@ -204,7 +204,7 @@ func TestLargeRowsWithLateGets(t *testing.T) {
 // TestSuspendedLateGets: a suspended portal keeps its version of the table, which counts towards the memory budget.
 func TestSuspendedLateGets(t *testing.T) {
 	t.Parallel()
-	pg, table := pgtest.New(t, pgtest.Options{}), &movingTable{Table: wiretest.NewTable()}
+	pg, table := sharedPostgres(t), &movingTable{Table: wiretest.NewTable()}
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Memory: 15 << 20})
 
 	var all []*wireConn
@@ -275,7 +275,7 @@ func TestCatalogBecomesHidden(t *testing.T) {
 // keys.
 func TestPreparedCopyTakesNoSnapshot(t *testing.T) {
 	t.Parallel()
-	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	pg, table := sharedPostgres(t), wiretest.NewTable()
 	table.Put("p/a", "value")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
 	w := dialWire(t, addr)

@@ -65,7 +65,7 @@ func TestPagesKeepTheirValues(t *testing.T) {
 	t.Parallel()
 	table := wiretest.NewTable()
 	table.Put("ab", "b")
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 	w := dialWire(t, addr)
 
 	for sql, want := range map[string]string{

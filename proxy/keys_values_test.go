@@ -10,7 +10,6 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/change/jsonline"
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/proxy/internal/charset"
 )
 
@@ -74,7 +73,7 @@ func TestCheckParameters(t *testing.T) {
 // times that are not positive.
 func TestParseTimeoutAgainstPostgres(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	w := dialWire(t, pg.Addr())
 	for _, s := range []string{
 		"1", "1ms", "1 ms", " 1 ms ", "1\tms", "1\nms", "+1", "-1", "0", "0s", "1s", "2 s", "1min", "1h", "1d", "24d", "25d",

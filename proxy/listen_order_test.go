@@ -69,7 +69,7 @@ func TestListenThenRead(t *testing.T) {
 // listens.
 func TestUnlistenAll(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 
@@ -97,7 +97,7 @@ func TestUnlistenAll(t *testing.T) {
 // discarded changes of the other keys, the client has missed nothing.
 func TestListenToRareChanges(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	few, all := dialWire(t, addr), dialWire(t, addr)
@@ -124,7 +124,7 @@ func TestListenToRareChanges(t *testing.T) {
 func TestSlowListener(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	other := dialWire(t, addr)

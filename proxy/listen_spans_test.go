@@ -6,7 +6,6 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/history"
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -27,7 +26,7 @@ func TestListenersReadOnlyTheirChanges(t *testing.T) {
 	t.Parallel()
 	const listeners, keys = 10, 20
 	table := &changesRead{Table: wiretest.NewTable()}
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 
 	var all []*wireConn
 	for i := range listeners {

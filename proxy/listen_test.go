@@ -98,7 +98,7 @@ func TestListen(t *testing.T) {
 // and listens to such a channel.
 func TestListenLongName(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 
@@ -153,7 +153,7 @@ func TestListenLongName(t *testing.T) {
 // TestListenPgx listens with pgx, which uses the extended protocol.
 func TestListenPgx(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	c, err := pgx.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
@@ -179,7 +179,7 @@ func TestListenPgx(t *testing.T) {
 func TestListenersMissNothing(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 
@@ -235,7 +235,7 @@ func TestListenersMissNothing(t *testing.T) {
 // truncates.
 func TestListenNames(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr, "client_encoding", "LATIN1")

@@ -60,7 +60,7 @@ func (t *watchedTable) Get(dst, key []byte) ([]byte, bool, error) {
 // proxy holds only a bounded part of the messages for the server.
 func TestManyBinds(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	const size, n = 10_000, 100
 	var watched atomic.Pointer[session]
 	var longest, gets atomic.Int64
@@ -91,7 +91,7 @@ func TestManyBinds(t *testing.T) {
 func TestManyDescriptions(t *testing.T) {
 	need.CIWithRace(t)
 	const columns, n = 1500, maxSteps - 2
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.deadline()
@@ -178,7 +178,7 @@ func TestHeldRows(t *testing.T) {
 func TestTotalSizeOfValues(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	const n = maxWholeTable >> 20
 	var all string
@@ -201,7 +201,7 @@ func TestTotalSizeOfValues(t *testing.T) {
 // header, in the middle of the statement name, and elsewhere.
 func TestLargeBindInPieces(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), InspectLimit: 1000})
 	value := strings.Repeat("v", 100_000)

@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -20,7 +19,7 @@ import (
 func TestMemoryOfMessages(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: 20 << 20})
 
@@ -67,7 +66,7 @@ func TestMemoryOfMessages(t *testing.T) {
 func TestMemoryOfResponses(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	for i := range 12 {
 		table.Put(fmt.Sprint("more", i), strings.Repeat("v", 1<<20))
@@ -167,7 +166,7 @@ func (t *movingTable) Memory() (generation uint64, shared, own int) {
 func TestSlowLists(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := &movingTable{Table: wiretest.NewTable()}
 	const limit = 400 << 20
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t), Memory: limit})
@@ -251,7 +250,7 @@ func TestMemoryOfProcess(t *testing.T) {
 	}
 	extendTimeout(t)
 
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	table.Put("big", strings.Repeat("v", 1<<20))
 	const limit = 64 << 20
@@ -318,7 +317,7 @@ func TestMemoryOfProcess(t *testing.T) {
 func TestMemoryOfNames(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	srv, addr := startProxy(t, Config{
 		Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t), Memory: 2 << 20,
 	})

@@ -98,7 +98,7 @@ func (h *heapWatch) pour(w io.Writer, n int) {
 func TestLargeFieldsOfTheServer(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	w.expect("SELECT raftable('k', 'v')", `D ""`)
@@ -256,7 +256,7 @@ func newEcho(t *testing.T) (addr string) {
 func TestFullBuffers(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 
 	for name, c := range map[string]struct {
@@ -305,7 +305,7 @@ func TestFullBuffers(t *testing.T) {
 func TestWriteAllThenRead(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 	_ = w.c.(*net.TCPConn).SetReadBuffer(4 << 20)

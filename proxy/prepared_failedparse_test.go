@@ -69,7 +69,7 @@ func TestFailedParseWithPgBouncer(t *testing.T) {
 func TestRefusedParseWithPgBouncer(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	pooler := pgbouncer.New(t, pgbouncer.Options{
 		Program: pgbouncer.Recent(), Upstream: pg.Addr(),
 		Settings: []string{"pool_mode = transaction", "max_prepared_statements = 200"},

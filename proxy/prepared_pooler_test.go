@@ -195,7 +195,7 @@ func TestPoolerRenamesStatements(t *testing.T) {
 // TestSavepointAfterDeallocate sends a SAVEPOINT, which needs an internal query, behind an unanswered DEALLOCATE ALL.
 func TestSavepointAfterDeallocate(t *testing.T) {
 	t.Parallel()
-	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	pg, table := sharedPostgres(t), wiretest.NewTable()
 	pooler := pgbouncer.New(t, pgbouncer.Options{
 		Program: pgbouncer.Recent(), Upstream: pg.Addr(),
 		Settings: []string{"pool_mode = transaction", "max_prepared_statements = 200"},

@@ -121,7 +121,7 @@ func TestForgottenNames(t *testing.T) {
 // TestAllNamesDropped checks that the memory is free as soon as the server has dropped all statements, or most of them.
 func TestAllNamesDropped(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	for _, upstream := range []string{pg.Addr(), startPooler(t, pg.Addr())} {
 		srv, addr := startProxy(t, Config{Upstream: upstream, Table: wiretest.NewTable(), Logger: testLogger(t)})
 		w := dialWire(t, addr)
@@ -161,7 +161,7 @@ func TestAllNamesDropped(t *testing.T) {
 // level.
 func TestSweepTakesNoEarlySnapshot(t *testing.T) {
 	t.Parallel()
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: wiretest.NewTable()})
 	w := dialWire(t, addr)
 	w.expect("BEGIN; PREPARE large AS SELECT raftable('k'), '"+strings.Repeat("x", sweepFloor)+"'; COMMIT; BEGIN", "Z T")
 	w.expect("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "C SET")
@@ -171,7 +171,7 @@ func TestSweepTakesNoEarlySnapshot(t *testing.T) {
 func TestDeallocateMakesRoom(t *testing.T) {
 	t.Parallel()
 	_, addr := startProxy(t, Config{
-		Upstream: pgtest.New(t, pgtest.Options{}).Addr(),
+		Upstream: sharedPostgres(t).Addr(),
 		Table:    wiretest.NewTable(),
 		Memory:   2 << 20,
 	})

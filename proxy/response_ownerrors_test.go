@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
@@ -19,7 +18,7 @@ func TestNoCancelAfterFinishedStatement(t *testing.T) {
 	t.Parallel()
 	table := wiretest.NewTable()
 	table.Put("flag", "on")
-	srv, err := New(Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table})
+	srv, err := New(Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -54,7 +54,7 @@ func TestClientsWaitForThePrimary(t *testing.T) {
 // TestTargetInStartup compares the target that the proxy finds in a startup packet with PostgreSQL's value.
 func TestTargetInStartup(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	for _, parameters := range [][]string{
 		{"options", "-c raftable.target=standby"},
 		{"options", "-c RAFTABLE.Target=standby"},

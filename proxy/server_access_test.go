@@ -161,7 +161,7 @@ func TestTrust(t *testing.T) {
 // TestClientsInStartupAreBounded opens connections that send nothing. They count toward the limit.
 func TestClientsInStartupAreBounded(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	l := listenLoopback(t)
 	srv := serveProxy(t, Config{Upstream: pg.Addr(), MaxClients: 3}, l)
 	addr := l.Addr().String()

@@ -15,7 +15,6 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/startup"
 )
@@ -234,7 +233,7 @@ func TestAddHost(t *testing.T) {
 
 func TestListBusySession(t *testing.T) {
 	t.Parallel()
-	srv, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: wiretest.NewTable()})
+	srv, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: wiretest.NewTable()})
 	dialWire(t, addr).expect("SELECT 1", "Z I")
 	srv.allSessions()[0].Do(func() {
 		if got := srv.ListSessions(); len(got) != 1 || got[0].User != "postgres" {

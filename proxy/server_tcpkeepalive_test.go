@@ -8,7 +8,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -49,7 +48,7 @@ func socketsOf(t *testing.T, addr string, local bool) (found []int) {
 
 // TestTCPKeepalive checks the keepalive options of both sockets of a session.
 func TestTCPKeepalive(t *testing.T) {
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	dialWire(t, addr).expect("SELECT 1", `D "1"`)
 

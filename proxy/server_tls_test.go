@@ -148,7 +148,7 @@ func TestClientTLSModes(t *testing.T) {
 // TestTLSStartup tests all valid ways to begin TLS, and some invalid ones.
 func TestTLSStartup(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	ca := newAuthority(t)
 	on := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)}
 	_, addr := secureProxy(t, pg.Addr(), on)
@@ -284,7 +284,7 @@ func TestPlaintextInjection(t *testing.T) {
 // authority.
 func TestClientCertificates(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	ca := newAuthority(t)
 	access := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSRequire)}
 	access.ClientTLS.CAFile = ca.file

@@ -54,7 +54,7 @@ func TestClientDisconnects(t *testing.T) {
 // for a get, not a value to set.
 func TestNumberAsTimeout(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	table.Put("there", "1")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})

@@ -140,7 +140,7 @@ func (t *turnTable) turnEnds(time.Duration) {
 func TestTurn(t *testing.T) {
 	need.CIWithRace(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	for _, c := range heavyTurns {
 		t.Run(c.name, func(t *testing.T) {
 			table := &turnTable{Table: wiretest.NewTable()}
@@ -181,7 +181,7 @@ func TestTurn(t *testing.T) {
 func TestTurnWithManyPortals(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := &turnTable{Table: wiretest.NewTable()}
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)

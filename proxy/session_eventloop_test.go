@@ -8,7 +8,6 @@ import (
 
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -17,7 +16,7 @@ import (
 // and messages that the waiting session receives are processed afterwards, in order.
 func TestWaitBlocksNoOthers(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	waiting, goOn := make(chan struct{}), make(chan struct{})
 	table.Block = func(context.Context) error {
@@ -60,7 +59,7 @@ func (panicTable) Get(_, key []byte) ([]byte, bool, error) { return nil, []bool{
 // error, and the log must have the message.
 func TestPanicOnLoop(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	log := make(logLines, 100)
 	_, addr := startProxy(t, Config{
 		Upstream: pg.Addr(),

@@ -59,7 +59,7 @@ func TestMalformedMessages(t *testing.T) {
 // TestDrainWhileSetWaits drains a session while a set waits, which must still succeed.
 func TestDrainWhileSetWaits(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	waiting, goOn := make(chan struct{}), make(chan struct{})
 	table.Block = func(context.Context) error { close(waiting); <-goOn; return nil }
@@ -114,7 +114,7 @@ func TestShutdownWhileWaitingForTheServer(t *testing.T) {
 // TestResetWithFullBuffers resets the client's connection while the buffers of both directions are full.
 func TestResetWithFullBuffers(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
 	w := dialWire(t, addr)
 
@@ -213,7 +213,7 @@ func TestPortalsEndWithTransactions(t *testing.T) {
 // TestEncodings sends the same bytes in different client encodings.
 func TestEncodings(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)

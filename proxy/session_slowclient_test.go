@@ -12,7 +12,6 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -126,7 +125,7 @@ func TestServerEndsBeforeSlowClient(t *testing.T) {
 func TestSlowReaderWithLock(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{})
+	pg := sharedPostgres(t)
 	c, err := pgconn.Connect(t.Context(), pg.URL())
 	if err != nil {
 		t.Fatal(err)

@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -187,7 +186,7 @@ func TestCancelBetweenParts(t *testing.T) {
 	t.Parallel()
 	table := stalledTable{wiretest.NewTable(), make(chan struct{}), make(chan error, 1)}
 	defer close(table.ends)
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), Table: table, SetTimeout: time.Hour})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table, SetTimeout: time.Hour})
 	w := dialWire(t, addr)
 	w.expect("BEGIN; "+writeK, "Z T")
 	go func() {

@@ -125,7 +125,7 @@ func TestConversationsPostgres(t *testing.T) {
 // client must not get the portal's keys in place of its values.
 func TestForgottenPortal(t *testing.T) {
 	t.Parallel()
-	_, addr := startProxy(t, Config{Upstream: pgtest.New(t, pgtest.Options{}).Socket(), Table: wiretest.NewTable()})
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Socket(), Table: wiretest.NewTable()})
 	for _, text := range []string{"SELECT raftable($1)", "SELECT raftable(NULL, 'v')", "SELECT raftable('k'), nothing"} {
 		said := sayAll(t, addr, nil, []string{
 			`query "BEGIN"`, `parse "" "SELECT raftable(k) FROM unnest('{k,l,m}'::text[]) k"`, `bind "" ""`, `execute "" 1`,
