@@ -16,17 +16,6 @@ import (
 
 // This file tests the guards of early key evaluation that do not fit the cases in testdata/sql/oracle/closed.txt.
 
-// connectTo returns a session on the proxy at url.
-func connectTo(t *testing.T, url string) *computedSession {
-	t.Helper()
-	conn, err := pgconn.Connect(t.Context(), url)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = conn.Conn().Close() })
-	return &computedSession{PgConn: conn, t: t}
-}
-
 // numberedTable returns a table in which n/0 to n/9999 have their numbers as values.
 func numberedTable() *wiretest.Table {
 	keys := map[string]string{}

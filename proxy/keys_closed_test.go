@@ -12,10 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5/pgconn"
-
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
-	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/internal/keys"
 )
@@ -50,19 +47,8 @@ func newSpellingTable(further int) *wiretest.Table {
 // newSpellingSession returns a session beside the table of newSpellingTable.
 func newSpellingSession(t *testing.T, cfg Config, further int) *computedSession {
 	t.Helper()
-	pg := pgtest.New(t, pgtest.Options{})
-	cfg.Upstream = pg.Addr()
 	cfg.Table = newSpellingTable(further)
-	srv, addr := startProxy(t, cfg)
-	conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = conn.Conn().Close() })
-
-	s := &computedSession{PgConn: conn, t: t, srv: srv, direct: pg.URL()}
-	s.run(spellingSetup)
-	return s
+	return startSession(t, cfg, spellingSetup)
 }
 
 // sent runs a statement, and returns its first value and the bytes of the table that PostgreSQL has received. See

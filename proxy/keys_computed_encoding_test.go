@@ -1,12 +1,9 @@
 package proxy
 
 import (
-	"context"
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
@@ -27,19 +24,7 @@ func sessionInEncoding(t *testing.T, pg *pgtest.Server, addr, encoding string) *
 		t.Fatal(err)
 	}
 
-	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	cfg.Database = encoding
-	cfg.RuntimeParams["client_encoding"] = "UTF8"
-	s := &computedSession{t: t}
-	s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = s.Close(context.Background()) })
-	return s
+	return connectTo(t, pgtest.URL(addr, pg.Password())+"&client_encoding=UTF8&dbname="+encoding)
 }
 
 // TestKeysOutsideClientEncoding: a key that the server cannot send to the client does not fail the statement. Nor does

@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"context"
 	"slices"
 	"strings"
 	"testing"
@@ -14,35 +13,52 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
-// computedSession is a session on a database with the data of package computed.
+// computedSession is a session for statements with computed keys.
 type computedSession struct {
 	*pgconn.PgConn
 	t       *testing.T
-	srv     *Server
-	direct  string // URL of the server
+	srv     *Server // nil unless the test needs its counts
+	direct  string  // URL of the server, if startSession has started it
 	notices []*pgconn.Notice
 }
 
-func newComputedSession(t *testing.T) *computedSession {
+// connectTo returns a session on the proxy or the server at url.
+func connectTo(t *testing.T, url string) *computedSession {
 	t.Helper()
-	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
-	table.Fill(computed.Keys(1000), nil)
-	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
-
-	s := &computedSession{t: t, srv: srv, direct: pg.URL()}
-	cfg, err := pgconn.ParseConfig(pgtest.URL(addr, pg.Password()))
+	cfg, err := pgconn.ParseConfig(url)
 	if err != nil {
 		t.Fatal(err)
 	}
+
+	s := &computedSession{t: t}
 	cfg.OnNotice = func(_ *pgconn.PgConn, n *pgconn.Notice) { s.notices = append(s.notices, n) }
 	s.PgConn, err = pgconn.ConnectConfig(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = s.Close(context.Background()) })
-
-	s.run(computed.Setup + "; " + computed.Session)
+	t.Cleanup(func() { _ = s.Conn().Close() })
 	return s
+}
+
+// startSession starts PostgreSQL and a proxy, and returns a session that has run setup.
+func startSession(t *testing.T, cfg Config, setup string) *computedSession {
+	t.Helper()
+	pg := pgtest.New(t, pgtest.Options{})
+	cfg.Upstream = pg.Addr()
+	srv, addr := startProxy(t, cfg)
+
+	s := connectTo(t, pgtest.URL(addr, pg.Password()))
+	s.srv, s.direct = srv, pg.URL()
+	s.run(setup)
+	return s
+}
+
+// newComputedSession returns a session beside the data of package computed.
+func newComputedSession(t *testing.T) *computedSession {
+	t.Helper()
+	table := wiretest.NewTable()
+	table.Fill(computed.Keys(1000), nil)
+	return startSession(t, Config{Table: table}, computed.Setup+"; "+computed.Session)
 }
 
 // run runs a simple query, and returns the first value of its last statement.

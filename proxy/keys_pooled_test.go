@@ -46,12 +46,9 @@ func newPooledClients(t *testing.T) (clients [2]*pooledClient, direct *computedS
 	srv, addr := startProxy(t, Config{Upstream: pooler, Table: newSpellingTable(1000)})
 
 	connect := func(addr string) *computedSession {
-		conn, err := pgconn.Connect(t.Context(), pgtest.URL(addr, pg.Password()))
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = conn.Conn().Close() })
-		return &computedSession{PgConn: conn, t: t, srv: srv}
+		s := connectTo(t, pgtest.URL(addr, pg.Password()))
+		s.srv = srv
+		return s
 	}
 	for i := range clients {
 		clients[i] = &pooledClient{computedSession: connect(addr), prepared: map[string]string{}}

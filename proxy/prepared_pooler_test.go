@@ -1,11 +1,7 @@
 package proxy
 
 import (
-	"bufio"
 	"bytes"
-	"encoding/binary"
-	"io"
-	"net"
 	"strconv"
 	"strings"
 	"sync"
@@ -22,42 +18,37 @@ import (
 // startPooler starts a connection pooler that renames prepared statements of the protocol, as PgBouncer,
 // PgDog and Odyssey do. SQL commands cannot find them under the client's names. Like PgBouncer, which creates
 // ParseComplete itself, the pooler delays ParseComplete until the server sends another message.
-func startPooler(t testing.TB, upstream string) (addr string) {
+func startPooler(t *testing.T, upstream string) (addr string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	var names sync.Map // the poolerNames of each stream of requests
+	var kept sync.Map  // the delayed messages of each stream of responses
 
-	var running sync.WaitGroup
-	running.Go(func() {
-		for {
-			client, err := l.Accept()
-			if err != nil {
-				return
+	r := &relay{
+		onRequest: func(s *relayStream, msg []byte) []byte {
+			own, _ := names.LoadOrStore(s, poolerNames{"": ""})
+			return own.(poolerNames).rename(msg)
+		},
+		onResponse: func(s *relayStream, msg []byte) []byte {
+			isParseComplete := msg[0] == '1'
+			if earlier, ok := kept.LoadAndDelete(s); ok {
+				msg = append(earlier.([]byte), msg...)
 			}
-			server := wireTarget{addr: upstream}.connect(t).c
-			running.Go(func() {
-				defer client.Close()
-				keepParseComplete(client, bufio.NewReader(server))
-			})
-			running.Go(func() {
-				defer server.Close()
-				renameStatements(server, bufio.NewReader(client))
-			})
-		}
-	})
-
-	t.Cleanup(func() {
-		l.Close()
-		running.Wait()
-	})
-	return l.Addr().String()
+			if isParseComplete {
+				kept.Store(s, msg)
+				return nil
+			}
+			return msg
+		},
+	}
+	r.start(t, listenLoopback(t), upstream)
+	return r.addr()
 }
 
-// renameStatements forwards client messages and renames the prepared statements in them.
-func renameStatements(server io.Writer, client *bufio.Reader) {
-	names := map[string]string{"": ""}
+// poolerNames maps a client's names of prepared statements to the names on the server.
+type poolerNames map[string]string
+
+// rename renames the prepared statement in a client message.
+func (names poolerNames) rename(msg []byte) []byte {
 	renamed := func(name []byte, anew bool) string {
 		if _, known := names[string(name)]; !known || (anew && len(name) > 0) {
 			names[string(name)] = "POOLER_" + strconv.Itoa(len(names)) + "_" + string(name)
@@ -65,64 +56,17 @@ func renameStatements(server io.Writer, client *bufio.Reader) {
 		return names[string(name)]
 	}
 
-	head := 0 // the startup packet has no type
-	for {
-		b, err := client.Peek(head + 4)
-		if err != nil {
-			return
-		}
-		msg := make([]byte, head+int(uint32(b[head])<<24|uint32(b[head+1])<<16|uint32(b[head+2])<<8|uint32(b[head+3])))
-		if _, err := io.ReadFull(client, msg); err != nil {
-			return
-		}
-
-		if head == 1 {
-			first, rest, _ := bytes.Cut(msg[pgwire.HeaderSize:], []byte{0})
-			var body string
-			switch {
-			case msg[0] == 'P':
-				body = renamed(first, true) + "\x00" + string(rest)
-			case msg[0] == 'B':
-				name, more, _ := bytes.Cut(rest, []byte{0})
-				body = string(first) + "\x00" + renamed(name, false) + "\x00" + string(more)
-			case (msg[0] == 'D' || msg[0] == 'C') && first[0] == 'S':
-				body = "S" + renamed(first[1:], false) + "\x00"
-			}
-			if body != "" {
-				msg = pgwire.New(msg[0], []byte(body))
-			}
-		}
-
-		if _, err := server.Write(msg); err != nil {
-			return
-		}
-		head = 1
+	first, rest, _ := bytes.Cut(msg[pgwire.HeaderSize:], []byte{0})
+	switch {
+	case msg[0] == 'P':
+		return rawMessage('P', renamed(first, true)+"\x00"+string(rest))
+	case msg[0] == 'B':
+		name, more, _ := bytes.Cut(rest, []byte{0})
+		return rawMessage('B', string(first)+"\x00"+renamed(name, false)+"\x00"+string(more))
+	case (msg[0] == 'D' || msg[0] == 'C') && first[0] == 'S':
+		return rawMessage(msg[0], "S"+renamed(first[1:], false)+"\x00")
 	}
-}
-
-// keepParseComplete forwards server messages, and delays each ParseComplete until the next message of another
-// type.
-func keepParseComplete(client io.Writer, server *bufio.Reader) {
-	var kept []byte
-	for {
-		b, err := server.Peek(pgwire.HeaderSize)
-		if err != nil {
-			return
-		}
-		msg := make([]byte, 1+binary.BigEndian.Uint32(b[1:]))
-		if _, err := io.ReadFull(server, msg); err != nil {
-			return
-		}
-
-		kept = append(kept, msg...)
-		if msg[0] == '1' {
-			continue
-		}
-		if _, err := client.Write(kept); err != nil {
-			return
-		}
-		kept = kept[:0]
-	}
+	return msg
 }
 
 // TestPoolerRenamesStatements uses prepared statements after a command that may have dropped them. Because of

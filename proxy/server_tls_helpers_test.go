@@ -90,17 +90,7 @@ func serveProxy(t testing.TB, cfg Config, l net.Listener) *Server {
 	if err != nil {
 		t.Fatal(err)
 	}
-
-	done := make(chan error, 1)
-	go func() { done <- srv.Serve(l) }()
-	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-		defer cancel()
-		_ = srv.Shutdown(ctx)
-		if err := <-done; err != ErrServerClosed {
-			t.Errorf("Serve: %v", err)
-		}
-	})
+	serveOn(t, srv, l)
 	return srv
 }
 

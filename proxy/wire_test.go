@@ -43,13 +43,16 @@ func startProxy(t testing.TB, cfg Config) (srv *Server, addr string) {
 	return srv, serve(t, srv)
 }
 
-// serve runs a proxy until the test ends.
+// serve runs a proxy on a loopback address until the test ends.
 func serve(t testing.TB, srv *Server) (addr string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := listenLoopback(t)
+	serveOn(t, srv, l)
+	return l.Addr().String()
+}
+
+// serveOn runs a proxy until the test ends.
+func serveOn(t testing.TB, srv *Server, l net.Listener) {
 	done := make(chan error, 1)
 	go func() { done <- srv.Serve(l) }()
 	t.Cleanup(func() {
@@ -60,7 +63,6 @@ func serve(t testing.TB, srv *Server) (addr string) {
 			t.Errorf("Serve: %v", err)
 		}
 	})
-	return l.Addr().String()
 }
 
 func testLogger(t testing.TB) zerolog.Logger {
