@@ -51,6 +51,7 @@ type world struct {
 type side struct {
 	database, network, addr string
 	functions               string // SQL that creates the functions of the database
+	direct                  string // URL that bypasses the proxy
 	control                 *pgconn.PgConn
 	session                 *conn // for the tested statements; nil before the first one, and after an error
 	names                   *names
@@ -208,7 +209,17 @@ func (s *side) create(server *pgtest.Server) error {
 		}
 	}
 
-	s.control, err = pgconn.Connect(ctx, strings.Replace(server.URL(), "/postgres?", "/"+s.database+"?", 1))
+	s.direct = strings.Replace(server.URL(), "/postgres?", "/"+s.database+"?", 1)
+	return s.renewControl()
+}
+
+// renewControl replaces the connection that bypasses the proxy. PostgreSQL keeps the plans of dropped PL/pgSQL
+// functions until the session ends, and checks them all at each TRUNCATE, so an old session is slow.
+func (s *side) renewControl() (err error) {
+	if s.control != nil {
+		_ = s.control.Close(context.Background())
+	}
+	s.control, err = pgconn.Connect(context.Background(), s.direct)
 	return err
 }
 
@@ -231,6 +242,10 @@ func (s *side) ask(text string) (rows [][]string, err error) {
 // build empties the database and runs a file's setup.
 func (s *side) build(setup string) error {
 	s.disconnect()
+	if err := s.renewControl(); err != nil {
+		return err
+	}
+
 	rows, err := s.ask(`SELECT format('DROP SCHEMA %I CASCADE', nspname) FROM pg_namespace
 		WHERE nspname NOT LIKE 'pg\_%' AND nspname NOT IN ('hostile', 'information_schema')
 		UNION ALL SELECT 'SELECT lo_unlink(' || oid || ')' FROM pg_largeobject_metadata`)
@@ -244,6 +259,12 @@ func (s *side) build(setup string) error {
 	}
 	_, err = s.ask(text + "CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO PUBLIC;" + setupSQL + s.functions + ";" +
 		setup + "; SELECT harness.keep()")
+	if err != nil {
+		return err
+	}
+
+	// The server has no autovacuum, and each restore would read the rows of all objects that were ever dropped.
+	_, err = s.ask("VACUUM pg_class, pg_attribute, pg_type, pg_proc, pg_namespace, pg_depend")
 	if err != nil {
 		return err
 	}
