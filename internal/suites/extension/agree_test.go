@@ -95,7 +95,7 @@ func expiries(t *testing.T, n *group.Node) (text string) {
 func TestImplementationsAgree(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
-	n := start(t, pgtest.Options{Programs: copyServer(t)}).Nodes()[0]
+	n := start(t, pgtest.Options{Programs: serverWithExtension(t)}).Nodes()[0]
 	script := filepath.Join(t.TempDir(), "companion.sql")
 	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {
 		t.Fatal(err)

@@ -91,7 +91,7 @@ func wantFailure(t *testing.T, c *pgx.Conn, sql, state string) {
 func TestOnCommit(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
-	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{
+	g := start(t, pgtest.Options{Programs: serverWithExtension(t), Config: []string{
 		"max_prepared_transactions = 1", "wal_level = replica", "max_wal_senders = 1",
 		"synchronous_standby_names = absent", "synchronous_commit = local",
 	}})

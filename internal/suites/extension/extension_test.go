@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -44,23 +45,32 @@ func run(t *testing.T, dir string, args ...string) string {
 	return string(out)
 }
 
+// copying is locked while a test reads or sets server.
+var copying sync.Mutex
+
+// serverWithExtension returns the directory of the programs of a PostgreSQL that has the extension. All tests share it.
+func serverWithExtension(t *testing.T) (programs string) {
+	t.Helper()
+	copying.Lock()
+	defer copying.Unlock()
+	if *server == "" {
+		*server = copyServer(t)
+	}
+	return *server
+}
+
 // copyServer copies the installed PostgreSQL, installs the extension in the copy, and returns the directory
 // of its programs. An extension in the original would affect other tests.
 func copyServer(t *testing.T) (programs string) {
 	t.Helper()
-	if *server != "" {
-		return *server
-	}
-
 	config := need.Program(t, "pg_config")
 	_, err := os.Stat(filepath.Join(strings.TrimSpace(run(t, "", config, "--includedir-server")), "postgres.h"))
 	need.Installed(t, err) // pg_config may be installed without the headers
 
-	root, err := os.MkdirTemp("", "server")
+	root, err := os.MkdirTemp(filepath.Dir(e2e.Program()), "server") // it is removed together with the program
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = os.RemoveAll(root) })
 	if err := os.Chmod(root, 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -191,7 +201,7 @@ func ask(t *testing.T, url, sql string) string {
 func TestExtension(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
-	g := start(t, pgtest.Options{Programs: copyServer(t), Config: []string{"max_prepared_transactions = 1"}})
+	g := start(t, pgtest.Options{Programs: serverWithExtension(t), Config: []string{"max_prepared_transactions = 1"}})
 	first, second := g.Nodes()[0], g.Nodes()[1]
 	ask(t, first.Postgres.URL(), "ALTER DATABASE postgres SET raftable.segment = '"+first.ShmPath()+"'")
 	psql(t, first.Postgres.URL(), "extension")

@@ -16,7 +16,7 @@ import (
 func TestStaleNode(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
-	g := start(t, pgtest.Options{Programs: copyServer(t)})
+	g := start(t, pgtest.Options{Programs: serverWithExtension(t)})
 	n := g.Nodes()[0]
 	script := filepath.Join(t.TempDir(), "companion.sql")
 	if err := os.WriteFile(script, []byte(run(t, "", n.Binary, "companion-sql", "--proxy", n.Listen)), 0o600); err != nil {

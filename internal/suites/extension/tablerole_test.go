@@ -77,7 +77,7 @@ func newClosedSite(t *testing.T) *closedSite {
 	for id := range uint64(2) {
 		s.configure(t, id+1, "")
 	}
-	g := start(t, pgtest.Options{Programs: copyServer(t)}, func(n *group.Node) []string {
+	g := start(t, pgtest.Options{Programs: serverWithExtension(t)}, func(n *group.Node) []string {
 		return []string{"--config", s.settings(n.ID)}
 	})
 	s.first, s.second = g.Nodes()[0], g.Nodes()[1]
