@@ -42,6 +42,7 @@ if ! cmp -s client/node/package-lock.json $cache/node/complete; then
 	rm -rf $cache/node
 	mkdir $cache/node
 	cp client/node/{package.json,package-lock.json} $cache/node
-	(cd $cache/node && npm ci --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2)
+	# Debian's npm 9 would demand an optional peer of the vitest in Keyv's test suite, which the lock file omits.
+	(cd $cache/node && npm ci --legacy-peer-deps --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2)
 	cp client/node/package-lock.json $cache/node/complete
 fi
