@@ -194,7 +194,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 			float64(*s.CommitLag))
 	}
 
-	put("revision", "Number of changes to the table so far.", float64(s.Revision))
+	put("revision", "Revision of the table, which increases with each change.", float64(s.Revision))
 	put("keys", "Keys in the table.", float64(s.Keys))
 	put("quota_used_bytes", "Used part of the quota.", float64(s.Usage))
 	put("quota_bytes", "The quota of the group.", float64(s.Quota))
