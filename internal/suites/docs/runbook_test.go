@@ -52,7 +52,7 @@ var runbooks = []runbook{
 		lose(1, 2, 3)(t, r)
 	}, after: func(t *testing.T, r *site) { e2e.WaitForOutput(t, r.nodes[0].URL(), "select raftable('k')", "v") }},
 	{
-		heading: "A directory of an earlier version",
+		heading: "A directory of format 1",
 		before: func(t *testing.T, r *site) {
 			lose(1, 2, 3)(t, r)
 			out, err := exec.CommandContext(t.Context(), "tar", "-xzf", "../../../cluster/testdata/first-format.tar.gz",
@@ -283,7 +283,7 @@ func TestRunbooks(t *testing.T) {
 	}
 }
 
-var runbookPages = []string{"runbooks.md", "operations.md", "upgrading.md"}
+var runbookPages = []string{"runbooks.md", "operations.md", "upgrading.md", "dev/upgrading-builds.md"}
 
 // runbookSections returns the text below each heading in runbookPages.
 func runbookSections(t *testing.T) map[string]string {

@@ -6,10 +6,10 @@ import (
 	"testing"
 )
 
-// documentedRepair returns the SQL in docs/upgrading.md that contains a word.
+// documentedRepair returns the SQL in docs/dev/upgrading-builds.md that contains a word.
 func documentedRepair(t *testing.T, word string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/upgrading.md")
+	page, err := os.ReadFile("../../../docs/dev/upgrading-builds.md")
 	if err != nil {
 		t.Fatal(err)
 	}
