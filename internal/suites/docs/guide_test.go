@@ -11,8 +11,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
-// TestFirstGroup follows docs/install.md for existing servers. It then upgrades the group, renews its certificates, and
-// adds a member in another subnet.
+// TestFirstGroup follows docs/install.md for existing servers. It then upgrades the group, renews its certificates, adds
+// a member in another subnet, and removes raftproxy.
 func TestFirstGroup(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -39,6 +39,8 @@ func TestFirstGroup(t *testing.T) {
 			t.Errorf("%s reads %q, want on", name, got)
 		}
 	}
+
+	n.remove(t, "db1", "db2", "db3", "db4")
 }
 
 // patroniGuide returns the steps from the package to the first write after the switchover.

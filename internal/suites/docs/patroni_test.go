@@ -17,7 +17,23 @@ func TestPatroniMachines(t *testing.T) {
 	t.Parallel()
 	n := installPatroni(t)
 	n.strayPromotion(t)
+	n.startEtcd(t)
 
+	w := n.startWriters(t, "db3")
+	w.undisturbed(t, "the moves", []string{"db3"}, func() {
+		n.moveStateToEtcd(t)
+		n.moveState(t, "etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379], protocol: https, cacert: "+etcdCA+
+			", cert: "+etcdCert+", key: "+etcdKey+"}", "10.0.0.1:2389")
+	})
+	w.checkNothingLost(t, "db3")
+}
+
+// These are Patroni's files for the etcd API of raftproxy.
+const etcdCA, etcdCert, etcdKey = "/etc/patroni/etcd-ca.crt", "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
+
+// startEtcd starts an etcd cluster whose clients use port 2389.
+func (n *network) startEtcd(t *testing.T) {
+	t.Helper()
 	for name := range n.machines {
 		n.run(t, name, `
 u=http://10.0.0.$n
@@ -25,16 +41,13 @@ systemd-run etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u
 	--initial-advertise-peer-urls $u:2380 --listen-client-urls $u:2389 --advertise-client-urls $u:2389 \
 	--initial-cluster db1=http://10.0.0.1:2380,db2=http://10.0.0.2:2380,db3=http://10.0.0.3:2380`)
 	}
+}
 
-	w := n.startWriters(t, "db3")
-	w.undisturbed(t, "the moves", []string{"db3"}, func() {
-		const ca, cert, key = "/etc/patroni/etcd-ca.crt", "/etc/patroni/etcd.crt", "/etc/patroni/etcd.key"
-		n.moveState(t, "etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}",
-			"https://10.0.0.1:2379 --cacert "+ca+" --cert "+cert+" --key "+key)
-		n.moveState(t, "etcd3: {hosts: [10.0.0.1:2379, 10.0.0.2:2379, 10.0.0.3:2379], protocol: https, cacert: "+ca+
-			", cert: "+cert+", key: "+key+"}", "10.0.0.1:2389")
-	})
-	w.checkNothingLost(t, "db3")
+// moveStateToEtcd moves the state of Patroni from raftproxy to the cluster of startEtcd.
+func (n *network) moveStateToEtcd(t *testing.T) {
+	t.Helper()
+	n.moveState(t, "etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}",
+		"https://10.0.0.1:2379 --cacert "+etcdCA+" --cert "+etcdCert+" --key "+etcdKey)
 }
 
 // moveState gives Patroni another section for its store. old has the arguments of etcdctl for the previous store.

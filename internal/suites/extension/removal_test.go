@@ -1,0 +1,37 @@
+package extension
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// TestRemoval runs the statements in docs/removal.md, and checks that neither a function nor the setting remains.
+func TestRemoval(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	page, err := os.ReadFile("../../../docs/removal.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, block, _ := strings.Cut(string(page), "```sql\n")
+	block, _, _ = strings.Cut(block, "```")
+
+	url := pgtest.New(t, pgtest.Options{Programs: serverWithExtension(t)}).URL()
+	err = pgtest.Execute(t.Context(), url, "CREATE EXTENSION raftable", "ALTER SYSTEM SET raftable.segment = '/nowhere'")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := pgtest.Execute(t.Context(), url, strings.Split(strings.TrimSpace(block), "\n")...); err != nil {
+		t.Fatal(err)
+	}
+
+	const remains = "SELECT proname::text FROM pg_proc WHERE proname ~ '^raftable' " +
+		"UNION SELECT name FROM pg_file_settings WHERE name ~ '^raftable'"
+	if got := ask(t, url, remains); got != "" {
+		t.Errorf("the server still has %s", got)
+	}
+}
