@@ -42,7 +42,6 @@ func TestDocs(t *testing.T) {
 	d := &reader{node: g.Nodes()[0], dir: t.TempDir()}
 	//nolint:lll // raw string
 	e2e.MustPsql(t, d.node.URL(), `CREATE TABLE orders (id int, region text, placed timestamptz, item text);
-		CREATE TABLE new_settings (name text, value text); INSERT INTO new_settings VALUES ('a', '1'), ('b', '2');
 		CREATE TABLE t (id serial, k text, flag text); INSERT INTO t (k) VALUES ('x');
 		CREATE TABLE accounts (id int, balance int); CREATE TABLE users (id int, name text); CREATE TABLE schema_version (version int);
 		CREATE ROLE flags; CREATE ROLE billing; CREATE ROLE app; CREATE TABLE cfg (name text, val text); INSERT INTO cfg VALUES ('a', '1'), ('b', '2')`)
