@@ -106,6 +106,10 @@ func TestTableRoleOnStandby(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	list := regexp.MustCompile(`SELECT rolname FROM pg_roles .*`).FindString(string(page))
+	list = strings.NewReplacer("'raftable'", "'readers'", ";", " ORDER BY 1").Replace(list)
+	e2e.WaitForOutput(t, primary.URL(), list, "carol\npostgres")
+
 	e2e.MustPsql(t, standby.URL(), regexp.MustCompile(`SELECT pg_terminate_backend.* usename = 'app';`).
 		FindString(string(page)))
 	poll.Until(t, "the documented statement ends the earlier session", func() bool {

@@ -284,11 +284,7 @@ func TestTemporaryInScript(t *testing.T) {
 	t.Parallel()
 	e2e.Admit(t)
 	pg := pgtest.New(t, pgtest.Options{})
-	page, err := os.ReadFile("../../../docs/applications.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	script := fence.FindStringSubmatch(string(page))[3]
+	script := blocksIn(sections(t, "applications.md", "A node for development and tests"))[0]
 	script = strings.NewReplacer("127.0.0.1:5432", pg.Addr(), "raftproxy", e2e.Program()).Replace(script)
 	cmd := exec.CommandContext(t.Context(), "bash", "-c", script+"\nwait $node")
 	cmd.Env = append(os.Environ(), "PGUSER=postgres", "PGPASSWORD="+pg.Password())

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	tableRole = "raftable_users" // as in docs/security.md
+	tableRole = "raftable" // as in docs/security.md
 	getSecret = "SELECT raftable('secret')"
 )
 
@@ -69,7 +69,7 @@ func newClosedSite(t *testing.T) *closedSite {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "## Who may use the table\n")
+	_, section, _ := strings.Cut(string(page), "### Turn the setting on\n")
 	for _, block := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(section, 2) {
 		s.steps = append(s.steps, block[1])
 	}
