@@ -230,6 +230,11 @@ func (n *Node) commitsStalled() bool {
 	then := n.progress.ago(stalledAfter)
 	now := n.progress.ago(0)
 	waiting := then.committed >= now.committed && min(then.written, now.written) > now.committed
-	healthy := n.ready.serving() && n.ready.fault() == nil && n.progress.of(n.id).Entries == 0
-	return waiting || (healthy && n.Contact().Stale)
+	// A node that has just joined or returned is stale only until its next check of the contact, so one must have failed.
+	return waiting || (n.healthy() && n.unanswered.Load() && n.Contact().Stale)
+}
+
+// healthy reports whether this node serves the table, has no fault, and lacks no committed entry.
+func (n *Node) healthy() bool {
+	return n.ready.serving() && n.ready.fault() == nil && n.progress.of(n.id).Entries == 0
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -76,6 +77,35 @@ func TestCommitsStalled(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestReplacementReportsNoStall checks the first seconds of a member that has become stale while it waited for its
+// admission. An operator checks a rebuilt machine just then.
+func TestReplacementReportsNoStall(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		g := startGroup(t, 3, nil)
+		leader, lost := g.leader(), g.follower()
+		g.stop(lost)
+		g.useNewDirectory(lost)
+		n := g.start(lost)
+		time.Sleep(2 * minStaleAfter)
+
+		var watcher sync.WaitGroup
+		defer watcher.Wait()
+		watcher.Go(func() {
+			for end := time.Now().Add(minStaleAfter); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+				if n.Status().CommitsStalled {
+					t.Error("the new member reports that nothing is committed")
+					return
+				}
+			}
+			if err := n.Ready(); err != nil || n.Contact().Stale {
+				t.Errorf("the test has ended before the new member had contact: %v", err)
+			}
+		})
+		g.replace(leader, lost)
+	})
 }
 
 // TestCatchingUp keeps entries from one follower. All members report how many it lacks, and none blames the group.

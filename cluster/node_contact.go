@@ -32,7 +32,11 @@ func (n *Node) monitorContact(ctx context.Context) {
 
 	for applied := n.visibleIndex(); ctx.Err() == nil; {
 		pause := watchInterval
-		if n.hasContact(ctx, applied) {
+		wasHealthy := n.healthy()
+		contact := n.hasContact(ctx, applied)
+		n.unanswered.Store(wasHealthy && !contact)
+
+		if contact {
 			pause *= time.Duration(min(1+len(n.raft.Voters())/6, 5)) // all voters confirm each read
 			applied = n.visibleIndex()
 			silence.Reset(pause + n.staleAfter())
