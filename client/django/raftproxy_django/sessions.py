@@ -1,5 +1,6 @@
 """The session engine."""
 
+import time
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -12,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from . import entries
 from .cache import Cache
 from .entries import Entry
-from .errors import OutcomeUnknown
+from .errors import Error, OutcomeUnknown
 from .nodes import Kind
 
 
@@ -25,6 +26,10 @@ class SessionStore(cache_sessions.SessionStore):
     # The key and the text that this object has last read or written. They save a read before the next swap.
     _stored: tuple[str, str | None] = ("", None)
 
+    # The error of the last load, and the time until which it is raised again. Django's report of that error reads
+    # request.user several times, and each load would wait for the whole time limit.
+    _failure: tuple[Error, float] | None = None
+
     @property
     def _table(self) -> Cache:
         if not isinstance(self._cache, Cache):
@@ -32,9 +37,17 @@ class SessionStore(cache_sessions.SessionStore):
         return self._cache
 
     def load(self) -> dict[str, Any]:
+        if self._failure and time.monotonic() < self._failure[1]:
+            raise self._failure[0]
+
         table = self._table
         key = table._key(self.cache_key)
-        text = table._read(key, table._nodes.deadline())
+        try:
+            text = table._read(key, table._nodes.deadline())
+        except Error as error:
+            self._failure = error, table._nodes.deadline()
+            raise
+
         entry = table._unseal(key, text)
         if entry is None:
             self._session_key = None

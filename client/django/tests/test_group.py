@@ -205,6 +205,18 @@ class Errors(Base):
             request.load()
         self.assertIsNotNone(request.session_key)
 
+    def test_failed_load_is_not_repeated_at_once(self):
+        request = session(a, log_in(a).session_key)
+        with mock.patch.object(a, "_read", side_effect=Error("08006", "no node")) as read:
+            for _ in range(5):
+                with self.assertRaisesRegex(Error, "no node"):
+                    request.get("user")
+        self.assertEqual(read.call_count, 1)
+
+        with mock.patch("raftproxy_django.sessions.time") as clock:
+            clock.monotonic.return_value = a._nodes.deadline()
+            self.assertEqual(request.get("user"), "ann")
+
     def test_settings(self):
         for options in {"PREFIX": "a"}, {"PREFIX": "session/"}, {"TIME_LIMIT": 0}, {"MAX_ENTRIES": 5}:
             self.assertRaises(ImproperlyConfigured, cache_at, URLS[0], **options)
