@@ -190,7 +190,8 @@ func remedyFor(f Failure) string {
 		return "To let raftproxy query it, " + howToQuery + "."
 	case NoFailure, Unreachable:
 	}
-	return "Check the server and the network to it. If it no longer exists, remove it from the setting upstream."
+	return "Check the server and the network to it. Rebuild it if it is lost. " +
+		"If it will not return, remove it from the setting upstream."
 }
 
 // hint suggests a remedy if there is no primary. It only suggests a promotion if the primary is down for all nodes.

@@ -168,7 +168,7 @@ func pageStates() []pageState {
 			Reason:  "refuses connections",
 			Problems: []string{
 				a + " refuses connections. Check the server and the network to it. " +
-					"If it no longer exists, remove it from the setting upstream.",
+					"Rebuild it if it is lost. If it will not return, remove it from the setting upstream.",
 			},
 		},
 		primary.Status{Address: b, Role: primary.StandbyRole, Timeline: 2},
