@@ -65,11 +65,36 @@ func TestGuideIsShort(t *testing.T) {
 	}
 }
 
-// TestPatroniGuide follows docs/install.md for Patroni, and checks that the result is closed to strangers.
+// TestPatroniGuide follows docs/install.md for Patroni, and checks that the result is closed to strangers, and to
+// a user whose role was revoked.
 func TestPatroniGuide(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	installPatroni(t).checkClosed(t)
+	n := installPatroni(t)
+	n.checkClosed(t)
+	n.revoke(t)
+}
+
+// revoke follows docs/security.md while the user has a session on a standby. That session must end, and a new one must
+// be refused.
+func (n *network) revoke(t *testing.T) {
+	t.Helper()
+	const psql = `env PGPASSWORD=secret psql "host=10.0.0.2 port=6432 user=app dbname=postgres ` +
+		`options='-c raftable.target=standby'" -c "SELECT raftable('maintenance')" `
+	n.client.run(t, psql+`-c "SELECT pg_sleep(3600)" >/root/session 2>&1 &`)
+	awaitOutput := func(want string) {
+		poll.For(t, "the session prints "+want, func() error {
+			_, err := n.client.try("cat /root/session; grep '" + want + "' /root/session")
+			return err
+		})
+	}
+	awaitOutput("^ on$")
+
+	n.follow(t, stepsIn(sections(t, "security.md", "Grant and revoke"))...)
+	awaitOutput("terminating connection")
+	if out, err := n.client.try(psql); err == nil || !strings.Contains(out, "permission denied") {
+		t.Errorf("a new session prints %q (%v), want a denied permission", out, err)
+	}
 }
 
 // installPatroni follows the guide with Patroni on new machines.

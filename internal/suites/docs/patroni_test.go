@@ -2,6 +2,7 @@ package docs
 
 import (
 	"errors"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -46,8 +47,10 @@ systemd-run etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u
 // moveStateToEtcd moves the state of Patroni from raftproxy to the cluster of startEtcd.
 func (n *network) moveStateToEtcd(t *testing.T) {
 	t.Helper()
-	n.moveState(t, "etcd3: {hosts: [10.0.0.1:2389, 10.0.0.2:2389, 10.0.0.3:2389]}",
-		"https://10.0.0.1:2379 --cacert "+etcdCA+" --cert "+etcdCert+" --key "+etcdKey)
+	page := sections(t, "patroni.md", "Go back to etcd")
+	section := regexp.MustCompile(`etcd3: .*`).FindString(page)
+	old := regexp.MustCompile(`--endpoints (.*) del `).FindStringSubmatch(page)[1]
+	n.moveState(t, section, old)
 }
 
 // moveState gives Patroni another section for its store. old has the arguments of etcdctl for the previous store.
