@@ -221,9 +221,7 @@ func (p *progress) congested() bool {
 // Usually the leader then has entries that wait. If it does not even receive or store proposals, this node is stale,
 // without being behind the others.
 func (n *Node) commitsStalled() bool {
-	id, _ := n.knownLeader()
-	members := n.peers.members()
-	if members == nil || members.ByID(id) == nil || !n.peers.reaches(*members.ByID(id)) {
+	if !n.reachesLeader() {
 		return false
 	}
 
@@ -232,6 +230,13 @@ func (n *Node) commitsStalled() bool {
 	waiting := then.committed >= now.committed && min(then.written, now.written) > now.committed
 	// A node that has just joined or returned is stale only until its next check of the contact, so one must have failed.
 	return waiting || (n.healthy() && n.unanswered.Load() && n.Contact().Stale)
+}
+
+// reachesLeader reports whether this node knows a leader, and has a connection to it.
+func (n *Node) reachesLeader() bool {
+	id, _ := n.knownLeader()
+	members := n.peers.members()
+	return members != nil && members.ByID(id) != nil && n.peers.reaches(*members.ByID(id))
 }
 
 // healthy reports whether this node serves the table, has no fault, and lacks no committed entry.

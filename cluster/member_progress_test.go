@@ -93,19 +93,37 @@ func TestReplacementReportsNoStall(t *testing.T) {
 
 		var watcher sync.WaitGroup
 		defer watcher.Wait()
-		watcher.Go(func() {
-			for end := time.Now().Add(minStaleAfter); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
-				if n.Status().CommitsStalled {
-					t.Error("the new member reports that nothing is committed")
-					return
-				}
-			}
-			if err := n.Ready(); err != nil || n.Contact().Stale {
-				t.Errorf("the test has ended before the new member had contact: %v", err)
-			}
-		})
+		watcher.Go(func() { wantContactWithoutStall(t, n) })
 		g.replace(leader, lost)
 	})
+}
+
+// TestReturnReportsNoStall ends the isolation of a follower at several moments between two checks of its contact.
+func TestReturnReportsNoStall(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		for i := range time.Duration(6) {
+			id := g.follower()
+			s.isolate(id)
+			s.pass(3*minStaleAfter + i*170*time.Millisecond)
+			s.Cut(nil)
+			wantContactWithoutStall(t, g.nodes[id])
+		}
+	})
+}
+
+// wantContactWithoutStall checks that a stale node gains contact, and reports no stalled commits meanwhile.
+func wantContactWithoutStall(t *testing.T, n *Node) {
+	for end := time.Now().Add(minStaleAfter); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
+		if n.Status().CommitsStalled {
+			t.Error("the member reports that nothing is committed")
+			return
+		}
+	}
+	if err := n.Ready(); err != nil || n.Contact().Stale {
+		t.Errorf("the member still has no contact: %v", err)
+	}
 }
 
 // TestCatchingUp keeps entries from one follower. All members report how many it lacks, and none blames the group.

@@ -32,9 +32,9 @@ func (n *Node) monitorContact(ctx context.Context) {
 
 	for applied := n.visibleIndex(); ctx.Err() == nil; {
 		pause := watchInterval
-		wasHealthy := n.healthy()
+		expected := n.healthy() && n.reachesLeader()
 		contact := n.hasContact(ctx, applied)
-		n.unanswered.Store(wasHealthy && !contact)
+		n.unanswered.Store(expected && !contact)
 
 		if contact {
 			pause *= time.Duration(min(1+len(n.raft.Voters())/6, 5)) // all voters confirm each read
