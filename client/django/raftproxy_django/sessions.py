@@ -1,5 +1,6 @@
 """The session engine."""
 
+import copy
 import time
 from typing import Any
 
@@ -38,7 +39,7 @@ class SessionStore(cache_sessions.SessionStore):
 
     def load(self) -> dict[str, Any]:
         if self._failure and time.monotonic() < self._failure[1]:
-            raise self._failure[0]
+            raise copy.copy(self._failure[0])  # raising the original would change its traceback
 
         table = self._table
         key = table._key(self.cache_key)

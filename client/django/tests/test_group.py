@@ -209,8 +209,9 @@ class Errors(Base):
         request = session(a, log_in(a).session_key)
         with mock.patch.object(a, "_read", side_effect=Error("08006", "no node")) as read:
             for _ in range(5):
-                with self.assertRaisesRegex(Error, "no node"):
+                with self.assertRaisesRegex(Error, "no node") as raised:
                     request.get("user")
+        self.assertIsNot(raised.exception, read.side_effect)
         self.assertEqual(read.call_count, 1)
 
         with mock.patch("raftproxy_django.sessions.time") as clock:
