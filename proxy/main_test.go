@@ -27,7 +27,7 @@ func TestMain(m *testing.M) {
 }
 
 // sharedPostgres returns a server that other tests use at the same time, which saves a tenth of a second of processor
-// time. It refuses DDL. A test needs its own server from pgtest.New if it creates anything, acquires locks, sends
+// time. It refuses most DDL. A test needs its own server from pgtest.New if it creates anything, acquires locks, sends
 // notifications, looks at other sessions, or stops the server.
 func sharedPostgres(t testing.TB) *pgtest.Server {
 	t.Helper()

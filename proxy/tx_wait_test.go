@@ -261,7 +261,7 @@ func expectKeepalives(t *testing.T, upstream string, c txCommit) {
 func TestSplitStringWithPgBouncer(t *testing.T) {
 	t.Parallel()
 	const pid = "SELECT pg_backend_pid()"
-	pooler := startPgBouncer(t, sharedPostgres(t), "server_round_robin = 1")
+	pooler := startPgBouncer(t, pgtest.New(t, pgtest.Options{}), "server_round_robin = 1")
 	_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable()})
 
 	// With several idle server connections, each transaction gets another one.
@@ -332,7 +332,7 @@ func TestCancelWithoutWarning(t *testing.T) {
 // TestSplitStringWithBusyPool checks that a finished query string does not wait for a server of the pool again.
 func TestSplitStringWithBusyPool(t *testing.T) {
 	t.Parallel()
-	pg := sharedPostgres(t)
+	pg := pgtest.New(t, pgtest.Options{})
 	pooler := startPgBouncer(t, pg, "max_db_connections = 1")
 	_, addr := startProxy(t, Config{Upstream: pooler, Table: wiretest.NewTable()})
 	w, other := dialWire(t, addr), dialWire(t, pooler)
