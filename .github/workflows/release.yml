@@ -52,7 +52,7 @@ jobs:
       - run: |
           git config --global safe.directory "$PWD"
           apt-get update -qq
-          apt-get install -qq -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross postgresql-server-dev-all
+          apt-get install -qq -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross npm postgresql-server-dev-all
           make release
       - uses: actions/upload-artifact@v4
         with:
