@@ -11,8 +11,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
-// TestFirstGroup follows docs/install.md for existing servers. It then upgrades the group, renews its certificates, adds
-// a member in another subnet, and removes raftproxy.
+// TestFirstGroup follows docs/install.md for existing servers. It then upgrades the group, renews its certificates,
+// adds a member in another subnet, and removes raftproxy.
 func TestFirstGroup(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
