@@ -100,6 +100,7 @@ func TestReplacementReportsNoStall(t *testing.T) {
 
 // TestReturnReportsNoStall ends the isolation of a follower at several moments between two checks of its contact.
 func TestReturnReportsNoStall(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
