@@ -28,7 +28,7 @@ func (n *network) remove(t *testing.T, primaries ...string) {
 
 	for _, name := range all {
 		left := n.run(t, name, `
-find /dev/shm /etc /run /usr /var/lib -xdev -name '*raftproxy*'
+find /dev/shm /etc /run /usr /var/lib -ignore_readdir_race -xdev -name '*raftproxy*'
 getent passwd raftproxy || :
 getent group raftproxy || :
 grep -slx raftproxy /proc/*/comm || :`)
