@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // failover measures how long sets fail after the leader's process has ended. A client sets keys through a follower,
@@ -46,10 +46,10 @@ func endLeader(ctx context.Context, g *group.Group, end func(*group.Node) error)
 		return 0, err
 	}
 
-	c := &outage.Client{URL: g.After(leader).URL()}
+	c := &downtime.Client{URL: g.After(leader).URL()}
 	stop := repeat(ctx, c, set)
 	defer stop()
-	if _, err := outage.Await(ctx, []*outage.Client{c}, time.Now()); err != nil {
+	if _, err := downtime.Await(ctx, []*downtime.Client{c}, time.Now()); err != nil {
 		return 0, err
 	}
 
@@ -58,13 +58,13 @@ func endLeader(ctx context.Context, g *group.Group, end func(*group.Node) error)
 	if err := end(leader); err != nil {
 		return 0, err
 	}
-	if _, err := outage.Await(ctx, []*outage.Client{c}, time.Now()); err != nil {
+	if _, err := downtime.Await(ctx, []*downtime.Client{c}, time.Now()); err != nil {
 		return 0, err
 	}
 
 	time.Sleep(settles)
 	stop()
-	return outage.Longest([]*outage.Client{c}, began), errors.Join(leader.Start(ctx), leader.WaitReady(ctx))
+	return downtime.Longest([]*downtime.Client{c}, began), errors.Join(leader.Start(ctx), leader.WaitReady(ctx))
 }
 
 // settles is the time for which clients work before and after a failure.

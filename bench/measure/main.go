@@ -17,7 +17,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // benchmark is a subcommand.
@@ -120,14 +120,14 @@ func takeTurns(rounds, n int, run func(candidate int) error) (medians []float64,
 func percentiles(times []time.Duration, percents ...int) string {
 	var columns []string
 	for _, percent := range percents {
-		columns = append(columns, outage.Percentile(times, percent).Round(time.Millisecond).String())
+		columns = append(columns, downtime.Percentile(times, percent).Round(time.Millisecond).String())
 	}
 	return strings.Join(columns, "\t")
 }
 
 // repeat lets a client execute a statement repeatedly, with the time as its parameter. stop waits until the last call
 // has ended.
-func repeat(ctx context.Context, c *outage.Client, sql string) (stop func()) {
+func repeat(ctx context.Context, c *downtime.Client, sql string) (stop func()) {
 	working, cancel := context.WithCancel(ctx)
 	done := make(chan struct{})
 	go func() {

@@ -21,7 +21,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 var writers int
@@ -33,8 +33,8 @@ func primaryFlags(flags *flag.FlagSet) {
 // way is a proxy through which clients reach the primary, with its results.
 type way struct {
 	name    string
-	urls    []string         // clients take turns
-	clients []*outage.Client // the clients of all rounds
+	urls    []string           // clients take turns
+	clients []*downtime.Client // the clients of all rounds
 	delays  []time.Duration
 }
 
@@ -83,7 +83,7 @@ func primary(ctx context.Context, t *trial) error {
 	t.row("ACCESS\tFASTEST\tMEDIAN\tSLOWEST\tERRORS PER CLIENT AND FAILOVER")
 	for _, w := range ways {
 		var all []string
-		for kind, n := range outage.Errors(w.clients) {
+		for kind, n := range downtime.Errors(w.clients) {
 			all = append(all, fmt.Sprintf("%s: %.1f", kind, float64(n)/float64(len(w.clients))))
 		}
 		slices.Sort(all)
@@ -109,10 +109,10 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 	defer working.Wait()
 	defer stop()
 
-	current := make([][]*outage.Client, len(ways))
+	current := make([][]*downtime.Client, len(ways))
 	for i, w := range ways {
 		for n := range writers {
-			c := &outage.Client{URL: w.urls[n%len(w.urls)], Pause: 5 * time.Millisecond, Retry: 10 * time.Millisecond}
+			c := &downtime.Client{URL: w.urls[n%len(w.urls)], Pause: 5 * time.Millisecond, Retry: 10 * time.Millisecond}
 			current[i] = append(current[i], c)
 			working.Go(func() {
 				c.Run(writing, func(ctx context.Context, conn *pgx.Conn) error {
@@ -124,7 +124,7 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 		w.clients = append(w.clients, current[i]...)
 	}
 
-	if _, err := outage.Await(ctx, slices.Concat(current...), time.Now()); err != nil {
+	if _, err := downtime.Await(ctx, slices.Concat(current...), time.Now()); err != nil {
 		return err
 	}
 
@@ -145,7 +145,7 @@ func replacePrimary(ctx context.Context, g *group.Group, ways []*way) error {
 	}
 
 	for i, w := range ways {
-		ended, err := outage.Await(ctx, current[i], killed)
+		ended, err := downtime.Await(ctx, current[i], killed)
 		if err != nil {
 			return fmt.Errorf("%s: %w", w.name, err)
 		}
@@ -166,19 +166,19 @@ func startHAProxy(g *group.Group, checks string, retries int) (url string, stop 
 		return "", nil, err
 	}
 
-	var servers []outage.Server
+	var servers []downtime.Server
 	for _, n := range g.Nodes() {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			return "", nil, err
 		}
 		go func() { _ = http.Serve(l, patroni(n)) }()
-		servers = append(servers, outage.Server{Address: n.Postgres.Addr(), Check: l.Addr().(*net.TCPAddr).Port})
+		servers = append(servers, downtime.Server{Address: n.Postgres.Addr(), Check: l.Addr().(*net.TCPAddr).Port})
 	}
 
 	file := filepath.Join(g.Dir(), fmt.Sprintf("haproxy-%d.cfg", port))
 	listen := fmt.Sprintf("127.0.0.1:%d", port)
-	if err := outage.ConfigureHAProxy(file, listen, checks, retries, servers); err != nil {
+	if err := downtime.ConfigureHAProxy(file, listen, checks, retries, servers); err != nil {
 		return "", nil, err
 	}
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // rolling restarts all nodes one after the other, as described in the docs, while clients of each node set and
@@ -20,7 +20,7 @@ func rolling(ctx context.Context, t *trial) error {
 	}
 
 	statements := []string{set, get}
-	clients := make([][]*outage.Client, len(statements))
+	clients := make([][]*downtime.Client, len(statements))
 	stops := make([][]func(), len(g.Nodes()))
 	startClients := func(node int) {
 		for i, sql := range statements {
@@ -36,7 +36,7 @@ func rolling(ctx context.Context, t *trial) error {
 
 	for node, n := range g.Nodes() {
 		for i := range statements {
-			clients[i] = append(clients[i], &outage.Client{URL: n.URL()})
+			clients[i] = append(clients[i], &downtime.Client{URL: n.URL()})
 		}
 		startClients(node)
 		defer stopClients(node)
@@ -63,7 +63,7 @@ func rolling(ctx context.Context, t *trial) error {
 
 // summary describes the errors, and the delays that the restarts have caused. restarts has the times at which the first
 // restart began, and each one ended.
-func summary(clients []*outage.Client, restarts []time.Time) string {
+func summary(clients []*downtime.Client, restarts []time.Time) string {
 	count := 0
 	slowest := make([]time.Duration, len(restarts)+1)
 	for _, c := range clients {
@@ -74,5 +74,5 @@ func summary(clients []*outage.Client, restarts []time.Time) string {
 		}
 	}
 	slowest = slowest[1:len(restarts)] // without the calls before and after the restarts
-	return fmt.Sprintf("%d\t%v\t%s", count, outage.Errors(clients), percentiles(slowest, 50, 100))
+	return fmt.Sprintf("%d\t%v\t%s", count, downtime.Errors(clients), percentiles(slowest, 50, 100))
 }

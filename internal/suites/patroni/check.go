@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // reign is a time during which a server accepted writes on one timeline.
@@ -34,7 +34,7 @@ type reigns struct {
 
 // probe tries to write to a server many times a second. The writes do not wait for a standby.
 func (r *reigns) probe(ctx context.Context, m *machine) {
-	c := outage.Client{
+	c := downtime.Client{
 		URL:   m.direct() + "&synchronous_commit=local&connect_timeout=2",
 		Pause: 50 * time.Millisecond,
 		Retry: 50 * time.Millisecond,
@@ -98,7 +98,7 @@ func (r *reigns) promotions() int {
 // client works through one machine's raftproxy node. Unless a recipe has other work for it, it writes numbered rows,
 // and never writes a number twice.
 type client struct {
-	*outage.Client
+	*downtime.Client
 	id       int
 	name     string // name of its work
 	through  *machine
@@ -117,7 +117,7 @@ const usualPatience = 10 * time.Second
 func newClient(id int, through *machine) *client {
 	const pause = 50 * time.Millisecond
 	return &client{
-		Client:   &outage.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause},
+		Client:   &downtime.Client{URL: through.proxied() + "&connect_timeout=10", Pause: pause, Retry: pause},
 		id:       id,
 		name:     rowsWork,
 		through:  through,

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 const (
@@ -183,12 +183,12 @@ func (c *cluster) startEtcd(ctx context.Context, m *machine) error {
 
 // startHAProxy starts HAProxy with Patroni's template.
 func (c *cluster) startHAProxy(ctx context.Context, m *machine) error {
-	var servers []outage.Server
+	var servers []downtime.Server
 	for _, address := range c.addresses(5432) {
-		servers = append(servers, outage.Server{Address: address, Check: 8008})
+		servers = append(servers, downtime.Server{Address: address, Check: 8008})
 	}
 	file := filepath.Join(m.dir, "haproxy.cfg")
-	err := outage.ConfigureHAProxy(file, fmt.Sprintf("%s:%d", m.address(), proxyPort),
+	err := downtime.ConfigureHAProxy(file, fmt.Sprintf("%s:%d", m.address(), proxyPort),
 		"inter 3s fall 3 rise 2", 2, servers)
 	if err != nil {
 		return err
@@ -250,7 +250,7 @@ func (c *cluster) prepare(ctx context.Context) error {
 				return nil
 			}
 		}
-		outage.Sleep(ctx, 100*time.Millisecond)
+		downtime.Sleep(ctx, 100*time.Millisecond)
 	}
 	return fmt.Errorf("no primary: %w", failed)
 }
@@ -322,7 +322,7 @@ func (c *cluster) incomplete(ctx context.Context) error {
 
 // awaitRecovery waits until Patroni considers the cluster complete, and these clients can write.
 func (c *cluster) awaitRecovery(ctx context.Context, clients []*client) error {
-	for began := time.Now(); ; outage.Sleep(ctx, 200*time.Millisecond) {
+	for began := time.Now(); ; downtime.Sleep(ctx, 200*time.Millisecond) {
 		err := c.incomplete(ctx)
 		for _, one := range clients {
 			if one.Success(began).IsZero() {

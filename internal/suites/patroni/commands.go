@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // command is a task of an operator on a machine. Like the manual's operator, it repeats an interrupted step.
@@ -73,7 +73,7 @@ func (t *test) operate(ctx context.Context, m *machine, args ...string) error {
 	err := t.raftproxy(ctx, m, args...)
 	if err != nil {
 		log.Print(err)
-		outage.Sleep(ctx, 3*time.Second)
+		downtime.Sleep(ctx, 3*time.Second)
 	}
 	return err
 }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // This file decides which errors and pauses of the clients a fault or a command explains.
@@ -115,7 +115,7 @@ func (s *excuses) watchHost(ctx context.Context, onDisk *os.File) {
 	const stall = 2 * time.Second
 	for ctx.Err() == nil {
 		before := time.Now()
-		outage.Sleep(ctx, 200*time.Millisecond)
+		downtime.Sleep(ctx, 200*time.Millisecond)
 		if _, err := onDisk.WriteAt([]byte{0}, 0); err != nil || onDisk.Sync() != nil {
 			log.Printf("cannot watch the disk with %s", onDisk.Name())
 		}

@@ -15,7 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // timings are Patroni's defaults, and shorter ones.
@@ -88,7 +88,7 @@ func summary(all []delays, column func(delays) time.Duration) string {
 	for _, d := range all {
 		values = append(values, column(d))
 	}
-	at := func(percent int) float64 { return outage.Percentile(values, percent).Seconds() }
+	at := func(percent int) float64 { return downtime.Percentile(values, percent).Seconds() }
 	return fmt.Sprintf("%.1f s (%.1f to %.1f)", at(50), at(0), at(100))
 }
 
@@ -107,15 +107,15 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 		return d, err
 	}
 	// Patroni may be anywhere in its loop.
-	outage.Sleep(ctx, 2*time.Duration(t.LoopWait)*time.Second+rand.N(time.Duration(t.LoopWait)*time.Second))
+	downtime.Sleep(ctx, 2*time.Duration(t.LoopWait)*time.Second+rand.N(time.Duration(t.LoopWait)*time.Second))
 
 	writing, stop := context.WithCancel(ctx)
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer stop()
 
-	write := func(url string) *outage.Client {
-		one := &outage.Client{URL: url, Pause: 10 * time.Millisecond, Retry: 10 * time.Millisecond}
+	write := func(url string) *downtime.Client {
+		one := &downtime.Client{URL: url, Pause: 10 * time.Millisecond, Retry: 10 * time.Millisecond}
 		working.Go(func() {
 			one.Run(writing, func(ctx context.Context, conn *pgx.Conn) error {
 				_, err := conn.Exec(ctx, "INSERT INTO probes VALUES ('')")
@@ -125,13 +125,13 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 		return one
 	}
 
-	var clients []*outage.Client
+	var clients []*downtime.Client
 	for _, m := range c.machines {
 		if !*power || m != old {
 			clients = append(clients, write(m.proxied()))
 		}
 	}
-	if _, err := outage.Await(ctx, clients, time.Now()); err != nil {
+	if _, err := downtime.Await(ctx, clients, time.Now()); err != nil {
 		return d, err
 	}
 
@@ -146,13 +146,13 @@ func (c *cluster) failOver(ctx context.Context, t timing) (d delays, err error) 
 	for _, m := range c.others(old) {
 		one := write(m.direct())
 		working.Go(func() {
-			if ended, err := outage.Await(writing, []*outage.Client{one}, killed); err == nil {
+			if ended, err := downtime.Await(writing, []*downtime.Client{one}, killed); err == nil {
 				direct <- ended[0]
 			}
 		})
 	}
 
-	ended, err := outage.Await(ctx, clients, killed)
+	ended, err := downtime.Await(ctx, clients, killed)
 	if err != nil {
 		return d, err
 	}

@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // shortTTL makes failovers as fast as Patroni allows, so that more of them happen.
@@ -37,7 +37,7 @@ var faults = []fault{
 	{"stop raftproxy", node, endService("raftproxy", syscall.SIGTERM)},
 	{"kill PostgreSQL and Patroni", database, func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
 		defer m.killDatabase()()
-		outage.Sleep(ctx, d)
+		downtime.Sleep(ctx, d)
 		return nil
 	}},
 	{"cut the power", node | database, func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
@@ -88,7 +88,7 @@ func endService(name string, sig syscall.Signal) func(context.Context, *cluster,
 		m.services[name].hold()
 		defer m.services[name].release()
 		m.services[name].signal(sig)
-		outage.Sleep(ctx, d)
+		downtime.Sleep(ctx, d)
 		return nil
 	}
 }
@@ -97,7 +97,7 @@ func endService(name string, sig syscall.Signal) func(context.Context, *cluster,
 func suspend(signal func(*machine, syscall.Signal)) func(context.Context, *cluster, *machine, time.Duration) error {
 	return func(ctx context.Context, _ *cluster, m *machine, d time.Duration) error {
 		signal(m, syscall.SIGSTOP)
-		outage.Sleep(ctx, d)
+		downtime.Sleep(ctx, d)
 		signal(m, syscall.SIGCONT)
 		return nil
 	}
@@ -113,7 +113,7 @@ func (c *cluster) disconnect(ctx context.Context, d time.Duration, selected func
 			}
 		}
 	}
-	outage.Sleep(ctx, d)
+	downtime.Sleep(ctx, d)
 	return err
 }
 

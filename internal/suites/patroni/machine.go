@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // machine is a network namespace with PostgreSQL, Patroni and raftproxy. The program can always reach it, even while it
@@ -261,7 +261,7 @@ func (m *machine) reset(ctx context.Context, down time.Duration) {
 		time.Sleep(time.Millisecond)
 	}
 	m.watchdog.timer.Stop()
-	outage.Sleep(ctx, down)
+	downtime.Sleep(ctx, down)
 }
 
 // url returns a connection string for a port of the machine.

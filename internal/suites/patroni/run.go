@@ -21,8 +21,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
 )
 
 // test is a run in which clients use all features at once, beside random faults and an operator's commands.
@@ -253,7 +253,7 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 		after := t.upTo(time.Duration(len(events)-1)*3*time.Second + 1)
 		role := map[*machine]string{primary: " (primary)", standby: " (synchronous standby)"}[e.on]
 		running.Go(func() error {
-			outage.Sleep(ctx, after)
+			downtime.Sleep(ctx, after)
 			log.Printf("%v%s: %s", e.on, role, e.name)
 			if err := e.run(ctx); err != nil {
 				return fmt.Errorf("%v: %s: %w", e.on, e.name, err)
@@ -279,8 +279,8 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 	}
 
 	log.Printf("calm %.1fs after the end; longest time without a new row: %.1fs, without a new key: %.1fs",
-		time.Since(ended).Seconds(), outage.Longest(t.doing(rowsWork), began).Seconds(),
-		outage.Longest(t.doing(keysWork), began).Seconds())
+		time.Since(ended).Seconds(), downtime.Longest(t.doing(rowsWork), began).Seconds(),
+		downtime.Longest(t.doing(keysWork), began).Seconds())
 
 	return retry(ctx, func() error {
 		began := time.Now()
@@ -293,7 +293,7 @@ func (t *test) round(ctx context.Context, events []event, faulty bool) error {
 }
 
 // doing returns the clients with the given work.
-func (t *test) doing(work string) (all []*outage.Client) {
+func (t *test) doing(work string) (all []*downtime.Client) {
 	for _, c := range t.clients {
 		if c.name == work {
 			all = append(all, c.Client)
@@ -312,10 +312,10 @@ func (t *test) awaitCalm(ctx context.Context) error {
 
 		since := time.Now()
 		err := t.unhealthy(ctx)
-		outage.Sleep(ctx, time.Duration(t.LoopWait+1)*time.Second)
+		downtime.Sleep(ctx, time.Duration(t.LoopWait+1)*time.Second)
 		for _, c := range t.clients {
 			calls := c.Since(since)
-			if len(calls) == 0 || slices.ContainsFunc(calls, func(one outage.Call) bool { return one.Cause != nil }) {
+			if len(calls) == 0 || slices.ContainsFunc(calls, func(one downtime.Call) bool { return one.Cause != nil }) {
 				err = errors.Join(err, fmt.Errorf("%v does not succeed steadily", c))
 			}
 		}
@@ -333,7 +333,7 @@ func (t *test) unhealthy(ctx context.Context) (err error) {
 
 // retry repeats a step until it succeeds, or until recoverLimit has passed.
 func retry(ctx context.Context, step func() error) error {
-	for end := time.Now().Add(recoverLimit); ; outage.Sleep(ctx, 500*time.Millisecond) {
+	for end := time.Now().Add(recoverLimit); ; downtime.Sleep(ctx, 500*time.Millisecond) {
 		if err := step(); err == nil || ctx.Err() != nil || time.Now().After(end) {
 			return errors.Join(err, ctx.Err())
 		}
@@ -416,11 +416,11 @@ func (t *test) summarize() error {
 		}
 	}
 
-	var all []*outage.Client
+	var all []*downtime.Client
 	for _, c := range t.clients {
 		all = append(all, c.Client)
 	}
-	fmt.Printf("errors: %v\n", outage.Errors(all))
+	fmt.Printf("errors: %v\n", downtime.Errors(all))
 
 	t.mu.Lock()
 	defer t.mu.Unlock()

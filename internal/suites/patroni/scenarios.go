@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // scenario is a situation in which Patroni cannot confirm a server, or confirms a server unknown to raftproxy. It
@@ -62,15 +62,15 @@ func (s scenario) try(ctx context.Context, binary string) (r result) {
 			t.violate("%d acknowledged rows are lost, such as %v", len(lost), lost[0])
 		}
 
-		var writers []*outage.Client
+		var writers []*downtime.Client
 		for _, one := range t.clients {
 			writers = append(writers, one.Client)
-			if slices.ContainsFunc(one.Since(began), func(c outage.Call) bool { return c.Error != "" }) {
+			if slices.ContainsFunc(one.Since(began), func(c downtime.Call) bool { return c.Error != "" }) {
 				r.errors++
 			}
 		}
 		r.measured = err == nil
-		r.gap = outage.Longest(writers, began)
+		r.gap = downtime.Longest(writers, began)
 		r.lost = len(lost)
 		return err
 	})

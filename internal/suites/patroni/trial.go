@@ -16,7 +16,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 const (
@@ -164,7 +164,7 @@ func (t *trial) do(name string, step func() error) {
 // await is a step that waits until a condition returns no error.
 func (t *trial) await(name string, limit time.Duration, condition func() error) {
 	t.do("wait until "+name, func() error {
-		for end := time.Now().Add(limit); ; outage.Sleep(t.ctx, 500*time.Millisecond) {
+		for end := time.Now().Add(limit); ; downtime.Sleep(t.ctx, 500*time.Millisecond) {
 			if err := condition(); err == nil || t.ctx.Err() != nil || time.Now().After(end) {
 				return err
 			}
@@ -185,7 +185,7 @@ func (t *trial) violate(format string, args ...any) {
 // observe lets the clients work for some time, so that a wrong decision has time to show.
 func (t *trial) observe(d time.Duration) {
 	t.do(fmt.Sprintf("observe the clients for %v", d.Round(time.Second)), func() error {
-		outage.Sleep(t.ctx, d)
+		downtime.Sleep(t.ctx, d)
 		return nil
 	})
 }
@@ -195,7 +195,7 @@ func (t *trial) awaitResponse(one *client) {
 	since := time.Now()
 	t.await("the node responds", stepLimit, func() error {
 		const sqlstateLength = 5
-		if slices.ContainsFunc(one.Since(since), func(c outage.Call) bool {
+		if slices.ContainsFunc(one.Since(since), func(c downtime.Call) bool {
 			return c.Error == "" || len(c.Error) == sqlstateLength
 		}) {
 			return nil
@@ -223,7 +223,7 @@ func (t *trial) expectKept(since time.Time, clients []*client) {
 	t.do("check that no client had an error", func() error {
 		for _, one := range clients {
 			calls := one.Since(since)
-			if i := slices.IndexFunc(calls, func(c outage.Call) bool { return c.Error != "" }); i >= 0 {
+			if i := slices.IndexFunc(calls, func(c downtime.Call) bool { return c.Error != "" }); i >= 0 {
 				t.violate("the client of %v lost the primary at %s: %s",
 					one.through, calls[i].Ended.Format(time.TimeOnly), calls[i].Error)
 			}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // turn is a time during which a client may rely on a lock or a lease.
@@ -108,7 +108,7 @@ func (s *migrations) try(ctx context.Context, conn *pgx.Conn, c *client) error {
 	}
 
 	held := turn{name: "the lock", from: time.Now()}
-	outage.Sleep(ctx, workPause/16)
+	downtime.Sleep(ctx, workPause/16)
 	held.until = time.Now()
 	tag, err := conn.Exec(ctx, "COMMIT")
 	if err != nil {
@@ -141,7 +141,7 @@ func (s *migrations) compete(ctx context.Context, conn *pgx.Conn) error {
 	}
 
 	held.from = time.Now()
-	outage.Sleep(ctx, workPause/4)
+	downtime.Sleep(ctx, workPause/4)
 	held.until = time.Now()
 	if _, err := conn.Exec(ctx, "COMMIT"); err != nil {
 		return err
@@ -344,7 +344,7 @@ func (c *candidate) leave(ctx context.Context, conn *pgx.Conn) error {
 
 // awaitExpiry fails with a timeout if the lease outlasts the client's patience.
 func (c *candidate) awaitExpiry(ctx context.Context, conn *pgx.Conn, held turn) error {
-	for value := new(c.value()); value != nil && *value == c.value(); outage.Sleep(ctx, workPause) {
+	for value := new(c.value()); value != nil && *value == c.value(); downtime.Sleep(ctx, workPause) {
 		if err := conn.QueryRow(ctx, "SELECT raftable($1)", held.name).Scan(&value); err != nil {
 			return fmt.Errorf("waiting for the expiry of %v: %w", held, err)
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/raftproxy/raftproxy/internal/testing/outage"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 )
 
 // watchedPrefix is the prefix of the keys that the watchers follow. Each of them is set only once, so that the table
@@ -166,7 +166,7 @@ func (s *watchers) check(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 
-	for end := time.Now().Add(time.Minute); s.behind(newest) != nil; outage.Sleep(ctx, workPause) {
+	for end := time.Now().Add(time.Minute); s.behind(newest) != nil; downtime.Sleep(ctx, workPause) {
 		if time.Now().After(end) {
 			s.violate(rule, "%v", s.behind(newest))
 			break

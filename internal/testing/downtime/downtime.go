@@ -1,5 +1,5 @@
-// Package outage measures for how long clients cannot use a server after a failure.
-package outage
+// Package downtime measures for how long clients cannot use a server after a failure.
+package downtime
 
 import (
 	"context"
