@@ -55,6 +55,7 @@ type Server struct {
 	acc      account
 	port     int
 	password string
+	template string // shared template of the data directory, if any; see keepSpare
 	patroni  string // configuration file of Patroni, if it manages the server; see NewPatroni
 	api      int    // port of Patroni's REST API
 
@@ -110,7 +111,8 @@ func newServer(o Options) (s *Server, err error) {
 
 // create creates the data directory from a template, and the configuration.
 func (s *Server) create(o Options) error {
-	if o.Templates == "" {
+	sharesTemplate := o.Templates == ""
+	if sharesTemplate {
 		o.Templates = defaultTemplates(s.acc)
 	}
 	from, err := template(s.acc, o.Templates, s.bin, s.password, cmp.Or(o.Auth, "trust"))
@@ -118,6 +120,10 @@ func (s *Server) create(o Options) error {
 		return err
 	}
 
+	if sharesTemplate {
+		s.template = from
+		takeSpare(from, s.DataDir())
+	}
 	if err := copyTree(from, s.DataDir()); err != nil {
 		return err
 	}
@@ -363,6 +369,12 @@ func (s *Server) Close() error {
 	}
 	err := errors.Join(stop(), s.kill())
 	removeInterlock(s.DataDir())
+
+	// After a crash, a backend could still write to the directory.
+	stoppedInOrder := err == nil && s.proc != nil && s.proc.Wait() == nil
+	if s.template != "" && stoppedInOrder {
+		keepSpare(s.template, s.DataDir())
+	}
 	return errors.Join(err, os.RemoveAll(s.dir))
 }
 

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"sync"
 	"syscall"
 )
 
@@ -21,9 +22,9 @@ func template(acc account, parent, bin, password, auth string) (string, error) {
 	}
 
 	initdb := filepath.Join(bin, "initdb")
-	version, err := exec.Command(initdb, "--version").Output()
+	version, err := versionOf(initdb)
 	if err != nil {
-		return "", fmt.Errorf("%s --version: %w", initdb, err)
+		return "", err
 	}
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s\x00%d\x00%s\x00%s", version, acc.uid, password, auth))
 	path := filepath.Join(parent, hex.EncodeToString(sum[:8]))
@@ -48,6 +49,22 @@ func template(acc account, parent, bin, password, auth string) (string, error) {
 		return "", err
 	}
 	return path, os.Rename(half, path)
+}
+
+// versions has the results of versionOf, by program.
+var versions sync.Map
+
+// versionOf returns the output of a program for --version.
+func versionOf(program string) (string, error) {
+	if version, ok := versions.Load(program); ok {
+		return version.(string), nil
+	}
+	out, err := exec.Command(program, "--version").Output()
+	if err != nil {
+		return "", fmt.Errorf("%s --version: %w", program, err)
+	}
+	versions.Store(program, string(out))
+	return string(out), nil
 }
 
 func runInitdb(acc account, initdb, dir, password, auth string) error {
@@ -115,10 +132,10 @@ func lock(path string) (unlock func(), err error) {
 	return func() { _ = f.Close() }, nil
 }
 
-// copyTree copies a data directory with its owners and modes. If the file system supports it, the copy shares the
-// blocks.
+// copyTree copies a data directory with its owners, modes and times, except for the files that the target already has.
+// If the file system supports it, the copy shares the blocks.
 func copyTree(from, to string) error {
-	out, err := exec.Command("cp", "-a", "--reflink=auto", from, to).CombinedOutput()
+	out, err := exec.Command("cp", "-a", "--update", "--no-target-directory", "--reflink=auto", from, to).CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("copy %s: %w: %s", from, err, bytes.TrimSpace(out))
 	}
