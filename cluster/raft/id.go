@@ -1,7 +1,8 @@
 package raft
 
 import (
-	"fmt"
+	"encoding/binary"
+	"encoding/hex"
 	"strconv"
 )
 
@@ -9,7 +10,12 @@ import (
 // The library uses that text as the member's network address, and package transport finds the real one.
 type ID uint64
 
-func (id ID) String() string { return fmt.Sprintf("%016x", uint64(id)) }
+// String returns the text form. It avoids package fmt, because each batch of messages needs it twice.
+func (id ID) String() string {
+	var b [8]byte
+	binary.BigEndian.PutUint64(b[:], uint64(id))
+	return hex.EncodeToString(b[:])
+}
 
 // MarshalText implements encoding.TextMarshaler.
 func (id ID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
