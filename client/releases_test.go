@@ -28,7 +28,7 @@ func TestReleases(t *testing.T) {
 	w.Heartbeat(time.Unix(1, 0))
 
 	programs := t.TempDir()
-	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", programs, "./testdata/release1.0",
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", programs, "./testdata/release1.0",
 		"./testdata/release1.1").CombinedOutput()
 	if err != nil {
 		t.Fatalf("a program of an earlier release no longer compiles: %v\n%s", err, out)

@@ -17,8 +17,15 @@ readonly apidiff=$PWD/bin/apidiff module=$(go list -m)
 
 old=$(mktemp -d)
 trap 'rm -rf "$old"' EXIT
-git archive "$release" | tar -x -C "$old"
-(cd "$old" && "$apidiff" -m -w api "$module")
+# Go compiles a package again if its path changes, so this shares the directory and the lock of program.Earlier.
+sources=${XDG_CACHE_HOME:-$HOME/.cache}/raftproxy-tests/$(git rev-parse "$release^{commit}")
+mkdir -p "$sources"
+(
+	flock 9
+	git archive "$release" | tar -x -C "$sources"
+	cd "$sources"
+	"$apidiff" -m -w "$old/api" "$module"
+) 9<"$sources"
 changes() { "$apidiff" -m "$@" "$old/api" "$module" 2>"$old/errors" || { cat "$old/errors" >&2; return 1; }; }
 
 broken=$(changes -incompatible)

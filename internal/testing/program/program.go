@@ -2,6 +2,7 @@
 package program
 
 import (
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -53,6 +54,10 @@ func Install(dir string) (path string, err error) {
 // DependOnSources makes Go's test cache notice changes of the program's files in this module, and of their directories.
 // The cache records which files the tests look at, so a test must call it, and not TestMain.
 func DependOnSources() error {
+	if log := flag.Lookup("test.testlogfile"); log != nil && log.Value.String() == "" {
+		return nil // Go does not cache this run, for example with -count 1
+	}
+
 	const files = `{{if and .Module .Module.Main}}{{.Module.GoMod}}
 {{.Dir}}
 {{range .GoFiles}}{{$.Dir}}/{{.}}

@@ -1,9 +1,9 @@
 // Command testlog collects the results of several runs of "go test -json" in a file.
 //
-//	testlog read FILE          reads a run from standard input, and prints its progress and its failures
-//	testlog rest FILE FLAG...  runs the tests that have done less in a quick run, with these flags of "go test"
-//	testlog skips FILE         fails if a skip matches none of the regular expressions on standard input
-//	testlog summary FILE       prints the slowest, the skipped and the failed tests
+//	testlog read FILE               reads a run from standard input, and prints its progress and its failures
+//	testlog rest FILE TEST FLAG...  runs "go test FLAG..." for the tests that have done less in a quick run, except TEST
+//	testlog skips FILE              fails if a skip matches none of the regular expressions on standard input
+//	testlog summary FILE            prints the slowest, the skipped and the failed tests
 package main
 
 import (
@@ -53,7 +53,12 @@ func run(args []string) error {
 	case "read":
 		return record(file, os.Stdin, os.Stdout, os.Stdout)
 	case "rest":
-		return runRest(file, earlier, args[2:])
+		if len(args) < 3 {
+			return errors.New("usage: testlog rest FILE TEST FLAG")
+		}
+		// With -skip beside -run, Go would compile both patterns again for each subtest.
+		earlier = slices.DeleteFunc(earlier, func(r result) bool { return r.Test == args[2] })
+		return runRest(file, earlier, args[3:])
 	case "skips":
 		return checkSkips(earlier, os.Stdin)
 	case "summary":
