@@ -14,7 +14,7 @@ import (
 )
 
 // sharedBackend lets consecutive sessions of one user share a backend, whose start costs more than a conversation.
-// Unlike a pooler, it is invisible to the proxy. It keeps only a backend that a session has left idle. Any other
+// Unlike a pooler, it forwards each message unchanged. It keeps only a backend that a session has left idle. Any other
 // backend sees the end of its connection, and rolls back its transaction as usual.
 type sharedBackend struct {
 	idle     net.Conn // nil if the next session needs a new backend
@@ -61,7 +61,7 @@ func (b *sharedBackend) lend(r *relay, applicationName string) {
 	}
 }
 
-// resetBackend removes the state of the previous session.
+// resetBackend removes the state of the previous session, except that custom settings stay defined and become empty.
 func resetBackend(c net.Conn, applicationName string) error {
 	for _, text := range []string{"DISCARD ALL", "SET application_name = " + applicationName} {
 		if _, err := c.Write(query(text)); err != nil {
