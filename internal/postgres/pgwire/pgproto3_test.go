@@ -24,7 +24,10 @@ func TestUseOfPgproto3(t *testing.T) {
 	}
 
 	used := 0
-	err := filepath.WalkDir("../../..", func(path string, _ fs.DirEntry, err error) error {
+	err := filepath.WalkDir("../../..", func(path string, entry fs.DirEntry, err error) error {
+		if err == nil && entry.IsDir() && (entry.Name() == "bin" || entry.Name() == ".git") {
+			return fs.SkipDir // their changes would keep Go from caching the result
+		}
 		if path == "../../../bench" || path == "../../../internal/testing" {
 			return filepath.SkipDir
 		}

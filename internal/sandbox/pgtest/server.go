@@ -354,7 +354,7 @@ func (s *Server) Restart(ctx context.Context) error {
 	return s.run(ctx)
 }
 
-// Close stops the server and removes everything that it has created. Further calls do nothing.
+// Close stops the server and removes its files, except for those that keepSpare keeps. Further calls do nothing.
 func (s *Server) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

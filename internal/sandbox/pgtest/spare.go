@@ -16,7 +16,7 @@ const maxSpares = 8
 
 func sparePath(template string, n int) string { return fmt.Sprint(template, ".spare", n) }
 
-// takeSpare moves a spare directory to dataDir, if there is one on the same file system.
+// takeSpare moves a spare directory to dataDir, unless none exists on the same file system.
 func takeSpare(template, dataDir string) {
 	for n := range maxSpares {
 		if os.Rename(sparePath(template, n), dataDir) == nil {
