@@ -243,8 +243,9 @@ func (c *listCmd) fromShm(w io.Writer) error {
 	}
 
 	return c.write(w, func(yield func(key, value []byte) bool) {
-		for key, value := range p.All() {
-			if strings.HasPrefix(string(key), c.Prefix) && !yield(key, value) {
+		next := p.Rows(func(key []byte) bool { return strings.HasPrefix(string(key), c.Prefix) })
+		for key, value, ok := next(); ok; key, value, ok = next() {
+			if !yield(key, value) {
 				return
 			}
 		}
