@@ -76,11 +76,15 @@ func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member
 			member, keys)
 	}
 
+	report(s.err, sessionsAdvice+manualPage("runbooks.md#ended-sessions-are-back"))
 	for _, prefix := range c.paused {
 		report(s.err, fmt.Sprintf(pausedAdvice, sqlstate.Printable(prefix)))
 	}
 	return err
 }
+
+const sessionsAdvice = "warning: the new group may lack later logouts, so sessions that have ended can be valid again. " +
+	"If the table holds sessions or caches, keep the applications stopped until you have deleted them: "
 
 const pausedAdvice = "Patroni's cluster %s is paused, because its keys may name a former primary. " +
 	`Any scheduled switchover is canceled. There is no automatic failover until you resume:

@@ -214,6 +214,9 @@ func TestRestorePausesPatroni(t *testing.T) {
 		advises := strings.Contains(r.ErrOut, "/db/main is paused") && strings.Contains(r.ErrOut, "patronictl resume") &&
 			strings.Contains(r.ErrOut, "patroni.dynamic.json") && strings.Contains(r.ErrOut, "pg_last_wal_replay_lsn") &&
 			strings.Contains(r.ErrOut, "pg_wal/*.history")
+		if !strings.Contains(r.ErrOut, "sessions that have ended can be valid again") {
+			t.Errorf("restore %s does not warn of ended sessions: %+v", flag, r)
+		}
 		if r.Code != 0 || advises == (flag == "--exact") {
 			t.Fatalf("restore %s: got %+v, want exit code 0, and advice on the pause unless it is exact", flag, r)
 		}

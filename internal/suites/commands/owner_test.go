@@ -69,11 +69,13 @@ func TestRecoverAsRoot(t *testing.T) {
 		then()
 	}
 
-	root := func(words ...string) {
+	root := func(words ...string) e2e.Result {
 		t.Helper()
-		if r := e2e.Run(t, nil, words...); r.Code != 0 {
+		r := e2e.Run(t, nil, words...)
+		if r.Code != 0 {
 			t.Fatalf("%s as root: got %+v, want exit code 0", words[0], r)
 		}
+		return r
 	}
 
 	backup := filepath.Join(dir, "backup")
@@ -86,7 +88,10 @@ func TestRecoverAsRoot(t *testing.T) {
 	settings[1] = "--log-level=info" // a member of a group needs no peers
 	root(append([]string{"recover"}, settings...)...)
 	run(func() {})
-	root(append([]string{"recover", "--force-new-cluster", "--yes"}, settings...)...)
+	recovered := root(append([]string{"recover", "--force-new-cluster", "--yes"}, settings...)...)
+	if !strings.Contains(recovered.ErrOut, "sessions that have ended can be valid again") {
+		t.Errorf("recover does not warn of ended sessions: %+v", recovered)
+	}
 	run(func() {})
 
 	if err := errors.Join(os.RemoveAll(data), os.Mkdir(data, 0o700), os.Chown(data, nobody, nobody)); err != nil {

@@ -76,8 +76,8 @@ func TestReleasedLinks(t *testing.T) {
 		},
 		"runbooks.md": {
 			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
-			"certificates-expire", "no-node-accepts-writes", "postgresql-is-not-accepting-connections",
-			"when-the-table-is-not-ready", "writes-at-commit-are-overdue-or-lost",
+			"certificates-expire", "ended-sessions-are-back", "no-node-accepts-writes",
+			"postgresql-is-not-accepting-connections", "when-the-table-is-not-ready", "writes-at-commit-are-overdue-or-lost",
 		},
 	} {
 		text, err := os.ReadFile("../../../docs/" + page)

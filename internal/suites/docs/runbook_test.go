@@ -2,6 +2,7 @@ package docs
 
 import (
 	"bytes"
+	"cmp"
 	byteorder "encoding/binary"
 	"errors"
 	"fmt"
@@ -47,10 +48,7 @@ var runbooks = []runbook{
 		r.commands(t, "Backup")
 		e2e.MustPsql(t, r.nodes[0].URL(), "select raftable('k', null)")
 	}},
-	{heading: "All members are lost", before: func(t *testing.T, r *site) {
-		r.commands(t, "Backup")
-		lose(1, 2, 3)(t, r)
-	}, after: func(t *testing.T, r *site) { e2e.WaitForOutput(t, r.nodes[0].URL(), "select raftable('k')", "v") }},
+	{heading: "All members are lost", before: logOutAfterBackup, after: wantNoSessions},
 	{
 		heading: "A directory of format 1",
 		before: func(t *testing.T, r *site) {
@@ -124,6 +122,28 @@ var runbooks = []runbook{
 			return nil
 		})
 	}},
+}
+
+// logOutAfterBackup ends a session that is in the backup, and then loses all members.
+func logOutAfterBackup(t *testing.T, r *site) {
+	url := r.nodes[0].URL()
+	e2e.MustPsql(t, url, `select raftable_expiring(key, E'ann\t"1"\n', '1 day')
+		from unnest(array['session/ended', E'code/"a\\b\tc"', 'cache/page', 'keyv/a/b']) key`)
+	r.commands(t, "Backup")
+	e2e.MustPsql(t, url, "select raftable('session/ended', null)")
+	lose(1, 2, 3)(t, r)
+}
+
+// wantNoSessions tries the ended session before and after the step that deletes it.
+func wantNoSessions(t *testing.T, r *site) {
+	const isLoggedIn = "select raftable('session/ended', timeout_ms => 60000) is not null"
+	url := r.nodes[0].URL()
+	e2e.WaitForOutput(t, url, isLoggedIn, "t")
+
+	r.commands(t, "Ended sessions are back")
+	if got := e2e.MustPsql(t, url, isLoggedIn+"; select key, value from raftable()"); got != "f\nk|v" {
+		t.Errorf("after the deletion, the login and the table are %q, want no login and only k=v", got)
+	}
 }
 
 // certDir returns the directory with the certificate of a node.
@@ -308,7 +328,7 @@ func runbookSections(t *testing.T) map[string]string {
 // TestEveryRunbook finds commands in the pages that no test runs.
 func TestEveryRunbook(t *testing.T) {
 	for heading, body := range runbookSections(t) {
-		known := heading == "Backup" ||
+		known := heading == "Backup" || heading == "Ended sessions are back" || // steps of other runbooks
 			heading == "Upgrade a group" || heading == "A new member" || // TestFirstGroup runs them
 			slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
 		if strings.Contains(body, "```sh\n# on db") && !known {
@@ -389,6 +409,14 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 
 	if strings.HasPrefix(line, "scp group/") || strings.HasPrefix(line, "raftproxy unpack ") {
 		return nil // the nodes read the files where they were created
+	}
+	if isPipeline := strings.Contains(line, " | "); isPipeline {
+		script := `set -o pipefail; raftproxy() { "$0" "$@"; }; ` + line
+		env := []string{"RAFTPROXY_ADMIN=" + n.Admin}
+		if result := e2e.RunBinary(t, "bash", env, "-c", script, cmp.Or(n.Binary, e2e.Program())); result.Code != 0 {
+			return errors.New(result.ErrOut)
+		}
+		return nil
 	}
 	binary := n.Binary
 	if rest, ok := strings.CutPrefix(line, "/root/earlier/"); ok {
