@@ -102,8 +102,7 @@ func TestNode(t *testing.T) {
 	t.Run("stores", func(t *testing.T) {
 		t.Parallel()
 		world := append(newWorld(t), newTLSNode(t)...)
-		// Some of Keyv's tests read a value that expires after a second, which a busy machine can miss.
-		t.Log(run(t, site, world, programs+"/vitest", "run", "--no-cache", "--testTimeout=60000", "--retry=3", "keyv.spec"))
+		t.Log(run(t, site, world, programs+"/vitest", "run", "--no-cache", "--testTimeout=60000", "keyv.spec"))
 		t.Log(run(t, site, world, "node", "all.mjs"))
 	})
 
