@@ -20,3 +20,15 @@ func TestDescribeCatchingUp(t *testing.T) {
 		}
 	}
 }
+
+func TestDescribeWriteFault(t *testing.T) {
+	for want, reachable := range map[string]bool{
+		"reachable, cannot store writes because its disk is full": true,
+		"not reachable": false,
+	} {
+		m := cluster.MemberStatus{Reachable: reachable, WriteFault: "its disk is full"}
+		if got := describeMember(m, node.Status{}); got != want {
+			t.Errorf("the description is %q, want %q", got, want)
+		}
+	}
+}

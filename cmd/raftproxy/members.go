@@ -82,6 +82,9 @@ func describeMember(m cluster.MemberStatus, st node.Status) string {
 	if m.Leads {
 		words = append(words, "leads")
 	}
+	if m.Reachable && m.WriteFault != "" { // the last report of an unreachable member may be outdated
+		words = append(words, "cannot store writes because "+m.WriteFault)
+	}
 	if c := m.CatchingUp; c != nil {
 		words = append(words, fmt.Sprintf("catching up: %d entries behind", c.Entries))
 		if c.SnapshotBytes > 0 {
