@@ -48,9 +48,17 @@ func (x *expiryCheck) note(c admin.Change) {
 	}
 }
 
-// warn names the keys that will still expire.
+// maxNamedKeys limits the warnings of an import, because a table may have thousands of sessions.
+const maxNamedKeys = 100
+
+// warn names the first keys that will still expire, and counts the others.
 func (x *expiryCheck) warn(w io.Writer) {
-	for _, key := range slices.Sorted(maps.Keys(x.kept)) {
+	for i, key := range slices.Sorted(maps.Keys(x.kept)) {
+		if i == maxNamedKeys {
+			report(w, fmt.Sprintf("warning: %d keys in all will still expire. raftproxy locks --json lists all expiring keys",
+				len(x.kept)))
+			break
+		}
 		left := time.Duration(x.remaining[key]) * time.Second
 		report(w, fmt.Sprintf("warning: key %q will still expire, in about %v", key, left))
 	}
