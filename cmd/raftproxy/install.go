@@ -34,6 +34,9 @@ func (c *initCmd) Run(s streams) error {
 	if err != nil {
 		return installError("init", err)
 	}
+	for _, warning := range r.Warnings {
+		report(s.err, "warning: "+warning)
+	}
 	if !r.Changed {
 		_, err = fmt.Fprintf(s.out, "the bundles in %s are up to date\n", c.Dir)
 		return err

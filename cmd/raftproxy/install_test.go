@@ -111,3 +111,26 @@ func secretsIn(t *testing.T, dir string) (secrets []string) {
 	}
 	return secrets
 }
+
+// TestInitWarns checks that each run of init warns of a space after a password, without printing the password.
+func TestInitWarns(t *testing.T) {
+	t.Parallel()
+	dir := filepath.Join(t.TempDir(), "group")
+	request := install.Request{Dir: dir, Patroni: true, Machines: []string{"db1=10.0.0.1", "db2=10.0.0.2"}}
+	if _, err := install.Init(request); err != nil {
+		t.Fatal(err)
+	}
+	file := filepath.Join(dir, "passwords", "rewind")
+	if err := os.WriteFile(file, []byte("sesame \n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	for range 2 { // the second run changes nothing
+		var out strings.Builder
+		code := run([]string{"init", "--dir", dir}, streams{out: &out, err: &out}, func(int) {})
+		warns := strings.Contains(out.String(), "warning: "+file+" begins or ends with a space")
+		if code != 0 || !warns || strings.Contains(out.String(), "sesame") {
+			t.Errorf("init ends with %d, want 0 and a warning without the password:\n%s", code, &out)
+		}
+	}
+}

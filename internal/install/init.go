@@ -39,6 +39,7 @@ type Result struct {
 	Patroni  bool
 	Machines []Machine
 	Added    []Machine // the machines that an existing group has gained
+	Warnings []string
 }
 
 // BundlePath returns the file with the bundle of a machine.
@@ -63,15 +64,16 @@ func Init(r Request) (Result, error) {
 	}
 
 	known := slices.Clone(g.Machines)
+	var warnings []string
 	added, err := g.apply(r, created)
 	if err == nil && !created {
-		err = f.checkSecrets(g, known)
+		warnings, err = f.checkSecrets(g, known)
 	}
 	if err != nil {
 		return Result{}, Refusal{err}
 	}
 
-	result := Result{Created: created, Patroni: g.Patroni, Machines: g.Machines}
+	result := Result{Created: created, Patroni: g.Patroni, Machines: g.Machines, Warnings: warnings}
 	if created {
 		result.Changed = true
 		return result, f.create(g)

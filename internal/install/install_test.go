@@ -152,6 +152,36 @@ func TestPasswords(t *testing.T) {
 	}
 }
 
+// TestEditedPassword checks how Init treats white space and invalid characters in a password file.
+func TestEditedPassword(t *testing.T) {
+	dir := newGroup(t, true, three...)
+	file := filepath.Join(dir, passwordsDir, "raftproxy")
+	for _, c := range []struct {
+		text, want string
+		warnings   int
+	}{
+		{"a b", "a b", 0}, {"c\r", "c", 0}, {"d\n\n", "d", 0}, {"e\r\n \t\r\n", "e", 0},
+		{"f \n", "f ", 1}, {" g\n", " g", 1},
+	} {
+		write(t, file, c.text)
+		r := must(Init(Request{Dir: dir}))
+		var settings map[string]any
+		err := yaml.Unmarshal(must(ReadBundle(filepath.Join(dir, "db1.tar"))).Files[NodeSettings], &settings)
+		if got := settings["upstream-password"]; err != nil || got != c.want || len(r.Warnings) != c.warnings {
+			t.Errorf("%q: got the password %q (%v) and the warnings %q, want %q and %d warnings",
+				c.text, got, err, r.Warnings, c.want, c.warnings)
+		}
+	}
+
+	for _, text := range []string{"", "\n", "\na\n", "a\nb\n", "a\t\n", "ä\n"} {
+		write(t, file, text)
+		expectRefusal(t, dir, "Correct the file", func() error {
+			_, err := Init(Request{Dir: dir})
+			return err
+		})
+	}
+}
+
 // TestCertificatesOpenOneDoor checks that each key is only good for its own purpose, and who gets it.
 func TestCertificatesOpenOneDoor(t *testing.T) {
 	dir := newGroup(t, true, three...)

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/certs"
 	"github.com/raftproxy/raftproxy/internal/sys/durable"
@@ -109,26 +110,27 @@ func (f folder) issue(g *group, kind string, m Machine) error {
 
 // checkSecrets returns an error unless the folder has the secrets of the group, and of the given machines. A new secret
 // in place of a lost one would disconnect the machines from each other.
-func (f folder) checkSecrets(g *group, machines []Machine) error {
+func (f folder) checkSecrets(g *group, machines []Machine) (warnings []string, err error) {
 	for _, kind := range g.kinds() {
 		if _, err := certs.Pair(f.authority(kind)); err != nil {
-			return errLost(err)
+			return nil, errLost(err)
 		}
 		for _, m := range machines {
 			files := f.certificate(kind, m)
 			if _, err := certs.Pair(files.Cert, files.Key); err != nil {
-				return errLost(err)
+				return nil, errLost(err)
 			}
 		}
 	}
-	_, err := f.passwords(g)
-	return err
+	passwords, err := f.passwords(g)
+	return f.passwordWarnings(passwords), err
 }
 
 func errLost(cause error) error { return fmt.Errorf("%w. Restore the folder from its backup", cause) }
 
-// passwordLine matches a file with a password. PostgreSQL and libpq may treat other characters differently.
-var passwordLine = regexp.MustCompile(`^([ -~]+)\r?\n?$`)
+// passwordLine matches a file with a password, which blank lines may follow. PostgreSQL and libpq may treat other
+// characters differently.
+var passwordLine = regexp.MustCompile(`^([ -~]+)\r?(?:\n\s*)?$`)
 
 // passwords returns the passwords by name. A group without Patroni has none.
 func (f folder) passwords(g *group) (map[string]string, error) {
@@ -145,11 +147,23 @@ func (f folder) passwords(g *group) (map[string]string, error) {
 		}
 		line := passwordLine.FindSubmatch(text)
 		if line == nil {
-			return nil, errLost(fmt.Errorf("%s does not consist of one line of ASCII characters", file))
+			// The backup is no remedy here, because it may have a password that was replaced after a leak.
+			return nil, fmt.Errorf("%s does not consist of one line of printable ASCII characters. Correct the file", file)
 		}
 		all[name] = string(line[1])
 	}
 	return all, nil
+}
+
+// passwordWarnings returns a warning for each password that begins or ends with a space, which is easy to overlook.
+func (f folder) passwordWarnings(passwords map[string]string) (all []string) {
+	for _, name := range passwordNames {
+		if password := passwords[name]; password != strings.TrimSpace(password) {
+			all = append(all, f.path(passwordsDir, name)+" begins or ends with a space, which is part of the password "+
+				"in the bundles. If that is a mistake, correct the file, and run raftproxy init again")
+		}
+	}
+	return all
 }
 
 // keepCopy links a file to a new name, such as etcd.key.old1, and returns it. The file must then be replaced by a
