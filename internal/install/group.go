@@ -124,6 +124,9 @@ func (g *group) check() error {
 		if !machineName.MatchString(m.Name) {
 			return fmt.Errorf("%q is not a valid name. Use up to 63 lower-case letters, digits and hyphens", m.Name)
 		}
+		if m.Number == 0 {
+			return fmt.Errorf("%s has no node-id in %s. Copy it from that machine's settings", m.Name, groupFile)
+		}
 		if _, err := parseAddress(m.Address); err != nil {
 			return fmt.Errorf("%s: %w", m.Name, err)
 		}

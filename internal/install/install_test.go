@@ -396,3 +396,13 @@ func TestUnpackAgain(t *testing.T) {
 		t.Error("--force has left the offered file, or has not kept the edited one")
 	}
 }
+
+func TestMachineWithoutNumber(t *testing.T) {
+	dir := newGroup(t, false, three...)
+	file := filepath.Join(dir, groupFile)
+	write(t, file, strings.Replace(string(must(os.ReadFile(file))), "node-id: 2", "", 1))
+	expectRefusal(t, dir, "db2 has no node-id in group.yaml", func() error {
+		_, err := Init(Request{Dir: dir})
+		return err
+	})
+}
