@@ -56,9 +56,10 @@ func socketMayBeHidden() bool {
 func checkAdmin(address string) error {
 	const remedy = "Specify the admin endpoint of a node, such as " + defaultAdmin + " or " + config.AdminSocket
 	isSocket := strings.HasPrefix(address, "/")
-	_, _, err := net.SplitHostPort(address)
+	_, port, err := net.SplitHostPort(address)
+	isURL := strings.HasPrefix(port, "//") || strings.HasPrefix(address, "unix:/") // the scheme would pass for a host
 	switch {
-	case (err != nil && !isSocket) || config.MayHavePassword(address):
+	case (!isSocket && (err != nil || isURL)) || config.MayHavePassword(address):
 		return usage("admin: %s is not host:port. %s", config.Quote(address), remedy)
 	case isSocket && len(address) > config.MaxSocketPath:
 		return usage("admin: %q is longer than %d bytes, the limit for the path of a socket. %s",
