@@ -61,14 +61,20 @@ func errQuota(quota int64) *Error {
 	return &Error{State: CodeQuota,
 		Message: fmt.Sprintf("raftable quota of %d bytes exceeded", quota),
 		Detail:  notApplied,
-		Hint:    "Delete keys, or raise the quota: raftproxy config set quota 512MiB."}
+		Hint:    "Delete keys, or raise the quota: raftproxy config set quota " + largerQuota(quota) + "."}
+}
+
+// largerQuota returns the size that a hint suggests: twice the quota, rounded up to whole MiB.
+func largerQuota(quota int64) string {
+	const halfMiB = 1 << 19
+	return fmt.Sprintf("%dMiB", (quota-1)/halfMiB+1)
 }
 
 // errKVQuota is like errQuota, for keys of a KV.
 func errKVQuota(quota int64) *Error {
 	e := errQuota(quota)
 	e.Message = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota)
-	e.Hint = "Delete keys, or raise the quota: raftproxy config set etcd-quota 128MiB."
+	e.Hint = "Delete keys, or raise the quota: raftproxy config set etcd-quota " + largerQuota(quota) + "."
 	return e
 }
 

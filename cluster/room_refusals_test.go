@@ -103,3 +103,14 @@ func TestRefusalsAreLogged(t *testing.T) {
 		}
 	})
 }
+
+// TestQuotaHint checks that the hints suggest a larger quota than the current one.
+func TestQuotaHint(t *testing.T) {
+	for quota, want := range map[int64]string{100: "1MiB", 1<<20 + 1: "3MiB", 256 << 20: "512MiB", 1 << 30: "2048MiB"} {
+		for setting, e := range map[string]*Error{"quota": errQuota(quota), "etcd-quota": errKVQuota(quota)} {
+			if !strings.HasSuffix(e.Hint, "config set "+setting+" "+want+".") {
+				t.Errorf("%s of %d bytes: the hint is %q, want %s", setting, quota, e.Hint, want)
+			}
+		}
+	}
+}
