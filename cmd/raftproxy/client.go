@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"strconv"
 	"strings"
 	"text/tabwriter"
 	"time"
@@ -421,6 +422,7 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 	}
 
 	_, _ = fmt.Fprintf(t, "table\t%s\n", state)
+	_, _ = fmt.Fprintf(t, "table-role\t%s\n", describeTableRole(s.TableRole))
 	if s.FeatureVersion != 0 {
 		_, _ = fmt.Fprintf(t, "group\tfeature version %d\n", s.FeatureVersion)
 	}
@@ -445,6 +447,13 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 		_, _ = fmt.Fprintf(t, "PROBLEM\t%s\n", p)
 	}
 	return t.Flush()
+}
+
+func describeTableRole(role string) string {
+	if role == "" {
+		return "none: every PostgreSQL user may use the table"
+	}
+	return strconv.Quote(role)
 }
 
 // statusOf gets the status of a node.

@@ -128,6 +128,8 @@ type node struct {
 	accessFiles string      // result of accessStamp when the proxy last read the files
 	finishLoad  bool        // see Options
 	reload      func() (*config.Settings, error)
+
+	reloadedRole atomic.Pointer[string] // table-role at the last reload, or nil; only a restart applies it
 }
 
 func newNode(s *config.Settings, version string, log zerolog.Logger) *node {
@@ -514,6 +516,7 @@ func (n *node) hangup() {
 	}
 
 	n.settings.Reload(s)
+	n.reloadedRole.Store(&s.TableRole)
 	setLevel(s.LogLevel)
 	n.log.Info().Str("log_level", s.LogLevel).Msg("settings were reloaded")
 	n.logWarnings(Warnings(n.settings))

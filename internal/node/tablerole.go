@@ -17,6 +17,11 @@ func tableRoleProblems(s *Status) (all []string) {
 		return fmt.Sprintf("%q", role)
 	}
 
+	if next := s.reloadedRole; next != nil && *next != s.TableRole {
+		all = append(all, fmt.Sprintf("The setting table-role has changed to %s, but this node still has %s. "+
+			"Restart the node, because a reload does not apply this setting.", describe(*next), describe(s.TableRole)))
+	}
+
 	var others []string
 	for _, m := range withOtherRole(s.Members, s.TableRole) {
 		others = append(others, fmt.Sprintf("member %d has %s", m.Number, describe(m.TableRole)))

@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
@@ -61,6 +63,43 @@ func TestTableRoleStatus(t *testing.T) {
 	for _, n := range g.Nodes() {
 		awaitReport(t, n, "table_role_differs", 0, "table-role differs")
 	}
+}
+
+// TestTableRoleNeedsRestart adds table-role to the settings, and reads the status after a reload and after a restart.
+func TestTableRoleNeedsRestart(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "node.yaml")
+	if err := os.WriteFile(file, []byte("log-level: info\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	n := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
+		return []string{"--config", file}
+	}}).Nodes()[0]
+
+	awaitStatus := func(role string, needsRestart bool) {
+		t.Helper()
+		const problem = `table-role has changed to "readers", but this node still has none. Restart`
+		poll.For(t, "the status of table-role", func() error {
+			out := e2e.Run(t, nil, "status", "--admin", n.Admin).Out
+			if !strings.Contains(out, "\ntable-role  "+role) || strings.Contains(out, problem) != needsRestart {
+				return errors.New(out)
+			}
+			return nil
+		})
+	}
+	awaitStatus("none: every PostgreSQL user", false)
+
+	err := os.WriteFile(file, []byte("table-role: readers\n"), 0o600)
+	if err := errors.Join(err, n.Signal(syscall.SIGHUP)); err != nil {
+		t.Fatal(err)
+	}
+	awaitStatus("none: every PostgreSQL user", true)
+
+	if err := errors.Join(n.Stop(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	awaitStatus(`"readers"`, false)
 }
 
 // TestTableRoleOnStandby reads through a standby that has not replayed a REVOKE.
