@@ -321,7 +321,7 @@ func (c *statusCmd) Run(s streams) error {
 		if c.JSON {
 			return writeJSON(s.out, st)
 		}
-		return writeStatus(terminal.Escaped(s.out), st, r)
+		return writeStatus(terminal.Escaped(s.out), a.Address(), st, r)
 	})
 }
 
@@ -381,8 +381,8 @@ func (c *statusCmd) checkReady(ctx context.Context, a *admin.Client, out io.Writ
 	return errors.New("not ready: " + strings.Join(missing, "; "))
 }
 
-// writeStatus writes a status as text.
-func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
+// writeStatus writes a status as text. address is the admin endpoint that has sent it.
+func writeStatus(w io.Writer, address string, s node.Status, r admin.Readiness) error {
 	state := "ready"
 	leader := "none known"
 	lag := ""
@@ -398,6 +398,7 @@ func writeStatus(w io.Writer, s node.Status, r admin.Readiness) error {
 
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(t, "node\t%d, raftproxy %s\n", s.Number, s.Version)
+	_, _ = fmt.Fprintf(t, "admin\t%s\n", address)
 
 	ready := "yes"
 	postgres := "up"

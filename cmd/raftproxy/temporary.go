@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"os/signal"
@@ -99,6 +100,20 @@ func (t temporaryNode) settings(args arguments) (*config.Settings, error) {
 	return s, node.Check(s)
 }
 
+// warnOfInstalledNode logs a warning if commands without --admin would reach the node at the usual socket, and so
+// change its table instead of the temporary table.
+func warnOfInstalledNode(w io.Writer, s *config.Settings) {
+	reached := os.Getenv("RAFTPROXY_ADMIN")
+	if reached == "" {
+		reached = adminAddress(nil)
+	}
+	if reached == config.AdminSocket && s.Admin != reached {
+		log := node.NewLogger(w, s)
+		log.Warn().Str("setting", "admin").Msg("commands without --admin reach the node at " + reached +
+			" instead of this temporary node: pass --admin to this node and to each command")
+	}
+}
+
 // stopSignals catches the signals that end a temporary node. SIGHUP counts as SIGTERM, so that the node does not
 // outlive its terminal.
 func stopSignals() <-chan os.Signal {
@@ -144,6 +159,7 @@ func serveTemporary(s streams, args arguments) (err error) {
 	if err != nil {
 		return err
 	}
+	warnOfInstalledNode(s.err, settings)
 	return node.Run(settings, node.Options{
 		Version:    versionText(),
 		Log:        s.err,

@@ -54,6 +54,9 @@ func (c *Client) nodeError(err error) error {
 	return fmt.Errorf("node at %s: %w", c.address, err)
 }
 
+// Address returns the address of the endpoint.
+func (c *Client) Address() string { return c.address }
+
 // Close closes idle connections.
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 

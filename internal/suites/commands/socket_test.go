@@ -301,3 +301,46 @@ func TestDefaultAdmin(t *testing.T) {
 	asNobody("set", "k", "own").Check(t, 0, "", "")
 	run("get", "k").Check(t, 0, "own\n", "")
 }
+
+// TestTemporaryBesideInstalled checks that a temporary node starts beside an installed node, and warns only if commands
+// would reach the installed node. It also checks that status names the endpoint that it has used.
+func TestTemporaryBesideInstalled(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	program := e2e.Program()
+	isolate(t)
+	if err := os.Mkdir(filepath.Dir(config.AdminSocket), 0o755); err != nil {
+		t.Fatal(err)
+	}
+
+	const port = "127.0.0.1:8001"
+	check := func(wantAdmin string, env ...string) {
+		t.Helper()
+		var log strings.Builder
+		dir := t.TempDir()
+		cmd := exec.CommandContext(t.Context(), program, "serve", "--temporary", "--admin="+port, "--upstream="+dir+"/none")
+		cmd.Env = append([]string{"TMPDIR=" + dir}, env...)
+		cmd.Stderr = &log
+		if err := cmd.Start(); err != nil {
+			t.Fatal(err)
+		}
+		e2e.Run(t, nil, slices.Concat(awaitNode, []string{"--admin", port})...).Check(t, 0, "ready\n", "")
+		status := e2e.Run(t, env, "status").Out
+		endWith(cmd, syscall.SIGTERM)
+
+		if !strings.Contains(status, "\nadmin       "+wantAdmin+"\n") {
+			t.Errorf("with %q, the status does not name %s:\n%s", env, wantAdmin, status)
+		}
+		warns := strings.Contains(log.String(), "commands without --admin reach the node at "+config.AdminSocket)
+		if want := wantAdmin != port; warns != want {
+			t.Errorf("with %q, the node warns: %t, want %t. Its log:\n%s", env, warns, want, &log)
+		}
+	}
+
+	check(port)
+	background(t, program, socketNode(t, t.TempDir(), "--admin="+config.AdminSocket)...)
+	e2e.Run(t, nil, awaitNode...).Check(t, 0, "ready\n", "")
+	check(config.AdminSocket)
+	check(config.AdminSocket, "RAFTPROXY_ADMIN="+config.AdminSocket)
+	check(port, "RAFTPROXY_ADMIN="+port)
+}
