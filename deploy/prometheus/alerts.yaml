@@ -147,7 +147,7 @@ groups:
         expr: raftproxy_certificate_expires_seconds < time() + 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "the certificate {{ $labels.file }} of {{ $labels.instance }} is valid until {{ $value | humanizeTimestamp }}"
+          summary: "{{ $labels.instance }} needs a certificate ({{ $labels.file }}) that is valid until {{ $value | humanizeTimestamp }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire
       - alert: RaftproxyPatroniCertificateExpires
         expr: min by (server) (raftproxy_patroni_certificate_expires_seconds) < time() + 14 * 86400

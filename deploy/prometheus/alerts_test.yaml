@@ -146,7 +146,7 @@ tests:
         alertname: RaftproxyCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, file: member.crt}
-            exp_annotations: {summary: "the certificate member.crt of a is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire}
+            exp_annotations: {summary: "a needs a certificate (member.crt) that is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire}
       - eval_time: 4m
         alertname: RaftproxyPatroniCertificateExpires
         exp_alerts:

@@ -66,8 +66,20 @@ func expiryProblems(presented map[string]time.Time, authorityFiles []string, now
 		case !hasSuccessor || slices.ContainsFunc(issuers, c.same):
 			all = append(all, text+" "+renewalAdvice)
 		case now.Sub(c.NotAfter) < expiryWarning: // a provider's list may keep an expired authority for years
-			all = append(all, text+" The file also has an authority that lasts longer, and this node's certificates "+
-				"do not need the old one. Remove it from the file when no other program uses a certificate that it has issued.")
+			all = append(all, text+" The certificates that it has issued are valid only as long as the authority. "+
+				"Remove it from the file when no server, member or client uses such a certificate.")
+		}
+	}
+	return all
+}
+
+// serverExpiryProblems returns a problem for each PostgreSQL server whose certificate chain has expired or expires
+// soon. ends is the result of serverCertificates.expiries.
+func serverExpiryProblems(ends map[string]time.Time, now time.Time) (all []string) {
+	for _, server := range slices.Sorted(maps.Keys(ends)) {
+		if end := ends[server]; end.Sub(now) < expiryWarning {
+			all = append(all, fmt.Sprintf("The certificate of %s, or one of its authorities, %s. "+
+				"From then on, this node cannot connect to that server. %s", server, expiry(end, now), renewalAdvice))
 		}
 	}
 	return all

@@ -130,6 +130,7 @@ type node struct {
 	reload      func() (*config.Settings, error)
 
 	reloadedRole atomic.Pointer[string] // table-role at the last reload, or nil; only a restart applies it
+	serverCerts  serverCertificates
 }
 
 func newNode(s *config.Settings, version string, log zerolog.Logger) *node {
@@ -176,7 +177,7 @@ func (n *node) state() metrics.State {
 		PostgresUp:   n.upstream.known() == nil,
 		Table:        &status,
 		Proxy:        &counts,
-		Certificates: n.certificates(),
+		Certificates: n.allExpiries(),
 	}
 
 	s.TableRoleDiffers = len(withOtherRole(status.Members, n.settings.TableRole))
@@ -269,6 +270,7 @@ func (n *node) start(signals <-chan os.Signal) error {
 	cfg.ConfirmMember = n.confirmMember
 	cfg.RelayCancel = r.table.RelayCancel
 	n.accessFiles, _ = accessStamp(n.settings)
+	n.serverCerts.configure(cfg.Access.UpstreamTLS)
 	n.proxy, err = proxy.New(cfg)
 	if err != nil {
 		return errors.Join(err, r.table.Close())
@@ -360,9 +362,14 @@ func (n *node) run(signals <-chan os.Signal) error {
 	defer look.Stop()
 	n.log.Info().Uint64("node_id", n.settings.NodeID).Str("version", n.version).Int("pid", os.Getpid()).Msg("started")
 
+	var lastHandshakes time.Time
 	for {
 		if err := n.serveEtcd(); err != nil {
 			return err
+		}
+		if time.Since(lastHandshakes) >= handshakeInterval {
+			lastHandshakes = time.Now()
+			n.readServerCertificates()
 		}
 
 		next := look.C
@@ -503,12 +510,14 @@ func (n *node) hangup() {
 			n.log.Error().Err(err).Msg("settings were not reloaded")
 			return
 		}
+		n.serverCerts.configure(accessRules(s).UpstreamTLS)
 		if err := table.SetTLS(memberTLS(s)); err != nil {
 			n.log.Warn().Err(err).Msg("cannot reload the member certificate: keeping the old certificate")
 		}
 	}
 
 	several := n.findPrimary(s)
+	n.readServerCertificates()
 	for _, name := range config.Changed(n.settings, s) {
 		if name != "upstream" || !several {
 			n.log.Warn().Str("setting", name).Msg("changed, but " + config.InEffect(name))

@@ -22,7 +22,7 @@ type State struct {
 	PostgresUp   bool // PostgreSQL accepts clients
 	Table        *cluster.Status
 	Proxy        *proxy.Counts
-	Certificates map[string]time.Time // expiry times of the certificates that the node presents, by file name
+	Certificates map[string]time.Time // expiry times of the node's and the servers' certificates, by file or server
 	Servers      []primary.Status     // the PostgreSQL servers if upstream names several
 	EtcdUsage    int64                // size of the keys of etcd's API
 	EtcdQuota    int64                // quota for these keys; 0 if the API is off
@@ -148,7 +148,8 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 
 	for file, end := range now.Certificates {
 		put("certificate_expires_seconds",
-			"Expiry time of the certificate in use that was loaded from the file, as Unix time.",
+			"Expiry time of the certificate in use from the file, or of the verified chain of PostgreSQL at an address, "+
+				"as Unix time.",
 			float64(end.Unix()), "file", file)
 	}
 

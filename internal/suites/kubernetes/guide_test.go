@@ -184,11 +184,12 @@ func production(t *testing.T, c *cluster) {
 func renewCertificates(t *testing.T, c *cluster) {
 	const starts = "kubectl get pods -l app.kubernetes.io/name=raftproxy -o jsonpath={..startedAt}"
 	before := c.run(t, starts)
-	c.awaitMetric(t, "count(raftproxy_certificate_expires_seconds)", "6") // for clients and for members, on each pod
+	const expiries = `raftproxy_certificate_expires_seconds{file!~"PostgreSQL at .*"}`
+	c.awaitMetric(t, "count("+expiries+")", "6") // for clients and for members, on each pod
 
 	c.run(t, issue("tls", "DNS:raftproxy,DNS:raftproxy-members", 3))
 	c.follow(t, "Renew certificates", 0)
-	c.awaitMetric(t, "count(changes(raftproxy_certificate_expires_seconds[10m]) > 0)", "6")
+	c.awaitMetric(t, "count(changes("+expiries+"[10m]) > 0)", "6")
 
 	if after := c.run(t, starts); after != before {
 		t.Errorf("the containers have started at %s, want no restart since %s", after, before)
