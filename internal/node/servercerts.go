@@ -37,7 +37,8 @@ func (c *serverCertificates) configure(settings proxy.UpstreamTLS) {
 func (c *serverCertificates) verifies() (caFile string, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	mode, caFile := c.settings.Mode, c.settings.CAFile
+	mode := c.settings.Mode
+	caFile = c.settings.CAFile
 	return caFile, mode == proxy.UpstreamTLSVerifyFull || mode == proxy.UpstreamTLSVerifyCA ||
 		(mode == proxy.UpstreamTLSRequire && caFile != "")
 }
