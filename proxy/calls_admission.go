@@ -35,11 +35,26 @@ func (c *calls) admit() error {
 		return errFailedTransaction
 	}
 
+	roleExists, err := c.admitIfMember()
+	if err != nil || c.s.admitted() {
+		return err
+	}
+
+	sh := c.s.shared
+	role := sh.cfg.TableRole
+	sh.counters.denied.Add(1)
+	sh.logLimiter.Pass("outsider", c.s.log().Warn()).Str("user", sqlstate.Printable(c.s.user)).Str("role", role).
+		Msg("call denied: the user is not a member of table-role")
+	return change.ErrOutsider(role, roleExists)
+}
+
+// admitIfMember asks the server, and admits the session if its login is a member. It returns no error for an outsider.
+func (c *calls) admitIfMember() (roleExists bool, err error) {
 	sh := c.s.shared
 	role := sh.cfg.TableRole
 	m, err := c.up.loginMembership(role)
 	if err != nil {
-		return explainMembershipError(err)
+		return false, explainMembershipError(err)
 	}
 	sh.noteRole(role, m.exists)
 
@@ -47,18 +62,11 @@ func (c *calls) admit() error {
 		var e *sqlstate.Error
 		m.member, e = c.askPrimary(*m.unconfirmed)
 		if e != nil {
-			return e
+			return false, e
 		}
 	}
-
-	if !m.member {
-		sh.counters.denied.Add(1)
-		sh.logLimiter.Pass("outsider", c.s.log().Warn()).Str("user", sqlstate.Printable(c.s.user)).Str("role", role).
-			Msg("call denied: the user is not a member of table-role")
-		return change.ErrOutsider(role, m.exists)
-	}
-	c.s.isMember = true
-	return nil
+	c.s.isMember = m.member
+	return m.exists, nil
 }
 
 // askPrimary reports whether the primary confirms a membership that a standby has reported.

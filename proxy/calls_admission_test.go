@@ -226,6 +226,31 @@ func TestTableRoleAfterErrors(t *testing.T) {
 	}
 }
 
+// TestTableRoleProcedure calls a procedure that commits, with the session's first call as its argument. Since
+// PostgreSQL 18, the commit fails if a query of the proxy precedes it in the request group.
+func TestTableRoleProcedure(t *testing.T) {
+	t.Parallel()
+	const call = "CALL job(raftable('k'))"
+	g := startGuarded(t, Config{TableRole: "flags"}, nil)
+	g.must(t, "CREATE PROCEDURE job(flag text) LANGUAGE plpgsql AS 'BEGIN COMMIT; END'")
+
+	for style, send := range sendStyles {
+		if err := send(t.Context(), loginAs(t, "alice", g.addr), []string{call}); err != nil {
+			t.Errorf("%s: the call of a member fails: %v", style, err)
+		}
+
+		denied := g.srv.Counts().Denied
+		state := sqlstateOf(t, send(t.Context(), loginAs(t, "bob", g.addr), []string{call}))
+		if n := g.srv.Counts().Denied - denied; state != sqlstate.InsufficientPrivilege || n != 1 {
+			t.Errorf("%s: an outsider gets %q and %d refusals, want one refusal with 42501", style, state, n)
+		}
+	}
+
+	if _, err := loginAs(t, "bob", g.addr).Prepare(t.Context(), "unused", call, nil); err != nil {
+		t.Errorf("an outsider cannot prepare the statement: %v", err)
+	}
+}
+
 // TestTableRoleRules checks who is a member, when a change takes effect, and that write rules still apply.
 func TestTableRoleRules(t *testing.T) {
 	t.Parallel()

@@ -372,6 +372,14 @@ func (ex *extended) prepareRewritten(name string, p *prepared, hidden entry) err
 		if _, fatal := asPgError(err); fatal != nil || queryFailed {
 			return err
 		}
+
+		// If the Bind is in this request group, the query of admit would keep a procedure from committing. An outsider
+		// may still prepare the statement, and is refused at the Bind.
+		if r.rw.Procedure && r.usesTable() && !ex.s.admitted() && !ex.s.inTxBlock() {
+			if _, err := ex.calls.admitIfMember(); err != nil {
+				return err
+			}
+		}
 	}
 
 	if len(prog.executions) > 0 {
