@@ -1,6 +1,7 @@
 package commands
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -9,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
@@ -151,8 +154,12 @@ func TestTableRoleOnStandby(t *testing.T) {
 
 	e2e.MustPsql(t, standby.URL(), regexp.MustCompile(`SELECT pg_terminate_backend.* usename = 'app';`).
 		FindString(string(page)))
-	poll.Until(t, "the documented statement ends the earlier session", func() bool {
-		_, err := earlier.Try(get)
-		return err != nil
-	})
+
+	// The node also ends sessions with 57P01, but only PostgreSQL names this routine.
+	ctx, cancel := context.WithTimeout(t.Context(), poll.Limit)
+	defer cancel()
+	err = earlier.PgConn().WaitForNotification(ctx)
+	if e, ok := errors.AsType[*pgconn.PgError](err); !ok || e.Code != "57P01" || e.Routine != "ProcessInterrupts" {
+		t.Errorf("the earlier session gets %#v, want the error of pg_terminate_backend", err)
+	}
 }

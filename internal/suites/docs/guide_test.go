@@ -91,7 +91,7 @@ func (n *network) revoke(t *testing.T) {
 	awaitOutput("^ on$")
 
 	n.follow(t, stepsIn(sections(t, "security.md", "Grant and revoke"))...)
-	awaitOutput("terminating connection")
+	awaitOutput("terminating connection due to administrator command")
 	if out, err := n.client.try(psql); err == nil || !strings.Contains(out, "permission denied") {
 		t.Errorf("a new session prints %q (%v), want a denied permission", out, err)
 	}
