@@ -95,7 +95,8 @@ unreadable(void)
 
 /*
  * Raises an error unless the current user has the privileges of role, the node's setting table-role in UTF-8. The error
- * has the words of change.ErrOutsider. The result is not cached, because the user can change between any two calls.
+ * has the words of change.ErrOutsider, except that its hint names the current user instead of the login. The result is
+ * not cached, because the user can change between any two calls.
  */
 static void
 require_role(const char *role)
@@ -115,7 +116,8 @@ require_role(const char *role)
 			(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE), errmsg("permission denied for raftable"),
 			 errdetail("Only members of the role \"%s\" may use the table. This call changed nothing.%s", role,
 					   OidIsValid(oid) ? "" : psprintf(" This PostgreSQL server has no role \"%s\".", role)),
-			 OidIsValid(oid) ? errhint("Ask an administrator to grant the role to the user with which you log in.")
+			 OidIsValid(oid) ? errhint("The current user must inherit the role. In a SECURITY DEFINER function, that is "
+									   "the function's owner. Ask an administrator to grant the role.")
 							 : errhint("Create the role and grant it, or correct the setting table-role.")));
 }
 

@@ -137,7 +137,8 @@ func ErrOutsider(role string, exists bool) *sqlstate.Error {
 		State:   sqlstate.InsufficientPrivilege,
 		Message: "permission denied for raftable",
 		Detail:  fmt.Sprintf("Only members of the role %q may use the table. This call changed nothing.", role),
-		Hint:    "Ask an administrator to grant the role to the user with which you log in.",
+		Hint: "The user with which you log in must inherit the role. SET ROLE does not count. Ask an administrator " +
+			`to grant it, or for the functions of companion-sql, to run the SQL that "raftproxy writers" prints.`,
 	}
 	if !exists {
 		e.Detail += fmt.Sprintf(" This PostgreSQL server has no role %q.", role)

@@ -58,22 +58,29 @@ func TestTableRole(t *testing.T) {
 	testEveryFunction(t, connect(t, n))
 	testEveryFunction(t, connectTo(t, s.managed()))
 	testCurrentUser(t, n)
+	testAPIServer(t, n)
 	s.testCompanion(t, applyToCompanion)
 	s.testRestarts(t, attached)
 	s.testRemovedFile(t, attached)
 }
 
-func newClosedSite(t *testing.T) *closedSite {
-	s := &closedSite{dir: t.TempDir()}
+// securitySteps returns the code blocks in a section of docs/security.md.
+func securitySteps(t *testing.T, heading string) (steps []string) {
+	t.Helper()
 	page, err := os.ReadFile("../../../docs/security.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "### Turn the setting on\n")
-	for _, block := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(section, 2) {
-		s.steps = append(s.steps, block[1])
+	_, section, _ := strings.Cut(string(page), "### "+heading+"\n")
+	section, _, _ = strings.Cut(section, "\n##")
+	for _, block := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(section, -1) {
+		steps = append(steps, block[1])
 	}
+	return steps
+}
 
+func newClosedSite(t *testing.T) *closedSite {
+	s := &closedSite{dir: t.TempDir(), steps: securitySteps(t, "Turn the setting on")}
 	for id := range uint64(2) {
 		s.configure(t, id+1, "")
 	}
@@ -113,13 +120,19 @@ const managedInDocs = "-h my-managed-server -U admin mydatabase"
 // shell runs commands of the docs for a node, and returns their output.
 func (s *closedSite) shell(t *testing.T, n *group.Node, script string) string {
 	t.Helper()
+	return shellWith(t, n, s.managed(), strings.ReplaceAll(script, "/etc/raftproxy/raftproxy.yaml", s.settings(n.ID)))
+}
+
+// shellWith runs commands of the docs for a node and the managed database at url, and returns their output.
+func shellWith(t *testing.T, n *group.Node, url, script string) string {
+	t.Helper()
 	psql, err := pgtest.Program("psql")
 	if err != nil {
 		t.Fatal(err)
 	}
 	script = strings.NewReplacer(
-		"/etc/raftproxy/raftproxy.yaml", s.settings(n.ID),
-		"psql "+managedInDocs, psql+" -X -v ON_ERROR_STOP=1 '"+s.managed()+"'",
+		"10.0.0.5:6432", n.Listen,
+		"psql "+managedInDocs, psql+" -X -v ON_ERROR_STOP=1 '"+url+"'",
 	).Replace(script)
 	return run(t, "", "env", e2e.PathVariable(), "RAFTPROXY_ADMIN="+n.Admin, "bash", "-e", "-o", "pipefail", "-c", script)
 }
@@ -131,11 +144,15 @@ func restart(t *testing.T, n *group.Node) {
 	}
 }
 
-// wantOutsider checks that a statement fails with the error of the proxy.
+// wantOutsider checks that the extension refuses a statement with the error of the proxy, but with its own hint.
 func wantOutsider(t *testing.T, c *pgx.Conn, sql, role string, exists bool) {
 	t.Helper()
 	_, err := c.Exec(t.Context(), sql)
 	want := change.ErrOutsider(role, exists)
+	if exists {
+		want.Hint = "The current user must inherit the role. In a SECURITY DEFINER function, that is the function's owner. " +
+			"Ask an administrator to grant the role."
+	}
 	e, _ := errors.AsType[*pgconn.PgError](err)
 	if e == nil || e.Code != want.State || e.Message != want.Message || e.Detail != want.Detail || e.Hint != want.Hint {
 		t.Errorf("%s: got %#v, want %#v", sql, err, want)
@@ -205,6 +222,22 @@ func testCurrentUser(t *testing.T, n *group.Node) {
 	do(t, c, "BEGIN; SELECT simple()")
 	ask(t, n.Postgres.URL(), "REVOKE "+tableRole+" FROM bob")
 	wantOutsider(t, c, "SELECT simple()", tableRole, true)
+}
+
+// testAPIServer follows the advice in docs/security.md for a server that runs SET LOCAL ROLE for each request.
+func testAPIServer(t *testing.T, n *group.Node) {
+	ask(t, n.Postgres.URL(), "CREATE ROLE api LOGIN NOINHERIT IN ROLE app, bob; "+
+		"CREATE VIEW published AS "+getSecret+"; GRANT SELECT ON published TO app, bob")
+	c := connectTo(t, n.URL()+"&user=api")
+	defer func() { _ = c.Close(t.Context()) }() // an open transaction would delay the stop of the node
+
+	do(t, c, "BEGIN; SET LOCAL ROLE app; TABLE published")
+	_, err := c.Exec(t.Context(), getSecret)
+	if e, ok := errors.AsType[*pgconn.PgError](err); !ok || !strings.Contains(e.Hint, "log in must inherit the role") {
+		t.Errorf("a call through the node returns %#v, want the hint that the login must inherit the role", err)
+	}
+	do(t, c, "ROLLBACK; BEGIN; SET LOCAL ROLE bob")
+	wantOutsider(t, c, "TABLE published", tableRole, true)
 }
 
 // testCompanion combines table-role with access rules. apply runs the SQL that "raftproxy writers" prints.

@@ -1,0 +1,184 @@
+package extension
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// managedServer is a server with passwords, whose databases belong to admin, who is not a superuser. The user app is a
+// member of tableRole, and reports is not.
+type managedServer struct{ node *group.Node }
+
+func newManagedServer(t *testing.T, role string, databases ...string) managedServer {
+	t.Helper()
+	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"}, func(*group.Node) []string {
+		return []string{"--table-role=" + role}
+	})
+	s := managedServer{g.Nodes()[0]}
+	ask(t, s.url("postgres", "postgres"), "CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'secret'; "+
+		"GRANT pg_read_all_data TO admin WITH ADMIN OPTION")
+	ask(t, s.url("admin", "postgres"), "CREATE ROLE "+tableRole+"; CREATE ROLE reports LOGIN PASSWORD 'secret'; "+
+		"CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE "+tableRole)
+	for _, database := range databases {
+		ask(t, s.url("postgres", "postgres"), "CREATE DATABASE "+database+" OWNER admin")
+		ask(t, s.url("postgres", database), "CREATE SCHEMA private AUTHORIZATION admin; "+
+			"CREATE EXTENSION dblink SCHEMA private; GRANT USAGE ON FOREIGN DATA WRAPPER dblink_fdw TO admin")
+	}
+	return s
+}
+
+func (s managedServer) url(user, database string) string {
+	return s.node.Postgres.URL() + "&user=" + user + "&dbname=" + database
+}
+
+// shell runs commands of the docs as admin, and returns their output.
+func (s managedServer) shell(t *testing.T, database, script string) string {
+	t.Helper()
+	return shellWith(t, s.node, s.url("admin", database), script)
+}
+
+// install runs the script of companion-sql, and returns the output of psql.
+func (s managedServer) install(t *testing.T, database, flags string) string {
+	t.Helper()
+	return s.shell(t, database, "raftproxy companion-sql --proxy "+s.node.Listen+" "+flags+" | psql "+managedInDocs)
+}
+
+// writers runs "raftproxy writers", and then the SQL that it prints.
+func (s managedServer) writers(t *testing.T, database, args string) {
+	t.Helper()
+	s.shell(t, database, "raftproxy writers "+args+" | sed '1,/run this SQL there:/d' | psql "+managedInDocs)
+}
+
+// want checks the SQLSTATE of a statement in a new session, which is "" for a success.
+func (s managedServer) want(t *testing.T, user, database, sql, want string) {
+	t.Helper()
+	c := connectTo(t, s.url(user, database))
+	defer func() { _ = c.Close(t.Context()) }()
+	_, err := c.Exec(t.Context(), sql)
+	if e, ok := errors.AsType[*pgconn.PgError](err); (ok && e.Code == want) || (err == nil && want == "") {
+		return
+	}
+	t.Errorf("in %s, %s returns %v to %s, want %q", database, sql, err, user, want)
+}
+
+// TestCompanionInTwoDatabases installs the functions with a role for each database, and then with a shared role.
+func TestCompanionInTwoDatabases(t *testing.T) {
+	t.Parallel()
+	need.CI(t)
+	s := newManagedServer(t, tableRole, "shop", "wiki", "blog")
+	install := func(database, flags string) {
+		t.Helper()
+		if out := s.install(t, database, flags); strings.Contains(out, "WARNING") {
+			t.Errorf("the script warns in %s, which has its own role:\n%s", database, out)
+		}
+		s.writers(t, database, "")
+	}
+	wantClosed := func(databases ...string) {
+		t.Helper()
+		for _, database := range databases {
+			s.want(t, "app", database, "SELECT raftable('k', 'v'), raftable('k')", "")
+			s.want(t, "reports", database, getSecret, "42501")
+		}
+	}
+
+	install("shop", "")
+	install("wiki", "--role wiki_companion")
+	install("wiki", "--role wiki_companion")
+	wantClosed("shop", "wiki")
+
+	const breaks = "The functions will fail in other databases"
+	if out := s.install(t, "blog", ""); !strings.Contains(out, "WARNING") || !strings.Contains(out, breaks) {
+		t.Errorf("the script does not warn that it breaks shop:\n%s", out)
+	}
+	s.want(t, "app", "shop", getSecret, "08001")
+	if out := s.install(t, "shop", ""); !strings.Contains(out, breaks) {
+		t.Errorf("the script does not report that it breaks blog:\n%s", out)
+	}
+	s.want(t, "app", "blog", getSecret, "08001")
+
+	install("blog", "--role blog_companion") // the repair in the hint
+	wantClosed("shop", "wiki", "blog")
+}
+
+// TestRulesWithCompanionRole adds and removes an access rule for functions that were installed with --role.
+func TestRulesWithCompanionRole(t *testing.T) {
+	t.Parallel()
+	need.CI(t)
+	const set = "SELECT raftable('k', 'v')"
+	s := newManagedServer(t, "", "wiki")
+	s.install(t, "wiki", "--role wiki_companion")
+
+	s.writers(t, "wiki", "app")
+	s.want(t, "app", "wiki", set, "")
+	s.want(t, "reports", "wiki", set, "42501")
+	s.want(t, "reports", "wiki", getSecret, "")
+
+	s.writers(t, "wiki", "--everybody")
+	s.want(t, "reports", "wiki", set, "")
+}
+
+// TestReopenedCompanion reopens the table in each way that docs/security.md names, and runs its query and its repairs.
+func TestReopenedCompanion(t *testing.T) {
+	t.Parallel()
+	need.CI(t)
+	steps := securitySteps(t, "Grants and copies can reopen the table")
+	if len(steps) != 3 {
+		t.Fatalf("the section has %d code blocks, want 3", len(steps))
+	}
+	query, restrict, changePassword := steps[0], steps[1], steps[2]
+
+	s := newManagedServer(t, tableRole, "shop", "wiki")
+	wantListed := func(database, want string) {
+		t.Helper()
+		if got := ask(t, s.url("admin", database), query); got != want {
+			t.Errorf("in %s, the query lists %q, want %q", database, got, want)
+		}
+	}
+	repair := func(database string) {
+		t.Helper()
+		s.want(t, "reports", database, getSecret, "")
+		wantListed(database, "reports")
+		s.shell(t, database, restrict)
+		wantListed(database, "")
+		s.want(t, "reports", database, getSecret, "42501")
+		s.want(t, "app", database, getSecret, "")
+	}
+
+	for database, flags := range map[string]string{"shop": "", "wiki": "--role wiki_companion"} {
+		s.install(t, database, flags)
+		s.shell(t, database, restrict)
+		wantListed(database, "")
+		ask(t, s.url("admin", database), "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO reports")
+		repair(database)
+	}
+
+	pgDump, err := pgtest.Program("pg_dump")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ask(t, s.url("postgres", "postgres"), "CREATE DATABASE staging OWNER admin")
+	shellWith(t, s.node, s.url("postgres", "staging"),
+		pgDump+" --no-acl '"+s.url("postgres", "shop")+"' | psql "+managedInDocs)
+	repair("staging")
+
+	ask(t, s.url("admin", "shop"), "GRANT pg_read_all_data TO reports")
+	password := ask(t, s.url("reports", "shop"),
+		"SELECT option_value FROM pg_user_mapping, pg_options_to_table(umoptions) WHERE option_name = 'password'")
+	stolen := s.node.URL() + "&user=raftable_companion&password=" + password
+	ask(t, stolen, getSecret)
+	s.shell(t, "shop", restrict)
+	wantListed("shop", "reports")
+
+	s.shell(t, "shop", changePassword)
+	wantListed("shop", "")
+	s.want(t, "app", "shop", getSecret, "")
+	_, err = pgconn.Connect(t.Context(), stolen)
+	wantState(t, err, "28P01")
+}
