@@ -398,7 +398,6 @@ func writeStatus(w io.Writer, address string, s node.Status, r admin.Readiness) 
 
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(t, "node\t%d, raftproxy %s\n", s.Number, s.Version)
-	_, _ = fmt.Fprintf(t, "admin\t%s\n", address)
 
 	ready := "yes"
 	postgres := "up"
@@ -440,6 +439,7 @@ func writeStatus(w io.Writer, address string, s node.Status, r admin.Readiness) 
 	_, _ = fmt.Fprintf(t, "disk\t%d MiB free\n", s.DiskFree>>20)
 	_, _ = fmt.Fprintf(t, "in flight\t%d writes\n", s.InFlight)
 	_, _ = fmt.Fprintf(t, "sessions\t%d\n", s.Sessions)
+	_, _ = fmt.Fprintf(t, "admin\t%s\n", address)
 
 	for _, m := range s.Members {
 		_, _ = fmt.Fprintf(t, "member %d\t%s, %s, %s\n", m.Number, m.Address, roleOf(m), describeMember(m, s))
