@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"io"
 	"net"
@@ -17,8 +18,6 @@ import (
 type relay struct {
 	// wrap returns the connection through which the proxy gets the responses of a session.
 	wrap func(proxy net.Conn, startup []byte) net.Conn
-	// openSession replaces sendStartup, except for cancel requests.
-	openSession func(upstream string, packet []byte) (net.Conn, error)
 	// onRequest and onResponse get each message after the startup packet.
 	onRequest, onResponse messageHook
 
@@ -31,6 +30,10 @@ type messageHook func(s *relayStream, msg []byte) []byte
 
 // start accepts connections on l until stop is called or the test ends. upstream is a TCP address or a unix socket.
 func (r *relay) start(t *testing.T, l net.Listener, upstream string) {
+	network := "tcp"
+	if strings.HasPrefix(upstream, "/") {
+		network = "unix"
+	}
 	r.listener = l
 	t.Cleanup(r.stop)
 
@@ -40,7 +43,17 @@ func (r *relay) start(t *testing.T, l net.Listener, upstream string) {
 			if err != nil {
 				return
 			}
-			r.running.Go(func() { r.serve(t, proxy, upstream) })
+			server, err := net.Dial(network, upstream)
+			if err != nil {
+				t.Errorf("the relay cannot connect to the server: %v", err)
+				proxy.Close()
+				continue
+			}
+
+			r.running.Go(func() {
+				defer context.AfterFunc(t.Context(), func() { server.Close() })()
+				r.serve(proxy, server)
+			})
 		}
 	})
 }
@@ -54,28 +67,16 @@ func (r *relay) stop() {
 }
 
 // serve returns when the server has closed the connection, which PostgreSQL does after releasing its locks.
-func (r *relay) serve(t *testing.T, proxy net.Conn, upstream string) {
+func (r *relay) serve(proxy, server net.Conn) {
+	defer server.Close()
 	defer proxy.Close()
 
 	packet, err := readStartupBytes(proxy)
 	if err != nil {
 		return
 	}
-
-	isCancel := packet[0] != 0
-	open := sendStartup
-	if r.openSession != nil && !isCancel {
-		open = r.openSession
-	}
-	server, err := open(upstream, packet)
-	if err != nil {
-		t.Errorf("the relay cannot connect to the server: %v", err)
-		return
-	}
-	defer server.Close()
-	defer context.AfterFunc(t.Context(), func() { server.Close() })()
-
-	if isCancel {
+	_, _ = server.Write(sized(uint32(len(packet)+4), packet))
+	if packet[0] != 0 { // a cancel request
 		_, _ = io.Copy(io.Discard, server)
 		return
 	}
@@ -90,20 +91,6 @@ func (r *relay) serve(t *testing.T, proxy net.Conn, upstream string) {
 		toProxy = r.wrap(proxy, packet)
 	}
 	forwardMessages(toProxy, server, r.onResponse)
-}
-
-// sendStartup connects to a server, and sends it a packet from readStartupBytes.
-func sendStartup(upstream string, packet []byte) (net.Conn, error) {
-	network := "tcp"
-	if strings.HasPrefix(upstream, "/") {
-		network = "unix"
-	}
-	server, err := net.Dial(network, upstream)
-	if err != nil {
-		return nil, err
-	}
-	_, _ = server.Write(sized(uint32(len(packet)+4), packet))
-	return server, nil
 }
 
 // relayStream is one direction of a connection through a relay.
@@ -130,14 +117,13 @@ func (s *relayStream) cut() {
 
 // next returns the next message. After an error, it returns the part that has arrived.
 func (s *relayStream) next() ([]byte, error) {
-	header, err := s.in.Peek(pgwire.HeaderSize)
-	if err != nil {
-		return header, err
+	var msg bytes.Buffer
+	if _, err := io.CopyN(&msg, s.in, pgwire.HeaderSize); err != nil {
+		return msg.Bytes(), err
 	}
-	_, size := pgwire.Header(header)
-	msg := make([]byte, max(size, pgwire.HeaderSize))
-	n, err := io.ReadFull(s.in, msg)
-	return msg[:n], err
+	_, size := pgwire.Header(msg.Bytes())
+	_, err := io.CopyN(&msg, s.in, int64(size-pgwire.HeaderSize))
+	return msg.Bytes(), err
 }
 
 // forwardMessages copies messages until the sender's direction ends.

@@ -38,12 +38,11 @@ func canFail(types string, copies bool) bool {
 // stepRelay is a relay that causes at most one fault.
 type stepRelay struct {
 	relay
-	fault   stepFault
-	at      int            // number of the message, from 1; 0 for no fault
-	copies  bool           // see canFail
-	backend *sharedBackend // nil for a new backend
-	client  atomic.Pointer[net.TCPConn]
-	fired   atomic.Bool // the fault has happened
+	fault  stepFault
+	at     int  // number of the message, from 1; 0 for no fault
+	copies bool // see canFail
+	client atomic.Pointer[net.TCPConn]
+	fired  atomic.Bool // the fault has happened
 
 	mu    sync.Mutex
 	types string // of the messages so far
@@ -96,12 +95,9 @@ func failingLike(typ byte) []byte {
 }
 
 // start accepts connections for a server, and injects the fault.
-func (r *stepRelay) start(t *testing.T, upstream, applicationName string) {
+func (r *stepRelay) start(t *testing.T, upstream string) {
 	r.onRequest = r.inject
 	r.onResponse = reportAsCanceled
-	if r.backend != nil {
-		r.backend.lend(&r.relay, applicationName)
-	}
 	r.relay.start(t, listenLoopback(t), upstream)
 }
 
