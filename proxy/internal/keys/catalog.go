@@ -2,6 +2,7 @@ package keys
 
 import (
 	"cmp"
+	"fmt"
 	"hash/maphash"
 	"slices"
 	"strings"
@@ -32,7 +33,14 @@ type Catalog struct {
 }
 
 // catalogTables are the tables that a Catalog depends on.
-var catalogTables = [...]string{"pg_operator", "pg_cast", "pg_collation"}
+var catalogTables = [...]string{operatorTable: "pg_operator", castTable: "pg_cast", collationTable: "pg_collation"}
+
+// The indexes into catalogTables and Catalog.fingerprints.
+const (
+	operatorTable = iota
+	castTable
+	collationTable
+)
 
 // listObjects returns an expression for the OIDs of the user-defined objects in a table.
 func listObjects(table string) string {
@@ -67,44 +75,43 @@ func (c *Catalog) ask(session Session, names usage, ts *terms) (results [][]byte
 	}
 
 	columns := append([]string{names.check()}, expressions...)
-	operators := len(names.operators) > 0
-	var tables []int
-	// Casts matter to operators.
-	for i, matters := range []bool{operators, operators && c.fingerprints[0] != 0, names.collations} {
-		if matters {
-			columns = append(columns, listObjects(catalogTables[i]))
-			tables = append(tables, i)
-		}
+	tables := c.tablesFor(names)
+	for _, table := range tables {
+		columns = append(columns, listObjects(catalogTables[table]))
 	}
 
 	row, err := session.Query("SELECT "+strings.Join(columns, ", "), params)
 	if err != nil || len(row) != len(columns) {
 		return nil, false, err
 	}
-	results = row[1 : 1+len(expressions)]
-	lists := row[1+len(expressions):]
+	checked, rest := row[0], row[1:]
+	results, lists := rest[:len(expressions)], rest[len(expressions):]
 
-	for at, i := range tables {
-		c.known = c.known && c.fingerprints[i] == fingerprint(lists[at])
+	for i, table := range tables {
+		c.known = c.known && c.fingerprints[table] == fingerprint(lists[i])
 	}
 	if !c.known {
 		all, err := session.Query(catalogQuery, nil)
-		if err != nil || len(all) != 9 {
+		if err != nil || len(all) != catalogColumns {
 			return nil, false, err
 		}
-		is := func(i int) bool { return string(all[3+i]) == "t" }
-		*c = Catalog{
-			known:         true,
-			fingerprints:  [...]uint64{fingerprint(all[0]), fingerprint(all[1]), fingerprint(all[2])},
-			utf8:          is(0),
-			ordered:       is(1),
-			compares:      is(2),
-			deterministic: is(3),
-			concatenates:  is(4),
-			loose:         is(5),
+		*c = readCatalog(all)
+	}
+	return results, string(checked) == "t", nil
+}
+
+// tablesFor returns the tables that the names depend on, as indexes into catalogTables.
+func (c *Catalog) tablesFor(names usage) (tables []int) {
+	if len(names.operators) > 0 {
+		tables = append(tables, operatorTable)
+		if c.fingerprints[operatorTable] != 0 { // casts matter only to user-defined operators
+			tables = append(tables, castTable)
 		}
 	}
-	return results, string(row[0]) == "t", nil
+	if names.collations {
+		tables = append(tables, collationTable)
+	}
+	return tables
 }
 
 // signatures has the argument types with which a new function or operator would most likely replace a built-in one.
@@ -170,34 +177,80 @@ var privilegeQuery = func() string {
 	return "SELECT " + strings.Join(checks, " AND ")
 }()
 
+// The columns of catalogQuery.
+const (
+	operatorsColumn = iota
+	castsColumn
+	collationsColumn
+	utf8Column
+	orderedColumn
+	comparesColumn
+	deterministicColumn
+	concatenatesColumn
+	looseColumn
+	catalogColumns // the number of columns
+)
+
 // catalogQuery returns the fields of a Catalog.
+var catalogQuery = qualifyOperators(fmt.Sprintf("SELECT %s, %s, %s,\n%s,\n%s,\n%s,\n%s,\n%s, %s\nFROM %s",
+	append([]any{
+		operatorsColumn:     listObjects(catalogTables[operatorTable]),
+		castsColumn:         listObjects(catalogTables[castTable]),
+		collationsColumn:    listObjects(catalogTables[collationTable]),
+		utf8Column:          "pg_catalog.getdatabaseencoding() {=} 'UTF8'",
+		orderedColumn:       sortsByBytes,
+		comparesColumn:      comparisonsAreHarmless,
+		deterministicColumn: collationsAreDeterministic,
+		concatenatesColumn:  "pg_catalog.bool_and(apart AND (known OR closed)) IS NOT FALSE",
+		looseColumn:         "pg_catalog.bool_and(apart AND known) IS NOT FALSE",
+	}, usersConcatenations)...))
+
+// readCatalog converts the result of catalogQuery.
+func readCatalog(row [][]byte) Catalog {
+	isTrue := func(column int) bool { return string(row[column]) == "t" }
+	return Catalog{
+		known: true,
+		fingerprints: [...]uint64{
+			operatorTable:  fingerprint(row[operatorsColumn]),
+			castTable:      fingerprint(row[castsColumn]),
+			collationTable: fingerprint(row[collationsColumn]),
+		},
+		utf8:          isTrue(utf8Column),
+		ordered:       isTrue(orderedColumn),
+		compares:      isTrue(comparesColumn),
+		deterministic: isTrue(deterministicColumn),
+		concatenates:  isTrue(concatenatesColumn),
+		loose:         isTrue(looseColumn),
+	}
+}
+
+// The longer parts of catalogQuery.
 //
-// A comparison is harmless unless it accepts a varchar, or on the left a type to which varchar is cast implicitly.
-//
-// An operator || is harmless if its result never becomes a key. This holds if it joins two values of a type of its own
-// into a third one, which is not cast to or from text implicitly. Such a value can still become text in a later ||, and
-// then it has another beginning. For hstore and pgvector, that beginning is known,
-// and an ltree remains an ltree.
-//
-//nolint:lll // raw string
-var catalogQuery = qualifyOperators("SELECT " + listObjects(catalogTables[0]) + ", " +
-	listObjects(catalogTables[1]) + ", " + listObjects(catalogTables[2]) + `,
-pg_catalog.getdatabaseencoding() {=} 'UTF8',
-(SELECT pg_catalog.concat(provider, ':', datcollate) {~} '^(b:|c?:(C|POSIX)$)'
+//nolint:lll // raw strings
+const (
+	sortsByBytes = `(SELECT pg_catalog.concat(provider, ':', datcollate) {~} '^(b:|c?:(C|POSIX)$)'
 	FROM pg_catalog.pg_database d, pg_catalog.jsonb_extract_path_text(pg_catalog.to_jsonb(d), 'datlocprovider') provider
-	WHERE datname {=} pg_catalog.current_database()),
-NOT EXISTS (SELECT FROM pg_catalog.pg_operator o JOIN pg_catalog.pg_type t ON t.oid {=} oprleft
+	WHERE datname {=} pg_catalog.current_database())`
+
+	// A comparison is harmless unless it accepts a varchar, or on the left a type to which varchar is cast implicitly.
+	comparisonsAreHarmless = `NOT EXISTS (SELECT FROM pg_catalog.pg_operator o JOIN pg_catalog.pg_type t ON t.oid {=} oprleft
 	WHERE oprname {=} ANY ('{=,~~,^@,<,<=,>,>=}') AND o.oid {>=} 16384
 	AND (t.oid {=} 1043 OR oprright {=} 1043 OR typtype {<>} 'b' OR typispreferred OR EXISTS (SELECT FROM pg_catalog.pg_cast
-	WHERE castsource {=} 1043 AND casttarget {=} t.oid AND castcontext {=} 'i'))),
-NOT EXISTS (SELECT FROM pg_catalog.pg_collation WHERE oid {>=} 16384 AND NOT collisdeterministic),
-pg_catalog.bool_and(apart AND (known OR closed)) IS NOT FALSE, pg_catalog.bool_and(apart AND known) IS NOT FALSE
-FROM (SELECT NOT EXISTS (SELECT FROM pg_catalog.pg_cast WHERE oid {>=} 16384 AND castcontext {=} 'i'
+	WHERE castsource {=} 1043 AND casttarget {=} t.oid AND castcontext {=} 'i')))`
+
+	collationsAreDeterministic = `NOT EXISTS (SELECT FROM pg_catalog.pg_collation WHERE oid {>=} 16384 AND NOT collisdeterministic)`
+
+	// usersConcatenations has a row for each user-defined operator ||. Such an operator is harmless if its result never
+	// becomes a key. This holds if it joins two values of a type of its own into a third value (closed), which is not
+	// cast to or from text implicitly (apart). Such a value can still become text in a later ||, and then it has another
+	// beginning. For hstore and pgvector, that beginning is known, and an ltree remains an ltree (known).
+	usersConcatenations = `(SELECT NOT EXISTS (SELECT FROM pg_catalog.pg_cast WHERE oid {>=} 16384 AND castcontext {=} 'i'
 		AND (castsource {=} oprresult AND casttarget {=} ANY ('{25,1043}') OR casttarget {=} oprresult AND castsource {=} ANY ('{25,1043}'))) AS apart,
 	EXISTS (SELECT FROM pg_catalog.pg_proc WHERE oid {=} oprcode::pg_catalog.oid AND probin {~} '(^|/)(hstore|ltree|vector)$') AS known,
 	EXISTS (SELECT FROM pg_catalog.pg_type WHERE oid {=} oprresult AND oid {=} oprleft AND oid {=} oprright
 		AND oid {>=} 16384 AND typtype {<>} 'd' AND typcategory {<>} 'S') AS closed
-	FROM pg_catalog.pg_operator WHERE oprname {=} '||' AND oid {>=} 16384) AS operators`)
+	FROM pg_catalog.pg_operator WHERE oprname {=} '||' AND oid {>=} 16384) AS operators`
+)
 
 // qualifyOperators replaces each operator in braces by its qualified name.
 func qualifyOperators(sql string) string {

@@ -2,6 +2,7 @@ package keys
 
 import (
 	"bytes"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -199,11 +200,14 @@ func appendEachFunction(conditions, names []string, condition string) []string {
 // given names. CASE, IN and BETWEEN use comparisons without naming them.
 func usersOperatorsAreImmutable(names []string) string {
 	names = slices.Concat(names, []string{"=", "<>", "<", "<=", ">", ">="})
-	return qualifyOperators("NOT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (provolatile {<>} 'i' OR proretset) "+
-		"AND oid {=} ANY (ARRAY(SELECT castfunc FROM pg_catalog.pg_cast WHERE oid {>=} '16384' UNION ALL "+
-		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (") +
-		nameArray(names) + "))))"
+	return fmt.Sprintf(immutableOperators, nameArray(names))
 }
+
+// immutableOperators is the condition in usersOperatorsAreImmutable. %s stands for an array of names.
+var immutableOperators = qualifyOperators(
+	"NOT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (provolatile {<>} 'i' OR proretset) " +
+		"AND oid {=} ANY (ARRAY(SELECT castfunc FROM pg_catalog.pg_cast WHERE oid {>=} '16384' UNION ALL " +
+		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (%s))))")
 
 func nameArray(names []string) string {
 	quoted := distinct(names)

@@ -3,6 +3,7 @@ package keys
 import (
 	"bytes"
 	"crypto/rand"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -91,20 +92,20 @@ func isConstant(c *sqlrewrite.Closed) string {
 func mayBeSet(c *sqlrewrite.Closed) string {
 	conditions := []string{"false"}
 	if len(c.Functions) > 0 {
-		conditions = append(conditions, setFunctions+nameArray(c.Functions)+"))")
+		conditions = append(conditions, fmt.Sprintf(setFunctions, nameArray(c.Functions)))
 	}
 	if len(c.Operators) > 0 {
-		conditions = append(conditions, setOperators+nameArray(c.Operators)+"))))")
+		conditions = append(conditions, fmt.Sprintf(setOperators, nameArray(c.Operators)))
 	}
 	return strings.Join(conditions, " OR ")
 }
 
-// The beginnings of the conditions in mayBeSet. No built-in operator returns a set.
+// The conditions in mayBeSet. %s stands for an array of names. No built-in operator returns a set.
 var (
 	setFunctions = qualifyOperators(
-		"EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (proretset OR prokind {=} 'a') AND proname {=} ANY (")
+		"EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (proretset OR prokind {=} 'a') AND proname {=} ANY (%s))")
 	setOperators = qualifyOperators("EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proretset AND oid {=} ANY (ARRAY(" +
-		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (")
+		"SELECT oprcode::pg_catalog.oid FROM pg_catalog.pg_operator WHERE oid {>=} '16384' AND oprname {=} ANY (%s))))")
 )
 
 // run runs a query with the parameters that the expressions use. The others are NULL. sql has no WHERE.

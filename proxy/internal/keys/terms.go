@@ -139,7 +139,7 @@ func (ts *terms) text(t *sqlrewrite.Term) (value []byte, ok bool) {
 		sql, _ := t.Render(ts.constant)
 		value, ok = ts.result(sql)
 		// The statement evaluates a missing setting or schema again.
-		ok = ok && (value != nil || !strings.Contains(strings.ToLower(sql), "current_s"))
+		ok = ok && (value != nil || !mayReadSettingOrSchema(sql))
 	case t.Arg.Param > 0:
 		value, ok = ts.parameter(t)
 	default:
@@ -153,6 +153,13 @@ func (ts *terms) text(t *sqlrewrite.Term) (value []byte, ok bool) {
 	isSafe := utf8.Valid(value) && !slices.Contains(value, 0)
 	keepsMeaning := !ts.ascii || charset.IsASCII(value)
 	return value, isSafe && keepsMeaning
+}
+
+// mayReadSettingOrSchema reports whether the SQL of a term may use current_setting() or CURRENT_SCHEMA, which can be
+// NULL. It searches for the common prefix of these names, and so also matches a constant such as 'current_state'. That
+// is safe: the term then counts as unknown, and PostgreSQL gets more keys than it needs.
+func mayReadSettingOrSchema(sql string) bool {
+	return strings.Contains(strings.ToLower(sql), "current_s")
 }
 
 // canonical matches integers and UUIDs as PostgreSQL prints them.
