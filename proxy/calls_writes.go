@@ -98,10 +98,23 @@ var actions = [math.MaxUint8 + 1]arguments.Action{
 
 var errNoSignature = errIntercept("no function that writes accepts these arguments")
 
+// callOf returns the call that an operation makes. Package sqlrewrite supplies an argument for each parameter, with
+// NULL for omitted arguments, so the number of arguments identifies the signature: raftable(k, v, timeout) has three,
+// and raftable_expiring(k, v, ttl) has four. The plan cannot name the signature instead, because the arms of a CASE may
+// call different functions; see sqlrewrite.InterceptedColumn.ExtraArgs.
+func callOf(op sqlrewrite.Op, args [][]byte) (call arguments.Call, found bool) {
+	for i := range arguments.Signatures {
+		if s := &arguments.Signatures[i]; s.Action == actions[op] && len(s.Slots) == len(args) {
+			return s.Call(args)
+		}
+	}
+	return arguments.Call{}, false
+}
+
 // changeOf returns the change that a call makes, and the call's own time limit, or 0 if it has none. args has the
 // arguments of the call in text format. The call must not acquire a lock.
 func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, limit time.Duration, e *sqlstate.Error) {
-	call, found := arguments.ByAction(actions[op], args)
+	call, found := callOf(op, args)
 	if !found {
 		return c, 0, errNoSignature
 	}
@@ -115,7 +128,7 @@ func changeOf(op sqlrewrite.Op, args [][]byte) (c change.Change, limit time.Dura
 
 // lockLimit checks the arguments of a call that acquires a lock, and returns how long the call may wait.
 func lockLimit(op sqlrewrite.Op, args [][]byte, usual time.Duration) (time.Duration, *sqlstate.Error) {
-	call, found := arguments.ByAction(actions[op], args)
+	call, found := callOf(op, args)
 	if !found {
 		return 0, errNoSignature
 	}

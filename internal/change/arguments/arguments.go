@@ -32,11 +32,7 @@ var NullKey = &sqlstate.Error{
 func Lease(ttl, token []byte) (time.Duration, uint64) {
 	duration := DefaultLease
 	if ttl != nil {
-		seconds, err := strconv.ParseFloat(string(ttl), 64)
-		if err != nil || !(math.Abs(seconds) <= math.MaxInt32) { // the negation also catches NaN
-			seconds = 0
-		}
-		duration = time.Duration(seconds * float64(time.Second))
+		duration = parseTTL(ttl)
 	}
 
 	var number uint64
@@ -47,6 +43,15 @@ func Lease(ttl, token []byte) (time.Duration, uint64) {
 		}
 	}
 	return duration, number
+}
+
+// parseTTL parses a duration in seconds. It returns 0 if the duration is invalid.
+func parseTTL(ttl []byte) time.Duration {
+	seconds, err := strconv.ParseFloat(string(ttl), 64)
+	if err != nil || !(math.Abs(seconds) <= math.MaxInt32) { // the negation also catches NaN
+		return 0
+	}
+	return time.Duration(seconds * float64(time.Second))
 }
 
 // Lock checks the name of a lock, and parses the timeout for acquiring it, in milliseconds. NULL stands for the usual

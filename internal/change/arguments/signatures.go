@@ -47,8 +47,8 @@ type Signature struct {
 	Action   Action
 }
 
-// Signatures has the functions that write, for SQL and for the local socket. The forms of an action are ordered by
-// their number of parameters.
+// Signatures has the functions that write, for SQL and for the local socket. The forms of an action must
+// differ in their number of parameters, because the rewritten SQL identifies a form only by that number.
 var Signatures = []Signature{
 	{"raftable", []int{KeySlot, ValueSlot}, 2, Sets},
 	{"raftable", []int{KeySlot, ValueSlot, TimeoutSlot}, 3, Sets},
@@ -71,21 +71,21 @@ type Call struct {
 	args [][]byte
 }
 
-// ByAction returns the call of the first form of an action that has a parameter for each argument.
-func ByAction(action Action, args [][]byte) (call Call, found bool) {
-	for i := range Signatures {
-		if s := &Signatures[i]; s.Action == action && len(args) <= len(s.Slots) {
-			return Call{Signature: s, args: args}, true
-		}
+// Call returns the call of the function with these arguments. ok is false if there are too few or too many.
+func (s *Signature) Call(args [][]byte) (call Call, ok bool) {
+	if len(args) < s.Required || len(args) > len(s.Slots) {
+		return Call{}, false
 	}
-	return Call{}, false
+	return Call{Signature: s, args: args}, true
 }
 
 // ByName returns the call of the function that accepts the arguments.
 func ByName(name string, args [][]byte) (call Call, found bool) {
 	for i := range Signatures {
-		if s := &Signatures[i]; s.Name == name && s.Required <= len(args) && len(args) <= len(s.Slots) {
-			return Call{Signature: s, args: args}, true
+		if s := &Signatures[i]; s.Name == name {
+			if call, ok := s.Call(args); ok {
+				return call, true
+			}
 		}
 	}
 	return Call{}, false

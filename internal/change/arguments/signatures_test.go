@@ -17,11 +17,13 @@ func texts(list string) (args [][]byte) {
 	return args
 }
 
-// TestSignaturesAreDistinct checks that the action and all arguments identify a form, as they must for SQL.
+// TestSignaturesAreDistinct checks that the action and the number of parameters identify a form, as they must for SQL.
 func TestSignaturesAreDistinct(t *testing.T) {
 	for i, s := range Signatures {
-		if call, _ := ByAction(s.Action, make([][]byte, len(s.Slots))); call.Signature != &Signatures[i] {
-			t.Errorf("a call of %v is taken for %v", s, call.Signature)
+		for _, other := range Signatures[:i] {
+			if s.Action == other.Action && len(s.Slots) == len(other.Slots) {
+				t.Errorf("%v and %v have the same action and number of parameters", s, other)
+			}
 		}
 		if !slices.IsSorted(s.Slots) {
 			t.Errorf("the parameters of %v are not in the order of their slots", s)
