@@ -1,12 +1,15 @@
 package proxy
 
 import (
+	"bufio"
 	"bytes"
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
 // TestOverloadIsNoStandIn checks that only the body of a function decides whether it is a stand-in.
@@ -47,16 +50,23 @@ func TestSetsStopStatementTimer(t *testing.T) {
 	}
 }
 
-// TestVacuumAfterSets checks that the proxy adds no query to a short pipeline of sets. It tries again, because a slow
-// write makes the proxy query statement_timeout.
+// TestVacuumAfterSets checks that the proxy adds no query to a short pipeline of sets. It runs in simulated time,
+// because a slow write would make the proxy query statement_timeout.
 func TestVacuumAfterSets(t *testing.T) {
 	t.Parallel()
-	w := dialWire(t, newTxRig(t).addr)
+	pg := newStepRig(t).pg
 	sets := bytes.Repeat(join(bindTo("", "s"), executeOf("")), 5)
-	pipeline := join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, unsynced("VACUUM pg_am"), syncMessage)
-	eventually(t, "VACUUM runs", func() bool {
-		w.succeed(join(pgwire.NewClose(pgwire.Statement, "s"), syncMessage))
-		return slices.Contains(w.request(pipeline), "C VACUUM")
+	pipeline := join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, unsynced("VACUUM t"), syncMessage)
+
+	synctest.Test(t, func(t *testing.T) {
+		link := newLockstep(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()})
+		w := &wireConn{t: t, c: link, r: bufio.NewReader(link)}
+		for _, state := range []string{"a new session", "a used session"} {
+			if got := w.request(pipeline); !slices.Contains(got, "C VACUUM") {
+				t.Errorf("in %s: got %q, want VACUUM to run", state, got)
+			}
+			w.succeed(join(pgwire.NewClose(pgwire.Statement, "s"), syncMessage))
+		}
 	})
 }
 
