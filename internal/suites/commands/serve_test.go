@@ -20,6 +20,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
@@ -363,16 +364,42 @@ func TestReload(t *testing.T) {
 	}
 }
 
-// TestRunsAsOrdinaryUser runs the program as an ordinary user. If the tests do not run as root, all of them have
-// done so.
+// TestRunsAsOrdinaryUser runs a node as an ordinary user. The node must create its directories, answer calls, forward
+// SQL, and stop without an error. If the tests do not run as root, all of them have run their nodes as such a user.
 func TestRunsAsOrdinaryUser(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
 	if os.Geteuid() != 0 {
-		t.Skip("not root")
+		t.Skip("only root can run a node as another user")
 	}
-	cmd := exec.Command(e2e.Program(), "version")
-	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
+	e2e.Admit(t)
+
+	const nobody = 65534
+	home := t.TempDir()
+	if err := errors.Join(os.Chown(home, nobody, nobody), os.Chmod(filepath.Dir(home), 0o755)); err != nil {
+		t.Fatal(err)
+	}
+
+	pg := pgtest.New(t, pgtest.Options{})
+	listen := pgtest.FreeAddress(t)
+	cmd := exec.Command(e2e.Program(), "serve", "--node-id=1", "--peers=1="+pgtest.FreeAddress(t),
+		"--listen="+listen, "--admin="+pgtest.FreeAddress(t), "--upstream="+pg.Addr(),
+		"--data-dir="+filepath.Join(home, "data"), "--shm-path="+filepath.Join(home, "shm", "table"))
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
 	cmd.Dir = "/"
-	if out, err := cmd.CombinedOutput(); err != nil || !strings.HasPrefix(string(out), "raftproxy ") {
-		t.Errorf("version as an ordinary user: got %q, %v; want the version", out, err)
+	cmd.Stderr = t.Output()
+	node, err := child.Start(cmd, syscall.SIGKILL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = node.Kill() }()
+
+	url := pgtest.URL(listen, pg.Password())
+	e2e.WaitForOutput(t, url, "SELECT raftable('k', 'v')", "")
+	if out := e2e.MustPsql(t, url, "SELECT raftable('k') || ' ' || current_user"); out != "v postgres" {
+		t.Errorf("get after set: got %q, want v postgres", out)
+	}
+	if err := node.Stop(syscall.SIGTERM, time.Minute); err != nil || node.ExitCode() != 0 {
+		t.Errorf("after SIGTERM: got %v and exit code %d, want exit code 0", err, node.ExitCode())
 	}
 }
