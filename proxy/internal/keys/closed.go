@@ -203,7 +203,7 @@ func usersOperatorsAreImmutable(names []string) string {
 	return fmt.Sprintf(immutableOperators, nameArray(names))
 }
 
-// immutableOperators is the condition in usersOperatorsAreImmutable. %s stands for an array of names.
+// immutableOperators is the condition in usersOperatorsAreImmutable. %s is an array of names.
 var immutableOperators = qualifyOperators(
 	"NOT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (provolatile {<>} 'i' OR proretset) " +
 		"AND oid {=} ANY (ARRAY(SELECT castfunc FROM pg_catalog.pg_cast WHERE oid {>=} '16384' UNION ALL " +

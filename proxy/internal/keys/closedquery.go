@@ -100,7 +100,7 @@ func mayBeSet(c *sqlrewrite.Closed) string {
 	return strings.Join(conditions, " OR ")
 }
 
-// The conditions in mayBeSet. %s stands for an array of names. No built-in operator returns a set.
+// The conditions in mayBeSet. %s is an array of names. No built-in operator returns a set.
 var (
 	setFunctions = qualifyOperators(
 		"EXISTS (SELECT FROM pg_catalog.pg_proc WHERE (proretset OR prokind {=} 'a') AND proname {=} ANY (%s))")
