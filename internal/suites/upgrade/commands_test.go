@@ -9,14 +9,16 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
-	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
-// TestCommandsWithRelease runs the commands that list the leases of a prefix against a node of the last release.
+// TestCommandsWithRelease runs the commands that list the leases of a prefix against a node of a release.
 func TestCommandsWithRelease(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	old := program.Earlier(t, earlierVersions(t, "release")[0])
+	eachRelease(t, testCommandsWithRelease)
+}
+
+func testCommandsWithRelease(t *testing.T, old string) {
 	n := e2e.NewGroup(t, group.Options{Nodes: 1, Binary: old}).Nodes()[0]
 	env := []string{"RAFTPROXY_ADMIN=" + n.Admin}
 	e2e.MustPsql(t, n.URL(), "SELECT raftable_lease('flag/a', 'on', '1h'), raftable_lease('other', 'x', '1h')")

@@ -13,16 +13,18 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
-	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
 // TestTableRoleWithRelease upgrades one of two nodes and sets table-role there, while programs in Go and C that were
-// built with the last release use its shared memory.
+// built with a release use its shared memory.
 func TestTableRoleWithRelease(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	need.Program(t, "gcc")
-	old := program.Earlier(t, earlierVersions(t, "release")[0])
+	eachRelease(t, testTableRoleWithRelease)
+}
+
+func testTableRoleWithRelease(t *testing.T, old string) {
 	g := e2e.NewGroup(t, group.Options{Nodes: 2, OneServer: true, Binary: old, Args: func(n *group.Node) []string {
 		if n.Binary == old {
 			return nil

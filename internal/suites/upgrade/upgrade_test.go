@@ -138,6 +138,16 @@ func TestUpgradeFromRelease(t *testing.T) {
 	testUpgradeWithEtcd(t, program.Earlier(t, earlierVersions(t, "release")[0]), true)
 }
 
+// eachRelease runs a test with the last release, and with an earlier release that has no table-role.
+func eachRelease(t *testing.T, test func(t *testing.T, old string)) {
+	for _, name := range []string{"release", "before-table-role"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t, program.Earlier(t, earlierVersions(t, name)[0]))
+		})
+	}
+}
+
 // TestUpgradeToCounters is like TestUpgradeFromRelease, for a version whose commands return only one sum.
 func TestUpgradeToCounters(t *testing.T) {
 	need.CI(t)
