@@ -128,7 +128,7 @@ var runbooks = []runbook{
 func logOutAfterBackup(t *testing.T, r *site) {
 	url := r.nodes[0].URL()
 	e2e.MustPsql(t, url, `select raftable_expiring(key, E'ann\t"1"\n', '1 day')
-		from unnest(array['session/ended', E'code/"a\\b\tc"', 'cache/page', 'keyv/a/b']) key`)
+		from unnest(array['session/ended', E'code/"a\\b\tc"', 'cache/,"value":', E'keyv/a/\x01']) key`)
 	r.commands(t, "Backup")
 	e2e.MustPsql(t, url, "select raftable('session/ended', null)")
 	lose(1, 2, 3)(t, r)
