@@ -31,6 +31,7 @@ func (n *node) reloadCertificates() {
 	switch {
 	case err == nil:
 		n.accessFiles = stamp
+		n.serverCerts.configure(accessRules(n.settings).UpstreamTLS)
 		n.log.Info().Msg("reloaded the certificates for clients and PostgreSQL")
 		n.logWarnings(Warnings(n.settings))
 	case time.Since(changed) > certs.Renewal:

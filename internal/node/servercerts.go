@@ -22,33 +22,39 @@ const handshakeInterval = time.Minute
 // certificate the node does not verify, because their expiry does not affect the node.
 type serverCertificates struct {
 	mu       sync.Mutex
-	settings proxy.UpstreamTLS
+	verified bool
+	roots    *x509.CertPool       // the authorities in upstream-tls-ca, or nil
 	ends     map[string]time.Time // by the server's address
 }
 
-// configure sets the TLS settings with which the proxy connects.
-func (c *serverCertificates) configure(settings proxy.UpstreamTLS) {
+// configure must be called whenever the proxy has loaded its TLS settings. It parses the authorities only once, because
+// a provider's bundle takes longer to parse than a handshake does.
+func (c *serverCertificates) configure(s proxy.UpstreamTLS) {
+	verified := s.Mode == proxy.UpstreamTLSVerifyFull || s.Mode == proxy.UpstreamTLSVerifyCA ||
+		(s.Mode == proxy.UpstreamTLSRequire && s.CAFile != "")
+	var roots *x509.CertPool
+	if verified && s.CAFile != "" {
+		roots, _ = certs.Authorities(s.CAFile) // the proxy has just read the file, and a change causes another reload
+	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.settings = settings
+	c.verified, c.roots = verified, roots
 }
 
-// verifies reports whether the node verifies the servers' certificates, and returns the file with the authorities.
-func (c *serverCertificates) verifies() (caFile string, ok bool) {
+// verifies reports whether the node verifies the servers' certificates, and returns the authorities.
+func (c *serverCertificates) verifies() (roots *x509.CertPool, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	mode := c.settings.Mode
-	caFile = c.settings.CAFile
-	return caFile, mode == proxy.UpstreamTLSVerifyFull || mode == proxy.UpstreamTLSVerifyCA ||
-		(mode == proxy.UpstreamTLSRequire && caFile != "")
+	return c.roots, c.verified
 }
 
 // note records the result of an attempt to connect. A server that is down keeps its last expiry time.
 func (c *serverCertificates) note(address string, conn net.Conn, err error) {
 	var end time.Time
-	caFile, verifies := c.verifies()
+	roots, verifies := c.verifies()
 	if secure, ok := conn.(*tls.Conn); ok && verifies {
-		end = chainExpiry(secure.ConnectionState(), caFile)
+		end = chainExpiry(secure.ConnectionState(), roots)
 	}
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
 		end = invalid.Cert.NotAfter
@@ -84,13 +90,9 @@ func (c *serverCertificates) expiries(addresses []string) map[string]time.Time {
 
 // chainExpiry returns when a server's certificate can no longer be verified, or zero after an error. A chain ends with
 // its earliest expiry time. Of several chains, such as through a renewed authority, the chain that ends last counts.
-func chainExpiry(s tls.ConnectionState, caFile string) (end time.Time) {
+func chainExpiry(s tls.ConnectionState, roots *x509.CertPool) (end time.Time) {
 	chains := s.VerifiedChains
-	if len(chains) == 0 { // package tls only provides them in the mode verify-full
-		roots, err := certs.Authorities(caFile)
-		if err != nil {
-			return end
-		}
+	if len(chains) == 0 && roots != nil { // package tls only provides them in the mode verify-full
 		o := x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool()}
 		for _, c := range s.PeerCertificates[1:] {
 			o.Intermediates.AddCert(c)

@@ -93,6 +93,18 @@ func TestServerCertificates(t *testing.T) {
 	issue(first, successor, -1)
 	await(first, -1)
 
+	// The node uses the authorities that it has loaded: it notices a new authority, and ignores an invalid file.
+	issue(first, successor, 100)
+	restart("verify-ca")
+	third := authority("third", 3000)
+	must(os.WriteFile(caFile, bundle, 0o600))
+	issue(first, third, 50)
+	await(first, 50)
+	must(os.WriteFile(caFile, nil, 0o600))
+	issue(first, third, 60)
+	await(first, 60)
+	must(os.WriteFile(caFile, bundle, 0o600))
+
 	// The expiry does not affect a node that accepts any certificate.
 	restart("prefer")
 	if _, metrics := e2e.HTTPGet(t, n, "/metrics"); strings.Contains(metrics, `file="PostgreSQL`) {
