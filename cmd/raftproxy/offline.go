@@ -83,8 +83,9 @@ func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member
 	return err
 }
 
-const sessionsAdvice = "warning: the new group may lack later logouts, so sessions that have ended can be valid again. " +
-	"If the table holds sessions or caches, keep the applications stopped until you have deleted them: "
+const sessionsAdvice = "warning: the new group may lack later logouts, " +
+	"so sessions that have ended can be valid again. If the table holds sessions or caches, " +
+	"keep the applications stopped until you have deleted them: "
 
 const pausedAdvice = "Patroni's cluster %s is paused, because its keys may name a former primary. " +
 	`Any scheduled switchover is canceled. There is no automatic failover until you resume:

@@ -232,7 +232,8 @@ const (
 	FROM pg_catalog.pg_database d, pg_catalog.jsonb_extract_path_text(pg_catalog.to_jsonb(d), 'datlocprovider') provider
 	WHERE datname {=} pg_catalog.current_database())`
 
-	// A comparison is harmless unless it accepts a varchar, or on the left a type to which varchar is cast implicitly.
+	// comparisonsAreHarmless is true unless a user-defined comparison accepts a varchar, or on the left a type to which
+	// varchar is cast implicitly.
 	comparisonsAreHarmless = `NOT EXISTS (SELECT FROM pg_catalog.pg_operator o JOIN pg_catalog.pg_type t ON t.oid {=} oprleft
 	WHERE oprname {=} ANY ('{=,~~,^@,<,<=,>,>=}') AND o.oid {>=} 16384
 	AND (t.oid {=} 1043 OR oprright {=} 1043 OR typtype {<>} 'b' OR typispreferred OR EXISTS (SELECT FROM pg_catalog.pg_cast
