@@ -7,13 +7,14 @@ mkdir -p $cache
 
 # The environment has the newest supported Django, and Redis for the benchmark. Its Python also suits the oldest Django.
 # The drivers and the checkers have fixed versions, so that a new release cannot fail an unrelated change.
-if [ ! -e $cache/python/complete ]; then
+packages='python=3.12 django=6.0 psycopg=3.3 psycopg2=2.9 types-psycopg2 gunicorn eventlet ruff=0.16 mypy=1.20 python-build
+	setuptools pip redis-py redis-server'
+if [ "$(cat $cache/python/complete 2>/dev/null)" != "$packages" ]; then
 	command -v micromamba >/dev/null || { echo 'stores: to download Python and Django from conda-forge, install micromamba' >&2; exit 1; }
 	rm -rf $cache/python
-	micromamba create --yes --quiet --prefix $cache/python --override-channels --channel conda-forge \
-		python=3.12 django=6.0 psycopg=3.3 psycopg2=2.9 types-psycopg2 gunicorn ruff=0.16 mypy=1.20 python-build \
-		setuptools pip redis-py redis-server >&2
-	touch $cache/python/complete
+	# shellcheck disable=SC2086
+	micromamba create --yes --quiet --prefix $cache/python --override-channels --channel conda-forge $packages >&2
+	echo "$packages" >$cache/python/complete
 fi
 
 # django_source NAME SUITE extracts the source of Django in a suite of Debian. Only the source has Django's tests.

@@ -12,6 +12,7 @@ import select
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -20,17 +21,28 @@ from .errors import Error
 Address = dict[str, str]  # libpq's options
 Row = Sequence[str | None]
 
+PROBE = "SELECT raftable('')"  # every version has this call
+
 
 class ConnectionLost(Exception):
-    """The connection has failed, or the node has not answered in time."""
+    """The connection has failed."""
 
 
-def wait_for(socket: int, event: int, end: float) -> None:
-    """Waits until a socket is ready for select.POLLIN or POLLOUT. end is a time of time.monotonic()."""
-    poll = select.poll()
-    poll.register(socket, event)
-    if not poll.poll(max(0, 1000 * (end - time.monotonic()))):
-        raise ConnectionLost("the node did not answer in time")
+class NoAnswer(ConnectionLost):
+    """The node has not answered in time."""
+
+
+def wait_for(socket: int, end: float, read: bool = False, write: bool = False) -> None:
+    """Waits until a socket is ready for one of the given directions. end is a time of time.monotonic()."""
+    seconds = max(0, end - time.monotonic())
+    if hasattr(select, "poll"):  # select.select fails for high descriptors
+        poll = select.poll()
+        poll.register(socket, read * select.POLLIN | write * select.POLLOUT)
+        ready = bool(poll.poll(1000 * seconds))
+    else:  # on Windows and under eventlet
+        ready = any(select.select([socket] if read else [], [socket] if write else [], [socket], seconds))
+    if not ready:
+        raise NoAnswer("the node did not answer in time")
 
 
 def server_error(sqlstate: str | None, severity: str | None, texts: Sequence[str | None]) -> Exception:
@@ -43,6 +55,8 @@ def server_error(sqlstate: str | None, severity: str | None, texts: Sequence[str
 
 class Connection(ABC):
     """A connection without a transaction. Both drivers leave it open when a forked process drops its copy."""
+
+    idle_since: float  # by the wall clock, which also runs while a machine is frozen
 
     @staticmethod
     @abstractmethod
@@ -66,7 +80,16 @@ class Connection(ABC):
     def has_ended(self) -> bool:
         """Reports whether an idle connection has received anything. That is its end, or a message before it."""
         try:
-            wait_for(self.socket(), select.POLLIN, 0)
+            wait_for(self.socket(), 0, read=True)
+        except ConnectionLost:
+            return False
+        return True
+
+    def responds(self, end: float) -> bool:
+        """Reports whether the node answers a statement that has no effect, even with an error."""
+        try:
+            with suppress(Error):
+                self.query(PROBE, [], end)
         except ConnectionLost:
             return False
         return True
@@ -103,7 +126,7 @@ class Psycopg3(Connection):
         try:
             status: int = PollingStatus.WRITING
             while status in (PollingStatus.READING, PollingStatus.WRITING):
-                wait_for(self._pq.socket, select.POLLIN if status == PollingStatus.READING else select.POLLOUT, end)
+                wait_for(self._pq.socket, end, status == PollingStatus.READING, status == PollingStatus.WRITING)
                 status = self._pq.connect_poll()
             if status != PollingStatus.OK:
                 raise psycopg.OperationalError
@@ -117,12 +140,12 @@ class Psycopg3(Connection):
         try:
             pq.send_query_params(with_numbered_parameters(sql), [None if v is None else v.encode() for v in values])
             while pq.flush():
-                wait_for(pq.socket, select.POLLIN | select.POLLOUT, end)
+                wait_for(pq.socket, end, read=True, write=True)
                 pq.consume_input()
 
             while True:
                 while pq.is_busy():
-                    wait_for(pq.socket, select.POLLIN, end)
+                    wait_for(pq.socket, end, read=True)
                     pq.consume_input()
                 if (result := pq.get_result()) is None:
                     break
@@ -169,7 +192,7 @@ class Psycopg2(Connection):
     def _complete(self, end: float) -> None:
         states = self._psycopg2.extensions
         while (state := self._connection.poll()) != states.POLL_OK:
-            wait_for(self.socket(), select.POLLIN if state == states.POLL_READ else select.POLLOUT, end)
+            wait_for(self.socket(), end, state == states.POLL_READ, state == states.POLL_WRITE)
 
     def query(self, sql: str, values: Row, end: float) -> list[Row]:
         try:

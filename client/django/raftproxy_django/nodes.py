@@ -4,7 +4,7 @@ They are not Django's connections, so neither side can fail the other's transact
 """
 
 import enum
-import os
+import math
 import re
 import socket
 import threading
@@ -12,17 +12,24 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from django.core.exceptions import ImproperlyConfigured
 
 from . import drivers
-from .drivers import Address, Connection, ConnectionLost, Row
+from .drivers import Address, Connection, ConnectionLost, NoAnswer, Row
 from .errors import Error, NoRoom, OutcomeUnknown
 
 NOT_READY = "55000"
 NO_FUNCTION = "42883"
 LARGE = 1 << 16  # bytes of values in a statement
 PAUSE = 0.1  # seconds after each node has failed once
+TRUSTED_IDLE = 10  # seconds after which an idle connection may have died unnoticed, as in a frozen process
+
+LATE = (
+    "the call has spent its time limit in this process, in a queue, in earlier statements or in a pause. "
+    "Lower the load of the process, or raise TIME_LIMIT."
+)
 
 
 class Kind(enum.Enum):
@@ -31,6 +38,20 @@ class Kind(enum.Enum):
     READ = enum.auto()
     REPEATABLE_WRITE = enum.auto()  # it does no harm if it takes effect twice, or much later
     WRITE = enum.auto()
+
+
+@dataclass
+class Call:
+    """A call of the application, which may need several statements."""
+
+    end: float  # the time of time.monotonic() by which it must end
+    unanswered: bool = False  # a node has received one of its writes, but has not answered
+
+    def failure(self, error: Error) -> Error:
+        """Returns the error for the application. After an unanswered write, no error may promise that it failed."""
+        if self.unanswered and not isinstance(error, OutcomeUnknown):
+            return OutcomeUnknown(error.sqlstate, f"the write may take effect, but was not confirmed: {error.message}")
+        return error
 
 
 def addresses_in(location: str) -> list[Address]:
@@ -89,31 +110,41 @@ class Nodes:
         # A node that is silent for this time counts as failed, which leaves time for two more.
         self._silence = 0.4 * time_limit
         self.read_limit_ms = max(1, int(750 * self._silence))  # the node reports its own problem before that
+        # A call stops waiting so much earlier, because a statement without time would only end with an unknown outcome.
+        self._reserve = 0.1 * time_limit
 
         self._permits = threading.BoundedSemaphore(max_connections)
         self._lock = threading.Lock()  # for the following fields
         self._current = 0
         self._idle: list[Connection] = []  # all lead to the current node
+        self._unanswered_since = math.inf  # when the first attempt began that timed out since the node's last answer
         self._lookups: dict[str, futures.Future[list[str]]] = {}  # the latest for each host
 
-    def deadline(self) -> float:
-        """Returns the time by which a call that begins now must end."""
-        return time.monotonic() + self._time_limit
+    def begin(self) -> Call:
+        return Call(time.monotonic() + self._time_limit)
 
-    def query(self, sql: str, values: Row, end: float, kind: Kind) -> list[Row]:
+    def time_to_wait(self, call: Call) -> float:
+        """Returns the seconds that a call may still spend in a queue, or between its statements."""
+        return max(0, call.end - self._reserve - time.monotonic())
+
+    def query(self, sql: str, values: Row, call: Call, kind: Kind) -> list[Row]:
         """Runs a statement. If its node fails, the next one gets it, unless a WRITE might then run twice."""
-        if not self._permits.acquire(timeout=max(0, end - time.monotonic())):
-            raise Error("53300", "all connections to raftproxy are busy. Check the nodes, or raise MAX_CONNECTIONS.")
+        if not self._permits.acquire(timeout=self.time_to_wait(call)):
+            busy = "all connections to raftproxy are busy, and the call has spent its time limit in their queue."
+            raise call.failure(Error("53300", f"{busy} Check the nodes, or raise MAX_CONNECTIONS."))
         try:
-            return self._try_nodes(sql, values, end, kind)
+            return self._try_nodes(sql, values, call, kind)
+        except Error as error:
+            raise call.failure(explained(error)) from None
         finally:
             self._permits.release()
 
-    def _try_nodes(self, sql: str, values: Row, end: float, kind: Kind) -> list[Row]:
+    def _try_nodes(self, sql: str, values: Row, call: Call, kind: Kind) -> list[Row]:
+        end = call.end
+        sqlstate = "08006"
         failures = 0
-        was_sent = False
         reasons: dict[int, str] = {}
-        while True:
+        while (began := time.monotonic()) < end:
             node = self._current
             connected = False
             try:
@@ -121,27 +152,41 @@ class Nodes:
                     connected = True
                     return self._run(connection, sql, values, end if kind is Kind.WRITE else self._next_limit(end))
             except ConnectionLost as lost:
-                was_sent = was_sent or connected
-                cause = Error("08006", str(lost))
+                call.unanswered |= connected and kind is not Kind.READ
+                if isinstance(lost, NoAnswer) and not self._has_been_silent(node, began, end):
+                    break
+                sqlstate, reason = "08006", str(lost)
             except Error as error:
                 if error.sqlstate != NOT_READY:
-                    raise explained(error) from None
-                cause = error
+                    raise
+                sqlstate, reason = NOT_READY, error.message
 
             if node not in reasons or time.monotonic() < end:  # an attempt that was cut short hides the real reason
-                reasons[node] = f"Address {node + 1}: {cause.message}"
+                reasons[node] = f"Address {node + 1}: {reason}"
             self._leave(node)
+            if call.unanswered and kind is Kind.WRITE:
+                break
             failures += 1
             if failures % len(self._addresses) == 0:
                 time.sleep(max(0, min(PAUSE, end - time.monotonic())))
 
-            if time.monotonic() >= end or (was_sent and kind is Kind.WRITE):
-                break
-
+        if not reasons:
+            raise Error("53300", LATE)
         advice = "\n".join(["Check LOCATION, and run raftproxy status.", *sorted(reasons.values())])
-        if was_sent and kind is not Kind.READ:
-            raise OutcomeUnknown(cause.sqlstate, f"raftproxy did not answer, so the write may take effect. {advice}")
-        raise Error(cause.sqlstate, f"no node of raftproxy is available, so nothing was changed. {advice}")
+        if call.unanswered:
+            raise OutcomeUnknown(sqlstate, f"raftproxy did not answer, so the write may take effect. {advice}")
+        raise Error(sqlstate, f"no node of raftproxy is available, so nothing was changed. {advice}")
+
+    def _has_been_silent(self, node: int, began: float, end: float) -> bool:
+        """Notes an attempt that has timed out, and reports whether its node has had the whole time of silence.
+
+        A call that comes late from a queue proves nothing alone, but a series of such calls does.
+        """
+        with self._lock:
+            if node != self._current:  # another thread has seen it fail
+                return True
+            self._unanswered_since = min(self._unanswered_since, began)
+            return end - self._unanswered_since >= self._silence
 
     def _next_limit(self, end: float) -> float:
         return min(end, time.monotonic() + self._silence)
@@ -154,7 +199,7 @@ class Nodes:
                 raise
 
         try:
-            connection.query("SELECT raftable('')", [], end)  # every version has this call
+            connection.query(drivers.PROBE, [], end)
         except Error as error:
             if error.sqlstate == NO_FUNCTION:
                 problem = "LOCATION leads to PostgreSQL itself. Use the port of raftproxy, which is 6432 by default."
@@ -171,7 +216,7 @@ class Nodes:
 
     @contextmanager
     def _connection(self, node: int, end: float) -> Iterator[Connection]:
-        connection = self._idle_connection(node)
+        connection = self._idle_connection(node, end)
         if connection is None:
             limit = self._next_limit(end)
             connection = drivers.installed_driver()(self._resolved(self._addresses[node], limit), limit)
@@ -199,23 +244,34 @@ class Nodes:
         try:
             found = lookup.result(max(0, end - time.monotonic()))
         except futures.TimeoutError:
-            raise ConnectionLost(f'the host name "{host}" was not resolved in time') from None
+            raise NoAnswer(f'the host name "{host}" was not resolved in time') from None
         except (OSError, UnicodeError) as error:
             raise ConnectionLost(f'cannot resolve the host name "{host}": {error}') from None
         return address | {"host": ",".join([host] * len(found)), "hostaddr": ",".join(found)}
 
-    def _idle_connection(self, node: int) -> Connection | None:
-        with self._lock:
-            while node == self._current and self._idle:
+    def _idle_connection(self, node: int, end: float) -> Connection | None:
+        """Returns a connection that is still alive, so that a write on it does not end with an unknown outcome."""
+        while True:
+            with self._lock:
+                if node != self._current or not self._idle:
+                    return None
                 connection = self._idle.pop()
-                if not connection.has_ended():
-                    return connection
-                connection.close()
+            if not connection.has_ended():
+                break
+            connection.close()
+
+        is_recent = time.time() - connection.idle_since < TRUSTED_IDLE
+        if is_recent or connection.responds(min(end, time.monotonic() + self._reserve)):
+            return connection
+        connection.close()
         return None
 
     def _keep(self, node: int, connection: Connection) -> None:
+        """Keeps a connection on which the node has answered."""
+        connection.idle_since = time.time()
         with self._lock:
             if node == self._current:
+                self._unanswered_since = math.inf
                 self._idle.append(connection)
             else:
                 connection.close()
@@ -225,14 +281,6 @@ class Nodes:
         with self._lock:
             if node == self._current:
                 self._current = (node + 1) % len(self._addresses)
+                self._unanswered_since = math.inf
                 while self._idle:
                     self._idle.pop().close()
-
-
-_pools: dict[tuple[int, tuple[str, ...], int, float], Nodes] = {}
-
-
-def shared_nodes(locations: tuple[str, ...], max_connections: int, time_limit: float) -> Nodes:
-    """Returns the pool that all threads of this process share. After a fork, the child gets a new one."""
-    key = os.getpid(), locations, max_connections, time_limit
-    return _pools.get(key) or _pools.setdefault(key, Nodes(locations, max_connections, time_limit))

@@ -16,6 +16,7 @@ from .cache import Cache
 from .entries import Entry
 from .errors import Error, OutcomeUnknown
 from .nodes import Kind
+from .table import Stored
 
 
 class SessionStore(cache_sessions.SessionStore):
@@ -24,15 +25,16 @@ class SessionStore(cache_sessions.SessionStore):
     _cache: Any
     _session_key: str | None
 
-    # The key and the text that this object has last read or written. They save a read before the next swap.
-    _stored: tuple[str, str | None] = ("", None)
+    # The entry that this object has last read or written. It saves a read before the next swap. After a change of the
+    # session's key, the table ignores it, because its signature covers the old key.
+    _stored: Stored | None = None
 
     # The error of the last load, and the time until which it is raised again. Django's report of that error reads
     # request.user several times, and each load would wait for the whole time limit.
     _failure: tuple[Error, float] | None = None
 
     @property
-    def _table(self) -> Cache:
+    def _backend(self) -> Cache:
         if not isinstance(self._cache, Cache):
             raise ImproperlyConfigured("SESSION_CACHE_ALIAS must name a cache whose BACKEND is raftproxy_django.Cache.")
         return self._cache
@@ -41,21 +43,17 @@ class SessionStore(cache_sessions.SessionStore):
         if self._failure and time.monotonic() < self._failure[1]:
             raise copy.copy(self._failure[0])  # raising the original would change its traceback
 
-        table = self._table
-        key = table._key(self.cache_key)
+        cache = self._backend
         try:
-            text = table._read(key, table._nodes.deadline())
+            self._stored = cache.table.get(cache.table_key(self.cache_key))
         except Error as error:
-            self._failure = error, table._nodes.deadline()
+            self._failure = error, time.monotonic() + cache.table.time_limit
             raise
 
-        entry = table._unseal(key, text)
-        if entry is None:
+        if self._stored is None:
             self._session_key = None
             return {}
-
-        self._stored = key, text
-        data: dict[str, Any] = entry.value
+        data: dict[str, Any] = self._stored.entry.value
         return data
 
     def create(self) -> None:
@@ -92,21 +90,19 @@ class SessionStore(cache_sessions.SessionStore):
         if self.session_key is None:  # loading has just shown that the session has ended
             raise UpdateError
 
-        table = self._table
-        key = table._key(self.cache_key)
-        entry = Entry(table._deadline(self.get_expiry_age()), entries.encode(data))
-        end = table._nodes.deadline()
-
-        known_key, old = self._stored
-        new = table._seal(key, entry)
-        if known_key == key and table._unseal(key, old) and table._swap(key, old, new, end, Kind.REPEATABLE_WRITE):
-            self._stored = key, new[0]
-            return
-
-        stored = table._update(key, lambda current: entry if current else None, end, Kind.REPEATABLE_WRITE)
-        if not stored:
+        cache = self._backend
+        key = cache.table_key(self.cache_key)
+        entry = Entry(cache.deadline(self.get_expiry_age()), entries.encode(data))
+        self._stored = cache.table.update(key, lambda old: entry if old else None, Kind.REPEATABLE_WRITE, self._stored)
+        if not self._stored:
             raise UpdateError
-        self._stored = key, stored[1]
+
+    def delete(self, session_key: str | None = None) -> None:
+        """A logout needs no result, so it deletes without a condition, in one statement."""
+        if session_key is None:
+            session_key = self.session_key
+        if session_key is not None:
+            self._cache.delete_many([self.cache_key_prefix + session_key])
 
     async def aload(self) -> dict[str, Any]:
         return await sync_to_async(self.load)()
@@ -119,3 +115,6 @@ class SessionStore(cache_sessions.SessionStore):
 
     async def asave(self, must_create: bool = False) -> None:
         await sync_to_async(self.save)(must_create)
+
+    async def adelete(self, session_key: str | None = None) -> None:
+        await sync_to_async(self.delete)(session_key)

@@ -21,7 +21,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from raftproxy_django import Cache, Error, NoRoom, OutcomeUnknown, SessionStore, drivers, entries
-from raftproxy_django.nodes import Kind
+from raftproxy_django.nodes import Call, Kind
 
 settings.configure(SECRET_KEY="test", CACHES={"default": {"BACKEND": "raftproxy_django.Cache"}})
 django.setup()
@@ -37,8 +37,12 @@ def cache_at(location, **options):
 a, b, c = NODES = [cache_at(url) for url in URLS]
 
 
+def nodes_of(cache):
+    return cache.table._nodes
+
+
 def sql(cache, text, *values):
-    return cache._nodes.query(text, values, cache._nodes.deadline(), Kind.WRITE)
+    return nodes_of(cache).query(text, values, nodes_of(cache).begin(), Kind.WRITE)
 
 
 def session(cache, key=None):
@@ -67,6 +71,22 @@ def suspended(pid):
         yield
     finally:
         os.kill(pid, signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def watched(before=lambda text: None):
+    """Records the statements of all connections. before runs before each is sent."""
+    driver = drivers.installed_driver()
+    query = driver.query
+    statements = []
+
+    def watch(connection, text, values, end):
+        statements.append(text)
+        before(text)
+        return query(connection, text, values, end)
+
+    with mock.patch.object(driver, "query", watch):
+        yield statements
 
 
 class Base(unittest.TestCase):
@@ -117,8 +137,57 @@ class Races(Base):
             self.assertEqual(sum(pool.map(lambda node: node.add("n", 0), NODES * 2)), 1)
             self.assertEqual(sorted(pool.map(lambda node: node.incr("n"), NODES * 20)), list(range(1, 61)))
 
+    def test_token_is_accepted_once(self):
+        with ThreadPoolExecutor(3) as pool:
+            for _ in range(30):
+                a.set("token", 1)
+                self.assertEqual(sum(pool.map(lambda node: node.delete("token"), NODES)), 1)
+
+    def test_writers_cannot_starve_a_delete(self):
+        values = iter(range(100))
+        a.set("k", next(values))
+        with watched(lambda text: "raftable_cas" in text and b.set("k", next(values))):
+            self.assertFalse(a.delete("k"))
+        self.assertIsNone(c.get("k"))
+
+    def test_logout_has_no_condition(self):
+        logins = log_in(a), log_in(a)
+        with watched() as statements:
+            logins[0].flush()
+            asyncio.run(logins[1].adelete())
+        self.assertEqual([text for text in statements if text != drivers.PROBE], ["SELECT raftable(%s, NULL)"] * 2)
+
+    def test_threads_take_turns(self):
+        a.set("n", 0)
+        with watched() as statements, ThreadPoolExecutor(24) as pool:
+            self.assertEqual(sorted(pool.map(a.incr, ["n"] * 96)), list(range(1, 97)))
+        self.assertEqual(sum("raftable_cas" in text for text in statements), 96)
+        self.assertEqual(a.table._turns._queues, {})
+
+    def test_waiting_thread_keeps_its_time_limit(self):
+        hasty = cache_at(URLS[0], TIME_LIMIT=0.2)
+        with hasty.table._turns.wait(hasty.table_key("n"), 0), self.assertRaisesRegex(Error, "behind other threads"):
+            hasty.incr("n")
+
+    def test_busy_key_is_not_blamed_on_the_node(self):
+        a.set("n", 0)
+        values = iter(range(1, 1000))
+        with (
+            watched(lambda text: "raftable_cas" in text and b.set("n", next(values))),
+            mock.patch.object(nodes_of(a), "time_to_wait", side_effect=[1] * 7 + [0] * 7),
+            self.assertRaisesRegex(Error, "too many clients") as raised,
+        ):
+            a.incr("n")
+        self.assertNotIsInstance(raised.exception, OutcomeUnknown)
+
 
 class Values(Base):
+    def test_timeout_as_text(self):
+        a.set("k", 1, "300")
+        self.assertTrue(b.add("other", 1, "300") and b.touch("k", "60"))
+        with mock.patch.object(entries, "now", return_value=entries.now() + 60_000):
+            self.assertEqual(c.get_many(["k", "other"]), {"other": 1})
+
     def test_format(self):
         """Later versions must read this key and this value."""
         key = "cache/IQg0VFrupRIp-_VE0FPLau8_vS7LdI6W"
@@ -140,17 +209,17 @@ class Values(Base):
 
     def test_foreign_values_are_misses(self):
         a.set("other", 1)
-        [[moved]] = sql(a, "SELECT raftable(%s)", a._key("other"))
+        [[moved]] = sql(a, "SELECT raftable(%s)", a.table_key("other"))
         a.set("k", 1)
-        [[own]] = sql(a, "SELECT raftable(%s)", a._key("k"))
+        [[own]] = sql(a, "SELECT raftable(%s)", a.table_key("k"))
         for text in "", "ü", "v1 ü ü", moved, own.replace("v1", "v2", 1), own + "A":
-            sql(a, "SELECT raftable(%s, %s)", a._key("k"), text)
+            sql(a, "SELECT raftable(%s, %s)", a.table_key("k"), text)
             self.assertIsNone(b.get("k"), text)
 
     def test_clear_ends_no_session(self):
         login = log_in(a)
         a.set_many({f"k{i}": i for i in range(120)})
-        with mock.patch("raftproxy_django.cache.PAGE", 50):
+        with mock.patch("raftproxy_django.table.PAGE", 50):
             b.clear()
         self.assertEqual(sql(b, "SELECT key FROM raftable() WHERE starts_with(key, 'cache/')"), [])
         self.assertEqual(user_of(c, login), "ann")
@@ -190,14 +259,14 @@ class Errors(Base):
             clock.monotonic.return_value = 1000
             raise drivers.ConnectionLost("too late")
 
-        nodes = cache_at(URLS[:2])._nodes
+        nodes = nodes_of(cache_at(URLS[:2]))
         with (
             mock.patch("raftproxy_django.nodes.time") as clock,
             mock.patch.object(drivers, "installed_driver", return_value=connect),
             self.assertRaisesRegex(Error, "1: wrong password\n.*2: refused"),
         ):
             clock.monotonic.return_value = 0
-            nodes.query("SELECT 1", [], nodes.deadline(), Kind.READ)
+            nodes.query("SELECT 1", [], nodes.begin(), Kind.READ)
 
     def test_outage_is_no_logout(self):
         request = session(cache_at("host=127.0.0.1 port=1", TIME_LIMIT=0.3), log_in(a).session_key)
@@ -207,7 +276,7 @@ class Errors(Base):
 
     def test_failed_load_is_not_repeated_at_once(self):
         request = session(a, log_in(a).session_key)
-        with mock.patch.object(a, "_read", side_effect=Error("08006", "no node")) as read:
+        with mock.patch.object(a.table, "get", side_effect=Error("08006", "no node")) as read:
             for _ in range(5):
                 with self.assertRaisesRegex(Error, "no node") as raised:
                     request.get("user")
@@ -215,7 +284,7 @@ class Errors(Base):
         self.assertEqual(read.call_count, 1)
 
         with mock.patch("raftproxy_django.sessions.time") as clock:
-            clock.monotonic.return_value = a._nodes.deadline()
+            clock.monotonic.return_value = time.monotonic() + a.table.time_limit
             self.assertEqual(request.get("user"), "ann")
 
     def test_settings(self):
@@ -255,6 +324,7 @@ class Errors(Base):
             self.assertEqual(small.get_or_set("new", 5), 5)
             small.set("old", bytes(10_000))
         self.assertIsNone(small.get("old"))
+        self.assertTrue(small.delete("100000/0"))
         login.delete()
 
         small.clear()
@@ -275,9 +345,39 @@ class Connections(Base):
 
     def test_write_to_a_suspended_node_is_not_repeated(self):
         several = cache_at(URLS, TIME_LIMIT=3)
-        several._nodes.query("SELECT raftable('k')", [], time.monotonic() + 120, Kind.WRITE)  # it connects
-        with suspended(PIDS[several._nodes._current]):
+        nodes_of(several).query("SELECT raftable('k')", [], Call(time.monotonic() + 120), Kind.WRITE)  # it connects
+        with suspended(PIDS[nodes_of(several)._current]):
             self.assertRaises(OutcomeUnknown, several.set, "late", 1)
+
+    def test_only_a_series_of_late_calls_leaves_a_node(self):
+        nodes = nodes_of(cache_at(URLS, TIME_LIMIT=10))
+
+        def call_late(now):
+            clock.monotonic.return_value = now
+            nodes.query("SELECT 1", [], Call(now + 1), Kind.READ)
+
+        def time_out(*_):
+            clock.monotonic.return_value += 1
+            raise drivers.NoAnswer("the node did not answer in time")
+
+        with (
+            mock.patch("raftproxy_django.nodes.time") as clock,
+            mock.patch.object(drivers, "installed_driver", return_value=time_out),
+        ):
+            for now in range(3):
+                self.assertRaisesRegex(Error, "spent its time limit in this process", call_late, now)
+                self.assertEqual(nodes._current, 0)
+            self.assertRaisesRegex(Error, "did not answer", call_late, 3)
+            self.assertEqual(nodes._current, 1)
+
+    def test_connection_that_died_unnoticed(self):
+        frozen = cache_at([URLS[0] + "&application_name=frozen", URLS[1]])
+        frozen.set("n", 0)
+        [connection] = nodes_of(frozen)._idle
+        connection.idle_since -= 60
+        with mock.patch.object(connection, "query", side_effect=drivers.ConnectionLost("reset")):
+            frozen.set("n", 1)
+        self.assertEqual((nodes_of(frozen)._current, b.get("n")), (0, 1))
 
     def test_hosts_in_one_url(self):
         self.assertTrue(cache_at(URLS[0].replace("@", "@127.0.0.1:1,")).add("k", 1))
@@ -301,7 +401,7 @@ class Connections(Base):
 
     def test_ended_connection_is_replaced(self):
         [[pid]] = sql(b, "SELECT pg_backend_pid()::text")
-        connection = b._nodes._idle[-1]
+        connection = nodes_of(b)._idle[-1]
         sql(a, "SELECT pg_terminate_backend(%s::int)", pid)
         while not connection.has_ended():
             time.sleep(0.01)

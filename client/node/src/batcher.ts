@@ -1,3 +1,4 @@
+import type { Call } from './call'
 import type { Row } from './connection'
 
 // The limits of one statement. A larger call goes alone.
@@ -7,28 +8,28 @@ const MAX_BYTES = 256 * 1024
 // Calls wait at most so many milliseconds for the preceding statement, so a silent node does not use up their time.
 const MAX_WAIT = 20
 
-export interface Call<Result> {
+/** The part of a shared statement that belongs to one call. */
+export interface Part<Result> {
   values: Row
-  /** The time of performance.now() by which the call must end. */
-  end: number
+  call: Call
   resolve(result: Result | Promise<Result>): void
   reject(error: unknown): void
 }
 
 /** Collects calls while a statement is running. A call never joins a statement that has been sent. */
 export class Batcher<Result> {
-  readonly #send: (calls: Call<Result>[]) => Promise<void>
-  #waiting: Call<Result>[] = []
+  readonly #send: (parts: Part<Result>[]) => Promise<void>
+  #waiting: Part<Result>[] = []
   #bytes = 0
   #running = 0
   #timer?: NodeJS.Timeout
 
-  /** `send` resolves each call. If it throws, all its calls fail. */
-  constructor(send: (calls: Call<Result>[]) => Promise<void>) {
+  /** `send` resolves each part. If it throws, all its parts fail. */
+  constructor(send: (parts: Part<Result>[]) => Promise<void>) {
     this.#send = send
   }
 
-  add(values: Row, end: number): Promise<Result> {
+  add(values: Row, call: Call): Promise<Result> {
     const bytes = values.reduce((sum, value) => sum + Buffer.byteLength(value ?? ''), 0)
     if (this.#waiting.length === MAX_CALLS || this.#bytes + bytes > MAX_BYTES) this.#flush()
 
@@ -37,7 +38,7 @@ export class Batcher<Result> {
       else this.#timer = setTimeout(() => this.#flush(), MAX_WAIT)
     }
     this.#bytes += bytes
-    return new Promise((resolve, reject) => this.#waiting.push({ values, end, resolve, reject }))
+    return new Promise((resolve, reject) => this.#waiting.push({ values, call, resolve, reject }))
   }
 
   /** Lets the other events of this turn of the event loop add their calls first. */
@@ -46,15 +47,15 @@ export class Batcher<Result> {
   }
 
   #flush(): void {
-    const calls = this.#waiting
-    if (calls.length === 0) return
+    const parts = this.#waiting
+    if (parts.length === 0) return
     this.#waiting = []
     this.#bytes = 0
     clearTimeout(this.#timer)
 
     this.#running++
-    this.#send(calls)
-      .catch((error) => calls.forEach((call) => call.reject(error)))
+    this.#send(parts)
+      .catch((error) => parts.forEach((part) => part.reject(error)))
       .finally(() => {
         this.#running--
         if (this.#waiting.length > 0) this.#flushSoon()

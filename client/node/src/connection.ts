@@ -1,12 +1,18 @@
 // One connection to a node. A suspended node accepts data and never answers, so each wait has a time limit.
 
 import { Client, type ClientConfig, DatabaseError } from 'pg'
+import { whenOverdue } from './call'
 import { explained } from './errors'
 
 export type Row = (string | null)[]
 
-/** The connection has failed, or the node has not answered in time. */
+/** The connection has failed. */
 export class ConnectionLost extends Error {}
+
+/** The node has not answered in time. */
+export class NoAnswer extends ConnectionLost {}
+
+export const PROBE = "SELECT raftable('')" // every version has this call
 
 // The application may have changed the driver's global parsers.
 const AS_TEXT = { getTypeParser: () => (text: string) => text } as ClientConfig['types']
@@ -32,6 +38,7 @@ export function checkConfig(config: ClientConfig): void {
 }
 
 function lost(error: unknown): ConnectionLost {
+  if (error instanceof ConnectionLost) return error
   const { message, code } = error as NodeJS.ErrnoException
   return new ConnectionLost(message || code) // a failure of several addresses has no message
 }
@@ -41,20 +48,18 @@ function isRefusal(error: unknown): error is DatabaseError & { code: string } {
   return error instanceof DatabaseError && error.severity !== 'FATAL' && !/^(08|57P|XX)/.test(error.code ?? 'XX')
 }
 
-async function until<T>(end: number, work: Promise<T>): Promise<T> {
-  let timer: NodeJS.Timeout | undefined
-  const timeout = new Promise<never>((_, reject) => {
-    timer = setTimeout(() => reject(new Error('the node did not answer in time')), Math.max(0, end - performance.now()))
+function until<T>(end: number, work: Promise<T>): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const cancel = whenOverdue(end, () => reject(new NoAnswer('the node did not answer in time')))
+    work.then(resolve, reject).finally(cancel)
   })
-  try {
-    return await Promise.race([work, timeout])
-  } finally {
-    clearTimeout(timer)
-  }
 }
 
 /** A connection without a transaction. Each `end` is a time of performance.now(). */
 export class Connection {
+  /** The time of the last answer, by the wall clock, which also runs while a machine is frozen. */
+  idleSince = 0
+
   readonly #client: Client
   #ended = false
 
@@ -96,6 +101,12 @@ export class Connection {
       this.close()
       throw lost(error)
     }
+  }
+
+  /** Reports whether the node answers a statement that has no effect, even with an error. */
+  async responds(end: number): Promise<boolean> {
+    await this.query(PROBE, [], end).catch(() => {})
+    return !this.#ended
   }
 
   /** Closes the socket without waiting for the node. */

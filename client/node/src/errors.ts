@@ -39,3 +39,9 @@ export function explained(code: string, message: string): TableError {
 export function outcomeUnknown(cause: TableError): OutcomeUnknownError {
   return new OutcomeUnknownError(cause.code, `the write may take effect, but was not confirmed: ${cause.message}`)
 }
+
+/** Returns the error for a call that has left its node too little time to answer. */
+export function lateError(): TableError {
+  return new TableError('53300', 'the call has spent its time limit in this process, in a queue, in earlier statements '
+    + 'or in a pause. Lower the load of the process, or raise timeLimit.')
+}

@@ -1,6 +1,5 @@
 import { EventEmitter } from 'node:events'
 import { deadlineIn, LONGEST_TTL } from './entries'
-import { NoRoomError } from './errors'
 import { checkNoOthers } from './options'
 import type { Table } from './table'
 
@@ -29,7 +28,7 @@ export class KeyvStore extends EventEmitter {
 
   async get<Value>(name: string): Promise<Value | undefined> {
     try {
-      const entry = await this.#table.get(this.#key(name), this.#table.callEnd())
+      const entry = await this.#table.cache.get(this.#key(name))
       return entry && JSON.parse(entry.data)
     } catch (error) {
       // Keyv reports the errors of other calls, but turns this one into a silent miss.
@@ -40,23 +39,18 @@ export class KeyvStore extends EventEmitter {
 
   /** Stores a value for `ttl` milliseconds, but at most for 366 days. */
   async set(name: string, value: unknown, ttl?: number): Promise<void> {
-    const key = this.#key(name)
-    const end = this.#table.callEnd()
-    try {
-      await this.#table.set(key, { deadline: deadlineIn(ttl || LONGEST_TTL), data: JSON.stringify(value ?? null) }, end)
-    } catch (error) {
-      if (error instanceof NoRoomError) await this.#table.delete(key, end) // the old value must not remain
-      throw error
-    }
+    const entry = { deadline: deadlineIn(ttl || LONGEST_TTL), data: JSON.stringify(value ?? null) }
+    await this.#table.cache.setOrRemove(this.#key(name), entry)
   }
 
+  /** Of concurrent calls for one value, at most one reports true, so a token is accepted only once. */
   delete(name: string): Promise<boolean> {
-    return this.#table.delete(this.#key(name), this.#table.callEnd())
+    return this.#table.cache.delete(this.#key(name))
   }
 
   /** Deletes the values of this namespace. */
   clear(): Promise<void> {
-    return this.#table.clear(this.#folder())
+    return this.#table.cache.clear(this.#folder())
   }
 
   #folder(): string {

@@ -1,4 +1,7 @@
-/** A semaphore that serves its waiters in order. */
+import { type Call, timeUntil } from './call'
+import { TableError } from './errors'
+
+/** A semaphore for connections that serves its waiters in order. */
 export class Permits {
   #free: number
   readonly #waiters = new Set<() => void>()
@@ -7,28 +10,33 @@ export class Permits {
     this.#free = count
   }
 
-  /** Reports whether it has acquired a permit before `end`, a time of performance.now(). */
-  async acquire(end: number): Promise<boolean> {
-    if (this.#free > 0) {
-      this.#free--
-      return true
-    }
+  /** Runs `work` while it holds a permit. */
+  async run<Result>(call: Call, work: () => Promise<Result>): Promise<Result> {
+    if (this.#free > 0) this.#free--
+    else await this.#wait(call)
 
-    return new Promise((resolve) => {
-      const finish = (acquired: boolean) => {
-        clearTimeout(timer)
-        this.#waiters.delete(grant)
-        resolve(acquired)
-      }
-      const grant = () => finish(true)
-      const timer = setTimeout(finish, Math.max(0, end - performance.now()), false)
-      this.#waiters.add(grant)
-    })
+    try {
+      return await work()
+    } finally {
+      const [grant] = this.#waiters
+      if (grant) grant()
+      else this.#free++
+    }
   }
 
-  release(): void {
-    const [grant] = this.#waiters
-    if (grant) grant()
-    else this.#free++
+  #wait(call: Call): Promise<void> {
+    return new Promise((resolve, reject) => {
+      const grant = () => {
+        clearTimeout(timer)
+        this.#waiters.delete(grant)
+        resolve()
+      }
+      const timer = setTimeout(() => {
+        this.#waiters.delete(grant)
+        reject(new TableError('53300', 'all connections to raftproxy are busy, and the call has spent its time limit '
+          + 'in their queue. Check the nodes, or raise maxConnections.'))
+      }, timeUntil(call.waitEnd))
+      this.#waiters.add(grant)
+    })
   }
 }

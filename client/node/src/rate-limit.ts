@@ -34,30 +34,29 @@ export class RateLimitStore {
 
   async get(client: string): Promise<Hits | undefined> {
     const { key, resetTime } = this.#window(client)
-    const text = await this.#table.statements.get(key, this.#table.callEnd())
+    const text = await this.#table.main.read(key)
     return text === null ? undefined : { totalHits: Math.max(0, Number(text)), resetTime }
   }
 
   async increment(client: string): Promise<Hits> {
     const { key, ttl, resetTime } = this.#window(client)
-    const sum = await this.#table.statements.add(key, 1, ttl, this.#table.callEnd())
+    const sum = await this.#table.main.add(key, 1, ttl)
     return { totalHits: Math.max(1, sum), resetTime }
   }
 
   /** Refunds a hit of the current window. express-rate-limit omits the call if the request's window has ended. */
   async decrement(client: string): Promise<void> {
     const { key, ttl } = this.#window(client)
-    const end = this.#table.callEnd()
-    const sum = await this.#table.statements.add(key, -1, ttl, end)
-    if (sum < 0) await this.#table.statements.add(key, 1, ttl, end) // the counter had been reset
+    const sum = await this.#table.main.add(key, -1, ttl)
+    if (sum < 0) await this.#table.main.add(key, 1, ttl) // the counter had been reset
   }
 
   async resetKey(client: string): Promise<void> {
-    await this.#table.statements.delete(this.#window(client).key, this.#table.callEnd())
+    await this.#table.main.remove(this.#window(client).key)
   }
 
   resetAll(): Promise<void> {
-    return this.#table.clear(this.prefix)
+    return this.#table.main.clear(this.prefix)
   }
 
   #window(client: string): { key: string; ttl: string; resetTime: Date } {

@@ -1,6 +1,7 @@
 import { type Session, type SessionData, Store } from 'express-session'
 import { deadlineIn, type Entry, LONGEST_TTL, type Sealed } from './entries'
 import { OutcomeUnknownError } from './errors'
+import type { Change } from './lane'
 import { checkInteger, checkNoOthers } from './options'
 import type { Table } from './table'
 
@@ -20,14 +21,12 @@ type Callback<Result = void> = (error: unknown, result?: Result) => void
 /** The store's knowledge of one session object. */
 interface State {
   key: string
-  /** It is true until a session that was not loaded has been stored. Only then may a save create the key. */
+  /** It is true for a session that was neither loaded nor saved. Only then may a save create the key. */
   isNew: boolean
   /** The entry that the object has last read or written. */
   known?: Sealed
-  /** The failure of a creation that may still take effect. */
-  unconfirmed?: OutcomeUnknownError
-  /** The last write. The writes of one object run in order. */
-  pending?: Promise<unknown>
+  /** The first save of a new session. Later saves fail with it. */
+  creation?: Promise<void>
 }
 
 /** Calls back outside the promise, so that an exception of the callback is not mistaken for a rejection. */
@@ -45,7 +44,6 @@ export class SessionStore extends Store {
   readonly #ttl: number
   readonly #touchAfter: number
   readonly #states = new WeakMap<object, State>()
-  readonly #creations = new Map<string, Promise<unknown>>() // the running writes that may create a key
 
   constructor({ table, prefix = 'session/', ttl = 86_400_000, touchAfter = 60_000, ...others }: SessionStoreOptions) {
     super()
@@ -65,10 +63,15 @@ export class SessionStore extends Store {
    * store has not seen, such as a copy, counts as a new session.
    */
   set(id: string, session: SessionData, callback?: Callback): void {
-    reply(() => {
+    reply(async () => {
       const entry = { deadline: this.#deadline(session), data: JSON.stringify(session) }
-      return this.#write(id, session, (state, end) =>
-        state.isNew ? this.#create(session, state, entry, end) : this.#update(state, () => entry, end))
+      const state = this.#stateOf(id, session)
+      if (state.isNew) {
+        state.creation = this.#create(session, state, entry)
+        await state.creation
+      } else {
+        await Promise.all([state.creation, this.#update(state, () => entry)])
+      }
     }, callback)
   }
 
@@ -79,22 +82,17 @@ export class SessionStore extends Store {
       const slack = Math.min(this.#touchAfter, (deadline - Date.now()) / 10)
       const renew = (old: Entry) =>
         Math.abs(deadline - old.deadline) < slack ? undefined : { deadline, data: old.data }
-      return this.#write(id, session, (state, end) => this.#update(state, renew, end))
+      return this.#update(this.#stateOf(id, session), renew)
     }, callback)
   }
 
   destroy(id: string, callback?: Callback): void {
-    reply(async () => {
-      const key = this.#key(id)
-      const end = this.#table.callEnd()
-      await this.#creations.get(key) // the deletion could overtake it on another connection
-      await this.#table.delete(key, end)
-    }, callback)
+    reply(() => this.#table.main.remove(this.#key(id)), callback)
   }
 
   /** Ends all sessions. */
   clear(callback?: Callback): void {
-    reply(() => this.#table.clear(this.#prefix), callback)
+    reply(() => this.#table.main.clear(this.#prefix), callback)
   }
 
   /** express-session calls this with each result of get, also in `reload` and `load`, and saves the new object. */
@@ -114,7 +112,7 @@ export class SessionStore extends Store {
   }
 
   async #load(key: string): Promise<SessionData | null> {
-    const known = await this.#table.get(key, this.#table.callEnd())
+    const known = await this.#table.main.get(key)
     if (!known) return null
 
     const session = JSON.parse(known.data)
@@ -124,44 +122,26 @@ export class SessionStore extends Store {
     return session
   }
 
-  /** Runs a write after the object's earlier writes. Their time limits end before its own. */
-  #write(id: string, session: SessionData, write: (state: State, end: number) => Promise<void>): Promise<void> {
+  #stateOf(id: string, session: SessionData): State {
     const key = this.#key(id)
     const seen = this.#states.get(session)
     const state = seen?.key === key ? seen : { key, isNew: true }
     this.#states.set(session, state)
-
-    const end = this.#table.callEnd()
-    const start = () => write(state, end)
-    const done = state.pending ? state.pending.then(start, start) : start()
-    state.pending = done
-    if (state.isNew) this.#trackCreation(key, done)
-    return done
+    return state
   }
 
-  #trackCreation(key: string, write: Promise<void>): void {
-    const all = Promise.allSettled([this.#creations.get(key), write]).then(() => {
-      if (this.#creations.get(key) === all) this.#creations.delete(key)
-    })
-    this.#creations.set(key, all)
+  async #update(state: State, change: Change): Promise<void> {
+    state.known = await this.#table.main.update(state.key, state.known, change)
   }
 
-  async #update(state: State, change: (old: Entry) => Entry | undefined, end: number): Promise<void> {
-    state.known = await this.#table.update(state.key, state.known, change, end)
-  }
-
-  async #create(session: SessionData, state: State, entry: Entry, end: number): Promise<void> {
-    // If a second attempt succeeded, a suspended node could apply the first one after a logout.
-    if (state.unconfirmed) throw state.unconfirmed
-
+  async #create(session: SessionData, state: State, entry: Entry): Promise<void> {
+    state.isNew = false
     try {
-      state.known = await this.#table.set(state.key, entry, end)
-      state.isNew = false
+      state.known = await this.#table.main.set(state.key, entry)
     } catch (error) {
-      if (error instanceof OutcomeUnknownError) {
-        state.unconfirmed = error
-        this.#abandon(session)
-      }
+      // If a second attempt followed an unknown outcome, a suspended node could apply the first one after a logout.
+      if (error instanceof OutcomeUnknownError) this.#abandon(session)
+      else state.isNew = true
       throw error
     }
   }

@@ -125,6 +125,36 @@ func TestLinks(t *testing.T) {
 	}
 }
 
+// TestDocumentedStoreErrors checks that both stores have the messages that docs/frameworks.md explains.
+func TestDocumentedStoreErrors(t *testing.T) {
+	t.Parallel()
+	page, err := os.ReadFile("../../../docs/frameworks.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, table, _ := strings.Cut(string(page), "| the error contains | remedy |\n|---|---|\n")
+	table, _, _ = strings.Cut(table, "\n\n")
+	if strings.Count(table, "\n") < 5 {
+		t.Fatalf("the table of errors is only %q", table)
+	}
+
+	for _, pattern := range []string{"django/raftproxy_django/*.py", "node/src/*.ts"} {
+		files, _ := filepath.Glob("../../../client/" + pattern)
+		var code []byte
+		for _, file := range files {
+			text, _ := os.ReadFile(file)
+			code = append(code, text...)
+		}
+		for row := range strings.Lines(table) {
+			for message := range strings.SplitSeq(strings.TrimSpace(strings.Split(row, "|")[1]), ", or ") {
+				if !strings.Contains(string(code), message) {
+					t.Errorf("%s has no message %q", pattern, message)
+				}
+			}
+		}
+	}
+}
+
 // TestDocumentedMessages checks that the program has the messages that docs/errors.md explains.
 func TestDocumentedMessages(t *testing.T) {
 	t.Parallel()

@@ -11,11 +11,11 @@ import (
 )
 
 // installDjangoStore builds the package, and installs it in a new directory, which it returns.
-func installDjangoStore(t *testing.T) (python, site string) {
+func installDjangoStore(t *testing.T, commit string) (python, site string) {
 	python = tool(t, "python/bin/python")
 	site = t.TempDir()
 	run(t, site, nil, python, "-m", "pip", "install", "--quiet", "--no-index", "--no-deps", "--target", site,
-		buildPackage(t, "django", "*.whl"))
+		buildPackage(t, commit, "django", "*.whl"))
 	return python, site
 }
 
@@ -33,7 +33,7 @@ func TestDjangoSource(t *testing.T) {
 func TestDjango(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	python, site := installDjangoStore(t)
+	python, site := installDjangoStore(t, checkout)
 	oldest, recent := tool(t, "django-oldest"), tool(t, "django-recent")
 	world := newWorld(t)
 	tests := inCheckout(t, "client/django/tests")
@@ -51,6 +51,7 @@ func TestDjango(t *testing.T) {
 				t.Fatalf("the version of Django is %s", version)
 			}
 			t.Log(run(t, site, env, python, tests+"/test_group.py"))
+			t.Log(run(t, site, env, python, tests+"/green.py"))
 			t.Log(run(t, site, env, python, tests+"/upstream.py", tc.suite+"/tests", variable(world, tc.through)))
 		})
 	}
@@ -60,7 +61,7 @@ func TestDjango(t *testing.T) {
 func TestDjangoFaults(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	python, site := installDjangoStore(t)
+	python, site := installDjangoStore(t, checkout)
 	testFaults(t, func(listen, store string) *exec.Cmd {
 		cmd := exec.Command(python, "-m", "gunicorn", "--bind", listen, "--preload", "--workers", "2", "--threads", "8",
 			"--no-control-socket", "application")

@@ -36,7 +36,7 @@ func linkModules(t *testing.T, dir string) {
 
 // installNodeStores builds the package, and installs it in a new directory with a copy of the tests, which it returns.
 // It checks that the package loads with node-postgres alone, before it adds the frameworks.
-func installNodeStores(t *testing.T) (site string) {
+func installNodeStores(t *testing.T, commit string) (site string) {
 	driver := filepath.Join(nodeModules(t), "pg")
 	site = filepath.Join(t.TempDir(), "site")
 	if err := os.CopyFS(site, os.DirFS(inCheckout(t, "client/node/test"))); err != nil {
@@ -44,7 +44,7 @@ func installNodeStores(t *testing.T) (site string) {
 	}
 
 	run(t, site, nil, "npm", "install", "--prefix", site, "--offline", "--ignore-scripts", "--no-audit", "--no-fund",
-		"--install-links=false", driver, buildPackage(t, "node", "*.tgz"))
+		"--install-links=false", driver, buildPackage(t, commit, "node", "*.tgz"))
 	run(t, site, []string{"NODE_PATH="}, "node", "--eval",
 		`for (const entry of ['', '/keyv', '/rate-limit']) require('raftproxy-stores' + entry)`)
 	linkModules(t, filepath.Dir(site))
@@ -89,7 +89,7 @@ func TestNodeSource(t *testing.T) {
 func TestNode(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	site := installNodeStores(t)
+	site := installNodeStores(t, checkout)
 	programs := filepath.Join(nodeModules(t), ".bin")
 
 	t.Run("types", func(t *testing.T) {

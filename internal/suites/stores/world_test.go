@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
@@ -58,16 +59,53 @@ func run(t *testing.T, dir string, env []string, program string, args ...string)
 	return string(out)
 }
 
-// buildPackage builds the package of a store as a release does, and returns the file that matches a pattern.
-func buildPackage(t *testing.T, store, pattern string) string {
+// The commits from which a test can build the packages.
+const (
+	checkout     = ""
+	firstRelease = "a15ffad8" // its packages have written the first values of the format v1
+)
+
+// built has the directory of each package that a test has built, by its commit and store.
+var (
+	builtMu sync.Mutex
+	built   = map[[2]string]string{}
+)
+
+// buildPackage returns the file of a store's package that matches a pattern. It builds each package only once.
+func buildPackage(t *testing.T, commit, store, pattern string) string {
 	t.Helper()
-	dir := t.TempDir()
-	run(t, dir, nil, inCheckout(t, "deploy/stores.sh"), dir, store)
-	files, _ := filepath.Glob(filepath.Join(dir, pattern))
+	builtMu.Lock()
+	defer builtMu.Unlock()
+	id := [2]string{commit, store}
+	if built[id] == "" {
+		dir := filepath.Join(filepath.Dir(e2e.Program()), store+commit) // it lasts until all tests have ended
+		build(t, commit, store, dir)
+		built[id] = dir
+	}
+
+	files, _ := filepath.Glob(filepath.Join(built[id], pattern))
 	if len(files) != 1 {
 		t.Fatalf("the build has written the files %q, want one that matches %s", files, pattern)
 	}
 	return files[0]
+}
+
+// build builds the package of a store in a directory, as a release does.
+func build(t *testing.T, commit, store, dir string) {
+	t.Helper()
+	source := inCheckout(t, ".")
+	var env []string
+	if commit != checkout {
+		if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
+			t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
+		}
+		old := t.TempDir()
+		run(t, source, nil, "sh", "-ec", `git archive "$0" LICENSE client deploy/stores.sh | tar -x -C "$1"`, commit, old)
+		source = old
+		env = []string{"VERSION=1.1.0-dev.0"} // the copy has no history
+	}
+
+	run(t, source, env, filepath.Join(source, "deploy/stores.sh"), dir, store)
 }
 
 const createRoles = "CREATE ROLE raftable; CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE raftable; " +
@@ -78,6 +116,16 @@ func withTableRole(*group.Node) []string { return []string{"--table-role=raftabl
 // urlOf returns the URL with which a user reaches one or more addresses.
 func urlOf(user string, addresses ...string) string {
 	return "postgres://" + user + ":secret@" + strings.Join(addresses, ",") + "/postgres?sslmode=disable"
+}
+
+// startNodes starts a group in front of one server with the roles of createRoles.
+func startNodes(t *testing.T, o group.Options) []*group.Node {
+	t.Helper()
+	o.OneServer = true
+	o.Postgres = pgtest.Options{Auth: "scram-sha-256"}
+	nodes := e2e.NewGroup(t, o).Nodes()
+	e2e.MustPsql(t, nodes[0].Postgres.URL(), createRoles)
+	return nodes
 }
 
 // newWorld starts the servers for the tests of a store, and returns environment variables that describe them:
@@ -97,16 +145,10 @@ func newWorld(t *testing.T) []string {
 	}
 	earlier := program.Earlier(t, strings.TrimSpace(string(commit)))
 
-	start := func(o group.Options) []*group.Node {
-		o.OneServer = true
-		o.Postgres = pgtest.Options{Auth: "scram-sha-256"}
-		nodes := e2e.NewGroup(t, o).Nodes()
-		e2e.MustPsql(t, nodes[0].Postgres.URL(), createRoles)
-		return nodes
-	}
-	nodes := start(group.Options{Nodes: 3, Args: withTableRole})
-	small := start(group.Options{Nodes: 1, Args: func(*group.Node) []string { return []string{"--quota=2MiB"} }})
-	old := start(group.Options{Nodes: 1, Binary: earlier})
+	nodes := startNodes(t, group.Options{Nodes: 3, Args: withTableRole})
+	withSmallQuota := func(*group.Node) []string { return []string{"--quota=2MiB"} }
+	small := startNodes(t, group.Options{Nodes: 1, Args: withSmallQuota})
+	old := startNodes(t, group.Options{Nodes: 1, Binary: earlier})
 	pooler := pgbouncer.New(t, pgbouncer.Options{
 		Upstream: nodes[0].Listen, User: "app", Password: "secret",
 		Settings: []string{"pool_mode = transaction", "default_pool_size = 2"},

@@ -1,0 +1,166 @@
+package stores
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/sys/child"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// An agent is a process with one of the packages: agent.py or agent.mjs. It reads a request from each line of its
+// input, and begins the call at once. It writes a reply when the call has ended.
+type agent struct {
+	input io.Writer
+
+	mu      sync.Mutex
+	waiting []chan reply // by the ID of the request
+}
+
+type request struct {
+	ID        int    `json:"id"`
+	URL       string `json:"url"` // of nodes, or of Redis
+	Prefix    string `json:"prefix"`
+	Limit     int64  `json:"limit"` // in milliseconds
+	Operation string `json:"operation"`
+	Key       string `json:"key"` // or the ID of a session
+	Value     int    `json:"value"`
+}
+
+type reply struct {
+	ID      int
+	Result  any
+	Error   string // Error, NoRoom, OutcomeUnknown, unexpected, or empty
+	Message string
+}
+
+// text returns the result, such as "true" or "42". A missing result is none.
+func (r reply) text() string {
+	if number, ok := r.Result.(float64); ok {
+		return fmt.Sprint(int(number))
+	}
+	return fmt.Sprint(r.Result)
+}
+
+const none = "<nil>"
+
+// A language has a package.
+type language struct {
+	name string
+	// install installs the package of a commit, and returns a function that starts agents with it.
+	install func(t *testing.T, commit string) (start func() *agent)
+}
+
+var (
+	django = language{"Django", func(t *testing.T, commit string) func() *agent {
+		python, site := installDjangoStore(t, commit)
+		return func() *agent {
+			cmd := exec.Command(python, inCheckout(t, "client/django/tests/agent.py"))
+			cmd.Env = append(os.Environ(), "PYTHONPATH="+site, "PYTHONDONTWRITEBYTECODE=1")
+			return startAgent(t, cmd)
+		}
+	}}
+	node = language{"Node", func(t *testing.T, commit string) func() *agent {
+		site := installNodeStores(t, commit)
+		return func() *agent { return startAgent(t, exec.Command("node", site+"/agent.mjs")) }
+	}}
+)
+
+// forEachLanguage runs a test for both packages.
+func forEachLanguage(t *testing.T, test func(*testing.T, language)) {
+	for _, l := range []language{django, node} {
+		t.Run(l.name, func(t *testing.T) {
+			t.Parallel()
+			test(t, l)
+		})
+	}
+}
+
+func startAgent(t *testing.T, cmd *exec.Cmd) *agent {
+	input, err := cmd.StdinPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	output, w := io.Pipe()
+	cmd.Stdout = w
+	cmd.Stderr = os.Stderr
+	process, err := child.Start(cmd, syscall.SIGKILL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = process.Kill()
+		_ = w.Close()
+	})
+
+	a := &agent{input: input}
+	go func() {
+		for lines := json.NewDecoder(output); ; {
+			var r reply
+			if lines.Decode(&r) != nil {
+				return
+			}
+			a.mu.Lock()
+			a.waiting[r.ID] <- r
+			a.mu.Unlock()
+		}
+	}()
+	return a
+}
+
+// A client is an agent's cache, sessions and counters with one set of options.
+type client struct {
+	agent  *agent
+	url    string
+	prefix string // of the cache and the counters
+	limit  time.Duration
+}
+
+var prefixes atomic.Int64
+
+// newPrefix returns a prefix that no other client uses.
+func newPrefix() string { return fmt.Sprintf("c%d/", prefixes.Add(1)) }
+
+// client returns a client whose time limit does not matter, even on a busy machine.
+func (a *agent) client(url, prefix string) client { return client{a, url, prefix, poll.Limit / 2} }
+
+// begin begins a call, and returns a function that waits for its end.
+func (c client) begin(operation, key string, value int) (await func() reply) {
+	a := c.agent
+	done := make(chan reply, 1)
+	a.mu.Lock()
+	id := len(a.waiting)
+	a.waiting = append(a.waiting, done)
+	a.mu.Unlock()
+
+	line, _ := json.Marshal(request{id, c.url, c.prefix, c.limit.Milliseconds(), operation, key, value})
+	_, err := a.input.Write(append(line, '\n'))
+	return func() reply {
+		select {
+		case r := <-done:
+			return r
+		case <-time.After(poll.Limit):
+			return reply{Error: "unexpected", Message: fmt.Sprintf("the agent does not reply (%v)", err)}
+		}
+	}
+}
+
+func (c client) call(operation, key string, value int) reply { return c.begin(operation, key, value)() }
+
+// must makes a call that must succeed, and returns its result.
+func (c client) must(t *testing.T, operation, key string, value int) string {
+	t.Helper()
+	r := c.call(operation, key, value)
+	if r.Error != "" {
+		t.Errorf("%s has failed with %s: %s", operation, r.Error, r.Message)
+	}
+	return r.text()
+}

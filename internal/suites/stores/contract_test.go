@@ -1,0 +1,274 @@
+package stores
+
+import (
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// contract returns the rows of the table in docs/dev/stores.md that apply to a package, by the names of the columns.
+func contract(t *testing.T, l language) (rows []map[string]string) {
+	page, err := os.ReadFile(inCheckout(t, "docs/dev/stores.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	table := string(page)[strings.Index(string(page), "| operation |"):]
+	table, _, _ = strings.Cut(table, "\n\n")
+
+	lines := strings.Split(table, "\n")
+	names := strings.Split(lines[0], "|")
+	for _, line := range lines[2:] {
+		row := map[string]string{}
+		for i, cell := range strings.Split(line, "|") {
+			if name := strings.TrimSpace(names[i]); name != "" {
+				row[name] = strings.TrimSpace(cell)
+			}
+		}
+		if _, known := operations[row["operation"]]; !known || len(row) != 4+len(contractFaults) {
+			t.Fatalf("the test does not know the operation or a column in %s", line)
+		}
+		if row["package"] == "both" || row["package"] == l.name {
+			rows = append(rows, row)
+		}
+	}
+	return rows
+}
+
+// A family names the operations that store the value 1 under a new key, that read it, and that remove it.
+type family struct{ create, read, remove string }
+
+var (
+	cacheValues = family{"set", "get", "delete"}
+	sessions    = family{"login", "load", "logout"}
+	counters    = family{"increment", "count", ""}
+)
+
+// An operation of the contract is called with the value 2.
+type operation struct {
+	family
+	before, after string // the key's value
+}
+
+var operations = map[string]operation{
+	"get":       {cacheValues, "1", "1"},
+	"set":       {cacheValues, "1", "2"},
+	"add":       {cacheValues, none, "2"},
+	"incr":      {cacheValues, "1", "2"},
+	"touch":     {cacheValues, "1", "1"},
+	"delete":    {cacheValues, "1", none},
+	"clear":     {cacheValues, "1", none},
+	"increment": {counters, "1", "2"},
+	"login":     {sessions, none, "2"},
+	"load":      {sessions, "1", "1"},
+	"save":      {sessions, "1", "2"},
+	"renew":     {sessions, "1", "1"},
+	"logout":    {sessions, "1", none},
+}
+
+// prepare stores the value that the operation expects, and returns its key. Each client has then loaded a session.
+func (o operation) prepare(t *testing.T, clients ...client) (key string) {
+	key = "key" + newPrefix()
+	if o.before == none {
+		return key
+	}
+
+	result := clients[0].must(t, o.create, key, 1)
+	if o.family == sessions {
+		key = result
+		for _, c := range clients[1:] {
+			c.must(t, o.read, key, 0)
+		}
+	}
+	return key
+}
+
+// A contractFault is a column of the contract.
+type contractFault struct {
+	name  string
+	first fault // for the statement that the fault hits
+	later fault // for each statement after it
+}
+
+var contractFaults = []contractFault{
+	{name: "no node"},
+	{name: "refused", first: fault{refusal: "42501"}},
+	{name: "no room", first: fault{refusal: "53400"}},
+	{name: "40003", first: fault{refusal: "40003"}},
+	{name: "lost answer", first: fault{loseAnswer: true}},
+	{name: "silent node", first: fault{swallow: true}},
+	{name: "lost answer, then refused", first: fault{loseAnswer: true}, later: fault{refusal: "42501"}},
+}
+
+// TestContract runs the table in docs/dev/stores.md.
+func TestContract(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	forEachLanguage(t, func(t *testing.T, l language) {
+		start := l.install(t, checkout)
+		first, second := start(), start()
+		nodes := startNodes(t, group.Options{Nodes: 3})
+		urls := []string{urlOf("app", nodes[0].Listen), urlOf("app", nodes[1].Listen)}
+		rows := contract(t, l)
+
+		for _, row := range rows {
+			t.Run("race/"+row["operation"], func(t *testing.T) {
+				a, b := first.client(urls[0], "race/"), second.client(urls[1], "race/")
+				for range 10 {
+					checkRace(t, row, a, b)
+				}
+			})
+		}
+
+		for _, f := range contractFaults {
+			t.Run(f.name, func(t *testing.T) {
+				var all sync.WaitGroup // some calls wait for their time limit
+				defer all.Wait()
+				for _, row := range rows {
+					if row[f.name] == "" {
+						continue
+					}
+					r, other := newRelay(t, nodes[0].Listen), newRelay(t, nodes[1].Listen)
+					prefix := newPrefix()
+					c, witness := first.client(r.url(), prefix), second.client(other.url(), prefix)
+					all.Go(func() { checkFault(t, row, f, r, c, witness) })
+				}
+			})
+		}
+	})
+}
+
+// checkRace makes eight concurrent calls of an operation from two processes.
+func checkRace(t *testing.T, row map[string]string, a, b client) {
+	name, rule := row["operation"], row["in a race"]
+	o := operations[name]
+	key := o.prepare(t, a, b)
+
+	var calls []func() reply
+	for i := range 8 {
+		calls = append(calls, []client{a, b}[i%2].begin(name, key, 2))
+		if rule == "a deletion wins" && i == 3 {
+			calls = append(calls, a.begin(o.remove, key, 0))
+		}
+	}
+	var results []string
+	for _, await := range calls {
+		r := await()
+		if r.Error != "" {
+			t.Fatalf("a call has failed with %s: %s", r.Error, r.Message)
+		}
+		results = append(results, r.text())
+	}
+	slices.Sort(results)
+
+	want := o.after
+	switch rule {
+	case "no call fails":
+	case "a deletion wins":
+		want = none
+	case "one returns true":
+		if got := strings.Join(results, " "); got != strings.Repeat("false ", 7)+"true" {
+			t.Fatalf("the results are %s", got)
+		}
+	case "each counts once":
+		want = "9"
+		if got := strings.Join(results, " "); got != "2 3 4 5 6 7 8 9" {
+			t.Fatalf("the results are %s", got)
+		}
+	default:
+		t.Fatalf("the test does not know the rule %q", rule)
+	}
+
+	if name == "login" {
+		key = results[0]
+	}
+	if got := b.must(t, o.read, key, 0); got != want {
+		t.Fatalf("the value is %s afterwards, want %s", got, want)
+	}
+}
+
+// checkFault lets a call through the relay r meet a fault. The witness sees the effect through another node.
+func checkFault(t *testing.T, row map[string]string, f contractFault, r *relay, c, witness client) {
+	name := row["operation"]
+	o := operations[name]
+	if waitsForLimit := f.first.swallow || f.name == "no node"; waitsForLimit {
+		c.limit = 15 * time.Second
+	}
+	key := o.prepare(t, c)
+
+	var hits atomic.Int64 // the statements of the kind that the fault hits
+	r.setFaults(func(isWrite bool) fault {
+		if isHit := isWrite || name == o.read; isHit && hits.Add(1) == 1 {
+			return f.first
+		}
+		if hits.Load() > 0 {
+			return f.later
+		}
+		return fault{}
+	})
+	if f.name == "no node" {
+		r.cut()
+		// Otherwise the call might find its connection before that has ended, and so lose an answer.
+		c.call(o.read, "missing", 0)
+	}
+
+	result := c.call(name, key, 2)
+	if name == "login" && result.Error == "" {
+		key = result.text()
+	}
+	value := witness.must(t, o.read, key, 0)
+
+	got := strings.TrimPrefix(result.Error, "Outcome")
+	valueIsRight := value == o.before
+	switch {
+	case name == "set" && f.name == "no room":
+		valueIsRight = value == none
+		if got == "" {
+			got = "dropped"
+		}
+	case got == "":
+		got = "ok"
+		valueIsRight = value == o.after && (name != o.read || result.text() == value)
+	case got == "Unknown":
+		valueIsRight = value == o.before || value == o.after
+	}
+	if got != row[f.name] || !valueIsRight {
+		t.Errorf("%s: the outcome is %s (%s), and the value %s; want %s", name, got, result.Message, value, row[f.name])
+	}
+	if isRepeated := hits.Load() > 1; f.name == "lost answer" && isRepeated != (row["repeated"] != "no") {
+		t.Errorf("%s was sent %d times, but the column \"repeated\" says %q", name, hits.Load(), row["repeated"])
+	}
+}
+
+// TestFirstRelease shares values, sessions and counters with the first released packages, in both directions.
+func TestFirstRelease(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	forEachLanguage(t, func(t *testing.T, l language) {
+		url := urlOf("app", startNodes(t, group.Options{Nodes: 1})[0].Listen)
+		released := l.install(t, firstRelease)().client(url, "cache/")
+		current := l.install(t, checkout)().client(url, "cache/")
+
+		for _, row := range contract(t, l) {
+			name := row["operation"]
+			o := operations[name]
+			for creator, pair := range map[string][2]client{"old": {released, current}, "new": {current, released}} {
+				key := o.prepare(t, pair[0], pair[1])
+				result := pair[1].must(t, name, key, 2)
+				if name == "login" {
+					key = result
+				}
+				if got := pair[0].must(t, o.read, key, 0); got != o.after || (name == o.read && result != got) {
+					t.Errorf("%s on a key of the %s package returns %s and leaves %s, want %s",
+						name, creator, result, got, o.after)
+				}
+			}
+		}
+	})
+}

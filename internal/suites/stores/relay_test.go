@@ -1,0 +1,162 @@
+package stores
+
+import (
+	"bufio"
+	"encoding/binary"
+	"io"
+	"net"
+	"regexp"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgproto3/v2"
+)
+
+// A fault is the fate of a statement in a relay. The zero value passes it on.
+type fault struct {
+	refusal    string        // the SQLSTATE with which the relay answers it
+	loseAnswer bool          // the node runs it, and then the connection ends
+	delay      time.Duration // the connection ends, and the node receives it this much later
+	swallow    bool          // it is neither run nor answered
+}
+
+// A relay passes the connections of a client to a node, and lets statements fail.
+type relay struct {
+	listener net.Listener
+	node     string
+	choose   atomic.Pointer[func(isWrite bool) fault] // nil: no faults
+
+	mu     sync.Mutex
+	conns  []net.Conn
+	closed bool
+}
+
+func newRelay(t *testing.T, node string) *relay {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := &relay{listener: listener, node: node}
+	t.Cleanup(func() {
+		r.cut()
+		_ = listener.Close()
+	})
+
+	go func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			go r.serve(conn)
+		}
+	}()
+	return r
+}
+
+func (r *relay) url() string { return urlOf("app", r.listener.Addr().String()) }
+
+func (r *relay) setFaults(choose func(isWrite bool) fault) { r.choose.Store(&choose) }
+
+// cut ends all connections, and each later connection at once. It keeps the port, which another test could take.
+func (r *relay) cut() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.closed = true
+	for _, conn := range r.conns {
+		_ = conn.Close()
+	}
+}
+
+func (r *relay) admit(conn net.Conn) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.conns = append(r.conns, conn)
+	return !r.closed
+}
+
+var writeCall = regexp.MustCompile(`raftable_(cas|expiring|add)\(|, NULL\)`)
+
+func (r *relay) serve(client net.Conn) {
+	defer func() { _ = client.Close() }()
+	if !r.admit(client) {
+		return
+	}
+	server, err := net.Dial("tcp", r.node)
+	if err != nil {
+		return
+	}
+	defer func() { _ = server.Close() }()
+
+	var mute atomic.Bool
+	answered := make(chan struct{})
+	go func() {
+		defer close(answered)
+		defer func() { _ = client.Close() }()
+		for buffer := make([]byte, 4096); ; {
+			n, err := server.Read(buffer)
+			if err != nil || mute.Load() {
+				return
+			}
+			_, _ = client.Write(buffer[:n])
+		}
+	}()
+
+	in := bufio.NewReader(client)
+	startup, err := readMessage(in, 0)
+	for data := startup; err == nil; data, err = readRequest(in) {
+		var f fault
+		if choose := r.choose.Load(); choose != nil && (data[0] == 'P' || data[0] == 'Q') {
+			f = (*choose)(writeCall.Match(data))
+		}
+
+		switch {
+		case f.swallow:
+		case f.refusal != "":
+			answer, _ := (&pgproto3.ErrorResponse{
+				Severity: "ERROR", SeverityUnlocalized: "ERROR", Code: f.refusal, Message: "the relay refuses this",
+			}).Encode(nil)
+			answer, _ = (&pgproto3.ReadyForQuery{TxStatus: 'I'}).Encode(answer)
+			_, _ = client.Write(answer)
+		case f.loseAnswer || f.delay > 0:
+			mute.Store(true)
+			if f.delay > 0 {
+				_ = client.Close()
+				time.Sleep(f.delay)
+			}
+			_, _ = server.Write(data)
+			<-answered
+			return
+		default:
+			_, _ = server.Write(data)
+		}
+	}
+}
+
+// readRequest returns the next messages of a client, up to a message after which it waits or leaves.
+func readRequest(in io.Reader) (all []byte, _ error) {
+	for {
+		message, err := readMessage(in, 1)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, message...)
+		switch message[0] {
+		case 'S', 'Q', 'p', 'X':
+			return all, nil
+		}
+	}
+}
+
+// readMessage returns a message whose length follows a type of typeBytes bytes.
+func readMessage(in io.Reader, typeBytes int) ([]byte, error) {
+	head := make([]byte, typeBytes+4)
+	if _, err := io.ReadFull(in, head); err != nil {
+		return nil, err
+	}
+	body := make([]byte, binary.BigEndian.Uint32(head[typeBytes:])-4)
+	_, err := io.ReadFull(in, body)
+	return append(head, body...), err
+}
