@@ -92,17 +92,14 @@ class Cache(BaseCache):
     def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
         deadline = self.deadline(timeout)
         values = {self.table_key(name, version): Entry(deadline, entries.encode(value)) for name, value in data.items()}
-        try:
-            self.table.set_many(values)
-        except NoRoom as error:
-            log.warning("not cached: %s", error)
+        if refusal := self.table.set_many(values):
+            log.warning("not cached: %s", refusal)
             return list(data)
         return []
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Raises NoRoom in a full table, because False would mean that the key exists."""
-        new = Entry(self.deadline(timeout), entries.encode(value))
-        return bool(self.table.update(self.table_key(key, version), lambda old: None if old else new, Kind.WRITE))
+        return self.table.add(self.table_key(key, version), Entry(self.deadline(timeout), entries.encode(value)))
 
     def get_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         value = self.get(key, MISSING, version)

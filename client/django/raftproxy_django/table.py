@@ -26,6 +26,8 @@ DELETE_ROUNDS = 3  # swaps that a deletion may lose before it deletes without a 
 
 BUSY_KEY = "too many clients are changing this key. Count with raftable_add() instead of incr()."
 
+Change = Callable[[Entry | None], Entry | None]
+
 
 class Stored(NamedTuple):
     """An entry and its text in the table. After the deadline, the text is None, which deletes the key."""
@@ -61,20 +63,23 @@ class Table:
         texts = self._select(self._get_call, [[key] for key in keys], self._nodes.begin(), Kind.READ)
         return list(map(unseal, keys, texts))
 
-    def set_many(self, values: Mapping[str, Entry]) -> None:
-        """Before it raises NoRoom, it deletes the keys, so that their old values do not remain."""
+    def set_many(self, values: Mapping[str, Entry]) -> NoRoom | None:
+        """Without room, it deletes the keys, so that their old values do not remain, and returns the refusal."""
         arguments = [[key, *seal(key, entry)] for key, entry in values.items()]
         call = self._nodes.begin()
         try:
             # If a suspended node had the first attempt, it could later overwrite a newer value.
             self._select("raftable_expiring(%s, %s, %s)", arguments, call, Kind.WRITE)
-        except NoRoom:
+        except NoRoom as refusal:
             self._remove(values, call)
-            raise
+            return refusal
+        return None
 
-    def update(
-        self, key: str, change: Callable[[Entry | None], Entry | None], kind: Kind, known: Stored | None = None
-    ) -> Stored | None:
+    def add(self, key: str, entry: Entry) -> bool:
+        """Stores an entry unless the key has one. It needs no turn, because it ends after losing a race."""
+        return bool(self._swap(key, lambda old: None if old else entry, self._nodes.begin(), Kind.WRITE))
+
+    def update(self, key: str, change: Change, kind: Kind, known: Stored | None = None) -> Stored | None:
         """Atomically stores the result of change, and returns it. If that result is None, it stores nothing.
 
         A change that needs an existing entry, and may be applied twice, is a REPEATABLE_WRITE: once one swap has
@@ -83,22 +88,7 @@ class Table:
         """
         call = self._nodes.begin()
         with self._turns.wait(key, self._nodes.time_to_wait(call)):
-            old = known.text if known and unseal(key, known.text) else self._read(key, call)
-            for conflicts in itertools.count():
-                began = time.monotonic()
-                entry = change(unseal(key, old))
-                if entry is None:
-                    return None
-                text, ttl = seal(key, entry)
-                if self._select("raftable_cas(%s, %s, %s, %s)", [[key, old, text, ttl]], call, kind) == ["t"]:
-                    return Stored(entry, text)
-
-                pause = random.uniform(0, min(0.1, 4 * conflicts * (time.monotonic() - began)))
-                if pause >= self._nodes.time_to_wait(call):
-                    break
-                time.sleep(pause)
-                old = self._read(key, call)
-        raise call.failure(Error("40001", BUSY_KEY))
+            return self._swap(key, change, call, kind, known)
 
     def delete(self, key: str) -> bool:
         """Deletes a key, and reports whether this call has removed an entry. Only one call can win the swap."""
@@ -125,6 +115,25 @@ class Table:
             self._read(prefix, call)  # the node catches up, because a list is local
             if len(self._nodes.query(sql, [prefix], call, Kind.REPEATABLE_WRITE)) < PAGE:
                 return
+
+    def _swap(self, key: str, change: Change, call: Call, kind: Kind, known: Stored | None = None) -> Stored | None:
+        """Repeats a swap until it wins, or change returns None."""
+        old = known.text if known and unseal(key, known.text) else self._read(key, call)
+        for conflicts in itertools.count():
+            began = time.monotonic()
+            entry = change(unseal(key, old))
+            if entry is None:
+                return None
+            text, ttl = seal(key, entry)
+            if self._select("raftable_cas(%s, %s, %s, %s)", [[key, old, text, ttl]], call, kind) == ["t"]:
+                return Stored(entry, text)
+
+            pause = random.uniform(0, min(0.1, 4 * conflicts * (time.monotonic() - began)))
+            if pause >= self._nodes.time_to_wait(call):
+                break
+            time.sleep(pause)
+            old = self._read(key, call)
+        raise call.failure(Error("40001", BUSY_KEY))
 
     def _read(self, key: str, call: Call) -> str | None:
         return self._select(self._get_call, [[key]], call, Kind.READ)[0]

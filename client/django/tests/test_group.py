@@ -169,6 +169,11 @@ class Races(Base):
         with hasty.table._turns.wait(hasty.table_key("n"), 0), self.assertRaisesRegex(Error, "behind other threads"):
             hasty.incr("n")
 
+    def test_add_waits_for_no_turn(self):
+        a.set("n", 0)
+        with a.table._turns.wait(a.table_key("n"), 0):
+            self.assertFalse(a.add("n", 1))
+
     def test_busy_key_is_not_blamed_on_the_node(self):
         a.set("n", 0)
         values = iter(range(1, 1000))
@@ -306,6 +311,13 @@ class Errors(Base):
             a.set("k", bytes(13 << 20))
         self.assertIn("too large", logs.output[0])
         self.assertIsNone(a.get("k"))
+
+    def test_set_raises_if_the_old_value_remains(self):
+        def refuse(text):
+            raise Error("53100", "the disk is full")
+
+        with watched(refuse):
+            self.assertRaises(NoRoom, a.set, "k", 1)
 
     def test_full_table(self):
         small = cache_at(os.environ["SMALL_URL"])

@@ -31,7 +31,9 @@ export class Batcher<Result> {
 
   add(values: Row, call: Call): Promise<Result> {
     const bytes = values.reduce((sum, value) => sum + Buffer.byteLength(value ?? ''), 0)
-    if (this.#waiting.length === MAX_CALLS || this.#bytes + bytes > MAX_BYTES) this.#flush()
+    const isFull = this.#waiting.length === MAX_CALLS || this.#bytes + bytes > MAX_BYTES
+    // A shared statement has the earliest end of its calls, so a call that is short of time must not join fresh calls.
+    if (isFull || this.#waiting[0]?.call.endsNear(call) === false) this.#flush()
 
     if (this.#waiting.length === 0) {
       if (this.#running === 0) this.#flushSoon()

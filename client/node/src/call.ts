@@ -22,6 +22,11 @@ export class Call {
     this.waitEnd = this.end - RESERVE * timeLimit
   }
 
+  /** Reports whether the ends of two calls differ by less than the reserve. */
+  endsNear(other: Call): boolean {
+    return Math.abs(other.end - this.end) < this.end - this.waitEnd
+  }
+
   /** Returns the error for the application. After an unanswered write, no error may promise that it has failed. */
   failure(error: unknown): unknown {
     const promisesNoEffect = error instanceof TableError && !(error instanceof OutcomeUnknownError)

@@ -28,7 +28,7 @@ export class KeyvStore extends EventEmitter {
 
   async get<Value>(name: string): Promise<Value | undefined> {
     try {
-      const entry = await this.#table.cache.get(this.#key(name))
+      const entry = await this.#table.cache.getCached(this.#key(name))
       return entry && JSON.parse(entry.data)
     } catch (error) {
       // Keyv reports the errors of other calls, but turns this one into a silent miss.

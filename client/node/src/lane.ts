@@ -13,10 +13,18 @@ const DELETE_ROUNDS = 3 // swaps that a deletion may lose before it deletes with
 /** Returns the entry that replaces `old`, or undefined to keep it. */
 export type Change = (old: Entry) => Entry | undefined
 
-interface Update {
+/** The entry that a caller has last read or written. It saves a read if it is still current. */
+export interface Memory {
   known?: Sealed
+}
+
+interface Update {
+  memory: Memory
   change: Change
 }
+
+/** A call of a cache. An entry stands for a set. */
+type Step = Entry | 'get' | 'delete'
 
 interface Addition {
   amount: number
@@ -30,7 +38,9 @@ function shared<Argument, Result>(
   return { effect, run: async (key, all, call) => Array(all.length).fill(await run(key, all, call)) }
 }
 
-const isCurrent = (entry?: Sealed): entry is Sealed => entry !== undefined && entry.deadline > Date.now()
+function isCurrent<Kind extends Entry>(entry?: Kind): entry is Kind {
+  return entry !== undefined && entry.deadline > Date.now()
+}
 
 /** A way to the table with its own queues, so that its backlog delays no other lane. Lanes must share no key. */
 export class Lane {
@@ -55,50 +65,86 @@ export class Lane {
     return unseal(this.#secrets, key, await this.read(key))
   }
 
+  /** Like `get`, for a key that `setOrRemove` writes. */
+  getCached(key: string): Promise<Entry | undefined> {
+    return this.#order.join(key, this.#steps, 'get') ?? this.get(key)
+  }
+
   readonly #read = shared<void, Text>('read', (key, _, call) => this.#statements.get(key, call))
+
+  async #getNow(key: string, call: Call): Promise<Sealed | undefined> {
+    return unseal(this.#secrets, key, await this.#statements.get(key, call))
+  }
 
   /** Stores an entry, and returns the key's entry afterwards. */
   set(key: string, entry: Entry): Promise<Sealed> {
     return this.#order.run(key, this.#set, entry)
   }
 
-  /** Like `set`, but deletes the key before it throws NoRoomError, so that the old value does not remain. */
-  setOrRemove(key: string, entry: Entry): Promise<Sealed> {
-    return this.#order.run(key, this.#setOrRemove, entry)
-  }
-
-  readonly #set = shared<Entry, Sealed>('write', (key, entries, call) => this.#storeLast(key, entries, call))
-
-  readonly #setOrRemove = shared<Entry, Sealed>('write', async (key, entries, call) => {
-    try {
-      return await this.#storeLast(key, entries, call)
-    } catch (error) {
-      if (error instanceof NoRoomError) await this.#statements.remove(key, call)
-      throw error
-    }
-  })
-
-  async #storeLast(key: string, entries: Entry[], call: Call): Promise<Sealed> {
+  readonly #set = shared<Entry, Sealed>('write', async (key, entries, call) => {
     const sealed = seal(this.#secrets[0], key, entries[entries.length - 1])
     await this.#statements.set(key, sealed.text, ttlUntil(sealed.deadline), call)
     return sealed
+  })
+
+  /** Like `set`, but deletes the key before it throws NoRoomError, so that the old value does not remain. */
+  async setOrRemove(key: string, entry: Entry): Promise<void> {
+    await this.#order.run(key, this.#steps, entry)
   }
 
   /**
-   * Atomically changes an existing entry, and returns the key's entry afterwards. `known` is an earlier entry of the
-   * key, which saves a read if it is still current. If `change` would keep that entry, nothing is sent.
+   * A waiting set determines the results of the gets and deletes after it. So they join it, and only the last state is
+   * written. Otherwise a busy key would need a round trip for each call. Each result is the entry before its step.
    */
-  async update(key: string, known: Sealed | undefined, change: Change): Promise<Sealed | undefined> {
-    if (isCurrent(known) && !change(known)) return known
-    return this.#order.run(key, this.#update, { known, change })
+  readonly #steps: Operation<Step, Entry | undefined> = {
+    effect: 'write',
+    run: async (key, steps, call) => {
+      const results: (Entry | undefined)[] = []
+      let entry: Entry | undefined
+      let hasSet = false
+      for (const step of steps) {
+        if (typeof step === 'object') {
+          results.push(undefined)
+          entry = step
+          hasSet = true
+        } else if (hasSet) {
+          results.push(isCurrent(entry) ? entry : undefined)
+          if (step === 'delete') entry = undefined
+        } else { // the set has failed
+          results.push(await (step === 'get' ? this.#getNow(key, call) : this.#take(key, call)))
+        }
+      }
+      if (!hasSet) return results
+
+      try {
+        await (entry ? this.#set.run(key, [entry], call) : this.#statements.remove(key, call))
+      } catch (error) {
+        const isLastAttempt = steps.length === 1 // several steps are repeated one by one
+        if (error instanceof NoRoomError && isLastAttempt) await this.#statements.remove(key, call)
+        throw error
+      }
+      return results
+    },
   }
 
-  readonly #update = shared<Update, Sealed | undefined>('write', async (key, updates, call) => {
-    const read = async () => unseal(this.#secrets, key, await this.#statements.get(key, call))
-    const [{ known }] = updates
-    let old = isCurrent(known) ? known : await read()
+  /** Atomically changes an existing entry. If `change` would keep the entry in `memory`, nothing is sent. */
+  async update(key: string, memory: Memory, change: Change): Promise<void> {
+    if (!isCurrent(memory.known) || change(memory.known)) await this.#order.run(key, this.#update, { memory, change })
+  }
+
+  readonly #update = shared<Update, void>('write', async (key, updates, call) => {
+    // An entry that has expired deletes the key, so the later changes find nothing.
+    const changeAll = (old: Entry) =>
+      updates.reduce((entry, { change }) => (isCurrent(entry) && change(entry)) || entry, old)
+    const known = await this.#swap(key, updates[0].memory.known, changeAll, call)
+    for (const { memory } of updates) memory.known = known
+  })
+
+  /** Repeats a swap until it wins, and returns the key's entry afterwards. */
+  async #swap(key: string, known: Sealed | undefined, change: (old: Entry) => Entry, call: Call) {
+    let old = isCurrent(known) ? known : await this.#getNow(key, call)
     for (let conflicts = 0; old; conflicts++) {
-      const entry = updates.reduce<Entry>((before, { change }) => change(before) ?? before, old)
+      const entry = change(old)
       if (entry === old) return old
 
       const sealed = seal(this.#secrets[0], key, entry)
@@ -112,11 +158,11 @@ export class Lane {
         await sleep(pause)
       }
 
-      old = await read()
+      old = await this.#getNow(key, call)
       if (old?.text === sealed.text) return old // a node has failed after it had applied the swap
     }
     return undefined
-  })
+  }
 
   /** Adds to a counter, and returns the sum. `ttl` applies if the counter is new. */
   add(key: string, amount: number, ttl: string): Promise<number> {
@@ -133,26 +179,24 @@ export class Lane {
   }
 
   /** Deletes a key, and reports whether this call has removed an entry. Only one call can win the swap. */
-  delete(key: string): Promise<boolean> {
-    return this.#order.run(key, this.#delete, undefined)
+  async delete(key: string): Promise<boolean> {
+    const removed = this.#order.join(key, this.#steps, 'delete') ?? this.#order.run(key, this.#delete, undefined)
+    return (await removed) !== undefined
   }
 
-  readonly #delete: Operation<void, boolean> = {
+  readonly #delete: Operation<void, Entry | undefined> = {
     effect: 'write',
-    run: async (key, all, call) => {
-      const removed = await this.#take(key, call)
-      return all.map((_, i) => removed && i === 0)
-    },
+    run: async (key, _, call) => [await this.#take(key, call)], // the later calls find nothing
   }
 
-  async #take(key: string, call: Call): Promise<boolean> {
+  /** Deletes a key, and returns the entry that this call has removed. */
+  async #take(key: string, call: Call): Promise<Entry | undefined> {
     for (let round = 0; round < DELETE_ROUNDS; round++) {
       const text = await this.#statements.get(key, call)
-      if (text === null) return false
-      if (await this.#statements.removeIf(key, text, call)) return unseal(this.#secrets, key, text) !== undefined
+      if (text === null || (await this.#statements.removeIf(key, text, call))) return unseal(this.#secrets, key, text)
     }
     await this.#statements.remove(key, call) // other processes keep changing the value
-    return false
+    return undefined
   }
 
   /** Deletes a key without a condition. */

@@ -2,7 +2,7 @@
 // connections. So each call waits until the earlier calls of its key have ended.
 
 import { Call, timeUntil, whenOverdue } from './call'
-import { lateError, outcomeUnknown, TableError } from './errors'
+import { lateError, NoRoomError, outcomeUnknown, TableError } from './errors'
 
 export interface Operation<Argument, Result> {
   /** Reads need no order among themselves, and neither do additions. */
@@ -49,24 +49,34 @@ class Turn<Argument, Result> {
     })
   }
 
-  /** The operation has the time of the latest call, and the earlier calls fail at their own limits. */
   async start(): Promise<void> {
     this.started = true
     const members = [...this.#members]
-    const latest = members.at(-1)
-    if (!latest) return
-
-    for (const member of members) {
-      member.cancel?.()
-      if (member !== latest) member.cancel = whenOverdue(member.call.end, () => member.reject(this.#overdueError()))
-    }
-    try {
-      const results = await this.operation.run(this.key, members.map(({ argument }) => argument), latest.call)
-      members.forEach((member, i) => member.resolve(results[i]))
-    } catch (error) {
-      for (const member of members) member.reject(latest.call.failure(error))
-    }
     for (const member of members) member.cancel?.()
+    if (members.length > 0) await this.#run(members)
+  }
+
+  /** The operation has the time of the latest call, and the earlier calls fail at their own limits. */
+  async #run(members: Member<Argument, Result>[]): Promise<void> {
+    const { call } = members[members.length - 1]
+    const timers = members.slice(0, -1).map((one) => whenOverdue(one.call.end, () => one.reject(this.#overdueError())))
+    let failure: unknown
+    try {
+      const results = await this.operation.run(this.key, members.map(({ argument }) => argument), call)
+      return members.forEach((member, i) => member.resolve(results[i]))
+    } catch (error) {
+      failure = call.failure(error)
+    } finally {
+      for (const cancel of timers) cancel()
+    }
+
+    // One value that is too large must not fail the other calls.
+    const mayFitAlone = failure instanceof NoRoomError && members.length > 1
+    for (const member of members) {
+      if (!mayFitAlone) member.reject(failure)
+      else if (performance.now() < member.call.waitEnd) await this.#run([member])
+      else member.reject(lateError())
+    }
   }
 
   #overdueError(): TableError {
@@ -86,12 +96,19 @@ export class Order {
     this.#timeLimit = timeLimit
   }
 
-  run<Argument, Result>(key: string, operation: Operation<Argument, Result>, argument: Argument): Promise<Result> {
+  /** Adds a call to the key's last turn, if that is a turn of this operation and still waits. */
+  join<Argument, Result>(key: string, operation: Operation<Argument, Result>, argument: Argument) {
     const last = this.#last.get(key)
-    const continuesLast = last?.operation === operation
-    if (continuesLast && !last.started) return last.join(argument, new Call(this.#timeLimit), true) as Promise<Result>
+    if (last?.operation !== operation || last.started) return undefined
+    return last.join(argument, new Call(this.#timeLimit), true) as Promise<Result>
+  }
 
-    const runsBesideLast = continuesLast && operation.effect !== 'write'
+  run<Argument, Result>(key: string, operation: Operation<Argument, Result>, argument: Argument): Promise<Result> {
+    const joined = this.join(key, operation, argument)
+    if (joined) return joined
+
+    const last = this.#last.get(key)
+    const runsBesideLast = last?.operation === operation && operation.effect !== 'write'
     const earlier = last ? [last] : [...this.#clears].filter((clear) => key.startsWith(clear.key))
     const turn = new Turn(key, operation)
     const result = this.#schedule(turn, argument, runsBesideLast ? [] : earlier)

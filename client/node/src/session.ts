@@ -1,7 +1,7 @@
 import { type Session, type SessionData, Store } from 'express-session'
-import { deadlineIn, type Entry, LONGEST_TTL, type Sealed } from './entries'
+import { deadlineIn, type Entry, LONGEST_TTL } from './entries'
 import { OutcomeUnknownError } from './errors'
-import type { Change } from './lane'
+import type { Memory } from './lane'
 import { checkInteger, checkNoOthers } from './options'
 import type { Table } from './table'
 
@@ -19,14 +19,14 @@ type Request = Parameters<Store['createSession']>[0]
 type Callback<Result = void> = (error: unknown, result?: Result) => void
 
 /** The store's knowledge of one session object. */
-interface State {
+interface State extends Memory {
   key: string
   /** It is true for a session that was neither loaded nor saved. Only then may a save create the key. */
   isNew: boolean
-  /** The entry that the object has last read or written. */
-  known?: Sealed
   /** The first save of a new session. Later saves fail with it. */
   creation?: Promise<void>
+  /** It resolves when the last save has ended, even with an error. */
+  saving?: Promise<unknown>
 }
 
 /** Calls back outside the promise, so that an exception of the callback is not mistaken for a rejection. */
@@ -66,23 +66,24 @@ export class SessionStore extends Store {
     reply(async () => {
       const entry = { deadline: this.#deadline(session), data: JSON.stringify(session) }
       const state = this.#stateOf(id, session)
-      if (state.isNew) {
-        state.creation = this.#create(session, state, entry)
-        await state.creation
-      } else {
-        await Promise.all([state.creation, this.#update(state, () => entry)])
-      }
+      const save = state.isNew
+        ? (state.creation = this.#create(session, state, entry))
+        : Promise.all([state.creation, this.#table.main.update(state.key, state, () => entry)])
+      state.saving = save.catch(() => {})
+      await save
     }, callback)
   }
 
   /** Renews a session that still exists. It keeps the stored data, which another request may have changed. */
   touch(id: string, session: SessionData, callback?: Callback): void {
-    reply(() => {
+    reply(async () => {
       const deadline = this.#deadline(session)
       const slack = Math.min(this.#touchAfter, (deadline - Date.now()) / 10)
       const renew = (old: Entry) =>
         Math.abs(deadline - old.deadline) < slack ? undefined : { deadline, data: old.data }
-      return this.#update(this.#stateOf(id, session), renew)
+      const state = this.#stateOf(id, session)
+      // express-session ends its response after this call. It must not overtake a save that nobody has awaited.
+      await Promise.all([state.saving, this.#table.main.update(state.key, state, renew)])
     }, callback)
   }
 
@@ -128,10 +129,6 @@ export class SessionStore extends Store {
     const state = seen?.key === key ? seen : { key, isNew: true }
     this.#states.set(session, state)
     return state
-  }
-
-  async #update(state: State, change: Change): Promise<void> {
-    state.known = await this.#table.main.update(state.key, state.known, change)
   }
 
   async #create(session: SessionData, state: State, entry: Entry): Promise<void> {

@@ -1,7 +1,7 @@
 // The SQL of the stores, and the rules for each statement: whether calls may share it, and whether it may be repeated.
 
 import { Batcher, type Part } from './batcher'
-import { Call, timeUntil } from './call'
+import { Call } from './call'
 import type { Row } from './connection'
 import { NoRoomError, OutcomeUnknownError, type TableError } from './errors'
 import type { Kind, Nodes } from './nodes'
@@ -27,7 +27,7 @@ export class Statements {
   }
 
   get(key: string, call: Call): Promise<Text> {
-    return this.#mayShare(call) ? this.#gets.add([key], call) : this.#getAlone([key], call)
+    return this.#gets.add([key], call)
   }
 
   /**
@@ -35,8 +35,7 @@ export class Statements {
    * and a late copy fails. A swap that was repeated on the next node can report false although it has taken effect.
    */
   swap(key: string, old: Text, text: Text, ttl: string, call: Call): Promise<boolean> {
-    const values = [key, old, text, ttl]
-    return this.#mayShare(call) ? this.#swaps.add(values, call) : this.#swapAlone(values, call)
+    return this.#swaps.add([key, old, text, ttl], call)
   }
 
   /** It is never repeated: a suspended node could later overwrite a newer value, or revive a deleted one. */
@@ -67,11 +66,6 @@ export class Statements {
     const page = `SELECT key FROM raftable() WHERE starts_with(key, $1) LIMIT ${PAGE}`
     const sql = `SELECT raftable(key, NULL) FROM (${page}) AS page`
     return (await this.#query(sql, [prefix], call, 'repeatable write')).length === PAGE
-  }
-
-  /** A shared statement has the earliest end of its calls. So a call that is short of time must not join one. */
-  #mayShare(call: Call): boolean {
-    return timeUntil(call.end) > 0.9 * this.#nodes.timeLimit
   }
 
   async #getAlone(values: Row, call: Call): Promise<Text> {

@@ -76,7 +76,44 @@ test('a stampede on one key needs few statements', async (t) => {
   await times(500, (i) => cache.set('k', i))
   assert.equal(await cache.get('k'), 499)
   assert.deepEqual(await times(500, () => cache.delete('k')), [true, ...Array(499).fill(false)])
-  assert.equal(statements.length, 6)
+  assert.equal(statements.splice(0).length, 6)
+
+  const rounds = await times(500, (i) => Promise.all([cache.set('k', i), cache.get('k'), cache.delete('k')]))
+  assert.deepEqual(rounds, rounds.map((_, i) => [undefined, i, true]))
+  assert.ok(statements.length <= 5) // at most the calls of the first round go alone
+})
+
+test('a value that is too large fails only its own call', async () => {
+  const huge = 'x'.repeat(1_200_000)
+  const outcomes = async (calls) => (await Promise.allSettled(calls)).map(({ value, reason }) => reason?.name ?? value)
+
+  const login = await logIn(a)
+  const requests = await times(3, () => load(a, login))
+  assert.deepEqual(await outcomes([1, 2, huge].map((user, i) => save(requests[i], user))),
+    [undefined, undefined, 'NoRoomError'])
+  assert.equal(await userOf(b, login), 2)
+
+  const cache = new KeyvStore({ table: tables[0], prefix: newPrefix() })
+  const calls = [cache.set('k', 1), cache.set('k', 2), cache.get('k'), cache.set('k', huge), cache.get('k')]
+  assert.deepEqual(await outcomes(calls), [undefined, undefined, 2, 'NoRoomError', undefined])
+})
+
+test('a shared swap does not revive a session that has expired in it', async () => {
+  const login = await logIn(a)
+  const requests = await times(3, () => load(a, login))
+  requests[1].cookie.expires = new Date(0)
+  await Promise.all(requests.map(save))
+  assert.equal(await userOf(b, login), undefined)
+})
+
+test('the end of a response waits for a save that nobody has awaited', async (t) => {
+  const login = await logIn(a)
+  const statements = watchStatements(t)
+  const saves = [save(login, 1), save(login, 2)]
+  await call(a, 'touch', login.id, login)
+  assert.equal(await userOf(b, login), 2)
+  await Promise.all(saves)
+  assert.equal(count(statements, 'raftable_cas'), 2)
 })
 
 test('writers cannot starve a delete', async (t) => {
