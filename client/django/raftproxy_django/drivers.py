@@ -57,6 +57,7 @@ class Connection(ABC):
     """A connection without a transaction. Both drivers leave it open when a forked process drops its copy."""
 
     idle_since: float  # by the wall clock, which also runs while a machine is frozen
+    on_standby: bool  # it has asked for a standby
 
     @staticmethod
     @abstractmethod
@@ -137,6 +138,7 @@ class Psycopg3(Connection):
     def query(self, sql: str, values: Row, end: float) -> list[Row]:
         pq = self._pq
         results = []
+        failure = None
         try:
             pq.send_query_params(with_numbered_parameters(sql), [None if v is None else v.encode() for v in values])
             while pq.flush():
@@ -150,13 +152,16 @@ class Psycopg3(Connection):
                 if (result := pq.get_result()) is None:
                     break
                 results.append(result)
+                if result.status != self._psycopg.pq.ExecStatus.TUPLES_OK:
+                    sqlstate, severity, *texts = (text_of(result.error_field(ord(code))) for code in "CVMDH")
+                    failure = server_error(sqlstate, severity, texts)
+                    if isinstance(failure, ConnectionLost):  # nothing follows it
+                        break
         except self._psycopg.Error as error:
             raise ConnectionLost(str(error).strip()) from None
 
-        for result in results:
-            if result.status != self._psycopg.pq.ExecStatus.TUPLES_OK:
-                sqlstate, severity, *texts = (text_of(result.error_field(ord(code))) for code in "CVMDH")
-                raise server_error(sqlstate, severity, texts)
+        if failure:
+            raise failure
         rows = results[0]
         return [[text_of(rows.get_value(i, j)) for j in range(rows.nfields)] for i in range(rows.ntuples)]
 

@@ -259,6 +259,8 @@ class Errors(Base):
         reasons = ["wrong password", "refused"]
 
         def connect(address, end):
+            if "options" in address:
+                raise drivers.ConnectionLost("unsupported startup parameter")
             if reasons:
                 raise drivers.ConnectionLost(reasons.pop(0))
             clock.monotonic.return_value = 1000
@@ -267,6 +269,7 @@ class Errors(Base):
         nodes = nodes_of(cache_at(URLS[:2]))
         with (
             mock.patch("raftproxy_django.nodes.time") as clock,
+            mock.patch("raftproxy_django.pool.time", clock),
             mock.patch.object(drivers, "installed_driver", return_value=connect),
             self.assertRaisesRegex(Error, "1: wrong password\n.*2: refused"),
         ):
@@ -358,7 +361,7 @@ class Connections(Base):
     def test_write_to_a_suspended_node_is_not_repeated(self):
         several = cache_at(URLS, TIME_LIMIT=3)
         nodes_of(several).query("SELECT raftable('k')", [], Call(time.monotonic() + 120), Kind.WRITE)  # it connects
-        with suspended(PIDS[nodes_of(several)._current]):
+        with suspended(PIDS[nodes_of(several)._pool.current]):
             self.assertRaises(OutcomeUnknown, several.set, "late", 1)
 
     def test_only_a_series_of_late_calls_leaves_a_node(self):
@@ -374,22 +377,23 @@ class Connections(Base):
 
         with (
             mock.patch("raftproxy_django.nodes.time") as clock,
+            mock.patch("raftproxy_django.pool.time", clock),
             mock.patch.object(drivers, "installed_driver", return_value=time_out),
         ):
             for now in range(3):
                 self.assertRaisesRegex(Error, "spent its time limit in this process", call_late, now)
-                self.assertEqual(nodes._current, 0)
+                self.assertEqual(nodes._pool.current, 0)
             self.assertRaisesRegex(Error, "did not answer", call_late, 3)
-            self.assertEqual(nodes._current, 1)
+            self.assertEqual(nodes._pool.current, 1)
 
     def test_connection_that_died_unnoticed(self):
         frozen = cache_at([URLS[0] + "&application_name=frozen", URLS[1]])
         frozen.set("n", 0)
-        [connection] = nodes_of(frozen)._idle
+        [connection] = nodes_of(frozen)._pool._idle
         connection.idle_since -= 60
         with mock.patch.object(connection, "query", side_effect=drivers.ConnectionLost("reset")):
             frozen.set("n", 1)
-        self.assertEqual((nodes_of(frozen)._current, b.get("n")), (0, 1))
+        self.assertEqual((nodes_of(frozen)._pool.current, b.get("n")), (0, 1))
 
     def test_hosts_in_one_url(self):
         self.assertTrue(cache_at(URLS[0].replace("@", "@127.0.0.1:1,")).add("k", 1))
@@ -413,7 +417,7 @@ class Connections(Base):
 
     def test_ended_connection_is_replaced(self):
         [[pid]] = sql(b, "SELECT pg_backend_pid()::text")
-        connection = nodes_of(b)._idle[-1]
+        connection = nodes_of(b)._pool._idle[-1]
         sql(a, "SELECT pg_terminate_backend(%s::int)", pid)
         while not connection.has_ended():
             time.sleep(0.01)

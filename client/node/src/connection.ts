@@ -12,6 +12,11 @@ export class ConnectionLost extends Error {}
 /** The node has not answered in time. */
 export class NoAnswer extends ConnectionLost {}
 
+/** A stopping node has ended the session before it read the statement. */
+export class NotStarted extends ConnectionLost {}
+
+const NOT_STARTED = 'Nothing was executed after the last ReadyForQuery.'
+
 export const PROBE = "SELECT raftable('')" // every version has this call
 
 // The application may have changed the driver's global parsers.
@@ -39,7 +44,8 @@ export function checkConfig(config: ClientConfig): void {
 
 function lost(error: unknown): ConnectionLost {
   if (error instanceof ConnectionLost) return error
-  const { message, code } = error as NodeJS.ErrnoException
+  const { message, code, detail } = error as NodeJS.ErrnoException & { detail?: string }
+  if (code === '57P01' && detail?.includes(NOT_STARTED)) return new NotStarted(message)
   return new ConnectionLost(message || code) // a failure of several addresses has no message
 }
 
@@ -59,21 +65,30 @@ function until<T>(end: number, work: Promise<T>): Promise<T> {
 export class Connection {
   /** The time of the last answer, by the wall clock, which also runs while a machine is frozen. */
   idleSince = 0
+  /** It has asked for a standby. */
+  readonly onStandby: boolean
 
   readonly #client: Client
   #ended = false
 
-  private constructor(config: ClientConfig) {
+  private constructor(config: ClientConfig, onStandby: boolean) {
     this.#client = new Client({ fallback_application_name: 'raftproxy-stores', ...config, types: AS_TEXT })
+    this.onStandby = onStandby
+    if (onStandby) {
+      // The driver has taken the user's options from the URL, the config or PGOPTIONS. Their own target counts.
+      const parameters = (this.#client as Client & { connectionParameters: ClientConfig }).connectionParameters
+      parameters.options = `-c raftable.target=prefer-standby ${parameters.options ?? ''}`.trim()
+    }
+
     // The listener is never removed: an 'error' event without one would end the process.
     this.#client.on('error', () => this.close())
   }
 
   /** Connects, or throws ConnectionLost. */
-  static async open(config: ClientConfig, end: number): Promise<Connection> {
+  static async open(config: ClientConfig, end: number, onStandby: boolean): Promise<Connection> {
     let connection: Connection | undefined
     try {
-      connection = new Connection(config)
+      connection = new Connection(config, onStandby)
       await until(end, connection.#client.connect())
     } catch (error) {
       connection?.close()
