@@ -39,6 +39,8 @@ func TestDrainEndsStreams(t *testing.T) {
 	busy.c.Close()
 	if rest, _ := io.ReadAll(stream.c); !strings.Contains(string(rest), "C57P01\x00") {
 		t.Errorf("the stream has ended with %q, want 57P01", rest[max(0, len(rest)-100):])
+	} else if strings.Contains(string(rest), idleDetail) {
+		t.Error("the stream was reported as idle")
 	}
 	if err := <-done; err != nil {
 		t.Fatalf("Shutdown: %v", err)

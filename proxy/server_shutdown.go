@@ -23,7 +23,7 @@ func (s *Server) endStreamsIfAlone() {
 	for _, sess := range all {
 		sess.Do(func() {
 			if !sess.ended {
-				sess.endForShutdown()
+				sess.endWith(errStopped)
 			}
 		})
 	}

@@ -44,6 +44,9 @@ func (r *requests) statements() *txn.Statements {
 // Feed processes a chunk of data from the client. It forwards as much as possible in one write.
 func (r *requests) Feed(chunk []byte) error {
 	if r.s.ended {
+		if r.s.parting {
+			return nil
+		}
 		return errTerminated
 	}
 	if r.s.tx.locks.id != 0 {
@@ -63,8 +66,9 @@ func (r *requests) Feed(chunk []byte) error {
 	r.releaseMemory()
 	r.s.shared.counters.add(&r.s.tally)
 
-	// In the middle of a message or a pipeline the session is not idle, and must not be ended.
-	r.busy = r.inMessage()
+	// In the middle of a message or a pipeline the session is not idle, and must not be ended. After an error, a
+	// statement may have run without a complete response.
+	r.busy = r.inMessage() || err != nil
 	if err == nil {
 		r.s.maybeIdle()
 	}

@@ -46,6 +46,9 @@ func (r *responses) Feed(chunk []byte) error {
 	if r.s.lingering && !r.s.tx.writes.exist() {
 		return nil // the client has disconnected
 	}
+	if r.s.parting {
+		return nil // the client has received its last message
+	}
 
 	queue := &r.s.pending
 	queue.deliver()
@@ -499,6 +502,9 @@ func (r *responses) Ended(err error) {
 	}
 	r.s.up.closing = false
 	r.s.tx.serverEnded()
+	if r.s.parting {
+		return // the client or the timer of endIfDraining ends the session
+	}
 
 	// All data from the server has been forwarded, or cannot be.
 	r.s.down.close()
