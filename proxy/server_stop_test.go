@@ -56,7 +56,8 @@ var storeStatements = []storeStatement{
 	{"cas", "SELECT raftable_cas($1, '1', '2')"},
 	{"add", "SELECT raftable_add($1, 1)"},
 	{"delete", "SELECT raftable($1, NULL)"},
-	{"clear", "SELECT raftable(key, NULL) FROM (SELECT key FROM raftable() WHERE starts_with(key, $1) LIMIT 4000) AS page"},
+	{"clear", "SELECT raftable(key, NULL) " +
+		"FROM (SELECT key FROM raftable() WHERE starts_with(key, $1) LIMIT 4000) AS page"},
 }
 
 // requests returns the messages with which drivers run the statement for the key k.
