@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/history"
@@ -69,16 +70,30 @@ func (c *calls) admitIfMember() (roleExists bool, err error) {
 	return m.exists, nil
 }
 
-// askPrimary reports whether the primary confirms a membership that a standby has reported.
+// confirmLimit is the time for which an admission waits for the primary. Clients that come to a standby because the
+// primary has frozen must get a response before they leave the node.
+const confirmLimit = time.Second
+
+// askPrimary reports whether a membership that a standby has reported still applies. If the primary cannot be queried
+// within confirmLimit, the standby decides. The session's own time limit does not apply, or else a user could evade
+// the primary with a short limit.
 func (c *calls) askPrimary(claim change.Membership) (member bool, e *sqlstate.Error) {
 	c.s.LeaveLoop()
 	c.wait.begin()
 	defer c.wait.ended()
 
-	e = c.wait.limited(c.settings.timeout, func(ctx context.Context) *sqlstate.Error {
+	e = c.wait.limited(confirmLimit, func(ctx context.Context) *sqlstate.Error {
 		var err error
 		member, err = c.s.shared.cfg.ConfirmMember(ctx, claim)
-		return tableError(err)
+
+		failure := tableError(err)
+		if failure == nil || failure.State != sqlstate.ObjectNotInPrerequisiteState {
+			return failure
+		}
+		c.s.shared.logLimiter.Pass("unconfirmed", c.s.log().Warn()).Str("user", sqlstate.Printable(c.s.user)).Err(err).
+			Msg("a standby has checked table-role without the primary")
+		member = true
+		return nil
 	})
 	return member, e
 }

@@ -298,14 +298,14 @@ func TestTableRoleCosts(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = standby.Close() })
 
-	// The primary does not respond, then denies the membership, and then confirms it.
+	// The primary denies the membership, then confirms it, and then stops responding.
 	var confirmations atomic.Int32
-	confirm := func(context.Context, change.Membership) (bool, error) {
-		n := confirmations.Add(1)
-		if n == 1 {
-			return false, &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "no response"}
+	confirm := func(ctx context.Context, _ change.Membership) (bool, error) {
+		if n := confirmations.Add(1); n <= 2 {
+			return n == 2, nil
 		}
-		return n > 2, nil
+		<-ctx.Done()
+		return false, &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "no response"}
 	}
 	_, addr := startProxy(t, Config{
 		Upstream: standby.Addr(), Table: wiretest.NewTable(), TableRole: "flags", ConfirmMember: confirm,
@@ -319,7 +319,7 @@ func TestTableRoleCosts(t *testing.T) {
 	}
 	run("ROLLBACK")
 
-	for i, want := range []string{sqlstate.ObjectNotInPrerequisiteState, sqlstate.InsufficientPrivilege, "", "", ""} {
+	for i, want := range []string{sqlstate.InsufficientPrivilege, "", "", ""} {
 		if state := run("SELECT raftable('k'); SELECT raftable('k', 'v') FROM pg_am; LISTEN raftable"); state != want {
 			t.Errorf("round %d returns %q, want %q", i, state, want)
 		}
@@ -330,8 +330,14 @@ func TestTableRoleCosts(t *testing.T) {
 	if err := connectPgx(t, standby.URL()).QueryRow(t.Context(), count).Scan(&queries); err != nil {
 		t.Fatal(err)
 	}
-	if queries != 3 || confirmations.Load() != 3 {
-		t.Errorf("there were %d queries and %d confirmations, want 3 of each: none after the admission",
+	if queries != 2 || confirmations.Load() != 2 {
+		t.Errorf("there were %d queries and %d confirmations, want 2 of each: none after the admission",
 			queries, confirmations.Load())
+	}
+
+	c = loginAs(t, "alice", addr)
+	if state := run("SELECT raftable('k')"); state != "" || confirmations.Load() != 3 {
+		t.Errorf("with a silent primary, the call returns %q after %d confirmations, want success after 3",
+			state, confirmations.Load())
 	}
 }

@@ -62,7 +62,7 @@ type Config struct {
 	// Writers returns the access rules for the table. If it is nil, all clients may change all keys.
 	Writers func() (change.Writers, error)
 	// ConfirmMember asks the primary whether a membership that a standby has reported still exists. It is called
-	// concurrently. If it is nil, standbys decide alone.
+	// concurrently. If it is nil, standbys decide alone. For TableRole, they also do if it fails with the SQLSTATE 55000.
 	ConfirmMember func(context.Context, change.Membership) (bool, error)
 	// RelayCancel passes on a cancel request with an unknown key, so that the Server with the session can execute it
 	// with Cancel. It returns when the request has taken effect. If the result is false, no Server will execute the
