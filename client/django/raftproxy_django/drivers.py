@@ -11,7 +11,8 @@ import re
 import select
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from django.core.exceptions import ImproperlyConfigured
@@ -22,6 +23,9 @@ Address = dict[str, str]  # libpq's options
 Row = Sequence[str | None]
 
 PROBE = "SELECT raftable('')"  # every version has this call
+
+# A stopping node ends an idle session with this detail. psycopg 2 reports it only as text.
+NOT_STARTED = "Nothing was executed after the last ReadyForQuery."
 
 
 class ConnectionLost(Exception):
@@ -78,6 +82,14 @@ class Connection(ABC):
     @abstractmethod
     def close(self) -> None: ...
 
+    @abstractmethod
+    def notices(self) -> Iterable[str]:
+        """Returns the latest notices. libpq counts an error as a notice if it directly follows a result."""
+
+    def has_skipped(self, lost: ConnectionLost) -> bool:
+        """Reports whether a stopping node has ended the session before it read the statement that was lost."""
+        return any(NOT_STARTED in text for text in (str(lost), *self.notices()))
+
     def has_ended(self) -> bool:
         """Reports whether an idle connection has received anything. That is its end, or a message before it."""
         try:
@@ -124,6 +136,8 @@ class Psycopg3(Connection):
 
         self._psycopg = psycopg
         self._pq = psycopg.pq.PGconn.connect_start(psycopg.conninfo.make_conninfo("", **address).encode())
+        self._notices = notices = deque[str](maxlen=1)
+        self._pq.notice_handler = lambda result: notices.append(text_of(result.error_field(ord("D"))) or "")
         try:
             status: int = PollingStatus.WRITING
             while status in (PollingStatus.READING, PollingStatus.WRITING):
@@ -167,6 +181,9 @@ class Psycopg3(Connection):
 
     def socket(self) -> int:
         return self._pq.socket
+
+    def notices(self) -> Iterable[str]:
+        return self._notices
 
     def close(self) -> None:
         self._pq.finish()
@@ -213,6 +230,18 @@ class Psycopg2(Connection):
 
     def socket(self) -> int:
         return self._connection.fileno()
+
+    def notices(self) -> Iterable[str]:
+        return self._connection.notices
+
+    def has_ended(self) -> bool:
+        if super().has_ended():
+            return True
+        try:
+            self._connection.poll()  # only now, psycopg 2 lists a notice that has followed the last result
+        except self._psycopg2.Error:
+            return True
+        return False
 
     def close(self) -> None:
         self._connection.close()

@@ -16,9 +16,6 @@ NO_FUNCTION = "42883"
 LARGE = 1 << 16  # bytes of values in a statement
 PAUSE = 0.1  # seconds after each node has failed once
 
-# A stopping node ends an idle session with this detail. psycopg 2 reports it only as text.
-NOT_STARTED = "Nothing was executed after the last ReadyForQuery."
-
 LATE = (
     "the call has spent its time limit in this process, in a queue, in earlier statements or in a pause. "
     "Lower the load of the process, or raise TIME_LIMIT."
@@ -100,13 +97,14 @@ class Nodes:
         reasons: dict[int, str] = {}
         while (began := time.monotonic()) < end:
             node = pool.current
-            connected = timed_out = False
+            connection = None
+            timed_out = False
             try:
                 with pool.connection(node, end) as connection:
-                    connected = True
                     return self._run(connection, sql, values, end if kind is Kind.WRITE else pool.next_limit(end))
             except ConnectionLost as lost:
-                call.unanswered |= connected and kind is not Kind.READ and NOT_STARTED not in str(lost)
+                if connection and kind is not Kind.READ and not connection.has_skipped(lost):
+                    call.unanswered = True
                 timed_out = isinstance(lost, NoAnswer)
                 if timed_out and not pool.has_been_silent(node, began, end):
                     break
@@ -121,7 +119,7 @@ class Nodes:
             failures += 1
             all_have_failed = failures % pool.nodes == 0
             # Without a primary, each node would hold the login, and trying them all would use up the time limit.
-            if not connected and (timed_out or all_have_failed):
+            if not connection and (timed_out or all_have_failed):
                 pool.fall_back()
             pool.leave(node)
 

@@ -5,6 +5,7 @@ import logging
 import sys
 import threading
 
+import choose_driver  # noqa: F401
 import django
 from django.conf import settings
 from django.contrib.sessions.backends.base import UpdateError

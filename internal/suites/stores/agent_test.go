@@ -52,39 +52,46 @@ func (r reply) text() string {
 
 const none = "<nil>"
 
-// A language has a package.
+// A language is a package with a driver.
 type language struct {
-	name string
+	name, driver string
 	// install installs the package of a commit, and returns a function that starts agents with it.
-	install func(t *testing.T, commit string) (start func() *agent)
+	install func(t *testing.T, commit string) (start func(env ...string) *agent)
+}
+
+func djangoWith(driver string) language {
+	return language{"Django", driver, func(t *testing.T, commit string) func(...string) *agent {
+		python, site := installDjangoStore(t, commit)
+		return func(env ...string) *agent {
+			cmd := exec.Command(python, inCheckout(t, "client/django/tests/agent.py"))
+			return startAgent(t, cmd, append(env, "DRIVER="+driver, "PYTHONPATH="+site, "PYTHONDONTWRITEBYTECODE=1"))
+		}
+	}}
 }
 
 var (
-	django = language{"Django", func(t *testing.T, commit string) func() *agent {
-		python, site := installDjangoStore(t, commit)
-		return func() *agent {
-			cmd := exec.Command(python, inCheckout(t, "client/django/tests/agent.py"))
-			cmd.Env = append(os.Environ(), "PYTHONPATH="+site, "PYTHONDONTWRITEBYTECODE=1")
-			return startAgent(t, cmd)
-		}
-	}}
-	node = language{"Node", func(t *testing.T, commit string) func() *agent {
+	django = djangoWith("psycopg")
+	node   = language{"Node", "pg", func(t *testing.T, commit string) func(...string) *agent {
 		site := installNodeStores(t, commit)
-		return func() *agent { return startAgent(t, exec.Command("node", site+"/agent.mjs")) }
+		return func(env ...string) *agent { return startAgent(t, exec.Command("node", site+"/agent.mjs"), env) }
 	}}
+
+	bothLanguages = []language{django, node}
+	allDrivers    = []language{django, djangoWith("psycopg2"), node}
 )
 
-// forEachLanguage runs a test for both packages.
-func forEachLanguage(t *testing.T, test func(*testing.T, language)) {
-	for _, l := range []language{django, node} {
-		t.Run(l.name, func(t *testing.T) {
+// forEach runs a test for several languages.
+func forEach(t *testing.T, languages []language, test func(*testing.T, language)) {
+	for _, l := range languages {
+		t.Run(l.driver, func(t *testing.T) {
 			t.Parallel()
 			test(t, l)
 		})
 	}
 }
 
-func startAgent(t *testing.T, cmd *exec.Cmd) *agent {
+func startAgent(t *testing.T, cmd *exec.Cmd, env []string) *agent {
+	cmd.Env = append(os.Environ(), env...)
 	input, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)

@@ -96,11 +96,15 @@ type contractFault struct {
 	later fault // for each statement after it
 }
 
+const idleDetail = "The session was idle. Nothing was executed after the last ReadyForQuery."
+
 var contractFaults = []contractFault{
 	{name: "no node"},
 	{name: "refused", first: fault{refusal: "42501"}},
 	{name: "no room", first: fault{refusal: "53400"}},
 	{name: "40003", first: fault{refusal: "40003"}},
+	{name: "idle stop", first: fault{stopDetail: idleDetail}},
+	{name: "other 57P01", first: fault{stopDetail: "Any open transaction is lost."}},
 	{name: "lost answer", first: fault{loseAnswer: true}},
 	{name: "silent node", first: fault{swallow: true}},
 	{name: "lost answer, then refused", first: fault{loseAnswer: true}, later: fault{refusal: "42501"}},
@@ -110,7 +114,7 @@ var contractFaults = []contractFault{
 func TestContract(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	forEachLanguage(t, func(t *testing.T, l language) {
+	forEach(t, allDrivers, func(t *testing.T, l language) {
 		start := l.install(t, checkout)
 		first, second := start(), start()
 		nodes := startNodes(t, group.Options{Nodes: 3})
@@ -250,7 +254,7 @@ func checkFault(t *testing.T, row map[string]string, f contractFault, r *relay, 
 func TestFirstRelease(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	forEachLanguage(t, func(t *testing.T, l language) {
+	forEach(t, bothLanguages, func(t *testing.T, l language) {
 		url := urlOf("app", startNodes(t, group.Options{Nodes: 1})[0].Listen)
 		released := l.install(t, firstRelease)().client(url, "cache/")
 		current := l.install(t, checkout)().client(url, "cache/")

@@ -189,7 +189,9 @@ func testFaults(t *testing.T, app application) {
 	must(errors.Join(second.Signal(syscall.SIGCONT), second.WaitReady(t.Context())))
 	u.awaitProgress("after the node has resumed")
 
-	must(errors.Join(primary.Kill(), standby.Promote()))
+	must(primary.Kill())
+	u.awaitProgress("without a primary")
+	must(standby.Promote())
 	u.awaitProgress("after the failover")
 	stop()
 	running.Wait()

@@ -194,7 +194,7 @@ func startRedis(t *testing.T) string {
 func TestHistories(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	forEachLanguage(t, func(t *testing.T, l language) {
+	forEach(t, bothLanguages, func(t *testing.T, l language) {
 		operations := []string{"get", "set", "delete"}
 		if l.name == django.name {
 			operations = append(operations, "add", "touch", "incr")

@@ -2,10 +2,12 @@ package stores
 
 import (
 	"bufio"
+	"bytes"
 	"encoding/binary"
 	"io"
 	"net"
 	"regexp"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -17,9 +19,12 @@ import (
 // A fault is the fate of a statement in a relay. The zero value passes it on.
 type fault struct {
 	refusal    string        // the SQLSTATE with which the relay answers it
+	stopDetail string        // the detail of a 57P01 with which the relay ends the connection instead
 	loseAnswer bool          // the node runs it, and then the connection ends
 	delay      time.Duration // the connection ends, and the node receives it this much later
-	swallow    bool          // it is neither run nor answered
+	// The node's answer has an idle session's 57P01 at its end. The connection only ends at the next statement.
+	stopAfterAnswer bool
+	swallow         bool // it is neither run nor answered
 }
 
 // A relay passes the connections of a client to a node, and lets statements fail.
@@ -28,9 +33,10 @@ type relay struct {
 	node     string
 	choose   atomic.Pointer[func(isWrite bool) fault] // nil: no faults
 
-	mu     sync.Mutex
-	conns  []net.Conn
-	closed bool
+	mu       sync.Mutex
+	conns    []net.Conn
+	closed   bool
+	startups []byte // all startup packets
 }
 
 func newRelay(t *testing.T, node string) *relay {
@@ -70,6 +76,13 @@ func (r *relay) cut() {
 	}
 }
 
+// hasSeenStartup reports whether a startup packet has contained a text.
+func (r *relay) hasSeenStartup(text string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return strings.Contains(string(r.startups), text)
+}
+
 func (r *relay) admit(conn net.Conn) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -90,7 +103,7 @@ func (r *relay) serve(client net.Conn) {
 	}
 	defer func() { _ = server.Close() }()
 
-	var mute atomic.Bool
+	var mute, stopping atomic.Bool
 	answered := make(chan struct{})
 	go func() {
 		defer close(answered)
@@ -100,12 +113,20 @@ func (r *relay) serve(client net.Conn) {
 			if err != nil || mute.Load() {
 				return
 			}
-			_, _ = client.Write(buffer[:n])
+			data := buffer[:n:n]
+			if stopping.Load() && bytes.HasSuffix(data, []byte("Z\x00\x00\x00\x05I")) {
+				data = append(data, errorResponse("FATAL", "57P01", idleDetail)...)
+			}
+			_, _ = client.Write(data)
 		}
 	}()
 
 	in := bufio.NewReader(client)
 	startup, err := readMessage(in, 0)
+	r.mu.Lock()
+	r.startups = append(r.startups, startup...)
+	r.mu.Unlock()
+
 	for data := startup; err == nil; data, err = readRequest(in) {
 		var f fault
 		if choose := r.choose.Load(); choose != nil && (data[0] == 'P' || data[0] == 'Q') {
@@ -113,13 +134,15 @@ func (r *relay) serve(client net.Conn) {
 		}
 
 		switch {
+		case stopping.Swap(f.stopAfterAnswer):
+			return
 		case f.swallow:
 		case f.refusal != "":
-			answer, _ := (&pgproto3.ErrorResponse{
-				Severity: "ERROR", SeverityUnlocalized: "ERROR", Code: f.refusal, Message: "the relay refuses this",
-			}).Encode(nil)
-			answer, _ = (&pgproto3.ReadyForQuery{TxStatus: 'I'}).Encode(answer)
+			answer, _ := (&pgproto3.ReadyForQuery{TxStatus: 'I'}).Encode(errorResponse("ERROR", f.refusal, ""))
 			_, _ = client.Write(answer)
+		case f.stopDetail != "":
+			_, _ = client.Write(errorResponse("FATAL", "57P01", f.stopDetail))
+			return
 		case f.loseAnswer || f.delay > 0:
 			mute.Store(true)
 			if f.delay > 0 {
@@ -133,6 +156,13 @@ func (r *relay) serve(client net.Conn) {
 			_, _ = server.Write(data)
 		}
 	}
+}
+
+func errorResponse(severity, code, detail string) []byte {
+	message, _ := (&pgproto3.ErrorResponse{
+		Severity: severity, SeverityUnlocalized: severity, Code: code, Message: "the relay refuses this", Detail: detail,
+	}).Encode(nil)
+	return message
 }
 
 // readRequest returns the next messages of a client, up to a message after which it waits or leaves.

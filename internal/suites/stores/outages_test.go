@@ -1,0 +1,192 @@
+package stores
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestOrderlyRestarts counts and sets without a pause while each node restarts twice. No call may fail or count twice.
+func TestOrderlyRestarts(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	nodes := startNodes(t, group.Options{Nodes: 3, Args: withTableRole})
+	url := urlOf("app", nodes[0].Listen, nodes[1].Listen, nodes[2].Listen)
+
+	ctx, stop := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer stop()
+
+	var sums []*atomic.Int64
+	for _, l := range allDrivers {
+		c := l.install(t, checkout)().client(url, newPrefix())
+		count := map[string]string{django.name: "incr", node.name: "increment"}[l.name]
+		for _, key := range []string{"a", "b", "c"} {
+			sum := new(atomic.Int64)
+			sums = append(sums, sum)
+			c.must(t, "set", key, 0)
+			running.Go(func() {
+				for ctx.Err() == nil && !t.Failed() {
+					c.must(t, "set", "page"+key, 1)
+					if got := c.must(t, count, key, 0); got != strconv.FormatInt(sum.Add(1), 10) {
+						t.Errorf("with %s, the sum is %s after %d calls", l.driver, got, sum.Load())
+					}
+				}
+			})
+		}
+	}
+
+	for _, n := range append(nodes, nodes...) {
+		for _, sum := range sums {
+			want := sum.Load() + 5
+			poll.Until(t, "each client counts", func() bool { return t.Failed() || sum.Load() >= want })
+		}
+		if err := errors.Join(n.Stop(), n.Start(t.Context()), n.WaitReady(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// TestStopAfterAnswer lets the error of a stopping node follow an answer in the same packet, while the end of the
+// connection is still on its way. The next write must use a new connection.
+func TestStopAfterAnswer(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	n := startNodes(t, group.Options{Nodes: 1})[0]
+	for _, l := range allDrivers {
+		r := newRelay(t, n.Listen)
+		c := l.install(t, checkout)().client(r.url(), newPrefix())
+		r.setFaults(func(isWrite bool) fault { return fault{stopAfterAnswer: isWrite} })
+		for value := range 3 {
+			c.must(t, "set", "k", value)
+		}
+		if got := c.must(t, "get", "k", 0); got != "2" {
+			t.Errorf("with %s, the value is %s", l.driver, got)
+		}
+	}
+}
+
+// eventually repeats a call until it succeeds, because a busy machine can miss a short time limit.
+func (c client) eventually(t *testing.T, operation, key string, value int) (result string) {
+	t.Helper()
+	poll.For(t, operation+" succeeds", func() error {
+		r := c.call(operation, key, value)
+		result = r.text()
+		if r.Error != "" {
+			return errors.New(r.Message)
+		}
+		return nil
+	})
+	return result
+}
+
+// TestStandbyFallback stops the primary without a promotion, and starts it again.
+func TestStandbyFallback(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true, Args: withTableRole})
+	primary, standby := g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
+	e2e.MustPsql(t, primary.URL(), createRoles)
+	e2e.WaitForOutput(t, standby.URL(), "SELECT count(*) FROM pg_roles WHERE rolname = 'app'", "1")
+	const sessionsOfApp = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'"
+
+	type user struct {
+		client
+		relay            *relay
+		session, options string
+	}
+	var users []user
+	for _, l := range allDrivers {
+		a := l.install(t, checkout)("PGOPTIONS=-c work_mem=1MB")
+		for suffix, options := range map[string]string{"": "-c work_mem=1MB", "&options=-cgeqo%3Doff": "-cgeqo=off"} {
+			r := newRelay(t, g.Nodes()[0].Listen)
+			c := client{a, r.url() + suffix, newPrefix(), 5 * time.Second}
+			users = append(users, user{c, r, c.eventually(t, "login", "", 1), options})
+		}
+	}
+	e2e.WaitForOutput(t, standby.URL(), sessionsOfApp, "0")
+
+	if err := primary.Stop(); err != nil {
+		t.Fatal(err)
+	}
+	for _, u := range users {
+		u.begin("get", "k", 0) // they all wait for the primary at the same time
+	}
+	for _, u := range users {
+		if got := u.eventually(t, "load", u.session, 0); got != "1" {
+			t.Errorf("without a primary, the session has the value %s", got)
+		}
+		u.eventually(t, "logout", u.session, 0)
+		u.eventually(t, "clear", "", 0)
+		if want := "\x00options\x00-c raftable.target=prefer-standby " + u.options + "\x00"; !u.relay.hasSeenStartup(want) {
+			t.Errorf("no startup packet has contained %q", want)
+		}
+	}
+
+	if err := primary.Restart(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	poll.For(t, "all clients return to the primary", func() error {
+		for _, u := range users {
+			if got := u.eventually(t, "load", u.session, 0); got != none {
+				t.Fatalf("after its logout, the session has the value %s", got)
+			}
+		}
+		if n := e2e.MustPsql(t, standby.URL(), sessionsOfApp); n != "0" {
+			return fmt.Errorf("the standby has %s sessions", n)
+		}
+		return nil
+	})
+}
+
+// TestFallbackThroughPgBouncer checks that PgBouncer's refusal of the option neither fails a call nor hides an error.
+func TestFallbackThroughPgBouncer(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0] // PgBouncer itself needs no password
+	e2e.MustPsql(t, n.Postgres.URL(), createRoles)
+	pooler := newRelay(t, pgbouncer.New(t, pgbouncer.Options{
+		Program: pgbouncer.Recent(), Upstream: n.Listen, OwnUsers: true,
+		Settings: []string{"auth_type = scram-sha-256"},
+	}))
+	silent, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = silent.Close() }()
+
+	for _, l := range allDrivers {
+		a := l.install(t, checkout)()
+		url := urlOf("app", silent.Addr().String(), pooler.listener.Addr().String())
+		client{a, url, newPrefix(), 2 * time.Second}.eventually(t, "set", "k", 1)
+
+		stranger := client{a, strings.Replace(pooler.url(), ":secret@", ":wrong@", 1), newPrefix(), time.Second}
+		poll.For(t, "the error names the cause", func() error {
+			message := stranger.call("get", "k", 0).Message
+						if strings.Contains(message, "unsupported startup parameter") {
+				t.Fatalf("with %s, the error is %q", l.driver, message)
+			}
+			if !strings.Contains(message, "authentication failed") {
+				return errors.New(message)
+			}
+			return nil
+		})
+	}
+	if !pooler.hasSeenStartup("prefer-standby") {
+		t.Error("no client has asked for a standby")
+	}
+}
