@@ -41,6 +41,8 @@ type statusMessage struct {
 	Level int `json:"level,omitempty"`
 	// Cancels is true if the process accepts the notes of package cancels.
 	Cancels bool `json:"cancels,omitempty"`
+	// Evicts is true if the process evicts cached values while it leads.
+	Evicts bool `json:"evicts,omitempty"`
 	// Refusal is sent instead of the group to a directory that is not a member.
 	Refusal *joinRefusal `json:"stranger,omitempty"`
 	// Deltas is true if the process knows the deltas and receipts of package transport.
@@ -153,6 +155,7 @@ func (n *Node) statusMessage() statusMessage {
 	g.Sequence = sequence
 	g.Standing = &standing
 	g.Cancels = true
+	g.Evicts = true
 	g.Deltas = true
 
 	if !id.Begun {

@@ -83,9 +83,10 @@ func (c *capacity) budgets() (quota, memory, shared budget) {
 // memoryUsed returns the used fraction of the memory or of the shared memory, whichever is higher.
 func (c *capacity) memoryUsed() float64 {
 	_, memory, shared := c.budgets()
-	fraction := func(b budget) float64 { return float64(b.used) / float64(max(1, b.limit)) }
-	return max(fraction(memory), fraction(shared))
+	return max(memory.fraction(), shared.fraction())
 }
+
+func (b budget) fraction() float64 { return float64(b.used) / float64(max(1, b.limit)) }
 
 // tenth returns the bytes that must remain free, given the existing counters.
 func (b budget) tenth(counters footprint) int64 { return max(0, b.limit-b.used+b.cost(counters)) / 10 }
@@ -223,13 +224,17 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 
 		admitted := inFlight.plus(taken).plus(one)
 		for _, b := range [...]budget{quota, memory, shared} {
+			notCached := t.refuseCached(b, &changes[i], one)
+			if i == 0 && notCached != nil {
+				return 0, taken, notCached
+			}
 			reserve := b.reserve(counters, &changes[i])
 			if i == 0 && !b.allows(reserve, one) {
 				return 0, taken, errNoRoomForCounters(b)
 			}
 			// No member sees the counters that the others have in flight. Together, they must not take the last tenth.
 			tooManyAtOnce := admitted.keys > 1 && b.cost(admitted) > reserve/members
-			if tooManyAtOnce || !b.allows(reserve, growth) {
+			if notCached != nil || tooManyAtOnce || !b.allows(reserve, growth) {
 				return i, taken, nil
 			}
 		}
@@ -270,6 +275,7 @@ func errNoRoomForCounters(b budget) *Error {
 		Message: "expiring raftable values have used up their share of " + what,
 		Detail:  notApplied,
 		Hint: "Existing counters still count, and existing values can be replaced unless they grow. New keys fit when " +
-			"others expire. For more room, use a shorter ttl, or " + remedy + ".",
+			"others expire. For more room, use a shorter ttl, or " + remedy + ". " +
+			"If the values are a cache, let the group evict them with raftproxy cache add PREFIX.",
 	}
 }

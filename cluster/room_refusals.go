@@ -21,11 +21,16 @@ type refusals struct {
 	loggedAt time.Time
 }
 
+// lacksRoom reports whether an error is a refusal for lack of quota, memory or disk space.
+func lacksRoom(e *Error) bool {
+	return e.State == CodeQuota || e.State == CodeNoMemory || e.State == CodeDiskFull
+}
+
 // note records the result of a call that writes. Only the methods that return to a client call it, because they may
 // succeed after a refusal, for example with a smaller command.
 func (r *refusals) note(err error) {
 	e, ok := errors.AsType[*Error](err)
-	if !ok || (e.State != CodeQuota && e.State != CodeNoMemory && e.State != CodeDiskFull) {
+	if !ok || !lacksRoom(e) || e.Err == errNotCached {
 		return
 	}
 

@@ -61,14 +61,17 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 	for most := limit; len(results) < len(changes); {
 		rest := changes[len(results):]
 		size, refused := t.fitting(rest[:min(len(rest), most)], plain)
+		var taken footprint
+		if size > 0 {
+			size, taken, refused = t.admitCounters(ctx, rest[:size])
+		}
+		if size == 0 && t.awaitEviction(ctx, &rest[0], refused) {
+			continue
+		}
 		if size == 0 {
 			return results, errAfter(refused, len(results), changes)
 		}
 
-		size, taken, refused := t.admitCounters(ctx, rest[:size])
-		if refused != nil {
-			return results, errAfter(refused, len(results), changes)
-		}
 		some, p, refused := t.predict(rest[:size])
 		if refused != nil {
 			t.releaseCounters(taken)

@@ -164,6 +164,22 @@ func (m *Machine) Counters() int {
 	return m.spaces.leases[command.SpaceTable].counters.Len()
 }
 
+// CounterLease describes the lease of a counter or of another expiring value.
+type CounterLease struct {
+	ID, Renewal uint64
+	Key         string
+}
+
+// OldestCounters yields the present leases of expiring values in the order of their grants. It holds no lock meanwhile.
+func (m *Machine) OldestCounters() iter.Seq[CounterLease] {
+	all := m.spaces.cloneLeases(command.SpaceTable)
+	return func(yield func(CounterLease) bool) {
+		all.byID.Scan(func(l *lease) bool {
+			return !l.counter || !l.hasKey || yield(CounterLease{l.id, l.renewal, l.key})
+		})
+	}
+}
+
 // Due reports whether a lease of a queue has expired.
 func (m *Machine) Due(q Queue, now time.Time) bool {
 	m.spaces.mu.RLock()

@@ -1,0 +1,198 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/internal/change"
+)
+
+// The leader evicts an expiring value of a cache by ending its lease. That is the command of a normal expiry, so members
+// of all versions apply an eviction in the same way.
+//
+// Values compete with values of a similar size: the victims are the oldest values of the size class that takes the most
+// room. So a flood of pages evicts pages, and leaves locks and counters alone.
+//
+// If the eviction lags, cached values are refused first, and other values wait for it.
+
+// These are percentages of the fullest budget. Alerts begin above 80, and other expiring values are refused at 90.
+const (
+	evictAbove  = 65
+	evictUntil  = 60
+	refuseLarge = 75 // for the class of the largest values
+	refuseSmall = 85
+	classFloor  = 1 // a class of this size loses nothing
+)
+
+// classLimits has the longest value of each size class but the last.
+var classLimits = [...]int64{256, 1 << 10, 4 << 10, 16 << 10}
+
+const classes = len(classLimits) + 1
+
+// classOf returns the size class of one value.
+func classOf(one footprint) int {
+	class, _ := slices.BinarySearch(classLimits[:], one.valueBytes)
+	return class
+}
+
+func (b budget) percent(n int64) int64 { return b.limit / 100 * n }
+
+// fullest returns the budget with the highest used fraction, as any member sees it.
+func (c *capacity) fullest() budget {
+	fullest, memory, shared := c.budgets()
+	memory.limit = min(memory.limit, shared.limit) // other members count this node's shared memory as memory
+	for _, b := range [...]budget{memory, shared} {
+		if b.fraction() > fullest.fraction() {
+			fullest = b
+		}
+	}
+	return fullest
+}
+
+// evictionIsDue reports whether the group has a cache, and is too full.
+func (t *table) evictionIsDue() bool {
+	if !t.fsm.Any(command.SpaceRecords, cachesBegin, cachesEnd) {
+		return false
+	}
+	b := t.capacity.fullest()
+	return b.used > b.percent(evictAbove)
+}
+
+// evict evicts values until the fullest budget is at evictUntil. It stops after an error, and expire calls it again.
+func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
+	// A command has no effect if a cache was removed after this moment.
+	records := n.table.cacheRecords()
+	var unchanged []command.Condition
+	for _, one := range records {
+		unchanged = append(unchanged, command.Condition{
+			Target: command.ModRevision, Relation: command.Equal, Number: one.ModRevision(),
+			Space: command.SpaceRecords, Key: one.Key(),
+		})
+	}
+
+	began := time.Now()
+	ends, enough := n.table.victims(prefixesOf(records), n.capacity.fullest())
+	search := time.Since(began)
+
+	for len(ends) > 0 {
+		size := counterBatch
+		if b := n.capacity.fullest(); b.used > b.percent(refuseLarge) { // slow commits limit the rate
+			size = expiryBatch / 2 // a key may count twice: see state.Machine.Expired
+		}
+		batch := ends[:min(size, len(ends))]
+		ends = ends[len(batch):]
+
+		if !n.transactAsLeader(ctx, leader, &command.Txn{If: unchanged, Then: batch}) {
+			return
+		}
+		n.table.caches.evictions.Add(uint64(len(batch)))
+	}
+
+	if !enough {
+		n.restFromEviction(ctx, restFactor*search)
+	}
+}
+
+// restFromEviction pauses after other keys have filled the table, because searching again at once would waste a core.
+// The pause ends early if the table has grown by as much as a normal eviction frees.
+func (n *Node) restFromEviction(ctx context.Context, pause time.Duration) {
+	const growth = (evictAbove - evictUntil) / 100.0
+	before := n.capacity.fullest().fraction()
+	for end := time.Now().Add(pause); time.Now().Before(end) && ctx.Err() == nil; sleep(ctx, expiryInterval) {
+		if n.capacity.fullest().fraction() > before+growth {
+			return
+		}
+	}
+}
+
+// victims returns the operations that bring a budget down to evictUntil, and reports whether they free enough room.
+func (t *table) victims(all prefixes, b budget) (ends []command.Operation, enough bool) {
+	type candidate struct {
+		lease, renewal uint64
+		cost           int64
+	}
+	var oldest [classes][]candidate
+	var sizes [classes]int64
+	excess := b.used - b.percent(evictUntil)
+
+	for lease, size := range t.cachedValues(all) {
+		class, cost := classOf(size), b.cost(size)
+		if sizes[class] < excess { // later values are never needed
+			oldest[class] = append(oldest[class], candidate{lease.ID, lease.Renewal, cost})
+		}
+		sizes[class] += cost
+	}
+
+	for excess > 0 {
+		class := slices.Index(sizes[:], slices.Max(sizes[:]))
+		if sizes[class] <= b.percent(classFloor) {
+			return ends, false
+		}
+		victim := oldest[class][0]
+		oldest[class] = oldest[class][1:]
+		sizes[class] -= victim.cost
+		excess -= victim.cost
+		ends = append(ends, command.Operation{Op: command.OpRevoke, Lease: victim.lease, Renewal: victim.renewal})
+	}
+	return ends, true
+}
+
+// isCached reports whether a change writes an expiring value under the prefix of a cache.
+func (t *table) isCached(c *change.Change) bool {
+	expires := c.Expires() || (c.Kind == change.Add && c.TTL != 0)
+	return expires && prefixesOf(t.cacheRecords()).cover(string(c.Key))
+}
+
+// errNotCached is the cause of refusals that only lead to a cache miss, and need no alert.
+var errNotCached = errors.New("the value was not cached")
+
+// refuseCached returns an error if c creates or enlarges a cached value, and the eviction lags too much for that.
+func (t *table) refuseCached(b budget, c *change.Change, one footprint) *Error {
+	limit := int64(refuseSmall)
+	isLarge := classOf(one) == classes-1
+	if isLarge {
+		limit = refuseLarge
+	}
+	if b.used+b.cost(one) <= b.percent(limit) || !t.isCached(c) {
+		return nil
+	}
+
+	e := errNoRoomForCounters(b)
+	e.Hint = "The cache makes room by evicting, so try again later. If this continues, other keys fill the table: " +
+		"run raftproxy status."
+	if isLarge {
+		e.Err = errNotCached
+	}
+	return e
+}
+
+// evictionPollInterval is the pause after which a change that waits for the eviction is checked again.
+const evictionPollInterval = 10 * time.Millisecond
+
+// awaitEviction reports whether a refused change should be checked again, because the eviction is about to make room.
+// It pauses before that. So a flood of cached values that outruns the eviction can delay a login, but not fail it.
+func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Error) bool {
+	if !lacksRoom(refused) || !t.evictionIsDue() || t.isCached(c) || !t.leaderMayEvict() {
+		return false
+	}
+
+	b := t.capacity.fullest()
+	sizes := t.survey().classes
+	// A class near its floor frees too little to wait for.
+	hasVictims := slices.ContainsFunc(sizes[:], func(f footprint) bool { return b.cost(f) > b.percent(2*classFloor) })
+	if !hasVictims {
+		return false
+	}
+	sleep(ctx, evictionPollInterval)
+	return ctx.Err() == nil
+}
+
+// leaderMayEvict reports false if the leader is known to have a version without eviction.
+func (t *table) leaderMayEvict() bool {
+	peer, known := t.peers.get(t.proposer.raft.Leader().ID)
+	return !known || peer.Evicts
+}
