@@ -98,6 +98,9 @@ func TestAgeing(t *testing.T) {
 		last := days[eras-1]
 		expectLevel(t, "within the last era", last[:daysPerEra/2], last[daysPerEra/2:])
 		expectLevel(t, "from one era to the next", days[eras-2][:], last[:])
+		if caches, _ := a.nodes[1].Caches(); caches[0].Keys == 0 || caches[0].Keys > int64(a.sessions/plan.logins/2) {
+			t.Errorf("the cache is %+v, want some of the pages, but fewer than half", caches)
+		}
 		if a.snapshots.Load() < 3 || a.watched.Load() < int64(a.sessions) {
 			t.Errorf("there were %d snapshots and %d watched changes, want at least 3 and %d",
 				a.snapshots.Load(), a.watched.Load(), a.sessions)
@@ -136,6 +139,7 @@ func startAgeing(t *testing.T, s *simulation, plan ageingPlan) *ageing {
 	}
 
 	mustSet(t, a.nodes[1], "flag/dark", "0")
+	mustAddCache(t, a.nodes[1], "cache/")
 	var err error
 	a.reader, err = shm.Open(a.configs[1].ShmPath)
 	if err != nil {
@@ -203,6 +207,9 @@ func (a *ageing) serveSecond() {
 	}
 	a.apply(n, logins...)
 	a.apply(n, requests...)
+	// Pages last for a year, so only the eviction limits them.
+	page := bytes.Repeat([]byte("x"), 30_000)
+	a.apply(n, change.Change{Kind: change.Set, Key: fmt.Append(nil, "cache/", a.sessions), Value: page, TTL: MaxLease})
 
 	flag := fmt.Append(nil, a.sessions)
 	results := a.apply(n,

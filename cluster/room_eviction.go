@@ -151,13 +151,14 @@ func (t *table) isCached(c *change.Change) bool {
 var errNotCached = errors.New("the value was not cached")
 
 // refuseCached returns an error if c creates or enlarges a cached value, and the eviction lags too much for that.
-func (t *table) refuseCached(b budget, c *change.Change, one footprint) *Error {
+// growth is the room that c and the changes before it need.
+func (t *table) refuseCached(b budget, c *change.Change, growth footprint) *Error {
 	limit := int64(refuseSmall)
-	isLarge := classOf(one) == classes-1
+	isLarge := classOf(footprintOf(c)) == classes-1
 	if isLarge {
 		limit = refuseLarge
 	}
-	if b.used+b.cost(one) <= b.percent(limit) || !t.isCached(c) {
+	if b.used+b.cost(growth) <= b.percent(limit) || !t.isCached(c) {
 		return nil
 	}
 

@@ -224,9 +224,10 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 
 		admitted := inFlight.plus(taken).plus(one)
 		for _, b := range [...]budget{quota, memory, shared} {
-			notCached := t.refuseCached(b, &changes[i], one)
-			if i == 0 && notCached != nil {
-				return 0, taken, notCached
+			if i == 0 {
+				if refused := t.refuseCached(b, &changes[i], one); refused != nil {
+					return 0, taken, refused
+				}
 			}
 			reserve := b.reserve(counters, &changes[i])
 			if i == 0 && !b.allows(reserve, one) {
@@ -234,7 +235,7 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 			}
 			// No member sees the counters that the others have in flight. Together, they must not take the last tenth.
 			tooManyAtOnce := admitted.keys > 1 && b.cost(admitted) > reserve/members
-			if notCached != nil || tooManyAtOnce || !b.allows(reserve, growth) {
+			if tooManyAtOnce || !b.allows(reserve, growth) || t.refuseCached(b, &changes[i], growth) != nil {
 				return i, taken, nil
 			}
 		}

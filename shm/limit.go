@@ -56,12 +56,12 @@ func (l *memoryLimit) take(n int64, allocate func() error) (err error) {
 // collect runs the garbage collector to find unused generations. It returns when they have been unmapped, or
 // shortly before.
 func collect() {
-	done := make(chan struct{})
-	runtime.AddCleanup(new(mapping), func(done chan struct{}) { close(done) }, done)
+	done := new(atomic.Bool) // in simulated time, a cleanup may not close a channel
+	runtime.AddCleanup(new(mapping), func(done *atomic.Bool) { done.Store(true) }, done)
 	runtime.GC()
-	select {
-	case <-done:
-	case <-time.After(time.Second): // another cleanup takes long
+	giveUp := time.Now().Add(time.Second) // another cleanup may take long
+	for !done.Load() && time.Now().Before(giveUp) {
+		time.Sleep(50 * time.Microsecond)
 	}
 }
 
