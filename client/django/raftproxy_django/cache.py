@@ -23,6 +23,7 @@ DEFAULTS: dict[str, Any] = {
     "SALT": "",
     "MAX_CONNECTIONS": 10,
     "TIME_LIMIT": 5,
+    "STRICT": False,
 }
 
 # These are the names of Django's cache sessions. Those of cached_db are only copies of rows, which clear() may delete.
@@ -47,11 +48,13 @@ def checked_options(given: dict[str, Any]) -> dict[str, Any]:
             raise ImproperlyConfigured(f"{name} must be a positive number.")
     if not isinstance(options["SALT"], str):
         raise ImproperlyConfigured("SALT must be a string.")
+    if not isinstance(options["STRICT"], bool):
+        raise ImproperlyConfigured("STRICT must be True or False.")
     return options
 
 
 class Cache(BaseCache):
-    """A cache whose reads see all earlier writes, through any node. It evicts nothing."""
+    """A cache whose reads see all earlier writes, through any node."""
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -77,6 +80,10 @@ class Cache(BaseCache):
         seconds = entries.LONGEST_TTL if timeout is None else min(timeout, entries.LONGEST_TTL)
         return entries.now() + int(1000 * seconds)
 
+    def _encode(self, name: Any, value: Any) -> str:
+        """Compresses large values, because each byte passes through the log of every node. Sessions stay plain."""
+        return entries.encode(value, compress=not SESSION_NAME.match(str(name)))
+
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         stored = self.table.get(self.table_key(key, version))
         return stored.entry.value if stored else default
@@ -91,15 +98,17 @@ class Cache(BaseCache):
 
     def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
         deadline = self.deadline(timeout)
-        values = {self.table_key(name, version): Entry(deadline, entries.encode(value)) for name, value in data.items()}
-        if refusal := self.table.set_many(values):
+        values = {
+            self.table_key(name, version): Entry(deadline, self._encode(name, value)) for name, value in data.items()
+        }
+        if refusal := self.table.set_many(values, self._options["STRICT"]):
             log.warning("not cached: %s", refusal)
             return list(data)
         return []
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Raises NoRoom in a full table, because False would mean that the key exists."""
-        return self.table.add(self.table_key(key, version), Entry(self.deadline(timeout), entries.encode(value)))
+        return self.table.add(self.table_key(key, version), Entry(self.deadline(timeout), self._encode(key, value)))
 
     def get_or_set(self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         value = self.get(key, MISSING, version)
@@ -110,6 +119,8 @@ class Cache(BaseCache):
         try:
             return value if self.add(key, value, timeout, version) else self.get(key, value, version)
         except NoRoom as error:
+            if self._options["STRICT"]:
+                raise
             log.warning("not cached: %s", error)
             return value
 

@@ -11,12 +11,14 @@ import hmac
 import math
 import pickle
 import time
-from collections.abc import Sequence
+import zlib
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 VERSION = "v1"
 SHORTEST_TTL = 2  # seconds
 LONGEST_TTL = 366 * 86400
+COMPRESS_ABOVE = 1024  # bytes
 
 
 class Entry(NamedTuple):
@@ -32,9 +34,24 @@ def now() -> int:
     return int(time.time() * 1000)
 
 
-def encode(value: object) -> str:
+class Deferred:
+    """A call that takes place when it is unpickled."""
+
+    def __init__(self, function: Callable[[Any], Any], argument: object) -> None:
+        self._call = function, (argument,)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def encode(value: object, compress: bool = False) -> str:
+    data = pickle.dumps(value, 4)
+    if compress and len(data) > COMPRESS_ABOVE:
+        # The pickle decompresses itself, so the format stays the same, and every version can read it.
+        packed = Deferred(pickle.loads, Deferred(zlib.decompress, zlib.compress(data, 1)))
+        data = min(data, pickle.dumps(packed, 4), key=len)
     # With the padding, a counter does not grow, so it can still count in a full table.
-    return base64.b64encode(pickle.dumps(value, 4).ljust(24)).decode()
+    return base64.b64encode(data.ljust(24)).decode()
 
 
 def shorten(digest: bytes) -> str:

@@ -63,14 +63,16 @@ class Table:
         texts = self._select(self._get_call, [[key] for key in keys], self._nodes.begin(), Kind.READ)
         return list(map(unseal, keys, texts))
 
-    def set_many(self, values: Mapping[str, Entry]) -> NoRoom | None:
-        """Without room, it deletes the keys, so that their old values do not remain, and returns the refusal."""
+    def set_many(self, values: Mapping[str, Entry], strict: bool) -> NoRoom | None:
+        """Without room, it deletes the old values and returns the refusal. If strict is set, it only raises it."""
         arguments = [[key, *seal(key, entry)] for key, entry in values.items()]
         call = self._nodes.begin()
         try:
             # If a suspended node had the first attempt, it could later overwrite a newer value.
             self._select("raftable_expiring(%s, %s, %s)", arguments, call, Kind.WRITE)
         except NoRoom as refusal:
+            if strict:
+                raise
             self._remove(values, call)
             return refusal
         return None

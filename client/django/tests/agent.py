@@ -41,6 +41,12 @@ class Client:
     def set(self, key, value):
         self.cache.set(key, value)
 
+    def set_page(self, key, value):
+        self.cache.set(key, "<p>" * value)
+
+    def get_page(self, key, _):
+        return self.cache.get(key).count("<p>")
+
     def add(self, key, value):
         return self.cache.add(key, value)
 

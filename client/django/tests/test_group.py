@@ -187,6 +187,25 @@ class Races(Base):
 
 
 class Values(Base):
+    def test_compression(self):
+        def stored_size(name):
+            return len(sql(a, "SELECT raftable(%s)", a.table_key(name))[0][0])
+
+        page, noise = "<p>text</p>" * 10_000, os.urandom(3000)
+        a.set_many({"page": page, "noise": noise, "short": page[:900]})
+        a.add("added", page)
+        self.assertEqual(b.get_many(["page", "added", "noise"]), {"page": page, "added": page, "noise": noise})
+        self.assertLess(max(stored_size("page"), stored_size("added")), len(page) / 10)
+        self.assertEqual(
+            stored_size("noise") - stored_size("short"), len(entries.encode(noise)) - len(entries.encode(page[:900]))
+        )
+
+        login = session(a)
+        login["page"] = page
+        for _ in "created", "replaced":
+            login.save()
+            self.assertGreater(stored_size(login.cache_key), len(page))
+
     def test_timeout_as_text(self):
         a.set("k", 1, "300")
         self.assertTrue(b.add("other", 1, "300") and b.touch("k", "60"))
@@ -296,7 +315,7 @@ class Errors(Base):
             self.assertEqual(request.get("user"), "ann")
 
     def test_settings(self):
-        for options in {"PREFIX": "a"}, {"PREFIX": "session/"}, {"TIME_LIMIT": 0}, {"MAX_ENTRIES": 5}:
+        for options in {"PREFIX": "a"}, {"PREFIX": "session/"}, {"TIME_LIMIT": 0}, {"MAX_ENTRIES": 5}, {"STRICT": "no"}:
             self.assertRaises(ImproperlyConfigured, cache_at, URLS[0], **options)
         with self.assertRaises(ImproperlyConfigured) as raised:
             cache_at("postgres://app:tangerine@[db1").get("k")
@@ -311,7 +330,7 @@ class Errors(Base):
     def test_value_beyond_inspect_limit(self):
         a.set("k", 1)
         with self.assertLogs("raftproxy_django") as logs:
-            a.set("k", bytes(13 << 20))
+            a.set("k", os.urandom(13 << 20))
         self.assertIn("too large", logs.output[0])
         self.assertIsNone(a.get("k"))
 
@@ -330,14 +349,19 @@ class Errors(Base):
         for size in 100_000, 1000, 1:
             with self.assertRaisesRegex(NoRoom, "table is full"):
                 for i in range(1000):
-                    small.add(f"{size}/{i}", bytes(size))
+                    small.add(f"{size}/{i}", os.urandom(size))
 
         self.assertRaises(NoRoom, log_in, small)
         self.assertEqual(small.incr("n"), 2)
         session(small, login.session_key).save()
+        strict = cache_at(os.environ["SMALL_URL"], STRICT=True)
+        self.assertRaises(NoRoom, strict.set, "old", os.urandom(10_000))
+        self.assertRaises(NoRoom, strict.set_many, {"old": os.urandom(1 << 20)})
+        self.assertRaises(NoRoom, strict.get_or_set, "new", 5)
+        self.assertEqual(strict.get("old"), 1)
         with self.assertLogs("raftproxy_django"):
             self.assertEqual(small.get_or_set("new", 5), 5)
-            small.set("old", bytes(10_000))
+            small.set("old", os.urandom(10_000))
         self.assertIsNone(small.get("old"))
         self.assertTrue(small.delete("100000/0"))
         login.delete()

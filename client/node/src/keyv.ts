@@ -9,7 +9,7 @@ export interface KeyvStoreOptions {
   prefix?: string
 }
 
-/** A store for one instance of Keyv. It evicts nothing, and has no iterator, because the keys are hashed. */
+/** A store for one instance of Keyv. It has no iterator, because the keys are hashed. */
 export class KeyvStore extends EventEmitter {
   /** Keyv requires this property. */
   readonly opts = {}

@@ -259,6 +259,13 @@ func TestFirstRelease(t *testing.T) {
 		released := l.install(t, firstRelease)().client(url, "cache/")
 		current := l.install(t, checkout)().client(url, "cache/")
 
+		if l.name == django.name {
+			current.must(t, "set_page", "compressed", 50_000)
+			if got := released.must(t, "get_page", "compressed", 0); got != "50000" {
+				t.Errorf("the old package finds %s paragraphs in a compressed page", got)
+			}
+		}
+
 		for _, row := range contract(t, l) {
 			name := row["operation"]
 			o := operations[name]
