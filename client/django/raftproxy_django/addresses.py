@@ -36,7 +36,7 @@ def addresses_in(location: str) -> list[Address]:
 def through_standby(address: Address) -> Address:
     """Returns an address that needs no primary. The user's options follow, so that their own target counts."""
     own = address.get("options", os.environ.get("PGOPTIONS", ""))
-    return address | {"options": f"-c raftable.target=prefer-standby {own}".strip()}
+    return address | {"options": f"-c raftable.target=prefer-standby {own}".strip(), "target_session_attrs": "any"}
 
 
 def look_up(host: str) -> futures.Future[list[str]]:

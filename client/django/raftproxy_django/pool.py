@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from . import drivers
 from .addresses import Resolver, addresses_in, through_standby
@@ -36,7 +36,9 @@ class Pool:
         self._idle: list[Connection] = []  # all lead to the current node
         self._unanswered_since = math.inf  # when the first attempt began that timed out since the node's last answer
         self._uses_standby = False
-        self._next_return = 0.0  # when the next attempt to return may begin; infinite during an attempt
+        self._head_start_end = 0.0  # see fall_back
+        self._return: threading.Thread | None = None  # the last attempt to return
+        self._next_return = 0.0  # when the next attempt to return may begin
 
     def next_limit(self, end: float) -> float:
         """Returns the time until which a node may be silent from now on."""
@@ -46,6 +48,8 @@ class Pool:
     def connection(self, node: int, end: float) -> Iterator[Connection]:
         if self._uses_standby:
             self._begin_return(node)
+            if self._return and (head_start := min(end, self._head_start_end) - time.monotonic()) > 0:
+                self._return.join(head_start)
         connection = self._idle_connection(node, end) or self._open(node, end)
 
         try:
@@ -78,24 +82,40 @@ class Pool:
                 self._close_idle()
 
     def fall_back(self) -> None:
-        """Lets new connections ask for a standby."""
-        self._uses_standby = True
+        """Lets new connections ask for a standby.
+
+        The first attempt to return gets a head start. The failed node may have been on a standby's machine, and the
+        other nodes then need a moment to notice that this standby is gone.
+        """
+        with self._lock:
+            if not self._uses_standby:
+                self._uses_standby = True
+                self._head_start_end = time.monotonic() + self._silence / 8
 
     def _open(self, node: int, end: float) -> Connection:
-        if self._uses_standby:
-            try:
-                return self._log_in(node, end, on_standby=True)
-            except NoAnswer:
-                raise
-            except ConnectionLost:
-                pass  # PgBouncer refuses the option, for example. The usual login shows the real error.
-        return self._log_in(node, end, on_standby=False)
+        if not self._uses_standby:
+            return self._log_in(node, end, on_standby=False)
+        try:
+            return self._log_in(node, end, on_standby=True)
+        except NoAnswer:
+            raise
+        except ConnectionLost as error:
+            refusal = error
+
+        # PgBouncer refuses the option, for example. The usual login shows the real error, unless it is held.
+        try:
+            return self._log_in(node, end, on_standby=False)
+        except NoAnswer as error:
+            raise NoAnswer(f"{error}, and the login on a standby has failed: {refusal}") from None
 
     def _log_in(self, node: int, end: float, on_standby: bool) -> Connection:
         limit = self.next_limit(end)
         address = self._resolver.resolve(self._addresses[node], limit)
         connection = drivers.installed_driver()(through_standby(address) if on_standby else address, limit)
         connection.on_standby = on_standby
+        if connection.has_ended():
+            connection.close()
+            raise ConnectionLost("the node has ended the session right after the login")
 
         with self._lock:
             if self._uses_standby and not on_standby:  # there is a primary again
@@ -108,16 +128,16 @@ class Pool:
 
         def run() -> None:
             try:
-                with suppress(ConnectionLost):
-                    self._keep(node, self._log_in(node, math.inf, on_standby=False))
-            finally:
+                self._keep(node, self._log_in(node, math.inf, on_standby=False))
+            except ConnectionLost:
                 self._next_return = time.monotonic() + RETURN_PAUSE
 
         with self._lock:
-            if time.monotonic() < self._next_return:
+            if time.monotonic() < self._next_return or (self._return and self._return.is_alive()):
                 return
-            self._next_return = math.inf
-        threading.Thread(target=run, daemon=True).start()
+            thread = threading.Thread(target=run, daemon=True)
+            thread.start()
+            self._return = thread
 
     def _idle_connection(self, node: int, end: float) -> Connection | None:
         """Returns a connection that is still alive, so that a write on it does not end with an unknown outcome."""

@@ -40,12 +40,13 @@ export class Call {
  * Timers run before sockets are read. So after a pause of the process, as in a long computation, the answer may
  * already be waiting, or the node may be waiting for the next step of a login.
  */
-export function whenOverdue(end: number, expire: () => void): () => void {
+export function whenOverdue(end: number, expire: () => void, keepsProcessAlive = true): () => void {
   let last: NodeJS.Immediate | undefined
   let timer = setTimeout(() => {
     const pause = performance.now() - end
     timer = setTimeout(() => (last = setImmediate(expire)), Math.max(0, Math.min(pause, GRACE)))
   }, timeUntil(end))
+  if (!keepsProcessAlive) timer.unref()
 
   return () => {
     clearTimeout(timer)

@@ -6,6 +6,9 @@ import { explained } from './errors'
 
 export type Row = (string | null)[]
 
+/** A login in the background is a usual login for which no call waits. */
+export type Login = 'usual' | 'standby' | 'background'
+
 /** The connection has failed. */
 export class ConnectionLost extends Error {}
 
@@ -54,9 +57,9 @@ function isRefusal(error: unknown): error is DatabaseError & { code: string } {
   return error instanceof DatabaseError && error.severity !== 'FATAL' && !/^(08|57P|XX)/.test(error.code ?? 'XX')
 }
 
-function until<T>(end: number, work: Promise<T>): Promise<T> {
+function until<T>(end: number, work: Promise<T>, keepsProcessAlive = true): Promise<T> {
   return new Promise((resolve, reject) => {
-    const cancel = whenOverdue(end, () => reject(new NoAnswer('the node did not answer in time')))
+    const cancel = whenOverdue(end, () => reject(new NoAnswer('the node did not answer in time')), keepsProcessAlive)
     work.then(resolve, reject).finally(cancel)
   })
 }
@@ -85,20 +88,21 @@ export class Connection {
   }
 
   /** Connects, or throws ConnectionLost. */
-  static async open(config: ClientConfig, end: number, onStandby: boolean): Promise<Connection> {
+  static async open(config: ClientConfig, end: number, login: Login): Promise<Connection> {
     let connection: Connection | undefined
     try {
-      connection = new Connection(config, onStandby)
-      await until(end, connection.#client.connect())
+      connection = new Connection(config, login === 'standby')
+      const client = connection.#client as Client & { unref(): void }
+      const connecting = client.connect()
+      // A connection must not keep the process alive. While a call waits for it, the timer does.
+      client.unref()
+      await until(end, connecting, login !== 'background')
+      if (connection.#ended) throw new ConnectionLost('the node has ended the session right after the login')
+      return connection
     } catch (error) {
       connection?.close()
       throw lost(error)
     }
-
-    // An idle connection must not keep the process alive. During a statement, the timer does.
-    const client = connection.#client as Client & { unref(): void }
-    client.unref()
-    return connection
   }
 
   get ended(): boolean {

@@ -1,8 +1,10 @@
 // The connections of a process to the nodes of a group. The driver's pool does not serve here: it knows one address,
 // and has one time limit for a busy pool and a silent node.
 
+import { setTimeout as sleep } from 'node:timers/promises'
 import type { ClientConfig } from 'pg'
-import { Connection, NoAnswer } from './connection'
+import { timeUntil } from './call'
+import { Connection, type Login, NoAnswer } from './connection'
 
 const TRUSTED_IDLE = 10_000 // milliseconds after which a connection may have died unnoticed, as in a frozen process
 const RETURN_PAUSE = 1000 // milliseconds between two attempts to return to the primary
@@ -23,6 +25,8 @@ export class Pool {
   #idle: Connection[] = [] // all lead to the current node
   #unansweredSince = Infinity // when the first attempt began that timed out since the node's last answer
   #usesStandby = false
+  #headStartEnd = 0 // see fallBack
+  #return?: Promise<unknown> // the last attempt to return
   #nextReturn = 0 // when the next attempt to return may begin; infinite during an attempt
 
   constructor(configs: ClientConfig[], silence: number) {
@@ -39,11 +43,15 @@ export class Pool {
   /** Returns a connection to the current node, or throws ConnectionLost. */
   async take(end: number): Promise<Connection> {
     const node = this.current
-    if (this.#usesStandby) this.#beginReturn(node)
+    if (this.#usesStandby) {
+      this.#beginReturn(node)
+      const headStart = timeUntil(Math.min(end, this.#headStartEnd))
+      if (headStart > 0) await Promise.race([this.#return, sleep(headStart)])
+    }
 
     // A write on a connection that has died would end with an unknown outcome.
     this.#idle = this.#idle.filter((connection) => !connection.ended)
-    const idle = this.#idle.pop()
+    const idle = node === this.current ? this.#idle.pop() : undefined
     if (!idle) return this.#open(node, end)
     const isRecent = Date.now() - idle.idleSince < TRUSTED_IDLE
     const isAlive = isRecent || (await idle.responds(Math.min(end, performance.now() + this.#silence / 4)))
@@ -76,9 +84,14 @@ export class Pool {
     this.#closeIdle()
   }
 
-  /** Lets new connections ask for a standby. */
+  /**
+   * Lets new connections ask for a standby. The first attempt to return gets a head start. The failed node may have
+   * been on a standby's machine, and the other nodes then need a moment to notice that this standby is gone.
+   */
   fallBack(): void {
+    if (this.#usesStandby) return
     this.#usesStandby = true
+    this.#headStartEnd = performance.now() + this.#silence / 8
   }
 
   /** Closes the idle connections, and the others after their statements. */
@@ -88,33 +101,40 @@ export class Pool {
   }
 
   async #open(node: number, end: number): Promise<Connection> {
-    if (this.#usesStandby) {
-      try {
-        return await Connection.open(this.#configs[node], this.nextLimit(end), true)
-      } catch (error) {
-        // PgBouncer refuses the option, for example. The usual login shows the real error.
-        if (error instanceof NoAnswer) throw error
-      }
+    if (!this.#usesStandby) return this.#logIn(node, end, 'usual')
+    try {
+      return await this.#logIn(node, end, 'standby')
+    } catch (refusal) {
+      if (refusal instanceof NoAnswer) throw refusal
+
+      // PgBouncer refuses the option, for example. The usual login shows the real error, unless it is held.
+      return this.#logIn(node, end, 'usual').catch((error) => {
+        if (!(error instanceof NoAnswer)) throw error
+        throw new NoAnswer(`${error.message}, and the login on a standby has failed: ${(refusal as Error).message}`)
+      })
     }
-    return this.#openUsual(node, end)
   }
 
-  async #openUsual(node: number, end: number): Promise<Connection> {
-    const connection = await Connection.open(this.#configs[node], this.nextLimit(end), false)
-    if (this.#usesStandby) { // there is a primary again
+  async #logIn(node: number, end: number, login: Login): Promise<Connection> {
+    const connection = await Connection.open(this.#configs[node], this.nextLimit(end), login)
+    if (this.#usesStandby && login !== 'standby') { // there is a primary again
       this.#usesStandby = false
       this.#closeIdle()
     }
     return connection
   }
 
-  /** Tries the usual login, if that is due. No call waits for it. */
+  /** Tries the usual login in the background, if that is due. */
   #beginReturn(node: number): void {
     if (performance.now() < this.#nextReturn) return
     this.#nextReturn = Infinity
-    void this.#openUsual(node, Infinity)
-      .then((connection) => this.keep(node, connection), () => {})
-      .finally(() => (this.#nextReturn = performance.now() + RETURN_PAUSE))
+    this.#return = this.#logIn(node, Infinity, 'background').then(
+      (connection) => {
+        this.keep(node, connection)
+        this.#nextReturn = 0
+      },
+      () => (this.#nextReturn = performance.now() + RETURN_PAUSE),
+    )
   }
 
   #closeIdle(): void {

@@ -29,7 +29,7 @@ test('a later failure does not hide a wrong password', async (t) => {
   let attempts = 0
   t.mock.method(pg.Client.prototype, 'connect', async function () {
     if (attempts++ === 0) return connect.call(this)
-    t.mock.method(performance, 'now', () => Infinity)
+    if (attempts === 2) t.mock.method(performance, 'now', () => Number.MAX_SAFE_INTEGER)
     throw new Error('the node is down')
   })
   await assert.rejects(cache.get('k'),

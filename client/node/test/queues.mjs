@@ -215,7 +215,7 @@ test('only a series of late calls leaves a silent node', async (t) => {
   for (const start of [0, 100, 200]) await assert.rejects(callLate(start), /spent its time limit in this process/)
   await assert.rejects(callLate(300), /did not answer in time/)
   await assert.rejects(callLate(400))
-  assert.deepEqual(ports, [0, 0, 0, 0, 1].map((node) => Number(new URL(URLS[node]).port)))
+  assert.deepEqual(ports.slice(0, 5), [0, 0, 0, 0, 1].map((node) => Number(new URL(URLS[node]).port)))
 })
 
 test('calls that share a statement fail at their own time limits', async (t) => {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
@@ -61,8 +62,8 @@ func TestOrderlyRestarts(t *testing.T) {
 	}
 }
 
-// TestStopAfterAnswer lets the error of a stopping node follow an answer in the same packet, while the end of the
-// connection is still on its way. The next write must use a new connection.
+// TestStopAfterAnswer lets the error of a stopping node follow a login or an answer in the same packet, while the end
+// of the connection is still on its way. The next write must use a new connection.
 func TestStopAfterAnswer(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -70,6 +71,7 @@ func TestStopAfterAnswer(t *testing.T) {
 	for _, l := range allDrivers {
 		r := newRelay(t, n.Listen)
 		c := l.install(t, checkout)().client(r.url(), newPrefix())
+		r.stopAfterLogin.Store(true)
 		r.setFaults(func(isWrite bool) fault { return fault{stopAfterAnswer: isWrite} })
 		for value := range 3 {
 			c.must(t, "set", "k", value)
@@ -94,15 +96,31 @@ func (c client) eventually(t *testing.T, operation, key string, value int) (resu
 	return result
 }
 
+// awaitError repeats a call until its error contains a text, and returns the error.
+func (c client) awaitError(t *testing.T, text string) (message string) {
+	t.Helper()
+	poll.For(t, "the error says "+text, func() error {
+		if message = c.call("get", "k", 0).Message; !strings.Contains(message, text) {
+			return fmt.Errorf("it is %q", message)
+		}
+		return nil
+	})
+	return message
+}
+
 // TestStandbyFallback stops the primary without a promotion, and starts it again.
 func TestStandbyFallback(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	g := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true, Args: withTableRole})
+	g := e2e.NewGroup(t, group.Options{
+		Nodes: 2, Replicas: true, Args: withTableRole, Postgres: pgtest.Options{Auth: "scram-sha-256"},
+	})
 	primary, standby := g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
 	e2e.MustPsql(t, primary.URL(), createRoles)
 	e2e.WaitForOutput(t, standby.URL(), "SELECT count(*) FROM pg_roles WHERE rolname = 'app'", "1")
 	const sessionsOfApp = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'"
+
+	const ownOptions = "&target_session_attrs=read-write&options=-cgeqo%3Doff"
 
 	type user struct {
 		client
@@ -112,7 +130,7 @@ func TestStandbyFallback(t *testing.T) {
 	var users []user
 	for _, l := range allDrivers {
 		a := l.install(t, checkout)("PGOPTIONS=-c work_mem=1MB")
-		for suffix, options := range map[string]string{"": "-c work_mem=1MB", "&options=-cgeqo%3Doff": "-cgeqo=off"} {
+		for suffix, options := range map[string]string{"": "-c work_mem=1MB", ownOptions: "-cgeqo=off"} {
 			r := newRelay(t, g.Nodes()[0].Listen)
 			c := client{a, r.url() + suffix, newPrefix(), 5 * time.Second}
 			users = append(users, user{c, r, c.eventually(t, "login", "", 1), options})
@@ -135,6 +153,13 @@ func TestStandbyFallback(t *testing.T) {
 		if want := "\x00options\x00-c raftable.target=prefer-standby " + u.options + "\x00"; !u.relay.hasSeenStartup(want) {
 			t.Errorf("no startup packet has contained %q", want)
 		}
+	}
+
+	for i := 0; i < len(users); i += 2 { // one user for each driver
+		stranger := users[i].client
+		stranger.url = strings.Replace(stranger.url, ":secret@", ":wrong@", 1)
+		stranger.limit = 2 * time.Second
+		stranger.awaitError(t, "password authentication failed")
 	}
 
 	if err := primary.Restart(t.Context()); err != nil {
@@ -175,16 +200,12 @@ func TestFallbackThroughPgBouncer(t *testing.T) {
 		client{a, url, newPrefix(), 2 * time.Second}.eventually(t, "set", "k", 1)
 
 		stranger := client{a, strings.Replace(pooler.url(), ":secret@", ":wrong@", 1), newPrefix(), time.Second}
-		poll.For(t, "the error names the cause", func() error {
-			message := stranger.call("get", "k", 0).Message
-						if strings.Contains(message, "unsupported startup parameter") {
-				t.Fatalf("with %s, the error is %q", l.driver, message)
+		if message := stranger.awaitError(t, "authentication failed"); strings.Contains(message, "unsupported startup") {
+			t.Logf("with %s, a login has timed out: %s", l.driver, message)
+			if !strings.Contains(message, "did not answer in time, and") {
+				t.Error("the error names PgBouncer's refusal, although no login has timed out")
 			}
-			if !strings.Contains(message, "authentication failed") {
-				return errors.New(message)
-			}
-			return nil
-		})
+		}
 	}
 	if !pooler.hasSeenStartup("prefer-standby") {
 		t.Error("no client has asked for a standby")

@@ -32,6 +32,8 @@ type relay struct {
 	listener net.Listener
 	node     string
 	choose   atomic.Pointer[func(isWrite bool) fault] // nil: no faults
+	// stopAfterLogin is like stopAfterAnswer, for the next login.
+	stopAfterLogin atomic.Bool
 
 	mu       sync.Mutex
 	conns    []net.Conn
@@ -104,6 +106,7 @@ func (r *relay) serve(client net.Conn) {
 	defer func() { _ = server.Close() }()
 
 	var mute, stopping atomic.Bool
+	stopping.Store(r.stopAfterLogin.Swap(false))
 	answered := make(chan struct{})
 	go func() {
 		defer close(answered)
@@ -129,12 +132,13 @@ func (r *relay) serve(client net.Conn) {
 
 	for data := startup; err == nil; data, err = readRequest(in) {
 		var f fault
-		if choose := r.choose.Load(); choose != nil && (data[0] == 'P' || data[0] == 'Q') {
+		isStatement := data[0] == 'P' || data[0] == 'Q'
+		if choose := r.choose.Load(); choose != nil && isStatement {
 			f = (*choose)(writeCall.Match(data))
 		}
 
 		switch {
-		case stopping.Swap(f.stopAfterAnswer):
+		case isStatement && stopping.Swap(f.stopAfterAnswer):
 			return
 		case f.swallow:
 		case f.refusal != "":
