@@ -6,6 +6,7 @@ For the benchmark, ENGINE may be redis or table instead of raftproxy.
 import os
 
 from django.conf import settings
+from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
@@ -41,6 +42,12 @@ settings.configure(
     ALLOWED_HOSTS=["*"],
     ROOT_URLCONF=__name__,
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
+    LOGGING={  # without DEBUG, Django does not print why a request has failed
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"stderr": {"class": "logging.StreamHandler", "level": "ERROR"}},
+        "loggers": {"django.request": {"handlers": ["stderr"]}},
+    },
     **ENGINES[os.environ.get("ENGINE", "raftproxy")](),
 )
 
@@ -66,7 +73,12 @@ def logout(request):
     return HttpResponse()
 
 
-urlpatterns = [path(view.__name__, view) for view in (login, read, write, logout)]
+def count(request):
+    cache.add(request.GET["key"], 0, timeout=None)
+    return HttpResponse(str(cache.incr(request.GET["key"])))
+
+
+urlpatterns = [path(view.__name__, view) for view in (login, read, write, logout, count)]
 application = get_wsgi_application()
 
 if settings.DATABASES.get("default", {}).get("NAME"):

@@ -5,15 +5,20 @@
 import process from 'node:process'
 import { URL } from 'node:url'
 import express from 'express'
+import { rateLimit } from 'express-rate-limit'
 import session from 'express-session'
 
 const url = process.env.STORE
+let counters // the limiter's store. The other engines leave it in memory
 
 const engines = {
   async raftproxy() {
     const { Table } = await import('raftproxy-stores')
     const { SessionStore } = await import('raftproxy-stores/session')
-    return new SessionStore({ table: new Table({ url, secret: 'test' }) })
+    const { RateLimitStore } = await import('raftproxy-stores/rate-limit')
+    const table = new Table({ url, secret: 'test' })
+    counters = new RateLimitStore({ table })
+    return new SessionStore({ table })
   },
   async redis() {
     const { createClient } = await import('redis')
@@ -46,6 +51,10 @@ app.get('/write', (req, res, next) => {
 })
 
 app.get('/logout', (req, res, next) => req.session.destroy((error) => (error ? next(error) : res.end())))
+
+// The count starts again in each window. The header X-RateLimit-Reset identifies the window.
+const limiter = rateLimit({ store: counters, windowMs: 20 * 86_400_000, limit: 1e9, keyGenerator: (req) => req.query.key })
+app.get('/count', limiter, (req, res) => res.end(String(req.rateLimit.used)))
 
 const { hostname, port } = new URL(`http://${process.argv[2]}`)
 app.listen(port, hostname)

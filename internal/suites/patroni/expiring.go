@@ -109,7 +109,7 @@ func (v *visitor) renew(ctx context.Context, conn *pgx.Conn) error {
 func (s *expiringValues) check(ctx context.Context, conn *pgx.Conn) error {
 	// An election or a restart extends a session by up to its ttl, and the cluster has been calm for longer than that.
 	long := fmt.Sprint(time.Now().Add(-30 * time.Second).UnixMicro())
-	sessions, err := pairs(ctx, conn, "SELECT key, value FROM raftable() WHERE key LIKE 'session/%'")
+	sessions, err := pairs(ctx, conn, "SELECT key, value FROM raftable() WHERE key LIKE 'session/%/%'") // not the sites'
 	for key, written := range sessions {
 		if written < long {
 			s.violate("values expire", "%s still exists", key)

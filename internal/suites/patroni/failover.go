@@ -165,6 +165,11 @@ func (c *cluster) end(ctx context.Context, m *machine) (restore func(), err erro
 	if !*power {
 		return m.killDatabase(), nil
 	}
+	return c.cutPower(ctx, m)
+}
+
+// cutPower cuts the power of a machine until restore is called.
+func (c *cluster) cutPower(ctx context.Context, m *machine) (restore func(), err error) {
 	// The connections of a machine without power stay open at the other end, so its packets are lost first.
 	if err := c.loseAll(m, 1); err != nil {
 		return nil, err

@@ -95,6 +95,18 @@ func (m *machine) reach(other *machine, yes bool) error {
 		"eth0", "nud", "permanent")
 }
 
+// reachProgram sets whether packets from this machine arrive at the program and its applications.
+func (m *machine) reachProgram(yes bool) error {
+	args := []string{"ip", "-n", m.network(), "neighbor"}
+	program := fmt.Sprintf("10.77.%d.254", m.subnet)
+	m.entering.Lock()
+	defer m.entering.Unlock()
+	if yes {
+		return execute(append(args, "delete", program, "dev", "eth0")...)
+	}
+	return execute(append(args, "replace", program, "lladdr", nowhere, "dev", "eth0", "nud", "permanent")...)
+}
+
 // replicate sets whether the packets of this machine's PostgreSQL server arrive at the other machine.
 func (m *machine) replicate(to *machine, yes bool) error {
 	verb := "add"

@@ -6,13 +6,16 @@
 //   - "patroni scenarios" runs scenarios from a DBA's work, and checks which server gets the clients.
 //   - "patroni failovers" measures the time from the end of the primary until clients can write again, next to the same
 //     machines with etcd and HAProxy.
+//   - "patroni requests" measures the pauses and the failed requests of a Django and an Express application during
+//     restarts and failovers.
 //   - "patroni stalls" counts the lost rows and the time without writes when Patroni or the primary's machine stalls,
 //     also next to etcd and HAProxy.
 //
 // The machines are network namespaces. They need root, PostgreSQL, and Debian's package of Patroni, whose programs
 // run the sources that the flag -patroni names.
 //
-// The random faults also need PgBouncer, and some scenarios need etcd.
+// The random faults also need PgBouncer, and some scenarios need etcd. The applications need Node, and the tools that
+// internal/tools/stores.sh downloads.
 //
 // Patroni relies on a watchdog to reset a machine on which it is suspended or was killed. Without one, PostgreSQL would
 // accept writes there after another server has been promoted. So the program imitates the watchdog device: if Patroni
@@ -45,10 +48,10 @@ var (
 	idle     = flag.Int("counters", 200_000, "how many idle counters the table has during the random faults")
 	chosen   = flag.String("scenarios", ".", "regular expression that selects the scenarios")
 	parallel = flag.Int("parallel", 3, "how many scenarios to run at the same time")
-	only     = flag.String("only", "", "regular expression that selects the random faults and commands; default: all")
+	only     = flag.String("only", "", "regular expression that selects the faults, commands or events; default: all")
 	watched  = flag.Bool("watchdog", true,
 		"reset machines on which Patroni is suspended; without it, there will be two primaries")
-	rounds = flag.Int("rounds", 10, "how often to measure each failover or stall")
+	rounds = flag.Int("rounds", 10, "how often to measure each failover, event or stall")
 	power  = flag.Bool("power", false,
 		"measure the loss of the primary's machine, instead of the end of PostgreSQL and Patroni")
 )
@@ -101,10 +104,11 @@ func run(ctx context.Context) error {
 		"faults":    testFaults,
 		"scenarios": func(ctx context.Context, binary string) error { return runScenarios(ctx, binary, scenarios) },
 		"failovers": measureFailovers,
+		"requests":  measureRequests,
 		"stalls":    measureStalls,
 	}[flag.Arg(0)]
 	if !ok {
-		return errors.New("usage: patroni [flags] faults|scenarios|failovers|stalls")
+		return errors.New("usage: patroni [flags] faults|scenarios|failovers|requests|stalls")
 	}
 
 	var err error

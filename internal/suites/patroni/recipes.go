@@ -26,7 +26,7 @@ func allRecipes(t *test) []recipe {
 	t.orders = &orders{test: t}
 	return []recipe{
 		&rows{test: t}, t.keys, &relatedKeys{test: t}, &counters{test: t}, &swaps{test: t}, t.orders,
-		&migrations{test: t}, &leases{test: t}, &expiringValues{test: t}, &watchers{test: t},
+		&migrations{test: t}, &leases{test: t}, &expiringValues{test: t}, &watchers{test: t}, t.sites,
 	}
 }
 
@@ -41,7 +41,7 @@ const (
 
 const otherDatabase = "other"
 
-const schema = `
+const schema = createSiteUser + `;
 	CREATE TABLE orders (id text PRIMARY KEY, note text NOT NULL);
 	CREATE TABLE schema_version (version int, token bigint);
 	CREATE TABLE fence (name text PRIMARY KEY, token bigint NOT NULL)`

@@ -38,6 +38,7 @@ type test struct {
 	recipes  []recipe
 	keys     *keys   // one of the recipes
 	orders   *orders // another
+	sites    *sites  // a third
 	clients  []*client
 	working  sync.WaitGroup
 	began    time.Time // when all clients had succeeded for the first time
@@ -88,6 +89,7 @@ func testFaults(ctx context.Context, binary string) error {
 
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+	go func() { _, _ = installExpress() }() // while the machines start
 	t.cluster, err = startCluster(ctx, cmp.Or(*earlier, binary), options{
 		name:        "faults",
 		synchronous: true,
@@ -117,6 +119,9 @@ func (t *test) startClients(ctx context.Context) error {
 	limited, cancel := context.WithTimeout(ctx, stepLimit)
 	defer cancel()
 	if err := pgtest.Execute(limited, t.machines[0].proxied(), schema, "CREATE DATABASE "+otherDatabase); err != nil {
+		return err
+	}
+	if err := t.startSites(ctx); err != nil {
 		return err
 	}
 
@@ -319,7 +324,7 @@ func (t *test) awaitCalm(ctx context.Context) error {
 				err = errors.Join(err, fmt.Errorf("%v does not succeed steadily", c))
 			}
 		}
-		return errors.Join(err, t.unhealthy(ctx), t.incomplete(ctx))
+		return errors.Join(err, t.sites.stuck(since), t.unhealthy(ctx), t.incomplete(ctx))
 	})
 }
 
@@ -421,7 +426,11 @@ func (t *test) summarize() error {
 		all = append(all, c.Client)
 	}
 	fmt.Printf("errors: %v\n", downtime.Errors(all))
+	return t.violations()
+}
 
+// violations returns the violations as an error.
+func (t *test) violations() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var lines []string

@@ -32,12 +32,14 @@ func TestWholeProduct(t *testing.T) {
 	if os.Geteuid() != 0 {
 		need.Installed(t, errors.New("the machines need root"))
 	}
-	for _, name := range []string{"ip", "patroni", "pgbouncer", "unshare"} {
+	for _, name := range []string{"ip", "node", "npm", "patroni", "pgbouncer", "unshare"} {
 		need.Program(t, name)
 	}
 
-	_, err := os.Stat(filepath.Join(*patroni, "patroni"))
-	need.Installed(t, err)
+	for _, file := range []string{filepath.Join(*patroni, "patroni"), python, storeTools + "/node/complete"} {
+		_, err := os.Stat(file)
+		need.Installed(t, err)
+	}
 	baseline, err := os.ReadFile("../upgrade/testdata/release")
 	if err != nil {
 		t.Fatal(err)

@@ -59,6 +59,14 @@ func (c *Client) Run(ctx context.Context, call func(context.Context, *pgx.Conn) 
 	}
 }
 
+// Repeat makes calls that need no connection from the client, until ctx is done.
+func (c *Client) Repeat(ctx context.Context, call func(context.Context) error) {
+	for ; ctx.Err() == nil; Sleep(ctx, c.Pause) {
+		began := time.Now()
+		c.record(ctx, began, call(ctx))
+	}
+}
+
 func (c *Client) connect(ctx context.Context) (*pgx.Conn, error) {
 	config, err := pgx.ParseConfig(c.URL)
 	if err != nil {
