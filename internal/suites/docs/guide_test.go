@@ -65,13 +65,14 @@ func TestGuideIsShort(t *testing.T) {
 	}
 }
 
-// TestPatroniGuide follows docs/install.md for Patroni, and checks that the result is closed to strangers, and to
-// a user whose role was revoked.
+// TestPatroniGuide follows docs/install.md for Patroni. It checks that the result is closed to strangers, works with
+// the production settings of docs/frameworks.md, and is closed to a user whose role was revoked.
 func TestPatroniGuide(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	n := installPatroni(t)
 	n.checkClosed(t)
+	n.useStores(t)
 	n.revoke(t)
 }
 
