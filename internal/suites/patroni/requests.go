@@ -38,7 +38,7 @@ var disturbances = []disturbance{
 	{"the primary's machine dies", false, losePrimary},
 	{"each node restarts", false, restartEachNode},
 	{"PostgreSQL restarts", false, func(ctx context.Context, _ *test, primary *machine) error {
-		return primary.call(ctx, http.MethodPost, "/restart", object{}, nil) // as "patronictl restart" does
+		return primary.call(ctx, http.MethodPost, "/restart", object{}, nil) // "patronictl restart" sends this request
 	}},
 	{"switchover", false, func(ctx context.Context, t *test, _ *machine) error { return t.switchOver(ctx) }},
 	{"the primary is full", true, fillPrimary},
@@ -248,7 +248,7 @@ func restartEachNode(ctx context.Context, t *test, _ *machine) error {
 	return nil
 }
 
-// fillPrimary occupies all connections of the primary that are not reserved for superusers, also those that become free.
+// fillPrimary keeps all connections of the primary occupied, except the superusers' reserve.
 func fillPrimary(ctx context.Context, _ *test, primary *machine) error {
 	const tooManyConnections = "53300"
 	config, err := pgx.ParseConfig(primary.direct())

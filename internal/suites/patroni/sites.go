@@ -215,9 +215,9 @@ type siteVisitor struct {
 	visits  int
 
 	counter  string
-	window   string // of the rate limit
+	window   string // identifies the rate limit's window
 	attempts int
-	count    int // in the last response
+	count    int // the last acknowledged count
 }
 
 // addVisitor adds a visitor that pauses between its requests, and repeats a request until it succeeds.
