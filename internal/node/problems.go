@@ -128,8 +128,8 @@ func roomProblems(s *Status) (all []string) {
 			e.State, e.Message, e.Hint)
 	}
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {
-		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.",
-			100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
+		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota. "+
+			"To evict cached values, use raftproxy cache add.", 100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
 	}
 	if e := s.Etcd; e != nil && !blockedByQuota(e) && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
 		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy "+

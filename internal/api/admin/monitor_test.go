@@ -101,6 +101,7 @@ func TestMonitorServesOnlyThreePaths(t *testing.T) {
 			{"GET", "/readyz?exclude=tabel", 400, "unknown check"},
 			{"POST", "/readyz", 405, "read-only"},
 			{"GET", "/metrics/../v1/keys", 404, "serves only"},
+			{"GET", "/v1/caches", 404, "serves only"},
 		} {
 			if status, body := r.request(tc.method, tc.path); status != tc.status || !strings.Contains(body, tc.body) {
 				t.Errorf("%s %s returns %d %q, want %d with %q", tc.method, tc.path, status, body, tc.status, tc.body)

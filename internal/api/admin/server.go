@@ -84,6 +84,7 @@ type Options struct {
 	// SetWriters allows only members of role to change keys with a prefix, or allows it to everybody if role is "". It
 	// fails if PostgreSQL does not have the role. checked is false if it could not check that.
 	SetWriters func(ctx context.Context, prefix, role string) (checked bool, err error)
+	Caches     Caches // only called when there is a table
 	// ForgetPrimary makes the group forget which PostgreSQL server is the primary, and returns its address. It is nil if
 	// upstream names one server, and only called when there is a table.
 	ForgetPrimary func(ctx context.Context) (server string, err error)
@@ -183,7 +184,9 @@ var paths = map[string][]method{
 	"/metrics":   {{http.MethodGet, (*Server).metrics}},
 	"/readyz":    {{http.MethodGet, (*Server).ready}},
 	"/v1/backup": {{http.MethodGet, (*Server).backup}},
-	"/v1/keys":   {{http.MethodGet, (*Server).list}, {http.MethodPost, (*Server).setAll}},
+	"/v1/caches": {{http.MethodGet, (*Server).caches}, {http.MethodPut, (*Server).addCache},
+		{http.MethodDelete, (*Server).removeCache}},
+	"/v1/keys": {{http.MethodGet, (*Server).list}, {http.MethodPost, (*Server).setAll}},
 	"/v1/keys/": {{http.MethodGet, (*Server).get}, {http.MethodPut, (*Server).put},
 		{http.MethodDelete, (*Server).delete}},
 	"/v1/leases/":        {{http.MethodPut, (*Server).lease}, {http.MethodDelete, (*Server).endLease}},

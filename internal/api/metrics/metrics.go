@@ -217,6 +217,8 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		float64(s.LostCommits))
 	put("refused_writes_total", "Calls that this node has refused for lack of quota, memory or disk space, "+
 		"over all interfaces.", float64(s.RefusedWrites))
+	put("evictions_total", "Cached values that this node has evicted as the leader. Add up all nodes.",
+		float64(s.Evictions))
 
 	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))

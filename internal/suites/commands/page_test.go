@@ -92,6 +92,16 @@ func TestStatusPage(t *testing.T) {
 		t.Errorf("the title is %q (%v), want it unchanged by the script in a value", title, err)
 	}
 
+	if err := n.Client().SetExpiring(t.Context(), "<i>pages/a", []byte(strings.Repeat("v", 3000)), time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := n.Client().AddCache(t.Context(), "<i>pages/"); err != nil {
+		t.Fatal(err)
+	}
+	shows("a cache", func(page string) bool {
+		return has("Caches", "<i>pages/ 1 3 KiB")(strings.Join(strings.Fields(page), " "))
+	})
+
 	if err := lost.Kill(); err != nil {
 		t.Fatal(err)
 	}

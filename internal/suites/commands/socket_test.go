@@ -82,7 +82,7 @@ func TestAdminSocket(t *testing.T) {
 	}
 
 	for _, command := range []string{
-		"set k v", "list", "status", "sessions", "locks", "members", "members lead 1", "config get", "writers",
+		"set k v", "list", "status", "sessions", "locks", "members", "members lead 1", "config get", "writers", "cache",
 		"backup " + dir + "/backup", "export " + dir + "/export", "import " + dir + "/export", "delete other",
 		"lock job -- true", "lock --admin " + dir + "/none," + socket + " job -- true",
 	} {

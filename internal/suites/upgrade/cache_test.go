@@ -1,0 +1,44 @@
+package upgrade
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestCacheWithRelease runs raftproxy cache in a group in which one of two nodes is too old to evict.
+func TestCacheWithRelease(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	eachRelease(t, testCacheWithRelease)
+}
+
+func testCacheWithRelease(t *testing.T, release string) {
+	g := e2e.NewGroup(t, group.Options{Nodes: 2, OneServer: true, Binary: release, Args: e2e.PatientSets})
+	upgraded, old := g.Nodes()[0], g.Nodes()[1]
+	for _, command := range []string{"cache", "cache add cache/", "cache remove cache/"} {
+		e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + old.Admin}, strings.Fields(command)...).
+			Check(t, 1, "", "the raftproxy node is too old for caches")
+	}
+
+	upgraded.Binary = e2e.Program()
+	if err := errors.Join(upgraded.Stop(), upgraded.Start(t.Context()), upgraded.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	poll.For(t, "add names only the old member", func() error {
+		r := e2e.Run(t, nil, "cache", "add", "cache/", "--admin", upgraded.Admin)
+		if r.Code != 0 || !strings.Contains(r.ErrOut, "member 2 is too old to evict") ||
+			strings.Contains(r.ErrOut, "member 1") {
+			return fmt.Errorf("%+v", r)
+		}
+		return nil
+	})
+	e2e.SetSoon(t, old, "after the record of the cache")
+	e2e.WantSameTable(t, g)
+}
