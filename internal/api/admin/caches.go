@@ -35,7 +35,7 @@ type CacheList struct {
 type AddedCache struct {
 	Cache
 	TooOld      []uint64 `json:"too_old,omitempty"`     // members that evict nothing while they lead
-	Unreachable []uint64 `json:"unreachable,omitempty"` // members whose present version is unknown
+	Unreachable []uint64 `json:"unreachable,omitempty"` // members with an unknown version
 }
 
 // RemovedCache is the response to DELETE /v1/caches.
