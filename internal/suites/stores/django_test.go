@@ -3,10 +3,13 @@ package stores
 import (
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -55,6 +58,29 @@ func TestDjango(t *testing.T) {
 			t.Log(run(t, site, env, python, tests+"/upstream.py", tc.suite+"/tests", variable(world, tc.through)))
 		})
 	}
+}
+
+// TestLimitsHold runs the manual's two caches with a real throttle, under a flood of tiny values and in a full table.
+func TestLimitsHold(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	page, err := os.ReadFile(inCheckout(t, "docs/frameworks.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	section := regexp.MustCompile("(?s)### Limits that must hold\n.*?```python\n(.*?)```.*?`raftproxy (cache add .*?)`")
+	printed := section.FindStringSubmatch(string(page))
+	if printed == nil {
+		t.Fatal("the manual lacks the settings or the command")
+	}
+
+	n := startNodes(t, group.Options{Nodes: 1, Args: withSmallQuota})[0]
+	if r := e2e.Run(t, []string{"RAFTPROXY_ADMIN=" + n.Admin}, strings.Fields(printed[2])...); r.Code != 0 {
+		t.Fatalf("raftproxy %s: got %+v, want exit code 0", printed[2], r)
+	}
+	python, site := installDjangoStore(t, checkout)
+	run(t, site, []string{"PYTHONPATH=" + site, "PYTHONDONTWRITEBYTECODE=1"},
+		python, inCheckout(t, "client/django/tests/floods.py"), urlOf("app", n.Listen), printed[1])
 }
 
 // TestDjangoFaults runs an application in two processes, which gunicorn forks after it has loaded the application.

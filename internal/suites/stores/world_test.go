@@ -113,6 +113,8 @@ const createRoles = "CREATE ROLE raftable; CREATE ROLE app LOGIN PASSWORD 'secre
 
 func withTableRole(*group.Node) []string { return []string{"--table-role=raftable"} }
 
+func withSmallQuota(*group.Node) []string { return []string{"--quota=2MiB"} }
+
 // urlOf returns the URL with which a user reaches one or more addresses.
 func urlOf(user string, addresses ...string) string {
 	return "postgres://" + user + ":secret@" + strings.Join(addresses, ",") + "/postgres?sslmode=disable"
@@ -146,7 +148,6 @@ func newWorld(t *testing.T) []string {
 	earlier := program.Earlier(t, strings.TrimSpace(string(commit)))
 
 	nodes := startNodes(t, group.Options{Nodes: 3, Args: withTableRole})
-	withSmallQuota := func(*group.Node) []string { return []string{"--quota=2MiB"} }
 	small := startNodes(t, group.Options{Nodes: 1, Args: withSmallQuota})
 	old := startNodes(t, group.Options{Nodes: 1, Binary: earlier})
 	pooler := pgbouncer.New(t, pgbouncer.Options{
