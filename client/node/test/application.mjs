@@ -53,7 +53,8 @@ app.get('/write', (req, res, next) => {
 app.get('/logout', (req, res, next) => req.session.destroy((error) => (error ? next(error) : res.end())))
 
 // The count starts again in each window. The header X-RateLimit-Reset identifies the window.
-const limiter = rateLimit({ store: counters, windowMs: 20 * 86_400_000, limit: 1e9, keyGenerator: (req) => req.query.key })
+const windowMs = 20 * 86_400_000
+const limiter = rateLimit({ store: counters, windowMs, limit: 1e9, keyGenerator: (req) => req.query.key })
 app.get('/count', limiter, (req, res) => res.end(String(req.rateLimit.used)))
 
 const { hostname, port } = new URL(`http://${process.argv[2]}`)
