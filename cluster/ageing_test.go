@@ -31,6 +31,7 @@ const (
 type ageingPlan struct {
 	busy, idle time.Duration
 	logins     int // new sessions in each busy second
+	pageSize   int // of the page that is cached in each busy second; 0: there is no cache
 	configure  func(*Config)
 }
 
@@ -41,6 +42,14 @@ var (
 		c.SnapshotBytes = 4 << 20
 		c.Memory = 128 << 20 // it limits the history and the caches
 	}}
+	// The cache fills its quota within the first era.
+	cacheAgeing = ageingPlan{
+		busy: 2 * time.Minute, idle: 4 * time.Minute, logins: 2, pageSize: 20_000,
+		configure: func(c *Config) {
+			smallAgeing.configure(c)
+			c.Quota = 4 << 20
+		},
+	}
 	fullAgeing = ageingPlan{busy: time.Hour, idle: 5 * time.Hour, logins: 12, configure: func(*Config) {}}
 )
 
@@ -82,7 +91,11 @@ func TestAgeing(t *testing.T) {
 	if need.BelowNight() {
 		plan = smallAgeing
 	}
+	t.Run("sessions", func(t *testing.T) { testAgeing(t, plan) })
+	t.Run("cache", func(t *testing.T) { testAgeing(t, cacheAgeing) })
+}
 
+func testAgeing(t *testing.T, plan ageingPlan) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		a := startAgeing(t, s, plan)
 		var days [eras][daysPerEra]resources
@@ -98,8 +111,10 @@ func TestAgeing(t *testing.T) {
 		last := days[eras-1]
 		expectLevel(t, "within the last era", last[:daysPerEra/2], last[daysPerEra/2:])
 		expectLevel(t, "from one era to the next", days[eras-2][:], last[:])
-		if caches, _ := a.nodes[1].Caches(); caches[0].Keys == 0 || caches[0].Keys > int64(a.sessions/plan.logins/2) {
-			t.Errorf("the cache is %+v, want some of the pages, but fewer than half", caches)
+		if plan.pageSize > 0 {
+			if caches, _ := a.nodes[1].Caches(); caches[0].Keys < 50 || caches[0].Bytes > a.nodes[1].Limits().Quota {
+				t.Errorf("the cache is %+v, want the latest pages", caches)
+			}
 		}
 		if a.snapshots.Load() < 3 || a.watched.Load() < int64(a.sessions) {
 			t.Errorf("there were %d snapshots and %d watched changes, want at least 3 and %d",
@@ -139,7 +154,9 @@ func startAgeing(t *testing.T, s *simulation, plan ageingPlan) *ageing {
 	}
 
 	mustSet(t, a.nodes[1], "flag/dark", "0")
-	mustAddCache(t, a.nodes[1], "cache/")
+	if plan.pageSize > 0 {
+		mustAddCache(t, a.nodes[1], "cache/")
+	}
 	var err error
 	a.reader, err = shm.Open(a.configs[1].ShmPath)
 	if err != nil {
@@ -207,9 +224,10 @@ func (a *ageing) serveSecond() {
 	}
 	a.apply(n, logins...)
 	a.apply(n, requests...)
-	// Pages last for a year, so only the eviction limits them.
-	page := bytes.Repeat([]byte("x"), 30_000)
-	a.apply(n, change.Change{Kind: change.Set, Key: fmt.Append(nil, "cache/", a.sessions), Value: page, TTL: MaxLease})
+	if a.plan.pageSize > 0 { // pages last for a year, so only the eviction limits them
+		page := bytes.Repeat([]byte("x"), a.plan.pageSize)
+		a.apply(n, change.Change{Kind: change.Set, Key: fmt.Append(nil, "cache/", a.sessions), Value: page, TTL: MaxLease})
+	}
 
 	flag := fmt.Append(nil, a.sessions)
 	results := a.apply(n,

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -134,7 +135,7 @@ func (n *Node) Caches() ([]Cache, error) {
 	if err := n.ready.readable(); err != nil {
 		return nil, err
 	}
-	return slices.Clone(n.table.survey().caches), nil
+	return slices.Clone(n.table.survey(math.Inf(1)).caches), nil
 }
 
 // A survey has the sizes of the cached values.
@@ -142,19 +143,22 @@ type survey struct {
 	prefixes   prefixes
 	caches     []Cache // for each prefix; a key counts for each prefix that it has
 	classes    [classes]footprint
+	used       float64 // fraction of the fullest budget
 	validUntil time.Time
 }
 
 // restFactor relates a pause to the time of the search before it, so that searches use a twentieth of a core.
 const restFactor = 20
 
-// survey returns a recent survey of all caches.
-func (t *table) survey() survey {
+// survey returns a recent survey of all caches, since which the used fraction has changed by at most tolerance.
+func (t *table) survey(tolerance float64) survey {
 	all := prefixesOf(t.cacheRecords())
 	c := &t.caches
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !slices.Equal(all, c.latest.prefixes) || !time.Now().Before(c.latest.validUntil) {
+	change := math.Abs(t.capacity.fullest().fraction() - c.latest.used)
+	isRecent := time.Now().Before(c.latest.validUntil) && change <= tolerance
+	if !isRecent || !slices.Equal(all, c.latest.prefixes) {
 		c.latest = t.surveyNow(all)
 	}
 	return c.latest
@@ -162,7 +166,7 @@ func (t *table) survey() survey {
 
 func (t *table) surveyNow(all prefixes) survey {
 	began := time.Now()
-	s := survey{prefixes: all}
+	s := survey{prefixes: all, used: t.capacity.fullest().fraction()}
 	for _, prefix := range all {
 		s.caches = append(s.caches, Cache{Prefix: prefix})
 	}

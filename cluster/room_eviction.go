@@ -44,7 +44,9 @@ func (b budget) percent(n int64) int64 { return b.limit / 100 * n }
 // fullest returns the budget with the highest used fraction, as any member sees it.
 func (c *capacity) fullest() budget {
 	fullest, memory, shared := c.budgets()
-	memory.limit = min(memory.limit, shared.limit) // other members count this node's shared memory as memory
+	if len(c.fsm.Members().Members) > 1 { // the others count this node's shared memory as memory
+		memory.limit = min(memory.limit, shared.limit)
+	}
 	for _, b := range [...]budget{memory, shared} {
 		if b.fraction() > fullest.fraction() {
 			fullest = b
@@ -141,10 +143,10 @@ func (t *table) victims(all prefixes, b budget) (ends []command.Operation, enoug
 	return ends, true
 }
 
-// isCached reports whether a change writes an expiring value under the prefix of a cache.
-func (t *table) isCached(c *change.Change) bool {
+// cache reports whether a change writes an expiring value under the prefix of a cache.
+func (all prefixes) cache(c *change.Change) bool {
 	expires := c.Expires() || (c.Kind == change.Add && c.TTL != 0)
-	return expires && prefixesOf(t.cacheRecords()).cover(string(c.Key))
+	return expires && all.cover(string(c.Key))
 }
 
 // errNotCached is the cause of refusals that only lead to a cache miss, and need no alert.
@@ -152,13 +154,16 @@ var errNotCached = errors.New("the value was not cached")
 
 // refuseCached returns an error if c creates or enlarges a cached value, and the eviction lags too much for that.
 // growth is the room that c and the changes before it need.
-func (t *table) refuseCached(b budget, c *change.Change, growth footprint) *Error {
+func (all prefixes) refuseCached(b budget, c *change.Change, growth footprint) *Error {
+	if len(all) == 0 {
+		return nil
+	}
 	limit := int64(refuseSmall)
 	isLarge := classOf(footprintOf(c)) == classes-1
 	if isLarge {
 		limit = refuseLarge
 	}
-	if b.used+b.cost(growth) <= b.percent(limit) || !t.isCached(c) {
+	if b.used+b.cost(growth) <= b.percent(limit) || !all.cache(c) {
 		return nil
 	}
 
@@ -171,29 +176,38 @@ func (t *table) refuseCached(b budget, c *change.Change, growth footprint) *Erro
 	return e
 }
 
-// evictionPollInterval is the pause after which a change that waits for the eviction is checked again.
-const evictionPollInterval = 10 * time.Millisecond
+const (
+	evictionPollInterval = 10 * time.Millisecond // pause after which a waiting change is checked again
+	// evictionWaitLimit limits the pauses of a call. The leader may see no need to evict, for example if it ignores a
+	// member that has returned with too little memory.
+	evictionWaitLimit = 4 * time.Second
+)
 
 // awaitEviction reports whether a refused change should be checked again, because the eviction is about to make room.
-// It pauses before that. So a flood of cached values that outruns the eviction can delay a login, but not fail it.
-func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Error) bool {
-	if !lacksRoom(refused) || !t.evictionIsDue() || t.isCached(c) || !t.leaderMayEvict() {
+// It pauses before that, and adds the time to waited. So a flood of cached values that outruns the eviction can delay
+// a login, but not fail it.
+func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Error, waited *time.Duration) bool {
+	if !lacksRoom(refused) || *waited >= evictionWaitLimit || !t.evictionIsDue() || !t.leaderMayEvict() {
+		return false
+	}
+	if prefixesOf(t.cacheRecords()).cache(c) {
 		return false
 	}
 
 	b := t.capacity.fullest()
-	sizes := t.survey().classes
+	sizes := t.survey(2 * classFloor / 100.0).classes
 	// A class near its floor frees too little to wait for.
 	hasVictims := slices.ContainsFunc(sizes[:], func(f footprint) bool { return b.cost(f) > b.percent(2*classFloor) })
 	if !hasVictims {
 		return false
 	}
 	sleep(ctx, evictionPollInterval)
+	*waited += evictionPollInterval
 	return ctx.Err() == nil
 }
 
-// leaderMayEvict reports false if the leader is known to have a version without eviction.
+// leaderMayEvict reports false if this node has long been without a leader, or the leader's version does not evict.
 func (t *table) leaderMayEvict() bool {
 	peer, known := t.peers.get(t.proposer.raft.Leader().ID)
-	return !known || peer.Evicts
+	return !t.proposer.leaderless() && (!known || peer.Evicts)
 }

@@ -139,6 +139,8 @@ func TestLoginsInFullTable(t *testing.T) {
 		g := startGroup(t, 3, withQuota(2_000_000))
 		n := g.nodes[g.follower()]
 		mustAddCache(t, n, "cache/")
+		_, _ = n.Caches()
+		n.table.caches.latest.validUntil = time.Now().Add(time.Minute) // as after the survey of a large table
 		mustChangeAll(t, n, valuesOf("cache/", 800, 2000))
 		mustChangeAll(t, n, valuesOf("session/", 650, 2000))
 
@@ -150,6 +152,29 @@ func TestLoginsInFullTable(t *testing.T) {
 		began := time.Now()
 		_, err = n.ChangeAll(patient(t), valuesOf("session/large", 1, 100_000))
 		if wantCode(t, err, CodeQuota); time.Since(began) > 0 {
+			t.Errorf("the refusal has taken %v", time.Since(began))
+		}
+	})
+}
+
+// TestWaitForEvictionEnds lets a member return with so little memory that the leader ignores it, and evicts nothing.
+func TestWaitForEvictionEnds(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, func(c *Config) { c.Memory, c.Quota = 1<<30, 16<<20 })
+		g.moveLeader(1)
+		mustAddCache(t, g.nodes[1], "cache/")
+		mustChangeAll(t, g.nodes[1], valuesOf("cache/", 450, 20_000))
+		g.stop(2)
+		small := g.configs[2]
+		small.Memory = processOverhead + 28<<20
+		g.configs[2] = small
+		g.startAll()
+		s.pass(10 * time.Second)
+
+		began := time.Now()
+		_, err := g.nodes[2].ChangeAll(t.Context(), valuesOf("session/", 1, 100))
+		if wantCode(t, err, CodeNoMemory); time.Since(began) > evictionWaitLimit {
 			t.Errorf("the refusal has taken %v", time.Since(began))
 		}
 	})

@@ -210,6 +210,7 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 	keys, keyBytes := t.fsm.CounterSize()
 	counters := footprint{keys, keyBytes, keys} // further digits of the sums count like other keys
 	members := int64(max(1, len(t.fsm.Members().Members)))
+	caches := prefixesOf(t.cacheRecords()) // only once, because both checks below must agree
 
 	growth := inFlight // an upper bound, as if each change that may need room created a key
 	for i := range changes {
@@ -225,7 +226,7 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 		admitted := inFlight.plus(taken).plus(one)
 		for _, b := range [...]budget{quota, memory, shared} {
 			if i == 0 {
-				if refused := t.refuseCached(b, &changes[i], one); refused != nil {
+				if refused := caches.refuseCached(b, &changes[i], one); refused != nil {
 					return 0, taken, refused
 				}
 			}
@@ -235,7 +236,7 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 			}
 			// No member sees the counters that the others have in flight. Together, they must not take the last tenth.
 			tooManyAtOnce := admitted.keys > 1 && b.cost(admitted) > reserve/members
-			if tooManyAtOnce || !b.allows(reserve, growth) || t.refuseCached(b, &changes[i], growth) != nil {
+			if tooManyAtOnce || !b.allows(reserve, growth) || caches.refuseCached(b, &changes[i], growth) != nil {
 				return i, taken, nil
 			}
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
@@ -57,6 +58,7 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 		limit = change.MaxWrites
 	}
 
+	var waited time.Duration // for the eviction
 	// most limits the changes of the next command. It shrinks after a refusal, and grows again after a success.
 	for most := limit; len(results) < len(changes); {
 		rest := changes[len(results):]
@@ -65,7 +67,7 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 		if size > 0 {
 			size, taken, refused = t.admitCounters(ctx, rest[:size])
 		}
-		if size == 0 && t.awaitEviction(ctx, &rest[0], refused) {
+		if size == 0 && t.awaitEviction(ctx, &rest[0], refused, &waited) {
 			continue
 		}
 		if size == 0 {
