@@ -83,6 +83,8 @@ func (c *calls) askPrimary(claim change.Membership) (member bool, e *sqlstate.Er
 	defer c.wait.ended()
 
 	e = c.wait.limited(confirmLimit, func(ctx context.Context) *sqlstate.Error {
+		ctx, cancel := context.WithTimeout(ctx, confirmLimit) // a dial only obeys a deadline
+		defer cancel()
 		var err error
 		member, err = c.s.shared.cfg.ConfirmMember(ctx, claim)
 

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -303,6 +304,9 @@ func TestTableRoleCosts(t *testing.T) {
 	confirm := func(ctx context.Context, _ change.Membership) (bool, error) {
 		if n := confirmations.Add(1); n <= 2 {
 			return n == 2, nil
+		}
+		if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) > confirmLimit {
+			t.Error("the context lacks the deadline that limits a dial")
 		}
 		<-ctx.Done()
 		return false, &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "no response"}

@@ -124,7 +124,7 @@ class Pool:
         return connection
 
     def _begin_return(self, node: int) -> None:
-        """Tries the usual login in a new thread, if that is due. No call waits for it."""
+        """Tries the usual login in a new thread, if that is due."""
 
         def run() -> None:
             try:

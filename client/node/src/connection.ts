@@ -97,6 +97,7 @@ export class Connection {
       // A connection must not keep the process alive. While a call waits for it, the timer does.
       client.unref()
       await until(end, connecting, login !== 'background')
+      client.unref() // Node replaces the socket if the first address of a host fails
       if (connection.#ended) throw new ConnectionLost('the node has ended the session right after the login')
       return connection
     } catch (error) {
