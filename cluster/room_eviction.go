@@ -11,8 +11,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change"
 )
 
-// The leader evicts an expiring value of a cache by ending its lease. That is the command of a normal expiry, so members
-// of all versions apply an eviction in the same way.
+// The leader evicts an expiring value of a cache by ending its lease. That is the command of a normal expiry, so
+// members of all versions apply an eviction in the same way.
 //
 // Values compete with values of a similar size: the victims are the oldest values of the size class that takes the most
 // room. So a flood of pages evicts pages, and leaves locks and counters alone.

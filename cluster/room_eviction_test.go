@@ -70,7 +70,8 @@ func TestEviction(t *testing.T) {
 		s.pass(time.Second)
 		const evicted = 22 // they bring 81 % down to 60 %
 		if existing(n, locks) != len(locks) || existing(n, pages[:evicted]) != 0 || existing(n, pages) != 80-evicted {
-			t.Errorf("%d locks and %d pages are left, want all locks and the newest pages", existing(n, locks), existing(n, pages))
+			t.Errorf("%d locks and %d pages are left, want all locks and the newest pages",
+				existing(n, locks), existing(n, pages))
 		}
 		if list, err := n.Caches(); err != nil || len(list) != 1 || list[0].Keys != 280-evicted {
 			t.Errorf("the caches are %+v, %v", list, err)

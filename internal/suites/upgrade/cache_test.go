@@ -40,5 +40,19 @@ func testCacheWithRelease(t *testing.T, release string) {
 		return nil
 	})
 	e2e.SetSoon(t, old, "after the record of the cache")
+
+	// The old member admits the values, and applies their eviction.
+	if r := e2e.Run(t, nil, "config", "set", "quota", "1MiB", "--admin", upgraded.Admin); r.Code != 0 {
+		t.Fatalf("config set: got %+v, want exit code 0", r)
+	}
+	const pages = "SELECT raftable_expiring('cache/' || n, repeat('x', 20000), '1 hour') FROM generate_series(1, 40) n"
+	e2e.MustPsql(t, old.URL(), pages)
+	poll.For(t, "the upgraded member leads, and evicts", func() error {
+		e2e.Run(t, nil, "members", "lead", "1", "--admin", upgraded.Admin)
+		if e2e.MustPsql(t, old.URL(), "SELECT raftable('cache/1') IS NULL, raftable('cache/40') IS NULL") != "t|f" {
+			return errors.New("the oldest page is still there")
+		}
+		return nil
+	})
 	e2e.WantSameTable(t, g)
 }
