@@ -152,7 +152,8 @@ func TestLoginsInFullTable(t *testing.T) {
 
 		began := time.Now()
 		_, err = n.ChangeAll(patient(t), valuesOf("session/large", 1, 100_000))
-		if wantCode(t, err, CodeQuota); time.Since(began) > 0 {
+		wantCode(t, err, CodeQuota)
+		if time.Since(began) > 0 {
 			t.Errorf("the refusal has taken %v", time.Since(began))
 		}
 	})
@@ -175,7 +176,8 @@ func TestWaitForEvictionEnds(t *testing.T) {
 
 		began := time.Now()
 		_, err := g.nodes[2].ChangeAll(t.Context(), valuesOf("session/", 1, 100))
-		if wantCode(t, err, CodeNoMemory); time.Since(began) > evictionWaitLimit {
+		wantCode(t, err, CodeNoMemory)
+		if time.Since(began) > evictionWaitLimit {
 			t.Errorf("the refusal has taken %v", time.Since(began))
 		}
 	})
@@ -361,7 +363,8 @@ func BenchmarkEviction(b *testing.B) {
 					values := valuesOf(fmt.Sprintf("cache/%06d/", written/batch), batch, size)
 					for len(values) > 0 {
 						results, err := n.ChangeAll(b.Context(), values)
-						if values = values[len(results):]; err != nil {
+						values = values[len(results):]
+						if err != nil {
 							wantCode(b, err, CodeQuota) // the eviction lags
 							time.Sleep(time.Millisecond)
 						}

@@ -224,7 +224,8 @@ func losePrimary(ctx context.Context, t *test, primary *machine) (err error) {
 	cut := time.Now()
 	err = retry(ctx, func() (err error) {
 		for _, m := range t.others(primary) {
-			if err = pgtest.Execute(ctx, m.direct(), "INSERT INTO probes VALUES ('')"); err == nil {
+			err = pgtest.Execute(ctx, m.direct(), "INSERT INTO probes VALUES ('')")
+			if err == nil {
 				log.Printf("%v accepts writes after %.1fs", m, time.Since(cut).Seconds())
 				break
 			}

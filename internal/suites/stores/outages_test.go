@@ -100,7 +100,8 @@ func (c client) eventually(t *testing.T, operation, key string, value int) (resu
 func (c client) awaitError(t *testing.T, text string) (message string) {
 	t.Helper()
 	poll.For(t, "the error says "+text, func() error {
-		if message = c.call("get", "k", 0).Message; !strings.Contains(message, text) {
+		message = c.call("get", "k", 0).Message
+		if !strings.Contains(message, text) {
 			return fmt.Errorf("it is %q", message)
 		}
 		return nil
