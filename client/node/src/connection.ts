@@ -2,7 +2,8 @@
 
 import { Client, type ClientConfig, DatabaseError } from 'pg'
 import { whenOverdue } from './call'
-import { explained } from './errors'
+import { explained, OutcomeUnknownError, TableError } from './errors'
+import { Pipeline } from './pipeline'
 
 export type Row = (string | null)[]
 
@@ -115,12 +116,33 @@ export class Connection {
     try {
       return (await until(end, this.#client.query<Row>({ text, values, rowMode: 'array' }))).rows
     } catch (error) {
-      if (isRefusal(error)) {
-        throw explained(error.code, [error.message, error.detail, error.hint].filter(Boolean).map(sentence).join(' '))
-      }
-      this.close()
-      throw lost(error)
+      throw this.#explain(error)
     }
+  }
+
+  /**
+   * Runs a statement for each list of values, and returns a row for each. After a refusal, it returns the rows before
+   * it: the other runs have had no effect. Other errors are those of `query`.
+   */
+  async queryEach(text: string, runs: Row[], end: number): Promise<Row[]> {
+    const pipeline = new Pipeline(text, runs)
+    try {
+      this.#client.query(pipeline)
+      await until(end, pipeline.done)
+    } catch (cause) {
+      const error = this.#explain(cause)
+      if (!(error instanceof TableError) || error instanceof OutcomeUnknownError) throw error
+    }
+    return pipeline.rows
+  }
+
+  /** Returns the error to throw, and closes the connection unless only a statement has failed. */
+  #explain(error: unknown): TableError | ConnectionLost {
+    if (isRefusal(error)) {
+      return explained(error.code, [error.message, error.detail, error.hint].filter(Boolean).map(sentence).join(' '))
+    }
+    this.close()
+    return lost(error)
   }
 
   /** Reports whether the node answers a statement that has no effect, even with an error. */

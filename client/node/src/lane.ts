@@ -171,11 +171,8 @@ export class Lane {
 
   readonly #add: Operation<Addition, number> = {
     effect: 'addition',
-    run: async (key, additions, call) => {
-      const total = additions.reduce((sum, { amount }) => sum + amount, 0)
-      let sum = (await this.#statements.add(key, total, additions[0].ttl, call)) - total
-      return additions.map(({ amount }) => (sum += amount))
-    },
+    run: (key, additions, call) =>
+      Promise.all(additions.map(({ amount, ttl }) => this.#statements.add(key, amount, ttl, call))),
   }
 
   /** Deletes a key, and reports whether this call has removed an entry. Only one call can win the swap. */

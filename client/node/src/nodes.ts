@@ -19,6 +19,8 @@ const MAX_CAUSES = 10 // in one error message
  */
 export type Kind = 'read' | 'repeatable write' | 'write'
 
+type Send = (connection: Connection, end: number) => Promise<Row[]>
+
 const hasCode = (error: unknown, code: string): error is TableError =>
   error instanceof TableError && error.code === code
 
@@ -41,7 +43,14 @@ export class Nodes {
 
   /** Runs a statement. If its node fails, the next one gets it, unless a 'write' might then run twice. */
   query(sql: string, values: Row, call: Call, kind: Kind): Promise<Row[]> {
-    return this.#permits.run(call, () => this.#tryNodes(sql, values, call, kind))
+    const send: Send = (connection, end) => run(connection, sql, values, end)
+    return this.#permits.run(call, () => this.#tryNodes(send, call, kind))
+  }
+
+  /** Like `query` for a 'write' that runs once for each list of values. See Connection.queryEach. */
+  queryEach(sql: string, runs: Row[], call: Call): Promise<Row[]> {
+    const send: Send = (connection, end) => connection.queryEach(sql, runs, end)
+    return this.#permits.run(call, () => this.#tryNodes(send, call, 'write'))
   }
 
   /** Closes the idle connections, and the others after their statements. */
@@ -49,7 +58,7 @@ export class Nodes {
     this.#pool.close()
   }
 
-  async #tryNodes(sql: string, values: Row, call: Call, kind: Kind): Promise<Row[]> {
+  async #tryNodes(send: Send, call: Call, kind: Kind): Promise<Row[]> {
     const pool = this.#pool
     const end = endAfterPause(call.end)
     const causes = new Set<string>() // the last one may be a mere timeout, or come from a dead node
@@ -62,7 +71,7 @@ export class Nodes {
       let timedOut = false
       try {
         connection = await pool.take(end)
-        return await run(connection, sql, values, endAfterPause(kind === 'write' ? end : pool.nextLimit(end)))
+        return await send(connection, endAfterPause(kind === 'write' ? end : pool.nextLimit(end)))
       } catch (error) {
         if (error instanceof ConnectionLost) {
           call.unanswered ||= connection !== undefined && kind !== 'read' && !(error instanceof NotStarted)

@@ -8,6 +8,7 @@ import type { Kind, Nodes } from './nodes'
 import { Permits } from './permits'
 
 const SWAP = 'raftable_cas(?, ?, ?, ?)'
+const ADD = 'SELECT raftable_add($1, $2, $3)'
 const PAGE = 4000 // keys that clear() deletes with one statement
 
 export type Text = string | null
@@ -18,6 +19,7 @@ export class Statements {
   readonly #getCall: string
   readonly #gets = new Batcher<Text>((parts) => this.#sendGets(parts))
   readonly #swaps = new Batcher<boolean>((parts) => this.#sendSwaps(parts))
+  readonly #additions = new Batcher<number>((parts) => this.#sendAdditions(parts))
 
   /** At most `maxConnections` of these statements run or wait for the pool. The others wait here. */
   constructor(nodes: Nodes, maxConnections: number) {
@@ -44,9 +46,8 @@ export class Statements {
   }
 
   /** Returns the sum. It is never repeated, because it could count twice. */
-  async add(key: string, n: number, ttl: string, call: Call): Promise<number> {
-    const [sum] = await this.#select(['raftable_add(?, ?, ?)'], [key, String(n), ttl], call, 'write')
-    return Number(sum)
+  add(key: string, n: number, ttl: string, call: Call): Promise<number> {
+    return this.#additions.add([key, String(n), ttl], call)
   }
 
   async remove(key: string, call: Call): Promise<void> {
@@ -76,6 +77,27 @@ export class Statements {
   async #swapAlone(values: Row, call: Call): Promise<boolean> {
     const [done] = await this.#select([SWAP], values, call, 'repeatable write')
     return done === 't'
+  }
+
+  /** Additions to one key become one statement. The statements share a round trip, but each has its own result. */
+  async #sendAdditions(parts: Part<number>[]): Promise<void> {
+    const byKey = new Map<Text, Part<number>[]>()
+    for (const part of parts) byKey.set(part.values[0], [...(byKey.get(part.values[0]) ?? []), part])
+    const groups = [...byKey.values()]
+    if (groups.length === 1) return this.#addAlone(parts)
+
+    const rows = await this.#asOne(parts, (all) => this.#permits.run(all, () =>
+      this.#nodes.queryEach(ADD, groups.map(mergeAdditions), all)))
+    groups.forEach((group, i) => {
+      if (i < rows.length) resolveAdditions(group, rows[i])
+      // One was refused, for example a new counter in a full table. Alone, it gets its error, and the others count.
+      else this.#addAlone(group).catch((error) => group.forEach((part) => part.reject(error)))
+    })
+  }
+
+  async #addAlone(group: Part<number>[]): Promise<void> {
+    const [row] = await this.#asOne(group, (all) => this.#query(ADD, mergeAdditions(group), all, 'write'))
+    resolveAdditions(group, row)
   }
 
   async #sendGets(parts: Part<Text>[]): Promise<void> {
@@ -112,10 +134,16 @@ export class Statements {
     return this.#swapAlone(values, call)
   }
 
-  async #selectShared<Result>(column: string, parts: Part<Result>[], kind: Kind): Promise<Row> {
+  #selectShared<Result>(column: string, parts: Part<Result>[], kind: Kind): Promise<Row> {
+    const values = parts.flatMap((part) => part.values)
+    return this.#asOne(parts, (all) => this.#select(parts.map(() => column), values, all, kind))
+  }
+
+  /** Runs the work of several calls as one call, which has the earliest of their ends. */
+  async #asOne<Result>(parts: { call: Call }[], work: (all: Call) => Promise<Result>): Promise<Result> {
     const all = new Call(this.#nodes.timeLimit, Math.min(...parts.map(({ call }) => call.start)))
     try {
-      return await this.#select(parts.map(() => column), parts.flatMap(({ values }) => values), all, kind)
+      return await work(all)
     } catch (error) {
       throw all.failure(error)
     } finally {
@@ -134,4 +162,19 @@ export class Statements {
   #query(sql: string, values: Row, call: Call, kind: Kind): Promise<Row[]> {
     return this.#permits.run(call, () => this.#nodes.query(sql, values, call, kind))
   }
+}
+
+const amountOf = ({ values }: Part<number>) => Number(values[1])
+const totalOf = (group: Part<number>[]) => group.reduce((sum, part) => sum + amountOf(part), 0)
+
+/** Returns the values of one addition that has the effect of several additions to a key. */
+function mergeAdditions(group: Part<number>[]): Row {
+  const [key, , ttl] = group[0].values
+  return [key, String(totalOf(group)), ttl]
+}
+
+/** Returns to each addition the sum that it would have had alone. */
+function resolveAdditions(group: Part<number>[], [result]: Row): void {
+  let sum = Number(result) - totalOf(group)
+  for (const part of group) part.resolve((sum += amountOf(part)))
 }

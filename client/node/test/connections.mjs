@@ -101,7 +101,7 @@ test('connections are bounded, and are replaced after their end', async (t) => {
   const connect = t.mock.method(pg.Client.prototype, 'connect')
   await times(50, (i) => cache.set(`k${i}`, i))
   assert.equal(connect.mock.callCount(), 2) // a cache leaves one for sessions and counters
-  await times(50, (i) => new RateLimitStore({ table }).increment(`client${i}`))
+  await times(50, () => logIn(sessionsIn(table)))
   const clients = connect.mock.calls.map((one) => one.this)
   assert.equal(clients.length, 3)
 

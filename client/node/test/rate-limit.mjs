@@ -1,8 +1,10 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 import { rateLimit } from 'express-rate-limit'
+import pg from 'pg'
+import { OutcomeUnknownError } from 'raftproxy-stores'
 import { RateLimitStore } from 'raftproxy-stores/rate-limit'
-import { newPrefix, tables, times, watchStatements } from './world.mjs'
+import { env, newPrefix, tableAt, tables, times, watchStatements } from './world.mjs'
 
 const HOUR = 3_600_000
 
@@ -16,14 +18,38 @@ function setUp(t) {
   return { clock, stores }
 }
 
-test('the hosts share a limit, and each addition goes alone', async (t) => {
+test('the hosts share a limit, and merge their additions', async (t) => {
   const statements = watchStatements(t)
   const options = { windowMs: HOUR, limit: 10, keyGenerator: () => 'ann', legacyHeaders: false }
   const limiters = setUp(t).stores.map((store) => rateLimit({ ...options, store, handler: (q, r, next) => next(429) }))
 
   const results = await times(30, (i) => new Promise((resolve) => limiters[i % 3]({}, {}, resolve)))
   assert.deepEqual(results.filter(Boolean), Array(20).fill(429))
-  assert.deepEqual(statements, Array(30).fill('SELECT raftable_add($1, $2, $3)'))
+  assert.deepEqual(statements, Array(3).fill('SELECT raftable_add($1, $2, $3)'))
+})
+
+test('additions to different keys share a round trip, also through PgBouncer', async (t) => {
+  setUp(t)
+  for (const table of [tables[0], tableAt(env.POOLED_URL)]) {
+    const store = new RateLimitStore({ table, prefix: newPrefix() })
+    const statements = watchStatements(t)
+    const hits = await times(40, async (i) => (await store.increment(`client${i % 10}`)).totalHits)
+    assert.deepEqual(hits, hits.map((_, i) => 1 + Math.floor(i / 10)))
+    assert.equal(statements.length, 1)
+    pg.Client.prototype.query.mock.restore()
+  }
+})
+
+test('no addition of a round trip is repeated after an unknown outcome', async (t) => {
+  const { stores: [store] } = setUp(t)
+  const unknown = Object.assign(new pg.DatabaseError('the outcome is unknown', 0, 'error'), { code: '40003' })
+  for (const error of [unknown, new Error('the connection has ended')]) {
+    await store.get('ann') // the next statement needs no check of its connection
+    const { mock } = t.mock.method(pg.Client.prototype, 'query', (pipeline) => pipeline.handleError(error))
+    await times(3, (i) => assert.rejects(store.increment(`client${i}`), OutcomeUnknownError))
+    assert.equal(mock.callCount(), 1)
+    mock.restore()
+  }
 })
 
 test('refunds, resets and new windows lower the count', async (t) => {

@@ -95,12 +95,21 @@ test('in a full table, only the calls that need room fail', async (t) => {
   const cache = new KeyvStore({ table })
   const logins = await times(5, () => logIn(sessions))
   await cache.set('old', 1)
+  const limiter = new RateLimitStore({ table })
+  limiter.init({ windowMs: 365 * 86_400_000 })
+  await times(2, (i) => limiter.increment(`old${i}`))
   for (const size of [100_000, 3000, 1]) {
     await assert.rejects(async () => {
       for (let i = 0; i < 1000; i++) await cache.set(`${size}/${i}`, 'x'.repeat(size))
     }, { name: 'NoRoomError', message: /table is full/ })
   }
   await assert.rejects(logIn(sessions), NoRoomError)
+
+  await assert.rejects(async () => {
+    for (let i = 0; i < 10_000; i++) await limiter.increment(`filler${i}`)
+  }, NoRoomError)
+  const hits = await Promise.allSettled(['old0', 'new', 'old1', 'old0'].map((client) => limiter.increment(client)))
+  assert.deepEqual(hits.map(({ value, reason }) => value?.totalHits ?? reason.name), [2, 'NoRoomError', 2, 3])
 
   const statements = watchStatements(t)
   const results = await saveAll(logins, (i) => (i === 2 ? 'x'.repeat(10_000) : 'bob'))
@@ -111,6 +120,6 @@ test('in a full table, only the calls that need room fail', async (t) => {
   await assert.rejects(cache.set('old', 'x'.repeat(10_000)), NoRoomError)
   assert.equal(await cache.get('old'), undefined)
   await call(logins[0], 'destroy')
-  await cache.clear()
+  await Promise.all([cache.clear(), limiter.resetAll()])
   assert.equal(await userOf(sessions, await logIn(sessions)), 'ann')
 })
