@@ -10,6 +10,7 @@ from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
 from django.urls import path
+from django.views.decorators.cache import cache_page
 
 STORE = os.environ["STORE"]
 
@@ -78,7 +79,12 @@ def count(request):
     return HttpResponse(str(cache.incr(request.GET["key"])))
 
 
-urlpatterns = [path(view.__name__, view) for view in (login, read, write, logout, count)]
+@cache_page(3600)
+def page(request):
+    return HttpResponse("".join(f"<li>item {n * n}</li>" for n in range(2500)))  # about 50 kB
+
+
+urlpatterns = [path(view.__name__, view) for view in (login, read, write, logout, count, page)]
 application = get_wsgi_application()
 
 if settings.DATABASES.get("default", {}).get("NAME"):

@@ -9,7 +9,7 @@ import { rateLimit } from 'express-rate-limit'
 import session from 'express-session'
 
 const url = process.env.STORE
-let counters // the limiter's store. The other engines leave it in memory
+let newCounters = () => undefined // returns the store of a limiter. By default, that is in memory
 
 const engines = {
   async raftproxy() {
@@ -17,13 +17,16 @@ const engines = {
     const { SessionStore } = await import('raftproxy-stores/session')
     const { RateLimitStore } = await import('raftproxy-stores/rate-limit')
     const table = new Table({ url, secret: 'test' })
-    counters = new RateLimitStore({ table })
+    newCounters = (prefix) => new RateLimitStore({ table, prefix })
     return new SessionStore({ table })
   },
   async redis() {
     const { createClient } = await import('redis')
     const { RedisStore } = await import('connect-redis')
-    return new RedisStore({ client: await createClient({ url }).connect(), disableTouch: true })
+    const { RedisStore: Counters } = await import('rate-limit-redis')
+    const client = await createClient({ url }).connect()
+    newCounters = (prefix) => new Counters({ prefix, sendCommand: (...command) => client.sendCommand(command) })
+    return new RedisStore({ client, disableTouch: true })
   },
   async table() {
     const { default: connect } = await import('connect-pg-simple')
@@ -34,6 +37,8 @@ const engines = {
 
 const store = await engines[process.env.ENGINE ?? 'raftproxy']()
 const app = express()
+app.set('trust proxy', 'loopback') // the benchmark names each client's address in a header
+app.use('/limited', rateLimit({ store: newCounters('rate/limited/'), windowMs: 60_000, limit: 1e9 }))
 app.use(session({ store, secret: 'test', resave: false, saveUninitialized: false, cookie: { maxAge: 3_600_000 } }))
 
 app.get('/login', (req, res, next) => req.session.regenerate((error) => {
@@ -42,7 +47,7 @@ app.get('/login', (req, res, next) => req.session.regenerate((error) => {
   req.session.save((error) => (error ? next(error) : res.end()))
 }))
 
-app.get('/read', (req, res) => res.status(req.session.user ? 200 : 401).end())
+app.get(['/read', '/limited'], (req, res) => res.status(req.session.user ? 200 : 401).end())
 
 app.get('/write', (req, res, next) => {
   if (!req.session.user) return res.status(401).end()
@@ -54,7 +59,7 @@ app.get('/logout', (req, res, next) => req.session.destroy((error) => (error ? n
 
 // The count starts again in each window. The header X-RateLimit-Reset identifies the window.
 const windowMs = 20 * 86_400_000
-const limiter = rateLimit({ store: counters, windowMs, limit: 1e9, keyGenerator: (req) => req.query.key })
+const limiter = rateLimit({ store: newCounters('rate/'), windowMs, limit: 1e9, keyGenerator: (req) => req.query.key })
 app.get('/count', limiter, (req, res) => res.end(String(req.rateLimit.used)))
 
 const { hostname, port } = new URL(`http://${process.argv[2]}`)
