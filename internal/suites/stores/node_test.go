@@ -81,7 +81,7 @@ func TestNodeSource(t *testing.T) {
 	dir := t.TempDir()
 	linkModules(t, dir)
 	source := inCheckout(t, "client/node")
-	run(t, source, nil, "cp", "-r", "eslint.config.mjs", "src", "test", dir)
+	run(t, source, nil, "cp", "-r", "eslint.config.mjs", "example", "src", "test", dir)
 	run(t, dir, nil, "node_modules/.bin/eslint", "--max-warnings=0")
 }
 
