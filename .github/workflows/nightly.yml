@@ -23,6 +23,7 @@ jobs:
           - long
           - seeds
           - planted
+          - peers
           - patroni /tmp/patroni
           - vulnerabilities
     runs-on: ubuntu-24.04
@@ -35,8 +36,12 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
-      - if: startsWith(matrix.check, 'postgres') || matrix.check == 'long'
+      - if: startsWith(matrix.check, 'postgres') || matrix.check == 'long' || matrix.check == 'peers'
         uses: mamba-org/setup-micromamba@v2
+      - if: matrix.check == 'peers'
+        uses: actions/setup-node@v4
+        with:
+          node-version: lts/* # the newest peers need a newer Node than Debian's
       - if: startsWith(matrix.check, 'patroni')
         run: git clone --quiet --depth 1 --branch v4.1.4 https://github.com/patroni/patroni /tmp/patroni
       - run: .ci/nightly ${{ matrix.check }}

@@ -38,12 +38,12 @@ django_source django-recent forky
 
 # The modules stay out of the checkout, where Go's tools would find their Go files. The copy of the lock file marks a
 # complete installation.
-if ! cmp -s client/node/package-lock.json $cache/node/complete; then
+if ! cmp -s client/node/tools/package-lock.json $cache/node/complete; then
 	command -v npm >/dev/null || { echo 'stores: to download the modules for Node, install npm' >&2; exit 1; }
 	rm -rf $cache/node
 	mkdir $cache/node
-	cp client/node/{package.json,package-lock.json} $cache/node
+	cp client/node/tools/{package.json,package-lock.json} $cache/node
 	# Debian's npm 9 would demand an optional peer of the vitest in Keyv's test suite, which the lock file omits.
 	(cd $cache/node && npm ci --legacy-peer-deps --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2)
-	cp client/node/package-lock.json $cache/node/complete
+	cp client/node/tools/package-lock.json $cache/node/complete
 fi

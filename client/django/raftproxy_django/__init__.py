@@ -1,6 +1,7 @@
 """A cache backend and a session engine that use raftproxy's replicated table.
 
-CACHES = {"default": {"BACKEND": "raftproxy_django.Cache", "LOCATION": "postgres://app@db1:6432,db2:6432/app"}}
+NODES = ["postgres://app@db1:6432/app", "postgres://app@db2:6432/app"]
+CACHES = {"default": {"BACKEND": "raftproxy_django.Cache", "LOCATION": NODES}}
 SESSION_ENGINE = "raftproxy_django"
 """
 

@@ -9,9 +9,9 @@ export interface KeyvStoreOptions {
   prefix?: string
 }
 
-/** A store for one instance of Keyv. It has no iterator, because the keys are hashed. */
+/** A store for one instance of Keyv 5 or 6. It has no iterator, because the keys are hashed. */
 export class KeyvStore extends EventEmitter {
-  /** Keyv requires this property. */
+  /** Keyv 5 requires this property. */
   readonly opts = {}
   /** Keyv sets this property. */
   namespace?: string
@@ -26,12 +26,29 @@ export class KeyvStore extends EventEmitter {
     this.#prefix = table.claim(prefix, 'KeyvStore')
   }
 
+  /**
+   * Keyv 6 reads this property before it inspects the store, and passes its namespace only to a store with these four
+   * methods. They stay hidden from Keyv 5, which would call them without its hooks and its handling of errors.
+   * @internal
+   */
+  get capabilities(): undefined {
+    const has = async (name: string) => (await this.get(name)) !== undefined
+    Object.assign(this, {
+      has,
+      hasMany: (names: string[]) => Promise.all(names.map(has)),
+      setMany: (entries: { key: string; value: unknown; ttl?: number }[]) =>
+        Promise.all(entries.map(({ key, value, ttl }) => this.set(key, value, ttl))),
+      deleteMany: (names: string[]) => Promise.all(names.map((name) => this.delete(name))),
+    })
+    return undefined // Keyv 6 then passes a ttl to set, as Keyv 5 does
+  }
+
   async get<Value>(name: string): Promise<Value | undefined> {
     try {
       const entry = await this.#table.cache.getCached(this.#key(name))
       return entry && JSON.parse(entry.data)
     } catch (error) {
-      // Keyv reports the errors of other calls, but turns this one into a silent miss.
+      // Keyv 5 reports the errors of other calls, but turns this one into a silent miss.
       if (this.listenerCount('error') > 0) this.emit('error', error)
       throw error
     }

@@ -17,12 +17,16 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// nodeModules returns the directory of the modules in package-lock.json.
+// nodeModules returns the directory of the modules in client/node/tools/package-lock.json. ".ci/nightly peers" sets
+// TEST_NODE_MODULES to a directory with newer versions.
 func nodeModules(t *testing.T) string {
 	t.Helper()
 	need.Program(t, "node")
 	need.Program(t, "npm")
 	tool(t, "node/complete")
+	if dir := os.Getenv("TEST_NODE_MODULES"); dir != "" {
+		return dir
+	}
 	return tool(t, "node/node_modules")
 }
 
