@@ -33,6 +33,7 @@ var benchmarks = []benchmark{
 	{"distant", "common calls with a distant server, beside a direct connection", 200, distantFlags, distant},
 	{"expiring", "values that expire beside plain writes, and a try beside a lock", 9, expiringFlags, expiring},
 	{"failover", "how long sets fail after the leader's process has ended", 20, nil, failover},
+	{"hits", "the hit ratio and memory of Django's cache, beside Redis; run it in a checkout", 1, nil, hits},
 	{"incr", "Django's incr on one key, from many processes; run it in a checkout", 1, nil, incr},
 	{"keys", "computed keys, beside a table with a primary key", 200, keyFlags, computedKeys},
 	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
