@@ -25,13 +25,29 @@ const (
 	evictUntil  = 60
 	refuseLarge = 75 // for the class of the largest values
 	refuseSmall = 85
-	classFloor  = 1 // a class of this size loses nothing
 )
 
 // classLimits has the longest value of each size class but the last.
 var classLimits = [...]int64{256, 1 << 10, 4 << 10, 16 << 10}
 
 const classes = len(classLimits) + 1
+
+// classFloors has the percentage below which a class loses nothing. If other keys take more than evictUntil, each class
+// shrinks to its floor. The tiny values keep more, because locks and limits share their class with an index entry for
+// each cached page.
+var classFloors = [classes]int64{3, 1, 1, 1, 1}
+
+// largestClass returns the class that takes the most room, of those that exceed their floors by more than a margin in
+// percent. It returns -1 if there is none.
+func (b budget) largestClass(sizes [classes]int64, margin int64) (largest int) {
+	largest = -1
+	for class, size := range sizes {
+		if size > b.percent(classFloors[class]+margin) && (largest < 0 || size > sizes[largest]) {
+			largest = class
+		}
+	}
+	return largest
+}
 
 // classOf returns the size class of one value.
 func classOf(one footprint) int {
@@ -130,8 +146,8 @@ func (t *table) victims(all prefixes, b budget) (ends []command.Operation, enoug
 	}
 
 	for excess > 0 {
-		class := slices.Index(sizes[:], slices.Max(sizes[:]))
-		if sizes[class] <= b.percent(classFloor) {
+		class := b.largestClass(sizes, 0)
+		if class < 0 {
 			return ends, false
 		}
 		victim := oldest[class][0]
@@ -195,10 +211,12 @@ func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Er
 	}
 
 	b := t.capacity.fullest()
-	sizes := t.survey(2 * classFloor / 100.0).classes
-	// A class near its floor frees too little to wait for.
-	hasVictims := slices.ContainsFunc(sizes[:], func(f footprint) bool { return b.cost(f) > b.percent(2*classFloor) })
-	if !hasVictims {
+	const tolerance = 0.02
+	var sizes [classes]int64
+	for class, size := range t.survey(tolerance).classes {
+		sizes[class] = b.cost(size)
+	}
+	if b.largestClass(sizes, 1) < 0 { // a class near its floor frees too little to wait for
 		return false
 	}
 	sleep(ctx, evictionPollInterval)

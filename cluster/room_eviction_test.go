@@ -103,6 +103,21 @@ func TestEviction(t *testing.T) {
 	})
 }
 
+// TestFloors evicts while sessions take more than the eviction aims at, so that each class shrinks to its floor.
+func TestFloors(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		n := startGroup(t, 1, withQuota(2_000_000)).nodes[1]
+		tiny, pages := valuesOf("cache/tiny", 500, 30), valuesOf("cache/page", 40, 2000) // 2.7 % and 4.2 %
+		mustChangeAll(t, n, slices.Concat(tiny, pages, valuesOf("session/", 70, 20_000)))
+		mustAddCache(t, n, "cache/")
+		s.pass(time.Second)
+		if existing(n, tiny) != len(tiny) || existing(n, pages) != 9 {
+			t.Errorf("%d tiny values and %d pages are left, want all and 9", existing(n, tiny), existing(n, pages))
+		}
+	})
+}
+
 // TestRemovalStopsEviction removes a cache between two commands of one eviction.
 func TestRemovalStopsEviction(t *testing.T) {
 	t.Parallel()
