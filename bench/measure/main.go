@@ -39,7 +39,7 @@ var benchmarks = []benchmark{
 	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
 	{"redis", "plain calls, beside a Redis with two replicas that syncs each write", 5, turnFlags, besideRedis},
 	{"rolling", "sets and local gets while all nodes restart one after the other", 20, nil, rolling},
-	{"stores", "Express and Django with production settings, beside Redis and a table; run it in a checkout", 5, storeFlags, stores},
+	{"stores", "Express and Django in production, beside Redis and a table; run it in a checkout", 5, storeFlags, stores},
 }
 
 func main() {

@@ -21,6 +21,7 @@ export class NotStarted extends ConnectionLost {}
 
 const NOT_STARTED = 'Nothing was executed after the last ReadyForQuery.'
 
+export const NOT_READY = '55000'
 export const PROBE = "SELECT raftable('')" // every version has this call
 
 // The application may have changed the driver's global parsers.
@@ -76,7 +77,8 @@ export class Connection {
   #ended = false
 
   private constructor(config: ClientConfig, onStandby: boolean) {
-    this.#client = new Client({ fallback_application_name: 'raftproxy-stores', ...config, types: AS_TEXT })
+    const fixed = { types: AS_TEXT, pipeline: false } // the driver's own pipeline mode refuses a Pipeline
+    this.#client = new Client({ fallback_application_name: 'raftproxy-stores', ...config, ...fixed })
     this.onStandby = onStandby
     if (onStandby) {
       // The driver has taken the user's options from the URL, the config or PGOPTIONS. Their own target counts.
@@ -132,6 +134,7 @@ export class Connection {
     } catch (cause) {
       const error = this.#explain(cause)
       if (!(error instanceof TableError) || error instanceof OutcomeUnknownError) throw error
+      if (error.code === NOT_READY && pipeline.rows.length === 0) throw error // all runs can move to the next node
     }
     return pipeline.rows
   }

@@ -165,14 +165,18 @@ export class Lane {
   }
 
   /** Adds to a counter, and returns the sum. `ttl` applies if the counter is new. */
-  add(key: string, amount: number, ttl: string): Promise<number> {
+  async add(key: string, amount: number, ttl: string): Promise<number> {
     return this.#order.run(key, this.#add, { amount, ttl })
   }
 
-  readonly #add: Operation<Addition, number> = {
+  /** Each addition has its own outcome. If a turn failed as a whole, it could repeat additions that have counted. */
+  readonly #add: Operation<Addition, Promise<number>> = {
     effect: 'addition',
-    run: (key, additions, call) =>
-      Promise.all(additions.map(({ amount, ttl }) => this.#statements.add(key, amount, ttl, call))),
+    run: async (key, additions, call) => {
+      const sums = additions.map(({ amount, ttl }) => this.#statements.add(key, amount, ttl, call))
+      await Promise.allSettled(sums)
+      return sums
+    },
   }
 
   /** Deletes a key, and reports whether this call has removed an entry. Only one call can win the swap. */

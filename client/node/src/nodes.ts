@@ -3,12 +3,11 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { ClientConfig } from 'pg'
 import { type Call, endAfterPause, timeUntil } from './call'
-import { type Connection, ConnectionLost, NoAnswer, NotStarted, PROBE, type Row } from './connection'
+import { type Connection, ConnectionLost, NoAnswer, NOT_READY, NotStarted, PROBE, type Row } from './connection'
 import { lateError, TableError } from './errors'
 import { Permits } from './permits'
 import { Pool } from './pool'
 
-const NOT_READY = '55000'
 const NO_FUNCTION = '42883'
 const PAUSE = 100 // milliseconds after each node has failed once
 const MAX_CAUSES = 10 // in one error message

@@ -30,7 +30,7 @@ test('the hosts share a limit, and merge their additions', async (t) => {
 
 test('additions to different keys share a round trip, also through PgBouncer', async (t) => {
   setUp(t)
-  for (const table of [tables[0], tableAt(env.POOLED_URL)]) {
+  for (const table of [tables[0], tableAt(env.POOLED_URL, { connection: { pipeline: true } })]) {
     const store = new RateLimitStore({ table, prefix: newPrefix() })
     const statements = watchStatements(t)
     const hits = await times(40, async (i) => (await store.increment(`client${i % 10}`)).totalHits)
@@ -38,6 +38,23 @@ test('additions to different keys share a round trip, also through PgBouncer', a
     assert.equal(statements.length, 1)
     pg.Client.prototype.query.mock.restore()
   }
+})
+
+test('a refusal repeats none of the additions that have waited with it', async (t) => {
+  const { stores: [store] } = setUp(t)
+  const { query } = pg.Client.prototype
+  let additions = 0
+  t.mock.method(pg.Client.prototype, 'query', async function (config) {
+    if (!config.text.includes('raftable_add') || additions++ > 0) return query.call(this, config)
+    throw Object.assign(new pg.DatabaseError('no room', 0, 'error'), { code: '53400' })
+  })
+
+  const read = store.get('ann') // the additions wait for it, and then need two statements
+  const results = await Promise.allSettled(Array.from({ length: 60 }, () => store.increment('ann')))
+  await read
+  const counted = results.filter(({ status }) => status === 'fulfilled').length
+  assert.ok(counted > 0 && counted < 60)
+  assert.equal((await store.get('ann')).totalHits, counted)
 })
 
 test('no addition of a round trip is repeated after an unknown outcome', async (t) => {
