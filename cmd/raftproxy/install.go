@@ -158,7 +158,7 @@ func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 
 // stepsToJoin returns the steps on a machine that is not one of the first members.
 func stepsToJoin(r install.Unpacked) string {
-	steps := "Repeat any edits of the other machines' settings, such as table-role.\n"
+	steps := "Repeat any edits of the other machines' settings, such as table-role, that settings.yaml lacks.\n"
 	if r.Patroni {
 		steps = "Unpack the other machines' bundles, repeat any edits of the settings, and reload these machines.\n"
 	}

@@ -18,6 +18,8 @@ type group struct {
 	Patroni     bool      `yaml:"patroni"`
 	ServerNames []string  `yaml:"server-names,omitempty"`
 	Machines    []Machine `yaml:"machines"`
+
+	shared shared // from sharedFile
 }
 
 // Machine is a machine with one node.

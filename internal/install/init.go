@@ -69,6 +69,9 @@ func Init(r Request) (Result, error) {
 	if err == nil && !created {
 		warnings, err = f.checkSecrets(g, known)
 	}
+	if err == nil && !created {
+		err = f.readShared(g)
+	}
 	if err != nil {
 		return Result{}, Refusal{err}
 	}

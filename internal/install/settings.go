@@ -70,8 +70,8 @@ var templates = template.Must(template.New("").Option("missingkey=error").Funcs(
 	"sql":  func(text string) string { return "'" + strings.ReplaceAll(text, "'", "''") + "'" },
 }).ParseFS(templateFiles, "templates/*"))
 
-// filesOf returns the files of a machine's bundle, by name.
-func (f folder) filesOf(g *group, m Machine) (map[string][]byte, error) {
+// settingsOf returns a machine's files that have a template, by name.
+func (f folder) settingsOf(g *group, m Machine) (map[string][]byte, error) {
 	passwords, err := f.passwords(g)
 	if err != nil {
 		return nil, err
@@ -88,6 +88,16 @@ func (f folder) filesOf(g *group, m Machine) (map[string][]byte, error) {
 			return nil, err
 		}
 		files[name] = text.Bytes()
+	}
+	files[NodeSettings] = g.shared.mergeInto(files[NodeSettings])
+	return files, nil
+}
+
+// filesOf returns the files of a machine's bundle, by name.
+func (f folder) filesOf(g *group, m Machine) (map[string][]byte, error) {
+	files, err := f.settingsOf(g, m)
+	if err != nil {
+		return nil, err
 	}
 	for name, source := range f.secretFiles(g.Patroni, m) {
 		files[name], err = os.ReadFile(source)

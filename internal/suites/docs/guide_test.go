@@ -32,6 +32,7 @@ func TestFirstGroup(t *testing.T) {
 	n.boot(t, "db4")
 	n.follow(t, only("db4", install)...)
 	n.run(t, "db4", `cd /; runuser -u postgres -- psql -c "CREATE ROLE raftable"`)
+	n.follow(t, only("db4", []step{certificateCopy(t)})...)
 	n.follow(t, stepsIn(sections(t, "operations.md", "A new member"))...)
 	for name := range n.machines {
 		n.run(t, name, "grep -x 'table-role: raftable' /etc/raftproxy/raftproxy.yaml")
@@ -41,6 +42,13 @@ func TestFirstGroup(t *testing.T) {
 	}
 
 	n.remove(t, "db1", "db2", "db3", "db4")
+}
+
+// certificateCopy returns the step that copies PostgreSQL's certificate for the node.
+func certificateCopy(t *testing.T) step {
+	t.Helper()
+	steps := stepsIn(sections(t, "install.md", "With your own PostgreSQL"))
+	return steps[slices.IndexFunc(steps, func(s step) bool { return strings.Contains(s.script, "ssl_cert_file") })]
 }
 
 // patroniGuide returns the steps from the package to the first write after the switchover.

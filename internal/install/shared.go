@@ -1,0 +1,104 @@
+package install
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/raftproxy/raftproxy/internal/config"
+)
+
+// sharedFile has the operator's settings for all nodes. It is optional.
+const sharedFile = "settings.yaml"
+
+// shared is the content of sharedFile.
+type shared struct {
+	names []string
+	text  []byte // a block mapping, which can follow other settings
+}
+
+// derivedSettings returns the settings that must follow the machines and the passwords, and so cannot be shared.
+func (g *group) derivedSettings() []string {
+	names := []string{"node-id", "peers", "join", "raft-address", "raft-tls-cert", "raft-tls-key"}
+	if g.Patroni {
+		names = append(names, "upstream", "upstream-password", "patroni-api", "etcd-listen")
+	}
+	return names
+}
+
+// readShared sets g.shared, and checks the resulting settings of each machine.
+func (f folder) readShared(g *group) error {
+	name := f.path(sharedFile)
+	text, err := os.ReadFile(name)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	g.shared, err = parseShared(text)
+	if err != nil {
+		return fmt.Errorf("%s: %w. Correct the file", name, err)
+	}
+	for _, setting := range g.shared.names {
+		if slices.Contains(g.derivedSettings(), setting) {
+			return fmt.Errorf("%s: init writes the setting %s for each machine. Remove it from the file", name, setting)
+		}
+	}
+
+	for _, m := range g.Machines {
+		files, err := f.settingsOf(g, m)
+		if err != nil {
+			return err
+		}
+		if err := checkNodeSettings(files[NodeSettings]); err != nil {
+			return fmt.Errorf("%s: the node on %s would not start: %w. Correct the file", name, m.Name, err)
+		}
+	}
+	return nil
+}
+
+func parseShared(text []byte) (s shared, err error) {
+	var file config.File
+	if _, err := file.Load(bytes.NewReader(text)); err != nil {
+		return s, err
+	}
+	if lines := file.Errors(nil); len(lines) > 0 {
+		for i := range lines {
+			lines[i] = strings.TrimPrefix(lines[i], "config: ") // the name of a file that is read from memory
+		}
+		return s, errors.New(strings.Join(lines, "; "))
+	}
+
+	var document yaml.Node
+	if err := yaml.Unmarshal(text, &document); err != nil || len(document.Content) == 0 {
+		return s, err
+	}
+	mapping := document.Content[0]
+	for pair := range slices.Chunk(mapping.Content, 2) {
+		s.names = append(s.names, pair[0].Value)
+	}
+	mapping.Style = 0 // without braces
+	s.text, err = yaml.Marshal(mapping)
+	return s, err
+}
+
+// mergeInto appends the shared settings to those of the template, and disables the template's lines for them.
+func (s shared) mergeInto(settings []byte) []byte {
+	if len(s.names) == 0 {
+		return settings
+	}
+	for _, name := range s.names { // only derived settings have several lines
+		line := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + `: .*`)
+		settings = line.ReplaceAllLiteral(settings, []byte("# "+name+" is set below."))
+	}
+	return slices.Concat(settings, []byte("\n# From "+sharedFile+" in the group's folder.\n"), s.text)
+}
