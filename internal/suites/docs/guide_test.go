@@ -27,12 +27,16 @@ func TestFirstGroup(t *testing.T) {
 		}
 	}
 	n.follow(t, stepsIn(sections(t, "upgrading.md", "Upgrade a group"))...)
-	n.renew(t, sections(t, "runbooks.md", "Certificates expire"), "members", "7001")
+	for range 2 {
+		n.renew(t, sections(t, "runbooks.md", "Certificates expire"), "members", "7001")
+		n.renewPostgres(t)
+	}
+	n.follow(t, step{[]string{"db1"}, "systemctl restart raftproxy; raftproxy status --wait 5m"})
 
 	n.boot(t, "db4")
 	n.follow(t, only("db4", install)...)
 	n.run(t, "db4", `cd /; runuser -u postgres -- psql -c "CREATE ROLE raftable"`)
-	n.follow(t, only("db4", []step{certificateCopy(t)})...)
+	n.follow(t, only("db4", stepsIn(certificateCopy(t)))...)
 	n.follow(t, stepsIn(sections(t, "operations.md", "A new member"))...)
 	for name := range n.machines {
 		n.run(t, name, "grep -x 'table-role: raftable' /etc/raftproxy/raftproxy.yaml")
@@ -44,11 +48,21 @@ func TestFirstGroup(t *testing.T) {
 	n.remove(t, "db1", "db2", "db3", "db4")
 }
 
-// certificateCopy returns the step that copies PostgreSQL's certificate for the node.
-func certificateCopy(t *testing.T) step {
+// certificateCopy returns the whole block that copies PostgreSQL's certificate for the node.
+func certificateCopy(t *testing.T) string {
 	t.Helper()
-	steps := stepsIn(sections(t, "install.md", "With your own PostgreSQL"))
-	return steps[slices.IndexFunc(steps, func(s step) bool { return strings.Contains(s.script, "ssl_cert_file") })]
+	blocks := blocksIn(sections(t, "install.md", "With your own PostgreSQL"))
+	i := slices.IndexFunc(blocks, func(block string) bool { return strings.Contains(block, "ssl_cert_file") })
+	return "```sh\n" + blocks[i] + "```"
+}
+
+// renewPostgres gives each of Debian's servers a new certificate, and repeats the block that copies it.
+func (n *network) renewPostgres(t *testing.T) {
+	t.Helper()
+	for name := range n.machines {
+		n.run(t, name, "make-ssl-cert generate-default-snakeoil --force-overwrite; systemctl reload postgresql")
+	}
+	n.renew(t, certificateCopy(t), "", "6432 -starttls postgres")
 }
 
 // patroniGuide returns the steps from the package to the first write after the switchover.
@@ -74,7 +88,8 @@ func TestGuideIsShort(t *testing.T) {
 }
 
 // TestPatroniGuide follows docs/install.md for Patroni. It checks that the result is closed to strangers, works with
-// the production settings of docs/frameworks.md, and is closed to a user whose role was revoked.
+// the production settings of docs/frameworks.md, and is closed to a user whose role was revoked. Then it renews the
+// certificates that only this installation has, twice.
 func TestPatroniGuide(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -82,6 +97,11 @@ func TestPatroniGuide(t *testing.T) {
 	n.checkClosed(t)
 	n.useStores(t)
 	n.revoke(t)
+	for range 2 {
+		n.renew(t, sections(t, "runbooks.md", "Certificates expire"), "etcd", "2379")
+		n.renew(t, sections(t, "security.md", "Renew a shared certificate"), "server",
+			"5432 -starttls postgres", "6432 -starttls postgres")
+	}
 }
 
 // revoke follows docs/security.md while the user has a session on a standby. That session must end, and a new one must
