@@ -19,7 +19,8 @@ type group struct {
 	ServerNames []string  `yaml:"server-names,omitempty"`
 	Machines    []Machine `yaml:"machines"`
 
-	shared shared // from sharedFile
+	shared          shared // from sharedFile
+	templateVersion int    // from versionFile
 }
 
 // Machine is a machine with one node.

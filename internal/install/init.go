@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"syscall"
 
 	"go.yaml.in/yaml/v3"
@@ -19,6 +20,12 @@ import (
 const (
 	groupFile   = "group.yaml"
 	groupHeader = "# The machines of a raftproxy group. \"raftproxy init\" maintains this file.\n"
+
+	// versionFile has the version of the templates with which the folder was created. A folder keeps the values of its
+	// version, because a changed bundle would conflict with the operator's edits. The version is not in groupFile,
+	// where an earlier program would refuse it.
+	versionFile     = "template-version"
+	newestTemplates = 2
 
 	secretMode fs.FileMode = 0o600
 )
@@ -60,7 +67,7 @@ func Init(r Request) (Result, error) {
 	}
 	created := g == nil
 	if created {
-		g = &group{ID: rand.Text(), Patroni: r.Patroni}
+		g = &group{ID: rand.Text(), Patroni: r.Patroni, templateVersion: newestTemplates}
 	}
 
 	known := slices.Clone(g.Machines)
@@ -106,7 +113,25 @@ func (f folder) readGroup() (*group, error) {
 	if g.ID == "" || len(g.Machines) == 0 {
 		return nil, errLost(fmt.Errorf("%s lacks the id or the machines", f.path(groupFile)))
 	}
-	return g, nil
+	g.templateVersion, err = f.readTemplateVersion()
+	return g, err
+}
+
+// readTemplateVersion returns 1 for a folder without versionFile.
+func (f folder) readTemplateVersion() (int, error) {
+	text, err := os.ReadFile(f.path(versionFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		return 1, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+
+	version, err := strconv.Atoi(string(bytes.TrimSpace(text)))
+	if err != nil {
+		return 0, errLost(fmt.Errorf("%s has no number", f.path(versionFile)))
+	}
+	return version, nil
 }
 
 func decodeStrictly(text []byte, into any) error {
@@ -150,6 +175,10 @@ func (f folder) create(g *group) error {
 	defer func() { _ = os.RemoveAll(temporary) }()
 
 	if err := folder(temporary).createSecrets(g); err != nil {
+		return Refusal{err}
+	}
+	version := fmt.Appendln(nil, g.templateVersion)
+	if err := durable.WriteFile(folder(temporary).path(versionFile), version, secretMode); err != nil {
 		return Refusal{err}
 	}
 	if _, err := folder(temporary).update(g, g.Machines, nil); err != nil {

@@ -406,3 +406,25 @@ func TestMachineWithoutNumber(t *testing.T) {
 		return err
 	})
 }
+
+// TestNewestTemplates checks that a new folder has the newest values, also after a later run.
+func TestNewestTemplates(t *testing.T) {
+	dir := newGroup(t, true, three...)
+	if must(Init(Request{Dir: dir})).Changed {
+		t.Error("the second run has changed the bundles")
+	}
+	settings := string(must(ReadBundle(filepath.Join(dir, "db1.tar"))).Files[PatroniSettings])
+	for _, line := range []string{
+		"    - locale: C.UTF-8",
+	} {
+		if !strings.Contains(settings, "\n"+line+"\n") {
+			t.Errorf("Patroni's settings lack the line %q", line)
+		}
+	}
+
+	write(t, filepath.Join(dir, versionFile), "")
+	expectRefusal(t, dir, "template-version has no number", func() error {
+		_, err := Init(Request{Dir: dir})
+		return err
+	})
+}

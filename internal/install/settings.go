@@ -78,7 +78,7 @@ func (f folder) settingsOf(g *group, m Machine) (map[string][]byte, error) {
 	}
 	data := map[string]any{
 		"Self": m, "Machines": g.Machines, "Patroni": g.Patroni, "Passwords": passwords, "TableRole": TableRole,
-		"BinDir": BinDirMark,
+		"BinDir": BinDirMark, "Version": g.templateVersion,
 	}
 
 	files := map[string][]byte{}

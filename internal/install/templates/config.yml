@@ -42,6 +42,10 @@ bootstrap:
 {{- end}}{{end}}
   initdb:
     - encoding: UTF8
+{{- if ge .Version 2}}
+    # Every machine has this locale. A server does not start on a machine that lacks the cluster's locale.
+    - locale: C.UTF-8
+{{- end}}
     - data-checksums
   post_bootstrap: psql --no-psqlrc --set ON_ERROR_STOP=1 --file /etc/patroni/bootstrap.sql
 

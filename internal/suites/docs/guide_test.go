@@ -94,6 +94,9 @@ func TestPatroniGuide(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	n := installPatroni(t)
+	if got := n.sql(t, "db1", "SHOW lc_messages"); got != "C.UTF-8" {
+		t.Errorf("the cluster has the locale %s, want C.UTF-8", got)
+	}
 	n.checkClosed(t)
 	n.useStores(t)
 	n.revoke(t)
@@ -146,6 +149,12 @@ func installPatroni(t *testing.T) *network {
 	n.checkNoSecret(t, "the output of the guide", said)
 	n.waitForCluster(t)
 	return n
+}
+
+// sql runs a statement on the server of a machine, as a superuser.
+func (n *network) sql(t *testing.T, name, statement string) string {
+	t.Helper()
+	return n.run(t, name, `cd /; runuser -u postgres -- psql -Atc "`+statement+`"`)
 }
 
 const patronictl = "patronictl -c /etc/patroni/config.yml "
