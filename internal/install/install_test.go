@@ -416,6 +416,8 @@ func TestNewestTemplates(t *testing.T) {
 	settings := string(must(ReadBundle(filepath.Join(dir, "db1.tar"))).Files[PatroniSettings])
 	for _, line := range []string{
 		"    - locale: C.UTF-8",
+		"        wal_keep_size: 2GB",
+		"        max_slot_wal_keep_size: 10GB",
 	} {
 		if !strings.Contains(settings, "\n"+line+"\n") {
 			t.Errorf("Patroni's settings lack the line %q", line)

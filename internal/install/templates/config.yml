@@ -32,6 +32,13 @@ bootstrap:
     synchronous_mode: true
     postgresql:
       use_pg_rewind: true
+{{- if ge .Version 2}}
+      parameters:
+        # A standby can miss this much WAL, even after Patroni has dropped its slot. Then it needs "patronictl reinit".
+        wal_keep_size: 2GB
+        # A standby that does not catch up must not fill the disks of the others. This also limits logical slots.
+        max_slot_wal_keep_size: 10GB
+{{- end}}
       # Clients connect through the nodes, so they need no line of their own.
       pg_hba:
         - "local all all peer"

@@ -113,8 +113,12 @@ func (v *view) unfit(i int) (reason, remedy string) {
 
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
-		return "is a standby that does not follow the primary",
-			noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
+		remedy = noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
+		if s.PatroniUp {
+			remedy += " If it needs WAL that has already been removed, copy the database again with patronictl reinit. " +
+				"Until then, its slot may fill the disks of the other servers."
+		}
+		return "is a standby that does not follow the primary", remedy
 	case !p.follows && (p.of != 0 || mayHaveDiverged):
 		return "is a standby whose replication is not confirmed yet",
 			noReaders + "If this continues for more than a few seconds, check its log."

@@ -55,6 +55,47 @@ func TestPatroniMaintenance(t *testing.T) {
 	w.checkNothingLost(t, "db4")
 }
 
+// TestAbsentStandby stops a standby until the primary has removed the WAL that it needs, and follows the runbook. The
+// test lowers the limits, so that it writes little WAL. The step of the upgrade then restores them.
+func TestAbsentStandby(t *testing.T) {
+	need.Night(t, "it installs three machines, and waits for several cycles of Patroni")
+	t.Parallel()
+	n := installPatroni(t)
+	roles := n.waitForCluster(t)
+	primary, absent := roles[0], roles[2]
+	awaitLimits := func(want string) {
+		t.Helper()
+		const limits = "SELECT current_setting('wal_keep_size'), current_setting('max_slot_wal_keep_size')"
+		poll.Until(t, "the limits are "+want, func() bool { return n.sql(t, primary, limits) == want })
+	}
+	awaitLimits("2GB|10GB")
+
+	n.run(t, primary, patronictl+"edit-config --force -p wal_keep_size=16MB -p max_slot_wal_keep_size=64MB")
+	n.run(t, absent, "systemctl stop patroni")
+	awaitLimits("16MB|64MB")
+	for range 8 { // each segment has 16 MB
+		n.sql(t, primary, "INSERT INTO t VALUES (2); SELECT pg_switch_wal()")
+		n.sql(t, primary, "CHECKPOINT")
+	}
+
+	n.run(t, absent, "systemctl start patroni")
+	poll.For(t, "status names the repair", func() error {
+		out, _ := n.machines[primary].try("raftproxy status")
+		if !strings.Contains(out, "patronictl reinit") {
+			return errors.New(out)
+		}
+		return nil
+	})
+
+	n.follow(t, stepsIn(sections(t, "patroni.md", "Limit the WAL"))...)
+	n.follow(t, stepsIn(strings.ReplaceAll(sections(t, "patroni.md", "A standby does not catch up"), "db3", absent))...)
+	awaitLimits("2GB|10GB")
+	n.waitForCluster(t)
+	if got := n.sql(t, absent, "SELECT count(*) FROM t WHERE n = 2"); got != "8" {
+		t.Errorf("%s has %s of the 8 rows that it has missed", absent, got)
+	}
+}
+
 // bootWithPackages starts a new machine, and runs the steps of the guide that install packages.
 func (n *network) bootWithPackages(t *testing.T, name string) {
 	t.Helper()
