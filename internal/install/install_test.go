@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
@@ -418,6 +419,7 @@ func TestNewestTemplates(t *testing.T) {
 		"    - locale: C.UTF-8",
 		"        wal_keep_size: 2GB",
 		"        max_slot_wal_keep_size: 10GB",
+		`        - "local replication postgres peer"`,
 	} {
 		if !strings.Contains(settings, "\n"+line+"\n") {
 			t.Errorf("Patroni's settings lack the line %q", line)
@@ -429,4 +431,27 @@ func TestNewestTemplates(t *testing.T) {
 		_, err := Init(Request{Dir: dir})
 		return err
 	})
+}
+
+func TestUnpackIgnoresUmask(t *testing.T) {
+	dir := newGroup(t, true, three...)
+	h := newHost(t, "10.0.0.1")
+	must(0, errors.Join(os.RemoveAll(h.path(nodeDir)), os.Mkdir(h.path(patroniDir), 0o700)))
+	defer syscall.Umask(syscall.Umask(0o077))
+
+	must(Unpack(filepath.Join(dir, "db1.tar"), h, false))
+	for name, want := range map[string]fs.FileMode{nodeDir: 0o755, patroniDir: 0o700} {
+		if mode := must(os.Stat(h.path(name))).Mode().Perm(); mode != want {
+			t.Errorf("%s has the mode %v, want %v", name, mode, want)
+		}
+	}
+}
+
+// TestPackageSettingsArePinned checks the bytes of the package's conffile. After any change to it, dpkg would ask on
+// each machine whether to replace the node's settings, and an upgrade without a terminal would fail.
+func TestPackageSettingsArePinned(t *testing.T) {
+	const released = "cf5ccc73bd997714f23b9a612ad9c6382ed3b20fc42b036da9b5bfbae12a268d"
+	if checksum(must(os.ReadFile("../../deploy/package/raftproxy.yaml"))) != released {
+		t.Error("deploy/package/raftproxy.yaml has changed. Restore it, and describe new settings in the manual")
+	}
 }

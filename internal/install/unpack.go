@@ -265,7 +265,7 @@ func (c *Change) apply() (err error) {
 // writeTo replaces a file at once. Only its owner can ever read the content.
 func (c *Change) writeTo(path string) (err error) {
 	dir := filepath.Dir(path)
-	if err := os.MkdirAll(dir, 0o755); err != nil {
+	if err := createDir(dir); err != nil {
 		return err
 	}
 	f, err := os.CreateTemp(dir, filepath.Base(path)+".part") // with secretMode
@@ -282,4 +282,15 @@ func (c *Change) writeTo(path string) (err error) {
 		return err
 	}
 	return durable.SyncDir(dir)
+}
+
+// createDir creates a missing directory that the services can enter, whatever the umask.
+func createDir(dir string) error {
+	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	return os.Chmod(dir, 0o755)
 }

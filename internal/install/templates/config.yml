@@ -42,6 +42,9 @@ bootstrap:
       # Clients connect through the nodes, so they need no line of their own.
       pg_hba:
         - "local all all peer"
+{{- if ge .Version 2}}
+        - "local replication postgres peer"
+{{- end}}
         - "host all all 127.0.0.1/32 scram-sha-256"
         - "host replication replicator 127.0.0.1/32 scram-sha-256"
 {{- range .Machines}}{{range .AccessLines}}

@@ -37,6 +37,10 @@ metrics-listen: 127.0.0.1:9001
 
 # Clients connect here, with IPv4 or IPv6.
 listen: 0.0.0.0:6432
+{{- if ge .Version 2}}
+# PostgreSQL sees only the node's address, so every role with a password can log in from anywhere. To limit that:
+#client-cidrs: [10.0.0.0/8]
+{{- end}}
 {{- if not .Patroni}}
 
 # The node forwards its clients to 127.0.0.1:5432, unless you add the setting upstream.

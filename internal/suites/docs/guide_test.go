@@ -98,6 +98,8 @@ func TestPatroniGuide(t *testing.T) {
 		t.Errorf("the cluster has the locale %s, want C.UTF-8", got)
 	}
 	n.checkClosed(t)
+	n.follow(t, stepsIn(sections(t, "install.md", "Next steps"))...)
+	n.run(t, "db1", "test -s /var/lib/postgresql/backup/base.tar.gz")
 	n.useStores(t)
 	n.revoke(t)
 	for range 2 {
