@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/api/admin"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
@@ -13,23 +14,44 @@ import (
 // roleLimit is the timeout for the query whether PostgreSQL has a role.
 const roleLimit = time.Second
 
-// setWriters changes an access rule, unless this node's PostgreSQL does not have the role.
-func (n *node) setWriters(ctx context.Context, prefix, role string) (checked bool, err error) {
+// setWriters changes an access rule, unless the session of an idle client shows that PostgreSQL lacks the role. Without
+// such a session, it asks the primary, but only for a warning: scripts may set a rule before they create its role.
+func (n *node) setWriters(ctx context.Context, prefix, role string) (check admin.RoleCheck, err error) {
 	if role != "" {
 		asking, cancel := context.WithTimeout(ctx, roleLimit)
 		defer cancel()
 		exists, known := n.proxy.HasRole(asking, role)
 		if known && !exists {
-			return true, &sqlstate.Error{
+			return check, &sqlstate.Error{
 				State:   sqlstate.InvalidParameterValue,
 				Message: fmt.Sprintf("PostgreSQL has no role %q", role),
 				Detail:  "No access rule was changed.",
 				Hint:    "Create the role on each PostgreSQL server of the group, or correct its name.",
 			}
 		}
-		checked = known
+		if !known {
+			exists, known = n.primaryHasRole(ctx, role)
+		}
+		check = admin.RoleCheck{Checked: known && exists, Missing: known && !exists}
 	}
-	return checked, n.table.Load().SetWriters(ctx, prefix, role)
+	return check, n.table.Load().SetWriters(ctx, prefix, role)
+}
+
+// primaryHasRole reports whether the primary has a role. known is false unless the node has its own login there.
+func (n *node) primaryHasRole(ctx context.Context, role string) (exists, known bool) {
+	f := n.finder.Load()
+	if f == nil {
+		return false, false
+	}
+	address, ip := f.Primary()
+	if address == "" {
+		return false, false
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, roleLimit)
+	defer cancel()
+	exists, err := f.members.HasRole(ctx, address, ip, role)
+	return exists, err == nil
 }
 
 // roleProblems returns a problem for each role in the rules that PostgreSQL lacks, as far as the proxy has noticed. It

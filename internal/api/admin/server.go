@@ -82,8 +82,8 @@ type Options struct {
 	Locks    func(limit int, prefixes []string) (any, error)
 	Sessions func() any
 	// SetWriters allows only members of role to change keys with a prefix, or allows it to everybody if role is "". It
-	// fails if PostgreSQL does not have the role. checked is false if it could not check that.
-	SetWriters func(ctx context.Context, prefix, role string) (checked bool, err error)
+	// fails if a client's session shows that PostgreSQL does not have the role.
+	SetWriters func(ctx context.Context, prefix, role string) (RoleCheck, error)
 	Caches     Caches // only called when there is a table
 	// ForgetPrimary makes the group forget which PostgreSQL server is the primary, and returns its address. It is nil if
 	// upstream names one server, and only called when there is a table.

@@ -8,10 +8,16 @@ import (
 	"github.com/raftproxy/raftproxy/internal/change"
 )
 
+// RoleCheck is the result of the check whether PostgreSQL has the role of a new access rule.
+type RoleCheck struct {
+	Checked bool `json:"checked"`           // PostgreSQL has the role
+	Missing bool `json:"missing,omitempty"` // the primary lacks the role
+}
+
 // writersAnswer is the response to PUT /v1/writers.
 type writersAnswer struct {
-	Checked bool     `json:"checked"`
-	Open    []string `json:"open,omitempty"` // the longer prefixes whose keys everybody may still change
+	RoleCheck
+	Open []string `json:"open,omitempty"` // the longer prefixes whose keys everybody may still change
 }
 
 // writers serves GET /v1/writers.
@@ -37,13 +43,13 @@ func (s *Server) setWriters(ctx context.Context, r *request) (any, error) {
 		return nil, err
 	}
 
-	checked, err := s.o.SetWriters(ctx, prefix, role)
+	check, err := s.o.SetWriters(ctx, prefix, role)
 	if err != nil {
 		return nil, err
 	}
 
 	all, _ := r.table.Writers() // the rule is set, even if the node has just stopped answering
-	return writersAnswer{checked, all.OpenBelow(prefix)}, nil
+	return writersAnswer{check, all.OpenBelow(prefix)}, nil
 }
 
 // openWriters serves DELETE /v1/writers?prefix=P, which opens the prefix, or with remove=true removes its rule.
@@ -67,12 +73,11 @@ func (c *Client) Writers(ctx context.Context) (all map[string]string, err error)
 	return all, err
 }
 
-// SetWriters allows only members of role to change keys with a prefix. checked is false if the node could not check
-// that PostgreSQL has the role.
-func (c *Client) SetWriters(ctx context.Context, prefix, role string) (checked bool, err error) {
+// SetWriters allows only members of role to change keys with a prefix.
+func (c *Client) SetWriters(ctx context.Context, prefix, role string) (check RoleCheck, err error) {
 	var a writersAnswer
 	err = c.decode(ctx, http.MethodPut, "/v1/writers?"+url.Values{"prefix": {prefix}, "role": {role}}.Encode(), &a)
-	return a.Checked, err
+	return a.RoleCheck, err
 }
 
 // OpenWriters allows everybody to change keys with a prefix.

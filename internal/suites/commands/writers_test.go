@@ -189,3 +189,22 @@ func TestRevokeOnStandby(t *testing.T) {
 	}
 	want("", "carol", set)
 }
+
+// TestWritersWithOwnLogin checks the role of a rule on a node that has no client, but its own login.
+func TestWritersWithOwnLogin(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	n := e2e.NewGroup(t, group.Options{Nodes: 2, Replicas: true}).Nodes()[0]
+	e2e.MustPsql(t, n.Postgres.URL(), "CREATE ROLE flags")
+
+	for role, warns := range map[string]bool{"flags": false, "flgas": true} {
+		poll.For(t, "the role "+role+" is checked", func() error {
+			r := e2e.Run(t, nil, "writers", role, "--admin", n.Admin)
+			warned := strings.Contains(r.ErrOut, `warning: PostgreSQL has no role "flgas"`)
+			if r.Code != 0 || !strings.Contains(r.Out, role) || warned != warns || (!warns && r.ErrOut != "") {
+				return fmt.Errorf("%+v", r)
+			}
+			return nil
+		})
+	}
+}
