@@ -62,6 +62,9 @@ func (v *view) describe(i int) (reason, remedy string) {
 		return s.Reason, "It accepted writes before. If " + v.known.Server + " is the correct primary, make " +
 			s.Address + " its standby before you start it."
 	case notQueried:
+		if s.Failure == Closed { // after pg_rewind, a former primary needs the WAL that it has missed before it opens
+			return s.Reason, remedyFor(Closed) + v.ifWALIsRemoved(i)
+		}
 		return s.Reason, remedyFor(s.Failure)
 	case otherCluster:
 		return "belongs to a different cluster than the recorded primary " + v.record().Server,

@@ -113,12 +113,8 @@ func (v *view) unfit(i int) (reason, remedy string) {
 
 	switch {
 	case p.stuck >= steadyTime, p.ahead:
-		remedy = noReaders + "Check its log: it may be disconnected, paused, or on another timeline."
-		if s.PatroniUp {
-			remedy += " If it needs WAL that has already been removed, copy the database again with patronictl reinit. " +
-				"Until then, its slot may fill the disks of the other servers."
-		}
-		return "is a standby that does not follow the primary", remedy
+		return "is a standby that does not follow the primary",
+			noReaders + "Check its log: it may be disconnected, paused, or on another timeline." + v.ifWALIsRemoved(i)
 	case !p.follows && (p.of != 0 || mayHaveDiverged):
 		return "is a standby whose replication is not confirmed yet",
 			noReaders + "If this continues for more than a few seconds, check its log."
@@ -129,6 +125,16 @@ func (v *view) unfit(i int) (reason, remedy string) {
 		return "is a standby that is not accepting new connections: " + s.Reason, noReaders + remedyFor(s.Failure)
 	}
 	return "", ""
+}
+
+// ifWALIsRemoved returns the advice for a server under Patroni that may need WAL that the primary has removed. The
+// repair deletes the server's data, so there is no advice without a running primary, or if the server has newer WAL.
+func (v *view) ifWALIsRemoved(i int) string {
+	if !v.servers[i].PatroniUp || v.measuredPrimary() == nil || v.past[i].progress.ahead {
+		return ""
+	}
+	return " If its log says that a WAL segment has already been removed, replace its data with patronictl reinit. " +
+		"Until then, its slot may fill the disks of the other servers."
 }
 
 func (v *view) exceedsMaxLag(i int) bool { return v.maxLag > 0 && v.past[i].lag > v.maxLag }
