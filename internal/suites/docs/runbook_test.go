@@ -399,7 +399,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		return os.Remove(filepath.Join(r.disk, "old.tar"))
 	case "raftproxy init --renew members": // these nodes have no folder "group". TestFirstGroup runs the real command
 		return r.renewMembers()
-	case "apt-get install -y --allow-downgrades /root/earlier/raftproxy_*_amd64.deb":
+	case "apt-get install -y -o Dpkg::Options::=--force-confold --allow-downgrades /root/earlier/raftproxy_*_amd64.deb":
 		if err := n.Stop(); err != nil {
 			return err
 		}
