@@ -14,22 +14,20 @@ type initCmd struct {
 	Machines    wordList `arg:"" optional:"" sep:"none" name:"name=address" help:"A machine, such as db1=10.0.0.1. Without Patroni, the address may be a host name. A later run adds machines."`
 	Dir         string   `name:"dir" default:"group" help:"Folder for the list of machines, the secrets and the bundles."`
 	Patroni     bool     `name:"patroni" help:"Also write the settings of Patroni and PostgreSQL, for a new cluster."`
+	Witnesses   []string `name:"witness" placeholder:"NAME=ADDRESS" help:"A machine with a node, but without PostgreSQL and Patroni. It is the third voter for two database machines."`
 	ServerNames []string `name:"server-name" placeholder:"NAME" help:"Further name or address in the certificate that clients see, such as that of a load balancer or a future machine. May be repeated."`
 	Renew       []string `name:"renew" placeholder:"KIND" help:"Replace the certificates of a kind: members, etcd or server. The folder keeps the old ones."`
+	Replaces    string   `name:"replace-secrets" placeholder:"OLD-DIR" help:"Create the folder with the machines and settings of an earlier folder, but with new authorities and passwords. The earlier folder needs only group.yaml."`
 }
 
 // wordList takes all remaining arguments. A plain []string would take only one, which config.Values splits at commas.
 type wordList []string
 
-// manualPage returns the address of a page of the manual.
-func manualPage(page string) string {
-	return "https://github.com/raftproxy/raftproxy/blob/main/docs/" + page
-}
-
 // Run writes the folder, and prints the next steps.
 func (c *initCmd) Run(s streams) error {
 	r, err := install.Init(install.Request{
-		Dir: c.Dir, Patroni: c.Patroni, Machines: c.Machines, ServerNames: c.ServerNames, Renew: c.Renew,
+		Dir: c.Dir, Patroni: c.Patroni, Machines: c.Machines, Witnesses: c.Witnesses, ServerNames: c.ServerNames,
+		Renew: c.Renew, Replaces: c.Replaces,
 	})
 	if err != nil {
 		return installError("init", err)
@@ -43,7 +41,7 @@ func (c *initCmd) Run(s streams) error {
 	}
 
 	var out strings.Builder
-	if r.Created { // an operator who wants to add a machine may be in the wrong directory
+	if r.Created && c.Replaces == "" { // an operator who wants to add a machine may be in the wrong directory
 		fmt.Fprintf(&out, "created a new group in the folder %s\n", c.Dir)
 	}
 	for _, m := range r.Machines {
@@ -65,30 +63,38 @@ func (c *initCmd) nextSteps(r install.Result) (steps []string) {
 	if slices.Contains(c.Renew, install.Server) {
 		steps = append(steps, "Until all machines have the new server.crt, logins with channel binding fail on some nodes.\n"+
 			"First set channel_binding=disable in all clients. Then unpack each bundle, and reload PostgreSQL: see\n"+
-			manualPage("security.md#renew-a-shared-certificate"))
+			install.Repository+"docs/security.md#renew-a-shared-certificate")
 	}
 
 	switch {
+	case c.Replaces != "":
+		return append(steps, "The old secrets still work. Unpacking the bundles begins an outage, so continue as in\n"+
+			install.SecretsSteps)
 	case len(r.Added) == 0:
 		return append(steps, "Copy each bundle to its machine, and run there as root: raftproxy unpack NAME.tar")
 	case !r.Patroni:
 		return append(steps, "Copy the new machine's bundle to it, and continue as in\n"+
-			manualPage("operations.md#a-new-member"))
+			install.Repository+"docs/operations.md#a-new-member")
 	}
 
 	var lines []string
 	for _, m := range r.Added {
 		lines = append(lines, m.AccessLines()...)
 	}
+	steps = append(steps, "Add these lines to pg_hba with \"patronictl edit-config\":\n  - "+strings.Join(lines, "\n  - "))
+	if r.Added[0].Witness { // the witnesses come last
+		return append(steps, "Then continue as in\n"+install.Repository+"docs/machines.md#add-a-witness")
+	}
 	return append(steps,
-		"Add these lines to pg_hba with \"patronictl edit-config\":\n  - "+strings.Join(lines, "\n  - "),
 		"Unpack the new bundles on the other machines before Patroni starts on the new one: see\n"+
-			manualPage("patroni.md#add-a-machine"))
+			install.Repository+"docs/patroni.md#add-a-machine")
 }
 
 type unpackCmd struct {
 	Bundle string `arg:"" help:"The bundle of this machine, such as db1.tar."`
 	Force  bool   `name:"force" help:"Replace edited files of which the bundle has a new version. A copy of each file is kept."`
+
+	ReplaceSecrets bool `name:"replace-secrets" help:"Accept the bundle of a folder that 'init --replace-secrets' has created."`
 }
 
 // Run installs the bundle, and prints the changes and the next steps.
@@ -100,9 +106,17 @@ func (c *unpackCmd) Run(s streams) error {
 	if err != nil {
 		return installError("unpack", err)
 	}
-	r, err := install.Unpack(c.Bundle, host, c.Force)
+	r, err := install.Unpack(c.Bundle, host, install.Options{Force: c.Force, ReplaceSecrets: c.ReplaceSecrets})
 	if err != nil {
 		return installError("unpack", err)
+	}
+	if c.ReplaceSecrets && !r.NewSecrets && !r.First {
+		report(s.err, "warning: this bundle is from the same folder as the previous one, so it has no new secrets. "+
+			"Unless you are repeating the command, copy the bundle from the new folder")
+	}
+	if r.OpensTable {
+		report(s.err, "warning: the new settings lack table-role, so every user of PostgreSQL may use the table once the "+
+			"node restarts. Set it in settings.yaml in the group's folder, run raftproxy init, and unpack the new bundle")
 	}
 	_, err = fmt.Fprint(s.out, describeUnpacked(r))
 	return err
@@ -139,6 +153,12 @@ func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 		return "Start the services with: systemctl enable --now raftproxy patroni\n" + rebuildStep(r)
 	case r.First:
 		return "Start the node with: systemctl enable --now raftproxy\n" + rebuildStep(r)
+	case r.NewSecrets:
+		return "When all machines have their new bundle, change the passwords and restart the services as in\n" + install.SecretsSteps + "\n"
+	case r.Moved && r.Patroni:
+		return "Use the new address with: systemctl restart raftproxy patroni\n"
+	case r.Moved:
+		return "Use the new address with: systemctl restart raftproxy\n"
 	}
 
 	wrote := func(suffix string) bool {
@@ -148,7 +168,8 @@ func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 		steps += "The node and Patroni's client for etcd load new certificates by themselves.\n"
 	}
 	if wrote(install.NodeSettings) {
-		steps += "Apply the node's settings with: systemctl reload raftproxy\n"
+		steps += "Apply the node's settings with: systemctl reload raftproxy\n" +
+			"Some settings, such as table-role, need a restart instead: see man raftproxy\n"
 	}
 	if wrote(install.PatroniSettings) || wrote("patroni/server.crt") {
 		steps += "Reload Patroni and PostgreSQL with: systemctl reload patroni\n"

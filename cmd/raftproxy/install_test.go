@@ -40,7 +40,7 @@ func TestInstallOutput(t *testing.T) {
 	}
 	unpack := func(name string, h install.Host) string {
 		t.Helper()
-		r, err := install.Unpack(filepath.Join(dir, name+".tar"), h, false)
+		r, err := install.Unpack(filepath.Join(dir, name+".tar"), h, install.Options{})
 		if err != nil {
 			t.Fatal(err)
 		}

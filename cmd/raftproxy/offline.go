@@ -14,6 +14,7 @@ import (
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/cli/tablefile"
 	"github.com/raftproxy/raftproxy/internal/config"
+	"github.com/raftproxy/raftproxy/internal/install"
 	"github.com/raftproxy/raftproxy/internal/node"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
@@ -76,7 +77,7 @@ func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member
 			member, keys)
 	}
 
-	report(s.err, sessionsAdvice+manualPage("runbooks.md#ended-sessions-are-back"))
+	report(s.err, sessionsAdvice+install.Repository+"docs/runbooks.md#ended-sessions-are-back")
 	for _, prefix := range c.paused {
 		report(s.err, fmt.Sprintf(pausedAdvice, sqlstate.Printable(prefix)))
 	}

@@ -30,6 +30,9 @@ type manifest struct {
 	Checksums  map[string]string `yaml:"sha256"`            // by the name of the file
 }
 
+// runsPatroni reports whether the machine has Patroni and PostgreSQL.
+func (m *manifest) runsPatroni() bool { return m.Patroni && !m.Machine.Witness }
+
 // Bundle is the content of a bundle.
 type Bundle struct {
 	manifest manifest
@@ -104,7 +107,8 @@ func readBundle(from io.Reader) (*Bundle, error) {
 
 	// The names are those that Init would choose, so a bundle cannot write other files.
 	m := b.manifest
-	known := slices.AppendSeq(settingsFiles(m.Patroni), maps.Keys(folder("").secretFiles(m.Patroni, m.Machine)))
+	known := settingsFiles(m.Patroni, m.Machine)
+	known = slices.AppendSeq(known, maps.Keys(folder("").secretFiles(m.Patroni, m.Machine)))
 	for _, name := range known {
 		if content, ok := files[name]; !ok || checksum(content) != m.Checksums[name] {
 			return nil, fmt.Errorf("%s is missing or changed", name)

@@ -19,8 +19,11 @@ type group struct {
 	ServerNames []string  `yaml:"server-names,omitempty"`
 	Machines    []Machine `yaml:"machines"`
 
-	shared          shared // from sharedFile
-	templateVersion int    // from versionFile
+	removed         []Machine // in the file, they are among the machines
+	shared          shared    // from sharedFile
+	templateVersion int       // from versionFile
+
+	losesFirstMembers bool // this run has marked all machines as added
 }
 
 // Machine is a machine with one node.
@@ -28,7 +31,9 @@ type Machine struct {
 	Name    string `yaml:"name"`
 	Address string `yaml:"address"` // an IP address, or without Patroni also a host name
 	Number  uint64 `yaml:"node-id"`
-	Added   bool   `yaml:"added,omitempty"` // it is not one of the first members, and so joins the group
+	Added   bool   `yaml:"added,omitempty"`   // its node joins the running group, and never starts a new group
+	Witness bool   `yaml:"witness,omitempty"` // it has neither PostgreSQL nor Patroni
+	Removed bool   `yaml:"removed,omitempty"` // it has left the group, and only reserves its number
 }
 
 // At returns the machine's address with a port.
@@ -74,11 +79,11 @@ func parseAddress(text string) (string, error) {
 	return ip.String(), nil
 }
 
-// add adds the machines in arguments of the form NAME=ADDRESS, and returns those that are new.
-func (g *group) add(arguments []string) (added []Machine, err error) {
+// add adds the machines and the witnesses in arguments of the form NAME=ADDRESS, and returns those that are new.
+func (g *group) add(machines, witnesses []string) (added []Machine, err error) {
 	hasBegun := len(g.Machines) > 0
 	var named []string
-	for _, argument := range arguments {
+	for i, argument := range slices.Concat(machines, witnesses) {
 		name, text, ok := strings.Cut(argument, "=")
 		if !ok {
 			return nil, fmt.Errorf("%q is not NAME=ADDRESS. Write a machine as in db1=10.0.0.1", argument)
@@ -92,23 +97,71 @@ func (g *group) add(arguments []string) (added []Machine, err error) {
 		}
 		named = append(named, name)
 
-		if i := slices.IndexFunc(g.Machines, func(m Machine) bool { return m.Name == name }); i >= 0 {
-			if known := g.Machines[i].Address; known != address {
-				return nil, fmt.Errorf("%s already has the address %s. Give a new machine a new name", name, known)
-			}
-			continue
+		m := Machine{Name: name, Address: address, Number: g.nextNumber(), Added: hasBegun, Witness: i >= len(machines)}
+		switch known := g.named(name); {
+		case known == nil:
+			g.Machines = append(g.Machines, m)
+			added = append(added, m)
+		case known.Address != address:
+			return nil, fmt.Errorf("%s already has the address %s. Give a new machine a new name. "+
+				"To correct or change the address, edit %s (see %s)", name, known.Address, groupFile, addressSteps)
+		case known.Witness != m.Witness:
+			return nil, fmt.Errorf("%s is already in the group, and --witness cannot change its role. "+
+				"Omit the machine, or remove it first (see %s)", name, removalSteps)
 		}
-
-		m := Machine{Name: name, Address: address, Number: g.nextNumber(), Added: hasBegun}
-		g.Machines = append(g.Machines, m)
-		added = append(added, m)
 	}
 	return added, g.check()
 }
 
+// named returns nil if the group has no machine with this name.
+func (g *group) named(name string) *Machine {
+	if i := slices.IndexFunc(g.Machines, func(m Machine) bool { return m.Name == name }); i >= 0 {
+		return &g.Machines[i]
+	}
+	return nil
+}
+
+// where returns the machines that meet a condition.
+func (g *group) where(condition func(Machine) bool) []Machine {
+	return slices.DeleteFunc(slices.Clone(g.Machines), func(m Machine) bool { return !condition(m) })
+}
+
+// servers returns the machines that have PostgreSQL.
+func (g *group) servers() []Machine { return g.where(func(m Machine) bool { return !m.Witness }) }
+
+// setAsideRemoved moves the removed machines out of g.Machines.
+//
+// Once a first member is removed, all machines count as added. With a shorter list of first members, a rebuilt machine
+// could start a second group: for example, db1 would do so at once if it were the only first member left.
+func (g *group) setAsideRemoved() {
+	if slices.ContainsFunc(g.Machines, func(m Machine) bool { return m.Removed && !m.Added }) {
+		g.losesFirstMembers = true
+		for i := range g.Machines {
+			g.Machines[i].Added = true
+		}
+	}
+	g.removed = g.where(func(m Machine) bool { return m.Removed })
+	g.Machines = g.where(func(m Machine) bool { return !m.Removed })
+}
+
+// contacts returns the machines for a node's setting peers, or else for its setting join.
+func (g *group) contacts(self Machine) (peers, join []Machine) {
+	first := g.where(func(m Machine) bool { return !m.Added })
+	earlier := g.where(func(m Machine) bool { return m.Number < self.Number })
+	switch {
+	case !self.Added:
+		return first, nil
+	case len(g.Machines) == 1: // there is no other member to join
+		return g.Machines, nil
+	case len(first) > 0 && len(earlier) > 0: // a later machine must not change this list
+		return nil, earlier
+	}
+	return nil, g.where(func(m Machine) bool { return m != self })
+}
+
 func (g *group) nextNumber() uint64 {
 	highest := uint64(0)
-	for _, m := range g.Machines {
+	for _, m := range slices.Concat(g.Machines, g.removed) {
 		highest = max(highest, m.Number)
 	}
 	return highest + 1
@@ -116,11 +169,12 @@ func (g *group) nextNumber() uint64 {
 
 // check checks the list of machines, which an operator may also have edited.
 func (g *group) check() error {
-	if len(g.Machines) == 0 {
-		return errors.New("there are no machines. Name them as in db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3")
+	if len(g.servers()) == 0 {
+		return errors.New("there are no machines with PostgreSQL. Name them as in db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3")
 	}
-	if g.Patroni && len(g.Machines) == 1 {
-		return errors.New("a failover needs more than one machine. Name three, or omit --patroni")
+	if g.Patroni && len(g.servers()) == 1 {
+		return errors.New("a failover needs more than one machine with PostgreSQL. For a new group, name three, " +
+			"or omit --patroni. In an existing group, add another machine before you remove this one")
 	}
 
 	for i, m := range g.Machines {
@@ -143,7 +197,8 @@ func (g *group) check() error {
 			case other.Name == m.Name || other.Number == m.Number:
 				return fmt.Errorf("%s and %s have the same name or node-id. Correct %s", other.Name, m.Name, groupFile)
 			case other.Address == m.Address:
-				return fmt.Errorf("%s and %s both have the address %s. Correct one of them", other.Name, m.Name, m.Address)
+				return fmt.Errorf("%s and %s both have the address %s. Correct one of them. "+
+					"If a machine has left the group, remove it first (see %s)", other.Name, m.Name, m.Address, removalSteps)
 			case other.isLoopback() != m.isLoopback():
 				return fmt.Errorf("%s and %s cannot reach each other, because one has a loopback address. Correct it",
 					other.Name, m.Name)

@@ -66,13 +66,15 @@ func (h Host) checkIs(m Machine) error {
 	}
 	if !m.HasHostName() {
 		return fmt.Errorf("the bundle is for %s, but this machine does not have its address %s. "+
-			"Unpack this machine's own bundle", m.Name, m.Address)
+			"If this is another machine, unpack its own bundle. Otherwise correct the address (see %s)",
+			m.Name, m.Address, addressSteps)
 	}
 
 	short := func(name string) string { return strings.ToLower(strings.Split(name, ".")[0]) }
 	if short(h.Name) != m.Name && short(h.Name) != short(m.Address) {
-		return fmt.Errorf("the bundle is for %s at %s, but this machine is named %s. Unpack this machine's own bundle",
-			m.Name, m.Address, h.Name)
+		return fmt.Errorf("the bundle is for %s at %s, but this machine is named %s. "+
+			"If this is another machine, unpack its own bundle. Otherwise correct the address (see %s)",
+			m.Name, m.Address, h.Name, addressSteps)
 	}
 	return nil
 }

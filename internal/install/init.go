@@ -2,6 +2,7 @@ package install
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"syscall"
+	"time"
 
 	"go.yaml.in/yaml/v3"
 
@@ -35,8 +37,11 @@ type Request struct {
 	Dir         string
 	Patroni     bool     // only a new group needs it
 	Machines    []string // as NAME=ADDRESS; known machines may be repeated or omitted
+	Witnesses   []string // the same, for machines without PostgreSQL
 	ServerNames []string // further names for the certificate Server
 	Renew       []string // Members, Etcd or Server
+	// Replaces is an earlier folder, or "". The new folder Dir gets its machines and settings, but none of its secrets.
+	Replaces string
 }
 
 // Result describes the folder after Init.
@@ -61,36 +66,65 @@ func (r Refusal) Unwrap() error { return r.error }
 // error other than a Refusal, the same call completes the work.
 func Init(r Request) (Result, error) {
 	f := folder(filepath.Clean(r.Dir))
-	g, err := f.readGroup()
+	g, created, err := f.open(r)
 	if err != nil {
 		return Result{}, Refusal{err}
-	}
-	created := g == nil
-	if created {
-		g = &group{ID: rand.Text(), Patroni: r.Patroni, templateVersion: newestTemplates}
 	}
 
 	known := slices.Clone(g.Machines)
-	var warnings []string
 	added, err := g.apply(r, created)
 	if err == nil && !created {
-		warnings, err = f.checkSecrets(g, known)
+		err = f.checkSecrets(g, known)
 	}
-	if err == nil && !created {
-		err = f.readShared(g)
+	if err == nil && (!created || r.Replaces != "") {
+		err = folder(cmp.Or(r.Replaces, string(f))).readShared(g)
 	}
 	if err != nil {
 		return Result{}, Refusal{err}
 	}
 
-	result := Result{Created: created, Patroni: g.Patroni, Machines: g.Machines, Warnings: warnings}
+	result := Result{Created: created, Patroni: g.Patroni, Machines: g.Machines}
 	if created {
 		result.Changed = true
-		return result, f.create(g)
+		err = f.create(g, r.Replaces != "")
+	} else {
+		result.Added = added
+		result.Changed, err = f.update(g, added, r.Renew)
 	}
-	result.Added = added
-	result.Changed, err = f.update(g, added, r.Renew)
+	result.Warnings = f.warnings(g, added)
 	return result, err
+}
+
+// open returns the group in the folder, or else the group for a new folder.
+func (f folder) open(r Request) (g *group, created bool, err error) {
+	g, err = f.readGroup()
+	switch {
+	case err != nil:
+		return nil, false, err
+	case g != nil && r.Replaces != "":
+		return nil, false, fmt.Errorf("--replace-secrets creates a new folder, but %s already has a group. "+
+			"Rename that folder, or choose another --dir", f)
+	case g != nil && g.ID == "":
+		return nil, false, errLost(fmt.Errorf("%s lacks the id", f.path(groupFile)))
+	case g != nil:
+		return g, false, nil
+	case r.Replaces == "":
+		return &group{ID: rand.Text(), Patroni: r.Patroni, templateVersion: newestTemplates}, true, nil
+	}
+
+	g, err = folder(r.Replaces).readGroup()
+	if err != nil {
+		return nil, false, err
+	}
+	if g == nil {
+		return nil, false, fmt.Errorf("--replace-secrets: %s has no %s. Name the earlier folder, or write that file (see %s)",
+			r.Replaces, groupFile, SecretsSteps)
+	}
+	// Unpack must refuse the bundles with the old secrets. The generation of a lost folder is unknown, but it is lower
+	// than the time.
+	g.ID = rand.Text()
+	g.Generation = max(g.Generation, int(time.Now().Unix()))
+	return g, true, nil
 }
 
 // readGroup returns nil if the folder is missing or empty.
@@ -98,7 +132,8 @@ func (f folder) readGroup() (*group, error) {
 	text, err := os.ReadFile(f.path(groupFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		if others, _ := os.ReadDir(string(f)); len(others) > 0 {
-			return nil, fmt.Errorf("%s has files, but no %s. Restore that file, or choose another --dir", f, groupFile)
+			return nil, fmt.Errorf("%s has files, but no %s. Restore that file. "+
+				"For a new group, choose another --dir, or add your files after the first run", f, groupFile)
 		}
 		return nil, nil
 	}
@@ -108,10 +143,11 @@ func (f folder) readGroup() (*group, error) {
 
 	g := new(group)
 	if err := decodeStrictly(text, g); err != nil {
-		return nil, errLost(fmt.Errorf("%s is damaged: %w", f.path(groupFile), err))
+		return nil, fmt.Errorf("%s is invalid: %w. Correct it, or restore it from its backup", f.path(groupFile), err)
 	}
-	if g.ID == "" || len(g.Machines) == 0 {
-		return nil, errLost(fmt.Errorf("%s lacks the id or the machines", f.path(groupFile)))
+	g.setAsideRemoved()
+	if len(g.Machines) == 0 {
+		return nil, fmt.Errorf("%s has no machines. Correct it, or restore it from its backup", f.path(groupFile))
 	}
 	g.templateVersion, err = f.readTemplateVersion()
 	return g, err
@@ -162,11 +198,11 @@ func (g *group) apply(r Request, created bool) (added []Machine, err error) {
 	case changed && !created && !slices.Contains(r.Renew, Server):
 		return nil, errors.New("--server-name: a new name needs a new certificate. Add --renew server")
 	}
-	return g.add(r.Machines)
+	return g.add(r.Machines, r.Witnesses)
 }
 
 // create writes the folder of a new group under another name, and then renames it. So a folder is always complete.
-func (f folder) create(g *group) error {
+func (f folder) create(g *group, replaces bool) error {
 	parent := filepath.Dir(string(f))
 	temporary, err := os.MkdirTemp(parent, filepath.Base(string(f))+".part")
 	if err != nil {
@@ -174,14 +210,7 @@ func (f folder) create(g *group) error {
 	}
 	defer func() { _ = os.RemoveAll(temporary) }()
 
-	if err := folder(temporary).createSecrets(g); err != nil {
-		return Refusal{err}
-	}
-	version := fmt.Appendln(nil, g.templateVersion)
-	if err := durable.WriteFile(folder(temporary).path(versionFile), version, secretMode); err != nil {
-		return Refusal{err}
-	}
-	if _, err := folder(temporary).update(g, g.Machines, nil); err != nil {
+	if err := folder(temporary).fill(g, replaces); err != nil {
 		return Refusal{err}
 	}
 	// Unlike os.Rename, this also replaces an empty directory.
@@ -189,6 +218,29 @@ func (f folder) create(g *group) error {
 		return Refusal{fmt.Errorf("cannot create %s: %w. Name a new folder with --dir", f, err)}
 	}
 	return durable.SyncDir(parent)
+}
+
+// fill writes all files of a new folder. If it replaces an earlier folder, the cluster already has its roles.
+func (f folder) fill(g *group, replaces bool) error {
+	if err := f.createSecrets(g); err != nil {
+		return err
+	}
+	if err := durable.WriteFile(f.path(versionFile), fmt.Appendln(nil, g.templateVersion), secretMode); err != nil {
+		return err
+	}
+	if g.shared.source != nil {
+		if err := durable.WriteFile(f.path(sharedFile), g.shared.source, secretMode); err != nil {
+			return err
+		}
+	}
+	if replaces && g.Patroni {
+		if err := f.writePasswordScript(g); err != nil {
+			return err
+		}
+	}
+
+	_, err := f.update(g, g.Machines, nil)
+	return err
 }
 
 // update issues certificates, and writes the bundles if they have changed.
@@ -202,12 +254,23 @@ func (f folder) update(g *group, added []Machine, renew []string) (changed bool,
 			machines = nil // with another certificate on a new machine, channel binding would fail
 		case renews:
 			machines = g.Machines
+		case kind == Etcd: // the operator may also have changed an address
+			machines = g.where(func(m Machine) bool { return slices.Contains(added, m) || f.lacks(Etcd, m, m.Address) })
 		}
 
 		for _, m := range machines {
 			if err := f.issue(g, kind, m); err != nil {
 				return false, err
 			}
+		}
+	}
+
+	for _, m := range g.removed {
+		if g.named(m.Name) != nil { // a later machine has its name
+			continue
+		}
+		if err := os.Remove(BundlePath(string(f), m)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return false, err
 		}
 	}
 
@@ -231,7 +294,9 @@ func (f folder) hasCurrentBundles(g *group) bool {
 
 // writeBundles writes the list of machines first, so that no bundle has a generation that a later run uses again.
 func (f folder) writeBundles(g *group) error {
-	text, err := yaml.Marshal(g)
+	stored := *g
+	stored.Machines = slices.Concat(g.Machines, g.removed)
+	text, err := yaml.Marshal(stored)
 	if err != nil {
 		return err
 	}

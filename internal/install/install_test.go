@@ -108,7 +108,7 @@ func TestSettingsAreValid(t *testing.T) {
 		for name, address := range map[string]string{"no": tc.first, "012": tc.second, "db3": "10.9.9.9"} {
 			h := newHost(t, strings.Replace(address, "b.example.com", "192.0.2.1", 1))
 			h.Name = "B"
-			for _, c := range must(Unpack(filepath.Join(dir, name+".tar"), h, false)).Changes {
+			for _, c := range must(Unpack(filepath.Join(dir, name+".tar"), h, Options{})).Changes {
 				if mode := must(os.Stat(c.Path)).Mode(); mode != secretMode {
 					t.Errorf("%s has the mode %v, want 0600", c.Path, mode)
 				}
@@ -313,7 +313,7 @@ func TestUnpackRefuses(t *testing.T) {
 	bundle := filepath.Join(dir, "db1.tar")
 	refuses := func(h Host, bundle, words string) {
 		t.Helper()
-		expectRefusal(t, h.Root, words, func() error { _, err := Unpack(bundle, h, true); return err })
+		expectRefusal(t, h.Root, words, func() error { _, err := Unpack(bundle, h, Options{Force: true}); return err })
 	}
 	saved := func(content []byte) string {
 		name := filepath.Join(t.TempDir(), "db1.tar")
@@ -347,7 +347,7 @@ func TestUnpackRefuses(t *testing.T) {
 	refuses(byHand, bundle, "was not written by raftproxy unpack")
 
 	must(Init(Request{Dir: dir, Renew: []string{Etcd}}))
-	must(Unpack(bundle, h, false))
+	must(Unpack(bundle, h, Options{}))
 	refuses(h, saved(whole), "has generation 1, but this machine already has 2")
 	refuses(h, filepath.Join(newGroup(t, true, three...), "db1.tar"), "belongs to another group")
 
@@ -363,13 +363,13 @@ func TestUnpackAgain(t *testing.T) {
 	expect := func(force bool, want string) error {
 		t.Helper()
 		before := filesIn(h.path("etc"))
-		_, err := Unpack(filepath.Join(dir, "db1.tar"), h, force)
+		_, err := Unpack(filepath.Join(dir, "db1.tar"), h, Options{Force: force})
 		if got := strings.Join(differences(before, filesIn(h.path("etc"))), " "); got != want {
 			t.Errorf("unpack changes\n%s\nwant\n%s\nerror: %v", got, want, err)
 		}
 		return err
 	}
-	must(Unpack(filepath.Join(dir, "db1.tar"), h, false))
+	must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{}))
 	must(0, expect(false, ""))
 
 	_ = os.Remove(h.path(recordFile))
@@ -439,7 +439,7 @@ func TestUnpackIgnoresUmask(t *testing.T) {
 	must(0, errors.Join(os.RemoveAll(h.path(nodeDir)), os.Mkdir(h.path(patroniDir), 0o700)))
 	defer syscall.Umask(syscall.Umask(0o077))
 
-	must(Unpack(filepath.Join(dir, "db1.tar"), h, false))
+	must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{}))
 	for name, want := range map[string]fs.FileMode{nodeDir: 0o755, patroniDir: 0o700} {
 		if mode := must(os.Stat(h.path(name))).Mode().Perm(); mode != want {
 			t.Errorf("%s has the mode %v, want %v", name, mode, want)

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/raftproxy/raftproxy/internal/certs"
 	"github.com/raftproxy/raftproxy/internal/sys/durable"
@@ -23,11 +22,13 @@ const (
 	Server  = "server"
 )
 
-// passwordsDir has a file for each name in passwordNames. "patroni" is the user of Patroni's REST API, and the others
-// are roles of PostgreSQL.
+// passwordsDir has a file for each name in passwordNames.
 const passwordsDir = "passwords"
 
-var passwordNames = []string{"raftproxy", "postgres", "replicator", "rewind", "patroni"}
+var (
+	roleNames     = []string{"raftproxy", "postgres", "replicator", "rewind"}
+	passwordNames = append(slices.Clone(roleNames), "patroni") // the user of Patroni's REST API
+)
 
 // folder is the directory of a group, as a path.
 type folder string
@@ -108,25 +109,34 @@ func (f folder) issue(g *group, kind string, m Machine) error {
 	return certs.IssueForHosts(f.path(Server), files, slices.Concat(g.ServerNames, hosts), false)
 }
 
+// lacks reports whether a machine's certificate is not valid for a name or an address.
+func (f folder) lacks(kind string, m Machine, host string) bool {
+	files := f.certificate(kind, m)
+	pair, err := certs.Pair(files.Cert, files.Key)
+	return err != nil || pair.Leaf.VerifyHostname(host) != nil
+}
+
 // checkSecrets returns an error unless the folder has the secrets of the group, and of the given machines. A new secret
 // in place of a lost one would disconnect the machines from each other.
-func (f folder) checkSecrets(g *group, machines []Machine) (warnings []string, err error) {
+func (f folder) checkSecrets(g *group, machines []Machine) error {
 	for _, kind := range g.kinds() {
 		if _, err := certs.Pair(f.authority(kind)); err != nil {
-			return nil, errLost(err)
+			return errLost(err)
 		}
 		for _, m := range machines {
 			files := f.certificate(kind, m)
 			if _, err := certs.Pair(files.Cert, files.Key); err != nil {
-				return nil, errLost(err)
+				return errLost(err)
 			}
 		}
 	}
-	passwords, err := f.passwords(g)
-	return f.passwordWarnings(passwords), err
+	_, err := f.passwords(g)
+	return err
 }
 
-func errLost(cause error) error { return fmt.Errorf("%w. Restore the folder from its backup", cause) }
+func errLost(cause error) error {
+	return fmt.Errorf("%w. Restore the folder from its backup, or else replace all secrets (see %s)", cause, SecretsSteps)
+}
 
 // passwordLine matches a file with a password, which blank lines may follow. PostgreSQL and libpq may treat other
 // characters differently.
@@ -153,17 +163,6 @@ func (f folder) passwords(g *group) (map[string]string, error) {
 		all[name] = string(line[1])
 	}
 	return all, nil
-}
-
-// passwordWarnings returns a warning for each password that begins or ends with a space, which is easy to overlook.
-func (f folder) passwordWarnings(passwords map[string]string) (all []string) {
-	for _, name := range passwordNames {
-		if password := passwords[name]; password != strings.TrimSpace(password) {
-			all = append(all, f.path(passwordsDir, name)+" begins or ends with a space, which is part of the password "+
-				"in the bundles. If that is a mistake, correct the file, and run raftproxy init again")
-		}
-	}
-	return all
 }
 
 // keepCopy links a file to a new name, such as etcd.key.old1, and returns it. The file must then be replaced by a

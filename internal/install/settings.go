@@ -33,6 +33,7 @@ const TableRole = "raftable"
 const BinDirMark = "@BIN_DIR@"
 
 // secretFiles returns the certificates and keys of a machine: the source of each, by its name in the bundle.
+// patroni says whether the group uses Patroni.
 func (f folder) secretFiles(patroni bool, m Machine) map[string]string {
 	member := f.certificate(Members, m)
 	base := fmt.Sprint(nodeDir, "member-", m.Number)
@@ -41,8 +42,11 @@ func (f folder) secretFiles(patroni bool, m Machine) map[string]string {
 		return all
 	}
 
-	// The user postgres gets its own copies, and never the member's key.
-	for _, dir := range []string{nodeDir, patroniDir} {
+	dirs := []string{nodeDir}
+	if !m.Witness {
+		dirs = append(dirs, patroniDir) // the user postgres gets its own copies, and never the member's key
+	}
+	for _, dir := range dirs {
 		for _, kind := range []string{Etcd, Server} {
 			files := f.certificate(kind, m)
 			all[dir+kind+".crt"] = files.Cert
@@ -53,9 +57,9 @@ func (f folder) secretFiles(patroni bool, m Machine) map[string]string {
 	return all
 }
 
-// settingsFiles returns the names of the files that have a template.
-func settingsFiles(patroni bool) []string {
-	if patroni {
+// settingsFiles returns the names of a machine's files that have a template.
+func settingsFiles(patroni bool, m Machine) []string {
+	if patroni && !m.Witness {
 		return []string{NodeSettings, PatroniSettings, bootstrapScript}
 	}
 	return []string{NodeSettings}
@@ -71,18 +75,15 @@ var templates = template.Must(template.New("").Option("missingkey=error").Funcs(
 }).ParseFS(templateFiles, "templates/*"))
 
 // settingsOf returns a machine's files that have a template, by name.
-func (f folder) settingsOf(g *group, m Machine) (map[string][]byte, error) {
-	passwords, err := f.passwords(g)
-	if err != nil {
-		return nil, err
-	}
+func (g *group) settingsOf(m Machine, passwords map[string]string) (map[string][]byte, error) {
+	peers, join := g.contacts(m)
 	data := map[string]any{
-		"Self": m, "Machines": g.Machines, "Patroni": g.Patroni, "Passwords": passwords, "TableRole": TableRole,
-		"BinDir": BinDirMark, "Version": g.templateVersion,
+		"Self": m, "Machines": g.Machines, "Servers": g.servers(), "Peers": peers, "Join": join, "Patroni": g.Patroni,
+		"Passwords": passwords, "TableRole": TableRole, "BinDir": BinDirMark, "Version": g.templateVersion,
 	}
 
 	files := map[string][]byte{}
-	for _, name := range settingsFiles(g.Patroni) {
+	for _, name := range settingsFiles(g.Patroni, m) {
 		var text bytes.Buffer
 		if err := templates.ExecuteTemplate(&text, path.Base(name), data); err != nil {
 			return nil, err
@@ -95,7 +96,11 @@ func (f folder) settingsOf(g *group, m Machine) (map[string][]byte, error) {
 
 // filesOf returns the files of a machine's bundle, by name.
 func (f folder) filesOf(g *group, m Machine) (map[string][]byte, error) {
-	files, err := f.settingsOf(g, m)
+	passwords, err := f.passwords(g)
+	if err != nil {
+		return nil, err
+	}
+	files, err := g.settingsOf(m, passwords)
 	if err != nil {
 		return nil, err
 	}
@@ -110,10 +115,11 @@ func (f folder) filesOf(g *group, m Machine) (map[string][]byte, error) {
 
 // AccessLines returns the lines of pg_hba that a machine needs.
 func (m Machine) AccessLines() []string {
-	return []string{
-		"host all all " + m.Network() + " scram-sha-256",
-		"host replication replicator " + m.Network() + " scram-sha-256",
+	lines := []string{"host all all " + m.Network() + " scram-sha-256"}
+	if !m.Witness {
+		lines = append(lines, "host replication replicator "+m.Network()+" scram-sha-256")
 	}
+	return lines
 }
 
 // checkNodeSettings returns an error if this version of raftproxy would refuse the settings.
@@ -128,6 +134,9 @@ func checkNodeSettings(text []byte) error {
 	parser, err := kong.New(&settings, kong.Resolvers(resolver), config.Values)
 	if err != nil {
 		return err
+	}
+	for _, flag := range parser.Model.Flags { // the service does not have the operator's environment
+		flag.Envs, flag.Tag.Envs = nil, nil
 	}
 	if _, err := parser.Parse(nil); err != nil {
 		return errors.New(config.Plain(err))

@@ -20,8 +20,9 @@ const sharedFile = "settings.yaml"
 
 // shared is the content of sharedFile.
 type shared struct {
-	names []string
-	text  []byte // a block mapping, which can follow other settings
+	source []byte // the unchanged file
+	names  []string
+	text   []byte // a block mapping, which can follow other settings
 }
 
 // derivedSettings returns the settings that must follow the machines and the passwords, and so cannot be shared.
@@ -54,8 +55,12 @@ func (f folder) readShared(g *group) error {
 		}
 	}
 
+	passwords := map[string]string{} // a folder that is being replaced may have none
+	for _, name := range passwordNames {
+		passwords[name] = "any"
+	}
 	for _, m := range g.Machines {
-		files, err := f.settingsOf(g, m)
+		files, err := g.settingsOf(m, passwords)
 		if err != nil {
 			return err
 		}
@@ -67,6 +72,7 @@ func (f folder) readShared(g *group) error {
 }
 
 func parseShared(text []byte) (s shared, err error) {
+	s.source = text
 	var file config.File
 	if _, err := file.Load(bytes.NewReader(text)); err != nil {
 		return s, err

@@ -27,7 +27,7 @@ func TestSharedSettings(t *testing.T) {
 
 			for _, n := range []string{"1", "4"} {
 				h := newHost(t, "10.0.0."+n)
-				must(Unpack(filepath.Join(dir, "db"+n+".tar"), h, false))
+				must(Unpack(filepath.Join(dir, "db"+n+".tar"), h, Options{}))
 				var got struct {
 					Number string   `yaml:"node-id"`
 					Role   string   `yaml:"table-role"`
@@ -99,6 +99,24 @@ func TestReleasedFolders(t *testing.T) {
 			if got, want := string(must(yaml.Marshal(got))), string(must(yaml.Marshal(want))); got != want {
 				t.Errorf("%s: the manifest of %s is\n%s\nwant\n%s", kind, m.Name, got, want)
 			}
+		}
+	}
+}
+
+func TestSharedAddress(t *testing.T) {
+	t.Setenv("RAFTPROXY_CLIENT_TLS", "require") // it would need a certificate, but does not apply to the service
+	dir := newGroup(t, false, three...)
+	write(t, filepath.Join(dir, sharedFile), "metrics-listen: 10.0.0.2:9001\nupstream: 10.0.0.1:5432\n")
+	expectWarnings(t, Request{Dir: dir}, "metrics-listen has the address of db2")
+}
+
+func TestLostTableRole(t *testing.T) {
+	dir, h := newGroup(t, false, three...), newHost(t, "10.0.0.1")
+	for i, text := range []string{"", "table-role: a", "table-role: b", ""} {
+		write(t, filepath.Join(dir, sharedFile), text)
+		must(Init(Request{Dir: dir}))
+		if opens := must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{})).OpensTable; opens != (i == 3) {
+			t.Errorf("bundle %d opens the table: %v", i, opens)
 		}
 	}
 }

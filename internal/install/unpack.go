@@ -46,15 +46,24 @@ type Change struct {
 
 // Unpacked is the result of Unpack.
 type Unpacked struct {
-	Machine Machine
-	Patroni bool
-	First   bool // the machine had no bundle before
-	Changes []Change
+	Machine    Machine
+	Patroni    bool // the machine runs Patroni
+	First      bool // the machine had no bundle before
+	Moved      bool // the machine had another address before
+	NewSecrets bool // the previous bundle came from another folder
+	OpensTable bool // the node's settings had table-role, and now lack it
+	Changes    []Change
 }
 
-// Unpack installs a bundle on a host. With force, it also replaces edited files. It keeps a copy of each file that it
-// replaces. After an error other than a Refusal, the same call completes the work.
-func Unpack(bundle string, h Host, force bool) (Unpacked, error) {
+// Options let Unpack do more than it normally does.
+type Options struct {
+	Force          bool // replace edited files
+	ReplaceSecrets bool // accept a bundle from another folder
+}
+
+// Unpack installs a bundle on a host. It keeps a copy of each file that it replaces. After an error other than a
+// Refusal, the same call completes the work.
+func Unpack(bundle string, h Host, o Options) (Unpacked, error) {
 	b, err := ReadBundle(bundle)
 	if err != nil {
 		return Unpacked{}, Refusal{err}
@@ -63,27 +72,40 @@ func Unpack(bundle string, h Host, force bool) (Unpacked, error) {
 	if err != nil {
 		return Unpacked{}, Refusal{err}
 	}
-	changes, err := h.plan(b, installed, force)
+	changes, err := h.plan(b, installed, o)
 	if err != nil {
 		return Unpacked{}, Refusal{err}
 	}
-	if err := offerNewVersions(changes); err != nil {
+
+	m := &b.manifest
+	result := Unpacked{
+		Machine: m.Machine, Patroni: m.runsPatroni(), First: installed == nil, NewSecrets: m.hasNewSecrets(installed),
+		Moved: installed != nil && installed.Machine.Address != m.Machine.Address, Changes: changes,
+	}
+	if err := offerNewVersions(changes, result.NewSecrets); err != nil {
 		return Unpacked{}, err
 	}
 
+	wasClosed := h.hasTableRole()
 	for i := range changes {
 		if err := changes[i].apply(); err != nil {
 			return Unpacked{}, err
 		}
 	}
+	result.OpensTable = wasClosed && !h.hasTableRole()
 
 	// The record comes last. Until then, each file has the content of the old record or of the bundle.
-	result := Unpacked{Machine: b.manifest.Machine, Patroni: b.manifest.Patroni, First: installed == nil, Changes: changes}
-	record, err := yaml.Marshal(b.manifest)
+	record, err := yaml.Marshal(m)
 	if err != nil {
 		return result, err
 	}
 	return result, durable.WriteFile(h.path(recordFile), append([]byte(recordHeader), record...), secretMode)
+}
+
+func (h Host) hasTableRole() bool {
+	text, _ := os.ReadFile(h.path(NodeSettings))
+	settings, _ := flatten(text)
+	return settings["/table-role"] != ""
 }
 
 // readRecord returns nil if the host has no bundle yet.
@@ -105,11 +127,11 @@ func (h Host) readRecord() (*manifest, error) {
 }
 
 // plan checks everything, completes the bundle for this host, and returns the changes. installed may be nil.
-func (h Host) plan(b *Bundle, installed *manifest, force bool) (changes []Change, err error) {
+func (h Host) plan(b *Bundle, installed *manifest, o Options) (changes []Change, err error) {
 	if err := h.checkIs(b.manifest.Machine); err != nil {
 		return nil, err
 	}
-	if err := b.manifest.checkFollows(installed); err != nil {
+	if err := b.manifest.checkFollows(installed, o); err != nil {
 		return nil, err
 	}
 	if err := checkNodeSettings(b.Files[NodeSettings]); err != nil {
@@ -126,12 +148,12 @@ func (h Host) plan(b *Bundle, installed *manifest, force bool) (changes []Change
 		if err != nil {
 			return nil, err
 		}
-		c.Action, err = h.actionFor(name, c.content, installed)
+		c.Action, err = h.actionFor(name, b, installed)
 		if err != nil {
 			return nil, err
 		}
 
-		if force && c.Action == conflicts {
+		if o.Force && c.Action == conflicts {
 			c.Action = Replaced
 		}
 		changes = append(changes, c)
@@ -140,19 +162,22 @@ func (h Host) plan(b *Bundle, installed *manifest, force bool) (changes []Change
 }
 
 // checkFollows returns an error unless a bundle may replace the installed one, which may be nil.
-func (m *manifest) checkFollows(installed *manifest) error {
+func (m *manifest) checkFollows(installed *manifest, o Options) error {
 	switch {
 	case installed == nil:
 		return nil
-	case installed.Group != m.Group:
-		return errors.New("this machine belongs to another group, whose passwords and authorities differ. " +
-			"Use the folder with which it was installed, or restore that folder from its backup")
+	case m.hasNewSecrets(installed) && !o.ReplaceSecrets:
+		return fmt.Errorf("this machine belongs to another group, whose passwords and authorities differ. "+
+			"Use the folder with which it was installed, also to correct an address (see %s). "+
+			"If that folder is lost or has leaked, replace all secrets (see %s)", addressSteps, SecretsSteps)
 	case installed.Machine.Name != m.Machine.Name:
 		return fmt.Errorf("the bundle is for %s, but this machine is %s. Unpack this machine's own bundle",
 			m.Machine.Name, installed.Machine.Name)
 	case installed.Generation > m.Generation:
 		return fmt.Errorf("the bundle has generation %d, but this machine already has %d. Copy the current bundle",
 			m.Generation, installed.Generation)
+	case m.hasNewSecrets(installed):
+		return m.checkSameNode(installed)
 	}
 	return nil
 }
@@ -161,9 +186,9 @@ func (m *manifest) checkFollows(installed *manifest) error {
 func (h Host) insertBinDir(b *Bundle, installed *manifest) (err error) {
 	m := &b.manifest
 	switch {
-	case !m.Patroni:
+	case !m.runsPatroni():
 		return nil
-	case installed != nil:
+	case installed != nil && installed.runsPatroni():
 		m.BinDir = installed.BinDir
 	default:
 		m.BinDir, err = h.newestBinDir()
@@ -175,8 +200,8 @@ func (h Host) insertBinDir(b *Bundle, installed *manifest) (err error) {
 }
 
 // actionFor compares a file of the bundle with the existing file, and with the version that was installed last.
-func (h Host) actionFor(name string, content []byte, installed *manifest) (Action, error) {
-	path := h.path(name)
+func (h Host) actionFor(name string, b *Bundle, installed *manifest) (Action, error) {
+	path, content := h.path(name), b.Files[name]
 	info, err := os.Lstat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -200,7 +225,13 @@ func (h Host) actionFor(name string, content []byte, installed *manifest) (Actio
 		return "", fmt.Errorf("%s was not written by raftproxy unpack. New passwords and certificates would disconnect "+
 			"this machine from its group, so maintain an existing installation by hand. "+
 			"For a new installation, move the old files away", path)
-	case checksum(existing) == installed.Checksums[name]:
+	}
+
+	edited := checksum(existing) != installed.Checksums[name]
+	switch {
+	case b.manifest.hasNewSecrets(installed) && (name == NodeSettings || name == PatroniSettings):
+		return actionForNewSecrets(existing, content, edited), nil
+	case !edited:
 		return Replaced, nil
 	case checksum(content) == installed.Checksums[name]:
 		return Kept, nil
@@ -217,7 +248,7 @@ func isPackageDefault(text []byte) bool {
 
 // offerNewVersions fails if both the operator and the bundle have changed a file. It then writes the bundle's version
 // beside that file.
-func offerNewVersions(changes []Change) error {
+func offerNewVersions(changes []Change, newSecrets bool) error {
 	var edited []string
 	for _, c := range changes {
 		if c.Action != conflicts {
@@ -232,28 +263,38 @@ func offerNewVersions(changes []Change) error {
 	if len(edited) == 0 {
 		return nil
 	}
-	return Conflict{edited}
+	return Conflict{edited, newSecrets}
 }
 
 // Conflict is the error for edited files that the bundle would replace. Nothing was installed.
-type Conflict struct{ Paths []string }
+type Conflict struct {
+	Paths      []string
+	newSecrets bool
+}
 
 func (c Conflict) Error() string {
+	if c.newSecrets {
+		return "the bundle would change more than the secrets in " + strings.Join(c.Paths, " and ") + ". " +
+			"Nothing was installed, but each new version is beside its file, as FILE.new. " +
+			"To keep your edits, copy each password from FILE.new into your file, and run this command again. " +
+			"If the new folder lacks a machine or a setting, " + startAgain + ". " +
+			"--force replaces the files that still conflict, and keeps a copy of each"
+	}
 	return "you have edited " + strings.Join(c.Paths, " and ") + ", and the bundle has a new version. " +
 		"Nothing was installed, but each new version is beside its file, as FILE.new. " +
-		"Compare them, run this command again with --force, which keeps a copy of your file, and repeat your edits"
+		"Compare them, run this command again with --force, which keeps a copy of your file, " +
+		"and repeat the edits that the new file lacks"
 }
 
 func (c *Change) apply() (err error) {
-	if c.Action != Created && c.Action != Replaced {
-		return nil
-	}
-	c.Copy, err = keepCopy(c.Path)
-	if err != nil {
-		return err
-	}
-	if err := c.writeTo(c.Path); err != nil {
-		return err
+	if c.Action == Created || c.Action == Replaced {
+		c.Copy, err = keepCopy(c.Path)
+		if err != nil {
+			return err
+		}
+		if err := c.writeTo(c.Path); err != nil {
+			return err
+		}
 	}
 
 	if offered, _ := os.ReadFile(c.Path + ".new"); bytes.Equal(offered, c.content) {

@@ -104,7 +104,9 @@ func Problems(s *Status, down error) []string {
 			continue
 		}
 		add("The group does not have member %d, which is in the setting peers. This setting only applies to a new group: "+
-			"to add the member, run raftproxy members add %d.", number, number)
+			"to add the member, run raftproxy members add %d. If you have removed it, correct the settings, and restart "+
+			"this node (see https://github.com/raftproxy/raftproxy/blob/main/docs/machines.md#remove-a-machine).",
+			number, number)
 	}
 
 	all = append(all, tableRoleProblems(s)...)

@@ -6,19 +6,19 @@
 node-id: {{.Self.Number}}
 data-dir: /var/lib/raftproxy
 
-{{if .Self.Added -}}
+{{if .Join -}}
 # This node joins the group through one of these members. Once it is a member, it remembers all addresses.
 join:
-{{- range .Machines}}{{if lt .Number $.Self.Number}}
+{{- range .Join}}
   - {{yaml (.At "7001")}}
-{{- end}}{{end}}
+{{- end}}
 raft-address: {{yaml (.Self.At "7001")}}
 {{- else -}}
 # The first members of the group. The list stays as it is when a machine is added.
 peers:
-{{- range .Machines}}{{if not .Added}}
+{{- range .Peers}}
   {{.Number}}: {{yaml (.At "7001")}}
-{{- end}}{{end}}
+{{- end}}
 {{- end}}
 {{- if .Self.HasHostName}}
 # A machine may resolve its own name to a loopback address.
@@ -56,7 +56,7 @@ table-role: {{.TableRole}}
 
 # The PostgreSQL servers. Clients reach the primary.
 upstream:
-{{- range .Machines}}
+{{- range .Servers}}
   - {{yaml (.At "5432")}}
 {{- end}}
 # The password of the role raftproxy, with which the node checks the servers.
@@ -67,7 +67,7 @@ upstream-tls-ca: /etc/raftproxy/server-ca.crt
 
 # Patroni decides which server is the primary. The order is that of upstream.
 patroni-api:
-{{- range .Machines}}
+{{- range .Servers}}
   - {{yaml (print "http://" (.At "8008"))}}
 {{- end}}
 

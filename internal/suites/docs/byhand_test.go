@@ -68,7 +68,7 @@ type handSite struct {
 
 // installByHand follows the guide of byHandCommit, with the package of that commit.
 func installByHand(t *testing.T) *handSite {
-	earlier := earlierPackage(t)
+	earlier := earlierPackage(t, byHandCommit)
 	guide, err := exec.CommandContext(t.Context(), "git", "show", byHandCommit+":docs/install.md").Output()
 	must(t, err)
 
@@ -111,10 +111,10 @@ chmod 755 /usr/local/bin/systemctl`)
 	return s
 }
 
-// earlierPackage builds the Debian package of byHandCommit, and returns its directory.
-func earlierPackage(t *testing.T) string {
-	sources := filepath.Dir(program.Earlier(t, byHandCommit))
-	_, unlock, err := program.LockCache(byHandCommit)
+// earlierPackage builds the Debian package of a commit, and returns its directory.
+func earlierPackage(t *testing.T, commit string) string {
+	sources := filepath.Dir(program.Earlier(t, commit))
+	_, unlock, err := program.LockCache(commit)
 	must(t, err)
 	defer unlock()
 

@@ -12,13 +12,15 @@ import (
 	"github.com/raftproxy/raftproxy/internal/api/local"
 )
 
-// listeners has a pattern for each port and socket on a machine with Patroni. IP stands for the machine's address.
-// checkClosed tries each of them, except those of systemd.
-var listeners = []string{
-	`tcp \*:6432`, `tcp IP:7001`, `tcp IP:2379`, `tcp 127.0.0.1:9001`, `tcp IP:8008`, `tcp IP:5432`, `tcp 127.0.0.1:5432`,
-	`u_str /run/raftproxy/admin.sock`, `u_str /dev/shm/raftproxy-\w+/table.socket`, `u_str /run/postgresql/.s.PGSQL.5432`,
-	`u_\w+ /run/systemd/\S+`,
-}
+// These patterns match each port and socket on a machine. IP stands for the machine's address. checkClosed tries each
+// of them, except those of systemd.
+var (
+	nodeListeners = []string{
+		`tcp \*:6432`, `tcp IP:7001`, `tcp IP:2379`, `tcp 127.0.0.1:9001`, `u_str /run/raftproxy/admin.sock`,
+		`u_str /dev/shm/raftproxy-\w+/table.socket`, `u_\w+ /run/systemd/\S+`,
+	}
+	patroniListeners = []string{`tcp IP:8008`, `tcp IP:5432`, `tcp 127.0.0.1:5432`, `u_str /run/postgresql/.s.PGSQL.5432`}
+)
 
 // attempt is a command of someone without credentials, and a pattern for the refusal that it must get.
 type attempt struct{ command, refusal string }
@@ -70,9 +72,18 @@ s.sendall(bytes.fromhex('%x'))
 print(s.recv(4096))" /dev/shm/raftproxy-*/table.socket`, request)
 }
 
-// publicPages need no credentials.
-const publicPages = "http://IP:8008/{config,patroni,cluster,history,metrics} " +
-	"http://127.0.0.1:9001/{metrics,healthz,readyz}"
+// without returns the attempts that contain none of the texts.
+func without(attempts []attempt, texts ...string) []attempt {
+	return slices.DeleteFunc(slices.Clone(attempts), func(a attempt) bool {
+		return slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(a.command, text) })
+	})
+}
+
+// These pages need no credentials.
+const (
+	patroniPages = "http://IP:8008/{config,patroni,cluster,history,metrics}"
+	nodePages    = "http://127.0.0.1:9001/{metrics,healthz,readyz}"
+)
 
 // privateValue is in the table, which strangers must not read either.
 const privateValue = "only-for-members-of-raftable"
@@ -84,11 +95,18 @@ func (n *network) checkClosed(t *testing.T) {
 		d.run(t, "raftproxy set private "+privateValue)
 		n.checkListeners(t, name)
 		n.checkUnreadable(t, name)
-		d.checkRefused(t, name, slices.Concat(remoteAttempts, localAttempts))
-		n.client.checkRefused(t, name, append(slices.Clone(remoteAttempts),
+		remote, local, public := remoteAttempts, localAttempts, nodePages+" "+patroniPages
+		if name == n.witness { // the client tries its port 6432, because the witness has no psql
+			remote, local, public = without(remote, ":8008", "IP -U", "replication"), without(local, psql), nodePages
+		}
+		n.client.checkRefused(t, n.addresses[name], append(slices.Clone(remote),
 			attempt{curl + "http://IP:9001/metrics", "Couldn't connect|Could not connect"}))
+		if name == n.witness {
+			remote = without(remote, psql)
+		}
+		d.checkRefused(t, n.addresses[name], slices.Concat(remote, local))
 
-		pages := d.run(t, "curl -sS "+strings.ReplaceAll(publicPages, "IP", addresses[name]))
+		pages := d.run(t, "curl -sS "+strings.ReplaceAll(public, "IP", n.addresses[name]))
 		n.checkNoSecret(t, "the HTTP pages of "+name, pages)
 		if got := d.run(t, "raftproxy get private"); got != privateValue || strings.Contains(pages, "7MB") {
 			t.Errorf("a stranger has changed the key to %q, or Patroni's configuration", got)
@@ -106,25 +124,29 @@ func (n *network) checkListeners(t *testing.T, name string) {
 	}
 	t.Logf("%s listens on %q", name, found)
 
+	listeners := nodeListeners
+	if name != n.witness {
+		listeners = slices.Concat(listeners, patroniListeners)
+	}
 	for _, pattern := range listeners {
-		known := regexp.MustCompile("^" + strings.ReplaceAll(pattern, "IP", addresses[name]) + "$")
+		known := regexp.MustCompile("^" + strings.ReplaceAll(pattern, "IP", n.addresses[name]) + "$")
 		if !slices.ContainsFunc(found, known.MatchString) {
 			t.Errorf("%s has no listener %s", name, known)
 		}
 		found = slices.DeleteFunc(found, known.MatchString)
 	}
 	if len(found) > 0 {
-		t.Errorf("%s has unknown listeners: %q. Add each to listeners, with an attempt that it must refuse", name, found)
+		t.Errorf("%s has unknown listeners: %q. Add a pattern for each, with an attempt that it must refuse", name, found)
 	}
 }
 
 const asNobody = "setpriv --reuid nobody --regid nogroup --clear-groups --reset-env "
 
-// checkRefused makes the attempts as the user nobody, with the address of the machine target.
+// checkRefused makes the attempts as the user nobody, with the address target.
 func (d *debian) checkRefused(t *testing.T, target string, attempts []attempt) {
 	t.Helper()
 	for _, a := range attempts {
-		command := strings.ReplaceAll(a.command, "IP", addresses[target])
+		command := strings.ReplaceAll(a.command, "IP", target)
 		if out, _ := d.try("cd /; " + asNobody + command); !regexp.MustCompile(a.refusal).MatchString(out) {
 			t.Errorf("%s, for %s: got %q, want %q", command, target, out, a.refusal)
 		}
@@ -152,7 +174,11 @@ func (n *network) checkUnreadable(t *testing.T, name string) {
 	}
 
 	found = search("", "/etc/raftproxy /etc/patroni /dev/shm")
-	for _, want := range []string{"raftproxy.yaml", "config.yml", "member-", "etcd.key", "server.key", "/dev/shm/"} {
+	wanted := []string{"raftproxy.yaml", "member-", "etcd.key", "server.key", "/dev/shm/"}
+	if name != n.witness {
+		wanted = append(wanted, "config.yml")
+	}
+	for _, want := range wanted {
 		if !strings.Contains(found, want) {
 			t.Errorf("on %s, root finds no secret in %s, only in:\n%s", name, want, found)
 		}

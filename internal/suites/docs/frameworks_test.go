@@ -98,7 +98,7 @@ func (n *network) useStores(t *testing.T) {
 	for name := range n.machines {
 		// The other names lead to the client itself, which refuses the connection. So each node must work.
 		others := strings.Replace("db1 db2 db3", name, "localhost", 1)
-		write("hosts", addresses[name]+" "+name+"\n127.0.0.1 "+others+"\n")
+		write("hosts", n.addresses[name]+" "+name+"\n127.0.0.1 "+others+"\n")
 		for _, program := range []string{"PGPASSWORD=secret " + storeTools + "/python/bin/python main.py", "node main.mjs"} {
 			said := n.client.configure(t, "cd "+site+"; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; "+program+"'")
 			if !strings.HasSuffix(said, "ann blue\n") {

@@ -48,6 +48,37 @@ func TestFirstGroup(t *testing.T) {
 	n.remove(t, "db1", "db2", "db3", "db4")
 }
 
+// TestMachinesWithoutPatroni rebuilds a machine, which must keep table-role. It then adds a machine, removes a first
+// member, and replaces the secrets after the loss of the folder.
+func TestMachinesWithoutPatroni(t *testing.T) {
+	need.Night(t, "it installs five machines")
+	t.Parallel()
+	n := newNetwork(t, debianWithPostgres(t))
+	n.withoutPatroni = true
+	install := stepsIn(sections(t, "install.md", "Install raftproxy"))
+	n.follow(t, install...)
+	n.follow(t, stepsIn(sections(t, "install.md", "With your own PostgreSQL"))...)
+	prepare := func(name string) {
+		n.boot(t, name)
+		n.follow(t, only(name, slices.Concat(install, stepsIn(certificateCopy(t))))...)
+		n.sql(t, name, "CREATE ROLE raftable")
+	}
+
+	n.destroy(t, "db2")
+	prepare("db2")
+	n.run(t, "db1", "scp group/db2.tar db2:")
+	n.run(t, "db2", "raftproxy unpack db2.tar; systemctl enable --now raftproxy")
+	n.follow(t, stepsIn(sections(t, "runbooks.md", "A member's disk is lost"))...)
+
+	prepare("db4")
+	n.follow(t, stepsIn(sections(t, "operations.md", "A new member"))...)
+	n.removeDB3(t, stepsIn(sections(t, "machines.md", "Remove a machine")))
+	n.replaceSecrets(t, true)
+	for _, name := range n.names() {
+		n.run(t, name, `raftproxy status | grep 'table-role *"raftable"'; raftproxy get maintenance | grep -x on`)
+	}
+}
+
 // certificateCopy returns the whole block that copies PostgreSQL's certificate for the node.
 func certificateCopy(t *testing.T) string {
 	t.Helper()
@@ -135,8 +166,14 @@ func (n *network) revoke(t *testing.T) {
 func installPatroni(t *testing.T) *network {
 	t.Helper()
 	n := newNetwork(t, debianFiles(t, "guide"))
-	said := ""
-	for _, s := range patroniGuide(t) {
+	n.finishGuide(t, patroniGuide(t))
+	return n
+}
+
+// finishGuide follows the last steps of the guide with Patroni, and returns their output.
+func (n *network) finishGuide(t *testing.T, steps []step) (said string) {
+	t.Helper()
+	for _, s := range steps {
 		if strings.Contains(s.script, "switchover") { // the page says that "list" must be repeated
 			n.waitForRoles(t, "db1", "Leader", "Sync Standby")
 		}
@@ -150,7 +187,7 @@ func installPatroni(t *testing.T) *network {
 	}
 	n.checkNoSecret(t, "the output of the guide", said)
 	n.waitForCluster(t)
-	return n
+	return said
 }
 
 // sql runs a statement on the server of a machine, as a superuser.
@@ -186,7 +223,8 @@ func (n *network) waitForRoles(t *testing.T, on string, roles ...string) (names 
 // waitForCluster waits until all machines replicate. It returns the primary, the synchronous standby, and the others.
 func (n *network) waitForCluster(t *testing.T) []string {
 	t.Helper()
-	roles := append([]string{"Leader", "Sync Standby"}, slices.Repeat([]string{"Replica"}, len(n.machines)-2)...)
+	servers := slices.DeleteFunc(n.names(), func(name string) bool { return name == n.witness })
+	roles := append([]string{"Leader", "Sync Standby"}, slices.Repeat([]string{"Replica"}, len(servers)-2)...)
 	names := n.waitForRoles(t, "db2", roles...)
 	poll.For(t, "the standbys replicate", func() error {
 		out, _ := n.machines[names[0]].try(`cd /; runuser -u postgres -- psql -Atc "SELECT application_name ` +

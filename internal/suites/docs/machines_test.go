@@ -198,16 +198,21 @@ func shellBlocks(t *testing.T, page string) []string {
 }
 
 // sections returns the text below some headings of a page in docs, each up to the next heading.
-func sections(t *testing.T, page string, headings ...string) (all string) {
+func sections(t *testing.T, page string, headings ...string) string {
 	t.Helper()
 	text, err := os.ReadFile("../../../docs/" + page)
 	if err != nil {
 		t.Fatal(err)
 	}
+	return sectionsIn(t, string(text), headings...)
+}
+
+func sectionsIn(t *testing.T, page string, headings ...string) (all string) {
+	t.Helper()
 	for _, heading := range headings {
-		_, section, found := strings.Cut(string(text), "## "+heading+"\n")
+		_, section, found := strings.Cut(page, "## "+heading+"\n")
 		if !found {
-			t.Fatalf("%s has no heading %q", page, heading)
+			t.Fatalf("the page that begins with %.30q has no heading %q", page, heading)
 		}
 		section, _, _ = strings.Cut(section, "\n##")
 		all += section

@@ -104,40 +104,51 @@ func (n *network) bootWithPackages(t *testing.T, name string) {
 	n.follow(t, only(name, steps)...)
 }
 
-// addMachine adds db4. The editor adds the lines that init has printed to pg_hba, and the operator confirms the change.
+// addMachine adds db4.
 func (n *network) addMachine(t *testing.T) {
 	t.Helper()
 	n.bootWithPackages(t, "db4")
-	n.run(t, "db1", `cat >/usr/bin/editor <<'E'
-#!/bin/sh
-grep '^  - host ' /root/printed | sed -i '/^  pg_hba:/r /dev/stdin' "$1"
-E
-chmod 755 /usr/bin/editor`)
+	n.followAddition(t, stepsIn(sections(t, "patroni.md", "Add a machine")))
+}
 
-	steps := stepsIn(sections(t, "patroni.md", "Add a machine"))
+// followAddition follows steps that begin with init and the editor of patronictl. The editor adds the lines that init
+// has printed to pg_hba, and the operator confirms the change.
+func (n *network) followAddition(t *testing.T, steps []step) {
+	t.Helper()
+	n.setEditor(t, "db1", `grep '^  - host ' /root/printed | sed -i '/^  pg_hba:/r /dev/stdin' "$1"`)
 	steps[0].script = "{\n" + steps[0].script + "} <<<y >printed; cat printed"
 	n.checkNoSecret(t, "the output of the addition", n.follow(t, steps...))
 	n.waitForCluster(t)
 }
 
-// failOverTo makes a machine the synchronous standby, and destroys the primary.
-func (n *network) failOverTo(t *testing.T, name string) {
+// makeSynchronous makes a standby the synchronous one.
+func (n *network) makeSynchronous(t *testing.T, name string) {
 	t.Helper()
 	roles := n.waitForCluster(t)
+	if roles[1] == name {
+		return
+	}
 	others := slices.DeleteFunc(roles[1:], func(other string) bool { return other == name })
 	n.follow(t, step{others, "systemctl stop patroni"})
 	poll.Until(t, name+" is synchronous", func() bool { return n.waitForRoles(t, name, "Sync Standby")[0] == name })
 	n.follow(t, step{others, "systemctl start patroni"})
-	n.waitForCluster(t)
+}
 
-	n.destroy(t, roles[0])
+// failOverTo makes a machine the synchronous standby, and destroys the primary.
+func (n *network) failOverTo(t *testing.T, name string) {
+	t.Helper()
+	n.makeSynchronous(t, name)
+	n.destroy(t, n.waitForCluster(t)[0])
 	if leader := n.waitForRoles(t, name, "Leader", "Sync Standby", "Replica")[0]; leader != name {
 		t.Fatalf("%s is the new primary, want %s", leader, name)
 	}
 }
 
 // writers are the loops on the client that each write through one machine, with a new login for each write.
-type writers struct{ client *debian }
+type writers struct {
+	client    *debian
+	addresses map[string]string
+}
 
 // writerScript inserts a number, and sets a key for it. It logs one line for each attempt.
 const writerScript = `
@@ -151,10 +162,10 @@ done`
 
 func (n *network) startWriters(t *testing.T, through ...string) writers {
 	t.Helper()
-	w := writers{n.client}
+	w := writers{n.client, n.addresses}
 	for _, name := range through {
 		w.client.run(t, fmt.Sprintf("cat >/root/write-%[1]s <<'E'\n%[3]s\nE\ntouch /root/writes-%[1]s\n"+
-			"systemd-run --unit write-%[1]s bash /root/write-%[1]s %[1]s %[2]s", name, addresses[name], writerScript))
+			"systemd-run --unit write-%[1]s bash /root/write-%[1]s %[1]s %[2]s", name, n.addresses[name], writerScript))
 		w.waitForWrite(t, name)
 	}
 	return w
@@ -205,7 +216,7 @@ func (w writers) checkNothingLost(t *testing.T, through string) {
 	t.Helper()
 	acknowledged := strings.Fields(w.client.run(t, "sed -n 's/^wrote //p' /root/writes-*"))
 	w.waitForWrite(t, through) // so this node has applied the earlier writes
-	sql := "PGPASSWORD=secret psql -h " + addresses[through] + " -p 6432 -U app postgres -At"
+	sql := "PGPASSWORD=secret psql -h " + w.addresses[through] + " -p 6432 -U app postgres -At"
 	found := strings.Fields(w.client.run(t,
 		sql+` -c "SELECT n FROM t" | sed "s|.*|SELECT & WHERE raftable('written/&') = 'yes';|" | `+sql))
 	t.Logf("%d writes were acknowledged", len(acknowledged))

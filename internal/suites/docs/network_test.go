@@ -14,15 +14,15 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
-// addresses has the machines of the manual. The last one is in another subnet.
-var addresses = map[string]string{"db1": "10.0.0.1", "db2": "10.0.0.2", "db3": "10.0.0.3", "db4": "10.0.1.4"}
-
 // network has machines with systemd, on which the manual's commands run as they are written. Only scp is a stand-in.
 type network struct {
-	files    string             // the system of which each machine is a copy
-	homes    string             // has each machine's /root, under the name of the machine
-	client   *debian            // has no credentials, and is also the router between the subnets
-	machines map[string]*debian // those that run
+	files          string             // the system of which each machine is a copy
+	homes          string             // has each machine's /root, under the name of the machine
+	client         *debian            // has no credentials, and is also the router between the subnets
+	machines       map[string]*debian // those that run
+	addresses      map[string]string  // also of the machines that do not run
+	withoutPatroni bool               // follow omits the commands for Patroni, as docs/machines.md says
+	witness        string             // the machine without PostgreSQL and Patroni, or ""
 }
 
 // newNetwork starts the client, and db1 to db3.
@@ -30,7 +30,10 @@ func newNetwork(t *testing.T, files string) *network {
 	t.Helper()
 	e2e.Admit(t)
 	need.Program(t, "ip")
-	n := &network{files: files, homes: filepath.Join(t.TempDir(), "homes"), machines: map[string]*debian{}}
+	n := &network{
+		files: files, homes: filepath.Join(t.TempDir(), "homes"), machines: map[string]*debian{},
+		addresses: map[string]string{"db1": "10.0.0.1", "db2": "10.0.0.2", "db3": "10.0.0.3", "db4": "10.0.1.4"},
+	}
 	n.client = bootDebian(t, files)
 	n.client.configure(t, `
 echo 1 >/proc/sys/net/ipv4/ip_forward
@@ -80,13 +83,28 @@ exec cp "$1" "/mnt/${2%:}/"' >/usr/bin/scp
 chmod 755 /usr/bin/scp
 [ ! -d /srv/packages ] || apt-get update # the repository that internal/tools/debian.sh has created`)
 
+	n.connect(t, name)
+}
+
+// move gives a running machine another address.
+func (n *network) move(t *testing.T, name, address string) {
+	t.Helper()
+	n.client.configure(t, "ip link delete to"+n.machines[name].pid)
+	n.addresses[name] = address
+	n.connect(t, name)
+}
+
+// connect connects a machine to the subnet of its address.
+func (n *network) connect(t *testing.T, name string) {
+	t.Helper()
+	d := n.machines[name]
 	// A rebuilt machine keeps its hardware address, so that the others need not forget the old one.
-	ip := strings.Split(addresses[name], ".")
+	ip := strings.Split(n.addresses[name], ".")
 	n.client.configure(t, fmt.Sprintf(`
 ip link add to%[1]s type veth peer name net0 address 02:00:00:00:0%[2]s:0%[3]s netns %[1]s
 ip link set to%[1]s master net%[2]s up`, d.pid, ip[2], ip[3]))
 	d.configure(t, fmt.Sprintf("ip address add %s/24 dev net0; ip link set net0 up; ip route add default via 10.0.%s.254",
-		addresses[name], ip[2]))
+		n.addresses[name], ip[2]))
 }
 
 // home returns the directory that is /root on a machine.
@@ -130,13 +148,26 @@ func stepsIn(text string) (steps []step) {
 	return steps
 }
 
+// forPatroni matches the parts of a script that the manual says to omit without Patroni.
+var forPatroni = regexp.MustCompile(`(?m)^ *(patronictl .*|until curl .*|systemctl \w+ patroni|.*new-passwords.sql.*)$| patroni\b`)
+
+// forServers matches the further lines that the manual says to omit on a witness.
+var forServers = regexp.MustCompile(`(?m)^.*postgresql.*$`)
+
 // follow runs steps, and returns their output.
 func (n *network) follow(t *testing.T, steps ...step) (said string) {
 	t.Helper()
 	for _, s := range steps {
 		t.Logf("on %v: %s", s.machines, strings.TrimSpace(s.script))
 		for _, name := range s.machines {
-			said += n.run(t, name, s.script) + "\n"
+			script := s.script
+			if name == n.witness {
+				script = forServers.ReplaceAllString(script, "")
+			}
+			if name == n.witness || n.withoutPatroni {
+				script = forPatroni.ReplaceAllString(script, "")
+			}
+			said += n.run(t, name, script) + "\n"
 		}
 	}
 	return said
@@ -155,7 +186,7 @@ func only(name string, steps []step) (others []step) {
 func (n *network) renew(t *testing.T, section, kind string, ports ...string) (said string) {
 	t.Helper()
 	presented := func(name, port string) string {
-		return n.run(t, name, "openssl s_client -connect "+addresses[name]+":"+port+
+		return n.run(t, name, "openssl s_client -connect "+n.addresses[name]+":"+port+
 			" </dev/null 2>/dev/null | openssl x509 -noout -serial")
 	}
 	before := map[[2]string]string{}

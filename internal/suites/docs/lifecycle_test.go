@@ -1,0 +1,231 @@
+package docs
+
+import (
+	"errors"
+	"maps"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestWitness installs two database machines and a witness. The operator mistypes the witness's address, and corrects
+// it after the other machines have started. The cluster must then survive the loss of each machine in turn.
+func TestWitness(t *testing.T) {
+	need.Night(t, "it waits for two failovers, and rebuilds three machines")
+	t.Parallel()
+	n := newNetwork(t, debianFiles(t, "guide"))
+	n.witness = "db3"
+	command := regexp.MustCompile("`(raftproxy init --patroni .*?)`").
+		FindStringSubmatch(sections(t, "machines.md", "Add a witness"))[1]
+	guide := stepsIn(regexp.MustCompile("(?m)^raftproxy init .*").ReplaceAllString(
+		sections(t, "install.md", "Install raftproxy", "With Patroni"), strings.Replace(command, ".0.3", ".0.33", 1)))
+	start := slices.IndexFunc(guide, func(s step) bool { return strings.Contains(s.script, "systemctl enable") })
+
+	n.follow(t, guide[:start-1]...)
+	n.run(t, "db2", guide[start-1].script)
+	said := n.run(t, "db3", "if "+strings.TrimSpace(guide[start-1].script)+"; then exit 1; fi")
+	if !strings.Contains(said, "machines.md#change-an-address") {
+		t.Errorf("the refusal does not lead to the procedure: %s", said)
+	}
+	n.follow(t, step{[]string{"db1", "db2"}, guide[start].script})
+
+	n.setEditor(t, "db1", `sed -i s/10.0.0.33/10.0.0.3/ "$1"`)
+	correction := blocksIn(sections(t, "machines.md", "Change an address"))[0]
+	n.follow(t, stepsIn("```sh\n"+strings.Replace(correction, "init\n", "init --renew server\n", 1)+"```")...)
+	n.follow(t, step{n.names(), "systemctl try-restart raftproxy patroni"})
+	n.finishGuide(t, guide[start:])
+	n.waitForNoProblem(t)
+	n.checkClosed(t)
+	n.run(t, "db1", `PGPASSWORD=secret psql -c "SELECT 1" `+
+		`"host=10.0.0.3 port=6432 user=app dbname=postgres sslmode=verify-full sslrootcert=group/server/ca.crt"`)
+
+	backup := t.TempDir()
+	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	w := n.startWriters(t, n.names()...)
+	roles := n.waitForCluster(t)
+	for _, lost := range []string{n.witness, roles[1], roles[0]} {
+		n.destroy(t, lost)
+		for _, name := range n.names() {
+			w.waitForWrite(t, name)
+		}
+		n.rebuild(t, lost, backup)
+	}
+	w.checkNothingLost(t, n.witness)
+}
+
+// TestWitnessAddedLater adds a witness to two running machines. Then the standby moves to another subnet, and the
+// folder leaks.
+func TestWitnessAddedLater(t *testing.T) {
+	need.Night(t, "it installs three machines, and restarts the cluster")
+	t.Parallel()
+	n := newNetwork(t, debianFiles(t, "guide"))
+	n.destroy(t, "db3")
+	withoutDB3 := strings.NewReplacer(" db3=10.0.0.3", "", "scp group/db3.tar db3:", "", ", db3", "", "0.0.3", "0.0.2")
+	guide := stepsIn(withoutDB3.Replace(sections(t, "install.md", "Install raftproxy", "With Patroni")))
+	if said := n.finishGuide(t, guide); !strings.Contains(said, "--witness NAME=ADDRESS") {
+		t.Errorf("init does not warn of two machines: %s", said)
+	}
+
+	w := n.startWriters(t, "db1", "db2")
+	w.undisturbed(t, "the addition of the witness", n.names(), func() {
+		n.witness = "db3"
+		n.bootWithPackages(t, "db3")
+		n.followAddition(t, stepsIn(sections(t, "machines.md", "Add a witness")))
+		n.waitForNoProblem(t)
+	})
+	n.startWriters(t, "db3")
+
+	// In the manual, db3 moves. The commands of db1 need a machine that stays, so db2 must be the standby.
+	n.makePrimary(t, "db1")
+	n.move(t, "db2", "10.0.1.2")
+	n.setEditor(t, "db1", `sed -i s/10.0.0.2/10.0.1.2/ "$1"`)
+	swap := strings.NewReplacer("db2", "db3", "db3", "db2", "10.0.0.3", "10.0.0.2", "10.0.1.3", "10.0.1.2")
+	n.follow(t, stepsIn(swap.Replace(sections(t, "machines.md", "Change an address")))...)
+	n.waitForNoProblem(t)
+	n.makePrimary(t, "db2")
+	w.waitForWrite(t, "db3")
+
+	n.replaceSecrets(t, false)
+	w.checkNothingLost(t, "db3")
+}
+
+// installCommit is the release that has introduced init.
+const installCommit = "a15ffad87c12259198c84c120a162e7b41a9b7d1"
+
+// TestReleasedInstallation sets up a cluster with the released package and its guide, edits the settings, and upgrades.
+// The released commands must still renew the certificates, rebuild a machine and add a machine. Then a first member is
+// removed, the folder is lost, and the secrets are replaced. The edits must survive all of this.
+func TestReleasedInstallation(t *testing.T) {
+	need.Night(t, "it installs five machines, and restarts the cluster")
+	t.Parallel()
+	n := newNetwork(t, debianFiles(t, "guide"))
+	earlier := earlierPackage(t, installCommit)
+	for _, name := range n.names() {
+		shell(t, earlier, "cp -r . "+n.home(name)+"/earlier")
+	}
+	released := func(page string, headings ...string) []step {
+		text, err := exec.CommandContext(t.Context(), "git", "show", installCommit+":docs/"+page).Output()
+		must(t, err)
+		return stepsIn(strings.ReplaceAll(sectionsIn(t, string(text), headings...), "./bin/", "./earlier/"))
+	}
+
+	const edit = `sed -i 's|data_dir: .*|data_dir: /var/lib/postgresql/ours|' /etc/patroni/config.yml
+grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>/etc/raftproxy/raftproxy.yaml`
+	// withEdits edits the files after each unpack. If unpack reports the edits, the manual says to force it.
+	withEdits := func(steps []step) []step {
+		for i := range steps {
+			steps[i].script = regexp.MustCompile(`raftproxy unpack \S+`).
+				ReplaceAllString(steps[i].script, "$0 || $0 --force\n"+edit)
+		}
+		return steps
+	}
+	n.finishGuide(t, withEdits(released("install.md", "Install raftproxy", "With Patroni")))
+	current, err := buildPackages("1.98.0", "deb")
+	must(t, err)
+	for _, name := range n.names() {
+		shell(t, current, "cp -r . "+n.home(name)+"/current")
+	}
+	for range 2 {
+		n.follow(t, stepsIn(strings.ReplaceAll(sections(t, "upgrading.md", "Upgrade a group"), "./bin/", "./current/"))...)
+	}
+	n.run(t, "db1", "raftproxy --version | grep 1.98.0; raftproxy init | grep 'are up to date'")
+
+	w := n.startWriters(t, "db2")
+	n.follow(t, released("runbooks.md", "Certificates expire")...)
+	n.makePrimary(t, "db2")
+	backup := t.TempDir()
+	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	n.destroy(t, "db1")
+	n.bootWithPackages(t, "db1")
+	n.client.configure(t, "cp -a "+backup+"/group "+n.home("db1"))
+	n.follow(t, withEdits(released("patroni.md", "Rebuild a machine"))...)
+	n.bootWithPackages(t, "db4")
+	n.followAddition(t, withEdits(released("patroni.md", "Add a machine")))
+
+	n.removeDB3(t, withEdits(stepsIn(sections(t, "machines.md", "Remove a machine"))))
+	if got := n.sql(t, "db1", "SELECT count(*) FROM pg_hba_file_rules WHERE address = '10.0.0.3'"); got != "0" {
+		t.Errorf("pg_hba has %s lines for the removed machine", got)
+	}
+
+	n.run(t, "db1", "mkdir -p /usr/lib/postgresql/99/bin; touch /usr/lib/postgresql/99/bin/postgres") // not in bin_dir
+	n.replaceSecrets(t, true)
+	for _, name := range n.names() {
+		n.run(t, name, "grep -x 'max-clients: 777' /etc/raftproxy/raftproxy.yaml")
+		if got := n.sql(t, name, "SHOW data_directory"); got != "/var/lib/postgresql/ours" {
+			t.Errorf("the server on %s uses %s", name, got)
+		}
+	}
+
+	// The new folder must be good for a rebuild.
+	backup = t.TempDir()
+	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	n.makePrimary(t, "db2")
+	n.destroy(t, "db1")
+	n.rebuild(t, "db1", backup)
+	n.startWriters(t, "db1")
+	w.checkNothingLost(t, "db1")
+}
+
+// removeDB3 follows the steps of a removal.
+func (n *network) removeDB3(t *testing.T, steps []step) {
+	t.Helper()
+	n.setEditor(t, "db1", `sed -i '/- name: db3$/a\      removed: true' "$1"`)
+	n.follow(t, steps...)
+	n.destroy(t, "db3")
+	n.waitForNoProblem(t)
+}
+
+// names returns the machines that run.
+func (n *network) names() []string { return slices.Sorted(maps.Keys(n.machines)) }
+
+// setEditor replaces the operator's editor with a script.
+func (n *network) setEditor(t *testing.T, name, script string) {
+	t.Helper()
+	n.run(t, name, "rm -f /usr/bin/editor; cat >/usr/bin/editor <<'E'\n#!/bin/sh\n"+script+
+		"\nE\nchmod 755 /usr/bin/editor")
+}
+
+// waitForNoProblem waits until all servers replicate, and no node reports a problem other than Debian's old Patroni.
+func (n *network) waitForNoProblem(t *testing.T) {
+	t.Helper()
+	if !n.withoutPatroni {
+		n.waitForCluster(t)
+	}
+	for name, d := range n.machines {
+		poll.For(t, "the status of "+name+" has no problem", func() error {
+			out, err := d.try("raftproxy status")
+			if err != nil || strings.Count(out, "PROBLEM") > strings.Count(out, "Upgrade Patroni to version") {
+				return errors.New(out)
+			}
+			return nil
+		})
+	}
+}
+
+// makePrimary switches over until a machine has the primary. Only the synchronous standby can take over.
+func (n *network) makePrimary(t *testing.T, name string) {
+	t.Helper()
+	roles := n.waitForCluster(t)
+	if roles[0] == name {
+		return
+	}
+	n.makeSynchronous(t, name)
+	n.run(t, name, patronictl+"switchover --force --candidate "+name)
+	poll.Until(t, name+" leads", func() bool { return n.waitForCluster(t)[0] == name })
+}
+
+// rebuild follows "Rebuild a machine" for any machine, with a backup of the folder.
+func (n *network) rebuild(t *testing.T, name, backup string) {
+	t.Helper()
+	other := n.names()[0]
+	n.bootWithPackages(t, name)
+	n.client.configure(t, "cp -a "+backup+"/group "+n.home(name))
+	adapt := strings.NewReplacer("db1", name, "db2", other, "replace 1", "replace "+name[2:])
+	n.follow(t, stepsIn(adapt.Replace(sections(t, "patroni.md", "Rebuild a machine")))...)
+	n.waitForNoProblem(t)
+}

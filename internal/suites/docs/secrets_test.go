@@ -1,0 +1,133 @@
+package docs
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// copyPasswords is the operator who copies each password from FILE.new into the edited file.
+const copyPasswords = `for new in /etc/raftproxy/*.new /etc/patroni/*.new; do
+	[ -e $new ] || continue
+	awk '/password: / && NR == FNR { new[++i] = $0 } NR > FNR { print /password: / ? new[++j] : $0 }' \
+		$new ${new%.new} >mine
+	cat mine >${new%.new}
+done`
+
+// replaceSecrets follows "Replace all secrets", for a lost or a leaked folder. Each secret of the old folder must work
+// before, and fail afterwards.
+func (n *network) replaceSecrets(t *testing.T, lost bool) {
+	t.Helper()
+	n.run(t, "db1", "cp -a group leaked")
+	n.checkSecrets(t, "leaked", true)
+	membership := func() (all string) {
+		for _, name := range n.names() {
+			all += n.run(t, name, `sed -n '/^node-id/,/^raft-tls-cert/p' /etc/raftproxy/raftproxy.yaml`)
+		}
+		return all
+	}
+	before := membership()
+
+	third := n.names()[2]
+	steps := stepsIn(strings.ReplaceAll(sections(t, "machines.md", "Replace all secrets"), "db3", third))
+	unused := 1 // the first two blocks are alternatives
+	if lost {
+		unused = 0
+		n.loseFolder(t)
+	}
+	steps = slices.Delete(steps, unused, unused+1)
+
+	for i, s := range steps {
+		steps[i].script = regexp.MustCompile(`raftproxy unpack .*`).
+			ReplaceAllString(s.script, "$0 || { "+strings.ReplaceAll(copyPasswords, "$", "$$")+"; $0; }")
+	}
+
+	if n.withoutPatroni {
+		n.follow(t, steps...)
+	} else {
+		n.makePrimary(t, "db1")
+		n.run(t, "db2", "systemctl stop patroni") // so this standby misses the change of the passwords
+		for i, s := range steps {
+			if strings.Contains(s.script, "psql") {
+				steps[i].machines = slices.DeleteFunc(s.machines, func(name string) bool { return name == "db2" })
+			}
+		}
+		said := n.follow(t, steps...)
+		n.checkNoSecret(t, "the output of the replacement", said)
+		if strings.Count(said, "COMMIT") != 1 {
+			t.Errorf("one machine must print COMMIT: %s", said)
+		}
+	}
+	n.waitForNoProblem(t)
+	n.checkSecrets(t, "group", true)
+	n.checkSecrets(t, "leaked", false)
+	n.run(t, "db1", "if raftproxy unpack --replace-secrets --force leaked/db1.tar; then exit 1; fi")
+	if after := membership(); after != before {
+		t.Errorf("the numbers or the first members have changed from\n%s\nto\n%s", before, after)
+	}
+}
+
+// loseFolder deletes the folder. The operator then writes group.yaml from the machines' records.
+func (n *network) loseFolder(t *testing.T) {
+	t.Helper()
+	list := fmt.Sprintf("patroni: %v\nmachines:\n", !n.withoutPatroni)
+	for _, name := range n.names() {
+		list += "-\n  " + n.run(t, name, `sed -n '/^machine:/,/^[a-z]/s/^ \+/  /p' /etc/raftproxy/unpacked.yaml`) + "\n"
+	}
+	n.run(t, "db1", "rm -r group")
+	n.setEditor(t, "db1", "cat >\"$1\" <<END\n"+list+"END")
+}
+
+// trial is a command that uses a secret, with its output if the secret works, and otherwise.
+type trial struct{ command, success, refusal string }
+
+// trials returns a trial for each secret that a machine may accept. The commands run in a group's folder.
+func (n *network) trials(name string) []trial {
+	login := func(role, port string) trial {
+		return trial{
+			"PGPASSWORD=$(<passwords/" + role + ") /usr/lib/postgresql/1*/bin/psql -w -c 'SELECT 1' -h IP -U " + role +
+				" -p " + port + " postgres", "(1 row)", "authentication failed",
+		}
+	}
+	// If a node accepts the certificate, it closes the connection after the request, without an alert.
+	present := func(files, port string) trial {
+		return trial{
+			"echo 'an invalid request of some length, in either protocol' | timeout 60 openssl s_client -quiet " +
+				"-cert " + files + ".crt -key " + files + ".key -connect IP:" + port, "depth=0", "alert",
+		}
+	}
+	verify := func(port string) trial {
+		return trial{
+			"openssl s_client -starttls postgres -CAfile server/ca.crt </dev/null -connect IP:" + port,
+			"Verification: OK", "Verification error",
+		}
+	}
+
+	all := []trial{present("members/member-1/member-1", "7001")}
+	if n.withoutPatroni {
+		return all
+	}
+	all = append(all, present("etcd/db1/etcd", "2379"), verify("6432"), login("postgres", "6432"))
+	if name == n.witness {
+		return all
+	}
+	return append(all, verify("5432"),
+		login("postgres", "5432"), login("replicator", "5432"), login("rewind", "5432"), login("raftproxy", "5432"),
+		trial{curl + `-u "patroni:$(<passwords/patroni)" -X POST http://IP:8008/reload`, "status 202", "status 401"})
+}
+
+// checkSecrets tries each secret in a folder on db1 against each machine. It checks that all work, or that all fail.
+func (n *network) checkSecrets(t *testing.T, folder string, want bool) {
+	t.Helper()
+	for _, name := range n.names() {
+		for _, tr := range n.trials(name) {
+			command := strings.ReplaceAll(tr.command, "IP", n.addresses[name])
+			out, _ := n.machines["db1"].try("cd /root/" + folder + "; " + command)
+			if refused := strings.Contains(out, tr.refusal); refused == want || (want && !strings.Contains(out, tr.success)) {
+				t.Errorf("in %s, %s: got %q, want success: %v", folder, command, out, want)
+			}
+		}
+	}
+}
