@@ -173,6 +173,10 @@ func (m *manifest) checkFollows(installed *manifest, o Options) error {
 	case installed.Machine.Name != m.Machine.Name:
 		return fmt.Errorf("the bundle is for %s, but this machine is %s. Unpack this machine's own bundle",
 			m.Machine.Name, installed.Machine.Name)
+	case installed.Generation > m.Generation && m.hasNewSecrets(installed):
+		return fmt.Errorf("the bundle is from an older folder than this machine's secrets. Copy the current bundle. "+
+			"If the folder is new, a clock was wrong: add \"generation: %d\" to %s in the earlier folder, "+
+			"and repeat init --replace-secrets", installed.Generation, groupFile)
 	case installed.Generation > m.Generation:
 		return fmt.Errorf("the bundle has generation %d, but this machine already has %d. Copy the current bundle",
 			m.Generation, installed.Generation)
