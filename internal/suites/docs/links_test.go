@@ -59,17 +59,19 @@ func TestReleasedLinks(t *testing.T) {
 		"docker.md":            nil,
 		"errors.md":            nil,
 		"extension.md":         nil,
+		"frameworks.md":        nil,
 		"install.md":           nil,
+		"machines.md":          {"add-a-witness", "change-an-address", "remove-a-machine", "replace-all-secrets"},
 		"kubernetes.md":        nil,
-		"patroni.md":           {"patronis-certificate-expires"}, //nolint:misspell // the anchor of "Patroni's"
+		"patroni.md":           {"add-a-machine", "patronis-certificate-expires"}, //nolint:misspell // "Patroni's"
 		"performance.md":       nil,
 		"recipes.md":           nil,
-		"security.md":          {"clients-fall-back-to-plain-text"},
+		"security.md":          {"clients-fall-back-to-plain-text", "renew-a-shared-certificate"},
 		"etcd.md":              {"the-etcd-quota", "the-reserve-for-failovers"},
 		"high-availability.md": {"an-outdated-primary", "which-standbys-get-readers"},
 		"operations.md": {
 			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
-			"certificates-expire", "memory", "no-node-accepts-sets", "no-node-accepts-writes",
+			"a-new-member", "certificates-expire", "memory", "no-node-accepts-sets", "no-node-accepts-writes",
 			"patronis-certificate-expires", //nolint:misspell // the anchor of "Patroni's"
 			"postgresql-is-not-accepting-connections", "the-quota", "when-the-table-is-not-ready",
 			"writes-at-commit-are-overdue-or-lost",
@@ -77,7 +79,8 @@ func TestReleasedLinks(t *testing.T) {
 		"runbooks.md": {
 			"a-disk-is-full", "a-disk-is-slow", "a-member-is-down", "a-snapshot-is-damaged", "a-table-differs",
 			"certificates-expire", "ended-sessions-are-back", "no-node-accepts-writes",
-			"postgresql-is-not-accepting-connections", "when-the-table-is-not-ready", "writes-at-commit-are-overdue-or-lost",
+			"postgresql-is-not-accepting-connections", "table-role-differs", "the-table-role-is-missing",
+			"when-the-table-is-not-ready", "writes-are-refused-for-lack-of-room", "writes-at-commit-are-overdue-or-lost",
 		},
 	} {
 		text, err := os.ReadFile("../../../docs/" + page)
