@@ -149,7 +149,7 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 }
 
 // TestThrottledLeader limits the leader to 1 Mbit/s, while each client writes 3 kB a second. It states the limit in
-// docs/regions.md: the leader hands over only when writes wait for over four seconds, and until then locks can be lost.
+// The leader hands over only when writes wait for over four seconds, and until then locks can be lost.
 func TestThrottledLeader(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()

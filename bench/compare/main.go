@@ -1,6 +1,6 @@
 // Command compare measures raftproxy and, for comparison, plain PostgreSQL, PgBouncer (session mode) and
 // HAProxy (TCP mode). All use one temporary PostgreSQL server, which the proxies reach through a unix socket.
-// Clients connect over TCP. The command prints tables in Markdown. The tables in docs/benchmarks.md, which
+// Clients connect over TCP. The command prints tables in Markdown. The tables in bench/README.md, which
 // explains them, contain ratios but no rates. The candidates take turns, so that short disturbances affect
 // all of them. Figures are published only if other programs used little CPU time.
 package main
@@ -34,7 +34,7 @@ var (
 	which = flag.String("suite", "forward", "suites to run, separated by commas, or all; the suites are "+
 		strings.Join(suiteNames(), ", "))
 	into = flag.String("into", "",
-		"Markdown file in which to replace the figures, between markers as in docs/benchmarks.md")
+		"Markdown file in which to replace the figures, between markers as in bench/README.md")
 )
 
 // others are commands that run other versions of raftproxy, to compare them with the one in program.

@@ -63,7 +63,7 @@ func (c *initCmd) nextSteps(r install.Result) (steps []string) {
 	if slices.Contains(c.Renew, install.Server) {
 		steps = append(steps, "Until all machines have the new server.crt, logins with channel binding fail on some nodes.\n"+
 			"First set channel_binding=disable in all clients. Then unpack each bundle, and reload PostgreSQL: see\n"+
-			install.Repository+"docs/security.md#renew-a-shared-certificate")
+			install.Repository+"docs/tls.md#renew-a-shared-certificate")
 	}
 
 	switch {
@@ -74,7 +74,7 @@ func (c *initCmd) nextSteps(r install.Result) (steps []string) {
 		return append(steps, "Copy each bundle to its machine, and run there as root: raftproxy unpack NAME.tar")
 	case !r.Patroni:
 		return append(steps, "Copy the new machine's bundle to it, and continue as in\n"+
-			install.Repository+"docs/operations.md#a-new-member")
+			install.Repository+"docs/machines.md#add-a-machine")
 	}
 
 	var lines []string
@@ -87,7 +87,7 @@ func (c *initCmd) nextSteps(r install.Result) (steps []string) {
 	}
 	return append(steps,
 		"Unpack the new bundles on the other machines before Patroni starts on the new one: see\n"+
-			install.Repository+"docs/patroni.md#add-a-machine")
+			install.Repository+"docs/machines.md#add-a-machine")
 }
 
 type unpackCmd struct {

@@ -57,11 +57,11 @@ func TestInstallOutput(t *testing.T) {
 	expect(initialize("--renew members --renew etcd"), "Back up the folder", "raftproxy unpack")
 	expect(unpack("db1", db1), "etcd.key.old1", "load new certificates by themselves")
 	expect(initialize("--renew server"),
-		"channel_binding=disable", "security.md#renew-a-shared-certificate")
+		"channel_binding=disable", "tls.md#renew-a-shared-certificate")
 	expect(unpack("db1", db1), "systemctl reload patroni")
 
 	expect(initialize("db4=10.0.1.4"), "patronictl edit-config",
-		"host all all 10.0.1.4/32", "host replication replicator 10.0.1.4/32", "patroni.md#add-a-machine")
+		"host all all 10.0.1.4/32", "host replication replicator 10.0.1.4/32", "machines.md#add-a-machine")
 	expect(unpack("db1", db1), "systemctl reload raftproxy", "systemctl reload patroni")
 	expect(unpack("db4", db4), "other machines' bundles", "systemctl enable --now raftproxy\n",
 		"raftproxy members add 4", "raftproxy members replace 4", "systemctl enable --now patroni")
@@ -74,7 +74,7 @@ func TestInstallOutput(t *testing.T) {
 	dir = filepath.Join(t.TempDir(), "group") // without Patroni
 	expect(initialize("db1=10.0.0.1"), "created a new group", "raftproxy unpack")
 	expect(unpack("db1", hostAt(t, "10.0.0.1")), "systemctl enable --now raftproxy\n")
-	expect(initialize("db4=10.0.1.4"), "operations.md#a-new-member")
+	expect(initialize("db4=10.0.1.4"), "machines.md#add-a-machine")
 	expect(unpack("db4", hostAt(t, "10.0.1.4")), "table-role", "systemctl enable --now raftproxy\n", "members add 2")
 }
 

@@ -136,22 +136,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "clients of {{ $labels.instance }} have fallen back to plain text"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#clients-fall-back-to-plain-text
       - alert: RaftproxyChannelBindingFails
         expr: increase(raftproxy_channel_binding_failures_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "channel binding fails on {{ $labels.instance }}: clients are refused or fall back to plain text"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#clients-fall-back-to-plain-text
       - alert: RaftproxyCertificateExpires
         expr: raftproxy_certificate_expires_seconds < time() + 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} needs a certificate ({{ $labels.file }}) that is valid until {{ $value | humanizeTimestamp }}"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#renew-certificates
       - alert: RaftproxyPatroniCertificateExpires
         expr: min by (server) (raftproxy_patroni_certificate_expires_seconds) < time() + 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "the certificate of Patroni on {{ $labels.server }} is valid until {{ $value | humanizeTimestamp }}"
-          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/patroni.md#patronis-certificate-expires
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#renew-the-certificate-of-patronis-rest-api

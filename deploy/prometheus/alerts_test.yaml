@@ -146,12 +146,12 @@ tests:
         alertname: RaftproxyCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, file: member.crt}
-            exp_annotations: {summary: "a needs a certificate (member.crt) that is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#certificates-expire}
+            exp_annotations: {summary: "a needs a certificate (member.crt) that is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#renew-certificates}
       - eval_time: 4m
         alertname: RaftproxyPatroniCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, server: "10.0.0.1:5432"}
-            exp_annotations: {summary: "the certificate of Patroni on 10.0.0.1:5432 is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/patroni.md#patronis-certificate-expires}
+            exp_annotations: {summary: "the certificate of Patroni on 10.0.0.1:5432 is valid until 1970-01-11 00:00:00 +0000 UTC", runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#renew-the-certificate-of-patronis-rest-api}
 
   # There are three groups. The first one works, also while its nodes are started and restarted one after the other. In the
   # second one, the leader's disk is full and the other nodes are dead. In the third one, all nodes are dead.
@@ -208,7 +208,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "channel binding fails on a: clients are refused or fall back to plain text"
-              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#clients-fall-back-to-plain-text
       - {eval_time: 20m, alertname: RaftproxyChannelBindingFails, exp_alerts: []}
       - eval_time: 20m
         alertname: RaftproxyClientsFellBack
@@ -216,7 +216,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: clients of a have fallen back to plain text
-              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/security.md#clients-fall-back-to-plain-text
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#clients-fall-back-to-plain-text
   # Node a keeps another table-role than two members, and its PostgreSQL lacks the role. Node b sees a rolling restart.
   - interval: 1m
     input_series:

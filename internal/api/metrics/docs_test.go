@@ -16,10 +16,10 @@ import (
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the table of metrics to docs/metrics.md")
+var rewrite = flag.Bool("rewrite", false, "write the table of metrics to docs/reference/metrics.md")
 
 const (
-	page = "../../../docs/metrics.md"
+	page = "../../../docs/reference/metrics.md"
 	// marker precedes the generated part of the page.
 	marker = "<!-- go test ./internal/api/metrics -rewrite writes the rest of this page -->\n"
 )
@@ -58,7 +58,7 @@ func metricsTable(t *testing.T) string {
 	return table
 }
 
-// TestDocumented compares docs/metrics.md with the metrics that a node serves.
+// TestDocumented compares docs/reference/metrics.md with the metrics that a node serves.
 func TestDocumented(t *testing.T) {
 	text, err := os.ReadFile(page)
 	if err != nil {
@@ -72,7 +72,7 @@ func TestDocumented(t *testing.T) {
 			t.Fatal(err)
 		}
 	} else if diff := cmp.Diff(table, documented); diff != "" {
-		t.Errorf("docs/metrics.md (+) differs from the metrics (-). To update it, run this test with -rewrite:\n%s", diff)
+		t.Errorf("docs/reference/metrics.md (+) differs from the metrics (-). To update it, run this test with -rewrite:\n%s", diff)
 	}
 }
 

@@ -233,7 +233,7 @@ func TestRequestDuringPause(t *testing.T) {
 
 // TestPermissionNames checks the name in the status for each permission, and that the manual explains it.
 func TestPermissionNames(t *testing.T) {
-	manual, err := os.ReadFile("../../../docs/patroni.md")
+	manual, err := os.ReadFile("../../../docs/reference/routing.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -16,7 +16,7 @@ func TestClients(t *testing.T) {
 	w := newWorld(t, true)
 
 	for _, p := range []struct {
-		name string // as in docs/compatibility.md
+		name string // as in docs/applications.md
 		f    func(*testing.T)
 	}{
 		{"psql", w.testPsql},
@@ -44,14 +44,14 @@ func TestClients(t *testing.T) {
 	}
 }
 
-// documented checks that docs/compatibility.md lists the program.
+// documented checks that docs/applications.md lists the program.
 func documented(t *testing.T, name string) {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/compatibility.md")
+	page, err := os.ReadFile("../../../docs/applications.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !strings.Contains(string(page), "\n| `"+name+"`") {
-		t.Errorf("docs/compatibility.md has no row for %s", name)
+		t.Errorf("docs/applications.md has no row for %s", name)
 	}
 }

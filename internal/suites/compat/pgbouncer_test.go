@@ -51,7 +51,7 @@ func TestPgBouncer(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 		if n, err := listens.WaitForNotification(ctx); err == nil {
-			t.Errorf("docs/sql.md says that nothing arrives: %+v", n)
+			t.Errorf("docs/pgbouncer.md says that nothing arrives: %+v", n)
 		}
 	})
 

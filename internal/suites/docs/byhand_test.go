@@ -24,7 +24,7 @@ const (
 )
 
 // TestUpgradeByHand installs an earlier release with Patroni as its guide says, and upgrades the package. It then runs
-// the steps of docs/by-hand.md as they are written. A client writes while the REST API and the certificates change.
+// the steps for such machines as they are written. A client writes while the REST API and the certificates change.
 func TestUpgradeByHand(t *testing.T) {
 	need.Night(t, "it runs three machines with Patroni for minutes")
 	t.Parallel()
@@ -46,7 +46,7 @@ while [ ! -e /tmp/enough ]; do psql -h 10.0.0.1 -p 6432 -U app postgres -c 'INSE
 
 	s.protectAPI(t)
 	s.renewEtcd(t)
-	s.follow(t, sections(t, "by-hand.md", "A member's certificate"))
+	s.follow(t, sections(t, "tls.md", "A member's certificate by hand"))
 
 	writes := s.all[0].run(t, "touch /tmp/enough; cat /var/log/writes")
 	if strings.Contains(writes, "failed") || !strings.Contains(writes, "INSERT 0 1") {
@@ -191,7 +191,7 @@ func (s *handSite) protectAPI(t *testing.T) {
 	}
 
 	wantCode("", "200")
-	s.follow(t, sections(t, "by-hand.md", "Protect Patroni's REST API"))
+	s.follow(t, sections(t, "migrate.md", "Protect Patroni's REST API"))
 	wantCode("", "401")
 	wantCode(`--user "patroni:$(<certs/api-password)"`, "200")
 }
@@ -203,7 +203,7 @@ func (s *handSite) renewEtcd(t *testing.T) {
 		`https://10.0.0.$node:2379/version`
 	s.all[0].run(t, "mkdir old; cp certs/etcd.* old/")
 
-	steps := sections(t, "by-hand.md", "The etcd certificate")
+	steps := sections(t, "tls.md", "The etcd certificate by hand")
 	steps = strings.Replace(steps, "IP:10.0.0.3", "IP:10.0.0.3,IP:10.0.0.4", 1)
 	for _, block := range blocksIn(steps) {
 		runBlock(t, s.all, block, func(_, _, _ string) {
@@ -226,7 +226,7 @@ func (s *handSite) renewEtcd(t *testing.T) {
 func (s *handSite) rebuild(t *testing.T) {
 	s.all[2].run(t, `systemctl stop patroni; systemctl stop raftproxy
 rm -r /var/lib/raftproxy/* /var/lib/postgresql/patroni /etc/raftproxy/* /etc/patroni/*`)
-	s.follow(t, sections(t, "by-hand.md", "Rebuild a machine"))
+	s.follow(t, sections(t, "machines.md", "Rebuild a machine by hand"))
 	s.awaitStandbys(t)
 	s.all[2].run(t, `PGPASSWORD=secret PGCHANNELBINDING=require psql -h 10.0.0.3 -p 6432 -U app postgres `+
 		`-c 'INSERT INTO t VALUES (4)'`)
@@ -237,8 +237,8 @@ func (s *handSite) add(t *testing.T) {
 	s.all = append(s.all, s.spare)
 	s.spare.run(t, "apt-get install -y ./bin/raftproxy_*.deb")
 	copyFiles := strings.NewReplacer("member-3", "member-4", "db3", "db4").
-		Replace(blocksIn(sections(t, "by-hand.md", "Rebuild a machine"))[0])
-	for _, block := range blocksIn(sections(t, "by-hand.md", "Add a machine")) {
+		Replace(blocksIn(sections(t, "machines.md", "Rebuild a machine by hand"))[0])
+	for _, block := range blocksIn(sections(t, "machines.md", "Add a machine by hand")) {
 		if strings.Contains(block, "certs issue") {
 			block += copyFiles
 		}

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -26,17 +27,17 @@ var fence = regexp.MustCompile("(?ms)^(?:<!-- not run: ([^\n]*) -->\n)?```([a-z]
 var aCommand = regexp.MustCompile(`(?m)^(raftproxy|docker|docker-compose|make|psql|export|deploy/\S+|apt-get) `)
 
 // TestDocs runs the commands, the SQL and the settings in the README and the docs. It skips those that other tests
-// run (TestFirstGroup, TestPatroni…, TestReadme, TestRunbooks, TestPrintedProgram), and those with a comment that says
+// run (TestFirstGroup, TestPatroni…, TestFirstNode, TestRunbooks, TestPrintedProgram), and those with a comment that says
 // why they are not run. Such a comment before a whole page applies to the page.
 //
 // The node has the default settings. The SQL runs as a superuser without a password, because some blocks are for
 // administrators. TestRecipes, TestApplications and TestManagedServer make their calls as an ordinary user.
 func TestDocs(t *testing.T) {
 	t.Parallel()
-	pages, err := filepath.Glob("../../../docs/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	guides, err := filepath.Glob("../../../docs/*.md")
+	must(t, err)
+	reference, err := filepath.Glob("../../../docs/reference/*.md")
+	must(t, err)
 
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	d := &reader{node: g.Nodes()[0], dir: t.TempDir()}
@@ -46,7 +47,7 @@ func TestDocs(t *testing.T) {
 		CREATE TABLE accounts (id int, balance int); CREATE TABLE users (id int, name text); CREATE TABLE schema_version (version int);
 		CREATE ROLE flags; CREATE ROLE billing; CREATE ROLE app; CREATE TABLE cfg (name text, val text); INSERT INTO cfg VALUES ('a', '1'), ('b', '2')`)
 
-	for _, page := range append(pages, "../../../README.md") {
+	for _, page := range slices.Concat(guides, reference, []string{"../../../README.md", "../../../bench/README.md"}) {
 		text, err := os.ReadFile(page)
 		if err != nil {
 			t.Fatal(err)
@@ -54,7 +55,7 @@ func TestDocs(t *testing.T) {
 		if strings.HasPrefix(string(text), "<!-- not run: ") {
 			continue
 		}
-		t.Run(filepath.Base(page), func(t *testing.T) {
+		t.Run(strings.TrimPrefix(page, "../../../"), func(t *testing.T) {
 			for _, b := range fence.FindAllStringSubmatch(string(text), -1) {
 				if b[1] == "" {
 					d.block(t, b[2], b[3])

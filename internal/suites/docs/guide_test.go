@@ -17,9 +17,10 @@ func TestFirstGroup(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	n := newNetwork(t, debianWithPostgres(t))
+	n.withoutPatroni = true
 	install := stepsIn(sections(t, "install.md", "Install raftproxy"))
 	n.follow(t, install...)
-	for _, s := range stepsIn(sections(t, "install.md", "With your own PostgreSQL")) {
+	for _, s := range ownPostgresGuide(t) {
 		said := n.follow(t, s)
 		if strings.Contains(s.script, "SELECT raftable('maintenance', timeout_ms => 5000)") &&
 			!strings.Contains(said, "\n on\n") {
@@ -28,7 +29,7 @@ func TestFirstGroup(t *testing.T) {
 	}
 	n.follow(t, stepsIn(sections(t, "upgrading.md", "Upgrade a group"))...)
 	for range 2 {
-		n.renew(t, sections(t, "runbooks.md", "Certificates expire"), "members", "7001")
+		n.renew(t, sections(t, "tls.md", renewalHeading), "members", "7001")
 		n.renewPostgres(t)
 	}
 	n.follow(t, step{[]string{"db1"}, "systemctl restart raftproxy; raftproxy status --wait 5m"})
@@ -37,7 +38,7 @@ func TestFirstGroup(t *testing.T) {
 	n.follow(t, only("db4", install)...)
 	n.run(t, "db4", `cd /; runuser -u postgres -- psql -c "CREATE ROLE raftable"`)
 	n.follow(t, only("db4", stepsIn(certificateCopy(t)))...)
-	n.follow(t, stepsIn(sections(t, "operations.md", "A new member"))...)
+	n.follow(t, stepsIn(sections(t, "machines.md", "Add a machine"))...)
 	for name := range n.machines {
 		n.run(t, name, "grep -x 'table-role: raftable' /etc/raftproxy/raftproxy.yaml")
 		if got := n.run(t, name, "raftproxy get maintenance"); got != "on" {
@@ -57,21 +58,21 @@ func TestMachinesWithoutPatroni(t *testing.T) {
 	n.withoutPatroni = true
 	install := stepsIn(sections(t, "install.md", "Install raftproxy"))
 	n.follow(t, install...)
-	n.follow(t, stepsIn(sections(t, "install.md", "With your own PostgreSQL"))...)
+	n.follow(t, ownPostgresGuide(t)...)
 	prepare := func(name string) {
 		n.boot(t, name)
 		n.follow(t, only(name, slices.Concat(install, stepsIn(certificateCopy(t))))...)
 		n.sql(t, name, "CREATE ROLE raftable")
 	}
 
-	n.destroy(t, "db2")
-	prepare("db2")
-	n.run(t, "db1", "scp group/db2.tar db2:")
-	n.run(t, "db2", "raftproxy unpack db2.tar; systemctl enable --now raftproxy")
-	n.follow(t, stepsIn(sections(t, "runbooks.md", "A member's disk is lost"))...)
+	backup := n.backUpFolder(t)
+	n.destroy(t, "db1")
+	prepare("db1")
+	n.restoreFolder(t, backup, "db1")
+	n.follow(t, stepsIn(sections(t, "machines.md", "Rebuild a machine"))...)
 
 	prepare("db4")
-	n.follow(t, stepsIn(sections(t, "operations.md", "A new member"))...)
+	n.follow(t, stepsIn(sections(t, "machines.md", "Add a machine"))...)
 	n.removeDB3(t, stepsIn(sections(t, "machines.md", "Remove a machine")))
 	n.replaceSecrets(t, true)
 	for _, name := range n.names() {
@@ -79,12 +80,20 @@ func TestMachinesWithoutPatroni(t *testing.T) {
 	}
 }
 
-// certificateCopy returns the whole block that copies PostgreSQL's certificate for the node.
+// renewalHeading is the heading in docs/tls.md above the commands of "init --renew members".
+const renewalHeading = "Renew the certificates of the members or the etcd API"
+
+// ownPostgresGuide returns the steps for existing servers, including those that turn on TLS.
+func ownPostgresGuide(t *testing.T) []step {
+	t.Helper()
+	return stepsIn(sections(t, "install.md", "With your own PostgreSQL") + certificateCopy(t) +
+		sections(t, "tls.md", "Use PostgreSQL's certificate"))
+}
+
+// certificateCopy returns the section that copies PostgreSQL's certificate for the node.
 func certificateCopy(t *testing.T) string {
 	t.Helper()
-	blocks := blocksIn(sections(t, "install.md", "With your own PostgreSQL"))
-	i := slices.IndexFunc(blocks, func(block string) bool { return strings.Contains(block, "ssl_cert_file") })
-	return "```sh\n" + blocks[i] + "```"
+	return sections(t, "tls.md", "Renew a copy of PostgreSQL's certificate")
 }
 
 // renewPostgres gives each of Debian's servers a new certificate, and repeats the block that copies it.
@@ -134,8 +143,8 @@ func TestPatroniGuide(t *testing.T) {
 	n.useStores(t)
 	n.revoke(t)
 	for range 2 {
-		n.renew(t, sections(t, "runbooks.md", "Certificates expire"), "etcd", "2379")
-		n.renew(t, sections(t, "security.md", "Renew a shared certificate"), "server",
+		n.renew(t, sections(t, "tls.md", renewalHeading), "etcd", "2379")
+		n.renew(t, sections(t, "tls.md", "Renew a shared certificate"), "server",
 			"5432 -starttls postgres", "6432 -starttls postgres")
 	}
 }

@@ -44,8 +44,7 @@ func TestWitness(t *testing.T) {
 	n.run(t, "db1", `PGPASSWORD=secret psql -c "SELECT 1" `+
 		`"host=10.0.0.3 port=6432 user=app dbname=postgres sslmode=verify-full sslrootcert=group/server/ca.crt"`)
 
-	backup := t.TempDir()
-	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	backup := n.backUpFolder(t)
 	w := n.startWriters(t, n.names()...)
 	roles := n.waitForCluster(t)
 	for _, lost := range []string{n.witness, roles[1], roles[0]} {
@@ -138,11 +137,10 @@ grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>
 	w := n.startWriters(t, "db2")
 	n.follow(t, released("runbooks.md", "Certificates expire")...)
 	n.makePrimary(t, "db2")
-	backup := t.TempDir()
-	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	backup := n.backUpFolder(t)
 	n.destroy(t, "db1")
 	n.bootWithPackages(t, "db1")
-	n.client.configure(t, "cp -a "+backup+"/group "+n.home("db1"))
+	n.restoreFolder(t, backup, "db1")
 	n.follow(t, withEdits(released("patroni.md", "Rebuild a machine"))...)
 	n.bootWithPackages(t, "db4")
 	n.followAddition(t, withEdits(released("patroni.md", "Add a machine")))
@@ -162,8 +160,7 @@ grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>
 	}
 
 	// The new folder must be good for a rebuild.
-	backup = t.TempDir()
-	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	backup = n.backUpFolder(t)
 	n.makePrimary(t, "db2")
 	n.destroy(t, "db1")
 	n.rebuild(t, "db1", backup)
@@ -224,8 +221,8 @@ func (n *network) rebuild(t *testing.T, name, backup string) {
 	t.Helper()
 	other := n.names()[0]
 	n.bootWithPackages(t, name)
-	n.client.configure(t, "cp -a "+backup+"/group "+n.home(name))
+	n.restoreFolder(t, backup, name)
 	adapt := strings.NewReplacer("db1", name, "db2", other, "replace 1", "replace "+name[2:])
-	n.follow(t, stepsIn(adapt.Replace(sections(t, "patroni.md", "Rebuild a machine")))...)
+	n.follow(t, stepsIn(adapt.Replace(sections(t, "machines.md", "Rebuild a machine")))...)
 	n.waitForNoProblem(t)
 }

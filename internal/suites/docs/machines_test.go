@@ -34,13 +34,13 @@ func runBlock(t *testing.T, all []*machine, block string, check func(name, scrip
 	}
 }
 
-// TestReadme runs the blocks of the README that start nodes, one after the other.
-func TestReadme(t *testing.T) {
+// TestFirstNode runs the blocks of docs/applications.md that start a first node, one after the other.
+func TestFirstNode(t *testing.T) {
 	t.Parallel()
 	m := newMachines(t, 1)[0]
 	m.run(t, "install -m 755 bin/raftproxy /usr/local/bin/")
 	done := false
-	for _, block := range shellBlocks(t, "../../../README.md") {
+	for _, block := range blocksIn(sections(t, "applications.md", "Try it with your own PostgreSQL")) {
 		if !strings.Contains(block, "raftproxy serve") {
 			continue
 		}
@@ -50,7 +50,7 @@ func TestReadme(t *testing.T) {
 		}
 	}
 	if !done {
-		t.Error("the README has no such block")
+		t.Error("the section has no such block")
 	}
 }
 

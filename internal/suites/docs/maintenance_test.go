@@ -19,29 +19,28 @@ func TestPatroniMaintenance(t *testing.T) {
 	need.Night(t, "it waits for two failovers, and installs five machines")
 	t.Parallel()
 	n := installPatroni(t)
-	backup := t.TempDir()
-	n.client.configure(t, "cp -a "+n.home("db1")+"/group "+backup)
+	backup := n.backUpFolder(t)
 	w := n.startWriters(t, "db1", "db2", "db3")
 
 	n.destroy(t, "db1")
 	n.waitForRoles(t, "db2", "Leader", "Sync Standby") // db1 may have had one of these roles
 	w.undisturbed(t, "the rebuild", []string{"db2", "db3"}, func() {
 		n.bootWithPackages(t, "db1")
-		n.client.configure(t, "cp -a "+backup+"/group "+n.home("db1"))
-		n.follow(t, stepsIn(sections(t, "patroni.md", "Rebuild a machine"))...)
+		n.restoreFolder(t, backup, "db1")
+		n.follow(t, stepsIn(sections(t, "machines.md", "Rebuild a machine"))...)
 		n.waitForCluster(t)
 	})
 
 	three := []string{"db1", "db2", "db3"}
 	w.undisturbed(t, "the renewals", three, func() {
-		runbook := sections(t, "runbooks.md", "Certificates expire")
+		runbook := sections(t, "tls.md", renewalHeading)
 		n.checkNoSecret(t, "the output of the renewals",
 			n.renew(t, runbook, "members", "7001")+n.renew(t, runbook, "etcd", "2379"))
 		n.waitForCluster(t)
 	})
 
 	// This renewal breaks channel binding for a moment, as the page says.
-	n.renew(t, sections(t, "security.md", "Renew a shared certificate"), "server",
+	n.renew(t, sections(t, "tls.md", "Renew a shared certificate"), "server",
 		"5432 -starttls postgres", "6432 -starttls postgres")
 
 	w.undisturbed(t, "the addition of db4", three, func() { n.addMachine(t) })
@@ -108,7 +107,7 @@ func (n *network) bootWithPackages(t *testing.T, name string) {
 func (n *network) addMachine(t *testing.T) {
 	t.Helper()
 	n.bootWithPackages(t, "db4")
-	n.followAddition(t, stepsIn(sections(t, "patroni.md", "Add a machine")))
+	n.followAddition(t, stepsIn(sections(t, "machines.md", "Add a machine")))
 }
 
 // followAddition follows steps that begin with init and the editor of patronictl. The editor adds the lines that init

@@ -110,7 +110,7 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 		Settings: []string{
 			"pool_mode = transaction", "auth_type = scram-sha-256", "client_tls_sslmode = require",
 			"client_tls_cert_file = " + own.CertFile, "client_tls_key_file = " + own.KeyFile,
-			regexp.MustCompile(`ignore_startup_parameters = \w+`).FindString(sections(t, "managed.md", "JDBC")),
+			regexp.MustCompile(`ignore_startup_parameters = \w+`).FindString(sections(t, "applications.md", "JDBC")),
 		},
 	})
 }
@@ -161,7 +161,7 @@ func (s *managedSite) runExamples(t *testing.T) {
 				need.Installed(t, fmt.Errorf("%s is missing: %w", example.heading, err))
 			}
 
-			block := fence.FindStringSubmatch(sections(t, "managed.md", example.heading))
+			block := fence.FindStringSubmatch(sections(t, "applications.md", example.heading))
 			language, code := block[2], block[3]
 			file := filepath.Join(t.TempDir(), "main."+language)
 			must(t, os.WriteFile(file, fmt.Appendf(nil, example.frame, s.localize(code)), 0o600))
@@ -185,7 +185,7 @@ func (s *managedSite) url(node int, sslmode string) string {
 // loseHolder runs the page's transaction up to its COMMIT, and suspends its node. To the pooler, that looks like a
 // dead machine. Another client must get the lock.
 func (s *managedSite) loseHolder(t *testing.T) {
-	_, example, _ := strings.Cut(sections(t, "managed.md", "Pooled endpoints"), "```sql")
+	_, example, _ := strings.Cut(sections(t, "pgbouncer.md", "Locks through a pooler"), "```sql")
 	untilCommit, _, _ := strings.Cut(example, "COMMIT")
 	e2e.ConnectTo(t, s.url(0, "verify-full")).Run(untilCommit)
 

@@ -12,7 +12,7 @@ import (
 
 // TestPatroniMachines promotes a standby of the installation with Patroni by hand. It then moves the state of Patroni
 // to etcd and back, while a client writes. Only the old etcd has settings that the manual lacks. It uses port 2389 and
-// raftproxy 2379, the reverse of docs/patroni.md, because raftproxy is there first.
+// raftproxy 2379, the reverse of docs/migrate.md, because raftproxy is there first.
 func TestPatroniMachines(t *testing.T) {
 	need.Night(t, "it runs three machines with Patroni and etcd for minutes")
 	t.Parallel()
@@ -47,7 +47,7 @@ systemd-run etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u
 // moveStateToEtcd moves the state of Patroni from raftproxy to the cluster of startEtcd.
 func (n *network) moveStateToEtcd(t *testing.T) {
 	t.Helper()
-	page := sections(t, "patroni.md", "Go back to etcd")
+	page := sections(t, "migrate.md", "Go back to etcd")
 	section := regexp.MustCompile(`etcd3: .*`).FindString(page)
 	old := regexp.MustCompile(`--endpoints (.*) del `).FindStringSubmatch(page)[1]
 	n.moveState(t, section, old)
@@ -68,7 +68,7 @@ chmod 755 /usr/bin/editor`)
 	roles := n.waitForCluster(t)
 	order := "# on " + roles[1] + ", " + roles[0] + ", " + roles[2]
 	adapt := strings.NewReplacer("--endpoints 10.0.0.1:2379", "--endpoints "+old, "# on db2, db1, db3", order)
-	for _, s := range stepsIn(adapt.Replace(sections(t, "patroni.md", "Replace etcd"))) {
+	for _, s := range stepsIn(adapt.Replace(sections(t, "migrate.md", "Replace etcd"))) {
 		poll.For(t, s.script, func() error { // the page says that "list" must be repeated
 			out := n.follow(t, s)
 			complete := strings.Contains(out, "Maintenance mode: on") && strings.Count(out, "| db") == len(roles)

@@ -10,15 +10,15 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
-// remove follows the steps of docs/removal.md that apply with and without Patroni, and checks that nothing remains.
+// remove follows the steps of docs/upgrading.md that apply with and without Patroni, and checks that nothing remains.
 // primaries are the machines whose servers accept writes.
 func (n *network) remove(t *testing.T, primaries ...string) {
 	t.Helper()
-	n.follow(t, stepsIn(sections(t, "removal.md", "1. Stop using the table"))...)
+	n.follow(t, stepsIn(sections(t, "upgrading.md", "1. Stop using the table"))...)
 	n.run(t, "db1", "grep maintenance raftproxy.jsonl; test -s raftproxy.backup")
 
 	all := slices.Sorted(maps.Keys(n.machines))
-	for _, s := range stepsIn(sections(t, "removal.md", "3. Move the clients", "5. Remove the nodes")) {
+	for _, s := range stepsIn(sections(t, "upgrading.md", "3. Move the clients", "5. Remove the nodes")) {
 		s.machines = all
 		if strings.Contains(s.script, "DROP ROLE") {
 			s.machines = primaries

@@ -19,7 +19,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
-// TestRollingRenewal follows "Renew a shared certificate" in docs/security.md, on a primary and two standbys with the
+// TestRollingRenewal follows "Renew a shared certificate" in docs/tls.md, on a primary and two standbys with the
 // certificates and the settings that "raftproxy init --patroni" writes. The new certificate has another authority, so
 // that each step is needed. The third node begins with one file for its certificate and its authority, and splits it.
 //

@@ -74,8 +74,8 @@ var runbooks = []runbook{
 	{heading: "A member's disk is lost", before: damageLog(2)},
 	{heading: "A table differs", before: differ(3)},
 	{heading: "A member has another address", before: moveAll},
-	{heading: "Certificates expire", before: func(*testing.T, *site) {}},
-	{heading: "Certificates expire", before: expire(2)},
+	{heading: renewalHeading, before: func(*testing.T, *site) {}},
+	{heading: renewalHeading, before: expire(2)},
 	{
 		heading: "Changing the group",
 		args:    e2e.SteadyLeader, // the commands do not depend on it, but the check of the leader does
@@ -303,7 +303,7 @@ func TestRunbooks(t *testing.T) {
 	}
 }
 
-var runbookPages = []string{"runbooks.md", "operations.md", "upgrading.md", "dev/upgrading-builds.md"}
+var runbookPages = []string{"runbooks.md", "operations.md", "upgrading.md", "tls.md", "dev/upgrading-builds.md"}
 
 // runbookSections returns the text below each heading in runbookPages.
 func runbookSections(t *testing.T) map[string]string {
@@ -327,9 +327,16 @@ func runbookSections(t *testing.T) map[string]string {
 
 // TestEveryRunbook finds commands in the pages that no test runs.
 func TestEveryRunbook(t *testing.T) {
+	elsewhere := []string{
+		"Backup", "Ended sessions are back", // steps of other runbooks
+		// TestFirstGroup
+		"Upgrade a group", "Use PostgreSQL's certificate", "Renew a copy of PostgreSQL's certificate",
+		"1. Stop using the table", "3. Move the clients", "5. Remove the nodes",
+		"Renew a shared certificate",     // TestPatroniGuide
+		"A member's certificate by hand", // TestUpgradeByHand
+	}
 	for heading, body := range runbookSections(t) {
-		known := heading == "Backup" || heading == "Ended sessions are back" || // steps of other runbooks
-			heading == "Upgrade a group" || heading == "A new member" || // TestFirstGroup runs them
+		known := slices.Contains(elsewhere, heading) ||
 			slices.ContainsFunc(runbooks, func(b runbook) bool { return b.heading == heading })
 		if strings.Contains(body, "```sh\n# on db") && !known {
 			t.Errorf("the commands below %q are run by no test", heading)
@@ -350,16 +357,14 @@ type site struct {
 // commands runs the commands below a heading.
 func (r *site) commands(t *testing.T, heading string) {
 	t.Helper()
-	_, block, _ := strings.Cut(runbookSections(t)[heading], "```sh\n")
-	block, _, ok := strings.Cut(block, "```")
-	if !ok {
+	steps := stepsIn(runbookSections(t)[heading])
+	if len(steps) == 0 {
 		t.Fatalf("there are no commands below %q", heading)
 	}
 
-	for _, step := range strings.Split(block, "# on ")[1:] {
-		where, script, _ := strings.Cut(step, "\n")
-		for _, name := range regexp.MustCompile(`db\d`).FindAllString(where, -1) {
-			for line := range strings.Lines(script) {
+	for _, s := range steps {
+		for _, name := range s.machines {
+			for line := range strings.Lines(s.script) {
 				line = strings.TrimSpace(line)
 				if err := r.command(t, r.nodes[name[2]-'1'], line); err != nil {
 					t.Fatalf("the command %q failed on %s: %v", line, name, err)
@@ -395,8 +400,6 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 		return n.Signal(syscall.SIGHUP)
 	case "rm -r /var/lib/raftproxy/*":
 		return errors.Join(os.RemoveAll(n.DataDir()), os.Mkdir(n.DataDir(), 0o700))
-	case "rm /var/lib/raftproxy/old.tar":
-		return os.Remove(filepath.Join(r.disk, "old.tar"))
 	case "raftproxy init --renew members": // these nodes have no folder "group". TestFirstGroup runs the real command
 		return r.renewMembers()
 	case "apt-get install -y -o Dpkg::Options::=--force-confold --allow-downgrades /root/earlier/raftproxy_*_amd64.deb":
@@ -409,6 +412,14 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 
 	if strings.HasPrefix(line, "scp group/") || strings.HasPrefix(line, "raftproxy unpack ") {
 		return nil // the nodes read the files where they were created
+	}
+	if strings.HasPrefix(line, "du ") { // the operator deletes the file that this command reveals
+		large := filepath.Join(r.disk, "old.tar")
+		result := e2e.RunBinary(t, "bash", nil, "-c", strings.ReplaceAll(line, "/var/lib/raftproxy", r.disk))
+		if !strings.Contains(result.Out, large) {
+			return fmt.Errorf("it does not list %s: %+v", large, result)
+		}
+		return os.Remove(large)
 	}
 	if isPipeline := strings.Contains(line, " | "); isPipeline {
 		script := `set -o pipefail; raftproxy() { "$0" "$@"; }; ` + line

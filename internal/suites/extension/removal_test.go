@@ -9,15 +9,16 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
-// TestRemoval runs the statements in docs/removal.md, and checks that neither a function nor the setting remains.
+// TestRemoval runs the statements in docs/upgrading.md, and checks that neither a function nor the setting remains.
 func TestRemoval(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	page, err := os.ReadFile("../../../docs/removal.md")
+	page, err := os.ReadFile("../../../docs/upgrading.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, block, _ := strings.Cut(string(page), "```sql\n")
+	_, section, _ := strings.Cut(string(page), "## 4. Drop the functions\n")
+	_, block, _ := strings.Cut(section, "```sql\n")
 	block, _, _ = strings.Cut(block, "```")
 
 	url := pgtest.New(t, pgtest.Options{Programs: serverWithExtension(t)}).URL()

@@ -16,7 +16,7 @@ import (
 // manual has the settings of an installation that follows the manual.
 type manual struct {
 	bundles map[*machine]*install.Bundle // written by "raftproxy init --patroni"
-	pooler  string                       // pgbouncer.ini in docs/patroni.md
+	pooler  string                       // pgbouncer.ini in docs/pgbouncer.md
 }
 
 // group returns the name of a file in the folder that init writes.
@@ -32,7 +32,7 @@ func (c *cluster) installed(m *machine, path string) string {
 // install runs init, and unpacks each machine's bundle. It reads the pooler's settings from the checkout that contains
 // the working directory.
 func (c *cluster) install() (err error) {
-	c.manual.pooler, err = readBlock("patroni.md", "PgBouncer", "```ini\n(.*?)```")
+	c.manual.pooler, err = readBlock("pgbouncer.md", "In front of raftproxy", "```ini\n(.*?)```")
 	if err != nil {
 		return err
 	}
