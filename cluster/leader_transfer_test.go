@@ -148,8 +148,8 @@ func TestCommandsWhileMemberLags(t *testing.T) {
 	}
 }
 
-// TestThrottledLeader limits the leader to 1 Mbit/s, while each client writes 3 kB a second. It states the limit in
-// The leader hands over only when writes wait for over four seconds, and until then locks can be lost.
+// TestThrottledLeader limits the leader to 1 Mbit/s, while each client writes 3 kB a second. It states a limit:
+// the leader hands over only when writes wait for over four seconds, and until then locks can be lost.
 func TestThrottledLeader(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()

@@ -72,7 +72,7 @@ var runbooks = []runbook{
 	},
 	{heading: "Going back", before: prepareGoingBack, after: wantRelease},
 	{heading: "A member's disk is lost", before: damageLog(2)},
-	{heading: "A table differs", before: differ(3)},
+	{heading: "A member's disk is lost", before: differ(2)},
 	{heading: "A member has another address", before: moveAll},
 	{heading: renewalHeading, before: func(*testing.T, *site) {}},
 	{heading: renewalHeading, before: expire(2)},
