@@ -73,7 +73,7 @@ func (c *initCmd) nextSteps(r install.Result) (steps []string) {
 	case len(r.Added) == 0:
 		return append(steps, "Copy each bundle to its machine, and run there as root: raftproxy unpack NAME.tar")
 	case !r.Patroni:
-		return append(steps, "Copy the new machine's bundle to it, and continue as in\n"+
+		return append(steps, "Copy each bundle to its machine, and continue as in\n"+
 			install.Repository+"docs/machines.md#add-a-machine")
 	}
 

@@ -34,11 +34,8 @@ print(Session(session.session_key)["user"], cache.get("color"))
 // beforeExpress has the names that the printed block expects from an application.
 const beforeExpress = `
 import express from 'express'
-import { rateLimit } from 'express-rate-limit'
-import session from 'express-session'
-import Keyv from 'keyv'
 const app = express()
-const secret = 'test'
+process.env.SECRET = 'test'
 `
 
 // useExpress follows the printed block. It does the same as useDjango, with requests that pass the limiter.
@@ -91,7 +88,7 @@ func (n *network) useStores(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, production, _ := strings.Cut(sections(t, "frameworks.md", "Django"), "**In production,**")
+	production := sections(t, "frameworks.md", "In production")
 	write("main.py", firstBlock(t, "python", production)+useDjango)
 	write("main.mjs", beforeExpress+firstBlock(t, "js", sections(t, "frameworks.md", "Express and Keyv"))+useExpress)
 
