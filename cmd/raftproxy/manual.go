@@ -10,6 +10,10 @@ import (
 	"github.com/raftproxy/raftproxy/internal/config"
 )
 
+// manualDir is the directory in which the packages install the manual. For another prefix, deploy/install.sh replaces
+// it in the manual page.
+const manualDir = "/usr/share/doc/raftproxy"
+
 type manualCmd struct{}
 
 // Run prints the manual page. It consists of the help texts of the commands and settings.
@@ -20,7 +24,8 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 	roff(page, ".SH NAME\nraftproxy \\- %s", "PostgreSQL proxy with a replicated key-value table")
 	roff(page, ".SH SYNOPSIS\n.B raftproxy\n%s", "COMMAND [flags]")
 	roff(page, ".SH DESCRIPTION\n%s", app.Help)
-	roff(page, "The complete documentation is at https://github.com/raftproxy/raftproxy.\n.SH COMMANDS")
+	roff(page, "The manual for this version is in %s.", manualDir)
+	roff(page, "The newest version is at https://github.com/raftproxy/raftproxy.\n.SH COMMANDS")
 
 	settings := map[string]bool{}
 	for _, setting := range config.All() {
@@ -52,6 +57,7 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 	}
 
 	roff(page, ".SH FILES\n.TP\n.I %s\nThe settings of the service.", "/etc/raftproxy/raftproxy.yaml")
+	roff(page, ".TP\n.I %s\nThe index of the manual, which includes the runbooks.", manualDir+"/docs/README.md")
 	_, err := io.WriteString(s.out, page.String())
 	return err
 }

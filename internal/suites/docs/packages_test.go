@@ -166,6 +166,15 @@ func (d *debian) run(t *testing.T, script string) string {
 	return strings.TrimSpace(out)
 }
 
+// compareManual returns a script that checks an installation with a prefix, in the system at root. Its manual must
+// equal the pages in the checkout at source, and its manual page must name the manual's directory.
+func compareManual(source, root, prefix string) string {
+	return fmt.Sprintf(`for name in README.md CHANGELOG.md CONTRIBUTING.md LICENSE bench/README.md docs; do
+			diff -r "%[1]s/$name" "%[2]s%[3]s/share/doc/raftproxy/$name"
+		done
+		zgrep -F " %[3]s/share/doc/raftproxy" "%[2]s%[3]s"/share/man/man1/raftproxy.1*`, source, root, prefix)
+}
+
 // TestPackages installs an earlier version on a Debian, upgrades it, adds the extension, and removes everything.
 func TestPackages(t *testing.T) {
 	need.CI(t)
@@ -183,7 +192,11 @@ func TestPackages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	d := startDebian(t, before+":/root/before", now+":/root/bin")
+	source, err := filepath.Abs("../../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := startDebian(t, before+":/root/before", now+":/root/bin", source+":/root/source")
 
 	sql := func(statement string) string {
 		t.Helper()
@@ -209,6 +222,7 @@ func TestPackages(t *testing.T) {
 	if version == "1.0.99" || !strings.Contains(status, version) {
 		t.Errorf("after an upgrade to %s, the status is %s", version, status)
 	}
+	d.run(t, compareManual("/root/source", "", "/usr"))
 
 	const other = "runuser -u raftproxy -- raftproxy serve --node-id 1 --peers 1=127.0.0.1:7009 --data-dir /tmp/other " +
 		"--listen 127.0.0.1:6439 --admin off --shm-group postgres"
@@ -245,14 +259,15 @@ func TestPackages(t *testing.T) {
 	}
 
 	sum := d.run(t, "sha256sum </usr/bin/raftproxy")
-	d.run(t, "apt-get purge -y raftproxy; test ! -e /etc/raftproxy; "+
+	d.run(t, "apt-get purge -y raftproxy; test ! -e /etc/raftproxy; test ! -e /usr/share/doc/raftproxy; "+
 		"test ! -e /etc/systemd/system/multi-user.target.wants/raftproxy.service; ls /var/lib/raftproxy/*")
 
-	// The other packages have the same program.
+	// The other packages have the same program and the same manual.
 	if got := d.run(t, "tar -C /usr/local --strip-components 1 -xzf /root/bin/raftproxy_*.tar.gz; "+
 		"sha256sum </usr/local/bin/raftproxy"); got != sum {
 		t.Errorf("the archive has another program: %s, not %s", got, sum)
 	}
+	d.run(t, compareManual("/root/source", "", "/usr/local"))
 
 	need.Program(t, "rpm")
 	root := t.TempDir()
@@ -260,6 +275,11 @@ func TestPackages(t *testing.T) {
 		`"$1"/raftproxy-*.rpm; sha256sum <"$0/usr/bin/raftproxy"; test -e "$0/etc/raftproxy/raftproxy.yaml"`, root, now)
 	if out, err := install.CombinedOutput(); err != nil || !strings.Contains(string(out), sum) {
 		t.Errorf("RPM installs another program: %v: %s", err, out)
+	}
+	erase := exec.CommandContext(t.Context(), "bash", "-ec", compareManual(source, root, "/usr")+`
+		rpm --erase --root "$0" --nodeps --noscripts raftproxy; test ! -e "$0/usr/share/doc/raftproxy"`, root)
+	if out, err := erase.CombinedOutput(); err != nil {
+		t.Errorf("RPM installs another manual, or does not remove it: %v: %s", err, out)
 	}
 }
 
