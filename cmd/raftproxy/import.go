@@ -29,6 +29,41 @@ type importCmd struct {
 	File       string `arg:"" default:"-" help:"The file to read, or - for standard input."`
 }
 
+// Help returns the details for --help and the manual page.
+func (*importCmd) Help() string {
+	return `The file may be in UTF-8 or UTF-16. A leading byte order mark is removed, and an empty file sets nothing.
+
+import chooses the format by the first rule that applies:
+
+  1. With --format, it uses that format.
+  2. With --separator, it reads columns, if every line can be read that way.
+  3. It tries each format that the file's name and structure allow.
+
+If two plausible readings differ, or a line is invalid, it sets nothing, and shows the line with the flag for each
+reading. If the table becomes full, earlier entries remain set.
+
+Check an unfamiliar file with --dry-run, because a header such as "flag,enabled" can pass for an entry. Whenever import
+has guessed, it shows the first affected entry as it is stored. To keep secrets out of a script's log, use --format, and
+for CSV also --header and --comments.
+
+Leases and expiring values:
+
+  - If the file marks a key as expiring, import skips and counts it, because it would become permanent. --keep-leased
+    sets such keys.
+  - A key that expires in the table keeps its expiry or lease, also with --keep-leased. import names the first 100 of
+    these keys, and so does --dry-run if it reaches a node. To make a key permanent, delete it, and import the file
+    again.
+
+Files of other programs:
+
+  - A Consul export without "flags" needs --format consul, or its values stay in base64.
+  - In .env files, variables are never expanded, and keys consist of letters, digits and the characters _.-/:[]. The
+    sequences \n, \r, \t, \", \\ and \$ are escapes only in double quotes.
+  - In .env and .properties files, a key's last value counts.
+  - For lines like "PORT=80 # web", use --format env or --format properties. --separator '=' keeps values literally,
+    here "80 # web", unless comment lines, "export", single quotes or extra spaces show that the file has settings.`
+}
+
 // imported is the result of an import.
 type imported struct {
 	Set     int  `json:"set"`

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"go/doc/comment"
 	"io"
 	"strings"
 
@@ -34,6 +35,7 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 
 	for _, command := range app.Leaves(true) {
 		roff(page, ".SS raftproxy %s\n%s", command.Summary(), command.Help)
+		roffDetails(page, command.Detail)
 		// True if the command embeds config.Settings.
 		_, node := command.Target.Addr().Interface().(interface{ Check() []config.Problem })
 		if node {
@@ -60,6 +62,30 @@ func (manualCmd) Run(s streams, ctx *kong.Context) error {
 	roff(page, ".TP\n.I %s\nThe index of the manual, which includes the runbooks.", manualDir+"/docs/README.md")
 	_, err := io.WriteString(s.out, page.String())
 	return err
+}
+
+// roffDetails writes the details of a command's help. They have the syntax of a Go doc comment, with only paragraphs
+// and lists.
+func roffDetails(page *strings.Builder, details string) {
+	var printer comment.Printer
+	text := func(blocks ...comment.Block) string {
+		return strings.TrimSpace(string(printer.Text(&comment.Doc{Content: blocks})))
+	}
+
+	for _, block := range new(comment.Parser).Parse(details).Content {
+		list, ok := block.(*comment.List)
+		if !ok {
+			roff(page, ".PP\n\\&%s", text(block))
+			continue
+		}
+		for _, item := range list.Items {
+			mark := `\(bu`
+			if item.Number != "" {
+				mark = item.Number + "."
+			}
+			roff(page, ".IP "+mark+" 3\n\\&%s", text(item.Content...))
+		}
+	}
 }
 
 // roff writes lines of a manual page. It escapes the texts, so that they are not interpreted as roff commands.

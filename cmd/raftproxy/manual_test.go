@@ -28,6 +28,17 @@ func TestManual(t *testing.T) {
 		}
 	}
 
+	// Paragraphs, numbered items and other items of the commands' details.
+	for _, want := range []string{
+		".PP\n\\&A failed export to standard output ends with a line that import refuses.",
+		".IP 1. 3\n\\&With \\-\\-format, it uses that format.\n",
+		".IP \\(bu 3\n\\&In .env and .properties files, a key's last value counts.\n",
+	} {
+		if !strings.Contains(page.Out, want) {
+			t.Errorf("the manual page lacks %q", want)
+		}
+	}
+
 	need.Program(t, "groff")
 	groff := exec.CommandContext(t.Context(), "groff", "-man", "-ww", "-z", "-Kutf8")
 	groff.Stdin = strings.NewReader(page.Out)
