@@ -154,7 +154,8 @@ func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 	case r.First:
 		return "Start the node with: systemctl enable --now raftproxy\n" + rebuildStep(r)
 	case r.NewSecrets:
-		return "When all machines have their new bundle, change the passwords and restart the services as in\n" + install.SecretsSteps + "\n"
+		return "When all machines have their new bundle, change the passwords and restart the services as in\n" +
+			install.SecretsSteps + "\n"
 	case r.Moved && r.Patroni:
 		return "Use the new address with: systemctl restart raftproxy patroni\n"
 	case r.Moved:

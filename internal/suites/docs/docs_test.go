@@ -27,8 +27,8 @@ var fence = regexp.MustCompile("(?ms)^(?:<!-- not run: ([^\n]*) -->\n)?```([a-z]
 var aCommand = regexp.MustCompile(`(?m)^(raftproxy|docker|docker-compose|make|psql|export|deploy/\S+|apt-get) `)
 
 // TestDocs runs the commands, the SQL and the settings in the README and the docs. It skips those that other tests
-// run (TestFirstGroup, TestPatroni…, TestFirstNode, TestRunbooks, TestPrintedProgram), and those with a comment that says
-// why they are not run. Such a comment before a whole page applies to the page.
+// run (TestFirstGroup, TestPatroni…, TestFirstNode, TestRunbooks, TestPrintedProgram), and those with a comment that
+// says why they are not run. Such a comment before a whole page applies to the page.
 //
 // The node has the default settings. The SQL runs as a superuser without a password, because some blocks are for
 // administrators. TestRecipes, TestApplications and TestManagedServer make their calls as an ordinary user.

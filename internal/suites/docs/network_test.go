@@ -162,7 +162,8 @@ func stepsIn(text string) (steps []step) {
 }
 
 // forPatroni matches the parts of a script that the manual says to omit without Patroni.
-var forPatroni = regexp.MustCompile(`(?m)^ *(patronictl .*|until curl .*|systemctl \w+( --now)? patroni|.*new-passwords.sql.*)$| patroni\b`)
+var forPatroni = regexp.MustCompile(
+	`(?m)^ *(patronictl .*|until curl .*|systemctl \w+( --now)? patroni|.*new-passwords.sql.*)$| patroni\b`)
 
 // forServers matches the further lines that the manual says to omit on a witness.
 var forServers = regexp.MustCompile(`(?m)^.*postgresql.*$`)
