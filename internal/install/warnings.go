@@ -13,7 +13,7 @@ func (f folder) warnings(g *group, added []Machine) []string {
 		g.machineWarnings(added), g.sharedWarnings(), f.passwordWarnings(g), f.serverWarnings(g), f.bundleWarnings(g))
 }
 
-// sharedWarnings names the shared settings with which all nodes would listen on the address of one machine.
+// sharedWarnings names the shared settings that contain the address of a single machine.
 func (g *group) sharedWarnings() (all []string) {
 	settings, _ := flatten(g.shared.text)
 	for _, name := range []string{"listen", "listen-standby", "metrics-listen", "raft-listen", "admin", "etcd-url"} {

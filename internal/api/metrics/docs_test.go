@@ -72,7 +72,8 @@ func TestDocumented(t *testing.T) {
 			t.Fatal(err)
 		}
 	} else if diff := cmp.Diff(table, documented); diff != "" {
-		t.Errorf("docs/reference/metrics.md (+) differs from the metrics (-). To update it, run this test with -rewrite:\n%s", diff)
+		t.Errorf("%s (+) differs from the metrics (-). To update it, run this test with -rewrite:\n%s",
+			page, diff)
 	}
 }
 
