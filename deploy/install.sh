@@ -18,7 +18,8 @@ put "$prefix/lib/sysusers.d/raftproxy.conf" <package/sysusers.conf
 # The manual has the layout of the repository, so that its relative links work.
 manual=$prefix/share/doc/raftproxy
 rm -rf "$root$manual/docs" # an earlier version may have had other pages
-(cd .. && find README.md CHANGELOG.md CONTRIBUTING.md LICENSE bench/README.md docs -type f) | while read -r file; do
+pages=(README.md CHANGELOG.md CONTRIBUTING.md LICENSE bench/README.md capi/raftable.h client/{django,node}/example/README.md docs)
+(cd .. && find "${pages[@]}" -type f) | while read -r file; do
 	put "$manual/$file" <"../$file"
 done
 

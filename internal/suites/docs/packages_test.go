@@ -169,7 +169,8 @@ func (d *debian) run(t *testing.T, script string) string {
 // compareManual returns a script that checks an installation with a prefix, in the system at root. Its manual must
 // equal the pages in the checkout at source, and its manual page must name the manual's directory.
 func compareManual(source, root, prefix string) string {
-	return fmt.Sprintf(`for name in README.md CHANGELOG.md CONTRIBUTING.md LICENSE bench/README.md docs; do
+	return fmt.Sprintf(`for name in README.md CHANGELOG.md CONTRIBUTING.md LICENSE bench/README.md capi/raftable.h \
+			client/{django,node}/example/README.md docs; do
 			diff -r "%[1]s/$name" "%[2]s%[3]s/share/doc/raftproxy/$name"
 		done
 		zgrep -F " %[3]s/share/doc/raftproxy" "%[2]s%[3]s"/share/man/man1/raftproxy.1*`, source, root, prefix)
