@@ -53,20 +53,26 @@ func hasAnchor(page, anchor string) bool {
 func TestReleasedLinks(t *testing.T) {
 	t.Parallel()
 	for page, anchors := range map[string][]string{
-		"computed-keys.md":     {"find-expensive-statements"},
-		"dev/architecture.md":  nil,
-		"dev/design.md":        nil,
-		"docker.md":            nil,
-		"errors.md":            nil,
-		"extension.md":         nil,
-		"frameworks.md":        nil,
-		"install.md":           nil,
-		"machines.md":          {"add-a-witness", "change-an-address", "remove-a-machine", "replace-all-secrets"},
-		"kubernetes.md":        nil,
-		"patroni.md":           {"add-a-machine", "patronis-certificate-expires"}, //nolint:misspell // "Patroni's"
-		"performance.md":       nil,
-		"recipes.md":           nil,
-		"security.md":          {"clients-fall-back-to-plain-text", "renew-a-shared-certificate"},
+		"computed-keys.md":    {"find-expensive-statements"},
+		"dev/architecture.md": nil,
+		"dev/design.md":       nil,
+		"docker.md":           nil,
+		"errors.md":           nil,
+		"extension.md":        nil,
+		"frameworks.md":       nil,
+		"install.md":          nil,
+		"machines.md": {
+			"add-a-machine", "add-a-witness", "change-an-address", "remove-a-machine", "replace-all-secrets",
+		},
+		"kubernetes.md":  nil,
+		"patroni.md":     {"add-a-machine", "patronis-certificate-expires"}, //nolint:misspell // "Patroni's"
+		"performance.md": nil,
+		"recipes.md":     nil,
+		"security.md":    {"clients-fall-back-to-plain-text", "renew-a-shared-certificate"},
+		"tls.md": {
+			"clients-fall-back-to-plain-text", "renew-a-shared-certificate", "renew-certificates",
+			"renew-the-certificate-of-patronis-rest-api", //nolint:misspell // "Patroni's"
+		},
 		"etcd.md":              {"the-etcd-quota", "the-reserve-for-failovers"},
 		"high-availability.md": {"an-outdated-primary", "which-standbys-get-readers"},
 		"operations.md": {
