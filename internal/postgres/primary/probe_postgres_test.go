@@ -105,15 +105,26 @@ func TestConnectingStandby(t *testing.T) {
 
 	const imitation = `SET allow_system_table_mods = on;
 		CREATE OR REPLACE FUNCTION pg_catalog.pg_is_in_recovery() RETURNS bool LANGUAGE sql AS 'SELECT true';
+		CREATE OR REPLACE FUNCTION pg_catalog.current_setting(text) RETURNS text LANGUAGE sql
+			AS $$SELECT CASE $1 WHEN 'server_version_num' THEN '%d0000' ELSE current_setting($1, false) END$$;
 		DROP VIEW pg_catalog.pg_stat_wal_receiver;
 		CREATE VIEW pg_catalog.pg_stat_wal_receiver AS SELECT 1 AS received_tli, %s::text AS status`
-	for status, want := range map[string]bool{"'connecting'": false, "'streaming'": true, "NULL": true} {
-		if _, err := conn.Exec(t.Context(), fmt.Sprintf(imitation, status)); err != nil {
+	for _, c := range []struct {
+		version                   int
+		status                    string
+		receives, mayBeConnecting bool
+	}{
+		{19, "'connecting'", false, false},
+		{19, "'streaming'", true, false},
+		{19, "NULL", true, true},
+		{18, "NULL", true, false},
+	} {
+		if _, err := conn.Exec(t.Context(), fmt.Sprintf(imitation, c.version, c.status)); err != nil {
 			t.Fatal(err)
 		}
 		s, err := queryState(t.Context(), conn.PgConn())
-		if err != nil || s.State != Standby || s.Receives != want {
-			t.Errorf("with the status %s: got %+v, %v; want a standby with Receives %v", status, s, err, want)
+		if err != nil || s.State != Standby || s.Receives != c.receives || s.MayBeConnecting != c.mayBeConnecting {
+			t.Errorf("got %+v, %v; want a standby with %+v", s, err, c)
 		}
 	}
 }

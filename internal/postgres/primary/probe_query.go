@@ -48,7 +48,9 @@ const stateQuery = `SELECT recovering,
 	EXISTS (SELECT pid FROM pg_catalog.pg_stat_get_wal_senders()
 		EXCEPT SELECT active_pid FROM pg_catalog.pg_get_replication_slots() WHERE slot_type = 'logical'),
 	CASE WHEN pg_catalog.current_setting('default_transaction_read_only')::bool THEN
-		(SELECT source IN ('configuration file', 'command line') FROM pg_catalog.pg_settings WHERE name = 'default_transaction_read_only') END
+		(SELECT source IN ('configuration file', 'command line') FROM pg_catalog.pg_settings WHERE name = 'default_transaction_read_only') END,
+	CASE WHEN recovering AND pg_catalog.current_setting('server_version_num')::int >= 190000 THEN
+		NOT EXISTS (SELECT FROM pg_catalog.pg_stat_wal_receiver WHERE status IS NOT NULL) END
 FROM (SELECT pg_catalog.pg_is_in_recovery() AS recovering OFFSET 0) AS state`
 
 // identityQuery returns the fields of an identity. Patroni sets cluster_name to its scope, and keeps a connection open.
@@ -157,7 +159,7 @@ func queryRow(ctx context.Context, conn *pgconn.PgConn, sql string, columns int)
 
 // queryState returns the state of a server.
 func queryState(ctx context.Context, conn *pgconn.PgConn) (s Server, err error) {
-	row, err := queryRow(ctx, conn, stateQuery, 8)
+	row, err := queryRow(ctx, conn, stateQuery, 9)
 	if err != nil {
 		return s, err
 	}
@@ -173,6 +175,7 @@ func queryState(ctx context.Context, conn *pgconn.PgConn) (s Server, err error) 
 
 	s = Server{State: Writable, Timeline: uint32(timeline), System: row[3], Started: started,
 		Receives: row[5] == "t", Sends: row[6] == "t", ReadOnly: row[7] == "t"}
+	s.MayBeConnecting = s.Receives && row[8] == "t"
 	s.Position, _ = strconv.ParseUint(row[2], 10, 64) // NULL if a standby has not replayed anything yet
 	if row[0] == "t" {
 		s.State = Standby

@@ -356,7 +356,8 @@ func (s *fakeServer) answer(query string) [][]byte {
 	switch query {
 	case stateQuery:
 		s.queries.add()
-		row = fmt.Sprintf("%.1s,%d,1,%s,%d,f,f,f", strconv.FormatBool(s.state == Standby), s.timeline, s.system, s.started)
+		row = fmt.Sprintf("%.1s,%d,1,%s,%d,f,f,f,f",
+			strconv.FormatBool(s.state == Standby), s.timeline, s.system, s.started)
 	case stalledQuery:
 		row = "f"
 	case identityQuery:

@@ -80,7 +80,7 @@ func (v *view) compareStandbys(now time.Time) {
 			p.lag = 0
 		case s.Position < primary.Position:
 			p.ahead = false
-			streamsOnTimeline := s.Receives && s.Timeline == primary.Timeline
+			streamsOnTimeline := s.Receives && !s.MayBeConnecting && s.Timeline == primary.Timeline
 			p.follows = p.follows || streamsOnTimeline
 		case primary.At.After(s.At.Add(s.Took)): // otherwise the primary may have written this WAL since its measurement
 			p.ahead = true
