@@ -259,7 +259,7 @@ func (e *End) unwatch() {
 func (e *End) Write(b []byte) error {
 	switch {
 	case e.conn != nil:
-		_, err := e.conn.Write(b)
+		_, err := LimitRecords(e.conn).Write(b)
 		return err
 	case e.filter != nil:
 		return e.writeTLS(b)
@@ -292,7 +292,7 @@ func (e *End) writeTLS(b []byte) error {
 		if len(b) == 0 {
 			return nil
 		}
-		n, err := e.filter.tls.Write(b[:min(len(b), maxTLSPiece)])
+		n, err := LimitRecords(e.filter.tls).Write(b[:min(len(b), maxTLSPiece)])
 		if err != nil {
 			return err
 		}
@@ -323,9 +323,9 @@ func (e *End) awaitWritable(errno syscall.Errno) error {
 func (e *End) TryWrite(b []byte) {
 	switch {
 	case e.conn != nil:
-		_, _ = e.conn.Write(b)
+		_, _ = LimitRecords(e.conn).Write(b)
 	case e.filter != nil:
-		_, _ = e.filter.tls.Write(b)
+		_, _ = LimitRecords(e.filter.tls).Write(b)
 		_ = e.flushTLS()
 	default:
 		_, _ = e.sendTo(b)

@@ -3,7 +3,9 @@ package netloop
 import (
 	"crypto/tls"
 	"errors"
+	"io"
 	"net"
+	"slices"
 	"time"
 )
 
@@ -18,6 +20,7 @@ import (
 type tlsFilter struct {
 	net.Conn           // nil once a loop has taken over the socket
 	tls      *tls.Conn // the connection on top of this one
+	toClient bool      // the peer is the client in the handshake
 	in       []byte    // received data not read yet
 	end      error     // the error that Read returns when there is no data left
 
@@ -30,6 +33,33 @@ type tlsFilter struct {
 // maxTLSPiece is the maximum number of bytes that are encrypted before the result is sent. With the overhead of the
 // records, they fit in a buffer.
 const maxTLSPiece = BufferSize / 2
+
+// maxClientRecord is the maximum number of bytes in a TLS record to a client. libpq makes room for only this many bytes
+// before it reads. In most versions, the rest of a larger record then stays in OpenSSL, while an asynchronous caller
+// waits for the socket forever.
+const maxClientRecord = 8 << 10
+
+// LimitRecords returns a writer for c. If c is a result of ServerTLS, the writer limits the size of its records. All
+// data for such a connection must pass through this writer, or through an End.
+func LimitRecords(c io.Writer) io.Writer {
+	if f := filterOf(c); f != nil && f.toClient {
+		return recordWriter{f.tls}
+	}
+	return c
+}
+
+type recordWriter struct{ conn *tls.Conn }
+
+func (w recordWriter) Write(b []byte) (written int, err error) {
+	for record := range slices.Chunk(b, maxClientRecord) {
+		n, err := w.conn.Write(record)
+		written += n
+		if err != nil {
+			return written, err
+		}
+	}
+	return written, nil
+}
 
 // errWouldBlock is returned to a tls.Conn that has read all data received so far.
 var errWouldBlock net.Error = wouldBlock{}
@@ -46,7 +76,7 @@ var errTLSFlood = errors.New("the peer keeps triggering TLS responses without re
 // ServerTLS returns a tls.Conn on top of c that is the server in the handshake. read has the bytes that were
 // already received from the peer.
 func ServerTLS(c net.Conn, read []byte, config *tls.Config) *tls.Conn {
-	f := &tlsFilter{Conn: c, in: read}
+	f := &tlsFilter{Conn: c, toClient: true, in: read}
 	f.tls = tls.Server(f, config)
 	return f.tls
 }
@@ -59,7 +89,7 @@ func ClientTLS(c net.Conn, config *tls.Config) *tls.Conn {
 }
 
 // filterOf returns the filter beneath c, or nil if c does not use TLS.
-func filterOf(c net.Conn) *tlsFilter {
+func filterOf(c io.Writer) *tlsFilter {
 	secure, ok := c.(*tls.Conn)
 	if !ok {
 		return nil
