@@ -220,6 +220,10 @@ var setWithTTL = regexp.MustCompile(`^(public\.)?raftable\(.*\bttl => `)
 
 const expiringHint = "raftable() has no ttl. Call raftable_expiring(key, value, ttl) to set a value that expires."
 
+// argumentsHint is for PostgreSQL 19, which suggests casts only for functions in its own catalog.
+const argumentsHint = "raftproxy has a function of that name, but not for these arguments. " +
+	"You might need to add explicit type casts."
+
 // hintFor returns the hint for the fields of an error about an undefined function: unseen if one of raftproxy's
 // functions accepts the call, and "" if PostgreSQL's own hint is the right one.
 func hintFor(fields []string, unseen string) string {
@@ -235,8 +239,20 @@ func hintFor(fields []string, unseen string) string {
 		return unseen
 	case setWithTTL.MatchString(call[1]):
 		return expiringHint
+	case namesOwnFunction(call[1]) && !slices.ContainsFunc(fields, isHint):
+		return argumentsHint
 	}
 	return ""
+}
+
+func isDetail(field string) bool { return field[0] == pgwire.FieldDetail }
+func isHint(field string) bool   { return field[0] == pgwire.FieldHint }
+
+// namesOwnFunction reports whether a call has the name of one of raftproxy's functions. Each name belongs to a function
+// that writes, or to one that needs no arguments.
+func namesOwnFunction(call string) bool {
+	name, _, _ := strings.Cut(strings.TrimPrefix(call, "public."), "(")
+	return slices.Contains(sqlrewrite.WritingFunctions(), name) || sqlrewrite.AcceptsCall(name+"()")
 }
 
 // ofProcedure reports whether an undefined function in an error is the procedure of a CALL statement. The position

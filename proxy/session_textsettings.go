@@ -131,8 +131,14 @@ func (ts *textSettings) withHint(body []byte, unseen string) []byte {
 		return body
 	}
 
-	if !slices.ContainsFunc(fields, func(f string) bool { return f[0] == pgwire.FieldHint }) {
-		fields = append(fields, "H") // PostgreSQL 19 sends none for an unknown name
+	if !slices.ContainsFunc(fields, isHint) {
+		// Instead of a hint, PostgreSQL 19 sends the detail "There is no function of that name". That explains a call
+		// that the proxy has not seen, but is misleading if only the arguments are wrong.
+		if text != unseen {
+			fields = slices.DeleteFunc(fields, isDetail)
+		}
+		message := slices.IndexFunc(fields, func(f string) bool { return f[0] == pgwire.FieldMessage })
+		fields = slices.Insert(fields, max(message, slices.IndexFunc(fields, isDetail))+1, "H") // in PostgreSQL's order
 	}
 
 	var out []byte

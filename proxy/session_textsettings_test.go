@@ -15,3 +15,24 @@ func TestHintIsAdded(t *testing.T) {
 		}
 	}
 }
+
+// TestHintForWrongArguments checks that the error of PostgreSQL 19 does not deny that the function exists.
+func TestHintForWrongArguments(t *testing.T) {
+	const denial, casts = "DThere is no function of that name.", "HAdd casts."
+	for _, c := range []struct{ call, field, want string }{
+		{"raftable(unknown, boolean)", denial, "H" + argumentsHint},
+		{"public.raftable(integer)", denial, "H" + argumentsHint},
+		{"raftable_cas(unknown, unknown)", denial, "H" + argumentsHint},
+		{"raftable_changes(boolean)", denial, "H" + argumentsHint},
+		{"raftable(unknown, unknown, ttl => unknown)", denial, "H" + expiringHint},
+		{"raftable(unknown, boolean)", casts, casts},
+		{"raftable_typo(unknown)", denial, denial},
+		{"other.raftable(integer)", denial, denial},
+	} {
+		head := "SERROR\x00C42883\x00Mfunction " + c.call + " does not exist\x00"
+		got := string(initialText.withHint([]byte(head+c.field+"\x00P8\x00\x00"), "Unseen."))
+		if want := head + c.want + "\x00P8\x00\x00"; got != want {
+			t.Errorf("the error is %q, want %q", got, want)
+		}
+	}
+}
