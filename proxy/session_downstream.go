@@ -11,9 +11,10 @@ import (
 // downstream writes to the client. It forwards data from the server, and inserts messages of the proxy between the
 // server's messages.
 type downstream struct {
-	s    *session
-	busy bool // a goroutine is writing, or a message is incomplete
-	half bool // forward has written only a part of a message
+	s       *session
+	busy    bool // a goroutine is writing, or a message is incomplete
+	half    bool // forward has written only a part of a message
+	watched bool // session.checkStall is scheduled
 	// undelivered is the number of bytes that a client has missed by leaving while its requests were being sent.
 	undelivered int32
 

@@ -29,6 +29,8 @@ type upstream struct {
 	serverUnnamed bool          // the server may have an unnamed statement or portal
 	settingsStale bool          // the server may have changed the settings since it was last ready
 	joinsChecked  bool          // mayJoin was true, and the server has received no client message since
+	flushing      bool          // flush is waiting to send its data
+	probed        bool          // the last message to the server was a probe
 	joinsRefused  bool          // mayJoin was false
 	lastSent      time.Duration // the session's Clock when data was last sent to the server
 
@@ -139,6 +141,8 @@ func (u *upstream) flush() error {
 		return nil
 	}
 
+	u.flushing = true // after an error it stays set, because a message may be incomplete
+	u.probed = false
 	if err := u.down.flush(); err != nil {
 		return err
 	}
@@ -146,6 +150,7 @@ func (u *upstream) flush() error {
 	if err := u.s.Server.Write(b); err != nil {
 		return fmt.Errorf("%w: %w", errServerGone, err)
 	}
+	u.flushing = false
 	return nil
 }
 

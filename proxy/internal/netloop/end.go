@@ -21,6 +21,12 @@ type Feeder interface {
 	Ended(err error)
 }
 
+// WriteWatcher is an optional interface of a Feeder.
+type WriteWatcher interface {
+	// WriteBlocked is called whenever a Write to the Feeder's own end begins to wait for buffer space.
+	WriteBlocked()
+}
+
 // Conn is the connection of an end until a loop takes over its socket: a net.Conn, or a substitute in a test.
 type Conn interface {
 	io.Writer
@@ -315,6 +321,9 @@ func (e *End) awaitWritable(errno syscall.Errno) error {
 	if err := e.watchWritable(); err != nil {
 		return err
 	}
+	if w, ok := e.feeder.(WriteWatcher); ok {
+		w.WriteBlocked()
+	}
 	e.pair.Await(func() bool { return !e.blocked })
 	return nil
 }
@@ -417,3 +426,6 @@ func (e *End) shutdown() {
 
 // HungUp is like the function HungUp. The goroutine that feeds the end may also call it in Unlocked.
 func (e *End) HungUp() bool { return e.conn == nil && hungUp(e.fd) }
+
+// Blocked reports whether a Write is waiting for buffer space.
+func (e *End) Blocked() bool { return e.blocked }

@@ -76,6 +76,25 @@ func hungUp(fd int) bool {
 	return err == nil && n > 0
 }
 
+// WasReset reports whether the connection has failed, even if it has unread data.
+func (k *sock) WasReset() bool {
+	fds := []unix.PollFd{{Fd: int32(k.fd)}}
+	_, err := unix.Poll(fds, 0)
+	return err == nil && fds[0].Revents&unix.POLLERR != 0
+}
+
+// HasInput reports whether the socket has unread data.
+func (k *sock) HasInput() bool {
+	n, err := unix.IoctlGetInt(k.fd, unix.SIOCINQ)
+	return err == nil && n > 0
+}
+
+// AllSent reports whether the peer has received all data that was written to the socket or to its TLS filter.
+func (k *sock) AllSent() bool {
+	n, err := unix.IoctlGetInt(k.fd, unix.SIOCOUTQ)
+	return err == nil && n == 0 && (k.filter == nil || len(k.filter.out) == 0)
+}
+
 // receive reads the available data. Sockets are non-blocking, so the system call is short, and the scheduler need
 // not know of it.
 func (k *sock) receive(b *Buffer) (int, syscall.Errno) {

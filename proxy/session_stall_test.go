@@ -1,0 +1,205 @@
+package proxy
+
+import (
+	"bytes"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// stallRows is a number of rows that does not fit in the buffers of the sockets.
+const stallRows = 4000
+
+var stallQuery = fmt.Sprintf("SELECT repeat('x', 10000) FROM generate_series(1, %d)", stallRows)
+
+// stallRig is a session whose client stops reading.
+type stallRig struct {
+	*session
+	t      *testing.T
+	client *wireConn
+	locks  *lockTable
+}
+
+// newStallRig logs in, with the name of the test as application_name.
+func newStallRig(t *testing.T, upstream string, access Access) *stallRig {
+	r := &stallRig{t: t, locks: &lockTable{Table: wiretest.NewTable()}}
+	srv, addr := startProxy(t, Config{Upstream: upstream, Table: r.locks, Access: access, SetTimeout: wireTimeout})
+	to := wireTarget{addr: addr}
+	if access.ClientTLS.Mode != "" {
+		to.tls = &tls.Config{InsecureSkipVerify: true}
+	}
+	r.client = to.dial(t, "application_name", t.Name())
+	r.session = srv.onlySession(t)
+	return r
+}
+
+func (r *stallRig) takeLock() {
+	r.client.succeed(query("BEGIN"))
+	r.client.succeed(query("SELECT raftable_lock('" + r.t.Name() + "')"))
+}
+
+func (r *stallRig) stall(messages []byte) {
+	r.client.send(messages)
+	eventually(r.t, "the client accepts no data", func() bool { return r.is(r.Client.Blocked) })
+}
+
+func (r *stallRig) awaitProbe() {
+	eventually(r.t, "a probe is sent", func() bool { return r.is(func() bool { return r.up.probed }) })
+}
+
+func (r *stallRig) terminate(pg *pgtest.Server) {
+	dialWire(r.t, pg.Addr()).expect(
+		"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = '"+r.t.Name()+"'", "SELECT 1")
+}
+
+// readRows reads the response to stallQuery.
+func (r *stallRig) readRows() {
+	for rows := 0; ; {
+		r.client.deadline()
+		switch typ, body, err := r.client.read(); {
+		case err != nil, typ == 'E', typ == 'Z' && rows != stallRows:
+			r.t.Fatalf("after %d of %d rows: %c %q, %v", rows, stallRows, typ, body, err)
+		case typ == 'D', typ == 'd':
+			rows++
+		case typ == 'Z':
+			return
+		}
+	}
+}
+
+func TestTerminatedHolder(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	cert := newAuthority(t).issue("both", "127.0.0.1")
+	pg := newTLSPostgres(t, cert, pgtest.Options{})
+	secure := Access{ClientTLS: cert.clientTLS(ClientTLSRequire), UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSRequire}}
+	largeGets := join(query("SELECT raftable('k', '"+strings.Repeat("x", 500_000)+"')"),
+		bytes.Repeat(query("SELECT raftable('k')"), 100))
+
+	for name, c := range map[string]struct {
+		upstream string
+		access   Access
+		messages []byte
+	}{
+		"rows":      {pg.Addr(), Access{}, query(stallQuery)},
+		"copy":      {pg.Addr(), secure, query("COPY (" + stallQuery + ") TO STDOUT")},
+		"unix":      {pg.Socket(), Access{}, query(stallQuery)},
+		"commit":    {pg.Addr(), Access{}, asPipeline(stallQuery, "COMMIT").messages},
+		"fast path": {pg.Addr(), Access{}, largeGets},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newStallRig(t, c.upstream, c.access)
+			r.takeLock()
+			r.stall(c.messages)
+			r.terminate(pg)
+			poll.Within(t, lockGrace+wireTimeout, "the lock is free", func() bool { return len(r.locks.holders()) == 0 })
+		})
+	}
+}
+
+// TestTerminatedWriter has a client that only writes. Its data waits in the server, or in the proxy behind a call.
+func TestTerminatedWriter(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	pg := sharedPostgres(t)
+	for name, next := range map[string]string{"forwarded": "SELECT 1", "call": "SELECT raftable('k')"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newStallRig(t, pg.Addr(), Access{})
+			r.stall(join(query(stallQuery), query(next)))
+			r.terminate(pg)
+
+			r.client.deadline()
+			more := query("SELECT 1" + strings.Repeat(" ", 10000))
+			var err error
+			for err == nil {
+				_, err = r.client.c.Write(more)
+			}
+			if os.IsTimeout(err) {
+				t.Errorf("the write stays blocked: %v", err)
+			}
+		})
+	}
+}
+
+func TestProbedHolderKeepsLock(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	pg := sharedPostgres(t)
+	for route, upstream := range map[string]string{"direct": pg.Addr(), "pooler": startPgBouncer(t, pg)} {
+		for name, messages := range map[string][]byte{
+			"simple":   query(stallQuery),
+			"extended": asPipeline(stallQuery).messages,
+			"copy":     query("COPY (" + stallQuery + ") TO STDOUT"),
+		} {
+			t.Run(route+" "+name, func(t *testing.T) {
+				t.Parallel()
+				r := newStallRig(t, upstream, Access{})
+				r.takeLock()
+				r.stall(messages)
+				r.awaitProbe()
+				r.readRows()
+
+				eventually(t, "the checks end", func() bool { return r.is(func() bool { return !r.down.watched }) })
+				if len(r.locks.holders()) != 1 {
+					t.Error("the lock is lost")
+				}
+				r.client.expect("COMMIT", "C COMMIT\nZ I")
+			})
+		}
+	}
+}
+
+func TestIdleTimeoutAfterProbe(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	r := newStallRig(t, sharedPostgres(t).Addr(), Access{})
+	r.takeLock()
+	r.stall(query("SET LOCAL idle_in_transaction_session_timeout = '2s'; " + stallQuery))
+	r.awaitProbe()
+	r.readRows()
+	readRefusal(t, r.client.c, "25P03")
+}
+
+// TestNoProbe checks the bytes that a server receives in the states that allow no probe.
+func TestNoProbe(t *testing.T) {
+	for name, sent := range map[string][]byte{
+		"inside a message": rawMessage('d', "some data")[:8],
+		"invalid length":   {'d', 0, 0, 0, 1},
+		"terminate":        rawMessage('X', ""),
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSlowClient(t, false, 0)
+			s.client.send(sent)
+			converse(t, s.server, nil, string(sent))
+
+			s.Do(s.up.probe)
+			if err := s.client.c.(*net.TCPConn).CloseWrite(); err != nil {
+				t.Fatal(err)
+			}
+			if more, err := io.ReadAll(s.server); err != nil || len(more) > 0 {
+				t.Errorf("the server also receives %q, %v", more, err)
+			}
+		})
+	}
+}
+
+// TestStallAfterServerEnd checks that a client without locks gets all data of a server that has left.
+func TestStallAfterServerEnd(t *testing.T) {
+	eachSlowClient(t, 0, func(t *testing.T, s *slowClient) {
+		s.server.Close()
+		eventually(t, "the end arrives", func() bool { return s.is(s.Server.HungUp) })
+		s.Do(s.checkServer)
+		s.read(t)
+	})
+}
