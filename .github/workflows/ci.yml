@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
-      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores
+      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores, and an old libpq
       - run: .ci/run ${{ matrix.part }}
 
   arm64:

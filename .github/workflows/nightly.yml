@@ -24,6 +24,7 @@ jobs:
           - seeds
           - planted
           - peers
+          - clients
           - patroni /tmp/patroni
           - vulnerabilities
     runs-on: ubuntu-24.04
@@ -36,7 +37,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
-      - if: startsWith(matrix.check, 'postgres') || matrix.check == 'long' || matrix.check == 'peers'
+      - if: startsWith(matrix.check, 'postgres') || contains(fromJSON('["long", "peers", "clients"]'), matrix.check)
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.check == 'peers'
         uses: actions/setup-node@v4

@@ -29,6 +29,25 @@ type driver struct {
 // everyChecks are the checks that every program runs.
 var everyChecks = []string{
 	"connect", "simple", "parameters", "null", "numbers", "empty", "unicode", "transaction", "error", "list", "elsewhere",
+	"sizes",
+}
+
+// mixedSizes are the sizes of the values in the check "sizes", which reads ten rows of each size. The programs find
+// them in the variable SIZES. The check comes first and its large values last, because a grown buffer hides faults.
+var mixedSizes = []int{1, 900, 5000, 40, 1700, 7000, 2500, 3300, 300, 4100, 6100, 8192, 16384, 3, 70000, 500000}
+
+// sizesQuery is the query of that check for the drivers in Go.
+const sizesQuery = "SELECT repeat('x', $1::int) FROM generate_series(1, 10)"
+
+// checkSizes runs the check "sizes". read returns the rows of sizesQuery.
+func checkSizes(t *testing.T, read func(size int) ([]string, error)) {
+	t.Helper()
+	for _, size := range mixedSizes {
+		got, err := read(size)
+		if err != nil || !slices.Equal(got, slices.Repeat([]string{strings.Repeat("x", size)}, 10)) {
+			t.Fatalf("want 10 rows of %d bytes, got %.20q and the error %v", size, got, err)
+		}
+	}
 }
 
 const (
@@ -155,7 +174,8 @@ func (w *world) testDriver(t *testing.T, d driver) {
 	if d.build != nil {
 		w.program(t, nil, in(d.build)...)
 	}
-	out := w.program(t, w.through(), in(d.run)...)
+	sizes := "SIZES=" + strings.Trim(fmt.Sprint(mixedSizes), "[]")
+	out := w.program(t, append(w.through(), sizes), in(d.run)...)
 
 	var got []string
 	for line := range strings.Lines(out) {

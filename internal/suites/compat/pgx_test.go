@@ -46,6 +46,7 @@ func (w *world) testPgx(t *testing.T) {
 		t.Run(mode.String(), func(t *testing.T) {
 			w.clear(t)
 			db := w.pgxConnect(t, mode)
+			pgxSizes(t, db)
 			pgxValues(t, db)
 			pgxTransaction(t, db)
 			pgxErrors(t, db)
@@ -58,6 +59,16 @@ func (w *world) testPgx(t *testing.T) {
 			pgxCoordination(t, db, other)
 		})
 	}
+}
+
+func pgxSizes(t *testing.T, db *pgx.Conn) {
+	checkSizes(t, func(size int) ([]string, error) {
+		rows, err := db.Query(t.Context(), sizesQuery, size)
+		if err != nil {
+			return nil, err
+		}
+		return pgx.CollectRows(rows, pgx.RowTo[string])
+	})
 }
 
 func one[T any](t *testing.T, db *pgx.Conn, sql string, args ...any) (v T) {

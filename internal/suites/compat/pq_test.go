@@ -25,6 +25,7 @@ func (w *world) testPq(t *testing.T) {
 			defer db.Close()
 			db.SetMaxOpenConns(1) // all statements must use the same session
 
+			pqSizes(t, db)
 			pqValues(t, db)
 			pqTransaction(t, db)
 			pqErrors(t, db)
@@ -35,6 +36,24 @@ func (w *world) testPq(t *testing.T) {
 	}
 	w.pqNotify(t)
 	w.pqListen(t)
+}
+
+func pqSizes(t *testing.T, db *sql.DB) {
+	checkSizes(t, func(size int) (values []string, err error) {
+		rows, err := db.Query(sizesQuery, size)
+		if err != nil {
+			return nil, err
+		}
+		defer rows.Close()
+		for rows.Next() {
+			var value string
+			if err := rows.Scan(&value); err != nil {
+				return nil, err
+			}
+			values = append(values, value)
+		}
+		return values, rows.Err()
+	})
 }
 
 func pqExec(t *testing.T, db interface {

@@ -58,6 +58,24 @@ static const char *with2(const char *sql, const char *a, const char *b)
 	return value(PQexecParams(db, sql, strchr(sql, ',') ? 2 : 1, NULL, args, NULL, NULL, 0));
 }
 
+static void sizes(void)
+{
+	const char *sql = "SELECT repeat('x', $1) FROM generate_series(1, 10)";
+	char *list = strdup(getenv("SIZES"));
+
+	for (const char *size = strtok(list, " "); size; size = strtok(NULL, " ")) {
+		PGresult *r = PQexecParams(db, sql, 1, NULL, &size, NULL, NULL, 0);
+		if (PQntuples(r) != 10)
+			fail("got %d rows of %s bytes, want 10", PQntuples(r), size);
+		for (int i = 0; i < 10; i++)
+			if (PQgetlength(r, i, 0) != atoi(size) || (int) strspn(PQgetvalue(r, i, 0), "x") != atoi(size))
+				fail("wrong value of %s bytes", size);
+		PQclear(r);
+	}
+	free(list);
+	ok("sizes");
+}
+
 static void values(void)
 {
 	char key[300] = "", number[32], text[32], again[40];
@@ -385,6 +403,7 @@ int main(void)
 	printf("version libpq %d\n", PQlibVersion());
 	same(simple("SELECT current_user"), "postgres");
 	ok("connect");
+	sizes();
 	values();
 	binary();
 	transaction_and_errors();

@@ -69,11 +69,25 @@ public class Jdbc {
         throw new AssertionError("no error, want " + code);
     }
 
+    static void sizes() throws SQLException {
+        try (PreparedStatement s = db.prepareStatement("SELECT repeat('x', ?) FROM generate_series(1, 10)")) {
+            for (String word : System.getenv("SIZES").split(" ")) {
+                int size = Integer.parseInt(word);
+                s.setInt(1, size);
+                int count = 0;
+                for (ResultSet r = s.executeQuery(); r.next(); count++) same(r.getString(1), "x".repeat(size));
+                same(count, 10);
+            }
+        }
+        ok("sizes");
+    }
+
     public static void main(String[] args) throws Exception {
         db = connect();
         System.out.println("version pgjdbc " + db.getMetaData().getDriverVersion() + ", Java " + System.getProperty("java.version"));
         same(one("SELECT current_user"), "postgres");
         ok("connect");
+        sizes();
         values();
         binary();
         transaction();

@@ -1,6 +1,10 @@
 'use strict'
 const assert = require('assert').strict
-if (process.env.PGSSLMODE === 'require') process.env.PGSSLMODE = 'no-verify' // its name for what libpq does
+const { promisify } = require('util')
+const [major, minor] = require('pg/package.json').version.split('.').map(Number)
+const binaryResults = major > 8 || (major === 8 && minor > 8)
+// Unlike libpq, the driver would verify the certificate in the mode "require".
+const config = { ssl: process.env.PGSSLMODE === 'require' && { rejectUnauthorized: false } }
 const { Client } = require('pg')
 const Cursor = require('pg-cursor')
 
@@ -8,9 +12,12 @@ const unicodeKey = 'ключ 🔑 \'é\' \\x "q"'
 const unicodeValue = 'значение 🗝\t\'ü\' \\ "x"\nend $1 ? :a %s'
 const ok = (name) => console.log('ok ' + name)
 const same = (got, want) => assert.deepEqual(got, want)
+// Old versions of pg-cursor return no promises.
+const read = (cursor, rows) => promisify(cursor.read).call(cursor, rows)
+const close = (cursor) => promisify(cursor.close).call(cursor)
 
 async function main () {
-  const db = new Client()
+  const db = new Client(config)
   await db.connect()
   const one = async (text, values) => {
     const r = await db.query({ text, values, rowMode: 'array' })
@@ -22,6 +29,12 @@ async function main () {
   console.log('version node-postgres', require('pg/package.json').version, 'node', process.version)
   same(await one('SELECT current_user'), 'postgres')
   ok('connect')
+
+  for (const size of process.env.SIZES.split(' ').map(Number)) {
+    const { rows } = await db.query("SELECT repeat('x', $1) AS v FROM generate_series(1, 10)", [size])
+    same(rows.map((row) => row.v), Array(10).fill('x'.repeat(size)))
+  }
+  ok('sizes')
 
   same(await one("SELECT raftable('simple', 'it''s \\o/')"), '')
   const r = await db.query("SELECT raftable('simple') AS a, raftable('missing') AS b")
@@ -68,7 +81,7 @@ async function main () {
   // Parameters from a Buffer go in binary, and so do results when asked for: from version 8.9 on, the driver's 8.8 cannot.
   await db.query('SELECT raftable($1, $2)', [Buffer.from('binary'), Buffer.from('bïnär')])
   same(await one('SELECT raftable($1)', [Buffer.from('binary')]), 'bïnär')
-  if (Number(require('pg/package.json').version.split('.')[1]) > 8) {
+  if (binaryResults) {
     const b = await db.query({ text: 'SELECT raftable($1) AS v, raftable($2) AS w', values: [Buffer.from('binary'), 'simple'], binary: true })
     same(b.fields.map((f) => f.format), ['binary', 'binary'])
     same([b.rows[0].v, b.rows[0].w].map(String), ['bïnär', "it's \\o/"])
@@ -114,13 +127,13 @@ async function main () {
   ]) {
     const cursor = db.query(new Cursor(text, values))
     let count = 0
-    for (let part; (part = await cursor.read(7)).length > 0;) count += part.length
-    await cursor.close()
+    for (let part; (part = await read(cursor, 7)).length > 0;) count += part.length
+    await close(cursor)
     same(count, want)
   }
   const half = db.query(new Cursor('SELECT key FROM raftable()'))
-  same((await half.read(3)).length, 3)
-  await half.close()
+  same((await read(half, 3)).length, 3)
+  await close(half)
   ok('cursor')
 
   same(await one("SELECT count(*)::int FROM (VALUES ('n01'), ('n02'), ('nope')) AS t(k) WHERE raftable(k) IS NOT NULL"), 2)
@@ -135,7 +148,7 @@ async function main () {
     }
   }
   same((await db.query({ name: 'some', text: some, values: [unicodeKey, 'simple', "it's \\o/"] })).rows[1].v, unicodeValue)
-  if (Number(require('pg/package.json').version.split('.')[1]) > 8) {
+  if (binaryResults) {
     const b = await db.query({ text: some, values: ['n01', 'simple', "it's \\o/"], binary: true })
     same(b.fields.map((f) => f.format), ['binary', 'binary'])
     same(b.rows.map((row) => [row.n, String(row.v)]), [[2, 'value 01'], [3, 'value 01']])
@@ -157,14 +170,14 @@ async function main () {
   same([mixed.length, mixed[2].rows[0].v], [4, '3'])
   ok('batch')
 
-  const other = new Client()
+  const other = new Client(config)
   await other.connect()
   const pid = await one('SELECT pg_backend_pid()')
   const sleeping = assert.rejects(db.query('SELECT pg_sleep(600)'), (e) => { same(e.code, '57014'); return true })
   const look = "SELECT 1 FROM pg_stat_activity WHERE pid = $1 AND wait_event = 'PgSleep'"
   for (const deadline = Date.now() + 30000; (await other.query(look, [pid])).rowCount === 0;) same(Date.now() < deadline, true)
   // The driver's own cancel sends the key that the proxy gave to this session.
-  const canceller = new Client()
+  const canceller = new Client(config)
   canceller.cancel(db, db.activeQuery || db._activeQuery)
   await sleeping
   same(await one('SELECT raftable($1)', ['simple']), "it's \\o/")

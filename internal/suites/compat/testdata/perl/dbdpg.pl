@@ -23,6 +23,12 @@ print "version DBD::Pg $DBD::Pg::VERSION libpq $db->{pg_lib_version}\n";
 same(one("SELECT current_user"), "postgres");
 ok("connect");
 
+for my $size (split ' ', $ENV{SIZES}) {
+    my $values = $db->selectcol_arrayref("SELECT repeat('x', $size) FROM generate_series(1, 10)");
+    same("@$values", join ' ', ('x' x $size) x 10);
+}
+ok("sizes");
+
 same(one("SELECT raftable('simple', 'it''s \\o/')"), "");
 my $get = $db->prepare("SELECT raftable('simple') AS a, raftable('missing') AS b");
 $get->execute;

@@ -45,6 +45,12 @@ echo 'version PDO_PGSQL PHP ', PHP_VERSION, ' libpq ', $db->getAttribute(PDO::AT
 same(one('SELECT current_user'), 'postgres');
 ok('connect');
 
+foreach (explode(' ', getenv('SIZES')) as $size) {
+    $values = $db->query("SELECT repeat('x', $size) FROM generate_series(1, 10)")->fetchAll(PDO::FETCH_COLUMN);
+    same($values, array_fill(0, 10, str_repeat('x', (int) $size)));
+}
+ok('sizes');
+
 same($db->query("SELECT raftable('simple', 'it''s \\o/')")->fetchColumn(), '');
 same($db->query("SELECT raftable('simple') AS a, raftable('missing') AS b")->fetch(PDO::FETCH_ASSOC), ['a' => "it's \\o/", 'b' => null]);
 same($db->exec("SELECT raftable('simple')"), 0);

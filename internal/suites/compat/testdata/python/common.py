@@ -1,4 +1,5 @@
 """What the Python programs share. Each prints "ok NAME" for a check that held, and ends with an error otherwise."""
+import os
 import time
 
 UNICODE_KEY = "ключ 🔑 'é' \\x \"q\""
@@ -22,6 +23,13 @@ def ok(name):
 def same(got, want):
     if got != want:
         raise AssertionError("got %r, want %r" % (got, want))
+
+
+def check_sizes(cursor):
+    for size in map(int, os.environ["SIZES"].split()):
+        cursor.execute("SELECT repeat('x', %d) FROM generate_series(1, 10)" % size)
+        same([row[0] for row in cursor.fetchall()], ["x" * size] * 10)
+    ok("sizes")
 
 
 def until(what, condition):

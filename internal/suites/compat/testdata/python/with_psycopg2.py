@@ -7,8 +7,8 @@ import psycopg2
 import psycopg2.errors
 import psycopg2.extras
 import psycopg2.extensions
-from common import (COUNTED, HARVESTED, JOINED, LONGEST_KEY, NUMBERED, REFUSED, SEVERAL, UNICODE_KEY, UNICODE_VALUE, ok, same,
-                    until)
+from common import (COUNTED, HARVESTED, JOINED, LONGEST_KEY, NUMBERED, REFUSED, SEVERAL, UNICODE_KEY, UNICODE_VALUE,
+                    check_sizes, ok, same, until)
 
 conn = psycopg2.connect("")
 conn.autocommit = True
@@ -32,6 +32,8 @@ def fails(code, sql, *args):
 print("version psycopg2", psycopg2.__version__.split()[0], "libpq", psycopg2.extensions.libpq_version())
 same(one("SELECT current_user"), "postgres")
 ok("connect")
+
+check_sizes(cur)
 
 same(one("SELECT raftable('simple', 'it''s \\o/')"), "")
 same(one("SELECT raftable('simple')"), "it's \\o/")

@@ -3,8 +3,8 @@ import threading
 from datetime import timedelta
 
 import psycopg
-from common import (COUNTED, HARVESTED, JOINED, LONGEST_KEY, NUMBERED, REFUSED, SEVERAL, UNICODE_KEY, UNICODE_VALUE, ok, same,
-                    until)
+from common import (COUNTED, HARVESTED, JOINED, LONGEST_KEY, NUMBERED, REFUSED, SEVERAL, UNICODE_KEY, UNICODE_VALUE,
+                    check_sizes, ok, same, until)
 from psycopg import sql  # noqa: F401  (an import that fails where the installation is half)
 
 conn = psycopg.connect("", autocommit=True)
@@ -26,6 +26,8 @@ def fails(code, text, *args):
 print("version psycopg", psycopg.__version__, psycopg.pq.__impl__, "libpq", psycopg.pq.version())
 same(one("SELECT current_user"), "postgres")
 ok("connect")
+
+check_sizes(conn.cursor())
 
 same(one("SELECT raftable('simple', 'it''s \\o/')"), "")
 cur = conn.execute("SELECT raftable('simple') AS a, raftable('missing') AS b")

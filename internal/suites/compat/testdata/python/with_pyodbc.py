@@ -2,8 +2,8 @@ import os
 import threading
 
 import pyodbc
-from common import (COUNTED, HARVESTED, JOINED, LONGEST_KEY, NUMBERED, REFUSED, SEVERAL, UNICODE_KEY, UNICODE_VALUE, ok, same,
-                    until)
+from common import (COUNTED, HARVESTED, JOINED, LONGEST_KEY, NUMBERED, REFUSED, SEVERAL, UNICODE_KEY, UNICODE_VALUE,
+                    check_sizes, ok, same, until)
 
 text = "DRIVER={PostgreSQL Unicode};SERVER=%s;PORT=%s;DATABASE=%s;UID=%s;PWD={%s};SSLmode=%s;UseServerSidePrepare=1" % tuple(
     os.environ[n] for n in ("PGHOST", "PGPORT", "PGDATABASE", "PGUSER", "PGPASSWORD", "PGSSLMODE"))
@@ -27,6 +27,8 @@ def fails(code, sql, *args):
 print("version psqlodbc", conn.getinfo(pyodbc.SQL_DRIVER_VER), "pyodbc", pyodbc.version)
 same(one("SELECT current_user"), "postgres")
 ok("connect")
+
+check_sizes(cur)
 
 cur.execute("SELECT raftable('simple', 'it''s \\o/')")
 row = cur.execute("SELECT raftable('simple') AS a, raftable('missing') AS b").fetchone()

@@ -26,6 +26,11 @@ puts "version ruby-pg #{PG::VERSION} libpq #{PG.library_version} ruby #{RUBY_VER
 same(one('SELECT current_user'), 'postgres')
 ok 'connect'
 
+ENV.fetch('SIZES').split.map(&:to_i).each do |size|
+  same(DB.exec("SELECT repeat('x', #{size}) FROM generate_series(1, 10)").column_values(0), ['x' * size] * 10)
+end
+ok 'sizes'
+
 same(one("SELECT raftable('simple', 'it''s \\o/')"), '')
 r = DB.exec("SELECT raftable('simple') AS a, raftable('missing') AS b")
 same(r.fields, %w[a b])

@@ -27,6 +27,12 @@ puts "version tdbc::postgres [package present tdbc::postgres] Tcl [info patchlev
 same [one "SELECT current_user AS u"] postgres
 ok connect
 
+foreach size $env(SIZES) {
+    set rows [db allrows -as lists "SELECT repeat('x', $size) FROM generate_series(1, 10)"]
+    same $rows [lrepeat 10 [string repeat x $size]]
+}
+ok sizes
+
 one "SELECT raftable('simple', 'it''s \\o/')"
 same [db allrows -as lists -columnsvariable columns "SELECT raftable('simple') AS a, raftable('n') AS b"] {{{it's \o/} {}}}
 same $columns {a b}
