@@ -165,6 +165,17 @@ func (q *responseQueue) keepalivePending() bool {
 	return !q.empty() && q.entries[len(q.entries)-1].entry == keepaliveSync
 }
 
+// expectsMore reports whether the messages so far leave the server in a COPY, or in an extended query without its Sync.
+// That includes Execute, Query: if the Execute fails, the server skips the Query.
+func (q *responseQueue) expectsMore() bool {
+	for i := len(q.entries) - 1; i >= q.head && !isExtended(q.entries[i].kind()); i-- {
+		if q.entries[i].kind() == pgwire.Sync {
+			return false
+		}
+	}
+	return q.open || q.copyIn
+}
+
 // drained reports whether all responses have been received and written to the client. A pending keepaliveSync
 // does not count.
 func (q *responseQueue) drained() bool {

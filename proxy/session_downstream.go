@@ -14,7 +14,7 @@ type downstream struct {
 	s       *session
 	busy    bool // a goroutine is writing, or a message is incomplete
 	half    bool // forward has written only a part of a message
-	watched bool // session.checkStall is scheduled
+	watched bool // a stallWatch is running
 	// undelivered is the number of bytes that a client has missed by leaving while its requests were being sent.
 	undelivered int32
 

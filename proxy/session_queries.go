@@ -204,8 +204,8 @@ func (u *upstream) sendKeepalive() error {
 	return u.flush()
 }
 
-// keepAliveUnread is like sendKeepalive, while the server side of the session waits for the group. The server has
-// answered all messages by then, but nothing reads its responses.
+// keepAliveUnread is like sendKeepalive, while the server side of the session waits for the group or for the
+// client. Nothing reads the server's responses meanwhile.
 func (u *upstream) keepAliveUnread() error {
 	// The client side keeps running, and the Sync must not fall into one of its messages or request groups.
 	clientSends := u.unsynced || u.hasUnsent() || u.s.requests.passing > 0

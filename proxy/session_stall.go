@@ -2,81 +2,82 @@ package proxy
 
 import "time"
 
-// While a write to the client is blocked, nothing reads from the server, so the session would not notice that its
-// backend was terminated. This file watches the server connection during such a stall.
+// stallWatch watches the server connection while a write to the client is blocked. Nothing reads from the server during
+// such a stall, so the session would not notice that its backend was terminated.
 //
-// The end of the connection may wait behind unread rows. But a closed socket answers any data with a reset, so the
-// session sends a probe: a Flush, which has no response.
+// The end of the connection may wait behind unread rows. But a socket is reset if it is closed with unread data, or
+// receives data afterwards. So the session sends probes. A backend that is still sending needs only one. If the rest
+// of its rows fits in the sockets' buffers, it is idle, and each probe restarts its idle timeouts. So the time between
+// the probes doubles.
+type stallWatch struct {
+	s         *session
+	checks    int  // number of checks that have found no sign of the server's end
+	nextProbe int  // value of checks at which a probe is due
+	unlocking bool // the release of the locks is scheduled
+}
 
 // stallInterval is the time between two checks of a stalled session.
 const stallInterval = time.Second
 
 // WriteBlocked is called whenever a write to the client has to wait.
-func (r *requests) WriteBlocked() { r.s.scheduleStallCheck() }
-
-func (s *session) scheduleStallCheck() {
-	if !s.down.watched {
-		s.down.watched = true
-		time.AfterFunc(stallInterval, func() { s.Do(s.checkStall) })
+func (r *requests) WriteBlocked() {
+	if !r.down.watched {
+		r.down.watched = true
+		(&stallWatch{s: r.s}).schedule()
 	}
 }
 
-// checkStall runs once in each stallInterval, until the stall and the effects of its probes have ended.
-func (s *session) checkStall() {
-	s.down.watched = false
+func (w *stallWatch) schedule() {
+	s := w.s
+	time.AfterFunc(stallInterval, func() {
+		s.Do(func() {
+			s.down.watched = s.Client.Blocked() && !s.pending.closed
+			if s.down.watched {
+				w.check()
+				w.schedule()
+			}
+		})
+	})
+}
+
+// check acts on the end of the server if somebody may be waiting for it: for a lock, or in a write to this session.
+func (w *stallWatch) check() {
+	s := w.s
+	clientWaits := s.requests.busy && s.Client.HasInput()
 	switch {
-	case s.pending.closed:
-		return
-	case s.Client.Blocked():
-		s.checkServer()
-	case s.up.probed:
-		s.up.finishProbes()
-	default:
-		return
-	}
-	s.scheduleStallCheck()
-}
-
-// checkServer ends a stalled session whose server has left. The client loses its unread rows, so this happens only if
-// others may wait for its locks, or if it may be blocked in a write itself.
-func (s *session) checkServer() {
-	if s.tx.locks.id == 0 && !s.Client.HasInput() {
-		return
-	}
-
-	// After the client's Terminate, a healthy server also closes the connection, when it has sent all rows.
-	gone := s.Server.WasReset() || (s.Server.HungUp() && !s.up.ended)
-	if !gone {
-		s.up.probe()
-		return
-	}
-
-	s.log().Debug().Msg("session ended: its server has left, and its client does not read")
-	if !s.tx.writesInDoubt() { // otherwise the unread responses may include the COMMIT
+	case s.tx.locks.id == 0 && !clientWaits:
+	case s.up.ended: // after a Terminate, a healthy server also closes the connection
+	case !s.Server.HungUp():
+		w.checks++
+		if w.checks >= w.nextProbe && s.up.probe() {
+			w.nextProbe = 2 * w.checks
+		}
+	case s.tx.writesInDoubt(): // the unread responses may include the COMMIT, whose writes need the locks
+		s.abort()
+	case clientWaits:
 		s.tx.serverEnded()
+		s.abort()
+	case !w.unlocking:
+		// The client may still read its rows. The session remains the holder, so that its later writes fail.
+		w.unlocking = true
+		s.tx.locks.unlockAfterGrace()
 	}
-	s.abort()
 }
 
-// probe sends a Flush, unless it could harm the session. For example, it would end a replication stream.
-func (u *upstream) probe() {
+// probe sends a message that the client does not notice, and reports whether that was possible.
+func (u *upstream) probe() bool {
 	r := &u.s.requests
 	betweenMessages := !u.flushing && !u.hasUnsent() && r.passing == 0 && !r.passthrough
-	if !betweenMessages || u.ended || u.replicates {
-		return
+	fitsWhole := u.s.Server.AllSent()
+	if !betweenMessages || !fitsWhole || u.ended || u.replicates {
+		return false
 	}
 
-	if u.s.Server.AllSent() { // so there is room for the whole message
+	// Between two request groups, a Flush would stop PostgreSQL's idle timeouts, and reserve a server of a pooler.
+	if u.unsynced || u.s.pending.expectsMore() {
 		u.s.Server.TryWrite(flushMessage)
-		u.probed = true
-	}
-}
-
-// finishProbes sends a keepalive if the server is idle. Until the next Sync or Query, a Flush suspends PostgreSQL's
-// idle timeouts, and makes a pooler reserve a server.
-func (u *upstream) finishProbes() {
-	if u.s.pending.idle() && u.s.pending.empty() && !u.s.requests.busy {
-		u.probed = false
+	} else {
 		_ = u.keepAliveUnread()
 	}
+	return true
 }

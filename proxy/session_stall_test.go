@@ -21,6 +21,10 @@ const stallRows = 4000
 
 var stallQuery = fmt.Sprintf("SELECT repeat('x', 10000) FROM generate_series(1, %d)", stallRows)
 
+// largeGets fills these buffers without the server.
+var largeGets = join(query("SELECT raftable('k', '"+strings.Repeat("x", 500_000)+"')"),
+	bytes.Repeat(query("SELECT raftable('k')"), 100))
+
 // stallRig is a session whose client stops reading.
 type stallRig struct {
 	*session
@@ -53,7 +57,11 @@ func (r *stallRig) stall(messages []byte) {
 }
 
 func (r *stallRig) awaitProbe() {
-	eventually(r.t, "a probe is sent", func() bool { return r.is(func() bool { return r.up.probed }) })
+	eventually(r.t, "a probe is sent", func() bool { return r.is(r.pending.keepalivePending) })
+}
+
+func (r *stallRig) awaitUnlock() {
+	poll.Within(r.t, lockGrace+wireTimeout, "the lock is free", func() bool { return len(r.locks.holders()) == 0 })
 }
 
 func (r *stallRig) terminate(pg *pgtest.Server) {
@@ -82,8 +90,6 @@ func TestTerminatedHolder(t *testing.T) {
 	cert := newAuthority(t).issue("both", "127.0.0.1")
 	pg := newTLSPostgres(t, cert, pgtest.Options{})
 	secure := Access{ClientTLS: cert.clientTLS(ClientTLSRequire), UpstreamTLS: UpstreamTLS{Mode: UpstreamTLSRequire}}
-	largeGets := join(query("SELECT raftable('k', '"+strings.Repeat("x", 500_000)+"')"),
-		bytes.Repeat(query("SELECT raftable('k')"), 100))
 
 	for name, c := range map[string]struct {
 		upstream string
@@ -94,6 +100,7 @@ func TestTerminatedHolder(t *testing.T) {
 		"copy":      {pg.Addr(), secure, query("COPY (" + stallQuery + ") TO STDOUT")},
 		"unix":      {pg.Socket(), Access{}, query(stallQuery)},
 		"commit":    {pg.Addr(), Access{}, asPipeline(stallQuery, "COMMIT").messages},
+		"unsynced":  {pg.Addr(), Access{}, unsynced(stallQuery)},
 		"fast path": {pg.Addr(), Access{}, largeGets},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -102,7 +109,7 @@ func TestTerminatedHolder(t *testing.T) {
 			r.takeLock()
 			r.stall(c.messages)
 			r.terminate(pg)
-			poll.Within(t, lockGrace+wireTimeout, "the lock is free", func() bool { return len(r.locks.holders()) == 0 })
+			r.awaitUnlock()
 		})
 	}
 }
@@ -171,6 +178,27 @@ func TestIdleTimeoutAfterProbe(t *testing.T) {
 	readRefusal(t, r.client.c, "25P03")
 }
 
+// TestIdleTimeoutDuringStall has a hung holder whose backend is idle, because the proxy itself responds.
+func TestIdleTimeoutDuringStall(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	r := newStallRig(t, sharedPostgres(t).Addr(), Access{})
+	r.takeLock()
+	r.stall(join(query("SET LOCAL idle_in_transaction_session_timeout = '3s'"), largeGets))
+	r.awaitUnlock()
+}
+
+// TestProbeInOpenGroup checks that a probe does not end the client's request group.
+func TestProbeInOpenGroup(t *testing.T) {
+	for _, sent := range [][]byte{unsynced("SELECT 1"), join(unsynced("SELECT 1"), query("SELECT 2"))} {
+		s := newSlowClient(t, false, 0)
+		s.client.send(sent)
+		converse(t, s.server, nil, string(sent))
+		eventually(t, "a probe is sent", func() bool { return s.is(s.up.probe) })
+		converse(t, s.server, nil, string(flushMessage))
+	}
+}
+
 // TestNoProbe checks the bytes that a server receives in the states that allow no probe.
 func TestNoProbe(t *testing.T) {
 	for name, sent := range map[string][]byte{
@@ -183,7 +211,8 @@ func TestNoProbe(t *testing.T) {
 			s.client.send(sent)
 			converse(t, s.server, nil, string(sent))
 
-			s.Do(s.up.probe)
+			eventually(t, "the data is acknowledged", func() bool { return s.is(s.Server.AllSent) })
+			s.Do(func() { s.up.probe() })
 			if err := s.client.c.(*net.TCPConn).CloseWrite(); err != nil {
 				t.Fatal(err)
 			}
@@ -199,7 +228,7 @@ func TestStallAfterServerEnd(t *testing.T) {
 	eachSlowClient(t, 0, func(t *testing.T, s *slowClient) {
 		s.server.Close()
 		eventually(t, "the end arrives", func() bool { return s.is(s.Server.HungUp) })
-		s.Do(s.checkServer)
+		s.Do((&stallWatch{s: s.session}).check)
 		s.read(t)
 	})
 }

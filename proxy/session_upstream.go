@@ -30,7 +30,6 @@ type upstream struct {
 	settingsStale bool          // the server may have changed the settings since it was last ready
 	joinsChecked  bool          // mayJoin was true, and the server has received no client message since
 	flushing      bool          // flush is waiting to send its data
-	probed        bool          // the last message to the server was a probe
 	joinsRefused  bool          // mayJoin was false
 	lastSent      time.Duration // the session's Clock when data was last sent to the server
 
@@ -142,7 +141,6 @@ func (u *upstream) flush() error {
 	}
 
 	u.flushing = true // after an error it stays set, because a message may be incomplete
-	u.probed = false
 	if err := u.down.flush(); err != nil {
 		return err
 	}

@@ -379,9 +379,14 @@ func (l *txLocks) serverEnded(expected bool) {
 		return
 	}
 
-	id := l.id
-	table := l.s.table()
+	l.unlockAfterGrace()
 	l.id = 0
 	l.heldAs.Store(0)
+}
+
+// unlockAfterGrace releases the group's locks after lockGrace.
+func (l *txLocks) unlockAfterGrace() {
+	id := l.id
+	table := l.s.table()
 	time.AfterFunc(lockGrace, func() { table.Unlock(id) })
 }

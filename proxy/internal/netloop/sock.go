@@ -76,13 +76,6 @@ func hungUp(fd int) bool {
 	return err == nil && n > 0
 }
 
-// WasReset reports whether the connection has failed, even if it has unread data.
-func (k *sock) WasReset() bool {
-	fds := []unix.PollFd{{Fd: int32(k.fd)}}
-	_, err := unix.Poll(fds, 0)
-	return err == nil && fds[0].Revents&unix.POLLERR != 0
-}
-
 // HasInput reports whether the socket has unread data.
 func (k *sock) HasInput() bool {
 	n, err := unix.IoctlGetInt(k.fd, unix.SIOCINQ)
