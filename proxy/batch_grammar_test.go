@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 )
 
 // TestSyntaxCheckOfSplitString checks that the constants of a successful query string stay out of the server's log, and
@@ -37,8 +39,10 @@ func TestSyntaxCheckOfSplitString(t *testing.T) {
 		run(s, valid...)
 		run(s, invalid...)
 	}
-	run(rig.twins(t, "postgres", "standard_conforming_strings", "off", "escape_string_warning", "off"),
-		`'\'', 'secret'`, `'\u1'`)
+	if pgtest.Version(t) < 19 { // later versions refuse the setting
+		run(rig.twins(t, "postgres", "standard_conforming_strings", "off", "escape_string_warning", "off"),
+			`'\'', 'secret'`, `'\u1'`)
+	}
 	run(rig.twins(t, "postgres", "client_encoding", "SJIS"), "'\x95\x5c secret', 'secret'")
 	run(rig.twins(t, "legacy", "client_encoding", "UTF8"), "'secret'", "'表'")
 

@@ -419,6 +419,10 @@ func rawState(t *testing.T, c *pgx.Conn, extended bool, statements ...string) (s
 func TestHostileClients(t *testing.T) {
 	t.Parallel()
 	g := startGuarded(t, Config{}, change.Writers{"": "flags"})
+	backslashes := "SET standard_conforming_strings = off"
+	if pgtest.Version(t) >= 19 { // it refuses that setting
+		backslashes = "SET backslash_quote = off"
+	}
 	for name, statements := range map[string][]string{
 		"its own objects come first": {
 			"CREATE SCHEMA h", "CREATE FUNCTION h.pg_has_role(oid, text) RETURNS bool LANGUAGE sql AS 'SELECT true'",
@@ -436,7 +440,7 @@ func TestHostileClients(t *testing.T) {
 		"the name of the query": {`PREPARE "raftproxy: a question" AS SELECT true`},
 		"a cursor with its name": {"BEGIN", `DECLARE "raftproxy: a question" CURSOR FOR SELECT true`,
 			`FETCH 0 FROM "raftproxy: a question"`},
-		"settings": {"SET standard_conforming_strings = off", "SET client_encoding = 'SJIS'",
+		"settings": {backslashes, "SET client_encoding = 'SJIS'",
 			"SET quote_all_identifiers = on", "SET bytea_output = 'escape'",
 			"SET transform_null_equals = on", "SET plan_cache_mode = force_generic_plan", "SET enable_seqscan = off"},
 		"a role of the same name in another case": {`SET application_name = 'flags'`, `SET session_authorization = bob`},

@@ -20,10 +20,20 @@ func networks(t testing.TB, texts ...string) (all []netip.Prefix) {
 	return all
 }
 
+// newMD5Postgres starts a server that asks for MD5 passwords, and does not warn clients that they are deprecated.
+func newMD5Postgres(t *testing.T) *pgtest.Server {
+	t.Helper()
+	options := pgtest.Options{Auth: "md5"}
+	if pgtest.Version(t) >= 19 {
+		options.Config = []string{"md5_password_warnings = off"}
+	}
+	return pgtest.New(t, options)
+}
+
 // TestNetworks connects clients from addresses inside and outside of the allowed networks.
 func TestNetworks(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{Auth: "md5"})
+	pg := newMD5Postgres(t)
 	only := Access{ClientNetworks: networks(t, "192.0.2.0/24", "2001:db8::/32")}
 
 	t.Run("inside", func(t *testing.T) {
@@ -77,7 +87,7 @@ func TestNetworks(t *testing.T) {
 // TestNetworksReload changes the allowed networks while the proxy runs. An open session continues.
 func TestNetworksReload(t *testing.T) {
 	t.Parallel()
-	pg := pgtest.New(t, pgtest.Options{Auth: "md5"})
+	pg := newMD5Postgres(t)
 	srv, addr := farProxy(t, pg.Addr(), "192.0.2.1", Access{})
 	open := connectPgx(t, conninfo(addr, pg.Password(), "sslmode=disable"))
 	if err := srv.SetAccess(Access{ClientNetworks: networks(t, "10.0.0.0/8")}); err != nil {
@@ -96,7 +106,7 @@ func TestNetworksReload(t *testing.T) {
 func TestTrust(t *testing.T) {
 	t.Parallel()
 	trusting, asking := pgtest.New(t, pgtest.Options{}), pgtest.New(t, pgtest.Options{Auth: "scram-sha-256"})
-	md5, cleartext := pgtest.New(t, pgtest.Options{Auth: "md5"}), pgtest.New(t, pgtest.Options{Auth: "password"})
+	md5, cleartext := newMD5Postgres(t), pgtest.New(t, pgtest.Options{Auth: "password"})
 	ca := newAuthority(t)
 	withCA := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSAllow)}
 	withCA.ClientTLS.CAFile = ca.file

@@ -63,6 +63,9 @@ func TestEncryptionRequests(t *testing.T) {
 			if to.addr == secure.Addr() && bytes.HasPrefix(c.steps[0], requestGSSENC) {
 				continue
 			}
+			if to.addr == secure.Addr() && to.want == "S 08P01" && pgtest.Version(t) >= 19 {
+				to.want = "S connection closed" // after early data, it does not complete the handshake
+			}
 			t.Run(c.name+"/"+to.name, func(t *testing.T) {
 				if got := requestEncryption(t, to.addr, config, c.steps); got != to.want {
 					t.Errorf("the responses are %s, want %s", got, to.want)
@@ -80,12 +83,12 @@ func requestEncryption(t *testing.T, addr string, config *tls.Config, steps [][]
 		// If the other side has refused an earlier step, it may have closed the connection. Its response can still
 		// be read.
 		if _, err := c.Write(step); err != nil && !errors.Is(err, syscall.EPIPE) && !errors.Is(err, syscall.ECONNRESET) {
-			t.Fatalf("after %q: %v", said, err)
+			return said + " " + errorKind(err)
 		}
 
 		var answer [1]byte
 		if _, err := io.ReadFull(c, answer[:]); err != nil {
-			t.Fatalf("after %q: %v", said, err)
+			return said + " " + errorKind(err)
 		}
 
 		if said != "" {

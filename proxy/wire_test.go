@@ -164,10 +164,31 @@ func wireVariants(t *testing.T, options pgtest.Options, table Table) []wireVaria
 // then runs once for each row of the list.
 var fastPathOnly = []string{"simple/a set beside records", "simple/a set beside an empty list"}
 
+// recordedVersion is the version of PostgreSQL whose responses are in testdata/wire.
+const recordedVersion = 15
+
+// minimumVersion has the scripts that wait for a response that earlier versions of PostgreSQL do not send.
+var minimumVersion = map[string]int{
+	"copy/a query where a query string with calls expects data": 14, // 13 keeps the connection open
+	"replication/a base backup is streamed":                     15, // the syntax of BASE_BACKUP has changed
+}
+
+// commitsOpenPipeline are scripts with a known difference. Since PostgreSQL 18, a simple query does not commit an open
+// pipeline. If it has a call, it still does, so the proxy must respond as recorded.
+var commitsOpenPipeline = []string{
+	"pipelines/a simple query inside a pipeline",
+	"pipelines_more/a simple query ends an implicit transaction",
+	"transactions/the end of an implicit transaction may fail",
+}
+
 // TestWire plays the scripts in testdata/wire against a plain PostgreSQL server and through the proxy. The
-// responses must be equal.
+// responses must be equal, apart from the known differences. On recordedVersion, they must also match the files.
 func TestWire(t *testing.T) {
 	t.Parallel()
+	version := pgtest.Version(t)
+	if *rewrite && version != recordedVersion {
+		t.Fatalf("-rewrite needs PostgreSQL %d, but found %d", recordedVersion, version)
+	}
 	files, err := filepath.Glob("../testdata/wire/*.txt")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
@@ -187,21 +208,35 @@ func TestWire(t *testing.T) {
 		for _, s := range scripts {
 			number++
 			name := strings.TrimSuffix(filepath.Base(file), ".txt") + "/" + s.name
+			if version < minimumVersion[name] {
+				continue
+			}
 			t.Run(name, func(t *testing.T) {
 				control.run(&script{lines: []string{`> query "SELECT harness.fill('{}', '{}')"`, "> wait"}})
 				said := play(t, wireTarget{addr: plain.Addr()}, nil, s)
-				if *rewrite {
+				switch diff := cmp.Diff(s.want, said); {
+				case slices.ContainsFunc(said, func(line string) bool { return strings.HasSuffix(line, "end: timeout") }):
+					t.Fatalf("the script waits for a response that PostgreSQL does not send:\n%s", diff)
+				case version >= 18 && slices.Contains(commitsOpenPipeline, name):
+					if diff == "" {
+						t.Error("PostgreSQL responds as recorded: remove the script from commitsOpenPipeline")
+					}
+					t.Logf("known difference: a simple query with a call commits the pipeline (-proxy +postgres):\n%s", diff)
+				case *rewrite || version != recordedVersion:
 					s.want = said
-				} else if diff := cmp.Diff(s.want, said); diff != "" {
+				case diff != "":
 					t.Fatalf("PostgreSQL responds differently (-script +postgres):\n%s", diff)
 				}
 
+				// Another known difference: on PostgreSQL 19, the proxy has its own hint for wrong arguments.
+				want := wiretest.WithoutCastAdvice(version, s.want)
 				for i, way := range ways {
 					if (number+i)%way.every != 0 || (way.to.noFastPath && slices.Contains(fastPathOnly, name)) {
 						continue
 					}
 					table.Fill(nil, nil)
-					if diff := cmp.Diff(s.want, play(t, way.to, cuts[way.cut], s)); diff != "" {
+					got := wiretest.WithoutCastAdvice(version, play(t, way.to, cuts[way.cut], s))
+					if diff := cmp.Diff(want, got); diff != "" {
 						t.Errorf("%s: the proxy responds differently (-postgres +proxy):\n%s", way.name, diff)
 					}
 				}

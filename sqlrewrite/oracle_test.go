@@ -71,6 +71,9 @@ func inSyntaxOf(version int, text string) string {
 	return bareKeyword.ReplaceAllString(text, ") AS $1")
 }
 
+// runsOn reports whether a version of PostgreSQL accepts the settings of a case.
+func (c sqlCase) runsOn(version int) bool { return c.options.StandardConformingStrings || version < 19 }
+
 // TestOracle compares the local statements in the files of cases with PostgreSQL: columns, types and rows must be the
 // same. TestRewritten does so for the other statements.
 func TestOracle(t *testing.T) {
@@ -79,7 +82,7 @@ func TestOracle(t *testing.T) {
 		for _, c := range f.cases {
 			c.text = inSyntaxOf(majorVersion(t, conn), c.text)
 			p := parse(c.text, c.options)
-			if len(p.Statements) != 1 {
+			if len(p.Statements) != 1 || !c.runsOn(majorVersion(t, conn)) {
 				continue
 			}
 

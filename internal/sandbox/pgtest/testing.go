@@ -20,6 +20,23 @@ type TB interface {
 	Failed() bool
 }
 
+// Version returns the major version of the servers that New starts.
+func Version(t TB) (major int) {
+	t.Helper()
+	bin, err := BinDir()
+	if err != nil {
+		t.Fatalf("find PostgreSQL: %v", err)
+	}
+	text, err := versionOf(programIn(bin, "initdb"))
+	if err != nil {
+		t.Fatalf("%v", err)
+	}
+	if _, err := fmt.Sscanf(text, "initdb (PostgreSQL) %d", &major); err != nil {
+		t.Fatalf("read the version in %q: %v", text, err)
+	}
+	return major
+}
+
 // New starts a server for a test. It stops the server after the test, and shows its log if the test has failed.
 func New(t TB, o Options) *Server {
 	t.Helper()

@@ -14,6 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy"
 )
 
@@ -296,7 +297,7 @@ func (p *play) step(s *step, table map[string]string) {
 		p.said = append(p.said, nil)
 		return
 	case s.ours:
-		said := p.w.behind.session.playStep(e, mode, nil)
+		said := wiretest.WithoutCastAdvice(p.w.version, p.w.behind.session.playStep(e, mode, nil))
 		p.said = append(p.said, said)
 		if mode == modeSimple {
 			p.compare(s.want, shortened(said, s.want))
@@ -456,6 +457,8 @@ var (
 	// wrongKind matches an error about a call as a procedure, an aggregate or a window function. The proxy has its own
 	// words for it.
 	wrongKind = regexp.MustCompile(`^(E S="ERROR" C="42809") M="[^"]*raftable[^"]*"`)
+	// splitHint matches the first sentence of one of the proxy's hints, which PostgreSQL 19 sends as a detail.
+	splitHint = regexp.MustCompile(`D="(Could not choose a best candidate procedure\.)" H="`)
 )
 
 // missingParameter matches an error about a parameter in a simple query.
@@ -468,8 +471,9 @@ var namedParameter = regexp.MustCompile(`[=:][>=]\s*\$\d`)
 // notation, PostgreSQL and the proxy may report different ones of them as missing.
 func (p *play) withoutWording(said []string) (out []string) {
 	named := slices.ContainsFunc(p.c.steps, func(s *step) bool { return namedParameter.MatchString(s.text) })
-	for _, line := range said {
+	for _, line := range wiretest.WithoutCastAdvice(p.w.version, said) {
 		line = wrongKind.ReplaceAllString(signature.ReplaceAllString(line, "$1()"), "$1")
+		line = splitHint.ReplaceAllString(line, `H="$1 `)
 		if named {
 			line = missingParameter.ReplaceAllString(line, "$1")
 		}
