@@ -16,9 +16,17 @@ const same = (got, want) => assert.deepEqual(got, want)
 const read = (cursor, rows) => promisify(cursor.read).call(cursor, rows)
 const close = (cursor) => promisify(cursor.close).call(cursor)
 
+// Version 7 reuses its buffer while a write with TLS is still queued. That corrupts a cursor's messages, also without
+// the proxy.
+function copyWrites (stream) {
+  const write = stream.write.bind(stream)
+  stream.write = (data, done) => write(Buffer.from(data), done)
+}
+
 async function main () {
   const db = new Client(config)
   await db.connect()
+  if (major < 8) copyWrites(db.connection.stream)
   const one = async (text, values) => {
     const r = await db.query({ text, values, rowMode: 'array' })
     return r.rows[0][0]
