@@ -55,7 +55,7 @@ func startWithRecords(t *testing.T, upstream string) (*wireConn, *recordReader) 
 	w := wireTarget{addr: addr, tls: &tls.Config{InsecureSkipVerify: true}}.connect(t)
 	records := &recordReader{conn: w.c}
 	w.r.Reset(records)
-	w.send(startWire(3<<16))
+	w.send(startWire(3 << 16))
 	return w, records
 }
 
