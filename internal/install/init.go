@@ -27,7 +27,7 @@ const (
 	// version, because a changed bundle would conflict with the operator's edits. The version is not in groupFile,
 	// where an earlier program would refuse it.
 	versionFile     = "template-version"
-	newestTemplates = 2
+	newestTemplates = 3
 
 	secretMode fs.FileMode = 0o600
 )

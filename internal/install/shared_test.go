@@ -72,20 +72,24 @@ func TestSharedSettingsAreChecked(t *testing.T) {
 	}
 }
 
-// TestReleasedFolders checks that the folders of a released init still yield the same settings and manifests.
-// testdata/released has their lists of machines, their passwords, and the manifests of their bundles. It has no keys,
-// so the certificates come from a new folder.
-func TestReleasedFolders(t *testing.T) {
-	for _, kind := range []string{"plain", "patroni"} {
-		dir := t.TempDir()
-		must(0, os.CopyFS(dir, os.DirFS("testdata/released/"+kind)))
-		g := must(folder(dir).readGroup())
-		current := newGroup(t, g.Patroni, append(slices.Clone(three), "db4=10.0.1.4")...)
-		for _, certificates := range g.kinds() {
-			must(0, os.Rename(filepath.Join(current, certificates), filepath.Join(dir, certificates)))
-		}
-		must(Init(Request{Dir: dir}))
+// releasedFolder runs Init on a copy of a folder that a released program has written. testdata/released has the lists
+// of machines, the passwords, and the bundles' manifests. It has no keys, so the certificates come from a new folder.
+func releasedFolder(t *testing.T, kind string) (string, *group) {
+	dir := t.TempDir()
+	must(0, os.CopyFS(dir, os.DirFS("testdata/released/"+kind)))
+	g := must(folder(dir).readGroup())
+	current := newGroup(t, g.Patroni, append(slices.Clone(three), "db4=10.0.1.4")...)
+	for _, certificates := range g.kinds() {
+		must(0, os.Rename(filepath.Join(current, certificates), filepath.Join(dir, certificates)))
+	}
+	must(Init(Request{Dir: dir}))
+	return dir, g
+}
 
+// TestReleasedFolders checks that the folders of a released init still yield the same settings and manifests.
+func TestReleasedFolders(t *testing.T) {
+	for _, kind := range []string{"plain", "patroni", "patroni-v2"} {
+		dir, g := releasedFolder(t, kind)
 		for _, m := range g.Machines {
 			var want manifest
 			must(0, decodeStrictly(must(os.ReadFile(filepath.Join(dir, m.Name+".yaml"))), &want))
@@ -99,6 +103,28 @@ func TestReleasedFolders(t *testing.T) {
 			if got, want := string(must(yaml.Marshal(got))), string(must(yaml.Marshal(want))); got != want {
 				t.Errorf("%s: the manifest of %s is\n%s\nwant\n%s", kind, m.Name, got, want)
 			}
+		}
+	}
+}
+
+// TestThirdTemplates checks Patroni's new settings, and that machines with earlier templates accept new secrets
+// from a folder with them.
+func TestThirdTemplates(t *testing.T) {
+	current := newGroup(t, true, three...)
+	settings := must(flatten(bundleOf(current, "db1").Files[PatroniSettings]))
+	for path, want := range map[string]string{"use_unix_socket": "true", "basebackup/checkpoint": "fast"} {
+		if got := settings["/bootstrap/dcs/postgresql/"+path]; got != want {
+			t.Errorf("%s is %q, want %q", path, got, want)
+		}
+	}
+
+	for _, kind := range []string{"patroni", "patroni-v2"} {
+		old, _ := releasedFolder(t, kind)
+		h := newHost(t, "10.0.0.1")
+		must(Unpack(filepath.Join(old, "db1.tar"), h, Options{}))
+		write(t, filepath.Join(old, versionFile), filesIn(current)[versionFile])
+		if _, err := Unpack(filepath.Join(replaced(t, old), "db1.tar"), h, Options{ReplaceSecrets: true}); err != nil {
+			t.Errorf("%s: %v", kind, err)
 		}
 	}
 }

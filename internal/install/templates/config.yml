@@ -32,6 +32,13 @@ bootstrap:
     synchronous_mode: true
     postgresql:
       use_pg_rewind: true
+{{- if ge .Version 3}}
+      # Patroni needs no password for its own server, so it can restart while the passwords are being replaced.
+      use_unix_socket: true
+      # A new standby starts copying without waiting for a spread checkpoint.
+      basebackup:
+        checkpoint: fast
+{{- end}}
 {{- if ge .Version 2}}
       parameters:
         # A standby can miss this much WAL, even after Patroni has dropped its slot. Then it needs "patronictl reinit".
