@@ -13,7 +13,6 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
 	"github.com/raftproxy/raftproxy/cluster/transport"
-	"github.com/raftproxy/raftproxy/shm"
 )
 
 // Remains describes the data directory of a stopped member. Of several directories, the one with the highest
@@ -158,6 +157,6 @@ func Recover(ctx context.Context, cfg Config) (r Remains, err error) {
 	stats := n.writer.Stats()
 	limits := n.fsm.Limits().Holding(command.Usage(uint64(stats.Keys), stats.Bytes), n.fsm.KVSize().Keys)
 	return r, n.beginGroup(limits, func(f *os.File) error {
-		return n.fsm.WriteBackup(f, func() (*shm.Picture, error) { return picture, nil }, limits, func() error { return nil })
+		return n.fsm.WriteBackup(f, func() error { return nil })
 	})
 }

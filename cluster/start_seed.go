@@ -47,8 +47,6 @@ func (n *Node) loadSeed(ctx context.Context) error {
 		return err
 	}
 	_, err = state.ReadBackup(f, func(e shm.Entry) error {
-		// A backup copies the leases before the table, so it may have a key whose lease was granted in between. Such a
-		// key is dropped: without its lease, it would never expire.
 		if e.Token == 0 || from.HasLease(e.Token) {
 			to.add(command.Operation{
 				Op:     command.OpSet,
@@ -81,7 +79,7 @@ func (n *Node) loadSeed(ctx context.Context) error {
 	if err := n.data.Change(func(id *datadir.Identity) { id.Seed = "" }); err != nil {
 		return err
 	}
-	n.log.Info().Uint64("keys", from.Keys).Msg("the group has started with the recovered table")
+	n.log.Info().Uint64("keys", from.Keys-from.Dropped).Msg("the group has started with the recovered table")
 	return errors.Join(os.Remove(path), n.data.RemoveOldLogs())
 }
 

@@ -154,7 +154,12 @@ func (c *restoreCmd) Run(s streams) error {
 		return fmt.Errorf("restore: %w", err)
 	}
 
-	return c.printNewGroup(s, c.JSON, info, c.NodeID, info.Keys)
+	if info.Dropped > 0 {
+		report(s.err, fmt.Sprintf("warning: %d of the backup's %d keys will not be restored, because it lacks their "+
+			"expiry times. They were written while the backup began. Write them again, or restore another backup",
+			info.Dropped, info.Keys))
+	}
+	return c.printNewGroup(s, c.JSON, info, c.NodeID, info.Keys-info.Dropped)
 }
 
 // checkMembersStopped returns an error if a restore would create a second group beside a running one.

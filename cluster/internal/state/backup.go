@@ -11,15 +11,17 @@ import (
 
 // A backup is a snapshot without the members and their sessions, and without the keys and leases of locks.
 
-// WriteBackup writes a backup to w. It takes the table from picture. It regularly calls interrupted, and stops if that
-// returns an error. It verifies the backup while it writes it.
-func (m *Machine) WriteBackup(
-	w io.Writer, picture func() (*shm.Picture, error), limits command.Limits, interrupted func() error,
-) error {
-	// The leases are copied before the table. If a lease is granted in between, the backup may contain its key, but not
-	// the lease: see Backup.HasLease.
+// WriteBackup writes a backup to w. It regularly calls interrupted, and stops if that returns an error. It verifies the
+// backup while it writes it.
+//
+// The backup has the state between two batches of the log. Only while a command waits for shared memory can the leases
+// be ahead of the table: see Backup.HasLease.
+func (m *Machine) WriteBackup(w io.Writer, interrupted func() error) error {
+	m.lock()
 	leases := m.backupSpaces()
-	p, err := picture()
+	limits := m.Limits()
+	p, err := m.w.Reader().Picture()
+	m.unlock()
 	if err != nil {
 		return err
 	}
@@ -89,6 +91,7 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 // Backup describes a backup that was read to its end.
 type Backup struct {
 	Keys, Revision uint64
+	Dropped        uint64         // number of Keys whose leases are missing; see HasLease
 	Limits         command.Limits // with quotas that are large enough for the keys
 	spaces         *spaces
 }
@@ -98,11 +101,11 @@ type Backup struct {
 func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 	in, head, err := newSnapshotReader(r)
 	used := int64(0)
-	leased := make(map[uint64]bool)
+	leased := make(map[uint64]uint64) // number of keys by lease
 	if err == nil {
 		err = in.each(head, func(e shm.Entry) error {
 			used += command.Usage(1, uint64(len(e.Key)+len(e.Value)))
-			leased[e.Token] = true
+			leased[e.Token]++
 			return each(e)
 		})
 	}
@@ -121,9 +124,13 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 	}
 	b.Limits = in.group.limits.Holding(used, b.spaces.keys[command.SpaceBytes].usage)
 
-	// WriteBackup copies the leases before the table, so the key of a lease may have been deleted in between.
+	for id, keys := range leased {
+		if id != 0 && !b.HasLease(id) {
+			b.Dropped += keys
+		}
+	}
 	for _, id := range b.spaces.leases[command.SpaceTable].ids() {
-		if !leased[id] {
+		if leased[id] == 0 { // like a key without a lease, a lease without a key is not restored
 			b.spaces.end(command.SpaceTable, id)
 		}
 	}
@@ -143,7 +150,9 @@ func (b *Backup) Level() uint64 {
 	return command.LevelTransaction
 }
 
-// HasLease reports whether the backup has a lease of the table. A key whose lease it lacks must not be restored.
+// HasLease reports whether the backup has a lease of the table. A key whose lease it lacks must not be restored,
+// because it would never expire. Such keys occur if the leases and the table were copied at different moments: by an
+// earlier version, or by a node that was waiting for shared memory.
 func (b *Backup) HasLease(id uint64) bool { return b.spaces.granted(command.SpaceTable, id) }
 
 // Grants returns the operations that grant all leases, or renew them.

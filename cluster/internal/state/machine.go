@@ -63,6 +63,8 @@ type Machine struct {
 	stop   chan struct{} // closed when the node closes, to end a wait in Apply
 	free   func() uint64 // returns the free space on the disk of the snapshots, in bytes
 	size   func() uint64 // returns the size of the newest snapshot in bytes
+	// changing has an element while the state is changed or copied; see lock. A mutex would stop a simulated clock.
+	changing chan struct{}
 	// Tests replace these.
 	put  func(index uint64, o *command.Operation) error
 	wake func(seqs []uint64)
@@ -124,6 +126,7 @@ func New(cfg Config, first *command.Membership, limits command.Limits) *Machine 
 		free: cfg.FreeDisk, size: cfg.SnapshotSize, saved: cfg.Saved, restored: cfg.Restored,
 		sessions: make(map[uint64]*sessionState), spaces: newSpaces(),
 		stop: make(chan struct{}), failed: make(chan struct{}), changed: make(chan struct{}, 1),
+		changing: make(chan struct{}, 1),
 	}
 	if m.free == nil {
 		m.free = func() uint64 { return math.MaxUint64 }
@@ -164,12 +167,19 @@ var (
 	_ raft.Verifier     = (*Machine)(nil)
 )
 
+// lock waits until the table and the leases belong to one index of the log, or a change waits for shared memory.
+// Nobody else changes the state until unlock.
+func (m *Machine) lock()   { m.changing <- struct{}{} }
+func (m *Machine) unlock() { <-m.changing }
+
 // Apply applies committed commands, and then wakes the calls that wait for them.
 func (m *Machine) Apply(entries []raft.Entry) {
 	if m.halted.Load() != nil {
 		return
 	}
 
+	m.lock()
+	defer m.unlock()
 	m.woken = m.woken[:0]
 	last := uint64(0)
 	for i := range entries {
@@ -452,6 +462,9 @@ func (m *Machine) stall(err error, stop <-chan struct{}) bool {
 		m.log.Error().Err(err).
 			Msg("cannot write to shared memory: this node applies no changes until shared memory is writable again")
 	}
+
+	m.unlock() // a backup must still be possible
+	defer m.lock()
 	select {
 	case <-time.After(stallRetry):
 		return true

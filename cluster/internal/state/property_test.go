@@ -108,9 +108,7 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 func checkBackup(t *testing.T, m *machine) {
 	t.Helper()
 	var raw bytes.Buffer
-	err := m.WriteBackup(&raw, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error {
-		return nil
-	})
+	err := m.WriteBackup(&raw, t.Context().Err)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -122,6 +122,8 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		return err
 	}
 
+	m.lock()
+	defer m.unlock()
 	begin := time.Now()
 	stopped := false
 	again := func(err error) bool {

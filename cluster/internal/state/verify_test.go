@@ -50,9 +50,7 @@ func TestVerification(t *testing.T) {
 			}
 
 			var backup bytes.Buffer
-			err := m.WriteBackup(&backup, func() (*shm.Picture, error) { return m.w.Picture(), nil }, m.Limits(), func() error {
-				return nil
-			})
+			err := m.WriteBackup(&backup, t.Context().Err)
 			if !errors.Is(err, errSnapshotDamaged) {
 				t.Errorf("writing the backup: got %v, want errSnapshotDamaged", err)
 			}

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
@@ -56,7 +57,7 @@ func TestExpiringValuesWithRelease(t *testing.T) {
 	if r := e2e.Run(t, nil, "backup", backup, "--admin", upgraded.Admin); r.Code != 0 {
 		t.Fatalf("the backup failed: %+v", r)
 	}
-	restored := restoreWith(t, release, backup)
+	restored, _ := restoreWith(t, release, backup)
 	e2e.WaitForOutput(t, restored.URL(), table, lasting)
 	e2e.WaitForOutput(t, restored.URL(),
 		"SELECT string_agg(key, ' ' ORDER BY key) FROM raftable_changes() WHERE token IS NOT NULL", "session webhook")
@@ -90,19 +91,33 @@ func checkTryLock(t *testing.T, trying, locking *group.Node) {
 	a.Run("COMMIT")
 }
 
-// restoreWith returns the only node of a group that a binary has restored from a backup.
-func restoreWith(t *testing.T, binary, backup string) *group.Node {
+// TestRestoreCountsDroppedKeys restores a backup that c31d17d7 has written while its values were being renewed.
+func TestRestoreCountsDroppedKeys(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	n, out := restoreWith(t, e2e.Program(), "testdata/missing-leases.backup.gz")
+	for _, want := range []string{"340 of the backup's 501 keys will not be restored", "a new group with 161 keys"} {
+		if !strings.Contains(out, want) {
+			t.Errorf("restore prints %q, want %q", out, want)
+		}
+	}
+	e2e.WaitForOutput(t, n.URL(), "SELECT count(*) FROM raftable()", "161")
+}
+
+// restoreWith returns the only node of a group that a binary has restored from a backup, and the command's output.
+func restoreWith(t *testing.T, binary, backup string) (*group.Node, string) {
 	t.Helper()
 	n := e2e.NewGroup(t, group.Options{Nodes: 1, Binary: binary}).Nodes()[0]
 	if err := errors.Join(n.Stop(), os.RemoveAll(n.DataDir())); err != nil {
 		t.Fatal(err)
 	}
 	restore := exec.CommandContext(t.Context(), binary, append([]string{"restore", backup}, n.Args()[1:]...)...)
-	if out, err := restore.CombinedOutput(); err != nil {
+	out, err := restore.CombinedOutput()
+	if err != nil {
 		t.Fatalf("the restore failed: %v: %s", err, out)
 	}
 	if err := n.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	return n
+	return n, string(out)
 }
