@@ -114,12 +114,20 @@ func (c *unpackCmd) Run(s streams) error {
 		report(s.err, "warning: this bundle is from the same folder as the previous one, so it has no new secrets. "+
 			"Unless you are repeating the command, copy the bundle from the new folder")
 	}
-	if r.OpensTable {
-		report(s.err, "warning: the new settings lack table-role, so every user of PostgreSQL may use the table once the "+
-			"node restarts. Set it in settings.yaml in the group's folder, run raftproxy init, and unpack the new bundle")
+	for _, setting := range r.Removed {
+		report(s.err, removalWarning(setting))
 	}
 	_, err = fmt.Fprint(s.out, describeUnpacked(r))
 	return err
+}
+
+func removalWarning(setting string) string {
+	warning := "warning: the new settings lack " + setting
+	if setting == "table-role" {
+		warning += ", so every user of PostgreSQL may use the table once the node restarts"
+	}
+	return warning + ". To keep it, set it in settings.yaml in the group's folder, run raftproxy init, " +
+		"and unpack the new bundle before you reload or restart the node"
 }
 
 func describeUnpacked(r install.Unpacked) string {

@@ -91,7 +91,7 @@ func Init(r Request) (Result, error) {
 		result.Added = added
 		result.Changed, err = f.update(g, added, r.Renew)
 	}
-	result.Warnings = f.warnings(g, added)
+	result.Warnings = append(f.warnings(g, added), folder(cmp.Or(r.Replaces, string(f))).spellingWarnings()...)
 	return result, err
 }
 

@@ -136,13 +136,34 @@ func TestSharedAddress(t *testing.T) {
 	expectWarnings(t, Request{Dir: dir}, "metrics-listen has the address of db2")
 }
 
-func TestLostTableRole(t *testing.T) {
+func TestRemovedSettings(t *testing.T) {
 	dir, h := newGroup(t, false, three...), newHost(t, "10.0.0.1")
-	for i, text := range []string{"", "table-role: a", "table-role: b", ""} {
-		write(t, filepath.Join(dir, sharedFile), text)
+	expect := func(settings string, want ...string) {
+		t.Helper()
+		write(t, filepath.Join(dir, sharedFile), settings)
 		must(Init(Request{Dir: dir}))
-		if opens := must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{})).OpensTable; opens != (i == 3) {
-			t.Errorf("bundle %d opens the table: %v", i, opens)
+		if got := must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{Force: true})).Removed; !slices.Equal(got, want) {
+			t.Errorf("a bundle with %q removes %q, want %q", settings, got, want)
 		}
 	}
+
+	expect("{table-role: a, client-cidrs: [10.0.0.0/8]}")
+	expect("{table-role: '', client-cidrs: []}", "client-cidrs", "table-role")
+	expect("{table-role: a, client-cidrs: [10.0.0.0/8]}")
+	expect("table-role: b", "client-cidrs")
+
+	edit(t, h.path(NodeSettings), "node-id:", "max-clients: 7\nnode-id:")
+	expect("table-role: b") // keeps the edited file
+	expect("", "max-clients", "table-role")
+
+	remove(t, dir, "db2") // join replaces peers
+	expect("")
+}
+
+func TestMisspelledSharedFile(t *testing.T) {
+	dir := newGroup(t, false, three...)
+	file := filepath.Join(dir, "settings.yml")
+	write(t, file, "table-role: raftable\n")
+	expectWarnings(t, Request{Dir: dir}, file+" is ignored")
+	expectWarnings(t, Request{Dir: filepath.Join(t.TempDir(), "group"), Replaces: dir}, file+" is ignored")
 }

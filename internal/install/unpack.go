@@ -51,8 +51,8 @@ type Unpacked struct {
 	First      bool // the machine had no bundle before
 	Moved      bool // the machine had another address before
 	NewSecrets bool // the previous bundle came from another folder
-	OpensTable bool // the node's settings had table-role, and now lack it
 	Changes    []Change
+	Removed    []string // the settings that the node had, and now lacks
 }
 
 // Options let Unpack do more than it normally does.
@@ -86,13 +86,14 @@ func Unpack(bundle string, h Host, o Options) (Unpacked, error) {
 		return Unpacked{}, err
 	}
 
-	wasClosed := h.hasTableRole()
+	before := h.settingNames()
 	for i := range changes {
 		if err := changes[i].apply(); err != nil {
 			return Unpacked{}, err
 		}
 	}
-	result.OpensTable = wasClosed && !h.hasTableRole()
+	after := h.settingNames()
+	result.Removed = slices.DeleteFunc(before, func(name string) bool { return slices.Contains(after, name) })
 
 	// The record comes last. Until then, each file has the content of the old record or of the bundle.
 	record, err := yaml.Marshal(m)
@@ -102,10 +103,21 @@ func Unpack(bundle string, h Host, o Options) (Unpacked, error) {
 	return result, durable.WriteFile(h.path(recordFile), append([]byte(recordHeader), record...), secretMode)
 }
 
-func (h Host) hasTableRole() bool {
+// settingNames returns the sorted names of the node's settings that have a value. It omits those with which the node
+// finds its group, because Init exchanges them when the machines change.
+func (h Host) settingNames() (names []string) {
 	text, _ := os.ReadFile(h.path(NodeSettings))
-	settings, _ := flatten(text)
-	return settings["/table-role"] != ""
+	var settings map[string]any
+	_ = yaml.Unmarshal(text, &settings) // a missing or invalid file has no settings to lose
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		value := settings[name]
+		list, isList := value.([]any)
+		empty := value == nil || value == "" || (isList && len(list) == 0)
+		if !empty && !slices.Contains([]string{"peers", "join", "raft-address"}, name) {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 // readRecord returns nil if the host has no bundle yet.

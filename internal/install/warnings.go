@@ -13,6 +13,15 @@ func (f folder) warnings(g *group, added []Machine) []string {
 		g.machineWarnings(added), g.sharedWarnings(), f.passwordWarnings(g), f.serverWarnings(g), f.bundleWarnings(g))
 }
 
+// spellingWarnings returns a warning if sharedFile has the suffix of Patroni's config.yml.
+func (f folder) spellingWarnings() []string {
+	misspelled := f.path("settings.yml")
+	if _, err := os.Stat(misspelled); err != nil {
+		return nil
+	}
+	return []string{misspelled + " is ignored. Move its settings to " + sharedFile + ", and run raftproxy init again"}
+}
+
 // sharedWarnings names the shared settings that contain the address of a single machine.
 func (g *group) sharedWarnings() (all []string) {
 	settings, _ := flatten(g.shared.text)
