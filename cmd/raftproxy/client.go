@@ -9,6 +9,7 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"slices"
 	"strconv"
 	"strings"
 	"text/tabwriter"
@@ -283,7 +284,7 @@ type statusCmd struct {
 	Exclude  []string      `name:"exclude" placeholder:"CHECK" help:"Exclude this check from --ready: postgres, table or serving. Load balancers should exclude table. May be repeated."`
 	Spare    bool          `name:"spare" help:"Wait until the group can continue without this node, and fail after the time in --wait. Run this before you stop the node."`
 	Stopping bool          `name:"stopping" help:"With --spare: tell the group that this node is about to stop. Several such nodes then stop in turn, or together if no other voter is reachable."`
-	Wait     time.Duration `name:"wait" placeholder:"TIME" help:"Wait until the node is ready. If it is not ready within this time, fail with the reason."`
+	Wait     time.Duration `name:"wait" placeholder:"TIME" help:"Wait until the node is ready, and print its problems as warnings. If it is not ready within this time, fail with the reason."`
 }
 
 // Run prints the status.
@@ -348,11 +349,31 @@ func (c *statusCmd) await(s streams) error {
 		var invalid *node.SettingsError
 		waitingIsUseless := errors.As(err, &invalid) || errors.Is(err, errDenied)
 		if err == nil || waitingIsUseless || time.Now().After(end) {
+			if err == nil || errors.Is(err, errNotReady) { // the node has responded
+				c.warnOfProblems(ctx, s.err)
+			}
 			_, _ = out.WriteTo(s.out)
 			return err
 		}
 	}
 }
+
+// warnOfProblems prints the node's problems. A ready node can have some, such as a login that PostgreSQL refuses.
+func (c *statusCmd) warnOfProblems(ctx context.Context, w io.Writer) {
+	if slices.Contains(c.Exclude, "postgres") {
+		return // a request for the status would wake a server that has paused
+	}
+	// Only the readiness decides the result. For example, metrics-listen serves no status.
+	_ = c.withClientContext(ctx, func(ctx context.Context, a *admin.Client) error {
+		st, err := statusOf(ctx, a)
+		for _, problem := range st.Problems {
+			report(w, "warning: "+problem)
+		}
+		return err
+	})
+}
+
+var errNotReady = errors.New("not ready")
 
 // checkReady returns an error with all failed checks if the node is not ready.
 func (c *statusCmd) checkReady(ctx context.Context, a *admin.Client, out io.Writer) error {
@@ -378,7 +399,7 @@ func (c *statusCmd) checkReady(ctx context.Context, a *admin.Client, out io.Writ
 			missing = append(missing, c.Name+": "+c.Reason)
 		}
 	}
-	return errors.New("not ready: " + strings.Join(missing, "; "))
+	return fmt.Errorf("%w: %s", errNotReady, strings.Join(missing, "; "))
 }
 
 // writeStatus writes a status as text. address is the admin endpoint that has sent it.
