@@ -15,7 +15,7 @@ var companionScript string
 
 type companionCmd struct {
 	Proxy string `name:"proxy" default:"127.0.0.1:6432" placeholder:"HOST:PORT" help:"Address at which PostgreSQL reaches raftproxy."`
-	Role  string `name:"role" default:"raftable_companion" help:"Role with which the functions log in. The script creates it. Each database needs its own."`
+	Role  string `name:"role" default:"raftable_companion" help:"Role that the script creates for the functions. Do not name an application's role. Each database needs its own."`
 }
 
 var plainName = regexp.MustCompile(`^[a-z_][a-z0-9_]{0,62}$`)

@@ -107,6 +107,27 @@ func TestCompanionInTwoDatabases(t *testing.T) {
 	wantClosed("shop", "wiki", "blog")
 }
 
+// TestCompanionRefusesForeignRole names the application's role in --role, with a psql that continues after errors.
+func TestCompanionRefusesForeignRole(t *testing.T) {
+	t.Parallel()
+	need.CI(t)
+	s := newManagedServer(t, "", "shop")
+	s.install(t, "shop", "")
+
+	out := s.shell(t, "shop", "raftproxy companion-sql --proxy "+s.node.Listen+" --role app | psql "+managedInDocs+
+		" -v ON_ERROR_STOP=0")
+	if !strings.Contains(out, "the role app already exists, and was not created by this script") {
+		t.Errorf("the script does not refuse the role:\n%s", out)
+	}
+	s.want(t, "app", "shop", "CREATE TEMP TABLE orders (); SELECT raftable('k', 'v')", "")
+	s.want(t, "app", "shop", "SELECT 'app'::regnamespace", "3F000") // it would come first in the user's search_path
+
+	// The role in this database's mapping is accepted, whatever its settings.
+	ask(t, s.url("admin", "shop"), "ALTER ROLE raftable_companion RESET ALL")
+	s.install(t, "shop", "")
+	s.want(t, "app", "shop", getSecret, "")
+}
+
 // TestRulesWithCompanionRole adds and removes an access rule for functions that were installed with --role.
 func TestRulesWithCompanionRole(t *testing.T) {
 	t.Parallel()
