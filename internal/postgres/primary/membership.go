@@ -37,6 +37,13 @@ type Members struct {
 	conn    *pgconn.PgConn
 	address string // server of conn
 	ip      string
+	answers map[string]sharedAnswer // the latest results on conn, by query and parameters
+}
+
+// sharedAnswer is the result of a query. It is valid for all callers that were already waiting when the query began.
+type sharedAnswer struct {
+	began  time.Time
+	result bool
 }
 
 // NewMembers returns a Members that logs in as User.
@@ -88,8 +95,10 @@ func (m *Members) HasRole(ctx context.Context, address, ip, role string) (bool, 
 	return m.ask(ctx, address, ip, roleQuery, []byte(role))
 }
 
-// ask runs a query that returns one boolean.
+// ask runs a query that returns one boolean. Waiting callers with the same query share a result. Otherwise the sessions
+// of a pool would time out in the queue, and a standby with outdated roles would decide alone.
 func (m *Members) ask(ctx context.Context, address, ip, sql string, params ...[]byte) (bool, error) {
+	arrived := time.Now()
 	select {
 	case m.turn <- struct{}{}:
 		defer func() { <-m.turn }()
@@ -98,6 +107,10 @@ func (m *Members) ask(ctx context.Context, address, ip, sql string, params ...[]
 	}
 
 	if m.conn != nil && m.address == address && m.ip == ip {
+		if last := m.answers[fmt.Sprint(sql, params)]; last.began.After(arrived) {
+			return last.result, nil
+		}
+
 		// The server may have ended the connection while it was idle.
 		result, err := m.query(ctx, sql, params)
 		if err == nil || ctx.Err() != nil {
@@ -117,6 +130,7 @@ func (m *Members) ask(ctx context.Context, address, ip, sql string, params ...[]
 	m.conn = conn
 	m.address = address
 	m.ip = ip
+	m.answers = map[string]sharedAnswer{}
 	time.AfterFunc(loginInterval, func() {
 		m.turn <- struct{}{}
 		defer func() { <-m.turn }()
@@ -128,8 +142,15 @@ func (m *Members) ask(ctx context.Context, address, ip, sql string, params ...[]
 }
 
 func (m *Members) query(ctx context.Context, sql string, params [][]byte) (bool, error) {
+	began := time.Now()
 	r := m.conn.ExecParams(ctx, sql, params, nil, nil, nil).Read()
-	return r.Err == nil && len(r.Rows) == 1 && string(r.Rows[0][0]) == "t", r.Err
+	if r.Err != nil {
+		return false, r.Err
+	}
+
+	result := len(r.Rows) == 1 && string(r.Rows[0][0]) == "t"
+	m.answers[fmt.Sprint(sql, params)] = sharedAnswer{began, result}
+	return result, nil
 }
 
 func (m *Members) disconnect() {

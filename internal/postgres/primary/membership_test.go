@@ -1,11 +1,16 @@
 package primary
 
 import (
+	"context"
 	"net"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
@@ -52,5 +57,72 @@ func TestDatabaseOwnerIsNotConfirmed(t *testing.T) {
 	claim := change.Membership{SessionUser: 1, CurrentUser: 1, Role: "pg_database_owner"}
 	if member, err := NewMembers(nil, "").Confirm(t.Context(), "", "", claim); !member || err != nil {
 		t.Errorf("membership in pg_database_owner: got %v, %v; want true, nil", member, err)
+	}
+}
+
+// TestConfirmForPools revokes a role during a query, and then lets the pools of two users ask at once. Each session
+// must get a current answer for its own user within a few round trips.
+func TestConfirmForPools(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const roundTrip = 30 * time.Millisecond
+		var revoked atomic.Bool
+		members := NewMembers(func(string, string, time.Time) (net.Conn, error) {
+			client, server := net.Pipe()
+			go serveMemberships(server, roundTrip, func(user string) bool { return user != "1" || !revoked.Load() })
+			return client, nil
+		}, "")
+		defer members.Close()
+
+		ctx, cancel := context.WithTimeout(t.Context(), 4*roundTrip)
+		defer cancel()
+		var sessions sync.WaitGroup
+		expect := func(user uint32, want bool) {
+			sessions.Go(func() {
+				claim := change.Membership{SessionUser: user, CurrentUser: user, Role: "flags"}
+				if got, err := members.Confirm(ctx, "primary", "", claim); err != nil || got != want {
+					t.Errorf("membership of user %d: got %v, %v; want %v", user, got, err, want)
+				}
+			})
+		}
+
+		expect(1, true)
+		time.Sleep(roundTrip / 2)
+		revoked.Store(true)
+		for range 80 {
+			expect(1, false)
+			expect(2, true)
+		}
+		sessions.Wait()
+	})
+}
+
+// serveMemberships imitates a distant primary. It evaluates a query at once, and delays the response.
+func serveMemberships(conn net.Conn, delay time.Duration, isMember func(user string) bool) {
+	defer func() { _ = conn.Close() }()
+	backend := pgproto3.NewBackend(conn, conn)
+	if _, err := backend.ReceiveStartupMessage(); err != nil {
+		return
+	}
+	backend.Send(&pgproto3.AuthenticationOk{})
+	backend.Send(&pgproto3.ReadyForQuery{TxStatus: 'I'})
+	_ = backend.Flush() // after an error, Receive fails, too
+
+	for {
+		message, err := backend.Receive()
+		if err != nil {
+			return
+		}
+		if bind, ok := message.(*pgproto3.Bind); ok {
+			value := []byte("f")
+			if isMember(string(bind.Parameters[0])) {
+				value = []byte("t")
+			}
+			time.Sleep(delay)
+			backend.Send(&pgproto3.RowDescription{Fields: make([]pgproto3.FieldDescription, 1)})
+			backend.Send(&pgproto3.DataRow{Values: [][]byte{value}})
+			backend.Send(&pgproto3.CommandComplete{})
+			backend.Send(&pgproto3.ReadyForQuery{TxStatus: 'I'})
+			_ = backend.Flush()
+		}
 	}
 }
