@@ -42,6 +42,7 @@ func TestManagedServer(t *testing.T) {
 			if _, err := e2e.Psql(t.Context(), s.url(0, "disable"), "SELECT"); err == nil {
 				t.Error("a client has logged in without TLS")
 			}
+			s.checkOutsider(t)
 			if pooled {
 				s.loseHolder(t)
 			}
@@ -118,7 +119,11 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 // run runs the commands below some headings in one shell, and returns their output.
 func (s *managedSite) run(t *testing.T, headings ...string) string {
 	t.Helper()
-	const oneMachine = "mkdir -p certs etc; scp() { :; }; chown() { :; }; systemctl() { :; }\n"
+	// The nodes already form a group, so unpack takes only the shared settings from the bundle.
+	const oneMachine = `mkdir -p certs etc; scp() { :; }; chown() { :; }; systemctl() { :; }
+unpack() { tar -xOf group/db1.tar etc/raftproxy/raftproxy.yaml | sed '1,/^# From settings.yaml/d' >etc/raftproxy.yaml; }
+raftproxy() { if [ "$1" = unpack ]; then unpack; else command raftproxy "$@"; fi; }
+`
 	script := s.localize(strings.Join(blocksIn(sections(t, "managed.md", headings...)), ""))
 
 	cmd := exec.CommandContext(t.Context(), "bash", "-e", "-o", "pipefail", "-c", oneMachine+script)
@@ -180,6 +185,17 @@ func (s *managedSite) runExamples(t *testing.T) {
 func (s *managedSite) url(node int, sslmode string) string {
 	return "postgresql://app:secret@" + s.nodes[node].Listen + "/shop?channel_binding=disable&sslmode=" + sslmode +
 		"&sslrootcert=" + filepath.Join(s.dir, "certs", "proxy.crt")
+}
+
+// checkOutsider checks that a user without the role raftable cannot read the table.
+func (s *managedSite) checkOutsider(t *testing.T) {
+	url := s.url(0, "verify-full")
+	e2e.MustPsql(t, url, "REVOKE raftable FROM app")
+	out, err := e2e.Psql(t.Context(), url, "SELECT raftable('maintenance')")
+	if !strings.Contains(fmt.Sprint(out, err), "permission denied") {
+		t.Errorf("a user without the role gets %q (%v), want a denied permission", out, err)
+	}
+	e2e.MustPsql(t, url, "GRANT raftable TO app")
 }
 
 // loseHolder runs the page's transaction up to its COMMIT, and suspends its node. To the pooler, that looks like a
