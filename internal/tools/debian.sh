@@ -33,7 +33,7 @@ bootstrap() {
 # The machines of the installation guide have no internet. So the packages that the guide installs move to a repository
 # on the system itself, and only their dependencies stay installed.
 readonly offline='
-	packages="patroni postgresql postgresql-common postgresql-$(ls /usr/lib/postgresql)"
+	packages="patroni pgbouncer postgresql postgresql-common postgresql-$(ls /usr/lib/postgresql)"
 	mkdir /srv/packages
 	cd /srv/packages
 	apt-get -qq -o APT::Sandbox::User=root download $packages
@@ -50,6 +50,7 @@ readonly offline='
 install -d -m 700 "$into" # the systems have set-user-ID programs, and get no updates
 bootstrap systemd minbase systemd-sysv,postgresql &
 bootstrap minimal essential systemd-standalone-sysusers &
-bootstrap guide minbase systemd-sysv,postgresql,patroni,python3-etcd,etcd-server,etcd-client,curl,iproute2,procps \
+bootstrap guide minbase \
+	systemd-sysv,postgresql,patroni,pgbouncer,ca-certificates,python3-etcd,etcd-server,etcd-client,curl,iproute2,procps \
 	--customize-hook="chroot \"\$1\" sh -ec '$offline'" &
 wait

@@ -159,11 +159,13 @@ grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>
 		}
 	}
 
-	// The new folder must be good for a rebuild.
+	// The new folder must be good for a rebuild. The upgrade's settings come late, so the replacement has lacked them.
+	n.follow(t, stepsIn(sections(t, "upgrading.md", "Patroni's settings"))...)
 	backup = n.backUpFolder(t)
 	n.makePrimary(t, "db2")
 	n.destroy(t, "db1")
 	n.rebuild(t, "db1", backup)
+	n.run(t, "db1", `grep -F '"basebackup": {"checkpoint": "fast"}' /var/lib/postgresql/patroni/patroni.dynamic.json`)
 	n.startWriters(t, "db1")
 	w.checkNothingLost(t, "db1")
 }

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -23,6 +24,7 @@ type network struct {
 	addresses      map[string]string  // also of the machines that do not run
 	withoutPatroni bool               // follow omits the commands for Patroni, as docs/machines.md says
 	witness        string             // the machine without PostgreSQL and Patroni, or ""
+	pooled         bool               // PgBouncer runs in front of each node
 }
 
 // newNetwork starts the client, and db1 to db3.
@@ -159,6 +161,16 @@ func stepsIn(text string) (steps []step) {
 		}
 	}
 	return steps
+}
+
+// stepWith returns the index of the first step that contains a text.
+func stepWith(t *testing.T, steps []step, text string) int {
+	t.Helper()
+	i := slices.IndexFunc(steps, func(s step) bool { return strings.Contains(s.script, text) })
+	if i < 0 {
+		t.Fatalf("no step contains %q: %v", text, steps)
+	}
+	return i
 }
 
 // forPatroni matches the parts of a script that the manual says to omit without Patroni.

@@ -232,7 +232,11 @@ func TestPackages(t *testing.T) {
 		t.Errorf("a node that cannot let the server read says %s, %v", said, err)
 	}
 
-	page := shellBlocks(t, "../../../docs/extension.md")[0]
+	// This machine was set up without init, so the settings go into the node's own file.
+	blocks := shellBlocks(t, "../../../docs/extension.md")
+	settings, _, _ := strings.Cut(blocks[1], "raftproxy init")
+	page := blocks[0] + strings.Replace(settings, "group/settings.yaml", "/etc/raftproxy/raftproxy.yaml", 1) +
+		"systemctl restart raftproxy\n"
 	major := d.run(t, "ls /usr/lib/postgresql")
 	d.run(t, "cd /root\n"+strings.Replace(page, "postgresql-15-", "postgresql-"+major+"-", 1)+ready)
 	text, err := os.ReadFile("../../../docs/extension.md")

@@ -334,6 +334,8 @@ func TestEveryRunbook(t *testing.T) {
 		"1. Stop using the table", "3. Move the clients", "5. Remove the nodes",
 		"Renew a shared certificate",     // TestPatroniGuide
 		"A member's certificate by hand", // TestUpgradeByHand
+		"An authority has expired",       // TestPatroniEmergencies
+		"Patroni's settings",             // TestReleasedInstallation
 	}
 	for heading, body := range runbookSections(t) {
 		known := slices.Contains(elsewhere, heading) ||

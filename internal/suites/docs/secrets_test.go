@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // copyPasswords is the operator who copies each password from FILE.new into the edited file.
@@ -32,9 +34,9 @@ func (n *network) replaceSecrets(t *testing.T, lost bool) {
 
 	third := n.names()[2]
 	steps := stepsIn(strings.ReplaceAll(sections(t, "machines.md", "Replace all secrets"), "db3", third))
-	unused := 1 // the first two blocks are alternatives
+	unused := stepWith(t, steps, "mkdir")
 	if lost {
-		unused = 0
+		unused = stepWith(t, steps, "mv group")
 		n.loseFolder(t)
 	}
 	steps = slices.Delete(steps, unused, unused+1)
@@ -47,18 +49,10 @@ func (n *network) replaceSecrets(t *testing.T, lost bool) {
 	if n.withoutPatroni {
 		n.follow(t, steps...)
 	} else {
-		n.makePrimary(t, "db1")
-		n.run(t, "db2", "systemctl stop patroni") // so this standby misses the change of the passwords
-		for i, s := range steps {
-			if strings.Contains(s.script, "psql") {
-				steps[i].machines = slices.DeleteFunc(s.machines, func(name string) bool { return name == "db2" })
-			}
-		}
-		said := n.follow(t, steps...)
-		n.checkNoSecret(t, "the output of the replacement", said)
-		if strings.Count(said, "COMMIT") != 1 {
-			t.Errorf("one machine must print COMMIT: %s", said)
-		}
+		n.replaceDuringFaults(t, steps)
+	}
+	if n.pooled {
+		n.follow(t, step{n.names(), poolerPasswords})
 	}
 	n.waitForNoProblem(t)
 	n.checkSecrets(t, "group", true)
@@ -67,6 +61,44 @@ func (n *network) replaceSecrets(t *testing.T, lost bool) {
 	if after := membership(); after != before {
 		t.Errorf("the numbers or the first members have changed from\n%s\nto\n%s", before, after)
 	}
+}
+
+// replaceDuringFaults follows the steps while a standby is stopped, so that it misses the change of the passwords. The
+// primary's Patroni crashes when it has the new passwords, and PostgreSQL does not.
+func (n *network) replaceDuringFaults(t *testing.T, steps []step) {
+	t.Helper()
+	roles := n.waitForCluster(t)
+	primary, absent := roles[0], roles[len(roles)-1]
+	n.run(t, absent, "systemctl stop patroni")
+	poll.Until(t, absent+" is not synchronous", func() bool {
+		return n.sql(t, primary, "SHOW synchronous_standby_names") != absent
+	})
+
+	passwords := stepWith(t, steps, "psql")
+	said := n.follow(t, steps[:passwords]...)
+	n.run(t, primary, "systemctl kill --kill-whom=main --signal KILL patroni") // systemd starts it again
+	said += n.changePasswords(t, step{roles[:len(roles)-1], steps[passwords].script})
+	said += n.follow(t, steps[passwords+1:]...)
+	n.checkNoSecret(t, "the output of the replacement", said)
+}
+
+// changePasswords waits for a leader, and follows the step that runs new-passwords.sql. It must find one primary.
+func (n *network) changePasswords(t *testing.T, s step) (said string) {
+	t.Helper()
+	poll.For(t, "a Patroni leads", func() (err error) {
+		for _, name := range s.machines {
+			err = n.askPatroni(name, "primary")
+			if err == nil {
+				break
+			}
+		}
+		return err
+	})
+	said = n.follow(t, s)
+	if strings.Count(said, "COMMIT") != 1 {
+		t.Errorf("one machine must print COMMIT: %s", said)
+	}
+	return said
 }
 
 // loseFolder deletes the folder. The operator then writes group.yaml from the machines' records.

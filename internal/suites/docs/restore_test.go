@@ -1,0 +1,145 @@
+package docs
+
+import (
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestPatroniEmergencies follows three runbooks on two servers and a witness: for an expired authority in a cluster
+// without use_unix_socket, for a restore without a WAL archive, and for a cluster in which Patroni promotes no standby.
+func TestPatroniEmergencies(t *testing.T) {
+	need.Night(t, "it installs three machines, and restarts the cluster twice")
+	t.Parallel()
+	n := newNetwork(t, debianFiles(t, "guide"))
+	n.witness = "db3"
+	guide := sections(t, "install.md", "Install raftproxy", "With Patroni")
+	n.finishGuide(t, stepsIn(strings.Replace(guide, " db3=", " --witness db3=", 1)))
+	n.makePrimary(t, "db1")
+	n.backUpPostgres(t)
+	backup := n.now(t)
+	backup.time = ""
+	n.sql(t, "db1", "INSERT INTO t VALUES (2)")
+
+	n.replaceExpiredAuthority(t)
+	n.awaitResult(t, "db3", "SELECT n FROM t ORDER BY n", "1", "2")
+
+	n.restore(t, backup)
+	n.awaitResult(t, "db3", "SELECT n FROM t", "1")
+	n.checkSecrets(t, "group", true)
+	n.checkSecrets(t, "old-group", false)
+
+	n.run(t, "db2", "systemctl stop patroni")
+	n.sql(t, "db1", "INSERT INTO t VALUES (3)") // waits until db2 is no longer synchronous
+	n.destroy(t, "db1")
+	n.run(t, "db2", "systemctl start patroni")
+	poll.For(t, "the lease has expired, and status names the runbook", func() error {
+		out, _ := n.machines["db2"].try("raftproxy status || true; " + patronictl + "list -f tsv")
+		if strings.Contains(out, "\tLeader\t") || !strings.Contains(out, "\tReplica\trunning") ||
+			!strings.Contains(out, "patroni.md#patroni-promotes-no-standby") {
+			return errors.New(out)
+		}
+		return nil
+	})
+	n.follow(t, stepsIn(sections(t, "patroni.md", "Patroni promotes no standby"))...)
+	n.awaitResult(t, "db3", "INSERT INTO t VALUES (4)")
+	n.awaitResult(t, "db3", "SELECT DISTINCT n FROM t ORDER BY n", "1", "4")
+}
+
+// expireAuthority backdates the authority with which Patroni verifies the nodes. It updates the recorded checksum, so
+// that the file does not count as edited.
+const expireAuthority = `ca=/etc/patroni/etcd-ca.crt
+openssl x509 -in /mnt/db1/group/etcd/ca.crt -signkey /mnt/db1/group/etcd/ca.key -days -1 >$ca
+sed -Ei "\|patroni/etcd-ca.crt|s/[0-9a-f]{64}/$(sha256sum <$ca | cut -c -64)/" /etc/raftproxy/unpacked.yaml`
+
+// replaceExpiredAuthority follows "An authority has expired", with the primary on db1 and the witness db3.
+func (n *network) replaceExpiredAuthority(t *testing.T) {
+	t.Helper()
+	n.run(t, "db1", patronictl+"edit-config --force -s postgresql.use_unix_socket=null")
+	n.follow(t, step{
+		[]string{"db1", "db2"},
+		"while grep -q use_unix_socket /var/lib/postgresql/patroni/patroni.dynamic.json; do sleep 1; done\n" +
+			expireAuthority,
+	})
+	n.follow(t, step{n.names(), "systemctl restart raftproxy"}) // which ends Patroni's verified connections
+
+	steps := stepsIn(sections(t, "machines.md", "Replace all secrets"))
+	// patronictl retries forever.
+	if out, err := n.machines["db1"].try("timeout 20 " + steps[0].script); err == nil {
+		t.Fatalf("edit-config works with an expired authority: %s", out)
+	}
+
+	passwords := stepWith(t, steps, "psql")
+	n.follow(t, steps[stepWith(t, steps, "mv group")])
+	n.follow(t, steps[stepWith(t, steps, "raftproxy init"):passwords]...)
+	n.changePasswords(t, steps[passwords])
+	n.follow(t, stepsIn(sections(t, "runbooks.md", "An authority has expired"))...)
+	n.follow(t, steps[0])
+	n.waitForCluster(t)
+}
+
+// backUpPostgres makes the backup of docs/install.md.
+func (n *network) backUpPostgres(t *testing.T) {
+	t.Helper()
+	steps := stepsIn(sections(t, "install.md", "Next steps"))
+	n.follow(t, steps[stepWith(t, steps, "pg_basebackup")])
+}
+
+// moment is the target of a restore.
+type moment struct {
+	time string // empty for a restore without a WAL archive
+	rows string // the number of rows in the table t
+}
+
+func (n *network) now(t *testing.T) moment {
+	t.Helper()
+	time, rows, _ := strings.Cut(n.sql(t, n.waitForCluster(t)[0], "SELECT now(), count(*) FROM t"), "|")
+	return moment{time, rows}
+}
+
+// restore follows "Restore a backup". The operator inspects each moment, and keeps the last. A setting that is newer
+// than the backup must survive, and so must the old data directories.
+func (n *network) restore(t *testing.T, moments ...moment) {
+	t.Helper()
+	servers := n.waitForCluster(t)
+	n.run(t, "db1", patronictl+"edit-config --force -p work_mem=7MB\n"+
+		"until grep -q 7MB /var/lib/postgresql/patroni/patroni.dynamic.json; do sleep 1; done")
+
+	steps := stepsIn(n.forInstalledVersion(t, sections(t, "patroni.md", "Restore a backup")))
+	at := func(command string) int { return stepWith(t, steps, command) }
+	slices.Reverse(servers)
+	steps[0].machines = servers // the primary is last
+	n.follow(t, steps[:at("base.tar.gz")]...)
+
+	handOver := &steps[at("remove main")]
+	for i, m := range moments {
+		if i > 0 {
+			stop, _, _ := strings.Cut(handOver.script, "\n")
+			n.run(t, "db1", stop+"; rm -r /var/lib/postgresql/patroni")
+		}
+		target := steps[at("'false'")]
+		if m.time != "" {
+			target = steps[at("recovery_target_time")]
+			target.script = regexp.MustCompile(`'\d{4}-.*'`).ReplaceAllString(target.script, "'"+m.time+"'")
+		}
+		said := n.follow(t, steps[at("base.tar.gz")], target, steps[at("pg_ctl start")], steps[at("count(*)")])
+		if !strings.Contains(said, "\n f ") || !strings.Contains(said, " "+m.rows+"\n(1 row)") {
+			t.Fatalf("want a finished recovery with %s rows: %s", m.rows, said)
+		}
+	}
+
+	handOver.script = "{\n" + handOver.script + `} <<<$'main\nYes I am aware'`
+	n.follow(t, steps[at("count(*)")+1:]...)
+	n.waitForNoProblem(t)
+	for _, name := range servers {
+		n.run(t, name, "systemctl is-enabled patroni; test -e /var/lib/postgresql/patroni.*/PG_VERSION")
+		if got := n.sql(t, name, "SHOW work_mem"); got != "7MB" {
+			t.Errorf("%s has lost the dynamic configuration: work_mem is %s", name, got)
+		}
+	}
+}
