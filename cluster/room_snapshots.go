@@ -59,6 +59,12 @@ func (n *Node) startIsSlow() bool {
 	return n.fsm.UnsavedOperations()/2 > max(size, n.cfg.SnapshotEntries)
 }
 
+// snapshotIsUrgent reports whether the node is short of what the end of a snapshot frees: the memory of an old
+// generation of the table, or the disk space of the log.
+func (n *Node) snapshotIsUrgent() bool {
+	return n.fsm.Stalled() || n.space.headroom() < headroomForTail
+}
+
 // noteLogWrite wakes compactLog if the log has become long.
 func (n *Node) noteLogWrite() {
 	if n.logIsLong() {

@@ -50,6 +50,9 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) {
 		cfg.Logger.Error().Err(err).Msg("cannot save a snapshot")
 	})
+	if cfg.SnapshotIsUrgent != nil {
+		s.files.hurry = cfg.SnapshotIsUrgent
+	}
 	if v, ok := cfg.StateMachine.(Verifier); ok {
 		s.files.verify = v.VerifySnapshot
 	}

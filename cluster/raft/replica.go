@@ -55,6 +55,9 @@ type Config struct {
 	TailLimits func() TailLimits
 	// FileLimit returns the size limit for the next file of the log in bytes. It may be nil.
 	FileLimit func() int64
+	// SnapshotIsUrgent reports whether a snapshot must be written at full speed, even if that delays other users of the
+	// disk. It may be nil.
+	SnapshotIsUrgent func() bool
 	// NonVoters returns the learners and the joining member. It may be nil.
 	NonVoters func() []ID
 	// LeaderChanged is called after each change of the Leadership. It must not block.

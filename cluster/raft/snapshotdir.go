@@ -26,12 +26,20 @@ type snapshotDir struct {
 	root   string // the entry of this directory in its parent is synced already
 	report func(error)
 	verify func(content io.Reader) error // nil if the content is not verified
+	hurry  func() bool                   // reports whether a snapshot must be finished as soon as possible
 
 	unfinished atomic.Uint64 // bytes written since a snapshot was last finished or abandoned
 
 	mu      sync.Mutex
-	written map[string][]vfs.File // files of unfinished snapshots, by directory
-	checked map[string]uint64     // sizes of the snapshot files with verified checksums
+	written map[string][]writtenFile // files of unfinished snapshots, by directory
+	checked map[string]uint64        // sizes of the snapshot files with verified checksums
+}
+
+// writtenFile is a file of an unfinished snapshot. It stays open during all writes.
+type writtenFile struct {
+	vfs.File
+	name   string
+	pieces *pieces
 }
 
 func newSnapshotDir(files config.IFS, root string, report func(error)) *snapshotDir {
@@ -39,7 +47,8 @@ func newSnapshotDir(files config.IFS, root string, report func(error)) *snapshot
 		IFS:     files,
 		root:    root,
 		report:  report,
-		written: make(map[string][]vfs.File),
+		hurry:   func() bool { return false },
+		written: make(map[string][]writtenFile),
 		checked: make(map[string]uint64),
 	}
 }
@@ -73,8 +82,26 @@ func (d *snapshotDir) Create(name string) (vfs.File, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	dir := filepath.Dir(name)
-	d.written[dir] = append(d.written[dir], witness)
-	return snapshotFile{f, d}, nil
+	p := &pieces{hurry: d.hurry}
+	d.written[dir] = append(d.written[dir], writtenFile{witness, name, p})
+	return snapshotFile{piecewiseFile{f, p}, d}, nil
+}
+
+// OpenForAppend opens a snapshot for the next chunk from another member.
+func (d *snapshotDir) OpenForAppend(name string) (vfs.File, error) {
+	f, err := d.IFS.OpenForAppend(name)
+	if err != nil {
+		return nil, err
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, w := range d.written[filepath.Dir(name)] {
+		if w.name == name {
+			return piecewiseFile{f, w.pieces}, nil
+		}
+	}
+	return f, nil
 }
 
 // Rename syncs and verifies a snapshot, and then gives it its final name.

@@ -1,0 +1,64 @@
+package raft
+
+import (
+	"time"
+
+	"github.com/lni/vfs"
+)
+
+// A snapshot is synced in pieces while it is written. Otherwise, the syncs of the log and of other programs would wait
+// for all of it at its end.
+const (
+	minPiece = 1 << 20
+	maxPiece = 32 << 20
+
+	// A piece has one minPiece for each pieceTime that a sync takes, so a disk with slow syncs gets fewer of them.
+	pieceTime = 30 * time.Millisecond
+)
+
+// pieces decides when a file is synced. It outlives the open file, because the library reopens a snapshot for each
+// chunk that it receives.
+type pieces struct {
+	hurry    func() bool // reports whether to skip a sync
+	written  int         // bytes of the current piece
+	lastSync [2]time.Duration
+}
+
+// size returns the size of the current piece. A single slow sync does not increase it.
+func (p *pieces) size() int {
+	took := min(p.lastSync[0], p.lastSync[1])
+	return minPiece * int(min(1+took/pieceTime, maxPiece/minPiece))
+}
+
+// piecewiseFile is a file whose Write syncs each complete piece, and fails if that sync fails.
+type piecewiseFile struct {
+	vfs.File
+	pieces *pieces
+}
+
+func (f piecewiseFile) Write(b []byte) (total int, err error) {
+	p := f.pieces
+	for total < len(b) && err == nil {
+		var n int
+		n, err = f.File.Write(b[total:min(len(b), total+p.size()-p.written)])
+		total += n
+		p.written += n
+		if err == nil && p.written == p.size() {
+			err = f.endPiece()
+		}
+	}
+	return total, err
+}
+
+func (f piecewiseFile) endPiece() error {
+	p := f.pieces
+	p.written = 0
+	if p.hurry() {
+		return nil
+	}
+
+	began := time.Now()
+	err := f.Sync()
+	p.lastSync = [2]time.Duration{p.lastSync[1], time.Since(began)}
+	return err
+}
