@@ -39,6 +39,7 @@ var benchmarks = []benchmark{
 	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
 	{"redis", "plain calls, beside a Redis with two replicas that syncs each write", 5, turnFlags, besideRedis},
 	{"rolling", "sets and local gets while all nodes restart one after the other", 20, nil, rolling},
+	{"steady", "the slowest calls of a site with a full table, beside a durable Redis", 3, steadyFlags, steady},
 	{"stores", "Express and Django in production, beside Redis and a table; run it in a checkout", 5, storeFlags, stores},
 }
 
@@ -66,10 +67,7 @@ func main() {
 		log.Fatal("-rounds must be at least 1")
 	}
 
-	err := errors.Join(b.run(context.Background(), t), t.out.Flush())
-	for _, cleanup := range slices.Backward(t.cleanups) {
-		err = errors.Join(err, cleanup())
-	}
+	err := errors.Join(b.run(context.Background(), t), t.out.Flush(), t.cleanUp())
 	if err != nil {
 		log.Fatalf("the benchmark %s failed: %v", b.name, err)
 	}
@@ -81,6 +79,17 @@ type trial struct {
 	rounds   int
 	out      *tabwriter.Writer
 	cleanups []func() error
+	servers  []startedServer
+}
+
+// cleanUp stops everything that the trial has started so far.
+func (t *trial) cleanUp() (err error) {
+	for _, cleanup := range slices.Backward(t.cleanups) {
+		err = errors.Join(err, cleanup())
+	}
+	t.cleanups = nil
+	t.servers = nil
+	return err
 }
 
 // start starts a group, which runs until the benchmark has ended.

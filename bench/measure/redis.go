@@ -74,6 +74,13 @@ func medianRates(rounds, clients int, calls ...func(client int) error) ([]float6
 	return medians, nil
 }
 
+// startedServer is a program that startServer has started.
+type startedServer struct {
+	cmd     *exec.Cmd
+	process *child.Process
+	address string
+}
+
 // startServer starts the program that command returns for a free port, and returns its address once it listens. The
 // program runs until the benchmark has ended.
 func (t *trial) startServer(command func(port string) *exec.Cmd) (address string, err error) {
@@ -90,6 +97,7 @@ func (t *trial) startServer(command func(port string) *exec.Cmd) (address string
 	t.cleanups = append(t.cleanups, func() error { _ = process.Stop(syscall.SIGTERM, time.Minute); return nil })
 
 	address = fmt.Sprint("127.0.0.1:", port)
+	t.servers = append(t.servers, startedServer{cmd, process, address})
 	for ; process.Running(); time.Sleep(20 * time.Millisecond) {
 		if c, err := net.Dial("tcp", address); err == nil {
 			return address, c.Close()
@@ -136,8 +144,9 @@ func (c redisClient) send(commands ...string) (reply string, err error) {
 }
 
 // startDurableRedis starts a primary and two replicas that sync each write, and returns clients of the primary.
-func (t *trial) startDurableRedis(clients int) (all []redisClient, err error) {
+func (t *trial) startDurableRedis(clients int, args ...string) (all []redisClient, err error) {
 	durable := []string{"--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"}
+	durable = append(durable, args...)
 	primary, err := t.startRedis(durable...)
 	host, port, _ := net.SplitHostPort(primary)
 	for i := 0; i < 2 && err == nil; i++ {
@@ -148,11 +157,11 @@ func (t *trial) startDurableRedis(clients int) (all []redisClient, err error) {
 	}
 
 	for range clients {
-		conn, err := net.Dial("tcp", primary)
+		c, err := t.dialRedis(primary)
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, redisClient{conn, bufio.NewReader(conn)})
+		all = append(all, c)
 	}
 	if replicas, err := all[0].send("SET ready 1", "WAIT 2 60000"); replicas != ":2" {
 		return nil, errors.Join(err, errors.New("the replicas of Redis have not connected"))
