@@ -229,6 +229,9 @@ func (g *spaceGuard) afterWrite() {
 	g.mu.Unlock()
 }
 
+// short reports whether the disk may soon be full, or has no space for the leader's snapshot.
+func (g *spaceGuard) short() bool { return g.headroom() < plentyOfSpace || g.refused.Load() > 0 }
+
 // logFileLimit returns the size limit for the next file of the log, which takes its space in advance.
 func (g *spaceGuard) logFileLimit() int64 { return int64(g.headroom() / 4) }
 

@@ -29,6 +29,7 @@ type logStore struct {
 	cfg   *Config
 	dir   string // directory in which the library expects the log and the snapshots
 	files *snapshotDir
+	freer *freer
 	floor *floor
 	// recovering is set by Recover: all entries count as committed, and nothing is written.
 	recovering bool
@@ -210,6 +211,12 @@ func (s *logStore) retry(err error) bool {
 	}
 }
 
+// needsSpace reports whether the space of deleted files must be freed at once. A failing write may have hit a limit
+// that the free space does not show, such as a disk quota.
+func (s *logStore) needsSpace() bool {
+	return s.cfg.SpaceIsShort == nil || s.cfg.SpaceIsShort() || s.failing.Load() != nil
+}
+
 // retryPause is the time between two attempts to write.
 const retryPause = time.Second
 
@@ -299,6 +306,7 @@ func (s *logStore) Close() (err error) {
 			s.floor.raise(s.committed.Load(), s.term.Load(), 0)
 		}
 		err = errors.Join(s.Log.Close(), s.floor.close())
+		s.freer.close()
 	})
 	return err
 }

@@ -47,7 +47,8 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		dir: filepath.Join(host.NodeHostDir, name, fmt.Sprintf("%020d", host.DeploymentID)),
 		cfg: cfg, syncing: func(*pb.Update) {}, synced: func() {},
 	}
-	s.files = newSnapshotDir(files, host.NodeHostDir, func(err error) {
+	s.freer = newFreer(s.needsSpace)
+	s.files = newSnapshotDir(files, host.NodeHostDir, s.freer, func(err error) {
 		cfg.Logger.Error().Err(err).Msg("cannot save a snapshot")
 	})
 	if cfg.SnapshotIsUrgent != nil {
@@ -79,7 +80,7 @@ func openLog(host config.NodeHostConfig, cfg *Config) (_ *logStore, err error) {
 		return nil, err
 	}
 
-	_, err = raftlog.Open(raftlog.Dir(own), s.retry, func(log *raftlog.Log) error {
+	_, err = raftlog.Open(logDisk{raftlog.Dir(own), s.freer}, s.retry, func(log *raftlog.Log) error {
 		s.Log = log
 		log.FileLimit = cfg.FileLimit
 		return s.check()

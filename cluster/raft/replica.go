@@ -58,6 +58,8 @@ type Config struct {
 	// SnapshotIsUrgent reports whether a snapshot must be written at full speed, even if that delays other users of the
 	// disk. It may be nil.
 	SnapshotIsUrgent func() bool
+	// SpaceIsShort reports whether the space of deleted files must be freed at once. If it is nil, it always is.
+	SpaceIsShort func() bool
 	// NonVoters returns the learners and the joining member. It may be nil.
 	NonVoters func() []ID
 	// LeaderChanged is called after each change of the Leadership. It must not block.

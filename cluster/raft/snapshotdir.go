@@ -24,6 +24,7 @@ import (
 type snapshotDir struct {
 	config.IFS
 	root   string // the entry of this directory in its parent is synced already
+	freer  *freer
 	report func(error)
 	verify func(content io.Reader) error // nil if the content is not verified
 	hurry  func() bool                   // reports whether a snapshot must be finished as soon as possible
@@ -42,10 +43,11 @@ type writtenFile struct {
 	pieces *pieces
 }
 
-func newSnapshotDir(files config.IFS, root string, report func(error)) *snapshotDir {
+func newSnapshotDir(files config.IFS, root string, freer *freer, report func(error)) *snapshotDir {
 	return &snapshotDir{
 		IFS:     files,
 		root:    root,
+		freer:   freer,
 		report:  report,
 		hurry:   func() bool { return false },
 		written: make(map[string][]writtenFile),
@@ -217,7 +219,11 @@ func (d *snapshotDir) removeLocked(name string) {
 	}
 	delete(d.written, name)
 	maps.DeleteFunc(d.checked, func(file string, _ uint64) bool { return filepath.Dir(file) == name })
-	_ = d.IFS.RemoveAll(name)
+
+	// The file is named after its directory. The directory of an unfinished snapshot has a suffix, so its file is not
+	// found here, and is freed at once: the next attempt may need the space.
+	file := filepath.Join(name, filepath.Base(name)+snapshotExt)
+	_ = d.freer.remove(name, file, d.IFS.RemoveAll)
 }
 
 // OpenDir returns a directory that is not open, because the process may have too many open files.

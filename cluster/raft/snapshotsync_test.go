@@ -85,7 +85,7 @@ func TestSnapshotIsSyncedInPieces(t *testing.T) {
 							return c.third
 						}
 						return nil
-					}}, dir, func(error) {})
+					}}, dir, nil, func(error) {})
 					d.hurry = func() bool { return c.hurry }
 					defer d.syncFiles(dir)
 

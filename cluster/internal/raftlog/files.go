@@ -7,7 +7,10 @@ import (
 
 const nextName = "next.part"
 
-func nameOf(number uint64) string { return fmt.Sprintf("%016x.log", number) }
+// Ext is the extension of the files that contain records.
+const Ext = ".log"
+
+func nameOf(number uint64) string { return fmt.Sprintf("%016x"+Ext, number) }
 
 // The first file of a log is small. Each new file has twice the size of the last one, up to a limit.
 var (

@@ -103,7 +103,7 @@ func (l *Log) openFiles() error {
 
 	for _, name := range names {
 		f := &file{}
-		if _, err := fmt.Sscanf(name, "%016x.log", &f.number); err != nil || name != nameOf(f.number) {
+		if _, err := fmt.Sscanf(name, "%016x"+Ext, &f.number); err != nil || name != nameOf(f.number) {
 			continue // for example, nextName
 		}
 		f.File, err = l.disk.Open(name)
