@@ -66,6 +66,7 @@ type responseQueue struct {
 	skipping   bool // the server discards everything until Sync
 	copyIn     bool // the server expects CopyData
 	copyBoth   bool // it also sends CopyData, as in a stream of WAL; only valid while copyIn is set
+	probedCopy bool // a keepaliveSync has fallen into the running COPY; see errProbedCopy
 	delivering bool // responses were removed from the queue, but are not yet written to the client
 	closed     bool // the session is ending: do not wait for the server
 	extended   int  // number of pending entries that belong to extended queries
@@ -157,7 +158,7 @@ func (q *responseQueue) empty() bool { return q.head == len(q.entries) }
 
 // keepaliveSync is the entry for a Sync that the proxy sends between two request groups of the client. The next
 // request group waits for the ReadyForQuery of this Sync (see upstream.flush), but responses that the proxy generates
-// do not. So only another one follows a keepaliveSync in the queue.
+// do not.
 const keepaliveSync = pgwire.Sync | quiet | private
 
 // keepalivePending reports whether the response to a keepaliveSync is pending.
@@ -179,7 +180,12 @@ func (q *responseQueue) expectsMore() bool {
 // drained reports whether all responses have been received and written to the client. A pending keepaliveSync
 // does not count.
 func (q *responseQueue) drained() bool {
-	return !q.delivering && (q.empty() || q.front().entry == keepaliveSync)
+	for _, p := range q.entries[q.head:] {
+		if p.entry != keepaliveSync {
+			return false
+		}
+	}
+	return !q.delivering
 }
 
 // front returns the response that the server is sending, or the zero value if the queue is empty.
@@ -326,6 +332,7 @@ func (q *responseQueue) copyStarted() {
 	for i, e := range rest {
 		switch e.kind() {
 		case pgwire.Sync:
+			q.probedCopy = q.probedCopy || e.entry == keepaliveSync
 			continue
 		case pgwire.CopyDone, pgwire.CopyFail:
 			q.copyIn = false

@@ -374,6 +374,9 @@ func (r *responses) finish() {
 	if r.delayed {
 		r.edit.add(pgwire.New(r.typ, r.body))
 	}
+	if r.typ == pgwire.ErrorResponse && r.s.pending.probedCopy {
+		r.fail(errProbedCopy)
+	}
 }
 
 // replace sends the client the modified form of the current message.
@@ -455,6 +458,7 @@ func (r *responses) conclude(outcome txn.Outcome) {
 func (r *responses) completed(tag []byte) {
 	// SELECT, INSERT and the other tags with a number of rows show nothing about the session.
 	if hasRowCount(tag) {
+		r.s.pending.probedCopy = false
 		r.s.pending.popIf(pgwire.Execute)
 		return
 	}

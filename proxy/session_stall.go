@@ -1,6 +1,10 @@
 package proxy
 
-import "time"
+import (
+	"time"
+
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+)
 
 // stallWatch watches the server connection while a write to the client is blocked. Nothing reads from the server during
 // such a stall, so the session would not notice that its backend was terminated.
@@ -80,4 +84,14 @@ func (u *upstream) probe() bool {
 		_ = u.keepAliveUnread()
 	}
 	return true
+}
+
+// errProbedCopy ends a session whose COPY FROM has failed after a probe, as in "SELECT …; COPY t FROM STDIN".
+// PostgreSQL ignores the probe's Sync if the COPY has read it, and otherwise responds. The error does not show which
+// has happened, so later responses could be assigned to the wrong requests.
+var errProbedCopy = &sqlstate.Error{
+	State:   "08006",
+	Message: "terminating connection because a COPY has failed after a large unread result",
+	Detail:  "The COPY was rolled back. Requests that were sent after it may or may not have taken effect.",
+	Hint:    "Connect again. Read a large result before you send a COPY.",
 }

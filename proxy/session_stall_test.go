@@ -188,6 +188,42 @@ func TestIdleTimeoutDuringStall(t *testing.T) {
 	r.awaitUnlock()
 }
 
+// TestRequestAfterProbe checks that a request does not wait for the response to a probe.
+func TestRequestAfterProbe(t *testing.T) {
+	s := newSlowClient(t, false, 0)
+	go func() { _, _ = s.server.Write(rawMessage('N', string(make([]byte, 32<<20)))) }() // the buffers may still grow
+	eventually(t, "a probe is sent", func() bool { return s.is(s.up.probe) })
+	s.client.send(query("COMMIT"))
+	got := make([]byte, len(syncMessage)+len(query("COMMIT")))
+	if _, err := io.ReadFull(s.server, got); err != nil || !bytes.Equal(got, join(syncMessage, query("COMMIT"))) {
+		t.Errorf("the server receives %q, %v; want the probe and the COMMIT", got, err)
+	}
+}
+
+func TestCopyAfterProbe(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	r := newStallRig(t, pgtest.New(t, pgtest.Options{}).Addr(), Access{})
+	r.client.succeed(query("CREATE TEMP TABLE t (v text); CREATE TEMP VIEW v AS SELECT 1"))
+	r.takeLock()
+
+	r.stall(query(stallQuery + "; COPY t FROM STDIN"))
+	r.awaitProbe()
+	r.client.send(encodeLines(t, `copydata "c\n"`, "copydone"))
+	r.readRows()
+	r.client.expect("SAVEPOINT s; SELECT 1/0", "22012")
+	r.client.expect("ROLLBACK TO s", "Z T")
+
+	r.stall(query(stallQuery + "; COPY v FROM STDIN")) // it fails before it reads the probe
+	r.awaitProbe()
+	r.client.deadline()
+	got, err := io.ReadAll(r.client.r)
+	end := string(got[max(0, len(got)-1000):])
+	if !strings.Contains(end, "42809") || !strings.Contains(end, errProbedCopy.Message) {
+		t.Errorf("the response ends with %q, %v; want the error, and the end of the session", end, err)
+	}
+}
+
 // TestProbeInOpenGroup checks that a probe does not end the client's request group.
 func TestProbeInOpenGroup(t *testing.T) {
 	for _, sent := range [][]byte{unsynced("SELECT 1"), join(unsynced("SELECT 1"), query("SELECT 2"))} {

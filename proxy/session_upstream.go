@@ -111,9 +111,12 @@ func (u *upstream) inGroup() bool { return u.unsynced || u.s.pending.open }
 //
 // If the proxy has sent a Sync between two request groups, flush waits for its ReadyForQuery before it sends the next
 // group. When a pooler in transaction mode receives this ReadyForQuery, it assigns the server to another client, even
-// if it has already received the next group.
+// if it has already received the next group. But flush does not wait for a probe behind rows that the client has not
+// read, because the client may write before it reads.
 func (u *upstream) flush() error {
-	if queue := &u.s.pending; queue.keepalivePending() && len(u.passed)+len(u.queued) > 0 {
+	queue := &u.s.pending
+	behindUnreadRows := u.down.watched && !queue.drained()
+	if queue.keepalivePending() && len(u.passed)+len(u.queued) > 0 && !behindUnreadRows {
 		u.s.Await(func() bool { return !queue.keepalivePending() || queue.closed })
 	}
 
