@@ -114,13 +114,18 @@ func TestCompanionRefusesForeignRole(t *testing.T) {
 	s := newManagedServer(t, "", "shop")
 	s.install(t, "shop", "")
 
-	out := s.shell(t, "shop", "raftproxy companion-sql --proxy "+s.node.Listen+" --role app | psql "+managedInDocs+
-		" -v ON_ERROR_STOP=0")
+	script := "raftproxy companion-sql --proxy " + s.node.Listen + " --role app | psql " + managedInDocs +
+		" -v ON_ERROR_STOP=0"
+	out := s.shell(t, "shop", script)
 	if !strings.Contains(out, "the role app already exists, and was not created by this script") {
 		t.Errorf("the script does not refuse the role:\n%s", out)
 	}
 	s.want(t, "app", "shop", "CREATE TEMP TABLE orders (); SELECT raftable('k', 'v')", "")
 	s.want(t, "app", "shop", "SELECT 'app'::regnamespace", "3F000") // it would come first in the user's search_path
+
+	// The role is safe even if psql keeps the transaction alive.
+	s.shell(t, "shop", script+" -v ON_ERROR_ROLLBACK=on")
+	s.want(t, "app", "shop", "CREATE TEMP TABLE orders ()", "")
 
 	// The role in this database's mapping is accepted, whatever its settings.
 	ask(t, s.url("admin", "shop"), "ALTER ROLE raftable_companion RESET ALL")
