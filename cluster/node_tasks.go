@@ -78,6 +78,16 @@ func (n *Node) forgetCompacted(ctx context.Context) {
 	n.fsm.KVForget(first)
 }
 
+// movePause is the time between two steps of moveTable, in which commands are applied.
+const movePause = time.Millisecond
+
+// moveTable completes the table's move to a new file, even if nothing is written.
+func (n *Node) moveTable(ctx context.Context) {
+	for ctx.Err() == nil && n.fsm.MoveTable() {
+		sleep(ctx, movePause)
+	}
+}
+
 // restoreSegment writes the file of the segment again if somebody has removed it. The file is written when the
 // next log entry is applied, so restoreSegment proposes one.
 func (n *Node) restoreSegment(ctx context.Context) {

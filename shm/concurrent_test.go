@@ -122,6 +122,7 @@ func (b *bank) transfer() error {
 		if err != nil {
 			return err
 		}
+		b.w.Step()
 	}
 	b.w.Commit(b.index)
 	return nil

@@ -124,8 +124,15 @@ func randomAgainstModel(t *testing.T, rng *rand.Rand) {
 	}
 	var pictures []held
 	next := uint64(1)
+	moving := 0 // number of operations during a move
 
 	for range 4000 {
+		if w.move != nil {
+			moving++
+		}
+		if rng.IntN(2) == 0 {
+			w.Step()
+		}
 		key := randomKey(rng)
 		switch what := rng.IntN(1000); {
 		case what < 500:
@@ -172,12 +179,17 @@ func randomAgainstModel(t *testing.T, rng *rand.Rand) {
 	if g := w.Stats().Generation; g < 20 {
 		t.Errorf("the writer created %d generations, want at least 20", g)
 	}
+	if moving < 200 {
+		t.Errorf("%d operations have met a move, want at least 200", moving)
+	}
 	for _, h := range pictures {
 		checkPicture(t, h.p, h.v)
 	}
 
 	w.Commit(next)
 	m.commit(next)
+	checkPicture(t, w.Picture(), m.committed())
+	finishMoves(w)
 	checkPicture(t, w.Picture(), m.committed())
 	onlyFiles(t, w.o.Path)
 }

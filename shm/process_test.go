@@ -25,6 +25,7 @@ var children = map[string]func(path string) error{
 	"bank":               childBank,
 	"reader":             childReader,
 	"half":               childHalf,
+	"moving":             childMoving,
 	"dies-before-rename": func(path string) error { return childDies(path, false) },
 	"dies-after-rename":  func(path string) error { return childDies(path, true) },
 	"tmpfs":              childTmpfs,
@@ -110,7 +111,7 @@ func (c *child) wait(t *testing.T) {
 }
 
 func childBank(path string) error {
-	w, err := Create(Options{Path: path, ArenaBytes: 2048, Slots: 8})
+	w, err := Create(Options{Path: path, ArenaBytes: 2048, Slots: 8, step: tinyStep})
 	if err != nil {
 		return err
 	}
@@ -209,7 +210,7 @@ func TestReaderInAnotherProcess(t *testing.T) {
 
 // childHalf waits between Set and Commit, to be killed.
 func childHalf(path string) error {
-	w, err := Create(Options{Path: path, ArenaBytes: 2048, Slots: 8})
+	w, err := Create(Options{Path: path, ArenaBytes: 2048, Slots: 8, step: tinyStep})
 	if err != nil {
 		return err
 	}
@@ -283,7 +284,7 @@ func (m dyingMemory) publish() error {
 }
 
 func childDies(path string, renamed bool) error {
-	o := Options{Path: path, ArenaBytes: 2048, Slots: 8}
+	o := Options{Path: path, ArenaBytes: 2048, Slots: 8, step: tinyStep}
 	o.newMemory = func(generation, size uint64) (memory, error) {
 		mem, err := createFile(nextName(path, generation), path, int64(size), defaultMode, 0)
 		if generation == 3 {

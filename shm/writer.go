@@ -43,6 +43,7 @@ type Options struct {
 	Memory     int64       // limit for all generations together, in bytes; 0: limited by the file system
 
 	seed      uint64                                        // seed of the key hash; 0: random
+	step      uint64                                        // bytes that each step of a move copies; 0: defaultStep
 	newMemory func(generation, size uint64) (memory, error) // creates the storage of a generation; nil: a file
 	limit     *memoryLimit                                  // enforces Memory
 }
@@ -54,6 +55,7 @@ type Writer struct {
 	lock   *os.File
 	r      *Reader // reader for this process; its mapping is t.m
 	t      *table
+	move   *move  // nil unless t is being copied in steps
 	gen    uint64 // highest generation number used so far
 	closed bool
 
@@ -103,6 +105,9 @@ func (o *Options) setDefaults() {
 	}
 	if o.seed == 0 {
 		o.seed = rand.Uint64()
+	}
+	if o.step == 0 {
+		o.step = defaultStep
 	}
 	o.limit = &memoryLimit{bytes: o.Memory}
 	if o.newMemory == nil {
@@ -196,102 +201,6 @@ func (w *Writer) publishForSpace(err error) bool {
 	return !published && w.Publish() == nil
 }
 
-// build creates an unpublished generation with room for twice the carried bytes. Unused room takes no memory. If
-// space is scarce, the generation gets only half of it, so that there is still space to create the next generation.
-func (w *Writer) build(slots, carried uint64) (*table, error) {
-	space := Free(filepath.Dir(w.o.Path))
-	if w.t != nil {
-		// This generation and older ones will be freed. limit.used counts all of them, even without a limit, unless a test
-		// has replaced the files by other memory.
-		space += max(w.t.used, uint64(w.o.limit.used.Load()))
-	}
-	if w.o.Memory > 0 {
-		space = min(space, uint64(w.o.Memory))
-	}
-
-	arena := max(uint64(w.o.ArenaBytes), 2*carried)
-	if space/2 < arena {
-		arena = max(space/2, carried+pageSize)
-	}
-	size := wholePages(headerSize + slots*8 + arena)
-
-	w.gen++
-	mem, err := w.o.newMemory(w.gen, size)
-	if err != nil {
-		return nil, err
-	}
-	t, err := newTable(mem, w.gen, w.o.seed, slots)
-	if err != nil {
-		mem.release()
-		return nil, err
-	}
-
-	copy(t.m.hdr.socket[:], w.o.Socket)
-	t.m.hdr.setRole(w.o.TableRole)
-	t.m.hdr.writerPID.Store(uint64(os.Getpid()))
-	if w.t != nil {
-		t.m.hdr.heartbeat.Store(w.t.m.hdr.heartbeat.Load())
-	}
-	return t, nil
-}
-
-// slotsFor returns the number of slots for a new generation. The keys and one more fill at most half of them.
-func (w *Writer) slotsFor(keys uint64) uint64 {
-	return max(uint64(w.o.Slots), powerOfTwo(2*(keys+1)))
-}
-
-// grow builds an unpublished generation from the live records of t, with room for another record of need bytes.
-func (w *Writer) grow(t *table, need uint64) (*table, error) {
-	offs, keys, size := t.liveRecords()
-	next, err := w.build(w.slotsFor(keys), size+need)
-	if err != nil {
-		return nil, err
-	}
-	if err := next.copyRecords(t, offs); err != nil {
-		next.mem.release()
-		return nil, err
-	}
-	return next, nil
-}
-
-// rewrite replaces the current generation by one that has only the live records, and room for another record of need
-// bytes.
-func (w *Writer) rewrite(need uint64) error {
-	next, err := w.grow(w.t, need)
-	if err != nil {
-		return err
-	}
-	return w.switchTo(next)
-}
-
-// switchTo makes next the current generation. It marks the old one as superseded before it publishes next. If the
-// process dies in between, readers continue to check the path, and find the segment of the next writer. In the reverse
-// order, they would never check it.
-func (w *Writer) switchTo(next *table) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	old := w.t
-	next.m.hdr.heartbeat.Store(old.m.hdr.heartbeat.Load()) // building next may have taken a while
-
-	old.m.hdr.superseded.Store(1)
-	if w.published {
-		if err := next.mem.publish(); err != nil {
-			old.m.hdr.superseded.Store(0)
-			next.mem.release()
-			return err
-		}
-	}
-
-	w.r.m.Store(next.m)
-	w.t = next
-	w.o.limit.holders.current = next.m.hdr.generation
-
-	old.m.hdr.notify()
-	old.mem.release()
-	retire(old.m)
-	return nil
-}
-
 // Set sets a value that takes effect at index. index must be greater than the applied index and not less than in
 // any previous call (ErrIndex). Readers see the value once Commit has been called with this index or a later one.
 // If a key is set several times at the same index, the last value counts. Set copies key and value.
@@ -368,12 +277,20 @@ func (w *Writer) set(index uint64, e Entry, flag uint32) error {
 // setOnce adds an entry to the current generation, or to a new one if that is full.
 func (w *Writer) setOnce(index uint64, e Entry, flag uint32) error {
 	err := w.t.set(index, e, flag)
-	if err != errFull {
+	switch {
+	case err == errFull:
+		if err := w.makeRoom(sizeOf(uint64(len(e.Key)), uint64(len(e.Value)))); err != nil {
+			return err
+		}
+	case w.move == nil:
 		return err
-	}
-
-	if err := w.rewrite(sizeOf(uint64(len(e.Key)), uint64(len(e.Value)))); err != nil {
-		return err
+	case err != nil: // the move may have taken the last memory
+		w.dropMove()
+	default:
+		if w.move.repeat(index, e, flag) != nil {
+			w.dropMove()
+		}
+		return nil
 	}
 	return w.t.set(index, e, flag)
 }
@@ -383,16 +300,9 @@ func (w *Writer) setOnce(index uint64, e Entry, flag uint32) error {
 func (w *Writer) Commit(index uint64) {
 	if !w.closed {
 		w.t.commit(index)
-		w.compact()
+		w.Step()
 	}
 }
-
-// The table is rewritten when its file takes more than wasteFactor times the cost of the live keys, plus spare
-// bytes.
-const (
-	wasteFactor = 2
-	spare       = 1 << 20
-)
 
 // Removed reports whether somebody has removed the file, so that other processes do not find the table. The next
 // Commit restores it, and existing readers switch to the new file. If the last attempt to restore it has failed,
@@ -406,26 +316,6 @@ func (w *Writer) Removed() (removed bool, err error) {
 		err = *last
 	}
 	return removed, err
-}
-
-// compact rewrites the table if its file was removed, or to free the space of dead records. For the latter, it waits
-// until they take at least as much space as the live ones, so it adds little to the cost of each change.
-func (w *Writer) compact() {
-	c := w.t.latest()
-	removed := w.recreate.Swap(false)
-	wasteful := w.t.used >= w.t.compactAt && w.t.used >= wasteFactor*Cost(c.keys, c.bytes)+spare
-	if !removed && !wasteful {
-		return
-	}
-
-	err := w.relock() // the lock file may be gone too, for example with the whole directory
-	if err == nil {
-		err = w.rewrite(0)
-	}
-	w.compactErr.Store(&err)
-	if err != nil {
-		w.t.compactAt = w.t.used + spare // try again later, when there may be room
-	}
 }
 
 // Applied returns the last committed index.
@@ -503,6 +393,7 @@ func (w *Writer) Replace(
 	if w.closed {
 		return ErrClosed
 	}
+	w.dropMove()
 	retry := func(err error) bool { return w.publishForSpace(err) || (again != nil && again(err)) }
 
 	slots := w.slotsFor(keys)
@@ -576,6 +467,7 @@ func (w *Writer) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.closed = true
+	w.dropMove()
 	w.t.m.hdr.writerPID.Store(0)
 	w.t.mem.release()
 	return unlockFile(w.lock)

@@ -15,7 +15,17 @@ import (
 
 // smallOptions returns options with which a few sets fill a generation.
 func smallOptions(t testing.TB) Options {
-	return Options{Path: filepath.Join(t.TempDir(), "d", "table"), ArenaBytes: 2048, Slots: 8}
+	return Options{Path: filepath.Join(t.TempDir(), "d", "table"), ArenaBytes: 2048, Slots: 8, step: tinyStep}
+}
+
+// tinyStep makes even the moves of a small table take many steps.
+const tinyStep = 16
+
+// finishMoves does the steps of an idle writer.
+func finishMoves(w *Writer) {
+	for w.Step() {
+		continue
+	}
 }
 
 func create(t testing.TB, o Options) *Writer {

@@ -216,6 +216,27 @@ func (m *Machine) Apply(entries []raft.Entry) {
 	}
 }
 
+// MoveTable does a step of the table's move to a new file, between two calls of Apply. It reports whether more steps
+// are needed.
+func (m *Machine) MoveTable() (more bool) {
+	select {
+	case m.changing <- struct{}{}: // like lock, but a node that closes does not wait for a snapshot to be loaded
+		defer m.unlock()
+	case <-m.stop:
+		return false
+	}
+	if m.Fault() != nil { // a command or a snapshot is half applied
+		return false
+	}
+
+	generation := m.w.Stats().Generation
+	more = m.w.Step()
+	if m.w.Stats().Generation != generation {
+		m.noteSegment()
+	}
+	return more
+}
+
 // apply applies one command. Readers see the effect after Commit.
 func (m *Machine) apply(e *raft.Entry) error {
 	c := &m.cmd

@@ -1,0 +1,257 @@
+package shm
+
+import (
+	"os"
+	"path/filepath"
+	"time"
+)
+
+// This file decides when the table moves to its next generation. It usually does so in steps, which begin shortly
+// before the file is full or wasteful. Otherwise, rewrite copies it at once.
+
+// A file is wasteful if it takes more than wasteFactor times the cost of the live keys, plus spare bytes.
+const (
+	wasteFactor = 2
+	spare       = 1 << 20
+)
+
+const (
+	// defaultStep is the number of bytes that each step copies at least. That takes less than a millisecond.
+	defaultStep = 256 << 10
+	// moveFactor is the number of bytes that a move copies for each written byte, unless memory is scarce.
+	moveFactor = 8
+)
+
+// wasteLimit returns the value of used from which the file is wasteful. Dead records then take at least as much space
+// as the live ones, so moves add little to the cost of each change.
+func (t *table) wasteLimit() uint64 {
+	c := t.latest()
+	return wasteFactor*Cost(c.keys, c.bytes) + spare
+}
+
+// liveBytes returns an upper bound for the size of the live records.
+func (t *table) liveBytes() uint64 {
+	c := t.latest()
+	return c.bytes + c.keys*recordOverhead
+}
+
+// margin returns the number of bytes that may be written during a move. With little memory, a file is nearly full from
+// the start, which must not begin the next move.
+func (t *table) margin() uint64 { return min(t.liveBytes()/moveFactor, (t.m.end-t.initial)/4) }
+
+// moveIsDue reports whether the generation will soon be full or wasteful. Twelve of sixteen slots may be used.
+func (t *table) moveIsDue() bool {
+	return t.used+t.margin() >= min(t.m.end, t.wasteLimit()) || t.slots*16 > len(t.m.slots)*11
+}
+
+// Step does a small part of the table's move to a new file, if one is due, and reports whether more steps are needed.
+// Each Commit does a step, too. A caller that may stop committing must call Step regularly, or both files keep their
+// memory.
+func (w *Writer) Step() (more bool) {
+	if w.closed {
+		return false
+	}
+
+	t := w.t
+	fitsOneStep := t.m.arena+t.liveBytes() <= w.o.step
+	switch {
+	case w.recreate.Swap(false):
+		w.compact()
+	case w.move != nil || (t.moveIsDue() && !t.atOnce && !fitsOneStep):
+		if err := w.stepMove(); err != nil {
+			w.dropMove()
+		}
+	case t.used >= max(t.wasteLimit(), t.compactAt):
+		w.compact()
+	}
+	return w.move != nil
+}
+
+// stepMove begins or continues a move, and switches to the next generation after the last step.
+func (w *Writer) stepMove() error {
+	if w.move == nil {
+		if err := w.beginMove(); err != nil {
+			w.t.atOnce = true
+			return err
+		}
+	}
+	if err := w.move.step(w.o.step); err != nil || !w.move.done() {
+		return err
+	}
+	return w.endMove()
+}
+
+func (w *Writer) beginMove() error {
+	t := w.t
+	next, err := w.buildHeader(w.slotsFor(t.latest().keys), t.liveBytes())
+	if err != nil {
+		return err
+	}
+
+	maxSlots := min(len(t.m.slots)/4*3, t.slots+len(next.m.slots)/8) // new keys must not crowd next, either
+	w.move = &move{
+		from:  t,
+		to:    next,
+		bytes: pace{last: t.used, end: min(t.m.end, t.used+t.margin())},
+		slots: pace{last: uint64(t.slots), end: uint64(maxSlots)},
+	}
+	return nil
+}
+
+// endMove switches to the generation of a move that is done.
+func (w *Writer) endMove() error {
+	if err := w.relock(); err != nil {
+		return err
+	}
+	next := w.move.to
+	w.move = nil
+	w.t.atOnce = true // in case the rename fails
+	return w.switchTo(next)
+}
+
+// dropMove gives up the move, if there is one. Its file has also collected dead records, so a rewrite may succeed where
+// it has failed.
+func (w *Writer) dropMove() {
+	if w.move == nil {
+		return
+	}
+	w.move.to.mem.release()
+	retire(w.move.to.m)
+	w.move = nil
+	w.t.atOnce = true
+	w.o.limit.collectAfter = time.Time{} // a collection now finds that file
+}
+
+// makeRoom replaces a full generation by one with room for another record of need bytes.
+func (w *Writer) makeRoom(need uint64) error {
+	if m := w.move; m != nil && m.finish() == nil {
+		fits := m.to.hasFreeSlot() && m.to.used+need <= m.to.m.end
+		if fits && w.endMove() == nil {
+			return nil
+		}
+	}
+	return w.rewrite(need)
+}
+
+// compact rewrites a table whose file was removed, or is wasteful.
+func (w *Writer) compact() {
+	err := w.relock() // the lock file may be gone too, for example with the whole directory
+	if err == nil {
+		err = w.rewrite(0)
+	}
+	w.compactErr.Store(&err)
+	if err != nil {
+		w.t.compactAt = w.t.used + spare // try again later, when there may be room
+	}
+}
+
+// build creates an unpublished generation with room for twice the carried bytes. Unused room takes no memory. If
+// space is scarce, the generation gets only half of it, so that there is still space to create the next generation.
+func (w *Writer) build(slots, carried uint64) (*table, error) {
+	t, err := w.buildHeader(slots, carried)
+	if err != nil {
+		return nil, err
+	}
+	if err := t.allocateSlots(); err != nil {
+		t.mem.release()
+		return nil, err
+	}
+	return t, nil
+}
+
+// buildHeader is like build, but leaves it to the caller to allocate the slots.
+func (w *Writer) buildHeader(slots, carried uint64) (*table, error) {
+	space := Free(filepath.Dir(w.o.Path))
+	if w.t != nil {
+		// This generation and older ones will be freed. limit.used counts all of them, even without a limit, unless a test
+		// has replaced the files by other memory.
+		space += max(w.t.used, uint64(w.o.limit.used.Load()))
+	}
+	if w.o.Memory > 0 {
+		space = min(space, uint64(w.o.Memory))
+	}
+
+	arena := max(uint64(w.o.ArenaBytes), 2*carried)
+	if space/2 < arena {
+		arena = max(space/2, carried+pageSize)
+	}
+	size := wholePages(headerSize + slots*8 + arena)
+
+	w.gen++
+	mem, err := w.o.newMemory(w.gen, size)
+	if err != nil {
+		return nil, err
+	}
+	t, err := newTable(mem, w.gen, w.o.seed, slots)
+	if err != nil {
+		mem.release()
+		return nil, err
+	}
+
+	copy(t.m.hdr.socket[:], w.o.Socket)
+	t.m.hdr.setRole(w.o.TableRole)
+	t.m.hdr.writerPID.Store(uint64(os.Getpid()))
+	if w.t != nil {
+		t.m.hdr.heartbeat.Store(w.t.m.hdr.heartbeat.Load())
+	}
+	return t, nil
+}
+
+// slotsFor returns the number of slots for a new generation. The keys and one more fill at most half of them.
+func (w *Writer) slotsFor(keys uint64) uint64 {
+	return max(uint64(w.o.Slots), powerOfTwo(2*(keys+1)))
+}
+
+// grow builds an unpublished generation from the live records of t, with room for another record of need bytes.
+func (w *Writer) grow(t *table, need uint64) (*table, error) {
+	keys, size := t.needed()
+	next, err := w.build(w.slotsFor(keys), size+need)
+	if err != nil {
+		return nil, err
+	}
+	if err := (&move{from: t, to: next}).finish(); err != nil {
+		next.mem.release()
+		return nil, err
+	}
+	return next, nil
+}
+
+// rewrite replaces the current generation by one that has only the live records, and room for another record of need
+// bytes.
+func (w *Writer) rewrite(need uint64) error {
+	w.dropMove()
+	next, err := w.grow(w.t, need)
+	if err != nil {
+		return err
+	}
+	return w.switchTo(next)
+}
+
+// switchTo makes next the current generation. It marks the old one as superseded before it publishes next. If the
+// process dies in between, readers continue to check the path, and find the segment of the next writer. In the reverse
+// order, they would never check it.
+func (w *Writer) switchTo(next *table) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	old := w.t
+	next.m.hdr.heartbeat.Store(old.m.hdr.heartbeat.Load()) // building next may have taken a while
+
+	old.m.hdr.superseded.Store(1)
+	if w.published {
+		if err := next.mem.publish(); err != nil {
+			old.m.hdr.superseded.Store(0)
+			next.mem.release()
+			return err
+		}
+	}
+
+	w.r.m.Store(next.m)
+	w.t = next
+	next.initial = next.used
+	w.o.limit.holders.current = next.m.hdr.generation
+
+	old.m.hdr.notify()
+	old.mem.release()
+	retire(old.m)
+	return nil
+}

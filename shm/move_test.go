@@ -1,0 +1,231 @@
+package shm
+
+import (
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// churn changes a table and its model, with one commit for each change.
+type churn struct {
+	t *testing.T
+	w *Writer
+	version
+}
+
+func newChurn(t *testing.T, o Options) *churn {
+	return &churn{t: t, w: create(t, o), version: version{table: map[string]string{}}}
+}
+
+// set sets a key to a value of about size bytes, or deletes it if size is 0.
+func (c *churn) set(key, size int) {
+	c.t.Helper()
+	c.index++
+	name := fmt.Sprint(key)
+	if size == 0 {
+		mustDelete(c.t, c.w, c.index, name, true)
+		delete(c.table, name)
+	} else {
+		c.table[name] = fmt.Sprint(c.index) + strings.Repeat("x", size)
+		mustSet(c.t, c.w, c.index, name, c.table[name])
+	}
+	c.w.Commit(c.index)
+}
+
+// untilMoving writes until a move has copied a part of the table.
+func (c *churn) untilMoving() {
+	for i := 0; i < 1000 || c.w.move == nil || c.w.move.to.slots < 50; i++ {
+		if i > 10_000 {
+			c.t.Fatal("no move begins")
+		}
+		c.set(i%500, 100)
+	}
+}
+
+func (c *churn) check() {
+	c.t.Helper()
+	p, err := open(c.t, c.w.o.Path).Picture()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	checkPicture(c.t, p, c.version)
+}
+
+// countedMemory adds the bytes that are allocated, and so written, to a total.
+type countedMemory struct {
+	memory
+	end   uint64
+	total *uint64
+}
+
+func (m *countedMemory) allocate(end uint64) error {
+	*m.total += end - min(end, m.end)
+	m.end = max(m.end, end)
+	return nil
+}
+
+// TestWorkOfSteps checks that the work of a write does not depend on the size of the table, while the table grows, is
+// overwritten, replaces its keys, and shrinks.
+func TestWorkOfSteps(t *testing.T) {
+	const step, size = 4 << 10, 200
+	for _, keys := range []int{3000, 30_000} {
+		var work uint64
+		o := Options{Path: smallOptions(t).Path, step: step, seed: 1}
+		o.newMemory = func(generation, size uint64) (memory, error) {
+			mem, err := newHeapMemory(generation, size)
+			return &countedMemory{memory: mem, total: &work}, err
+		}
+		c := newChurn(t, o)
+		set := func(key, size int) {
+			work = 0
+			c.set(key, size)
+			if work > 4*step {
+				t.Fatalf("with %d keys, write %d has cost %d bytes", len(c.table), c.index, work)
+			}
+		}
+
+		for i := range 3 * keys {
+			set(i%keys, size)
+		}
+		for i := range keys {
+			set(i, 0)
+			set(keys+i, size)
+		}
+		checkPicture(t, c.w.Picture(), c.version)
+		for i := range keys {
+			set(keys+i, 0)
+		}
+
+		finishMoves(c.w)
+		if s := c.w.Stats(); s.Used > 2*spare || s.Generation < 5 {
+			t.Errorf("the empty table has %+v, want a small file after several moves", s)
+		}
+	}
+}
+
+// TestMoveKeepsPace has steps that are too small for the writes, which must then do the work in proportion.
+func TestMoveKeepsPace(t *testing.T) {
+	c := newChurn(t, smallOptions(t))
+	c.untilMoving()
+	for m := c.w.move; c.w.move == m; {
+		before := m.to.slots
+		c.set(0, 100)
+		if copied := m.to.slots - before; copied > 8*moveFactor {
+			t.Fatalf("one write has copied %d keys", copied)
+		}
+	}
+	c.check()
+}
+
+// TestEventsDuringMove checks the content and the files after each event that can end a move.
+func TestEventsDuringMove(t *testing.T) {
+	must := func(c *churn, err error) {
+		if err != nil {
+			c.t.Fatal(err)
+		}
+	}
+	withoutRoom := func(t *table) { t.mem = &limitedMemory{memory: t.mem, room: new(int)} }
+
+	for name, event := range map[string]func(*churn){
+		"no more writes": func(*churn) {},
+		"old file full": func(c *churn) {
+			next := c.w.move.to
+			c.set(0, int(c.w.t.m.end-c.w.t.used))
+			if c.w.t != next {
+				c.t.Error("the move was not continued")
+			}
+		},
+		"both files full":      func(c *churn) { c.set(0, 1<<20) },
+		"no memory for a step": func(c *churn) { withoutRoom(c.w.move.to) },
+		"no memory to repeat a write": func(c *churn) {
+			withoutRoom(c.w.move.to)
+			for e := range (&Picture{m: c.w.move.to.m, c: c.w.t.latest()}).Entries() {
+				mustSet(c.t, c.w, c.index+1, string(e.Key), "new")
+				c.table[string(e.Key)] = "new"
+				break
+			}
+			if c.w.move != nil {
+				c.t.Error("the move continues without the write")
+			}
+			c.set(-1, 1)
+		},
+		"failed rename": func(c *churn) { c.w.move.to.mem = stuckMemory{c.w.move.to.mem} },
+		"directory removed": func(c *churn) {
+			must(c, os.RemoveAll(filepath.Dir(c.w.o.Path)))
+			_, err := c.w.Removed()
+			must(c, err)
+		},
+		"snapshot": func(c *churn) {
+			c.index++
+			clear(c.table)
+			must(c, c.w.Replace(c.index, c.index, 0, 0, nil, func() (Entry, error) { return Entry{}, io.EOF }))
+		},
+		"close": func(c *churn) { must(c, c.w.Close()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newChurn(t, smallOptions(t))
+			c.untilMoving()
+			event(c)
+			finishMoves(c.w)
+			c.check()
+			onlyFiles(t, c.w.o.Path)
+
+			if !c.w.closed {
+				c.set(0, 100)
+				c.untilMoving() // later moves use steps again
+				c.check()
+			}
+		})
+	}
+}
+
+// TestMovesWithLittleMemory fills nine tenths of the room. Each generation must still use most of its free space.
+func TestMovesWithLittleMemory(t *testing.T) {
+	const keys, size, writes = 720, 10_000, 1000
+	c := newChurn(t, Options{Path: smallOptions(t).Path, Memory: 16 << 20})
+	for i := range keys {
+		c.set(i, size)
+	}
+
+	first := c.w.Stats().Generation
+	rng := rand.New(rand.NewPCG(1, 1))
+	for range writes {
+		c.set(rng.IntN(keys), size)
+	}
+	c.check()
+	free := c.w.Room() - c.w.t.liveBytes()
+	if moves := c.w.Stats().Generation - first; moves > 2*writes*size/free {
+		t.Errorf("%d writes have caused %d moves", writes, moves)
+	}
+}
+
+// childMoving waits in the middle of a move, to be killed. Each index has added one key.
+func childMoving(path string) error {
+	w, err := Create(Options{Path: path, step: tinyStep})
+	for i := uint64(1); err == nil; i++ {
+		err = w.Set(i, fmt.Append(nil, i), nil)
+		w.Commit(i)
+		if w.move != nil && w.move.to.slots > 0 {
+			fmt.Println(i)
+			select {}
+		}
+	}
+	return err
+}
+
+func TestKilledDuringMove(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "table")
+	c := startChild(t, "moving", path)
+	last := c.line(t)
+	c.kill()
+
+	if r := open(t, path); fmt.Sprint(r.Header().Keys) != last || get(r, last) != "" {
+		t.Errorf("the table has %+v, want %s keys", r.Header(), last)
+	}
+	create(t, Options{Path: path})
+	onlyFiles(t, path)
+}
