@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/state"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 )
 
@@ -41,11 +42,35 @@ func (n *Node) compactLog(ctx context.Context) {
 func (n *Node) logIsLong() bool {
 	log, _ := n.raft.LogState()
 	entries := log.Applied - min(log.Applied, n.raft.SnapshotIndex())
-	if entries > n.cfg.SnapshotEntries {
+	maxEntries, maxBytes := n.cfg.logLimits(int64(n.fsm.SnapshotSpace()) - state.SnapshotReserve)
+	if entries > maxEntries {
 		return true
 	}
-	return (log.SinceSnapshot > n.cfg.SnapshotBytes || n.startIsSlow()) && n.ready.serving()
+	return (log.SinceSnapshot > maxBytes || n.startIsSlow()) && n.ready.serving()
 }
+
+// logLimits returns the length of the log that calls for a snapshot of the given size in bytes. Beyond the default
+// quota, a limit that has its default grows in proportion to the size, so that the cost of snapshots for each write
+// stays the same.
+func (c *Config) logLimits(size int64) (entries uint64, bytes int64) {
+	growth := float64(size) / float64(DefaultQuota)
+	if c.Memory > 0 {
+		growth = min(growth, float64(replayableLog(c.Memory))/float64(DefaultSnapshotBytes))
+	}
+	growth = max(growth, 1)
+
+	entries, bytes = c.SnapshotEntries, c.SnapshotBytes
+	if entries == DefaultSnapshotEntries {
+		entries = uint64(growth * float64(entries))
+	}
+	if bytes == DefaultSnapshotBytes {
+		bytes = int64(growth * float64(bytes))
+	}
+	return entries, bytes
+}
+
+// replayableLog returns the bytes of log that a process with the given memory limit can apply again after a restart.
+func replayableLog(process int64) int64 { return 2 * tableMemory(process) }
 
 // startIsSlow reports whether a start would spend much more time on the log than on the snapshot. Neither the entries
 // nor the bytes show that, because one entry has hundreds of small checkpoints, and an idle group keeps logging them.

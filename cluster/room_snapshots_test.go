@@ -274,3 +274,24 @@ func TestIdleValuesAndStarts(t *testing.T) {
 		}
 	})
 }
+
+func TestDefaultLogLimitsGrowWithTable(t *testing.T) {
+	const entries, bytes = DefaultSnapshotEntries, DefaultSnapshotBytes
+	for name, c := range map[string]struct {
+		entries, wantEntries           uint64
+		bytes, wantBytes, size, memory int64
+	}{
+		"empty table":   {entries, entries, bytes, bytes, 0, 0},
+		"default quota": {entries, entries, bytes, bytes, DefaultQuota, 0},
+		"large table":   {entries, 450_000, bytes, 1152 << 20, 1152 << 20, 0},
+		"other entries": {500, 500, bytes, 1 << 30, 1 << 30, 0},
+		"other bytes":   {entries, 400_000, 300 << 20, 300 << 20, 1 << 30, 0},
+		"memory limit":  {entries, 200_000, bytes, 512 << 20, 1 << 30, processOverhead + 1<<30},
+	} {
+		cfg := Config{SnapshotEntries: c.entries, SnapshotBytes: c.bytes, Memory: c.memory}
+		if gotEntries, gotBytes := cfg.logLimits(c.size); gotEntries != c.wantEntries || gotBytes != c.wantBytes {
+			t.Errorf("%s: got %d entries and %d bytes, want %d and %d",
+				name, gotEntries, gotBytes, c.wantEntries, c.wantBytes)
+		}
+	}
+}
