@@ -193,8 +193,8 @@ func remedyFor(f Failure) string {
 		return "To let raftproxy query it, " + howToQuery + "."
 	case NoFailure, Unreachable:
 	}
-	return "Check the server and the network to it. Rebuild it if it is lost. " +
-		"If it will not return, remove it from the setting upstream."
+	return "Check the server and the network to it. If it is lost, rebuild it once another server is the primary: " +
+		"it may have the only copy of some commits. If it will not return, remove it from the setting upstream."
 }
 
 // hint suggests a remedy if there is no primary. It only suggests a promotion if the primary is down for all nodes.
@@ -229,7 +229,9 @@ func (v *view) hint() string {
 		return "Patroni reports that " + v.servers[hiddenLeader].Address + " is the primary, but this node cannot " +
 			"query it. Check the server and the network to it. If a pooler is in between, check whether it is paused."
 	case patroniResponds:
-		return "Patroni chooses the primary. If this continues, run patronictl list."
+		return "Patroni chooses the primary. If this continues, run patronictl list. If that shows no leader, see " +
+			"https://github.com/raftproxy/raftproxy/blob/main/docs/patroni.md#when-something-fails before you " +
+			"rebuild a server."
 	case v.managed() && !v.cutOff:
 		return "Patroni chooses the primary, but no Patroni responds. Start Patroni. " + afterPatroni
 	case v.managed(), v.splitBrain, v.cutOff && !some(func(s Server) bool { return s.State == Writable }):

@@ -30,6 +30,7 @@ func TestPausedPoolers(t *testing.T) {
 
 		a.with(func() { a.leads = false })
 		wantHint("Patroni chooses the primary. If this continues, run patronictl list.")
+		wantHint("docs/patroni.md#when-something-fails before you rebuild a server.")
 
 		for _, p := range []*fakePatroni{a, b, c} {
 			_ = p.api.Close()

@@ -41,7 +41,7 @@ func TestPatroniEmergencies(t *testing.T) {
 	poll.For(t, "the lease has expired, and status names the runbook", func() error {
 		out, _ := n.machines["db2"].try("raftproxy status || true; " + patronictl + "list -f tsv")
 		if strings.Contains(out, "\tLeader\t") || !strings.Contains(out, "\tReplica\trunning") ||
-			!strings.Contains(out, "patroni.md#patroni-promotes-no-standby") {
+			!strings.Contains(out, "patroni.md#when-something-fails") {
 			return errors.New(out)
 		}
 		return nil
