@@ -156,7 +156,12 @@ func (n *network) checkSecrets(t *testing.T, folder string, want bool) {
 	for _, name := range n.names() {
 		for _, tr := range n.trials(name) {
 			command := strings.ReplaceAll(tr.command, "IP", n.addresses[name])
-			out, _ := n.machines["db1"].try("cd /root/" + folder + "; " + command)
+			var out string
+			// If the node resets the connection before openssl writes, openssl never reads the alert.
+			poll.Until(t, "the trial gets an answer", func() bool {
+				out, _ = n.machines["db1"].try("cd /root/" + folder + "; " + command)
+				return !strings.Contains(out, "write:errno=")
+			})
 			if refused := strings.Contains(out, tr.refusal); refused == want || (want && !strings.Contains(out, tr.success)) {
 				t.Errorf("in %s, %s: got %q, want success: %v", folder, command, out, want)
 			}
