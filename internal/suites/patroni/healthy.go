@@ -114,13 +114,10 @@ func announceHostNames(t *trial) {
 	t.expectServed(t.primary, t.clients)
 }
 
-// restartWithSlowLogins restarts the primary while each login waits 5 seconds for the name server.
+// restartWithSlowLogins restarts the primary while each login waits 5 seconds for the name server. Patroni's own
+// logins remain fast, because they use the unix socket.
 func restartWithSlowLogins(t *trial) {
 	m := t.primary
-	t.editPatroni(m, func(config object) { // Patroni's own logins must remain fast
-		section(config, "postgresql")["use_unix_socket"] = true
-	})
-	m.services["patroni"].signal(syscall.SIGHUP)
 	t.configure(m, object{"postgresql": object{"parameters": object{"log_hostname": true}}})
 	t.await("log_hostname is on", stepLimit, func() error {
 		return pgtest.Execute(t.ctx, m.direct(), "DO $$ BEGIN ASSERT current_setting('log_hostname')::bool; END $$")

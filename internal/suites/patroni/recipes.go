@@ -24,9 +24,10 @@ type recipe interface {
 func allRecipes(t *test) []recipe {
 	t.keys = &keys{test: t, acked: make(map[string]string)}
 	t.orders = &orders{test: t}
+	t.cache = &busyCache{test: t}
 	return []recipe{
 		&rows{test: t}, t.keys, &relatedKeys{test: t}, &counters{test: t}, &swaps{test: t}, t.orders,
-		&migrations{test: t}, &leases{test: t}, &expiringValues{test: t}, &watchers{test: t}, t.sites,
+		&migrations{test: t}, &leases{test: t}, &expiringValues{test: t}, &watchers{test: t}, t.sites, t.cache,
 	}
 }
 

@@ -36,9 +36,10 @@ type test struct {
 	excuses  excuses
 	reigns   reigns
 	recipes  []recipe
-	keys     *keys   // one of the recipes
-	orders   *orders // another
-	sites    *sites  // a third
+	keys     *keys      // one of the recipes
+	orders   *orders    // another
+	sites    *sites     // a third
+	cache    *busyCache // a fourth
 	clients  []*client
 	working  sync.WaitGroup
 	began    time.Time // when all clients had succeeded for the first time
@@ -172,6 +173,9 @@ func (t *test) rounds(ctx context.Context) error {
 		return err
 	}
 	t.recipes = append(t.recipes, counters)
+	if err := t.cache.create(ctx); err != nil {
+		return err
+	}
 
 	losing := slices.IndexFunc(t.faults.all, func(f fault) bool { return f.name == lostCommits })
 	for first := true; ; first = false {

@@ -170,11 +170,10 @@ func (c *cluster) patroniSettings(m *machine) (object, error) {
 		dynamic["synchronous_mode_strict"] = true
 	}
 
-	// These save memory, disk space and the wait for a checkpoint, and shorten the logs. No decision of raftproxy depends
-	// on them, and Patroni's slots retain the WAL that a standby needs.
+	// These save memory and disk space, and shorten the logs. No decision of raftproxy depends on them, and Patroni's
+	// slots retain the WAL that a standby needs.
 	maps.Copy(section(server, "parameters"),
 		object{"shared_buffers": "32MB", "max_wal_size": "256MB", "log_min_messages": "log"})
-	server["basebackup"] = []any{object{"checkpoint": "fast"}}
 	return settings, nil
 }
 
