@@ -164,6 +164,11 @@ type fixedLoad struct {
 	firstErr error
 }
 
+// longestBacklog is the delay after which a call fails unsent. Otherwise an overloaded run would last for minutes more.
+const longestBacklog = 30 * time.Second
+
+var errOverloaded = errors.New("the store cannot keep up with the rate")
+
 // offer makes calls until ctx ends. A call's time counts from the moment at which it was due, so a pause also delays
 // the calls behind it.
 func (l *fixedLoad) offer(ctx context.Context) {
@@ -172,7 +177,10 @@ func (l *fixedLoad) offer(ctx context.Context) {
 	for client := range l.clients {
 		clients.Go(func() {
 			for at := range due {
-				err := l.call(client)
+				err := errOverloaded
+				if time.Since(at) < longestBacklog {
+					err = l.call(client)
+				}
 				l.mu.Lock()
 				l.times = append(l.times, time.Since(at))
 				if err != nil {
