@@ -34,6 +34,9 @@ type Cache struct {
 // caches is the state of a table's caches in this process.
 type caches struct {
 	evictions atomic.Uint64 // values that this node has evicted as the leader
+	// starvedTerm is the term in which this node's last eviction has ended at the floors, or 0 if there is room again.
+	starvedTerm atomic.Uint64
+	evictedAt   map[evictionCause]time.Time // only the running eviction uses it
 
 	mu     sync.Mutex // held during a survey
 	latest survey
@@ -52,6 +55,8 @@ func prefixesOf(records []*state.KeyValue) (all prefixes) {
 func (all prefixes) cover(key string) bool {
 	return slices.ContainsFunc(all, func(prefix string) bool { return strings.HasPrefix(key, prefix) })
 }
+
+func (t *table) hasCache() bool { return t.fsm.Any(command.SpaceRecords, cachesBegin, cachesEnd) }
 
 func (t *table) cacheRecords() []*state.KeyValue {
 	return t.fsm.Range(command.SpaceRecords, cachesBegin, cachesEnd)
@@ -144,7 +149,16 @@ type survey struct {
 	caches     []Cache // for each prefix; a key counts for each prefix that it has
 	classes    [classes]footprint
 	used       float64 // fraction of the fullest budget
+	memory     int64   // used bytes of the memory budget
 	validUntil time.Time
+}
+
+// evictable returns the bytes of a budget that the classes take above their floors.
+func (s *survey) evictable(b budget) (total int64) {
+	for class, size := range s.classes {
+		total += max(0, b.cost(size)-b.percent(classFloors[class]))
+	}
+	return total
 }
 
 // restFactor relates a pause to the time of the search before it, so that searches use a twentieth of a core.
@@ -166,7 +180,8 @@ func (t *table) survey(tolerance float64) survey {
 
 func (t *table) surveyNow(all prefixes) survey {
 	began := time.Now()
-	s := survey{prefixes: all, used: t.capacity.fullest().fraction()}
+	_, memory, _ := t.capacity.budgets()
+	s := survey{prefixes: all, memory: memory.used, used: t.capacity.fullest().fraction()}
 	for _, prefix := range all {
 		s.caches = append(s.caches, Cache{Prefix: prefix})
 	}

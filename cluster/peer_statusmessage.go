@@ -70,6 +70,8 @@ type statusMessage struct {
 	Sync time.Duration `json:"sync,omitempty"`
 	// Room is the memory for the table on this node in bytes. 0 means that it is not known.
 	Room uint64 `json:"room,omitempty"`
+	// CachesStarved is Status.CachesStarved. Only the value of the leader counts.
+	CachesStarved bool `json:"caches_starved,omitempty"`
 	// Sequence counts the messages of the process. They travel on several connections, so they can overtake each other.
 	Sequence uint64 `json:"sequence,omitempty"`
 }
@@ -135,19 +137,20 @@ func (n *Node) statusMessage() statusMessage {
 	sequence := n.peers.sent.Add(1) // before the state is read, so that the message after a change has the highest number
 	id := n.data.Identity()
 	g := statusMessage{
-		Address:    n.cfg.RaftAddress,
-		Group:      id.Group,
-		Begun:      id.Begun,
-		First:      id.First,
-		FirstLevel: id.FirstLevel,
-		Limits:     id.Limits,
-		Members:    n.peers.members(),
-		Version:    n.cfg.Version,
-		KVURL:      n.cfg.KVURL,
-		TableRole:  n.cfg.TableRole,
-		Level:      command.KnownLevel,
-		Room:       n.capacity.room(),
-		Stop:       n.stopStage(),
+		Address:       n.cfg.RaftAddress,
+		Group:         id.Group,
+		Begun:         id.Begun,
+		First:         id.First,
+		FirstLevel:    id.FirstLevel,
+		Limits:        id.Limits,
+		Members:       n.peers.members(),
+		Version:       n.cfg.Version,
+		KVURL:         n.cfg.KVURL,
+		TableRole:     n.cfg.TableRole,
+		Level:         command.KnownLevel,
+		Room:          n.capacity.room(),
+		CachesStarved: n.cachesStarved(),
+		Stop:          n.stopStage(),
 	}
 
 	standing := n.placement.standing()

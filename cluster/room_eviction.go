@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -19,12 +20,13 @@ import (
 //
 // If the eviction lags, cached values are refused first, and other values wait for it.
 
-// These are percentages of the fullest budget. Alerts begin above 80, and other expiring values are refused at 90.
+// These are percentages of the fullest budget. Alerts begin above 80.
 const (
-	evictAbove  = 65
-	evictUntil  = 60
-	refuseLarge = 75 // for the class of the largest values
-	refuseSmall = 85
+	evictAbove   = 65
+	evictUntil   = 60
+	refuseLarge  = 75 // for the class of the largest values
+	refuseSmall  = 85
+	refuseOthers = 90 // for expiring values outside the caches: see budget.reserve
 )
 
 // classLimits has the longest value of each size class but the last.
@@ -60,8 +62,10 @@ func (b budget) percent(n int64) int64 { return b.limit / 100 * n }
 // fullest returns the budget with the highest used fraction, as any member sees it.
 func (c *capacity) fullest() budget {
 	fullest, memory, shared := c.budgets()
-	if len(c.fsm.Members().Members) > 1 { // the others count this node's shared memory as memory
-		memory.limit = min(memory.limit, shared.limit)
+	// The others count this node's shared memory as memory.
+	if len(c.fsm.Members().Members) > 1 && shared.limit < memory.limit {
+		memory.limit = shared.limit
+		memory.member = shared.member
 	}
 	for _, b := range [...]budget{memory, shared} {
 		if b.fraction() > fullest.fraction() {
@@ -71,17 +75,90 @@ func (c *capacity) fullest() budget {
 	return fullest
 }
 
-// evictionIsDue reports whether the group has a cache, and is too full.
-func (t *table) evictionIsDue() bool {
-	if !t.fsm.Any(command.SpaceRecords, cachesBegin, cachesEnd) {
-		return false
+func (b budget) exceeds(percent int64) bool { return b.used > b.percent(percent) }
+
+// outgrown returns the memory budgets of the running voters that the table has outgrown.
+func (c *capacity) outgrown() (all []budget) {
+	if least := c.least.Load(); least != nil {
+		for number, room := range least.outgrown {
+			_, memory, _ := c.budgets()
+			memory.member = number
+			memory.limit = int64(room)
+			all = append(all, memory)
+		}
 	}
-	b := t.capacity.fullest()
-	return b.used > b.percent(evictAbove)
+	return all
 }
 
-// evict evicts values until the fullest budget is at evictUntil. It stops after an error, and expire calls it again.
+// checkCaches reports whether an eviction may be due. It also notes when starved caches have room again. The leader
+// calls it often, so it does not scan the values.
+func (t *table) checkCaches() bool {
+	b, hasCache := t.capacity.fullest(), t.hasCache()
+	if !hasCache || !b.exceeds(evictUntil) {
+		t.caches.starvedTerm.Store(0)
+	}
+	return hasCache && (b.exceeds(evictAbove) || len(t.capacity.outgrown()) > 0)
+}
+
+// surveyTolerance is the change of the used fraction after which a decision needs a new survey.
+const surveyTolerance = 0.02
+
+// evictionBudget returns the budget that the caches must fit. An outgrown voter counts only if it would accept expiring
+// values after the eviction. Otherwise the group would lose its caches, and then refuse logins because of that voter.
+func (t *table) evictionBudget() budget {
+	fullest := t.capacity.fullest()
+	for _, b := range t.capacity.outgrown() {
+		s := t.survey(surveyTolerance)
+		helps := s.memory-s.evictable(b) < b.percent(refuseOthers)
+		if helps && b.fraction() > fullest.fraction() {
+			fullest = b
+		}
+	}
+	return fullest
+}
+
+// cachesStarved reports whether the leader has found that other keys leave the caches only their floors.
+func (n *Node) cachesStarved() bool {
+	leader := n.raft.Leader()
+	if leader.ID == n.id {
+		return n.table.caches.starvedTerm.Load() == leader.Term
+	}
+	peer, _ := n.peers.get(leader.ID)
+	return peer.CachesStarved
+}
+
+// evictionCause identifies a budget.
+type evictionCause struct {
+	code   string
+	member uint64
+}
+
+// evictionQuietTime is the time without an eviction for a budget, after which the next one is logged.
+const evictionQuietTime = 10 * time.Minute
+
+func (n *Node) logEviction(b budget, values int) {
+	c, cause := &n.table.caches, evictionCause{b.code, b.member}
+	if c.evictedAt == nil {
+		c.evictedAt = make(map[evictionCause]time.Time)
+	}
+	if time.Since(c.evictedAt[cause]) > evictionQuietTime {
+		limit := "the quota"
+		if b.code != CodeQuota {
+			limit = fmt.Sprintf("the memory or shared memory of member %d", b.member)
+		}
+		n.log.Info().Int64("used_bytes", b.used).Int64("room_bytes", b.limit).Int("values", values).
+			Msg("evicting cached values to fit " + limit)
+	}
+	c.evictedAt[cause] = time.Now()
+}
+
+// evict evicts values until their budget is at evictUntil. It stops after an error, and expire calls it again.
 func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
+	target := n.table.evictionBudget()
+	if !target.exceeds(evictAbove) {
+		return
+	}
+
 	// A command has no effect if a cache was removed after this moment.
 	records := n.table.cacheRecords()
 	var unchanged []command.Condition
@@ -93,12 +170,15 @@ func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
 	}
 
 	began := time.Now()
-	ends, enough := n.table.victims(prefixesOf(records), n.capacity.fullest())
+	ends, enough := n.table.victims(prefixesOf(records), target)
 	search := time.Since(began)
+	if len(ends) > 0 {
+		n.logEviction(target, len(ends))
+	}
 
 	for len(ends) > 0 {
 		size := counterBatch
-		if b := n.capacity.fullest(); b.used > b.percent(refuseLarge) { // slow commits limit the rate
+		if n.capacity.fullest().exceeds(refuseLarge) { // slow commits limit the rate
 			size = expiryBatch / 2 // a key may count twice: see state.Machine.Expired
 		}
 		batch := ends[:min(size, len(ends))]
@@ -110,9 +190,12 @@ func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
 		n.table.caches.evictions.Add(uint64(len(batch)))
 	}
 
-	if !enough {
-		n.restFromEviction(ctx, restFactor*search)
+	if enough {
+		n.table.caches.starvedTerm.Store(0)
+		return
 	}
+	n.table.caches.starvedTerm.Store(leader.Term)
+	n.restFromEviction(ctx, restFactor*search)
 }
 
 // restFromEviction pauses after other keys have filled the table, because searching again at once would waste a core.
@@ -195,25 +278,28 @@ func (all prefixes) refuseCached(b budget, c *change.Change, growth footprint) *
 const (
 	evictionPollInterval = 10 * time.Millisecond // pause after which a waiting change is checked again
 	// evictionWaitLimit limits the pauses of a call. The leader may see no need to evict, for example if it ignores a
-	// member that has returned with too little memory.
+	// learner that has returned with too little memory.
 	evictionWaitLimit = 4 * time.Second
 )
 
 // awaitEviction reports whether a refused change should be checked again, because the eviction is about to make room.
-// It pauses before that, and adds the time to waited. So a flood of cached values that outruns the eviction can delay
-// a login, but not fail it.
+// It pauses before that, and adds the time to waited. So a flood of cached values that outruns the eviction delays a
+// login, and fails it only after evictionWaitLimit.
 func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Error, waited *time.Duration) bool {
-	if !lacksRoom(refused) || *waited >= evictionWaitLimit || !t.evictionIsDue() || !t.leaderMayEvict() {
+	if !lacksRoom(refused) || *waited >= evictionWaitLimit || !t.hasCache() || !t.leaderMayEvict() {
 		return false
 	}
-	if prefixesOf(t.cacheRecords()).cache(c) {
+	b := t.capacity.fullest()
+	if !b.exceeds(evictAbove) || prefixesOf(t.cacheRecords()).cache(c) {
 		return false
 	}
 
-	b := t.capacity.fullest()
-	const tolerance = 0.02
+	s := t.survey(surveyTolerance)
+	if b.used-s.evictable(b) > b.limit { // the other keys alone have outgrown this node
+		return false
+	}
 	var sizes [classes]int64
-	for class, size := range t.survey(tolerance).classes {
+	for class, size := range s.classes {
 		sizes[class] = b.cost(size)
 	}
 	if b.largestClass(sizes, 1) < 0 { // a class near its floor frees too little to wait for

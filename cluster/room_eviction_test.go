@@ -174,30 +174,6 @@ func TestLoginsInFullTable(t *testing.T) {
 	})
 }
 
-// TestWaitForEvictionEnds lets a member return with so little memory that the leader ignores it, and evicts nothing.
-func TestWaitForEvictionEnds(t *testing.T) {
-	t.Parallel()
-	onlySimulated(t, func(t *testing.T, s *simulation) {
-		g := startGroup(t, 3, func(c *Config) { c.Memory, c.Quota = 1<<30, 16<<20 })
-		g.moveLeader(1)
-		mustAddCache(t, g.nodes[1], "cache/")
-		mustChangeAll(t, g.nodes[1], valuesOf("cache/", 450, 20_000))
-		g.stop(2)
-		small := g.configs[2]
-		small.Memory = processOverhead + 28<<20
-		g.configs[2] = small
-		g.startAll()
-		s.pass(10 * time.Second)
-
-		began := time.Now()
-		_, err := g.nodes[2].ChangeAll(t.Context(), valuesOf("session/", 1, 100))
-		wantCode(t, err, CodeNoMemory)
-		if time.Since(began) > evictionWaitLimit {
-			t.Errorf("the refusal has taken %v", time.Since(began))
-		}
-	})
-}
-
 // TestRandomFloods floods random caches with values of random sizes, while sessions grow to almost 70 % of the room,
 // and the leader changes. Only expiring values of a cache may disappear, and no session may be refused.
 func TestRandomFloods(t *testing.T) {

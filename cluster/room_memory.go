@@ -90,6 +90,9 @@ type leastRoom struct {
 	dead   int    // number of learners that count as dead
 
 	ownShared uint64 // bytes for the table in this node's shared memory
+
+	// outgrown has the room of the running voters that the table has outgrown, by number. They limit only the caches.
+	outgrown map[uint64]uint64
 }
 
 // unlimitedRoom means that no limit is known.
@@ -128,7 +131,7 @@ var batchExcess = shm.Cost(manyOperations, manyBytes)
 func (c *capacity) updateLeast() {
 	least := leastRoom{number: c.cfg.Number, room: c.ownRoom(), ownShared: c.sharedRoom()}
 	if members := c.peers.members(); members != nil {
-
+		least.outgrown = make(map[uint64]uint64)
 		live := slices.DeleteFunc(slices.Clone(members.Members), c.deadLearner)
 		least.dead = len(members.Members) - len(live)
 
@@ -140,9 +143,14 @@ func (c *capacity) updateLeast() {
 
 		for _, m := range live {
 			peer, ok := c.peers.get(m.ID)
-			hasLess := peer.Room > 0 && peer.Room < least.room
+			if !ok || m.ID == c.id || peer.Room == 0 {
+				continue
+			}
 			keepsUp := peer.Room >= taken
-			if ok && m.ID != c.id && hasLess && keepsUp {
+			if !keepsUp && m.Role != command.Learner && c.peers.reaches(m) {
+				least.outgrown[m.Number] = peer.Room
+			}
+			if keepsUp && peer.Room < least.room {
 				least.number = m.Number
 				least.room = peer.Room
 			}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -71,6 +72,9 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 			continue
 		}
 		if size == 0 {
+			if cause := whyEnded(ctx); waited > 0 && errors.Is(cause, context.Canceled) {
+				refused = errCancelled(cause)
+			}
 			return results, errAfter(refused, len(results), changes)
 		}
 

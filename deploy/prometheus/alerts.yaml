@@ -81,6 +81,13 @@ groups:
           summary: "{{ $labels.instance }} has refused writes for lack of room"
           description: "Delete keys, or add the quota, memory or disk space that raftproxy status and the log of this node name."
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-are-refused-for-lack-of-room
+      - alert: RaftproxyCachesStarved
+        expr: raftproxy_caches_starved == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: other keys leave the caches almost no room
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#caches
       - alert: RaftproxyQuotaNearlyUsed
         expr: raftproxy_quota_used_bytes / raftproxy_quota_bytes > 0.8
         for: 5m

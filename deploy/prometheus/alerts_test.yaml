@@ -28,6 +28,8 @@ tests:
         values: 0x4 1x10
       - series: raftproxy_refused_writes_total{instance="a"}
         values: 0x4 27x20
+      - series: raftproxy_caches_starved{instance="a"}
+        values: 0x4 1x20
       - series: raftproxy_quota_used_bytes{instance="a"}
         values: 50x4 90x20
       - series: raftproxy_table_memory_used_ratio{instance="a"}
@@ -116,6 +118,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations: {summary: the table uses 90% of its quota, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#the-quota}
+      - {eval_time: 4m, alertname: RaftproxyCachesStarved, exp_alerts: []}
+      - eval_time: 10m
+        alertname: RaftproxyCachesStarved
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: other keys leave the caches almost no room, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/operations.md#caches}
       - {eval_time: 2m, alertname: RaftproxyWritesRefused, exp_alerts: []}
       - eval_time: 3m
         alertname: RaftproxyWritesRefused

@@ -129,9 +129,13 @@ func roomProblems(s *Status) (all []string) {
 		add("This node has refused writes for lack of room within the last minute (error %s): %s. %s",
 			e.State, e.Message, e.Hint)
 	}
+	if s.CachesStarved {
+		add("The caches keep almost nothing, because other keys take about 60 %% or more of the quota or of a member's " +
+			"memory: delete keys, raise the quota with raftproxy config set quota, or add memory.")
+	}
 	if float64(s.Usage) > nearlyUsed*float64(s.Quota) {
-		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota. "+
-			"To evict cached values, use raftproxy cache add.", 100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota))
+		add("The table uses %.0f %% of its quota of %v: delete keys, or raise the quota with raftproxy config set quota.%s",
+			100*float64(s.Usage)/float64(s.Quota), config.Size(s.Quota), evictionAdvice(s))
 	}
 	if e := s.Etcd; e != nil && !blockedByQuota(e) && float64(e.Usage) > nearlyUsed*float64(e.Quota) {
 		add("The keys of the etcd API use %.0f %% of their quota of %v: delete keys, or raise the quota with raftproxy "+
@@ -151,6 +155,19 @@ func roomProblems(s *Status) (all []string) {
 			"Writes through this node fail when there is only enough left for a snapshot of the table.", s.DiskFree>>20)
 	}
 	return all
+}
+
+// evictionAdvice returns the sentence that says how to begin the eviction, or "" if it is running.
+func evictionAdvice(s *Status) string {
+	if s.CachesStarved {
+		return ""
+	}
+	for _, m := range s.Members {
+		if m.Leads && m.Version != "" && !m.Evicts {
+			return fmt.Sprintf(" Member %d leads, and is too old to evict cached values: upgrade it.", m.Number)
+		}
+	}
+	return " To evict cached values, use raftproxy cache add."
 }
 
 // blockedIf returns the sentence that follows a problem if it blocks a failover, or "".

@@ -1,0 +1,127 @@
+package cluster
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/rs/zerolog"
+)
+
+// outgrow stores sessions and cached pages of 20 kB. Then it restarts member 2 with room for about 360 of them.
+func outgrow(t *testing.T, s *simulation, g *group, sessions, pages int) {
+	g.moveLeader(1)
+	mustAddCache(t, g.nodes[1], "cache/")
+	mustChangeAll(t, g.nodes[1], slices.Concat(valuesOf("session/", sessions, 20_000), valuesOf("cache/", pages, 20_000)))
+	g.stop(2)
+	small := g.configs[2]
+	small.Memory = processOverhead + 28<<20
+	g.configs[2] = small
+	g.startAll()
+	s.pass(10 * time.Second)
+}
+
+func TestCacheShrinksForOutgrownVoter(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var lines atomic.Int64
+		hook := zerolog.HookFunc(func(_ *zerolog.Event, _ zerolog.Level, message string) {
+			if strings.HasPrefix(message, "evicting") && strings.HasSuffix(message, "memory of member 2") {
+				lines.Add(1)
+			}
+		})
+		g := startGroup(t, 3, func(c *Config) { c.Logger = zerolog.New(nil).Hook(hook) })
+		outgrow(t, s, g, 50, 400)
+		if used := g.nodes[2].Status().MemoryUsed; used < 0.59 || used > 0.6 {
+			t.Fatalf("the table uses %.2f of the voter's memory, want 0.6", used)
+		}
+
+		before := g.nodes[1].Status().Evictions
+		mustChangeAll(t, g.nodes[2], valuesOf("session/new", 30, 20_000))
+		s.pass(time.Second)
+		if more := g.nodes[1].Status().Evictions - before; more == 0 || lines.Load() != 1 {
+			t.Errorf("after %d more evictions, the log has %d lines, want 1", more, lines.Load())
+		}
+	})
+}
+
+// TestCacheStaysForHopelessVoter lets the sessions alone outgrow a voter.
+func TestCacheStaysForHopelessVoter(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		outgrow(t, s, g, 380, 70)
+		if evicted := g.nodes[1].Status().Evictions; evicted > 0 {
+			t.Errorf("%d values were evicted", evicted)
+		}
+		login := valuesOf("session/new", 1, 100)
+		began := time.Now()
+		_, err := g.nodes[2].ChangeAll(t.Context(), login)
+		wantCode(t, err, CodeNoMemory)
+		if time.Since(began) > 0 {
+			t.Errorf("the refusal has taken %v", time.Since(began))
+		}
+		mustChangeAll(t, g.nodes[3], login)
+	})
+}
+
+// TestWaitForEvictionEnds uses an outgrown learner, for which the leader evicts nothing.
+func TestWaitForEvictionEnds(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 1, nil)
+		g.startNewcomer(s, 2)
+		g.add(1, 2, true)
+		g.awaitReady()
+		outgrow(t, s, g, 0, 450)
+		n := g.nodes[2]
+		login := valuesOf("session/", 1, 100)
+		began := time.Now()
+		_, err := n.ChangeAll(t.Context(), login)
+		wantCode(t, err, CodeNoMemory)
+		if time.Since(began) != evictionWaitLimit {
+			t.Errorf("the refusal has taken %v", time.Since(began))
+		}
+
+		ctx, cancel := context.WithCancel(t.Context())
+		time.AfterFunc(time.Second, cancel) // as statement_timeout does
+		_, err = n.ChangeAll(ctx, login)
+		wantCode(t, err, CodeCancelled)
+	})
+}
+
+// TestStarvedCaches checks that all members report a cache without room, until the quota is raised.
+func TestStarvedCaches(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, withQuota(2_000_000))
+		want := func(starved bool) {
+			t.Helper()
+			s.pass(3 * time.Second)
+			for number, n := range g.nodes {
+				if got := n.Status().CachesStarved; got != starved {
+					t.Errorf("member %d reports %t", number, got)
+				}
+			}
+		}
+		n := g.nodes[1]
+		mustAddCache(t, n, "cache/")
+		mustChangeAll(t, n, valuesOf("cache/", 70, 20_000))
+		want(false)
+
+		err := n.SetLimit(patient(t), "quota", 1_000_000, false)
+		if err == nil || !strings.Contains(err.Error(), "would evict cached values") {
+			t.Errorf("a quota below the size of the cache: %v", err)
+		}
+
+		mustChangeAll(t, n, valuesOf("session/", 66, 20_000))
+		want(true)
+		g.moveLeader(g.follower())
+		want(true)
+		must(t, "raising the quota", func(ctx context.Context) error { return n.SetLimit(ctx, "quota", 4_000_000, false) })
+		want(false)
+	})
+}
