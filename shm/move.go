@@ -63,8 +63,8 @@ func (m *move) finish() error {
 
 func (m *move) done() bool { return m.cursor == uint64(len(m.from.m.slots)) }
 
-// copySlots copies the slots before end, and continues until it has read work bytes of slots and records. After the last
-// slot, it also copies the counters.
+// copySlots copies the slots before end, and continues until it has read work bytes of slots and records. After the
+// last slot, it also copies the counters.
 func (m *move) copySlots(end, work uint64) error {
 	for read := uint64(0); !m.done() && (m.cursor < end || read < work); m.cursor++ {
 		read += 8

@@ -12,7 +12,7 @@ const (
 	minPiece = 1 << 20
 	maxPiece = 32 << 20
 
-	// A piece has one minPiece for each pieceTime that a sync takes, so a disk with slow syncs gets fewer of them.
+	// pieceTime is the duration of a sync for which a piece grows by minPiece. So a disk with slow syncs gets fewer.
 	pieceTime = 30 * time.Millisecond
 )
 
