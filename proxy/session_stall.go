@@ -27,6 +27,7 @@ const stallInterval = time.Second
 func (r *requests) WriteBlocked() {
 	if !r.down.watched {
 		r.down.watched = true
+		r.s.Changed() // for upstream.flush
 		(&stallWatch{s: r.s}).schedule()
 	}
 }

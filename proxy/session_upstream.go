@@ -114,10 +114,11 @@ func (u *upstream) inGroup() bool { return u.unsynced || u.s.pending.open }
 // if it has already received the next group. But flush does not wait for a probe behind rows that the client has not
 // read, because the client may write before it reads.
 func (u *upstream) flush() error {
-	queue := &u.s.pending
-	behindUnreadRows := u.down.watched && !queue.drained()
-	if queue.keepalivePending() && len(u.passed)+len(u.queued) > 0 && !behindUnreadRows {
-		u.s.Await(func() bool { return !queue.keepalivePending() || queue.closed })
+	if queue := &u.s.pending; queue.keepalivePending() && len(u.passed)+len(u.queued) > 0 {
+		u.s.Await(func() bool {
+			behindUnreadRows := u.down.watched && !queue.drained()
+			return !queue.keepalivePending() || queue.closed || behindUnreadRows
+		})
 	}
 
 	if u.names != nil {
