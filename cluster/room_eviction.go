@@ -295,7 +295,7 @@ func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Er
 	}
 
 	s := t.survey(surveyTolerance)
-	if b.used-s.evictable(b) > b.limit { // the other keys alone have outgrown this node
+	if outgrown := b.used > b.limit; outgrown && b.used-s.evictable(b) >= b.percent(refuseOthers) { // see evictionBudget
 		return false
 	}
 	var sizes [classes]int64

@@ -48,12 +48,17 @@ func TestCacheShrinksForOutgrownVoter(t *testing.T) {
 	})
 }
 
-// TestCacheStaysForHopelessVoter lets the sessions alone outgrow a voter.
+// TestCacheStaysForHopelessVoter lets the sessions alone fill a voter almost, or outgrow it.
 func TestCacheStaysForHopelessVoter(t *testing.T) {
 	t.Parallel()
+	testHopelessVoter(t, 335)
+	testHopelessVoter(t, 380)
+}
+
+func testHopelessVoter(t *testing.T, sessions int) {
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		g := startGroup(t, 3, nil)
-		outgrow(t, s, g, 380, 70)
+		outgrow(t, s, g, sessions, 450-sessions)
 		if evicted := g.nodes[1].Status().Evictions; evicted > 0 {
 			t.Errorf("%d values were evicted", evicted)
 		}
