@@ -1,0 +1,74 @@
+package cluster
+
+import (
+	"errors"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+
+	"github.com/lni/vfs"
+
+	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// pieceWatcher is a file system that calls synced after each sync of a snapshot that is being written.
+type pieceWatcher struct {
+	vfs.FS
+	synced func()
+}
+
+func (w pieceWatcher) Create(name string) (vfs.File, error) {
+	f, err := w.FS.Create(name)
+	if err != nil || filepath.Ext(name) != ".gbsnap" {
+		return f, err
+	}
+	return watchedPieces{f, w.synced}, nil
+}
+
+type watchedPieces struct {
+	vfs.File
+	synced func()
+}
+
+func (f watchedPieces) Sync() error {
+	defer f.synced()
+	return f.File.Sync()
+}
+
+// TestPowerLostBetweenPieces cuts the power when only the first piece of a snapshot is on the disk.
+func TestPowerLostBetweenPieces(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	disk := disktest.New(t)
+	var cut atomic.Bool
+	cutOnce := func() {
+		if !cut.Load() {
+			disk.CutPower()
+			cut.Store(true)
+		}
+	}
+	g := startGroup(t, 1, func(c *Config) {
+		c.DataDir = filepath.Join(disk.Dir, "data")
+		c.test.freeSpace = func() uint64 { return 1 << 40 } // otherwise the snapshot is urgent
+		c.test.raft.Files = func(files vfs.FS) vfs.FS { return pieceWatcher{files, cutOnce} }
+	})
+	const keys = 200
+	mustChangeAll(t, g.nodes[1], valuesOf("k", keys, 20_000))
+
+	g.nodes[1].raft.Snapshot()
+	poll(t, "the power is cut", func() error {
+		if !cut.Load() {
+			return errors.New("no piece was synced")
+		}
+		return nil
+	})
+	_ = g.nodes[1].Close() // it cannot write
+	delete(g.nodes, 1)
+	disk.Mount()
+
+	g.startAll()
+	if got := len(g.agree()); got != keys {
+		t.Errorf("the table has %d keys, want %d", got, keys)
+	}
+}
