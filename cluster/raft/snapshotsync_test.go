@@ -51,7 +51,8 @@ func writeChunks(d *snapshotDir, name string, data []byte, received bool) error 
 		}
 		if received {
 			_ = f.Close()
-			if f, err = d.OpenForAppend(name); err != nil {
+			f, err = d.OpenForAppend(name)
+			if err != nil {
 				return err
 			}
 		}
@@ -81,7 +82,8 @@ func TestSnapshotIsSyncedInPieces(t *testing.T) {
 					dir := t.TempDir()
 					d := newSnapshotDir(syncHook{vfs.Default, func() error {
 						time.Sleep(c.took)
-						if syncs++; syncs == 3 {
+						syncs++
+						if syncs == 3 {
 							return c.third
 						}
 						return nil
