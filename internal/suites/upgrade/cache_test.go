@@ -16,7 +16,7 @@ import (
 func TestCacheWithRelease(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	eachRelease(t, testCacheWithRelease)
+	eachVersion(t, testCacheWithRelease, "before-caches", "before-table-role")
 }
 
 func testCacheWithRelease(t *testing.T, release string) {

@@ -140,7 +140,12 @@ func TestUpgradeFromRelease(t *testing.T) {
 
 // eachRelease runs a test with the last release, and with an earlier release that has no table-role.
 func eachRelease(t *testing.T, test func(t *testing.T, old string)) {
-	for _, name := range []string{"release", "before-table-role"} {
+	eachVersion(t, test, "release", "before-table-role")
+}
+
+// eachVersion runs a test with the commits in the named files of testdata.
+func eachVersion(t *testing.T, test func(t *testing.T, old string), names ...string) {
+	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			test(t, program.Earlier(t, earlierVersions(t, name)[0]))
