@@ -72,10 +72,13 @@ func TestRestoreBackupsOfBusyGroup(t *testing.T) {
 			mustChangeAll(t, g.nodes[1], randomBatch(rng, round, model))
 			states[round] = maps.Clone(model)
 		}
+		var all [][]byte
+		for range cap(backups) {
+			all = append(all, <-backups)
+		}
 		g.stopAll()
-		close(backups)
 
-		for backup := range backups {
+		for _, backup := range all {
 			restored := startGroup(t, 1, nil)
 			restored.stopAll()
 			cfg := restored.configs[1]
