@@ -215,6 +215,7 @@ func childTmpfs(path string) error {
 		return err
 	}
 
+	finishMoves(w) // the last sets may have begun a move
 	entries, err := os.ReadDir(dir)
 	if len(entries) != 2 {
 		return fmt.Errorf("files left: %v, %v", entries, err)
