@@ -70,6 +70,8 @@ type statusMessage struct {
 	Sync time.Duration `json:"sync,omitempty"`
 	// Room is the memory for the table on this node in bytes. 0 means that it is not known.
 	Room uint64 `json:"room,omitempty"`
+	// Blocked is set while this node starts, or waits for shared memory. It may never reach an eviction in its log.
+	Blocked bool `json:"blocked,omitempty"`
 	// CachesStarved is Status.CachesStarved. Only the value of the leader counts.
 	CachesStarved bool `json:"caches_starved,omitempty"`
 	// Sequence counts the messages of the process. They travel on several connections, so they can overtake each other.
@@ -149,6 +151,7 @@ func (n *Node) statusMessage() statusMessage {
 		TableRole:     n.cfg.TableRole,
 		Level:         command.KnownLevel,
 		Room:          n.capacity.room(),
+		Blocked:       !n.ready.serving() || n.fsm.Stalled(),
 		CachesStarved: n.cachesStarved(),
 		Stop:          n.stopStage(),
 	}

@@ -130,3 +130,26 @@ func TestStarvedCaches(t *testing.T) {
 		want(false)
 	})
 }
+
+// TestCacheStaysForStalledVoter restarts a voter with too little memory for its log, so it cannot reach any eviction.
+func TestCacheStaysForStalledVoter(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.moveLeader(1)
+		leader := g.nodes[1]
+		mustAddCache(t, leader, "cache/")
+		mustChangeAll(t, leader, slices.Concat(valuesOf("session/", 50, 20_000), valuesOf("cache/", 400, 20_000)))
+
+		g.stop(2)
+		small := g.configs[2]
+		small.Memory = processOverhead + 16<<20
+		g.configs[2] = small
+		g.start(2)
+		s.pass(10 * time.Second)
+		if stalled, evicted := g.nodes[2].fsm.Stalled(), leader.Status().Evictions; !stalled || evicted > 0 {
+			t.Fatalf("the voter is stalled: %t, and %d values were evicted; want true and 0", stalled, evicted)
+		}
+		mustChangeAll(t, leader, valuesOf("session/new", 300, 20_000))
+	})
+}

@@ -147,7 +147,7 @@ func (c *capacity) updateLeast() {
 				continue
 			}
 			keepsUp := peer.Room >= taken
-			if !keepsUp && m.Role != command.Learner && c.peers.reaches(m) {
+			if !keepsUp && !peer.Blocked && m.Role != command.Learner && c.peers.reaches(m) {
 				least.outgrown[m.Number] = peer.Room
 			}
 			if keepsUp && peer.Room < least.room {
