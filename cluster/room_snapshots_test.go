@@ -110,6 +110,37 @@ func TestOneSnapshotSuffices(t *testing.T) {
 	}
 }
 
+// TestOneSnapshotAfterSlowSave lets a member return while the leader has been saving a snapshot for over a minute.
+func TestOneSnapshotAfterSlowSave(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		var delay atomic.Int64
+		a := startAbsence(t, s, func(c *Config) {
+			if c.Number == 1 {
+				c.test.raft.Files = func(files vfs.FS) vfs.FS {
+					return pausedSnapshots{files, func() { time.Sleep(time.Duration(delay.Swap(0))) }}
+				}
+			}
+		})
+		a.fill(2)
+		delay.Store(int64(80 * time.Second))
+		for delay.Load() != 0 { // until the leader begins its next snapshot
+			a.write(1, 1)
+		}
+		for range 75 {
+			a.write(1, 1)
+			time.Sleep(900 * time.Millisecond)
+		}
+
+		a.comeBack(100_000)
+		a.write(400, 1)
+		if got := a.restored.Load(); got != 1 {
+			t.Errorf("the member has loaded %d snapshots, want 1", got)
+		}
+	})
+}
+
 // TestHeldLogIsReleased checks each reason for which a leader no longer keeps its log for a member.
 func TestHeldLogIsReleased(t *testing.T) {
 	need.CIWithRace(t)

@@ -25,6 +25,10 @@ type TailLimits struct {
 // member may be loading the snapshot.
 const holdPatience = time.Minute
 
+// snapshotPatience limits the wait for a requested snapshot. The library continues to save it after that time, and then
+// deletes entries that holdLog no longer protects. So the limit must exceed the time for a large table on a slow disk.
+const snapshotPatience = time.Hour
+
 // hold keeps the entries after a snapshot in the log, for a member that is catching up from that snapshot.
 type hold struct {
 	index  uint64    // last entry in the snapshot
@@ -76,7 +80,7 @@ func (r *Replica) requestSnapshot(keepTail bool) <-chan bool {
 			option.CompactionOverhead = math.MaxUint64
 		}
 
-		rs, err := host.RequestSnapshot(shardID, option, time.Minute)
+		rs, err := host.RequestSnapshot(shardID, option, snapshotPatience)
 		if err != nil {
 			return err
 		}
