@@ -1,5 +1,5 @@
 import type { Call } from './call'
-import type { Row } from './connection'
+import type { Row } from './row'
 
 // The limits of one statement. A larger call goes alone.
 const MAX_CALLS = 50

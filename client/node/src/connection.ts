@@ -4,11 +4,14 @@ import { Client, type ClientConfig, DatabaseError } from 'pg'
 import { whenOverdue } from './call'
 import { explained, OutcomeUnknownError, TableError } from './errors'
 import { Pipeline } from './pipeline'
+import type { Row } from './row'
 
-export type Row = (string | null)[]
-
-/** A login in the background is a usual login for which no call waits. */
-export type Login = 'usual' | 'standby' | 'background'
+export interface Login {
+  /** It asks for a standby. */
+  onStandby?: boolean
+  /** No call waits for it. */
+  inBackground?: boolean
+}
 
 /** The connection has failed. */
 export class ConnectionLost extends Error {}
@@ -94,12 +97,12 @@ export class Connection {
   static async open(config: ClientConfig, end: number, login: Login): Promise<Connection> {
     let connection: Connection | undefined
     try {
-      connection = new Connection(config, login === 'standby')
+      connection = new Connection(config, login.onStandby ?? false)
       const client = connection.#client as Client & { unref(): void }
       const connecting = client.connect()
       // A connection must not keep the process alive. While a call waits for it, the timer does.
       client.unref()
-      await until(end, connecting, login !== 'background')
+      await until(end, connecting, !login.inBackground)
       client.unref() // Node replaces the socket if the first address of a host fails
       if (connection.#ended) throw new ConnectionLost('the node has ended the session right after the login')
       return connection

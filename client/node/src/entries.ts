@@ -23,6 +23,10 @@ export interface Sealed extends Entry {
   text: string | null
 }
 
+export function isCurrent<Kind extends Entry>(entry?: Kind): entry is Kind {
+  return entry !== undefined && entry.deadline > Date.now()
+}
+
 export function hashKey(salt: string, name: string): string {
   return createHash('sha256').update(JSON.stringify([salt, name])).digest('base64url').slice(0, 32)
 }

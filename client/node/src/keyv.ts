@@ -27,14 +27,16 @@ export class KeyvStore extends EventEmitter {
   }
 
   /**
-   * Keyv 6 reads this property before it inspects the store, and passes its namespace only to a store with these four
-   * methods. They stay hidden from Keyv 5, which would call them without its hooks and its handling of errors.
+   * Keyv 6 reads this property before it inspects the store. It passes its namespace only to a store with these
+   * methods, and reads a list key by key without `getMany`. They stay hidden from Keyv 5, which would call them without
+   * its hooks and its handling of errors.
    * @internal
    */
   get capabilities(): undefined {
     const has = async (name: string) => (await this.get(name)) !== undefined
     Object.assign(this, {
       has,
+      getMany: (names: string[]) => Promise.all(names.map((name) => this.get(name))),
       hasMany: (names: string[]) => Promise.all(names.map(has)),
       setMany: (entries: { key: string; value: unknown; ttl?: number }[]) =>
         Promise.all(entries.map(({ key, value, ttl }) => this.set(key, value, ttl))),
@@ -45,7 +47,7 @@ export class KeyvStore extends EventEmitter {
 
   async get<Value>(name: string): Promise<Value | undefined> {
     try {
-      const entry = await this.#table.cache.getCached(this.#key(name))
+      const entry = await this.#table.cache.get(this.#key(name))
       return entry && JSON.parse(entry.data)
     } catch (error) {
       // Keyv 5 reports the errors of other calls, but turns this one into a silent miss.
@@ -57,7 +59,7 @@ export class KeyvStore extends EventEmitter {
   /** Stores a value for `ttl` milliseconds, but at most for 366 days. */
   async set(name: string, value: unknown, ttl?: number): Promise<void> {
     const entry = { deadline: deadlineIn(ttl || LONGEST_TTL), data: JSON.stringify(value ?? null) }
-    await this.#table.cache.setOrRemove(this.#key(name), entry)
+    await this.#table.cache.set(this.#key(name), entry)
   }
 
   /** Of concurrent calls for one value, at most one reports true, so a token is accepted only once. */

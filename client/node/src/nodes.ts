@@ -3,10 +3,11 @@
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { ClientConfig } from 'pg'
 import { type Call, endAfterPause, timeUntil } from './call'
-import { type Connection, ConnectionLost, NoAnswer, NOT_READY, NotStarted, PROBE, type Row } from './connection'
+import { type Connection, ConnectionLost, NoAnswer, NOT_READY, NotStarted, PROBE } from './connection'
 import { lateError, TableError } from './errors'
 import { Permits } from './permits'
 import { Pool } from './pool'
+import type { Row } from './row'
 
 const NO_FUNCTION = '42883'
 const PAUSE = 100 // milliseconds after each node has failed once
@@ -69,7 +70,7 @@ export class Nodes {
       let connection: Connection | undefined
       let timedOut = false
       try {
-        connection = await pool.take(end)
+        connection = await pool.take(call, end)
         return await send(connection, endAfterPause(kind === 'write' ? end : pool.nextLimit(end)))
       } catch (error) {
         if (error instanceof ConnectionLost) {
@@ -83,7 +84,7 @@ export class Nodes {
         }
         causes.add(error.message)
       } finally {
-        if (connection && !connection.ended) pool.keep(node, connection)
+        if (connection) pool.release(node, connection)
       }
 
       const allHaveFailed = attempt % pool.nodes === 0

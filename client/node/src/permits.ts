@@ -1,5 +1,5 @@
 import { type Call, timeUntil } from './call'
-import { TableError } from './errors'
+import { busyError } from './errors'
 
 /** A semaphore for connections that serves its waiters in order. */
 export class Permits {
@@ -33,8 +33,7 @@ export class Permits {
       }
       const timer = setTimeout(() => {
         this.#waiters.delete(grant)
-        reject(new TableError('53300', 'all connections to raftproxy are busy, and the call has spent its time limit '
-          + 'in their queue. Check the nodes, or raise maxConnections.'))
+        reject(busyError('Check the nodes, or raise maxConnections.'))
       }, timeUntil(call.waitEnd))
       this.#waiters.add(grant)
     })

@@ -1,5 +1,5 @@
 import type { Connection, Submittable } from 'pg'
-import type { Row } from './connection'
+import type { Row } from './row'
 
 /**
  * Runs a statement once for each list of values, in one round trip. Each run has its own result, and the node skips
@@ -7,6 +7,8 @@ import type { Row } from './connection'
  */
 export class Pipeline implements Submittable {
   readonly text: string
+  /** To add a comment, OpenTelemetry replaces a query without this property by a copy, which has no methods. */
+  readonly name = ''
   /** The results so far. The statement must return one row. */
   readonly rows: Row[] = []
   readonly done: Promise<void>

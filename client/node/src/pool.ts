@@ -3,17 +3,24 @@
 
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { ClientConfig } from 'pg'
-import { timeUntil } from './call'
-import { Connection, type Login, NoAnswer } from './connection'
+import { Background } from './background'
+import { type Call, timeUntil, whenOverdue } from './call'
+import { Connection, ConnectionLost, type Login, NoAnswer } from './connection'
+import { busyError } from './errors'
+import { Permits } from './permits'
 
 const TRUSTED_IDLE = 10_000 // milliseconds after which a connection may have died unnoticed, as in a frozen process
-const RETURN_PAUSE = 1000 // milliseconds between two attempts to return to the primary
+
+const isRecent = ({ ended, idleSince }: Connection) => !ended && Date.now() - idleSince < TRUSTED_IDLE
 
 /**
  * All connections lead to one node until it fails, and then to the next.
  *
  * A login needs a PostgreSQL server, but the table needs no primary. So while there is none, new connections ask for a
  * standby, and the pool tries to return in the background.
+ *
+ * A login can fail although the open connections work, as when PostgreSQL is full. The calls then share these
+ * connections, and the pool retries the login in the background.
  */
 export class Pool {
   readonly nodes: number
@@ -22,12 +29,20 @@ export class Pool {
 
   readonly #configs: ClientConfig[]
   readonly #silence: number
-  #idle: Connection[] = [] // all lead to the current node
+
+  // These fields describe the current node.
+  #idle: Connection[] = []
+  readonly #busy = new Map<Connection, number>() // when a call has taken each connection
   #unansweredSince = Infinity // when the first attempt began that timed out since the node's last answer
+  #loginFailure?: string // it is set while the calls share the connections
+
   #usesStandby = false
   #headStartEnd = 0 // see fallBack
-  #return?: Promise<unknown> // the last attempt to return
-  #nextReturn = 0 // when the next attempt to return may begin; infinite during an attempt
+  readonly #return = new Background()
+
+  readonly #retry = new Background()
+  readonly #line = new Permits(1) // of the calls that share the connections
+  #wakeFirstInLine?: () => void
 
   constructor(configs: ClientConfig[], silence: number) {
     this.#configs = configs
@@ -40,27 +55,37 @@ export class Pool {
     return Math.min(end, performance.now() + this.#silence)
   }
 
-  /** Returns a connection to the current node, or throws ConnectionLost. */
-  async take(end: number): Promise<Connection> {
+  /** Returns a connection to the current node, which the caller must release. It can throw ConnectionLost. */
+  async take(call: Call, end: number): Promise<Connection> {
     const node = this.current
-    if (this.#usesStandby) {
-      this.#beginReturn(node)
+    if (this.#usesStandby && !this.#isSharing) {
+      this.#return.begin(() => this.#returnToPrimary(node))
       const headStart = timeUntil(Math.min(end, this.#headStartEnd))
-      if (headStart > 0) await Promise.race([this.#return, sleep(headStart)])
+      if (headStart > 0) await Promise.race([this.#return.latest, sleep(headStart)])
     }
 
-    // A write on a connection that has died would end with an unknown outcome.
-    this.#idle = this.#idle.filter((connection) => !connection.ended)
-    const idle = node === this.current ? this.#idle.pop() : undefined
-    if (!idle) return this.#open(node, end)
-    const isRecent = Date.now() - idle.idleSince < TRUSTED_IDLE
-    const isAlive = isRecent || (await idle.responds(Math.min(end, performance.now() + this.#silence / 4)))
-    return isAlive ? idle : this.#open(node, end)
+    for (;;) {
+      const idle = this.#isSharing
+        ? await this.#line.run(call, () => this.#awaitIdle(node, call))
+        : this.#takeIdle(node)
+      if (idle && (await this.#isAlive(node, idle, end))) return idle
+
+      try {
+        return await this.#open(node, end)
+      } catch (error) {
+        if (!this.#hasWorkingConnection(node) || performance.now() >= call.waitEnd) throw error
+        this.#loginFailure = (error as ConnectionLost).message
+      }
+    }
   }
 
-  /** Keeps a connection on which the node has answered, unless the pool has moved on. */
-  keep(node: number, connection: Connection): void {
-    if (node !== this.current || this.closed || (connection.onStandby && !this.#usesStandby)) return connection.close()
+  /** Keeps a connection for the next call, unless it has ended or the pool has moved on. */
+  release(node: number, connection: Connection): void {
+    this.#busy.delete(connection)
+    this.#wakeFirstInLine?.()
+
+    const isObsolete = node !== this.current || this.closed || (connection.onStandby && !this.#usesStandby)
+    if (connection.ended || isObsolete) return connection.close()
     connection.idleSince = Date.now()
     this.#unansweredSince = Infinity
     this.#idle.push(connection)
@@ -80,8 +105,11 @@ export class Pool {
   leave(node: number): void {
     if (node !== this.current) return
     this.current = (node + 1) % this.nodes
-    this.#unansweredSince = Infinity
     this.#closeIdle()
+    this.#busy.clear()
+    this.#unansweredSince = Infinity
+    this.#loginFailure = undefined
+    this.#wakeFirstInLine?.()
   }
 
   /**
@@ -100,41 +128,105 @@ export class Pool {
     this.#closeIdle()
   }
 
+  get #isSharing(): boolean {
+    return this.#loginFailure !== undefined
+  }
+
+  #takeIdle(node: number): Connection | undefined {
+    this.#idle = this.#idle.filter((connection) => !connection.ended)
+    const connection = node === this.current ? this.#idle.pop() : undefined
+    if (connection) this.#busy.set(connection, performance.now())
+    return connection
+  }
+
+  /** Checks a connection that was idle, and releases it if it has died. A write on it would have an unknown outcome. */
+  async #isAlive(node: number, connection: Connection, end: number): Promise<boolean> {
+    const limit = Math.min(end, performance.now() + this.#silence / 4)
+    if (isRecent(connection) || (await connection.responds(limit))) return true
+    this.release(node, connection)
+    return false
+  }
+
+  /** Reports whether a connection has answered recently, or still has time to answer. */
+  #hasWorkingConnection(node: number): boolean {
+    return node === this.current && (this.#idle.some(isRecent) || performance.now() < this.#silentAt())
+  }
+
+  /** Returns the time from which the node counts as silent on all busy connections. */
+  #silentAt(): number {
+    return Math.max(...this.#busy.values()) + this.#silence
+  }
+
+  /** Waits until a shared connection is idle. It returns undefined if the calls may log in again. */
+  async #awaitIdle(node: number, call: Call): Promise<Connection | undefined> {
+    for (;;) {
+      if (node !== this.current) throw new ConnectionLost('the node has failed during another call')
+      const idle = this.#takeIdle(node)
+      if (this.#busy.size === 0) this.#loginFailure = undefined // no connection is left to share
+      if (this.#isSharing) this.#retry.begin(() => this.#retryLogin(node))
+      if (idle || !this.#isSharing) return idle
+
+      if (await this.#isWokenBy(Math.min(this.#silentAt(), call.waitEnd))) continue
+      if (!this.#hasWorkingConnection(node)) throw new NoAnswer('the node did not answer in time')
+      if (performance.now() >= call.waitEnd) throw busyError(`A further login has failed: ${this.#loginFailure}`)
+    }
+  }
+
+  /** Lets the first call in line sleep until `end`, and reports whether it was woken earlier. */
+  #isWokenBy(end: number): Promise<boolean> {
+    return new Promise((resolve) => {
+      const cancel = whenOverdue(end, () => resolve(false))
+      this.#wakeFirstInLine = () => {
+        this.#wakeFirstInLine = undefined
+        cancel()
+        resolve(true)
+      }
+    })
+  }
+
+  /** Opens a connection for a call. */
   async #open(node: number, end: number): Promise<Connection> {
-    if (!this.#usesStandby) return this.#logIn(node, end, 'usual')
+    const connection = await (this.#usesStandby ? this.#logInAnywhere(node, end) : this.#logIn(node, end))
+    if (node === this.current) this.#busy.set(connection, performance.now())
+    return connection
+  }
+
+  async #returnToPrimary(node: number): Promise<void> {
+    this.release(node, await this.#logIn(node, Infinity, { inBackground: true }))
+  }
+
+  /** Ends the sharing if a login succeeds. A standby may have room while the primary has none. */
+  async #retryLogin(node: number): Promise<void> {
+    const connection = await this.#logInAnywhere(node, Infinity, { inBackground: true })
+    if (node === this.current) {
+      this.#loginFailure = undefined
+      this.#usesStandby = connection.onStandby
+    }
+    this.release(node, connection)
+  }
+
+  /** Asks for a standby, and tries the usual login if that is refused. */
+  async #logInAnywhere(node: number, end: number, login: Login = {}): Promise<Connection> {
     try {
-      return await this.#logIn(node, end, 'standby')
+      return await this.#logIn(node, end, { ...login, onStandby: true })
     } catch (refusal) {
       if (refusal instanceof NoAnswer) throw refusal
 
       // PgBouncer refuses the option, for example. The usual login shows the real error, unless it is held.
-      return this.#logIn(node, end, 'usual').catch((error) => {
+      return this.#logIn(node, end, login).catch((error) => {
         if (!(error instanceof NoAnswer)) throw error
         throw new NoAnswer(`${error.message}, and the login on a standby has failed: ${(refusal as Error).message}`)
       })
     }
   }
 
-  async #logIn(node: number, end: number, login: Login): Promise<Connection> {
+  async #logIn(node: number, end: number, login: Login = {}): Promise<Connection> {
     const connection = await Connection.open(this.#configs[node], this.nextLimit(end), login)
-    if (this.#usesStandby && login !== 'standby') { // there is a primary again
+    if (this.#usesStandby && !login.onStandby) { // there is a primary again
       this.#usesStandby = false
-      this.#closeIdle()
+      for (const idle of this.#idle) if (idle.onStandby) idle.close()
     }
     return connection
-  }
-
-  /** Tries the usual login in the background, if that is due. */
-  #beginReturn(node: number): void {
-    if (performance.now() < this.#nextReturn) return
-    this.#nextReturn = Infinity
-    this.#return = this.#logIn(node, Infinity, 'background').then(
-      (connection) => {
-        this.keep(node, connection)
-        this.#nextReturn = 0
-      },
-      () => (this.#nextReturn = performance.now() + RETURN_PAUSE),
-    )
   }
 
   #closeIdle(): void {

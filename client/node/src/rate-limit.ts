@@ -1,4 +1,5 @@
 import { LONGEST_TTL, ttlUntil } from './entries'
+import type { TableError } from './errors'
 import { checkInteger, checkNoOthers } from './options'
 import type { Table } from './table'
 
@@ -44,11 +45,20 @@ export class RateLimitStore {
     return { totalHits: Math.max(1, sum), resetTime }
   }
 
-  /** Refunds a hit of the current window. express-rate-limit omits the call if the request's window has ended. */
+  /**
+   * Refunds a hit of the current window. express-rate-limit omits the call if the request's window has ended.
+   *
+   * A failure is only a warning. Limiters before 8.7.6 may not catch a rejection, which would end the process.
+   */
   async decrement(client: string): Promise<void> {
     const { key, ttl } = this.#window(client)
-    const sum = await this.#table.main.add(key, -1, ttl)
-    if (sum < 0) await this.#table.main.add(key, 1, ttl) // the counter had been reset
+    try {
+      const sum = await this.#table.main.add(key, -1, ttl)
+      if (sum < 0) await this.#table.main.add(key, 1, ttl) // the counter had been reset
+    } catch (error) {
+      const { code, message } = error as TableError
+      process.emitWarning(`raftproxy-stores could not refund a hit of a rate limit: ${message}`, { code })
+    }
   }
 
   async resetKey(client: string): Promise<void> {

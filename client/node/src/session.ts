@@ -1,7 +1,7 @@
 import { type Session, type SessionData, Store } from 'express-session'
 import { deadlineIn, type Entry, LONGEST_TTL } from './entries'
 import { OutcomeUnknownError } from './errors'
-import type { Memory } from './lane'
+import type { Memory } from './main-lane'
 import { checkInteger, checkNoOthers } from './options'
 import type { Table } from './table'
 

@@ -2,10 +2,10 @@
 
 import { Batcher, type Part } from './batcher'
 import { Call } from './call'
-import type { Row } from './connection'
 import { NoRoomError, OutcomeUnknownError, type TableError } from './errors'
 import type { Kind, Nodes } from './nodes'
 import { Permits } from './permits'
+import type { Row } from './row'
 
 const SWAP = 'raftable_cas(?, ?, ?, ?)'
 const ADD = 'SELECT raftable_add($1, $2, $3)'

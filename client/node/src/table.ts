@@ -1,6 +1,7 @@
+import { CacheLane } from './cache-lane'
 import { checkConfig, splitHosts } from './connection'
 import { hashKey } from './entries'
-import { Lane } from './lane'
+import { MainLane } from './main-lane'
 import { Nodes } from './nodes'
 import { checkInteger, checkNoOthers, checkNoUrlParts, checkPrefix } from './options'
 
@@ -22,9 +23,9 @@ export interface TableOptions {
 /** The replicated table of a group. All stores of a process can share one. It connects at the first call. */
 export class Table {
   /** @internal The lane of sessions and counters. */
-  readonly main: Lane
+  readonly main: MainLane
   /** @internal The lane of caches, which leaves a connection for the other lane. */
-  readonly cache: Lane
+  readonly cache: CacheLane
 
   readonly #nodes: Nodes
   readonly #salt: string
@@ -48,8 +49,8 @@ export class Table {
     checkInteger('maxConnections', maxConnections, 1, 1000)
     checkInteger('timeLimit', timeLimit, 100, 3_600_000)
     this.#nodes = new Nodes(configs, maxConnections, timeLimit)
-    this.main = new Lane(this.#nodes, maxConnections, secrets)
-    this.cache = new Lane(this.#nodes, Math.max(1, maxConnections - 1), secrets)
+    this.main = new MainLane(this.#nodes, maxConnections, secrets)
+    this.cache = new CacheLane(this.#nodes, Math.max(1, maxConnections - 1), secrets)
   }
 
   /** Closes the connections. Running statements finish, and later calls fail. A process can also exit without it. */

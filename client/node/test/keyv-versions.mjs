@@ -6,7 +6,7 @@ import { test } from 'node:test'
 import Keyv5 from 'keyv'
 import Keyv6 from 'keyv6'
 import { KeyvStore } from 'raftproxy-stores/keyv'
-import { env, eventually, newPrefix, sql, tableAt, URLS } from './world.mjs'
+import { env, eventually, newPrefix, sql, tableAt, URLS, watchStatements } from './world.mjs'
 
 const storeAt = (prefix, url = URLS[0]) => new KeyvStore({ table: tableAt(url), prefix })
 const keysUnder = (prefix) => sql(URLS[0], 'SELECT key FROM raftable() WHERE starts_with(key, $1)', prefix)
@@ -31,6 +31,15 @@ for (const [version, Keyv] of [[5, Keyv5], [6, Keyv6]]) {
     assert.deepEqual(await cache.hasMany(['x', 'z']), [true, false])
     assert.deepEqual(await cache.deleteMany(['x', 'z']), version === 5 ? false : [true, false])
     assert.deepEqual([await cache.has('x'), await cache.has('y')], [false, true])
+  })
+
+  test(`Keyv ${version} reads a list with few statements`, async (t) => {
+    const cache = new Keyv({ store: storeAt(newPrefix()), namespace: 'a' })
+    await cache.set('k7', 7)
+    const statements = watchStatements(t)
+    const values = await cache.getMany(Array.from({ length: 200 }, (_, i) => `k${i}`))
+    assert.deepEqual(values, values.map((_, i) => (i === 7 ? 7 : undefined)))
+    assert.deepEqual([values.length, statements.length], [200, 4])
   })
 
   test(`Keyv ${version} lets the table expire its values`, async () => {

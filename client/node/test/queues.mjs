@@ -151,10 +151,47 @@ test('a waiting call keeps its time limit, and then never runs', async (t) => {
 
   const clearing = cache.clear().catch(() => {})
   await assert.rejects(cache.set('k', 1), { name: 'TableError', code: '53300', message: /in a queue, behind/ })
+  assert.equal(await cache.get('k'), undefined) // it no longer waits behind that set
   pageSize = 0
   await clearing
   await eventually(() => cache.get('k'))
   assert.equal(count(mock.calls.map((one) => one.arguments[0].text), 'raftable_expiring'), 0)
+})
+
+const isPage = ({ text }) => text.includes('LIMIT')
+
+test('during a clear, a get only waits for a later set of its key', async (t) => {
+  const prefix = newPrefix()
+  const [cache, other] = ['a', 'b'].map((namespace) =>
+    Object.assign(new KeyvStore({ table: tables[0], prefix }), { namespace }))
+  await Promise.all([cache.set('old', 1), other.set('old', 2)])
+  const release = hold(t, isPage)
+
+  const calls = [cache.set('before', 3), cache.clear(), cache.set('after', 4), cache.get('after')]
+  const values = await Promise.all([cache.get('old'), cache.get('before'), other.get('old')])
+  release()
+  assert.deepEqual(values, [undefined, undefined, 2])
+  assert.deepEqual(await Promise.all(calls), [undefined, undefined, undefined, 4])
+})
+
+test('a get does not miss after a clear has failed', async (t) => {
+  const cache = new KeyvStore({ table: tables[0], prefix: newPrefix() })
+  await cache.set('k', 1)
+  const { query } = pg.Client.prototype
+  t.mock.method(pg.Client.prototype, 'query', async function (config) {
+    if (isPage(config)) throw Object.assign(new pg.DatabaseError('no role', 0, 'error'), { code: '42501' })
+    return query.call(this, config)
+  })
+  assert.equal(await cache.clear().catch(() => cache.get('k')), 1)
+})
+
+test('consecutive waiting clears run as one', async (t) => {
+  const cache = new KeyvStore({ table: tables[0], prefix: newPrefix() })
+  const statements = watchStatements(t)
+  const clears = () => times(20, () => Promise.all([cache.clear(), cache.get('k')]))
+  await Promise.all([clears(), cache.set('k', 1), clears()])
+  assert.equal(count(statements, 'starts_with'), 3) // the first, the others before the set, and those after it
+  assert.equal(await cache.get('k'), undefined)
 })
 
 test("sessions and counters do not wait for a cache's backlog", async (t) => {

@@ -1,10 +1,13 @@
 import assert from 'node:assert/strict'
+import { EventEmitter, once } from 'node:events'
+import process from 'node:process'
 import { test } from 'node:test'
 import { rateLimit } from 'express-rate-limit'
 import pg from 'pg'
+import { rateLimit as previousRateLimit } from 'previous-rate-limit'
 import { OutcomeUnknownError } from 'raftproxy-stores'
 import { RateLimitStore } from 'raftproxy-stores/rate-limit'
-import { env, newPrefix, tableAt, tables, times, watchStatements } from './world.mjs'
+import { env, newPrefix, tableAt, tables, times, URLS, watchStatements } from './world.mjs'
 
 const HOUR = 3_600_000
 
@@ -66,6 +69,23 @@ test('no addition of a round trip is repeated after an unknown outcome', async (
     await times(3, (i) => assert.rejects(store.increment(`client${i}`), OutcomeUnknownError))
     assert.equal(mock.callCount(), 1)
     mock.restore()
+  }
+})
+
+test('a failed refund is a warning, also with the previous major version of the limiter', async (t) => {
+  setUp(t)
+  for (const newLimiter of [rateLimit, previousRateLimit]) {
+    const table = tableAt(URLS[0])
+    const store = new RateLimitStore({ table, prefix: newPrefix() })
+    const options = { keyGenerator: () => 'ann', legacyHeaders: false, skipSuccessfulRequests: true }
+    const limiter = newLimiter({ ...options, store })
+    const response = Object.assign(new EventEmitter(), { statusCode: 200 })
+    assert.equal(await new Promise((resolve) => limiter({}, response, resolve)), undefined)
+
+    table.close()
+    response.emit('finish')
+    const [warning] = await once(process, 'warning')
+    assert.match(`${warning.code} ${warning.message}`, /^08003 .*could not refund.*has been closed/)
   }
 })
 

@@ -1,0 +1,2 @@
+/** The parameters of a statement, or a row of its result. */
+export type Row = (string | null)[]
