@@ -5,7 +5,6 @@ import re
 import socket
 import threading
 import time
-from concurrent import futures
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -39,18 +38,22 @@ def through_standby(address: Address) -> Address:
     return address | {"options": f"-c raftable.target=prefer-standby {own}".strip(), "target_session_attrs": "any"}
 
 
-def look_up(host: str) -> futures.Future[list[str]]:
-    """Finds the IP addresses of a host in a new thread, because getaddrinfo has no time limit."""
-    result: futures.Future[list[str]] = futures.Future()
+class Lookup:
+    """Finds the IP addresses of a host in a thread, because getaddrinfo has no time limit.
 
-    def run() -> None:
+    It is no Future, because an exception from a signal handler could leave the lock of a Future held.
+    """
+
+    def __init__(self, host: str) -> None:
+        self.result: list[str] | Exception | None = None
+        self.thread = threading.Thread(target=self._run, args=[host], daemon=True)
+        self.thread.start()
+
+    def _run(self, host: str) -> None:
         try:
-            result.set_result([str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)])
+            self.result = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
         except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return result
+            self.result = error
 
 
 class Resolver:
@@ -58,7 +61,7 @@ class Resolver:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lookups: dict[str, futures.Future[list[str]]] = {}  # the latest for each host
+        self._lookups: dict[str, Lookup] = {}  # the latest for each host
 
     def resolve(self, address: Address, end: float) -> Address:
         """Adds hostaddr. If a driver resolved the name, it would block all threads of the process without limit."""
@@ -67,13 +70,14 @@ class Resolver:
             return address
 
         with self._lock:
-            if host not in self._lookups or self._lookups[host].done():
-                self._lookups[host] = look_up(host)
-            lookup = self._lookups[host]
-        try:
-            found = lookup.result(max(0, end - time.monotonic()))
-        except futures.TimeoutError:
-            raise NoAnswer(f'the host name "{host}" was not resolved in time') from None
-        except (OSError, UnicodeError) as error:
-            raise ConnectionLost(f'cannot resolve the host name "{host}": {error}') from None
+            lookup = self._lookups.get(host)
+            if not lookup or lookup.result is not None:
+                lookup = self._lookups[host] = Lookup(host)
+
+        lookup.thread.join(max(0, end - time.monotonic()))
+        found = lookup.result
+        if found is None:
+            raise NoAnswer(f'the host name "{host}" was not resolved in time')
+        if isinstance(found, Exception):
+            raise ConnectionLost(f'cannot resolve the host name "{host}": {found}')
         return address | {"host": ",".join([host] * len(found)), "hostaddr": ",".join(found)}

@@ -5,7 +5,7 @@ the drivers' asynchronous interfaces, and wait for the socket themselves.
 """
 
 import functools
-import importlib.util
+import importlib
 import itertools
 import re
 import select
@@ -249,9 +249,9 @@ class Psycopg2(Connection):
 
 @functools.cache
 def installed_driver() -> type[Connection]:
-    """Returns the driver that Django would choose."""
-    if importlib.util.find_spec("psycopg"):
-        return Psycopg3
-    if importlib.util.find_spec("psycopg2"):
-        return Psycopg2
-    raise ImproperlyConfigured("raftproxy_django needs a driver for PostgreSQL. Install psycopg or psycopg2.")
+    """Returns the driver that Django would choose. The import of psycopg 3 also fails if it finds no libpq."""
+    for module, driver in ("psycopg", Psycopg3), ("psycopg2", Psycopg2):
+        with suppress(ImportError):
+            importlib.import_module(module)
+            return driver
+    raise ImproperlyConfigured("raftproxy_django needs a driver for PostgreSQL. Install psycopg[binary] or psycopg2.")

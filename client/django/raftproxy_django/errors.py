@@ -19,3 +19,9 @@ class NoRoom(Error):
 
 class OutcomeUnknown(Error):
     """A write has received no answer. It may have taken effect, or may still take effect."""
+
+
+def busy_error(advice: str) -> Error:
+    """Returns the error for a call that has waited too long for a connection."""
+    problem = "all connections to raftproxy are busy, and the call has spent its time limit in their queue."
+    return Error("53300", f"{problem} {advice}")

@@ -1,15 +1,15 @@
 """Runs a statement on one node after another, as far as its kind allows."""
 
 import enum
-import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from . import drivers
 from .drivers import Connection, ConnectionLost, NoAnswer, Row
-from .errors import Error, NoRoom, OutcomeUnknown
+from .errors import Error, NoRoom, OutcomeUnknown, busy_error
 from .pool import Pool
+from .turns import NoTurn, Turns
 
 NOT_READY = "55000"
 NO_FUNCTION = "42883"
@@ -68,7 +68,7 @@ class Nodes:
         # A call stops waiting so much earlier, because a statement without time would only end with an unknown outcome.
         self._reserve = 0.1 * time_limit
 
-        self._permits = threading.BoundedSemaphore(max_connections)
+        self._turns = Turns(max_connections)
         self._pool = Pool(locations, silence)
 
     def begin(self) -> Call:
@@ -80,15 +80,12 @@ class Nodes:
 
     def query(self, sql: str, values: Row, call: Call, kind: Kind) -> list[Row]:
         """Runs a statement. If its node fails, the next one gets it, unless a WRITE might then run twice."""
-        if not self._permits.acquire(timeout=self.time_to_wait(call)):
-            busy = "all connections to raftproxy are busy, and the call has spent its time limit in their queue."
-            raise call.failure(Error("53300", f"{busy} Check the nodes, or raise MAX_CONNECTIONS."))
         try:
-            return self._try_nodes(sql, values, call, kind)
+            return self._turns.run("", self.time_to_wait(call), lambda: self._try_nodes(sql, values, call, kind))
+        except NoTurn:
+            raise call.failure(busy_error("Check the nodes, or raise MAX_CONNECTIONS.")) from None
         except Error as error:
             raise call.failure(explained(error)) from None
-        finally:
-            self._permits.release()
 
     def _try_nodes(self, sql: str, values: Row, call: Call, kind: Kind) -> list[Row]:
         pool, end = self._pool, call.end
@@ -100,8 +97,8 @@ class Nodes:
             connection = None
             timed_out = False
             try:
-                with pool.connection(node, end) as connection:
-                    return self._run(connection, sql, values, end if kind is Kind.WRITE else pool.next_limit(end))
+                connection = pool.take(node, end - self._reserve, end)
+                return self._use(node, connection, sql, values, end if kind is Kind.WRITE else pool.next_limit(end))
             except ConnectionLost as lost:
                 if connection and kind is not Kind.READ and not connection.has_skipped(lost):
                     call.unanswered = True
@@ -134,6 +131,20 @@ class Nodes:
         if call.unanswered:
             raise OutcomeUnknown(sqlstate, f"raftproxy did not answer, so the write may take effect. {advice}")
         raise Error(sqlstate, f"no node of raftproxy is available, so nothing was changed. {advice}")
+
+    def _use(self, node: int, connection: Connection, sql: str, values: Row, end: float) -> list[Row]:
+        """Runs a statement, and releases the connection."""
+        try:
+            rows = self._run(connection, sql, values, end)
+        except Error:
+            self._pool.release(node, connection)
+            raise
+        except BaseException:  # a statement may still be running
+            connection.close()
+            self._pool.release(node, None)
+            raise
+        self._pool.release(node, connection)
+        return rows
 
     def _run(self, connection: Connection, sql: str, values: Row, end: float) -> list[Row]:
         try:

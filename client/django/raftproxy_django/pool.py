@@ -6,16 +6,21 @@ They are not Django's connections, so neither side can fail the other's transact
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 
 from . import drivers
 from .addresses import Resolver, addresses_in, through_standby
+from .background import Background
 from .drivers import Connection, ConnectionLost, NoAnswer
-from .errors import Error
+from .errors import busy_error
+from .turns import NoTurn, Turns
 
 TRUSTED_IDLE = 10  # seconds after which an idle connection may have died unnoticed, as in a frozen process
-RETURN_PAUSE = 1  # seconds between two attempts to return to the primary
+LONGEST_SLEEP = 0.1  # seconds, in case an exception has prevented a wake-up
+
+
+def is_recent(connection: Connection) -> bool:
+    return time.time() - connection.idle_since < TRUSTED_IDLE
 
 
 class Pool:
@@ -23,6 +28,12 @@ class Pool:
 
     A login needs a PostgreSQL server, but the table needs no primary. So while there is none, new connections ask for
     a standby, and a thread tries to return.
+
+    A login can fail although the open connections work, as when PostgreSQL is full. The calls then share these
+    connections, and a thread retries the login.
+
+    An exception from a signal handler can make a thread drop its connection without releasing it. The pool has no
+    reference to it, so the driver closes it. The thread's next call forgets its entry in _busy.
     """
 
     def __init__(self, locations: Sequence[str], silence: float) -> None:
@@ -30,37 +41,58 @@ class Pool:
         self.nodes = len(self._addresses)
         self._silence = silence
         self._resolver = Resolver()
+        self._return = Background()
+        self._retry = Background()
+        self._line = Turns()  # of the threads that share the connections
 
         self._lock = threading.Lock()  # for changes of the following fields
-        self.current = 0
-        self._idle: list[Connection] = []  # all lead to the current node
-        self._unanswered_since = math.inf  # when the first attempt began that timed out since the node's last answer
         self._uses_standby = False
         self._head_start_end = 0.0  # see fall_back
-        self._return: threading.Thread | None = None  # the last attempt to return
-        self._next_return = 0.0  # when the next attempt to return may begin
+        self._changed = threading.Lock()  # releasing it wakes the first thread in line
+
+        # These fields describe the current node.
+        self.current = 0
+        self._idle: list[Connection] = []
+        self._busy: dict[int, float] = {}  # when each thread has taken its connection
+        self._unanswered_since = math.inf  # when the first attempt began that timed out since the node's last answer
+        self._login_failure: str | None = None  # it is set while the calls share the connections
 
     def next_limit(self, end: float) -> float:
         """Returns the time until which a node may be silent from now on."""
         return min(end, time.monotonic() + self._silence)
 
-    @contextmanager
-    def connection(self, node: int, end: float) -> Iterator[Connection]:
-        if self._uses_standby:
-            self._begin_return(node)
-            if self._return and (head_start := min(end, self._head_start_end) - time.monotonic()) > 0:
-                self._return.join(head_start)
-        connection = self._idle_connection(node, end) or self._open(node, end)
+    def take(self, node: int, wait_end: float, end: float) -> Connection:
+        """Returns a connection, which the caller must release. It raises ConnectionLost or Error."""
+        if threading.get_ident() in self._busy:
+            self.release(node, None)
+        if self._uses_standby and self._login_failure is None:
+            self._return.begin(lambda: self.release(node, self._log_in(node, math.inf, on_standby=False)))
+            self._return.wait(min(end, self._head_start_end))
 
-        try:
-            yield connection
-        except Error:
-            self._keep(node, connection)
-            raise
-        except BaseException:  # a statement may still be running
-            connection.close()
-            raise
-        self._keep(node, connection)
+        while True:
+            idle = self._take_idle(node) if self._login_failure is None else self._take_shared(node, wait_end)
+            if idle and self._is_alive(node, idle, end):
+                return idle
+
+            try:
+                return self._open(node, end)
+            except ConnectionLost as failure:
+                with self._lock:
+                    if not self._has_working_connection(node) or time.monotonic() >= wait_end:
+                        raise
+                    self._login_failure = str(failure)
+
+    def release(self, node: int, connection: Connection | None) -> None:
+        """Notes that this thread has no connection any longer. It keeps the given one, unless the pool has moved on."""
+        with self._lock:
+            self._busy.pop(threading.get_ident(), None)
+            if connection and node == self.current and (self._uses_standby or not connection.on_standby):
+                connection.idle_since = time.time()
+                self._unanswered_since = math.inf
+                self._idle.append(connection)
+            elif connection:
+                connection.close()
+            self._wake_first_in_line()
 
     def has_been_silent(self, node: int, began: float, end: float) -> bool:
         """Notes an attempt that has timed out, and reports whether its node has had the whole time of silence.
@@ -76,10 +108,15 @@ class Pool:
     def leave(self, node: int) -> None:
         """Moves to the node after a failed one, unless another thread has already done so."""
         with self._lock:
-            if node == self.current:
-                self.current = (node + 1) % self.nodes
-                self._unanswered_since = math.inf
-                self._close_idle()
+            if node != self.current:
+                return
+            while self._idle:
+                self._idle.pop().close()
+            self._busy.clear()
+            self._unanswered_since = math.inf
+            self._login_failure = None
+            self.current = (node + 1) % self.nodes  # last, so that an exception leaves no connection to the old node
+            self._wake_first_in_line()
 
     def fall_back(self) -> None:
         """Lets new connections ask for a standby.
@@ -92,9 +129,85 @@ class Pool:
                 self._uses_standby = True
                 self._head_start_end = time.monotonic() + self._silence / 8
 
+    def _take_idle(self, node: int) -> Connection | None:
+        while True:
+            with self._lock:
+                if node != self.current or not self._idle:
+                    return None
+                connection = self._idle.pop()
+                self._busy[threading.get_ident()] = time.monotonic()
+            if not connection.has_ended():
+                return connection
+            connection.close()
+            self.release(node, None)
+
+    def _is_alive(self, node: int, connection: Connection, end: float) -> bool:
+        """Closes a connection that has died while it was idle. A write on it would have an unknown outcome."""
+        if is_recent(connection) or connection.responds(min(end, time.monotonic() + self._silence / 4)):
+            return True
+        connection.close()
+        self.release(node, None)
+        return False
+
+    def _has_working_connection(self, node: int) -> bool:
+        """Reports whether a connection has answered recently, or still has time to answer. It needs the lock."""
+        silent_at = max(self._busy.values(), default=-math.inf) + self._silence
+        return node == self.current and (any(map(is_recent, self._idle)) or time.monotonic() < silent_at)
+
+    def _take_shared(self, node: int, wait_end: float) -> Connection | None:
+        """Waits until a shared connection is idle. It returns None if the calls may log in again."""
+        try:
+            return self._line.run("", max(0, wait_end - time.monotonic()), lambda: self._await_idle(node, wait_end))
+        except NoTurn:
+            raise busy_error(f"A further login has failed: {self._login_failure}") from None
+
+    def _await_idle(self, node: int, wait_end: float) -> Connection | None:
+        while True:
+            if self._login_failure is not None:
+                self._retry.begin(lambda: self._retry_login(node))
+            if idle := self._take_idle(node):
+                return idle
+
+            with self._lock:
+                if node != self.current:
+                    raise ConnectionLost("the node has failed during another call")
+                if not self._busy and not self._idle:  # no connection is left to share
+                    self._login_failure = None
+                if self._login_failure is None:
+                    return None
+                if not self._has_working_connection(node):
+                    raise NoAnswer("the node did not answer in time")
+
+            if (seconds := wait_end - time.monotonic()) <= 0:
+                raise NoTurn
+            self._changed.acquire(timeout=min(seconds, LONGEST_SLEEP))
+
+    def _wake_first_in_line(self) -> None:
+        if self._changed.locked():
+            self._changed.release()
+
     def _open(self, node: int, end: float) -> Connection:
-        if not self._uses_standby:
-            return self._log_in(node, end, on_standby=False)
+        """Opens a connection for this thread."""
+        if self._uses_standby:
+            connection = self._log_in_anywhere(node, end)
+        else:
+            connection = self._log_in(node, end, on_standby=False)
+        with self._lock:
+            if node == self.current:
+                self._busy[threading.get_ident()] = time.monotonic()
+        return connection
+
+    def _retry_login(self, node: int) -> None:
+        """Ends the sharing if a login succeeds. A standby may have room while the primary has none."""
+        connection = self._log_in_anywhere(node, math.inf)
+        with self._lock:
+            if node == self.current:
+                self._login_failure = None
+                self._uses_standby = connection.on_standby
+        self.release(node, connection)
+
+    def _log_in_anywhere(self, node: int, end: float) -> Connection:
+        """Asks for a standby, and tries the usual login if that is refused."""
         try:
             return self._log_in(node, end, on_standby=True)
         except NoAnswer:
@@ -120,52 +233,7 @@ class Pool:
         with self._lock:
             if self._uses_standby and not on_standby:  # there is a primary again
                 self._uses_standby = False
-                self._close_idle()
+                for obsolete in [idle for idle in self._idle if idle.on_standby]:
+                    self._idle.remove(obsolete)
+                    obsolete.close()
         return connection
-
-    def _begin_return(self, node: int) -> None:
-        """Tries the usual login in a new thread, if that is due."""
-
-        def run() -> None:
-            try:
-                self._keep(node, self._log_in(node, math.inf, on_standby=False))
-            except ConnectionLost:
-                self._next_return = time.monotonic() + RETURN_PAUSE
-
-        with self._lock:
-            if time.monotonic() < self._next_return or (self._return and self._return.is_alive()):
-                return
-            thread = threading.Thread(target=run, daemon=True)
-            thread.start()
-            self._return = thread
-
-    def _idle_connection(self, node: int, end: float) -> Connection | None:
-        """Returns a connection that is still alive, so that a write on it does not end with an unknown outcome."""
-        while True:
-            with self._lock:
-                if node != self.current or not self._idle:
-                    return None
-                connection = self._idle.pop()
-            if not connection.has_ended():
-                break
-            connection.close()
-
-        is_recent = time.time() - connection.idle_since < TRUSTED_IDLE
-        if is_recent or connection.responds(min(end, time.monotonic() + self._silence / 4)):
-            return connection
-        connection.close()
-        return None
-
-    def _keep(self, node: int, connection: Connection) -> None:
-        """Keeps a connection on which the node has answered, unless the pool has moved on."""
-        connection.idle_since = time.time()
-        with self._lock:
-            if node == self.current and (self._uses_standby or not connection.on_standby):
-                self._unanswered_since = math.inf
-                self._idle.append(connection)
-            else:
-                connection.close()
-
-    def _close_idle(self) -> None:
-        while self._idle:
-            self._idle.pop().close()

@@ -15,7 +15,7 @@ from .drivers import Row
 from .entries import Entry
 from .errors import Error, NoRoom
 from .nodes import Call, Kind, Nodes
-from .turns import Turns
+from .turns import NoTurn, Turns
 
 # The limits of one statement. Its writes take effect together.
 BATCH_KEYS = 50
@@ -25,6 +25,10 @@ PAGE = 10000  # keys that clear() deletes with one statement
 DELETE_ROUNDS = 3  # swaps that a deletion may lose before it deletes without a condition
 
 BUSY_KEY = "too many clients are changing this key. Count with raftable_add() instead of incr()."
+BEHIND_THREADS = (
+    "the call has spent its time limit behind other threads that change this key, so nothing was changed. "
+    "Run raftproxy status. If the key is busy, count with raftable_add() instead of incr()."
+)
 
 Change = Callable[[Entry | None], Entry | None]
 
@@ -89,8 +93,12 @@ class Table:
         is still current.
         """
         call = self._nodes.begin()
-        with self._turns.wait(key, self._nodes.time_to_wait(call)):
-            return self._swap(key, change, call, kind, known)
+        seconds = self._nodes.time_to_wait(call)
+        try:
+            # Each swap that loses a race is a wasted write of the group, so the threads of a process take turns.
+            return self._turns.run(key, seconds, lambda: self._swap(key, change, call, kind, known))
+        except NoTurn:
+            raise Error("40001", BEHIND_THREADS) from None
 
     def delete(self, key: str) -> bool:
         """Deletes a key, and reports whether this call has removed an entry. Only one call can win the swap."""

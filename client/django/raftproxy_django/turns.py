@@ -1,40 +1,59 @@
-"""The threads of a process change a key in turn, because each swap that loses a race is a wasted write of the group."""
+"""Queues that serve threads in order. Unlike with a lock or a semaphore, a busy thread cannot starve the others."""
 
+import itertools
 import threading
-from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from typing import TypeVar
 
-from .errors import Error
+Result = TypeVar("Result")
+
+
+class NoTurn(Exception):
+    """A thread has not had its turn in time."""
 
 
 class Turns:
-    """A lock for each key. Unlike threading.Lock, it serves threads in order, so a loop cannot starve the others."""
+    """A queue for each key. The first threads of a queue, up to its width, have their turn.
 
-    def __init__(self) -> None:
+    A signal handler can raise an exception between any two instructions, as Celery's soft time limit does. So this
+    class uses only plain locks. Semaphore, Event and contextmanager are written in Python, and may then skip a release.
+    """
+
+    def __init__(self, width: int = 1) -> None:
+        self._width = width
         self._lock = threading.Lock()  # for the queues
-        self._queues: dict[str, deque[threading.Event]] = {}  # the first thread of a queue has the turn
+        # Each thread waits for a lock of its own, its gate. A dict keeps the gates in order.
+        self._queues: dict[str, dict[threading.Lock, None]] = {}
 
-    @contextmanager
-    def wait(self, key: str, seconds: float) -> Iterator[None]:
-        mine = threading.Event()
-        with self._lock:
-            queue = self._queues.setdefault(key, deque())
-            queue.append(mine)
-            queue[0].set()
-
+    def run(self, key: str, seconds: float, work: Callable[[], Result]) -> Result:
+        """Calls work when it is this thread's turn. It raises NoTurn if that takes more than the given time."""
+        gate = threading.Lock()
+        gate.acquire()
         try:
-            if not mine.wait(seconds):
-                raise Error(
-                    "40001",
-                    "the call has spent its time limit behind other threads that change this key, so nothing was "
-                    "changed. Run raftproxy status. If the key is busy, count with raftable_add() instead of incr().",
-                )
-            yield
+            try:
+                self._join(key, gate)
+                if not gate.acquire(timeout=seconds):
+                    raise NoTurn
+                return work()
+            finally:
+                self._leave(key, gate)
         finally:
-            with self._lock:
-                queue.remove(mine)
-                if queue:
-                    queue[0].set()
-                else:
-                    del self._queues[key]
+            self._leave(key, gate)  # an exception may have interrupted the first attempt
+
+    def _join(self, key: str, gate: threading.Lock) -> None:
+        with self._lock:
+            queue = self._queues.setdefault(key, {})
+            queue[gate] = None
+            if len(queue) <= self._width:
+                gate.release()
+
+    def _leave(self, key: str, gate: threading.Lock) -> None:
+        """Removes a gate if it is in the queue, and opens the first gates. Opening a gate again has no effect."""
+        with self._lock:
+            queue = self._queues.get(key, {})
+            queue.pop(gate, None)
+            for first in itertools.islice(queue, self._width):
+                if first.locked():
+                    first.release()
+            if not queue:
+                self._queues.pop(key, None)

@@ -1,4 +1,4 @@
-"""A web application with sessions, for gunicorn. STORE is the URL of its store.
+"""A web application with sessions, for gunicorn and uvicorn. STORE is the URL of its store.
 
 For the benchmark, ENGINE may be redis or table instead of raftproxy.
 """
@@ -6,6 +6,7 @@ For the benchmark, ENGINE may be redis or table instead of raftproxy.
 import os
 
 from django.conf import settings
+from django.core.asgi import get_asgi_application
 from django.core.cache import cache
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpResponse
@@ -86,6 +87,7 @@ def page(request):
 
 urlpatterns = [path(view.__name__, view) for view in (login, read, write, logout, count, page)]
 application = get_wsgi_application()
+asgi_application = get_asgi_application()
 
 if settings.DATABASES.get("default", {}).get("NAME"):
     from django.core.management import call_command

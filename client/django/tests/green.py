@@ -24,3 +24,16 @@ large = os.urandom(500_000)
 list(pool.imap(cache.set, range(20), [large] * 20))
 assert list(pool.imap(cache.get, range(20))) == [large] * 20
 assert sum(pool.imap(cache.delete, [0] * 20)) == 1
+
+# With more tasks than connections, the tasks get them in order. Otherwise some would have to wait for the end.
+calls = []
+
+
+def loop(task):
+    while len(calls) < 300 or min(map(calls.count, range(12))) < 10:
+        assert len(calls) < 20_000, "some tasks starve"
+        cache.get("green")
+        calls.append(task)
+
+
+list(pool.imap(loop, range(12)))

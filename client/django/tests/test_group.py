@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import importlib.util
 import os
+import random
 import signal
+import sys
 import threading
 import time
 import unittest
@@ -22,6 +25,7 @@ from django.test import override_settings
 
 from raftproxy_django import Cache, Error, NoRoom, OutcomeUnknown, SessionStore, drivers, entries
 from raftproxy_django.nodes import Call, Kind
+from raftproxy_django.turns import Turns
 
 settings.configure(SECRET_KEY="test", CACHES={"default": {"BACKEND": "raftproxy_django.Cache"}})
 django.setup()
@@ -166,13 +170,12 @@ class Races(Base):
 
     def test_waiting_thread_keeps_its_time_limit(self):
         hasty = cache_at(URLS[0], TIME_LIMIT=0.2)
-        with hasty.table._turns.wait(hasty.table_key("n"), 0), self.assertRaisesRegex(Error, "behind other threads"):
-            hasty.incr("n")
+        with self.assertRaisesRegex(Error, "behind other threads.*40001"):
+            hasty.table._turns.run(hasty.table_key("n"), 0, lambda: hasty.incr("n"))
 
     def test_add_waits_for_no_turn(self):
         a.set("n", 0)
-        with a.table._turns.wait(a.table_key("n"), 0):
-            self.assertFalse(a.add("n", 1))
+        self.assertFalse(a.table._turns.run(a.table_key("n"), 0, lambda: a.add("n", 1)))
 
     def test_busy_key_is_not_blamed_on_the_node(self):
         a.set("n", 0)
@@ -289,6 +292,7 @@ class Errors(Base):
         with (
             mock.patch("raftproxy_django.nodes.time") as clock,
             mock.patch("raftproxy_django.pool.time", clock),
+            mock.patch("raftproxy_django.background.time", clock),
             mock.patch.object(drivers, "installed_driver", return_value=connect),
             self.assertRaisesRegex(Error, "1: wrong password\n.*2: refused"),
         ):
@@ -320,6 +324,20 @@ class Errors(Base):
         with self.assertRaises(ImproperlyConfigured) as raised:
             cache_at("postgres://app:tangerine@[db1").get("k")
         self.assertNotIn("tangerine", str(raised.exception))
+
+    def test_driver_without_its_library(self):
+        class NoLibpq:
+            def find_spec(self, name, *_):
+                return importlib.util.spec_from_loader(name, self) if name == "psycopg" else None
+
+            def create_module(self, _):
+                raise ImportError("no pq wrapper available")
+
+            exec_module = create_module
+
+        with mock.patch.dict(sys.modules), mock.patch.object(sys, "meta_path", [NoLibpq(), *sys.meta_path]):
+            del sys.modules["psycopg"]
+            self.assertIs(drivers.installed_driver.__wrapped__(), drivers.Psycopg2)
 
     def test_password_that_needs_escapes(self):
         for password in "tangerine/x", "x@/tangerine":
@@ -402,6 +420,7 @@ class Connections(Base):
         with (
             mock.patch("raftproxy_django.nodes.time") as clock,
             mock.patch("raftproxy_django.pool.time", clock),
+            mock.patch("raftproxy_django.background.time", clock),
             mock.patch.object(drivers, "installed_driver", return_value=time_out),
         ):
             for now in range(3):
@@ -459,6 +478,51 @@ class Connections(Base):
                 os._exit(status)
         self.assertEqual(os.waitpid(child, 0)[1], 0)
         self.assertEqual(sql(a, backend), parents)
+
+
+class SoftTimeLimit(Exception):
+    pass
+
+
+class Signals(Base):
+    """A signal handler raises an exception at a random moment, as Celery's soft time limit does."""
+
+    def interrupt(self, work, within):
+        signals = []
+
+        def handle(number, _):
+            signals.append(number)
+            raise SoftTimeLimit
+
+        previous = signal.signal(signal.SIGALRM, handle)
+        try:
+            with contextlib.suppress(SoftTimeLimit):
+                signal.setitimer(signal.ITIMER_REAL, random.uniform(within / 10, within))
+                while not signals:  # a destructor may swallow the exception
+                    work()
+        finally:
+            signal.signal(signal.SIGALRM, previous)
+
+    def test_no_turn_is_lost(self):
+        turns = Turns()
+        for _ in range(5000):
+            self.interrupt(lambda: turns.run("k", 0, int), within=0.0001)
+            self.assertEqual((turns._queues, turns._lock.locked()), ({}, False))
+
+    def test_calls_continue(self):
+        cache = cache_at(URLS[0].replace("127.0.0.1", "localhost") + "&application_name=signals", MAX_CONNECTIONS=1)
+        cache.set_many({"k": 1, "other": 2})
+        with ThreadPoolExecutor(1) as other_thread:
+            for _ in range(150):
+                self.interrupt(lambda: (cache.touch("missing"), cache.get("k")), within=0.003)
+                self.assertFalse(other_thread.submit(cache.touch, "missing").result())
+                self.assertEqual(other_thread.submit(cache.get, "other").result(), 2)
+
+        count = "SELECT count(*)::text FROM pg_stat_activity WHERE application_name = 'signals'"
+        end = time.monotonic() + PATIENT["TIME_LIMIT"]
+        while (sessions := sql(a, count)) != [["1"]] and time.monotonic() < end:
+            time.sleep(0.05)
+        self.assertEqual(sessions, [["1"]])
 
 
 if __name__ == "__main__":
