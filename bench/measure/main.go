@@ -36,9 +36,11 @@ var benchmarks = []benchmark{
 	{"hits", "the hit ratio and memory of Django's cache, beside Redis; run it in a checkout", 1, nil, hits},
 	{"incr", "Django's incr on one key, from many processes; run it in a checkout", 1, nil, incr},
 	{"keys", "computed keys, beside a table with a primary key", 200, keyFlags, computedKeys},
+	{"keyv", "setMany and clear with the store for Keyv; run it in a checkout", 1, nil, keyv},
 	{"primary", "how soon clients can write after a promotion, beside HAProxy", 10, primaryFlags, primary},
 	{"redis", "plain calls, beside a Redis with two replicas that syncs each write", 5, turnFlags, besideRedis},
 	{"rolling", "sets and local gets while all nodes restart one after the other", 20, nil, rolling},
+	{"session", "requests that change one session of Express; run it in a checkout", 1, sessionFlags, busySession},
 	{"steady", "the slowest calls of a site with a full table, beside a durable Redis", 3, steadyFlags, steady},
 	{"stores", "Express and Django in production, beside Redis and a table; run it in a checkout", 5, storeFlags, stores},
 }

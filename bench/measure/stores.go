@@ -40,25 +40,28 @@ func django(port string) *exec.Cmd {
 	return cmd
 }
 
-// express builds the package for Node, and installs it in a temporary directory.
 func (t *trial) express() (application, error) {
+	script, err := t.installForNode("client/node/test/application.mjs")
+	return func(port string) *exec.Cmd { return exec.Command("node", script, "127.0.0.1:"+port) }, err
+}
+
+// installForNode builds the package for Node, and installs it beside a temporary copy of a program, which it returns.
+func (t *trial) installForNode(program string) (string, error) {
 	dir, err := os.MkdirTemp("", "express")
 	if err != nil {
-		return nil, err
+		return "", err
 	}
 	t.cleanups = append(t.cleanups, func() error { return os.RemoveAll(dir) })
 
 	const script = `deploy/stores.sh "$1" node
 		mkdir -p "$1/site/node_modules/raftproxy-stores"
 		tar -xf "$1"/*.tgz -C "$1/site/node_modules/raftproxy-stores" --strip-components=1
-		cp client/node/test/application.mjs "$1/site"
+		cp "$3" "$1/site/main.mjs"
 		ln -s "$2/node/node_modules" "$1"`
-	if out, err := exec.Command("sh", "-ec", script, "sh", dir, storeTools).CombinedOutput(); err != nil {
-		return nil, fmt.Errorf("%w: %s", err, out)
+	if out, err := exec.Command("sh", "-ec", script, "sh", dir, storeTools, program).CombinedOutput(); err != nil {
+		return "", fmt.Errorf("%w: %s", err, out)
 	}
-	return func(port string) *exec.Cmd {
-		return exec.Command("node", dir+"/site/application.mjs", "127.0.0.1:"+port)
-	}, nil
+	return dir + "/site/main.mjs", nil
 }
 
 // site is a running application, with a session for each client.

@@ -3,6 +3,7 @@
 // For the benchmark, ENGINE may be redis or table instead of raftproxy.
 
 import process from 'node:process'
+import { setTimeout as sleep } from 'node:timers/promises'
 import { URL } from 'node:url'
 import express from 'express'
 import { rateLimit } from 'express-rate-limit'
@@ -49,7 +50,9 @@ app.get('/login', (req, res, next) => req.session.regenerate((error) => {
 
 app.get(['/read', '/limited'], (req, res) => res.status(req.session.user ? 200 : 401).end())
 
-app.get('/write', (req, res, next) => {
+app.get('/slow-write', (req, res, next) => sleep(Number(req.query.ms)).then(() => next()))
+
+app.get(['/write', '/slow-write'], (req, res, next) => {
   if (!req.session.user) return res.status(401).end()
   req.session.n++
   req.session.save((error) => (error ? next(error) : res.end()))
