@@ -7,8 +7,8 @@ mkdir -p $cache
 
 # The environment has the newest supported Django, and Redis for the benchmark. Its Python also suits the oldest Django.
 # The drivers and the checkers have fixed versions, so that a new release cannot fail an unrelated change.
-packages='python=3.12 django=6.0 psycopg=3.3 psycopg2=2.9 types-psycopg2 gunicorn eventlet ruff=0.16 mypy=1.20 python-build
-	djangorestframework setuptools pip redis-py redis-server'
+packages='python=3.12 django=6.0 psycopg=3.3 psycopg2=2.9 types-psycopg2 gunicorn eventlet gevent uvicorn ruff=0.16 mypy=1.20
+	python-build djangorestframework setuptools pip redis-py redis-server'
 if [ "$(cat $cache/python/complete 2>/dev/null)" != "$packages" ]; then
 	command -v micromamba >/dev/null || { echo 'stores: to download Python and Django from conda-forge, install micromamba' >&2; exit 1; }
 	rm -rf $cache/python

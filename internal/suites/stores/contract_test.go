@@ -100,6 +100,7 @@ const idleDetail = "The session was idle. Nothing was executed after the last Re
 
 var contractFaults = []contractFault{
 	{name: "no node"},
+	{name: "login refused"},
 	{name: "refused", first: fault{refusal: "42501"}},
 	{name: "no room", first: fault{refusal: "53400"}},
 	{name: "40003", first: fault{refusal: "40003"}},
@@ -220,6 +221,9 @@ func checkFault(t *testing.T, row map[string]string, f contractFault, r *relay, 
 		r.cut()
 		// Otherwise the call might find its connection before that has ended, and so lose an answer.
 		c.call(o.read, "missing", 0)
+	}
+	if f.name == "login refused" {
+		defer refuseNextCall(t, r, c)()
 	}
 
 	result := c.call(name, key, 2)

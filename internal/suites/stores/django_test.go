@@ -87,10 +87,28 @@ func TestLimitsHold(t *testing.T) {
 func TestDjangoFaults(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
+	testDjangoServer(t, "gunicorn --bind HOST:PORT --preload --workers 2 --threads 8 --no-control-socket application")
+}
+
+// TestDjangoServers is like TestDjangoFaults, with servers that use coroutines.
+func TestDjangoServers(t *testing.T) {
+	need.Night(t, "it repeats a test of the level CI with two more web servers")
+	t.Parallel()
+	for name, command := range map[string]string{
+		"gevent":  "gunicorn --bind HOST:PORT --worker-class gevent --workers 2 --no-control-socket application",
+		"uvicorn": "uvicorn --host HOST --port PORT --workers 2 --no-access-log application:asgi_application",
+	} {
+		t.Run(name, func(t *testing.T) { testDjangoServer(t, command) })
+	}
+}
+
+// testDjangoServer runs testFaults with a web server. The command names its module, and contains HOST and PORT.
+func testDjangoServer(t *testing.T, command string) {
 	python, site := installDjangoStore(t, checkout)
 	testFaults(t, func(listen, store string) *exec.Cmd {
-		cmd := exec.Command(python, "-m", "gunicorn", "--bind", listen, "--preload", "--workers", "2", "--threads", "8",
-			"--no-control-socket", "application")
+		host, port, _ := strings.Cut(listen, ":")
+		args := strings.Fields("-m " + strings.NewReplacer("HOST", host, "PORT", port).Replace(command))
+		cmd := exec.Command(python, args...)
 		cmd.Dir = site
 		cmd.Env = append(os.Environ(), "STORE="+store, "PYTHONDONTWRITEBYTECODE=1",
 			"PYTHONPATH="+site+":"+inCheckout(t, "client/django/tests"))

@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
@@ -25,6 +26,23 @@ func TestDjangoExample(t *testing.T) {
 	t.Parallel()
 	python, site := installDjangoStore(t, checkout)
 	followExample(t, "client/django/example", site, `export PATH="`+filepath.Dir(python)+`:$PATH"`)
+}
+
+// TestDjangoExampleLogsErrors checks the README's promise that the log has the reason for a failed request.
+func TestDjangoExampleLogsErrors(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	python, site := installDjangoStore(t, checkout)
+	n := startNodes(t, group.Options{Nodes: 1})[0]
+	env := []string{
+		"NODES=" + urlOf("app", n.Postgres.Addr()), "SECRET=test", "PYTHONDONTWRITEBYTECODE=1",
+		"PYTHONPATH=" + site + ":" + inCheckout(t, "client/django/example"),
+	}
+	log := run(t, site, env, python, "-c", "import app, django, django.test; django.setup(); "+
+		"django.test.Client(raise_request_exception=False, HTTP_HOST='127.0.0.1').get('/report')")
+	if want := "leads to PostgreSQL itself"; !strings.Contains(log, want) {
+		t.Errorf("the log lacks %q:\n%s", want, log)
+	}
 }
 
 // TestNodeExample follows the README of the example for Express.

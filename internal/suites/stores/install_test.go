@@ -129,6 +129,9 @@ func TestInstall(t *testing.T) {
 // installWithPip needs no network: the cached Python has setuptools, Django and psycopg, and Git clones the user's
 // repository instead of the public one.
 func installWithPip(t *testing.T, commands string) (shell func(string) string) {
+	if strings.Contains(commands, "psycopg") {
+		t.Error("the command installs psycopg 3, which Django would then use instead of a project's psycopg 2")
+	}
 	// pip reads the second variable as the value of build isolation.
 	shell = newUser(t, "PIP_NO_INDEX=1", "PIP_NO_BUILD_ISOLATION=0", "GIT_ALLOW_PROTOCOL=file")
 	shell(`git config --global "url.file://$HOME/raftproxy.insteadOf" https://github.com/raftproxy/raftproxy
@@ -143,13 +146,13 @@ func installWithPip(t *testing.T, commands string) (shell func(string) string) {
 	return shell
 }
 
-// installWithNpm uses the registry. The project already has the current Keyv and an old limiter, and its environment
-// omits development dependencies.
+// installWithNpm uses the registry. The project already has the current Keyv and an old limiter. Its environment
+// omits development dependencies, and runs no scripts of packages.
 func installWithNpm(t *testing.T, commands string) (shell func(string) string) {
 	need.Program(t, "npm")
 	registry := strings.TrimSpace(run(t, ".", nil, "npm", "config", "get", "registry", "--loglevel=silent"))
 	shell = newUser(t, "npm_config_registry="+registry, "npm_config_audit=false", "npm_config_update_notifier=false",
-		"NODE_ENV=production", "NODE_PATH=")
+		"NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true")
 	shell(`echo '{}' >package.json
 		npm install --legacy-peer-deps keyv@6.2.0 express-rate-limit@7.5.0 express-session@1.19.0
 		` + commands + `

@@ -108,6 +108,7 @@ func TestNode(t *testing.T) {
 		world := append(newWorld(t), newTLSNode(t)...)
 		t.Log(run(t, site, world, programs+"/vitest", "run", "--no-cache", "--testTimeout=60000", "keyv.spec"))
 		t.Log(run(t, site, world, "node", "all.mjs"))
+		t.Log(run(t, site, world, "node", "tracing.mjs"))
 	})
 
 	t.Run("faults", func(t *testing.T) {

@@ -25,6 +25,8 @@ type fault struct {
 	// The node's answer has an idle session's 57P01 at its end. The connection only ends at the next statement.
 	stopAfterAnswer bool
 	swallow         bool // it is neither run nor answered
+	// The node only receives it after a login has been refused, so its connection is busy until then.
+	awaitRefusedLogin bool
 }
 
 // A relay passes the connections of a client to a node, and lets statements fail.
@@ -34,6 +36,10 @@ type relay struct {
 	choose   atomic.Pointer[func(isWrite bool) fault] // nil: no faults
 	// stopAfterLogin is like stopAfterAnswer, for the next login.
 	stopAfterLogin atomic.Bool
+	// New logins are refused as by a full server, or get no answer as from a frozen server.
+	refuseLogins, holdLogins atomic.Bool
+	refusedLogin             chan struct{} // it is closed at the first refusal
+	noteRefusedLogin         func()
 
 	mu       sync.Mutex
 	conns    []net.Conn
@@ -46,8 +52,10 @@ func newRelay(t *testing.T, node string) *relay {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &relay{listener: listener, node: node}
+	r := &relay{listener: listener, node: node, refusedLogin: make(chan struct{})}
+	r.noteRefusedLogin = sync.OnceFunc(func() { close(r.refusedLogin) })
 	t.Cleanup(func() {
+		r.noteRefusedLogin()
 		r.cut()
 		_ = listener.Close()
 	})
@@ -85,6 +93,28 @@ func (r *relay) hasSeenStartup(text string) bool {
 	return strings.Contains(string(r.startups), text)
 }
 
+// logins returns the number of connections so far.
+func (r *relay) logins() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.conns)
+}
+
+// failLogin reports whether it has refused a client's login, or held it until the client has left.
+func (r *relay) failLogin(client net.Conn) bool {
+	switch {
+	case r.refuseLogins.Load():
+		_, _ = readMessage(client, 0)
+		_, _ = client.Write(errorResponse("FATAL", "53300", ""))
+		r.noteRefusedLogin()
+	case r.holdLogins.Load():
+		_, _ = io.Copy(io.Discard, client)
+	default:
+		return false
+	}
+	return true
+}
+
 func (r *relay) admit(conn net.Conn) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -96,7 +126,7 @@ var writeCall = regexp.MustCompile(`raftable_(cas|expiring|add)\(|, NULL\)`)
 
 func (r *relay) serve(client net.Conn) {
 	defer func() { _ = client.Close() }()
-	if !r.admit(client) {
+	if !r.admit(client) || r.failLogin(client) {
 		return
 	}
 	server, err := net.Dial("tcp", r.node)
@@ -135,6 +165,9 @@ func (r *relay) serve(client net.Conn) {
 		isStatement := data[0] == 'P' || data[0] == 'Q'
 		if choose := r.choose.Load(); choose != nil && isStatement {
 			f = (*choose)(writeCall.Match(data))
+		}
+		if f.awaitRefusedLogin {
+			<-r.refusedLogin
 		}
 
 		switch {
