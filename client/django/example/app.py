@@ -33,8 +33,8 @@ settings.configure(
         # After "raftproxy cache add cache/", the group evicts pages when the table fills up.
         "pages": {"BACKEND": "raftproxy_django.Cache", "LOCATION": NODES, "OPTIONS": {"PREFIX": "cache/"}},
     },
-    # Without DEBUG, Django would not print errors.
-    LOGGING={"version": 1, "handlers": {"log": {"class": "logging.StreamHandler"}}, "root": {"handlers": ["log"]}},
+    # Without DEBUG, Django's own configuration would hide errors. Python's default prints them.
+    LOGGING_CONFIG=None,
 )
 
 
