@@ -4,11 +4,11 @@ import os
 import re
 import socket
 import threading
-import time
 
 from django.core.exceptions import ImproperlyConfigured
 
 from . import drivers
+from .background import wait_until
 from .drivers import Address, ConnectionLost, NoAnswer
 
 
@@ -39,15 +39,11 @@ def through_standby(address: Address) -> Address:
 
 
 class Lookup:
-    """Finds the IP addresses of a host in a thread, because getaddrinfo has no time limit.
-
-    It is no Future, because an exception from a signal handler could leave the lock of a Future held.
-    """
+    """Finds the IP addresses of a host in a thread, because getaddrinfo has no time limit."""
 
     def __init__(self, host: str) -> None:
         self.result: list[str] | Exception | None = None
-        self.thread = threading.Thread(target=self._run, args=[host], daemon=True)
-        self.thread.start()
+        threading.Thread(target=self._run, args=[host], daemon=True).start()
 
     def _run(self, host: str) -> None:
         try:
@@ -70,11 +66,11 @@ class Resolver:
             return address
 
         with self._lock:
-            lookup = self._lookups.get(host)
-            if not lookup or lookup.result is not None:
-                lookup = self._lookups[host] = Lookup(host)
+            if host not in self._lookups or self._lookups[host].result is not None:
+                self._lookups[host] = Lookup(host)
+            lookup = self._lookups[host]
 
-        lookup.thread.join(max(0, end - time.monotonic()))
+        wait_until(lambda: lookup.result is not None, end)
         found = lookup.result
         if found is None:
             raise NoAnswer(f'the host name "{host}" was not resolved in time')

@@ -69,7 +69,7 @@ class Nodes:
         self._reserve = 0.1 * time_limit
 
         self._turns = Turns(max_connections)
-        self._pool = Pool(locations, silence)
+        self._pool = Pool(locations, max_connections, silence)
 
     def begin(self) -> Call:
         return Call(time.monotonic() + self._time_limit)

@@ -4,15 +4,16 @@ They are not Django's connections, so neither side can fail the other's transact
 """
 
 import math
+import random
 import threading
 import time
 from collections.abc import Sequence
 
 from . import drivers
 from .addresses import Resolver, addresses_in, through_standby
-from .background import Background
+from .background import Background, wait_until
 from .drivers import Connection, ConnectionLost, NoAnswer
-from .errors import busy_error
+from .errors import Error, busy_error
 from .turns import NoTurn, Turns
 
 TRUSTED_IDLE = 10  # seconds after which an idle connection may have died unnoticed, as in a frozen process
@@ -36,9 +37,10 @@ class Pool:
     reference to it, so the driver closes it. The thread's next call forgets its entry in _busy.
     """
 
-    def __init__(self, locations: Sequence[str], silence: float) -> None:
+    def __init__(self, locations: Sequence[str], max_connections: int, silence: float) -> None:
         self._addresses = [address for location in locations for address in addresses_in(location)]
         self.nodes = len(self._addresses)
+        self._max_idle = max_connections  # logins in the background can exceed that limit
         self._silence = silence
         self._resolver = Resolver()
         self._return = Background()
@@ -54,6 +56,7 @@ class Pool:
         self.current = 0
         self._idle: list[Connection] = []
         self._busy: dict[int, float] = {}  # when each thread has taken its connection
+        self._answered_at = -math.inf
         self._unanswered_since = math.inf  # when the first attempt began that timed out since the node's last answer
         self._login_failure: str | None = None  # it is set while the calls share the connections
 
@@ -67,20 +70,30 @@ class Pool:
             self.release(node, None)
         if self._uses_standby and self._login_failure is None:
             self._return.begin(lambda: self.release(node, self._log_in(node, math.inf, on_standby=False)))
-            self._return.wait(min(end, self._head_start_end))
+            wait_until(lambda: self._return.has_ended, min(end, self._head_start_end))
 
+        timeout = None  # of this call's login. The node may have become silent during it
         while True:
             idle = self._take_idle(node) if self._login_failure is None else self._take_shared(node, wait_end)
-            if idle and self._is_alive(node, idle, end):
-                return idle
+            if idle:
+                is_trusted = is_recent(idle) and not timeout
+                if is_trusted or self._responds(node, idle, end):
+                    return idle
+                if timeout:
+                    raise timeout
 
+            began = time.monotonic()
             try:
                 return self._open(node, end)
             except ConnectionLost as failure:
+                timeout = failure if isinstance(failure, NoAnswer) else None
                 with self._lock:
-                    if not self._has_working_connection(node) or time.monotonic() >= wait_end:
+                    was_silent = timeout and self._answered_at < began
+                    if was_silent or not self._has_working_connection(node):
                         raise
                     self._login_failure = str(failure)
+            if time.monotonic() >= wait_end:
+                raise self._busy_error()
 
     def release(self, node: int, connection: Connection | None) -> None:
         """Notes that this thread has no connection any longer. It keeps the given one, unless the pool has moved on."""
@@ -88,8 +101,11 @@ class Pool:
             self._busy.pop(threading.get_ident(), None)
             if connection and node == self.current and (self._uses_standby or not connection.on_standby):
                 connection.idle_since = time.time()
+                self._answered_at = time.monotonic()
                 self._unanswered_since = math.inf
                 self._idle.append(connection)
+                if len(self._idle) > self._max_idle:
+                    self._idle.pop(0).close()
             elif connection:
                 connection.close()
             self._wake_first_in_line()
@@ -105,8 +121,8 @@ class Pool:
             self._unanswered_since = min(self._unanswered_since, began)
             return end - self._unanswered_since >= self._silence
 
-    def leave(self, node: int) -> None:
-        """Moves to the node after a failed one, unless another thread has already done so."""
+    def leave(self, node: int, to: int | None = None) -> None:
+        """Moves from a failed node to another, by default the next, unless another thread has already done so."""
         with self._lock:
             if node != self.current:
                 return
@@ -115,7 +131,8 @@ class Pool:
             self._busy.clear()
             self._unanswered_since = math.inf
             self._login_failure = None
-            self.current = (node + 1) % self.nodes  # last, so that an exception leaves no connection to the old node
+            # This comes last, so that an exception leaves no connection to the old node.
+            self.current = (node + 1) % self.nodes if to is None else to
             self._wake_first_in_line()
 
     def fall_back(self) -> None:
@@ -141,9 +158,9 @@ class Pool:
             connection.close()
             self.release(node, None)
 
-    def _is_alive(self, node: int, connection: Connection, end: float) -> bool:
-        """Closes a connection that has died while it was idle. A write on it would have an unknown outcome."""
-        if is_recent(connection) or connection.responds(min(end, time.monotonic() + self._silence / 4)):
+    def _responds(self, node: int, connection: Connection, end: float) -> bool:
+        """Checks a connection, and closes it if it has died. A write on it would have an unknown outcome."""
+        if connection.responds(min(end, time.monotonic() + self._silence / 4)):
             return True
         connection.close()
         self.release(node, None)
@@ -159,7 +176,10 @@ class Pool:
         try:
             return self._line.run("", max(0, wait_end - time.monotonic()), lambda: self._await_idle(node, wait_end))
         except NoTurn:
-            raise busy_error(f"A further login has failed: {self._login_failure}") from None
+            raise self._busy_error() from None
+
+    def _busy_error(self) -> Error:
+        return busy_error(f"A further login has failed: {self._login_failure}")
 
     def _await_idle(self, node: int, wait_end: float) -> Connection | None:
         while True:
@@ -188,10 +208,7 @@ class Pool:
 
     def _open(self, node: int, end: float) -> Connection:
         """Opens a connection for this thread."""
-        if self._uses_standby:
-            connection = self._log_in_anywhere(node, end)
-        else:
-            connection = self._log_in(node, end, on_standby=False)
+        connection = self._log_in_for_pool(node, end)
         with self._lock:
             if node == self.current:
                 self._busy[threading.get_ident()] = time.monotonic()
@@ -199,12 +216,39 @@ class Pool:
 
     def _retry_login(self, node: int) -> None:
         """Ends the sharing if a login succeeds. A standby may have room while the primary has none."""
-        connection = self._log_in_anywhere(node, math.inf)
+        try:
+            connection = self._log_in_anywhere(node, math.inf)
+        except ConnectionLost:
+            if self.nodes == 1:
+                raise
+            self._try_other_node(node)
+            return
+
         with self._lock:
             if node == self.current:
                 self._login_failure = None
                 self._uses_standby = connection.on_standby
         self.release(node, connection)
+
+    def _try_other_node(self, node: int) -> None:
+        """Moves to a random other node if it admits more connections than the calls share.
+
+        For example, only the current node may be at its max-clients. One login would not prove that: a full server may
+        just have had room for it.
+        """
+        other = (node + random.randrange(1, self.nodes)) % self.nodes
+        connections: list[Connection] = []
+        try:
+            while node == self.current and len(connections) <= len(self._idle) + len(self._busy):
+                connections.append(self._log_in_for_pool(other, math.inf))
+            self.leave(node, other)
+        finally:
+            for connection in connections:
+                self.release(other, connection)
+
+    def _log_in_for_pool(self, node: int, end: float) -> Connection:
+        """Logs in as the state of the pool demands: on a standby only if there seems to be no primary."""
+        return self._log_in_anywhere(node, end) if self._uses_standby else self._log_in(node, end, on_standby=False)
 
     def _log_in_anywhere(self, node: int, end: float) -> Connection:
         """Asks for a standby, and tries the usual login if that is refused."""

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import importlib.util
+import math
 import os
 import random
 import signal
@@ -24,6 +25,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from raftproxy_django import Cache, Error, NoRoom, OutcomeUnknown, SessionStore, drivers, entries
+from raftproxy_django.addresses import Resolver
 from raftproxy_django.nodes import Call, Kind
 from raftproxy_django.turns import Turns
 
@@ -438,6 +440,16 @@ class Connections(Base):
             frozen.set("n", 1)
         self.assertEqual((nodes_of(frozen)._pool.current, b.get("n")), (0, 1))
 
+    def test_late_call_with_a_refused_login_keeps_the_node(self):
+        nodes = nodes_of(cache_at([url + "&application_name=late" for url in URLS]))
+        with ThreadPoolExecutor(1) as other_thread:
+            busy = other_thread.submit(nodes._pool.take, 0, math.inf, math.inf).result()
+        self.addCleanup(busy.close)
+        late = Call(time.monotonic() + nodes._reserve)
+        with mock.patch.object(nodes._pool, "_log_in", side_effect=drivers.ConnectionLost("too many clients")):
+            self.assertRaisesRegex(Error, "too many clients.*53300", nodes.query, "SELECT 1", [], late, Kind.READ)
+        self.assertEqual(nodes._pool.current, 0)
+
     def test_hosts_in_one_url(self):
         self.assertTrue(cache_at(URLS[0].replace("@", "@127.0.0.1:1,")).add("k", 1))
 
@@ -508,6 +520,15 @@ class Signals(Base):
         for _ in range(5000):
             self.interrupt(lambda: turns.run("k", 0, int), within=0.0001)
             self.assertEqual((turns._queues, turns._lock.locked()), ({}, False))
+
+    def test_lookup_continues(self):
+        answer = threading.Event()
+        self.addCleanup(answer.set)
+        resolver, address = Resolver(), {"host": "db1"}
+        with mock.patch("socket.getaddrinfo", side_effect=lambda *_, **__: answer.wait() and [(0, 0, 0, 0, ["::1"])]):
+            self.interrupt(lambda: resolver.resolve(address, time.monotonic() + 120), within=0.1)
+            threading.Timer(0.1, answer.set).start()
+            self.assertEqual(resolver.resolve(address, time.monotonic() + 120)["hostaddr"], "::1")
 
     def test_calls_continue(self):
         cache = cache_at(URLS[0].replace("127.0.0.1", "localhost") + "&application_name=signals", MAX_CONNECTIONS=1)

@@ -36,7 +36,7 @@ export class KeyvStore extends EventEmitter {
     const has = async (name: string) => (await this.get(name)) !== undefined
     Object.assign(this, {
       has,
-      getMany: (names: string[]) => Promise.all(names.map((name) => this.get(name))),
+      getMany: (names: string[]) => Promise.all(names.map((name) => this.#get(name))),
       hasMany: (names: string[]) => Promise.all(names.map(has)),
       setMany: (entries: { key: string; value: unknown; ttl?: number }[]) =>
         Promise.all(entries.map(({ key, value, ttl }) => this.set(key, value, ttl))),
@@ -47,8 +47,7 @@ export class KeyvStore extends EventEmitter {
 
   async get<Value>(name: string): Promise<Value | undefined> {
     try {
-      const entry = await this.#table.cache.get(this.#key(name))
-      return entry && JSON.parse(entry.data)
+      return await this.#get(name)
     } catch (error) {
       // Keyv 5 reports the errors of other calls, but turns this one into a silent miss.
       if (this.listenerCount('error') > 0) this.emit('error', error)
@@ -70,6 +69,11 @@ export class KeyvStore extends EventEmitter {
   /** Deletes the values of this namespace. */
   clear(): Promise<void> {
     return this.#table.cache.clear(this.#folder())
+  }
+
+  async #get<Value>(name: string): Promise<Value | undefined> {
+    const entry = await this.#table.cache.get(this.#key(name))
+    return entry && JSON.parse(entry.data)
   }
 
   #folder(): string {

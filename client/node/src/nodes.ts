@@ -38,7 +38,7 @@ export class Nodes {
     this.timeLimit = timeLimit
     this.readLimit = Math.ceil(0.75 * silence)
     this.#permits = new Permits(maxConnections)
-    this.#pool = new Pool(configs, silence)
+    this.#pool = new Pool(configs, maxConnections, silence)
   }
 
   /** Runs a statement. If its node fails, the next one gets it, unless a 'write' might then run twice. */

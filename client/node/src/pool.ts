@@ -28,11 +28,13 @@ export class Pool {
   closed = false
 
   readonly #configs: ClientConfig[]
+  readonly #maxIdle: number // logins in the background can exceed the limit of connections
   readonly #silence: number
 
   // These fields describe the current node.
   #idle: Connection[] = []
   readonly #busy = new Map<Connection, number>() // when a call has taken each connection
+  #answeredAt = -Infinity
   #unansweredSince = Infinity // when the first attempt began that timed out since the node's last answer
   #loginFailure?: string // it is set while the calls share the connections
 
@@ -44,9 +46,10 @@ export class Pool {
   readonly #line = new Permits(1) // of the calls that share the connections
   #wakeFirstInLine?: () => void
 
-  constructor(configs: ClientConfig[], silence: number) {
+  constructor(configs: ClientConfig[], maxConnections: number, silence: number) {
     this.#configs = configs
     this.nodes = configs.length
+    this.#maxIdle = maxConnections
     this.#silence = silence
   }
 
@@ -64,17 +67,26 @@ export class Pool {
       if (headStart > 0) await Promise.race([this.#return.latest, sleep(headStart)])
     }
 
+    let timeout: NoAnswer | undefined // of this call's login. The node may have become silent during it
     for (;;) {
       const idle = this.#isSharing
         ? await this.#line.run(call, () => this.#awaitIdle(node, call))
         : this.#takeIdle(node)
-      if (idle && (await this.#isAlive(node, idle, end))) return idle
+      if (idle) {
+        const isTrusted = isRecent(idle) && !timeout
+        if (isTrusted || (await this.#responds(node, idle, end))) return idle
+        if (timeout) throw timeout
+      }
 
+      const began = performance.now()
       try {
         return await this.#open(node, end)
       } catch (error) {
-        if (!this.#hasWorkingConnection(node) || performance.now() >= call.waitEnd) throw error
+        timeout = error instanceof NoAnswer ? error : undefined
+        const wasSilent = timeout && this.#answeredAt < began
+        if (wasSilent || !this.#hasWorkingConnection(node)) throw error
         this.#loginFailure = (error as ConnectionLost).message
+        if (performance.now() >= call.waitEnd) throw this.#busyError()
       }
     }
   }
@@ -87,8 +99,10 @@ export class Pool {
     const isObsolete = node !== this.current || this.closed || (connection.onStandby && !this.#usesStandby)
     if (connection.ended || isObsolete) return connection.close()
     connection.idleSince = Date.now()
+    this.#answeredAt = performance.now()
     this.#unansweredSince = Infinity
     this.#idle.push(connection)
+    if (this.#idle.length > this.#maxIdle) this.#idle.shift()?.close()
   }
 
   /**
@@ -101,10 +115,10 @@ export class Pool {
     return end - this.#unansweredSince >= this.#silence
   }
 
-  /** Moves to the node after a failed one, unless another call has already done so. */
-  leave(node: number): void {
+  /** Moves from a failed node to the next, unless another call has already done so. */
+  leave(node: number, next = (node + 1) % this.nodes): void {
     if (node !== this.current) return
-    this.current = (node + 1) % this.nodes
+    this.current = next
     this.#closeIdle()
     this.#busy.clear()
     this.#unansweredSince = Infinity
@@ -139,10 +153,9 @@ export class Pool {
     return connection
   }
 
-  /** Checks a connection that was idle, and releases it if it has died. A write on it would have an unknown outcome. */
-  async #isAlive(node: number, connection: Connection, end: number): Promise<boolean> {
-    const limit = Math.min(end, performance.now() + this.#silence / 4)
-    if (isRecent(connection) || (await connection.responds(limit))) return true
+  /** Checks a connection, and releases it if it has died. A write on it would have an unknown outcome. */
+  async #responds(node: number, connection: Connection, end: number): Promise<boolean> {
+    if (await connection.responds(Math.min(end, performance.now() + this.#silence / 4))) return true
     this.release(node, connection)
     return false
   }
@@ -163,13 +176,17 @@ export class Pool {
       if (node !== this.current) throw new ConnectionLost('the node has failed during another call')
       const idle = this.#takeIdle(node)
       if (this.#busy.size === 0) this.#loginFailure = undefined // no connection is left to share
-      if (this.#isSharing) this.#retry.begin(() => this.#retryLogin(node))
+      if (this.#isSharing) this.#retry.begin(() => this.#retryLogin(node).catch(() => this.#tryOtherNode(node)))
       if (idle || !this.#isSharing) return idle
 
       if (await this.#isWokenBy(Math.min(this.#silentAt(), call.waitEnd))) continue
       if (!this.#hasWorkingConnection(node)) throw new NoAnswer('the node did not answer in time')
-      if (performance.now() >= call.waitEnd) throw busyError(`A further login has failed: ${this.#loginFailure}`)
+      if (performance.now() >= call.waitEnd) throw this.#busyError()
     }
+  }
+
+  #busyError(): Error {
+    return busyError(`A further login has failed: ${this.#loginFailure}`)
   }
 
   /** Lets the first call in line sleep until `end`, and reports whether it was woken earlier. */
@@ -186,7 +203,7 @@ export class Pool {
 
   /** Opens a connection for a call. */
   async #open(node: number, end: number): Promise<Connection> {
-    const connection = await (this.#usesStandby ? this.#logInAnywhere(node, end) : this.#logIn(node, end))
+    const connection = await this.#logInForPool(node, end)
     if (node === this.current) this.#busy.set(connection, performance.now())
     return connection
   }
@@ -203,6 +220,30 @@ export class Pool {
       this.#usesStandby = connection.onStandby
     }
     this.release(node, connection)
+  }
+
+  /**
+   * Moves to a random other node if it admits more connections than the calls share, as when only the current node is
+   * at its max-clients. One login would not prove that: a full server may just have had room for it.
+   */
+  async #tryOtherNode(node: number): Promise<void> {
+    const other = (node + 1 + Math.floor(Math.random() * (this.nodes - 1))) % this.nodes
+    if (other === node) throw new ConnectionLost('there is no other node')
+
+    const connections: Connection[] = []
+    try {
+      while (node === this.current && connections.length <= this.#idle.length + this.#busy.size) {
+        connections.push(await this.#logInForPool(other, Infinity, { inBackground: true }))
+      }
+      this.leave(node, other)
+    } finally {
+      for (const connection of connections) this.release(other, connection)
+    }
+  }
+
+  /** Logs in as the state of the pool demands: on a standby only if there seems to be no primary. */
+  #logInForPool(node: number, end: number, login: Login = {}): Promise<Connection> {
+    return this.#usesStandby ? this.#logInAnywhere(node, end, login) : this.#logIn(node, end, login)
   }
 
   /** Asks for a standby, and tries the usual login if that is refused. */

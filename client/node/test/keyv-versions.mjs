@@ -61,6 +61,14 @@ for (const [version, Keyv] of [[5, Keyv5], [6, Keyv6]]) {
   })
 }
 
+test('Keyv 6 reports a failed list once', async () => {
+  const cache = new Keyv6({ store: storeAt(newPrefix(), env.POSTGRES_URL) })
+  const codes = []
+  cache.on('error', ({ code }) => codes.push(code))
+  assert.deepEqual(await cache.getMany(['x', 'y', 'z']), [undefined, undefined, undefined])
+  assert.deepEqual(codes, ['42883'])
+})
+
 test('Keyv 6 throws without a listener', async () => {
   await assert.rejects(new Keyv6({ store: storeAt(newPrefix(), env.POSTGRES_URL) }).get('k'), /PostgreSQL itself/)
 })

@@ -255,6 +255,27 @@ test('only a series of late calls leaves a silent node', async (t) => {
   assert.deepEqual(ports.slice(0, 5), [0, 0, 0, 0, 1].map((node) => Number(new URL(URLS[node]).port)))
 })
 
+test('a late call whose login is refused keeps the node', async (t) => {
+  const cache = new KeyvStore({ table: tableAt(URLS, { timeLimit: 60_000 }), prefix: newPrefix() })
+  await cache.get('k')
+  const release = hold(t, () => true)
+  let now = performance.now()
+  t.mock.method(performance, 'now', () => now)
+  const { mock } = t.mock.method(pg.Client.prototype, 'connect', async () => {
+    throw new Error('too many clients')
+  })
+
+  const occupying = cache.set('k', 1)
+  await setImmediate()
+  now -= 55_000
+  const late = cache.get('other')
+  now += 55_000
+  await assert.rejects(late, { code: '53300', message: /too many clients/ })
+  release()
+  await occupying
+  assert.equal(mock.callCount(), 1)
+})
+
 test('calls that share a statement fail at their own time limits', async (t) => {
   const cache = new KeyvStore({ table: tableAt(URLS[0], { timeLimit: 3000 }), prefix: newPrefix() })
   await eventually(() => cache.get('k'))

@@ -22,7 +22,7 @@ func refuseNextCall(t *testing.T, r *relay, c client) (check func()) {
 	r.refuseLogins.Store(true)
 
 	var arrived atomic.Bool
-	r.setFaults(func(bool) fault { return fault{awaitRefusedLogin: !arrived.Swap(true)} })
+	r.setFaults(func(bool) fault { return fault{awaitFailedLogin: !arrived.Swap(true)} })
 	await := c.begin("load", missing, 0)
 	for end := time.Now().Add(poll.Limit); !arrived.Load() && time.Now().Before(end); {
 		time.Sleep(time.Millisecond)
@@ -47,10 +47,10 @@ func (c client) burst(t *testing.T) {
 }
 
 // limitedUser creates a role that may have one session on each server. It returns its name and its URL.
-func limitedUser(t *testing.T, l language, primary, address string) (name, url string) {
+func limitedUser(t *testing.T, l language, primary string, addresses ...string) (name, url string) {
 	name = "with_" + l.driver
 	e2e.MustPsql(t, primary, "CREATE ROLE "+name+" LOGIN PASSWORD 'secret' CONNECTION LIMIT 1")
-	return name, urlOf(name, address)
+	return name, urlOf(name, addresses...)
 }
 
 func sessionsOf(user string) string {
@@ -65,17 +65,17 @@ func TestFullServer(t *testing.T) {
 	server := n.Postgres.URL()
 	forEach(t, allDrivers, func(t *testing.T, l language) {
 		r := newRelay(t, n.Listen)
-		user, url := limitedUser(t, l, server, r.listener.Addr().String())
+		user, url := limitedUser(t, l, server, r.listener.Addr().String(), r.listener.Addr().String())
 		c := l.install(t, checkout)().client(url, newPrefix())
 		c.must(t, "get", "k", 0)
 		backend := e2e.MustPsql(t, server, sessionsOf(user))
 
-		// Each of the other nine connections may fail once. A retry asks for a standby, and then for the primary.
+		// Each of the other nine connections may fail once. A retry asks for a standby, the primary and another node.
 		began := time.Now()
 		for r.logins() < 2 || time.Since(began) < 3*time.Second {
 			c.burst(t)
 		}
-		if got, most := r.logins(), 10+2*(1+int(time.Since(began).Seconds())); got > most {
+		if got, most := r.logins(), 10+3*(1+int(time.Since(began).Seconds())); got > most {
 			t.Errorf("the client has made %d logins in %v, want at most %d", got, time.Since(began), most)
 		}
 		poll.Until(t, "the client has only its first connection", func() bool {
@@ -109,7 +109,7 @@ func TestFullPrimary(t *testing.T) {
 	})
 }
 
-// TestFailedLogins lets logins fail on the first of two nodes, while a client has a connection to it.
+// TestFailedLogins lets logins fail while a client has a connection to the first of two nodes.
 func TestFailedLogins(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -128,30 +128,66 @@ func TestFailedLogins(t *testing.T) {
 			t.Parallel()
 			c, first, second := connect(t)
 			first.holdLogins.Store(true)
+			second.holdLogins.Store(true)
 			for first.logins() == 1 {
 				c.burst(t)
 			}
 			c.burst(t)
-			if second.logins() > 0 {
-				t.Error("the client has left a node whose connection works")
+		})
+
+		t.Run("full node", func(t *testing.T) {
+			t.Parallel()
+			c, first, second := connect(t)
+			first.refuseLogins.Store(true)
+			poll.Until(t, "the client grows on the other node", func() bool {
+				c.burst(t)
+				return second.logins() > 2
+			})
+		})
+
+		// A write waits for its whole time limit, so the next call must notice the silence itself.
+		t.Run("silent node", func(t *testing.T) {
+			t.Parallel()
+			c, first, _ := connect(t)
+			first.holdLogins.Store(true)
+			swallowWrite(t, first, c)
+			c.must(t, "set", "k", 1)
+		})
+
+		t.Run("silent node after a refused login", func(t *testing.T) {
+			t.Parallel()
+			c, first, second := connect(t)
+			first.refuseLogins.Store(true)
+			second.refuseLogins.Store(true)
+			swallowWrite(t, first, c)
+			if message := c.call("get", "k", 0).Message; !strings.Contains(message, "no node of raftproxy is available") {
+				t.Errorf("the call has not left the node. Its error is %q", message)
 			}
 		})
 
-		// A write waits for its whole time limit, so the read must notice the silence itself.
-		for name, fail := range map[string]func(*relay){
-			"silent node":                       func(r *relay) { r.holdLogins.Store(true) },
-			"silent node after a refused login": func(r *relay) { r.refuseLogins.Store(true) },
-		} {
-			t.Run(name, func(t *testing.T) {
-				t.Parallel()
-				c, first, _ := connect(t)
-				var swallowed atomic.Bool
-				first.setFaults(func(bool) fault { swallowed.Store(true); return fault{swallow: true} })
-				fail(first)
-				c.begin("set", "lost", 1)
-				poll.Until(t, "the write occupies the connection", swallowed.Load)
-				c.must(t, "get", "k", 0)
+		t.Run("node falls silent during a login", func(t *testing.T) {
+			t.Parallel()
+			c, first, _ := connect(t)
+			first.holdLogins.Store(true)
+			var statements atomic.Int64
+			first.setFaults(func(bool) fault {
+				isFirst := statements.Add(1) == 1
+				return fault{awaitFailedLogin: isFirst, swallow: !isFirst}
 			})
-		}
+			c.begin("get", "other", 0)
+			poll.Until(t, "the read occupies the connection", func() bool { return statements.Load() > 0 })
+			c.must(t, "set", "k", 1)
+		})
 	})
+}
+
+// swallowWrite occupies a client's only connection with a write that gets no answer.
+func swallowWrite(t *testing.T, r *relay, c client) {
+	var swallowed atomic.Bool
+	r.setFaults(func(bool) fault {
+		swallowed.Store(true)
+		return fault{swallow: true}
+	})
+	c.begin("set", "lost", 1)
+	poll.Until(t, "the write occupies the connection", swallowed.Load)
 }

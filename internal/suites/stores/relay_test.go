@@ -25,8 +25,8 @@ type fault struct {
 	// The node's answer has an idle session's 57P01 at its end. The connection only ends at the next statement.
 	stopAfterAnswer bool
 	swallow         bool // it is neither run nor answered
-	// The node only receives it after a login has been refused, so its connection is busy until then.
-	awaitRefusedLogin bool
+	// The node only receives it after a login has been refused or held, so its connection is busy until then.
+	awaitFailedLogin bool
 }
 
 // A relay passes the connections of a client to a node, and lets statements fail.
@@ -38,8 +38,8 @@ type relay struct {
 	stopAfterLogin atomic.Bool
 	// New logins are refused as by a full server, or get no answer as from a frozen server.
 	refuseLogins, holdLogins atomic.Bool
-	refusedLogin             chan struct{} // it is closed at the first refusal
-	noteRefusedLogin         func()
+	failedLogin              chan struct{} // it is closed at the first such login
+	noteFailedLogin          func()
 
 	mu       sync.Mutex
 	conns    []net.Conn
@@ -52,10 +52,10 @@ func newRelay(t *testing.T, node string) *relay {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &relay{listener: listener, node: node, refusedLogin: make(chan struct{})}
-	r.noteRefusedLogin = sync.OnceFunc(func() { close(r.refusedLogin) })
+	r := &relay{listener: listener, node: node, failedLogin: make(chan struct{})}
+	r.noteFailedLogin = sync.OnceFunc(func() { close(r.failedLogin) })
 	t.Cleanup(func() {
-		r.noteRefusedLogin()
+		r.noteFailedLogin()
 		r.cut()
 		_ = listener.Close()
 	})
@@ -106,8 +106,9 @@ func (r *relay) failLogin(client net.Conn) bool {
 	case r.refuseLogins.Load():
 		_, _ = readMessage(client, 0)
 		_, _ = client.Write(errorResponse("FATAL", "53300", ""))
-		r.noteRefusedLogin()
+		r.noteFailedLogin()
 	case r.holdLogins.Load():
+		r.noteFailedLogin()
 		_, _ = io.Copy(io.Discard, client)
 	default:
 		return false
@@ -166,8 +167,8 @@ func (r *relay) serve(client net.Conn) {
 		if choose := r.choose.Load(); choose != nil && isStatement {
 			f = (*choose)(writeCall.Match(data))
 		}
-		if f.awaitRefusedLogin {
-			<-r.refusedLogin
+		if f.awaitFailedLogin {
+			<-r.failedLogin
 		}
 
 		switch {
