@@ -97,7 +97,7 @@ class Nodes:
             connection = None
             timed_out = False
             try:
-                connection = pool.take(node, end - self._reserve, end)
+                connection = pool.take(node, end)
                 return self._use(node, connection, sql, values, end if kind is Kind.WRITE else pool.next_limit(end))
             except ConnectionLost as lost:
                 if connection and kind is not Kind.READ and not connection.has_skipped(lost):

@@ -64,7 +64,7 @@ class Pool:
         """Returns the time until which a node may be silent from now on."""
         return min(end, time.monotonic() + self._silence)
 
-    def take(self, node: int, wait_end: float, end: float) -> Connection:
+    def take(self, node: int, end: float) -> Connection:
         """Returns a connection, which the caller must release. It raises ConnectionLost or Error."""
         if threading.get_ident() in self._busy:
             self.release(node, None)
@@ -74,7 +74,7 @@ class Pool:
 
         timeout = None  # of this call's login. The node may have become silent during it
         while True:
-            idle = self._take_idle(node) if self._login_failure is None else self._take_shared(node, wait_end)
+            idle = self._take_idle(node) if self._login_failure is None else self._take_shared(node, end)
             if idle:
                 is_trusted = is_recent(idle) and not timeout
                 if is_trusted or self._responds(node, idle, end):
@@ -92,8 +92,6 @@ class Pool:
                     if was_silent or not self._has_working_connection(node):
                         raise
                     self._login_failure = str(failure)
-            if time.monotonic() >= wait_end:
-                raise self._busy_error()
 
     def release(self, node: int, connection: Connection | None) -> None:
         """Notes that this thread has no connection any longer. It keeps the given one, unless the pool has moved on."""
@@ -171,36 +169,35 @@ class Pool:
         silent_at = max(self._busy.values(), default=-math.inf) + self._silence
         return node == self.current and (any(map(is_recent, self._idle)) or time.monotonic() < silent_at)
 
-    def _take_shared(self, node: int, wait_end: float) -> Connection | None:
+    def _take_shared(self, node: int, end: float) -> Connection | None:
         """Waits until a shared connection is idle. It returns None if the calls may log in again."""
+        # A statement that runs out of time closes its connection, which no login could replace.
+        latest_start = end - self._silence / 2
+        seconds = max(0, latest_start - time.monotonic())
         try:
-            return self._line.run("", max(0, wait_end - time.monotonic()), lambda: self._await_idle(node, wait_end))
+            return self._line.run("", seconds, lambda: self._await_idle(node, latest_start))
         except NoTurn:
-            raise self._busy_error() from None
+            raise busy_error(f"A further login has failed: {self._login_failure}") from None
 
-    def _busy_error(self) -> Error:
-        return busy_error(f"A further login has failed: {self._login_failure}")
-
-    def _await_idle(self, node: int, wait_end: float) -> Connection | None:
+    def _await_idle(self, node: int, latest_start: float) -> Connection | None:
         while True:
-            if self._login_failure is not None:
-                self._retry.begin(lambda: self._retry_login(node))
-            if idle := self._take_idle(node):
-                return idle
-
             with self._lock:
                 if node != self.current:
                     raise ConnectionLost("the node has failed during another call")
                 if not self._busy and not self._idle:  # no connection is left to share
                     self._login_failure = None
                 if self._login_failure is None:
-                    return None
-                if not self._has_working_connection(node):
+                    break
+                if not self._idle and not self._has_working_connection(node):
                     raise NoAnswer("the node did not answer in time")
 
-            if (seconds := wait_end - time.monotonic()) <= 0:
+            self._retry.begin(lambda: self._retry_login(node))
+            if (seconds := latest_start - time.monotonic()) <= 0:
                 raise NoTurn
+            if idle := self._take_idle(node):
+                return idle
             self._changed.acquire(timeout=min(seconds, LONGEST_SLEEP))
+        return self._take_idle(node)
 
     def _wake_first_in_line(self) -> None:
         if self._changed.locked():
@@ -239,12 +236,19 @@ class Pool:
         other = (node + random.randrange(1, self.nodes)) % self.nodes
         connections: list[Connection] = []
         try:
-            while node == self.current and len(connections) <= len(self._idle) + len(self._busy):
+            while len(connections) <= len(self._idle) + len(self._busy):
                 connections.append(self._log_in_for_pool(other, math.inf))
-            self.leave(node, other)
-        finally:
+            # A node without a majority also admits logins, but fails a linearizable read.
+            read = f"SELECT raftable('', timeout_ms => {math.ceil(500 * self._silence)})"
+            connections[0].query(read, [], self.next_limit(math.inf))
+        except (ConnectionLost, Error) as error:
             for connection in connections:
-                self.release(other, connection)
+                connection.close()
+            raise ConnectionLost(str(error)) from None
+
+        self.leave(node, other)
+        for connection in connections:
+            self.release(other, connection)
 
     def _log_in_for_pool(self, node: int, end: float) -> Connection:
         """Logs in as the state of the pool demands: on a standby only if there seems to be no primary."""

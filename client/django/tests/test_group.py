@@ -443,7 +443,7 @@ class Connections(Base):
     def test_late_call_with_a_refused_login_keeps_the_node(self):
         nodes = nodes_of(cache_at([url + "&application_name=late" for url in URLS]))
         with ThreadPoolExecutor(1) as other_thread:
-            busy = other_thread.submit(nodes._pool.take, 0, math.inf, math.inf).result()
+            busy = other_thread.submit(nodes._pool.take, 0, math.inf).result()
         self.addCleanup(busy.close)
         late = Call(time.monotonic() + nodes._reserve)
         with mock.patch.object(nodes._pool, "_log_in", side_effect=drivers.ConnectionLost("too many clients")):

@@ -70,7 +70,7 @@ export class Pool {
     let timeout: NoAnswer | undefined // of this call's login. The node may have become silent during it
     for (;;) {
       const idle = this.#isSharing
-        ? await this.#line.run(call, () => this.#awaitIdle(node, call))
+        ? await this.#line.run(call, () => this.#awaitIdle(node, end))
         : this.#takeIdle(node)
       if (idle) {
         const isTrusted = isRecent(idle) && !timeout
@@ -86,7 +86,6 @@ export class Pool {
         const wasSilent = timeout && this.#answeredAt < began
         if (wasSilent || !this.#hasWorkingConnection(node)) throw error
         this.#loginFailure = (error as ConnectionLost).message
-        if (performance.now() >= call.waitEnd) throw this.#busyError()
       }
     }
   }
@@ -171,22 +170,23 @@ export class Pool {
   }
 
   /** Waits until a shared connection is idle. It returns undefined if the calls may log in again. */
-  async #awaitIdle(node: number, call: Call): Promise<Connection | undefined> {
+  async #awaitIdle(node: number, end: number): Promise<Connection | undefined> {
+    // A statement that runs out of time closes its connection, which no login could replace.
+    const latestStart = end - this.#silence / 2
     for (;;) {
       if (node !== this.current) throw new ConnectionLost('the node has failed during another call')
+      if (this.#isSharing && performance.now() >= latestStart && this.#hasWorkingConnection(node)) {
+        throw busyError(`A further login has failed: ${this.#loginFailure}`)
+      }
+
       const idle = this.#takeIdle(node)
       if (this.#busy.size === 0) this.#loginFailure = undefined // no connection is left to share
       if (this.#isSharing) this.#retry.begin(() => this.#retryLogin(node).catch(() => this.#tryOtherNode(node)))
       if (idle || !this.#isSharing) return idle
 
-      if (await this.#isWokenBy(Math.min(this.#silentAt(), call.waitEnd))) continue
+      if (await this.#isWokenBy(Math.min(this.#silentAt(), latestStart))) continue
       if (!this.#hasWorkingConnection(node)) throw new NoAnswer('the node did not answer in time')
-      if (performance.now() >= call.waitEnd) throw this.#busyError()
     }
-  }
-
-  #busyError(): Error {
-    return busyError(`A further login has failed: ${this.#loginFailure}`)
   }
 
   /** Lets the first call in line sleep until `end`, and reports whether it was woken earlier. */
@@ -232,9 +232,12 @@ export class Pool {
 
     const connections: Connection[] = []
     try {
-      while (node === this.current && connections.length <= this.#idle.length + this.#busy.size) {
+      while (connections.length <= this.#idle.length + this.#busy.size) {
         connections.push(await this.#logInForPool(other, Infinity, { inBackground: true }))
       }
+      // A node without a majority also admits logins, but fails a linearizable read.
+      const read = `SELECT raftable('', timeout_ms => ${Math.ceil(this.#silence / 2)})`
+      await connections[0].query(read, [], this.nextLimit(Infinity))
       this.leave(node, other)
     } finally {
       for (const connection of connections) this.release(other, connection)

@@ -145,6 +145,24 @@ func TestFailedLogins(t *testing.T) {
 			})
 		})
 
+		t.Run("the other node has no majority", func(t *testing.T) {
+			t.Parallel()
+			c, first, second := connect(t)
+			first.refuseLogins.Store(true)
+			var reads atomic.Int64
+			second.setFaults(func(isWrite bool) fault {
+				if isWrite {
+					t.Error("the client has moved")
+				}
+				reads.Add(1)
+				return fault{refusal: "55000"}
+			})
+			poll.Until(t, "the client tries the other node twice", func() bool {
+				c.burst(t)
+				return reads.Load() > 1
+			})
+		})
+
 		// A write waits for its whole time limit, so the next call must notice the silence itself.
 		t.Run("silent node", func(t *testing.T) {
 			t.Parallel()
