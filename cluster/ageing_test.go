@@ -267,7 +267,7 @@ func (a *ageing) checkReplay(n *Node) int64 {
 	st := n.Status()
 	operations := n.fsm.UnsavedOperations()
 	// A command may be applied between two checks of compactLog.
-	if limit := 2*max(st.Keys+st.Bytes>>10, n.cfg.SnapshotEntries) + counterBatch; operations > limit {
+	if limit := 2*max(st.Keys+st.Bytes>>10, n.cfg.SnapshotEntries) + valueBatch; operations > limit {
 		a.t.Fatalf("a start of member %d replays %d operations for %d keys with %d bytes, want at most %d",
 			st.Number, operations, st.Keys, st.Bytes, limit)
 	}

@@ -201,13 +201,13 @@ func (t *table) surveyNow(all prefixes) survey {
 }
 
 // cachedValues yields the leases and the sizes of the expiring values under the prefixes, the oldest first.
-func (t *table) cachedValues(all prefixes) iter.Seq2[state.CounterLease, footprint] {
-	return func(yield func(state.CounterLease, footprint) bool) {
+func (t *table) cachedValues(all prefixes) iter.Seq2[state.ExpiringLease, footprint] {
+	return func(yield func(state.ExpiringLease, footprint) bool) {
 		if len(all) == 0 {
 			return
 		}
 		var key []byte
-		for lease := range t.fsm.OldestCounters() {
+		for lease := range t.fsm.OldestExpiring() {
 			if !all.cover(lease.Key) {
 				continue
 			}

@@ -107,9 +107,9 @@ func (n *Node) busiestLocks(limit int) (LockList, iter.Seq2[LeaseStatus, error],
 		l.Waiters, l.OmittedWaiters = firstOf(l.Waiters, limit)
 	}
 
-	keys, leases, counters := n.fsm.ExpiringKeys(limit)
-	list.OmittedLeases = leases + counters
-	list.OmittedCounters = counters
+	keys, leases, values := n.fsm.ExpiringKeys(limit)
+	list.OmittedLeases = leases + values
+	list.OmittedCounters = values
 	return list, n.describeLeases(keys, limit == math.MaxInt), nil
 }
 
@@ -120,12 +120,12 @@ func (n *Node) describeLeases(keys iter.Seq[state.ExpiringKey], withSums bool) i
 		var value []byte
 		var err error
 		for k := range keys {
-			l := LeaseStatus{Key: k.Key, RemainingSeconds: secondsOf(k.Left), TTLSeconds: secondsOf(k.TTL), Counter: k.Counter}
-			if withSums || !k.Counter {
+			l := LeaseStatus{Key: k.Key, RemainingSeconds: secondsOf(k.Left), TTLSeconds: secondsOf(k.TTL), Counter: k.IsValue}
+			if withSums || !k.IsValue {
 				value, _, err = n.Get(value[:0], []byte(k.Key))
 				l.Holder = strings.ToValidUTF8(string(value[:min(len(value), maxLeaseHolder)]), "")
 			}
-			if k.Counter && !isInteger(l.Holder) {
+			if k.IsValue && !isInteger(l.Holder) {
 				l.Holder = ""
 			}
 			if !yield(l, err) || err != nil {

@@ -177,7 +177,7 @@ func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
 	}
 
 	for len(ends) > 0 {
-		size := counterBatch
+		size := valueBatch
 		if n.capacity.fullest().exceeds(refuseLarge) { // slow commits limit the rate
 			size = expiryBatch / 2 // a key may count twice: see state.Machine.Expired
 		}
@@ -266,7 +266,7 @@ func (all prefixes) refuseCached(b budget, c *change.Change, growth footprint) *
 		return nil
 	}
 
-	e := errNoRoomForCounters(b)
+	e := errNoRoomForExpiring(b)
 	e.Hint = "The cache makes room by evicting, so try again later. If this continues, other keys fill the table: " +
 		"run raftproxy status."
 	if isLarge {

@@ -142,7 +142,7 @@ func TestRemovalStopsEviction(t *testing.T) {
 			}
 		}))
 		s.pass(10 * time.Second)
-		if evicted := len(values) - existing(n, values); evicted != counterBatch {
+		if evicted := len(values) - existing(n, values); evicted != valueBatch {
 			t.Errorf("%d values were evicted, want only those of the first command", evicted)
 		}
 	})

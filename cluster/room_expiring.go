@@ -20,8 +20,6 @@ import (
 // The size of the counters is known, so they get nine tenths of the room that other keys leave. The total size of the
 // other expiring values is not known. With the same rule, they would count as other keys, and shrink that tenth to
 // almost nothing. They must therefore leave a tenth of the whole room.
-//
-// The format marks both kinds as counters, and so do the names in this package.
 
 // footprint describes a number of expiring keys.
 type footprint struct{ keys, keyBytes, valueBytes int64 }
@@ -88,15 +86,15 @@ func (c *capacity) memoryUsed() float64 {
 
 func (b budget) fraction() float64 { return float64(b.used) / float64(max(1, b.limit)) }
 
-// tenth returns the bytes that must remain free, given the existing counters.
-func (b budget) tenth(counters footprint) int64 { return max(0, b.limit-b.used+b.cost(counters)) / 10 }
+// tenth returns the bytes that must remain free, given the existing expiring values.
+func (b budget) tenth(expiring footprint) int64 { return max(0, b.limit-b.used+b.cost(expiring)) / 10 }
 
 // reserve returns the bytes that must remain free after a change.
-func (b budget) reserve(counters footprint, c *change.Change) int64 {
+func (b budget) reserve(expiring footprint, c *change.Change) int64 {
 	if c.Expires() {
 		return b.limit / 10
 	}
-	return b.tenth(counters)
+	return b.tenth(expiring)
 }
 
 // allows reports whether more keys fit, and leave the reserve.
@@ -104,8 +102,8 @@ func (b budget) allows(reserve int64, more footprint) bool {
 	return b.used+b.cost(more) <= b.limit-reserve
 }
 
-// newCounters tracks the counters that this node has admitted, but not applied yet.
-type newCounters struct {
+// newExpiring tracks the expiring values that this node has admitted, but not applied yet.
+type newExpiring struct {
 	// turn has room for one element, which a call holds until it is admitted. Otherwise a large statement could wait
 	// forever while small ones overtake it.
 	turn chan struct{}
@@ -115,9 +113,9 @@ type newCounters struct {
 	fewer    chan struct{} // closed when inFlight decreases; nil if no call waits
 }
 
-// createsCounter reports whether a change would create an expiring value in this node's replica, or enlarge a value
+// growsExpiring reports whether a change would create an expiring value in this node's replica, or enlarge a value
 // and set its ttl. first is set for the first change of a command.
-func (t *table) createsCounter(c *change.Change, first bool) bool {
+func (t *table) growsExpiring(c *change.Change, first bool) bool {
 	if c.Kind == change.Add {
 		return c.TTL != 0 && t.Length(c.Key) == 0
 	}
@@ -151,20 +149,20 @@ func (t *table) exists(key []byte) bool {
 	return found
 }
 
-// admitCounters returns the number of changes before the first new counter that has no room, or an error if that is 0.
-// The caller passes taken to releaseCounters after it has applied these changes.
+// admitExpiring returns the number of changes before the first expiring value that has no room, or an error if that is
+// 0. The caller passes taken to releaseExpiring after it has applied these changes.
 //
-// If only counters in flight are in the way, it waits for them. For example, they may all have the same key.
-func (t *table) admitCounters(ctx context.Context, changes []change.Change) (size int, taken footprint, err *Error) {
+// If only values in flight are in the way, it waits for them. For example, they may all have the same key.
+func (t *table) admitExpiring(ctx context.Context, changes []change.Change) (size int, taken footprint, err *Error) {
 	creates := false
 	for i := 0; i < len(changes) && !creates; i++ {
-		creates = t.createsCounter(&changes[i], i == 0)
+		creates = t.growsExpiring(&changes[i], i == 0)
 	}
 	if !creates {
 		return len(changes), taken, nil
 	}
 
-	n := &t.newCounters
+	n := &t.newExpiring
 	select {
 	case n.turn <- struct{}{}:
 		defer func() { <-n.turn }()
@@ -174,7 +172,7 @@ func (t *table) admitCounters(ctx context.Context, changes []change.Change) (siz
 
 	for {
 		n.mu.Lock()
-		size, taken, err = t.fittingCounters(changes, n.inFlight)
+		size, taken, err = t.fittingExpiring(changes, n.inFlight)
 		waits := size == 0 || (size < len(changes) && t.fitLater(changes, n.inFlight))
 		if !waits || err != nil {
 			n.inFlight = n.inFlight.plus(taken)
@@ -195,20 +193,20 @@ func (t *table) admitCounters(ctx context.Context, changes []change.Change) (siz
 	}
 }
 
-// fitLater reports whether changes are sets that can take effect together when the counters in flight are applied.
+// fitLater reports whether changes are sets that can take effect together when the values in flight are applied.
 func (t *table) fitLater(changes []change.Change, inFlight footprint) bool {
 	if inFlight.keys == 0 || !onlySets(changes) {
 		return false
 	}
-	size, _, _ := t.fittingCounters(changes, footprint{})
+	size, _, _ := t.fittingExpiring(changes, footprint{})
 	return size == len(changes)
 }
 
-// fittingCounters is like admitCounters, but returns 0 and no error instead of waiting.
-func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (size int, taken footprint, _ *Error) {
+// fittingExpiring is like admitExpiring, but returns 0 and no error instead of waiting.
+func (t *table) fittingExpiring(changes []change.Change, inFlight footprint) (size int, taken footprint, _ *Error) {
 	quota, memory, shared := t.capacity.budgets()
-	keys, keyBytes := t.fsm.CounterSize()
-	counters := footprint{keys, keyBytes, keys} // further digits of the sums count like other keys
+	keys, keyBytes := t.fsm.ExpiringSize()
+	expiring := footprint{keys, keyBytes, keys} // further digits of the sums count like other keys
 	members := int64(max(1, len(t.fsm.Members().Members)))
 	caches := prefixesOf(t.cacheRecords()) // only once, because both checks below must agree
 
@@ -219,7 +217,7 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 		}
 		one := footprintOf(&changes[i])
 		growth = growth.plus(one)
-		if !t.createsCounter(&changes[i], i == 0) {
+		if !t.growsExpiring(&changes[i], i == 0) {
 			continue
 		}
 
@@ -230,11 +228,11 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 					return 0, taken, refused
 				}
 			}
-			reserve := b.reserve(counters, &changes[i])
+			reserve := b.reserve(expiring, &changes[i])
 			if i == 0 && !b.allows(reserve, one) {
-				return 0, taken, errNoRoomForCounters(b)
+				return 0, taken, errNoRoomForExpiring(b)
 			}
-			// No member sees the counters that the others have in flight. Together, they must not take the last tenth.
+			// No member sees the values that the others have in flight. Together, they must not take the last tenth.
 			tooManyAtOnce := admitted.keys > 1 && b.cost(admitted) > reserve/members
 			if tooManyAtOnce || !b.allows(reserve, growth) || caches.refuseCached(b, &changes[i], growth) != nil {
 				return i, taken, nil
@@ -245,12 +243,12 @@ func (t *table) fittingCounters(changes []change.Change, inFlight footprint) (si
 	return len(changes), taken, nil
 }
 
-// releaseCounters records that admitted counters are no longer in flight.
-func (t *table) releaseCounters(taken footprint) {
+// releaseExpiring records that admitted values are no longer in flight.
+func (t *table) releaseExpiring(taken footprint) {
 	if taken.keys == 0 {
 		return
 	}
-	n := &t.newCounters
+	n := &t.newExpiring
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.inFlight = n.inFlight.minus(taken)
@@ -260,7 +258,7 @@ func (t *table) releaseCounters(taken footprint) {
 	}
 }
 
-func errNoRoomForCounters(b budget) *Error {
+func errNoRoomForExpiring(b budget) *Error {
 	what := fmt.Sprintf("the memory of member %d", b.member)
 	remedy := "add memory to that member"
 	switch b.code {

@@ -81,7 +81,7 @@ func TestCountersLeaveRoom(t *testing.T) {
 				}
 
 				s.pass(15 * time.Second)
-				if counters, keyBytes := n.fsm.CounterSize(); counters != 1 || keyBytes != int64(len(existing.Key)) {
+				if counters, keyBytes := n.fsm.ExpiringSize(); counters != 1 || keyBytes != int64(len(existing.Key)) {
 					t.Errorf("%d counters with %d bytes remain, want only %s", counters, keyBytes, existing.Key)
 				}
 				mustChangeAll(t, n, visitor)

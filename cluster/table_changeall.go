@@ -66,7 +66,7 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 		size, refused := t.fitting(rest[:min(len(rest), most)], plain)
 		var taken footprint
 		if size > 0 {
-			size, taken, refused = t.admitCounters(ctx, rest[:size])
+			size, taken, refused = t.admitExpiring(ctx, rest[:size])
 		}
 		if size == 0 && t.awaitEviction(ctx, &rest[0], refused, &waited) {
 			continue
@@ -80,14 +80,14 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 
 		some, p, refused := t.predict(rest[:size])
 		if refused != nil {
-			t.releaseCounters(taken)
+			t.releaseExpiring(taken)
 			return results, errAfter(refused, len(results), changes)
 		}
 
 		// Only one command is in flight at a time. Otherwise the first one could be lost with a leader, and proposed
 		// again after the second one.
 		results, refused = t.apply(ctx, some, p, results)
-		t.releaseCounters(taken)
+		t.releaseExpiring(taken)
 
 		switch {
 		case refused == nil:

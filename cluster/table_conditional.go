@@ -105,13 +105,13 @@ func plainWrite(key, value []byte) command.Operation {
 }
 
 // appendWrite appends the operations that write the key of a Set or CompareAndSet. A value that expires gets a new
-// lease with the mark of a counter. The previous lease ends, because it loses its only key.
+// lease with the mark Expiring. The previous lease ends, because it loses its only key.
 func appendWrite(ops []command.Operation, c *change.Change) []command.Operation {
 	if !c.Expires() {
 		return append(ops, plainWrite(c.Key, c.Value))
 	}
 	return append(ops,
-		command.Operation{Op: command.OpGrant, Options: command.Counter, Number: uint64(c.TTL.Milliseconds())},
+		command.Operation{Op: command.OpGrant, Options: command.Expiring, Number: uint64(c.TTL.Milliseconds())},
 		command.Operation{Op: command.OpSet, Key: c.Key, Value: c.Value, Options: command.WithGranted})
 }
 

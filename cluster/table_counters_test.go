@@ -91,9 +91,9 @@ func TestCountersExpireInSmallCommands(t *testing.T) {
 			}
 		}).nodes[1]
 
-		mustChangeAll(t, n, manyChanges(change.Add, "a", 4*counterBatch, 5*time.Second))
+		mustChangeAll(t, n, manyChanges(change.Add, "a", 4*valueBatch, 5*time.Second))
 		s.pass(6 * time.Second)
-		if left := n.fsm.Counters(); left > 0 || commands.Load() < 4 {
+		if left := n.fsm.ExpiringValues(); left > 0 || commands.Load() < 4 {
 			t.Errorf("%d counters are left after %d commands, want none after at least 4", left, commands.Load())
 		}
 	})
@@ -276,7 +276,7 @@ func TestAdditionsAndSwapsShareCommands(t *testing.T) {
 				t.Fatalf("key %d: the sum is %d, deleted: %v; want 0 and true only if it existed", i, sum, deleted)
 			}
 		}
-		if got := n.fsm.Counters(); got != keys/2 {
+		if got := n.fsm.ExpiringValues(); got != keys/2 {
 			t.Errorf("%d counters, want %d", got, keys/2)
 		}
 	})
@@ -333,7 +333,7 @@ func TestAdditionsBeforeLevel8(t *testing.T) {
 	})
 }
 
-// TestCountersExpireDespiteRestarts restarts each member more often than every counterCheckpointInterval.
+// TestCountersExpireDespiteRestarts restarts each member more often than every valueCheckpointInterval.
 func TestCountersExpireDespiteRestarts(t *testing.T) {
 	need.CIWithRace(t)
 	t.Parallel()

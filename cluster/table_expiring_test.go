@@ -97,7 +97,8 @@ func TestExpiringValues(t *testing.T) {
 
 					t.Log(tc.name)
 					wantValue(t, n, "k", tc.want)
-					if leases, marked := len(n.fsm.Leases(command.SpaceTable)), n.fsm.Counters(); leases != 1 || marked != 1 {
+					leases, marked := len(n.fsm.Leases(command.SpaceTable)), n.fsm.ExpiringValues()
+					if leases != 1 || marked != 1 {
 						t.Errorf("there are %d leases, %d with the mark of a counter; want one with the mark", leases, marked)
 					}
 					wantExpiry(t, n, "k", began.Add(ttl))
@@ -142,7 +143,7 @@ func TestExpiringValueArguments(t *testing.T) {
 			c.Value = nil
 			c.TTL = time.Hour
 			mustChange(t, n, c)
-			if table, leases := listed(n), n.fsm.Counters(); len(table) > 0 || leases > 0 {
+			if table, leases := listed(n), n.fsm.ExpiringValues(); len(table) > 0 || leases > 0 {
 				t.Errorf("kind %d: after a delete, the table has %v and %d leases; want nothing", kind, table, leases)
 			}
 		}

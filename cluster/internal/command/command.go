@@ -78,7 +78,7 @@ const FormatVersion = 1
 // adds transactions, spaces and leases. Unlike the lower levels, it begins with an entry of the log.
 // Level 5, which begins in the same way, adds the group's own records. Level 6 adds the history of the key-value store
 // for other interfaces than SQL, its quota, and the operations that etcd's API needs. Level 7 adds OpAdd.
-// Level 8 adds OpCount, and marks the leases of counters.
+// Level 8 adds OpCount, and marks the leases of expiring values.
 const (
 	KnownLevel       = 8
 	LevelTransaction = 4
@@ -123,7 +123,7 @@ const (
 	// the key before any operation is executed.
 	OpAdd Opcode = 10
 	// OpCount is like OpAdd, but sees the preceding sets, deletes and additions of its command, and has its own sum in
-	// the outcome. If it has a TTL and creates the key, the key gets a lease with the option Counter. Since level 8.
+	// the outcome. If it has a TTL and creates the key, the key gets a lease with the option Expiring. Since level 8.
 	OpCount Opcode = 11
 )
 

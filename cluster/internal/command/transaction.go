@@ -86,9 +86,9 @@ const (
 	// MustExist refuses the whole transaction if the lease does not exist, or if the key does not exist and should keep
 	// its value or its lease. It requires level 6.
 	MustExist Options = 16
-	// Counter marks the lease that OpGrant grants in the table as the lease of a counter. It requires level 8.
-	Counter    Options = 32
-	allOptions         = KeepLease | KeepValue | WithGranted | StaysEmpty | MustExist | Counter
+	// Expiring marks the lease that OpGrant grants in the table as the lease of an expiring value. It requires level 8.
+	Expiring   Options = 32
+	allOptions         = KeepLease | KeepValue | WithGranted | StaysEmpty | MustExist | Expiring
 )
 
 // Limits for nested transactions.
@@ -208,7 +208,7 @@ func (o *Operation) valid() bool {
 	if o.Space == SpaceTable {
 		return !hasRange && o.Options&KeepValue == 0
 	}
-	return o.Options&Counter == 0
+	return o.Options&Expiring == 0
 }
 
 // Refusal is the reason why a command has changed nothing. Snapshots contain it.

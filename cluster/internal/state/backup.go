@@ -58,7 +58,7 @@ func writeBackup(w io.Writer, p *shm.Picture, limits command.Limits, leases *spa
 		if limits.KVQuota > 0 {
 			group.level = command.LevelHistory
 		}
-		if leases.hasCounters() {
+		if leases.hasExpiring() {
 			group.level = command.LevelCounters
 		}
 	}
@@ -140,7 +140,7 @@ func ReadBackup(r io.Reader, each func(shm.Entry) error) (*Backup, error) {
 // Level returns the level that a group needs for the content.
 func (b *Backup) Level() uint64 {
 	switch {
-	case b.spaces.hasCounters():
+	case b.spaces.hasExpiring():
 		return command.LevelCounters
 	case b.spaces.keys[command.SpaceBytes].records.Len() > 0, b.spaces.leased(command.SpaceBytes), b.Limits.KVQuota > 0:
 		return command.LevelHistory
@@ -163,8 +163,8 @@ func (b *Backup) Grants() (all []command.Operation) {
 			if l.stays {
 				o.Options = command.StaysEmpty
 			}
-			if l.counter {
-				o.Options |= command.Counter
+			if l.expiring {
+				o.Options |= command.Expiring
 			}
 			all = append(all, o)
 		}

@@ -33,7 +33,7 @@ func (m *Machine) expandCounts(chosen []*command.Operation, out *command.Outcome
 
 			set := command.SetSum(o.Key, sum)
 			if !exists && o.TTL != 0 {
-				expanded = append(expanded, &command.Operation{Op: command.OpGrant, Options: command.Counter, Number: o.TTL})
+				expanded = append(expanded, &command.Operation{Op: command.OpGrant, Options: command.Expiring, Number: o.TTL})
 				set.Options = command.WithGranted
 			}
 			*o = set

@@ -10,7 +10,7 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
-var counterQueue = Queue{Space: command.SpaceTable, Counters: true}
+var counterQueue = Queue{Space: command.SpaceTable, Expiring: true}
 
 // withCounters returns a machine with counters that expire in an hour. count must be a multiple of 100.
 func withCounters(t *testing.T, prefix string, count int) *machine {

@@ -58,12 +58,12 @@ func (s *spaces) cloneLeases(space command.Space) *leaseSet {
 type ExpiringKey struct {
 	Key       string
 	TTL, Left time.Duration
-	Counter   bool
+	IsValue   bool // it is an expiring value, such as a counter, and has no holder
 }
 
 // ExpiringKeys returns up to limit keys of the table that have a lease, ordered by key. It prefers the lowest keys that
-// are not counters, and then the counters that expire next. It also returns how many of each kind it has omitted.
-func (m *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLeases, omittedCounters int) {
+// have a holder, and then the values that expire next. It also returns how many of each kind it has omitted.
+func (m *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLeases, omittedValues int) {
 	all := m.spaces.cloneLeases(command.SpaceTable)
 	now := time.Now()
 
@@ -79,12 +79,12 @@ func (m *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLe
 		}
 	}
 
-	omittedCounters = all.counters.Len()
-	for l := range all.counters.Scan {
+	omittedValues = all.expiring.Len()
+	for l := range all.expiring.Scan {
 		if chosen.Len() >= limit {
 			break
 		}
-		omittedCounters--
+		omittedValues--
 		if l.hasKey {
 			chosen.Set(l)
 		}
@@ -93,10 +93,10 @@ func (m *Machine) ExpiringKeys(limit int) (keys iter.Seq[ExpiringKey], omittedLe
 	keys = func(yield func(ExpiringKey) bool) {
 		chosen.Scan(func(l *lease) bool {
 			ttl := time.Duration(l.ttl) * time.Millisecond
-			return yield(ExpiringKey{Key: l.key, TTL: ttl, Left: l.left(now), Counter: l.counter})
+			return yield(ExpiringKey{Key: l.key, TTL: ttl, Left: l.left(now), IsValue: l.expiring})
 		})
 	}
-	return keys, omittedLeases, omittedCounters
+	return keys, omittedLeases, omittedValues
 }
 
 // LeaseTime returns the duration and the remaining time of a lease of a KV in milliseconds, or zeros if there is no
@@ -148,34 +148,34 @@ func (m *Machine) RestartLeases() {
 // Queue identifies a class of leases that expire independently of the other classes.
 type Queue struct {
 	Space    command.Space
-	Counters bool
+	Expiring bool
 }
 
 // Queues lists all queues.
 var Queues = [...]Queue{
 	{Space: command.SpaceLocks}, {Space: command.SpaceBytes}, {Space: command.SpaceRecords},
-	{Space: command.SpaceTable}, {Space: command.SpaceTable, Counters: true},
+	{Space: command.SpaceTable}, {Space: command.SpaceTable, Expiring: true},
 }
 
-// Counters returns the number of expiring counters.
-func (m *Machine) Counters() int {
+// ExpiringValues returns the number of expiring values, including counters.
+func (m *Machine) ExpiringValues() int {
 	m.spaces.mu.RLock()
 	defer m.spaces.mu.RUnlock()
-	return m.spaces.leases[command.SpaceTable].counters.Len()
+	return m.spaces.leases[command.SpaceTable].expiring.Len()
 }
 
-// CounterLease describes the lease of a counter or of another expiring value.
-type CounterLease struct {
+// ExpiringLease describes the lease of an expiring value.
+type ExpiringLease struct {
 	ID, Renewal uint64
 	Key         string
 }
 
-// OldestCounters yields the present leases of expiring values in the order of their grants. It holds no lock meanwhile.
-func (m *Machine) OldestCounters() iter.Seq[CounterLease] {
+// OldestExpiring yields the present leases of expiring values in the order of their grants. It holds no lock meanwhile.
+func (m *Machine) OldestExpiring() iter.Seq[ExpiringLease] {
 	all := m.spaces.cloneLeases(command.SpaceTable)
-	return func(yield func(CounterLease) bool) {
+	return func(yield func(ExpiringLease) bool) {
 		all.byID.Scan(func(l *lease) bool {
-			return !l.counter || !l.hasKey || yield(CounterLease{l.id, l.renewal, l.key})
+			return !l.expiring || !l.hasKey || yield(ExpiringLease{l.id, l.renewal, l.key})
 		})
 	}
 }
@@ -184,7 +184,7 @@ func (m *Machine) OldestCounters() iter.Seq[CounterLease] {
 func (m *Machine) Due(q Queue, now time.Time) bool {
 	m.spaces.mu.RLock()
 	defer m.spaces.mu.RUnlock()
-	first, ok := m.spaces.leases[q.Space].queue(q.Counters).Min()
+	first, ok := m.spaces.leases[q.Space].queue(q.Expiring).Min()
 	return ok && first.left(now) <= 0
 }
 
@@ -193,12 +193,12 @@ func (m *Machine) Due(q Queue, now time.Time) bool {
 const shortKey = 32
 
 // Expired returns up to limit operations that end expired leases of a queue, and visits no other leases. If more have
-// expired, it takes half from each end: the oldest must not starve, and a backlog of unmarked counters must not delay
+// expired, it takes half from each end: the oldest must not starve, and a backlog of unmarked values must not delay
 // a lease that expires after them.
 func (m *Machine) Expired(q Queue, now time.Time, limit int) (ends []command.Operation) {
 	m.spaces.mu.RLock()
 	defer m.spaces.mu.RUnlock()
-	queue := m.spaces.leases[q.Space].queue(q.Counters)
+	queue := m.spaces.leases[q.Space].queue(q.Expiring)
 	due := &lease{ends: instantOf(now), id: math.MaxUint64} // sorts between the expired leases and the others
 
 	used := 0
@@ -239,7 +239,7 @@ func (m *Machine) Checkpoints(q Queue, least, period time.Duration, size int) it
 		}
 
 		m.spaces.mu.RLock()
-		last, ok := m.spaces.leases[q.Space].queue(q.Counters).Max() // otherwise new leases could prolong the pass forever
+		last, ok := m.spaces.leases[q.Space].queue(q.Expiring).Max() // otherwise new leases could prolong the pass forever
 		m.spaces.mu.RUnlock()
 		if !ok {
 			return
@@ -274,7 +274,7 @@ func (s *spaces) walk(q Queue, first, last *lease, limit int, do func(l *lease, 
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	now := time.Now()
-	s.leases[q.Space].queue(q.Counters).Ascend(first, func(l *lease) bool {
+	s.leases[q.Space].queue(q.Expiring).Ascend(first, func(l *lease) bool {
 		if endsBefore(last, l) {
 			return false
 		}

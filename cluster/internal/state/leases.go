@@ -21,25 +21,25 @@ type lease struct {
 	remaining uint64 // milliseconds that remained at the last renewal or checkpoint
 	// ends is the time at which the lease has certainly expired, by the clock of this process. It only determines when
 	// a leader proposes to end the lease.
-	ends    instant
-	key     string // one of its keys, if hasKey is set; a lease of the table has no other
-	hasKey  bool
-	stays   bool // the lease continues without keys
-	counter bool // see command.Counter
+	ends     instant
+	key      string // one of its keys, if hasKey is set; a lease of the table has no other
+	hasKey   bool
+	stays    bool // the lease continues without keys
+	expiring bool // see command.Expiring
 }
 
 // The flags of a lease in snapshots and hashes.
 const (
-	flagStays   = 1
-	flagCounter = 2
+	flagStays    = 1
+	flagExpiring = 2
 )
 
 func (l *lease) flags() (flags uint64) {
 	if l.stays {
 		flags |= flagStays
 	}
-	if l.counter {
-		flags |= flagCounter
+	if l.expiring {
+		flags |= flagExpiring
 	}
 	return flags
 }
@@ -58,7 +58,7 @@ func (l *lease) left(now time.Time) time.Duration { return time.Duration(l.ends 
 // leased reports whether a space has leases.
 func (s *spaces) leased(space command.Space) bool { return s.leases[space].len() > 0 }
 
-func (s *spaces) hasCounters() bool { return s.leases[command.SpaceTable].counters.Len() > 0 }
+func (s *spaces) hasExpiring() bool { return s.leases[command.SpaceTable].expiring.Len() > 0 }
 
 func (s *spaces) granted(space command.Space, id uint64) bool { return s.leases[space].get(id) != nil }
 
@@ -117,7 +117,7 @@ func (s *spaces) grant(index uint64, o *command.Operation, id uint64) {
 
 	l := &lease{
 		id: id, ttl: o.Number, renewal: index,
-		stays: o.Options&command.StaysEmpty != 0, counter: o.Options&command.Counter != 0,
+		stays: o.Options&command.StaysEmpty != 0, expiring: o.Options&command.Expiring != 0,
 	}
 	if old := s.leases[o.Space].get(id); old != nil {
 		l.key = old.key
@@ -125,7 +125,7 @@ func (s *spaces) grant(index uint64, o *command.Operation, id uint64) {
 		if onlyRenews := o.Number == 0; onlyRenews {
 			l.ttl = old.ttl
 			l.stays = old.stays
-			l.counter = old.counter
+			l.expiring = old.expiring
 		}
 	}
 

@@ -23,9 +23,9 @@ func endOf(left uint64) instant {
 type leaseSet struct {
 	byID *btree.BTreeG[*lease]
 	// Each lease is in one of these two queues, which are ordered by the time of expiry.
-	plain, counters *btree.BTreeG[*lease]
-	keyBytes        int64 // total length of lease.key
-	counterKeyBytes int64 // the part of keyBytes that belongs to counters
+	plain, expiring  *btree.BTreeG[*lease]
+	keyBytes         int64 // total length of lease.key
+	expiringKeyBytes int64 // the part of keyBytes that belongs to expiring values
 
 	moreKeys map[uint64]map[string]struct{} // by ID: the keys other than lease.key
 	// logged has the end of each lease of a KV after its last renewal in the log. See LeaseTime for other renewals.
@@ -38,7 +38,7 @@ func newLeaseSet() *leaseSet {
 	return &leaseSet{
 		byID:     btree.NewBTreeGOptions(func(a, b *lease) bool { return a.id < b.id }, btree.Options{NoLocks: true}),
 		plain:    btree.NewBTreeGOptions(endsBefore, btree.Options{NoLocks: true}),
-		counters: btree.NewBTreeGOptions(endsBefore, btree.Options{NoLocks: true}),
+		expiring: btree.NewBTreeGOptions(endsBefore, btree.Options{NoLocks: true}),
 		moreKeys: make(map[uint64]map[string]struct{}),
 		logged:   make(map[uint64]instant),
 	}
@@ -47,8 +47,8 @@ func newLeaseSet() *leaseSet {
 // clone returns a copy without the maps. It modifies the original trees.
 func (s *leaseSet) clone() *leaseSet {
 	return &leaseSet{
-		byID: s.byID.Copy(), plain: s.plain.Copy(), counters: s.counters.Copy(),
-		keyBytes: s.keyBytes, counterKeyBytes: s.counterKeyBytes,
+		byID: s.byID.Copy(), plain: s.plain.Copy(), expiring: s.expiring.Copy(),
+		keyBytes: s.keyBytes, expiringKeyBytes: s.expiringKeyBytes,
 	}
 }
 
@@ -70,9 +70,9 @@ func (s *leaseSet) get(id uint64) *lease {
 	return l
 }
 
-func (s *leaseSet) queue(counters bool) *btree.BTreeG[*lease] {
-	if counters {
-		return s.counters
+func (s *leaseSet) queue(expiring bool) *btree.BTreeG[*lease] {
+	if expiring {
+		return s.expiring
 	}
 	return s.plain
 }
@@ -82,19 +82,19 @@ func (s *leaseSet) set(l *lease) *lease {
 	old, _ := s.byID.Set(l)
 	if old != nil {
 		s.countKey(old, -1)
-		if old.ends != l.ends || old.counter != l.counter {
-			s.queue(old.counter).Delete(old)
+		if old.ends != l.ends || old.expiring != l.expiring {
+			s.queue(old.expiring).Delete(old)
 		}
 	}
 
-	s.queue(l.counter).Set(l)
+	s.queue(l.expiring).Set(l)
 	s.countKey(l, 1)
 	return old
 }
 
 func (s *leaseSet) remove(l *lease) {
 	s.byID.Delete(l)
-	s.queue(l.counter).Delete(l)
+	s.queue(l.expiring).Delete(l)
 	s.countKey(l, -1)
 	delete(s.moreKeys, l.id)
 	delete(s.logged, l.id)
@@ -103,8 +103,8 @@ func (s *leaseSet) remove(l *lease) {
 // countKey adds the length of a lease's key to the totals, or subtracts it if sign is -1.
 func (s *leaseSet) countKey(l *lease, sign int64) {
 	s.keyBytes += sign * int64(len(l.key))
-	if l.counter {
-		s.counterKeyBytes += sign * int64(len(l.key))
+	if l.expiring {
+		s.expiringKeyBytes += sign * int64(len(l.key))
 	}
 }
 
@@ -112,9 +112,9 @@ func (s *leaseSet) countKey(l *lease, sign int64) {
 // machine reads byID without a lock. So the ends of these leases must not be read through a clone.
 func (s *leaseSet) setEnd(l *lease, until instant) {
 	if until != l.ends {
-		s.queue(l.counter).Delete(l)
+		s.queue(l.expiring).Delete(l)
 		l.ends = until
-		s.queue(l.counter).Set(l)
+		s.queue(l.expiring).Set(l)
 	}
 }
 

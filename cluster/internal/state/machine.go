@@ -86,12 +86,12 @@ type Machine struct {
 	// changed has an element after a change of the members.
 	changed chan struct{}
 
-	segment     atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
-	leases      atomic.Int64              // number of leases of the table at that time
-	leasedBytes atomic.Int64              // total length of their keys
-	counters    atomic.Int64              // like leases, only for counters
-	counterKeys atomic.Int64              // like leasedBytes, only for counters
-	changes     Feed
+	segment       atomic.Pointer[shm.Stats] // statistics of the segment after the last Commit
+	leases        atomic.Int64              // number of leases of the table at that time
+	leasedBytes   atomic.Int64              // total length of their keys
+	expiring      atomic.Int64              // like leases, only for expiring values
+	expiringBytes atomic.Int64              // like leasedBytes, only for expiring values
+	changes       Feed
 	// operations counts the changes of keys and the checkpoints that this process has applied. savedOperations is the
 	// part that the newest snapshot contains.
 	operations, savedOperations atomic.Uint64
@@ -355,8 +355,8 @@ func (m *Machine) noteSegment() {
 	leases := m.spaces.leases[command.SpaceTable]
 	m.leases.Store(int64(leases.len()))
 	m.leasedBytes.Store(leases.keyBytes)
-	m.counters.Store(int64(leases.counters.Len()))
-	m.counterKeys.Store(leases.counterKeyBytes)
+	m.expiring.Store(int64(leases.expiring.Len()))
+	m.expiringBytes.Store(leases.expiringKeyBytes)
 	m.segment.Store(&stats)
 }
 

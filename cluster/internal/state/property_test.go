@@ -94,7 +94,7 @@ func noteReached(reached map[string]bool, m *machine, first uint64) {
 		"trimmed":                        h.first > first && len(h.events) > 0,
 		"forgot the running transaction": h.first > m.spaces.revision(command.SpaceBytes),
 		"compacted":                      h.compacted > h.first,
-		"counters":                       m.spaces.hasCounters(),
+		"counters":                       m.spaces.hasExpiring(),
 		"learner":                        len(m.Members().NonVoters()) > 0,
 		fmt.Sprint("version ", m.PrepareSnapshot().(*savedState).group.version()): true,
 	} {
@@ -343,7 +343,7 @@ func diffMachines(a, b *machine, withHistory bool) string {
 
 	for space := range command.SpaceCount {
 		x, y := a.spaces.leases[space], b.spaces.leases[space]
-		if x.plain.Len()+x.counters.Len() != x.len() {
+		if x.plain.Len()+x.expiring.Len() != x.len() {
 			return fmt.Sprintf("the queues of space %d do not match its leases", space)
 		}
 		sorted := func(keys [][]byte) [][]byte { return slices.SortedFunc(slices.Values(keys), bytes.Compare) }

@@ -32,13 +32,13 @@ func (m *Machine) LeaseMemory() int64 { return LeaseCost(m.leases.Load(), m.leas
 // LeaseCost returns the part of LeaseMemory for a number of leases whose keys have the given total length.
 func LeaseCost(leases, keyBytes int64) int64 { return leases*tableLeaseCost + keyBytes }
 
-// CounterSize returns the number of expiring counters, and the total length of their keys. While the group's level does
-// not mark counters, it includes all leases of the table.
-func (m *Machine) CounterSize() (counters, keyBytes int64) {
+// ExpiringSize returns the number of expiring values, and the total length of their keys. While the group's level does
+// not mark them, it includes all leases of the table.
+func (m *Machine) ExpiringSize() (values, keyBytes int64) {
 	if m.Level() < command.LevelCounters {
 		return m.leases.Load(), m.leasedBytes.Load()
 	}
-	return m.counters.Load(), m.counterKeys.Load()
+	return m.expiring.Load(), m.expiringBytes.Load()
 }
 
 // Feed returns the latest changes of the table.

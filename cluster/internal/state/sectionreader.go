@@ -115,8 +115,8 @@ func (s *snapshotReader) leases(into *spaces) {
 		l := &lease{id: id, ttl: s.uvarint(), renewal: s.uvarint(), remaining: s.uvarint()}
 		flags := s.uvarint()
 		l.stays = flags&flagStays != 0
-		l.counter = flags&flagCounter != 0
-		s.require(flags == l.flags() && (!l.counter || space == command.SpaceTable), "a lease has invalid flags")
+		l.expiring = flags&flagExpiring != 0
+		s.require(flags == l.flags() && (!l.expiring || space == command.SpaceTable), "a lease has invalid flags")
 		s.require(id != 0 && !into.granted(space, id), "a lease has no ID, or occurs twice")
 		if s.onlyHash {
 			into.sum += l.hash(space)

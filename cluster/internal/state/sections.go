@@ -17,7 +17,7 @@ import (
 //	             sequence from the session's low-water mark, the conditions that held, and the revision
 //	3  leases    of one space: its number and the number of leases; for each lease its ID, its duration in
 //	             milliseconds, the index of its last renewal, the remaining milliseconds, and flags: 1 if it
-//	             continues without keys, and since level 8, 2 if it belongs to a counter
+//	             continues without keys, and since level 8, 2 if it belongs to an expiring value
 //	4  keys      of one space: its number, its revision and the number of keys; for each key the length and
 //	             bytes of key and value, the revision, the revision of its creation, the number of changes,
 //	             the lease, and the time of the last change

@@ -92,7 +92,7 @@ func spacesGroup() groupState {
 
 	for id := range uint64(3) {
 		g.spaces.put(command.SpaceLocks, &lease{id: id + 1, ttl: 10, renewal: 20, remaining: id, stays: id == 1})
-		g.spaces.put(command.SpaceTable, &lease{id: id + 1, ttl: 11, renewal: 21, remaining: id, counter: id == 1})
+		g.spaces.put(command.SpaceTable, &lease{id: id + 1, ttl: 11, renewal: 21, remaining: id, expiring: id == 1})
 	}
 
 	for i, key := range []string{"a", "b", "c\x00"} {
