@@ -152,7 +152,7 @@ func (n *Node) statusMessage() statusMessage {
 		Level:         command.KnownLevel,
 		Room:          n.capacity.room(),
 		Blocked:       !n.ready.serving() || n.fsm.Stalled(),
-		CachesStarved: n.cachesStarved(),
+		CachesStarved: n.evictor.cachesStarved(),
 		Stop:          n.stopStage(),
 	}
 

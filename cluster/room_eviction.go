@@ -5,11 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/rs/zerolog"
+
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/state"
 	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/shm"
 )
 
 // The leader evicts an expiring value of a cache by ending its lease. That is the command of a normal expiry, so
@@ -19,6 +25,32 @@ import (
 // room. So a flood of pages evicts pages, and leaves locks and counters alone.
 //
 // If the eviction lags, cached values are refused first, and other values wait for it.
+
+// evictor evicts cached values while this node leads, and tells the writes of any node whether to wait for that.
+type evictor struct {
+	id       raft.ID
+	log      zerolog.Logger
+	reader   *shm.Reader
+	fsm      *state.Machine
+	peers    *peers
+	capacity *capacity
+	proposer *proposer
+	transact func(context.Context, *raft.Leadership, *command.Txn) bool // see Node.transactAsLeader
+
+	evictions atomic.Uint64 // values that this node has evicted as the leader
+	// starvedTerm is the term in which this node's last eviction has ended at the floors, or 0 if there is room again.
+	starvedTerm atomic.Uint64
+	evictedAt   map[evictionCause]time.Time // only the running eviction uses it
+
+	mu     sync.Mutex // held during a survey
+	latest survey
+}
+
+func (e *evictor) hasCache() bool { return e.fsm.Any(command.SpaceRecords, cachesBegin, cachesEnd) }
+
+func (e *evictor) cacheRecords() []*state.KeyValue {
+	return e.fsm.Range(command.SpaceRecords, cachesBegin, cachesEnd)
+}
 
 // These are percentages of the fullest budget. Alerts begin above 80.
 const (
@@ -92,12 +124,12 @@ func (c *capacity) outgrown() (all []budget) {
 
 // checkCaches reports whether an eviction may be due. It also notes when starved caches have room again. The leader
 // calls it often, so it does not scan the values.
-func (t *table) checkCaches() bool {
-	b, hasCache := t.capacity.fullest(), t.hasCache()
+func (e *evictor) checkCaches() bool {
+	b, hasCache := e.capacity.fullest(), e.hasCache()
 	if !hasCache || !b.exceeds(evictUntil) {
-		t.caches.starvedTerm.Store(0)
+		e.starvedTerm.Store(0)
 	}
-	return hasCache && (b.exceeds(evictAbove) || len(t.capacity.outgrown()) > 0)
+	return hasCache && (b.exceeds(evictAbove) || len(e.capacity.outgrown()) > 0)
 }
 
 // surveyTolerance is the change of the used fraction after which a decision needs a new survey.
@@ -105,10 +137,10 @@ const surveyTolerance = 0.02
 
 // evictionBudget returns the budget that the caches must fit. An outgrown voter counts only if it would accept expiring
 // values after the eviction. Otherwise the group would lose its caches, and then refuse logins because of that voter.
-func (t *table) evictionBudget() budget {
-	fullest := t.capacity.fullest()
-	for _, b := range t.capacity.outgrown() {
-		s := t.survey(surveyTolerance)
+func (e *evictor) evictionBudget() budget {
+	fullest := e.capacity.fullest()
+	for _, b := range e.capacity.outgrown() {
+		s := e.survey(surveyTolerance)
 		helps := s.memory-s.evictable(b) < b.percent(refuseOthers)
 		if helps && b.fraction() > fullest.fraction() {
 			fullest = b
@@ -118,12 +150,12 @@ func (t *table) evictionBudget() budget {
 }
 
 // cachesStarved reports whether the leader has found that other keys leave the caches only their floors.
-func (n *Node) cachesStarved() bool {
-	leader := n.raft.Leader()
-	if leader.ID == n.id {
-		return n.table.caches.starvedTerm.Load() == leader.Term
+func (e *evictor) cachesStarved() bool {
+	leader := e.proposer.raft.Leader()
+	if leader.ID == e.id {
+		return e.starvedTerm.Load() == leader.Term
 	}
-	peer, _ := n.peers.get(leader.ID)
+	peer, _ := e.peers.get(leader.ID)
 	return peer.CachesStarved
 }
 
@@ -136,31 +168,31 @@ type evictionCause struct {
 // evictionQuietTime is the time without an eviction for a budget, after which the next one is logged.
 const evictionQuietTime = 10 * time.Minute
 
-func (n *Node) logEviction(b budget, values int) {
-	c, cause := &n.table.caches, evictionCause{b.code, b.member}
-	if c.evictedAt == nil {
-		c.evictedAt = make(map[evictionCause]time.Time)
+func (e *evictor) logEviction(b budget, values int) {
+	cause := evictionCause{b.code, b.member}
+	if e.evictedAt == nil {
+		e.evictedAt = make(map[evictionCause]time.Time)
 	}
-	if time.Since(c.evictedAt[cause]) > evictionQuietTime {
+	if time.Since(e.evictedAt[cause]) > evictionQuietTime {
 		limit := "the quota"
 		if b.code != CodeQuota {
 			limit = fmt.Sprintf("the memory or shared memory of member %d", b.member)
 		}
-		n.log.Info().Int64("used_bytes", b.used).Int64("room_bytes", b.limit).Int("values", values).
+		e.log.Info().Int64("used_bytes", b.used).Int64("room_bytes", b.limit).Int("values", values).
 			Msg("evicting cached values to fit " + limit)
 	}
-	c.evictedAt[cause] = time.Now()
+	e.evictedAt[cause] = time.Now()
 }
 
 // evict evicts values until their budget is at evictUntil. It stops after an error, and expire calls it again.
-func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
-	target := n.table.evictionBudget()
+func (e *evictor) evict(ctx context.Context, leader *raft.Leadership) {
+	target := e.evictionBudget()
 	if !target.exceeds(evictAbove) {
 		return
 	}
 
 	// A command has no effect if a cache was removed after this moment.
-	records := n.table.cacheRecords()
+	records := e.cacheRecords()
 	var unchanged []command.Condition
 	for _, one := range records {
 		unchanged = append(unchanged, command.Condition{
@@ -170,48 +202,48 @@ func (n *Node) evict(ctx context.Context, leader *raft.Leadership) {
 	}
 
 	began := time.Now()
-	ends, enough := n.table.victims(prefixesOf(records), target)
+	ends, enough := e.victims(prefixesOf(records), target)
 	search := time.Since(began)
 	if len(ends) > 0 {
-		n.logEviction(target, len(ends))
+		e.logEviction(target, len(ends))
 	}
 
 	for len(ends) > 0 {
 		size := valueBatch
-		if n.capacity.fullest().exceeds(refuseLarge) { // slow commits limit the rate
+		if e.capacity.fullest().exceeds(refuseLarge) { // slow commits limit the rate
 			size = expiryBatch / 2 // a key may count twice: see state.Machine.Expired
 		}
 		batch := ends[:min(size, len(ends))]
 		ends = ends[len(batch):]
 
-		if !n.transactAsLeader(ctx, leader, &command.Txn{If: unchanged, Then: batch}) {
+		if !e.transact(ctx, leader, &command.Txn{If: unchanged, Then: batch}) {
 			return
 		}
-		n.table.caches.evictions.Add(uint64(len(batch)))
+		e.evictions.Add(uint64(len(batch)))
 	}
 
 	if enough {
-		n.table.caches.starvedTerm.Store(0)
+		e.starvedTerm.Store(0)
 		return
 	}
-	n.table.caches.starvedTerm.Store(leader.Term)
-	n.restFromEviction(ctx, restFactor*search)
+	e.starvedTerm.Store(leader.Term)
+	e.restFromEviction(ctx, restFactor*search)
 }
 
 // restFromEviction pauses after other keys have filled the table, because searching again at once would waste a core.
 // The pause ends early if the table has grown by as much as a normal eviction frees.
-func (n *Node) restFromEviction(ctx context.Context, pause time.Duration) {
+func (e *evictor) restFromEviction(ctx context.Context, pause time.Duration) {
 	const growth = (evictAbove - evictUntil) / 100.0
-	before := n.capacity.fullest().fraction()
+	before := e.capacity.fullest().fraction()
 	for end := time.Now().Add(pause); time.Now().Before(end) && ctx.Err() == nil; sleep(ctx, expiryInterval) {
-		if n.capacity.fullest().fraction() > before+growth {
+		if e.capacity.fullest().fraction() > before+growth {
 			return
 		}
 	}
 }
 
 // victims returns the operations that bring a budget down to evictUntil, and reports whether they free enough room.
-func (t *table) victims(all prefixes, b budget) (ends []command.Operation, enough bool) {
+func (e *evictor) victims(all prefixes, b budget) (ends []command.Operation, enough bool) {
 	type candidate struct {
 		lease, renewal uint64
 		cost           int64
@@ -220,7 +252,7 @@ func (t *table) victims(all prefixes, b budget) (ends []command.Operation, enoug
 	var sizes [classes]int64
 	excess := b.used - b.percent(evictUntil)
 
-	for lease, size := range t.cachedValues(all) {
+	for lease, size := range e.cachedValues(all) {
 		class, cost := classOf(size), b.cost(size)
 		if sizes[class] < excess { // later values are never needed
 			oldest[class] = append(oldest[class], candidate{lease.ID, lease.Renewal, cost})
@@ -242,8 +274,8 @@ func (t *table) victims(all prefixes, b budget) (ends []command.Operation, enoug
 	return ends, true
 }
 
-// cache reports whether a change writes an expiring value under the prefix of a cache.
-func (all prefixes) cache(c *change.Change) bool {
+// isCachedWrite reports whether a change writes an expiring value under the prefix of a cache.
+func (all prefixes) isCachedWrite(c *change.Change) bool {
 	expires := c.Expires() || (c.Kind == change.Add && c.TTL != 0)
 	return expires && all.cover(string(c.Key))
 }
@@ -262,7 +294,7 @@ func (all prefixes) refuseCached(b budget, c *change.Change, growth footprint) *
 	if isLarge {
 		limit = refuseLarge
 	}
-	if b.used+b.cost(growth) <= b.percent(limit) || !all.cache(c) {
+	if b.used+b.cost(growth) <= b.percent(limit) || !all.isCachedWrite(c) {
 		return nil
 	}
 
@@ -285,16 +317,16 @@ const (
 // awaitEviction reports whether a refused change should be checked again, because the eviction is about to make room.
 // It pauses before that, and adds the time to waited. So a flood of cached values that outruns the eviction delays a
 // login, and fails it only after evictionWaitLimit.
-func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Error, waited *time.Duration) bool {
-	if !lacksRoom(refused) || *waited >= evictionWaitLimit || !t.hasCache() || !t.leaderMayEvict() {
+func (e *evictor) awaitEviction(ctx context.Context, c *change.Change, refused *Error, waited *time.Duration) bool {
+	if !lacksRoom(refused) || *waited >= evictionWaitLimit || !e.hasCache() || !e.leaderMayEvict() {
 		return false
 	}
-	b := t.capacity.fullest()
-	if !b.exceeds(evictAbove) || prefixesOf(t.cacheRecords()).cache(c) {
+	b := e.capacity.fullest()
+	if !b.exceeds(evictAbove) || prefixesOf(e.cacheRecords()).isCachedWrite(c) {
 		return false
 	}
 
-	s := t.survey(surveyTolerance)
+	s := e.survey(surveyTolerance)
 	if outgrown := b.used > b.limit; outgrown && b.used-s.evictable(b) >= b.percent(refuseOthers) { // see evictionBudget
 		return false
 	}
@@ -311,7 +343,7 @@ func (t *table) awaitEviction(ctx context.Context, c *change.Change, refused *Er
 }
 
 // leaderMayEvict reports false if this node has long been without a leader, or the leader's version does not evict.
-func (t *table) leaderMayEvict() bool {
-	peer, known := t.peers.get(t.proposer.raft.Leader().ID)
-	return !t.proposer.leaderless() && (!known || peer.Evicts)
+func (e *evictor) leaderMayEvict() bool {
+	peer, known := e.peers.get(e.proposer.raft.Leader().ID)
+	return !e.proposer.leaderless() && (!known || peer.Evicts)
 }

@@ -156,7 +156,7 @@ func TestLoginsInFullTable(t *testing.T) {
 		n := g.nodes[g.follower()]
 		mustAddCache(t, n, "cache/")
 		_, _ = n.Caches()
-		n.table.caches.latest.validUntil = time.Now().Add(time.Minute) // as after the survey of a large table
+		n.evictor.latest.validUntil = time.Now().Add(time.Minute) // as after the survey of a large table
 		mustChangeAll(t, n, valuesOf("cache/", 800, 2000))
 		mustChangeAll(t, n, valuesOf("session/", 650, 2000))
 
@@ -371,7 +371,7 @@ func BenchmarkEviction(b *testing.B) {
 			full := n.capacity.fullest()
 			full.used = full.percent(evictAbove)
 			began := time.Now()
-			victims, _ := n.table.victims(prefixes{"cache/"}, full)
+			victims, _ := n.evictor.victims(prefixes{"cache/"}, full)
 			b.ReportMetric(float64(time.Since(began).Nanoseconds())/float64(len(victims)), "search-ns/op")
 		})
 	}

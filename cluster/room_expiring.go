@@ -208,7 +208,7 @@ func (t *table) fittingExpiring(changes []change.Change, inFlight footprint) (si
 	keys, keyBytes := t.fsm.ExpiringSize()
 	expiring := footprint{keys, keyBytes, keys} // further digits of the sums count like other keys
 	members := int64(max(1, len(t.fsm.Members().Members)))
-	caches := prefixesOf(t.cacheRecords()) // only once, because both checks below must agree
+	caches := prefixesOf(t.evictor.cacheRecords()) // only once, because both checks below must agree
 
 	growth := inFlight // an upper bound, as if each change that may need room created a key
 	for i := range changes {

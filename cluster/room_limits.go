@@ -95,7 +95,7 @@ func (t *table) SetLimit(ctx context.Context, name string, value int64, force bo
 
 	if used := t.used(name); value < used && !force {
 		effect := "block all writes until keys are deleted"
-		if name == command.LimitQuota && t.hasCache() {
+		if name == command.LimitQuota && t.evictor.hasCache() {
 			effect = "evict cached values, and block all writes if the other keys exceed it"
 		}
 		return fmt.Errorf("%s: %d bytes are in use, so a quota of %d would %s. Choose a higher quota, such as 300MiB, "+

@@ -68,7 +68,7 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 		if size > 0 {
 			size, taken, refused = t.admitExpiring(ctx, rest[:size])
 		}
-		if size == 0 && t.awaitEviction(ctx, &rest[0], refused, &waited) {
+		if size == 0 && t.evictor.awaitEviction(ctx, &rest[0], refused, &waited) {
 			continue
 		}
 		if size == 0 {

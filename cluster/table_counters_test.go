@@ -81,20 +81,20 @@ func TestCountersDoNotDelayLeases(t *testing.T) {
 func TestCountersExpireInSmallCommands(t *testing.T) {
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
-		var commands atomic.Int64
+		var largest atomic.Int64
 		n := startSingle(t, func(c *Config) {
 			c.test.applied = func(b []byte) {
 				var c command.Command
 				if c.Decode(b) == nil && len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpRevoke {
-					commands.Add(1)
+					largest.Store(max(largest.Load(), int64(len(c.Txn.Then))))
 				}
 			}
 		}).nodes[1]
 
 		mustChangeAll(t, n, manyChanges(change.Add, "a", 4*valueBatch, 5*time.Second))
 		s.pass(6 * time.Second)
-		if left := n.fsm.ExpiringValues(); left > 0 || commands.Load() < 4 {
-			t.Errorf("%d counters are left after %d commands, want none after at least 4", left, commands.Load())
+		if left := n.fsm.ExpiringValues(); left > 0 || largest.Load() == 0 || largest.Load() > valueBatch {
+			t.Errorf("%d counters are left, and a command has ended %d; want 0, and 1 to %d", left, largest.Load(), valueBatch)
 		}
 	})
 }

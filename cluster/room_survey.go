@@ -1,0 +1,86 @@
+package cluster
+
+import (
+	"iter"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/state"
+)
+
+// A survey has the sizes of the cached values.
+type survey struct {
+	prefixes   prefixes
+	caches     []Cache // for each prefix; a key counts for each prefix that it has
+	classes    [classes]footprint
+	used       float64 // fraction of the fullest budget
+	memory     int64   // used bytes of the memory budget
+	validUntil time.Time
+}
+
+// evictable returns the bytes of a budget that the classes take above their floors.
+func (s *survey) evictable(b budget) (total int64) {
+	for class, size := range s.classes {
+		total += max(0, b.cost(size)-b.percent(classFloors[class]))
+	}
+	return total
+}
+
+// restFactor relates a pause to the time of the search before it, so that searches use a twentieth of a core.
+const restFactor = 20
+
+// survey returns a recent survey of all caches, since which the used fraction has changed by at most tolerance.
+func (e *evictor) survey(tolerance float64) survey {
+	all := prefixesOf(e.cacheRecords())
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	change := math.Abs(e.capacity.fullest().fraction() - e.latest.used)
+	isRecent := time.Now().Before(e.latest.validUntil) && change <= tolerance
+	if !isRecent || !slices.Equal(all, e.latest.prefixes) {
+		e.latest = e.surveyNow(all)
+	}
+	return e.latest
+}
+
+func (e *evictor) surveyNow(all prefixes) survey {
+	began := time.Now()
+	_, memory, _ := e.capacity.budgets()
+	s := survey{prefixes: all, memory: memory.used, used: e.capacity.fullest().fraction()}
+	for _, prefix := range all {
+		s.caches = append(s.caches, Cache{Prefix: prefix})
+	}
+
+	for lease, size := range e.cachedValues(all) {
+		class := classOf(size)
+		s.classes[class] = s.classes[class].plus(size)
+		for i := range s.caches {
+			if c := &s.caches[i]; strings.HasPrefix(lease.Key, c.Prefix) {
+				c.Keys++
+				c.Bytes += size.keyBytes + size.valueBytes
+			}
+		}
+	}
+	s.validUntil = time.Now().Add(restFactor * time.Since(began))
+	return s
+}
+
+// cachedValues yields the leases and the sizes of the expiring values under the prefixes, the oldest first.
+func (e *evictor) cachedValues(all prefixes) iter.Seq2[state.ExpiringLease, footprint] {
+	return func(yield func(state.ExpiringLease, footprint) bool) {
+		if len(all) == 0 {
+			return
+		}
+		var key []byte
+		for lease := range e.fsm.OldestExpiring() {
+			if !all.cover(lease.Key) {
+				continue
+			}
+			key = append(key[:0], lease.Key...)
+			if !yield(lease, footprint{1, int64(len(key)), int64(e.reader.Length(key))}) {
+				return
+			}
+		}
+	}
+}
