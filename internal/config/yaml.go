@@ -112,18 +112,7 @@ type setting struct {
 
 // checkValue returns an error if a value is not valid for a setting.
 func checkValue(name, text string) error {
-	parser, err := kong.New(&Settings{}, kong.Exit(func(int) {}), Values)
-	if err != nil {
-		return err
-	}
-
-	for _, flag := range parser.Model.Flags {
-		// Ignore the environment.
-		flag.Envs = nil
-		flag.Tag.Envs = nil
-	}
-	_, err = parser.Parse([]string{"--" + name + "=" + text})
-	return err
+	return parseWithoutEnvironment(&Settings{}, []string{"--" + name + "=" + text})
 }
 
 // checkKeys parses the settings. It returns errors for invalid values, and for mistakes that decoding into a map would

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/config"
 )
 
 // edit replaces the first occurrence of a text in a file.
@@ -29,7 +31,7 @@ func bundleOf(dir, name string) *Bundle { return must(ReadBundle(filepath.Join(d
 func expectSettings(t *testing.T, dir, name string, want map[string]string) {
 	t.Helper()
 	text := bundleOf(dir, name).Files[NodeSettings]
-	must(0, checkNodeSettings(text))
+	must(0, config.CheckYAML(text))
 	got := must(flatten(text))
 	for setting, value := range want {
 		if got["/"+setting] != value {

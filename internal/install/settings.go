@@ -3,17 +3,12 @@ package install
 import (
 	"bytes"
 	"embed"
-	"errors"
 	"fmt"
 	"os"
 	"path"
 	"strconv"
 	"strings"
 	"text/template"
-
-	"github.com/alecthomas/kong"
-
-	"github.com/raftproxy/raftproxy/internal/config"
 )
 
 // The directories of the files in a bundle, and the files that have settings.
@@ -120,34 +115,4 @@ func (m Machine) AccessLines() []string {
 		lines = append(lines, "host replication replicator "+m.Network()+" scram-sha-256")
 	}
 	return lines
-}
-
-// checkNodeSettings returns an error if this version of raftproxy would refuse the settings.
-func checkNodeSettings(text []byte) error {
-	var file config.File
-	resolver, err := file.Load(bytes.NewReader(text))
-	if err != nil {
-		return err
-	}
-
-	var settings config.Settings
-	parser, err := kong.New(&settings, kong.Resolvers(resolver), config.Values)
-	if err != nil {
-		return err
-	}
-	for _, flag := range parser.Model.Flags { // the service does not have the operator's environment
-		flag.Envs, flag.Tag.Envs = nil, nil
-	}
-	if _, err := parser.Parse(nil); err != nil {
-		return errors.New(config.Plain(err))
-	}
-
-	lines := file.Errors(nil)
-	for _, problem := range settings.Check() {
-		lines = append(lines, settings.Conceal(problem).String())
-	}
-	if len(lines) > 0 {
-		return errors.New(strings.Join(lines, "; "))
-	}
-	return nil
 }

@@ -1,14 +1,12 @@
 package install
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"regexp"
 	"slices"
-	"strings"
 
 	"go.yaml.in/yaml/v3"
 
@@ -64,7 +62,7 @@ func (f folder) readShared(g *group) error {
 		if err != nil {
 			return err
 		}
-		if err := checkNodeSettings(files[NodeSettings]); err != nil {
+		if err := config.CheckYAML(files[NodeSettings]); err != nil {
 			return fmt.Errorf("%s: the node on %s would not start: %w. Correct the file", name, m.Name, err)
 		}
 	}
@@ -73,15 +71,8 @@ func (f folder) readShared(g *group) error {
 
 func parseShared(text []byte) (s shared, err error) {
 	s.source = text
-	var file config.File
-	if _, err := file.Load(bytes.NewReader(text)); err != nil {
+	if err := config.CheckPartialYAML(text); err != nil {
 		return s, err
-	}
-	if lines := file.Errors(nil); len(lines) > 0 {
-		for i := range lines {
-			lines[i] = strings.TrimPrefix(lines[i], "config: ") // the name of a file that is read from memory
-		}
-		return s, errors.New(strings.Join(lines, "; "))
 	}
 
 	var document yaml.Node

@@ -13,6 +13,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/sys/durable"
 )
 
@@ -146,7 +147,7 @@ func (h Host) plan(b *Bundle, installed *manifest, o Options) (changes []Change,
 	if err := b.manifest.checkFollows(installed, o); err != nil {
 		return nil, err
 	}
-	if err := checkNodeSettings(b.Files[NodeSettings]); err != nil {
+	if err := config.CheckYAML(b.Files[NodeSettings]); err != nil {
 		return nil, fmt.Errorf("this raftproxy refuses the settings in the bundle: %w. "+
 			"Install the version that has written the bundle", err)
 	}

@@ -55,7 +55,7 @@ func choose(raw Source, o Options) (*File, error) {
 			return f, err
 		}
 	}
-	return table(src, o)
+	return readColumnsOrSettings(src, o)
 }
 
 // wantsColumns reports whether the options ask for a layout that neither exports nor settings files have.
@@ -84,8 +84,18 @@ var (
 	startsWithRow     = regexp.MustCompile(preamble + `(?:[^\s#!=:][^\s=:]*)?[,;"]`)
 )
 
-// table reads a file that consists of columns or settings.
-func table(src Source, o Options) (*File, error) {
+// looksLikeSettings reports whether a file resembles a settings file more than best, its best reading as columns.
+func looksLikeSettings(src Source, best *columns) bool {
+	start := src.start(4096)
+	if startsWithSetting.MatchString(start) || javaDate.MatchString(start) {
+		return true
+	}
+	noColumns := !best.valid || (best.count == 0 && best.header == 0)
+	return noColumns && !startsWithRow.MatchString(start)
+}
+
+// readColumnsOrSettings reads a file that consists of columns or settings.
+func readColumnsOrSettings(src Source, o Options) (*File, error) {
 	seps, err := o.separators()
 	if err != nil {
 		return nil, err
@@ -111,11 +121,7 @@ func table(src Source, o Options) (*File, error) {
 			}
 		}
 
-		start := src.start(4096)
-		noColumns := !best.valid || (best.count == 0 && best.header == 0)
-		isSettings := startsWithSetting.MatchString(start) || javaDate.MatchString(start) ||
-			(noColumns && !startsWithRow.MatchString(start))
-		if named := namedFormat(o.Name); named != "" && !o.wantsColumns() && isSettings {
+		if named := namedFormat(o.Name); named != "" && !o.wantsColumns() && looksLikeSettings(src, best) {
 			return settings(src, named, o)
 		}
 	}

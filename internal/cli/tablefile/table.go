@@ -266,7 +266,7 @@ func (c *columns) explain(src Source, o Options) (err error) {
 		return c.err
 	}
 
-	if _, next := table(src, o); next != nil && !strings.Contains(err.Error(), next.Error()) {
+	if _, next := readColumnsOrSettings(src, o); next != nil && !strings.Contains(err.Error(), next.Error()) {
 		return errors.Join(err, next)
 	}
 	return err
