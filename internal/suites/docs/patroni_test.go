@@ -67,7 +67,8 @@ chmod 755 /usr/bin/editor`)
 
 	roles := n.waitForCluster(t)
 	order := "# on " + roles[1] + ", " + roles[0] + ", " + roles[2]
-	adapt := strings.NewReplacer("--endpoints 10.0.0.1:2379", "--endpoints "+old, "# on db2, db1, db3", order)
+	adapt := strings.NewReplacer("--endpoints 10.0.0.1:2379", "--endpoints "+old,
+		"# on db2, then db1, then db3", order)
 	for _, s := range stepsIn(adapt.Replace(sections(t, "migrate.md", "Replace etcd"))) {
 		poll.For(t, s.script, func() error { // the page says that "list" must be repeated
 			out := n.follow(t, s)
