@@ -154,9 +154,12 @@ func installWithNpm(t *testing.T, commands string) (shell func(string) string) {
 	shell = newUser(t, "npm_config_registry="+registry, "npm_config_audit=false", "npm_config_update_notifier=false",
 		"NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true")
 	shell(`echo '{}' >package.json
-		npm install --legacy-peer-deps keyv@6.2.0 express-rate-limit@7.5.0 express-session@1.19.0
-		` + commands + `
-		node --eval "for (const entry of ['', '/keyv', '/rate-limit', '/session']) require('raftproxy-stores' + entry)"
+		npm install --legacy-peer-deps keyv@6.2.0 express-rate-limit@7.5.0 express-session@1.19.0`)
+	// Beside the other tests, one npm install can take six minutes. So each command has its own time limit.
+	for command := range strings.Lines(commands) {
+		shell(command)
+	}
+	shell(`node --eval "for (const entry of ['', '/keyv', '/rate-limit', '/session']) require('raftproxy-stores' + entry)"
 		cmp node_modules/raftproxy-stores/LICENSE ~/raftproxy/client/node/LICENSE
 		test -f node_modules/raftproxy-stores/dist/index.d.ts`)
 
