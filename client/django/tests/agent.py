@@ -18,6 +18,9 @@ settings.configure(SECRET_KEY="test", CACHES={"default": {"BACKEND": "raftproxy_
 django.setup()
 logging.disable()
 
+# Django's default is five minutes. On a busy machine, a value would expire during its test.
+TIMEOUT = 24 * 3600
+
 clients = {}
 output = threading.Lock()
 
@@ -25,9 +28,9 @@ output = threading.Lock()
 class Client:
     def __init__(self, url, prefix, limit):
         if url.startswith("redis:"):
-            self.cache = RedisCache(url, {"KEY_PREFIX": prefix})
+            self.cache = RedisCache(url, {"TIMEOUT": TIMEOUT, "KEY_PREFIX": prefix})
         else:
-            self.cache = Cache(url, {"OPTIONS": {"PREFIX": prefix, "TIME_LIMIT": limit / 1000}})
+            self.cache = Cache(url, {"TIMEOUT": TIMEOUT, "OPTIONS": {"PREFIX": prefix, "TIME_LIMIT": limit / 1000}})
         self.sessions = {}  # the object that has last created or loaded each session
 
     def session(self, key):
