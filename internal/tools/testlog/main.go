@@ -13,9 +13,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -82,13 +84,21 @@ func record(file io.Writer, in io.Reader, out, progress io.Writer) error {
 }
 
 // runRest runs the tests that have done less in a quick run. Each package needs a command of its own, since tests of
-// different packages can have the same name. The commands run at the same time, since many tests mostly wait.
+// different packages can have the same name. Many tests mostly wait, so two commands run for each processor, as in
+// "make test". More commands would starve the tests on the real clock.
 func runRest(file io.Writer, earlier []result, flags []string) error {
+	// The largest packages begin first, so that the small packages fill the gaps at the end.
+	tests := shortened(earlier)
+	packages := slices.SortedFunc(maps.Keys(tests), func(a, b string) int {
+		return cmp.Or(cmp.Compare(len(tests[b]), len(tests[a])), cmp.Compare(a, b))
+	})
+
 	var group errgroup.Group
+	group.SetLimit(2 * runtime.GOMAXPROCS(0))
 	var printing sync.Mutex
-	for pkg, tests := range shortened(earlier) {
+	for _, pkg := range packages {
 		group.Go(func() error {
-			pattern := "^(" + strings.Join(tests, "|") + ")$"
+			pattern := "^(" + strings.Join(tests[pkg], "|") + ")$"
 			out, err := exec.Command("go",
 				slices.Concat([]string{"test", "-json", "-run", pattern}, flags, []string{pkg})...).CombinedOutput()
 			printing.Lock()
