@@ -18,9 +18,9 @@ import (
 // errNoSum reports that the group has refused an addition because of the key's value.
 var errNoSum = errUnavailable("the value of the raftable key does not allow the addition", "", nil)
 
-// beginCounters begins level 8 if the changes need it and all members know it. A single addition without a ttl does not
+// beginLevelFor begins level 8 if the changes need it and all members know it. A single addition without a ttl does not
 // need it. A value that expires fails without it.
-func (t *table) beginCounters(ctx context.Context, changes []change.Change) *Error {
+func (t *table) beginLevelFor(ctx context.Context, changes []change.Change) *Error {
 	if anyExpires(changes) {
 		return t.proposer.begin(ctx, command.LevelCounters, 0)
 	}

@@ -48,7 +48,7 @@ func (t *table) ChangeAll(ctx context.Context, changes []change.Change) (results
 	if err := t.ready.available(); err != nil {
 		return nil, err
 	}
-	if err := t.beginCounters(ctx, changes); err != nil {
+	if err := t.beginLevelFor(ctx, changes); err != nil {
 		return nil, err
 	}
 

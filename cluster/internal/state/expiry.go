@@ -148,7 +148,7 @@ func (m *Machine) RestartLeases() {
 // Queue identifies a class of leases that expire independently of the other classes.
 type Queue struct {
 	Space    command.Space
-	Expiring bool
+	Expiring bool // the leases belong to expiring values, and have no holder
 }
 
 // Queues lists all queues.
