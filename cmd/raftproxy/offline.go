@@ -85,7 +85,7 @@ func (c *newGroupFlags) printNewGroup(s streams, asJSON bool, result any, member
 }
 
 const sessionsAdvice = "warning: the new group may lack later logouts, " +
-	"so sessions that have ended can be valid again. If the table holds sessions or caches, " +
+	"so web sessions that have ended can be valid again. If the table holds web sessions or caches, " +
 	"keep the applications stopped until you have deleted them: "
 
 const pausedAdvice = "Patroni's cluster %s is paused, because its keys may name a former primary. " +
