@@ -7,6 +7,7 @@ import math
 import os
 import random
 import signal
+import socket
 import sys
 import threading
 import time
@@ -544,6 +545,22 @@ class Signals(Base):
         while (sessions := sql(a, count)) != [["1"]] and time.monotonic() < end:
             time.sleep(0.05)
         self.assertEqual(sessions, [["1"]])
+
+
+class Drivers(unittest.TestCase):
+    def test_unanswered_login_closes_its_socket(self):
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            silent.settimeout(60)
+            address = {"host": "127.0.0.1", "port": str(silent.getsockname()[1])}
+            # Unlike assertRaises, a future keeps the traceback, as the pool does.
+            with ThreadPoolExecutor() as threads:
+                login = threads.submit(drivers.installed_driver(), address, time.monotonic() + 0.1)
+            self.assertIsInstance(login.exception(), drivers.NoAnswer)
+
+            with silent.accept()[0] as peer:
+                peer.settimeout(60)
+                while peer.recv(1000):  # it raises TimeoutError if the socket stays open
+                    pass
 
 
 if __name__ == "__main__":
