@@ -33,7 +33,7 @@ export class KeyvStore extends EventEmitter {
    * @internal
    */
   get capabilities(): undefined {
-    const has = async (name: string) => (await this.get(name)) !== undefined
+    const has = async (name: string) => (await this.#get(name)) !== undefined
     Object.assign(this, {
       has,
       getMany: (names: string[]) => Promise.all(names.map((name) => this.#get(name))),

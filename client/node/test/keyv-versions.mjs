@@ -62,11 +62,13 @@ for (const [version, Keyv] of [[5, Keyv5], [6, Keyv6]]) {
 }
 
 test('Keyv 6 reports a failed list once', async () => {
-  const cache = new Keyv6({ store: storeAt(newPrefix(), env.POSTGRES_URL) })
+  const cache = new Keyv6({ store: storeAt(newPrefix(), env.POSTGRES_URL), checkExpired: false })
   const codes = []
   cache.on('error', ({ code }) => codes.push(code))
   assert.deepEqual(await cache.getMany(['x', 'y', 'z']), [undefined, undefined, undefined])
   assert.deepEqual(codes, ['42883'])
+  assert.deepEqual(await cache.hasMany(['x', 'y', 'z']), [false, false, false])
+  assert.deepEqual(codes, ['42883', '42883'])
 })
 
 test('Keyv 6 throws without a listener', async () => {
