@@ -237,6 +237,8 @@ func TestStopAfterServerFailure(t *testing.T) {
 
 	s := srv.allSessions()[0]
 	s.Do(func() {
+		// A slow set causes a keepalive, and no other is sent until its response has arrived.
+		s.Await(func() bool { return !s.pending.keepalivePending() })
 		s.up.lastSent -= keepaliveInterval
 		_ = s.Server.CloseWrite() // the next keepalive fails
 		err := s.requests.Feed(query("SELECT raftable_add('k', 1); SELECT raftable('large'); SELECT raftable('large')"))
