@@ -4,6 +4,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -261,9 +262,21 @@ func (r *regress) variants(name string) (all []*variant) {
 	return all
 }
 
-// crashes13 matches the tests of a bug that was fixed after the last release of PostgreSQL 13. They crash that version,
-// also without the proxy.
-var crashes13 = regexp.MustCompile(`(?s)ts_headline\(.*repeat\('x', 32768\)`)
+// regressVersion is Debian's version of PostgreSQL, whose newest regression tests run on all versions.
+const regressVersion = 15
+
+// recentCrashes matches the tests of recently fixed bugs. The available builds of other versions lack some of the
+// fixes, and crash also without the proxy.
+var recentCrashes = regexp.MustCompile(strings.Join([]string{
+	`(?s)ts_headline\(.*repeat\('x', 32768\)`,
+	`REINDEX .* CONCURRENTLY concur_reindex_ddl_`,
+	`distinct r order by r using <, r using \*<`,
+	`DELETE FROM fk_self_ref WHERE id = 1`,
+	`INSERT INTO fk_err_fk SELECT`,
+	`cl_stab\('CLOSE `,
+	`abs\(compositetable_grow\(\)\)`,
+	`satisfies_hash_partition\(.*VARIADIC NULL`,
+}, "|"))
 
 // file runs a test.
 func (r *regress) file(name string) error {
@@ -275,7 +288,7 @@ func (r *regress) file(name string) error {
 	r.w.plain.disconnect()
 	r.w.behind.disconnect()
 	for _, c := range list {
-		if r.w.version < 14 && crashes13.MatchString(c.text) {
+		if r.w.version != regressVersion && recentCrashes.MatchString(c.text) {
 			continue
 		}
 
@@ -324,6 +337,9 @@ func (r *regress) both(text, data string) (plain, behind []string, err error) {
 			s.session.message('c')
 		}
 		said[s] = sortRows(s.session.until('Z'))
+		if errors.Is(s.session.err, io.EOF) {
+			return nil, nil, fmt.Errorf("this statement has ended the session on the side %q:\n\t%s", s.database, text)
+		}
 	}
 	return said[r.w.plain], said[r.w.behind], checkAnswered(text, said[r.w.plain], said[r.w.behind])
 }
