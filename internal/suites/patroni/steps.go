@@ -98,8 +98,9 @@ func (t *trial) restore() {
 	t.run(m, "rm", "-r", m.dataDir())
 	t.run(m, "cp", "-a", "backup", m.dataDir())
 	t.run(m, "touch", filepath.Join(m.dataDir(), "recovery.signal"))
-	t.pgCtl(m, "start",
-		"-o", noStandby+" -c restore_command=false -c recovery_target=immediate -c recovery_target_action=promote")
+	// Patroni leaves empty targets in the file of a former standby. PostgreSQL accepts a target only after them.
+	t.run(m, "sed", "-i", "$a recovery_target = immediate", filepath.Join(m.dataDir(), "postgresql.conf"))
+	t.pgCtl(m, "start", "-o", noStandby+" -c restore_command=false -c recovery_target_action=promote")
 	t.awaitWritable(m)
 }
 
