@@ -247,6 +247,83 @@ func TestPauseWithOtherStore(t *testing.T) {
 	}
 }
 
+// TestResumeAfterStart: a standby reports the end of a pause before the primary's Patroni, which has just started,
+// answers for the first time. The sessions only survive if that answer arrives soon.
+func TestResumeAfterStart(t *testing.T) {
+	t.Parallel()
+	const answerTime = 5 * moment
+	for _, c := range []struct {
+		name   string
+		change func(s *simulation, a, b *fakePatroni)
+		closes time.Duration // how long after the standby's report the sessions must have ended; 0: never
+	}{
+		{"it answers", func(*simulation, *fakePatroni, *fakePatroni) {}, 0},
+		{"it is still stopped", func(_ *simulation, a, _ *fakePatroni) {
+			a.with(func() { a.crashes, a.delay = true, 0 })
+		}, moment},
+		{"it hangs", func(_ *simulation, a, _ *fakePatroni) { silence(a) }, recheckTime + fastInterval + moment},
+		{"another member leads", func(_ *simulation, a, b *fakePatroni) {
+			silence(a)
+			b.with(func() { b.leads = true })
+		}, moment},
+		{"another server accepts writes", func(s *simulation, a, _ *fakePatroni) {
+			silence(a)
+			s.b.set(Writable, 2)
+		}, moment},
+	} {
+		for _, permission := range []Permission{ByReportedPause, ByOperator} {
+			t.Run(c.name+"/"+string(permission), func(t *testing.T) {
+				simulate(t, func(t *testing.T, s *simulation) {
+					a, b := s.stopDuringPause(permission)
+					n := s.nodes[0]
+					a.with(func() { a.crashes, a.pause, a.delay = false, false, answerTime })
+					setPause(false, b)
+					c.change(s, a, b)
+					n.Finder.mu.Lock()
+					n.pollNow()
+					n.Finder.mu.Unlock()
+
+					closed := func() bool { return n.told().Roles[0] == Outdated }
+					if c.closes > 0 {
+						time.Sleep(c.closes)
+						if !closed() {
+							t.Fatalf("the sessions continue: %+v", n.Status())
+						}
+						return
+					}
+
+					for end := time.Now().Add(2 * pollInterval); time.Now().Before(end); time.Sleep(time.Millisecond) {
+						if closed() {
+							t.Fatalf("the sessions have ended: %+v", n.Status())
+						}
+					}
+					s.wantPrimary("a")
+				})
+			})
+		}
+	}
+}
+
+// stopDuringPause starts a node, and stops Patroni during a pause with another store, so that a has the permission.
+func (s *simulation) stopDuringPause(permission Permission) (a, b *fakePatroni) {
+	a, b, c := s.startPatroni()
+	setPause(true, a, b, c)
+	s.startNodes(1)
+	a.with(func() { a.crashes = true })
+	s.wantPrimaryFor(10*time.Second, "a")
+	if permission == ByOperator {
+		s.use("a")
+		b.with(func() { b.cutOff = time.Now() }) // as with a long loop_wait
+		c.with(func() { c.cutOff = time.Now() })
+		s.wantPrimaryFor(storeSilence+3*time.Second, "a")
+	}
+
+	if got := s.nodes[0].Status()[0].Permission; got != permission {
+		s.t.Fatalf("the permission is %q, want %q", got, permission)
+	}
+	return a, b
+}
+
 // choose stops each Patroni during a pause with another store, and lets an operator choose a without any outage.
 func (s *simulation) choose() (a, b *fakePatroni) {
 	a, b, c := s.startPatroni()

@@ -21,6 +21,9 @@ const (
 	endedTime = graceTime - 2*pollInterval
 )
 
+// recheckTime is how long sessions wait for the primary's Patroni after another member has reported the end of a pause.
+const recheckTime = 200 * time.Millisecond
+
 // Permission names the reason why the primary of a managed cluster may have clients.
 type Permission string
 
@@ -78,6 +81,17 @@ func (v *view) paused(s Server, now time.Time) bool {
 func (v *view) reportedPaused(s Server, now time.Time) bool {
 	hasWitness := v.othersReport(s, now, func(r report) bool { return r.Current })
 	return !v.confirmed.OwnStore && hasWitness && !v.mayFailOver(s, now) && !v.hasRival(s)
+}
+
+// awaitsRecheck reports whether the sessions on s may continue without a permission until its next measurement, which
+// the Finder starts at once. After "systemctl start patroni; patronictl resume", a standby can report the end of the
+// pause before this node has noticed that the Patroni of s is running again.
+func (v *view) awaitsRecheck(s Server, now time.Time) bool {
+	resumed := v.othersReport(s, now, func(r report) bool { return !r.Paused })
+	replaced := v.hasRival(s) || v.othersReport(s, now, func(r report) bool { return r.Leads })
+	pending := s.At.Before(v.pauseEnded) && now.Sub(v.pauseEnded) < recheckTime
+
+	return resumed && !replaced && pending
 }
 
 // hasRival reports whether another server than s accepts writes.
