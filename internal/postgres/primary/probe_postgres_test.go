@@ -225,6 +225,8 @@ func TestRealServers(t *testing.T) {
 	finding("cannot be queried: permission denied for function pg_control_system", true)
 	_, err = patroni.Exec(t.Context(), "GRANT EXECUTE ON FUNCTION pg_control_system() TO PUBLIC")
 	must(errors.Join(err, patroni.Close(t.Context())))
+	must(execute(t.Context(), a, "CREATE TABLE granted ()"))
+	poll.For(t, "b has replayed the GRANT", func() error { return execute(t.Context(), b, "TABLE granted") })
 	want("the database is back", "primary standby standby")
 
 	// c receives WAL that b does not have. Then b is promoted while it is read-only, as pg_auto_failover does.
