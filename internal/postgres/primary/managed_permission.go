@@ -21,7 +21,7 @@ const (
 	endedTime = graceTime - 2*pollInterval
 )
 
-// recheckTime is how long sessions wait for the primary's Patroni after another member has reported the end of a pause.
+// recheckTime is how long sessions wait for the primary's Patroni after ByReportedPause or ByOperator has ended.
 const recheckTime = 200 * time.Millisecond
 
 // Permission names the reason why the primary of a managed cluster may have clients.
@@ -84,14 +84,12 @@ func (v *view) reportedPaused(s Server, now time.Time) bool {
 }
 
 // awaitsRecheck reports whether the sessions on s may continue without a permission until its next measurement, which
-// the Finder starts at once. After "systemctl start patroni; patronictl resume", a standby can report the end of the
-// pause before this node has noticed that the Patroni of s is running again.
+// the Finder starts at once. This node may not have noticed yet that the Patroni of s is running again: after
+// "systemctl start patroni", another node can end an operator's choice, or a standby can report "patronictl resume".
 func (v *view) awaitsRecheck(s Server, now time.Time) bool {
-	resumed := v.othersReport(s, now, func(r report) bool { return !r.Paused })
 	replaced := v.hasRival(s) || v.othersReport(s, now, func(r report) bool { return r.Leads })
-	pending := s.At.Before(v.pauseEnded) && now.Sub(v.pauseEnded) < recheckTime
-
-	return resumed && !replaced && pending
+	pending := s.At.Before(v.recheckBegan) && now.Sub(v.recheckBegan) < recheckTime
+	return pending && !replaced
 }
 
 // hasRival reports whether another server than s accepts writes.

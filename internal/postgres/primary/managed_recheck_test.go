@@ -1,0 +1,128 @@
+package primary
+
+import (
+	"testing"
+	"time"
+)
+
+// answerTime is how long a Patroni that has just started needs for an answer.
+const answerTime = 5 * moment
+
+// TestSessionsSurviveReturnOfPatroni: a permission ends before a node has heard from the primary's Patroni, which has
+// just started.
+func TestSessionsSurviveReturnOfPatroni(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name       string
+		permission Permission
+		change     func(s *simulation, a, b *fakePatroni)
+	}{
+		{"a standby reports the end of the pause", ByReportedPause, func(_ *simulation, _, b *fakePatroni) {
+			setPause(false, b)
+		}},
+		{"another node ends the choice", ByOperator, func(s *simulation, _, _ *fakePatroni) {
+			s.nodes[1].queryServers() // so its next query is a second away
+			time.Sleep(moment)
+		}},
+		{"Patroni does not lead at first", ByReportedPause, func(s *simulation, a, b *fakePatroni) {
+			a.with(func() { a.crashes, a.leads = false, false })
+			b.with(func() { b.delay = 3 * moment })
+			s.nodes[0].queryServers()
+			time.Sleep(2 * moment)
+			a.with(func() { a.leads, a.delay = true, answerTime })
+			setPause(false, b)
+			s.wantSessionsFor(pollInterval)
+		}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			simulate(t, func(_ *testing.T, s *simulation) {
+				a, b, _ := s.stopDuringPause(c.permission)
+
+				c.change(s, a, b)
+				a.with(func() { a.crashes, a.delay = false, answerTime })
+				s.nodes[0].queryServers()
+
+				s.wantSessionsFor(2 * pollInterval)
+				s.wantPrimary("a")
+			})
+		})
+	}
+}
+
+// TestRecheckEnds: how soon the sessions end if a standby reports the end of a pause, and the primary's Patroni has not
+// returned.
+func TestRecheckEnds(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name   string
+		change func(s *simulation, a, b, c *fakePatroni)
+		after  time.Duration
+	}{
+		{"Patroni is still stopped", func(*simulation, *fakePatroni, *fakePatroni, *fakePatroni) {}, moment},
+		{"all later measurements hang", func(s *simulation, a, _, c *fakePatroni) {
+			silence(a, c)
+			time.AfterFunc(moment, func() { s.isolate("b") })
+		}, recheckTime + moment},
+		{"another member leads", func(_ *simulation, a, b, _ *fakePatroni) {
+			silence(a)
+			b.with(func() { b.leads = true })
+		}, moment},
+		{"another server accepts writes", func(s *simulation, a, _, _ *fakePatroni) {
+			silence(a)
+			s.b.set(Writable, 2)
+		}, moment},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			simulate(t, func(t *testing.T, s *simulation) {
+				pa, pb, pc := s.stopDuringPause(ByReportedPause)
+
+				setPause(false, pb)
+				c.change(s, pa, pb, pc)
+				s.nodes[0].queryServers()
+
+				time.Sleep(c.after)
+				if n := s.nodes[0]; n.told().Roles[0] != Outdated {
+					t.Errorf("the sessions continue: %+v", n.Status())
+				}
+			})
+		})
+	}
+}
+
+// stopDuringPause starts two nodes, and stops Patroni during a pause with another store, so that a has the permission.
+func (s *simulation) stopDuringPause(permission Permission) (a, b, c *fakePatroni) {
+	a, b, c = s.startPatroni()
+	setPause(true, a, b, c)
+	s.startNodes(2)
+	a.with(func() { a.crashes = true })
+	s.wantPrimaryFor(10*time.Second, "a")
+	if permission == ByOperator {
+		s.use("a")
+		silence(b, c)
+		s.wantPrimaryFor(10*time.Second+pollInterval/2, "a")
+	}
+
+	if got := s.nodes[0].Status()[0].Permission; got != permission {
+		s.t.Fatalf("the permission is %q, want %q", got, permission)
+	}
+	return a, b, c
+}
+
+// queryServers lets the node measure all servers now.
+func (f *Finder) queryServers() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.pollNow()
+}
+
+// wantSessionsFor checks for the given time that no node ends the sessions on a.
+func (s *simulation) wantSessionsFor(d time.Duration) {
+	s.t.Helper()
+	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Millisecond) {
+		for i, n := range s.nodes {
+			if n.told().Roles[0] == Outdated {
+				s.t.Fatalf("node %d has ended the sessions: %+v", i, n.Status())
+			}
+		}
+	}
+}
