@@ -89,6 +89,39 @@ func TestRecheckEnds(t *testing.T) {
 	}
 }
 
+// TestNewPrimaryOutOfSight: a node learns from the group that b has replaced a, but reaches neither b nor the Patroni
+// of a. It must close a, whether or not a recheck has begun.
+func TestNewPrimaryOutOfSight(t *testing.T) {
+	t.Parallel()
+	for _, rechecks := range []bool{false, true} {
+		simulate(t, func(t *testing.T, s *simulation) {
+			a, b, c := s.stopDuringPause(ByReportedPause)
+			n := s.nodes[0]
+			s.separate("node0", "b")
+			silence(a)
+			time.Sleep(10*time.Second + pollInterval/3)
+
+			setPause(!rechecks, c)
+			n.queryServers()
+			time.Sleep(recheckTime / 2)
+			s.b.set(Writable, 2)
+			b.with(func() { b.leads = true })
+			s.nodes[1].queryServers()
+			time.Sleep(pollInterval)
+			if n.told().Roles[0] != Outdated {
+				t.Errorf("with a recheck: %v; the sessions on a continue: %+v", rechecks, n.Status())
+			}
+
+			silence(c)
+			s.c.set(Writable, 3)
+			time.Sleep(2 * patroniTimeout)
+			if got := n.told().Roles[2]; got != Unknown {
+				t.Errorf("a server that was promoted later has the role %q, want %q", got, Unknown)
+			}
+		})
+	}
+}
+
 // stopDuringPause starts two nodes, and stops Patroni during a pause with another store, so that a has the permission.
 func (s *simulation) stopDuringPause(permission Permission) (a, b, c *fakePatroni) {
 	a, b, c = s.startPatroni()

@@ -84,7 +84,7 @@ func (v *view) roles(now time.Time) Roles {
 func (v *view) role(i int, now time.Time) Role {
 	role := v.situation(i).role()
 	switch {
-	case v.replaced(i), v.fenced && i == find(v.servers, v.record()):
+	case v.replaced(i), v.passedOver(i), v.fenced && i == find(v.servers, v.record()):
 		return Outdated
 	case v.past[i].unreachable.reached(downTime, now):
 		return Down
@@ -175,6 +175,14 @@ func (v *view) situationWithoutPatroni(i int) situation {
 func (v *view) replaced(i int) bool {
 	return v.servers[i].State == Silent && v.past[i].writable && v.record().Timeline > 0 &&
 		i != find(v.servers, v.record())
+}
+
+// passedOver reports whether a server with a silent Patroni already accepted writes when another server was confirmed.
+// Its sessions must end even if this node cannot reach the new primary. A standby that is promoted later keeps its
+// readers until its Patroni answers.
+func (v *view) passedOver(i int) bool {
+	otherConfirmed := v.confirmed.Timeline > 0 && i != find(v.servers, v.confirmed.Record)
+	return v.situation(i) == patroniSilent && otherConfirmed && v.servers[i].Since.Before(v.changed)
 }
 
 // unconfirmed returns the index of a server that accepts writes, but lacks Patroni's answer, or -1. It prefers the
