@@ -89,35 +89,58 @@ func TestRecheckEnds(t *testing.T) {
 	}
 }
 
+// TestPermissionsWithRecheck: only the end of two permissions lets the sessions wait for another query.
+func TestPermissionsWithRecheck(t *testing.T) {
+	t.Parallel()
+	for permission, want := range map[Permission]Role{
+		ByReportedPause: Unknown, ByOperator: Unknown,
+		ByAnswer: Outdated, ByLeaderKey: Outdated, ByStall: Outdated, ByPause: Outdated,
+	} {
+		v := viewOf(entry{})
+		v.confirmed = confirmation{Record: on("a", 1), Scope: "main"}
+		v.measure("1 s s", 0)
+		v.measure("1 s s", graceTime)
+
+		v.permission = permission
+		now := start.Add(graceTime + moment)
+		v.step(now)
+		if got := v.role(0, now); got != want {
+			t.Errorf("after the permission %q has ended, the role is %q, want %q", permission, got, want)
+		}
+	}
+}
+
 // TestNewPrimaryOutOfSight: a node learns from the group that b has replaced a, but reaches neither b nor the Patroni
 // of a. It must close a, whether or not a recheck has begun.
 func TestNewPrimaryOutOfSight(t *testing.T) {
 	t.Parallel()
-	for _, rechecks := range []bool{false, true} {
-		simulate(t, func(t *testing.T, s *simulation) {
-			a, b, c := s.stopDuringPause(ByReportedPause)
-			n := s.nodes[0]
-			s.separate("node0", "b")
-			silence(a)
-			time.Sleep(10*time.Second + pollInterval/3)
+	for name, rechecks := range map[string]bool{"without a recheck": false, "during a recheck": true} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T, s *simulation) {
+				a, b, c := s.stopDuringPause(ByReportedPause)
+				n := s.nodes[0]
+				s.separate("node0", "b")
+				silence(a)
+				time.Sleep(10*time.Second + pollInterval/3)
 
-			setPause(!rechecks, c)
-			n.queryServers()
-			time.Sleep(recheckTime / 2)
-			s.b.set(Writable, 2)
-			b.with(func() { b.leads = true })
-			s.nodes[1].queryServers()
-			time.Sleep(pollInterval)
-			if n.told().Roles[0] != Outdated {
-				t.Errorf("with a recheck: %v; the sessions on a continue: %+v", rechecks, n.Status())
-			}
+				setPause(!rechecks, c)
+				n.queryServers()
+				time.Sleep(recheckTime / 2)
+				s.b.set(Writable, 2)
+				b.with(func() { b.leads = true })
+				s.nodes[1].queryServers()
+				time.Sleep(pollInterval)
+				if n.told().Roles[0] != Outdated {
+					t.Errorf("the sessions on a continue: %+v", n.Status())
+				}
 
-			silence(c)
-			s.c.set(Writable, 3)
-			time.Sleep(2 * patroniTimeout)
-			if got := n.told().Roles[2]; got != Unknown {
-				t.Errorf("a server that was promoted later has the role %q, want %q", got, Unknown)
-			}
+				silence(c)
+				s.c.set(Writable, 3)
+				time.Sleep(2 * patroniTimeout)
+				if got := n.told().Roles[2]; got != Unknown {
+					t.Errorf("a server that was promoted later has the role %q, want %q", got, Unknown)
+				}
+			})
 		})
 	}
 }
