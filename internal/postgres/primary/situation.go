@@ -177,14 +177,6 @@ func (v *view) replaced(i int) bool {
 		i != find(v.servers, v.record())
 }
 
-// passedOver reports whether a server with a silent Patroni already accepted writes when another server was confirmed.
-// Its sessions must end even if this node cannot reach the new primary. A standby that is promoted later keeps its
-// readers until its Patroni answers.
-func (v *view) passedOver(i int) bool {
-	otherConfirmed := v.confirmed.Timeline > 0 && i != find(v.servers, v.confirmed.Record)
-	return v.situation(i) == patroniSilent && otherConfirmed && v.servers[i].Since.Before(v.changed)
-}
-
 // unconfirmed returns the index of a server that accepts writes, but lacks Patroni's answer, or -1. It prefers the
 // confirmed server.
 func (v *view) unconfirmed() int {
