@@ -314,7 +314,9 @@ func (s *closedSite) testRestarts(t *testing.T, c *pgx.Conn) {
 		t.Errorf("a superuser gets %q from the old table, want value", got)
 	}
 
-	// The session is idle while its file is replaced, so the last role never reaches that file.
+	// Both sessions are idle while their file is replaced, so the last role never reaches that file. The first session
+	// opens the path again. The second is in a transaction, so it must notice that its file is superseded.
+	inTransaction := connect(t, n)
 	if err := errors.Join(s.second.Start(t.Context()), n.Kill()); err != nil {
 		t.Fatal(err)
 	}
@@ -325,9 +327,11 @@ func (s *closedSite) testRestarts(t *testing.T, c *pgx.Conn) {
 		}
 		if i == 0 {
 			do(t, c, getSecret)
+			do(t, inTransaction, "BEGIN; SET LOCAL ROLE bob; "+getSecret)
 		}
 	}
 	wantOutsider(t, c, getSecret, tableRole, true)
+	wantOutsider(t, inTransaction, getSecret, tableRole, true)
 }
 
 // testRemovedFile turns the setting on while the node is stopped and its file is removed, so that the node cannot write
