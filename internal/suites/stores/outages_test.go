@@ -137,7 +137,23 @@ func TestStandbyFallback(t *testing.T) {
 			users = append(users, user{c, r, c.eventually(t, "login", "", 1), options})
 		}
 	}
-	e2e.WaitForOutput(t, standby.URL(), sessionsOfApp, "0")
+
+	// Only calls make a client leave the standby, to which a slow first login may have sent it, too.
+	awaitPrimary := func(want string) {
+		t.Helper()
+		poll.For(t, "all clients use the primary", func() error {
+			for _, u := range users {
+				if got := u.eventually(t, "load", u.session, 0); got != want {
+					t.Fatalf("the session has the value %s, want %s", got, want)
+				}
+			}
+			if n := e2e.MustPsql(t, standby.URL(), sessionsOfApp); n != "0" {
+				return fmt.Errorf("the standby has %s sessions", n)
+			}
+			return nil
+		})
+	}
+	awaitPrimary("1")
 
 	if err := primary.Stop(); err != nil {
 		t.Fatal(err)
@@ -166,17 +182,7 @@ func TestStandbyFallback(t *testing.T) {
 	if err := primary.Restart(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	poll.For(t, "all clients return to the primary", func() error {
-		for _, u := range users {
-			if got := u.eventually(t, "load", u.session, 0); got != none {
-				t.Fatalf("after its logout, the session has the value %s", got)
-			}
-		}
-		if n := e2e.MustPsql(t, standby.URL(), sessionsOfApp); n != "0" {
-			return fmt.Errorf("the standby has %s sessions", n)
-		}
-		return nil
-	})
+	awaitPrimary(none) // after the logout
 }
 
 // TestFallbackThroughPgBouncer checks that PgBouncer's refusal of the option neither fails a call nor hides an error.
