@@ -146,16 +146,20 @@ func installWithPip(t *testing.T, commands string) (shell func(string) string) {
 	return shell
 }
 
-// installWithNpm uses the registry. The project already has the current Keyv and an old limiter. Its environment
-// omits development dependencies, and runs no scripts of packages.
+// installWithNpm needs no network either: the user gets a copy of the cache that the setup has filled. The project
+// already has the peers. Its environment omits development dependencies, and runs no scripts of packages.
 func installWithNpm(t *testing.T, commands string) (shell func(string) string) {
 	need.Program(t, "npm")
+	cache := filepath.Dir(tool(t, "npm/complete"))
+	// The keys of the cache contain the registry's address.
 	registry := strings.TrimSpace(run(t, ".", nil, "npm", "config", "get", "registry", "--loglevel=silent"))
-	shell = newUser(t, "npm_config_registry="+registry, "npm_config_audit=false", "npm_config_update_notifier=false",
-		"NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true")
-	shell(`echo '{}' >package.json
-		npm install --legacy-peer-deps keyv@6.2.0 express-rate-limit@7.5.0 express-session@1.19.0`)
-	// Beside the other tests, one npm install can take six minutes. So each command has its own time limit.
+	shell = newUser(t, "npm_config_offline=true", "npm_config_registry="+registry, "npm_config_audit=false",
+		"npm_config_update_notifier=false", "NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true",
+		"PROJECT="+readSource(t, "internal/suites/stores/testdata/project/package.json"))
+	shell(`cp -r ` + cache + ` ~/.npm
+		echo "$PROJECT" >package.json
+		npm install --legacy-peer-deps`)
+	// Beside the other tests, npm gets so little of a core that it takes minutes. So each command has its own time limit.
 	for command := range strings.Lines(commands) {
 		shell(command)
 	}
