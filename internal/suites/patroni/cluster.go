@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -252,7 +253,7 @@ func (c *cluster) prepare(ctx context.Context) error {
 		}
 		downtime.Sleep(ctx, 100*time.Millisecond)
 	}
-	return fmt.Errorf("no primary: %w", failed)
+	return fmt.Errorf("no primary: %w", cmp.Or(failed, ctx.Err()))
 }
 
 // member is a member in the response of Patroni's REST API.
