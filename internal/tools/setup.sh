@@ -136,6 +136,7 @@ if [ "$purpose" = drivers ]; then
 	internal/tools/regress.sh
 	[ "$(id -u)" != 0 ] || internal/tools/recent.sh || note 'could not download a recent Patroni and PgBouncer'
 	[ "$(id -u)" != 0 ] || internal/tools/stores.sh || note 'could not download the tools for the stores of Django and Node'
+	[ "$(id -u)" != 0 ] || internal/tools/npmcache.sh || note 'npm could not install the stores for Node into a new project'
 	[ "$(id -u)" != 0 ] || internal/tools/oldclients.sh || note 'could not download the old clients'
 	wait $!
 fi

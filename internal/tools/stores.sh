@@ -47,26 +47,3 @@ if ! cmp -s client/node/tools/package-lock.json $cache/node/complete; then
 	(cd $cache/node && npm ci --legacy-peer-deps --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2)
 	cp client/node/tools/package-lock.json $cache/node/complete
 fi
-
-# npm_cache fills the cache from which TestInstall installs offline. It repeats the installations of that test, because
-# only npm knows which packages and which metadata they need.
-npm_cache() (
-	project=internal/suites/stores/testdata/project
-	inputs=$(npm --version && npm config get registry && cat $project/package.json client/node/{package.json,package-lock.json})
-	[ "$(cat $cache/npm/complete 2>/dev/null)" != "$inputs" ] || exit 0
-
-	rm -rf $cache/npm
-	work=$(mktemp -d $cache/work.XXXXXX)
-	trap 'rm -rf "$work"' EXIT
-	mkdir "$work"/{package,project}
-	cp client/node/{package.json,package-lock.json} "$work/package"
-	cp $project/package.json "$work/project"
-	cd "$work"
-	tar -czf stores.tgz package/package.json
-
-	options=(--cache "$cache/npm" --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error)
-	(cd package && npm ci "${options[@]}") >&2
-	(cd project && npm install --legacy-peer-deps "${options[@]}" && npm install ../stores.tgz "${options[@]}") >&2
-	echo "$inputs" >$cache/npm/complete
-)
-npm_cache

@@ -153,8 +153,9 @@ func installWithNpm(t *testing.T, commands string) (shell func(string) string) {
 	cache := filepath.Dir(tool(t, "npm/complete"))
 	// The keys of the cache contain the registry's address.
 	registry := strings.TrimSpace(run(t, ".", nil, "npm", "config", "get", "registry", "--loglevel=silent"))
-	shell = newUser(t, "npm_config_offline=true", "npm_config_registry="+registry, "npm_config_audit=false",
-		"npm_config_update_notifier=false", "NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true",
+	shell = newUser(t, "npm_config_offline=true", "npm_config_cache=~/.npm", "npm_config_registry="+registry,
+		"npm_config_audit=false", "npm_config_update_notifier=false",
+		"NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true",
 		"PROJECT="+readSource(t, "internal/suites/stores/testdata/project/package.json"))
 	shell(`cp -r ` + cache + ` ~/.npm
 		echo "$PROJECT" >package.json

@@ -21,7 +21,7 @@ import (
 
 func TestMain(m *testing.M) { e2e.Main(m) }
 
-// tools is the directory that internal/tools/stores.sh fills.
+// tools is the directory that internal/tools/stores.sh and npmcache.sh fill.
 const tools = "/var/cache/raftproxy-stores"
 
 // tool returns the path of a file in tools.
