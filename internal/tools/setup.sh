@@ -112,11 +112,12 @@ drivers() {
 }
 
 # modules downloads the Go modules of the programs that tests build: this version, earlier versions, the checker of the
-# Kubernetes manifests, and the packager.
+# Kubernetes manifests, the packager, and the benchmark of the etcd API.
 modules() {
 	local commit dir
 	go mod download || return
 	go mod download -C internal/tools/manifests || return
+	go mod download -C bench/etcd || return
 	go install -n "$(sed -n 's/^readonly nfpm=//p' deploy/packages.sh)" >/dev/null 2>&1 || return
 	for commit in $(cat internal/suites/upgrade/testdata/{earlier,before-records,before-add,before-counters,before-table-role,before-caches,release}); do
 		git cat-file -e "$commit" 2>/dev/null || continue # a shallow clone
