@@ -154,6 +154,7 @@ func installWithNpm(t *testing.T, commands string) (shell func(string) string) {
 	// The keys of the cache contain the registry's address.
 	registry := strings.TrimSpace(run(t, ".", nil, "npm", "config", "get", "registry", "--loglevel=silent"))
 	shell = newUser(t, "npm_config_offline=true", "npm_config_cache=~/.npm", "npm_config_registry="+registry,
+		"NPM_CONFIG_CACHE=", // npm reads this spelling, too, unless it is empty
 		"npm_config_audit=false", "npm_config_update_notifier=false",
 		"NODE_ENV=production", "NODE_PATH=", "npm_config_ignore_scripts=true",
 		"PROJECT="+readSource(t, "internal/suites/stores/testdata/project/package.json"))
