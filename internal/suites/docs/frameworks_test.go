@@ -1,6 +1,7 @@
 package docs
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -9,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // storeTools is the directory that internal/tools/stores.sh fills.
@@ -97,10 +99,15 @@ func (n *network) useStores(t *testing.T) {
 		others := strings.Replace("db1 db2 db3", name, "localhost", 1)
 		write("hosts", n.addresses[name]+" "+name+"\n127.0.0.1 "+others+"\n")
 		for _, program := range []string{"PGPASSWORD=secret " + storeTools + "/python/bin/python main.py", "node main.mjs"} {
-			said := n.client.configure(t, "cd "+site+"; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; "+program+"'")
-			if !strings.HasSuffix(said, "ann blue\n") {
-				t.Errorf("through %s, %q prints %q, want the user ann and the color blue", name, program, said)
-			}
+			script := "cd " + site + "; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; " + program + "' || echo failed"
+			// The printed settings allow two seconds for a login. Node's first login needs about 70 ms of a core, and beside
+			// the services of many machines, the test's programs may get only 2% of a core.
+			poll.For(t, program+" works through "+name, func() error {
+				if said := n.client.configure(t, script); !strings.HasSuffix(said, "ann blue\n") {
+					return fmt.Errorf("it prints %q, want the user ann and the color blue", said)
+				}
+				return nil
+			})
 		}
 	}
 }
