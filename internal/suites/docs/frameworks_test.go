@@ -1,6 +1,7 @@
 package docs
 
 import (
+	"crypto/rand"
 	"fmt"
 	"os"
 	"os/exec"
@@ -19,6 +20,7 @@ const storeTools = "/var/cache/raftproxy-stores"
 // useDjango follows the printed settings. It saves and reads a session and a cached value.
 const useDjango = `
 import django
+import os
 from django.conf import settings
 from django.core.cache import cache
 from importlib import import_module
@@ -29,8 +31,8 @@ Session = import_module(SESSION_ENGINE).SessionStore
 session = Session()
 session["user"] = "ann"
 session.save()
-cache.set("color", "blue")
-print(Session(session.session_key)["user"], cache.get("color"))
+cache.set("token", os.environ["TOKEN"])
+print(Session(session.session_key)["user"], cache.get("token"))
 `
 
 // beforeExpress has the names that the printed block expects from an application.
@@ -42,6 +44,7 @@ process.env.SECRET = 'test'
 
 // useExpress follows the printed block. It does the same as useDjango, with requests that pass the limiter.
 const useExpress = `
+cache.on('error', console.error)
 app.get('/login', (req, res, next) => {
   req.session.user = 'ann'
   req.session.save((error) => (error ? next(error) : res.end()))
@@ -51,8 +54,8 @@ const server = app.listen(0, '127.0.0.1', async () => {
   const site = 'http://127.0.0.1:' + server.address().port
   const login = await fetch(site + '/login')
   const user = await fetch(site + '/user', { headers: { cookie: login.headers.get('set-cookie')?.split(';')[0] } })
-  await cache.set('color', 'blue')
-  console.log(await user.text(), await cache.get('color'))
+  await cache.set('token', process.env.TOKEN)
+  console.log(await user.text(), await cache.get('token'))
   process.exit()
 })
 `
@@ -99,17 +102,34 @@ func (n *network) useStores(t *testing.T) {
 		others := strings.Replace("db1 db2 db3", name, "localhost", 1)
 		write("hosts", n.addresses[name]+" "+name+"\n127.0.0.1 "+others+"\n")
 		for _, program := range []string{"PGPASSWORD=secret " + storeTools + "/python/bin/python main.py", "node main.mjs"} {
-			script := "cd " + site + "; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; " + program + "' || echo failed"
-			// The printed settings allow two seconds for a login. Node's first login needs about 70 ms of a core, and beside
-			// the services of many machines, the test's programs may get only 2% of a core.
-			poll.For(t, program+" works through "+name, func() error {
-				if said := n.client.configure(t, script); !strings.HasSuffix(said, "ann blue\n") {
-					return fmt.Errorf("it prints %q, want the user ann and the color blue", said)
+			retryTimeouts(t, program+" works through "+name, func() error {
+				token := rand.Text() // so the cached value of an earlier run cannot pass
+				said := n.client.configure(t, "cd "+site+"; export TOKEN="+token+
+					"; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; "+program+"' || echo failed")
+				if !strings.HasSuffix(said, "ann "+token+"\n") {
+					return fmt.Errorf("it prints %q, want the user ann and the token %s", said, token)
 				}
 				return nil
 			})
 		}
 	}
+}
+
+// timeoutMessage matches the timeouts of the stores, node-postgres and JDBC.
+var timeoutMessage = regexp.MustCompile(`in time|time limit|did not answer|timeout expired|timed out`)
+
+// retryTimeouts repeats an example after a timeout, and ends the test after any other error. The printed settings allow
+// a few seconds for a login. Node's first login needs about 70 ms of a core, and beside the services of many machines,
+// a test's program may get less than 2% of a core.
+func retryTimeouts(t *testing.T, what string, example func() error) {
+	t.Helper()
+	poll.For(t, what, func() error {
+		err := example()
+		if err != nil && !timeoutMessage.MatchString(err.Error()) {
+			t.Fatalf("%s: %v", what, err)
+		}
+		return err
+	})
 }
 
 // firstBlock returns the first code block of a language in a part of a page.
