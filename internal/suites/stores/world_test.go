@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
@@ -52,6 +53,9 @@ func run(t *testing.T, dir string, env []string, program string, args ...string)
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Dir = dir
 	cmd.Env = append(os.Environ(), env...)
+	// Linux shares the cores between sessions. In the crowded session of all tests, a program may get only 2% of a core,
+	// and miss the stores' short time limits. A Ctrl-C does not reach a new session, so the program ends with the test.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGTERM}
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Fatalf("%s %q has failed: %v\n%s", program, args, err, out)
