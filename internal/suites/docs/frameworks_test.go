@@ -115,19 +115,25 @@ func (n *network) useStores(t *testing.T) {
 	}
 }
 
-// timeoutMessage matches the timeouts of the stores, node-postgres and JDBC.
-var timeoutMessage = regexp.MustCompile(`in time|time limit|did not answer|timeout expired|timed out`)
+// clientTimeout matches the messages with which the stores, node-postgres and JDBC report their own time limits. It
+// does not match a node's timeouts, such as "linearizable raftable read timed out".
+var clientTimeout = regexp.MustCompile(`did not answer|spent its time limit|no node of raftproxy is available|` +
+	`timeout expired|(Connect|Connection attempt|Read) timed out`)
 
-// retryTimeouts repeats an example after a timeout, and ends the test after any other error. The printed settings allow
-// a few seconds for a login. Node's first login needs about 70 ms of a core, and beside the services of many machines,
-// a test's program may get less than 2% of a core.
+// retryTimeouts repeats an example after a client's timeout, and ends the test after any other error. The printed
+// settings allow a few seconds for a login. Node's first login needs about 70 ms of a core, and beside the services of
+// many machines, a test's program may get less than 2% of a core.
 func retryTimeouts(t *testing.T, what string, example func() error) {
 	t.Helper()
 	poll.For(t, what, func() error {
 		err := example()
-		if err != nil && !timeoutMessage.MatchString(err.Error()) {
+		if err == nil {
+			return nil
+		}
+		if !clientTimeout.MatchString(err.Error()) {
 			t.Fatalf("%s: %v", what, err)
 		}
+		t.Logf("%s: retrying after a timeout: %v", what, err)
 		return err
 	})
 }
