@@ -116,9 +116,10 @@ func (n *network) useStores(t *testing.T) {
 }
 
 // clientTimeout matches the messages with which the stores, node-postgres and JDBC report their own time limits. It
-// does not match a node's timeouts, such as "linearizable raftable read timed out".
-var clientTimeout = regexp.MustCompile(`did not answer|spent its time limit|no node of raftproxy is available|` +
-	`timeout expired|(Connect|Connection attempt|Read) timed out`)
+// does not match a node's timeouts, such as "linearizable raftable read timed out", or the stores' "no node of
+// raftproxy is available", which may wrap them.
+var clientTimeout = regexp.MustCompile(
+	`did not answer|spent its time limit|timeout expired|(Connect|Connection attempt|Read) timed out`)
 
 // retryTimeouts repeats an example after a client's timeout, and ends the test after any other error. The printed
 // settings allow a few seconds for a login. Node's first login needs about 70 ms of a core, and beside the services of
