@@ -65,7 +65,7 @@ func (fp *fastPath) begins(typ byte, msg []byte, call bool) bool {
 func (fp *fastPath) try(b []byte) (decision, error) {
 	waits := fp.waits
 	fp.waits = 0
-	if fp.s.shared.cfg.NoShortcut {
+	if fp.s.shared.cfg.NoShortcut || fp.names.fetched > 0 { // see extended.beforeMessage
 		return forwarded, nil
 	}
 
@@ -228,7 +228,7 @@ func (fp *fastPath) message(s *step, local *localPortal) error {
 		return fp.down.flushLong()
 	case pgwire.Execute:
 		fp.cursor.outcome = s.outcome
-		return fp.executeHere(int(binary.BigEndian.Uint32(s.body[1:])))
+		return fp.executeHere(limitOf(s.body))
 	case pgwire.Close:
 		if s.body[0] == pgwire.Portal {
 			*local = localPortal{}
@@ -292,7 +292,7 @@ func (fp *fastPath) executeHere(limit int) error {
 		return e
 	}
 
-	rows, suspended, err := fp.run(&fp.cursor, max(int(int32(limit)), 0))
+	rows, suspended, err := fp.run(&fp.cursor, limit)
 	if err != nil {
 		return err
 	}

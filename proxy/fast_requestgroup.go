@@ -108,7 +108,7 @@ func (sc *scan) accepts(s *step) bool {
 			return false
 		}
 		// In a transaction, the client may fetch more rows later.
-		return !sc.inTransaction() || hasNoRowLimit(s.body) || sc.portal.stmt.query.batches
+		return !sc.inTransaction() || limitOf(s.body) == 0 || sc.portal.stmt.query.batches
 
 	case pgwire.Parse:
 		if len(fp.steps) > 0 && !sqlrewrite.Mentions(s.body) { // the first message was searched before
