@@ -75,6 +75,9 @@ func newLockstep(t *testing.T, cfg Config) *lockstep {
 	return l
 }
 
+// wire returns the client's connection.
+func (l *lockstep) wire(t *testing.T) *wireConn { return &wireConn{t: t, c: l, r: bufio.NewReader(l)} }
+
 // deliver passes data to an end of the session, and waits until the session and the node have done what they can.
 func (l *lockstep) deliver(m *mailbox, end *netloop.End, b []byte) {
 	l.session.Do(func() {

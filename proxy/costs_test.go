@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"bufio"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -132,9 +131,7 @@ func costsOf(t *testing.T, pg *pgtest.Server, node *cluster.Node, c stepConversa
 
 	link := newLockstep(t, cfg)
 	name := c.name + "/" + string(d)
-	client := stepClient{
-		w: &wireConn{t: t, c: link, r: bufio.NewReader(link)}, driver: d, name: name, prefix: name, status: 'I',
-	}
+	client := stepClient{w: link.wire(t), driver: d, name: name, prefix: name, status: 'I'}
 	client.fail = func(check stepCheck, detail any) {
 		t.Fatalf("%s: %s: %v\nthe client got %q", name, check, detail, client.trace)
 	}

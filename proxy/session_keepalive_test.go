@@ -4,6 +4,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
@@ -71,5 +73,26 @@ func TestKeepaliveWhileClientReads(t *testing.T) {
 			t.Fatalf("the list has ended: %c, %v", typ, err)
 		}
 		return stateChange(control, "reader") != first
+	})
+}
+
+// TestCallsDuringKeepalive expects the proxy to answer prepared statements while the server owes it a keepalive.
+func TestCallsDuringKeepalive(t *testing.T) {
+	t.Parallel()
+	pg := sharedPostgres(t)
+	synctest.Test(t, func(t *testing.T) {
+		link := newLockstep(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()})
+		w := link.wire(t)
+		w.succeed(encodeLines(t,
+			`parse "get" "SELECT raftable('k')"`, `parse "list" "SELECT * FROM raftable()"`, "sync"))
+
+		time.Sleep(keepaliveInterval)
+		link.trips = 0
+		for _, name := range []string{"get", "get", "list"} {
+			w.succeed(join(bindTo("", name), executeOf(""), syncMessage))
+			if pending := link.session.is(link.session.pending.keepalivePending); !pending || link.trips > 0 {
+				t.Fatalf("%s: %d round trips, pending keepalive: %t; want none, and a keepalive", name, link.trips, pending)
+			}
+		}
 	})
 }
