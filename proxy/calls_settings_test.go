@@ -3,10 +3,13 @@ package proxy
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -94,6 +97,90 @@ func TestScopeOfSettings(t *testing.T) {
 					admin.expect("ROLLBACK PREPARED 'p'", "C ROLLBACK")
 				}
 			})
+		}
+	}
+}
+
+// TestSetConfig counts the gets that ask the leader after set_config() has chosen the consistency.
+func TestSetConfig(t *testing.T) {
+	t.Parallel()
+	table := wiretest.NewTable()
+	var barriers atomic.Int64
+	table.Block = func(context.Context) error {
+		barriers.Add(1)
+		return nil
+	}
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
+
+	const (
+		get = "SELECT raftable('k')"
+		set = "SELECT set_config($$raftable.consistency$$, 'linearizable', true)"
+	)
+	statements := map[string]string{"get": get, "set": set, "both": set + ", raftable('k')"}
+	batch := func(names ...string) (b []byte) {
+		for _, name := range names {
+			b = join(b, bindTo("", name), executeOf(""))
+		}
+		return join(b, syncMessage)
+	}
+
+	for name, c := range map[string]struct {
+		prepared []string
+		requests [][]byte
+		want     int64
+	}{
+		"query string": {nil, [][]byte{query("BEGIN; " + set + "; " + get + "; COMMIT; " + get)}, 1},
+		"pipeline":     {nil, [][]byte{asPipeline(get, set, get).messages, query(get)}, 1},
+		"prepared": {[]string{"set"},
+			[][]byte{query("BEGIN"), query(get), batch("set"), query(get), query("COMMIT"), query(get)}, 1},
+		"batch":               {[]string{"set", "get"}, [][]byte{batch("get", "set", "get"), batch("get")}, 1},
+		"beside a get":        {[]string{"both", "get"}, [][]byte{batch("both", "get"), batch("get")}, 1},
+		"in a repeated batch": {[]string{"both"}, [][]byte{batch("both", "both", "both")}, 2},
+	} {
+		w := dialWire(t, addr)
+		for _, name := range c.prepared {
+			w.succeed(join(pgwire.NewParse(name, statements[name]), syncMessage))
+		}
+		for round := range 2 {
+			barriers.Store(0)
+			for _, request := range c.requests {
+				w.succeed(request)
+			}
+			if got := barriers.Load(); got != c.want {
+				t.Errorf("%s, round %d: %d gets are linearizable, want %d", name, round, got, c.want)
+			}
+		}
+	}
+}
+
+// TestReadAfterRowLock has a batch whose first statement waits for a row lock. A linearizable get after it must see the
+// key that the holder of the lock has set.
+func TestReadAfterRowLock(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	holder := dialWire(t, pg.Addr())
+	holder.succeed(query("CREATE TABLE jobs AS SELECT 'eu' AS region"))
+
+	for consistency, get := range map[string]string{
+		"linearizable": "SELECT raftable('step')",
+		"local":        "SELECT raftable('step', timeout_ms => 60000)",
+	} {
+		table.Fill(map[string]string{"region": "eu", "step": "1"}, nil)
+		w := dialWire(t, addr, "raftable.consistency", consistency)
+		w.succeed(join(pgwire.NewParse("get", get),
+			pgwire.NewParse("lock", "SELECT FROM jobs WHERE region = raftable('region') FOR UPDATE"), syncMessage))
+
+		holder.succeed(query("BEGIN; SELECT FROM jobs FOR UPDATE"))
+		w.send(join(bindTo("", "lock"), executeOf(""), bindTo("", "get"), executeOf(""), syncMessage))
+		eventually(t, "the batch waits for the lock", func() bool {
+			return strings.Contains(holder.ask("SELECT count(*) FROM pg_locks WHERE NOT granted"), `D "1"`)
+		})
+		table.Put("step", "2")
+		holder.succeed(query("COMMIT"))
+
+		if said := w.request(nil); !slices.Contains(said, `D "2"`) {
+			t.Errorf("%s: the batch returns %q, want the value 2", get, said)
 		}
 	}
 }

@@ -49,6 +49,11 @@ func (e entry) endsInReady() bool {
 	return false
 }
 
+// mayRunStatement reports whether the message may run a statement of the client, or end its transaction.
+func (e entry) mayRunStatement() bool {
+	return e&quiet != quiet && (e.kind() == pgwire.Execute || e.endsInReady())
+}
+
 // responseQueue is the queue of pending responses. The client side of a session pushes each message before it
 // writes it to the server. The server side removes entries as the responses arrive.
 //
