@@ -56,6 +56,31 @@ func TestKeysOutsideClientEncoding(t *testing.T) {
 	}
 }
 
+// TestListsInSQLASCII: such a database rejects Unicode escapes, so it needs the table in the client's encoding.
+func TestListsInSQLASCII(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table.Put("name", "Zoë")
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	sessionInEncoding(t, pg, addr, "SQL_ASCII")
+
+	w := dialWire(t, addr, "database", "SQL_ASCII")
+	for _, sql := range []string{
+		"SELECT value FROM raftable() ORDER BY key",
+		"SELECT coalesce(raftable(k), 'none') FROM (VALUES ('name')) AS t (k)",
+		"SELECT value FROM raftable_changes(prefix => 'name') WHERE key IS NOT NULL",
+	} {
+		for protocol, as := range bothProtocols {
+			for encoding, want := range map[string]string{"UTF8": "Zoë", "SQL_ASCII": "Zoë", "LATIN1": "Zo\xeb"} {
+				said := w.request(as("SET client_encoding = "+encoding, sql).messages)
+				if !slices.Contains(said, "D "+quoted([]byte(want))) {
+					t.Errorf("%s, %s: %s returns %q, want %q", protocol, encoding, sql, said, want)
+				}
+			}
+		}
+	}
+}
+
 // shortTable evicts each reader as soon as it has taken its picture.
 type shortTable struct{ mediumTable }
 

@@ -28,6 +28,10 @@ func (k *keySession) State() keys.State {
 // mayBeForeign reports whether the client's encoding may not be UTF-8.
 func (u *upstream) mayBeForeign() bool { return u.settings.foreignEncoding != "" || u.settingsStale }
 
+// needsEscapes reports whether JSON for the server must have only ASCII characters, so that it is valid in any client
+// encoding. A database in SQL_ASCII rejects Unicode escapes, so it gets the JSON in the client's encoding.
+func (u *upstream) needsEscapes() bool { return u.mayBeForeign() && u.settings.acceptsEscapes() }
+
 func (k *keySession) Query(sql string, params [][]byte) ([][]byte, error) {
 	k.c.s.LeaveLoop()
 	return k.c.up.queryWith(internalSQL{text: sql, params: params})
