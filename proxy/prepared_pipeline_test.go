@@ -32,3 +32,24 @@ func TestQueryInPipeline(t *testing.T) {
 		}
 	}
 }
+
+// TestExplainExecute plans a statement whose key is a parameter. EXECUTE has no value for it, and must not run it.
+func TestExplainExecute(t *testing.T) {
+	t.Parallel()
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: wiretest.NewTable()})
+	w := dialWire(t, addr)
+	w.succeed(encodeLines(t, `parse "a" "SELECT raftable($1)"`,
+		`parse "b" "SELECT 1 WHERE raftable($1, timeout_ms => 500) IS NULL"`, "sync"))
+
+	for _, as := range bothProtocols {
+		for _, name := range []string{"a", "b"} {
+			w.succeed(as("EXPLAIN (VERBOSE, FORMAT JSON) EXECUTE " + name + "(NULL)").messages)
+			for _, prefix := range []string{"", "EXPLAIN ANALYZE ", "EXPLAIN (ANALYZE off, ANALYZE) "} {
+				sql := prefix + "EXECUTE " + name + "('k')"
+				if said := w.request(as(sql).messages); countPrefix(said, `E S="ERROR" C="0A000"`) != 1 {
+					t.Errorf("%s returns %q, want 0A000", sql, said)
+				}
+			}
+		}
+	}
+}
