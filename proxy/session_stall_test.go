@@ -188,9 +188,16 @@ func TestIdleTimeoutDuringStall(t *testing.T) {
 	r.awaitUnlock()
 }
 
+// newSlowCaller returns a slow client that counts as having sent a call.
+func newSlowCaller(t *testing.T) *slowClient {
+	s := newSlowClient(t, false, 0)
+	s.Do(func() { s.requests.mentioned = true })
+	return s
+}
+
 // TestRequestAfterProbe checks that a request does not wait for the response to a probe.
 func TestRequestAfterProbe(t *testing.T) {
-	s := newSlowClient(t, false, 0)
+	s := newSlowCaller(t)
 	go func() { _, _ = s.server.Write(rawMessage('N', string(make([]byte, 32<<20)))) }() // the buffers may still grow
 	eventually(t, "a probe is sent", func() bool { return s.is(s.up.probe) })
 	s.client.send(query("COMMIT"))
@@ -226,8 +233,11 @@ func TestCopyAfterProbe(t *testing.T) {
 
 // TestProbeInOpenGroup checks that a probe does not end the client's request group.
 func TestProbeInOpenGroup(t *testing.T) {
-	for _, sent := range [][]byte{unsynced("SELECT 1"), join(unsynced("SELECT 1"), query("SELECT 2"))} {
-		s := newSlowClient(t, false, 0)
+	copyIn := join(unsynced("COPY t FROM STDIN"), syncMessage, rawMessage('d', "1\n")) // PostgreSQL ignores this Sync
+	for _, sent := range [][]byte{
+		unsynced("SELECT 1"), join(unsynced("SELECT 1"), query("SELECT 2")), copyIn, join(copyIn, rawMessage('c', "")),
+	} {
+		s := newSlowCaller(t)
 		s.client.send(sent)
 		converse(t, s.server, nil, string(sent))
 		eventually(t, "a probe is sent", func() bool { return s.is(s.up.probe) })
@@ -241,9 +251,13 @@ func TestNoProbe(t *testing.T) {
 		"inside a message": rawMessage('d', "some data")[:8],
 		"invalid length":   {'d', 0, 0, 0, 1},
 		"terminate":        rawMessage('X', ""),
+		"without calls":    query("SELECT 1"),
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newSlowClient(t, false, 0)
+			if name != "without calls" {
+				s.Do(func() { s.requests.mentioned = true })
+			}
 			s.client.send(sent)
 			converse(t, s.server, nil, string(sent))
 
