@@ -47,7 +47,7 @@ func (m *mailbox) Feed([]byte) error {
 }
 
 // newLockstep returns a connection that is ready for queries.
-func newLockstep(t *testing.T, cfg Config) *lockstep {
+func newLockstep(t *testing.T, cfg Config, user string) *lockstep {
 	srv, err := New(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -56,7 +56,7 @@ func newLockstep(t *testing.T, cfg Config) *lockstep {
 
 	s := newSession(&srv.shared, &l.client, &l.server, "")
 	s.Init(&l.client, &l.server, &l.client, &l.server, s.failed)
-	s.user = stepUser
+	s.user = user
 	l.session = s
 	l.client.Feeder = &s.requests
 	l.server.Feeder = &s.responses
@@ -67,7 +67,7 @@ func newLockstep(t *testing.T, cfg Config) *lockstep {
 		srv.cancel()
 	})
 
-	l.postgres.send(startWire(3<<16, "user", stepUser))
+	l.postgres.send(startWire(3<<16, "user", user))
 	var welcome []byte
 	l.readUntil(&welcome, "Z")
 	l.deliver(&l.server, &s.Server, welcome)

@@ -30,7 +30,7 @@ const costsHeader = `# The costs of the conversations in steps_conversations_tes
 
 `
 
-// bulkConversations call each function that writes for many rows.
+// bulkConversations call each function that writes for many rows, or have many statements in a batch.
 var bulkConversations = []stepConversation{
 	{name: "1000-set", text: "SELECT raftable(k, 'v') FROM <1000 keys>"},
 	{name: "1000-set-and-delete", text: "SELECT raftable(k, 'v'), raftable(k, NULL) FROM <1000 keys>"},
@@ -46,6 +46,21 @@ var bulkConversations = []stepConversation{
 	{name: "1000-on-commit", text: "SELECT raftable_on_commit(k, 'v') FROM <1000 keys>"},
 	{name: "1000-count-up-and-down", text: "SELECT raftable_add('@/' || g, 1) FROM <1000 keys> | " +
 		"SELECT raftable_add('@/' || g, -1), raftable_cas('@/' || g, '0', NULL) FROM <1000 keys>"},
+	{name: "20-gets-in-turn", text: twentyInTurn("raftable('k')")},
+	{name: "20-linearizable-in-turn", text: twentyInTurn("raftable('k', timeout_ms => 1000)")},
+	{name: "20-linearizable", text: twenty("<row> RETURNING raftable('k', timeout_ms => 1000)")},
+	{name: "20-returning", text: twenty("<row> RETURNING raftable(v, 'v')")},
+	{name: "20-returning-one-row", text: twenty("<row> RETURNING raftable(v, 'v') " + oneRow)},
+}
+
+// twenty returns a batch that repeats statements until it has 20.
+func twenty(statements ...string) string {
+	return strings.Join(slices.Repeat(statements, 20/len(statements)), "; ")
+}
+
+// twentyInTurn returns a batch of inserts and updates, each with a get.
+func twentyInTurn(get string) string {
+	return twenty("<row> RETURNING "+get, "UPDATE t SET v = "+get+" WHERE false")
 }
 
 // TestCosts compares the round trips and Raft commands of each conversation with a table. The proxy and a real node run
@@ -129,7 +144,7 @@ func costsOf(t *testing.T, pg *pgtest.Server, node *cluster.Node, c stepConversa
 		cfg.Table = c.newTable()
 	}
 
-	link := newLockstep(t, cfg)
+	link := newLockstep(t, cfg, stepUser)
 	name := c.name + "/" + string(d)
 	client := stepClient{w: link.wire(t), driver: d, name: name, prefix: name, status: 'I'}
 	client.fail = func(check stepCheck, detail any) {

@@ -81,7 +81,7 @@ func TestCallsDuringKeepalive(t *testing.T) {
 	t.Parallel()
 	pg := sharedPostgres(t)
 	synctest.Test(t, func(t *testing.T) {
-		link := newLockstep(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()})
+		link := newLockstep(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()}, "postgres")
 		w := link.wire(t)
 		w.succeed(encodeLines(t,
 			`parse "get" "SELECT raftable('k')"`, `parse "list" "SELECT * FROM raftable()"`, "sync"))

@@ -59,7 +59,7 @@ func TestVacuumAfterSets(t *testing.T) {
 	pipeline := join(pgwire.NewParse("s", "SELECT raftable('k', 'v')"), sets, unsynced("VACUUM t"), syncMessage)
 
 	synctest.Test(t, func(t *testing.T) {
-		link := newLockstep(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()})
+		link := newLockstep(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable()}, stepUser)
 		w := &wireConn{t: t, c: link, r: bufio.NewReader(link)}
 		for _, state := range []string{"a new session", "a used session"} {
 			if got := w.request(pipeline); !slices.Contains(got, "C VACUUM") {
