@@ -91,10 +91,10 @@ func (u *upstream) forbidPrepare() error {
 	return err
 }
 
-// portalTexts returns the query strings of the portals that have one of the words, which are separated by |.
-func (u *upstream) portalTexts(words string) ([][]byte, error) {
+// portalTexts returns the query strings of the portals that may be CALL, DO or PREPARE TRANSACTION.
+func (u *upstream) portalTexts() ([][]byte, error) {
 	return u.query(`SELECT statement FROM pg_catalog.pg_cursor() ` +
-		`WHERE statement OPERATOR(pg_catalog.~*) '[[:<:]](` + words + `)[[:>:]]'`)
+		`WHERE statement OPERATOR(pg_catalog.~*) '[[:<:]](call|do|transaction)[[:>:]]'`)
 }
 
 // transactionTime identifies the server's transaction by its start time in microseconds.
