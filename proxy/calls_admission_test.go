@@ -42,6 +42,7 @@ func tableUses(t *testing.T) (all [][]string) {
 		`LISTEN raftable`, `LISTEN "raftable:7"`, "SELECT raftable('' || '7')", "SELECT raftable(k) FROM t",
 		"SELECT raftable('' || k)::int FROM t", "SELECT raftable(md5('7'))::int", "EXPLAIN SELECT raftable('7') FROM t",
 		"SELECT raftable('7'), raftable('8')", "SELECT raftable(NULL)", "SELECT count(*) FROM raftable() WHERE key = '7'",
+		`DO $$BEGIN LISTEN "raftable:7"; END$$`,
 	} {
 		all = append(all, []string{sql})
 	}

@@ -150,6 +150,89 @@ func TestListenLongName(t *testing.T) {
 	}
 }
 
+// TestListenBlock listens with a DO block, as Postgrex does after a reconnect.
+func TestListenBlock(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	table := wiretest.NewTable()
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+	other := dialWire(t, pg.Addr())
+
+	const block = "DO $$BEGIN LISTEN \"jobs\";\nLISTEN \"raftable:a/\"; LISTEN \"raftable:\xfc/\"; END$$"
+	simple := func(text string) []string { return []string{"> query " + strconv.Quote(text), "> wait"} }
+	for _, c := range []struct {
+		name  string
+		lines []string
+		own   string // PostgreSQL's own channels afterwards
+	}{
+		{"simple", simple(block), "jobs"},
+		{"among other statements", simple("SELECT 1; " + block + "; SELECT 2"), "jobs"},
+		{"extended", []string{
+			`> parse "" ` + strconv.Quote(block), `> bind "" ""`, `> describe P ""`, `> execute ""`, "> sync", "> wait",
+		}, "jobs"},
+		{"prepared", []string{
+			`> parse s ` + strconv.Quote(block), `> describe S s`, "> sync", "> wait",
+			`> bind "" s`, `> execute ""`, "> sync", "> wait",
+		}, "jobs"},
+		{"rolled back", simple("BEGIN; " + block + "; ROLLBACK"), ""}, // the table's channels remain, as after LISTEN
+	} {
+		w, direct := dialWire(t, addr, "client_encoding", "LATIN1"), dialWire(t, pg.Addr(), "client_encoding", "LATIN1")
+		if got, want := w.run(&script{lines: c.lines}), direct.run(&script{lines: c.lines}); !slices.Equal(got, want) {
+			t.Errorf("%s: got %q, but PostgreSQL returns %q", c.name, got, want)
+		}
+		w.expect("SELECT coalesce(string_agg(c, ' '), '') FROM pg_listening_channels() c", "D "+strconv.Quote(c.own))
+
+		table.Put("other", "v")
+		table.Put("a/k", "v")
+		w.hears("raftable:a/")
+		table.Put("ü/k", "v")
+		w.hears("raftable:\xfc/")
+		if c.own != "" {
+			other.expect("NOTIFY jobs", "C NOTIFY")
+			w.hears("jobs")
+		}
+	}
+
+	// Neither a block that fails nor a block with other statements subscribes.
+	w := dialWire(t, addr)
+	w.expect(`DO $$BEGIN LISTEN "raftable:a/"; LISTEN select; END$$`, `C="42601"`)
+	w.expect(`DO $$BEGIN LISTEN "raftable:a/"; PERFORM 1; END$$`, "C DO\nZ I")
+	long := "raftable:" + strings.Repeat("k", 54)
+	w.expect(`DO $$BEGIN LISTEN "`+long+`x"; END$$`, `C="42622"`)
+	table.Put("a/k", "v")
+	table.Put(long[len("raftable:"):], "v")
+	w.hears(long)
+}
+
+// TestListenBlockOnStandby listens to the table on a server that refuses LISTEN.
+func TestListenBlockOnStandby(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	standby, err := pgtest.New(t, pgtest.Options{}).Standby(t.Context(), "", "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = standby.Close() })
+	table := wiretest.NewTable()
+	_, addr := startProxy(t, Config{Upstream: standby.Addr(), Table: table, Logger: testLogger(t)})
+
+	w := dialWire(t, addr)
+	w.expect(`DO $$BEGIN LISTEN "raftable:a/"; LISTEN jobs; END$$`, `C="25006"`)
+	w.expect(`DO $$BEGIN LISTEN "raftable:b/"; END$$`, "C DO\nZ I")
+	table.Put("a/k", "v")
+	table.Put("b/k", "v")
+	w.hears("raftable:b/")
+}
+
+// hears expects that the next message is a notification on the channel.
+func (w *wireConn) hears(channel string) {
+	w.t.Helper()
+	want := "A " + strings.TrimSuffix(strconv.Quote(channel+"\x00"), `"`)
+	if got := w.run(&script{lines: []string{"> wait 1"}}); len(got) != 1 || !strings.HasPrefix(got[0], want) {
+		w.t.Fatalf("got %q, want a notification on %q", got, channel)
+	}
+}
+
 // TestListenPgx listens with pgx, which uses the extended protocol.
 func TestListenPgx(t *testing.T) {
 	t.Parallel()
