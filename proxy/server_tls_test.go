@@ -16,6 +16,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
@@ -73,6 +74,51 @@ func TestChannelBinding(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// TestBindingFlagWithoutTLS begins a SCRAM login without TLS, with the flag "n" of libpq and the flag "y" of Npgsql.
+func TestBindingFlagWithoutTLS(t *testing.T) {
+	t.Parallel()
+	pg := newTLSPostgres(t, newAuthority(t).issue("postgres", "127.0.0.1"), pgtest.Options{Auth: "scram-sha-256"})
+	const continues, remedy = ",s=", "set client-tls on the node" // PostgreSQL's next message has the salt
+
+	for _, c := range []struct {
+		upstream   UpstreamTLS
+		flag, want string
+	}{
+		{UpstreamTLS{}, "n", continues},
+		{UpstreamTLS{}, "y", continues},
+		{UpstreamTLS{Mode: UpstreamTLSRequire}, "n", continues},
+		{UpstreamTLS{Mode: UpstreamTLSRequire}, "y", remedy},
+	} {
+		_, addr := secureProxy(t, pg.Addr(), Access{UpstreamTLS: c.upstream})
+		conn, err := net.Dial("tcp", addr)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = conn.SetDeadline(time.Now().Add(time.Minute))
+
+		client := pgproto3.NewFrontend(conn, conn)
+		var answer pgproto3.BackendMessage
+		for _, m := range []pgproto3.FrontendMessage{
+			&pgproto3.StartupMessage{ProtocolVersion: 3 << 16, Parameters: map[string]string{"user": pgtest.Superuser}},
+			&pgproto3.SASLInitialResponse{AuthMechanism: "SCRAM-SHA-256", Data: []byte(c.flag + ",,n=*,r=0123456789")},
+		} {
+			client.Send(m)
+			if err := client.Flush(); err != nil {
+				t.Fatal(err)
+			}
+			answer, err = client.Receive()
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		if got, _ := answer.Encode(nil); !bytes.Contains(got, []byte(c.want)) {
+			t.Errorf("upstream-tls %q, flag %s: got %q, want %q", c.upstream.Mode, c.flag, got, c.want)
+		}
+		conn.Close()
 	}
 }
 
