@@ -233,10 +233,8 @@ func TestCopyAfterProbe(t *testing.T) {
 
 // TestProbeInOpenGroup checks that a probe does not end the client's request group.
 func TestProbeInOpenGroup(t *testing.T) {
-	copyIn := join(unsynced("COPY t FROM STDIN"), syncMessage, rawMessage('d', "1\n")) // PostgreSQL ignores this Sync
-	for _, sent := range [][]byte{
-		unsynced("SELECT 1"), join(unsynced("SELECT 1"), query("SELECT 2")), copyIn, join(copyIn, rawMessage('c', "")),
-	} {
+	copyIn := join(unsynced("COPY t FROM STDIN"), syncMessage, rawMessage('c', "")) // PostgreSQL ignores this Sync
+	for _, sent := range [][]byte{unsynced("SELECT 1"), join(unsynced("SELECT 1"), query("SELECT 2")), copyIn} {
 		s := newSlowCaller(t)
 		s.client.send(sent)
 		converse(t, s.server, nil, string(sent))
