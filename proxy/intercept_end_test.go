@@ -224,7 +224,7 @@ func TestExecuteOfProtocolStatement(t *testing.T) {
 		{"EXECUTE other(raftable('k'))", `D "v" "1"`},
 		{"EXECUTE key('k', 'abc')", `C="0A000"`},
 		{"EXECUTE local('k')", `C="0A000"`},
-		{"EXPLAIN EXECUTE key('k', 'abc')", `C="0A000"`},
+		{"EXPLAIN ANALYZE EXECUTE key('k', 'abc')", `C="0A000"`},
 		{"SELECT 1; EXECUTE key('k', 'abc')", `C="0A000"`},
 		{"EXECUTE none('k')", `C="26000"`},
 	} {
