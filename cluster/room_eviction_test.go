@@ -280,20 +280,6 @@ func (c *cacheStorm) logIn(t *testing.T, r *rand.Rand, n *Node) {
 	}
 }
 
-// insistOnLeader is like moveLeader, but repeats the attempt. A member that catches up after a partition may have to
-// wait for shared memory, and cannot campaign meanwhile. The garbage collector frees that memory in real time, so the
-// wait takes more simulated time on a busy machine.
-func (c *cacheStorm) insistOnLeader(to uint64) {
-	c.t.Helper()
-	poll(c.t, fmt.Sprintf("member %d leads", to), func() error {
-		c.nodes[c.leader()].raft.HandOver(within(c.t, time.Second), c.nodes[to].id)
-		if leader := c.leader(); leader != to {
-			return fmt.Errorf("member %d leads", leader)
-		}
-		return nil
-	})
-}
-
 func (c *cacheStorm) run(t *testing.T) {
 	others := valuesOf("cachet/", 3, 10)
 	for _, prefix := range c.caches {
@@ -326,7 +312,7 @@ func (c *cacheStorm) run(t *testing.T) {
 		logins.Go(func() { c.logIn(t, r, n) })
 	}
 	for range 3 {
-		c.insistOnLeader(1 + c.random.Uint64N(3))
+		c.moveLeader(1 + c.random.Uint64N(3))
 		if c.random.IntN(2) == 0 {
 			c.world.isolate(3)
 		}

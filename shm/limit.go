@@ -59,9 +59,12 @@ func collect() {
 	done := new(atomic.Bool) // in simulated time, a cleanup may not close a channel
 	runtime.AddCleanup(new(mapping), func(done *atomic.Bool) { done.Store(true) }, done)
 	runtime.GC()
-	giveUp := time.Now().Add(time.Second) // another cleanup may take long
-	for !done.Load() && time.Now().Before(giveUp) {
-		time.Sleep(50 * time.Microsecond)
+
+	// Cleanups run in real time, so a simulated clock must not advance meanwhile, as it would with time.Sleep.
+	const pauses = 1000 // about a second: another cleanup may take long
+	pause := unix.NsecToTimespec(int64(500 * time.Microsecond))
+	for i := 0; i < pauses && !done.Load(); i++ {
+		_ = unix.Nanosleep(&pause, nil) // a signal only shortens the pause
 	}
 }
 
