@@ -263,6 +263,9 @@ func TestLostLargeWrite(t *testing.T) {
 		if err := n.Set(within(t, 5*time.Second), []byte("k"), bytes.Repeat([]byte("x"), 2*smallCommand)); err != nil {
 			t.Error(describe(err))
 		}
+		if left := lose.Load(); left >= 0 {
+			t.Errorf("the leader has received %d proposals, want two lost ones and another", 2-left)
+		}
 		kept()
 	})
 }

@@ -161,9 +161,12 @@ func TestAllNamesDropped(t *testing.T) {
 // level.
 func TestSweepTakesNoEarlySnapshot(t *testing.T) {
 	t.Parallel()
-	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: wiretest.NewTable()})
+	srv, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: wiretest.NewTable()})
 	w := dialWire(t, addr)
 	w.expect("BEGIN; PREPARE large AS SELECT raftable('k'), '"+strings.Repeat("x", sweepFloor)+"'; COMMIT; BEGIN", "Z T")
+	if s := srv.onlySession(t); !s.is(func() bool { return s.handler.names.sweepDue(s.pending.drops, growthIfBusy) }) {
+		t.Fatal("no sweep is due")
+	}
 	w.expect("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "C SET")
 }
 
