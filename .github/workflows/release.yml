@@ -14,7 +14,7 @@ jobs:
   test:
     strategy:
       matrix:
-        script: [.ci/run all, .ci/nightly long]
+        script: [.ci/run, .ci/nightly long]
     runs-on: ubuntu-24.04
     # The tests create namespaces, cgroups and loop devices.
     container:

@@ -8,15 +8,16 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 )
 
 // TB has the methods of *testing.T and *testing.B that the helpers below need.
 type TB interface {
+	admit.TB
 	Helper()
 	Fatalf(format string, args ...any)
-	Logf(format string, args ...any)
 	Errorf(format string, args ...any)
-	Cleanup(func())
 	Failed() bool
 }
 
@@ -37,9 +38,11 @@ func Version(t TB) (major int) {
 	return major
 }
 
-// New starts a server for a test. It stops the server after the test, and shows its log if the test has failed.
+// New starts a server for a test, when the machine has room for it. It stops the server after the test, and shows its
+// log if the test has failed.
 func New(t TB, o Options) *Server {
 	t.Helper()
+	admit.Test(t, admit.Server)
 	s, err := Start(context.Background(), o)
 	if err != nil {
 		t.Fatalf("start PostgreSQL: %v", err)

@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
@@ -62,7 +63,7 @@ var (
 // startDemo runs the demo as the given user, and waits until it is ready.
 func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	t.Helper()
-	e2e.Admit(t)
+	admit.Test(t, admit.Nodes)
 	tmp, err := os.MkdirTemp("/tmp", "rpdemo")
 	if err != nil {
 		t.Fatal(err)

@@ -18,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgprobe"
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
@@ -372,7 +373,7 @@ func TestRunsAsOrdinaryUser(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can run a node as another user")
 	}
-	e2e.Admit(t)
+	admit.Test(t, admit.Nodes)
 
 	const nobody = 65534
 	home := t.TempDir()

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -21,7 +22,7 @@ import (
 func TestTemporary(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	e2e.Admit(t)
+	admit.Test(t, admit.Nodes)
 	pg := pgtest.New(t, pgtest.Options{})
 	dir := t.TempDir()
 

@@ -283,7 +283,6 @@ func TestGoVersion(t *testing.T) {
 func TestTemporaryInScript(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	e2e.Admit(t)
 	pg := pgtest.New(t, pgtest.Options{})
 	script := blocksIn(sections(t, "applications.md", "A node for development and tests"))[0]
 	script = strings.NewReplacer("127.0.0.1:5432", pg.Addr(), "raftproxy", e2e.Program()).Replace(script)

@@ -2,7 +2,6 @@ package docs
 
 import (
 	"crypto/rand"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -11,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/need"
-	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // storeTools is the directory that internal/tools/stores.sh fills.
@@ -102,41 +100,14 @@ func (n *network) useStores(t *testing.T) {
 		others := strings.Replace("db1 db2 db3", name, "localhost", 1)
 		write("hosts", n.addresses[name]+" "+name+"\n127.0.0.1 "+others+"\n")
 		for _, program := range []string{"PGPASSWORD=secret " + storeTools + "/python/bin/python main.py", "node main.mjs"} {
-			retryTimeouts(t, program+" works through "+name, func() error {
-				token := rand.Text() // so the cached value of an earlier run cannot pass
-				said := n.client.configure(t, "cd "+site+"; export TOKEN="+token+
-					"; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; "+program+"' || echo failed")
-				if !strings.HasSuffix(said, "ann "+token+"\n") {
-					return fmt.Errorf("it prints %q, want the user ann and the token %s", said, token)
-				}
-				return nil
-			})
+			token := rand.Text() // so the cached value of an earlier run cannot pass
+			said := n.client.configure(t, "cd "+site+"; export TOKEN="+token+
+				"; unshare --mount sh -ec 'mount --bind hosts /etc/hosts; "+program+"' || echo failed")
+			if !strings.HasSuffix(said, "ann "+token+"\n") {
+				t.Fatalf("through %s, %s prints %q; want the user ann and the token %s", name, program, said, token)
+			}
 		}
 	}
-}
-
-// clientTimeout matches the messages with which the stores, node-postgres and JDBC report their own time limits. It
-// does not match a node's timeouts, such as "linearizable raftable read timed out", or the stores' "no node of
-// raftproxy is available", which may wrap them.
-var clientTimeout = regexp.MustCompile(
-	`did not answer|spent its time limit|timeout expired|(Connect|Connection attempt|Read) timed out`)
-
-// retryTimeouts repeats an example after a client's timeout, and ends the test after any other error. The printed
-// settings allow a few seconds for a login. Node's first login needs about 70 ms of a core, and beside the services of
-// many machines, a test's program may get less than 2% of a core.
-func retryTimeouts(t *testing.T, what string, example func() error) {
-	t.Helper()
-	poll.For(t, what, func() error {
-		err := example()
-		if err == nil {
-			return nil
-		}
-		if !clientTimeout.MatchString(err.Error()) {
-			t.Fatalf("%s: %v", what, err)
-		}
-		t.Logf("%s: retrying after a timeout: %v", what, err)
-		return err
-	})
 }
 
 // firstBlock returns the first code block of a language in a part of a page.

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -47,6 +48,7 @@ func TestGoInstall(t *testing.T) {
 	need.Night(t, "it compiles the program and all its dependencies again")
 	t.Parallel()
 	need.Program(t, "git")
+	admit.Test(t, admit.Build)
 	dir := t.TempDir()
 	repository, user := filepath.Join(dir, "repository"), filepath.Join(dir, "program")
 

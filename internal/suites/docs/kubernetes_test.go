@@ -13,6 +13,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -22,6 +23,7 @@ const manifests = "../../../deploy/kubernetes.yaml"
 func TestManifests(t *testing.T) {
 	t.Parallel()
 	need.Night(t, "it compiles Kubernetes' API")
+	admit.Test(t, admit.Build)
 	out, err := exec.CommandContext(t.Context(), "go", "run", "-C", "../../../internal/tools/manifests", ".",
 		manifests).CombinedOutput() // the path fits both directories
 	if err != nil {

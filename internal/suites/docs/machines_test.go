@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
@@ -238,7 +239,7 @@ type machine struct {
 // newMachines starts machines with the addresses 10.0.0.1, 10.0.0.2 and so on.
 func newMachines(t *testing.T, n int) (all []*machine) {
 	t.Helper()
-	e2e.Admit(t)
+	admit.Test(t, admit.Machine)
 	if os.Getuid() != 0 {
 		t.Skip("only root can create machines")
 	}

@@ -171,21 +171,14 @@ func (s *managedSite) runExamples(t *testing.T) {
 			file := filepath.Join(t.TempDir(), "main."+language)
 			must(t, os.WriteFile(file, fmt.Appendf(nil, example.frame, s.localize(code)), 0o600))
 
-			retryTimeouts(t, "the example works", func() error {
-				var stderr strings.Builder
-				cmd := exec.CommandContext(t.Context(), example.run[0], append(example.run[1:], file)...)
-				cmd.Dir = s.dir
-				cmd.Env = []string{e2e.PathVariable()}
-				cmd.Stderr = &stderr
-				out, err := cmd.Output()
-				if err != nil {
-					return fmt.Errorf("%w: %s", err, &stderr)
-				}
-				if string(out) != "on\n" {
-					return fmt.Errorf("it prints %q, want \"on\": %s", out, &stderr)
-				}
-				return nil
-			})
+			var stderr strings.Builder
+			cmd := exec.CommandContext(t.Context(), example.run[0], append(example.run[1:], file)...)
+			cmd.Dir = s.dir
+			cmd.Env = []string{e2e.PathVariable()}
+			cmd.Stderr = &stderr
+			if out, err := cmd.Output(); err != nil || string(out) != "on\n" {
+				t.Errorf("the example prints %q (%v), want \"on\": %s", out, err, &stderr)
+			}
 		})
 	}
 }

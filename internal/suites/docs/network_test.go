@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
@@ -30,7 +30,7 @@ type network struct {
 // newNetwork starts the client, and db1 to db3.
 func newNetwork(t *testing.T, files string) *network {
 	t.Helper()
-	e2e.Admit(t)
+	admit.Test(t, admit.Machine)
 	need.Program(t, "ip")
 	n := &network{
 		files: files, homes: filepath.Join(t.TempDir(), "homes"), machines: map[string]*debian{},

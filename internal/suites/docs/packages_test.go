@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
@@ -77,6 +78,7 @@ var containers atomic.Int32
 func bootDebian(t *testing.T, files string, options ...string) *debian {
 	t.Helper()
 	need.Program(t, "systemd-nspawn")
+	admit.Test(t, admit.Machine)
 	name := fmt.Sprintf("raftproxy-test-%d-%d", os.Getpid(), containers.Add(1))
 	enter := ownCgroup(t, name) + `exec systemd-nspawn "$@"`
 
@@ -180,6 +182,7 @@ func compareManual(source, root, prefix string) string {
 func TestPackages(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
+	admit.Test(t, admit.Machine)
 	now, err := packages()
 	if err != nil {
 		t.Fatal(err)
@@ -293,6 +296,7 @@ func TestPackageWithoutSystemd(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
 	files := debianFiles(t, "minimal")
+	admit.Test(t, admit.Build)
 	dir, err := packages()
 	if err != nil {
 		t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sys/child"
@@ -121,7 +122,7 @@ func followExample(t *testing.T, example, site, activate string) {
 // startDemo runs the same command as "make demo" until the test ends. It returns the file with the demo's output.
 func startDemo(t *testing.T) (log string) {
 	t.Helper()
-	e2e.Admit(t)
+	admit.Test(t, admit.Nodes)
 	cmd := exec.Command(e2e.Program(), "demo", "--nodes", "3")
 	out := newOutput(t)
 	cmd.Stdout, cmd.Stderr = out, out

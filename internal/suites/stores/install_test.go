@@ -160,12 +160,9 @@ func installWithNpm(t *testing.T, commands string) (shell func(string) string) {
 		"PROJECT="+readSource(t, "internal/suites/stores/testdata/project/package.json"))
 	shell(`cp -r ` + cache + ` ~/.npm
 		echo "$PROJECT" >package.json
-		npm install --legacy-peer-deps`)
-	// Beside the other tests, npm gets so little of a core that it takes minutes. So each command has its own time limit.
-	for command := range strings.Lines(commands) {
-		shell(command)
-	}
-	shell(`node --eval "for (const entry of ['', '/keyv', '/rate-limit', '/session']) require('raftproxy-stores' + entry)"
+		npm install --legacy-peer-deps
+		` + commands + `
+		node --eval "for (const entry of ['', '/keyv', '/rate-limit', '/session']) require('raftproxy-stores' + entry)"
 		cmp node_modules/raftproxy-stores/LICENSE ~/raftproxy/client/node/LICENSE
 		test -f node_modules/raftproxy-stores/dist/index.d.ts`)
 

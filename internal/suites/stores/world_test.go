@@ -8,9 +8,9 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
@@ -47,15 +47,13 @@ func inCheckout(t *testing.T, name string) string {
 // run runs a program in a directory, with further environment variables. It must succeed.
 func run(t *testing.T, dir string, env []string, program string, args ...string) string {
 	t.Helper()
+	admit.Test(t, admit.Build)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*poll.Limit)
 	defer cancel()
 
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Dir = dir
 	cmd.Env = append(os.Environ(), env...)
-	// Linux shares the cores between sessions. In the crowded session of all tests, a program may get only 2% of a core,
-	// and miss the stores' short time limits. A Ctrl-C does not reach a new session, so the program ends with the test.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGTERM}
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Fatalf("%s %q has failed: %v\n%s", program, args, err, out)
@@ -78,6 +76,7 @@ var (
 // buildPackage returns the file of a store's package that matches a pattern. It builds each package only once.
 func buildPackage(t *testing.T, commit, store, pattern string) string {
 	t.Helper()
+	admit.Test(t, admit.Build)
 	builtMu.Lock()
 	defer builtMu.Unlock()
 	id := [2]string{commit, store}

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -56,6 +57,7 @@ func laterVersion(t *testing.T) (binary string) {
 		}
 	}
 
+	admit.Test(t, admit.Build)
 	binary = filepath.Join(dir, "raftproxy")
 	out, err := exec.CommandContext(t.Context(), "go", "build", "-race="+strconv.FormatBool(program.Race()),
 		"-ldflags=-s -w", "-overlay", overlay, "-o", binary, program.Package).CombinedOutput()

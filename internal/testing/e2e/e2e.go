@@ -4,17 +4,12 @@ package e2e
 
 import (
 	"errors"
-	"fmt"
 	"log"
 	"os"
 	"os/signal"
-	"path"
 	"path/filepath"
-	"runtime"
 	"sync"
-	"syscall"
 	"testing"
-	"time"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/scratch"
 	"github.com/raftproxy/raftproxy/internal/testing/program"
@@ -60,44 +55,3 @@ var dependOnSources = sync.OnceValue(program.DependOnSources)
 
 // PathVariable returns an entry for the environment of a shell that runs the program as "raftproxy".
 func PathVariable() string { return "PATH=" + filepath.Dir(Program()) + ":" + os.Getenv("PATH") }
-
-// slots is the number of tests that may run nodes at the same time, in all packages together. Most of them mostly wait.
-var slots = max(8, runtime.NumCPU())
-
-// admitted has the names of the running tests that have a slot.
-var admitted sync.Map
-
-// Admit waits until the test has a slot. Go's -parallel only limits the tests of one package,
-// and many more nodes would starve each other. Subtests share the slot of their parent.
-func Admit(t *testing.T) {
-	t.Helper()
-	for name := t.Name(); name != "."; name = path.Dir(name) {
-		if _, ok := admitted.Load(name); ok {
-			return
-		}
-	}
-
-	_, leaveQueue, err := program.LockCache("slots") // only the first test in the queue polls
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer leaveQueue()
-
-	for ; ; time.Sleep(50 * time.Millisecond) {
-		for slot := range slots {
-			_, release, err := program.TryLockCache(fmt.Sprint("slots/", slot))
-			if errors.Is(err, syscall.EWOULDBLOCK) {
-				continue
-			}
-			if err != nil {
-				t.Fatal(err)
-			}
-			admitted.Store(t.Name(), true)
-			t.Cleanup(func() {
-				admitted.Delete(t.Name())
-				release()
-			})
-			return
-		}
-	}
-}

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
@@ -21,7 +22,7 @@ import (
 // NewGroup starts a group that ends with the test. If the test has failed, it prints the end of the nodes' logs.
 func NewGroup(t *testing.T, o group.Options) *group.Group {
 	t.Helper()
-	Admit(t)
+	admit.Test(t, admit.Nodes)
 	o.Binary = cmp.Or(o.Binary, Program())
 	g, err := group.Start(t.Context(), o)
 	if err != nil {

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/sandbox/admit"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -13,6 +14,7 @@ import (
 func Earlier(t *testing.T, commit string) string {
 	t.Helper()
 	need.Program(t, "git")
+	admit.Test(t, admit.Build)
 	if out, err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
 		t.Skipf("this copy of the repository has no commit %s: %v %s", commit, err, out)
 	}

@@ -89,15 +89,6 @@ func run(name string, args ...string) (output string, err error) {
 
 // LockCache returns a directory that is kept from one run to the next. It waits until no other test has locked it.
 func LockCache(name string) (dir string, unlock func(), err error) {
-	return lockCache(name, syscall.LOCK_EX)
-}
-
-// TryLockCache is like LockCache, but returns syscall.EWOULDBLOCK instead of waiting.
-func TryLockCache(name string) (dir string, unlock func(), err error) {
-	return lockCache(name, syscall.LOCK_EX|syscall.LOCK_NB)
-}
-
-func lockCache(name string, how int) (dir string, unlock func(), err error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		cache = os.TempDir()
@@ -113,7 +104,7 @@ func lockCache(name string, how int) (dir string, unlock func(), err error) {
 		return "", nil, err
 	}
 	unlock = func() { _ = f.Close() }
-	if err := syscall.Flock(int(f.Fd()), how); err != nil {
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
 		unlock()
 		return "", nil, err
 	}

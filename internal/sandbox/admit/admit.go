@@ -1,0 +1,94 @@
+// Package admit delays tests while the machine is busy. Go's -parallel counts the tests of one package, whatever they
+// cost, so they would starve each other. The kernel knows the real cost: its run queue has the threads of all tests,
+// servers, containers and compilers. A test holds nothing after its admission, so tests cannot deadlock.
+package admit
+
+import (
+	"fmt"
+	"os"
+	"runtime"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Cost is the time for which the machine must have had room before a test starts. A short lull is enough for a cheap
+// test. An expensive test needs longer to show its load, and must not start in a pause of the previous one.
+type Cost time.Duration
+
+// The costs of the things that tests start.
+const (
+	Server  = Cost(100 * time.Millisecond) // PostgreSQL, or a single process
+	Nodes   = Cost(500 * time.Millisecond) // a group with its servers
+	Build   = Cost(3 * time.Second)        // a compiler, a type checker or a package manager
+	Machine = Cost(10 * time.Second)       // a system with systemd, or several
+)
+
+const (
+	threadsPerCore = 2 // the machine has room if at most so many threads run or wait for a core, on average
+	interval       = 20 * time.Millisecond
+	patience       = 2 * time.Minute // the previous test may have parallel subtests that wait for this one to end
+)
+
+// TB has the methods of *testing.T that Test needs.
+type TB interface {
+	Name() string
+	Logf(format string, args ...any)
+	Cleanup(func())
+}
+
+var (
+	admitted sync.Map // has each running TB that has called Test
+	turn     sync.Mutex
+	previous TB // the last test that this process has admitted
+)
+
+// Test waits until the machine has room for a test. Only the first call of each test or subtest waits, because its
+// time limits may be running later. Test also returns when the package's previous test has ended, or is the parent of
+// t, so that the tests continue on a machine that is busy with other work.
+func Test(t TB, cost Cost) {
+	if _, again := admitted.LoadOrStore(t, true); again {
+		return
+	}
+	t.Cleanup(func() { admitted.Delete(t) })
+
+	turn.Lock()
+	defer turn.Unlock()
+	follows := func() bool {
+		_, runs := admitted.Load(previous)
+		return !runs || strings.HasPrefix(t.Name(), previous.Name()+"/")
+	}
+	if !awaitRoom(cost, follows, runnableThreads) {
+		t.Logf("the test starts although the machine has been busy for %v", patience)
+	}
+	previous = t
+}
+
+// awaitRoom waits until threads has reported room for a period of cost, or stop returns true. It returns false if it
+// gives up.
+func awaitRoom(cost Cost, stop func() bool, threads func() int) bool {
+	samples := int(time.Duration(cost) / interval)
+	for began := time.Now(); time.Since(began) < patience; {
+		sum := 0
+		for range samples {
+			if stop() {
+				return true
+			}
+			time.Sleep(interval)
+			sum += threads()
+		}
+		if sum <= samples*threadsPerCore*runtime.NumCPU() {
+			return true
+		}
+	}
+	return false
+}
+
+// runnableThreads returns the number of other threads that run or wait for a core, or 0 if Linux does not report it.
+func runnableThreads() int {
+	text, _ := os.ReadFile("/proc/loadavg")
+	var average float64
+	threads := 1
+	_, _ = fmt.Sscanf(string(text), "%f %f %f %d/", &average, &average, &average, &threads)
+	return threads - 1
+}
