@@ -210,26 +210,20 @@ test("sessions and counters do not wait for a cache's backlog", async (t) => {
 
 test('a paused process completes its calls, and keeps its node', async (t) => {
   const connect = t.mock.method(pg.Client.prototype, 'connect')
-  await eventually(async () => { // a busy machine can miss the short time limit
-    const table = tableAt(URLS, { timeLimit: 1000 })
-    const cache = new KeyvStore({ table, prefix: newPrefix() })
-    connect.mock.resetCalls()
-    try {
-      await times(3, (i) => cache.set(`k${i}`, i))
-      const sent = [cache.set('k0', 5), cache.delete('k1')]
-      await setImmediate()
-      await setImmediate()
-      const unsent = [cache.get('k2'), ...[3, 4, 5].map((i) => cache.set(`k${i}`, i))] // some need a new connection
-      await Promise.resolve()
-      pause(1200)
+  const table = tableAt(URLS, { timeLimit: 4000 })
+  const cache = new KeyvStore({ table, prefix: newPrefix() })
+  await times(3, (i) => cache.set(`k${i}`, i))
+  const sent = [cache.set('k0', 5), cache.delete('k1')]
+  await setImmediate()
+  await setImmediate()
+  const unsent = [cache.get('k2'), ...[3, 4, 5].map((i) => cache.set(`k${i}`, i))] // some need a new connection
+  await Promise.resolve()
+  pause(4800)
 
-      assert.deepEqual(await Promise.all([...sent, ...unsent]), [undefined, true, 2, undefined, undefined, undefined])
-      assert.equal(await cache.get('k0'), 5)
-      assert.equal(new Set(connect.mock.calls.map((one) => one.this.port)).size, 1)
-    } finally {
-      table.close()
-    }
-  })
+  assert.deepEqual(await Promise.all([...sent, ...unsent]), [undefined, true, 2, undefined, undefined, undefined])
+  assert.equal(await cache.get('k0'), 5)
+  assert.equal(new Set(connect.mock.calls.map((one) => one.this.port)).size, 1)
+  table.close()
 })
 
 test('only a series of late calls leaves a silent node', async (t) => {

@@ -273,18 +273,7 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 		"BEGIN; INSERT INTO committed VALUES ('canceled'); SELECT raftable_on_commit('wait/canceled', 'v', 600000)")
 	do(t, terminated.Conn,
 		"BEGIN; INSERT INTO committed VALUES ('terminated'); SELECT raftable_on_commit('wait/terminated', 'v', 600000)")
-
-	for ms := 200; ; ms *= 2 { // the limit also applies to the call, which may need longer on a busy machine
-		_, err := late.Exec(t.Context(),
-			fmt.Sprintf("BEGIN; SET LOCAL raftable.timeout = %d; SELECT raftable_on_commit('wait/late', 'v')", ms))
-		if err == nil {
-			break
-		}
-		if ms > 10_000 {
-			t.Fatal(err)
-		}
-		do(t, late.Conn, "ROLLBACK")
-	}
+	do(t, late.Conn, "BEGIN; SET LOCAL raftable.timeout = '3s'; SELECT raftable_on_commit('wait/late', 'v')")
 
 	if err := other.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)

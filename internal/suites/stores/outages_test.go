@@ -82,7 +82,7 @@ func TestStopAfterAnswer(t *testing.T) {
 	}
 }
 
-// eventually repeats a call until it succeeds, because a busy machine can miss a short time limit.
+// eventually repeats a call until the store has found a server, after its start or an outage.
 func (c client) eventually(t *testing.T, operation, key string, value int) (result string) {
 	t.Helper()
 	poll.For(t, operation+" succeeds", func() error {
@@ -134,7 +134,7 @@ func TestStandbyFallback(t *testing.T) {
 		for suffix, options := range map[string]string{"": "-c work_mem=1MB", ownOptions: "-cgeqo=off"} {
 			r := newRelay(t, g.Nodes()[0].Listen)
 			c := client{a, r.url() + suffix, newPrefix(), 5 * time.Second}
-			users = append(users, user{c, r, c.eventually(t, "login", "", 1), options})
+			users = append(users, user{c, r, c.must(t, "login", "", 1), options})
 		}
 	}
 
@@ -165,8 +165,8 @@ func TestStandbyFallback(t *testing.T) {
 		if got := u.eventually(t, "load", u.session, 0); got != "1" {
 			t.Errorf("without a primary, the session has the value %s", got)
 		}
-		u.eventually(t, "logout", u.session, 0)
-		u.eventually(t, "clear", "", 0)
+		u.must(t, "logout", u.session, 0)
+		u.must(t, "clear", "", 0)
 		if want := "\x00options\x00-c raftable.target=prefer-standby " + u.options + "\x00"; !u.relay.hasSeenStartup(want) {
 			t.Errorf("no startup packet has contained %q", want)
 		}
