@@ -27,7 +27,7 @@ const (
 const (
 	threadsPerCore = 2 // the machine has room if at most so many threads run or wait for a core, on average
 	interval       = 20 * time.Millisecond
-	patience       = 2 * time.Minute // the previous test may have parallel subtests that wait for this one to end
+	patience       = 2 * time.Minute // a running test may have parallel subtests that wait for this one to end
 )
 
 // TB has the methods of *testing.T that Test needs.
@@ -38,30 +38,38 @@ type TB interface {
 }
 
 var (
-	admitted sync.Map // has each running TB that has called Test
+	running  sync.Map // has each admitted TB of this process until it ends
 	turn     sync.Mutex
-	previous TB // the last test that this process has admitted
+	previous TB // the test that was admitted last
 )
 
 // Test waits until the machine has room for a test. Only the first call of each test or subtest waits, because its
-// time limits may be running later. Test also returns when the package's previous test has ended, or is the parent of
-// t, so that the tests continue on a machine that is busy with other work.
+// time limits may be running later.
+//
+// A package must also continue on a machine that is busy with other work. So a test may always start if only its
+// parents are running, and a cheap test as soon as the previous one has ended.
 func Test(t TB, cost Cost) {
-	if _, again := admitted.LoadOrStore(t, true); again {
+	if _, again := running.Load(t); again {
 		return
 	}
-	t.Cleanup(func() { admitted.Delete(t) })
+	isNext := func() bool {
+		for other := range running.Range {
+			isParent := strings.HasPrefix(t.Name(), other.(TB).Name()+"/")
+			if !isParent && (cost >= Build || other == previous) {
+				return false
+			}
+		}
+		return true
+	}
 
 	turn.Lock()
 	defer turn.Unlock()
-	follows := func() bool {
-		_, runs := admitted.Load(previous)
-		return !runs || strings.HasPrefix(t.Name(), previous.Name()+"/")
-	}
-	if !awaitRoom(cost, follows, runnableThreads) {
+	if !awaitRoom(cost, isNext, runnableThreads) {
 		t.Logf("the test starts although the machine has been busy for %v", patience)
 	}
 	previous = t
+	running.Store(t, true)
+	t.Cleanup(func() { running.Delete(t) })
 }
 
 // awaitRoom waits until threads has reported room for a period of cost, or stop returns true. It returns false if it

@@ -84,7 +84,7 @@ func record(file io.Writer, in io.Reader, out, progress io.Writer) error {
 }
 
 // runRest runs the tests that have done less in a quick run. Each package needs a command of its own, since tests of
-// different packages can have the same name. As many packages run at once as in "make test".
+// different packages can have the same name.
 func runRest(file io.Writer, earlier []result, flags []string) error {
 	// The largest packages begin first, so that the small packages fill the gaps at the end.
 	tests := shortened(earlier)
@@ -93,7 +93,7 @@ func runRest(file io.Writer, earlier []result, flags []string) error {
 	})
 
 	var group errgroup.Group
-	group.SetLimit(runtime.GOMAXPROCS(0) + 1)
+	group.SetLimit(runtime.GOMAXPROCS(0))
 	var printing sync.Mutex
 	for _, pkg := range packages {
 		group.Go(func() error {
