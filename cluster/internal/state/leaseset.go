@@ -1,6 +1,8 @@
 package state
 
 import (
+	"cmp"
+	"slices"
 	"time"
 
 	"github.com/tidwall/btree"
@@ -26,6 +28,8 @@ type leaseSet struct {
 	plain, expiring  *btree.BTreeG[*lease]
 	keyBytes         int64 // total length of lease.key
 	expiringKeyBytes int64 // the part of keyBytes that belongs to expiring values
+	// New leases usually have the highest ID, and end last. The hints save the search for that place.
+	idHint, queueHint btree.PathHint
 
 	moreKeys map[uint64]map[string]struct{} // by ID: the keys other than lease.key
 	// logged has the end of each lease of a KV after its last renewal in the log. See LeaseTime for other renewals.
@@ -66,6 +70,12 @@ func (s *leaseSet) get(id uint64) *lease {
 	if id == 0 { // most writes have no lease, and the search allocates
 		return nil
 	}
+	switch newest, ok := s.byID.Max(); { // a write with a new lease asks for it before and after the grant
+	case !ok || id > newest.id:
+		return nil
+	case id == newest.id:
+		return newest
+	}
 	l, _ := s.byID.Get(&lease{id: id})
 	return l
 }
@@ -79,7 +89,7 @@ func (s *leaseSet) queue(expiring bool) *btree.BTreeG[*lease] {
 
 // set adds a lease, and returns the lease that it replaces, or nil.
 func (s *leaseSet) set(l *lease) *lease {
-	old, _ := s.byID.Set(l)
+	old, _ := s.byID.SetHint(l, &s.idHint)
 	if old != nil {
 		s.countKey(old, -1)
 		if old.ends != l.ends || old.expiring != l.expiring {
@@ -87,7 +97,7 @@ func (s *leaseSet) set(l *lease) *lease {
 		}
 	}
 
-	s.queue(l.expiring).Set(l)
+	s.queue(l.expiring).SetHint(l, &s.queueHint)
 	s.countKey(l, 1)
 	return old
 }
@@ -142,6 +152,24 @@ func (s *leaseSet) attach(id uint64, key []byte) {
 		next.key = string(key)
 		next.hasKey = true
 		s.set(&next)
+	}
+}
+
+// attachAll is like attach, for a set that nobody shares yet. It can therefore change the leases in place, in one pass.
+func (s *leaseSet) attachAll(keys []leasedKey) {
+	slices.SortFunc(keys, func(a, b leasedKey) int { return cmp.Compare(a.lease, b.lease) })
+	for l := range s.byID.Scan {
+		for ; len(keys) > 0 && keys[0].lease <= l.id; keys = keys[1:] {
+			switch k := keys[0]; {
+			case k.lease < l.id: // its lease does not exist
+			case l.hasKey:
+				s.attach(l.id, []byte(k.key)) // this changes only moreKeys
+			default:
+				l.key = k.key
+				l.hasKey = true
+				s.countKey(l, 1)
+			}
+		}
 	}
 }
 

@@ -418,7 +418,16 @@ func (s *snapshotReader) uvarint() uint64 {
 	if s.err != nil {
 		return 0
 	}
-	v, err := binary.ReadUvarint(checksumReader{s})
+
+	buffered, _ := s.in.Peek(min(s.in.Buffered(), binary.MaxVarintLen64)) // it reads nothing, so it cannot fail
+	if v, n := binary.Uvarint(buffered); n > 0 {
+		s.sum.Write(buffered[:n])
+		s.size += uint64(n)
+		_, _ = s.in.Discard(n)
+		return v
+	}
+
+	v, err := binary.ReadUvarint(checksumReader{s}) // the number continues after the buffer, or is too large
 	if err != nil {
 		s.fail(err)
 		return 0
@@ -435,9 +444,10 @@ func (s *snapshotReader) bytes(dst []byte, limit int) []byte {
 	for left > 0 && s.err == nil {
 		const step = 64 << 10
 		start := len(dst)
-		dst = append(dst, make([]byte, min(left, step))...)
+		n := int(min(left, step))
+		dst = slices.Grow(dst, n)[:start+n]
 		s.fixed(dst[start:])
-		left -= uint64(len(dst) - start)
+		left -= uint64(n)
 	}
 	return dst
 }

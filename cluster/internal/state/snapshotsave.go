@@ -1,7 +1,6 @@
 package state
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -143,7 +142,7 @@ func (m *Machine) restore(r io.Reader, stop <-chan struct{}) error {
 		default:
 			e, err := in.next()
 			if err == nil && e.Token != 0 {
-				leased = append(leased, leasedKey{bytes.Clone(e.Key), e.Token})
+				leased = append(leased, leasedKey{string(e.Key), e.Token})
 			}
 			return e, err
 		}
