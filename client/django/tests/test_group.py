@@ -15,6 +15,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
+from urllib.parse import urlsplit
 
 import django
 from choose_driver import PATIENT
@@ -264,6 +265,24 @@ class Values(Base):
         with override_settings(SECRET_KEY="new"):
             self.assertEqual([user_of(c, login) for login in (kept, saved, ended)], [None, "ann", None])
 
+    def test_large_value_splits_only_its_statement(self):
+        values = {f"price:{i}": i for i in range(498)} | {name: os.urandom(400_000) for name in "ab"}
+        with mock.patch.object(nodes_of(a), "query", wraps=nodes_of(a).query) as query:
+            self.assertEqual(a.set_many(values), [])
+        self.assertEqual(query.call_count, 11)  # 50 values each, but not both large ones
+        self.assertEqual(b.get_many(values), values)
+
+    def test_unreadable_session_has_ended(self):
+        login = log_in(a)
+        later = session(b, login.session_key)
+        with mock.patch("pickle.loads", side_effect=AttributeError), self.assertLogs(level="WARNING"):
+            self.assertIsNone(later.get("user"))
+
+        later["user"] = "bob"
+        later.save()
+        self.assertNotEqual(later.session_key, login.session_key)
+        self.assertEqual(user_of(c, later), "bob")
+
     def test_through_pgbouncer(self):
         pooled = cache_at(os.environ["POOLED_URL"])
         with ThreadPoolExecutor(4) as pool:
@@ -463,6 +482,13 @@ class Connections(Base):
         with mock.patch("socket.getaddrinfo", side_effect=lambda *_, **__: answer.wait()) as resolver:
             self.assertRaisesRegex(Error, "not resolved in time", cache_at(named, TIME_LIMIT=1).get, "k")
         self.assertLessEqual(resolver.call_count, 1)
+
+    def test_silent_address_of_a_name(self):
+        port = urlsplit(URLS[0]).port
+        found = [(0, 0, 0, "", (address, 0)) for address in ("127.0.0.2", "127.0.0.1")]
+        with socket.create_server(("127.0.0.2", port)), mock.patch("socket.getaddrinfo", return_value=found):
+            cache = cache_at(URLS[0].replace("127.0.0.1", "members.test"), TIME_LIMIT=20)
+            self.assertIsNone(cache.get("missing"))
 
     def test_limit(self):
         limited = cache_at(URLS[0] + "&application_name=limited", MAX_CONNECTIONS=3)

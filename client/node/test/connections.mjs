@@ -74,10 +74,11 @@ test('the options for TLS reach the driver', async () => {
 })
 
 test('TLS works with several hosts, by address and by name', async () => {
-  for (const host of ['127.0.0.1', 'localhost']) {
-    const url = env.TLS_URL.replace(/@[^:]+/, `@${encodeURIComponent(`${cwd()}/missing`)}:1,${host}`)
-    await cacheAt(`${url}?sslmode=verify-full&sslrootcert=${env.TLS_CA}`).set('k', host)
-    assert.equal(await cacheAt(url, { connection: { ssl: { ca: readFileSync(env.TLS_CA) } } }).get('k'), host)
+  for (const [host, node] of [['127.0.0.1', 'TLS'], ['localhost', 'NAMED']]) {
+    const url = env[`${node}_URL`].replace(/@[^:]+/, `@${encodeURIComponent(`${cwd()}/missing`)}:1,${host}`)
+    const ca = env[`${node}_CA`]
+    await cacheAt(`${url}?sslmode=verify-full&sslrootcert=${ca}`).set('k', host)
+    assert.equal(await cacheAt(url, { connection: { ssl: { ca: readFileSync(ca) } } }).get('k'), host)
   }
 
   const distrustful = cacheAt(`${env.TLS_URL}?sslmode=verify-full`, { timeLimit: 300 })

@@ -31,6 +31,23 @@ test('the hosts share a limit, and merge their additions', async (t) => {
   assert.deepEqual(statements, Array(3).fill('SELECT raftable_add($1, $2, $3)'))
 })
 
+test('a window may be text, a fraction or too long', async (t) => {
+  const { clock, stores: [store] } = setUp(t)
+  const day = 24 * HOUR
+  for (const [windowMs, want] of [[String(day), day], [HOUR + 0.5, HOUR + 1], [Infinity, 366 * day]]) {
+    store.init({ windowMs })
+    assert.equal((await store.increment('ann')).resetTime.getTime(), (Math.floor(clock.now / want) + 1) * want)
+  }
+})
+
+test('any other invalid window makes the calls fail', async (t) => {
+  const [store] = setUp(t).stores
+  for (const windowMs of [null, true, '', '1 day', NaN, 0, -1]) {
+    assert.throws(() => store.init({ windowMs }), /windowMs must be/)
+    await assert.rejects(store.increment('ann'), /windowMs must be/)
+  }
+})
+
 test('additions to different keys share a round trip, also through PgBouncer', async (t) => {
   setUp(t)
   for (const table of [tables[0], tableAt(env.POOLED_URL, { connection: { pipeline: true } })]) {

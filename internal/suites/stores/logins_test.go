@@ -2,12 +2,15 @@ package stores
 
 import (
 	"fmt"
+	"io"
+	"net"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -196,6 +199,43 @@ func TestFailedLogins(t *testing.T) {
 			poll.Until(t, "the read occupies the connection", func() bool { return statements.Load() > 0 })
 			c.must(t, "set", "k", 1)
 		})
+	})
+}
+
+// TestFailedLoginClosesSocket has clients without a password. PostgreSQL would keep a place for each open socket.
+func TestFailedLoginClosesSocket(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	forEach(t, allDrivers, func(t *testing.T, l language) {
+		a := l.install(t, checkout)()
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer listener.Close()
+
+		var opened, closed atomic.Int64
+		go func() {
+			for c, err := listener.Accept(); err == nil; c, err = listener.Accept() {
+				opened.Add(1)
+				go func() {
+					defer c.Close()
+					_, _ = c.Read(make([]byte, 1024)) // the startup packet
+					_, _ = c.Write(pgwire.New('R', []byte("\x00\x00\x00\x0aSCRAM-SHA-256\x00\x00")))
+					_, _ = c.Read(make([]byte, 1024)) // node-postgres misses the password only at the second step
+					_, _ = c.Write(pgwire.New('R', []byte("\x00\x00\x00\x0br=a,s=YQ==,i=1")))
+					_, _ = io.Copy(io.Discard, c)
+					closed.Add(1)
+				}()
+			}
+		}()
+
+		url := "postgres://app@" + listener.Addr().String() + "/postgres?sslmode=disable"
+		result := client{a, url, newPrefix(), 5 * time.Second}.call("get", "k", 0)
+		if !strings.Contains(result.Message, "password") {
+			t.Fatalf("the error is %q, want one about the password", result.Message)
+		}
+		poll.Until(t, "all sockets are closed", func() bool { return opened.Load() > 0 && closed.Load() == opened.Load() })
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -55,14 +56,14 @@ func installNodeStores(t *testing.T, commit string) (site string) {
 	return site
 }
 
-// newTLSNode starts a node that requires TLS, and returns the variables TLS_URL and TLS_CA. The URL has no sslmode.
-func newTLSNode(t *testing.T) []string {
+// newTLSNode starts a node that requires TLS, and returns the variables NAME_URL and NAME_CA. The URL has no sslmode.
+// The certificate has only the addresses or names in hosts.
+func newTLSNode(t *testing.T, name string, hosts x509.Certificate) []string {
 	t.Helper()
 	dir := t.TempDir()
 	certtest.Write(t, dir, x509.Certificate{
-		Subject: pkix.Name{CommonName: "node"}, DNSNames: []string{"localhost"},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotAfter:    time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true,
+		Subject: pkix.Name{CommonName: "node"}, DNSNames: hosts.DNSNames, IPAddresses: hosts.IPAddresses,
+		NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true,
 	}, nil)
 	cert := filepath.Join(dir, "crt")
 	n := e2e.NewGroup(t, group.Options{
@@ -75,7 +76,7 @@ func newTLSNode(t *testing.T) []string {
 		},
 	}).Nodes()[0]
 	e2e.MustPsql(t, n.Postgres.URL(), createRoles)
-	return []string{"TLS_URL=postgres://app:secret@" + n.Listen + "/postgres", "TLS_CA=" + cert}
+	return []string{name + "_URL=postgres://app:secret@" + n.Listen + "/postgres", name + "_CA=" + cert}
 }
 
 // TestNodeSource runs the linter. Each build of the package checks the types of its source.
@@ -105,7 +106,9 @@ func TestNode(t *testing.T) {
 
 	t.Run("stores", func(t *testing.T) {
 		t.Parallel()
-		world := append(newWorld(t), newTLSNode(t)...)
+		world := slices.Concat(newWorld(t),
+			newTLSNode(t, "TLS", x509.Certificate{IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}),
+			newTLSNode(t, "NAMED", x509.Certificate{DNSNames: []string{"localhost"}}))
 		t.Log(run(t, site, world, programs+"/vitest", "run", "--no-cache", "--testTimeout=60000", "keyv.spec"))
 		t.Log(run(t, site, world, "node", "all.mjs"))
 		t.Log(run(t, site, world, "node", "tracing.mjs"))
