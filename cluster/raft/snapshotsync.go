@@ -14,6 +14,11 @@ const (
 
 	// pieceTime is the duration of a sync for which a piece grows by minPiece. So a disk with slow syncs gets fewer.
 	pieceTime = 30 * time.Millisecond
+
+	// A piece exceeds largePiece only if the disk has been fast enough to sync it within maxSyncTime. Otherwise each slow
+	// sync would make the next one slower, until the leader takes the receiver of its snapshot for silent.
+	largePiece  = 8 << 20
+	maxSyncTime = 4 * time.Second
 )
 
 // pieces decides when a file is synced. It outlives the open file, because the library reopens a snapshot for each
@@ -21,13 +26,19 @@ const (
 type pieces struct {
 	hurry    func() bool // reports whether to skip a sync
 	written  int         // bytes of the current piece
+	lastSize int         // bytes of the piece that was synced last
 	lastSync [2]time.Duration
 }
 
 // size returns the size of the current piece. A single slow sync does not increase it.
 func (p *pieces) size() int {
 	took := min(p.lastSync[0], p.lastSync[1])
-	return minPiece * int(min(1+took/pieceTime, maxPiece/minPiece))
+	size := minPiece * int(min(1+took/pieceTime, maxPiece/minPiece))
+	if size <= largePiece {
+		return size
+	}
+	inTime := float64(p.lastSize) * maxSyncTime.Seconds() / p.lastSync[1].Seconds()
+	return max(largePiece, int(min(float64(size), inTime)))
 }
 
 // piecewiseFile is a file whose Write syncs each complete piece, and fails if that sync fails.
@@ -52,6 +63,7 @@ func (f piecewiseFile) Write(b []byte) (total int, err error) {
 
 func (f piecewiseFile) endPiece() error {
 	p := f.pieces
+	size := p.written
 	p.written = 0
 	if p.hurry() {
 		return nil
@@ -59,6 +71,7 @@ func (f piecewiseFile) endPiece() error {
 
 	began := time.Now()
 	err := f.Sync()
+	p.lastSize = size
 	p.lastSync = [2]time.Duration{p.lastSync[1], time.Since(began)}
 	return err
 }

@@ -71,6 +71,7 @@ func TestSnapshotIsSyncedInPieces(t *testing.T) {
 	}{
 		"fast disk":   {took: time.Millisecond, syncs: 14},
 		"slow disk":   {took: 300 * time.Millisecond, syncs: 3},
+		"slow syncs":  {took: 5 * time.Second, syncs: 3},
 		"in a hurry":  {hurry: true},
 		"full disk":   {third: unix.ENOSPC, syncs: 3},
 		"broken disk": {third: unix.EIO, syncs: 3},
@@ -106,4 +107,31 @@ func TestSnapshotIsSyncedInPieces(t *testing.T) {
 			})
 		}
 	}
+}
+
+// TestSyncsStayShort receives a snapshot on a disk that writes 2 MiB a second. A long sync would end the transfer.
+func TestSyncsStayShort(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		file := filepath.Join(dir, "a"+snapshotExt)
+		var synced int64
+		var longest time.Duration
+		d := newSnapshotDir(syncHook{vfs.Default, func() error {
+			info, err := os.Stat(file)
+			if err != nil {
+				return err
+			}
+			took := time.Duration(info.Size()-synced) * time.Second / (2 << 20)
+			time.Sleep(took)
+			synced = info.Size()
+			longest = max(longest, took)
+			return nil
+		}}, dir, nil, func(error) {})
+		d.hurry = func() bool { return false }
+		defer d.syncFiles(dir)
+
+		if err := writeChunks(d, file, make([]byte, 40<<20), true); err != nil || longest != maxSyncTime {
+			t.Errorf("the longest sync takes %v (%v), want %v", longest, err, maxSyncTime)
+		}
+	})
 }
