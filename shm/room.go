@@ -30,7 +30,7 @@ func Free(dir string) uint64 {
 // generation as well; see build. used is the number of bytes that the current generation takes. Older generations
 // count as free, because the writer evicts their readers when it needs the space.
 func (w *Writer) HasRoom(need, used uint64) bool {
-	used = max(used, uint64(max(0, w.o.limit.used.Load())))
+	used = max(used, w.Allocated())
 	if l := w.free.Load(); l != nil && need+cachedFreeMin <= (l.bytes+used)/2 && time.Since(l.at) < cachedFreeAge {
 		return true
 	}
@@ -43,12 +43,16 @@ func (w *Writer) HasRoom(need, used uint64) bool {
 // Room returns the space that the live keys may take if the next generation must fit in as well. Older generations that
 // are still being read do not reduce it.
 func (w *Writer) Room() uint64 {
-	room := Free(filepath.Dir(w.o.Path)) + uint64(max(0, w.o.limit.used.Load()))
+	room := Free(filepath.Dir(w.o.Path)) + w.Allocated()
 	if w.o.Memory > 0 {
 		room = min(room, uint64(w.o.Memory))
 	}
 	return room / 2
 }
+
+// Allocated returns the space of all files that the writer holds: the current generation, the next one during a move,
+// and older ones that it has not released yet.
+func (w *Writer) Allocated() uint64 { return uint64(max(0, w.o.limit.used.Load())) }
 
 // freeBytes is the free space at a given time. If there was plenty, it is cached for a short time, because the system
 // call takes a large part of the time for a set.

@@ -74,6 +74,11 @@ func TestProblems(t *testing.T) {
 			s.MemoryUsed = 0.97
 			s.shm = shmSpace{size: 64 << 20, free: 23 << 20, table: 40 << 20}
 		}, []string{"97 % of the memory"}},
+		{"the table moves to a new file", func(s *Status) {
+			s.Bytes = 20 << 20
+			s.ShmAllocated = 50 << 20
+			s.shm = shmSpace{size: 64 << 20, free: 14 << 20, table: 30 << 20}
+		}, nil},
 		{"other files leave enough shared memory", func(s *Status) {
 			s.Bytes = 5 << 20
 			s.shm = shmSpace{size: 64 << 20, free: 20 << 20, table: 9 << 20}
