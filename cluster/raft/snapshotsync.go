@@ -15,8 +15,8 @@ const (
 	// pieceTime is the duration of a sync for which a piece grows by minPiece. So a disk with slow syncs gets fewer.
 	pieceTime = 30 * time.Millisecond
 
-	// A piece exceeds largePiece only if the disk has been fast enough to sync it within maxSyncTime. Otherwise each slow
-	// sync would make the next one slower, until the leader takes the receiver of its snapshot for silent.
+	// largePiece is only exceeded if the disk has been fast enough to sync the piece within maxSyncTime. Otherwise each
+	// slow sync would make the next one slower, until the leader takes the receiver of its snapshot for silent.
 	largePiece  = 8 << 20
 	maxSyncTime = 4 * time.Second
 )
