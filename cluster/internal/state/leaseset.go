@@ -155,7 +155,7 @@ func (s *leaseSet) attach(id uint64, key []byte) {
 	}
 }
 
-// attachAll is like attach, for a set that nobody shares yet. It can therefore change the leases in place, in one pass.
+// attachAll is like attach, for a set that is not shared yet. So it can change the leases in place, in one pass.
 func (s *leaseSet) attachAll(keys []leasedKey) {
 	slices.SortFunc(keys, func(a, b leasedKey) int { return cmp.Compare(a.lease, b.lease) })
 	for l := range s.byID.Scan {

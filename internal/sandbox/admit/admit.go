@@ -73,7 +73,7 @@ func Test(t TB, cost Cost) {
 }
 
 // awaitRoom waits until threads has reported room for a period of cost, or stop returns true. It returns false if it
-// gives up.
+// has waited for patience.
 func awaitRoom(cost Cost, stop func() bool, threads func() int) bool {
 	samples := int(time.Duration(cost) / interval)
 	for began := time.Now(); time.Since(began) < patience; {
