@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"fmt"
+	"net"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/lni/vfs"
 
+	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
@@ -174,6 +176,97 @@ func TestHeldLogIsReleased(t *testing.T) {
 				a.write(50, 1)
 				if oldestLogFile(t, disk.dir) == oldest {
 					t.Errorf("the leader still has %s", oldest)
+				}
+			})
+		})
+	}
+}
+
+// hangingNetwork stops reading each connection after 3 MiB, until recovered is closed. To the sender, that looks like a
+// disk that hangs. A sync that really hangs would hold a mutex of the library, and so stop the simulated clock.
+type hangingNetwork struct {
+	transport.Network
+	recovered chan struct{}
+}
+
+func (n hangingNetwork) Listen(address string) (net.Listener, error) {
+	l, err := n.Network.Listen(address)
+	return hangingListener{l, n.recovered}, err
+}
+
+type hangingListener struct {
+	net.Listener
+	recovered chan struct{}
+}
+
+func (l hangingListener) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return &hangingConn{Conn: c, recovered: l.recovered}, nil
+}
+
+type hangingConn struct {
+	net.Conn
+	recovered chan struct{}
+	read      int
+}
+
+func (c *hangingConn) Read(b []byte) (int, error) {
+	if c.read >= 3<<20 {
+		<-c.recovered
+	}
+	n, err := c.Conn.Read(b)
+	c.read += n
+	return n, err
+}
+
+// TestReceiverWithHangingDisk checks that a transfer ends if the receiver's disk hangs. It then holds neither the log
+// nor the leadership.
+func TestReceiverWithHangingDisk(t *testing.T) {
+	need.CIWithRace(t)
+	t.Parallel()
+	for name, check := range map[string]func(*testing.T, *absence){
+		"the log is released": func(t *testing.T, a *absence) {
+			a.write(50, 400_000) // several files, but too little to leave the member too far behind
+			oldest := oldestLogFile(t, a.nodes[1].cfg.DataDir)
+			a.world.pass(75 * time.Second)
+			a.write(50, 1)
+			if oldestLogFile(t, a.nodes[1].cfg.DataDir) == oldest {
+				t.Errorf("the leader still has %s", oldest)
+			}
+		},
+		"the leader resigns": func(t *testing.T, a *absence) {
+			resigned := a.nodes[1].raft.Leader().Changed()
+			a.stop(2)
+			select {
+			case <-resigned:
+			case <-time.After(10*time.Second + resumeLimit): // the stream's patience comes first
+				t.Error("member 1 still leads")
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			onlySimulated(t, func(t *testing.T, s *simulation) {
+				recovered := make(chan struct{})
+				defer close(recovered)
+				a := startAbsence(t, s, func(c *Config) {
+					c.SnapshotBytes = 3 << 20
+					if c.Number == 3 {
+						c.Network = hangingNetwork{c.Network, recovered}
+					}
+				})
+
+				a.fill(30)
+				a.start(3)
+				time.Sleep(3 * time.Second)
+				if a.nodes[3].raft.UnfinishedSnapshotBytes() == 0 {
+					t.Fatal("member 3 is not receiving a snapshot")
+				}
+				check(t, a)
+				if got := a.restored.Load(); got != 0 {
+					t.Errorf("the member has loaded %d snapshots, so its disk did not hang", got)
 				}
 			})
 		})
