@@ -419,3 +419,23 @@ func TestDefaultLogLimitsGrowWithTable(t *testing.T) {
 		}
 	}
 }
+
+// TestRestartKeepsSizeOfLog checks that a start counts the entries that it does not read into the cache, too.
+// Otherwise a member that restarts often would take no snapshot.
+func TestRestartKeepsSizeOfLog(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		g := startGroup(t, 1, func(*Config) {})
+		for range 40 {
+			mustSet(t, g.nodes[1], "k", strings.Repeat("x", 500_000))
+		}
+		before := g.nodes[1].Status().LogBytes
+
+		g.stop(1)
+		g.start(1)
+		g.awaitReady()
+		if after := g.nodes[1].Status().LogBytes; after < 40*500_000 || after > before {
+			t.Errorf("the log has %d bytes after a restart, and had %d before", after, before)
+		}
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"os"
 	"path/filepath"
 
@@ -211,7 +212,12 @@ func (s *logStore) check() error {
 	s.last.Store(&LastEntry{Term: ss.Term, Index: ss.Index})
 	s.term.Store(rs.State.Term)
 	s.committed.Store(rs.State.Commit)
-	return s.readAll(ss.Index+1, last)
+
+	// Opening the log has verified all records, so only the entries for the cache are read again.
+	uncached := s.TailStart(last, raftlog.Usage{Data: cacheBytes, Disk: math.MaxInt64, Memory: math.MaxInt64})
+	uncached = max(ss.Index, min(uncached, last-1)) // s.last needs the last entry, however large its record is
+	s.sinceSnapshot.Store(s.DataBetween(ss.Index, uncached))
+	return s.readAll(uncached+1, last)
 }
 
 // checkSnapshot returns a LogError if the file of a snapshot is missing or damaged, and another error if the system

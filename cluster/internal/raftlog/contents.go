@@ -133,15 +133,17 @@ func (c *contents) fileRefs(below uint64) (files []fileRef) {
 // replay applies the records of a file, beginning at a place. It stops before a record that is incomplete or has a
 // number > until. It returns the last record applied and the place of the next one.
 func (c *contents) replay(data []byte, at place, until uint64) (last record, end place) {
+	var buffer []byte
 	for at.record <= until {
-		r, length, ok := readAt(data, at)
+		r, raw, ok := readAt(buffer, data, at)
 		if !ok {
 			break
 		}
-		c.apply(&r, at, length)
+		c.apply(&r, at, len(raw))
 		last = r
+		buffer = raw
 		at.record++
-		at.at += sizeOnDisk(length)
+		at.at += sizeOnDisk(len(raw))
 	}
 	return last, at
 }

@@ -22,7 +22,7 @@ func (l *Log) load() (last record, err error) {
 	if err != nil {
 		return last, err
 	}
-	head, _, ok := readAt(data, l.end)
+	head, _, ok := readAt(nil, data, l.end)
 	switch {
 	case !ok:
 		return last, damaged("%s has no valid first record", nameOf(newest.number))
@@ -141,13 +141,14 @@ func (l *Log) readSpans(ref fileRef) ([]span, error) {
 	return c.spans, nil
 }
 
-func readAt(data []byte, at place) (r record, length int, ok bool) {
-	raw, ok := at.gather(at.rest(data))
+// readAt returns the record at a place, and its encoded form, which reuses the memory of buffer.
+func readAt(buffer, data []byte, at place) (r record, raw []byte, ok bool) {
+	raw, ok = at.gather(buffer, at.rest(data))
 	if !ok {
-		return r, 0, false
+		return r, nil, false
 	}
 	r, err := readRecord(raw)
-	return r, len(raw), err == nil
+	return r, raw, err == nil
 }
 
 func readAll(f File) ([]byte, error) {

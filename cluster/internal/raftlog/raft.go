@@ -173,7 +173,7 @@ func (l *Log) read(s *span) ([]pb.Entry, error) {
 		return nil, err
 	}
 
-	raw, ok := s.gather(data)
+	raw, ok := s.gather(data, data)
 	if !ok {
 		return nil, damaged("%s, record %d", nameOf(s.file), s.record)
 	}
@@ -205,6 +205,16 @@ func (l *Log) TailStart(last uint64, limit Usage) uint64 {
 		}
 	}
 	return 0
+}
+
+// DataBetween returns the size of the records that end after the index low, but not after high.
+func (l *Log) DataBetween(low, high uint64) (bytes int64) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	for _, s := range l.contents.spans[l.spanOf(low+1):l.spanOf(high+1)] {
+		bytes += int64(s.length)
+	}
+	return bytes
 }
 
 // RemoveEntriesTo removes files that have only entries up to this index.

@@ -63,7 +63,7 @@ func (r *record) appendTo(b []byte) []byte {
 	return b[:at+len(update)]
 }
 
-// readRecord decodes a record that appendTo has encoded.
+// readRecord decodes a record that appendTo has encoded. The result does not refer to b.
 func readRecord(b []byte) (r record, err error) {
 	if len(b) < recordHead {
 		return r, errInvalidRecord

@@ -3,6 +3,7 @@ package raftlog
 import (
 	"encoding/binary"
 	"hash/crc32"
+	"slices"
 )
 
 // A disk writes whole sectors. The operating system caches whole pages, and may lose them.
@@ -62,8 +63,9 @@ func (p place) scatter(b, record []byte) []byte {
 	return append(b, zeros[:end-len(b)]...)
 }
 
-// gather returns the record at the beginning of data. ok is false if it is incomplete.
-func (p place) gather(data []byte) (record []byte, ok bool) {
+// gather returns the record at the beginning of data. ok is false if it is incomplete. The record reuses the memory of
+// buffer, which may be data itself, because a record is shorter than its sectors.
+func (p place) gather(buffer, data []byte) (record []byte, ok bool) {
 	left := 0 // bytes of the record that the following sectors must have
 	for off := 0; off == 0 || left > 0; off += sector {
 		if off+sector > len(data) || !p.isIntact(data[off:off+sector], off) {
@@ -81,7 +83,7 @@ func (p place) gather(data []byte) (record []byte, ok bool) {
 			if sizeOnDisk(length) > int64(len(data)) {
 				return nil, false
 			}
-			record = make([]byte, 0, length)
+			record = slices.Grow(buffer[:0], length)
 		}
 
 		n := min(length, payload)
