@@ -216,8 +216,11 @@ func (s *logStore) check() error {
 	// Opening the log has verified all records, so only the entries for the cache are read again.
 	uncached := s.TailStart(last, raftlog.Usage{Data: cacheBytes, Disk: math.MaxInt64, Memory: math.MaxInt64})
 	uncached = max(ss.Index, min(uncached, last-1)) // s.last needs the last entry, however large its record is
-	s.sinceSnapshot.Store(s.DataBetween(ss.Index, uncached))
-	return s.readAll(uncached+1, last)
+	if err := s.readAll(uncached+1, last); err != nil {
+		return err
+	}
+	s.sinceSnapshot.Store(s.DataAfter(ss.Index)) // readAll has counted only its own entries
+	return nil
 }
 
 // checkSnapshot returns a LogError if the file of a snapshot is missing or damaged, and another error if the system

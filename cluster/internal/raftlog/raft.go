@@ -207,11 +207,11 @@ func (l *Log) TailStart(last uint64, limit Usage) uint64 {
 	return 0
 }
 
-// DataBetween returns the size of the records that end after the index low, but not after high.
-func (l *Log) DataBetween(low, high uint64) (bytes int64) {
+// DataAfter returns the size of the records that have entries after an index.
+func (l *Log) DataAfter(index uint64) (bytes int64) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	for _, s := range l.contents.spans[l.spanOf(low+1):l.spanOf(high+1)] {
+	for _, s := range l.contents.spans[l.spanOf(index+1):] {
 		bytes += int64(s.length)
 	}
 	return bytes
