@@ -59,11 +59,11 @@ class Resolver:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._lookups: dict[str, Lookup] = {}  # the latest for each host
-        self._silent_at: dict[str, float] = {}  # by IP address: the last timeout of a login that began there
+        self._failed_at: dict[str, float] = {}  # by IP address: the last failure of a login that began there
 
-    def note_silence(self, address: Address) -> None:
-        """Lets later logins begin with another IP address. libpq would wait for the first one without limit."""
-        self._silent_at[address.get("hostaddr", "").split(",")[0]] = time.monotonic()
+    def note_failure(self, address: Address) -> None:
+        """Lets later logins begin with another IP address. libpq tries none if the first is silent or refuses."""
+        self._failed_at[address.get("hostaddr", "").split(",")[0]] = time.monotonic()
 
     def resolve(self, address: Address, end: float) -> Address:
         """Adds hostaddr. If a driver resolved the name, it would block all threads of the process without limit."""
@@ -82,5 +82,5 @@ class Resolver:
             raise NoAnswer(f'the host name "{host}" was not resolved in time')
         if isinstance(found, Exception):
             raise ConnectionLost(f'cannot resolve the host name "{host}": {found}')
-        found = sorted(found, key=lambda one: self._silent_at.get(one, 0))
+        found = sorted(found, key=lambda one: self._failed_at.get(one, 0))
         return address | {"host": ",".join([host] * len(found)), "hostaddr": ",".join(found)}

@@ -490,6 +490,25 @@ class Connections(Base):
             cache = cache_at(URLS[0].replace("127.0.0.1", "members.test"), TIME_LIMIT=20)
             self.assertIsNone(cache.get("missing"))
 
+    def test_refusing_address_of_a_name(self):
+        port = urlsplit(URLS[0]).port
+        found = [(0, 0, 0, "", (address, 0)) for address in ("127.0.0.3", "127.0.0.1")]
+        fields = b"SFATAL\0C53300\0Mtoo many clients\0\0"
+
+        def refuse_once(server):
+            with server.accept()[0] as client:
+                client.recv(1000)
+                client.sendall(b"E" + (4 + len(fields)).to_bytes(4, "big") + fields)
+
+        with socket.create_server(("127.0.0.3", port)) as server, mock.patch("socket.getaddrinfo", return_value=found):
+            threading.Thread(target=refuse_once, args=(server,), daemon=True).start()
+            cache = cache_at(URLS[0].replace("127.0.0.1", "refusing.test"), TIME_LIMIT=20)
+            self.assertIsNone(cache.get("missing"))
+
+            server.setblocking(False)
+            with self.assertRaises(BlockingIOError):  # no second login has begun there
+                server.accept()
+
     def test_limit(self):
         limited = cache_at(URLS[0] + "&application_name=limited", MAX_CONNECTIONS=3)
         with ThreadPoolExecutor(12) as pool:
