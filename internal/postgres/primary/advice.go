@@ -65,6 +65,10 @@ func (v *view) describe(i int) (reason, remedy string) {
 		if s.Failure == Closed { // after pg_rewind, a former primary needs the WAL that it has missed before it opens
 			return s.Reason, remedyFor(Closed) + v.ifWALIsRemoved(i)
 		}
+		if s.Refused {
+			return s.Reason, "If the server is starting, wait. Otherwise check its log, and start it. " +
+				"If it will not return, remove it from the setting upstream."
+		}
 		return s.Reason, remedyFor(s.Failure)
 	case otherCluster:
 		return "belongs to a different cluster than the recorded primary " + v.record().Server,

@@ -38,3 +38,18 @@ func TestPausedPoolers(t *testing.T) {
 		wantHint("no Patroni responds")
 	})
 }
+
+// TestStartingServerIsNotLost: a machine that refuses connections is running, so it needs no rebuild.
+func TestStartingServerIsNotLost(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(_ *testing.T, s *simulation) {
+		s.startNodes(1)
+		s.c.crash()
+		time.Sleep(15 * time.Second)
+		s.wantProblem("connection refused. If the server is starting, wait.")
+
+		s.network.DropNew(func(_, to string) bool { return to == "c" })
+		time.Sleep(15 * time.Second)
+		s.wantProblem("If it is lost, rebuild it")
+	})
+}
