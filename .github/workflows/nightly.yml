@@ -26,6 +26,7 @@ jobs:
           - peers
           - clients
           - patroni /tmp/patroni
+          - debian trixie
           - vulnerabilities
     runs-on: ubuntu-24.04
     # The tests create namespaces, cgroups and loop devices.

@@ -158,14 +158,16 @@ func stepsAfterUnpack(r install.Unpacked, written []string) (steps string) {
 	case r.First && r.Machine.Added:
 		return stepsToJoin(r)
 	case r.First && r.Patroni:
-		return "Start the services with: systemctl enable --now raftproxy patroni\n" + rebuildStep(r)
+		return "Start the node with: systemctl enable --now raftproxy\n" + rebuildStep(r) +
+			"When all nodes are running, start Patroni with: systemctl enable --now patroni\n"
 	case r.First:
 		return "Start the node with: systemctl enable --now raftproxy\n" + rebuildStep(r)
 	case r.NewSecrets:
 		return "When all machines have their new bundle, change the passwords and restart the services as in\n" +
 			install.SecretsSteps + "\n"
 	case r.Moved && r.Patroni:
-		return "Use the new address with: systemctl restart raftproxy patroni\n"
+		return "Use the new address with: systemctl restart raftproxy\n" +
+			"When all nodes are running, restart Patroni with: systemctl restart patroni\n"
 	case r.Moved:
 		return "Use the new address with: systemctl restart raftproxy\n"
 	}

@@ -50,7 +50,8 @@ func TestInstallOutput(t *testing.T) {
 
 	expect(initialize("--patroni db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3"),
 		"created a new group", "db3.tar for node 3", "Back up the folder", "group/passwords", "raftproxy unpack")
-	expect(unpack("db1", db1), "systemctl enable --now raftproxy patroni", "raftproxy members replace 1")
+	expect(unpack("db1", db1), "systemctl enable --now raftproxy\n", "raftproxy members replace 1",
+		"When all nodes are running, start Patroni")
 	expect(initialize(""), "up to date")
 	expect(unpack("db1", db1), "already has the files")
 

@@ -151,7 +151,7 @@ func (s *handSite) upgrade(t *testing.T) {
 	}
 
 	steps := sections(t, "upgrading.md", "Upgrade a group")
-	s.follow(t, strings.ReplaceAll(steps, "_amd64.deb\n", "_amd64.deb\nsystemctl restart raftproxy\n"))
+	s.follow(t, strings.ReplaceAll(steps, "_amd64.deb &&", "_amd64.deb && systemctl restart raftproxy &&"))
 	for _, m := range s.all {
 		if out := m.run(t, "/proc/$(cat /run/raftproxy.pid)/exe --version"); !strings.Contains(out, version) {
 			t.Fatalf("the node does not run the version %s: %s", version, out)

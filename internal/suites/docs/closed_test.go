@@ -92,6 +92,9 @@ const privateValue = "only-for-members-of-raftable"
 func (n *network) checkClosed(t *testing.T) {
 	t.Helper()
 	for name, d := range n.machines {
+		if name == n.witness {
+			n.run(t, name, "apt-get install -y curl python3") // the attempts use them
+		}
 		d.run(t, "raftproxy set private "+privateValue)
 		n.checkListeners(t, name)
 		n.checkUnreadable(t, name)

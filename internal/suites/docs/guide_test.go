@@ -2,6 +2,7 @@ package docs
 
 import (
 	"errors"
+	"flag"
 	"regexp"
 	"slices"
 	"strings"
@@ -10,6 +11,9 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
+
+var guideSystem = flag.String("guide.system", "guide",
+	"the system of internal/tools/debian.sh on which the guide with Patroni runs, such as guide-trixie")
 
 // TestFirstGroup follows docs/install.md for existing servers. It then upgrades the group, renews its certificates,
 // adds a member in another subnet, and removes raftproxy.
@@ -27,6 +31,7 @@ func TestFirstGroup(t *testing.T) {
 			t.Errorf("the get on %v prints %q, want the value on", s.machines, said)
 		}
 	}
+	n.wantChecksToStop(t)
 	n.follow(t, stepsIn(sections(t, "upgrading.md", "Upgrade a group"))...)
 	for range 2 {
 		n.renew(t, sections(t, "tls.md", renewalHeading), "members", "7001")
@@ -47,6 +52,27 @@ func TestFirstGroup(t *testing.T) {
 	}
 
 	n.remove(t, "db1", "db2", "db3", "db4")
+}
+
+// wantChecksToStop pastes the upgrade and the downgrade into a shell that continues after an error, while another
+// member is down. Neither may install its package, which would restart the node.
+func (n *network) wantChecksToStop(t *testing.T) {
+	t.Helper()
+	n.run(t, "db3", "systemctl stop raftproxy")
+	poll.Until(t, "the group cannot spare db1", func() bool {
+		_, err := n.machines["db1"].try("raftproxy status --spare")
+		return err != nil
+	})
+
+	for _, heading := range []string{"Upgrade a group", "Going back"} {
+		steps := stepsIn(sections(t, "upgrading.md", heading))
+		script := strings.Replace(steps[stepWith(t, steps, "apt-get")].script, "--wait 10m", "--wait 1s", 1)
+		said, err := n.machines["db1"].try("set +e; cd; apt-get() { echo 'apt-get has run'; }\n" + script)
+		if err == nil || strings.Contains(said, "apt-get has run") {
+			t.Errorf("%q continues after its check: %v: %s", heading, err, said)
+		}
+	}
+	n.run(t, "db3", "systemctl start raftproxy; raftproxy status --wait 5m")
 }
 
 // TestMachinesWithoutPatroni rebuilds a machine, which must keep table-role. It then adds a machine, removes a first
@@ -126,8 +152,8 @@ func TestGuideIsShort(t *testing.T) {
 		}
 		commands = append(commands, separator.Split(quoted.ReplaceAllString(strings.TrimSpace(s.script), "…"), -1)...)
 	}
-	if len(commands) != 15 {
-		t.Errorf("the guide has %d commands, want 15:\n%s", len(commands), strings.Join(commands, "\n"))
+	if len(commands) != 16 {
+		t.Errorf("the guide has %d commands, want 16:\n%s", len(commands), strings.Join(commands, "\n"))
 	}
 }
 
@@ -178,7 +204,7 @@ func (n *network) revoke(t *testing.T) {
 // installPatroni follows the guide with Patroni on new machines.
 func installPatroni(t *testing.T) *network {
 	t.Helper()
-	n := newNetwork(t, debianFiles(t, "guide"))
+	n := newNetwork(t, debianFiles(t, *guideSystem))
 	n.finishGuide(t, patroniGuide(t))
 	return n
 }

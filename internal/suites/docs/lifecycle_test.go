@@ -18,7 +18,7 @@ import (
 func TestWitness(t *testing.T) {
 	need.Night(t, "it waits for two failovers, and rebuilds three machines")
 	t.Parallel()
-	n := newNetwork(t, debianFiles(t, "guide"))
+	n := newNetwork(t, debianFiles(t, *guideSystem))
 	n.witness = "db3"
 	command := regexp.MustCompile("`(raftproxy init --patroni .*?)`").
 		FindStringSubmatch(sections(t, "machines.md", "Add a witness"))[1]
@@ -37,7 +37,7 @@ func TestWitness(t *testing.T) {
 	n.setEditor(t, "db1", `sed -i s/10.0.0.33/10.0.0.3/ "$1"`)
 	correction := blocksIn(sections(t, "machines.md", "Change an address"))[0]
 	n.follow(t, stepsIn("```sh\n"+strings.Replace(correction, "init\n", "init --renew server\n", 1)+"```")...)
-	n.follow(t, step{n.names(), "systemctl try-restart raftproxy patroni"})
+	n.follow(t, step{n.names(), "systemctl stop patroni\nsystemctl try-restart raftproxy"})
 	n.finishGuide(t, guide[start:])
 	n.waitForNoProblem(t)
 	n.checkClosed(t)
@@ -62,7 +62,7 @@ func TestWitness(t *testing.T) {
 func TestWitnessAddedLater(t *testing.T) {
 	need.Night(t, "it installs three machines, and restarts the cluster")
 	t.Parallel()
-	n := newNetwork(t, debianFiles(t, "guide"))
+	n := newNetwork(t, debianFiles(t, *guideSystem))
 	n.destroy(t, "db3")
 	withoutDB3 := strings.NewReplacer(" db3=10.0.0.3", "", "scp group/db3.tar db3:", "", ", db3", "", "0.0.3", "0.0.2")
 	guide := stepsIn(withoutDB3.Replace(sections(t, "install.md", "Install raftproxy", "With Patroni")))
@@ -102,7 +102,7 @@ const installCommit = "a15ffad87c12259198c84c120a162e7b41a9b7d1"
 func TestReleasedInstallation(t *testing.T) {
 	need.Night(t, "it installs five machines, and restarts the cluster")
 	t.Parallel()
-	n := newNetwork(t, debianFiles(t, "guide"))
+	n := newNetwork(t, debianFiles(t, *guideSystem))
 	earlier := earlierPackage(t, installCommit)
 	for _, name := range n.names() {
 		shell(t, earlier, "cp -r . "+n.home(name)+"/earlier")
@@ -132,6 +132,8 @@ grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>
 	for range 2 {
 		n.follow(t, stepsIn(strings.ReplaceAll(sections(t, "upgrading.md", "Upgrade a group"), "./bin/", "./current/"))...)
 	}
+	n.follow(t, stepsIn(sections(t, "upgrading.md", "Patroni's packages"))...)
+	n.run(t, "db1", "apt-mark showmanual | grep -x python3-etcd")
 	n.run(t, "db1", "raftproxy --version | grep 1.98.0; raftproxy init | grep 'are up to date'")
 
 	w := n.startWriters(t, "db2")

@@ -25,6 +25,7 @@ type network struct {
 	withoutPatroni bool               // follow omits the commands for Patroni, as docs/machines.md says
 	witness        string             // the machine without PostgreSQL and Patroni, or ""
 	pooled         bool               // PgBouncer runs in front of each node
+	tablespace     string             // the directory of a tablespace on each server, or ""
 }
 
 // newNetwork starts the client, and db1 to db3.
@@ -44,6 +45,7 @@ for subnet in 0 1; do
 	ip address add 10.0.$subnet.254/24 dev net$subnet
 	ip link set net$subnet up
 done`)
+	n.client.run(t, "[ ! -d /srv/packages ] || { apt-get update && apt-get install -y curl; }")
 
 	for _, name := range []string{"db1", "db2", "db3"} {
 		n.boot(t, name)
@@ -175,7 +177,7 @@ func stepWith(t *testing.T, steps []step, text string) int {
 
 // forPatroni matches the parts of a script that the manual says to omit without Patroni.
 var forPatroni = regexp.MustCompile(
-	`(?m)^ *(patronictl .*|until curl .*|systemctl \w+( --now)? patroni|.*new-passwords.sql.*)$| patroni\b`)
+	`(?m)(^| &&\n) *(patronictl .*|until curl .*|systemctl \w+( --now)? patroni|.*new-passwords.sql.*)$| patroni\b`)
 
 // forServers matches the further lines that the manual says to omit on a witness.
 var forServers = regexp.MustCompile(`(?m)^.*postgresql.*$`)

@@ -37,6 +37,8 @@ func (n *network) startEtcd(t *testing.T) {
 	t.Helper()
 	for name := range n.machines {
 		n.run(t, name, `
+systemctl mask etcd # its ports are in use
+apt-get install -y etcd-server etcd-client
 u=http://10.0.0.$n
 systemd-run etcd --name db$n --data-dir /var/lib/etcd-db$n --listen-peer-urls $u:2380 \
 	--initial-advertise-peer-urls $u:2380 --listen-client-urls $u:2389 --advertise-client-urls $u:2389 \

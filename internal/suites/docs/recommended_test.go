@@ -23,7 +23,7 @@ func TestRecommendedInstallation(t *testing.T) {
 	for _, name := range n.names() {
 		n.installPooler(t, name)
 	}
-	n.archiveWAL(t)
+	n.archiveWAL(t, "cp %p /mnt/wal/%f.new && mv /mnt/wal/%f.new /mnt/wal/%f")
 	app := newApplication(t, n)
 	app.check(t, "the installation")
 
@@ -96,11 +96,11 @@ const poolerPasswords = `printf '"app" "secret"\n"postgres" "%s"\n' "$(</mnt/db1
 systemctl restart pgbouncer`
 
 // archiveWAL archives the WAL in /mnt/wal, which all machines share.
-func (n *network) archiveWAL(t *testing.T) {
+func (n *network) archiveWAL(t *testing.T, command string) {
 	t.Helper()
 	n.run(t, "db1", "chmod 711 /mnt; install -d -o postgres /mnt/wal; "+patronictl+"edit-config --force "+
-		"-p archive_mode=on -p 'archive_command=cp %p /mnt/wal/%f.new && mv /mnt/wal/%f.new /mnt/wal/%f'")
-	for _, name := range n.names() {
+		"-p archive_mode=on -p 'archive_command="+command+"'")
+	for _, name := range n.waitForCluster(t) {
 		poll.Until(t, name+" has the settings", func() bool {
 			return n.sql(t, name, "SELECT pending_restart FROM pg_settings WHERE name = 'archive_mode'") == "t"
 		})

@@ -16,11 +16,7 @@ import (
 func TestPatroniEmergencies(t *testing.T) {
 	need.Night(t, "it installs three machines, and restarts the cluster twice")
 	t.Parallel()
-	n := newNetwork(t, debianFiles(t, "guide"))
-	n.witness = "db3"
-	guide := sections(t, "install.md", "Install raftproxy", "With Patroni")
-	n.finishGuide(t, stepsIn(strings.Replace(guide, " db3=", " --witness db3=", 1)))
-	n.makePrimary(t, "db1")
+	n := installWithWitness(t)
 	n.backUpPostgres(t)
 	backup := n.now(t)
 	backup.time = ""
@@ -49,6 +45,57 @@ func TestPatroniEmergencies(t *testing.T) {
 	n.follow(t, stepsIn(sections(t, "patroni.md", "Patroni promotes no standby"))...)
 	n.awaitResult(t, "db3", "INSERT INTO t VALUES (4)")
 	n.awaitResult(t, "db3", "SELECT DISTINCT n FROM t ORDER BY n", "1", "4")
+}
+
+// installWithWitness follows the guide with Patroni. db1 has the primary, and db3 is a witness.
+func installWithWitness(t *testing.T) *network {
+	t.Helper()
+	n := newNetwork(t, debianFiles(t, *guideSystem))
+	n.witness = "db3"
+	guide := sections(t, "install.md", "Install raftproxy", "With Patroni")
+	n.finishGuide(t, stepsIn(strings.Replace(guide, " db3=", " --witness db3=", 1)))
+	n.makePrimary(t, "db1")
+	return n
+}
+
+// TestRestoreAllCommits restores a database with a tablespace twice: in two attempts to a moment before a mistake, and
+// then with all commits. Its archive refuses to overwrite files, like the example in PostgreSQL's manual.
+func TestRestoreAllCommits(t *testing.T) {
+	need.Night(t, "it installs three machines, and restores the cluster twice")
+	t.Parallel()
+	n := installWithWitness(t)
+	n.tablespace = "/var/lib/postgresql/fast"
+	n.follow(t, step{[]string{"db1", "db2"}, "install -d -o postgres -m 700 " + n.tablespace})
+	n.sql(t, "db1", "CREATE TABLESPACE fast LOCATION '"+n.tablespace+"'")
+	n.archiveWAL(t, "test ! -f /mnt/wal/%f && cp %p /mnt/wal/%f")
+	n.makePrimary(t, "db1")
+	n.backUpPostgres(t)
+
+	n.sql(t, "db1", "CREATE TABLE orders TABLESPACE fast AS SELECT generate_series(1, 1000), 'good' AS state")
+	early := n.now(t)
+	n.sql(t, "db1", "UPDATE orders SET state = 'mistake'")
+	late := n.now(t)
+	n.sql(t, "db1", "INSERT INTO t VALUES (2)")
+	n.restore(t, late, early)
+
+	n.run(t, "db1", "rm -r /var/lib/postgresql/backup")
+	n.backUpPostgres(t)
+	for range 10 { // rows of the first attempt would appear when its transaction numbers are used again
+		n.sql(t, "db1", "INSERT INTO t VALUES (3)")
+	}
+	if got := n.sql(t, "db1", "SELECT state, count(*) FROM orders GROUP BY state"); got != "good|1000" {
+		t.Errorf("the restored table has %q, want good|1000", got)
+	}
+
+	all := n.now(t)
+	all.time = allCommits
+	n.restore(t, all)
+	n.sql(t, "db1", "INSERT INTO t VALUES (4)")
+	segment := n.sql(t, "db1", "SELECT pg_walfile_name(pg_switch_wal())")
+	poll.For(t, "the archive continues", func() error {
+		_, err := n.machines["db1"].try("test -e /mnt/wal/" + segment)
+		return err
+	})
 }
 
 // expireAuthority backdates the authority with which Patroni verifies the nodes. It updates the recorded checksum, so
@@ -92,9 +139,15 @@ func (n *network) backUpPostgres(t *testing.T) {
 
 // moment is the target of a restore.
 type moment struct {
-	time string // empty for a restore without a WAL archive
+	time string // or allCommits; empty for a restore without a WAL archive
 	rows string // the number of rows in the table t
 }
+
+const allCommits = "all"
+
+// copyLastWAL is the item "To recover all commits".
+const copyLastWAL = `cd "$(ls -d /var/lib/postgresql/patroni.2* | tail -n 1)/pg_wal"
+cp -a 0* archive_status /var/lib/postgresql/patroni/pg_wal/`
 
 func (n *network) now(t *testing.T) moment {
 	t.Helper()
@@ -116,18 +169,30 @@ func (n *network) restore(t *testing.T, moments ...moment) {
 	steps[0].machines = servers // the primary is last
 	n.follow(t, steps[:at("base.tar.gz")]...)
 
+	unpack := steps[at("base.tar.gz")]
+	emptyTablespace := ""
+	if n.tablespace != "" {
+		emptyTablespace = "rm -r " + n.tablespace + "/*"
+		n.follow(t, step{servers, emptyTablespace})
+		unpack.script += "tar -xf /var/lib/postgresql/backup/[0-9]*.tar.gz -C " + n.tablespace
+	}
+
 	handOver := &steps[at("remove main")]
 	for i, m := range moments {
 		if i > 0 {
 			stop, _, _ := strings.Cut(handOver.script, "\n")
-			n.run(t, "db1", stop+"; rm -r /var/lib/postgresql/patroni")
+			n.run(t, "db1", stop+"; rm -r /var/lib/postgresql/patroni; "+emptyTablespace)
 		}
-		target := steps[at("'false'")]
-		if m.time != "" {
-			target = steps[at("recovery_target_time")]
+		target := steps[at("recovery_target_time")]
+		switch m.time {
+		case "":
+			target = steps[at("'false'")]
+		case allCommits:
+			target.script = regexp.MustCompile(`.*recovery_target_time.*`).ReplaceAllLiteralString(target.script, copyLastWAL)
+		default:
 			target.script = regexp.MustCompile(`'\d{4}-.*'`).ReplaceAllString(target.script, "'"+m.time+"'")
 		}
-		said := n.follow(t, steps[at("base.tar.gz")], target, steps[at("pg_ctl start")], steps[at("count(*)")])
+		said := n.follow(t, unpack, target, steps[at("pg_ctl start")], steps[at("count(*)")])
 		if !strings.Contains(said, "\n f ") || !strings.Contains(said, " "+m.rows+"\n(1 row)") {
 			t.Fatalf("want a finished recovery with %s rows: %s", m.rows, said)
 		}
@@ -137,7 +202,7 @@ func (n *network) restore(t *testing.T, moments ...moment) {
 	n.follow(t, steps[at("count(*)")+1:]...)
 	n.waitForNoProblem(t)
 	for _, name := range servers {
-		n.run(t, name, "systemctl is-enabled patroni; test -e /var/lib/postgresql/patroni.*/PG_VERSION")
+		n.run(t, name, "systemctl is-enabled patroni; ls /var/lib/postgresql/patroni.*/PG_VERSION")
 		if got := n.sql(t, name, "SHOW work_mem"); got != "7MB" {
 			t.Errorf("%s has lost the dynamic configuration: work_mem is %s", name, got)
 		}

@@ -332,10 +332,10 @@ func TestEveryRunbook(t *testing.T) {
 		// TestFirstGroup
 		"Upgrade a group", "Use PostgreSQL's certificate", "Renew a copy of PostgreSQL's certificate",
 		"1. Stop using the table", "3. Move the clients", "5. Remove the nodes",
-		"Renew a shared certificate",     // TestPatroniGuide
-		"A member's certificate by hand", // TestUpgradeByHand
-		"An authority has expired",       // TestPatroniEmergencies
-		"Patroni's settings",             // TestReleasedInstallation
+		"Renew a shared certificate",               // TestPatroniGuide
+		"A member's certificate by hand",           // TestUpgradeByHand
+		"An authority has expired",                 // TestPatroniEmergencies
+		"Patroni's settings", "Patroni's packages", // TestReleasedInstallation
 	}
 	for heading, body := range runbookSections(t) {
 		known := slices.Contains(elsewhere, heading) ||
@@ -366,8 +366,8 @@ func (r *site) commands(t *testing.T, heading string) {
 
 	for _, s := range steps {
 		for _, name := range s.machines {
-			for line := range strings.Lines(s.script) {
-				line = strings.TrimSpace(line)
+			for line := range strings.Lines(strings.TrimSpace(s.script)) {
+				line = strings.TrimSuffix(strings.TrimSpace(line), " &&")
 				if err := r.command(t, r.nodes[name[2]-'1'], line); err != nil {
 					t.Fatalf("the command %q failed on %s: %v", line, name, err)
 				}
@@ -400,7 +400,7 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 			return n.Start(t.Context())
 		}
 		return n.Signal(syscall.SIGHUP)
-	case "rm -r /var/lib/raftproxy/*":
+	case "rm -rf /var/lib/raftproxy/*":
 		return errors.Join(os.RemoveAll(n.DataDir()), os.Mkdir(n.DataDir(), 0o700))
 	case "raftproxy init --renew members": // these nodes have no folder "group". TestFirstGroup runs the real command
 		return r.renewMembers()
