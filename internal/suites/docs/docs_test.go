@@ -65,6 +65,29 @@ func TestDocs(t *testing.T) {
 	}
 }
 
+// TestDestructiveCommandsAreChained checks that such a command does not run after the preceding one has failed.
+func TestDestructiveCommandsAreChained(t *testing.T) {
+	destructive := regexp.MustCompile(`rm -rf /var/lib/raftproxy/\*|volume rm|delete pvc|make-standby|--force-confold|` +
+		`--force-new-cluster|remove main|raftproxy import /root|chown raftproxy: \./`)
+	pages, err := filepath.Glob("../../../docs/*.md")
+	must(t, err)
+	for _, page := range append(pages, "../../../docs/dev/upgrading-builds.md") {
+		for _, block := range shellBlocks(t, page) {
+			if removesAll := strings.Contains(block, "kubectl delete -k"); removesAll {
+				continue
+			}
+			previous := ""
+			for line := range strings.Lines(block) {
+				isFirst := previous == "" || strings.HasPrefix(previous, "# on ")
+				if destructive.MatchString(line) && !isFirst && !strings.HasSuffix(previous, "&&") {
+					t.Errorf("in %s, %q runs even if %q fails", page, line, previous)
+				}
+				previous = strings.TrimSpace(line)
+			}
+		}
+	}
+}
+
 // reader runs the code blocks of the pages.
 type reader struct {
 	node *group.Node

@@ -68,7 +68,7 @@ func (n *network) wantChecksToStop(t *testing.T) {
 		steps := stepsIn(sections(t, "upgrading.md", heading))
 		script := strings.Replace(steps[stepWith(t, steps, "apt-get")].script, "--wait 10m", "--wait 1s", 1)
 		said, err := n.machines["db1"].try("set +e; cd; apt-get() { echo 'apt-get has run'; }\n" + script)
-		if err == nil || strings.Contains(said, "apt-get has run") {
+		if !strings.Contains(said, "the group needs this node") || strings.Contains(said, "apt-get has run") {
 			t.Errorf("%q continues after its check: %v: %s", heading, err, said)
 		}
 	}

@@ -63,6 +63,13 @@ func installWithWitness(t *testing.T) *network {
 func TestRestoreAllCommits(t *testing.T) {
 	need.Night(t, "it installs three machines, and restores the cluster twice")
 	t.Parallel()
+	page := sections(t, "patroni.md", "Restore a backup")
+	for _, prose := range []string{"copy `0*` and `archive_status`", "empty the directories of the tablespaces"} {
+		if !strings.Contains(page, prose) {
+			t.Fatalf("the test follows the words %q, which the manual lacks", prose)
+		}
+	}
+
 	n := installWithWitness(t)
 	n.tablespace = "/var/lib/postgresql/fast"
 	n.follow(t, step{[]string{"db1", "db2"}, "install -d -o postgres -m 700 " + n.tablespace})
@@ -173,14 +180,14 @@ func (n *network) restore(t *testing.T, moments ...moment) {
 	emptyTablespace := ""
 	if n.tablespace != "" {
 		emptyTablespace = "rm -r " + n.tablespace + "/*"
-		n.follow(t, step{servers, emptyTablespace})
+		n.follow(t, step{servers, "d=" + n.tablespace + "; mv $d $d.$RANDOM; install -d -o postgres $d"})
 		unpack.script += "tar -xf /var/lib/postgresql/backup/[0-9]*.tar.gz -C " + n.tablespace
 	}
 
 	handOver := &steps[at("remove main")]
 	for i, m := range moments {
 		if i > 0 {
-			stop, _, _ := strings.Cut(handOver.script, "\n")
+			stop, _, _ := strings.Cut(handOver.script, " &&\n")
 			n.run(t, "db1", stop+"; rm -r /var/lib/postgresql/patroni; "+emptyTablespace)
 		}
 		target := steps[at("recovery_target_time")]

@@ -415,6 +415,10 @@ func (r *site) command(t *testing.T, n *group.Node, line string) error {
 	if strings.HasPrefix(line, "scp group/") || strings.HasPrefix(line, "raftproxy unpack ") {
 		return nil // the nodes read the files where they were created
 	}
+	if file, ok := strings.CutPrefix(line, "test -s /root/"); ok {
+		_, err := os.Stat(filepath.Join(r.dir, file))
+		return err
+	}
 	if strings.HasPrefix(line, "du ") { // the operator deletes the file that this command reveals
 		large := filepath.Join(r.disk, "old.tar")
 		result := e2e.RunBinary(t, "bash", nil, "-c", strings.ReplaceAll(line, "/var/lib/raftproxy", r.disk))
