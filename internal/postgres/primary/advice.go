@@ -95,6 +95,9 @@ func (v *view) describe(i int) (reason, remedy string) {
 		return "is the primary according to its Patroni, but this may not be the only claim", passes + " " + listMembers
 	case patroniDenies, patroniSilent:
 		return unconfirmed, noClients + v.remedyUnconfirmed(s)
+	case passedOver:
+		return "accepts writes, but its Patroni does not respond, and Patroni has since chosen " + v.confirmed.Server,
+			noClients + listMembers
 
 	case undecidedSplit, isolatedSplit:
 		return "was the primary, but another server was promoted, " +

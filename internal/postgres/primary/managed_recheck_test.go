@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"strings"
 	"testing"
 	"time"
 )
@@ -132,6 +133,9 @@ func TestNewPrimaryOutOfSight(t *testing.T) {
 				time.Sleep(pollInterval)
 				if n.told().Roles[0] != Outdated {
 					t.Errorf("the sessions on a continue: %+v", n.Status())
+				}
+				if got := n.Status()[0]; got.Role != Outdated || !strings.Contains(got.Reason, "has since chosen b") {
+					t.Errorf("the status of a is %+v, want it outdated by b", got)
 				}
 
 				silence(c)

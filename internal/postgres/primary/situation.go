@@ -28,6 +28,7 @@ const (
 	patroniChoseOther
 	rivalClaim
 	patroniDenies
+	passedOver
 	patroniSilent
 
 	undecidedSplit
@@ -52,7 +53,7 @@ func (s situation) role() Role {
 		return Behind
 	case otherCluster:
 		return Foreign
-	case confirmationExpired, patroniChoseOther, patroniDenies, isolatedSplit, mayLackWrites:
+	case confirmationExpired, patroniChoseOther, patroniDenies, passedOver, isolatedSplit, mayLackWrites:
 		return Outdated
 	case notAsked, lostFormerPrimary, notQueried, aliasOfPrimary, confirmationMissed, rivalClaim, patroniSilent,
 		undecidedSplit, noneRecorded, promotedReadOnly, promotedBesidePatroni, promotedBesidePrimary, promotedTwice,
@@ -84,7 +85,7 @@ func (v *view) roles(now time.Time) Roles {
 func (v *view) role(i int, now time.Time) Role {
 	role := v.situation(i).role()
 	switch {
-	case v.replaced(i), v.passedOver(i), v.fenced && i == find(v.servers, v.record()):
+	case v.replaced(i), v.fenced && i == find(v.servers, v.record()):
 		return Outdated
 	case v.past[i].unreachable.reached(downTime, now):
 		return Down
@@ -113,7 +114,7 @@ func (v *view) situation(i int) situation {
 	case v.primary >= 0 && same(s, v.servers[v.primary]):
 		return aliasOfPrimary
 	case s.State == Writable && (v.managed() || s.Patroni != NoOpinion):
-		return v.situationWithPatroni(s)
+		return v.situationWithPatroni(i)
 	case s.State == Writable:
 		return v.situationWithoutPatroni(i)
 	}
@@ -125,7 +126,8 @@ func (v *view) situation(i int) situation {
 }
 
 // situationWithPatroni is like situation, for a server of Patroni that accepts writes but is not the primary.
-func (v *view) situationWithPatroni(s Server) situation {
+func (v *view) situationWithPatroni(i int) situation {
+	s := v.servers[i]
 	switch last := v.record().describes(s); {
 	case last && !v.fenced:
 		return confirmationMissed
@@ -137,6 +139,8 @@ func (v *view) situationWithPatroni(s Server) situation {
 		return rivalClaim
 	case s.Patroni == DoesNotLead:
 		return patroniDenies
+	case v.precedesConfirmation(i):
+		return passedOver
 	}
 	return patroniSilent
 }
