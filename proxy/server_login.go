@@ -187,7 +187,7 @@ const (
 func (s *Server) reject(c net.Conn, e *sqlstate.Error) {
 	s.observeError(e)
 	_ = c.SetDeadline(time.Now().Add(rejectWait))
-	_, err := netloop.LimitRecords(c).Write(pgwire.AppendError(nil, e, "FATAL"))
+	_, err := c.Write(pgwire.AppendError(nil, e, "FATAL"))
 	if err == nil && closeWrite(c) == nil {
 		_, _ = io.CopyN(io.Discard, c, rejectUnread)
 	}

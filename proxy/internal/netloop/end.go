@@ -265,7 +265,7 @@ func (e *End) unwatch() {
 func (e *End) Write(b []byte) error {
 	switch {
 	case e.conn != nil:
-		_, err := LimitRecords(e.conn).Write(b)
+		_, err := e.conn.Write(b)
 		return err
 	case e.filter != nil:
 		return e.writeTLS(b)
@@ -298,7 +298,7 @@ func (e *End) writeTLS(b []byte) error {
 		if len(b) == 0 {
 			return nil
 		}
-		n, err := LimitRecords(e.filter.tls).Write(b[:min(len(b), maxTLSPiece)])
+		n, err := e.filter.tls.Write(b[:min(len(b), maxTLSPiece)])
 		if err != nil {
 			return err
 		}
@@ -332,9 +332,9 @@ func (e *End) awaitWritable(errno syscall.Errno) error {
 func (e *End) TryWrite(b []byte) {
 	switch {
 	case e.conn != nil:
-		_, _ = LimitRecords(e.conn).Write(b)
+		_, _ = e.conn.Write(b)
 	case e.filter != nil:
-		_, _ = LimitRecords(e.filter.tls).Write(b)
+		_, _ = e.filter.tls.Write(b)
 		_ = e.flushTLS()
 	default:
 		_, _ = e.sendTo(b)

@@ -181,7 +181,7 @@ func (p *Pair) Attach(l *Loop, welcome []byte, closed func()) error {
 		}
 	}
 
-	_, err := LimitRecords(conns[1]).Write(welcome)
+	_, err := conns[1].Write(welcome)
 	p.Do(func() {
 		if p.Client.isShutdown && err == nil {
 			err = net.ErrClosed

@@ -65,7 +65,7 @@ func socketPair(t testing.TB, network string) (peer, c net.Conn) {
 }
 
 // tlsPair adds TLS to a connection.
-func tlsPair(t testing.TB, peer, c net.Conn) (securePeer, secure *tls.Conn) {
+func tlsPair(t testing.TB, peer, c net.Conn) (securePeer *tls.Conn, secure ServerConn) {
 	t.Helper()
 	securePeer = tls.Client(peer, &tls.Config{InsecureSkipVerify: true})
 	shaken := make(chan error, 1)

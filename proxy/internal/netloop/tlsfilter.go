@@ -3,7 +3,6 @@ package netloop
 import (
 	"crypto/tls"
 	"errors"
-	"io"
 	"net"
 	"slices"
 	"time"
@@ -18,16 +17,22 @@ import (
 // even half a record, and continues with the next Read. Package net/http relies on that, too. Any other error is
 // permanent, and so is every error of Write.
 type tlsFilter struct {
-	net.Conn           // nil once a loop has taken over the socket
-	tls      *tls.Conn // the connection on top of this one
-	toClient bool      // the peer is the client in the handshake
-	in       []byte    // received data not read yet
-	end      error     // the error that Read returns when there is no data left
+	net.Conn            // nil once a loop has taken over the socket
+	tls      secureConn // the connection on top of this one
+	in       []byte     // received data not read yet
+	end      error      // the error that Read returns when there is no data left
 
 	// The following fields belong to the sock, and are nil until it has taken over.
 	sock   *sock
 	out    []byte  // written data not sent yet
 	outBuf *Buffer // the buffer in which out begins, or began before it grew
+}
+
+// secureConn is a *tls.Conn or a ServerConn.
+type secureConn interface {
+	net.Conn
+	CloseWrite() error
+	NetConn() net.Conn
 }
 
 // maxTLSPiece is the maximum number of bytes that are encrypted before the result is sent. With the overhead of the
@@ -39,20 +44,12 @@ const maxTLSPiece = BufferSize / 2
 // waits for the socket forever.
 const maxClientRecord = 8 << 10
 
-// LimitRecords returns a writer for c. If c is a result of ServerTLS, the writer limits the size of its records. All
-// data for such a connection must pass through this writer, or through an End.
-func LimitRecords(c io.Writer) io.Writer {
-	if f := filterOf(c); f != nil && f.toClient {
-		return recordWriter{f.tls}
-	}
-	return c
-}
+// ServerConn is a TLS connection to a client. It limits the size of its records.
+type ServerConn struct{ *tls.Conn }
 
-type recordWriter struct{ conn *tls.Conn }
-
-func (w recordWriter) Write(b []byte) (written int, err error) {
+func (c ServerConn) Write(b []byte) (written int, err error) {
 	for record := range slices.Chunk(b, maxClientRecord) {
-		n, err := w.conn.Write(record)
+		n, err := c.Conn.Write(record)
 		written += n
 		if err != nil {
 			return written, err
@@ -73,24 +70,26 @@ func (wouldBlock) Temporary() bool { return true }
 // errTLSFlood means that a peer causes TLS to respond by itself, again and again, but reads none of the responses.
 var errTLSFlood = errors.New("the peer keeps triggering TLS responses without reading them")
 
-// ServerTLS returns a tls.Conn on top of c that is the server in the handshake. read has the bytes that were
+// ServerTLS returns a connection on top of c that is the server in the handshake. read has the bytes that were
 // already received from the peer.
-func ServerTLS(c net.Conn, read []byte, config *tls.Config) *tls.Conn {
-	f := &tlsFilter{Conn: c, toClient: true, in: read}
-	f.tls = tls.Server(f, config)
-	return f.tls
+func ServerTLS(c net.Conn, read []byte, config *tls.Config) ServerConn {
+	f := &tlsFilter{Conn: c, in: read}
+	secure := ServerConn{tls.Server(f, config)}
+	f.tls = secure
+	return secure
 }
 
 // ClientTLS returns a tls.Conn on top of c that is the client in the handshake.
 func ClientTLS(c net.Conn, config *tls.Config) *tls.Conn {
 	f := &tlsFilter{Conn: c}
-	f.tls = tls.Client(f, config)
-	return f.tls
+	secure := tls.Client(f, config)
+	f.tls = secure
+	return secure
 }
 
 // filterOf returns the filter beneath c, or nil if c does not use TLS.
-func filterOf(c io.Writer) *tlsFilter {
-	secure, ok := c.(*tls.Conn)
+func filterOf(c net.Conn) *tlsFilter {
+	secure, ok := c.(secureConn)
 	if !ok {
 		return nil
 	}
