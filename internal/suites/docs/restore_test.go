@@ -108,7 +108,8 @@ func TestRestoreAllCommits(t *testing.T) {
 // expireAuthority backdates the authority with which Patroni verifies the nodes. It updates the recorded checksum, so
 // that the file does not count as edited.
 const expireAuthority = `ca=/etc/patroni/etcd-ca.crt
-openssl x509 -in /mnt/db1/group/etcd/ca.crt -signkey /mnt/db1/group/etcd/ca.key -days -1 >$ca
+openssl x509 -in /mnt/db1/group/etcd/ca.crt -signkey /mnt/db1/group/etcd/ca.key -days 0 >$ca
+sleep 2 # until it has expired
 sed -Ei "\|patroni/etcd-ca.crt|s/[0-9a-f]{64}/$(sha256sum <$ca | cut -c -64)/" /etc/raftproxy/unpacked.yaml`
 
 // replaceExpiredAuthority follows "An authority has expired", with the primary on db1 and the witness db3.
