@@ -300,3 +300,25 @@ func TestLogEndsBeforeCommitIndex(t *testing.T) {
 		t.Errorf("opening the log: got %v, want \"had reached index 2 and term 1\"", err)
 	}
 }
+
+// TestLastRecordExceedsCache reopens a log whose last record is too large for the cache.
+func TestLastRecordExceedsCache(t *testing.T) {
+	cfg := testConfig(t)
+	db, err := openStore(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	entries := []pb.Entry{entry(1, 1, cacheBytes), entry(2, 1, cacheBytes)}
+	if err := errors.Join(db.SaveRaftState(update(pb.State{Term: 1}, entries...), 1), db.Close()); err != nil {
+		t.Fatal(err)
+	}
+
+	db, err = openStore(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = db.Close() }()
+	if last, size := db.last.Load().Index, db.sinceSnapshot.Load(); last != 2 || size < 2*cacheBytes {
+		t.Errorf("the log ends at %d, and has %d bytes; want 2, and at least %d", last, size, 2*cacheBytes)
+	}
+}
