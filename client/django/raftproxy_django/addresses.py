@@ -62,7 +62,7 @@ class Resolver:
         self._failed_at: dict[str, float] = {}  # by IP address: the last failure of a login that began there
 
     def note_failure(self, address: Address) -> None:
-        """Lets later logins begin with another IP address. libpq tries none if the first is silent or refuses."""
+        """Lets later logins begin with another IP address. libpq tries no other after silence or a refusal."""
         self._failed_at[address.get("hostaddr", "").split(",")[0]] = time.monotonic()
 
     def resolve(self, address: Address, end: float) -> Address:

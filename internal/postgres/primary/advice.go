@@ -96,8 +96,8 @@ func (v *view) describe(i int) (reason, remedy string) {
 	case patroniDenies, patroniSilent:
 		return unconfirmed, noClients + v.remedyUnconfirmed(s)
 	case passedOver:
-		return "accepts writes, but its Patroni does not respond, and Patroni has since chosen " + v.confirmed.Server,
-			noClients + listMembers
+		return "accepts writes, but its Patroni does not respond, and Patroni has chosen " + v.confirmed.Server,
+			noClients + v.remedyUnconfirmed(s)
 
 	case undecidedSplit, isolatedSplit:
 		return "was the primary, but another server was promoted, " +

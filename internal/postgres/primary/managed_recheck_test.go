@@ -134,7 +134,7 @@ func TestNewPrimaryOutOfSight(t *testing.T) {
 				if n.told().Roles[0] != Outdated {
 					t.Errorf("the sessions on a continue: %+v", n.Status())
 				}
-				if got := n.Status()[0]; got.Role != Outdated || !strings.Contains(got.Reason, "has since chosen b") {
+				if got := n.Status()[0]; got.Role != Outdated || !strings.Contains(got.Reason, "has chosen b") {
 					t.Errorf("the status of a is %+v, want it outdated by b", got)
 				}
 
