@@ -93,10 +93,7 @@ func TestMachinesWithoutPatroni(t *testing.T) {
 
 	backup := n.backUpFolder(t)
 	n.destroy(t, "db1")
-	// The others notice the dead machine within seconds. Until then, they would refuse to replace it.
-	poll.Until(t, "db2 has no connection from db1", func() bool {
-		return n.machines["db2"].configure(t, "ss --no-header --tcp state established dst 10.0.0.1") == ""
-	})
+	n.awaitLoss(t, "db1")
 	prepare("db1")
 	n.restoreFolder(t, backup, "db1")
 	n.follow(t, stepsIn(sections(t, "machines.md", "Rebuild a machine"))...)

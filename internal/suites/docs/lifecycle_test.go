@@ -220,10 +220,22 @@ func (n *network) makePrimary(t *testing.T, name string) {
 	poll.Until(t, name+" leads", func() bool { return n.waitForCluster(t)[0] == name })
 }
 
+// awaitLoss waits until the other nodes have noticed that a machine is dead, which takes seconds. Until then, they
+// would refuse to replace it.
+func (n *network) awaitLoss(t *testing.T, lost string) {
+	t.Helper()
+	for name, d := range n.machines {
+		poll.Until(t, name+" has no connection from "+lost, func() bool {
+			return d.configure(t, "ss --no-header --tcp state established sport = :7001 dst "+n.addresses[lost]) == ""
+		})
+	}
+}
+
 // rebuild follows "Rebuild a machine" for any machine, with a backup of the folder.
 func (n *network) rebuild(t *testing.T, name, backup string) {
 	t.Helper()
 	other := n.names()[0]
+	n.awaitLoss(t, name)
 	n.bootWithPackages(t, name)
 	n.restoreFolder(t, backup, name)
 	adapt := strings.NewReplacer("db1", name, "db2", other, "replace 1", "replace "+name[2:])
