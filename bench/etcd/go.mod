@@ -5,7 +5,7 @@ go 1.26.0
 replace github.com/raftproxy/raftproxy => ../..
 
 require (
-	github.com/jackc/pgx/v5 v5.12.0
+	github.com/jackc/pgx/v5 v5.14.1
 	github.com/raftproxy/raftproxy v0.0.0
 	go.etcd.io/etcd/client/v3 v3.7.4
 	go.etcd.io/etcd/server/v3 v3.7.4
