@@ -28,7 +28,17 @@ type Table struct {
 	idle chan net.Conn
 }
 
-// Error is the error of a call. It has the same fields as an error of PostgreSQL.
+// Error is the error of a call. Its fields correspond to PostgreSQL's:
+//
+//	State    string // the SQLSTATE, which the SQLState method also returns
+//	Message  string // the text that the Error method returns
+//	Detail   string // facts about the outcome; may be empty
+//	Hint     string // advice; may be empty
+//	Position int    // always 0 in this package
+//	Err      error  // the cause, which Unwrap returns; may be nil
+//
+// Its Unknown method reports whether the write may have been applied, or may still be applied (SQLSTATE 40003). After
+// any other Error, the write was not applied.
 type Error = sqlstate.Error
 
 const (
@@ -42,6 +52,7 @@ const (
 )
 
 // Open opens the segment at a path, which "raftproxy status" prints. It returns the same errors as shm.Open.
+// Nodes run only on Linux, so on macOS the error wraps [errors.ErrUnsupported].
 func Open(segment string) (*Table, error) {
 	r, err := shm.Open(segment)
 	if err != nil {

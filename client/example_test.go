@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -22,6 +23,27 @@ func Example() {
 	value, found := table.Get(nil, []byte("mode"))
 	fmt.Println(string(value), found)
 	// Output: dark true
+}
+
+// After a timeout or a broken connection, the outcome of a write can be unknown.
+func ExampleError() {
+	table, err := client.Open(segmentPath())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer func() { _ = table.Close() }()
+
+	sum, err := table.Add(context.Background(), []byte("orders"), 1, 0)
+	var failure *client.Error
+	switch {
+	case err == nil:
+		fmt.Println("counted:", sum)
+	case errors.As(err, &failure) && !failure.Unknown():
+		fmt.Println("not counted, so a retry is safe:", failure.State, failure.Message)
+	default:
+		fmt.Println("the outcome is unknown, so a retry could count twice:", err)
+	}
+	// Output: counted: 1
 }
 
 func ExampleTable_Add() {

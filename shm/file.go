@@ -72,8 +72,7 @@ func (m *file) allocate(end uint64) error {
 		if err := m.limit.reserve(int64(n), func() error { return m.allocateBlocks(at, n) }); err != nil {
 			return err
 		}
-		// This avoids a page fault for every 4 KiB. It may fail on an old kernel.
-		_ = unix.Madvise(m.data[at:at+n], unix.MADV_POPULATE_WRITE)
+		populate(m.data[at : at+n])
 		m.allocated.Add(n)
 	}
 	return nil
@@ -82,7 +81,7 @@ func (m *file) allocate(end uint64) error {
 // allocateBlocks allocates the blocks of n bytes at an offset.
 func (m *file) allocateBlocks(at, n uint64) error {
 	for {
-		err := unix.Fallocate(int(m.f.Fd()), 0, int64(at), int64(n))
+		err := fallocate(m.f, int64(at), int64(n))
 		if err == unix.EOPNOTSUPP {
 			_, err = m.f.WriteAt(make([]byte, n), int64(at))
 		}

@@ -62,9 +62,8 @@ func collect() {
 
 	// Cleanups run in real time, so a simulated clock must not advance meanwhile, as it would with time.Sleep.
 	const pauses = 1000 // about a second: another cleanup may take long
-	pause := unix.NsecToTimespec(int64(500 * time.Microsecond))
 	for i := 0; i < pauses && !done.Load(); i++ {
-		_ = unix.Nanosleep(&pause, nil) // a signal only shortens the pause
+		sleepInRealTime(500 * time.Microsecond)
 	}
 }
 

@@ -3,31 +3,13 @@ package shm
 import (
 	"context"
 	"runtime"
-	"syscall"
 	"time"
-	"unsafe"
-
-	"golang.org/x/sys/unix"
-)
-
-const (
-	futexWait = 0 // FUTEX_WAIT
-	futexWake = 1 // FUTEX_WAKE
 )
 
 // notify wakes all readers that wait for a change, in all processes.
 func (h *header) notify() {
 	h.signal.Add(1)
-	const all = 1<<31 - 1
-	_, _, _ = syscall.RawSyscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(&h.signal)), futexWake, all, 0, 0, 0)
-}
-
-// waitSignal waits until the signal has another value than was, or until the time limit has expired. It may also return
-// earlier.
-func (h *header) waitSignal(was uint32, limit time.Duration) {
-	ts := unix.NsecToTimespec(int64(limit))
-	_, _, _ = syscall.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(&h.signal)), futexWait, uintptr(was),
-		uintptr(unsafe.Pointer(&ts)), 0, 0)
+	wakeAll(&h.signal)
 }
 
 // waitStep is the maximum time until Wait notices that its context is done.
@@ -68,7 +50,7 @@ func (r *Reader) Wait(ctx context.Context, revision uint64) error {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		m.hdr.waitSignal(was, waitStep)
+		waitForChange(&m.hdr.signal, was, waitStep)
 		runtime.KeepAlive(m)
 	}
 }

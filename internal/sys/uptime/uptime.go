@@ -11,6 +11,6 @@ import (
 // Now returns the time since the machine was started, including the time that it was suspended.
 func Now() time.Duration {
 	var t unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_BOOTTIME, &t) // every supported Linux has this clock
+	_ = unix.ClockGettime(clock, &t) // every supported system has this clock
 	return time.Duration(t.Nano())
 }
