@@ -80,7 +80,7 @@ func TestParseTimeoutAgainstPostgres(t *testing.T) {
 		"1us", "499us", "500us",
 		"501us", "1500us", "2500us", "1S", "1MS", "1 Min", "1m", "1sec", "1.5", "1.5s", "1.0005s", "1.4999ms",
 		"1.5ms", "2.5ms", "0.5ms",
-		"0.4s", ".5s", "5.s", "1e3", "1e3ms", "1E3", "1e", "1e+2s", "0x10", "0X1f", "0x", "010", "08", "0b1", "1_000",
+		"0.4s", ".5s", "5.s", "1e3", "1e3ms", "1E3", "1e", "1e+2s", "0x10", "0X1f", "0x", "010", "08", "1_000",
 		"1,000", "1s1", "1 s s", "s", "",
 		" ", "-", "+", ".", "ten", "inf", "nan", "NaN", "infinity", "2147483647", "2147483648", "2147483647ms",
 		"2147483.647s", "2147483.648s",
@@ -105,6 +105,11 @@ func TestParseTimeoutAgainstPostgres(t *testing.T) {
 		if got != want {
 			t.Errorf("%q is %q ms, PostgreSQL says %q", s, got, want)
 		}
+	}
+
+	// PostgreSQL cannot judge binary numbers: it accepts them only if it was built with glibc 2.38 or later.
+	if d, ok := parseTimeout("0b1"); ok {
+		t.Errorf("0b1 is accepted as %v", d)
 	}
 }
 

@@ -63,11 +63,15 @@ func TestEncryptionRequests(t *testing.T) {
 			if to.addr == secure.Addr() && bytes.HasPrefix(c.steps[0], requestGSSENC) {
 				continue
 			}
-			if to.addr == secure.Addr() && to.want == "S 08P01" && pgtest.Version(t) >= 19 {
-				to.want = "S connection closed" // after early data, it does not complete the handshake
-			}
 			t.Run(c.name+"/"+to.name, func(t *testing.T) {
-				if got := requestEncryption(t, to.addr, config, c.steps); got != to.want {
+				got := requestEncryption(t, to.addr, config, c.steps)
+
+				// After early data, some minor versions of PostgreSQL close the connection instead of reporting an error.
+				mayClose := to.addr == secure.Addr() && to.want == "S 08P01"
+				if mayClose && got == "S connection closed" {
+					return
+				}
+				if got != to.want {
 					t.Errorf("the responses are %s, want %s", got, to.want)
 				}
 			})

@@ -105,6 +105,10 @@ func TestCloseDuringInitdb(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	if _, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", s.Pid())); os.IsPermission(err) {
+		t.Skipf("reading another user's memory map needs CAP_SYS_PTRACE, which containers lack by default: %v", err)
+	}
+
 	var files []string
 	for ; len(files) == 0; time.Sleep(pollEvery) {
 		if !s.proc.Running() {

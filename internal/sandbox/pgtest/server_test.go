@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -119,7 +120,7 @@ func TestCloseLeavesNothing(t *testing.T) {
 		}
 
 		dir, id := s.dir, interlockID(t, s.DataDir())
-		if !strings.Contains(segments, id) {
+		if !slices.Contains(segments, id) {
 			t.Fatalf("segment %s is not in /proc/sysvipc/shm", id)
 		}
 
@@ -129,7 +130,7 @@ func TestCloseLeavesNothing(t *testing.T) {
 		if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("killed=%v: %s is left (%v)", killed, dir, err)
 		}
-		if strings.Contains(sysvSegments(t), id) {
+		if slices.Contains(sysvSegments(t), id) {
 			t.Errorf("killed=%v: System V segment %s is left", killed, id)
 		}
 		if err := s.Restart(t.Context()); err == nil {
@@ -152,13 +153,17 @@ func shortDir(t *testing.T) string {
 	return dir
 }
 
-func sysvSegments(t *testing.T) string {
+// sysvSegments returns the IDs of all System V segments.
+func sysvSegments(t *testing.T) (ids []string) {
 	t.Helper()
 	b, err := os.ReadFile("/proc/sysvipc/shm")
 	if err != nil {
 		t.Skip(err)
 	}
-	return string(b)
+	for line := range strings.Lines(string(b)) {
+		ids = append(ids, strings.Fields(line)[1])
+	}
+	return ids
 }
 
 func interlockID(t *testing.T, dataDir string) string {
@@ -167,7 +172,7 @@ func interlockID(t *testing.T, dataDir string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return " " + strings.Fields(strings.Split(string(b), "\n")[6])[1] + " "
+	return strings.Fields(strings.Split(string(b), "\n")[6])[1]
 }
 
 func TestTemplateIsReused(t *testing.T) {

@@ -48,6 +48,9 @@ func TestGoInstall(t *testing.T) {
 	need.Night(t, "it compiles the program and all its dependencies again")
 	t.Parallel()
 	need.Program(t, "git")
+	if _, err := os.Stat("../../../.git"); err != nil {
+		t.Skipf("needs a Git checkout to list the files of a release: %v", err)
+	}
 	admit.Test(t, admit.Build)
 	dir := t.TempDir()
 	repository, user := filepath.Join(dir, "repository"), filepath.Join(dir, "program")
