@@ -27,6 +27,17 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores, and an old libpq
       - run: .ci/run ${{ matrix.part }}
 
+  # A new contributor's first command, in the newest Go and Debian, without privileges or history.
+  go-test:
+    runs-on: ubuntu-24.04
+    container: golang
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global safe.directory "$PWD" # the checkout belongs to the runner's user
+      - run: make tools
+      - run: go test ./...
+
   arm64:
     runs-on: ubuntu-24.04-arm
     container:

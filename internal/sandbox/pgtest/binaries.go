@@ -13,7 +13,8 @@ import (
 
 // ErrNoPostgres is returned on a machine without the PostgreSQL server programs.
 var ErrNoPostgres = errors.New("no PostgreSQL server programs (initdb, postgres) found in PATH, " +
-	"/usr/lib/postgresql/*/bin or pg_config --bindir: install them, on Debian with: apt-get install postgresql")
+	"/usr/lib/postgresql/*/bin or pg_config --bindir: install them, on Debian with: apt-get install postgresql " +
+	`(in a checkout, "make test" and "make demo" install them if run as root)`)
 
 // debianBins matches the directories in which Debian installs the server programs of each major version, outside PATH.
 const debianBins = "/usr/lib/postgresql/*/bin"

@@ -2,11 +2,12 @@
 // includes the levels below its own:
 //
 //	level  the test calls    the run
-//	quick  nothing           go test -short
+//	quick  nothing           go test
 //	CI     CI or CIWithRace  TEST_LEVEL=ci go test
-//	night  Night             go test
+//	night  Night             TEST_LEVEL=night go test
 //
-// A test that does more in a higher run chooses its size with BelowCI or BelowNight.
+// Without TEST_LEVEL, a run that asks for particular tests has the night level; see chooseLevel. A test that does more
+// in a higher run chooses its size with BelowCI or BelowNight.
 package need
 
 import (
@@ -20,21 +21,22 @@ const RepeatAttr = "repeat"
 
 // BelowCI reports whether this is a quick run. If so, the caller does only a part of its work.
 func BelowCI(t testing.TB) bool {
-	if testing.Short() {
+	isQuick := runLevel() == quick
+	if isQuick {
 		t.Attr(RepeatAttr, "true")
 	}
-	return testing.Short()
+	return isQuick
 }
 
-// BelowNight reports whether this is a quick run or a run at the level CI. If so, the caller runs a small form that
+// BelowNight reports whether this is a quick run or a run at the CI level. If so, the caller runs a small form that
 // still checks its property.
-func BelowNight() bool { return testing.Short() || os.Getenv("TEST_LEVEL") == "ci" }
+func BelowNight() bool { return runLevel() != night }
 
-// CI assigns a test to the level CI.
+// CI assigns a test to the CI level.
 func CI(t testing.TB) {
 	t.Helper()
 	if BelowCI(t) {
-		t.Skip("has the level CI")
+		t.Skip("needs the CI level. " + howToRun(ci))
 	}
 }
 
@@ -46,11 +48,11 @@ func CIWithRace(t testing.TB) {
 	}
 }
 
-// Night assigns a test to the level night. The reason says why it has no small form.
+// Night assigns a test to the night level. The reason says why it has no small form.
 func Night(t testing.TB, reason string) {
 	t.Helper()
 	if BelowNight() {
-		t.Skip("has the level night: " + reason)
+		t.Skip("needs the night level: " + reason + ". " + howToRun(night))
 	}
 }
 

@@ -46,20 +46,12 @@ func Seed(t testing.TB) uint64 {
 
 // repeatCommand returns the command that runs a test with the seed, the level and the package's flags of this run.
 func repeatCommand(test string, seed uint64) string {
-	words := []string{fmt.Sprint("TEST_SEED=", seed)}
-	if level := os.Getenv("TEST_LEVEL"); level != "" {
-		words = append(words, "TEST_LEVEL="+level)
-	}
-
-	words = append(words, "go test")
+	words := []string{fmt.Sprintf("TEST_SEED=%d TEST_LEVEL=%s go test", seed, runLevel())}
 	if build, ok := debug.ReadBuildInfo(); ok {
 		words = append(words, strings.TrimSuffix(build.Path, ".test"))
 	}
 	pattern := "^" + strings.ReplaceAll(regexp.QuoteMeta(test), "/", "$/^") + "$"
 	words = append(words, "-count 1 -run", shellQuote(pattern))
-	if testing.Short() {
-		words = append(words, "-short")
-	}
 	if Race {
 		words = append(words, "-race")
 	}

@@ -21,7 +21,7 @@ func (t *failedTest) Log(args ...any)  { t.log += fmt.Sprintln(args...) }
 
 func TestFailurePrintsItsCommand(t *testing.T) {
 	t.Setenv("TEST_SEED", "42")
-	t.Setenv("TEST_LEVEL", "ci")
+	t.Setenv("TEST_LEVEL", "quick")
 
 	failed := &failedTest{TB: t}
 	if first, second := Seed(failed), Seed(failed); first != 42 || second != 42 {
@@ -31,7 +31,7 @@ func TestFailurePrintsItsCommand(t *testing.T) {
 		cleanup()
 	}
 
-	const want = `TEST_SEED=42 TEST_LEVEL=ci go test github.com/raftproxy/raftproxy/internal/testing/need ` +
+	const want = `TEST_SEED=42 TEST_LEVEL=quick go test github.com/raftproxy/raftproxy/internal/testing/need ` +
 		`-count 1 -run '^TestA$/^it'\''s_1\.5$'`
 	if strings.Count(failed.log, want) != 1 {
 		t.Errorf("the log is %q, want %q once", failed.log, want)
