@@ -274,6 +274,7 @@ func timedOut(err error) bool {
 func reasonFor(err error) string {
 	var e *pgconn.PgError
 	var name *net.DNSError
+	var reused reusedError
 	var errno syscall.Errno
 	var login *pgconn.ConnectError
 
@@ -286,6 +287,8 @@ func reasonFor(err error) string {
 		return e.Message
 	case errors.As(err, &name):
 		return "cannot be resolved: " + name.Err
+	case errors.As(err, &reused):
+		return "cannot be resolved, and " + reused.Error()
 	case errors.As(err, &errno):
 		return errno.Error()
 	case timedOut(err):
