@@ -47,7 +47,7 @@ typedef struct rtable rtable_t;
 /*
  * rtable_open opens the segment at a path, which "raftproxy status" prints. On failure it returns NULL and sets errno:
  * EPROTONOSUPPORT if the segment has a different layout version, EBADMSG if the file is damaged or not a segment, and
- * otherwise the error of the system.
+ * otherwise the error of the system. ENOENT can mean that the node is still loading its table: try again.
  */
 RTABLE_API rtable_t *rtable_open(const char *segment_path);
 
@@ -56,7 +56,7 @@ RTABLE_API void rtable_close(rtable_t *);
 
 /*
  * rtable_get returns the value of a key, which the caller must free. If it returns NULL and errno is 0, there is no
- * such key. With any other errno, the table could not be read.
+ * such key. With any other errno, the table could not be read. EAGAIN means that the node is still loading it.
  */
 RTABLE_API char *rtable_get(rtable_t *, const char *key);
 

@@ -28,7 +28,7 @@ struct header {
 	uint64_t generation, seed, slot_count, arena_offset, arena_size, note_size;
 	_Atomic uint64_t superseded, applied, revision;
 	_Atomic uint32_t signal;
-	uint32_t unused1;
+	uint32_t loading; /* 1 in a placeholder, which has no table */
 	uint64_t unused2[4];
 	_Atomic uint64_t writer_pid, heartbeat;
 	uint64_t unused3[6];
@@ -57,6 +57,7 @@ static_assert(offsetof(struct header, superseded) == 64, "");
 static_assert(offsetof(struct header, applied) == 72, "");
 static_assert(offsetof(struct header, revision) == 80, "");
 static_assert(offsetof(struct header, signal) == 88, "");
+static_assert(offsetof(struct header, loading) == 92, "");
 static_assert(offsetof(struct header, writer_pid) == 128, "");
 static_assert(offsetof(struct header, heartbeat) == 136, "");
 static_assert(offsetof(struct header, states) == 192, "");

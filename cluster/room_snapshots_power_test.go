@@ -63,11 +63,14 @@ func TestPowerLostBetweenPieces(t *testing.T) {
 		}
 		return nil
 	})
+	revision := g.nodes[1].reader.Revision()
 	_ = g.nodes[1].Close() // it cannot write
 	delete(g.nodes, 1)
 	disk.Mount()
+	g.clearSharedMemory(1)
 
-	g.startAll()
+	watchStart(t, g.start(1), revision)
+	g.awaitReady()
 	if got := len(g.agree()); got != keys {
 		t.Errorf("the table has %d keys, want %d", got, keys)
 	}

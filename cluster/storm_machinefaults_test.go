@@ -47,8 +47,9 @@ func (s *storm) from(first uint64, count int) (ids []uint64) {
 
 // unpowered is a member whose power is cut.
 type unpowered struct {
-	id      uint64
-	restore func()
+	id       uint64
+	revision uint64 // of its table before the cut
+	restore  func()
 }
 
 // cutPower cuts the power of members at the same moment. Their disks first slow down, each by a different amount, so
@@ -61,7 +62,8 @@ func (s *storm) cutPower(ids ...uint64) (off []unpowered) {
 	s.sleep(50, 150)
 
 	for _, id := range ids {
-		off = append(off, unpowered{id, s.power.cut(s.disks, id)})
+		revision := s.disks.nodes[id].reader.Revision()
+		off = append(off, unpowered{id, revision, s.power.cut(s.disks, id)})
 	}
 	return off
 }
@@ -76,6 +78,7 @@ func (s *storm) whileOff(off []unpowered, then func()) {
 		s.whileOff(off[1:], then)
 		off[0].restore()
 	})
+	watchStart(s.disks.t, s.disks.nodes[off[0].id], off[0].revision)
 }
 
 // linkFaults affect single connections, or the speed of links.

@@ -55,9 +55,7 @@ func (p *power) cut(d *disks, id uint64) (restore func()) {
 			d.t.Fatal(err)
 		}
 		d.putBack(id, disk)
-		if err := os.RemoveAll(filepath.Dir(cfg.ShmPath)); err != nil {
-			d.t.Fatal(err)
-		}
+		d.clearSharedMemory(id)
 		each(open, simnet.Connection.Reset)
 		p.off.Delete(host)
 	}

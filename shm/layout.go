@@ -97,7 +97,7 @@ type header struct {
 	applied    atomic.Uint64 // last committed index
 	revision   atomic.Uint64 // last committed revision; stored after the applied index to which it belongs
 	signal     atomic.Uint32 // changes with revision and superseded
-	_          uint32
+	loading    uint32        // 1 in a placeholder, which has no table; see placeholder.go
 	_          [4]uint64
 
 	writerPID atomic.Uint64 // 0 if the writer has closed the segment
@@ -173,6 +173,7 @@ var (
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.applied)-72]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.revision)-80]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.signal)-88]
+	_ = [1]struct{}{}[unsafe.Offsetof(header{}.loading)-92]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.writerPID)-128]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.heartbeat)-136]
 	_ = [1]struct{}{}[unsafe.Offsetof(header{}.states)-192]

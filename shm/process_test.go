@@ -29,6 +29,7 @@ var children = map[string]func(path string) error{
 	"dies-before-rename": func(path string) error { return childDies(path, false) },
 	"dies-after-rename":  func(path string) error { return childDies(path, true) },
 	"tmpfs":              childTmpfs,
+	"tight-restart":      childTightRestart,
 	"file-limit":         childFileLimit,
 }
 

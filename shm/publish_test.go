@@ -59,31 +59,6 @@ func TestPublish(t *testing.T) {
 	onlyFiles(t, o.Path)
 }
 
-// TestPublishForRoom checks that the old table is freed immediately if there is no space for both.
-func TestPublishForRoom(t *testing.T) {
-	o := smallOptions(t)
-	room := 100_000
-	first := create(t, o)
-	if err := first.Close(); err != nil {
-		t.Fatal(err)
-	}
-
-	path := o.Path
-	o.newMemory = func(generation, size uint64) (memory, error) {
-		mem, err := createFile(nextName(path, generation), path, int64(size), defaultMode, 0)
-		return &limitedMemory{memory: mem, room: &room}, err
-	}
-
-	w, err := Create(o)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer w.Close()
-	if n, err := fill(w); !errors.Is(err, ErrNoSpace) || n == 0 || !w.published {
-		t.Errorf("got %d sets, %v, published: %v; want some sets, ErrNoSpace and true", n, err, w.published)
-	}
-}
-
 // TestPublishWhileFull publishes the table while a write lacks space. The race detector checks it, too.
 func TestPublishWhileFull(t *testing.T) {
 	o := smallOptions(t)
@@ -99,11 +74,11 @@ func TestPublishWhileFull(t *testing.T) {
 	published := make(chan error)
 	go func() { published <- w.Publish() }()
 	time.Sleep(20 * time.Millisecond) // lets Publish run first, without synchronizing with it
-	w.publishForSpace(ErrNoSpace)
+	w.evictStale(ErrNoSpace)
 	if err := <-published; err != nil {
 		t.Fatal(err)
 	}
-	if w.publishForSpace(ErrNoSpace) {
+	if w.evictStale(ErrNoSpace) {
 		t.Error("the write is repeated, although there was no old table left to free")
 	}
 }

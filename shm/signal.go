@@ -2,6 +2,7 @@ package shm
 
 import (
 	"context"
+	"errors"
 	"runtime"
 	"time"
 )
@@ -27,10 +28,18 @@ func (r *Reader) Revision() uint64 {
 }
 
 // Wait waits until the table has a higher revision than the given one. It returns the error of the context, or the
-// same errors as Picture. Meanwhile it occupies a thread.
+// same errors as Picture, but keeps waiting while the node loads its table. Meanwhile it occupies a thread.
 func (r *Reader) Wait(ctx context.Context, revision uint64) error {
 	for {
 		m, err := r.newest()
+		if errors.Is(err, errLoading) {
+			select {
+			case <-time.After(waitStep):
+				continue
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		}
 		if err != nil {
 			return err
 		}

@@ -250,14 +250,17 @@ func overwrite(w *Writer) error {
 	return nil
 }
 
-func TestNoSpaceOnTmpfs(t *testing.T) {
+func TestNoSpaceOnTmpfs(t *testing.T) { runWithMounts(t, "tmpfs") }
+
+// runWithMounts runs a child in its own mount namespace.
+func runWithMounts(t *testing.T, role string) {
 	attr := &syscall.SysProcAttr{Unshareflags: unix.CLONE_NEWNS}
 	if os.Geteuid() != 0 {
 		attr.Cloneflags = unix.CLONE_NEWUSER
 		attr.UidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Getuid(), Size: 1}}
 		attr.GidMappings = []syscall.SysProcIDMap{{ContainerID: 0, HostID: os.Getgid(), Size: 1}}
 	}
-	c := newChild("tmpfs", filepath.Join(t.TempDir(), "table"))
+	c := newChild(role, filepath.Join(t.TempDir(), "table"))
 	c.SysProcAttr = attr
 	out, err := c.Output()
 	if errors.Is(err, unix.EPERM) || errors.Is(err, unix.ENOSPC) || strings.HasPrefix(string(out), "cannot mount") {

@@ -16,8 +16,9 @@ import (
 
 // stale is the segment of a previous writer. If there is none, data is nil and hdr is empty.
 type stale struct {
-	data []byte
-	hdr  *header
+	data  []byte
+	hdr   *header
+	owner *mapping // for a published placeholder: keeps hdr mapped, in place of data
 }
 
 // openStale opens the file at path, whatever its layout version. It returns an error if the file is not a segment, so
@@ -63,6 +64,36 @@ func openStale(path string) (*stale, error) {
 		return nil, fmt.Errorf("%s: %w", path, ErrNotSegment)
 	}
 	return s, nil
+}
+
+// replaceStale publishes next in place of the previous writer's segment. The caller holds mu.
+func (w *Writer) replaceStale(next memory) error {
+	current, err := openStale(w.o.Path) // a foreign file may have appeared since the start
+	if err != nil {
+		return err
+	}
+	unmap(current.data)
+
+	// The mark precedes the rename, as in switchTo. It also reaches readers whose file was removed since the start.
+	old := w.stale.hdr
+	was := old.superseded.Swap(1)
+	if err := next.publish(); err != nil {
+		old.superseded.Store(was)
+		return err
+	}
+	if old.layout > 1 { // version 1 has no signal
+		old.notify() // readers that wait for a change check the path
+	}
+	w.releaseStale()
+	return nil
+}
+
+// releaseStale forgets the previous writer's segment.
+func (w *Writer) releaseStale() {
+	unmap(w.stale.data)
+	w.stale = &stale{hdr: new(header)}
+	w.o.limit.used.Add(-w.staleBytes)
+	w.staleBytes = 0
 }
 
 // nextName returns the temporary name of a generation, which it has until it is published.

@@ -5,6 +5,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
+	"time"
 )
 
 // TestNotify acts as the service manager.
@@ -22,5 +24,26 @@ func TestNotify(t *testing.T) {
 	b := make([]byte, 100)
 	if n, _, err := manager.ReadFrom(b); err != nil || string(b[:n]) != "READY=1" {
 		t.Errorf("the manager receives %q, %v; want READY=1", b[:n], err)
+	}
+}
+
+func TestReadyAfterLoading(t *testing.T) {
+	const never = -1
+	for _, c := range []struct{ loads, runs, want time.Duration }{
+		{0, time.Hour, 0},
+		{time.Minute, time.Hour, time.Minute},
+		{time.Hour, time.Hour, loadingTimeout},
+		{time.Minute, time.Second, never},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			began := time.Now()
+			got := time.Duration(never)
+			cancel := notifyReady(func() bool { return time.Since(began) < c.loads }, func(string) { got = time.Since(began) })
+			time.Sleep(c.runs)
+			cancel()
+			if got != c.want {
+				t.Errorf("%+v: READY=1 is sent after %v", c, got)
+			}
+		})
 	}
 }

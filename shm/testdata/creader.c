@@ -2,6 +2,7 @@
  * Test program for the C library.
  *
  *   creader dump PATH...  prints the content of each segment in hexadecimal
+ *   creader get PATH      prints the results of all kinds of reads of the key "key" after each input line
  *   creader bank PATH     checks the bank of concurrent_test.go in several threads, until there is a key "end"
  *   creader count PATH    checks in several threads that the value of the key "count" never decreases, until there is a
  *                         key "end"
@@ -51,6 +52,22 @@ static void dump(const char *path)
 	if (rtable_get(t, "no such key") != NULL)
 		printf("found a key that is not there\n");
 	rtable_close(t);
+}
+
+static int get(const char *path)
+{
+	rtable_t *t = rtable_open(path);
+	char buf[200];
+	while (t != NULL && getchar() != EOF) {
+		char *value = rtable_get(t, "key");
+		printf("%s", value != NULL ? value : errno == EAGAIN ? "loading" : "missing");
+		rtable_t *picture = rtable_picture(t);
+		printf(" %d %d\n", rtable_get_into(t, "key", buf, sizeof buf, NULL) != RTABLE_UNREADABLE, picture != NULL);
+		fflush(stdout);
+		rtable_close(picture);
+		free(value);
+	}
+	return t == NULL;
 }
 
 static uint32_t crc32(const char *s)
@@ -165,6 +182,8 @@ int main(int argc, char **argv)
 		return threads(argv[2], check);
 	if (argc > 2 && strcmp(argv[1], "count") == 0)
 		return threads(argv[2], check_count);
+	if (argc > 2 && strcmp(argv[1], "get") == 0)
+		return get(argv[2]);
 	for (int i = 2; i < argc; i++)
 		dump(argv[i]);
 	return 0;

@@ -56,6 +56,9 @@ func (d *disks) kill(nodes ...*group.Node) {
 		if err := n.Kill(); err != nil {
 			d.Fatal(err)
 		}
+		if err := os.RemoveAll(n.ShmPath()); err != nil {
+			d.Fatal(err)
+		}
 	}
 }
 

@@ -261,7 +261,7 @@ func (m *machine) processes() (all []int) {
 }
 
 // reset cuts the power of the machine for the given time. Data that PostgreSQL and raftproxy have written survives even
-// if it was not flushed to the disk.
+// if it was not flushed to the disk, but the table in shared memory is lost.
 func (m *machine) reset(ctx context.Context, down time.Duration) {
 	for _, s := range m.services {
 		s.hold()
@@ -273,6 +273,7 @@ func (m *machine) reset(ctx context.Context, down time.Duration) {
 		time.Sleep(time.Millisecond)
 	}
 	m.watchdog.timer.Stop()
+	_ = os.RemoveAll(filepath.Dir(m.segment()))
 	downtime.Sleep(ctx, down)
 }
 

@@ -127,8 +127,12 @@ func (t *test) startClients(ctx context.Context) error {
 	}
 
 	for _, m := range t.machines {
+		if _, err := os.Stat(m.segment()); err != nil {
+			return err
+		}
 		m.outdated.Store(*earlier != "")
 		t.working.Go(func() { t.reigns.probe(ctx, m) })
+		t.working.Go(func() { t.readSegment(ctx, m) })
 	}
 
 	probe, err := os.Create(filepath.Join(t.dir, "probe"))

@@ -1,0 +1,146 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// clearSharedMemory removes a member's segment, as a reboot does.
+func (g *group) clearSharedMemory(id uint64) {
+	g.t.Helper()
+	if err := os.RemoveAll(filepath.Dir(g.configs[id].ShmPath)); err != nil {
+		g.t.Fatal(err)
+	}
+}
+
+// watchStart acts as a local program that starts with a node. Its first table must have at least the given revision.
+func watchStart(t testing.TB, n *Node, revision uint64) {
+	n.tasks.Go(func() {
+		for {
+			r, err := shm.Open(n.cfg.ShmPath)
+			if err == nil {
+				// Close would start a timer that all simulations share. The garbage collector unmaps the file.
+				if got := r.Revision(); got < revision {
+					t.Errorf("member %d has published revision %d, although it had %d before", n.cfg.Number, got, revision)
+				}
+				return
+			}
+			select {
+			case <-time.After(10 * time.Millisecond):
+			case <-n.closing:
+				return
+			}
+		}
+	})
+}
+
+// wantHiddenTable checks that a member that cannot complete its table publishes none, and does not delay the boot.
+func (g *group) wantHiddenTable(id uint64) {
+	g.t.Helper()
+	for range 2 * peerTimeout / time.Second {
+		time.Sleep(time.Second)
+		if _, err := shm.Open(g.configs[id].ShmPath); !os.IsNotExist(err) || g.nodes[id].Loading() {
+			g.t.Fatalf("opening the table of member %d returns %v, and Loading %v", id, err, g.nodes[id].Loading())
+		}
+	}
+}
+
+// TestFirstTableIsComplete starts member 1 without a segment, in each way in which it can get its table.
+func TestFirstTableIsComplete(t *testing.T) {
+	t.Parallel()
+	for name, history := range map[string]func(g *group, boot func()){
+		"reboot without quorum": func(g *group, boot func()) {
+			g.stopAll()
+			boot()
+			g.wantHiddenTable(1)
+			g.startAll()
+		},
+		"segment removed during the start": func(g *group, boot func()) {
+			g.stopAll()
+			boot()
+			g.wantHiddenTable(1)
+			g.clearSharedMemory(1)
+			g.startAll()
+		},
+		"replacement": func(g *group, boot func()) {
+			g.stop(1)
+			g.useNewDirectory(1)
+			boot()
+			g.wantHiddenTable(1)
+			g.replace(2, 1)
+		},
+		"join": func(g *group, boot func()) {
+			g.remove(2, 1)
+			g.stop(1)
+			g.useNewDirectory(1)
+			boot()
+			g.wantHiddenTable(1)
+			g.add(2, 1, false)
+		},
+		"restore": func(g *group, boot func()) {
+			var backup bytes.Buffer
+			must(g.t, "the backup", func(ctx context.Context) error { return g.nodes[1].Backup(ctx, &backup) })
+			g.stopAll()
+			cfg := g.configs[1]
+			cfg.DataDir += "-restored"
+			g.configs[1] = cfg
+			if _, err := Restore(cfg, "backup", func() io.Reader { return bytes.NewReader(backup.Bytes()) }); err != nil {
+				g.t.Fatal(err)
+			}
+			boot()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				g := startGroup(t, 3, nil)
+				mustSet(t, g.nodes[1], "tax", "16")
+				mustSet(t, g.nodes[1], "tax", "19")
+				revision := g.nodes[1].reader.Revision()
+
+				history(g, func() {
+					g.clearSharedMemory(1)
+					watchStart(t, g.start(1), revision)
+				})
+				g.awaitReady()
+				r, err := shm.Open(g.configs[1].ShmPath)
+				if err != nil {
+					t.Fatal(err)
+				}
+				if value, _ := r.Get(nil, []byte("tax")); string(value) != "19" {
+					t.Errorf("a local reader gets %q, want 19", value)
+				}
+			})
+		})
+	}
+}
+
+// TestLoading: with a quorum, a starting node counts as loading until its table is published.
+func TestLoading(t *testing.T) {
+	t.Parallel()
+	simulate(t, func(t *testing.T) {
+		g := startGroup(t, 3, nil)
+		g.stopAll()
+		g.clearSharedMemory(1)
+		n := g.start(1)
+		g.start(2)
+
+		for began := time.Now(); !n.Loading(); time.Sleep(100 * time.Microsecond) {
+			if time.Since(began) > 2*peerGrace {
+				t.Fatal("the node does not report that it is loading")
+			}
+		}
+		for n.Loading() {
+			time.Sleep(time.Millisecond)
+		}
+		if _, err := shm.Open(n.cfg.ShmPath); err != nil {
+			t.Error(err)
+		}
+	})
+}

@@ -1,0 +1,40 @@
+package main
+
+import (
+	"context"
+	"os"
+	"time"
+
+	member "github.com/raftproxy/raftproxy/cluster"
+	"github.com/raftproxy/raftproxy/internal/testing/downtime"
+	"github.com/raftproxy/raftproxy/shm"
+)
+
+// segment returns the path of the machine's table in shared memory.
+func (m *machine) segment() string { return member.DefaultShmPath(m.raftDir()) }
+
+// readSegment acts as a local program that opens each new file of a machine's table, also while the node starts after a
+// power failure. It must never find an older table than before.
+func (t *test) readSegment(ctx context.Context, m *machine) {
+	const rule = "local programs never read a half-loaded table"
+	var last os.FileInfo
+	var newest uint64
+	for ; ctx.Err() == nil; downtime.Sleep(ctx, 20*time.Millisecond) {
+		file, err := os.Stat(m.segment())
+		if err != nil || os.SameFile(file, last) || m.outdated.Load() {
+			continue
+		}
+		r, err := shm.Open(m.segment())
+		if err != nil {
+			continue
+		}
+
+		revision := r.Revision()
+		_ = r.Close()
+		if revision < newest {
+			t.violate(rule, "%v has published revision %d after %d", m, revision, newest)
+		}
+		last = file
+		newest = max(newest, revision)
+	}
+}

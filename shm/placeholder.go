@@ -1,0 +1,102 @@
+package shm
+
+import (
+	"bytes"
+	"errors"
+	"io/fs"
+	"runtime"
+	"syscall"
+	"unsafe"
+)
+
+// After a restart, readers keep the previous writer's table until the new table is complete. If there is no space for
+// both, a placeholder replaces the old table: a segment without keys that has the loading flag. Removing the old file
+// would free nothing, because readers unmap a file only when they have found a valid successor.
+
+var errLoading = errors.New("the node is still loading the table")
+
+// errNoTable returns the error of Open if no table is published. os.IsNotExist would not recognize a wrapped error.
+func errNoTable(path string) error {
+	return &fs.PathError{Op: errLoading.Error() + ", or is not running: open", Path: path, Err: syscall.ENOENT}
+}
+
+// buildPlaceholder creates an unpublished placeholder, while there is still space for it.
+func (w *Writer) buildPlaceholder() (*table, error) {
+	mem, err := createFile(nextName(w.o.Path, 0), w.o.Path, pageSize, w.o.Mode, w.o.Group)
+	if err != nil {
+		return nil, err
+	}
+	t, err := newTable(mem, w.stale.hdr.generation, w.o.seed, minSlots)
+	if err != nil {
+		mem.release()
+		return nil, err
+	}
+
+	h := t.m.hdr
+	h.loading = 1
+	h.revision.Store(w.stale.hdr.revision.Load())
+	copy(h.socket[:], w.o.Socket)
+
+	// Older libraries ignore the flag. But the extension fails while the role version is odd, and Picture fails if no
+	// counters belong to the applied index.
+	h.roleVersion.Store(1)
+	h.applied.Store(1)
+	return t, nil
+}
+
+// evictStale replaces the previous writer's table with the placeholder if err is ErrNoSpace. It reports whether there
+// may be enough space now.
+func (w *Writer) evictStale(err error) bool {
+	if !errors.Is(err, ErrNoSpace) {
+		return false
+	}
+
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.placeholder == nil {
+		return false
+	}
+	if w.replaceStale(w.placeholder.mem) != nil {
+		// The whole directory may have been removed. Then only mappings keep the old file, including this writer's.
+		w.stale.hdr.superseded.Store(1)
+		w.releaseStale()
+		w.dropPlaceholder()
+		return true
+	}
+
+	w.stale = &stale{hdr: w.placeholder.m.hdr, owner: w.placeholder.m}
+	w.dropPlaceholder()
+	return true
+}
+
+// dropPlaceholder removes the placeholder, unless it is published.
+func (w *Writer) dropPlaceholder() {
+	if w.placeholder != nil {
+		w.placeholder.mem.release()
+		w.placeholder = nil
+	}
+}
+
+// privateCopy copies a superseded generation to the heap, so that a reader can release its file. Get cannot report an
+// error, so it must not read the placeholder.
+func (m *mapping) privateCopy(placeholder *mapping) (*mapping, error) {
+	// The file has no blocks after its last record. Reading there would kill the process if the file system is full.
+	end := m.arena + recordSize
+	for i := range m.slots {
+		off := m.slots[i].Load() & offsetMask
+		if r := m.record(off); r != nil {
+			end = max(end, min(off+r.size(), m.end))
+		}
+	}
+	data := bytes.Clone(m.data[:end])
+	runtime.KeepAlive(m)
+	(*header)(unsafe.Pointer(unsafe.SliceData(data))).arenaSize = end - m.arena
+
+	c, err := newMapping(data)
+	if err != nil {
+		return nil, err
+	}
+	c.file = placeholder.file
+	c.placeholder = placeholder
+	return c, nil
+}
