@@ -25,6 +25,7 @@ type shared struct {
 	plans            *planCache
 	mark             string // see sqlrewrite.Options
 	memory           memoryBudget
+	allocating       sync.Mutex // held while a temporary file gets its space
 	counters         counters
 	logLimiter       repeats.Filter // for log lines that clients can cause at any rate
 	cancels          cancelRegistry

@@ -1,0 +1,37 @@
+package proxy
+
+import (
+	"cmp"
+	"errors"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// diskReserve is the space that temporary files leave free, because the Raft log may be on the same disk.
+const diskReserve = 512 << 20
+
+// mapTemporary returns a buffer in an unlinked file, for rows that exceed the memory budget. It leaves reserve bytes of
+// the disk free. The caller must unmap the buffer.
+func (sh *shared) mapTemporary(size int, reserve uint64) ([]byte, error) {
+	sh.allocating.Lock() // concurrent sessions must not count on the same free space
+	defer sh.allocating.Unlock()
+
+	var disk unix.Statfs_t
+	err := unix.Statfs(cmp.Or(sh.cfg.TempDir, os.TempDir()), &disk)
+	if err != nil || disk.Bavail*uint64(disk.Bsize) < uint64(size)+reserve {
+		return nil, cmp.Or[error](err, unix.ENOSPC)
+	}
+
+	f, err := os.CreateTemp(sh.cfg.TempDir, "row")
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+
+	// Without its blocks, a write to the mapping would crash the process if the disk is full.
+	if err := errors.Join(os.Remove(f.Name()), unix.Fallocate(int(f.Fd()), 0, 0, int64(size))); err != nil {
+		return nil, err
+	}
+	return unix.Mmap(int(f.Fd()), 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+}
