@@ -21,10 +21,10 @@ jobs:
       options: --privileged --init --volume /dev:/dev
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
-      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores, and an old libpq
+      - uses: mamba-org/setup-micromamba@v3 # for the tools of the stores, and an old libpq
       - run: .ci/run ${{ matrix.part }}
 
   # A new contributor's first command, in the newest Go and Debian, without privileges or history.
@@ -33,7 +33,7 @@ jobs:
     container: golang
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: git config --global safe.directory "$PWD" # the checkout belongs to the runner's user
       - run: make tools
       - run: go test ./...
@@ -45,7 +45,7 @@ jobs:
       options: --privileged --init --volume /dev:/dev
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - run: .ci/nightly quick

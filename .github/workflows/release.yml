@@ -22,16 +22,16 @@ jobs:
       options: --privileged --init --volume /dev:/dev
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
       # The image may lag behind Go's newest patch release, which has the security fixes.
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version: '1.26'
           check-latest: true
           cache: false
-      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores
+      - uses: mamba-org/setup-micromamba@v3 # for the tools of the stores
       - run: ${{ matrix.script }}
 
   build:
@@ -40,21 +40,21 @@ jobs:
     container: golang:1.26-bookworm
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests and the version need the history
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version: '1.26'
           check-latest: true
           cache: false
-      - uses: mamba-org/setup-micromamba@v2 # for the tools of the stores
+      - uses: mamba-org/setup-micromamba@v3 # for the tools of the stores
       - run: |
           git config --global safe.directory "$PWD"
           apt-get update -qq
           apt-get install -qq -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross npm postgresql-server-dev-all
           make release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: bin/release
@@ -73,10 +73,10 @@ jobs:
       contents: read
       packages: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the version needs the history
-      - uses: docker/login-action@v3
+      - uses: docker/login-action@v4
         with:
           registry: ${{ env.REGISTRY }}
           username: ${{ github.actor }}
@@ -99,7 +99,7 @@ jobs:
       id-token: write # signs the provenance
       packages: write
     steps:
-      - uses: docker/login-action@v3
+      - uses: docker/login-action@v4
         with:
           registry: ${{ env.REGISTRY }}
           username: ${{ github.actor }}
@@ -117,7 +117,7 @@ jobs:
           subject-name: ${{ steps.image.outputs.name }}
           subject-digest: ${{ steps.image.outputs.digest }}
           push-to-registry: true
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
       - uses: actions/attest-build-provenance@v3
