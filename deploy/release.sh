@@ -22,4 +22,8 @@ own=$(sed -n 's|.*"pkg:golang/github.com/raftproxy/raftproxy@\([^?"]*\).*|\1|; T
 sed -i "s|$own|v$VERSION|g" "$parts"
 internal/tools/licences.sh >"$out/licences.txt"
 cd "$out"
+# GitHub replaces the tilde in a pre-release package's file name with a dot. SHA256SUMS must list the published names.
+for file in *; do
+	[[ $file != *'~'* ]] || mv -- "$file" "${file//\~/.}"
+done
 sha256sum -- * >SHA256SUMS
