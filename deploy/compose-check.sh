@@ -12,9 +12,10 @@
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
-readonly project=raftproxy-check-$$ nodes='1 2 3'
+readonly project=raftproxy-check-$$ nodes='1 2 3' manual=$PWD/docs/docker.md
 readonly client_timeout=30 healthy_timeout=180 session_timeout=600 daemon_timeout=60
 images=auto
+work=
 state=
 keep_state=
 daemon_pid=
@@ -68,10 +69,22 @@ install_tools() {
 		say "installing ${missing[*]}"
 		apt_install "${missing[@]}"
 	fi
-	if docker compose version >/dev/null 2>&1; then
-		compose=(docker compose --ansi never -p "$project")
+}
+
+# choose_compose selects the Docker plugin or the standalone program, whichever is newer.
+choose_compose() {
+	local plugin standalone newest
+	plugin=$(docker compose version --short 2>/dev/null) || plugin=0
+	standalone=$(docker-compose version --short 2>/dev/null) || standalone=0
+	newest=$(printf '%s\n' "${plugin#v}" "${standalone#v}" | sort --version-sort | tail -n 1)
+	if [ "$newest" = "${plugin#v}" ]; then
+		compose=(docker compose)
 	else
-		compose=(docker-compose --ansi never -p "$project")
+		compose=(docker-compose)
+	fi
+	say "using ${compose[*]} $newest"
+	compose+=(--ansi never -p "$project")
+	if [[ $newest == 1.* ]]; then
 		# By default, this version would use the builder of the docker client. Its own builder works with all clients.
 		export COMPOSE_DOCKER_CLI_BUILD=0
 	fi
@@ -208,12 +221,21 @@ export_settings() {
 	done
 }
 
-# start_group FILE FLAGS... starts the containers of a compose file. Later commands of docker-compose use this file.
+# copy_checkout copies the sources without the user's Compose settings, because the checks add files of their own.
+copy_checkout() {
+	work=$(mktemp -d)
+	mkdir "$work/checkout"
+	tar --create --exclude=./{.git,.demo,bin,tls} --exclude={.env,'*compose.override.y*ml',node_modules} . |
+		tar --extract --directory "$work/checkout"
+	unset COMPOSE_FILE
+}
+
+# start_group DIRECTORY changes to a directory of the copy, and starts the containers of its compose file.
 start_group() {
 	local log
-	export COMPOSE_FILE=$1
+	cd "$work/checkout/$1"
 	started=yes
-	log=$("${compose[@]}" up -d "${@:2}" 2>&1) || { tail -n 20 <<<"$log" >&2; die "docker-compose up failed"; }
+	log=$("${compose[@]}" up -d --build 2>&1) || { tail -n 20 <<<"$log" >&2; die "compose up failed"; }
 	check "the three servers are healthy" healthy wait_healthy postgres1 postgres2 postgres3
 	check "the three nodes are ready" ready wait_nodes 1 2 3
 }
@@ -370,17 +392,35 @@ check_replace() {
 	check "all nodes have the same state hash" 1 eventually 1 state_hashes
 }
 
-# repair NUMBER runs a block of the section "Backup and repair" in docs/docker.md as printed.
-repair() (
-	local block work=${TMPDIR:-/tmp}/$project
-	block=$(awk -v want="$1" '/^## / { inside = /Backup and repair/ } /^```/ { shown = inside && /sh$/ && ++n == want; next } shown' docs/docker.md)
-	[ -n "$block" ] || die "docs/docker.md has no block $1"
-	export COMPOSE_FILE=$PWD/$COMPOSE_FILE COMPOSE_PROJECT_NAME=$project
-	mkdir -p "$work"
-	cd "$work"
-	timeout "$session_timeout" bash -ec "project=$project; docker-compose() { command ${compose[*]} \"\$@\"; }; $block" </dev/null >log 2>&1 ||
-		{ tail -n 10 log; exit 1; }
-)
+# block HEADING LANGUAGE NUMBER prints a code block below a heading of docs/docker.md.
+block() {
+	awk -v heading="$1" -v fence='```'"$2" -v want="$3" '
+		sub(/^##+ /, "") { inside = $0 == heading }
+		/^```/ { shown = inside && $0 == fence && ++n == want; next }
+		shown' "$manual" | grep . || die "docs/docker.md has no $2 block $3 below '$1'"
+}
+
+# docker_or_compose replaces the docker command in the manual's scripts, so that they use the Compose under test.
+docker_or_compose() {
+	if [ "$1" = compose ]; then
+		command "${compose[@]}" "${@:2}"
+	else
+		command docker "$@"
+	fi
+}
+
+# as_printed SCRIPT runs commands from the manual. It prints their output only if they fail.
+as_printed() {
+	[ -n "$1" ] || die "docs/docker.md lacks the commands"
+	timeout "$session_timeout" bash -o pipefail -ec "$(declare -p project compose; declare -f docker_or_compose)
+		docker() { docker_or_compose \"\$@\"; }
+		$1" </dev/null >"$work/log" 2>&1 || { tail -n 10 "$work/log"; return 1; }
+}
+
+# follow HEADING NUMBER runs a shell block of docs/docker.md.
+follow() { as_printed "$(block "$1" sh "$2")"; }
+
+repair() { follow 'Backup and repair' "$1"; }
 
 # metrics_status NODE PATH prints the HTTP status of a request to metrics-listen.
 metrics_status() {
@@ -405,7 +445,6 @@ check_repair() {
 	check "the backup is restored" '' repair 4
 	check "all three are ready in the new group" ready wait_nodes 1 2 3
 	check "the new group has the table of the backup" 'check/a|three' sql 3 'SELECT * FROM raftable()'
-	rm -rf "${TMPDIR:-/tmp}/$project"
 }
 
 # hold_lock NODE acquires the lock check/lock in a new session, and sets lock_token. The session reads its statements from the
@@ -508,6 +547,9 @@ cleanup() {
 	if [ -n "$started" ]; then
 		remove_group || code=1
 	fi
+	if [ -n "$work" ]; then
+		cd / && rm -rf --one-file-system "$work"
+	fi
 	if [ -n "$daemon_pid" ]; then
 		stop_daemon
 	fi
@@ -536,12 +578,14 @@ trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 install_tools
+choose_compose
 ensure_daemon
 ensure_images
 export_settings
+copy_checkout
 
 say "building the image and starting three nodes with their servers"
-start_group docker-compose.yml --build
+start_group .
 check_certificates
 check_clients
 check_stop
@@ -549,10 +593,10 @@ check_kill
 check_replace
 check_metrics
 check_repair
-remove_group || die "docker-compose down failed"
+remove_group || die "compose down failed"
 
 say "starting three nodes with a primary and two standbys"
-start_group deploy/failover/docker-compose.yml
+start_group deploy/failover
 check_lock
 check_lease
 check_failover
