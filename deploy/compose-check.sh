@@ -240,7 +240,7 @@ start_group() {
 	check "the three nodes are ready" ready wait_nodes 1 2 3
 }
 
-remove_group() { "${compose[@]}" down --volumes --remove-orphans --timeout 10 >/dev/null 2>&1; }
+remove_group() { "${compose[@]}" down --rmi local --volumes --remove-orphans --timeout 10 >/dev/null 2>&1; }
 
 container() {
 	docker ps --all --quiet --filter "label=com.docker.compose.project=$project" --filter "label=com.docker.compose.service=$1"
@@ -361,6 +361,37 @@ check_certificates() {
 		check "node $node uses TLS for members" "member-$node.raftproxy.internal" raft_name "$node"
 	done
 	check "no certificate is created twice" 'all certificates already exist' missing_certificates
+}
+
+start_times() {
+	local node
+	for node in $nodes; do
+		docker inspect --format '{{.State.StartedAt}}' "$(container "raftproxy$node")"
+	done
+}
+
+# image_names prints the number of different image names among the services that Compose builds.
+image_names() {
+	local service
+	for service in certs raftproxy1 raftproxy2 raftproxy3; do
+		docker inspect --format '{{.Config.Image}}' "$(container "$service")"
+	done | sort -u | wc -l
+}
+
+revision() { docker inspect --format '{{index .Config.Labels "org.opencontainers.image.revision"}}' "$(container "$1")"; }
+
+check_build() {
+	local before
+	before=$(start_times)
+	# A shared name fails only by a race, which the next checks could miss.
+	check "no two services build the same image name" 4 image_names
+	check "up --build is repeated" '' as_printed 'docker compose up -d --build'
+	check "no node has restarted" "$before" start_times
+
+	RAFTPROXY_REVISION=rebuilt check "node 2 is rebuilt alone" '' \
+		as_printed 'docker compose build raftproxy2 && docker compose up -d --no-deps raftproxy2'
+	check "node 2 runs the new image" rebuilt revision raftproxy2
+	check "node 2 is ready after the rebuild" ready wait_nodes 2
 }
 
 check_stop() {
@@ -586,6 +617,7 @@ copy_checkout
 
 say "building the image and starting three nodes with their servers"
 start_group .
+check_build
 check_certificates
 check_clients
 check_stop
@@ -597,6 +629,7 @@ remove_group || die "compose down failed"
 
 say "starting three nodes with a primary and two standbys"
 start_group deploy/failover
+check_build
 check_lock
 check_lease
 check_failover
