@@ -568,6 +568,35 @@ check_failover() {
 	check "the old primary has the new rows" 6 eventually 6 server_sql postgres1 'SELECT count(*) FROM t'
 }
 
+# change_password PASSWORD follows the manual. Its psql runs in a container, because port 6432 is not published.
+change_password() {
+	local wrapper
+	wrapper="psql() { docker exec -e PGPASSWORD=$POSTGRES_PASSWORD $(container postgres3) psql \"\$@\" -h raftproxy1; }"
+	check "the password is changed" '' as_printed "$wrapper; $(block 'Change the passwords' sh 1 | sed "s/a-new-one/$1/g")"
+	POSTGRES_PASSWORD=$1
+	check "the servers are healthy with the new password" healthy wait_healthy postgres1 postgres2 postgres3
+}
+
+check_password() {
+	local server conninfo expected
+	expected=$(sql 1 "$standbys" 2>&1) || true
+	change_password "$POSTGRES_PASSWORD-2"
+	check "both standbys reconnect with the new password" "$expected" eventually "$expected" sql 1 "$standbys"
+	check "a commit returns after the change" '' sql 1 'INSERT INTO t VALUES (21)'
+
+	for server in postgres1 postgres2 postgres3; do
+		conninfo="host=raftproxy1 port=6432 user=postgres application_name=$server password=$POSTGRES_PASSWORD"
+		check "$server stores the password, like an older volume" 'ALTER SYSTEM' \
+			server_sql "$server" "ALTER SYSTEM SET primary_conninfo = '$conninfo'"
+	done
+	change_password "$POSTGRES_PASSWORD-3"
+	check "the stored password locks the standbys out" '' eventually '' sql 1 "$standbys"
+	check "the stored password is removed" '' follow 'Change the passwords' 2
+	check "the servers are healthy without it" healthy wait_healthy postgres1 postgres2 postgres3
+	check "both standbys reconnect without it" "$expected" eventually "$expected" sql 1 "$standbys"
+	check "a commit returns after the repair" '' sql 1 'INSERT INTO t VALUES (22)'
+}
+
 # --- the run ----------------------------------------------------------------------------------------------------------
 
 cleanup() {
@@ -633,6 +662,7 @@ check_build
 check_lock
 check_lease
 check_failover
+check_password
 
 say "$passed passed, $failed failed"
 [ "$failed" -eq 0 ]
