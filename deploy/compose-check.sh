@@ -478,6 +478,54 @@ check_repair() {
 	check "the new group has the table of the backup" 'check/a|three' sql 3 'SELECT * FROM raftable()'
 }
 
+# make_managed_server gives postgres3 TLS and the name of the manual's managed server, and fills the tls directory.
+make_managed_server() {
+	local server
+	server=$(container postgres3)
+	mkdir tls
+	openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=managed -addext subjectAltName=DNS:db.example.internal \
+		-out tls/node.crt -keyout tls/node.key 2>/dev/null
+	cp tls/node.crt tls/server-ca.crt
+	chmod -R a+rX tls
+	cat tls/node.crt tls/node.key |
+		docker exec -i --user postgres "$server" sh -c 'umask 077; cd "$PGDATA" && tee server.crt >server.key'
+	server_sql postgres3 'ALTER SYSTEM SET ssl = on'
+	server_sql postgres3 'CREATE TABLE managed AS SELECT pg_reload_conf()'
+	docker network disconnect "${project}_default" "$server"
+	docker network connect --alias db.example.internal "${project}_default" "$server"
+}
+
+# reaches_managed_server NODE prints "t" if the node leads to that server, with TLS on both connections.
+reaches_managed_server() {
+	client "$client_timeout" "$1" --dbname='sslmode=require channel_binding=disable' \
+		-c 'SELECT ssl FROM managed, pg_stat_ssl WHERE pid = pg_backend_pid()' </dev/null
+}
+
+# add_file HEADING saves the YAML block of a section under the name in its first line.
+add_file() {
+	local text
+	text=$(block "$1" yaml 1)
+	say "$text" >"$(sed -n '1s/^# //p' <<<"$text")"
+}
+
+upgrade() { as_printed "$(grep 'To upgrade' "$manual" | grep -o 'docker compose [^`]*')"; }
+
+check_managed() {
+	make_managed_server >/dev/null
+	add_file 'Three independent servers'
+	check "the nodes are started for a managed server" '' follow 'Three independent servers' 2
+	check "all three are ready with that server" ready wait_nodes 1 2 3
+	check "node 1 reaches it with TLS" t reaches_managed_server 1
+
+	RAFTPROXY_REVISION=upgraded check "node 1 is upgraded" '' upgrade
+	check "node 1 runs the new image" upgraded revision raftproxy1
+	check "node 1 is ready after the upgrade" ready wait_nodes 1
+	check "the upgrade keeps the server and TLS" t reaches_managed_server 1
+	check "the volume of node 2 is replaced" '' repair 3
+	check "node 2 is ready after the repair" ready wait_nodes 2
+	check "the repair keeps the server and TLS" t reaches_managed_server 2
+}
+
 # hold_lock NODE acquires the lock check/lock in a new session, and sets lock_token. The session reads its statements from the
 # file descriptor holder, and ends when that is closed.
 hold_lock() {
@@ -654,6 +702,7 @@ check_kill
 check_replace
 check_metrics
 check_repair
+check_managed
 remove_group || die "compose down failed"
 
 say "starting three nodes with a primary and two standbys"
