@@ -510,6 +510,29 @@ add_file() {
 
 upgrade() { as_printed "$(grep 'To upgrade' "$manual" | grep -o 'docker compose [^`]*')"; }
 
+check_web_sessions() {
+	check "a web session is stored" '' sql 2 "SELECT raftable('session/leaked', 'alice')"
+	check "the web sessions are deleted" '' follow 'Delete web sessions' 1
+	check "only the other key remains" 'check/a|three' sql 1 'SELECT * FROM raftable()'
+}
+
+# app_get prints a value as the app user reads it through node 1, or the SQLSTATE of a refusal.
+app_get() {
+	local output
+	output=$(client "$client_timeout" 1 --username=app --dbname=postgres -v VERBOSITY=sqlstate \
+		-c "SELECT raftable('check/a')" </dev/null 2>&1) || true
+	say "${output#ERROR:  }"
+}
+
+check_table_role() {
+	check "the roles are created" '' sql 1 "CREATE ROLE raftable; CREATE ROLE app LOGIN PASSWORD '$POSTGRES_PASSWORD'"
+	check "by default, every user reads the table" three app_get
+	add_file 'Restrict access to the table'
+	check "node 1 gets table-role" '' as_printed 'docker compose up -d --no-deps raftproxy1'
+	check "node 1 is ready with table-role" ready wait_nodes 1
+	check "a user without the role is refused" 42501 app_get
+}
+
 check_managed() {
 	make_managed_server >/dev/null
 	add_file 'Three independent servers'
@@ -702,6 +725,8 @@ check_kill
 check_replace
 check_metrics
 check_repair
+check_web_sessions
+check_table_role
 check_managed
 remove_group || die "compose down failed"
 

@@ -42,6 +42,7 @@ func TestGuide(t *testing.T) {
 		{"five members", fiveMembers, true},
 		{"back to three members", threeMembers, true},
 		{"restore", restore, true},
+		{"delete web sessions", deleteWebSessions, true},
 		{"production", production, true},
 		{"renew certificates", renewCertificates, true},
 		{"remove", remove, true},
@@ -161,6 +162,16 @@ func restore(t *testing.T, c *cluster) {
 	c.awaitReady(t, 3)
 	c.startClient(t, "")
 	wantVoters(t, c, 3)
+}
+
+func deleteWebSessions(t *testing.T, c *cluster) {
+	const raftproxy = "kubectl exec raftproxy-1 -- raftproxy "
+	c.run(t, raftproxy+"set session/leaked alice")
+	c.follow(t, "Delete web sessions", 0)
+
+	if left := c.run(t, raftproxy+"list --linearizable --prefix session/"); strings.Contains(left, "leaked") {
+		t.Errorf("the table still has %q, want no web session", left)
+	}
 }
 
 func production(t *testing.T, c *cluster) {
