@@ -5,13 +5,13 @@ import (
 	"os"
 	"time"
 
-	member "github.com/raftproxy/raftproxy/cluster"
+	replica "github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/testing/downtime"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
 // segment returns the path of the machine's table in shared memory.
-func (m *machine) segment() string { return member.DefaultShmPath(m.raftDir()) }
+func (m *machine) segment() string { return replica.DefaultShmPath(m.raftDir()) }
 
 // readSegment acts as a local program that opens each new file of a machine's table, also while the node starts after a
 // power failure. It must never find an older table than before.
