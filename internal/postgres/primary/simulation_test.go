@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -39,9 +40,10 @@ type simulation struct {
 	authority string // file with the certificate of Patroni, which then uses TLS, or ""
 	folder    string // for the files of the nodes, or ""
 	a, b, c   *fakeServer
-	servers   []string // addresses for the nodes that are started next
-	patroni   []string // likewise, the URLs of Patroni
-	names     sync.Map // the IP address of each host name; "" if the lookup hangs; missingName if there is none
+	servers   []string     // addresses for the nodes that are started next
+	patroni   []string     // likewise, the URLs of Patroni
+	names     sync.Map     // the IP address of each host name; "" if the lookup hangs; missingName if there is none
+	dnsDelay  atomic.Int64 // nanoseconds until a name in names is resolved
 	log       lockedLog
 	nodes     []*node
 }
@@ -124,6 +126,7 @@ func (s *simulation) lookup(ctx context.Context, host string) ([]string, error) 
 		<-ctx.Done()
 		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
 	}
+	time.Sleep(time.Duration(s.dnsDelay.Load()))
 	return []string{fmt.Sprint(ip)}, nil
 }
 
