@@ -5,12 +5,9 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/internal/sys/child"
 )
@@ -35,7 +32,7 @@ func signalAndWait(pid int, sig syscall.Signal) error {
 // removeInterlock removes the small System V segment by which PostgreSQL detects a second server in the same data
 // directory. A killed server leaves the segment behind, and its id in postmaster.pid. A server that was shut down
 // properly leaves neither.
-func removeInterlock(dataDir string) {
+func removeInterlock(owner account, dataDir string) {
 	b, err := os.ReadFile(filepath.Join(dataDir, "postmaster.pid"))
 	if err != nil {
 		return
@@ -50,7 +47,6 @@ func removeInterlock(dataDir string) {
 	if len(fields) != 2 {
 		return
 	}
-	if id, err := strconv.Atoi(fields[1]); err == nil {
-		_, _ = unix.SysvShmCtl(id, unix.IPC_RMID, nil)
-	}
+	// In a container, root lacks CAP_SYS_ADMIN, so only the owner may remove the segment.
+	_ = owner.command("/", "ipcrm", "-m", fields[1]).Run()
 }

@@ -368,7 +368,7 @@ func (s *Server) Close() error {
 		stop = s.abortPatroni
 	}
 	err := errors.Join(stop(), s.kill())
-	removeInterlock(s.DataDir())
+	removeInterlock(s.acc, s.DataDir())
 
 	// After a crash, a backend could still write to the directory.
 	stoppedInOrder := err == nil && s.proc != nil && s.proc.Wait() == nil
