@@ -41,6 +41,8 @@ func TestKeptRowsAreReleased(t *testing.T) {
 	cfg := Config{Upstream: pgtest.New(t, pgtest.Options{}).Addr(), TempDir: t.TempDir()}
 	for _, end := range []string{
 		`query "COMMIT"`, `query "ROLLBACK"`, `close "P" "", sync`, `bind "" "s", sync`, `execute "" 0, sync`, "disconnect",
+		`query "ROLLBACK; BEGIN"`, `query "SELECT raftable('k')"`,
+		`parse "" "SELECT raftable('k')", bind "" "", execute "", sync`,
 	} {
 		r := newSpillRig(t, cfg, spilledColumns)
 		r.play(beginBlock + fetchTwo + "sync")
