@@ -1,8 +1,7 @@
 'use strict'
 const assert = require('assert').strict
 const { promisify } = require('util')
-const [major, minor] = require('pg/package.json').version.split('.').map(Number)
-const binaryResults = major > 8 || (major === 8 && minor > 8)
+const major = parseInt(require('pg/package.json').version)
 // Unlike libpq, the driver would verify the certificate in the mode "require".
 const config = { ssl: process.env.PGSSLMODE === 'require' && { rejectUnauthorized: false } }
 const { Client } = require('pg')
@@ -86,9 +85,12 @@ async function main () {
   }
   ok('unicode')
 
-  // Parameters from a Buffer go in binary, and so do results when asked for: from version 8.9 on, the driver's 8.8 cannot.
+  // Parameters from a Buffer go in binary, and so do results when asked for.
   await db.query('SELECT raftable($1, $2)', [Buffer.from('binary'), Buffer.from('bïnär')])
   same(await one('SELECT raftable($1)', [Buffer.from('binary')]), 'bïnär')
+  // For binary results, versions such as 8.8 and 8.14 send a malformed Bind, which PostgreSQL itself rejects.
+  const binaryResults = major >= 8 && await db.query({ text: 'SELECT $1::text', values: ['x'], binary: true })
+    .then(() => true, (e) => e.code === '08P01' ? false : Promise.reject(e))
   if (binaryResults) {
     const b = await db.query({ text: 'SELECT raftable($1) AS v, raftable($2) AS w', values: [Buffer.from('binary'), 'simple'], binary: true })
     same(b.fields.map((f) => f.format), ['binary', 'binary'])

@@ -195,7 +195,7 @@ with conn.cursor() as cur:
         with cur.copy("COPY compat_psycopg3 FROM STDIN") as copy:
             copy.write_row((300, "half"))
             raise Undo
-    except psycopg.errors.QueryCanceled:
+    except (Undo, psycopg.errors.QueryCanceled):  # newer versions keep the program's own exception
         pass
 same(one("SELECT count(*) FROM compat_psycopg3 WHERE id = 300"), 0)
 same(one("SELECT raftable('simple')"), "it's \\o/")
