@@ -24,7 +24,8 @@ type PatroniOptions struct {
 // HasPatroni returns an error with a remedy if Patroni is not installed.
 func HasPatroni() error {
 	if _, err := exec.LookPath("patroni"); err != nil {
-		return errors.New("patroni was not found in PATH: install Patroni, on Debian with: apt-get install patroni")
+		return errors.New("patroni was not found in PATH: install Patroni, on Debian with: " +
+			"apt-get install patroni python3-etcd")
 	}
 	return nil
 }
