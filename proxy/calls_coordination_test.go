@@ -498,6 +498,7 @@ func TestLockInNextTransaction(t *testing.T) {
 // TestClientCheckOfLock acquires a lock with several values of client_connection_check_interval. A longer one is
 // lowered to a second until the transaction ends.
 func TestClientCheckOfLock(t *testing.T) {
+	needClientCheck(t)
 	c := connectEach(t, wiretest.NewTable())["simple"]
 	show := func() (interval string) {
 		t.Helper()

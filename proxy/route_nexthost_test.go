@@ -40,7 +40,8 @@ func TestNextHost(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			_, port, _ := net.SplitHostPort(c.addr)
 			both := "host=127.0.0.1,127.0.0.1 user=postgres dbname=postgres port=" + port + "," + worksPort
-			if out := runPsql(t, both, `\echo :PORT`); out != worksPort {
+			triesNextHost := pgtest.Version(t) >= 14 // an older libpq gives up after 57P03
+			if out := runPsql(t, both, `\echo :PORT`); triesNextHost && out != worksPort {
 				t.Errorf("psql with two hosts is connected to port %q, want %s", out, worksPort)
 			}
 			if out := runPsql(t, conninfo(c.addr, "x"), "SELECT 1"); !strings.Contains(out, c.want) {

@@ -5,6 +5,8 @@ import (
 	"crypto/tls"
 	"errors"
 	"io"
+	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -37,6 +39,17 @@ var encryptionRequests = []struct {
 		"N S 08P01", "N N 08P01"},
 }
 
+// postgresVariants lists the other responses that some versions of PostgreSQL send in place of an expected response.
+// They do not apply to the proxy.
+var postgresVariants = map[string][]string{
+	// After early data, version 13 sends an error without an SQLSTATE, and recent minor versions skip the handshake.
+	"S 08P01":   {"S ", "S connection closed"},
+	"N 08P01":   {"N "},
+	"N N 08P01": {"N N "},
+	// Older minor versions decline alternating requests any number of times.
+	"N N 0A000": {"N N N R"},
+}
+
 func join(parts ...[]byte) []byte { return bytes.Join(parts, nil) }
 
 // TestEncryptionRequests sends valid and invalid requests for encryption to PostgreSQL and to the proxy, and
@@ -65,13 +78,8 @@ func TestEncryptionRequests(t *testing.T) {
 			}
 			t.Run(c.name+"/"+to.name, func(t *testing.T) {
 				got := requestEncryption(t, to.addr, config, c.steps)
-
-				// After early data, some minor versions of PostgreSQL close the connection instead of reporting an error.
-				mayClose := to.addr == secure.Addr() && to.want == "S 08P01"
-				if mayClose && got == "S connection closed" {
-					return
-				}
-				if got != to.want {
+				isVariant := strings.HasPrefix(to.name, "PostgreSQL") && slices.Contains(postgresVariants[to.want], got)
+				if got != to.want && !isVariant {
 					t.Errorf("the responses are %s, want %s", got, to.want)
 				}
 			})

@@ -332,7 +332,8 @@ func TestClientCertificates(t *testing.T) {
 	t.Parallel()
 	pg := sharedPostgres(t)
 	ca := newAuthority(t)
-	access := Access{ClientTLS: ca.issue("raftproxy", "127.0.0.1").clientTLS(ClientTLSRequire)}
+	// Before version 15, libpq ignores IP addresses among the alternative names.
+	access := Access{ClientTLS: ca.issue("127.0.0.1", "127.0.0.1").clientTLS(ClientTLSRequire)}
 	access.ClientTLS.CAFile = ca.file
 	_, addr := secureProxy(t, pg.Addr(), access)
 	known, unknown := ca.issue("postgres"), newAuthority(t).issue("postgres")

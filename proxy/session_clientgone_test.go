@@ -14,6 +14,7 @@ import (
 // before a set. With client_connection_check_interval, the server soon ends the statement, and nothing is
 // set. Without it, the statement runs to its end.
 func TestClientDisconnects(t *testing.T) {
+	needClientCheck(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	table := wiretest.NewTable()
@@ -81,4 +82,11 @@ func TestNumberAsTimeout(t *testing.T) {
 	w.expect("SELECT raftable('n', 1)",
 		`E S="ERROR" C="55000" M="too late" H="To set a number, write CAST(1 AS text). Wait."`)
 	w.expect("SELECT raftable('n', 100)", `E S="ERROR" C="55000" M="too late" H="Wait."`)
+}
+
+func needClientCheck(t *testing.T) {
+	t.Helper()
+	if pgtest.Version(t) < 14 {
+		t.Skip("client_connection_check_interval needs PostgreSQL 14")
+	}
 }

@@ -43,6 +43,7 @@ func TestInternalQueryFails(t *testing.T) {
 // TestLockOnWindows acquires a lock on a server that claims to run on Windows. The proxy must leave
 // client_connection_check_interval at 0, since such a server rejects other values.
 func TestLockOnWindows(t *testing.T) {
+	needClientCheck(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), Logger: testLogger(t)})
