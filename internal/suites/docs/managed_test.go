@@ -30,7 +30,8 @@ func TestManagedServer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newManagedSite(t, pooled)
-			said := s.run(t, "Connect", "Servers that pause", "Calls in triggers and views")
+			guide := sections(t, "managed.md", "Connect", "Servers that pause")
+			said := s.run(t, guide+sections(t, "companion-sql.md", "Install"))
 			if !strings.Contains(said, "\n on\n") || strings.Contains(said, "ERROR") {
 				t.Errorf("want the value on and no error, but the commands print:\n%s", said)
 			}
@@ -67,7 +68,7 @@ func newManagedSite(t *testing.T, pooled bool) *managedSite {
 	})
 	s := &managedSite{nodes: g.Nodes(), dir: t.TempDir()}
 	s.endpoint = imitateProvider(t, s.nodes[0].Postgres, filepath.Join(s.dir, "provider-ca.crt"), pooled)
-	s.run(t, "Set up the nodes")
+	s.run(t, sections(t, "managed.md", "Set up the nodes"))
 
 	settings = []string{"--config", filepath.Join(s.dir, "etc", "raftproxy.yaml"), "--upstream", s.endpoint}
 	for _, n := range s.nodes {
@@ -117,14 +118,14 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 }
 
 // run runs the commands below some headings in one shell, and returns their output.
-func (s *managedSite) run(t *testing.T, headings ...string) string {
+func (s *managedSite) run(t *testing.T, text string) string {
 	t.Helper()
 	// The nodes already form a group, so unpack takes only the shared settings from the bundle.
 	const oneMachine = `mkdir -p certs etc; scp() { :; }; chown() { :; }; systemctl() { :; }
 unpack() { tar -xOf group/db1.tar etc/raftproxy/raftproxy.yaml | sed '1,/^# From settings.yaml/d' >etc/raftproxy.yaml; }
 raftproxy() { if [ "$1" = unpack ]; then unpack; else command raftproxy "$@"; fi; }
 `
-	script := s.localize(strings.Join(blocksIn(sections(t, "managed.md", headings...)), ""))
+	script := s.localize(strings.Join(blocksIn(text), ""))
 
 	cmd := exec.CommandContext(t.Context(), "bash", "-e", "-o", "pipefail", "-c", oneMachine+script)
 	cmd.Dir = s.dir

@@ -150,11 +150,11 @@ func TestRulesWithCompanionRole(t *testing.T) {
 	s.want(t, "reports", "wiki", set, "")
 }
 
-// TestReopenedCompanion reopens the table in each way that docs/security.md names, and runs its query and its repairs.
+// TestReopenedCompanion reopens the table in each way that docs/companion-sql.md names, and runs its query and repairs.
 func TestReopenedCompanion(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
-	steps := securitySteps(t, "Grants and copies can reopen the table")
+	steps := documentedSteps(t, "companion-sql.md", "Grants and copies can reopen the table")
 	if len(steps) != 3 {
 		t.Fatalf("the section has %d code blocks, want 3", len(steps))
 	}

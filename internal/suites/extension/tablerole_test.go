@@ -64,14 +64,14 @@ func TestTableRole(t *testing.T) {
 	s.testRemovedFile(t, attached)
 }
 
-// securitySteps returns the code blocks in a section of docs/security.md.
-func securitySteps(t *testing.T, heading string) (steps []string) {
+// documentedSteps returns the code blocks in a section of the manual.
+func documentedSteps(t *testing.T, file, heading string) (steps []string) {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/security.md")
+	page, err := os.ReadFile("../../../docs/" + file)
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "### "+heading+"\n")
+	_, section, _ := strings.Cut(string(page), "## "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n##")
 	for _, block := range regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(section, -1) {
 		steps = append(steps, block[1])
@@ -80,7 +80,7 @@ func securitySteps(t *testing.T, heading string) (steps []string) {
 }
 
 func newClosedSite(t *testing.T) *closedSite {
-	s := &closedSite{dir: t.TempDir(), steps: securitySteps(t, "Turn the setting on")}
+	s := &closedSite{dir: t.TempDir(), steps: documentedSteps(t, "security.md", "Turn the setting on")}
 	for id := range uint64(2) {
 		s.configure(t, id+1, "")
 	}
