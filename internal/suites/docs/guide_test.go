@@ -64,7 +64,7 @@ func (n *network) wantChecksToStop(t *testing.T) {
 		return err != nil
 	})
 
-	for _, heading := range []string{"Upgrade a group", "Going back"} {
+	for _, heading := range []string{"Upgrade a group", "Downgrade"} {
 		steps := stepsIn(sections(t, "upgrading.md", heading))
 		script := strings.Replace(steps[stepWith(t, steps, "apt-get")].script, "--wait 10m", "--wait 1s", 1)
 		said, err := n.machines["db1"].try("set +e; cd; apt-get() { echo 'apt-get has run'; }\n" + script)

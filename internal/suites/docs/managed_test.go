@@ -117,7 +117,7 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 	})
 }
 
-// run runs the commands below some headings in one shell, and returns their output.
+// run runs the shell blocks of a text in one shell, and returns their output.
 func (s *managedSite) run(t *testing.T, text string) string {
 	t.Helper()
 	// The nodes already form a group, so unpack takes only the shared settings from the bundle.

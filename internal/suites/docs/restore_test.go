@@ -63,7 +63,7 @@ func installWithWitness(t *testing.T) *network {
 func TestRestoreAllCommits(t *testing.T) {
 	need.Night(t, "it installs three machines, and restores the cluster twice")
 	t.Parallel()
-	page := sections(t, "patroni.md", "Restore a backup")
+	page := sections(t, "patroni.md", "Restore and point-in-time recovery")
 	for _, prose := range []string{"copy `0*` and `archive_status`", "empty the directories of the tablespaces"} {
 		if !strings.Contains(page, prose) {
 			t.Fatalf("the test follows the words %q, which the manual lacks", prose)
@@ -112,7 +112,7 @@ openssl x509 -in /mnt/db1/group/etcd/ca.crt -signkey /mnt/db1/group/etcd/ca.key 
 sleep 2 # until it has expired
 sed -Ei "\|patroni/etcd-ca.crt|s/[0-9a-f]{64}/$(sha256sum <$ca | cut -c -64)/" /etc/raftproxy/unpacked.yaml`
 
-// replaceExpiredAuthority follows "An authority has expired", with the primary on db1 and the witness db3.
+// replaceExpiredAuthority follows "A CA certificate has expired", with the primary on db1 and the witness db3.
 func (n *network) replaceExpiredAuthority(t *testing.T) {
 	t.Helper()
 	n.run(t, "db1", patronictl+"edit-config --force -s postgresql.use_unix_socket=null")
@@ -123,7 +123,7 @@ func (n *network) replaceExpiredAuthority(t *testing.T) {
 	})
 	n.follow(t, step{n.names(), "systemctl restart raftproxy"}) // which ends Patroni's verified connections
 
-	steps := stepsIn(sections(t, "machines.md", "Replace all secrets"))
+	steps := stepsIn(sections(t, "machines.md", "Rotate all secrets"))
 	// patronictl retries forever.
 	if out, err := n.machines["db1"].try("timeout 20 " + steps[0].script); err == nil {
 		t.Fatalf("edit-config works with an expired authority: %s", out)
@@ -133,7 +133,7 @@ func (n *network) replaceExpiredAuthority(t *testing.T) {
 	n.follow(t, steps[stepWith(t, steps, "mv group")])
 	n.follow(t, steps[stepWith(t, steps, "raftproxy init"):passwords]...)
 	n.changePasswords(t, steps[passwords])
-	n.follow(t, stepsIn(sections(t, "runbooks.md", "An authority has expired"))...)
+	n.follow(t, stepsIn(sections(t, "runbooks.md", "A CA certificate has expired"))...)
 	n.follow(t, steps[0])
 	n.waitForCluster(t)
 }
@@ -163,15 +163,15 @@ func (n *network) now(t *testing.T) moment {
 	return moment{time, rows}
 }
 
-// restore follows "Restore a backup". The operator inspects each moment, and keeps the last. A setting that is newer
-// than the backup must survive, and so must the old data directories.
+// restore follows "Restore and point-in-time recovery". The operator inspects each moment, and keeps the last.
+// A setting that is newer than the backup must survive, and so must the old data directories.
 func (n *network) restore(t *testing.T, moments ...moment) {
 	t.Helper()
 	servers := n.waitForCluster(t)
 	n.run(t, "db1", patronictl+"edit-config --force -p work_mem=7MB\n"+
 		"until grep -q 7MB /var/lib/postgresql/patroni/patroni.dynamic.json; do sleep 1; done")
 
-	steps := stepsIn(n.forInstalledVersion(t, sections(t, "patroni.md", "Restore a backup")))
+	steps := stepsIn(n.forInstalledVersion(t, sections(t, "patroni.md", "Restore and point-in-time recovery")))
 	at := func(command string) int { return stepWith(t, steps, command) }
 	slices.Reverse(servers)
 	steps[0].machines = servers // the primary is last

@@ -18,7 +18,7 @@ const copyPasswords = `for new in /etc/raftproxy/*.new /etc/patroni/*.new; do
 	cat mine >${new%.new}
 done`
 
-// replaceSecrets follows "Replace all secrets", for a lost or a leaked folder. Each secret of the old folder must work
+// replaceSecrets follows "Rotate all secrets", for a lost or a leaked folder. Each secret of the old folder must work
 // before, and fail afterwards.
 func (n *network) replaceSecrets(t *testing.T, lost bool) {
 	t.Helper()
@@ -33,7 +33,7 @@ func (n *network) replaceSecrets(t *testing.T, lost bool) {
 	before := membership()
 
 	third := n.names()[2]
-	steps := stepsIn(strings.ReplaceAll(sections(t, "machines.md", "Replace all secrets"), "db3", third))
+	steps := stepsIn(strings.ReplaceAll(sections(t, "machines.md", "Rotate all secrets"), "db3", third))
 	unused := stepWith(t, steps, "mkdir")
 	if lost {
 		unused = stepWith(t, steps, "mv group")
