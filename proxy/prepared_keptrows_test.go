@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/testing/disktest"
+	"github.com/raftproxy/raftproxy/internal/testing/disktest" //nolint:depguard // for a real full disk
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
@@ -117,7 +117,7 @@ func TestConcurrentSpills(t *testing.T) {
 	var running sync.WaitGroup
 	for range sessions {
 		r := limitRig{wireConn: dialWire(t, addr)}
-		r.succeed(query(fmt.Sprintf("CREATE TEMP TABLE t AS SELECT 'k' || g AS k FROM generate_series(1, %d) g", spilledRows)))
+		r.succeed(query(fmt.Sprintf("CREATE TEMP TABLE t (k) AS SELECT g::text FROM generate_series(1, %d) g", spilledRows)))
 		r.succeed(encodeLines(t, `parse "s" "DELETE FROM t RETURNING `+spilledColumns+`"`, "sync"))
 		clients = append(clients, r)
 	}
@@ -128,7 +128,8 @@ func TestConcurrentSpills(t *testing.T) {
 
 	var disk unix.Statfs_t
 	err := unix.Statfs(dir, &disk)
-	if free := disk.Bavail * uint64(disk.Bsize); err != nil || free < diskReserve+snapshot || mappedFiles(t, dir) != files {
+	free := disk.Bavail * uint64(disk.Bsize)
+	if err != nil || free < diskReserve+snapshot || mappedFiles(t, dir) != files {
 		t.Errorf("%d files leave %d MiB free: %v", mappedFiles(t, dir), free>>20, err)
 	}
 	for _, r := range clients {
