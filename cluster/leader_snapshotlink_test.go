@@ -43,7 +43,11 @@ func startLagging(t *testing.T, size int) *lagging {
 	for i := range 20 {
 		mustSet(t, l.nodes[l.first], fmt.Sprint(i), strings.Repeat("x", size))
 	}
-	time.Sleep(2 * time.Second) // the log is compacted
+
+	// The leader's snapshot must contain all values, whichever member leads.
+	time.Sleep(time.Second)
+	l.nodes[l.first].raft.Snapshot()
+	time.Sleep(time.Second) // the log is compacted
 	return l
 }
 
@@ -98,9 +102,13 @@ func TestLeaderThatCannotSendSnapshot(t *testing.T) {
 			s.Host(fmt.Sprint(l.first)).LoseAbove(4000)
 			s.Cut(func(from, to string) bool { return from == fmt.Sprint(l.first) && to == fmt.Sprint(l.other) })
 			s.SetLinks(func(string, string) simnet.Link { return simnet.Link{} })
-			// The stream's patience of 10 s comes first.
-			if took, limit := l.timeToWrite(l.other), 10*time.Second+resumeLimit; took > limit {
+
+			// The stream times out first. Dragonboat then waits for ten ticks and a random backoff before it retries.
+			const streamTimeout, retryDelay = 10 * time.Second, 2 * time.Second
+			if took, limit := l.timeToWrite(l.other), streamTimeout+retryDelay+resumeLimit; took > limit {
 				t.Errorf("writes resumed after %v, want at most %v", took, limit)
+			} else if took < streamTimeout {
+				t.Errorf("writes resumed after %v, so the transfer has not stalled", took)
 			}
 		})
 	})
