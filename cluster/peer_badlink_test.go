@@ -201,6 +201,7 @@ func TestCatchUpOnSlowLink(t *testing.T) {
 			t.Parallel()
 			onlySimulated(t, func(t *testing.T, s *simulation) {
 				g := startGroup(t, 3, tc.change)
+				g.chooseLeader(1, 1) // the other members would take their snapshots before the last keys
 				leader := g.nodes[g.leader()]
 				late := nextMember(leader.cfg.Number)
 				g.stop(late)

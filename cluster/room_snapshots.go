@@ -43,11 +43,17 @@ func (n *Node) logIsLong() bool {
 	log, _ := n.raft.LogState()
 	entries := log.Applied - min(log.Applied, n.raft.SnapshotIndex())
 	maxEntries, maxBytes := n.cfg.logLimits(int64(n.fsm.SnapshotSpace()) - state.SnapshotReserve)
-	if entries > maxEntries {
+	share := snapshotShare(n.cfg.Number)
+	if float64(entries) > share*float64(maxEntries) {
 		return true
 	}
-	return (log.SinceSnapshot > maxBytes || n.startIsSlow()) && n.ready.serving()
+	return (float64(log.SinceSnapshot) > share*float64(maxBytes) || n.startIsSlow()) && n.ready.serving()
 }
+
+// snapshotShare returns the share of the log's limits at which a member takes a snapshot: 100% for member 1, 93% for
+// member 2, 86% for member 3, and then again 100%. All members have the same log, so with equal thresholds they would
+// all be busy at once.
+func snapshotShare(number uint64) float64 { return 1 - 0.07*float64((number-1)%3) }
 
 // logLimits returns the length of the log that calls for a snapshot of the given size in bytes. Beyond the default
 // quota, a limit that has its default grows in proportion to the size, so that the cost of snapshots for each write

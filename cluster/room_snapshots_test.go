@@ -439,3 +439,22 @@ func TestRestartKeepsSizeOfLog(t *testing.T) {
 		}
 	})
 }
+
+// TestSnapshotsAreStaggered: each member takes its snapshot at another entry, and none after the limit.
+func TestSnapshotsAreStaggered(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		const limit = 100
+		g := startGroup(t, 3, func(c *Config) { c.SnapshotEntries = limit })
+		for g.nodes[1].writer.Applied() <= limit {
+			mustSet(t, g.nodes[1], "k", "v")
+			s.pass(2 * watchInterval)
+		}
+		s.pass(time.Second)
+
+		at := func(id uint64) uint64 { return g.nodes[id].raft.SnapshotIndex() }
+		if at(3) < limit*8/10 || at(2) < at(3)+3 || at(1) < at(2)+3 {
+			t.Errorf("the members have taken their snapshots at %d, %d and %d", at(1), at(2), at(3))
+		}
+	})
+}

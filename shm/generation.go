@@ -16,10 +16,15 @@ const (
 )
 
 const (
-	// defaultStep is the number of bytes that each step copies at least. That takes less than a millisecond.
+	// defaultStep is the number of bytes that a move copies from one Step to the next, at least. That takes less than a
+	// millisecond.
 	defaultStep = 256 << 10
+	// commitsPerStep is the number of small commits that together copy as much as one Step.
+	commitsPerStep = 8
 	// moveFactor is the number of bytes that a move copies for each written byte, unless memory is scarce.
-	moveFactor = 8
+	moveFactor = 4
+	// slotsFactor is the same for allocating the slots. With less, batches of small keys leave little time for the copy.
+	slotsFactor = 16
 )
 
 // wasteLimit returns the value of used from which the file is wasteful. Dead records then take at least as much space
@@ -45,9 +50,22 @@ func (t *table) moveIsDue() bool {
 }
 
 // Step does a small part of the table's move to a new file, if one is due, and reports whether more steps are needed.
-// Each Commit does a step, too. A caller that may stop committing must call Step regularly, or both files keep their
-// memory.
+// Each Commit does a smaller part, which counts towards the next Step. A caller that may stop committing must call Step
+// regularly, or both files keep their memory.
 func (w *Writer) Step() (more bool) {
+	work := w.o.step
+	if w.move != nil {
+		work -= min(work, w.move.copied)
+	}
+	more = w.advance(work)
+	if more {
+		w.move.copied = 0
+	}
+	return more
+}
+
+// advance is like Step, and copies about work bytes, or more if the writes require that.
+func (w *Writer) advance(work uint64) (more bool) {
 	if w.closed {
 		return false
 	}
@@ -58,7 +76,7 @@ func (w *Writer) Step() (more bool) {
 	case w.recreate.Swap(false):
 		w.compact()
 	case w.move != nil || (t.moveIsDue() && !t.atOnce && !fitsOneStep):
-		if err := w.stepMove(); err != nil {
+		if err := w.stepMove(work); err != nil {
 			w.dropMove()
 		}
 	case t.used >= max(t.wasteLimit(), t.compactAt):
@@ -68,14 +86,14 @@ func (w *Writer) Step() (more bool) {
 }
 
 // stepMove begins or continues a move, and switches to the next generation after the last step.
-func (w *Writer) stepMove() error {
+func (w *Writer) stepMove(work uint64) error {
 	if w.move == nil {
 		if err := w.beginMove(); err != nil {
 			w.t.atOnce = true
 			return err
 		}
 	}
-	if err := w.move.step(w.o.step); err != nil || !w.move.done() {
+	if err := w.move.step(work); err != nil || !w.move.done() {
 		return err
 	}
 	return w.endMove()

@@ -14,6 +14,7 @@ type move struct {
 	from, to  *table
 	allocated uint64   // bytes of to's header and slots that have memory
 	cursor    uint64   // first slot of from that is not copied yet
+	copied    uint64   // bytes of records since the last Writer.Step
 	versions  []uint64 // reused for each slot
 
 	// The move keeps pace with the writes, so that it ends before from reaches either of these marks.
@@ -43,7 +44,7 @@ func (m *move) step(work uint64) error {
 
 	// The slots of millions of keys are too large for one step.
 	if arena := m.to.m.arena; m.allocated < arena {
-		m.allocated = min(arena, m.allocated+work+moveFactor*written)
+		m.allocated = min(arena, m.allocated+work+slotsFactor*written)
 		if err := m.to.mem.allocate(m.allocated); err != nil || m.allocated < arena {
 			return err
 		}
@@ -75,6 +76,7 @@ func (m *move) copySlots(end, work uint64) error {
 				return err
 			}
 			read += r.size()
+			m.copied += r.size()
 		}
 	}
 

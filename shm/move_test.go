@@ -121,6 +121,27 @@ func TestMoveKeepsPace(t *testing.T) {
 	c.check()
 }
 
+// TestCommitsCountTowardsStep: light writes do not speed up a move, and an idle writer keeps the full speed.
+func TestCommitsCountTowardsStep(t *testing.T) {
+	const step = 8 << 10
+	c := newChurn(t, Options{Path: smallOptions(t).Path, step: step})
+	for i := 0; c.w.move == nil || c.w.move.cursor == 0; i++ {
+		c.set(i%5000, 100)
+	}
+	c.w.Step()
+
+	for _, commits := range []int{0, commitsPerStep / 2, 0} {
+		before := c.w.move.to.used
+		for range commits {
+			c.set(0, 100)
+		}
+		c.w.Step()
+		if copied := c.w.move.to.used - before; copied < step*3/4 || copied > step*5/4 {
+			t.Errorf("%d commits and a step copy %d bytes, want about %d", commits, copied, step)
+		}
+	}
+}
+
 // TestEventsDuringMove checks the content and the files after each event that can end a move.
 func TestEventsDuringMove(t *testing.T) {
 	must := func(c *churn, err error) {
