@@ -228,6 +228,9 @@ copy_checkout() {
 	tar --create --exclude=./{.git,.demo,bin,tls} --exclude={.env,'*compose.override.y*ml',node_modules} . |
 		tar --extract --directory "$work/checkout"
 	unset COMPOSE_FILE
+
+	# Without a name of its own, the image belongs to the project, so the user's raftproxy:latest is left alone.
+	sed -i '/^ *image: raftproxy:latest$/d' "$work"/checkout/{.,deploy/failover}/docker-compose.yml
 }
 
 # start_group DIRECTORY changes to a directory of the copy, and starts the containers of its compose file.
