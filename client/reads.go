@@ -7,7 +7,7 @@ import (
 )
 
 // These methods repeat the embedded reader's methods, which "go doc" would not list. They have value receivers, because
-// embedding gives them to both Table and *Table.
+// the embedded methods are promoted to both Table and *Table.
 
 // Get appends the value of key to dst, and allocates only if dst has to grow. If the key does not exist, or after
 // Close, it returns dst and false. It reads this node's replica: call [Table.Sync] first for a linearizable read.
