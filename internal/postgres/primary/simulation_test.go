@@ -126,8 +126,12 @@ func (s *simulation) lookup(ctx context.Context, host string) ([]string, error) 
 		<-ctx.Done()
 		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
 	}
-	time.Sleep(time.Duration(s.dnsDelay.Load()))
-	return []string{fmt.Sprint(ip)}, nil
+	select {
+	case <-time.After(time.Duration(s.dnsDelay.Load())):
+		return []string{fmt.Sprint(ip)}, nil
+	case <-ctx.Done():
+		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
+	}
 }
 
 // told returns the roles that the node has last reported.
