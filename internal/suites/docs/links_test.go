@@ -141,7 +141,7 @@ func TestDocumentedStoreErrors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, table, _ := strings.Cut(string(page), "| the error contains | remedy |\n|---|---|\n")
+	_, table, _ := strings.Cut(string(page), "| the error contains | fix |\n|---|---|\n")
 	table, _, _ = strings.Cut(table, "\n\n")
 	if strings.Count(table, "\n") < 5 {
 		t.Fatalf("the table of errors is only %q", table)
