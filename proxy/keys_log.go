@@ -59,5 +59,5 @@ func (c *calls) logManyKeys(v *sqlrewrite.Value, s *selected, ranges []sqlrewrit
 		return // another session was faster
 	}
 	withLogin(line, c.s.user, c.s.database).Str("near", sqlstate.Printable(v.Near)).Int("bytes", bytes).
-		Str("help", manyKeysHelp).Msg(message)
+		Int("calls", len(s.of.rw.Calls)).Str("help", manyKeysHelp).Msg(message)
 }

@@ -53,6 +53,9 @@ func TestLogOfManyKeys(t *testing.T) {
 				if !hasAll || strings.Contains(line, "secret") || strings.Contains(line, "+ 4711") {
 					t.Errorf("the line is %s, want %q, the call and the link, but no constants", line, c.message)
 				}
+				if calls := `"calls":` + itoa(strings.Count(c.sql, "raftable(")) + ","; !strings.Contains(line, calls) {
+					t.Errorf("the line is %s, want %s", line, calls)
+				}
 			}
 		})
 	}

@@ -155,22 +155,16 @@ func TestTenantsBehindPooler(t *testing.T) {
 // TestPlanModeIsRestored checks plan_cache_mode in and after a key that the server evaluates first.
 func TestPlanModeIsRestored(t *testing.T) {
 	clients, direct := newPooledClients(t)
-	c, next := clients[0], clients[1]
+	c := clients[0]
 	direct.run(`CREATE FUNCTION slow_key(text) RETURNS text LANGUAGE plpgsql IMMUTABLE
 		AS $$BEGIN PERFORM pg_sleep(600); RETURN $1; END$$`)
-	expectMode := func(c *pooledClient, when, want string) {
-		t.Helper()
-		if mode := c.run("SHOW plan_cache_mode"); mode != want {
-			t.Errorf("%s, plan_cache_mode is %s, want %s", when, mode, want)
-		}
-	}
 
 	const ownMode = "SELECT raftable(replace(current_setting('plan_cache_mode'), $1, 'rate/ann'))::int"
 	if value, sent := c.sent(ownMode, "auto"); value != "7" || sent > 100 {
 		t.Errorf("a key with plan_cache_mode yields %q and sends %d bytes, want 7 and one key", value, sent)
 	}
 
-	for name, run := range map[string]func() (ok bool){
+	expectRestoredPlanMode(t, clients, "force_generic_plan", map[string]func() bool{
 		"a success": func() bool {
 			return c.get(sendUnnamed, "SELECT raftable(rate_key($1))::int FROM users", "ann") == "8"
 		},
@@ -179,30 +173,49 @@ func TestPlanModeIsRestored(t *testing.T) {
 			return failedWith(err, "22012")
 		},
 		"a cancel request": func() bool {
-			done := make(chan error, 1)
-			go func() {
+			return c.cancelSleep(direct, func() error {
 				_, err := c.try(t.Context(), sendUnnamed, "SELECT raftable(slow_key($1))::int FROM users", "a")
-				done <- err
-			}()
-			eventually(t, "the key is being evaluated", func() bool {
-				return direct.run("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "1"
+				return err
 			})
-			return c.CancelRequest(t.Context()) == nil && failedWith(<-done, "57014")
 		},
-	} {
+	})
+}
+
+// cancelSleep cancels a statement when it has reached pg_sleep, and reports whether it fails with 57014.
+func (c *pooledClient) cancelSleep(direct *computedSession, run func() error) bool {
+	done := make(chan error, 1)
+	go func() { done <- run() }()
+	eventually(c.t, "the statement sleeps", func() bool {
+		return direct.run("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") == "1"
+	})
+	return c.CancelRequest(c.t.Context()) == nil && failedWith(<-done, "57014")
+}
+
+// expectRestoredPlanMode checks plan_cache_mode after statements of the first client, each alone and in a transaction
+// with a local mode. Each function runs a statement, and reports whether it has ended as its name says.
+func expectRestoredPlanMode(t *testing.T, clients [2]*pooledClient, local string, statements map[string]func() bool) {
+	c, next := clients[0], clients[1]
+	expectMode := func(c *pooledClient, when, want string) {
+		t.Helper()
+		if mode := c.run("SHOW plan_cache_mode"); mode != want {
+			t.Errorf("%s, plan_cache_mode is %s, want %s", when, mode, want)
+		}
+	}
+
+	for name, run := range statements {
 		if !run() {
 			t.Fatalf("the statement does not end with %s", name)
 		}
 		expectMode(next, "for the next client after "+name, "auto")
 
-		c.run("BEGIN; SET LOCAL plan_cache_mode = force_generic_plan; SAVEPOINT s")
+		c.run("BEGIN; SET LOCAL plan_cache_mode = " + local + "; SAVEPOINT s")
 		if !run() {
 			t.Fatalf("in a transaction, the statement does not end with %s", name)
 		}
 		if c.TxStatus() == 'E' {
 			c.run("ROLLBACK TO s")
 		}
-		expectMode(c, "in the transaction after "+name, "force_generic_plan")
+		expectMode(c, "in the transaction after "+name, local)
 		c.run("COMMIT")
 		expectMode(next, "for the next client after a transaction with "+name, "auto")
 	}
@@ -218,6 +231,7 @@ func failedWith(err error, state string) bool {
 func TestNoLitterBehindPooler(t *testing.T) {
 	clients, direct := newPooledClients(t)
 	direct.run("CREATE EXTENSION pg_stat_statements")
+	clients[0].setLargeValue()
 	const marker = "zz" // it is in each new value
 
 	play := func(round int) {
@@ -233,6 +247,7 @@ func TestNoLitterBehindPooler(t *testing.T) {
 				}
 				c.get(mode, s.sql, changing.Replace(s.params))
 			}
+			c.get(mode, "VALUES "+bulkRows("$1"), word)
 			playTransaction(c, mode, word, round)
 		}
 	}

@@ -17,7 +17,7 @@ import (
 // lateColumns returns Rewrite.Late. All lookups of a statement share one value, so either all are late or none is.
 func (w *rewriter) lateColumns() (columns []int) {
 	sendsRows := !w.explain && !w.storesRows && w.declares == ""
-	if !sendsRows || w.literals || len(w.outputs) > 0 || len(w.targets) > maxRestricted {
+	if !sendsRows || w.literals || len(w.outputs) > 0 || w.isBulk() {
 		return nil
 	}
 	if t := w.traitsOf(); t.configures || t.rollsUp { // client_encoding may change, and grouping sets may have positions
