@@ -8,7 +8,7 @@ import (
 // shape returns a query like those of reporting tools, ORMs and query builders: nested queries, several kinds
 // of groups, and window functions. ordered reports whether its rows have a fixed order.
 func (g *grammar) shape(depth int) (text string, ordered bool) {
-	switch g.r.IntN(12) {
+	switch g.r.IntN(13) {
 	case 0: // count() of Django
 		inner, _ := g.query(depth)
 		return "SELECT COUNT(*) FROM (" + inner + ") subquery", true
@@ -52,6 +52,8 @@ func (g *grammar) shape(depth int) (text string, ordered bool) {
 		return g.groupingSets(depth)
 	case 10:
 		return g.windows(depth)
+	case 11:
+		return g.groupedBySet(depth)
 	}
 	return g.chain(depth)
 }
@@ -108,6 +110,25 @@ func (g *grammar) groupingSets(depth int) (text string, ordered bool) {
 		text += " HAVING " + g.pick("count(*) > 0", "grouping("+a+") = 0", a+" IS NOT NULL", "max(d.c1) <> raftable('on')")
 	}
 	return text + g.pick("", " ORDER BY 1, 2, 3, 4"), false
+}
+
+// groupedBySet returns a query that groups by a set-returning function around a call. If the planner does not
+// recognize that function within an output column, it expands the set twice.
+func (g *grammar) groupedBySet(depth int) (text string, ordered bool) {
+	defer func(before bool) { g.positional = before }(g.positional)
+	g.positional = true
+	g.texts, g.ints = []string{"t.k", "t.flag"}, []string{"t.id"}
+
+	call := g.pick(g.get(depth), "raftable("+g.pick(g.texts...)+")", "raftable('p/' || t.id)")
+	by := fmt.Sprintf(g.pick("unnest(ARRAY[%s, 'x'])", "unnest(string_to_array(%s || ',x', ','))",
+		"regexp_split_to_table(%s || ' x', ' ')", "either(%s, 'x')", "(%s ### 'x')"), call)
+	text = "SELECT " + g.pick(by, "upper("+by+")", by+" || count(*)") + ", count(*) FROM t"
+	if g.oneIn(3) {
+		text += " WHERE " + g.bool(0)
+	}
+
+	order, ordered := g.order(2)
+	return text + " GROUP BY " + by + g.pick("", "", ", t.flag") + order, ordered
 }
 
 // windows returns a query with window functions whose results do not depend on the order of equal rows.
