@@ -86,7 +86,7 @@ func TestWideUtilityStatements(t *testing.T) {
 		calls, maxCopies int
 	}{
 		{"CREATE TABLE AS", "CREATE TABLE wide AS SELECT %s FROM teams; COPY wide TO STDOUT", 56, 80},
-		{"COPY", "COPY (SELECT %s FROM teams) TO STDOUT", 14, 180},
+		{"COPY", "COPY (SELECT %s FROM teams) TO STDOUT", 14, 150},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			columns := repeated(c.calls, "right(raftable('page/' || id + #), 3) AS c#")
