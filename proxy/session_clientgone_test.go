@@ -58,15 +58,32 @@ func TestNumberAsTimeout(t *testing.T) {
 	pg := sharedPostgres(t)
 	table := wiretest.NewTable()
 	table.Put("there", "1")
+	table.Put("empty", "")
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
 
 	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, ` +
-		`with a time limit of 5 ms" H="To set a number, write CAST(5 AS text)."`
+		`with a time limit of 5 ms" H="To set a number, write CAST(5 AS text). ` +
+		`To read with a timeout, write timeout_ms => 5."`
 	w.expect("SELECT raftable('n', 5)", notice)
+
+	// None of these calls uses up the session's only notice about a large number.
+	for _, messages := range [][]byte{
+		query("SELECT raftable('there', 500), raftable('empty', 500), raftable('n', timeout_ms => 500)"),
+		encodeLines(t, `parse "" "SELECT raftable('n', $1::int)"`, `bind "" "" 500`, `execute ""`, "sync"),
+	} {
+		if said := strings.Join(w.request(messages), "\n"); strings.Contains(said, " S=") {
+			t.Errorf("%q returns %s, want no notice or error", messages, said)
+		}
+	}
+	for _, session := range []*wireConn{w, dialWire(t, addr)} {
+		session.expect("SELECT raftable('n', 500)", strings.ReplaceAll(notice, "5", "500"))
+		session.expect("SELECT raftable('n', 99)", strings.ReplaceAll(notice, "5", "99"))
+	}
 	for _, text := range []string{
 		"SELECT raftable('there', 5)",
 		"SELECT raftable('n', 500)",
+		"SELECT raftable('other', 100)",
 		"SELECT raftable('n')",
 		"SELECT raftable('n', NULL::int)",
 	} {

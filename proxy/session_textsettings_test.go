@@ -20,12 +20,13 @@ func TestHintIsAdded(t *testing.T) {
 func TestHintForWrongArguments(t *testing.T) {
 	const denial, casts = "DThere is no function of that name.", "HAdd casts."
 	for _, c := range []struct{ call, field, want string }{
-		{"raftable(unknown, boolean)", denial, "H" + argumentsHint},
+		{"raftable(unknown, boolean)", denial, "H" + textHint},
 		{"public.raftable(integer)", denial, "H" + argumentsHint},
 		{"raftable_cas(unknown, unknown)", denial, "H" + argumentsHint},
 		{"raftable_changes(boolean)", denial, "H" + argumentsHint},
 		{"raftable(unknown, unknown, ttl => unknown)", denial, "H" + expiringHint},
-		{"raftable(unknown, boolean)", casts, casts},
+		{"raftable(unknown, boolean)", casts, "H" + textHint},
+		{"raftable(boolean, unknown)", casts, casts},
 		{"raftable_typo(unknown)", denial, denial},
 		{"other.raftable(integer)", denial, denial},
 	} {

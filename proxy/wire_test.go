@@ -228,14 +228,14 @@ func TestWire(t *testing.T) {
 					t.Fatalf("PostgreSQL responds differently (-script +postgres):\n%s", diff)
 				}
 
-				// Another known difference: on PostgreSQL 19, the proxy has its own hint for wrong arguments.
-				want := wiretest.WithoutCastAdvice(version, s.want)
+				// Another known difference: the proxy has its own hints for wrong arguments.
+				want := wiretest.WithoutAdvice(version, s.want)
 				for i, way := range ways {
 					if (number+i)%way.every != 0 || (way.to.noFastPath && slices.Contains(fastPathOnly, name)) {
 						continue
 					}
 					table.Fill(nil, nil)
-					got := wiretest.WithoutCastAdvice(version, play(t, way.to, cuts[way.cut], s))
+					got := wiretest.WithoutAdvice(version, play(t, way.to, cuts[way.cut], s))
 					if diff := cmp.Diff(want, got); diff != "" {
 						t.Errorf("%s: the proxy responds differently (-postgres +proxy):\n%s", way.name, diff)
 					}

@@ -297,7 +297,7 @@ func (p *play) step(s *step, table map[string]string) {
 		p.said = append(p.said, nil)
 		return
 	case s.ours:
-		said := wiretest.WithoutCastAdvice(p.w.version, p.w.behind.session.playStep(e, mode, nil))
+		said := wiretest.WithoutAdvice(p.w.version, p.w.behind.session.playStep(e, mode, nil))
 		p.said = append(p.said, said)
 		if mode == modeSimple {
 			p.compare(s.want, shortened(said, s.want))
@@ -471,7 +471,7 @@ var namedParameter = regexp.MustCompile(`[=:][>=]\s*\$\d`)
 // notation, PostgreSQL and the proxy may report different ones of them as missing.
 func (p *play) withoutWording(said []string) (out []string) {
 	named := slices.ContainsFunc(p.c.steps, func(s *step) bool { return namedParameter.MatchString(s.text) })
-	for _, line := range wiretest.WithoutCastAdvice(p.w.version, said) {
+	for _, line := range wiretest.WithoutAdvice(p.w.version, said) {
 		line = wrongKind.ReplaceAllString(signature.ReplaceAllString(line, "$1()"), "$1")
 		line = splitHint.ReplaceAllString(line, `H="$1 `)
 		if named {

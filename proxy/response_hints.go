@@ -1,0 +1,165 @@
+package proxy
+
+import (
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
+	"github.com/raftproxy/raftproxy/internal/sqlstate"
+	"github.com/raftproxy/raftproxy/sqlrewrite"
+)
+
+// This file has the hints that replace PostgreSQL's own in errors about calls.
+
+// integerHint is for a call that the proxy has rewritten as a set, but whose second argument is an integer according to
+// PostgreSQL. With an integer, the call would be a get with a time limit.
+const integerHint = "raftproxy cannot tell whether this integer is a value or a time limit. " + integerForms
+
+var takenForSet = regexp.MustCompile(`raftable\((unknown|text|character|character varying), (integer|smallint)\)`)
+
+// serverSideReply is for errors in calls that PostgreSQL runs by itself: in definitions, functions and DO blocks.
+var serverSideReply = reply{
+	hint: "raftproxy does not see calls in definitions, functions and DO blocks. The call did not run. " +
+		"Send the call from the client, or install or update raftproxy's extension or its functions for managed " +
+		"servers in the search_path.",
+}
+
+// notFound finds the call in the message of an error about an undefined function, in any language.
+var notFound = regexp.MustCompile(`(?:^M|[^\w.$"])((?:public\.)?raftable\w*\([^()]*\))`)
+
+// setWithTTL matches a call of raftable() with an argument that is named ttl, or with an interval as its third.
+var setWithTTL = regexp.MustCompile(`^(public\.)?raftable\((.*\bttl => |[^,]+, [^,]+, interval)`)
+
+const expiringHint = "raftable() has no ttl: its third argument is a timeout in milliseconds. " +
+	"Call raftable_expiring(key, value, ttl) to set a value that expires."
+
+const textHint = "raftable values are text. Quote the value, as in 'true', or write CAST(value AS text)."
+
+const grantHint = "raftproxy answers these calls itself, without a function in the catalog. " +
+	`To restrict access, use the table-role setting or the "raftproxy writers" command instead of GRANT and REVOKE.`
+
+// valueTypes are the types that people try to store without a cast.
+const valueTypes = `(?:boolean|smallint|integer|bigint|numeric|real|double precision|jsonb?)`
+
+var (
+	// typedArgument matches an argument with such a type, except the first argument, which is the key.
+	typedArgument = regexp.MustCompile(`(?:, |(?:value|expected) => )(` + valueTypes + `)\b`)
+	// typedValue and intervalLimit match the functions that enclose a value and a time limit in a rewritten call.
+	typedValue    = regexp.MustCompile(`pg_catalog\.textcat\((unknown, )?` + valueTypes + `[,)]`)
+	intervalLimit = regexp.MustCompile(`pg_catalog\.int4pl\(interval,`)
+	// durationAsInteger matches the end of the error for '1 hour' as an integer, in most languages.
+	durationAsInteger = regexp.MustCompile(`(?i)integer\W+\d+ ?(ms|[smhdw]|(sec|min|hour|day|week|mon|year)\w*)\b`)
+	// ownName matches a name that may belong to one of raftproxy's functions, in a message.
+	ownName = regexp.MustCompile(`(?:^M|[^\w.$])((?:public\.)?raftable\w*)`)
+)
+
+// lacksCasts reports whether a function would accept a call if its values were text. For example,
+// raftable(unknown, boolean, integer) needs a cast of the boolean.
+func lacksCasts(call string) bool {
+	for range 2 { // raftable_cas has two values
+		at := typedArgument.FindStringSubmatchIndex(call)
+		if at == nil || strings.Contains(call, "_changes(") {
+			return false
+		}
+		call = call[:at[2]] + "text" + call[at[3]:]
+		if sqlrewrite.AcceptsCall(call) {
+			return true
+		}
+	}
+	return false
+}
+
+// hintForRewritten returns the hint for the server's error e, or "" if PostgreSQL's own hint is the right one. message
+// is the message for the client.
+func (r *rewritten) hintForRewritten(e *sqlstate.Error, message string) string {
+	wrongType := e.State == sqlstate.UndefinedFunction && message != e.Message
+	badConstant := e.State == sqlstate.InvalidTextRepresentation && e.Position > 0
+	switch {
+	case wrongType && takenForSet.MatchString(message): // raftable('k', an_integer_column)
+		return integerHint
+	case wrongType && typedValue.MatchString(e.Message): // raftable('k', count(*))
+		return textHint
+	case wrongType && intervalLimit.MatchString(e.Message) && r.hasSetWithLimit(): // raftable('k', 'v', a_column)
+		return expiringHint
+	case badConstant && durationAsInteger.MatchString(message) && r.hasSetWithLimit(): // raftable('k', 'v', '1 hour')
+		return expiringHint
+	}
+	return ""
+}
+
+// hasSetWithLimit reports whether the statement sets a key with a third argument, and calls raftable() itself.
+func (r *rewritten) hasSetWithLimit() bool {
+	sets := func(c sqlrewrite.InterceptedColumn) bool { return c.Op == sqlrewrite.OpSet && c.Args+c.ExtraArgs > 2 }
+	plain := func(c sqlrewrite.Replaced) bool { return strings.HasSuffix(c.Name, "raftable") }
+	return slices.ContainsFunc(r.rw.Intercepted, sets) && slices.ContainsFunc(r.rw.Calls, plain)
+}
+
+// argumentsHint is for PostgreSQL 19, which suggests casts only for functions in its own catalog.
+const argumentsHint = "raftproxy has a function of that name, but not for these arguments. " +
+	"You might need to add explicit type casts."
+
+// hintFor returns the hint for the fields of an error about an undefined function: unseen if one of raftproxy's
+// functions accepts the call, and "" if PostgreSQL's own hint is the right one.
+func hintFor(fields []string, unseen string) string {
+	i := slices.IndexFunc(fields, isMessage)
+	if i < 0 {
+		return ""
+	}
+
+	// This routine of PostgreSQL finds the function for GRANT, REVOKE, ALTER and DROP, but not for a call.
+	if slices.Contains(fields, "RLookupFuncWithArgs") {
+		if name := ownName.FindStringSubmatch(fields[i]); name != nil && namesOwnFunction(name[1]) {
+			return grantHint
+		}
+	}
+
+	switch call := notFound.FindStringSubmatch(fields[i]); {
+	case call == nil:
+		return ""
+	case sqlrewrite.AcceptsCall(call[1]):
+		return unseen
+	case setWithTTL.MatchString(call[1]):
+		return expiringHint
+	case lacksCasts(call[1]):
+		return textHint
+	case namesOwnFunction(call[1]) && !slices.ContainsFunc(fields, isHint):
+		return argumentsHint
+	}
+	return ""
+}
+
+// setHint returns the fields of an error with a new hint.
+func setHint(fields []string, hint string) []string {
+	fields = slices.DeleteFunc(fields, isHint)
+	before := max(slices.IndexFunc(fields, isMessage), slices.IndexFunc(fields, isDetail))
+	return slices.Insert(fields, before+1, "H"+hint) // in PostgreSQL's order
+}
+
+func isMessage(field string) bool { return field[0] == pgwire.FieldMessage }
+func isDetail(field string) bool  { return field[0] == pgwire.FieldDetail }
+func isHint(field string) bool    { return field[0] == pgwire.FieldHint }
+
+// namesOwnFunction reports whether a call has the name of one of raftproxy's functions. Each name belongs to a function
+// that writes, or to one that needs no arguments.
+func namesOwnFunction(call string) bool {
+	name, _, _ := strings.Cut(strings.TrimPrefix(call, "public."), "(")
+	return slices.Contains(sqlrewrite.WritingFunctions(), name) || sqlrewrite.AcceptsCall(name+"()")
+}
+
+// ofProcedure reports whether an undefined function in an error is the procedure of a CALL statement. The position
+// shows this: no other statement can have a function name this close to its beginning. If a function ran the statement,
+// the error contains the text of the statement instead.
+func ofProcedure(fields []string) bool {
+	for _, f := range fields {
+		switch f[0] {
+		case pgwire.FieldInternalQuery:
+			return len(f) > len("qCALL") && strings.EqualFold(f[1:len("qCALL")], "CALL")
+		case pgwire.FieldPosition:
+			n, err := strconv.Atoi(f[1:])
+			return err == nil && n <= len("CALL ")+1
+		}
+	}
+	return false
+}
