@@ -145,7 +145,7 @@ func TestBulkPlans(t *testing.T) {
 			"arm of CASE":     insert("CASE WHEN "+last+" THEN # ELSE 1 / 0 END", "", "true"),
 			"arm of COALESCE": insert("# + COALESCE("+last+", 1 / 0)", "", "1"),
 			"half of BETWEEN": insert("# + ("+last+"::int BETWEEN 5 AND 1 / 0)::int", "", "1"),
-			"NULL operand":    insert("nullif("+last+"::int, 1) * (pg_backend_pid() / 0)", "", "1"),
+			"NULL operand":    insert("array_length(ARRAY["+last+"::int], 2) * (pg_backend_pid() / 0)", "", "1"),
 			"LIKE in a row":   insert("# + (SELECT id FROM users WHERE name LIKE "+last+")", "", "user/99999%"),
 		} {
 			t.Run(mode+"/"+name, func(t *testing.T) {
