@@ -44,6 +44,8 @@ type simulation struct {
 	patroni   []string     // likewise, the URLs of Patroni
 	names     sync.Map     // the IP address of each host name; "" if the lookup hangs; missingName if there is none
 	dnsDelay  atomic.Int64 // nanoseconds until a name in names is resolved
+	slowNames sync.Map     // the time.Duration that replaces dnsDelay for a name
+	lookups   atomic.Int64 // number of lookups so far
 	log       lockedLog
 	nodes     []*node
 }
@@ -116,6 +118,7 @@ func (s *simulation) launch(count int) {
 
 // lookup resolves the names in s.names. Other names are their own addresses.
 func (s *simulation) lookup(ctx context.Context, host string) ([]string, error) {
+	s.lookups.Add(1)
 	ip, ok := s.names.Load(host)
 	switch {
 	case !ok:
@@ -126,8 +129,13 @@ func (s *simulation) lookup(ctx context.Context, host string) ([]string, error) 
 		<-ctx.Done()
 		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
 	}
+
+	delay := time.Duration(s.dnsDelay.Load())
+	if own, ok := s.slowNames.Load(host); ok {
+		delay = own.(time.Duration)
+	}
 	select {
-	case <-time.After(time.Duration(s.dnsDelay.Load())):
+	case <-time.After(delay):
 		return []string{fmt.Sprint(ip)}, nil
 	case <-ctx.Done():
 		return nil, &net.DNSError{Err: "i/o timeout", IsTimeout: true}
