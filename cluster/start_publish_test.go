@@ -3,9 +3,12 @@ package cluster
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
+	"net"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
@@ -143,4 +146,47 @@ func TestLoading(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// TestLoadingWhileStalled: a node that waits for shared memory has no table yet, so it still counts as loading.
+func TestLoadingWhileStalled(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.moveLeader(1)
+		mustChangeAll(t, g.nodes[1], valuesOf("session/", 450, 20_000))
+
+		g.stop(2)
+		g.clearSharedMemory(2)
+		small := g.configs[2]
+		small.Memory = processOverhead + 16<<20
+		g.configs[2] = small
+		n := g.start(2)
+		s.pass(10 * time.Second)
+		if !n.fsm.Stalled() || !n.Loading() {
+			t.Errorf("Stalled returns %t, and Loading %t", n.fsm.Stalled(), n.Loading())
+		}
+	})
+}
+
+// TestFailedStartLeavesNoDirectory starts a new member whose Raft address is in use.
+func TestFailedStartLeavesNoDirectory(t *testing.T) {
+	t.Parallel()
+	taken, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer taken.Close()
+
+	address := taken.Addr().String()
+	cfg := Config{Number: 1, RaftAddress: address, Members: map[uint64]string{1: address}, DataDir: t.TempDir()}
+	dir := filepath.Dir(DefaultShmPath(cfg.DataDir))
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+
+	if _, err := Start(cfg); !errors.Is(err, syscall.EADDRINUSE) {
+		t.Fatalf("Start returns %v, want EADDRINUSE", err)
+	}
+	if _, err := os.Stat(dir); !os.IsNotExist(err) {
+		t.Errorf("%s is left: %v", dir, err)
+	}
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"fmt"
 	"net"
 	"os"
 	"path/filepath"
@@ -38,11 +39,19 @@ func TestReadyAfterLoading(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			began := time.Now()
 			got := time.Duration(never)
-			cancel := notifyReady(func() bool { return time.Since(began) < c.loads }, func(string) { got = time.Since(began) })
+			deadline := 90 * time.Second // systemd's default start timeout
+			cancel := notifyReady(func() bool { return time.Since(began) < c.loads }, func(state string) {
+				var more time.Duration
+				if _, err := fmt.Sscanf(state, "EXTEND_TIMEOUT_USEC=%d", &more); err == nil {
+					deadline = max(deadline, time.Since(began)+more*time.Microsecond)
+				} else if state == "READY=1" {
+					got = time.Since(began)
+				}
+			})
 			time.Sleep(c.runs)
 			cancel()
-			if got != c.want {
-				t.Errorf("%+v: READY=1 is sent after %v", c, got)
+			if got != c.want || got >= deadline {
+				t.Errorf("%+v: READY=1 is sent after %v, and the start timeout is %v", c, got, deadline)
 			}
 		})
 	}

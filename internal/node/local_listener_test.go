@@ -1,0 +1,76 @@
+package node
+
+import (
+	"errors"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/rs/zerolog"
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
+)
+
+// TestSocketReturns removes the directory of the local socket, and creates it again as the table does.
+func TestSocketReturns(t *testing.T) {
+	t.Parallel()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	const nobody = 65534
+	isRoot := os.Geteuid() == 0
+	group := os.Getegid()
+	if isRoot {
+		group = nobody
+	}
+
+	dir := t.TempDir()
+	path := filepath.Join(dir, "socket")
+	wantMissing := func(when string) {
+		t.Helper()
+		if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
+			t.Fatalf("%s, the socket is not missing: %v", when, err)
+		}
+	}
+	l, err := listenRestoring(path, group, zerolog.Nop())
+	must(err)
+	defer func() { _ = l.Close() }()
+
+	must(errors.Join(os.RemoveAll(dir), l.restore(), os.Mkdir(dir, 0o750)))
+	if isRoot {
+		must(errors.Join(os.Chown(dir, nobody, -1), l.restore(), os.Chown(dir, 0, -1)))
+		wantMissing("in another user's directory")
+	}
+
+	accepted := make(chan error, 1)
+	go func() {
+		c, err := l.Accept()
+		if err == nil {
+			err = c.Close()
+		}
+		accepted <- err
+	}()
+	poll.For(t, "the socket returns", func() error {
+		c, err := net.Dial("unix", path)
+		if err != nil {
+			return err
+		}
+		return c.Close()
+	})
+	must(<-accepted)
+
+	var got unix.Stat_t
+	must(unix.Stat(path, &got))
+	if int(got.Uid) != os.Geteuid() || int(got.Gid) != group || got.Mode&0o777 != 0o660 {
+		t.Errorf("the socket has the owner %d:%d and the mode %o", got.Uid, got.Gid, got.Mode)
+	}
+
+	must(errors.Join(l.Close(), l.restore()))
+	wantMissing("after Close")
+}
