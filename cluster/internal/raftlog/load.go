@@ -37,7 +37,9 @@ func (l *Log) load() (last record, err error) {
 	last, l.end = l.contents.replay(data, l.end, allRecords)
 
 	// A power failure can interrupt only the last record. If record 7 is invalid and record 8 follows, 7 was synced.
-	if !l.end.isTorn(l.end.rest(data)) {
+	// A record whose sectors are all intact was not interrupted either, even if it cannot be decoded.
+	rest := l.end.rest(data)
+	if _, intact := l.end.gather(nil, rest); intact || !l.end.isTorn(rest) {
 		return last, damaged("%s, record %d", nameOf(newest.number), l.end.record)
 	}
 

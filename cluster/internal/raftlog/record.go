@@ -3,6 +3,7 @@ package raftlog
 import (
 	"encoding/binary"
 	"errors"
+	"slices"
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
 )
@@ -63,8 +64,16 @@ func (r *record) appendTo(b []byte) []byte {
 	return b[:at+len(update)]
 }
 
-// readRecord decodes a record that appendTo has encoded. The result does not refer to b.
+// readRecord decodes a record that appendTo has encoded. The result does not refer to b. The only error is
+// errInvalidRecord.
 func readRecord(b []byte) (r record, err error) {
+	// The library's decoders do not check all lengths, and panic if one is out of range.
+	defer func() {
+		if recover() != nil || err != nil {
+			err = errInvalidRecord
+		}
+	}()
+
 	if len(b) < recordHead {
 		return r, errInvalidRecord
 	}
@@ -94,5 +103,25 @@ func readRecord(b []byte) (r record, err error) {
 		})
 		b = b[fileRefSize:]
 	}
-	return r, r.update.Unmarshal(b)
+
+	if !entryCountFits(b) {
+		return r, errInvalidRecord
+	}
+	return r, r.update.Unmarshal(slices.Clip(b)) // a wrong length must not reach into the spare capacity
+}
+
+// entryCountFits reports whether an encoded update is long enough for its entry count. The library allocates all
+// entries in advance, and recover cannot catch running out of memory. Like the library, it may panic on invalid input.
+func entryCountFits(update []byte) bool {
+	for range 2 { // shard ID and replica ID
+		_, n := binary.Uvarint(update)
+		update = update[n:]
+	}
+
+	hasState := update[0] != 0
+	update = update[1:]
+	if hasState {
+		update = update[4+uint64(binary.LittleEndian.Uint32(update)):]
+	}
+	return uint64(binary.LittleEndian.Uint32(update)) <= uint64(len(update)/4) // each entry begins with a u32 length
 }
