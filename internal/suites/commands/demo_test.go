@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -60,8 +61,8 @@ var (
 	shmFlag  = regexp.MustCompile(`--shm-path\x00([^\x00]+)`)
 )
 
-// startDemo runs the demo as the given user, and waits until it is ready.
-func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
+// launchDemo runs the demo as the given user, with additional environment variables.
+func launchDemo(t *testing.T, nodes int, uid int, env []string, args ...string) *demoRun {
 	t.Helper()
 	admit.Test(t, admit.Nodes)
 	tmp, err := os.MkdirTemp("/tmp", "rpdemo")
@@ -79,7 +80,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 		tmp:  tmp,
 		done: make(chan error, 1),
 	}
-	d.cmd.Env = append(os.Environ(), "TMPDIR="+tmp)
+	d.cmd.Env = slices.Concat(os.Environ(), env, []string{"TMPDIR=" + tmp})
 	d.cmd.Dir = "/"
 	d.cmd.Stdout = d.out
 	d.cmd.Stderr = d.out
@@ -92,7 +93,13 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	}
 	go func() { d.done <- d.cmd.Wait() }()
 	t.Cleanup(func() { _ = d.cmd.Process.Kill() })
+	return d
+}
 
+// startDemo runs the demo as the given user, and waits until it is ready.
+func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
+	t.Helper()
+	d := launchDemo(t, nodes, uid, nil, args...)
 	poll.For(t, "the demo", func() error {
 		select {
 		case err := <-d.done:
