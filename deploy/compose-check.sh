@@ -12,8 +12,9 @@
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
-readonly project=raftproxy-check-$$ nodes='1 2 3' manual=$PWD/docs/docker.md
+readonly project=raftproxy-check-$$ nodes='1 2 3' manual=$PWD/docs/docker.md readme=$PWD/README.md
 readonly client_timeout=30 healthy_timeout=180 session_timeout=600 daemon_timeout=60
+readonly script_timeout=1800 # a script may include the first build
 images=auto
 work=
 state=
@@ -233,12 +234,11 @@ copy_checkout() {
 	sed -i '/^ *image: raftproxy:latest$/d' "$work"/checkout/{.,deploy/failover}/docker-compose.yml
 }
 
-# start_group DIRECTORY changes to a directory of the copy, and starts the containers of its compose file.
+# start_group DIRECTORY COMMAND... changes to a directory of the copy, and starts its containers with the command.
 start_group() {
-	local log
 	cd "$work/checkout/$1"
 	started=yes
-	log=$("${compose[@]}" up -d --build 2>&1) || { tail -n 20 <<<"$log" >&2; die "compose up failed"; }
+	"${@:2}" || die "the commands that start the group failed"
 	check "the three servers are healthy" healthy wait_healthy postgres1 postgres2 postgres3
 	check "the three nodes are ready" ready wait_nodes 1 2 3
 }
@@ -446,13 +446,33 @@ docker_or_compose() {
 # as_printed SCRIPT runs commands from the manual. It prints their output only if they fail.
 as_printed() {
 	[ -n "$1" ] || die "docs/docker.md lacks the commands"
-	timeout "$session_timeout" bash -o pipefail -ec "$(declare -p project compose; declare -f docker_or_compose)
+	timeout "$script_timeout" bash -o pipefail -ec "$(declare -p project compose; declare -f docker_or_compose)
 		docker() { docker_or_compose \"\$@\"; }
 		$1" </dev/null >"$work/log" 2>&1 || { tail -n 10 "$work/log"; return 1; }
 }
 
 # follow HEADING NUMBER runs a shell block of docs/docker.md.
 follow() { as_printed "$(block "$1" sh "$2")"; }
+
+# readme_psql replaces psql in the README's block, because ports 6432 to 6434 are not published. It runs in a container,
+# and connects to the node that has the given port by default.
+readme_psql() {
+	[[ $* =~ -p\ (643[2-4]) ]] || { echo "no node has the port in: psql $*"; return 1; }
+	local node=$((BASH_REMATCH[1] - 6431))
+	docker exec -e PGPASSWORD "$(container postgres3)" psql "$@" -h "raftproxy$node" -p 6432
+}
+
+# follow_readme starts the group with the README's block. Only the block itself waits for the nodes.
+follow_readme() {
+	local script
+	script=$(sed -n '/^<!-- .*compose-check.sh/,/^```$/p' "$readme" | grep -v -e '^<!--' -e '^```') ||
+		die "README.md has no block for compose-check.sh"
+	as_printed "$(declare -f container readme_psql)
+		psql() { readme_psql \"\$@\"; }
+		${script//choose-one/$POSTGRES_PASSWORD}" || return
+	check "the README's block prints its value" ' v' grep -x ' v' "$work/log"
+	check "the README's key is deleted" '' sql 1 "SELECT raftable('k', NULL)"
+}
 
 repair() { follow 'Backup and repair' "$1"; }
 
@@ -511,7 +531,7 @@ add_file() {
 	say "$text" >"$(sed -n '1s/^# //p' <<<"$text")"
 }
 
-upgrade() { as_printed "$(grep 'To upgrade' "$manual" | grep -o 'docker compose [^`]*')"; }
+upgrade() { as_printed "$(grep '^- To upgrade' "$manual" | grep -o 'docker compose [^`]*')"; }
 
 check_web_sessions() {
 	check "a web session is stored" '' sql 2 "SELECT raftable('session/leaked', 'alice')"
@@ -719,7 +739,7 @@ export_settings
 copy_checkout
 
 say "building the image and starting three nodes with their servers"
-start_group .
+start_group . follow_readme
 check_build
 check_certificates
 check_clients
@@ -734,7 +754,7 @@ check_managed
 remove_group || die "compose down failed"
 
 say "starting three nodes with a primary and two standbys"
-start_group deploy/failover
+start_group deploy/failover as_printed 'docker compose up -d --build'
 check_build
 check_lock
 check_lease

@@ -1,0 +1,68 @@
+package docs
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// composeExamples returns the text of the files with Compose commands or settings, by name.
+func composeExamples(t *testing.T) map[string]string {
+	t.Helper()
+	names := []string{"README.md", "docs/docker.md", "docker-compose.yml", "deploy/failover/docker-compose.yml"}
+	texts := map[string]string{}
+	for _, name := range names {
+		text, err := os.ReadFile("../../../" + name)
+		must(t, err)
+		texts[name] = string(text)
+	}
+	return texts
+}
+
+// Two nodes are a quorum, so one ready node says nothing about another. Real containers rarely show the difference.
+func TestComposeExamplesWaitForTheirNodes(t *testing.T) {
+	start := regexp.MustCompile(`docker compose up -d --build\n(?:.*(?:docker|psql) .*\n)+`)
+	wait := regexp.MustCompile(`(?:for n in ([\d ]+);.* raftproxy\$n|raftproxy(\d)) raftproxy status --wait`)
+	psql := regexp.MustCompile(`psql .*-p (\d+)`)
+	nodeAt := map[string]string{"6432": "1", "6433": "2", "6434": "3"}
+
+	for name, text := range composeExamples(t) {
+		examples := start.FindAllString(text, -1)
+		if len(examples) == 0 {
+			t.Errorf("%s has no example that starts a group", name)
+		}
+		for _, example := range examples {
+			var ready []string
+			for line := range strings.Lines(example) {
+				if m := wait.FindStringSubmatch(line); m != nil {
+					ready = append(ready, strings.Fields(m[1]+m[2])...)
+				}
+				if m := psql.FindStringSubmatch(line); m != nil && !slices.Contains(ready, nodeAt[m[1]]) {
+					t.Errorf("in %s, %q may run before its node is ready", name, line)
+				}
+			}
+		}
+	}
+}
+
+// With SELinux, containers cannot read a bind mount without a label.
+func TestComposeBindMountsHaveLabels(t *testing.T) {
+	bindMount := regexp.MustCompile(`[ "]\.{0,2}/[^\s:"]+:/[^\s:"]+:?([\w,]*)`)
+	for name, text := range composeExamples(t) {
+		for _, m := range bindMount.FindAllStringSubmatch(text, -1) {
+			if !slices.Contains(strings.Split(m[1], ","), "z") {
+				t.Errorf("in %s, the mount %s lacks the z option", name, m[0][1:])
+			}
+		}
+	}
+}
+
+// podman-compose keeps a container whose image has changed, and exits with 0.
+func TestComposeUpgradeCoversPodman(t *testing.T) {
+	text := sections(t, "docker.md", "Maintaining the compose files")
+	if !regexp.MustCompile(`podman-compose.*--force-recreate`).MatchString(text) {
+		t.Error("docs/docker.md does not say that an upgrade with podman-compose needs --force-recreate")
+	}
+}
