@@ -8,20 +8,20 @@ import (
 )
 
 type certsCmd struct {
-	Init   certsInitCmd   `cmd:"" help:"Create a certificate authority: ca.crt and ca.key."`
+	Init   certsInitCmd   `cmd:"" help:"Create a CA: ca.crt and ca.key."`
 	Issue  certsIssueCmd  `cmd:"" help:"Create a certificate for one member, and its key: member-N.crt and member-N.key."`
-	Ensure certsEnsureCmd `cmd:"" help:"Create the authority and the certificates of all members, unless they exist. Each member has its own folder."`
+	Ensure certsEnsureCmd `cmd:"" help:"Create the CA and the certificates of all members, unless they exist. Each member has its own directory."`
 }
 
 // authorityDir is the flag with the directory of the authority.
 type authorityDir struct {
-	Dir string `name:"dir" default:"certs" help:"Directory of the authority."`
+	Dir string `name:"dir" default:"certs" help:"CA directory."`
 }
 
 type certsInitCmd struct {
 	authorityDir `embed:""`
-	Days         int  `name:"days" default:"${authority_days}" help:"Number of days for which the authority is valid."`
-	Force        bool `name:"force" help:"Replace an existing authority."`
+	Days         int  `name:"days" default:"${authority_days}" help:"Number of days for which the CA is valid."`
+	Force        bool `name:"force" help:"Replace an existing CA."`
 }
 
 // Run creates the authority.
@@ -44,8 +44,8 @@ func (c *certsInitCmd) Run(s streams) error {
 type certsIssueCmd struct {
 	authorityDir `embed:""`
 	Node         uint64 `name:"node" required:"" placeholder:"N" help:"Number of the member."`
-	Out          string `name:"out" placeholder:"DIR" help:"Directory for the files, with a copy of ca.crt. Default: the directory of the authority."`
-	Days         int    `name:"days" default:"${member_days}" help:"Number of days for which the certificate is valid. It expires no later than the authority."`
+	Out          string `name:"out" placeholder:"DIR" help:"Directory for the files, with a copy of ca.crt. Default: the CA directory."`
+	Days         int    `name:"days" default:"${member_days}" help:"Number of days for which the certificate is valid. It expires no later than the CA."`
 	Force        bool   `name:"force" help:"Replace existing files, to renew a certificate."`
 }
 
