@@ -13,6 +13,7 @@ set -euo pipefail
 
 cd "$(dirname "$0")/.."
 readonly project=raftproxy-check-$$ nodes='1 2 3' manual=$PWD/docs/docker.md readme=$PWD/README.md
+readonly older_builds=$PWD/docs/dev/upgrading-builds.md
 readonly client_timeout=30 healthy_timeout=180 session_timeout=600 daemon_timeout=60
 readonly script_timeout=1800 # a script may include the first build
 images=auto
@@ -426,12 +427,12 @@ check_replace() {
 	check "all nodes have the same state hash" 1 eventually 1 state_hashes
 }
 
-# block HEADING LANGUAGE NUMBER prints a code block below a heading of docs/docker.md.
+# block HEADING LANGUAGE NUMBER [PAGE] prints a code block below a heading of PAGE, by default docs/docker.md.
 block() {
 	awk -v heading="$1" -v fence='```'"$2" -v want="$3" '
 		sub(/^##+ /, "") { inside = $0 == heading }
 		/^```/ { shown = inside && $0 == fence && ++n == want; next }
-		shown' "$manual" | grep . || die "docs/docker.md has no $2 block $3 below '$1'"
+		shown' "${4:-$manual}" | grep . || die "${4:-$manual} has no $2 block $3 below '$1'"
 }
 
 # docker_or_compose replaces the docker command in the manual's scripts, so that they use the Compose under test.
@@ -445,7 +446,7 @@ docker_or_compose() {
 
 # as_printed SCRIPT runs commands from the manual. It prints their output only if they fail.
 as_printed() {
-	[ -n "$1" ] || die "docs/docker.md lacks the commands"
+	[ -n "$1" ] || die "the manual lacks the commands"
 	timeout "$script_timeout" bash -o pipefail -ec "$(declare -p project compose; declare -f docker_or_compose)
 		docker() { docker_or_compose \"\$@\"; }
 		$1" </dev/null >"$work/log" 2>&1 || { tail -n 10 "$work/log"; return 1; }
@@ -685,7 +686,7 @@ check_password() {
 	done
 	change_password "$POSTGRES_PASSWORD-3"
 	check "the stored password locks the standbys out" '' eventually '' sql 1 "$standbys"
-	check "the stored password is removed" '' follow 'Change the passwords' 2
+	check "the stored password is removed" '' as_printed "$(block 'Stored standby passwords' sh 1 "$older_builds")"
 	check "the servers are healthy without it" healthy wait_healthy postgres1 postgres2 postgres3
 	check "both standbys reconnect without it" "$expected" eventually "$expected" sql 1 "$standbys"
 	check "a commit returns after the repair" '' sql 1 'INSERT INTO t VALUES (22)'
