@@ -18,6 +18,15 @@ const (
 	socketCheckInterval = time.Second
 )
 
+// checkSocketPath returns the error that creating a socket would certainly cause, if any. A start that fails this early
+// leaves nothing in shared memory.
+func checkSocketPath(path string) error {
+	if info, err := os.Lstat(path); err == nil && info.Mode().Type() != os.ModeSocket {
+		return unix.EADDRINUSE
+	}
+	return unix.Faccessat(unix.AT_FDCWD, filepath.Dir(path), unix.W_OK|unix.X_OK, unix.AT_EACCESS)
+}
+
 // restoringListener listens on the local socket, and creates it again if it is removed. systemd's RemoveIPC removes the
 // whole directory, which then returns with the table.
 type restoringListener struct {

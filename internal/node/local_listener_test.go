@@ -74,3 +74,13 @@ func TestSocketReturns(t *testing.T) {
 	must(errors.Join(l.Close(), l.restore()))
 	wantMissing("after Close")
 }
+
+func TestCheckSocketPath(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	for path, want := range map[string]error{dir + "/socket": nil, dir + "/a/socket": unix.ENOENT, dir: unix.EADDRINUSE} {
+		if err := checkSocketPath(path); !errors.Is(err, want) {
+			t.Errorf("the error for %s is %v, want %v", path, err, want)
+		}
+	}
+}
