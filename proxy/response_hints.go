@@ -37,8 +37,8 @@ const expiringHint = "raftable() has no ttl: its third argument is a timeout in 
 
 const textHint = "raftable values are text. Quote the value, as in 'true', or write CAST(value AS text)."
 
-const grantHint = "raftproxy answers these calls itself, without a function in the catalog. " +
-	`To restrict access, use the table-role setting or the "raftproxy writers" command instead of GRANT and REVOKE.`
+const grantHint = `To restrict access to raftproxy's functions, use the table-role setting or "raftproxy writers". ` +
+	"They are in the catalog only with the extension or companion-sql: then check the argument types."
 
 // valueTypes are the types that people try to store without a cast.
 const valueTypes = `(?:boolean|smallint|integer|bigint|numeric|real|double precision|jsonb?)`
@@ -51,8 +51,8 @@ var (
 	intervalLimit = regexp.MustCompile(`pg_catalog\.int4pl\(interval,`)
 	// durationAsInteger matches the end of the error for '1 hour' as an integer, in most languages.
 	durationAsInteger = regexp.MustCompile(`(?i)integer\W+\d+ ?(ms|[smhdw]|(sec|min|hour|day|week|mon|year)\w*)\b`)
-	// ownName matches a name that may belong to one of raftproxy's functions, in a message.
-	ownName = regexp.MustCompile(`(?:^M|[^\w.$])((?:public\.)?raftable\w*)`)
+	// ownName matches a name that may belong to one of raftproxy's functions, but not to a schema, in a message.
+	ownName = regexp.MustCompile(`(?:^M|[^\w.$])((?:public\.)?raftable\w*)(?:$|[^\w.])`)
 )
 
 // lacksCasts reports whether a function would accept a call if its values were text. For example,
@@ -72,28 +72,37 @@ func lacksCasts(call string) bool {
 }
 
 // hintForRewritten returns the hint for the server's error e, or "" if PostgreSQL's own hint is the right one. message
-// is the message for the client.
-func (r *rewritten) hintForRewritten(e *sqlstate.Error, message string) string {
+// and position refer to the client's query string.
+func (r *rewritten) hintForRewritten(e *sqlstate.Error, message string, position int) string {
 	wrongType := e.State == sqlstate.UndefinedFunction && message != e.Message
-	badConstant := e.State == sqlstate.InvalidTextRepresentation && e.Position > 0
+	badConstant := e.State == sqlstate.InvalidTextRepresentation
 	switch {
 	case wrongType && takenForSet.MatchString(message): // raftable('k', an_integer_column)
 		return integerHint
 	case wrongType && typedValue.MatchString(e.Message): // raftable('k', count(*))
 		return textHint
-	case wrongType && intervalLimit.MatchString(e.Message) && r.hasSetWithLimit(): // raftable('k', 'v', a_column)
+	case !r.mayBeSetWithLimit(position):
+		return ""
+	case wrongType && intervalLimit.MatchString(e.Message): // raftable('k', 'v', a_column)
 		return expiringHint
-	case badConstant && durationAsInteger.MatchString(message) && r.hasSetWithLimit(): // raftable('k', 'v', '1 hour')
+	case badConstant && durationAsInteger.MatchString(message): // raftable('k', 'v', '1 hour')
 		return expiringHint
 	}
 	return ""
 }
 
-// hasSetWithLimit reports whether the statement sets a key with a third argument, and calls raftable() itself.
-func (r *rewritten) hasSetWithLimit() bool {
+// mayBeSetWithLimit reports whether the statement sets a key with a third argument, and the last call that begins at
+// or before an error's position is raftable() itself.
+func (r *rewritten) mayBeSetWithLimit(position int) bool {
+	var last sqlrewrite.Replaced
+	for _, c := range r.rw.Calls {
+		if last.Position < c.Position && c.Position <= position {
+			last = c
+		}
+	}
+
 	sets := func(c sqlrewrite.InterceptedColumn) bool { return c.Op == sqlrewrite.OpSet && c.Args+c.ExtraArgs > 2 }
-	plain := func(c sqlrewrite.Replaced) bool { return strings.HasSuffix(c.Name, "raftable") }
-	return slices.ContainsFunc(r.rw.Intercepted, sets) && slices.ContainsFunc(r.rw.Calls, plain)
+	return strings.HasSuffix(last.Name, "raftable") && slices.ContainsFunc(r.rw.Intercepted, sets)
 }
 
 // argumentsHint is for PostgreSQL 19, which suggests casts only for functions in its own catalog.
