@@ -290,3 +290,16 @@ func TestNoSpaceUnderFileLimit(t *testing.T) {
 	startChild(t, "file-limit", path).wait(t)
 	onlyFiles(t, path)
 }
+
+// TestFailedCreateLeavesNoFiles: the lock file would keep the caller from removing the new directory.
+func TestFailedCreateLeavesNoFiles(t *testing.T) {
+	dir := t.TempDir()
+	o := Options{Path: dir + "/table"}
+	o.newMemory = func(_, _ uint64) (memory, error) { return nil, ErrNoSpace }
+	if _, err := Create(o); !errors.Is(err, ErrNoSpace) {
+		t.Fatalf("Create returns %v, want ErrNoSpace", err)
+	}
+	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
+		t.Errorf("the directory contains %v: %v", left, err)
+	}
+}

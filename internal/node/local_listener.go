@@ -21,7 +21,7 @@ const (
 // checkSocketPath returns the error that creating a socket would certainly cause, if any. A start that fails this early
 // leaves nothing in shared memory.
 func checkSocketPath(path string) error {
-	if info, err := os.Lstat(path); err == nil && info.Mode().Type() != os.ModeSocket {
+	if _, err := os.Lstat(path); err == nil && !abandoned(path) {
 		return unix.EADDRINUSE
 	}
 	return unix.Faccessat(unix.AT_FDCWD, filepath.Dir(path), unix.W_OK|unix.X_OK, unix.AT_EACCESS)

@@ -78,7 +78,25 @@ func TestSocketReturns(t *testing.T) {
 func TestCheckSocketPath(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	for path, want := range map[string]error{dir + "/socket": nil, dir + "/a/socket": unix.ENOENT, dir: unix.EADDRINUSE} {
+	listen := func(name string) *net.UnixListener {
+		l, err := net.ListenUnix("unix", &net.UnixAddr{Name: dir + name})
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.SetUnlinkOnClose(false)
+		return l
+	}
+	_ = listen("/abandoned").Close()
+	served := listen("/served")
+	defer func() { _ = served.Close() }()
+
+	for path, want := range map[string]error{
+		dir + "/socket":    nil,
+		dir + "/abandoned": nil,
+		dir + "/served":    unix.EADDRINUSE,
+		dir + "/a/socket":  unix.ENOENT,
+		dir:                unix.EADDRINUSE,
+	} {
 		if err := checkSocketPath(path); !errors.Is(err, want) {
 			t.Errorf("the error for %s is %v, want %v", path, err, want)
 		}
