@@ -173,18 +173,22 @@ func TestBulkErrors(t *testing.T) {
 	const row = "('#', raftable('rate/' || $#))"
 	invalid, null := fmt.Sprint("$", bulkRows+1), fmt.Sprint("$", bulkRows+2)
 
-	skipped := bulk(bulkRows, "INSERT INTO orders (state, rate) VALUES %s, ("+null+" || "+invalid+"::text::date, '')", row, "x")
-	skipped.params = append(skipped.params, nil)
-	w.executedPlan(t, skipped, modeText)
+	t.Run("a NULL operand skips the cast", func(t *testing.T) {
+		s := bulk(bulkRows, "INSERT INTO orders (state, rate) VALUES %s, ("+null+" || "+invalid+"::text::date, '')", row, "x")
+		s.params = append(s.params, nil)
+		w.executedPlan(t, s, modeText)
+	})
 
-	writes := bulk(bulkRows, "SELECT raftable('new/' || k, v) FROM (VALUES %s, ("+invalid+"::text::int::text, '')) AS r (k, v)",
-		row, "x")
-	if said := w.behind.session.playStep(writes, modeText, nil); codeOf(said) != "22P02" {
-		t.Errorf("the statement returns %s, want 22P02", codeOf(said))
-	}
-	if _, found := w.table.Rows()["new/1"]; found {
-		t.Error("the failed statement has set a key")
-	}
+	t.Run("the error precedes the writes", func(t *testing.T) {
+		rows := "(VALUES %s, (" + invalid + "::text::int::text, '')) AS r (k, v)"
+		s := bulk(bulkRows, "SELECT raftable('new/' || k, v) FROM "+rows, row, "x")
+		if said := w.behind.session.playStep(s, modeText, nil); codeOf(said) != "22P02" {
+			t.Errorf("the statement returns %s, want 22P02", codeOf(said))
+		}
+		if _, found := w.table.Rows()["new/1"]; found {
+			t.Error("the failed statement has set a key")
+		}
+	})
 }
 
 // TestParallelPlans checks that a call does not prevent a parallel scan.
@@ -192,17 +196,19 @@ func TestParallelPlans(t *testing.T) {
 	need.CI(t)
 	w := workWorld(t, numbered(6, 1, "user/"))
 	const parallel = "SET LOCAL max_parallel_workers_per_gather = 1; SET LOCAL parallel_setup_cost = 0; " +
-		"SET LOCAL parallel_tuple_cost = 0; SET LOCAL min_parallel_table_scan_size = 0; "
+		"SET LOCAL parallel_tuple_cost = 0; SET LOCAL min_parallel_table_scan_size = '1MB'; " // only users is larger
 
 	const text = `SELECT count(*) FROM users WHERE name NOT IN (SELECT raftable('user/' || id) FROM teams)`
-	if plan := w.executedPlan(t, &step{text: parallel + text}, modeSimple); !plan.has("Gather") {
-		t.Errorf("the plan is not parallel: %+v", plan)
+	if plan := w.executedPlan(t, &step{text: parallel + text}, modeSimple); !plan.scansInParallel("users") {
+		t.Errorf("the scan is not parallel: %+v", plan)
 	}
 }
 
 // planNode is a node of an executed plan. Its numbers of rows are averages over its loops.
 type planNode struct {
 	Type         string  `json:"Node Type"`
+	Table        string  `json:"Relation Name"`
+	Parallel     bool    `json:"Parallel Aware"`
 	Cost         float64 `json:"Total Cost"`
 	Loops        float64 `json:"Actual Loops"`
 	Rows         float64 `json:"Actual Rows"`
@@ -221,9 +227,10 @@ func (n planNode) processed() float64 {
 	return rows
 }
 
-// has reports whether a node or one of its descendants has the given type.
-func (n planNode) has(typ string) bool {
-	return n.Type == typ || slices.ContainsFunc(n.Plans, func(child planNode) bool { return child.has(typ) })
+// scansInParallel reports whether a node or one of its descendants is a parallel scan of a table.
+func (n planNode) scansInParallel(table string) bool {
+	return (n.Table == table && n.Parallel) ||
+		slices.ContainsFunc(n.Plans, func(child planNode) bool { return child.scansInParallel(table) })
 }
 
 const sendPlans = `LOAD 'auto_explain'; SET auto_explain.log_level = notice; SET auto_explain.log_format = json;
