@@ -47,6 +47,7 @@ func TestBackendMemory(t *testing.T) {
 		{"partitions in SELECT", "price/", modeSimple, func(n int) *step { return stepf(selectPrices, n) }},
 		{"partitions in UPDATE", "price/", modeText, func(n int) *step { return stepf(updatePrices, n) }},
 		{"calls with parameters", "rate/", modeText, func(n int) *step { return insertRates(n, "$#") }},
+		{"calls with casts", "rate/", modeText, func(n int) *step { return insertRates(n, "$#::numeric") }},
 		{"calls with functions", "rate/", modePrepared, func(n int) *step { return insertRates(n, "lower($#)") }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
