@@ -124,7 +124,7 @@ grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>
 		return steps
 	}
 	n.finishGuide(t, withEdits(released("install.md", "Install raftproxy", "With Patroni")))
-	current, err := buildPackages("1.98.0", "deb")
+	current, err := upgradePackage()
 	must(t, err)
 	for _, name := range n.names() {
 		shell(t, current, "cp -r . "+n.home(name)+"/current")

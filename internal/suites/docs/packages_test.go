@@ -27,6 +27,12 @@ var packages = sync.OnceValues(func() (dir string, err error) {
 	return buildPackages("", "deb", "rpm", "tar", "library")
 })
 
+const upgradeVersion = "1.98.0"
+
+// upgradePackage builds the package to which earlier installations are upgraded. Parallel tests share it, because a
+// second build would first delete the file.
+var upgradePackage = sync.OnceValues(func() (dir string, err error) { return buildPackages(upgradeVersion, "deb") })
+
 func buildPackages(version string, what ...string) (dir string, err error) {
 	dir = filepath.Join(filepath.Dir(e2e.Program()), "packages"+version)
 	cmd := exec.Command("../../../deploy/packages.sh", append([]string{dir}, what...)...)
