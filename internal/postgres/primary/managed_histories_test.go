@@ -227,7 +227,7 @@ func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 		return byRenewal, w.now
 	case renewed && (rival || probe.refused.After(pause.at)):
 		return byRenewal, probe.refused
-	case readWhileDead && !dead:
+	case readWhileDead && !p.agents[i].stopped && !w.quorum(n):
 		return byRenewal, read
 	case !p.ownStore && p.chosen[s.run()] && w.quorum(n):
 		return byOperator, w.now
@@ -237,6 +237,17 @@ func (w *world) reasonToUse(index, i int) (reason string, at time.Time) {
 		return pause.reason, pause.at
 	}
 	return "", time.Time{}
+}
+
+// outdatedFor reports whether the group has a confirmation of an earlier leader that is new to the node. That matters
+// only if the node has confirmed the current leader, but could not store this in the group.
+func (w *world) outdatedFor(n *worldNode) bool {
+	p, own := w.patroni, n.confirmed.Record
+	if p == nil || p.holder < 0 {
+		return false
+	}
+	knowsLeader := own.Server == n.servers[p.holder].Address && own != n.stored.Record
+	return knowsLeader && w.revision != n.storedRevision && w.confirmed.Server != own.Server
 }
 
 // backend is a server for HAProxy, which is as impatient as Patroni's template allows.
