@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
@@ -118,6 +119,36 @@ func TestJoinAfterShrinking(t *testing.T) {
 			n := g.startNewcomer(s, number+1)
 			g.add(1, number+1, false)
 			wantReadySoon(t, n, begin)
+		}
+	})
+}
+
+// TestJoinWhileMemberIsDown adds a member through a node that has not heard from member 3 since its restart. The new
+// member must not vote before it has caught up, because the quorum would then depend on it.
+func TestJoinWhileMemberIsDown(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, s *simulation) {
+		g := startGroup(t, 3, nil)
+		g.stop(3)
+		g.stop(1)
+		n := g.start(1)
+		g.awaitReady()
+
+		g.startNewcomer(s, 4)
+		s.pass(2 * time.Second)
+		s.isolate(4)
+		if err := n.AddMember(within(t, 5*time.Second), 4, false); err == nil {
+			t.Error("AddMember reports that an isolated member has caught up")
+		}
+		if m := n.fsm.Members().ByNumber(4); m == nil || m.Role != command.Joining {
+			t.Fatalf("got the member %+v, want a joining member", m)
+		}
+		mustSet(t, n, "k", "v")
+
+		g.startNewcomer(s, 5)
+		g.add(1, 5, true)
+		if err := n.SetLimit(within(t, 5*time.Second), command.LimitMaxValueSize, 1000, false); err != nil {
+			t.Errorf("setting a limit: %v", err)
 		}
 	})
 }
