@@ -12,7 +12,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
-	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/cluster/internal/transport"
 )
 
 // Remains describes the data directory of a stopped member. Of several directories, the one with the highest

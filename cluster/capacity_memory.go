@@ -10,8 +10,8 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
-	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/shm"
 )

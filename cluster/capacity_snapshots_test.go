@@ -11,7 +11,7 @@ import (
 
 	"github.com/lni/vfs"
 
-	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/cluster/internal/transport"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
-	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/cluster/internal/transport"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )

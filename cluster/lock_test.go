@@ -16,8 +16,8 @@ import (
 	pb "github.com/lni/dragonboat/v4/raftpb"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
-	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/internal/holder"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/shm"

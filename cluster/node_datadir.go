@@ -5,7 +5,7 @@ import (
 	"syscall"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 )
 
 // openDataDir locks the data directory, and reads its identity or creates one.

@@ -7,8 +7,8 @@ import (
 
 	"github.com/rs/zerolog"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
-	"github.com/raftproxy/raftproxy/cluster/raft"
 )
 
 // readiness stores whether this node answers calls, and the reason if it does not.

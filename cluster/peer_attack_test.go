@@ -19,7 +19,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/internal/certs"
 	"github.com/raftproxy/raftproxy/internal/sys/durable"
 	"github.com/raftproxy/raftproxy/internal/testing/need"

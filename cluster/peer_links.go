@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/raft"
-	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/transport"
 )
 
 // This file manages the connections to other processes, and describes unreachable members for error messages.

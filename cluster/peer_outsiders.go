@@ -10,7 +10,7 @@ import (
 
 	"github.com/rs/zerolog"
 
-	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/cluster/internal/transport"
 )
 
 // Outsider is a running member of another group.

@@ -3,8 +3,8 @@ package cluster
 import (
 	"testing"
 
-	"github.com/raftproxy/raftproxy/cluster/raft"
-	"github.com/raftproxy/raftproxy/cluster/transport"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/transport"
 )
 
 // TestOvertakenStatusMessage checks that a late status message does not replace a later message of the same process.

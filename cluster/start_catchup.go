@@ -10,7 +10,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 )
 
 // catchUp determines the raft.Position that this member had reached before the current process started, and passes that

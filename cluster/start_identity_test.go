@@ -18,8 +18,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/datadir"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
-	"github.com/raftproxy/raftproxy/cluster/raft"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 

@@ -6,8 +6,8 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
-	"github.com/raftproxy/raftproxy/cluster/raft"
 )
 
 // comparison holds, for each other member, the result of the last comparison between that member's table and this

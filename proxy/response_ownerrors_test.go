@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 // TestNoCancelAfterFinishedStatement checks that the proxy sends no cancel request when a write fails in a statement

@@ -6,7 +6,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 // avoidTime is how long a standby remains the last choice for new clients after it has failed to accept a client.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/proxy/internal/netloop"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 // Encryption describes the sessions without TLS, and the logins that have failed because of the TLS settings.

@@ -11,7 +11,7 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 // SessionStatus describes a session. The client chooses User, Database and Application, which may contain any bytes.

@@ -16,7 +16,7 @@ import (
 	"github.com/rs/zerolog"
 
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 // packetWith returns a startup packet with the given names and values.

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 )
 
 // TestDuplicateStartupParameters checks that the proxy uses the same value as PostgreSQL if a startup packet repeats a

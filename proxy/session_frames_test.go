@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
-	"github.com/raftproxy/raftproxy/proxy/startup"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
 	"github.com/raftproxy/raftproxy/sqlrewrite"
 )
 

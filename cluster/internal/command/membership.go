@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 )
 
 // Member is a member of the group. ID identifies its data directory, and Number is only a name.

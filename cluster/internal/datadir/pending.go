@@ -2,7 +2,7 @@ package datadir
 
 import (
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 )
 
 // PendingMember is a new member that this node adds as soon as possible. There are two kinds:

@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/shm"
 )

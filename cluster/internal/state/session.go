@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 )
 
 // sessionState is the state that every replica keeps for the session of a member's process. It records which of the

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
-	"github.com/raftproxy/raftproxy/cluster/raft"
+	"github.com/raftproxy/raftproxy/cluster/internal/raft"
 )
 
 // TestTransactions checks the outcome of each kind of transaction.

@@ -59,7 +59,7 @@ func startGroup(t *testing.T, network *simnet.Network, size int, certificates *t
 
 	for i := range group {
 		m := &member{network: network, host: fmt.Sprint(i + 1), address: network.NewAddress()}
-		m.node = startNode(t, uint64(i+1), addresses, network.Host(m.host))
+		m.node = startNode(t, uint64(i+1), addresses, new(network.Host(m.host)))
 		group[i] = m
 	}
 

@@ -25,10 +25,10 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/raftproxy/raftproxy/cluster"
-	"github.com/raftproxy/raftproxy/cluster/transport"
 	"github.com/raftproxy/raftproxy/internal/api/etcd/pb"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
+	"github.com/raftproxy/raftproxy/internal/testing/simnet"
 )
 
 // limit is the time after which a test gives up waiting.
@@ -37,14 +37,19 @@ const limit = time.Minute
 // clientURL is the URL that the member advertises.
 const clientURL = "http://example:2379"
 
-// startNode starts a member of a new group until the test ends. network is nil for real sockets.
-func startNode(t testing.TB, number uint64, members map[uint64]string, network transport.Network) *cluster.Node {
+// startNode starts a member of a new group until the test ends. host is nil for real sockets.
+func startNode(t testing.TB, number uint64, members map[uint64]string, host *simnet.Host) *cluster.Node {
 	t.Helper()
 	dir := t.TempDir()
-	node, err := cluster.Start(cluster.Config{
+	cfg := cluster.Config{
 		Number: number, RaftAddress: members[number], Members: members, DataDir: filepath.Join(dir, "data"),
-		ShmPath: filepath.Join(dir, "table"), Logger: zerolog.Nop(), KVURL: clientURL, Network: network,
-	})
+		ShmPath: filepath.Join(dir, "table"), Logger: zerolog.Nop(), KVURL: clientURL,
+	}
+	if host != nil {
+		cfg.Network = host
+	}
+
+	node, err := cluster.Start(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
