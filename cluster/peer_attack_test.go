@@ -74,7 +74,7 @@ func frame(kind byte, payload []byte) []byte {
 
 const preamble = "raftproxy\x00\x00\x01"
 
-// handshake sends the preamble and a greeting. It returns the member's greeting, or nil if there is none.
+// handshake sends the preamble and a status message. It returns the member's status message, or nil if there is none.
 func (c *rawConn) handshake(number uint64, id raft.ID, g statusMessage) *statusMessage {
 	text, _ := json.Marshal(g)
 	b := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(nil, number), uint64(id))
@@ -163,7 +163,7 @@ func (a *attacker) connectAsMember() *rawConn {
 	c := dialRaw(a.T, a.victim.address, a.insider)
 	answer := c.handshake(a.other.number, a.other.id, statusMessage{Group: a.group})
 	if answer == nil || answer.Group != a.group {
-		a.Errorf("greeting as a member: got the answer %+v, want the group %s", answer, a.group)
+		a.Errorf("status message as a member: got the answer %+v, want the group %s", answer, a.group)
 	}
 	return c
 }
@@ -184,7 +184,7 @@ func (a *attacker) strangerAttacks() map[string]func() {
 			c.Write([]byte("\xae\x7d\x00\x64\x40\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"))
 			c.wantClosed()
 		},
-		"a set without a greeting": func() {
+		"a set without a status message": func() {
 			c := dialRaw(a.T, a.victim.address, a.outsider)
 			c.Write([]byte(preamble))
 			c.send(forwarded(a.victim.id, a.other.id, command.Append(nil, &set)))
@@ -202,7 +202,7 @@ func (a *attacker) strangerAttacks() map[string]func() {
 			c := dialRaw(a.T, a.victim.address, a.outsider)
 			answer := c.handshake(a.other.number, a.other.id, statusMessage{})
 			if a.outsider != nil && answer != nil {
-				a.Error("a client without a certificate gets a greeting")
+				a.Error("a client without a certificate gets a status message")
 			}
 			c.send(forwarded(a.victim.id, a.other.id, command.Append(nil, &set)))
 			c.wantClosed()

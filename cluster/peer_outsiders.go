@@ -104,15 +104,15 @@ const visitorGroup = "visitor"
 // visitor implements transport.Host for a process that only asks other processes which group they belong to.
 type visitor struct{}
 
-// Greeting implements transport.Host. It names a group, so that no member takes the process for a new directory that
+// StatusText implements transport.Host. It names a group, so that no member takes the process for a new directory that
 // waits to be added.
-func (visitor) Greeting() []byte { return statusMessage{Group: visitorGroup}.text() }
+func (visitor) StatusText() []byte { return statusMessage{Group: visitorGroup}.text() }
 
 // Answer implements transport.Host. A visitor accepts no connections.
-func (visitor) Answer(transport.Greeting) (text []byte, member bool) { return nil, false }
+func (visitor) Answer(transport.StatusMessage) (text []byte, member bool) { return nil, false }
 
 // Answered implements transport.Host. A visitor stores no status messages.
-func (visitor) Answered(transport.Greeting) {}
+func (visitor) Answered(transport.StatusMessage) {}
 
 // Lost implements transport.Host. A visitor has no links.
 func (visitor) Lost(_, _ uint64, _ bool) {}

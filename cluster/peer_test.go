@@ -20,7 +20,7 @@ func TestOvertakenStatusMessage(t *testing.T) {
 		{statusMessage{Group: "earlier version"}, "earlier version"},
 		{statusMessage{Group: "earlier version again"}, "earlier version again"},
 	} {
-		p.receiveStatus(transport.Greeting{Number: 2, ID: 7, Text: step.received.text()}, true)
+		p.receiveStatus(transport.StatusMessage{Number: 2, ID: 7, Text: step.received.text()}, true)
 		if got, _ := p.get(7); got.Group != step.want || got.answer.Group != step.want {
 			t.Errorf("after %+v, the groups are %q and %q, want %q", step.received, got.Group, got.answer.Group, step.want)
 		}

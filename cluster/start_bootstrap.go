@@ -158,7 +158,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 			id.FirstLevel = lowest.FirstLevel
 			id.Limits = lowest.Limits
 		})
-		b.peers.net.Greet()
+		b.peers.net.SendStatus()
 		return "waiting for the other members to store the initial membership", err
 	}
 
@@ -201,7 +201,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 		id.FirstLevel = level
 		id.Limits = command.Limits{Quota: b.cfg.Quota}
 	})
-	b.peers.net.Greet()
+	b.peers.net.SendStatus()
 	return "waiting for the other members to store the initial membership", err
 }
 
@@ -226,7 +226,7 @@ func (b *bootstrap) begin(id datadir.Identity) (waits string, err error) {
 	}
 
 	err = b.data.Change(func(id *datadir.Identity) { id.Begun = true })
-	b.peers.net.Greet()
+	b.peers.net.SendStatus()
 	return "", err
 }
 

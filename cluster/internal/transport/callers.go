@@ -22,7 +22,7 @@ const (
 )
 
 const (
-	handshakeLimit = 5 * time.Second  // timeout for the handshake and the first greeting
+	handshakeLimit = 5 * time.Second  // timeout for the handshake and the first status message
 	silenceLimit   = 10 * time.Second // timeout for any later data
 	// receiptInterval is the minimum time that must pass after a receipt or an answer before served.Read sends the next
 	// receipt.
@@ -135,8 +135,8 @@ func (t *Transport) serve(caller *caller) error {
 		return errors.New("the caller is not a raftproxy member, or its version is incompatible")
 	}
 
-	later := []frameKind{frameGreeting, frameDelta, frameMessages, frameChunk, frameNote}
-	for kinds := []frameKind{frameGreeting}; ; kinds = later {
+	later := []frameKind{frameStatus, frameDelta, frameMessages, frameChunk, frameNote}
+	for kinds := []frameKind{frameStatus}; ; kinds = later {
 		kind, payload, buf, err := readFrame(r, s.buf, kinds...)
 		s.buf = buf
 		if err == nil {
@@ -160,13 +160,13 @@ type served struct {
 	certified *tls.Conn // nil without TLS
 	meter     *meter
 	buf       []byte
-	from      Greeting // last greeting of the caller
-	member    bool     // the caller may send Raft messages and snapshots
-	traffic   *traffic // nil for a stranger
+	from      StatusMessage // last status message of the caller
+	member    bool          // the caller may send Raft messages and snapshots
+	traffic   *traffic      // nil for a stranger
 
-	greetings, answers greetings
-	deltas             bool      // the caller has sent a delta, so it expects receipts
-	repliedAt          time.Time // time of the last answer or receipt; zero during the handshake
+	statuses, answers statusCodec
+	deltas            bool      // the caller has sent a delta, so it expects receipts
+	repliedAt         time.Time // time of the last answer or receipt; zero during the handshake
 }
 
 // Read reads from the connection. First it sends a receipt for the data that has arrived, if one is due.
@@ -201,15 +201,15 @@ func (s *served) reply(kind frameKind, payload []byte) error {
 }
 
 func (s *served) handleFrame(kind frameKind, payload []byte) error {
-	if kind == frameGreeting || kind == frameDelta {
+	if kind == frameStatus || kind == frameDelta {
 		s.deltas = kind == frameDelta
-		return s.handleGreeting(payload)
+		return s.handleStatus(payload)
 	}
 	if kind == frameNote {
 		if notes := s.t.cfg.Notes; notes != nil && s.member {
 			notes.Receive(s.from.ID, payload)
 		}
-		return nil // a new member may send a note before its first greeting as a member
+		return nil // a new member may send a note before its first status message as a member
 	}
 
 	if !s.member {
@@ -236,8 +236,8 @@ func (s *served) handleFrame(kind frameKind, payload []byte) error {
 	return err
 }
 
-func (s *served) handleGreeting(payload []byte) (err error) {
-	s.from, err = s.greetings.decode(payload, s.deltas)
+func (s *served) handleStatus(payload []byte) (err error) {
+	s.from, err = s.statuses.decode(payload, s.deltas)
 	if err != nil {
 		return err
 	}
@@ -264,5 +264,5 @@ func (s *served) handleGreeting(payload []byte) (err error) {
 	if s.deltas {
 		kind = frameDelta
 	}
-	return s.reply(kind, s.answers.encode(s.t.greeting(text), s.deltas))
+	return s.reply(kind, s.answers.encode(s.t.status(text), s.deltas))
 }

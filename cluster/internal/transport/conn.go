@@ -28,10 +28,10 @@ type conn struct {
 	tcp     net.Conn
 	conn    net.Conn // tcp, or TLS over it
 	reader  *bufio.Reader
-	buf     []byte    // buffer for received frames
-	answers greetings // decodes the answers
-	peer    Greeting  // process on the other side
-	since   time.Time // end of the handshake
+	buf     []byte        // buffer for received frames
+	answers statusCodec   // decodes the answers
+	peer    StatusMessage // process on the other side
+	since   time.Time     // end of the handshake
 	closed  atomic.Bool
 	traffic *traffic
 
@@ -41,9 +41,9 @@ type conn struct {
 	// notes queues the notes that are waiting to be sent. It is nil unless this connection is an express link.
 	notes chan []byte
 
-	greetings  greetings // encodes the greetings; only one goroutine sends them
+	statuses   statusCodec // encodes the status messages; only one goroutine sends them
 	mu         sync.Mutex
-	unanswered []time.Time // times of the greetings without an answer, oldest first
+	unanswered []time.Time // times of the status messages without an answer, oldest first
 
 	// writing is a semaphore that a goroutine holds while it writes to conn. It is a channel rather than a mutex, because
 	// the fake clock of a simulation does not advance while a goroutine is blocked on a mutex.
@@ -85,8 +85,8 @@ func (t *Transport) dial(ctx context.Context, number, id uint64, address string,
 	return c, nil
 }
 
-// handshake sends the first greeting, and checks that the answering process has the expected member number and data
-// directory ID, as described for dial.
+// handshake sends the first status message, and checks that the answering process has the expected member number and
+// data directory ID, as described for dial.
 func (c *conn) handshake(number, id uint64) error {
 	if err := c.tcp.SetDeadline(time.Now().Add(answerLimit)); err != nil {
 		return err
@@ -109,7 +109,7 @@ func (c *conn) handshake(number, id uint64) error {
 	if _, err := c.conn.Write([]byte(preamble)); err != nil {
 		return err
 	}
-	if err := c.sendGreeting(); err != nil {
+	if err := c.sendStatus(); err != nil {
 		return err
 	}
 	peer, _, err := c.read(frameAnswer)
@@ -133,7 +133,7 @@ func (c *conn) handshake(number, id uint64) error {
 
 	c.peer = peer
 	c.since = time.Now()
-	if err := c.sendGreeting(); err != nil { // the first delta asks for receipts
+	if err := c.sendStatus(); err != nil { // the first delta asks for receipts
 		return err
 	}
 	return c.tcp.SetDeadline(time.Time{})
@@ -145,11 +145,11 @@ func (c *conn) close() {
 }
 
 // read reads a frame of one of the given kinds. isAnswer is false for a receipt.
-func (c *conn) read(kinds ...frameKind) (peer Greeting, isAnswer bool, err error) {
+func (c *conn) read(kinds ...frameKind) (peer StatusMessage, isAnswer bool, err error) {
 	kind, payload, buf, err := readFrame(c.reader, c.buf, kinds...)
 	c.buf = buf
 	if err != nil || kind == frameReceipt {
-		return Greeting{}, false, err
+		return StatusMessage{}, false, err
 	}
 
 	c.mu.Lock()
@@ -165,7 +165,7 @@ func (c *conn) read(kinds ...frameKind) (peer Greeting, isAnswer bool, err error
 
 // readAnswers calls answered for each answer that arrives, until the connection fails or the other side has been silent
 // for longer than limit. readAnswers then closes the connection, which also interrupts any blocked write.
-func (c *conn) readAnswers(limit time.Duration, answered func(Greeting)) error {
+func (c *conn) readAnswers(limit time.Duration, answered func(StatusMessage)) error {
 	defer c.close()
 	for {
 		if err := c.conn.SetReadDeadline(time.Now().Add(limit)); err != nil {
@@ -188,19 +188,19 @@ func (c *conn) readAnswers(limit time.Duration, answered func(Greeting)) error {
 	}
 }
 
-// backlogged reports whether a greeting has been waiting for its answer for more than half of greetInterval.
+// backlogged reports whether a status message has been waiting for its answer for more than half of statusInterval.
 func (c *conn) backlogged() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.unanswered) > 0 && time.Since(c.unanswered[0]) > greetInterval/2
+	return len(c.unanswered) > 0 && time.Since(c.unanswered[0]) > statusInterval/2
 }
 
-func (c *conn) sendGreeting() error {
-	kind := frameGreeting
+func (c *conn) sendStatus() error {
+	kind := frameStatus
 	if !c.since.IsZero() {
 		kind = frameDelta
 	}
-	payload := c.greetings.encode(c.t.greeting(c.t.cfg.Host.Greeting()), kind == frameDelta)
+	payload := c.statuses.encode(c.t.status(c.t.cfg.Host.StatusText()), kind == frameDelta)
 
 	c.mu.Lock()
 	c.unanswered = append(c.unanswered, time.Now())

@@ -21,13 +21,13 @@ const preamble = "raftproxy\x00\x00\x01" // the last byte is the version
 type frameKind byte
 
 const (
-	frameGreeting frameKind = 'G' // from the caller
-	frameAnswer   frameKind = 'A' // answer to a greeting
+	frameStatus   frameKind = 'G' // from the caller
+	frameAnswer   frameKind = 'A' // answer to a status message
 	frameMessages frameKind = 'M' // a batch of Raft messages, from the caller
 	frameChunk    frameKind = 'S' // a part of a snapshot, from the caller
 	frameNote     frameKind = 'N' // a note, from the caller
-	// frameDelta is a greeting or an answer that is encoded as its difference from the previous greeting or answer. Once
-	// a process has received a delta, it answers with deltas and sends receipts.
+	// frameDelta is a status message or an answer that is encoded as its difference from the previous one. Once a process
+	// has received a delta, it answers with deltas and sends receipts.
 	frameDelta frameKind = 'D'
 	// frameReceipt tells the caller that its data is arriving. It has no payload.
 	frameReceipt frameKind = 'R'
@@ -39,17 +39,17 @@ const frameHeader = 1 + 4 + 4
 // a message until the message reaches 64 MiB. The last entry of that message can itself be 64 MiB long. A batch can
 // therefore reach three times 64 MiB.
 const (
-	maxGreeting = 64 << 10
+	maxStatus   = 64 << 10
 	maxMessages = 200 << 20
 	maxChunk    = 4 << 20
 )
 
 func (k frameKind) limit() int {
 	switch k {
-	case frameGreeting, frameAnswer:
-		return maxGreeting
+	case frameStatus, frameAnswer:
+		return maxStatus
 	case frameDelta:
-		return maxGreeting + 2*binary.MaxVarintLen32
+		return maxStatus + 2*binary.MaxVarintLen32
 	case frameReceipt:
 		return 0
 	case frameMessages:

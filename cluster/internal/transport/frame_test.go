@@ -17,7 +17,7 @@ func encodeFrame(kind frameKind, payload []byte) []byte {
 // FuzzFrame uses its input both as a stream of frames and as a payload. capacity is the size of the initial buffer.
 func FuzzFrame(f *testing.F) {
 	f.Add(slices.Concat(encodeFrame(frameNote, []byte("note")), encodeFrame(frameReceipt, nil)), uint8(2))
-	f.Add(encodeFrame(frameGreeting, []byte("truncated"))[:frameHeader+1], uint8(100))
+	f.Add(encodeFrame(frameStatus, []byte("truncated"))[:frameHeader+1], uint8(100))
 	f.Add(encodeFrame(frameReceipt, []byte("too long")), uint8(0))
 	f.Add(encodeFrame(frameAnswer, []byte("unexpected")), uint8(0))
 	f.Add([]byte{byte(frameMessages), 1, 0, 0, 0, 0, 0, 0, 0}, uint8(0)) // this header claims a payload of 16 MiB
@@ -30,7 +30,7 @@ func FuzzFrame(f *testing.F) {
 // checkFrames checks that each accepted frame is allowed and encodes to the consumed bytes, and that a claimed length
 // alone causes no large allocation.
 func checkFrames(t *testing.T, stream, buf []byte) {
-	kinds := []frameKind{frameGreeting, frameDelta, frameMessages, frameChunk, frameNote, frameReceipt}
+	kinds := []frameKind{frameStatus, frameDelta, frameMessages, frameChunk, frameNote, frameReceipt}
 	r := bytes.NewReader(stream)
 	for {
 		start := len(stream) - r.Len()

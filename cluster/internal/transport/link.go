@@ -13,23 +13,23 @@ import (
 )
 
 const (
-	greetInterval = time.Second
-	// expressGreetInterval is the time between two greetings on an express link. It applies only while the main link is up
-	// and has no backlog.
-	expressGreetInterval = 4 * time.Second
-	retryMin             = 10 * time.Millisecond
-	retryMax             = 250 * time.Millisecond
-	awayAfter            = 200 * time.Millisecond // pause between retries above which the member is logged as unreachable
+	statusInterval = time.Second
+	// expressStatusInterval is the time between two status messages on an express link. It applies only while the main
+	// link is up and has no backlog.
+	expressStatusInterval = 4 * time.Second
+	retryMin              = 10 * time.Millisecond
+	retryMax              = 250 * time.Millisecond
+	awayAfter             = 200 * time.Millisecond // pause between retries above which the member is logged as unreachable
 )
 
 // link is the connection of this process to one member. It is reestablished whenever it ends.
 type link struct {
-	t      *Transport
-	number uint64
-	ctx    context.Context
-	close  context.CancelFunc
-	greet  chan struct{} // signals that a greeting is due
-	retry  chan struct{} // signals that the member has connected to this process, so it is running
+	t         *Transport
+	number    uint64
+	ctx       context.Context
+	close     context.CancelFunc
+	statusNow chan struct{} // signals that a status message is due
+	retry     chan struct{} // signals that the member has connected to this process, so it is running
 
 	express *link        // the express link to the same member; nil if this is an express link
 	main    *link        // the main link to the same member; nil if this is a main link
@@ -56,7 +56,7 @@ func startLink(t *Transport, number uint64, peer Peer) *link {
 }
 
 func newLink(ctx context.Context, t *Transport, number uint64, peer Peer) *link {
-	l := &link{t: t, number: number, peer: peer, greet: make(chan struct{}, 1), retry: make(chan struct{}, 1)}
+	l := &link{t: t, number: number, peer: peer, statusNow: make(chan struct{}, 1), retry: make(chan struct{}, 1)}
 	l.ctx, l.close = context.WithCancel(ctx)
 	return l
 }
@@ -107,7 +107,7 @@ func (l *link) trouble() error {
 	return l.lastErr
 }
 
-func (l *link) greetSoon() { signal(l.greet) }
+func (l *link) sendStatusSoon() { signal(l.statusNow) }
 
 func signal(c chan struct{}) {
 	select {
@@ -119,8 +119,8 @@ func signal(c chan struct{}) {
 // run connects to the member and reconnects whenever the connection ends. It returns when the link is closed.
 func (l *link) run() {
 	pause := retryMin
-	last := Greeting{} // process of the last connection, until its address refuses connections
-	away := false      // the member was logged as unreachable
+	last := StatusMessage{} // process of the last connection, until its address refuses connections
+	away := false           // the member was logged as unreachable
 	log := l.t.cfg.Logger.With().Uint64("other", l.number).Logger()
 	if l.isExpress() { // the main link reports the same events
 		log = log.Level(zerolog.Disabled)
@@ -147,7 +147,7 @@ func (l *link) run() {
 				l.t.cfg.Host.Lost(l.number, last.ID, gone)
 			}
 			if gone {
-				last = Greeting{}
+				last = StatusMessage{}
 			}
 
 			select {
@@ -228,20 +228,21 @@ func (l *link) set(c *conn) {
 	}
 }
 
-// maintain sends greetings, urgent batches and notes on c until c ends. It returns the error that ended the connection.
+// maintain sends status messages, urgent batches and notes on c until c ends. It returns the error that ended the
+// connection.
 func (l *link) maintain(c *conn) error {
 	stop := context.AfterFunc(l.ctx, c.close)
 	defer stop()
 
 	limit := stallLimit
 	if l.isExpress() {
-		limit += expressGreetInterval
+		limit += expressStatusInterval
 	}
 
 	answers := make(chan error, 1)
 	l.t.tasks.Go(func() { answers <- c.readAnswers(limit, l.t.cfg.Host.Answered) })
 
-	tick := time.NewTicker(greetInterval)
+	tick := time.NewTicker(statusInterval)
 	defer tick.Stop()
 	for ticks := 1; ; {
 		var err error
@@ -249,12 +250,12 @@ func (l *link) maintain(c *conn) error {
 		case err := <-answers:
 			return err
 		case <-tick.C:
-			if l.greetingDue(ticks) {
-				err = c.sendGreeting()
+			if l.statusDue(ticks) {
+				err = c.sendStatus()
 			}
 			ticks++
-		case <-l.greet:
-			err = c.sendGreeting()
+		case <-l.statusNow:
+			err = c.sendStatus()
 		case batch := <-l.urgent:
 			err = c.sendMessages(batch, 1)
 		case note := <-c.notes:
@@ -267,10 +268,10 @@ func (l *link) maintain(c *conn) error {
 	}
 }
 
-// greetingDue reports whether the link should send a greeting now. intervals is the age of the link's connection, in
-// units of greetInterval.
-func (l *link) greetingDue(intervals int) bool {
-	if !l.isExpress() || intervals%int(expressGreetInterval/greetInterval) == 0 {
+// statusDue reports whether the link should send a status message now. intervals is the age of the link's connection,
+// in units of statusInterval.
+func (l *link) statusDue(intervals int) bool {
+	if !l.isExpress() || intervals%int(expressStatusInterval/statusInterval) == 0 {
 		return true
 	}
 	main := l.main.current()

@@ -28,7 +28,7 @@ func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) 
 		defer close(s.answers)
 		// A stream has a longer timeout than a link, because an interrupted snapshot transfer has to start again from the
 		// beginning.
-		_ = c.readAnswers(silenceLimit, func(Greeting) {
+		_ = c.readAnswers(silenceLimit, func(StatusMessage) {
 			select {
 			case s.answers <- struct{}{}:
 			default:
@@ -38,8 +38,8 @@ func (t *Transport) OpenStream(ctx context.Context, id uint64) (*Stream, error) 
 	return s, nil
 }
 
-// streamAnswers is the number of answers that a stream receives after the handshake. One answers the greeting that asks
-// for receipts, and the other answers the greeting that Flush sends.
+// streamAnswers is the number of answers that a stream receives after the handshake. One answers the status message
+// that asks for receipts, and the other answers the status message that Flush sends.
 const streamAnswers = 2
 
 // OnReceipt makes the stream call report repeatedly while it delivers data.
@@ -52,7 +52,7 @@ func (s *Stream) Send(chunk Payload) error { return s.c.send(frameChunk, chunk) 
 // discard the parts that are still in the send buffer, since the kernel resets a closed connection when a receipt
 // arrives.
 func (s *Stream) Flush() error {
-	if err := s.c.sendGreeting(); err != nil {
+	if err := s.c.sendStatus(); err != nil {
 		return err
 	}
 	for range streamAnswers {

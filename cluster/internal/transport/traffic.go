@@ -13,7 +13,7 @@ type Traffic struct {
 	Sent, Received                 uint64        // bytes on all connections, including TLS, but not TCP's headers
 	SentMessages, ReceivedMessages uint64        // Raft messages
 	LostMessages                   uint64        // Raft messages that could not be sent
-	RoundTrip                      time.Duration // round-trip time of the last answered greeting
+	RoundTrip                      time.Duration // round-trip time of the last answered status message
 }
 
 // traffic holds the live counters from which a Traffic value is built.
@@ -23,7 +23,7 @@ type traffic struct {
 	lostMessages                   atomic.Uint64
 
 	mu         sync.Mutex
-	roundTrips []time.Duration // round-trip times of the last greetings, oldest first
+	roundTrips []time.Duration // round-trip times of the last status messages, oldest first
 }
 
 // roundTripsKept is the number of round-trip times from which Distance is derived.
@@ -90,7 +90,7 @@ func (t *Transport) Traffic(number uint64) Traffic {
 }
 
 // Distance returns the shortest recent round-trip time to the process of a data directory. That excludes the time which
-// greetings spend in queues. Distance returns false if the link is down.
+// status messages spend in queues. Distance returns false if the link is down.
 func (t *Transport) Distance(id uint64) (time.Duration, bool) {
 	t.mu.Lock()
 	c := t.connTo(id)

@@ -15,13 +15,13 @@ import (
 
 // Host owns a Transport. Its methods are called from many goroutines and must not block.
 type Host interface {
-	// Greeting returns the text of this process's greetings.
-	Greeting() []byte
-	// Answer handles the greeting of another process and returns the text of the answer. member
+	// StatusText returns the text of this process's status messages.
+	StatusText() []byte
+	// Answer handles the status message of another process and returns the text of the answer. member
 	// reports whether Raft messages from that process are accepted.
-	Answer(from Greeting) (text []byte, member bool)
-	// Answered handles the answer to one of this process's greetings.
-	Answered(from Greeting)
+	Answer(from StatusMessage) (text []byte, member bool)
+	// Answered handles the answer to one of this process's status messages.
+	Answered(from StatusMessage)
 	// Lost is called after a link has ended and could not be reestablished. gone reports whether the
 	// address refuses connections, which means that no process listens there any more.
 	Lost(number, id uint64, gone bool)
@@ -119,13 +119,13 @@ func New(cfg Config) *Transport {
 	return t
 }
 
-// Ask sends one greeting to the process at an address, and returns its answer.
-func Ask(ctx context.Context, cfg Config, address string) (Greeting, error) {
+// Ask sends one status message to the process at an address, and returns its answer.
+func Ask(ctx context.Context, cfg Config, address string) (StatusMessage, error) {
 	t := New(cfg)
 	defer t.cancel()
 	c, err := t.dial(ctx, 0, 0, address, dialLimit)
 	if err != nil {
-		return Greeting{}, err
+		return StatusMessage{}, err
 	}
 	c.close()
 	return c.peer, nil
@@ -189,13 +189,13 @@ func (t *Transport) Connect(members map[uint64]Peer) {
 	}
 }
 
-// Greet sends a greeting on each link immediately. It does not wait for the answers.
-func (t *Transport) Greet() {
+// SendStatus sends a status message on each link immediately. It does not wait for the answers.
+func (t *Transport) SendStatus() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, l := range t.links {
-		l.greetSoon()
-		l.express.greetSoon()
+		l.sendStatusSoon()
+		l.express.sendStatusSoon()
 	}
 }
 
@@ -241,8 +241,8 @@ func (t *Transport) notifyLinkUp() {
 	t.changed = make(chan struct{})
 }
 
-func (t *Transport) greeting(text []byte) Greeting {
-	return Greeting{Number: t.cfg.Number, ID: t.cfg.ID, Text: text}
+func (t *Transport) status(text []byte) StatusMessage {
+	return StatusMessage{Number: t.cfg.Number, ID: t.cfg.ID, Text: text}
 }
 
 // acceptPause is how long accept waits after an error before it tries again.

@@ -14,7 +14,7 @@ import (
 // silentHost sends empty status messages, and never gets an answer.
 type silentHost struct{ Host }
 
-func (silentHost) Greeting() []byte { return nil }
+func (silentHost) StatusText() []byte { return nil }
 
 // TestHandshakeTimeout connects to a port that accepts connections, but never answers. The error must mention a wrong
 // MTU as a possible cause. Its text must also be the same each time, because a node logs a connection error again
