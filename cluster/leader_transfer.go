@@ -57,7 +57,7 @@ func (n *Node) steerLeadership(ctx context.Context) {
 
 	for ; ctx.Err() == nil; sleep(ctx, watchInterval) {
 		leader := n.raft.Leader()
-		if leader.ID != n.id {
+		if leader.ID != n.id || n.raft.Suspended() {
 			planned = plannedMove{}
 			continue
 		}

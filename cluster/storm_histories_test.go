@@ -24,7 +24,8 @@ var historyCount = flag.Int("cluster.histories", 0,
 
 // simulatedFaults need a simulation, since they control the network or last long.
 var simulatedFaults = slices.Concat(
-	electing(simulatedLeaderFaults), otherSimulatedFaults, powerFaults, linkFaults, maintenanceFaults, membershipFaults)
+	electing(simulatedLeaderFaults), otherSimulatedFaults, powerFaults, linkFaults, maintenanceFaults, membershipFaults,
+	fileFaults)
 
 var simulatedLeaderFaults = []fault{
 	{"the connections of the leader stall", func(s *storm) {

@@ -2,6 +2,7 @@ package raft
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"os"
@@ -12,6 +13,8 @@ import (
 	"github.com/lni/dragonboat/v4/config"
 	sm "github.com/lni/dragonboat/v4/statemachine"
 	"github.com/lni/vfs"
+
+	"github.com/raftproxy/raftproxy/internal/sys/durable"
 )
 
 // snapshotDir is the file system that the library uses for snapshots. On most file system errors, the library would
@@ -170,22 +173,25 @@ func (d *snapshotDir) syncDir(name string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// syncFiles syncs and closes all files that were written in a directory.
+// syncFiles syncs and closes all files that were written in a directory. It fails if one has been deleted or replaced.
 func (d *snapshotDir) syncFiles(dir string) (err error) {
 	d.mu.Lock()
 	files := d.written[dir]
 	delete(d.written, dir)
 	d.mu.Unlock()
 	for _, f := range files {
+		if info, statErr := f.Stat(); statErr == nil && durable.Replaced(f.name, info) {
+			err = errors.Join(err, fmt.Errorf("%s was deleted or replaced", f.name))
+		}
 		err = errors.Join(err, f.Sync(), f.Close())
 	}
 	return err
 }
 
-// MkdirAll creates a directory, but no missing parent: the library creates each level separately, so the parent can
-// only be missing if someone has deleted it.
+// MkdirAll creates a directory with its parents. It fails if the root is missing, because someone has then moved or
+// deleted the data directory.
 func (d *snapshotDir) MkdirAll(name string, mode os.FileMode) error {
-	if _, err := d.IFS.Stat(filepath.Dir(name)); err != nil {
+	if _, err := d.IFS.Stat(d.root); err != nil {
 		return d.abortOn(err)
 	}
 	return d.abortOn(d.IFS.MkdirAll(name, mode))
@@ -235,12 +241,11 @@ func (d *snapshotDir) removeLocked(name string) {
 // OpenDir returns a directory that is not open, because the process may have too many open files.
 //
 // The library panics if a parent directory is missing when it creates or deletes a snapshot, for example because
-// someone has deleted the data directory. So OpenDir pretends that a missing directory exists, and MkdirAll aborts the
-// snapshot. The exception is an unfinished snapshot's directory, because the library checks that it has removed it.
+// someone has deleted the data directory. So OpenDir pretends that a missing directory exists. If necessary, MkdirAll,
+// Create or Rename then aborts the snapshot.
 func (d *snapshotDir) OpenDir(name string) (vfs.File, error) {
 	info, err := d.IFS.Stat(name)
-	unfinished := filepath.Ext(name) == generatingExt || filepath.Ext(name) == receivingExt
-	if errors.Is(err, os.ErrNotExist) && !unfinished {
+	if errors.Is(err, os.ErrNotExist) {
 		return unopenedDir{info: missingDir{}}, nil
 	}
 	if err != nil {
@@ -298,9 +303,8 @@ func (d *snapshotDir) check(name string) (size uint64, err error) {
 
 // The extensions in the library's file names.
 const (
-	snapshotExt   = ".gbsnap"     // a snapshot file
-	generatingExt = ".generating" // the directory of a snapshot that this member is writing
-	receivingExt  = ".receiving"  // the directory of a snapshot that another member is sending
+	snapshotExt  = ".gbsnap"    // a snapshot file
+	receivingExt = ".receiving" // the directory of a snapshot that another member is sending
 )
 
 // snapshotFile is a file that is being written.
