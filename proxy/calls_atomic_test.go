@@ -174,13 +174,12 @@ func TestStatementSeesOneMoment(t *testing.T) {
 	}
 }
 
-// TestPipelineIsOneCommand checks that the proxy combines 100 pipelined sets into one Raft command. Two commands are
-// tolerated, because the pipeline may arrive in two reads. The test sends the sets in the message sequences of several
-// drivers.
+// TestPipelineIsOneCommand checks that the proxy combines 100 pipelined sets into one Raft command, if they arrive
+// in one read. The test sends the sets in the message sequences of several drivers.
 func TestPipelineIsOneCommand(t *testing.T) {
 	t.Parallel()
 	table := &commandTable{Table: wiretest.NewTable()}
-	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
+	_, addr := startUnixProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
 
 	const set = `"SELECT raftable($1, $2)"`
 	run := func(sql string) []string { return []string{`parse "" "` + sql + `"`, `bind "" ""`, `execute ""`} }
@@ -205,9 +204,8 @@ func TestPipelineIsOneCommand(t *testing.T) {
 	} {
 		table.Fill(nil, nil)
 		said := strings.Join(sayAll(t, addr, nil, append(lines, "terminate")), "\n")
-		// Two calls are allowed, because the messages may arrive in two parts.
 		calls, rows := len(table.take()), strings.Count(said, `D ""`)
-		if calls > 2 || rows != 100 || len(table.Rows()) != 100 || strings.Contains(said, "\nE ") {
+		if calls != 1 || rows != 100 || len(table.Rows()) != 100 || strings.Contains(said, "\nE ") {
 			t.Errorf("%s: %d calls, %d rows and %d keys, want 1 call and 100 of each in\n%.500s",
 				name, calls, rows, len(table.Rows()), said)
 		}

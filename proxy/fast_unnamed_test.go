@@ -8,7 +8,7 @@ import (
 )
 
 // TestQueryDropsUnnamed checks that a simple query drops the unnamed statement and portal, as in PostgreSQL,
-// no matter whether the proxy or the server runs it, and whether it succeeds.
+// no matter whether the proxy or the server runs it. A query that fails must drop the statement too.
 func TestQueryDropsUnnamed(t *testing.T) {
 	t.Parallel()
 	pg := sharedPostgres(t)
@@ -48,6 +48,30 @@ func TestQueryDropsUnnamed(t *testing.T) {
 			if want := "E S=\"ERROR\" C=\"26000\" M=\"unnamed prepared statement does not exist\"\nZ I"; bind != want {
 				t.Errorf("%s after %s: Bind got %s, want %s", c.query, text, bind, want)
 			}
+		}
+	}
+
+	// A portal survives a Sync only in a transaction block. These queries succeed, because no portal can run in a failed
+	// transaction anyway.
+	for _, query := range []string{
+		"SELECT 1",
+		"SELECT raftable('a')",
+		"SELECT raftable('a'), 1",
+		"SELECT 1; SELECT raftable('a'); SELECT 1",
+	} {
+		for _, text := range []string{"SELECT 7", "SHOW work_mem", "SELECT raftable('a')", "SELECT raftable('a'), 7"} {
+			w.expect("BEGIN", "Z T")
+			bound := w.run(&script{lines: []string{`> parse "" ` + quote(text), `> bind "" ""`, "> sync", "> wait"}})
+			if got := strings.Join(bound, " "); got != "1 2 Z T" {
+				t.Fatalf("%s: Parse and Bind got %s", text, got)
+			}
+
+			w.expect(query, "Z T")
+			got := strings.Join(w.run(&script{lines: []string{`> execute ""`, "> sync", "> wait"}}), "\n")
+			if !strings.HasPrefix(got, `E S="ERROR" C="34000"`) {
+				t.Errorf("%s after %s: Execute got %s, want SQLSTATE 34000", query, text, got)
+			}
+			w.expect("ROLLBACK", "Z I")
 		}
 	}
 }

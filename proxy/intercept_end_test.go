@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -139,19 +140,14 @@ func TestTLSStreamsEnd(t *testing.T) {
 
 // TestServerEndsDuringIntercept checks that a session ends if its backend is terminated while the proxy performs the
 // writes of the statement's result rows. Once the write in progress has ended, the client gets 57P01, as without a
-// proxy. The client may also get no error, because a backend that is blocked in sending rows exits without sending one.
+// proxy. If the result is large, the client may get no error, because a backend that is blocked in sending rows exits
+// without sending one.
 func TestServerEndsDuringIntercept(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
-	table := wiretest.NewTable()
-	waiting, goOn := make(chan struct{}, 1), make(chan error)
-	table.Block = func(context.Context) error {
-		waiting <- struct{}{}
-		return <-goOn
-	}
-	srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	admin := dialWire(t, pg.Addr())
+	const backend = " FROM pg_stat_activity WHERE application_name = 'terminated'"
 
 	for _, c := range []struct {
 		name string
@@ -160,29 +156,27 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 		for _, text := range []string{
 			"SELECT raftable('k', 'v', 3600000)" + endless,
 			"SELECT 1; SELECT raftable('k' || g, 'v', 3600000)" + endless,
+			"SELECT raftable('k' || g, 'v', 3600000) FROM generate_series(1, 3) g",
 		} {
 			t.Run(c.name+": "+text, func(t *testing.T) {
-				w := dialWire(t, addr)
+				table := wiretest.NewTable()
+				waiting, goOn := make(chan struct{}), make(chan struct{})
+				announce := sync.OnceFunc(func() { close(waiting) })
+				table.Block = func(context.Context) error {
+					announce()
+					<-goOn
+					return c.err
+				}
+				srv, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
+				w := dialWire(t, addr, "application_name", "terminated")
 				w.send(query(text))
 				<-waiting
 
-				admin.expect("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity "+
-					"WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()", `D "1"`)
+				admin.expect("SELECT count(pg_terminate_backend(pid))"+backend, `D "1"`)
 				eventually(t, "the server process has ended", func() bool {
-					return strings.Contains(admin.ask("SELECT count(*) FROM pg_stat_activity "+
-						"WHERE query LIKE '%generate_series(1, 1000000) h' AND pid <> pg_backend_pid()"), `D "0"`)
+					return strings.Contains(admin.ask("SELECT count(*)"+backend), `D "0"`)
 				})
-
-				go func() {
-					for {
-						select {
-						case goOn <- c.err:
-						case <-waiting:
-						case <-t.Context().Done():
-							return
-						}
-					}
-				}()
+				close(goOn)
 
 				var said []string
 				w.deadline()
@@ -199,8 +193,9 @@ func TestServerEndsDuringIntercept(t *testing.T) {
 					}
 				}
 
-				if len(said) > 0 && !slices.Equal(said, []string{"57P01"}) {
-					t.Errorf("the errors are %q, want none or 57P01", said)
+				silentExit := len(said) == 0 && strings.HasSuffix(text, endless)
+				if !silentExit && !slices.Equal(said, []string{"57P01"}) {
+					t.Errorf("the errors are %q, want 57P01", said)
 				}
 				eventually(t, "the session has ended", func() bool { return srv.Sessions() == 0 })
 			})

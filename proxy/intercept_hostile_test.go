@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -318,22 +319,25 @@ func manyCalls(calls, size int) string {
 	return b.String() + strings.Repeat("y", size-b.Len()-2) + "*/"
 }
 
-// TestLargestStatementWithManyCalls checks that the heap grows by at most 512 MiB for a statement of 16 MiB, the
-// largest size that the proxy inspects. It tries statements with 10,000 and 20,000 gets, all for different keys.
+// TestLargestStatementWithManyCalls checks that the proxy allocates at most 512 MiB for a statement of 16 MiB, the
+// largest size that it inspects. The sum of all allocations limits the peak, whenever the garbage collector runs. The
+// test tries statements with 10,000 and 20,000 gets, all for different keys.
 func TestLargestStatementWithManyCalls(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
 	for _, calls := range []int{10_000, 20_000} {
 		s, said := modelSession(t)
-		h := watchHeap(t)
-		text := manyCalls(calls, 16<<20-100)
-		feedAll(t, s, query(text), query(textGet))
-		h.look()
+		largest := query(manyCalls(calls, 16<<20-100))
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		feedAll(t, s, largest, query(textGet))
+		runtime.ReadMemStats(&after)
+
 		if got := types(said.Bytes()); strings.Contains(got, "E") || !strings.HasSuffix(got, "CZI TDCZI ") {
 			t.Errorf("%d calls: got the responses %q, want two results and no error", calls, got)
 		}
-		if grown := int64(h.peak) - int64(h.first); grown > 512<<20 {
-			t.Errorf("the heap grew by %d MiB, want at most 512", grown>>20)
+		if allocated := after.TotalAlloc - before.TotalAlloc; allocated > 512<<20 {
+			t.Errorf("%d calls: allocated %d MiB, want at most 512", calls, allocated>>20)
 		}
 	}
 }

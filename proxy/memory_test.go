@@ -254,23 +254,28 @@ func newEcho(t *testing.T) (addr string) {
 }
 
 // TestFullBuffers checks that a pipeline that is large enough to fill the buffers of both directions does not deadlock.
-// A client that reads and writes at the same time, as PostgreSQL requires, gets all responses.
+// The client starts to read only when the buffers are full, and must get all responses.
 func TestFullBuffers(t *testing.T) {
 	need.CI(t)
 	extendTimeout(t)
 	pg := sharedPostgres(t)
-	_, addr := startProxy(t, Config{Upstream: pg.Socket(), Table: wiretest.NewTable(), Logger: testLogger(t)})
+	table := wiretest.NewTable()
+	table.Put(strings.Repeat("x", 200), strings.Repeat("v", 2000))
 
 	for name, c := range map[string]struct {
 		lines []string
 		want  string
 	}{
 		"forwarded": {[]string{`bind "" "t" "{x*1000}"`, `execute ""`}, "2DC"},
-		"local":     {[]string{`bind "" "s" "{x*60}"`, `execute ""`}, "2DC"},
+		"local":     {[]string{`bind "" "s" "{x*200}"`, `execute ""`}, "2DC"},
 		"mixed":     {[]string{`bind "" "t" "{x*1000}"`, `execute ""`, `bind "" "s" "k"`, `execute ""`}, "2DC2DC"},
 	} {
 		t.Run(name, func(t *testing.T) {
+			srv, addr := startUnixProxy(t, Config{Upstream: pg.Socket(), Table: table, Logger: testLogger(t)})
 			w := dialWire(t, addr)
+			if err := w.c.(*net.UnixConn).SetWriteBuffer(32 << 10); err != nil {
+				t.Fatal(err)
+			}
 			w.run(&script{
 				lines: []string{
 					`> parse "s" "SELECT raftable($1)"`, `> parse "t" "SELECT repeat($1::text, 10)"`, "> sync", "> wait",
@@ -287,6 +292,16 @@ func TestFullBuffers(t *testing.T) {
 			sent := make(chan error, 1)
 			w.deadline()
 			go func() { _, err := w.c.Write(all); sent <- err }()
+
+			// In the other cases, the proxy stops reading the pipeline before it can fill the server's buffer.
+			fillsServer := name == "forwarded"
+			s := srv.onlySession(t)
+			eventually(t, "the proxy's writes block", func() bool {
+				return s.is(func() bool { return s.Client.Blocked() && (s.Server.Blocked() || !fillsServer) })
+			})
+			if len(sent) > 0 {
+				t.Fatalf("the client's write has ended with %v, want it to block", <-sent)
+			}
 
 			want := strings.Repeat(c.want, rounds) + "Z"
 			for i := range len(want) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -31,7 +32,7 @@ func feedAll(t *testing.T, s interface{ clientSays([]byte) error }, msgs ...[]by
 }
 
 // TestMalformedMessages checks that a client message of any type with a malformed body does not make the proxy end the
-// session.
+// session. Either the message reaches the server unchanged, or the client gets an error.
 func TestMalformedMessages(t *testing.T) {
 	for _, typ := range []byte("QPBDECHSFXdcfp") {
 		for _, body := range []string{
@@ -40,18 +41,26 @@ func TestMalformedMessages(t *testing.T) {
 			"\x00\xff\xff\xff",
 		} {
 			s, said := modelSession(t)
-			pass := s.toServer.write
-			s.toServer.write = func(b []byte) {
-				// Do not pass the malformed message to the fake server, which cannot handle it.
-				b, _ = bytes.CutSuffix(b, rawMessage(typ, body))
-				pass(b)
-			}
-
 			feedAll(t, s, query(textBegin), message(t, []string{"parse", "", textGet}),
 				message(t, []string{"bind", "", ""}), syncMessage)
 			said.Reset()
+
+			pass, arrived := s.toServer.write, false
+			s.toServer.write = func(b []byte) {
+				// Do not pass the malformed message to the fake server, which cannot handle it.
+				before, after, found := bytes.Cut(b, rawMessage(typ, body))
+				arrived = arrived || found
+				pass(slices.Concat(before, after))
+			}
+
 			if err := s.clientSays(rawMessage(typ, body)); err != nil {
 				t.Errorf("the message %c with the body %q ends the session: %v", typ, body, err)
+			}
+			if !arrived {
+				feedAll(t, s, syncMessage) // the proxy may hold the message until its request group ends
+			}
+			if got := types(said.Bytes()); !arrived && !strings.Contains(got, "E") {
+				t.Errorf("the message %c with the body %q is not forwarded, and gets %q, want an error", typ, body, got)
 			}
 		}
 	}

@@ -44,6 +44,20 @@ func startProxy(t testing.TB, cfg Config) (srv *Server, addr string) {
 	return srv, serve(t, srv)
 }
 
+// startUnixProxy is like startProxy, with a Unix socket. Unlike TCP, such a socket delivers a small write in one piece,
+// and its buffers do not grow.
+func startUnixProxy(t testing.TB, cfg Config) (srv *Server, path string) {
+	t.Helper()
+	srv, _ = startProxy(t, cfg)
+	path = filepath.Join(t.TempDir(), "s")
+	l, err := net.Listen("unix", path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	serveOn(t, srv, l)
+	return srv, path
+}
+
 // serve runs a proxy on a loopback address until the test ends.
 func serve(t testing.TB, srv *Server) (addr string) {
 	t.Helper()

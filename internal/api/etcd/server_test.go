@@ -503,6 +503,11 @@ func testWithoutMajority(t *testing.T, network *simnet.Network) {
 	if r := must[pb.RangeResponse](t, c, "etcdserverpb.KV/Range", get); len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "2" {
 		t.Errorf("a get after the partition returns %v, want the value 2", r)
 	}
+	put(t, c, "k", "3")
+	must[pb.TxnResponse](t, c, "etcdserverpb.KV/Txn", mixed)
+	if healthy, reason := group[0].json(t).health(t, ""); !healthy {
+		t.Errorf("the health after the partition is %q, want a healthy member", reason)
+	}
 }
 
 // TestClose checks that Close ends streams with an error that makes clients connect to another member. A client that

@@ -272,8 +272,8 @@ func testCanceledProcedure(t *testing.T, n *group.Node) {
 }
 
 // testCommitWithoutMajority makes the group lose quorum between raftable_on_commit and COMMIT, by suspending the other
-// node. A cancel or a timeout must end the commit's wait with a warning, and a termination must end it too. All writes
-// must be applied once the other node resumes.
+// node. A cancel or a timeout must end the commit's wait with a warning, and a termination must end the session. All
+// writes must be applied once the other node resumes.
 func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 	c, late, canceled, terminated := connect(t, n), newSession(t, n), newSession(t, n), newSession(t, n)
 	do(t, c, "CREATE TABLE committed (name text)")
@@ -303,7 +303,11 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 
 	canceled.wantWarning(t, "canceling the wait")
 	do(t, canceled.Conn, "SELECT 1")
+
+	backend := fmt.Sprintf("SELECT count(*) FROM pg_stat_activity WHERE pid = %d", terminated.PgConn().PID())
+	wantValue(t, c, backend, "1")
 	_ = interrupt(terminated, "terminated", "pg_terminate_backend") // COMMIT may return before the session ends
+	awaitValue(t, c, backend, "0")
 
 	do(t, late.Conn, "COMMIT")
 	late.wantWarning(t, "canceling the wait")

@@ -35,8 +35,12 @@ func TestBadDisk(t *testing.T) {
 	})
 
 	n, other := e2e.LeaderAndOther(t, g)
+	transferred := func() bool {
+		s, err := e2e.StatusOf(t.Context(), other.Client())
+		return err == nil && s.Leader != 0 && s.Leader != n.ID && strings.Contains(n.Log(), "transferring the leadership")
+	}
 	disks[n.ID].Slow(func() {
-		for deadline := time.Now().Add(poll.Limit); !strings.Contains(n.Log(), "transferring the leadership"); {
+		for deadline := time.Now().Add(poll.Limit); !transferred(); {
 			_, _ = e2e.Psql(t.Context(), other.URL(), "select raftable('k', 'slow')")
 			if time.Now().After(deadline) {
 				t.Error("the leader with the slow disk does not transfer the leadership")
