@@ -71,7 +71,7 @@ func TestDestructiveCommandsAreChained(t *testing.T) {
 		`--force-new-cluster|remove main|raftproxy import /root|chown raftproxy: \./`)
 	pages, err := filepath.Glob("../../../docs/*.md")
 	must(t, err)
-	for _, page := range append(pages, "../../../docs/dev/upgrading-builds.md") {
+	for _, page := range append(pages, "../../../CHANGELOG.md") {
 		for _, block := range shellBlocks(t, page) {
 			if removesAll := strings.Contains(block, "kubectl delete -k"); removesAll {
 				continue

@@ -6,10 +6,10 @@ import (
 	"testing"
 )
 
-// documentedRepair returns the first SQL block in docs/dev/upgrading-builds.md that contains the given word.
+// documentedRepair returns the first SQL block in CHANGELOG.md that contains the given word.
 func documentedRepair(t *testing.T, word string) string {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/dev/upgrading-builds.md")
+	page, err := os.ReadFile("../../../CHANGELOG.md")
 	if err != nil {
 		t.Fatal(err)
 	}
