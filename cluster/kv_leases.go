@@ -123,10 +123,6 @@ const leaseAskLimit = time.Second
 // askLeader asks the leader to renew a lease or to report its remaining time. It returns zero durations if it gets no
 // usable answer.
 func (kv *KV) askLeader(ctx context.Context, what byte, id uint64) (ttl, left time.Duration) {
-	if kv.fsm.Level() < command.LevelHistory {
-		return 0, 0 // earlier versions do not know the question
-	}
-
 	limited, cancel := context.WithTimeout(ctx, leaseAskLimit)
 	defer cancel()
 	answer, err := kv.proposer.raft.AskLeader(limited, binary.BigEndian.AppendUint64([]byte{what}, id))

@@ -137,8 +137,8 @@ func TestJoinWhileMemberIsDown(t *testing.T) {
 		g.startNewcomer(s, 4)
 		s.pass(2 * time.Second)
 		s.isolate(4)
-		if err := n.AddMember(within(t, 5*time.Second), 4, false); err == nil {
-			t.Error("AddMember reports that an isolated member has caught up")
+		if err := n.AddMember(within(t, 5*time.Second), 4, false); err != nil {
+			t.Fatal(err)
 		}
 		if m := n.fsm.Members().ByNumber(4); m == nil || m.Role != command.Joining {
 			t.Fatalf("got the member %+v, want a joining member", m)

@@ -2,16 +2,15 @@ package cluster
 
 import (
 	"context"
+	"fmt"
 	"math/bits"
 	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
-// The feature version of a group is called its level: see KnownLevel. Level 4 and each later level is activated by a
-// log entry that earlier versions of the program cannot read. A new group activates its level immediately. In an
-// existing group, a node proposes the entry only when a call first needs the level, and only if all members support the
-// level. Until then, the group can be downgraded to the previous version of the program.
+// A log entry activates a feature version: see command.KnownLevel. Each node activates command.BaseLevel when it starts,
+// unless the group has reached it, so calls may use all of its formats.
 //
 // The entry also raises the revisions of all key spaces to firstRevision, so that no two groups use the same revisions.
 
@@ -55,13 +54,12 @@ func (p *proposer) begin(ctx context.Context, level, last uint64) *Error {
 	return nil
 }
 
-// beginLevel activates a feature version in a new group before the node answers calls. Without one, revisions would
-// start at 1 and repeat the revisions of earlier groups. If any member runs an earlier version of the program, the
-// group starts without a feature version.
+// beginLevel activates the base feature version before the node answers calls.
 func (n *Node) beginLevel(ctx context.Context) error {
-	hasRevisions := n.fsm.Level() > 0 || n.reader.Header().Revision > 0
-	if hasRevisions || n.peers.memberBelow(n.fsm.Members(), command.LevelTransaction) != nil {
-		return nil
-	}
-	return asError(n.proposer.begin(ctx, command.LevelTransaction, 0))
+	return asError(n.proposer.begin(ctx, command.BaseLevel, 0))
+}
+
+func errEarlierMember(m *command.Member) *Error {
+	return errUnavailable(fmt.Sprintf("raftable member %d runs an earlier version of the program: upgrade it", m.Number),
+		"All members must support the group's feature version.", nil)
 }

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"flag"
 	"fmt"
 	"io"
@@ -18,6 +19,19 @@ import (
 
 var keep = flag.Bool("keep", false,
 	"write a data directory and a backup of this version to testdata/written, for later versions to read")
+
+// earlierFeatureVersions has the feature versions of the archives that were written before version 8.
+var earlierFeatureVersions = map[string]uint64{
+	"2026-12-20.tar.gz":              3,
+	"2026-12-23.tar.gz":              4,
+	"2026-12-23-killed.tar.gz":       4,
+	"2026-12-24.tar.gz":              4,
+	"2026-12-24-records.tar.gz":      5,
+	"2026-12-24-history.tar.gz":      6,
+	"2026-12-26-add.tar.gz":          7,
+	"2026-12-26-large-delete.tar.gz": 4,
+	"2026-12-28-level-7.tar.gz":      7,
+}
 
 // TestReadEarlierFormats checks that members can read the data that this version and earlier ones have written: a
 // directory with a log and a snapshot, and a backup. After a change of a format, run it with -keep, which adds a file
@@ -52,11 +66,16 @@ func testReadEarlierFormat(t *testing.T, archive string) {
 	g.configs[1] = cfg
 	g.startAll()
 
-	records := g.nodes[1].fsm.Level() >= command.LevelRecords
-	if g.nodes[1].fsm.Level() >= command.LevelAdd {
+	if got := g.nodes[1].Status().FeatureVersion; got != command.BaseLevel {
+		t.Errorf("the group has feature version %d after its start, want %d", got, command.BaseLevel)
+	}
+
+	version := cmp.Or(earlierFeatureVersions[filepath.Base(archive)], command.BaseLevel)
+	records := version >= command.LevelRecords
+	if version >= command.LevelAdd {
 		wantValue(t, g.nodes[1], "counter", "-3")
 	}
-	marked := g.nodes[1].canCount()
+	marked := version >= command.LevelCounters
 	wantContent(t, g, records, marked)
 
 	// Check that an earlier revision of a KV key can still be read, if the version that wrote the files supported that.

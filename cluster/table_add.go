@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"errors"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -17,28 +16,6 @@ import (
 
 // errNoSum reports that the group has refused an addition because of the key's value.
 var errNoSum = errUnavailable("the value of the raftable key does not allow the addition", "", nil)
-
-// beginLevelFor activates feature version 8 if the changes need it and all members support it. A single addition
-// without a TTL does not need version 8. Other additions use version 8 if possible, and otherwise fall back on version
-// 7. Setting an expiring value has no fallback, so it fails if version 8 cannot be activated.
-func (t *table) beginLevelFor(ctx context.Context, changes []change.Change) *Error {
-	if anyExpires(changes) {
-		return t.proposer.begin(ctx, command.LevelCounters, 0)
-	}
-
-	needs := func(c change.Change) bool { return c.Kind == change.Add && (c.TTL != 0 || len(changes) > 1) }
-	if t.canCount() || !slices.ContainsFunc(changes, needs) {
-		return nil
-	}
-	err := t.proposer.begin(ctx, command.LevelCounters, 0)
-	if mixed := t.proposer.peers.memberBelow(t.fsm.Members(), command.LevelCounters) != nil; mixed {
-		return nil // the additions use the formats of level 7
-	}
-	return err
-}
-
-// canCount reports whether the group's feature version allows OpCount.
-func (t *table) canCount() bool { return t.fsm.Level() >= command.LevelCounters }
 
 // countOperation returns the operation for a change of the kind Add.
 func countOperation(c *change.Change) command.Operation {
@@ -73,43 +50,11 @@ func (t *table) addAll(
 	return results, nil
 }
 
-// addTransaction returns the transaction that performs an addition before feature version 8. If the addition has a TTL,
-// the transaction has the condition that the key does not exist. If that condition holds, the transaction creates the
-// key with a new lease.
-func addTransaction(c *change.Change) command.Txn {
-	add := command.Operation{Op: command.OpAdd, Key: c.Key, Number: uint64(c.Amount)}
-	if c.TTL == 0 {
-		return command.Txn{Then: []command.Operation{add}}
-	}
-
-	grant := command.Operation{Op: command.OpGrant, Number: uint64(c.TTL.Milliseconds())}
-	create := command.SetSum(c.Key, c.Amount)
-	create.Options = command.WithGranted
-	return command.Txn{If: missing(c.Key), Then: []command.Operation{grant, create}, Else: []command.Operation{add}}
-}
-
-// add applies a change of the kind Add.
+// add is like applyOne for a change of the kind Add, but explains why the group has refused it.
 func (t *table) add(ctx context.Context, c *change.Change) (change.Result, *Error) {
-	if err := t.proposer.begin(ctx, command.LevelAdd, 0); err != nil {
-		return change.Result{}, err
-	}
-
-	txn := addTransaction(c)
-	counts := t.canCount()
-	if counts {
-		txn = command.Txn{Then: []command.Operation{countOperation(c)}}
-	}
-
 	for {
-		out, err := t.transact(ctx, &txn)
-		if err == nil && counts {
-			return change.Result{Sum: out.Counts.Next()}, nil
-		}
-		if err == nil {
-			return changeResult(c, out)
-		}
-		if err != errNoSum {
-			return change.Result{}, err
+		if r, err := t.applyOne(ctx, c); err != errNoSum {
+			return r, err
 		}
 
 		// The error message needs the key's value, but the command's outcome does not include it. This replica has already

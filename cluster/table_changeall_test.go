@@ -111,9 +111,6 @@ func testChangeAllEqualsSingleChanges(t *testing.T) {
 	ctx := patient(t)
 	base := make(map[*Node]uint64)
 	for _, n := range []*Node{together, single} {
-		if err := n.proposer.begin(ctx, command.LevelTransaction, 0); err != nil {
-			t.Fatal(err)
-		}
 		if _, err := lockOne(ctx, n, 7, "lock", "a client", true, func() { t.Error("the lock is lost") }); err != nil {
 			t.Fatal(err)
 		}
@@ -265,19 +262,6 @@ func testBatchCommandCount(t *testing.T) {
 	}
 	if got := commands.Load(); got != 2 {
 		t.Errorf("%d changes took %d commands, want 2", len(changes), got)
-	}
-
-	// A group at the lowest feature version can batch only sets.
-	g = newGroup(t, 1, nil)
-	g.startAll()
-	n = g.nodes[1]
-	n.fsm.ForceLevel(0)
-	some, f, failed := n.predict(changes[:3])
-	size, refused := n.fitting([]change.Change{{Key: []byte("a")}, {Key: []byte("b")}, changes[0], {Key: []byte("c")}},
-		false)
-	if size != 2 || refused != nil || failed != nil || f == nil || len(some) != 3 {
-		t.Errorf("at level 0, %d changes fit (%v) and %d are predicted (%v); want 2 and 3",
-			size, refused, len(some), failed)
 	}
 }
 

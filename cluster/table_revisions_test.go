@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/history"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
@@ -71,22 +70,6 @@ func TestRevisionOfNewGroup(t *testing.T) {
 				if r := other.Revision(); r < clockLead {
 					t.Errorf("the first key has revision %d, want one that is derived from the clock", r)
 				}
-
-				// While a new group is below its first feature version, it assumes that silent initial members support
-				// that version. Check that this assumption ends once the version is active. To make all members look
-				// silent, forget their status messages.
-				other.peers.mu.Lock()
-				clear(other.peers.all)
-				other.peers.mu.Unlock()
-				members := other.fsm.Members()
-				if m := other.peers.memberBelow(members, command.LevelTransaction); m == nil {
-					t.Error("the version of a member that has sent no status message counts as known")
-				}
-				level := other.fsm.ForceLevel(0)
-				if m := other.peers.memberBelow(members, command.LevelTransaction); m != nil {
-					t.Errorf("member %d prevents the level of a new group", m.Number)
-				}
-				other.fsm.ForceLevel(level)
 			})
 		})
 	}

@@ -157,5 +157,5 @@ func (s *FirstFormat) readOrigins(in *snapshotReader) {
 
 // WriteTable writes a backup of a table that has no leases, as in format 1.
 func WriteTable(w io.Writer, p *shm.Picture, limits command.Limits) error {
-	return writeBackup(w, p, limits, nil, func() error { return nil })
+	return writeBackup(w, p, groupState{members: command.NewMembership(nil), limits: limits}, func() error { return nil })
 }

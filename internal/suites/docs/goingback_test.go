@@ -1,19 +1,17 @@
 package docs
 
 import (
-	"errors"
 	"os"
 	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/cluster"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
-	"github.com/raftproxy/raftproxy/internal/testing/poll"
 	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
-// prepareGoingBack prepares the test of a downgrade. It builds the last release, and raises the feature version as the
-// page describes.
+// prepareGoingBack prepares the test of a downgrade. It builds the last release, and sets keys that need
+// feature version 8.
 func prepareGoingBack(t *testing.T, r *site) {
 	commit, err := os.ReadFile("../upgrade/testdata/release")
 	if err != nil {
@@ -21,19 +19,7 @@ func prepareGoingBack(t *testing.T, r *site) {
 	}
 	r.earlier = program.Earlier(t, strings.TrimSpace(string(commit)))
 
-	n := r.nodes[0]
-	wantVersion := func(version string) {
-		t.Helper()
-		poll.For(t, "the status has the feature version "+version, func() error {
-			if s := e2e.Run(t, nil, "status", "--admin", n.Admin); !strings.Contains(s.Out, "feature version "+version+"\n") {
-				return errors.New(s.Out + s.ErrOut)
-			}
-			return nil
-		})
-	}
-	wantVersion("4")
-	e2e.MustPsql(t, n.URL(), "SELECT raftable_expiring('session', 'ann', '1 day'), raftable_add('hits', 7)")
-	wantVersion("8")
+	e2e.MustPsql(t, r.nodes[0].URL(), "SELECT raftable_expiring('session', 'ann', '1 day'), raftable_add('hits', 7)")
 }
 
 // wantRelease checks that all nodes run the last release, accept writes, and have kept the keys with their expiry.
