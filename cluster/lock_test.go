@@ -496,7 +496,7 @@ func testThousandsOfWaiters(t *testing.T) {
 		m.Apply([]raft.Entry{{Index: index, Cmd: command.Append(nil, &c)}})
 	}
 	feed(command.Command{Kind: command.KindRegister, Origin: 1, Member: me})
-	feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+	feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.FeatureTransaction, Revision: 1000})
 
 	seq := uint64(0)
 	transact := func(ops ...command.Operation) {

@@ -130,7 +130,7 @@ func (b *bootstrap) adoptGroup(peer peer) error {
 		if id.Group == "" {
 			id.Group = peer.Group
 			id.First = peer.First
-			id.FirstLevel = peer.FirstLevel
+			id.FirstFeatureVersion = peer.FirstFeatureVersion
 			id.Limits = peer.Limits
 			id.Joined = !slices.ContainsFunc(peer.First, func(m command.Member) bool { return m.ID == id.ID })
 			if id.Joined && peer.Members != nil {
@@ -155,7 +155,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 		err := b.data.Change(func(id *datadir.Identity) {
 			id.Group = lowest.Group
 			id.First = lowest.First
-			id.FirstLevel = lowest.FirstLevel
+			id.FirstFeatureVersion = lowest.FirstFeatureVersion
 			id.Limits = lowest.Limits
 		})
 		b.peers.net.SendStatus()
@@ -163,7 +163,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 	}
 
 	first := []command.Member{{Number: id.Number, ID: id.ID, Address: b.cfg.RaftAddress}}
-	level := command.KnownLevel
+	version := command.KnownFeatureVersion
 	var missing []string
 	for _, number := range numbers {
 		if number == id.Number {
@@ -183,7 +183,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 		}
 
 		first = append(first, command.Member{Number: number, ID: peer.id, Address: b.cfg.Members[number]})
-		level = min(level, peer.Level)
+		version = min(version, peer.FeatureVersion)
 	}
 
 	if len(missing) > 0 {
@@ -198,7 +198,7 @@ func (b *bootstrap) formGroup(id datadir.Identity) (waits string, err error) {
 	err = b.data.Change(func(id *datadir.Identity) {
 		id.Group = group
 		id.First = command.NewMembership(first).Members
-		id.FirstLevel = level
+		id.FirstFeatureVersion = version
 		id.Limits = command.Limits{Quota: b.cfg.Quota}
 	})
 	b.peers.net.SendStatus()

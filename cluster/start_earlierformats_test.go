@@ -66,16 +66,16 @@ func testReadEarlierFormat(t *testing.T, archive string) {
 	g.configs[1] = cfg
 	g.startAll()
 
-	if got := g.nodes[1].Status().FeatureVersion; got != command.BaseLevel {
-		t.Errorf("the group has feature version %d after its start, want %d", got, command.BaseLevel)
+	if got := g.nodes[1].Status().FeatureVersion; got != command.BaseFeatureVersion {
+		t.Errorf("the group has feature version %d after its start, want %d", got, command.BaseFeatureVersion)
 	}
 
-	version := cmp.Or(earlierFeatureVersions[filepath.Base(archive)], command.BaseLevel)
-	records := version >= command.LevelRecords
-	if version >= command.LevelAdd {
+	version := cmp.Or(earlierFeatureVersions[filepath.Base(archive)], command.BaseFeatureVersion)
+	records := version >= command.FeatureRecords
+	if version >= command.FeatureAdd {
 		wantValue(t, g.nodes[1], "counter", "-3")
 	}
-	marked := version >= command.LevelCounters
+	marked := version >= command.FeatureCounters
 	wantContent(t, g, records, marked)
 
 	// Check that an earlier revision of a KV key can still be read, if the version that wrote the files supported that.

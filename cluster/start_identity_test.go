@@ -442,7 +442,7 @@ func testNewerSnapshotRefused(t *testing.T) {
 	at := -1
 	// Search for raftproxy's snapshot header, which begins with the format and the applied index.
 	for applied := uint64(0); applied < 100; applied++ {
-		i := bytes.Index(body, binary.LittleEndian.AppendUint64([]byte{state.SnapshotLevel}, applied))
+		i := bytes.Index(body, binary.LittleEndian.AppendUint64([]byte{state.SnapshotSections}, applied))
 		if i >= 0 && applied > 10 {
 			at = i
 		}
@@ -452,7 +452,7 @@ func testNewerSnapshotRefused(t *testing.T) {
 	}
 
 	// The snapshot claims a later format, and has a valid checksum.
-	body[at] = state.SnapshotLevel + 1
+	body[at] = state.SnapshotSections + 1
 	binary.BigEndian.PutUint32(raw[len(raw)-fileTail-crc32.Size:], crc32.ChecksumIEEE(body))
 	if err := os.WriteFile(name, raw, 0o600); err != nil {
 		t.Fatal(err)
@@ -469,7 +469,7 @@ func testNewerSnapshotRefused(t *testing.T) {
 
 	// After the original format number is restored, the snapshot must load again.
 	g.stop(1)
-	body[at] = state.SnapshotLevel
+	body[at] = state.SnapshotSections
 	binary.BigEndian.PutUint32(raw[len(raw)-fileTail-crc32.Size:], crc32.ChecksumIEEE(body))
 	if err := os.WriteFile(name, raw, 0o600); err != nil {
 		t.Fatal(err)

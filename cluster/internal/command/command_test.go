@@ -34,7 +34,7 @@ var commands = []struct {
 	{Command{Kind: KindRemoveMember, Member: Member{ID: 1}}, "01 04 0000000000000001"},
 	{Command{Kind: KindLimit, Txn: Txn{Then: []Operation{{Op: OpLimit, Key: []byte("quota"), Number: 300}}}},
 		"01 05 05 71756f7461 ac02"},
-	{Command{Kind: KindLevel, Level: 4, Revision: 300}, "01 08 04 ac02"},
+	{Command{Kind: KindFeatureVersion, FeatureVersion: 4, Revision: 300}, "01 08 04 ac02"},
 	{Command{Kind: KindTransaction, Origin: 1, Seq: 3, Low: 2, Txn: Txn{Then: []Operation{
 		{Op: OpCount, Key: []byte("k"), End: []byte{}, Value: []byte{}, Number: 5, TTL: 300},
 	}}}, "01 09 0000000000000001 03 02 00 00 00 01 0b 00 00 01 6b 00 00 00 00 05 ac02 00"},

@@ -22,7 +22,7 @@ type Limits struct {
 const (
 	LimitQuota        = "quota"
 	LimitMaxValueSize = "max-value-size"
-	LimitKVQuota      = "etcd-quota" // since level 6
+	LimitKVQuota      = "etcd-quota" // since version 6
 )
 
 // EffectiveKVQuota returns the quota of a KV.

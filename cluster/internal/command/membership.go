@@ -153,7 +153,7 @@ func (ms *Membership) After(index uint64, c *Command) *Membership {
 
 	case KindRemoveMember:
 		return ms.Without(index, c.Member.ID)
-	case KindWrite, KindRegister, KindLimit, KindLevel, KindTransaction:
+	case KindWrite, KindRegister, KindLimit, KindFeatureVersion, KindTransaction:
 	}
 	return ms
 }

@@ -13,12 +13,12 @@ const (
 	SpaceCount
 )
 
-// Level returns the feature version from which on a key space exists. Before that, no snapshot may mention it.
-func (s Space) Level() uint64 {
+// FeatureVersion returns the feature version from which on a key space exists. Before that, no snapshot may mention it.
+func (s Space) FeatureVersion() uint64 {
 	if s == SpaceRecords {
-		return LevelRecords
+		return FeatureRecords
 	}
-	return LevelTransaction
+	return FeatureTransaction
 }
 
 // SpaceQuota is the quota of each key space except the table, which has its own quota. It is part of the

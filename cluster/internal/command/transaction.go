@@ -10,7 +10,7 @@ import (
 // Txn is a transaction. It executes the operations in Then if all conditions in If hold, and those in Else otherwise.
 // They take effect together. The conditions of a nested transaction are evaluated before any operation is executed.
 //
-// Transactions require level 4. An encoded transaction has the fields of a write up to the time, and then
+// Transactions require version 4. An encoded transaction has the fields of a write up to the time, and then
 //
 //	space       uvarint, the space whose revision the outcome contains
 //	conditions  uvarint number of conditions; for each
@@ -84,9 +84,9 @@ const (
 	WithGranted Options = 4 // the key belongs to the lease that the transaction has granted
 	StaysEmpty  Options = 8 // the lease continues to exist without keys
 	// MustExist refuses the whole transaction if the lease does not exist, or if the key does not exist and should keep
-	// its value or its lease. It requires level 6.
+	// its value or its lease. It requires version 6.
 	MustExist Options = 16
-	// Expiring marks the lease that OpGrant grants in the table as the lease of an expiring value. It requires level 8.
+	// Expiring marks the lease that OpGrant grants in the table as the lease of an expiring value. It requires version 8.
 	Expiring   Options = 32
 	allOptions         = KeepLease | KeepValue | WithGranted | StaysEmpty | MustExist | Expiring
 )
@@ -219,9 +219,9 @@ type Refusal uint64
 const (
 	NotRefused     Refusal = 0
 	ExceedsQuota   Refusal = 1
-	LeaseNotFound  Refusal = 2 // since level 6, as the next one
+	LeaseNotFound  Refusal = 2 // since version 6, as the next one
 	KeyNotFound    Refusal = 3
-	NoSum          Refusal = 4 // Sum has failed for an addition; since level 7
+	NoSum          Refusal = 4 // Sum has failed for an addition; since version 7
 	UnknownRefusal Refusal = 5
 )
 
@@ -312,7 +312,7 @@ type Operation struct {
 	// OpCheckpoint change nothing. With renewal 0, OpRevoke always ends the lease.
 	Renewal uint64
 	// Number is the duration or the remaining time of the lease in milliseconds, the value of a limit, a revision, or the
-	// time at which a key was set. An existing lease keeps its duration if number is 0, which requires level 6.
+	// time at which a key was set. An existing lease keeps its duration if number is 0, which requires version 6.
 	// For OpAdd and OpCount, it is the amount in two's complement.
 	Number uint64
 	TTL    uint64 // OpCount only: milliseconds after which a new key expires, or 0

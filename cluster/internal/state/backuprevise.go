@@ -32,7 +32,7 @@ func ReviseBackup(f *os.File, revise func(kv, records map[string][]byte)) (usage
 
 	all := in.group.spaces
 	if all == nil {
-		return 0, nil // the backup has no level
+		return 0, nil // the backup has no feature version
 	}
 
 	kv := all.values(command.SpaceBytes)

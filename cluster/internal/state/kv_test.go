@@ -14,7 +14,7 @@ func TestLargeReadsDoNotBlockApply(t *testing.T) {
 	const keys, deletes = 2 * FewKeys, 20
 	m := newMachine(t, 1, 1)
 	seq := uint64(0)
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel})
+	m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.KnownFeatureVersion})
 	apply := func(ops ...command.Operation) {
 		seq++
 		m.feed(command.Command{

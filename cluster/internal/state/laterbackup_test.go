@@ -10,18 +10,18 @@ import (
 	"github.com/raftproxy/raftproxy/shm"
 )
 
-// TestBackupOfLaterLevel checks that the verification accepts an intact backup in a format that this version cannot
-// read, but rejects a truncated or changed one.
-func TestBackupOfLaterLevel(t *testing.T) {
-	for _, level := range []uint64{command.KnownLevel + 1, 200} {
-		checkLaterBackup(t, level)
+// TestBackupOfLaterFeatureVersion checks that the verification accepts an intact backup in a format that this version
+// cannot read, but rejects a truncated or changed one.
+func TestBackupOfLaterFeatureVersion(t *testing.T) {
+	for _, version := range []uint64{command.KnownFeatureVersion + 1, 200} {
+		checkLaterBackup(t, version)
 	}
 }
 
-func checkLaterBackup(t *testing.T, level uint64) {
+func checkLaterBackup(t *testing.T, version uint64) {
 	t.Helper()
 	var file bytes.Buffer
-	group := groupState{members: command.NewMembership(nil), level: level, spaces: newSpaces()}
+	group := groupState{members: command.NewMembership(nil), featureVersion: version, spaces: newSpaces()}
 	entries := slices.Values([]shm.Entry{{Key: []byte("k"), Value: []byte("v"), Revision: 7}})
 	err := writeSnapshot(&file, snapshotHead{revision: 7, count: 1}, entries, group, func() error { return nil })
 	if err != nil {
@@ -34,7 +34,7 @@ func checkLaterBackup(t *testing.T, level uint64) {
 	}
 	keys, revision, err := CheckComplete(iotest.OneByteReader(bytes.NewReader(whole)))
 	if keys != 1 || revision != 7 || err != nil {
-		t.Errorf("level %d: got %d keys, revision %d, %v; want 1 key and revision 7", level, keys, revision, err)
+		t.Errorf("feature version %d: got %d keys, revision %d, %v; want 1 key and revision 7", version, keys, revision, err)
 	}
 
 	for at := range whole {

@@ -10,7 +10,7 @@ import (
 // the next waiter by closing its channel, and the machine must not keep the channels afterwards.
 func TestPlace(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+	m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.FeatureTransaction, Revision: 1000})
 	seq := uint64(0)
 	change := func(op command.Opcode, key string) {
 		seq++
@@ -53,7 +53,7 @@ func (s spy) Found(uint64, [][]*KeyValue) { s.look() }
 // for the end of the batch, and must find the write.
 func TestWritesVisibleBeforeRelease(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+	m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.FeatureTransaction, Revision: 1000})
 	change := func(seq uint64, op command.Opcode, space command.Space) command.Command {
 		return command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: seq, Low: seq, Space: space,
 			Txn: command.Txn{Then: []command.Operation{{Op: op, Space: space, Key: []byte("a")}}}}

@@ -43,7 +43,7 @@ func BenchmarkScale(b *testing.B) {
 func measureOperations(b *testing.B, keys int, measure func(name string, run func())) {
 	m := newMachine(b, 1, 1)
 	seq := uint64(0)
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel})
+	m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.KnownFeatureVersion})
 	apply := func(t command.Txn) {
 		seq++
 		m.feed(command.Command{

@@ -16,10 +16,10 @@ func (s *snapshotReader) sections(g *groupState) {
 		start := s.size
 
 		switch number {
-		case sectionLevel:
-			g.level = s.uvarint()
-			if g.level > command.KnownLevel {
-				s.fail(&command.VersionError{What: "feature version", Got: g.level, Want: command.KnownLevel})
+		case sectionFeatureVersion:
+			g.featureVersion = s.uvarint()
+			if g.featureVersion > command.KnownFeatureVersion {
+				s.fail(&command.VersionError{What: "feature version", Got: g.featureVersion, Want: command.KnownFeatureVersion})
 			}
 		case sectionOutcomes:
 			s.outcomes(g.sessions)
@@ -44,7 +44,7 @@ func (s *snapshotReader) sections(g *groupState) {
 
 		s.check(s.size-start == length, "section %d has %d bytes instead of %d", number, s.size-start, length)
 	}
-	s.require(g.level > 0, "it has no feature version")
+	s.require(g.featureVersion > 0, "it has no feature version")
 }
 
 // require is like check, but allocates no memory.

@@ -86,7 +86,7 @@ func sampleGroup() groupState {
 // spacesGroup returns a group state that uses every feature of feature version 4 and later.
 func spacesGroup() groupState {
 	g := sampleGroup()
-	g.level = command.KnownLevel
+	g.featureVersion = command.KnownFeatureVersion
 	g.spaces = newSpaces()
 	g.sessions[originOf(1, 1)].outcomes[1] = command.Outcome{Held: 5, Revision: 9}
 
@@ -136,7 +136,7 @@ func versionGroups() (groups []groupState, versions []byte) {
 	limits.limits.MaxValueSize = 1
 	both.limits.MaxValueSize = command.MaxValue
 	return []groupState{sampleGroup(), roles, limits, both, spacesGroup()},
-		[]byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, SnapshotLevel}
+		[]byte{snapshotVersion, snapshotRoles, snapshotLimits, snapshotLimits, SnapshotSections}
 }
 
 func sampleContent() map[string]string {

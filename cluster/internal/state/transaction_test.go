@@ -10,7 +10,7 @@ import (
 // TestTransactions checks the outcome of each kind of transaction.
 func TestTransactions(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000})
+	m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.FeatureTransaction, Revision: 1000})
 	seq := uint64(0)
 	transact := func(space command.Space, tx command.Txn) command.Outcome {
 		t.Helper()
@@ -146,7 +146,7 @@ func TestTransactionBeforeSessionEnd(t *testing.T) {
 		Then: []command.Operation{{Op: command.OpSet, Key: []byte("k"), Value: []byte("v")}},
 	}
 
-	m.feed(command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000},
+	m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.FeatureTransaction, Revision: 1000},
 		command.Command{Kind: command.KindTransaction, Origin: originOf(1, 1), Seq: w.seq, Low: 1, Txn: set},
 		command.Command{Kind: command.KindRemoveMember, Member: memberWithID(1)})
 	<-w.done
@@ -155,19 +155,21 @@ func TestTransactionBeforeSessionEnd(t *testing.T) {
 	}
 }
 
-// TestLevelBeginsOnce checks that a feature version is activated only once. Several members may propose the activation
-// at the same time, and the later proposals must change nothing.
-func TestLevelBeginsOnce(t *testing.T) {
+// TestFeatureVersionIsActivatedOnce checks that a feature version is activated only once. Several members may propose
+// the activation at the same time, and the later proposals must change nothing.
+func TestFeatureVersionIsActivatedOnce(t *testing.T) {
 	m := newMachine(t, 1, 1)
-	level := command.Command{Kind: command.KindLevel, Level: command.LevelTransaction, Revision: 1000}
+	version := command.Command{
+		Kind: command.KindFeatureVersion, FeatureVersion: command.FeatureTransaction, Revision: 1000,
+	}
 	m.index++
-	if err := m.apply(&raft.Entry{Index: m.index, Cmd: command.Append(nil, &level)}); err != nil || m.changes.last != 0 {
+	if err := m.apply(&raft.Entry{Index: m.index, Cmd: command.Append(nil, &version)}); err != nil || m.changes.last != 0 {
 		t.Errorf("listeners are told of revision %d before they can read it: %v", m.changes.last, err)
 	}
 
 	m.feed(set(1, 1, 1, "k", "v"))
-	level.Revision = 2000
-	m.feed(level)
+	version.Revision = 2000
+	m.feed(version)
 	at := m.w.Stats().Revision
 	if at != 1001 || m.changes.buffers[0].since != 1000 || m.spaces.revision(command.SpaceLocks) != 1000 {
 		t.Errorf("the revision is %d, changes are known from %d on; want 1001 and 1000", at, m.changes.buffers[0].since)

@@ -41,7 +41,8 @@ func TestVerification(t *testing.T) {
 					{Op: command.OpSet, Space: command.SpaceBytes, Key: []byte("b"), Value: []byte("2")},
 				}},
 			}
-			m.feed(command.Command{Kind: command.KindLevel, Level: command.KnownLevel}, set(1, 1, 1, "k", "v"), kv)
+			m.feed(command.Command{Kind: command.KindFeatureVersion, FeatureVersion: command.KnownFeatureVersion},
+				set(1, 1, 1, "k", "v"), kv)
 
 			repair := damage(m)
 			if err := m.VerifySnapshot(bytes.NewReader(m.snapshot())); !errors.Is(err, errSnapshotDamaged) ||

@@ -9,8 +9,8 @@ import (
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
-// A log entry activates a feature version: see command.KnownLevel. Each node activates command.BaseLevel when it starts,
-// unless the group has reached it, so calls may use all of its formats.
+// A log entry activates a feature version: see command.KnownFeatureVersion. Each node activates
+// command.BaseFeatureVersion when it starts, unless the group has reached it, so calls may use all of its formats.
 //
 // The entry also raises the revisions of all key spaces to firstRevision, so that no two groups use the same revisions.
 
@@ -38,12 +38,16 @@ func firstRevision(now time.Time, last uint64) uint64 {
 
 // begin proposes the log entry that activates a feature version, unless the group has already reached that version. It
 // returns nil once the version is active. last is passed to firstRevision.
-func (p *proposer) begin(ctx context.Context, level, last uint64) *Error {
-	for p.fsm.Level() < level {
-		if m := p.peers.memberBelow(p.fsm.Members(), int(level)); m != nil {
+func (p *proposer) activate(ctx context.Context, version, last uint64) *Error {
+	for p.fsm.FeatureVersion() < version {
+		if m := p.peers.memberBelow(p.fsm.Members(), int(version)); m != nil {
 			return errEarlierMember(m)
 		}
-		c := command.Command{Kind: command.KindLevel, Level: level, Revision: firstRevision(time.Now(), last)}
+		c := command.Command{
+			Kind:           command.KindFeatureVersion,
+			FeatureVersion: version,
+			Revision:       firstRevision(time.Now(), last),
+		}
 		switch err := p.propose(ctx, &c, nil); {
 		case err != nil:
 			return p.errNotProposed(err)
@@ -54,9 +58,9 @@ func (p *proposer) begin(ctx context.Context, level, last uint64) *Error {
 	return nil
 }
 
-// beginLevel activates the base feature version before the node answers calls.
-func (n *Node) beginLevel(ctx context.Context) error {
-	return asError(n.proposer.begin(ctx, command.BaseLevel, 0))
+// activateBase activates the base feature version before the node answers calls.
+func (n *Node) activateBase(ctx context.Context) error {
+	return asError(n.proposer.activate(ctx, command.BaseFeatureVersion, 0))
 }
 
 func errEarlierMember(m *command.Member) *Error {
