@@ -80,9 +80,9 @@ func (d *disks) empty(n *group.Node) {
 	}
 }
 
-// wantWaiting waits until a node reports that it is not ready, with the given text in the reason. It then checks that
-// raftable calls fail on that node, and that other SQL works.
-func (d *disks) wantWaiting(n *group.Node, words string) {
+// wantNotReady waits until a node reports that it is not ready, with the given text in the reason. It then checks that
+// ordinary SQL works on that node.
+func (d *disks) wantNotReady(n *group.Node, words string) {
 	d.Helper()
 	poll.For(d.T, fmt.Sprintf("node %d says %q", n.ID, words), func() error {
 		s, err := e2e.StatusOf(d.Context(), n.Client())
@@ -94,6 +94,12 @@ func (d *disks) wantWaiting(n *group.Node, words string) {
 	if out := e2e.MustPsql(d.T, n.URL(), "select 6 * 7"); out != "42" {
 		d.Errorf("ordinary SQL returns %q, want 42", out)
 	}
+}
+
+// wantWaiting is like wantNotReady, and also checks that all raftable calls fail.
+func (d *disks) wantWaiting(n *group.Node, words string) {
+	d.Helper()
+	d.wantNotReady(n, words)
 	for _, call := range []string{"select raftable('k1')", "select * from raftable()", "select raftable('k1', 'lost')"} {
 		_, err := e2e.Psql(d.Context(), n.URL(), call)
 		if err == nil || !strings.Contains(err.Error(), "raftable is not available on this node yet") {
@@ -172,12 +178,23 @@ var diskFaults = []struct {
 	}},
 	{"the directory is removed while the node runs", func(d *disks, one, two, _ *group.Node) {
 		d.set(one, 50)
-		d.empty(one)
+		// Remove the directory in one step. Otherwise the node may save the first files again before the last are gone.
+		if err := os.Rename(one.DataDir(), one.DataDir()+".removed"); err != nil {
+			d.Fatal(err)
+		}
+		if err := os.RemoveAll(one.DataDir() + ".removed"); err != nil {
+			d.Fatal(err)
+		}
+		const reason = "files of the data directory were moved or deleted"
+		d.wantNotReady(one, reason)
+		_, err := e2e.Psql(d.Context(), one.URL(), "select raftable('k1', 'lost')")
+		if err == nil || !strings.Contains(err.Error(), reason) {
+			d.Errorf("a set: got %v, want an error with %q", err, reason)
+		}
 		if _, err := e2e.Psql(d.Context(), two.URL(), "select raftable('k0')"); err != nil {
 			d.Error(err)
 		}
 		d.kill(one)
-		d.empty(one) // again, since the running node has created new files after the first removal
 		d.start(one)
 		d.wantWaiting(one, "this data directory is new")
 		d.replace(two, one)
