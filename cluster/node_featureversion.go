@@ -36,8 +36,8 @@ func firstRevision(now time.Time, last uint64) uint64 {
 	return first
 }
 
-// begin proposes the log entry that activates a feature version, unless the group has already reached that version. It
-// returns nil once the version is active. last is passed to firstRevision.
+// activate proposes the log entry that activates a feature version, unless the group has already reached that version.
+// It returns nil once the version is active. last is passed to firstRevision.
 func (p *proposer) activate(ctx context.Context, version, last uint64) *Error {
 	for p.fsm.FeatureVersion() < version {
 		if m := p.peers.memberBelow(p.fsm.Members(), int(version)); m != nil {
