@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/picture"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
@@ -148,7 +149,7 @@ func (c *changingTable) Get(dst, key []byte) ([]byte, bool, error) {
 	return c.Table.Get(dst, key)
 }
 
-func (c *changingTable) Picture() (Picture, error) {
+func (c *changingTable) Picture() (picture.Picture, error) {
 	defer c.change()
 	return c.Table.Picture()
 }

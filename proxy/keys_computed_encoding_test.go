@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/picture"
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 	"github.com/raftproxy/raftproxy/proxy/internal/keys"
@@ -88,12 +89,12 @@ func TestListsInSQLASCII(t *testing.T) {
 // taken it.
 type shortTable struct{ mediumTable }
 
-func (t shortTable) Picture() (Picture, error) {
+func (t shortTable) Picture() (picture.Picture, error) {
 	p, err := t.mediumTable.Picture()
 	return shortPicture{p}, err
 }
 
-type shortPicture struct{ Picture }
+type shortPicture struct{ picture.Picture }
 
 func (shortPicture) OnShortage(drop func()) (stop func()) {
 	drop()

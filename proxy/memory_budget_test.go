@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/picture"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
@@ -136,14 +137,14 @@ func (t *movingTable) move(rows int) {
 	t.now.Store(m)
 }
 
-func (t *movingTable) Picture() (Picture, error) {
+func (t *movingTable) Picture() (picture.Picture, error) {
 	p, err := t.Table.Picture()
 	return movingPicture{p, t.now.Load()}, err
 }
 
 // movingPicture is a Picture of a movingTable. Its lists return the rows that the table had when the Picture was taken.
 type movingPicture struct {
-	Picture
+	picture.Picture
 	memory *tableMemory
 }
 

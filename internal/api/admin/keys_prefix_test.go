@@ -5,52 +5,37 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/picture"
 )
 
-// orderedTable is a fakeTable that supports ordered snapshots (pictures). It counts the rows that are read.
-type orderedTable struct {
+// countingTable is a fakeTable that counts the rows that are read.
+type countingTable struct {
 	*fakeTable
 	rows atomic.Int64
 }
 
-func (o *orderedTable) List(wanted func(key []byte) bool) (next func() (key, value []byte, ok bool), err error) {
-	all, err := o.fakeTable.List(nil)
+func (c *countingTable) Picture() (picture.Picture, error) {
+	p, err := c.fakeTable.Picture()
+	return countingPicture{p, &c.rows}, err
+}
+
+type countingPicture struct {
+	picture.Picture
+	rows *atomic.Int64
+}
+
+func (p countingPicture) Range(from, to string) (next func() (key, value []byte, ok bool)) {
+	uncounted := p.Picture.Range(from, to)
 	return func() (key, value []byte, ok bool) {
-		for {
-			o.rows.Add(1)
-			key, value, ok = all()
-			if !ok || wanted == nil || wanted(key) {
-				return key, value, ok
-			}
-		}
-	}, err
-}
-
-func (o *orderedTable) Picture() (interface {
-	Get(key []byte) (value []byte, found bool)
-	Range(from, to string) (next func() (key, value []byte, ok bool))
-}, error) {
-	return orderedPicture{o}, nil
-}
-
-type orderedPicture struct{ of *orderedTable }
-
-func (p orderedPicture) Get(key []byte) (value []byte, found bool) {
-	value, found, _ = p.of.Get(nil, key)
-	return value, found
-}
-
-func (p orderedPicture) Range(from, to string) (next func() (key, value []byte, ok bool)) {
-	some, _ := p.of.fakeTable.List(func(key []byte) bool { return string(key) >= from && (to == "" || string(key) < to) })
-	return func() (key, value []byte, ok bool) {
-		p.of.rows.Add(1)
-		return some()
+		p.rows.Add(1)
+		return uncounted()
 	}
 }
 
 // TestListReadsOnlyPrefix checks that a list does not read the keys before and after its prefix.
 func TestListReadsOnlyPrefix(t *testing.T) {
-	table := &orderedTable{fakeTable: newTable("flag", "", "flag/", "", "flag/a", "", "flag0", "")}
+	table := &countingTable{fakeTable: newTable("flag", "", "flag/", "", "flag/a", "", "flag0", "")}
 	for i := range 100 {
 		table.m[fmt.Sprint("cache/", i)] = ""
 		table.m[fmt.Sprint("session/", i)] = ""

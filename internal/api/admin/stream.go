@@ -7,21 +7,6 @@ import (
 	"time"
 )
 
-// pictures is an optional interface that a Table implements if it can return a read-only snapshot of itself; see
-// cluster.Node.
-type pictures interface {
-	Picture() (interface {
-		Get(key []byte) (value []byte, found bool)
-		Range(from, to string) (next func() (key, value []byte, ok bool))
-	}, error)
-}
-
-// evictable is an optional interface that a table snapshot implements if it can ask its reader to release it when
-// memory is short; see shm.Picture.
-type evictable interface {
-	OnShortage(drop func()) (stop func())
-}
-
 var errEvicted = errors.New("the node needs the memory of this version of the table")
 
 // streamWriter extends the write deadline before it writes each part of a long response. There is no time limit for the
@@ -40,16 +25,13 @@ type streamWriter struct {
 func (s *Server) streamTable(r *request) (stream *streamWriter, done func()) {
 	stream = &streamWriter{ResponseWriter: r.w}
 	stop := func() {}
-	if table, ok := r.table.(pictures); ok {
-		picture, _ := table.Picture() // after an error, the handler cannot read the table either
-		if picture, ok := picture.(evictable); ok {
-			client, path := r.RemoteAddr, r.URL.Path
-			stop = picture.OnShortage(func() {
-				s.o.Logger.Warn().Str("client", client).Str("path", path).
-					Msg("memory is short, so an HTTP response with an old version of the table was aborted")
-				go stream.evict()
-			})
-		}
+	if p, err := r.table.Picture(); err == nil { // after an error, the handler cannot read the table either
+		client, path := r.RemoteAddr, r.URL.Path
+		stop = p.OnShortage(func() {
+			s.o.Logger.Warn().Str("client", client).Str("path", path).
+				Msg("memory is short, so an HTTP response with an old version of the table was aborted")
+			go stream.evict()
+		})
 	}
 
 	return stream, func() {
