@@ -17,6 +17,7 @@ import (
 
 	"github.com/rs/zerolog"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 )
 
@@ -179,7 +180,7 @@ func testLimitsApplyToGroup(t *testing.T) {
 	}
 	g.startAll()
 	for id, n := range g.nodes {
-		if got, want := n.Limits(), (Limits{Quota: 5000, MaxValueSize: 1500}); got != want {
+		if got, want := n.Limits(), (command.Limits{Quota: 5000, MaxValueSize: 1500}); got != want {
 			t.Errorf("member %d has limits %+v, want %+v", id, got, want)
 		}
 	}

@@ -59,7 +59,7 @@ func TestPowerLostBetweenPieces(t *testing.T) {
 	const keys = 200
 	mustChangeAll(t, g.nodes[1], valuesOf("k", keys, 20_000))
 
-	g.nodes[1].raft.Snapshot()
+	g.nodes[1].beginSnapshot()
 	poll(t, "the power is cut", func() error {
 		if !cut.Load() {
 			return errors.New("no piece was synced")

@@ -102,7 +102,7 @@ func TestOneSnapshotSuffices(t *testing.T) {
 				a.fill(2)
 				a.write(10, 1)
 				delay.Store(int64(saving))
-				a.nodes[1].raft.Snapshot()
+				a.nodes[1].beginSnapshot()
 
 				a.comeBack(100_000)
 				a.write(400, 5000)

@@ -13,8 +13,6 @@ import (
 // SQLSTATE codes of this package's errors. The comment next to each code says what has happened to a write that fails
 // with that code.
 const (
-	CodeKeyTooLong      = sqlstate.StringDataRightTruncation    // nothing set
-	CodeInvalidEncoding = sqlstate.CharacterNotInRepertoire     // nothing set
 	CodeOutcomeUnknown  = sqlstate.StatementCompletionUnknown   // may be set or not
 	CodeTooMuchInFlight = sqlstate.InsufficientResources        // nothing set
 	CodeDiskFull        = sqlstate.DiskFull                     // nothing set

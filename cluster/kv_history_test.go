@@ -42,7 +42,7 @@ func TestTransactionLargerThanHistory(t *testing.T) {
 					t.Errorf("the history begins at %d (%v), want ErrCompacted and %d, after the removal", first, err, removed+1)
 				}
 
-				n.raft.Snapshot()
+				n.beginSnapshot()
 				poll(t, "a snapshot", func() error {
 					if path, _ := n.raft.SnapshotFile(); path == "" {
 						return errors.New("there is none")

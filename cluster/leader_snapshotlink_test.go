@@ -48,7 +48,7 @@ func startLagging(t *testing.T, size int) *lagging {
 
 	// Let the leader apply all values before it takes the snapshot, so that the snapshot contains them.
 	time.Sleep(time.Second)
-	l.nodes[l.first].raft.Snapshot()
+	l.nodes[l.first].beginSnapshot()
 	time.Sleep(time.Second) // wait until the log is compacted
 	return l
 }

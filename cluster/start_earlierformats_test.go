@@ -196,7 +196,7 @@ func leaveOnDisk(t *testing.T) {
 	mustAdd(t, n, "counter", -5)
 	mustChange(t, n, change.Change{Kind: change.Add, Key: []byte("rate/before"), Amount: 1, TTL: MaxLease})
 
-	n.raft.Snapshot()
+	n.beginSnapshot()
 	poll(t, "a snapshot", func() error {
 		if saved, _ := filepath.Glob(filepath.Join(n.data.Raft(), "*", "*", "*", "*", "*", "*.gbsnap")); len(saved) == 0 {
 			return os.ErrNotExist

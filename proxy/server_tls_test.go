@@ -22,6 +22,16 @@ import (
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+	"github.com/raftproxy/raftproxy/proxy/internal/startup"
+)
+
+// The TLS modes that server_access.go does not name.
+const (
+	ClientTLSOff       = startup.ClientTLSOff
+	ClientTLSAllow     = startup.ClientTLSAllow
+	ClientTLSRequire   = startup.ClientTLSRequire
+	UpstreamTLSDisable = startup.UpstreamTLSDisable
+	UpstreamTLSPrefer  = startup.UpstreamTLSPrefer
 )
 
 // seesTLS is a query that reports whether the connection between the proxy and PostgreSQL is encrypted.

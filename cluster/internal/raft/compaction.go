@@ -46,13 +46,10 @@ type compaction struct {
 	upTo   uint64        // last entry that this request deletes
 }
 
-// Snapshot requests a snapshot. The log before the snapshot is then deleted, except for a tail for members that are
-// behind. Errors are ignored, since the caller tries again: another snapshot may be in progress, or there are no new
-// entries.
-func (r *Replica) Snapshot() { r.requestSnapshot(true) }
-
-// SnapshotAndWait is like Snapshot, but waits and reports whether the snapshot was saved. Unless keepTail is set, the
-// tail is deleted too. The library deletes the entries after its next call of the log.
+// SnapshotAndWait requests a snapshot, and reports whether it was saved. It fails if another snapshot is in progress,
+// or if there are no new entries. If ctx ends first, the request continues. The log before the snapshot is deleted,
+// except for a tail for members that are behind. Unless keepTail is set, the tail is deleted too. The library deletes
+// the entries after its next call of the log.
 func (r *Replica) SnapshotAndWait(ctx context.Context, keepTail bool) bool {
 	select {
 	case saved := <-r.requestSnapshot(keepTail):
