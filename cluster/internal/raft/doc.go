@@ -8,7 +8,4 @@
 // checks in network.
 //
 // Package cluster defines the commands, and package cluster/internal/raftlog the files of the log.
-//
-// This package is meant for package cluster. Applications should use [github.com/raftproxy/raftproxy/client] or a
-// PostgreSQL driver.
 package raft

@@ -14,7 +14,4 @@
 //
 // This package does not know the members of the group, the content of the log or the meaning of status messages. The
 // Host does.
-//
-// This package is meant for the packages cluster and raft. Applications should use
-// [github.com/raftproxy/raftproxy/client] or a PostgreSQL driver.
 package transport
