@@ -442,3 +442,86 @@ func TestSnapshotToSendRemoved(t *testing.T) {
 		g.restartAndCheck()
 	})
 }
+
+// truncateFiles truncates the files that find returns.
+func (d *disks) truncateFiles(id uint64, pattern string) {
+	d.t.Helper()
+	synctest.Wait()
+	for _, path := range d.find(id, pattern) {
+		mustSucceed(d.t, os.Truncate(path, 0))
+	}
+}
+
+// losses are ways in which a running member loses its log or its snapshot.
+var losses = map[string]func(g *watchedGroup, id uint64){
+	"log deleted":      func(g *watchedGroup, id uint64) { g.removeFiles(id, logPattern) },
+	"log truncated":    func(g *watchedGroup, id uint64) { g.truncateFiles(id, logPattern) },
+	"snapshot deleted": func(g *watchedGroup, id uint64) { g.removeFiles(id, snapshotPattern) },
+	"snapshot replaced": func(g *watchedGroup, id uint64) {
+		path := g.find(id, snapshotPattern)[0]
+		g.removeFiles(id, snapshotPattern)
+		mustSucceed(g.t, os.WriteFile(path, []byte("other"), 0o600))
+	},
+	"log truncated and extended": func(g *watchedGroup, id uint64) {
+		synctest.Wait()
+		for _, path := range g.find(id, logPattern) {
+			info, err := os.Stat(path)
+			mustSucceed(g.t, err)
+			mustSucceed(g.t, errors.Join(os.Truncate(path, 0), os.Truncate(path, info.Size())))
+		}
+	},
+}
+
+// TestStopAfterLoss stops a member before its next periodic check. It must still save its files again.
+func TestStopAfterLoss(t *testing.T) {
+	t.Parallel()
+	for name, lose := range losses {
+		t.Run(name, func(t *testing.T) {
+			withFiles(t, 1, func(_ *testing.T, g *watchedGroup) {
+				lose(g, 1)
+				g.restartAndCheck()
+			})
+		})
+	}
+}
+
+// TestLossOnAllMembers checks that each member logs the loss once, and saves its table while writes continue.
+func TestLossOnAllMembers(t *testing.T) {
+	t.Parallel()
+	for name, lose := range losses {
+		t.Run(name, func(t *testing.T) {
+			withFiles(t, 3, func(t *testing.T, g *watchedGroup) {
+				for id := range g.nodes {
+					lose(g, id)
+				}
+				g.set(1, 5)
+				time.Sleep(noticeLimit)
+				if counts := g.log.take(); linesWith(counts, "was deleted")+linesWith(counts, "were deleted") != 3 {
+					t.Errorf("the members do not report the loss once each: %v", counts)
+				}
+				g.wantQuiet()
+				g.set(1, 5)
+				g.restartAndCheck()
+			})
+		})
+	}
+}
+
+// TestStatusOfLostSnapshot checks that the status reports a lost snapshot until the member has replaced it.
+func TestStatusOfLostSnapshot(t *testing.T) {
+	withFiles(t, 1, func(t *testing.T, g *watchedGroup) {
+		remove := func(file string) { os.Remove(file) }
+		g.files.writing.Store(&remove)
+		g.removeFiles(1, snapshotPattern)
+		time.Sleep(noticeLimit)
+		if got := g.nodes[1].Status().SnapshotFault; got != TableUnsaved {
+			t.Errorf("got the snapshot fault %q, want %q", got, TableUnsaved)
+		}
+
+		g.files.writing.Store(nil)
+		time.Sleep(restorePause)
+		if got := g.nodes[1].Status().SnapshotFault; got != "" {
+			t.Errorf("got the snapshot fault %q, want none", got)
+		}
+	})
+}

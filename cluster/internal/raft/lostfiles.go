@@ -53,26 +53,36 @@ func (s *logStore) awaitResumption() {
 	}
 }
 
-// SnapshotIsLost reports whether the file of the newest snapshot has been deleted. The log must be open.
+// LogIsTruncated reports whether a file of the log has been truncated. The log must be open.
+func (r *Replica) LogIsTruncated() bool { return r.log.Load().HasTruncatedFiles() }
+
+// EndTruncatedFile continues the log in a new file if its newest file has been truncated. The log must be open.
+func (r *Replica) EndTruncatedFile() error { return r.log.Load().EndTruncatedFile() }
+
+// SnapshotIsLost reports whether the file of the newest snapshot has been deleted, or has the wrong size. The log must
+// be open.
 func (r *Replica) SnapshotIsLost() bool {
-	path, _ := r.SnapshotFile()
-	if path == "" || !isMissing(path) {
+	path, size := r.SnapshotFile()
+	if path == "" || !isLost(path, size) {
 		return false
 	}
 	newest, _ := r.SnapshotFile() // the library removes a snapshot when it has a newer one
 	return newest == path
 }
 
-// checkSendable returns an error if a snapshot file has been deleted. The library opens the file for each chunk that it
-// sends, and stops permanently if that fails.
-func checkSendable(path string) error {
-	if isMissing(path) {
-		return fmt.Errorf("the snapshot %s was deleted", path)
+// checkSendable returns an error if a snapshot file has been deleted, or has the wrong size. The library opens the file
+// for each chunk that it sends, and stops permanently if it cannot read the chunk.
+func checkSendable(path string, size uint64) error {
+	if isLost(path, size) {
+		return fmt.Errorf("the snapshot %s was deleted or replaced", path)
 	}
 	return nil
 }
 
-func isMissing(path string) bool {
-	_, err := os.Stat(path)
-	return errors.Is(err, fs.ErrNotExist)
+func isLost(path string, size uint64) bool {
+	info, err := os.Stat(path)
+	if err != nil {
+		return errors.Is(err, fs.ErrNotExist)
+	}
+	return uint64(info.Size()) != size
 }

@@ -82,3 +82,39 @@ func copyFile(to File, from *file) error {
 	}
 	return to.Sync()
 }
+
+// HasTruncatedFiles reports whether a file of the log has been truncated. Its entries are then gone, so only a snapshot
+// can replace it.
+func (l *Log) HasTruncatedFiles() bool {
+	l.mu.RLock()
+	files := slices.Clone(l.files)
+	l.mu.RUnlock()
+	return slices.ContainsFunc(files, (*file).truncated)
+}
+
+// EndTruncatedFile begins a new file if the newest one has been truncated. It blocks while the disk fails.
+func (l *Log) EndTruncatedFile() error {
+	l.writing.Lock()
+	l.mu.RLock()
+	files := slices.Clone(l.files)
+	l.mu.RUnlock()
+	truncated := len(files) > 0 && files[len(files)-1].truncated()
+	l.ended = l.ended || truncated
+	l.writing.Unlock()
+
+	if !truncated {
+		return nil
+	}
+	return l.save(record{})
+}
+
+// truncated reports whether f has been truncated. It returns false if it cannot tell, for example because f is closed.
+func (f *file) truncated() bool {
+	if size, err := f.Size(); err == nil && size < f.size {
+		return true
+	}
+	// Later records may have extended the file to its full size again, but its first record is then zero.
+	var first [sector]byte
+	_, err := f.ReadAt(first[:], 0)
+	return err == nil && first == [sector]byte{}
+}

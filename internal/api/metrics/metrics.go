@@ -231,7 +231,8 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("table_role_differs", "Members whose setting table-role differs from this node's.", float64(now.TableRoleDiffers))
 	put("table_role_missing", "1 if PostgreSQL lacked the role in table-role at the last check.",
 		boolValue(now.TableRoleMissing))
-	put("snapshot_damaged", "1 if the last new snapshot has failed its verification.", boolValue(s.SnapshotFault != ""))
+	put("snapshot_damaged", "1 if the last new snapshot has failed its verification.",
+		boolValue(s.SnapshotFault != "" && s.SnapshotFault != cluster.TableUnsaved))
 	put("leader_changes_total", "Leader changes that this member has seen since its first leader.",
 		float64(s.LeaderChanges))
 
