@@ -9,8 +9,7 @@ import (
 // members agree on an order.
 type Stop string
 
-// The stages of a member's shutdown. A member reports no stage if it is not stopping, or if it runs an earlier version
-// of the program.
+// The stages of a member's shutdown. A member reports no stage if it is not stopping.
 const (
 	StopAnnounced Stop = "announced" // the member waits until the group can continue without it
 	StopBegun     Stop = "begun"     // the member no longer waits

@@ -2,10 +2,8 @@ package commands
 
 import (
 	"fmt"
-	"io"
 	"maps"
 	"net/http"
-	"net/http/httptest"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -105,19 +103,6 @@ func TestExpiryInCase(t *testing.T) {
 	if got := e2e.MustPsql(t, url, withoutTTL); got != want {
 		t.Errorf("the keys without a ttl are %q, want %q", got, want)
 	}
-}
-
-// TestTTLOnOldNode checks that --ttl fails with advice to upgrade if the node's version has no expiring values.
-func TestTTLOnOldNode(t *testing.T) {
-	t.Parallel()
-	old := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.WriteHeader(http.StatusBadRequest)
-		_, _ = io.WriteString(w, `{"sqlstate":"22023","message":"unknown parameter \"ttl_ms\" for this request"}`)
-	}))
-	defer old.Close()
-
-	env := []string{"RAFTPROXY_ADMIN=" + old.Listener.Addr().String()}
-	e2e.Run(t, env, "set", "--ttl", "1h", "session", "v").Check(t, 1, "", "Upgrade the node.")
 }
 
 // TestRefusalsAreReported checks that the status, the log and the metrics report a value that does not fit.
