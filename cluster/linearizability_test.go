@@ -59,7 +59,10 @@ func (is registerState) step(in registerInput, out registerOutput) []any {
 
 	var after registerState
 	if in.op != 'd' {
-		after = registerState{found: true, value: in.value, expires: cmp.Or(in.expires, is.expires)}
+		after = registerState{found: true, value: in.value, expires: in.expires}
+	}
+	if in.op == 'c' {
+		after.expires = cmp.Or(in.expires, is.expires)
 	}
 	switch {
 	case out.failed:
@@ -548,7 +551,12 @@ func TestModelDetectsErrors(t *testing.T) {
 			op(1, 0, 1, expiring("a", 5), registerOutput{}),
 			op(2, 2, 3, get, registerOutput{ended: at(4)}),
 		}},
-		"expired after a plain set": {true, []porcupine.Operation{
+		"expired after a swap": {true, []porcupine.Operation{
+			op(1, 0, 1, expiring("a", 5), registerOutput{}),
+			op(1, 2, 3, swap("a", "b"), registerOutput{}),
+			op(2, 4, 5, get, registerOutput{ended: at(5)}),
+		}},
+		"expired after a plain set": {false, []porcupine.Operation{
 			op(1, 0, 1, expiring("a", 5), registerOutput{}),
 			op(1, 2, 3, set("b"), registerOutput{}),
 			op(2, 4, 5, get, registerOutput{ended: at(5)}),

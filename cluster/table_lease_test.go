@@ -97,9 +97,9 @@ func testLease(t *testing.T) {
 		t.Error("a renewal with another value fails")
 	}
 	wantValue(t, n, "leader", "a2")
-	mustSet(t, n, "leader", "set by others")
+	mustChange(t, n, expiringSwap("leader", "a2", "swapped by others", 0))
 	if lease("a", first) != first {
-		t.Error("a set has ended the lease")
+		t.Error("a compare-and-swap has ended the lease")
 	}
 
 	if lease("", first+1) != 0 || lease("", first) != first {

@@ -22,7 +22,7 @@ func expiringFlags(flags *flag.FlagSet) {
 }
 
 const (
-	keysPerCall   = 20_000 // each call has its own keys, since a plain write would keep an expiry
+	keysPerCall   = 20_000 // each call has its own keys, so that no call ends the leases of another
 	pipelineSize  = 100
 	turnsPerRound = 20 // for the measurements with one client
 )

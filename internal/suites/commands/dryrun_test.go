@@ -22,5 +22,4 @@ func TestImportDryRun(t *testing.T) {
 
 	r := e2e.Run(t, nil, "import", "--dry-run", "--admin", pgtest.FreeAddress(t), file)
 	r.Check(t, 0, entries, "0 keys were set; 1 lease or expiring value was skipped")
-	r.Check(t, 0, entries, "cannot check which existing keys keep their expiry: cannot connect")
 }

@@ -22,8 +22,7 @@ func TestExpiringValues(t *testing.T) {
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	env := []string{"RAFTPROXY_ADMIN=" + node.Admin}
 
-	e2e.Run(t, env, "set", "--ttl", "1h", "session", "old").Check(t, 0, "", "")
-	e2e.Run(t, env, "set", "session", "secret").Check(t, 0, "", "")
+	e2e.Run(t, env, "set", "--ttl", "1h", "session", "secret").Check(t, 0, "", "")
 	e2e.Run(t, env, "set", "--ttl", "0s", "refused", "v").Check(t, 2, "", "too short")
 	e2e.MustPsql(t, node.URL(), "SELECT raftable_add('rate', 7, '3h')")
 	for _, c := range []struct {

@@ -7,9 +7,6 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
-	"os"
-	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -47,58 +44,4 @@ func TestExportTransfersPrefix(t *testing.T) {
 
 	want := strings.Join([]string{`{"key":"flag/a","value":"on"}`, `{"key":"flag/b","\u0076alue":"on"}`, ""}, "\n")
 	e2e.Run(t, nil, "export", "--prefix", "flag/", "--admin", withoutTransfer(t, n, "other/")).Check(t, 0, want, "")
-}
-
-// TestImportNamesExpiringKeys checks that import warns of existing keys that keep their ttl or lease, and that its
-// advice works. The node must not send the leases of unrelated keys.
-func TestImportNamesExpiringKeys(t *testing.T) {
-	need.CI(t)
-	t.Parallel()
-	n := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
-	env := []string{"RAFTPROXY_ADMIN=" + withoutTransfer(t, n, "session/")}
-	e2e.MustPsql(t, n.URL(), "SELECT raftable('flag/plain', 'off'), raftable_lease('leader', 'me', '1h')")
-	e2e.MustPsql(t, n.URL(), "SELECT raftable_expiring(k, 'on', '1h') "+
-		"FROM unnest('{flag/ttl,flag/marked,flag/deleted,flag/recreated,flag/absent,session/1,settings}'::text[]) k")
-
-	file := filepath.Join(t.TempDir(), "keys.jsonl")
-	const entries = `{"key":"flag/plain","value":"on"}
-{"key":"flag/ttl","value":"on"}
-{"key":"flag/marked","\u0076alue":"on"}
-{"key":"flag/deleted","value":"on"}
-{"key":"flag/deleted","value":null}
-{"key":"flag/recreated","value":null}
-{"key":"flag/recreated","value":"on"}
-{"key":"leader","value":"me"}
-{"key":"settings","value":"on"}
-{"key":"shop","value":null}
-`
-	if err := os.WriteFile(file, []byte(entries), 0o600); err != nil {
-		t.Fatal(err)
-	}
-
-	wantNamed := func(want string, flags ...string) {
-		t.Helper()
-		r := e2e.Run(t, env, append([]string{"import", file}, flags...)...)
-		var keys []string
-		for _, found := range regexp.MustCompile(`key "(.*)" will still expire`).FindAllStringSubmatch(r.ErrOut, -1) {
-			keys = append(keys, found[1])
-		}
-		advises := strings.Contains(r.ErrOut, "raftproxy delete KEY")
-		if r.Code != 0 || strings.Join(keys, " ") != want || advises != (want != "") {
-			t.Errorf("import %q: got %+v, want warnings for %q", flags, r, want)
-		}
-	}
-
-	const expiring = "flag/marked flag/ttl leader settings"
-	wantNamed("flag/ttl leader settings", "--dry-run")
-	wantNamed("flag/ttl leader settings")
-	wantNamed(expiring, "--keep-leased", "--json")
-
-	for key := range strings.FieldsSeq(expiring) {
-		e2e.Run(t, env, "delete", key).Check(t, 0, "", "")
-	}
-	wantNamed("", "--keep-leased")
-	if r := e2e.Run(t, nil, "export", "--admin", n.Admin); strings.Count(r.Out, `\u0076alue`) != 2 {
-		t.Errorf("got %+v, want only flag/absent and session/1 to expire", r)
-	}
 }
