@@ -18,12 +18,15 @@ type benchServer struct {
 	parameters byte
 	// bind is the last Bind message. It shows the values that the proxy has sent.
 	bind []byte
+	// settings is set if the last Parse was the proxy's query for the settings of calls, which are both NULL here.
+	settings bool
 }
 
 const (
 	benchColumns = "T\x00\x00\x00\x1c\x00\x01key\x00" +
 		"\x00\x00\x00\x00\x00\x00\x00\x00\x00\x19\xff\xff\xff\xff\xff\xff\x00\x00"
 	benchRow      = "D\x00\x00\x00\x0b\x00\x01\x00\x00\x00\x017"
+	benchSettings = "D\x00\x00\x00\x0e\x00\x02\xff\xff\xff\xff\xff\xff\xff\xff"
 	benchComplete = "C\x00\x00\x00\x0dSELECT 1\x00"
 	benchReady    = "Z\x00\x00\x00\x05I"
 )
@@ -41,6 +44,7 @@ func (v *benchServer) message(typ byte, msg []byte) {
 	say := func(s string) { v.answer = append(v.answer, s...) }
 	switch typ {
 	case 'P':
+		v.settings = bytes.Contains(msg, []byte(settingColumns))
 		say("1\x00\x00\x00\x04")
 	case 'B':
 		v.bind = append(v.bind[:0], msg...)
@@ -57,6 +61,11 @@ func (v *benchServer) message(typ byte, msg []byte) {
 		}
 		say(benchColumns)
 	case 'E':
+		if v.settings {
+			v.settings = false
+			say(benchSettings + benchComplete)
+			break
+		}
 		say(benchRow + benchComplete)
 	case 'C':
 		say("3\x00\x00\x00\x04")

@@ -47,11 +47,20 @@ func startPooler(t *testing.T, upstream string) (addr string) {
 // poolerNames maps a client's names of prepared statements to the names on the server.
 type poolerNames map[string]string
 
+// ofClient returns the number of names, without the name of the proxy's own queries. Error messages quote the new
+// names, so they must not depend on those queries.
+func (names poolerNames) ofClient() int {
+	if _, known := names[internalName]; known {
+		return len(names) - 1
+	}
+	return len(names)
+}
+
 // rename renames the prepared statement in a client message.
 func (names poolerNames) rename(msg []byte) []byte {
 	renamed := func(name []byte, anew bool) string {
 		if _, known := names[string(name)]; !known || (anew && len(name) > 0) {
-			names[string(name)] = "POOLER_" + strconv.Itoa(len(names)) + "_" + string(name)
+			names[string(name)] = "POOLER_" + strconv.Itoa(names.ofClient()) + "_" + string(name)
 		}
 		return names[string(name)]
 	}

@@ -194,6 +194,11 @@ func TestLockRelease(t *testing.T) {
 	t.Run("PREPARE TRANSACTION", func(t *testing.T) {
 		a, b := e2e.ConnectTo(t, at.URL()), e2e.ConnectTo(t, other.URL())
 		a.Run("BEGIN; SELECT raftable_lock('job', 60000)")
+		_, err := a.Try("PREPARE TRANSACTION 'job'")
+		e2e.WantCode(t, err, "0A000")
+
+		// A transaction that an earlier version has prepared may still hold the lock's advisory lock.
+		a.Run("BEGIN; SELECT pg_advisory_xact_lock(('x' || encode(sha256('job'), 'hex'))::bit(64)::bigint)")
 		a.Run("INSERT INTO jobs VALUES ('prepared')")
 		a.Run("PREPARE TRANSACTION 'job'")
 		poll.For(t, "the group releases the lock", func() error {

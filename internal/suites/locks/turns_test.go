@@ -112,7 +112,7 @@ var endings = []ending{
 	{statements: "ROLLBACK TO s; SELECT 1\nSELECT pg_sleep(0.2); %s; COMMIT", savepoint: true, reset: true},
 }
 
-// end runs the statements. It returns an error unless the transaction is committed or prepared.
+// end runs the statements. It returns an error unless the transaction is committed.
 func (w ending) end(ctx context.Context, r *rand.Rand, conn *pgconn.PgConn, work string) error {
 	lines := strings.Split(w.statements, "\n")
 	for i, sql := range lines {
@@ -179,31 +179,6 @@ func underLock(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, c
 	return errors.Join(added, err)
 }
 
-// commitPrepared commits transactions some time after they were prepared.
-func commitPrepared(ctx context.Context, t *testing.T, url string) {
-	conn, err := pgx.Connect(ctx, url)
-	if err != nil {
-		t.Error(err)
-		return
-	}
-	defer func() { _ = conn.Close(context.Background()) }()
-
-	for ctx.Err() == nil {
-		rows, _ := conn.Query(ctx, "SELECT gid FROM pg_prepared_xacts")
-		all, err := pgx.CollectRows(rows, pgx.RowTo[string])
-		for _, id := range all {
-			_, e := conn.Exec(ctx, "COMMIT PREPARED '"+id+"'")
-			if e != nil && e2e.StateOf(e) != "55000" { // PostgreSQL lists a transaction while PREPARE is still busy with it
-				err = errors.Join(err, e)
-			}
-		}
-		if err != nil && ctx.Err() == nil {
-			t.Error(err)
-		}
-		time.Sleep(100 * time.Millisecond) // polling interval of this two-phase commit coordinator
-	}
-}
-
 // checkTurns compares the number in PostgreSQL with the number of committed turns, and checks that no turns overlap.
 func checkTurns(t *testing.T, url string) {
 	t.Helper()
@@ -213,6 +188,9 @@ func checkTurns(t *testing.T, url string) {
 	_, err := fmt.Sscanf(e2e.MustPsql(t, url, sql), "%d|%d|%d", &number, &turns, &overlaps)
 	if err != nil || number != turns || overlaps > 0 {
 		t.Errorf("in PostgreSQL: %d after %d turns, %d of which overlap, %v", number, turns, overlaps, err)
+	}
+	if prepared := e2e.MustPsql(t, url, "SELECT gid FROM pg_prepared_xacts"); prepared != "" {
+		t.Errorf("a transaction with the lock was prepared: %s", prepared)
 	}
 	t.Logf("in PostgreSQL: %d turns", turns)
 }
@@ -285,7 +263,6 @@ func TestTurns(t *testing.T) {
 		}
 		running.Go(func() { takeTurns(ctx, t, rand.New(rand.NewPCG(seed, uint64(i))), g.Nodes()[i%3], f, turn) })
 	}
-	running.Go(func() { commitPrepared(ctx, t, server) })
 
 	more := func() {
 		t.Helper()
