@@ -44,7 +44,7 @@ func (v *benchServer) message(typ byte, msg []byte) {
 	say := func(s string) { v.answer = append(v.answer, s...) }
 	switch typ {
 	case 'P':
-		v.settings = bytes.Contains(msg, []byte(settingColumns))
+		v.settings = bytes.Contains(msg, []byte("current_setting"))
 		say("1\x00\x00\x00\x04")
 	case 'B':
 		v.bind = append(v.bind[:0], msg...)
