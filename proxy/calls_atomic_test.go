@@ -162,7 +162,7 @@ func TestStatementSeesOneMoment(t *testing.T) {
 
 	for _, text := range []string{
 		"SELECT raftable('a'), raftable('b')",
-		"SELECT raftable('a', 5000), raftable()",
+		"SELECT raftable('a', timeout_ms => 5000), raftable()",
 		"SELECT raftable('a') || raftable('b')",
 		"SELECT raftable('a'), value FROM raftable()",
 		"SELECT raftable('a'), raftable(k) FROM unnest('{a,b}'::text[]) k",

@@ -54,8 +54,8 @@ func TestStatementTimeout(t *testing.T) {
 		{"RETURNING", "CREATE TEMP TABLE t (n int); SET statement_timeout = 200",
 			"INSERT INTO t VALUES (1) RETURNING raftable('k', 'v')"},
 		{"many rows", "SET statement_timeout = 200", "SELECT raftable('k', n::text) FROM generate_series(1, 2000) AS n"},
-		{"a linearizable get", "SET statement_timeout = 200", "SELECT raftable('k', 60000)"},
-		{"a linearizable get in an expression", "SET statement_timeout = 200", "SELECT upper(raftable('k', 60000))"},
+		{"a linearizable get", "SET statement_timeout = 200", "SELECT raftable('k', timeout_ms => 60000)"},
+		{"a linearizable get in an expression", "SET statement_timeout = 200", "SELECT upper(raftable('k', timeout_ms => 60000))"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w := dialWire(t, addr)
@@ -143,6 +143,6 @@ func TestCancelDuringSuccessfulWait(t *testing.T) {
 		return nil
 	})
 
-	w.expect("SELECT raftable('k', 50), raftable('new', 'v')", `C="57014"`)
+	w.expect("SELECT raftable('k', timeout_ms => 50), raftable('new', 'v')", `C="57014"`)
 	w.expect("SELECT raftable('new')", "D NULL")
 }

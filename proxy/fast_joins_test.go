@@ -71,7 +71,7 @@ func TestJoinedKeyTakesSnapshot(t *testing.T) {
 func TestJoinedKeyAddsNoMessages(t *testing.T) {
 	t.Parallel()
 	w := dialWire(t, newTxRig(t).addr)
-	w.succeed(query("SELECT raftable('no' || 'key', 99)"))
+	w.succeed(query("SELECT raftable('no' || 'key', timeout_ms => 99)"))
 
 	// The unused parameter is a binary false (a zero byte), so it would cause an error if it were read as text.
 	w.succeed(encodeLines(t, `parse "" "SELECT raftable('a' || '1')" 16`, `bind "" "" p=1 "\x00"`, `execute "" 0`, "sync"))

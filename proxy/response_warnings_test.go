@@ -31,21 +31,12 @@ func TestLikelyMistakes(t *testing.T) {
 		}
 	}
 
-	const computed, rows = "raftable('n', raftable('n')::int + 1)", " FROM generate_series(1, 1100) g"
+	const rows = " FROM generate_series(1, 1100) g"
 	const add = "raftable_add('permanent', 1, '60s')"
-	notices(0, "query "+quote("PREPARE p AS SELECT "+computed))
 	for _, c := range []struct {
 		text string
 		want int
 	}{
-		{"SELECT " + computed, 1},
-		{"SELECT " + computed + ", raftable('k' || g, g::int)" + rows, 1},
-		{"SELECT raftable('n', count(*)::int), raftable('k', 'v')", 1},
-		{"COPY (SELECT " + computed + ") TO STDOUT", 1},
-		{"EXECUTE p", 1},
-		{"SELECT raftable('n', timeout_ms => g + 1)" + rows, 0},
-		{"SELECT raftable('n', timeout_ms => 99)", 0},
-		{"SELECT 1, raftable('n', 2500 + 2500), raftable('n', 5000.0::int), raftable('n', NULL::int)", 0},
 		{"SELECT " + add + ", " + add, 1},
 		{"SELECT " + add + rows, 1},
 		{"COPY (SELECT " + add + ") TO STDOUT", 1},
@@ -56,7 +47,6 @@ func TestLikelyMistakes(t *testing.T) {
 		notices(2*c.want, `parse "" `+quote(c.text), `bind "" ""`, `execute ""`, `bind "" ""`, `execute ""`, "sync")
 	}
 	notices(1, `parse "" `+quote("SELECT "+add+rows), `bind "" ""`, `execute "" 1`, `execute "" 1`, "sync")
-	notices(0, `parse "" "SELECT 1, raftable('n', $1::bigint::int)"`, `bind "" "" 5000`, `execute ""`, "sync")
 
 	for call, wrong := range map[string]string{
 		"raftable_on_commit('k', g)":                  "integer",
@@ -92,8 +82,7 @@ func TestRevokedCatalog(t *testing.T) {
 	w.expect("BEGIN; SELECT raftable_lock('a', 0)", `C="55P03"`)
 }
 
-// TestNamedLimitIsFast checks that a get with a timeout takes the fast path, whether the timeout is a positional or a
-// named argument.
+// TestNamedLimitIsFast checks that a get with a timeout takes the fast path.
 func TestNamedLimitIsFast(t *testing.T) {
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})
@@ -104,7 +93,7 @@ func TestNamedLimitIsFast(t *testing.T) {
 
 	const last = "SELECT 1 AS marker"
 	w.expect(last, "C SELECT")
-	for _, limit := range []string{"$2::int", "timeout_ms => $2"} {
+	for _, limit := range []string{"timeout_ms => $2::int", "timeout_ms => $2"} {
 		w.expect("SELECT raftable('k', "+strings.Replace(limit, "$2", "5000", 1)+")", `D "v"`)
 		said := w.run(&script{lines: []string{
 			`> parse "" "SELECT raftable($1, ` + limit + `)"`, `> bind "" "" k 5000`, `> execute ""`, "> sync", "> wait",

@@ -1,14 +1,12 @@
 package proxy
 
 import (
-	"context"
 	"net"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
-	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
 )
 
@@ -98,57 +96,6 @@ func TestLocksAfterFailedWrite(t *testing.T) {
 			}
 		})
 	}
-}
-
-// TestNumberAsTimeout checks that calls such as raftable('n', 5) get a notice or a hint, because the number is the
-// timeout of a get, although the user probably meant it as a value to set.
-func TestNumberAsTimeout(t *testing.T) {
-	t.Parallel()
-	pg := sharedPostgres(t)
-	table := wiretest.NewTable()
-	table.Put("there", "1")
-	table.Put("empty", "")
-	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
-	w := dialWire(t, addr)
-
-	const notice = `N S="NOTICE" C="00000" M="raftable: this call read a key that does not exist, ` +
-		`with a timeout of 5 ms" H="To set a number, write CAST(5 AS text). ` +
-		`To read with a timeout, write timeout_ms => 5."`
-	w.expect("SELECT raftable('n', 5)", notice)
-
-	// These calls must cause no notice. For timeouts of 100 ms or more, a session gets the notice only once. These
-	// calls must not use that up, so the next loop still expects it.
-	for _, messages := range [][]byte{
-		query("SELECT raftable('there', 500), raftable('empty', 500), raftable('n', timeout_ms => 500)"),
-		encodeLines(t, `parse "" "SELECT raftable('n', $1::int)"`, `bind "" "" 500`, `execute ""`, "sync"),
-	} {
-		if said := strings.Join(w.request(messages), "\n"); strings.Contains(said, " S=") {
-			t.Errorf("%q returns %s, want no notice or error", messages, said)
-		}
-	}
-	for _, session := range []*wireConn{w, dialWire(t, addr)} {
-		session.expect("SELECT raftable('n', 500)", strings.ReplaceAll(notice, "5", "500"))
-		session.expect("SELECT raftable('n', 99)", strings.ReplaceAll(notice, "5", "99"))
-	}
-	for _, text := range []string{
-		"SELECT raftable('there', 5)",
-		"SELECT raftable('n', 500)",
-		"SELECT raftable('other', 100)",
-		"SELECT raftable('n')",
-		"SELECT raftable('n', NULL::int)",
-	} {
-		if said := w.ask(text); strings.Contains(said, "NOTICE") {
-			t.Errorf("%s returns %s, want no notice", text, said)
-		}
-	}
-
-	table.Fill(table.Rows(), func(ctx context.Context) error {
-		<-ctx.Done()
-		return &sqlstate.Error{State: "55000", Message: "too late", Hint: "Wait."}
-	})
-	w.expect("SELECT raftable('n', 1)",
-		`E S="ERROR" C="55000" M="too late" H="To set a number, write CAST(1 AS text). Wait."`)
-	w.expect("SELECT raftable('n', 100)", `E S="ERROR" C="55000" M="too late" H="Wait."`)
 }
 
 func needClientCheck(t *testing.T) {

@@ -24,7 +24,11 @@ func TestCallsFile(t *testing.T) {
 			if exampleArguments[slot] == "" {
 				t.Fatalf("exampleArguments lacks the parameter %s", parameters[slot].name)
 			}
-			args = append(args, exampleArguments[slot])
+			arg := exampleArguments[slot]
+			if f.op == OpGet && slot == timeoutSlot {
+				arg = "timeout_ms => " + arg
+			}
+			args = append(args, arg)
 		}
 		want.WriteString(f.name + "(" + strings.Join(args, ", ") + ")\n")
 	}

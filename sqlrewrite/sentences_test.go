@@ -77,7 +77,7 @@ func (s *sentences) set() string {
 	key := s.pick("k", "'p'", "'q'", "k || 'x'", "v", "k")
 	if s.Intn(20) == 0 {
 		key = s.pick("n", key)
-		value = s.pick("n::bigint", value) // use bigint, since an int4 would be taken for a timeout
+		value = s.pick("n::bigint", value) // an int4 has an error of its own, 42725
 	}
 
 	switch s.Intn(5) {

@@ -58,7 +58,7 @@ var shapes = []statementShape{
 	{"sets in a derived table", "SELECT * FROM (SELECT ", "raftable('k%', a) AS c%", ", ", " FROM t) AS d"},
 	{"sets in a derived table, by name", "SELECT c1, c2 FROM (SELECT ", "raftable('k%', a) AS c%", ", ", " FROM t) AS d"},
 	{"sets in a CTE", "WITH d AS (SELECT ", "raftable('k%', a) AS c%", ", ", " FROM t) SELECT * FROM d"},
-	{"gets with a limit", "SELECT 1, ", "raftable('k%', 500)", ", ", ""},
+	{"gets with a limit", "SELECT 1, ", "raftable('k%', timeout_ms => 500)", ", ", ""},
 	{"GROUP BY", "SELECT 1 FROM t GROUP BY ", "raftable('k%')", ", ", ""},
 	{"ORDER BY", "SELECT 1 FROM t ORDER BY ", "raftable('k%')", ", ", ""},
 	{"statements", "", "SELECT raftable('k%') FROM t", "; ", ""},

@@ -182,7 +182,7 @@ func TestKubernetes(t *testing.T) {
 		m.run(t, `runuser -u postgres -- psql -c "CREATE ROLE app LOGIN PASSWORD 'secret'"`)
 	}
 	machines[0].run(t, fmt.Sprintf(client, 2, ", 'v'"))
-	if said := machines[1].run(t, fmt.Sprintf(client, 3, ", 60000")); strings.TrimSpace(said) != "v" {
+	if said := machines[1].run(t, fmt.Sprintf(client, 3, ", timeout_ms => 60000")); strings.TrimSpace(said) != "v" {
 		t.Errorf("another pod has %q, want v", said)
 	}
 

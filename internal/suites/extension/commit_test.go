@@ -462,7 +462,7 @@ func testCanceledStandbyWait(t *testing.T, n *group.Node) {
 
 		// Wait for the lock, since any writes would be applied before its release.
 		do(t, c, "BEGIN; SELECT raftable_lock('standby', 60000); COMMIT")
-		wantValue(t, c, "raftable('"+key+"', 60000)", "")
+		wantValue(t, c, "raftable('"+key+"', timeout_ms => 60000)", "")
 		if log := n.Postgres.LogTail(); !strings.Contains(log, `"\x22500", "`+key+`"`) {
 			t.Errorf("%v: the log does not name the keys:\n%s", one, log)
 		}

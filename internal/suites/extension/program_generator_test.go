@@ -151,7 +151,7 @@ func (p *randomProgram) leaf() string {
 	case 0:
 		return p.oneOf(programReads...)
 	case 1:
-		return p.oneOf("length(raftable('k', 'v')::text)", "length(raftable('word', 60000))",
+		return p.oneOf("length(raftable('k', 'v')::text)", "length(raftable('word', timeout_ms => 60000))",
 			"sign(raftable_add('"+p.counter+"', 1) + nextval('adds'))::int")
 	case 2:
 		return p.oneOf(programErrors...)

@@ -165,15 +165,15 @@ func wantOutsider(t *testing.T, c *pgx.Conn, sql, role string, exists bool) {
 }
 
 // everyCall is a query that generates one call for each function of the extension or of companion-sql. Each call uses
-// its own key.
+// its own key. The query omits the function with a money parameter, which only makes raftable(key, 500) ambiguous.
 const everyCall = `SELECT format('SELECT %s(%s)', proname, (
-		SELECT string_agg(format('%L::%s', CASE
+		SELECT string_agg(format('%I => %L::%s', proargnames[position], CASE
 			WHEN type = 'varchar'::regtype THEN 'key ' || p.oid WHEN type = 'jsonb'::regtype THEN '{}'
 			WHEN type = 'interval'::regtype THEN '1h' WHEN type = 'int'::regtype THEN '60000'
 			WHEN proname <> 'raftable_changes' THEN '1' END, type::regtype), ', ' ORDER BY position)
 		FROM unnest(proargtypes::oid[]) WITH ORDINALITY AS a(type, position)
 		WHERE proname <> 'raftable_changes' OR type <> 'int'::regtype))
-	FROM pg_proc p WHERE proname ~ '^raftable'`
+	FROM pg_proc p WHERE proname ~ '^raftable' AND 'money'::regtype <> ALL (proargtypes::oid[])`
 
 // testEveryFunction checks that every raftable function in the catalog is refused for a user outside the table role,
 // and works for a member.

@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // documentedRepair returns the first SQL block in CHANGELOG.md that contains the given word.
@@ -51,4 +53,37 @@ func testRoleAfterUpdate(t *testing.T, url string) {
 	ask(t, url, addDependencies)
 	ask(t, url, documentedRepair(t, "pg_shdepend"))
 	ask(t, url, "DROP OWNED BY granter; DROP ROLE granter")
+}
+
+// testUnnamedTimeoutStopsUpdate checks that an update fails and names the object if a stored expression passes the
+// timeout of a get by position. The database must have functions that still accept such a call.
+func testUnnamedTimeoutStopsUpdate(t *testing.T, c *pgconn.PgConn, update string) {
+	exec := func(sql string) error { return c.Exec(t.Context(), sql).Close() }
+	must := func(sql string) {
+		t.Helper()
+		if err := exec(sql); err != nil {
+			t.Fatalf("%.100s: %v", sql, err)
+		}
+	}
+
+	const named = "raftable('k', timeout_ms => 60000)"
+	must("CREATE VIEW named AS SELECT " + named + " AS a, raftable(timeout_ms => 60000, key => 'k') AS b")
+	for object, create := range map[string]string{
+		"view unnamed":     "CREATE VIEW unnamed AS SELECT " + named + " || raftable('k', 500)",
+		"of table unnamed": "CREATE TABLE unnamed (v text DEFAULT raftable('k', 500))",
+		"policy p":         "CREATE TABLE unnamed (v text); CREATE POLICY p ON unnamed USING (v = raftable('k', 500))",
+	} {
+		must(create)
+		if err := exec(update); err == nil || !strings.Contains(err.Error(), object) {
+			t.Errorf("after %s, the update returns %v, want an error about the %s", create, err, object)
+		}
+		must("ROLLBACK")
+		must("DROP " + strings.Fields(create)[1] + " unnamed")
+	}
+
+	must(update)
+	must("SELECT * FROM named")
+	if got := (sharedCase{sql: "SELECT raftable('k', 500)"}).outcome(t, c); got != "42725" {
+		t.Errorf("after the update, an unnamed timeout returns %s, want 42725", got)
+	}
 }

@@ -153,7 +153,7 @@ func TestProgramsTakeTurns(t *testing.T) {
 	}
 
 	running.Wait()
-	got := e2e.MustPsql(t, g.Nodes()[0].URL(), "select raftable('turns', 60000)")
+	got := e2e.MustPsql(t, g.Nodes()[0].URL(), "select raftable('turns', timeout_ms => 60000)")
 	if got != strconv.Itoa(2*workers*turns) {
 		t.Errorf("the programs have counted %s turns, want %d", got, 2*workers*turns)
 	}

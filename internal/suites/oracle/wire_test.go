@@ -121,10 +121,7 @@ func (w *conn) until(types ...byte) (said []string) {
 		if typ == 'Z' {
 			w.status = body[0]
 		}
-		// Drop the warning that an integer argument was taken as a timeout. Only the proxy can give it, because a real
-		// function cannot see how its argument was written. The warning has its own test.
-		ownWarning := typ == 'N' && bytes.Contains(body, []byte("Mraftable() wrote nothing"))
-		if typ != 'K' && typ != 'R' && !ownWarning {
+		if typ != 'K' && typ != 'R' {
 			said = append(said, w.names.transcribe(typ, body))
 		}
 

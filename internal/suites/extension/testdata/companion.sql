@@ -1,6 +1,6 @@
 -- The functions by way of dblink, for those who cannot install an extension.
 SELECT raftable('a', 'one'), raftable('b', 'it''s \o/', 5000);
-SELECT raftable('a'), raftable('b', 5000), raftable('nothing') IS NULL AS nothing;
+SELECT raftable('a'), raftable('b', timeout_ms => 5000), raftable('nothing') IS NULL AS nothing;
 SELECT * FROM raftable();
 CREATE TABLE things (id int, label text DEFAULT raftable('a'));
 INSERT INTO things VALUES (1) RETURNING *;
