@@ -55,7 +55,10 @@ func TestStatementTimeout(t *testing.T) {
 			"INSERT INTO t VALUES (1) RETURNING raftable('k', 'v')"},
 		{"many rows", "SET statement_timeout = 200", "SELECT raftable('k', n::text) FROM generate_series(1, 2000) AS n"},
 		{"a linearizable get", "SET statement_timeout = 200", "SELECT raftable('k', timeout_ms => 60000)"},
-		{"a linearizable get in an expression", "SET statement_timeout = 200", "SELECT upper(raftable('k', timeout_ms => 60000))"},
+		{
+			"a linearizable get in an expression", "SET statement_timeout = 200",
+			"SELECT upper(raftable('k', timeout_ms => 60000))",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w := dialWire(t, addr)

@@ -40,7 +40,8 @@ func TestManagedServer(t *testing.T) {
 			s.runExamples(t)
 
 			// A DO block runs in the server, so its call uses the functions of companion-sql.
-			e2e.MustPsql(t, s.url(0, "verify-full"), "DO $$ BEGIN ASSERT raftable('maintenance', timeout_ms => 60000) = 'on'; END $$")
+			e2e.MustPsql(t, s.url(0, "verify-full"),
+				"DO $$ BEGIN ASSERT raftable('maintenance', timeout_ms => 60000) = 'on'; END $$")
 			if _, err := e2e.Psql(t.Context(), s.url(0, "disable"), "SELECT"); err == nil {
 				t.Error("a client has logged in without TLS")
 			}

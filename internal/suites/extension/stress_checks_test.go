@@ -124,7 +124,8 @@ func (s *stressRun) checkCounters(p *stressPhase) {
 
 	for _, kind := range []string{"commit", "set", "add"} {
 		key := p.name + "/" + kind
-		final, err := strconv.ParseInt(value(s.t, s.admins[0], "coalesce(raftable('"+key+"', timeout_ms => 240000), '0')"), 10, 64)
+		latest := value(s.t, s.admins[0], "coalesce(raftable('"+key+"', timeout_ms => 240000), '0')")
+		final, err := strconv.ParseInt(latest, 10, 64)
 		if err != nil {
 			s.t.Fatal(err)
 		}
