@@ -154,3 +154,24 @@ func TestSettingNameAsParameter(t *testing.T) {
 		wantLinearizable(w, read, true)
 	}
 }
+
+// TestFunctionBeforeFirstRead checks that a value that a function has set before the first read does not replace the
+// default for the rest of the session.
+func TestFunctionBeforeFirstRead(t *testing.T) {
+	t.Parallel()
+	rig := newConsistencyRig(t, "")
+	dialWire(t, rig.addr, "database", "strict").succeed(query("CREATE FUNCTION relax(is_local bool) RETURNS text " +
+		"LANGUAGE sql AS $$ SELECT set_config('raftable.consistency', 'local', is_local) $$"))
+	read := query(untimedReads[0])
+
+	for begin, end := range map[string]string{
+		"BEGIN; SELECT relax(true)": "COMMIT",
+		"SELECT relax(false)":       "DISCARD ALL",
+	} {
+		w := dialWire(t, rig.addr, "database", "strict")
+		w.succeed(query(begin))
+		wantLinearizable(w, read, false)
+		w.succeed(query(end))
+		wantLinearizable(w, read, true)
+	}
+}
