@@ -135,6 +135,16 @@ func (t *Transport) serve(caller *caller) error {
 		return errors.New("the caller is not a raftproxy member, or its version is incompatible")
 	}
 
+	// Check the user only now, so that a health check of the port causes no warning.
+	if t.cfg.Admit != nil {
+		if err := t.cfg.Admit(t.listener.Addr(), caller.Conn); err != nil {
+			t.warnings.Pass("user", t.cfg.Logger.Warn()).Err(err).
+				Msg("refused a connection to raft-address: if it is from a member, add its user to local-users, " +
+					"or give the members certificates")
+			return err
+		}
+	}
+
 	later := []frameKind{frameStatus, frameDelta, frameMessages, frameChunk, frameNote}
 	for kinds := []frameKind{frameStatus}; ; kinds = later {
 		kind, payload, buf, err := readFrame(r, s.buf, kinds...)

@@ -45,6 +45,8 @@ type Config struct {
 	TLS    *Credentials // nil disables TLS
 	Host   Host
 	Logger zerolog.Logger
+	// Admit returns an error if c, which was accepted at the bound address, must be refused. It may be nil.
+	Admit func(bound net.Addr, c net.Conn) error
 	// Network replaces TCP, unless it is nil.
 	Network Network
 	// Notes receives the notes of members. If it is nil, no notes are sent or received.

@@ -274,7 +274,8 @@ func TestLockSudo(t *testing.T) {
 		t.Skipf("set-user-ID programs have no effect in %s: %v: %s", dir, err, out)
 	}
 
-	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	admitUser := func(*group.Node) []string { return []string{"--local-users", fmt.Sprint(uid)} }
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: admitUser})
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	file := filepath.Join(dir, "turns")
 	// start runs a command as root under the lock. It returns the "raftproxy lock" run and the command's process ID.
