@@ -53,6 +53,12 @@ func TestBackup(t *testing.T) {
 		}
 	}
 
+	for _, name := range []string{file, filepath.Join(dir, "csv")} {
+		if info, err := os.Stat(name); err != nil || info.Mode().Perm() != 0o600 {
+			t.Errorf("%s: got %v, %v; want the mode 0600", name, info, err)
+		}
+	}
+
 	r := e2e.Run(t, nil, "backup", "-", "--admin", old.Admin)
 	if r.Code != 0 || !strings.HasPrefix(r.ErrOut, "the backup has 12000 keys") {
 		t.Errorf("backup to standard output: got exit code %d and %q, want 0 and 12000 keys", r.Code, r.ErrOut)
