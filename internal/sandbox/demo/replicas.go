@@ -69,7 +69,7 @@ func promotion(n *group.Node) string {
 	if config := n.Postgres.PatroniConfig(); config != "" {
 		return fmt.Sprintf("patronictl -c %s switchover --candidate node%d --force", config, n.ID)
 	}
-	return psql(n.Postgres.Addr()) + " -c 'select pg_promote()'"
+	return psql(n, n.Postgres.Addr()) + " -c 'select pg_promote()'"
 }
 
 // explainReplicas returns the text with the commands for failovers.
@@ -89,7 +89,7 @@ func (s *supervisor) explainReplicas(ctx context.Context) (string, error) {
 	var b strings.Builder
 	fmt.Fprintf(&b, "\nReady: %s. All of them connect you to the primary:\n\n", count(s.Nodes))
 	for _, n := range s.g.Nodes() {
-		fmt.Fprintf(&b, "  node %d:  %s\n", n.ID, psql(n.Listen))
+		fmt.Fprintf(&b, "  node %d:  %s\n", n.ID, psql(n, n.Listen))
 	}
 	b.WriteString(statusPage(other))
 	fmt.Fprintf(&b, "\nSee which server is the primary:\n  %s primary --admin %s\n", s.Binary, other.Admin)

@@ -1,6 +1,7 @@
 package pgtest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,6 +20,9 @@ type PatroniOptions struct {
 	Etcd string // host:port of etcd's API
 	Dir  string // parent of the directory; default: the directory for temporary files
 	SQL  string // statement that is executed once, when the cluster is created
+
+	Auth     string // as in Options
+	Password string // as in Options; it also protects the requests to Patroni's REST API that change anything
 }
 
 // HasPatroni returns an error with a remedy if Patroni is not installed.
@@ -31,13 +35,12 @@ func HasPatroni() error {
 }
 
 // NewPatroni prepares a server that the program patroni creates and manages. Restart starts Patroni. All servers that
-// use the same etcd form a cluster, and replicate from its primary. They trust all clients. The caller must Close the
-// server.
+// use the same etcd form a cluster, and replicate from its primary. The caller must Close the server.
 func NewPatroni(o PatroniOptions) (*Server, error) {
 	if err := HasPatroni(); err != nil {
 		return nil, err
 	}
-	s, err := newServer(Options{Dir: o.Dir})
+	s, err := newServer(Options{Dir: o.Dir, Password: o.Password})
 	if err != nil {
 		return nil, err
 	}
@@ -47,7 +50,7 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 	if err == nil {
 		programs := filepath.Dir(programIn(s.bin, "pg_rewind")) // has all programs that Patroni needs
 		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password,
-			programIn(s.bin, "psql"), o.SQL)
+			programIn(s.bin, "psql"), o.SQL, cmp.Or(o.Auth, "trust"))
 		err = os.WriteFile(s.patroni, []byte(text), 0o644)
 	}
 	if err != nil {
@@ -103,7 +106,10 @@ func (s *Server) abortPatroni() error {
 // seconds.
 const patroniConfig = `scope: demo
 name: %[1]s
-restapi: {listen: '127.0.0.1:%[2]d', connect_address: '127.0.0.1:%[2]d'}
+restapi:
+  listen: 127.0.0.1:%[2]d
+  connect_address: 127.0.0.1:%[2]d
+  authentication: {username: patroni, password: '%[8]s'}
 etcd3: {host: '%[3]s'}
 bootstrap:
   dcs:
@@ -112,7 +118,7 @@ bootstrap:
     retry_timeout: 5
     postgresql:
       use_pg_rewind: true
-      parameters: {shared_buffers: 16MB, fsync: 'off', wal_log_hints: 'on'}
+      parameters: {shared_buffers: 16MB, fsync: 'off', wal_log_hints: 'on', password_encryption: scram-sha-256}
   initdb: [encoding: UTF8, locale: C]
   post_bootstrap: %[9]s --no-psqlrc --command "%[10]s"
 postgresql:
@@ -122,7 +128,7 @@ postgresql:
   bin_dir: %[6]s
   pgpass: %[5]s/pgpass
   parameters: {unix_socket_directories: %[5]s, dynamic_shared_memory_type: mmap, wal_retrieve_retry_interval: 200ms}
-  pg_hba: [local all all trust, host all all 127.0.0.1/32 trust, host replication all 127.0.0.1/32 trust]
+  pg_hba: [local all all trust, host all all 127.0.0.1/32 %[11]s, host replication all 127.0.0.1/32 %[11]s]
   authentication:
     superuser: {username: %[7]s, password: '%[8]s'}
     replication: {username: replicator, password: '%[8]s'}

@@ -56,7 +56,7 @@ func (b *safeBuffer) String() string {
 }
 
 var (
-	psqlLine = regexp.MustCompile(`node \d:  psql -h (\S+) -p (\d+) -U postgres postgres\n`)
+	psqlLine = regexp.MustCompile(`node \d:  PGPASSWORD=(\w+) psql -h (\S+) -p (\d+) -U postgres postgres\n`)
 	shmFlag  = regexp.MustCompile(`--shm-path\x00([^\x00]+)`)
 )
 
@@ -98,7 +98,12 @@ func launchDemo(t *testing.T, nodes int, uid int, env []string, args ...string) 
 // startDemo runs the demo as the given user, and waits until it is ready.
 func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	t.Helper()
-	d := launchDemo(t, nodes, uid, nil, args...)
+	return awaitDemo(t, launchDemo(t, nodes, uid, nil, args...), nodes)
+}
+
+// awaitDemo waits until a demo is ready, and checks that its ports need the printed password.
+func awaitDemo(t *testing.T, d *demoRun, nodes int) *demoRun {
+	t.Helper()
 	poll.For(t, "the demo", func() error {
 		select {
 		case err := <-d.done:
@@ -112,7 +117,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 	})
 
 	for _, m := range psqlLine.FindAllStringSubmatch(d.out.String(), -1) {
-		d.urls = append(d.urls, pgtest.URL(m[1]+":"+m[2], pgtest.DefaultPassword))
+		d.urls = append(d.urls, pgtest.URL(m[2]+":"+m[3], m[1]))
 	}
 	d.pids = descendants(d.cmd.Process.Pid)
 	for _, pid := range d.pids {
@@ -126,6 +131,7 @@ func startDemo(t *testing.T, nodes int, uid int, args ...string) *demoRun {
 		t.Fatalf("got %d psql lines, segments %q, processes %d; want them for each node\n%s",
 			len(d.urls), d.shm, d.pids, d.out)
 	}
+	d.wantPasswordNeeded(t)
 	return d
 }
 
@@ -395,7 +401,7 @@ func TestDemoReplicas(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			promote.Env = append(os.Environ(), "PSQL="+path, "PGPASSWORD="+pgtest.DefaultPassword)
+			promote.Env = append(os.Environ(), "PSQL="+path)
 			if out, err := promote.CombinedOutput(); err != nil {
 				t.Fatalf("the demo's command %q failed: %v\n%s", line, err, out)
 			}

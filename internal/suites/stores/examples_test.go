@@ -101,6 +101,7 @@ func followExample(t *testing.T, example, site, activate string) {
 	var replacements []string
 	for sample, value := range map[string]string{
 		"ports=(40001 40002 40003) ": "ports=(" + strings.Join(printed(`psql .* -p (\d+)`), " ") + ") ",
+		"PGPASSWORD=ABC123 ":         "PGPASSWORD=" + printed(`PGPASSWORD=(\w+)`)[0] + " ",
 		"admin=127.0.0.1:40004 ":     "admin=" + printed(`--admin (\S+)`)[0] + " ",
 		"leader=12345 ":              "leader=" + leader + " ",
 		"PORT=8000 ":                 "PORT=" + port + " ",
