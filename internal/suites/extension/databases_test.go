@@ -101,11 +101,13 @@ func TestCompanionInTwoDatabases(t *testing.T) {
 		t.Errorf("the script does not warn that it breaks shop:\n%s", out)
 	}
 	s.want(t, "app", "shop", getSecret, "08001")
+	s.want(t, "reports", "blog", getSecret, "42501")
 	if out := s.install(t, "shop", ""); !strings.Contains(out, breaks) {
 		t.Errorf("the script does not report that it breaks blog:\n%s", out)
 	}
 	s.want(t, "app", "blog", getSecret, "08001")
 
+	s.writers(t, "shop", "")
 	install("blog", "--role blog_companion") // the fix that the warning's hint suggests
 	wantClosed("shop", "wiki", "blog")
 }
@@ -158,41 +160,49 @@ func TestRulesWithCompanionRole(t *testing.T) {
 	s.want(t, "reports", "wiki", set, "")
 }
 
-// TestReopenedCompanion gives an outsider access to a restricted table in each way that docs/companion-sql.md warns
-// about. The page's query must list that user, and its repair steps must remove the access.
-func TestReopenedCompanion(t *testing.T) {
+// TestCompanionStaysClosed checks that the functions refuse a user outside table-role who has gained the EXECUTE
+// privilege. It also runs the manual's steps to replace a leaked password.
+func TestCompanionStaysClosed(t *testing.T) {
 	t.Parallel()
 	need.CI(t)
-	steps := documentedSteps(t, "companion-sql.md", "Grants and copies can reopen the table")
-	if len(steps) != 3 {
-		t.Fatalf("the section has %d code blocks, want 3", len(steps))
+	steps := documentedSteps(t, "companion-sql.md", "Protect the functions' password")
+	if len(steps) != 1 {
+		t.Fatalf("the section has %d code blocks, want 1", len(steps))
 	}
-	query, restrict, changePassword := steps[0], steps[1], steps[2]
+	changePassword := steps[0]
 
 	s := newManagedServer(t, tableRole, "shop", "wiki")
-	wantListed := func(database, want string) {
+	wantClosed := func(database string) {
 		t.Helper()
-		if got := ask(t, s.url("admin", database), query); got != want {
-			t.Errorf("in %s, the query lists %q, want %q", database, got, want)
+		for _, sql := range []string{getSecret, "SELECT raftable('k', 'v')", "SELECT * FROM raftable()"} {
+			s.want(t, "reports", database, sql, "42501")
+			s.want(t, "app", database, sql, "")
+			s.want(t, "admin", database, sql, "")
 		}
 	}
 	repair := func(database string) {
 		t.Helper()
-		s.want(t, "reports", database, getSecret, "")
-		wantListed(database, "reports")
-		s.shell(t, database, restrict)
-		wantListed(database, "")
-		s.want(t, "reports", database, getSecret, "42501")
-		s.want(t, "app", database, getSecret, "")
+		wantClosed(database)
+		s.writers(t, database, "")
+		wantClosed(database)
+		s.want(t, "reports", database, "SELECT flag()", "")
 	}
 
 	for database, flags := range map[string]string{"shop": "", "wiki": "--role wiki_companion"} {
+		ask(t, s.url("admin", database), "ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO reports; "+
+			"ALTER DEFAULT PRIVILEGES GRANT USAGE ON SCHEMAS TO reports")
 		s.install(t, database, flags)
-		s.shell(t, database, restrict)
-		wantListed(database, "")
-		ask(t, s.url("admin", database), "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO reports")
+		// The owner must be able to repeat the SQL after a superuser has run it.
+		shellWith(t, s.node, s.url("postgres", database),
+			"raftproxy writers | sed -n '/^BEGIN;/,$p' | psql "+managedInDocs)
+		ask(t, s.url("postgres", database), "CREATE FUNCTION flag() RETURNS text SECURITY DEFINER LANGUAGE sql "+
+			"AS $$ SELECT public.raftable('k') $$; ALTER FUNCTION flag OWNER TO app")
+		s.want(t, "reports", database, "SELECT flag()", "")
+
+		ask(t, s.url("postgres", database), "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO reports")
 		repair(database)
 	}
+	s.want(t, "reports", "shop", "SELECT * FROM raftable_companion.ask('SELECT 1, 2') AS t(k text, v text)", "42501")
 
 	pgDump, err := pgtest.Program("pg_dump")
 	if err != nil {
@@ -211,11 +221,8 @@ func TestReopenedCompanion(t *testing.T) {
 		"SELECT option_value FROM pg_user_mapping, pg_options_to_table(umoptions) WHERE option_name = 'password'")
 	stolen := s.node.URL() + "&user=raftable_companion&password=" + password
 	ask(t, stolen, getSecret)
-	s.shell(t, "shop", restrict)
-	wantListed("shop", "reports")
 
 	s.shell(t, "shop", changePassword)
-	wantListed("shop", "")
 	s.want(t, "app", "shop", getSecret, "")
 	_, err = pgconn.Connect(t.Context(), stolen)
 	wantState(t, err, "28P01")
