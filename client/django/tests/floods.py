@@ -5,6 +5,7 @@ SETTINGS is the block with two caches from the manual. The table has 2 MiB, and 
 
 import itertools
 import logging
+import os
 import sys
 
 import django
@@ -13,9 +14,10 @@ from django.test import RequestFactory
 
 from raftproxy_django import NoRoom
 
-printed = {"NODES": sys.argv[1]}
+printed = {}
 exec(sys.argv[2], printed)
 for options in printed["CACHES"].values():
+    options["LOCATION"] = sys.argv[1]
     options["OPTIONS"]["TIME_LIMIT"] = 120  # for a busy machine
 settings.configure(
     SECRET_KEY="test",
@@ -86,3 +88,4 @@ for size in 30_000, 1000, 1:
 assert admitted("192.0.2.1", 30) == 0
 assert admitted("192.0.2.2", 30) <= 3
 assert admitted("192.0.2.4", 30) <= 5
+assert pages.set_many({"page": os.urandom(20_000)}) == ["page"]

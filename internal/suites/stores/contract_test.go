@@ -243,11 +243,8 @@ func checkFault(t *testing.T, row map[string]string, f contractFault, r *relay, 
 	got := strings.TrimPrefix(result.Error, "Outcome")
 	valueIsRight := value == o.before
 	switch {
-	case name == "set" && f.name == "table full":
+	case name == "set" && f.name == "table full" && row["package"] == "Node":
 		valueIsRight = value == none
-		if got == "" {
-			got = "dropped"
-		}
 	case got == "":
 		got = "ok"
 		valueIsRight = value == o.after && (name != o.read || result.text() == value)
