@@ -51,7 +51,7 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 		programs := filepath.Dir(programIn(s.bin, "pg_rewind")) // has all programs that Patroni needs
 		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password,
 			programIn(s.bin, "psql"), o.SQL, cmp.Or(o.Auth, "trust"))
-		err = os.WriteFile(s.patroni, []byte(text), 0o644)
+		err = errors.Join(os.WriteFile(s.patroni, []byte(text), 0o600), os.Chown(s.patroni, s.acc.uid, s.acc.gid))
 	}
 	if err != nil {
 		return nil, errors.Join(err, s.Close())
@@ -128,7 +128,7 @@ postgresql:
   bin_dir: %[6]s
   pgpass: %[5]s/pgpass
   parameters: {unix_socket_directories: %[5]s, dynamic_shared_memory_type: mmap, wal_retrieve_retry_interval: 200ms}
-  pg_hba: [local all all trust, host all all 127.0.0.1/32 %[11]s, host replication all 127.0.0.1/32 %[11]s]
+  pg_hba: [local all all %[11]s, host all all 127.0.0.1/32 %[11]s, host replication all 127.0.0.1/32 %[11]s]
   authentication:
     superuser: {username: %[7]s, password: '%[8]s'}
     replication: {username: replicator, password: '%[8]s'}

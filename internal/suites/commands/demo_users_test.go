@@ -16,7 +16,7 @@ import (
 )
 
 // wantPasswordNeeded checks that neither the first node nor its server accepts a guessed password, and that no command
-// line reveals a password to other Unix users.
+// line or Patroni configuration reveals a password to other Unix users.
 func (d *demoRun) wantPasswordNeeded(t *testing.T) {
 	t.Helper()
 	printed := psqlLine.FindStringSubmatch(d.out.String())
@@ -26,6 +26,15 @@ func (d *demoRun) wantPasswordNeeded(t *testing.T) {
 		_, err := e2e.Psql(t.Context(), pgtest.URL(host+":"+port, pgtest.DefaultPassword), "SELECT 1")
 		if err == nil || !strings.Contains(err.Error(), "password authentication failed") {
 			t.Errorf("a login on port %s without the printed password: got %v, want a refusal", port, err)
+		}
+	}
+
+	if n := e2e.MustPsql(t, d.urls[0], "SELECT count(*) FROM pg_hba_file_rules WHERE auth_method = 'trust'"); n != "0" {
+		t.Errorf("got %s lines with trust in pg_hba.conf, want none", n)
+	}
+	if config := regexp.MustCompile(`patronictl -c (\S+)`).FindStringSubmatch(d.out.String()); config != nil {
+		if info, err := os.Stat(config[1]); err != nil || info.Mode().Perm() != 0o600 {
+			t.Errorf("%s is missing, or other users can read its passwords (%v)", config[1], err)
 		}
 	}
 
