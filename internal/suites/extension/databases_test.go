@@ -202,7 +202,13 @@ func TestCompanionStaysClosed(t *testing.T) {
 		ask(t, s.url("postgres", database), "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO reports")
 		repair(database)
 	}
-	s.want(t, "reports", "shop", "SELECT * FROM raftable_companion.ask('SELECT 1, 2') AS t(k text, v text)", "42501")
+
+	const callHelper = "SELECT * FROM raftable_companion.ask('SELECT 1, 2') AS t(k text, v text)"
+	s.want(t, "reports", "shop", callHelper, "42501")
+	ask(t, s.url("postgres", "shop"), "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA raftable_companion TO reports")
+	s.want(t, "reports", "shop", callHelper, "42501")
+	repair("shop")
+	s.want(t, "reports", "shop", callHelper, "42501")
 
 	pgDump, err := pgtest.Program("pg_dump")
 	if err != nil {
