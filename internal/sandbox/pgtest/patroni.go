@@ -21,6 +21,8 @@ type PatroniOptions struct {
 	Dir  string // parent of the directory; default: the directory for temporary files
 	SQL  string // statement that is executed once, when the cluster is created
 
+	EtcdCA, EtcdCert, EtcdKey string // files for TLS to etcd's API, which are copied
+
 	Auth     string // as in Options
 	Password string // as in Options; it also protects the requests to Patroni's REST API that change anything
 }
@@ -51,12 +53,21 @@ func NewPatroni(o PatroniOptions) (*Server, error) {
 		programs := filepath.Dir(programIn(s.bin, "pg_rewind")) // has all programs that Patroni needs
 		text := fmt.Sprintf(patroniConfig, o.Name, s.api, o.Etcd, s.port, s.dir, programs, Superuser, s.password,
 			programIn(s.bin, "psql"), o.SQL, cmp.Or(o.Auth, "trust"))
-		err = errors.Join(os.WriteFile(s.patroni, []byte(text), 0o600), os.Chown(s.patroni, s.acc.uid, s.acc.gid))
+		err = s.writePrivate(s.patroni, []byte(text))
+	}
+	for name, from := range map[string]string{"etcd-ca.crt": o.EtcdCA, "etcd.crt": o.EtcdCert, "etcd.key": o.EtcdKey} {
+		content, readErr := os.ReadFile(from)
+		err = errors.Join(err, readErr, s.writePrivate(filepath.Join(s.dir, name), content))
 	}
 	if err != nil {
 		return nil, errors.Join(err, s.Close())
 	}
 	return s, nil
+}
+
+// writePrivate writes a file that only the server's user can read.
+func (s *Server) writePrivate(path string, content []byte) error {
+	return errors.Join(os.WriteFile(path, content, 0o600), os.Chown(path, s.acc.uid, s.acc.gid))
 }
 
 // PatroniConfig returns the path of the configuration file, which patronictl needs, or "" if Patroni does not manage
@@ -110,7 +121,7 @@ restapi:
   listen: 127.0.0.1:%[2]d
   connect_address: 127.0.0.1:%[2]d
   authentication: {username: patroni, password: '%[8]s'}
-etcd3: {host: '%[3]s'}
+etcd3: {host: '%[3]s', protocol: https, cacert: %[5]s/etcd-ca.crt, cert: %[5]s/etcd.crt, key: %[5]s/etcd.key}
 bootstrap:
   dcs:
     ttl: 20

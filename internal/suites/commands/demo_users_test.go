@@ -41,6 +41,8 @@ func (d *demoRun) wantPasswordNeeded(t *testing.T) {
 	for _, pid := range d.pids {
 		if line := child.Command(pid); strings.Contains(line, password) || strings.Contains(line, "--upstream-password") {
 			t.Errorf("a command line has a password: %s", line)
+		} else if strings.Contains(line, "--etcd-listen") && !strings.Contains(line, "--etcd-tls-ca") {
+			t.Errorf("a node serves Patroni's configuration to clients without a certificate: %s", line)
 		}
 	}
 }
