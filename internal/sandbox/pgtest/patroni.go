@@ -23,8 +23,8 @@ type PatroniOptions struct {
 
 	EtcdCA, EtcdCert, EtcdKey string // files for TLS to etcd's API, which are copied
 
-	Auth     string // as in Options
-	Password string // as in Options; it also protects the requests to Patroni's REST API that change anything
+	Auth     string // how clients authenticate; see Options
+	Password string // the password of the superuser, and of changes through Patroni's REST API
 }
 
 // HasPatroni returns an error with a remedy if Patroni is not installed.
