@@ -176,6 +176,9 @@ func underLock(ctx context.Context, t *testing.T, r *rand.Rand, f *fencedFile, c
 	if errors.Is(added, errOvertaken) && err == nil {
 		t.Errorf("a transaction with the token %d was committed, although another client had its lock: %+v", token, w)
 	}
+	if strings.Contains(w.statements, "PREPARE") && e2e.StateOf(err) == "0A000" { // checkTurns requires this refusal
+		return added
+	}
 	return errors.Join(added, err)
 }
 
