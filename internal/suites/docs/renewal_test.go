@@ -193,7 +193,7 @@ func wantLogin(t *testing.T, url string, works bool) error {
 func awaitCertificateWarning(t *testing.T, n *group.Node, want bool) {
 	t.Helper()
 	poll.For(t, fmt.Sprintf("check-config of node %d warns that the certificates differ: %v", n.ID, want), func() error {
-		result := e2e.Run(t, nil, append([]string{"check-config"}, n.Args()[1:]...)...)
+		result := e2e.Run(t, n.Env(), append([]string{"check-config"}, n.Args()[1:]...)...)
 		if result.Code != 0 || strings.Contains(result.ErrOut, "differs from raftproxy's") != want {
 			return fmt.Errorf("%+v", result)
 		}

@@ -32,7 +32,7 @@ func TestMissingGrant(t *testing.T) {
 		t.Helper()
 		for _, command := range [][]string{status, checkConfig} {
 			poll.Until(t, command[0]+" succeeds with the right advice", func() bool {
-				r := e2e.Run(t, nil, command...)
+				r := e2e.Run(t, n.Env(), command...)
 				return r.Code == 0 && strings.Count(r.Out+r.ErrOut, "GRANT pg_monitor TO raftproxy") == times
 			})
 		}
