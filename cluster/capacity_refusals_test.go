@@ -114,3 +114,67 @@ func TestQuotaHint(t *testing.T) {
 		}
 	}
 }
+
+// TestCapacityFault checks for each limit that the status reports a full table exactly if a new key of 1 KiB is
+// refused.
+func TestCapacityFault(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		var free atomic.Uint64
+		free.Store(1 << 40)
+		n := startGroup(t, 1, func(c *Config) {
+			c.Memory = processOverhead + 4<<20
+			c.test.freeSpace = free.Load
+		}).nodes[1]
+
+		key := []byte("new")
+		want := func(what, code string) {
+			t.Helper()
+			fault := n.Status().CapacityFault
+			err := n.Set(patient(t), key, bytes.Repeat([]byte("v"), probeBytes-len(key)))
+			if code != "" {
+				if e := wantCode(t, err, code); fault != e.Message {
+					t.Errorf("%s: the status has %q, want %q", what, fault, e.Message)
+				}
+				return
+			}
+			if fault != "" || err != nil {
+				t.Fatalf("%s: the status has %q, and the set returns %v, want no errors", what, fault, err)
+			}
+			if err := n.Delete(patient(t), key); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setQuota := func(quota int64) {
+			t.Helper()
+			if err := n.SetLimit(patient(t), LimitQuota, quota, false); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setFree := func(bytes uint64) {
+			free.Store(bytes)
+			n.space.check()
+		}
+
+		mustSet(t, n, "k", "1")
+		exact := n.Status().Usage + probeBytes + 64
+		setQuota(exact)
+		want("the key fills the quota", "")
+		setQuota(exact - 1)
+		want("the key exceeds the quota by one byte", CodeQuota)
+		setQuota(DefaultQuota)
+
+		setFree(n.SnapshotSpace() + freeForSets + 1<<20)
+		want("little disk space", "")
+		setFree(freeForSets)
+		want("a full disk", CodeDiskFull)
+		setFree(1 << 40)
+
+		for i, size := 0, 64<<10; size >= 256; i++ {
+			if n.Set(patient(t), []byte(strconv.Itoa(i)), bytes.Repeat([]byte("v"), size)) != nil {
+				size /= 2
+			}
+		}
+		want("full memory", CodeNoMemory)
+	})
+}
