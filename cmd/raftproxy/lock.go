@@ -14,7 +14,7 @@ import (
 
 type lockCmd struct {
 	Admin   []string       `name:"admin" env:"RAFTPROXY_ADMIN" placeholder:"ADDRESS" help:"Admin endpoint of a node: ${admin_forms}. May be repeated: if a node does not respond, the next node is used. Default: ${admin_default}."`
-	Timeout *time.Duration `name:"timeout" placeholder:"TIME" help:"Maximum time to wait for the lock. With 0, lock fails immediately if the lock is not free. Default: no limit."`
+	Timeout *time.Duration `name:"timeout" placeholder:"TIME" help:"Maximum time to wait for the lock, and for a node that is not ready. With 0, lock fails immediately if the lock is not free. Default: no limit."`
 	TTL     time.Duration  `name:"ttl" default:"30s" help:"Time after which the lock expires if it cannot be renewed. If no node responds, the command is terminated before the lock expires."`
 	Name    string         `arg:"" help:"Name of the lock, as in raftable_lock()."`
 	Command words          `arg:"" help:"The command with its arguments, after --."`

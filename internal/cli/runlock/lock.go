@@ -3,6 +3,8 @@ package runlock
 import (
 	"context"
 	"errors"
+	"io/fs"
+	"slices"
 	"strings"
 	"time"
 
@@ -30,6 +32,7 @@ type heldLock struct {
 	Nodes        []lockNode // in the order in which they are used
 	Token        uint64
 	Renewed      time.Duration // uptime.Now() when the last successful request was sent
+	Witness      witness
 	console      Console
 	reported     bool // the current failure of the nodes was reported
 }
@@ -58,13 +61,38 @@ func (l *heldLock) request(ctx context.Context, wait time.Duration) error {
 	case !isLocked(err):
 		l.Nodes = append(l.Nodes[1:], node)
 	}
-	return l.console.Explain(node.Admin, err)
+	if err != nil {
+		return explained{l.console.Explain(node.Admin, err), err}
+	}
+	return nil
 }
+
+// explained is an error with a message for the user, which may omit the cause.
+type explained struct {
+	error
+	cause error
+}
+
+// Unwrap returns the cause.
+func (e explained) Unwrap() error { return e.cause }
 
 // isLocked reports whether the error means that another client has the lock.
 func isLocked(err error) bool {
 	var f *admin.Failure
 	return errors.As(err, &f) && f.State == sqlstate.LockNotAvailable
+}
+
+// isNotReady reports whether the error means that a node is starting or stopping, or has no leader.
+func isNotReady(err error) bool {
+	var f *admin.Failure
+	return errors.As(err, &f) && slices.Contains([]string{sqlstate.ObjectNotInPrerequisiteState,
+		sqlstate.StatementCompletionUnknown, sqlstate.QueryCanceled}, f.State)
+}
+
+// isDown reports whether the error means that nothing responds at a node's address, as before the node has started.
+func isDown(err error) bool {
+	var f *admin.Failure
+	return !errors.As(err, &f) && !errors.Is(err, admin.ErrNoEndpoint) && !errors.Is(err, fs.ErrPermission)
 }
 
 // isTransient reports whether an error may be temporary, for example because a node is down or cannot reach the others.
@@ -89,7 +117,7 @@ func (l *heldLock) retryLater(err error) {
 // acquire waits until it gets the lock. It sends many short requests instead of one long request, so that it can tell
 // an unresponsive node from a lock that another client holds.
 func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
-	reached := false // a node has responded, or may have received a request
+	worthWaiting := false
 	for began, tries := time.Now(), 1; ; tries++ {
 		wait := min(time.Duration(tries)*time.Second, 2*l.renewalInterval(), 2*nodePatience)
 		over := false
@@ -100,7 +128,9 @@ func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
 		}
 
 		err := l.request(ctx, wait)
-		reached = reached || isLocked(err) || errors.Is(err, admin.ErrUnknown)
+		found := isLocked(err) || isNotReady(err) || errors.Is(err, admin.ErrUnknown)
+		mayStart := timeout != nil && isDown(err) // without a timeout, a mistyped address would hang forever
+		worthWaiting = worthWaiting || found || mayStart
 
 		switch triedAll := tries >= len(l.Nodes); {
 		case err == nil || ctx.Err() != nil:
@@ -111,7 +141,7 @@ func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
 			var f *admin.Failure
 			errors.As(err, &f)
 			l.console.Waiting(f.Detail)
-		case !isTransient(err), triedAll && (over || !reached):
+		case !isTransient(err), triedAll && (over || !worthWaiting):
 			return err
 		default:
 			l.retryLater(err)

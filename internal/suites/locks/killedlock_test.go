@@ -102,13 +102,31 @@ func (tu *turns) check(t *testing.T) {
 // must already be running.
 func supervisorOf(t *testing.T, pid int) int {
 	t.Helper()
+	supervisor, found := findSupervisor(pid)
+	if !found {
+		t.Fatalf("process %d has no supervisor", pid)
+	}
+	return supervisor
+}
+
+func findSupervisor(pid int) (supervisor int, found bool) {
 	for _, child := range child.Tree(pid) {
 		if name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", child)); string(name) == runlock.SupervisorName+"\n" {
-			return child
+			return child, true
 		}
 	}
-	t.Fatalf("process %d has no supervisor", pid)
-	return 0
+	return 0, false
+}
+
+// readPid waits until a file contains a process ID.
+func readPid(t *testing.T, file string) (pid int) {
+	t.Helper()
+	poll.For(t, file, func() error {
+		b, _ := os.ReadFile(file)
+		_, err := fmt.Sscanln(string(b), &pid)
+		return err
+	})
+	return pid
 }
 
 func send(t *testing.T, pid int, sig syscall.Signal) {
@@ -156,6 +174,13 @@ func TestLockCommandEnds(t *testing.T) {
 			})
 		}
 	})
+
+	// Like runuser, the wrapper reports the signal as an exit code.
+	wrapped := startTurns(t, "a wrapped command is killed", one, two,
+		`sh -c 'echo $$ >"$0.pid"; (while echo first >>"$0"; do sleep 0.01; done) & wait' "$0"; exit $?`)
+	send(t, readPid(t, wrapped.file+".pid"), unix.SIGKILL)
+	wrapped.check(t)
+	wrapped.first.wantExit(t, 128+int(unix.SIGKILL), "")
 
 	tu := startTurns(t, "the node is killed", one, two, daemon+"sleep 1000")
 	if err := one.Kill(); err != nil {
@@ -217,15 +242,7 @@ func TestLockLeavesDaemon(t *testing.T) {
 	startLocked(t, "a", "--admin", g.Nodes()[0].Admin, "--", "sh", "-c", script, file).wantExit(t, 3, "")
 	e2e.Run(t, nil, "lock", "a", "--admin", g.Nodes()[0].Admin, "--timeout=0", "--", "true").Check(t, 0, "", "")
 
-	b, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
-	pid, err := strconv.Atoi(strings.TrimSpace(string(b)))
-	if err != nil {
-		t.Fatal(err)
-	}
-
+	pid := readPid(t, file)
 	poll.For(t, "the daemon runs its command", func() error {
 		if got := child.Command(pid); got != "sleep 1000" {
 			return fmt.Errorf("it runs %q", got)

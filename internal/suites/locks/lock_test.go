@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"golang.org/x/sys/unix"
 
 	"github.com/raftproxy/raftproxy/internal/cli/runlock"
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
@@ -270,55 +269,40 @@ func TestLockLost(t *testing.T) {
 	}
 }
 
-// readLines is a shell script that prints "begun", and then echoes each line that it reads from its terminal.
-const readLines = `echo beg""un; while read -r line; do echo "it reads <$line>"; done`
-
-// TestLockAtATerminal runs "raftproxy lock" from an interactive shell. The command must be able to read the terminal,
-// and Ctrl-Z, fg and Ctrl-C must work. A suspended command keeps the lock.
-func TestLockAtATerminal(t *testing.T) {
+// TestLockWaitsForNode checks that "raftproxy lock" waits for a node that is not running yet, or has no leader.
+func TestLockWaitsForNode(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	g := e2e.NewGroup(t, group.Options{Nodes: 1})
-	node := g.Nodes()[0]
-	shell := exec.CommandContext(t.Context(), "bash", "--norc", "--noprofile", "-i")
-	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin,
-		"RAFTPROXY="+e2e.Program(), "SCRIPT="+readLines)
-	s := e2e.StartAtTerminal(t, shell)
-
-	s.TypeText(t, fmt.Sprintf("$RAFTPROXY lock a --ttl %v -- sh -c '%s'\n", lockTTL, readLines), "begun")
-	s.TypeText(t, "one\n", "it reads <one>")
-	s.TypeText(t, "\x1a", "Stopped")
-	s.TypeText(t, "echo $((40+2))\n", "42")
-	staysLocked(t, "a", node)
-	s.TypeText(t, "fg\n", "lock a")
-	s.TypeText(t, "two\n", "it reads <two>")
-	s.TypeText(t, "\x03", "ready:")
-	s.TypeText(t, "echo code $?\n", "code 130")
-
-	s.TypeText(t, `bash -c '$RAFTPROXY lock a -- sh -c "$SCRIPT"; sleep 1000'`+"\n", "begun")
-	s.TypeText(t, "three\n", "it reads <three>")
-	s.TypeText(t, "\x03", "ready:") // Ctrl-C must end the calling script, too
-	s.TypeText(t, "echo code $?\n", "code 130")
-	s.TypeText(t, "exit\n", "exit")
-	if err := shell.Wait(); err != nil {
-		t.Error(err)
+	g := e2e.NewGroup(t, group.Options{Nodes: 3})
+	one, two := g.Nodes()[0], g.Nodes()[1]
+	for _, n := range g.Nodes() {
+		if err := n.Kill(); err != nil {
+			t.Fatal(err)
+		}
 	}
-}
+	lock := func(flags ...string) *lockRun {
+		return startLocked(t, append(flags, "a", "--admin", one.Admin, "--", "sh", "-c", "exit 7")...)
+	}
 
-// TestLockWithoutAShell checks that Ctrl-Z has no effect without a shell that could continue the command.
-func TestLockWithoutAShell(t *testing.T) {
-	need.CI(t)
-	t.Parallel()
-	g := e2e.NewGroup(t, group.Options{Nodes: 1})
-	cmd := exec.CommandContext(t.Context(), e2e.Program(), "lock", "a", "--admin", g.Nodes()[0].Admin,
-		"--", "sh", "-c", readLines)
-	s := e2e.StartAtTerminal(t, cmd)
-	s.WaitForText(t, "begun")
-	s.TypeText(t, "\x1a", "^Z")
-	s.TypeText(t, "one\n", "it reads <one>")
-	s.TypeText(t, "\x03", "^C")
-	_ = cmd.Wait()
-	if status := cmd.ProcessState.Sys().(syscall.WaitStatus); status.Signal() != unix.SIGINT {
-		t.Errorf("the command ends with %v, want SIGINT", cmd.ProcessState)
+	const down = "cannot connect to raftproxy"
+	early := lock("--timeout=10m")
+	early.wantOutput(t, "trying again")
+	lock("--timeout=0").wantExit(t, 1, down)
+	lock("--timeout=1s").wantExit(t, 1, down)
+	lock().wantExit(t, 1, down) // the address may be mistyped
+
+	if err := one.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	limited, unlimited := lock("--timeout=10m"), lock()
+	limited.wantOutput(t, "trying again")
+	unlimited.wantOutput(t, "trying again")
+	lock("--timeout=0").wantExit(t, 1, one.Admin)
+
+	if err := two.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	for _, l := range []*lockRun{early, limited, unlimited} {
+		l.wantExit(t, 7, "")
 	}
 }

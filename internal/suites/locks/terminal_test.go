@@ -1,0 +1,118 @@
+package locks
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/testing/e2e"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
+)
+
+// readLines is a shell script that prints "begun", and then echoes each line that it reads from its terminal.
+const readLines = `echo beg""un; while read -r line; do echo "it reads <$line>"; done`
+
+// startShell starts an interactive shell at a new terminal. $RAFTPROXY is the program, and uses the given node.
+func startShell(t *testing.T, node *group.Node, env ...string) (*exec.Cmd, *e2e.Screen) {
+	t.Helper()
+	shell := exec.CommandContext(t.Context(), "env", "--default-signal", "bash", "--norc", "--noprofile", "-i")
+	shell.Dir = t.TempDir()
+	shell.Env = append(os.Environ(), "PS1=ready:", "TERM=dumb", "RAFTPROXY_ADMIN="+node.Admin, "RAFTPROXY="+e2e.Program())
+	shell.Env = append(shell.Env, env...)
+	return shell, e2e.StartAtTerminal(t, shell)
+}
+
+// TestLockAtATerminal runs "raftproxy lock" from an interactive shell. The command must be able to read the terminal,
+// and Ctrl-Z, fg and Ctrl-C must work. A suspended command keeps the lock.
+func TestLockAtATerminal(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 1})
+	node := g.Nodes()[0]
+	shell, s := startShell(t, node, "SCRIPT="+readLines)
+
+	s.TypeText(t, fmt.Sprintf("$RAFTPROXY lock a --ttl %v -- sh -c '%s'\n", lockTTL, readLines), "begun")
+	s.TypeText(t, "one\n", "it reads <one>")
+	s.TypeText(t, "\x1a", "Stopped")
+	s.TypeText(t, "echo $((40+2))\n", "42")
+	staysLocked(t, "a", node)
+	s.TypeText(t, "fg\n", "lock a")
+	s.TypeText(t, "two\n", "it reads <two>")
+	s.TypeText(t, "\x03", "ready:")
+	s.TypeText(t, "echo code $?\n", "code 130")
+
+	s.TypeText(t, `bash -c '$RAFTPROXY lock a -- sh -c "$SCRIPT"; sleep 1000'`+"\n", "begun")
+	s.TypeText(t, "three\n", "it reads <three>")
+	s.TypeText(t, "\x03", "ready:") // Ctrl-C must end the calling script, too
+	s.TypeText(t, "echo code $?\n", "code 130")
+	s.TypeText(t, "exit\n", "exit")
+	if err := shell.Wait(); err != nil {
+		t.Error(err)
+	}
+}
+
+// TestLockWithoutAShell checks that Ctrl-Z has no effect without a shell that could continue the command.
+func TestLockWithoutAShell(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 1})
+	cmd := exec.CommandContext(t.Context(), e2e.Program(), "lock", "a", "--admin", g.Nodes()[0].Admin,
+		"--", "sh", "-c", readLines)
+	s := e2e.StartAtTerminal(t, cmd)
+	s.WaitForText(t, "begun")
+	s.TypeText(t, "\x1a", "^Z")
+	s.TypeText(t, "one\n", "it reads <one>")
+	s.TypeText(t, "\x03", "^C")
+	_ = cmd.Wait()
+	if status := cmd.ProcessState.Sys().(syscall.WaitStatus); status.Signal() != unix.SIGINT {
+		t.Errorf("the command ends with %v, want SIGINT", cmd.ProcessState)
+	}
+}
+
+// TestLockSharesTerminal checks that "raftproxy lock" leaves Ctrl-C and the keyboard to the rest of a script or
+// pipeline. flock(1) is the judge: it must pass the same steps.
+func TestLockSharesTerminal(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+	for name, lock := range map[string]string{"flock": "flock a", "raftproxy": e2e.Program() + " lock a --"} {
+		t.Run(name, func(t *testing.T) {
+			_, s := startShell(t, node, "LOCK="+lock, `CATCHES=trap "exit 1" INT; `+readLines)
+			for _, shell := range []string{"sh", "bash"} {
+				s.TypeText(t, shell+` -c '$LOCK sh -c "$CATCHES"; exit 9'`+"\n", "begun")
+				s.TypeText(t, "\x03", "ready:")
+				s.TypeText(t, "echo code $?\n", "code 130")
+			}
+
+			// The reader takes the place of less, which reads the keyboard while the command is still writing.
+			const reader = `{ read -r row; echo as""ks; read -r key </dev/tty; echo "it reads <$key>"; }`
+			s.TypeText(t, "$LOCK yes | "+reader+"\n", "asks")
+			s.TypeText(t, "q\n", "it reads <q>")
+			s.TypeText(t, `$LOCK echo fr""ee`+"\n", "free")
+		})
+	}
+}
+
+// TestLockAfterCtrlC checks that a command may continue after Ctrl-C and succeed, as psql does when it cancels a query.
+// It also checks that Ctrl-C reaches a command that has created its own process group.
+func TestLockAfterCtrlC(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+	_, s := startShell(t, node, "URL="+node.URL())
+
+	s.TypeText(t, `$RAFTPROXY lock a -- psql -X "$URL"`+"\n", "postgres=#")
+	s.TypeText(t, "DO $$BEGIN RAISE NOTICE 'be%', 'gun'; PERFORM pg_sleep(1000); END$$;\n", "begun")
+	s.TypeText(t, "\x03", "postgres=#")
+	s.TypeText(t, "\\q\n", "ready:")
+	s.TypeText(t, "echo code $?\n", "code 0")
+
+	s.TypeText(t, `$RAFTPROXY lock a -- timeout 1000 sh -c 'echo beg""un; exec sleep 1000'`+"\n", "begun")
+	s.TypeText(t, "\x03", "ready:")
+	s.TypeText(t, "echo code $?\n", "code 130")
+}
