@@ -107,6 +107,10 @@ func measure(ctx context.Context, w work, size int) (c cost, err error) {
 	bystander := t.connect()
 	t.conn = t.connect()
 	t.exec("SELECT raftable('first', 'call')")
+	if prepare := preparations[w.name]; prepare != nil {
+		prepare(t)
+		t.fail(awaitIdle(ctx, t.node.Pid()))
+	}
 	unix.Sync() // otherwise the bystander's writes could wait for the files of the new server, or of an earlier trial
 
 	before, err := usage(t.node.Pid())
@@ -145,6 +149,19 @@ func longestWait(ctx context.Context, conn *pgx.Conn, done <-chan struct{}) (ms 
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
+}
+
+// awaitIdle waits until a process has finished its background work, such as a snapshot or a garbage collection.
+func awaitIdle(ctx context.Context, pid int) error {
+	const maxCPU = 20 // milliseconds in a second
+	for previous := 0.0; ctx.Err() == nil; time.Sleep(time.Second) {
+		now, err := usage(pid)
+		if err != nil || now.cpu-previous < maxCPU {
+			return err
+		}
+		previous = now.cpu
+	}
+	return fmt.Errorf("the node does not become idle: %w", ctx.Err())
 }
 
 // usage returns the CPU time and the peak memory of a process.

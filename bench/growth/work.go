@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"os/exec"
 	"strconv"
 	"strings"
 	"time"
@@ -76,6 +77,24 @@ var works = []work{
 	{"a query string of sets", 1_000, func(t *trial) {
 		t.exec("BEGIN;" + t.repeat("SELECT raftable('k/#', 'v');") + "COMMIT")
 	}},
+	{exportBesideSessions, 40_000, func(t *trial) {
+		t.fail(exec.CommandContext(t.ctx, *program, "export", "--admin", t.node.Admin, "--prefix", "flag/").Run())
+	}},
+}
+
+const exportBesideSessions = "web sessions beside an export of 100 keys"
+
+// preparations fill the table for some kinds of work. They are not measured.
+var preparations = map[string]func(*trial){
+	exportBesideSessions: func(t *trial) {
+		t.exec("SELECT raftable('flag/' || g, 'on') FROM generate_series(1, 100) g")
+		const step = 20_000
+		for first := 1; first <= t.size; first += step {
+			t.exec(fmt.Sprintf("SELECT raftable_expiring('session/' || md5(g::text), repeat('v', 100), '1h') "+
+				"FROM generate_series(%d, %d) g", first, min(first+step-1, t.size)))
+		}
+		t.exec("SELECT * FROM raftable() WHERE key LIKE 'flag/%'") // the first list with a prefix sorts all new keys
+	},
 }
 
 // trial is one run of a kind of work. After an error, its methods do nothing.
