@@ -148,7 +148,15 @@ func TestRemovedSettings(t *testing.T) {
 		t.Helper()
 		write(t, filepath.Join(dir, sharedFile), settings)
 		must(Init(Request{Dir: dir}))
-		if got := must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{Force: true})).Removed; !slices.Equal(got, want) {
+
+		var got []string
+		must(Unpack(filepath.Join(dir, "db1.tar"), h, Options{Force: true, Removing: func(setting string) {
+			got = append(got, setting)
+			if !slices.Contains(settingNames(must(os.ReadFile(h.path(NodeSettings)))), setting) {
+				t.Errorf("%s is reported after its removal, so an interruption would lose the warning", setting)
+			}
+		}}))
+		if !slices.Equal(got, want) {
 			t.Errorf("a bundle with %q removes %q, want %q", settings, got, want)
 		}
 	}
