@@ -57,7 +57,7 @@ func TestWatch(t *testing.T) {
 	// has reached the node.
 	poll.For(t, "both watch", func() error {
 		set("app/begins", 0)
-		if b, err := os.ReadFile(file); err != nil || len(b) == 0 || len(lines) == 0 {
+		if b, err := os.ReadFile(file); err != nil || !strings.Contains(string(b), "app/begins") || len(lines) == 0 {
 			return fmt.Errorf("%q, %v, and %d lines", b, err, len(lines))
 		}
 		return nil

@@ -81,8 +81,8 @@ func TestStaleNode(t *testing.T) {
 
 	w.Isolated.Store(0)
 	hears(`"value":"off"`)
-	if out := watchPrints(`"value":"off"`); strings.Contains(out, `"lost"`) {
-		t.Errorf("watch has run the command for the warning:\n%s", out)
+	if out := watchPrints(`"value":"off"`); strings.Count(out, `"lost"`) != 1 {
+		t.Errorf("want the command to get a lost line at the start, and none for the warning:\n%s", out)
 	}
 	if count, err := changes(100); count == 0 || err != nil {
 		t.Errorf("after the partition: got %d changes, %v; want some", count, err)
