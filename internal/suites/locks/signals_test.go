@@ -143,7 +143,8 @@ func (c *contest) join() {
 	for _, i := range c.random.Perm(len(c.nodes)) {
 		args = append(args, "--admin", c.nodes[i].Admin)
 	}
-	wrapper := pick(c.random, nil, []string{"sh", "-c", `"$@"; exit $?`, "sh"}, []string{"timeout", "1h"})
+	shell := []string{"sh", "-c", `"$@"; exit $?`, "sh"} // like runuser, it reports a signal as an exit code
+	wrapper := pick(c.random, nil, shell, shell, []string{"timeout", "1h"})
 	job := []string{"sh", "-c", rivalJob, "sh", r.files, pick(c.random, "", "setsid")}
 
 	cmd := startAlone(c.t, c.dir, c.random.IntN(2) == 0, slices.Concat(args, []string{"--"}, wrapper, job)...)
