@@ -38,8 +38,10 @@ func (c *lockCmd) Run(s streams) error {
 		return usage("lock: %v", err)
 	}
 
+	var findNode func() string
 	if c.Admin == nil {
-		c.Admin = []string{adminAddress(nil)}
+		findNode = func() string { return adminAddress(nil) }
+		c.Admin = []string{findNode()}
 	}
 	if all := strings.Join(c.Admin, ","); all == "" || config.MayHavePassword(all) { // a comma may split a password
 		return checkAdmin(all)
@@ -50,7 +52,7 @@ func (c *lockCmd) Run(s streams) error {
 		}
 	}
 
-	return runlock.Run(runlock.Lock{Name: c.Name, TTL: c.TTL, Timeout: c.Timeout, Nodes: c.Admin},
+	return runlock.Run(runlock.Lock{Name: c.Name, TTL: c.TTL, Timeout: c.Timeout, Nodes: c.Admin, FindNode: findNode},
 		c.Command, lockConsole(s))
 }
 

@@ -34,6 +34,7 @@ type heldLock struct {
 	Renewed      time.Duration // uptime.Now() when the last successful request was sent
 	Witness      witness
 	console      Console
+	findNode     func() string
 	reported     bool // the current failure of the nodes was reported
 }
 
@@ -41,6 +42,8 @@ type lockNode struct {
 	Admin         string
 	*admin.Client `json:"-"`
 }
+
+func newNode(address string) lockNode { return lockNode{address, admin.NewClient(address)} }
 
 // renewalInterval returns the time between two renewals: see renewalsPerTTL.
 func (l *heldLock) renewalInterval() time.Duration { return l.TTL / renewalsPerTTL }
@@ -82,17 +85,14 @@ func isLocked(err error) bool {
 	return errors.As(err, &f) && f.State == sqlstate.LockNotAvailable
 }
 
-// isNotReady reports whether the error means that a node is starting or stopping, or has no leader.
-func isNotReady(err error) bool {
+// mayBecomeReady reports whether the error may mean that a node is down, is starting or has no leader.
+func mayBecomeReady(err error) bool {
 	var f *admin.Failure
-	return errors.As(err, &f) && slices.Contains([]string{sqlstate.ObjectNotInPrerequisiteState,
-		sqlstate.StatementCompletionUnknown, sqlstate.QueryCanceled}, f.State)
-}
-
-// isDown reports whether the error means that nothing responds at a node's address, as before the node has started.
-func isDown(err error) bool {
-	var f *admin.Failure
-	return !errors.As(err, &f) && !errors.Is(err, admin.ErrNoEndpoint) && !errors.Is(err, fs.ErrPermission)
+	if !errors.As(err, &f) {
+		return !errors.Is(err, admin.ErrNoEndpoint) && !errors.Is(err, fs.ErrPermission)
+	}
+	return slices.Contains([]string{sqlstate.ObjectNotInPrerequisiteState, sqlstate.StatementCompletionUnknown,
+		sqlstate.QueryCanceled}, f.State)
 }
 
 // isTransient reports whether an error may be temporary, for example because a node is down or cannot reach the others.
@@ -117,20 +117,18 @@ func (l *heldLock) retryLater(err error) {
 // acquire waits until it gets the lock. It sends many short requests instead of one long request, so that it can tell
 // an unresponsive node from a lock that another client holds.
 func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
-	worthWaiting := false
+	reached := false // a node has processed a request, or may have received it
 	for began, tries := time.Now(), 1; ; tries++ {
 		wait := min(time.Duration(tries)*time.Second, 2*l.renewalInterval(), 2*nodePatience)
-		over := false
 		if timeout != nil {
-			left := max(0, *timeout-time.Since(began)).Truncate(time.Millisecond)
-			wait = min(wait, left)
-			over = left == 0
+			wait = min(wait, max(0, *timeout-time.Since(began)))
 		}
 
 		err := l.request(ctx, wait)
-		found := isLocked(err) || isNotReady(err) || errors.Is(err, admin.ErrUnknown)
-		mayStart := timeout != nil && isDown(err) // without a timeout, a mistyped address would hang forever
-		worthWaiting = worthWaiting || found || mayStart
+		over := timeout != nil && time.Since(began) >= *timeout
+		reached = reached || isLocked(err) || errors.Is(err, admin.ErrUnknown)
+		// Without a timeout, a mistyped address or a removed node would block the job forever.
+		worthWaiting := reached || (timeout != nil && mayBecomeReady(err))
 
 		switch triedAll := tries >= len(l.Nodes); {
 		case err == nil || ctx.Err() != nil:
@@ -145,6 +143,9 @@ func (l *heldLock) acquire(ctx context.Context, timeout *time.Duration) error {
 			return err
 		default:
 			l.retryLater(err)
+			if !reached && l.Token == 0 && l.findNode != nil {
+				l.Nodes = []lockNode{newNode(l.findNode())}
+			}
 		}
 	}
 }

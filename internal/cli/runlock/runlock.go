@@ -11,8 +11,6 @@ import (
 	"os"
 	"syscall"
 	"time"
-
-	"github.com/raftproxy/raftproxy/internal/api/admin"
 )
 
 // Exit codes that 'raftproxy lock' itself produces. Any other exit code usually comes from the command that it runs.
@@ -41,6 +39,9 @@ type Lock struct {
 	TTL     time.Duration
 	Timeout *time.Duration // maximum time to wait for the lock; nil means no limit
 	Nodes   []string       // admin endpoints, in the order in which they are used
+
+	// FindNode, unless it is nil, returns the default endpoint, which changes when a starting node creates its socket.
+	FindNode func() string
 }
 
 // Console connects the command and this package to the user.
@@ -59,14 +60,15 @@ func Run(lock Lock, command []string, c Console) error {
 
 	host, _ := os.Hostname()
 	l := &heldLock{
-		Name:    lock.Name,
-		Holder:  fmt.Sprintf("raftproxy lock on %s, process %d (%s)", host, os.Getpid(), rand.Text()[:8]),
-		TTL:     lock.TTL,
-		console: c,
+		Name:     lock.Name,
+		Holder:   fmt.Sprintf("raftproxy lock on %s, process %d (%s)", host, os.Getpid(), rand.Text()[:8]),
+		TTL:      lock.TTL,
+		console:  c,
+		findNode: lock.FindNode,
 	}
 
 	for _, address := range lock.Nodes {
-		l.Nodes = append(l.Nodes, lockNode{address, admin.NewClient(address)})
+		l.Nodes = append(l.Nodes, newNode(address))
 	}
 
 	ctx, cancel := context.WithCancel(context.Background())

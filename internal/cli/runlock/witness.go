@@ -17,10 +17,10 @@ import (
 // does not tell a receiver which kind it has got.
 type witness int
 
-// startWitness starts a witness if this process has a controlling terminal. The witness exits when stop is called, or
-// when this process ends. Without cat, there is no witness, and every signal is forwarded.
+// startWitness starts a witness if the command is to share the process group. The witness exits when stop is called, or
+// when this process ends. Without cat, there is no witness, and the command gets its own group.
 func startWitness() (w witness, stop func()) {
-	if !atTerminal() {
+	if !sharesTerminal() {
 		return 0, func() {}
 	}
 	cmd := exec.Command("/bin/cat")
@@ -48,7 +48,7 @@ func startWitness() (w witness, stop func()) {
 // signalSet has a bit for each signal, as in proc(5).
 type signalSet uint64
 
-func (s signalSet) has(sig syscall.Signal) bool { return s&(1<<(sig-1)) != 0 }
+func setOf(sig syscall.Signal) signalSet { return 1 << (sig - 1) }
 
 // seen returns the signals that the group has received. Without a witness, the set is empty.
 func (w witness) seen() (signals signalSet) {

@@ -175,12 +175,14 @@ func TestLockCommandEnds(t *testing.T) {
 		}
 	})
 
-	// Like runuser, the wrapper reports the signal as an exit code.
-	wrapped := startTurns(t, "a wrapped command is killed", one, two,
-		`sh -c 'echo $$ >"$0.pid"; (while echo first >>"$0"; do sleep 0.01; done) & wait' "$0"; exit $?`)
-	send(t, readPid(t, wrapped.file+".pid"), unix.SIGKILL)
-	wrapped.check(t)
-	wrapped.first.wantExit(t, 128+int(unix.SIGKILL), "")
+	// Like runuser and timeout, the wrapper reports the signal as an exit code.
+	for _, code := range []int{128 + int(unix.SIGKILL), 124} {
+		wrapped := startTurns(t, "a wrapped command is killed", one, two,
+			`sh -c 'echo $$ >"$0.pid"; (while echo first >>"$0"; do sleep 0.01; done) & wait' "$0"; exit `+strconv.Itoa(code))
+		send(t, readPid(t, wrapped.file+".pid"), unix.SIGKILL)
+		wrapped.check(t)
+		wrapped.first.wantExit(t, code, "")
+	}
 
 	tu := startTurns(t, "the node is killed", one, two, daemon+"sleep 1000")
 	if err := one.Kill(); err != nil {

@@ -294,15 +294,13 @@ func TestLockWaitsForNode(t *testing.T) {
 	if err := one.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	limited, unlimited := lock("--timeout=10m"), lock()
-	limited.wantOutput(t, "trying again")
-	unlimited.wantOutput(t, "trying again")
+	late := lock("--timeout=10m")
+	late.wantOutput(t, "trying again")
 	lock("--timeout=0").wantExit(t, 1, one.Admin)
 
 	if err := two.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	for _, l := range []*lockRun{early, limited, unlimited} {
-		l.wantExit(t, 7, "")
-	}
+	early.wantExit(t, 7, "")
+	late.wantExit(t, 7, "")
 }

@@ -26,13 +26,19 @@ import (
 
 var signalTurns = flag.Int("signalturns", 0, "how many turns TestRandomSignals takes; 0 for the level's default")
 
-// startAlone starts "raftproxy lock" in dir and in its own session, with or without a terminal.
-func startAlone(t *testing.T, dir string, terminal bool, args ...string) *exec.Cmd {
+// places lists where "raftproxy lock" can run. They differ in the command's process group.
+var places = []string{"service", "terminal", "pipeline"}
+
+// startAlone starts "raftproxy lock" in dir and in its own session.
+func startAlone(t *testing.T, dir, place string, args ...string) *exec.Cmd {
 	t.Helper()
-	args = append([]string{"--default-signal", e2e.Program(), "lock"}, args...) // the test may run under nohup
-	cmd := exec.CommandContext(t.Context(), "env", args...)
+	args = append([]string{e2e.Program(), "lock"}, args...)
+	if place == "pipeline" {
+		args = append([]string{"bash", "-c", `mkfifo $$.out; exec "$@" 1<>$$.out`, "bash"}, args...)
+	}
+	cmd := exec.CommandContext(t.Context(), "env", append([]string{"--default-signal"}, args...)...) // undoes nohup
 	cmd.Dir = dir
-	if terminal {
+	if place != "service" {
 		e2e.StartAtTerminal(t, cmd)
 		return cmd
 	}
@@ -68,15 +74,18 @@ while again := signal.sigtimedwait(watched, 1):
     received.append(again)
 open("received", "w").write(" ".join(signal.Signals(info.si_signo).name for info in received))`
 
-	for _, terminal := range []bool{false, true} {
+	for _, place := range places {
 		for _, whole := range []bool{false, true} {
 			for _, sig := range []syscall.Signal{unix.SIGTERM, unix.SIGINT} {
-				t.Run(fmt.Sprintf("terminal=%v,group=%v,%s", terminal, whole, unix.SignalName(sig)), func(t *testing.T) {
+				t.Run(fmt.Sprintf("%s,group=%v,%s", place, whole, unix.SignalName(sig)), func(t *testing.T) {
 					dir := t.TempDir()
-					lock := startAlone(t, dir, terminal, "a", "--admin", node.Admin, "--", "sh", "-c",
+					lock := startAlone(t, dir, place, "a", "--admin", node.Admin, "--", "sh", "-c",
 						`trap "sleep 0.2; exit 0" TERM; trap "wait; exit 0" INT; "$0" -c "$1" & wait`,
 						need.Program(t, "python3"), daemon)
 					waitForFile(t, filepath.Join(dir, "begun"))
+					if place == "pipeline" {
+						awaitOwnSession(t, supervisorOf(t, lock.Process.Pid))
+					}
 
 					target := lock.Process.Pid
 					if whole {
@@ -91,6 +100,44 @@ open("received", "w").write(" ".join(signal.Signals(info.si_signo).name for info
 					}
 				})
 			}
+		}
+	}
+}
+
+// awaitOwnSession waits until a supervisor has finished starting a command in a shared process group.
+func awaitOwnSession(t *testing.T, supervisor int) {
+	t.Helper()
+	poll.Until(t, "the supervisor has its own session", func() bool {
+		session, _ := unix.Getsid(supervisor)
+		return session == supervisor
+	})
+}
+
+// TestRepeatedSignal checks that a signal to the whole group does not hide later signals to "raftproxy lock".
+func TestRepeatedSignal(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+	const script = `for s in HUP USR2; do trap "n=\$((n+1)); : >$s.\$n" $s; done; : >begun
+		until [ -e end ]; do sleep 0.05; done`
+	for _, place := range places {
+		dir := t.TempDir()
+		lock := startAlone(t, dir, place, "a", "--admin", node.Admin, "--", "sh", "-c", script)
+		pid := lock.Process.Pid
+		waitForFile(t, filepath.Join(dir, "begun"))
+		if place == "pipeline" {
+			awaitOwnSession(t, supervisorOf(t, pid))
+		}
+
+		send(t, -pid, unix.SIGHUP)
+		waitForFile(t, filepath.Join(dir, "HUP.1"))
+		send(t, pid, unix.SIGUSR2) // when it arrives, lock has processed the SIGHUP too
+		waitForFile(t, filepath.Join(dir, "USR2.2"))
+		send(t, pid, unix.SIGHUP)
+		waitForFile(t, filepath.Join(dir, "HUP.3"))
+		create(t, filepath.Join(dir, "end"), "")
+		if err := lock.Wait(); err != nil {
+			t.Error(place, err)
 		}
 	}
 }
@@ -147,7 +194,7 @@ func (c *contest) join() {
 	wrapper := pick(c.random, nil, shell, shell, []string{"timeout", "1h"})
 	job := []string{"sh", "-c", rivalJob, "sh", r.files, pick(c.random, "", "setsid")}
 
-	cmd := startAlone(c.t, c.dir, c.random.IntN(2) == 0, slices.Concat(args, []string{"--"}, wrapper, job)...)
+	cmd := startAlone(c.t, c.dir, pick(c.random, places...), slices.Concat(args, []string{"--"}, wrapper, job)...)
 	r.pid = cmd.Process.Pid
 	go func() {
 		_ = cmd.Wait() // any exit code is possible

@@ -89,6 +89,10 @@ func TestLockSharesTerminal(t *testing.T) {
 				s.TypeText(t, "echo code $?\n", "code 130")
 			}
 
+			s.TypeText(t, `sh -c 'trap "" INT; $LOCK sh -c "echo beg\"\"un; read -r line; exit 3"; echo code $?'`+"\n", "begun")
+			s.TypeText(t, "\x03", "^C")
+			s.TypeText(t, "\n", "code 3") // the script ignores Ctrl-C
+
 			// The reader takes the place of less, which reads the keyboard while the command is still writing.
 			const reader = `{ read -r row; echo as""ks; read -r key </dev/tty; echo "it reads <$key>"; }`
 			s.TypeText(t, "$LOCK yes | "+reader+"\n", "asks")
@@ -98,21 +102,38 @@ func TestLockSharesTerminal(t *testing.T) {
 	}
 }
 
-// TestLockAfterCtrlC checks that a command may continue after Ctrl-C and succeed, as psql does when it cancels a query.
-// It also checks that Ctrl-C reaches a command that has created its own process group.
-func TestLockAfterCtrlC(t *testing.T) {
+// TestLockInteractiveCommands runs commands that handle Ctrl-C or the terminal themselves, directly and in a script.
+func TestLockInteractiveCommands(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
-	_, s := startShell(t, node, "URL="+node.URL())
+	const lock = `$RAFTPROXY lock a -- `
+	_, s := startShell(t, node, "URL="+node.URL(), "SCRIPT="+readLines, `SLEEPS=echo begun; exec sleep 1000`)
 
-	s.TypeText(t, `$RAFTPROXY lock a -- psql -X "$URL"`+"\n", "postgres=#")
-	s.TypeText(t, "DO $$BEGIN RAISE NOTICE 'be%', 'gun'; PERFORM pg_sleep(1000); END$$;\n", "begun")
-	s.TypeText(t, "\x03", "postgres=#")
-	s.TypeText(t, "\\q\n", "ready:")
-	s.TypeText(t, "echo code $?\n", "code 0")
+	for _, form := range []string{"%s\n", "bash -c '%s; exit $?'\n"} {
+		s.TypeText(t, fmt.Sprintf(form, lock+`psql -X "$URL"`), "postgres=#")
+		for range 2 {
+			s.TypeText(t, "DO $$BEGIN RAISE NOTICE 'be%', 'gun'; PERFORM pg_sleep(1000); END$$;\n", "begun")
+			s.TypeText(t, "\x03", "postgres=#")
+		}
+		s.TypeText(t, "\\q\n", "ready:")
+		s.TypeText(t, "echo code $?\n", "code 0")
 
-	s.TypeText(t, `$RAFTPROXY lock a -- timeout 1000 sh -c 'echo beg""un; exec sleep 1000'`+"\n", "begun")
+		// timeout creates its own process group.
+		s.TypeText(t, fmt.Sprintf(form, lock+`timeout 1000 sh -c "$SLEEPS"`), "begun")
+		s.TypeText(t, "\x03", "ready:")
+		s.TypeText(t, "echo code $?\n", "code 130")
+	}
+
+	s.TypeText(t, lock+`timeout 1000 sh -c "$SCRIPT"`+"\n", "begun")
+	s.TypeText(t, "one\n", "it reads <one>")
 	s.TypeText(t, "\x03", "ready:")
-	s.TypeText(t, "echo code $?\n", "code 130")
+
+	s.TypeText(t, lock+`sh -c 'kill -TSTP $$; echo res""umed'`+"\n", "Stopped")
+	s.TypeText(t, "fg\n", "resumed")
+
+	// An interactive shell takes the terminal. If it is killed, the script must get the terminal back.
+	s.TypeText(t, `bash -c '`+lock+`env PS1=in""ner: bash --norc -i; eval "$SCRIPT"'`+"\n", "inner:")
+	s.TypeText(t, "kill -9 $$\n", "begun")
+	s.TypeText(t, "two\n", "it reads <two>")
 }
