@@ -107,3 +107,46 @@ func TestWatch(t *testing.T) {
 		return nil
 	})
 }
+
+// TestWatchOnStartingNode starts "watch --exec" on a node that cannot answer reads yet, as after a reboot of all
+// machines. The command must run when it can read, although no key changes.
+func TestWatchOnStartingNode(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	g := e2e.NewGroup(t, group.Options{Nodes: 3, Args: e2e.PatientSets})
+	one, two := g.Nodes()[0], g.Nodes()[1]
+	e2e.SetSoon(t, one, "last")
+	for _, n := range g.Nodes() {
+		if err := n.Kill(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := one.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	poll.For(t, "the status does not show an empty table", func() error {
+		if r := e2e.Run(t, nil, "status", "--admin", one.Admin); !strings.Contains(r.Out, "content     not known yet") {
+			return fmt.Errorf("%+v", r)
+		}
+		return nil
+	})
+
+	output := filepath.Join(t.TempDir(), "output")
+	background(t, "sh", "-c", `export RAFTPROXY_ADMIN=$1; exec "$0" watch --exec "'$0' get k || :" >"$2" 2>&1`,
+		e2e.Program(), one.Admin, output)
+	awaitOutput := func(want string) {
+		t.Helper()
+		poll.For(t, "watch prints "+want, func() error {
+			if b, _ := os.ReadFile(output); !strings.Contains(string(b), want) {
+				return fmt.Errorf("it has printed %q", b)
+			}
+			return nil
+		})
+	}
+
+	awaitOutput("SQLSTATE 55000")
+	if err := two.Start(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	awaitOutput("\nlast\n")
+}
