@@ -178,3 +178,27 @@ func TestCapacityFault(t *testing.T) {
 		want("full memory", CodeNoMemory)
 	})
 }
+
+// TestExpiringFault fills the share of the expiring values. The status must predict each refusal.
+func TestExpiringFault(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		n := startGroup(t, 1, nil).nodes[1]
+		if err := n.SetLimit(patient(t), LimitQuota, 64<<10, true); err != nil {
+			t.Fatal(err)
+		}
+
+		for i := 100; ; i++ {
+			s := n.Status()
+			session := change.Change{Kind: change.Set, Key: []byte(strconv.Itoa(i)), TTL: time.Hour,
+				Value: bytes.Repeat([]byte("v"), probeBytes-3)}
+			_, err := n.ChangeAll(patient(t), []change.Change{session})
+			if (err != nil) != (s.ExpiringFault != "") || s.CapacityFault != "" {
+				t.Fatalf("the write returns %v, but the status has %q and %q", err, s.ExpiringFault, s.CapacityFault)
+			}
+			if err != nil {
+				return
+			}
+		}
+	})
+}

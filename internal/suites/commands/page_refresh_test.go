@@ -65,6 +65,10 @@ func pageCapacity(p simulatedPage) {
 	p.shows("#content", "1.5 MiB of 2 MiB (75\u00a0%)")
 	p.shows("#write", "The table accepts writes.")
 
+	p.status(func(s *node.Status) { s.ExpiringFault = "expiring values have used up their share" })
+	p.shows("#headline.warn", "the table is full for expiring values")
+	p.shows("#write.warn", "With limits", "no capacity for new expiring values")
+
 	p.status(func(s *node.Status) { s.Usage, s.Quota, s.CapacityFault = 2<<20-56, 2<<20, "quota exceeded" })
 	p.shows("#headline.warn", "the table is full")
 	p.shows("#write.warn", "Only to PostgreSQL", "no capacity for new keys")
