@@ -148,6 +148,11 @@ func TestRenderRecipe(t *testing.T) {
 	}
 	start := h.shell("RAFTPROXY_ADMIN=" + h.socket + " exec " + watch)
 
+	h.write("settings.json", "{}")
+	file := filepath.Join(h.dir, "settings.json")
+	if err := os.Chmod(file, 0o600); err != nil {
+		t.Fatal(err)
+	}
 	h.raftproxy("set", "app/first", "1")
 	running := background(t, "sh", start...)
 	await(`"lost":true}`, 1, 1)
@@ -176,4 +181,7 @@ func TestRenderRecipe(t *testing.T) {
 	}
 	background(t, "sh", start...)
 	await(`"lost":true}`, 302, 3)
+	if info, err := os.Stat(file); err != nil || info.Mode() != 0o600 {
+		t.Errorf("the file is no longer private: %v, %v", info, err)
+	}
 }
