@@ -118,8 +118,9 @@ func TestRepeatedSignal(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
+	// The signals also kill sleep. Without the exit, the script could end with the status of that sleep.
 	const script = `for s in HUP USR2; do trap "n=\$((n+1)); : >$s.\$n" $s; done; : >begun
-		until [ -e end ]; do sleep 0.05; done`
+		until [ -e end ]; do sleep 0.05; done; exit 0`
 	for _, place := range places {
 		dir := t.TempDir()
 		lock := startAlone(t, dir, place, "a", "--admin", node.Admin, "--", "sh", "-c", script)
