@@ -82,7 +82,9 @@ func TestLockSharesTerminal(t *testing.T) {
 	node := e2e.NewGroup(t, group.Options{Nodes: 1}).Nodes()[0]
 	for name, lock := range map[string]string{"flock": "flock a", "raftproxy": e2e.Program() + " lock a --"} {
 		t.Run(name, func(t *testing.T) {
-			_, s := startShell(t, node, "LOCK="+lock, `CATCHES=trap "exit 1" INT; `+readLines)
+			// The command outlives flock after Ctrl-C. If it read the terminal, it could take a part of the next line.
+			const catches = `trap "exit 1" INT; echo begun; while :; do sleep 0.05; done`
+			_, s := startShell(t, node, "LOCK="+lock, "CATCHES="+catches)
 			for _, shell := range []string{"sh", "bash"} {
 				s.TypeText(t, shell+` -c '$LOCK sh -c "$CATCHES"; exit 9'`+"\n", "begun")
 				s.TypeText(t, "\x03", "ready:")
@@ -129,7 +131,9 @@ func TestLockInteractiveCommands(t *testing.T) {
 	s.TypeText(t, "one\n", "it reads <one>")
 	s.TypeText(t, "\x03", "ready:")
 
-	s.TypeText(t, lock+`sh -c 'kill -TSTP $$; echo res""umed'`+"\n", "Stopped")
+	// The supervisor resumes the command when it hands over the terminal. It forwards SIGUSR1 only after that.
+	const awaitSupervisor = `trap go=1 USR1; kill -USR1 $PPID; until [ "$go" ]; do sleep 0.01; done; `
+	s.TypeText(t, lock+`sh -c '`+awaitSupervisor+`kill -TSTP $$; echo res""umed'`+"\n", "Stopped")
 	s.TypeText(t, "fg\n", "resumed")
 
 	// An interactive shell takes the terminal. If it is killed, the script must get the terminal back.
