@@ -33,6 +33,7 @@ type heldLock struct {
 	Token        uint64
 	Renewed      time.Duration // uptime.Now() when the last successful request was sent
 	Witness      witness
+	CrashLog     crashLog
 	console      Console
 	findNode     func() string
 	reported     bool // the current failure of the nodes was reported

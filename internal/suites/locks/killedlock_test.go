@@ -155,6 +155,8 @@ func TestLockCommandEnds(t *testing.T) {
 			}, -1, "killed"},
 			{"the supervisor is killed", func(t *testing.T, tu *turns) { send(t, tu.supervisor, unix.SIGKILL) },
 				128 + int(unix.SIGKILL), "killed"},
+			{"the supervisor crashes", func(t *testing.T, tu *turns) { send(t, tu.supervisor, unix.SIGABRT) },
+				128 + int(unix.SIGKILL), "killed"},
 			{"raftproxy lock gets SIGTERM", func(t *testing.T, tu *turns) { send(t, tu.first.Process.Pid, unix.SIGTERM) },
 				128 + int(unix.SIGTERM), ""},
 			{"the command is killed", func(t *testing.T, tu *turns) {
@@ -234,14 +236,15 @@ func staysLocked(t *testing.T, name string, at *group.Node) {
 }
 
 // TestLockLeavesDaemon checks that a command that ends by itself releases the lock, and that its daemon continues.
+// The command's exit code 2 must not be mistaken for a crash of the supervisor.
 func TestLockLeavesDaemon(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
 	file := filepath.Join(t.TempDir(), "pid")
 	script := `setsid -f sh -c 'echo $$ >"$0.new"; mv "$0.new" "$0"; exec sleep 1000' "$0"; while [ ! -e "$0" ]; ` +
-		`do sleep 0.01; done; exit 3`
-	startLocked(t, "a", "--admin", g.Nodes()[0].Admin, "--", "sh", "-c", script, file).wantExit(t, 3, "")
+		`do sleep 0.01; done; exit 2`
+	startLocked(t, "a", "--admin", g.Nodes()[0].Admin, "--", "sh", "-c", script, file).wantExit(t, 2, "")
 	e2e.Run(t, nil, "lock", "a", "--admin", g.Nodes()[0].Admin, "--timeout=0", "--", "true").Check(t, 0, "", "")
 
 	pid := readPid(t, file)
