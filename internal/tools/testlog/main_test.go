@@ -88,6 +88,9 @@ func TestFailures(t *testing.T) {
 		"error":    `func TestA(t *testing.T) { t.Run("b", func(t *testing.T) { t.Error("theReason") }) }`,
 		"panic":    `func TestA(t *testing.T) { go panic("theReason"); select {} }`,
 		"compiler": `func TestA(t *testing.T) { theReason() }`,
+		"panic after a parallel test": `import "time"
+func TestA(t *testing.T) { t.Parallel(); time.Sleep(time.Second / 2) }
+func TestB(t *testing.T) { t.Parallel(); time.Sleep(time.Second); go panic("theReason"); select {} }`,
 	} {
 		var out strings.Builder
 		_, err := parse(strings.NewReader(goTest(t, tests)), &out, &out)

@@ -43,6 +43,7 @@ type event struct {
 type running struct {
 	output  map[string][]string // by running test; "" is the package itself
 	results map[string]*result  // by running top-level test
+	stray   []string            // output that has followed the last line of a passed or skipped test
 }
 
 // progressInterval is how often parse prints a line with the names of the running packages.
@@ -76,7 +77,7 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 
 		p := packages[e.Package]
 		if p == nil {
-			p = &running{make(map[string][]string), make(map[string]*result)}
+			p = &running{output: make(map[string][]string), results: make(map[string]*result)}
 			packages[e.Package] = p
 		}
 
@@ -102,14 +103,15 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 				results = append(results, *r)
 			}
 		case e.Action == "pass", e.Action == "fail", e.Action == "skip":
-			// After a panic or a timeout, the reason is in the output of a test that has not ended.
+			if e.Action == "fail" {
+				show(p.stray...)
+				err = errors.Join(err, fmt.Errorf("%s has failed", e.Package))
+			}
+			// After a panic or a timeout, the reason is usually in the output of a test that has not ended.
 			for _, test := range slices.Backward(slices.Sorted(maps.Keys(p.output))) {
 				if e.Action != "skip" {
 					show(p.output[test]...)
 				}
-			}
-			if e.Action == "fail" {
-				err = errors.Join(err, fmt.Errorf("%s has failed", e.Package))
 			}
 			delete(packages, e.Package)
 			ended++
@@ -124,6 +126,9 @@ func parse(in io.Reader, out, progress io.Writer) (results []result, err error) 
 
 // message matches the first line of a message that a test has logged.
 var message = regexp.MustCompile(`^ {4}\S+\.go:\d+: `)
+
+// lastLine matches the last line of a test that has passed or was skipped.
+var lastLine = regexp.MustCompile(`^ *--- (PASS|SKIP): `)
 
 // update handles an event of a test. If a top-level test has ended, update returns its result.
 func (p *running) update(e event) *result {
@@ -154,6 +159,11 @@ func (p *running) update(e event) *result {
 			if e.Action == "fail" && message.MatchString(line) {
 				r.Failed = append(r.Failed, fmt.Sprintf("%s: %.300s", e.Test, strings.TrimSpace(line)))
 			}
+		}
+
+		// If one parallel test crashes the process after another has ended, Go attributes the crash to the ended test.
+		if i := slices.IndexFunc(p.output[e.Test], lastLine.MatchString); i >= 0 {
+			p.stray = append(p.stray, p.output[e.Test][i+1:]...)
 		}
 
 		delete(p.output, e.Test)
