@@ -134,8 +134,8 @@ grep -q ^max-clients /etc/raftproxy/raftproxy.yaml || echo 'max-clients: 777' >>
 	for _, name := range n.names() {
 		shell(t, current, "cp -r . "+n.home(name)+"/current")
 	}
-	for range 2 {
-		n.follow(t, stepsIn(strings.ReplaceAll(sections(t, "upgrading.md", "Upgrade a group"), "./bin/", "./current/"))...)
+	for _, upgrade := range []string{upgradeAllAtOnce, sections(t, "upgrading.md", "Upgrade a group")} {
+		n.follow(t, stepsIn(strings.ReplaceAll(upgrade, "./bin/", "./current/"))...)
 	}
 	n.follow(t, stepsIn(sections(t, "migrate.md", "Patroni's packages"))...)
 	n.run(t, "db1", "apt-mark showmanual | grep -x python3-etcd")

@@ -20,7 +20,7 @@ import (
 func (c *cluster) settings(m *machine, servers []*machine) []string {
 	settings := c.parse(m, install.NodeSettings)
 
-	// The machines share /run, and the earlier binary has no admin socket. The same endpoint listens on loopback instead.
+	// The machines share /run, so the admin endpoint listens on loopback instead of its socket.
 	delete(settings, "admin")
 
 	// These are the manual's lists, unless a scenario omits a server or uses HTTPS.

@@ -42,7 +42,7 @@ start() {
 	echo $! >"/run/$name.pid"
 }
 case $1 in
-enable) start ;;
+enable | start) start ;;
 restart) stop; start ;;
 stop) stop ;;
 preset) [ -e "$unit" ] ;;
