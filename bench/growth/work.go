@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"net"
 	"net/http"
 	"os/exec"
 	"strconv"
@@ -80,12 +81,17 @@ var works = []work{
 	{exportBesideSessions, 40_000, func(t *trial) {
 		t.fail(exec.CommandContext(t.ctx, *program, "export", "--admin", t.node.Admin, "--prefix", "flag/").Run())
 	}},
+	{adminBesideSockets, 100, adminConnections},
 }
 
-const exportBesideSessions = "web sessions beside an export of 100 keys"
+const (
+	exportBesideSessions = "web sessions beside an export of 100 keys"
+	adminBesideSockets   = "admin connections, and 16 other sockets for each"
+)
 
-// preparations fill the table for some kinds of work. They are not measured.
+// preparations fill the table, or open sockets, for some kinds of work. They are not measured.
 var preparations = map[string]func(*trial){
+	adminBesideSockets: func(t *trial) { t.openConnections(8 * t.size) },
 	exportBesideSessions: func(t *trial) {
 		t.exec("SELECT raftable('flag/' || g, 'on') FROM generate_series(1, 100) g")
 		const step = 20_000
@@ -220,5 +226,46 @@ func watches(t *trial) {
 	for i := 0; i < len(streams) && t.err == nil; i++ {
 		post("/v3/kv/put", object{"key": fmt.Append(nil, i)})()
 		streams[i]()
+	}
+}
+
+// openConnections opens connections that the node has no part in. They stay open until the end of the trial.
+func (t *trial) openConnections(n int) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.fail(err)
+		return
+	}
+	defer l.Close()
+
+	keep := func(c net.Conn, err error) {
+		t.fail(err)
+		if err == nil {
+			_ = c.(*net.TCPConn).SetLinger(0) // leave nothing in TIME_WAIT for the next trial
+			context.AfterFunc(t.ctx, func() { _ = c.Close() })
+		}
+	}
+	for ; n > 0 && t.err == nil; n-- {
+		keep(net.Dial("tcp", l.Addr().String()))
+		if t.err == nil {
+			keep(l.Accept())
+		}
+	}
+}
+
+// adminConnections gets a key repeatedly, each time on a new connection to the admin port.
+func adminConnections(t *trial) {
+	for i := 0; i < t.size && t.err == nil; i++ {
+		req, _ := http.NewRequestWithContext(t.ctx, http.MethodGet, "http://"+t.node.Admin+"/v1/keys/first", nil)
+		req.Close = true
+		resp, err := http.DefaultClient.Do(req)
+		if err != nil {
+			t.fail(err)
+			return
+		}
+		_ = resp.Body.Close()
+		if resp.StatusCode != http.StatusOK {
+			t.fail(fmt.Errorf("the admin port responds with %s", resp.Status))
+		}
 	}
 }
