@@ -4,9 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"slices"
 
 	"github.com/raftproxy/raftproxy/internal/api/admin"
+	"github.com/raftproxy/raftproxy/internal/api/local"
 	"github.com/raftproxy/raftproxy/internal/config"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 	"github.com/raftproxy/raftproxy/internal/sys/peer"
@@ -23,16 +25,30 @@ func admitLocalUsers(s *config.Settings) func(bound net.Addr, c net.Conn) error 
 		if tcp, ok := bound.(*net.TCPAddr); !ok || !tcp.IP.IsLoopback() {
 			return nil
 		}
-
-		uid, err := peer.User(c)
-		if err != nil {
-			return fmt.Errorf("%w: %w", errUnknownUser, err)
-		}
-		if !slices.Contains(users, uid) {
-			return fmt.Errorf("permission denied for Unix user %d", uid)
-		}
-		return nil
+		return requireUser(c, users)
 	}
+}
+
+// requireOwnUser implements proxy.Access.RequireOwnUser.
+func requireOwnUser(c net.Conn) error { return requireUser(c, []uint32{0, uint32(os.Geteuid())}) }
+
+// requireUser returns an error unless one of the users has opened c, which comes from this machine.
+func requireUser(c net.Conn, users []uint32) error {
+	var uid uint32
+	var err error
+	if socket, ok := c.(*net.UnixConn); ok {
+		_, uid, err = local.Credentials(socket)
+	} else {
+		uid, err = peer.User(c)
+	}
+
+	if err != nil {
+		return fmt.Errorf("%w: %w", errUnknownUser, err)
+	}
+	if !slices.Contains(users, uid) {
+		return fmt.Errorf("permission denied for Unix user %d", uid)
+	}
+	return nil
 }
 
 // admitMembers returns the check for connections from members, or nil if certificates or raft-insecure replace it.

@@ -2,17 +2,15 @@ package local
 
 import (
 	"net"
-	"slices"
 
 	"golang.org/x/sys/unix"
 )
 
-// credentials returns a client's process ID, and reports whether the client's user may set keys. The process ID and the
-// user ID come from the kernel.
-func (s *Server) credentials(c net.Conn) (pid int32, may bool, err error) {
-	raw, err := c.(*net.UnixConn).SyscallConn()
+// Credentials asks the kernel for the process ID and the user ID of the client at the other end of c.
+func Credentials(c *net.UnixConn) (pid int32, uid uint32, err error) {
+	raw, err := c.SyscallConn()
 	if err != nil {
-		return 0, false, err
+		return 0, 0, err
 	}
 
 	var peer *unix.Ucred
@@ -20,10 +18,10 @@ func (s *Server) credentials(c net.Conn) (pid int32, may bool, err error) {
 	if err := raw.Control(func(fd uintptr) {
 		peer, failed = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
 	}); err != nil {
-		return 0, false, err
+		return 0, 0, err
 	}
 	if failed != nil {
-		return 0, false, failed
+		return 0, 0, failed
 	}
-	return peer.Pid, slices.Contains(s.o.Users, peer.Uid), nil
+	return peer.Pid, peer.Uid, nil
 }

@@ -7,8 +7,8 @@ import (
 	"net"
 )
 
-// credentials is a stub that lets this package compile on macOS. The Go client needs that, because it shares this
+// Credentials is a stub that lets this package compile on macOS. The Go client needs that, because it shares this
 // package's protocol code.
-func (*Server) credentials(net.Conn) (pid int32, may bool, err error) {
-	return 0, false, errors.ErrUnsupported
+func Credentials(*net.UnixConn) (pid int32, uid uint32, err error) {
+	return 0, 0, errors.ErrUnsupported
 }

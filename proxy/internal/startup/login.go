@@ -420,9 +420,10 @@ func (l *login) fail(e *sqlstate.Error) error {
 	return &LoginError{e}
 }
 
-// admit accepts the client after AuthenticationOk, unless the client comes from the network and has presented no
-// credential. This check is needed because PostgreSQL sees every connection as coming from raftproxy. Without it, a
-// pg_hba.conf rule that trusts raftproxy's machine would in effect trust the whole network.
+// admit accepts the client after AuthenticationOk, unless the client needs a credential and has presented none. This
+// check is needed because PostgreSQL sees every connection as coming from raftproxy. Without it, a pg_hba.conf rule
+// that trusts raftproxy's machine would in effect trust the whole network, and a rule that trusts raftproxy's Unix user
+// would trust all local users.
 func (l *login) admit() error {
 	if l.answer != nil {
 		if err := l.interrupt(); err != nil {
@@ -430,19 +431,46 @@ func (l *login) admit() error {
 		}
 	}
 
-	from := l.client.RemoteAddr()
-	if needsCredential := !l.a.AllowTrust && !isLocal(from); needsCredential && !l.asked && !l.certified() {
-		l.host.Warn().Msg("client refused: PostgreSQL did not ask it for credentials")
-		_, _ = l.server.Write(pgwire.New(pgwire.Terminate, nil))
-		return l.reject(&sqlstate.Error{
-			State: sqlstate.InvalidAuthorizationSpecification,
-			Message: fmt.Sprintf(
-				"PostgreSQL accepts user %q without a password, which raftproxy does not allow from the network", l.st.User()),
+	if l.asked || l.a.AllowTrust || l.certified() {
+		return nil
+	}
+	refusal := l.refusalWithoutCredential()
+	if refusal == nil {
+		return nil
+	}
+	l.host.Warn().Msg("client refused: PostgreSQL did not ask it for credentials")
+	_, _ = l.server.Write(pgwire.New(pgwire.Terminate, nil))
+	return l.reject(refusal)
+}
+
+// refusalWithoutCredential returns the reason why this client needs a credential, or nil if it needs none.
+func (l *login) refusalWithoutCredential() *sqlstate.Error {
+	const message = "PostgreSQL accepts user %q without a password, which raftproxy does not allow %s"
+	const hint = "Require a password (scram-sha-256) in pg_hba.conf for connections from raftproxy, or "
+
+	if from := l.client.RemoteAddr(); !isLocal(from) {
+		return &sqlstate.Error{
+			State:   sqlstate.InvalidAuthorizationSpecification,
+			Message: fmt.Sprintf(message, l.st.User(), "from the network"),
 			Detail: "PostgreSQL sees only raftproxy's address, so a rule in pg_hba.conf such as " +
 				"trust or peer would admit any client. This client's address is " + hostOf(from) + ".",
-			Hint: "Require a password (scram-sha-256) in pg_hba.conf for connections from raftproxy, or set " +
-				"allow-trust-from-network to admit all clients.",
-		})
+			Hint: hint + "set allow-trust-from-network to admit all clients.",
+		}
+	}
+
+	// Other local users share raftproxy's address, but neither its Unix user nor its certificate.
+	identifiesProxy := isUnix(l.server.RemoteAddr()) || (l.a.upstream != nil && len(l.a.upstream.Certificates) > 0)
+	if !identifiesProxy || l.a.RequireOwnUser == nil {
+		return nil
+	}
+	if err := l.a.RequireOwnUser(l.client); err != nil {
+		return &sqlstate.Error{
+			State:   sqlstate.InvalidAuthorizationSpecification,
+			Message: fmt.Sprintf(message, l.st.User(), "for other Unix users"),
+			Detail: "A rule in pg_hba.conf such as peer or cert would identify raftproxy instead of this client. " +
+				"The check of the client's Unix user failed: " + err.Error() + ".",
+			Hint: hint + "connect as root or the node's user.",
+		}
 	}
 	return nil
 }
