@@ -136,6 +136,18 @@ func send(t *testing.T, pid int, sig syscall.Signal) {
 	}
 }
 
+// killMatching acts like "pkill -9 -f text", but only on the processes of the first command.
+func killMatching(text string) func(*testing.T, *turns) {
+	return func(_ *testing.T, tu *turns) {
+		lock := tu.first.Process.Pid
+		for _, pid := range append([]int{lock}, child.Tree(lock)...) {
+			if strings.Contains(strings.ReplaceAll(child.Command(pid), tu.file, ""), text) {
+				_ = unix.Kill(pid, unix.SIGKILL) // the supervisor may already have ended it
+			}
+		}
+	}
+}
+
 // TestLockCommandEnds ends the command that holds a lock in several ways. Each time, all of that command's processes,
 // including a daemon, must end before the next holder's command starts.
 func TestLockCommandEnds(t *testing.T) {
@@ -159,6 +171,8 @@ func TestLockCommandEnds(t *testing.T) {
 				128 + int(unix.SIGKILL), "killed"},
 			{"raftproxy lock gets SIGTERM", func(t *testing.T, tu *turns) { send(t, tu.first.Process.Pid, unix.SIGTERM) },
 				128 + int(unix.SIGTERM), ""},
+			{"the job is killed by name", killMatching("sleep 1000"), -1, ""},
+			{"raftproxy lock is killed by name", killMatching("raftproxy"), -1, "killed"},
 			{"the command is killed", func(t *testing.T, tu *turns) {
 				for _, pid := range child.Tree(tu.supervisor) {
 					if strings.HasPrefix(child.Command(pid), "sh -c setsid") {
