@@ -165,6 +165,7 @@ type watchedGroup struct {
 	*disks
 	log   logCounts
 	files watchedFiles
+	full  atomic.Bool // the disks report no free space
 }
 
 // withFiles runs a test with a watchedGroup.
@@ -176,6 +177,12 @@ func withFiles(t *testing.T, size int, test func(*testing.T, *watchedGroup)) {
 			c.CompactionOverhead = 2
 			c.Logger = zerolog.New(&g.log).Level(zerolog.InfoLevel)
 			c.test.raft.Files = func(vfs.FS) vfs.FS { return &g.files }
+			c.test.freeSpace = func() uint64 {
+				if g.full.Load() {
+					return 0
+				}
+				return 1 << 40
+			}
 		})}
 		g.set(1, 10)
 		g.snapshot()
@@ -286,6 +293,62 @@ func TestDirectorySwapped(t *testing.T) {
 		g.wantQuiet()
 		g.set(1, 10)
 		g.restartAndCheck()
+	})
+}
+
+// TestRestartWithNewLockFile checks that a directory does not count as a copy after the running member has repaired it.
+// A copy could not restart while another member is down.
+func TestRestartWithNewLockFile(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(*watchedGroup){
+		"lock deleted": func(g *watchedGroup) { g.removeFiles(1, datadir.LockFile) },
+		"directory swapped": func(g *watchedGroup) {
+			old := g.copyOf(1)
+			g.set(1, 10)
+			synctest.Wait()
+			g.putBack(1, old)
+		},
+		"directory swapped and back": func(g *watchedGroup) {
+			old := g.copyOf(1)
+			moveBack := g.moveAway(1)
+			g.putBack(1, old)
+			time.Sleep(noticeLimit)
+			g.empty(1)
+			moveBack()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFiles(t, 3, func(_ *testing.T, g *watchedGroup) {
+				change(g)
+				time.Sleep(noticeLimit)
+				g.stop(3)
+				g.stop(1)
+				g.start(1)
+				g.awaitReady()
+				g.set(1, 5)
+				g.check()
+			})
+		})
+	}
+}
+
+// TestUnrepairedCopy swaps the directory of a running member for an older copy, whose log the member cannot repair. The
+// directory must still count as a copy at the next start.
+func TestUnrepairedCopy(t *testing.T) {
+	withFiles(t, 3, func(t *testing.T, g *watchedGroup) {
+		old := g.copyOf(1)
+		g.set(1, 10)
+		synctest.Wait()
+		g.putBack(1, old)
+		dir := filepath.Dir(g.find(1, logPattern)[0])
+		mustSucceed(t, errors.Join(os.Rename(dir, dir+".old"), os.Symlink("missing", dir)))
+		time.Sleep(noticeLimit)
+
+		g.stop(3)
+		g.stop(1)
+		mustSucceed(t, errors.Join(os.Remove(dir), os.Rename(dir+".old", dir)))
+		g.start(1)
+		g.wantWaiting(1, "copied or restored")
 	})
 }
 
@@ -523,5 +586,31 @@ func TestStatusOfLostSnapshot(t *testing.T) {
 		if got := g.nodes[1].Status().SnapshotFault; got != "" {
 			t.Errorf("got the snapshot fault %q, want none", got)
 		}
+	})
+}
+
+// TestStatusOfLostLogOnFullDisk checks that a full disk does not hide a deleted log that cannot be saved again.
+func TestStatusOfLostLogOnFullDisk(t *testing.T) {
+	withFiles(t, 1, func(t *testing.T, g *watchedGroup) {
+		g.full.Store(true)
+		time.Sleep(noticeLimit)
+
+		// The disk only seems full, so a dangling link in place of the log's directory makes the writes fail.
+		dir := filepath.Dir(g.find(1, logPattern)[0])
+		synctest.Wait()
+		mustSucceed(t, errors.Join(os.RemoveAll(dir), os.Symlink("missing", dir)))
+		time.Sleep(noticeLimit)
+		wantWords(t, g.nodes[1].Ready(), "is full")
+		if got := g.nodes[1].Status().SnapshotFault; got != TableUnsaved {
+			t.Errorf("got the snapshot fault %q, want %q", got, TableUnsaved)
+		}
+
+		mustSucceed(t, os.Remove(dir))
+		g.full.Store(false)
+		time.Sleep(noticeLimit)
+		if got := g.nodes[1].Status().SnapshotFault; got != "" {
+			t.Errorf("got the snapshot fault %q, want none", got)
+		}
+		g.restartAndCheck()
 	})
 }
