@@ -43,7 +43,7 @@ func (f groupDir) writePasswordScript(g *group) error {
 	}
 
 	var statements strings.Builder
-	for _, role := range roleNames {
+	for _, role := range g.roleNames() {
 		verifier, err := scramVerifier(passwords[role])
 		if err != nil {
 			return err

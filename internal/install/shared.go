@@ -33,6 +33,11 @@ func (g *group) derivedSettings() []string {
 	return names
 }
 
+// needsLogin reports whether the shared settings have table-role, but not the password that it requires.
+func (g *group) needsLogin() bool {
+	return slices.Contains(g.shared.names, "table-role") && !slices.Contains(g.shared.names, "upstream-password")
+}
+
 // readShared sets g.shared, and checks the resulting settings of each machine.
 func (f groupDir) readShared(g *group) error {
 	name := f.path(sharedFile)
@@ -54,8 +59,14 @@ func (f groupDir) readShared(g *group) error {
 		}
 	}
 
+	// A directory from before loginTemplates keeps its bundles unchanged, unless its nodes need the password to start.
+	if !g.Patroni && g.templateVersion < loginTemplates && g.needsLogin() {
+		g.templateVersion = loginTemplates
+		g.gainsLogin = true
+	}
+
 	passwords := map[string]string{} // a directory that is being replaced may have none
-	for _, name := range passwordNames {
+	for _, name := range g.passwordNames() {
 		passwords[name] = "any"
 	}
 	for _, m := range g.Machines {

@@ -134,6 +134,52 @@ func TestThirdTemplates(t *testing.T) {
 	}
 }
 
+// TestLoginWithoutPatroni checks that a group without Patroni has the password of the raftproxy role. A released
+// directory gets that password as soon as its nodes need it, and then keeps it.
+func TestLoginWithoutPatroni(t *testing.T) {
+	password := func(dir string) string {
+		return must(flatten(bundleOf(dir, "db2").Files[NodeSettings]))["/upstream-password"]
+	}
+	wantStored := func(dir string) {
+		t.Helper()
+		if got, stored := password(dir), filesIn(dir)[passwordsDir+"/raftproxy"]; got == "" || got+"\n" != stored {
+			t.Errorf("the bundle has the password %q, and the directory %q", got, stored)
+		}
+	}
+	wantStored(newGroup(t, false, three...))
+
+	dir, _ := releasedGroupDir(t, "plain")
+	initWith := func(settings string) Result {
+		write(t, filepath.Join(dir, sharedFile), settings)
+		return must(Init(Request{Dir: dir}))
+	}
+	initWith("table-role: raftable\nupstream-password: ours\n")
+	if _, has := filesIn(dir)[versionFile]; has || password(dir) != "ours" {
+		t.Errorf("with the operator's password, the directory is migrated: %v; the bundle has %q", has, password(dir))
+	}
+	if _, has := filesIn(replaced(t, dir))[passwordScript]; has {
+		t.Error("new secrets replace the operator's password in PostgreSQL")
+	}
+
+	h := newHost(t, "10.0.0.2")
+	if r := initWith("table-role: raftable\n"); !r.Login {
+		t.Error("Init does not ask for the raftproxy role")
+	}
+	wantStored(dir)
+	must(Unpack(filepath.Join(dir, "db2.tar"), h, Options{}))
+	if r := must(Init(Request{Dir: dir})); r.Changed {
+		t.Error("a second run changes the bundles")
+	}
+
+	next := replaced(t, dir)
+	wantStored(next)
+	must(Unpack(filepath.Join(next, "db2.tar"), h, Options{ReplaceSecrets: true}))
+	script := filesIn(next)[passwordScript]
+	if password(next) == password(dir) || strings.Count(script, "ALTER ROLE") != 1 {
+		t.Errorf("new secrets must change one password, but the script is:\n%s", script)
+	}
+}
+
 func TestSharedAddress(t *testing.T) {
 	// This setting would need a certificate. It must be ignored, since this environment is not the service's.
 	t.Setenv("RAFTPROXY_CLIENT_TLS", "require")

@@ -73,7 +73,7 @@ func (g *group) machineWarnings(added []Machine) (all []string) {
 // passwordWarnings returns a warning for each password that begins or ends with a space, which is easy to overlook.
 func (f groupDir) passwordWarnings(g *group) (all []string) {
 	passwords, _ := f.passwords(g) // Init has checked them
-	for _, name := range passwordNames {
+	for _, name := range g.passwordNames() {
 		if password := passwords[name]; password != strings.TrimSpace(password) {
 			all = append(all, f.path(passwordsDir, name)+" begins or ends with a space, which is part of the password "+
 				"in the bundles. If that is a mistake, correct the file, and run raftproxy init again")

@@ -45,6 +45,11 @@ listen: 0.0.0.0:6432
 
 # The node forwards its clients to 127.0.0.1:5432, unless you add the setting upstream.
 # Every user of PostgreSQL may use the table, until you add the setting table-role.
+{{- if ge .Version 4}}
+
+# The password of the role raftproxy. Create that role if you set table-role, or list several servers in upstream.
+upstream-password: {{yaml .Passwords.raftproxy}}
+{{- end}}
 {{- else}}
 client-tls: require
 # All nodes and servers share this certificate, so that clients can use channel binding.
