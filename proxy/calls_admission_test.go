@@ -275,9 +275,6 @@ func TestTableRoleRules(t *testing.T) {
 	bob := connect("bob")
 	expect("the role is missing", denied, bob, get)
 	expect("a superuser needs no role", "", connect(pgtest.Superuser), get)
-	if !g.srv.LackedRole("readers") {
-		t.Error("the proxy has not noted that the role is missing")
-	}
 
 	g.must(t, "CREATE ROLE readers; GRANT readers TO bob; CREATE ROLE carol LOGIN NOINHERIT IN ROLE readers")
 	expect("GRANT applies to an open session", "", bob, get)
@@ -287,7 +284,7 @@ func TestTableRoleRules(t *testing.T) {
 	expect("SET ROLE does not exclude", "", connect("bob"), "SET ROLE billing", get)
 
 	g.must(t, "REVOKE readers FROM bob")
-	expect("REVOKE spares an admitted session", "", bob, get)
+	expect("an admitted session does not ask again", "", bob, get)
 	expect("REVOKE applies to a new session", denied, connect("bob"), get)
 }
 
@@ -322,7 +319,7 @@ func TestTableRoleCosts(t *testing.T) {
 		<-ctx.Done()
 		return false, &sqlstate.Error{State: sqlstate.ObjectNotInPrerequisiteState, Message: "no response"}
 	}
-	_, addr := startProxy(t, Config{
+	srv, addr := startProxy(t, Config{
 		Upstream: standby.Addr(), Table: wiretest.NewTable(), TableRole: "flags", ConfirmMember: confirm,
 	})
 
@@ -337,6 +334,9 @@ func TestTableRoleCosts(t *testing.T) {
 	for i, want := range []string{sqlstate.InsufficientPrivilege, "", "", ""} {
 		if state := run("SELECT raftable('k'); SELECT raftable('k', 'v') FROM pg_am; LISTEN raftable"); state != want {
 			t.Errorf("round %d returns %q, want %q", i, state, want)
+		}
+		if err := srv.CheckMembers(func([]uint32) ([]uint32, error) { return nil, nil }); err != nil {
+			t.Fatal(err)
 		}
 	}
 

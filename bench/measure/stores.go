@@ -138,7 +138,7 @@ func (t *trial) startEngines(ctx context.Context) ([]engine, error) {
 
 	var settings []string // they apply once PostgreSQL has its certificate
 	g, err := t.start(ctx, group.Options{
-		Nodes: 3, OneServer: true, Args: func(*group.Node) []string { return settings },
+		Nodes: 3, OneServer: true, Login: true, Args: func(*group.Node) []string { return settings },
 		Postgres: pgtest.Options{Auth: "scram-sha-256", Config: []string{"fsync = on", "synchronous_commit = on"}},
 	})
 	if err != nil {

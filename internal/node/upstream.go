@@ -13,8 +13,8 @@ const (
 	probeInstant = 100 * time.Millisecond // a probe that takes longer is late
 )
 
-// upstreamCheck checks whether PostgreSQL accepts clients. It probes PostgreSQL only on demand, and concurrent callers
-// share one probe, because PostgreSQL logs every probe if log_connections is on.
+// upstreamCheck runs a check of PostgreSQL, such as whether it accepts clients. It probes PostgreSQL only on demand,
+// and concurrent callers share one probe, because PostgreSQL logs every probe if log_connections is on.
 type upstreamCheck struct {
 	probe func(ctx context.Context) error // respects the deadline of ctx
 
@@ -29,8 +29,7 @@ type upstreamProbe struct {
 	ended time.Time
 }
 
-// now probes PostgreSQL, and returns within probeLimit. It returns nil if PostgreSQL accepts clients, and otherwise the
-// reason why not.
+// now probes PostgreSQL, and returns the result within probeLimit.
 func (c *upstreamCheck) now() error {
 	p, _ := c.start()
 	<-p.done

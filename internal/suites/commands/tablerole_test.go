@@ -1,7 +1,6 @@
 package commands
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -11,9 +10,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/jackc/pgx/v5/pgconn"
-
 	"github.com/raftproxy/raftproxy/internal/sandbox/group"
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
@@ -40,7 +38,7 @@ func TestTableRoleStatus(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	roles := map[uint64]string{1: "readers"}
-	g := e2e.NewGroup(t, group.Options{Nodes: 2, OneServer: true, Args: func(n *group.Node) []string {
+	g := e2e.NewGroup(t, group.Options{Nodes: 2, OneServer: true, Login: true, Args: func(n *group.Node) []string {
 		return []string{"--table-role=" + roles[n.ID]}
 	}})
 	closed, open := g.Nodes()[0], g.Nodes()[1]
@@ -52,12 +50,10 @@ func TestTableRoleStatus(t *testing.T) {
 	}
 
 	const missing = `PostgreSQL had no role "readers"`
-	idle := e2e.ConnectTo(t, closed.URL())
 	awaitReport(t, closed, "table_role_missing", 1, missing)
-	idle.Run("CREATE ROLE readers")
+	e2e.MustPsql(t, closed.Postgres.URL(), "CREATE ROLE readers")
 	awaitReport(t, closed, "table_role_missing", 0, missing)
-	idle.Run("DROP ROLE readers")
-	e2e.MustPsql(t, closed.URL(), "SELECT raftable('k')")
+	e2e.MustPsql(t, closed.Postgres.URL(), "DROP ROLE readers")
 	awaitReport(t, closed, "table_role_missing", 1, missing)
 
 	roles[open.ID] = "readers"
@@ -78,7 +74,7 @@ func TestTableRoleNeedsRestart(t *testing.T) {
 	if err := os.WriteFile(file, []byte("log-level: info\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	n := e2e.NewGroup(t, group.Options{Nodes: 1, Args: func(*group.Node) []string {
+	n := e2e.NewGroup(t, group.Options{Nodes: 1, Login: true, Args: func(*group.Node) []string {
 		return []string{"--config", file}
 	}}).Nodes()[0]
 
@@ -107,7 +103,8 @@ func TestTableRoleNeedsRestart(t *testing.T) {
 	awaitStatus(`"readers"`, false)
 }
 
-// TestTableRoleOnStandby checks that a REVOKE takes effect on a standby that has not replayed it yet.
+// TestTableRoleOnStandby checks that a REVOKE takes effect on a standby that has not replayed it yet, in new and in
+// open sessions.
 func TestTableRoleOnStandby(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -117,7 +114,6 @@ func TestTableRoleOnStandby(t *testing.T) {
 	n, primary, standby := g.Nodes()[1], g.Nodes()[0].Postgres, g.Nodes()[1].Postgres
 
 	const missing = `PostgreSQL had no role "readers"`
-	// No client is connected yet, so the node checks the role through its own connection to PostgreSQL.
 	awaitReport(t, n, "table_role_missing", 1, missing)
 	e2e.MustPsql(t, primary.URL(), "CREATE ROLE readers; CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE readers; "+
 		"CREATE ROLE carol LOGIN PASSWORD 'secret' IN ROLE readers; CREATE ROLE bob LOGIN PASSWORD 'secret'")
@@ -145,7 +141,7 @@ func TestTableRoleOnStandby(t *testing.T) {
 	}
 	e2e.WaitForLog(t, n, "call denied: the user is not a member of table-role")
 	e2e.WaitForOutput(t, url("carol"), get, "1")
-	earlier.Run(get)
+	awaitRefusal(t, earlier)
 
 	page, err := os.ReadFile("../../../docs/security.md")
 	if err != nil {
@@ -154,15 +150,66 @@ func TestTableRoleOnStandby(t *testing.T) {
 	list := regexp.MustCompile(`SELECT rolname FROM pg_roles .*`).FindString(string(page))
 	list = strings.NewReplacer("'raftable'", "'readers'", ";", " ORDER BY 1").Replace(list)
 	e2e.WaitForOutput(t, primary.URL(), list, "carol\npostgres")
+}
 
-	e2e.MustPsql(t, standby.URL(), regexp.MustCompile(`SELECT pg_terminate_backend.* usename = 'app';`).
-		FindString(string(page)))
+// awaitRefusal waits until an open session has lost the table.
+func awaitRefusal(t *testing.T, c e2e.Session) {
+	t.Helper()
+	poll.For(t, "the session loses the table", func() error {
+		if _, err := c.Try("SELECT count(*) FROM raftable()"); err == nil || e2e.StateOf(err) != "42501" {
+			return fmt.Errorf("the call returns %v", err)
+		}
+		return nil
+	})
+}
 
-	// The node also ends sessions with 57P01, so the test identifies PostgreSQL's error by its routine field.
-	ctx, cancel := context.WithTimeout(t.Context(), poll.Limit)
-	defer cancel()
-	err = earlier.PgConn().WaitForNotification(ctx)
-	if e, ok := errors.AsType[*pgconn.PgError](err); !ok || e.Code != "57P01" || e.Routine != "ProcessInterrupts" {
-		t.Errorf("the earlier session gets %#v, want the error of pg_terminate_backend", err)
+// TestRevokeInOpenSessions checks that open sessions lose the table after REVOKE, NOSUPERUSER and DROP ROLE, on a node
+// with one server. While the node's own login fails, the status must say so, and all sessions must keep working.
+func TestRevokeInOpenSessions(t *testing.T) {
+	need.CI(t)
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "node.yaml")
+	configure := func(password string) {
+		if err := os.WriteFile(file, []byte("table-role: readers\nupstream-password: "+password), 0o600); err != nil {
+			t.Fatal(err)
+		}
 	}
+	configure("outdated")
+	n := e2e.NewGroup(t, group.Options{
+		Nodes: 1, Postgres: pgtest.Options{Auth: "scram-sha-256"},
+		Args: func(*group.Node) []string { return []string{"--config", file} },
+	}).Nodes()[0]
+	e2e.MustPsql(t, n.Postgres.URL(), "CREATE ROLE readers; CREATE ROLE raftproxy LOGIN PASSWORD 'secret'")
+
+	const get = "SELECT count(*) FROM raftable()"
+	login := func(user, options string) e2e.Session {
+		e2e.MustPsql(t, n.Postgres.URL(), "CREATE ROLE "+user+" LOGIN PASSWORD 'secret' "+options)
+		c := e2e.ConnectTo(t, n.URL()+"&password=secret&user="+user)
+		c.Run(get)
+		return c
+	}
+	member := login("member", "IN ROLE readers")
+	losers := []e2e.Session{
+		login("revoked", "IN ROLE readers"), login("demoted", "SUPERUSER"), login("dropped", "IN ROLE readers"),
+	}
+	e2e.MustPsql(t, n.Postgres.URL(), "REVOKE readers FROM revoked; ALTER ROLE demoted NOSUPERUSER; DROP ROLE dropped")
+
+	e2e.WaitForLog(t, n, "cannot check table-role")
+	if r := e2e.Run(t, nil, "status", "--admin", n.Admin); !strings.Contains(r.Out, "cannot check table-role") {
+		t.Errorf("the status does not report the failing login: %+v", r)
+	}
+	for _, c := range append(losers, member) {
+		c.Run(get)
+	}
+
+	configure("secret")
+	if err := n.Signal(syscall.SIGHUP); err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range losers {
+		awaitRefusal(t, c)
+		c.Run("SELECT 1")
+	}
+	member.Run(get)
+	awaitReport(t, n, "table_role_missing", 0, "cannot check table-role")
 }

@@ -32,6 +32,7 @@ func TestFirstGroup(t *testing.T) {
 			t.Errorf("the get on %v prints %q, want the value on", s.machines, said)
 		}
 	}
+	n.waitForNoProblem(t)
 	n.wantChecksToStop(t)
 	n.follow(t, stepsIn(sections(t, "upgrading.md", "Upgrade a group"))...)
 	for range 2 {
@@ -42,7 +43,7 @@ func TestFirstGroup(t *testing.T) {
 
 	n.boot(t, "db4")
 	n.follow(t, only("db4", install)...)
-	n.run(t, "db4", `cd /; runuser -u postgres -- psql -c "CREATE ROLE raftable"`)
+	n.createRoles(t, "db4", n.run(t, "db1", "cat group/passwords/raftproxy"))
 	n.follow(t, only("db4", stepsIn(certificateCopy(t)))...)
 	n.follow(t, stepsIn(sections(t, "machines.md", "Add a machine"))...)
 	for name := range n.machines {
@@ -53,6 +54,13 @@ func TestFirstGroup(t *testing.T) {
 	}
 
 	n.remove(t, "db1", "db2", "db3", "db4")
+}
+
+// createRoles creates the roles that table-role needs on the independent server of a further machine.
+func (n *network) createRoles(t *testing.T, name, password string) {
+	t.Helper()
+	n.run(t, name, `cd /; runuser -u postgres -- psql -c "CREATE ROLE raftable" `+
+		`-c "CREATE ROLE raftproxy LOGIN PASSWORD '`+password+`'"`)
 }
 
 // wantChecksToStop checks that the manual's upgrade and downgrade commands are safe while another member is down. It
@@ -87,10 +95,11 @@ func TestMachinesWithoutPatroni(t *testing.T) {
 	install := stepsIn(sections(t, "install.md", "Install raftproxy"))
 	n.follow(t, install...)
 	n.follow(t, ownPostgresGuide(t)...)
+	password := n.run(t, "db1", "cat group/passwords/raftproxy")
 	prepare := func(name string) {
 		n.boot(t, name)
 		n.follow(t, only(name, slices.Concat(install, stepsIn(certificateCopy(t))))...)
-		n.sql(t, name, "CREATE ROLE raftable")
+		n.createRoles(t, name, password)
 	}
 
 	backup := n.backUpGroupDir(t)
@@ -180,13 +189,14 @@ func TestPatroniGuide(t *testing.T) {
 	}
 }
 
-// revoke follows docs/security.md while the user has a session on a standby. That session must end, and a new one must
-// be refused.
+// revoke revokes the table role while the user has a session on a standby. That session must lose the table, and a new
+// session must be refused.
 func (n *network) revoke(t *testing.T) {
 	t.Helper()
 	const psql = `env PGPASSWORD=secret psql "host=10.0.0.2 port=6432 user=app dbname=postgres ` +
-		`options='-c raftable.target=standby'" -c "SELECT raftable('maintenance')" `
-	n.client.run(t, psql+`-c "SELECT pg_sleep(3600)" >/root/session 2>&1 &`)
+		`options='-c raftable.target=standby'" `
+	const get = "SELECT raftable('maintenance')"
+	n.client.run(t, `echo "`+get+` \watch 0.5" | `+psql+`>/root/session 2>&1 &`)
 	awaitOutput := func(want string) {
 		poll.For(t, "the session prints "+want, func() error {
 			_, err := n.client.try("cat /root/session; grep '" + want + "' /root/session")
@@ -195,9 +205,10 @@ func (n *network) revoke(t *testing.T) {
 	}
 	awaitOutput("^ on$")
 
-	n.follow(t, stepsIn(sections(t, "security.md", "Grant and revoke"))...)
-	awaitOutput("terminating connection due to administrator command")
-	if out, err := n.client.try(psql); err == nil || !strings.Contains(out, "permission denied") {
+	n.run(t, "db1",
+		`PGPASSWORD=$(<group/passwords/postgres) psql -h 10.0.0.1 -p 6432 -U postgres -c "REVOKE raftable FROM app"`)
+	awaitOutput("permission denied")
+	if out, err := n.client.try(psql + `-c "` + get + `"`); err == nil || !strings.Contains(out, "permission denied") {
 		t.Errorf("a new session prints %q (%v), want a denied permission", out, err)
 	}
 }

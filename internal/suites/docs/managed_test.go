@@ -2,6 +2,7 @@ package docs
 
 import (
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -18,6 +19,7 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/e2e"
 	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/pgbouncer"
+	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
 // TestManagedServer checks that the steps of docs/managed.md work against an imitation of a provider, with and without
@@ -46,6 +48,12 @@ func TestManagedServer(t *testing.T) {
 				t.Error("a client has logged in without TLS")
 			}
 			s.checkOutsider(t)
+			poll.For(t, "the node can log in", func() error {
+				if r := e2e.Run(t, nil, "status", "--admin", s.nodes[0].Admin); strings.Contains(r.Out, "cannot check") {
+					return errors.New(r.Out)
+				}
+				return nil
+			})
 			if pooled {
 				s.loseHolder(t)
 			}
@@ -124,10 +132,13 @@ func imitateProvider(t *testing.T, pg *pgtest.Server, caFile string, pooled bool
 func (s *managedSite) run(t *testing.T, text string) string {
 	t.Helper()
 	// oneMachine defines shell functions that stand in for the commands that need real machines, such as scp and
-	// systemctl. The nodes already form a group, so the stand-in for "raftproxy unpack" only extracts the shared
-	// settings from the bundle.
+	// systemctl. The nodes already form a group, so the stand-in for "raftproxy unpack" only extracts the password
+	// and the shared settings from the bundle.
 	const oneMachine = `mkdir -p certs etc; scp() { :; }; chown() { :; }; systemctl() { :; }
-unpack() { tar -xOf group/db1.tar etc/raftproxy/raftproxy.yaml | sed '1,/^# From settings.yaml/d' >etc/raftproxy.yaml; }
+unpack() {
+	tar -xOf group/db1.tar etc/raftproxy/raftproxy.yaml |
+		sed -n '/^upstream-password:/p; /^# From settings.yaml/,$p' >etc/raftproxy.yaml
+}
 raftproxy() { if [ "$1" = unpack ]; then unpack; else command raftproxy "$@"; fi; }
 `
 	script := s.localize(strings.Join(blocksIn(text), ""))

@@ -180,10 +180,10 @@ func stepWith(t *testing.T, steps []step, text string) int {
 
 // forPatroni matches the parts of a script that the manual says to omit without Patroni.
 var forPatroni = regexp.MustCompile(
-	`(?m)(^| &&\n) *(patronictl .*|until curl .*|systemctl \w+( --now)? patroni|.*new-passwords.sql.*)$| patroni\b`)
+	`(?m)(^| &&\n) *(patronictl .*|until curl .*|systemctl \w+( --now)? patroni)$| patroni\b`)
 
 // forServers matches the additional lines that the manual says to omit on a witness.
-var forServers = regexp.MustCompile(`(?m)^.*postgresql.*$`)
+var forServers = regexp.MustCompile(`(?m)^.*(postgresql|new-passwords.sql).*$`)
 
 // follow runs steps, and returns their output.
 func (n *network) follow(t *testing.T, steps ...step) (said string) {

@@ -19,10 +19,11 @@ type managedServer struct{ node *group.Node }
 func newManagedServer(t *testing.T, role string, databases ...string) managedServer {
 	t.Helper()
 	g := start(t, pgtest.Options{Auth: "scram-sha-256", Password: "secret"}, func(*group.Node) []string {
-		return []string{"--table-role=" + role}
+		return []string{"--table-role=" + role, "--upstream-password=secret"}
 	})
 	s := managedServer{g.Nodes()[0]}
-	ask(t, s.url("postgres", "postgres"), "CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'secret'")
+	ask(t, s.url("postgres", "postgres"), "CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'secret'; "+
+		"CREATE ROLE raftproxy LOGIN PASSWORD 'secret'")
 	if pgtest.Version(t) >= 14 {
 		ask(t, s.url("postgres", "postgres"), "GRANT pg_read_all_data TO admin WITH ADMIN OPTION")
 	}

@@ -72,10 +72,11 @@ func newProgramSite(t *testing.T, target programTarget, programs string) *progra
 		if target == onCompanion {
 			return nil
 		}
-		return []string{"--table-role", "members"}
+		return []string{"--table-role", "members", "--upstream-password", "secret"}
 	}).Nodes()[0]
 
 	c := connect(t, s.node)
+	do(t, c, "CREATE ROLE raftproxy LOGIN")
 	if target == onCompanion {
 		do(t, c, run(t, "", s.node.Binary, "companion-sql", "--proxy", s.node.Listen))
 	} else {

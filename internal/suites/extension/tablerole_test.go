@@ -103,9 +103,12 @@ func (s *closedSite) managed() string { return s.first.Postgres.URL() + "&dbname
 
 func (s *closedSite) settings(id uint64) string { return filepath.Join(s.dir, fmt.Sprint(id, ".yaml")) }
 
-// configure replaces the settings file of a node.
+// configure replaces the settings file of a node. text is empty, or sets table-role.
 func (s *closedSite) configure(t *testing.T, id uint64, text string) {
 	t.Helper()
+	if text != "" {
+		text += "upstream-password: choose one\n"
+	}
 	if err := os.WriteFile(s.settings(id), []byte("set-timeout: 1m\n"+text), 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -25,7 +25,7 @@ import (
 func TestOrderlyRestarts(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
-	nodes := startNodes(t, group.Options{Nodes: 3, Args: withTableRole})
+	nodes := startNodes(t, group.Options{Nodes: 3, Login: true, Args: withTableRole})
 	url := urlOf("app", nodes[0].Listen, nodes[1].Listen, nodes[2].Listen)
 
 	ctx, stop := context.WithCancel(t.Context())

@@ -28,14 +28,14 @@ import (
 // Before Attach, the ends use their connections directly, and the Pair is only a lock.
 type Pair struct {
 	changed sync.Cond
-	ended   int // number of ends that have ended
 	closed  func()
 	failed  func(panicked any) error
 
 	mu      sync.Mutex // held by the owner of the pair
 	loop    *Loop      // the loop that the owner also runs, or nil
 	worked  int        // nanoseconds of work in this turn of the loop
-	waiters int        // number of goroutines in Await
+	waiters int32      // number of goroutines in Await
+	ended   int32      // number of ends that have ended
 
 	Client, Server End
 }
