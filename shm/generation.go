@@ -216,7 +216,7 @@ func (w *Writer) buildHeader(slots, carried uint64) (*table, error) {
 	}
 
 	copy(t.m.hdr.socket[:], w.o.Socket)
-	t.m.hdr.setRole(w.o.TableRole)
+	t.m.hdr.setSettings(&w.o)
 	t.m.hdr.writerPID.Store(uint64(os.Getpid()))
 	if w.t != nil {
 		t.m.hdr.heartbeat.Store(w.t.m.hdr.heartbeat.Load())

@@ -209,3 +209,34 @@ func TestTableRole(t *testing.T) {
 		check("after an incomplete change")
 	}
 }
+
+// TestLinearizable is like TestTableRole, for Options.Linearizable.
+func TestLinearizable(t *testing.T) {
+	o := smallOptions(t)
+	if err := create(t, o).Close(); err != nil {
+		t.Fatal(err)
+	}
+	r := open(t, o.Path)
+
+	for _, want := range []uint32{1, 0} {
+		check := func(when string) {
+			t.Helper()
+			m := r.current()
+			defer runtime.KeepAlive(m)
+			if got := m.hdr.linearizable.Load(); got != want {
+				t.Errorf("%s: got %d, want %d", when, got, want)
+			}
+		}
+
+		o.Linearizable = want == 1
+		w, err := Create(o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		check("before Publish")
+		if err := errors.Join(w.Publish(), w.rewrite(0), w.Close()); err != nil {
+			t.Fatal(err)
+		}
+		check("in a later generation")
+	}
+}
