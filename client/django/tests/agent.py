@@ -4,6 +4,7 @@ import json
 import logging
 import sys
 import threading
+import time
 
 import choose_driver  # noqa: F401
 import django
@@ -37,6 +38,11 @@ class Client:
         store = SessionStore(key)
         store._cache = self.cache
         return store
+
+    def advance(self, _, seconds):
+        """Moves the wall clock of this process forward."""
+        earlier = time.time
+        time.time = lambda: earlier() + seconds
 
     def get(self, key, _):
         return self.cache.get(key)

@@ -11,7 +11,7 @@ import { RateLimitStore } from 'raftproxy-stores/rate-limit'
 import { SessionStore } from 'raftproxy-stores/session'
 
 // The clock stands still, so that a counter's window cannot end during a test.
-const now = Date.now()
+let now = Date.now()
 Date.now = () => now
 
 const YEAR = 365 * 86_400_000
@@ -37,6 +37,7 @@ function newClient(url, prefix, timeLimit) {
 
   return {
     ...cacheCalls(new KeyvStore({ table, prefix })),
+    advance: (_, seconds) => void (now += 1000 * seconds),
     increment: async (key) => (await limiter.increment(key)).totalHits,
     count: async (key) => (await limiter.get(key))?.totalHits,
     async login(_, value) {
