@@ -27,9 +27,10 @@ func TestRandomTransactionsWithPortals(t *testing.T) {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			g := portalGenerator{txGenerator: txGenerator{Rand: rand.New(rand.NewPCG(seed, uint64(i)))}}
 			r := newLimitRig(t, pg, "k")
-			r.succeed(encodeLines(t, `parse "commit" "COMMIT"`, "sync"))
 			for range 25 {
-				r.succeed(query("DELETE FROM t"))
+				r.succeed(query("DISCARD ALL"))
+				r.succeed(query("CREATE TEMP TABLE t (k text, v text)"))
+				r.succeed(encodeLines(t, g.prepare()...))
 				r.table.Fill(nil, nil)
 				conversation := g.transaction()
 				responses := r.play(conversation)
@@ -41,6 +42,9 @@ func TestRandomTransactionsWithPortals(t *testing.T) {
 				// Otherwise, a proxy that refuses every commit would pass.
 				if !g.mayFail && strings.Contains(responses, "E55000") {
 					t.Fatalf("the transaction was refused without a reason\n%s\n%s", conversation, responses)
+				}
+				if _, firstError, _ := strings.Cut(responses, "E"); !g.mayClose && strings.HasPrefix(firstError, "34000") {
+					t.Fatalf("a portal was closed without a reason\n%s\n%s", conversation, responses)
 				}
 			}
 		})
@@ -76,12 +80,30 @@ type portalGenerator struct {
 	savepoints int
 	// mayFail is set if the node may refuse the transaction: a statement has run while a portal was open.
 	mayFail bool
+	// mayClose is set if a statement may have closed a portal.
+	mayClose bool
+	// The names of the prepared statements COMMIT and SELECT 1.
+	commit, plain string
+}
+
+// prepare returns the messages that prepare COMMIT, ROLLBACK and SELECT 1. Like the clients of a pooler, it assigns the
+// same names to other statements each time.
+func (g *portalGenerator) prepare() []string {
+	order := g.Perm(3)
+	name := func(i int) string { return fmt.Sprint("s_", order[i]) }
+	g.commit = name(0)
+	g.plain = name(1)
+	return []string{
+		`parse "` + g.commit + `" "COMMIT"`, `parse "` + g.plain + `" "SELECT 1"`, `parse "` + name(2) + `" "ROLLBACK"`,
+		"sync",
+	}
 }
 
 func (g *portalGenerator) transaction() string {
 	g.open = nil
 	g.savepoints = 0
 	g.mayFail = false
+	g.mayClose = false
 	if g.IntN(6) == 0 { // an implicit transaction
 		messages := []string{g.start()}
 		for range g.IntN(3) {
@@ -103,7 +125,7 @@ func (g *portalGenerator) transaction() string {
 	}
 
 	commit := g.oneOf(`query "COMMIT"`, `query "END AND CHAIN"`, `parse "" "COMMIT", bind "" "", execute "", sync`,
-		`bind "" "commit", execute "", sync`, `query "SELECT 1; COMMIT"`, `query "EXECUTE commit"`)
+		`bind "" "`+g.commit+`", execute "", sync`, `query "SELECT 1; COMMIT"`, `query "EXECUTE `+g.commit+`"`)
 	if strings.Contains(commit, "SELECT") || strings.Contains(commit, "EXECUTE") {
 		g.interrupt()
 	}
@@ -115,8 +137,11 @@ func (g *portalGenerator) interrupt() { g.mayFail = g.mayFail || len(g.open) > 0
 
 // messages returns one step in the extended protocol.
 func (g *portalGenerator) messages() string {
-	n := g.IntN(10)
+	n := g.IntN(11)
 	switch {
+	case n == 10:
+		g.interrupt()
+		return `bind "" "` + g.plain + `", execute ""`
 	case n < 2:
 		return `parse "" "` + g.statement() + `", bind "" "", execute ""`
 	case n < 3 || len(g.open) == 0:
@@ -159,11 +184,13 @@ func (g *portalGenerator) statement() string {
 		return fmt.Sprint("SAVEPOINT s", g.savepoints)
 	case n < 7 && g.savepoints > 0:
 		g.savepoints = 1 + g.IntN(g.savepoints)
+		g.mayClose = true
 		return fmt.Sprint("ROLLBACK TO s", g.savepoints)
 	case n < 8 && g.savepoints > 0:
 		g.savepoints--
 		return fmt.Sprint("RELEASE s", g.savepoints+1)
 	case n < 10 && len(g.open) > 0:
+		g.mayClose = true
 		return g.oneOf("FETCH 1 ", "FETCH ALL ", "FETCH RELATIVE 2 ", "MOVE 1 ", "MOVE ALL ", "CLOSE ") + g.oneOf(g.open...)
 	case n == 10:
 		g.open = nil
