@@ -103,6 +103,55 @@ func TestScopeOfSettings(t *testing.T) {
 	}
 }
 
+// TestDefaultTimeoutOfLocks checks that a role's default of raftable.timeout applies to a lock that is the first call of
+// its session. The lock is busy, and the node's own timeout is longer than the test's deadline.
+func TestDefaultTimeoutOfLocks(t *testing.T) {
+	t.Parallel()
+	pg := pgtest.New(t, pgtest.Options{})
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: wiretest.NewTable(), SetTimeout: time.Hour})
+	holder := dialWire(t, addr)
+	holder.succeed(query("ALTER ROLE CURRENT_USER SET raftable.timeout = '1ms'"))
+	holder.succeed(query("BEGIN; SELECT raftable_lock('m')"))
+
+	const prepare = "PREPARE p AS SELECT raftable_lock(coalesce($1, 'm'))"
+	for _, statements := range [][]string{
+		{"SELECT raftable_lock('m')"},
+		{"SELECT raftable_lock('m', NULL)"},
+		{"SELECT raftable_lock(lower('M')) FROM generate_series(1, 2)"},
+		{"COPY (SELECT raftable_lock('m')) TO STDOUT"},
+		{prepare, "EXECUTE p('m')"},
+		{prepare, "EXECUTE p(raftable('k', timeout_ms => 60000))"},
+	} {
+		last := len(statements) - 1
+		inBlock := append([]string{"BEGIN"}, statements...)
+		before := asString(inBlock[:last+1]...).messages
+		for way, requests := range map[string][][]byte{
+			"simple":       {before, query(statements[last])},
+			"query string": {asString(inBlock...).messages},
+			"unnamed":      {before, asPipeline(statements[last]).messages},
+			"pipeline":     {asPipeline(inBlock...).messages},
+			"named": {
+				before, join(pgwire.NewParse("s", statements[last]), syncMessage),
+				join(bindTo("", "s"), executeOf(""), syncMessage),
+			},
+			"named portal": {
+				before, join(pgwire.NewParse("", statements[last]), bindTo("c", ""), syncMessage),
+				join(executeOf("c"), syncMessage),
+			},
+		} {
+			w := dialWire(t, addr)
+			var said []string
+			for _, request := range requests {
+				said = append(said, w.request(request)...)
+			}
+			if !strings.Contains(strings.Join(said, "\n"), "55P03") {
+				t.Errorf("%s, %s: got %q, want 55P03", statements[last], way, said)
+			}
+			w.c.Close()
+		}
+	}
+}
+
 // TestSetConfig checks that set_config('raftable.consistency', 'linearizable', true) affects only the later gets of its
 // transaction. It counts the gets that ask the leader.
 func TestSetConfig(t *testing.T) {
