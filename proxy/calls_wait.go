@@ -267,7 +267,7 @@ func (w *wait) queryTimeout() error {
 	}
 
 	if w.up.unsynced || w.s.pending.open {
-		w.up.pass(flushMessage) // no Sync follows that would make the server respond
+		w.up.passFlush() // no Sync follows that would make the server respond
 	}
 	err := w.up.flush()
 	if inTransaction := w.s.txOpen() || w.up.unsynced || w.s.pending.open; err == nil && inTransaction {

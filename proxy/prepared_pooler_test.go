@@ -165,3 +165,26 @@ func TestSavepointAfterDeallocate(t *testing.T) {
 	w.succeed(query("COMMIT"))
 	eventually(t, "the key is set", func() bool { return len(table.Rows()) == 1 })
 }
+
+// TestPipelineBehindOldPooler sends two request groups at once through a proxy that is in front of PgBouncer 1.18. The
+// proxy sends the second group in parts. If the pooler had the first part at the ReadyForQuery of the first group, it
+// would release the server connection, and the client would never get the rows of that part.
+func TestPipelineBehindOldPooler(t *testing.T) {
+	t.Parallel()
+	pg, table := sharedPostgres(t), wiretest.NewTable()
+	pooler := pgbouncer.New(t, pgbouncer.Options{Upstream: pg.Addr(), Settings: []string{"pool_mode = transaction"}})
+	_, addr := startProxy(t, Config{Upstream: pooler, Table: table})
+	table.Put("k", "v")
+
+	const slow = "SELECT 'slow' FROM pg_sleep(0.05)"
+	for _, first := range [][]byte{query(slow), asPipeline(slow).messages} {
+		for _, call := range []string{"raftable('k')", "lower(raftable('k'))", "raftable('k', 'v'), 1"} {
+			w := dialWire(t, addr)
+			w.succeed(join(first, asPipeline(slow, "SELECT "+call).messages))
+			if said := w.request(nil); countPrefix(said, "D ") != 2 || countPrefix(said, `D "slow"`) != 1 {
+				t.Errorf("%s: the second group returns %q, want the rows of both statements", call, said)
+			}
+			w.c.Close()
+		}
+	}
+}

@@ -37,7 +37,7 @@ func (t *transaction) markLastStatement() {
 
 	marked := markLast(s.up.noted) || markLast(s.pending.entries[s.pending.head:])
 	if marked && s.up.unsynced {
-		s.up.pass(flushMessage)
+		s.up.passFlush()
 	}
 }
 
