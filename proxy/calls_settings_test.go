@@ -103,8 +103,8 @@ func TestScopeOfSettings(t *testing.T) {
 	}
 }
 
-// TestDefaultTimeoutOfLocks checks that a role's default of raftable.timeout applies to a lock that is the first call of
-// its session. The lock is busy, and the node's own timeout is longer than the test's deadline.
+// TestDefaultTimeoutOfLocks checks that a role's default of raftable.timeout applies to a lock that is the first call
+// of its session. The lock is busy, and the node's own timeout is longer than the test's deadline.
 func TestDefaultTimeoutOfLocks(t *testing.T) {
 	t.Parallel()
 	pg := pgtest.New(t, pgtest.Options{})

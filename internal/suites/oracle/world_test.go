@@ -87,13 +87,14 @@ func sharedWorld(t *testing.T) *world {
 	return shared
 }
 
-func newWorld() (*world, error) {
+// newWorld starts a world. config has additional lines for postgresql.conf.
+func newWorld(config ...string) (*world, error) {
 	server, err := pgtest.Start(context.Background(), pgtest.Options{
-		Config: []string{
+		Config: append([]string{
 			"log_min_messages = panic", "log_min_error_statement = panic", "autovacuum = off", "jit = off",
 			"synchronous_commit = off",
 			"max_parallel_workers_per_gather = 0", "timezone = UTC", "log_timezone = UTC", "full_page_writes = off",
-		},
+		}, config...),
 	})
 	if err != nil {
 		return nil, err

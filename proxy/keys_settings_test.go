@@ -1,0 +1,37 @@
+package proxy
+
+import (
+	"testing"
+
+	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
+	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
+)
+
+// smallTable is a table that reports a size at which the proxy normally sends all keys.
+type smallTable struct{ *wiretest.Table }
+
+func (smallTable) Bytes() int { return 1 }
+
+// TestTextOfCopy checks which values are in the text of a COPY. The planner needs the value of a named key as a
+// constant. Other values must only be there if the user may not call set_config.
+func TestTextOfCopy(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table.Fill(map[string]string{"p/a": "first", "p/b": "second", "q": "third"}, nil)
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: smallTable{table}})
+	w := dialWire(t, addr)
+	w.succeed(query("CREATE ROLE limited; REVOKE EXECUTE ON FUNCTION set_config FROM PUBLIC"))
+
+	const valuesInText = "concat_ws(' ', substring(current_query(), 'f[i]rst'), " +
+		"substring(current_query(), 's[e]cond'), substring(current_query(), 'th[i]rd'))"
+	for _, c := range []struct{ role, from, want string }{
+		{"NONE", "raftable() LIMIT 1", ""},
+		{"NONE", "(VALUES ('a')) v (k) WHERE raftable('p/' || k) <> ''", ""},
+		{"NONE", "(VALUES ('a')) v (k) WHERE raftable('p/a') <> k", "first"},
+		{"NONE", "(VALUES ('a')) v (k) WHERE raftable('p/' || 'a') <> k", "first"},
+		{"limited", "(VALUES ('a')) v (k) WHERE raftable('p/' || k) <> ''", "first second third"},
+	} {
+		w.succeed(query("SET ROLE " + c.role))
+		w.expect("COPY (SELECT "+valuesInText+" FROM "+c.from+") TO STDOUT", `d "`+c.want+`\n"`)
+	}
+}
