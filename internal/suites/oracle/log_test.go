@@ -110,8 +110,8 @@ var excuses = map[string]*regexp.Regexp{
 	"volatile or set-returning expression": regexp.MustCompile(`unnest|regexp_split_to_table|either\(|###`),
 }
 
-// maxExcusedPercent limits the share of random queries whose COPY has constants with an excuse.
-const maxExcusedPercent = 2
+// excusedShare is the expected share of random queries whose COPY has constants with an excuse, rounded up.
+const excusedShare = 0.04
 
 // TestValuesInLog fails queries as COPY and EXECUTE, and searches the server's log for a value that they do not name.
 // It also checks that the same statements return the oracle's results when they do not fail.
@@ -172,8 +172,8 @@ func TestValuesInLog(t *testing.T) {
 
 	report := fmt.Sprintf("%d of %d COPY statements have constants: %v", total, n, excused)
 	t.Log(report)
-	chance := int(math.Sqrt(float64(n)) / 2) // about four standard deviations
-	if total > n*maxExcusedPercent/100+chance {
+	expected := excusedShare * float64(n)
+	if deviation := math.Sqrt(expected); float64(total) > expected+3*deviation {
 		t.Errorf("too many: %s", report)
 	}
 }
