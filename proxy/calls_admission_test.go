@@ -275,6 +275,9 @@ func TestTableRoleRules(t *testing.T) {
 	bob := connect("bob")
 	expect("the role is missing", denied, bob, get)
 	expect("a superuser needs no role", "", connect(pgtest.Superuser), get)
+	if !g.srv.LackedRole("readers") {
+		t.Error("the proxy has not noted that the role is missing")
+	}
 
 	g.must(t, "CREATE ROLE readers; GRANT readers TO bob; CREATE ROLE carol LOGIN NOINHERIT IN ROLE readers")
 	expect("GRANT applies to an open session", "", bob, get)

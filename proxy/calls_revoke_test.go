@@ -85,11 +85,24 @@ func TestRevokeDuringWork(t *testing.T) {
 	}
 	poller := begin("SELECT raftable('k')")
 	polled := poller.Exec(ctx, "SELECT * FROM raftable_changes(0, 'secret', 60000)")
-	eventually(t, "the poll waits", func() (waits bool) {
+	locked := begin("BEGIN").Exec(ctx, "SELECT raftable_lock('l', 60000)")
+	eventually(t, "the poll and the lock wait", func() bool {
+		waiting := 0
 		for _, s := range g.srv.allSessions() {
-			s.Do(func() { waits = waits || s.handler.wait.waiting })
+			s.Do(func() {
+				if s.handler != nil && s.handler.wait.waiting && s.admitted() {
+					waiting++
+				}
+			})
 		}
-		return waits
+		return waiting == 2
+	})
+
+	g.must(t, "SELECT pg_advisory_lock(1)")
+	late := begin("SELECT raftable('k')")
+	listened := late.Exec(ctx, `SELECT pg_advisory_xact_lock(1); LISTEN "raftable:secret"`)
+	eventually(t, "the LISTEN waits", func() (waits bool) {
+		return g.admin.QueryRow(ctx, "SELECT true FROM pg_locks WHERE NOT granted").Scan(&waits) == nil
 	})
 
 	g.must(t, "REVOKE flags FROM alice")
@@ -103,13 +116,17 @@ func TestRevokeDuringWork(t *testing.T) {
 
 	g.revokeAll(t)
 	g.table.Put("secret", "new")
+	g.must(t, "SELECT pg_advisory_unlock(1)")
 	const denied = sqlstate.InsufficientPrivilege
 	for _, c := range []struct{ name, got, want string }{
 		{"the long poll", sqlstateOf(t, polled.Close()), denied},
 		{"the prepared get", sqlstateOf(t, prepared.ExecPrepared(ctx, "get", nil, nil, nil).Read().Err), denied},
 		{"the FETCH of writes", run(cursor, "FETCH ALL c"), denied},
 		{"the listener", sqlstateOf(t, listener.WaitForNotification(ctx)), sqlstate.AdminShutdown},
+		{"the late LISTEN", sqlstateOf(t, listened.Close()), ""},
+		{"the late listener", sqlstateOf(t, late.WaitForNotification(ctx)), sqlstate.AdminShutdown},
 		{"the COMMIT", run(holder, "COMMIT"), ""},
+		{"the wait for the lock", sqlstateOf(t, locked.Close()), denied},
 		{"the next holder of the lock", run(loginAs(t, "postgres", g.addr), "BEGIN; SELECT raftable_lock('l', 60000)"), ""},
 	} {
 		if c.got != c.want {

@@ -53,7 +53,9 @@ func TestTableRoleStatus(t *testing.T) {
 	awaitReport(t, closed, "table_role_missing", 1, missing)
 	e2e.MustPsql(t, closed.Postgres.URL(), "CREATE ROLE readers")
 	awaitReport(t, closed, "table_role_missing", 0, missing)
-	e2e.MustPsql(t, closed.Postgres.URL(), "DROP ROLE readers")
+	// While the node's own login fails, a client's call still reveals the missing role.
+	e2e.MustPsql(t, closed.Postgres.URL(), "DROP ROLE readers; ALTER ROLE raftproxy NOLOGIN")
+	e2e.MustPsql(t, closed.URL(), "SELECT raftable('k')")
 	awaitReport(t, closed, "table_role_missing", 1, missing)
 
 	roles[open.ID] = "readers"
