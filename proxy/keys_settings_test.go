@@ -1,6 +1,8 @@
 package proxy
 
 import (
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/sandbox/pgtest"
@@ -29,9 +31,37 @@ func TestTextOfCopy(t *testing.T) {
 		{"NONE", "(VALUES ('a')) v (k) WHERE raftable('p/' || k) <> ''", ""},
 		{"NONE", "(VALUES ('a')) v (k) WHERE raftable('p/a') <> k", "first"},
 		{"NONE", "(VALUES ('a')) v (k) WHERE raftable('p/' || 'a') <> k", "first"},
+		{"NONE", "lower(raftable('p/' || 'a'))", "first"},
 		{"limited", "(VALUES ('a')) v (k) WHERE raftable('p/' || k) <> ''", "first second third"},
 	} {
 		w.succeed(query("SET ROLE " + c.role))
 		w.expect("COPY (SELECT "+valuesInText+" FROM "+c.from+") TO STDOUT", `d "`+c.want+`\n"`)
+	}
+}
+
+// TestSettingsOfPortal checks that the portal of an EXECUTE has its rows even if no first Execute starts it.
+func TestSettingsOfPortal(t *testing.T) {
+	t.Parallel()
+	pg, table := pgtest.New(t, pgtest.Options{}), wiretest.NewTable()
+	table.Fill(map[string]string{"a": "first"}, nil)
+	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table})
+	w := dialWire(t, addr)
+	w.succeed(query("PREPARE s AS SELECT value FROM raftable() ORDER BY length(key)"))
+	bind := slices.Concat(rawMessage('P', "\x00EXECUTE s\x00\x00\x00"), bindTo("p", ""), syncMessage)
+	execute := slices.Concat(executeOf("p"), syncMessage)
+
+	w.succeed(query("BEGIN"))
+	w.succeed(bind)
+	w.expect("FETCH ALL FROM p", "first")
+
+	w.succeed(query("ROLLBACK; BEGIN"))
+	w.succeed(bind)
+	table.Put("a", "second")
+	w.expect("EXECUTE s", "second") // it replaces the setting
+	w.expect("SAVEPOINT a; SELECT 1 / 0", "22012")
+	w.request(execute)
+	w.succeed(query("ROLLBACK TO a"))
+	if said := strings.Join(w.request(execute), " "); !strings.Contains(said, "first") {
+		t.Errorf("the repeated Execute returns %s, want the value at its Bind", said)
 	}
 }
