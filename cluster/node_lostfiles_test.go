@@ -296,40 +296,42 @@ func TestDirectorySwapped(t *testing.T) {
 	})
 }
 
-// TestRestartWithNewLockFile checks that a directory does not count as a copy after the running member has repaired it.
-// A copy could not restart while another member is down.
+// TestRestartWithNewLockFile checks that a directory does not count as a copy after the running member has restored its
+// lock file. A copy could not restart while another member is down.
 func TestRestartWithNewLockFile(t *testing.T) {
-	t.Parallel()
-	for name, change := range map[string]func(*watchedGroup){
-		"lock deleted": func(g *watchedGroup) { g.removeFiles(1, datadir.LockFile) },
-		"directory swapped": func(g *watchedGroup) {
-			old := g.copyOf(1)
-			g.set(1, 10)
-			synctest.Wait()
-			g.putBack(1, old)
-		},
-		"directory swapped and back": func(g *watchedGroup) {
-			old := g.copyOf(1)
-			moveBack := g.moveAway(1)
-			g.putBack(1, old)
-			time.Sleep(noticeLimit)
-			g.empty(1)
-			moveBack()
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			withFiles(t, 3, func(_ *testing.T, g *watchedGroup) {
-				change(g)
-				time.Sleep(noticeLimit)
-				g.stop(3)
-				g.stop(1)
-				g.start(1)
-				g.awaitReady()
-				g.set(1, 5)
-				g.check()
-			})
-		})
-	}
+	withFiles(t, 3, func(_ *testing.T, g *watchedGroup) {
+		g.removeFiles(1, datadir.LockFile)
+		time.Sleep(noticeLimit)
+		g.stop(3)
+		g.stop(1)
+		g.start(1)
+		g.awaitReady()
+		g.set(1, 5)
+		g.check()
+	})
+}
+
+// TestSwappedCopyReturns swaps a copy in and out under a running member, and puts it back when it lacks acknowledged
+// writes. It must still count as a copy.
+func TestSwappedCopyReturns(t *testing.T) {
+	withFiles(t, 3, func(_ *testing.T, g *watchedGroup) {
+		old := g.copyOf(1)
+		restoreOriginal := g.moveAway(1)
+		g.putBack(1, old)
+		time.Sleep(noticeLimit)
+		restoreCopy := g.moveAway(1)
+		restoreOriginal()
+		time.Sleep(noticeLimit)
+
+		g.stop(3)
+		g.set(1, 5)
+		g.stop(2)
+		g.stop(1)
+		g.empty(1)
+		restoreCopy()
+		g.start(1)
+		g.wantWaiting(1, "copied or restored")
+	})
 }
 
 // TestUnrepairedCopy swaps the directory of a running member for an older copy, whose log the member cannot repair. The
