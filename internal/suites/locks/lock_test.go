@@ -137,6 +137,13 @@ func TestLock(t *testing.T) {
 		t.Errorf("counted %s turns, want %d (%v)", b, 2*3*turns, err)
 	}
 
+	// The command may be longer than the file size limit, and than the buffer of a pipe.
+	limited := exec.Command("sh", "-c", `ulimit -f 0; exec "$0" lock long --admin "$1" -- sh -c 'echo ${#0}' "$2"`,
+		e2e.Program(), g.Nodes()[0].Admin, strings.Repeat("x", 100_000))
+	if out, err := limited.Output(); err != nil || string(out) != "100000\n" {
+		t.Errorf("with ulimit -f 0, a long command prints %q (%v), want the length of its argument", out, err)
+	}
+
 	// While a command holds the lock, others are told who holds it, and commands that wait can be stopped.
 	one, two := g.Nodes()[0], g.Nodes()[1]
 	begun := filepath.Join(t.TempDir(), "begun")
