@@ -105,7 +105,7 @@ func (s *Server) connect(st *startup.Packet, q *search, deadline time.Time) (net
 func (s *Server) connectSingle(
 	st *startup.Packet, u *startup.Upstream, deadline time.Time,
 ) (net.Conn, *startup.Upstream, error) {
-	c, err := u.Dial(s.access.Load(), deadline)
+	c, err := s.dialFor(st, u, deadline)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -116,6 +116,17 @@ func (s *Server) connectSingle(
 		}
 	}
 	return c, pinned(u, c), nil
+}
+
+// dialFor connects to a server to which the startup packet st will be sent. st may be nil.
+func (s *Server) dialFor(st *startup.Packet, u *startup.Upstream, deadline time.Time) (net.Conn, error) {
+	access := s.access.Load()
+	if st != nil {
+		if err := st.Screen(u, access, deadline); err != nil {
+			return nil, err
+		}
+	}
+	return u.Dial(access, deadline)
 }
 
 // attempt connects to one of several servers. If st is not nil, attempt sends that packet and waits for the server's
@@ -142,7 +153,7 @@ func (s *Server) attempt(
 
 	to := *u
 	to.Context = ctx
-	server, err := to.Dial(s.access.Load(), deadline)
+	server, err := s.dialFor(st, &to, deadline)
 	if err != nil || st == nil {
 		return server, nil, err
 	}

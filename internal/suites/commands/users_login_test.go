@@ -85,8 +85,19 @@ host all all all trust
 					want = "admitted"
 				}
 				wantLogin(t, otherUser, server+" user=postgres", want)
+
+				// PostgreSQL must get the settings of admitted clients, and never those of a refused client.
+				const loads = " options=--session_preload_libraries=missing_"
+				wantLogin(t, owner, server+" user=postgres"+loads+"own", "missing_own")
+				wantLogin(t, otherUser, server+" user=app password=secret"+loads+"app", "permission denied to set")
+				if !c.admitsOthers {
+					wantLogin(t, otherUser, server+" user=postgres"+loads+"refused", want)
+				}
 			}
 		})
+	}
+	if log, err := os.ReadFile(pg.LogFile()); err != nil || strings.Contains(string(log), "missing_refused") {
+		t.Errorf("PostgreSQL has tried to load the library of a refused client (%v):\n%s", err, log)
 	}
 }
 

@@ -100,7 +100,11 @@ func (st *Packet) Send(server net.Conn, deadline time.Time) error {
 	if err := server.SetDeadline(deadline); err != nil {
 		return err
 	}
-	_, err := server.Write(st.Raw)
+	raw := st.Raw
+	if st.screened != nil {
+		raw = st.screened
+	}
+	_, err := server.Write(raw)
 	return err
 }
 
@@ -172,6 +176,9 @@ func (l *login) run() error {
 				}
 				l.welcome = msg
 				return l.admit()
+			}
+			if l.st.screened != nil { // the session would lack the client's settings
+				return l.reject(errScreened)
 			}
 			msg, err = l.expectAnswer(kind, msg)
 			if err != nil {
@@ -431,7 +438,7 @@ func (l *login) admit() error {
 		}
 	}
 
-	if l.asked || l.a.AllowTrust || l.certified() {
+	if l.asked || l.a.AllowTrust || l.st.certified() {
 		return nil
 	}
 	refusal := l.refusalWithoutCredential()
@@ -458,9 +465,7 @@ func (l *login) refusalWithoutCredential() *sqlstate.Error {
 		}
 	}
 
-	// Other local users share raftproxy's address, but neither its Unix user nor its certificate.
-	identifiesProxy := isUnix(l.server.RemoteAddr()) || (l.a.upstream != nil && len(l.a.upstream.Certificates) > 0)
-	if !identifiesProxy || l.a.RequireOwnUser == nil {
+	if !l.a.identifiesProxy(l.server.RemoteAddr().Network()) || l.a.RequireOwnUser == nil {
 		return nil
 	}
 	if err := l.a.RequireOwnUser(l.client); err != nil {
@@ -488,18 +493,6 @@ func (l *login) interrupt() error {
 		return err
 	}
 	return l.client.SetReadDeadline(time.Time{})
-}
-
-// certified reports whether the client has presented a certificate for the user that it logs in as. As in
-// PostgreSQL's cert method, the common name must equal the user name.
-func (l *login) certified() bool {
-	secure := l.st.TLS()
-	if secure == nil {
-		return false
-	}
-	cs := secure.ConnectionState()
-	user := l.st.User()
-	return len(cs.VerifiedChains) > 0 && user != "" && cs.PeerCertificates[0].Subject.CommonName == user
 }
 
 // withoutMechanism removes a mechanism from the list in an AuthenticationSASL message.

@@ -37,6 +37,7 @@ type Packet struct {
 	CancelKey []byte   // process ID and secret key of a CancelRequest, otherwise nil
 	asked     []uint32 // types of encryption that the client has requested
 	answer    []byte   // what AwaitAnswer has read from the server
+	screened  []byte   // replaces Raw if the login is going to be refused; see Screen
 }
 
 var errStartup = errors.New("invalid startup packet")
