@@ -442,6 +442,9 @@ func (l *login) admit() error {
 		return nil
 	}
 	refusal := l.refusalWithoutCredential()
+	if refusal == nil && l.st.screened != nil { // the session would lack the client's settings
+		return l.reject(errScreened)
+	}
 	if refusal == nil {
 		return nil
 	}

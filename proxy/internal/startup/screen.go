@@ -21,10 +21,10 @@ var harmlessParameters = []string{
 	"extra_float_digits",
 }
 
-// errScreened is for a login that needs a credential although the trial login of Screen was not asked for one.
+// errScreened is for a login that could succeed although Screen has found that it would be refused.
 var errScreened = &sqlstate.Error{
 	State:   sqlstate.CannotConnectNow,
-	Message: "the session cannot begin because PostgreSQL has answered two login attempts differently",
+	Message: "the session cannot begin because a trial login has had another outcome",
 	Hint:    "Connect again.",
 }
 
