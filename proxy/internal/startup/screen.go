@@ -3,12 +3,12 @@ package startup
 import (
 	"context"
 	"encoding/binary"
+	"io"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/jackc/pgproto3/v2"
-
+	"github.com/raftproxy/raftproxy/internal/postgres/pgwire"
 	"github.com/raftproxy/raftproxy/internal/sqlstate"
 )
 
@@ -61,17 +61,31 @@ func (st *Packet) Screen(u *Upstream, a *Rules, deadline time.Time) error {
 		return err
 	}
 
-	answer, err := pgproto3.NewFrontend(pgproto3.NewChunkReader(server), server).Receive()
-	_, admitted := answer.(*pgproto3.AuthenticationOk)
-	if _, authenticates := answer.(pgproto3.AuthenticationResponseMessage); authenticates && !admitted {
+	asks, err := asksForCredential(server)
+	if asks {
 		st.screened = nil
 	}
 	return err
 }
 
+// asksForCredential reads the server's answer to a startup packet. It reads the whole request for a credential, because
+// closing a connection with unread data would reset it, and PostgreSQL would log that.
+func asksForCredential(server io.Reader) (bool, error) {
+	start := make([]byte, pgwire.HeaderSize+4)
+	if _, err := io.ReadFull(server, start); err != nil {
+		return false, err
+	}
+	typ, size := pgwire.Header(start)
+	if typ != pgwire.Authentication || binary.BigEndian.Uint32(start[pgwire.HeaderSize:]) == authOK {
+		return false, nil
+	}
+	_, err := io.CopyN(io.Discard, server, int64(size-len(start)))
+	return err == nil, err
+}
+
 // withHarmlessParameters returns a packet for protocol 3.0 that has only the harmlessParameters of st.
 func (st *Packet) withHarmlessParameters() []byte {
-	raw := binary.BigEndian.AppendUint32(make([]byte, 4), pgproto3.ProtocolVersionNumber)
+	raw := []byte{0, 0, 0, 0, 0, 3, 0, 0} // the length, and the protocol version
 	for name, value := range st.parameters {
 		if slices.Contains(harmlessParameters, strings.ToLower(name)) {
 			raw = append(raw, name+"\x00"+value+"\x00"...)
