@@ -45,7 +45,7 @@ func exercise(t testing.TB, data []byte) error {
 		if !errors.Is(err, ErrCorrupt) {
 			t.Errorf("Picture: got %v, want nil or ErrCorrupt", err)
 		}
-		p = &Picture{m: m, c: counters{applied: m.hdr.applied.Load()}}
+		p = &Picture{m: m, c: counters{applied: m.hdr.applied.Load()}, taken: now()}
 	}
 	if p.Len() < 0 || p.Len() > len(m.slots) {
 		t.Errorf("Len is %d with %d slots", p.Len(), len(m.slots))

@@ -18,13 +18,13 @@
 // 48-bit offset of the newest record of that key. The lower bits of the hash select the slot where probing starts.
 // A slot never becomes empty again: the slot of a deleted key refers to a tombstone.
 //
-// A record starts at a multiple of 8, and never changes once a slot refers to it. It contains the index at which it
-// took effect, and the offset of the previous version of the same key, which is always lower:
+// A record starts at a multiple of 8, and apart from Note.Expires never changes once a slot refers to it. It contains
+// the index at which it took effect, and the offset of the previous version of the same key, which is always lower:
 //
 //	index u64 | prev u64 | content u64 | revision u64 | valueLen u32 | keyLen u32 | key | 0 | value | 1 to 8 zeros | note
 //
-// Because of the zeros, each key and value is also a C string. The note consists of two numbers, changed u64 | token
-// u64; see Note. The header has the length of a note, which is 0 in segments of earlier writers.
+// Because of the zeros, each key and value is also a C string. The note consists of three numbers, changed u64 | token
+// u64 | expires i64; see Note. The header has the length of a note, which is 0 or 16 in segments of earlier writers.
 //
 // A later writer may add data without a new layout version, by making the note or the header longer. Readers ignore
 // such additions.

@@ -217,6 +217,7 @@ func (w *Writer) buildHeader(slots, carried uint64) (*table, error) {
 
 	copy(t.m.hdr.socket[:], w.o.Socket)
 	t.m.hdr.setSettings(&w.o)
+	t.m.hdr.clock = ownClock()
 	t.m.hdr.writerPID.Store(uint64(os.Getpid()))
 	if w.t != nil {
 		t.m.hdr.heartbeat.Store(w.t.m.hdr.heartbeat.Load())
@@ -273,7 +274,7 @@ func (w *Writer) switchTo(next *table) error {
 		}
 	}
 
-	w.r.m.Store(next.m)
+	w.setReaders(next.m)
 	w.t = next
 	next.initial = next.used
 	w.o.limit.holders.current = next.m.hdr.generation

@@ -14,10 +14,17 @@ import (
 var update = flag.Bool("update", false, "write the golden segment of a layout version that has none yet")
 
 // goldenPath returns the path of the golden segment: a checked-in table file in the format that the current writer
-// produces. withoutNotes is another such file, with the same layout version, whose records have no metadata (Note).
-func goldenPath() string { return fmt.Sprintf("testdata/segment-v%d-notes.bin", LayoutVersion) }
+// produces.
+func goldenPath() string { return fmt.Sprintf("testdata/segment-v%d-expiry.bin", LayoutVersion) }
 
-const withoutNotes = "testdata/segment-v2.bin"
+// These files have the same layout version and content as the golden segment, but come from earlier writers.
+const (
+	withoutNotes  = "testdata/segment-v2.bin"
+	withoutExpiry = "testdata/segment-v2-notes.bin" // its notes lack Expires
+)
+
+// goldenNote is the note of the key "empty". The golden segment names no clock, so readers must not hide that key.
+var goldenNote = Note{Changed: 1_700_000_000_000_000, Token: 77, Expires: 1_000_000_000}
 
 // writeGolden creates the content of the golden segment. It is in its second generation, and has everything that a
 // segment can contain.
@@ -35,7 +42,7 @@ func writeGolden(t *testing.T) *Writer {
 	mustSet(t, w, 4, "key", "second")
 	mustDelete(t, w, 4, "gone", true)
 	mustSet(t, w, 5, "ключ", "значение")
-	if err := w.Put(5, []byte("empty"), nil, Note{Changed: 1_700_000_000_000_000, Token: 77}); err != nil {
+	if err := w.Put(5, []byte("empty"), nil, goldenNote); err != nil {
 		t.Fatal(err)
 	}
 	mustSet(t, w, 5, "zeros", "\x00\x00")
@@ -59,7 +66,8 @@ func TestGolden(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	clear(got[unsafe.Offsetof(header{}.writerPID):][:8]) // the writer's process ID is the only part that varies
+	clear(got[unsafe.Offsetof(header{}.writerPID):][:8]) // only these two fields vary
+	clear(got[unsafe.Offsetof(header{}.clock):][:8])
 
 	want, err := os.ReadFile(goldenPath())
 	if os.IsNotExist(err) && *update {
@@ -82,7 +90,11 @@ func TestGolden(t *testing.T) {
 
 // TestReadGolden checks that segments from earlier builds with the same layout version can still be read.
 func TestReadGolden(t *testing.T) {
-	for path, note := range map[string]Note{goldenPath(): {Changed: 1_700_000_000_000_000, Token: 77}, withoutNotes: {}} {
+	for path, note := range map[string]Note{
+		goldenPath():  goldenNote,
+		withoutExpiry: {Changed: goldenNote.Changed, Token: goldenNote.Token},
+		withoutNotes:  {},
+	} {
 		readGolden(t, open(t, path), note)
 	}
 }

@@ -171,7 +171,7 @@ func TestEventsDuringMove(t *testing.T) {
 		"no memory for a step": func(c *churn) { withoutSpace(c.w.move.to) },
 		"no memory to repeat a write": func(c *churn) {
 			withoutSpace(c.w.move.to)
-			for e := range (&Picture{m: c.w.move.to.m, c: c.w.t.latest()}).Entries() {
+			for e := range (&Picture{m: c.w.move.to.m, c: c.w.t.latest(), taken: hideNothing}).Entries() {
 				mustSet(c.t, c.w, c.index+1, string(e.Key), "new")
 				c.table[string(e.Key)] = "new"
 				break

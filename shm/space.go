@@ -10,11 +10,11 @@ import (
 // recordOverhead is the maximum size of a record without its key and value.
 const recordOverhead = recordSize + 9 + noteSize
 
-// Cost returns an upper bound for the space that the given number of keys takes, including their order. bytes is the
-// total length of keys and values.
+// Cost returns an upper bound for the space that the given number of keys takes in a segment. bytes is the total
+// length of keys and values.
 func Cost(keys, bytes uint64) uint64 {
-	const slots = 4 * 8                                     // after the slots have doubled, three of four may be empty
-	return bytes + keys*(recordOverhead+slots+2*OrderBytes) // the order exists twice while it is copied
+	const slots = 4 * 8 // after the slots have doubled, three of four may be empty
+	return bytes + keys*(recordOverhead+slots)
 }
 
 // Free returns the free space in a directory's file system in bytes, or a huge number if that is unknown.
