@@ -6,6 +6,7 @@ rules and table-role.
 import concurrent.futures
 import re
 import sys
+import threading
 import time
 
 import psycopg
@@ -13,18 +14,23 @@ import psycopg
 PAGE, STANDBY, RULED, CLOSED = sys.argv[1:]
 
 
+def read_sections():
+    """Returns the text of each section, by its heading."""
+    with open(PAGE, encoding="utf-8") as page:
+        return dict(section.split("\n", 1) for section in re.split(r"(?m)^##+ ", page.read()))
+
+
 def read_blocks():
     """Returns the statements of each SQL block, by the heading of the block and its number under that heading."""
     blocks = {}
-    with open(PAGE, encoding="utf-8") as page:
-        sections = re.split(r"(?m)^##+ ", page.read())
-    for section in sections:
+    for heading, section in SECTIONS.items():
         for n, block in enumerate(re.findall(r"(?s)```sql\n(.*?)```", section)):
             lines = (line.split("--")[0].strip() for line in block.replace("\n  ", " ").splitlines())
-            blocks[section.split("\n")[0], n] = [line for line in lines if line]
+            blocks[heading, n] = [line for line in lines if line]
     return blocks
 
 
+SECTIONS = read_sections()
 BLOCKS = read_blocks()
 unused = set(BLOCKS)
 
@@ -154,12 +160,54 @@ def login_codes():
     outsider_fails(heading, "code/ann")
     outsider_fails(heading, "code/ann/attempts")
     same(expires("code/ann"), True)
-    code, deadline = get("code/ann").split()
     same(Client(port=CLOSED).run(heading, 1), [[(True,)]])
-    same(Client().run(heading, 1), [[]])
-    for refused in f"{code} {int(deadline) - 301}", f"another {deadline}":  # the key has outlived its deadline; a wrong code
-        other.execute("SELECT raftable_expiring('code/ann', %s, '5 min')", [refused])
-        same(Client().run(heading, 1), [[]])
+    same(Client().run(heading, 1), [[(False,)]])
+    other.execute("SELECT raftable_expiring('code/ann', 'another', '5 min')")
+    same(Client().run(heading, 1), [[(False,)]])
+
+
+def redemptions(statement, clients, gated=False):
+    """Runs a statement in all clients at once, and returns how many of them accept the token.
+
+    With gated, PostgreSQL blocks each statement between its read and its write, until all clients have read.
+    """
+    start = threading.Barrier(len(clients))
+    if gated:
+        statement = statement.replace("SELECT ", "SELECT pg_advisory_xact_lock_shared(7), ", 1)
+
+    def redeem(db):
+        start.wait()
+        row = db.execute(statement).fetchone()
+        return row is not None and None not in row and False not in row
+
+    with concurrent.futures.ThreadPoolExecutor(len(clients)) as pool:
+        with other.transaction():
+            other.execute("SELECT pg_advisory_xact_lock(7)")
+            results = pool.map(redeem, clients)
+            if gated:
+                until(lambda: ask("SELECT count(*) FROM pg_locks WHERE objid = 7 AND NOT granted") == len(clients))
+        return sum(results)
+
+
+def single_use_tokens():
+    """Four clients race for a token. Each of the page's wrong forms must fail one of the checks."""
+    heading, key = "Single-use tokens", "'code/9f86d0'"
+    same(Client(port=CLOSED).run(heading)[-1], [("ann", True)])
+    issue, redeem = BLOCKS[heading, 0]
+    clients = [psycopg.connect(autocommit=True) for _ in range(4)]
+
+    def outcome(statement):
+        other.execute(issue)
+        return {"raced": redemptions(statement, clients, gated=True), "unknown": redemptions(statement, clients)}
+
+    same(outcome(redeem), {"raced": 1, "unknown": 0})
+    for _ in range(20):
+        other.execute(issue)
+        same(redemptions(redeem, clients), 1)
+
+    get_and_delete, unguarded_swap = re.findall(r"`(SELECT .*?)`", SECTIONS[heading].replace("$1", key))
+    same(outcome(get_and_delete), {"raced": 4, "unknown": 0})
+    same(outcome(unguarded_swap), {"raced": 1, "unknown": 4})
 
 
 def webhooks():
@@ -284,30 +332,46 @@ def cache_on_standby():
 
 def counters():
     heading = "Counters and rate limits"
-    for n in 0, 1:
-        with concurrent.futures.ThreadPoolExecutor() as pool:
-            sums = pool.map(lambda client: [client.run(heading, n)[0][0][0] for _ in range(5)], [Client() for _ in range(4)])
-            same(sorted(sum(sums, [])), list(range(1, 21)))
-    same(ask("SELECT array_agg(key::text) FROM raftable_changes() WHERE key IN ('visits', 'rate/ann') AND token IS NOT NULL"), ["rate/ann"])
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        sums = pool.map(lambda client: [client.run(heading)[0][0][0] for _ in range(5)], [Client() for _ in range(4)])
+        same(sorted(sum(sums, [])), list(range(1, 21)))
+    same(expires("rate/ann"), True)
     client = Client()
-    client.run(heading, 2)
-    same(client.run(heading, 1), [[(1,)]])
-    same(client.run(heading, 3), [[(1,)]])
-    [[(count, retry_after)]] = client.run(heading, 4)
-    assert count == 1 and 1 <= retry_after <= 60, (count, retry_after)
-    same([client.run(heading, 6) for _ in range(2)], [[[(1,)]], [[(2,)]]])
+    client.run(heading, 1)
+    same(client.run(heading), [[(1,)]])
+    same(client.run(heading, 2), [[(1,)]])
     client.db.commit()
+
+
+def remaining_ttl():
+    """The time counts from the first request of the window, and later requests do not restart it."""
+    heading = "Remaining TTL"
+    client = Client()
+    expire("rate/ann")
+    other.execute("SELECT raftable_add('rate/anna', 1, '1 min')")
+    same(client.run(heading), [[]])
+
+    before = ask("SELECT clock_timestamp()")
+    client.run("Counters and rate limits")
+    [[(remaining,)]] = client.run(heading)
+    elapsed = ask("SELECT clock_timestamp()") - before
+    assert 60 - elapsed.total_seconds() <= remaining.total_seconds() <= 60, (remaining, elapsed)
+
+    at_fixed_time = BLOCKS[heading, 0][0].replace("statement_timestamp()", f"timestamptz '{before}'")
+    first = ask(at_fixed_time)
+    same(client.run("Counters and rate limits"), [[(2,)]])
+    same(ask(at_fixed_time), first)
 
 
 def late_refund():
     """The counter expires before the refund, which must not reach the counter of the next window."""
     heading = "Counters and rate limits"
     late = Client()
-    steps = late.steps(heading, 5)
+    steps = late.steps(heading, 3)
     next(steps), next(steps)
     expire(late.variables["charged"])
-    BLOCKS[heading, 5][0] = BLOCKS[heading, 5][0].replace("statement_timestamp()", "statement_timestamp() + '1 min'")
-    following = Client().steps(heading, 5)
+    BLOCKS[heading, 3][0] = BLOCKS[heading, 3][0].replace("statement_timestamp()", "statement_timestamp() + '1 min'")
+    following = Client().steps(heading, 3)
     next(following)
     same(next(steps), [(-1,)])
     same(list(following), [[(1,)], [(0,)]])
@@ -348,6 +412,6 @@ exclusive("Leader election")
 exclusive("Semaphore")
 for check in fencing, daily_job, migration, flags, related_keys, cache, cache_on_standby, counters, workers, compare_and_swap:
     check()
-for check in sessions, login_codes, webhooks, delete_by_prefix, running_job, late_refund:
+for check in sessions, login_codes, single_use_tokens, webhooks, delete_by_prefix, running_job, late_refund, remaining_ttl:
     check()
 assert not unused, f"blocks without a check: {unused}"
