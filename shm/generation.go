@@ -187,20 +187,9 @@ func (w *Writer) build(slots, carried uint64) (*table, error) {
 
 // buildHeader is like build, but leaves it to the caller to allocate the slots.
 func (w *Writer) buildHeader(slots, carried uint64) (*table, error) {
-	space := Free(filepath.Dir(w.o.Path))
-	if w.t != nil {
-		// The current generation and older ones will be freed, so their space counts as available. limit.used includes all of
-		// them, even if there is no memory limit. The exception is a test that has replaced the files by other memory, which
-		// is why w.t.used is a lower bound.
-		space += max(w.t.used, uint64(w.o.limit.used.Load()))
-	}
-	if w.o.Memory > 0 {
-		space = min(space, uint64(w.o.Memory))
-	}
-
 	arena := max(uint64(w.o.ArenaBytes), 2*carried)
-	if space/2 < arena {
-		arena = max(space/2, carried+pageSize)
+	if most := w.halfSpace(); most < slots*8+arena {
+		arena = max(most-min(most, slots*8), carried+pageSize)
 	}
 	size := wholePages(headerSize + slots*8 + arena)
 
@@ -223,6 +212,21 @@ func (w *Writer) buildHeader(slots, carried uint64) (*table, error) {
 		t.m.hdr.heartbeat.Store(w.t.m.hdr.heartbeat.Load())
 	}
 	return t, nil
+}
+
+// halfSpace returns the size to which a generation may grow, so that the next one still fits beside it.
+func (w *Writer) halfSpace() uint64 {
+	space := Free(filepath.Dir(w.o.Path))
+	if w.t != nil {
+		// The current generation and older ones will be freed, so their space counts as available. limit.used includes all of
+		// them, even if there is no memory limit. The exception is a test that has replaced the files by other memory, which
+		// is why w.t.used is a lower bound.
+		space += max(w.t.used, uint64(w.o.limit.used.Load()))
+	}
+	if w.o.Memory > 0 {
+		space = min(space, uint64(w.o.Memory))
+	}
+	return space / 2
 }
 
 // slotsFor returns the number of slots for a new generation. The given number of keys, plus one more key, fill at most

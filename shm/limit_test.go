@@ -3,8 +3,10 @@ package shm
 import (
 	"errors"
 	"fmt"
+	"io"
 	"testing"
 
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/internal/testing/poll"
 )
 
@@ -58,6 +60,48 @@ func TestMemory(t *testing.T) {
 			t.Fatalf("set %d, with the previous segment still there: %v", i, err)
 		}
 		next.Commit(uint64(i + 1))
+	}
+}
+
+// TestFullTableOfSmallKeys checks that a table that just fits can be loaded, and that its keys can be overwritten in
+// later generations. The keys have the most padding, and their number leaves the most slots empty.
+func TestFullTableOfSmallKeys(t *testing.T) {
+	need.CI(t)
+	const keys, keyLen = 1 << 16, 7
+	const cost = keys * (keyLen + 105) // a higher cost would make the full tables of earlier releases too large
+	if got := Cost(keys, keys*keyLen); got != cost {
+		t.Errorf("Cost returns %d, want %d", got, cost)
+	}
+	key := func(i uint64) []byte { return fmt.Appendf(nil, "%0*d", keyLen, i%keys) }
+
+	for _, fromSnapshot := range []bool{false, true} {
+		o := smallOptions(t)
+		o.step = defaultStep
+		o.Memory = 2 * (cost + allocStep)
+		w := create(t, o)
+
+		index := uint64(0)
+		if fromSnapshot {
+			const snapshotSize = keys * (keyLen + 50) // a snapshot has more than keys and values
+			err := w.Replace(keys, keys, keys, snapshotSize, nil, func() (Entry, error) {
+				if index == keys {
+					return Entry{}, io.EOF
+				}
+				index++
+				return Entry{Key: key(index)}, nil
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		for index < 2*keys {
+			index++
+			if w.Set(index, key(index), nil) != nil { // an old generation may not have been freed yet
+				poll.For(t, fmt.Sprint("set ", index), func() error { return w.Set(index, key(index), nil) })
+			}
+			w.Commit(index)
+		}
 	}
 }
 
