@@ -31,6 +31,8 @@ var children = map[string]func(path string) error{
 	"tmpfs":              childTmpfs,
 	"tight-restart":      childTightRestart,
 	"file-limit":         childFileLimit,
+	"expiring-writer":    childExpiringWriter,
+	"expiring-reader":    childExpiringReader,
 }
 
 func TestMain(m *testing.M) {

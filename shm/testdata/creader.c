@@ -3,21 +3,28 @@
  *
  *   creader dump PATH...  prints the content of each segment in hexadecimal
  *   creader get PATH      prints the results of all kinds of reads of the key "key" after each input line
+ *   creader expiry PATH   prints which keys of expiry_test.go each kind of read finds
+ *   creader fork PATH     does the same, and then again in a child process whose clock is a day ahead
+ *   creader renewed PATH  gets "key" in three ways, and waits for an input line whenever the library reads the clock
  *   creader bank PATH     checks the bank of concurrent_test.go in several threads, until there is a key "end"
  *   creader count PATH    checks in several threads that the value of the key "count" never decreases, until there is a
  *                         key "end"
  */
-#define _POSIX_C_SOURCE 200809L
+#define _GNU_SOURCE
 
 #include "raftable.h"
 
 #include <errno.h>
 #include <inttypes.h>
 #include <pthread.h>
+#include <sched.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/syscall.h>
+#include <sys/wait.h>
+#include <time.h>
 #include <unistd.h>
 
 static void print_hex(const char *s)
@@ -68,6 +75,80 @@ static int get(const char *path)
 		free(value);
 	}
 	return t == NULL;
+}
+
+static void count_key(const char *key, const char *value, void *count)
+{
+	(void)key, (void)value;
+	++*(int *)count;
+}
+
+/* Prints the keys that all kinds of gets find, and the number of keys in a list. */
+static void print_found(rtable_t *t)
+{
+	static const char *const keys[] = {"expired", "later", "permanent"};
+	rtable_t *picture = rtable_picture(t);
+	for (int i = 0; i < 3; i++) {
+		char buf[10], *value = rtable_get(t, keys[i]);
+		bool missing = value == NULL && errno == 0;
+		int code = missing ? RTABLE_NOT_FOUND : RTABLE_OK;
+		if (rtable_get_into(t, keys[i], buf, sizeof buf, NULL) != code || rtable_get_into(picture, keys[i], buf, sizeof buf, NULL) != code)
+			printf("the gets differ: ");
+		if (!missing)
+			printf("%s ", keys[i]);
+		free(value);
+	}
+	int count = 0;
+	rtable_every(t, count_key, &count);
+	printf("%d\n", count);
+	fflush(stdout);
+	rtable_close(picture);
+}
+
+static int expiry(const char *path, bool forks)
+{
+	rtable_t *t = rtable_open(path);
+	if (t == NULL)
+		return 2;
+	print_found(t);
+	if (!forks)
+		return 0;
+
+	const int new_time = 0x80; /* CLONE_NEWTIME */
+	FILE *offsets = unshare(new_time) == 0 ? fopen("/proc/self/timens_offsets", "w") : NULL;
+	if (offsets == NULL || fputs("monotonic 86400 0\n", offsets) < 0 || fclose(offsets) != 0)
+		return 2;
+	if (fork() == 0)
+		print_found(t);
+	else
+		wait(NULL);
+	return 0;
+}
+
+#ifdef SLOW_CLOCK
+/* Replaces the function of the C library. It is as if the thread were suspended for a day before each call. */
+int clock_gettime(clockid_t clock, struct timespec *ts)
+{
+	static int days;
+	puts("clock");
+	fflush(stdout);
+	getchar();
+	int result = syscall(SYS_clock_gettime, clock, ts);
+	ts->tv_sec += 86400 * ++days;
+	return result;
+}
+#endif
+
+static int renewed(const char *path)
+{
+	rtable_t *t = rtable_open(path);
+	if (t == NULL)
+		return 2;
+	char buf[10];
+	bool got = rtable_get(t, "key") != NULL;
+	bool got_into = rtable_get_into(t, "key", buf, sizeof buf, NULL) == RTABLE_OK;
+	printf("%d %d %d\n", got, got_into, rtable_get(rtable_picture(t), "key") != NULL);
+	return 0;
 }
 
 static uint32_t crc32(const char *s)
@@ -184,6 +265,10 @@ int main(int argc, char **argv)
 		return threads(argv[2], check_count);
 	if (argc > 2 && strcmp(argv[1], "get") == 0)
 		return get(argv[2]);
+	if (argc > 2 && (strcmp(argv[1], "expiry") == 0 || strcmp(argv[1], "fork") == 0))
+		return expiry(argv[2], strcmp(argv[1], "fork") == 0);
+	if (argc > 2 && strcmp(argv[1], "renewed") == 0)
+		return renewed(argv[2]);
 	for (int i = 2; i < argc; i++)
 		dump(argv[i]);
 	return 0;
