@@ -5,6 +5,9 @@
  * nanoseconds. Writes go to the node over its local socket, and return when they have been applied on this node. All
  * strings are UTF-8.
  *
+ * Reads omit expired values. A program that has another monotonic clock than the node, or no /proc, sees them until
+ * they are deleted.
+ *
  * A handle can be used by any number of threads at the same time, and by a child process after a fork. (If another
  * thread was in a call during the fork, the child may keep the memory of a replaced table until it closes the handle.)
  * Link with -lraftable.

@@ -9,8 +9,9 @@ import (
 // The methods in this file only forward to the embedded Reader. They exist because "go doc" does not list promoted
 // methods. They have value receivers so that, like the promoted methods, they are available on both Table and *Table.
 
-// Get appends the value of key to dst, and allocates only if dst has to grow. If the key does not exist, or after
-// Close, it returns dst and false. It reads this node's replica: call [Table.Sync] first for a linearizable read.
+// Get appends the value of key to dst, and allocates only if dst has to grow. If the key does not exist or has
+// expired, or after Close, it returns dst and false. It reads this node's replica: call [Table.Sync] first for a
+// linearizable read.
 func (t Table) Get(dst, key []byte) (out []byte, ok bool) { return t.Reader.Get(dst, key) }
 
 // Length returns the length of the value that Get would append.
