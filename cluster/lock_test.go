@@ -75,7 +75,7 @@ func testLocks(t *testing.T) {
 		ID: 2, Names: []string{"a"}, Who: "client 2", Limit: 300 * time.Millisecond, Reach: time.Hour, Lost: lost,
 	})
 	wantCode(t, err, CodeLocked)
-	_, err = lock(two, 2, strings.Repeat("n", 65), true)
+	_, err = lock(two, 2, strings.Repeat("n", 513), true)
 	wantCode(t, err, CodeKeyTooLong)
 	if _, err := lock(two, 2, "b", false); err != nil {
 		t.Error("another name is locked, too")

@@ -96,7 +96,7 @@ func TestStatementIsOneCommand(t *testing.T) {
 			"INSERT 0 2000", 1, 2000},
 		{rows + "repeat('x', 100000)) FROM generate_series(1, 100) g", "SELECT 100", 5, 100},
 		{"SELECT raftable('a', '1'), raftable(NULL, '2'), raftable('c', '3')", "Earlier writes in the first row have", 1, 1},
-		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 65) + "', '2'), raftable('c', '3')",
+		{"SELECT raftable('a', '1'), raftable('" + strings.Repeat("k", 513) + "', '2'), raftable('c', '3')",
 			"Earlier writes in the first row have", 1, 1},
 		{rows + "repeat('x', 9000 / (3 - g))) FROM generate_series(1, 3) g", "22012", 1, 2},
 	} {
@@ -246,7 +246,7 @@ func newPipeline(r *rand.Rand) []string {
 	for i := range 2 + r.IntN(25) {
 		key, value := pick("a", "b", "c", "d", "e", "é"), pick(itoa(i), itoa(i), itoa(i), "-null")
 		if r.IntN(12) == 0 {
-			key = pick("-null", strings.Repeat("k", 65), "a b", `"\xff"`)
+			key = pick("-null", strings.Repeat("k", 513), "a b", `"\xff"`)
 		}
 
 		switch n := r.IntN(20); {

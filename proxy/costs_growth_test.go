@@ -42,7 +42,7 @@ func TestOnCommitCost(t *testing.T) {
 	}
 
 	const large = "SELECT raftable_on_commit('k', repeat('x', 600000))"
-	w.expect("SELECT raftable_on_commit(repeat('k', 65), '')", "Z E")
+	w.expect("SELECT raftable_on_commit(repeat('k', 513), '')", "Z E")
 	w.expect("ROLLBACK TO s;"+large, "Z T")
 	w.expect("ROLLBACK TO s;"+large, "Z T")
 	w.expect(large, change.ErrTooManyWrites.State)

@@ -40,7 +40,7 @@ func withServerFault(runs *sync.Map) func(proxy net.Conn, startup []byte) net.Co
 //
 //nolint:lll // raw string
 const forgetfulOracle = `
-CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION public.raftable(key varchar(512), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF $1 IS NULL THEN
 		RAISE EXCEPTION 'raftable: the key must not be NULL' USING ERRCODE = '22004', DETAIL = 'This call changed nothing.';

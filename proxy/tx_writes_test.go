@@ -195,7 +195,7 @@ func TestOnCommitRefusals(t *testing.T) {
 
 	t.Run("limits of keys and writes", func(t *testing.T) {
 		w.t = t
-		w.expect("SELECT raftable_on_commit('k', 'v'); SELECT raftable_on_commit(repeat('k', 65), 'v')", "22001")
+		w.expect("SELECT raftable_on_commit('k', 'v'); SELECT raftable_on_commit(repeat('k', 513), 'v')", "22001")
 		w.expect("SELECT raftable_on_commit('k' || g, 'v') FROM generate_series(1, 10001) g", "54000")
 		w.expect("SELECT raftable_on_commit('a', repeat('v', 600000)); SELECT raftable_on_commit('b', repeat('v', 600000))",
 			"54000")

@@ -32,8 +32,8 @@ func oracleSQL(t *testing.T) string {
 	// These functions ignore timeouts. The code that runs the statements enforces them.
 	//nolint:lll // raw string
 	return "CREATE SCHEMA harness;" + string(functions) + `
-CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), timeout_ms int) RETURNS text LANGUAGE sql STABLE AS 'SELECT public.raftable($1)';
-CREATE OR REPLACE FUNCTION public.raftable(key varchar(64), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM harness.change($1, $2); END';
+CREATE OR REPLACE FUNCTION public.raftable(key varchar(512), timeout_ms int) RETURNS text LANGUAGE sql STABLE AS 'SELECT public.raftable($1)';
+CREATE OR REPLACE FUNCTION public.raftable(key varchar(512), value text, timeout_ms int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM harness.change($1, $2); END';
 `
 }
 

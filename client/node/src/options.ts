@@ -19,7 +19,7 @@ export function checkInteger(name: string, value: number, min: number, max: numb
 }
 
 export function checkPrefix(prefix: string): string {
-  // Of the 64 characters of a key, the hash needs 32, and Keyv's namespace 9.
+  // The store's keys have up to 64 characters. The hash needs 32 of them, and Keyv's namespace 9.
   if (!/^[a-z0-9/_-]{1,22}\/$/.test(prefix)) {
     throw new TypeError('prefix must end with /, and have up to 23 characters of a-z, 0-9, _, - and /.')
   }

@@ -287,7 +287,7 @@ func isLost(t *testing.T, l *client.Lock) {
 // TestCalls checks the SQLSTATEs of invalid calls, and of calls without permission.
 func TestCalls(t *testing.T) {
 	c, stranger := open(t, startNode(t, me())), open(t, startNode(t, me()+1))
-	long := fmt.Sprintf("%065d", 0)
+	long := fmt.Sprintf("%0513d", 0)
 	if _, err := c.Lock(t.Context(), long); state(err) != "22001" {
 		t.Errorf("a lock with a long name: got %v, want SQLSTATE 22001", err)
 	}

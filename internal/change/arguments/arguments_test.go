@@ -41,9 +41,9 @@ func TestLock(t *testing.T) {
 		name, timeout, state string
 		wait                 time.Duration
 	}{
-		{"a", "NULL", "", time.Minute}, {"", "0", "", 0}, {strings.Repeat("é", 64), " 1500 ", "", 1500 * time.Millisecond},
+		{"a", "NULL", "", time.Minute}, {"", "0", "", 0}, {strings.Repeat("é", 512), " 1500 ", "", 1500 * time.Millisecond},
 		{"a", "-1", "22023", 0}, {"a", "soon", "22P02", 0}, {"a", "99999999999999999999", "22003", 0},
-		{"NULL", "0", "22004", 0}, {strings.Repeat("é", 65), "0", "22001", 0},
+		{"NULL", "0", "22004", 0}, {strings.Repeat("é", 513), "0", "22001", 0},
 	} {
 		wait, e := Lock(text(tc.name), text(tc.timeout), time.Minute)
 		if e == nil {

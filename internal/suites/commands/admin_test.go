@@ -67,7 +67,7 @@ func TestCommandsAndSQLAgree(t *testing.T) {
 	ask("delete", "by/command").Check(t, 0, "", "")
 	ask("delete", "by/command").Check(t, 0, "", "")
 	ask("list", "--shm", n.ShmPath()).Check(t, 0, "..\té\nby SQL\ttab\\there\\nline \\\\ end\n", "")
-	ask("set", strings.Repeat("k", 65), "v").Check(t, 1, "", "SQLSTATE 22001")
+	ask("set", strings.Repeat("k", 513), "v").Check(t, 1, "", "SQLSTATE 22001")
 	ask("set", "k", strings.Repeat("v", 100_000)).Check(t, 0, "", "")
 
 	checkStdinSet(t, n)
@@ -284,7 +284,7 @@ func TestCommandsAsTyped(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
 	g := e2e.NewGroup(t, group.Options{Nodes: 1})
-	long := strings.Repeat("k", 65)
+	long := strings.Repeat("k", 513)
 	for _, c := range []struct {
 		args      string
 		code      int

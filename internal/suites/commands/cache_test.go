@@ -41,7 +41,7 @@ func TestCache(t *testing.T) {
 	runCache(t, one, "--json").Check(t, 0, "{\n  \"caches\": []\n}\n", "")
 	runCache(t, one, "add", "").Check(t, 2, "", "the prefix must not be empty")
 	runCache(t, one, "add", "c").Check(t, 1, "", `the prefix "c" does not end with /`)
-	runCache(t, one, "add", strings.Repeat("x", 64)+"/").Check(t, 1, "", "22001")
+	runCache(t, one, "add", strings.Repeat("x", 512)+"/").Check(t, 1, "", "22001")
 	runCache(t, one, "remove", "c/").Check(t, 1, "", `there is no cache with the prefix "c/"`)
 
 	e2e.MustPsql(t, one.URL(), "SELECT raftable_expiring('c/a', '123', '1h'), raftable_expiring('c/p+/b', '1', '1h'), "+

@@ -29,8 +29,8 @@ var trickyRows = map[string]string{
 	`"quoted"`: `"`, "quotes": `""",""`, "a,b;c\td": "1,2;3\t4", `back\slash`: `C:\temp\new`, "line\nend": "\\n",
 	"escape": "\x1b[31m", "control": "\x01\x7f",
 	"mark": "\ufeffa", "sign": "\ufffd", "separator": "\u2028\u2029\u0085", "ключ": "Grüße 🎉",
-	strings.Repeat("ü", 64): strings.Repeat("x", 200_000),
-	"json":                  `{"key":"a","value":null}`, "html": "<a href='x'>&amp;</a>", "number": "1.50",
+	strings.Repeat("🔑", 512): strings.Repeat("x", 200_000),
+	"json":                   `{"key":"a","value":null}`, "html": "<a href='x'>&amp;</a>", "number": "1.50",
 }
 
 // TestRoundTrips checks that the keys and values in trickyRows survive every kind of export, followed by an import.

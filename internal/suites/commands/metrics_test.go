@@ -177,7 +177,7 @@ func TestCallMetrics(t *testing.T) {
 		}
 	}
 
-	if r := e2e.Run(t, nil, "set", strings.Repeat("long", 20), "v", "--admin", n.Admin); r.Code == 0 {
+	if r := e2e.Run(t, nil, "set", strings.Repeat("long", 200), "v", "--admin", n.Admin); r.Code == 0 {
 		t.Errorf("set of a long key: got %+v, want a refusal", r)
 	}
 	_, exported := e2e.HTTPGet(t, n, "/metrics")

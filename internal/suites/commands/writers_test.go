@@ -34,7 +34,7 @@ func TestWriters(t *testing.T) {
 	writers().Check(t, 0, everybody, "")
 	writers("flags", "--everybody").Check(t, 2, "", "cannot be used with a role")
 	writers("--prefix", "x").Check(t, 2, "", "--prefix requires a role or --everybody")
-	writers("--prefix", strings.Repeat("x", 65), "flags").Check(t, 1, "", "22001")
+	writers("--prefix", strings.Repeat("x", 513), "flags").Check(t, 1, "", "22001")
 	if r := writers("flgas"); r.Code != 0 || !strings.Contains(r.ErrOut, "could not check that PostgreSQL has the role") {
 		t.Errorf("without a client: got %+v, want success with a warning that the role was not checked", r)
 	}

@@ -60,8 +60,8 @@ const (
 // everyRows returns the rows that every program leaves in the table.
 func everyRows() map[string]string {
 	rows := map[string]string{
-		"simple": `it's \o/`, "empty": "", unicodeKey: unicodeValue, strings.Repeat("🔑", 64): "64", "kept": "rollback or not",
-		"row 1": "SET", "row 2": "SET",
+		"simple": `it's \o/`, "empty": "", unicodeKey: unicodeValue, strings.Repeat("🔑", 512): "512",
+		"kept": "rollback or not", "row 1": "SET", "row 2": "SET",
 	}
 	for i := range 50 {
 		rows[fmt.Sprintf("n%02d", i)] = fmt.Sprintf("value %02d", i)

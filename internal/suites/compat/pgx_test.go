@@ -152,7 +152,7 @@ func pgxTransaction(t *testing.T, db *pgx.Conn) {
 }
 
 func pgxErrors(t *testing.T, db *pgx.Conn) {
-	long := strings.Repeat("x", 65)
+	long := strings.Repeat("x", 513)
 	fails(t, db, "22001", "SELECT raftable($1, $2)", long, "v")
 	fails(t, db, "42883", "SELECT raftable(1)")
 	fails(t, db, "42883", "SELECT raftable($1::int)", 1)

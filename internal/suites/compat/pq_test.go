@@ -153,7 +153,7 @@ func pqTransaction(t *testing.T, db *sql.DB) {
 }
 
 func pqErrors(t *testing.T, db *sql.DB) {
-	long := strings.Repeat("x", 65)
+	long := strings.Repeat("x", 513)
 	_, err := db.Exec("SELECT raftable($1, $2)", long, "v")
 	pqFails(t, "22001", err)
 	_, err = db.Exec("SELECT raftable(1)")

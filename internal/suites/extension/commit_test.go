@@ -208,7 +208,7 @@ func testCommitLimits(t *testing.T, n *group.Node) {
 	do(t, c, "SELECT raftable_on_commit('row/' || i, 'v') FROM generate_series(1, 9999) AS i; SAVEPOINT s")
 	for call, state := range map[string]string{
 		"raftable_on_commit(NULL, 'v')":                              "22004",
-		"raftable_on_commit(repeat('k', 65), 'v')":                   "22001",
+		"raftable_on_commit(repeat('k', 513), 'v')":                  "22001",
 		"raftable_on_commit('k', 'v', 0)":                            "22023",
 		"raftable_on_commit('k', repeat('v', 1000000))":              "54000",
 		"raftable_on_commit('k', 'v'), raftable_on_commit('k', 'v')": "54000",

@@ -156,7 +156,7 @@ func (p *randomProgram) leaf() string {
 	case 2:
 		return p.oneOf(programErrors...)
 	case 3:
-		return p.oneOf("cancel()", "raftable_add('word', 1)::int", "length(raftable(repeat('k', 65), 'v')::text)")
+		return p.oneOf("cancel()", "raftable_add('word', 1)::int", "length(raftable(repeat('k', 513), 'v')::text)")
 	case 4:
 		return p.oneOf("pair()", "pair()", "pair()", "watched()", "guarded()", p.steadyReads(),
 			"sign(raftable_lock('a', 60000))::int", "sign(raftable_try_lock('b'))::int")

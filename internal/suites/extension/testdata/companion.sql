@@ -16,7 +16,7 @@ SELECT raftable_lease('leader', NULL, token => :token) = :token AS given_back, r
 SELECT revision - :seen AS behind, key, value, token FROM raftable_changes(:seen, '', 60000);
 \set VERBOSITY verbose
 \set SHOW_CONTEXT never
-SELECT raftable(repeat('x', 65), 'v');
+SELECT raftable(repeat('x', 513), 'v');
 SELECT raftable('b');
 
 -- Nobody else can use the connection, put another one in its place, or have the functions call his own.

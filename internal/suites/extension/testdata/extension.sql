@@ -92,7 +92,7 @@ PREPARE TRANSACTION 'held';
 -- Errors.
 \set VERBOSITY verbose
 \set SHOW_CONTEXT never
-SELECT raftable(repeat('x', 65), 'v');
+SELECT raftable(repeat('x', 513), 'v');
 SELECT raftable(NULL, 'v');
 SELECT raftable('k', 'v', 0);
 SELECT raftable('large', repeat('x', 1024 * 1024 + 1));

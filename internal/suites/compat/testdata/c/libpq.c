@@ -78,7 +78,7 @@ static void sizes(void)
 
 static void values(void)
 {
-	char key[300] = "", number[32], text[32], again[40];
+	char key[512 * 4 + 1] = "", number[32], text[32], again[40];
 	int i;
 
 	same(simple("SELECT raftable('simple', 'it''s \\o/')"), "");
@@ -130,11 +130,11 @@ static void values(void)
 	same(with2("SELECT raftable($1)", "empty", NULL), "");
 	ok("empty");
 
-	for (i = 0; i < 64; i++)
+	for (i = 0; i < 512; i++)
 		strcat(key, "🔑");
 	same(with2("SELECT raftable($1, $2)", UNICODE_KEY, UNICODE_VALUE), "");
 	same(with2("SELECT raftable($1)", UNICODE_KEY, NULL), UNICODE_VALUE);
-	same(with2("SELECT raftable($1, $2)", key, "64"), "");
+	same(with2("SELECT raftable($1, $2)", key, "512"), "");
 	ok("unicode");
 }
 
@@ -155,9 +155,9 @@ static void binary(void)
 
 static void transaction_and_errors(void)
 {
-	char key[66];
-	memset(key, 'x', 65);
-	key[65] = 0;
+	char key[514];
+	memset(key, 'x', 513);
+	key[513] = 0;
 
 	same(simple("CREATE TABLE compat_libpq (id int PRIMARY KEY, note text)"), "CREATE TABLE");
 	same(simple("BEGIN"), "BEGIN");

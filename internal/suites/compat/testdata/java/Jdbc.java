@@ -155,7 +155,7 @@ public class Jdbc {
         same(one("SELECT raftable(?)", "empty"), "");
         ok("empty");
 
-        for (String[] row : new String[][] {{UNICODE_KEY, UNICODE_VALUE}, {"🔑".repeat(64), "64"}}) {
+        for (String[] row : new String[][] {{UNICODE_KEY, UNICODE_VALUE}, {"🔑".repeat(512), "512"}}) {
             one("SELECT raftable(?, ?)", row);
             same(one("SELECT raftable(?)", row[0]), row[1]);
         }
@@ -196,7 +196,7 @@ public class Jdbc {
         same(one("SELECT raftable(?)", "kept"), "rollback or not");
         run("INSERT INTO compat_jdbc VALUES (2, 'stays')");
         Savepoint s = db.setSavepoint();
-        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(65), "v"));
+        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(513), "v"));
         db.rollback(s);
         same(one("SELECT raftable(?)", "kept"), "rollback or not");
         db.commit();
@@ -206,7 +206,7 @@ public class Jdbc {
     }
 
     static void errors() throws Exception {
-        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(65), "v"));
+        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(513), "v"));
         same(one("SELECT raftable(?)", "kept"), "rollback or not");
         fails("42883", () -> {
             try (PreparedStatement s = db.prepareStatement("SELECT raftable(?)")) {
@@ -216,7 +216,7 @@ public class Jdbc {
         });
         same(one("SELECT 1"), "1");
         db.setAutoCommit(false);
-        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(65), "v"));
+        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(513), "v"));
         fails("25P02", () -> one("SELECT 1"));
         fails("25P02", () -> one("SELECT raftable(?)", "kept"));
         db.rollback();
@@ -463,7 +463,7 @@ public class Jdbc {
             same(one("SELECT raftable(?)", row[0]), row[1]);
         }
         same(one("SELECT raftable(?)", "missing"), null);
-        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(65), "v"));
+        fails("22001", () -> one("SELECT raftable(?, ?)", "x".repeat(513), "v"));
         some();
         try (Statement s = db.createStatement()) {
             same(s.execute("SELECT 1; SELECT raftable('kept'), 2; SELECT raftable('row 1', 'SET')"), true);

@@ -79,7 +79,7 @@ async function main () {
   same(await one('SELECT raftable($1)', ['empty']), '')
   ok('empty')
 
-  for (const [key, value] of [[unicodeKey, unicodeValue], ['🔑'.repeat(64), '64']]) {
+  for (const [key, value] of [[unicodeKey, unicodeValue], ['🔑'.repeat(512), '512']]) {
     await db.query('SELECT raftable($1, $2)', [key, value])
     same(await one('SELECT raftable($1)', [key]), value)
   }
@@ -112,13 +112,13 @@ async function main () {
   same(await one("SELECT string_agg(note, ',') FROM compat_node"), 'stays')
   ok('transaction')
 
-  await fails('22001', 'SELECT raftable($1, $2)', ['x'.repeat(65), 'v'])
+  await fails('22001', 'SELECT raftable($1, $2)', ['x'.repeat(513), 'v'])
   same(await one('SELECT raftable($1)', ['kept']), 'rollback or not')
   await fails('42883', 'SELECT raftable($1::int)', [1])
   await fails('42883', 'SELECT raftable(1)')
   same(await one('SELECT 1'), 1)
   await db.query('BEGIN')
-  await fails('22001', 'SELECT raftable($1, $2)', ['x'.repeat(65), 'v'])
+  await fails('22001', 'SELECT raftable($1, $2)', ['x'.repeat(513), 'v'])
   await fails('25P02', 'SELECT 1')
   await fails('25P02', 'SELECT raftable($1)', ['kept'])
   await db.query('ROLLBACK')

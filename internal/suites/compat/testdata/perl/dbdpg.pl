@@ -76,7 +76,7 @@ ok("empty");
 
 my $unicode_key   = "ключ 🔑 'é' \\x \"q\"";
 my $unicode_value = "значение 🗝\t'ü' \\ \"x\"\nend \$1 ? :a %s";
-for ([ $unicode_key, $unicode_value ], [ "🔑" x 64, "64" ]) {
+for ([ $unicode_key, $unicode_value ], [ "🔑" x 512, "512" ]) {
     $set->execute(@$_);
     same(one("SELECT raftable(?)", $_->[0]), $_->[1]);
 }
@@ -92,19 +92,19 @@ same(one("SELECT raftable(?)", "kept"), "rollback or not");
 $db->begin_work;
 $db->do("INSERT INTO compat_dbdpg VALUES (?, ?)", undef, 2, "stays");
 $db->pg_savepoint("s");
-fails("22001", "SELECT raftable(?, ?)", "x" x 65, "v");
+fails("22001", "SELECT raftable(?, ?)", "x" x 513, "v");
 $db->pg_rollback_to("s");
 same(one("SELECT raftable(?)", "kept"), "rollback or not");
 $db->commit;
 same(one("SELECT string_agg(note, ',') FROM compat_dbdpg"), "stays");
 ok("transaction");
 
-fails("22001", "SELECT raftable(?, ?)", "x" x 65, "v");
+fails("22001", "SELECT raftable(?, ?)", "x" x 513, "v");
 same(one("SELECT raftable(?)", "kept"), "rollback or not");
 fails("42883", "SELECT raftable(?::int)", 1);
 same(one("SELECT 1"), 1);
 $db->begin_work;
-fails("22001", "SELECT raftable(?, ?)", "x" x 65, "v");
+fails("22001", "SELECT raftable(?, ?)", "x" x 513, "v");
 fails("25P02", "SELECT 1");
 fails("25P02", "SELECT raftable(?)", "kept");
 $db->rollback;

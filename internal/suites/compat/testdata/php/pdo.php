@@ -96,7 +96,7 @@ ok('empty');
 
 foreach ([true, false] as $emulate) {
     $db->setAttribute(PDO::ATTR_EMULATE_PREPARES, $emulate);
-    foreach ([[UNICODE_KEY, UNICODE_VALUE], [str_repeat('🔑', 64), '64']] as [$key, $value]) {
+    foreach ([[UNICODE_KEY, UNICODE_VALUE], [str_repeat('🔑', 512), '512']] as [$key, $value]) {
         one('SELECT raftable(?, ?)', $key, $value);
         same(one('SELECT raftable(?)', $key), $value);
     }
@@ -118,12 +118,12 @@ $db->commit();
 same(one("SELECT string_agg(note, ',') FROM compat_php"), 'stays');
 ok('transaction');
 
-fails('22001', fn() => one('SELECT raftable(?, ?)', str_repeat('x', 65), 'v'));
+fails('22001', fn() => one('SELECT raftable(?, ?)', str_repeat('x', 513), 'v'));
 same(one('SELECT raftable(?)', 'kept'), 'rollback or not');
 fails('42883', fn() => one('SELECT raftable(?::int)', '1'));
 same(one('SELECT 1'), 1);
 $db->beginTransaction();
-fails('22001', fn() => one('SELECT raftable(?, ?)', str_repeat('x', 65), 'v'));
+fails('22001', fn() => one('SELECT raftable(?, ?)', str_repeat('x', 513), 'v'));
 fails('25P02', fn() => one('SELECT 1'));
 fails('25P02', fn() => one('SELECT raftable(?)', 'kept'));
 $db->rollBack();

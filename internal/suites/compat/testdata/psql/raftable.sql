@@ -17,7 +17,7 @@ ROLLBACK;
 SELECT raftable('k');
 SELECT 'psql_raftable'::regclass;
 BEGIN;
-SELECT raftable('kkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkk', 'v');
+SELECT raftable('kkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkkk', 'v');
 SELECT raftable('k');
 SELECT 1;
 COMMIT;
@@ -69,7 +69,7 @@ SELECT 'ключ', raftable('n/1'), nothing FROM psql_raftable;
 SELECT raftable(1), 2;
 SELECT 1 WHERE raftable('n/1', 'x') IS NULL;
 SELECT raftable(key, repeat('x', 65)), raftable(repeat(key, ascii(right(key, 1)) - 40)) FROM psql_raftable ORDER BY key;
-SELECT raftable(repeat(key, ascii(right(key, 1)) * 10 - 480), 'long') FROM psql_raftable ORDER BY key;
+SELECT raftable(repeat(key, CASE key WHEN 'n/1' THEN 10 WHEN 'n/2' THEN 20 ELSE 200 END), 'long') FROM psql_raftable ORDER BY key;
 \set FETCH_COUNT 2
 SELECT key, raftable(key) FROM psql_raftable WHERE key < 'n/3' ORDER BY key;
 SELECT key, value FROM raftable() WHERE key < 'n/3' AND key > 'n' ORDER BY key;

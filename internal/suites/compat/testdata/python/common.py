@@ -4,7 +4,7 @@ import time
 
 UNICODE_KEY = "ключ 🔑 'é' \\x \"q\""
 UNICODE_VALUE = "значение 🗝\t'ü' \\ \"x\"\nend $1 ? :a %s"
-LONGEST_KEY = "🔑" * 64
+LONGEST_KEY = "🔑" * 512
 NUMBERED = [("n%02d" % i, "value %02d" % i) for i in range(50)]
 
 

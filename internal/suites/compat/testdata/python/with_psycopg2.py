@@ -68,7 +68,7 @@ cur.execute("SELECT raftable(%s, %s)", ("empty", ""))
 same(one("SELECT raftable(%s)", "empty"), "")
 ok("empty")
 
-for key, value in ((UNICODE_KEY, UNICODE_VALUE), (LONGEST_KEY, "64")):
+for key, value in ((UNICODE_KEY, UNICODE_VALUE), (LONGEST_KEY, "512")):
     cur.execute("SELECT raftable(%s, %s)", (key, value))
     same(one("SELECT raftable(%s)", key), value)
 ok("unicode")
@@ -88,13 +88,13 @@ conn.autocommit = True
 same(one("SELECT string_agg(note, ',') FROM compat_psycopg2"), "STAYS")
 ok("transaction")
 
-fails("22001", "SELECT raftable(%s, %s)", "x" * 65, "v")
+fails("22001", "SELECT raftable(%s, %s)", "x" * 513, "v")
 same(one("SELECT raftable('kept')"), "rollback or not")
 fails("42883", "SELECT raftable(%s)", 1)
 same(one("SELECT 1"), 1)
 conn.autocommit = False
 cur.execute("INSERT INTO compat_psycopg2 VALUES (3, 'gone')")
-fails("22001", "SELECT raftable(%s, %s)", "x" * 65, "v")
+fails("22001", "SELECT raftable(%s, %s)", "x" * 513, "v")
 fails("25P02", "SELECT 1")
 fails("25P02", "SELECT raftable('kept')")
 conn.rollback()

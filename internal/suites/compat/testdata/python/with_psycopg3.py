@@ -69,7 +69,7 @@ conn.execute("SELECT raftable(%s, %s)", ("empty", ""))
 same(one("SELECT raftable(%s)", "empty"), "")
 ok("empty")
 
-for key, value in ((UNICODE_KEY, UNICODE_VALUE), (LONGEST_KEY, "64")):
+for key, value in ((UNICODE_KEY, UNICODE_VALUE), (LONGEST_KEY, "512")):
     conn.execute("SELECT raftable(%s, %s)", (key, value))
     same(one("SELECT raftable(%s)", key), value)
 ok("unicode")
@@ -102,19 +102,19 @@ with conn.transaction():
     try:
         with conn.transaction():  # a savepoint
             conn.execute("INSERT INTO compat_psycopg3 VALUES (3, 'gone')")
-            conn.execute("SELECT raftable(%s, 'v')", ("x" * 65,))
+            conn.execute("SELECT raftable(%s, 'v')", ("x" * 513,))
     except psycopg.errors.StringDataRightTruncation:
         pass
     same(one("SELECT raftable('kept')"), "rollback or not")
 same(one("SELECT string_agg(note, ',') FROM compat_psycopg3"), "stays")
 ok("transaction")
 
-fails("22001", "SELECT raftable(%s, %s)", "x" * 65, "v")
+fails("22001", "SELECT raftable(%s, %s)", "x" * 513, "v")
 same(one("SELECT raftable('kept')"), "rollback or not")
 fails("42883", "SELECT raftable(%s)", 1)
 same(one("SELECT 1"), 1)
 conn.execute("BEGIN")
-fails("22001", "SELECT raftable(%s, %s)", "x" * 65, "v")
+fails("22001", "SELECT raftable(%s, %s)", "x" * 513, "v")
 fails("25P02", "SELECT 1")
 fails("25P02", "SELECT raftable('kept')")
 conn.execute("ROLLBACK")

@@ -59,7 +59,7 @@ cur.execute("SELECT raftable(?, ?)", "empty", "")
 same(one("SELECT raftable(?)", "empty"), "")
 ok("empty")
 
-for key, value in ((UNICODE_KEY, UNICODE_VALUE), (LONGEST_KEY, "64")):
+for key, value in ((UNICODE_KEY, UNICODE_VALUE), (LONGEST_KEY, "512")):
     cur.execute("SELECT raftable(?, ?)", key, value)
     same(one("SELECT raftable(?)", key), value)
 ok("unicode")
@@ -78,7 +78,7 @@ conn.autocommit = True
 same(one("SELECT string_agg(note, ',') FROM compat_odbc"), "stays")
 ok("transaction")
 
-fails("22001", "SELECT raftable(?, ?)", "x" * 65, "v")
+fails("22001", "SELECT raftable(?, ?)", "x" * 513, "v")
 same(one("SELECT raftable(?)", "kept"), "rollback or not")
 fails("42883", "SELECT raftable(1)")
 same(one("SELECT 1"), 1)

@@ -72,7 +72,7 @@ one('SELECT raftable($1, $2)', 'empty', '')
 same(one('SELECT raftable($1)', 'empty'), '')
 ok 'empty'
 
-[[UNICODE_KEY, UNICODE_VALUE], ['🔑' * 64, '64']].each do |key, value|
+[[UNICODE_KEY, UNICODE_VALUE], ['🔑' * 512, '512']].each do |key, value|
   one('SELECT raftable($1, $2)', key, value)
   same(one('SELECT raftable($1)', key), value)
 end
@@ -106,13 +106,13 @@ end
 same(one("SELECT string_agg(note, ',') FROM compat_ruby"), 'stays')
 ok 'transaction'
 
-fails('22001') { one('SELECT raftable($1, $2)', 'x' * 65, 'v') }
+fails('22001') { one('SELECT raftable($1, $2)', 'x' * 513, 'v') }
 same(one('SELECT raftable($1)', 'kept'), 'rollback or not')
 fails('42883') { one('SELECT raftable(1)') }
 fails('42883') { DB.exec_params('SELECT raftable($1)', [{ value: '1', type: 23, format: 0 }]) }
 same(one('SELECT 1'), '1')
 DB.exec('BEGIN')
-fails('22001') { one('SELECT raftable($1, $2)', 'x' * 65, 'v') }
+fails('22001') { one('SELECT raftable($1, $2)', 'x' * 513, 'v') }
 same(DB.transaction_status, PG::PQTRANS_INERROR)
 fails('25P02') { one('SELECT 1') }
 fails('25P02') { one("SELECT raftable('kept')") }

@@ -70,7 +70,7 @@ ok empty
 
 set unicode_key "ключ ☃ 'é' \\x \"q\""
 set unicode_value "значение ☃\t'ü' \\ \"x\"\nend \$1 ? :a %s"
-foreach {k v} [list $unicode_key $unicode_value [string repeat ☃ 64] 64] {
+foreach {k v} [list $unicode_key $unicode_value [string repeat ☃ 512] 512] {
     one {SELECT raftable(:k, :v)} [list k $k v $v]
     same [one {SELECT raftable(:k)} [list k $k]] $v
 }
@@ -90,12 +90,12 @@ db transaction {
 same [one {SELECT string_agg(note, ',') AS n FROM compat_tcl}] stays
 ok transaction
 
-fails 22001 {SELECT raftable(:k, :v)} [list k [string repeat x 65] v v]
+fails 22001 {SELECT raftable(:k, :v)} [list k [string repeat x 513] v v]
 same [one {SELECT raftable(:k)} {k kept}] {rollback or not}
 fails 42883 {SELECT raftable(1)}
 same [one {SELECT 1 AS n}] 1
 db begintransaction
-fails 22001 {SELECT raftable(:k, :v)} [list k [string repeat x 65] v v]
+fails 22001 {SELECT raftable(:k, :v)} [list k [string repeat x 513] v v]
 fails 25P02 {SELECT 1 AS n}
 fails 25P02 {SELECT raftable('kept')}
 db rollback
