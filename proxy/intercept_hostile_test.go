@@ -411,9 +411,9 @@ func TestWholeTable(t *testing.T) {
 	}
 
 	for _, text := range []string{
-		"SELECT count(*) FROM raftable()",
+		"SELECT count(value) FROM raftable()",
 		"SELECT raftable(n::text) FROM generate_series(1, 3) n WHERE raftable(n::text) IS NOT NULL",
-		"SELECT 1; SELECT count(*) FROM raftable()",
+		"SELECT 1; SELECT count(value) FROM raftable()",
 		"COPY (SELECT * FROM raftable()) TO STDOUT",
 	} {
 		w.expect(text, `C="54000"`)
@@ -421,7 +421,7 @@ func TestWholeTable(t *testing.T) {
 	}
 
 	lines := []string{
-		`> parse "" "SELECT count(*) FROM raftable()"`, `> bind "" ""`, `> execute ""`,
+		`> parse "" "SELECT count(value) FROM raftable()"`, `> bind "" ""`, `> execute ""`,
 		`> parse "" "SELECT 7"`, "> sync", "> wait",
 	}
 	got := strings.Join(w.run(&script{lines: lines}), "\n")
@@ -430,7 +430,7 @@ func TestWholeTable(t *testing.T) {
 	}
 
 	w.expect("BEGIN", "Z T")
-	w.expect("SELECT count(*) FROM raftable()", "Z E")
+	w.expect("SELECT count(value) FROM raftable()", "Z E")
 	w.expect("ROLLBACK", "Z I")
 	w.expect("SELECT length(raftable('7'))", `D "1048576"`)
 	w.expect("SELECT sum(length(value)) FROM (SELECT raftable('7') AS value) s", `D "1048576"`)

@@ -172,14 +172,14 @@ func TestHiddenCatalog(t *testing.T) {
 func TestNoteOnKeys(t *testing.T) {
 	t.Parallel()
 	s := newComputedSession(t)
-	s.run("SELECT count(*) FROM raftable()")
+	s.run("SELECT count(value) FROM raftable()")
 	if len(s.notices) > 0 {
 		t.Errorf("by default, the client gets %+v, want no notice", s.notices[0])
 	}
 
 	s.run("SET client_min_messages = debug1")
 	for _, c := range []struct{ sql, keys, why string }{
-		{"SELECT count(*) FROM raftable()", "1090", "cannot filter raftable()"},
+		{"SELECT count(value) FROM raftable()", "1090", "cannot filter raftable()"},
 		{"SELECT raftable(k) IS NULL FROM orders", "1090", "the beginning of the key"},
 		{"SELECT raftable('user/' || id) IS NULL FROM orders", "1000", "match the known prefix"},
 		{"CREATE FUNCTION lower(int) RETURNS text LANGUAGE sql AS 'SELECT 1'; SELECT raftable(lower('A')) IS NULL", "1090",

@@ -32,6 +32,11 @@ var works = []work{
 		t.exec("SELECT * FROM raftable()")
 		t.rows("raftable('k/' || g, NULL)")
 	}},
+	{countOfKeys, 15_000, func(t *trial) {
+		for range 10 {
+			t.exec("SELECT count(*) FROM raftable() WHERE key LIKE 'k/%'")
+		}
+	}},
 	{"counters: create and expire", 20_000, func(t *trial) {
 		t.rows("raftable_add('k/' || g, 1, '2s')")
 		t.awaitExpiry()
@@ -85,12 +90,17 @@ var works = []work{
 }
 
 const (
+	countOfKeys          = "keys with values of 1 kB, counted ten times"
 	exportBesideSessions = "web sessions beside an export of 100 keys"
 	adminBesideSockets   = "admin connections, and 16 other sockets for each"
 )
 
 // preparations fill the table, or open sockets, for some kinds of work. They are not measured.
 var preparations = map[string]func(*trial){
+	countOfKeys: func(t *trial) {
+		t.rows("raftable('k/' || g, repeat('v', 1000))")
+		t.exec("SELECT * FROM raftable() WHERE key LIKE 'k/1/%'") // the first list with a prefix sorts all new keys
+	},
 	adminBesideSockets: func(t *trial) { t.openConnections(8 * t.size) },
 	exportBesideSessions: func(t *trial) {
 		t.exec("SELECT raftable('flag/' || g, 'on') FROM generate_series(1, 100) g")

@@ -429,6 +429,9 @@ func (g *grammar) query(depth int) (text string, ordered bool) {
 	if depth > 0 && g.oneIn(4) {
 		return g.shape(depth - 1)
 	}
+	if g.oneIn(8) {
+		return g.keysOnly()
+	}
 
 	var with string
 	if depth > 0 && g.oneIn(5) {
