@@ -10,6 +10,7 @@ import (
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
+	"github.com/raftproxy/raftproxy/internal/testing/need"
 	"github.com/raftproxy/raftproxy/shm"
 )
 
@@ -26,6 +27,7 @@ func longestKeys(prefix string, n int, ttl time.Duration) (all []change.Change) 
 // TestLongestKeysFitReserve checks that one command of an expiry or an eviction deletes only as many of the longest
 // keys as fit into the reserve of shared memory.
 func TestLongestKeysFitReserve(t *testing.T) {
+	need.CI(t)
 	t.Parallel()
 	onlySimulated(t, func(t *testing.T, s *simulation) {
 		var largest atomic.Uint64

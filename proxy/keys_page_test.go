@@ -59,3 +59,27 @@ func TestDeleteByPrefix(t *testing.T) {
 		t.Errorf("recipes.md lacks the statement of the hint: %s", recipe)
 	}
 }
+
+// TestPagesKeepTheirValues checks that the proxy sends the values for a list with LIMIT that appears to return only
+// keys, if the statement uses the values elsewhere.
+func TestPagesKeepTheirValues(t *testing.T) {
+	t.Parallel()
+	table := wiretest.NewTable()
+	table.Put("ab", "b")
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table})
+	w := dialWire(t, addr)
+
+	for sql, want := range map[string]string{
+		"SELECT key FROM raftable() WHERE key = 'a' || value LIMIT 1":                   "ab",
+		"SELECT key FROM raftable() WHERE key LIKE 'a%' AND value = 'b' LIMIT 1":        "ab",
+		"SELECT key FROM raftable() WHERE key BETWEEN 'a' AND value LIMIT 1":            "ab",
+		"SELECT key FROM raftable() WHERE key IN ('x', 'a' || value) LIMIT 1":           "ab",
+		"SELECT key FROM raftable() AS r(value, key) LIMIT 1":                           "b",
+		"SELECT value AS key FROM raftable() WHERE key LIKE 'a%' LIMIT 1":               "b",
+		"SELECT value FROM (SELECT * FROM raftable() LIMIT 1) AS page":                  "b",
+		"SELECT (SELECT key FROM raftable() LIMIT 1) || (SELECT value FROM raftable())": "abb",
+		"SELECT (SELECT value FROM raftable()) || (SELECT key FROM raftable() LIMIT 1)": "bab",
+	} {
+		w.expect(sql, `D "`+want+`"`)
+	}
+}

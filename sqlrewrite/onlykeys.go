@@ -8,8 +8,8 @@ import (
 )
 
 // usesOnlyKeys reports whether a statement cannot see the values of a list in FROM, as in SELECT count(*) FROM
-// raftable() WHERE key LIKE 'a%'. It is enough to search the innermost statement whose FROM has the list: any other
-// statement sees only the output columns of that one.
+// raftable() WHERE key LIKE 'a%'. It is enough to search the innermost statement around the list, because the outer
+// statements see only its output columns.
 func (w *rewriter) usesOnlyKeys(t *target, f *pg_query.RangeFunction) bool {
 	list := newRelation(f.Alias, t.function.name, false)
 	w.lists++
@@ -21,7 +21,7 @@ func (w *rewriter) usesOnlyKeys(t *target, f *pg_query.RangeFunction) bool {
 		at := t.last(n).node
 		switch s := at.Interface().(type) {
 		case *pg_query.JoinExpr:
-			// A join can compare the value without a column reference, and its alias gives the value other names.
+			// A join can compare the value without a column reference, and its alias can rename the value.
 			if s.IsNatural || s.Alias != nil || slices.ContainsFunc(s.UsingClause, list.isValueName) {
 				return false
 			}
