@@ -98,7 +98,7 @@ func TestFullTableOfSmallKeys(t *testing.T) {
 		for index < 2*keys {
 			index++
 			if w.Set(index, key(index), nil) != nil { // an old generation may not have been freed yet
-				poll.For(t, fmt.Sprint("set ", index), func() error { return w.Set(index, key(index), nil) })
+				poll.Until(t, fmt.Sprint("set ", index), func() bool { return w.Set(index, key(index), nil) == nil })
 			}
 			w.Commit(index)
 		}
