@@ -95,7 +95,7 @@ func TestFullTableOfSmallKeys(t *testing.T) {
 			}
 		}
 
-		for index < 2*keys {
+		for index < 5*keys/2 {
 			index++
 			if w.Set(index, key(index), nil) != nil { // an old generation may not have been freed yet
 				poll.Until(t, fmt.Sprint("set ", index), func() bool { return w.Set(index, key(index), nil) == nil })
