@@ -292,6 +292,7 @@ var membershipFaults = []fault{
 		s.add(leader, id, false)
 	}},
 	{"membership: the group shrinks to one voter, and grows again", func(s *storm) {
+		defer s.keepClocksRight()() // the last voter's clock is a majority
 		leader, restore := s.beginReads()
 		others := s.from(leader, s.size())[1:]
 		for _, id := range others {

@@ -157,7 +157,8 @@ func (l *turns) begin(t *testing.T, n *Node, id, token uint64) {
 // TestHistories is like TestStorm, but runs in a simulation. Each history is one group that goes through several
 // faults. The test also checks that a lock never has two holders, that the KV's transactions, leases and changes are
 // correct, and that writes resume within resumeLimit. The histories begin with each kind of fault in turn, so a run
-// covers all kinds. In about every fourth history, round trips take up to 40 ms.
+// covers all kinds. In about every fourth history, round trips take up to 40 ms. In every second history, a minority of
+// the clocks is wrong at times, and values must still never expire early.
 //
 // A seed determines the faults, the operations and the delays of the network. It does not determine the order in which
 // goroutines run, or the election timeouts, so a failure may not recur at once. To reproduce one, set TEST_SEED to the
@@ -185,6 +186,8 @@ func TestHistories(t *testing.T) {
 				transactions := s.startTransactions(seed)
 				s.wg.Go(func() { s.holdLeases(rand.New(rand.NewPCG(seed, 400))) })
 				s.wg.Go(func() { s.watch(rand.New(rand.NewPCG(seed, 401))) })
+				deadlines := rand.New(rand.NewPCG(seed, 402))
+				s.wg.Go(func() { s.checkDeadlines(deadlines, deadlines.IntN(2) == 0) })
 
 				if s.rnd.IntN(4) == 0 {
 					s.links = s.distances(20 * time.Millisecond)

@@ -123,6 +123,13 @@ groups:
         annotations:
           summary: "writes to the log of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-disk-is-slow
+      - alert: RaftproxyClockWrong
+        expr: abs(raftproxy_clock_offset_seconds) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the clock of {{ $labels.instance }} differs from the group's time by {{ $value | humanizeDuration }}"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-clock-is-wrong
       # The delay leaves time to restart the nodes one by one.
       - alert: RaftproxyTableRoleDiffers
         expr: raftproxy_table_role_differs > 0

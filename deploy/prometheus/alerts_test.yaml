@@ -225,6 +225,20 @@ tests:
             exp_annotations:
               summary: clients of a have fallen back to plain text
               runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/tls.md#clients-fall-back-to-plain-text
+  # The clock of node a stays behind. NTP corrects the clock of node b, and node c is within the tolerance.
+  - interval: 1m
+    input_series:
+      - {series: 'raftproxy_clock_offset_seconds{instance="a"}', values: -30x10}
+      - {series: 'raftproxy_clock_offset_seconds{instance="b"}', values: 0x3 60x2 0x4}
+      - {series: 'raftproxy_clock_offset_seconds{instance="c"}', values: 1x10}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RaftproxyClockWrong
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: the clock of a differs from the group's time by 30s
+              runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#a-clock-is-wrong
   # Node a keeps another table-role than two members, and its PostgreSQL lacks the role. Node b sees a rolling restart.
   - interval: 1m
     input_series:

@@ -134,6 +134,16 @@ func (s *leaseSet) setEnd(l *lease, until instant) {
 	}
 }
 
+// sortExpiring builds the queue of expiring values again, after their ends were modified in place.
+func (s *leaseSet) sortExpiring() {
+	all := s.expiring.Items()
+	slices.SortFunc(all, func(a, b *lease) int { return cmp.Or(cmp.Compare(a.ends, b.ends), cmp.Compare(a.id, b.id)) })
+	s.expiring.Clear()
+	for _, l := range all {
+		s.expiring.Load(l)
+	}
+}
+
 // keys returns copies of the keys of a lease, in any order.
 func (s *leaseSet) keys(l *lease) (all [][]byte) {
 	if l.hasKey {

@@ -152,14 +152,17 @@ func (c *conn) read(kinds ...frameKind) (peer StatusMessage, isAnswer bool, err 
 		return StatusMessage{}, false, err
 	}
 
+	var asked time.Time
 	c.mu.Lock()
 	if len(c.unanswered) > 0 {
-		c.traffic.addRoundTrip(time.Since(c.unanswered[0]))
+		asked = c.unanswered[0]
+		c.traffic.addRoundTrip(time.Since(asked))
 		c.unanswered = c.unanswered[1:]
 	}
 	c.mu.Unlock()
 
 	peer, err = c.answers.decode(payload, kind == frameDelta)
+	peer.Asked = asked
 	return peer, true, err
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 )
 
 // StatusMessage is the handshake and the heartbeat between processes. A process sends it when a connection opens, to
@@ -13,6 +14,8 @@ type StatusMessage struct {
 	Number uint64 // member number; certificates are issued for numbers
 	ID     uint64 // ID of the data directory, also the member's ID in Raft
 	Text   []byte // data of the Host
+	// Asked is when this process sent the message that this one answers, or zero. It is not transmitted.
+	Asked time.Time
 }
 
 // appendStatus appends the payload of a status message or its answer.

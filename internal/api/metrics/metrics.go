@@ -2,6 +2,7 @@
 package metrics
 
 import (
+	"cmp"
 	"net/http"
 	"strconv"
 	"strings"
@@ -223,6 +224,8 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		float64(s.Evictions))
 	put("caches_starved", "1 if other keys leave the caches almost no capacity.", boolValue(s.CachesStarved))
 
+	put("clock_offset_seconds", "How far this node's clock is ahead of the other voters' clocks. 0 if they are unknown.",
+		*cmp.Or(s.ClockOffset, new(0.0)))
 	put("disk_free_bytes", "Free space on the disk that holds the Raft log.", float64(s.DiskFree))
 	put("log_bytes", "Size of the log since the last snapshot.", float64(s.LogBytes))
 	put("shared_memory_bytes", "Shared memory that the table uses.", float64(s.ShmBytes))

@@ -14,9 +14,9 @@ import (
 // store it.
 var wallClockFiles = []string{
 	"client/heartbeat.go",                      // compares the current time with the heartbeat in shared memory
+	"cluster/node_clock.go",                    // reports the time to other members, and stamps commands
 	"cluster/node_featureversion.go",           // derives a new group's first revision from the time
 	"cluster/peer_statusmessage.go",            // stores the time at which a member was added
-	"cluster/propose.go",                       // puts the time of a change into its Raft command
 	"internal/api/metrics/metrics.go",          // exports the expiry times of certificates
 	"internal/install/init.go",                 // derives the generation number of new secrets from the time
 	"internal/postgres/primary/patroni_api.go", // converts a server's start time, as Patroni reports it
