@@ -97,7 +97,7 @@ func (s *leaseSet) set(l *lease) *lease {
 	if old != nil {
 		s.countKey(old, -1)
 		if old.ends != l.ends || old.expiring != l.expiring {
-			s.queue(old.expiring).Delete(old)
+			s.queue(old.expiring).DeleteHint(old, &s.queueHint)
 		}
 	}
 
@@ -134,9 +134,8 @@ func (s *leaseSet) setEnd(l *lease, until instant) {
 	}
 }
 
-// sortExpiring builds the queue of expiring values again, after their ends were modified in place.
-func (s *leaseSet) sortExpiring() {
-	all := s.expiring.Items()
+// replaceExpiring builds the queue of expiring values again, after their ends were modified in place.
+func (s *leaseSet) replaceExpiring(all []*lease) {
 	slices.SortFunc(all, func(a, b *lease) int { return cmp.Or(cmp.Compare(a.ends, b.ends), cmp.Compare(a.id, b.id)) })
 	s.expiring.Clear()
 	for _, l := range all {
@@ -171,10 +170,12 @@ func (s *leaseSet) attach(id uint64, key []byte) {
 	}
 }
 
+func byLease(a, b leasedKey) int { return cmp.Compare(a.lease, b.lease) }
+
 // attachAll is like attach, but adds many keys in one pass. It modifies the leases in place, so s must not be shared
 // yet.
 func (s *leaseSet) attachAll(keys []leasedKey) {
-	slices.SortFunc(keys, func(a, b leasedKey) int { return cmp.Compare(a.lease, b.lease) })
+	slices.SortFunc(keys, byLease)
 	for l := range s.byID.Scan {
 		for ; len(keys) > 0 && keys[0].lease <= l.id; keys = keys[1:] {
 			switch k := keys[0]; {
