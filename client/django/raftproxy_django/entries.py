@@ -22,7 +22,7 @@ COMPRESS_ABOVE = 1024  # bytes
 
 
 class Entry(NamedTuple):
-    deadline: int  # milliseconds since 1970. Expiry can be late, so the ttl of a key only cleans up.
+    deadline: int  # milliseconds since 1970. It is exact; a key can outlast its ttl by two seconds.
     data: str  # a pickle in base64
 
     @property

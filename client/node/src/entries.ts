@@ -12,7 +12,7 @@ const SHORTEST_TTL = 2000
 export const LONGEST_TTL = 366 * 86_400_000
 
 export interface Entry {
-  /** Milliseconds since 1970. Expiry can be late, so the ttl of a key only cleans up. */
+  /** Milliseconds since 1970. It is exact, whereas a key can outlast its ttl by two seconds. */
   deadline: number
   /** JSON, which has no NUL. */
   data: string

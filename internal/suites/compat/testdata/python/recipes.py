@@ -355,9 +355,11 @@ def remaining_ttl():
     client.run("Counters and rate limits")
     [[(remaining,)]] = client.run(heading)
     elapsed = ask("SELECT clock_timestamp()") - before
-    assert 60 - elapsed.total_seconds() <= remaining.total_seconds() <= 60, (remaining, elapsed)
+    assert 60 - elapsed.total_seconds() <= remaining <= 60, (remaining, elapsed)
 
-    at_fixed_time = BLOCKS[heading, 0][0].replace("statement_timestamp()", f"timestamptz '{before}'")
+    # In microseconds, because a restart of the window may change less than a second.
+    in_microseconds = BLOCKS[heading, 0][0].replace("epoch", "microseconds")
+    at_fixed_time = in_microseconds.replace("statement_timestamp()", f"timestamptz '{before}'")
     first = ask(at_fixed_time)
     same(client.run("Counters and rate limits"), [[(2,)]])
     same(ask(at_fixed_time), first)
