@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -348,5 +349,30 @@ func TestShortNotes(t *testing.T) {
 	}
 	if got := strings.TrimSpace(runC(t, compileC(t), "expiry", path)); got != hidesNothing {
 		t.Errorf("C finds %q, want %q", got, hidesNothing)
+	}
+}
+
+// The table is sized for no keys, so it grows while it is loaded, which changes the order of its records.
+func TestReplaceExpiring(t *testing.T) {
+	w := create(t, smallOptions(t))
+	const keys = 1000
+	deadline := func(number int64) int64 { return number % 3 * (number + day) }
+
+	var loaded int64
+	next := func() (Entry, error) {
+		loaded++
+		if loaded > keys {
+			return Entry{}, io.EOF
+		}
+		return Entry{Key: fmt.Append(nil, loaded), Value: make([]byte, 100), Note: Note{Expires: loaded}}, nil
+	}
+	if err := w.ReplaceExpiring(1, 1, 0, 0, nil, next, deadline); err != nil {
+		t.Fatal(err)
+	}
+
+	for number := int64(1); number <= keys; number++ {
+		if e, ok := w.Get(fmt.Append(nil, number)); !ok || e.Expires != deadline(number) {
+			t.Fatalf("key %d: got the expiry %d, %t, want %d", number, e.Expires, ok, deadline(number))
+		}
 	}
 }
