@@ -3,9 +3,12 @@ package cluster
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
+	"time"
 
 	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/cluster/internal/state"
@@ -197,6 +200,42 @@ func (t *table) admitExpiring(ctx context.Context, changes []change.Change) (siz
 			return 0, footprint{}, t.proposer.errNotProposed(whyEnded(ctx))
 		}
 	}
+}
+
+// checkExpiring returns an error if the expiring values among the writes of a transaction do not fit into one command.
+// Like ChangeAll, it waits for an eviction. It reserves no space, because the transaction may stay open for any time.
+func (t *table) checkExpiring(ctx context.Context, writes []change.Pair) *Error {
+	values := lastExpiring(writes)
+	for waited := time.Duration(0); len(values) > 0; {
+		size, _, refused := t.fittingExpiring(values, footprint{})
+		if size == len(values) {
+			break
+		}
+		if refused == nil {
+			refused = errExpiringOverBudget(t.capacity.fullest())
+		}
+		if t.evictor.awaitEviction(ctx, &values[size], refused, &waited) {
+			continue
+		}
+		if cause := whyEnded(ctx); errors.Is(cause, context.Canceled) {
+			return errCancelled(cause)
+		}
+		return t.evictor.markEvictable(&values[size], refused)
+	}
+	return nil
+}
+
+// lastExpiring returns the last expiring value that is written to each key, so that a row trigger's key counts once.
+func lastExpiring(writes []change.Pair) (values []change.Change) {
+	seen := map[string]bool{}
+	for _, w := range slices.Backward(writes) {
+		if set := w.Set(); set.Expires() && !seen[string(w.Key)] {
+			seen[string(w.Key)] = true
+			values = append(values, set)
+		}
+	}
+	slices.Reverse(values)
+	return values
 }
 
 // fitLater reports whether all changes are sets that would fit into one command once the values in flight are gone. It

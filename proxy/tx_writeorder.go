@@ -24,8 +24,10 @@ type writeOrder struct {
 	replaced map[string]int // for each key, the number of the proxy's writes before its last write in the extension
 }
 
-// mentionsOnCommit reports whether a query string may call raftable_on_commit().
-func mentionsOnCommit(text []byte) bool { return containsFold(text, "raftable_on_commit") }
+// mentionsOnCommit reports whether a query string may call a function that writes at commit.
+func mentionsOnCommit(text []byte) bool {
+	return containsFold(text, "raftable_on_commit") || containsFold(text, "raftable_expiring_on_commit")
+}
 
 // mayLeaveOnCommit reports whether the query string may still contain a call of raftable_on_commit() when it reaches
 // the server.

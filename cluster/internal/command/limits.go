@@ -3,7 +3,6 @@ package command
 import (
 	"cmp"
 	"math"
-	"time"
 )
 
 // Limits are the limits of the whole group. Entries of the log set them, and members check them when they apply
@@ -62,9 +61,3 @@ func (l Limits) With(name string, value uint64) (Limits, bool) {
 	}
 	return l, true
 }
-
-// Limits for the duration of a lease.
-const (
-	MinLease = 2 * time.Second
-	MaxLease = 366 * 24 * time.Hour
-)

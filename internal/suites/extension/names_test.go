@@ -40,22 +40,23 @@ func sources(t *testing.T, pattern string) string {
 func TestListsOfFunctions(t *testing.T) {
 	all := sqlrewrite.WritingFunctions()
 	locks := slices.DeleteFunc(slices.Clone(all), func(name string) bool { return !isLock(name) })
-	const plain, onCommit = "raftable", "raftable_on_commit"
+	onCommit := []string{"raftable_on_commit", "raftable_expiring_on_commit"}
+	plainOrOnCommit := append([]string{"raftable"}, onCommit...)
 
 	for _, list := range []struct {
 		files, before, after string // the files must contain before+name+after for each name
 		names, except        []string
 	}{
 		{"extension/*.sql", "CREATE FUNCTION ", "(", all, nil},
-		{"cmd/raftproxy/companion.sql", "CREATE OR REPLACE FUNCTION ", "(", writes(), []string{onCommit}},
+		{"cmd/raftproxy/companion.sql", "CREATE OR REPLACE FUNCTION ", "(", writes(), onCommit},
 		// companion.sql also has a list of the functions that copy the privileges of an older function when they are
 		// created. That list must be complete too.
-		{"cmd/raftproxy/companion.sql", "\t('", "(", writes(), []string{plain, onCommit}},
-		{"client/functions.go", `t.function(ctx, "`, `"`, writes(), []string{plain, onCommit}},
+		{"cmd/raftproxy/companion.sql", "\t('", "(", writes(), plainOrOnCommit},
+		{"client/functions.go", `t.function(ctx, "`, `"`, writes(), plainOrOnCommit},
 		{"capi/calls.c", `"`, `",`, locks, nil},
 		{"capi/calls.c", `"`, `_checked",`, locks, nil},
-		{"capi/raftable.h", " ", "", all, []string{onCommit}},
-		{"capi/raftable.3", ".TP\n.BR ", " ", all, []string{plain, onCommit}},
+		{"capi/raftable.h", " ", "", all, onCommit},
+		{"capi/raftable.3", ".TP\n.BR ", " ", all, plainOrOnCommit},
 		{"internal/suites/extension/agree_test.go", `{"`, "(%s)", all, nil},
 		{"internal/suites/extension/writers_test.go", `PERFORM `, "(", all, nil},
 	} {

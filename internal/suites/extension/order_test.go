@@ -42,6 +42,7 @@ func testWriteOrder(t *testing.T, n *group.Node) {
 		{"second", []string{"BEGIN", lock, first, second, "COMMIT"}},
 		{"second other", []string{"BEGIN", lock, first, other, second, "COMMIT"}},
 		{"second", []string{first, second}},
+		{"second", []string{first, "SELECT count(raftable_expiring_on_commit('#é', 'second', '1h'))"}},
 		{"third", []string{"BEGIN", first, second, third, "COMMIT"}},
 		{"second", []string{"BEGIN", first, second, third, second, "COMMIT"}},
 		{"first", []string{"BEGIN", first, "SAVEPOINT s", second, "ROLLBACK TO s", "COMMIT"}},

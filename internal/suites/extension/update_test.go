@@ -45,8 +45,8 @@ func testRoleAfterUpdate(t *testing.T, url string) {
 		DROP EVENT TRIGGER depend`)
 	const grantable = "SELECT count(*) FROM pg_proc " +
 		"WHERE proname ~ '^raftable_' AND has_function_privilege('granter', oid, 'EXECUTE WITH GRANT OPTION')"
-	if got := ask(t, url, grantable); got != "7" {
-		t.Errorf("the role may grant %s of the 7 new functions that write", got)
+	if got := ask(t, url, grantable); got != "8" {
+		t.Errorf("the role may grant %s of the 8 new functions that write", got)
 	}
 	ask(t, url, "BEGIN; DROP OWNED BY granter; DROP ROLE granter; ROLLBACK")
 

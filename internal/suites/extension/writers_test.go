@@ -61,6 +61,7 @@ func testAccessRules(t *testing.T, n *group.Node) {
 			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"free": "v", "guarded/k": "v"}'); END $$`},
 			{`DO $$ BEGIN PERFORM raftable_cas_all('{}', '{"apart/k": "v", "guarded/k": "v"}'); END $$`},
 			{"DO $$ BEGIN PERFORM raftable_expiring('guarded/e', 'v', '1h'); END $$"},
+			{"DO $$ BEGIN PERFORM raftable_expiring_on_commit('guarded/e', 'v', '1h'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_cas('guarded/e', 'a', 'b', '1h'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_try_lock('guarded/l'); END $$"},
 			{"DO $$ BEGIN PERFORM raftable_add('guarded/n', 1); END $$"},
