@@ -202,40 +202,54 @@ func (t *table) admitExpiring(ctx context.Context, changes []change.Change) (siz
 	}
 }
 
-// checkExpiring returns an error if the expiring values among the writes of a transaction do not fit into one command.
-// Like ChangeAll, it waits for an eviction. It reserves no space, because the transaction may stay open for any time.
+// checkExpiring returns an error if the expiring values among the writes of a transaction exceed their share. Like
+// ChangeAll, it waits for an eviction. It reserves no space, because the transaction may stay open for any time.
 func (t *table) checkExpiring(ctx context.Context, writes []change.Pair) *Error {
-	values := lastExpiring(writes)
-	for waited := time.Duration(0); len(values) > 0; {
-		size, _, refused := t.fittingExpiring(values, footprint{})
-		if size == len(values) {
-			break
-		}
+	var waited time.Duration
+	for {
+		c, refused := t.firstOverBudget(writes)
 		if refused == nil {
-			refused = errExpiringOverBudget(t.capacity.fullest())
+			return nil
 		}
-		if t.evictor.awaitEviction(ctx, &values[size], refused, &waited) {
+		if t.evictor.awaitEviction(ctx, &c, refused, &waited) {
 			continue
 		}
 		if cause := whyEnded(ctx); errors.Is(cause, context.Canceled) {
 			return errCancelled(cause)
 		}
-		return t.evictor.markEvictable(&values[size], refused)
+		return t.evictor.markEvictable(&c, refused)
 	}
-	return nil
 }
 
-// lastExpiring returns the last expiring value that is written to each key, so that a row trigger's key counts once.
-func lastExpiring(writes []change.Pair) (values []change.Change) {
-	seen := map[string]bool{}
-	for _, w := range slices.Backward(writes) {
-		if set := w.Set(); set.Expires() && !seen[string(w.Key)] {
-			seen[string(w.Key)] = true
-			values = append(values, set)
+// firstOverBudget returns the first expiring value among writes that does not fit, and the reason.
+func (t *table) firstOverBudget(writes []change.Pair) (change.Change, *Error) {
+	if !slices.ContainsFunc(writes, func(w change.Pair) bool { return w.TTL != 0 }) {
+		return change.Change{}, nil
+	}
+	quota, memory, shared := t.capacity.budgets()
+	caches := prefixesOf(t.evictor.cacheRecords())
+
+	var growth footprint
+	counted := map[string]footprint{} // a row trigger may write the same key many times
+	for _, w := range writes {
+		c := w.Set()
+		if !t.growsExpiring(&c, false) {
+			continue
+		}
+		one := footprintOf(&c)
+		growth = growth.plus(one).minus(counted[string(c.Key)])
+		counted[string(c.Key)] = one
+
+		for _, b := range [...]budget{quota, memory, shared} {
+			if refused := caches.refuseCached(b, &c, growth); refused != nil {
+				return c, refused
+			}
+			if !b.allows(b.reserve(footprint{}, &c), growth) {
+				return c, errExpiringOverBudget(b)
+			}
 		}
 	}
-	slices.Reverse(values)
-	return values
+	return change.Change{}, nil
 }
 
 // fitLater reports whether all changes are sets that would fit into one command once the values in flight are gone. It
