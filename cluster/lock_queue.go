@@ -189,7 +189,7 @@ func (l *nodeLocks) first(name string, id uint64) (first state.KeyValue, created
 // inCycle reports whether a holder has completed a deadlock cycle. since is the revision at which this holder began to
 // wait. inCycle ignores waits that began later, so only the last holder to join a cycle fails.
 func (l *nodeLocks) inCycle(id, since uint64) bool {
-	all := l.fsm.Range(command.SpaceLocks, nil, []byte(command.NoEnd))
+	all := l.fsm.Range(command.SpaceLocks, nil, []byte(ticketPath))
 
 	places := 0
 	suffix := []byte(keyIn("", id))

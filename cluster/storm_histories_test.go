@@ -158,7 +158,8 @@ func (l *turns) begin(t *testing.T, n *Node, id, token uint64) {
 // faults. The test also checks that a lock never has two holders, that the KV's transactions, leases and changes are
 // correct, and that writes resume within resumeLimit. The histories begin with each kind of fault in turn, so a run
 // covers all kinds. In about every fourth history, round trips take up to 40 ms. In every second history, a minority of
-// the clocks is wrong at times, and values must still never expire early.
+// the clocks is wrong at times, and values must still never expire early. Clients also mirror rows at commit; see
+// mirrors.check.
 //
 // A seed determines the faults, the operations and the delays of the network. It does not determine the order in which
 // goroutines run, or the election timeouts, so a failure may not recur at once. To reproduce one, set TEST_SEED to the
@@ -188,6 +189,9 @@ func TestHistories(t *testing.T) {
 				s.wg.Go(func() { s.watch(rand.New(rand.NewPCG(seed, 401))) })
 				deadlines := rand.New(rand.NewPCG(seed, 402))
 				s.wg.Go(func() { s.checkDeadlines(deadlines, deadlines.IntN(2) == 0) })
+				for i := range 3 {
+					s.wg.Go(func() { s.mirrors.run(s.clients, i, rand.New(rand.NewPCG(seed, 500+uint64(i)))) })
+				}
 
 				if s.rnd.IntN(4) == 0 {
 					s.links = s.distances(20 * time.Millisecond)
@@ -196,6 +200,7 @@ func TestHistories(t *testing.T) {
 
 				s.run(drawn[seed%uint64(len(drawn))], drawn, perGroup)
 				transactions.check(t)
+				s.mirrors.check(s)
 				poll(t, "the last value with a ttl expires", func() error {
 					if value, found := listed(s.member(s.any()))[briefKey]; found {
 						return fmt.Errorf("%s is still %q", briefKey, value)

@@ -89,7 +89,7 @@ func (p *program) withoutTransactionControl(yield func(start, end int) bool) {
 func (b *batch) checkSplit() error {
 	up := b.h.up
 	switch {
-	case b.parserAccepts():
+	case b.prog.checksItself || b.parserAccepts():
 		return nil
 	case b.h.s.txFailed():
 		return b.probe(sqlstate.InFailedSQLTransaction)

@@ -92,8 +92,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 }
 
 // awaitTransactions waits up to lockGrace for the aborted sessions to end. After commitGrace, it cancels any running
-// commit of a transaction with locks, because the commit would otherwise outlast the locks. When lockGrace has passed,
-// it cancels any statement that is still running ahead of an already sent commit of writes.
+// commit of a transaction with locks, because the commit would otherwise outlast the locks.
 func (s *Server) awaitTransactions(done <-chan struct{}) {
 	late := time.AfterFunc(commitGrace, func() {
 		for _, sess := range s.allSessions() {
@@ -109,8 +108,5 @@ func (s *Server) awaitTransactions(done <-chan struct{}) {
 	select {
 	case <-done:
 	case <-time.After(lockGrace):
-		for _, sess := range s.allSessions() {
-			sess.Do(func() { sess.cancel.stopBeforeCommit("the node is stopping") })
-		}
 	}
 }

@@ -208,6 +208,9 @@ func (s twins) compare(t *testing.T, requests ...txRequest) {
 		if diff := cmp.Diff(want[i], slices.Concat(normalized(said), s.rows(), s.keys())); diff != "" {
 			t.Fatalf("after\n%sresponses, rows or keys differ (-PostgreSQL +proxy):\n%s", sent, diff)
 		}
+		if n := s.table.Tickets(); n != 0 {
+			t.Fatalf("after\n%s%d tickets remain", sent, n)
+		}
 		if slices.Contains(said, "Z I") && len(s.table.holders()) > 0 {
 			t.Fatalf("after\n%sa lock outlasts its transaction", sent)
 		}

@@ -74,6 +74,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost the raftable writes of committed transactions"
           runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-at-commit-are-overdue-or-lost
+      - alert: RaftproxyCommitOvertaken
+        expr: increase(raftproxy_commits_taken_over_total[1h]) + increase(raftproxy_commits_late_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has logged keys that may differ from their rows"
+          runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#keys-may-differ-from-their-rows
       - alert: RaftproxyWritesRefused
         expr: increase(raftproxy_refused_writes_total[5m]) > 0
         labels: {severity: critical}

@@ -26,6 +26,10 @@ tests:
         values: 1x4 0x10
       - series: raftproxy_commits_lost_total{instance="a"}
         values: 0x4 1x10
+      - series: raftproxy_commits_taken_over_total{instance="a"}
+        values: 0x4 1x10
+      - series: raftproxy_commits_late_total{instance="a"}
+        values: 0x14
       - series: raftproxy_refused_writes_total{instance="a"}
         values: 0x4 27x20
       - series: raftproxy_caches_starved{instance="a"}
@@ -67,6 +71,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations: {summary: a has lost the raftable writes of committed transactions, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#writes-at-commit-are-overdue-or-lost}
+      - {eval_time: 2m, alertname: RaftproxyCommitOvertaken, exp_alerts: []}
+      - eval_time: 4m
+        alertname: RaftproxyCommitOvertaken
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations: {summary: a has logged keys that may differ from their rows, runbook_url: https://github.com/raftproxy/raftproxy/blob/main/docs/runbooks.md#keys-may-differ-from-their-rows}
       - {eval_time: 2m, alertname: RaftproxyDown, exp_alerts: []}
       - eval_time: 4m
         alertname: RaftproxyDown

@@ -7,7 +7,7 @@ type Space uint64
 // The key spaces.
 const (
 	SpaceTable   Space = iota // raftable(), in shared memory
-	SpaceLocks                // the queues of locks
+	SpaceLocks                // the queues of locks, and the tickets of commits
 	SpaceBytes                // keys and values of arbitrary bytes, for interfaces other than SQL
 	SpaceRecords              // the group's own records
 	SpaceCount

@@ -218,6 +218,10 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	put("commits_overdue", "Pending commits whose clients have stopped waiting.", float64(s.OverdueCommits))
 	put("commits_lost_total", "Committed transactions whose raftable_on_commit() writes have failed permanently.",
 		float64(s.LostCommits))
+	put("commits_taken_over_total", "Commits that this node has stopped waiting for, because they were stuck or their "+
+		"node had failed. Their keys may be stale.", float64(s.TakenOverCommits))
+	put("commits_late_total", "Committed transactions whose writes this node has applied after their turn.",
+		float64(s.LateCommits))
 	put("refused_writes_total", "Calls that this node has refused for lack of quota, memory or disk space, "+
 		"over all interfaces.", float64(s.RefusedWrites))
 	put("evictions_total", "Cached values that this node has evicted as the leader. Add up all nodes.",

@@ -236,14 +236,7 @@ func testCommitLimits(t *testing.T, n *group.Node) {
 // testDocumentedTrigger checks that the trigger under "Writes at commit" in docs/extension.md writes its key at commit,
 // and not before.
 func testDocumentedTrigger(t *testing.T, n *group.Node) {
-	text, err := os.ReadFile("../../../docs/extension.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, block, _ := strings.Cut(string(text), "### Writes at commit")
-	_, block, _ = strings.Cut(block, "```sql\n")
-	block, _, _ = strings.Cut(block, "```")
-
+	block := documentedSQL(t, "extension.md", "### Writes at commit")
 	c := connect(t, n)
 	do(t, c, "SET raftable.timeout = '1min'; CREATE TABLE prices (cents int);"+block)
 	do(t, c, "BEGIN; INSERT INTO prices VALUES (1)")
@@ -282,6 +275,10 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 	do(t, terminated.Conn,
 		"BEGIN; INSERT INTO committed VALUES ('terminated'); SELECT raftable_on_commit('wait/terminated', 'v', 600000)")
 	do(t, late.Conn, "BEGIN; SET LOCAL raftable.timeout = '3s'; SELECT raftable_on_commit('wait/late', 'v')")
+	refused := connect(t, n)
+	do(t, refused, "BEGIN; SET LOCAL raftable.timeout = '3s'; INSERT INTO committed VALUES ('refused'); "+
+		"SELECT raftable_on_commit('wait/refused', 'v')")
+	done, resume := holdCommits(t, n, canceled, terminated, late)
 
 	if err := other.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
@@ -289,13 +286,12 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 	defer func() { _ = other.Signal(syscall.SIGCONT) }()
 	awaitStop(t, other)
 
+	resume()
 	interrupt := func(s *session, name, function string) error {
-		done := make(chan error, 1)
-		go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
 		awaitValue(t, c, "SELECT count(*) FROM committed WHERE name = '"+name+"'", "1")
-		stillWaits(t, done)
+		stillWaits(t, done[s])
 		do(t, c, fmt.Sprintf("SELECT %s(%d)", function, s.PgConn().PID()))
-		return <-done
+		return <-done[s]
 	}
 	if err := interrupt(canceled, "canceled", "pg_cancel_backend"); err != nil {
 		t.Error(err)
@@ -309,8 +305,12 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 	_ = interrupt(terminated, "terminated", "pg_terminate_backend") // COMMIT may return before the session ends
 	awaitValue(t, c, backend, "0")
 
-	do(t, late.Conn, "COMMIT")
+	if err := <-done[late]; err != nil {
+		t.Error(err)
+	}
 	late.wantWarning(t, "canceling the wait")
+	wantFailure(t, refused, "COMMIT", "55000")
+	wantValue(t, refused, "SELECT count(*) FROM committed WHERE name = 'refused'", "0")
 	wantFailure(t, c, "SELECT raftable_on_commit('wait/refused', 'v', 100)", "55000")
 	const keys = "SELECT string_agg(key, ' ') FROM raftable() WHERE key LIKE 'wait/%'"
 	wantValue(t, c, keys, "")
@@ -319,6 +319,28 @@ func testCommitWithoutMajority(t *testing.T, n, other *group.Node) {
 		t.Fatal(err)
 	}
 	awaitValue(t, c, keys, "wait/canceled wait/late wait/terminated")
+}
+
+// holdCommits sends COMMIT in each session, and returns when all of them have their tickets. They commit after resume.
+// Until then, they wait for the lock of NOTIFY, whose holder waits for a standby that does not exist.
+func holdCommits(t *testing.T, n *group.Node, sessions ...*session) (done map[*session]chan error, resume func()) {
+	c, holder := connect(t, n), newSession(t, n)
+	do(t, holder.Conn, "SET synchronous_commit = on; BEGIN; SELECT lo_create(0)")
+
+	done = map[*session]chan error{}
+	event := "SyncRep"
+	for _, s := range append([]*session{holder}, sessions...) {
+		do(t, s.Conn, "NOTIFY held")
+		result, pid := make(chan error, 1), s.PgConn().PID()
+		done[s] = result
+		go func() { _, err := s.Exec(t.Context(), "COMMIT"); result <- err }()
+		awaitValue(t, c, fmt.Sprint("SELECT wait_event FROM pg_stat_activity WHERE pid = ", pid), event)
+		event = "object"
+	}
+	return done, func() {
+		do(t, c, fmt.Sprintf("SELECT pg_cancel_backend(%d)", holder.PgConn().PID()))
+		<-done[holder]
+	}
 }
 
 // awaitStop waits until the kernel has suspended a node.
@@ -332,17 +354,25 @@ func awaitStop(t *testing.T, n *group.Node) {
 	t.Fatal("the node is still running")
 }
 
-// testCommitWithoutNode kills the node between raftable_on_commit and COMMIT. The transaction must still commit, with a
-// warning that its key writes have failed.
+// testCommitWithoutNode kills the node during two transactions. The transaction that has its ticket must still commit,
+// with a warning that its key writes have failed. The other transaction must roll back.
 func testCommitWithoutNode(t *testing.T, n *group.Node) {
-	s := newSession(t, n)
+	s, refused := newSession(t, n), connect(t, n)
 	do(t, s.Conn, "BEGIN; CREATE TABLE survivor (); SELECT raftable_on_commit('lost', 'v', 60000)")
+	do(t, refused, "BEGIN; CREATE TABLE refused (); SELECT raftable_on_commit('lost', 'v', 60000)")
+	done, resume := holdCommits(t, n, s)
 	if err := n.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	do(t, s.Conn, "COMMIT")
+
+	resume()
+	if err := <-done[s]; err != nil {
+		t.Error(err)
+	}
 	s.wantWarning(t, "have failed: the node is not running")
 	wantValue(t, s.Conn, "SELECT count(*) FROM survivor", "0")
+	wantFailure(t, refused, "COMMIT", "55000")
+	wantValue(t, refused, "to_regclass('refused')", "")
 }
 
 // testCommitToFullTable lowers the quota between raftable_on_commit and COMMIT, so that the table is full. The
@@ -411,17 +441,17 @@ func testLockOfCanceledCommit(t *testing.T, n, other *group.Node) {
 	do(t, s.Conn, "BEGIN; SELECT raftable_lock('over', 60000); INSERT INTO handed_over DEFAULT VALUES; "+
 		"SELECT raftable_on_commit('over', 'v', 600000)")
 
+	done, resume := holdCommits(t, n, s)
 	if err := other.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = other.Signal(syscall.SIGCONT) }()
 	awaitStop(t, other)
 
-	done := make(chan error, 1)
-	go func() { _, err := s.Exec(t.Context(), "COMMIT"); done <- err }()
+	resume()
 	awaitValue(t, c, "SELECT count(*) FROM handed_over", "1")
 	do(t, c, fmt.Sprintf("SELECT pg_cancel_backend(%d)", s.PgConn().PID()))
-	if err := <-done; err != nil {
+	if err := <-done[s]; err != nil {
 		t.Error(err)
 	}
 	s.wantWarning(t, "canceling the wait")

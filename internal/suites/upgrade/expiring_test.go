@@ -16,8 +16,8 @@ import (
 	"github.com/raftproxy/raftproxy/internal/testing/program"
 )
 
-// TestExpiringValuesWithRelease checks that expiring values and try-locks work through the only upgraded node of a
-// group whose leader runs the last release. That release must also be able to restore the upgraded node's backup.
+// TestExpiringValuesWithRelease checks that expiring values, try-locks and tickets work through the only upgraded node
+// of a group whose leader runs the last release. That release must also be able to restore the upgraded node's backup.
 func TestExpiringValuesWithRelease(t *testing.T) {
 	need.CI(t)
 	t.Parallel()
@@ -53,6 +53,7 @@ func TestExpiringValuesWithRelease(t *testing.T) {
 	e2e.WantSameTable(t, g)
 
 	checkTryLock(t, upgraded, old)
+	checkTickets(t, g, upgraded)
 
 	backup := filepath.Join(t.TempDir(), "backup")
 	if r := e2e.Run(t, nil, "backup", backup, "--admin", upgraded.Admin); r.Code != 0 {
@@ -62,6 +63,22 @@ func TestExpiringValuesWithRelease(t *testing.T) {
 	e2e.WaitForOutput(t, restored.URL(), table, lasting)
 	e2e.WaitForOutput(t, restored.URL(),
 		"SELECT string_agg(key, ' ' ORDER BY key) FROM raftable_changes() WHERE token IS NOT NULL", "session webhook")
+}
+
+// checkTickets checks that the release applies the commands of tickets, including those of writes that have to wait.
+func checkTickets(t *testing.T, g *group.Group, upgraded *group.Node) {
+	t.Helper()
+	var done []<-chan error
+	for range 8 {
+		done = append(done, e2e.ConnectTo(t, upgraded.URL()).Start(
+			"SELECT raftable_expiring_on_commit('shared', 'v', '1h'), raftable_on_commit('shared', NULL)"))
+	}
+	for _, result := range done {
+		if err := <-result; err != nil {
+			t.Error(err)
+		}
+	}
+	e2e.WantSameTable(t, g)
 }
 
 // checkTryLock checks that raftable_try_lock on one node and raftable_lock on another exclude each other. Each node has

@@ -24,7 +24,8 @@ def read_blocks():
     """Returns the statements of each SQL block, by the heading of the block and its number under that heading."""
     blocks = {}
     for heading, section in SECTIONS.items():
-        for n, block in enumerate(re.findall(r"(?s)```sql\n(.*?)```", section)):
+        # The extension's suite runs the blocks that need the extension.
+        for n, block in enumerate(re.findall(r"(?s)(?<!with the extension -->\n)```sql\n(.*?)```", section)):
             lines = (line.split("--")[0].strip() for line in block.replace("\n  ", " ").splitlines())
             blocks[heading, n] = [line for line in lines if line]
     return blocks
