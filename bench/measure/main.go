@@ -30,6 +30,7 @@ type benchmark struct {
 
 var benchmarks = []benchmark{
 	{"batches", "a driver's batch of sets, beside one statement", 100, batchFlags, batches},
+	{"commits", "transactions with a write at commit, on separate keys and on one key", 5, commitFlags, commits},
 	{"distant", "common calls with a distant server, beside a direct connection", 200, distantFlags, distant},
 	{"expiring", "values that expire beside plain writes, and a try beside a lock", 9, expiringFlags, expiring},
 	{"failover", "how long sets fail after the leader's process has ended", 20, nil, failover},
