@@ -2,10 +2,9 @@ package cluster
 
 import (
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"fmt"
-	mathrand "math/rand/v2"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -59,14 +58,14 @@ func (m *mirrors) Write(line []byte) (int, error) {
 }
 
 // run runs transactions until the history ends.
-func (m *mirrors) run(c *clients, client int, rnd *mathrand.Rand) {
+func (m *mirrors) run(c *clients, client int, rnd *rand.Rand) {
 	for number := 0; c.ctx.Err() == nil; number++ {
 		m.transact(c, &mirrored{key: fmt.Sprintf("mirror/own/%d/%d", client, number)}, rnd)
 		rest(c.t)
 	}
 }
 
-func (m *mirrors) transact(c *clients, x *mirrored, rnd *mathrand.Rand) {
+func (m *mirrors) transact(c *clients, x *mirrored, rnd *rand.Rand) {
 	rows := rnd.Perm(len(m.rowLocks))[:1+rnd.IntN(2)]
 	slices.Sort(rows)
 	writes := writesOf(x.key, "v")
@@ -80,7 +79,7 @@ func (m *mirrors) transact(c *clients, x *mirrored, rnd *mathrand.Rand) {
 
 	n := c.pick(rnd)
 	ctx, cancel := context.WithTimeout(c.ctx, 2*time.Second)
-	ticket, err := n.Announce(ctx, change.Announcement{Name: rand.Text(), Writes: writes})
+	ticket, err := n.Announce(ctx, change.Announcement{Transaction: x.key, Writes: writes})
 	cancel()
 	commits := err == nil && rnd.IntN(10) > 0
 	m.record(x, rows, commits)
@@ -157,10 +156,10 @@ func (m *mirrors) check(s *storm) {
 			switch {
 			case !found && (x.acknowledged || !(m.takenOver[x.key] || m.lost[x.key])):
 				t.Errorf("%s has committed without its keys; acknowledged: %t", x.key, x.acknowledged)
-			case !found:
+			case !found, m.late[x.key]: // after a takeover, writes are too late; on a stopping node, they are too early
 			case next == 0 || e.Revision < next:
 				next = e.Revision
-			case !m.late[x.key]:
+			default:
 				t.Errorf("%s has set row %d back, without a logged takeover", x.key, row)
 			}
 		}
