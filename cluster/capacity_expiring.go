@@ -323,10 +323,12 @@ func (t *table) releaseExpiring(taken footprint) {
 func errExpiringOverBudget(b budget) *Error {
 	what := fmt.Sprintf("the memory of member %d", b.member)
 	remedy := "add memory to that member"
+	var cause error
 	switch b.code {
 	case CodeQuota:
 		what = fmt.Sprintf("the quota of %d bytes", b.limit)
 		remedy = "raise the quota with raftproxy config set quota"
+		cause = quotaError{LimitQuota, b.limit}
 	case CodeDiskFull:
 		what = fmt.Sprintf("the shared memory of member %d", b.member)
 		remedy = "increase that member's shared memory"
@@ -339,5 +341,6 @@ func errExpiringOverBudget(b budget) *Error {
 		Hint: "Existing counters still count, and existing values can be replaced unless they grow. New keys fit when " +
 			"others expire. To store more, use a shorter ttl, or " + remedy + ". " +
 			"If the values are a cache, let the group evict them with raftproxy cache add PREFIX.",
+		Err: cause,
 	}
 }

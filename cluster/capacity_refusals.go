@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/rs/zerolog"
+
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 )
 
 // refusalTime is how long a refused write remains visible in the node's status. It is also the minimum interval between
@@ -39,7 +41,7 @@ func (r *refusals) note(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.count++
-	r.last = &Error{State: e.State, Message: e.Message, Hint: e.Hint} // the caller may modify e
+	r.last = &Error{State: e.State, Message: e.Message, Hint: e.Hint, Err: e.Err} // the caller may modify e
 	r.lastAt = time.Now()
 }
 
@@ -52,6 +54,15 @@ func (r *refusals) status() (count uint64, recent *Error) {
 		return r.count, nil
 	}
 	return r.count, new(*r.last)
+}
+
+// quotaRaised reports whether a quota has caused the refusal, and that quota is higher in limits.
+func quotaRaised(refusal *Error, limits command.Limits) bool {
+	cause, ok := errors.AsType[quotaError](asError(refusal))
+	if cause.name == LimitKVQuota {
+		return limits.EffectiveKVQuota() > cause.bytes
+	}
+	return ok && limits.Quota > cause.bytes
 }
 
 // report logs the refusals that have occurred since its previous log line. It logs at most once per refusalTime.

@@ -104,6 +104,56 @@ func TestRefusalsAreLogged(t *testing.T) {
 	})
 }
 
+// TestRaisedQuotaEndsRefusal checks that the status drops a refusal when its quota is raised, because its hint could
+// then lower the quota. Other changes of the limits must not hide the refusal.
+func TestRaisedQuotaEndsRefusal(t *testing.T) {
+	t.Parallel()
+	onlySimulated(t, func(t *testing.T, _ *simulation) {
+		n := startGroup(t, 1, nil).nodes[1]
+		key, value := []byte("k"), bytes.Repeat([]byte("v"), 20_000)
+		setLimit := func(name string, size int64) {
+			t.Helper()
+			if err := n.SetLimit(patient(t), name, size, true); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		for _, c := range []struct {
+			what, quota, other string
+			write              func() error
+		}{
+			{"a set", LimitQuota, LimitKVQuota, func() error { return n.Set(patient(t), key, value) }},
+			{"an expiring value", LimitQuota, LimitKVQuota, func() error {
+				_, err := n.ChangeAll(patient(t), []change.Change{{Key: key, Value: value[:9500], TTL: time.Hour}})
+				return err
+			}},
+			{"the KV", LimitKVQuota, LimitQuota, func() error {
+				_, err := n.KV().Commit(patient(t), Txn{Then: []Operation{Put(key, value, 0, false, false)}})
+				return err
+			}},
+		} {
+			setLimit(c.quota, 10_000)
+			refused := c.write()
+			wantCode(t, refused, CodeQuota)
+
+			setLimit(c.other, 512<<20)
+			setLimit(c.quota, 9000)
+			if n.Status().LastRefusal == nil {
+				t.Errorf("%s: the status has no refusal, although its quota was not raised", c.what)
+			}
+
+			setLimit(c.quota, 256<<20)
+			if e := n.Status().LastRefusal; e != nil {
+				t.Errorf("%s: with a raised quota, the status still advises %q", c.what, e.Hint)
+			}
+			n.proposer.refusals.note(refused) // a call can return after the quota has changed
+			if e := n.Status().LastRefusal; e != nil {
+				t.Errorf("%s: after a late refusal, the status advises %q", c.what, e.Hint)
+			}
+		}
+	})
+}
+
 // TestQuotaHint checks that the hints suggest a larger quota than the current one.
 func TestQuotaHint(t *testing.T) {
 	for quota, want := range map[int64]string{100: "1MiB", 1<<20 + 1: "3MiB", 256 << 20: "512MiB", 1 << 30: "2048MiB"} {

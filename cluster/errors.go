@@ -57,8 +57,17 @@ func errValueTooLarge(size int, limit int64) *Error {
 		Hint:    "Use a smaller value, or raise the limit: raftproxy config set max-value-size 16MiB."}
 }
 
+// quotaError is the cause of a refusal by a configurable quota.
+type quotaError struct {
+	name  string // LimitQuota or LimitKVQuota
+	bytes int64  // the quota at the time of the refusal
+}
+
+func (e quotaError) Error() string { return fmt.Sprintf("%s of %d bytes exceeded", e.name, e.bytes) }
+
 func errQuota(quota int64) *Error {
 	return &Error{State: CodeQuota,
+		Err:     quotaError{LimitQuota, quota},
 		Message: fmt.Sprintf("raftable quota of %d bytes exceeded", quota),
 		Detail:  notApplied,
 		Hint:    "Delete keys, or raise the quota: raftproxy config set quota " + largerQuota(quota) + "."}
@@ -73,6 +82,7 @@ func largerQuota(quota int64) string {
 // errKVQuota is like errQuota, for keys of a KV.
 func errKVQuota(quota int64) *Error {
 	e := errQuota(quota)
+	e.Err = quotaError{LimitKVQuota, quota}
 	e.Message = fmt.Sprintf("etcd-quota of %d bytes exceeded", quota)
 	e.Hint = "Delete keys, or raise the quota: raftproxy config set etcd-quota " + largerQuota(quota) + "."
 	return e

@@ -116,7 +116,9 @@ func asStatus(err error) *statusError {
 
 	if e := (*cluster.Error)(nil); errors.As(err, &e) {
 		switch e.State {
-		case cluster.CodeQuota, cluster.CodeNoMemory, cluster.CodeDiskFull:
+		case cluster.CodeQuota:
+			return errNoSpace
+		case cluster.CodeNoMemory, cluster.CodeDiskFull:
 			if e.Err != nil { // a fault of the node, which waits for shared memory; clients should try again
 				return errNoLeader
 			}

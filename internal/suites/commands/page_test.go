@@ -149,23 +149,31 @@ func checkFullTable(t *testing.T, p *browser.Page, n *group.Node) {
 		t.Fatal(err)
 	}
 
-	showsWithQuota := func(quota int64, want string) {
+	// showsWithQuota returns the text of all answers.
+	showsWithQuota := func(quota int64, want string) (text string) {
 		t.Helper()
 		if err := n.Client().SetLimit(t.Context(), cluster.LimitQuota, quota, false); err != nil {
 			t.Fatal(err)
 		}
-		poll.For(t, "the page shows "+want, func() error {
-			if text, err := p.Text("document.querySelector('#write').innerText"); err != nil || !strings.Contains(text, want) {
+		poll.For(t, "the page shows "+want, func() (err error) {
+			text, err = p.Text("document.querySelector('#answers').innerText")
+			if err != nil || !strings.Contains(text, want) {
 				return fmt.Errorf("%q, %v", text, err)
 			}
 			return nil
 		})
+		return text
 	}
 	showsWithQuota(s.Usage+56, "The table has no capacity for new keys")
 	if err := n.Client().Set(t.Context(), "x", []byte("y")); err == nil || !strings.Contains(err.Error(), "quota") {
 		t.Errorf("a set in the full table: got %v, want the quota's error", err)
 	}
-	showsWithQuota(s.Quota, "The table accepts writes.")
+
+	const advice = "config set quota 1MiB"
+	showsWithQuota(s.Usage+56, advice)
+	if text := showsWithQuota(s.Quota, "The table accepts writes."); strings.Contains(text, advice) {
+		t.Errorf("the page advises lowering the raised quota: %q", text)
+	}
 }
 
 // brokenWords is a script that lists the words and addresses that are wrapped onto two lines, although they would fit
