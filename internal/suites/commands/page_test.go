@@ -164,6 +164,16 @@ func checkFullTable(t *testing.T, p *browser.Page, n *group.Node) {
 		})
 		return text
 	}
+	// These quotas are less than 80% used, but too small for a new expiring value, and then for any key of 1 KiB.
+	for _, c := range []struct {
+		free int64
+		want string
+	}{{1200, "no capacity for new expiring values"}, {1000, "no capacity for new keys"}} {
+		if text := showsWithQuota(s.Usage+c.free, c.want); !strings.Contains(text, "% of its quota") {
+			t.Errorf("with %d free bytes, the page has no problem with the quota: %q", c.free, text)
+		}
+	}
+
 	showsWithQuota(s.Usage+56, "The table has no capacity for new keys")
 	if err := n.Client().Set(t.Context(), "x", []byte("y")); err == nil || !strings.Contains(err.Error(), "quota") {
 		t.Errorf("a set in the full table: got %v, want the quota's error", err)
