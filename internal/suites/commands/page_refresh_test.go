@@ -67,11 +67,14 @@ func pageCapacity(p simulatedPage) {
 
 	p.status(func(s *node.Status) { s.ExpiringFault = "expiring values have used up their share" })
 	p.shows("#headline.warn", "the table is full for expiring values")
-	p.shows("#write.warn", "With limits", "no capacity for new expiring values")
+	p.shows("#write.warn", "With limits", "no capacity for new expiring values.")
 
 	p.status(func(s *node.Status) { s.Usage, s.Quota, s.CapacityFault = 2<<20-56, 2<<20, "quota exceeded" })
 	p.shows("#headline.warn", "the table is full")
 	p.shows("#write.warn", "Only to PostgreSQL", "no capacity for new keys")
+
+	p.status(func(s *node.Status) { s.Usage, s.Quota, s.CapacityFault = 1390<<10, 1000<<10, "quota exceeded" })
+	p.shows("#write.warn", "no capacity for new keys.")
 }
 
 // pageStart checks a restart after which the table is unchanged.
