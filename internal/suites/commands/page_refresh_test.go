@@ -50,6 +50,7 @@ func TestStatusPageRefresh(t *testing.T) {
 	}{
 		{"capacity", pageCapacity}, {"start", pageStart}, {"suspended", pageSuspended}, {"late", pageLate},
 		{"selection", pageSelection}, {"prefix", pagePrefix}, {"lists", pageLists}, {"obstacles", pageObstacles},
+		{"selected words", pageSelectedWords},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			page := simulatedPage{t, p}
@@ -154,6 +155,46 @@ func pageSelection(p simulatedPage) {
 	p.equal("document.querySelector('#keys').innerText", "a\tw … all 300 bytes\napp/a\tsecond\napp/b\tvvv … all 202 bytes")
 	p.equal("document.activeElement.pathname", "/v1/keys/app%2Fb")
 	p.equal("getSelection()", "vv")
+}
+
+// pageSelectedWords checks that a selection survives changes elsewhere in its text, and that the text stays current.
+func pageSelectedWords(p simulatedPage) {
+	const size = "5,029 keys, 1.4 MiB of 256 MiB"
+	p.status(func(s *node.Status) { s.Keys, s.Usage = 5029, 1400<<10 })
+	p.selectText("#content", size)
+	p.status(func(s *node.Status) { s.Keys, s.Usage, s.Revision = 5029, 1400<<10, 7 })
+	p.equal("getSelection()", size)
+	p.shows("#content", "revision 7.")
+
+	p.selectText("#content", "256 MiB")
+	p.status(func(s *node.Status) { s.Keys, s.Usage, s.Revision = 10_000, 30<<20, 88 })
+	p.equal("getSelection()", "256 MiB")
+	p.equal("document.querySelector('#content').innerText", "10,000 keys, 30 MiB of 256 MiB (12\u00a0%), revision 88.")
+
+	p.status(func(s *node.Status) { s.Problems = []string{"Down. Start a:1 without delay."} })
+	p.selectText("#problems", "delay")
+	p.status(func(s *node.Status) { s.Problems = []string{"Down. Start b:1 and a:1 without delay."} })
+	p.equal("getSelection()", "delay")
+
+	for _, holder := range []string{"a client at 10.0.0.8:%d", "job %d"} {
+		wait := func(pids ...int) {
+			var waiters []string
+			for _, pid := range pids {
+				waiters = append(waiters, fmt.Sprintf(`{holder: %q, node: 2, backend_pid: %d}`, fmt.Sprintf(holder, pid+10), pid))
+			}
+			p.eval("sim.responses['/v1/locks'].locks[0].waiters = [" + strings.Join(waiters, ",") + "]")
+			p.wait(2)
+		}
+
+		wait(802)
+		p.selectText("#locks", "802")
+		for _, pids := range [][]int{{802, 803}, {801, 802, 803}, {802, 803, 804}, {802}} {
+			wait(pids...)
+			p.equal("getSelection()", "802")
+			p.equal(`document.querySelector('#locks').innerText.match(/80\d(?=\)$)/gm).join(' ')`,
+				strings.Trim(fmt.Sprint(pids), "[]"))
+		}
+	}
 }
 
 // pagePrefix checks a typing error on a slow connection, and that the prefix survives navigation.
@@ -303,6 +344,17 @@ func (p simulatedPage) enter(prefix string) {
 	if err := p.page.Type(prefix); err != nil {
 		p.Fatal(err)
 	}
+}
+
+// selectText selects a part of a text node in the element that matches a selector.
+func (p simulatedPage) selectText(selector, text string) {
+	p.Helper()
+	p.eval(fmt.Sprintf(`((root, text) => {
+		const texts = document.createTreeWalker(root, NodeFilter.SHOW_TEXT)
+		while (!texts.nextNode().data.includes(text));
+		const node = texts.currentNode, start = node.data.indexOf(text)
+		getSelection().setBaseAndExtent(node, start, node, start + text.length)
+	})(document.querySelector(%q), %q)`, selector, text))
 }
 
 func (p simulatedPage) equal(expression, want string) {
