@@ -3,9 +3,11 @@ package commands
 import (
 	"encoding/json"
 	"fmt"
+	"math"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -50,7 +52,7 @@ func TestStatusPageRefresh(t *testing.T) {
 	}{
 		{"capacity", pageCapacity}, {"start", pageStart}, {"suspended", pageSuspended}, {"late", pageLate},
 		{"selection", pageSelection}, {"prefix", pagePrefix}, {"lists", pageLists}, {"obstacles", pageObstacles},
-		{"selected words", pageSelectedWords},
+		{"selected words", pageSelectedWords}, {"search box", pageSearchBox},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			page := simulatedPage{t, p}
@@ -195,6 +197,62 @@ func pageSelectedWords(p simulatedPage) {
 				strings.Trim(fmt.Sprint(pids), "[]"))
 		}
 	}
+}
+
+// pageSearchBox checks that the focused search box stays in place when the content above it changes, and that the page
+// does not follow a box that is outside the window.
+func pageSearchBox(p simulatedPage) {
+	const box = "document.querySelector('#prefix')"
+	top := func() float64 {
+		pixels, err := strconv.ParseFloat(p.eval(box+".getBoundingClientRect().top"), 64)
+		if err != nil {
+			p.Fatal(err)
+		}
+		return pixels
+	}
+	addLocks := func() {
+		p.eval(`(locks => { for (let i = 0; i < 5; i++) locks.push({name: 'job' + locks.length, holder: 'a', ` +
+			`age_seconds: 1}) })(sim.responses['/v1/locks'].locks)`)
+	}
+
+	// With any font, the box must fit into the window, and the page must be long enough to scroll.
+	p.eval("document.querySelector('#picture').hidden = true")
+	p.eval("document.querySelector('main').style.paddingBottom = '100vh'")
+
+	// The first change happens at the top of the page, where browsers apply no scroll anchoring of their own.
+	p.respond("/v1/locks", "{locks: []}")
+	p.wait(2)
+	p.enter("app/")
+	p.eval("scrollTo(0, 0)")
+	p.equal(box+".getBoundingClientRect().bottom < innerHeight", "true")
+	want := top()
+	for _, c := range []struct {
+		what   string
+		change func()
+	}{
+		{"five locks", addLocks},
+		{"five more locks", addLocks},
+		{"outdated locks", func() { p.eval("sim.responses['/v1/locks'].may_be_outdated = true") }},
+		{"a cache", func() { p.respond("/v1/caches", `{caches: [{prefix: 'c/', keys: 1, bytes: 1}]}`) }},
+		{"problems", func() { p.status(func(s *node.Status) { s.Problems = []string{"One.", "Two."} }) }},
+		{"an error of the locks", func() { p.respond("/v1/locks", pageError) }},
+		{"an error of the caches", func() { p.respond("/v1/caches", pageError) }},
+		{"an error of the status", func() { p.respond("/v1/status", pageError) }},
+	} {
+		c.change()
+		p.wait(2)
+		got := top()
+		if math.Abs(got-want) > 2 { // scroll positions are rounded
+			p.Errorf("after %s, the box has moved from %.0f to %.0f pixels", c.what, want, got)
+		}
+		want = got
+	}
+
+	p.respond("/v1/locks", pageLocks)
+	p.eval("document.querySelector('main').style.paddingTop = '100vh', scrollTo(0, 0)")
+	addLocks()
+	p.wait(2)
+	p.equal("scrollY", "0")
 }
 
 // pagePrefix checks a typing error on a slow connection, and that the prefix survives navigation.
