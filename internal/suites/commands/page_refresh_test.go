@@ -52,7 +52,7 @@ func TestStatusPageRefresh(t *testing.T) {
 	}{
 		{"capacity", pageCapacity}, {"start", pageStart}, {"suspended", pageSuspended}, {"late", pageLate},
 		{"selection", pageSelection}, {"prefix", pagePrefix}, {"lists", pageLists}, {"obstacles", pageObstacles},
-		{"selected words", pageSelectedWords}, {"search box", pageSearchBox},
+		{"selected words", pageSelectedWords}, {"search box", pageSearchBox}, {"banner", pageBanner},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			page := simulatedPage{t, p}
@@ -253,6 +253,25 @@ func pageSearchBox(p simulatedPage) {
 	addLocks()
 	p.wait(2)
 	p.equal("scrollY", "0")
+}
+
+// pageBanner checks that the banner does not cover the focused link, even if the banner has several lines.
+func pageBanner(p simulatedPage) {
+	p.eval(`sim.responses['/v1/keys'].keys = Array.from({length: 40}, (_, i) => ({key: 'k' + i, value: 'v', size: 300}))`)
+	p.status(func(s *node.Status) { s.Revision++ })
+	p.respond("/v1/status", pageError)
+
+	for _, width := range []int{375, 1280} {
+		if err := p.page.Emulate(width, false); err != nil {
+			p.Fatal(err)
+		}
+		p.wait(2)
+		p.shows("#banner", "may be outdated")
+		p.equal(`(scrollTo(0, 0), Array.from(document.querySelectorAll('#keys a')).filter(link => {
+			link.focus()
+			return link.getBoundingClientRect().bottom <= document.querySelector('#banner').getBoundingClientRect().top
+		}).length)`, "40")
+	}
 }
 
 // pagePrefix checks a typing error on a slow connection, and that the prefix survives navigation.
