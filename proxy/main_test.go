@@ -3,6 +3,7 @@ package proxy
 import (
 	"context"
 	"log"
+	"runtime/debug"
 	"sync"
 	"testing"
 
@@ -12,11 +13,24 @@ import (
 )
 
 func TestMain(m *testing.M) {
+	// A session recovers from a panic, and its test may not notice that it has ended. So a violation also fails the run.
+	var violations sync.Map // by stack trace
+	checkDrained = func(q *responseQueue) {
+		if !q.drained() && !q.closed {
+			violations.Store(string(debug.Stack()), true)
+			panic("a response is pending")
+		}
+	}
+
 	code := m.Run()
 	if sharedServer != nil {
 		if err := sharedServer.Close(); err != nil {
 			log.Fatal(err)
 		}
+	}
+
+	for stack := range violations.Range {
+		log.Fatalf("a function was called while a response was pending:\n%s", stack)
 	}
 
 	if code == 0 {
