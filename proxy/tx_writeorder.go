@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"bytes"
 	"encoding/hex"
 	"slices"
 	"strconv"
@@ -80,13 +79,13 @@ func (w *txWrites) expectsReport(typ byte) bool {
 // takeReport checks whether the body of a NoticeResponse is the extension's report of a written key. If so, it records
 // the report and returns true.
 func (o *writeOrder) takeReport(body []byte) bool {
-	if !bytes.Contains(body, []byte(fromWriteOrder)) {
+	if !sentBy(body, writeOrderRoutine) {
 		return false
 	}
 
 	// The message consists of a number and a key in hex. For example, "2 6b" means that the extension has written the key
 	// "k" after the proxy's first two writes.
-	number, digits, _ := strings.Cut(pgwire.ReadError(body).Message, " ")
+	number, digits, _ := strings.Cut(string(pgwire.Field(body, pgwire.FieldMessage)), " ")
 	earlier, _ := strconv.Atoi(number)
 	if key, err := hex.DecodeString(digits); err == nil && len(o.replaced) < change.MaxWrites {
 		if o.replaced == nil {

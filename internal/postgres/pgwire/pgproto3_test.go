@@ -6,6 +6,7 @@ import (
 	gotoken "go/token"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -72,6 +73,21 @@ func TestUseOfPgproto3(t *testing.T) {
 	}
 }
 
+func TestField(t *testing.T) {
+	for body, want := range map[string]string{
+		"SERROR\x00C42601\x00Mno\x00\x00": "42601",
+		"C42601\x00\x00":                  "42601",
+		"SERROR\x00C426":                  "426",
+		"SERROR\x00MC42601\x00\x00":       "",
+		"SERROR\x00\x00C42601\x00":        "",
+		"":                                "",
+	} {
+		if got := Field([]byte(body), FieldCode); string(got) != want {
+			t.Errorf("Field(%q, FieldCode) = %q, want %q", body, got, want)
+		}
+	}
+}
+
 // FuzzReadError decodes arbitrary bytes as the body of an ErrorResponse.
 func FuzzReadError(f *testing.F) {
 	f.Add([]byte("SERROR\x00C42601\x00Mno\x00P7\x00\x00"))
@@ -79,6 +95,9 @@ func FuzzReadError(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body []byte) {
 		if e := ReadError(body); len(e.State)+len(e.Message)+len(e.Detail)+len(e.Hint) > len(body) {
 			t.Errorf("ReadError(%q) = %+v, want no more text than the body has", body, e)
+		}
+		if code := Field(body, FieldCode); code != nil && !slices.Contains(Fields(body), "C"+string(code)) {
+			t.Errorf("Field(%q, FieldCode) = %q, want one of the fields", body, code)
 		}
 	})
 }
