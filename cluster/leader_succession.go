@@ -83,7 +83,7 @@ type situation struct {
 	others            []candidate
 	voters            int        // includes those that are unreachable
 	request           moveReason // moveRequested or moveStopping, if the leader must go
-	halted            bool       // see Node.cannotEndLeases
+	halted            bool       // see expirer.cannotEndLeases
 	behind            bool       // see Node.farBehind; such a leader cannot confirm its leadership in time to end leases
 	congested         bool       // see progress.congested
 	pinned            bool       // an operator may have chosen the leader

@@ -63,7 +63,7 @@ func (n *Node) steerLeadership(ctx context.Context) {
 		}
 
 		s := p.situation()
-		s.halted = n.cannotEndLeases()
+		s.halted = n.expirer.cannotEndLeases()
 		s.behind = n.farBehind()
 		s.congested = time.Since(resigned) >= p.probation && n.progress.congested()
 		s.mayWaiveProbation = time.Since(waived) >= p.probation
@@ -90,7 +90,7 @@ func (n *Node) steerLeadership(ctx context.Context) {
 		p.transfer(ctx, to, why)
 		sleep(ctx, handOverPause)
 		planned = plannedMove{}
-		if wasAsked := why != moveCongested; wasAsked && n.stillLeads(leader) {
+		if wasAsked := why != moveCongested; wasAsked && n.expirer.stillLeads(leader) {
 			p.beginProbation(to.id) // it has failed to take over
 		}
 	}
