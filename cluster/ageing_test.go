@@ -84,7 +84,8 @@ type ageing struct {
 }
 
 // TestAgeing checks that a group's resource usage stops growing, both between restarts and across them. It does not run
-// in parallel, because it measures the whole process.
+// in parallel, because it measures the whole process. The resources are memory, disk space, mapped files, goroutines
+// and the work of a restart. CI uses lower thresholds.
 func TestAgeing(t *testing.T) {
 	need.CI(t)
 	plan := fullAgeing

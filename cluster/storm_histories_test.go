@@ -161,6 +161,11 @@ func (l *turns) begin(t *testing.T, n *Node, id, token uint64) {
 // the clocks is wrong at times, and values must still never expire early. Clients also mirror rows at commit; see
 // mirrors.check.
 //
+// The faults affect processes, the network, disks, files and the membership. They include power failures that lose
+// unsynced log writes, broken connections, the loss of large packets, slow links, deleted files, and directories that
+// are swapped for older copies. Members also join or restart as learners, and the group shrinks to one voter. Porcupine
+// checks the results for single keys, keys that change together, counters and the KV's transactions.
+//
 // A seed determines the faults, the operations and the delays of the network. It does not determine the order in which
 // goroutines run, or the election timeouts, so a failure may not recur at once. To reproduce one, set TEST_SEED to the
 // name of the failed subtest, and pass -cluster.histories 1 and a high -count.

@@ -78,7 +78,8 @@ func randomDeparture(r *rand.Rand) departure {
 
 // TestRandomDepartures disconnects clients at random moments during a commit, which a trigger or a missing standby
 // delays. As long as PostgreSQL is still committing, the transaction's lock must not be released earlier than
-// commitGrace after the disconnect.
+// commitGrace after the disconnect. Clients close or reset their connections, with and without PgBouncer behind the
+// proxy.
 func TestRandomDepartures(t *testing.T) {
 	need.CI(t)
 	t.Parallel()

@@ -14,7 +14,8 @@ import (
 var txRuns = flag.Int("txruns", 0, "number of sessions in TestRandomTransactions; 0 for the default")
 
 // TestRandomTransactions checks that random sessions have the same responses, rows and keys with and without the proxy.
-// Each subtest can be repeated alone.
+// Each subtest can be repeated alone. The server must also get the client's bytes, in various encodings and for
+// unparsable query strings.
 func TestRandomTransactions(t *testing.T) {
 	t.Parallel()
 	runs := 33

@@ -39,7 +39,8 @@ CREATE PROCEDURE commit_and_fail() LANGUAGE plpgsql AS 'BEGIN COMMIT; PERFORM 1/
 // TestOnCommit checks that raftable_on_commit() follows transactions exactly as pg_notify() does. Each random
 // conversation runs twice: directly on PostgreSQL with pg_notify(), and through the proxy with raftable_on_commit() or
 // with both. Each committed transaction must produce one Raft command with the keys that it notified, and the client
-// must get the same command tags and errors.
+// must get the same command tags and errors. The conversations have savepoints, errors and pipelines, and run on a
+// primary, on a standby and through PgBouncer.
 func TestOnCommit(t *testing.T) {
 	need.CI(t)
 	zerolog.SetGlobalLevel(zerolog.WarnLevel)

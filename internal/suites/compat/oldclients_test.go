@@ -13,7 +13,8 @@ import (
 )
 
 // TestOldClients runs old versions of drivers with TLS. They rely on details of PostgreSQL that the protocol does not
-// promise. For example, most versions of libpq hang if a TLS record has more than 8 KiB.
+// promise. For example, most versions of libpq hang if a TLS record has more than 8 KiB. CI tests libpq 14.5, and the
+// night level adds libpq 9.6, node-postgres 7 and pgx 4.
 func TestOldClients(t *testing.T) {
 	need.CI(t)
 	w := newWorld(t, true)

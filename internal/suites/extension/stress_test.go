@@ -52,7 +52,7 @@ const (
 //   - the backends and the node have kept no locks, descriptors, mappings or memory
 //
 // The group has one member, so a busy machine causes no elections. It can still stall the node. The test detects that,
-// and treats such a phase like one with a suspension.
+// and treats such a phase like one with a suspension. The -extension.stress flag sets its minimum duration.
 func TestStress(t *testing.T) {
 	t.Parallel()
 	need.CI(t)

@@ -114,7 +114,8 @@ var excuses = map[string]*regexp.Regexp{
 const excusedShare = 0.04
 
 // TestValuesInLog fails queries as COPY and EXECUTE, and searches the server's log for a value that they do not name.
-// It also checks that the same statements return the oracle's results when they do not fail.
+// It also checks that the same statements return the oracle's results when they do not fail. The documented exceptions
+// may only make up a limited share of the statements.
 func TestValuesInLog(t *testing.T) {
 	need.CI(t)
 	seed := need.Seed(t)

@@ -21,6 +21,48 @@
 // accept writes there after another server has been promoted. So the program imitates the watchdog device: if Patroni
 // does not write to it in time, all processes of the machine are killed, and started again later.
 //
+// # The whole product
+//
+// TestWholeProduct starts three simulated machines, each with PostgreSQL, Patroni in synchronous_mode_strict, raftproxy
+// and PgBouncer. Their settings come from the code blocks in docs/install.md and docs/pgbouncer.md. Where a setting
+// differs from the manual, settings.go explains why.
+//
+// Clients run all recipes at once, along with ordinary SQL in six encodings. Simulated visitors log in, log out and
+// increment counters in a Django application and an Express application. The stores of both applications are configured
+// with the addresses of all nodes. The nodes start with a build of the commit that is named in
+// internal/suites/upgrade/testdata/release, and are upgraded one by one. Then the test adds 200,000 idle counters to
+// the table, as well as a cache that gets enough writes to cause evictions. The cache's size is 6 MiB, or 32 MiB in
+// runs of ten minutes or more.
+//
+// In each round, the test runs an operator's command, injects one or two faults, or does both. The commands are
+// switchovers, leadership transfers, restarts, backups and membership changes. The faults kill or suspend processes,
+// cut the power, or drop packets. After each round, the cluster must recover, and these rules must hold on each node:
+//
+//   - No two servers accept writes at the same time.
+//   - Every acknowledged row and key exists, with its exact bytes.
+//   - If a key that was set with raftable_on_commit exists, so does the row that the same transaction wrote. The row
+//     may exist without the key only if the client got an error or a warning.
+//   - A lock or lease has one holder at a time, even across databases, and its fencing tokens increase.
+//   - Each counter is at least the sum of the acknowledged additions, and at most the sum of the attempted ones. This
+//     rule also covers the counters of Django's incr and of express-rate-limit.
+//   - In both applications, no acknowledged web login is lost, no logout is undone, and requests succeed again after
+//     the round.
+//   - A local reader never sees a version of the table that is older than one it has already seen, even after a power
+//     failure has cleared the shared memory.
+//   - Watchers receive each change once, unless they are told that they have missed some.
+//   - Each of these symptoms must be explained by an injected fault: a session that ends, a timeout, a warning at
+//     commit, or a write stall of more than 10 seconds. For example, the loss of one node explains timeouts on the
+//     other machines, but does not explain any other symptom on those machines.
+//
+// excuses.go defines which fault explains which symptom, and sets the time limits for operators' commands and for the
+// recovery after a round. If the computer that runs the test stalls, or its disk does, the stall counts as a fault, and
+// the test runs longer to make up for it. A lack of CPU time does not count as a fault, so run the test on an idle
+// machine.
+//
+// On every change, CI runs the test for at least two minutes, and continues until a failover has discarded at least one
+// commit that was waiting for a standby. The test uses Patroni from Debian 13, which "make setup" unpacks, because
+// Debian 12's version can lose rows; see docs/install.md. A seed fixes the faults and commands, but not their timing.
+//
 // # Scenarios
 //
 // Each scenario has its own three machines, with the manual's settings and a client on each. Patroni's store is
