@@ -103,7 +103,8 @@ func startDistantGroup(ctx context.Context, t *trial) (*group.Group, error) {
 	}
 
 	server := pgtest.Options{Config: []string{"max_connections = 100", "fsync = on", "synchronous_commit = on"}}
-	g, err := t.start(ctx, group.Options{Nodes: 3, OneServer: true, Plain: true, Postgres: server, Args: behindRelay})
+	options := group.Options{Nodes: 3, OneServer: true, Plain: !memberTLS, Postgres: server, Args: behindRelay}
+	g, err := t.start(ctx, options)
 	if relayErr != nil {
 		return nil, relayErr
 	}

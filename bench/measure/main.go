@@ -44,6 +44,7 @@ var benchmarks = []benchmark{
 	{"session", "requests that change one session of Express; run it in a checkout", 1, sessionFlags, busySession},
 	{"steady", "the slowest calls of a site with a full table, beside a durable Redis", 3, steadyFlags, steady},
 	{"stores", "Express and Django in production, beside Redis and a table; run it in a checkout", 5, storeFlags, stores},
+	{"writes", "concurrent writes, and other calls beside them, compared with other builds", 11, writeFlags, writes},
 }
 
 func main() {

@@ -54,12 +54,17 @@ func rate(clients int, call func(client int) error) (float64, error) {
 	return float64(calls.Load()) / time.Since(began).Seconds(), err
 }
 
-// medianRates returns the median rate of each call. The calls take turns, after one turn that does not count.
+// medianRates returns the median rate of each call.
 func medianRates(rounds, clients int, calls ...func(client int) error) ([]float64, error) {
-	rates := make([][]float64, len(calls))
+	return medianTurns(rounds, len(calls), func(i int) (float64, error) { return rate(clients, calls[i]) })
+}
+
+// medianTurns returns the median rate of n candidates. They take turns, after one turn that does not count.
+func medianTurns(rounds, n int, turn func(candidate int) (float64, error)) ([]float64, error) {
+	rates := make([][]float64, n)
 	for range 1 + rounds {
-		for i, call := range calls {
-			one, err := rate(clients, call)
+		for i := range n {
+			one, err := turn(i)
 			if err != nil {
 				return nil, err
 			}
