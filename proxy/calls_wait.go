@@ -272,6 +272,8 @@ func (w *wait) queryTimeout() error {
 	err := w.up.flush()
 	if inTransaction := w.s.txOpen() || w.up.unsynced || w.s.pending.open; err == nil && inTransaction {
 		w.inTransaction = rows
+	} else {
+		rows.outlasts = true
 	}
 	return err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"log"
 	"runtime/debug"
+	"slices"
 	"sync"
 	"testing"
 
@@ -16,7 +17,10 @@ func TestMain(m *testing.M) {
 	// A session recovers from a panic, and its test may not notice that it has ended. So a violation also fails the run.
 	var violations sync.Map // by stack trace
 	checkDrained = func(q *responseQueue) {
-		if !q.drained() && !q.closed {
+		counts := func(p pendingResponse) bool {
+			return p.entry != keepaliveSync && (p.reply == nil || p.reply.rows == nil || !p.reply.rows.outlasts)
+		}
+		if pending := q.delivering || slices.ContainsFunc(q.entries[q.head:], counts); pending && !q.closed {
 			violations.Store(string(debug.Stack()), true)
 			panic("a response is pending")
 		}
