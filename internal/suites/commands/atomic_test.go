@@ -100,13 +100,30 @@ func TestDrainWaitsForOverdueWrites(t *testing.T) {
 		}
 	}
 
+	// A deferred trigger holds the commit after its ticket has been taken, until the table proceed has a row.
+	run(`CREATE TABLE t (); CREATE TABLE proceed ();
+		CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+			WHILE NOT EXISTS (SELECT FROM proceed) LOOP PERFORM pg_sleep(0.01); END LOOP;
+			RETURN NULL;
+		END $$;
+		CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION hold()`)
 	run("BEGIN")
+	run("INSERT INTO t DEFAULT VALUES")
 	run("SELECT raftable_on_commit('k', 'v')")
-	run("SET raftable.timeout = 100")
+	committed := make(chan error, 1)
+	go func() {
+		_, err := c.Exec(t.Context(), "COMMIT")
+		committed <- err
+	}()
+	e2e.WaitForOutput(t, n.URL(), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'", "1")
+
 	if err := errors.Join(others[0].Kill(), others[1].Kill()); err != nil {
 		t.Fatal(err)
 	}
-	run("COMMIT")
+	e2e.MustPsql(t, n.URL(), "INSERT INTO proceed DEFAULT VALUES")
+	if err := <-committed; err != nil {
+		t.Fatal(err)
+	}
 	e2e.WaitForLog(t, n, "are overdue")
 
 	if err := errors.Join(c.Close(t.Context()), n.Signal(syscall.SIGTERM)); err != nil {
