@@ -66,7 +66,7 @@ func quotaRaised(refusal *Error, limits command.Limits) bool {
 }
 
 // report logs the refusals that have occurred since its previous log line. It logs at most once per refusalTime.
-func (r *refusals) report(log zerolog.Logger) {
+func (r *refusals) report(log zerolog.Logger, limits command.Limits) {
 	r.mu.Lock()
 	count, last := r.count-r.logged, r.last
 	due := count > 0 && time.Since(r.loggedAt) >= refusalTime
@@ -77,7 +77,11 @@ func (r *refusals) report(log zerolog.Logger) {
 	r.mu.Unlock()
 
 	if due {
+		remedy := last.Hint
+		if quotaRaised(last, limits) { // following the hint could now lower the quota
+			remedy = "The quota has been raised since then."
+		}
 		log.Warn().Uint64("refused", count).Str("sqlstate", last.State).Str("reason", last.Message).
-			Str("remedy", last.Hint).Msg("writes were refused for lack of capacity")
+			Str("remedy", remedy).Msg("writes were refused for lack of capacity")
 	}
 }

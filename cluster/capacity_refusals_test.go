@@ -11,6 +11,7 @@ import (
 
 	"github.com/rs/zerolog"
 
+	"github.com/raftproxy/raftproxy/cluster/internal/command"
 	"github.com/raftproxy/raftproxy/internal/change"
 	"github.com/raftproxy/raftproxy/internal/holder"
 )
@@ -86,7 +87,7 @@ func TestRefusalsAreLogged(t *testing.T) {
 			if second < 90 {
 				r.note(errQuota(100))
 			}
-			r.report(zerolog.New(&log))
+			r.report(zerolog.New(&log), command.Limits{Quota: 100})
 			if _, recent := r.status(); (recent != nil) != (second < 149) {
 				t.Errorf("at second %d, the status has the refusal %v", second, recent)
 			}
@@ -100,6 +101,13 @@ func TestRefusalsAreLogged(t *testing.T) {
 		}
 		if log.String() != want {
 			t.Errorf("the log has:\n%swant:\n%s", log.String(), want)
+		}
+
+		log.Reset()
+		r.note(errQuota(100))
+		r.report(zerolog.New(&log), command.Limits{Quota: 256 << 20})
+		if got := log.String(); !strings.Contains(got, `"refused":1`) || strings.Contains(got, errQuota(100).Hint) {
+			t.Errorf("with a raised quota, the log has %q, want the refusal without its hint", got)
 		}
 	})
 }
