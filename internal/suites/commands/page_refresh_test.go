@@ -200,7 +200,7 @@ func pageSelectedWords(p simulatedPage) {
 }
 
 // pageSearchBox checks that the focused search box stays in place when the content above it changes, and that the page
-// does not follow a box that is outside the window.
+// does not follow a box that the user has stopped using, or that is outside the window.
 func pageSearchBox(p simulatedPage) {
 	const box = "document.querySelector('#prefix')"
 	top := func() float64 {
@@ -248,7 +248,16 @@ func pageSearchBox(p simulatedPage) {
 		want = got
 	}
 
-	p.respond("/v1/locks", pageLocks)
+	p.status(func(s *node.Status) { s.Problems = nil })
+	p.respond("/v1/locks", "{locks: []}")
+	p.wait(30)
+	p.eval("scrollTo(0, 0)")
+	p.equal(box+".getBoundingClientRect().top < innerHeight", "true")
+	addLocks()
+	p.wait(2)
+	p.equal("scrollY", "0")
+
+	p.enter("app/")
 	p.eval("document.querySelector('main').style.paddingTop = '100vh', scrollTo(0, 0)")
 	addLocks()
 	p.wait(2)
