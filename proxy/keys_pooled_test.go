@@ -272,6 +272,8 @@ func TestNoLitterBehindPooler(t *testing.T) {
 	// Warm up with both clients, because the proxy sends some queries once for each client.
 	play(0)
 	play(1)
+	// The proxy sends this query whenever a call is slow, which can happen in any round.
+	clients[0].get(sendNamed, "SELECT pg_catalog.current_setting('statement_timeout')", "")
 	entries()
 	before := entries()
 	for round := 2; round < 8; round++ {
