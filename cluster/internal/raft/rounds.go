@@ -13,13 +13,13 @@ import (
 // The library handles no messages while it syncs the log. Left alone, a busy leader begins its next sync just before
 // the acknowledgment of the previous entries arrives, and the followers do the same just before they learn of the
 // commit. A write then waits for up to five syncs of other writes. So after its sync, the leader keeps the library
-// waiting until a majority has acknowledged new entries. The next step commits those entries, and sends all proposals
+// waiting until a majority has acknowledged the batch. The next step commits the batch, and sends all proposals
 // that have arrived in the meantime together with the commit index.
 //
 // The wait only makes a sync appear longer to the library, so it cannot affect safety.
 type rounds struct {
-	// near is set while a round trip to a majority is shorter than a sync. Otherwise it is faster to have several
-	// batches in transit.
+	// near is set while a round trip to a majority is shorter than half a sync. Otherwise it is faster to have
+	// several batches in transit.
 	near    atomic.Bool
 	awaited atomic.Uint64 // index whose acknowledgment by a majority ends the wait; 0 if there is no wait
 	end     chan struct{} // signals that the library has work which must not wait
@@ -34,9 +34,10 @@ const largeRound = 64 << 10
 func (r *Replica) awaitRound(u *pb.Update) {
 	o := &r.rounds
 	if o.near.Load() && beginsRound(u) {
-		index := r.log.Load().committed.Load() + 1
-		o.awaited.Store(index)
-		if !r.followers.majorityHas(index, u.EntriesToSave[len(u.EntriesToSave)-1].Term) {
+		// An acknowledgment of earlier entries must not end the wait, or two batches would stay in transit for good.
+		last := &u.EntriesToSave[len(u.EntriesToSave)-1]
+		o.awaited.Store(last.Index)
+		if !r.followers.majorityHas(last.Index, last.Term) {
 			o.limit.Reset(r.cfg.RTT)
 			select {
 			case <-o.end:
@@ -81,10 +82,10 @@ func (r *Replica) endRound(messages []pb.Message) {
 	}
 }
 
-// isNear reports whether a round trip to another member is shorter than a sync of this member's log.
+// isNear reports whether a round trip to another member is shorter than half a sync of this member's log.
 func (r *Replica) isNear(id ID) bool {
 	roundTrip := r.distance(id)
-	return roundTrip > 0 && roundTrip <= r.log.Load().latency.mean()
+	return roundTrip > 0 && roundTrip <= r.log.Load().latency.mean()/2
 }
 
 // majorityIsNear reports whether this member and the voters that are near form a majority.
