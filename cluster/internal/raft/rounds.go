@@ -30,7 +30,9 @@ type rounds struct {
 // transmit, and the link should not be idle while a follower syncs them.
 const largeRound = 64 << 10
 
-// awaitRound is called at the end of each step of the library. It waits for at most one tick.
+// awaitRound is called at the end of each step of the library. It waits for at most two syncs or one tick, whichever is
+// shorter, because the acknowledgment may not come soon. For example, the near follower may have failed, or may be so
+// far behind that it needs more steps of the library to receive the batch.
 func (r *Replica) awaitRound(u *pb.Update) {
 	o := &r.rounds
 	if o.near.Load() && beginsRound(u) {
@@ -38,7 +40,7 @@ func (r *Replica) awaitRound(u *pb.Update) {
 		last := &u.EntriesToSave[len(u.EntriesToSave)-1]
 		o.awaited.Store(last.Index)
 		if !r.followers.majorityHas(last.Index, last.Term) {
-			o.limit.Reset(r.cfg.RTT)
+			o.limit.Reset(min(r.cfg.RTT, 2*r.log.Load().latency.mean()))
 			select {
 			case <-o.end:
 			case <-o.limit.C:
@@ -53,7 +55,7 @@ func (r *Replica) awaitRound(u *pb.Update) {
 	}
 }
 
-// beginsRound reports whether u is a step in which a leader has sent a few new entries, and has nothing urgent left to
+// beginsRound reports whether u is a step in which a leader has saved a few new entries, and has nothing urgent left to
 // do. The library has already sent the Replicate messages, but sends all others after the step.
 //
 // A single entry indicates that there are few clients, whose writes are faster if they overlap.
