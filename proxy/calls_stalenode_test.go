@@ -1,8 +1,10 @@
 package proxy
 
 import (
+	"context"
 	"fmt"
 	"strconv"
+	"sync"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
@@ -33,12 +35,25 @@ func TestChangesOnStaleNode(t *testing.T) {
 	w.expect(waits, `D "0"`)
 }
 
+// lateChanges is a table whose waits for a change do not end while paused is locked.
+type lateChanges struct {
+	*wiretest.Table
+	paused sync.RWMutex
+}
+
+func (l *lateChanges) Changed(ctx context.Context, since uint64) error {
+	err := l.Table.Changed(ctx, since)
+	l.paused.RLock()
+	defer l.paused.RUnlock()
+	return err
+}
+
 // TestListenOnStaleNode checks that each LISTEN channel gets one "stale" notification for each period in which the node
 // may lack the group's latest changes. The notifications of the changes that the node already has must arrive first.
 func TestListenOnStaleNode(t *testing.T) {
 	t.Parallel()
 	pg := sharedPostgres(t)
-	table := wiretest.NewTable()
+	table := &lateChanges{Table: wiretest.NewTable()}
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
 
@@ -85,4 +100,21 @@ func TestListenOnStaleNode(t *testing.T) {
 	w.expect("COMMIT", "C COMMIT\nZ I")
 	hears(app, 4, changed)
 	hears(app, 4, stale)
+
+	// The transaction ends before the proxy has noticed the last changes, which need more than one round.
+	w.expect("BEGIN", "Z T")
+	table.paused.Lock()
+	resume := sync.OnceFunc(table.paused.Unlock)
+	defer resume()
+	table.SetStale(false)
+	for range keysPerRound {
+		table.Put("other", "1")
+	}
+	table.Put("app/a", "1")
+	table.SetStale(true)
+	w.expect("COMMIT", "C COMMIT\nZ I")
+	w.expect("SELECT 1", "C SELECT 1\nZ I")
+	resume()
+	hears(app, 5+keysPerRound, changed)
+	hears(app, 5+keysPerRound, stale)
 }
