@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strconv"
-	"sync"
+	"strings"
 	"testing"
 
 	"github.com/raftproxy/raftproxy/internal/testing/wiretest"
@@ -35,25 +35,12 @@ func TestChangesOnStaleNode(t *testing.T) {
 	w.expect(waits, `D "0"`)
 }
 
-// lateChanges is a table whose waits for a change do not end while paused is locked.
-type lateChanges struct {
-	*wiretest.Table
-	paused sync.RWMutex
-}
-
-func (l *lateChanges) Changed(ctx context.Context, since uint64) error {
-	err := l.Table.Changed(ctx, since)
-	l.paused.RLock()
-	defer l.paused.RUnlock()
-	return err
-}
-
 // TestListenOnStaleNode checks that each LISTEN channel gets one "stale" notification for each period in which the node
-// may lack the group's latest changes. The notifications of the changes that the node already has must arrive first.
+// may lack the group's latest changes. The notifications of the changes before that period must arrive first.
 func TestListenOnStaleNode(t *testing.T) {
 	t.Parallel()
 	pg := sharedPostgres(t)
-	table := &lateChanges{Table: wiretest.NewTable()}
+	table := wiretest.NewTable()
 	_, addr := startProxy(t, Config{Upstream: pg.Addr(), Table: table, Logger: testLogger(t)})
 	w := dialWire(t, addr)
 
@@ -100,21 +87,60 @@ func TestListenOnStaleNode(t *testing.T) {
 	w.expect("COMMIT", "C COMMIT\nZ I")
 	hears(app, 4, changed)
 	hears(app, 4, stale)
+}
 
-	// The transaction ends before the proxy has noticed the last changes, which need more than one round.
-	w.expect("BEGIN", "Z T")
-	table.paused.Lock()
-	resume := sync.OnceFunc(table.paused.Unlock)
-	defer resume()
-	table.SetStale(false)
-	for range keysPerRound {
-		table.Put("other", "1")
+// steppedTable is a table whose Changed receives from steps when it begins, and again before it returns.
+type steppedTable struct {
+	*wiretest.Table
+	steps chan struct{}
+}
+
+func (s *steppedTable) Changed(ctx context.Context, since uint64) error {
+	<-s.steps
+	err := s.Table.Changed(ctx, since)
+	<-s.steps
+	return err
+}
+
+// TestStaleFollowsBacklog checks the position of the "stale" notification while the proxy is behind the table. It must
+// wait for the changes before the stale period, but not for later changes, which may never stop.
+func TestStaleFollowsBacklog(t *testing.T) {
+	t.Parallel()
+	table := &steppedTable{Table: wiretest.NewTable(), steps: make(chan struct{})}
+	defer close(table.steps)
+	_, addr := startProxy(t, Config{Upstream: sharedPostgres(t).Addr(), Table: table, Logger: testLogger(t)})
+	w := dialWire(t, addr)
+
+	putOthers := func(rounds int) {
+		for range rounds * keysPerRound {
+			table.Put("other", "1")
+		}
 	}
+	runRound := func() {
+		table.steps <- struct{}{}
+		table.steps <- struct{}{}
+	}
+	expectSilence := func() {
+		t.Helper()
+		// A session looks for notifications whenever it becomes idle, so the second query would reveal them.
+		if got := w.ask("SELECT 1") + w.ask("SELECT 1"); strings.Contains(got, "raftable:") {
+			t.Fatalf("the client got\n%s\nwant no notification", got)
+		}
+	}
+
+	w.expect(`LISTEN "raftable:app/"`, "C LISTEN\nZ I")
+	table.steps <- struct{}{}
+	putOthers(1)
 	table.Put("app/a", "1")
 	table.SetStale(true)
-	w.expect("COMMIT", "C COMMIT\nZ I")
-	w.expect("SELECT 1", "C SELECT 1\nZ I")
-	resume()
-	hears(app, 5+keysPerRound, changed)
-	hears(app, 5+keysPerRound, stale)
+	expectSilence()
+	runRound()
+	expectSilence()
+
+	putOthers(2)
+	runRound()
+	got := w.run(&script{lines: []string{"> wait 2"}})
+	if len(got) != 2 || !strings.Contains(got[0], "app/a") || !strings.Contains(got[1], "stale") {
+		t.Errorf("the client got %q, want the change, and then the stale notification", got)
+	}
 }
