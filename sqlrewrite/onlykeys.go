@@ -27,9 +27,9 @@ func (w *rewriter) usesOnlyKeys(t *target, f *pg_query.RangeFunction) bool {
 			}
 		case *pg_query.SelectStmt:
 			outputsValue := hasStar(s.TargetList) && !ignoresOutput(t.last(n+1), s)
-			return !outputsValue && !list.namesValue(at, sortedAliases(s))
+			return !outputsValue && !list.namesValue(w.columnRefs(at), sortedAliases(s))
 		case interface{ GetReturningList() []*pg_query.Node }: // UPDATE, DELETE and MERGE
-			return !hasStar(s.GetReturningList()) && !list.namesValue(at, nil)
+			return !hasStar(s.GetReturningList()) && !list.namesValue(w.columnRefs(at), nil)
 		default:
 			return false
 		}
@@ -52,12 +52,32 @@ func ignoresOutput(parent ancestor, sel *pg_query.SelectStmt) bool {
 		hasOnly(sel, "target_list", "from_clause", "where_clause", "limit_count", "limit_option", "op")
 }
 
-// namesValue reports whether a column reference in a statement, or in one of its subqueries, may include the list's
-// value. It skips the references in ignored.
-func (r *relation) namesValue(statement protoreflect.Message, ignored map[*pg_query.ColumnRef]bool) bool {
-	return anyNode(statement, func(m protoreflect.Message) (found, skip bool) {
+// columnRefs returns the column references in a statement and its subqueries. The search is slow, so all lists of a
+// statement share its result.
+func (w *rewriter) columnRefs(statement protoreflect.Message) []*pg_query.ColumnRef {
+	refs, known := w.references[statement.Interface()]
+	if known {
+		return refs
+	}
+
+	anyNode(statement, func(m protoreflect.Message) (found, skip bool) {
 		ref, ok := m.Interface().(*pg_query.ColumnRef)
-		return ok && !ignored[ref] && r.mayIncludeValue(ref.Fields), ok
+		if ok {
+			refs = append(refs, ref)
+		}
+		return false, ok
+	})
+	if w.references == nil {
+		w.references = map[protoreflect.ProtoMessage][]*pg_query.ColumnRef{}
+	}
+	w.references[statement.Interface()] = refs
+	return refs
+}
+
+// namesValue reports whether one of the column references may include the list's value. It skips those in ignored.
+func (r *relation) namesValue(refs []*pg_query.ColumnRef, ignored map[*pg_query.ColumnRef]bool) bool {
+	return slices.ContainsFunc(refs, func(ref *pg_query.ColumnRef) bool {
+		return !ignored[ref] && r.mayIncludeValue(ref.Fields)
 	})
 }
 
