@@ -42,7 +42,6 @@ func urgent(c *command.Command) bool {
 		}
 		return c.Txn.Length() <= urgentBytes
 	}
-	// Only the leader sets Renewal in an OpRevoke, so a nonzero Renewal identifies the leader's own commands that end
-	// leases.
+	// A client's OpRevoke has no Renewal, so a nonzero Renewal identifies the members' own commands that end leases.
 	return len(c.Txn.Then) > 0 && c.Txn.Then[0].Op == command.OpRevoke && c.Txn.Then[0].Renewal != 0
 }
